@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -50,7 +51,7 @@ The other parts of the record change only if their flag is given.`,
 	f.Int64Var(&o.burst, "burst", 0, "`units` that the key may use at once, under a strategy with a burst")
 	f.Float64Var(&o.weight, "weight", 0, "`weight` of the key under a fairEscrow policy")
 	f.Int32Var(&o.billingDay, "billing-day", 0, "`day` of the month, 1 to 31, on which the key's monthly quota resets")
-	f.StringVar(&o.expires, "expires", "", "`when` the plan or the limit ends: a duration such as 72h, a time in RFC 3339, or never")
+	f.StringVar(&o.expires, "expires", "", "`when` the plan or the limit ends: a duration such as 72h or 30d, a time in RFC 3339, or never")
 	f.StringVar(&o.note, "note", "", "`text` to keep in the record")
 	_ = cmd.RegisterFlagCompletionFunc("plan", a.completePlans)
 	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
@@ -123,12 +124,24 @@ func validateNote(note string) error {
 	return nil
 }
 
+// parseLongDuration is like time.ParseDuration, but also accepts a number of days, as policy files do. ok is
+// false unless text is a duration of at least 1 ms.
+func parseLongDuration(text string) (d time.Duration, ok bool) {
+	const hoursPerDay = 24
+	days, isDays := strings.CutSuffix(text, "d")
+	if n, err := strconv.ParseFloat(days, 64); isDays && err == nil {
+		text = strconv.FormatFloat(n*hoursPerDay, 'f', -1, 64) + "h"
+	}
+	d, err := time.ParseDuration(text)
+	return d, err == nil && d >= time.Millisecond
+}
+
 // parseExpiry stores the value of --expires in c.
 func parseExpiry(text string, c *tkcoordv1.KeyChange) error {
 	if text == "never" {
 		return nil
 	}
-	if d, err := time.ParseDuration(text); err == nil && d >= time.Millisecond {
+	if d, ok := parseLongDuration(text); ok {
 		c.ExpiresInMs = d.Milliseconds()
 		return nil
 	}
@@ -136,7 +149,7 @@ func parseExpiry(text string, c *tkcoordv1.KeyChange) error {
 		c.Record.ExpiresAtMs = at.UnixMilli()
 		return nil
 	}
-	return fmt.Errorf("--expires: got %q, want a positive duration such as 72h, a future time such as 2040-01-31T00:00:00Z, or never", text)
+	return fmt.Errorf("--expires: got %q, want a duration such as 72h or 30d, a future time such as 2040-01-31T00:00:00Z, or never", text)
 }
 
 func newKeyUnsetCommand(a *cli) *cobra.Command {
@@ -172,8 +185,7 @@ unlimited, limit, burst and weight stands for all five.`,
 }
 
 func newKeyBlockCommand(a *cli) *cobra.Command {
-	var duration time.Duration
-	var note string
+	var length, note string
 	cmd := &cobra.Command{
 		Use:   "block POLICY KEY...",
 		Short: "Deny all requests of keys",
@@ -184,11 +196,12 @@ block ends.`,
   tkcoord key block api mallory --for 1h --note "scrapes the catalog"`,
 		Args: wantArgs(2, -1, "POLICY and KEY"),
 	}
-	cmd.Flags().DurationVar(&duration, "for", 0, "how long the block lasts; without this flag, until tkcoord key unblock")
+	cmd.Flags().StringVar(&length, "for", "", "`duration` of the block, such as 1h or 7d; without this flag, until tkcoord key unblock")
 	cmd.Flags().StringVar(&note, "note", "", "`text` to keep in the record, in place of its earlier note")
 	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
-		if cmd.Flags().Changed("for") && duration < time.Millisecond {
-			return usagef("--for: got %v, want at least 1ms", duration)
+		duration, ok := parseLongDuration(length)
+		if cmd.Flags().Changed("for") && !ok {
+			return usagef("--for: got %q, want a duration of at least 1ms, such as 1h or 7d", length)
 		}
 		if err := validateNote(note); err != nil {
 			return usageError{err}

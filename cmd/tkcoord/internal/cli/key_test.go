@@ -38,7 +38,7 @@ func TestKeyCommandLines(t *testing.T) {
 		"set p k --limit -5":              "--limit: got -5, want 1 to",
 		"set p k":                         "nothing to set",
 		"set p k --expires -1h":           "--expires: got \"-1h\"",
-		"block p k --for 0s":              "--for: got 0s",
+		"block p k --for 0s":              `--for: got "0s"`,
 		"unset p k --only limti":          "--only: got \"limti\", want some of billing-day,",
 		"list p --limit 0":                "--limit: got 0",
 		"import p a.jsonl --file b.jsonl": "want one",
@@ -238,6 +238,14 @@ limiters:
 	for _, want := range []string{`blocked +until .*, for exceeding the limit`, `now +denied \(BLOCKED\)`, `login@hour +2 +2 +0 `} {
 		if !regexp.MustCompile(want).MatchString(got) {
 			t.Errorf("key get: got\n%s\nwant a match of %s", got, want)
+		}
+	}
+}
+
+func TestParseLongDuration(t *testing.T) {
+	for text, wantHours := range map[string]float64{"72h": 72, "30d": 720, "0.5d": 12, "0d": 0, "-1d": 0, "d": 0, "1e9d": 0, "NaNd": 0} {
+		if d, ok := parseLongDuration(text); ok != (wantHours > 0) || ok && d.Hours() != wantHours {
+			t.Errorf("%s: got %v, %t, want %v hours", text, d, ok, wantHours)
 		}
 	}
 }
