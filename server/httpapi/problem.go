@@ -104,6 +104,10 @@ func (op *operation) problemOf(err error) *Problem {
 		p.Reason = reason.OutcomeUnknown
 	}
 	p.Reason = cmp.Or(reason.Of(err), p.Reason)
+	if s.Code() == codes.Unimplemented && strings.Contains(p.Detail, " does not support ") {
+		p.Detail += ": use /v1/check for a rate limit or a quota, /v1/debit for a token budget, /v1/permits/acquire for " +
+			"a concurrency limit, and /v1/key to read the usage of a key"
+	}
 	if op.forwardAuth {
 		p.Detail = "the rate limit could not be checked"
 	}

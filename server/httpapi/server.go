@@ -6,9 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"net/http"
 	"path"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -158,12 +160,13 @@ func (s *Server) newRouter() *http.ServeMux {
 		w.Header().Set("Content-Type", "application/json")
 		_, _ = w.Write(text) // The write fails only if the client has disconnected.
 	})
-	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) { unrouted(mux, r).write(w) })
+	paths := strings.Join(slices.Sorted(maps.Keys(api.OpenAPI().Paths)), ", ")
+	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) { unrouted(mux, r, paths).write(w) })
 	return mux
 }
 
-// unrouted returns the problem with a request that matches no operation.
-func unrouted(mux *http.ServeMux, r *http.Request) *Problem {
+// unrouted returns the problem with a request that matches no operation. paths lists those of the API.
+func unrouted(mux *http.ServeMux, r *http.Request, paths string) *Problem {
 	var allowed []string
 	for _, method := range []string{http.MethodGet, http.MethodPost, http.MethodDelete} {
 		if _, pattern := mux.Handler(&http.Request{Method: method, Host: r.Host, URL: r.URL}); pattern != "/" {
@@ -171,7 +174,9 @@ func unrouted(mux *http.ServeMux, r *http.Request) *Problem {
 		}
 	}
 	if len(allowed) == 0 {
-		return notFound()
+		p := notFound()
+		p.Detail += "; policies and keys go into the body or the query of " + paths
+		return p
 	}
 	p := newProblem(http.StatusMethodNotAllowed, "this path needs the method "+strings.Join(allowed, " or "))
 	p.headers.Set("Allow", strings.Join(allowed, ", "))
