@@ -12,8 +12,9 @@ const dailyWindow = "strategy: gcra, limit: 100, period: 1s, windows: {day: {str
 // The sweep may remove a deleted policy before its windows.
 func TestWindowOutlastsItsPolicy(t *testing.T) {
 	j := newKeyJournal(t, dailyWindow)
-	j.m.policies.Delete([]byte("p"))
-	w := j.m.policies.Get([]byte("p@day"))
+	w := new(*j.m.policies.Get([]byte("p@day")))
+	j.run(Policies{Delete: []string{"p"}})
+	j.wait(1)
 	if got := j.m.ledgers.learnedCapacity(w, []byte("ann"), nil); got != 5 || j.m.keys.guaranteesRoom(w, []byte("ann"), j.now) {
 		t.Errorf("the key has a record, or the limit %d and not 5", got)
 	}
