@@ -83,7 +83,7 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 			"unknown_domain": &c.passed[unknownDomain], "no_rule": &c.passed[noRule], "negative_hits": &c.passed[negativeHits],
 			"shadow": &c.passed[inShadow],
 		})
-	counter("rls_lost_reports", "Descriptors whose reported cost could not be confirmed as charged.", "", series{"": &c.lostReports})
+	counter("rls_lost_reports", "Descriptors whose reported cost or refund could not be confirmed.", "", series{"": &c.lostReports})
 	gauge("streams", "Open RLQS streams at this node.", &q.Streams)
 	gauge("buckets", "Buckets of the open RLQS streams at this node.", &q.Buckets)
 	counter("credits_assigned", "Credits that were sent to Envoys as tokens.", "", series{"": &q.Assigned})
