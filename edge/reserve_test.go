@@ -153,6 +153,7 @@ func TestReserveAll(t *testing.T) {
 
 func TestAbandonedReservationIsReleased(t *testing.T) {
 	runReserver(t, func(t reserver) {
+		t.edge = t.cluster.NewRegion("far", servertest.WithRoundTrip(20*time.Millisecond)).NewEdge()
 		t.wantRemaining("tokens", "ann", 1000)
 		ctx, cancel := context.WithTimeout(t.Context(), 15*time.Millisecond)
 		defer cancel()
@@ -165,7 +166,7 @@ func TestAbandonedReservationIsReleased(t *testing.T) {
 		time.Sleep(time.Second)
 		t.wantRemaining("requests", "ann", 9)
 		t.wantRemaining("tokens", "ann", 1000)
-	}, servertest.WithRoundTrip(20*time.Millisecond))
+	})
 }
 
 func TestReservationsInOutages(t *testing.T) {

@@ -42,15 +42,15 @@ func TestRatelimitFile(t *testing.T) {
 limiters:
   "ns%2Fgateway/":
     descriptors:
-      user: {policy: "ns%2Fgateway/user", limit: 60, shadow: true, name: "usual"}
+      user: {policy: "ns%2Fgateway/user", limit: 60, shadow: true, refunds: true, name: "usual"}
       "user=007": {unlimited: true, replaces: "usual"}
       "user=a%2Cb": {deny: 1h}
-      "user=ann": {policy: "ns%2Fgateway/user", limit: 90, quotaMode: true, metadata: "{\"key\":{\"name\":\"usual\",` +
+      "user=ann": {policy: "ns%2Fgateway/user", limit: 90, refunds: true, quotaMode: true, metadata: "{\"key\":{\"name\":\"usual\",` +
 		`\"requests_per_unit\":60,\"unit\":\"MINUTE\"},\"limiters\":[1.5,\"yes\",true,null],\"tier\":\"gold\"}"}
-      "user=bob": {policy: "ns%2Fgateway/user~1d"}
+      "user=bob": {policy: "ns%2Fgateway/user~1d", refunds: true}
       "%63onstru%63tor": {}
       "path=/files/*": {shared: true}
-      "path=/files/*,user": {policy: "ns%2Fgateway/path,user", name: "usual"}
+      "path=/files/*,user": {policy: "ns%2Fgateway/path,user", refunds: true, name: "usual"}
   "ns%2Fgateway/path,user":
     strategy: gcra
     limit: 60
