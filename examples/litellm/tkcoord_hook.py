@@ -107,8 +107,10 @@ class Reservations(CustomLogger):
         self, request_data, original_exception, user_api_key_dict, traceback_str=None
     ):
         """Runs after the last retry has failed, and also after a denial, which has no reservation."""
-        if usage := request_data.get("combined_usage_object"):  # A stream has broken off.
-            tokens = getattr(usage, "total_tokens", None)
+        usage = request_data.get("combined_usage_object")
+        # LiteLLM reports the prompt as usage even if the provider has refused the call.
+        if getattr(usage, "completion_tokens", 0):
+            tokens = usage.total_tokens  # A stream has broken off.
         elif getattr(original_exception, "status_code", None) in (408, 499):
             tokens = None  # After a timeout or a disconnect, the provider may have done the work.
         else:

@@ -24,7 +24,7 @@ const (
 - {model_name: broken, litellm_params: {model: openai/gpt-4o, api_key: none, mock_response: litellm.InternalServerError}}
 router_settings: {num_retries: 0, disable_cooldowns: true}
 general_settings: {master_key: sk-only-for-this-test-0123456789, custom_auth: auth.authenticate}
-litellm_settings: {callbacks: tkcoord_hook.hook, telemetry: false}
+litellm_settings: {callbacks: [tkcoord_hook.hook, pace.hook], telemetry: false}
 `
 	mockUsage = 30
 	// litellmAuth takes the place of LiteLLM's database. The API key is the name of the user.
@@ -32,6 +32,18 @@ litellm_settings: {callbacks: tkcoord_hook.hook, telemetry: false}
 
 async def authenticate(request, api_key):
     return UserAPIKeyAuth(api_key=api_key, user_id=api_key, team_id="team-" + api_key, org_id="org-" + api_key)
+`
+	// litellmPace makes streams take time. A mock stream otherwise ends before LiteLLM can notice a disconnect.
+	litellmPace = `import asyncio
+from litellm.integrations.custom_logger import CustomLogger
+
+class Pace(CustomLogger):
+    async def async_post_call_streaming_iterator_hook(self, user_api_key_dict, response, request_data):
+        async for chunk in response:
+            yield chunk
+            await asyncio.sleep(0.05)
+
+hook = Pace()
 `
 	// userBudget is the budget of the policy llm-user.
 	userBudget = 100_000
@@ -96,12 +108,13 @@ func TestLiteLLM(t *testing.T) {
 	needLong(t)
 	interpreter := python(t, "litellm", "examples/litellm/requirements.txt")
 	c, dir, address := startCluster(t, false), t.TempDir(), freeAddress(t)
-	const longAnswer = 20_000 // tokens
+	const longAnswer = 500 // tokens
 	write(t, dir, "tkcoord_hook.py", read(t, "examples/litellm/tkcoord_hook.py"))
+	write(t, dir, "pace.py", litellmPace)
 	write(t, dir, "auth.py", litellmAuth)
 	write(t, dir, "config.yaml", fmt.Sprintf(litellmConfig, strings.Repeat("word ", longAnswer)))
 	_, port, _ := net.SplitHostPort(address)
-	serve(t, dir, address, append(c.exampleEnv(t), "LITELLM_LOCAL_MODEL_COST_MAP=True"),
+	serve(t, dir, address, append(c.exampleEnv(t), "LITELLM_LOCAL_MODEL_COST_MAP=True", "TKCOORD_TTL_MS=20000"),
 		interpreter, filepath.Join(filepath.Dir(interpreter), "litellm"), "--config", "config.yaml", "--host", loopback, "--port", port)
 	l := litellm{c, "http://" + address}
 
@@ -141,7 +154,13 @@ func TestLiteLLM(t *testing.T) {
 			l.awaitUsage(t, user, 1000, 1100)
 			cancel()
 			call.Wait()
-			l.awaitUsage(t, user, 1, 50)
+			// The reservation ends with a settlement if LiteLLM runs a callback, and otherwise with its TTL.
+			all := fmt.Sprintf(`{"policy": "llm-user", "key": %q, "cost": %d}`, user, userBudget)
+			await(t, "the reservation has ended", func() bool {
+				res := send(t, loopback, "http://"+c.api[0]+"/v1/reservations", all, "Authorization: Bearer "+clientToken)
+				return !strings.Contains(res.want(t, http.StatusOK).body, "RESERVED")
+			})
+			l.awaitUsage(t, user, 1, 1100)
 		}
 	})
 	t.Run("concurrent calls", func(t *testing.T) {
