@@ -218,6 +218,7 @@ func (c *cluster) run() {
 	}
 	if c.swarm.pending {
 		living.Go(func() { c.reserve(alive) })
+		time.Sleep(2 * time.Second) // The faults may leave no time for leases and reservations.
 	}
 	c.phases.Warm = c.time()
 	c.phases.Faults = c.time()

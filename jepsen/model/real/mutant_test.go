@@ -18,7 +18,7 @@ func TestMutant(t *testing.T) {
 	worlds := keyWorlds()
 	worlds["recalls"] = w
 	for name, w := range pendingWorlds() {
-		w.replayOnly = true // A mutant must exceed the limit, and not only differ from the rule.
+		w.replayOnly = true // A mutant must exceed the limit or corrupt the ledger, and not only differ from the rule.
 		worlds["about pending units: "+name] = w
 	}
 	for _, name := range slices.Sorted(maps.Keys(worlds)) {

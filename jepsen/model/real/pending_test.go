@@ -10,19 +10,20 @@ import (
 func pendingWorlds() map[string]World {
 	two, repeated, stepped, both := Pending(), Pending(), Pending(), Reservations()
 	two.Exchanges, two.Any, two.Returns = 2, 0, 0
-	repeated.Clients, repeated.Exchanges, repeated.Faults = 1, 2, Faults{Duplicates: 1, Any: 1}
+	repeated.Clients, repeated.Exchanges, repeated.Returns, repeated.Faults = 1, 2, 0, Faults{Duplicates: 1, Any: 1}
 	repeated.Strategy = strategy.SlidingWindowLog
 	stepped.Clients, stepped.Exchanges, stepped.Returns, stepped.Faults = 1, 1, 0, Faults{Steps: 1, Restores: 1, Any: 1}
 	stepped.Strategy = strategy.SlidingWindow
 	both.Strategy, both.Exchanges, both.Reservations, both.KeyChanges, both.Debits = strategy.TokenBucket, 1, 1, 0, []int{1}
-	both.MaxLeaseTTL = 1900 // One entry can find both expired, in either order.
+	returned := Pending()
+	returned.Clients, returned.Exchanges, returned.Windows, returned.Any = 1, 2, 0, 0
 	bucket := Reservations()
 	bucket.Strategy, bucket.Reservations = strategy.GCRA, 1
 	windows := Reservations()
-	windows.Reservations = 1
+	windows.Reservations, windows.Length = 1, 3000 // A reservation can expire within its window, or outlast it.
 	return map[string]World{
 		"two edges": two, "repeated": repeated, "stepped": stepped, "lease and reservation": both, "reserved in a bucket": bucket,
-		"reserved in windows": windows,
+		"reserved in windows": windows, "returned": returned,
 	}
 }
 

@@ -105,9 +105,8 @@ func Floor() World {
 	return w
 }
 
-// Keys returns a world of recalls in which an operator makes any two changes to the key. It has no
-// faults unless Any is raised. Leases last for one tick, so that a run can outlast the leases from
-// before a change.
+// Keys returns a world of recalls in which an operator makes any two changes to the key. It has no faults
+// unless Any is raised. Leases last for one tick, so that a run can outlast the leases from before a change.
 func Keys() World {
 	w := Recalls()
 	w.Traffic, w.Leaders, w.MaxLeaseTTL, w.Leaves, w.Debits, w.Any = []string{"keys"}, 1, 900, false, []int{1}, 0
@@ -141,11 +140,11 @@ func Pending() World {
 }
 
 // Reservations returns a world in which two reservations are made under a fixed window, beside
-// strict checks and one reset. A reservation lasts for one tick.
+// strict checks and one reset. A reservation lasts for two ticks, so it can outlast its window.
 func Reservations() World {
 	w := Pending()
 	w.Strategy, w.Clients, w.Exchanges, w.Returns, w.Any = strategy.FixedWindow, 1, 0, 0, 0
-	w.Limit, w.Debits, w.MaxLeaseTTL, w.Reservations = 2, []int{1, 2}, 900, 2
+	w.Limit, w.Debits, w.Reservations = 2, []int{1, 2}, 2
 	w.KeyChanges, w.KeyActions = 1, []string{"reset"}
 	return w
 }
