@@ -19,7 +19,7 @@ func (w Workload) InRegion() Workload {
 func regions() Workload {
 	return Workload{
 		Name: "regions", Description: "a root and two regions spend from the same budgets: leases, checks with and without a minimum, " +
-			"debits and tenants",
+			"debits, tenants and a token bucket",
 		Regions: []string{"us", "eu"},
 		// Credits of ample are left when its windows end. A window of long outlasts the restore of a region.
 		Policies: parsed(`version: 2
@@ -29,10 +29,11 @@ limiters:
   closed: { strategy: fixedWindow, limit: 120, period: 1s, federated: { batch: 4 } }
   reserved: { strategy: fixedWindow, limit: 120, period: 1s, federated: { batch: 4, regionMinimum: 0.2 } }
   tenants: { federatedFairEscrow: { limit: 300, windowMs: 1000, weights: { ka00: 3 } } }
+  refill: { strategy: tokenBucket, capacity: 500, refillPerSec: 250 }
   tokens: { fleetBudget: { budget: 250, windowMs: 1000 } }
 `),
 		Edge: EdgeLoad{
-			Policies: []string{"ample", "long", "closed", "reserved", "tenants"}, Keys: 2, Rate: 500, Units: 1, Checks: 0.02,
+			Policies: []string{"ample", "long", "closed", "reserved", "tenants", "refill"}, Keys: 2, Rate: 600, Units: 1, Checks: 0.02,
 			On: 900 * time.Millisecond, Off: 400 * time.Millisecond, IdleAfter: 150 * time.Millisecond, Horizon: 500 * time.Millisecond,
 			Meters: []string{"tokens"}, Block: 12, Debits: 20, Tokens: 5,
 		},

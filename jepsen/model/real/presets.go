@@ -105,8 +105,9 @@ func Floor() World {
 	return w
 }
 
-// Keys returns a world of recalls in which an operator makes any two changes to the key. It has no faults
-// unless Any is raised. Leases last for one tick, so that a run can outlast the leases from before a change.
+// Keys returns a world of recalls in which an operator makes any two changes to the key. It has no
+// faults unless Any is raised. Leases last for one tick, so that a run can outlast the leases from
+// before a change.
 func Keys() World {
 	w := Recalls()
 	w.Traffic, w.Leaders, w.MaxLeaseTTL, w.Leaves, w.Debits, w.Any = []string{"keys"}, 1, 900, false, []int{1}, 0
