@@ -366,9 +366,9 @@ func TestBadAdminCalls(t *testing.T) {
 	}
 	t.Run("more than an entry holds", func(t *testing.T) {
 		req := &tkcoordv1.ApplyPoliciesRequest{}
-		for i := range 3000 {
+		for range 4000 {
 			p := good(func(*tkcoordv1.Policy) {})[0]
-			p.Name = fmt.Sprintf("%0200d", i)
+			p.Name = incompressibleName()
 			req.Put = append(req.Put, p)
 		}
 		_, err := b.admin.ApplyPolicies(t.Context(), req)

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"crypto/rand"
 	"fmt"
 	"strings"
 	"testing"
@@ -30,7 +31,7 @@ func TestInit(t *testing.T) {
 	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed,
 		`(?s).*did you mean burst\?.*`)
 	tkcoord(t, append([]string{"init", "--policies", manyPolicies(t)}, at...)...).wants(t, exitFailed,
-		`tkcoord: init: .*3000 of them take \d+ bytes, more than the 524288 of one log entry.*\n`)
+		`tkcoord: init: .*4000 of them take \d+ bytes, more than the 524288 of one log entry.*\n`)
 	// The failed attempt created no cluster, so the same nodes can still be bootstrapped. They did
 	// not know of each other before.
 	first := tkcoord(t, append([]string{"init", "--policies", limits}, at...)...)
@@ -88,8 +89,16 @@ func TestInitWithoutOne(t *testing.T) {
 func manyPolicies(t testing.TB) string {
 	var b strings.Builder
 	b.WriteString("version: 1\nlimiters:\n")
-	for i := range 3000 {
-		fmt.Fprintf(&b, "  %0200d: {strategy: fixedWindow, limit: 1, period: 1s}\n", i)
+	for range 4000 {
+		fmt.Fprintf(&b, "  %s: {strategy: fixedWindow, limit: 1, period: 1s}\n", incompressibleName())
 	}
 	return fileOf(t, "many.yaml", b.String())
+}
+
+// incompressibleName returns a long policy name that stays long when a command's policies are compressed.
+func incompressibleName() (name string) {
+	for len(name) < 230 {
+		name += rand.Text()
+	}
+	return name
 }

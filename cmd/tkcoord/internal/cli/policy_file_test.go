@@ -73,7 +73,7 @@ func TestReadPolicyFiles(t *testing.T) {
 		{"policy twice", "a.yaml again.yaml", "", `again.yaml:4: policy "a" is already defined at a.yaml:3: .*\nagain.yaml has 1 problem`},
 		{"domain twice", "shop.yaml shop2.yaml", "", `shop2.yaml:2: domain "shop" is already defined at shop.yaml:1: .*\n.* 1 problem`},
 		{"policy of a rule", "shop.yaml rule.yaml", "",
-			`rule.yaml:3: policy "shop/user" is already defined at shop.yaml:4: .*\n.* 1 problem`},
+			`rule.yaml:3: policy "shop/user" is already defined at shop.yaml:3: .*\n.* 1 problem`},
 		{"problems of all files", "bad", "", `bad/1.yaml:4: .*\nbad/2.yaml:5: .*\nthe policy files have 2 problems`},
 		{"too many together", "many.yaml a.yaml", "", `a.yaml: got 10001 policies together .*\n.* 1 problem`},
 	} {
