@@ -60,7 +60,9 @@ func TestStrategiesThatRefill(t *testing.T) {
 	}
 }
 
-func logEntries(c *servertest.Cluster) int { return int(c.Leader().Server().Node().Status().AppliedIndex) }
+func logEntries(c *servertest.Cluster) int {
+	return int(c.Leader().Server().Node().Status().AppliedIndex)
+}
 
 func countAdmitted(responses []response) (n int) {
 	for _, r := range responses {

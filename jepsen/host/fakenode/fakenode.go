@@ -88,7 +88,7 @@ type options struct {
 
 func parse(args []string) (o options, err error) {
 	f := pflag.NewFlagSet("standin", pflag.ContinueOnError)
-	f.ParseErrorsWhitelist.UnknownFlags = true
+	f.ParseErrorsAllowlist.UnknownFlags = true
 	f.StringVar(&o.name, "node-id", "", "")
 	f.StringVar(&o.data, "data", "", "")
 	f.StringVar(&o.grpc, "grpc", "", "")

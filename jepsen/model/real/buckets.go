@@ -60,7 +60,7 @@ func ratePolicy(name strategy.Name, limit int, period clock.Millis) policy.Polic
 	case strategy.SlidingWindow:
 		rate.Buckets = 2
 	}
-	return policy.Policy{Name: policyName, Strategy: policy.Strategy(rate.Name), Rate: rate, MaxKeys: 10}
+	return policy.Policy{Name: policyName, Strategy: rate.Name, Rate: rate, MaxKeys: 10}
 }
 
 // changes reports false, because only the key's own limit changes in this engine.
