@@ -88,6 +88,9 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 	if free < 0 || x.MustReturn(a.holder, e.m.now) || e.m.keys.blockedUntil(p, a.key, e.m.now) != 0 || !p.GrantsLeases() {
 		resp.TTL = 0
 	}
+	if x.Outstanding() == escrow.MaxCredits || after.Granted == escrow.MaxCredits {
+		resp.TTL = 0 // The totals can grow no further, so the terms must end for new ones to begin.
+	}
 	e.updateTerm(a, x, resp.TTL)
 	if after.Granted < a.need {
 		p.Counters.refused++
@@ -104,7 +107,9 @@ func (e *rateEngine) checkRoomForHolder(p *policyState, k *locatedKey) error {
 	if e.states.Get(e.m.tableKey(p.statesID, k.key)) != nil {
 		return e.m.bounds.checkLeases(p)
 	}
-	return cmp.Or(e.m.checkKeyCapacity(p, k.key), e.m.bounds.checkLeases(p))
+	// Every key with pending units gets a rate state when they are charged, so it needs room too.
+	e.m.newKeys++
+	return cmp.Or(e.m.checkKeyCapacityAfter(p, k.key, p.pendingKeys, e.pending.Len()), e.m.bounds.checkLeases(p))
 }
 
 // recordReport records the totals of a request that has passed checkTotals in x, the record of its key, and
@@ -147,6 +152,8 @@ func (e *rateEngine) updateTerm(a *locatedRequest, x *pendingKey, ttl clock.Mill
 	switch totals, hasAccount := x.AllotmentOf(a.holder); {
 	case hasTerm && !hasAccount:
 		x.terms = slices.Delete(x.terms, i, i+1)
+		taken, _ := x.WithoutHolder() // The usage of a holder that has left is in the rate state.
+		x.Untake(taken)
 	case hasAccount && !hasTerm:
 		x.terms = slices.Insert(x.terms, i, leaseTerm{a.holder, e.m.now, expiresAt})
 		if len(x.terms) == 1 {
@@ -182,12 +189,14 @@ func (e *rateEngine) recallCredits(p *policyState, k *locatedKey, cost escrow.Cr
 		return nil
 	}
 	*d = test.Decision
-	x := e.editPending(p, k.key)
-	x.setFree(e.freeUnits(p, k))
-	end := x.RecallFor(cost, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, k.key))
+	// The progress of a recall is measured under the key's own limit, which the request may have replaced.
+	x, missing := e.editPending(p, k.key), cost-e.freeUnits(p, k)
+	x.setFree(e.freeUnits(p, &locatedKey{key: k.key}))
+	needed := min(x.Left()+missing, escrow.MaxCredits)
+	end := x.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, k.key))
 	// The refill may make room before the holders answer.
 	end = min(end, e.m.now+max(escrow.MinReportDelay, clock.Millis(d.RetryAfter)))
-	return p.newWait(k.key, cost, end, x.AwaitsAnswers(e.m.now))
+	return p.newWait(k.key, needed, end, x.AwaitsAnswers(e.m.now))
 }
 
 // recallProgress implements Machine.RecallProgress for a strategy without fixed windows.
@@ -202,7 +211,12 @@ func (e *rateEngine) recallProgress(p *policyState, key []byte) (available escro
 // recallEarly recalls the leases of a key whose latest decision, d, has left no more free units than the
 // floor, so that later requests need not wait.
 func (e *rateEngine) recallEarly(p *policyState, key []byte, d *strategy.Decision) {
-	if x := e.pendingOf(p, key); x != nil && x.NeedsEarlyRecall(escrow.Credits(d.Remaining)-x.Unspent()) {
+	x := e.pendingOf(p, key)
+	if x == nil || !x.NeedsEarlyRecall(escrow.Credits(d.Remaining)-x.Unspent()) {
+		return
+	}
+	// d may be under a small plan that its request has named, which is no reason to end the leases.
+	if x.NeedsEarlyRecall(e.freeUnits(p, &locatedKey{key: key})) {
 		e.recallLeases(p, key)
 	}
 }
