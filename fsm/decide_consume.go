@@ -137,7 +137,9 @@ func (m *Machine) consume(c *Consume) Result {
 		if !d.Allowed && !d.Overflow && d.Reason != strategy.ReasonBlocked {
 			wait = cmp.Or(wait, m.recallForConsume(p, k, cost, balance))
 		}
-		exceeded := d.Reason == strategy.ReasonLimit && part.Limit == 0
+		// A debt that settlements may repay is no reason for a block.
+		mayBeRepaid := balance.Net < 0 && balance.Net+m.reservations.reservedUnits(p, key, m.now) >= 0
+		exceeded := d.Reason == strategy.ReasonLimit && part.Limit == 0 && !mayBeRepaid
 		exceeded = consumeWindows(m, p, k, cost, &d, &balance) || exceeded
 		if exceeded && cost > 0 {
 			m.penalties.blockKey(p, key, &d)

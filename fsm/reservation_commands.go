@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
 	"slices"
@@ -149,10 +150,16 @@ func (e *reservationEngine) resolveParts(parts []stackPart) error {
 	if err := e.m.resolveParts(parts); err != nil {
 		return err
 	}
+	holds := 0
 	for i := range parts {
 		p, key := parts[i].policy, parts[i].key
+		if parts[parts[i].first].estimated > 0 {
+			holds += 1 + len(p.windows)
+		}
 		// Such parts would be tested independently, and could exceed the pool together.
-		sharesPool := func(x stackPart) bool { return x.policy != p && x.policy.budgetID(x.key) == p.budgetID(key) }
+		sharesPool := func(x stackPart) bool {
+			return x.policy != p && bytes.Equal(x.key, key) && p.sharesPool(x.policy, e.m.now)
+		}
 		if slices.ContainsFunc(parts[:i], sharesPool) {
 			return fieldError("parts", fmt.Sprintf("two policies with the pool of %q", p.Name), "one policy of each pool for a key")
 		}
@@ -160,14 +167,12 @@ func (e *reservationEngine) resolveParts(parts []stackPart) error {
 			return fmt.Errorf("policy: %q is a leaky bucket, under which an estimate is %w: mark the part as final", p.Name, ErrUnsupported)
 		}
 	}
-	return e.m.bounds.check(boundReservations, 1)
+	return e.m.bounds.check(boundReservations, max(1, holds))
 }
 
 // store records the reservation of an allowed Reserve, whose parts have been charged.
 func (e *reservationEngine) store(c *Reserve, parts []stackPart) *Reservation {
-	r := &reservation{
-		owner: c.Owner, caller: e.m.bounds.take(boundReservations, 1), nonce: c.Nonce, deadline: min(e.m.now+c.TTL, clock.MaxInstant),
-	}
+	r := &reservation{owner: c.Owner, nonce: c.Nonce, deadline: min(e.m.now+c.TTL, clock.MaxInstant)}
 	for i, p := range c.Parts {
 		r.estimates = append(r.estimates, p.Cost)
 		if p.Final {
@@ -187,6 +192,7 @@ func (e *reservationEngine) store(c *Reserve, parts []stackPart) *Reservation {
 			}
 		}
 	}
+	r.caller = e.m.bounds.take(boundReservations, r.weight())
 	number := e.m.index<<positionBits | uint64(e.m.position)
 	e.reservations.Put(reservationKey(number), r)
 	e.schedule(number, r.deadline)

@@ -108,6 +108,9 @@ type hold struct {
 	refundable bool
 }
 
+// weight returns how much the record counts against its bound. Its memory grows with its holds.
+func (r *reservation) weight() int { return max(1, len(r.holds)) }
+
 // boundOf returns the bound against which the record counts.
 func (r *reservation) boundOf() boundID {
 	if r.state == reservationOpen {
@@ -157,7 +160,7 @@ var reservationTable = tableSpec[reservation]{
 		}
 		return nil
 	},
-	charge: func(_ *Machine, r *reservation) charge { return charge{r.boundOf(), r.caller, 1} },
+	charge: func(_ *Machine, r *reservation) charge { return charge{r.boundOf(), r.caller, r.weight()} },
 	onClockStep: func(r *reservation, before, now clock.Millis) {
 		r.deadline = min(r.deadline+now-before, clock.MaxInstant)
 	},
@@ -321,7 +324,7 @@ func (e *reservationEngine) end(number uint64, r *reservation, state reservation
 		e.countHolds(r, 1)
 		return
 	}
-	e.m.bounds.release(r.boundOf(), r.caller, 1)
+	e.m.bounds.release(r.boundOf(), r.caller, r.weight())
 	r.state, r.estimates, r.holds, r.deadline = state, costs, nil, min(at+ReservationRetention, clock.MaxInstant)
 	caller, due := r.caller, dueReservation{r.deadline, number}
 	hasRoom := e.m.bounds.ownerHasRoom(boundEndedReservations, caller)

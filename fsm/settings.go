@@ -39,7 +39,7 @@ type Settings struct {
 	MaxBudgets        int // per-key records, such as budgets and rate states, over all policies
 	MaxLeases         int // the sum, over all budgets and escrows, of their holders
 	MaxKeyRecords     int // over all policies
-	// MaxReservations bounds the open reservations, each of which takes about 400 bytes for each
+	// MaxReservations bounds the open reservations, which count once, and take about 400 bytes, for each
 	// part. As many ended ones are remembered.
 	MaxReservations int
 	// MaxHolders bounds the holders of one budget in one window, and so the time that an operation on

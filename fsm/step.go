@@ -17,6 +17,7 @@ func (m *Machine) applyClockStep(c Step) Result {
 	for _, t := range tables {
 		t.stepAll(m, before, m.now)
 	}
+	m.reservations.followStretchedMeters(before)
 	m.extendHolds(before, m.now)
 	m.regions.applyClockStep(before)
 	m.outcome.Stepped = true

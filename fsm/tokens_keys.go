@@ -121,7 +121,8 @@ func (e *tokenEngine) adjust(p *policyState, located *locatedKey, c *AdjustKey) 
 		if mutant.Active(mutant.LeasedForgiven) {
 			spent = x.Served
 		}
-		spent -= e.m.reservations.reservedUnits(p, k.key, k.now) // Their settlement gives them back.
+		// Reserved tokens are not forgiven, because their settlement may give them back.
+		spent -= e.m.reservations.reservedIn(countID{table: string(p.meterSketchID(pool)), key: string(k.key), window: x.End})
 		if c.needsReports(x.Counted(spent)) {
 			if wait := e.recallForAdjustment(&k, owners); wait != nil {
 				return 0, wait, nil

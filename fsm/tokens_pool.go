@@ -327,3 +327,18 @@ func (e *tokenEngine) checkPools() error {
 	}
 	return errors.Join(errs...)
 }
+
+// sharesPool reports whether the tokens of two policies count in a common pool at now, which may be
+// the previous pool of either.
+func (p *policyState) sharesPool(other *policyState, now clock.Millis) bool {
+	if p.Kind != policy.Meter || other.Kind != policy.Meter || p.poolPeriod() != other.poolPeriod() {
+		return false
+	}
+	own, others := meteredKey{policy: p, now: now}, meteredKey{policy: other, now: now}
+	for pool := range own.pools {
+		if pool != "" && slices.Contains(slices.Collect(others.pools), pool) {
+			return true
+		}
+	}
+	return false
+}
