@@ -68,12 +68,12 @@ func TestLocks(t *testing.T) {
 		c.renew(first).want(200, "acquired=false")
 
 		// A wait may outlast the timeout for reading a request.
-		heir := c.acquire(waitLock).want(200, "acquired=true")
-		if waited := number(heir, "waited_ms"); waited < 29_000 || waited > 31_000 {
+		successor := c.acquire(waitLock).want(200, "acquired=true")
+		if waited := number(successor, "waited_ms"); waited < 29_000 || waited > 31_000 {
 			t.Errorf("waited_ms is %d, want the TTL of the previous holder", waited)
 		}
 		c.renew(second).want(200, "acquired=false")
-		c.release(heir)
+		c.release(successor)
 
 		// A retry gets the same permits, with their whole TTL.
 		retry := c.with("Idempotency-Key: job-7")
