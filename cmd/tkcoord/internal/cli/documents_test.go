@@ -6,6 +6,7 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 
@@ -14,7 +15,7 @@ import (
 
 // notRun is the number of code blocks that no test runs. Each has a comment above it with the
 // reason. The constant keeps that number from changing by accident.
-const notRun = 26
+const notRun = 25
 
 // Every block of shell, Go and YAML in README.md and docs/ does what the page says.
 func TestDocuments(t *testing.T) {
@@ -33,12 +34,24 @@ func TestDocuments(t *testing.T) {
 		}
 		t.Run(filepath.Base(page), func(t *testing.T) {
 			t.Parallel()
-			follow(t, all)
+			follow(t, withCluster(t, all))
 		})
 	}
 	if skipped != notRun {
 		t.Errorf("%d blocks are not run, want %d", skipped, notRun)
 	}
+}
+
+// withCluster inserts the blocks that start a cluster before the first block that needs one.
+func withCluster(t *testing.T, blocks []block) []block {
+	i := slices.IndexFunc(blocks, func(b block) bool { return b.needsCluster })
+	if i < 0 {
+		return blocks
+	}
+	setup := blocksOf(t, "docs/operations.md")
+	setup = setup[:slices.IndexFunc(setup, func(b block) bool { return b.lang == "go" })]
+	setup[0].long = blocks[i].long
+	return slices.Insert(blocks, i, setup...)
 }
 
 // follow executes the blocks of one page in order. It stops at the first failure, because later

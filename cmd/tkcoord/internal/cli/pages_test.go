@@ -37,6 +37,9 @@ type directives struct {
 	// "halted at INDEX": before the block runs, an entry halts all nodes. From then on, INDEX
 	// stands for that entry's index.
 	halted string
+	// "needs a cluster": before the block runs, the reader follows "A cluster of three" in
+	// docs/operations.md, which starts nodes with TLS on 10.0.0.1 to 10.0.0.3.
+	needsCluster bool
 	// "long": the rest of the page runs only with -long.
 	long bool
 	// "output": the block shows the output of the previous block, where ... matches anything.
@@ -115,6 +118,8 @@ func (b *block) read(t *testing.T, comment string) {
 			b.lost = append(b.lost, rest)
 		case strings.HasPrefix(word, "halted at "):
 			b.halted = strings.TrimPrefix(word, "halted at ")
+		case word == "needs a cluster":
+			b.needsCluster = true
 		case word == "long":
 			b.long = true
 		case word == "output":
