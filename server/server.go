@@ -83,7 +83,7 @@ func (s *Server) listen() error {
 
 func (s *Server) openMetrics() (err error) {
 	n := &s.cfg.Node
-	s.telemetry, err = openTelemetry(context.Background(), s.cfg.OTLP, n.ID, n.Cluster, n.Region, n.Version)
+	s.telemetry, err = openTelemetry(context.Background(), s.cfg.OTLP, n.ID, n.Cluster, n.Site, n.Version)
 	if err != nil {
 		return err
 	}

@@ -25,7 +25,7 @@ type telemetry struct {
 
 // openTelemetry creates the exporters that c selects. They connect when they first have data to
 // send, and retry on their own.
-func openTelemetry(ctx context.Context, c OTLPConfig, node, cluster, region, version string) (*telemetry, error) {
+func openTelemetry(ctx context.Context, c OTLPConfig, node, cluster, site, version string) (*telemetry, error) {
 	t := &telemetry{}
 	if !c.Metrics && !c.Traces {
 		return t, nil
@@ -33,7 +33,7 @@ func openTelemetry(ctx context.Context, c OTLPConfig, node, cluster, region, ver
 	own := resource.NewSchemaless(
 		attribute.String("service.name", "tkcoord"), attribute.String("service.namespace", cluster),
 		attribute.String("service.instance.id", node), attribute.String("service.version", version),
-		attribute.String("tkcoord.region", region),
+		attribute.String("tkcoord.site", site),
 	)
 	env, err := resource.New(ctx, resource.WithFromEnv())
 	if err == nil {

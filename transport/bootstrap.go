@@ -82,9 +82,9 @@ type PrepareRequest struct {
 // A Promise is a node's response to a PrepareRequest. It describes the node, and binds the node
 // unless Refusal is set.
 type Promise struct {
-	ServerID, Cluster, Region string
-	GRPCAddress, RaftAddress  string
-	GossipAddress             string
+	ServerID, Cluster        string
+	GRPCAddress, RaftAddress string
+	GossipAddress            string
 	// Wall is the node's wall clock in Unix ms when it created the Promise.
 	Wall clock.Millis
 	// LogVersion is the newest log format that the node can read.

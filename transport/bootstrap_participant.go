@@ -71,7 +71,7 @@ func (n *Node) PrepareBootstrap(req PrepareRequest) Promise {
 func (n *Node) describeSelf() Promise {
 	g := n.gossip.Load()
 	a := Promise{
-		ServerID: string(n.id), Cluster: n.cfg.Cluster, Region: n.cfg.Region, Wall: n.cfg.Clocks.Wall(),
+		ServerID: string(n.id), Cluster: n.cfg.Cluster, Wall: n.cfg.Clocks.Wall(),
 		LogVersion:  uint32(fsm.NewestFormat),
 		GRPCAddress: n.cfg.GRPCAddress, RaftAddress: n.cfg.RaftAddress, GossipAddress: g.Address(), ClusterID: n.clusterID(),
 		HasParent: n.replica.agent.Load() != nil,

@@ -130,7 +130,7 @@ func TestForgedGossipCannotHideANode(t *testing.T) {
 	c.awaitAddresses()
 	hidden := c.followers(leader)[0]
 	info := hidden.directory.ownInfo()
-	info.Region = "elsewhere"
+	info.Cluster = "elsewhere"
 	for _, n := range c.followers(hidden) {
 		forgeAlive(t, n, hidden, info, func(_ gossip.Peer, shown bool) bool { return !shown })
 	}

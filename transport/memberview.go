@@ -19,7 +19,7 @@ import (
 type MemberStatus struct {
 	ID       string // name of the node
 	ServerID string // name/incarnation, its raft id
-	Region   string
+	Site     string
 	Version  string
 
 	RaftAddress, GRPCAddress, HTTPAddress string
@@ -52,7 +52,7 @@ func (n *Node) Members() []MemberStatus {
 			Voter: s.Suffrage == raft.Voter, Leader: s.ID == leader, Gossip: "unknown", Lag: -1,
 		}
 		if info, ok := n.directory.lookup(s.ID); ok {
-			m.Region, m.Version, m.LogVersion = info.Region, info.Version, info.LogVersion
+			m.Site, m.Version, m.LogVersion = info.Site, info.Version, info.LogVersion
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress = info.RaftAddress, info.GRPCAddress, info.HTTPAddress
 		}
 		if p, ok := n.gossip.Load().Peer(string(s.ID)); ok {

@@ -35,7 +35,7 @@ import (
 type NodeConfig struct {
 	ID      string // node name; must not change across restarts
 	Cluster string // cluster name; nodes with another cluster name are refused
-	Region  string
+	Site    string // label of the node's location, for display only; nodes of one cluster may differ
 	Version string // release of the program, for display only
 
 	DataDir      string
@@ -109,7 +109,7 @@ type NodeConfig struct {
 // the addresses, including those in Gossip.
 func DefaultNodeConfig() NodeConfig {
 	return NodeConfig{
-		Cluster: "tkcoord", Region: "default",
+		Cluster:  "tkcoord",
 		RaftDial: stream.DialTCP, OpenDisk: store.OpenFiles, LogStore: store.WAL,
 		Gossip:    gossip.DefaultConfig(),
 		Heartbeat: time.Second,
@@ -337,7 +337,7 @@ func (n *Node) streamConfig() stream.Config {
 // gossipConfig completes the configuration of gossip with the identity and the state of the node.
 func (n *Node) gossipConfig() (gossip.Config, error) {
 	c := n.cfg.Gossip
-	c.NodeID, c.Cluster, c.Region, c.Version = string(n.id), n.cfg.Cluster, n.cfg.Region, n.cfg.Version
+	c.NodeID, c.Cluster, c.Site, c.Version = string(n.id), n.cfg.Cluster, n.cfg.Site, n.cfg.Version
 	c.RaftAddress, c.GRPCAddress, c.HTTPAddress = n.cfg.RaftAddress, n.cfg.GRPCAddress, n.cfg.HTTPAddress
 	c.LogVersion, c.HasState = uint32(fsm.NewestFormat), n.hadState
 	c.ClusterID = n.storedCluster

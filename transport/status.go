@@ -129,7 +129,7 @@ func (n *Node) adoptClusterIdentity(id string) error {
 
 // NodeStatus is the status of a node, as the node itself reports it.
 type NodeStatus struct {
-	ID, Cluster, Region, Version         string
+	ID, Cluster, Site, Version           string
 	ClusterID                            string // cluster id on disk at startup; "" if there was none
 	RaftState                            string
 	Term, LastTerm                       uint64
@@ -158,7 +158,7 @@ func (n *Node) Status() NodeStatus {
 	id, _ := ident.SplitCluster(n.storedCluster)
 	return NodeStatus{
 		ClusterID: id,
-		ID:        n.cfg.ID, Cluster: n.cfg.Cluster, Region: n.cfg.Region, Version: n.cfg.Version,
+		ID:        n.cfg.ID, Cluster: n.cfg.Cluster, Site: n.cfg.Site, Version: n.cfg.Version,
 		RaftState: n.raft.State().String(), Term: n.raft.CurrentTerm(), LastTerm: lastTerm,
 		LastIndex: n.raft.LastIndex(), CommitIndex: n.raft.CommitIndex(), AppliedIndex: n.raft.AppliedIndex(),
 		Clock: n.clock.Now(), Wall: n.cfg.Clocks.Wall(), ClockValid: initialized && n.caughtUp.Load(),

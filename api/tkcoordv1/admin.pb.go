@@ -650,7 +650,6 @@ type PrepareBootstrapResponse struct {
 	ServerId string `protobuf:"bytes,1,opt,name=server_id,json=serverId,proto3" json:"server_id,omitempty"`
 	// The cluster name with which the node was started.
 	Cluster       string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
-	Region        string `protobuf:"bytes,3,opt,name=region,proto3" json:"region,omitempty"`
 	GrpcAddress   string `protobuf:"bytes,4,opt,name=grpc_address,json=grpcAddress,proto3" json:"grpc_address,omitempty"`
 	RaftAddress   string `protobuf:"bytes,5,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
 	GossipAddress string `protobuf:"bytes,6,opt,name=gossip_address,json=gossipAddress,proto3" json:"gossip_address,omitempty"`
@@ -712,13 +711,6 @@ func (x *PrepareBootstrapResponse) GetServerId() string {
 func (x *PrepareBootstrapResponse) GetCluster() string {
 	if x != nil {
 		return x.Cluster
-	}
-	return ""
-}
-
-func (x *PrepareBootstrapResponse) GetRegion() string {
-	if x != nil {
-		return x.Region
 	}
 	return ""
 }
@@ -970,7 +962,8 @@ type StatusResponse struct {
 	Cluster string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	// The ID that the cluster got when it was bootstrapped. It is empty before the bootstrap.
 	ClusterId string `protobuf:"bytes,3,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Region    string `protobuf:"bytes,4,opt,name=region,proto3" json:"region,omitempty"`
+	// The label of the node's location, from --site. It may be empty.
+	Site string `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
 	// The version of the node's program.
 	Version      string  `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
 	Leader       *Leader `protobuf:"bytes,6,opt,name=leader,proto3" json:"leader,omitempty"`
@@ -1069,9 +1062,9 @@ func (x *StatusResponse) GetClusterId() string {
 	return ""
 }
 
-func (x *StatusResponse) GetRegion() string {
+func (x *StatusResponse) GetSite() string {
 	if x != nil {
-		return x.Region
+		return x.Site
 	}
 	return ""
 }
@@ -1260,15 +1253,16 @@ func (x *StatusResponse) GetLowDisk() *DiskStatus {
 
 // Member describes one node of the cluster.
 type Member struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	NodeId      string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	Region      string                 `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`
-	RaftAddress string                 `protobuf:"bytes,3,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
-	GrpcAddress string                 `protobuf:"bytes,4,opt,name=grpc_address,json=grpcAddress,proto3" json:"grpc_address,omitempty"`
-	HttpAddress string                 `protobuf:"bytes,5,opt,name=http_address,json=httpAddress,proto3" json:"http_address,omitempty"`
-	Version     string                 `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`
-	Voter       bool                   `protobuf:"varint,7,opt,name=voter,proto3" json:"voter,omitempty"`
-	Leader      bool                   `protobuf:"varint,8,opt,name=leader,proto3" json:"leader,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The label of the node's location, from --site. It may be empty.
+	Site        string `protobuf:"bytes,2,opt,name=site,proto3" json:"site,omitempty"`
+	RaftAddress string `protobuf:"bytes,3,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
+	GrpcAddress string `protobuf:"bytes,4,opt,name=grpc_address,json=grpcAddress,proto3" json:"grpc_address,omitempty"`
+	HttpAddress string `protobuf:"bytes,5,opt,name=http_address,json=httpAddress,proto3" json:"http_address,omitempty"`
+	Version     string `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`
+	Voter       bool   `protobuf:"varint,7,opt,name=voter,proto3" json:"voter,omitempty"`
+	Leader      bool   `protobuf:"varint,8,opt,name=leader,proto3" json:"leader,omitempty"`
 	// The node's state in gossip: alive, suspect, dead, left or unknown.
 	Gossip string `protobuf:"bytes,9,opt,name=gossip,proto3" json:"gossip,omitempty"`
 	// The number of log entries by which the node is behind the leader, or -1 if that is unknown.
@@ -1326,9 +1320,9 @@ func (x *Member) GetNodeId() string {
 	return ""
 }
 
-func (x *Member) GetRegion() string {
+func (x *Member) GetSite() string {
 	if x != nil {
-		return x.Region
+		return x.Site
 	}
 	return ""
 }
@@ -5640,11 +5634,10 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1c\n" +
 	"\tinitiator\x18\x02 \x01(\tR\tinitiator\x12%\n" +
 	"\x0ejoin_addresses\x18\x03 \x03(\tR\rjoinAddresses\x12\x18\n" +
-	"\arelease\x18\x04 \x01(\bR\arelease\"\xbd\x03\n" +
+	"\arelease\x18\x04 \x01(\bR\arelease\"\xa5\x03\n" +
 	"\x18PrepareBootstrapResponse\x12\x1b\n" +
 	"\tserver_id\x18\x01 \x01(\tR\bserverId\x12\x18\n" +
-	"\acluster\x18\x02 \x01(\tR\acluster\x12\x16\n" +
-	"\x06region\x18\x03 \x01(\tR\x06region\x12!\n" +
+	"\acluster\x18\x02 \x01(\tR\acluster\x12!\n" +
 	"\fgrpc_address\x18\x04 \x01(\tR\vgrpcAddress\x12!\n" +
 	"\fraft_address\x18\x05 \x01(\tR\vraftAddress\x12%\n" +
 	"\x0egossip_address\x18\x06 \x01(\tR\rgossipAddress\x12\x17\n" +
@@ -5666,13 +5659,13 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x15StageBootstrapRequest\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x18\n" +
 	"\x16StageBootstrapResponse\"\x0f\n" +
-	"\rStatusRequest\"\x83\b\n" +
+	"\rStatusRequest\"\xff\a\n" +
 	"\x0eStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x03 \x01(\tR\tclusterId\x12\x16\n" +
-	"\x06region\x18\x04 \x01(\tR\x06region\x12\x18\n" +
+	"cluster_id\x18\x03 \x01(\tR\tclusterId\x12\x12\n" +
+	"\x04site\x18\x04 \x01(\tR\x04site\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\tR\aversion\x12*\n" +
 	"\x06leader\x18\x06 \x01(\v2\x12.tkcoord.v1.LeaderR\x06leader\x12\x12\n" +
 	"\x04term\x18\a \x01(\x04R\x04term\x12\x1d\n" +
@@ -5703,10 +5696,10 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x12parent_unreachable\x18\x1b \x01(\bR\x11parentUnreachable\x12.\n" +
 	"\x13parent_join_problem\x18\x1c \x01(\tR\x11parentJoinProblem\x12+\n" +
 	"\x11region_applicants\x18\x1d \x03(\tR\x10regionApplicants\x121\n" +
-	"\blow_disk\x18\x1e \x01(\v2\x16.tkcoord.v1.DiskStatusR\alowDisk\"\xae\x03\n" +
+	"\blow_disk\x18\x1e \x01(\v2\x16.tkcoord.v1.DiskStatusR\alowDisk\"\xaa\x03\n" +
 	"\x06Member\x12\x17\n" +
-	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
-	"\x06region\x18\x02 \x01(\tR\x06region\x12!\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
+	"\x04site\x18\x02 \x01(\tR\x04site\x12!\n" +
 	"\fraft_address\x18\x03 \x01(\tR\vraftAddress\x12!\n" +
 	"\fgrpc_address\x18\x04 \x01(\tR\vgrpcAddress\x12!\n" +
 	"\fhttp_address\x18\x05 \x01(\tR\vhttpAddress\x12\x18\n" +

@@ -77,7 +77,7 @@ func serveAtLeaderVia[C, Q, R any](
 func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.StatusResponse, error) {
 	s := a.node.Status()
 	res := &tkcoordv1.StatusResponse{
-		NodeId: s.ID, Cluster: s.Cluster, Region: s.Region, Version: s.Version,
+		NodeId: s.ID, Cluster: s.Cluster, Site: s.Site, Version: s.Version,
 		Leader: wireLeader(a.node), Term: s.Term, RaftState: s.RaftState,
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
 		ClockMs: int64(s.Clock), WallMs: int64(s.Wall), MedianLagMs: int64(s.MedianLag),
@@ -111,7 +111,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 	}
 	for _, m := range a.node.Members() {
 		res.Members = append(res.Members, &tkcoordv1.Member{
-			NodeId: m.ID, Region: m.Region, RaftAddress: m.RaftAddress, GrpcAddress: m.GRPCAddress, HttpAddress: m.HTTPAddress,
+			NodeId: m.ID, Site: m.Site, RaftAddress: m.RaftAddress, GrpcAddress: m.GRPCAddress, HttpAddress: m.HTTPAddress,
 			Version: m.Version, Voter: m.Voter, Leader: m.Leader, Gossip: m.Gossip, Lag: m.Lag,
 			WallOffsetMs: m.WallOffset, Healthy: m.Healthy, LogVersion: m.LogVersion, ServerId: m.ServerID, Replaced: m.Replaced,
 		})

@@ -85,7 +85,7 @@ func (n *Node) PrepareBootstrap(_ context.Context, req *tkcoordv1.PrepareBootstr
 		Release:         req.Release,
 	})
 	res := &tkcoordv1.PrepareBootstrapResponse{
-		ServerId: p.ServerID, Cluster: p.Cluster, Region: p.Region, GrpcAddress: p.GRPCAddress, RaftAddress: p.RaftAddress,
+		ServerId: p.ServerID, Cluster: p.Cluster, GrpcAddress: p.GRPCAddress, RaftAddress: p.RaftAddress,
 		GossipAddress: p.GossipAddress, WallMs: int64(p.Wall), LogVersion: p.LogVersion, Refusal: p.Refusal, ClusterId: p.ClusterID,
 		Members:   p.Members,
 		HasParent: p.HasParent,
@@ -215,7 +215,7 @@ func (p Peers) PrepareBootstrap(ctx context.Context, address string, req transpo
 		return transport.Promise{}, simplifyDialError(err)
 	}
 	a := transport.Promise{
-		ServerID: res.ServerId, Cluster: res.Cluster, Region: res.Region, GRPCAddress: res.GrpcAddress, RaftAddress: res.RaftAddress,
+		ServerID: res.ServerId, Cluster: res.Cluster, GRPCAddress: res.GrpcAddress, RaftAddress: res.RaftAddress,
 		GossipAddress: res.GossipAddress, Wall: clock.Millis(res.WallMs), LogVersion: res.LogVersion, Refusal: res.Refusal,
 		ClusterID: res.ClusterId, Members: res.Members,
 		HasParent: res.HasParent,

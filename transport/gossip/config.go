@@ -18,7 +18,7 @@ type Config struct {
 	// Cluster is the name of the cluster. It also labels every packet, so that two clusters do not
 	// merge when one is given a seed of the other.
 	Cluster string
-	Region  string
+	Site    string // label of the node's location, for display only
 
 	Bind      string // host:port to listen on, with TCP and UDP; port 0 picks a free port
 	Advertise string // host:port at which other nodes reach this one; "" means Bind
@@ -92,7 +92,7 @@ func (c Config) keys() [][]byte {
 // NodeInfo returns what a node with this configuration first publishes about itself.
 func (c Config) NodeInfo() NodeInfo {
 	return NodeInfo{
-		Cluster: c.Cluster, ClusterID: c.ClusterID, Region: c.Region,
+		Cluster: c.Cluster, ClusterID: c.ClusterID, Site: c.Site,
 		RaftAddress: c.RaftAddress, GRPCAddress: c.GRPCAddress, HTTPAddress: c.HTTPAddress,
 		Version: c.Version, LogVersion: c.LogVersion, HasState: c.HasState, Removed: c.Removed,
 	}

@@ -18,7 +18,7 @@ import (
 
 func testGossipConfig(id string, join ...string) Config {
 	c := DefaultConfig()
-	c.NodeID, c.Cluster, c.Region = id, "test", "here"
+	c.NodeID, c.Cluster, c.Site = id, "test", "here"
 	c.Bind, c.Join = "127.0.0.1:0", join
 	c.RaftAddress, c.GRPCAddress, c.HTTPAddress = "raft-"+id, "grpc-"+id, "http-"+id
 	c.Version, c.LogVersion = "v1", 7
@@ -87,7 +87,7 @@ func TestGossipFindsOthers(t *testing.T) {
 	}
 	p, ok := c.Peer("a")
 	want := NodeInfo{
-		Cluster: "test", Region: "here", RaftAddress: "raft-a", GRPCAddress: "grpc-a", HTTPAddress: "http-a", Version: "v1", LogVersion: 7,
+		Cluster: "test", Site: "here", RaftAddress: "raft-a", GRPCAddress: "grpc-a", HTTPAddress: "http-a", Version: "v1", LogVersion: 7,
 	}
 	if !ok || p.NodeInfo != want || p.Address != a.Address() {
 		t.Errorf("c knows of a: %+v", p)
@@ -159,29 +159,27 @@ func TestGossipKeepsTrying(t *testing.T) {
 
 func TestGossipRefusesOtherClusters(t *testing.T) {
 	t.Parallel() // it mostly waits
-	for _, tc := range []struct {
-		name   string
-		change func(*Config)
-		says   string
-	}{
-		{"cluster id", func(c *Config) { c.ClusterID = "theirs" }, "another cluster of the same name"},
-		{"region", func(c *Config) { c.Region = "there" }, "nodes of one cluster share their region"},
-	} {
-		t.Run(tc.name, func(t *testing.T) {
-			cfg := testGossipConfig("a")
-			cfg.ClusterID = "ours"
-			a := startGossip(t, cfg)
-			cfg = testGossipConfig("b", a.Address())
-			tc.change(&cfg)
-			b := startGossip(t, cfg)
-			for _, g := range []testGossip{a, b} {
-				rafttest.PollUntil(t, "both refuse", func() bool { return g.lines.Count("WARN", "node refused", tc.says) > 0 })
-			}
-			if !a.sees("a") || !b.sees("b") {
-				t.Errorf("a sees %v, b %v", a.Members(), b.Members())
-			}
-		})
-	}
+	t.Run("another site of the same cluster", func(t *testing.T) {
+		a := startGossip(t, testGossipConfig("a"))
+		cfg := testGossipConfig("b", a.Address())
+		cfg.Site = "there"
+		b := startGossip(t, cfg)
+		rafttest.PollUntil(t, "both accept", func() bool { return len(a.Members()) == 2 && len(b.Members()) == 2 })
+	})
+	t.Run("cluster id", func(t *testing.T) {
+		cfg := testGossipConfig("a")
+		cfg.ClusterID = "ours"
+		a := startGossip(t, cfg)
+		cfg = testGossipConfig("b", a.Address())
+		cfg.ClusterID = "theirs"
+		b := startGossip(t, cfg)
+		for _, g := range []testGossip{a, b} {
+			rafttest.PollUntil(t, "both refuse", func() bool { return g.lines.Count("WARN", "node refused", "another cluster of the same name") > 0 })
+		}
+		if !a.sees("a") || !b.sees("b") {
+			t.Errorf("a sees %v, b %v", a.Members(), b.Members())
+		}
+	})
 	t.Run("cluster name", func(t *testing.T) {
 		a := startGossip(t, testGossipConfig("a"))
 		cfg := testGossipConfig("b", a.Address())

@@ -15,7 +15,7 @@ import (
 type NodeInfo struct {
 	Cluster   string
 	ClusterID string // cluster identity (see package ident); empty until the node knows it
-	Region    string
+	Site      string // label of the node's location, for display only
 
 	RaftAddress, GRPCAddress, HTTPAddress string
 
@@ -39,8 +39,6 @@ func (n *NodeInfo) CheckPeer(peer NodeInfo) error {
 		return fmt.Errorf("%w: clear the data directory of this node, and it joins as a new server", errNewerGeneration)
 	case peer.ClusterID != n.ClusterID && peer.ClusterID != "" && n.ClusterID != "":
 		return fmt.Errorf("%w: id %s, here %s", errNameConflict, peer.ClusterID, n.ClusterID)
-	case peer.Region != n.Region:
-		return fmt.Errorf("it belongs to region %q, this node to %q: nodes of one cluster share their region", peer.Region, n.Region)
 	}
 	return nil
 }
@@ -64,7 +62,7 @@ var errNodeInfo = errors.New("malformed node metadata")
 
 // strings returns the text fields in the order of the encoding.
 func (n *NodeInfo) strings() []*string {
-	return []*string{&n.Cluster, &n.ClusterID, &n.Region, &n.RaftAddress, &n.GRPCAddress, &n.HTTPAddress, &n.Version}
+	return []*string{&n.Cluster, &n.ClusterID, &n.Site, &n.RaftAddress, &n.GRPCAddress, &n.HTTPAddress, &n.Version}
 }
 
 func (n *NodeInfo) flags() (f byte) {
@@ -105,9 +103,9 @@ func (n *NodeInfo) checkSize() error {
 	if size <= memberlist.MetaMaxSize {
 		return nil
 	}
-	return fmt.Errorf("metadata needs %d bytes and %d fit: cluster has %d, region %d, raft address %d, grpc address %d, "+
+	return fmt.Errorf("metadata needs %d bytes and %d fit: cluster has %d, site %d, raft address %d, grpc address %d, "+
 		"http address %d, version %d",
-		size, memberlist.MetaMaxSize, len(n.Cluster), len(n.Region), len(n.RaftAddress), len(n.GRPCAddress), len(n.HTTPAddress),
+		size, memberlist.MetaMaxSize, len(n.Cluster), len(n.Site), len(n.RaftAddress), len(n.GRPCAddress), len(n.HTTPAddress),
 		len(n.Version))
 }
 

@@ -15,7 +15,7 @@ func drawNodeInfo(t *rapid.T) NodeInfo {
 		return rapid.StringN(0, -1, most).Draw(t, label)
 	}
 	return NodeInfo{
-		Cluster: text("cluster", 60), ClusterID: text("cluster id", maxClusterID), Region: text("region", 40),
+		Cluster: text("cluster", 60), ClusterID: text("cluster id", maxClusterID), Site: text("site", 40),
 		RaftAddress: text("raft", 60), GRPCAddress: text("grpc", 60), HTTPAddress: text("http", 60), Version: text("version", 40),
 		LogVersion: rapid.Uint32().Draw(t, "log version"),
 		HasState:   rapid.Bool().Draw(t, "state"), Removed: rapid.Bool().Draw(t, "removed"),

@@ -23,7 +23,7 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 	state := c.fake.Machine()
 	budgets, edges := state.Sizes()
 	res := &tkcoordv1.StatusResponse{
-		NodeId: n.id, Cluster: "demo", ClusterId: state.ClusterID(), Region: "eu-1", Version: "v0.1.0", Term: 3, RaftState: "Follower",
+		NodeId: n.id, Cluster: "demo", ClusterId: state.ClusterID(), Site: "eu-1", Version: "v0.1.0", Term: 3, RaftState: "Follower",
 		LastIndex: state.Index(), CommitIndex: state.Index(), AppliedIndex: state.Index(),
 		ClockMs: int64(state.Now()), WallMs: int64(c.now) + 12,
 		PolicyVersion: state.PolicyVersion(), Elections: 1, Edges: int64(edges), Budgets: int64(budgets),
@@ -45,7 +45,7 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 			lag = int64(i)
 		}
 		res.Members = append(res.Members, &tkcoordv1.Member{
-			NodeId: m.id, Region: "eu-1", RaftAddress: "10.0.0.1:7701", GrpcAddress: m.addr, HttpAddress: "10.0.0.1:7703",
+			NodeId: m.id, Site: "eu-1", RaftAddress: "10.0.0.1:7701", GrpcAddress: m.addr, HttpAddress: "10.0.0.1:7703",
 			Version: "v0.1.0",
 			Voter:   i < 3, Leader: i == c.leader, Gossip: "alive", Lag: lag, WallOffsetMs: 12, Healthy: true,
 			LogVersion: uint32(fsm.NewestFormat),
@@ -54,7 +54,7 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 	}
 	if c.twice != "" { // its disk was replaced, and the new server does not vote yet
 		res.Members = append(res.Members, &tkcoordv1.Member{
-			NodeId: c.twice, ServerId: c.twice + "/0", Region: "eu-1", Voter: true, Replaced: true, Gossip: "left", Lag: -1,
+			NodeId: c.twice, ServerId: c.twice + "/0", Site: "eu-1", Voter: true, Replaced: true, Gossip: "left", Lag: -1,
 		})
 	}
 	return res, nil

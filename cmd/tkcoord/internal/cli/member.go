@@ -70,7 +70,7 @@ type membersReport struct {
 type memberAddresses struct {
 	NodeID      string `json:"node_id"`
 	ServerID    string `json:"server_id"`
-	Region      string `json:"region"`
+	Site        string `json:"site"`
 	Role        string `json:"role"`
 	RaftAddress string `json:"raft_address"`
 	GRPCAddress string `json:"grpc_address"`
@@ -86,7 +86,7 @@ func writeMembers(w io.Writer, format string, members []*tkcoordv1.Member) error
 	t.row("NODE", "SERVER", "ROLE", "GRPC", "RAFT", "HTTP") // fits into 80 columns
 	for _, m := range members {
 		r.Members = append(r.Members, memberAddresses{
-			m.NodeId, m.ServerId, m.Region, memberRole(m), m.RaftAddress, m.GrpcAddress, m.HttpAddress, m.Gossip, m.Version, m.LogVersion,
+			m.NodeId, m.ServerId, m.Site, memberRole(m), m.RaftAddress, m.GrpcAddress, m.HttpAddress, m.Gossip, m.Version, m.LogVersion,
 		})
 		t.row(m.NodeId, m.ServerId, memberRole(m), m.GrpcAddress, m.RaftAddress, m.HttpAddress)
 	}

@@ -24,21 +24,24 @@ type parentOptions struct {
 
 func (o *parentOptions) register(f *pflag.FlagSet) {
 	f.StringSliceVar(&o.addresses, "parent", nil, "gRPC `addresses` of the parent cluster; this cluster becomes its region, "+
-		"named by --cluster, after 'tkcoord region add' is run there. Set it on all nodes; see docs/regions.md")
+		"named by --cluster, after 'tkcoord region add' is run there. Set it on all nodes; the port may be left out; see docs/regions.md")
 	f.StringVar(&o.ca, "parent-ca", "",
 		"`file` with the CA certificates for verifying the parent; the default is --tls-ca")
 	f.StringVar(&o.tokenFile, "parent-token-file", "", "`file` with this region's token, for a parent that has no TLS of its own")
 }
 
-// validateParent reports the parent settings that are invalid or conflict with other settings.
+// validateParent reports the parent settings that are invalid or conflict with other settings. It
+// adds the default port to addresses that have none.
 func (o *serveOptions) validateParent() error {
 	p, secure := &o.parent, o.tls != pki.Files{}
 	var errs []error
-	for _, a := range p.addresses {
-		host, port, err := net.SplitHostPort(a)
+	for i, given := range p.addresses {
+		a, err := fullAddress(given)
+		host, _, _ := net.SplitHostPort(a)
+		p.addresses[i] = a
 		switch {
-		case err != nil || host == "" || port == "":
-			errs = append(errs, fmt.Errorf("--parent: got %q, want HOST:PORT, the --grpc of a node of the parent", a))
+		case err != nil:
+			errs = append(errs, fmt.Errorf("--parent: %w, the --grpc of a node of the parent", err))
 		case a == o.grpc:
 			errs = append(errs, fmt.Errorf("--parent: %s is this node itself", a))
 		case host != "localhost" && !net.ParseIP(host).IsLoopback() && !secure && !o.insecure:

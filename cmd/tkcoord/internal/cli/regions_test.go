@@ -374,7 +374,8 @@ func cutOff(t *testing.T, eu, paris *realCluster) {
 func TestParentSettings(t *testing.T) {
 	for args, want := range map[string]string{
 		"serve --parent 127.0.0.1:1":                  "a name of its own",
-		"serve --cluster eu --parent root":            "HOST:PORT",
+		"serve --cluster eu --parent http://root":     "HOST:PORT",
+		"serve --cluster eu --parent root":            "root:7700 is on another machine",
 		"serve --cluster eu --parent 127.0.0.1:7700":  "this node itself",
 		"serve --cluster eu --parent 10.0.0.1:7700":   "on another machine",
 		"serve --cluster eu --parent-token-file file": "need --parent",

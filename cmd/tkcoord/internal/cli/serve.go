@@ -30,26 +30,26 @@ import (
 
 // serveOptions are the settings of one node.
 type serveOptions struct {
-	nodeID, cluster, region, data string
-	grpc, raft, gossip, http      string
-	advertise                     string
-	join                          []string
-	tls                           pki.Files
-	denyList                      string
-	insecure                      bool
-	gossipKey                     string
-	logLevel, logFormat           string
-	profiles                      bool
-	services                      serviceOptions
-	access                        accessOptions
-	parent                        parentOptions
-	api                           server.APIConfig
-	envoy                         envoyOptions
-	bounds                        nodeBoundOptions
-	maxQueueDelay                 time.Duration
-	otlp                          string
-	tuning                        transport.NodeConfig
-	contract                      contractAddress
+	nodeID, cluster, site, data string
+	grpc, raft, gossip, http    string
+	advertise                   string
+	join                        []string
+	tls                         pki.Files
+	denyList                    string
+	insecure                    bool
+	gossipKey                   string
+	logLevel, logFormat         string
+	profiles                    bool
+	services                    serviceOptions
+	access                      accessOptions
+	parent                      parentOptions
+	api                         server.APIConfig
+	envoy                       envoyOptions
+	bounds                      nodeBoundOptions
+	maxQueueDelay               time.Duration
+	otlp                        string
+	tuning                      transport.NodeConfig
+	contract                    contractAddress
 	// aliasNotice explains how --host and --port were interpreted. It is empty if neither was
 	// given.
 	aliasNotice    string
@@ -58,12 +58,16 @@ type serveOptions struct {
 	faultOptions
 }
 
+// errRegionFlag is the error for --region, which operators expect to make a region.
+var errRegionFlag = errors.New("there is no such setting: to make this cluster a region, give --cluster NAME and --parent ADDRESSES; " +
+	"to label the location of this node, give --site")
+
 func defaultServeOptions() serveOptions {
 	host, _ := os.Hostname() // on error, --node-id is required
 	host, _, _ = strings.Cut(strings.ToLower(host), ".")
 	n := transport.DefaultNodeConfig()
 	return serveOptions{
-		nodeID: host, cluster: n.Cluster, region: n.Region, data: "tkcoord-data",
+		nodeID: host, cluster: n.Cluster, data: "tkcoord-data",
 		grpc: "127.0.0.1:7700", raft: "127.0.0.1:7701", gossip: "127.0.0.1:7702", http: "127.0.0.1:7703",
 		logLevel: "info", logFormat: "text", services: defaultServiceOptions(), access: accessOptions{roles: rolesEnforce},
 		bounds: nodeBoundOptions{server.DefaultConfig().Limits},
@@ -74,7 +78,9 @@ func defaultServeOptions() serveOptions {
 func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.nodeID, "node-id", o.nodeID, "`name` of this node, unique in the cluster and the same at every start")
 	f.StringVar(&o.cluster, "cluster", o.cluster, "`name` of the cluster; nodes of another one are refused")
-	f.StringVar(&o.region, "region", o.region, "`name` of this node's location, for display only; see --parent for regions")
+	f.StringVar(&o.site, "site", "", "`label` of this node's location, such as a zone, which status and telemetry show; it has no other effect")
+	f.Var(rejectedFlag{errRegionFlag}, "region", "")
+	f.Lookup("region").NoOptDefVal, f.Lookup("region").Hidden = "true", true
 	f.StringVar(&o.data, "data", o.data, "`directory` of this node's log and snapshots")
 	f.StringVar((*string)(&o.tuning.LogStore), "log-store", string(o.tuning.LogStore),
 		"`store` for the log of a new data directory: wal or boltdb; an existing log stays in its store")
@@ -143,7 +149,7 @@ func (o *serveOptions) validate() error {
 	const label = "1 to 63 lower-case letters, digits and inner hyphens"
 	want(isValidName(o.nodeID), "node-id", fmt.Sprintf("%q", o.nodeID), label)
 	want(isValidName(o.cluster), "cluster", fmt.Sprintf("%q", o.cluster), label)
-	want(isValidName(o.region), "region", fmt.Sprintf("%q", o.region), label)
+	want(o.site == "" || isValidName(o.site), "site", fmt.Sprintf("%q", o.site), label)
 	want(o.data != "", "data", `""`, "a directory")
 	key, err := base64.StdEncoding.DecodeString(o.gossipKey)
 	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
@@ -346,7 +352,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 // that the settings name.
 func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 	n := o.tuning
-	n.ID, n.Cluster, n.Region, n.Version, n.DataDir = o.nodeID, o.cluster, o.region, buildVersion(), o.data
+	n.ID, n.Cluster, n.Site, n.Version, n.DataDir = o.nodeID, o.cluster, o.site, buildVersion(), o.data
 	n.Log = log
 	n.Gossip.Bind, n.Gossip.Join = o.gossip, o.join
 	if net.ParseIP(o.advertise) != nil { // For a host name, gossip determines its own address.

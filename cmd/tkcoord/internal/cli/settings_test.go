@@ -79,9 +79,10 @@ func TestSettingsRefused(t *testing.T) {
 		{"no such file", "--config /none", []string{"open /none: no such file"}},
 		{"a list for a file", "--config " + fileOf(t, "list.yaml", "- a\n- b\n"), []string{"list.yaml:1: want a mapping"}},
 		{"no YAML", "--config " + fileOf(t, "no.yaml", "a: [\n"), []string{"no.yaml: yaml:"}},
-		{"values", "--node-id A --cluster x.y --region _ --data= --heartbeat 1ms " +
+		{"region", "--region eu", []string{"--region: there is no such setting", "--parent", "--site"}},
+		{"values", "--node-id A --cluster x.y --site _ --data= --heartbeat 1ms " +
 			"--batch-commands 0 --log-level loud --log-format xml --gossip-key nokey --digest-every 1ms --grpc nowhere", []string{
-			`--node-id: got "A", want 1 to 63`, `--cluster: got "x.y"`, `--region: got "_"`, `--data: got ""`,
+			`--node-id: got "A", want 1 to 63`, `--cluster: got "x.y"`, `--site: got "_"`, `--data: got ""`,
 			`--heartbeat: got 1ms`, `--batch-commands: got 0`, `--log-level: got loud`,
 			`--log-format: got xml`,
 			`--gossip-key: other users of this machine can read command lines: put the secret into a file and give ` +

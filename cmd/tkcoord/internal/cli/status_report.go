@@ -45,7 +45,7 @@ type leaderReport struct {
 
 type memberReport struct {
 	NodeID       string `json:"node_id"`
-	Region       string `json:"region"`
+	Site         string `json:"site"`
 	Role         string `json:"role"` // leader, voter, non-voter or replaced
 	RaftAddress  string `json:"raft_address"`
 	GRPCAddress  string `json:"grpc_address"`
@@ -113,7 +113,7 @@ func newStatusReport(results []statusResult) *statusReport {
 
 func newMemberReport(m *tkcoordv1.Member, results []statusResult) memberReport {
 	r := memberReport{
-		NodeID: m.NodeId, Region: m.Region, Role: memberRole(m), RaftAddress: m.RaftAddress, GRPCAddress: m.GrpcAddress,
+		NodeID: m.NodeId, Site: m.Site, Role: memberRole(m), RaftAddress: m.RaftAddress, GRPCAddress: m.GrpcAddress,
 		HTTPAddress: m.HttpAddress, Version: m.Version, LogVersion: m.LogVersion, Gossip: m.Gossip, Healthy: m.Healthy,
 		WallOffsetMs: m.WallOffsetMs,
 	}

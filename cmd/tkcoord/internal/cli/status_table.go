@@ -69,7 +69,7 @@ func (r *statusReport) clockText() string {
 // printed in full above the table, and -o json has every number.
 func (r *statusReport) membersTable() *table {
 	var t table
-	t.row("NODE", "ROLE", "STATE", "ADDRESS", "APPLIED", "LAG", "CLOCK", "REGION", "VERSION")
+	t.row("NODE", "ROLE", "STATE", "ADDRESS", "APPLIED", "LAG", "CLOCK", "SITE", "VERSION")
 	for _, m := range r.Members {
 		applied, wall := "", ""
 		if n := m.Node; n != nil {
@@ -78,7 +78,7 @@ func (r *statusReport) membersTable() *table {
 		if m.Node != nil && r.ClusterID != "" { // an uninitialized cluster has no clock
 			wall = formatDuration(m.WallOffsetMs)
 		}
-		t.row(m.NodeID, m.Role, m.state(), m.GRPCAddress, applied, formatLag(m.Lag), wall, m.Region, shortVersion(m.Version))
+		t.row(m.NodeID, m.Role, m.state(), m.GRPCAddress, applied, formatLag(m.Lag), wall, m.Site, shortVersion(m.Version))
 	}
 	return &t
 }
