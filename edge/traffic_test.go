@@ -7,7 +7,11 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc/codes"
+
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 )
 
 // An edge's admission and denial counts reach the cluster exactly once, even if an exchange fails
@@ -15,7 +19,7 @@ import (
 func TestTrafficIsReportedOnce(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		var admitted, denied atomic.Int64
-		var failing atomic.Bool
+		var failing, endSession atomic.Bool
 		e := b.edge()
 		e.mu.Lock()
 		e.noTraffic = false // Report traffic, as an edge with its own connections does.
@@ -23,6 +27,9 @@ func TestTrafficIsReportedOnce(t *testing.T) {
 		e.exchange = func(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 			if failing.Load() {
 				return nil, errDown
+			}
+			if endSession.Swap(false) {
+				return nil, wire.Error(codes.Aborted, "the session has ended", reason.SessionEnded, nil)
 			}
 			res, err := exchange(ctx, req)
 			if err != nil {
@@ -50,9 +57,7 @@ func TestTrafficIsReportedOnce(t *testing.T) {
 				wantDenied++
 			}
 			if i == 450 {
-				e.mu.Lock()
-				e.startOver()
-				e.mu.Unlock()
+				endSession.Store(true)
 			}
 			time.Sleep(20 * time.Millisecond)
 		}
