@@ -111,10 +111,17 @@ func (s observedStream) RecvMsg(m any) error {
 	return s.received()
 }
 
-// openPatientEdge returns an edge whose callers outwait any election.
+// openPatientEdge returns a strict edge whose callers outwait any election.
 func openPatientEdge(t *testing.T, cluster *servertest.Cluster, opts ...grpc.DialOption) *edge.Edge {
 	cfg := cluster.EdgeConfig()
 	cfg.UnavailableAfter, cfg.DialOptions = 25*time.Second, append(cfg.DialOptions, opts...)
+	return openStrictEdge(t, cfg)
+}
+
+// openStrictEdge returns an edge that leases nothing. It sends every request on the stream, so the
+// cluster's counts are exact at any time.
+func openStrictEdge(t *testing.T, cfg edge.Config) *edge.Edge {
+	cfg.NoLeases = true
 	e, err := edge.Open(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -212,7 +219,7 @@ func TestStreamOutlivesDrainingNodes(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cluster := servertest.NewCluster(t, streamPolicies, servertest.WithNodes(3))
-		stop := streamLoad(t, cluster.NewEdge())
+		stop := streamLoad(t, openStrictEdge(t, cluster.EdgeConfig()))
 		for range 3 {
 			time.Sleep(time.Second)
 			leader, start := cluster.Leader(), time.Now()
