@@ -91,6 +91,9 @@ const (
 const (
 	// PolicyVersion means that the policies are not at the version that the request expects.
 	PolicyVersion = "POLICY_VERSION"
+	// ForgetsUsage means that a change of policies would forget usage or key records, and that the request
+	// does not accept that.
+	ForgetsUsage = "FORGETS_USAGE"
 	// ClusterVersion means that the cluster version, or a voter's version, does not allow the request.
 	ClusterVersion = "CLUSTER_VERSION"
 	// TransferFailed means that a leadership transfer did not complete.

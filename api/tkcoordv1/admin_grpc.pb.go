@@ -23,6 +23,7 @@ const (
 	Admin_Bootstrap_FullMethodName           = "/tkcoord.v1.Admin/Bootstrap"
 	Admin_GetPolicies_FullMethodName         = "/tkcoord.v1.Admin/GetPolicies"
 	Admin_ApplyPolicies_FullMethodName       = "/tkcoord.v1.Admin/ApplyPolicies"
+	Admin_PlanPolicies_FullMethodName        = "/tkcoord.v1.Admin/PlanPolicies"
 	Admin_GetShares_FullMethodName           = "/tkcoord.v1.Admin/GetShares"
 	Admin_GetOccupancy_FullMethodName        = "/tkcoord.v1.Admin/GetOccupancy"
 	Admin_SaveSnapshot_FullMethodName        = "/tkcoord.v1.Admin/SaveSnapshot"
@@ -57,6 +58,9 @@ type AdminClient interface {
 	// ApplyPolicies atomically adds, replaces and deletes policies. It fails with FAILED_PRECONDITION
 	// if the policies are not at the version that the request expects.
 	ApplyPolicies(ctx context.Context, in *ApplyPoliciesRequest, opts ...grpc.CallOption) (*ApplyPoliciesResponse, error)
+	// PlanPolicies reports the usage and the key records that a change of policies would forget or
+	// restore, and changes nothing. The read is linearizable.
+	PlanPolicies(ctx context.Context, in *PlanPoliciesRequest, opts ...grpc.CallOption) (*PlanPoliciesResponse, error)
 	// GetShares reports how the tenants of a fair policy share its budget. The read is linearizable.
 	// It fails with NOT_FOUND if there is no such policy.
 	GetShares(ctx context.Context, in *GetSharesRequest, opts ...grpc.CallOption) (*GetSharesResponse, error)
@@ -137,6 +141,16 @@ func (c *adminClient) ApplyPolicies(ctx context.Context, in *ApplyPoliciesReques
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ApplyPoliciesResponse)
 	err := c.cc.Invoke(ctx, Admin_ApplyPolicies_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) PlanPolicies(ctx context.Context, in *PlanPoliciesRequest, opts ...grpc.CallOption) (*PlanPoliciesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PlanPoliciesResponse)
+	err := c.cc.Invoke(ctx, Admin_PlanPolicies_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -292,6 +306,9 @@ type AdminServer interface {
 	// ApplyPolicies atomically adds, replaces and deletes policies. It fails with FAILED_PRECONDITION
 	// if the policies are not at the version that the request expects.
 	ApplyPolicies(context.Context, *ApplyPoliciesRequest) (*ApplyPoliciesResponse, error)
+	// PlanPolicies reports the usage and the key records that a change of policies would forget or
+	// restore, and changes nothing. The read is linearizable.
+	PlanPolicies(context.Context, *PlanPoliciesRequest) (*PlanPoliciesResponse, error)
 	// GetShares reports how the tenants of a fair policy share its budget. The read is linearizable.
 	// It fails with NOT_FOUND if there is no such policy.
 	GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error)
@@ -349,6 +366,9 @@ func (UnimplementedAdminServer) GetPolicies(context.Context, *GetPoliciesRequest
 }
 func (UnimplementedAdminServer) ApplyPolicies(context.Context, *ApplyPoliciesRequest) (*ApplyPoliciesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ApplyPolicies not implemented")
+}
+func (UnimplementedAdminServer) PlanPolicies(context.Context, *PlanPoliciesRequest) (*PlanPoliciesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method PlanPolicies not implemented")
 }
 func (UnimplementedAdminServer) GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetShares not implemented")
@@ -475,6 +495,24 @@ func _Admin_ApplyPolicies_Handler(srv interface{}, ctx context.Context, dec func
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServer).ApplyPolicies(ctx, req.(*ApplyPoliciesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_PlanPolicies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PlanPoliciesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).PlanPolicies(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_PlanPolicies_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).PlanPolicies(ctx, req.(*PlanPoliciesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -710,6 +748,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ApplyPolicies",
 			Handler:    _Admin_ApplyPolicies_Handler,
+		},
+		{
+			MethodName: "PlanPolicies",
+			Handler:    _Admin_PlanPolicies_Handler,
 		},
 		{
 			MethodName: "GetShares",

@@ -9,6 +9,8 @@ import (
 	"io/fs"
 	"os"
 	"strings"
+
+	"github.com/spf13/cobra"
 )
 
 // errNotConfirmed is returned when the user did not confirm a change.
@@ -29,10 +31,26 @@ func (a *cli) isInteractive() bool {
 	return err != nil || !os.SameFile(info, null)
 }
 
-// confirm prints a prompt to stderr, where it does not mix with the command's output, and reads one
-// line from stdin. It returns errNotConfirmed for anything other than "y" or "yes", including end
-// of input.
-func (a *cli) confirm(ctx context.Context, format string, args ...any) error {
+// registerYes defines the flag that answers the question of confirm.
+func registerYes(cmd *cobra.Command, yes *bool) {
+	cmd.Flags().BoolVarP(yes, "yes", "y", false, "do not ask for confirmation; required without a terminal")
+}
+
+// confirm returns nil if a destructive command may proceed. Every such command must call it before it
+// changes anything. yes is the value of --yes, which skips the question.
+//
+// confirm prints the question to stderr, where it does not mix with the command's output, and reads
+// one line from the terminal. It returns errNotConfirmed for anything other than "y" or "yes",
+// including end of input. Without a terminal it reads nothing and returns errNotConfirmed, so that the
+// input of a script is never taken for an answer.
+func (a *cli) confirm(ctx context.Context, yes bool, format string, args ...any) error {
+	if yes {
+		return nil
+	}
+	if !a.isInteractive() {
+		fmt.Fprintf(a.stderr, format+"\n", args...)
+		return hint(errNotConfirmed, "there is no terminal to ask on: add --yes")
+	}
 	fmt.Fprintf(a.stderr, format+" [y/N] ", args...)
 	line, err := runInterruptible(ctx, func() (string, error) { return bufio.NewReader(a.stdin).ReadString('\n') })
 	if errors.Is(err, errInterrupted) {

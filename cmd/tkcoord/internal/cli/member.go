@@ -131,15 +131,12 @@ func (a *cli) removeMember(ctx context.Context, c *client, node string, yes bool
 		}
 		prompt, err := removalText(s.Members, node)
 		if err == nil {
-			err = a.confirm(ctx, "%s Remove it?", prompt)
+			err = a.confirm(ctx, yes, "%s Remove it?", prompt)
 		}
 		if errors.Is(err, errNoMember) {
 			// The user may be repeating a removal. The cluster decides whether the node was ever a
 			// member.
 			err = nil
-		}
-		if errors.Is(err, errNotConfirmed) {
-			return hint(err, "--yes skips the confirmation")
 		}
 		if err != nil {
 			return err

@@ -15,7 +15,7 @@ import (
 
 func newPolicyApplyCommand(a *cli) *cobra.Command {
 	var flags planFlags
-	var yes bool
+	var consent consentFlags
 	cmd := &cobra.Command{
 		Use:   "apply -f FILE",
 		Short: "Apply the policies of a file to a cluster",
@@ -41,7 +41,7 @@ version 2, or with --strict, they are errors, and nothing is applied.`,
 		Args:              refuseFileArgs,
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if slices.Contains(flags.files, stdinPath) && !yes && a.isInteractive() {
+			if slices.Contains(flags.files, stdinPath) && !consent.yes && a.isInteractive() {
 				return usagef("-f - reads stdin, so the command cannot ask for confirmation: add --yes")
 			}
 			c, err := a.connect(cmd)
@@ -53,22 +53,19 @@ version 2, or with --strict, they are errors, and nothing is applied.`,
 			if err != nil {
 				return err
 			}
-			return a.applyPlan(cmd.Context(), c, p, yes)
+			return a.applyPlan(cmd.Context(), c, p, consent)
 		},
 	}
 	flags.register(cmd)
-	registerYes(cmd, &yes)
+	consent.register(cmd)
 	return cmd
 }
 
-func registerYes(cmd *cobra.Command, yes *bool) {
-	cmd.Flags().BoolVarP(yes, "yes", "y", false, "do not ask for confirmation")
-}
-
-// applyPlan prints a plan and applies it. If stdin is a terminal and yes is false, it first asks
-// for confirmation.
-func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, yes bool) error {
-	needsConfirmation := !yes && p.hasChanges() && a.isInteractive()
+// applyPlan prints a plan and applies it. Unless --yes is given, it first asks for confirmation. Without
+// a terminal, only a destructive plan needs one.
+func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, consent consentFlags) error {
+	p.forgetUsage = consent.forgetUsage
+	needsConfirmation := !consent.yes && p.hasChanges() && (a.isInteractive() || p.isDestructive())
 	quiet := a.opts.output == formatJSON
 	if !quiet {
 		if err := p.write(a.stdout); err != nil {
@@ -80,7 +77,7 @@ func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, yes bool) error
 		}
 	}
 	if needsConfirmation {
-		if err := a.confirm(ctx, "Apply this?"); err != nil {
+		if err := a.confirm(ctx, consent.yes, "Apply this?"); err != nil {
 			return err
 		}
 	}
@@ -122,7 +119,7 @@ func (p *plan) send(ctx context.Context, c *client) error {
 func (p *plan) request() *tkcoordv1.ApplyPoliciesRequest {
 	// NB: the version is 0 before the first policy exists, and an ExpectVersion of 0 matches any
 	// version.
-	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: p.Version, Local: p.Local}
+	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: p.Version, Local: p.Local, ForgetUsage: p.forgetUsage}
 	for _, c := range p.Changes {
 		switch c.Kind {
 		case policy.Add, policy.Update:

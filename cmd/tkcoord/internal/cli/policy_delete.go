@@ -11,7 +11,7 @@ import (
 )
 
 func newPolicyDeleteCommand(a *cli) *cobra.Command {
-	var yes bool
+	var consent consentFlags
 	cmd := &cobra.Command{
 		Use:   "delete NAME...",
 		Short: "Delete policies",
@@ -33,10 +33,10 @@ The plan is shown first. On a terminal, the command asks for confirmation unless
 			if err != nil {
 				return err
 			}
-			return a.applyPlan(cmd.Context(), c, p, yes)
+			return a.applyPlan(cmd.Context(), c, p, consent)
 		},
 	}
-	registerYes(cmd, &yes)
+	consent.register(cmd)
 	return cmd
 }
 

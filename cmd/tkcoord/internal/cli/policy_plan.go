@@ -100,6 +100,8 @@ type plan struct {
 
 	inRegion bool                               // the cluster is a region, or is about to join a parent
 	current  map[string]*tkcoordv1.PolicyStatus // the policies in force, by name
+
+	forgetUsage bool // the user has given --forget-usage
 }
 
 // plan reads the policy files and compares them with the cluster.

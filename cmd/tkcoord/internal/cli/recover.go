@@ -138,14 +138,7 @@ func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, stopBefor
 
 // confirmRecovery asks the user to confirm the recovery, unless --yes was given.
 func (a *cli) confirmRecovery(ctx context.Context, r *recoveryPlan, prompt string) error {
-	if r.yes {
-		return nil
-	}
-	err := a.confirm(ctx, "%s", prompt)
-	if errors.Is(err, errNotConfirmed) {
-		return hint(err, "--yes skips the confirmation")
-	}
-	return err
+	return a.confirm(ctx, r.yes, "%s", prompt)
 }
 
 // explainRecoveryError adds advice to an error from opening a data directory for recovery.

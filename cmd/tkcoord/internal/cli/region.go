@@ -146,9 +146,6 @@ func (a *cli) confirmDestroyed(name string, yes bool) regionPreflight {
 			return err
 		}
 		fmt.Fprint(a.stderr, destroyRiskText(region, policies, now.Parent == nil))
-		if !yes && !a.isInteractive() {
-			return hint(errNotConfirmed, "there is no terminal to ask on: add --yes if no node of region %s will ever run again", name)
-		}
 		return a.confirmRegionChange(yes, "Are you sure that no node of region "+name+" will ever run again?")(ctx, c, now)
 	}
 }
@@ -229,13 +226,7 @@ nodes have no --parent, it becomes a root.`,
 // yes is set.
 func (a *cli) confirmRegionChange(yes bool, prompt string) regionPreflight {
 	return func(ctx context.Context, _ *client, now *tkcoordv1.RegionsGetResponse) error {
-		if yes {
-			return nil
-		}
-		if err := a.confirm(ctx, "This is cluster %s.\n%s", now.Cluster, prompt); err != nil {
-			return hint(err, "--yes skips the confirmation")
-		}
-		return nil
+		return a.confirm(ctx, yes, "This is cluster %s.\n%s", now.Cluster, prompt)
 	}
 }
 
