@@ -21,7 +21,12 @@ import (
 func (k *Key) Check(ctx context.Context, n int64) (Decision, error) {
 	at := k.edge.now()
 	if k.spend(at, max(n, 1)) {
-		return k.localDecision(at), nil
+		if k.edge.onDecision == nil {
+			return k.localDecision(at), nil
+		}
+		d := k.localDecision(at)
+		k.emitCheck(at, n, d)
+		return d, nil
 	}
 	return k.limiter.check(ctx, k.name, n)
 }

@@ -140,6 +140,15 @@ type Config struct {
 	// Monotonic. It runs synchronously in the call that admits the request, such as Allow, CheckAll
 	// or Debit, and may be called concurrently.
 	OnAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
+	// OnDecision, if not nil, is called once for each request that a limiter, meter, guard or
+	// semaphore has allowed, denied or failed, wherever it was decided, and for each settlement. Peek
+	// is not reported, and neither is a call whose list of parts or options is invalid. Package
+	// decisionlog has a function for OnDecision that records traffic for a replay.
+	//
+	// OnDecision runs synchronously in the caller's goroutine, after the decision and with no lock
+	// held, so it must be fast and safe for concurrent use. It cannot change the decision. If it
+	// panics, the edge recovers, logs the first such panic, and returns the decision as usual.
+	OnDecision func(Event)
 	// Logger receives messages about an unreachable cluster, ended sessions and errors. The
 	// default is slog.Default().
 	Logger *slog.Logger

@@ -46,6 +46,8 @@
 //     is a lock.
 //   - [Axes] combine a guard, a rate limit and a cost limit in one decision.
 //   - [Keys] gives one key a plan or a limit of its own, and resets, tops up or blocks it.
+//   - [Config.OnDecision] observes every decision. Package decisionlog uses it to record traffic, against
+//     which "tkcoord policy plan --replay" tests a change of the policies.
 //
 // The packages edgehttp and edgegrpc provide middleware. To test a service against its real
 // policies, use [github.com/tkcoord/tkcoord/server/servertest].
@@ -81,7 +83,7 @@ package edge
 //
 //  1. Admission: edge.go, limiter.go and key.go hold the fast path. check.go and stack.go decide a
 //     request that finds no credits, from the cache in denial.go or by a strict check in strict.go.
-//     keychange.go makes the edge distrust that cache when a key changes.
+//     keychange.go makes the edge distrust that cache when a key changes. event.go reports decisions.
 //  2. The exchange loop: queue.go passes keys to loop.go, request.go builds a request, validate.go
 //     validates the response, and response.go applies it.
 //  3. Lease management: earn.go, size.go and batch.go choose how many credits to request. review.go

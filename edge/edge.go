@@ -27,8 +27,12 @@ type Edge struct {
 	// onAdmit, if not nil, is called for each admission from leased credits. It is a copy of
 	// Config.OnAdmit.
 	onAdmit func(policy, key string, n int64, window escrow.Window, at clock.Nanos)
-	cfg     Config
-	log     *slog.Logger
+	// onDecision is a copy of Config.OnDecision, next to the other fields that the fast path reads.
+	onDecision func(Event)
+	cfg        Config
+	log        *slog.Logger
+	// hookPanicked is true once onDecision has panicked.
+	hookPanicked atomic.Bool
 	// seed is the hash seed of the key tables of all limiters.
 	seed    maphash.Seed
 	queue   queue
@@ -206,7 +210,7 @@ func Open(ctx context.Context, cfg Config) (*Edge, error) {
 // newEdge returns an edge whose goroutines have not been started.
 func newEdge(cfg Config) *Edge {
 	e := &Edge{
-		origin: cfg.Monotonic() - 1, onAdmit: cfg.OnAdmit, cfg: cfg, log: cfg.Logger.With("edge", cfg.EdgeID),
+		origin: cfg.Monotonic() - 1, onAdmit: cfg.OnAdmit, onDecision: cfg.OnDecision, cfg: cfg, log: cfg.Logger.With("edge", cfg.EdgeID),
 		randN: rand.Int64N, seed: maphash.MakeSeed(), queue: queue{wake: make(chan struct{}, 1)},
 		cancel: func() {}, halted: make(chan struct{}), unregisterMetrics: func() {},
 		limiters: make(map[string]*Limiter), meters: make(map[string]*Meter), guards: make(map[string]*Guard),

@@ -155,6 +155,16 @@ func (g *Guard) TryAcquire(n int64) (Slot, bool) { return g.TryAcquireKey("", n)
 // While the edge's guards together have Config.MaxKeys keys, each request for a further key takes a
 // permit from the cluster. Such a request does not queue, and does not appear in GuardStats.InUse.
 func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, error) {
+	if g.edge.onDecision == nil {
+		return g.acquire(ctx, key, n)
+	}
+	start := g.edge.now()
+	s, err := g.acquire(ctx, key, n)
+	g.emitAcquire(start, key, n, s, err)
+	return s, err
+}
+
+func (g *Guard) acquire(ctx context.Context, key string, n int64) (Slot, error) {
 	n = max(n, 1)
 	for {
 		o, err := g.keyFor(key)
@@ -183,6 +193,20 @@ func (g *Guard) AcquireKey(ctx context.Context, key string, n int64) (Slot, erro
 // TryAcquireKey is like AcquireKey but never waits. It therefore rejects the first request for a
 // key, when the process has no share of that key yet, and requests for keys beyond Config.MaxKeys.
 func (g *Guard) TryAcquireKey(key string, n int64) (Slot, bool) {
+	if g.edge.onDecision == nil {
+		return g.tryAcquire(key, n)
+	}
+	start := g.edge.now()
+	s, ok := g.tryAcquire(key, n)
+	var err error
+	if !ok {
+		err = ErrFull
+	}
+	g.emitAcquire(start, key, n, s, err)
+	return s, ok
+}
+
+func (g *Guard) tryAcquire(key string, n int64) (Slot, bool) {
 	n = max(n, 1)
 	o, err := g.keyFor(key)
 	if err != nil {

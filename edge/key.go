@@ -105,7 +105,10 @@ const (
 // the edge holds enough credits. Otherwise it waits for the cluster as [Key.Check] does. Use Check
 // to find out why a request was denied.
 func (k *Key) Allow(ctx context.Context, n int64) bool {
-	if k.spend(k.edge.now(), max(n, 1)) {
+	if at := k.edge.now(); k.spend(at, max(n, 1)) {
+		if k.edge.onDecision != nil {
+			k.emitCheck(at, n, k.localDecision(at))
+		}
 		return true
 	}
 	// If check fails, d already reflects the fail policy, and the statistics include the request.
@@ -129,7 +132,17 @@ func (k *Key) TryAllow(n int64) bool {
 		k.nonBlocking.Store(true)
 	}
 	at := k.edge.now()
-	return k.spend(at, n) || k.handleMiss(at, n)
+	if k.spend(at, n) {
+		if k.edge.onDecision != nil {
+			k.emitCheck(at, n, k.localDecision(at))
+		}
+		return true
+	}
+	d := k.handleMiss(at, n)
+	if k.edge.onDecision != nil {
+		k.emitCheck(at, n, d)
+	}
+	return d.Allowed
 }
 
 // spend takes n credits from the key's lease at time at on the edge's clock. It returns false if the
@@ -161,14 +174,18 @@ func (k *Key) afterSpend(l *escrow.Lease, at clock.Nanos, n int64, left escrow.C
 
 // handleMiss decides a call of TryAllow for which the key has too few credits, and requests credits
 // for later calls.
-func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
+func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
 	e, l := k.edge, k.limiter
 	if e.stopErr.Load() != nil || e.cfg.NoLeases || l.err != nil || l.strict.Load() || n > int64(escrow.MaxCredits) {
-		return l.recordDenial(Decision{}).Allowed
+		return l.recordDenial(Decision{})
 	}
 	if k.state.Load() == stateEvicted {
 		if current := e.addKey(l, k.name); current.state.Load() != stateEvicted {
-			return current.TryAllow(n)
+			current.nonBlocking.Store(true)
+			if current.spend(at, n) {
+				return current.localDecision(at)
+			}
+			return current.handleMiss(at, n)
 		}
 	}
 	reason, wanted := ReasonUnavailable, n
@@ -189,10 +206,10 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) bool {
 		e.queue.flushNow()
 	}
 	if reason == ReasonUnavailable && (e.unreachable.Load() || k.parentUnreachable.Load()) {
-		return l.errorDecision(k.name, ErrUnavailable).Allowed
+		return l.errorDecision(k.name, ErrUnavailable)
 	}
 	k.countDenial(reason)
-	return l.recordDenial(Decision{}).Allowed
+	return l.recordDenial(Decision{Reason: reason, Source: FromCredits})
 }
 
 // recordMiss records that a request for n units found too few credits, so that the next lease

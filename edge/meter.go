@@ -104,7 +104,18 @@ func (m *Meter) Debit(ctx context.Context, key string, n int64) (Decision, error
 
 // debit implements Debit for a debit that names plan, which may be empty.
 func (m *Meter) debit(ctx context.Context, key, plan string, n int64) (Decision, error) {
-	l, at := m.limiter, m.edge.now()
+	at := m.edge.now()
+	if m.edge.onDecision == nil {
+		return m.decideDebit(ctx, key, plan, n, at)
+	}
+	d, err := m.decideDebit(ctx, key, plan, n, at)
+	m.edge.emit(singleEvent(OpDebit, EventPart{Policy: m.limiter.policy, Key: key, Plan: plan, Cost: n}, d, err), at, at)
+	return d, err
+}
+
+// decideDebit decides a debit that was requested at the time at on the edge's clock.
+func (m *Meter) decideDebit(ctx context.Context, key, plan string, n int64, at clock.Nanos) (Decision, error) {
+	l := m.limiter
 	n, key = max(n, 1), escrow.KeyOf(key)
 	k := l.keys.find(key)
 	if k == nil {

@@ -88,7 +88,7 @@ func ReserveAll(ctx context.Context, o ReserveOptions, parts ...Part) (*Reservat
 		return r, fmt.Errorf("reserve: %w", err)
 	}
 	r.edge = s[0].Limiter.edge
-	valid := s.lookUpKeys(r.edge)
+	start, valid := r.edge.now(), s.lookUpKeys(r.edge)
 	for i := range s {
 		r.parts, r.Estimates = append(r.parts, s[i].Part), append(r.Estimates, s[i].Cost)
 	}
@@ -96,6 +96,11 @@ func ReserveAll(ctx context.Context, o ReserveOptions, parts ...Part) (*Reservat
 		r.reserveAtCluster(ctx, s, o.TTL)
 	}
 	r.StackDecision, err = s.result()
+	if r.edge.onDecision != nil {
+		ev := s.event(OpReserve)
+		ev.ReservationID, ev.TTL = r.ID, o.TTL
+		r.edge.emit(ev, start, start)
+	}
 	return r, err
 }
 

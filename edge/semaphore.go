@@ -106,11 +106,15 @@ func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool)
 	if n < 1 {
 		return nil, fmt.Errorf("%d permits, want at least 1: %w", n, ErrInvalid)
 	}
+	start := s.edge.now()
 	p, err := s.newTicket(key, n, wait).acquire(ctx)
 	if err != nil {
-		return nil, fmt.Errorf("acquire permits of %q: %w", abbreviate(s.policy), err)
+		err = fmt.Errorf("acquire permits of %q: %w", abbreviate(s.policy), err)
 	}
-	return p, nil
+	if s.edge.onDecision != nil {
+		s.edge.emit(singleEvent(OpAcquire, EventPart{Policy: s.policy, Key: key, Cost: n}, Decision{Allowed: err == nil}, err), start, start)
+	}
+	return p, err
 }
 
 // A ticket represents one call of Acquire at the cluster: first its place in the queue, and then

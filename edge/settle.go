@@ -126,12 +126,16 @@ func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) error {
 	if !printable(id) {
 		return fmt.Errorf("settle %q: %w", abbreviate(id), ErrUnknownReservation)
 	}
+	start := e.now()
 	res, err := callReservations(ctx, e, &tkcoordv1.SettleRequest{Id: id, Costs: costs}, tkcoordv1.ReservationsClient.Settle)
 	if err == nil && res.Late {
 		err = ErrExpired
 	}
 	if err != nil {
 		return fmt.Errorf("settle %q: %w", abbreviate(id), err)
+	}
+	if e.onDecision != nil {
+		e.emitSettle(start, id, costs)
 	}
 	return nil
 }

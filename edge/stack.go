@@ -107,8 +107,20 @@ func (c *charge) fail(err error) {
 	c.err = fmt.Errorf("check %q under policy %q: %w", abbreviate(c.Key), abbreviate(c.Limiter.policy), err)
 }
 
-// decide charges all parts or none, and records a decision in each.
+// decide charges all parts or none, records a decision in each, and reports it to Config.OnDecision.
 func (s stack) decide(ctx context.Context) {
+	e := s[0].Limiter.edge
+	if e.onDecision == nil {
+		s.attempt(ctx)
+		return
+	}
+	start := e.now()
+	s.attempt(ctx)
+	e.emit(s.event(OpCheck), start, start)
+}
+
+// attempt is like decide, but does not report the decision, which may not be the request's last one.
+func (s stack) attempt(ctx context.Context) {
 	if e := s[0].Limiter.edge; !s.decideLocally(e) {
 		s.checkAtCluster(ctx, e)
 	}

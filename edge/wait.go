@@ -38,12 +38,37 @@ func (l *Limiter) Wait(ctx context.Context, key string, n int64) error {
 
 // wait implements Wait for the request p.
 func wait(ctx context.Context, p Part) error {
+	e := p.Limiter.edge
+	if e.onDecision == nil {
+		return waitForAdmission(ctx, p, nil)
+	}
+	start := e.now()
+	last := lastCheck{at: start}
+	err := waitForAdmission(ctx, p, &last)
+	last.Allowed = err == nil
+	part := EventPart{Policy: p.Limiter.policy, Key: p.Key, Plan: p.Plan, Cost: p.Cost}
+	e.emit(singleEvent(OpCheck, part, last.Decision, err), start, last.at)
+	return err
+}
+
+// A lastCheck is the latest decision on a waiting request, with its time on the edge's clock.
+type lastCheck struct {
+	Decision
+	at clock.Nanos
+}
+
+// waitForAdmission blocks until the request p is admitted or fails. It stores each decision in last,
+// unless last is nil.
+func waitForAdmission(ctx context.Context, p Part, last *lastCheck) error {
 	l, e := p.Limiter, p.Limiter.edge
 	if err := ctx.Err(); err != nil {
 		return err
 	}
 	p.Key, p.Cost = keyName(p.Key), max(p.Cost, 1)
 	if k := l.keys.find(p.Key); k != nil && p.Plan == "" && l.waits.count.Load() == 0 && k.spend(e.now(), p.Cost) {
+		if last != nil {
+			last.Decision = k.localDecision(last.at)
+		}
 		return nil
 	}
 	w := &waiter{cost: min(p.Cost, int64(escrow.MaxCredits)+1), deadline: never, turn: make(chan error, 1)}
@@ -51,14 +76,14 @@ func wait(ctx context.Context, p Part) error {
 		w.deadline = e.now() + clock.Nanos(min(time.Until(deadline), maxDuration))
 	}
 	l.waits.join(w, p, e)
-	remaining, err := w.await(ctx, p)
+	remaining, err := w.await(ctx, p, last)
 	l.waits.leave(w, remaining)
 	return err
 }
 
 // await checks the request p at each turn of w, until the request is admitted or fails. It returns how
 // many units further waiters can expect to be admitted at once.
-func (w *waiter) await(ctx context.Context, p Part) (remaining int64, err error) {
+func (w *waiter) await(ctx context.Context, p Part, last *lastCheck) (remaining int64, err error) {
 	l, e := p.Limiter, p.Limiter.edge
 	for denials := 0; ; denials++ {
 		select {
@@ -71,9 +96,13 @@ func (w *waiter) await(ctx context.Context, p Part) (remaining int64, err error)
 		if err != nil {
 			return 0, waitError(p, err)
 		}
-		s := stack{{Part: p, maxDelay: w.maxDelay(denials, e.now())}}
-		s.decide(ctx)
+		at := e.now()
+		s := stack{{Part: p, maxDelay: w.maxDelay(denials, at)}}
+		s.attempt(ctx)
 		c := &s[0]
+		if last != nil {
+			*last = lastCheck{c.Decision, at}
+		}
 		switch {
 		case c.Allowed && c.delayed: // The other places in a leaky bucket are in the future.
 			return 0, nil
