@@ -22,7 +22,11 @@ const maxEnumLen = 64 // bytes
 // are encoded as their exact bits.
 func appendPolicy(b []byte, p *policy.Policy) []byte {
 	b = appendString(b, p.Name)
-	b = append(b, byte(p.Kind))
+	kind := byte(p.Kind)
+	if p.Shadow {
+		kind |= kindInShadow
+	}
+	b = append(b, kind)
 	b = appendString(b, string(p.Strategy))
 	b = binary.AppendUvarint(b, uint64(p.Limit))
 	b = appendCadence(b, p.Cadence)
@@ -76,6 +80,9 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	}
 	return b
 }
+
+// kindInShadow is set in the byte with the kind of a policy that is in shadow mode.
+const kindInShadow = 1 << 7
 
 // Flags of an encoded policy. hasReference, hasNoDenialCache and hasNeverLeases are the values of the
 // policy's boolean fields. The other flags indicate optional fields, which follow at the end of the
@@ -165,9 +172,11 @@ func (r *reader) policy() policy.Policy { return r.policyWithWindows(policy.MaxW
 
 // policyWithWindows decodes a policy that has at most maxWindows windows.
 func (r *reader) policyWithWindows(maxWindows uint64) policy.Policy {
+	name, kind := r.string(policy.MaxNameLen), r.u8()
 	p := policy.Policy{
-		Name:      r.string(policy.MaxNameLen),
-		Kind:      policy.Kind(r.u8()),
+		Name:      name,
+		Kind:      policy.Kind(kind &^ kindInShadow),
+		Shadow:    kind&kindInShadow != 0,
 		Strategy:  policy.Strategy(r.string(maxEnumLen)),
 		Limit:     r.credits(),
 		Cadence:   r.cadence(),

@@ -161,9 +161,9 @@ func maxLeaseTTLText(p *Policy) string {
 // effectsOfAdding returns the notes for adding p.
 func effectsOfAdding(p Policy) []string {
 	if note := leasingNote(&p); note != "" {
-		return []string{note}
+		return append(effectsOnShadow(nil, &p), note)
 	}
-	return nil
+	return effectsOnShadow(nil, &p)
 }
 
 // effectsOfDeleting returns the notes for deleting p.
@@ -228,7 +228,7 @@ func effects(o, n Policy) []string {
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
 	note(n.OnMaxKeys != o.OnMaxKeys, overflowNotes[n.Overflow()])
-	return slices.Concat(notes, effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
+	return slices.Concat(effectsOnShadow(&o, &n), notes, effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
 }
 
 // effectsOnSizes returns the notes for the changes of plans and patterns from o to n.
@@ -267,6 +267,8 @@ func effectsOnWindows(o, n *Policy) (notes []string) {
 		w.NeverLeases = true
 		prefix := "window " + w.Name + ": "
 		switch {
+		case !existed && w.Shadow:
+			notes = append(notes, prefix+noteShadow)
 		case !existed:
 			notes = append(notes, prefix+noteNewWindow)
 		case countingMethod(&was) == inWindows && countingMethod(&w) == inWindows && was.Cadence.Unit() != w.Cadence.Unit():

@@ -60,6 +60,7 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 		}
 		p.NoDenialCache = p.acceptsCacheDenials() && rapid.Bool().Draw(t, "noDenialCache")
 		p.NeverLeases = p.acceptsLeasing() && rapid.Bool().Draw(t, "neverLeases")
+		p.Shadow = p.Kind != Domain && rapid.Bool().Draw(t, "shadow")
 		drawExtensions(t, &p)
 		return p
 	})
@@ -72,7 +73,7 @@ func drawExtensions(t *rapid.T, p *Policy) {
 		p.BlockFor = rapid.SampledFrom([]escrow.Millis{0, 0, 1, 900_000, escrow.MaxPeriod}).Draw(t, "blockFor")
 		names := rapid.SliceOfNDistinct(rapid.SampledFrom([]string{"second", "1", "null"}), 0, 2, rapid.ID).Draw(t, "windows")
 		for _, name := range names {
-			w := Policy{Name: name, Kind: p.Kind}
+			w := Policy{Name: name, Kind: p.Kind, Shadow: rapid.Bool().Draw(t, "shadow")}
 			if p.Kind == Meter {
 				drawLedger(t, &w, FixedWindow)
 				w.Meter, w.Strategy = TokenBudget, ""

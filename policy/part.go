@@ -36,7 +36,7 @@ func (p *Part) UsesLeasedCredits() bool {
 // denial.
 func (p *Policy) MaxDelayWithin(timeLeft int64) int64 {
 	ms := max(1, timeLeft-min(timeLeft/4, 500))
-	if p.Rate.Name != LeakyBucket || float64(ms) >= p.Rate.Period {
+	if p.Rate.Name != LeakyBucket || p.Shadow || float64(ms) >= p.Rate.Period {
 		return 0
 	}
 	dropped := max(0, bits.Len64(uint64(ms))-3)

@@ -181,6 +181,9 @@ type Policy struct {
 	// NeverLeases is true if the file says leasing: never, so that the root's log decides every request.
 	// The policy still serves Lease, because holders may have credits from before the setting to return.
 	NeverLeases bool
+	// Shadow is true if the policy is in shadow mode: it counts as if it were enforced, but admits the
+	// requests that it would deny. Permits are exempt. A Domain cannot be in shadow mode, and a window can.
+	Shadow bool
 	// Rate holds the parameters of a strategy that keeps a strategy.State per key: gcra,
 	// tokenBucket, leakyBucket, slidingWindow, slidingWindowLog or a rolling quota. It is zero for
 	// policies that use a ledger or have no strategy. Params returns the parameters of any

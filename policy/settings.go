@@ -51,6 +51,7 @@ func (w *writer) intOr(key string, n, def int64) {
 // which Format writes them.
 func settings(p Policy) []setting {
 	var w writer
+	w.shadow(&p)
 	if p.NoDenialCache {
 		w.word("cacheDenials", "false", "")
 	}

@@ -15,7 +15,7 @@ var blocks = []string{
 var policyKeys = []string{
 	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
 	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "timezone", "billingDays",
-	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix", "plans", "patterns", "windows", "blockFor", "maxExcess",
+	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix", "plans", "patterns", "windows", "blockFor", "maxExcess", "shadow",
 }
 
 const defaultBuckets = 10 // the ThrottleKit contract's default
@@ -38,6 +38,7 @@ func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 		return p
 	}
 	p.BlockFor = m.readBlockFor(&p)
+	m.readShadow(&p)
 	windows := m.readWindows(&p)
 	if m.problems.count() == problems { // Sizes cannot be checked against an invalid limit.
 		m.readPlansAndPatterns(&p, windows)

@@ -18,9 +18,9 @@ const WindowSeparator = "@"
 // Windows is an immutable list of the additional limits of a policy, sorted by name. A request is
 // charged to the policy's own limit and to all of its windows, or to none of them.
 //
-// Each window is described by a Policy with the window's name, kind, strategy and limit, and with the
-// sizes that the policy's plans and patterns give to the window. Its other fields are zero. The zero
-// Windows is empty, and two Windows are == if their elements are.
+// Each window is described by a Policy with the window's name, kind, strategy, limit and Shadow, and
+// with the sizes that the policy's plans and patterns give to the window. Its other fields are zero. The
+// zero Windows is empty, and two Windows are == if their elements are.
 type Windows struct {
 	// list is nil or a windowList. Unlike a slice or a pointer, an interface is compared by content.
 	list any
@@ -59,6 +59,7 @@ func (p *Policy) WindowPolicies() []Policy {
 		w := &all[i]
 		w.Name, w.WindowOf = p.Name+WindowSeparator+w.Name, p.Name
 		w.MaxKeys, w.OnMaxKeys, w.NeverLeases = p.MaxKeys, p.OnMaxKeys, true
+		w.Shadow = w.Shadow || p.Shadow
 		w.Plans, w.Patterns = completeSizes(w.Plans, p.Plans), completeSizes(w.Patterns, p.Patterns)
 	}
 	return all
@@ -167,6 +168,7 @@ func (m section) readWindows(p *Policy) (windows []Policy) {
 				if what != "" {
 					what = "this window"
 				}
+				s.readShadow(&w)
 				s.reportUnread(what, slices.Concat(policyKeys, blocks))
 				if err := p.checkWindow(&w); err != nil {
 					s.reject(s.line, s.at, "%v", err)
@@ -191,11 +193,13 @@ func (w *writer) windows(p *Policy) {
 				pairs = append(pairs, s.key+": "+s.value)
 			}
 		}
-		value := formatMap(pairs)
 		if window.Kind == Meter {
-			value = formatMap([]string{string(window.Meter) + ": " + value})
+			pairs = []string{string(window.Meter) + ": " + formatMap(pairs)}
 		}
-		w.word(window.Name, value, "")
+		if window.Shadow {
+			pairs = append(pairs, "shadow: true")
+		}
+		w.word(window.Name, formatMap(pairs), "")
 	}
 }
 

@@ -21,6 +21,8 @@ type Decision struct {
 	// number of keys, so that the policy's sketch or its setting onMaxKeys decided. Only the state
 	// machine sets it.
 	Overflow bool
+	// Unenforced is true if the decision describes a limit that is in shadow mode; see AdmitInShadow.
+	Unenforced bool
 	// Delay is how many ms an admitted request must wait before it proceeds. It is 0 except under
 	// Leaky.
 	Delay int32

@@ -10,11 +10,14 @@ type StackDecision struct {
 	// Binding is the index of the part that determines the overall decision, chosen as in
 	// Multi.Check.
 	Binding int
+	// ShadowReason is the reason with which the request would have been denied, if it is allowed only
+	// because of shadow mode. Otherwise it is ReasonNone.
+	ShadowReason Reason
 }
 
 // Combine builds a StackDecision from the decisions of one or more parts.
 func Combine(need Need, parts []Decision) StackDecision {
-	v := StackDecision{Parts: parts}
+	v := StackDecision{Parts: parts, ShadowReason: need.shadowReason(parts)}
 	for i := range parts {
 		if need.binds(&parts[i], &parts[v.Binding]) {
 			v.Binding = i
@@ -24,9 +27,12 @@ func Combine(need Need, parts []Decision) StackDecision {
 }
 
 // Decision returns the decision for the whole request: that of the binding part, with the longest
-// Delay of any part.
+// Delay of any part, and with ShadowReason if it has no reason of its own.
 func (v StackDecision) Decision() Decision {
 	d := v.Parts[v.Binding]
+	if d.Reason == ReasonNone {
+		d.Reason = v.ShadowReason
+	}
 	for i := range v.Parts {
 		d.Delay = max(d.Delay, v.Parts[i].Delay)
 	}
@@ -34,15 +40,21 @@ func (v StackDecision) Decision() Decision {
 }
 
 // binds reports whether d takes precedence over the decision of an earlier part. Under All the more
-// restrictive decision does, and under Any the less restrictive one.
+// restrictive decision does, and under Any the less restrictive one. Of two parts that allow the request,
+// an enforced one always takes precedence, so that clients do not slow down for a limit in shadow mode.
 func (n Need) binds(d, earlier *Decision) bool {
+	if d.Allowed && earlier.Allowed && d.Unenforced != earlier.Unenforced {
+		return earlier.Unenforced
+	}
 	if n == Any {
 		d, earlier = earlier, d
 	}
 	switch {
 	case d.Allowed != earlier.Allowed:
 		return !d.Allowed
-	case d.Allowed:
+	case d.WouldDeny() != earlier.WouldDeny():
+		return d.WouldDeny()
+	case !d.WouldDeny():
 		return d.Remaining < earlier.Remaining
 	}
 	return d.Wait() > earlier.Wait()

@@ -300,9 +300,11 @@ type Lease struct {
 	// If nothing was granted, the time until the next window. Otherwise it is 0.
 	RetryAfterMs int64 `protobuf:"varint,5,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
 	// The key's limit for one window.
-	Limit         int64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Limit int64 `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The part of capacity that is granted only because the policy is in shadow mode. It is not charged.
+	ShadowCapacity int64 `protobuf:"varint,100,opt,name=shadow_capacity,json=shadowCapacity,proto3" json:"shadow_capacity,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
@@ -377,6 +379,13 @@ func (x *Lease) GetLimit() int64 {
 	return 0
 }
 
+func (x *Lease) GetShadowCapacity() int64 {
+	if x != nil {
+		return x.ShadowCapacity
+	}
+	return 0
+}
+
 var File_throttlekit_v1_fleet_proto protoreflect.FileDescriptor
 
 const file_throttlekit_v1_fleet_proto_rawDesc = "" +
@@ -396,14 +405,15 @@ const file_throttlekit_v1_fleet_proto_rawDesc = "" +
 	"\x04axis\x18\x06 \x01(\x0e2\x14.throttlekit.v1.AxisR\x04axis\x12'\n" +
 	"\x0fidempotency_key\x18d \x01(\tR\x0eidempotencyKey\"T\n" +
 	"\x0fReserveResponse\x12+\n" +
-	"\x05lease\x18\x01 \x01(\v2\x15.throttlekit.v1.LeaseR\x05leaseJ\x04\b\x02\x10\x10R\x0eowner_redirect\"\xd1\x01\n" +
+	"\x05lease\x18\x01 \x01(\v2\x15.throttlekit.v1.LeaseR\x05leaseJ\x04\b\x02\x10\x10R\x0eowner_redirect\"\xfa\x01\n" +
 	"\x05Lease\x12\x1a\n" +
 	"\bcapacity\x18\x01 \x01(\x03R\bcapacity\x12\x1b\n" +
 	"\texpiry_ms\x18\x02 \x01(\x03R\bexpiryMs\x12.\n" +
 	"\x13refresh_interval_ms\x18\x03 \x01(\x03R\x11refreshIntervalMs\x12#\n" +
 	"\rsafe_capacity\x18\x04 \x01(\x03R\fsafeCapacity\x12$\n" +
 	"\x0eretry_after_ms\x18\x05 \x01(\x03R\fretryAfterMs\x12\x14\n" +
-	"\x05limit\x18\x06 \x01(\x03R\x05limit*X\n" +
+	"\x05limit\x18\x06 \x01(\x03R\x05limit\x12'\n" +
+	"\x0fshadow_capacity\x18d \x01(\x03R\x0eshadowCapacity*X\n" +
 	"\x04Axis\x12\x14\n" +
 	"\x10AXIS_UNSPECIFIED\x10\x00\x12\r\n" +
 	"\tAXIS_RATE\x10\x01\x12\x14\n" +

@@ -275,8 +275,13 @@ type PolicySummary struct {
 	// The refused requests of the current window, for each reason that occurred. Those with
 	// REASON_UNAVAILABLE or REASON_OVERLOADED are not part of denied, because nobody decided them.
 	RefusedByReason []*ReasonCount `protobuf:"bytes,100,rep,name=refused_by_reason,json=refusedByReason,proto3" json:"refused_by_reason,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The requests of the current window that only shadow mode has allowed, for each reason with which
+	// they would have been denied. They are part of allowed.
+	ShadowedByReason []*ReasonCount `protobuf:"bytes,110,rep,name=shadowed_by_reason,json=shadowedByReason,proto3" json:"shadowed_by_reason,omitempty"`
+	// The keys that shadow mode would have denied most often.
+	TopShadowed   []*KeyCount `protobuf:"bytes,111,rep,name=top_shadowed,json=topShadowed,proto3" json:"top_shadowed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PolicySummary) Reset() {
@@ -375,6 +380,20 @@ func (x *PolicySummary) GetTopRequested() []*KeyCount {
 func (x *PolicySummary) GetRefusedByReason() []*ReasonCount {
 	if x != nil {
 		return x.RefusedByReason
+	}
+	return nil
+}
+
+func (x *PolicySummary) GetShadowedByReason() []*ReasonCount {
+	if x != nil {
+		return x.ShadowedByReason
+	}
+	return nil
+}
+
+func (x *PolicySummary) GetTopShadowed() []*KeyCount {
+	if x != nil {
+		return x.TopShadowed
 	}
 	return nil
 }
@@ -864,7 +883,7 @@ const file_throttlekit_v1_monitor_proto_rawDesc = "" +
 	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x12\n" +
 	"\x04mode\x18\x03 \x01(\tR\x04mode\x12!\n" +
 	"\flens_version\x18\x04 \x01(\tR\vlensVersion\x12\x17\n" +
-	"\anode_id\x18\x05 \x01(\tR\x06nodeId\"\x96\x03\n" +
+	"\anode_id\x18\x05 \x01(\tR\x06nodeId\"\x9e\x04\n" +
 	"\rPolicySummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x1a\n" +
@@ -876,7 +895,9 @@ const file_throttlekit_v1_monitor_proto_rawDesc = "" +
 	"\n" +
 	"top_denied\x18\b \x03(\v2\x18.throttlekit.v1.KeyCountR\ttopDenied\x12=\n" +
 	"\rtop_requested\x18\t \x03(\v2\x18.throttlekit.v1.KeyCountR\ftopRequested\x12G\n" +
-	"\x11refused_by_reason\x18d \x03(\v2\x1b.throttlekit.v1.ReasonCountR\x0frefusedByReason\"S\n" +
+	"\x11refused_by_reason\x18d \x03(\v2\x1b.throttlekit.v1.ReasonCountR\x0frefusedByReason\x12I\n" +
+	"\x12shadowed_by_reason\x18n \x03(\v2\x1b.throttlekit.v1.ReasonCountR\x10shadowedByReason\x12;\n" +
+	"\ftop_shadowed\x18o \x03(\v2\x18.throttlekit.v1.KeyCountR\vtopShadowed\"S\n" +
 	"\vReasonCount\x12.\n" +
 	"\x06reason\x18\x01 \x01(\x0e2\x16.throttlekit.v1.ReasonR\x06reason\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x03R\x05count\"2\n" +
@@ -952,18 +973,20 @@ var file_throttlekit_v1_monitor_proto_depIdxs = []int32{
 	6,  // 6: throttlekit.v1.PolicySummary.top_denied:type_name -> throttlekit.v1.KeyCount
 	6,  // 7: throttlekit.v1.PolicySummary.top_requested:type_name -> throttlekit.v1.KeyCount
 	5,  // 8: throttlekit.v1.PolicySummary.refused_by_reason:type_name -> throttlekit.v1.ReasonCount
-	12, // 9: throttlekit.v1.ReasonCount.reason:type_name -> throttlekit.v1.Reason
-	12, // 10: throttlekit.v1.DenialEvent.reason:type_name -> throttlekit.v1.Reason
-	9,  // 11: throttlekit.v1.WatchResponse.denial:type_name -> throttlekit.v1.DenialEvent
-	0,  // 12: throttlekit.v1.Monitor.GetSnapshot:input_type -> throttlekit.v1.GetSnapshotRequest
-	10, // 13: throttlekit.v1.Monitor.Watch:input_type -> throttlekit.v1.WatchRequest
-	1,  // 14: throttlekit.v1.Monitor.GetSnapshot:output_type -> throttlekit.v1.GetSnapshotResponse
-	11, // 15: throttlekit.v1.Monitor.Watch:output_type -> throttlekit.v1.WatchResponse
-	14, // [14:16] is the sub-list for method output_type
-	12, // [12:14] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	5,  // 9: throttlekit.v1.PolicySummary.shadowed_by_reason:type_name -> throttlekit.v1.ReasonCount
+	6,  // 10: throttlekit.v1.PolicySummary.top_shadowed:type_name -> throttlekit.v1.KeyCount
+	12, // 11: throttlekit.v1.ReasonCount.reason:type_name -> throttlekit.v1.Reason
+	12, // 12: throttlekit.v1.DenialEvent.reason:type_name -> throttlekit.v1.Reason
+	9,  // 13: throttlekit.v1.WatchResponse.denial:type_name -> throttlekit.v1.DenialEvent
+	0,  // 14: throttlekit.v1.Monitor.GetSnapshot:input_type -> throttlekit.v1.GetSnapshotRequest
+	10, // 15: throttlekit.v1.Monitor.Watch:input_type -> throttlekit.v1.WatchRequest
+	1,  // 16: throttlekit.v1.Monitor.GetSnapshot:output_type -> throttlekit.v1.GetSnapshotResponse
+	11, // 17: throttlekit.v1.Monitor.Watch:output_type -> throttlekit.v1.WatchResponse
+	16, // [16:18] is the sub-list for method output_type
+	14, // [14:16] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_throttlekit_v1_monitor_proto_init() }

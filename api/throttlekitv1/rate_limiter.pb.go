@@ -126,7 +126,8 @@ type Decision struct {
 	// How long an allowed request must still wait before it proceeds. It is 0 except under a leaky
 	// bucket, for a request that sets self_paced.
 	DelayMs int64 `protobuf:"varint,100,opt,name=delay_ms,json=delayMs,proto3" json:"delay_ms,omitempty"`
-	// Why the request was refused. It is also set if the node's fail mode allowed the request.
+	// Why the request was refused. It is also set if only the node's fail mode or shadow mode allowed
+	// the request.
 	Reason Reason `protobuf:"varint,101,opt,name=reason,proto3,enum=throttlekit.v1.Reason" json:"reason,omitempty"`
 	// The true time to wait, which is present only where retry_after_ms is wrong. After a denial with
 	// REASON_LIMIT, the same request is allowed after exactly this time, unless other requests use the
@@ -135,8 +136,14 @@ type Decision struct {
 	// The true number of further requests of cost 1 that would be allowed now, which is present only
 	// where remaining is wrong.
 	ExactRemaining *int64 `protobuf:"varint,103,opt,name=exact_remaining,json=exactRemaining,proto3,oneof" json:"exact_remaining,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// True if the request is allowed only because a limit is in shadow mode. The field reason then says
+	// why that limit would have denied the request.
+	Shadow bool `protobuf:"varint,110,opt,name=shadow,proto3" json:"shadow,omitempty"`
+	// True if the numbers describe a limit that is in shadow mode. Do not pass them on to end users, and
+	// do not slow down because of them. exact_retry_after_ms has the wait that enforcement would impose.
+	Unenforced    bool `protobuf:"varint,111,opt,name=unenforced,proto3" json:"unenforced,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Decision) Reset() {
@@ -230,6 +237,20 @@ func (x *Decision) GetExactRemaining() int64 {
 		return *x.ExactRemaining
 	}
 	return 0
+}
+
+func (x *Decision) GetShadow() bool {
+	if x != nil {
+		return x.Shadow
+	}
+	return false
+}
+
+func (x *Decision) GetUnenforced() bool {
+	if x != nil {
+		return x.Unenforced
+	}
+	return false
 }
 
 type CheckRequest struct {
@@ -458,7 +479,7 @@ type CheckResponse struct {
 	// The index of the binding part. For a denied request, it is the denying part with the longest
 	// wait. For an allowed request, it is the part with the fewest remaining units. With any_of, it
 	// is the part with the shortest wait or the most remaining units, respectively. The first part
-	// wins a tie.
+	// wins a tie. A part in shadow mode binds only if no enforced part can.
 	BindingPart uint32 `protobuf:"varint,101,opt,name=binding_part,json=bindingPart,proto3" json:"binding_part,omitempty"`
 	// The policy of the binding part. It is empty if parts is empty.
 	BindingPolicy string `protobuf:"bytes,102,opt,name=binding_policy,json=bindingPolicy,proto3" json:"binding_policy,omitempty"`
@@ -1438,7 +1459,7 @@ var File_throttlekit_v1_rate_limiter_proto protoreflect.FileDescriptor
 
 const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\n" +
-	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xfb\x02\n" +
+	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xb3\x03\n" +
 	"\bDecision\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x1c\n" +
@@ -1448,7 +1469,11 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\bdelay_ms\x18d \x01(\x03R\adelayMs\x12.\n" +
 	"\x06reason\x18e \x01(\x0e2\x16.throttlekit.v1.ReasonR\x06reason\x124\n" +
 	"\x14exact_retry_after_ms\x18f \x01(\x03H\x00R\x11exactRetryAfterMs\x88\x01\x01\x12,\n" +
-	"\x0fexact_remaining\x18g \x01(\x03H\x01R\x0eexactRemaining\x88\x01\x01B\x17\n" +
+	"\x0fexact_remaining\x18g \x01(\x03H\x01R\x0eexactRemaining\x88\x01\x01\x12\x16\n" +
+	"\x06shadow\x18n \x01(\bR\x06shadow\x12\x1e\n" +
+	"\n" +
+	"unenforced\x18o \x01(\bR\n" +
+	"unenforcedB\x17\n" +
 	"\x15_exact_retry_after_msB\x12\n" +
 	"\x10_exact_remainingJ\x04\b\x06\x10\x10\"\xa1\x02\n" +
 	"\fCheckRequest\x12\x16\n" +

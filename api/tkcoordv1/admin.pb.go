@@ -1668,7 +1668,10 @@ type Policy struct {
 	Rules []*Rule `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`
 	// By how many units the real cost in a settlement may exceed its estimate. If it is absent, there is
 	// no bound.
-	MaxExcess     *int64 `protobuf:"varint,50,opt,name=max_excess,json=maxExcess,proto3,oneof" json:"max_excess,omitempty"`
+	MaxExcess *int64 `protobuf:"varint,50,opt,name=max_excess,json=maxExcess,proto3,oneof" json:"max_excess,omitempty"`
+	// If true, the policy or window is in shadow mode: it counts as if it were enforced, but admits the
+	// requests that it would deny.
+	Shadow        bool `protobuf:"varint,70,opt,name=shadow,proto3" json:"shadow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1862,6 +1865,13 @@ func (x *Policy) GetMaxExcess() int64 {
 		return *x.MaxExcess
 	}
 	return 0
+}
+
+func (x *Policy) GetShadow() bool {
+	if x != nil {
+		return x.Shadow
+	}
+	return false
 }
 
 // LimitSize is what a plan or a pattern sets. A field that is 0 keeps the policy's value.
@@ -5984,7 +5994,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
 	"\bpolicies\x18\x02 \x03(\v2\x18.tkcoord.v1.PolicyStatusR\bpolicies\x12+\n" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
-	"\tin_region\x18\x04 \x01(\bR\binRegion\"\xec\a\n" +
+	"\tin_region\x18\x04 \x01(\bR\binRegion\"\x84\b\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bstrategy\x18\x02 \x01(\tR\bstrategy\x12\x14\n" +
@@ -6011,7 +6021,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"blockForMs\x12&\n" +
 	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\x12\"\n" +
 	"\n" +
-	"max_excess\x182 \x01(\x03H\x00R\tmaxExcess\x88\x01\x01\x1aO\n" +
+	"max_excess\x182 \x01(\x03H\x00R\tmaxExcess\x88\x01\x01\x12\x16\n" +
+	"\x06shadow\x18F \x01(\bR\x06shadow\x1aO\n" +
 	"\n" +
 	"PlansEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +

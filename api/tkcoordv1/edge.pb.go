@@ -630,8 +630,10 @@ type ExchangeRequest struct {
 	LingerMs uint32 `protobuf:"varint,9,opt,name=linger_ms,json=lingerMs,proto3" json:"linger_ms,omitempty"`
 	// At most 1024 reports, and at most one for each concurrency limit.
 	ConcurrencyReports []*ConcurrencyReport `protobuf:"bytes,10,rep,name=concurrency_reports,json=concurrencyReports,proto3" json:"concurrency_reports,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The latest ShadowPolicies.policy_version that the edge has received, or 0.
+	ShadowVersion uint64 `protobuf:"varint,70,opt,name=shadow_version,json=shadowVersion,proto3" json:"shadow_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ExchangeRequest) Reset() {
@@ -732,6 +734,13 @@ func (x *ExchangeRequest) GetConcurrencyReports() []*ConcurrencyReport {
 		return x.ConcurrencyReports
 	}
 	return nil
+}
+
+func (x *ExchangeRequest) GetShadowVersion() uint64 {
+	if x != nil {
+		return x.ShadowVersion
+	}
+	return 0
 }
 
 // ConcurrencyReport reports the requests that an edge has in flight under one concurrency limit,
@@ -1276,8 +1285,10 @@ type Traffic struct {
 	// denials, or by its fail policy. The index is a throttlekit.v1.Reason, and trailing zeros may be
 	// omitted. A denial that a node sent is not included, because that node has counted it.
 	DeniedByReason []int64 `protobuf:"varint,5,rep,packed,name=denied_by_reason,json=deniedByReason,proto3" json:"denied_by_reason,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Like denied_by_reason, for the requests that the edge admitted because the policy is in shadow mode.
+	ShadowedByReason []int64 `protobuf:"varint,70,rep,packed,name=shadowed_by_reason,json=shadowedByReason,proto3" json:"shadowed_by_reason,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Traffic) Reset() {
@@ -1334,6 +1345,13 @@ func (x *Traffic) GetAdmitted() int64 {
 func (x *Traffic) GetDeniedByReason() []int64 {
 	if x != nil {
 		return x.DeniedByReason
+	}
+	return nil
+}
+
+func (x *Traffic) GetShadowedByReason() []int64 {
+	if x != nil {
+		return x.ShadowedByReason
 	}
 	return nil
 }
@@ -1511,9 +1529,12 @@ type ExchangeResponse struct {
 	// This time is part of the call's latency.
 	WaitedMs uint32 `protobuf:"varint,12,opt,name=waited_ms,json=waitedMs,proto3" json:"waited_ms,omitempty"`
 	// One share for each concurrency report, in the same order.
-	Shares        []*Share `protobuf:"bytes,13,rep,name=shares,proto3" json:"shares,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Shares []*Share `protobuf:"bytes,13,rep,name=shares,proto3" json:"shares,omitempty"`
+	// Set if the policies have changed since ExchangeRequest.shadow_version. It is absent if that field is
+	// 0 and no policy is in shadow mode.
+	ShadowPolicies *ShadowPolicies `protobuf:"bytes,70,opt,name=shadow_policies,json=shadowPolicies,proto3" json:"shadow_policies,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ExchangeResponse) Reset() {
@@ -1637,6 +1658,69 @@ func (x *ExchangeResponse) GetShares() []*Share {
 	return nil
 }
 
+func (x *ExchangeResponse) GetShadowPolicies() *ShadowPolicies {
+	if x != nil {
+		return x.ShadowPolicies
+	}
+	return nil
+}
+
+// ShadowPolicies lists the policies that are in shadow mode. An edge needs the list for the requests
+// that it refuses without asking the cluster.
+type ShadowPolicies struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The version of the policies that the list describes.
+	PolicyVersion uint64 `protobuf:"varint,1,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
+	// The names of all such policies that the caller may use.
+	Names         []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShadowPolicies) Reset() {
+	*x = ShadowPolicies{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShadowPolicies) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShadowPolicies) ProtoMessage() {}
+
+func (x *ShadowPolicies) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShadowPolicies.ProtoReflect.Descriptor instead.
+func (*ShadowPolicies) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ShadowPolicies) GetPolicyVersion() uint64 {
+	if x != nil {
+		return x.PolicyVersion
+	}
+	return 0
+}
+
+func (x *ShadowPolicies) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
 // LeaseResponse is the response to one LeaseRequest. All amounts are in credits.
 type LeaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1692,7 +1776,7 @@ type LeaseResponse struct {
 
 func (x *LeaseResponse) Reset() {
 	*x = LeaseResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1704,7 +1788,7 @@ func (x *LeaseResponse) String() string {
 func (*LeaseResponse) ProtoMessage() {}
 
 func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1717,7 +1801,7 @@ func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseResponse.ProtoReflect.Descriptor instead.
 func (*LeaseResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *LeaseResponse) GetProblem() *Problem {
@@ -1868,7 +1952,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +1964,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +1977,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Batch) GetSize() int64 {
@@ -1951,7 +2035,7 @@ type Problem struct {
 
 func (x *Problem) Reset() {
 	*x = Problem{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1963,7 +2047,7 @@ func (x *Problem) String() string {
 func (*Problem) ProtoMessage() {}
 
 func (x *Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1976,7 +2060,7 @@ func (x *Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problem.ProtoReflect.Descriptor instead.
 func (*Problem) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Problem) GetReason() Reason {
@@ -2011,7 +2095,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2023,7 +2107,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2036,7 +2120,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WatchRequest) GetEdgeId() string {
@@ -2079,13 +2163,15 @@ type WatchResponse struct {
 	// True if any key may have changed without a notice, which is always so before the first message of
 	// a stream.
 	KeyNoticesMissed bool `protobuf:"varint,9,opt,name=key_notices_missed,json=keyNoticesMissed,proto3" json:"key_notices_missed,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Set in the first message of a stream, and whenever policy_version has changed.
+	ShadowPolicies *ShadowPolicies `protobuf:"bytes,70,opt,name=shadow_policies,json=shadowPolicies,proto3" json:"shadow_policies,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2097,7 +2183,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2110,7 +2196,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *WatchResponse) GetLeader() *Leader {
@@ -2176,6 +2262,13 @@ func (x *WatchResponse) GetKeyNoticesMissed() bool {
 	return false
 }
 
+func (x *WatchResponse) GetShadowPolicies() *ShadowPolicies {
+	if x != nil {
+		return x.ShadowPolicies
+	}
+	return nil
+}
+
 // KeyNotice says that the record or the count of a key has been changed through the Keys service.
 type KeyNotice struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -2190,7 +2283,7 @@ type KeyNotice struct {
 
 func (x *KeyNotice) Reset() {
 	*x = KeyNotice{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2202,7 +2295,7 @@ func (x *KeyNotice) String() string {
 func (*KeyNotice) ProtoMessage() {}
 
 func (x *KeyNotice) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2215,7 +2308,7 @@ func (x *KeyNotice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyNotice.ProtoReflect.Descriptor instead.
 func (*KeyNotice) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *KeyNotice) GetPolicy() string {
@@ -2254,7 +2347,7 @@ type RecallNotice struct {
 
 func (x *RecallNotice) Reset() {
 	*x = RecallNotice{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2266,7 +2359,7 @@ func (x *RecallNotice) String() string {
 func (*RecallNotice) ProtoMessage() {}
 
 func (x *RecallNotice) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2279,7 +2372,7 @@ func (x *RecallNotice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecallNotice.ProtoReflect.Descriptor instead.
 func (*RecallNotice) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RecallNotice) GetPolicy() string {
@@ -2316,7 +2409,7 @@ type Leader struct {
 
 func (x *Leader) Reset() {
 	*x = Leader{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2328,7 +2421,7 @@ func (x *Leader) String() string {
 func (*Leader) ProtoMessage() {}
 
 func (x *Leader) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2341,7 +2434,7 @@ func (x *Leader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leader.ProtoReflect.Descriptor instead.
 func (*Leader) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Leader) GetNodeId() string {
@@ -2412,7 +2505,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x06ticket\x18\x01 \x01(\fR\x06ticket\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\x17\n" +
-	"\x15ReleaseTicketResponse\"\x94\x03\n" +
+	"\x15ReleaseTicketResponse\"\xbb\x03\n" +
 	"\x0fExchangeRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x06R\vincarnation\x12\x18\n" +
@@ -2427,7 +2520,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x12\x1b\n" +
 	"\tlinger_ms\x18\t \x01(\rR\blingerMs\x12N\n" +
 	"\x13concurrency_reports\x18\n" +
-	" \x03(\v2\x1d.tkcoord.v1.ConcurrencyReportR\x12concurrencyReports\"\xb8\x02\n" +
+	" \x03(\v2\x1d.tkcoord.v1.ConcurrencyReportR\x12concurrencyReports\x12%\n" +
+	"\x0eshadow_version\x18F \x01(\x04R\rshadowVersion\"\xb8\x02\n" +
 	"\x11ConcurrencyReport\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +
@@ -2482,12 +2576,13 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\taggregate\x18\n" +
 	" \x01(\tR\taggregate\x12\x1d\n" +
 	"\n" +
-	"local_only\x18\v \x01(\bR\tlocalOnly\"y\n" +
+	"local_only\x18\v \x01(\bR\tlocalOnly\"\xa7\x01\n" +
 	"\aTraffic\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
 	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12(\n" +
-	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\"\xbc\x02\n" +
+	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\x12,\n" +
+	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\"\xbc\x02\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -2500,7 +2595,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\ftypical_cost\x18\t \x01(\x03R\vtypicalCost\x12\x14\n" +
 	"\x05leave\x18\n" +
 	" \x01(\bR\x05leave\x12 \n" +
-	"\virrevocable\x18\v \x01(\bR\virrevocable\"\xbb\x03\n" +
+	"\virrevocable\x18\v \x01(\bR\virrevocable\"\x80\x04\n" +
 	"\x10ExchangeResponse\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12B\n" +
 	"\x0flease_responses\x18\x02 \x03(\v2\x19.tkcoord.v1.LeaseResponseR\x0eleaseResponses\x12\x19\n" +
@@ -2518,7 +2613,11 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"generation\x18\v \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
 	"\twaited_ms\x18\f \x01(\rR\bwaitedMs\x12)\n" +
-	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\"\xe4\x04\n" +
+	"\x06shares\x18\r \x03(\v2\x11.tkcoord.v1.ShareR\x06shares\x12C\n" +
+	"\x0fshadow_policies\x18F \x01(\v2\x1a.tkcoord.v1.ShadowPoliciesR\x0eshadowPolicies\"M\n" +
+	"\x0eShadowPolicies\x12%\n" +
+	"\x0epolicy_version\x18\x01 \x01(\x04R\rpolicyVersion\x12\x14\n" +
+	"\x05names\x18\x02 \x03(\tR\x05names\"\xe4\x04\n" +
 	"\rLeaseResponse\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -2554,7 +2653,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\fWatchRequest\x12\x17\n" +
 	"\aedge_id\x18\x01 \x01(\tR\x06edgeId\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\x98\x03\n" +
+	"cluster_id\x18\x02 \x01(\tR\tclusterId\"\xdd\x03\n" +
 	"\rWatchResponse\x12*\n" +
 	"\x06leader\x18\x01 \x01(\v2\x12.tkcoord.v1.LeaderR\x06leader\x12%\n" +
 	"\x0epolicy_version\x18\x02 \x01(\x04R\rpolicyVersion\x12)\n" +
@@ -2566,7 +2665,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x0erecalls_missed\x18\a \x01(\bR\rrecallsMissed\x126\n" +
 	"\vkey_notices\x18\b \x03(\v2\x15.tkcoord.v1.KeyNoticeR\n" +
 	"keyNotices\x12,\n" +
-	"\x12key_notices_missed\x18\t \x01(\bR\x10keyNoticesMissed\"P\n" +
+	"\x12key_notices_missed\x18\t \x01(\bR\x10keyNoticesMissed\x12C\n" +
+	"\x0fshadow_policies\x18F \x01(\v2\x1a.tkcoord.v1.ShadowPoliciesR\x0eshadowPolicies\"P\n" +
 	"\tKeyNotice\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x19\n" +
@@ -2612,7 +2712,7 @@ func file_tkcoord_v1_edge_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_edge_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(Reason)(0),                    // 0: tkcoord.v1.Reason
 	(*PeekKeyRequest)(nil),         // 1: tkcoord.v1.PeekKeyRequest
@@ -2629,58 +2729,61 @@ var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(*Traffic)(nil),                // 12: tkcoord.v1.Traffic
 	(*LeaseRequest)(nil),           // 13: tkcoord.v1.LeaseRequest
 	(*ExchangeResponse)(nil),       // 14: tkcoord.v1.ExchangeResponse
-	(*LeaseResponse)(nil),          // 15: tkcoord.v1.LeaseResponse
-	(*Batch)(nil),                  // 16: tkcoord.v1.Batch
-	(*Problem)(nil),                // 17: tkcoord.v1.Problem
-	(*WatchRequest)(nil),           // 18: tkcoord.v1.WatchRequest
-	(*WatchResponse)(nil),          // 19: tkcoord.v1.WatchResponse
-	(*KeyNotice)(nil),              // 20: tkcoord.v1.KeyNotice
-	(*RecallNotice)(nil),           // 21: tkcoord.v1.RecallNotice
-	(*Leader)(nil),                 // 22: tkcoord.v1.Leader
-	(*throttlekitv1.Decision)(nil), // 23: throttlekit.v1.Decision
-	(*PolicyTraits)(nil),           // 24: tkcoord.v1.PolicyTraits
-	(*DecideRequest)(nil),          // 25: tkcoord.v1.DecideRequest
-	(*EndSequenceRequest)(nil),     // 26: tkcoord.v1.EndSequenceRequest
-	(*DecideResponse)(nil),         // 27: tkcoord.v1.DecideResponse
-	(*EndSequenceResponse)(nil),    // 28: tkcoord.v1.EndSequenceResponse
+	(*ShadowPolicies)(nil),         // 15: tkcoord.v1.ShadowPolicies
+	(*LeaseResponse)(nil),          // 16: tkcoord.v1.LeaseResponse
+	(*Batch)(nil),                  // 17: tkcoord.v1.Batch
+	(*Problem)(nil),                // 18: tkcoord.v1.Problem
+	(*WatchRequest)(nil),           // 19: tkcoord.v1.WatchRequest
+	(*WatchResponse)(nil),          // 20: tkcoord.v1.WatchResponse
+	(*KeyNotice)(nil),              // 21: tkcoord.v1.KeyNotice
+	(*RecallNotice)(nil),           // 22: tkcoord.v1.RecallNotice
+	(*Leader)(nil),                 // 23: tkcoord.v1.Leader
+	(*throttlekitv1.Decision)(nil), // 24: throttlekit.v1.Decision
+	(*PolicyTraits)(nil),           // 25: tkcoord.v1.PolicyTraits
+	(*DecideRequest)(nil),          // 26: tkcoord.v1.DecideRequest
+	(*EndSequenceRequest)(nil),     // 27: tkcoord.v1.EndSequenceRequest
+	(*DecideResponse)(nil),         // 28: tkcoord.v1.DecideResponse
+	(*EndSequenceResponse)(nil),    // 29: tkcoord.v1.EndSequenceResponse
 }
 var file_tkcoord_v1_edge_proto_depIdxs = []int32{
-	23, // 0: tkcoord.v1.PeekKeyResponse.decision:type_name -> throttlekit.v1.Decision
-	24, // 1: tkcoord.v1.PeekKeyResponse.traits:type_name -> tkcoord.v1.PolicyTraits
+	24, // 0: tkcoord.v1.PeekKeyResponse.decision:type_name -> throttlekit.v1.Decision
+	25, // 1: tkcoord.v1.PeekKeyResponse.traits:type_name -> tkcoord.v1.PolicyTraits
 	13, // 2: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
 	12, // 3: tkcoord.v1.ExchangeRequest.traffic:type_name -> tkcoord.v1.Traffic
 	8,  // 4: tkcoord.v1.ExchangeRequest.concurrency_reports:type_name -> tkcoord.v1.ConcurrencyReport
-	17, // 5: tkcoord.v1.Share.problem:type_name -> tkcoord.v1.Problem
+	18, // 5: tkcoord.v1.Share.problem:type_name -> tkcoord.v1.Problem
 	10, // 6: tkcoord.v1.Share.terms:type_name -> tkcoord.v1.ShareTerms
 	11, // 7: tkcoord.v1.ShareTerms.estimator:type_name -> tkcoord.v1.Estimator
-	15, // 8: tkcoord.v1.ExchangeResponse.lease_responses:type_name -> tkcoord.v1.LeaseResponse
+	16, // 8: tkcoord.v1.ExchangeResponse.lease_responses:type_name -> tkcoord.v1.LeaseResponse
 	9,  // 9: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
-	17, // 10: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
-	16, // 11: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
-	0,  // 12: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
-	22, // 13: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
-	9,  // 14: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
-	21, // 15: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
-	20, // 16: tkcoord.v1.WatchResponse.key_notices:type_name -> tkcoord.v1.KeyNotice
-	7,  // 17: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
-	18, // 18: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
-	3,  // 19: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
-	5,  // 20: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
-	25, // 21: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
-	1,  // 22: tkcoord.v1.Edge.PeekKey:input_type -> tkcoord.v1.PeekKeyRequest
-	26, // 23: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
-	14, // 24: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
-	19, // 25: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
-	4,  // 26: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	6,  // 27: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
-	27, // 28: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
-	2,  // 29: tkcoord.v1.Edge.PeekKey:output_type -> tkcoord.v1.PeekKeyResponse
-	28, // 30: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
-	24, // [24:31] is the sub-list for method output_type
-	17, // [17:24] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	15, // 10: tkcoord.v1.ExchangeResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
+	18, // 11: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
+	17, // 12: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
+	0,  // 13: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
+	23, // 14: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
+	9,  // 15: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
+	22, // 16: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
+	21, // 17: tkcoord.v1.WatchResponse.key_notices:type_name -> tkcoord.v1.KeyNotice
+	15, // 18: tkcoord.v1.WatchResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
+	7,  // 19: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
+	19, // 20: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
+	3,  // 21: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
+	5,  // 22: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
+	26, // 23: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
+	1,  // 24: tkcoord.v1.Edge.PeekKey:input_type -> tkcoord.v1.PeekKeyRequest
+	27, // 25: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
+	14, // 26: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
+	20, // 27: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
+	4,  // 28: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
+	6,  // 29: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
+	28, // 30: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
+	2,  // 31: tkcoord.v1.Edge.PeekKey:output_type -> tkcoord.v1.PeekKeyResponse
+	29, // 32: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
+	26, // [26:33] is the sub-list for method output_type
+	19, // [19:26] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_edge_proto_init() }
@@ -2695,7 +2798,7 @@ func file_tkcoord_v1_edge_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_edge_proto_rawDesc), len(file_tkcoord_v1_edge_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -156,8 +156,13 @@ type ObservedPolicy struct {
 	LatenciesMs []float64 `protobuf:"fixed64,13,rep,packed,name=latencies_ms,json=latenciesMs,proto3" json:"latencies_ms,omitempty"`
 	// The refused requests for each reason. The index is a throttlekit.v1.Reason.
 	RefusedByReason []int64 `protobuf:"varint,14,rep,packed,name=refused_by_reason,json=refusedByReason,proto3" json:"refused_by_reason,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The requests that only shadow mode has allowed, for each reason with which they would have been
+	// denied. The index is a throttlekit.v1.Reason. The list is empty if there were none.
+	ShadowedByReason []int64 `protobuf:"varint,70,rep,packed,name=shadowed_by_reason,json=shadowedByReason,proto3" json:"shadowed_by_reason,omitempty"`
+	// The keys that shadow mode would have denied most often.
+	TopShadowed   []*throttlekitv1.KeyCount `protobuf:"bytes,71,rep,name=top_shadowed,json=topShadowed,proto3" json:"top_shadowed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ObservedPolicy) Reset() {
@@ -284,6 +289,20 @@ func (x *ObservedPolicy) GetLatenciesMs() []float64 {
 func (x *ObservedPolicy) GetRefusedByReason() []int64 {
 	if x != nil {
 		return x.RefusedByReason
+	}
+	return nil
+}
+
+func (x *ObservedPolicy) GetShadowedByReason() []int64 {
+	if x != nil {
+		return x.ShadowedByReason
+	}
+	return nil
+}
+
+func (x *ObservedPolicy) GetTopShadowed() []*throttlekitv1.KeyCount {
+	if x != nil {
+		return x.TopShadowed
 	}
 	return nil
 }
@@ -509,7 +528,7 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x19\n" +
 	"\bclock_ms\x18\x02 \x01(\x03R\aclockMs\x126\n" +
 	"\bpolicies\x18\x03 \x03(\v2\x1a.tkcoord.v1.ObservedPolicyR\bpolicies\x124\n" +
-	"\adenials\x18\x04 \x03(\v2\x1a.tkcoord.v1.ObservedDenialR\adenials\"\x9d\x04\n" +
+	"\adenials\x18\x04 \x03(\v2\x1a.tkcoord.v1.ObservedDenialR\adenials\"\x88\x05\n" +
 	"\x0eObservedPolicy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\badmitter\x18\x02 \x01(\bR\badmitter\x12\x1a\n" +
@@ -526,7 +545,9 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\x05limit\x18\v \x01(\x03R\x05limit\x12\x1e\n" +
 	"\vlimit_at_ms\x18\f \x01(\x03R\tlimitAtMs\x12!\n" +
 	"\flatencies_ms\x18\r \x03(\x01R\vlatenciesMs\x12*\n" +
-	"\x11refused_by_reason\x18\x0e \x03(\x03R\x0frefusedByReason\"=\n" +
+	"\x11refused_by_reason\x18\x0e \x03(\x03R\x0frefusedByReason\x12,\n" +
+	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\x12;\n" +
+	"\ftop_shadowed\x18G \x03(\v2\x18.throttlekit.v1.KeyCountR\vtopShadowed\"=\n" +
 	"\tKeyCounts\x120\n" +
 	"\x06counts\x18\x01 \x03(\v2\x18.throttlekit.v1.KeyCountR\x06counts\"\x99\x01\n" +
 	"\x0eObservedDenial\x12\x13\n" +
@@ -573,18 +594,19 @@ var file_tkcoord_v1_observe_proto_depIdxs = []int32{
 	7,  // 2: tkcoord.v1.ObservedPolicy.top_requested:type_name -> throttlekit.v1.KeyCount
 	7,  // 3: tkcoord.v1.ObservedPolicy.top_denied:type_name -> throttlekit.v1.KeyCount
 	3,  // 4: tkcoord.v1.ObservedPolicy.top_denied_by_lane:type_name -> tkcoord.v1.KeyCounts
-	7,  // 5: tkcoord.v1.KeyCounts.counts:type_name -> throttlekit.v1.KeyCount
-	8,  // 6: tkcoord.v1.ObservedDenial.decision:type_name -> throttlekit.v1.Decision
-	4,  // 7: tkcoord.v1.DenialsResponse.denial:type_name -> tkcoord.v1.ObservedDenial
-	0,  // 8: tkcoord.v1.Observe.Report:input_type -> tkcoord.v1.ReportRequest
-	5,  // 9: tkcoord.v1.Observe.Denials:input_type -> tkcoord.v1.DenialsRequest
-	1,  // 10: tkcoord.v1.Observe.Report:output_type -> tkcoord.v1.ReportResponse
-	6,  // 11: tkcoord.v1.Observe.Denials:output_type -> tkcoord.v1.DenialsResponse
-	10, // [10:12] is the sub-list for method output_type
-	8,  // [8:10] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	7,  // 5: tkcoord.v1.ObservedPolicy.top_shadowed:type_name -> throttlekit.v1.KeyCount
+	7,  // 6: tkcoord.v1.KeyCounts.counts:type_name -> throttlekit.v1.KeyCount
+	8,  // 7: tkcoord.v1.ObservedDenial.decision:type_name -> throttlekit.v1.Decision
+	4,  // 8: tkcoord.v1.DenialsResponse.denial:type_name -> tkcoord.v1.ObservedDenial
+	0,  // 9: tkcoord.v1.Observe.Report:input_type -> tkcoord.v1.ReportRequest
+	5,  // 10: tkcoord.v1.Observe.Denials:input_type -> tkcoord.v1.DenialsRequest
+	1,  // 11: tkcoord.v1.Observe.Report:output_type -> tkcoord.v1.ReportResponse
+	6,  // 12: tkcoord.v1.Observe.Denials:output_type -> tkcoord.v1.DenialsResponse
+	11, // [11:13] is the sub-list for method output_type
+	9,  // [9:11] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_observe_proto_init() }

@@ -161,6 +161,9 @@ func StackDecisionFromProto(res *throttlekitv1.CheckResponse) strategy.StackDeci
 		return strategy.StackDecision{Parts: []strategy.Decision{DecisionFromProto(res.Decision)}}
 	}
 	v := strategy.StackDecision{Parts: make([]strategy.Decision, len(res.Parts)), Binding: int(res.BindingPart)}
+	if res.Decision.GetShadow() {
+		v.ShadowReason = strategy.Reason(res.Decision.Reason)
+	}
 	for i, d := range res.Parts {
 		v.Parts[i] = DecisionFromProto(d)
 	}
@@ -189,6 +192,10 @@ func DecisionsToProto(all []strategy.Decision) []*throttlekitv1.Decision {
 func fillDecision(w *throttlekitv1.Decision, d *strategy.Decision) {
 	w.Allowed, w.Reason, w.Limit, w.ResetAt, w.DelayMs = d.Allowed, throttlekitv1.Reason(d.Reason), d.Limit, d.ResetAt, int64(d.Delay)
 	w.Remaining, w.RetryAfterMs = d.ContractRemaining(), d.ContractRetryAfter()
+	w.Shadow, w.Unenforced = d.Shadowed(), d.Unenforced
+	if d.Unenforced { // The contract's clients expect no retry time in an admission.
+		w.RetryAfterMs = 0
+	}
 	if w.Remaining != d.Remaining {
 		w.ExactRemaining = proto.Int64(d.Remaining)
 	}
@@ -202,7 +209,7 @@ func fillDecision(w *throttlekitv1.Decision, d *strategy.Decision) {
 func DecisionFromProto(d *throttlekitv1.Decision) strategy.Decision {
 	v := strategy.Decision{
 		Allowed: d.GetAllowed(), Reason: strategy.Reason(d.GetReason()), Limit: d.GetLimit(), ResetAt: d.GetResetAt(),
-		Remaining: d.TrueRemaining(), RetryAfter: d.TrueRetryAfterMs(), Delay: int32(d.GetDelayMs()),
+		Remaining: d.TrueRemaining(), RetryAfter: d.TrueRetryAfterMs(), Delay: int32(d.GetDelayMs()), Unenforced: d.GetUnenforced(),
 	}
 	v.Contract = strategy.Deviation{Remaining: d.GetRemaining() - v.Remaining, RetryAfter: d.GetRetryAfterMs() - v.RetryAfter}
 	return v

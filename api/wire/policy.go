@@ -22,6 +22,7 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, RegionMinimumPpm: uint32(p.RegionMinimum),
 		NoDenialCache: p.NoDenialCache,
 		NeverLeases:   p.NeverLeases,
+		Shadow:        p.Shadow,
 		Plans:         sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns), BlockForMs: int64(p.BlockFor),
 	}
 	if p.BoundsExcess {
@@ -85,6 +86,7 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
 		NoDenialCache: p.GetNoDenialCache(),
 		NeverLeases:   p.GetNeverLeases(),
+		Shadow:        p.GetShadow(),
 		BlockFor:      escrow.Millis(p.GetBlockForMs()),
 		BoundsExcess:  p != nil && p.MaxExcess != nil, MaxExcess: escrow.Credits(p.GetMaxExcess()),
 	}

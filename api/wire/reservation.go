@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -52,11 +53,7 @@ func ReservationDecision(res *tkcoordv1.ReserveResponse, parts int) (strategy.St
 	if len(res.GetParts()) != parts || int(res.GetBindingPart()) >= parts {
 		return strategy.StackDecision{}, fmt.Errorf("the response has %d of %d parts", len(res.GetParts()), parts)
 	}
-	v := strategy.StackDecision{Parts: make([]strategy.Decision, parts), Binding: int(res.BindingPart)}
-	for i, d := range res.Parts {
-		v.Parts[i] = DecisionFromProto(d)
-	}
-	return v, nil
+	return StackDecisionFromProto(&throttlekitv1.CheckResponse{Decision: res.Decision, Parts: res.Parts, BindingPart: res.BindingPart}), nil
 }
 
 // SettleCommand converts a request of Reservations.Settle and validates it. The caller must set the
