@@ -42,11 +42,11 @@ var mayImport = map[string]string{
 	"edge/internal": "clock concurrency api/tkcoordv1 edge internal/private server/servertest",
 
 	// The Raft node.
-	"transport":            "clock escrow policy access fsm transport internal/capacity internal/loglimit internal/pki",
+	"transport":            "clock escrow policy access fsm transport internal/capacity internal/handshake internal/loglimit internal/pki",
 	"transport/internal":   "internal/loglimit",
 	"transport/store":      "fsm transport/internal",
-	"transport/gossip":     "transport/internal internal/loglimit",
-	"transport/stream":     "access fsm transport/internal transport/store internal/pki",
+	"transport/gossip":     "transport/internal internal/handshake internal/loglimit",
+	"transport/stream":     "access fsm transport/internal transport/store internal/handshake internal/pki",
 	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit",
 
 	// The server and its command line.
@@ -57,12 +57,12 @@ var mayImport = map[string]string{
 	"server/monitor":   "strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private server/admission",
 	"server/rpc": domain +
-		" access api fsm transport server/admission server/monitor internal/capacity internal/pki internal/rpclimit",
+		" access api fsm transport server/admission server/monitor internal/capacity internal/handshake internal/pki internal/rpclimit",
 	"server/envoy": domain + " access api/envoyv1 edge server/admission server/tier " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 	"server": domain +
 		" access federation fsm transport server/admission server/envoy server/httpapi server/monitor server/rpc " +
-		"server/tier internal/pki",
+		"server/tier internal/handshake internal/pki",
 	"server/servertest": domain + " edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm server transport internal/ca internal/faulthook " +
 		"internal/pki internal/ports internal/secretfile internal/spelling internal/wan",
@@ -73,6 +73,7 @@ var mayImport = map[string]string{
 	"internal/edgehook":    "clock escrow strategy api/tkcoordv1 api/throttlekitv1",
 	"internal/fakecluster": domain + " api fsm",
 	"internal/faulthook":   "clock",
+	"internal/handshake":   "internal/pki",
 	"internal/timezone":    "escrow",
 	"internal/private":     "api/tkcoordv1 clock edge internal/edgehook",
 

@@ -15,7 +15,7 @@ import (
 // A change to keys gets a record only when it takes effect: not when it is refused, waits for a
 // recall, leaves all key records as they were, or repeats an earlier Idempotent.
 type Audited struct {
-	// Command is the change to execute: a Policies, ChangeRegion, SetBounds or RaiseClusterVersion
+	// Command is the change to execute: a Policies, ChangeRegion, SetBounds, Step or RaiseClusterVersion
 	// command, or a SetKeys or an AdjustKey, which may be wrapped in an Idempotent. It is nil for a
 	// record of an action that is not a command of the state machine.
 	Command Command

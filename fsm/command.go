@@ -117,7 +117,7 @@ func (RaiseClusterVersion) kind() Kind { return KindRaiseClusterVersion }
 // machineCommands are the commands that belong to no engine.
 var machineCommands = []commandSpec{
 	newCommandSpec(KindBootstrap, (*reader).bootstrap, asCommand, (*Machine).applyBootstrap),
-	newCommandSpec(KindStep, func(r *reader) Step { return Step{To: r.millis()} }, asCommand, (*Machine).applyClockStep),
+	allowAudited(newCommandSpec(KindStep, func(r *reader) Step { return Step{To: r.millis()} }, asCommand, (*Machine).applyClockStep)),
 	newCommandSpec(KindDigest, func(*reader) Digest { return Digest{} }, asCommand, func(m *Machine, _ Digest) Result {
 		m.outcome.DigestDue = true
 		return Result{}

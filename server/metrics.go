@@ -186,6 +186,7 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 		watchRegions(own, s.node),
 		watchParent(own, s.node, s.parent),
 		watchCertificates(own, s.cfg.Node.TLS),
+		s.watchHandshakes(own),
 	)
 }
 
@@ -263,7 +264,8 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 			o.ObserveInt64(edges, int64(e))
 			kinds := map[string]int64{
 				transport.AlarmDigest: 0, transport.AlarmClock: 0, transport.AlarmSnapshot: 0, transport.AlarmDiskSpace: 0,
-				fsm.AlarmReturned: 0, fsm.AlarmDestroyed: 0, fsm.AlarmPolicy: 0, fsm.AlarmUndeclared: 0,
+				transport.AlarmClockJump: 0,
+				fsm.AlarmReturned:        0, fsm.AlarmDestroyed: 0, fsm.AlarmPolicy: 0, fsm.AlarmUndeclared: 0,
 			}
 			for _, a := range m.Alarms() {
 				kinds[a.Kind]++

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/httpapi"
 	"github.com/tkcoord/tkcoord/server/monitor"
@@ -188,7 +189,8 @@ func (s *Server) Run(ctx context.Context) error {
 	if s.listeners.http != nil {
 		metrics := &metricsHandler{contract: s.rpc.WriteMetrics, rest: s.metrics.registry, log: s.log}
 		g.Go(func() error {
-			return serveHTTP(running, s.listeners.http, httpHandler(s.node, metrics, s.cfg.Profiles))
+			listener := s.node.Handshakes().WatchHTTP(handshake.HTTP, s.listeners.http)
+			return serveHTTP(running, listener, httpHandler(s.node, metrics, s.cfg.Profiles))
 		})
 	}
 	select {

@@ -16,6 +16,9 @@ const (
 	// AlarmClock means that the cluster clock is more than 5 s ahead of the voters' median wall
 	// clock.
 	AlarmClock = "clock"
+	// AlarmClockJump means that the voters' wall clocks have jumped ahead by more than MaxClockJump,
+	// and that the cluster clock does not follow them until Node.AcceptClock is called.
+	AlarmClockJump = "clock-jump"
 	// AlarmNameConflict means that another cluster has the same name as this one.
 	AlarmNameConflict = "name-conflict"
 	// AlarmSnapshot means that the leader's newest snapshot could not be restored.

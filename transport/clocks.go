@@ -34,17 +34,22 @@ func SystemClocks() Clocks {
 // concurrent use.
 type ClusterClock struct {
 	clocks Clocks
+	// steering holds a token while the lag is measured and corrected, so that no lag is corrected twice.
+	steering chan struct{}
 
 	mu sync.Mutex // guards the fields below
 	// maxSlew is the cluster's bound on the slew rate. It is 0 until SetRates is called.
 	maxSlew clock.PPM
 	source  clock.Source
+	ref     referenceTime
 	// lastStamp is the newest stamp that Stamp has returned since BecomeLeader.
 	lastStamp clock.Millis
 }
 
 // NewClusterClock returns a cluster clock to which no log entry has been applied yet.
-func NewClusterClock(c Clocks) *ClusterClock { return &ClusterClock{clocks: c} }
+func NewClusterClock(c Clocks) *ClusterClock {
+	return &ClusterClock{clocks: c, steering: make(chan struct{}, 1)}
+}
 
 // SetRates sets the clock rate bounds with which the cluster was bootstrapped. Lemma 1 in
 // docs/guarantees.md requires that every leader uses the same bounds.
@@ -59,6 +64,9 @@ func (c *ClusterClock) RecordApplied(now clock.Millis) {
 	at := c.clocks.Monotonic() // NB: read after the entry was applied, and so after it was stamped
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	// NB: A new leader may continue from an old stamp. The time up to now must not count as a time
+	// during which the reference time was ahead of the cluster clock.
+	c.ref.advance(c.source.At(at), at)
 	c.source.RecordApplied(now, at)
 }
 
@@ -137,7 +145,7 @@ func (c *ClusterClock) steer(
 	t := time.NewTicker(every)
 	defer t.Stop()
 	var late []clock.Millis // lags of the latest consecutive rounds that exceeded the threshold
-	for {
+	for c.lockSteering(ctx) {
 		lag, ok := median()
 		if ok && (lag > stepThreshold || lag > idleStepThreshold && idle()) {
 			late = append(late[max(0, len(late)-stepRounds+1):], lag)
@@ -150,6 +158,7 @@ func (c *ClusterClock) steer(
 		case ok:
 			c.slew(lag)
 		}
+		c.unlockSteering()
 		if ok {
 			onAhead(-lag)
 		}
@@ -159,7 +168,21 @@ func (c *ClusterClock) steer(
 		case <-t.C:
 		}
 	}
+	return nil
 }
+
+// lockSteering waits until nothing else measures or corrects the lag. It returns false if ctx ends
+// first, and otherwise the caller must call unlockSteering.
+func (c *ClusterClock) lockSteering(ctx context.Context) bool {
+	select {
+	case c.steering <- struct{}{}:
+		return true
+	case <-ctx.Done():
+		return false
+	}
+}
+
+func (c *ClusterClock) unlockSteering() { <-c.steering }
 
 // slew adjusts the rate of the cluster clock, within maxSlew, to reduce its lag behind the voters'
 // median wall clock. lag is negative if the cluster clock is ahead.

@@ -22,6 +22,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/capacity"
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/transport/gossip"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
@@ -155,6 +156,7 @@ type Node struct {
 	members        *membership.Controller
 	replica        *Replica
 	bounds         *capacity.Monitor
+	handshakes     *handshake.Recorder
 	clock          *ClusterClock
 	proposer       *Proposer
 	loop           *LeadershipLoop
@@ -194,6 +196,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 		cfg:           cfg,
 		log:           cfg.Log,
 		bounds:        capacity.NewMonitor(cfg.Log),
+		handshakes:    handshake.NewRecorder(cfg.Log),
 		leaderChanged: make(chan struct{}),
 		inboundClosed: make(chan struct{}, 1),
 		initiating:    make(chan struct{}, 1),
@@ -320,7 +323,7 @@ func (n *Node) streamConfig() stream.Config {
 	c := stream.DefaultConfig()
 	c.ID, c.Cluster, c.ClusterID, c.Log = n.id, n.cfg.Cluster, n.storedCluster, n.log
 	c.Listener, c.Advertise, c.Dial, c.Secrets = n.cfg.RaftListener, n.cfg.RaftAddress, n.cfg.RaftDial, n.cfg.Secrets
-	c.OwnInfo, c.OnHandshake = n.directory.encodedOwnInfo, n.directory.acceptHello
+	c.OwnInfo, c.OnHandshake, c.Handshakes = n.directory.encodedOwnInfo, n.directory.acceptHello, n.handshakes
 	c.ClusterVersion, c.OnTooOld, c.OnSuperseded = n.replica.ClusterVersion, n.markTooOld, n.markSuperseded
 	c.OnInboundClosed = func() {
 		select {
@@ -340,7 +343,7 @@ func (n *Node) gossipConfig() (gossip.Config, error) {
 	c.NodeID, c.Cluster, c.Site, c.Version = string(n.id), n.cfg.Cluster, n.cfg.Site, n.cfg.Version
 	c.RaftAddress, c.GRPCAddress, c.HTTPAddress = n.cfg.RaftAddress, n.cfg.GRPCAddress, n.cfg.HTTPAddress
 	c.LogVersion, c.HasState = uint32(fsm.NewestFormat), n.hadState
-	c.ClusterID = n.storedCluster
+	c.ClusterID, c.Handshakes = n.storedCluster, n.handshakes
 	var err error
 	c.Removed, err = n.wasRemoved()
 	return c, err
@@ -396,6 +399,7 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	g.Go(func() error { return n.loop.Run(gctx, controllerTransfer{n.raft, n.members}, n.lead) })
 	g.Go(func() error { return n.watchLeader(gctx) })
 	g.Go(func() error { return n.trackCatchUp(gctx) })
+	g.Go(func() error { return n.inheritReference(gctx) })
 	g.Go(func() error { return n.compactor.run(gctx) })
 	g.Go(func() error { return n.watchLeaderProcess(gctx) })
 	g.Go(func() error { return n.watchLeaderSilence(gctx) })
@@ -486,13 +490,7 @@ func (n *Node) watchServing(ctx context.Context) error {
 // snapshots.
 func (n *Node) steerClock(ctx context.Context) error {
 	return n.clock.steer(ctx, n.cfg.steerEvery,
-		func() (clock.Millis, bool) {
-			lag, ok := n.medianLag(ctx)
-			if ok {
-				n.lag.Store(int64(lag))
-			}
-			return lag, ok
-		},
+		func() (clock.Millis, bool) { return n.measureLag(ctx) },
 		func() (idle bool) {
 			n.replica.Query(func(m *fsm.Machine) { idle = m.Idle() })
 			return idle

@@ -39,8 +39,9 @@ type PeerStats struct {
 	// Wall is the node's wall clock and Clock is its estimate of the cluster clock, both in Unix ms,
 	// when it responded.
 	Wall, Clock  clock.Millis
-	NameConflict string     // describes another cluster with the same name; "" if none was seen
-	Newest       fsm.Format // newest log format that the node can read
+	Reference    clock.Millis // see NodeStatus.Reference
+	NameConflict string       // describes another cluster with the same name; "" if none was seen
+	Newest       fsm.Format   // newest log format that the node can read
 	Disk         DiskStatus
 }
 

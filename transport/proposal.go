@@ -144,6 +144,9 @@ func (p *Proposer) proposeAll(ctx context.Context, f fsm.Format, requests []Requ
 // startsEntry reports whether cmd must be the first command of its entry. That is true of a clock
 // step, so that all other commands of the entry, and all its results, see the same cluster clock.
 func startsEntry(cmd fsm.Command) bool {
+	if audited, ok := cmd.(*fsm.Audited); ok {
+		cmd = audited.Command
+	}
 	_, steps := cmd.(fsm.Step)
 	return steps
 }

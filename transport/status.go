@@ -12,6 +12,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/handshake"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
@@ -137,6 +139,7 @@ type NodeStatus struct {
 	Clock, Wall                          clock.Millis
 	ClockValid                           bool         // Clock is current: the cluster is initialized and the replica has caught up
 	MedianLag                            clock.Millis // cluster clock's lag behind the voters' median wall clock; valid only if Leading
+	Reference                            clock.Millis // the reference time of this process, or 0; see clockjump.go
 	Leading                              bool
 	Elections                            uint64 // leader changes seen since start
 	NameConflict                         string // describes another cluster with the same name; "" if none was seen
@@ -163,6 +166,7 @@ func (n *Node) Status() NodeStatus {
 		LastIndex: n.raft.LastIndex(), CommitIndex: n.raft.CommitIndex(), AppliedIndex: n.raft.AppliedIndex(),
 		Clock: n.clock.Now(), Wall: n.cfg.Clocks.Wall(), ClockValid: initialized && n.caughtUp.Load(),
 		MedianLag:    clock.Millis(n.lag.Load()),
+		Reference:    n.clock.reference(),
 		NameConflict: n.gossip.Load().NameConflict(),
 		Leading:      n.leading.Load(), Elections: n.elections.Load(), LastBackup: clock.Millis(n.lastBackup.Load()),
 		NotServing:   cmp.Or(n.Ready(), n.CheckAvailable()),
@@ -194,3 +198,12 @@ func (n *Node) Cluster() string { return n.cfg.Cluster }
 
 // Replica returns the node's copy of the state machine.
 func (n *Node) Replica() *Replica { return n.replica }
+
+// Handshakes returns the recorder for the failed handshakes on all listeners of the node.
+func (n *Node) Handshakes() *handshake.Recorder { return n.handshakes }
+
+// TLS returns the node's certificates, or nil if the node does not use TLS.
+func (n *Node) TLS() *pki.TLS { return n.cfg.TLS }
+
+// GossipKeyFingerprints returns the fingerprints of the gossip keys in use, the primary key first.
+func (n *Node) GossipKeyFingerprints() []string { return n.gossip.Load().KeyFingerprints() }

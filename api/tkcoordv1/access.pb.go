@@ -63,7 +63,9 @@ type RefusedResponse struct {
 	// True if the node refuses such calls. Otherwise it allows and only counts them.
 	Enforced bool `protobuf:"varint,2,opt,name=enforced,proto3" json:"enforced,omitempty"`
 	// At most 1000 entries, most recent first.
-	Refusals      []*Refusal `protobuf:"bytes,3,rep,name=refusals,proto3" json:"refusals,omitempty"`
+	Refusals []*Refusal `protobuf:"bytes,3,rep,name=refusals,proto3" json:"refusals,omitempty"`
+	// At most 100 entries for each listener, most recent first.
+	Handshakes    []*FailedHandshake `protobuf:"bytes,4,rep,name=handshakes,proto3" json:"handshakes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -119,6 +121,112 @@ func (x *RefusedResponse) GetRefusals() []*Refusal {
 	return nil
 }
 
+func (x *RefusedResponse) GetHandshakes() []*FailedHandshake {
+	if x != nil {
+		return x.Handshakes
+	}
+	return nil
+}
+
+// FailedHandshake counts the failed handshakes of one host on one listener with one cause.
+type FailedHandshake struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The flag that sets the listener's address: grpc, raft, gossip, envoy, api or http.
+	Listener string `protobuf:"bytes,1,opt,name=listener,proto3" json:"listener,omitempty"`
+	// The label cause of the metric tkcoord_handshake_failures_total, such as "plaintext".
+	Cause string `protobuf:"bytes,2,opt,name=cause,proto3" json:"cause,omitempty"`
+	// The peer's address in its latest attempt.
+	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	// The name that the peer's certificate claims. It is not verified, and may be empty.
+	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
+	// Why the handshake failed, and what to change.
+	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	Count  int64  `protobuf:"varint,6,opt,name=count,proto3" json:"count,omitempty"`
+	// The time of the latest attempt, in Unix milliseconds on the node's wall clock.
+	LastMs        int64 `protobuf:"varint,7,opt,name=last_ms,json=lastMs,proto3" json:"last_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailedHandshake) Reset() {
+	*x = FailedHandshake{}
+	mi := &file_tkcoord_v1_access_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailedHandshake) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailedHandshake) ProtoMessage() {}
+
+func (x *FailedHandshake) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_access_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailedHandshake.ProtoReflect.Descriptor instead.
+func (*FailedHandshake) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *FailedHandshake) GetListener() string {
+	if x != nil {
+		return x.Listener
+	}
+	return ""
+}
+
+func (x *FailedHandshake) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *FailedHandshake) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *FailedHandshake) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *FailedHandshake) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *FailedHandshake) GetCount() int64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *FailedHandshake) GetLastMs() int64 {
+	if x != nil {
+		return x.LastMs
+	}
+	return 0
+}
+
 // Refusal counts the refused calls of one caller to one method.
 type Refusal struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -141,7 +249,7 @@ type Refusal struct {
 
 func (x *Refusal) Reset() {
 	*x = Refusal{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -153,7 +261,7 @@ func (x *Refusal) String() string {
 func (*Refusal) ProtoMessage() {}
 
 func (x *Refusal) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -166,7 +274,7 @@ func (x *Refusal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Refusal.ProtoReflect.Descriptor instead.
 func (*Refusal) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Refusal) GetName() string {
@@ -226,7 +334,7 @@ type CertificatesRequest struct {
 
 func (x *CertificatesRequest) Reset() {
 	*x = CertificatesRequest{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -238,7 +346,7 @@ func (x *CertificatesRequest) String() string {
 func (*CertificatesRequest) ProtoMessage() {}
 
 func (x *CertificatesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -251,7 +359,7 @@ func (x *CertificatesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificatesRequest.ProtoReflect.Descriptor instead.
 func (*CertificatesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{4}
 }
 
 type CertificatesResponse struct {
@@ -273,7 +381,7 @@ type CertificatesResponse struct {
 
 func (x *CertificatesResponse) Reset() {
 	*x = CertificatesResponse{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -285,7 +393,7 @@ func (x *CertificatesResponse) String() string {
 func (*CertificatesResponse) ProtoMessage() {}
 
 func (x *CertificatesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -298,7 +406,7 @@ func (x *CertificatesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificatesResponse.ProtoReflect.Descriptor instead.
 func (*CertificatesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *CertificatesResponse) GetNodeId() string {
@@ -363,7 +471,7 @@ type ConnectedCertificate struct {
 
 func (x *ConnectedCertificate) Reset() {
 	*x = ConnectedCertificate{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -375,7 +483,7 @@ func (x *ConnectedCertificate) String() string {
 func (*ConnectedCertificate) ProtoMessage() {}
 
 func (x *ConnectedCertificate) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -388,7 +496,7 @@ func (x *ConnectedCertificate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConnectedCertificate.ProtoReflect.Descriptor instead.
 func (*ConnectedCertificate) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ConnectedCertificate) GetName() string {
@@ -440,17 +548,244 @@ func (x *ConnectedCertificate) GetAddress() string {
 	return ""
 }
 
+type DiagnosticsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiagnosticsRequest) Reset() {
+	*x = DiagnosticsRequest{}
+	mi := &file_tkcoord_v1_access_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiagnosticsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiagnosticsRequest) ProtoMessage() {}
+
+func (x *DiagnosticsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_access_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiagnosticsRequest.ProtoReflect.Descriptor instead.
+func (*DiagnosticsRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{7}
+}
+
+type DiagnosticsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node's certificate and its authority. It is empty if the node does not use TLS.
+	Certificates []*CertificateExpiry `protobuf:"bytes,1,rep,name=certificates,proto3" json:"certificates,omitempty"`
+	// What is wrong with the node's TLS files as they are on disk now, and what to change.
+	TlsFileProblems []string `protobuf:"bytes,2,rep,name=tls_file_problems,json=tlsFileProblems,proto3" json:"tls_file_problems,omitempty"`
+	// True if the node identifies its callers, by certificate or by token.
+	Authenticates bool `protobuf:"varint,3,opt,name=authenticates,proto3" json:"authenticates,omitempty"`
+	// False with --roles warn.
+	RolesEnforced bool `protobuf:"varint,4,opt,name=roles_enforced,json=rolesEnforced,proto3" json:"roles_enforced,omitempty"`
+	// Short fingerprints of the gossip keys that the node accepts. It encrypts with the first one.
+	// The list is empty if gossip is not encrypted.
+	GossipKeys []string `protobuf:"bytes,5,rep,name=gossip_keys,json=gossipKeys,proto3" json:"gossip_keys,omitempty"`
+	// The file system of the data directory. All three are 0 if the node cannot measure it.
+	DiskSizeBytes      int64 `protobuf:"varint,6,opt,name=disk_size_bytes,json=diskSizeBytes,proto3" json:"disk_size_bytes,omitempty"`
+	DiskAvailableBytes int64 `protobuf:"varint,7,opt,name=disk_available_bytes,json=diskAvailableBytes,proto3" json:"disk_available_bytes,omitempty"`
+	DiskNeededBytes    int64 `protobuf:"varint,8,opt,name=disk_needed_bytes,json=diskNeededBytes,proto3" json:"disk_needed_bytes,omitempty"`
+	// When the newest backup was saved, in Unix milliseconds. It is 0 if the audit log has no backup,
+	// and this node has sent none since it started.
+	LastBackupMs  int64 `protobuf:"varint,9,opt,name=last_backup_ms,json=lastBackupMs,proto3" json:"last_backup_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiagnosticsResponse) Reset() {
+	*x = DiagnosticsResponse{}
+	mi := &file_tkcoord_v1_access_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiagnosticsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiagnosticsResponse) ProtoMessage() {}
+
+func (x *DiagnosticsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_access_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiagnosticsResponse.ProtoReflect.Descriptor instead.
+func (*DiagnosticsResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *DiagnosticsResponse) GetCertificates() []*CertificateExpiry {
+	if x != nil {
+		return x.Certificates
+	}
+	return nil
+}
+
+func (x *DiagnosticsResponse) GetTlsFileProblems() []string {
+	if x != nil {
+		return x.TlsFileProblems
+	}
+	return nil
+}
+
+func (x *DiagnosticsResponse) GetAuthenticates() bool {
+	if x != nil {
+		return x.Authenticates
+	}
+	return false
+}
+
+func (x *DiagnosticsResponse) GetRolesEnforced() bool {
+	if x != nil {
+		return x.RolesEnforced
+	}
+	return false
+}
+
+func (x *DiagnosticsResponse) GetGossipKeys() []string {
+	if x != nil {
+		return x.GossipKeys
+	}
+	return nil
+}
+
+func (x *DiagnosticsResponse) GetDiskSizeBytes() int64 {
+	if x != nil {
+		return x.DiskSizeBytes
+	}
+	return 0
+}
+
+func (x *DiagnosticsResponse) GetDiskAvailableBytes() int64 {
+	if x != nil {
+		return x.DiskAvailableBytes
+	}
+	return 0
+}
+
+func (x *DiagnosticsResponse) GetDiskNeededBytes() int64 {
+	if x != nil {
+		return x.DiskNeededBytes
+	}
+	return 0
+}
+
+func (x *DiagnosticsResponse) GetLastBackupMs() int64 {
+	if x != nil {
+		return x.LastBackupMs
+	}
+	return 0
+}
+
+// CertificateExpiry says when a certificate expires.
+type CertificateExpiry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// "own" for the node's certificate, or "authority" for its issuer.
+	Certificate string `protobuf:"bytes,1,opt,name=certificate,proto3" json:"certificate,omitempty"`
+	// The expiry, and the time from which the node warns of it, in Unix milliseconds.
+	ExpiresMs     int64 `protobuf:"varint,2,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
+	WarnMs        int64 `protobuf:"varint,3,opt,name=warn_ms,json=warnMs,proto3" json:"warn_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CertificateExpiry) Reset() {
+	*x = CertificateExpiry{}
+	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CertificateExpiry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CertificateExpiry) ProtoMessage() {}
+
+func (x *CertificateExpiry) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CertificateExpiry.ProtoReflect.Descriptor instead.
+func (*CertificateExpiry) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *CertificateExpiry) GetCertificate() string {
+	if x != nil {
+		return x.Certificate
+	}
+	return ""
+}
+
+func (x *CertificateExpiry) GetExpiresMs() int64 {
+	if x != nil {
+		return x.ExpiresMs
+	}
+	return 0
+}
+
+func (x *CertificateExpiry) GetWarnMs() int64 {
+	if x != nil {
+		return x.WarnMs
+	}
+	return 0
+}
+
 var File_tkcoord_v1_access_proto protoreflect.FileDescriptor
 
 const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/access.proto\x12\n" +
 	"tkcoord.v1\"\x10\n" +
-	"\x0eRefusedRequest\"w\n" +
+	"\x0eRefusedRequest\"\xb4\x01\n" +
 	"\x0fRefusedResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1a\n" +
 	"\benforced\x18\x02 \x01(\bR\benforced\x12/\n" +
-	"\brefusals\x18\x03 \x03(\v2\x13.tkcoord.v1.RefusalR\brefusals\"\xaa\x01\n" +
+	"\brefusals\x18\x03 \x03(\v2\x13.tkcoord.v1.RefusalR\brefusals\x12;\n" +
+	"\n" +
+	"handshakes\x18\x04 \x03(\v2\x1b.tkcoord.v1.FailedHandshakeR\n" +
+	"handshakes\"\xb8\x01\n" +
+	"\x0fFailedHandshake\x12\x1a\n" +
+	"\blistener\x18\x01 \x01(\tR\blistener\x12\x14\n" +
+	"\x05cause\x18\x02 \x01(\tR\x05cause\x12\x18\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04name\x18\x04 \x01(\tR\x04name\x12\x16\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\x12\x14\n" +
+	"\x05count\x18\x06 \x01(\x03R\x05count\x12\x17\n" +
+	"\alast_ms\x18\a \x01(\x03R\x06lastMs\"\xaa\x01\n" +
 	"\aRefusal\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\x18\n" +
@@ -475,10 +810,28 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"expires_ms\x18\x05 \x01(\x03R\texpiresMs\x12 \n" +
 	"\vconnections\x18\x06 \x01(\x03R\vconnections\x12\x18\n" +
-	"\aaddress\x18\a \x01(\tR\aaddress2\x9f\x01\n" +
+	"\aaddress\x18\a \x01(\tR\aaddress\"\x14\n" +
+	"\x12DiagnosticsRequest\"\x9e\x03\n" +
+	"\x13DiagnosticsResponse\x12A\n" +
+	"\fcertificates\x18\x01 \x03(\v2\x1d.tkcoord.v1.CertificateExpiryR\fcertificates\x12*\n" +
+	"\x11tls_file_problems\x18\x02 \x03(\tR\x0ftlsFileProblems\x12$\n" +
+	"\rauthenticates\x18\x03 \x01(\bR\rauthenticates\x12%\n" +
+	"\x0eroles_enforced\x18\x04 \x01(\bR\rrolesEnforced\x12\x1f\n" +
+	"\vgossip_keys\x18\x05 \x03(\tR\n" +
+	"gossipKeys\x12&\n" +
+	"\x0fdisk_size_bytes\x18\x06 \x01(\x03R\rdiskSizeBytes\x120\n" +
+	"\x14disk_available_bytes\x18\a \x01(\x03R\x12diskAvailableBytes\x12*\n" +
+	"\x11disk_needed_bytes\x18\b \x01(\x03R\x0fdiskNeededBytes\x12$\n" +
+	"\x0elast_backup_ms\x18\t \x01(\x03R\flastBackupMs\"m\n" +
+	"\x11CertificateExpiry\x12 \n" +
+	"\vcertificate\x18\x01 \x01(\tR\vcertificate\x12\x1d\n" +
+	"\n" +
+	"expires_ms\x18\x02 \x01(\x03R\texpiresMs\x12\x17\n" +
+	"\awarn_ms\x18\x03 \x01(\x03R\x06warnMs2\xef\x01\n" +
 	"\x06Access\x12B\n" +
 	"\aRefused\x12\x1a.tkcoord.v1.RefusedRequest\x1a\x1b.tkcoord.v1.RefusedResponse\x12Q\n" +
-	"\fCertificates\x12\x1f.tkcoord.v1.CertificatesRequest\x1a .tkcoord.v1.CertificatesResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\fCertificates\x12\x1f.tkcoord.v1.CertificatesRequest\x1a .tkcoord.v1.CertificatesResponse\x12N\n" +
+	"\vDiagnostics\x12\x1e.tkcoord.v1.DiagnosticsRequest\x1a\x1f.tkcoord.v1.DiagnosticsResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_access_proto_rawDescOnce sync.Once
@@ -492,27 +845,35 @@ func file_tkcoord_v1_access_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_access_proto_rawDescData
 }
 
-var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_tkcoord_v1_access_proto_goTypes = []any{
 	(*RefusedRequest)(nil),       // 0: tkcoord.v1.RefusedRequest
 	(*RefusedResponse)(nil),      // 1: tkcoord.v1.RefusedResponse
-	(*Refusal)(nil),              // 2: tkcoord.v1.Refusal
-	(*CertificatesRequest)(nil),  // 3: tkcoord.v1.CertificatesRequest
-	(*CertificatesResponse)(nil), // 4: tkcoord.v1.CertificatesResponse
-	(*ConnectedCertificate)(nil), // 5: tkcoord.v1.ConnectedCertificate
+	(*FailedHandshake)(nil),      // 2: tkcoord.v1.FailedHandshake
+	(*Refusal)(nil),              // 3: tkcoord.v1.Refusal
+	(*CertificatesRequest)(nil),  // 4: tkcoord.v1.CertificatesRequest
+	(*CertificatesResponse)(nil), // 5: tkcoord.v1.CertificatesResponse
+	(*ConnectedCertificate)(nil), // 6: tkcoord.v1.ConnectedCertificate
+	(*DiagnosticsRequest)(nil),   // 7: tkcoord.v1.DiagnosticsRequest
+	(*DiagnosticsResponse)(nil),  // 8: tkcoord.v1.DiagnosticsResponse
+	(*CertificateExpiry)(nil),    // 9: tkcoord.v1.CertificateExpiry
 }
 var file_tkcoord_v1_access_proto_depIdxs = []int32{
-	2, // 0: tkcoord.v1.RefusedResponse.refusals:type_name -> tkcoord.v1.Refusal
-	5, // 1: tkcoord.v1.CertificatesResponse.certificates:type_name -> tkcoord.v1.ConnectedCertificate
-	0, // 2: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
-	3, // 3: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
-	1, // 4: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
-	4, // 5: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
-	4, // [4:6] is the sub-list for method output_type
-	2, // [2:4] is the sub-list for method input_type
-	2, // [2:2] is the sub-list for extension type_name
-	2, // [2:2] is the sub-list for extension extendee
-	0, // [0:2] is the sub-list for field type_name
+	3, // 0: tkcoord.v1.RefusedResponse.refusals:type_name -> tkcoord.v1.Refusal
+	2, // 1: tkcoord.v1.RefusedResponse.handshakes:type_name -> tkcoord.v1.FailedHandshake
+	6, // 2: tkcoord.v1.CertificatesResponse.certificates:type_name -> tkcoord.v1.ConnectedCertificate
+	9, // 3: tkcoord.v1.DiagnosticsResponse.certificates:type_name -> tkcoord.v1.CertificateExpiry
+	0, // 4: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
+	4, // 5: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
+	7, // 6: tkcoord.v1.Access.Diagnostics:input_type -> tkcoord.v1.DiagnosticsRequest
+	1, // 7: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
+	5, // 8: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
+	8, // 9: tkcoord.v1.Access.Diagnostics:output_type -> tkcoord.v1.DiagnosticsResponse
+	7, // [7:10] is the sub-list for method output_type
+	4, // [4:7] is the sub-list for method input_type
+	4, // [4:4] is the sub-list for extension type_name
+	4, // [4:4] is the sub-list for extension extendee
+	0, // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_access_proto_init() }
@@ -526,7 +887,7 @@ func file_tkcoord_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_access_proto_rawDesc), len(file_tkcoord_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,21 +21,25 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Access_Refused_FullMethodName      = "/tkcoord.v1.Access/Refused"
 	Access_Certificates_FullMethodName = "/tkcoord.v1.Access/Certificates"
+	Access_Diagnostics_FullMethodName  = "/tkcoord.v1.Access/Diagnostics"
 )
 
 // AccessClient is the client API for Access service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Access lets operators inspect the access control of one node.
+// Access lets operators inspect the access control and the setup of one node.
 type AccessClient interface {
 	// Refused lists the calls that this node has refused since it started because the caller's role
 	// does not allow them. With --roles warn, it lists the calls that the node would have refused.
-	// Each node knows only its own callers.
+	// It also lists the failed handshakes on all listeners. Each node knows only its own callers.
 	Refused(ctx context.Context, in *RefusedRequest, opts ...grpc.CallOption) (*RefusedResponse, error)
 	// Certificates lists the client certificates on this node's open gRPC connections, including
 	// those of Envoy proxies, and the state of the node's deny list.
 	Certificates(ctx context.Context, in *CertificatesRequest, opts ...grpc.CallOption) (*CertificatesResponse, error)
+	// Diagnostics describes this node's certificates, keys, disk and backups, for tkcoord doctor. It
+	// needs no leader.
+	Diagnostics(ctx context.Context, in *DiagnosticsRequest, opts ...grpc.CallOption) (*DiagnosticsResponse, error)
 }
 
 type accessClient struct {
@@ -66,19 +70,32 @@ func (c *accessClient) Certificates(ctx context.Context, in *CertificatesRequest
 	return out, nil
 }
 
+func (c *accessClient) Diagnostics(ctx context.Context, in *DiagnosticsRequest, opts ...grpc.CallOption) (*DiagnosticsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiagnosticsResponse)
+	err := c.cc.Invoke(ctx, Access_Diagnostics_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // AccessServer is the server API for Access service.
 // All implementations must embed UnimplementedAccessServer
 // for forward compatibility.
 //
-// Access lets operators inspect the access control of one node.
+// Access lets operators inspect the access control and the setup of one node.
 type AccessServer interface {
 	// Refused lists the calls that this node has refused since it started because the caller's role
 	// does not allow them. With --roles warn, it lists the calls that the node would have refused.
-	// Each node knows only its own callers.
+	// It also lists the failed handshakes on all listeners. Each node knows only its own callers.
 	Refused(context.Context, *RefusedRequest) (*RefusedResponse, error)
 	// Certificates lists the client certificates on this node's open gRPC connections, including
 	// those of Envoy proxies, and the state of the node's deny list.
 	Certificates(context.Context, *CertificatesRequest) (*CertificatesResponse, error)
+	// Diagnostics describes this node's certificates, keys, disk and backups, for tkcoord doctor. It
+	// needs no leader.
+	Diagnostics(context.Context, *DiagnosticsRequest) (*DiagnosticsResponse, error)
 	mustEmbedUnimplementedAccessServer()
 }
 
@@ -94,6 +111,9 @@ func (UnimplementedAccessServer) Refused(context.Context, *RefusedRequest) (*Ref
 }
 func (UnimplementedAccessServer) Certificates(context.Context, *CertificatesRequest) (*CertificatesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Certificates not implemented")
+}
+func (UnimplementedAccessServer) Diagnostics(context.Context, *DiagnosticsRequest) (*DiagnosticsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Diagnostics not implemented")
 }
 func (UnimplementedAccessServer) mustEmbedUnimplementedAccessServer() {}
 func (UnimplementedAccessServer) testEmbeddedByValue()                {}
@@ -152,6 +172,24 @@ func _Access_Certificates_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Access_Diagnostics_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiagnosticsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServer).Diagnostics(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Access_Diagnostics_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServer).Diagnostics(ctx, req.(*DiagnosticsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Access_ServiceDesc is the grpc.ServiceDesc for Access service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -166,6 +204,10 @@ var Access_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Certificates",
 			Handler:    _Access_Certificates_Handler,
+		},
+		{
+			MethodName: "Diagnostics",
+			Handler:    _Access_Diagnostics_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -4357,6 +4357,105 @@ func (x *VoterFormat) GetError() string {
 	return ""
 }
 
+type AcceptClockRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The size of the step that the caller agrees to, from the leader's StatusResponse.median_lag_ms.
+	// The current lag must be within a minute of it.
+	LagMs         int64 `protobuf:"varint,1,opt,name=lag_ms,json=lagMs,proto3" json:"lag_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcceptClockRequest) Reset() {
+	*x = AcceptClockRequest{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcceptClockRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcceptClockRequest) ProtoMessage() {}
+
+func (x *AcceptClockRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcceptClockRequest.ProtoReflect.Descriptor instead.
+func (*AcceptClockRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *AcceptClockRequest) GetLagMs() int64 {
+	if x != nil {
+		return x.LagMs
+	}
+	return 0
+}
+
+type AcceptClockResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cluster clock before and after the step, in Unix milliseconds.
+	FromMs        int64 `protobuf:"varint,1,opt,name=from_ms,json=fromMs,proto3" json:"from_ms,omitempty"`
+	ToMs          int64 `protobuf:"varint,2,opt,name=to_ms,json=toMs,proto3" json:"to_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcceptClockResponse) Reset() {
+	*x = AcceptClockResponse{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcceptClockResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcceptClockResponse) ProtoMessage() {}
+
+func (x *AcceptClockResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcceptClockResponse.ProtoReflect.Descriptor instead.
+func (*AcceptClockResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *AcceptClockResponse) GetFromMs() int64 {
+	if x != nil {
+		return x.FromMs
+	}
+	return 0
+}
+
+func (x *AcceptClockResponse) GetToMs() int64 {
+	if x != nil {
+		return x.ToMs
+	}
+	return 0
+}
+
 type RaiseClusterVersionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The new cluster version. 0 selects the newest log format that every voter can read.
@@ -4367,7 +4466,7 @@ type RaiseClusterVersionRequest struct {
 
 func (x *RaiseClusterVersionRequest) Reset() {
 	*x = RaiseClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4379,7 +4478,7 @@ func (x *RaiseClusterVersionRequest) String() string {
 func (*RaiseClusterVersionRequest) ProtoMessage() {}
 
 func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4392,7 +4491,7 @@ func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *RaiseClusterVersionRequest) GetTo() uint32 {
@@ -4411,7 +4510,7 @@ type RaiseClusterVersionResponse struct {
 
 func (x *RaiseClusterVersionResponse) Reset() {
 	*x = RaiseClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4423,7 +4522,7 @@ func (x *RaiseClusterVersionResponse) String() string {
 func (*RaiseClusterVersionResponse) ProtoMessage() {}
 
 func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4436,7 +4535,7 @@ func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RaiseClusterVersionResponse) GetClusterVersion() uint32 {
@@ -4454,7 +4553,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4466,7 +4565,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4479,7 +4578,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 type DigestResponse struct {
@@ -4494,7 +4593,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4506,7 +4605,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4519,7 +4618,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *DigestResponse) GetIndex() uint64 {
@@ -4555,7 +4654,7 @@ type NodeDigest struct {
 
 func (x *NodeDigest) Reset() {
 	*x = NodeDigest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4567,7 +4666,7 @@ func (x *NodeDigest) String() string {
 func (*NodeDigest) ProtoMessage() {}
 
 func (x *NodeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4580,7 +4679,7 @@ func (x *NodeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDigest.ProtoReflect.Descriptor instead.
 func (*NodeDigest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *NodeDigest) GetNodeId() string {
@@ -4612,7 +4711,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4624,7 +4723,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4637,7 +4736,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 type StatsResponse struct {
@@ -4654,15 +4753,18 @@ type StatsResponse struct {
 	// there is none.
 	NameConflict string `protobuf:"bytes,7,opt,name=name_conflict,json=nameConflict,proto3" json:"name_conflict,omitempty"`
 	// The node's estimate of the cluster clock, in Unix milliseconds.
-	ClockMs       int64       `protobuf:"varint,8,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
-	Disk          *DiskStatus `protobuf:"bytes,9,opt,name=disk,proto3" json:"disk,omitempty"`
+	ClockMs int64       `protobuf:"varint,8,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	Disk    *DiskStatus `protobuf:"bytes,9,opt,name=disk,proto3" json:"disk,omitempty"`
+	// The time that the node's monotonic clock confirms, in Unix milliseconds, or 0 if the node has
+	// none yet. The leader does not follow wall clocks that are far ahead of it.
+	ReferenceMs   int64 `protobuf:"varint,80,opt,name=reference_ms,json=referenceMs,proto3" json:"reference_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4674,7 +4776,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4687,7 +4789,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *StatsResponse) GetNodeId() string {
@@ -4753,6 +4855,13 @@ func (x *StatsResponse) GetDisk() *DiskStatus {
 	return nil
 }
 
+func (x *StatsResponse) GetReferenceMs() int64 {
+	if x != nil {
+		return x.ReferenceMs
+	}
+	return 0
+}
+
 // DiskStatus describes the file system of a node's data directory. All fields are zero if the node
 // cannot measure it.
 type DiskStatus struct {
@@ -4769,7 +4878,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4781,7 +4890,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4794,7 +4903,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *DiskStatus) GetLevel() DiskLevel {
@@ -4834,7 +4943,7 @@ type AwaitAppliedRequest struct {
 
 func (x *AwaitAppliedRequest) Reset() {
 	*x = AwaitAppliedRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4846,7 +4955,7 @@ func (x *AwaitAppliedRequest) String() string {
 func (*AwaitAppliedRequest) ProtoMessage() {}
 
 func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4859,7 +4968,7 @@ func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *AwaitAppliedRequest) GetIndex() uint64 {
@@ -4877,7 +4986,7 @@ type AwaitAppliedResponse struct {
 
 func (x *AwaitAppliedResponse) Reset() {
 	*x = AwaitAppliedResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4889,7 +4998,7 @@ func (x *AwaitAppliedResponse) String() string {
 func (*AwaitAppliedResponse) ProtoMessage() {}
 
 func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4902,7 +5011,7 @@ func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 type TickRequest struct {
@@ -4913,7 +5022,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4925,7 +5034,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4938,7 +5047,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 type TickResponse struct {
@@ -4951,7 +5060,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4963,7 +5072,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4976,7 +5085,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -4995,7 +5104,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5007,7 +5116,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5020,7 +5129,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -5039,7 +5148,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5051,7 +5160,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5064,7 +5173,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -5084,7 +5193,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5096,7 +5205,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5109,7 +5218,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -5130,7 +5239,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5142,7 +5251,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5155,7 +5264,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -5189,7 +5298,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5201,7 +5310,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5214,7 +5323,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -5265,7 +5374,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5277,7 +5386,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5290,7 +5399,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -5327,7 +5436,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5339,7 +5448,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5352,7 +5461,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -5412,7 +5521,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5424,7 +5533,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5437,7 +5546,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -5537,7 +5646,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5549,7 +5658,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5562,7 +5671,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -5717,7 +5826,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5729,7 +5838,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5742,7 +5851,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -5769,7 +5878,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5781,7 +5890,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5794,7 +5903,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -5814,7 +5923,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5826,7 +5935,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5839,7 +5948,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -6232,7 +6341,12 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\vVoterFormat\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12#\n" +
 	"\rnewest_format\x18\x02 \x01(\rR\fnewestFormat\x12\x14\n" +
-	"\x05error\x18\x03 \x01(\tR\x05error\",\n" +
+	"\x05error\x18\x03 \x01(\tR\x05error\"+\n" +
+	"\x12AcceptClockRequest\x12\x15\n" +
+	"\x06lag_ms\x18\x01 \x01(\x03R\x05lagMs\"C\n" +
+	"\x13AcceptClockResponse\x12\x17\n" +
+	"\afrom_ms\x18\x01 \x01(\x03R\x06fromMs\x12\x13\n" +
+	"\x05to_ms\x18\x02 \x01(\x03R\x04toMs\",\n" +
 	"\x1aRaiseClusterVersionRequest\x12\x0e\n" +
 	"\x02to\x18\x01 \x01(\rR\x02to\"F\n" +
 	"\x1bRaiseClusterVersionResponse\x12'\n" +
@@ -6247,7 +6361,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xaa\x02\n" +
+	"\fStatsRequest\"\xcd\x02\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -6258,7 +6372,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\rnewest_format\x18\x06 \x01(\rR\fnewestFormat\x12#\n" +
 	"\rname_conflict\x18\a \x01(\tR\fnameConflict\x12\x19\n" +
 	"\bclock_ms\x18\b \x01(\x03R\aclockMs\x12*\n" +
-	"\x04disk\x18\t \x01(\v2\x16.tkcoord.v1.DiskStatusR\x04disk\"\xa4\x01\n" +
+	"\x04disk\x18\t \x01(\v2\x16.tkcoord.v1.DiskStatusR\x04disk\x12!\n" +
+	"\freference_ms\x18P \x01(\x03R\vreferenceMs\"\xa4\x01\n" +
 	"\n" +
 	"DiskStatus\x12+\n" +
 	"\x05level\x18\x01 \x01(\x0e2\x15.tkcoord.v1.DiskLevelR\x05level\x12\x1d\n" +
@@ -6340,8 +6455,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tDiskLevel\x12\x1a\n" +
 	"\x16DISK_LEVEL_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eDISK_LEVEL_LOW\x10\x01\x12\x13\n" +
-	"\x0fDISK_LEVEL_FULL\x10\x022\xf7\n" +
-	"\n" +
+	"\x0fDISK_LEVEL_FULL\x10\x022\xc7\v\n" +
 	"\x05Admin\x12?\n" +
 	"\x06Status\x12\x19.tkcoord.v1.StatusRequest\x1a\x1a.tkcoord.v1.StatusResponse\x12H\n" +
 	"\tBootstrap\x12\x1c.tkcoord.v1.BootstrapRequest\x1a\x1d.tkcoord.v1.BootstrapResponse\x12N\n" +
@@ -6355,7 +6469,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\fRemoveMember\x12\x1f.tkcoord.v1.RemoveMemberRequest\x1a .tkcoord.v1.RemoveMemberResponse\x12Z\n" +
 	"\x0fCheckSafeToStop\x12\".tkcoord.v1.CheckSafeToStopRequest\x1a#.tkcoord.v1.CheckSafeToStopResponse\x12`\n" +
 	"\x11GetClusterVersion\x12$.tkcoord.v1.GetClusterVersionRequest\x1a%.tkcoord.v1.GetClusterVersionResponse\x12f\n" +
-	"\x13RaiseClusterVersion\x12&.tkcoord.v1.RaiseClusterVersionRequest\x1a'.tkcoord.v1.RaiseClusterVersionResponse\x12H\n" +
+	"\x13RaiseClusterVersion\x12&.tkcoord.v1.RaiseClusterVersionRequest\x1a'.tkcoord.v1.RaiseClusterVersionResponse\x12N\n" +
+	"\vAcceptClock\x12\x1e.tkcoord.v1.AcceptClockRequest\x1a\x1f.tkcoord.v1.AcceptClockResponse\x12H\n" +
 	"\tGetBounds\x12\x1c.tkcoord.v1.GetBoundsRequest\x1a\x1d.tkcoord.v1.GetBoundsResponse\x12H\n" +
 	"\tSetBounds\x12\x1c.tkcoord.v1.SetBoundsRequest\x1a\x1d.tkcoord.v1.SetBoundsResponse\x12E\n" +
 	"\bGetAudit\x12\x1b.tkcoord.v1.GetAuditRequest\x1a\x1c.tkcoord.v1.GetAuditResponse\x12?\n" +
@@ -6384,7 +6499,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 80)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 82)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(DiskLevel)(0),                      // 0: tkcoord.v1.DiskLevel
 	(*BootstrapRequest)(nil),            // 1: tkcoord.v1.BootstrapRequest
@@ -6438,50 +6553,52 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*GetClusterVersionRequest)(nil),    // 49: tkcoord.v1.GetClusterVersionRequest
 	(*GetClusterVersionResponse)(nil),   // 50: tkcoord.v1.GetClusterVersionResponse
 	(*VoterFormat)(nil),                 // 51: tkcoord.v1.VoterFormat
-	(*RaiseClusterVersionRequest)(nil),  // 52: tkcoord.v1.RaiseClusterVersionRequest
-	(*RaiseClusterVersionResponse)(nil), // 53: tkcoord.v1.RaiseClusterVersionResponse
-	(*DigestRequest)(nil),               // 54: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),              // 55: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                  // 56: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),                // 57: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),               // 58: tkcoord.v1.StatsResponse
-	(*DiskStatus)(nil),                  // 59: tkcoord.v1.DiskStatus
-	(*AwaitAppliedRequest)(nil),         // 60: tkcoord.v1.AwaitAppliedRequest
-	(*AwaitAppliedResponse)(nil),        // 61: tkcoord.v1.AwaitAppliedResponse
-	(*TickRequest)(nil),                 // 62: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 63: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 64: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 65: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 66: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 67: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 68: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 69: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 70: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 71: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 72: tkcoord.v1.AuditRecord
-	(*PolicyChange)(nil),                // 73: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 74: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 75: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 76: tkcoord.v1.ClusterSettings.BoundsEntry
-	nil,                                 // 77: tkcoord.v1.SetBoundsRequest.LimitsEntry
-	nil,                                 // 78: tkcoord.v1.Policy.PlansEntry
-	nil,                                 // 79: tkcoord.v1.Policy.PatternsEntry
-	nil,                                 // 80: tkcoord.v1.Sharing.WeightsEntry
-	(*Leader)(nil),                      // 81: tkcoord.v1.Leader
-	(*ShareTerms)(nil),                  // 82: tkcoord.v1.ShareTerms
+	(*AcceptClockRequest)(nil),          // 52: tkcoord.v1.AcceptClockRequest
+	(*AcceptClockResponse)(nil),         // 53: tkcoord.v1.AcceptClockResponse
+	(*RaiseClusterVersionRequest)(nil),  // 54: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 55: tkcoord.v1.RaiseClusterVersionResponse
+	(*DigestRequest)(nil),               // 56: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 57: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 58: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 59: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 60: tkcoord.v1.StatsResponse
+	(*DiskStatus)(nil),                  // 61: tkcoord.v1.DiskStatus
+	(*AwaitAppliedRequest)(nil),         // 62: tkcoord.v1.AwaitAppliedRequest
+	(*AwaitAppliedResponse)(nil),        // 63: tkcoord.v1.AwaitAppliedResponse
+	(*TickRequest)(nil),                 // 64: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 65: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 66: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 67: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 68: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 69: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 70: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 71: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 72: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 73: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 74: tkcoord.v1.AuditRecord
+	(*PolicyChange)(nil),                // 75: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 76: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 77: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 78: tkcoord.v1.ClusterSettings.BoundsEntry
+	nil,                                 // 79: tkcoord.v1.SetBoundsRequest.LimitsEntry
+	nil,                                 // 80: tkcoord.v1.Policy.PlansEntry
+	nil,                                 // 81: tkcoord.v1.Policy.PatternsEntry
+	nil,                                 // 82: tkcoord.v1.Sharing.WeightsEntry
+	(*Leader)(nil),                      // 83: tkcoord.v1.Leader
+	(*ShareTerms)(nil),                  // 84: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	2,  // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
 	20, // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
-	76, // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
+	78, // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
 	5,  // 3: tkcoord.v1.GetBoundsResponse.cluster_bounds:type_name -> tkcoord.v1.Bound
 	5,  // 4: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
-	77, // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
+	79, // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
 	11, // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	81, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	83, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
 	16, // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
 	17, // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
-	59, // 10: tkcoord.v1.StatusResponse.low_disk:type_name -> tkcoord.v1.DiskStatus
+	61, // 10: tkcoord.v1.StatusResponse.low_disk:type_name -> tkcoord.v1.DiskStatus
 	28, // 11: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
 	30, // 12: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
 	27, // 13: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
@@ -6489,30 +6606,30 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	25, // 15: tkcoord.v1.Policy.tier:type_name -> tkcoord.v1.Tier
 	26, // 16: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
 	23, // 17: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
-	78, // 18: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
-	79, // 19: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
+	80, // 18: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
+	81, // 19: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
 	20, // 20: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
 	22, // 21: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	80, // 22: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
+	82, // 22: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
 	20, // 23: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
 	29, // 24: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	82, // 25: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	84, // 25: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
 	33, // 26: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
 	34, // 27: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
 	37, // 28: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
 	20, // 29: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
 	20, // 30: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
 	44, // 31: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
-	81, // 32: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	83, // 32: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
 	51, // 33: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	56, // 34: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	59, // 35: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	58, // 34: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	61, // 35: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
 	0,  // 36: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	72, // 37: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	73, // 38: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	74, // 37: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	75, // 38: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
 	20, // 39: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
 	20, // 40: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	72, // 41: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	74, // 41: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
 	21, // 42: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
 	21, // 43: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
 	14, // 44: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
@@ -6525,48 +6642,50 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	38, // 51: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
 	45, // 52: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
 	47, // 53: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	66, // 54: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	68, // 54: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
 	49, // 55: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	52, // 56: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	3,  // 57: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	6,  // 58: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	70, // 59: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	54, // 60: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	57, // 61: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	62, // 62: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	60, // 63: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	64, // 64: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	68, // 65: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	9,  // 66: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	12, // 67: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	74, // 68: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	15, // 69: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	8,  // 70: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	19, // 71: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	41, // 72: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	43, // 73: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
-	36, // 74: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	32, // 75: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	39, // 76: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	46, // 77: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	48, // 78: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	67, // 79: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	50, // 80: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	53, // 81: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	4,  // 82: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	7,  // 83: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	71, // 84: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	55, // 85: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	58, // 86: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	63, // 87: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	61, // 88: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	65, // 89: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	69, // 90: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	10, // 91: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	13, // 92: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	75, // 93: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	69, // [69:94] is the sub-list for method output_type
-	44, // [44:69] is the sub-list for method input_type
+	54, // 56: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	52, // 57: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	3,  // 58: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	6,  // 59: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	72, // 60: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	56, // 61: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	59, // 62: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	64, // 63: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	62, // 64: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	66, // 65: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	70, // 66: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	9,  // 67: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	12, // 68: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	76, // 69: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	15, // 70: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	8,  // 71: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	19, // 72: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	41, // 73: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	43, // 74: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	36, // 75: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	32, // 76: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	39, // 77: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	46, // 78: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	48, // 79: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	69, // 80: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	50, // 81: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	55, // 82: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	53, // 83: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	4,  // 84: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	7,  // 85: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	73, // 86: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	57, // 87: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	60, // 88: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	65, // 89: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	63, // 90: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	67, // 91: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	71, // 92: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	10, // 93: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	13, // 94: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	77, // 95: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	70, // [70:96] is the sub-list for method output_type
+	44, // [44:70] is the sub-list for method input_type
 	44, // [44:44] is the sub-list for extension type_name
 	44, // [44:44] is the sub-list for extension extendee
 	0,  // [0:44] is the sub-list for field type_name
@@ -6585,7 +6704,7 @@ func file_tkcoord_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   80,
+			NumMessages:   82,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

@@ -32,6 +32,7 @@ const (
 	Admin_CheckSafeToStop_FullMethodName     = "/tkcoord.v1.Admin/CheckSafeToStop"
 	Admin_GetClusterVersion_FullMethodName   = "/tkcoord.v1.Admin/GetClusterVersion"
 	Admin_RaiseClusterVersion_FullMethodName = "/tkcoord.v1.Admin/RaiseClusterVersion"
+	Admin_AcceptClock_FullMethodName         = "/tkcoord.v1.Admin/AcceptClock"
 	Admin_GetBounds_FullMethodName           = "/tkcoord.v1.Admin/GetBounds"
 	Admin_SetBounds_FullMethodName           = "/tkcoord.v1.Admin/SetBounds"
 	Admin_GetAudit_FullMethodName            = "/tkcoord.v1.Admin/GetAudit"
@@ -87,6 +88,10 @@ type AdminClient interface {
 	// format. The change cannot be undone. It fails with FAILED_PRECONDITION if a voter is too old or
 	// does not respond.
 	RaiseClusterVersion(ctx context.Context, in *RaiseClusterVersionRequest, opts ...grpc.CallOption) (*RaiseClusterVersionResponse, error)
+	// AcceptClock steps the cluster clock to the voters' median wall clock while the alarm clock-jump
+	// is raised. The step cannot be undone. The call fails with FAILED_PRECONDITION if the alarm is not
+	// raised, or if the wall clocks have changed again.
+	AcceptClock(ctx context.Context, in *AcceptClockRequest, opts ...grpc.CallOption) (*AcceptClockResponse, error)
 	// GetBounds reports the limit and the use of each bound of the cluster and of the called node.
 	GetBounds(ctx context.Context, in *GetBoundsRequest, opts ...grpc.CallOption) (*GetBoundsResponse, error)
 	// SetBounds atomically changes limits of the replicated state. It is safe to retry.
@@ -246,6 +251,16 @@ func (c *adminClient) RaiseClusterVersion(ctx context.Context, in *RaiseClusterV
 	return out, nil
 }
 
+func (c *adminClient) AcceptClock(ctx context.Context, in *AcceptClockRequest, opts ...grpc.CallOption) (*AcceptClockResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AcceptClockResponse)
+	err := c.cc.Invoke(ctx, Admin_AcceptClock_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminClient) GetBounds(ctx context.Context, in *GetBoundsRequest, opts ...grpc.CallOption) (*GetBoundsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetBoundsResponse)
@@ -335,6 +350,10 @@ type AdminServer interface {
 	// format. The change cannot be undone. It fails with FAILED_PRECONDITION if a voter is too old or
 	// does not respond.
 	RaiseClusterVersion(context.Context, *RaiseClusterVersionRequest) (*RaiseClusterVersionResponse, error)
+	// AcceptClock steps the cluster clock to the voters' median wall clock while the alarm clock-jump
+	// is raised. The step cannot be undone. The call fails with FAILED_PRECONDITION if the alarm is not
+	// raised, or if the wall clocks have changed again.
+	AcceptClock(context.Context, *AcceptClockRequest) (*AcceptClockResponse, error)
 	// GetBounds reports the limit and the use of each bound of the cluster and of the called node.
 	GetBounds(context.Context, *GetBoundsRequest) (*GetBoundsResponse, error)
 	// SetBounds atomically changes limits of the replicated state. It is safe to retry.
@@ -393,6 +412,9 @@ func (UnimplementedAdminServer) GetClusterVersion(context.Context, *GetClusterVe
 }
 func (UnimplementedAdminServer) RaiseClusterVersion(context.Context, *RaiseClusterVersionRequest) (*RaiseClusterVersionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RaiseClusterVersion not implemented")
+}
+func (UnimplementedAdminServer) AcceptClock(context.Context, *AcceptClockRequest) (*AcceptClockResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method AcceptClock not implemented")
 }
 func (UnimplementedAdminServer) GetBounds(context.Context, *GetBoundsRequest) (*GetBoundsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetBounds not implemented")
@@ -654,6 +676,24 @@ func _Admin_RaiseClusterVersion_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_AcceptClock_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AcceptClockRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).AcceptClock(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_AcceptClock_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).AcceptClock(ctx, req.(*AcceptClockRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_GetBounds_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(GetBoundsRequest)
 	if err := dec(in); err != nil {
@@ -780,6 +820,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RaiseClusterVersion",
 			Handler:    _Admin_RaiseClusterVersion_Handler,
+		},
+		{
+			MethodName: "AcceptClock",
+			Handler:    _Admin_AcceptClock_Handler,
 		},
 		{
 			MethodName: "GetBounds",

@@ -41,6 +41,14 @@ tests:
       - eval_time: 1m
         alertname: TkcoordAlarm
         exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: region-returned}, exp_annotations: {summary: "The cluster has raised an alarm (region-returned): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordalarm'}}]
+  - name: TkcoordAlarm for wall clocks that have jumped
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_alarms{instance="n1", kind="clock-jump"}', values: '0x3 1x4'}
+    alert_rule_test:
+      - eval_time: 1m
+        alertname: TkcoordAlarm
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: clock-jump}, exp_annotations: {summary: "The cluster has raised an alarm (clock-jump): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordalarm'}}]
   - name: TkcoordUndecided
     interval: 15s
     input_series:
@@ -170,7 +178,7 @@ tests:
       - {eval_time: 9m, alertname: TkcoordBackupOld, exp_alerts: []}
       - eval_time: 11m
         alertname: TkcoordBackupOld
-        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "The last snapshot was saved more than a day ago", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold'}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold'}}]
   - name: TkcoordAccessRefused
     interval: 15s
     input_series:
@@ -181,6 +189,42 @@ tests:
       - eval_time: 9m
         alertname: TkcoordAccessRefused
         exp_alerts: [{exp_labels: {severity: warning, instance: n1, enforced: 'false'}, exp_annotations: {summary: "n1 keeps receiving calls that the caller's role does not allow (enforced: false)", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordaccessrefused'}}]
+  - name: TkcoordBackupOld without any backup
+    interval: 1m
+    input_series:
+      - {series: 'tkcoord_raft_leading{job="prod", instance="n1"}', values: '1x1600'}
+      - {series: 'tkcoord_raft_leading{job="eu", instance="n1"}', values: '1x1600'}
+      - {series: 'tkcoord_snapshot_saved_seconds{job="eu", instance="n1"}', values: '_x100 6000x10'}
+    alert_rule_test:
+      - {eval_time: 25h, alertname: TkcoordBackupOld, exp_alerts: []}
+      - eval_time: 26h10m
+        alertname: TkcoordBackupOld
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold'}}]
+  - name: TkcoordEnvoyRefused
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_handshake_failures_total{job="prod", instance="n1", listener="envoy", cause="plaintext"}', values: '0x4 0+1x60'}
+      - {series: 'tkcoord_envoy_refused_total{job="prod", instance="n2"}', values: '0x4 0+1x60'}
+      - {series: 'tkcoord_handshake_failures_total{job="prod", instance="n3", listener="envoy", cause="other"}', values: '0x4 1x60'}
+      - {series: 'tkcoord_handshake_failures_total{job="prod", instance="n3", listener="grpc", cause="other"}', values: '0x4 0+1x60'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: TkcoordEnvoyRefused, exp_alerts: []}
+      - eval_time: 5m
+        alertname: TkcoordEnvoyRefused
+        exp_alerts:
+          - {exp_labels: {severity: critical, job: prod, instance: n1}, exp_annotations: {summary: "n1 refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordenvoyrefused'}}
+          - {exp_labels: {severity: critical, job: prod, instance: n2}, exp_annotations: {summary: "n2 refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordenvoyrefused'}}
+  - name: TkcoordHandshakesFailing
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_handshake_failures_total{instance="n1", listener="raft", cause="expired"}', values: '0x4 0+1x60'}
+      - {series: 'tkcoord_handshake_failures_total{instance="n1", listener="grpc", cause="plaintext"}', values: '0x4 3x60'}
+      - {series: 'tkcoord_handshake_failures_total{instance="n1", listener="envoy", cause="plaintext"}', values: '0x4 0+1x60'}
+    alert_rule_test:
+      - {eval_time: 6m, alertname: TkcoordHandshakesFailing, exp_alerts: []}
+      - eval_time: 9m
+        alertname: TkcoordHandshakesFailing
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, listener: raft, cause: expired}, exp_annotations: {summary: "Handshakes on the raft listener of n1 keep failing (expired): see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordhandshakesfailing'}}]
   - name: TkcoordKeysNearlyFull
     interval: 15s
     input_series:

@@ -3,6 +3,8 @@ package pki
 import (
 	"crypto/x509"
 	"fmt"
+	"os"
+	"runtime"
 	"slices"
 	"strings"
 	"time"
@@ -55,3 +57,24 @@ func names(c *x509.Certificate) string {
 }
 
 func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339) }
+
+// CheckPrivate returns an error if every user of the machine may read or write the file at path.
+// Access for the group is allowed, because services and Kubernetes volumes often rely on it.
+func CheckPrivate(path string) error {
+	info, err := os.Stat(path)
+	if err != nil || runtime.GOOS == "windows" || info.Mode().Perm()&0o006 == 0 {
+		return nil //nolint:nilerr // Whoever reads the file reports that it is missing.
+	}
+	return fmt.Errorf("every user of the machine has access to %s (mode %04o): run chmod o-rw on it", path, info.Mode().Perm())
+}
+
+// FileProblems returns what is wrong with t's files as they are on disk now. A running process keeps
+// its old certificates while the files are unusable, but would not start with those files.
+func (t *TLS) FileProblems() (all []error) {
+	id, err := t.files.read()
+	if err == nil && t.name != "" {
+		err = id.checkNode(t.files, t.name, time.Now())
+	}
+	_, _, denyListErr := t.denyList.Status()
+	return slices.DeleteFunc([]error{err, CheckPrivate(t.files.Key), denyListErr}, func(err error) bool { return err == nil })
+}

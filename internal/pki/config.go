@@ -78,10 +78,12 @@ type grpcCredentials struct {
 func (c *grpcCredentials) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	id := c.tls.identity()
 	secured, info, err := credentials.NewTLS(&tls.Config{
-		MinVersion:       tls.VersionTLS13,
-		Certificates:     []tls.Certificate{id.cert},
-		RootCAs:          id.ca,
-		VerifyConnection: c.tls.refuseRevoked,
+		MinVersion: tls.VersionTLS13,
+		// The certificate is sent even if the server does not list its authority, so that the server
+		// can report who was refused and why.
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &id.cert, nil },
+		RootCAs:              id.ca,
+		VerifyConnection:     c.tls.refuseRevoked,
 	}).ClientHandshake(ctx, authority, conn)
 	if err != nil || c.tls.denyList == nil {
 		return secured, info, err

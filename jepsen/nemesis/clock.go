@@ -26,11 +26,11 @@ func clockFaults() []clockFault {
 		{"bump", "let wall clocks jump, by milliseconds or by minutes", func(_ *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
 			f.WallOffsetMS = jump(rng)
 			return fmt.Sprintf("%+d ms", f.WallOffsetMS)
-		}, []string{clockAhead}},
+		}, []string{clockAhead, clockJumped}},
 		{"strobe", "let wall clocks jump to and fro", func(_ *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
 			f.WallStrobeMS, f.WallStrobePeriodMS = jump(rng), 1+rng.Int64N(1000)
 			return fmt.Sprintf("%+d ms each %d ms", f.WallStrobeMS, f.WallStrobePeriodMS)
-		}, []string{clockAhead}},
+		}, []string{clockAhead, clockJumped}},
 		{"drift", "let both clocks run fast or slow, as far as the cluster was formed to bear",
 			func(c *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
 				f.MonotonicRatePPM = rateWithin(rng, c.Config().DriftPPM)
@@ -40,13 +40,16 @@ func clockFaults() []clockFault {
 		{"backwards", "let wall clocks run backwards", func(_ *host.Cluster, rng *rand.Rand, f *faulthook.Faults) string {
 			f.WallRatePPM = -1_000_000 - 1_000 - rng.Int64N(5_000_000)
 			return fmt.Sprintf("%.1f times as fast backwards", float64(-1_000_000-f.WallRatePPM)/1_000_000)
-		}, []string{clockAhead}},
+		}, []string{clockAhead, clockJumped}},
 	}
 }
 
 // clockAhead is logged when the voters' wall clocks fall behind the cluster
 // clock, which then waits for them.
 const clockAhead = "cluster clock is ahead"
+
+// clockJumped is logged when the jumps of a long run add up to more than the cluster clock follows.
+const clockJumped = "wall clocks have jumped ahead"
 
 // jump draws a span whose size is as likely to be tens of milliseconds as to be
 // minutes: 1.5^6 to 1.5^31 ms, the distribution of jepsen's clock nemesis.
@@ -85,7 +88,7 @@ func clocks() []Nemesis {
 	}
 	return append(all, Nemesis{
 		Name: "clock-step", Description: "let the wall clocks of a majority jump ahead together, so that the cluster clock steps",
-		ExpectedErrors: []string{clockAhead},
+		ExpectedErrors: []string{clockAhead, clockJumped},
 		Start:          startStep,
 	})
 }

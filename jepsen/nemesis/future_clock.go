@@ -11,8 +11,8 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// startFutureClock lies to a majority about the date. Stop waits until the cluster adopts that date, and is
-// the operator then.
+// startFutureClock lies to a majority about the date. Stop is the operator, who accepts that date by
+// mistake and then recovers the cluster.
 func startFutureClock(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 	nodes, err := majority().pick(ctx, c, rng)
 	if err != nil {
@@ -39,15 +39,16 @@ func startFutureClock(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fau
 	return f, nil
 }
 
-// followTime is how long the cluster clock may take to follow wall clocks that are ahead: five
-// rounds of a second each, and an election.
+// followTime is how long the cluster clock may take to follow wall clocks that are ahead: an
+// election, the alarm, and the operator's command.
 const followTime = 20 * time.Second
 
-// awaitClock returns when the cluster clock shows at least a date.
+// awaitClock accepts the jump of the wall clocks, and returns when the cluster clock shows at least a date.
 func awaitClock(ctx context.Context, c *host.Cluster, date time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, followTime)
 	defer cancel()
 	for {
+		_, _ = c.RunCLI(ctx, "clock", "accept", "--yes") // It fails until the alarm is raised.
 		for _, n := range c.Nodes() {
 			if s, err := n.Status(ctx); err == nil && s.ClockMs >= date.UnixMilli() {
 				return nil
@@ -56,7 +57,7 @@ func awaitClock(ctx context.Context, c *host.Cluster, date time.Time) error {
 		select {
 		case <-ctx.Done():
 			return fmt.Errorf("the cluster clock does not follow a majority to %v: %w", date, ctx.Err())
-		case <-time.After(50 * time.Millisecond):
+		case <-time.After(250 * time.Millisecond):
 		}
 	}
 }

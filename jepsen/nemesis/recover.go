@@ -28,9 +28,9 @@ func recoveries() []Nemesis {
 		Start:       startRestore,
 	}, {
 		Name: "recover-clock",
-		Description: "let the wall clocks of a majority run years ahead and the cluster clock follow, put them right, stop all nodes, " +
+		Description: "let the wall clocks of a majority run years ahead, accept that date, put them right, stop all nodes, " +
 			"and make a cluster of the last one",
-		ExpectedErrors: []string{clockAhead},
+		ExpectedErrors: []string{clockAhead, clockJumped},
 		Exclusive:      true, // as above
 		Start:          startFutureClock,
 	}}

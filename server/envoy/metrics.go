@@ -31,6 +31,16 @@ type counts struct {
 	passed [numPassReasons]atomic.Int64
 	// lostReports counts descriptors whose reported cost or refund could not be confirmed.
 	lostReports atomic.Int64
+	// refused counts the RLS calls and RLQS streams whose caller lacks a role or a permission.
+	refused atomic.Int64
+}
+
+// recordRefusal counts err if it refuses the caller, and returns err.
+func (c *counts) recordRefusal(err error) error {
+	if code := status.Code(err); code == codes.PermissionDenied || code == codes.Unauthenticated {
+		c.refused.Add(1)
+	}
+	return err
 }
 
 func (c *counts) recordCall(res *envoyv1.RateLimitResponse, err error) {
@@ -84,6 +94,8 @@ func (s *Server) instrument(m metric.Meter) (err error) {
 			"shadow": &c.passed[inShadow],
 		})
 	counter("rls_lost_reports", "Descriptors whose reported cost or refund could not be confirmed.", "", series{"": &c.lostReports})
+	counter("refused", "RLS calls and RLQS streams that were refused because the Envoy lacks a role or a permission.",
+		"", series{"": &c.refused})
 	gauge("streams", "Open RLQS streams at this node.", &q.Streams)
 	gauge("buckets", "Buckets of the open RLQS streams at this node.", &q.Buckets)
 	counter("credits_assigned", "Credits that were sent to Envoys as tokens.", "", series{"": &q.Assigned})

@@ -168,7 +168,7 @@ func classify(_ context.Context, method string) (admission.Priority, bool) {
 func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
 	identity, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, "")
 	if err != nil {
-		return nil, err
+		return nil, s.counts.recordRefusal(err)
 	}
 	call := s.cfg.Gate.NewCall(ctx, s.cfg.GateName(ctx), admission.Normal)
 	defer call.Finish()
@@ -179,7 +179,7 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 	// A caller that is restricted to some policies must be allowed to use the request's domain.
 	if len(identity.Policies) > 0 {
 		if _, err := s.cfg.Authorize(ctx, envoyv1.ShouldRateLimit, policy.DomainName(req.Domain)); err != nil {
-			return nil, err
+			return nil, s.counts.recordRefusal(err)
 		}
 	}
 	res, err := s.shouldRateLimit(call, req)
@@ -197,7 +197,7 @@ func (s *Server) handleStream(_ any, stream grpc.ServerStream) error {
 	if s.cfg.GuardStream == nil {
 		return s.serveQuotas(stream)
 	}
-	return s.cfg.GuardStream(stream, envoyv1.StreamQuotas, s.serveQuotas)
+	return s.counts.recordRefusal(s.cfg.GuardStream(stream, envoyv1.StreamQuotas, s.serveQuotas))
 }
 
 func (s *Server) serveQuotas(stream grpc.ServerStream) error {

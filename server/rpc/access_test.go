@@ -18,6 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
@@ -138,7 +139,7 @@ func TestOnlyNodesMayNameACaller(t *testing.T) {
 		go func() {
 			_, _, _ = certs.of("x1", role).Credentials().ClientHandshake(t.Context(), "localhost", dialled)
 		}()
-		conn, info, err := n.Server.credentials().ServerHandshake(serving)
+		conn, info, err := n.Server.credentials(handshake.GRPC).ServerHandshake(serving)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -45,6 +45,7 @@ type Change struct {
 const (
 	changePolicies       = "policy apply"
 	changeClusterVersion = "cluster-version raise"
+	changeClock          = "clock accept"
 	changeBounds         = "bounds set"
 	changeBootstrap      = "init"
 	changeSnapshot       = "snapshot save"
@@ -150,6 +151,7 @@ var auditedMethods = map[string]string{
 	tkcoordv1.Admin_RemoveMember_FullMethodName:        transport.AuditRemove,
 	tkcoordv1.Admin_TransferLeadership_FullMethodName:  transport.AuditTransfer,
 	tkcoordv1.Admin_RaiseClusterVersion_FullMethodName: changeClusterVersion,
+	tkcoordv1.Admin_AcceptClock_FullMethodName:         changeClock,
 	tkcoordv1.Admin_Bootstrap_FullMethodName:           changeBootstrap,
 	tkcoordv1.Admin_SaveSnapshot_FullMethodName:        changeSnapshot,
 	tkcoordv1.Admin_SetBounds_FullMethodName:           changeBounds,

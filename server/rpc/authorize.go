@@ -92,7 +92,11 @@ func (s *Server) checkServiceSecret(ctx context.Context, c *Caller, method strin
 	if c.Role != access.None && len(gate.secrets()) == 0 {
 		return nil
 	}
-	return gate.authorize(ctx)
+	err := gate.authorize(ctx)
+	if err != nil {
+		s.refusals.record(c, method, status.Convert(err).Message(), true)
+	}
+	return err
 }
 
 // authorizeRelayed returns nil if this node may execute a call that another node has relayed for

@@ -26,6 +26,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
@@ -121,7 +122,9 @@ func startConnectionTest(t *testing.T, node *transport.Node) *connectionTest {
 	}
 	c.server = NewServer(cfg, node)
 	c.server.grpc.Stop()
-	options := append(rpclimit.ServerOptions(MaxMessage), grpc.Creds(identifyingCredentials{cfg.TLS.Credentials(), c.server}))
+	options := append(rpclimit.ServerOptions(MaxMessage), grpc.Creds(identifyingCredentials{
+		cfg.TLS.Credentials(), c.server, handshake.GRPC,
+	}))
 	server := guardedServer{grpc.NewServer(options...), c.server, c.server.grpc.gated}
 	tkcoordv1.RegisterEdgeServer(server, slowEdge{})
 	listener := bufconn.Listen(1 << 16)
@@ -160,7 +163,7 @@ func TestOpenConnections(t *testing.T) {
 			writeFile(c.T, filepath.Join(c.certs.dir, pki.DenyListFile), "serial "+serial)
 			time.Sleep(2 * time.Second)
 			c.expectEnded("revoked")
-			if r := c.server.refusals.list(); len(r) != 1 || r[0].Name != "shop" || !strings.Contains(r[0].Reason, serial) {
+			if r := c.server.node.Handshakes().Entries(); len(r) != 1 || r[0].Name != "shop" || !strings.Contains(r[0].Reason(), serial) {
 				c.Errorf("refusals: %v, want the revoked certificate", r)
 			}
 		},

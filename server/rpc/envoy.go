@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/credentials"
@@ -15,15 +16,15 @@ import (
 
 // This file has the methods of Server that the Envoy listener uses; see package envoy.
 
-// Credentials returns this server's transport credentials, for another listener whose requests are
+// Credentials returns this server's transport credentials, for the Envoy listener, whose requests are
 // checked with Authorize.
 func (s *Server) Credentials() credentials.TransportCredentials {
-	return s.credentials()
+	return s.credentials(handshake.Envoy)
 }
 
 // InsecureCredentials is like Credentials, for a listener without TLS whose requests are not authorized.
 func (s *Server) InsecureCredentials() credentials.TransportCredentials {
-	return identifyingCredentials{insecure.NewCredentials(), s}
+	return identifyingCredentials{insecure.NewCredentials(), s, handshake.Envoy}
 }
 
 // Authorize authenticates and authorizes a request on a listener that uses Credentials. It returns

@@ -37,6 +37,7 @@ var errorTable = slices.Concat(wire.ErrorTable{
 }, wire.MachineErrors, wire.ErrorTable{
 	{Err: transport.ErrClusterVersion, Code: codes.FailedPrecondition, Reason: reason.ClusterVersion},
 	{Err: transport.ErrOldVoter, Code: codes.FailedPrecondition, Reason: reason.ClusterVersion},
+	{Err: transport.ErrClockNotAccepted, Code: codes.FailedPrecondition},
 	{Err: transport.ErrBootstrapAborted, Code: codes.FailedPrecondition},
 	{Err: membership.ErrUnknownMember, Code: codes.NotFound},
 	{Err: membership.ErrTransferring, Code: codes.FailedPrecondition, Reason: reason.Transferring},

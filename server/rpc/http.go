@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc/codes"
@@ -52,7 +53,8 @@ func (s *Server) NewHTTPConn(raw net.Conn) *HTTPConn {
 	c := &HTTPConn{Conn: paced}
 	paced.Drain = func() { c.draining.Store(true) }
 	c.handshake = sync.OnceValues(func() (net.Conn, error) {
-		conn, info, err := s.handshake(paced, s.secureHTTP, func(conn net.Conn, _ *admission.Conn, _ *Caller) net.Conn { return conn })
+		conn, info, err := s.handshake(handshake.API, paced, s.secureHTTP,
+			func(conn net.Conn, _ *admission.Conn, _ *Caller) net.Conn { return conn })
 		c.peer = peer.Peer{Addr: paced.RemoteAddr(), LocalAddr: paced.LocalAddr(), AuthInfo: info}
 		return conn, err
 	})

@@ -10,7 +10,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
@@ -22,18 +22,19 @@ import (
 // connection, during the handshake.
 type identifyingCredentials struct {
 	credentials.TransportCredentials
-	server *Server
+	server   *Server
+	listener handshake.Listener
 }
 
-// credentials returns the transport credentials of the gRPC listener.
-func (s *Server) credentials() identifyingCredentials {
+// credentials returns the transport credentials of a listener that serves gRPC.
+func (s *Server) credentials(l handshake.Listener) identifyingCredentials {
 	if s.cfg.TLS == nil {
-		return identifyingCredentials{insecure.NewCredentials(), s}
+		return identifyingCredentials{insecure.NewCredentials(), s, l}
 	}
 	regionCAs := func() []*x509.Certificate {
 		return slices.Concat(slices.Collect(maps.Values(s.regionAuthorities()))...)
 	}
-	return identifyingCredentials{s.cfg.TLS.CredentialsWith(regionCAs), s}
+	return identifyingCredentials{s.cfg.TLS.CredentialsWith(regionCAs), s, l}
 }
 
 // A peerAuthInfo is what identifyingCredentials learned about the client of a connection.
@@ -50,33 +51,28 @@ type peerAuthInfo struct {
 	refusal error
 }
 
-// handshakeMethod is recorded in place of a method name when a connection is refused during its handshake.
-const handshakeMethod = "TLS handshake"
-
 // ServerHandshake implements credentials.TransportCredentials.
 func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return k.server.handshake(k.server.gate.NewConn(raw), k.TransportCredentials.ServerHandshake, k.server.watchFrames)
+	return k.server.handshake(k.listener, k.server.gate.NewConn(raw), k.TransportCredentials.ServerHandshake, k.server.watchFrames)
 }
 
 // handshake secures a new connection, identifies its client and charges the connection to that client.
 // secure performs the TLS handshake, if any. watch wraps the secured connection for its protocol, and must
 // set paced.Drain. The returned AuthInfo is a peerAuthInfo unless there is an error.
 func (s *Server) handshake(
+	listener handshake.Listener,
 	paced *admission.Conn,
 	secure func(net.Conn) (net.Conn, credentials.AuthInfo, error),
 	watch func(conn net.Conn, paced *admission.Conn, caller *Caller) net.Conn,
 ) (net.Conn, credentials.AuthInfo, error) {
 	caller := &Caller{Address: paced.RemoteAddr().String()}
-	conn, info, err := secure(paced)
-	if revoked, ok := errors.AsType[*pki.RevokedError](err); ok {
-		caller.Via = ByCertificate
-		// A certificate without a role still yields a name.
-		caller.Identity, _ = access.IdentifyCertificate(revoked.Certificate, s.node.Cluster())
-		s.refusals.record(caller, handshakeMethod, revoked.Error(), true)
-	}
+	watched := s.node.Handshakes().Watch(listener, paced)
+	conn, info, err := secure(watched)
 	if err != nil {
+		watched.Fail(err)
 		return conn, info, err
 	}
+	conn = s.node.Handshakes().ExpectHTTP(listener, conn)
 	id := peerAuthInfo{AuthInfo: info, caller: caller}
 	t, ok := info.(credentials.TLSInfo)
 	if !ok {
@@ -92,7 +88,9 @@ func (s *Server) handshake(
 	}
 	p, err := s.cfg.TLS.NewPeer(t.State.PeerCertificates, regionCAs)
 	if err != nil {
-		return nil, nil, errors.Join(fmt.Errorf("certificate of %s: %w", caller.Name, err), conn.Close())
+		err = fmt.Errorf("certificate of %s: %w", caller.Name, err)
+		watched.Fail(err)
+		return nil, nil, errors.Join(err, conn.Close())
 	}
 	conn, id.refusal = s.pools.admitConnection(conn, paced, caller)
 	conn = watch(conn, paced, caller)
@@ -109,7 +107,7 @@ func (s *Server) watchFrames(conn net.Conn, paced *admission.Conn, caller *Calle
 
 // Clone implements credentials.TransportCredentials.
 func (k identifyingCredentials) Clone() credentials.TransportCredentials {
-	return identifyingCredentials{k.TransportCredentials.Clone(), k.server}
+	return identifyingCredentials{k.TransportCredentials.Clone(), k.server, k.listener}
 }
 
 // authDisabled reports whether the node has neither TLS nor tokens. Every client that can reach

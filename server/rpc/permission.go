@@ -72,6 +72,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Admin_GetClusterVersion_FullMethodName:   readOrNodeRoles,
 	tkcoordv1.Admin_Digest_FullMethodName:              readOrNodeRoles,
 	tkcoordv1.Access_Refused_FullMethodName:            readOrNodeRoles,
+	tkcoordv1.Access_Diagnostics_FullMethodName:        readOrNodeRoles,
 	tkcoordv1.Access_Certificates_FullMethodName:       readRoles,
 	tkcoordv1.Admin_Bootstrap_FullMethodName:           bootstrapRoles,
 	tkcoordv1.Admin_ApplyPolicies_FullMethodName:       operatorRoles,
@@ -83,6 +84,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Admin_GetOccupancy_FullMethodName:        readRoles,
 	tkcoordv1.Admin_SaveSnapshot_FullMethodName:        operatorRoles, // A snapshot contains all request keys.
 	tkcoordv1.Admin_TransferLeadership_FullMethodName:  operatorRoles,
+	tkcoordv1.Admin_AcceptClock_FullMethodName:         operatorRoles,
 	tkcoordv1.Admin_RemoveMember_FullMethodName:        operatorRoles,
 	tkcoordv1.Admin_RaiseClusterVersion_FullMethodName: operatorRoles,
 

@@ -95,7 +95,15 @@ type accessService struct {
 	server *Server
 }
 
-// Refused lists the requests that this node has refused or, in lenient mode, would have refused.
+// Refused lists the requests that this node has refused or, in lenient mode, would have refused, and
+// the handshakes that have failed.
 func (a accessService) Refused(context.Context, *tkcoordv1.RefusedRequest) (*tkcoordv1.RefusedResponse, error) {
-	return &tkcoordv1.RefusedResponse{NodeId: a.server.node.ID(), Enforced: !a.server.cfg.Lenient, Refusals: a.server.refusals.list()}, nil
+	res := &tkcoordv1.RefusedResponse{NodeId: a.server.node.ID(), Enforced: !a.server.cfg.Lenient, Refusals: a.server.refusals.list()}
+	for _, e := range a.server.node.Handshakes().Entries() {
+		res.Handshakes = append(res.Handshakes, &tkcoordv1.FailedHandshake{
+			Listener: string(e.Listener), Cause: string(e.Cause), Address: e.Address, Name: e.Name, Reason: e.Reason(),
+			Count: e.Count, LastMs: e.Last.UnixMilli(),
+		})
+	}
+	return res, nil
 }

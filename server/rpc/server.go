@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -164,7 +165,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	s.unary, s.tap = make(map[string]unaryHandler), s.gate.Tap(s.classify, s.GateName)
 	s.grpc.owner, s.grpc.gated = s, make(map[string]admission.Priority)
 	s.grpc.Server = grpc.NewServer(append(slices.Concat(s.traces.serverOptions(), rpclimit.ServerOptions(MaxMessage)),
-		grpc.Creds(s.credentials()),
+		grpc.Creds(s.credentials(handshake.GRPC)),
 		grpc.InTapHandle(s.tap),
 		grpc.MaxConcurrentStreams(4096),
 		// With dynamic windows, gRPC would send a ping to estimate the bandwidth after nearly every

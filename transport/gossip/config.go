@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/tkcoord/tkcoord/internal/handshake"
 )
 
 // Config holds a node's identity and gossip settings. Start from DefaultConfig.
@@ -30,6 +32,9 @@ type Config struct {
 	// rotated. If SecretKeys is nil or returns no key at startup, gossip is not encrypted, and
 	// anyone who reaches the port can read and forge it.
 	SecretKeys func() [][]byte
+	// Handshakes records the gossip that has a wrong key or is for another cluster. If it is nil,
+	// such gossip is only logged.
+	Handshakes *handshake.Recorder
 
 	// These fields are the initial values of the node's NodeInfo.
 	RaftAddress, GRPCAddress, HTTPAddress string
@@ -124,7 +129,7 @@ func (g *Gossip) listConfig() (*memberlist.Config, error) {
 	mc.DeadNodeReclaimTime = mc.ProbeInterval
 	d := delegate{g}
 	mc.Delegate, mc.Events, mc.Conflict, mc.Merge, mc.Alive, mc.Ping = d, d, d, d, d, d
-	mc.LogOutput, mc.Logger = nil, log.New(logWriter{g.log, g.limitedLog}, "", 0)
+	mc.LogOutput, mc.Logger = nil, log.New(logWriter{g.log, g.limitedLog, g.cfg.Handshakes}, "", 0)
 	return mc, nil
 }
 

@@ -344,7 +344,7 @@ func TestGossipForgetsTheLongestGone(t *testing.T) {
 // info or above.
 func TestGossipLines(t *testing.T) {
 	out := &rafttest.LogBuffer{}
-	w := logWriter{out.Logger(), loglimit.New(out.Logger())}
+	w := logWriter{out.Logger(), loglimit.New(out.Logger()), nil}
 	for _, line := range []string{
 		"[DEBUG] memberlist: Stream connection from=127.0.0.1:1\n",
 		"[INFO] memberlist: Suspect b has failed, no acks received\n",

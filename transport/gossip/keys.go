@@ -3,6 +3,8 @@ package gossip
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"fmt"
 	"slices"
 	"time"
@@ -66,4 +68,17 @@ func (g *Gossip) changeKeys(keys [][]byte) {
 	if !bytes.Equal(before[0], keys[0]) || len(before) != len(keys) {
 		g.log.Info("gossip keys changed", "accepted", len(keys))
 	}
+}
+
+// KeyFingerprints returns a short hash of each key in use, the primary key first. The hashes show
+// whether two nodes have the same keys, without revealing the keys.
+func (g *Gossip) KeyFingerprints() (all []string) {
+	if g.ring == nil {
+		return nil
+	}
+	for _, key := range g.ring.GetKeys() {
+		sum := sha256.Sum256(append([]byte("tkcoord gossip key "), key...))
+		all = append(all, hex.EncodeToString(sum[:4]))
+	}
+	return all
 }

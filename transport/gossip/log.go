@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"strings"
 
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/loglimit"
 )
 
@@ -31,11 +32,25 @@ var logNoise = []string{
 	"Conflicting address",    // see NotifyConflict
 }
 
+// handshakeFailures lists the texts by which memberlist reports gossip that it cannot accept. It has
+// no other way to report that.
+var handshakeFailures = []struct {
+	text  string
+	cause handshake.Cause
+}{
+	{"Decrypt packet failed", handshake.WrongKey},
+	{"no installed keys could decrypt", handshake.WrongKey},
+	{"encryption is not configured", handshake.WrongKey},
+	{"remote state is not encrypted", handshake.WrongKey},
+	{"with unacceptable label", handshake.WrongCluster},
+}
+
 // logWriter passes memberlist's log lines on to a slog.Logger. It is the
 // output of the log.Logger that memberlist is given: one Write is one line.
 type logWriter struct {
-	log     *slog.Logger
-	limited *loglimit.Logger
+	log        *slog.Logger
+	limited    *loglimit.Logger
+	handshakes *handshake.Recorder // may be nil
 }
 
 func (w logWriter) Write(line []byte) (int, error) {
@@ -57,7 +72,14 @@ func (w logWriter) Write(line []byte) (int, error) {
 		return len(line), nil
 	}
 	// Leave the remote address out of the key, because its port differs for each connection.
-	key, _, _ := strings.Cut(text, " from=")
+	key, remote, inbound := strings.Cut(text, " from=")
+	for _, f := range handshakeFailures {
+		// Port scans and TCP probes have no label, and come from no other cluster.
+		if inbound && w.handshakes != nil && strings.Contains(key, f.text) && !strings.Contains(key, `label ""`) {
+			w.handshakes.Record(handshake.Failure{Listener: handshake.Gossip, Cause: f.cause, Address: remote, Detail: key})
+			return len(line), nil
+		}
+	}
 	w.limited.Log(level, key, "memberlist", "text", text)
 	return len(line), nil
 }

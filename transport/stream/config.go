@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
@@ -60,6 +61,9 @@ type Config struct {
 	// OnHandshake is called for each authenticated peer that dials this node, before Raft gets the
 	// connection, and even if the connection is then refused. It must not block, and may be nil.
 	OnHandshake func(Handshake)
+
+	// Handshakes records the inbound connections whose handshake fails. If it is nil, they are only logged.
+	Handshakes *handshake.Recorder
 
 	// OnInboundClosed is called whenever an established connection that a peer opened is closed. It
 	// must not block, and may be nil.

@@ -49,7 +49,7 @@ func (s *Layer) handshake(raw net.Conn, want raft.ServerID, why purpose) (_ net.
 	_ = raw.SetDeadline(time.Now().Add(s.cfg.HandshakeTimeout))
 	cert, err := s.secure(c, want)
 	if err != nil {
-		return nil, theirs, err
+		return nil, theirs, tlsError{err}
 	}
 	var secrets [][]byte
 	if s.cfg.Secrets != nil {
@@ -83,6 +83,11 @@ func (s *Layer) handshake(raw net.Conn, want raft.ServerID, why purpose) (_ net.
 	_ = raw.SetDeadline(time.Time{})
 	return c, theirs, s.establish(c, mine, theirs)
 }
+
+// A tlsError is an error of the TLS handshake, which precedes the exchange of hellos.
+type tlsError struct{ error }
+
+func (e tlsError) Unwrap() error { return e.error }
 
 // A Handshake is what an authenticated peer said about itself when it dialled this node.
 type Handshake struct {

@@ -3,7 +3,6 @@ package stream
 import (
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"strings"
 	"sync"
@@ -12,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 	"golang.org/x/time/rate"
 
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
@@ -34,7 +34,7 @@ type Layer struct {
 	failed     chan error    // errors of the listener, for Accept
 	done       chan struct{} // closed by Close
 	work       sync.WaitGroup
-	refusalLog rate.Sometimes // limits the log messages about refused connections
+	refusalLog rate.Sometimes // limits the log messages about connections beyond the bounds
 
 	mu        sync.Mutex // guards the fields below
 	accepting bool
@@ -48,6 +48,9 @@ type Layer struct {
 func NewLayer(c Config) (*Layer, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("raft streams: %w", err)
+	}
+	if c.Handshakes == nil {
+		c.Handshakes = handshake.NewRecorder(c.Log)
 	}
 	s := &Layer{
 		cfg:        c,
@@ -218,7 +221,9 @@ func (s *Layer) acceptLoop() {
 				return
 			}
 		case !s.acquireSlot():
-			s.logRefusal(raw, hello{}, errors.New("too many connections"))
+			s.refusalLog.Do(func() {
+				s.cfg.Log.Warn("raft connection refused", "remote", raw.RemoteAddr().String(), "err", "too many connections")
+			})
 			raw.Close()
 		default:
 			s.work.Go(func() { s.handleInbound(raw) })
@@ -249,7 +254,8 @@ func (s *Layer) handleInbound(raw net.Conn) {
 	if tcp, ok := raw.(*net.TCPConn); ok {
 		_ = tcp.SetKeepAliveConfig(keepAlive)
 	}
-	c, theirs, err := s.handshake(raw, "", purposeRaft)
+	watched := s.cfg.Handshakes.Watch(handshake.Raft, raw)
+	c, theirs, err := s.handshake(watched, "", purposeRaft)
 	<-s.slots
 	if theirs.authentic && s.cfg.OnHandshake != nil {
 		// NB: call this before Raft gets the connection, so that a new leader's address is known by
@@ -266,7 +272,7 @@ func (s *Layer) handleInbound(raw net.Conn) {
 		return
 	}
 	if err != nil {
-		s.logRefusal(raw, theirs, err)
+		s.recordFailure(watched, err)
 		return
 	}
 	select {
@@ -276,16 +282,20 @@ func (s *Layer) handleInbound(raw net.Conn) {
 	}
 }
 
-// logRefusal logs an inbound connection that was refused or failed its handshake. A connection that
-// was closed without a hello is probably a health check, and is logged at level debug.
-func (s *Layer) logRefusal(raw net.Conn, theirs hello, err error) {
-	if errors.Is(err, io.EOF) || errors.Is(err, net.ErrClosed) {
-		s.cfg.Log.Debug("raft connection without a handshake", "remote", raw.RemoteAddr().String())
-		return
+// recordFailure records an inbound connection that was refused or failed its handshake. Other errors
+// only mean that the peer has gone.
+func (s *Layer) recordFailure(conn *handshake.Conn, err error) {
+	_, duringTLS := errors.AsType[tlsError](err)
+	switch {
+	case duringTLS:
+		conn.Fail(err)
+	case errors.Is(err, ErrRefused):
+		conn.FailWith(handshake.WrongCluster, err)
+	case errors.Is(err, errNotPeer) && s.cfg.ServerTLS == nil && conn.BeganTLS():
+		conn.FailWith(handshake.UnexpectedTLS, err)
+	case errors.Is(err, errNotPeer):
+		conn.FailWith(handshake.WrongProtocol, err)
 	}
-	s.refusalLog.Do(func() {
-		s.cfg.Log.Warn("raft connection refused", "remote", raw.RemoteAddr().String(), "peer", string(theirs.from), "err", err)
-	})
 }
 
 // add registers a connection so that CloseStreams and Close can close it. It returns the cluster

@@ -137,7 +137,7 @@ func TestRaftTransportWrongServer(t *testing.T) {
 	if err := n1.RequestVote("n2", "192.0.2.1:7701", req, &resp); err == nil || !strings.Contains(err.Error(), "n3.test.tkcoord") {
 		t.Errorf("RequestVote = %v, want the certificate of n3 to be refused", err)
 	}
-	rafttest.PollUntil(t, "n3 logs it", func() bool { return strings.Contains(n3log.String(), "raft connection refused") })
+	rafttest.PollUntil(t, "n3 logs it", func() bool { return strings.Contains(n3log.String(), "cause=rejected_by_peer") })
 
 	n2, _ := newTestTransport(t, "n2", catest.Node(t, dir, "n2"), nil)
 	book.set("n2", n2.LocalAddr())

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
 	"net/http/httptest"
 	"path/filepath"
 	"slices"
@@ -52,7 +53,7 @@ func TestWatched(t *testing.T) {
 	var at []string
 	for _, n := range c.nodes {
 		faults[n] = faulthook.NewFile(filepath.Join(c.dir, n.name+".faults"))
-		n.args = append(n.args, "--fault-file", faults[n].Path()) // takes effect at the restart
+		n.args = append(n.args, "--fault-file", faults[n].Path(), "--envoy", "127.0.0.1:0") // takes effect at the restart
 		at = append(at, n.at["http"])
 	}
 	admin := newAdmins(t, c)
@@ -89,12 +90,14 @@ func TestWatched(t *testing.T) {
 	overreportUsage(t, c)
 	saveSnapshot(t, admin.clients["c"]) // the only backup, which then ages
 	sendForbiddenCalls(t, c)
+	stopPlaintext := sendPlaintext(t, a.at["grpc"], a.at["envoy"])
 	exhaustTickets(t, c, admin.clients["c"])
 	denyList := filepath.Join(c.dir, pki.DenyListFile)
 	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
 	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateExpiring", "TkcoordLimitExceeded",
 		"TkcoordBackupOld", "TkcoordAccessRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
-		"TkcoordDenyListInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached")
+		"TkcoordDenyListInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached", "TkcoordEnvoyRefused", "TkcoordHandshakesFailing")
+	stopPlaintext()
 	replaceFile(t, denyList) // empty, so that nodes can start again
 	for _, f := range faults {
 		change(t, f, func(f *faulthook.Faults) { f.StoreDelayMS = 150 })
@@ -144,6 +147,27 @@ func TestWatched(t *testing.T) {
 		if !slices.Contains(w.fired(), a.Alert) {
 			t.Errorf("no fault makes %s fire", a.Alert)
 		}
+	}
+}
+
+// sendPlaintext keeps sending plaintext to listeners with TLS, until the returned function is called.
+func sendPlaintext(t *testing.T, addresses ...string) (stop func()) {
+	ctx, cancel := context.WithCancel(t.Context())
+	var running sync.WaitGroup
+	for _, address := range addresses {
+		running.Go(func() {
+			for ctx.Err() == nil {
+				if conn, err := net.Dial("tcp", address); err == nil {
+					_, _ = io.WriteString(conn, "PRI * HTTP/2.0\r\n")
+					_ = conn.Close()
+				}
+				time.Sleep(200 * time.Millisecond)
+			}
+		})
+	}
+	return func() {
+		cancel()
+		running.Wait()
 	}
 }
 

@@ -3,6 +3,7 @@ package cli
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -13,12 +14,13 @@ func newRefusedCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:     "refused",
 		GroupID: groupCluster,
-		Short:   "Show callers whose role did not permit their calls",
-		Long: `Show the callers whose role did not permit a call, and what to change.
+		Short:   "Show refused callers and failed handshakes",
+		Long: `Show the callers whose role did not permit a call, the peers whose
+handshake failed on any listener, and what to change.
 
-Each node remembers these calls since it started. A node with --roles warn
-records such calls but still serves them. Switch to --roles enforce once no
-legitimate caller is listed. The exit code is 3 if any caller is listed.`,
+Each node remembers them since it started. A node with --roles warn records
+forbidden calls but still serves them. Switch to --roles enforce once no
+legitimate caller is listed. The exit code is 3 if anything is listed.`,
 		Example:           "  tkcoord refused\n  tkcoord refused -o json | jq -r '.refused[].name'",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -49,6 +51,9 @@ type refusedCall struct {
 	LastMs  int64  `json:"last_ms"`
 	Node    string `json:"node"`
 	Passed  bool   `json:"allowed"` // the call was only counted, not rejected
+	// Listener and Cause are set only for a failed handshake. Name is then not verified.
+	Listener string `json:"listener"`
+	Cause    string `json:"cause"`
 }
 
 func (a *cli) refused(ctx context.Context, c *client) error {
@@ -56,9 +61,25 @@ func (a *cli) refused(ctx context.Context, c *client) error {
 	if err != nil {
 		return err
 	}
-	r := refusedReport{Refused: []refusedCall{}, Missing: []string{}}
+	r, err := refusedOfAll(ctx, c, results)
+	if err != nil {
+		return err
+	}
+	if err := a.showRefused(r); err != nil {
+		return err
+	}
+	if len(r.Refused) > 0 {
+		return errNo
+	}
+	return nil
+}
+
+// refusedOfAll collects the refusals and failed handshakes of all nodes that have reported their status.
+func refusedOfAll(ctx context.Context, c *client, results []statusResult) (*refusedReport, error) {
+	r := &refusedReport{Refused: []refusedCall{}, Missing: []string{}}
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
+	seen := make(map[string]bool) // A node may have been queried at two addresses.
 	for _, s := range results {
 		if s.res == nil {
 			r.Missing = append(r.Missing, s.addr)
@@ -71,22 +92,44 @@ func (a *cli) refused(ctx context.Context, c *client) error {
 		}
 		res, err := tkcoordv1.NewAccessClient(l.conn).Refused(ctx, &tkcoordv1.RefusedRequest{})
 		if err != nil {
-			return describeRPCError(err)
+			return nil, describeRPCError(err)
 		}
-		for _, x := range res.Refusals {
-			r.Refused = append(r.Refused, refusedCall{
-				x.Name, x.Role, x.Address, x.Method, x.Reason, x.Calls, x.LastMs, res.NodeId, !res.Enforced,
-			})
+		if node := s.res.ClusterId + "/" + res.NodeId; !seen[node] {
+			seen[node] = true
+			r.add(res)
 		}
 	}
 	slices.SortStableFunc(r.Refused, func(a, b refusedCall) int { return cmp.Compare(b.LastMs, a.LastMs) })
-	if err := a.showRefused(&r); err != nil {
-		return err
+	return r, nil
+}
+
+func (r *refusedReport) add(res *tkcoordv1.RefusedResponse) {
+	for _, x := range res.Refusals {
+		r.Refused = append(r.Refused, refusedCall{
+			Name: x.Name, Role: x.Role, Address: x.Address, Method: x.Method, Reason: x.Reason, Calls: x.Calls, LastMs: x.LastMs,
+			Node: res.NodeId, Passed: !res.Enforced,
+		})
 	}
-	if len(r.Refused) > 0 {
-		return errNo
+	for _, x := range res.Handshakes {
+		r.Refused = append(r.Refused, refusedCall{
+			Name: x.Name, Address: x.Address, Reason: x.Reason, Calls: x.Count, LastMs: x.LastMs, Node: res.NodeId,
+			Listener: x.Listener, Cause: x.Cause,
+		})
 	}
-	return nil
+}
+
+// summary says who was refused, where and how often.
+func (x *refusedCall) summary() string {
+	if x.Listener != "" {
+		return fmt.Sprintf("%s from %s at %s, %s on --%s",
+			cmp.Or(x.Name, "a peer"), x.Address, x.Node, pluralize(x.Calls, "failed handshake"), x.Listener)
+	}
+	passed := ""
+	if x.Passed {
+		passed = ", let through"
+	}
+	return fmt.Sprintf("%s (%s) from %s at %s, %s%s",
+		cmp.Or(x.Name, "anonymous"), cmp.Or(x.Role, "no role"), x.Address, x.Node, pluralize(x.Calls, "call"), passed)
 }
 
 func (a *cli) showRefused(r *refusedReport) error {
@@ -102,13 +145,7 @@ func (a *cli) showRefused(r *refusedReport) error {
 		return a.print("no calls were refused\n")
 	}
 	for _, x := range r.Refused { // NB: a table would not fit into 80 columns.
-		passed := ""
-		if x.Passed {
-			passed = ", let through"
-		}
-		err := a.print("%s  %s (%s) from %s at %s, %s%s\n    %s\n",
-			formatSeconds(x.LastMs), cmp.Or(x.Name, "anonymous"), cmp.Or(x.Role, "no role"),
-			x.Address, x.Node, pluralize(x.Calls, "call"), passed, x.Reason)
+		err := a.print("%s%s", wrapText("", formatSeconds(x.LastMs)+"  "+oneLine(x.summary())), wrapText("    ", oneLine(x.Reason)))
 		if err != nil {
 			return err
 		}

@@ -60,6 +60,7 @@ func commands(a *cli) []*cobra.Command {
 		newMemberCommand(a), newRegionsCommand(a), newRegionCommand(a),
 		newDigestCommand(a),
 		newRefusedCommand(a),
+		newClockCommand(a),
 		newClusterVersionCommand(a),
 		newBoundsCommand(a),
 		newSnapshotCommand(a),

@@ -36,6 +36,15 @@ groups:
         annotations:
           summary: "The region of {{ $labels.instance }} cannot reach its parent, and has only its guaranteed minimums"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable
+      - alert: TkcoordEnvoyRefused
+        expr: >-
+          sum by (job, instance) (rate(tkcoord_handshake_failures_total{listener="envoy"}[2m])) > 0
+          or sum by (job, instance) (rate(tkcoord_envoy_refused_total[2m])) > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordenvoyrefused
       - alert: TkcoordOverloaded
         expr: rate(tkcoord_admission_shed_total[2m]) > 0
         for: 5m
@@ -104,10 +113,13 @@ groups:
           summary: "The deny list of {{ $labels.instance }} is invalid, so a certificate may not be revoked: see tkcoord cert connected"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoorddenylistinvalid
       - alert: TkcoordBackupOld
-        expr: time() - max by (job) (max_over_time(tkcoord_snapshot_saved_seconds[7d])) > 93600 # 26 hours
+        # The second line covers a cluster that has run for 26 hours and has no known snapshot at all.
+        expr: >-
+          time() - max by (job) (max_over_time(tkcoord_snapshot_saved_seconds[7d])) > 93600
+          or (max by (job) (tkcoord_raft_leading offset 26h) unless max by (job) (max_over_time(tkcoord_snapshot_saved_seconds[7d])))
         labels: {severity: warning}
         annotations:
-          summary: "The last snapshot was saved more than a day ago"
+          summary: "No snapshot has been saved for more than a day"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold
       - alert: TkcoordAccessRefused
         expr: rate(tkcoord_access_refused_total[2m]) > 0
@@ -116,6 +128,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} keeps receiving calls that the caller's role does not allow (enforced: {{ $labels.enforced }})"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordaccessrefused
+      - alert: TkcoordHandshakesFailing
+        expr: rate(tkcoord_handshake_failures_total{listener!="envoy"}[2m]) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Handshakes on the {{ $labels.listener }} listener of {{ $labels.instance }} keep failing ({{ $labels.cause }}): see tkcoord refused"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordhandshakesfailing
       - alert: TkcoordKeysNearlyFull
         expr: tkcoord_policy_keys > 0.9 * tkcoord_policy_max_keys
         for: 5m
