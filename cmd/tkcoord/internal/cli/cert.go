@@ -15,6 +15,13 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
+// These are the default lifetimes. An authority outlasts many certificates, because replacing it
+// takes a change on every node and client.
+const (
+	authorityDays   = 3653 // ten years
+	certificateDays = 365
+)
+
 // certFlags are the flags of the subcommands of tkcoord cert.
 type certFlags struct {
 	dir     string
@@ -25,7 +32,7 @@ type certFlags struct {
 }
 
 func newCertCommand(a *cli) *cobra.Command {
-	f := &certFlags{dir: ".", cluster: transport.DefaultNodeConfig().Cluster, days: 365}
+	f := &certFlags{dir: ".", cluster: transport.DefaultNodeConfig().Cluster, days: certificateDays}
 	cmd := newGroupCommand("cert", "Issue and revoke certificates", newCertCACommand(a, f), newCertNodeCommand(a, f),
 		newCertRoleCommand(a, f, access.Operator, "Issue a certificate for an operator"),
 		newCertRoleCommand(a, f, access.Reader, "Issue a certificate for read-only access"),
@@ -58,13 +65,15 @@ expires or is revoked, so revoke it before you replace its file.`
 }
 
 func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
-	return &cobra.Command{
+	var days int
+	cmd := &cobra.Command{
 		Use:               "ca",
 		Short:             "Create a certificate authority: ca.pem and ca-key.pem",
-		Example:           "  tkcoord cert ca --dir certs --days 3650",
+		Example:           "  tkcoord cert ca --dir certs",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			f.days = days
 			if err := f.resolve(a, cmd); err != nil {
 				return err
 			}
@@ -75,9 +84,11 @@ func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			return a.showFiles(filepath.Join(f.dir, "ca.pem"), filepath.Join(f.dir, "ca-key.pem"))
+			return a.showFiles(filepath.Join(f.dir, "ca.pem"), filepath.Join(f.dir, "ca-key.pem"), f.validity())
 		},
 	}
+	cmd.Flags().IntVar(&days, "days", authorityDays, "days for which the authority is valid; no certificate outlasts it")
+	return cmd
 }
 
 func newCertNodeCommand(a *cli, f *certFlags) *cobra.Command {
@@ -114,6 +125,9 @@ func newIssueCommand(a *cli, f *certFlags, use, short string, issue func(ca.Requ
 			}
 			req := ca.Request{Dir: f.dir, Cluster: f.cluster, Name: args[0], Hosts: f.hosts, Policies: f.policy, Validity: f.validity()}
 			inheritFromExisting(cmd, &req, access.Role(use))
+			if authority, err := readCertificate(filepath.Join(f.dir, "ca.pem")); err == nil && time.Now().After(authority.NotAfter) {
+				return hint(fmt.Errorf("the authority expired at %s", formatSeconds(authority.NotAfter.UnixMilli())), replaceAuthorityHint)
+			}
 			files, err := issue(req)
 			if errors.Is(err, os.ErrNotExist) {
 				return hint(err, "create an authority first: tkcoord cert ca --dir %s", f.dir)
@@ -121,7 +135,7 @@ func newIssueCommand(a *cli, f *certFlags, use, short string, issue func(ca.Requ
 			if err != nil {
 				return err
 			}
-			return a.showFiles(files.Cert, files.Key)
+			return a.showFiles(files.Cert, files.Key, f.validity())
 		},
 	}
 }
@@ -139,13 +153,29 @@ func (f *certFlags) resolve(a *cli, cmd *cobra.Command) error {
 
 func (f *certFlags) validity() time.Duration { return time.Duration(f.days) * 24 * time.Hour }
 
-// showFiles prints the paths of the certificate and the key that were written.
-func (a *cli) showFiles(cert, key string) error {
+// replaceAuthorityHint is the advice for an authority that has expired or expires soon.
+const replaceAuthorityHint = "replace the authority, see Certificates in docs/operations.md"
+
+// showFiles prints the paths of the certificate and the key that were written, and when the
+// certificate expires. It warns on stderr if the certificate lasts less than the requested validity.
+func (a *cli) showFiles(cert, key string, validity time.Duration) error {
+	written, err := readCertificate(cert)
+	if err != nil {
+		return err
+	}
+	left, expires := time.Until(written.NotAfter), written.NotAfter.UnixMilli()
+	shortened := left < validity-time.Hour
+	if shortened {
+		fmt.Fprint(a.stderr, wrapText("", fmt.Sprintf("warning: the certificate lasts only %s instead of %s, because its authority "+
+			"expires at %s. For more, %s.", approximately(left), approximately(validity), formatSeconds(expires), replaceAuthorityHint)))
+	}
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
-			Cert string `json:"cert"`
-			Key  string `json:"key"`
-		}{cert, key})
+			Cert      string `json:"cert"`
+			Key       string `json:"key"`
+			ExpiresMs int64  `json:"expires_ms"`
+			Shortened bool   `json:"shortened"` // by the authority's expiry
+		}{cert, key, expires, shortened})
 	}
-	return a.print("%s", fmt.Sprintln("wrote", cert, "and", key))
+	return a.print("wrote %s and %s\nvalid until %s (%s)\n", cert, key, formatSeconds(expires), approximately(left))
 }

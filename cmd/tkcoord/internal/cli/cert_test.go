@@ -5,6 +5,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"regexp"
+	"strings"
 	"testing"
 	"time"
 
@@ -26,7 +27,8 @@ func TestCert(t *testing.T) {
 		`tkcoord: cert ca: certificate authority in `+q+`: file already exists \(.*\)\n`)
 	r := tkcoord(t, "cert", "node", "n1", "--dir", dir, "--host", "127.0.0.9,db", "--cluster", "demo", "-o", "json")
 	r.wants(t, exitDone, "")
-	if want := "{\n  \"cert\": \"" + dir + "/node-n1.pem\",\n  \"key\": \"" + dir + "/node-n1-key.pem\"\n}\n"; r.stdout != want {
+	want := "{\n  \"cert\": \"" + dir + "/node-n1.pem\",\n  \"key\": \"" + dir + "/node-n1-key.pem\",\n"
+	if !strings.HasPrefix(r.stdout, want) {
 		t.Errorf("got %s, want %s", r.stdout, want)
 	}
 	node, err := pki.Files{CA: dir + "/ca.pem", Cert: dir + "/node-n1.pem", Key: dir + "/node-n1-key.pem"}.Open(nil)
@@ -37,7 +39,7 @@ func TestCert(t *testing.T) {
 	c.on("status", "--tls-dir", dir).wants(t, exitFailed, `tkcoord: status: --tls-dir: `+q+` has no client.pem\n`)
 	r = tkcoord(t, "cert", "client", "ops", "--dir", dir)
 	r.wants(t, exitDone, "")
-	if want := "wrote " + dir + "/client-ops.pem and " + dir + "/client-ops-key.pem\n"; r.stdout != want {
+	if want := "wrote " + dir + "/client-ops.pem and " + dir + "/client-ops-key.pem\nvalid until "; !strings.HasPrefix(r.stdout, want) {
 		t.Errorf("got %q, want %q", r.stdout, want)
 	}
 	c.on("status", "--tls-dir", dir).wants(t, exitDone, "")
@@ -95,4 +97,28 @@ func TestRenewedCertificate(t *testing.T) {
 	is("shop", false, ca.Request{Cluster: "prod", Role: access.Edge, Policies: []string{"orders", "login-*"}})
 	cert("operator", "shop", "--cluster", "test")
 	is("shop", false, ca.Request{Cluster: "test", Role: access.Operator})
+}
+
+func TestCertificateLifetimes(t *testing.T) {
+	dir := t.TempDir()
+	if r := tkcoord(t, "cert", "ca", "--dir", dir); !strings.HasSuffix(r.stdout, "(3653 days)\n") {
+		t.Errorf("the default authority: %+v", r)
+	}
+	if r := tkcoord(t, "cert", "node", "a", "--dir", dir); !strings.HasSuffix(r.stdout, "(365 days)\n") || r.stderr != "" {
+		t.Errorf("the default certificate: %+v", r)
+	}
+	dir = t.TempDir()
+	tkcoord(t, "cert", "--days", "20", "ca", "--dir", dir).wants(t, exitDone, "")
+	for _, kind := range []string{"node", "node", "operator", "reader", "client", "edge", "support"} {
+		r := tkcoord(t, "cert", kind, "a", "--dir", dir)
+		if !strings.HasSuffix(r.stdout, "(20 days)\n") || !strings.Contains(r.stderr, "only 20 days instead of 365 days") {
+			t.Errorf("cert %s: %+v", kind, r)
+		}
+	}
+	tkcoord(t, "cert", "node", "a", "--dir", dir, "--days", "19").wants(t, exitDone, "")
+	dir = t.TempDir()
+	if err := ca.Create(dir, -time.Hour); err != nil {
+		t.Fatal(err)
+	}
+	tkcoord(t, "cert", "node", "a", "--dir", dir).wants(t, exitFailed, `tkcoord: cert node: the authority expired at .*\n`)
 }
