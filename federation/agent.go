@@ -41,7 +41,9 @@ type Agent struct {
 	lastError atomic.Pointer[string]
 	closeOnce sync.Once
 	backlog   callBacklog
-	// stopFollowing ends followKeyChanges, and following tracks its goroutine.
+	// reach is the result of the latest round of pings, or nil before the first.
+	reach atomic.Pointer[transport.ParentReach]
+	// stopFollowing ends followKeyChanges and keepPinging, and following tracks their goroutines.
 	stopFollowing context.CancelFunc
 	following     sync.WaitGroup
 
@@ -63,6 +65,7 @@ func Open(node *transport.Node, cfg Config) (*Agent, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	a := &Agent{cfg: cfg, node: node, peers: peers, stopFollowing: cancel}
 	a.following.Go(func() { a.followKeyChanges(ctx) })
+	a.following.Go(func() { a.keepPinging(ctx) })
 	node.UseAgent(a)
 	return a, nil
 }

@@ -36,6 +36,8 @@ type budget struct {
 	// latest one did. askedAt is when the leader last sent a lease request for the key. Before
 	// pausedUntil, it requests no more credits.
 	trackedSince, lastDemandAt, askedAt, pausedUntil clock.Millis
+	// lastClaimAt is when a holder last sent a lease request for the key, or 0.
+	lastClaimAt clock.Millis
 	// askedSeq is the sequence number of the newest request to the parent that names the key.
 	askedSeq uint64
 	// lastReport is the newest report of the region's totals that is in flight or was answered.
@@ -118,6 +120,8 @@ func (l *Leader) recordBudgetDemand(now clock.Millis, d *fsm.Demand) {
 	}
 	if d.Holder == 0 {
 		b.directCost = min(b.directCost+d.Cost, 1<<62)
+	} else {
+		b.lastClaimAt = now
 	}
 	if d.Forwarded {
 		b.forwarded = min(b.forwarded+d.Cost, escrow.MaxCredits)
@@ -190,7 +194,9 @@ func (l *Leader) viewOf(m *fsm.Machine, b *budget, now clock.Millis) (v view, ok
 	if e.Limit == 0 {
 		return v, false
 	}
-	return b.viewAt(e, now, l.estimateRootClock(m, now), l.avgRTT), true
+	v = b.viewAt(e, now, l.estimateRootClock(m, now), l.avgRTT)
+	v.draining = m.Position().Draining
+	return v, true
 }
 
 // estimateRootClock estimates what the root's clock will show when a request that is sent now
@@ -209,6 +215,9 @@ func (l *Leader) estimateRootClock(m *fsm.Machine, now clock.Millis) clock.Milli
 func (l *Leader) idleCredits(m *fsm.Machine, due []*budget, now clock.Millis) (idle fsm.ReturnCredits) {
 	if l.failingSince != 0 || l.lastReplyAt == 0 {
 		return idle
+	}
+	if m.Position().Draining {
+		return l.creditsToDrain(m, due, now)
 	}
 	for _, b := range due {
 		if now-b.lastDemandAt < horizon && !b.hasPendingUnits {

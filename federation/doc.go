@@ -48,6 +48,7 @@
 //	size.go      how many credits to ask for
 //	pending.go   the rules for strategies without fixed windows
 //	recall.go    answering the parent's recalls
+//	drain.go     giving up credits while the region is drained
 //	queue.go     the queue in which policies take turns
 //	share.go     reports on concurrency limits
 //	mirror.go    copying the root's policies
@@ -58,6 +59,7 @@
 //	agent.go           Agent: its lifetime and statistics
 //	forward.go         calls that are forwarded to the root, and their retries
 //	forward_stream.go  the stream that carries them
+//	ping.go            checking that the addresses belong to the parent
 //	keychanges.go      the parent's notices of changed keys
 //	leader_loop.go     the goroutines and gRPC calls of one term
 //	peers.go           the connections to the parent's nodes

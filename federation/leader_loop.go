@@ -243,7 +243,7 @@ func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 	}
 	problem := fmt.Sprintf("%s: %s", to.address, status.Convert(err).Message())
 	if reason.Of(err) == reason.OtherCluster {
-		problem += "; correct --parent or, if the old parent is permanently lost, run here: tkcoord region leave"
+		problem += "; correct --parent or, to move this region to that cluster, run here: tkcoord region leave"
 	}
 	l.failed.Add(1)
 	l.lastError.Store(&problem)

@@ -109,7 +109,7 @@ func TestDestroyedRegionReturnsAfterItsReplacement(t *testing.T) {
 // A destroyed region that is restored from a backup is a new cluster. It must be added, and raises no alarm.
 func TestDestroyedRegionIsRestored(t *testing.T) {
 	root, us := destroyedByMistake(t)
-	us.restore(us.Snapshot())
+	us.recoverFrom(us.Snapshot())
 	us.requestsLost = false
 	root.advance(3000)
 	root.want("applicants", len(root.Machine().Applicants()), 1)

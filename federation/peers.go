@@ -146,6 +146,13 @@ func (p *peers) pick() (to *peer, ready bool) {
 	return p.all[p.next], ready
 }
 
+// list returns all known nodes.
+func (p *peers) list() []*peer {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Clone(p.all)
+}
+
 // markFailed records that a call to a node has failed, so that pick prefers another node.
 func (p *peers) markFailed(failed *peer) {
 	p.mu.Lock()

@@ -32,9 +32,9 @@ const termBits = 24
 // NewRequest returns an empty request from the region with the given name and state. Its sequence
 // number is larger than after.
 func NewRequest(name string, m *fsm.Machine, term, after uint64, now clock.Millis) *Request {
-	p := m.Parent()
+	p, position := m.Parent(), m.Position()
 	return &Request{Parent: p.Owner, Term: term, SentAt: now, mirroredVersion: p.MirroredVersion, RegionExchange: fsm.RegionExchange{
-		ClusterID: m.ClusterID(), OwnGeneration: m.Generation(),
+		ClusterID: m.ClusterID(), OwnGeneration: m.Generation(), AcceptedBy: position.AcceptedBy, Draining: position.Draining,
 		Exchange: fsm.Exchange{
 			EdgeID:      name,
 			Incarnation: p.Incarnation,

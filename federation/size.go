@@ -69,6 +69,8 @@ type view struct {
 	// the escrow's window is over by the estimate of the root's clock. Free and Leased are 0 then.
 	// It is always false for pending units.
 	ended bool
+	// draining is true while the region is being drained.
+	draining bool
 	// timeLeft is the estimated remaining duration, in ms, of the window that the parent's next reply
 	// will be about. For pending units it is pendingHorizon.
 	timeLeft clock.Millis
@@ -154,6 +156,9 @@ func (v *view) isBusy() bool {
 func (v *view) creditsToHold() escrow.Credits {
 	if !v.isBusy() {
 		return v.claimed.need
+	}
+	if v.draining {
+		return max(v.claimed.shortfall, v.claimed.need)
 	}
 	if v.IsPending() {
 		return v.pendingUnitsToHold()

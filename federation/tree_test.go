@@ -187,8 +187,20 @@ func (c *cluster) restart() {
 	}
 }
 
-// restore recovers the cluster from a backup. Its Raft terms restart at 1.
+// restore recovers the cluster from a backup, and gives it the region's name at its parent.
 func (c *cluster) restore(backup []byte) {
+	c.recoverFrom(backup)
+	if c.parent != nil {
+		c.must(c.replaceAtParent())
+	}
+}
+
+func (c *cluster) replaceAtParent() error {
+	return c.parent.Commit(fsm.ChangeRegion{Action: fsm.ReplaceRegion, Name: c.name, Generation: c.Machine().Generation()})
+}
+
+// recoverFrom recovers the cluster from a backup. Its Raft terms restart at 1.
+func (c *cluster) recoverFrom(backup []byte) {
 	generation := c.Machine().NextGeneration(c.Now())
 	c.follower, c.term = c.load(backup), 0
 	c.elect()

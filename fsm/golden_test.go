@@ -102,8 +102,8 @@ func TestEncodings(t *testing.T) {
 			Grants:       []region.Grant{grant},
 			Shares:       []ShareGrant{{"q", "k", share.Share{Generation: 1, Share: 2, Limit: 3, Holders: 4, Others: 5, TTL: 6}}},
 		},
-		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReports}}}, ChangeRegion{AddRegion, "e", "pem"},
-		&RegionExchange{*exchange, "d", 1, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local},
+		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReports}}}, ChangeRegion{AddRegion, "e", "pem", 2},
+		&RegionExchange{*exchange, "d", 1, 2, true, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local},
 	} {
 		show(fmt.Sprintf("%T", c), Encode(c))
 		batch.Add(c)

@@ -20,11 +20,13 @@ import (
 //
 //	region_members.go     the list of regions, and the commands that change it
 //	region_nonmembers.go  clusters that were not added, or were declared destroyed
+//	region_claims.go      restored copies of regions
 //	region_exchange.go    the requests of regions
 //
 // The region's side:
 //
 //	region_parent.go      the parent's replies, and what they say about the root's clock
+//	region_position.go    whether the cluster is a region, and should be sent traffic
 //	region_mirror.go      the copies of the root's policies
 //	region_escrow.go      the credits that the region holds of the root's budgets
 //	region_grant.go       how the region leases them to its own holders
@@ -75,6 +77,7 @@ func (e *regionEngine) forView() regionEngine { return regionEngine{topology: e.
 type topology struct {
 	// parent is this cluster's state as a region. parent.Owner is "" if the cluster is a root.
 	parent region.ParentState
+	membership
 	// regions lists the regions that an operator has added to this cluster, sorted by name. A
 	// removed region stays in the list until it is declared destroyed.
 	regions []RegionState
@@ -135,8 +138,9 @@ func (e *regionEngine) applyRecovery() {
 	}
 	e.steppedAt, e.regions = 0, slices.Clone(e.regions)
 	for i := range e.regions {
-		e.regions[i].LastSeen = 0
+		e.regions[i].LastSeen, e.regions[i].Claims = 0, nil
 	}
+	e.acceptedBy = 0
 	e.applicants, e.destroyed = nil, slices.Clone(e.destroyed)
 	for i := range e.destroyed {
 		// A recovery clears all alarms. A destroyed region that still runs raises its alarm again
@@ -153,13 +157,14 @@ func (e *regionEngine) applyRecovery() {
 func (f *topology) appendTopology(b []byte) []byte {
 	p := &f.parent
 	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.steppedAt == 0 &&
-		f.minimumGeneration == 0 {
+		f.minimumGeneration == 0 && f.membership == (membership{}) {
 		return b
 	}
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
 	b = appendNumbers(b, p.Term, p.MirroredVersion, f.minimumGeneration)
 	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt)
 	b = appendList(appendBool(appendBool(b, p.Unreachable), p.Removed), f.regions, appendRegion)
+	b = appendMembership(b, &f.membership)
 	return appendList(appendList(b, f.applicants, appendRegion), f.destroyed, appendRegion)
 }
 
@@ -176,6 +181,7 @@ func (r *reader) topology() (f topology) {
 	p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt = r.millis(), r.millis(), r.millis(), r.millis(), r.millis()
 	p.Unreachable, p.Removed = r.bool(), r.bool()
 	f.regions = readList(r, MaxRegions, (*reader).region)
+	f.membership = r.membership()
 	f.applicants = readList(r, maxApplicants, (*reader).region)
 	f.destroyed = readList(r, maxDestroyed, (*reader).region)
 	return f

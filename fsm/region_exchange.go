@@ -31,6 +31,10 @@ type RegionExchange struct {
 	// OwnGeneration is the region's own generation, which increases with each recovery of the
 	// region. Exchange.Generation is the parent's generation, as far as the region knows it.
 	OwnGeneration uint64
+	// AcceptedBy is the generation of the parent that last accepted this generation of the region, or 0.
+	AcceptedBy uint64
+	// Draining is true if the region's log says that the region is being drained.
+	Draining bool
 	// RoundTrip is the region's average round-trip time to the parent in ms, for status output.
 	RoundTrip clock.Millis
 	// Acks acknowledges the updates of guaranteed minimums that the region has received.
@@ -49,6 +53,8 @@ type ParentStatus struct {
 	PolicyVersion uint64
 	// Removed is true if an operator has removed the region at the parent.
 	Removed bool
+	// Draining is true if an operator is draining the region.
+	Draining bool
 	// Unreachable is true if the parent is itself a region and gets no grants from its own parent:
 	// it or one of its ancestors has lost contact with the next cluster up, or was removed there.
 	Unreachable bool
@@ -71,7 +77,8 @@ func (x *RegionExchange) Validate() error {
 }
 
 func (x *RegionExchange) append(b []byte) []byte {
-	b = appendNumbers(appendString(b, x.ClusterID), x.OwnGeneration, uint64(x.RoundTrip))
+	b = appendNumbers(appendString(b, x.ClusterID), x.OwnGeneration, uint64(x.RoundTrip), x.AcceptedBy)
+	b = appendBool(b, x.Draining)
 	b = appendBool(appendList(b, x.Acks, appendMinimumAck), x.Local != nil)
 	if x.Local != nil {
 		b = appendLocalReport(b, x.Local)
@@ -84,6 +91,8 @@ func (r *reader) regionExchange() *RegionExchange {
 		ClusterID:     r.string(maxClusterID),
 		OwnGeneration: r.uvarint(),
 		RoundTrip:     r.millis(),
+		AcceptedBy:    r.uvarint(),
+		Draining:      r.bool(),
 		Acks:          readList(r, MaxMinimumUpdates, (*reader).minimumAck),
 	}
 	if r.bool() {
@@ -106,6 +115,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 		return Result{Err: err}
 	}
 	status := &ParentStatus{Root: e.rootClock(), PolicyVersion: e.m.policyVersion, Removed: r.Removed, Unreachable: e.parent.Unreachable}
+	status.Draining = r.Drain != NotDraining
 	if status.Removed || status.Unreachable {
 		status.Root.Latest = 0
 	}
@@ -132,6 +142,12 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	status.Overtaken = session.seq > x.Seq
 	r.LastSeen, r.RoundTrip = e.m.now, x.RoundTrip
 	r.Exchanges++
+	if status.Draining {
+		r.Drain = DrainRequested
+		if x.Draining {
+			r.Drain = DrainAcknowledged
+		}
+	}
 	for i := range res.Leases {
 		r.Refused += uint64(min(res.Leases[i].RetryAfter, 1))
 	}
@@ -141,7 +157,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 		e.raiseReplacedAlarm(r)
 	}
 	e.putRegion(r)
-	req := &region.Request{Region: r.Name, Holder: res.Session, Removed: r.Removed, Acks: x.Acks}
+	req := &region.Request{Region: r.Name, Holder: res.Session, Removed: r.Removed || status.Draining, Acks: x.Acks}
 	status.MinimumUpdates, res.ParentStatus = e.reconcileMinimums(req), status
 	return res
 }
@@ -149,7 +165,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 // identifyRegion returns the state of the region that sent x, updated with the sender's cluster id
 // and generation. It returns an error that wraps ErrRegion if it refuses the sender, for example
 // because the sender was never added, was declared destroyed, or is not the cluster that has joined
-// under that name. The first two cases are also recorded in the topology.
+// under that name. Most refusals are also recorded in the topology.
 func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 	if x.ClusterID == e.m.clusterID || x.ClusterID == e.parent.Owner || x.ClusterID == e.parent.Root.ID {
 		return RegionState{}, fmt.Errorf("%w: cluster %q would be a region of itself: remove its --parent flag", ErrRegion, x.EdgeID)
@@ -163,17 +179,16 @@ func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 	}
 	r := e.regions[i]
 	switch {
-	case r.ClusterID != "" && r.ClusterID != x.ClusterID:
-		return r, fmt.Errorf("%w: region %q is cluster %s, not %s; if the former is permanently lost, run at the parent: "+
-			"tkcoord region remove %[2]s --destroyed, and then tkcoord region add %[2]s", ErrRegion, r.Name, r.ClusterID, x.ClusterID)
-	case x.OwnGeneration < r.Generation:
-		return r, fmt.Errorf("%w: region %q was recovered, and this node belongs to the cluster from before the recovery: stop it",
-			ErrRegion, r.Name)
+	case r.ClusterID == "":
+		r.ClusterID, r.Generation = x.ClusterID, x.OwnGeneration
+	case r.ClusterID != x.ClusterID:
+		return r, fmt.Errorf("%w: region %q is cluster %s, not %s. In a drill, that is all. If the region is permanently lost, run at the "+
+			"parent: tkcoord region remove %[2]s --destroyed, and then tkcoord region add %[2]s", ErrRegion, r.Name, r.ClusterID, x.ClusterID)
+	case e.wasAcceptedBeforeRecovery(&r, x):
+		r.switchGeneration(x.OwnGeneration)
+	case x.OwnGeneration != r.Generation:
+		return r, e.refuseClaim(r, x.OwnGeneration)
 	}
-	if x.OwnGeneration > r.Generation { // A recovered region restarts its sequence numbers.
-		r.localSeq = 0
-	}
-	r.ClusterID, r.Generation = x.ClusterID, x.OwnGeneration
 	return r, nil
 }
 

@@ -22,14 +22,19 @@ const (
 type RegionState struct {
 	Name string
 	// ClusterID and Generation identify the cluster that has joined under this name. They are ""
-	// and 0 until its first successful exchange. The parent accepts only that cluster, in that
-	// generation or a later one, because two clusters with one name would both spend the region's
+	// and 0 until its first successful exchange. The parent accepts only that cluster in that
+	// generation, because two clusters with one name would both spend the region's
 	// guaranteed minimum.
 	ClusterID  string
 	Generation uint64
 	// Removed is true from a RemoveRegion command until the next AddRegion. The parent grants the
 	// region nothing during that time.
 	Removed bool
+	// Drain says whether an operator is draining the region.
+	Drain DrainState
+	// Claims lists the other generations of the region's cluster that the parent has refused, the most
+	// recent one last; see LiveClaims.
+	Claims []RegionClaim
 	// Authority holds the PEM-encoded CA certificates that are trusted for this region alone, or
 	// "".
 	Authority string
@@ -52,6 +57,18 @@ type RegionState struct {
 	// exchange from replacing Local with an older report.
 	localSeq uint64
 }
+
+// A DrainState is the progress of a DrainRegion command, as the parent knows it.
+type DrainState uint8
+
+// The states of a drain.
+const (
+	NotDraining DrainState = iota
+	// DrainRequested means that the region may not know of the drain yet.
+	DrainRequested
+	// DrainAcknowledged means that the drain was in the region's log at its latest exchange.
+	DrainAcknowledged
+)
 
 func checkRegionName(name string) error {
 	if name == "" || len(name) > maxRegionName || strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789-") != "" {
@@ -78,17 +95,19 @@ func (f *topology) putRegion(r RegionState) {
 // result.
 func (s *state) Regions() []RegionState { return s.regions.regions }
 
-// ChangeRegion is an operator's command. At a parent it adds or removes a region, declares a region
-// destroyed, or clears the alarm about a destroyed region. In a region it can also make the region
-// leave its parent.
+// ChangeRegion is an operator's command. At a parent it adds, drains, replaces or removes a region,
+// declares a region destroyed, or clears the alarm about a destroyed region. In a region it can also
+// make the region leave its parent.
 type ChangeRegion struct {
 	// Action selects the operation.
 	Action RegionChange
-	// Name is the region to change. LeaveParent ignores it.
+	// Name is the region to change. LeaveParent and BecomeRoot ignore it.
 	Name string
 	// Authority holds the PEM-encoded CA certificates that AddRegion trusts for this region. If it
 	// is empty, the region keeps its current ones.
 	Authority string
+	// Generation is the generation of the region's cluster to which ReplaceRegion gives the name.
+	Generation uint64
 }
 
 // A RegionChange is the operation that a ChangeRegion command performs.
@@ -111,24 +130,36 @@ const (
 	LeaveParent
 	// ClearRegionAlarm ends AlarmReturned for a destroyed region whose nodes have been stopped.
 	ClearRegionAlarm
+	// DrainRegion prepares a region for its removal. The region's nodes report that they are not ready,
+	// its guaranteed minimums end, and it keeps only the credits that its holders ask for. The parent
+	// serves it as before.
+	DrainRegion
+	// UndrainRegion reverses DrainRegion.
+	UndrainRegion
+	// ReplaceRegion gives a region's name to another generation of its cluster, and refuses the present
+	// one from then on. The proposer should call RegionState.CheckReplacement first.
+	ReplaceRegion
+	// BecomeRoot records that a cluster that has left its parent is not looking for a new one. Its leader
+	// proposes it.
+	BecomeRoot
 )
 
 func (ChangeRegion) kind() Kind { return KindChangeRegion }
 
 // Validate returns an error for the first field that is out of range.
 func (c ChangeRegion) Validate() error {
-	if err := checkRegionName(c.Name); err != nil && c.Action != LeaveParent {
+	if err := checkRegionName(c.Name); err != nil && c.Action != LeaveParent && c.Action != BecomeRoot {
 		return err
 	}
 	return validateByDecoding(c, (*reader).changeRegion)
 }
 
 func (c ChangeRegion) append(b []byte) []byte {
-	return appendString(appendString(append(b, byte(c.Action)), c.Name), c.Authority)
+	return appendNumbers(appendString(appendString(append(b, byte(c.Action)), c.Name), c.Authority), c.Generation)
 }
 
 func (r *reader) changeRegion() ChangeRegion {
-	return ChangeRegion{RegionChange(r.count(uint64(ClearRegionAlarm))), r.string(maxRegionName), r.string(maxAuthority)}
+	return ChangeRegion{RegionChange(r.count(uint64(BecomeRoot))), r.string(maxRegionName), r.string(maxAuthority), r.count(MaxGeneration)}
 }
 
 // livenessTimeout is for how many ms of the parent's cluster clock a region must have been silent
@@ -144,9 +175,29 @@ func (e *regionEngine) changeRegion(c ChangeRegion) Result {
 		return e.leaveParent()
 	case ClearRegionAlarm:
 		return e.clearRegionAlarm(c.Name)
-	default:
-		return e.removeRegion(c.Name, c.Action == DestroyRegion)
+	case BecomeRoot:
+		e.seeksParent = false
+		return Result{}
 	}
+	i, known := e.findRegion(c.Name)
+	if !known {
+		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; run tkcoord regions to list its regions", ErrRegion, c.Name)}
+	}
+	r := e.regions[i]
+	switch c.Action {
+	case DestroyRegion:
+		return e.destroyRegion(i)
+	case DrainRegion:
+		r.Drain = max(r.Drain, DrainRequested)
+	case UndrainRegion:
+		r.Drain = NotDraining
+	case ReplaceRegion:
+		r.switchGeneration(c.Generation)
+	default:
+		r.Removed = true
+	}
+	e.putRegion(r)
+	return Result{}
 }
 
 func (e *regionEngine) addRegion(name, authority string) Result {
@@ -155,6 +206,9 @@ func (e *regionEngine) addRegion(name, authority string) Result {
 		r = e.regions[i]
 	} else if len(e.regions) >= MaxRegions {
 		return Result{Err: fmt.Errorf("region: there are %d regions, the maximum: %w", MaxRegions, ErrExhausted)}
+	}
+	if r.Removed {
+		r.Drain = NotDraining
 	}
 	r.Removed, r.Authority = false, cmp.Or(authority, r.Authority)
 	if r.ClusterID == "" {
@@ -166,39 +220,31 @@ func (e *regionEngine) addRegion(name, authority string) Result {
 	return Result{}
 }
 
-func (e *regionEngine) removeRegion(name string, destroyed bool) Result {
-	i, known := e.findRegion(name)
-	if !known {
-		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; run tkcoord regions to list its regions", ErrRegion, name)}
-	}
+func (e *regionEngine) destroyRegion(i int) Result {
 	r := e.regions[i]
-	if !destroyed {
-		r.Removed = true
-		e.putRegion(r)
-		return Result{}
-	}
 	if r.LastSeen != 0 && e.m.now-r.LastSeen < livenessTimeout {
-		return Result{Err: e.stillRunningError(&r)}
+		return Result{Err: r.stillRunningError(e.m.now)}
 	}
 	e.regions = slices.Delete(slices.Clone(e.regions), i, i+1)
-	e.m.sessions.end(RegionEdgeID(name))
-	e.revokeMinimums(name)
+	e.m.sessions.end(RegionEdgeID(r.Name))
+	e.revokeMinimums(r.Name)
 	e.rememberDestroyed(r)
 	return Result{}
 }
 
 // stillRunningError returns the error for a command that requires the nodes of a region to be
 // stopped, when the region has sent a request within livenessTimeout.
-func (e *regionEngine) stillRunningError(r *RegionState) error {
+func (r *RegionState) stillRunningError(now clock.Millis) error {
 	return fmt.Errorf("%w: region %q sent a request %d ms ago, so it is still running: stop its nodes, and try again %d s later",
-		ErrRegion, r.Name, e.m.now-r.LastSeen, livenessTimeout/1000)
+		ErrRegion, r.Name, now-r.LastSeen, livenessTimeout/1000)
 }
 
 func appendRegion(b []byte, r *RegionState) []byte {
 	b = appendString(appendString(appendString(b, r.Name), r.ClusterID), r.Authority)
 	b = appendNumbers(b, r.Generation, r.Exchanges, r.Refused)
 	b = appendBool(appendNumbers(b, r.LastSeen, r.RoundTrip), r.Removed)
-	return appendNumbers(appendLocalReport(b, &r.Local), r.localSeq)
+	b = appendNumbers(appendLocalReport(b, &r.Local), r.localSeq, uint64(r.Drain))
+	return appendList(b, r.Claims, appendRegionClaim)
 }
 
 func (r *reader) region() RegionState {
@@ -207,5 +253,6 @@ func (r *reader) region() RegionState {
 		Generation: r.uvarint(), Exchanges: r.uvarint(), Refused: r.uvarint(), LastSeen: r.millis(), RoundTrip: r.millis(),
 		Removed: r.bool(),
 		Local:   r.localReport(), localSeq: r.uvarint(),
+		Drain: DrainState(r.count(uint64(DrainAcknowledged))), Claims: readList(r, maxClaims, (*reader).regionClaim),
 	}
 }

@@ -81,6 +81,7 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 		// The copy is complete. Earlier Mirror commands do not update the alarm, because a later
 		// one may still replace undeclared policies.
 		e.updateUndeclaredAlarm()
+		e.hasRootPolicies = true
 	}
 	e.parent.MirroredVersion = c.Version
 	return Result{Version: e.m.policyVersion}
@@ -106,7 +107,7 @@ func (e *regionEngine) leaveParent() Result {
 		}
 	}
 	e.resetHolder(escrow.Holder{})
-	e.parent = region.ParentState{}
+	e.parent, e.membership = region.ParentState{}, membership{seeksParent: true}
 	e.m.applyAlarm(Alarm{Kind: AlarmDestroyed, Clear: true})
 	e.updateUndeclaredAlarm()
 	return e.m.changePolicies(all, true)

@@ -125,7 +125,7 @@ func (e *regionEngine) clearRegionAlarm(name string) Result {
 			continue
 		}
 		if e.m.now-r.LastSeen < livenessTimeout {
-			return Result{Err: e.stillRunningError(r)}
+			return Result{Err: r.stillRunningError(e.m.now)}
 		}
 		r.LastSeen, found = 0, true
 	}
@@ -157,6 +157,6 @@ func (e *regionEngine) updateReturnedAlarm() {
 }
 
 // appendBounded returns a new slice with the last limit-1 elements of all, followed by r.
-func appendBounded(all []RegionState, r RegionState, limit int) []RegionState {
+func appendBounded[T any](all []T, r T, limit int) []T {
 	return append(slices.Clone(all[max(0, len(all)-limit+1):]), r)
 }

@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"fmt"
-	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -47,8 +46,8 @@ func (c *ParentReply) Validate() error { return validateByDecoding(c, (*reader).
 
 func (c *ParentReply) append(b []byte) []byte {
 	b = appendRootClock(appendHolder(appendNumbers(b, c.Term, uint64(c.SentAt)), &c.To), &c.Root)
-	b = appendList(appendBool(appendBool(appendNumbers(b, c.PolicyVersion), c.Removed), c.Unreachable), c.MinimumUpdates,
-		appendMinimumUpdate)
+	b = appendBool(appendBool(appendBool(appendNumbers(b, c.PolicyVersion), c.Removed), c.Draining), c.Unreachable)
+	b = appendList(b, c.MinimumUpdates, appendMinimumUpdate)
 	return appendList(appendList(b, c.Grants, appendGrant), c.Shares, appendShareGrant)
 }
 
@@ -59,6 +58,7 @@ func (r *reader) parentReply() *ParentReply {
 			Root:           r.rootClock(),
 			PolicyVersion:  r.uvarint(),
 			Removed:        r.bool(),
+			Draining:       r.bool(),
 			Unreachable:    r.bool(),
 			MinimumUpdates: readList(r, MaxMinimumUpdates, (*reader).minimumUpdate),
 		},
@@ -105,9 +105,11 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	}
 	newSession := p.Session == 0
 	p.Holder, p.Unreachable, p.Removed = h, c.Unreachable || c.Removed, c.Removed
+	e.seeksParent, e.draining, e.acceptedBy = false, c.Draining, h.Generation
 	if newSession && c.PolicyVersion == 0 {
 		// The parent has never had a policy, so no Mirror command will follow to update the alarm.
 		e.updateUndeclaredAlarm()
+		e.hasRootPolicies = true
 	}
 	switch {
 	case c.Root.Latest != 0:
@@ -135,15 +137,15 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	return Result{}
 }
 
-// hasDependents reports whether any region has joined this cluster and was not removed, or may
-// still use a guaranteed minimum from it.
+// hasDependents reports whether this cluster is the root of other regions, or any region may still use
+// a guaranteed minimum from it.
 func (e *regionEngine) hasDependents() bool {
 	for _, name := range e.policiesWithMinimums() {
 		if p := e.m.policies.Get([]byte(name)); p != nil && p.checkNoActiveMinimum() != nil {
 			return true
 		}
 	}
-	return slices.ContainsFunc(e.regions, func(r RegionState) bool { return !r.Removed && r.ClusterID != "" })
+	return e.isRootOfRegions()
 }
 
 // ParentLost is the command that records that a region has lost contact with its parent, its clock

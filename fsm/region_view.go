@@ -115,9 +115,14 @@ type RegionHolding struct {
 	// all keys. For a concurrency limit, Held is how many requests the region may have in flight,
 	// and Used is how many of them it wants.
 	Held, Used escrow.Credits
+	// Unspent is Held less Used. For a concurrency limit it is Held.
+	Unspent escrow.Credits
 	// Minimum is the guaranteed minimum that the root currently withholds for the region from each
 	// key.
 	Minimum escrow.Credits
+	// MinimumUntil is when the root stops withholding Minimum. It is 0 unless the region has acknowledged
+	// that its minimum ends.
+	MinimumUntil clock.Millis
 	// Unacknowledged is true if the region has not acknowledged the newest update of its minimum.
 	Unacknowledged bool
 }
@@ -142,15 +147,16 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 		}
 		return &all[i]
 	}
-	add := func(policy string, h escrow.HolderID, held, used escrow.Credits) {
+	add := func(policy string, h escrow.HolderID, held, used, unspent escrow.Credits) {
 		if region := holders[h]; region != "" {
 			x := of(region, policy)
 			x.Keys, x.Held, x.Used = x.Keys+1, saturatingAdd(x.Held, held), saturatingAdd(x.Used, used)
+			x.Unspent = saturatingAdd(x.Unspent, unspent)
 		}
 	}
 	ledger := func(policy string, b *escrow.Ledger, now clock.Millis) {
 		if now < b.Window().End {
-			b.Each(func(h escrow.HolderID, a escrow.Allotment) { add(policy, h, a.Granted-a.Returned, a.Used) })
+			b.Each(func(h escrow.HolderID, a escrow.Allotment) { add(policy, h, a.Granted-a.Returned, a.Used, a.Unspent()) })
 		}
 	}
 	for _, b := range v.ledgers.all() {
@@ -169,7 +175,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	}
 	for _, c := range v.concurrency.allSharedLimits() {
 		for _, x := range c.Members() {
-			add(names[c.guard], x.Holder, escrow.Credits(x.Hold()), escrow.Credits(min(x.Want, x.Hold())))
+			add(names[c.guard], x.Holder, escrow.Credits(x.Hold()), escrow.Credits(min(x.Want, x.Hold())), escrow.Credits(x.Hold()))
 		}
 	}
 	for _, p := range v.policies.Sorted() {
@@ -177,6 +183,9 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 			if n := r.In(v.now); !p.deleted && (n > 0 || !r.Acknowledged()) {
 				x := of(r.Region, p.Name)
 				x.Minimum, x.Unacknowledged = n, !r.Acknowledged()
+				if r.Credits == 0 {
+					x.MinimumUntil = r.PreviousUntil
+				}
 			}
 		}
 	}

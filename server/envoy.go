@@ -1,10 +1,6 @@
 package server
 
 import (
-	"errors"
-	"sync/atomic"
-
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
@@ -32,7 +28,7 @@ func (s *Server) openEnvoy() (err error) {
 		})
 	}
 	cfg := envoy.Config{
-		Ready:       s.envoyReadiness(s.parent != nil),
+		Ready:       s.node.ReadyForTraffic,
 		Credentials: s.rpc.InsecureCredentials(),
 		Gate:        s.rpc.Gate(),
 		GateName:    s.rpc.GateName,
@@ -54,21 +50,4 @@ func (s *Server) openEnvoy() (err error) {
 	}
 	s.envoy, err = envoy.NewServer(cfg)
 	return err
-}
-
-// envoyReadiness returns the function for envoy.Config.Ready. A new region is not ready until it
-// has received the root's policies, because until then it knows no Envoy domain and would allow
-// every request.
-func (s *Server) envoyReadiness(isRegion bool) func() error {
-	var mirrored atomic.Bool
-	return func() error {
-		if err := s.node.Ready(); err != nil || !isRegion || mirrored.Load() {
-			return err
-		}
-		s.node.Replica().Query(func(m *fsm.Machine) { mirrored.Store(m.Parent().MirroredVersion != 0) })
-		if !mirrored.Load() {
-			return errors.New("the region has not received the root's policies yet")
-		}
-		return nil
-	}
 }

@@ -15,8 +15,6 @@ func (s *Server) Tier() *tier.Tier { return s.tier }
 
 func (s *Server) Gatherer() prometheus.Gatherer { return s.metrics.registry }
 
-func (s *Server) EnvoyReady(isRegion bool) error { return s.envoyReadiness(isRegion)() }
-
 // NewMeterProvider returns a provider that exports to reg under the same naming rules as a node.
 func NewMeterProvider(reg *prometheus.Registry) (*sdkmetric.MeterProvider, error) {
 	return newMeterProvider(reg, &telemetry{})

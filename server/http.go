@@ -38,7 +38,7 @@ func httpHandler(n *transport.Node, metrics http.Handler, profiles bool) http.Ha
 	mux.Handle("GET /metrics", metrics)
 	mux.HandleFunc("GET /healthz", alive)
 	mux.HandleFunc("GET /health", alive)
-	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) { respondProbe(w, n.Ready()) })
+	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) { respondProbe(w, n.ReadyForTraffic()) })
 	mux.HandleFunc("GET /safez", func(w http.ResponseWriter, r *http.Request) { respondProbe(w, n.CheckSafeToStop(r.Context(), "")) })
 	mux.HandleFunc("/", func(w http.ResponseWriter, req *http.Request) {
 		if req.Method != http.MethodGet && req.Method != http.MethodHead {

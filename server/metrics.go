@@ -240,7 +240,7 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 		o.ObserveInt64(leads, boolToInt(s.Leading))
 		o.ObserveInt64(elections, int64(s.Elections))
 		o.ObserveInt64(unrestorable, int64(s.Unrestorable))
-		o.ObserveInt64(serving, boolToInt(n.Ready() == nil))
+		o.ObserveInt64(serving, boolToInt(n.ReadyForTraffic() == nil))
 		o.ObserveInt64(deciding, boolToInt(s.NotServing == nil))
 		o.ObserveInt64(logSize, s.LogBytes)
 		if s.Disk.Size > 0 {

@@ -44,6 +44,9 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 	r := registrar{meter: meter}
 	unreachable := r.gauge("tkcoord.parent.unreachable", "",
 		"1 while this region's parent is unreachable, has never responded, or has removed the region.")
+	mismatch := r.gauge("tkcoord.parent.mismatch", "",
+		"1 while this node's --parent differs from its cluster's: it is missing, is superfluous, or does not lead to the parent.")
+	draining := r.gauge("tkcoord.parent.draining", "", "1 while an operator is draining this region.")
 	age := r.gauge("tkcoord.parent.clock_sample_age", "ms",
 		"Age of the latest clock sample from the parent. The region needs a recent sample to grant leases.")
 	trip := r.gauge("tkcoord.parent.round_trip", "ms",
@@ -62,12 +65,15 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 		return r.err
 	}
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
+		o.ObserveInt64(mismatch, boolToInt(n.ParentMismatch() != ""))
+		usesParent := n.UsesParent()
 		n.Replica().Query(func(m *fsm.Machine) {
 			p := m.Parent()
-			if p.Owner == "" && agent == nil {
+			if p.Owner == "" && !usesParent {
 				return
 			}
-			o.ObserveInt64(unreachable, boolToInt(p.Unreachable || p.Owner == ""))
+			o.ObserveInt64(draining, boolToInt(m.Position().Draining))
+			o.ObserveInt64(unreachable, boolToInt(p.Unreachable || m.Position().AcceptedBy == 0))
 			if p.SentAt != 0 {
 				o.ObserveInt64(age, int64(max(m.Now(), n.ClusterTime())-p.SentAt))
 			}

@@ -48,7 +48,7 @@
 //	notices for edges         pushes.go, keychanges.go
 //	cluster versions          clusterversion.go
 //	backup and recovery       recover.go, offline.go, backup.go, superseded.go
-//	regions                   region.go
+//	regions                   region.go, parentcheck.go
 //
 // This package is not a stable API.
 package transport

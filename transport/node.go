@@ -175,6 +175,8 @@ type Node struct {
 	lastBackup         atomic.Int64  // wall clock in Unix ms when the last backup was sent; 0 if none was
 	lag                atomic.Int64  // ms of cluster clock lag behind the voters' median, as last measured as leader
 	closed             atomic.Bool
+	outvoted           atomic.Bool                   // the cluster is no region, and at least half of its live nodes have no --parent
+	unreachedSince     atomic.Pointer[time.Time]     // since when other nodes reach the parent and this one does not, or nil
 	unsupportedVersion atomic.Uint32                 // the cluster version, if this release cannot read it; otherwise 0
 	supersededBy       atomic.Pointer[string]        // identity of the recovered cluster that excludes this node, or nil
 	voterDisks         atomic.Pointer[voterDisks]    // as last seen as leader; nil before that
@@ -403,6 +405,7 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	g.Go(func() error { return n.compactor.run(gctx) })
 	g.Go(func() error { return n.watchLeaderProcess(gctx) })
 	g.Go(func() error { return n.watchLeaderSilence(gctx) })
+	g.Go(func() error { return n.watchParentFlag(gctx) })
 	if n.cfg.TLS != nil {
 		// After a renewal, streams are opened again so that peers see the new certificate before the old one expires.
 		g.Go(func() error { return n.cfg.TLS.Watch(gctx, n.trans.CloseStreams) })

@@ -66,8 +66,8 @@ func (n *Node) CheckAvailable() error {
 	return nil
 }
 
-// Ready returns nil if this node should be sent traffic, and otherwise the reason why not. It is
-// meant for load balancers and rolling restarts:
+// Ready returns nil if this node is a working member of its cluster, and otherwise the reason why not.
+// Through ReadyForTraffic, it is meant for load balancers and rolling restarts:
 //
 //   - A new process becomes ready once CheckAvailable succeeds and, if the node is due to become a
 //     voter, it is one. A rolling restart must not stop the next node before then.

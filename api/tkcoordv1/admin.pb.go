@@ -1006,9 +1006,19 @@ type StatusResponse struct {
 	// added.
 	RegionApplicants []string `protobuf:"bytes,29,rep,name=region_applicants,json=regionApplicants,proto3" json:"region_applicants,omitempty"`
 	// The disk of this node. It is set only while the node is short of space.
-	LowDisk       *DiskStatus `protobuf:"bytes,30,opt,name=low_disk,json=lowDisk,proto3" json:"low_disk,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LowDisk *DiskStatus `protobuf:"bytes,30,opt,name=low_disk,json=lowDisk,proto3" json:"low_disk,omitempty"`
+	// The addresses that this node was given with --parent.
+	ParentAddresses []string `protobuf:"bytes,90,rep,name=parent_addresses,json=parentAddresses,proto3" json:"parent_addresses,omitempty"`
+	// How this node's --parent differs from its cluster's, and what to do about it. It is empty if
+	// they agree. Different addresses of the same parent agree.
+	ParentMismatch string `protobuf:"bytes,91,opt,name=parent_mismatch,json=parentMismatch,proto3" json:"parent_mismatch,omitempty"`
+	// The reason why /readyz fails although the node serves, such as a drained region. It is empty if
+	// there is none.
+	NoTrafficReason string `protobuf:"bytes,92,opt,name=no_traffic_reason,json=noTrafficReason,proto3" json:"no_traffic_reason,omitempty"`
+	// The regions for which a restored or recovered copy is asking; see tkcoord region replace.
+	ClaimedRegions []string `protobuf:"bytes,93,rep,name=claimed_regions,json=claimedRegions,proto3" json:"claimed_regions,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -1247,6 +1257,34 @@ func (x *StatusResponse) GetRegionApplicants() []string {
 func (x *StatusResponse) GetLowDisk() *DiskStatus {
 	if x != nil {
 		return x.LowDisk
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetParentAddresses() []string {
+	if x != nil {
+		return x.ParentAddresses
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetParentMismatch() string {
+	if x != nil {
+		return x.ParentMismatch
+	}
+	return ""
+}
+
+func (x *StatusResponse) GetNoTrafficReason() string {
+	if x != nil {
+		return x.NoTrafficReason
+	}
+	return ""
+}
+
+func (x *StatusResponse) GetClaimedRegions() []string {
+	if x != nil {
+		return x.ClaimedRegions
 	}
 	return nil
 }
@@ -6034,7 +6072,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x15StageBootstrapRequest\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x18\n" +
 	"\x16StageBootstrapResponse\"\x0f\n" +
-	"\rStatusRequest\"\xff\a\n" +
+	"\rStatusRequest\"\xa8\t\n" +
 	"\x0eStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1d\n" +
@@ -6071,7 +6109,11 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x12parent_unreachable\x18\x1b \x01(\bR\x11parentUnreachable\x12.\n" +
 	"\x13parent_join_problem\x18\x1c \x01(\tR\x11parentJoinProblem\x12+\n" +
 	"\x11region_applicants\x18\x1d \x03(\tR\x10regionApplicants\x121\n" +
-	"\blow_disk\x18\x1e \x01(\v2\x16.tkcoord.v1.DiskStatusR\alowDisk\"\xaa\x03\n" +
+	"\blow_disk\x18\x1e \x01(\v2\x16.tkcoord.v1.DiskStatusR\alowDisk\x12)\n" +
+	"\x10parent_addresses\x18Z \x03(\tR\x0fparentAddresses\x12'\n" +
+	"\x0fparent_mismatch\x18[ \x01(\tR\x0eparentMismatch\x12*\n" +
+	"\x11no_traffic_reason\x18\\ \x01(\tR\x0fnoTrafficReason\x12'\n" +
+	"\x0fclaimed_regions\x18] \x03(\tR\x0eclaimedRegions\"\xaa\x03\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04site\x18\x02 \x01(\tR\x04site\x12!\n" +

@@ -106,6 +106,10 @@ type RegionExchangeRequest struct {
 	// The region's local policies. The field is absent if they have not changed since the last
 	// successful exchange.
 	LocalPolicies *LocalPolicies `protobuf:"bytes,5,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
+	// True if the region has learned that it is being drained.
+	Draining bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
+	// The generation of the parent that last accepted this generation of the region, or 0 if none has.
+	AcceptedBy    uint64 `protobuf:"varint,91,opt,name=accepted_by,json=acceptedBy,proto3" json:"accepted_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -173,6 +177,20 @@ func (x *RegionExchangeRequest) GetLocalPolicies() *LocalPolicies {
 		return x.LocalPolicies
 	}
 	return nil
+}
+
+func (x *RegionExchangeRequest) GetDraining() bool {
+	if x != nil {
+		return x.Draining
+	}
+	return false
+}
+
+func (x *RegionExchangeRequest) GetAcceptedBy() uint64 {
+	if x != nil {
+		return x.AcceptedBy
+	}
+	return 0
 }
 
 // LocalPolicies lists the policies that belong to a region, or to a region below it, instead of the
@@ -299,7 +317,9 @@ type RegionExchangeResponse struct {
 	MinimumUpdates []*MinimumUpdate `protobuf:"bytes,5,rep,name=minimum_updates,json=minimumUpdates,proto3" json:"minimum_updates,omitempty"`
 	// True if a later exchange of the region was executed first. This one has then granted nothing and
 	// answered no recall.
-	Overtaken     bool `protobuf:"varint,6,opt,name=overtaken,proto3" json:"overtaken,omitempty"`
+	Overtaken bool `protobuf:"varint,6,opt,name=overtaken,proto3" json:"overtaken,omitempty"`
+	// True if an operator is draining the region.
+	Draining      bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -372,6 +392,13 @@ func (x *RegionExchangeResponse) GetMinimumUpdates() []*MinimumUpdate {
 func (x *RegionExchangeResponse) GetOvertaken() bool {
 	if x != nil {
 		return x.Overtaken
+	}
+	return false
+}
+
+func (x *RegionExchangeResponse) GetDraining() bool {
+	if x != nil {
+		return x.Draining
 	}
 	return false
 }
@@ -697,6 +724,95 @@ func (x *RegionPoliciesResponse) GetPolicies() []*Policy {
 	return nil
 }
 
+type RegionPingRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Identity      *RegionIdentity        `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RegionPingRequest) Reset() {
+	*x = RegionPingRequest{}
+	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RegionPingRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RegionPingRequest) ProtoMessage() {}
+
+func (x *RegionPingRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RegionPingRequest.ProtoReflect.Descriptor instead.
+func (*RegionPingRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *RegionPingRequest) GetIdentity() *RegionIdentity {
+	if x != nil {
+		return x.Identity
+	}
+	return nil
+}
+
+type RegionPingResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The gRPC address of the parent's leader. It is empty if the node knows no leader.
+	LeaderAddress string `protobuf:"bytes,1,opt,name=leader_address,json=leaderAddress,proto3" json:"leader_address,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RegionPingResponse) Reset() {
+	*x = RegionPingResponse{}
+	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RegionPingResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RegionPingResponse) ProtoMessage() {}
+
+func (x *RegionPingResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RegionPingResponse.ProtoReflect.Descriptor instead.
+func (*RegionPingResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *RegionPingResponse) GetLeaderAddress() string {
+	if x != nil {
+		return x.LeaderAddress
+	}
+	return ""
+}
+
 type RegionWatchRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Identity      *RegionIdentity        `protobuf:"bytes,1,opt,name=identity,proto3" json:"identity,omitempty"`
@@ -706,7 +822,7 @@ type RegionWatchRequest struct {
 
 func (x *RegionWatchRequest) Reset() {
 	*x = RegionWatchRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -718,7 +834,7 @@ func (x *RegionWatchRequest) String() string {
 func (*RegionWatchRequest) ProtoMessage() {}
 
 func (x *RegionWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -731,7 +847,7 @@ func (x *RegionWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionWatchRequest.ProtoReflect.Descriptor instead.
 func (*RegionWatchRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RegionWatchRequest) GetIdentity() *RegionIdentity {
@@ -750,7 +866,7 @@ type RegionWatchResponse struct {
 
 func (x *RegionWatchResponse) Reset() {
 	*x = RegionWatchResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -762,7 +878,7 @@ func (x *RegionWatchResponse) String() string {
 func (*RegionWatchResponse) ProtoMessage() {}
 
 func (x *RegionWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -775,7 +891,7 @@ func (x *RegionWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionWatchResponse.ProtoReflect.Descriptor instead.
 func (*RegionWatchResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RegionWatchResponse) GetUpdate() *WatchResponse {
@@ -802,7 +918,7 @@ type RegionForwardRequest struct {
 
 func (x *RegionForwardRequest) Reset() {
 	*x = RegionForwardRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -814,7 +930,7 @@ func (x *RegionForwardRequest) String() string {
 func (*RegionForwardRequest) ProtoMessage() {}
 
 func (x *RegionForwardRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -827,7 +943,7 @@ func (x *RegionForwardRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionForwardRequest.ProtoReflect.Descriptor instead.
 func (*RegionForwardRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RegionForwardRequest) GetIdentity() *RegionIdentity {
@@ -871,7 +987,7 @@ type ForwardedCall struct {
 
 func (x *ForwardedCall) Reset() {
 	*x = ForwardedCall{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -883,7 +999,7 @@ func (x *ForwardedCall) String() string {
 func (*ForwardedCall) ProtoMessage() {}
 
 func (x *ForwardedCall) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -896,7 +1012,7 @@ func (x *ForwardedCall) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardedCall.ProtoReflect.Descriptor instead.
 func (*ForwardedCall) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ForwardedCall) GetId() uint64 {
@@ -929,7 +1045,7 @@ type RegionForwardResponse struct {
 
 func (x *RegionForwardResponse) Reset() {
 	*x = RegionForwardResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -941,7 +1057,7 @@ func (x *RegionForwardResponse) String() string {
 func (*RegionForwardResponse) ProtoMessage() {}
 
 func (x *RegionForwardResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -954,7 +1070,7 @@ func (x *RegionForwardResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionForwardResponse.ProtoReflect.Descriptor instead.
 func (*RegionForwardResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RegionForwardResponse) GetReplies() []*ForwardedReply {
@@ -977,7 +1093,7 @@ type ForwardedReply struct {
 
 func (x *ForwardedReply) Reset() {
 	*x = ForwardedReply{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -989,7 +1105,7 @@ func (x *ForwardedReply) String() string {
 func (*ForwardedReply) ProtoMessage() {}
 
 func (x *ForwardedReply) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1002,7 +1118,7 @@ func (x *ForwardedReply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForwardedReply.ProtoReflect.Descriptor instead.
 func (*ForwardedReply) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ForwardedReply) GetId() uint64 {
@@ -1037,7 +1153,7 @@ type RegionsGetRequest struct {
 
 func (x *RegionsGetRequest) Reset() {
 	*x = RegionsGetRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1049,7 +1165,7 @@ func (x *RegionsGetRequest) String() string {
 func (*RegionsGetRequest) ProtoMessage() {}
 
 func (x *RegionsGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1062,7 +1178,7 @@ func (x *RegionsGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsGetRequest.ProtoReflect.Descriptor instead.
 func (*RegionsGetRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RegionsGetRequest) GetHoldings() bool {
@@ -1091,7 +1207,7 @@ type RegionsGetResponse struct {
 
 func (x *RegionsGetResponse) Reset() {
 	*x = RegionsGetResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1103,7 +1219,7 @@ func (x *RegionsGetResponse) String() string {
 func (*RegionsGetResponse) ProtoMessage() {}
 
 func (x *RegionsGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1116,7 +1232,7 @@ func (x *RegionsGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsGetResponse.ProtoReflect.Descriptor instead.
 func (*RegionsGetResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RegionsGetResponse) GetCluster() string {
@@ -1178,13 +1294,15 @@ type ParentStatus struct {
 	Destroyed bool `protobuf:"varint,10,opt,name=destroyed,proto3" json:"destroyed,omitempty"`
 	// The local policies that this region reports to its parent.
 	LocalPolicies *LocalPolicies `protobuf:"bytes,11,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
+	// True if an operator is draining this region.
+	Draining      bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ParentStatus) Reset() {
 	*x = ParentStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1196,7 +1314,7 @@ func (x *ParentStatus) String() string {
 func (*ParentStatus) ProtoMessage() {}
 
 func (x *ParentStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1209,7 +1327,7 @@ func (x *ParentStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParentStatus.ProtoReflect.Descriptor instead.
 func (*ParentStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ParentStatus) GetAddresses() []string {
@@ -1289,6 +1407,13 @@ func (x *ParentStatus) GetLocalPolicies() *LocalPolicies {
 	return nil
 }
 
+func (x *ParentStatus) GetDraining() bool {
+	if x != nil {
+		return x.Draining
+	}
+	return false
+}
+
 // EscrowStatus describes a region's escrow under one policy. Its sums cover the keys that the
 // region currently tracks.
 type EscrowStatus struct {
@@ -1316,7 +1441,7 @@ type EscrowStatus struct {
 
 func (x *EscrowStatus) Reset() {
 	*x = EscrowStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1328,7 +1453,7 @@ func (x *EscrowStatus) String() string {
 func (*EscrowStatus) ProtoMessage() {}
 
 func (x *EscrowStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1341,7 +1466,7 @@ func (x *EscrowStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EscrowStatus.ProtoReflect.Descriptor instead.
 func (*EscrowStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *EscrowStatus) GetPolicy() string {
@@ -1419,13 +1544,21 @@ type RegionStatus struct {
 	Holdings     []*RegionHolding `protobuf:"bytes,9,rep,name=holdings,proto3" json:"holdings,omitempty"`
 	// The region's local policies, as it last reported them.
 	LocalPolicies *LocalPolicies `protobuf:"bytes,10,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
+	// True if an operator is draining the region.
+	Draining bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
+	// True if the region has confirmed the drain, so that its nodes report that they are not ready.
+	DrainAcknowledged bool `protobuf:"varint,91,opt,name=drain_acknowledged,json=drainAcknowledged,proto3" json:"drain_acknowledged,omitempty"`
+	// The generation of the region's cluster that the parent accepts.
+	Generation uint64 `protobuf:"varint,92,opt,name=generation,proto3" json:"generation,omitempty"`
+	// The other generations of the region's cluster that were refused within the last minute, at most 4.
+	Claims        []*RegionClaim `protobuf:"bytes,93,rep,name=claims,proto3" json:"claims,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RegionStatus) Reset() {
 	*x = RegionStatus{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1437,7 +1570,7 @@ func (x *RegionStatus) String() string {
 func (*RegionStatus) ProtoMessage() {}
 
 func (x *RegionStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1450,7 +1583,7 @@ func (x *RegionStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionStatus.ProtoReflect.Descriptor instead.
 func (*RegionStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RegionStatus) GetName() string {
@@ -1523,6 +1656,89 @@ func (x *RegionStatus) GetLocalPolicies() *LocalPolicies {
 	return nil
 }
 
+func (x *RegionStatus) GetDraining() bool {
+	if x != nil {
+		return x.Draining
+	}
+	return false
+}
+
+func (x *RegionStatus) GetDrainAcknowledged() bool {
+	if x != nil {
+		return x.DrainAcknowledged
+	}
+	return false
+}
+
+func (x *RegionStatus) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *RegionStatus) GetClaims() []*RegionClaim {
+	if x != nil {
+		return x.Claims
+	}
+	return nil
+}
+
+// RegionClaim describes a cluster that has a region's cluster ID, but another generation: a restored
+// or recovered copy of the region, or the cluster that such a copy has replaced.
+type RegionClaim struct {
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Generation uint64                 `protobuf:"varint,1,opt,name=generation,proto3" json:"generation,omitempty"`
+	// The time since its last request.
+	SilentMs      int64 `protobuf:"varint,2,opt,name=silent_ms,json=silentMs,proto3" json:"silent_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RegionClaim) Reset() {
+	*x = RegionClaim{}
+	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RegionClaim) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RegionClaim) ProtoMessage() {}
+
+func (x *RegionClaim) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RegionClaim.ProtoReflect.Descriptor instead.
+func (*RegionClaim) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *RegionClaim) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
+func (x *RegionClaim) GetSilentMs() int64 {
+	if x != nil {
+		return x.SilentMs
+	}
+	return 0
+}
+
 // RegionHolding describes the credits that one region holds under one policy in the current
 // windows.
 type RegionHolding struct {
@@ -1536,13 +1752,19 @@ type RegionHolding struct {
 	Minimum int64 `protobuf:"varint,5,opt,name=minimum,proto3" json:"minimum,omitempty"`
 	// True if the region has not yet acknowledged a change of its minimum.
 	Unacknowledged bool `protobuf:"varint,6,opt,name=unacknowledged,proto3" json:"unacknowledged,omitempty"`
+	// The held credits that the region has not reported as spent. For a concurrency limit, it is the
+	// region's share.
+	Unspent int64 `protobuf:"varint,90,opt,name=unspent,proto3" json:"unspent,omitempty"`
+	// When the parent stops withholding the minimum, in Unix milliseconds on its cluster clock. It is 0
+	// unless the region has acknowledged that its minimum ends.
+	MinimumUntilMs int64 `protobuf:"varint,91,opt,name=minimum_until_ms,json=minimumUntilMs,proto3" json:"minimum_until_ms,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RegionHolding) Reset() {
 	*x = RegionHolding{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1554,7 +1776,7 @@ func (x *RegionHolding) String() string {
 func (*RegionHolding) ProtoMessage() {}
 
 func (x *RegionHolding) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1567,7 +1789,7 @@ func (x *RegionHolding) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionHolding.ProtoReflect.Descriptor instead.
 func (*RegionHolding) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RegionHolding) GetPolicy() string {
@@ -1612,9 +1834,23 @@ func (x *RegionHolding) GetUnacknowledged() bool {
 	return false
 }
 
+func (x *RegionHolding) GetUnspent() int64 {
+	if x != nil {
+		return x.Unspent
+	}
+	return 0
+}
+
+func (x *RegionHolding) GetMinimumUntilMs() int64 {
+	if x != nil {
+		return x.MinimumUntilMs
+	}
+	return 0
+}
+
 type RegionsChangeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One of add, remove, destroy, clear-alarm and leave.
+	// One of add, drain, undrain, remove, destroy, replace, clear-alarm and leave.
 	Change string `protobuf:"bytes,1,opt,name=change,proto3" json:"change,omitempty"`
 	// The name of the region. The change leave does not use it.
 	Region string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`
@@ -1624,13 +1860,17 @@ type RegionsChangeRequest struct {
 	// is merely partitioned keeps spending its guaranteed minimums, so that each limit would be
 	// exceeded by up to that minimum in every window.
 	ConfirmDestroyed bool `protobuf:"varint,4,opt,name=confirm_destroyed,json=confirmDestroyed,proto3" json:"confirm_destroyed,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Required for replace: the generation that takes the region's name. It must be one of the region's
+	// claims, and the generation that has the name must have been silent for 10 seconds. If that one is
+	// merely partitioned, it keeps spending its guaranteed minimums, as for destroy.
+	Generation    uint64 `protobuf:"varint,90,opt,name=generation,proto3" json:"generation,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RegionsChangeRequest) Reset() {
 	*x = RegionsChangeRequest{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1642,7 +1882,7 @@ func (x *RegionsChangeRequest) String() string {
 func (*RegionsChangeRequest) ProtoMessage() {}
 
 func (x *RegionsChangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1655,7 +1895,7 @@ func (x *RegionsChangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsChangeRequest.ProtoReflect.Descriptor instead.
 func (*RegionsChangeRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RegionsChangeRequest) GetChange() string {
@@ -1686,6 +1926,13 @@ func (x *RegionsChangeRequest) GetConfirmDestroyed() bool {
 	return false
 }
 
+func (x *RegionsChangeRequest) GetGeneration() uint64 {
+	if x != nil {
+		return x.Generation
+	}
+	return 0
+}
+
 type RegionsChangeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -1694,7 +1941,7 @@ type RegionsChangeResponse struct {
 
 func (x *RegionsChangeResponse) Reset() {
 	*x = RegionsChangeResponse{}
-	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1706,7 +1953,7 @@ func (x *RegionsChangeResponse) String() string {
 func (*RegionsChangeResponse) ProtoMessage() {}
 
 func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_region_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_region_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1719,7 +1966,7 @@ func (x *RegionsChangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionsChangeResponse.ProtoReflect.Descriptor instead.
 func (*RegionsChangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_region_proto_rawDescGZIP(), []int{26}
 }
 
 var File_tkcoord_v1_region_proto protoreflect.FileDescriptor
@@ -1735,26 +1982,30 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
-	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\x9a\x02\n" +
+	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\xd7\x02\n" +
 	"\x15RegionExchangeRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x127\n" +
 	"\bexchange\x18\x02 \x01(\v2\x1b.tkcoord.v1.ExchangeRequestR\bexchange\x12*\n" +
 	"\x04acks\x18\x03 \x03(\v2\x16.tkcoord.v1.MinimumAckR\x04acks\x12\"\n" +
 	"\rround_trip_ms\x18\x04 \x01(\x03R\vroundTripMs\x12@\n" +
-	"\x0elocal_policies\x18\x05 \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\"^\n" +
+	"\x0elocal_policies\x18\x05 \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12\x1a\n" +
+	"\bdraining\x18Z \x01(\bR\bdraining\x12\x1f\n" +
+	"\vaccepted_by\x18[ \x01(\x04R\n" +
+	"acceptedBy\"^\n" +
 	"\rLocalPolicies\x123\n" +
 	"\bpolicies\x18\x01 \x03(\v2\x17.tkcoord.v1.LocalPolicyR\bpolicies\x12\x18\n" +
 	"\aomitted\x18\x02 \x01(\x04R\aomitted\"9\n" +
 	"\vLocalPolicy\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xa8\x02\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xc4\x02\n" +
 	"\x16RegionExchangeResponse\x128\n" +
 	"\bexchange\x18\x01 \x01(\v2\x1c.tkcoord.v1.ExchangeResponseR\bexchange\x12)\n" +
 	"\x04root\x18\x02 \x01(\v2\x15.tkcoord.v1.RootClockR\x04root\x12\x18\n" +
 	"\aremoved\x18\x03 \x01(\bR\aremoved\x12-\n" +
 	"\x12parent_unreachable\x18\x04 \x01(\bR\x11parentUnreachable\x12B\n" +
 	"\x0fminimum_updates\x18\x05 \x03(\v2\x19.tkcoord.v1.MinimumUpdateR\x0eminimumUpdates\x12\x1c\n" +
-	"\tovertaken\x18\x06 \x01(\bR\tovertaken\"\xb6\x01\n" +
+	"\tovertaken\x18\x06 \x01(\bR\tovertaken\x12\x1a\n" +
+	"\bdraining\x18Z \x01(\bR\bdraining\"\xb6\x01\n" +
 	"\tRootClock\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\"\n" +
@@ -1782,7 +2033,11 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12.\n" +
-	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\"L\n" +
+	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\"K\n" +
+	"\x11RegionPingRequest\x126\n" +
+	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\";\n" +
+	"\x12RegionPingResponse\x12%\n" +
+	"\x0eleader_address\x18\x01 \x01(\tR\rleaderAddress\"L\n" +
 	"\x12RegionWatchRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\"H\n" +
 	"\x13RegionWatchResponse\x121\n" +
@@ -1812,7 +2067,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"applicants\x18\x04 \x03(\v2\x18.tkcoord.v1.RegionStatusR\n" +
 	"applicants\x126\n" +
-	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\"\xa1\x03\n" +
+	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\"\xbd\x03\n" +
 	"\fParentStatus\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x1d\n" +
 	"\n" +
@@ -1826,7 +2081,8 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aescrows\x18\t \x03(\v2\x18.tkcoord.v1.EscrowStatusR\aescrows\x12\x1c\n" +
 	"\tdestroyed\x18\n" +
 	" \x01(\bR\tdestroyed\x12@\n" +
-	"\x0elocal_policies\x18\v \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\"\xda\x01\n" +
+	"\x0elocal_policies\x18\v \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12\x1a\n" +
+	"\bdraining\x18Z \x01(\bR\bdraining\"\xda\x01\n" +
 	"\fEscrowStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06outage\x18\x02 \x01(\tR\x06outage\x12\x12\n" +
@@ -1835,7 +2091,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\voutstanding\x18\x05 \x01(\x03R\voutstanding\x12\x18\n" +
 	"\aminimum\x18\x06 \x01(\x03R\aminimum\x12\x18\n" +
 	"\arefused\x18\a \x01(\x03R\arefused\x12\x1c\n" +
-	"\tforwarded\x18\b \x01(\bR\tforwarded\"\xf2\x02\n" +
+	"\tforwarded\x18\b \x01(\bR\tforwarded\"\x8e\x04\n" +
 	"\fRegionStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -1848,23 +2104,40 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\rown_authority\x18\b \x01(\bR\fownAuthority\x125\n" +
 	"\bholdings\x18\t \x03(\v2\x19.tkcoord.v1.RegionHoldingR\bholdings\x12@\n" +
 	"\x0elocal_policies\x18\n" +
-	" \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\"\xa5\x01\n" +
+	" \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12\x1a\n" +
+	"\bdraining\x18Z \x01(\bR\bdraining\x12-\n" +
+	"\x12drain_acknowledged\x18[ \x01(\bR\x11drainAcknowledged\x12\x1e\n" +
+	"\n" +
+	"generation\x18\\ \x01(\x04R\n" +
+	"generation\x12/\n" +
+	"\x06claims\x18] \x03(\v2\x17.tkcoord.v1.RegionClaimR\x06claims\"J\n" +
+	"\vRegionClaim\x12\x1e\n" +
+	"\n" +
+	"generation\x18\x01 \x01(\x04R\n" +
+	"generation\x12\x1b\n" +
+	"\tsilent_ms\x18\x02 \x01(\x03R\bsilentMs\"\xe9\x01\n" +
 	"\rRegionHolding\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
 	"\x04keys\x18\x02 \x01(\x03R\x04keys\x12\x12\n" +
 	"\x04held\x18\x03 \x01(\x03R\x04held\x12\x12\n" +
 	"\x04used\x18\x04 \x01(\x03R\x04used\x12\x18\n" +
 	"\aminimum\x18\x05 \x01(\x03R\aminimum\x12&\n" +
-	"\x0eunacknowledged\x18\x06 \x01(\bR\x0eunacknowledged\"\x91\x01\n" +
+	"\x0eunacknowledged\x18\x06 \x01(\bR\x0eunacknowledged\x12\x18\n" +
+	"\aunspent\x18Z \x01(\x03R\aunspent\x12(\n" +
+	"\x10minimum_until_ms\x18[ \x01(\x03R\x0eminimumUntilMs\"\xb1\x01\n" +
 	"\x14RegionsChangeRequest\x12\x16\n" +
 	"\x06change\x18\x01 \x01(\tR\x06change\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1c\n" +
 	"\tauthority\x18\x03 \x01(\tR\tauthority\x12+\n" +
-	"\x11confirm_destroyed\x18\x04 \x01(\bR\x10confirmDestroyed\"\x17\n" +
-	"\x15RegionsChangeResponse2\xce\x02\n" +
+	"\x11confirm_destroyed\x18\x04 \x01(\bR\x10confirmDestroyed\x12\x1e\n" +
+	"\n" +
+	"generation\x18Z \x01(\x04R\n" +
+	"generation\"\x17\n" +
+	"\x15RegionsChangeResponse2\x95\x03\n" +
 	"\x06Region\x12Q\n" +
 	"\bExchange\x12!.tkcoord.v1.RegionExchangeRequest\x1a\".tkcoord.v1.RegionExchangeResponse\x12Q\n" +
-	"\bPolicies\x12!.tkcoord.v1.RegionPoliciesRequest\x1a\".tkcoord.v1.RegionPoliciesResponse\x12J\n" +
+	"\bPolicies\x12!.tkcoord.v1.RegionPoliciesRequest\x1a\".tkcoord.v1.RegionPoliciesResponse\x12E\n" +
+	"\x04Ping\x12\x1d.tkcoord.v1.RegionPingRequest\x1a\x1e.tkcoord.v1.RegionPingResponse\x12J\n" +
 	"\x05Watch\x12\x1e.tkcoord.v1.RegionWatchRequest\x1a\x1f.tkcoord.v1.RegionWatchResponse0\x01\x12R\n" +
 	"\aForward\x12 .tkcoord.v1.RegionForwardRequest\x1a!.tkcoord.v1.RegionForwardResponse(\x010\x012\x9e\x01\n" +
 	"\aRegions\x12D\n" +
@@ -1883,7 +2156,7 @@ func file_tkcoord_v1_region_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_region_proto_rawDescData
 }
 
-var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_tkcoord_v1_region_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_tkcoord_v1_region_proto_goTypes = []any{
 	(*RegionIdentity)(nil),         // 0: tkcoord.v1.RegionIdentity
 	(*RegionExchangeRequest)(nil),  // 1: tkcoord.v1.RegionExchangeRequest
@@ -1895,70 +2168,77 @@ var file_tkcoord_v1_region_proto_goTypes = []any{
 	(*MinimumAck)(nil),             // 7: tkcoord.v1.MinimumAck
 	(*RegionPoliciesRequest)(nil),  // 8: tkcoord.v1.RegionPoliciesRequest
 	(*RegionPoliciesResponse)(nil), // 9: tkcoord.v1.RegionPoliciesResponse
-	(*RegionWatchRequest)(nil),     // 10: tkcoord.v1.RegionWatchRequest
-	(*RegionWatchResponse)(nil),    // 11: tkcoord.v1.RegionWatchResponse
-	(*RegionForwardRequest)(nil),   // 12: tkcoord.v1.RegionForwardRequest
-	(*ForwardedCall)(nil),          // 13: tkcoord.v1.ForwardedCall
-	(*RegionForwardResponse)(nil),  // 14: tkcoord.v1.RegionForwardResponse
-	(*ForwardedReply)(nil),         // 15: tkcoord.v1.ForwardedReply
-	(*RegionsGetRequest)(nil),      // 16: tkcoord.v1.RegionsGetRequest
-	(*RegionsGetResponse)(nil),     // 17: tkcoord.v1.RegionsGetResponse
-	(*ParentStatus)(nil),           // 18: tkcoord.v1.ParentStatus
-	(*EscrowStatus)(nil),           // 19: tkcoord.v1.EscrowStatus
-	(*RegionStatus)(nil),           // 20: tkcoord.v1.RegionStatus
-	(*RegionHolding)(nil),          // 21: tkcoord.v1.RegionHolding
-	(*RegionsChangeRequest)(nil),   // 22: tkcoord.v1.RegionsChangeRequest
-	(*RegionsChangeResponse)(nil),  // 23: tkcoord.v1.RegionsChangeResponse
-	(*ExchangeRequest)(nil),        // 24: tkcoord.v1.ExchangeRequest
-	(*ExchangeResponse)(nil),       // 25: tkcoord.v1.ExchangeResponse
-	(*Policy)(nil),                 // 26: tkcoord.v1.Policy
-	(*WatchResponse)(nil),          // 27: tkcoord.v1.WatchResponse
-	(*Call)(nil),                   // 28: tkcoord.v1.Call
-	(*Reply)(nil),                  // 29: tkcoord.v1.Reply
+	(*RegionPingRequest)(nil),      // 10: tkcoord.v1.RegionPingRequest
+	(*RegionPingResponse)(nil),     // 11: tkcoord.v1.RegionPingResponse
+	(*RegionWatchRequest)(nil),     // 12: tkcoord.v1.RegionWatchRequest
+	(*RegionWatchResponse)(nil),    // 13: tkcoord.v1.RegionWatchResponse
+	(*RegionForwardRequest)(nil),   // 14: tkcoord.v1.RegionForwardRequest
+	(*ForwardedCall)(nil),          // 15: tkcoord.v1.ForwardedCall
+	(*RegionForwardResponse)(nil),  // 16: tkcoord.v1.RegionForwardResponse
+	(*ForwardedReply)(nil),         // 17: tkcoord.v1.ForwardedReply
+	(*RegionsGetRequest)(nil),      // 18: tkcoord.v1.RegionsGetRequest
+	(*RegionsGetResponse)(nil),     // 19: tkcoord.v1.RegionsGetResponse
+	(*ParentStatus)(nil),           // 20: tkcoord.v1.ParentStatus
+	(*EscrowStatus)(nil),           // 21: tkcoord.v1.EscrowStatus
+	(*RegionStatus)(nil),           // 22: tkcoord.v1.RegionStatus
+	(*RegionClaim)(nil),            // 23: tkcoord.v1.RegionClaim
+	(*RegionHolding)(nil),          // 24: tkcoord.v1.RegionHolding
+	(*RegionsChangeRequest)(nil),   // 25: tkcoord.v1.RegionsChangeRequest
+	(*RegionsChangeResponse)(nil),  // 26: tkcoord.v1.RegionsChangeResponse
+	(*ExchangeRequest)(nil),        // 27: tkcoord.v1.ExchangeRequest
+	(*ExchangeResponse)(nil),       // 28: tkcoord.v1.ExchangeResponse
+	(*Policy)(nil),                 // 29: tkcoord.v1.Policy
+	(*WatchResponse)(nil),          // 30: tkcoord.v1.WatchResponse
+	(*Call)(nil),                   // 31: tkcoord.v1.Call
+	(*Reply)(nil),                  // 32: tkcoord.v1.Reply
 }
 var file_tkcoord_v1_region_proto_depIdxs = []int32{
 	0,  // 0: tkcoord.v1.RegionExchangeRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	24, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
+	27, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
 	7,  // 2: tkcoord.v1.RegionExchangeRequest.acks:type_name -> tkcoord.v1.MinimumAck
 	2,  // 3: tkcoord.v1.RegionExchangeRequest.local_policies:type_name -> tkcoord.v1.LocalPolicies
 	3,  // 4: tkcoord.v1.LocalPolicies.policies:type_name -> tkcoord.v1.LocalPolicy
-	25, // 5: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
+	28, // 5: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
 	5,  // 6: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
 	6,  // 7: tkcoord.v1.RegionExchangeResponse.minimum_updates:type_name -> tkcoord.v1.MinimumUpdate
 	0,  // 8: tkcoord.v1.RegionPoliciesRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	26, // 9: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
-	0,  // 10: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	27, // 11: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
-	0,  // 12: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	13, // 13: tkcoord.v1.RegionForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
-	28, // 14: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
-	15, // 15: tkcoord.v1.RegionForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
-	29, // 16: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
-	18, // 17: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
-	20, // 18: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
-	20, // 19: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
-	20, // 20: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
-	19, // 21: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
-	2,  // 22: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	21, // 23: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
-	2,  // 24: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	1,  // 25: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
-	8,  // 26: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
-	10, // 27: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
-	12, // 28: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
-	16, // 29: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
-	22, // 30: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
-	4,  // 31: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
-	9,  // 32: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
-	11, // 33: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
-	14, // 34: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
-	17, // 35: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
-	23, // 36: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
-	31, // [31:37] is the sub-list for method output_type
-	25, // [25:31] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	29, // 9: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
+	0,  // 10: tkcoord.v1.RegionPingRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	0,  // 11: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	30, // 12: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
+	0,  // 13: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	15, // 14: tkcoord.v1.RegionForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
+	31, // 15: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
+	17, // 16: tkcoord.v1.RegionForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
+	32, // 17: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
+	20, // 18: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
+	22, // 19: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
+	22, // 20: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
+	22, // 21: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
+	21, // 22: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
+	2,  // 23: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	24, // 24: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
+	2,  // 25: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	23, // 26: tkcoord.v1.RegionStatus.claims:type_name -> tkcoord.v1.RegionClaim
+	1,  // 27: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
+	8,  // 28: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
+	10, // 29: tkcoord.v1.Region.Ping:input_type -> tkcoord.v1.RegionPingRequest
+	12, // 30: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
+	14, // 31: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
+	18, // 32: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
+	25, // 33: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
+	4,  // 34: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
+	9,  // 35: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
+	11, // 36: tkcoord.v1.Region.Ping:output_type -> tkcoord.v1.RegionPingResponse
+	13, // 37: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
+	16, // 38: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
+	19, // 39: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
+	26, // 40: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
+	34, // [34:41] is the sub-list for method output_type
+	27, // [27:34] is the sub-list for method input_type
+	27, // [27:27] is the sub-list for extension type_name
+	27, // [27:27] is the sub-list for extension extendee
+	0,  // [0:27] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_region_proto_init() }
@@ -1975,7 +2255,7 @@ func file_tkcoord_v1_region_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_region_proto_rawDesc), len(file_tkcoord_v1_region_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   24,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

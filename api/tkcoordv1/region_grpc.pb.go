@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Region_Exchange_FullMethodName = "/tkcoord.v1.Region/Exchange"
 	Region_Policies_FullMethodName = "/tkcoord.v1.Region/Policies"
+	Region_Ping_FullMethodName     = "/tkcoord.v1.Region/Ping"
 	Region_Watch_FullMethodName    = "/tkcoord.v1.Region/Watch"
 	Region_Forward_FullMethodName  = "/tkcoord.v1.Region/Forward"
 )
@@ -39,6 +40,9 @@ type RegionClient interface {
 	Exchange(ctx context.Context, in *RegionExchangeRequest, opts ...grpc.CallOption) (*RegionExchangeResponse, error)
 	// Policies returns the root's policies from this node's replica.
 	Policies(ctx context.Context, in *RegionPoliciesRequest, opts ...grpc.CallOption) (*RegionPoliciesResponse, error)
+	// Ping succeeds if this node serves the calling region. Each node of a region uses it to check its
+	// --parent.
+	Ping(ctx context.Context, in *RegionPingRequest, opts ...grpc.CallOption) (*RegionPingResponse, error)
 	// Watch notifies the region when the policies or its shares have changed, or its credits are
 	// recalled, so that it can send an exchange.
 	Watch(ctx context.Context, in *RegionWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[RegionWatchResponse], error)
@@ -70,6 +74,16 @@ func (c *regionClient) Policies(ctx context.Context, in *RegionPoliciesRequest, 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(RegionPoliciesResponse)
 	err := c.cc.Invoke(ctx, Region_Policies_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *regionClient) Ping(ctx context.Context, in *RegionPingRequest, opts ...grpc.CallOption) (*RegionPingResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RegionPingResponse)
+	err := c.cc.Invoke(ctx, Region_Ping_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -122,6 +136,9 @@ type RegionServer interface {
 	Exchange(context.Context, *RegionExchangeRequest) (*RegionExchangeResponse, error)
 	// Policies returns the root's policies from this node's replica.
 	Policies(context.Context, *RegionPoliciesRequest) (*RegionPoliciesResponse, error)
+	// Ping succeeds if this node serves the calling region. Each node of a region uses it to check its
+	// --parent.
+	Ping(context.Context, *RegionPingRequest) (*RegionPingResponse, error)
 	// Watch notifies the region when the policies or its shares have changed, or its credits are
 	// recalled, so that it can send an exchange.
 	Watch(*RegionWatchRequest, grpc.ServerStreamingServer[RegionWatchResponse]) error
@@ -144,6 +161,9 @@ func (UnimplementedRegionServer) Exchange(context.Context, *RegionExchangeReques
 }
 func (UnimplementedRegionServer) Policies(context.Context, *RegionPoliciesRequest) (*RegionPoliciesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Policies not implemented")
+}
+func (UnimplementedRegionServer) Ping(context.Context, *RegionPingRequest) (*RegionPingResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Ping not implemented")
 }
 func (UnimplementedRegionServer) Watch(*RegionWatchRequest, grpc.ServerStreamingServer[RegionWatchResponse]) error {
 	return status.Error(codes.Unimplemented, "method Watch not implemented")
@@ -208,6 +228,24 @@ func _Region_Policies_Handler(srv interface{}, ctx context.Context, dec func(int
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Region_Ping_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RegionPingRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(RegionServer).Ping(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Region_Ping_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(RegionServer).Ping(ctx, req.(*RegionPingRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Region_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(RegionWatchRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -241,6 +279,10 @@ var Region_ServiceDesc = grpc.ServiceDesc{
 			MethodName: "Policies",
 			Handler:    _Region_Policies_Handler,
 		},
+		{
+			MethodName: "Ping",
+			Handler:    _Region_Ping_Handler,
+		},
 	},
 	Streams: []grpc.StreamDesc{
 		{
@@ -271,7 +313,7 @@ const (
 type RegionsClient interface {
 	// Get describes the parent and the regions of this cluster, as its leader knows them.
 	Get(ctx context.Context, in *RegionsGetRequest, opts ...grpc.CallOption) (*RegionsGetResponse, error)
-	// Change adds or removes a region, or makes this cluster leave its parent.
+	// Change adds, drains, replaces or removes a region, or makes this cluster leave its parent.
 	Change(ctx context.Context, in *RegionsChangeRequest, opts ...grpc.CallOption) (*RegionsChangeResponse, error)
 }
 
@@ -311,7 +353,7 @@ func (c *regionsClient) Change(ctx context.Context, in *RegionsChangeRequest, op
 type RegionsServer interface {
 	// Get describes the parent and the regions of this cluster, as its leader knows them.
 	Get(context.Context, *RegionsGetRequest) (*RegionsGetResponse, error)
-	// Change adds or removes a region, or makes this cluster leave its parent.
+	// Change adds, drains, replaces or removes a region, or makes this cluster leave its parent.
 	Change(context.Context, *RegionsChangeRequest) (*RegionsChangeResponse, error)
 	mustEmbedUnimplementedRegionsServer()
 }

@@ -89,6 +89,10 @@ func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.Region
 	s := &tkcoordv1.RegionStatus{
 		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
 		Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "", LocalPolicies: LocalReportToProto(&x.Local),
+		Draining: x.Drain != fsm.NotDraining, DrainAcknowledged: x.Drain == fsm.DrainAcknowledged, Generation: x.Generation,
+	}
+	for _, c := range x.LiveClaims(now) {
+		s.Claims = append(s.Claims, &tkcoordv1.RegionClaim{Generation: c.Generation, SilentMs: int64(max(0, now-c.LastSeen))})
 	}
 	if x.LastSeen != 0 {
 		s.SilentMs = int64(max(0, now-x.LastSeen))
@@ -118,7 +122,7 @@ func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 func RegionHoldingToProto(h fsm.RegionHolding) *tkcoordv1.RegionHolding {
 	return &tkcoordv1.RegionHolding{
 		Policy: h.Policy, Keys: h.Keys, Held: int64(h.Held), Used: int64(h.Used), Minimum: int64(h.Minimum),
-		Unacknowledged: h.Unacknowledged,
+		Unacknowledged: h.Unacknowledged, Unspent: int64(h.Unspent), MinimumUntilMs: int64(h.MinimumUntil),
 	}
 }
 

@@ -36,7 +36,7 @@ func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.Regi
 	}
 	req := &tkcoordv1.RegionExchangeRequest{
 		Identity: &tkcoordv1.RegionIdentity{Region: x.EdgeID, ClusterId: x.ClusterID, Generation: x.OwnGeneration, ParentId: parent},
-		Exchange: w, RoundTripMs: int64(x.RoundTrip),
+		Exchange: w, RoundTripMs: int64(x.RoundTrip), Draining: x.Draining, AcceptedBy: x.AcceptedBy,
 	}
 	req.LocalPolicies = LocalReportToProto(x.Local)
 	for _, a := range x.Acks {
@@ -61,6 +61,8 @@ func RegionExchangeCommand(req *tkcoordv1.RegionExchangeRequest, c Cluster) (*fs
 		ClusterID:     req.Identity.GetClusterId(),
 		OwnGeneration: req.Identity.GetGeneration(),
 		RoundTrip:     clock.Millis(req.RoundTripMs),
+		AcceptedBy:    req.AcceptedBy,
+		Draining:      req.Draining,
 	}
 	cmd.EdgeID, cmd.Local = req.Identity.GetRegion(), localReportFromProto(req.LocalPolicies)
 	for _, a := range req.Acks {
@@ -102,6 +104,7 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 	n, root := a.ParentStatus, &a.ParentStatus.Root
 	res := &tkcoordv1.RegionExchangeResponse{
 		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, ParentUnreachable: n.Unreachable, Overtaken: n.Overtaken,
+		Draining: n.Draining,
 		Root: &tkcoordv1.RootClock{
 			ClusterId:     root.ID,
 			RootStampMs:   int64(root.RootStamp),
@@ -129,7 +132,7 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
 	r := &fsm.Result{ResultDetails: fsm.ResultDetails{ParentStatus: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(),
-		Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(), Overtaken: res.GetOvertaken(),
+		Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(), Overtaken: res.GetOvertaken(), Draining: res.GetDraining(),
 		Root: region.RootClock{
 			ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetRootStampMs()), Latest: clock.Millis(root.GetLatestMs()),
 			SteppedAt:     clock.Millis(root.GetSteppedAtMs()),
@@ -209,7 +212,7 @@ func RegionExchangeError(err error) error {
 
 var regionChanges = map[string]fsm.RegionChange{
 	"add": fsm.AddRegion, "remove": fsm.RemoveRegion, "destroy": fsm.DestroyRegion, "leave": fsm.LeaveParent,
-	"clear-alarm": fsm.ClearRegionAlarm,
+	"clear-alarm": fsm.ClearRegionAlarm, "drain": fsm.DrainRegion, "undrain": fsm.UndrainRegion, "replace": fsm.ReplaceRegion,
 }
 
 // ChangeRegionCommand converts a request of Regions.Change. It returns an *fsm.FieldError if the
@@ -221,7 +224,7 @@ func ChangeRegionCommand(req *tkcoordv1.RegionsChangeRequest) (fsm.ChangeRegion,
 		return fsm.ChangeRegion{}, &fsm.FieldError{
 			Field: "change",
 			Value: fmt.Sprintf("%.64q", req.Change),
-			Want:  "add, remove, destroy, clear-alarm or leave",
+			Want:  "add, drain, undrain, remove, destroy, replace, clear-alarm or leave",
 		}
 	}
 	if action == fsm.DestroyRegion && !req.ConfirmDestroyed {
@@ -229,7 +232,7 @@ func ChangeRegionCommand(req *tkcoordv1.RegionsChangeRequest) (fsm.ChangeRegion,
 			"of the region will run again: a region that is only cut off goes on spending its guaranteed minimums, " +
 			"and limits are exceeded by that much"}
 	}
-	return fsm.ChangeRegion{Action: action, Name: req.Region, Authority: req.Authority}, nil
+	return fsm.ChangeRegion{Action: action, Name: req.Region, Authority: req.Authority, Generation: req.Generation}, nil
 }
 
 // RegionIdentity returns the identity with which the region of that name, whose state is m,

@@ -68,6 +68,22 @@ tests:
       - eval_time: 3m
         alertname: TkcoordParentUnreachable
         exp_alerts: [{exp_labels: {severity: critical, instance: n1}, exp_annotations: {summary: "The region of n1 cannot reach its parent, and has only its guaranteed minimums", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable'}}]
+  - name: TkcoordParentMismatch
+    interval: 1m
+    input_series:
+      - {series: 'tkcoord_parent_mismatch{instance="n1"}', values: '0 1 1 0 1x6'}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: TkcoordParentMismatch, exp_alerts: []}
+      - eval_time: 9m
+        alertname: TkcoordParentMismatch
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The --parent of n1 differs from its cluster's: tkcoord status says how", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentmismatch'}}]
+  - name: TkcoordNotReady in a drained region
+    interval: 1m
+    input_series:
+      - {series: 'tkcoord_node_ready{instance="n1"}', values: '0x5'}
+      - {series: 'tkcoord_parent_draining{instance="n1"}', values: '1x5'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: TkcoordNotReady, exp_alerts: []}
   - name: TkcoordOverloaded
     interval: 15s
     input_series:

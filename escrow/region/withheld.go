@@ -23,7 +23,7 @@ type Request struct {
 	Region string
 	// Holder is the region's session. A region with a new session has forgotten what it spent.
 	Holder escrow.HolderID
-	// Removed is true if an operator has removed the region, which then gets no minimum.
+	// Removed is true if an operator has removed or is draining the region, which then gets no minimum.
 	Removed bool
 	Acks    []MinimumAck
 }

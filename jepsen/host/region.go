@@ -114,6 +114,43 @@ func (c *Cluster) addRegion(ctx context.Context, name string) error {
 	return err
 }
 
+// ReplaceAtParent does what tkcoord region replace does, for a region that was restored or recovered, and
+// repeats that until it succeeds. It does nothing in a root.
+func (c *Cluster) ReplaceAtParent(ctx context.Context) error {
+	if c.root == nil {
+		return nil
+	}
+	for err := c.root.replaceRegion(ctx, c.region); err != nil; err = c.root.replaceRegion(ctx, c.region) {
+		select {
+		case <-ctx.Done():
+			return fmt.Errorf("replace region %s: %w", c.region, errors.Join(err, ctx.Err()))
+		case <-time.After(bootstrapRetryInterval):
+		}
+	}
+	return nil
+}
+
+func (c *Cluster) replaceRegion(ctx context.Context, name string) error {
+	status, err := c.RegionStatus(ctx)
+	if err != nil {
+		return err
+	}
+	req := &tkcoordv1.RegionsChangeRequest{Change: "replace", Region: name}
+	for _, r := range status.Regions {
+		for _, claim := range r.Claims {
+			if r.Name == name && claim.Generation > r.Generation {
+				req.Generation = max(req.Generation, claim.Generation)
+			}
+		}
+	}
+	conn, err := c.nodes[0].Conn()
+	if err != nil {
+		return err
+	}
+	_, err = tkcoordv1.NewRegionsClient(conn).Change(ctx, req)
+	return err
+}
+
 // linked returns when a region has the policies of its root.
 func (c *Cluster) linked(ctx context.Context) error {
 	for c.root != nil && c.root.cfg.Policies != "" {

@@ -101,5 +101,8 @@ func beginGeneration(ctx context.Context, c *host.Cluster, first *host.Node, com
 	}
 	ctx, cancel := context.WithTimeout(ctx, replaceTime)
 	defer cancel()
+	if err := c.ReplaceAtParent(ctx); err != nil {
+		return err
+	}
 	return c.AwaitServing(ctx)
 }

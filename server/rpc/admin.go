@@ -91,24 +91,15 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 	if s.NotServing != nil {
 		res.NotServingReason = s.NotServing.Error()
 	}
-	joined := false
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		res.ClusterId, res.Generation, res.PolicyVersion = cmp.Or(m.ClusterID(), s.ClusterID), m.Generation(), m.PolicyVersion()
-		res.ParentUnreachable, joined = m.Parent().Unreachable, m.Parent().Owner != ""
-		for _, r := range m.Applicants() {
-			res.RegionApplicants = append(res.RegionApplicants, r.Name)
-		}
 		budgets, edges := m.Sizes()
 		res.Budgets, res.Edges = int64(budgets), int64(edges)
 		for _, al := range m.Alarms() {
 			res.Alarms = append(res.Alarms, wire.AlarmToProto(al))
 		}
 	})
-	if a.parent != nil && !joined && s.Leading { // Only the leader makes exchanges with the parent.
-		var p tkcoordv1.ParentStatus
-		a.parent.Describe(&p)
-		res.ParentJoinProblem = p.Problem
-	}
+	a.describeRegions(res, s.Leading)
 	for _, m := range a.node.Members() {
 		res.Members = append(res.Members, &tkcoordv1.Member{
 			NodeId: m.ID, Site: m.Site, RaftAddress: m.RaftAddress, GrpcAddress: m.GRPCAddress, HttpAddress: m.HTTPAddress,
@@ -153,7 +144,8 @@ func (a *Admin) GetPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesReque
 		return nil, toStatus(err, "", a.log)
 	}
 	// NB: this node and the leader both set InRegion, because either may be the one with --parent. See applyPolicies.
-	a.node.Replica().Query(func(m *fsm.Machine) { res.InRegion = res.InRegion || a.parent != nil || m.Parent().Owner != "" })
+	res.InRegion = res.InRegion || a.node.UsesParent()
+	a.node.Replica().Query(func(m *fsm.Machine) { res.InRegion = res.InRegion || m.Parent().Owner != "" })
 	return res, nil
 }
 
@@ -199,9 +191,10 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 	}
 	// The state machine knows that the cluster is a region only after the parent has accepted it. Until
 	// then, the node that receives the request and the leader each check it against their own --parent flag.
+	usesParent := a.node.UsesParent()
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		if m.Parent().Owner == "" {
-			err = m.CheckScope(cmd, a.parent != nil)
+			err = m.CheckScope(cmd, usesParent)
 		}
 	})
 	if err != nil {

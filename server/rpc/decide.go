@@ -99,7 +99,7 @@ func (e *Edge) endSequence(ctx context.Context, req *tkcoordv1.EndSequenceReques
 		return nil, err
 	}
 	atParent := &tkcoordv1.EndSequenceRequest{SequenceId: req.SequenceId, Epochs: wire.ParentEpochs(req.Epochs)}
-	if e.dispatcher.parent == nil || len(atParent.Epochs) == 0 {
+	if !e.dispatcher.inRegion() || len(atParent.Epochs) == 0 {
 		return &tkcoordv1.EndSequenceResponse{}, nil
 	}
 	res, err := forwardRequestToParent[*tkcoordv1.EndSequenceResponse](ctx, e.dispatcher, atParent)

@@ -82,7 +82,7 @@ func (d *dispatcher) dispatch(ctx context.Context, c *call) error {
 
 // dispatchToLog is like dispatch, but does not use the cache of denials.
 func (d *dispatcher) dispatchToLog(ctx context.Context, c *call) error {
-	if d.parent != nil {
+	if d.inRegion() {
 		return d.dispatchInRegion(ctx, c)
 	}
 	return d.dispatchInCluster(ctx, c)

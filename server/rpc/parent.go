@@ -39,6 +39,9 @@ type Parent interface {
 	Describe(*tkcoordv1.ParentStatus)
 }
 
+// inRegion reports whether this node has a link to a parent, and was not given it by mistake.
+func (d *dispatcher) inRegion() bool { return d.parent != nil && d.node.UsesParent() }
+
 func (d *dispatcher) parentState() (p region.ParentState) {
 	d.node.Replica().Query(func(m *fsm.Machine) { p = m.Parent() })
 	return p
@@ -246,7 +249,7 @@ func (e *Edge) acquireAtRoot(ctx context.Context, req *tkcoordv1.AcquireRequest)
 // mayBeRootTicket reports whether this region may have forwarded the ticket to its parent, which is
 // the case if the local replica does not know the ticket.
 func (e *Edge) mayBeRootTicket(ticket []byte) bool {
-	if e.dispatcher.parent == nil || len(ticket) != len(fsm.TicketID{}) {
+	if !e.dispatcher.inRegion() || len(ticket) != len(fsm.TicketID{}) {
 		return false
 	}
 	here := false

@@ -93,6 +93,7 @@ var permissions = map[string][]access.Role{
 
 	tkcoordv1.Region_Exchange_FullMethodName: regionRoles,
 	tkcoordv1.Region_Policies_FullMethodName: regionRoles,
+	tkcoordv1.Region_Ping_FullMethodName:     regionRoles,
 	tkcoordv1.Region_Watch_FullMethodName:    regionRoles,
 	tkcoordv1.Region_Forward_FullMethodName:  regionRoles,
 

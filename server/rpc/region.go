@@ -33,7 +33,7 @@ func (r *Region) authorize(ctx context.Context, who *tkcoordv1.RegionIdentity) e
 		return wire.Error(codes.PermissionDenied, fmt.Sprintf("%s may not act for region %s", c.Name, quoted(who.GetRegion())),
 			reason.Forbidden, nil)
 	}
-	if d.parent != nil && d.parentState().Owner == "" {
+	if d.inRegion() && d.parentState().Owner == "" {
 		// Until this cluster has joined its own parent, the caller would mistake it for the root.
 		return toStatus(fmt.Errorf("%w: it has not joined its own parent yet", errNotServing), "", d.log)
 	}
@@ -49,7 +49,7 @@ func (r *Region) authorizeJoined(ctx context.Context, who *tkcoordv1.RegionIdent
 	known := false
 	r.edges.dispatcher.node.Replica().Query(func(m *fsm.Machine) {
 		known = slices.ContainsFunc(m.Regions(), func(x fsm.RegionState) bool {
-			return x.Name == who.GetRegion() && x.ClusterID == who.GetClusterId() && x.Generation <= who.GetGeneration() &&
+			return x.Name == who.GetRegion() && x.ClusterID == who.GetClusterId() && x.Generation == who.GetGeneration() &&
 				(alsoRemoved || !x.Removed)
 		})
 	})
@@ -105,6 +105,18 @@ func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequ
 	return res, nil
 }
 
+// Ping succeeds if this node serves the calling region, and names the leader.
+func (r *Region) Ping(ctx context.Context, req *tkcoordv1.RegionPingRequest) (*tkcoordv1.RegionPingResponse, error) {
+	if err := r.authorizeJoined(ctx, req.Identity, true); err != nil {
+		return nil, err
+	}
+	node := r.edges.dispatcher.node
+	if err := node.Serving(); err != nil {
+		return nil, toStatus(fmt.Errorf("%w: %w", errNotServing, err), "", r.edges.log)
+	}
+	return &tkcoordv1.RegionPingResponse{LeaderAddress: leaderAddress(node)}, nil
+}
+
 // Watch streams the same updates to a region as Edge.Watch streams to an edge.
 func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStreamingServer[tkcoordv1.RegionWatchResponse]) error {
 	if err := r.authorizeJoined(stream.Context(), req.Identity, true); err != nil {
@@ -113,7 +125,7 @@ func (r *Region) Watch(req *tkcoordv1.RegionWatchRequest, stream grpc.ServerStre
 	d := r.edges.dispatcher
 	mayUse := func(policy string) bool { // The local policies of a region are not visible to its own regions.
 		e := d.catalog.find(policy)
-		return d.parent == nil || e != nil && e.inherited
+		return e != nil && e.inherited || !d.inRegion()
 	}
 	return r.edges.watch(stream.Context(), fsm.RegionEdgeID(req.Identity.GetRegion()), mayUse, func(update *tkcoordv1.WatchResponse) error {
 		return stream.Send(&tkcoordv1.RegionWatchResponse{Update: update})

@@ -67,16 +67,17 @@ func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 	node := r.admin.node
 	var p region.ParentState
 	var all []fsm.PolicyStatus
-	destroyed := false
+	var destroyed, draining bool
 	node.Replica().Query(func(m *fsm.Machine) {
-		p, destroyed = m.Parent(), m.HasAlarm(fsm.AlarmDestroyed)
+		p, destroyed, draining = m.Parent(), m.HasAlarm(fsm.AlarmDestroyed), m.Position().Draining
 		_, all = m.Policies()
 	})
 	s := &tkcoordv1.ParentStatus{
 		ClusterId: p.Owner, RootId: p.Root.ID, ClockSampleAgeMs: -1, Unreachable: p.Unreachable, Removed: p.Removed, Destroyed: destroyed,
+		Draining: draining,
 	}
 	switch {
-	case r.admin.parent != nil:
+	case node.UsesParent():
 		r.admin.parent.Describe(s)
 	case p.Owner == "":
 		return nil
@@ -94,8 +95,8 @@ func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 	return s
 }
 
-// Change applies an administrative change: it adds, removes or destroys a region, clears a region's
-// alarm, or makes this cluster leave its parent.
+// Change applies an administrative change: it adds, drains, replaces, removes or destroys a region, clears
+// a region's alarm, or makes this cluster leave its parent.
 func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeRequest) (*tkcoordv1.RegionsChangeResponse, error) {
 	return serveAtLeaderVia(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Change,
 		func() (*tkcoordv1.RegionsChangeResponse, error) {
@@ -109,6 +110,9 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 			if err := cmd.Validate(); err != nil {
 				return nil, err
 			}
+			if err := r.checkReplacement(ctx, cmd); err != nil {
+				return nil, err
+			}
 			applied, err := r.admin.node.Propose(ctx, &fsm.Audited{
 				Command: cmd,
 				Note:    r.admin.audit.newNote(ctx, Change{Action: "region " + req.Change, Target: req.Region}),
@@ -118,6 +122,56 @@ func (r *Regions) Change(ctx context.Context, req *tkcoordv1.RegionsChangeReques
 			}
 			return &tkcoordv1.RegionsChangeResponse{}, err
 		})
+}
+
+// checkReplacement returns an error if cmd would give a region's name to a cluster that is not asking for
+// it, or would take it from one that is running.
+func (r *Regions) checkReplacement(ctx context.Context, cmd fsm.ChangeRegion) (err error) {
+	if cmd.Action != fsm.ReplaceRegion {
+		return nil
+	}
+	node := r.admin.node
+	if err := node.ReadBarrier(ctx); err != nil {
+		return err
+	}
+	now := node.ClusterTime()
+	node.Replica().Query(func(m *fsm.Machine) {
+		for _, x := range m.Regions() {
+			if x.Name == cmd.Name {
+				err = x.CheckReplacement(cmd.Generation, now)
+			}
+		}
+	})
+	return err
+}
+
+// describeRegions fills in the fields of a node's status that concern its parent and its regions.
+func (a *Admin) describeRegions(res *tkcoordv1.StatusResponse, leading bool) {
+	accepted, now := false, a.node.ClusterTime()
+	a.node.Replica().Query(func(m *fsm.Machine) {
+		res.ParentUnreachable, accepted = m.Parent().Unreachable, m.Position().AcceptedBy != 0
+		for _, r := range m.Applicants() {
+			res.RegionApplicants = append(res.RegionApplicants, r.Name)
+		}
+		for _, r := range m.Regions() {
+			if len(r.LiveClaims(now)) > 0 {
+				res.ClaimedRegions = append(res.ClaimedRegions, r.Name)
+			}
+		}
+	})
+	res.ParentMismatch = a.node.ParentMismatch()
+	if err := a.node.CheckTraffic(); err != nil {
+		res.NoTrafficReason = err.Error()
+	}
+	if a.parent == nil {
+		return
+	}
+	var p tkcoordv1.ParentStatus
+	a.parent.Describe(&p)
+	res.ParentAddresses = p.Addresses
+	if !accepted && leading { // Only the leader makes exchanges with the parent.
+		res.ParentJoinProblem = p.Problem
+	}
 }
 
 // parseAuthorities parses PEM-encoded CA certificates. It rejects any other PEM block, so that a

@@ -297,14 +297,14 @@ func (s *Server) stop(grace time.Duration) {
 }
 
 // reportHealth keeps the health service up to date until ctx ends. A node is healthy while
-// transport.Node.Ready returns nil, so a node that has once been ready stays healthy during an
-// election.
+// transport.Node.ReadyForTraffic returns nil, so a node that has once been ready stays healthy
+// during an election.
 func (s *Server) reportHealth(ctx context.Context) {
 	t := time.NewTicker(200 * time.Millisecond)
 	defer t.Stop()
 	for {
 		st := grpc_health_v1.HealthCheckResponse_SERVING
-		if s.node.Ready() != nil {
+		if s.node.ReadyForTraffic() != nil {
 			st = grpc_health_v1.HealthCheckResponse_NOT_SERVING
 		}
 		for _, name := range s.servedServices() {

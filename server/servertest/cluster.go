@@ -132,6 +132,17 @@ func (c *Cluster) start(policies []policy.Policy, opts []Option) {
 	c.awaitPolicies()
 }
 
+// AddNode starts a new node, and waits until it has joined the cluster and is ready.
+func (c *Cluster) AddNode() *Node {
+	c.t.Helper()
+	n := c.newNode()
+	c.Nodes = append(c.Nodes, n)
+	c.t.Cleanup(n.Kill)
+	n.start()
+	c.await("wait for node "+n.Name, n.server.Node().Ready)
+	return n
+}
+
 // ApplyPolicies adds the policies in the text of a policy file, and replaces those that have the
 // same names. Other policies stay. It waits until the running nodes of the cluster and of its
 // regions have the change; SDK clients learn of it asynchronously. Policies that are applied to a

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"slices"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -52,7 +53,7 @@ func (c *Cluster) newNode() *Node {
 		cluster: c,
 		// This range is reserved for testing (RFC 2544), so a client that lacks the dial options
 		// cannot reach a real cluster by mistake.
-		ip: fmt.Sprintf("198.18.%d.%d", len(c.network.clusters), number),
+		ip: fmt.Sprintf("198.18.%d.%d", slices.Index(c.network.clusters, c)+1, number),
 	}
 	cfg := server.DefaultConfig()
 	cfg.GRPCAddress = n.address(grpcPort)
@@ -95,6 +96,15 @@ func (n *Node) Start() {
 			c.await("wait for node "+other.Name, other.server.Node().Ready)
 		}
 	}
+}
+
+// Restart stops the node gracefully, calls configure on its configuration, and starts it as Start does.
+// Unlike the rest of this package, server.Config is not a stable API.
+func (n *Node) Restart(configure func(*server.Config)) {
+	n.cluster.t.Helper()
+	n.Stop()
+	configure(&n.config)
+	n.Start()
 }
 
 func (n *Node) start() {

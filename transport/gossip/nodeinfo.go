@@ -25,6 +25,9 @@ type NodeInfo struct {
 	HasState bool // Raft has a log entry, a term or a snapshot on the node
 	Removed  bool // a leader has notified the node that an operator removed it
 	Leaving  bool // the node is shutting down
+
+	HasParent     bool // the node was started with --parent
+	ReachesParent bool // the parent of the node's cluster has responded to the node's latest ping
 }
 
 // CheckPeer returns an error if peer cannot belong to the same cluster as the node that n
@@ -54,6 +57,8 @@ const (
 	flagHasState = 1 << iota
 	flagRemoved
 	flagLeaving
+	flagHasParent
+	flagReachesParent
 )
 
 // errNodeInfo means that metadata cannot be decoded, because it is truncated or uses the encoding
@@ -69,7 +74,10 @@ func (n *NodeInfo) flags() (f byte) {
 	for _, b := range []struct {
 		set bool
 		bit byte
-	}{{n.HasState, flagHasState}, {n.Removed, flagRemoved}, {n.Leaving, flagLeaving}} {
+	}{
+		{n.HasState, flagHasState}, {n.Removed, flagRemoved}, {n.Leaving, flagLeaving},
+		{n.HasParent, flagHasParent}, {n.ReachesParent, flagReachesParent},
+	} {
 		if b.set {
 			f |= b.bit
 		}
@@ -120,6 +128,7 @@ func DecodeNodeInfo(b []byte) (NodeInfo, error) {
 	}
 	f := b[1]
 	n.HasState, n.Removed, n.Leaving = f&flagHasState != 0, f&flagRemoved != 0, f&flagLeaving != 0
+	n.HasParent, n.ReachesParent = f&flagHasParent != 0, f&flagReachesParent != 0
 	r := infoReader{rest: b[2:]}
 	for _, s := range n.strings() {
 		*s = r.text()

@@ -31,6 +31,11 @@ func (g *Gossip) SetRaftState(hasState, removed bool) {
 	g.updateInfo(func(n *NodeInfo) { n.HasState, n.Removed = hasState, removed })
 }
 
+// SetParentState publishes whether this node was started with --parent, and whether it reaches the parent.
+func (g *Gossip) SetParentState(has, reaches bool) {
+	g.updateInfo(func(n *NodeInfo) { n.HasParent, n.ReachesParent = has, reaches })
+}
+
 // updateInfo applies change to this node's NodeInfo, and has Run publish the result if it differs.
 func (g *Gossip) updateInfo(change func(*NodeInfo)) {
 	g.mu.Lock()

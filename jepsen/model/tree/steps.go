@@ -184,6 +184,9 @@ func (s *State) restore(i int) {
 		c.Clock = 0 // see RecoveryEntry
 		must(s.commit(i, fsm.Recover{Generation: generation + 1, To: clock.Millis(now)}).Err)
 		c.Clock = now
+		if i != root {
+			must(s.commit(s.w.parentOf(i), fsm.ChangeRegion{Action: fsm.ReplaceRegion, Name: names[i], Generation: generation + 1}).Err)
+		}
 	}
 }
 

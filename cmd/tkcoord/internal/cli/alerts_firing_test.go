@@ -110,11 +110,14 @@ func TestWatched(t *testing.T) {
 	}
 
 	var dead *child
-	for range 4 { // the last one stays dead
+	for round := range 4 { // the last one stays dead
 		if dead != nil {
 			dead.args = append(dead.args, "--parent", "127.0.0.1:1") // an unreachable parent
 			dead.start()
 			c.waitReady(t)
+			if round == 1 { // The other two nodes have no --parent yet.
+				w.expect("TkcoordParentMismatch")
+			}
 		}
 		dead = c.named(t, admin.leader(t))
 		dead.kill()

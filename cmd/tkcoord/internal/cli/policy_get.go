@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -25,6 +26,8 @@ TOTAL and REFUSED count from the policy's creation. WORST is the highest usage
 of any window minus its limit, and never exceeds 0. For a tokenBucket, LIMIT and
 WINDOW show the capacity and the refill rate. For a policy that limits only
 concurrency, LIMIT shows the slots. -o json has more counters.
+
+In a region, a comment at the top names the policies that belong to the root.
 
 With --stale, the first node that responds returns its own copy, even if there
 is no leader. That copy may be out of date, or may never have taken effect.`,
@@ -69,20 +72,40 @@ func writePolicies(w io.Writer, format string, res *tkcoordv1.GetPoliciesRespons
 	if err != nil {
 		return err
 	}
-	old := ""
+	comments := ""
 	if s := res.Stale; s != nil {
-		old = fmt.Sprintf("# Stale: the copy of node %s, as of %s on the cluster clock.\n", s.NodeId, formatMillis(s.ClockMs))
+		comments = fmt.Sprintf("# Stale: the copy of node %s, as of %s on the cluster clock.\n", s.NodeId, formatMillis(s.ClockMs))
 	}
+	comments += inheritedComment(res)
 	if format == formatTable {
-		if _, err := io.WriteString(w, old); err != nil {
+		if _, err := io.WriteString(w, comments); err != nil {
 			return fmt.Errorf("write the output: %w", err)
 		}
 		return countersTable(res, all).write(w)
 	}
-	if _, err := w.Write(append([]byte(old), policy.Format(all)...)); err != nil {
+	if _, err := w.Write(append([]byte(comments), policy.Format(all)...)); err != nil {
 		return fmt.Errorf("write the output: %w", err)
 	}
 	return nil
+}
+
+// inheritedComment returns comment lines that name the policies that a region has from the root, or "" if
+// there are none.
+func inheritedComment(res *tkcoordv1.GetPoliciesResponse) string {
+	var names []string
+	for _, s := range res.Policies {
+		if s.Inherited {
+			names = append(names, oneLine(s.GetPolicy().GetName()))
+		}
+	}
+	if len(names) == 0 {
+		return ""
+	}
+	var b strings.Builder
+	for line := range strings.Lines(wrapText("  ", "Policies of the root, which can be changed only there: "+strings.Join(names, ", "))) {
+		b.WriteString("# " + strings.TrimLeft(line, " "))
+	}
+	return b.String()
 }
 
 func countersTable(res *tkcoordv1.GetPoliciesResponse, all []policy.Policy) *table {
@@ -117,6 +140,8 @@ type policyReport struct {
 	Name     string `json:"name"`
 	Kind     string `json:"kind"`
 	Strategy string `json:"strategy"` // empty if the policy has none
+	// Inherited is true if the cluster is a region, and the policy belongs to the root.
+	Inherited bool `json:"inherited,omitempty"`
 	// Limit is the limit of a windowed policy or a meter. It is 0 for other policies.
 	Limit   int64             `json:"limit"`
 	Cadence *cadenceReport    `json:"cadence"`
@@ -219,6 +244,7 @@ func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
 	}
 	for _, s := range res.Policies {
 		p := newPolicyReport(s.GetPolicy())
+		p.Inherited = s.Inherited
 		c := s.GetCounters()
 		p.Counters = &countersReport{
 			LiveKeys: c.GetLiveKeys(), LiveCapacity: c.GetLiveCapacity(), LiveOutstanding: c.GetLiveOutstanding(),

@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -16,9 +17,11 @@ import (
 )
 
 func newRegionCommand(a *cli) *cobra.Command {
-	cmd := newGroupCommand("region", "Add or remove a region, or leave a parent",
-		newRegionAddCommand(a), newRegionRemoveCommand(a), newRegionClearAlarmCommand(a), newRegionLeaveCommand(a))
+	cmd := newGroupCommand("region", "Add, drain, replace or remove a region, or leave a parent",
+		newRegionAddCommand(a), newRegionDrainCommand(a), newRegionRemoveCommand(a), newRegionReplaceCommand(a),
+		newRegionClearAlarmCommand(a), newRegionLeaveCommand(a))
 	cmd.Example = `  tkcoord region add eu
+  tkcoord region drain eu --wait 10m
   tkcoord region remove eu`
 	cmd.GroupID = groupCluster
 	return cmd
@@ -66,7 +69,10 @@ func (a *cli) warnBeforeAdd(name string) regionPreflight {
 		warn := func(format string, args ...any) {
 			fmt.Fprint(a.stderr, wrapText("", "warning: "+fmt.Sprintf(format, args...)))
 		}
-		if findRegion(now.Regions, name).GetClusterId() != "" {
+		if r := findRegion(now.Regions, name); r.GetClusterId() != "" {
+			if len(r.Claims) > 0 {
+				warn("this does not accept the restored copy of region %s; tkcoord region replace does", name)
+			}
 			return nil
 		}
 		if local := findRegion(now.Applicants, name).GetLocalPolicies().GetPolicies(); len(local) > 0 {
@@ -93,7 +99,8 @@ func newRegionRemoveCommand(a *cli) *cobra.Command {
 		Use:   "remove NAME",
 		Short: "Stop granting credits to a region",
 		Long: `Stop granting credits to a region, until 'tkcoord region add' readmits it. Run
-the command at the parent.
+the command at the parent. The region then denies requests, so run 'tkcoord
+region drain' first if it still has traffic.
 
 The credits that the region holds stay counted until their windows end. Its
 guaranteed minimums stay set aside until the region has acknowledged the
@@ -210,7 +217,7 @@ func newRegionLeaveCommand(a *cli) *cobra.Command {
 
 A region trusts only the first parent that accepted it. After this command, it
 joins the cluster that --parent names now, once it has been added there. If its
-nodes have no --parent, it becomes a root.`,
+nodes have no --parent, it becomes a root. Its own regions stay with it.`,
 		Example: `  tkcoord region leave --addr eu-1:7700`,
 		Args:    wantArgs(0, 0, ""),
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -246,17 +253,52 @@ func (a *cli) changeRegion(cmd *cobra.Command, req *tkcoordv1.RegionsChangeReque
 			return err
 		}
 	}
-	_, err = callCluster(cmd.Context(), c, retryUnsafe,
-		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsChangeResponse, error) {
-			return tkcoordv1.NewRegionsClient(conn).Change(ctx, req)
-		})
-	switch {
-	case errors.Is(err, errUnknownOutcome):
-		return hint(err, "tkcoord regions shows whether it was done")
-	case err != nil:
+	if err := sendRegionChange(cmd.Context(), c, req); err != nil {
 		return err
-	case a.opts.output == formatJSON:
+	}
+	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, map[string]string{"cluster": now.Cluster, "change": req.Change, "region": req.Region})
 	}
 	return a.print("cluster %s: %s\n", now.Cluster, done)
+}
+
+func sendRegionChange(ctx context.Context, c *client, req *tkcoordv1.RegionsChangeRequest) error {
+	_, err := callCluster(ctx, c, retryUnsafe,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsChangeResponse, error) {
+			return tkcoordv1.NewRegionsClient(conn).Change(ctx, req)
+		})
+	if errors.Is(err, errUnknownOutcome) {
+		return hint(err, "tkcoord regions shows whether it was done")
+	}
+	return err
+}
+
+// awaitRegion polls the parent's view of a region until pending returns "" for it or wait has passed, and
+// returns the last view. pending says what the command is waiting for, which is printed when it changes.
+func (a *cli) awaitRegion(
+	ctx context.Context, c *client, name string, wait time.Duration, pending func(*tkcoordv1.RegionStatus) string,
+) (*tkcoordv1.RegionStatus, error) {
+	for deadline, printed := time.Now().Add(wait), ""; ; {
+		res, err := getRegions(ctx, c, &tkcoordv1.RegionsGetRequest{Holdings: true})
+		if err != nil {
+			return nil, err
+		}
+		r := findRegion(res.Regions, name)
+		if r == nil {
+			return nil, hint(fmt.Errorf("cluster %s has no region %q", res.Cluster, name), "tkcoord regions lists its regions")
+		}
+		text := pending(r)
+		if text == "" || !time.Now().Before(deadline) {
+			return r, nil
+		}
+		if text != printed {
+			printed = text
+			fmt.Fprint(a.stderr, wrapText("", "waiting: "+text))
+		}
+		select {
+		case <-ctx.Done():
+			return nil, errInterrupted
+		case <-time.After(min(time.Second, time.Until(deadline))):
+		}
+	}
 }

@@ -27,8 +27,8 @@ after that sample.
 
 At a parent, HELD is what each region holds in the current windows, USED is the
 usage that it last reported, and MINIMUM is its guaranteed minimum for each key.
-Clusters that are waiting for 'tkcoord region add', and destroyed regions that
-have returned, are listed at the end.`,
+Clusters that are waiting for 'tkcoord region add', destroyed regions that have
+returned, and restored copies of regions are listed at the end.`,
 		Example: `  tkcoord regions
   tkcoord regions --watch --addr eu-1:7700`,
 		Args: wantArgs(0, 0, ""),
@@ -98,6 +98,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	write(&holdings, rows)
 	b.WriteString(localPoliciesText(res))
 	b.WriteString(nonmembersText(res))
+	b.WriteString(claimsText(res.Regions))
 	return b.String()
 }
 
@@ -179,6 +180,8 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 		state = "has removed it"
 	case p.Unreachable:
 		state = "is unreachable"
+	case p.Draining:
+		state = "is draining it"
 	}
 	if p.ClockSampleAgeMs >= 0 {
 		sample = "clock sample " + formatDuration(p.ClockSampleAgeMs) + " old"
@@ -207,6 +210,10 @@ func regionState(r *tkcoordv1.RegionStatus) string {
 	switch {
 	case r.Removed:
 		return "removed"
+	case r.Draining && pendingDrain(r) == "":
+		return "drained"
+	case r.Draining:
+		return "draining"
 	case r.SilentMs < 0:
 		return "not seen yet"
 	case r.SilentMs > regionSilentAfterMs:
@@ -269,6 +276,7 @@ type parentReport struct {
 	Unreachable      bool                `json:"unreachable"`
 	Removed          bool                `json:"removed"`
 	Destroyed        bool                `json:"destroyed"`
+	Draining         bool                `json:"draining"`
 	Problem          string              `json:"problem"`
 	Escrows          []escrowReport      `json:"escrows"`
 	Local            localPoliciesReport `json:"local_policies"`
@@ -296,6 +304,16 @@ type regionReport struct {
 	Refused      uint64              `json:"refused"`
 	Holdings     []holdingReport     `json:"holdings"`
 	Local        localPoliciesReport `json:"local_policies"`
+	Draining     bool                `json:"draining"`
+	Drained      bool                `json:"drained"`
+	Generation   uint64              `json:"generation"`
+	Claims       []claimReport       `json:"claims"`
+}
+
+// A claimReport describes a refused copy of a region.
+type claimReport struct {
+	Generation uint64 `json:"generation"`
+	SilentMs   int64  `json:"silent_ms"`
 }
 
 type holdingReport struct {
@@ -314,7 +332,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 		all.Parent = &parentReport{
 			Addresses: append([]string{}, p.Addresses...), ClusterID: p.ClusterId, RootID: p.RootId, RoundTripMs: p.RoundTripMs,
 			ClockSampleAgeMs: p.ClockSampleAgeMs, Unreachable: p.Unreachable, Removed: p.Removed, Destroyed: p.Destroyed,
-			Problem: p.Problem,
+			Draining: p.Draining, Problem: p.Problem,
 			Escrows: []escrowReport{}, Local: newLocalPoliciesReport(res.Cluster, p.LocalPolicies),
 		}
 		for _, e := range p.Escrows {
@@ -326,7 +344,10 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 	for _, r := range res.Regions {
 		x := regionReport{
 			r.Name, r.ClusterId, r.Removed, r.OwnAuthority, r.SilentMs, r.RoundTripMs, r.Exchanges, r.Refused, []holdingReport{},
-			newLocalPoliciesReport(r.Name, r.LocalPolicies),
+			newLocalPoliciesReport(r.Name, r.LocalPolicies), r.Draining, pendingDrain(r) == "", r.Generation, []claimReport{},
+		}
+		for _, c := range r.Claims {
+			x.Claims = append(x.Claims, claimReport{c.Generation, c.SilentMs})
 		}
 		for _, h := range r.Holdings {
 			x.Holdings = append(x.Holdings, holdingReport{h.Policy, h.Keys, h.Held, h.Used, h.Minimum, h.Unacknowledged})

@@ -31,6 +31,7 @@ func (r *statusReport) findProblems(results []statusResult) {
 			problem("cluster %s asks to be a region of this one; to accept it, run: tkcoord region add %[1]s", name)
 		}
 	}
+	r.findRegionProblems(results, problem)
 	r.findLowDisks(results)
 	if r.MedianLagMs != nil {
 		if lag := time.Duration(*r.MedianLagMs) * time.Millisecond; lag.Abs() > maxClockLag {

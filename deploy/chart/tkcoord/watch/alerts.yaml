@@ -45,6 +45,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordenvoyrefused
+      - alert: TkcoordParentMismatch
+        expr: tkcoord_parent_mismatch > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The --parent of {{ $labels.instance }} differs from its cluster's: tkcoord status says how"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentmismatch
       - alert: TkcoordOverloaded
         expr: rate(tkcoord_admission_shed_total[2m]) > 0
         for: 5m
@@ -60,7 +67,7 @@ groups:
           summary: "{{ $value }} voters are unreachable or lagging: losing another one may stop the cluster"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordvotermissing
       - alert: TkcoordNotReady
-        expr: tkcoord_node_ready == 0
+        expr: tkcoord_node_ready == 0 unless tkcoord_parent_draining > 0
         for: 1m
         labels: {severity: warning}
         annotations:
