@@ -63,7 +63,7 @@ var mayImport = map[string]string{
 	"server": domain +
 		" access federation fsm transport server/admission server/envoy server/httpapi server/monitor server/rpc " +
 		"server/tier internal/handshake internal/pki",
-	"server/servertest": domain + " edge fsm server transport internal/memnet",
+	"server/servertest": domain + " api edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm server transport internal/ca internal/faulthook " +
 		"internal/pki internal/ports internal/secretfile internal/spelling internal/wan",
 

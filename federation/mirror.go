@@ -15,32 +15,36 @@ func (l *Leader) HasStalePolicies() (outdated bool) {
 
 // Mirror replaces the policies that the region has inherited with the policies in all, which must
 // be valid. version is the version of the parent's policies, and Mirror fails if it is older than
-// the version in the parent's newest reply. A large change is split into several log entries.
+// the version in the parent's newest reply. The change is atomic, unless the region has missed so
+// many changes that they do not fit into one log entry together.
 func (l *Leader) Mirror(version uint64, all []policy.Policy) error {
 	if version < l.parentVersion {
 		return fmt.Errorf("the parent's node has policy version %d, but its leader has version %d", version, l.parentVersion)
 	}
 	var have []fsm.PolicyStatus
 	l.log.Query(func(m *fsm.Machine) { _, have = m.Policies() })
-	var next fsm.Mirror
-	bytes := 0
-	for _, c := range diffPolicies(have, all) {
-		size := len(fsm.Encode(c))
-		if bytes > 0 && bytes+size > maxRequestBytes {
-			if err := l.log.Commit(next); err != nil {
-				return err
-			}
-			next, bytes = fsm.Mirror{}, 0
-		}
-		next.Change.Put, next.Change.Delete, bytes = append(next.Change.Put, c.Put...), append(next.Change.Delete, c.Delete...), bytes+size
-	}
-	next.Version, l.heartbeat = version, maxHeartbeat
-	return l.log.Commit(next)
+	l.heartbeat = maxHeartbeat
+	return l.commitMirror(fsm.Mirror{Change: diffPolicies(have, all), Version: version})
 }
 
-// diffPolicies returns the changes that turn the inherited policies in have into want, one change
-// for each policy that differs.
-func diffPolicies(have []fsm.PolicyStatus, want []policy.Policy) (all []fsm.Policies) {
+// commitMirror commits c, in several parts if it is too large. Deletions go first, because they make room
+// for the new policies.
+func (l *Leader) commitMirror(c fsm.Mirror) error {
+	if err := c.Validate(); err != nil {
+		return err
+	}
+	put := c.Change.Put
+	if len(put) < 2 || len(fsm.Encode(c)) <= fsm.MaxPolicyCommandBytes {
+		return l.log.Commit(c)
+	}
+	if err := l.commitMirror(fsm.Mirror{Change: fsm.Policies{Put: put[:len(put)/2], Delete: c.Change.Delete}}); err != nil {
+		return err
+	}
+	return l.commitMirror(fsm.Mirror{Change: fsm.Policies{Put: put[len(put)/2:]}, Version: c.Version})
+}
+
+// diffPolicies returns the change that turns the inherited policies in have into want.
+func diffPolicies(have []fsm.PolicyStatus, want []policy.Policy) (change fsm.Policies) {
 	missing := make(map[string]*policy.Policy, len(want))
 	for i := range want {
 		missing[want[i].Name] = &want[i]
@@ -49,15 +53,15 @@ func diffPolicies(have []fsm.PolicyStatus, want []policy.Policy) (all []fsm.Poli
 		switch p, q := &have[i], missing[have[i].Name]; {
 		case !p.Inherited:
 		case q == nil:
-			all = append(all, fsm.Policies{Delete: []string{p.Name}})
+			change.Delete = append(change.Delete, p.Name)
 		case *q == p.Policy:
 			delete(missing, p.Name)
 		}
 	}
 	for i := range want {
 		if missing[want[i].Name] != nil {
-			all = append(all, fsm.Policies{Put: want[i : i+1]})
+			change.Put = append(change.Put, want[i])
 		}
 	}
-	return all
+	return change
 }

@@ -47,6 +47,8 @@ type AuditNote struct {
 	// Before and After describe the old and the new state, such as the previous leader. Either may
 	// be "". A policy change uses AuditRecord.Changes instead.
 	Before, After string
+	// Message is the caller's explanation of the action. It may be "".
+	Message string
 	// Outcome is the result of the action. In an Audited that has a Command, Outcome and Reason
 	// must be zero, because the state machine takes the outcome from the result of that command.
 	Outcome AuditOutcome
@@ -128,8 +130,8 @@ func (c *Audited) ChangesKeys() bool {
 }
 
 // texts returns pointers to the string fields of the note, in the order in which they are encoded.
-func (n *AuditNote) texts() [10]*string {
-	return [...]*string{&n.Who, &n.Role, &n.Auth, &n.From, &n.Node, &n.What, &n.On, &n.Before, &n.After, &n.Reason}
+func (n *AuditNote) texts() [11]*string {
+	return [...]*string{&n.Who, &n.Role, &n.Auth, &n.From, &n.Node, &n.What, &n.On, &n.Before, &n.After, &n.Reason, &n.Message}
 }
 
 // Validate returns an error for the first field that is out of range.
@@ -251,6 +253,9 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 		return nil
 	}
 	res.Audit = e.addRecord(&a)
+	if e.m.policyVersion != version {
+		e.m.history.attribute(&a)
+	}
 	return nil
 }
 

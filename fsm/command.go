@@ -197,10 +197,12 @@ func (m *Machine) applyBootstrap(c Bootstrap) Result {
 	m.clusterID, m.settings, m.clusterVersion = c.ClusterID, c.Settings, m.format
 	m.secret, m.recovery.Generation = c.Secret, 1
 	m.advanceClock(c.At)
+	a := AuditRecord{AuditNote: c.AuditNote}
 	if c.AuditNote != (AuditNote{}) {
-		a := AuditRecord{AuditNote: c.AuditNote}
 		a.Changes, a.OmittedChanges = m.audit.describeChanges(first)
 		m.audit.addRecord(&a)
 	}
-	return m.applyPolicies(first)
+	res := m.applyPolicies(first)
+	m.history.attribute(&a)
+	return res
 }

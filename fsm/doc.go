@@ -41,6 +41,7 @@
 //	idempotency_*   responses to requests with an idempotency key
 //	sequence_*      responses to the unacknowledged batches of each edge
 //	audit_*         the audit log
+//	history_*       the recent versions of the policies
 //	region_*        this cluster's parent, its regions, and its escrows   escrow/region
 //	bounds_*        the records that each caller and policy holds         internal/bound
 //

@@ -30,6 +30,7 @@ type engines struct {
 	idempotency  idempotencyEngine
 	sequences    sequenceEngine
 	audit        auditEngine
+	history      historyEngine
 	regions      regionEngine
 	bounds       boundEngine
 }
@@ -50,6 +51,7 @@ func newEngines(m *Machine) engines {
 		idempotency:  newIdempotencyEngine(m),
 		sequences:    newSequenceEngine(m),
 		audit:        newAuditEngine(m),
+		history:      newHistoryEngine(m),
 		regions:      newRegionEngine(m),
 		bounds:       newBoundEngine(m),
 	}
@@ -60,6 +62,7 @@ var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
 	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
+	&historyTable,
 }
 
 // commandList lists all commands.

@@ -27,6 +27,7 @@ var enginePrefixes = map[string]string{
 	"idempotencyEngine": "idempotency_",
 	"sequenceEngine":    "sequence_",
 	"auditEngine":       "audit_",
+	"historyEngine":     "history_",
 	"boundEngine":       "bounds_",
 	"regionEngine":      "region_",
 }

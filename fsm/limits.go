@@ -24,6 +24,22 @@ const (
 	maxPolicyBatch   = 10_000           // policies to put, and policies to delete, in one command
 )
 
+// MaxPolicyCommandBytes bounds an encoded command that carries policies. All policies must be able to
+// change at once, so such a command may exceed MaxEntryBytes, and then has an entry of its own. The bound
+// is enough to replace policy.MaxPolicies policies whose names have the maximum length and are random.
+const MaxPolicyCommandBytes = 6 << 20
+
+// CarriesPolicies reports whether MaxPolicyCommandBytes applies to c.
+func CarriesPolicies(c Command) bool {
+	switch c := c.(type) {
+	case *Audited:
+		return CarriesPolicies(c.Command)
+	case Policies, Mirror, Bootstrap:
+		return true
+	}
+	return false
+}
+
 // A FieldError reports that a field of a request is invalid, for example out of range. The request
 // was refused, and nothing was charged or granted for it.
 type FieldError struct {

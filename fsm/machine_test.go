@@ -131,8 +131,8 @@ func TestAlarmsAreBounded(t *testing.T) {
 	}
 }
 
-// TestPoliciesAreBounded checks the maximum number of policies. Deleted policies count until their
-// windows have ended.
+// TestPoliciesAreBounded checks the maximum number of policies. A deleted policy makes room at once,
+// although its record stays until its windows have ended.
 func TestPoliciesAreBounded(t *testing.T) {
 	j := newJournal(t, DefaultSettings())
 	all := Policies{Put: make([]policy.Policy, policy.MaxPolicies)}
@@ -141,14 +141,14 @@ func TestPoliciesAreBounded(t *testing.T) {
 	}
 	j.apply(all)
 	j.apply(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p7", Key: "k", Need: 1, Want: 1}}})
-	out := j.apply(Policies{Put: []policy.Policy{fixed("more", 1, 1000)}, Delete: []string{"p7"}})
+	out := j.apply(Policies{Put: []policy.Policy{fixed("more", 1, 1000)}})
 	if !errors.Is(out.Results[0].Err, ErrExhausted) {
 		t.Errorf("one policy more: %v, want ErrExhausted", out.Results[0].Err)
 	}
-	if out := j.apply(Policies{Put: []policy.Policy{fixed("p8", 2, 1000)}, Delete: []string{"p7"}}); out.Results[0].Err != nil {
+	if out := j.apply(Policies{Put: []policy.Policy{fixed("more", 2, 1000)}, Delete: []string{"p7"}}); out.Results[0].Err != nil {
 		t.Errorf("a change within the bound: %v", out.Results[0].Err)
 	}
-	if _, all := j.m.Policies(); len(all) != policy.MaxPolicies-1 {
-		t.Errorf("%d policies are in force, want %d", len(all), policy.MaxPolicies-1)
+	if _, all := j.m.Policies(); len(all) != policy.MaxPolicies {
+		t.Errorf("%d policies are in force, want %d", len(all), policy.MaxPolicies)
 	}
 }

@@ -114,6 +114,9 @@ func (e *tableSpec[V]) loadAll(m *Machine, img *Image) error {
 		return e.loadEncoded(m, img.Encoded)
 	}
 	t := e.of(&m.state)
+	if e.omittedFromImage && t.Len() > 0 {
+		t.Clear()
+	}
 	for i := 0; e.image != nil; i++ {
 		x := e.image(img, i)
 		if x == nil {
@@ -186,7 +189,7 @@ func (e *tableSpec[V]) saveAll(m *Machine, img *Image) error {
 			return fmt.Errorf("%s %q: %w", e.name, x.key(m), err)
 		}
 	}
-	if n != t.Len() {
+	if n != t.Len() && !e.omittedFromImage {
 		return fmt.Errorf("the image lists %d records of kind %s that exist, the machine has %d", n, e.name, t.Len())
 	}
 	return nil

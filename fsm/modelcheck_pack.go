@@ -52,6 +52,7 @@ func (m *Machine) Unpack(p Packed) error {
 	m.ledgers.clearForUnpack()
 	m.regions.clearForUnpack()
 	m.keys.clearForUnpack()
+	m.history.clear()
 	clear(m.names)
 	m.bounds.resetAll()
 	m.alarms = nil

@@ -50,18 +50,12 @@ func (c Policies) Validate() error {
 
 func (c Policies) append(b []byte) []byte {
 	b = appendPolicies(b, c.Put)
-	b = binary.AppendUvarint(b, uint64(len(c.Delete)))
-	for _, name := range c.Delete {
-		b = appendString(b, name)
-	}
+	b = appendNames(b, c.Delete)
 	return appendBool(binary.AppendUvarint(b, c.ExpectVersion), c.Local)
 }
 
 func (r *reader) policies() Policies {
-	c := Policies{Put: r.policyList()}
-	for n := int(r.count(maxPolicyBatch)); n > 0 && r.err == nil; n-- {
-		c.Delete = append(c.Delete, r.string(policy.MaxNameLen))
-	}
+	c := Policies{Put: r.policyList(), Delete: r.nameList()}
 	c.ExpectVersion, c.Local = r.uvarint(), r.bool()
 	return c
 }
@@ -93,7 +87,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 // comes from this region's parent.
 func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	c = withWindows(m, c)
-	changed := len(m.outcome.ChangedPolicies)
+	changed, before := len(m.outcome.ChangedPolicies), m.history.beforeChange(c)
 	revoked := make(map[uint32]bool)
 	for i := range c.Put {
 		if old := m.policies.Get([]byte(c.Put[i].Name)); old != nil && revokesWindows(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
@@ -116,7 +110,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	}
 	m.ledgers.revokeWindows(revoked)
 	if len(m.outcome.ChangedPolicies) > changed {
-		m.policyVersion++
+		m.history.addVersion(1, before, inherited)
 	}
 	return Result{Version: m.policyVersion}
 }
@@ -125,15 +119,14 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 // does not change the state.
 func (m *Machine) validatePolicyChange(c Policies) error {
 	return cmp.Or(
-		m.checkPolicies(c), m.regions.checkPolicyChange(c), m.keys.checkPolicyChange(c), m.checkRules(c), m.tokens.checkPoolZones(c),
-		checkWindowNames(m, c),
+		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.keys.checkPolicyChange(c), m.checkRules(c),
+		m.tokens.checkPoolZones(c), checkWindowNames(m, c),
 	)
 }
 
 // checkPolicies returns an error if any part of the change is invalid or would exceed the maximum
-// number of policies.
-func (m *Machine) checkPolicies(c Policies) error {
-	added := 0
+// number of policies. inherited is true if the change comes from this region's parent.
+func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 	names := make([]string, 0, len(c.Put)+len(c.Delete))
 	for i := range c.Put {
 		if err := c.Put[i].Validate(); err != nil {
@@ -144,12 +137,10 @@ func (m *Machine) checkPolicies(c Policies) error {
 		}
 		names = append(names, c.Put[i].Name)
 	}
-	for _, q := range withWindows(m, c).Put {
+	whole := withWindows(m, c)
+	for _, q := range whole.Put {
 		if err := m.preparePolicy(&policyState{Policy: q}); err != nil {
 			return fmt.Errorf("put: policy %q: %w", q.Name, err)
-		}
-		if m.policies.Get([]byte(q.Name)) == nil {
-			added++
 		}
 	}
 	for _, name := range c.Delete {
@@ -164,10 +155,7 @@ func (m *Machine) checkPolicies(c Policies) error {
 			return fieldError("put", names[i], "each policy once in put and delete")
 		}
 	}
-	if m.policies.Len()+added > policy.MaxPolicies {
-		return fmt.Errorf("put: %d policies in all, at most %d are allowed: %w", m.policies.Len()+added, policy.MaxPolicies, ErrExhausted)
-	}
-	return nil
+	return checkPolicyCount(m, whole, inherited)
 }
 
 // restartsWindows reports whether a policy change starts a new sequence of windows from the time of

@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"io"
 	"math"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
@@ -125,6 +126,16 @@ func appendPolicies(b []byte, all []policy.Policy) []byte {
 		}
 		b = appendPolicy(b, &p)
 	}
+	return compressList(b, start)
+}
+
+// appendNames appends the list of policy names of a command. Like appendPolicies, it is not for snapshots.
+func appendNames(b []byte, names []string) []byte {
+	return compressList(appendList(b, names, func(b []byte, name *string) []byte { return appendString(b, *name) }), len(b))
+}
+
+// compressList compresses the encoded list at b[start:] if it is large.
+func compressList(b []byte, start int) []byte {
 	if n := len(b) - start; n <= maxPlainPolicyBytes || n > maxPolicyListBytes {
 		return b
 	}
@@ -136,14 +147,26 @@ func appendPolicies(b []byte, all []policy.Policy) []byte {
 	return appendString(binary.AppendUvarint(b[:start], compressedList), compressed.String())
 }
 
-func (r *reader) policyList() []policy.Policy {
+func (r *reader) policyList() []policy.Policy { return readCompressible(r, (*reader).plainPolicyList) }
+
+func (r *reader) nameList() []string {
+	return readCompressible(r, func(r *reader, n int) (all []string) {
+		for ; n > 0 && r.err == nil; n-- {
+			all = append(all, r.string(policy.MaxNameLen))
+		}
+		return all
+	})
+}
+
+// readCompressible decodes a list that has passed through compressList. readPlain decodes n elements.
+func readCompressible[T any](r *reader, readPlain func(r *reader, n int) []T) []T {
 	n := r.count(compressedList)
 	if n != compressedList {
-		return r.plainPolicyList(int(n))
+		return readPlain(r, int(n))
 	}
 	data, err := io.ReadAll(io.LimitReader(flate.NewReader(bytes.NewReader(r.bytes(maxPolicyListBytes))), maxPolicyListBytes))
 	plain := reader{buf: data, format: r.format, err: err}
-	all := plain.plainPolicyList(int(plain.count(maxPolicyBatch)))
+	all := readPlain(&plain, int(plain.count(maxPolicyBatch)))
 	if plain.err != nil || len(plain.buf) > 0 {
 		r.fail("compressed policies cannot be read")
 	}
@@ -152,6 +175,7 @@ func (r *reader) policyList() []policy.Policy {
 
 func (r *reader) plainPolicyList(n int) (all []policy.Policy) {
 	zones := make(map[escrow.Zone]escrow.Zone) // by reference
+	all = slices.Grow(all, min(n, len(r.buf)))
 	for ; n > 0 && r.err == nil; n-- {
 		p := r.policy()
 		if zone, isReference := zones[p.Cadence.Zone]; isReference {

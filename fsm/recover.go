@@ -186,7 +186,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	if mutant.Active(mutant.HoldAged) {
 		m.recovery.At, m.recovery.Began = before, before
 	}
-	m.policyVersion += recoveredVersions
+	m.history.addVersion(recoveredVersions, nil, false)
 	m.alarms = nil
 	m.outcome.AlarmsChanged, m.outcome.Stepped = true, true
 	clear(m.orphans)
@@ -206,7 +206,9 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.tokens.recoverFrom(&old.tokens)
 	m.sketches.recoverFrom(&old.sketches)
 	if c.AuditNote != (AuditNote{}) {
-		m.audit.addRecord(&AuditRecord{AuditNote: c.AuditNote})
+		a := AuditRecord{AuditNote: c.AuditNote}
+		m.audit.addRecord(&a)
+		m.history.attribute(&a)
 	}
 	return Result{}
 }

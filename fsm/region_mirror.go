@@ -52,7 +52,7 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 	c.Change.Delete = slices.DeleteFunc(c.Change.Delete, func(name string) bool {
 		return !e.m.Inherits(name) || !e.m.policies.Get([]byte(name)).isListed()
 	})
-	if err := e.m.checkPolicies(c.Change); err != nil {
+	if err := e.m.checkPolicies(c.Change, true); err != nil {
 		return Result{Err: err}
 	}
 	var replaced []string

@@ -34,6 +34,8 @@ const (
 	recordPendingKey  = 30
 	recordReservation = 31
 	recordPenalty     = 28
+
+	recordPolicyVersion = 42
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the
@@ -168,6 +170,8 @@ type tableSpec[V any] struct {
 	image func(img *Image, i int) imageOf[V]
 	// encodedInImage is true if an Image has the records in Images.Encoded instead.
 	encodedInImage bool
+	// omittedFromImage is true if the records affect no command. Loading an Image drops them.
+	omittedFromImage bool
 }
 
 func (e *tableSpec[V]) of(s *state) *cow.Table[V] { return *e.table(s) }

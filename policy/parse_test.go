@@ -250,7 +250,7 @@ func TestParseLimits(t *testing.T) {
 		many += fmt.Sprintf("  p%d: {}\n", i)
 	}
 	for _, tc := range []struct{ name, text, want string }{
-		{"size", strings.Repeat("#", MaxFileSize+1), "f: got 4194305 bytes: at most 4194304 are allowed"},
+		{"size", strings.Repeat("#", MaxFileSize+1), "f: got 16777217 bytes: at most 16777216 are allowed"},
 		{"policies", many, "f:1: config.limiters: got 10001 policies: at most 10000 are allowed"},
 		{"a name", "limiters:\n  a" + strings.Repeat("é", 128) + ": {strategy: fixedWindow, limit: 1, period: 1s}",
 			`f:2: config.limiters["a` + strings.Repeat("é", 31) + `..."]: a name must have 1 to 256 bytes, this one has 257`},

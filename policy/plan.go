@@ -46,6 +46,14 @@ type FieldChange struct {
 func Plan(current, wanted []Policy, prune bool) []Change {
 	old, want := byName(current), byName(wanted)
 	keepGeneratedNames(old, want)
+	return planByName(old, want, prune)
+}
+
+// Compare returns the changes from one set of policies to another. Unlike Plan, it always compares the
+// policies that have the same name.
+func Compare(before, after []Policy) []Change { return planByName(byName(before), byName(after), true) }
+
+func planByName(old, want map[string]Policy, prune bool) []Change {
 	var changes []Change
 	for name, n := range want {
 		o, exists := old[name]

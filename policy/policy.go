@@ -34,8 +34,8 @@ const (
 // These constants bound policies. A file that exceeds them is rejected.
 const (
 	MaxPolicies = 10_000
-	MaxNameLen  = 256     // bytes
-	MaxFileSize = 4 << 20 // bytes
+	MaxNameLen  = 256      // bytes
+	MaxFileSize = 16 << 20 // bytes
 	// DefaultMaxKeys is the default of Policy.MaxKeys.
 	DefaultMaxKeys = 1_000_000
 	MaxMaxKeys     = 100_000_000

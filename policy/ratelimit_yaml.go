@@ -11,7 +11,7 @@ import (
 
 // maxExpanded bounds the approximate size, in bytes, of an envoyproxy/ratelimit configuration after
 // its aliases are expanded.
-const maxExpanded = 4 * MaxFileSize
+const maxExpanded = MaxFileSize
 
 // A yamlMap is a map in an envoyproxy/ratelimit configuration. Unlike policy files, those
 // configurations can contain lists, aliases and merge keys. Like the methods of a section, the

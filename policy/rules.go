@@ -13,7 +13,7 @@ import (
 
 // These constants bound the rules of one domain.
 const (
-	MaxRuleBytes       = MaxFileSize // the maximum length of a Rules value
+	MaxRuleBytes       = 4 << 20 // the maximum length of a Rules value
 	maxDescriptorBytes = 4 << 10
 )
 

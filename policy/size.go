@@ -18,8 +18,8 @@ import (
 
 // These constants bound the plans and patterns of one policy.
 const (
-	MaxPlanNameLen = 64          // bytes
-	MaxSizesBytes  = MaxFileSize // the length of a Sizes value
+	MaxPlanNameLen = 64      // bytes
+	MaxSizesBytes  = 4 << 20 // the length of a Sizes value
 )
 
 // A Size replaces the size of a policy's limit for some of its keys. It never changes the strategy or

@@ -17,7 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
-var long = flag.Bool("long", false, "run TestWindowStartInARegion with 40,000 users")
+var long = flag.Bool("long", false, "run TestWindowStartInARegion with 40,000 users, and TestReplaceAllPolicies with 10,000 policies")
 
 const (
 	farRoundTrip = 150 * time.Millisecond

@@ -160,8 +160,12 @@ func (p *Proposer) encode(f fsm.Format, cmd fsm.Command) ([]byte, error) {
 		return nil, fmt.Errorf("%T needs cluster version %d, the cluster has %d: %w", cmd, since, f, ErrClusterVersion)
 	}
 	encoded := f.Encode(cmd)
-	if len(encoded) > p.cfg.MaxBytes {
-		return nil, fmt.Errorf("command of %d bytes, at most %d fit into an entry: %w", len(encoded), p.cfg.MaxBytes, ErrTooLarge)
+	limit := p.cfg.MaxBytes
+	if fsm.CarriesPolicies(cmd) {
+		limit = fsm.MaxPolicyCommandBytes
+	}
+	if len(encoded) > limit {
+		return nil, fmt.Errorf("command of %d bytes, at most %d fit into an entry: %w", len(encoded), limit, ErrTooLarge)
 	}
 	return encoded, nil
 }

@@ -27,7 +27,7 @@ var (
 type ProposerConfig struct {
 	// MaxCommands and MaxBytes bound one batch, which becomes one log entry. A
 	// larger batch means fewer writes to the disk, and a longer wait for its first
-	// command.
+	// command. A single command with policies may exceed MaxBytes; see fsm.MaxPolicyCommandBytes.
 	MaxCommands int
 	MaxBytes    int
 	// MaxKeys bounds the time that an entry takes to apply, and so the time for which it delays the

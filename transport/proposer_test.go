@@ -8,7 +8,6 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"slices"
-	"sort"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -606,22 +605,32 @@ func TestLinger(t *testing.T) {
 	})
 }
 
-// The largest command that fits into an entry can be applied.
+// A command with policies may be larger than other entries, up to a bound of its own.
 func TestProposeLargest(t *testing.T) {
 	lead := newProposing(t, 1, nil)[0]
 	var c fsm.Policies
 	random := rand.NewChaCha8([32]byte{})
-	for range 3000 {
-		name := make([]byte, 190) // The names are random, because a large list of policies is compressed.
+	randomName := func() string { // The names are random, because a large list of policies is compressed.
+		name := make([]byte, 190)
 		_, _ = random.Read(name)
+		return base64.RawURLEncoding.EncodeToString(name)
+	}
+	for range 400 {
+		patterns := map[string]policy.Size{}
+		for range 400 {
+			patterns[randomName()[:60]] = policy.Size{Limit: 1}
+		}
 		c.Put = append(c.Put, policy.Policy{
-			Name: base64.RawURLEncoding.EncodeToString(name), Strategy: policy.FixedWindow, Limit: 1, MaxKeys: 1, Cadence: testCadence,
+			Name: randomName(), Strategy: policy.FixedWindow, Limit: 1, MaxKeys: 1, Cadence: testCadence, Patterns: policy.SizesOf(patterns),
 		})
 	}
 	if _, err := lead.Propose(t.Context(), c); !errors.Is(err, ErrTooLarge) {
 		t.Errorf("Propose = %v, want ErrTooLarge", err)
 	}
-	c.Put = c.Put[:sort.Search(len(c.Put), func(n int) bool { return len(fsm.Encode(fsm.Policies{Put: c.Put[:n+1]})) > fsm.MaxEntryBytes })]
+	c.Put = c.Put[:40]
+	if size := len(fsm.Encode(c)); size <= fsm.MaxEntryBytes {
+		t.Fatalf("the command has %d bytes, want more than a normal entry", size)
+	}
 	lead.must(t, c)
 }
 

@@ -94,6 +94,8 @@ const (
 	// ForgetsUsage means that a change of policies would forget usage or key records, and that the request
 	// does not accept that.
 	ForgetsUsage = "FORGETS_USAGE"
+	// UnknownVersion means that the history does not have the requested version of the policies.
+	UnknownVersion = "UNKNOWN_VERSION"
 	// ClusterVersion means that the cluster version, or a voter's version, does not allow the request.
 	ClusterVersion = "CLUSTER_VERSION"
 	// TransferFailed means that a leadership transfer did not complete.

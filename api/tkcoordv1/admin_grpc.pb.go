@@ -24,6 +24,7 @@ const (
 	Admin_GetPolicies_FullMethodName         = "/tkcoord.v1.Admin/GetPolicies"
 	Admin_ApplyPolicies_FullMethodName       = "/tkcoord.v1.Admin/ApplyPolicies"
 	Admin_PlanPolicies_FullMethodName        = "/tkcoord.v1.Admin/PlanPolicies"
+	Admin_GetPolicyHistory_FullMethodName    = "/tkcoord.v1.Admin/GetPolicyHistory"
 	Admin_GetShares_FullMethodName           = "/tkcoord.v1.Admin/GetShares"
 	Admin_GetOccupancy_FullMethodName        = "/tkcoord.v1.Admin/GetOccupancy"
 	Admin_SaveSnapshot_FullMethodName        = "/tkcoord.v1.Admin/SaveSnapshot"
@@ -57,11 +58,16 @@ type AdminClient interface {
 	// allows a stale read.
 	GetPolicies(ctx context.Context, in *GetPoliciesRequest, opts ...grpc.CallOption) (*GetPoliciesResponse, error)
 	// ApplyPolicies atomically adds, replaces and deletes policies. It fails with FAILED_PRECONDITION
-	// if the policies are not at the version that the request expects.
+	// if the policies are not at the version that the request expects. A request of more than 2 MiB
+	// must be sent with Upload.CallInChunks.
 	ApplyPolicies(ctx context.Context, in *ApplyPoliciesRequest, opts ...grpc.CallOption) (*ApplyPoliciesResponse, error)
 	// PlanPolicies reports the usage and the key records that a change of policies would forget or
 	// restore, and changes nothing. The read is linearizable.
 	PlanPolicies(ctx context.Context, in *PlanPoliciesRequest, opts ...grpc.CallOption) (*PlanPoliciesResponse, error)
+	// GetPolicyHistory lists the recent versions of the policies, newest first. The read is
+	// linearizable. It fails with NOT_FOUND if the request names a policy that neither exists nor
+	// occurs in the history.
+	GetPolicyHistory(ctx context.Context, in *GetPolicyHistoryRequest, opts ...grpc.CallOption) (*GetPolicyHistoryResponse, error)
 	// GetShares reports how the tenants of a fair policy share its budget. The read is linearizable.
 	// It fails with NOT_FOUND if there is no such policy.
 	GetShares(ctx context.Context, in *GetSharesRequest, opts ...grpc.CallOption) (*GetSharesResponse, error)
@@ -156,6 +162,16 @@ func (c *adminClient) PlanPolicies(ctx context.Context, in *PlanPoliciesRequest,
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(PlanPoliciesResponse)
 	err := c.cc.Invoke(ctx, Admin_PlanPolicies_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) GetPolicyHistory(ctx context.Context, in *GetPolicyHistoryRequest, opts ...grpc.CallOption) (*GetPolicyHistoryResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetPolicyHistoryResponse)
+	err := c.cc.Invoke(ctx, Admin_GetPolicyHistory_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -319,11 +335,16 @@ type AdminServer interface {
 	// allows a stale read.
 	GetPolicies(context.Context, *GetPoliciesRequest) (*GetPoliciesResponse, error)
 	// ApplyPolicies atomically adds, replaces and deletes policies. It fails with FAILED_PRECONDITION
-	// if the policies are not at the version that the request expects.
+	// if the policies are not at the version that the request expects. A request of more than 2 MiB
+	// must be sent with Upload.CallInChunks.
 	ApplyPolicies(context.Context, *ApplyPoliciesRequest) (*ApplyPoliciesResponse, error)
 	// PlanPolicies reports the usage and the key records that a change of policies would forget or
 	// restore, and changes nothing. The read is linearizable.
 	PlanPolicies(context.Context, *PlanPoliciesRequest) (*PlanPoliciesResponse, error)
+	// GetPolicyHistory lists the recent versions of the policies, newest first. The read is
+	// linearizable. It fails with NOT_FOUND if the request names a policy that neither exists nor
+	// occurs in the history.
+	GetPolicyHistory(context.Context, *GetPolicyHistoryRequest) (*GetPolicyHistoryResponse, error)
 	// GetShares reports how the tenants of a fair policy share its budget. The read is linearizable.
 	// It fails with NOT_FOUND if there is no such policy.
 	GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error)
@@ -388,6 +409,9 @@ func (UnimplementedAdminServer) ApplyPolicies(context.Context, *ApplyPoliciesReq
 }
 func (UnimplementedAdminServer) PlanPolicies(context.Context, *PlanPoliciesRequest) (*PlanPoliciesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method PlanPolicies not implemented")
+}
+func (UnimplementedAdminServer) GetPolicyHistory(context.Context, *GetPolicyHistoryRequest) (*GetPolicyHistoryResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetPolicyHistory not implemented")
 }
 func (UnimplementedAdminServer) GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetShares not implemented")
@@ -535,6 +559,24 @@ func _Admin_PlanPolicies_Handler(srv interface{}, ctx context.Context, dec func(
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServer).PlanPolicies(ctx, req.(*PlanPoliciesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_GetPolicyHistory_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetPolicyHistoryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetPolicyHistory(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetPolicyHistory_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetPolicyHistory(ctx, req.(*GetPolicyHistoryRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -792,6 +834,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "PlanPolicies",
 			Handler:    _Admin_PlanPolicies_Handler,
+		},
+		{
+			MethodName: "GetPolicyHistory",
+			Handler:    _Admin_GetPolicyHistory_Handler,
 		},
 		{
 			MethodName: "GetShares",

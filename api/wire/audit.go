@@ -31,7 +31,7 @@ func AuditRecordToProto(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
 func NoteToProto(n *fsm.AuditNote) *tkcoordv1.AuditRecord {
 	return &tkcoordv1.AuditRecord{
 		Caller: n.Who, Role: n.Role, Auth: n.Auth, From: n.From, Node: n.Node, WallMs: int64(n.Wall), Action: n.What, Target: n.On,
-		Before: n.Before, After: n.After,
+		Before: n.Before, After: n.After, Message: n.Message,
 		Outcome: n.Outcome.String(), Reason: n.Reason, Denied: n.Denied, Skipped: n.Skipped, BeginNumber: n.Ends,
 	}
 }
@@ -42,7 +42,7 @@ func NoteFromProto(r *tkcoordv1.AuditRecord) fsm.AuditNote {
 	n := fsm.AuditNote{
 		Who: clean(r.GetCaller()), Role: clean(r.GetRole()), Auth: clean(r.GetAuth()), From: clean(r.GetFrom()), Node: clean(r.GetNode()),
 		Wall: clock.Millis(r.GetWallMs()), What: clean(r.GetAction()), On: clean(r.GetTarget()), Before: clean(r.GetBefore()),
-		After:   clean(r.GetAfter()),
+		After: clean(r.GetAfter()), Message: clean(r.GetMessage()),
 		Outcome: fsm.AuditUnknown, Reason: clean(r.GetReason()), Denied: r.GetDenied(), Skipped: r.GetSkipped(), Ends: r.GetBeginNumber(),
 	}
 	for o := fsm.AuditDone; o < fsm.AuditUnknown; o++ {

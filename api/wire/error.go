@@ -37,6 +37,7 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrOtherRequest, Code: codes.InvalidArgument, Reason: reason.IdempotencyKeyReused},
 	{Err: fsm.ErrBatchReused, Code: codes.Aborted, Reason: reason.BatchReused},
 	{Err: fsm.ErrUnknownPolicy, Code: codes.NotFound, Reason: reason.UnknownPolicy},
+	{Err: fsm.ErrUnknownVersion, Code: codes.NotFound, Reason: reason.UnknownVersion},
 	{Err: fsm.ErrUnknownPlan, Code: codes.InvalidArgument, Reason: reason.UnknownPlan},
 	{Err: fsm.ErrUnknownReservation, Code: codes.NotFound, Reason: reason.UnknownReservation},
 	{Err: fsm.ErrSettled, Code: codes.FailedPrecondition, Reason: reason.AlreadySettled},

@@ -296,19 +296,15 @@ func GetPoliciesResponse(
 }
 
 // ApplyPoliciesCommand converts a request of Admin.ApplyPolicies. It returns an *fsm.FieldError if
-// the request has more than policy.MaxPolicies changes, and the error of PoliciesFromProto if a
-// policy is invalid.
+// a policy is invalid or the message is too long.
 func ApplyPoliciesCommand(req *tkcoordv1.ApplyPoliciesRequest) (fsm.Policies, error) {
 	put, err := PoliciesFromProto("put", req.Put)
 	if err != nil {
 		return fsm.Policies{}, err
 	}
-	if n := len(put) + len(req.Delete); n > policy.MaxPolicies {
-		return fsm.Policies{}, &fsm.FieldError{
-			Field: "put",
-			Value: fmt.Sprintf("%d changes", n),
-			Want:  fmt.Sprintf("at most %d", policy.MaxPolicies),
-		}
+	if n := len(req.Message); n > fsm.MaxNoteLen {
+		want := fmt.Sprint("at most ", fsm.MaxNoteLen)
+		return fsm.Policies{}, &fsm.FieldError{Field: "message", Value: fmt.Sprintf("%d bytes", n), Want: want}
 	}
 	return fsm.Policies{Put: put, Delete: req.Delete, ExpectVersion: req.ExpectVersion, Local: req.Local}, nil
 }

@@ -56,8 +56,9 @@ type PolicyChange struct {
 
 // PlanOptions are the parameters of all changes to policies.
 type PlanOptions struct {
-	DryRun        bool  `query:"dry_run" doc:"Only list the changes."`
-	ExpectVersion int64 `query:"expect_version" minimum:"1" doc:"Fail with 409 unless the policies are at this version."`
+	DryRun        bool   `query:"dry_run" doc:"Only list the changes."`
+	ExpectVersion int64  `query:"expect_version" minimum:"1" doc:"Fail with 409 unless the policies are at this version."`
+	Message       string `query:"message" maxLength:"512" doc:"Explains the change in the history and the audit log."`
 }
 
 type listPoliciesInput struct {
@@ -244,7 +245,7 @@ func (o *PlanOptions) apply(ctx context.Context, version uint64, changes []polic
 	if o.DryRun || len(changes) == 0 {
 		return &response[PolicyPlan]{plan}, nil
 	}
-	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: version, Local: local}
+	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: version, Local: local, Message: o.Message}
 	for i := range changes {
 		if c := &changes[i]; c.Kind == policy.Delete {
 			req.Delete = append(req.Delete, c.Name)

@@ -153,17 +153,15 @@ func (a *Admin) getPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesReque
 	if err := a.node.ReadBarrier(ctx); err != nil {
 		return nil, err
 	}
-	var version uint64
-	var all []fsm.PolicyStatus
-	a.node.Replica().Query(func(m *fsm.Machine) { version, all = m.Policies() })
-	return wire.GetPoliciesResponse(req, version, all)
+	var respond func() (*tkcoordv1.GetPoliciesResponse, error)
+	a.node.Replica().Query(func(m *fsm.Machine) { respond = policiesIn(m, req) })
+	return respond()
 }
 
 // stalePolicies reads the policies from this node's replica without contacting the leader.
 func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1.GetPoliciesResponse, err error) {
 	serr := a.node.QueryStale(func(m *fsm.Machine) {
-		version, all := m.Policies()
-		res, err = wire.GetPoliciesResponse(req, version, all)
+		res, err = policiesIn(m, req)()
 		if err == nil {
 			res.Stale = &tkcoordv1.Staleness{NodeId: a.node.ID(), Index: m.Index(), ClockMs: int64(m.Now())}
 		}
@@ -178,10 +176,18 @@ func (a *Admin) ApplyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 		// Audit a request that failed validation, unless the state machine has already done so.
 		_, logged := errors.AsType[auditedError](err)
 		if wrong, ok := errors.AsType[*fsm.FieldError](err); ok && !logged {
-			a.audit.Record(ctx, Change{Action: changePolicies}, wrong)
+			a.audit.Record(ctx, policyChangeOf(req), wrong)
 		}
 		return res, err
 	})
+}
+
+// policyChangeOf describes a request for its audit record.
+func policyChangeOf(req *tkcoordv1.ApplyPoliciesRequest) Change {
+	if req.RollbackTo != nil {
+		return Change{Action: changeRollback, Target: fmt.Sprint("to version ", *req.RollbackTo), Message: req.Message}
+	}
+	return Change{Action: changePolicies, Message: req.Message}
 }
 
 func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesRequest) (*tkcoordv1.ApplyPoliciesResponse, error) {
@@ -198,10 +204,10 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 		}
 	})
 	if err != nil {
-		a.audit.Record(ctx, Change{Action: changePolicies}, err)
+		a.audit.Record(ctx, policyChangeOf(req), err)
 		return nil, err
 	}
-	applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: a.audit.newNote(ctx, Change{Action: changePolicies})})
+	applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: a.audit.newNote(ctx, policyChangeOf(req))})
 	if err == nil && applied.Err != nil {
 		return nil, auditedError{applied.Err}
 	}

@@ -39,11 +39,14 @@ type Change struct {
 	Target string
 	// Before and After briefly describe the old and the new value. They may be empty.
 	Before, After string
+	// Message is the caller's explanation. It may be empty.
+	Message string
 }
 
 // These are values of Change.Action. Package transport defines further values.
 const (
 	changePolicies       = "policy apply"
+	changeRollback       = "policy rollback"
 	changeClusterVersion = "cluster-version raise"
 	changeClock          = "clock accept"
 	changeBounds         = "bounds set"
@@ -75,7 +78,7 @@ func (a *Auditor) newNote(ctx context.Context, c Change) fsm.AuditNote {
 	return fsm.AuditNote{
 		Who: clean(by.Name), Role: clean(string(by.Role)), Auth: clean(by.Via), From: clean(by.Address), Node: clean(by.Node),
 		Wall: max(0, min(clock.Millis(by.Wall), clock.MaxInstant)),
-		What: clean(c.Action), On: clean(c.Target), Before: clean(c.Before), After: clean(c.After),
+		What: clean(c.Action), On: clean(c.Target), Before: clean(c.Before), After: clean(c.After), Message: clean(c.Message),
 	}
 }
 

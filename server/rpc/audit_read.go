@@ -111,7 +111,7 @@ func (a *Auditor) logRecords(ctx context.Context) {
 				"received_by", r.Node, "wall", time.UnixMilli(r.WallMs).UTC(), "action", r.Action, "target", r.Target, "before",
 				r.Before, "after", r.After,
 				"outcome", r.Outcome, "reason", r.Reason, "denied", r.Denied, "skipped", r.Skipped, "begin_number", r.BeginNumber,
-				"changes", changesText(r))
+				"message", r.Message, "changes", changesText(r))
 		}
 		seen = res.NextAfter
 		if seen < res.Last {

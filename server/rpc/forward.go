@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
@@ -104,6 +105,7 @@ func (f *Forwarder) connFor(to route) (*grpc.ClientConn, error) {
 		// about 15 minutes.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 5 * time.Second, Timeout: 2 * time.Second, PermitWithoutStream: true}),
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: quickBackoff, MinConnectTimeout: 2 * time.Second}),
+		grpc.WithChainUnaryInterceptor(wire.UploadLargeRequests),
 		grpc.WithDisableRetry(), // The client decides whether to retry.
 		grpc.WithNoProxy(),      // Nodes connect to each other directly, regardless of HTTPS_PROXY.
 	}

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -222,11 +223,15 @@ func (r *HTTPRequest) Call(ctx context.Context, method string, req proto.Message
 	if encodingErr != nil {
 		err = cmp.Or(err, status.Error(codes.InvalidArgument, "a string in the request is not valid UTF-8"))
 	}
+	limit := MaxMessage
+	if wire.CarriesPolicies(method) {
+		limit = wire.MaxUploadBytes
+	}
 	switch {
 	case err != nil:
 		return nil, err
-	case len(encoded) > MaxMessage:
-		return nil, status.Errorf(codes.InvalidArgument, "the request is too large: encoded, it has more than %d bytes", MaxMessage)
+	case len(encoded) > limit:
+		return nil, status.Errorf(codes.InvalidArgument, "the request is too large: encoded, it has more than %d bytes", limit)
 	case s.unary[method] == nil:
 		return nil, status.Errorf(codes.Unimplemented, "this node does not serve %s", method)
 	}

@@ -76,6 +76,8 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Access_Certificates_FullMethodName:       readRoles,
 	tkcoordv1.Admin_Bootstrap_FullMethodName:           bootstrapRoles,
 	tkcoordv1.Admin_ApplyPolicies_FullMethodName:       operatorRoles,
+	tkcoordv1.Upload_CallInChunks_FullMethodName:       readOrNodeRoles, // The method that it calls is authorized too.
+	tkcoordv1.Admin_GetPolicyHistory_FullMethodName:    readRoles,
 	tkcoordv1.Admin_GetAudit_FullMethodName:            readRoles,
 	tkcoordv1.Admin_GetBounds_FullMethodName:           readRoles,
 	tkcoordv1.Admin_SetBounds_FullMethodName:           operatorRoles,

@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/capacity"
@@ -73,9 +74,10 @@ func exhaustedStatus(err error) error {
 
 // isBoundedStream reports whether the streams of a method count against Limits.Streams. Those of nodes
 // and operators do not, so that they work even if authentication is off and all callers are one.
+// Uploads have a bound of their own.
 func isBoundedStream(method string) bool {
 	roles := permissions[method]
-	return !slices.Equal(roles, nodeRoles) && !slices.Equal(roles, operatorRoles)
+	return !slices.Equal(roles, nodeRoles) && !slices.Equal(roles, operatorRoles) && method != tkcoordv1.Upload_CallInChunks_FullMethodName
 }
 
 // admitConnection charges a connection to its caller until it is closed, and returns the connection

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc"
@@ -19,9 +19,10 @@ const (
 	// maxDecoded is enough for an exchange with the maximum number of lease requests, concurrency
 	// reports and traffic reports (about 1.1 MiB) whose strings fill MaxMessage.
 	maxDecoded = 4 << 20
-	// maxDecodedPolicies is for requests that carry policies, which only operators and nodes may send.
-	// A log entry has room for about 100,000 rules or weights.
-	maxDecodedPolicies = 32 << 20
+	// The next three are for requests that carry policies, which applications may not send. Such a
+	// request may take policyExpansion times its encoded size, within the two bounds.
+	minDecodedPolicies, maxDecodedPolicies = 32 << 20, 256 << 20
+	policyExpansion                        = 16
 )
 
 // decodeLimit returns the limit for the requests of a method. serverStream is true if the method
@@ -30,8 +31,10 @@ func decodeLimit(method string, serverStream bool) rpclimit.Limit {
 	switch {
 	case isPublic(method), serverStream: // A stream keeps its request in memory for as long as it is open.
 		return rpclimit.Small
-	case method == tkcoordv1.Admin_ApplyPolicies_FullMethodName, method == tkcoordv1.Admin_Bootstrap_FullMethodName:
-		return rpclimit.Fixed(maxDecodedPolicies)
+	case wire.CarriesPolicies(method):
+		return func(encoded int) int {
+			return min(max(minDecodedPolicies, policyExpansion*encoded), maxDecodedPolicies)
+		}
 	}
 	return rpclimit.Fixed(maxDecoded)
 }

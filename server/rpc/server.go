@@ -189,6 +189,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
 	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin})
 	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit})
+	tkcoordv1.RegisterUploadServer(s.grpc, newUploadService(s))
 	tkcoordv1.RegisterAccessServer(s.grpc, accessService{server: s})
 	grpc_health_v1.RegisterHealthServer(s.grpc, &healthService{Server: s.health, drain: s.drain})
 	reflection.Register(s.grpc)

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/edge"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
@@ -113,6 +114,7 @@ func (c *Cluster) dial(addresses []string, opts []grpc.DialOption) *grpc.ClientC
 		grpc.WithResolvers(nodes),
 		grpc.WithContextDialer(c.network.client.Dial),
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithChainUnaryInterceptor(wire.UploadLargeRequests),
 		quickReconnect,
 	}, opts...)...)
 	if err != nil {

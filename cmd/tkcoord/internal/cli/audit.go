@@ -11,7 +11,6 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -102,6 +101,7 @@ type auditRecord struct {
 	Target         string          `json:"target"`
 	Before         string          `json:"before"`
 	After          string          `json:"after"`
+	Message        string          `json:"message,omitempty"`
 	Outcome        string          `json:"outcome"`
 	Reason         string          `json:"reason"`
 	Denied         bool            `json:"denied"`
@@ -218,25 +218,13 @@ func auditRecordFromProto(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 		Number: w.Number, At: formatMillis(w.AtMs), Caller: w.Caller, Role: w.Role, Auth: w.Auth, From: w.From, Node: w.Node,
 		Wall:   formatMillis(w.WallMs),
 		Action: w.Action, Target: w.Target, Before: w.Before, After: w.After, Outcome: w.Outcome, Reason: w.Reason,
-		Denied: w.Denied, Skipped: w.Skipped, BeginNumber: w.BeginNumber, Changes: []policy.Change{}, OmittedChanges: w.OmittedChanges,
+		Denied: w.Denied, Skipped: w.Skipped, BeginNumber: w.BeginNumber, Message: w.Message, OmittedChanges: w.OmittedChanges,
 		atMs: w.AtMs,
 	}
-	for _, c := range w.Changes {
-		var sides [2][]policy.Policy
-		for i, p := range []*tkcoordv1.Policy{c.Before, c.After} {
-			if p == nil {
-				continue
-			}
-			q, err := wire.PolicyFromProto(p)
-			if err != nil {
-				return r, fmt.Errorf("audit record %d: %w", w.Number, err)
-			}
-			sides[i] = append(sides[i], q)
-		}
-		for _, change := range policy.Plan(sides[0], sides[1], true) {
-			change.Notes = nil // notes describe future effects
-			r.Changes = append(r.Changes, change)
-		}
+	var err error
+	r.Changes, err = changesFromProto(w.Changes)
+	if err != nil {
+		return r, fmt.Errorf("audit record %d: %w", w.Number, err)
 	}
 	return r, nil
 }
@@ -259,7 +247,7 @@ func (a *cli) showAudit(r *auditRecord) error {
 		what += fmt.Sprintf(" (%s)", r.Before+r.After)
 	}
 	b.WriteString(wrapText("", fmt.Sprintf("%d  %s  %s  %s", r.Number, formatSeconds(r.atMs), r.Outcome, what)))
-	by := "by " + r.callerText()
+	by := "by " + callerText(r.Caller, r.Role)
 	if r.From != "" {
 		by += " from " + r.From
 	}
@@ -273,6 +261,9 @@ func (a *cli) showAudit(r *auditRecord) error {
 		by += ": " + r.Reason
 	}
 	b.WriteString(wrapText("    ", by))
+	if r.Message != "" {
+		b.WriteString(wrapText("    ", "message: "+r.Message))
+	}
 	if r.Skipped > 0 {
 		fmt.Fprintf(&b, "    %d denied requests before this one have no record\n", r.Skipped)
 	}
@@ -285,11 +276,11 @@ func (a *cli) showAudit(r *auditRecord) error {
 	return a.print("%s", b.String())
 }
 
-// callerText returns the caller's name and role.
-func (r *auditRecord) callerText() string {
-	who := cmp.Or(r.Caller, "anonymous")
-	if r.Role != "" {
-		who += " (" + r.Role + ")"
+// callerText formats a caller's name and role.
+func callerText(name, role string) string {
+	who := cmp.Or(name, "anonymous")
+	if role != "" {
+		who += " (" + role + ")"
 	}
 	return who
 }

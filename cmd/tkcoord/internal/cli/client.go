@@ -57,6 +57,18 @@ func (c *client) Close() error {
 	return errors.Join(errs...)
 }
 
+// timePerPolicyChange is how much time a call gets for each policy that it changes. It is about ten times
+// what an idle cluster needs.
+const timePerPolicyChange = 2 * time.Millisecond
+
+// allowTimeFor raises the default timeout to what a request with so many changes of policies may need. It
+// must not be called concurrently with an RPC.
+func (c *client) allowTimeFor(changes int) {
+	if c.timeout == defaultOptions().timeout {
+		c.timeout += (time.Duration(changes) * timePerPolicyChange).Truncate(time.Second)
+	}
+}
+
 // connectTimeout returns the time allowed for connecting to one address. It is at most two seconds,
 // and short enough to try all addresses within c.timeout.
 func (c *client) connectTimeout() time.Duration {

@@ -13,6 +13,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/wire"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
@@ -45,6 +46,7 @@ func newNodeConn(addr string, creds credentials.TransportCredentials, token cred
 		// The connect timeout is long because waitReady enforces the real one.
 		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: time.Minute}),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxResponseSize)),
+		grpc.WithChainUnaryInterceptor(wire.UploadLargeRequests),
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
 	}

@@ -23,10 +23,11 @@ var errPoliciesChanged = errors.New("the policies were changed concurrently")
 
 // hintsByReason maps the reason of a node's error to advice for the user.
 var hintsByReason = map[string]string{
-	reason.UnknownPolicy: "tkcoord policy get --counters lists the policies",
-	reason.Overloaded:    "the node shed this call, so nothing was changed; try again in a moment, and see docs/overload.md",
-	reason.NoSpace:       "tkcoord status names the nodes that need more disk space",
-	reason.TooLarge:      "split the change into smaller ones",
+	reason.UnknownPolicy:  "tkcoord policy get --counters lists the policies",
+	reason.UnknownVersion: "tkcoord policy history lists the versions",
+	reason.Overloaded:     "the node shed this call, so nothing was changed; try again in a moment, and see docs/overload.md",
+	reason.NoSpace:        "tkcoord status names the nodes that need more disk space",
+	reason.TooLarge:       "split the change into smaller ones",
 }
 
 // explainRPCError converts the error of an RPC that was sent to addr into an error for the user.

@@ -17,6 +17,9 @@ func newPolicyCommand(a *cli) *cobra.Command {
 		newPolicyPlanCommand(a),
 		newPolicyApplyCommand(a),
 		newPolicyDeleteCommand(a),
+		newPolicyHistoryCommand(a),
+		newPolicyDiffCommand(a),
+		newPolicyRollbackCommand(a),
 		newPolicyMatchCommand(a),
 	)
 	cmd.GroupID = groupPolicies
@@ -36,6 +39,23 @@ func fetchPolicies(ctx context.Context, c *client, req *tkcoordv1.GetPoliciesReq
 	return callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetPoliciesResponse, error) {
 		return tkcoordv1.NewAdminClient(conn).GetPolicies(ctx, req)
 	})
+}
+
+// A policySet holds the policies of one version.
+type policySet struct {
+	*tkcoordv1.GetPoliciesResponse
+	// all has an element for each element of Policies.
+	all []policy.Policy
+}
+
+// fetchVersion returns the policies of a version, or the current ones if version is nil.
+func fetchVersion(ctx context.Context, c *client, version *uint64) (policySet, error) {
+	res, err := fetchPolicies(ctx, c, &tkcoordv1.GetPoliciesRequest{Version: version})
+	if err != nil {
+		return policySet{}, err
+	}
+	all, err := policiesFromProto(res)
+	return policySet{res, all}, err
 }
 
 // policiesFromProto converts and validates the policies in a response.

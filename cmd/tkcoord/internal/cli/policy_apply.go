@@ -64,7 +64,7 @@ version 2, or with --strict, they are errors, and nothing is applied.`,
 // applyPlan prints a plan and applies it. Unless --yes is given, it first asks for confirmation. Without
 // a terminal, only a destructive plan needs one.
 func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, consent consentFlags) error {
-	p.forgetUsage = consent.forgetUsage
+	p.forgetUsage, p.message = consent.forgetUsage, consent.message
 	needsConfirmation := !consent.yes && p.hasChanges() && (a.isInteractive() || p.isDestructive())
 	quiet := a.opts.output == formatJSON
 	if !quiet {
@@ -99,6 +99,7 @@ func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, consent consent
 // send asks the cluster to apply the plan, provided that the policies are still at p.Version.
 func (p *plan) send(ctx context.Context, c *client) error {
 	req := p.request()
+	c.allowTimeFor(len(req.Put) + len(req.Delete))
 	res, err := callCluster(ctx, c, retryUnsafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ApplyPoliciesResponse, error) {
 			return tkcoordv1.NewAdminClient(conn).ApplyPolicies(ctx, req)
@@ -108,7 +109,7 @@ func (p *plan) send(ctx context.Context, c *client) error {
 		return hint(fmt.Errorf("nothing was applied: %w", err), "the plan was made on version %d: run the command again for a new one",
 			p.Version)
 	case errors.Is(err, errUnknownOutcome):
-		return hint(err, "run the command again: it applies what is missing")
+		return hint(err, "run the command again: the change was made completely or not at all")
 	case err != nil:
 		return fmt.Errorf("nothing was applied: %w", err)
 	}
@@ -120,6 +121,7 @@ func (p *plan) request() *tkcoordv1.ApplyPoliciesRequest {
 	// NB: the version is 0 before the first policy exists, and an ExpectVersion of 0 matches any
 	// version.
 	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: p.Version, Local: p.Local, ForgetUsage: p.forgetUsage}
+	req.Message, req.RollbackTo = p.message, p.RollbackTo
 	for _, c := range p.Changes {
 		switch c.Kind {
 		case policy.Add, policy.Update:

@@ -18,9 +18,9 @@ import (
 const stdinPath = "-"
 
 // severalFilesHelp is a paragraph of the help of the commands that have the flag -f.
-const severalFilesHelp = `-f can be repeated, and a directory stands for the .yaml, .yml and .json files
-directly in it. All files make one change, and no policy or domain may be
-defined in two of them.`
+const severalFilesHelp = `-f can be repeated, and a directory stands for the .yaml, .yml and .json files in
+it and in its subdirectories. All files make one change, and no policy or domain
+may be defined in two of them.`
 
 // readPolicies reads the policies of all paths as one set. A path is a policy file, a directory of such files, or stdinPath. Problems
 // and warnings go to stderr, one line each, and the error counts the problems.
@@ -63,21 +63,23 @@ func (a *cli) reportProblems(problems *policy.Problems) error {
 
 // policySources collects the texts of policy files.
 type policySources struct {
-	sources  []policy.Source
-	files    []fs.FileInfo // the files that were read, to recognise a file that is named twice
-	warnings []string      // about skipped directory entries
+	sources []policy.Source
+	// visited holds the files that were read, to recognise a file that is named twice. They are grouped by
+	// size, so that few must be compared.
+	visited  map[int64][]fs.FileInfo
+	warnings []string // about skipped directory entries
 }
 
 // loadPolicySources reads the files that paths name, in their order. A file that is named more than once is read once.
 func loadPolicySources(paths []string, stdin io.Reader) (*policySources, error) {
-	s := &policySources{}
+	s := &policySources{visited: map[int64][]fs.FileInfo{}}
 	for i, path := range paths {
 		var err error
 		switch {
 		case path == "":
 			err = usagef("the name of a policy file is empty")
 		case path != stdinPath:
-			err = s.addPath(path, path)
+			err = s.addPath(path)
 		case !slices.Contains(paths[:i], stdinPath):
 			err = s.add("stdin", stdin)
 		}
@@ -95,65 +97,86 @@ func (s *policySources) add(name string, r io.Reader) error {
 	return err
 }
 
-// addPath reads the file or directory at path. Messages call it name.
-func (s *policySources) addPath(name, path string) error {
+// visit reports whether a file is seen for the first time.
+func (s *policySources) visit(info fs.FileInfo) bool {
+	if slices.ContainsFunc(s.visited[info.Size()], func(earlier fs.FileInfo) bool { return os.SameFile(earlier, info) }) {
+		return false
+	}
+	s.visited[info.Size()] = append(s.visited[info.Size()], info)
+	return true
+}
+
+// addPath reads the file or directory at path. A directory without any policy file is an error,
+// because --prune would otherwise delete every policy that it should have had.
+func (s *policySources) addPath(path string) error {
+	info, err := os.Stat(path)
+	if err != nil || !info.IsDir() {
+		return s.addFile(path, path)
+	}
+	found, err := s.addDirectory(path, path, nil)
+	if err == nil && !found {
+		return fmt.Errorf("directory %s has no .yaml, .yml or .json file", path)
+	}
+	return err
+}
+
+func (s *policySources) addFile(name, path string) error {
 	f, err := os.Open(path)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
 	info, err := f.Stat()
-	switch {
-	case err != nil:
+	if err != nil || !s.visit(info) {
 		return err
-	case info.IsDir():
-		return s.addDirectory(path)
-	case slices.ContainsFunc(s.files, func(earlier fs.FileInfo) bool { return os.SameFile(earlier, info) }):
-		return nil
 	}
-	s.files = append(s.files, info)
 	return s.add(name, f)
 }
 
-// addDirectory reads the policy files directly in dir, in the order of their names. A directory without any is an error, because
-// --prune would otherwise delete every policy.
-func (s *policySources) addDirectory(dir string) error {
-	// Kubernetes updates a mounted ConfigMap by pointing the link ..data at a new directory. Resolving the link once keeps an update
-	// during this call from mixing the files of two revisions.
-	revision, err := filepath.EvalSymlinks(filepath.Join(dir, "..data"))
-	if err != nil {
-		revision = dir
+// addDirectory reads the policy files in dir and its subdirectories, in the order of their names, and reports
+// whether there are any. Messages call the directory name. parents are the directories that are being read.
+func (s *policySources) addDirectory(name, dir string, parents []fs.FileInfo) (found bool, err error) {
+	info, err := os.Stat(dir)
+	if err != nil || slices.ContainsFunc(parents, func(p fs.FileInfo) bool { return os.SameFile(p, info) }) {
+		return false, err // A link may lead back to a parent.
+	}
+	// Kubernetes updates a mounted ConfigMap by pointing the link ..data at a new directory, and adds and
+	// removes the links to its files afterwards. Only the directory itself has the files of one revision.
+	if revision, err := filepath.EvalSymlinks(filepath.Join(dir, "..data")); err == nil {
+		dir = revision
 	}
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		return err
+		return false, err
 	}
-	found := false
 	for _, entry := range entries {
-		base, extension := entry.Name(), filepath.Ext(entry.Name())
-		if strings.HasPrefix(base, ".") && base != ".throttlekit"+extension {
+		base := entry.Name()
+		if strings.HasPrefix(base, ".") && base != ".throttlekit"+filepath.Ext(base) {
 			continue
 		}
-		name := filepath.Join(dir, base)
-		path := name
-		if target, err := os.Readlink(name); err == nil && target == filepath.Join("..data", base) {
-			path = filepath.Join(revision, base)
+		added, err := s.addEntry(filepath.Join(name, base), filepath.Join(dir, base), append(parents, info))
+		if err != nil {
+			return false, err
 		}
-		if !slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(extension)) {
-			s.warnings = append(s.warnings, name+" is skipped: only the .yaml, .yml and .json files directly in a directory are read")
-			continue
-		}
-		if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
-			s.warnings = append(s.warnings, name+" is skipped: it is not a regular file")
-			continue
-		}
-		if err := s.addPath(name, path); err != nil {
-			return err
-		}
-		found = true
+		found = found || added
 	}
-	if !found {
-		return fmt.Errorf("directory %s has no .yaml, .yml or .json file (subdirectories are not read)", dir)
+	return found, nil
+}
+
+// addEntry reads an entry of a directory, and reports whether it is or contains a policy file.
+func (s *policySources) addEntry(name, path string, parents []fs.FileInfo) (found bool, err error) {
+	info, err := os.Stat(path)
+	switch {
+	case err != nil: // The target of a dangling link may have been a directory of policies.
+		return false, err
+	case info.IsDir():
+		return s.addDirectory(name, path, parents)
+	case !slices.Contains([]string{".yaml", ".yml", ".json"}, strings.ToLower(filepath.Ext(name))):
+		s.warnings = append(s.warnings, name+" is skipped: only .yaml, .yml and .json files are read")
+	case !info.Mode().IsRegular():
+		s.warnings = append(s.warnings, name+" is skipped: it is not a regular file")
+	default:
+		return true, s.addFile(name, path)
 	}
-	return nil
+	return false, nil
 }

@@ -55,6 +55,9 @@ func TestReadPolicyFiles(t *testing.T) {
 		"mixed/1.yaml": limiterFile("one"), "mixed/2.yaml.bak": "", "mixed/sub/3.yaml": limiterFile("three"),
 		"mount/..2026_01_01/a.yaml": limiterFile("old"), "mount/..2026_01_02/a.yaml": limiterFile("new"),
 		"mount/..data": "-> ..2026_01_02", "mount/a.yaml": "-> ..data/a.yaml",
+		"mount/..2026_01_02/team/b.yaml": limiterFile("nested"), "mount/team": "-> ..data/team", "mount/removed.yaml": "-> ..data/removed.yaml",
+		"mount/..2026_01_02/c.yaml": limiterFile("unlinked"),
+		"mixed/1.yaml~":             limiterFile("one"), "mixed/sub/loop": "-> ..", "mixed/.git/4.yaml": limiterFile("hidden"), "empty/sub/.keep": "",
 		"empty/.keep": "", "dangling/a.yaml": "-> nowhere",
 	})
 	for _, tt := range []struct {
@@ -66,10 +69,10 @@ func TestReadPolicyFiles(t *testing.T) {
 		{"both formats", "shop.yaml a.yaml", "a shop/", ""},
 		{"directory", "dir", "dot one two", ""},
 		{"named twice", "dir dir/1.yml ./dir - -", "dot one piped two", ""},
-		{"skipped entries", "mixed", "one", `warning: mixed/2.yaml.bak is skipped: .*\nwarning: mixed/sub is skipped: .*\n`},
-		{"ConfigMap", "mount", "new", ""},
+		{"skipped entries", "mixed", "one three", `warning: mixed/1.yaml~ is skipped: .*\nwarning: mixed/2.yaml.bak is skipped: .*\n`},
+		{"ConfigMap", "mount", "nested new unlinked", ""},
 		{"empty directory", "a.yaml empty", "", `read the policies: directory empty has no .yaml, .yml or .json file.*`},
-		{"dangling link", "dangling", "", `read the policies: open dangling/a.yaml: no such file or directory`},
+		{"dangling link", "dangling", "", `read the policies: stat dangling/a.yaml: no such file or directory`},
 		{"policy twice", "a.yaml again.yaml", "", `again.yaml:4: policy "a" is already defined at a.yaml:3: .*\nagain.yaml has 1 problem`},
 		{"domain twice", "shop.yaml shop2.yaml", "", `shop2.yaml:2: domain "shop" is already defined at shop.yaml:1: .*\n.* 1 problem`},
 		{"policy of a rule", "shop.yaml rule.yaml", "",

@@ -14,6 +14,7 @@ import (
 
 func newPolicyGetCommand(a *cli) *cobra.Command {
 	var counters, stale bool
+	var version uint64
 	cmd := &cobra.Command{
 		Use:   "get [NAME]...",
 		Short: "Print policies as a file, or with their counters",
@@ -33,6 +34,7 @@ With --stale, the first node that responds returns its own copy, even if there
 is no leader. That copy may be out of date, or may never have taken effect.`,
 		Example: `  tkcoord policy get > limits.yaml
   tkcoord policy get api --counters
+  tkcoord policy get --at 7
   tkcoord policy get --stale --addr 10.0.0.2 > limits.yaml
   tkcoord policy get -o json | jq '.policies[].counters'`,
 		ValidArgsFunction: a.completePolicies(0),
@@ -42,7 +44,11 @@ is no leader. That copy may be out of date, or may never have taken effect.`,
 				return err
 			}
 			defer c.Close()
-			res, err := fetchPolicies(cmd.Context(), c, &tkcoordv1.GetPoliciesRequest{Names: names, Stale: stale})
+			req := &tkcoordv1.GetPoliciesRequest{Names: names, Stale: stale}
+			if cmd.Flags().Changed("at") {
+				req.Version = &version
+			}
+			res, err := fetchPolicies(cmd.Context(), c, req)
 			if unavailable, ok := errors.AsType[*unavailableError](err); ok && unavailable.nodeResponded && !stale {
 				err = hint(err, "--stale reads a node's own copy without a leader")
 			}
@@ -61,6 +67,8 @@ is no leader. That copy may be out of date, or may never have taken effect.`,
 	}
 	cmd.Flags().BoolVar(&counters, "counters", false, "print a table with the counters, as -o table does")
 	cmd.Flags().BoolVar(&stale, "stale", false, "read the node's own copy, even if there is no leader")
+	cmd.Flags().Uint64Var(&version, "at", 0, "print the policies of this earlier `version`, which have no counters")
+	cmd.MarkFlagsMutuallyExclusive("at", "counters")
 	return cmd
 }
 

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -97,11 +98,14 @@ type plan struct {
 	NewVersion uint64 `json:"new_version"`
 	// Local declares that the added and updated policies count only the requests of this cluster.
 	Local bool `json:"local,omitempty"`
+	// RollbackTo is the version that the plan restores, or nil if the plan is not a rollback.
+	RollbackTo *uint64 `json:"rollback_to,omitempty"`
 
 	inRegion bool                               // the cluster is a region, or is about to join a parent
 	current  map[string]*tkcoordv1.PolicyStatus // the policies in force, by name
 
-	forgetUsage bool // the user has given --forget-usage
+	forgetUsage bool   // the user has given --forget-usage
+	message     string // the value of --message
 }
 
 // plan reads the policy files and compares them with the cluster.
@@ -112,6 +116,10 @@ func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, erro
 	wanted, err := a.readPolicies(ctx, flags.files, flags.strict)
 	if err != nil {
 		return nil, err
+	}
+	if flags.prune && len(wanted) == 0 {
+		return nil, hint(errors.New("the files define no policy, so --prune would delete them all"),
+			"if that is meant, use tkcoord policy delete")
 	}
 	p, err := newPlan(ctx, c, func(current []policy.Policy) []policy.Change {
 		return policy.Plan(current, wanted, flags.prune)
@@ -126,20 +134,21 @@ func (a *cli) plan(ctx context.Context, c *client, flags planFlags) (*plan, erro
 // newPlan fetches the cluster's current policies, and returns a plan with the changes that the
 // given function computes from them.
 func newPlan(ctx context.Context, c *client, changes func(current []policy.Policy) []policy.Change) (*plan, error) {
-	res, err := getPolicies(ctx, c)
+	current, err := fetchVersion(ctx, c, nil)
 	if err != nil {
 		return nil, err
 	}
-	current, err := policiesFromProto(res)
-	if err != nil {
-		return nil, err
+	return current.newPlan(changes(current.all)), nil
+}
+
+// newPlan returns a plan that makes the changes to s, the cluster's current policies.
+func (s policySet) newPlan(changes []policy.Change) *plan {
+	p := &plan{Version: s.Version, Changes: append([]policy.Change{}, changes...)}
+	p.inRegion, p.current = s.InRegion, make(map[string]*tkcoordv1.PolicyStatus, len(s.Policies))
+	for _, status := range s.Policies {
+		p.current[status.Policy.GetName()] = status
 	}
-	p := &plan{Version: res.Version, Changes: slices.AppendSeq([]policy.Change{}, slices.Values(changes(current)))}
-	p.inRegion, p.current = res.InRegion, make(map[string]*tkcoordv1.PolicyStatus, len(res.Policies))
-	for _, s := range res.Policies {
-		p.current[s.Policy.GetName()] = s
-	}
-	return p, nil
+	return p
 }
 
 // hasChanges reports whether applying the plan would change anything.

@@ -1,0 +1,222 @@
+package fsm
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// These constants bound the history of the policies. When a new version exceeds a bound, the oldest
+// versions are dropped. The newest one is kept even if it exceeds maxHistoryBytes alone, so that the
+// last change can be undone.
+const (
+	MaxHistoryVersions = 1000
+	maxHistoryBytes    = 64 << 20
+	// replacedOverhead and definitionOverhead are roughly the bytes of memory that a ReplacedPolicy and
+	// its definition take in addition to their encoding. They count against maxHistoryBytes.
+	replacedOverhead, definitionOverhead = 48, 512
+)
+
+// historyEngine keeps the recent versions of the policies. A version stores only the definitions that
+// it replaced, so a definition is stored once: in the table of policies while it is in force, and here
+// afterwards. PolicyHistory reconstructs an old version by undoing the later ones.
+type historyEngine struct {
+	// m is the machine that owns the engine. It is nil in a View.
+	m *Machine
+	// versions is keyed by version number. It has one shard, so that it is sorted from oldest to newest.
+	versions *cow.Table[PolicyVersion]
+}
+
+func newHistoryEngine(m *Machine) historyEngine { return historyEngine{m: m} }
+
+// A PolicyVersion describes the change that created one version of the policies.
+type PolicyVersion struct {
+	// Version is the policy version after the change, and Previous the one before it. A recovery makes
+	// them differ by more than 1.
+	Version, Previous uint64
+	// At is the time of the change, on the cluster clock.
+	At clock.Millis
+	// Inherited is true if the change was made to a region's copies of the root's policies.
+	Inherited bool
+	// Audit is the number of the change's audit record, or 0 if it has none. Who, Role, What, On and
+	// Message repeat the fields of that record, which may be dropped before the version is.
+	Audit                        uint64
+	Who, Role, What, On, Message string
+	// Replaced has an element for each policy that was added, updated or deleted, sorted by name. It is
+	// immutable.
+	Replaced []ReplacedPolicy
+
+	// size is what Replaced counts against maxHistoryBytes. It is computed from Replaced.
+	size int
+}
+
+// A PolicyDefinition is a policy without its counters.
+type PolicyDefinition struct {
+	policy.Policy
+	// Inherited and Local have the same meaning as in PolicyStatus.
+	Inherited, Local bool
+}
+
+// A ReplacedPolicy is the state of one policy before a change.
+type ReplacedPolicy struct {
+	Name string
+	// Before is nil if the change added the policy.
+	Before *PolicyDefinition
+	// Deleted is true if the change deleted the policy.
+	Deleted bool
+}
+
+var historyTable = tableSpec[PolicyVersion]{
+	name: "policy version", record: recordPolicyVersion, shards: 1,
+	table:  func(s *state) **cow.Table[PolicyVersion] { return &s.history.versions },
+	append: func(b []byte, _ string, v *PolicyVersion) []byte { return appendPolicyVersion(b, v) },
+	read: func(_ *loader, r *reader) ([]byte, *PolicyVersion) {
+		v := r.policyVersion()
+		return numberKey(v.Version), v
+	},
+	validate: func(m *Machine, _ string, v *PolicyVersion) error {
+		if v.Previous >= v.Version || v.Version > m.policyVersion {
+			return fmt.Errorf("policy version %d follows version %d, and the current one is %d", v.Version, v.Previous, m.policyVersion)
+		}
+		return nil
+	},
+	hooks:            hooks{ignoredByIdle: true, survivesRecovery: true},
+	omittedFromImage: true,
+}
+
+// definitionOf returns the definition of the named policy, or nil if no such policy is listed.
+func (e *historyEngine) definitionOf(name string) *PolicyDefinition {
+	p := e.m.policies.Get([]byte(name))
+	if p == nil || !p.isListed() {
+		return nil
+	}
+	return &PolicyDefinition{Policy: p.Policy, Inherited: p.inherited, Local: p.local}
+}
+
+// beforeChange returns the current state of the policies that c names, for addVersion.
+func (e *historyEngine) beforeChange(c Policies) []ReplacedPolicy {
+	all := make([]ReplacedPolicy, 0, len(c.Put)+len(c.Delete))
+	for i := range c.Put {
+		all = append(all, ReplacedPolicy{Name: c.Put[i].Name, Before: e.definitionOf(c.Put[i].Name)})
+	}
+	for _, name := range c.Delete {
+		all = append(all, ReplacedPolicy{Name: name, Before: e.definitionOf(name)})
+	}
+	slices.SortFunc(all, func(a, b ReplacedPolicy) int { return cmp.Compare(a.Name, b.Name) })
+	return slices.CompactFunc(all, func(a, b ReplacedPolicy) bool { return a.Name == b.Name })
+}
+
+// addVersion raises the policy version by step and records the new version. before is the result of
+// beforeChange, and may include policies that did not change.
+func (e *historyEngine) addVersion(step uint64, before []ReplacedPolicy, inherited bool) {
+	v := &PolicyVersion{Version: e.m.policyVersion + step, Previous: e.m.policyVersion, At: e.m.now, Inherited: inherited}
+	e.m.policyVersion = v.Version
+	for _, r := range before {
+		after := e.definitionOf(r.Name)
+		if r.Before == nil && after == nil || r.Before != nil && after != nil && *r.Before == *after {
+			continue
+		}
+		r.Deleted = after == nil
+		v.Replaced = append(v.Replaced, r)
+	}
+	v.size = sizeOfReplaced(v.Replaced)
+	if v.size > maxRecord/2 {
+		// A snapshot could not hold the version, and the earlier ones cannot be reconstructed without it.
+		e.clear()
+		return
+	}
+	e.versions.Put(numberKey(v.Version), v)
+	e.dropOldest()
+}
+
+// dropOldest drops versions until the history is within its bounds or has only one version.
+func (e *historyEngine) dropOldest() {
+	all, bytes := e.list(), 0
+	for i := range all {
+		bytes += all[i].size
+	}
+	for ; len(all) > 1 && (len(all) > MaxHistoryVersions || bytes > maxHistoryBytes); all = all[1:] {
+		bytes -= all[0].size
+		e.versions.Delete(numberKey(all[0].Version))
+	}
+}
+
+// list returns copies of the versions, oldest first.
+func (e *historyEngine) list() []PolicyVersion {
+	all := make([]PolicyVersion, 0, e.versions.Len())
+	for _, v := range e.versions.Sorted() {
+		all = append(all, *v)
+	}
+	return all
+}
+
+// clear drops all versions.
+func (e *historyEngine) clear() {
+	if e.versions.Len() > 0 {
+		e.versions.Clear()
+	}
+}
+
+// attribute notes that the action in an audit record has created the current version.
+func (e *historyEngine) attribute(a *AuditRecord) {
+	if v := e.versions.Edit(numberKey(e.m.policyVersion)); v != nil {
+		v.Audit, v.Who, v.Role, v.What, v.On, v.Message = a.Number, a.Who, a.Role, a.What, a.On, a.Message
+	}
+}
+
+func sizeOfReplaced(all []ReplacedPolicy) (size int) {
+	var b []byte
+	for i := range all {
+		b = appendReplaced(b[:0], &all[i])
+		size += len(b) + replacedOverhead
+		if all[i].Before != nil {
+			size += definitionOverhead * (1 + len(all[i].Before.Windows.All()))
+		}
+	}
+	return size
+}
+
+func (v *PolicyVersion) texts() [5]*string {
+	return [...]*string{&v.Who, &v.Role, &v.What, &v.On, &v.Message}
+}
+
+func appendPolicyVersion(b []byte, v *PolicyVersion) []byte {
+	b = appendNumbers(b, v.Version, v.Previous, v.Audit)
+	b = appendBool(binary.AppendUvarint(b, uint64(v.At)), v.Inherited)
+	for _, s := range v.texts() {
+		b = appendString(b, *s)
+	}
+	return appendList(b, v.Replaced, appendReplaced)
+}
+
+func (r *reader) policyVersion() *PolicyVersion {
+	v := &PolicyVersion{Version: r.uvarint(), Previous: r.uvarint(), Audit: r.uvarint(), At: r.millis(), Inherited: r.bool()}
+	for _, s := range v.texts() {
+		*s = r.string(MaxNoteLen)
+	}
+	v.Replaced = readList(r, math.MaxInt32, (*reader).replaced)
+	v.size = sizeOfReplaced(v.Replaced)
+	return v
+}
+
+func appendReplaced(b []byte, r *ReplacedPolicy) []byte {
+	if r.Before == nil {
+		return appendString(appendBool(b, false), r.Name)
+	}
+	b = appendPolicy(appendBool(b, true), &r.Before.Policy)
+	return appendBool(appendBool(appendBool(b, r.Before.Inherited), r.Before.Local), r.Deleted)
+}
+
+func (r *reader) replaced() ReplacedPolicy {
+	if existed := r.bool(); !existed {
+		return ReplacedPolicy{Name: r.string(policy.MaxNameLen)}
+	}
+	before := &PolicyDefinition{Policy: r.policy(), Inherited: r.bool(), Local: r.bool()}
+	return ReplacedPolicy{Name: before.Name, Before: before, Deleted: r.bool()}
+}

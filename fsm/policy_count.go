@@ -1,0 +1,49 @@
+package fsm
+
+import (
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// maxPolicyRecords bounds the table of policies, in which a deleted policy stays until its windows have
+// ended. It leaves room to replace all policies several times within one window.
+const maxPolicyRecords = 5 * policy.MaxPolicies
+
+// checkPolicyCount returns an error if there would be too many policies after c, which must include
+// the changes of derived policies. A region's own policies and those that it inherits are counted
+// separately, so that its own cannot keep it from copying the root's. inherited says to which c belongs.
+func checkPolicyCount(m *Machine, c Policies, inherited bool) error {
+	if m.policies.Len()+len(c.Put) <= policy.MaxPolicies {
+		return nil
+	}
+	counts := func(p *policyState) bool { return p != nil && !p.deleted && p.inherited == inherited }
+	live, records := 0, m.policies.Len()
+	for _, p := range m.policies.Sorted() {
+		if counts(p) {
+			live++
+		}
+	}
+	for _, name := range c.Delete {
+		if counts(m.policies.Get([]byte(name))) {
+			live--
+		}
+	}
+	for i := range c.Put {
+		p := m.policies.Get([]byte(c.Put[i].Name))
+		if !counts(p) {
+			live++
+		}
+		if p == nil {
+			records++
+		}
+	}
+	switch {
+	case live > policy.MaxPolicies:
+		return fmt.Errorf("put: %d policies in all, at most %d are allowed: %w", live, policy.MaxPolicies, ErrExhausted)
+	case records > maxPolicyRecords:
+		return fmt.Errorf("put: %d policies, including the deleted ones whose windows have not ended; at most %d are allowed: %w",
+			records, maxPolicyRecords, ErrExhausted)
+	}
+	return nil
+}

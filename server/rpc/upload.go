@@ -1,0 +1,93 @@
+package rpc
+
+import (
+	"errors"
+	"io"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/rpclimit"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+// uploadService serves tkcoord.v1.Upload. gRPC has one limit for the messages of all methods, and raising
+// it would let callers without a role make a node buffer large messages.
+type uploadService struct {
+	tkcoordv1.UnimplementedUploadServer
+	server *Server
+	// active holds a token for the upload in progress of each role. Further ones wait, which bounds their
+	// memory, and a reader cannot keep an operator waiting.
+	active map[access.Role]chan struct{}
+}
+
+func newUploadService(s *Server) uploadService {
+	u := uploadService{server: s, active: make(map[access.Role]chan struct{})}
+	for _, role := range anyRole {
+		u.active[role] = make(chan struct{}, 1)
+	}
+	return u
+}
+
+type uploadStream = grpc.ClientStreamingServer[tkcoordv1.CallInChunksRequest, tkcoordv1.CallInChunksResponse]
+
+// CallInChunks receives a request in chunks and passes it to the handler of its method.
+func (u uploadService) CallInChunks(stream uploadStream) error {
+	first, err := stream.Recv()
+	if err != nil && !errors.Is(err, io.EOF) {
+		return err
+	}
+	if !wire.CarriesPolicies(first.GetMethod()) {
+		return status.Errorf(codes.InvalidArgument, "method: got %.80q, want a method whose request has policies", first.GetMethod())
+	}
+	ctx, confined, err := u.server.authorize(stream.Context(), first.Method)
+	if err != nil {
+		return err
+	}
+	if err := wire.CheckUploadSize(int(first.Size)); err != nil {
+		return err
+	}
+	active := u.active[CallerOf(ctx).Role]
+	select {
+	case active <- struct{}{}:
+		defer func() { <-active }()
+	case <-ctx.Done():
+		return status.FromContextError(ctx.Err()).Err()
+	}
+	encoded, err := receiveChunks(stream, first)
+	if err != nil {
+		return err
+	}
+	res, err := u.server.unary[first.Method](ctx, confined, rpclimit.Encoded(encoded))
+	if err != nil {
+		return err
+	}
+	data, err := proto.Marshal(res.(proto.Message))
+	if err != nil {
+		return status.Errorf(codes.Internal, "encode the response: %v", err)
+	}
+	return stream.SendAndClose(&tkcoordv1.CallInChunksResponse{Data: data})
+}
+
+// receiveChunks returns the request that begins with the chunk first. It insists on the announced size,
+// because the beginning of a request can be a valid request with fewer policies.
+func receiveChunks(stream uploadStream, first *tkcoordv1.CallInChunksRequest) ([]byte, error) {
+	encoded := first.Data
+	for len(encoded) <= int(first.Size) {
+		next, err := stream.Recv()
+		if errors.Is(err, io.EOF) {
+			break
+		}
+		if err != nil {
+			return nil, err
+		}
+		encoded = append(encoded, next.Data...)
+	}
+	if len(encoded) != int(first.Size) {
+		return nil, status.Errorf(codes.InvalidArgument, "data: got %d bytes, want the announced size of %d", len(encoded), first.Size)
+	}
+	return encoded, nil
+}
