@@ -138,8 +138,8 @@ func TestIncompleteUploadChangesNothing(t *testing.T) {
 			_, err = stream.CloseAndRecv()
 			cancel()
 			res, statusErr := tkcoordv1.NewAdminClient(conn).Status(t.Context(), &tkcoordv1.StatusRequest{})
-			if status.Code(err) != tt.want || res.GetPolicyVersion() != tt.version {
-				t.Errorf("%s: got %v and version %d (%v), want %v and %d", tt.name, err, res.GetPolicyVersion(), statusErr, tt.want, tt.version)
+			if got := res.GetPolicyVersion(); status.Code(err) != tt.want || got != tt.version {
+				t.Errorf("%s: got %v and version %d (%v), want %v and %d", tt.name, err, got, statusErr, tt.want, tt.version)
 			}
 		}
 	})

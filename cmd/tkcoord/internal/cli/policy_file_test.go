@@ -55,10 +55,10 @@ func TestReadPolicyFiles(t *testing.T) {
 		"mixed/1.yaml": limiterFile("one"), "mixed/2.yaml.bak": "", "mixed/sub/3.yaml": limiterFile("three"),
 		"mount/..2026_01_01/a.yaml": limiterFile("old"), "mount/..2026_01_02/a.yaml": limiterFile("new"),
 		"mount/..data": "-> ..2026_01_02", "mount/a.yaml": "-> ..data/a.yaml",
-		"mount/..2026_01_02/team/b.yaml": limiterFile("nested"), "mount/team": "-> ..data/team", "mount/removed.yaml": "-> ..data/removed.yaml",
-		"mount/..2026_01_02/c.yaml": limiterFile("unlinked"),
-		"mixed/1.yaml~":             limiterFile("one"), "mixed/sub/loop": "-> ..", "mixed/.git/4.yaml": limiterFile("hidden"), "empty/sub/.keep": "",
-		"empty/.keep": "", "dangling/a.yaml": "-> nowhere",
+		"mount/..2026_01_02/team/b.yaml": limiterFile("nested"), "mount/team": "-> ..data/team",
+		"mount/..2026_01_02/c.yaml": limiterFile("unlinked"), "mount/removed.yaml": "-> ..data/removed.yaml",
+		"mixed/1.yaml~": limiterFile("one"), "mixed/sub/loop": "-> ..", "mixed/.git/4.yaml": limiterFile("hidden"),
+		"empty/sub/.keep": "", "empty/.keep": "", "dangling/a.yaml": "-> nowhere",
 	})
 	for _, tt := range []struct {
 		name, paths string
