@@ -57,15 +57,15 @@ func (c *client) Close() error {
 	return errors.Join(errs...)
 }
 
-// timePerPolicyChange is how much time a call gets for each policy that it changes. It is about ten times
+// timePerPolicy is how much time a call gets for each policy in its plan. It is about ten times
 // what an idle cluster needs.
-const timePerPolicyChange = 2 * time.Millisecond
+const timePerPolicy = 2 * time.Millisecond
 
-// allowTimeFor raises the default timeout to what a request with so many changes of policies may need. It
+// allowTimeFor raises the default timeout to what a request for a plan of so many policies may need. It
 // must not be called concurrently with an RPC.
-func (c *client) allowTimeFor(changes int) {
+func (c *client) allowTimeFor(policies int) {
 	if c.timeout == defaultOptions().timeout {
-		c.timeout += (time.Duration(changes) * timePerPolicyChange).Truncate(time.Second)
+		c.timeout += (time.Duration(policies) * timePerPolicy).Truncate(time.Second)
 	}
 }
 

@@ -138,17 +138,18 @@ func newPlan(ctx context.Context, c *client, changes func(current []policy.Polic
 	if err != nil {
 		return nil, err
 	}
-	return current.newPlan(changes(current.all)), nil
+	return current.newPlan(ctx, c, changes(current.all))
 }
 
-// newPlan returns a plan that makes the changes to s, the cluster's current policies.
-func (s policySet) newPlan(changes []policy.Change) *plan {
+// newPlan returns a plan that makes the changes to s, the cluster's current policies. Every plan is made here.
+func (s policySet) newPlan(ctx context.Context, c *client, changes []policy.Change) (*plan, error) {
+	c.allowTimeFor(len(changes))
 	p := &plan{Version: s.Version, Changes: append([]policy.Change{}, changes...)}
 	p.inRegion, p.current = s.InRegion, make(map[string]*tkcoordv1.PolicyStatus, len(s.Policies))
 	for _, status := range s.Policies {
 		p.current[status.Policy.GetName()] = status
 	}
-	return p
+	return p, nil
 }
 
 // hasChanges reports whether applying the plan would change anything.

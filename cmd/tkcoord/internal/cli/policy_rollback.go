@@ -92,7 +92,10 @@ func (a *cli) planRollback(ctx context.Context, c *client, version uint64, flags
 		slices.DeleteFunc(slices.Clone(current.all), func(p policy.Policy) bool { return isRestored(p.Name) }),
 		slices.DeleteFunc(slices.Clone(old.all), func(p policy.Policy) bool { return !isRestored(p.Name) || wasInherited[p.Name] }),
 	)
-	p := current.newPlan(policy.Plan(current.all, wanted, true))
+	p, err := current.newPlan(ctx, c, policy.Plan(current.all, wanted, true))
+	if err != nil {
+		return nil, err
+	}
 	p.RollbackTo, p.Local = &version, flags.local || p.inRegion && old.declaresLocal(p.Changes)
 	return p, p.checkRegions(ctx, c, nil)
 }
