@@ -23,6 +23,9 @@ type Machine struct {
 	// keyedTables are the tables whose records count against Settings.MaxBudgets.
 	keyedTables []sized
 
+	// sweepsOnDemand is true for a machine from NewUnreplicated.
+	sweepsOnDemand bool
+
 	// The next two fields are derived from state.
 
 	// names maps each ID that a policy owns (see policyState.ids) to the policy's name.
@@ -50,7 +53,8 @@ type Machine struct {
 	// newKeys is roughly the number of the entry's attempts to create a per-key record, whether or
 	// not they succeeded. The sweep does more work when it is high.
 	newKeys int
-	// sweepEffort is EntriesPerSweep if the entry has a Sweep command, and otherwise 1.
+	// sweepEffort is EntriesPerSweep if the entry has a Sweep command, and otherwise 1, or 0 if
+	// sweepsOnDemand is true.
 	sweepEffort int
 	// keyBuf is the buffer that Machine.tableKey returns.
 	keyBuf  []byte
@@ -129,6 +133,15 @@ func New() *Machine {
 	return m
 }
 
+// NewUnreplicated is like New, for a machine that is no replica and gets one request in each entry, as in a
+// replay of recorded traffic. The sweep after each entry would take most of its time, so it sweeps only
+// in proportion to new keys, and after a Sweep command.
+func NewUnreplicated() *Machine {
+	m := New()
+	m.sweepsOnDemand = true
+	return m
+}
+
 // listKeyedTables recomputes m.keyedTables. Call it whenever a table has been opened.
 func (m *Machine) listKeyedTables() {
 	m.keyedTables = nil
@@ -172,6 +185,9 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	}
 	m.index, m.format, m.term, m.wantResults, m.newKeys = index, h.format, h.term, results, 0
 	m.sweepEffort = 1
+	if m.sweepsOnDemand {
+		m.sweepEffort = 0
+	}
 	// Reuse the previous entry's inner reader, to avoid an allocation.
 	r.inner = m.commands.inner
 	m.outcome, m.commands = Outcome{Index: index, Routine: h.count > 0}, r
