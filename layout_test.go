@@ -63,8 +63,9 @@ var mayImport = map[string]string{
 	"server": domain +
 		" access federation fsm transport server/admission server/envoy server/httpapi server/monitor server/rpc " +
 		"server/tier internal/handshake internal/pki",
+	"replay":            domain + " edge/clientip fsm server/envoy/descriptor",
 	"server/servertest": domain + " api edge fsm server transport internal/memnet",
-	"cmd": domain + " access api edge federation fsm server transport internal/ca internal/faulthook " +
+	"cmd": domain + " access api edge federation fsm replay server transport internal/ca internal/faulthook " +
 		"internal/pki internal/ports internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
