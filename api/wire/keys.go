@@ -45,7 +45,7 @@ var keyFields = map[string]fsm.KeyFields{
 // readKeyChange stores all fields of w but its key in c.
 func readKeyChange(w *tkcoordv1.KeyChange, c *fsm.KeyChange) (err error) {
 	c.BlockFor, c.ExpiresIn = clock.Millis(w.GetBlockForMs()), clock.Millis(w.GetExpiresInMs())
-	c.Record, err = keyRecordFromProto(w.GetRecord())
+	c.Record, err = KeyRecordFromProto(w.GetRecord())
 	if err != nil {
 		return err
 	}
@@ -100,8 +100,8 @@ func fieldError(field string, value any, want string) error {
 	return &fsm.FieldError{Field: field, Value: fmt.Sprint(value), Want: want}
 }
 
-// keyRecordFromProto converts w, which may be nil.
-func keyRecordFromProto(w *tkcoordv1.KeyRecord) (r fsm.KeyRecord, _ error) {
+// KeyRecordFromProto converts w, which may be nil.
+func KeyRecordFromProto(w *tkcoordv1.KeyRecord) (r fsm.KeyRecord, _ error) {
 	if w == nil {
 		return r, nil
 	}

@@ -13,6 +13,8 @@ const (
 	exitFailed = 1 // one line on stderr gives the reason
 	exitUsage  = 2 // the command line is invalid, and nothing was done
 	exitNo     = 3 // the result is negative, such as a denial; stderr is empty
+	// exitOverBound means that a replay has changed more decisions than a flag allows.
+	exitOverBound = 4
 )
 
 // errNo makes a command exit with exitNo. The command has already written its result to stdout.

@@ -36,6 +36,7 @@ func registerStrict(f *pflag.FlagSet, name string, strict *bool) {
 
 func newPolicyPlanCommand(a *cli) *cobra.Command {
 	var flags planFlags
+	var replay replayFlags
 	var detailed bool
 	cmd := &cobra.Command{
 		Use:   "plan -f FILE",
@@ -50,13 +51,25 @@ Keys in the file that are unknown or have no effect cause warnings. In files of
 version 2, or with --strict, they are errors, and the file is rejected.
 
 With --detailed-exitcode, the exit code is 3 if the plan has changes and 0 if it
-has none. Without that flag, it is 0 in both cases.`,
+has none. Without that flag, it is 0 in both cases.
+
+` + replayHelp,
 		Example: `  tkcoord policy plan -f limits.yaml
   tkcoord policy plan -f limits.yaml -f policies.d
-  tkcoord policy plan -f limits.yaml --prune --detailed-exitcode`,
+  tkcoord policy plan -f limits.yaml --prune --detailed-exitcode
+  tkcoord policy plan -f limits.yaml --replay access.log --replay-policy api
+  tkcoord policy plan -f new.yaml --against old.yaml --replay decisions.jsonl \
+    --max-newly-denied 0.5%`,
 		Args:              refuseFileArgs,
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if len(replay.given()) > 0 {
+				p, err := a.planWithReplay(cmd, flags, &replay)
+				if err == nil && detailed && p.hasChanges() {
+					return errNo
+				}
+				return err
+			}
 			c, err := a.connect(cmd)
 			if err != nil {
 				return err
@@ -76,6 +89,7 @@ has none. Without that flag, it is 0 in both cases.`,
 		},
 	}
 	flags.register(cmd)
+	replay.register(cmd)
 	cmd.Flags().BoolVar(&detailed, "detailed-exitcode", false, "exit with 3 if something would change")
 	return cmd
 }
@@ -100,7 +114,10 @@ type plan struct {
 	Local bool `json:"local,omitempty"`
 	// RollbackTo is the version that the plan restores, or nil if the plan is not a rollback.
 	RollbackTo *uint64 `json:"rollback_to,omitempty"`
+	// Replay is set only with --replay.
+	Replay *replayResult `json:"replay,omitempty"`
 
+	against  []string                           // the files that stand for the cluster, if there are any
 	inRegion bool                               // the cluster is a region, or is about to join a parent
 	current  map[string]*tkcoordv1.PolicyStatus // the policies in force, by name
 
@@ -190,7 +207,11 @@ func (p *plan) write(w io.Writer) error {
 	if kept > 0 {
 		text += fmt.Sprintf(", %d of them not in the file (--prune deletes them)", kept)
 	}
-	_, err = io.WriteString(w, wrapText("", fmt.Sprintf("policies at version %d: %s", p.Version, text)))
+	base := fmt.Sprintf("at version %d", p.Version)
+	if len(p.against) > 0 {
+		base = "in " + strings.Join(p.against, ", ")
+	}
+	_, err = io.WriteString(w, wrapText("", fmt.Sprintf("policies %s: %s", base, text)))
 	if err != nil {
 		return fmt.Errorf("write the plan: %w", err)
 	}

@@ -1,0 +1,194 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/replay"
+	"github.com/tkcoord/tkcoord/replay/trafficlog"
+)
+
+// A replayResult is the report of a replay with the CLI's conclusions. Its JSON form is stable.
+type replayResult struct {
+	*replay.Report
+	// KeyRecords is the number of key records that were read from the cluster.
+	KeyRecords int `json:"key_records"`
+	// Notes says in sentences how the replay differs from the real traffic. The wording may change.
+	Notes []string `json:"notes"`
+	// Exceeded names the flags whose bounds are exceeded.
+	Exceeded []string `json:"exceeded"`
+}
+
+// planWithReplay runs tkcoord policy plan if --replay or --against is given. It returns the plan that
+// it has shown.
+func (a *cli) planWithReplay(cmd *cobra.Command, flags planFlags, f *replayFlags) (*plan, error) {
+	mapping, err := f.validate(cmd, flags.files)
+	if err != nil {
+		return nil, err
+	}
+	logs, err := openLogs(cmd.Context(), f.logs, a.stdin)
+	if err != nil {
+		return nil, err
+	}
+	defer logs.close()
+	p, records, err := a.planForReplay(cmd, flags, f)
+	if err != nil {
+		return nil, err
+	}
+	if len(f.logs) == 0 {
+		return p, a.showPlan(p)
+	}
+	if err := checkMappedPolicies(mapping, p.Changes); err != nil {
+		return nil, err
+	}
+	cfg := replay.Config{Changes: p.Changes, Records: records, TopKeys: f.top}
+	sorter := trafficlog.NewSorter(logs.readers(mapping), trafficlog.SortOptions{BufferSize: trafficlog.DefaultBufferSize, Spread: f.spread})
+	stopProgress := logs.showProgress(a.stderr)
+	report, err := runInterruptible(cmd.Context(), func() (*replay.Report, error) { return replay.Run(cmd.Context(), cfg, sorter) })
+	stopProgress()
+	if cmd.Context().Err() != nil {
+		return nil, errInterrupted
+	}
+	if err != nil {
+		return nil, err
+	}
+	p.Replay = newReplayResult(report, cfg, f)
+	return p, a.showReplay(p, f)
+}
+
+// planForReplay compares the files with --against or with the cluster. From a cluster it also reads the
+// key records.
+func (a *cli) planForReplay(cmd *cobra.Command, flags planFlags, f *replayFlags) (*plan, map[string][]fsm.KeyChange, error) {
+	if len(f.against) > 0 {
+		p, err := a.planAgainstFiles(cmd.Context(), flags, f.against)
+		return p, nil, err
+	}
+	s := &keySession{cli: a, cmd: cmd}
+	var err error
+	if cmd.Flags().Changed("pseudonym-secret-file") {
+		s.secret, err = readPseudonymSecret(f.secretFile)
+		if err != nil {
+			return nil, nil, err
+		}
+	}
+	s.client, err = a.connect(cmd)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer s.client.Close()
+	p, err := a.plan(cmd.Context(), s.client, flags)
+	if err != nil {
+		return nil, nil, err
+	}
+	records := make(map[string][]fsm.KeyChange)
+	for i := range p.Changes {
+		if c := &p.Changes[i]; c.Kind != policy.Add && c.Old.Serves(policy.Stack) {
+			s.policy = c.Name
+			records[c.Name], err = s.readRecords()
+			if err != nil {
+				return nil, nil, hint(fmt.Errorf("read the key records of %q: %w", c.Name, err), "--against FILE replays without key records")
+			}
+		}
+	}
+	return p, records, nil
+}
+
+// planAgainstFiles returns the plan that turns the policies in the files old into those of flags.
+func (a *cli) planAgainstFiles(ctx context.Context, flags planFlags, old []string) (*plan, error) {
+	if len(flags.files) == 0 {
+		return nil, usagef("--file is missing: name a policy file, a directory, or - for stdin")
+	}
+	wanted, err := a.readPolicies(ctx, flags.files, flags.strict)
+	if err != nil {
+		return nil, err
+	}
+	current, err := a.readPolicies(ctx, old, false)
+	if err != nil {
+		return nil, fmt.Errorf("--against: %w", err)
+	}
+	return &plan{Changes: append([]policy.Change{}, policy.Plan(current, wanted, flags.prune)...), against: old}, nil
+}
+
+// readRecords returns the changes that recreate the key records of s.policy. With a secret, they are
+// for the pseudonyms of the keys.
+func (s *keySession) readRecords() (records []fsm.KeyChange, _ error) {
+	err := s.eachPage(&tkcoordv1.ListKeysRequest{Policy: s.policy, OmitUsage: true}, 0, func(page []*tkcoordv1.KeyStatus) error {
+		for _, status := range page {
+			record, err := wire.KeyRecordFromProto(status.Record)
+			if err != nil {
+				return err
+			}
+			record.Note = "" // It affects no decision.
+			records = append(records, fsm.KeyChange{Key: s.storedKey(status.Key), Fields: fsm.AllKeyFields, Record: record})
+		}
+		return nil
+	})
+	return records, err
+}
+
+// checkMappedPolicies returns an error if a flag names a policy or a domain under which no request can be
+// replayed, so that a typo is reported before the logs are read.
+func checkMappedPolicies(m *trafficlog.Mapping, changes []policy.Change) error {
+	find := func(name string) int {
+		return slices.IndexFunc(changes, func(c policy.Change) bool { return c.Name == name })
+	}
+	if m.Domain != "" && find(policy.DomainName(m.Domain)) < 0 {
+		return fmt.Errorf("--replay-domain: neither the old nor the new policies have the domain %q", m.Domain)
+	}
+	for _, charge := range m.Charges {
+		i := find(charge.Policy)
+		if i < 0 {
+			return fmt.Errorf("--replay-policy: neither the old nor the new policies have %q", charge.Policy)
+		}
+		p := &changes[i].Old
+		if changes[i].Kind == policy.Add {
+			p = &changes[i].New
+		}
+		if !p.Serves(policy.Stack) {
+			return fmt.Errorf("--replay-policy: %q cannot be replayed, because it is not a rate limit, a quota or a token budget", p.Name)
+		}
+	}
+	return nil
+}
+
+// showReplay prints a plan with its replay, and returns the error that the command must end with.
+func (a *cli) showReplay(p *plan, f *replayFlags) error {
+	r := p.Replay
+	for _, line := range r.Malformed {
+		fmt.Fprintln(a.stderr, "warning: "+oneLine(line.Error()))
+	}
+	if err := a.showPlan(p); err != nil {
+		return err
+	}
+	if a.opts.output != formatJSON {
+		if err := r.write(a.stdout); err != nil {
+			return err
+		}
+	}
+	if len(r.Exceeded) > 0 {
+		var texts []string
+		for _, b := range f.exceededBounds(r.Report) {
+			texts = append(texts, fmt.Sprintf("%s of %d requests are %s, and --%s is %s", formatShare(b.count, r.Requests), r.Requests,
+				b.subject, b.flag, b.bound))
+		}
+		return exitError{exitOverBound, errors.New(strings.Join(texts, "; "))}
+	}
+	total, hasBound := r.Requests+r.Gaps(), f.maxDenied.isSet() || f.maxAllowed.isSet()
+	switch {
+	case r.Requests == 0:
+		return errors.New("no request could be replayed, so the replay says nothing about the change")
+	case (hasBound || f.maxSkippedGiven) && f.maxSkipped.isExceeded(r.Gaps(), total):
+		return fmt.Errorf("the replay is inconclusive: %s of %d requests were skipped, and --max-skipped is %s",
+			formatShare(r.Gaps(), total), total, &f.maxSkipped)
+	}
+	return nil
+}

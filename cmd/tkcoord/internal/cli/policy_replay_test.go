@@ -1,0 +1,109 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+func hourlyLimit(n int) string {
+	return fmt.Sprintf("version: 2\nlimiters:\n  api: {strategy: fixedWindow, limit: %d, period: 1h}\n", n)
+}
+
+// accessLines returns n lines of nginx's log for a user.
+func accessLines(n int, user string) string {
+	return strings.Repeat(`192.0.2.1 - `+user+` [01/Jan/2026:12:00:00 +0000] "GET / HTTP/1.1" 200 5 "-" "curl"`+"\n", n)
+}
+
+func TestReplayWithoutCluster(t *testing.T) {
+	old, wanted := fileOf(t, "old.yaml", hourlyLimit(5)), fileOf(t, "new.yaml", hourlyLimit(3))
+	base := []string{"policy", "plan", "-f", wanted, "--against", old, "--addr", refusing(t)}
+	replay := func(log string, args ...string) result {
+		return tkcoordStdin(t, strings.NewReader(log), append(append(base, "--replay", "-", "--replay-policy", "api"), args...)...)
+	}
+	log := accessLines(6, `\x1B[2J\xE2\x80\xAE`+strings.Repeat("x", 60)) + accessLines(2, "bob")
+
+	r := replay(log+"junk\n"+accessLines(1, "-"), "--replay-key", "user")
+	r.wants(t, exitDone, `warning: stdin:9: the line is neither JSON nor .*\n`)
+	_, report, _ := strings.Cut(r.stdout, "\nreplayed ")
+	for _, want := range []string{
+		"8 requests from 2026-01-01T12:00:00Z", "newly denied:  2 (25.00%)", "1 -> 3", `api     \x1b[2J\u202exxx`, "empty counts",
+		"not replayed: 1 request on malformed lines", "not replayed: 1 request without the field of the key", "spread evenly",
+	} {
+		if !strings.Contains(report, want) {
+			t.Errorf("the report lacks %q:\n%s", want, r.stdout)
+		}
+	}
+	for line := range strings.Lines(report) {
+		if len(line) > terminalWidth+1 {
+			t.Errorf("this line is too long: %s", line)
+		}
+	}
+
+	const prefix = `tkcoord: policy plan: `
+	for _, c := range []struct {
+		log, args string
+		code      int
+		stderr    string
+	}{
+		{log, "--max-newly-denied 2 --max-newly-allowed 0", exitDone, ""},
+		{log, "--max-newly-denied 25% --detailed-exitcode", exitNo, ""},
+		{log, "--max-newly-denied 24.9% --detailed-exitcode", exitOverBound, prefix + `2 \(25.00%\) of 8 requests are newly denied, .*\n`},
+		{log, "--max-newly-denied 1", exitOverBound, prefix + `.* and --max-newly-denied is 1\n`},
+		{log, "--max-newly-denied 101%", exitUsage, prefix + `invalid argument .*\n`},
+		{"", "--max-newly-denied 0", exitFailed, prefix + `no request could be replayed.*\n`},
+		{log + "junk", "--max-newly-denied 9", exitFailed, `warning: .*\n` + prefix + `the replay is inconclusive: .*\n`},
+		{log + "junk", "--max-newly-denied 9 --max-skipped 1", exitDone, `warning: .*\n`},
+		{log, "--replay-policy apu", exitFailed, prefix + `--replay-policy: neither the old nor the new policies have "apu"\n`},
+		{log, "--replay-key {user", exitUsage, prefix + `--replay-key: .*\n`},
+		{accessLines(1, "a"), "--replay-key usr", exitFailed, `warning: stdin:1: an access log has no field "usr", .*\n.*no request.*\n`},
+	} {
+		t.Run(c.args, func(t *testing.T) { replay(c.log, strings.Fields(c.args)...).wants(t, c.code, c.stderr) })
+	}
+	tkcoord(t, append(base, "--max-newly-denied", "0")...).wants(t, exitUsage, prefix+`--max-newly-denied needs --replay .*\n`)
+
+	t.Run("interrupted", func(t *testing.T) {
+		ctx, stop := context.WithCancel(t.Context())
+		never, end := io.Pipe()
+		defer end.Close()
+		var stdout, stderr strings.Builder
+		stdin := readerFunc(func(p []byte) (int, error) { stop(); return never.Read(p) })
+		code := run(ctx, append(base, "--replay", "-"), stdin, &stdout, &stderr)
+		result{code, stdout.String(), stderr.String()}.wants(t, exitFailed, prefix+`interrupted\n`)
+	})
+}
+
+// A key keeps its override from the cluster, also if the log has only its pseudonym.
+func TestReplayWithKeyRecords(t *testing.T) {
+	c := startReal(t, 1, hourlyLimit(5))
+	c.on("key", "set", "api", "vip", "--limit", "100").wants(t, exitDone, "")
+	wanted, secret := fileOf(t, "new.yaml", hourlyLimit(3)), fileOf(t, "secret", "s3cret\n")
+	for vip, args := range map[string][]string{"vip": nil, edge.Pseudonym([]byte("s3cret"), "vip"): {"--pseudonym-secret-file", secret}} {
+		log := fileOf(t, "access.log", accessLines(4, vip)+accessLines(4, "bob"))
+		r := c.on(append([]string{
+			"policy", "plan", "-f", wanted, "--replay", log, "--replay-policy", "api", "--replay-key", "user", "-o", "json",
+		}, args...)...)
+		r.wants(t, exitDone, "")
+		var got plan
+		r.json(t, &got)
+		if p := got.Replay; len(got.Changes) != 1 || p.KeyRecords != 1 || p.NewlyDenied != 1 || p.Keys[0].Key != "bob" {
+			t.Errorf("got %s, want only bob to be denied", r.stdout)
+		}
+	}
+}
+
+func TestReplayProgress(t *testing.T) {
+	logs, err := openLogs(t.Context(), []string{fileOf(t, "a.log", "ab\n\n"), fileOf(t, "b.log", "cd\n\n")}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer logs.close()
+	logs.readers(nil)[0].Next()
+	if got, want := logs.progress(), "replaying [====================                    ] 50% of 0.0 MiB"; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
