@@ -103,7 +103,7 @@ func (t *fileParser) readTopLevel(n *node) File {
 	prefix := t.readDefaults(m.find("defaults"))
 	for _, block := range []string{"capture", "replay"} {
 		if e := m.find(block); e != nil {
-			t.warnings.add(t.file, e.line, config.to(block), "has no effect here")
+			t.warnings.add(t.file, e.line, config.to(block), "has no effect here: see tkcoord policy plan --replay")
 		}
 	}
 	limiters := m.find("limiters")

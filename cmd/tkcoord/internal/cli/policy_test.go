@@ -72,7 +72,7 @@ func TestPolicyPlan(t *testing.T) {
 		file := fileOf(t, "contract.yaml",
 			strings.ReplaceAll(onePolicy, "version: 2", "version: 1\ncapture: {enabled: true}")+"    brust: 5\n")
 		r := c.on("policy", "plan", "-f", file)
-		r.wants(t, exitDone, `warning: /.*/contract.yaml:2: config.capture: has no effect here\n`+
+		r.wants(t, exitDone, `warning: /.*/contract.yaml:2: config.capture: has no effect here: see tkcoord policy plan --replay\n`+
 			`warning: /.*/contract.yaml:8: config.limiters\[api\].brust: got an unknown key: did you mean burst\?\n`)
 		c.on("policy", "plan", "-f", file, "--strict").wants(t, exitFailed,
 			`/.*/contract.yaml:8: config.limiters\[api\].brust: got an unknown key: did you mean burst\?\ntkcoord: policy `+
