@@ -93,6 +93,7 @@ func (m section) readRule(descriptor string) Rule {
 		}
 	}
 	if e := m.find("deny"); e != nil {
+		m.checkUnit(e)
 		decimal, unit, _ := splitDuration(e.node.value)
 		if ms, ok := exactMillis(decimal, unit); ok {
 			r.Deny = ms

@@ -13,6 +13,7 @@ func (m section) readBlockFor(p *Policy) escrow.Millis {
 	if e == nil {
 		return 0
 	}
+	m.checkUnit(e)
 	decimal, unit, _ := splitDuration(e.node.value)
 	ms, ok := exactMillis(decimal, unit)
 	switch {

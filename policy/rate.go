@@ -197,6 +197,7 @@ func (m section) wholePeriod(others ...string) escrow.Millis {
 func (m section) periodField(others []string) (e *field, ms float64, ok bool) {
 	e = m.find("period")
 	if e != nil {
+		m.checkUnit(e)
 		ms, ok = duration(&e.node)
 		if !ok {
 			m.reject(e.node.line, m.at.to("period"), "cannot parse %v (use e.g. \"30s\", \"1m\", \"1h\", or a number of ms)", &e.node)

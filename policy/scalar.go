@@ -80,7 +80,7 @@ func formatPeriod(ms float64) string {
 	if ms == math.Floor(ms) && ms > 0 && ms <= float64(escrow.MaxCredits) {
 		return formatDuration(escrow.Millis(ms))
 	}
-	return formatNumber(ms)
+	return strconv.FormatFloat(ms, 'f', -1, 64) + "ms"
 }
 
 // formatNumber returns the shortest decimal that parses to x.
