@@ -33,6 +33,7 @@ type engines struct {
 	history      historyEngine
 	regions      regionEngine
 	bounds       boundEngine
+	retention    retentionEngine
 }
 
 // newEngines returns the engines of m. Their tables are nil until anyTable.open creates them.
@@ -54,6 +55,7 @@ func newEngines(m *Machine) engines {
 		history:      newHistoryEngine(m),
 		regions:      newRegionEngine(m),
 		bounds:       newBoundEngine(m),
+		retention:    newRetentionEngine(m),
 	}
 }
 
@@ -62,7 +64,7 @@ var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
 	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
-	&historyTable,
+	&retainedPolicyTable, &retainedKeyTable, &historyTable,
 }
 
 // commandList lists all commands.

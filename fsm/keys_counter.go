@@ -72,3 +72,16 @@ func keysWithID[V any](t *cow.Table[V], id uint32) iter.Seq[string] {
 		}
 	}
 }
+
+// keyLists holds keys by the policy-owned ID with which their table keys begin.
+type keyLists map[uint32][]string
+
+// collectKeys appends the keys of a table, without their IDs, to the lists that into already has.
+func collectKeys[V any](t *cow.Table[V], into keyLists) {
+	for key := range t.All() {
+		id := binary.BigEndian.Uint32([]byte(key[:4]))
+		if list, wanted := into[id]; wanted {
+			into[id] = append(list, key[4:])
+		}
+	}
+}

@@ -141,7 +141,7 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 		return key, &storedKeyRecord{KeyRecord: r.keyRecord(), sketchedUntil: r.millis(), policy: id}
 	},
 	validate: func(m *Machine, key string, r *storedKeyRecord) error {
-		if p := m.owner(r.policy); p == nil || p.id != r.policy || p.deleted || r.KeyRecord == (KeyRecord{}) {
+		if p := m.owner(r.policy); p == nil || p.id != r.policy || r.KeyRecord == (KeyRecord{}) {
 			return fmt.Errorf("key record %q is empty, or its policy %d does not exist", key[4:], r.policy)
 		}
 		return r.validate()
@@ -212,10 +212,17 @@ func (e *keyEngine) store(p *policyState, key []byte, r KeyRecord) {
 	e.count(&next, 1)
 }
 
-// applyPolicy removes the records of a policy that was deleted, no longer counts keys, or now belongs to
-// the root. It then visits all records, which is acceptable because such changes are rare.
+// applyPolicy removes the records of a policy that no longer counts keys, or now belongs to the root. It
+// also removes those of a deleted policy, unless they are retained.
 func (e *keyEngine) applyPolicy(p *policyState) {
-	if p.keyRecords == 0 || !p.deleted && p.CountsKeys() && !p.inherited {
+	if !p.CountsKeys() || p.inherited || p.deleted && !e.m.retention.keepsRecords(p) {
+		e.removeAll(p)
+	}
+}
+
+// removeAll removes the records of a policy. It visits all records, which is acceptable because that is rare.
+func (e *keyEngine) removeAll(p *policyState) {
+	if p.keyRecords == 0 {
 		return
 	}
 	for shard := range budgetShards {

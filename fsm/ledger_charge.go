@@ -140,7 +140,7 @@ func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Cr
 // addToSketch counts n more credits of a key that overflows in the window of its supply, and returns
 // the key's page.
 func (e *ledgerEngine) addToSketch(p *policyState, key []byte, from *supply, n escrow.Credits) *sketchPage {
-	return e.m.sketches.record(p, p.sketchID(), key, strategy.WindowSummary(int64(from.sketched+n), int64(from.End)))
+	return e.m.sketches.record(p, p.sketchID(), key, strategy.WindowSummary(int64(from.prior+n), int64(from.End)))
 }
 
 // consume executes one part of a Consume for a policy that uses ledgers. The remaining credits pay
@@ -177,7 +177,7 @@ func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit esc
 		balance.Net = b.adjustments().Capacity(limit) - from.withheld - b.Outstanding() - b.debt()
 		balance.Leased = b.Unspent()
 	} else {
-		balance.Net -= from.sketched
+		balance.Net += from.toppedUp - from.prior
 	}
 	d := e.decideByBalance(balance.Net, cost, limit, from.End)
 	d.Remaining = int64(max(0, balance.Net+balance.Leased))
@@ -196,7 +196,7 @@ func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit esc
 
 // consumeOverflow is like consume for a key that overflows. limit is the limit of this part.
 func (e *ledgerEngine) consumeOverflow(p *policyState, key []byte, from *supply, cost, limit escrow.Credits) (strategy.Decision, Balance) {
-	net := limit - from.withheld - from.sketched - cost
+	net := limit - from.withheld - from.prior - cost
 	d := e.decideByBalance(net, cost, limit, from.End)
 	if sketched := e.m.overflow(p, &d); sketched && cost > 0 {
 		e.addToSketch(p, key, from, cost)

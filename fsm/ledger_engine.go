@@ -50,8 +50,8 @@ type budget struct {
 // corrections are what changes the capacity of a budget's window, apart from the key's limit.
 type corrections struct {
 	// debt is the cost that Consume commands charged in this window after the credits ran out, at
-	// most escrow.MaxCredits. It also includes the sketch's estimate of the key when the record was
-	// created. It lowers the capacity, so returned credits pay it off first.
+	// most escrow.MaxCredits. It also includes supply.prior of the time when the window was
+	// opened. It lowers the capacity, so returned credits pay it off first.
 	debt escrow.Credits
 	// Adjustments are the top-ups, resets and refunds in this window. They are zero under a token budget or
 	// a Fair policy, whose engines keep the key's count.
@@ -95,8 +95,9 @@ var budgetTable = tableSpec[budget]{
 	charge: func(m *Machine, b *budget) charge {
 		return charge{boundLeases, bound.Owner(m.names[b.policy]), b.Holders()}
 	},
-	expiresAt: func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
-	onRemove:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
+	expiresAt:    func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
+	onRemove:     func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
+	beforeRemove: func(m *Machine) func(string, *budget) { return m.retention.ledgerCloser() },
 	onClockStep: func(b *budget, before, now clock.Millis) {
 		// A debt may stand for Fleet leases that a sketch has counted.
 		if (b.HasLeased() || b.debt() > 0) && !mutant.Active(mutant.NoStretch) {
@@ -146,9 +147,10 @@ type supply struct {
 	withheld escrow.Credits
 	// limitEnd is when the limit in the key's record expires, or 0.
 	limitEnd clock.Millis
-	// sketched is the sketch's estimate of the credits that a key without a budget has used in the
-	// window. It is already subtracted from capacity.
-	sketched escrow.Credits
+	// prior is what the key has used in a window for which its ledger is not open yet: the sketch's estimate,
+	// or a retained count. It is already subtracted from capacity, to which toppedUp, the retained top-ups, is
+	// already added.
+	prior, toppedUp escrow.Credits
 	// live is true if the key's ledger is already open for this window.
 	live bool
 	// draining is true if the window must grant no more leases: it was revoked, it is a stale
@@ -169,14 +171,15 @@ func (e *ledgerEngine) supplyOf(p *policyState, k *locatedKey, b *budget, now cl
 	if b == nil && !s.onHold {
 		s.subtractEstimate(e.m.estimateOf(p, k, now))
 	}
+	e.carryRetained(&s, p, k.key, b, now)
 	return s
 }
 
 // subtractEstimate lowers the capacity of a key without a budget by the sketch's estimate. If the
 // estimate includes Fleet leases of a window that ends later, the supply's window lasts as long.
 func (s *supply) subtractEstimate(usage strategy.Summary) {
-	s.sketched = escrow.Credits(usage.Units())
-	s.capacity, s.End = max(0, s.capacity-s.sketched), max(s.End, clock.Millis(usage.Expires()))
+	s.prior = escrow.Credits(usage.Units())
+	s.capacity, s.End = max(0, s.capacity-s.prior), max(s.End, clock.Millis(usage.Expires()))
 }
 
 // set overwrites s with the window and the capacity of a key at now, like ledgerEngine.supplyOf but
@@ -252,13 +255,15 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 	if b == nil {
 		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {
+		e.m.retention.closeLedger(p, key[4:], b)
 		p.Counters.remove(&b.Ledger)
 		e.m.bounds.addLeases(p.Name, -b.Holders())
 		b.Ledger = b.Next(s.Window, s.capacity)
 	}
-	b.setCorrections(corrections{debt: s.sketched})
+	b.setCorrections(corrections{s.prior, escrow.Adjustments{ToppedUp: s.toppedUp}})
 	b.maxLeaseTTL = uint32(p.maxLeaseTTL(e.m.settings))
 	p.Counters.add(&b.Ledger)
+	e.m.retention.openLedger(p, key[4:], b)
 	return b
 }
 

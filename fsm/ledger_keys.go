@@ -23,7 +23,8 @@ func (b *budget) spent() escrow.Credits {
 func (e *ledgerEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
 	b := e.budgets.Get(newTableKey(p.id, k.key))
 	from := e.supplyOf(p, k, b, now)
-	u := KeyUsage{Limit: from.limit, Used: from.sketched, Withheld: from.withheld, Remaining: from.remaining(b), ResetAt: from.End}
+	u := KeyUsage{Limit: from.limit, Used: from.prior, Withheld: from.withheld, Remaining: from.remaining(b), ResetAt: from.End}
+	u.ToppedUp = from.toppedUp
 	if from.live {
 		u.Used, u.Leased, u.Adjustments = b.adjustments().Counted(b.spent()), b.Unspent(), b.adjustments()
 	}
@@ -74,7 +75,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 	if from.onHold {
 		return 0, nil, p.holdError()
 	}
-	adjustments, spent := escrow.Adjustments{}, from.sketched
+	adjustments, spent := escrow.Adjustments{ToppedUp: from.toppedUp}, from.prior
 	if from.live {
 		// Reserved credits are not forgiven, because their settlement may give them back.
 		adjustments, spent = b.adjustments(), b.spent()-e.m.reservations.reservedUnits(p, k.key, e.m.now)

@@ -163,7 +163,9 @@ func (e *tableSpec[V]) loadEncoded(m *Machine, encoded []byte) error {
 			return r.err
 		}
 	}
-	e.rebuild(m)
+	if e.rebuild != nil {
+		e.rebuild(m)
+	}
 	return nil
 }
 

@@ -47,7 +47,7 @@ var penaltyTable = tableSpec[penalty]{
 		return key, &penalty{id, r.millis(), r.millis()}
 	},
 	validate: func(m *Machine, key string, x *penalty) error {
-		if p := m.owner(x.policy); p == nil || p.id != x.policy || p.deleted || p.BlockFor == 0 || x.retryAt < x.until {
+		if p := m.owner(x.policy); p == nil || p.id != x.policy || p.BlockFor == 0 || x.retryAt < x.until {
 			return fmt.Errorf("penalty %q is %+v, and needs a policy that blocks keys and a retry time after the block", key[4:], *x)
 		}
 		return nil
@@ -147,9 +147,20 @@ func (e *penaltyEngine) liftBlock(p *policyState, key []byte) bool {
 	return blocked
 }
 
-// applyPolicy removes the penalties of a policy that was deleted, or that no longer blocks keys.
+// count returns the number of penalties of a policy.
+func (e *penaltyEngine) count(p *policyState) int { return e.counts[p.id] }
+
+// applyPolicy removes the penalties of a policy that no longer blocks keys. It also removes those of a
+// deleted policy, unless they are retained.
 func (e *penaltyEngine) applyPolicy(p *policyState) {
-	for shard := 0; (p.deleted || p.BlockFor == 0) && e.counts[p.id] > 0 && shard < budgetShards; shard++ {
+	if p.BlockFor == 0 || p.deleted && !e.m.retention.keepsRecords(p) {
+		e.removeAll(p)
+	}
+}
+
+// removeAll removes the penalties of a policy.
+func (e *penaltyEngine) removeAll(p *policyState) {
+	for shard := 0; e.counts[p.id] > 0 && shard < budgetShards; shard++ {
 		e.table.DeleteIf(shard, func(x *penalty) bool { return x.policy == p.id }, e.uncount)
 	}
 }

@@ -69,7 +69,8 @@ var policiesCommand = allowAudited(newCommandSpec(KindPolicies, (*reader).polici
 // new windows start once those have ended. A deleted policy refuses all new requests immediately,
 // and its current windows are revoked too. Its record stays until those windows have ended, so that
 // a new policy with the same name cannot grant the outstanding credits again. The engines handle
-// all other changes; see applyPolicyToEngines.
+// all other changes; see applyPolicyToEngines. Counts that a change restarts are retained for an undo;
+// see retentionEngine.
 func (m *Machine) applyPolicies(c Policies) Result {
 	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}
@@ -88,6 +89,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	c = withWindows(m, c)
 	changed, before := len(m.outcome.ChangedPolicies), m.history.beforeChange(c)
+	retained := m.retention.retain(c, inherited)
 	revoked := make(map[uint32]bool)
 	for i := range c.Put {
 		if old := m.policies.Get([]byte(c.Put[i].Name)); old != nil && revokesWindows(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
@@ -109,6 +111,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
 	}
 	m.ledgers.revokeWindows(revoked)
+	m.retention.restore(retained)
 	if len(m.outcome.ChangedPolicies) > changed {
 		m.history.addVersion(1, before, inherited)
 	}

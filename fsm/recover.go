@@ -201,6 +201,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 		}
 	}
 	m.regions.applyRecovery()
+	m.retention.applyRecovery()
 	m.policies.EditAll(m.resetAfterRecovery)
 	m.ledgers.recoverFrom(&old.ledgers, before)
 	m.tokens.recoverFrom(&old.tokens)

@@ -491,8 +491,8 @@ func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 	bucket := strategy.Params{Name: strategy.TokenBucket, Capacity: 1, RefillPerSec: 1}
 	cells, window, meter := rated("p", gcra), fixed("p", 3, 1e9), fixed("p", 3, 1e9)
 	meter.Strategy, meter.Kind, meter.Meter = "", policy.Meter, policy.TokenBudget
-	less := meter
-	less.Limit = 2
+	less, longer := meter, meter
+	less.Limit, longer.Cadence.Period = 2, 2e9
 	put := func(p policy.Policy) Policies { return Policies{Put: []policy.Policy{p}} }
 	gone := Policies{Delete: []string{"p"}}
 	for _, tc := range []struct {
@@ -502,13 +502,13 @@ func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 		kept    bool
 	}{
 		{"other parameters", cells, []Policies{put(rated("p", slower))}, true},
-		{"deleted and made again", cells, []Policies{gone, put(cells)}, false},
-		{"another strategy and back", cells, []Policies{put(rated("p", bucket)), put(cells)}, false},
-		{"windows and back", cells, []Policies{put(window), put(cells)}, false},
-		{"a meter and back", cells, []Policies{put(meter), put(cells)}, false},
+		{"deleted and made with windows", cells, []Policies{gone, put(window)}, false},
+		{"deleted and made again", cells, []Policies{gone, put(cells)}, true},
+		{"another strategy and back", cells, []Policies{put(rated("p", bucket)), put(cells)}, true},
+		{"a meter and then windows", cells, []Policies{put(meter), put(window)}, false},
 		{"a meter with another budget", meter, []Policies{put(less)}, true},
-		{"a meter deleted and made again", meter, []Policies{gone, put(meter)}, false},
-		{"a strategy and a meter again", meter, []Policies{put(cells), put(meter)}, false},
+		{"a meter deleted and made again", meter, []Policies{gone, put(less)}, true},
+		{"a strategy and another meter", meter, []Policies{put(cells), put(longer)}, false},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			j := newJournal(t, DefaultSettings(), tc.first)

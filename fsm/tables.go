@@ -35,7 +35,9 @@ const (
 	recordReservation = 31
 	recordPenalty     = 28
 
-	recordPolicyVersion = 42
+	recordRetainedPolicy = 40
+	recordRetainedKey    = 41
+	recordPolicyVersion  = 42
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the
@@ -156,6 +158,9 @@ type tableSpec[V any] struct {
 	// through this spec, for example because their engine removes them itself.
 	expiresAt func(*Machine, *V) clock.Millis
 	onRemove  func(*Machine, *V)
+	// beforeRemove returns a function that the sweep calls with each expired record of a shard and its key, in
+	// any order, before it removes them. The field and its result may be nil.
+	beforeRemove func(*Machine) func(key string, v *V)
 	// isExpired replaces expiresAt for records whose expiry is not a time on the cluster clock. It
 	// needs onRemove too.
 	isExpired func(*Machine, *V) bool
@@ -237,12 +242,23 @@ func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int
 	case e.isExpired != nil:
 		visited = t.DeleteIf(shard, func(v *V) bool { return e.isExpired(m, v) }, func(v *V) { e.onRemove(m, v) })
 	default:
+		e.announceRemovals(m, shard)
 		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, func(v *V) { e.onRemove(m, v) })
 	}
 	if e.rarelyExpires {
 		visited = 0
 	}
 	return visited, t.NextShard(shard+1, end)
+}
+
+// announceRemovals implements beforeRemove for one shard.
+func (e *tableSpec[V]) announceRemovals(m *Machine, shard int) {
+	if e.beforeRemove == nil {
+		return
+	}
+	if f := e.beforeRemove(m); f != nil {
+		e.of(&m.state).EachExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, f)
+	}
 }
 
 func (e *tableSpec[V]) nextSweep(s *state) clock.Millis {
