@@ -18,7 +18,7 @@ const (
 	noteLease  = "busy keys can be leased: edges that cannot reach the cluster keep spending their leased credits for up to "
 	noteRecall = "the lower limit applies immediately, including to the current windows: edges return their excess credits, " +
 		"and unreachable edges stop within "
-	noteRevoke        = "the current windows end as soon as none of their credits are leased, at the latest after "
+	noteRevoke        = "every key restarts with no usage as soon as none of its credits are leased, at the latest after "
 	noteStrategy      = "the strategy's name changes, but its windows and behavior stay the same"
 	noteReset         = "every key is reset: earlier usage no longer counts, so up to one additional limit may be admitted"
 	noteCounts        = "the new parameters apply immediately, and usage so far still counts"
@@ -51,7 +51,7 @@ const (
 		"and requests that name it are refused"
 	noteNoPattern  = "keys that match a removed pattern (%s) fall back to a shorter pattern or the policy's limit"
 	noteNewWindow  = "applies immediately, and every key starts with no usage in it"
-	noteNoWindow   = "no longer applies: its counts and the records of its keys are deleted"
+	noteNoWindow   = "no longer applies"
 	noteBlockFor   = "keys that exceed their limit from now on are blocked for the new time; current blocks keep their end"
 	noteMaxExcess  = "applies to all later settlements, including those of open reservations"
 	noteNoBlockFor = "keys that are blocked for exceeding their limit are unblocked immediately"
@@ -174,9 +174,6 @@ func effectsOfDeleting(p Policy) []string {
 	notes := []string{noteDelete}
 	if isLeasable(&p) {
 		notes[0] += ", for " + maxLeaseTTLText(&p) + " at most"
-	}
-	if p.CountsKeys() {
-		notes = append(notes, noteDeleteRecords)
 	}
 	return notes
 }

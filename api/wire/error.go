@@ -34,6 +34,7 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrSession, Code: codes.Aborted, Reason: reason.SessionEnded},
 	{Err: fsm.ErrExhausted, Code: codes.ResourceExhausted, Reason: reason.Exhausted},
 	{Err: fsm.ErrVersion, Code: codes.FailedPrecondition, Reason: reason.PolicyVersion},
+	{Err: fsm.ErrForgetsUsage, Code: codes.FailedPrecondition, Reason: reason.ForgetsUsage},
 	{Err: fsm.ErrOtherRequest, Code: codes.InvalidArgument, Reason: reason.IdempotencyKeyReused},
 	{Err: fsm.ErrBatchReused, Code: codes.Aborted, Reason: reason.BatchReused},
 	{Err: fsm.ErrUnknownPolicy, Code: codes.NotFound, Reason: reason.UnknownPolicy},

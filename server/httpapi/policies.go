@@ -44,6 +44,8 @@ type PolicyPlan struct {
 	Version  uint64         `json:"version" doc:"The version of the policies after the request."`
 	Changes  []PolicyChange `json:"changes"`
 	Warnings []string       `json:"warnings,omitempty" doc:"The keys of a version 1 file that have no effect."`
+	// UsageEffects is set only in a dry run.
+	UsageEffects []UsageEffect `json:"usage_effects,omitempty" doc:"In a dry run, the usage and key records that are forgotten or restored."`
 }
 
 // A PolicyChange is the change to one policy.
@@ -59,6 +61,7 @@ type PlanOptions struct {
 	DryRun        bool   `query:"dry_run" doc:"Only list the changes."`
 	ExpectVersion int64  `query:"expect_version" minimum:"1" doc:"Fail with 409 unless the policies are at this version."`
 	Message       string `query:"message" maxLength:"512" doc:"Explains the change in the history and the audit log."`
+	ForgetUsage   bool   `query:"forget_usage" doc:"Accept that the change forgets usage or key records, instead of failing with 409."`
 }
 
 type listPoliciesInput struct {
@@ -242,10 +245,10 @@ func (o *PlanOptions) apply(ctx context.Context, version uint64, changes []polic
 	plan := PolicyPlan{Version: version, Changes: convertAll(changes, func(c policy.Change) PolicyChange {
 		return PolicyChange{Kind: string(c.Kind), Name: c.Name, Fields: c.Fields, Notes: c.Notes}
 	})}
-	if o.DryRun || len(changes) == 0 {
+	if len(changes) == 0 {
 		return &response[PolicyPlan]{plan}, nil
 	}
-	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: version, Local: local, Message: o.Message}
+	req := &tkcoordv1.ApplyPoliciesRequest{ExpectVersion: version, Local: local, Message: o.Message, ForgetUsage: o.ForgetUsage}
 	for i := range changes {
 		if c := &changes[i]; c.Kind == policy.Delete {
 			req.Delete = append(req.Delete, c.Name)
@@ -255,6 +258,9 @@ func (o *PlanOptions) apply(ctx context.Context, version uint64, changes []polic
 	}
 	ctx, cancel := context.WithTimeout(ctx, adminTimeout)
 	defer cancel()
+	if o.DryRun {
+		return plan.withUsageEffects(ctx, req)
+	}
 	res, err := call[tkcoordv1.ApplyPoliciesResponse](ctx, tkcoordv1.Admin_ApplyPolicies_FullMethodName, req)
 	if err != nil {
 		return nil, err

@@ -28,7 +28,9 @@ type Admin struct {
 	forwarder *Forwarder
 	// saving is a semaphore that lets SaveSnapshot stream one snapshot at a time.
 	saving chan struct{}
-	audit  *Auditor
+	// planning is a semaphore that lets planUsage scan one view at a time.
+	planning chan struct{}
+	audit    *Auditor
 	// drain is closed when the node begins to shut down.
 	drain <-chan struct{}
 	log   *slog.Logger
@@ -206,6 +208,11 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 	if err != nil {
 		a.audit.Record(ctx, policyChangeOf(req), err)
 		return nil, err
+	}
+	if !req.ForgetUsage {
+		if err := a.checkKeepsUsage(ctx, cmd, policyChangeOf(req)); err != nil {
+			return nil, err
+		}
 	}
 	applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: a.audit.newNote(ctx, policyChangeOf(req))})
 	if err == nil && applied.Err != nil {

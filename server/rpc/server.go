@@ -181,7 +181,8 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
 		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,
-		waiters: s.pools.waiters, log: cfg.Log,
+		planning: make(chan struct{}, 1),
+		waiters:  s.pools.waiters, log: cfg.Log,
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
 	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin, scans: make(chan struct{}, maxScans)})

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"crypto/x509"
 	"encoding/pem"
 	"errors"
@@ -20,6 +21,7 @@ import (
 type revokeFlags struct {
 	list                         string
 	names, serials, fingerprints []string
+	yes                          bool
 }
 
 func newCertRevokeCommand(a *cli, f *certFlags) *cobra.Command {
@@ -29,7 +31,8 @@ func newCertRevokeCommand(a *cli, f *certFlags) *cobra.Command {
 		Short: "Add certificates to the deny list",
 		Long: `Add certificates to the deny list: the ones in the given files, or those with a
 serial number, a SHA-256 fingerprint or a name. A name also revokes all future
-certificates with that name. To undo a revocation, delete its line.
+certificates with that name. To undo a revocation, delete its line. The command
+asks for confirmation unless --yes is given.
 
 The list is the file ` + pki.DenyListFile + ` in --dir. Copy it to every node, into the
 directory of the node's --tls-ca file. Within two seconds the node refuses the
@@ -42,7 +45,7 @@ numbers that are in use, and which nodes have read the list.`,
 			if err := f.resolve(a, cmd); err != nil {
 				return err
 			}
-			return a.revoke(r, f.dir, files)
+			return a.revoke(cmd.Context(), r, f.dir, files)
 		},
 	}
 	flags := cmd.Flags()
@@ -50,6 +53,7 @@ numbers that are in use, and which nodes have read the list.`,
 	flags.StringArrayVar(&r.fingerprints, "fingerprint", nil, "SHA-256 `fingerprint` of a certificate or an authority; may be repeated")
 	flags.StringArrayVar(&r.names, "name", nil, "common `name`, DNS name, URI or email address; may be repeated")
 	flags.StringVar(&r.list, "deny-list", "", "`file` to add to, if it is not "+pki.DenyListFile+" in --dir")
+	registerYes(cmd, &r.yes)
 	return cmd
 }
 
@@ -61,7 +65,7 @@ type revocation struct {
 	Matches []string `json:"matches"`
 }
 
-func (a *cli) revoke(r *revokeFlags, dir string, files []string) error {
+func (a *cli) revoke(ctx context.Context, r *revokeFlags, dir string, files []string) error {
 	entries, err := r.entries(files)
 	if err != nil {
 		return err
@@ -100,6 +104,9 @@ func (a *cli) revoke(r *revokeFlags, dir string, files []string) error {
 			listed, lines = append(listed, e), lines+fmt.Sprintf("%s  # %s\n", e, comment)
 		}
 		report = append(report, x)
+	}
+	if err := a.confirm(ctx, r.yes || strings.TrimSpace(lines) == "", "%sAdd this to %s?", lines, path); err != nil {
+		return err
 	}
 	if err := appendFile(path, lines); err != nil {
 		return err

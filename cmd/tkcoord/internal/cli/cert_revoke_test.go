@@ -15,7 +15,7 @@ func TestCertRevoke(t *testing.T) {
 	dir := t.TempDir()
 	list, ann := filepath.Join(dir, pki.DenyListFile), filepath.Join(dir, "client-ann.pem")
 	revoke := func(args ...string) result {
-		return tkcoord(t, append([]string{"cert", "revoke", "--dir", dir}, args...)...)
+		return tkcoord(t, append([]string{"cert", "revoke", "--yes", "--dir", dir}, args...)...)
 	}
 	revoke("--name", "ann").wants(t, exitFailed, `.*no node would read a deny list in .*\n`)
 	tkcoord(t, "cert", "ca", "--dir", dir).wants(t, exitDone, "")
@@ -70,7 +70,7 @@ func TestRevokedNodeLeavesTheCluster(t *testing.T) {
 		t.Errorf("got %+v, want three nodes and the command's own certificate", before)
 	}
 
-	tkcoord(t, "cert", "revoke", "--dir", c.dir, "--name", revoked.name+".e2e.tkcoord").wants(t, exitDone, "")
+	tkcoord(t, "cert", "revoke", "--yes", "--dir", c.dir, "--name", revoked.name+".e2e.tkcoord").wants(t, exitDone, "")
 	within(t, "another node leads", func() bool {
 		var r struct {
 			Leader struct {

@@ -99,6 +99,18 @@ func (n *testNode) ApplyPolicies(_ context.Context, req *tkcoordv1.ApplyPolicies
 	return &tkcoordv1.ApplyPoliciesResponse{Version: res.Version}, nil
 }
 
+func (n *testNode) PlanPolicies(_ context.Context, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
+	put, err := wire.PoliciesFromProto("put", req.Put)
+	if err != nil {
+		return nil, fakecluster.Status(err)
+	}
+	n.cluster.mu.Lock()
+	defer n.cluster.mu.Unlock()
+	view := n.cluster.fake.Machine().Freeze()
+	defer view.Release()
+	return wire.PlanPoliciesResponse(view.PlanPolicies(fsm.Policies{Put: put, Delete: req.Delete})), nil
+}
+
 func (n *testNode) TransferLeadership(
 	_ context.Context, req *tkcoordv1.TransferLeadershipRequest,
 ) (*tkcoordv1.TransferLeadershipResponse, error) {

@@ -86,14 +86,16 @@ func raiseAdvice(res *tkcoordv1.GetClusterVersionResponse) string {
 
 func newClusterVersionRaiseCommand(a *cli) *cobra.Command {
 	var to uint32
+	var yes bool
 	cmd := &cobra.Command{
 		Use:   "raise",
 		Short: "Raise the cluster version after every voter is upgraded",
 		Long: `Raise the cluster version to the newest log format that every voter can read, or
 to the version given with --to. This cannot be undone. Afterwards, nodes that
-cannot read that format can no longer be members of the cluster.`,
+cannot read that format can no longer be members of the cluster. The command
+asks for confirmation unless --yes is given.`,
 		Example: `  tkcoord cluster-version raise
-  tkcoord cluster-version raise --to 3`,
+  tkcoord cluster-version raise --to 3 --yes`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -102,6 +104,9 @@ cannot read that format can no longer be members of the cluster.`,
 				return err
 			}
 			defer c.Close()
+			if err := a.confirm(cmd.Context(), yes, "Raise the cluster version? This cannot be undone."); err != nil {
+				return err
+			}
 			res, err := callCluster(cmd.Context(), c, retrySafe,
 				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RaiseClusterVersionResponse, error) {
 					return tkcoordv1.NewAdminClient(conn).RaiseClusterVersion(ctx, &tkcoordv1.RaiseClusterVersionRequest{To: to})
@@ -118,5 +123,6 @@ cannot read that format can no longer be members of the cluster.`,
 		},
 	}
 	cmd.Flags().Uint32Var(&to, "to", 0, "cluster `version` to raise to; 0 means the newest that every voter supports")
+	registerYes(cmd, &yes)
 	return cmd
 }

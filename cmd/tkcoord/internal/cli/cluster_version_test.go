@@ -9,10 +9,10 @@ func TestClusterVersion(t *testing.T) {
 	c := startCluster(t, 2)
 	c.golden(c.on("cluster-version"), "cluster-version")
 	c.golden(c.on("cluster-version", "-o", "json"), "cluster-version.json")
-	if r := c.on("cluster-version", "raise"); r.stdout != "cluster version 3\n" {
+	if r := c.on("cluster-version", "raise", "--yes"); r.stdout != "cluster version 3\n" {
 		t.Errorf("raise: %q, %q", r.stdout, r.stderr)
 	}
-	c.on("cluster-version", "raise", "--to", "4").wants(t, exitFailed,
+	c.on("cluster-version", "raise", "--yes", "--to", "4").wants(t, exitFailed,
 		`tkcoord: cluster-version raise: .*the cluster version was not raised: n1 reads log formats up to 3: upgrade it\n`)
 }
 

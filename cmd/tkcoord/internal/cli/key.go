@@ -152,16 +152,22 @@ The command charges nothing. Its exit code is 0 for a denied key too; use
 
 func newKeyResetCommand(a *cli) *cobra.Command {
 	var plan string
+	var yes bool
 	cmd := &cobra.Command{
 		Use:   "reset POLICY KEY",
 		Short: "Give a key its whole limit again",
 		Long: `Give back everything that a key has used, so that it has its whole limit again.
-The key keeps its record, including a block: 'tkcoord key unblock' lifts that.`,
-		Example: `  tkcoord key reset api ann`,
+The key keeps its record, including a block: 'tkcoord key unblock' lifts that.
+The command asks for confirmation unless --yes is given.`,
+		Example: `  tkcoord key reset api ann --yes`,
 		Args:    wantArgs(2, 2, "POLICY and KEY"),
 	}
 	addPlanFlag(cmd, &plan)
+	registerYes(cmd, &yes)
 	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
+		if err := a.confirm(cmd.Context(), yes, "Forget the usage of key %q under policy %q?", args[0], s.policy); err != nil {
+			return err
+		}
 		req := &tkcoordv1.ResetKeyRequest{Policy: s.policy, Key: s.storedKey(args[0]), Plan: plan, IdempotencyKey: rand.Text(), Audit: true}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.ResetKey)
 		if err != nil {

@@ -122,7 +122,8 @@ func TestKeyImportAndExport(t *testing.T) {
 	}
 
 	// With the secret, the audit log gets the pseudonym that the application uses, and never the key.
-	on("", "key", "reset", "reports", "ann@example.com", "--pseudonym-secret-file", fileOf(t, "secret", "s3cret\n")).wants(t, exitDone, "")
+	on("", "key", "reset", "--yes", "reports", "ann@example.com",
+		"--pseudonym-secret-file", fileOf(t, "secret", "s3cret\n")).wants(t, exitDone, "")
 	audit := on("", "audit", "--action", "key reset").stdout
 	if !strings.Contains(audit, edge.Pseudonym([]byte("s3cret"), "ann@example.com")) || strings.Contains(audit, "ann@") {
 		t.Errorf("the audit log has:\n%s", audit)

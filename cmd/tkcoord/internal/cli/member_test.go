@@ -35,7 +35,7 @@ func TestMemberRemove(t *testing.T) {
 	}{
 		{"unknown", "y\n", "n9", exitFailed, `tkcoord: member remove: node "n9": no such member\n`},
 		{"not confirmed", "no\n", "n3", exitFailed,
-			prompt + `tkcoord: member remove: not confirmed: nothing was changed \(--yes skips the confirmation\)\n`},
+			prompt + `tkcoord: member remove: not confirmed: nothing was changed\n`},
 		{"nobody there", "", "n3", exitFailed, prompt + `\ntkcoord: member remove: not confirmed: .*\n`},
 		{"no vote", "y\n", "n4", exitDone, `n4 is not a voter. Remove it\? \[y/N\] `},
 		{"confirmed", "y\n", "n3", exitDone, prompt},
@@ -44,7 +44,7 @@ func TestMemberRemove(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			args := append(strings.Fields("member remove --addr "+addr), strings.Fields(tt.args)...)
-			r := tkcoordStdin(t, strings.NewReader(tt.stdin), args...)
+			r := tkcoordStdin(t, terminal{strings.NewReader(tt.stdin)}, args...)
 			r.wants(t, tt.code, tt.stderr)
 			if node := strings.Fields(tt.args)[0]; tt.code == exitDone && r.stdout != "removed "+node+"\n" {
 				t.Errorf("got %q", r.stdout)
@@ -65,7 +65,7 @@ func TestMemberAmbiguous(t *testing.T) {
 	}
 	c.golden(c.on("member", "list"), "member-list-twice")
 	remove := func(name string) result {
-		return tkcoordStdin(t, strings.NewReader("y\n"), "member", "remove", "--addr", c.nodes[0].addr, name)
+		return tkcoordStdin(t, terminal{strings.NewReader("y\n")}, "member", "remove", "--addr", c.nodes[0].addr, name)
 	}
 	remove("n3").wants(t, exitFailed,
 		`tkcoord: member remove: several servers are named "n3": n3/3 \(voter\), n3/0 \(replaced\) \(name one of them by its id\)\n`)

@@ -21,10 +21,10 @@ func newPolicyApplyCommand(a *cli) *cobra.Command {
 		Short: "Apply the policies of a file to a cluster",
 		Long: `Apply the policies of a file to a cluster, in one atomic change.
 
-The plan is shown first. On a terminal, the command asks for confirmation unless
---yes is given. If the cluster's policies change after the plan was made,
-nothing is applied. Policies that are not in the file are kept unless --prune is
-given.
+` + consentHelp + `
+
+If the cluster's policies change after the plan was made, nothing is applied.
+Policies that are not in the file are kept unless --prune is given.
 
 ` + severalFilesHelp + `
 
@@ -75,6 +75,9 @@ func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, consent consent
 		if err := p.write(a.stderr); err != nil {
 			return err
 		}
+	}
+	if err := p.checkConsent(); err != nil {
+		return err
 	}
 	if needsConfirmation {
 		if err := a.confirm(ctx, consent.yes, "Apply this?"); err != nil {

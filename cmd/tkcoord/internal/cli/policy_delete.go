@@ -17,10 +17,9 @@ func newPolicyDeleteCommand(a *cli) *cobra.Command {
 		Short: "Delete policies",
 		Long: `Delete the named policies in one atomic change.
 
-The plan is shown first. On a terminal, the command asks for confirmation unless
---yes is given.`,
+` + consentHelp,
 		Example: `  tkcoord policy delete api
-  tkcoord policy delete api uploads --yes`,
+  tkcoord policy delete api uploads --yes --forget-usage`,
 		Args:              wantArgs(1, -1, "NAME..."),
 		ValidArgsFunction: a.completePolicies(0),
 		RunE: func(cmd *cobra.Command, names []string) error {

@@ -105,7 +105,7 @@ func TestPolicyApplySeveralFiles(t *testing.T) {
 	c := startCluster(t, 1).withPolicies(limiterFile("a", "old"))
 	chdirToTree(t, map[string]string{"a.yaml": limiterFile("a", "b"), "dir/c.yaml": limiterFile("c"), "bad.yaml": limiterFile("c")})
 	c.on("policy", "apply", "-f", "a.yaml", "-f", "dir", "-f", "bad.yaml").wants(t, exitFailed, `bad.yaml:3: .*\n.*\n`)
-	c.on("policy", "apply", "-f", "a.yaml", "-f", "dir", "--prune").wants(t, exitDone, "")
+	c.on("policy", "apply", "-f", "a.yaml", "-f", "dir", "--prune", "--yes").wants(t, exitDone, "")
 	c.on("policy", "plan", "-f", "a.yaml", "-f", "dir", "--prune", "--detailed-exitcode").wants(t, exitDone, "")
 	got := parse(t, c.on("policy", "get").stdout)
 	if version := c.fake.Machine().PolicyVersion(); version != 2 || !slices.Equal(got, parse(t, limiterFile("a", "b", "c"))) {

@@ -116,6 +116,8 @@ type plan struct {
 	RollbackTo *uint64 `json:"rollback_to,omitempty"`
 	// Replay is set only with --replay.
 	Replay *replayResult `json:"replay,omitempty"`
+	// UsageEffects says what the policies would forget or regain.
+	UsageEffects []usageEffect `json:"usage_effects,omitempty"`
 
 	against  []string                           // the files that stand for the cluster, if there are any
 	inRegion bool                               // the cluster is a region, or is about to join a parent
@@ -166,7 +168,7 @@ func (s policySet) newPlan(ctx context.Context, c *client, changes []policy.Chan
 	for _, status := range s.Policies {
 		p.current[status.Policy.GetName()] = status
 	}
-	return p, nil
+	return p, p.addUsageEffects(ctx, c)
 }
 
 // hasChanges reports whether applying the plan would change anything.
@@ -211,7 +213,7 @@ func (p *plan) write(w io.Writer) error {
 	if len(p.against) > 0 {
 		base = "in " + strings.Join(p.against, ", ")
 	}
-	_, err = io.WriteString(w, wrapText("", fmt.Sprintf("policies %s: %s", base, text)))
+	_, err = io.WriteString(w, wrapText("", fmt.Sprintf("policies %s: %s", base, text))+p.forgetWarning())
 	if err != nil {
 		return fmt.Errorf("write the plan: %w", err)
 	}

@@ -123,7 +123,7 @@ func TestPolicyApply(t *testing.T) {
 		}
 	})
 	t.Run("from stdin, without a terminal", func(t *testing.T) {
-		r := tkcoordStdin(t, strings.NewReader(onePolicy), "policy", "apply", "-f", "-", "--prune", "-o", "json", "--addr", addr)
+		r := tkcoordStdin(t, strings.NewReader(onePolicy), "policy", "apply", "-f", "-", "--prune", "--yes", "-o", "json", "--addr", addr)
 		r.wants(t, exitDone, "")
 		c.golden(r, "policy-apply.json")
 	})
@@ -219,7 +219,7 @@ func TestPolicyDelete(t *testing.T) {
 	c := startCluster(t, 1).withPolicies(twoPolicies)
 	c.on("policy", "delete", "api", "nope", "none").wants(t, exitFailed,
 		`tkcoord: policy delete: no policy is named "nope" or "none" \(.*\)\n`)
-	r := c.on("policy", "delete", "exports")
+	r := c.on("policy", "delete", "exports", "--yes")
 	r.wants(t, exitDone, "")
 	c.golden(r, "policy-delete")
 	if r := c.on("policy", "get"); strings.Contains(r.stdout, "exports") || !strings.Contains(r.stdout, "api") {

@@ -65,7 +65,7 @@ func TestSnapshotFile(t *testing.T) {
 	if _, err := os.Stat(data); !os.IsNotExist(err) {
 		t.Errorf("after a refusal: %v, want no directory", err)
 	}
-	tkcoord(t, append(restore, "--force")...).wants(t, exitFailed, `(?s).*\[y/N\] \n.*not confirmed: nothing was changed.*\n`)
+	tkcoord(t, append(restore, "--force")...).wants(t, exitFailed, `(?s).*not confirmed: nothing was changed.*add --yes.*\n`)
 	r = tkcoord(t, append(restore, "--force", "--yes")...)
 	r.wants(t, exitDone, "")
 	if !strings.Contains(r.stdout, "SERVES AGAIN") || !strings.Contains(r.stdout, "Start node b now") {

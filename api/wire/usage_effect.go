@@ -1,0 +1,20 @@
+package wire
+
+import (
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// PlanPoliciesResponse converts the results of fsm.View.PlanPolicies.
+func PlanPoliciesResponse(version uint64, effects []fsm.UsageEffect) *tkcoordv1.PlanPoliciesResponse {
+	res := &tkcoordv1.PlanPoliciesResponse{Version: version}
+	for _, e := range effects {
+		res.Effects = append(res.Effects, &tkcoordv1.UsageEffect{
+			Policy: e.Policy, Window: e.Window, Keys: int64(e.Keys), Units: int64(e.Units), KeyRecords: int64(e.KeyRecords),
+			Sketch: e.Sketch, NeedsConsent: e.NeedsConsent,
+			UsageKeptUntilMs: int64(e.UsageKeptUntil), RecordsKeptUntilMs: int64(e.RecordsKeptUntil),
+			RestoresUsage: e.RestoresUsage, RestoredKeyRecords: int64(e.RestoredKeyRecords),
+		})
+	}
+	return res
+}

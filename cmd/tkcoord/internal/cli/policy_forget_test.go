@@ -1,0 +1,71 @@
+package cli
+
+import (
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// wantOutput checks stdout against a regular expression, regardless of where its lines wrap.
+func (r result) wantOutput(t *testing.T, pattern string) {
+	t.Helper()
+	if got := strings.Join(strings.Fields(r.stdout), " "); !regexp.MustCompile(pattern).MatchString(got) {
+		t.Errorf("got %s\nwant %s", r.stdout, pattern)
+	}
+}
+
+// The windows last years, so that none ends during the test.
+func TestForgetUsageAndUndo(t *testing.T) {
+	t.Parallel()
+	const right = "api: {strategy: fixedWindow, limit: 10, period: 3650d}"
+	const mistaken = "api: {strategy: fixedWindow, limit: 10, period: 3600d}"
+	c := startReal(t, 1, "version: 2\nlimiters: {"+right+"}")
+	c.on("check", "api", "ann", "--cost", "7").wants(t, exitDone, "")
+	c.on("check", "api", "bob").wants(t, exitDone, "")
+	c.on("key", "block", "api", "mallory").wants(t, exitDone, "")
+	wantKept := func() {
+		t.Helper()
+		c.on("check", "api", "ann", "--cost", "4").wants(t, exitNo, "")
+		c.on("check", "api", "mallory").wants(t, exitNo, "")
+	}
+
+	r := c.applyText(t, mistaken, "--yes")
+	r.wants(t, exitFailed, `.*nothing was applied: the change forgets the usage of 2 keys \(8 units\) \(add --forget-usage .*\n`)
+	r.wantOutput(t, `forgets the usage of 2 keys \(8 units\); this can be undone until 2\d+-.* applying it needs --forget-usage$`)
+	c.applyText(t, mistaken, "--forget-usage").wants(t, exitFailed, `(?s).*there is no terminal to ask on: add --yes.*`)
+	wantKept()
+	c.applyText(t, mistaken, "--forget-usage", "--yes").wants(t, exitDone, "")
+	c.on("check", "api", "bob", "--cost", "2").wants(t, exitDone, "")
+	r = c.applyText(t, right)
+	r.wants(t, exitDone, "")
+	r.wantOutput(t, `undoes an earlier change`)
+	wantKept()
+
+	r = c.on("policy", "delete", "api", "--yes", "-o", "json")
+	r.wants(t, exitFailed, `.*forgets the usage of 2 keys \(10 units\) and 1 key record .*\n`)
+	c.on("policy", "delete", "api", "--yes", "--forget-usage", "-o", "json").wantOutput(t, `"keys": 2, "units": 10, "key_records": 1,`)
+	c.applyText(t, right).wantOutput(t, `restores 1 key record of the deleted policy .* applied`)
+	wantKept()
+	c.applyText(t, strings.Replace(right, "10", "11", 1)).wants(t, exitDone, "")
+}
+
+// An answer on the standard input of a script is not a confirmation.
+func TestDestructiveCommandsNeedYes(t *testing.T) {
+	c := startCluster(t, 3).withPolicies(twoPolicies)
+	addr := " --addr " + c.nodes[0].addr
+	for _, args := range []string{
+		"policy delete api" + addr,
+		"policy apply --prune -f " + fileOf(t, "one.yaml", onePolicy) + addr,
+		"key reset api ann" + addr,
+		"member remove n3" + addr,
+		"cluster-version raise" + addr,
+		"cert revoke --name n3 --deny-list " + filepath.Join(t.TempDir(), "deny.txt"),
+	} {
+		tkcoordStdin(t, strings.NewReader("y\n"), strings.Fields(args)...).wants(t, exitFailed,
+			`(?s).*: not confirmed: nothing was changed \(there is no terminal to ask on: add --yes\)\n`)
+	}
+	if v := c.fake.Machine().PolicyVersion(); v != 1 {
+		t.Errorf("the policies are at version %d, want 1", v)
+	}
+}

@@ -1,0 +1,39 @@
+package httpapi
+
+import (
+	"context"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+)
+
+// A UsageEffect says what a change does to the counts and key records of one policy.
+type UsageEffect struct {
+	Policy             string `json:"policy"`
+	Window             string `json:"window,omitempty" doc:"One of the policy's further windows."`
+	Keys               int64  `json:"keys" doc:"The number of keys whose usage no longer counts."`
+	Units              int64  `json:"units" doc:"The units that those keys have used or leased."`
+	KeyRecords         int64  `json:"key_records" doc:"The number of key records and blocks that no longer apply."`
+	Sketch             bool   `json:"sketch,omitempty" doc:"True if the usage of keys beyond maxKeys is forgotten for good."`
+	NeedsConsent       bool   `json:"needs_forget_usage" doc:"True if the change needs the parameter forget_usage."`
+	UsageKeptUntil     int64  `json:"usage_kept_until_ms,omitempty" doc:"Until when an undo restores the usage, in Unix ms."`
+	RecordsKeptUntil   int64  `json:"records_kept_until_ms,omitempty" doc:"Until when an undo restores the key records, in Unix ms."`
+	RestoresUsage      bool   `json:"restores_usage,omitempty" doc:"True if the usage from before an earlier change counts again."`
+	RestoredKeyRecords int64  `json:"restored_key_records,omitempty" doc:"The number of key records that apply again."`
+}
+
+// withUsageEffects returns the response to a dry run of a change.
+func (p PolicyPlan) withUsageEffects(ctx context.Context, change *tkcoordv1.ApplyPoliciesRequest) (*response[PolicyPlan], error) {
+	req := &tkcoordv1.PlanPoliciesRequest{Put: change.Put, Delete: change.Delete}
+	res, err := call[tkcoordv1.PlanPoliciesResponse](ctx, tkcoordv1.Admin_PlanPolicies_FullMethodName, req)
+	if err != nil {
+		return nil, err
+	}
+	p.UsageEffects = convertAll(res.Effects, func(e *tkcoordv1.UsageEffect) UsageEffect {
+		return UsageEffect{
+			Policy: e.Policy, Window: e.Window, Keys: e.Keys, Units: e.Units, KeyRecords: e.KeyRecords, Sketch: e.Sketch,
+			NeedsConsent: e.NeedsConsent, UsageKeptUntil: e.UsageKeptUntilMs, RecordsKeptUntil: e.RecordsKeptUntilMs,
+			RestoresUsage: e.RestoresUsage, RestoredKeyRecords: e.RestoredKeyRecords,
+		}
+	})
+	return &response[PolicyPlan]{p}, nil
+}

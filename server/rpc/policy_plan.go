@@ -1,0 +1,63 @@
+package rpc
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// PlanPolicies reports the usage and the key records that a change of policies would forget or restore.
+func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
+	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.PlanPolicies, func() (*tkcoordv1.PlanPoliciesResponse, error) {
+		cmd, err := wire.ApplyPoliciesCommand(&tkcoordv1.ApplyPoliciesRequest{Put: req.Put, Delete: req.Delete})
+		if err != nil {
+			return nil, err
+		}
+		version, effects, err := a.planUsage(ctx, cmd)
+		if err != nil {
+			return nil, err
+		}
+		return wire.PlanPoliciesResponse(version, effects), nil
+	})
+}
+
+// planUsage computes the effects of a change from a frozen view, so that the log is applied meanwhile. It
+// fails with transport.ErrNotLeader on a follower.
+func (a *Admin) planUsage(ctx context.Context, cmd fsm.Policies) (version uint64, effects []fsm.UsageEffect, err error) {
+	if err := a.node.ReadBarrier(ctx); err != nil {
+		return 0, nil, err
+	}
+	select {
+	case a.planning <- struct{}{}:
+		defer func() { <-a.planning }()
+	case <-ctx.Done():
+		return 0, nil, ctx.Err()
+	}
+	view := a.node.CurrentView()
+	defer a.node.Replica().Release(view)
+	version, effects = view.PlanPolicies(cmd)
+	return version, effects, nil
+}
+
+// checkKeepsUsage returns an error that wraps fsm.ErrForgetsUsage if a change needs consent, and records
+// that refusal of change in the audit log.
+func (a *Admin) checkKeepsUsage(ctx context.Context, cmd fsm.Policies, change Change) error {
+	version, effects, err := a.planUsage(ctx, cmd)
+	effects = slices.DeleteFunc(effects, func(e fsm.UsageEffect) bool { return !e.NeedsConsent })
+	// The state machine refuses a change that was planned against another version, which is the better error.
+	if err != nil || len(effects) == 0 || cmd.ExpectVersion != 0 && cmd.ExpectVersion < version {
+		return err
+	}
+	e, others := effects[0], ""
+	if len(effects) > 1 {
+		others = fmt.Sprintf(", and %d more policies or windows", len(effects)-1)
+	}
+	err = fmt.Errorf("forget_usage: not set, and %w: policy %q (keys: %d, units: %d, key records: %d)%s",
+		fsm.ErrForgetsUsage, e.Policy, e.Keys, e.Units, e.KeyRecords, others)
+	a.audit.Record(ctx, change, err)
+	return err
+}

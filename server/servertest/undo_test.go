@@ -1,0 +1,64 @@
+package servertest_test
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+// A region and its edge spend 600 units of a month. The period is then mistyped and corrected, and the
+// policy is deleted and added again.
+func TestUndoInRegions(t *testing.T) {
+	const (
+		month = "version: 2\nlimiters: {api: {strategy: quota, limit: 1000, resetCadence: calendar-month}}"
+		week  = "version: 2\nlimiters: {api: {strategy: quota, limit: 1000, resetCadence: calendar-week}}"
+	)
+	synctest.Test(t, func(t *testing.T) {
+		root := servertest.NewCluster(t, month, servertest.WithNodes(3))
+		region := root.NewRegion("eu")
+		limiter := region.NewEdge().Limiter("api")
+		spend := func(n int) (allowed int) {
+			for range n {
+				if limiter.Allow(t.Context(), "ann", 10) {
+					allowed += 10
+				}
+				time.Sleep(10 * time.Millisecond)
+			}
+			return allowed
+		}
+		used := spend(60)
+
+		change := &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api"}}
+		for _, n := range root.Nodes {
+			admin := tkcoordv1.NewAdminClient(n.Conn())
+			plan, err := admin.PlanPolicies(t.Context(), &tkcoordv1.PlanPoliciesRequest{Delete: change.Delete})
+			if e := plan.GetEffects(); len(e) != 1 || e[0].Keys != 1 || e[0].Units < int64(used) || !e[0].NeedsConsent {
+				t.Fatalf("after %d units, the plan is %v, %v", used, plan, err)
+			}
+			if _, err := admin.ApplyPolicies(t.Context(), change); reason.Of(err) != reason.ForgetsUsage {
+				t.Fatalf("a deletion without forget_usage: got %v", err)
+			}
+		}
+
+		root.ApplyPolicies(week)
+		used += spend(10)
+		root.ApplyPolicies(month)
+		used += spend(10)
+		change.ForgetUsage = true
+		if _, err := tkcoordv1.NewAdminClient(root.Conn()).ApplyPolicies(t.Context(), change); err != nil {
+			t.Fatal(err)
+		}
+		root.ApplyPolicies(month)
+		used += spend(50)
+		time.Sleep(2 * time.Minute)
+		used += spend(50)
+		// Credits that were leased when the policy was deleted may be lost.
+		if used > 1000 || used < 800 {
+			t.Errorf("%d units were admitted under a limit of 1000", used)
+		}
+	})
+}
