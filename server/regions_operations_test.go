@@ -282,3 +282,21 @@ func TestRootWithAParentByMistake(t *testing.T) {
 		}
 	})
 }
+
+func TestMiddleRegionChangesItsParent(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := servertest.NewCluster(t, operatedPolicies)
+		eu, us := root.NewRegion("eu"), root.NewRegion("us")
+		paris := eu.NewRegion("paris").Nodes[0]
+		before := admitAt(t, paris, "daily", 10)
+		changeRegion(t, us, "add", "eu")
+		eu.Nodes[0].Restart(withParent(grpcAddress(us.Nodes[0])))
+		changeRegion(t, eu, "leave", "")
+		time.Sleep(10 * time.Second)
+		wantHealthy(t, eu.Nodes[0], true)
+		if left := remainingAt(t, paris, "daily"); before != 10 || left != 990 {
+			t.Errorf("the region below has admitted %d before the change and %d after it, want 10 and 990", before, left)
+		}
+	})
+}

@@ -81,6 +81,26 @@ func (c *realCluster) gauge(t *testing.T, name, label string) float64 {
 	return -1
 }
 
+func TestRegionDrainAndReplaceCommands(t *testing.T) {
+	t.Parallel() // it mostly waits
+	root := startReal(t, 1, rootPolicies)
+	eu := root.withRegions("eu")[0]
+	eu.awaitOutput(t, "# Policies of the root, which can be changed only there: api, db", "policy", "get")
+	root.on("region", "drain", "ue").wants(t, exitFailed, `(?s).*no region "ue".*`)
+	root.on("region", "drain", "eu", "--undo", "--wait", "1s").wants(t, exitUsage, `(?s).*--wait.*`)
+	root.on("region", "replace", "eu", "--yes", "--wait", "0s").wants(t, exitFailed, `(?s).*no such copy of region eu.*`)
+
+	root.awaitOutput(t, "region eu is drained", "region", "drain", "eu", "--wait", "1m")
+	root.awaitOutput(t, "eu drained", "regions")
+	eu.awaitOutput(t, "its region is drained", "status")
+	if n := eu.gauge(t, "tkcoord_node_ready", ""); n != 0 {
+		t.Errorf("tkcoord_node_ready is %v in a drained region", n)
+	}
+	eu.on("check", "api", "k").wants(t, exitDone, "")
+	root.on("region", "drain", "eu", "--undo").wants(t, exitDone, "")
+	within(t, "the region is ready", func() bool { return eu.gauge(t, "tkcoord_node_ready", "") == 1 })
+}
+
 // A cluster gets nothing until it is added, and both clusters show the command that adds it.
 func TestRegionMustBeAdded(t *testing.T) {
 	t.Parallel() // it mostly waits
@@ -95,6 +115,9 @@ func TestRegionMustBeAdded(t *testing.T) {
 	}
 	within(t, "the log names the command", func() bool { return contains(root.log.String(), "tkcoord region add eu") })
 	eu.awaitOutput(t, "has not joined its parent", "check", "api", "k")
+	if n := eu.gauge(t, "tkcoord_node_ready", ""); n != 0 {
+		t.Errorf("tkcoord_node_ready is %v before the region has joined", n)
+	}
 	if n := root.gauge(t, "tkcoord_region_applicants", ""); n != 1 {
 		t.Errorf("tkcoord_region_applicants is %v, want 1", n)
 	}
