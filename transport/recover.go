@@ -50,6 +50,14 @@ func ApplyRecovery(m *fsm.Machine, last uint64, c fsm.Recover) error {
 	return out.Results[0].Err
 }
 
+// PrepareDrill gives m, the state in a backup, a new cluster ID, so that a cluster that is restored from
+// it cannot be taken for the successor of the original cluster. Call it before ApplyRecovery.
+func PrepareDrill(m *fsm.Machine) {
+	if m.ClusterID() != "" {
+		fsm.AssignDrillID(m, newClusterID())
+	}
+}
+
 // Recover turns this node into a single-node cluster with the state in r.Machine, on which
 // ApplyRecovery must have been called. The node can then be started. After an error, the disk holds
 // either the old state or the complete new state.
