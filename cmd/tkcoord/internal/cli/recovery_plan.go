@@ -22,6 +22,8 @@ type recoveryPlan struct {
 	// machine's wall clock.
 	clockBefore, clockAfter, wall clock.Millis
 	generation                    uint64
+	// drill is true if the restored cluster gets a new cluster ID.
+	drill bool
 	// mayHaveMinimums is true if regions may hold guaranteed minimums from this cluster.
 	mayHaveMinimums bool
 	reopenings      []fsm.Reopening

@@ -53,6 +53,7 @@ data than the snapshot.`,
 	}
 	r.register(cmd.Flags())
 	cmd.Flags().StringVar(&node, "node-id", node, "`name` of the node, the same as for tkcoord serve")
+	cmd.Flags().BoolVar(&r.drill, "drill", false, "test the backup: the copy gets a new cluster ID, so that it cannot affect production")
 	registerYes(cmd, &r.yes)
 	return cmd
 }
@@ -66,6 +67,10 @@ func (a *cli) restore(ctx context.Context, path, node string, r *recoveryPlan) e
 	head, m, size, err := readSnapshot(path)
 	if err != nil {
 		return err
+	}
+	if r.drill { // The copy is another cluster, so the original may be running.
+		transport.PrepareDrill(m)
+		head.ClusterID, r.force, r.yes = m.ClusterID(), true, true
 	}
 	if err := r.apply(m, head.Index, "snapshot restore", node); err != nil {
 		return fmt.Errorf("%s: %w", path, err)
