@@ -74,7 +74,7 @@ type Admission struct {
 	// request is allowed.
 	Binding Axis
 	// Slot is the request's slot in the guard. It is the zero Slot if there is no guard, if the
-	// request is denied, or if the guard admitted the request only because of Config.Shadow.
+	// request is denied, or if the guard admitted the request only because of shadow mode.
 	Slot
 }
 
@@ -116,7 +116,7 @@ func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
 	}
 	s.decide(ctx)
 	i := s.binding()
-	d, err := s[i].Decision, s.errorOf(i)
+	d, err := s.decision(i), s.errorOf(i)
 	if !d.Allowed {
 		a.Release(Ignored)
 		if i == 0 && x.Rate != nil {
@@ -140,7 +140,7 @@ const fullRetryAfter = 100 * time.Millisecond
 // decision converts the guard's result for a key to a Decision. Limit comes from the cluster's
 // latest share. Remaining estimates the free capacity over all processes, and is 0 for a denial.
 func (g *Guard) decision(key string, s Slot, err error) Decision {
-	d := Decision{Allowed: err == nil, Source: FromCredits, ResetAt: time.Now()}
+	d := Decision{Allowed: err == nil, Source: FromCredits, ResetAt: time.Now(), Unenforced: g.edge.isInShadow(g.policy)}
 	onHold, blocked := false, errors.Is(err, ErrBlocked)
 	if o := g.find(keyName(key)); o != nil {
 		f := o.lastShare.Load()
@@ -150,7 +150,7 @@ func (g *Guard) decision(key string, s Slot, err error) Decision {
 	if err != nil {
 		d.Remaining, d.RetryAfter, d.Source = 0, fullRetryAfter, FromRefusal
 	}
-	switch refused := errors.Is(err, ErrFull) || err == nil && s.cell == nil; { // The zero Slot is from Config.Shadow.
+	switch refused := errors.Is(err, ErrFull) || err == nil && s.cell == nil; { // The zero Slot is from shadow mode.
 	case blocked:
 		d.Reason, d.RetryAfter = ReasonBlocked, 0
 	case refused && onHold:

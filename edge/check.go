@@ -17,7 +17,7 @@ import (
 //
 // A denial is not an error. An error means that the cluster made no decision. If the error is
 // [ErrUnavailable], Decision.Allowed follows [Config.Fail]. With every other error, including that
-// of ctx, Decision.Allowed is false unless Config.Shadow is set.
+// of ctx, Decision.Allowed is false except in shadow mode; see [Decision.Shadow].
 func (k *Key) Check(ctx context.Context, n int64) (Decision, error) {
 	at := k.edge.now()
 	if k.spend(at, max(n, 1)) {
@@ -85,16 +85,16 @@ func (l *Limiter) cachePolicyError(err error, now clock.Nanos) {
 
 // errorDecision returns the Decision for a request for key that failed with err, and counts it. The
 // fail policy decides if err wraps ErrUnavailable and the key is not known to be blocked. Otherwise the
-// request is denied, unless Config.Shadow is set.
+// request is denied, except in shadow mode.
 func (l *Limiter) errorDecision(key string, err error) Decision {
 	if !errors.Is(err, ErrUnavailable) {
-		return l.recordDenial(Decision{})
+		return l.recordDenial(Decision{Unenforced: l.edge.shadowCovers(l.policy, err)})
 	}
 	k, now := l.keys.find(key), l.edge.now()
 	if block := k.findBlock(now); block != nil {
 		return k.repeatDenial(block, now)
 	}
-	d := Decision{Source: FromFail, Reason: ReasonUnavailable}
+	d := Decision{Source: FromFail, Reason: ReasonUnavailable, Unenforced: l.isInShadow()}
 	if errors.Is(err, ErrOverloaded) {
 		d.Reason = ReasonOverloaded
 	}
@@ -104,9 +104,8 @@ func (l *Limiter) errorDecision(key string, err error) Decision {
 		return d
 	}
 	l.failedClosed.Add(1)
-	l.edge.addKey(l, key).countDenial(d.Reason)
 	d.RetryAfter = undecidedRetryAfter
-	return l.recordDenial(d)
+	return l.edge.addKey(l, key).refuse(d)
 }
 
 // abbreviate truncates a long key or name for use in an error message.

@@ -93,6 +93,9 @@ type Config struct {
 	// Shadow makes limiters, meters and guards decide requests as usual, but admit all of them. A
 	// request that would have been denied has Decision.Shadow set and, at a limiter or guard, is
 	// counted in [Stats]. Shadow has no effect on a [Semaphore].
+	//
+	// The cluster does not know of this setting, and counts such a request as denied. To try out one limit, put
+	// its policy into shadow mode instead, which needs no deployment.
 	Shadow bool
 	// NoLeases makes the process lease no credits, so that the cluster decides each of its checks and
 	// debits. Set it in functions and short jobs, which may end without Close and then lose their credits.

@@ -15,7 +15,7 @@ import (
 type Decision struct {
 	// Allowed is true if the request may proceed.
 	Allowed bool
-	// Reason says why the request was refused. It is also set if only the fail policy or Config.Shadow
+	// Reason says why the request was refused. It is also set if only the fail policy or shadow mode
 	// allows the request. It is ReasonNone after an error to which the fail policy does not apply.
 	Reason Reason
 	// Limit is the key's limit for one window, which may be [Unlimited], or, under a fairEscrow policy, the
@@ -45,8 +45,12 @@ type Decision struct {
 	Window time.Duration
 	// Source says how the edge reached the decision.
 	Source Source
-	// Shadow is true if the request is allowed only because Config.Shadow is set.
+	// Shadow is true if the request is allowed only because of shadow mode: that of a policy, of one of its
+	// windows, or of the whole edge (Config.Shadow).
 	Shadow bool
+	// Unenforced is true if the counts and times describe a policy that is in shadow mode. Do not pass them on
+	// to clients, which would slow down for a limit that denies nothing.
+	Unenforced bool
 }
 
 // Unlimited is the Decision.Limit of a key that has no limit.
@@ -162,7 +166,7 @@ const offsetChanging = math.MinInt64
 // localDecision returns the Decision for a request that was admitted from the key's lease at time at on
 // the edge's clock.
 func (k *Key) localDecision(at clock.Nanos) (d Decision) {
-	d.Allowed, d.Source = true, FromCredits
+	d.Allowed, d.Source, d.Unenforced = true, FromCredits, k.limiter.isInShadow()
 	for {
 		offset, l, status := k.remainingOffset.Load(), k.lease.Load(), k.status.Load()
 		if offset == offsetChanging {

@@ -89,6 +89,5 @@ func (k *Key) findBlock(at clock.Nanos) *cachedDenial {
 func (k *Key) repeatDenial(c *cachedDenial, at clock.Nanos) Decision {
 	d, age := c.Decision, time.Duration(max(0, at-c.receivedAt))
 	d.Source, d.RetryAfter, d.ResetAfter = FromRefusal, max(0, d.RetryAfter-age), max(0, d.ResetAfter-age)
-	k.countDenial(d.Reason)
-	return k.limiter.recordDenial(d)
+	return k.refuse(d)
 }

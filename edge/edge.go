@@ -43,6 +43,8 @@ type Edge struct {
 	// unreachable becomes true when exchanges have been failing for Config.UnavailableAfter, and
 	// false with the next successful exchange.
 	unreachable atomic.Bool
+	// inShadow is nil until the cluster has said which policies are in shadow mode.
+	inShadow atomic.Pointer[shadowList]
 	// unreachableErr is the error that callers get while unreachable is true.
 	unreachableErr atomic.Pointer[error]
 	// rejection is the error that guards get while the cluster rejects the edge's

@@ -36,7 +36,7 @@ type Guard struct {
 	// cells is a pool of *cell, so that acquiring a slot does not allocate.
 	cells sync.Pool
 
-	// refused counts the calls that were rejected, or would have been without Config.Shadow. fenced
+	// refused counts the calls that were rejected, or would have been without shadow mode. fenced
 	// counts how often a share expired and its slots were canceled. unguarded counts the calls that
 	// got a slot without a share during an outage.
 	refused, fenced, unguarded atomic.Int64
@@ -143,7 +143,8 @@ func (g *Guard) Policy() string { return g.policy }
 // Acquire can fail with [ErrFull], [ErrBlocked], the error of ctx, [ErrUnavailable], [ErrInvalid]
 // (for example if n exceeds the policy's minLimit or the key's limit), [ErrUnknownPolicy],
 // [ErrUnsupported], [ErrExhausted], [ErrRefused], [ErrReplaced] or [ErrClosed]. With Config.Shadow
-// it never fails, and never waits for other requests to finish.
+// it never fails, and never waits for other requests to finish. The same holds while the policy is in shadow
+// mode, except for an invalid request.
 func (g *Guard) Acquire(ctx context.Context, n int64) (Slot, error) { return g.AcquireKey(ctx, "", n) }
 
 // TryAcquire is like Acquire but never waits. It therefore rejects the first request, when the
@@ -182,7 +183,7 @@ func (g *Guard) acquire(ctx context.Context, key string, n int64) (Slot, error) 
 			return s, nil
 		case errors.Is(err, errKeyEvicted):
 			// The key was evicted concurrently, so look it up again.
-		case g.countRefusal():
+		case g.countRefusal(key, err):
 			return Slot{}, nil
 		default:
 			return Slot{}, err
@@ -210,20 +211,33 @@ func (g *Guard) tryAcquire(key string, n int64) (Slot, bool) {
 	n = max(n, 1)
 	o, err := g.keyFor(key)
 	if err != nil {
-		return Slot{}, g.countRefusal()
+		return Slot{}, g.countRefusal(key, err)
 	}
 	s := o.takeInTurn(n)
 	if s.cell == nil {
 		s = o.tryAcquire(n)
 	}
-	return s, s.cell != nil || g.countRefusal()
+	return s, s.cell != nil || g.countRefusal(key, ErrFull)
 }
 
-// countRefusal counts a rejected request, and reports whether shadow mode admits it anyway.
-func (g *Guard) countRefusal() (shadow bool) {
+// countRefusal counts a request for key that was rejected with err, and reports whether shadow mode admits it
+// anyway. The cluster learns of the requests that the shadow mode of the policy admits.
+func (g *Guard) countRefusal(key string, err error) (shadow bool) {
 	g.refused.Add(1)
-	return g.edge.cfg.Shadow
+	if !g.edge.shadowCovers(g.policy, err) {
+		return g.edge.cfg.Shadow
+	}
+	d := Decision{Reason: ReasonUnavailable, Unenforced: true}
+	if errors.Is(err, ErrFull) {
+		d.Reason = ReasonLimit
+	} else if errors.Is(err, ErrBlocked) {
+		d.Reason = ReasonBlocked
+	}
+	return g.edge.Limiter(g.policy).key(key).refuse(d).Allowed
 }
+
+// isInShadow reports whether the guard admits the requests that it would reject.
+func (g *Guard) isInShadow() bool { return g.edge.cfg.Shadow || g.edge.isInShadow(g.policy) }
 
 // keyFor returns the state of the named key, and creates it if necessary.
 func (g *Guard) keyFor(key string) (*guardKey, error) {
@@ -299,7 +313,7 @@ type GuardStats struct {
 	InUse int64
 	// Waiting is the number of Acquire calls that are waiting.
 	Waiting int64
-	// Refused counts the calls that were rejected, or would have been without Config.Shadow.
+	// Refused counts the calls that were rejected, or would have been without shadow mode.
 	Refused int64
 	// Fenced counts how often a share expired because it was not renewed, and the contexts of its
 	// slots were canceled.

@@ -321,7 +321,7 @@ func (o *guardKey) localLimit() int64 {
 		return o.guard.opts.LocalLimit
 	case o.config.LocalOnly:
 		return o.localEstimate.Load()
-	case o.edge.cfg.Fail == FailOpen, o.edge.cfg.Shadow:
+	case o.edge.cfg.Fail == FailOpen, o.guard.isInShadow():
 		return share.MaxShare
 	}
 	return 0

@@ -139,11 +139,11 @@ func (o *guardKey) addWaiter(n int64) (*guardWaiter, error) {
 	return c, nil
 }
 
-// maxWaiting returns how many callers may wait for other requests to finish, which is none with
-// Config.Shadow. Callers that only wait for the cluster to grant a larger share do not count
+// maxWaiting returns how many callers may wait for other requests to finish, which is none in
+// shadow mode. Callers that only wait for the cluster to grant a larger share do not count
 // against this bound.
 func (o *guardKey) maxWaiting() int {
-	if o.edge.cfg.Shadow {
+	if o.guard.isInShadow() {
 		return 0
 	}
 	return o.guard.opts.MaxWaiting

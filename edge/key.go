@@ -177,7 +177,7 @@ func (k *Key) afterSpend(l *escrow.Lease, at clock.Nanos, n int64, left escrow.C
 func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
 	e, l := k.edge, k.limiter
 	if e.stopErr.Load() != nil || e.cfg.NoLeases || l.err != nil || l.strict.Load() || n > int64(escrow.MaxCredits) {
-		return l.recordDenial(Decision{})
+		return l.recordDenial(Decision{Unenforced: l.isInShadow()})
 	}
 	if k.state.Load() == stateEvicted {
 		if current := e.addKey(l, k.name); current.state.Load() != stateEvicted {
@@ -208,8 +208,7 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
 	if reason == ReasonUnavailable && (e.unreachable.Load() || k.parentUnreachable.Load()) {
 		return l.errorDecision(k.name, ErrUnavailable)
 	}
-	k.countDenial(reason)
-	return l.recordDenial(Decision{Reason: reason, Source: FromCredits})
+	return k.refuse(Decision{Reason: reason, Source: FromCredits, Unenforced: l.isInShadow()})
 }
 
 // recordMiss records that a request for n units found too few credits, so that the next lease

@@ -120,13 +120,3 @@ func keyName(name string) string {
 	}
 	return escrow.KeyOf(strconv.Quote(name))
 }
-
-// recordDenial counts the denial d, and returns it. In shadow mode the result admits the request.
-func (l *Limiter) recordDenial(d Decision) Decision {
-	l.denied.Add(1)
-	if l.edge.cfg.Shadow {
-		l.shadowed.Add(1)
-	}
-	d.Allowed, d.Shadow = l.edge.cfg.Shadow, l.edge.cfg.Shadow
-	return d
-}

@@ -92,7 +92,7 @@ func (m *Meter) SetBatch(b Batch) error {
 //
 // An error means that the cluster made no decision. If the error is [ErrUnavailable],
 // Decision.Allowed follows [Config.Fail]. With every other error, including that of ctx,
-// Decision.Allowed is false unless Config.Shadow is set.
+// Decision.Allowed is false except in shadow mode.
 //
 // A debit is counted once, even if the edge has to send it several times. If no response arrives
 // and the fail policy admits the tokens, the edge goes on retrying the debit in the background.
@@ -142,7 +142,7 @@ func (m *Meter) decideDebit(ctx context.Context, key, plan string, n int64, at c
 		return m.fail(key, plan, n, call, err)
 	}
 	s := stack{{Part: Part{Limiter: l, Key: key, Cost: n, Plan: plan}, Decision: m.recordResult(key, res)}}
-	if !s[0].Allowed {
+	if s[0].wouldDeny() {
 		s[0].Cost = 1
 	}
 	s.recordDecisions(earliestDecisionAt(res, at), !res.NoCache && s[0].Reason != ReasonTooLarge)

@@ -56,7 +56,7 @@ func (k *Key) includeLease(d *Decision, mayUseCredits bool) {
 	k.edge.mu.Lock()
 	defer k.edge.mu.Unlock()
 	lease := k.lease.Load()
-	if lease == nil || !k.leaseCountsIn(d, k.edge.now()) || !d.Allowed && d.Reason != ReasonLeasedElsewhere {
+	if lease == nil || !k.leaseCountsIn(d, k.edge.now()) || d.wouldDeny() && d.Reason != ReasonLeasedElsewhere {
 		return
 	}
 	unreported := lease.Used() - k.reportInFlight.In(lease.Window()).Used
@@ -66,5 +66,8 @@ func (k *Key) includeLease(d *Decision, mayUseCredits bool) {
 		d.Allowed, d.Reason, d.RetryAfter, d.Remaining = true, ReasonNone, 0, max(d.Remaining, d.Held)
 	case d.Remaining == 0 && unreported > 0:
 		d.Allowed, d.Reason, d.RetryAfter = false, ReasonLimit, cmp.Or(time.Duration(k.status.Load().timeToRefill(1)), d.ResetAfter)
+	}
+	if d.Unenforced {
+		d.Allowed, d.Shadow = true, d.Reason != ReasonNone
 	}
 }

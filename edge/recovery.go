@@ -45,6 +45,7 @@ func (e *Edge) handleRecovery(info *errdetails.ErrorInfo) bool {
 		e.finalReport = finalReport{Holder: was, requests: e.lastTotals()}
 	}
 	e.policyVersion, e.watchedVersion = 0, 0
+	e.outdateShadowList()
 	e.startOver()
 	e.sessionsEnded++
 	return true

@@ -138,7 +138,7 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 	h := &e.holder
 	h.Seq++
 	b.req.EdgeId, b.req.Incarnation, b.req.Session, b.req.Seq = e.cfg.EdgeID, h.Incarnation, uint64(h.Session), h.Seq
-	b.req.ClusterId, b.req.Generation = h.Owner, h.Generation
+	b.req.ClusterId, b.req.Generation, b.req.ShadowVersion = h.Owner, h.Generation, e.shadowVersion()
 	e.addConcurrencyReports(b, now)
 	if !e.forceExchange && e.consecutiveFailures == 0 {
 		b.req.LingerMs = uint32(b.linger / clock.NanosPerMilli)

@@ -75,7 +75,8 @@ func (p PlanMeter) Reserve(ctx context.Context, key string, n int64, o ReserveOp
 // the TTL ends.
 //
 // A request that only [FailOpen] or Config.Shadow allows has no reservation. Its ID is empty, and neither
-// its estimate nor its real cost is charged.
+// its estimate nor its real cost is charged. The same holds for each part that its policy allows only because it
+// is in shadow mode, although the request usually has an ID then.
 func ReserveAll(ctx context.Context, o ReserveOptions, parts ...Part) (*Reservation, error) {
 	r := &Reservation{estimator: o.Estimator}
 	s, err := newStack(nil, parts)
@@ -163,7 +164,11 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, ttl time.Du
 	}
 	r.ID, r.ExpiresAt = res.Id, time.UnixMilli(res.ExpiresAtMs)
 	for i := range s {
-		s[i].Limiter.admitted.Add(s[i].Cost)
+		if c := &s[i]; c.wouldDeny() {
+			c.Decision = c.Limiter.recordDenial(c.Decision)
+		} else {
+			c.Limiter.admitted.Add(c.Cost)
+		}
 	}
 }
 

@@ -33,6 +33,10 @@ func (e *Edge) applyResponse(b *exchangeBatch, res *tkcoordv1.ExchangeResponse, 
 	e.ackTraffic(b, now)
 	e.leaseRequests += uint64(len(b.keys))
 	e.applyPolicyVersion(res.PolicyVersion)
+	if res.ShadowPolicies == nil && e.shadowVersion() == 0 { // No policy is in shadow mode.
+		e.inShadow.Store(nil)
+	}
+	e.applyShadowPolicies(res.ShadowPolicies)
 	for i, o := range b.guardKeys {
 		o.applyResponse(res.Shares[i], &e.holder, rates, sent)
 	}

@@ -31,11 +31,11 @@ const MaxParts = 64
 // A StackDecision is the result of [CheckAll].
 type StackDecision struct {
 	// Decision is the decision on the whole request. It equals the decision of the Binding part,
-	// and is the zero Decision if Binding is -1.
+	// and is the zero Decision if Binding is -1. Shadow and Reason may come from a part in shadow mode.
 	Decision
 	// Binding is the index of the part that denied the request, with or without an error. If several
 	// did, it is the one with the longest wait. If the request is allowed, Binding is the part with the
-	// smallest Remaining. It is -1 if the list of parts is invalid.
+	// smallest Remaining, among the enforced parts if there are any. It is -1 if the list of parts is invalid.
 	Binding int
 	// Parts has one decision for each part, whose Allowed is true unless that part denied the request.
 	// If the edge repeats a cached denial, the counts of the other parts may be 0.
@@ -52,6 +52,9 @@ type StackDecision struct {
 //
 // The limiter of a part may name a token budget, unless it is the only part. As with [Meter.Debit], that
 // part is allowed if any of the budget is left, and its whole cost is counted.
+//
+// A part whose policy is in shadow mode never denies the request. It is charged if the request is admitted
+// and the part is within its limit.
 //
 // A request that is not admitted may still be charged if the cluster's response is lost, or if ctx
 // ends while the request is queued in a leaky bucket. That never causes too many requests to be
@@ -99,7 +102,11 @@ type charge struct {
 	delayed  bool
 }
 
-func (c *charge) isDenied() bool { return !c.Allowed || c.Shadow }
+// isDenied reports whether the part keeps the other parts from being charged. Config.Shadow does not change that,
+// but the shadow mode of the part's policy does.
+func (c *charge) isDenied() bool {
+	return !c.Allowed || c.Shadow && !c.Unenforced && c.Limiter.edge.cfg.Shadow
+}
 
 // fail records that the part has failed with err.
 func (c *charge) fail(err error) {
@@ -142,6 +149,10 @@ func (s stack) decideLocally(e *Edge) (decided bool) {
 	if s.repeatDenials(at) {
 		return true
 	}
+	if s.repeatShadowDenials(at) {
+		s.commit(at)
+		return true
+	}
 	failed := false
 	for i := range s {
 		if c := &s[i]; c.lease == nil {
@@ -173,6 +184,8 @@ func (s stack) lookUpKeys(e *Edge) (valid bool) {
 			c.fail(err)
 		case c.Limiter.edge != e:
 			c.fail(fmt.Errorf("the limiters of a request belong to different edges: %w", ErrInvalid))
+		case c.Cost > int64(escrow.MaxCredits) && c.Limiter.isInShadow():
+			c.Cost = int64(escrow.MaxCredits) // The other parts must still be decided.
 		case c.Cost > int64(escrow.MaxCredits):
 			c.Decision = c.Limiter.recordDenial(Decision{Reason: ReasonTooLarge, Source: FromRefusal})
 		}
@@ -233,6 +246,9 @@ func (s stack) repeatDenials(at clock.Nanos) (denied bool) {
 			denial = c.key.findDenial(at, s.costOf(c), c.Plan)
 			complete = complete && denial != nil
 		}
+		if denial != nil && denial.Unenforced {
+			denial = nil
+		}
 		if denial != nil {
 			denied = true
 			sameRequest = sameRequest || len(s) > 1 && denial.stack == s.fingerprint()
@@ -245,6 +261,27 @@ func (s stack) repeatDenials(at clock.Nanos) (denied bool) {
 	for i, denial := range denials {
 		if denial != nil {
 			s[i].Decision, s[i].decidedAt = s[i].key.repeatDenial(denial, at), denial.sentAt
+		}
+	}
+	return true
+}
+
+// repeatShadowDenials admits the request if each part without credits has a cached would-be denial of a policy in
+// shadow mode. Such a part is charged nothing, so the cluster need not see the request.
+func (s stack) repeatShadowDenials(at clock.Nanos) (admitted bool) {
+	denials := make([]*cachedDenial, 0, 4)
+	for i := range s {
+		if c := &s[i]; c.lease == nil {
+			denial := c.key.findDenial(at, s.costOf(c), c.Plan)
+			if denial == nil || !denial.Unenforced {
+				return false
+			}
+			denials = append(denials, denial)
+		}
+	}
+	for i := range s {
+		if c := &s[i]; c.lease == nil {
+			c.Decision, denials = c.key.repeatDenial(denials[0], at), denials[1:]
 		}
 	}
 	return true
@@ -285,6 +322,10 @@ func (c *charge) isMoreBinding(earlier *charge) bool {
 	switch {
 	case c.isDenied() != earlier.isDenied():
 		return c.isDenied()
+	case !c.isDenied() && c.Unenforced != earlier.Unenforced:
+		return earlier.Unenforced
+	case !c.isDenied() && c.wouldDeny() != earlier.wouldDeny():
+		return c.wouldDeny()
 	case !c.isDenied():
 		return c.Remaining < earlier.Remaining
 	case earlier.waitingNeverHelps():
@@ -299,8 +340,20 @@ func (s stack) result() (StackDecision, error) {
 	for i := range s {
 		v.Parts[i] = s[i].Decision
 	}
-	v.Decision = v.Parts[v.Binding]
+	v.Decision = s.decision(v.Binding)
 	return v, s.errorOf(v.Binding)
+}
+
+// decision returns the decision on the whole request: that of the binding part, marked as Shadow if another part
+// would have denied the request.
+func (s stack) decision(binding int) Decision {
+	d := s[binding].Decision
+	for i := range s {
+		if c := &s[i]; d.Allowed && d.Reason == ReasonNone && c.Shadow && !c.Reason.Undecided() {
+			d.Shadow, d.Reason = true, c.Reason
+		}
+	}
+	return d
 }
 
 // errorOf returns the error of the binding part if that part denies the request, and otherwise the errors

@@ -151,7 +151,7 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.BatchResult, i int, d *throttlek
 	return Decision{
 		Allowed: d.GetAllowed(), Reason: Reason(d.GetReason()), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
 		ResetAt: time.UnixMilli(d.GetResetAt()), ResetAfter: duration(d.GetResetAt() - now), RetryAfter: duration(d.TrueRetryAfterMs()),
-		Window: duration(l.windowMillis.Load()), Source: FromExchange,
+		Window: duration(l.windowMillis.Load()), Source: FromExchange, Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
 	}
 }
 
@@ -163,28 +163,25 @@ const maxDuration = 100 * 365 * 24 * time.Hour
 // each as an admission or a denial of its key. The decisions were made at or after sentAt, on the
 // edge's clock. Denials are cached only if cache is true.
 func (s stack) recordDecisions(sentAt clock.Nanos, cache bool) {
-	e, binding := s[0].Limiter.edge, s.binding()
-	if s[binding].Allowed {
-		// A lease for one part is useless if another part needs the cluster anyway.
-		earns := !e.cfg.NoLeases
-		for i := range s {
-			earns = earns && s[i].Plan == "" && s[i].Limiter.canLease(&s[i].Decision, s[i].Cost)
-		}
-		for i := range s {
-			s[i].Limiter.recordAdmission(&s[i], earns)
-		}
-		return
-	}
+	binding := s.binding()
+	admitted := s[binding].Allowed
+	// A lease for one part is useless if another part needs the cluster anyway.
+	earns := admitted && !s[0].Limiter.edge.cfg.NoLeases
 	for i := range s {
 		c := &s[i]
-		if c.Allowed {
-			continue
+		earns = earns && c.Plan == "" && (c.wouldDeny() || c.Limiter.canLease(&c.Decision, c.Cost))
+	}
+	for i := range s {
+		switch c := &s[i]; {
+		case !c.Allowed || admitted && c.wouldDeny():
+			c.decidedAt = sentAt
+			if cache && isCacheable(&c.Decision) || c.Reason == ReasonBlocked {
+				s.cacheDenial(c, i == binding, !cache)
+			}
+			c.Decision = c.Limiter.recordDenial(c.Decision)
+		case admitted:
+			c.Limiter.recordAdmission(c, earns)
 		}
-		c.decidedAt = sentAt
-		if cache && isCacheable(&c.Decision) || c.Reason == ReasonBlocked {
-			s.cacheDenial(c, i == binding, !cache)
-		}
-		c.Decision = c.Limiter.recordDenial(c.Decision)
 	}
 }
 

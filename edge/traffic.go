@@ -13,8 +13,10 @@ import (
 // traffic counts the requests for one key that the edge has decided itself. The cluster uses the counts
 // only for metrics. Edge.mu guards the fields that are not atomic.
 type traffic struct {
-	// denied has the numbers of denials that have not been reported yet, by Reason.
-	denied [strategy.NumReasons]atomic.Int32
+	// denied has the denials that have not been reported yet. shadowed has those that the shadow mode of the
+	// key's policy has admitted, and is nil before the first of them.
+	denied   reasonCounts
+	shadowed atomic.Pointer[reasonCounts]
 	// admitted is the number of credits that requests have spent and that have not been reported as
 	// traffic yet.
 	admitted escrow.Credits
@@ -26,6 +28,26 @@ type traffic struct {
 	tallied escrow.Credits
 	// listed is true while the key is in Edge.trafficKeys.
 	listed atomic.Bool
+}
+
+// reasonCounts has a number of requests for each Reason. A nil *reasonCounts has none.
+type reasonCounts [strategy.NumReasons]atomic.Int32
+
+// list returns the counts without trailing zeros.
+func (c *reasonCounts) list() (counts []int64) {
+	for reason := 0; c != nil && reason < len(c); reason++ {
+		if n := c[reason].Load(); n > 0 {
+			counts = append(append(counts, make([]int64, reason-len(counts))...), int64(n))
+		}
+	}
+	return counts
+}
+
+// subtract removes an earlier result of list from the counts.
+func (c *reasonCounts) subtract(counts []int64) {
+	for reason, n := range counts {
+		c[reason].Add(-int32(n))
+	}
 }
 
 // Traffic is reported at most once per trafficInterval, except while the edge is closing. One
@@ -65,9 +87,15 @@ func (e *Edge) listTraffic(k *Key) {
 
 // countDenial counts a denial that the edge has made without the cluster. A key that is only denied sends
 // no lease requests, so the report may need an exchange of its own. Edge.mu must not be held.
-func (k *Key) countDenial(reason Reason) {
-	e := k.edge
-	if e.noTraffic || reason >= strategy.NumReasons || k.denied[reason].Add(1) > 1 {
+func (k *Key) countDenial(reason Reason, isShadowed bool) {
+	e, counts := k.edge, &k.denied
+	if isShadowed {
+		if k.shadowed.Load() == nil {
+			k.shadowed.CompareAndSwap(nil, new(reasonCounts))
+		}
+		counts = k.shadowed.Load()
+	}
+	if e.noTraffic || reason >= strategy.NumReasons || counts[reason].Add(1) > 1 {
 		return
 	}
 	e.mu.Lock()
@@ -100,13 +128,10 @@ func (e *Edge) addTraffic(b *exchangeBatch, now clock.Nanos) {
 			break
 		}
 		b.trafficKeys = append(b.trafficKeys, k)
-		t := &tkcoordv1.Traffic{Policy: k.limiter.policy, Key: k.name, Admitted: int64(k.admitted)}
-		for reason := range k.denied {
-			if n := k.denied[reason].Load(); n > 0 {
-				t.DeniedByReason = append(append(t.DeniedByReason, make([]int64, reason-len(t.DeniedByReason))...), int64(n))
-			}
-		}
-		b.req.Traffic = append(b.req.Traffic, t)
+		b.req.Traffic = append(b.req.Traffic, &tkcoordv1.Traffic{
+			Policy: k.limiter.policy, Key: k.name, Admitted: int64(k.admitted),
+			DeniedByReason: k.denied.list(), ShadowedByReason: k.shadowed.Load().list(),
+		})
 	}
 	if len(b.trafficKeys) == len(e.trafficKeys) {
 		e.denialReportAt = 0
@@ -124,15 +149,11 @@ func (e *Edge) ackTraffic(b *exchangeBatch, now clock.Nanos) {
 	for i, k := range b.trafficKeys {
 		t := b.req.Traffic[i]
 		k.admitted -= escrow.Credits(t.Admitted)
-		for reason, n := range t.DeniedByReason {
-			k.denied[reason].Add(-int32(n))
-		}
+		k.denied.subtract(t.DeniedByReason)
+		k.shadowed.Load().subtract(t.ShadowedByReason)
 		k.listed.Store(false)
 		e.tally(k)
-		denied := false
-		for reason := range k.denied {
-			denied = denied || k.denied[reason].Load() > 0
-		}
+		denied := k.denied.list() != nil || k.shadowed.Load().list() != nil
 		if denied || k.admitted > 0 {
 			e.listTraffic(k)
 		}

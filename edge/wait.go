@@ -31,7 +31,7 @@ import (
 // A call that fails charges nothing, unless it ends while its request is at the cluster, or after a
 // leaky bucket has admitted the request and before its turn. To keep the second case rare, Wait
 // joins the queue of a leaky bucket only 50 ms before its turn. It joins earlier only after it has
-// lost a turn to another caller. With Config.Shadow, Wait does not wait for the limit.
+// lost a turn to another caller. In shadow mode, Wait does not wait for the limit.
 func (l *Limiter) Wait(ctx context.Context, key string, n int64) error {
 	return wait(ctx, Part{Limiter: l, Key: key, Cost: n})
 }

@@ -77,6 +77,7 @@ func (e *Edge) applyWatchEvent(m *tkcoordv1.WatchResponse) error {
 	if at := m.GetLeader().GetAddress(); at != "" {
 		e.nodes.followLeader(at)
 	}
+	e.applyShadowPolicies(m.GetShadowPolicies())
 	e.applyPushedShares(m.GetShares())
 	e.applyKeyNotices(m)
 	e.applyRecalls(m)

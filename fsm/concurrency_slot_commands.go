@@ -178,6 +178,15 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 	if err != nil {
 		return Result{Err: err}
 	}
+	res := e.takeSlot(p, c)
+	if res.Admission != nil {
+		p.applyShadow(&res.Admission.Decision)
+	}
+	return res
+}
+
+// takeSlot implements admit for a policy of this cluster, as if the policy were enforced.
+func (e *concurrencyEngine) takeSlot(p *policyState, c admitView) Result {
 	g := p.guard
 	key, limit, inShares := "", g.limiter.Limit(), int64(0)
 	if p.Guard.PerKey {

@@ -142,6 +142,7 @@ func (m *Machine) runCheck(r *reader, res *Result) error {
 					*d, _ = decideAsStack(m, p, &keys[i], c.cost) // recallForKeys has ruled out a wait.
 				} else {
 					m.charge(p, &keys[i], c.cost, d)
+					p.applyShadow(d)
 				}
 			}
 		}
@@ -181,6 +182,7 @@ func (m *Machine) recallForKeys(p *policyState, c checkView, r reader, decisions
 			}
 		}
 	}
+	p.applyShadow(&denial)
 	for i := 0; wait != nil && i < len(decisions); i++ {
 		decisions[i] = denial
 	}

@@ -148,6 +148,7 @@ func (m *Machine) consume(c *Consume) Result {
 		if cost > 0 && !d.Allowed {
 			p.Counters.refused++
 		}
+		p.applyShadow(&d)
 		res.Decisions[i] = d
 	}
 	if !slices.ContainsFunc(c.Parts, func(part Part) bool { return part.Cost > 0 }) {

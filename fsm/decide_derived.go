@@ -54,10 +54,12 @@ func joinWindowParts(parts []stackPart, countsRefusals bool) {
 		if x == owner {
 			continue
 		}
-		if countsRefusals && owner.Allowed && !x.Allowed {
+		isEnforced := !owner.policy.isTrial(x.policy)
+		if countsRefusals && isEnforced && owner.Allowed && !x.Allowed {
 			owner.policy.Counters.refused++
 		}
-		owner.Decision, owner.exceeded = joinDecisions(owner.Decision, x.Decision), owner.exceeded || x.exceeded
+		owner.Decision = owner.policy.joinWindow(owner.Decision, x.policy, x.Decision)
+		owner.exceeded = owner.exceeded || isEnforced && x.exceeded
 	}
 }
 
@@ -67,7 +69,7 @@ func joinDecisions(a, b strategy.Decision) strategy.Decision {
 	d := strategy.Combine(strategy.All, []strategy.Decision{a, b}).Decision()
 	for _, x := range [...]*strategy.Decision{&a, &b} {
 		switch {
-		case x.Reason != strategy.ReasonBlocked || d.Reason == strategy.ReasonBlocked:
+		case x.Allowed || x.Reason != strategy.ReasonBlocked || d.Reason == strategy.ReasonBlocked:
 		case d.Reason == strategy.ReasonTooLarge:
 			d = *x
 		default: // The retry must also wait for the other limit.
@@ -91,10 +93,11 @@ func consumeWindows(
 ) (exceeded bool) {
 	for _, w := range p.windowsOf(m.policies.Edit) {
 		x, b := consumeOne(m, w, k.forWindow(), cost, 0)
-		if strategy.Combine(strategy.All, []strategy.Decision{*d, x}).Binding == 1 {
+		isEnforced := !p.isTrial(w)
+		if isEnforced && strategy.Combine(strategy.All, []strategy.Decision{*d, x}).Binding == 1 {
 			*balance = b
 		}
-		*d, exceeded = joinDecisions(*d, x), exceeded || x.Reason == strategy.ReasonLimit
+		*d, exceeded = p.joinWindow(*d, w, x), exceeded || isEnforced && x.Reason == strategy.ReasonLimit
 	}
 	return exceeded
 }
@@ -103,8 +106,9 @@ func consumeWindows(
 func peekAllWindows(m *Machine, p *policyState, k *locatedKey, now clock.Millis) strategy.Decision {
 	d := m.peek(p, k, now)
 	for _, w := range p.windowsOf(m.policies.Get) {
-		d = joinDecisions(d, m.peek(w, k.forWindow(), now))
+		d = p.joinWindow(d, w, m.peek(w, k.forWindow(), now))
 	}
+	p.applyShadow(&d)
 	return d
 }
 

@@ -66,7 +66,9 @@ func (m *Machine) Forecast(name, key string, cost int64, requested policy.Reques
 	k := &locatedKey{key: []byte(key), requested: requested}
 	f := forecastOne(m, p, k, cost, now)
 	for _, w := range p.windowsOf(m.policies.Get) {
-		f = joinForecasts(f, forecastOne(m, w, k.forWindow(), cost, now))
+		if !p.isTrial(w) {
+			f = joinForecasts(f, forecastOne(m, w, k.forWindow(), cost, now))
+		}
 	}
 	return f, nil
 }

@@ -20,6 +20,8 @@ import (
 // with ErrForward, unless regionEngine.decideStack serves it. A Stack may name only one tenant of each Fair policy. Parts with the same
 // policy and key are merged into one part, which has the sum of their costs and the lowest of their
 // limits.
+//
+// A part in shadow mode counts as allowed; see decide_shadow.go.
 type Stack struct {
 	Parts []Part // 1 to MaxParts
 	// Any admits the request if at least one part can pay its cost, and charges only the parts that
@@ -130,7 +132,7 @@ type stackPart struct {
 	// summed cost of all of them.
 	first int
 	// owner is the index of the part whose policy has this part as a window, and otherwise the part's own
-	// index. hasDenial is true for an owner if it or one of its windows is denied.
+	// index. hasDenial is true for a part that is denied, and for its owner unless the part is a trial window.
 	owner     int
 	hasDenial bool
 	// exceeded is true if the part is denied because the key has used up its limit.
@@ -159,6 +161,11 @@ func (x *stackPart) neededUnits() int64 {
 		return 1
 	}
 	return x.cost
+}
+
+// isChargeable reports whether a part of an admitted stack is charged. parts is that stack.
+func (x *stackPart) isChargeable(parts []stackPart) bool {
+	return !x.hasDenial && !parts[x.owner].hasDenial
 }
 
 // decideStack first tests all parts and then charges them. Once resolveParts has merged duplicates,
@@ -200,22 +207,19 @@ func decideParts(m *Machine, parts []stackPart, anyOf, charges bool) (wait *Wait
 	m.markOverflowingParts(parts)
 	for i := range parts {
 		if x := &parts[i]; x.first == i && !x.Allowed {
-			parts[x.owner].hasDenial, x.exceeded = true, hasExceededLimit(m, x)
+			owner := &parts[x.owner]
+			x.hasDenial, x.exceeded = true, hasExceededLimit(m, x)
+			owner.hasDenial = owner.hasDenial || !owner.policy.isTrial(x.policy)
 		}
 	}
-	some, all := false, true
-	for i := range parts {
-		if x := &parts[i]; x.first == i {
-			some, all = some || !parts[x.owner].hasDenial, all && x.Allowed
-		}
-	}
-	admitted := all || some && anyOf
+	admitted, admittedIfEnforced := isAdmitted(parts, anyOf, true), isAdmitted(parts, anyOf, false)
 	if admitted {
-		if charges {
-			m.chargeParts(parts, true)
-		}
+		wait = recallForShadowParts(m, parts)
 	} else {
 		wait = m.recallForParts(parts, anyOf)
+	}
+	if admitted && charges && wait == nil {
+		m.chargeParts(parts, true)
 	}
 	if wait == nil {
 		// Charging the denied parts spends nothing. It only adds them to their policies' counters of
@@ -230,47 +234,69 @@ func decideParts(m *Machine, parts []stackPart, anyOf, charges bool) (wait *Wait
 	}
 	joinWindowParts(parts, wait == nil)
 	for i := range parts {
-		if x := &parts[i]; x.exceeded && !admitted && wait == nil {
+		x := &parts[i]
+		if x.exceeded && wait == nil && (!admitted || x.isInShadow() && !admittedIfEnforced) {
 			m.penalties.blockKey(x.policy, x.key, &x.Decision)
 		}
+		x.policy.applyShadow(&x.Decision)
 	}
 	return wait
+}
+
+// isAdmitted reports whether the tested parts admit their request. If appliesShadow is false, it treats
+// the policies that are in shadow mode as enforced.
+func isAdmitted(parts []stackPart, anyOf, appliesShadow bool) bool {
+	some, all := false, true
+	for i := range parts {
+		if x := &parts[i]; x.first == i && x.owner == i {
+			passes := !x.hasDenial || appliesShadow && x.isInShadow()
+			some, all = some || passes, all && passes
+		}
+	}
+	return all || some && anyOf
 }
 
 // recallForParts recalls the leased credits that the denied parts of a denied stack need, and returns
 // the first wait. If the stack would be denied anyway, it starts no recall, and reports a part that
 // lacks only recallable credits as allowed, so that the other parts determine the reason and the retry time.
 func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
-	isDenied := func(x *stackPart, i int) bool { return x.first == i && !x.Allowed }
-	mayNeedRecall := func(x *stackPart) bool {
-		if x.policy.Kind == policy.Meter {
-			return x.mayRecallTokens && x.Reason == strategy.ReasonLeasedElsewhere
-		}
-		if x.policy.Kind == policy.Fair {
-			return x.Reason == strategy.ReasonLeasedElsewhere || x.Reason == strategy.ReasonFairShare && m.fair.hasLeases(x.policy, x.key)
-		}
-		if x.policy.rate != nil {
-			return x.Reason == strategy.ReasonLeasedElsewhere && m.rates.recallableNeed(x.policy, &x.locatedKey, escrow.Credits(x.cost)) > 0
-		}
-		return x.Reason == strategy.ReasonLeasedElsewhere &&
-			m.ledgers.recallableNeed(x.policy, &x.locatedKey, escrow.Credits(x.cost), escrow.Credits(x.limit)) > 0
-	}
+	isDenied := func(x *stackPart, i int) bool { return x.first == i && !x.Allowed && !x.isInShadow() }
 	hopeless := false
 	for i := range parts {
-		hopeless = hopeless || !anyOf && isDenied(&parts[i], i) && !mayNeedRecall(&parts[i])
+		hopeless = hopeless || !anyOf && isDenied(&parts[i], i) && !mayNeedRecall(m, &parts[i])
 	}
 	for i := range parts {
 		switch x := &parts[i]; {
-		case !isDenied(x, i) || !mayNeedRecall(x):
-		case x.policy.Kind == policy.Meter && !hopeless:
-			wait = cmp.Or(wait, m.tokens.recallForPart(x))
+		case !isDenied(x, i) || !mayNeedRecall(m, x):
 		case !hopeless:
-			wait = cmp.Or(wait, m.recallCredits(x.policy, &x.locatedKey, escrow.Credits(x.cost), escrow.Credits(x.limit), &x.Decision))
+			wait = cmp.Or(wait, recallForPart(m, x))
 		case x.Reason == strategy.ReasonLeasedElsewhere && (x.Remaining >= x.cost || x.policy.Kind == policy.Meter):
 			x.Allowed, x.Reason, x.RetryAfter = true, strategy.ReasonNone, 0
 		}
 	}
 	return wait
+}
+
+// mayNeedRecall reports whether a recall could reverse the denial of a part.
+func mayNeedRecall(m *Machine, x *stackPart) bool {
+	isLeased := x.Reason == strategy.ReasonLeasedElsewhere
+	switch {
+	case x.policy.Kind == policy.Meter:
+		return isLeased && x.mayRecallTokens
+	case x.policy.Kind == policy.Fair:
+		return isLeased || x.Reason == strategy.ReasonFairShare && m.fair.hasLeases(x.policy, x.key)
+	case x.policy.rate != nil:
+		return isLeased && m.rates.recallableNeed(x.policy, &x.locatedKey, escrow.Credits(x.cost)) > 0
+	}
+	return isLeased && m.ledgers.recallableNeed(x.policy, &x.locatedKey, escrow.Credits(x.cost), escrow.Credits(x.limit)) > 0
+}
+
+// recallForPart recalls the leased credits that a denied part needs, and returns the wait for them.
+func recallForPart(m *Machine, x *stackPart) *Wait {
+	if x.policy.Kind == policy.Meter {
+		return m.tokens.recallForPart(x)
+	}
+	return m.recallCredits(x.policy, &x.locatedKey, escrow.Credits(x.cost), escrow.Credits(x.limit), &x.Decision)
 }
 
 // resolveParts looks up the policy and the record location of each part, and merges parts that have
@@ -383,7 +409,7 @@ func (m *Machine) markOverflowingParts(parts []stackPart) {
 func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 	for i := range parts {
 		switch x := &parts[i]; {
-		case x.first != i || x.Allowed != allowed || allowed && parts[x.owner].hasDenial:
+		case x.first != i || x.Allowed != allowed || allowed && !x.isChargeable(parts):
 		case x.policy.Kind == policy.Meter:
 			m.tokens.chargePart(x)
 		case allowed && x.estimated > 0 && x.policy.rate != nil && m.rates.canReserve(x):

@@ -60,7 +60,7 @@ var decisionsReply = replyCodec{
 const (
 	flagAllowed  = 1
 	flagOverflow = 2
-	flagDelayed  = 4 // the encoding includes Decision.Delay
+	flagDelayed  = 4 // the encoding includes Decision.Delay, where 0 stands for Decision.Unenforced
 	flagDeviates = 8 // the encoding includes Decision.Contract
 	reasonShift  = 4 // the upper four bits are Decision.Reason
 )
@@ -81,7 +81,7 @@ func appendDecision(b []byte, d *strategy.Decision) []byte {
 	if d.Allowed {
 		flags |= flagAllowed
 	}
-	if d.Delay > 0 {
+	if d.Delay > 0 || d.Unenforced {
 		flags |= flagDelayed
 	}
 	if d.Overflow {
@@ -91,7 +91,7 @@ func appendDecision(b []byte, d *strategy.Decision) []byte {
 	for _, n := range [...]int64{d.Limit, d.Remaining, d.ResetAt, d.RetryAfter} {
 		b = binary.AppendVarint(b, n)
 	}
-	if d.Delay > 0 {
+	if flags&flagDelayed != 0 {
 		b = binary.AppendUvarint(b, uint64(d.Delay))
 	}
 	if flags&flagDeviates != 0 {
@@ -137,6 +137,7 @@ func (r *reader) decision() (d strategy.Decision) {
 	d.Overflow = flags&flagOverflow != 0
 	if flags&flagDelayed != 0 {
 		d.Delay = int32(r.count(strategy.MaxQueue))
+		d.Unenforced = d.Delay == 0
 	}
 	if flags&flagDeviates != 0 {
 		d.Contract = strategy.Deviation{Remaining: r.varint(), RetryAfter: r.varint()}

@@ -55,6 +55,8 @@ type KeyStatus struct {
 	Source        LimitSource
 	Plan, Pattern string
 	Unlimited     bool
+	// InShadow is true if the policy or window is in shadow mode.
+	InShadow bool
 	// BlockedUntil is the end of the key's block, Forever, or 0 if the key is not blocked.
 	BlockedUntil clock.Millis
 	KeyUsage
@@ -117,9 +119,11 @@ func (k Keys) Describe(policyName, key string, requested policy.Requested, now c
 	located := &locatedKey{key: []byte(key), requested: requested}
 	s := e.describe(p, located, now)
 	e.describeWindows(p, &s, func(w *policyState) KeyStatus { return e.describe(w, located.forWindow(), now) })
-	for i := range s.Windows {
-		s.Decision = joinDecisions(s.Decision, s.Windows[i].Decision)
+	for i, w := range p.windowsOf(e.m.policies.Get) {
+		s.Decision = p.joinWindow(s.Decision, w, s.Windows[i].Decision)
+		w.applyShadow(&s.Windows[i].Decision)
 	}
+	p.applyShadow(&s.Decision)
 	return s, nil
 }
 
@@ -157,7 +161,7 @@ func (e *keyEngine) statusOf(p *policyState, k *locatedKey, now clock.Millis) Ke
 	l := e.limitOf(p, k.key, k.requested, now)
 	s := KeyStatus{
 		Key: string(k.key), Record: e.recordOf(p, k.key, now), Source: l.source, Unlimited: l.Unlimited, BlockedUntil: l.blockedUntil,
-		KeyUsage: e.counterOf(p).usageOf(p, k, now),
+		KeyUsage: e.counterOf(p).usageOf(p, k, now), InShadow: p.Shadow,
 	}
 	if l.source == FromPattern {
 		s.Pattern = l.name

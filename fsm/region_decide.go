@@ -34,11 +34,11 @@ type escrowPart struct {
 func (e *regionEngine) decide(parts []escrowPart) Result {
 	// waiting is the first part that the region can cover later.
 	var waiting *escrowPart
-	forward := false
+	forward, allInShadow := false, areInShadow(parts)
 	for _, x := range sumCosts(parts) {
 		switch o, err := e.offerOf(x.policy, x.key); {
 		case err == nil && x.cost <= o.Available:
-		case e.mustWait(&x, &o, err):
+		case (allInShadow || !x.policy.Shadow) && e.mustWait(&x, &o, err): // A part in shadow mode must not hold up the others.
 			if waiting == nil {
 				waiting = &x
 			}
@@ -65,6 +65,11 @@ func (e *regionEngine) decide(parts []escrowPart) Result {
 		}
 	}
 	return res
+}
+
+// areInShadow reports whether the policies of all parts are in shadow mode.
+func areInShadow(parts []escrowPart) bool {
+	return !slices.ContainsFunc(parts, func(x escrowPart) bool { return !x.policy.Shadow })
 }
 
 // sumCosts returns one part for each key, with the sum of the key's costs.
@@ -140,6 +145,9 @@ func (e *regionEngine) waitFor(x *escrowPart, parts []escrowPart) Result {
 		res.Decisions[i] = strategy.Decision{
 			Reason: reason, Limit: int64(limit), Remaining: int64(remaining), ResetAt: int64(end), RetryAfter: int64(retry),
 		}
+		if areInShadow(parts) {
+			res.Decisions[i].AdmitInShadow()
+		}
 	}
 	return res
 }
@@ -165,6 +173,7 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 	if o.TenantShare > 0 {
 		d.Limit, d.Remaining = int64(o.TenantShare), min(d.Remaining, int64(o.TenantShare))
 	}
+	p.applyShadow(&d)
 	return d
 }
 
@@ -229,8 +238,9 @@ func (e *regionEngine) testOwnParts(stack, own []stackPart) Result {
 	res.Decisions = e.m.allocDecisions(len(stack))
 	for i, x := range stack {
 		if e.isInheritedPart(x) {
-			limit := int64(e.m.policies.Get(x.policyName).inheritedLimit(x.key, nil))
-			res.Decisions[i] = strategy.Decision{Allowed: true, Limit: limit, Remaining: limit}
+			p := e.m.policies.Get(x.policyName)
+			limit := int64(p.inheritedLimit(x.key, nil))
+			res.Decisions[i] = strategy.Decision{Allowed: true, Unenforced: p.Shadow, Limit: limit, Remaining: limit}
 		} else {
 			res.Decisions[i], tested = tested[0], tested[1:]
 		}

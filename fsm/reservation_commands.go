@@ -139,7 +139,7 @@ func (e *reservationEngine) reserve(c *Reserve) Result {
 	for i := range c.Parts {
 		res.Decisions[i] = parts[parts[i].first].Decision
 	}
-	if !slices.ContainsFunc(res.Decisions, func(d strategy.Decision) bool { return !d.Allowed }) {
+	if res.Wait == nil && !slices.ContainsFunc(res.Decisions, func(d strategy.Decision) bool { return !d.Allowed }) {
 		res.Reservation = e.store(c, parts)
 	}
 	return res
@@ -181,7 +181,7 @@ func (e *reservationEngine) store(c *Reserve, parts []stackPart) *Reservation {
 	}
 	for i := range parts {
 		x := &parts[i]
-		if x.first != i || x.estimated == 0 {
+		if x.first != i || x.estimated == 0 || !x.isChargeable(parts) {
 			continue
 		}
 		count := e.countOf(x.policy, x.key, e.m.now)

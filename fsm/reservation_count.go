@@ -117,7 +117,7 @@ func (e *reservationEngine) explainDenial(p *policyState, key []byte, needed int
 func (e *reservationEngine) checkExcess(r *reservation, costs []int64) error {
 	for _, h := range r.holds {
 		p, estimate := e.m.policies.Get([]byte(h.policy)), r.estimates[h.part]
-		if p != nil && !p.deleted && p.BoundsExcess && costs[h.part]-estimate > int64(p.MaxExcess) {
+		if p != nil && !p.deleted && !p.Shadow && p.BoundsExcess && costs[h.part]-estimate > int64(p.MaxExcess) {
 			const want = "at most %d, because the estimate was %d and policy %q has maxExcess %d"
 			return fieldError("cost", costs[h.part], want, estimate+int64(p.MaxExcess), estimate, p.Name, p.MaxExcess)
 		}

@@ -98,6 +98,7 @@ func (e *tokenEngine) debit(c *amountView, res *Result) error {
 		e.m.reservations.explainDenial(p, c.key, 1, d, k.now)
 		e.m.keys.shortenRetry(p, &locatedKey{key: c.key, requested: c.requested}, 1, d, k.now)
 	}
+	p.applyShadow(d)
 	return nil
 }
 

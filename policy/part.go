@@ -28,6 +28,9 @@ func (p *Part) UsesLeasedCredits() bool {
 		(p.Policy.LeasedByNodes() || p.Local && p.Policy.Kind == Plain)
 }
 
+// FailsClosed reports whether the part is denied during an outage, whatever the node's fail mode is.
+func (p *Part) FailsClosed() bool { return p.Policy.Kind == Federated && !p.Policy.Shadow }
+
 // MaxDelayWithin returns the value of Part.MaxDelay for a call that must be answered within timeLeft
 // ms. It is 0 if the policy cannot delay a request for that long anyway.
 //

@@ -34,7 +34,7 @@ type Rule struct {
 	// period.
 	Deny      escrow.Millis
 	Unlimited bool
-	// Shadow lets requests over the limit pass, while counting them as denied.
+	// Shadow lets requests over the limit pass, as if its policy were in shadow mode.
 	Shadow bool
 	// Shared makes all values that match the pattern of the last entry share one counter. It also
 	// applies to longer rules that extend this one.

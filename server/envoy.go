@@ -27,6 +27,9 @@ func (s *Server) openEnvoy() (err error) {
 			Refused: monitor.ReasonCounts{strategy.ReasonLimit: denied}, // An Envoy does not report why it has denied a request.
 		})
 	}
+	quotas.Shadowed = func(p *policy.Policy, key string, n int64) {
+		s.hub.RecordShadowed(p.Name, key, strategy.ReasonLimit, n)
+	}
 	cfg := envoy.Config{
 		Ready:       s.node.ReadyForTraffic,
 		Credentials: s.rpc.InsecureCredentials(),

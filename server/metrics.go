@@ -417,6 +417,9 @@ func watchHub(meter metric.Meter, h *monitor.Hub) error {
 		"Cost of the requests that this node admitted, and of those that edges reported as admitted, by policy.")
 	refusals := r.counter("tkcoord.refusals", "",
 		"Requests that this node refused, and those that edges reported as refused, by policy and reason.")
+	shadowed := r.counter("tkcoord.shadowed", "",
+		"Requests that only shadow mode allowed, at this node or at edges that reported them, by policy and by the reason with "+
+			"which they would have been refused.")
 	if r.err != nil {
 		return r.err
 	}
@@ -426,6 +429,11 @@ func watchHub(meter metric.Meter, h *monitor.Hub) error {
 			o.ObserveInt64(decisions, t.Allowed, metric.WithAttributes(by, attribute.Bool("allowed", true)))
 			o.ObserveInt64(decisions, t.Denied, metric.WithAttributes(by, attribute.Bool("allowed", false)))
 			o.ObserveInt64(admitted, t.Units, metric.WithAttributes(by))
+			for reason, n := range t.Shadowed {
+				if n > 0 || reason == int(strategy.ReasonLimit) {
+					o.ObserveInt64(shadowed, n, metric.WithAttributes(by, attribute.Stringer("reason", strategy.Reason(reason))))
+				}
+			}
 			for reason, n := range t.ByReason {
 				if n > 0 || reason == int(strategy.ReasonLimit) {
 					o.ObserveInt64(refusals, n, metric.WithAttributes(by, attribute.Stringer("reason", strategy.Reason(reason))))

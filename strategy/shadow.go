@@ -21,7 +21,7 @@ func (n Need) shadowReason(parts []Decision) (reason Reason) {
 		switch d := &parts[i]; {
 		case n == All && !d.Allowed, n == Any && d.Allowed && !d.Shadowed():
 			return ReasonNone
-		case reason == ReasonNone && d.Shadowed():
+		case reason == ReasonNone && d.Shadowed() && !d.Reason.Undecided():
 			reason = d.Reason
 		}
 	}

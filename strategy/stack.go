@@ -11,7 +11,8 @@ type StackDecision struct {
 	// Multi.Check.
 	Binding int
 	// ShadowReason is the reason with which the request would have been denied, if it is allowed only
-	// because of shadow mode. Otherwise it is ReasonNone.
+	// because of shadow mode. Otherwise it is ReasonNone, as it is if nobody has decided the parts in
+	// shadow mode.
 	ShadowReason Reason
 }
 

@@ -405,6 +405,9 @@ type KeyStatus struct {
 	Allowed      bool                 `protobuf:"varint,17,opt,name=allowed,proto3" json:"allowed,omitempty"`
 	Reason       throttlekitv1.Reason `protobuf:"varint,18,opt,name=reason,proto3,enum=throttlekit.v1.Reason" json:"reason,omitempty"`
 	RetryAfterMs int64                `protobuf:"varint,19,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	// True if the policy or window is in shadow mode. The field allowed is then true, and reason and
+	// retry_after_ms say what enforcement would do. A policy also has the reason of such a window.
+	Unenforced bool `protobuf:"varint,70,opt,name=unenforced,proto3" json:"unenforced,omitempty"`
 	// The same answer in English sentences, with what can be done about a denial. Its wording may change.
 	Explanation string `protobuf:"bytes,20,opt,name=explanation,proto3" json:"explanation,omitempty"`
 	// The edges and regions that have leased units in the current window. At most 100 are listed, and
@@ -605,6 +608,13 @@ func (x *KeyStatus) GetRetryAfterMs() int64 {
 		return x.RetryAfterMs
 	}
 	return 0
+}
+
+func (x *KeyStatus) GetUnenforced() bool {
+	if x != nil {
+		return x.Unenforced
+	}
+	return false
 }
 
 func (x *KeyStatus) GetExplanation() string {
@@ -1541,7 +1551,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\fblock_for_ms\x18\x04 \x01(\x03R\n" +
 	"blockForMs\x12\"\n" +
 	"\rexpires_in_ms\x18\x05 \x01(\x03R\vexpiresInMs\x12\x14\n" +
-	"\x05unset\x18\x06 \x01(\bR\x05unset\"\x95\a\n" +
+	"\x05unset\x18\x06 \x01(\bR\x05unset\"\xb5\a\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -1564,7 +1574,10 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\vreset_at_ms\x18\x10 \x01(\x03R\tresetAtMs\x12\x18\n" +
 	"\aallowed\x18\x11 \x01(\bR\aallowed\x12.\n" +
 	"\x06reason\x18\x12 \x01(\x0e2\x16.throttlekit.v1.ReasonR\x06reason\x12$\n" +
-	"\x0eretry_after_ms\x18\x13 \x01(\x03R\fretryAfterMs\x12 \n" +
+	"\x0eretry_after_ms\x18\x13 \x01(\x03R\fretryAfterMs\x12\x1e\n" +
+	"\n" +
+	"unenforced\x18F \x01(\bR\n" +
+	"unenforced\x12 \n" +
 	"\vexplanation\x18\x14 \x01(\tR\vexplanation\x12/\n" +
 	"\aholders\x18\x15 \x03(\v2\x15.tkcoord.v1.KeyHolderR\aholders\x12'\n" +
 	"\x0fomitted_holders\x18\x16 \x01(\x03R\x0eomittedHolders\x12\x15\n" +

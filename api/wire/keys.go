@@ -183,6 +183,7 @@ func KeyStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tk
 	w := keyUsageToProto(policyName, s, now)
 	decision := DecisionToProto(&s.Decision)
 	w.Allowed, w.Reason, w.RetryAfterMs = decision.Allowed, decision.Reason, decision.TrueRetryAfterMs()
+	w.Unenforced = s.InShadow
 	for _, h := range s.Holders {
 		w.Holders = append(w.Holders, &tkcoordv1.KeyHolder{Name: h.Name, Region: h.IsRegion, Used: int64(h.Used), Leased: int64(h.Leased)})
 	}
@@ -256,9 +257,10 @@ func listedUsageToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *
 	for i := range s.Windows {
 		window := listedUsageToProto(policyName+policy.WindowSeparator+s.Windows[i].Window, &s.Windows[i], now)
 		w.Windows = append(w.Windows, window)
-		if !window.Allowed && s.BlockedUntil == 0 {
-			w.Allowed, w.Reason = false, window.Reason
+		if window.Reason != 0 && s.BlockedUntil == 0 && (!window.Allowed || w.Allowed) {
+			w.Allowed, w.Reason = window.Allowed, window.Reason
 		}
 	}
+	w.Allowed, w.Unenforced = w.Allowed || s.InShadow, s.InShadow
 	return w
 }

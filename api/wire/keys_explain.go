@@ -6,6 +6,8 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -13,11 +15,23 @@ import (
 // explainKey says in sentences whether the key's next request would be allowed, and otherwise why not
 // and what can be done about it. It needs all fields of s but the explanation.
 func explainKey(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
+	if s.Unenforced {
+		enforced := proto.CloneOf(s)
+		for _, x := range append(enforced.Windows, enforced) {
+			x.Allowed, x.Unenforced = x.Reason == 0, false
+		}
+		return "The policy is in shadow mode, and denies nothing. If it were enforced: " + explainKey(enforced, isTokenBudget)
+	}
 	sentences := []string{explainDecision(s, isTokenBudget)}
 	if w := bindingWindow(s); w != nil {
 		sentences = []string{"The window " + w.Policy + " decides.", explainDecision(w, isTokenBudget)}
 		if !w.Allowed {
 			sentences = append(sentences, "To change that window, use "+w.Policy+" as the name of the policy.")
+		}
+	}
+	for _, w := range s.Windows {
+		if w.Unenforced && w.Reason != 0 && s.Allowed {
+			sentences = append(sentences, "The window "+w.Policy+" would deny them if it were not in shadow mode.")
 		}
 	}
 	if plan := s.Record.GetPlan(); plan != "" && s.Source != tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD {
@@ -40,7 +54,7 @@ func bindingWindow(s *tkcoordv1.KeyStatus) (binding *tkcoordv1.KeyStatus) {
 		least := cmp.Or(binding, s)
 		hasFewer := s.Allowed && !w.Unlimited && (least.Unlimited || w.Remaining < least.Remaining)
 		denies := !s.Allowed && w.Reason == s.Reason && (w.RetryAfterMs == s.RetryAfterMs || w.Record.GetBlocked())
-		if hasFewer || denies {
+		if (hasFewer || denies) && !w.Unenforced {
 			binding = w
 		}
 	}

@@ -38,10 +38,10 @@ type Field struct{ Name, Value string }
 
 // Of returns the headers for a decision under the named policy. A refusal has Retry-After unless
 // waiting does not help. The other headers are left out if the decision has no limit, which happens when
-// the cluster has not responded, and for an unlimited key.
+// the cluster has not responded, for an unlimited key, and for a policy in shadow mode.
 func (s Style) Of(d edge.Decision, policy string) (fields []Field) {
 	retry := !d.Allowed && d.RetryAfter > 0
-	if d.Limit > 0 && d.Limit != edge.Unlimited {
+	if d.Limit > 0 && d.Limit != edge.Unlimited && !d.Unenforced {
 		reset := d.ResetAfter
 		if retry { // The draft requires both headers to name the same time.
 			reset = d.RetryAfter

@@ -103,6 +103,7 @@ func (d *domain) newRule(r policy.Rule) rule {
 	if p := built.policy; p == nil {
 		built.limit = wireLimit(r.Name, 0, r.Deny)
 	} else {
+		built.Shadow = r.Shadow || p.Shadow
 		built.limit = wireLimit(r.Name, cmp.Or(r.Limit, int64(p.Limit), int64(p.Rate.Limit), int64(p.Rate.Capacity)), descriptor.Period(p))
 	}
 	if r.Metadata != "" {

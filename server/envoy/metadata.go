@@ -29,7 +29,8 @@ func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item) *
 			passed = mergeFields(passed, it.rule.metadata)
 		}
 	}
-	if !describes && binding == nil {
+	shadowed := shadowedItem(items, binding)
+	if !describes && binding == nil && shadowed == nil {
 		return nil
 	}
 	fields := valueMap{}
@@ -42,7 +43,23 @@ func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item) *
 	if binding != nil {
 		describeDenial(fields, binding)
 	}
+	if shadowed != nil {
+		denial := valueMap{}
+		describeDenial(denial, shadowed)
+		fields["shadow"] = structValue(denial)
+	}
 	return &structpb.Struct{Fields: fields}
+}
+
+// shadowedItem returns the first item that would have denied an allowed request if its limit were not in shadow
+// mode, or nil. binding is the result of bindingItem.
+func shadowedItem(items []item, binding *item) *item {
+	for i := range items {
+		if it := &items[i]; binding == nil && it.decided && it.Shadowed() && !it.rule.QuotaMode {
+			return it
+		}
+	}
+	return nil
 }
 
 // mergeFields returns the fields of both maps, and modifies neither. If both have a field, the value in

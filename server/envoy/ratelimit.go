@@ -48,7 +48,16 @@ type item struct {
 	reset  durationpb.Duration
 }
 
-func (it *item) isOverLimit() bool { return it.decided && !it.Allowed }
+// isOverLimit reports whether the item's limit denies the request, or would if it were enforced.
+func (it *item) isOverLimit() bool { return it.decided && it.WouldDeny() }
+
+// applyShadow returns d, a decision on the item, as an admission if the item's rule is in shadow mode.
+func (it *item) applyShadow(d strategy.Decision) strategy.Decision {
+	if it.rule.Shadow {
+		d.AdmitInShadow()
+	}
+	return d
+}
 
 // isEnforced reports whether the item's rule can deny the request.
 func (it *item) isEnforced() bool { return it.rule != nil && !it.rule.Unlimited && !it.rule.Shadow }
@@ -102,7 +111,7 @@ func bindingItem(items []item) (binding *item) {
 	hasQuotaLeft := false
 	for i := range items {
 		it := &items[i]
-		denies := it.isOverLimit() && it.isEnforced()
+		denies := it.decided && !it.Allowed && it.isEnforced()
 		switch {
 		case it.rule == nil || it.rule.Unlimited:
 		case !it.rule.QuotaMode:
@@ -284,7 +293,7 @@ func (s *Server) decideShadow(ctx context.Context, items []item, allowed, decide
 	}
 	end, _ := ctx.Deadline()
 	// Shadow rules must not delay the response past its deadline.
-	ctx, cancel := context.WithTimeout(ctx, time.Until(end)/4)
+	ctx, cancel := context.WithTimeout(ctx, time.Until(end)*3/4)
 	defer cancel()
 	for i := range items {
 		it := &items[i]
@@ -293,8 +302,12 @@ func (s *Server) decideShadow(ctx context.Context, items []item, allowed, decide
 			continue
 		case it.rule.Deny != 0:
 			it.deny()
-		case it.reported || it.hits == 0 || allowed && it.rule.policy.Kind == policy.Meter:
+		case it.reported || it.hits == 0:
 			_ = s.consume(ctx, []*item{it}, (*item).fullCost)
+		case allowed && it.rule.policy.Kind == policy.Meter: // As in decide, an exhausted budget is not charged.
+			if s.consume(ctx, []*item{it}, (*item).reportedCost) == nil && !it.isOverLimit() {
+				_ = s.consume(ctx, []*item{it}, (*item).fullCost)
+			}
 		case allowed:
 			_, _ = s.charge(ctx, it)
 		default:
@@ -308,7 +321,7 @@ func (s *Server) decideShadow(ctx context.Context, items []item, allowed, decide
 
 // deny records a denial for an item whose rule has a limit of 0.
 func (it *item) deny() {
-	it.Reason, it.decided = strategy.ReasonTooLarge, true
+	it.Decision, it.decided = it.applyShadow(strategy.Decision{Reason: strategy.ReasonTooLarge}), true
 }
 
 // preview sets the decision of an item of a denied request, without charging the item. It uses the
@@ -344,12 +357,15 @@ func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err 
 	if err != nil {
 		return false, err
 	}
-	s.cfg.Record(ctx, parts, v, time.Since(begin))
 	for i, it := range items {
-		it.Decision = v.Parts[i]
+		it.Decision = it.applyShadow(v.Parts[i])
 		// Once one part is denied, the other parts may not have been evaluated.
-		it.decided = !it.Allowed || it.ResetAt != 0
+		it.decided = it.WouldDeny() || it.ResetAt != 0
 	}
+	if it := items[0]; it.rule.Shadow { // decideShadow charges one item at a time.
+		v = strategy.StackDecision{Parts: []strategy.Decision{it.Decision}}
+	}
+	s.cfg.Record(ctx, parts, v, time.Since(begin))
 	return v.Decision().Allowed, nil
 }
 
@@ -407,7 +423,9 @@ func (it *item) buildStatus(now clock.Millis, binding *item) *envoyv1.Status {
 	if !it.decided {
 		return st
 	}
-	if it.Allowed && it.Limit == int64(escrow.MaxCredits) { // The key is unlimited.
+	// Envoy makes its headers from current_limit, and clients must not slow down for a policy in shadow mode.
+	// A shadow rule under an enforced policy still reports its limit, as it does in envoyproxy/ratelimit.
+	if it.Allowed && it.Limit == int64(escrow.MaxCredits) || it.rule.policy != nil && it.rule.policy.Shadow {
 		st.LimitRemaining = math.MaxUint32
 		return st
 	}
@@ -421,7 +439,7 @@ func (it *item) buildStatus(now clock.Millis, binding *item) *envoyv1.Status {
 		return st
 	}
 	ms := it.ResetAt - int64(now)
-	if !it.Allowed && denial.RetryAfter > 0 {
+	if it.WouldDeny() && denial.RetryAfter > 0 {
 		ms = denial.RetryAfter
 	}
 	it.reset.Seconds = max(1, (ms+999)/1000) // Round up, because Envoy would round down.

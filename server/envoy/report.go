@@ -89,10 +89,11 @@ func (s *Server) consume(ctx context.Context, items []*item, cost func(*item) in
 	}
 	s.awaitRecall(ctx, parts, results)
 	for i, r := range results {
-		items[i].Decision, items[i].decided = r.Decision, r.Err == nil
+		it := items[i]
+		it.Decision, it.decided = it.applyShadow(r.Decision), r.Err == nil
 		err = cmp.Or(err, r.Err)
-		if r.Err == nil && (parts[i].Cost > 0 || !r.Allowed) {
-			s.cfg.Record(ctx, parts[i:i+1], strategy.StackDecision{Parts: []strategy.Decision{r.Decision}}, time.Since(begin))
+		if r.Err == nil && (parts[i].Cost > 0 || r.WouldDeny()) {
+			s.cfg.Record(ctx, parts[i:i+1], strategy.StackDecision{Parts: []strategy.Decision{it.Decision}}, time.Since(begin))
 		}
 	}
 	return err
@@ -160,7 +161,7 @@ func (s *Server) awaitRecall(ctx context.Context, parts []policy.Part, results [
 	var checks []policy.Part
 	for i, p := range parts {
 		// A key that was exhausted before this cost stays denied, whatever the holders return.
-		if r := &results[i]; !r.Allowed && r.Leased > 0 && r.Balance+r.Leased+p.Cost > 0 {
+		if r := &results[i]; r.WouldDeny() && r.Leased > 0 && r.Balance+r.Leased+p.Cost > 0 {
 			p.Cost = 0
 			waiting, checks = append(waiting, i), append(checks, p)
 		}

@@ -27,6 +27,9 @@ import (
 // reasonHeader carries the reason of a denial. It lets nginx tell a denial from another response with 403.
 const reasonHeader = "RateLimit-Reason"
 
+// shadowHeader carries the reason with which a limit in shadow mode would have denied an allowed request.
+const shadowHeader = "RateLimit-Shadow"
+
 // An authRule says how to charge the requests of one route of a proxy.
 type authRule struct {
 	// The key is the value of header if that is set, or else key if that is set, or else the
@@ -164,13 +167,16 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 	}
 	d := s.decisionOf(res.Decision)
 	fields := headers.Draft.Of(edge.Decision{
-		Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, Window: s.cfg.RPC.WindowOf(in.Policy),
+		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, Window: s.cfg.RPC.WindowOf(in.Policy),
 		ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs),
 	}, in.Policy)
 	return &huma.StreamResponse{Body: func(ctx huma.Context) {
 		_, w := humago.Unwrap(ctx)
 		for _, f := range fields {
 			w.Header()[f.Name] = []string{f.Value} // Set would change the customary capitalization.
+		}
+		if d.Shadow {
+			w.Header()[shadowHeader] = []string{d.Reason}
 		}
 		if !d.Allowed {
 			w.Header()[reasonHeader] = []string{d.Reason}

@@ -67,6 +67,8 @@ type Decision struct {
 	ResetAtMs    int64  `json:"reset_at_ms" doc:"When the key has its whole limit again, or 0 if that is unknown."`
 	ResetAfterMs int64  `json:"reset_after_ms" doc:"The time from now until reset_at_ms."`
 	DelayMs      int64  `json:"delay_ms,omitempty" doc:"With self_paced, how long an allowed request must wait before it proceeds."`
+	Shadow       bool   `json:"shadow,omitempty" doc:"True if only shadow mode allows the request. reason says why it would be denied."`
+	Unenforced   bool   `json:"unenforced,omitempty" doc:"True if the numbers describe a limit in shadow mode. Do not show them to users."`
 }
 
 // A PartDecision is the answer for one part of a stack.
@@ -135,9 +137,13 @@ func (s *Server) debit(ctx context.Context, in *change[DebitRequest]) (*response
 
 // decisionOf converts d. It uses the true values where those of the ThrottleKit contract are wrong.
 func (s *Server) decisionOf(d *throttlekitv1.Decision) Decision {
-	return Decision{
+	out := Decision{
 		Allowed: d.GetAllowed(), Reason: strategy.Reason(d.GetReason()).String(), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
 		RetryAfterMs: d.TrueRetryAfterMs(), ResetAtMs: d.GetResetAt(), ResetAfterMs: max(0, d.GetResetAt()-int64(s.cfg.Clock())),
-		DelayMs: d.GetDelayMs(),
+		DelayMs: d.GetDelayMs(), Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
 	}
+	if out.Allowed {
+		out.RetryAfterMs = 0
+	}
+	return out
 }

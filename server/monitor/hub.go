@@ -87,7 +87,9 @@ type Traffic struct {
 	Admitted int64
 	// Refused has numbers of requests.
 	Refused ReasonCounts
-	Limit   int64
+	// Shadowed has the requests that only shadow mode has allowed. They are not part of Admitted.
+	Shadowed ReasonCounts
+	Limit    int64
 }
 
 // RecordTraffic adds an edge's local decisions to the counts of this node. They do not appear in
@@ -110,9 +112,23 @@ func (h *Hub) RecordRefusals(policy string, reason strategy.Reason, n int) {
 	h.recorderFor(policy).addRefusals(h.cfg.Now(), &refused)
 }
 
+// RecordShadowed counts n requests of a key that only shadow mode has allowed, by the reason with which they
+// would have been denied. RecordDecision and RecordAdmission do that themselves.
+func (h *Hub) RecordShadowed(policy, key string, reason strategy.Reason, n int64) {
+	if h == nil || reason >= strategy.NumReasons {
+		return
+	}
+	var shadowed ReasonCounts
+	shadowed[reason] = n
+	h.recorderFor(policy).addShadowed(h.cfg.Now(), truncateKey(key), &shadowed)
+}
+
 func millis(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
 
 func (h *Hub) record(policy string, e event) {
+	if e.d.Shadowed() {
+		h.RecordShadowed(policy, e.key, e.d.Reason, 1)
+	}
 	if e.d.Reason.Undecided() {
 		if !e.d.Allowed {
 			h.RecordRefusals(policy, e.d.Reason, 1)

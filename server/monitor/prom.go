@@ -91,6 +91,8 @@ type Totals struct {
 	Policy          string
 	Allowed, Denied int64
 	ByReason        ReasonCounts
+	// Shadowed counts the requests that only shadow mode has allowed.
+	Shadowed ReasonCounts
 	// Units is the sum of the costs of the allowed requests. It saturates at math.MaxInt64.
 	Units int64
 }
@@ -105,6 +107,7 @@ func (h *Hub) Totals() (all []Totals) {
 		t.mu.Lock()
 		all = append(all, Totals{
 			Policy: t.name, Allowed: t.totals.Allowed, Denied: t.totals.Denied, ByReason: t.totals.ByReason, Units: t.totals.Units,
+			Shadowed: t.totals.Shadowed,
 		})
 		t.mu.Unlock()
 	}

@@ -34,6 +34,8 @@ type analytics struct {
 	requestedKeys    heavyHitters
 	deniedKeys       heavyHitters
 	deniedKeysByLane [lanes]heavyHitters
+	shadowed         ReasonCounts
+	shadowedKeys     heavyHitters
 }
 
 // totals holds counters since their policyRecorder was created. They never decrease.
@@ -41,6 +43,7 @@ type totals struct {
 	Allowed, Denied int64
 	ByLane          [lanes]int64
 	ByReason        ReasonCounts
+	Shadowed        ReasonCounts
 	// Units is the sum of the costs of the allowed requests. It saturates at math.MaxInt64.
 	Units int64
 }
@@ -72,7 +75,9 @@ func (t *policyRecorder) record(e *event) {
 	if e.d.Allowed {
 		t.allowed++
 		t.totals.Allowed++
-		t.totals.Units = saturatingAdd(t.totals.Units, e.cost)
+		if !e.d.WouldDeny() {
+			t.totals.Units = saturatingAdd(t.totals.Units, e.cost)
+		}
 	} else {
 		t.denied++
 		t.totals.Denied++
@@ -97,13 +102,14 @@ func (t *policyRecorder) addTraffic(now int64, key string, x *Traffic) {
 	t.strategy = x.Strategy
 	t.byReason.add(&x.Refused)
 	t.totals.ByReason.add(&x.Refused)
-	denied := x.Refused.Denied()
-	if x.Admitted+denied == 0 {
+	t.countShadowed(key, &x.Shadowed)
+	allowed, denied := x.Admitted+x.Shadowed.Denied(), x.Refused.Denied()
+	if allowed+denied == 0 {
 		return
 	}
-	t.requestedKeys.add(key, x.Admitted+denied)
-	t.allowed = saturatingAdd(t.allowed, x.Admitted)
-	t.totals.Allowed = saturatingAdd(t.totals.Allowed, x.Admitted)
+	t.requestedKeys.add(key, allowed+denied)
+	t.allowed = saturatingAdd(t.allowed, allowed)
+	t.totals.Allowed = saturatingAdd(t.totals.Allowed, allowed)
 	t.totals.Units = saturatingAdd(t.totals.Units, x.Admitted)
 	if denied > 0 {
 		t.denied = saturatingAdd(t.denied, denied)
@@ -120,6 +126,23 @@ func (t *policyRecorder) addRefusals(now int64, refused *ReasonCounts) {
 	t.advanceWindow(now)
 	t.byReason.add(refused)
 	t.totals.ByReason.add(refused)
+}
+
+// addShadowed counts requests of a key that only shadow mode has allowed.
+func (t *policyRecorder) addShadowed(now int64, key string, shadowed *ReasonCounts) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.advanceWindow(now)
+	t.countShadowed(key, shadowed)
+}
+
+// countShadowed implements addShadowed. t.mu must be held.
+func (t *policyRecorder) countShadowed(key string, shadowed *ReasonCounts) {
+	t.shadowed.add(shadowed)
+	t.totals.Shadowed.add(shadowed)
+	if n := shadowed.Denied(); n > 0 {
+		t.shadowedKeys.add(key, n)
+	}
 }
 
 // saturatingAdd returns a + b, or math.MaxInt64 if the sum would overflow. Neither argument may be
@@ -145,6 +168,7 @@ func (t *policyRecorder) report() PolicyReport {
 		Name: t.name, Kind: t.kind, Strategy: t.strategy, Window: t.window,
 		Allowed: t.allowed, Denied: t.denied, ByLane: t.byLane, ByReason: t.byReason,
 		TopRequested: t.requestedKeys.top(), TopDenied: t.deniedKeys.top(),
+		Shadowed: t.shadowed, TopShadowed: t.shadowedKeys.top(),
 		Limit: t.limit, LimitAt: t.limitAt, Latency: t.latency.all(),
 	}
 	for i := range t.deniedKeysByLane {

@@ -33,6 +33,10 @@ type PolicyReport struct {
 	// last key.
 	TopRequested, TopDenied []Count
 	TopByLane               [lanes][]Count
+	// Shadowed counts the requests that only shadow mode has allowed, and TopShadowed has their most frequent
+	// keys, in the form of TopDenied.
+	Shadowed    ReasonCounts
+	TopShadowed []Count
 	// Limit is the policy's limit at the latest decision.
 	Limit int64
 	// LimitAt is the time of the latest decision in Unix ms, or 0 if there was none.
@@ -99,13 +103,15 @@ func (o *PolicyReport) advanceWindow(window int64) {
 
 func mergePolicyReports(parts []PolicyReport) PolicyReport {
 	out := PolicyReport{Name: parts[0].Name}
-	var requested, denied [][]Count
+	var requested, denied, shadowed [][]Count
 	var byLane [lanes][][]Count
 	for _, p := range parts {
 		out.Window = max(out.Window, p.Window)
 		out.Allowed += p.Allowed
 		out.Denied += p.Denied
 		out.ByReason.add(&p.ByReason)
+		out.Shadowed.add(&p.Shadowed)
+		shadowed = append(shadowed, p.TopShadowed)
 		for i := range p.ByLane {
 			out.ByLane[i] += p.ByLane[i]
 			byLane[i] = append(byLane[i], p.TopByLane[i])
@@ -117,6 +123,7 @@ func mergePolicyReports(parts []PolicyReport) PolicyReport {
 		}
 	}
 	out.TopRequested, out.TopDenied = mergeCounts(requested...), mergeCounts(denied...)
+	out.TopShadowed = mergeCounts(shadowed...)
 	for i := range byLane {
 		out.TopByLane[i] = mergeCounts(byLane[i]...)
 	}

@@ -60,9 +60,11 @@ type MissingNode struct {
 
 // A PolicyView is the part of a Snapshot for one policy.
 type PolicyView struct {
-	Name      string    `json:"name"`
-	Kind      string    `json:"kind"`
-	Strategy  string    `json:"strategy,omitempty"`
+	Name     string `json:"name"`
+	Kind     string `json:"kind"`
+	Strategy string `json:"strategy,omitempty"`
+	// Shadow is true if the whole policy is in shadow mode.
+	Shadow    bool      `json:"shadow,omitempty"`
 	Analytics Analytics `json:"analytics"`
 	// Limit is nil until the policy has had a decision.
 	Limit    *int64    `json:"limit,omitempty"`
@@ -86,6 +88,10 @@ type Analytics struct {
 	// RefusedByReason has the reasons that occurred, by name. UNAVAILABLE and OVERLOADED count requests
 	// that nobody decided, which are not part of Denied and Total.
 	RefusedByReason map[string]int64 `json:"refusedByReason,omitempty"`
+	// ShadowedByReason counts the requests that only shadow mode has allowed, by the name of the reason with
+	// which they would have been denied. TopShadowed has their most frequent keys.
+	ShadowedByReason map[string]int64 `json:"shadowedByReason,omitempty"`
+	TopShadowed      []KeyCount       `json:"topShadowed,omitempty"`
 	// DeniedByLane is set only for admitters, and then has all four lanes.
 	DeniedByLane    map[string]int64      `json:"deniedByLane,omitempty"`
 	TopDeniedByLane map[string][]KeyCount `json:"topDeniedByLane,omitempty"`
@@ -214,6 +220,7 @@ func (n Number) MarshalJSON() ([]byte, error) {
 type ConfiguredPolicy struct {
 	Name, Strategy string
 	Kind           Kind
+	Shadow         bool
 }
 
 // A View holds the inputs of a snapshot other than the nodes' reports.
@@ -283,10 +290,11 @@ func (v *View) policies(window int64, seen []PolicyReport) []PolicyView {
 
 func (v *View) policy(c ConfiguredPolicy, o *PolicyReport) PolicyView {
 	p := PolicyView{
-		Name: c.Name, Kind: c.Kind.String(), Strategy: c.Strategy,
+		Name: c.Name, Kind: c.Kind.String(), Strategy: c.Strategy, Shadow: c.Shadow,
 		Analytics: Analytics{
 			WindowStartedAt: o.Window, WindowMs: WindowMs, Allowed: o.Allowed, Denied: o.Denied, Total: o.Allowed + o.Denied,
 			TopRequested: keyCounts(o.TopRequested), TopDenied: keyCounts(o.TopDenied), RefusedByReason: o.ByReason.byName(),
+			ShadowedByReason: o.Shadowed.byName(), TopShadowed: keyCounts(o.TopShadowed),
 		},
 	}
 	if p.Analytics.Total > 0 {

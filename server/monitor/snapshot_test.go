@@ -51,7 +51,7 @@ func twoNodesView() View {
 	reachable := true
 	return View{
 		At: 2*WindowMs + 600, Node: "a", Missing: []MissingNode{{"c", "deadline exceeded"}},
-		Policies: []ConfiguredPolicy{{"jobs", "gcra", Admitter}, {"api", "gcra", Limiter}, {"idle", "quota", Limiter}},
+		Policies: []ConfiguredPolicy{{"jobs", "gcra", Admitter, false}, {"api", "gcra", Limiter, false}, {"idle", "quota", Limiter, false}},
 		Guards:   []Guard{{Name: "jobs", Limit: 3, Inflight: 3, RTTNoload: Number(math.Inf(1)), LastRTT: Number(math.NaN())}},
 		Health:   &Health{Backend: "raft", FailMode: "closed", Reachable: &reachable},
 		Forecast: func(policy, key string) (strategy.Forecast, bool) {
@@ -98,7 +98,9 @@ func TestProm(t *testing.T) {
 	now := int64(WindowMs)
 	h := newHub(&now)
 	guards := []Guard{{Name: "jobs", Limit: 2.5, Inflight: 2}}
-	configured := []ConfiguredPolicy{{"jobs", "", Admitter}, {`a"\` + "\n", "gcra", Limiter}, {"idle", "quota", Limiter}}
+	configured := []ConfiguredPolicy{
+		{"jobs", "", Admitter, false}, {`a"\` + "\n", "gcra", Limiter, false}, {"idle", "quota", Limiter, false},
+	}
 	h.RecordDecision(`a"\`+"\n", "gcra", "secret-key", 1, allow, 1500*time.Microsecond)
 	h.RecordAdmission(Admission{Policy: "jobs", Key: "secret-key", Decision: deny, Lane: Concurrency, Took: time.Millisecond})
 	h.RecordDecision("deleted", "gcra", "secret-key", 1, allow, 0)

@@ -39,6 +39,8 @@ type catalogSnapshot struct {
 	byWindow map[string]*catalogEntry
 	// servesFleet is true if at least one policy supports Fleet.Reserve.
 	servesFleet bool
+	// inShadow has the names of the policies that are in shadow mode.
+	inShadow []string
 
 	// These functions list, for error messages, the policies that support RateLimiter's Check,
 	// Debit or Admit, Fleet.Reserve, and Edge.Acquire, respectively. Each list is computed on first
@@ -103,6 +105,9 @@ func newCatalogSnapshot(version uint64, all []fsm.PolicyStatus) *catalogSnapshot
 		p.all, p.byName[e.Name] = append(p.all, e), e
 		for _, w := range e.Windows.All() {
 			p.byWindow[e.Name+policy.WindowSeparator+w.Name] = e
+		}
+		if e.Shadow {
+			p.inShadow = append(p.inShadow, e.Name)
 		}
 		p.servesFleet = p.servesFleet || e.Serves(policy.FleetLease)
 	}

@@ -222,9 +222,12 @@ func (r *RateLimiter) applyFailMode(
 	if r.isOverload(err) {
 		d.Reason, retry = strategy.ReasonOverloaded, admission.RetryDelay
 	}
-	if allowed {
+	switch {
+	case r.dispatcher.isInShadow(c):
+		d = e.undecidedInShadow(d.Reason)
+	case allowed:
 		d.Remaining = d.Limit
-	} else {
+	default:
 		d.CorrectRetryAfter(retry.Milliseconds())
 	}
 	all := repeatDecision(keys, wire.DecisionToProto(&d))
@@ -232,7 +235,7 @@ func (r *RateLimiter) applyFailMode(
 		return nil, publicStatus(err, r.log)
 	}
 	for _, res := range all {
-		r.recorder.recordOutcome(ctx, e, res)
+		r.recorder.recordOutcome(ctx, e, "", res)
 	}
 	return all, nil
 }
@@ -263,7 +266,7 @@ func (d *dispatcher) keepBlocks(c *call, decisions []*throttlekitv1.Decision) (e
 				switch s, failure := m.Keys().Describe(p.Policy, p.Key, p.Requested, now); {
 				case errors.Is(failure, fsm.ErrUnknownPlan):
 					err = failure
-				case s.Decision.Reason == strategy.ReasonBlocked:
+				case s.Decision.Reason == strategy.ReasonBlocked && !s.Decision.Allowed:
 					blocks = append(blocks, s.Decision)
 				}
 			}
@@ -325,7 +328,11 @@ func (d *dispatcher) denialFor(name string) *throttlekitv1.Decision {
 	if e == nil { // The policy has just been deleted.
 		e = &catalogEntry{}
 	}
-	return &throttlekitv1.Decision{Reason: throttlekitv1.Reason_REASON_TOO_LARGE, Limit: e.reportedLimit}
+	denial := strategy.Decision{Reason: strategy.ReasonTooLarge, Limit: e.reportedLimit}
+	if e.Shadow {
+		denial.AdmitInShadow()
+	}
+	return wire.DecisionToProto(&denial)
 }
 
 // needsNoDecision reports whether the result of a check is known in advance: the check has no keys,

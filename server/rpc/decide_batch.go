@@ -18,6 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -177,7 +178,7 @@ func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem
 			x.err = r.dispatcher.updateCache(&x.call, x.cacheable, b.begin, received)
 		}
 		retries := x.err != nil && ctx.Err() == nil && (canRetry(&x.call, x.err) || errors.Is(x.err, fsm.ErrForward))
-		if retries || x.err == nil && x.wait != nil {
+		if retries || r.dispatcher.isCutOffFromShadow(&x.call, x.err) || x.err == nil && x.wait != nil {
 			slow = append(slow, x)
 		} else {
 			done = append(done, x)
@@ -232,7 +233,7 @@ func (x *batchItem) context(ctx context.Context) context.Context {
 // attempt, or nil if there was none. ctx is the context of the batch, and stream is that of its stream.
 func (b *itemBatch) decideAlone(ctx, stream context.Context, x *batchItem) {
 	earlier := x.err
-	hasNoEffect := earlier == nil || errors.Is(earlier, fsm.ErrForward)
+	hasNoEffect := earlier == nil || errors.Is(earlier, fsm.ErrForward) || errors.Is(earlier, region.ErrParentUnreachable)
 	x.firstAttempt = x.firstAttempt && hasNoEffect && x.wait == nil
 	if deadline, ok := ctx.Deadline(); ok && hasNoEffect {
 		// The item may wait for a recall, here or at the root, even beyond the timeout of the batch.
@@ -266,9 +267,10 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 			b.server.limiter.recordCheck(x.context(ctx), x.req.(*throttlekitv1.CheckRequest), r, took)
 		case *throttlekitv1.DebitResponse:
 			result.Decision = r.Decision
-			b.server.limiter.recorder.recordOutcome(x.context(ctx), b.server.catalog.find(x.policy()), r.Decision)
+			debit := x.req.(*throttlekitv1.DebitRequest)
+			b.server.limiter.recorder.recordOutcome(x.context(ctx), b.server.catalog.find(debit.Policy), debit.Key, r.Decision)
 		}
-		if !result.Decision.GetAllowed() {
+		if !result.Decision.GetAllowed() || result.Decision.Shadow {
 			_, cacheable := b.server.catalog.current.Load().cacheableCall(&x.call)
 			// The age is rounded up, so that the edge cannot take the denial for newer than a
 			// change of its key.

@@ -27,6 +27,7 @@ const (
 // A denialCache remembers the requests that the Raft log has recently denied, so that a node can
 // deny their repetitions without a log entry. The cache can only deny, so it has no bearing on the
 // guarantee that a limit is never exceeded.
+// Under a policy in shadow mode, it repeats the admissions that take the place of denials.
 //
 // A denial is repeated for at most maxDenialAge and never beyond its RetryAfter. The cache drops it
 // earlier if any policy or one of the request's keys changes, if this node sees the key being charged, or
@@ -114,7 +115,7 @@ func (d *cachedDenial) repeatAt(now time.Time) logDecision {
 		switch p, age := &parts[i], now.Sub(d.received).Milliseconds(); {
 		case p.Wait() == math.MaxInt64: // Only the contract's retry time counts down.
 			p.Contract.RetryAfter -= age
-		case !p.Allowed:
+		case p.WouldDeny():
 			p.RetryAfter -= age
 		}
 	}
@@ -127,7 +128,8 @@ func (d *cachedDenial) repeatAt(now time.Time) logDecision {
 
 // record updates the cache with the log's decision on r. The cache keeps d.Parts if it is a denial.
 func (c *denialCache) record(r cacheableRequest, d logDecision) {
-	if d.Parts[d.Binding].Allowed {
+	// A request that shadow mode has allowed counts as a denial if it has charged nothing.
+	if d.Parts[d.Binding].Allowed && slices.ContainsFunc(d.Parts, func(p strategy.Decision) bool { return !p.WouldDeny() }) {
 		c.forget(r.parts)
 		return
 	}
@@ -136,9 +138,12 @@ func (c *denialCache) record(r cacheableRequest, d logDecision) {
 		if p.Reason == strategy.ReasonReserved { // A settlement at any node can end the denial at once.
 			return
 		}
+		// RetryAfter counts from a time that was rounded down to a whole millisecond.
+		if p.WouldDeny() {
+			lifetime = min(lifetime, p.Wait()-1)
+		}
 		if !p.Allowed {
-			// RetryAfter counts from a time that was rounded down to a whole millisecond.
-			lifetime = min(lifetime, p.Wait()-1, p.ContractRetryAfter()-1)
+			lifetime = min(lifetime, p.ContractRetryAfter()-1)
 		}
 	}
 	added := &cachedDenial{

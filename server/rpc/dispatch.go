@@ -66,8 +66,17 @@ func (notInitializedError) Unwrap() error { return errLeaderless }
 //     retry a call that could then count twice; see call.isRepeatable.
 //   - Any other error, from this node, the leader or the parent, means that the call was rejected.
 //
-// A check or debit that repeats a recent denial is answered from the denialCache instead.
+// A check or debit that repeats a recent denial is answered from the denialCache instead. A call under
+// policies in shadow mode is allowed even if nobody can decide it.
 func (d *dispatcher) dispatch(ctx context.Context, c *call) error {
+	if err := d.dispatchToCacheOrLog(ctx, c); err != nil {
+		return d.decideWithoutShadow(ctx, c, err)
+	}
+	return nil
+}
+
+// dispatchToCacheOrLog implements dispatch, except for the failures that shadow mode hides.
+func (d *dispatcher) dispatchToCacheOrLog(ctx context.Context, c *call) error {
 	if needsLogDecision(ctx, c) {
 		return d.dispatchToLog(ctx, c)
 	}

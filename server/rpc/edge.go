@@ -55,6 +55,7 @@ func (e *Edge) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*t
 	}
 	res := c.res.(*tkcoordv1.ExchangeResponse)
 	addRefusals(res)
+	e.dispatcher.catalog.addShadowPolicies(req, res, caller.MayUse)
 	return res, nil
 }
 
@@ -79,6 +80,9 @@ func (e *Edge) watch(ctx context.Context, holder string, mayUse func(policy stri
 		// NB: Take the channels before reading the state, so that no change is missed.
 		policies, leader := e.dispatcher.node.Replica().Changed(), e.dispatcher.node.LeaderChanged()
 		if next := e.nextUpdate(last, mailbox.Take(), keys); next != nil {
+			if last == nil || next.PolicyVersion != last.PolicyVersion {
+				next.ShadowPolicies = e.dispatcher.catalog.shadowPolicies(next.PolicyVersion, mayUse)
+			}
 			if err := send(next); err != nil {
 				return err
 			}

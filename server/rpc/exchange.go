@@ -39,13 +39,14 @@ func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 	for _, t := range traffic[:min(len(traffic), fsm.MaxLeaseRequests)] {
 		p := d.catalog.find(t.GetPolicy())
 		isInvalid := func(n int64) bool { return n < 0 || n > int64(escrow.MaxCredits) }
-		if p == nil || isInvalid(t.Admitted) || slices.ContainsFunc(t.DeniedByReason, isInvalid) {
+		if p == nil || isInvalid(t.Admitted) || slices.ContainsFunc(slices.Concat(t.DeniedByReason, t.ShadowedByReason), isInvalid) {
 			continue
 		}
 		counts := monitor.Traffic{
 			Policy: p.Name, Strategy: string(p.Strategy), Key: escrow.KeyOf(t.Key), Admitted: t.Admitted, Limit: p.reportedLimit,
 		}
 		copy(counts.Refused[:], t.DeniedByReason)
+		copy(counts.Shadowed[:], t.ShadowedByReason)
 		d.hub.RecordTraffic(counts)
 	}
 }

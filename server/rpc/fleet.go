@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -25,7 +26,21 @@ func (f *Fleet) Reserve(ctx context.Context, req *throttlekitv1.ReserveRequest) 
 	if c := req.GetCaller(); c != nil {
 		c.Domain = escrow.KeyOf(c.Domain)
 	}
-	return dispatchPublic[*throttlekitv1.ReserveResponse](ctx, f.dispatcher, req)
+	res, err := dispatchPublic[*throttlekitv1.ReserveResponse](ctx, f.dispatcher, req)
+	if e := f.dispatcher.catalog.find(req.GetPolicy()); err == nil && e != nil && e.Shadow {
+		f.grantInShadow(req, res.Lease)
+	}
+	return res, err
+}
+
+// grantInShadow raises the lease l to all that req wants, without a charge, and records the added units.
+func (f *Fleet) grantInShadow(req *throttlekitv1.ReserveRequest, l *throttlekitv1.Lease) {
+	cmd, err := wire.ReserveCommand(req)
+	if err != nil || l.Capacity >= cmd.Wants {
+		return
+	}
+	l.ShadowCapacity, l.Capacity, l.SafeCapacity, l.RetryAfterMs = cmd.Wants-l.Capacity, cmd.Wants, cmd.Wants, 0
+	f.dispatcher.hub.RecordShadowed(cmd.Policy, cmd.Key, strategy.ReasonLimit, l.ShadowCapacity)
 }
 
 func reserveCommand(_ *dispatcher, req *throttlekitv1.ReserveRequest) (fsm.Command, error) {

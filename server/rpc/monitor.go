@@ -139,11 +139,13 @@ func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 	for i := range all {
 		p := &all[i]
 		c.hasFair = c.hasFair || p.Kind == policy.Fair
+		configured := monitor.ConfiguredPolicy{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Limiter, Shadow: p.Shadow}
 		switch p.Kind {
 		case policy.Plain, policy.TwoTier, policy.Federated:
-			c.policies = append(c.policies, monitor.ConfiguredPolicy{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Limiter})
+			c.policies = append(c.policies, configured)
 		case policy.Guarded:
-			c.policies = append(c.policies, monitor.ConfiguredPolicy{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Admitter})
+			configured.Kind = monitor.Admitter
+			c.policies = append(c.policies, configured)
 			g := monitor.Guard{
 				Name: p.Name, Limit: monitor.Number(p.Guard.Limit), Inflight: p.Guard.InFlight,
 				RTTNoload: monitor.Number(math.Inf(1)), LastRTT: monitor.Number(p.Guard.LastRTT),

@@ -88,11 +88,8 @@ func wirePolicyView(p *monitor.PolicyView) *throttlekitv1.PolicySummary {
 		Name: p.Name, Kind: p.Kind, Strategy: p.Strategy, Allowed: p.Analytics.Allowed, Denied: p.Analytics.Denied,
 		Latency:   &throttlekitv1.LatencySummary{},
 		TopDenied: wireKeyCounts(p.Analytics.TopDenied), TopRequested: wireKeyCounts(p.Analytics.TopRequested),
-	}
-	for reason := range strategy.Reason(strategy.NumReasons) {
-		if n := p.Analytics.RefusedByReason[reason.String()]; n > 0 {
-			out.RefusedByReason = append(out.RefusedByReason, &throttlekitv1.ReasonCount{Reason: throttlekitv1.Reason(reason), Count: n})
-		}
+		RefusedByReason: wireReasonCounts(p.Analytics.RefusedByReason), ShadowedByReason: wireReasonCounts(p.Analytics.ShadowedByReason),
+		TopShadowed: wireKeyCounts(p.Analytics.TopShadowed),
 	}
 	if p.Limit != nil {
 		out.Limit = *p.Limit
@@ -100,6 +97,15 @@ func wirePolicyView(p *monitor.PolicyView) *throttlekitv1.PolicySummary {
 	if l := p.Latency; l != nil {
 		out.Latency = &throttlekitv1.LatencySummary{
 			AvgMs: float64(l.Avg), P50Ms: float64(l.P50), P99Ms: float64(l.P99), MaxMs: float64(l.Max), N: int64(l.N),
+		}
+	}
+	return out
+}
+
+func wireReasonCounts(byName map[string]int64) (out []*throttlekitv1.ReasonCount) {
+	for reason := range strategy.Reason(strategy.NumReasons) {
+		if n := byName[reason.String()]; n > 0 {
+			out = append(out, &throttlekitv1.ReasonCount{Reason: throttlekitv1.Reason(reason), Count: n})
 		}
 	}
 	return out
@@ -124,6 +130,9 @@ func wireReport(r *monitor.Report) *tkcoordv1.ReportResponse {
 			Denied: p.Denied, RefusedByReason: p.ByReason[:],
 			TopRequested: wireKeyCounts(p.TopRequested), TopDenied: wireKeyCounts(p.TopDenied),
 			Limit: p.Limit, LimitAtMs: p.LimitAt, LatenciesMs: p.Latency,
+		}
+		if p.Shadowed != (monitor.ReasonCounts{}) {
+			o.ShadowedByReason, o.TopShadowed = p.Shadowed[:], wireKeyCounts(p.TopShadowed)
 		}
 		if o.Admitter {
 			o.DeniedByLane = p.ByLane[:]
@@ -154,13 +163,15 @@ func reportFromWire(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 		o := monitor.PolicyReport{
 			Name: p.GetName(), Strategy: p.GetStrategy(), Window: p.GetWindowStartMs(), Allowed: p.GetAllowed(), Denied: p.GetDenied(),
 			TopRequested: countsFromWire(p.GetTopRequested()), TopDenied: countsFromWire(p.GetTopDenied()),
-			Limit: p.GetLimit(), LimitAt: p.GetLimitAtMs(), Latency: head(p.GetLatenciesMs(), monitor.MaxLatencySamples),
+			TopShadowed: countsFromWire(p.GetTopShadowed()),
+			Limit:       p.GetLimit(), LimitAt: p.GetLimitAtMs(), Latency: head(p.GetLatenciesMs(), monitor.MaxLatencySamples),
 		}
 		if p.GetAdmitter() {
 			o.Kind = monitor.Admitter
 		}
 		copy(o.ByLane[:], p.GetDeniedByLane())
 		copy(o.ByReason[:], p.GetRefusedByReason())
+		copy(o.Shadowed[:], p.GetShadowedByReason())
 		for i, l := range head(p.GetTopDeniedByLane(), len(o.TopByLane)) {
 			o.TopByLane[i] = countsFromWire(l.GetCounts())
 		}

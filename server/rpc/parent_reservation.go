@@ -58,7 +58,7 @@ func parseMixedID(text string) (mixedID, bool) {
 		return mixedID{}, false
 	}
 	id := mixedID{ids: [2]string{fields[0], fields[1]}, layout: fields[2]}
-	return id, len(id.partsOf(rootSide)) > 0 && len(id.partsOf(regionSide)) > 0
+	return id, id.ids != [2]string{} && len(id.partsOf(rootSide)) > 0 && len(id.partsOf(regionSide)) > 0
 }
 
 // partsOf returns the indexes of the parts of one side.
@@ -109,27 +109,32 @@ func (d *dispatcher) reserveMixed(ctx context.Context, c *call, req *tkcoordv1.R
 		result.Decisions[i].Allowed = true
 		if e := d.catalog.find(p.Policy); e != nil {
 			result.Decisions[i].Limit, result.Decisions[i].Remaining = e.reportedLimit, e.reportedLimit
+			result.Decisions[i].Unenforced = e.Shadow
 		}
 	}
 	expiresAt := clock.MaxInstant
 	for side := range id.ids {
 		res, err := d.reserveSide(ctx, c, id, side, result.Decisions)
+		if err == nil && res.Id == "" && res.Decision.GetAllowed() {
+			continue // Only shadow mode has allowed this side, so it has nothing to settle.
+		}
 		// NB: A retry with the same idempotency key gets the root's reservation again. That
 		// reservation must therefore stay open, unless the region has stored a denial for the
 		// retry.
 		isStoredDenial := err == nil && c.wait == nil
-		if side == regionSide && res.GetId() == "" && (c.idempotencyKey == "" || isStoredDenial) {
+		if side == regionSide && res.GetId() == "" && id.ids[rootSide] != "" && (c.idempotencyKey == "" || isStoredDenial) {
 			d.cancelRootSide(ctx, c, id)
 		}
 		if err != nil {
 			return err
 		}
 		if res.Id == "" {
+			id.ids = [2]string{}
 			break
 		}
 		id.ids[side], expiresAt = res.Id, min(expiresAt, clock.Millis(res.ExpiresAtMs))
 	}
-	if id.ids[regionSide] != "" {
+	if id.ids != [2]string{} {
 		result.Reservation = &fsm.Reservation{ID: id.String(), ExpiresAt: expiresAt}
 	}
 	var err error
@@ -153,7 +158,7 @@ func (d *dispatcher) reserveSide(
 	if c.idempotencyKey != "" {
 		sub.idempotencyKey = fmt.Sprintf("%s\x00%d", c.idempotencyKey, side)
 	}
-	if err := d.dispatchInRegion(ctx, sub); err != nil {
+	if err := d.dispatch(ctx, sub); err != nil {
 		return nil, err
 	}
 	res := sub.res.(*tkcoordv1.ReserveResponse)
@@ -217,6 +222,9 @@ func (d *dispatcher) settleMixed(ctx context.Context, c *call, id mixedID, costs
 			for n, i := range indexes {
 				req.Costs[n] = costs[i]
 			}
+		}
+		if req.Id == "" { // Only shadow mode has allowed this side.
+			continue
 		}
 		sub := c.sideCall(req)
 		sub.dryRun = step == 0

@@ -44,7 +44,8 @@ func (d *dispatcher) chargeMixedStack(ctx context.Context, c *call) error {
 	}
 	decisions := make([]strategy.Decision, len(parts))
 	for i, p := range parts { // These stand for the parts that are never asked.
-		decisions[i] = strategy.Decision{Allowed: true, Limit: int64(p.Policy.Limit), Remaining: int64(p.Policy.Limit)}
+		limit := int64(p.Policy.Limit)
+		decisions[i] = strategy.Decision{Allowed: true, Unenforced: p.Policy.Shadow, Limit: limit, Remaining: limit}
 	}
 	for _, inherited := range []bool{true, false} {
 		var side []policy.Part
@@ -54,7 +55,7 @@ func (d *dispatcher) chargeMixedStack(ctx context.Context, c *call) error {
 				side, places = append(side, p), append(places, i)
 			}
 		}
-		v, err := d.chargeSide(ctx, c, side, inherited)
+		v, err := d.chargeSide(ctx, c, side, fmt.Sprint("inherited=", inherited))
 		if err != nil {
 			return err
 		}
@@ -69,9 +70,9 @@ func (d *dispatcher) chargeMixedStack(ctx context.Context, c *call) error {
 	return err
 }
 
-// chargeSide charges the inherited or the own parts of the mixed stack c. If c can be repeated, they
-// get an idempotency key that a repetition derives again.
-func (d *dispatcher) chargeSide(ctx context.Context, c *call, parts []policy.Part, inherited bool) (strategy.StackDecision, error) {
+// chargeSide charges some parts of the stack c, such as its inherited ones. If c can be repeated, they get an
+// idempotency key that a repetition derives again. name tells this set of parts from the other sets of c.
+func (d *dispatcher) chargeSide(ctx context.Context, c *call, parts []policy.Part, name string) (strategy.StackDecision, error) {
 	if len(parts) == 0 {
 		return strategy.StackDecision{}, fmt.Errorf("also: a policy has just changed its owner: %w", fsm.ErrUnknownPolicy)
 	}
@@ -85,9 +86,9 @@ func (d *dispatcher) chargeSide(ctx context.Context, c *call, parts []policy.Par
 		side.req = &throttlekitv1.DebitRequest{Policy: p.Policy.Name, Key: p.Key, Tokens: p.Cost, Plan: p.Requested.Plan}
 	}
 	if h := c.batch; h != nil {
-		side.idempotencyKey = fmt.Sprintf("%x/%d/%x/%d/%t", h.SequenceId, h.Number, h.Nonce, c.position, inherited)
+		side.idempotencyKey = fmt.Sprintf("%x/%d/%x/%d/%s", h.SequenceId, h.Number, h.Nonce, c.position, name)
 	} else if c.idempotencyKey != "" {
-		side.idempotencyKey = fmt.Sprintf("%s\x00%t", c.idempotencyKey, inherited)
+		side.idempotencyKey = c.idempotencyKey + "\x00" + name
 	}
 	if err := d.dispatchInRegion(ctx, side); err != nil {
 		return strategy.StackDecision{}, err

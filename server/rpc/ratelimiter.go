@@ -110,7 +110,7 @@ func (r *RateLimiter) Debit(ctx context.Context, req *throttlekitv1.DebitRequest
 	req.Key = escrow.KeyOf(req.Key)
 	res, err := dispatchPublic[*throttlekitv1.DebitResponse](ctx, r.dispatcher, req)
 	if err == nil {
-		r.recorder.recordOutcome(ctx, r.dispatcher.catalog.find(req.Policy), res.Decision)
+		r.recorder.recordOutcome(ctx, r.dispatcher.catalog.find(req.Policy), req.Key, res.Decision)
 	}
 	return res, err
 }

@@ -110,13 +110,15 @@ func (r *Recorder) Decision(
 
 // recordOutcome records a request that got the decision d, but is not a check that a policy
 // decided: a debit, or a check that the fail mode answered. Only refusals are counted, and only by
-// their reason.
-func (r *Recorder) recordOutcome(ctx context.Context, e *catalogEntry, d *throttlekitv1.Decision) {
+// their reason, apart from the requests that only shadow mode has allowed.
+func (r *Recorder) recordOutcome(ctx context.Context, e *catalogEntry, key string, d *throttlekitv1.Decision) {
 	if r == nil || e == nil {
 		return
 	}
 	if !d.GetAllowed() {
 		r.hub.RecordRefusals(e.Name, strategy.Reason(d.GetReason()), 1)
+	} else if d.Shadow {
+		r.hub.RecordShadowed(e.Name, key, strategy.Reason(d.Reason), 1)
 	}
 	if span := trace.SpanFromContext(ctx); span.IsRecording() {
 		describeSpan(span, string(e.Strategy), wire.DecisionFromProto(d), "")
@@ -153,6 +155,9 @@ func describeSpan(span trace.Span, strategyName string, d strategy.Decision, axi
 	)
 	if d.Reason != strategy.ReasonNone {
 		span.SetAttributes(attribute.Stringer("tkcoord.reason", d.Reason))
+	}
+	if d.Shadowed() {
+		span.SetAttributes(attribute.Bool("tkcoord.shadow", true))
 	}
 	if axis != "" {
 		span.SetAttributes(attribute.String("throttlekit.binding_axis", axis))

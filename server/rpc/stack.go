@@ -66,9 +66,9 @@ func (c *call) addRequestedLimits(cmd fsm.Command) (fsm.Command, error) {
 // stack is denied only if all parts are federated.
 func mustFailClosed(parts []policy.Part, anyOf bool) bool {
 	if anyOf {
-		return !slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Policy.Kind != policy.Federated })
+		return !slices.ContainsFunc(parts, func(p policy.Part) bool { return !p.FailsClosed() })
 	}
-	return slices.ContainsFunc(parts, func(p policy.Part) bool { return p.Policy.Kind == policy.Federated })
+	return slices.ContainsFunc(parts, func(p policy.Part) bool { return p.FailsClosed() })
 }
 
 // stackResponse returns the response of a dispatched check. It fails if the response does not cover
@@ -133,8 +133,12 @@ func (r *Recorder) StackDecision(ctx context.Context, parts []policy.Part, v str
 	}
 	for n := range parts {
 		i := (v.Binding + 1 + n) % len(parts)
-		if p := &parts[i]; v.Parts[i].Allowed == v.Parts[v.Binding].Allowed {
-			r.Decision(ctx, p.Policy.Name, p.Policy.Strategy, p.Key, p.Cost, v.Parts[i], took)
+		p, d := &parts[i], v.Parts[i]
+		if d.Shadowed() && !d.Reason.Undecided() && v.Decision().Reason == strategy.ReasonNone {
+			continue // Another part of an any_of stack has allowed the request, so enforcement would have changed nothing.
+		}
+		if d.Allowed == v.Parts[v.Binding].Allowed {
+			r.Decision(ctx, p.Policy.Name, p.Policy.Strategy, p.Key, p.Cost, d, took)
 		}
 	}
 }

@@ -27,9 +27,9 @@ func (t *Tier) edgeParts(buffer []edge.Part, parts []Part) []edge.Part {
 	return buffer
 }
 
-// fromEdge converts the edge's admission of a part.
-func fromEdge(d *edge.Decision) strategy.Decision {
-	return strategy.Decision{Allowed: true, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt.UnixMilli()}
+// fromEdge converts the edge's admission of a part under p.
+func fromEdge(p *policy.Policy, d *edge.Decision) strategy.Decision {
+	return strategy.Decision{Allowed: true, Unenforced: p.Shadow, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt.UnixMilli()}
 }
 
 // recordAdmission tells the node's edge that the log has admitted parts, which earns their keys leases.

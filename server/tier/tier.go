@@ -100,7 +100,7 @@ func (t *Tier) Check(ctx context.Context, p *policy.Policy, key string, cost int
 	if p.LeasedByNodes() && cost >= 1 {
 		if l, err := t.limiters.get(p, t.newLimiter); err == nil {
 			if d, ok := private.Edge.Spend(edge.Part{Limiter: l, Key: key, Cost: cost}); ok {
-				return fromEdge(&d), nil
+				return fromEdge(p, &d), nil
 			}
 		}
 	}
@@ -131,22 +131,27 @@ func (t *Tier) CheckAll(ctx context.Context, parts []Part) (strategy.StackDecisi
 		if admissions := private.Edge.SpendAll(leased); admissions != nil {
 			all := make([]strategy.Decision, len(parts))
 			for i := range all {
-				all[i] = fromEdge(&admissions[i])
+				all[i] = fromEdge(parts[i].Policy, &admissions[i])
 			}
 			return strategy.Combine(strategy.All, all), nil
+		}
+		if groups := groupForShadow(parts); len(groups) > 1 {
+			return t.checkGroups(ctx, parts, groups)
 		}
 	}
 	v, err := t.cfg.Stack(ctx, parts)
 	switch {
-	case err != nil && ctx.Err() == nil && !errors.Is(err, admission.ErrOverloaded) && slices.ContainsFunc(parts, isFederated):
+	case err != nil && ctx.Err() == nil && !errors.Is(err, admission.ErrOverloaded) && slices.ContainsFunc(parts, failsClosed):
 		return t.denyUndecided(parts), nil
-	case err == nil && leased != nil && v.Decision().Allowed:
+	case err == nil && leased != nil && !slices.ContainsFunc(v.Parts, wouldDeny):
 		t.recordAdmission(parts, leased, v.Parts)
 	}
 	return v, err
 }
 
-func isFederated(p Part) bool { return p.Policy.Kind == policy.Federated }
+func wouldDeny(d strategy.Decision) bool { return d.WouldDeny() }
+
+func failsClosed(p Part) bool { return p.FailsClosed() }
 
 // undecidedRetryAfter is how long a client should wait after a denial that nobody has decided, in ms.
 const undecidedRetryAfter = 1000
@@ -158,7 +163,7 @@ func (t *Tier) denyUndecided(parts []Part) strategy.StackDecision {
 	now, all := t.cfg.Clock(), make([]strategy.Decision, len(parts))
 	for i, p := range parts {
 		all[i].Allowed = true
-		if isFederated(p) {
+		if p.FailsClosed() {
 			end := p.Policy.Cadence.At(now).End
 			all[i] = strategy.Decision{
 				Reason: strategy.ReasonUnavailable, Limit: int64(p.Policy.Limit), ResetAt: int64(end), RetryAfter: max(1, int64(end-now)),
@@ -174,7 +179,7 @@ func (t *Tier) denyUndecided(parts []Part) strategy.StackDecision {
 func (t *Tier) Preview(p Part) (d strategy.Decision, ok bool) {
 	if e := t.edge.Load(); e != nil && p.UsesLeasedCredits() {
 		if d, ok := private.Edge.Preview(edge.Part{Limiter: e.Limiter(p.Policy.Name), Key: p.Key, Cost: p.Cost}); ok {
-			return fromEdge(&d), true
+			return fromEdge(p.Policy, &d), true
 		}
 	}
 	return strategy.Decision{}, false

@@ -36,6 +36,10 @@ func (st *stream) reschedule(b *bucket, now instant) {
 	b.requestAt, b.sendAt = never, never
 	switch {
 	case b.resolved == nil, now-b.reportedAt > silentAfter:
+	case b.isInShadow():
+		if b.outdated || b.reportedAt > b.requestedAt {
+			b.requestAt = now
+		}
 	case b.outdated || now >= b.windowEnd:
 		b.requestAt, b.sendAt = now, now
 	default:
@@ -59,7 +63,7 @@ func (st *stream) wakeAt(b *bucket, at instant) { st.schedule.Set(&b.heapHandle,
 // unusable.
 func (b *bucket) closesAt() instant {
 	switch {
-	case b.size == 0:
+	case b.size == 0, b.isInShadow():
 		return never
 	case b.resolved == nil:
 		return distantPast
@@ -83,7 +87,7 @@ type step struct {
 // Envoy still reports.
 func (st *stream) handleDue(ctx context.Context) error {
 	var res envoyv1.QuotaResponse
-	var requesting []*bucket
+	var requesting, inShadow []*bucket
 	var closing []step
 	now, sendAt := st.now(), never
 	for n := 0; n < maxBucketsPerMessage && st.schedule.Due(now); n++ {
@@ -96,10 +100,16 @@ func (st *stream) handleDue(ctx context.Context) error {
 			st.wakeAt(b, never)
 		case now-b.reportedAt > silentAfter:
 			st.reschedule(b, now)
+		case b.isInShadow():
+			inShadow = append(inShadow, b)
+			st.wakeAt(b, never)
 		default:
 			requesting, sendAt = append(requesting, b), min(sendAt, b.sendAt)
 			st.wakeAt(b, never)
 		}
+	}
+	if err := st.serveInShadow(ctx, inShadow); err != nil {
+		return err
 	}
 	if err := st.send(&res, closing); err != nil || len(requesting) == 0 {
 		return err

@@ -45,6 +45,8 @@ type Config struct {
 	// Reported is called with the numbers of allowed and denied requests in an Envoy's usage report
 	// for a bucket. It may be nil.
 	Reported func(p *policy.Policy, key string, allowed, denied int64)
+	// Shadowed is called with a number of reported requests that only shadow mode has allowed. It may be nil.
+	Shadowed func(p *policy.Policy, key string, n int64)
 }
 
 // Limits bounds the memory of a Service. Each bound is divided among the callers, of which one alone

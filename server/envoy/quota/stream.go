@@ -225,7 +225,10 @@ func (st *stream) applyUsage(u *envoyv1.Usage, now instant) (kept bool) {
 	if b.reportedAt > b.tokensEnd+time.Second {
 		st.Counts.Late.Add(allowed)
 	}
-	if uncovered := b.applyReport(allowed, now); !b.inherited && b.resolved != nil {
+	coveredBefore := b.allowed
+	if uncovered := b.applyReport(allowed, now); b.isInShadow() {
+		b.debt = min(b.debt+allowed-(b.allowed-coveredBefore), math.MaxUint32)
+	} else if !b.inherited && b.resolved != nil {
 		b.debt = min(b.debt+uncovered, math.MaxUint32)
 	}
 	b.inherited = b.inherited && (len(b.live) == 0 || b.live[0].firstReportAt >= now)

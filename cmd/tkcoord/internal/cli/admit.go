@@ -112,7 +112,7 @@ func (r *admitReport) write(a *cli) error {
 	if !r.Allowed {
 		retry = retryText(r.Reason, r.RetryAfterMs)
 	}
-	t.row(yesNo(r.Allowed), r.Limit, r.Remaining, retry, reasonText(r.Reason), r.BindingAxis, r.LeaseID, formatMillis(r.ExpiresAt))
+	t.row(r.verdict(), r.Limit, r.Remaining, retry, reasonText(r.Reason), r.BindingAxis, r.LeaseID, formatMillis(r.ExpiresAt))
 	return t.write(a.stdout)
 }
 

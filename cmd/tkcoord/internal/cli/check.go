@@ -263,7 +263,7 @@ func edgeDecision(d edge.Decision) decisionReport {
 	one := decisionReport{
 		Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAfterMs: d.ResetAfter.Milliseconds(),
 		RetryAfterMs: headers.RetryAfterMillis(d), Reason: reasonName(d.Reason),
-		WindowMs: d.Window.Milliseconds(), Source: d.Source.String(),
+		WindowMs: d.Window.Milliseconds(), Source: d.Source.String(), Shadow: d.Shadow, Unenforced: d.Unenforced,
 	}
 	if !d.ResetAt.IsZero() {
 		one.ResetAtMs = d.ResetAt.UnixMilli()

@@ -30,8 +30,12 @@ type decisionReport struct {
 	ResetAtMs    int64 `json:"reset_at_ms"`
 	ResetAfterMs int64 `json:"reset_after_ms"`
 	RetryAfterMs int64 `json:"retry_after_ms"` // 0 if allowed, or if waiting does not help
-	// Reason is the name of a strategy.Reason. It is empty if the request was allowed.
+	// Reason is the name of a strategy.Reason. It is empty if the request was within its limits.
 	Reason string `json:"reason,omitempty"`
+	// Shadow is true if only shadow mode has allowed the request, which would have been denied with Reason.
+	// Unenforced is true if the numbers describe a limit in shadow mode.
+	Shadow     bool `json:"shadow,omitempty"`
+	Unenforced bool `json:"unenforced,omitempty"`
 	// WindowMs is the length of the window. It is set only by check --local, and is 0 for calendar
 	// windows.
 	WindowMs int64  `json:"window_ms"`
@@ -50,7 +54,7 @@ func newDecisionReport(res *throttlekitv1.Decision) (decisionReport, error) {
 	d := wire.DecisionFromProto(res)
 	r := decisionReport{
 		Allowed: d.Allowed, Reason: reasonName(d.Reason), Limit: d.Limit, Remaining: d.Remaining, ResetAtMs: d.ResetAt,
-		RetryAfterMs: d.RetryAfter, DelayMs: int64(d.Delay), Source: fromCluster,
+		RetryAfterMs: d.RetryAfter, DelayMs: int64(d.Delay), Source: fromCluster, Shadow: d.Shadowed(), Unenforced: d.Unenforced,
 	}
 	if d.Reason.Undecided() {
 		verb := "denies"
@@ -98,9 +102,17 @@ func (d *decisionReport) row() []any {
 		limit, remaining = "unlimited", "unlimited"
 	}
 	return []any{
-		yesNo(d.Allowed), limit, remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry,
+		d.verdict(), limit, remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry,
 		reasonText(d.Reason), d.Source,
 	}
+}
+
+// verdict says in one word whether the request was allowed.
+func (d *decisionReport) verdict() string {
+	if d.Shadow {
+		return "shadow"
+	}
+	return yesNo(d.Allowed)
 }
 
 // showDecision prints one decision, and returns errNo if it is a denial.

@@ -32,6 +32,7 @@ type keyReport struct {
 	Remaining      int64          `json:"remaining"`
 	ResetAtMs      int64          `json:"reset_at_ms"`
 	Allowed        bool           `json:"allowed"`
+	Unenforced     bool           `json:"unenforced,omitempty"`
 	Reason         string         `json:"reason,omitempty"`
 	RetryAfterMs   int64          `json:"retry_after_ms"`
 	Explanation    string         `json:"explanation,omitempty"`
@@ -77,7 +78,7 @@ func newKeyReport(s *tkcoordv1.KeyStatus) *keyReport {
 		return nil
 	}
 	r := &keyReport{
-		Policy: s.Policy, Key: s.Key, Limit: s.Limit, Unlimited: s.Unlimited, Burst: s.Burst, Weight: s.Weight,
+		Policy: s.Policy, Key: s.Key, Limit: s.Limit, Unlimited: s.Unlimited, Burst: s.Burst, Weight: s.Weight, Unenforced: s.Unenforced,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
 		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
 		Allowed: s.Allowed, Reason: reasonName(strategy.Reason(s.Reason)), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
@@ -128,10 +129,13 @@ func (r *keyReport) sourceText() string {
 
 // verdict says in a word or two whether the key's next request would be allowed.
 func (r *keyReport) verdict() string {
-	if r.Allowed {
-		return "allowed"
+	switch {
+	case !r.Allowed:
+		return "denied (" + r.Reason + ")"
+	case r.Reason != "":
+		return "shadow (" + r.Reason + ")"
 	}
-	return "denied (" + r.Reason + ")"
+	return "allowed"
 }
 
 // write writes the report as text.

@@ -20,6 +20,8 @@ func newPolicyCommand(a *cli) *cobra.Command {
 		newPolicyHistoryCommand(a),
 		newPolicyDiffCommand(a),
 		newPolicyRollbackCommand(a),
+		newPolicyShadowCommand(a),
+		newPolicyEnforceCommand(a),
 		newPolicyMatchCommand(a),
 	)
 	cmd.GroupID = groupPolicies

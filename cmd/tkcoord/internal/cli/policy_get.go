@@ -122,7 +122,7 @@ func countersTable(res *tkcoordv1.GetPoliciesResponse, all []policy.Policy) *tab
 	t.row("NAME", "LIMIT", "WINDOW", "KEYS", "OUT", "USED", "USED TOTAL", "REFUSED", "WORST")
 	for i, p := range all {
 		c := res.Policies[i].GetCounters()
-		t.row(p.Name, limitText(&p), windowText(&p), c.GetLiveKeys(), c.GetLiveOutstanding(), c.GetLiveUsed(),
+		t.row(shadowLabel(p.Name, p.Shadow), limitText(&p), windowText(&p), c.GetLiveKeys(), c.GetLiveOutstanding(), c.GetLiveUsed(),
 			c.GetUsedTotal(), c.GetRefusedTotal(), c.GetWorstOvershoot())
 	}
 	return &t
@@ -160,6 +160,7 @@ type policyReport struct {
 	Meter   string            `json:"meter,omitempty"`
 	Guard   *guardReport      `json:"guard,omitempty"`
 	Rules   []*tkcoordv1.Rule `json:"rules,omitempty"`
+	Shadow  bool              `json:"shadow,omitempty"`
 	// OnMaxKeys is empty for the default, sketch.
 	OnMaxKeys string `json:"on_max_keys,omitempty"`
 	// NoDenialCache is true if the policy says cacheDenials: false.
@@ -269,7 +270,7 @@ func newPolicyReport(p *tkcoordv1.Policy) policyReport {
 	r := policyReport{
 		Name: p.GetName(), Kind: p.GetKind(), Strategy: p.GetStrategy(), Limit: p.GetLimit(), MaxKeys: p.GetMaxKeys(),
 		Batch: p.GetBatch(), Meter: p.GetMeter(), Rules: p.GetRules(), NoDenialCache: p.GetNoDenialCache(), OnMaxKeys: p.GetOnMaxKeys(),
-		NeverLeases: p.GetNeverLeases(), BlockForMs: p.GetBlockForMs(), MaxExcess: p.MaxExcess,
+		NeverLeases: p.GetNeverLeases(), BlockForMs: p.GetBlockForMs(), MaxExcess: p.MaxExcess, Shadow: p.GetShadow(),
 		Plans: newSizeReports(p.GetPlans()), Patterns: newSizeReports(p.GetPatterns()),
 	}
 	for _, w := range p.GetWindows() {

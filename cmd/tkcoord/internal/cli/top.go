@@ -38,6 +38,8 @@ func newTopCommand(a *cli) *cobra.Command {
 frequently denied keys, the concurrency guards, and the latest denials. The
 counts include the decisions of edges. Requests that were refused because nobody
 could decide them appear as "unavailable" or "overloaded", and not as denied.
+Requests that only shadow mode has allowed count as allowed, and are listed
+under WOULD BE DENIED.
 
 Any node can report for the whole cluster. Nodes that it could not reach are
 listed at the top. The view is redrawn every second until Ctrl-C. It is printed
@@ -158,8 +160,8 @@ func clip(text string, size screenSize) string {
 }
 
 // topMaxRows are the maximum numbers of rows, without headers, in the tables of policies, guards,
-// keys and denials.
-var topMaxRows = [4]int{20, 10, 10, 8}
+// keys, denials, policies with would-be denials, and their keys.
+var topMaxRows = [...]int{20, 10, 10, 8, 10, 10}
 
 // newTopView renders a Monitor snapshot as text that fits into size. If there are too many rows, it
 // removes them from the longest table first.
@@ -179,7 +181,12 @@ func newTopView(raw string, size screenSize) (string, error) {
 	for _, w := range s.Meta.Warnings {
 		fmt.Fprintf(&b, "! %s\n", oneLine(w))
 	}
-	tables := [4]*table{policiesTable(&s), guardsTable(&s), keysTable(&s), denialsTable(&s)}
+	tables := [len(topMaxRows)]*table{
+		policiesTable(&s), guardsTable(&s),
+		keysTable(&s, "DENIED MOST", func(a *monitor.Analytics) []monitor.KeyCount { return a.TopDenied }),
+		denialsTable(&s), shadowTable(&s),
+		keysTable(&s, "WOULD BE DENIED MOST", func(a *monitor.Analytics) []monitor.KeyCount { return a.TopShadowed }),
+	}
 	left := size.rows - 1 - len(s.Meta.Warnings)
 	for i, t := range tables {
 		t.rows = t.rows[:min(len(t.rows), 1+topMaxRows[i])]
@@ -216,7 +223,7 @@ func policiesTable(s *monitor.Snapshot) *table {
 		if l := p.Latency; l != nil {
 			p50, p99 = milliseconds(l.P50), milliseconds(l.P99)
 		}
-		t.row(p.Name, cmp.Or(p.Strategy, p.Kind), p.Analytics.Allowed, p.Analytics.Denied,
+		t.row(shadowLabel(p.Name, p.Shadow), cmp.Or(p.Strategy, p.Kind), p.Analytics.Allowed, p.Analytics.Denied,
 			fmt.Sprintf("%.1f %%", 100*float64(p.Analytics.DenyRate)),
 			limit, p50, p99, refusalsText(&p.Analytics))
 	}
@@ -260,21 +267,37 @@ func guardsTable(s *monitor.Snapshot) *table {
 	return t
 }
 
-// keysTable returns a table of the most frequently denied keys across all policies.
-func keysTable(s *monitor.Snapshot) *table {
+// shadowTable returns a table of the policies under which shadow mode has allowed requests.
+func shadowTable(s *monitor.Snapshot) *table {
+	t := &table{}
+	t.row("IN SHADOW MODE", "WOULD BE DENIED", "FOR")
+	for _, p := range s.Policies {
+		var sum int64
+		for _, n := range p.Analytics.ShadowedByReason {
+			sum += n
+		}
+		if sum > 0 {
+			t.row(p.Name, sum, refusalsText(&monitor.Analytics{RefusedByReason: p.Analytics.ShadowedByReason}))
+		}
+	}
+	return t
+}
+
+// keysTable returns a table of the most frequent keys across all policies. list selects the keys of one policy.
+func keysTable(s *monitor.Snapshot, title string, list func(*monitor.Analytics) []monitor.KeyCount) *table {
 	type keyOf struct {
 		monitor.KeyCount
 		policy string
 	}
 	var all []keyOf
 	for _, p := range s.Policies {
-		for _, k := range p.Analytics.TopDenied {
+		for _, k := range list(&p.Analytics) {
 			all = append(all, keyOf{k, p.Name})
 		}
 	}
 	slices.SortStableFunc(all, func(a, b keyOf) int { return cmp.Compare(b.Count, a.Count) })
 	t := &table{}
-	t.row("DENIED MOST", "TIMES", "POLICY")
+	t.row(title, "TIMES", "POLICY")
 	for _, k := range all {
 		t.row(shortKey(k.Key), k.Count, k.policy)
 	}
