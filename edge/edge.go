@@ -127,8 +127,6 @@ type Edge struct {
 	// holder is the identity under which the cluster knows this edge (cluster ID, generation,
 	// incarnation and session), with the sequence number of the latest exchange.
 	holder escrow.Holder
-	// finalReport has the totals from before a cluster recovery that the edge still has to report.
-	finalReport finalReport
 	// otherClusterID is the cluster ID in the latest response that came from a different cluster
 	// than the edge's own. It keeps the edge from logging the same error repeatedly.
 	otherClusterID string

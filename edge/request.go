@@ -90,9 +90,8 @@ type exchangeBatch struct {
 }
 
 // buildExchange builds the next exchange from the queued keys, oldest first, and from the
-// concurrency and traffic reports that are due. After a cluster recovery, the final report is sent
-// before any of those. The result is nil if nothing needs to be sent yet, or while another process
-// has the EdgeID.
+// concurrency and traffic reports that are due. The result is nil if nothing needs to be sent yet,
+// or while another process has the EdgeID.
 //
 // The exchange reports each key's current totals. Totals only grow, so they cover anything that an
 // earlier, failed exchange reported.
@@ -104,9 +103,6 @@ func (e *Edge) buildExchange(now clock.Nanos) *exchangeBatch {
 			return nil
 		}
 		e.reclaimID(now)
-	}
-	if finalReq := e.finalReport.next(e.cfg.EdgeID); finalReq != nil {
-		return &exchangeBatch{req: finalReq}
 	}
 	// Read queue.urgent before calling gatherKeys. Callers queue a key before they set that flag,
 	// so gatherKeys is sure to find the key for which it was set.

@@ -74,8 +74,7 @@ func (h *Holder) StartOver(incarnation uint64) { h.Incarnation, h.Session = inca
 
 // AdvanceGeneration records the owner's generation and reports whether it is higher than the known
 // one. A higher generation means that the owner was recovered from an older state and has lost its
-// latest grants. The holder must then stop spending, may report its final totals under its old
-// identity, and must call StartOver.
+// latest grants. The holder must then stop spending and call StartOver.
 //
 // A lower generation comes from nodes that should no longer be running. Nothing changes, and the
 // holder should try other nodes.

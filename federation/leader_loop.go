@@ -235,8 +235,7 @@ func (l *leaderLoop) send(ctx context.Context, to *peer, q *Request) (escrow.Hol
 }
 
 // handleFailure logs why q has failed, makes the next request prefer another node, and passes the
-// failure to the Leader. If the parent was recovered and is learning its holders' usage, it first
-// sends the region's final report. It does nothing if the term has ended.
+// failure to the Leader. It does nothing if the term has ended.
 func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 	if l.ctx.Err() != nil {
 		return nil
@@ -251,9 +250,8 @@ func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 	if w := l.watch.Load(); w != nil && w.from == to {
 		w.cancel() // A node that is silent would hold back the parent's recalls.
 	}
-	if g, ok := errors.AsType[*fsm.GenerationError](err); ok && g.Learns {
+	if g, ok := errors.AsType[*fsm.GenerationError](err); ok && g.Current > q.Generation {
 		l.cfg.Log.Warn("the parent was recovered: starting a new session", "generation", g.Current)
-		l.sendFinalReport(to, q)
 	} else if errors.Is(err, fsm.ErrSession) || errors.Is(err, ErrTotalsMismatch) {
 		l.cfg.Log.Warn("starting a new session at the parent", "err", err)
 	}
@@ -273,38 +271,6 @@ func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 			"and then only from its guaranteed minimums", "err", problem)
 	}
 	return l.leader.HandleFailure(q, err)
-}
-
-// sendFinalReport reports to a recovered parent how many credits this region has spent or leased;
-// see fsm.Recover. The parent refuses each of these requests, but counts its totals.
-func (l *leaderLoop) sendFinalReport(to *peer, last *Request) {
-	if l.Commit(fsm.ParentLost{Lost: fsm.LostClockSample}) != nil {
-		return
-	}
-	var reports []fsm.LeaseRequest
-	l.forEachEscrow(func(e *fsm.EscrowState) {
-		if a := e.Report(); e.Granted > 0 && e.Spent+e.Leased > e.Minimum {
-			// All leased credits are reported as used, because edges may spend them before they
-			// learn of the recovery.
-			a.Used = e.Spent + e.Leased - e.Minimum
-			reports = append(reports, a)
-		}
-	})
-	for len(reports) > 0 {
-		q, n := *last, 0
-		for bytes := 0; n < min(len(reports), fsm.MaxLeaseRequests) && bytes < maxRequestBytes; n++ {
-			bytes += len(reports[n].Policy) + len(reports[n].Key) + leaseRequestBytes
-		}
-		q.Leases, q.ConcurrencyReports, reports = reports[:n], nil, reports[n:]
-		ctx, cancel := context.WithTimeout(l.ctx, l.timeoutOf(&q))
-		_, _, err := l.send(ctx, to, &q)
-		cancel()
-		if !errors.Is(err, fsm.ErrGeneration) {
-			l.cfg.Log.Warn("could not report all credits that this region has used to the recovered parent", "keys",
-				n+len(reports), "err", err)
-			return
-		}
-	}
 }
 
 // forEachEscrow calls f for each escrow of the region. It reads a frozen view, so it does not block
@@ -360,7 +326,7 @@ func (l *leaderLoop) mirrorPolicies(to *peer) error {
 		all = append(all, p)
 	}
 	if err == nil {
-		err = l.leader.Mirror(res.Version, all)
+		err = l.leader.Mirror(res.Version, all, wire.HoldsFromProto(res.Holds)...)
 	}
 	if err != nil {
 		return fmt.Errorf("policies of %s: %w", to.address, err)

@@ -16,15 +16,16 @@ func (l *Leader) HasStalePolicies() (outdated bool) {
 // Mirror replaces the policies that the region has inherited with the policies in all, which must
 // be valid. version is the version of the parent's policies, and Mirror fails if it is older than
 // the version in the parent's newest reply. The change is atomic, unless the region has missed so
-// many changes that they do not fit into one log entry together.
-func (l *Leader) Mirror(version uint64, all []policy.Policy) error {
+// many changes that they do not fit into one log entry together. holds are the recovery holds of
+// the policies at the root.
+func (l *Leader) Mirror(version uint64, all []policy.Policy, holds ...fsm.HeldPolicy) error {
 	if version < l.parentVersion {
 		return fmt.Errorf("the parent's node has policy version %d, but its leader has version %d", version, l.parentVersion)
 	}
 	var have []fsm.PolicyStatus
 	l.log.Query(func(m *fsm.Machine) { _, have = m.Policies() })
 	l.heartbeat = maxHeartbeat
-	return l.commitMirror(fsm.Mirror{Change: diffPolicies(have, all), Version: version})
+	return l.commitMirror(fsm.Mirror{Change: diffPolicies(have, all), Version: version, Holds: holds})
 }
 
 // commitMirror commits c, in several parts if it is too large. Deletions go first, because they make room
@@ -40,7 +41,7 @@ func (l *Leader) commitMirror(c fsm.Mirror) error {
 	if err := l.commitMirror(fsm.Mirror{Change: fsm.Policies{Put: put[:len(put)/2], Delete: c.Change.Delete}}); err != nil {
 		return err
 	}
-	return l.commitMirror(fsm.Mirror{Change: fsm.Policies{Put: put[len(put)/2:]}, Version: c.Version})
+	return l.commitMirror(fsm.Mirror{Change: fsm.Policies{Put: put[len(put)/2:]}, Version: c.Version, Holds: c.Holds})
 }
 
 // diffPolicies returns the change that turns the inherited policies in have into want.

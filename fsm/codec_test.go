@@ -211,7 +211,7 @@ func drawCommand() *rapid.Generator[Command] {
 		case KindRecover:
 			return Recover{
 				Generation: rapid.Uint64Range(0, MaxGeneration).Draw(t, "generation"), To: millis.Draw(t, "to"),
-				Learn: rapid.Bool().Draw(t, "learn"), AuditNote: note.Draw(t, "asked"),
+				Reopen: rapid.Bool().Draw(t, "reopen"), AuditNote: note.Draw(t, "asked"),
 			}
 		case KindAudited:
 			c := &Audited{Note: note.Draw(t, "note")}

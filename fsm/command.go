@@ -56,6 +56,8 @@ const (
 	KindReserve Kind = 80
 	KindSettle  Kind = 81
 
+	KindReopen Kind = 105
+
 	KindUpgradeProbe Kind = 255 // only for upgrade tests
 )
 
@@ -127,6 +129,7 @@ var machineCommands = []commandSpec{
 		asCommand, (*Machine).raiseClusterVersion)),
 	policiesCommand,
 	recoverCommand,
+	reopenCommand,
 	sweepCommand,
 	upgradeProbeCommand,
 }

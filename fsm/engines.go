@@ -64,7 +64,7 @@ var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
 	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
-	&retainedPolicyTable, &retainedKeyTable, &historyTable,
+	&retainedPolicyTable, &retainedKeyTable, &historyTable, &recoveredRateTable,
 }
 
 // commandList lists all commands.

@@ -35,7 +35,7 @@ func TestEncodings(t *testing.T) {
 		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}}, &Release{LeaseID: "5-00", Dropped: true},
 		&Heartbeat{LeaseIDs: []string{"a", "b"}},
 		&Idempotent{Key: IdempotencyKey{1}, Command: &Debit{Policy: "p", Key: "k", Tokens: 2}}, RaiseClusterVersion{},
-		Recover{Generation: 1 << 40, To: 3000, Learn: true},
+		Recover{Generation: 1 << 40, To: 3000, Reopen: true},
 		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"},
 		ReleaseTicket{TicketID{2}},
 		&Sequenced{
@@ -95,7 +95,8 @@ func TestEncodings(t *testing.T) {
 		ParentLost{LostSession, 1, 2}, &ParentReply{
 			Term: 3, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 5},
 		},
-		Mirror{Policies{Put: []policy.Policy{pol}}, 2},
+		Mirror{Policies{Put: []policy.Policy{pol}}, 2, []HeldPolicy{{Policy: "p", Hold: Hold{9000, true}}}},
+		Reopen{Policies: []string{"p"}},
 		&ParentReply{
 			Term: 3, SentAt: 1200, To: escrow.Holder{Owner: "r", Generation: 2, Incarnation: 1, Session: 4, Seq: 6},
 			ParentStatus: ParentStatus{Root: root, PolicyVersion: 2, MinimumUpdates: []region.MinimumUpdate{minimum}},

@@ -27,8 +27,7 @@ func (m *Machine) checkOvershoot() error {
 
 // CheckConsistency returns an error if a record is invalid, or if the counters and the derived
 // state do not match the records. Unlike Check, it accepts exceeded limits and holders that
-// overspent. Use it after a recovery with Recover.Learn, when holders may report more usage than
-// the limit allows.
+// overspent.
 func (m *Machine) CheckConsistency() error {
 	errs := []error{m.checkHead()}
 	sums := make(map[uint32]*counters) // recomputed from the records, by owner ID

@@ -15,7 +15,8 @@ func TestWindowOutlastsItsPolicy(t *testing.T) {
 	w := new(*j.m.policies.Get([]byte("p@day")))
 	j.run(Policies{Delete: []string{"p"}})
 	j.wait(1)
-	if got := j.m.ledgers.learnedCapacity(w, []byte("ann"), nil); got != 5 || j.m.keys.guaranteesRoom(w, []byte("ann"), j.now) {
+	if got := new(j.m.keys.limitOf(w, []byte("ann"), policy.Requested{}, j.now)).credits(w); got != 5 ||
+		j.m.keys.guaranteesRoom(w, []byte("ann"), j.now) {
 		t.Errorf("the key has a record, or the limit %d and not 5", got)
 	}
 }

@@ -40,13 +40,7 @@ func (e *ledgerEngine) runExchange(r *reader, res *Result) error {
 		case err == nil:
 			e.locateRequests(requests)
 			e.settleRequests(c, requests, res.Leases[min(done, len(res.Leases)):])
-		case errors.Is(err, ErrGeneration):
-			// The exchange is refused, but it may report usage from before a recovery.
-			e.locateRequests(requests)
-			for i := range requests {
-				e.learnUsage(&x, &requests[i])
-			}
-		case e.m.sessions.ownsSession(x.edgeID, x.session):
+		case !errors.Is(err, ErrGeneration) && e.m.sessions.ownsSession(x.edgeID, x.session):
 			// The exchange is refused, but its totals may show that the holder overspent.
 			e.locateRequests(requests)
 			for i := range requests {

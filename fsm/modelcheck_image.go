@@ -80,7 +80,8 @@ type Images struct {
 	Accounts   []AccountImage
 	Pools      []PoolImage
 	Keys       []KeyImage
-	// Encoded has all records of pending units and of reservations, as in a snapshot.
+	// Encoded has all records of pending units, reservations and recovered rate states, as in a
+	// snapshot.
 	Encoded []byte
 }
 

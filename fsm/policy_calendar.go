@@ -35,13 +35,13 @@ func (p *policyState) acceptsBillingDays() bool {
 	return p.Cadence.BillingDays || slices.ContainsFunc(p.Windows.All(), func(w policy.Policy) bool { return w.Cadence.BillingDays })
 }
 
-// recoveredWindow returns the window in which a key keeps its usage after a recovery. learning is the
-// policy's learning window, and end is the end of the key's window before the recovery.
-func (p *policyState) recoveredWindow(learning escrow.Window, end clock.Millis) escrow.Window {
-	if p.handover.HasBillingDays(p.Cadence, learning.Start) {
-		learning.End = min(learning.End, end)
+// recoveredWindow returns the window in which a key keeps its usage after a recovery. w is the
+// policy's recoveryWindow, and end is the end of the key's window before the recovery.
+func (p *policyState) recoveredWindow(w escrow.Window, end clock.Millis) escrow.Window {
+	if p.handover.HasBillingDays(p.Cadence, w.Start) {
+		w.End = min(w.End, end)
 	}
-	return learning
+	return w
 }
 
 // continueWindows records a change of the policy that does not restart its windows. p is the policy before

@@ -204,13 +204,13 @@ func TestRecoveryHoldsAllBillingDays(t *testing.T) {
 	}
 }
 
-func TestLearningRecoveryKeepsBillingWindows(t *testing.T) {
+func TestReopenedRecoveryKeepsBillingWindows(t *testing.T) {
 	forMonthlyKinds(t, "billingDays: true", func(_ *testing.T, j calendarJournal) {
 		j.setBillingDay("early", 15)
 		j.setBillingDay("late", 5)
 		j.expect(j.now, "early", 9, in2027(1, 15, 0))
 		j.expect(j.now, "late", 9, in2027(2, 5, 0))
-		j.must(Recover{Generation: 1 << 40, To: j.now, Learn: true})
+		j.must(Recover{Generation: 1 << 40, To: j.now, Reopen: true})
 		j.expect(in2027(1, 11, 0), "early", 8, in2027(1, 15, 0))
 		j.expect(in2027(1, 15, 0), "early", 9, in2027(2, 15, 0))
 		j.expect(in2027(2, 2, 0), "late", 8, in2027(2, 5, 0))

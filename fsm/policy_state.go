@@ -34,6 +34,10 @@ type policyState struct {
 	// sets it even if the policy needs no hold. While the cluster clock is earlier than notBefore,
 	// only windows that began before heldAt may grant credits; see isOnHold.
 	heldAt clock.Millis
+	// reopened is true if an operator has reopened the policy since the last recovery; see Reopen.
+	reopened bool
+	// rootHold is the recovery hold that an inherited policy has at the root, if any.
+	rootHold Hold
 	// handover continues the windows across changes of the time zone; see policy_calendar.go.
 	handover escrow.Handover
 	// past is the token pool that the policy has left, if any; its tokens still count there until
@@ -66,8 +70,8 @@ type policyState struct {
 	rate      strategy.Strategy
 	planRates planRates
 	// usageAfterRecovery is the usage of a key that had exhausted the policy's own limit at
-	// exhaustedAt, on the cluster clock, or zero if the cluster was never recovered; see
-	// rateEngine.lostUsage.
+	// exhaustedAt, on the cluster clock, or zero if the cluster was never recovered or the policy
+	// was reopened; see rateEngine.lostUsage.
 	usageAfterRecovery strategy.Summary
 	exhaustedAt        clock.Millis
 	// windows lists the names of the policy's derived policies; see policy_derived.go.
@@ -210,6 +214,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = binary.AppendUvarint(b, uint64(p.statesID))
 	b = binary.AppendUvarint(b, uint64(p.notBefore))
 	b = binary.AppendUvarint(b, uint64(p.heldAt))
+	b = appendHold(appendBool(b, p.reopened), &p.rootHold)
 	b = binary.AppendUvarint(appendString(b, p.past.name), uint64(p.past.period))
 	b = binary.AppendUvarint(b, uint64(p.past.end))
 	b = appendBool(b, p.deleted)
@@ -227,6 +232,8 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		statesID:  r.id(),
 		notBefore: r.millis(),
 		heldAt:    r.millis(),
+		reopened:  r.bool(),
+		rootHold:  r.hold(),
 		past:      pastPool{r.string(policy.MaxNameLen), r.millis(), r.millis()},
 		deleted:   r.bool(),
 		Counters:  r.counters(),

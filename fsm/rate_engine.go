@@ -19,6 +19,8 @@ type rateEngine struct {
 
 	states  *cow.Table[rateState]  // by policyState.statesID and key
 	pending *cow.Table[pendingKey] // likewise
+	// recovered holds the states from before a recovery, with the same keys; see rate_recovery.go.
+	recovered *cow.Table[rateState]
 
 	expiries leaseExpiries
 

@@ -124,7 +124,7 @@ func (p *policyState) sketchScale(key []byte, r keyRate) strategy.Scale {
 // recovered: the whole of the largest limit that the key's requests can have. It may run
 // concurrently with itself.
 func (e *rateEngine) lostUsage(p *policyState, key []byte, r keyRate, now clock.Millis) (usage strategy.Summary) {
-	if e.m.recovery.At == 0 {
+	if p.exhaustedAt == 0 {
 		return usage
 	}
 	rates := [...]strategy.Strategy{r.counter, nil, nil}

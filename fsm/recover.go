@@ -20,10 +20,10 @@ import (
 // cluster's first snapshot. All nodes of the lost cluster must have been stopped.
 //
 //	m, err := fsm.Restore(backup)           // then apply the entries of a surviving log
-//	c := fsm.Recover{Generation: m.NextGeneration(wall), To: wall, Learn: learn}
+//	c := fsm.Recover{Generation: m.NextGeneration(wall), To: wall, Reopen: service}
 //	index, entry := m.RecoveryEntry(c)      // panics unless c.Validate() is nil
 //	out, err := m.Apply(index, entry, true) // a refusal is in out.Results[0].Err
-//	for _, r := range m.Reopens() { ... }   // show these to the operator
+//	for _, h := range m.Holds() { ... }     // show these to the operator
 //	m.Freeze().WriteTo(snapshot)            // the Raft snapshot at index
 //
 // wall is the wall clock in Unix ms. It may be earlier than m.Now(), which corrects a cluster clock
@@ -37,12 +37,8 @@ type Recover struct {
 	// To is the new value of the cluster clock, in Unix ms. It may be earlier than the clock of the
 	// restored state.
 	To clock.Millis
-	// Learn reopens budgets as soon as the lost cluster's leases have expired, which takes up to
-	// one maximum lease TTL, instead of at their next window. It does not apply to Fair policies
-	// and token pools. The usage in the restored state and the usage that edges report in the
-	// meantime count against the limit. Edges that do not report may have used the rest of the
-	// limit; see Reopening.MaxUnreported.
-	Learn bool
+	// Reopen chooses service over safety: it has the effect of a Reopen command for all policies.
+	Reopen bool
 	// AuditNote says who recovered the cluster. If it is zero, no audit record is written.
 	AuditNote AuditNote
 }
@@ -70,13 +66,13 @@ func (c Recover) Validate() error {
 }
 
 var recoverCommand = newCommandSpec(KindRecover, func(r *reader) Recover {
-	return Recover{Generation: r.count(MaxGeneration), To: r.millis(), Learn: r.bool(), AuditNote: r.auditNote()}
+	return Recover{Generation: r.count(MaxGeneration), To: r.millis(), Reopen: r.bool(), AuditNote: r.auditNote()}
 }, asCommand, (*Machine).applyRecover)
 
 func (c Recover) append(b []byte) []byte {
 	b = binary.AppendUvarint(b, c.Generation)
 	b = binary.AppendUvarint(b, uint64(c.To))
-	return appendAuditNote(appendBool(b, c.Learn), &c.AuditNote)
+	return appendAuditNote(appendBool(b, c.Reopen), &c.AuditNote)
 }
 
 // Generation returns the cluster's generation, which increases with each recovery. It is 0 before
@@ -119,11 +115,6 @@ type Reopening struct {
 	// At is on the cluster clock. If it is not later than Machine.Now, the policy already admits
 	// requests.
 	At clock.Millis
-	// MaxUnreported is the most credits per key that edges may have used without being counted, if
-	// they do not report their usage before At. It is the policy's limit if Recover.Learn reopens
-	// the policy before its next window, and 0 otherwise. For a key with a plan or a record, the
-	// key's own limit applies instead.
-	MaxUnreported escrow.Credits
 	// RefillsFrom is when the keys of a leasable strategy without fixed windows begin to refill, on
 	// the cluster clock. Before that, only a key that was reset is admitted. It is 0 for other
 	// policies.
@@ -135,9 +126,9 @@ type Recovery struct {
 	// Generation is 0 before Bootstrap, 1 until the first recovery, and then the most recent
 	// Recover.Generation.
 	Generation uint64
-	// Learn is true if the recovery reopens budgets before their next window, from the usage that
-	// edges report; see Recover.Learn.
-	Learn bool
+	// Reopened is true if an operator has reopened all policies, including those that are created
+	// later; see Reopen.All.
+	Reopened bool
 	// At is the value to which the recovery set the cluster clock, in Unix ms, or 0 if the cluster
 	// was never recovered.
 	At clock.Millis
@@ -145,44 +136,40 @@ type Recovery struct {
 	// the recovery on the cluster clock, without the time that steps skipped. A lease from the lost
 	// cluster has expired once that time exceeds its TTL.
 	Began clock.Millis
-	// FirstHolder is the first holder ID of this generation. Lower IDs belong to earlier
-	// generations.
-	FirstHolder escrow.HolderID
 }
 
 func (s *state) appendRecovery(b []byte) []byte {
 	r := &s.recovery
 	b = binary.AppendUvarint(b, r.Generation)
-	b = appendBool(b, r.Learn)
+	b = appendBool(b, r.Reopened)
 	b = binary.AppendUvarint(b, uint64(r.At))
-	b = binary.AppendUvarint(b, uint64(r.Began))
-	return binary.AppendUvarint(b, uint64(r.FirstHolder))
+	return binary.AppendUvarint(b, uint64(r.Began))
 }
 
 func (r *reader) recovery() Recovery {
 	return Recovery{
-		Generation:  r.count(MaxGeneration),
-		Learn:       r.bool(),
-		At:          r.millis(),
-		Began:       r.millis(),
-		FirstHolder: escrow.HolderID(r.uvarint()),
+		Generation: r.count(MaxGeneration),
+		Reopened:   r.bool(),
+		At:         r.millis(),
+		Began:      r.millis(),
 	}
 }
 
 // applyRecover starts a new generation. It keeps the secret, the policies, the key records and the
-// audit log, and drops the alarms, sessions, slots, stored responses and counts of keys. The
-// recovery hold makes the dropped records unnecessary, and their times refer to the old cluster
-// clock. The ledger, token and sketch engines then carry over the usage that Recover.Learn needs.
+// audit log, and drops the alarms, sessions, slots, stored responses and counts of keys, whose
+// times refer to the old cluster clock. The engines then carry over the usage of the keys, from
+// which a policy continues if it is reopened.
 func (m *Machine) applyRecover(c Recover) Result {
 	if c.Generation <= m.recovery.Generation {
 		return Result{Err: fmt.Errorf("generation: %d, this one is %d: %w", c.Generation, m.recovery.Generation, ErrGeneration)}
 	}
+	m.rates.restoreUsage(func(*policyState) bool { return true }) // An earlier recovery may have set usage aside.
 	old, before := m.engines, m.now
 	m.now, m.policyRemovedAt = c.To, 0
 	// Skip the fencing tokens that the lost cluster may have issued after this state was taken.
 	m.token = max(m.token, uint64(before)*1000) + recoveryTokenGap
 	m.nextHolder = max(m.nextHolder, escrow.HolderID(m.index<<positionBits)) // see RecoveryEntry
-	m.recovery = Recovery{Generation: c.Generation, Learn: c.Learn, At: c.To, Began: c.To, FirstHolder: m.nextHolder}
+	m.recovery = Recovery{Generation: c.Generation, At: c.To, Began: c.To}
 	if mutant.Active(mutant.HoldAged) {
 		m.recovery.At, m.recovery.Began = before, before
 	}
@@ -205,7 +192,12 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.policies.EditAll(m.resetAfterRecovery)
 	m.ledgers.recoverFrom(&old.ledgers, before)
 	m.tokens.recoverFrom(&old.tokens)
-	m.sketches.recoverFrom(&old.sketches)
+	m.rates.recoverFrom(&old.rates, before)
+	m.fair.recoverFrom(&old.fair, before)
+	m.sketches.recoverFrom(&old.sketches, before)
+	if c.Reopen {
+		applyReopen(m, Reopen{All: true})
+	}
 	if c.AuditNote != (AuditNote{}) {
 		a := AuditRecord{AuditNote: c.AuditNote}
 		m.audit.addRecord(&a)
@@ -220,14 +212,10 @@ func (m *Machine) applyRecover(c Recover) Result {
 const recoveredVersions = 1000
 
 // A GenerationError refuses an exchange from another generation. If the cluster's generation is the
-// newer one, the edge reports its final totals and starts a new session. The error wraps
-// ErrGeneration.
+// newer one, the edge starts a new session. The error wraps ErrGeneration.
 type GenerationError struct {
 	// Got is the generation that the edge sent, and Current is the cluster's.
 	Got, Current uint64
-	// Learns is true if the edge's generation is the older one, so that the cluster may still
-	// record the usage that the refused exchange reports; see ledgerEngine.learnUsage.
-	Learns bool
 }
 
 func (e *GenerationError) Error() string {
@@ -242,5 +230,5 @@ func (r *Recovery) CheckGeneration(generation uint64) *GenerationError {
 	if generation == 0 || r.Generation == 0 || generation == r.Generation {
 		return nil
 	}
-	return &GenerationError{generation, r.Generation, generation < r.Generation}
+	return &GenerationError{generation, r.Generation}
 }

@@ -16,15 +16,15 @@ import (
 //
 //   - A budget that counts in windows is held until the window that contains the recovery has
 //     ended, and until all leases have expired, which takes at most the policy's maximum lease TTL.
-//     With Recover.Learn, only the second condition applies, unless tenants or a pool share the
-//     budget. If keys have billing days, that is the window of the day that ends last. In a
-//     region, the budgets of the root get no recovery hold.
+//     If keys have billing days, that is the window of the day that ends last. In a region, the
+//     budgets of the root get no recovery hold.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
 //     maximum TTL.
 //   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and
 //     refills from then on; see setUsageAfterRecovery.
 //
-// A policy on hold responds as if its window were exhausted.
+// A policy on hold denies requests with strategy.ReasonRecovering. An operator can end the hold
+// early; see recover_reopen.go.
 
 // isOnHold reports whether a recovery hold blocks a key at now. b is the key's budget, or nil if it
 // has none. A key is exempt while it has a current window that began before the hold, because that
@@ -39,14 +39,10 @@ func (m *Machine) resetAfterRecovery(p *policyState) {
 	c := &p.Counters
 	c.keys, c.states, c.capacity, c.outstanding, c.used = 0, 0, sum128{}, sum128{}, sum128{}
 	m.concurrency.resetGuard(p)
-	p.notBefore, p.heldAt, p.past = m.now, m.now, pastPool{}
+	p.notBefore, p.heldAt, p.past, p.reopened = m.now, m.now, pastPool{}, false
 	m.startHold(p, p.maxSpendTime(m.settings))
 	m.setUsageAfterRecovery(p)
 }
-
-// sharesBudget reports whether the policy's budget is shared among tenants, or with other policies
-// in a pool.
-func (p *policyState) sharesBudget() bool { return p.Pool != "" || p.Kind == policy.Fair }
 
 // maxSpendTime returns an upper bound, in ms, on how long leased credits of the policy may be spent
 // after they were granted or renewed.
@@ -76,12 +72,8 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
 	// An inherited policy needs no hold for its credits, because the root still counts those that
 	// it granted to the lost region.
-	if (p.hasLedgers || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited {
-		if !r.Learn || p.sharesBudget() {
-			// A shared budget waits for its next window even with Learn, because its usage cannot
-			// be rebuilt from the edges' reports.
-			until = p.latestWindowEnd(r.At)
-		}
+	if (p.hasLedgers || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited && !p.reopened && !r.Reopened {
+		until = p.latestWindowEnd(r.At)
 		if p.servesLeases {
 			until = max(until, r.Began+maxTTL+clock.Resolution)
 		}
@@ -100,10 +92,11 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 // cluster, that is the usage of a key that was exhausted at the time of the recovery or, if the lost
 // cluster may have leased its units, when the last of those leases expires.
 func (m *Machine) setUsageAfterRecovery(p *policyState) {
-	p.usageAfterRecovery, p.exhaustedAt = strategy.Summary{}, m.recovery.At
-	if p.rate == nil || m.recovery.At == 0 {
+	p.usageAfterRecovery, p.exhaustedAt = strategy.Summary{}, 0
+	if p.rate == nil || m.recovery.At == 0 || p.reopened || m.recovery.Reopened {
 		return
 	}
+	p.exhaustedAt = m.recovery.At
 	if p.servesLeases {
 		p.exhaustedAt = min(m.recovery.Began+m.settings.pendingLeaseTTL()+clock.Resolution, clock.MaxInstant)
 	}
@@ -117,30 +110,22 @@ func (m *Machine) extendHolds(before, now clock.Millis) {
 	if m.recovery.At == 0 {
 		return
 	}
+	incurred := m.rates.takeIncurred(before)
 	m.recovery.Began += now - before
 	m.policies.EditAll(func(p *policyState) {
 		p.notBefore = clock.Stretch(p.notBefore, before, now, max(SlotTTL, MaxTicketTTL, m.settings.MaxLeaseTTL))
 		m.setUsageAfterRecovery(p)
 	})
+	m.rates.chargeIncurred(incurred)
 }
 
-// learningWindow returns the window in which usage from the lost cluster is counted: from the
-// recovery to the end of the policy's window at that time. open is false if the cluster was never
-// recovered, if that window has ended, if it ends before the lost cluster's leases expire, or if
-// the policy cannot learn usage. In particular, a shared budget cannot, and reopens with its next
-// window.
-func (m *Machine) learningWindow(p *policyState) (w escrow.Window, open bool) {
-	r := &m.recovery
-	if r.At == 0 || p == nil || p.deleted || p.inherited || !p.hasLedgers && p.Kind != policy.Meter || p.sharesBudget() {
+// recoveryWindow returns the window in which the keys of a policy keep their usage after a recovery
+// at now. ok is false if p is nil, or if this cluster counts no ledgers or meters for it.
+func (p *policyState) recoveryWindow(now clock.Millis) (w escrow.Window, ok bool) {
+	if p == nil || p.deleted || p.inherited || !p.hasLedgers && p.Kind != policy.Meter {
 		return w, false
 	}
-	w = escrow.Window{Start: r.At, End: p.latestWindowEnd(r.At)}
-	// leases is the time by which the lost cluster's leases have expired.
-	leases := r.Began
-	if p.servesLeases {
-		leases += p.maxSpendTime(m.settings) + clock.Resolution
-	}
-	return w, max(m.now, leases) < w.End
+	return escrow.Window{Start: now, End: p.latestWindowEnd(now)}, true
 }
 
 // Reopens returns when each policy starts to admit requests again after a recovery, sorted by
@@ -155,9 +140,6 @@ func (m *Machine) Reopens() []Reopening {
 		r := Reopening{Policy: p.Name, At: p.notBefore}
 		if p.rate != nil && p.servesLeases {
 			r.RefillsFrom = p.exhaustedAt
-		}
-		if _, open := m.learningWindow(p); open && m.recovery.Learn {
-			r.MaxUnreported = p.Limit
 		}
 		all = append(all, r)
 	}

@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // Mirror is the command that updates a region's copies of the root's policies. A policy of the root
@@ -16,6 +17,9 @@ type Mirror struct {
 	// Version is the version of the parent's policies if this command completes the copy. It is 0
 	// if more Mirror commands follow.
 	Version uint64
+	// Holds are the recovery holds of the root's policies. They count only if Version is not 0. A
+	// region reports them to operators, and decides nothing by them.
+	Holds []HeldPolicy
 }
 
 // AlarmPolicy is the kind of the alarm that is raised when a policy of the root replaces a local
@@ -37,11 +41,48 @@ func (e *regionEngine) expirePolicyAlarm() {
 func (Mirror) kind() Kind { return KindMirror }
 
 // Validate returns an error for the first field that is out of range.
-func (c Mirror) Validate() error { return c.Change.Validate() }
+func (c Mirror) Validate() error {
+	if len(c.Holds) > policy.MaxPolicies || slices.ContainsFunc(c.Holds, func(h HeldPolicy) bool {
+		return len(h.Policy) > policy.MaxNameLen || h.Until < 0 || h.Until > clock.MaxInstant
+	}) {
+		return fieldError("holds", fmt.Sprintf("%d of them", len(c.Holds)), "at most %d, with valid names and times", policy.MaxPolicies)
+	}
+	return c.Change.Validate()
+}
 
-func (c Mirror) append(b []byte) []byte { return appendNumbers(c.Change.append(b), c.Version) }
+func (c Mirror) append(b []byte) []byte {
+	return appendList(appendNumbers(c.Change.append(b), c.Version), c.Holds, func(b []byte, h *HeldPolicy) []byte {
+		return appendHold(appendString(b, h.Policy), &h.Hold)
+	})
+}
 
-func (r *reader) mirror() Mirror { return Mirror{r.policies(), r.uvarint()} }
+func (r *reader) mirror() Mirror {
+	return Mirror{r.policies(), r.uvarint(), readList(r, policy.MaxPolicies, func(r *reader) HeldPolicy {
+		return HeldPolicy{Policy: r.string(policy.MaxNameLen), Hold: r.hold()}
+	})}
+}
+
+// mirrorHolds records the recovery holds of the root. A policy whose hold differs counts as
+// changed, so that the region's own regions and edges learn of it.
+func (e *regionEngine) mirrorHolds(all []HeldPolicy) {
+	holds := make(map[string]Hold, len(all))
+	for _, h := range all {
+		holds[h.Policy] = h.Hold
+	}
+	var changed []string
+	for name, p := range e.m.policies.Sorted() {
+		if p.inherited && p.rootHold != holds[name] {
+			changed = append(changed, name)
+		}
+	}
+	for _, name := range changed {
+		e.m.policies.Edit([]byte(name)).rootHold = holds[name]
+	}
+	if len(changed) > 0 {
+		e.m.outcome.ChangedPolicies = append(e.m.outcome.ChangedPolicies, changed...)
+		e.m.history.addVersion(1, nil, true)
+	}
+}
 
 // mirrorPolicies executes a Mirror command. It ignores deletions of policies that the region has
 // not inherited.
@@ -82,6 +123,7 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 		// one may still replace undeclared policies.
 		e.updateUndeclaredAlarm()
 		e.hasRootPolicies = true
+		e.mirrorHolds(c.Holds)
 	}
 	e.parent.MirroredVersion = c.Version
 	return Result{Version: e.m.policyVersion}

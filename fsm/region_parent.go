@@ -167,7 +167,7 @@ const (
 	LostContact Loss = iota
 	// LostClockSample discards the clock sample, so that the region spends and leases no granted
 	// credits until the next reply. A leader uses it if its clock may have fallen behind within one
-	// Raft term, and before it reports its final totals to a recovered parent.
+	// Raft term.
 	LostClockSample
 	// LostSession means that the region starts a new session at its parent, without credits or
 	// shares. The region's own holders lose their sessions too.

@@ -115,11 +115,14 @@ func (s *extremeGenerator) step() {
 	case 5:
 		s.now += pick[clock.Millis](s.generator, "pause", 100, 20_000, 40*86_400_000)
 		s.run()
+		if s.m.recovery.At != 0 && s.one("reopens", 2) == 1 {
+			s.run(Reopen{Policies: []string{fmt.Sprint("p", s.one("name", 3))}})
+		}
 	case 6:
 		s.run(Step{To: s.now + pick[clock.Millis](s.generator, "to", 50, 20_000, 400*86_400_000)})
 	case 7:
 		to := s.now + pick[clock.Millis](s.generator, "to", 0, 5000, -5000, -86_400_000)
-		c := Recover{Generation: s.m.NextGeneration(to), To: to, Learn: s.one("learn", 2) == 1, AuditNote: AuditNote{What: "recover"}}
+		c := Recover{Generation: s.m.NextGeneration(to), To: to, Reopen: s.one("reopen", 2) == 1, AuditNote: AuditNote{What: "recover"}}
 		index, entry := s.m.RecoveryEntry(c)
 		if _, err := s.m.Apply(index, entry, false); err != nil {
 			s.t.Fatal(err)

@@ -117,17 +117,33 @@ func (x *sketchPage) extendLeasedWindows(before, now clock.Millis) {
 	}
 }
 
-// recoverFrom carries the counts of windows across a recovery, for the same policies as
-// ledgerEngine.keepBudgets and tokenEngine.recoverFrom. old is the engine before the recovery.
-func (e *sketchEngine) recoverFrom(old *sketchEngine) {
+// recoverFrom carries the sketches across a recovery. old is the engine, and before is the cluster
+// clock, in the state that is being recovered. The sketches of strategies without windows are
+// dropped if the clock goes back, because their cells hold instants.
+func (e *sketchEngine) recoverFrom(old *sketchEngine, before clock.Millis) {
+	owners := e.m.policiesBySketchID()
 	for key, x := range old.pages.Sorted() {
-		w, open := e.m.learningWindow(e.m.owner(x.owner()))
-		if !open || x.expiresAt <= e.m.now {
+		p := owners[key[:len(key)-pageAddressLen]]
+		w, hasWindows := p.recoveryWindow(e.m.now)
+		if p == nil || x.expiresAt <= e.m.now || !hasWindows && (p.rate == nil || e.m.now < before) {
 			continue
 		}
 		kept := *x
 		kept.cells = new(*x.cells)
-		kept.moveWindowEnds(e.m.now, func(clock.Millis) clock.Millis { return w.End })
+		if hasWindows {
+			kept.moveWindowEnds(e.m.now, func(end clock.Millis) clock.Millis { return min(end, w.End) })
+		}
 		e.countPage(e.pages.Put([]byte(key), &kept), 1)
 	}
+}
+
+// policiesBySketchID maps the ID of each sketch that may exist to a policy that counts in it.
+func (s *state) policiesBySketchID() map[string]*policyState {
+	all := make(map[string]*policyState)
+	for _, p := range s.policies.Sorted() {
+		if !p.deleted && !p.inherited {
+			all[string(p.sketchID())] = p
+		}
+	}
+	return all
 }

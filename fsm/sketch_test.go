@@ -413,7 +413,7 @@ func TestFleetLeaseInTheSketchKeepsItsWindow(t *testing.T) {
 	}
 }
 
-// A recovery with Learn keeps what the sketch has counted, and a rate strategy starts as exhausted.
+// A recovery with Reopen keeps what the sketch has counted.
 func TestSketchAcrossRecovery(t *testing.T) {
 	for _, text := range []string{
 		"{strategy: fixedWindow, limit: 20, period: 100d}", "{tokenBudget: {budget: 20, windowMs: 8640000000}}",
@@ -424,9 +424,9 @@ func TestSketchAcrossRecovery(t *testing.T) {
 		j := newJournal(t, DefaultSettings(), p)
 		j.spend(&p, "first", 1)
 		j.spend(&p, "second", floodedLimit)
-		j.apply(Recover{Generation: 2, To: 1000, Learn: true})
+		j.apply(Recover{Generation: 2, To: 1000, Reopen: true})
 		j.now = 2 * escrow.MaxLease
-		if d := j.spend(&p, "third", 1); d.Allowed != (p.Rate.Name == "") {
+		if d := j.spend(&p, "third", 1); !d.Allowed {
 			t.Errorf("%s: an unused key got %+v", text, d)
 		}
 		if d := j.spend(&p, "second", 1); d.Allowed {

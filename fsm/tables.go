@@ -38,6 +38,7 @@ const (
 	recordRetainedPolicy = 40
 	recordRetainedKey    = 41
 	recordPolicyVersion  = 42
+	recordRecoveredRate  = 46
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the

@@ -168,19 +168,29 @@ func (p *policyState) meterSketchID(pool string) []byte {
 	return sketchID(p.statesID)
 }
 
-// recoverFrom carries the counts of meters across a recovery. old is the engine's state before the
-// recovery. It keeps only the meters whose windows have not ended and whose policy can learn its
-// usage from the holders; see Machine.learningWindow. The meters of pools are dropped.
+// recoverFrom carries the meters whose windows have not ended across a recovery. old is the
+// engine's state before the recovery. Leased tokens stay counted as served, because their holders
+// can no longer return them.
 func (e *tokenEngine) recoverFrom(old *tokenEngine) {
+	keep := func(p *policyState, x escrow.Meter) (_ escrow.Meter, ok bool) {
+		w, ok := p.recoveryWindow(e.m.now)
+		if !ok || x.End <= e.m.now {
+			return x, false
+		}
+		x.End, x.Leased = p.recoveredWindow(w, x.End).End, 0
+		return x, true
+	}
 	for key, x := range old.meters.Sorted() {
 		p := e.m.owner(x.policy)
-		if w, open := e.m.learningWindow(p); open && x.End > e.m.now {
-			x := *x
-			// Leased tokens stay counted as served, because their holders can no longer return
-			// them.
-			x.End, x.Leased = p.recoveredWindow(w, x.End).End, 0
-			e.meters.Put([]byte(key), &x)
+		if kept, ok := keep(p, x.Meter); ok {
+			e.meters.Put([]byte(key), &meter{kept, x.policy})
 			e.m.policies.Edit([]byte(p.Name)).Counters.states++
+		}
+	}
+	members := e.m.policiesBySketchID() // The ID of a pool is also that of its sketch.
+	for key, x := range old.poolMeters.Sorted() {
+		if kept, ok := keep(members[x.pool.id], x.Meter); ok {
+			e.poolMeters.Put([]byte(key), &poolMeter{kept, e.poolOf([]byte(x.pool.id))}).pool.keys++
 		}
 	}
 }

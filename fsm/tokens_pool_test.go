@@ -136,14 +136,13 @@ func TestPoolIsBounded(t *testing.T) {
 	}
 }
 
-// After a recovery, no edge can report what the policies of a pool have counted together. So token
-// budgets stay on hold until every lease of the lost cluster has ended, even if edges report their
-// usage, and never exceed their limit. A lease of tokens may last as long as a window.
-func TestPoolIsNotRebuiltAfterRecovery(t *testing.T) {
+// After a recovery, token budgets stay on hold until every lease of the lost cluster has ended. A
+// lease of tokens may last as long as a window.
+func TestPoolIsHeldAfterRecovery(t *testing.T) {
 	alone := fleet("alone", "", 10)
 	alone.Meter = policy.TokenBudget
 	j := newJournal(t, DefaultSettings(), alone, fleet("p", "x", 10))
-	j.apply(Recover{Generation: 2, To: 20, Learn: true})
+	j.apply(Recover{Generation: 2, To: 20})
 	if got, want := j.m.Reopens(), []Reopening{{Policy: "alone", At: 121}, {Policy: "p", At: 121}}; !slices.Equal(got, want) {
 		t.Errorf("Reopens() = %v, want %v", got, want)
 	}

@@ -14,7 +14,7 @@ import (
 //
 //	bootstrap ID [max-lease-ttl MS] [idle MS] [budgets N] [edges N] [holders N] [responses N] [key-records N]
 //	step TO
-//	recover GENERATION TO [learn]
+//	recover GENERATION TO [reopen]
 //	policies [put NAME RATE [BLOCK] [keys N] [never-leases] [pool NAME]; ] [delete NAME; ] [expect VERSION]
 //	edge ID/INCARNATION session S seq N [generation G][: LEASE_REQUEST; LEASE_REQUEST ...]
 //	alarm KIND NODE DETAIL     clear KIND NODE     digest
@@ -57,8 +57,10 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 			cmds = append(cmds, Step{To: clock.Millis(p.number())})
 		case "recover":
 			c := Recover{Generation: uint64(p.number()), To: clock.Millis(p.number())}
-			c.Learn = len(p.list) > 0 && p.next() == "learn"
+			c.Reopen = len(p.list) > 0 && p.next() == "reopen"
 			cmds = append(cmds, c)
+		case "reopen":
+			cmds = append(cmds, Reopen{Policies: p.list, All: len(p.list) == 0})
 		case "policies":
 			cmds = append(cmds, parsePolicies(t, rest))
 		case "edge":

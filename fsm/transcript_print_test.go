@@ -116,9 +116,9 @@ func describeState(m *Machine) []string {
 		fmt.Sprintf("now %d, cluster %q, policies version %d, next session %d", m.now, m.clusterID, m.policyVersion, m.nextHolder),
 	}
 	if r := m.recovery; r.At > 0 {
-		lines = append(lines, fmt.Sprintf("generation %d since %d, its holders are from %d on", r.Generation, r.Began, r.FirstHolder))
+		lines = append(lines, fmt.Sprintf("generation %d since %d", r.Generation, r.Began))
 		for _, p := range m.Reopens() {
-			lines = append(lines, fmt.Sprintf("    %s reopens at %d, unheard are up to %d", p.Policy, p.At, p.MaxUnreported))
+			lines = append(lines, fmt.Sprintf("    %s reopens at %d", p.Policy, p.At))
 		}
 	}
 	_, policies := m.Policies()

@@ -16,6 +16,7 @@ import (
 	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
 	"google.golang.org/grpc/codes"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -228,6 +229,9 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 	budgets := r.gauge("tkcoord.budgets", "", "Number of budgets in the replicated state.")
 	edges := r.gauge("tkcoord.edges", "", "Number of edge sessions.")
 	alarms := r.gauge("tkcoord.alarms", "", "Active alarms, by kind.")
+	held := r.gauge("tkcoord.recovery.held_policies", "",
+		"Policies that are on hold after a recovery. A region includes those of the root.")
+	holdLeft := r.gauge("tkcoord.recovery.hold_remaining", "s", "Time until the last recovery hold ends by itself, or 0 if there is none.")
 	if r.err != nil {
 		return r.err
 	}
@@ -262,6 +266,9 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 			b, e := m.Sizes()
 			o.ObserveInt64(budgets, int64(b))
 			o.ObserveInt64(edges, int64(e))
+			policies, seconds := measureHolds(m, s.Clock)
+			o.ObserveInt64(held, policies)
+			o.ObserveInt64(holdLeft, seconds)
 			kinds := map[string]int64{
 				transport.AlarmDigest: 0, transport.AlarmClock: 0, transport.AlarmSnapshot: 0, transport.AlarmDiskSpace: 0,
 				transport.AlarmClockJump: 0,
@@ -280,6 +287,15 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 		return err
 	}
 	return watchPolicies(meter, n)
+}
+
+// measureHolds returns the number of policies that are on a recovery hold at now, on the cluster
+// clock, and the time until the last of these holds ends.
+func measureHolds(m *fsm.Machine, now clock.Millis) (policies, seconds int64) {
+	for _, h := range m.Holds(now) {
+		policies, seconds = policies+1, max(seconds, int64(h.Until-max(now, m.Now())+999)/1000)
+	}
+	return policies, seconds
 }
 
 // missingVoters returns the number of voters that are not healthy.

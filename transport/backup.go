@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"hash"
 	"io"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -42,6 +43,8 @@ type BackupMember struct {
 	ServerID    string `json:"server_id"`
 	RaftAddress string `json:"raft_address"`
 	Voter       bool   `json:"voter"`
+	// GRPCAddress is empty if it is not known.
+	GRPCAddress string `json:"grpc_address,omitempty"`
 }
 
 const (
@@ -72,6 +75,11 @@ func (n *Node) Backup(ctx context.Context) (*Backup, error) {
 		ClusterVersion: view.ClusterVersion(), Index: view.Index(), Clock: view.Now(), Wall: n.cfg.Clocks.Wall(), Node: n.cfg.ID,
 	}
 	h.Members = backupMembers(n.members.Configuration())
+	for _, known := range n.Members() {
+		if i := slices.IndexFunc(h.Members, func(m BackupMember) bool { return m.ServerID == known.ServerID }); i >= 0 {
+			h.Members[i].GRPCAddress = known.GRPCAddress
+		}
+	}
 	return &Backup{h, snapshotWriter{view, n.log, n.replica}}, nil
 }
 

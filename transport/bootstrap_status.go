@@ -40,11 +40,16 @@ func (n *Node) notInitializedError() error {
 				errNotInitialized, n.cfg.ID, p.Address)
 		}
 	}
+	absent := "" // a node that is not running, and was in a cluster
 	for _, p := range all {
-		switch {
-		case p.ID == string(n.id) || !p.Present():
-		case p.HasState || p.ClusterID != "":
-			return fmt.Errorf("%w: waiting to be added to the cluster of node %s", errNotInitialized, ident.NodeName(raft.ServerID(p.ID)))
+		switch name, inCluster := ident.NodeName(raft.ServerID(p.ID)), p.HasState || p.ClusterID != ""; {
+		case p.ID == string(n.id):
+		case inCluster && p.Present():
+			return fmt.Errorf("%w: waiting to be added to the cluster of node %s, which needs a leader: see tkcoord status",
+				errNotInitialized, name)
+		case inCluster:
+			absent = name
+		case !p.Present():
 		default:
 			if info, ok := n.directory.lookup(raft.ServerID(p.ID)); ok {
 				// Suggest only authenticated addresses, because the operator will send a token to them.
@@ -52,11 +57,15 @@ func (n *Node) notInitializedError() error {
 			}
 		}
 	}
+	if absent != "" { // NB: a bootstrap would grant every budget again.
+		return fmt.Errorf("%w: waiting for the cluster of node %s, which is not running: start or recover it, see docs/recovery.md",
+			errNotInitialized, absent)
+	}
 	slices.Sort(empty)
 	empty = slices.Compact(empty) // a node that lost its disk appears twice for a while
 	return fmt.Errorf("%w: bootstrap one, once, with: tkcoord init %s; "+
-		"or start this node with --join and the gossip address of a node of the cluster to join", errNotInitialized,
-		strings.Join(empty, " "))
+		"or start this node with --join and the gossip address of a node of the cluster to join; "+
+		"if these nodes have lost a cluster, restore it instead: see docs/recovery.md", errNotInitialized, strings.Join(empty, " "))
 }
 
 func (n *Node) namesOf(conf raft.Configuration) (names []string) {

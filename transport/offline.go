@@ -234,7 +234,7 @@ func readStatePaced(in io.Reader, pause func()) (_ *fsm.Machine, size int64, err
 
 func backupMembers(conf raft.Configuration) (all []BackupMember) {
 	for _, s := range conf.Servers {
-		all = append(all, BackupMember{string(s.ID), string(s.Address), s.Suffrage == raft.Voter})
+		all = append(all, BackupMember{ServerID: string(s.ID), RaftAddress: string(s.Address), Voter: s.Suffrage == raft.Voter})
 	}
 	slices.SortFunc(all, func(a, b BackupMember) int { return cmp.Compare(a.ServerID, b.ServerID) })
 	return all

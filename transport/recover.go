@@ -58,6 +58,18 @@ func PrepareDrill(m *fsm.Machine) {
 	}
 }
 
+// ReopenAll ends the recovery holds in m, on which ApplyRecovery must have been called, in memory
+// only. note goes into the audit log.
+func ReopenAll(m *fsm.Machine, note fsm.AuditNote) error {
+	b := fsm.Batch{Format: m.ClusterVersion()}
+	b.Add(&fsm.Audited{Command: fsm.Reopen{All: true}, Note: note})
+	out, err := m.Apply(m.Index()+1, b.Finish(m.Now(), 1), true)
+	if err != nil {
+		return err
+	}
+	return out.Results[0].Err
+}
+
 // Recover turns this node into a single-node cluster with the state in r.Machine, on which
 // ApplyRecovery must have been called. The node can then be started. After an error, the disk holds
 // either the old state or the complete new state.
@@ -118,14 +130,26 @@ func RestoreBackup(dir, node string, m *fsm.Machine, log *slog.Logger) (err erro
 	return r.writeSnapshot(raft.Server{ID: identity.server, Address: unknownAddress}, 1)
 }
 
-// CheckVacant returns ErrInUse if dir contains a node's data.
+// CheckVacant returns ErrInUse if dir contains a node's data, and ErrNodeRunning if a node runs on
+// it. The directory of a node that has never been in a cluster is vacant, because a service manager
+// may have started the node on an empty disk.
 func CheckVacant(dir string) error {
 	for _, name := range []string{identityFile, raftDirectory} {
-		if _, err := os.Lstat(filepath.Join(dir, name)); err == nil {
-			return fmt.Errorf("%s: %w", dir, ErrInUse)
-		} else if !errors.Is(err, os.ErrNotExist) {
+		_, err := os.Lstat(filepath.Join(dir, name))
+		if errors.Is(err, os.ErrNotExist) {
+			continue
+		}
+		if err != nil {
 			return err
 		}
+		r, err := OpenOfflineStore(dir, 0, slog.New(slog.DiscardHandler))
+		if errors.Is(err, ErrNodeRunning) {
+			return err
+		}
+		if err != nil || r.Close() != nil || r.LastIndex > 0 {
+			return fmt.Errorf("%s: %w", dir, ErrInUse)
+		}
+		break
 	}
 	return nil
 }

@@ -29,7 +29,7 @@ func necessityOf(cmd fsm.Command) necessity {
 		if !cmd.ChangesKeys() { // An import could fill the rest of the disk.
 			return essential
 		}
-	case fsm.Bootstrap, fsm.Step, fsm.Sweep, fsm.Policies, fsm.Digest, fsm.Alarm, fsm.RaiseClusterVersion,
+	case fsm.Bootstrap, fsm.Step, fsm.Sweep, fsm.Policies, fsm.Reopen, fsm.Digest, fsm.Alarm, fsm.RaiseClusterVersion,
 		fsm.ChangeRegion, fsm.ParentLost, fsm.Mirror, fsm.UpgradeProbe:
 		return essential
 	case *fsm.Exchange, *fsm.RegionExchange, *fsm.ParentReply, fsm.ReturnCredits, *fsm.Heartbeat, *fsm.Release, fsm.ReleaseTicket:

@@ -74,7 +74,7 @@ const (
 	// EdgeReplaced means that another process has opened a session under the same edge ID.
 	EdgeReplaced = "EDGE_REPLACED"
 	// ClusterRecovered means that the cluster was recovered or restored from a backup after the
-	// session began. See GenerationKey and AcceptsReportsKey.
+	// session began. See GenerationKey.
 	ClusterRecovered = "CLUSTER_RECOVERED"
 )
 
@@ -129,9 +129,6 @@ const (
 	ClusterIDKey = "cluster_id"
 	// GenerationKey holds the cluster's current generation, in decimal.
 	GenerationKey = "generation"
-	// AcceptsReportsKey holds "true" if the recovered cluster still counts the usage that holders of the
-	// previous generation report, and "false" otherwise.
-	AcceptsReportsKey = "accepts_reports"
 	// EpochKey holds the current epoch of a sequence of batches, in decimal.
 	EpochKey = "epoch"
 	// LevelKey says which cluster an epoch belongs to, in decimal: 0 is the cluster that answered, 1

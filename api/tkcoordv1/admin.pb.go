@@ -1017,8 +1017,12 @@ type StatusResponse struct {
 	NoTrafficReason string `protobuf:"bytes,92,opt,name=no_traffic_reason,json=noTrafficReason,proto3" json:"no_traffic_reason,omitempty"`
 	// The regions for which a restored or recovered copy is asking; see tkcoord region replace.
 	ClaimedRegions []string `protobuf:"bytes,93,rep,name=claimed_regions,json=claimedRegions,proto3" json:"claimed_regions,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The number of policies that are on hold after a recovery.
+	HeldPolicies int64 `protobuf:"varint,75,opt,name=held_policies,json=heldPolicies,proto3" json:"held_policies,omitempty"`
+	// The ten recovery holds that last longest. GetPolicies returns all of them.
+	Holds         []*RecoveryHold `protobuf:"bytes,76,rep,name=holds,proto3" json:"holds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StatusResponse) Reset() {
@@ -1285,6 +1289,20 @@ func (x *StatusResponse) GetNoTrafficReason() string {
 func (x *StatusResponse) GetClaimedRegions() []string {
 	if x != nil {
 		return x.ClaimedRegions
+	}
+	return nil
+}
+
+func (x *StatusResponse) GetHeldPolicies() int64 {
+	if x != nil {
+		return x.HeldPolicies
+	}
+	return 0
+}
+
+func (x *StatusResponse) GetHolds() []*RecoveryHold {
+	if x != nil {
+		return x.Holds
 	}
 	return nil
 }
@@ -1902,7 +1920,11 @@ type GetPoliciesResponse struct {
 	Stale *Staleness `protobuf:"bytes,3,opt,name=stale,proto3" json:"stale,omitempty"`
 	// True if the cluster is a region, or was started with --parent and has not joined yet. See
 	// ApplyPoliciesRequest.local.
-	InRegion      bool `protobuf:"varint,4,opt,name=in_region,json=inRegion,proto3" json:"in_region,omitempty"`
+	InRegion bool `protobuf:"varint,4,opt,name=in_region,json=inRegion,proto3" json:"in_region,omitempty"`
+	// The recovery holds of the returned policies.
+	Holds []*RecoveryHold `protobuf:"bytes,75,rep,name=holds,proto3" json:"holds,omitempty"`
+	// True if a policy that is added or changed may get a recovery hold; see PlanPolicies.
+	MayHold       bool `protobuf:"varint,76,opt,name=may_hold,json=mayHold,proto3" json:"may_hold,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1961,6 +1983,20 @@ func (x *GetPoliciesResponse) GetStale() *Staleness {
 func (x *GetPoliciesResponse) GetInRegion() bool {
 	if x != nil {
 		return x.InRegion
+	}
+	return false
+}
+
+func (x *GetPoliciesResponse) GetHolds() []*RecoveryHold {
+	if x != nil {
+		return x.Holds
+	}
+	return nil
+}
+
+func (x *GetPoliciesResponse) GetMayHold() bool {
+	if x != nil {
+		return x.MayHold
 	}
 	return false
 }
@@ -4210,7 +4246,9 @@ type PlanPoliciesResponse struct {
 	// The version of the policies with which the change was compared.
 	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
 	// One element for each policy, or window of a policy, that would lose or regain something.
-	Effects       []*UsageEffect `protobuf:"bytes,2,rep,name=effects,proto3" json:"effects,omitempty"`
+	Effects []*UsageEffect `protobuf:"bytes,2,rep,name=effects,proto3" json:"effects,omitempty"`
+	// The recovery holds that the policies in put would have.
+	Holds         []*RecoveryHold `protobuf:"bytes,75,rep,name=holds,proto3" json:"holds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4255,6 +4293,13 @@ func (x *PlanPoliciesResponse) GetVersion() uint64 {
 func (x *PlanPoliciesResponse) GetEffects() []*UsageEffect {
 	if x != nil {
 		return x.Effects
+	}
+	return nil
+}
+
+func (x *PlanPoliciesResponse) GetHolds() []*RecoveryHold {
+	if x != nil {
+		return x.Holds
 	}
 	return nil
 }
@@ -4396,6 +4441,189 @@ func (x *UsageEffect) GetRestoredKeyRecords() int64 {
 	return 0
 }
 
+// RecoveryHold says that a policy denies requests with the reason RECOVERING, because a cluster
+// that was recovered does not know what its keys have used.
+type RecoveryHold struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// When the hold ends by itself, on the cluster clock, in Unix milliseconds.
+	UntilMs int64 `protobuf:"varint,2,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
+	// The time from the response to until_ms.
+	RemainingMs int64 `protobuf:"varint,3,opt,name=remaining_ms,json=remainingMs,proto3" json:"remaining_ms,omitempty"`
+	// True if the keys are not denied until then, but start as exhausted and regain their limit at
+	// the policy's rate.
+	Refills bool `protobuf:"varint,4,opt,name=refills,proto3" json:"refills,omitempty"`
+	// True if this cluster is a region, and the hold is that of the root.
+	Inherited     bool `protobuf:"varint,5,opt,name=inherited,proto3" json:"inherited,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecoveryHold) Reset() {
+	*x = RecoveryHold{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecoveryHold) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecoveryHold) ProtoMessage() {}
+
+func (x *RecoveryHold) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecoveryHold.ProtoReflect.Descriptor instead.
+func (*RecoveryHold) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
+}
+
+func (x *RecoveryHold) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *RecoveryHold) GetUntilMs() int64 {
+	if x != nil {
+		return x.UntilMs
+	}
+	return 0
+}
+
+func (x *RecoveryHold) GetRemainingMs() int64 {
+	if x != nil {
+		return x.RemainingMs
+	}
+	return 0
+}
+
+func (x *RecoveryHold) GetRefills() bool {
+	if x != nil {
+		return x.Refills
+	}
+	return false
+}
+
+func (x *RecoveryHold) GetInherited() bool {
+	if x != nil {
+		return x.Inherited
+	}
+	return false
+}
+
+type ReopenPoliciesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The policies to reopen. It must be empty if and only if all is true.
+	Names []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
+	// Reopens all of the cluster's own policies, including those that are created later.
+	All           bool `protobuf:"varint,2,opt,name=all,proto3" json:"all,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReopenPoliciesRequest) Reset() {
+	*x = ReopenPoliciesRequest{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReopenPoliciesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReopenPoliciesRequest) ProtoMessage() {}
+
+func (x *ReopenPoliciesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReopenPoliciesRequest.ProtoReflect.Descriptor instead.
+func (*ReopenPoliciesRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
+}
+
+func (x *ReopenPoliciesRequest) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
+func (x *ReopenPoliciesRequest) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
+type ReopenPoliciesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The holds that remain among the requested policies: those of slots and permits, which last at
+	// most 30 s, and, in a region, those of the root.
+	Holds         []*RecoveryHold `protobuf:"bytes,1,rep,name=holds,proto3" json:"holds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReopenPoliciesResponse) Reset() {
+	*x = ReopenPoliciesResponse{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReopenPoliciesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReopenPoliciesResponse) ProtoMessage() {}
+
+func (x *ReopenPoliciesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReopenPoliciesResponse.ProtoReflect.Descriptor instead.
+func (*ReopenPoliciesResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *ReopenPoliciesResponse) GetHolds() []*RecoveryHold {
+	if x != nil {
+		return x.Holds
+	}
+	return nil
+}
+
 type TransferLeadershipRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	NodeId        string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -4405,7 +4633,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4417,7 +4645,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4430,7 +4658,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TransferLeadershipRequest) GetNodeId() string {
@@ -4449,7 +4677,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4461,7 +4689,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4474,7 +4702,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() *Leader {
@@ -4493,7 +4721,7 @@ type RemoveMemberRequest struct {
 
 func (x *RemoveMemberRequest) Reset() {
 	*x = RemoveMemberRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4505,7 +4733,7 @@ func (x *RemoveMemberRequest) String() string {
 func (*RemoveMemberRequest) ProtoMessage() {}
 
 func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4518,7 +4746,7 @@ func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberRequest.ProtoReflect.Descriptor instead.
 func (*RemoveMemberRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *RemoveMemberRequest) GetNodeId() string {
@@ -4536,7 +4764,7 @@ type RemoveMemberResponse struct {
 
 func (x *RemoveMemberResponse) Reset() {
 	*x = RemoveMemberResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4548,7 +4776,7 @@ func (x *RemoveMemberResponse) String() string {
 func (*RemoveMemberResponse) ProtoMessage() {}
 
 func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4561,7 +4789,7 @@ func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberResponse.ProtoReflect.Descriptor instead.
 func (*RemoveMemberResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 type GetClusterVersionRequest struct {
@@ -4572,7 +4800,7 @@ type GetClusterVersionRequest struct {
 
 func (x *GetClusterVersionRequest) Reset() {
 	*x = GetClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4584,7 +4812,7 @@ func (x *GetClusterVersionRequest) String() string {
 func (*GetClusterVersionRequest) ProtoMessage() {}
 
 func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4597,7 +4825,7 @@ func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 type GetClusterVersionResponse struct {
@@ -4612,7 +4840,7 @@ type GetClusterVersionResponse struct {
 
 func (x *GetClusterVersionResponse) Reset() {
 	*x = GetClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4624,7 +4852,7 @@ func (x *GetClusterVersionResponse) String() string {
 func (*GetClusterVersionResponse) ProtoMessage() {}
 
 func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4637,7 +4865,7 @@ func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *GetClusterVersionResponse) GetClusterVersion() uint32 {
@@ -4675,7 +4903,7 @@ type VoterFormat struct {
 
 func (x *VoterFormat) Reset() {
 	*x = VoterFormat{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4687,7 +4915,7 @@ func (x *VoterFormat) String() string {
 func (*VoterFormat) ProtoMessage() {}
 
 func (x *VoterFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4700,7 +4928,7 @@ func (x *VoterFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VoterFormat.ProtoReflect.Descriptor instead.
 func (*VoterFormat) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *VoterFormat) GetNodeId() string {
@@ -4735,7 +4963,7 @@ type AcceptClockRequest struct {
 
 func (x *AcceptClockRequest) Reset() {
 	*x = AcceptClockRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4747,7 +4975,7 @@ func (x *AcceptClockRequest) String() string {
 func (*AcceptClockRequest) ProtoMessage() {}
 
 func (x *AcceptClockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4760,7 +4988,7 @@ func (x *AcceptClockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptClockRequest.ProtoReflect.Descriptor instead.
 func (*AcceptClockRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *AcceptClockRequest) GetLagMs() int64 {
@@ -4781,7 +5009,7 @@ type AcceptClockResponse struct {
 
 func (x *AcceptClockResponse) Reset() {
 	*x = AcceptClockResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4793,7 +5021,7 @@ func (x *AcceptClockResponse) String() string {
 func (*AcceptClockResponse) ProtoMessage() {}
 
 func (x *AcceptClockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4806,7 +5034,7 @@ func (x *AcceptClockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptClockResponse.ProtoReflect.Descriptor instead.
 func (*AcceptClockResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *AcceptClockResponse) GetFromMs() int64 {
@@ -4833,7 +5061,7 @@ type RaiseClusterVersionRequest struct {
 
 func (x *RaiseClusterVersionRequest) Reset() {
 	*x = RaiseClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4845,7 +5073,7 @@ func (x *RaiseClusterVersionRequest) String() string {
 func (*RaiseClusterVersionRequest) ProtoMessage() {}
 
 func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4858,7 +5086,7 @@ func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RaiseClusterVersionRequest) GetTo() uint32 {
@@ -4877,7 +5105,7 @@ type RaiseClusterVersionResponse struct {
 
 func (x *RaiseClusterVersionResponse) Reset() {
 	*x = RaiseClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4889,7 +5117,7 @@ func (x *RaiseClusterVersionResponse) String() string {
 func (*RaiseClusterVersionResponse) ProtoMessage() {}
 
 func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4902,7 +5130,7 @@ func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *RaiseClusterVersionResponse) GetClusterVersion() uint32 {
@@ -4920,7 +5148,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4932,7 +5160,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4945,7 +5173,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 type DigestResponse struct {
@@ -4960,7 +5188,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4972,7 +5200,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4985,7 +5213,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *DigestResponse) GetIndex() uint64 {
@@ -5021,7 +5249,7 @@ type NodeDigest struct {
 
 func (x *NodeDigest) Reset() {
 	*x = NodeDigest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5033,7 +5261,7 @@ func (x *NodeDigest) String() string {
 func (*NodeDigest) ProtoMessage() {}
 
 func (x *NodeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5046,7 +5274,7 @@ func (x *NodeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDigest.ProtoReflect.Descriptor instead.
 func (*NodeDigest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *NodeDigest) GetNodeId() string {
@@ -5078,7 +5306,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5090,7 +5318,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5103,7 +5331,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 type StatsResponse struct {
@@ -5131,7 +5359,7 @@ type StatsResponse struct {
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5143,7 +5371,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5156,7 +5384,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *StatsResponse) GetNodeId() string {
@@ -5245,7 +5473,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5257,7 +5485,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5270,7 +5498,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *DiskStatus) GetLevel() DiskLevel {
@@ -5310,7 +5538,7 @@ type AwaitAppliedRequest struct {
 
 func (x *AwaitAppliedRequest) Reset() {
 	*x = AwaitAppliedRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5322,7 +5550,7 @@ func (x *AwaitAppliedRequest) String() string {
 func (*AwaitAppliedRequest) ProtoMessage() {}
 
 func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5335,7 +5563,7 @@ func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *AwaitAppliedRequest) GetIndex() uint64 {
@@ -5353,7 +5581,7 @@ type AwaitAppliedResponse struct {
 
 func (x *AwaitAppliedResponse) Reset() {
 	*x = AwaitAppliedResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5365,7 +5593,7 @@ func (x *AwaitAppliedResponse) String() string {
 func (*AwaitAppliedResponse) ProtoMessage() {}
 
 func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5378,7 +5606,7 @@ func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 type TickRequest struct {
@@ -5389,7 +5617,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5401,7 +5629,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5414,7 +5642,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 type TickResponse struct {
@@ -5427,7 +5655,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5439,7 +5667,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5452,7 +5680,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -5471,7 +5699,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5483,7 +5711,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5496,7 +5724,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -5515,7 +5743,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5527,7 +5755,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5540,7 +5768,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -5560,7 +5788,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5572,7 +5800,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5585,7 +5813,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -5606,7 +5834,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5618,7 +5846,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5631,7 +5859,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -5665,7 +5893,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5677,7 +5905,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5690,7 +5918,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -5741,7 +5969,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5753,7 +5981,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5766,7 +5994,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -5803,7 +6031,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5815,7 +6043,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5828,7 +6056,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -5888,7 +6116,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5900,7 +6128,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5913,7 +6141,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -6015,7 +6243,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6027,7 +6255,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6040,7 +6268,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -6202,7 +6430,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6214,7 +6442,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6227,7 +6455,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -6254,7 +6482,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6266,7 +6494,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6279,7 +6507,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -6299,7 +6527,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6311,7 +6539,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6324,7 +6552,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -6410,7 +6638,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x15StageBootstrapRequest\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x18\n" +
 	"\x16StageBootstrapResponse\"\x0f\n" +
-	"\rStatusRequest\"\xa8\t\n" +
+	"\rStatusRequest\"\xfd\t\n" +
 	"\x0eStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1d\n" +
@@ -6451,7 +6679,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x10parent_addresses\x18Z \x03(\tR\x0fparentAddresses\x12'\n" +
 	"\x0fparent_mismatch\x18[ \x01(\tR\x0eparentMismatch\x12*\n" +
 	"\x11no_traffic_reason\x18\\ \x01(\tR\x0fnoTrafficReason\x12'\n" +
-	"\x0fclaimed_regions\x18] \x03(\tR\x0eclaimedRegions\"\xaa\x03\n" +
+	"\x0fclaimed_regions\x18] \x03(\tR\x0eclaimedRegions\x12#\n" +
+	"\rheld_policies\x18K \x01(\x03R\fheldPolicies\x12.\n" +
+	"\x05holds\x18L \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\xaa\x03\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04site\x18\x02 \x01(\tR\x04site\x12!\n" +
@@ -6507,12 +6737,14 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\aupdated\x18\f \x01(\x03R\aupdated\x12\x18\n" +
 	"\adeleted\x18\r \x01(\x03R\adeleted\x122\n" +
 	"\achanges\x18\x0e \x03(\v2\x18.tkcoord.v1.PolicyChangeR\achanges\x12'\n" +
-	"\x0fomitted_changes\x18\x0f \x01(\x03R\x0eomittedChanges\"\xaf\x01\n" +
+	"\x0fomitted_changes\x18\x0f \x01(\x03R\x0eomittedChanges\"\xfa\x01\n" +
 	"\x13GetPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x124\n" +
 	"\bpolicies\x18\x02 \x03(\v2\x18.tkcoord.v1.PolicyStatusR\bpolicies\x12+\n" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
-	"\tin_region\x18\x04 \x01(\bR\binRegion\"\x84\b\n" +
+	"\tin_region\x18\x04 \x01(\bR\binRegion\x12.\n" +
+	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\x12\x19\n" +
+	"\bmay_hold\x18L \x01(\bR\amayHold\"\x84\b\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bstrategy\x18\x02 \x01(\tR\bstrategy\x12\x14\n" +
@@ -6721,10 +6953,11 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\"S\n" +
 	"\x13PlanPoliciesRequest\x12$\n" +
 	"\x03put\x18\x01 \x03(\v2\x12.tkcoord.v1.PolicyR\x03put\x12\x16\n" +
-	"\x06delete\x18\x02 \x03(\tR\x06delete\"c\n" +
+	"\x06delete\x18\x02 \x03(\tR\x06delete\"\x93\x01\n" +
 	"\x14PlanPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x121\n" +
-	"\aeffects\x18\x02 \x03(\v2\x17.tkcoord.v1.UsageEffectR\aeffects\"\x80\x03\n" +
+	"\aeffects\x18\x02 \x03(\v2\x17.tkcoord.v1.UsageEffectR\aeffects\x12.\n" +
+	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\x80\x03\n" +
 	"\vUsageEffect\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06window\x18\x02 \x01(\tR\x06window\x12\x12\n" +
@@ -6738,7 +6971,18 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x15records_kept_until_ms\x18\t \x01(\x03R\x12recordsKeptUntilMs\x12%\n" +
 	"\x0erestores_usage\x18\n" +
 	" \x01(\bR\rrestoresUsage\x120\n" +
-	"\x14restored_key_records\x18\v \x01(\x03R\x12restoredKeyRecords\"4\n" +
+	"\x14restored_key_records\x18\v \x01(\x03R\x12restoredKeyRecords\"\x9c\x01\n" +
+	"\fRecoveryHold\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x19\n" +
+	"\buntil_ms\x18\x02 \x01(\x03R\auntilMs\x12!\n" +
+	"\fremaining_ms\x18\x03 \x01(\x03R\vremainingMs\x12\x18\n" +
+	"\arefills\x18\x04 \x01(\bR\arefills\x12\x1c\n" +
+	"\tinherited\x18\x05 \x01(\bR\tinherited\"?\n" +
+	"\x15ReopenPoliciesRequest\x12\x14\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\x12\x10\n" +
+	"\x03all\x18\x02 \x01(\bR\x03all\"H\n" +
+	"\x16ReopenPoliciesResponse\x12.\n" +
+	"\x05holds\x18\x01 \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"4\n" +
 	"\x19TransferLeadershipRequest\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\"H\n" +
 	"\x1aTransferLeadershipResponse\x12*\n" +
@@ -6869,14 +7113,15 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tDiskLevel\x12\x1a\n" +
 	"\x16DISK_LEVEL_UNSPECIFIED\x10\x00\x12\x12\n" +
 	"\x0eDISK_LEVEL_LOW\x10\x01\x12\x13\n" +
-	"\x0fDISK_LEVEL_FULL\x10\x022\xa6\f\n" +
+	"\x0fDISK_LEVEL_FULL\x10\x022\xff\f\n" +
 	"\x05Admin\x12?\n" +
 	"\x06Status\x12\x19.tkcoord.v1.StatusRequest\x1a\x1a.tkcoord.v1.StatusResponse\x12H\n" +
 	"\tBootstrap\x12\x1c.tkcoord.v1.BootstrapRequest\x1a\x1d.tkcoord.v1.BootstrapResponse\x12N\n" +
 	"\vGetPolicies\x12\x1e.tkcoord.v1.GetPoliciesRequest\x1a\x1f.tkcoord.v1.GetPoliciesResponse\x12T\n" +
 	"\rApplyPolicies\x12 .tkcoord.v1.ApplyPoliciesRequest\x1a!.tkcoord.v1.ApplyPoliciesResponse\x12Q\n" +
 	"\fPlanPolicies\x12\x1f.tkcoord.v1.PlanPoliciesRequest\x1a .tkcoord.v1.PlanPoliciesResponse\x12]\n" +
-	"\x10GetPolicyHistory\x12#.tkcoord.v1.GetPolicyHistoryRequest\x1a$.tkcoord.v1.GetPolicyHistoryResponse\x12H\n" +
+	"\x10GetPolicyHistory\x12#.tkcoord.v1.GetPolicyHistoryRequest\x1a$.tkcoord.v1.GetPolicyHistoryResponse\x12W\n" +
+	"\x0eReopenPolicies\x12!.tkcoord.v1.ReopenPoliciesRequest\x1a\".tkcoord.v1.ReopenPoliciesResponse\x12H\n" +
 	"\tGetShares\x12\x1c.tkcoord.v1.GetSharesRequest\x1a\x1d.tkcoord.v1.GetSharesResponse\x12Q\n" +
 	"\fGetOccupancy\x12\x1f.tkcoord.v1.GetOccupancyRequest\x1a .tkcoord.v1.GetOccupancyResponse\x12S\n" +
 	"\fSaveSnapshot\x12\x1f.tkcoord.v1.SaveSnapshotRequest\x1a .tkcoord.v1.SaveSnapshotResponse0\x01\x12c\n" +
@@ -6914,7 +7159,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 85)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 88)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(DiskLevel)(0),                      // 0: tkcoord.v1.DiskLevel
 	(*BootstrapRequest)(nil),            // 1: tkcoord.v1.BootstrapRequest
@@ -6964,153 +7209,162 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*PlanPoliciesRequest)(nil),         // 45: tkcoord.v1.PlanPoliciesRequest
 	(*PlanPoliciesResponse)(nil),        // 46: tkcoord.v1.PlanPoliciesResponse
 	(*UsageEffect)(nil),                 // 47: tkcoord.v1.UsageEffect
-	(*TransferLeadershipRequest)(nil),   // 48: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 49: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),         // 50: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),        // 51: tkcoord.v1.RemoveMemberResponse
-	(*GetClusterVersionRequest)(nil),    // 52: tkcoord.v1.GetClusterVersionRequest
-	(*GetClusterVersionResponse)(nil),   // 53: tkcoord.v1.GetClusterVersionResponse
-	(*VoterFormat)(nil),                 // 54: tkcoord.v1.VoterFormat
-	(*AcceptClockRequest)(nil),          // 55: tkcoord.v1.AcceptClockRequest
-	(*AcceptClockResponse)(nil),         // 56: tkcoord.v1.AcceptClockResponse
-	(*RaiseClusterVersionRequest)(nil),  // 57: tkcoord.v1.RaiseClusterVersionRequest
-	(*RaiseClusterVersionResponse)(nil), // 58: tkcoord.v1.RaiseClusterVersionResponse
-	(*DigestRequest)(nil),               // 59: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),              // 60: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                  // 61: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),                // 62: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),               // 63: tkcoord.v1.StatsResponse
-	(*DiskStatus)(nil),                  // 64: tkcoord.v1.DiskStatus
-	(*AwaitAppliedRequest)(nil),         // 65: tkcoord.v1.AwaitAppliedRequest
-	(*AwaitAppliedResponse)(nil),        // 66: tkcoord.v1.AwaitAppliedResponse
-	(*TickRequest)(nil),                 // 67: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 68: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 69: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 70: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 71: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 72: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 73: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 74: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 75: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 76: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 77: tkcoord.v1.AuditRecord
-	(*PolicyChange)(nil),                // 78: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 79: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 80: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 81: tkcoord.v1.ClusterSettings.BoundsEntry
-	nil,                                 // 82: tkcoord.v1.SetBoundsRequest.LimitsEntry
-	nil,                                 // 83: tkcoord.v1.Policy.PlansEntry
-	nil,                                 // 84: tkcoord.v1.Policy.PatternsEntry
-	nil,                                 // 85: tkcoord.v1.Sharing.WeightsEntry
-	(*Leader)(nil),                      // 86: tkcoord.v1.Leader
-	(*ShareTerms)(nil),                  // 87: tkcoord.v1.ShareTerms
+	(*RecoveryHold)(nil),                // 48: tkcoord.v1.RecoveryHold
+	(*ReopenPoliciesRequest)(nil),       // 49: tkcoord.v1.ReopenPoliciesRequest
+	(*ReopenPoliciesResponse)(nil),      // 50: tkcoord.v1.ReopenPoliciesResponse
+	(*TransferLeadershipRequest)(nil),   // 51: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 52: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),         // 53: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),        // 54: tkcoord.v1.RemoveMemberResponse
+	(*GetClusterVersionRequest)(nil),    // 55: tkcoord.v1.GetClusterVersionRequest
+	(*GetClusterVersionResponse)(nil),   // 56: tkcoord.v1.GetClusterVersionResponse
+	(*VoterFormat)(nil),                 // 57: tkcoord.v1.VoterFormat
+	(*AcceptClockRequest)(nil),          // 58: tkcoord.v1.AcceptClockRequest
+	(*AcceptClockResponse)(nil),         // 59: tkcoord.v1.AcceptClockResponse
+	(*RaiseClusterVersionRequest)(nil),  // 60: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 61: tkcoord.v1.RaiseClusterVersionResponse
+	(*DigestRequest)(nil),               // 62: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 63: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 64: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 65: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 66: tkcoord.v1.StatsResponse
+	(*DiskStatus)(nil),                  // 67: tkcoord.v1.DiskStatus
+	(*AwaitAppliedRequest)(nil),         // 68: tkcoord.v1.AwaitAppliedRequest
+	(*AwaitAppliedResponse)(nil),        // 69: tkcoord.v1.AwaitAppliedResponse
+	(*TickRequest)(nil),                 // 70: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 71: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 72: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 73: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 74: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 75: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 76: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 77: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 78: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 79: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 80: tkcoord.v1.AuditRecord
+	(*PolicyChange)(nil),                // 81: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 82: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 83: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 84: tkcoord.v1.ClusterSettings.BoundsEntry
+	nil,                                 // 85: tkcoord.v1.SetBoundsRequest.LimitsEntry
+	nil,                                 // 86: tkcoord.v1.Policy.PlansEntry
+	nil,                                 // 87: tkcoord.v1.Policy.PatternsEntry
+	nil,                                 // 88: tkcoord.v1.Sharing.WeightsEntry
+	(*Leader)(nil),                      // 89: tkcoord.v1.Leader
+	(*ShareTerms)(nil),                  // 90: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	2,  // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
 	23, // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
-	81, // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
+	84, // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
 	5,  // 3: tkcoord.v1.GetBoundsResponse.cluster_bounds:type_name -> tkcoord.v1.Bound
 	5,  // 4: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
-	82, // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
+	85, // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
 	11, // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	86, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	89, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
 	16, // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
 	17, // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
-	64, // 10: tkcoord.v1.StatusResponse.low_disk:type_name -> tkcoord.v1.DiskStatus
-	21, // 11: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
-	78, // 12: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
-	31, // 13: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	33, // 14: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
-	30, // 15: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
-	27, // 16: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	28, // 17: tkcoord.v1.Policy.tier:type_name -> tkcoord.v1.Tier
-	29, // 18: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
-	26, // 19: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
-	83, // 20: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
-	84, // 21: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
-	23, // 22: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
-	25, // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	85, // 24: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
-	23, // 25: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	32, // 26: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	87, // 27: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	36, // 28: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	37, // 29: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	40, // 30: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
-	23, // 31: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	23, // 32: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	47, // 33: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
-	86, // 34: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	54, // 35: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	61, // 36: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	64, // 37: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
-	0,  // 38: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	77, // 39: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	78, // 40: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	23, // 41: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	23, // 42: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	77, // 43: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	24, // 44: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	24, // 45: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	14, // 46: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	1,  // 47: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	18, // 48: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	43, // 49: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	45, // 50: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
-	19, // 51: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	38, // 52: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	34, // 53: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	41, // 54: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	48, // 55: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	50, // 56: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	71, // 57: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	52, // 58: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	57, // 59: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	55, // 60: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
-	3,  // 61: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	6,  // 62: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	75, // 63: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	59, // 64: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	62, // 65: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	67, // 66: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	65, // 67: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	69, // 68: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	73, // 69: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	9,  // 70: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	12, // 71: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	79, // 72: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	15, // 73: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	8,  // 74: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	22, // 75: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	44, // 76: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	46, // 77: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
-	20, // 78: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	39, // 79: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	35, // 80: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	42, // 81: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	49, // 82: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	51, // 83: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	72, // 84: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	53, // 85: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	58, // 86: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	56, // 87: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
-	4,  // 88: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	7,  // 89: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	76, // 90: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	60, // 91: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	63, // 92: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	68, // 93: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	66, // 94: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	70, // 95: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	74, // 96: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	10, // 97: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	13, // 98: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	80, // 99: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	73, // [73:100] is the sub-list for method output_type
-	46, // [46:73] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	67, // 10: tkcoord.v1.StatusResponse.low_disk:type_name -> tkcoord.v1.DiskStatus
+	48, // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	21, // 12: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
+	81, // 13: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
+	31, // 14: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	33, // 15: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
+	48, // 16: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	30, // 17: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
+	27, // 18: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
+	28, // 19: tkcoord.v1.Policy.tier:type_name -> tkcoord.v1.Tier
+	29, // 20: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
+	26, // 21: tkcoord.v1.Policy.sharing:type_name -> tkcoord.v1.Sharing
+	86, // 22: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
+	87, // 23: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
+	23, // 24: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
+	25, // 25: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
+	88, // 26: tkcoord.v1.Sharing.weights:type_name -> tkcoord.v1.Sharing.WeightsEntry
+	23, // 27: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	32, // 28: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	90, // 29: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	36, // 30: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	37, // 31: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	40, // 32: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	23, // 33: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	23, // 34: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	47, // 35: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
+	48, // 36: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	48, // 37: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	89, // 38: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	57, // 39: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	64, // 40: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	67, // 41: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	0,  // 42: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
+	80, // 43: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	81, // 44: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	23, // 45: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	23, // 46: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	80, // 47: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	24, // 48: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	24, // 49: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	14, // 50: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	1,  // 51: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	18, // 52: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	43, // 53: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	45, // 54: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
+	19, // 55: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	49, // 56: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	38, // 57: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	34, // 58: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	41, // 59: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	51, // 60: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	53, // 61: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	74, // 62: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	55, // 63: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	60, // 64: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	58, // 65: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	3,  // 66: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	6,  // 67: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	78, // 68: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	62, // 69: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	65, // 70: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	70, // 71: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	68, // 72: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	72, // 73: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	76, // 74: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	9,  // 75: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	12, // 76: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	82, // 77: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	15, // 78: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	8,  // 79: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	22, // 80: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	44, // 81: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	46, // 82: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	20, // 83: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	50, // 84: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	39, // 85: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	35, // 86: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	42, // 87: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	52, // 88: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	54, // 89: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	75, // 90: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	56, // 91: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	61, // 92: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	59, // 93: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	4,  // 94: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	7,  // 95: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	79, // 96: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	63, // 97: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	66, // 98: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	71, // 99: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	69, // 100: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	73, // 101: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	77, // 102: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	10, // 103: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	13, // 104: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	83, // 105: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	78, // [78:106] is the sub-list for method output_type
+	50, // [50:78] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -7128,7 +7382,7 @@ func file_tkcoord_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   85,
+			NumMessages:   88,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

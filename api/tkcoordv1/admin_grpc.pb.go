@@ -25,6 +25,7 @@ const (
 	Admin_ApplyPolicies_FullMethodName       = "/tkcoord.v1.Admin/ApplyPolicies"
 	Admin_PlanPolicies_FullMethodName        = "/tkcoord.v1.Admin/PlanPolicies"
 	Admin_GetPolicyHistory_FullMethodName    = "/tkcoord.v1.Admin/GetPolicyHistory"
+	Admin_ReopenPolicies_FullMethodName      = "/tkcoord.v1.Admin/ReopenPolicies"
 	Admin_GetShares_FullMethodName           = "/tkcoord.v1.Admin/GetShares"
 	Admin_GetOccupancy_FullMethodName        = "/tkcoord.v1.Admin/GetOccupancy"
 	Admin_SaveSnapshot_FullMethodName        = "/tkcoord.v1.Admin/SaveSnapshot"
@@ -68,6 +69,11 @@ type AdminClient interface {
 	// linearizable. It fails with NOT_FOUND if the request names a policy that neither exists nor
 	// occurs in the history.
 	GetPolicyHistory(ctx context.Context, in *GetPolicyHistoryRequest, opts ...grpc.CallOption) (*GetPolicyHistoryResponse, error)
+	// ReopenPolicies ends the recovery holds of policies. Their keys continue from the usage that the
+	// recovered state had, so each key may exceed its limit once. It is safe to retry. It changes
+	// nothing, and fails with NOT_FOUND if a policy does not exist, or with FAILED_PRECONDITION and
+	// the reason REGION if a region is asked for a policy of the root.
+	ReopenPolicies(ctx context.Context, in *ReopenPoliciesRequest, opts ...grpc.CallOption) (*ReopenPoliciesResponse, error)
 	// GetShares reports how the tenants of a fair policy share its budget. The read is linearizable.
 	// It fails with NOT_FOUND if there is no such policy.
 	GetShares(ctx context.Context, in *GetSharesRequest, opts ...grpc.CallOption) (*GetSharesResponse, error)
@@ -172,6 +178,16 @@ func (c *adminClient) GetPolicyHistory(ctx context.Context, in *GetPolicyHistory
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetPolicyHistoryResponse)
 	err := c.cc.Invoke(ctx, Admin_GetPolicyHistory_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) ReopenPolicies(ctx context.Context, in *ReopenPoliciesRequest, opts ...grpc.CallOption) (*ReopenPoliciesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReopenPoliciesResponse)
+	err := c.cc.Invoke(ctx, Admin_ReopenPolicies_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -345,6 +361,11 @@ type AdminServer interface {
 	// linearizable. It fails with NOT_FOUND if the request names a policy that neither exists nor
 	// occurs in the history.
 	GetPolicyHistory(context.Context, *GetPolicyHistoryRequest) (*GetPolicyHistoryResponse, error)
+	// ReopenPolicies ends the recovery holds of policies. Their keys continue from the usage that the
+	// recovered state had, so each key may exceed its limit once. It is safe to retry. It changes
+	// nothing, and fails with NOT_FOUND if a policy does not exist, or with FAILED_PRECONDITION and
+	// the reason REGION if a region is asked for a policy of the root.
+	ReopenPolicies(context.Context, *ReopenPoliciesRequest) (*ReopenPoliciesResponse, error)
 	// GetShares reports how the tenants of a fair policy share its budget. The read is linearizable.
 	// It fails with NOT_FOUND if there is no such policy.
 	GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error)
@@ -412,6 +433,9 @@ func (UnimplementedAdminServer) PlanPolicies(context.Context, *PlanPoliciesReque
 }
 func (UnimplementedAdminServer) GetPolicyHistory(context.Context, *GetPolicyHistoryRequest) (*GetPolicyHistoryResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetPolicyHistory not implemented")
+}
+func (UnimplementedAdminServer) ReopenPolicies(context.Context, *ReopenPoliciesRequest) (*ReopenPoliciesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReopenPolicies not implemented")
 }
 func (UnimplementedAdminServer) GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetShares not implemented")
@@ -577,6 +601,24 @@ func _Admin_GetPolicyHistory_Handler(srv interface{}, ctx context.Context, dec f
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServer).GetPolicyHistory(ctx, req.(*GetPolicyHistoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_ReopenPolicies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReopenPoliciesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ReopenPolicies(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ReopenPolicies_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ReopenPolicies(ctx, req.(*ReopenPoliciesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -838,6 +880,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetPolicyHistory",
 			Handler:    _Admin_GetPolicyHistory_Handler,
+		},
+		{
+			MethodName: "ReopenPolicies",
+			Handler:    _Admin_ReopenPolicies_Handler,
 		},
 		{
 			MethodName: "GetShares",

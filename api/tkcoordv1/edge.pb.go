@@ -618,10 +618,8 @@ type ExchangeRequest struct {
 	Traffic []*Traffic `protobuf:"bytes,7,rep,name=traffic,proto3" json:"traffic,omitempty"`
 	// The cluster's generation from an earlier response, or 0 in the first exchange. A cluster that
 	// was recovered from an older state has a higher generation. It refuses the exchange with
-	// ABORTED, and the edge no longer holds any credits. If the error's metadata accepts_reports is
-	// "true", the edge then sends its final totals for all budgets, under its old identity and the
-	// old generation. The cluster counts those totals, although it refuses each such exchange too. An
-	// edge ignores a cluster with a lower generation.
+	// ABORTED, and the edge no longer holds any credits. An edge ignores a cluster with a lower
+	// generation.
 	Generation uint64 `protobuf:"varint,8,opt,name=generation,proto3" json:"generation,omitempty"`
 	// How long the leader may delay this exchange in order to put it into one log entry with other
 	// calls. A log entry costs the cluster many times as much as one exchange in it, so an edge

@@ -54,8 +54,7 @@ type EdgeClient interface {
 	// With any code except UNKNOWN, the call has changed nothing. However, proxies and gateways send
 	// these codes too. An edge must therefore act only on the reason in an ErrorInfo detail with the
 	// domain "tkcoord": SESSION_ENDED, EDGE_REPLACED, OTHER_CLUSTER with the metadata cluster_id, or
-	// CLUSTER_RECOVERED with the metadata generation and accepts_reports (see
-	// ExchangeRequest.generation).
+	// CLUSTER_RECOVERED with the metadata generation (see ExchangeRequest.generation).
 	Exchange(ctx context.Context, in *ExchangeRequest, opts ...grpc.CallOption) (*ExchangeResponse, error)
 	// Watch streams changes of the leader, of the policies, of keys and of the edge's shares, and
 	// recalls of the edge's credits. The first message describes the current state. The stream ends
@@ -208,8 +207,7 @@ type EdgeServer interface {
 	// With any code except UNKNOWN, the call has changed nothing. However, proxies and gateways send
 	// these codes too. An edge must therefore act only on the reason in an ErrorInfo detail with the
 	// domain "tkcoord": SESSION_ENDED, EDGE_REPLACED, OTHER_CLUSTER with the metadata cluster_id, or
-	// CLUSTER_RECOVERED with the metadata generation and accepts_reports (see
-	// ExchangeRequest.generation).
+	// CLUSTER_RECOVERED with the metadata generation (see ExchangeRequest.generation).
 	Exchange(context.Context, *ExchangeRequest) (*ExchangeResponse, error)
 	// Watch streams changes of the leader, of the policies, of keys and of the edge's shares, and
 	// recalls of the edge's credits. The first message describes the current state. The stream ends

@@ -665,10 +665,12 @@ func (x *RegionPoliciesRequest) GetIdentity() *RegionIdentity {
 }
 
 type RegionPoliciesResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId     string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	Version       uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
-	Policies      []*Policy              `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	Version   uint64                 `protobuf:"varint,2,opt,name=version,proto3" json:"version,omitempty"`
+	Policies  []*Policy              `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
+	// The recovery holds of these policies.
+	Holds         []*RecoveryHold `protobuf:"bytes,75,rep,name=holds,proto3" json:"holds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -720,6 +722,13 @@ func (x *RegionPoliciesResponse) GetVersion() uint64 {
 func (x *RegionPoliciesResponse) GetPolicies() []*Policy {
 	if x != nil {
 		return x.Policies
+	}
+	return nil
+}
+
+func (x *RegionPoliciesResponse) GetHolds() []*RecoveryHold {
+	if x != nil {
+		return x.Holds
 	}
 	return nil
 }
@@ -2028,12 +2037,13 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"generation\x12\x19\n" +
 	"\buntil_ms\x18\x03 \x01(\x03R\auntilMs\"O\n" +
 	"\x15RegionPoliciesRequest\x126\n" +
-	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\"\x81\x01\n" +
+	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\"\xb1\x01\n" +
 	"\x16RegionPoliciesResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\x04R\aversion\x12.\n" +
-	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\"K\n" +
+	"\bpolicies\x18\x03 \x03(\v2\x12.tkcoord.v1.PolicyR\bpolicies\x12.\n" +
+	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"K\n" +
 	"\x11RegionPingRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\";\n" +
 	"\x12RegionPingResponse\x12%\n" +
@@ -2188,9 +2198,10 @@ var file_tkcoord_v1_region_proto_goTypes = []any{
 	(*ExchangeRequest)(nil),        // 27: tkcoord.v1.ExchangeRequest
 	(*ExchangeResponse)(nil),       // 28: tkcoord.v1.ExchangeResponse
 	(*Policy)(nil),                 // 29: tkcoord.v1.Policy
-	(*WatchResponse)(nil),          // 30: tkcoord.v1.WatchResponse
-	(*Call)(nil),                   // 31: tkcoord.v1.Call
-	(*Reply)(nil),                  // 32: tkcoord.v1.Reply
+	(*RecoveryHold)(nil),           // 30: tkcoord.v1.RecoveryHold
+	(*WatchResponse)(nil),          // 31: tkcoord.v1.WatchResponse
+	(*Call)(nil),                   // 32: tkcoord.v1.Call
+	(*Reply)(nil),                  // 33: tkcoord.v1.Reply
 }
 var file_tkcoord_v1_region_proto_depIdxs = []int32{
 	0,  // 0: tkcoord.v1.RegionExchangeRequest.identity:type_name -> tkcoord.v1.RegionIdentity
@@ -2203,42 +2214,43 @@ var file_tkcoord_v1_region_proto_depIdxs = []int32{
 	6,  // 7: tkcoord.v1.RegionExchangeResponse.minimum_updates:type_name -> tkcoord.v1.MinimumUpdate
 	0,  // 8: tkcoord.v1.RegionPoliciesRequest.identity:type_name -> tkcoord.v1.RegionIdentity
 	29, // 9: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
-	0,  // 10: tkcoord.v1.RegionPingRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	0,  // 11: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	30, // 12: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
-	0,  // 13: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	15, // 14: tkcoord.v1.RegionForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
-	31, // 15: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
-	17, // 16: tkcoord.v1.RegionForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
-	32, // 17: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
-	20, // 18: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
-	22, // 19: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
-	22, // 20: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
-	22, // 21: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
-	21, // 22: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
-	2,  // 23: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	24, // 24: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
-	2,  // 25: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	23, // 26: tkcoord.v1.RegionStatus.claims:type_name -> tkcoord.v1.RegionClaim
-	1,  // 27: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
-	8,  // 28: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
-	10, // 29: tkcoord.v1.Region.Ping:input_type -> tkcoord.v1.RegionPingRequest
-	12, // 30: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
-	14, // 31: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
-	18, // 32: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
-	25, // 33: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
-	4,  // 34: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
-	9,  // 35: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
-	11, // 36: tkcoord.v1.Region.Ping:output_type -> tkcoord.v1.RegionPingResponse
-	13, // 37: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
-	16, // 38: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
-	19, // 39: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
-	26, // 40: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
-	34, // [34:41] is the sub-list for method output_type
-	27, // [27:34] is the sub-list for method input_type
-	27, // [27:27] is the sub-list for extension type_name
-	27, // [27:27] is the sub-list for extension extendee
-	0,  // [0:27] is the sub-list for field type_name
+	30, // 10: tkcoord.v1.RegionPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	0,  // 11: tkcoord.v1.RegionPingRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	0,  // 12: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	31, // 13: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
+	0,  // 14: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	15, // 15: tkcoord.v1.RegionForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
+	32, // 16: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
+	17, // 17: tkcoord.v1.RegionForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
+	33, // 18: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
+	20, // 19: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
+	22, // 20: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
+	22, // 21: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
+	22, // 22: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
+	21, // 23: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
+	2,  // 24: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	24, // 25: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
+	2,  // 26: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	23, // 27: tkcoord.v1.RegionStatus.claims:type_name -> tkcoord.v1.RegionClaim
+	1,  // 28: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
+	8,  // 29: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
+	10, // 30: tkcoord.v1.Region.Ping:input_type -> tkcoord.v1.RegionPingRequest
+	12, // 31: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
+	14, // 32: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
+	18, // 33: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
+	25, // 34: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
+	4,  // 35: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
+	9,  // 36: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
+	11, // 37: tkcoord.v1.Region.Ping:output_type -> tkcoord.v1.RegionPingResponse
+	13, // 38: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
+	16, // 39: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
+	19, // 40: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
+	26, // 41: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
+	35, // [35:42] is the sub-list for method output_type
+	28, // [28:35] is the sub-list for method input_type
+	28, // [28:28] is the sub-list for extension type_name
+	28, // [28:28] is the sub-list for extension extendee
+	0,  // [0:28] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_region_proto_init() }

@@ -66,7 +66,7 @@ func (t ErrorTable) Status(err error, leader string) error {
 	}
 	if g, ok := errors.AsType[*fsm.GenerationError](err); ok {
 		return Error(codes.Aborted, err.Error(), reason.ClusterRecovered, map[string]string{
-			reason.GenerationKey: strconv.FormatUint(g.Current, 10), reason.AcceptsReportsKey: strconv.FormatBool(g.Learns),
+			reason.GenerationKey: strconv.FormatUint(g.Current, 10),
 		})
 	}
 	if e, ok := errors.AsType[*fsm.EpochError](err); ok {

@@ -18,9 +18,7 @@ func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, 
 	if err := c.CheckID(req.ClusterId); err != nil {
 		return nil, err
 	}
-	// A request from another generation is rejected here, unless the state machine would still
-	// count the usage that the request reports.
-	if err := c.Recovery.CheckGeneration(req.Generation); err != nil && !err.Learns {
+	if err := c.Recovery.CheckGeneration(req.Generation); err != nil {
 		return nil, err
 	}
 	if len(req.LeaseRequests) > fsm.MaxLeaseRequests {

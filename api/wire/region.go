@@ -202,7 +202,7 @@ func RegionExchangeError(err error) error {
 	case reason.Region:
 		return WithMessage(fsm.ErrRegion, status.Convert(err).Message())
 	case reason.ClusterRecovered:
-		g := &fsm.GenerationError{Learns: info.Metadata[reason.AcceptsReportsKey] == "true"}
+		g := &fsm.GenerationError{}
 		if _, bad := fmt.Sscan(info.Metadata[reason.GenerationKey], &g.Current); bad == nil {
 			return g
 		}

@@ -186,6 +186,16 @@ tests:
       - eval_time: 45s
         alertname: TkcoordDenyListInvalid
         exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The deny list of n1 is invalid, so a certificate may not be revoked: see tkcoord cert connected", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoorddenylistinvalid'}}]
+  - name: TkcoordRecoveryHold
+    interval: 15s
+    input_series: # a short hold, then a long one, which an operator ends
+      - {series: 'tkcoord_recovery_hold_remaining_seconds{job="prod", instance="n1"}', values: '590-15x19 86400-15x19 0x20'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: TkcoordRecoveryHold, exp_alerts: []}
+      - eval_time: 8m
+        alertname: TkcoordRecoveryHold
+        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes: see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordrecoveryhold'}}]
+      - {eval_time: 12m, alertname: TkcoordRecoveryHold, exp_alerts: []}
   - name: TkcoordBackupOld
     interval: 15s
     input_series:

@@ -51,7 +51,7 @@ func (n *replayer) recover(gap raftlog.Gap) bool {
 	}
 	s := n.snapshots[0]
 	m, err := s.Restore()
-	if err != nil || m.Generation() <= n.machine.Generation() || m.Recovery().Learn {
+	if err != nil || m.Generation() <= n.machine.Generation() || m.Recovery().Reopened {
 		return false // jump says what is wrong, or knows less of it
 	}
 	r := Recovery{

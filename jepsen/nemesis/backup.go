@@ -81,5 +81,6 @@ func restoreBackup(ctx context.Context, c *host.Cluster, rng *rand.Rand, backup 
 	first := shuffled(c, rng)[0]
 	// NB: with --force, as in recoverFrom.
 	return beginGeneration(ctx, c, first, "snapshot", "restore", backup, "--data", first.DataDir, "--node-id", first.Name(),
+		"--choose", "safety",
 		"--yes", "--force")
 }

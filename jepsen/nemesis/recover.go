@@ -80,7 +80,7 @@ func recoverFrom(ctx context.Context, c *host.Cluster, n *host.Node) error {
 		return err
 	}
 	// NB: with --force, since relays of the harness answer at the addresses of dead nodes.
-	return beginGeneration(ctx, c, n, "recover", "--data", n.DataDir, "--yes", "--force")
+	return beginGeneration(ctx, c, n, "recover", "--data", n.DataDir, "--choose", "safety", "--yes", "--force")
 }
 
 // beginGeneration makes a cluster of one node by a command, starts it, and has the others join

@@ -80,7 +80,7 @@ func (b *oracle) recordDecision(c *strictCheck, res *fsm.Result, now millis, e *
 		}
 	}
 	limit, opens := escrow.Credits(d.Limit), b.opens[c.account.policy]
-	continuesLost := b.learnt && now-b.stepped < w.policyOf(c.account.policy).Cadence.At(b.at).End
+	continuesLost := b.reopened && now-b.stepped < w.policyOf(c.account.policy).Cadence.At(b.at).End
 	switch {
 	case d.Reason == strategy.ReasonTooLarge && c.cost > limit:
 	case d.Reason == strategy.ReasonRecovering && now < opens:

@@ -26,11 +26,10 @@ type edge struct {
 	accounts []*account // The first regular of them are for its regular keys, and the rest for users.
 	regular  int
 
-	inFlight        *exchange
-	lastFinalReport *finalReport  // bye is the latest final report that the SDK sent after a recovery.
-	wakeAt          time.Duration // wakeAt is when the SDK's timer fires, or 0 if it is not set.
-	target          int           // target is the node that receives the next exchange.
-	fails           int           // fails counts consecutive exchanges without a response.
+	inFlight *exchange
+	wakeAt   time.Duration // wakeAt is when the SDK's timer fires, or 0 if it is not set.
+	target   int           // target is the node that receives the next exchange.
+	fails    int           // fails counts consecutive exchanges without a response.
 
 	cut         uint8 // cut has a bit for each node that the edge cannot reach.
 	pausedUntil time.Duration
@@ -63,7 +62,7 @@ func (e *edge) boot() {
 	e.life++
 	e.mono = w.newOscillator()
 	e.mono.base -= 5e14 // every other clock shows less than 0
-	e.inFlight, e.lastFinalReport, e.wakeAt, e.fails, e.replacedUntil = nil, nil, 0, 0, 0
+	e.inFlight, e.wakeAt, e.fails, e.replacedUntil = nil, 0, 0, 0
 	e.target = w.rnd.IntN(replicas)
 	e.accounts = nil
 	n := 1 + w.rnd.IntN(w.cfg.keysEach)

@@ -32,7 +32,6 @@ func (e *edge) send(req *tkcoordv1.ExchangeRequest) {
 		a := e.account(ask.Policy, ask.Key)
 		x.accounts, c.budgets = append(x.accounts, a), append(c.budgets, a.id)
 	}
-	c.lastFinalReport = e.finalReportIn(req, c.budgets)
 	c.reply = func(n *node, o outcome) {
 		hint := n.leader
 		w.send(e.cut&bit != 0, func() {

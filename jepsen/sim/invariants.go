@@ -28,9 +28,9 @@ func (b *oracle) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) 
 // count adds admitted units to a window, and checks its limit (G1).
 func (b *oracle) count(o *window, n escrow.Credits) {
 	o.admitted += n
-	if o.admitted+o.reportedUsed > o.peak {
-		b.w.fail("budget %d: %d admitted in window [%d, %d) after %d before a recovery, the limit is %d (G1)",
-			o.budget, o.admitted, o.start, o.end, o.reportedUsed, o.peak)
+	if o.admitted > o.peak {
+		b.w.fail("budget %d: %d admitted in window [%d, %d), the limit is %d (G1)",
+			o.budget, o.admitted, o.start, o.end, o.peak)
 	}
 }
 
@@ -78,17 +78,9 @@ func (b *oracle) compareDigest(n *node, index uint64) {
 		delete(b.digests, b.digestIdx[0])
 		b.digestIdx = b.digestIdx[1:]
 	}
-	if err := b.checkState(n); err != nil {
+	if err := n.machine.Check(); err != nil {
 		b.w.fail("node %d after entry %d: %v", n.id, index, err)
 	}
-}
-
-// checkState checks the state of a node.
-func (b *oracle) checkState(n *node) error {
-	if b.learnt {
-		return n.machine.CheckConsistency()
-	}
-	return n.machine.Check()
 }
 
 // checkAll examines every replica at the end of a run, and what the edges hold
@@ -99,7 +91,7 @@ func (w *world) checkAll() {
 		if !n.up {
 			continue
 		}
-		if err := w.oracle.checkState(n); err != nil {
+		if err := n.machine.Check(); err != nil {
 			w.fail("node %d at the end: %v", n.id, err)
 		}
 		if newest == nil || n.applied > newest.applied {

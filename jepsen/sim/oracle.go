@@ -35,18 +35,17 @@ type millis = clock.Millis
 
 // A window of one budget.
 type window struct {
-	budget       int
-	generation   uint64 // of the cluster
-	start, end   millis
-	peak         escrow.Credits // highest limit in force
-	admitted     escrow.Credits
-	reportedUsed escrow.Credits // that count as well, see reportedUsedOf
-	last         time.Duration  // newest admission from a lease
-	granted      bool           // somebody was granted something: before, it may yet become another window
-	guessed      bool           // only strict checks have used it, and they do not tell its start
-	holders      []holding
-	closed       bool
-	closedAt     time.Duration // when the first stamp that ended it was made
+	budget     int
+	generation uint64 // of the cluster
+	start, end millis
+	peak       escrow.Credits // highest limit in force
+	admitted   escrow.Credits
+	last       time.Duration // newest admission from a lease
+	granted    bool          // somebody was granted something: before, it may yet become another window
+	guessed    bool          // only strict checks have used it, and they do not tell its start
+	holders    []holding
+	closed     bool
+	closedAt   time.Duration // when the first stamp that ended it was made
 }
 
 const forever = clock.MaxInstant + 1
@@ -87,9 +86,6 @@ func (b *oracle) recordResults(n *node, e *entry, out fsm.Outcome) {
 	}
 	b.closeUntil(e.stamp, e.made)
 	for i, c := range e.calls {
-		if c.lastFinalReport != nil {
-			b.applyFinalReport(c.lastFinalReport, out.Now)
-		}
 		if c.stepTo > now {
 			now, b.stepped = c.stepTo, b.stepped+c.stepTo-now
 			b.betweenSteps = now < out.Now
@@ -164,7 +160,7 @@ func (b *oracle) observeWindow(id int, in escrow.Window, granted, limit escrow.C
 		o = nil
 	}
 	if o == nil {
-		o = &window{budget: id, generation: b.generation, start: in.Start, end: in.End, reportedUsed: b.reportedUsedOf(id, in.Start)}
+		o = &window{budget: id, generation: b.generation, start: in.Start, end: in.End}
 		b.open[id] = o
 	}
 	if in.End < o.end {

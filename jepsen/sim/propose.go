@@ -33,10 +33,9 @@ type call struct {
 	stepTo clock.Millis // of a step of the clock
 
 	// Of an exchange:
-	edge            *edge
-	request         *tkcoordv1.ExchangeRequest
-	budgets         []int
-	lastFinalReport *finalReport
+	edge    *edge
+	request *tkcoordv1.ExchangeRequest
+	budgets []int
 
 	// Of a strict check:
 	check     *strictCheck

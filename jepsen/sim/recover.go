@@ -5,9 +5,7 @@ import (
 	"errors"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -55,7 +53,7 @@ func (n *node) survivingState() *fsm.Machine {
 // cluster that is known.
 func (w *world) installRecovered(m *fsm.Machine, last uint64) {
 	wall := beginning + clock.Millis(w.now/time.Millisecond) // of whoever recovers it
-	c := fsm.Recover{Generation: m.NextGeneration(wall), To: max(wall, w.oracle.newestClock), Learn: w.rnd.IntN(2) == 0}
+	c := fsm.Recover{Generation: m.NextGeneration(wall), To: max(wall, w.oracle.newestClock), Reopen: w.rnd.IntN(2) == 0}
 	if w.rnd.IntN(4) == 0 {
 		c.To = wall // R3 may not hold: the clock ran ahead, and is put right
 	}
@@ -94,35 +92,14 @@ func firstError(out fsm.Outcome) error {
 	return nil
 }
 
-// A finalReport has the last totals of a holder whose cluster was recovered.
-type finalReport struct {
-	incarnation uint64
-	requests    []*tkcoordv1.LeaseRequest
-	ids         []int // of the budgets
-	counted     bool  // by the oracle
-}
-
-// finalReportIn returns the final report that a request carries, or nil for an ordinary request.
-// Retries of a final report have the same result, so that the oracle counts it once.
-func (e *edge) finalReportIn(req *tkcoordv1.ExchangeRequest, ids []int) *finalReport {
-	if req.Generation == e.steps.Holder().Generation {
-		return nil
-	}
-	if e.lastFinalReport == nil || e.lastFinalReport.incarnation != req.Incarnation {
-		e.lastFinalReport = &finalReport{incarnation: req.Incarnation, requests: req.LeaseRequests, ids: ids}
-	}
-	return e.lastFinalReport
-}
-
 // A recovery is what the oracle knows about the last recovery.
 type recovery struct {
-	at           clock.Millis            // where the cluster clock started over
-	stepped      clock.Millis            // by how much it has stepped since
-	opens        map[string]clock.Millis // from when each policy gives something out
-	lost         []*window               // whose credits may still be spent until then
-	barred       []clock.Millis          // of each budget: no window begins before, since one of the lost cluster ended then
-	reportedUsed []escrow.Credits        // of each budget: what edges said in time that they had used
-	learnt       bool                    // once
+	at       clock.Millis            // where the cluster clock started over
+	stepped  clock.Millis            // by how much it has stepped since
+	opens    map[string]clock.Millis // from when each policy gives something out
+	lost     []*window               // whose credits may still be spent until then
+	barred   []clock.Millis          // of each budget: no window begins before, since one of the lost cluster ended then
+	reopened bool                    // a recovery has chosen service, so that a window may continue one of a lost cluster
 }
 
 // recordRecovery starts a new generation in the oracle. The windows of the lost cluster end when
@@ -134,13 +111,17 @@ func (b *oracle) recordRecovery(m *fsm.Machine) {
 			r.lost = append(r.lost, o)
 		}
 	}
-	r.at, r.stepped, r.learnt = m.Now(), 0, r.learnt || m.Recovery().Learn
-	r.barred, r.reportedUsed = make([]clock.Millis, len(b.open)), make([]escrow.Credits, len(b.open))
+	r.at, r.stepped, r.reopened = m.Now(), 0, r.reopened || m.Recovery().Reopened
+	r.barred = make([]clock.Millis, len(b.open))
+	if m.Recovery().Reopened {
+		// Credits of the lost cluster may be spent beside the new ones. Each cluster's window must
+		// still keep the limit, which bounds the excess.
+		r.lost = nil
+	}
 	for _, o := range r.lost {
-		switch {
-		case r.at < b.newestClock: // not R3: windows that were open may be opened again
+		if r.at < b.newestClock { // not R3: windows that were open may be opened again
 			o.end = 0
-		case !m.Recovery().Learn:
+		} else {
 			r.barred[o.budget] = max(r.barred[o.budget], o.end)
 		}
 	}
@@ -174,29 +155,4 @@ func (b *oracle) closeLost(stamp millis, made time.Duration) {
 	}
 	clear(b.lost[len(kept):])
 	b.lost = kept
-}
-
-// applyFinalReport counts the last totals of a holder of a lost cluster, if they come before the policy
-// opens again. Such a cluster counts them, too, if the window goes on. It stops counting at the
-// regular end of the recovery's window, even if a clock step has stretched the window beyond it.
-func (b *oracle) applyFinalReport(f *finalReport, now millis) {
-	if f.counted {
-		return
-	}
-	f.counted = true
-	for i, a := range f.requests {
-		cadence := b.w.policyOf(a.Policy).Cadence
-		if now < min(b.opens[a.Policy], cadence.At(b.at).End) && cadence.At(millis(a.WindowStartMs)).End > b.at {
-			b.reportedUsed[f.ids[i]] += escrow.Credits(a.Used)
-			b.w.record("told", f.ids[i], a.WindowStartMs, a.Used, int64(now))
-		}
-	}
-}
-
-// reportedUsedOf returns what counts in a new window of a budget from before the recovery.
-func (b *oracle) reportedUsedOf(id int, start millis) escrow.Credits {
-	if b.reportedUsed == nil || start >= b.w.policyOf(b.w.cfg.keys[id].policy).Cadence.At(b.at).End {
-		return 0
-	}
-	return b.reportedUsed[id]
 }

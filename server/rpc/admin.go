@@ -90,6 +90,7 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 		res.LowDisk = diskToProto(s.Disk)
 	}
 	res.Stale = res.Leader == nil
+	a.addHoldsToStatus(res)
 	if s.NotServing != nil {
 		res.NotServingReason = s.NotServing.Error()
 	}
@@ -157,7 +158,9 @@ func (a *Admin) getPolicies(ctx context.Context, req *tkcoordv1.GetPoliciesReque
 	}
 	var respond func() (*tkcoordv1.GetPoliciesResponse, error)
 	a.node.Replica().Query(func(m *fsm.Machine) { respond = policiesIn(m, req) })
-	return respond()
+	res, err := respond()
+	a.addHoldsToPolicies(res, req)
+	return res, err
 }
 
 // stalePolicies reads the policies from this node's replica without contacting the leader.
@@ -168,6 +171,7 @@ func (a *Admin) stalePolicies(req *tkcoordv1.GetPoliciesRequest) (res *tkcoordv1
 			res.Stale = &tkcoordv1.Staleness{NodeId: a.node.ID(), Index: m.Index(), ClockMs: int64(m.Now())}
 		}
 	})
+	a.addHoldsToPolicies(res, req)
 	return res, errors.Join(serr, err)
 }
 

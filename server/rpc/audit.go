@@ -49,6 +49,7 @@ const (
 	changeRollback       = "policy rollback"
 	changeClusterVersion = "cluster-version raise"
 	changeClock          = "clock accept"
+	changeReopen         = "policy reopen"
 	changeBounds         = "bounds set"
 	changeBootstrap      = "init"
 	changeSnapshot       = "snapshot save"
@@ -151,6 +152,7 @@ func (e auditedError) Unwrap() error { return e.error }
 // auditedMethods maps each method whose denied requests are audited to its Change.Action.
 var auditedMethods = map[string]string{
 	tkcoordv1.Admin_ApplyPolicies_FullMethodName:       changePolicies,
+	tkcoordv1.Admin_ReopenPolicies_FullMethodName:      changeReopen,
 	tkcoordv1.Admin_RemoveMember_FullMethodName:        transport.AuditRemove,
 	tkcoordv1.Admin_TransferLeadership_FullMethodName:  transport.AuditTransfer,
 	tkcoordv1.Admin_RaiseClusterVersion_FullMethodName: changeClusterVersion,

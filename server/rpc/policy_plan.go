@@ -21,7 +21,9 @@ func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesReq
 		if err != nil {
 			return nil, err
 		}
-		return wire.PlanPoliciesResponse(version, effects), nil
+		res := wire.PlanPoliciesResponse(version, effects)
+		res.Holds = a.planHolds(cmd.Put)
+		return res, nil
 	})
 }
 

@@ -102,6 +102,7 @@ func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequ
 			res.Policies = append(res.Policies, wire.PolicyToProto(e.Policy))
 		}
 	}
+	res.Holds = slices.DeleteFunc(currentHolds(d.node, nil), func(h *tkcoordv1.RecoveryHold) bool { return !root && !h.Inherited })
 	return res, nil
 }
 

@@ -265,6 +265,7 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	var tasks sync.WaitGroup
 	tasks.Go(func() { s.reportHealth(background) })
 	tasks.Go(func() { s.catalog.run(background) })
+	tasks.Go(func() { logHolds(background, s.audit.node, s.audit.logger) })
 	if s.cfg.Fail == FailOpen {
 		tasks.Go(func() { s.limiter.watchLeader(background) })
 	}

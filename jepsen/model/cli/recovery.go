@@ -21,17 +21,17 @@ must be refuted.`,
 			f.IntVar(&w.Ticks, "ticks", w.Ticks, "how long time goes on, in steps of 10 ms")
 			f.IntVar(&w.Limit, "limit", w.Limit, "credits of a window")
 			f.IntSliceVar(&w.Jumps, "jump", w.Jumps, "ms by which the clock may be ahead after the recovery, or behind")
-			learn := f.Bool("learn", false, "windows are long, and the cluster asks what was used in them")
+			reopen := f.Bool("reopen", false, "windows are long, and the recovery chooses service over safety")
 			rule := f.String("rule", "", fmt.Sprint("rule to break, one of ", recovery.Rules()))
 			return func() (model.Runner, error) {
-				if *learn {
-					long := recovery.Learning()
-					w.Learn, w.Length, w.MaxLeaseTTL, w.Beat = true, long.Length, long.MaxLeaseTTL, long.Beat
+				if *reopen {
+					long := recovery.Reopening()
+					w.Reopen, w.Length, w.MaxLeaseTTL, w.Beat = true, long.Length, long.MaxLeaseTTL, long.Beat
 				}
 				w.Rule = recovery.Rule(*rule)
 				return model.Bind(&w), w.Validate()
 			}
 		},
-		flags: []string{"ticks", "limit", "jump", "learn", "rule"},
+		flags: []string{"ticks", "limit", "jump", "reopen", "rule"},
 	}
 }

@@ -15,10 +15,7 @@ type edge struct {
 	Knew      int64 // highest generation of the cluster that it learned of
 	GrantedIn int64 // generation of the cluster that granted what it holds
 	Held      escrow.Holding
-	Until     int64    // real time at which the lease ends
-	Last      identity // who it was, while it has last totals to report
-	Used      int64    // these totals
-	Window    int64
+	Until     int64 // real time at which the lease ends
 	Request   request
 	Answer    responseMessage
 }
@@ -55,7 +52,6 @@ type responseMessage struct {
 	Sent   int64
 	Ended  bool  // the session did
 	Other  int64 // the cluster has this generation; 0 if it is the one that was named
-	Learns bool
 }
 
 func (e *edge) lease() *escrow.Lease {
@@ -64,7 +60,7 @@ func (e *edge) lease() *escrow.Lease {
 
 func (e *edge) store(l *escrow.Lease, until int64) { e.Held, e.Until = l.Holding(), until }
 
-// wants reports whether the edge has something to ask or to report, and does not wait for an
+// wants reports whether the edge has something to ask, and does not wait for an
 // answer. It gives up waiting when time has passed. The second edge comes after the recovery:
 // before it, it would do nothing that the first does not.
 func (e *edge) wants(s *state) bool {
@@ -72,17 +68,10 @@ func (e *edge) wants(s *state) bool {
 		return false
 	}
 	waits := e.Request.Seq > 0 && e.Request.Sent == s.real() || e.Answer.Seq > 0
-	return !waits && (e.Last.Incarnation != 0 || e.Held.Unspent() == 0 || s.real() >= e.Until || s.Lost && s.w.Learn && e.GrantedIn == 1)
+	return !waits && (e.Held.Unspent() == 0 || s.real() >= e.Until)
 }
 
 func (e *edge) sendRequest(s *state) {
-	if e.Last.Incarnation != 0 {
-		e.Last.Seq++
-		e.Request = request{
-			e.Last, escrow.LeaseRequest{Report: escrow.Report{Window: clock.Millis(e.Window), Used: escrow.Credits(e.Used)}}, s.real(),
-		}
-		return
-	}
 	e.Seq++
 	e.Request = request{e.identity, e.Held.Request(1, 1), s.real()}
 }
@@ -109,12 +98,9 @@ func (s *state) serve(i int, by *owner) error {
 	if err != nil {
 		return err
 	}
-	if q.identity == e.Last && int64(s.clock()) < by.Since {
-		s.Unreported[i], s.Reported[i] = 0, true
-	}
 	a := responseMessage{identity: q.identity, Report: q.Report, Sent: q.Sent}
 	if other, ok := errors.AsType[*fsm.GenerationError](res.Err); ok {
-		a.Other, a.Learns = int64(other.Current), other.Learns
+		a.Other = int64(other.Current)
 	} else if res.Err != nil {
 		a.Ended = true
 	} else if has := res.Leases[0]; has.Err != nil {
@@ -162,24 +148,9 @@ func (s *state) receive(i int) {
 func (s *state) news(i int, a *responseMessage) {
 	e := &s.Edges[i]
 	h := e.holder()
-	if e.Last.Incarnation != 0 && a.Incarnation == e.Last.Incarnation && a.identity.Seq == e.Last.Seq && a.Other == e.Generation {
-		e.Last, e.Used, e.Window = identity{}, 0, 0
-		if s.w.Rule == LateStop {
-			e.startOver(h)
-		}
-		return
-	}
 	if s.w.Rule == AnyGeneration && a.Incarnation == e.Incarnation && a.Other != e.Generation {
 		h.Generation = uint64(a.Other)
 	} else if !h.AdvanceGeneration(uint64(a.Other)) {
-		return
-	}
-	e.Last = (identity{})
-	if a.Learns && s.w.Learn { // else nothing depends on it
-		e.Last, e.Used, e.Window = e.identity, int64(e.Held.Used), int64(e.Held.Window.Start)
-	}
-	if s.w.Rule == LateStop && a.Learns {
-		e.become(h)
 		return
 	}
 	e.startOver(h)
@@ -195,9 +166,6 @@ func (e *edge) String() string {
 	text := fmt.Sprintf("knows %d", e.Generation)
 	if e.Held.Granted > 0 {
 		text += fmt.Sprintf(", has %d/%d of %d until %d", e.Held.Granted, e.Held.Used, e.GrantedIn, e.Until)
-	}
-	if e.Last.Incarnation != 0 {
-		text += fmt.Sprintf(", used %d before", e.Used)
 	}
 	if e.Request.Seq > 0 {
 		text += " ?"

@@ -32,6 +32,19 @@ type budget struct {
 	Holders                      [2 * edges]fsm.HolderState
 }
 
+// outstanding returns the credits that were granted and not returned, if the budget's window lasts
+// beyond t.
+func (b *budget) outstanding(t int64) int64 {
+	if b.End <= t {
+		return 0
+	}
+	n := b.Taken + b.Given
+	for _, h := range b.Holders {
+		n += int64(h.Granted - h.Returned)
+	}
+	return n
+}
+
 // A driver runs the real state machine on behalf of owners.
 type driver struct {
 	machine *fsm.Machine
@@ -153,7 +166,7 @@ func (o *owner) take(img *fsm.Image) error {
 // recovered makes a new generation of an owner.
 func (w *World) recovered(o *owner, to clock.Millis) error {
 	knew := o.Budget.Exists
-	res, err := w.apply(o, clock.Millis(o.Now), fsm.Recover{Generation: o.Recovery.Generation + 1, To: to, Learn: w.Learn})
+	res, err := w.apply(o, clock.Millis(o.Now), fsm.Recover{Generation: o.Recovery.Generation + 1, To: to, Reopen: w.Reopen})
 	if err == nil {
 		err = res.Err
 	}
@@ -162,8 +175,8 @@ func (w *World) recovered(o *owner, to clock.Millis) error {
 		o.Since = int64(to)
 	case w.Rule == WindowOnly:
 		o.Since = over
-	case w.Rule == SameHolders:
-		o.NextHolder, o.Recovery.FirstHolder = 1, 1
+	case w.Rule == UsageDropped:
+		o.Budget = budget{}
 	}
 	return err
 }

@@ -34,7 +34,7 @@ func TestRefutations(t *testing.T) {
 
 // TestIntact: with all rules nothing is broken.
 func TestIntact(t *testing.T) {
-	for name, w := range map[string]World{"small": Small(), "jumping": Jumping(), "learning": Learning()} {
+	for name, w := range map[string]World{"small": Small(), "jumping": Jumping(), "reopening": Reopening()} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			res := explore(t, w)

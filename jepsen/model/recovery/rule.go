@@ -14,10 +14,8 @@ const (
 	WindowOnly Rule = "window-only"
 	// AnyGeneration: an edge follows any other generation, not only a higher one.
 	AnyGeneration Rule = "any-generation"
-	// LateStop: an edge reports its last totals, and goes on spending.
-	LateStop Rule = "late-stop"
-	// SameHolders: sessions are counted from where the older state was.
-	SameHolders Rule = "same-holders"
+	// UsageDropped: a reopened budget forgets the usage that the older state has.
+	UsageDropped Rule = "usage-dropped"
 )
 
 // A Refutation pairs a rule with a small world in which disabling the rule causes a violation.
@@ -37,15 +35,14 @@ func (r Refutation) Broken() World {
 
 // Refutations lists the rules.
 func Refutations() []Refutation {
-	short, jumping, learning := Small(), Jumping(), Learning()
-	short.Ticks, jumping.Ticks, learning.Ticks = 2, 2, 1
+	short, jumping, reopening := Small(), Jumping(), Reopening()
+	short.Ticks, jumping.Ticks, reopening.Ticks = 2, 2, 1
 	return []Refutation{
 		{NoHold, short, 6, "Apart"},
 		{KnownKeys, short, 6, "Apart"},
 		{WindowOnly, jumping, 7, "Apart"},
 		{AnyGeneration, short, 14, "Apart"},
-		{LateStop, learning, 16, "G1"},
-		{SameHolders, learning, 14, "an honest ask"},
+		{UsageDropped, reopening, 10, "G1"},
 	}
 }
 

@@ -18,7 +18,7 @@ type World struct {
 	MaxLeaseTTL clock.Millis // lease
 	Limit       int          // of a window
 	Jumps       []int        // by how much the clock may be ahead after a recovery, or behind
-	Learn       bool         // see fsm.Recover
+	Reopen      bool         // see fsm.Recover
 	Rule        Rule         // that is broken
 }
 
@@ -34,9 +34,9 @@ func Jumping() World {
 	return w
 }
 
-// Learning returns a small world with a window that lasts much longer than a lease.
-func Learning() World {
-	return World{Ticks: 2, Beat: 6, Length: 30, MaxLeaseTTL: 5, Limit: 1, Jumps: []int{0}, Learn: true}
+// Reopening returns a small world with a long window, whose recovery chooses service over safety.
+func Reopening() World {
+	return World{Ticks: 2, Beat: 6, Length: 30, MaxLeaseTTL: 5, Limit: 1, Jumps: []int{0}, Reopen: true}
 }
 
 // Validate reports the first thing that makes no sense.
@@ -88,10 +88,9 @@ type facts struct {
 	Edges       [edges]edge
 
 	// The account of the window in which the clock of the cluster is, by that clock.
-	Start      int64
-	Admitted   int64
-	Unreported [edges]int64 // part of it that an edge had from the lost cluster, and did not report
-	Reported   [edges]bool  // it did, before the budget was open again
+	Start     int64
+	Admitted  int64
+	Forgotten int64 // credits that the lost cluster had granted in it, and that the saved state lacks
 }
 
 // Kinds implements model.Model.
@@ -180,7 +179,7 @@ func (s *state) normalise() {
 	for i := range s.Edges {
 		e := &s.Edges[i]
 		if e.Request.Seq == 0 && e.Answer.Seq == 0 {
-			e.Seq, e.Last.Seq = min(e.Seq, 1), min(e.Last.Seq, 1)
+			e.Seq = min(e.Seq, 1)
 			s.Cluster.Sessions[i].Seq, s.Old.Sessions[i].Seq = min(s.Cluster.Sessions[i].Seq, 1), min(s.Old.Sessions[i].Seq, 1)
 		}
 	}
@@ -217,7 +216,7 @@ func (s *state) do(a model.Action) error {
 // turn begins the account again with each window.
 func (s *state) turn() {
 	if start := int64(s.clock()/s.w.Length) * int64(s.w.Length); start != s.Start {
-		s.Start, s.Admitted, s.Unreported = start, 0, [edges]int64{}
+		s.Start, s.Admitted, s.Forgotten = start, 0, 0
 	}
 }
 
@@ -226,13 +225,16 @@ func (s *state) recover(jump clock.Millis) error {
 	s.Lost = true
 	s.Ahead += int64(jump)
 	s.turn()
+	if s.w.Reopen {
+		s.Forgotten = s.Cluster.Budget.outstanding(s.Start) - s.Old.Budget.outstanding(s.Start)
+	}
 	s.Cluster = s.Old
 	return s.w.recovered(&s.Cluster, s.clock())
 }
 
-// spend admits one unit. What was granted before the recovery may be spent only while
-// nothing is granted after it; and within a window of the clock, if that did not jump, no
-// more is admitted than the limit and what edges did not report.
+// spend admits one unit. Unless the budget was reopened, what was granted before the recovery may
+// be spent only while nothing is granted after it. Within a window of the clock, if that did not
+// jump, no more is admitted than the limit and what a reopened budget has forgotten.
 func (s *state) spend(i int) error {
 	e := &s.Edges[i]
 	l := e.lease()
@@ -241,21 +243,13 @@ func (s *state) spend(i int) error {
 	}
 	e.store(l, e.Until)
 	s.Admitted++
-	if e.GrantedIn == 1 && !s.Reported[i] {
-		s.Unreported[i]++
-	}
-	if s.Lost && e.GrantedIn != int64(s.Cluster.Recovery.Generation) && int64(s.clock()) >= s.Cluster.Since {
+	if s.Lost && !s.w.Reopen && e.GrantedIn != int64(s.Cluster.Recovery.Generation) && int64(s.clock()) >= s.Cluster.Since {
 		return fmt.Errorf("Apart: %c spends what the lost cluster granted, and the budget is open again since %d",
 			'a'+rune(i), s.rel(s.Cluster.Since))
 	}
-	allowed := int64(s.w.Limit)
-	if s.Lost && s.w.Learn {
-		for _, n := range s.Unreported {
-			allowed += n
-		}
-	}
+	allowed := int64(s.w.Limit) + s.Forgotten
 	if len(s.w.Jumps) == 1 && s.w.Jumps[0] == 0 && s.Admitted > allowed {
-		return fmt.Errorf("G1: %d admitted from %d on, with limit %d and %d that were not reported",
+		return fmt.Errorf("G1: %d admitted from %d on, with limit %d and %d that were forgotten",
 			s.Admitted, s.rel(s.Start), s.w.Limit, allowed-int64(s.w.Limit))
 	}
 	return nil
@@ -300,5 +294,5 @@ func (s *state) String() string {
 	for i := range s.Edges {
 		text += fmt.Sprintf(" | %c %v", 'a'+rune(i), &s.Edges[i])
 	}
-	return text + fmt.Sprintf(" | admitted %d, unreported %v", s.Admitted, s.Unreported)
+	return text + fmt.Sprintf(" | admitted %d, forgotten %d", s.Admitted, s.Forgotten)
 }

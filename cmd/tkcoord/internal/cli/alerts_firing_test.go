@@ -138,14 +138,15 @@ func TestWatched(t *testing.T) {
 	dead.start()
 	tkcoord(t, "member", "remove", dead.name, "--yes", "--addr", strings.Join(c.addresses(), ","),
 		"--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key).wants(t, exitDone, "")
-	for _, n := range c.nodes { // two nodes are left
-		if n != dead {
-			n.kill()
-			break
-		}
-	}
+	killed := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead })] // Two nodes were left.
+	killed.kill()
 	w.expect("TkcoordNotReady", "TkcoordNotDeciding", "TkcoordNoLeader", "TkcoordUndecided", "TkcoordEdgeDisconnected",
 		"TkcoordDiskSpaceLow")
+	last := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead && n != killed })]
+	last.kill()
+	tkcoord(t, "recover", "--data", filepath.Join(c.dir, last.name), "--choose", "safety", "--force", "--yes").wants(t, exitDone, "(?s).*")
+	last.start()
+	w.expect("TkcoordRecoveryHold")
 	for _, a := range readAlerts(t) {
 		if !slices.Contains(w.fired(), a.Alert) {
 			t.Errorf("no fault makes %s fire", a.Alert)

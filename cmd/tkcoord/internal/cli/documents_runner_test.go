@@ -45,6 +45,9 @@ func newReader(t *testing.T) *reader {
 		"127.0.0.1:7740", fmt.Sprintf("127.0.0.1:%d", r.base+40),
 		"127.0.0.1:8080", fmt.Sprintf("127.0.0.1:%d", r.base+9),
 		"/var/lib/tkcoord", "tkcoord-data",
+		// The shell on each machine expands these patterns to the names that docs/operations.md
+		// gives.
+		"/etc/tkcoord/node.pem", "node-?.pem", "/etc/tkcoord/node-key.pem", "node-?-key.pem", "/etc/tkcoord/ca.pem", "ca.pem",
 	)
 	repo, err := filepath.Abs("../../../..")
 	if err != nil {
@@ -64,7 +67,7 @@ func newReader(t *testing.T) *reader {
 			fmt.Sprintf("%s=1 exec %q \"$@\"\n", asProgram, self),
 		"ssh": "cd \"" + r.dir + "/$1\"\nshift\nunset TKCOORD_ADDR TKCOORD_TLS_DIR\nexec sh -c \"$*\"\n",
 		"systemctl": `case "$1 $2" in
-"start tkcoord") eval "setsid tkcoord $(cat served) >>log 2>&1 &" ;;
+"start tkcoord") grep -qs "^State:.[^Z]" /proc/$(cat pid)/status || eval "setsid tkcoord $(cat served) >>log 2>&1 &" ;;
 "stop tkcoord") pid=$(cat pid); kill $pid
 	while grep -qs "^State:.[^Z]" /proc/$pid/status; do sleep 0.05; done ;;
 *) exit 1 ;;
@@ -105,6 +108,30 @@ exec %[2]q -C %[3]q "$@"
 func (r *reader) replace(pairs ...string) {
 	r.pairs = append(r.pairs, pairs...)
 	r.replacer = strings.NewReplacer(r.pairs...)
+}
+
+// emptyNodes makes the nodes that the block names as lost run with empty data directories. They
+// must be a majority.
+func (r *reader) emptyNodes(b *block) error {
+	if len(b.lost) == 0 {
+		return nil
+	}
+	onEach := func(command string) error {
+		return r.shell(b, fmt.Sprintf("for ip in %s; do ssh $ip '%s'; done\n", strings.Join(b.lost, " "), command), r.dir)
+	}
+	if err := onEach("systemctl stop tkcoord; rm -r /var/lib/tkcoord"); err != nil {
+		return err
+	}
+	within(r.t, "the cluster has no leader", func() bool { return r.shell(b, "tkcoord status\n", r.dir) != nil })
+	if err := onEach("systemctl start tkcoord"); err != nil {
+		return err
+	}
+	for _, machine := range b.lost {
+		within(r.t, machine+" answers again", func() bool {
+			return r.shell(b, "curl --silent --fail http://"+machine+":7703/healthz\n", r.dir) == nil
+		})
+	}
+	return nil
 }
 
 // haltNodes appends an entry that cannot be applied to the logs of the page's nodes, and waits
@@ -157,11 +184,8 @@ var exitCode = regexp.MustCompile(`(?m)^(.*\S)\s+#.* exit code (\d+).*$`)
 
 // run executes a shell block as it is written, and reports the first command that fails.
 func (r *reader) run(b *block) error {
-	for _, machine := range b.lost {
-		lose := &block{page: b.page, line: b.line, text: "ssh " + machine + " 'systemctl stop tkcoord; rm -r /var/lib/tkcoord'\n"}
-		if err := r.run(lose); err != nil {
-			return err
-		}
+	if err := r.emptyNodes(b); err != nil {
+		return err
 	}
 	if b.halted != "" {
 		if err := r.haltNodes(b); err != nil {

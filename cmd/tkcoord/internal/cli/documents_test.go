@@ -15,7 +15,7 @@ import (
 
 // notRun is the number of code blocks that no test runs. Each has a comment above it with the
 // reason. The constant keeps that number from changing by accident.
-const notRun = 25
+const notRun = 27
 
 // Every block of shell, Go and YAML in README.md and docs/ does what the page says.
 func TestDocuments(t *testing.T) {

@@ -32,7 +32,8 @@ func newMemberListCommand(a *cli) *cobra.Command {
 		Use:   "list",
 		Short: "List the nodes of a cluster with their addresses",
 		Long: `List the nodes of a cluster with their addresses, as seen by the first node that
-responds. -o json shows more details. To query every node, use 'tkcoord status'.
+responds and is in a cluster. -o json shows more details. To query every node,
+use 'tkcoord status'.
 
 A node that lost its disk rejoins as a new Raft server. Until the new server is
 a voter, both servers are listed, with different server IDs. Other commands
@@ -55,11 +56,20 @@ accept a server ID in place of a node name.`,
 	}
 }
 
-// getStatus returns the status from the first node that responds.
+// getStatus returns the status from the first node that responds and is in a cluster.
 func getStatus(ctx context.Context, c *client) (*tkcoordv1.StatusResponse, error) {
-	return callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.StatusResponse, error) {
+	s, err := callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.StatusResponse, error) {
 		return tkcoordv1.NewAdminClient(conn).Status(ctx, &tkcoordv1.StatusRequest{})
 	})
+	if err != nil || len(s.Members) > 0 {
+		return s, err
+	}
+	for _, other := range statusOfEach(ctx, c, c.addrs) {
+		if len(other.res.GetMembers()) > 0 {
+			return other.res, nil
+		}
+	}
+	return nil, errNoCluster
 }
 
 // A membersReport is the JSON output of tkcoord member list.

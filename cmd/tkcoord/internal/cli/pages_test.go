@@ -32,7 +32,8 @@ type directives struct {
 	// "saved as FILE": the block is written to FILE in the reader's directory.
 	saved  string
 	source string // "is FILE": the block is a copy of FILE in this repository.
-	// "lost ADDRESS": before the block runs, the node at ADDRESS stops and loses its disk.
+	// "lost ADDRESS": before the block runs, the node at ADDRESS stops and loses its disk. Once the
+	// cluster has no leader, the node starts again, as it would under a service manager.
 	lost []string
 	// "halted at INDEX": before the block runs, an entry halts all nodes. From then on, INDEX
 	// stands for that entry's index.

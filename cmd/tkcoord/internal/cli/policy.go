@@ -22,6 +22,7 @@ func newPolicyCommand(a *cli) *cobra.Command {
 		newPolicyRollbackCommand(a),
 		newPolicyShadowCommand(a),
 		newPolicyEnforceCommand(a),
+		newPolicyReopenCommand(a),
 		newPolicyMatchCommand(a),
 	)
 	cmd.GroupID = groupPolicies

@@ -59,6 +59,7 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 	if err != nil {
 		return fmt.Errorf("find out what the change forgets: %w", err)
 	}
+	p.Holds = newHoldReports(res.Holds)
 	notes := make(map[string][]string)
 	for _, e := range res.Effects {
 		effect := usageEffect{

@@ -85,6 +85,7 @@ func writePolicies(w io.Writer, format string, res *tkcoordv1.GetPoliciesRespons
 		comments = fmt.Sprintf("# Stale: the copy of node %s, as of %s on the cluster clock.\n", s.NodeId, formatMillis(s.ClockMs))
 	}
 	comments += inheritedComment(res)
+	comments += holdComments(newHoldReports(res.Holds))
 	if format == formatTable {
 		if _, err := io.WriteString(w, comments); err != nil {
 			return fmt.Errorf("write the output: %w", err)
@@ -133,6 +134,8 @@ type policiesReport struct {
 	Version  uint64         `json:"version"`
 	Stale    *staleReport   `json:"stale,omitempty"`
 	Policies []policyReport `json:"policies"`
+	// Holds lists the policies that are on hold after a recovery.
+	Holds []holdReport `json:"holds,omitempty"`
 }
 
 // A staleReport identifies the node that served a stale read, and how recent its state was.
@@ -247,7 +250,7 @@ type countersReport struct {
 }
 
 func newPoliciesReport(res *tkcoordv1.GetPoliciesResponse) policiesReport {
-	r := policiesReport{Version: res.Version, Policies: []policyReport{}}
+	r := policiesReport{Version: res.Version, Policies: []policyReport{}, Holds: newHoldReports(res.Holds)}
 	if s := res.Stale; s != nil {
 		r.Stale = &staleReport{s.NodeId, s.Index, s.ClockMs}
 	}

@@ -118,6 +118,8 @@ type plan struct {
 	Replay *replayResult `json:"replay,omitempty"`
 	// UsageEffects says what the policies would forget or regain.
 	UsageEffects []usageEffect `json:"usage_effects,omitempty"`
+	// Holds are the recovery holds that the added and updated policies will have.
+	Holds []holdReport `json:"holds,omitempty"`
 
 	against  []string                           // the files that stand for the cluster, if there are any
 	inRegion bool                               // the cluster is a region, or is about to join a parent
@@ -213,7 +215,7 @@ func (p *plan) write(w io.Writer) error {
 	if len(p.against) > 0 {
 		base = "in " + strings.Join(p.against, ", ")
 	}
-	_, err = io.WriteString(w, wrapText("", fmt.Sprintf("policies %s: %s", base, text))+p.forgetWarning())
+	_, err = io.WriteString(w, wrapText("", fmt.Sprintf("policies %s: %s", base, text))+p.forgetWarning()+plannedHoldsText(p.Holds))
 	if err != nil {
 		return fmt.Errorf("write the plan: %w", err)
 	}

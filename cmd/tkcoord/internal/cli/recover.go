@@ -29,13 +29,7 @@ The node becomes a single-node cluster with the ID and all policies of the old
 cluster. Start it, and then start the other nodes with empty data directories.
 Nodes that keep their old data directories are rejected.
 
-The last grants of the lost nodes are unknown. A budget that may have
-outstanding credits therefore denies requests until its window ends; the command
-prints these times. With --learn, a budget serves again after one maximum lease
-TTL, by which time the edges have reported the leased credits that they used.
-Other usage that the state lacks stays unknown, so a key may then exceed its
-limit by the printed amount. A fleetBudget waits for its next window even with
---learn.
+` + choiceHelp + `
 
 If a log entry halts every node, stop all nodes and pass the entry's index,
 which the halting node logs, to --stop-before. That entry and all later ones are
@@ -44,10 +38,11 @@ for a damaged entry.
 
 The command refuses to run if the node is running, if other nodes have a leader
 or could form a majority with it, or if another node has a newer log. It queries
-the members that this node knew, and any nodes given with --addr.`,
+the members that this node knew, and any nodes given with --addr. If the nodes
+use TLS, give it a certificate with --tls-cert, --tls-key and --tls-ca.`,
 		Example: `  tkcoord recover --data tkcoord-data --dry-run
   tkcoord recover --data tkcoord-data
-  tkcoord recover --data tkcoord-data --learn --yes
+  tkcoord recover --data tkcoord-data --choose service --yes
   tkcoord recover --data tkcoord-data --stop-before 48213`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
@@ -90,7 +85,7 @@ func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, stopBefor
 	defer func() { err = errors.Join(err, offline.Close()) }()
 	generation := offline.Machine.Generation()
 	if err := r.apply(offline.Machine, offline.LastIndex, "recover", offline.Node); err != nil {
-		return fmt.Errorf("%s: %w", r.data, err)
+		return explainRecoveryError(fmt.Errorf("%s: %w", r.data, err))
 	}
 	others := surveyPeers(ctx, c, offline)
 	objections := recoveryObjections(offline, generation, others)
@@ -133,12 +128,7 @@ func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, stopBefor
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, newRecoverReport(offline, r, objections, true))
 	}
-	return a.print("recovered. Start node %s now; clear the data directories of all others before you start them\n", offline.Node)
-}
-
-// confirmRecovery asks the user to confirm the recovery, unless --yes was given.
-func (a *cli) confirmRecovery(ctx context.Context, r *recoveryPlan, prompt string) error {
-	return a.confirm(ctx, r.yes, "%s", prompt)
+	return a.print("recovered. Start node %s now; the others join it with empty data directories\n%s", offline.Node, r.outcomeText())
 }
 
 // explainRecoveryError adds advice to an error from opening a data directory for recovery.
@@ -149,6 +139,8 @@ func explainRecoveryError(err error) error {
 	switch {
 	case errors.Is(err, transport.ErrCannotStop):
 		return hint(err, "check the index, and run this on a node that halted at the entry")
+	case errors.Is(err, transport.ErrNoCluster):
+		return hint(err, "run this on a node that has kept its disk; if none has, see tkcoord snapshot restore")
 	case errors.Is(err, transport.ErrNoNode):
 		return hint(err, "--data must be the data directory of tkcoord serve")
 	case errors.Is(err, transport.ErrNodeRunning):
@@ -176,7 +168,7 @@ func (a *cli) showRecovery(offline *transport.OfflineStore, r *recoveryPlan, gen
 	if err := a.print("\n"); err != nil {
 		return err
 	}
-	if err := r.table().write(a.stdout); err != nil {
+	if err := r.writeCosts(a.stdout); err != nil {
 		return err
 	}
 	return a.print("%s\n", r.regionsText())
@@ -184,17 +176,18 @@ func (a *cli) showRecovery(offline *transport.OfflineStore, r *recoveryPlan, gen
 
 // A recoverReport is the JSON output of tkcoord recover.
 type recoverReport struct {
-	Node       string            `json:"server_id"`
-	ClusterID  string            `json:"cluster_id"`
-	Generation uint64            `json:"generation"` // after the recovery
-	LastIndex  uint64            `json:"last_index"`
-	LastTerm   uint64            `json:"last_term"`
-	StopBefore uint64            `json:"stop_before,omitempty"` // the first entry that is discarded
-	ClockMs    int64             `json:"clock_ms"`              // the cluster clock before the recovery
-	WallMs     int64             `json:"wall_ms"`
-	Objections []string          `json:"objections"`
-	Done       bool              `json:"recovered"`
-	Policies   []reopeningReport `json:"policies"`
+	Node       string         `json:"server_id"`
+	ClusterID  string         `json:"cluster_id"`
+	Generation uint64         `json:"generation"` // after the recovery
+	LastIndex  uint64         `json:"last_index"`
+	LastTerm   uint64         `json:"last_term"`
+	StopBefore uint64         `json:"stop_before,omitempty"` // the first entry that is discarded
+	ClockMs    int64          `json:"clock_ms"`              // the cluster clock before the recovery
+	WallMs     int64          `json:"wall_ms"`
+	Objections []string       `json:"objections"`
+	Done       bool           `json:"recovered"`
+	Choice     recoveryChoice `json:"choice"` // empty in a dry run without --choose
+	Holds      []plannedHold  `json:"holds"`  // with the choice safety
 }
 
 func newRecoverReport(offline *transport.OfflineStore, r *recoveryPlan, objections []string, done bool) recoverReport {
@@ -202,7 +195,7 @@ func newRecoverReport(offline *transport.OfflineStore, r *recoveryPlan, objectio
 		Node: offline.Server, ClusterID: offline.Machine.ClusterID(), Generation: r.generation, LastIndex: offline.LastIndex,
 		LastTerm: offline.LastTerm,
 		ClockMs:  int64(r.clockBefore), WallMs: int64(r.wall), Objections: append([]string{}, objections...), Done: done,
-		Policies:   r.report(),
+		Choice: r.choice, Holds: r.holds,
 		StopBefore: offline.StopBefore,
 	}
 }

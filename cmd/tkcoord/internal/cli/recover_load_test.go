@@ -26,9 +26,9 @@ limiters:
 }
 
 // All nodes crash while edges request more than their limits, and two disks are lost. The third
-// node is recovered twice, the second time with --learn. Counted at each admission, no window
-// exceeds its limit. Budgets with short windows serve again soon. A budget whose window lasts for
-// the whole test serves again only with --learn, based on the usage that the edges report.
+// node is recovered twice, first for safety and then for service. Counted at each admission, no
+// window exceeds its limit before the second recovery. Budgets with short windows serve again soon.
+// A budget whose window lasts for the whole test serves again only with the choice of service.
 func TestRecoveredUnderLoad(t *testing.T) {
 	if !*long {
 		t.Skip("takes about 20 s: run with -long")
@@ -43,22 +43,21 @@ func TestRecoveredUnderLoad(t *testing.T) {
 		running.Go(func() { overload(work, e, "tenant", count) })
 		running.Go(func() { spendSlowly(work, e) })
 	}
-	for _, learn := range []bool{false, true} {
+	for _, choice := range []string{"safety", "service"} {
 		before := count.sum("ample")
-		if !learn {
+		if choice == "safety" {
 			within(t, "something is used of the long windows", func() bool { return count.sum("ample") > 100 && count.sum("scarce") > 100 })
 		}
 		survivor := c.nodes[0]
 		for _, n := range c.nodes {
 			n.kill()
 		}
-		args := []string{"recover", "--data", filepath.Join(c.dir, survivor.name), "--yes"}
-		if learn {
-			args = append(args, "--learn")
+		if choice == "service" {
+			count.check(t)
 		}
-		r := tkcoord(t, args...)
+		r := tkcoord(t, "recover", "--data", filepath.Join(c.dir, survivor.name), "--choose", choice, "--yes")
 		r.wants(t, exitDone, "")
-		if !strings.Contains(r.stdout, "scarce  2") { // a date
+		if !strings.Contains(r.stdout, "scarce  denies for") {
 			t.Errorf("recover says\n%s", r.stdout)
 		}
 		for _, n := range c.nodes {
@@ -72,15 +71,14 @@ func TestRecoveredUnderLoad(t *testing.T) {
 		c.waitReady(t)
 		seen := count.windows()
 		within(t, "short windows serve again", func() bool { return count.windows() > seen+2 })
-		if learn {
+		if choice == "service" {
 			within(t, "long windows serve again", func() bool { return count.sum("ample") > before+100 })
 		}
-		t.Logf("learn %v: %d used of one long window, %d of the other", learn, count.sum("scarce"), count.sum("ample"))
+		t.Logf("%s: %d used of one long window, %d of the other", choice, count.sum("scarce"), count.sum("ample"))
 	}
 	stop()
 	running.Wait()
-	count.check(t)
-	if n := count.sum("scarce"); n > scarceLimit {
+	if n := count.sum("scarce"); n > 2*scarceLimit { // The survivor may lack the last grants.
 		t.Errorf("%d admitted in the long window, the limit is %d", n, scarceLimit)
 	}
 }

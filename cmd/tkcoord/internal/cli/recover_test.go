@@ -61,7 +61,9 @@ func TestObjections(t *testing.T) {
 		{name: "it was recovered without a, by one of three", voters: "b c", want: "recovered already",
 			others: map[string]*tkcoordv1.StatusResponse{
 				"b": status(func(s *tkcoordv1.StatusResponse) { s.Generation = 2 })}},
-		{name: "with a there is a majority", voters: "b c", runs: "b", want: "start it, and they elect a leader"},
+		{name: "with a there is a majority", voters: "b c", want: "start it, and they elect a leader",
+			others: map[string]*tkcoordv1.StatusResponse{"b": status(func(*tkcoordv1.StatusResponse) {})}},
+		{name: "one runs, and its status cannot be read", voters: "b c", runs: "b", want: "add --tls-cert"},
 		{name: "one that lost its disk waits to join", voters: "b c", others: map[string]*tkcoordv1.StatusResponse{"b": {}}},
 		{name: "another cluster has the address", voters: "b c", others: map[string]*tkcoordv1.StatusResponse{"b": {ClusterId: "d"}}},
 	} {

@@ -16,8 +16,9 @@ import (
 // A recoveryPlan holds the flags and the computed result of starting a new generation of a cluster
 // from an old state. tkcoord recover and tkcoord snapshot restore share it.
 type recoveryPlan struct {
-	data              string
-	learn, force, yes bool
+	data       string
+	force, yes bool
+	choice     recoveryChoice
 	// clockBefore and clockAfter are the cluster clock before and after the recovery. wall is this
 	// machine's wall clock.
 	clockBefore, clockAfter, wall clock.Millis
@@ -26,12 +27,15 @@ type recoveryPlan struct {
 	drill bool
 	// mayHaveMinimums is true if regions may hold guaranteed minimums from this cluster.
 	mayHaveMinimums bool
-	reopenings      []fsm.Reopening
+	// holds are those of a recovery that chooses safety, longest first.
+	holds []plannedHold
+	// machine is the recovered state.
+	machine *fsm.Machine
 }
 
 func (r *recoveryPlan) register(f *pflag.FlagSet) {
 	f.StringVar(&r.data, "data", "tkcoord-data", "data `directory` of the node, the same as for tkcoord serve")
-	f.BoolVar(&r.learn, "learn", false, "let budgets serve again after one maximum lease TTL, based on the usage that edges report by then")
+	f.Var(&r.choice, "choose", "`safety|service`: hold policies, or serve at once; required if a hold would exceed 10 minutes")
 	f.BoolVar(&r.force, "force", false, "proceed even if the safety checks fail")
 	// Accept --data-dir for --data, so that an operator need not recall the exact name during an
 	// outage.
@@ -62,13 +66,12 @@ func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) err
 	if err := transport.ApplyRecovery(m, last, fsm.Recover{
 		Generation: r.generation,
 		To:         r.wall,
-		Learn:      r.learn,
 		AuditNote:  r.auditNote(what, node),
 	}); err != nil {
 		return err
 	}
-	r.clockAfter, r.reopenings = m.Now(), m.Reopens()
 	_, all := m.Policies()
+	r.machine, r.clockAfter, r.holds = m, m.Now(), planHolds(m, all)
 	r.mayHaveMinimums = len(m.Regions()) > 0 || slices.ContainsFunc(all, func(p fsm.PolicyStatus) bool {
 		return p.RegionMinimum > 0 && !p.Inherited
 	})
@@ -87,29 +90,6 @@ func (r *recoveryPlan) clockText() string {
 	return text
 }
 
-// table returns a table of the times at which the policies grant credits again.
-func (r *recoveryPlan) table() *table {
-	t := &table{}
-	if r.learn {
-		t.row("POLICY", "SERVES AGAIN", "MAY BE EXCEEDED BY, PER KEY")
-	} else {
-		t.row("POLICY", "SERVES AGAIN")
-	}
-	for _, p := range r.reopenings {
-		when := "immediately"
-		if at := max(p.At, p.RefillsFrom); at > r.clockAfter {
-			when = fmt.Sprintf("%s, in %v",
-				formatSeconds(int64(at)+999), (time.Duration(at-r.clockAfter) * time.Millisecond).Round(time.Second))
-		}
-		if r.learn {
-			t.row(p.Policy, when, p.MaxUnreported)
-		} else {
-			t.row(p.Policy, when)
-		}
-	}
-	return t
-}
-
 // regionsText returns a warning that regions may hold guaranteed minimums that the recovered state
 // does not record. It returns "" if no region can hold any.
 func (r *recoveryPlan) regionsText() string {
@@ -118,19 +98,4 @@ func (r *recoveryPlan) regionsText() string {
 	}
 	return wrapText("", "Regions must reach this cluster by then, or be stopped. "+
 		"A region that is cut off may spend a guaranteed minimum that this state does not record.")
-}
-
-// A reopeningReport says, in JSON output, when a policy serves again after a recovery.
-type reopeningReport struct {
-	Policy    string `json:"policy"`
-	AtMs      int64  `json:"serves_from_ms"`
-	MaxExcess int64  `json:"may_be_exceeded_by"`
-}
-
-func (r *recoveryPlan) report() []reopeningReport {
-	all := []reopeningReport{}
-	for _, p := range r.reopenings {
-		all = append(all, reopeningReport{p.Policy, int64(p.At), int64(p.MaxUnreported)})
-	}
-	return all
 }

@@ -1,12 +1,12 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
 	"os"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -21,25 +21,28 @@ func newSnapshotRestoreCommand(a *cli) *cobra.Command {
 		Short: "Rebuild a cluster from a snapshot after losing all nodes",
 		Long: `Rebuild a cluster from a snapshot after all nodes are permanently lost.
 
-The command writes the data directory of the first node, which must be empty.
-Start that node, and then start the other nodes with empty data directories. The
-new cluster has the ID of the old one.
+The command writes the data directory of the first node, which must be stopped
+and must never have been in a cluster. Start that node, and the other nodes join
+it with empty data directories. The new cluster has the ID of the old one.
 
-Grants that were made after the snapshot are unknown. A budget that may have
-outstanding credits therefore denies requests until its window ends; the command
-prints these times. With --learn, a budget serves again after one maximum lease
-TTL, by which time the edges have reported the leased credits that they used.
-Other usage that the state lacks stays unknown, so a key may then exceed its
-limit by the printed amount. A fleetBudget waits for its next window even with
---learn.
+The command refuses to run while nodes of the old cluster do. To tell them from
+nodes that run with empty data directories, it queries them: if they use TLS,
+give it a certificate with --tls-cert, --tls-key and --tls-ca.
+
+` + choiceHelp + `
 
 If any node survives, use 'tkcoord recover' instead, because the node has newer
 data than the snapshot.`,
 		Example: `  tkcoord snapshot restore backup.snap --data tkcoord-data --node-id a`,
 		Args:    wantArgs(1, 1, "one FILE"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			if err := a.opts.resolve(cmd); err != nil {
+			c, err := a.connect(cmd)
+			if err != nil {
 				return err
+			}
+			defer c.Close()
+			if !cmd.Flags().Changed("addr") {
+				c.addrs = nil // the default address is this node, which is stopped
 			}
 			r.resolveDataDir(cmd)
 			if v := os.Getenv(envName("node-id")); v != "" && !cmd.Flags().Changed("node-id") {
@@ -48,7 +51,7 @@ data than the snapshot.`,
 			if !isValidName(node) {
 				return usagef("--node-id: got %q, want 1 to 63 lower-case letters, digits and inner hyphens", node)
 			}
-			return a.restore(cmd.Context(), args[0], node, &r)
+			return a.restore(cmd.Context(), c, args[0], node, &r)
 		},
 	}
 	r.register(cmd.Flags())
@@ -58,9 +61,11 @@ data than the snapshot.`,
 	return cmd
 }
 
-func (a *cli) restore(ctx context.Context, path, node string, r *recoveryPlan) error {
+func (a *cli) restore(ctx context.Context, c *client, path, node string, r *recoveryPlan) error {
 	if err := transport.CheckVacant(r.data); errors.Is(err, transport.ErrInUse) {
 		return hint(err, "if a node is left, see tkcoord recover; if not, clear the directory")
+	} else if errors.Is(err, transport.ErrNodeRunning) {
+		return hint(err, "stop it first")
 	} else if err != nil {
 		return err
 	}
@@ -71,6 +76,7 @@ func (a *cli) restore(ctx context.Context, path, node string, r *recoveryPlan) e
 	if r.drill { // The copy is another cluster, so the original may be running.
 		transport.PrepareDrill(m)
 		head.ClusterID, r.force, r.yes = m.ClusterID(), true, true
+		r.choice = cmp.Or(r.choice, chooseService)
 	}
 	if err := r.apply(m, head.Index, "snapshot restore", node); err != nil {
 		return fmt.Errorf("%s: %w", path, err)
@@ -80,19 +86,14 @@ func (a *cli) restore(ctx context.Context, path, node string, r *recoveryPlan) e
 		s.addContents(m)
 		t := s.table(time.Now())
 		t.row("clock then", r.clockText())
-		if err := errors.Join(t.write(a.stdout), a.print("\n"), r.table().write(a.stdout), a.print("%s\n", r.regionsText())); err != nil {
+		if err := errors.Join(t.write(a.stdout), a.print("\n"), r.writeCosts(a.stdout), a.print("%s\n", r.regionsText())); err != nil {
 			return err
 		}
 	}
-	var running []string
-	for _, m := range head.Members {
-		if name, _, _ := strings.Cut(m.ServerID, "/"); m.Voter && isListening(ctx, m.RaftAddress) {
-			running = append(running, fmt.Sprintf("%s at %s", name, m.RaftAddress))
+	if !r.force {
+		if err := checkOldClusterStopped(ctx, c, head.ClusterID, head.Members); err != nil {
+			return err
 		}
-	}
-	if len(running) > 0 && !r.force {
-		return hint(fmt.Errorf("nodes of the old cluster are running: %s", strings.Join(running, ", ")),
-			"nothing was changed. Stop them first. --force proceeds anyway, but two clusters may then grant the same budgets")
 	}
 	if err := a.confirmRecovery(ctx, r,
 		fmt.Sprintf("Restore this snapshot as node %s in %s? The old cluster must be permanently lost.", node, r.data)); err != nil {
@@ -103,11 +104,12 @@ func (a *cli) restore(ctx context.Context, path, node string, r *recoveryPlan) e
 	}
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
-			Node       string            `json:"node_id"`
-			ClusterID  string            `json:"cluster_id"`
-			Generation uint64            `json:"generation"`
-			Policies   []reopeningReport `json:"policies"`
-		}{node, head.ClusterID, r.generation, r.report()})
+			Node       string         `json:"node_id"`
+			ClusterID  string         `json:"cluster_id"`
+			Generation uint64         `json:"generation"`
+			Choice     recoveryChoice `json:"choice"`
+			Holds      []plannedHold  `json:"holds"` // with the choice safety
+		}{node, head.ClusterID, r.generation, r.choice, r.holds})
 	}
-	return a.print("restored. Start node %s now; the others join it with empty data directories\n", node)
+	return a.print("restored. Start node %s now; the others join it with empty data directories\n%s", node, r.outcomeText())
 }

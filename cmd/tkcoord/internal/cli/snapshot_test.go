@@ -60,7 +60,7 @@ func TestSnapshotFile(t *testing.T) {
 	tkcoord(t, "snapshot", "inspect", half).wants(t, exitFailed, `.*not a valid snapshot file: .*\(use an older snapshot\)\n`)
 
 	data := filepath.Join(t.TempDir(), "data")
-	restore := []string{"snapshot", "restore", file, "--data-dir", data, "--node-id", "b"}
+	restore := []string{"snapshot", "restore", file, "--data-dir", data, "--node-id", "b", "--choose", "safety"}
 	tkcoord(t, append(restore, "--yes")...).wants(t, exitFailed, `.*nodes of the old cluster are running: .*--force.*\n`)
 	if _, err := os.Stat(data); !os.IsNotExist(err) {
 		t.Errorf("after a refusal: %v, want no directory", err)
@@ -68,7 +68,7 @@ func TestSnapshotFile(t *testing.T) {
 	tkcoord(t, append(restore, "--force")...).wants(t, exitFailed, `(?s).*not confirmed: nothing was changed.*add --yes.*\n`)
 	r = tkcoord(t, append(restore, "--force", "--yes")...)
 	r.wants(t, exitDone, "")
-	if !strings.Contains(r.stdout, "SERVES AGAIN") || !strings.Contains(r.stdout, "Start node b now") {
+	if !strings.Contains(r.stdout, "SERVICE: EXCESS") || !strings.Contains(r.stdout, "Start node b now") {
 		t.Errorf("restore says\n%s", r.stdout)
 	}
 	tkcoord(t, append(restore, "--yes")...).wants(t, exitFailed, `.*it is not empty.*\n`)

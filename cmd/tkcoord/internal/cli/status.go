@@ -21,8 +21,11 @@ func newStatusCommand(a *cli) *cobra.Command {
 		Long: `Show the members, the leader, the clock and the alarms of a cluster.
 
 The command queries all addresses, and then all members that the first response
-lists. Unreachable nodes are marked; the command fails only if no node responds.
-Problems are listed at the top, or under "problems" in JSON output.`,
+lists. Problems, such as unreachable nodes and policies that are on hold after a
+recovery, are listed at the top, or under "problems" in JSON output.
+
+The exit code is 1 if no node responds, or if the cluster has no leader. The
+error then says what to do.`,
 		Example: `  tkcoord status
   tkcoord status --addr 10.0.0.1,10.0.0.2 --timeout 2s
   tkcoord status -o json | jq .problems`,
@@ -44,9 +47,9 @@ func (a *cli) status(cmd *cobra.Command) error {
 	}
 	r := newStatusReport(results)
 	if a.opts.output == formatJSON {
-		return writeJSON(a.stdout, r)
+		return cmp.Or(writeJSON(a.stdout, r), r.checkLeader())
 	}
-	return r.write(a.stdout)
+	return cmp.Or(r.write(a.stdout), r.checkLeader())
 }
 
 // A statusResult is the result of a status request to one address.

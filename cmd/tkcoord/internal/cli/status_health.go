@@ -2,6 +2,7 @@ package cli
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -32,6 +33,7 @@ func (r *statusReport) findProblems(results []statusResult) {
 		}
 	}
 	r.findRegionProblems(results, problem)
+	r.findHolds()
 	r.findLowDisks(results)
 	if r.MedianLagMs != nil {
 		if lag := time.Duration(*r.MedianLagMs) * time.Millisecond; lag.Abs() > maxClockLag {
@@ -135,4 +137,51 @@ func (r *statusReport) findLowDisks(results []statusResult) {
 			r.Problems = append(r.Problems, problem)
 		}
 	}
+}
+
+// findHolds adds a problem for each recovery hold that the status lists.
+func (r *statusReport) findHolds() {
+	for _, h := range r.Holds {
+		r.Problems = append(r.Problems, h.String())
+	}
+	if more := r.HeldPolicies - int64(len(r.Holds)); more > 0 {
+		r.Problems = append(r.Problems, fmt.Sprintf("%d more are on hold; to end all holds, run: tkcoord policy reopen --all", more))
+	}
+}
+
+// errNoCluster says that the nodes that have responded are in no cluster.
+var errNoCluster = hint(errors.New("no node that answers is in a cluster"),
+	"if they have lost one, see docs/recovery.md; only for a new cluster, run tkcoord init")
+
+// checkLeader returns nil if the cluster has a leader, and otherwise an error that says what to do.
+func (r *statusReport) checkLeader() error {
+	if r.Leader != nil {
+		return nil
+	}
+	if len(r.Members) == 0 {
+		return errNoCluster
+	}
+	var voters int
+	var emptied, silent []string
+	for _, m := range r.Members {
+		if m.Role == "non-voter" {
+			continue
+		}
+		voters++
+		if m.Node == nil {
+			silent = append(silent, m.NodeID)
+		} else if m.Node.LastIndex == 0 {
+			emptied = append(emptied, m.NodeID)
+		}
+	}
+	switch spare := voters - (voters/2 + 1); {
+	case len(emptied) > spare:
+		return hint(fmt.Errorf("no leader: the majority is lost, because the data of %s is gone", strings.Join(emptied, " and ")),
+			"no leader will be elected: run tkcoord recover on node %s, see docs/recovery.md", r.Source)
+	case len(emptied)+len(silent) > spare:
+		return hint(fmt.Errorf("no leader: too few voters answer, and %s must run", strings.Join(silent, " or ")),
+			"start or reconnect the nodes; if their disks are permanently lost, run tkcoord recover, see docs/recovery.md")
+	}
+	return hint(errors.New("no leader, although a majority of the voters answers"),
+		"an election takes seconds; if this lasts, check the nodes' logs and the connections between their Raft ports")
 }

@@ -35,6 +35,10 @@ type statusReport struct {
 	Members        []memberReport `json:"members"`
 	Alarms         []alarmReport  `json:"alarms"`
 	Problems       []string       `json:"problems"`
+	// HeldPolicies is the number of policies that are on hold after a recovery, and Holds lists the
+	// ten longest holds.
+	HeldPolicies int64        `json:"held_policies,omitempty"`
+	Holds        []holdReport `json:"holds,omitempty"`
 }
 
 type leaderReport struct {
@@ -92,7 +96,7 @@ func newStatusReport(results []statusResult) *statusReport {
 		Cluster: s.Cluster, ClusterID: s.ClusterId, Generation: s.Generation, Stale: s.Stale, Source: s.NodeId, Term: s.Term,
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
 		ClusterVersion: s.ClusterVersion, ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Edges: s.Edges,
-		Budgets: s.Budgets,
+		Budgets: s.Budgets, HeldPolicies: s.HeldPolicies, Holds: newHoldReports(s.Holds),
 		Members: []memberReport{}, Alarms: []alarmReport{}, Problems: []string{},
 	}
 	if s.Leader != nil {

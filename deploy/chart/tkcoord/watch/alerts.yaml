@@ -119,6 +119,13 @@ groups:
         annotations:
           summary: "The deny list of {{ $labels.instance }} is invalid, so a certificate may not be revoked: see tkcoord cert connected"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoorddenylistinvalid
+      - alert: TkcoordRecoveryHold
+        expr: max by (job) (tkcoord_recovery_hold_remaining_seconds) > 600
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes: see tkcoord status"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordrecoveryhold
       - alert: TkcoordBackupOld
         # The second line covers a cluster that has run for 26 hours and has no known snapshot at all.
         expr: >-

@@ -1,0 +1,199 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// A recoveryChoice is the value of --choose. It is empty if the operator has not chosen.
+type recoveryChoice string
+
+const (
+	chooseSafety  recoveryChoice = "safety"
+	chooseService recoveryChoice = "service"
+)
+
+func (c *recoveryChoice) String() string { return string(*c) }
+func (*recoveryChoice) Type() string     { return "string" }
+
+// Set implements pflag.Value.
+func (c *recoveryChoice) Set(text string) error {
+	choice := recoveryChoice(text)
+	if choice != chooseSafety && choice != chooseService {
+		return errors.New("want safety or service")
+	}
+	*c = choice
+	return nil
+}
+
+// longHold is the longest recovery hold that needs no choice.
+const longHold = 10 * time.Minute
+
+// choiceHelp is a part of the help of the commands that recover a cluster.
+const choiceHelp = `The last grants of the lost nodes are unknown. If that would keep a policy from
+serving for more than ten minutes, you must choose, at a prompt or with
+--choose. --yes does not choose.
+
+  safety   No limit is exceeded. Each policy denies requests until its window
+           ends: a monthly quota until the end of the month. 'tkcoord policy
+           reopen' can end that hold later.
+  service  All policies serve at once, from the usage in the recovered state.
+           What a key used after that state is forgotten, so it may exceed its
+           limit once, by at most the limit.`
+
+// A plannedHold is the recovery hold of a policy, with the cost of ending it.
+type plannedHold struct {
+	holdReport
+	// MaxExcess is the most units by which a key with the policy's own limit may exceed it if the
+	// policy is reopened. Under a fair policy it applies to all tenants together.
+	MaxExcess  int64 `json:"may_be_exceeded_by"`
+	excessText string
+}
+
+// newPlannedHold adds the cost of reopening p to its hold.
+func newPlannedHold(h holdReport, p *policy.Policy) plannedHold {
+	x := plannedHold{holdReport: h, MaxExcess: int64(p.Limit)}
+	if s, err := strategy.New(p.Rate); err == nil {
+		x.MaxExcess = int64(s.Limit())
+	}
+	switch {
+	case len(p.Windows.All()) > 0:
+		x.excessText = "each limit again"
+	case x.MaxExcess == 0:
+		x.excessText = "none: stays held"
+	case p.Kind == policy.Fair:
+		x.excessText = fmt.Sprintf("%d in all", x.MaxExcess)
+	default:
+		x.excessText = fmt.Sprintf("%d per key", x.MaxExcess)
+	}
+	return x
+}
+
+// planHolds returns the holds in m, longest first. policies are those of m, sorted by name.
+func planHolds(m *fsm.Machine, policies []fsm.PolicyStatus) []plannedHold {
+	all := []plannedHold{}
+	for _, h := range m.Holds(m.Now()) {
+		i, _ := slices.BinarySearchFunc(policies, h.Policy, func(p fsm.PolicyStatus, name string) int { return cmp.Compare(p.Name, name) })
+		if !h.Inherited {
+			report := holdReport{Policy: h.Policy, UntilMs: int64(h.Until), RemainingMs: int64(h.Until - m.Now()), Refills: h.Refills}
+			all = append(all, newPlannedHold(report, &policies[i].Policy))
+		}
+	}
+	sortPlannedHolds(all)
+	return all
+}
+
+func sortPlannedHolds(all []plannedHold) {
+	slices.SortStableFunc(all, func(a, b plannedHold) int { return cmp.Compare(b.UntilMs, a.UntilMs) })
+}
+
+// maxHoldRows is the number of policies that a table of holds lists.
+const maxHoldRows = 20
+
+// writeHoldCosts writes what the first holds cost if they stay and if they are ended, under the
+// given headings. holds must be sorted by sortPlannedHolds.
+func writeHoldCosts(w io.Writer, holds []plannedHold, ifHeld, ifReopened string) error {
+	t := &table{}
+	t.row("POLICY", ifHeld, "UNTIL", ifReopened)
+	for _, h := range holds[:min(len(holds), maxHoldRows)] {
+		effect := "denies for "
+		if h.Refills {
+			effect = "refills in "
+		}
+		t.row(h.Policy, effect+formatHoldLength(h.RemainingMs), formatSeconds(h.UntilMs+999), h.excessText)
+	}
+	text := ""
+	if rest := holds[min(len(holds), maxHoldRows):]; len(rest) > 0 {
+		text = fmt.Sprintf("and %d more, held for up to %s (-o json lists all)\n", len(rest), formatHoldLength(rest[0].RemainingMs))
+	}
+	text += wrapText("", "The excess occurs once, and only for usage that the recovered state lacks. "+
+		"For a key with a plan or a limit of its own, it is at most that limit.")
+	if err := t.write(w); err != nil {
+		return err
+	}
+	if _, err := io.WriteString(w, text); err != nil {
+		return fmt.Errorf("write the output: %w", err)
+	}
+	return nil
+}
+
+// writeCosts writes the cost of each choice.
+func (r *recoveryPlan) writeCosts(w io.Writer) error {
+	if len(r.holds) == 0 {
+		return nil
+	}
+	return writeHoldCosts(w, r.holds, "SAFETY", "SERVICE: EXCESS")
+}
+
+// needsChoice reports whether a hold would last so long that the operator must choose.
+func (r *recoveryPlan) needsChoice() bool {
+	return len(r.holds) > 0 && r.holds[0].RemainingMs/1000 > int64(longHold/time.Second)
+}
+
+// confirmRecovery makes the operator choose between safety and service if that is necessary, and
+// asks the question unless --yes was given. It applies the choice to the recovered state, in memory
+// only.
+func (a *cli) confirmRecovery(ctx context.Context, r *recoveryPlan, question string) error {
+	if r.choice == "" && r.needsChoice() {
+		if err := a.askChoice(ctx, r); err != nil {
+			return err
+		}
+	}
+	r.choice = cmp.Or(r.choice, chooseSafety)
+	if err := a.confirm(ctx, r.yes, "%s", question); err != nil {
+		return err
+	}
+	if r.choice == chooseService {
+		return transport.ReopenAll(r.machine, r.auditNote("policy reopen", "all policies"))
+	}
+	return nil
+}
+
+// askChoice reads r.choice from the terminal. There is no default.
+func (a *cli) askChoice(ctx context.Context, r *recoveryPlan) error {
+	longest := r.holds[0]
+	if !a.isInteractive() {
+		return usagef("nothing was changed, because policy %s would be on hold for %s: add --choose safety to accept that, "+
+			"or --choose service to serve at once and let keys exceed their limits once",
+			longest.Policy, formatHoldLength(longest.RemainingMs))
+	}
+	if a.opts.output == formatJSON {
+		if err := r.writeCosts(a.stderr); err != nil {
+			return err
+		}
+	}
+	fmt.Fprintf(a.stderr, "safety:  no limit is exceeded, and policies are on hold for up to %s.\n", formatHoldLength(longest.RemainingMs))
+	fmt.Fprint(a.stderr, "service: policies serve at once, and a key may exceed its limit once.\nType safety or service: ")
+	answer, err := runInterruptible(ctx, func() (answer string, _ error) {
+		_, _ = fmt.Fscanln(a.stdin, &answer) // Without an answer, nothing is chosen.
+		return answer, nil
+	})
+	if err != nil {
+		fmt.Fprintln(a.stderr)
+		return err
+	}
+	if err := r.choice.Set(strings.ToLower(answer)); err != nil {
+		return hint(errNotConfirmed, "got %q, %v", answer, err)
+	}
+	return nil
+}
+
+// outcomeText says what the choice has done, if that needs the operator's attention.
+func (r *recoveryPlan) outcomeText() string {
+	if r.choice == chooseService || !r.needsChoice() {
+		return ""
+	}
+	return wrapText("", fmt.Sprintf("The longest hold lasts until %s. tkcoord policy reopen ends holds earlier.",
+		formatSeconds(r.holds[0].UntilMs+999)))
+}

@@ -1,0 +1,126 @@
+package cli
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+const heldPolicies = `version: 2
+limiters:
+  api: {strategy: fixedWindow, limit: 5, period: 1s}
+  bucket: {strategy: gcra, limit: 50, period: 100d}
+  yearly: {strategy: quota, limit: 1000, resetCadence: fixed, period: 365d}
+`
+
+func wantInOutput(t *testing.T, output string, parts ...string) {
+	t.Helper()
+	for _, part := range parts {
+		if !strings.Contains(strings.Join(strings.Fields(strings.ReplaceAll(output, "#", "")), " "), part) {
+			t.Errorf("%q is missing from\n%s", part, output)
+		}
+	}
+}
+
+// A long hold needs a choice, which --yes does not make.
+func TestRestoreNeedsAChoice(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, heldPolicies)
+	file := filepath.Join(t.TempDir(), "backup.snap")
+	tkcoord(t, "snapshot", "save", file, "--addr", c.addresses()).wants(t, exitDone, "")
+	data := filepath.Join(t.TempDir(), "data")
+	restore := []string{"snapshot", "restore", file, "--data", data, "--force", "--yes"}
+	r := tkcoord(t, restore...)
+	r.wants(t, exitUsage, `(?s).*--choose safety.*--choose service.*`)
+	wantInOutput(t, r.stdout, "yearly denies for", "1000 per key", "bucket refills in 100d0h", "50 per key")
+	tkcoord(t, append(restore, "--choose", "both")...).wants(t, exitUsage, `(?s).*want safety or service.*`)
+	for _, answer := range []string{"", "\n", "y\n"} {
+		tkcoordStdin(t, terminal{strings.NewReader(answer)}, restore...).wants(t, exitFailed, `(?s).*not confirmed.*`)
+	}
+	if _, err := os.Stat(data); !os.IsNotExist(err) {
+		t.Fatalf("without a choice: %v, want no directory", err)
+	}
+	r = tkcoordStdin(t, terminal{strings.NewReader("service\n")}, append(restore, "-o", "json")...)
+	r.wants(t, exitDone, `(?s).*yearly.*Type safety or service: `)
+	var report struct{ Choice string }
+	if err := json.Unmarshal([]byte(r.stdout), &report); err != nil || report.Choice != "service" {
+		t.Errorf("%v: %s", err, r.stdout)
+	}
+	tkcoord(t, "recover", "--data", data, "--yes").wants(t, exitUsage, `(?s).*--choose safety.*`)
+}
+
+// The commands show a hold, and tkcoord policy reopen ends it with the usage kept.
+func TestPolicyReopen(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, heldPolicies)
+	run := func(code int, stderr string, args ...string) string {
+		t.Helper()
+		r := tkcoord(t, append(args, "--addr", c.addresses())...)
+		r.wants(t, code, stderr)
+		return r.stdout
+	}
+	run(exitDone, "", "check", "bucket", "ann", "--cost", "20")
+	wantInOutput(t, run(exitDone, "", "policy", "reopen", "bucket"), "nothing to reopen")
+	node := c.members[0].server.Node()
+	if applied, err := node.Propose(t.Context(), fsm.Recover{Generation: 2, To: node.ClusterTime()}); err != nil || applied.Err != nil {
+		t.Fatal(err, applied.Err)
+	}
+	const held = "policy bucket is on hold after a recovery"
+	wantInOutput(t, run(exitDone, "", "status"), held, "tkcoord policy reopen bucket")
+	if got := c.gauge(t, "tkcoord_recovery_hold_remaining_seconds", ""); got < 86_400 {
+		t.Errorf("the metric says that the hold lasts for %v s", got)
+	}
+	within(t, "the node logs the hold", func() bool { return strings.Contains(c.log.String(), "policies are on hold after a recovery") })
+	wantInOutput(t, run(exitDone, "", "policy", "get", "bucket"), held)
+	wantInOutput(t, run(exitDone, "", "key", "get", "bucket", "ann"), "tkcoord policy reopen")
+	wantInOutput(t, run(exitNo, "", "check", "bucket", "ann"), "RECOVERING")
+	added := fileOf(t, "new.yaml", "version: 2\nlimiters:\n  new: {strategy: slidingWindow, limit: 1, period: 30d}\n")
+	wantInOutput(t, run(exitDone, "", "policy", "apply", "-f", added), "policy new will be on hold", "tkcoord policy reopen new")
+
+	run(exitUsage, `(?s).*--all.*`, "policy", "reopen")
+	run(exitFailed, `(?s).*bukcet.*`, "policy", "reopen", "bukcet", "--yes")
+	wantInOutput(t, run(exitFailed, `(?s).*--yes.*`, "policy", "reopen", "bucket"), "50 per key")
+	run(exitNo, "", "check", "bucket", "ann")
+	run(exitDone, "", "policy", "reopen", "bucket", "new", "--yes")
+	run(exitNo, "", "check", "bucket", "ann", "--cost", "31")
+	run(exitDone, "", "check", "bucket", "ann", "--cost", "30")
+	run(exitDone, "", "check", "new", "ann")
+	wantInOutput(t, run(exitDone, "", "audit"), "policy reopen", "bucket, new")
+}
+
+func TestHoldCostsAreBounded(t *testing.T) {
+	var holds []plannedHold
+	for i := range 10_000 {
+		h := holdReport{Policy: fmt.Sprint("monthly-", i), UntilMs: int64(clock.MaxInstant) / 2, RemainingMs: 30 * 86_400_000}
+		holds = append(holds, plannedHold{holdReport: h, excessText: "1000000000 per key"})
+	}
+	var out bytes.Buffer
+	if err := writeHoldCosts(&out, holds, "SAFETY", "SERVICE: EXCESS"); err != nil || strings.Count(out.String(), "\n") > 25 {
+		t.Errorf("%v\n%s", err, &out)
+	}
+	wantInOutput(t, out.String(), "and 9980 more, held for up to 30d0h")
+}
+
+// Without a leader, the advice depends on which voters answer and still have their data.
+func TestAdviceWithoutLeader(t *testing.T) {
+	states := map[rune]*nodeReport{'d': {LastIndex: 9}, 'e': {}, '-': nil} // has its data, is empty, does not answer
+	for voters, want := range map[string]string{
+		"": "no node that answers is in a cluster", "dee": "the majority is lost", "de-": "c must run", "d--": "b or c must run",
+		"dde": "a majority of the voters answers", "ddee-": "e must run", "ddeee": "the majority is lost",
+	} {
+		var r statusReport
+		for i, state := range voters {
+			r.Members = append(r.Members, memberReport{NodeID: string(rune('a' + i)), Role: "voter", Node: states[state]})
+		}
+		if err := r.checkLeader(); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%q: %v, want %q", voters, err, want)
+		}
+	}
+}

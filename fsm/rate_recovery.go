@@ -1,0 +1,175 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// During a recovery hold, every key of a strategy without windows starts as exhausted; see
+// rateEngine.lostUsage. The states that the recovered state had are set aside, and replace that
+// assumed usage if the policy is reopened.
+
+// recoveredRateTable describes the table of the rate states that a recovery has set aside. No
+// decision reads them, and they count against no bound, because only a recovery adds records.
+var recoveredRateTable = tableSpec[rateState]{
+	name: "recovered rate state", record: recordRecoveredRate, shards: budgetShards, clone: rateTable.clone,
+	table:  func(s *state) **cow.Table[rateState] { return &s.rates.recovered },
+	append: rateTable.append, read: rateTable.read,
+	validate: func(m *Machine, key string, c *rateState) error {
+		if m.recovery.At == 0 || c.removableAt() == 0 {
+			return fmt.Errorf("recovered rate state %q is empty, or the cluster was never recovered", key[4:])
+		}
+		return nil
+	},
+	expiresAt:      func(_ *Machine, c *rateState) clock.Millis { return c.removableAt() },
+	onRemove:       func(*Machine, *rateState) {},
+	encodedInImage: true,
+	hooks:          hooks{ignoredByIdle: true, rarelyExpires: true},
+}
+
+// policyOfState returns the policy that uses the rate state with the given table key, or nil if the
+// state is an orphan. The caller must not modify the policy.
+func (e *rateEngine) policyOfState(tableKey string) *policyState {
+	id := binary.BigEndian.Uint32([]byte(tableKey[:4]))
+	if p := e.m.owner(id); p != nil && p.statesID == id && p.rate != nil {
+		return p
+	}
+	return nil
+}
+
+// rateOfState returns the strategy for the key of a rate state, for requests that name no plan.
+func (e *rateEngine) rateOfState(p *policyState, tableKey string) keyRate {
+	return e.rateForRead(p, &locatedKey{key: []byte(tableKey[4:])}, e.m.now)
+}
+
+// storeState stores the rate state of a key that has none, unless the state has no effect.
+func (e *rateEngine) storeState(p *policyState, tableKey string, c rateState) {
+	if c.removableAt() > e.m.now {
+		e.states.Put([]byte(tableKey), &c)
+		e.m.policies.Edit([]byte(p.Name)).Counters.states++
+	}
+}
+
+// recoverFrom carries the usage of keys across a recovery. old is the engine, and before is the
+// cluster clock, in the state that is being recovered. Pending units count as used.
+func (e *rateEngine) recoverFrom(old *rateEngine, before clock.Millis) {
+	now := e.m.now
+	keep := func(key string, c rateState) {
+		p := e.policyOfState(key)
+		if p == nil {
+			return
+		}
+		by := e.rateOfState(p, key).counter
+		if u := old.pending.Get([]byte(key)).units(); u.Leased+u.Reserved > 0 {
+			by.Consume(&c.State, int64(before), strategy.Cost(u.Leased+u.Reserved))
+		}
+		if now < before { // The instants in the state would block the key until the clock has caught up.
+			used := strategy.RoundUp(strategy.Used(by, &c.State, int64(before)))
+			c = rateState{policy: c.policy}
+			addUnits(by, &c.State, now, used)
+		}
+		if c.removableAt() > now {
+			e.recovered.Put([]byte(key), &c)
+		}
+	}
+	for key, c := range old.states.Sorted() {
+		keep(key, rateState{c.Clone(), c.policy, c.keptUntil})
+	}
+	for key, x := range old.pending.Sorted() {
+		if old.states.Get([]byte(key)) == nil {
+			keep(key, rateState{policy: x.policy})
+		}
+	}
+}
+
+func addUnits(by strategy.Strategy, s *strategy.State, now clock.Millis, units int64) {
+	if units > 0 {
+		by.Consume(s, int64(now), strategy.Cost(units))
+	}
+}
+
+// An incurredUsage is the part of a key's usage that a recovery hold has not assumed.
+type incurredUsage struct {
+	tableKey string
+	units    int64
+}
+
+// takeStates removes the rate states that include assumed usage at now, for the policies that
+// match. It returns the rest of their usage. A state that a reset or a refund has corrected stays.
+func (e *rateEngine) takeStates(now clock.Millis, match func(*policyState) bool) (all []incurredUsage) {
+	for key, c := range e.states.Sorted() {
+		p := e.policyOfState(key)
+		if p == nil || c.keptUntil != 0 || !match(p) {
+			continue
+		}
+		r, at := e.rateOfState(p, key), max(now, p.exhaustedAt)
+		if lost := e.lostUsage(p, []byte(key[4:]), r, now); int64(now) < lost.Expires() {
+			assumed := lost.State(r.counter, int64(at))
+			units := strategy.Used(r.counter, &c.State, int64(at)) - strategy.Used(r.counter, &assumed, int64(at))
+			all = append(all, incurredUsage{key, strategy.RoundUp(max(0, units))})
+		}
+	}
+	for _, u := range all {
+		e.m.forgetState(e.states.Get([]byte(u.tableKey)).policy)
+		e.states.Delete([]byte(u.tableKey))
+	}
+	return all
+}
+
+// restoreUsage replaces the assumed usage of the keys of the matching policies by the usage that
+// the recovered state had. The keys keep what they have used since the recovery. The caller must
+// end the policies' holds.
+func (e *rateEngine) restoreUsage(match func(*policyState) bool) {
+	if e.m.recovery.At == 0 {
+		return
+	}
+	incurred := e.takeStates(e.m.now, match)
+	var restored []string
+	for key := range e.recovered.Sorted() {
+		if p := e.policyOfState(key); p != nil && match(p) {
+			restored = append(restored, key)
+		}
+	}
+	for _, key := range restored {
+		if c := e.recovered.Get([]byte(key)); e.states.Get([]byte(key)) == nil {
+			e.storeState(e.policyOfState(key), key, rateState{c.Clone(), c.policy, c.keptUntil})
+		}
+		e.recovered.Delete([]byte(key))
+	}
+	for _, u := range incurred {
+		p, key := e.policyOfState(u.tableKey), []byte(u.tableKey)
+		by := e.rateOfState(p, u.tableKey).counter
+		if c := e.states.Edit(key); c != nil {
+			addUnits(by, &c.State, e.m.now, u.units)
+			continue
+		}
+		c := rateState{policy: p.statesID}
+		addUnits(by, &c.State, e.m.now, u.units)
+		e.storeState(p, u.tableKey, c)
+	}
+}
+
+// takeIncurred prepares for a clock step from before, which postpones the instant at which the keys
+// count as exhausted. A reported cost may have stored the earlier instant in a key's state.
+// takeIncurred removes such states, and chargeIncurred creates them again after the step.
+func (e *rateEngine) takeIncurred(before clock.Millis) []incurredUsage {
+	if before > e.m.recovery.Began+e.m.settings.pendingLeaseTTL() {
+		return nil
+	}
+	return e.takeStates(before, func(p *policyState) bool { return before < p.exhaustedAt })
+}
+
+// chargeIncurred charges the results of takeIncurred to keys that start as exhausted.
+func (e *rateEngine) chargeIncurred(all []incurredUsage) {
+	for _, u := range all {
+		p := e.policyOfState(u.tableKey)
+		r, c := e.rateOfState(p, u.tableKey), rateState{policy: p.statesID}
+		c.State, _ = e.stateOfNewKey(p, &locatedKey{key: []byte(u.tableKey[4:])}, r, e.m.now)
+		addUnits(r.counter, &c.State, e.m.now, u.units)
+		e.storeState(p, u.tableKey, c)
+	}
+}

@@ -1,0 +1,193 @@
+package fsm
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// Reopen is the command that ends the recovery holds of policies. Their keys continue from the
+// usage that the recovered state had. Usage that only the lost cluster knew is forgotten, so each
+// key may exceed its limit once, by at most that limit. The short hold of slots and permits stays,
+// because locks depend on it. A reopened policy gets no new hold when it changes. The command is
+// safe to repeat.
+//
+// It is refused as a whole with ErrUnknownPolicy, or with ErrRegion if it names a policy of the
+// root.
+type Reopen struct {
+	Policies []string
+	// All reopens all of the cluster's own policies, including those that are created later.
+	// Policies must then be empty.
+	All bool
+}
+
+func (Reopen) kind() Kind { return KindReopen }
+
+// Validate reports the first field that is out of range.
+func (c Reopen) Validate() error {
+	if c.All == (len(c.Policies) > 0) || len(c.Policies) > policy.MaxPolicies {
+		return fieldError("policies", fmt.Sprintf("%d of them", len(c.Policies)), "1 to %d names, or none and all", policy.MaxPolicies)
+	}
+	for i, name := range c.Policies {
+		if name == "" || len(name) > policy.MaxNameLen {
+			return fieldError(fmt.Sprintf("policies[%d]", i), abbreviate(name), "a name of 1 to %d bytes", policy.MaxNameLen)
+		}
+	}
+	return nil
+}
+
+func (c Reopen) append(b []byte) []byte {
+	return appendBool(appendList(b, c.Policies, func(b []byte, name *string) []byte { return appendString(b, *name) }), c.All)
+}
+
+var reopenCommand = allowAudited(newCommandSpec(KindReopen, func(r *reader) Reopen {
+	return Reopen{readList(r, policy.MaxPolicies, func(r *reader) string { return r.string(policy.MaxNameLen) }), r.bool()}
+}, asCommand, applyReopen))
+
+// applyReopen executes a Reopen command. It reports the policies whose holds it ends as changed, so
+// that edges, regions and the nodes' caches of denials learn of it.
+func applyReopen(m *Machine, c Reopen) Result {
+	named := make(map[string]bool, len(c.Policies))
+	for _, name := range c.Policies {
+		switch p := m.policies.Get([]byte(name)); {
+		case p == nil || !p.isListed():
+			return Result{Err: unknownPolicy([]byte(name))}
+		case p.inherited:
+			return Result{Err: fmt.Errorf("%w: policy %q belongs to the root: reopen it there", ErrRegion, name)}
+		}
+		named[name] = true
+	}
+	if m.recovery.At == 0 {
+		return Result{Version: m.policyVersion}
+	}
+	match := func(p *policyState) bool { return !p.inherited && (c.All || named[cmp.Or(p.WindowOf, p.Name)]) }
+	changed := len(m.outcome.ChangedPolicies)
+	for _, p := range m.policies.Sorted() {
+		if !p.deleted && match(p) && p.ownHold().Until > m.now {
+			m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, cmp.Or(p.WindowOf, p.Name))
+		}
+	}
+	m.rates.restoreUsage(match)
+	m.recovery.Reopened = m.recovery.Reopened || c.All
+	m.policies.EditIf(match, func(p *policyState) {
+		p.reopened = true
+		p.notBefore = min(p.notBefore, max(m.now, m.holdEnd(p, 0)))
+		m.setUsageAfterRecovery(p)
+	})
+	if len(m.outcome.ChangedPolicies) > changed {
+		m.history.addVersion(1, nil, false)
+	}
+	return Result{Version: m.policyVersion}
+}
+
+// isReopened reports whether the policy with the name of q, or the one whose window q is, was
+// reopened.
+func (s *state) isReopened(q *policy.Policy) bool {
+	p := s.policies.Get([]byte(cmp.Or(q.WindowOf, q.Name)))
+	return p != nil && p.reopened
+}
+
+// A Hold is the recovery hold of a policy. The zero Hold means that there is none.
+type Hold struct {
+	// Until is when the hold ends by itself, on the cluster clock.
+	Until clock.Millis
+	// Refills is true if the keys are not denied until then, but start as exhausted and regain
+	// their limit at the policy's rate.
+	Refills bool
+}
+
+func appendHold(b []byte, h *Hold) []byte { return appendBool(appendNumbers(b, h.Until), h.Refills) }
+
+func (r *reader) hold() Hold { return Hold{r.millis(), r.bool()} }
+
+// A HeldPolicy is a policy with its recovery hold.
+type HeldPolicy struct {
+	Policy string
+	Hold
+	// Inherited is true if this cluster is a region, and the hold is that of the root.
+	Inherited bool
+}
+
+// ownHold returns the hold of a policy without regard to its further windows. The hold may have
+// ended.
+func (p *policyState) ownHold() Hold {
+	if p.inherited {
+		return p.rootHold
+	}
+	h := Hold{Until: p.notBefore}
+	for _, rate := range [...]strategy.Strategy{p.rate, p.planRates.largest, p.planRates.slowest} {
+		if rate == nil || p.exhaustedAt == 0 {
+			continue
+		}
+		if until := min(clock.Millis(strategy.Exhausted(rate, int64(p.exhaustedAt)).Expires()), clock.MaxInstant); until > h.Until {
+			h = Hold{until, strategy.Rate(rate) > 0}
+		}
+	}
+	return h
+}
+
+// later returns the hold that ends later.
+func (h Hold) later(other Hold) Hold {
+	if other.Until > h.Until {
+		return other
+	}
+	return h
+}
+
+// holdAt returns the longest hold among a policy and its further windows that lasts beyond now.
+func (s *state) holdAt(p *policyState, now clock.Millis) Hold {
+	h := p.ownHold()
+	for _, w := range p.windowsOf(s.policies.Get) {
+		h = h.later(w.ownHold())
+	}
+	if h.Until <= now {
+		return Hold{}
+	}
+	return h
+}
+
+// Holds returns the policies that are on a recovery hold at now, on the cluster clock, sorted by
+// name.
+func (s *state) Holds(now clock.Millis) (all []HeldPolicy) {
+	if s.recovery.At == 0 && !s.regions.hasParent() {
+		return nil
+	}
+	for name, p := range s.policies.All() { // any order: the result is sorted
+		if h := s.holdAt(p, max(now, s.now)); p.isListed() && h.Until != 0 {
+			all = append(all, HeldPolicy{name, h, p.inherited})
+		}
+	}
+	slices.SortFunc(all, func(a, b HeldPolicy) int { return cmp.Compare(a.Policy, b.Policy) })
+	return all
+}
+
+// HoldAfterChange returns the recovery hold that a policy would have at now, on the cluster clock,
+// if it were created or changed to q. q must be valid.
+func (m *Machine) HoldAfterChange(q policy.Policy, now clock.Millis) (h Hold) {
+	if m.recovery.At == 0 {
+		return h
+	}
+	for _, q := range append(q.WindowPolicies(), q) {
+		p, old := policyState{Policy: q}, m.policies.Get([]byte(q.Name))
+		restarts := old == nil || old.deleted || restartsWindows(&old.Policy, &q)
+		p.reopened = m.isReopened(&q)
+		if old != nil {
+			p.notBefore = old.notBefore
+		}
+		if m.preparePolicy(&p) != nil {
+			continue
+		}
+		if restarts {
+			p.notBefore = m.holdEnd(&p, m.settings.MaxLeaseTTL)
+		}
+		h = h.later(p.ownHold())
+	}
+	if h.Until <= max(now, m.now) {
+		return Hold{}
+	}
+	return h
+}

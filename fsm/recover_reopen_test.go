@@ -1,0 +1,191 @@
+package fsm
+
+import (
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+const dayMillis clock.Millis = 86_400_000
+
+// slowPolicies allow 20 units, and give none back within the tests.
+var slowPolicies = map[string]string{
+	"quota":   "{strategy: quota, limit: 20, resetCadence: calendar-month}",
+	"tokens":  "{tokenBudget: {budget: 20, resetCadence: calendar-month}}",
+	"pool":    "{fleetBudget: {budget: 20, windowMs: 8640000000}}",
+	"fair":    "{fairEscrow: {limit: 20, windowMs: 8640000000}}",
+	"gcra":    "{strategy: gcra, limit: 20, period: 100d}",
+	"bucket":  "{strategy: tokenBucket, capacity: 20, refillPerSec: 0.00001}",
+	"sliding": "{strategy: slidingWindow, limit: 20, period: 100d}",
+	"log":     "{strategy: slidingWindowLog, limit: 20, period: 100d}",
+	"window":  "{strategy: gcra, limit: 1000, period: 1s, windows: {month: {strategy: quota, limit: 20, resetCadence: calendar-month}}}",
+}
+
+// A holdJournal has one policy, named p.
+type holdJournal struct {
+	*journal
+	p policy.Policy
+}
+
+func newHoldJournal(t *testing.T, text string) holdJournal {
+	p := policiesOfFile(t, "  p: "+text)[0]
+	j := holdJournal{newJournal(t, DefaultSettings()), p}
+	j.now = in2027(1, 15, 0)
+	j.must(Policies{Put: []policy.Policy{p}})
+	return j
+}
+
+// recoverAt recovers the cluster, and sets its clock to the given time.
+func (j holdJournal) recoverAt(to clock.Millis, reopen bool) {
+	j.t.Helper()
+	j.must(Recover{Generation: j.m.NextGeneration(to), To: to, Reopen: reopen})
+	j.now = to
+	j.reload()
+}
+
+// expectLeft spends single units of a key until one is denied, and checks their number and the
+// denial.
+func (j holdJournal) expectLeft(key string, want int, reason strategy.Reason) {
+	j.t.Helper()
+	n, d := 0, j.spend(&j.p, key, 1)
+	for ; d.Allowed && n < 100; n++ {
+		d = j.spend(&j.p, key, 1)
+	}
+	if n != want || d.Reason != reason {
+		j.t.Errorf("key %s got %d units and then %v, want %d and then %v", key, n, d.Reason, want, reason)
+	}
+}
+
+// However a hold is ended, each kind of policy serves at once, and keeps the usage in the recovered
+// state.
+func TestReopenKeepsUsage(t *testing.T) {
+	for kind, text := range slowPolicies {
+		for way, reopen := range map[string]func(holdJournal){
+			"service":    func(j holdJournal) { j.recoverAt(j.now+1000, true) },
+			"clock back": func(j holdJournal) { j.recoverAt(j.now-5*dayMillis, true) },
+			"by name": func(j holdJournal) {
+				j.recoverAt(j.now+1000, false)
+				j.now += 60_000
+				j.expectLeft("k", 0, strategy.ReasonRecovering)
+				if holds := j.m.Holds(j.now); len(holds) != 1 || holds[0].Policy != "p" || holds[0].Until < j.now+dayMillis {
+					j.t.Errorf("Holds() = %+v", holds)
+				}
+				if out := j.apply(Reopen{Policies: []string{"p"}}); len(out.ChangedPolicies) == 0 {
+					j.t.Error("the policy is not reported as changed")
+				}
+			},
+			"after two recoveries and a clock step": func(j holdJournal) {
+				j.recoverAt(j.now+1000, false)
+				j.recoverAt(j.now+1000, false)
+				j.must(Step{To: j.now + 5000})
+				j.must(Reopen{All: true})
+			},
+		} {
+			t.Run(kind+"/"+way, func(t *testing.T) {
+				j := newHoldJournal(t, text)
+				j.spend(&j.p, "k", 8)
+				reopen(j)
+				j.reload()
+				if holds := j.m.Holds(j.now); holds != nil {
+					t.Errorf("Holds() = %+v", holds)
+				}
+				j.expectLeft("k", 12, strategy.ReasonLimit)
+				if j.p.Kind != policy.Fair {
+					j.expectLeft("unused", 20, strategy.ReasonLimit)
+				}
+			})
+		}
+	}
+}
+
+// Reopening removes only the usage that the hold has assumed, also from a key that was admitted
+// meanwhile.
+func TestReopenKeepsUsageSinceRecovery(t *testing.T) {
+	j := newHoldJournal(t, slowPolicies["gcra"])
+	j.spend(&j.p, "k", 8)
+	j.recoverAt(j.now, false)
+	j.now += 10*dayMillis + 60_000 // Two units come back.
+	j.expectLeft("k", 2, strategy.ReasonRecovering)
+	j.must(Reopen{Policies: []string{"p"}})
+	j.expectLeft("k", 20-(8-2)-2, strategy.ReasonLimit)
+}
+
+// Units that are reserved or leased in the recovered state may have been spent.
+func TestReopenCountsPendingUnits(t *testing.T) {
+	for _, kind := range []string{"quota", "tokens", "gcra", "sliding"} {
+		j := newHoldJournal(t, slowPolicies[kind])
+		granted := j.must(&Exchange{
+			EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 5, Want: 5}},
+		}).Leases[0].Granted
+		if granted != 5 {
+			t.Fatalf("%s: %d were granted", kind, granted)
+		}
+		j.recoverAt(j.now+1, true)
+		j.expectLeft("k", 15, strategy.ReasonLimit)
+	}
+}
+
+// Locks depend on the hold of slots, so that stays.
+func TestReopenKeepsHoldOfSlots(t *testing.T) {
+	j := newHoldJournal(t, "{concurrency: {minLimit: 1, maxLimit: 1}}")
+	j.recoverAt(j.now, true)
+	j.must(Reopen{Policies: []string{"p"}})
+	if holds := j.m.Holds(j.now); len(holds) != 1 || holds[0].Until != j.now+MaxTicketTTL+1 {
+		t.Errorf("Holds() = %+v", holds)
+	}
+}
+
+// HoldAfterChange predicts the hold of a policy that is added or changed, and a reopened policy
+// gets none.
+func TestHoldAfterChange(t *testing.T) {
+	for from, before := range slowPolicies {
+		j := newHoldJournal(t, before)
+		for to, after := range slowPolicies {
+			for _, reopened := range []bool{false, true} {
+				j.must(Policies{Put: []policy.Policy{j.p}})
+				j.must(Recover{Generation: j.m.NextGeneration(j.now), To: j.now})
+				if reopened {
+					j.must(Reopen{Policies: []string{"p"}})
+				}
+				j.now += 1000
+				q := policiesOfFile(t, "  p: "+after)[0]
+				predicted := j.m.HoldAfterChange(q, j.now)
+				j.must(Policies{Put: []policy.Policy{q}})
+				if got := j.m.holdAt(j.m.policies.Get([]byte("p")), j.now); got != predicted || (got.Until == 0) != reopened {
+					t.Errorf("%s to %s, reopened %v: the hold is %+v, and %+v was predicted", from, to, reopened, got, predicted)
+				}
+			}
+		}
+	}
+}
+
+// A clock step does not refill a key whose state a reported cost has stored right after the
+// recovery.
+func TestClockStepAfterReportedCost(t *testing.T) {
+	for _, text := range []string{"{strategy: gcra, limit: 20, period: 1m}", "{strategy: slidingWindowLog, limit: 20, period: 1m}"} {
+		j := newHoldJournal(t, text)
+		j.recoverAt(j.now, false)
+		j.must(&Consume{Parts: []Part{{Policy: "p", Key: "k", Cost: 1}}})
+		j.must(Step{To: j.now + dayMillis})
+		j.now += dayMillis
+		j.expectLeft("k", 0, strategy.ReasonRecovering)
+	}
+}
+
+// A change of period that is undone during a hold does not end the hold.
+func TestUndoneChangeStaysOnHold(t *testing.T) {
+	for _, text := range slowPolicies {
+		j := newHoldJournal(t, text)
+		j.spend(&j.p, "k", 8)
+		j.recoverAt(j.now, false)
+		for _, p := range []policy.Policy{policiesOfFile(t, "  p: {strategy: quota, limit: 20, resetCadence: calendar-week}")[0], j.p} {
+			j.now += 1000
+			j.must(Policies{Put: []policy.Policy{p}})
+			if d := j.spend(&p, "k", 1); d.Reason != strategy.ReasonRecovering {
+				t.Errorf("%s: %+v", text, d)
+			}
+		}
+	}
+}
