@@ -3,3 +3,5 @@
 package transport
 
 func chownToDirOwner(string) error { return nil }
+
+func checkWritable(string) error { return nil }

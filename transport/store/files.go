@@ -43,7 +43,7 @@ func OpenFiles(c Config) (Disk, error) {
 	if err := os.MkdirAll(c.Dir, 0o700); err != nil {
 		return Disk{}, err
 	}
-	usage := func() (Usage, error) { return measureFileSystem(c.Dir) }
+	usage := func() (Usage, error) { return MeasureFileSystem(c.Dir) }
 	space := newSpace(c.Dir, usage)
 	_ = space.claimMetadata() // without that space, opening the files may still succeed
 	snaps, err := raft.NewFileSnapshotStoreWithLogger(c.Dir, c.Retain, hraft.NewLogger(c.Log))

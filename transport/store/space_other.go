@@ -4,5 +4,5 @@ package store
 
 import "errors"
 
-// measureFileSystem is not implemented on this system, for which there are no releases.
-func measureFileSystem(string) (Usage, error) { return Usage{}, errors.ErrUnsupported }
+// MeasureFileSystem is not implemented on this system, for which there are no releases.
+func MeasureFileSystem(string) (Usage, error) { return Usage{}, errors.ErrUnsupported }

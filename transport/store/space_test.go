@@ -35,8 +35,8 @@ func openOnSmallDisk(t *testing.T, available *int64) *Store {
 }
 
 func TestFileSystemIsMeasured(t *testing.T) {
-	if u, err := measureFileSystem(t.TempDir()); err != nil || u.Free <= 0 || u.Free > u.Size {
-		t.Errorf("measureFileSystem = %+v, %v; want a part of the size to be free", u, err)
+	if u, err := MeasureFileSystem(t.TempDir()); err != nil || u.Free <= 0 || u.Free > u.Size {
+		t.Errorf("MeasureFileSystem = %+v, %v; want a part of the size to be free", u, err)
 	}
 }
 

@@ -4,10 +4,10 @@ package store
 
 import "golang.org/x/sys/unix"
 
-// measureFileSystem returns the usage of the file system that holds dir.
+// MeasureFileSystem returns the usage of the file system that holds dir.
 //
 //nolint:unconvert // The types of the fields differ between systems.
-func measureFileSystem(dir string) (Usage, error) {
+func MeasureFileSystem(dir string) (Usage, error) {
 	var s unix.Statfs_t
 	if err := unix.Statfs(dir, &s); err != nil {
 		return Usage{}, err

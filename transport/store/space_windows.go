@@ -2,8 +2,8 @@ package store
 
 import "golang.org/x/sys/windows"
 
-// measureFileSystem returns the usage of the file system that holds dir.
-func measureFileSystem(dir string) (Usage, error) {
+// MeasureFileSystem returns the usage of the file system that holds dir.
+func MeasureFileSystem(dir string) (Usage, error) {
 	name, err := windows.UTF16PtrFromString(dir)
 	if err != nil {
 		return Usage{}, err

@@ -73,7 +73,7 @@ func startDevCluster(ctx context.Context, o *devOptions, place devPosition, dir 
 		c.failed = c.parent.failed
 	}
 	tlsDir := filepath.Join(dir, "tls")
-	if err := ca.Create(tlsDir, devCertValidity); err != nil && !errors.Is(err, os.ErrExist) {
+	if err := ca.Create(tlsDir, authorityDays*24*time.Hour); err != nil && !errors.Is(err, os.ErrExist) {
 		return nil, fmt.Errorf("certificates: %w", err)
 	}
 	var join []string

@@ -56,6 +56,7 @@ func commands(a *cli) []*cobra.Command {
 		newServeCommand(a),
 		newInitCommand(a),
 		newStatusCommand(a),
+		newDoctorCommand(a),
 		newTopCommand(a),
 		newMemberCommand(a), newRegionsCommand(a), newRegionCommand(a),
 		newDigestCommand(a),
@@ -99,9 +100,9 @@ TKCOORD_TLS_DIR for --tls-dir. A flag takes precedence over the environment.
 
 The exit code is 0 for success, 1 for a failure, 2 for an invalid command line,
 and 3 for a negative result (of check, peek, debit, reserve, settle, admit,
-lease, fleet-lease, member safe, refused, cert connected, and policy plan
---detailed-exitcode). It is 4 if policy plan --replay exceeds a bound. tkcoord
-lock exits with the code of the command that it runs.`,
+lease, fleet-lease, member safe, doctor, refused, cert connected, and policy
+plan --detailed-exitcode). It is 4 if policy plan --replay exceeds a bound.
+tkcoord lock exits with the code of the command that it runs.`,
 		Example: `  tkcoord status
   tkcoord policy apply -f limits.yaml --addr 10.0.0.1,10.0.0.2,10.0.0.3
   tkcoord check api user-17`,

@@ -206,6 +206,12 @@ func (o *serveOptions) gossipExposed() bool {
 // isLoopbackHost reports whether only this machine can reach a listener on host.
 func isLoopbackHost(host string) bool { return host == "localhost" || net.ParseIP(host).IsLoopback() }
 
+// isLoopbackAddress reports whether only this machine can reach a listener on a host:port.
+func isLoopbackAddress(address string) bool {
+	host, _, err := net.SplitHostPort(address)
+	return err == nil && isLoopbackHost(host)
+}
+
 // validateListener rejects an address that other machines can reach if the node has neither TLS nor
 // --insecure, and a wildcard address if there is no --advertise. The HTTP listener is exempt from
 // both rules, and the API, which is not advertised, from the second.
@@ -256,21 +262,7 @@ directory, regardless of the flags.`,
       --grpc 10.0.0.1:7700 --raft 10.0.0.1:7701 --gossip 10.0.0.1:7702 --http 10.0.0.1:7703 \
       --tls-cert a.pem --tls-key a-key.pem --tls-ca ca.pem --gossip-key-file gossip.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			var err error
-			var secretErr error
-			o.secretWarnings, secretErr = checkSecretFlags(cmd.LocalFlags())
-			if err := resolveSettings(cmd.LocalFlags(), file, os.Getenv); err != nil {
-				return usageError{err}
-			}
-			o.aliasNotice, err = o.contract.overrideGRPC(cmd.LocalFlags(), &o.grpc)
-			if err != nil {
-				return usageError{err}
-			}
-			o.unknownEnv, err = unknownEnvVars(cmd.LocalFlags(), os.Environ())
-			if err != nil {
-				return usageError{err}
-			}
-			if err := errors.Join(secretErr, o.validate()); err != nil {
+			if err := o.resolve(cmd.LocalFlags(), file, os.Getenv, os.Environ()); err != nil {
 				return usageError{err}
 			}
 			return serve(cmd.Context(), &o, a.stdout, a.stderr)
@@ -280,6 +272,22 @@ directory, regardless of the flags.`,
 	cmd.Flags().StringVarP(&file, "config", "c", "", "YAML `file` with settings")
 	registerFaults(cmd.Flags(), &o)
 	return cmd
+}
+
+// resolve completes o from the settings file and the environment, and validates the result. flags are
+// the parsed flags that o has registered. getenv looks up a variable of environ.
+func (o *serveOptions) resolve(flags *pflag.FlagSet, file string, getenv func(string) string, environ []string) (err error) {
+	var secretErr error
+	o.secretWarnings, secretErr = checkSecretFlags(flags)
+	if err := resolveSettings(flags, file, getenv); err != nil {
+		return err
+	}
+	o.aliasNotice, err = o.contract.overrideGRPC(flags, &o.grpc)
+	if err != nil {
+		return err
+	}
+	o.unknownEnv, err = unknownEnvVars(flags, environ)
+	return errors.Join(err, secretErr, o.validate())
 }
 
 // serve runs a node until ctx is done or the node fails.

@@ -14,30 +14,43 @@ import (
 // larger.
 const maxClockLag = time.Second
 
+// reporter returns a function that adds a problem of the given kind to r. It adds each text once,
+// because a node may have been queried at two addresses.
+func (r *statusReport) reporter(kind problemKind) func(format string, args ...any) {
+	if r.problemKinds == nil {
+		r.problemKinds = make(map[string]problemKind)
+	}
+	return func(format string, args ...any) {
+		if text := fmt.Sprintf(format, args...); !slices.Contains(r.Problems, text) {
+			r.Problems, r.problemKinds[text] = append(r.Problems, text), kind
+		}
+	}
+}
+
 // findProblems fills r.Problems with the conditions, other than alarms, that an operator should
 // know about.
 func (r *statusReport) findProblems(results []statusResult) {
-	problem := func(format string, args ...any) { r.Problems = append(r.Problems, fmt.Sprintf(format, args...)) }
+	problem := r.reporter(nodeProblem)
 	if r.Leader == nil && len(r.Members) > 0 {
-		problem("no leader is known: no credits are granted, and this status may be stale")
+		r.reporter(leaderProblem)("no leader is known: no credits are granted, and this status may be stale")
 	}
 	if slices.ContainsFunc(results, func(a statusResult) bool { return a.res.GetParentUnreachable() && !a.res.Stale && r.isMember(a) }) {
-		problem("this region is cut off from its parent: tkcoord regions says why")
+		r.reporter(parentProblem)("this region is cut off from its parent: tkcoord regions says why")
 	}
 	if s := freshestStatus(results); !s.Stale {
 		if s.ParentJoinProblem != "" {
-			problem("this cluster has not joined its parent: %s", s.ParentJoinProblem)
+			r.reporter(parentProblem)("this cluster has not joined its parent: %s", s.ParentJoinProblem)
 		}
 		for _, name := range slices.Compact(slices.Sorted(slices.Values(s.RegionApplicants))) {
-			problem("cluster %s asks to be a region of this one; to accept it, run: tkcoord region add %[1]s", name)
+			r.reporter(applicantProblem)("cluster %s asks to be a region of this one; to accept it, run: tkcoord region add %[1]s", name)
 		}
 	}
-	r.findRegionProblems(results, problem)
+	r.findRegionProblems(results, r.reporter(parentProblem))
 	r.findHolds()
 	r.findLowDisks(results)
 	if r.MedianLagMs != nil {
 		if lag := time.Duration(*r.MedianLagMs) * time.Millisecond; lag.Abs() > maxClockLag {
-			problem("the cluster clock is %s the voters' median wall clock", lagText(lag))
+			r.reporter(clockProblem)("the cluster clock is %s the voters' median wall clock", lagText(lag))
 		}
 	}
 	for _, m := range r.Members {
@@ -131,21 +144,18 @@ func (r *statusReport) findLowDisks(results []statusResult) {
 		if disk == nil {
 			continue
 		}
-		problem := fmt.Sprintf("%s is short of disk space: %d MiB of %d MiB are available",
+		r.reporter(diskProblem)("%s is short of disk space: %d MiB of %d MiB are available",
 			a.res.NodeId, disk.AvailableBytes>>20, disk.SizeBytes>>20)
-		if !slices.Contains(r.Problems, problem) { // a node may have been queried at two addresses
-			r.Problems = append(r.Problems, problem)
-		}
 	}
 }
 
 // findHolds adds a problem for each recovery hold that the status lists.
 func (r *statusReport) findHolds() {
 	for _, h := range r.Holds {
-		r.Problems = append(r.Problems, h.String())
+		r.reporter(holdProblem)("%s", h.String())
 	}
 	if more := r.HeldPolicies - int64(len(r.Holds)); more > 0 {
-		r.Problems = append(r.Problems, fmt.Sprintf("%d more are on hold; to end all holds, run: tkcoord policy reopen --all", more))
+		r.reporter(holdProblem)("%d more are on hold; to end all holds, run: tkcoord policy reopen --all", more)
 	}
 }
 

@@ -13,6 +13,8 @@ import (
 type statusReport struct {
 	Cluster   string `json:"cluster"`
 	ClusterID string `json:"cluster_id"`
+	// problemKinds has the kind of each element of Problems, for tkcoord doctor.
+	problemKinds map[string]problemKind
 	// Generation is 1 for a new cluster, and increases with each recovery.
 	Generation uint64 `json:"generation"`
 	// Stale is true if no leader is known, so that the facts about the cluster may be out of date.

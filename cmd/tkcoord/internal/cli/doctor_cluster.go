@@ -1,0 +1,405 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+const (
+	// maxBackupAge leaves a daily backup two hours to be late, like the alert TkcoordBackupOld.
+	maxBackupAge = 26 * time.Hour
+	// recentRefusal is how long a refused caller or a failed handshake counts as a current problem.
+	recentRefusal = 10 * time.Minute
+	// maxRefusalFindings bounds the findings about refused callers.
+	maxRefusalFindings = 5
+	// diskWarningFactor is the multiple of its needs below which a node's free space gets a warning,
+	// as in the alert TkcoordDiskSpaceLow.
+	diskWarningFactor = 4
+)
+
+// A nodeFacts is what one node has reported about itself.
+type nodeFacts struct {
+	*tkcoordv1.StatusResponse
+	*tkcoordv1.DiagnosticsResponse
+	// The node's wall clock is between minOffset and maxOffset ahead of this machine's.
+	minOffset, maxOffset time.Duration
+}
+
+func (n *nodeFacts) wall() time.Time { return time.UnixMilli(n.WallMs) }
+
+// examineCluster runs all checks of a cluster. It returns false if no node has reported its status.
+func (d *diagnosis) examineCluster(ctx context.Context, c *client) bool {
+	results, err := statusOfAll(ctx, c)
+	if failed, ok := errors.AsType[*unavailableError](err); ok {
+		for i, err := range failed.errors {
+			d.addError(checkConnection, failed.addrs[i], err, "Check --addr and the network. "+doctorNodeAdvice)
+		}
+		return false
+	}
+	if err != nil {
+		d.addError(checkConnection, "", err, "Use a certificate or a token with the role reader or operator: tkcoord cert reader NAME.")
+		return false
+	}
+	r := newStatusReport(results)
+	d.examineStatus(r)
+	d.examineVersions(r)
+	d.examineFacts(d.gatherFacts(ctx, c, results, r), r)
+	d.examineRefusals(ctx, c, results)
+	return true
+}
+
+// examineFacts runs the checks that need more than the status of the nodes.
+func (d *diagnosis) examineFacts(nodes []*nodeFacts, r *statusReport) {
+	if len(nodes) == 0 {
+		return
+	}
+	d.examineClocks(nodes)
+	d.examineCertificates(nodes)
+	d.examineAccess(nodes, r)
+	d.examineGossipKeys(nodes, r)
+	d.examineDisks(nodes)
+	d.examineBackups(nodes)
+}
+
+// gatherFacts requests the diagnostics of each node of the cluster that has reported its status.
+func (d *diagnosis) gatherFacts(ctx context.Context, c *client, results []statusResult, r *statusReport) (nodes []*nodeFacts) {
+	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	defer cancel()
+	facts, errs := make([]*nodeFacts, len(results)), make([]error, len(results))
+	var requests sync.WaitGroup
+	for i, s := range results {
+		first := slices.IndexFunc(results, func(o statusResult) bool { return !r.isForeign(o) && o.res.GetNodeId() == s.res.GetNodeId() })
+		if s.res != nil && first == i { // A node may have been queried at two addresses.
+			requests.Go(func() { facts[i], errs[i] = factsOf(ctx, c, s.addr) })
+		}
+	}
+	requests.Wait()
+	for i, n := range facts {
+		if errs[i] != nil {
+			d.addError(checkConnection, results[i].res.NodeId, errs[i], "The node was not checked in full. Run the command again.")
+		} else if n != nil {
+			nodes = append(nodes, n)
+		}
+	}
+	slices.SortFunc(nodes, func(a, b *nodeFacts) int { return cmp.Compare(a.NodeId, b.NodeId) })
+	return nodes
+}
+
+func factsOf(ctx context.Context, c *client, addr string) (*nodeFacts, error) {
+	l, err := c.connection(ctx, addr)
+	if err != nil {
+		return nil, err
+	}
+	diagnostics, err := tkcoordv1.NewAccessClient(l.conn).Diagnostics(ctx, &tkcoordv1.DiagnosticsRequest{})
+	if err != nil {
+		return nil, describeRPCError(err)
+	}
+	sent := time.Now()
+	s := statusOf(ctx, c, addr)
+	if s.err != nil {
+		return nil, s.err
+	}
+	wall := time.UnixMilli(s.res.WallMs)
+	return &nodeFacts{s.res, diagnostics, time.Until(wall), wall.Sub(sent)}, nil
+}
+
+// doctorNodeAdvice is the advice for a node that does not answer.
+const doctorNodeAdvice = "If the node does not start, run tkcoord doctor node on its machine."
+
+// A problemKind says under which check tkcoord doctor reports a problem that tkcoord status has found,
+// how serious the problem is, and what to do.
+type problemKind struct{ check, severity, advice string }
+
+// These are the kinds of problems. The advice for leaderProblem comes from statusReport.checkLeader.
+var (
+	leaderProblem = problemKind{check: checkQuorum}
+	nodeProblem   = problemKind{
+		checkNodes, severityFail, "See the node's log. " + doctorNodeAdvice + " If its disk is lost, see docs/recovery.md.",
+	}
+	parentProblem = problemKind{
+		checkParents, severityFail, "See tkcoord regions here and tkcoord refused at the parent, and docs/regions.md.",
+	}
+	holdProblem = problemKind{
+		checkHolds, severityFail, "Wait for the end of the hold, or end it with tkcoord policy reopen; docs/recovery.md has the cost.",
+	}
+	applicantProblem = problemKind{checkParents, severityWarn, "If it should not be a region, remove --parent from its nodes."}
+	diskProblem      = problemKind{checkDisk, severityFail, diskAdvice}
+	clockProblem     = problemKind{checkClocks, severityWarn, "Check NTP on the voters."}
+)
+
+const diskAdvice = "Free some space on the file system of the data directory, or enlarge it."
+
+// examineStatus turns the problems and the alarms that tkcoord status shows into findings.
+func (d *diagnosis) examineStatus(r *statusReport) {
+	d.examineQuorum(r)
+	for _, problem := range r.Problems {
+		if kind := cmp.Or(r.problemKinds[problem], nodeProblem); kind != leaderProblem {
+			d.add(finding{Check: kind.check, Severity: kind.severity, Summary: problem, Advice: kind.advice})
+		}
+	}
+	for _, a := range r.Alarms {
+		advice := "See Alarms in docs/operations.md."
+		if a.Kind == transport.AlarmClock || a.Kind == transport.AlarmClockJump {
+			advice = "Compare the nodes' clocks with one that you trust, and see docs/recovery.md."
+		}
+		d.fail(checkAlarms, a.NodeID, a.Kind+": "+a.Detail, advice)
+	}
+	if r.ClusterID == "" {
+		return
+	}
+	d.pass(checkNodes, "all members answer and serve")
+	d.pass(checkAlarms, "none is raised")
+	d.pass(checkHolds, "no policy is on a recovery hold")
+	d.pass(checkParents, "no problem with a parent or a region")
+}
+
+func (d *diagnosis) examineQuorum(r *statusReport) {
+	if err := r.checkLeader(); err != nil {
+		d.addError(checkQuorum, "", err, "See docs/recovery.md.")
+		return
+	}
+	voters := 0
+	for _, m := range r.Members {
+		if m.Role != "non-voter" {
+			voters++
+		}
+	}
+	switch {
+	case voters == 1:
+		d.warn(checkQuorum, "", "there is only one voter, so the cluster stops when that node does", "Run three nodes in production.")
+	case voters%2 == 0:
+		d.warn(checkQuorum, "", fmt.Sprintf("%d voters survive no more failures than %d would", voters, voters-1),
+			"Add a node, or remove one with tkcoord member remove.")
+	}
+	d.pass(checkQuorum, fmt.Sprintf("%s leads %d voters", r.Leader.NodeID, voters))
+}
+
+func (d *diagnosis) examineVersions(r *statusReport) {
+	nodes, formats := make(map[string][]string), []uint32(nil)
+	for _, m := range r.Members {
+		formats = append(formats, m.LogVersion)
+		if m.Node != nil {
+			nodes[m.Version] = append(nodes[m.Version], m.NodeID)
+		}
+	}
+	var releases []string
+	for _, version := range slices.Sorted(maps.Keys(nodes)) {
+		releases = append(releases, cmp.Or(version, "an unknown release")+" on "+strings.Join(nodes[version], ", "))
+	}
+	switch {
+	case len(releases) == 0:
+	case len(releases) > 1:
+		d.warn(checkVersions, "", "the nodes run different releases: "+strings.Join(releases, "; "),
+			"Finish the upgrade one node at a time; see Upgrading in docs/operations.md.")
+	case r.ClusterVersion > 0 && slices.Min(formats) > r.ClusterVersion:
+		d.warn(checkVersions, "", fmt.Sprintf("the cluster version is %d, and all nodes support %d", r.ClusterVersion, slices.Min(formats)),
+			"Once you will not roll back, run tkcoord cluster-version raise.")
+	default:
+		d.pass(checkVersions, releases[0])
+	}
+}
+
+// examineClocks compares the nodes' wall clocks with their median, and the median with this machine's
+// clock. It reports only differences that the time for the requests cannot explain.
+func (d *diagnosis) examineClocks(nodes []*nodeFacts) {
+	sorted := slices.SortedFunc(slices.Values(nodes), func(a, b *nodeFacts) int { return cmp.Compare(a.minOffset, b.minOffset) })
+	median := sorted[(len(sorted)-1)/2]
+	for _, n := range nodes {
+		if lag := certainLag(n, median); lag.Abs() > maxClockLag {
+			d.warn(checkClocks, n.NodeId, "its wall clock is "+lagText(lag)+" that of "+median.NodeId,
+				"Repair NTP on the machine that is wrong; chronyc tracking shows its state. No restart is needed.")
+		}
+	}
+	if lag := certainLag(median, &nodeFacts{}); lag.Abs() > 5*maxClockLag {
+		d.warn(checkClocks, "", "the nodes' wall clocks are "+lagText(lag)+" this machine's", "Check NTP here and on the nodes.")
+	}
+	d.pass(checkClocks, "the wall clocks agree")
+}
+
+// certainLag returns the least amount by which the wall clock of n is behind that of other. It is
+// negative if the clock is ahead.
+func certainLag(n, other *nodeFacts) time.Duration {
+	return (max(0, other.minOffset-n.maxOffset) - max(0, n.minOffset-other.maxOffset)).Round(100 * time.Millisecond)
+}
+
+func (d *diagnosis) examineCertificates(nodes []*nodeFacts) {
+	var ends []int64
+	for _, n := range nodes {
+		for _, c := range n.Certificates {
+			ends = append(ends, c.ExpiresMs)
+			expiry := pki.Expiry{Certificate: c.Certificate, At: time.UnixMilli(c.ExpiresMs), WarnAt: time.UnixMilli(c.WarnMs)}
+			d.examineExpiry(n.NodeId, expiry, renewalAdvice(n.NodeId))
+		}
+		for _, problem := range n.TlsFileProblems {
+			d.fail(checkCertificates, n.NodeId, problem, "Correct the file on the node's machine. No restart is needed.")
+		}
+	}
+	if len(ends) > 0 {
+		d.pass(checkCertificates, "the first one expires at "+formatSeconds(slices.Min(ends)))
+	}
+}
+
+func renewalAdvice(node string) string {
+	return "Run tkcoord cert node " + node + ", and replace the node's files. No restart is needed."
+}
+
+// examineExpiry reports a certificate of owner, or its authority, that has expired or expires soon.
+// renewal is the advice for a certificate that is not an authority.
+func (d *diagnosis) examineExpiry(owner string, e pki.Expiry, renewal string) {
+	what, advice := "its certificate", renewal
+	if e.Certificate != "own" {
+		owner, what, advice = "", "the authority", sentence(replaceAuthorityHint)
+	}
+	at, left := formatSeconds(e.At.UnixMilli()), time.Until(e.At)
+	switch {
+	case left <= 0:
+		d.fail(checkCertificates, owner, what+" expired at "+at, advice)
+	case left < e.At.Sub(e.WarnAt)/4: // This is the last week of a certificate that lasts a year.
+		d.fail(checkCertificates, owner, what+" is about to expire, at "+at, advice)
+	case time.Now().After(e.WarnAt):
+		d.warn(checkCertificates, owner, what+" expires soon, at "+at, advice)
+	}
+}
+
+// examineOwnCertificate checks the files with which this command has connected, if there are any.
+func (d *diagnosis) examineOwnCertificate(files pki.Files) {
+	t, err := files.Open(nil)
+	if err != nil {
+		return
+	}
+	d.examineExpiry(files.Cert, t.Expiries()[0], "Issue a new one with tkcoord cert.")
+	if err := pki.CheckPrivate(files.Key); err != nil {
+		d.warn(checkCertificates, "", err.Error(), "Whoever reads the key has its role in the cluster.")
+	}
+}
+
+// isLocalOnly reports whether all members advertise loopback addresses, as those of tkcoord dev do.
+func (r *statusReport) isLocalOnly() bool {
+	return len(r.Members) > 0 && !slices.ContainsFunc(r.Members, func(m memberReport) bool {
+		return m.GRPCAddress != "" && !isLoopbackAddress(m.GRPCAddress)
+	})
+}
+
+// These are the findings about a node that does not secure its connections.
+const (
+	noTLS           = "TLS is off, so others on the network can read requests and pose as a node"
+	noTLSAdvice     = "Give every node --tls-cert, --tls-key and --tls-ca; see docs/security.md."
+	noGossipKey     = "gossip has no key, so others on the network can forge the health of nodes"
+	gossipKeyAdvice = "Give every node the same --gossip-key-file; see Gossip and addresses in docs/security.md."
+)
+
+func (d *diagnosis) examineAccess(nodes []*nodeFacts, r *statusReport) {
+	for _, n := range nodes {
+		switch {
+		case !n.Authenticates && r.isLocalOnly():
+			d.warn(checkAccess, "", "callers are not authenticated, so every user of this machine may change limits", noTLSAdvice)
+		case !n.Authenticates:
+			d.warn(checkAccess, n.NodeId, "callers are not authenticated, so whoever reaches it may change limits", noTLSAdvice)
+		case len(n.Certificates) == 0:
+			d.warn(checkAccess, n.NodeId, noTLS, noTLSAdvice)
+		case !n.RolesEnforced:
+			d.warn(checkAccess, n.NodeId, "roles are not enforced", "Once tkcoord refused lists nobody, restart it without --roles warn.")
+		}
+	}
+	d.pass(checkAccess, "all nodes use TLS and enforce roles")
+}
+
+// examineGossipKeys checks that each node accepts the key with which each other node encrypts.
+func (d *diagnosis) examineGossipKeys(nodes []*nodeFacts, r *statusReport) {
+	var keys []string
+	agree := true
+	for _, n := range nodes {
+		keys = append(keys, n.NodeId+" has "+cmp.Or(strings.Join(n.GossipKeys, " and "), "none"))
+		agree = agree && !slices.ContainsFunc(nodes, func(other *nodeFacts) bool {
+			if len(n.GossipKeys) == 0 {
+				return len(other.GossipKeys) > 0
+			}
+			return !slices.Contains(other.GossipKeys, n.GossipKeys[0])
+		})
+	}
+	switch {
+	case !agree:
+		d.fail(checkGossip, "", "the nodes' gossip keys differ; by fingerprint, "+strings.Join(keys, ", "), gossipKeyAdvice)
+	case len(nodes[0].GossipKeys) > 0:
+		d.pass(checkGossip, "all nodes accept each other's key")
+	case r.isLocalOnly():
+		d.pass(checkGossip, "no key is needed on loopback")
+	default:
+		d.warn(checkGossip, "", noGossipKey, gossipKeyAdvice)
+	}
+}
+
+func (d *diagnosis) examineDisks(nodes []*nodeFacts) {
+	var free []int64
+	for _, n := range nodes {
+		if n.DiskSizeBytes == 0 {
+			continue
+		}
+		free = append(free, n.DiskAvailableBytes)
+		if n.LowDisk == nil && n.DiskAvailableBytes < diskWarningFactor*n.DiskNeededBytes { // The status reports a low disk.
+			d.warn(checkDisk, n.NodeId, diskText(n.DiskAvailableBytes, n.DiskNeededBytes), diskAdvice)
+		}
+	}
+	if len(free) > 0 {
+		d.pass(checkDisk, fmt.Sprintf("each node has at least %d MiB available", slices.Min(free)>>20))
+	}
+}
+
+func diskText(available, needed int64) string {
+	return fmt.Sprintf("%d MiB are available, and the node needs at least %d MiB", available>>20, needed>>20)
+}
+
+func (d *diagnosis) examineBackups(nodes []*nodeFacts) {
+	const advice = "Run tkcoord snapshot save FILE now, and schedule it with --every; see Backups in docs/recovery.md."
+	newest := slices.MaxFunc(nodes, func(a, b *nodeFacts) int { return cmp.Compare(a.LastBackupMs, b.LastBackupMs) })
+	age := max(0, newest.wall().Sub(time.UnixMilli(newest.LastBackupMs)))
+	switch {
+	case newest.LastBackupMs == 0:
+		d.warn(checkBackups, "", "no backup was ever made, as far as the audit log goes back", advice)
+	case age > maxBackupAge:
+		d.warn(checkBackups, "", "the newest backup is "+approximately(age)+" old", advice)
+	default:
+		d.pass(checkBackups, "the newest is "+approximately(age)+" old")
+	}
+}
+
+// examineRefusals reports the callers that were refused recently. A refused Envoy is a failure,
+// because it may be letting all requests pass.
+func (d *diagnosis) examineRefusals(ctx context.Context, c *client, results []statusResult) {
+	r, err := refusedOfAll(ctx, c, results)
+	if err != nil {
+		d.addError(checkRefused, "", err, "Run tkcoord refused.")
+		return
+	}
+	wall := make(map[string]int64)
+	for _, s := range results {
+		wall[s.res.GetNodeId()] = s.res.GetWallMs()
+	}
+	shown := make(map[string]int)
+	for _, x := range r.Refused {
+		if wall[x.Node]-x.LastMs > recentRefusal.Milliseconds() {
+			continue
+		}
+		f := finding{Check: checkRefused, Severity: severityWarn, Summary: x.summary(), Advice: sentence(cmp.Or(x.Reason, "refused"))}
+		if !x.Passed && (x.Listener == "envoy" || strings.HasPrefix(x.Method, "/envoy.")) {
+			f.Severity, f.Summary = severityFail, f.Summary+": an Envoy may be letting all requests pass"
+		}
+		shown[f.Severity]++
+		if shown[f.Severity] > maxRefusalFindings {
+			f.Summary, f.Advice = "more callers were refused", "Run tkcoord refused to see all of them."
+		}
+		d.add(f)
+	}
+	d.pass(checkRefused, "nobody was refused in the last "+approximately(recentRefusal))
+}
