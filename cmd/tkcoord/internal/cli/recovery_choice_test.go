@@ -80,7 +80,7 @@ func TestPolicyReopen(t *testing.T) {
 	within(t, "the node logs the hold", func() bool { return strings.Contains(c.log.String(), "policies are on hold after a recovery") })
 	wantInOutput(t, run(exitDone, "", "policy", "get", "bucket"), held)
 	wantInOutput(t, run(exitDone, "", "key", "get", "bucket", "ann"), "tkcoord policy reopen")
-	wantInOutput(t, run(exitNo, "", "check", "bucket", "ann"), "RECOVERING")
+	wantInOutput(t, run(exitNo, "", "check", "bucket", "ann"), "recovering")
 	added := fileOf(t, "new.yaml", "version: 2\nlimiters:\n  new: {strategy: slidingWindow, limit: 1, period: 30d}\n")
 	wantInOutput(t, run(exitDone, "", "policy", "apply", "-f", added), "policy new will be on hold", "tkcoord policy reopen new")
 

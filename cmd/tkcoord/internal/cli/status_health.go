@@ -184,6 +184,8 @@ func (r *statusReport) checkLeader() error {
 			emptied = append(emptied, m.NodeID)
 		}
 	}
+	slices.Sort(emptied)
+	slices.Sort(silent)
 	switch spare := voters - (voters/2 + 1); {
 	case len(emptied) > spare:
 		return hint(fmt.Errorf("no leader: the majority is lost, because the data of %s is gone", strings.Join(emptied, " and ")),

@@ -42,13 +42,16 @@ func TestStatusInTrouble(t *testing.T) {
 	})
 	t.Run("no leader", func(t *testing.T) {
 		c.set(func() { c.leader = -1 })
-		c.golden(c.on("status"), "status-leaderless")
+		r := c.on("status")
+		r.wants(t, exitFailed, `tkcoord: status: no leader.*\n`)
+		c.golden(r, "status-leaderless")
 	})
 	t.Run("not formed", func(t *testing.T) {
 		young := startCluster(t, 1)
 		young.reset("")
 		young.set(func() { young.leader = -1 })
 		young.golden(young.on("status"), "status-unformed")
+		young.on("status").wants(t, exitFailed, `tkcoord: status: no .*\n`)
 	})
 	t.Run("an address that is no member", func(t *testing.T) {
 		c.set(func() { c.leader = 0 })
