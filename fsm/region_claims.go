@@ -68,7 +68,7 @@ func (e *regionEngine) refuseClaim(r RegionState, generation uint64) error {
 		return fmt.Errorf("%w: an operator has given the name %q to a restored or recovered copy of this cluster. If that copy is in "+
 			"production, stop this cluster. If not, stop the copy and run at the parent: tkcoord region replace %[2]s", ErrRegion, r.Name)
 	}
-	return fmt.Errorf("%w: this cluster is a restored or recovered copy of region %q. In a drill, that is all: the region is not affected. "+
+	return fmt.Errorf("%w: this cluster is a restored or recovered copy of region %q. A drill does not affect the region. "+
 		"If the region is lost, run at the parent: tkcoord region replace %[2]s", ErrRegion, r.Name)
 }
 

@@ -184,7 +184,8 @@ func TestDrainedRegion(t *testing.T) {
 		}
 		region.Partition()
 		time.Sleep(20 * time.Second)
-		got := fmt.Sprint(remainingAt(t, root.Nodes[0], "daily"), remainingAt(t, root.Nodes[0], "plain"), remainingAt(t, root.Nodes[0], "short"))
+		atRoot := root.Nodes[0]
+		got := fmt.Sprint(remainingAt(t, atRoot, "daily"), remainingAt(t, atRoot, "plain"), remainingAt(t, atRoot, "short"))
 		if got != "860 700 100" {
 			t.Errorf("without the region, the root admits %s, want 860 700 100", got)
 		}

@@ -274,7 +274,8 @@ func (r *initiator) checkRefusals() error {
 		case p.Refusal != "":
 			errs = append(errs, fmt.Errorf("%s (node %s) refuses: %s", a, ident.NodeName(raft.ServerID(p.ServerID)), p.Refusal))
 		case p.Cluster != us.Cluster:
-			errs = append(errs, fmt.Errorf("%s has --cluster %s, but node %s has %s: they must be the same", a, p.Cluster, us.ID, us.Cluster))
+			errs = append(errs, fmt.Errorf("%s has --cluster %s, but node %s has %s: they must be the same",
+				a, p.Cluster, us.ID, us.Cluster))
 		case p.LogVersion < uint32(fsm.OldestFormat):
 			errs = append(errs, fmt.Errorf("%s reads log formats up to %d, and node %s needs %d or newer: upgrade it",
 				a, p.LogVersion, us.ID, fsm.OldestFormat))

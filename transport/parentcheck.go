@@ -199,6 +199,9 @@ var (
 // no such reason, because a region serves from its escrows and guaranteed minimums.
 func (n *Node) CheckTraffic() error {
 	p := n.position()
+	if !p.IsRegion && n.outvoted.Load() { // This is the usual case outside of a tree, so it must be cheap.
+		return nil
+	}
 	c := n.checkParent(p, n.surveyParents())
 	switch {
 	case p.Removed:

@@ -63,7 +63,11 @@ var comparison = regexp.MustCompile(`^(?:abs\(|max by \(job\) \()?(tkcoord_\w+)\
 // Rules over a time range need history, so they cannot fire at startup.
 func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
 	t.Helper()
-	m := comparison.FindStringSubmatch(a.Expr)
+	expr, exception, _ := strings.Cut(a.Expr, " unless ")
+	if exception != "" && len((&alert{Alert: a.Alert, Expr: exception}).firing(t, all)) > 0 {
+		return nil
+	}
+	m := comparison.FindStringSubmatch(expr)
 	if m == nil {
 		if !strings.Contains(a.Expr, "[") && !strings.HasPrefix(a.Expr, "absent(") {
 			t.Errorf("%s: the test cannot read %s", a.Alert, a.Expr)

@@ -91,8 +91,15 @@ func (r *recoveryPlan) clockText() string {
 }
 
 // regionsText returns a warning that regions may hold guaranteed minimums that the recovered state
-// does not record. It returns "" if no region can hold any.
+// does not record or, in a region, the step that is needed at the parent. It returns "" if neither
+// applies.
 func (r *recoveryPlan) regionsText() string {
+	if r.drill {
+		return ""
+	}
+	if r.machine.Position().IsRegion {
+		return wrapText("", "This cluster is a region. Once it runs, give it the region's name at the parent: tkcoord region replace NAME")
+	}
 	if !r.mayHaveMinimums {
 		return ""
 	}

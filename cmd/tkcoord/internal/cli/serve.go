@@ -78,7 +78,7 @@ func defaultServeOptions() serveOptions {
 func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.nodeID, "node-id", o.nodeID, "`name` of this node, unique in the cluster and the same at every start")
 	f.StringVar(&o.cluster, "cluster", o.cluster, "`name` of the cluster; nodes of another one are refused")
-	f.StringVar(&o.site, "site", "", "`label` of this node's location, such as a zone, which status and telemetry show; it has no other effect")
+	f.StringVar(&o.site, "site", "", "`label` of this node's location, such as a zone; only status and telemetry use it")
 	f.Var(rejectedFlag{errRegionFlag}, "region", "")
 	f.Lookup("region").NoOptDefVal, f.Lookup("region").Hidden = "true", true
 	f.StringVar(&o.data, "data", o.data, "`directory` of this node's log and snapshots")
