@@ -85,7 +85,7 @@ func (k *Key) emitCheck(start clock.Nanos, n int64, d Decision) {
 // event returns the event for a stack that has been decided.
 func (s stack) event(op Operation) Event {
 	binding := s.binding()
-	ev := Event{Operation: op, Parts: make([]EventPart, len(s)), Decision: s[binding].Decision, Binding: binding, Err: s.errorOf(binding)}
+	ev := Event{Operation: op, Parts: make([]EventPart, len(s)), Decision: s.decision(binding), Binding: binding, Err: s.errorOf(binding)}
 	for i := range s {
 		c := &s[i]
 		ev.Parts[i] = EventPart{Policy: c.Limiter.policy, Key: c.Key, Plan: c.Plan, Cost: c.Cost, Final: c.Final && op == OpReserve}

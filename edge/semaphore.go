@@ -112,7 +112,8 @@ func (s *Semaphore) acquire(ctx context.Context, key string, n int64, wait bool)
 		err = fmt.Errorf("acquire permits of %q: %w", abbreviate(s.policy), err)
 	}
 	if s.edge.onDecision != nil {
-		s.edge.emit(singleEvent(OpAcquire, EventPart{Policy: s.policy, Key: key, Cost: n}, Decision{Allowed: err == nil}, err), start, start)
+		part := EventPart{Policy: s.policy, Key: key, Cost: n}
+		s.edge.emit(singleEvent(OpAcquire, part, Decision{Allowed: err == nil}, err), start, start)
 	}
 	return p, err
 }

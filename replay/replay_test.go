@@ -76,7 +76,8 @@ func TestKinds(t *testing.T) {
 	} {
 		high, low := "p: {"+fmt.Sprintf(spec, 5)+"}", "p: {"+fmt.Sprintf(spec, 3)+"}"
 		r := run(t, configOf(t, high, low), burst(8, ann))
-		if want := (Counts{Requests: 8, DeniedBefore: 3, DeniedAfter: 5, NewlyDenied: 2}); r.Counts != want || r.Policies[0].Counts != want {
+		want := Counts{Requests: 8, DeniedBefore: 3, DeniedAfter: 5, NewlyDenied: 2}
+		if r.Counts != want || r.Policies[0].Counts != want {
 			t.Errorf("%s, lowered: got %+v, want %+v", spec, r, want)
 		}
 		r = run(t, configOf(t, low, high), burst(8, ann))
@@ -119,14 +120,16 @@ func TestChanges(t *testing.T) {
 		{"settlements", fmt.Sprintf(tokens, 120), fmt.Sprintf(tokens, 100),
 			reserve("a") + settle("a") + reserve("b") + settle("b") + reserve("c") + settle("c"), Counts{3, 0, 1, 1, 0, 0}},
 		{"idle keys make room", hourly("p", 9, ""), hourly("p", 9, "maxKeys: 1, onMaxKeys: deny"),
-			burst(1, ann) + burst(1, `"policy":"p","key":"bob"`) + at("14:00:00.000", 1, `"policy":"p","key":"cy"`), Counts{3, 0, 1, 1, 0, 0}},
+			burst(1, ann) + burst(1, `"policy":"p","key":"bob"`) + at("14:00:00.000", 1, `"policy":"p","key":"cy"`),
+			Counts{3, 0, 1, 1, 0, 0}},
 		{"whole seconds are no burst", hourly("p", 99, ""), "p: {strategy: gcra, limit: 10, period: 1s, burst: 1}",
 			at("12:00:00", 10, ann), Counts{10, 0, 0, 0, 0, 0}},
 		{"a limit in shadow mode", hourly("p", 5, ""), hourly("p", 2, shadowed), burst(3, ann), Counts{3, 0, 1, 1, 0, 1}},
 		{"the end of shadow mode", hourly("p", 2, shadowed), hourly("p", 2, ""), burst(3, ann), Counts{3, 1, 1, 1, 0, 0}},
 		{"an Envoy rule", fmt.Sprintf(rules, false, 3), fmt.Sprintf(rules, false, 2), burst(4, toEnvoy), Counts{4, 1, 2, 1, 0, 0}},
 		{"an Envoy rule of 0", fmt.Sprintf(rules, false, 3), fmt.Sprintf(rules, false, 0), burst(4, toEnvoy), Counts{4, 1, 4, 3, 0, 0}},
-		{"an Envoy rule in shadow mode", fmt.Sprintf(rules, false, 9), fmt.Sprintf(rules, true, 2), burst(4, toEnvoy), Counts{4, 0, 2, 2, 0, 2}},
+		{"an Envoy rule in shadow mode", fmt.Sprintf(rules, false, 9), fmt.Sprintf(rules, true, 2),
+			burst(4, toEnvoy), Counts{4, 0, 2, 2, 0, 2}},
 	} {
 		if r := run(t, configOf(t, c.old, c.wanted), c.log); r.Counts != c.want || len(r.Skipped) > 0 {
 			t.Errorf("%s: got %+v, want %+v", c.name, r, c.want)
@@ -180,11 +183,12 @@ func TestManyKeys(t *testing.T) {
 	tally.maxKeys = 16
 	for i := range 1000 {
 		for _, key := range []string{"heavy", fmt.Sprint(i)} {
-			tally.count(&trafficlog.Request{}, &outcome{}, &outcome{verdict: denied, parts: []partOutcome{{policyKey{"p", key}, denied, ""}}})
+			after := &outcome{verdict: denied, parts: []partOutcome{{policyKey{"p", key}, denied, ""}}}
+			tally.count(&trafficlog.Request{}, &outcome{}, after)
 		}
 	}
 	r := tally.finish(100)
-	if len(r.Keys) > 16 || !r.KeysInexact || r.NewlyDenied != 2000 || r.Keys[0] != (KeyReport{Policy: "p", Key: "heavy", NewlyDenied: 1000}) {
+	if len(r.Keys) > 16 || !r.KeysInexact || r.NewlyDenied != 2000 || r.Keys[0] != (KeyReport{"p", "heavy", 1000, 0, ""}) {
 		t.Errorf("got %+v", r)
 	}
 }

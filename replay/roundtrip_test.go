@@ -23,6 +23,7 @@ limiters:
   org:    {strategy: quota, limit: 7, resetCadence: calendar-day}
   tokens: {tokenBudget: {budget: 100, windowMs: 86400000}}
   tenant: {fairEscrow: {limit: 6, windowMs: 86400000}}
+  trial:  {strategy: gcra, limit: 3, period: 1h, shadow: true}
   paced:  {strategy: gcra, limit: 1, period: 1s}
   slots:  {concurrency: {minLimit: 1, maxLimit: 1}}
 `
@@ -59,6 +60,8 @@ func TestRoundTrip(t *testing.T) {
 			count(e.Limiter("tenant").Allow(ctx, user, 1))
 			stack, _ := edge.CheckAll(ctx, edge.Part{Limiter: e.Limiter("user"), Key: user, Cost: 2}, edge.Part{Limiter: e.Limiter("org")})
 			count(stack.Allowed)
+			stack, _ = edge.CheckAll(ctx, edge.Part{Limiter: e.Limiter("busy"), Key: user}, edge.Part{Limiter: e.Limiter("trial")})
+			count(stack.Allowed && !stack.Shadow)
 			debit, _ := e.Meter("tokens").Debit(ctx, "debits", 30)
 			count(debit.Allowed)
 			reservation, _ := e.Meter("tokens").Reserve(ctx, "estimates", 60, edge.ReserveOptions{})

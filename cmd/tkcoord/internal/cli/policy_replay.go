@@ -51,7 +51,8 @@ func (a *cli) planWithReplay(cmd *cobra.Command, flags planFlags, f *replayFlags
 		return nil, err
 	}
 	cfg := replay.Config{Changes: p.Changes, Records: records, TopKeys: f.top}
-	sorter := trafficlog.NewSorter(logs.readers(mapping), trafficlog.SortOptions{BufferSize: trafficlog.DefaultBufferSize, Spread: f.spread})
+	order := trafficlog.SortOptions{BufferSize: trafficlog.DefaultBufferSize, Spread: f.spread}
+	sorter := trafficlog.NewSorter(logs.readers(mapping), order)
 	stopProgress := logs.showProgress(a.stderr)
 	report, err := runInterruptible(cmd.Context(), func() (*replay.Report, error) { return replay.Run(cmd.Context(), cfg, sorter) })
 	stopProgress()
@@ -95,7 +96,7 @@ func (a *cli) planForReplay(cmd *cobra.Command, flags planFlags, f *replayFlags)
 			s.policy = c.Name
 			records[c.Name], err = s.readRecords()
 			if err != nil {
-				return nil, nil, hint(fmt.Errorf("read the key records of %q: %w", c.Name, err), "--against FILE replays without key records")
+				return nil, nil, hint(fmt.Errorf("read the key records of %q: %w", c.Name, err), "--against needs no key records")
 			}
 		}
 	}

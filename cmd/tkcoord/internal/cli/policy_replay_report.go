@@ -45,7 +45,8 @@ func newReplayResult(report *replay.Report, cfg replay.Config, f *replayFlags) *
 	note(true, "both runs start from empty counts, so a limit whose period is longer than the log denies more in reality")
 	note(len(f.against) > 0, "key records are not applied, because --against reads no cluster")
 	note(r.KeyRecords > 0, "both runs have the cluster's %s", pluralize(r.KeyRecords, "key record"))
-	note(r.SkippedRecords > 0, "the plan or limit of %s does not suit its policy, and is left out", pluralize(r.SkippedRecords, "key record"))
+	note(r.SkippedRecords > 0, "the plan or limit of %s does not suit its policy, and is left out",
+		pluralize(r.SkippedRecords, "key record"))
 	note(r.Pseudonymous > 0 && hasPatterns, "the log has pseudonyms, which no key pattern matches")
 	note(r.Pseudonymous > 0 && r.KeyRecords > 0 && f.secretFile == "",
 		"the log has pseudonyms, to which no key record applies without --pseudonym-secret-file")
