@@ -199,7 +199,7 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 		before.Pool = ""
 	}
 	p.Policy, p.deleted, p.inherited, p.local = q, false, inherited, false
-	p.reopened = m.isReopened(&q)
+	p.reopened = isReopened(&m.state, &q)
 	if err := m.preparePolicy(p); err != nil {
 		panic(fmt.Sprintf("fsm: policy %q was checked: %v", q.Name, err))
 	}

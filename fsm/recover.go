@@ -189,7 +189,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	}
 	m.regions.applyRecovery()
 	m.retention.applyRecovery()
-	m.policies.EditAll(m.resetAfterRecovery)
+	m.policies.EditAll(func(p *policyState) { resetAfterRecovery(m, p) })
 	m.ledgers.recoverFrom(&old.ledgers, before)
 	m.tokens.recoverFrom(&old.tokens)
 	m.rates.recoverFrom(&old.rates, before)

@@ -35,7 +35,7 @@ func (p *policyState) isOnHold(b *budget, now clock.Millis) bool {
 
 // resetAfterRecovery resets a policy's record counts and guard, and starts its recovery hold. The
 // recovery has already dropped the records of all keys.
-func (m *Machine) resetAfterRecovery(p *policyState) {
+func resetAfterRecovery(m *Machine, p *policyState) {
 	c := &p.Counters
 	c.keys, c.states, c.capacity, c.outstanding, c.used = 0, 0, sum128{}, sum128{}, sum128{}
 	m.concurrency.resetGuard(p)
@@ -106,7 +106,7 @@ func (m *Machine) setUsageAfterRecovery(p *policyState) {
 // extendHolds extends the recovery holds when the cluster clock steps from before to now, so that
 // they still outlast the lost cluster's leases. It uses the cluster-wide maximum TTLs, because
 // those leases may belong to an earlier cadence.
-func (m *Machine) extendHolds(before, now clock.Millis) {
+func extendHolds(m *Machine, before, now clock.Millis) {
 	if m.recovery.At == 0 {
 		return
 	}

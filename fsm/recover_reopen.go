@@ -86,7 +86,7 @@ func applyReopen(m *Machine, c Reopen) Result {
 
 // isReopened reports whether the policy with the name of q, or the one whose window q is, was
 // reopened.
-func (s *state) isReopened(q *policy.Policy) bool {
+func isReopened(s *state, q *policy.Policy) bool {
 	p := s.policies.Get([]byte(cmp.Or(q.WindowOf, q.Name)))
 	return p != nil && p.reopened
 }
@@ -139,7 +139,7 @@ func (h Hold) later(other Hold) Hold {
 }
 
 // holdAt returns the longest hold among a policy and its further windows that lasts beyond now.
-func (s *state) holdAt(p *policyState, now clock.Millis) Hold {
+func holdAt(s *state, p *policyState, now clock.Millis) Hold {
 	h := p.ownHold()
 	for _, w := range p.windowsOf(s.policies.Get) {
 		h = h.later(w.ownHold())
@@ -157,7 +157,7 @@ func (s *state) Holds(now clock.Millis) (all []HeldPolicy) {
 		return nil
 	}
 	for name, p := range s.policies.All() { // any order: the result is sorted
-		if h := s.holdAt(p, max(now, s.now)); p.isListed() && h.Until != 0 {
+		if h := holdAt(s, p, max(now, s.now)); p.isListed() && h.Until != 0 {
 			all = append(all, HeldPolicy{name, h, p.inherited})
 		}
 	}
@@ -167,14 +167,14 @@ func (s *state) Holds(now clock.Millis) (all []HeldPolicy) {
 
 // HoldAfterChange returns the recovery hold that a policy would have at now, on the cluster clock,
 // if it were created or changed to q. q must be valid.
-func (m *Machine) HoldAfterChange(q policy.Policy, now clock.Millis) (h Hold) {
+func HoldAfterChange(m *Machine, q policy.Policy, now clock.Millis) (h Hold) {
 	if m.recovery.At == 0 {
 		return h
 	}
 	for _, q := range append(q.WindowPolicies(), q) {
 		p, old := policyState{Policy: q}, m.policies.Get([]byte(q.Name))
 		restarts := old == nil || old.deleted || restartsWindows(&old.Policy, &q)
-		p.reopened = m.isReopened(&q)
+		p.reopened = isReopened(&m.state, &q)
 		if old != nil {
 			p.notBefore = old.notBefore
 		}

@@ -121,7 +121,7 @@ func (x *sketchPage) extendLeasedWindows(before, now clock.Millis) {
 // clock, in the state that is being recovered. The sketches of strategies without windows are
 // dropped if the clock goes back, because their cells hold instants.
 func (e *sketchEngine) recoverFrom(old *sketchEngine, before clock.Millis) {
-	owners := e.m.policiesBySketchID()
+	owners := policiesBySketchID(&e.m.state)
 	for key, x := range old.pages.Sorted() {
 		p := owners[key[:len(key)-pageAddressLen]]
 		w, hasWindows := p.recoveryWindow(e.m.now)
@@ -138,7 +138,7 @@ func (e *sketchEngine) recoverFrom(old *sketchEngine, before clock.Millis) {
 }
 
 // policiesBySketchID maps the ID of each sketch that may exist to a policy that counts in it.
-func (s *state) policiesBySketchID() map[string]*policyState {
+func policiesBySketchID(s *state) map[string]*policyState {
 	all := make(map[string]*policyState)
 	for _, p := range s.policies.Sorted() {
 		if !p.deleted && !p.inherited {

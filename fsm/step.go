@@ -18,7 +18,7 @@ func (m *Machine) applyClockStep(c Step) Result {
 		t.stepAll(m, before, m.now)
 	}
 	m.reservations.followStretchedMeters(before)
-	m.extendHolds(before, m.now)
+	extendHolds(m, before, m.now)
 	m.regions.applyClockStep(before)
 	m.outcome.Stepped = true
 	return Result{}

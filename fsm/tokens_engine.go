@@ -187,7 +187,7 @@ func (e *tokenEngine) recoverFrom(old *tokenEngine) {
 			e.m.policies.Edit([]byte(p.Name)).Counters.states++
 		}
 	}
-	members := e.m.policiesBySketchID() // The ID of a pool is also that of its sketch.
+	members := policiesBySketchID(&e.m.state) // The ID of a pool is also that of its sketch.
 	for key, x := range old.poolMeters.Sorted() {
 		if kept, ok := keep(members[x.pool.id], x.Meter); ok {
 			e.poolMeters.Put([]byte(key), &poolMeter{kept, e.poolOf([]byte(x.pool.id))}).pool.keys++
