@@ -29,8 +29,10 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 	batch := c.Batch
 	for last, pause := region.ErrParentUnreachable, retryPause; ; pause = min(2*pause, 8*retryPause) {
 		var parent region.ParentState
-		a.node.Replica().Query(func(m *fsm.Machine) { parent = m.Parent() })
-		if parent.Unreachable {
+		var hasMinimum bool
+		a.node.Replica().Query(func(m *fsm.Machine) { parent, hasMinimum = m.Parent(), fsm.MinimumsOf(m).Has(policy) })
+		// A parent that is cut off from the root still admits requests from its guaranteed minimum.
+		if parent.Unreachable && !(parent.ParentCutOff && hasMinimum) {
 			return nil, last
 		}
 		if to, ready := a.peers.pick(); ready {

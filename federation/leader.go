@@ -80,6 +80,10 @@ type Leader struct {
 	reportsDue clock.Millis
 	// acks names the policies whose minimum updates the next request acknowledges.
 	acks []string
+	// kept names the policies whose minimums the region has kept through a recovery of the root, and has
+	// yet to report. It is valid only if keptListed is true.
+	kept       []string
+	keptListed bool
 
 	local localReporter
 
@@ -172,15 +176,23 @@ func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
 			l.addConcurrencyReports(m, q)
 			q.Local = l.local.pending(m, now)
 		}
-		for _, name := range l.acks {
-			q.Acks = append(q.Acks, m.MinimumAck(name))
-		}
+		l.addAcks(m, q)
 	})
 	if len(q.Leases)+len(q.ConcurrencyReports) == 0 && q.Local == nil && (now < l.heartbeatAt || len(l.inFlight) > 0) {
 		return nil, l.nextDue(now, mayReport), err
 	}
 	l.seq, q.RoundTrip, l.inFlight = q.Seq, l.avgRTT, append(l.inFlight, q)
 	return q, now, nil
+}
+
+// addAcks adds to q the acknowledgements of minimum updates, and then as many reports of kept minimums as fit.
+func (l *Leader) addAcks(m *fsm.Machine, q *Request) {
+	if !l.keptListed {
+		l.kept, l.keptListed = fsm.MinimumsOf(m).Kept(), true
+	}
+	for _, name := range slices.Concat(l.acks, l.kept[:min(len(l.kept), fsm.MaxMinimumUpdates-len(l.acks))]) {
+		q.Acks = append(q.Acks, m.MinimumAck(name))
+	}
 }
 
 // earliestRequest returns the instant before which no request may be sent, unless one in flight gets
@@ -276,7 +288,10 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 		}
 	}
 	l.heartbeatAt = q.SentAt + l.heartbeat
-	if len(reply.MinimumUpdates) > 0 || reply.Root.Latest == 0 && !reply.Removed {
+	l.kept = slices.DeleteFunc(l.kept, func(name string) bool {
+		return slices.ContainsFunc(q.Acks, func(a region.MinimumAck) bool { return a.Policy == name })
+	})
+	if len(reply.MinimumUpdates)+len(l.kept) > 0 || reply.Root.Latest == 0 && !reply.Removed {
 		l.heartbeatAt = now + minHeartbeat
 	}
 	for _, h := range reply.MinimumUpdates {
@@ -320,15 +335,15 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 			return err
 		}
 	}
-	// A parent that refuses a region with a session may no longer withhold that region's guaranteed
-	// minimums, so the region must drop them by starting a new session.
-	replaced := errors.Is(cause, fsm.ErrRegion) && q.Session != 0
+	var p region.ParentState
+	l.log.Query(func(m *fsm.Machine) { p = m.Parent() })
+	// A parent that refuses a region may no longer withhold that region's guaranteed minimums, so the
+	// region must drop them by starting a new session. It may have kept them from an earlier session.
+	replaced := errors.Is(cause, fsm.ErrRegion) && (q.Session != 0 || p.LastReplyAt != 0)
 	if replaced || errors.Is(cause, fsm.ErrSession) || errors.Is(cause, fsm.ErrReplaced) || errors.Is(cause, ErrTotalsMismatch) {
 		return l.startNewSession(0)
 	}
-	var p region.ParentState
-	l.log.Query(func(m *fsm.Machine) { p = m.Parent() })
-	if now-l.failingSince < unreachableAfter || p.Unreachable || p.Owner == "" {
+	if now-l.failingSince < unreachableAfter || p.Unreachable && !p.ParentCutOff || p.Owner == "" {
 		return nil
 	}
 	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostContact})
@@ -370,7 +385,7 @@ func (l *Leader) startNewSession(generation uint64) error {
 	clear(l.budgetsOf)
 	l.schedule.Clear()
 	l.due, l.dueRecalled, l.recalls = fairQueue[*budget]{}, fairQueue[*budget]{}, nil
-	l.acks, l.heartbeatAt, l.local = nil, 0, localReporter{}
+	l.acks, l.keptListed, l.heartbeatAt, l.local = nil, false, 0, localReporter{}
 	return l.log.Commit(fsm.ParentLost{Lost: fsm.LostSession, Incarnation: l.newIncarnation(), Generation: generation})
 }
 

@@ -118,7 +118,7 @@ func TestFailClosed(t *testing.T) {
 func TestMinimum(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0.2))
 	us, eu := root.region("us"), root.region("eu")
-	root.want("in the window of the minimum update", us.drain("api"), 100)
+	root.want("in the window of the minimum update", []int{us.drain("api"), eu.drain("api")}, []int{80, 20})
 	eu.requestsLost = true
 	for range 3 {
 		root.nextWindow(minute)

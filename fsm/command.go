@@ -39,6 +39,7 @@ const (
 	KindParentLost     Kind = 23
 	KindMirror         Kind = 30
 	KindReturnCredits  Kind = 31
+	KindSpendMinimum   Kind = 115
 
 	KindStack   Kind = 24
 	KindConsume Kind = 40

@@ -250,7 +250,7 @@ func (p *policyState) fairRequest(weight fair.Weight, cost escrow.Credits, now c
 		Window:  p.windowNumber(w.End),
 		Elapsed: now - w.Start,
 		Length:  w.End - w.Start,
-		Limit:   p.Limit,
+		Limit:   p.sharedLimit(now),
 		Weight:  weight,
 		Cost:    cost,
 	}

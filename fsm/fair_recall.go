@@ -150,7 +150,7 @@ func (e *fairEngine) recallEarly(p *policyState, cost escrow.Credits) {
 // missingCredits returns by how much cost exceeds the credits of the common budget that are neither
 // spent nor leased. The result is negative if credits would be left.
 func (e *fairEngine) missingCredits(p *policyState, cost escrow.Credits) escrow.Credits {
-	return cost - p.Limit + e.allocatorOf(p).Granted(p.windowNumber(p.Cadence.At(e.m.now).End))
+	return cost - p.sharedLimit(e.m.now) + e.allocatorOf(p).Granted(p.windowNumber(p.Cadence.At(e.m.now).End))
 }
 
 // explainDenial sets the reason of d, the allocator's denial of a tenant's request with the given

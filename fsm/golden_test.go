@@ -103,6 +103,7 @@ func TestEncodings(t *testing.T) {
 			Grants:       []region.Grant{grant},
 			Shares:       []ShareGrant{{"q", "k", share.Share{Generation: 1, Share: 2, Limit: 3, Holders: 4, Others: 5, TTL: 6}}},
 		},
+		&SpendMinimum{Parts: []Part{{Policy: "p", Key: "k", Cost: 1, Requested: policy.Requested{Plan: "a"}}}, Mode: SpendEach},
 		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReports}}}, ChangeRegion{AddRegion, "e", "pem", 2},
 		&RegionExchange{*exchange, "d", 1, 2, true, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local},
 	} {

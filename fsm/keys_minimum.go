@@ -8,9 +8,10 @@ import (
 )
 
 // A region spends its guaranteed minimum of every key without asking the root, and knows no key records.
-// Under a policy with minimums, the root therefore keeps this invariant: no key is blocked, and no key's
-// record has a limit below the sum of the minimums. It refuses a record that would break the invariant,
-// and gives a region no minimum that would.
+// Under a policy with minimums, the root therefore keeps this invariant: no key's record has a limit below
+// the sum of the minimums and, if regions spend their minimums first, no key is blocked. It refuses a record
+// that would break the invariant, and gives a region no minimum that would. Under other policies, a block
+// holds wherever the root can be reached.
 
 // limitCounts is the multiset of the limits in the key records of one policy.
 type limitCounts struct {
@@ -52,14 +53,14 @@ func (e *keyEngine) smallestLimit(p *policyState) escrow.Credits {
 // checkAgainstMinimums returns an error that wraps ErrRegion if regions could admit requests from their
 // guaranteed minimums that the record r of a key forbids.
 func (e *keyEngine) checkAgainstMinimums(p *policyState, key string, r *KeyRecord) error {
-	return checkRecordAbove(p.Name, max(e.m.regions.sumMinimums(p), p.RegionMinimum.Of(p.smallestLimit)), key, r)
+	return checkRecordAbove(&p.Policy, max(e.m.regions.sumMinimums(p), p.RegionMinimum.Of(p.smallestLimit)), key, r)
 }
 
 // checkRecordAbove implements checkAgainstMinimums for minimums that add up to guaranteed credits.
-func checkRecordAbove(policyName string, guaranteed escrow.Credits, key string, r *KeyRecord) error {
+func checkRecordAbove(p *policy.Policy, guaranteed escrow.Credits, key string, r *KeyRecord) error {
 	var problem string
 	switch {
-	case guaranteed > 0 && r.BlockedUntil != 0:
+	case guaranteed > 0 && p.SpendsMinimumFirst() && r.BlockedUntil != 0:
 		problem = fmt.Sprintf("cannot be blocked: give it the limit %d, or remove regionMinimum", guaranteed)
 	case r.Size.Limit != 0 && escrow.Credits(r.Size.Limit) < guaranteed:
 		problem = fmt.Sprintf("cannot have the limit %d: give it at least %d, or lower regionMinimum", r.Size.Limit, guaranteed)
@@ -67,13 +68,13 @@ func checkRecordAbove(policyName string, guaranteed escrow.Credits, key string, 
 		return nil
 	}
 	return fmt.Errorf("%w: regions may spend %d credits of every key and window of policy %q without asking the root (regionMinimum), "+
-		"so key %q %s", ErrRegion, guaranteed, policyName, key, problem)
+		"so key %q %s", ErrRegion, guaranteed, p.Name, key, problem)
 }
 
 // checkPolicyChange returns an error if c gives a policy a guaranteed minimum that one of its key records
 // contradicts. It visits all records if c raises a minimum.
 func (e *keyEngine) checkPolicyChange(c Policies) error {
-	raised := make(map[uint32]*policy.Policy)
+	raised, c := make(map[uint32]*policy.Policy), withWindows(e.m, c)
 	for i := range c.Put {
 		q := &c.Put[i]
 		if p := e.m.policies.Get([]byte(q.Name)); p != nil && p.keyRecords > 0 && q.MinimumCredits() > p.MinimumCredits() {
@@ -89,7 +90,7 @@ func (e *keyEngine) checkPolicyChange(c Policies) error {
 	}
 	for key, r := range e.records.Sorted() {
 		if q := raised[r.policy]; q != nil {
-			if err := checkRecordAbove(q.Name, guaranteed[r.policy], key[4:], new(r.At(e.m.now))); err != nil {
+			if err := checkRecordAbove(q, guaranteed[r.policy], key[4:], new(r.At(e.m.now))); err != nil {
 				return fmt.Errorf("put: a key record contradicts the policy: %w", err)
 			}
 		}

@@ -255,7 +255,7 @@ func (e *keyEngine) checkChange(p *policyState, c *KeyChange, after *KeyRecord) 
 		const want = "none, unless policy %q has resetCadence: calendar-month and billingDays: true"
 		return fieldError("billing_day", c.Record.BillingDay, want, p.Name)
 	}
-	return cmp.Or(c.checkInstants(e.m.now), checkRecordAbove(p.Name, p.RegionMinimum.Of(p.smallestLimit), c.Key, after))
+	return cmp.Or(c.checkInstants(e.m.now), checkRecordAbove(&p.Policy, p.RegionMinimum.Of(p.smallestLimit), c.Key, after))
 }
 
 // checkInstants returns an error if the change sets an end that has passed at now, such as a time in seconds.

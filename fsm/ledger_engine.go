@@ -204,7 +204,7 @@ func (s *supply) set(p *policyState, l *keyLimit, b *budget, now clock.Millis) {
 	if s.live {
 		adjusted, debt = b.adjustments().Capacity(s.limit), b.debt()
 	}
-	s.withheld = adjusted - p.rootCapacity(adjusted, s.Window)
+	s.withheld = min(adjusted, p.withheldIn(s.Window))
 	s.capacity = max(0, adjusted-s.withheld-debt)
 }
 

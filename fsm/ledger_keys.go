@@ -160,3 +160,6 @@ func (e *ledgerEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits)
 	b.Untake(n)
 	p.Counters.add(&b.Ledger)
 }
+
+// countRecords returns the number of budgets of all policies, which keysInUse visits.
+func (e *ledgerEngine) countRecords() int { return e.budgets.Len() }

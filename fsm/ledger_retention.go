@@ -36,7 +36,7 @@ func (e *ledgerEngine) carryRetained(s *supply, p *policyState, key []byte, b *b
 	// A key that has overflowed has put its retained count into the sketch, so the two are not added.
 	s.prior, s.toppedUp = max(s.prior, used), toppedUp
 	adjusted := escrow.Adjustments{ToppedUp: toppedUp}.Capacity(s.limit)
-	s.withheld = adjusted - p.rootCapacity(adjusted, s.Window)
+	s.withheld = min(adjusted, p.withheldIn(s.Window))
 	s.capacity = max(0, adjusted-s.withheld-s.prior)
 }
 

@@ -208,6 +208,7 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 		// have leased credits under any cadence, so use the cluster-wide maximum lease TTL.
 		m.startHold(p, m.settings.MaxLeaseTTL)
 	}
+	p.redefineMinimums(&before)
 	m.applyPolicyToEngines(p, &before)
 	return true
 }

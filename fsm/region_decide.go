@@ -267,12 +267,12 @@ var forwardToRootReply = replyCodec{
 
 // consume executes one part of a Consume command in a region, under a policy of the root.
 //
-// The root cannot spend the region's guaranteed minimum, so a region that has one pays from its
-// escrow first, and allows the part if the escrow covers the cost. If it does not, or if the region
+// The root cannot spend the region's guaranteed minimum, so a region that spends it first pays from its
+// escrow, and allows the part if the escrow covers the cost. If it does not, or if the region
 // has no minimum or the part names a plan or a limit, the decision is zero, and the negated Net of
 // the returned Balance is the cost that the root must still count.
 func (e *regionEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits) (strategy.Decision, Balance) {
-	if key := k.key; p.minimum.Credits > 0 && k.requested == (policy.Requested{}) {
+	if key := k.key; p.SpendsMinimumFirst() && p.minimum.Credits > 0 && k.requested == (policy.Requested{}) {
 		o, err := e.offerOf(p, key)
 		if err == nil && o.Available >= max(cost, 1) {
 			return e.charge(p, key, &o, cost), Balance{}

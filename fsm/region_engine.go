@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // regionEngine keeps a cluster's place in the tree of clusters. A region is a cluster with a parent,
@@ -22,6 +23,7 @@ import (
 //	region_nonmembers.go  clusters that were not added, or were declared destroyed
 //	region_claims.go      restored copies of regions
 //	region_exchange.go    the requests of regions
+//	region_withheld.go    what the root withholds for guaranteed minimums
 //
 // The region's side:
 //
@@ -32,6 +34,7 @@ import (
 //	region_grant.go       how the region leases them to its own holders
 //	region_pending.go     the rules for strategies without fixed windows
 //	region_decide.go      how it spends them on checks, stacks and debits, or forwards those
+//	region_spend.go       how it spends its guaranteed minimums on requests that the root does not admit
 //	region_share.go       the region's share of a concurrency limit
 //
 // Both sides:
@@ -116,6 +119,8 @@ var regionCommands = []commandSpec{
 		func(m *Machine, c Mirror) Result { return m.regions.mirrorPolicies(c) }),
 	newCommandSpec(KindReturnCredits, (*reader).returnCredits, asCommand,
 		func(m *Machine, c ReturnCredits) Result { return m.regions.returnCredits(c) }),
+	allowIdempotent(newCommandSpec(KindSpendMinimum, (*reader).spendMinimum, asCommand,
+		func(m *Machine, c *SpendMinimum) Result { return m.regions.spendMinimum(c) })),
 }
 
 // applyClockStep updates the topology after this cluster's clock has jumped forward from before to
@@ -147,9 +152,7 @@ func (e *regionEngine) applyRecovery() {
 		// with its next request.
 		e.destroyed[i].LastSeen = 0
 	}
-	e.m.policies.EditAll(func(p *policyState) {
-		p.minimum, p.minimums = region.Minimum{}, p.minimums.AfterRecovery(e.rootInputs(p))
-	})
+	e.recoverMinimums()
 }
 
 // appendTopology appends the snapshot encoding of the topology to b. It appends nothing if the
@@ -163,7 +166,7 @@ func (f *topology) appendTopology(b []byte) []byte {
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
 	b = appendNumbers(b, p.Term, p.MirroredVersion, f.minimumGeneration)
 	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt)
-	b = appendList(appendBool(appendBool(b, p.Unreachable), p.Removed), f.regions, appendRegion)
+	b = appendList(appendBool(appendBool(appendBool(b, p.Unreachable), p.ParentCutOff), p.Removed), f.regions, appendRegion)
 	b = appendMembership(b, &f.membership)
 	return appendList(appendList(b, f.applicants, appendRegion), f.destroyed, appendRegion)
 }
@@ -179,7 +182,7 @@ func (r *reader) topology() (f topology) {
 	p.Holder, p.Root = r.holder(), r.rootClock()
 	p.Term, p.MirroredVersion, f.minimumGeneration = r.uvarint(), r.uvarint(), r.uvarint()
 	p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt = r.millis(), r.millis(), r.millis(), r.millis(), r.millis()
-	p.Unreachable, p.Removed = r.bool(), r.bool()
+	p.Unreachable, p.ParentCutOff, p.Removed = r.bool(), r.bool(), r.bool()
 	f.regions = readList(r, MaxRegions, (*reader).region)
 	f.membership = r.membership()
 	f.applicants = readList(r, maxApplicants, (*reader).region)
@@ -237,27 +240,25 @@ func (r *reader) policyTopology() policyTopology {
 // policies only if they are declared local. The root may not delete a policy, or change its kind or
 // windows, while a region has a guaranteed minimum under it.
 func (e *regionEngine) checkPolicyChange(c Policies) error {
-	check := func(name string, same, sameWindows func(*policyState) bool) error {
+	// q is nil for a deletion.
+	check := func(name string, q *policy.Policy) error {
 		switch p := e.m.policies.Get([]byte(name)); {
-		case p == nil || p.deleted || same(p):
+		case p == nil || p.deleted || q != nil && p.Policy == *q:
+			return nil
 		case p.inherited:
 			return fmt.Errorf("%w: policy %q belongs to the root, and this cluster is a region: change it there", ErrRegion, name)
-		case !sameWindows(p):
-			return p.checkNoActiveMinimum()
+		default:
+			return e.checkMayRedefine(p, q)
 		}
-		return nil
 	}
-	for i := range c.Put {
-		q := &c.Put[i]
-		if err := check(q.Name, func(p *policyState) bool { return p.Policy == *q }, func(p *policyState) bool {
-			return p.Kind == q.Kind && p.Cadence == q.Cadence
-		}); err != nil {
+	all := withWindows(e.m, c)
+	for i := range all.Put {
+		if err := check(all.Put[i].Name, &all.Put[i]); err != nil {
 			return err
 		}
 	}
-	no := func(*policyState) bool { return false }
-	for _, name := range c.Delete {
-		if err := check(name, no, no); err != nil {
+	for _, name := range all.Delete {
+		if err := check(name, nil); err != nil {
 			return err
 		}
 	}

@@ -80,9 +80,13 @@ func escrowKey[K string | []byte](b []byte, name string, isPending bool, key K) 
 	return append(appendBool(append(b, name...), isPending), key...)
 }
 
-// splitEscrowKey returns the policy name and the key in a result of escrowKey.
+// minimumSeparator is the separator in the table key of an escrow that holds only a guaranteed minimum; see
+// policyState.minimumKey.
+const minimumSeparator byte = 2
+
+// splitEscrowKey returns the policy name and the key in the table key of an escrow.
 func splitEscrowKey(tableKey string) (name, key string) {
-	if i := strings.IndexAny(tableKey, "\x00\x01"); i >= 0 {
+	if i := strings.IndexAny(tableKey, "\x00\x01"+string(minimumSeparator)); i >= 0 {
 		return tableKey[:i], tableKey[i+1:]
 	}
 	return tableKey, ""
@@ -145,11 +149,18 @@ func (p *policyState) inheritedLimit(key []byte, s *regionEscrow) escrow.Credits
 	return p.Limit
 }
 
-// regionInputs collects the state that the methods of region.Escrow need for an inherited policy
-// during the current command.
-func (e *regionEngine) regionInputs(p *policyState) region.Inputs {
-	return region.Inputs{Policy: e.regionPolicy(p), Minimum: &p.minimum, Parent: &e.parent, Term: e.m.term, Now: e.m.now}
+// regionInputs collects the state that the methods of region.Escrow need during the current command, for
+// the escrow that gets the grants of a key of an inherited policy.
+func (e *regionEngine) regionInputs(p *policyState, key []byte) region.Inputs {
+	in := region.Inputs{Policy: e.regionPolicy(p), Minimum: &noMinimum, Key: key, Parent: &e.parent, Term: e.m.term, Now: e.m.now}
+	if p.SpendsMinimumFirst() {
+		in.Minimum = &p.minimum
+	}
+	return in
 }
+
+// noMinimum is never modified.
+var noMinimum region.Minimum
 
 // applyGrant records a grant from the parent in the escrow of its key, which it creates if
 // necessary. It ignores a grant under a policy that the region has not inherited. The clock sample
@@ -168,7 +179,7 @@ func (e *regionEngine) applyGrant(g *region.Grant) {
 		s = e.newEscrow(p)
 	}
 	s.removeFromSums()
-	in := e.regionInputs(p)
+	in := e.regionInputs(p, []byte(g.Key))
 	s.ApplyGrant(&in, g)
 	if s.Holders() == 0 { // A new term at the parent ends the terms of the region's holders.
 		s.terms = nil
@@ -309,7 +320,7 @@ func (r *reader) grant() region.Grant {
 
 func appendEscrow(b []byte, key string, s *regionEscrow) []byte {
 	b = appendBudget(appendString(b, key), &budget{Ledger: s.Ledger, maxLeaseTTL: uint32(s.LeaseLength)})
-	b = appendNumbers(appendNumbers(b, s.Granted, s.Returned, s.Minimum), s.PolicyVersion)
+	b = appendNumbers(appendNumbers(b, s.Granted, s.Returned, s.Minimum, s.Forfeited, s.UsedOfGrant), s.PolicyVersion)
 	b = appendNumbers(b, s.LastReplyAt, s.Retention.GrantEnd, s.Retention.StepMargin, s.Retention.MinimumEnd)
 	b = appendUpstream(b, &s.Upstream)
 	if s.IsPending() {
@@ -327,7 +338,8 @@ func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 	name, _ := splitEscrowKey(string(key))
 	s := &regionEscrow{sums: l.m.regions.sumsOf(name), Escrow: region.Escrow{
 		Ledger: b.Ledger, LeaseLength: clock.Millis(b.maxLeaseTTL),
-		Granted: r.credits(), Returned: r.credits(), Minimum: r.credits(), PolicyVersion: r.uvarint(), LastReplyAt: r.millis(),
+		Granted: r.credits(), Returned: r.credits(), Minimum: r.credits(), Forfeited: r.credits(), UsedOfGrant: r.credits(),
+		PolicyVersion: r.uvarint(), LastReplyAt: r.millis(),
 		Retention: region.Retention{GrantEnd: r.millis(), StepMargin: r.millis(), MinimumEnd: r.millis()},
 		Upstream:  r.upstream(),
 	}}

@@ -55,7 +55,7 @@ type offer struct {
 // a guaranteed minimum applies, and may change the escrow even if it fails, as region.Escrow.Offer
 // does. Its errors match region.ErrNoEscrow, region.ErrParentUnreachable or ErrExhausted.
 func (e *regionEngine) offerOf(p *policyState, key []byte) (offer, error) {
-	in, s := e.regionInputs(p), e.editEscrow(p.Name, p.rate != nil, key)
+	in, s := e.regionInputs(p, key), e.editEscrow(p.Name, p.rate != nil, key)
 	in.Policy.Limit = p.inheritedLimit(key, s)
 	if s == nil {
 		if _, ok := in.MinimumWindow(); !ok || p.rate != nil {

@@ -2,9 +2,11 @@ package fsm
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // This file stores and encodes guaranteed minimums, at the root and in a region. Package region
@@ -14,22 +16,22 @@ import (
 // updates follow in later replies.
 const MaxMinimumUpdates = 128
 
-// rootCapacity returns how many credits of a key with the given limit the root may spend or grant in the
-// window w: the limit minus the guaranteed minimums that the root withholds for regions.
-func (p *policyState) rootCapacity(limit escrow.Credits, w escrow.Window) escrow.Credits {
-	return p.minimums.Capacity(limit, w.Start)
-}
-
-// sumMinimums returns the most credits of one key and window that regions may spend from their guaranteed
-// minimums, in any window that has not ended.
-func (e *regionEngine) sumMinimums(p *policyState) escrow.Credits {
-	return p.minimums.Sum(e.rootInputs(p))
-}
+// maxExceptionBytes bounds the total size of the region.KeySet values in one reply to a region.
+const maxExceptionBytes = 4 * region.MaxKeySetBytes
 
 // rootInputs collects the state that the methods of region.WithheldMinimums need for a policy
 // during the current command.
 func (e *regionEngine) rootInputs(p *policyState) *region.RootInputs {
-	return &region.RootInputs{Policy: e.regionPolicy(p), SmallestLimit: e.m.keys.smallestLimit(p), Now: e.m.now, SteppedAt: e.steppedAt}
+	return &region.RootInputs{
+		Policy: e.regionPolicy(p), Now: e.m.now, SteppedAt: e.steppedAt, Handover: p.handover, OnHold: p.isOnHold(nil, e.m.now),
+	}
+}
+
+// redefineMinimums updates the minimums of a policy that was added or changed.
+func (p *policyState) redefineMinimums(before *policy.Policy) {
+	if p.Kind != before.Kind || p.Cadence != before.Cadence {
+		p.minimum, p.minimums = region.Minimum{}, p.minimums.AfterRedefinition()
+	}
 }
 
 // checkNoActiveMinimum returns an error that wraps ErrRegion if some region may still open windows
@@ -37,7 +39,7 @@ func (e *regionEngine) rootInputs(p *policyState) *region.RootInputs {
 func (p *policyState) checkNoActiveMinimum() error {
 	if name, ok := p.minimums.Active(); ok {
 		return fmt.Errorf("%w: region %q has a guaranteed minimum under policy %q, "+
-			"so the policy cannot be deleted or change its kind or windows: "+
+			"so the policy cannot be deleted or change its kind, pool or windows: "+
 			"first apply it without regionMinimum, and try again when the region has acknowledged that", ErrRegion, name, p.Name)
 	}
 	return nil
@@ -51,6 +53,8 @@ func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.
 	if e.parent.Owner != "" {
 		return nil
 	}
+	e.listKeptMinimums(req.Acks)
+	search, exceptionBytes := shortKeySearch{m: e.m}, 0
 	for _, name := range e.policiesWithMinimums() {
 		p := e.m.policies.Get([]byte(name))
 		if p == nil || p.deleted {
@@ -60,17 +64,36 @@ func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.
 			continue
 		}
 		in := e.rootInputs(p)
+		in.Room = e.roomForMinimums(p)
+		in.FindShortKeys = func(n escrow.Credits) (region.KeySet, bool) { return search.find(p, n) }
 		minimum, changed := p.minimums.Reconcile(in, req, e.minimumGeneration+1)
+		if search.takeDeferred() {
+			continue
+		}
 		if changed {
 			e.minimumGeneration = max(e.minimumGeneration, minimum.Generation)
 			p = e.m.policies.Edit([]byte(name))
 			p.minimums = p.minimums.Put(in, minimum)
 		}
-		if !minimum.Acknowledged() && len(pending) < MaxMinimumUpdates {
+		if minimum.AwaitsAck() && len(pending) < MaxMinimumUpdates && exceptionBytes+len(minimum.Except) <= maxExceptionBytes {
+			exceptionBytes += len(minimum.Except)
 			pending = append(pending, region.MinimumUpdate{Policy: name, MinimumSize: minimum.MinimumSize})
 		}
 	}
 	return pending
+}
+
+// listKeptMinimums adds to policiesWithMinimums the policies under which a region has kept a minimum
+// through a recovery of the root. The recovered state may be older than that minimum.
+func (e *regionEngine) listKeptMinimums(acks []region.MinimumAck) {
+	for _, a := range acks {
+		if p := e.m.policies.Get([]byte(a.Policy)); a.Kept > 0 && p != nil && p.CountsInWindows() {
+			if names := e.policiesWithMinimums(); !slices.Contains(names, a.Policy) {
+				e.withMinimums = append(slices.Clip(names), a.Policy)
+				slices.Sort(e.withMinimums)
+			}
+		}
+	}
 }
 
 // minimumsEnded reports whether all windows have ended in which a region had a guaranteed minimum
@@ -86,7 +109,7 @@ func (e *regionEngine) revokeMinimums(regionName string) {
 	}
 }
 
-// policiesWithMinimums returns the names of the policies that configure a guaranteed minimum or
+// policiesWithMinimums returns the sorted names of the policies that configure a guaranteed minimum or
 // still withhold one. The list is cached until the policies change, so it may also contain names
 // for which that no longer holds.
 func (e *regionEngine) policiesWithMinimums() []string {
@@ -97,6 +120,7 @@ func (e *regionEngine) policiesWithMinimums() []string {
 				e.withMinimums = append(e.withMinimums, p.Name)
 			}
 		}
+		slices.Sort(e.withMinimums)
 	}
 	return e.withMinimums
 }
@@ -114,17 +138,74 @@ func (e *regionEngine) applyMinimumUpdate(u *region.MinimumUpdate) {
 // policy. Its Generation is 0 if the region has received no update.
 func (m *Machine) MinimumAck(name string) region.MinimumAck {
 	if p := m.policies.Get([]byte(name)); p != nil {
-		return region.MinimumAck{Policy: name, Generation: p.minimum.Generation, Until: p.minimum.Until}
+		return region.MinimumAck{Policy: name, Generation: p.minimum.Generation, Until: p.minimum.Until, Kept: p.minimum.Kept}
 	}
 	return region.MinimumAck{}
 }
 
+// Kept returns the names of the policies under which this region has kept a minimum through a
+// recovery of the root, and has received no update since. The region must report their MinimumAck.
+func (s Minimums) Kept() (names []string) {
+	for name, p := range s.m.policies.Sorted() {
+		if p.minimum.Kept > 0 && p.minimum.Generation == 0 {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// keepMinimums is resetHolder for a region whose root was recovered. It drops all grants and shares, but
+// keeps the guaranteed minimums and what the region has spent of them.
+func (e *regionEngine) keepMinimums(as escrow.Holder) {
+	type keptEscrow struct {
+		tableKey string
+		region.Escrow
+	}
+	var kept []keptEscrow
+	for key, s := range e.escrows.Sorted() {
+		if rest, ok := s.WithoutGrants(); ok {
+			kept = append(kept, keptEscrow{key, rest})
+		}
+	}
+	e.dropEscrows()
+	for _, x := range kept {
+		name, _ := splitEscrowKey(x.tableKey)
+		e.escrows.Put([]byte(x.tableKey), &regionEscrow{Escrow: x.Escrow, sums: e.sumsOf(name)}).addToSums()
+	}
+	e.parent = e.parent.WithoutSession(as)
+	e.m.policies.EditAll(func(p *policyState) { p.minimum.Keep() })
+}
+
+// recoverMinimums updates the guaranteed minimums after this cluster was recovered. A region has
+// forgotten what it spent, and a root withholds all that its regions may have.
+func (e *regionEngine) recoverMinimums() {
+	var names []string
+	for _, r := range e.regions {
+		if !r.Removed && e.parent.Owner == "" {
+			names = append(names, r.Name)
+		}
+	}
+	e.m.policies.EditAll(func(p *policyState) {
+		p.minimum = region.Minimum{}
+		if !p.deleted && p.RegionMinimum > 0 || len(p.minimums) > 0 {
+			in := e.rootInputs(p)
+			if !p.deleted {
+				in.Room = e.m.keys.smallestLimit(p)
+			}
+			p.minimums = p.minimums.AfterRecovery(in, names)
+		}
+	})
+}
+
 func appendMinimumSize(b []byte, r *region.MinimumSize) []byte {
-	return appendNumbers(b, r.Generation, uint64(r.Credits), uint64(r.From))
+	return appendString(appendNumbers(b, r.Generation, uint64(r.Credits), uint64(r.From), uint64(r.ExceptUntil)), string(r.Except))
 }
 
 func (r *reader) minimumSize() region.MinimumSize {
-	return region.MinimumSize{Generation: r.uvarint(), Credits: r.credits(), From: r.millis()}
+	return region.MinimumSize{
+		Generation: r.uvarint(), Credits: r.credits(), From: r.millis(), ExceptUntil: r.millis(),
+		Except: region.KeySet(r.string(region.MaxKeySetBytes)),
+	}
 }
 
 func appendMinimumUpdate(b []byte, h *region.MinimumUpdate) []byte {
@@ -136,29 +217,29 @@ func (r *reader) minimumUpdate() region.MinimumUpdate {
 }
 
 func appendMinimumAck(b []byte, a *region.MinimumAck) []byte {
-	return appendNumbers(appendString(b, a.Policy), a.Generation, uint64(a.Until))
+	return appendNumbers(appendString(b, a.Policy), a.Generation, uint64(a.Until), uint64(a.Kept))
 }
 
 func (r *reader) minimumAck() region.MinimumAck {
-	return region.MinimumAck{Policy: r.policyName(), Generation: r.uvarint(), Until: r.millis()}
+	return region.MinimumAck{Policy: r.policyName(), Generation: r.uvarint(), Until: r.millis(), Kept: r.credits()}
 }
 
 func appendWithheldMinimum(b []byte, w *region.WithheldMinimum) []byte {
 	b = appendString(appendMinimumSize(b, &w.MinimumSize), w.Region)
-	return appendNumbers(b, uint64(w.Holder), uint64(w.Previous), uint64(w.PreviousUntil))
+	return appendNumbers(b, uint64(w.Holder), uint64(w.Previous), uint64(w.PreviousUntil), uint64(w.NotBefore))
 }
 
 func (r *reader) withheldMinimum() region.WithheldMinimum {
 	return region.WithheldMinimum{
 		MinimumSize: r.minimumSize(), Region: r.string(maxRegionName), Holder: escrow.HolderID(r.uvarint()),
-		Previous: r.credits(), PreviousUntil: r.millis(),
+		Previous: r.credits(), PreviousUntil: r.millis(), NotBefore: r.millis(),
 	}
 }
 
 func appendMinimum(b []byte, r *region.Minimum) []byte {
-	return appendNumbers(appendMinimumSize(appendMinimumSize(b, &r.MinimumSize), &r.Previous), r.Until)
+	return appendNumbers(appendMinimumSize(appendMinimumSize(b, &r.MinimumSize), &r.Previous), uint64(r.Until), uint64(r.Kept))
 }
 
 func (r *reader) minimum() region.Minimum {
-	return region.Minimum{MinimumSize: r.minimumSize(), Previous: r.minimumSize(), Until: r.millis()}
+	return region.Minimum{MinimumSize: r.minimumSize(), Previous: r.minimumSize(), Until: r.millis(), Kept: r.credits()}
 }

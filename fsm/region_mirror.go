@@ -108,8 +108,6 @@ func (e *regionEngine) mirrorPolicies(c Mirror) Result {
 			if !p.deleted {
 				replaced = append(replaced, q.Name)
 			}
-		case p.Kind != q.Kind || p.Cadence != q.Cadence:
-			p.minimum = region.Minimum{}
 		}
 	}
 	e.m.changePolicies(c.Change, true)

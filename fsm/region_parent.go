@@ -105,6 +105,7 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	}
 	newSession := p.Session == 0
 	p.Holder, p.Unreachable, p.Removed = h, c.Unreachable || c.Removed, c.Removed
+	p.ParentCutOff = c.Unreachable && !c.Removed
 	e.seeksParent, e.draining, e.acceptedBy = false, c.Draining, h.Generation
 	if newSession && c.PolicyVersion == 0 {
 		// The parent has never had a policy, so no Mirror command will follow to update the alarm.
@@ -115,6 +116,9 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	case c.Root.Latest != 0:
 		root := c.Root
 		root.Rates = e.m.Rates().Widest(root.Rates)
+		if p.IsClockCorrected(&root, e.m.now) {
+			e.resetHolder(p.Holder)
+		}
 		p.ApplySample(root, c.Term, c.SentAt, e.m.now)
 		for i := range c.Grants {
 			e.applyGrant(&c.Grants[i])
@@ -170,7 +174,8 @@ const (
 	// Raft term.
 	LostClockSample
 	// LostSession means that the region starts a new session at its parent, without credits or
-	// shares. The region's own holders lose their sessions too.
+	// shares. The region's own holders lose their sessions too. The region keeps its guaranteed
+	// minimums only if the parent was recovered.
 	LostSession
 )
 
@@ -190,11 +195,16 @@ func (r *reader) parentLost() ParentLost {
 func (e *regionEngine) applyParentLost(c ParentLost) Result {
 	switch p := &e.parent; c.Lost {
 	case LostContact:
-		p.Unreachable = p.Owner != ""
+		p.Unreachable, p.ParentCutOff = p.Owner != "", false
 	case LostClockSample:
 		e.dropClockSample()
 	case LostSession:
-		e.resetHolder(escrow.Holder{Owner: p.Owner, Generation: max(p.Generation, c.Generation), Incarnation: c.Incarnation})
+		as := escrow.Holder{Owner: p.Owner, Generation: max(p.Generation, c.Generation), Incarnation: c.Incarnation}
+		if c.Generation != 0 {
+			e.keepMinimums(as)
+		} else {
+			e.resetHolder(as)
+		}
 	}
 	return Result{}
 }
@@ -210,19 +220,24 @@ func (e *regionEngine) dropClockSample() {
 // resetHolder gives the region a new identity at its parent, and drops all escrows, shares and
 // guaranteed minimums that it had under the old one.
 func (e *regionEngine) resetHolder(as escrow.Holder) {
-	if e.parent.Session != 0 {
+	e.dropEscrows()
+	e.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: e.parent.Root.Rates}}
+	e.m.policies.EditAll(func(p *policyState) { p.minimum = region.Minimum{} })
+}
+
+// dropEscrows drops all escrows and shares of the region.
+func (e *regionEngine) dropEscrows() {
+	if e.parent.Session != 0 || e.escrows.Len() > 0 {
 		// The region's own holders must start new sessions, because their totals are stored in the
-		// escrows that are dropped below.
+		// escrows.
 		e.m.sessions.endAll()
 	}
-	e.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: e.parent.Root.Rates}}
 	for _, s := range e.escrows.Sorted() {
 		s.removeFromSums()
 	}
 	e.escrows.Clear()
 	e.resetEmptySums()
 	e.m.concurrency.dropRegionShares()
-	e.m.policies.EditAll(func(p *policyState) { p.minimum = region.Minimum{} })
 }
 
 // hasParent reports whether this cluster is a region that has heard from its parent.

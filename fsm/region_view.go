@@ -99,8 +99,17 @@ func (e *regionEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	if x := e.sums[p.Name]; x != nil {
 		c.LiveKeys, c.LiveCapacity, c.LiveOutstanding, c.LiveUsed = x.keys, x.held.credits(), x.outstanding.credits(), x.used.credits()
 	}
-	if rootNow := e.parent.Earliest(e.m.now); p.minimum.Credits > 0 {
-		s.RegionMinimumCredits = p.minimum.In(p.Cadence, p.Cadence.At(rootNow).Start, rootNow)
+	rootNow := e.parent.Earliest(e.m.now)
+	s.RegionMinimumCredits, s.RegionMinimumExceptions = p.minimum.Current(p.Cadence, rootNow)
+	if s.RegionMinimumCredits == 0 && p.minimum.Credits > 0 {
+		s.RegionMinimumStartsIn = p.minimum.From - rootNow
+	}
+	for _, w := range p.windowsOf(e.m.policies.Get) { // A request needs a minimum in every window.
+		credits, exceptions := w.minimum.Current(w.Cadence, rootNow)
+		s.RegionMinimumExceptions = max(s.RegionMinimumExceptions, exceptions)
+		if credits == 0 {
+			s.RegionMinimumCredits, s.RegionMinimumStartsIn = 0, max(s.RegionMinimumStartsIn, w.minimum.From-rootNow)
+		}
 	}
 }
 

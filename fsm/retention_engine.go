@@ -290,3 +290,8 @@ func (e *retentionEngine) editKey(x *retainedPolicy, key []byte, maxKeys int) *r
 func (e *retentionEngine) applyRecovery() {
 	e.policies.EditAll(func(x *retainedPolicy) { x.methods = nil })
 }
+
+// retainsCounts reports whether keys of p may have counts from an earlier counting method.
+func (e *retentionEngine) retainsCounts(p *policyState) bool {
+	return e.policies.Get(newTableKey(p.id, "")) != nil
+}

@@ -180,6 +180,9 @@ func (e *tokenEngine) countOverflow(k *meteredKey, tokens escrow.Credits, incurr
 func (e *tokenEngine) testTokens(k *meteredKey, tokens escrow.Credits) strategy.Decision {
 	x := e.effectiveMeter(k)
 	left := k.left(&x)
+	if left <= 0 && left+k.withheld(&x) > 0 {
+		return e.m.denial(strategy.ReasonLeasedElsewhere, k.limit, x.End)
+	}
 	if left <= 0 {
 		return e.m.denial(strategy.ReasonLimit, k.limit, x.End)
 	}
@@ -201,6 +204,7 @@ func (e *tokenEngine) testDebit(k *meteredKey, needed escrow.Credits) (d strateg
 	if d.Allowed {
 		return d, false
 	}
+	leased.total += k.withheld(&x)
 	leased.explainShortfall(&d, needed-left, k.now)
 	if needed > k.limit && d.Reason == strategy.ReasonLimit {
 		d.MarkTooLarge()

@@ -16,9 +16,10 @@ import (
 
 // A meteredKey is a key of a token budget, together with what applies to it for one request.
 type meteredKey struct {
-	policy *policyState
-	key    []byte
-	now    clock.Millis // on the cluster clock
+	regions *regionEngine
+	policy  *policyState
+	key     []byte
+	now     clock.Millis // on the cluster clock
 	// limit is the key's budget, without its adjustments.
 	limit      escrow.Credits
 	unlimited  bool
@@ -28,16 +29,24 @@ type meteredKey struct {
 // resolveKey looks up the limit of a key at now. It may run concurrently with itself.
 func (e *tokenEngine) resolveKey(p *policyState, key []byte, requested policy.Requested, now clock.Millis) meteredKey {
 	l := e.m.keys.limitOf(p, key, requested, now)
-	return meteredKey{policy: p, key: key, now: now, limit: l.credits(p), unlimited: l.Unlimited, billingDay: l.billingDay}
+	return meteredKey{
+		regions: &e.m.regions, policy: p, key: key, now: now, limit: l.credits(p), unlimited: l.Unlimited, billingDay: l.billingDay,
+	}
 }
 
-// left returns how many tokens of the key's budget the meter x has not counted. The result is 0 or
-// negative if the budget is exhausted, which that of an unlimited key never is.
+// left returns how many tokens of the key's budget the meter x has not counted, and the root does not
+// withhold for regions. The result is 0 or negative if the budget is exhausted, which that of an
+// unlimited key never is.
 func (k *meteredKey) left(x *escrow.Meter) escrow.Credits {
 	if k.unlimited {
 		return max(1, x.Left(k.limit))
 	}
-	return x.Left(k.limit)
+	return x.Left(k.limit) - k.withheld(x)
+}
+
+// withheld returns the tokens of the meter x that are the guaranteed minimums of regions.
+func (k *meteredKey) withheld(x *escrow.Meter) escrow.Credits {
+	return k.regions.withheldTokens(k.policy, x.End, k.now)
 }
 
 // emptyMeter returns the meter of a window that the key opens now.
@@ -60,7 +69,7 @@ func (e *tokenEngine) usageOf(p *policyState, located *locatedKey, now clock.Mil
 		return KeyUsage{Limit: k.limit, ResetAt: p.notBefore}
 	}
 	x := e.effectiveMeter(&k)
-	u := KeyUsage{Limit: k.limit, Adjustments: x.Adjustments, ResetAt: x.End}
+	u := KeyUsage{Limit: k.limit, Adjustments: x.Adjustments, Withheld: k.withheld(&x), ResetAt: x.End}
 	e.eachLedger(&k, p.Pool, &x, func(_ *policyState, b *budget) { u.Leased += b.Unspent() })
 	u.Used, u.Remaining = x.Counted(x.Served-u.Leased), max(0, k.left(&x)+u.Leased)
 	return u
@@ -195,3 +204,7 @@ func (e *tokenEngine) giveBack(p *policyState, located *locatedKey, n escrow.Cre
 	x := e.mustEditMeter(new(e.resolveKey(p, located.key, located.requested, e.m.now)), p.Pool)
 	x.Served = max(x.Leased, x.Served-n)
 }
+
+// countRecords returns the number of meters of all policies and pools, which bounds those that keysInUse
+// visits.
+func (e *tokenEngine) countRecords() int { return e.meters.Len() + e.poolMeters.Len() }

@@ -21,9 +21,10 @@ import (
 
 // findSupply implements source. The supply consists of the tokens that the key's meter has left.
 func (e *tokenEngine) findSupply(a *locatedRequest) (*budget, error) {
-	x := e.effectiveMeter(new(e.resolveKey(a.state, a.key, policy.Requested{}, e.m.now)))
+	k := e.resolveKey(a.state, a.key, policy.Requested{}, e.m.now)
+	x := e.effectiveMeter(&k)
 	b, err := e.m.ledgers.findSupply(a)
-	a.supply.limitTo(b, &x)
+	a.supply.limitTo(b, &x, k.withheld(&x))
 	return b, err
 }
 
@@ -89,11 +90,11 @@ func (e *tokenEngine) ensureMeters(k *meteredKey) error {
 	return nil
 }
 
-// limitTo adds the adjustments of the meter x to the capacity of the supply, and subtracts the tokens
-// that the meter has counted apart from the ledger's own leases. If the supply opens a new window, that
-// window ends with the meter's. b is the ledger, or nil if there is none yet.
-func (s *supply) limitTo(b *budget, x *escrow.Meter) {
-	others := x.Served
+// limitTo adds the adjustments of the meter x to the capacity of the supply, and subtracts withheld and
+// the tokens that the meter has counted apart from the ledger's own leases. If the supply opens a new
+// window, that window ends with the meter's. b is the ledger, or nil if there is none yet.
+func (s *supply) limitTo(b *budget, x *escrow.Meter, withheld escrow.Credits) {
+	others := x.Served + withheld
 	switch {
 	case s.onHold, s.draining: // Such a window grants nothing, so its capacity does not matter.
 		return

@@ -61,6 +61,7 @@ func (e *tokenEngine) recallTokens(k *meteredKey, counted escrow.Credits, d *str
 	left := k.left(&x)
 	missing := max(1, 1-counted-left)
 	d.Remaining = int64(max(0, left+leased.total))
+	leased.total += k.withheld(&x)
 	leased.explainShortfall(d, missing, k.now)
 	if missing > leased.Recallable {
 		return nil

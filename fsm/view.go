@@ -85,6 +85,11 @@ type PolicyStatus struct {
 	// RegionMinimumCredits is this region's guaranteed minimum for each key in the current window,
 	// by the region's estimate of the root's clock. It is 0 unless Inherited is true.
 	RegionMinimumCredits escrow.Credits
+	// RegionMinimumExceptions is the number of keys to which that minimum does not apply yet.
+	RegionMinimumExceptions int
+	// RegionMinimumStartsIn is the time in ms until a minimum that the region has received comes into
+	// force. It is 0 if RegionMinimumCredits is not.
+	RegionMinimumStartsIn clock.Millis
 }
 
 // Policies returns the policy version and the status of every policy that is not deleted, sorted by

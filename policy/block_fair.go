@@ -82,7 +82,8 @@ func (b section) readFair(p *Policy, name string) {
 	for _, key := range ignored {
 		b.find(key)
 	}
-	b.reportUnread(name, append(ignored, "limit", "windowMs", "maxKeys", "onMaxKeys", "weights", "mode"))
+	b.readRegionMinimum(p)
+	b.reportUnread(name, append(ignored, "limit", "windowMs", "maxKeys", "onMaxKeys", "weights", "mode", "regionMinimum"))
 }
 
 // readWeights reads the weights key, which maps tenant names and patterns to numbers.

@@ -2,7 +2,6 @@ package policy
 
 import (
 	"fmt"
-	"math"
 
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -22,9 +21,6 @@ var federatedBlock = block{
 	write: func(w *writer, p *Policy) {
 		w.block = "federated"
 		w.intOr("batch", int64(p.Batch), DefaultFederatedBatch)
-		if p.RegionMinimum > 0 {
-			w.number("regionMinimum", float64(p.RegionMinimum)/float64(Whole))
-		}
 	},
 	checkStrategy: func(p *Policy) error {
 		if p.Strategy != FixedWindow && p.Strategy != SlidingWindow && p.Strategy != Quota {
@@ -37,17 +33,11 @@ var federatedBlock = block{
 		if p.Batch != 0 {
 			return fmt.Errorf("a %v policy has no batch outside of its tier (%d)", p.Kind, p.Batch)
 		}
-		if p.RegionMinimum != 0 {
-			return fmt.Errorf("a %v policy has no guaranteed minimum for regions", p.Kind)
-		}
 		return nil
 	},
 	checkFields: func(p *Policy) error {
 		if p.Batch < 1 || p.Batch > int(escrow.MaxCredits) {
 			return fmt.Errorf("batch %d is outside [1, %d]", p.Batch, escrow.MaxCredits)
-		}
-		if p.RegionMinimum > Whole {
-			return fmt.Errorf("a guaranteed minimum of %d millionths exceeds the limit", p.RegionMinimum)
 		}
 		return nil
 	},
@@ -64,24 +54,6 @@ func (b section) readFederated(p *Policy) {
 	}
 	b.prefix()
 	p.Batch = int(b.floor("batch", 1, int64(escrow.MaxCredits), DefaultFederatedBatch))
-	if e := b.find("regionMinimum"); e != nil {
-		if x, ok := b.numberOf(e); !ok || !(x >= 0 && x <= 1) {
-			b.reject(e.node.line, b.at.to("regionMinimum"), "got %v: must be a fraction of the limit, from 0 to 1", &e.node)
-		} else {
-			p.RegionMinimum = Fraction(math.Round(x * float64(Whole)))
-		}
-	}
+	b.readRegionMinimum(p)
 	b.reportUnread("federated", []string{"region", "batch", "prefix", "regionMinimum"})
-}
-
-// A Fraction is a part of a limit, in millionths, from 0 to Whole.
-type Fraction uint32
-
-// Whole is the Fraction that stands for the entire limit.
-const Whole Fraction = 1_000_000
-
-// Of returns the fraction f of limit, rounded down.
-func (f Fraction) Of(limit escrow.Credits) escrow.Credits {
-	const whole = escrow.Credits(Whole)
-	return limit/whole*escrow.Credits(f) + limit%whole*escrow.Credits(f)/whole
 }

@@ -104,5 +104,6 @@ func (m section) readMeter(p *Policy, name MeterName) {
 		b.prefix()
 		known = append(known, "prefix")
 	}
-	b.reportUnread(what, known)
+	b.readRegionMinimum(p)
+	b.reportUnread(what, append(known, "regionMinimum"))
 }

@@ -24,8 +24,8 @@ const (
 	noteCounts        = "the new parameters apply immediately, and usage so far still counts"
 	noteTier          = "nodes use the new tier from their next request on; credits that they hold may be spent until their leases end"
 	noteBatch         = "nodes request batches of the new size from now on"
-	noteRegionMinimum = "each region uses the new guaranteed minimum from the first window after it receives the update; " +
-		"until then the root withholds the larger of the old and new minimum"
+	noteRegionMinimum = "each region uses the new guaranteed minimum when it receives the update; " +
+		"the root withholds the larger of the old and new minimum until that window ends"
 	noteMeter     = "the block's name changes, but its meaning stays the same"
 	noteGuard     = "the new bounds apply immediately: held slots are kept, and the estimated limit is clamped to the bounds"
 	noteUnguarded = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"

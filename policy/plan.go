@@ -83,6 +83,11 @@ func planByName(old, want map[string]Policy, prune bool) []Change {
 			changes = append(changes, Change{Kind: Unchanged, Name: name, Old: o, New: o, Notes: []string{noteKept}})
 		}
 	}
+	for i := range changes {
+		if c := &changes[i]; c.Kind == Add || c.Kind == Update {
+			c.Notes = append(c.Notes, minimumWarnings(&c.New)...)
+		}
+	}
 	slices.SortFunc(changes, func(a, b Change) int { return strings.Compare(a.Name, b.Name) })
 	return changes
 }

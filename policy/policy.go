@@ -193,9 +193,9 @@ type Policy struct {
 	// Batch is how many credits a node requests at once under a Federated policy, in [1,
 	// escrow.MaxCredits].
 	Batch int
-	// RegionMinimum is the fraction of a Federated policy's limit that is guaranteed to each
-	// region, and that the region may use while its parent is unreachable. With 0, a region that is
-	// cut off denies requests.
+	// RegionMinimum is the fraction of the limit, and of the limit of each of Windows, that is
+	// guaranteed to each region, and that the region may use while its parent is unreachable. With
+	// 0, a region that is cut off denies requests. It requires CountsInWindows.
 	RegionMinimum Fraction
 	Meter         MeterName // set for a Meter policy
 	// Pool is the prefix of a fleetBudget policy, 1 to MaxNameLen bytes, and is empty for other

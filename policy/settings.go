@@ -64,6 +64,9 @@ func settings(p Policy) []setting {
 	if p.BoundsExcess {
 		w.word("maxExcess", strconv.FormatInt(int64(p.MaxExcess), 10), "")
 	}
+	if p.RegionMinimum > 0 {
+		w.word("regionMinimum", p.RegionMinimum.String(), "")
+	}
 	w.limit(&p)
 	w.windows(&p)
 	w.sizes(plansKey, &p)

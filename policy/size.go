@@ -135,10 +135,6 @@ func (p *Policy) SmallestLimit() escrow.Credits {
 	return smallest
 }
 
-// MinimumCredits returns the credits of each key and window that are guaranteed to each region. A region
-// does not know the limit of a key, so RegionMinimum is a fraction of the smallest limit.
-func (p *Policy) MinimumCredits() escrow.Credits { return p.RegionMinimum.Of(p.SmallestLimit()) }
-
 // Requested is the size that a request asks for. It replaces the size of a pattern or of the policy,
 // but not that of a key record. At most one field is set.
 type Requested struct {

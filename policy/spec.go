@@ -15,7 +15,8 @@ var blocks = []string{
 var policyKeys = []string{
 	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
 	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "timezone", "billingDays",
-	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix", "plans", "patterns", "windows", "blockFor", "maxExcess", "shadow",
+	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix", "plans", "patterns", "windows", "blockFor", "maxExcess",
+	"regionMinimum", "shadow",
 }
 
 const defaultBuckets = 10 // the ThrottleKit contract's default
@@ -51,6 +52,10 @@ func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 		p.NoDenialCache = !m.boolean("cacheDenials")
 	}
 	m.readMaxExcess(&p)
+	m.readRegionMinimum(&p)
+	if err := p.checkRegionMinimum(); err != nil && m.problems.count() == problems {
+		m.reject(m.line, m.at, "%v", err)
+	}
 	if p.acceptsLeasing() {
 		leasing, _ := m.choice("leasing", "auto", "got", []string{"auto", "never"})
 		p.NeverLeases = leasing == "never"

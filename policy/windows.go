@@ -58,7 +58,7 @@ func (p *Policy) WindowPolicies() []Policy {
 	for i := range all {
 		w := &all[i]
 		w.Name, w.WindowOf = p.Name+WindowSeparator+w.Name, p.Name
-		w.MaxKeys, w.OnMaxKeys, w.NeverLeases = p.MaxKeys, p.OnMaxKeys, true
+		w.MaxKeys, w.OnMaxKeys, w.NeverLeases, w.RegionMinimum = p.MaxKeys, p.OnMaxKeys, true, p.RegionMinimum
 		w.Shadow = w.Shadow || p.Shadow
 		w.Plans, w.Patterns = completeSizes(w.Plans, p.Plans), completeSizes(w.Patterns, p.Patterns)
 	}
@@ -126,6 +126,8 @@ func (p *Policy) checkWindow(w *Policy) error {
 		return errors.New("a window of a policy with a strategy has a strategy and no block")
 	case w.Strategy == LeakyBucket:
 		return errors.New("a window cannot delay requests: make leakyBucket the policy's own strategy")
+	case w.RegionMinimum != 0:
+		return errors.New("regionMinimum belongs to the policy, and applies to all of its windows")
 	case w.MaxKeys != 0 || w.OnMaxKeys != Sketch || w.NoDenialCache || w.NeverLeases || w.BlockFor != 0 ||
 		w.BoundsExcess || w.HasWindows() || w.WindowOf != "":
 		return errors.New("maxKeys, onMaxKeys, cacheDenials, leasing, blockFor, maxExcess and windows belong to the policy, not a window")

@@ -2033,7 +2033,7 @@ type Policy struct {
 	// For a fair policy, how its tenants share the budget. If it is absent, all tenants have the same
 	// weight.
 	Sharing *Sharing `protobuf:"bytes,13,opt,name=sharing,proto3" json:"sharing,omitempty"`
-	// For a federated policy, the guaranteed minimum of each region, in millionths of the limit.
+	// The guaranteed minimum of each region, in millionths of the limit.
 	RegionMinimumPpm uint32 `protobuf:"varint,14,opt,name=region_minimum_ppm,json=regionMinimumPpm,proto3" json:"region_minimum_ppm,omitempty"`
 	// If true, nodes and edges do not cache the denials of strict checks and debits.
 	NoDenialCache bool `protobuf:"varint,20,opt,name=no_denial_cache,json=noDenialCache,proto3" json:"no_denial_cache,omitempty"`

@@ -491,11 +491,15 @@ func (x *RootClock) GetPolicyVersion() uint64 {
 // MinimumUpdate tells a region its guaranteed minimum under a policy: the credits that it owns for
 // each key, in every window that starts at or after from_ms on the root's clock.
 type MinimumUpdate struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	Credits       int64                  `protobuf:"varint,3,opt,name=credits,proto3" json:"credits,omitempty"`
-	FromMs        int64                  `protobuf:"varint,4,opt,name=from_ms,json=fromMs,proto3" json:"from_ms,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Policy     string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Generation uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	Credits    int64                  `protobuf:"varint,3,opt,name=credits,proto3" json:"credits,omitempty"`
+	FromMs     int64                  `protobuf:"varint,4,opt,name=from_ms,json=fromMs,proto3" json:"from_ms,omitempty"`
+	// The keys that have too little left for this minimum in windows that start before
+	// except_until_ms: their CRC-32 (IEEE) checksums, sorted, as 4 big-endian bytes each.
+	ExceptKeys    []byte `protobuf:"bytes,85,opt,name=except_keys,json=exceptKeys,proto3" json:"except_keys,omitempty"`
+	ExceptUntilMs int64  `protobuf:"varint,86,opt,name=except_until_ms,json=exceptUntilMs,proto3" json:"except_until_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -558,13 +562,30 @@ func (x *MinimumUpdate) GetFromMs() int64 {
 	return 0
 }
 
+func (x *MinimumUpdate) GetExceptKeys() []byte {
+	if x != nil {
+		return x.ExceptKeys
+	}
+	return nil
+}
+
+func (x *MinimumUpdate) GetExceptUntilMs() int64 {
+	if x != nil {
+		return x.ExceptUntilMs
+	}
+	return 0
+}
+
 // MinimumAck acknowledges a MinimumUpdate. The region never uses an earlier, larger minimum in any
 // window that starts at or after until_ms on the root's clock.
 type MinimumAck struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Policy        string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Generation    uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
-	UntilMs       int64                  `protobuf:"varint,3,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	Policy     string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Generation uint64                 `protobuf:"varint,2,opt,name=generation,proto3" json:"generation,omitempty"`
+	UntilMs    int64                  `protobuf:"varint,3,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
+	// The minimum that the region has kept through a recovery of the root, which may not know of it.
+	// The generation is 0 if the region has received no update since.
+	Kept          int64 `protobuf:"varint,85,opt,name=kept,proto3" json:"kept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -616,6 +637,13 @@ func (x *MinimumAck) GetGeneration() uint64 {
 func (x *MinimumAck) GetUntilMs() int64 {
 	if x != nil {
 		return x.UntilMs
+	}
+	return 0
+}
+
+func (x *MinimumAck) GetKept() int64 {
+	if x != nil {
+		return x.Kept
 	}
 	return 0
 }
@@ -1428,8 +1456,8 @@ func (x *ParentStatus) GetDraining() bool {
 type EscrowStatus struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// What the region does while its parent is unreachable: "minimum" if it serves from its
-	// guaranteed minimum, and otherwise "fail-closed".
+	// What the region does while its parent is unreachable: "minimum" if a guaranteed minimum is in
+	// force, and otherwise "fail-closed".
 	Outage string `protobuf:"bytes,2,opt,name=outage,proto3" json:"outage,omitempty"`
 	Keys   int64  `protobuf:"varint,3,opt,name=keys,proto3" json:"keys,omitempty"`
 	// The credits that the region was granted or owns as its minimum. For a concurrency limit, it is
@@ -1443,9 +1471,13 @@ type EscrowStatus struct {
 	// The total number of denials, and of lease requests that were granted less than they needed.
 	Refused int64 `protobuf:"varint,7,opt,name=refused,proto3" json:"refused,omitempty"`
 	// True if the region forwards the policy's ThrottleKit calls to the root.
-	Forwarded     bool `protobuf:"varint,8,opt,name=forwarded,proto3" json:"forwarded,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Forwarded bool `protobuf:"varint,8,opt,name=forwarded,proto3" json:"forwarded,omitempty"`
+	// The time until a guaranteed minimum that is not in force yet begins, or 0.
+	MinimumStartsInMs int64 `protobuf:"varint,85,opt,name=minimum_starts_in_ms,json=minimumStartsInMs,proto3" json:"minimum_starts_in_ms,omitempty"`
+	// The number of keys that have no minimum yet, because they had too little left when it began.
+	MinimumExceptions int64 `protobuf:"varint,86,opt,name=minimum_exceptions,json=minimumExceptions,proto3" json:"minimum_exceptions,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *EscrowStatus) Reset() {
@@ -1532,6 +1564,20 @@ func (x *EscrowStatus) GetForwarded() bool {
 		return x.Forwarded
 	}
 	return false
+}
+
+func (x *EscrowStatus) GetMinimumStartsInMs() int64 {
+	if x != nil {
+		return x.MinimumStartsInMs
+	}
+	return 0
+}
+
+func (x *EscrowStatus) GetMinimumExceptions() int64 {
+	if x != nil {
+		return x.MinimumExceptions
+	}
+	return 0
 }
 
 // RegionStatus describes a region as its parent sees it.
@@ -2021,21 +2067,25 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\rroot_stamp_ms\x18\x02 \x01(\x03R\vrootStampMs\x12\x1b\n" +
 	"\tlatest_ms\x18\x03 \x01(\x03R\blatestMs\x12\"\n" +
 	"\rstepped_at_ms\x18\x04 \x01(\x03R\vsteppedAtMs\x12%\n" +
-	"\x0epolicy_version\x18\x05 \x01(\x04R\rpolicyVersion\"z\n" +
+	"\x0epolicy_version\x18\x05 \x01(\x04R\rpolicyVersion\"\xc3\x01\n" +
 	"\rMinimumUpdate\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x18\n" +
 	"\acredits\x18\x03 \x01(\x03R\acredits\x12\x17\n" +
-	"\afrom_ms\x18\x04 \x01(\x03R\x06fromMs\"_\n" +
+	"\afrom_ms\x18\x04 \x01(\x03R\x06fromMs\x12\x1f\n" +
+	"\vexcept_keys\x18U \x01(\fR\n" +
+	"exceptKeys\x12&\n" +
+	"\x0fexcept_until_ms\x18V \x01(\x03R\rexceptUntilMs\"s\n" +
 	"\n" +
 	"MinimumAck\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x02 \x01(\x04R\n" +
 	"generation\x12\x19\n" +
-	"\buntil_ms\x18\x03 \x01(\x03R\auntilMs\"O\n" +
+	"\buntil_ms\x18\x03 \x01(\x03R\auntilMs\x12\x12\n" +
+	"\x04kept\x18U \x01(\x03R\x04kept\"O\n" +
 	"\x15RegionPoliciesRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\"\xb1\x01\n" +
 	"\x16RegionPoliciesResponse\x12\x1d\n" +
@@ -2092,7 +2142,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\tdestroyed\x18\n" +
 	" \x01(\bR\tdestroyed\x12@\n" +
 	"\x0elocal_policies\x18\v \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12\x1a\n" +
-	"\bdraining\x18Z \x01(\bR\bdraining\"\xda\x01\n" +
+	"\bdraining\x18Z \x01(\bR\bdraining\"\xba\x02\n" +
 	"\fEscrowStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06outage\x18\x02 \x01(\tR\x06outage\x12\x12\n" +
@@ -2101,7 +2151,9 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\voutstanding\x18\x05 \x01(\x03R\voutstanding\x12\x18\n" +
 	"\aminimum\x18\x06 \x01(\x03R\aminimum\x12\x18\n" +
 	"\arefused\x18\a \x01(\x03R\arefused\x12\x1c\n" +
-	"\tforwarded\x18\b \x01(\bR\tforwarded\"\x8e\x04\n" +
+	"\tforwarded\x18\b \x01(\bR\tforwarded\x12/\n" +
+	"\x14minimum_starts_in_ms\x18U \x01(\x03R\x11minimumStartsInMs\x12-\n" +
+	"\x12minimum_exceptions\x18V \x01(\x03R\x11minimumExceptions\"\x8e\x04\n" +
 	"\fRegionStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +

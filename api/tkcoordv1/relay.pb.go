@@ -691,6 +691,72 @@ func (x *ConsumeRequest) GetIdempotencyKey() string {
 	return ""
 }
 
+// SpendMinimumRequest asks the leader of a region to pay for a request from the region's guaranteed
+// minimums. Only nodes send it. The response is a ConsumeResponse without balances.
+type SpendMinimumRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// From 1 to 1024 parts. A cost of 0 charges nothing, and asks whether at least one unit is left.
+	Parts []*throttlekitv1.Part `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
+	// If it is not empty, the request takes effect once, however often it is sent.
+	IdempotencyKey string `protobuf:"bytes,2,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	// 0 charges all parts or none. 1 charges each part that is covered. 2 is like 1, but a part that
+	// is not covered uses up the rest of its minimum.
+	Mode          uint32 `protobuf:"varint,3,opt,name=mode,proto3" json:"mode,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SpendMinimumRequest) Reset() {
+	*x = SpendMinimumRequest{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SpendMinimumRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SpendMinimumRequest) ProtoMessage() {}
+
+func (x *SpendMinimumRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SpendMinimumRequest.ProtoReflect.Descriptor instead.
+func (*SpendMinimumRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *SpendMinimumRequest) GetParts() []*throttlekitv1.Part {
+	if x != nil {
+		return x.Parts
+	}
+	return nil
+}
+
+func (x *SpendMinimumRequest) GetIdempotencyKey() string {
+	if x != nil {
+		return x.IdempotencyKey
+	}
+	return ""
+}
+
+func (x *SpendMinimumRequest) GetMode() uint32 {
+	if x != nil {
+		return x.Mode
+	}
+	return 0
+}
+
 // ConsumeResponse is the response to a ConsumeRequest.
 type ConsumeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -702,7 +768,7 @@ type ConsumeResponse struct {
 
 func (x *ConsumeResponse) Reset() {
 	*x = ConsumeResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -714,7 +780,7 @@ func (x *ConsumeResponse) String() string {
 func (*ConsumeResponse) ProtoMessage() {}
 
 func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -727,7 +793,7 @@ func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
 func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ConsumeResponse) GetParts() []*Consumption {
@@ -755,7 +821,7 @@ type Consumption struct {
 
 func (x *Consumption) Reset() {
 	*x = Consumption{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -767,7 +833,7 @@ func (x *Consumption) String() string {
 func (*Consumption) ProtoMessage() {}
 
 func (x *Consumption) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -780,7 +846,7 @@ func (x *Consumption) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Consumption.ProtoReflect.Descriptor instead.
 func (*Consumption) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Consumption) GetDecision() *throttlekitv1.Decision {
@@ -872,7 +938,11 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"deadlineMs\"e\n" +
 	"\x0eConsumeRequest\x12*\n" +
 	"\x05parts\x18\x01 \x03(\v2\x14.throttlekit.v1.PartR\x05parts\x12'\n" +
-	"\x0fidempotency_key\x18\x02 \x01(\tR\x0eidempotencyKey\"@\n" +
+	"\x0fidempotency_key\x18\x02 \x01(\tR\x0eidempotencyKey\"~\n" +
+	"\x13SpendMinimumRequest\x12*\n" +
+	"\x05parts\x18\x01 \x03(\v2\x14.throttlekit.v1.PartR\x05parts\x12'\n" +
+	"\x0fidempotency_key\x18\x02 \x01(\tR\x0eidempotencyKey\x12\x12\n" +
+	"\x04mode\x18\x03 \x01(\rR\x04mode\"@\n" +
 	"\x0fConsumeResponse\x12-\n" +
 	"\x05parts\x18\x01 \x03(\v2\x17.tkcoord.v1.ConsumptionR\x05parts\"\x8b\x01\n" +
 	"\vConsumption\x124\n" +
@@ -895,7 +965,7 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*RunRequest)(nil),             // 0: tkcoord.v1.RunRequest
 	(*Caller)(nil),                 // 1: tkcoord.v1.Caller
@@ -904,30 +974,32 @@ var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*Reply)(nil),                  // 4: tkcoord.v1.Reply
 	(*Wait)(nil),                   // 5: tkcoord.v1.Wait
 	(*ConsumeRequest)(nil),         // 6: tkcoord.v1.ConsumeRequest
-	(*ConsumeResponse)(nil),        // 7: tkcoord.v1.ConsumeResponse
-	(*Consumption)(nil),            // 8: tkcoord.v1.Consumption
-	(*BatchHeader)(nil),            // 9: tkcoord.v1.BatchHeader
-	(*AuditRecord)(nil),            // 10: tkcoord.v1.AuditRecord
-	(*throttlekitv1.Part)(nil),     // 11: throttlekit.v1.Part
-	(*throttlekitv1.Decision)(nil), // 12: throttlekit.v1.Decision
+	(*SpendMinimumRequest)(nil),    // 7: tkcoord.v1.SpendMinimumRequest
+	(*ConsumeResponse)(nil),        // 8: tkcoord.v1.ConsumeResponse
+	(*Consumption)(nil),            // 9: tkcoord.v1.Consumption
+	(*BatchHeader)(nil),            // 10: tkcoord.v1.BatchHeader
+	(*AuditRecord)(nil),            // 11: tkcoord.v1.AuditRecord
+	(*throttlekitv1.Part)(nil),     // 12: throttlekit.v1.Part
+	(*throttlekitv1.Decision)(nil), // 13: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	2,  // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
 	1,  // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
-	9,  // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
-	10, // 3: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
+	10, // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	11, // 3: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
 	4,  // 4: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
 	5,  // 5: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
-	11, // 6: tkcoord.v1.ConsumeRequest.parts:type_name -> throttlekit.v1.Part
-	8,  // 7: tkcoord.v1.ConsumeResponse.parts:type_name -> tkcoord.v1.Consumption
-	12, // 8: tkcoord.v1.Consumption.decision:type_name -> throttlekit.v1.Decision
-	0,  // 9: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
-	3,  // 10: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
-	10, // [10:11] is the sub-list for method output_type
-	9,  // [9:10] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	12, // 6: tkcoord.v1.ConsumeRequest.parts:type_name -> throttlekit.v1.Part
+	12, // 7: tkcoord.v1.SpendMinimumRequest.parts:type_name -> throttlekit.v1.Part
+	9,  // 8: tkcoord.v1.ConsumeResponse.parts:type_name -> tkcoord.v1.Consumption
+	13, // 9: tkcoord.v1.Consumption.decision:type_name -> throttlekit.v1.Decision
+	0,  // 10: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
+	3,  // 11: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
+	11, // [11:12] is the sub-list for method output_type
+	10, // [10:11] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_relay_proto_init() }
@@ -943,7 +1015,7 @@ func file_tkcoord_v1_relay_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -2,6 +2,7 @@ package wire
 
 import (
 	"errors"
+	"math"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -22,6 +23,16 @@ func ConsumeCommand(req *tkcoordv1.ConsumeRequest) (*fsm.Consume, error) {
 	for i, p := range req.GetParts() {
 		cmd.Parts[i] = PartFromProto(p)
 		cmd.Parts[i].Key, cmd.Parts[i].Cost = escrow.KeyOf(p.GetKey()), p.GetCost()
+	}
+	return cmd, cmd.Validate()
+}
+
+// SpendMinimumCommand converts a request to an [fsm.SpendMinimum] and validates it.
+func SpendMinimumCommand(req *tkcoordv1.SpendMinimumRequest) (*fsm.SpendMinimum, error) {
+	cmd := &fsm.SpendMinimum{Parts: make([]fsm.Part, len(req.GetParts())), Mode: fsm.SpendMode(min(req.GetMode(), math.MaxUint8))}
+	for i, p := range req.GetParts() {
+		cmd.Parts[i] = fsm.Part{Policy: p.GetPolicy(), Key: escrow.KeyOf(p.GetKey()), Cost: p.GetCost()}
+		cmd.Parts[i].Requested.Plan = p.GetPlan()
 	}
 	return cmd, cmd.Validate()
 }

@@ -40,7 +40,9 @@ func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.Regi
 	}
 	req.LocalPolicies = LocalReportToProto(x.Local)
 	for _, a := range x.Acks {
-		req.Acks = append(req.Acks, &tkcoordv1.MinimumAck{Policy: a.Policy, Generation: a.Generation, UntilMs: int64(a.Until)})
+		req.Acks = append(req.Acks, &tkcoordv1.MinimumAck{
+			Policy: a.Policy, Generation: a.Generation, UntilMs: int64(a.Until), Kept: int64(a.Kept),
+		})
 	}
 	return req
 }
@@ -70,6 +72,7 @@ func RegionExchangeCommand(req *tkcoordv1.RegionExchangeRequest, c Cluster) (*fs
 			Policy:     a.GetPolicy(),
 			Generation: a.GetGeneration(),
 			Until:      clock.Millis(a.GetUntilMs()),
+			Kept:       escrow.Credits(a.GetKept()),
 		})
 	}
 	return cmd, nil
@@ -117,10 +120,12 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 		uint32(root.Rates.Slew)
 	for _, h := range n.MinimumUpdates {
 		res.MinimumUpdates = append(res.MinimumUpdates, &tkcoordv1.MinimumUpdate{
-			Policy:     h.Policy,
-			Generation: h.Generation,
-			Credits:    int64(h.Credits),
-			FromMs:     int64(h.From),
+			Policy:        h.Policy,
+			Generation:    h.Generation,
+			Credits:       int64(h.Credits),
+			FromMs:        int64(h.From),
+			ExceptKeys:    []byte(h.Except),
+			ExceptUntilMs: int64(h.ExceptUntil),
 		})
 	}
 	return res
@@ -140,8 +145,11 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 		}}}}
 	for _, h := range res.GetMinimumUpdates() {
 		r.ParentStatus.MinimumUpdates = append(r.ParentStatus.MinimumUpdates, region.MinimumUpdate{
-			Policy:      h.Policy,
-			MinimumSize: region.MinimumSize{Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs)},
+			Policy: h.Policy,
+			MinimumSize: region.MinimumSize{
+				Generation: h.Generation, Credits: escrow.Credits(h.Credits), From: clock.Millis(h.FromMs),
+				Except: region.KeySet(h.ExceptKeys), ExceptUntil: clock.Millis(h.ExceptUntilMs),
+			},
 		})
 	}
 	for _, a := range x.GetLeaseResponses() {

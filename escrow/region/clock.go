@@ -54,6 +54,9 @@ type ParentState struct {
 	MirroredVersion uint64
 	// Unreachable is true while the parent does not reply, or replies that it grants nothing.
 	Unreachable bool
+	// ParentCutOff is true if Unreachable is set although the parent replies, because the parent gets no
+	// grants from its own parent. It may still admit forwarded requests from its guaranteed minimum.
+	ParentCutOff bool
 	// Removed is true if the parent has removed this region.
 	Removed bool
 }
@@ -101,6 +104,21 @@ func (p *ParentState) ApplySample(root RootClock, term uint64, sentAt, now clock
 	p.EarliestAtReply = max(p.Earliest(now), root.RootStamp)
 	p.LastReplyAt = now
 	p.Root, p.Term, p.SentAt = root, term, min(sentAt, now)
+}
+
+// WithoutSession returns the state of a region that starts a new session as the given holder, and keeps its
+// guaranteed minimums. Earliest continues, so that no window of a minimum is opened again.
+func (p *ParentState) WithoutSession(as escrow.Holder) ParentState {
+	return ParentState{
+		Holder: as, Root: RootClock{Rates: p.Root.Rates}, SentAt: p.SentAt, LastReplyAt: p.LastReplyAt, EarliestAtReply: p.EarliestAtReply,
+		Unreachable: p.Unreachable,
+	}
+}
+
+// IsClockCorrected reports whether root, from the first clock sample after WithoutSession, shows that the
+// recovery has set the root's clock far back. The region's windows would then stay ahead of the root's.
+func (p *ParentState) IsClockCorrected(root *RootClock, now clock.Millis) bool {
+	return p.Root.RootStamp == 0 && root.RootStamp+escrow.MaxLease < p.Earliest(now)
 }
 
 // DropSample invalidates the clock sample, so that Latest fails until the next reply.

@@ -44,10 +44,14 @@
 // # Guaranteed minimums
 //
 // A policy may guarantee each region a part of every window, which the root withholds from all
-// other holders. The region spends that part first, even while the root is unreachable. It opens
-// windows by a low estimate of the root's clock, and spends each window's minimum once. A minimum
-// changes in two steps: the root sends a [MinimumUpdate], and withholds the larger of the old and
-// the new size until a [MinimumAck] says from which window on the old size is no longer in use.
+// other holders. The region may spend that part even while the root is unreachable. It opens windows
+// by a low estimate of the root's clock, and spends each window's minimum once. A minimum changes in
+// two steps: the root sends a [MinimumUpdate], and withholds the larger of the old and the new size
+// until a [MinimumAck] says from which window on the old size is no longer in use. A new size applies
+// to the current window, except for the keys that the update lists as having too little left.
+//
+// When the root is recovered, a region keeps its minimums and what it has spent of them, and reports
+// their sizes to the recovered root; see [Minimum.Keep] and [Escrow.WithoutGrants].
 //
 // # Pending units
 //
@@ -65,6 +69,7 @@
 //	offer.go     what it may spend or lease at one instant: Offer
 //	pending.go   escrows of pending units
 //	minimum.go   guaranteed minimums in a region: Minimum
+//	keyset.go    the keys to which a new minimum does not apply yet: KeySet
 //	withheld.go  guaranteed minimums at the root: WithheldMinimums
 //
 // The transcripts fsm/testdata/region_*.txt show the rules at work, and docs/decisions/regions.md

@@ -25,7 +25,9 @@ type Inputs struct {
 	Policy Policy
 	// Minimum is the region's guaranteed minimum under Policy.
 	Minimum *Minimum
-	Parent  *ParentState
+	// Key is the key of the Escrow.
+	Key    []byte
+	Parent *ParentState
 	// Term and Now are the Raft term of the log entry, and the region's clock.
 	Term uint64
 	Now  clock.Millis
@@ -71,8 +73,15 @@ type Escrow struct {
 	escrow.Ledger
 	// Granted and Returned are the region's totals at its parent for the window.
 	Granted, Returned escrow.Credits
-	// Minimum is the region's guaranteed minimum in the window.
+	// Minimum is the region's guaranteed minimum in the window, without Forfeited.
 	Minimum escrow.Credits
+	// Forfeited is how much of the minimum the region had spent or leased before this escrow began. The root
+	// may open a second window within one window of the cadence, or be recovered, but the minimum is
+	// spent only once.
+	Forfeited escrow.Credits
+	// UsedOfGrant is how many granted credits were used when Minimum last rose. The parent may have been
+	// told of them, so the new minimum cannot pay for them.
+	UsedOfGrant escrow.Credits
 
 	// LeaseLength is the length of the region's lease in ms. Granted credits may be spent until the
 	// root's clock shows RootClock.RootStamp + LeaseLength. It is 0 while the parent recalls them.
@@ -116,7 +125,7 @@ func (e *Escrow) Free() escrow.Credits { return min(e.Held(), escrow.MaxCredits)
 func (e *Escrow) Holding() escrow.Holding {
 	return escrow.Holding{
 		Window:    e.Window(),
-		Allotment: escrow.Allotment{Granted: e.Granted, Returned: e.Returned, Used: max(0, e.Used()-e.Minimum)},
+		Allotment: escrow.Allotment{Granted: e.Granted, Returned: e.Returned, Used: max(e.UsedOfGrant, e.Used()-e.Minimum)},
 	}
 }
 
@@ -173,17 +182,50 @@ func (e *Escrow) precedes(w escrow.Window) bool {
 
 // open moves the escrow to the later window w, in which it holds only the guaranteed minimum.
 func (e *Escrow) open(in *Inputs, w escrow.Window) {
+	forfeited := escrow.Credits(0)
+	if e.Retention.MinimumEnd > w.Start && e.Retention.MinimumEnd == in.Policy.windowEnd(w.Start) {
+		forfeited = e.Forfeited + e.takenOfMinimum()
+	}
 	*e = Escrow{
 		Ledger:    e.Next(w, escrow.MaxCredits),
-		Minimum:   in.Minimum.In(in.Policy.Cadence, w.Start, in.Parent.Earliest(in.Now)),
+		Forfeited: forfeited,
 		Upstream:  Upstream{Limit: e.Limit, AllHolders: e.AllHolders},
 		Retention: e.Retention,
 	}
+	e.raiseMinimum(in)
 	rest := max(0, cmp.Or(e.Limit, in.Policy.Limit)-e.Minimum)
 	e.ParentLeft, e.Obtainable = rest, rest
-	if e.Minimum > 0 {
-		e.Retention.MinimumEnd = max(e.Retention.MinimumEnd, in.Policy.windowEnd(w.Start))
+}
+
+// raiseMinimum gives the escrow the guaranteed minimum of its window, if that is more than it has.
+func (e *Escrow) raiseMinimum(in *Inputs) {
+	start := e.Window().Start
+	if n := in.Minimum.In(in.Policy.Cadence, in.Key, start, in.Parent.Earliest(in.Now)) - e.Forfeited; n > e.Minimum {
+		e.UsedOfGrant, e.Minimum = e.Holding().Used, n
+		e.Retention.MinimumEnd = max(e.Retention.MinimumEnd, in.Policy.windowEnd(start))
 	}
+}
+
+// takenOfMinimum returns how much of Minimum is spent or leased.
+func (e *Escrow) takenOfMinimum() escrow.Credits {
+	return min(e.Minimum, max(0, e.Outstanding()-e.UsedOfGrant))
+}
+
+// WithoutGrants returns what remains of the escrow when the region starts a new session at a recovered
+// root: the part of the guaranteed minimum that is neither spent nor leased. ok is false if the key never
+// had a minimum, so that nothing need be kept.
+func (e *Escrow) WithoutGrants() (rest Escrow, ok bool) {
+	if e.Retention.MinimumEnd == 0 {
+		return Escrow{}, false
+	}
+	taken := e.takenOfMinimum()
+	return Escrow{
+		Ledger:    escrow.Open(e.Window(), escrow.MaxCredits),
+		Minimum:   e.Minimum - taken,
+		Forfeited: e.Forfeited + taken,
+		Upstream:  Upstream{Limit: e.Limit},
+		Retention: Retention{MinimumEnd: e.Retention.MinimumEnd},
+	}, true
 }
 
 // windowEnd returns the end of the window of the policy's cadence that contains the instant at.
@@ -195,7 +237,7 @@ func (p *Policy) windowEnd(at clock.Millis) clock.Millis {
 // total to its parent only after the return is in its log. Otherwise its next leader could spend the
 // credits again.
 func (e *Escrow) Return() {
-	n := min(e.Granted-e.Returned, e.Held()-e.Outstanding())
+	n := min(e.Granted-e.Returned-e.UsedOfGrant, e.Held()-e.Outstanding())
 	e.Returned += n
 	e.ParentLeft = min(e.ParentLeft+n, escrow.MaxCredits)
 }

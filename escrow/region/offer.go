@@ -45,7 +45,30 @@ func (in *Inputs) MinimumWindow() (w escrow.Window, ok bool) {
 	}
 	earliest := in.Parent.Earliest(in.Now)
 	w = in.Policy.Cadence.At(earliest)
-	return w, in.Minimum.In(in.Policy.Cadence, w.Start, earliest) > 0
+	return w, in.Minimum.In(in.Policy.Cadence, in.Key, w.Start, earliest) > 0
+}
+
+// followMinimum moves the escrow to the current window of the guaranteed minimum if that is later than
+// its own, and otherwise applies an increase of the minimum.
+func (e *Escrow) followMinimum(in *Inputs) {
+	switch w, ok := in.MinimumWindow(); {
+	case !ok:
+	case e.precedes(w):
+		e.open(in, w)
+	default:
+		e.raiseMinimum(in)
+	}
+}
+
+// OfferMinimum is Offer for an escrow that never gets a grant, and whose credits are not leased. It
+// needs no clock sample, and offers nothing instead of failing. The TTL of the offer is 0.
+func (e *Escrow) OfferMinimum(in *Inputs) Offer {
+	e.followMinimum(in)
+	o := Offer{RootNow: in.Parent.Earliest(in.Now), escrow: e}
+	if !in.Parent.Removed && o.RootNow < e.Window().End {
+		o.Available = e.Free()
+	}
+	return o
 }
 
 // Offer returns what the region may do with the escrow now. It fails with one of the errors above if
@@ -59,9 +82,7 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 	if e.IsPending() {
 		return e.offerPending(in)
 	}
-	if w, ok := in.MinimumWindow(); ok && e.precedes(w) {
-		e.open(in, w)
-	}
+	e.followMinimum(in)
 	parent, w := in.Parent, e.Window()
 	if parent.Removed {
 		return Offer{}, parent.NoEscrowError()
@@ -84,7 +105,7 @@ func (e *Escrow) Offer(in *Inputs) (Offer, error) {
 	}
 	// During a recall the holders must be able to report, and their leases are not renewed. All that is
 	// still available belongs to the guaranteed minimum.
-	holdsGrant := e.Granted > e.Returned
+	holdsGrant := e.Granted > e.Returned+e.UsedOfGrant
 	if sampled && e.IsRecalled() && !parent.Unreachable && (holdsGrant || e.Minimum == 0) && w.TTL(o.RootNow, 1) > 0 {
 		return o, nil
 	}

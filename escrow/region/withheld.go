@@ -12,10 +12,18 @@ import (
 // command.
 type RootInputs struct {
 	Policy Policy
-	// SmallestLimit is the lowest limit that any key of the policy has.
-	SmallestLimit escrow.Credits
+	// Room bounds the sum of the minimums of all regions in one window of the cadence, so that no key's
+	// limit is less than what regions may spend.
+	Room escrow.Credits
 	// Now is the root's clock, and SteppedAt is its value just after the last step, or 0.
 	Now, SteppedAt clock.Millis
+	// Handover connects the policy's windows across changes of its time zone.
+	Handover escrow.Handover
+	// OnHold is true during a recovery hold of the policy.
+	OnHold bool
+	// FindShortKeys returns the keys of which the root cannot withhold n more credits in their current
+	// windows, because they have less left. ok is false if it cannot list them all. Only Reconcile calls it.
+	FindShortKeys func(n escrow.Credits) (keys KeySet, ok bool)
 }
 
 // A Request is the part of a region's request to the root that concerns guaranteed minimums.
@@ -41,10 +49,16 @@ type WithheldMinimum struct {
 	// start before it. PreviousUntil is 0 until the region has acknowledged the newest size. While
 	// it is 0, the root withholds Previous in all windows.
 	PreviousUntil clock.Millis
+	// NotBefore is the earliest From of any later size. In earlier windows, the region may have spent a
+	// minimum that it no longer counts.
+	NotBefore clock.Millis
 }
 
 // Acknowledged reports whether the region has confirmed the newest size, or does not need to.
 func (m *WithheldMinimum) Acknowledged() bool { return m.PreviousUntil != 0 }
+
+// AwaitsAck reports whether the region must be sent the newest size.
+func (m *WithheldMinimum) AwaitsAck() bool { return !m.Acknowledged() && m.Generation != 0 }
 
 // In returns the credits that the root withholds in the window that starts at start.
 func (m *WithheldMinimum) In(start clock.Millis) escrow.Credits {
@@ -58,9 +72,14 @@ func (m *WithheldMinimum) In(start clock.Millis) escrow.Credits {
 func (m *WithheldMinimum) largest() escrow.Credits { return max(m.Previous, m.Credits) }
 
 // previousEnded reports whether all windows have ended in which the region had an earlier size. A
-// step of the root's clock may extend a window by up to escrow.MaxLease.
+// step of the root's clock may extend a window by up to escrow.MaxLease, and the window of a billing day
+// reaches into the next month.
 func (m *WithheldMinimum) previousEnded(in *RootInputs) bool {
-	return m.Acknowledged() && in.Now >= m.PreviousUntil && (in.SteppedAt == 0 || in.Now > in.SteppedAt+escrow.MaxLease)
+	end := m.PreviousUntil
+	if in.Handover.HasBillingDays(in.Policy.Cadence, in.Now) {
+		end = in.Policy.windowEnd(end)
+	}
+	return m.Acknowledged() && in.Now >= end && (in.SteppedAt == 0 || in.Now > in.SteppedAt+escrow.MaxLease)
 }
 
 // ended reports whether the region has no minimum in any window that has not ended.
@@ -70,19 +89,36 @@ func (m *WithheldMinimum) ended(in *RootInputs) bool { return m.Credits == 0 && 
 // element for each region. Methods never modify the slice, so snapshots may share it.
 type WithheldMinimums []WithheldMinimum
 
-// Capacity returns how much of limit the root may spend or grant in the window that starts at start.
-func (ms WithheldMinimums) Capacity(limit escrow.Credits, start clock.Millis) escrow.Credits {
+// In returns the credits of each key that the root withholds in the window that starts at start.
+func (ms WithheldMinimums) In(start clock.Millis) (sum escrow.Credits) {
 	if mutant.Active(mutant.MinimumGranted) {
-		return limit
+		return 0
 	}
 	for i := range ms {
-		limit -= ms[i].In(start)
+		sum = min(sum+ms[i].In(start), escrow.MaxCredits)
 	}
-	return max(0, limit)
+	return sum
 }
 
-// Sum returns the most credits of one key that regions may spend from their minimums in any window that has
-// not ended.
+// Until is like In for a window of which only the end is known. Regions count their minimums in the windows
+// of c. If the key may have a billing day, its window can overlap two of those, and the root withholds the
+// minimums of both.
+func (ms WithheldMinimums) Until(end clock.Millis, c escrow.Cadence, hasBillingDays bool) (sum escrow.Credits) {
+	last := c.At(min(end, clock.MaxInstant) - 1)
+	switch {
+	case last.End == end:
+		return ms.In(last.Start)
+	case hasBillingDays:
+		return min(ms.In(last.Start)+ms.In(c.At(max(0, last.Start-1)).Start), escrow.MaxCredits)
+	}
+	for i := range ms { // A clock step or a change of the time zone has moved the end.
+		sum = min(sum+ms[i].largest(), escrow.MaxCredits)
+	}
+	return sum
+}
+
+// Sum returns the most credits of one key that regions may spend from their minimums in any window of the
+// cadence that has not ended.
 func (ms WithheldMinimums) Sum(in *RootInputs) (sum escrow.Credits) {
 	for i := range ms {
 		size := ms[i].largest()
@@ -122,35 +158,75 @@ func (ms WithheldMinimums) Ended(in *RootInputs) bool {
 
 // Reconcile returns the minimum of the region that sent req. It applies the region's
 // acknowledgement, and then starts an update if the size is not the one that the region should
-// have, or was sent to another session. The update gets nextGeneration.
+// have, or was sent to another session. The update gets nextGeneration. During a recovery hold, the
+// region keeps the size that it has, which may be newer than the root's policy.
 //
-// If changed is true, the caller must store m with Put. Unless m is acknowledged, the caller must
-// send its size to the region.
+// If changed is true, the caller must store m with Put. If m.AwaitsAck, the caller must send its size
+// to the region.
 func (ms WithheldMinimums) Reconcile(in *RootInputs, req *Request, nextGeneration uint64) (m WithheldMinimum, changed bool) {
 	before, ok := ms.Of(req.Region)
 	if !ok { // a region begins without a minimum, which needs no acknowledgement
 		before = WithheldMinimum{Region: req.Region, Holder: req.Holder, PreviousUntil: 1}
 	}
 	m = before
-	sameSession := m.Holder == req.Holder
-	ack := slices.IndexFunc(req.Acks, func(a MinimumAck) bool { return a.Generation == m.Generation && a.Policy == in.Policy.Name })
-	if ack >= 0 && sameSession && !m.Acknowledged() {
-		m.PreviousUntil = max(m.From, req.Acks[ack].Until)
+	if i := slices.IndexFunc(req.Acks, func(a MinimumAck) bool { return a.Policy == in.Policy.Name }); i >= 0 {
+		m.applyAck(in, req.Holder, &req.Acks[i])
 	}
-
-	from := in.nextWindow()
+	sameSession, from := m.Holder == req.Holder, in.nextWindow()
 	if !sameSession {
 		from = in.firstUnopenedWindow()
 	}
 	credits := ms.sizeFor(in, req, from)
-	if credits == m.Credits && sameSession {
+	if credits == m.Credits && sameSession || in.OnHold && !req.Removed {
 		return m, m != before
 	}
+	if !sameSession {
+		m.NotBefore = max(m.NotBefore, from)
+	}
+	size := m.newSize(in, credits)
+	size.Generation = nextGeneration
 	if m.previousEnded(in) {
 		m.Previous = 0
 	}
-	size := MinimumSize{Generation: nextGeneration, Credits: credits, From: max(from, m.From)}
-	return WithheldMinimum{MinimumSize: size, Region: req.Region, Holder: req.Holder, Previous: m.largest()}, true
+	return WithheldMinimum{MinimumSize: size, Region: req.Region, Holder: req.Holder, Previous: m.largest(), NotBefore: m.NotBefore}, true
+}
+
+// applyAck applies an acknowledgement from the given session of the region.
+func (m *WithheldMinimum) applyAck(in *RootInputs, holder escrow.HolderID, ack *MinimumAck) {
+	if ack.Kept > 0 && m.Generation == 0 {
+		// The root has sent nothing since its recovery, so the region spends Kept in all windows.
+		m.Holder, m.PreviousUntil = 0, 0
+	}
+	if m.AwaitsAck() && ack.Generation == m.Generation && holder == m.Holder {
+		m.PreviousUntil, m.Except = max(m.From, ack.Until), ""
+	}
+	if ack.Kept > m.Previous {
+		m.Previous = ack.Kept
+		if m.Acknowledged() {
+			m.PreviousUntil = max(m.PreviousUntil, ack.Until)
+		}
+	}
+}
+
+// newSize returns a size of the given credits that applies as early as is safe. That is in the current
+// window, except for the keys that have too little left, provided that the root can list those.
+func (m *WithheldMinimum) newSize(in *RootInputs, credits escrow.Credits) MinimumSize {
+	current, notBefore := in.Policy.Cadence.At(min(in.Now, clock.MaxInstant)).Start, m.NotBefore
+	for _, b := range in.Handover.Bridges { // The region does not know the windows around a change of the time zone.
+		notBefore = max(notBefore, b.NextEnd)
+	}
+	// unused is the first window that no key's current window overlaps.
+	unused := in.Policy.windowEnd(in.Handover.LatestEnd(in.Policy.Cadence, min(in.Now, clock.MaxInstant)) - 1)
+	if credits > 0 && notBefore <= current && !in.OnHold {
+		// A key with nothing left may have used what the root withholds already.
+		if short, ok := in.FindShortKeys(max(1, credits-m.In(current))); ok {
+			return MinimumSize{Credits: credits, From: current, Except: short, ExceptUntil: unused}
+		}
+	}
+	if credits == 0 {
+		unused = in.nextWindow()
+	}
+	return MinimumSize{Credits: credits, From: in.Policy.windowEnd(max(unused, notBefore) - 1)}
 }
 
 // sizeFor returns the minimum that a region should have in windows that start at from or later. The
@@ -160,7 +236,7 @@ func (ms WithheldMinimums) sizeFor(in *RootInputs, req *Request, from clock.Mill
 	if req.Removed {
 		return 0
 	}
-	room := in.SmallestLimit
+	room := in.Room
 	for _, other := range ms {
 		if other.Region != req.Region {
 			room -= max(other.Credits, other.In(from))
@@ -190,14 +266,31 @@ func (ms WithheldMinimums) Revoke(in *RootInputs, region string) WithheldMinimum
 }
 
 // AfterRecovery returns ms after the root has been recovered from an older state. The root withholds
-// the largest size that it knows of each region until that region acknowledges a new one.
-func (ms WithheldMinimums) AfterRecovery(in *RootInputs) WithheldMinimums {
+// the largest size that it knows of each region until that region acknowledges a new one. regions
+// lists the regions that are not removed: the lost root may have given them the policy's minimum later.
+func (ms WithheldMinimums) AfterRecovery(in *RootInputs, regions []string) WithheldMinimums {
 	after := slices.Clone(ms)
 	for i, m := range ms {
 		after[i] = WithheldMinimum{Region: m.Region, Previous: m.largest()}
 		if m.Credits == 0 && m.Acknowledged() { // the region gave up its minimum, and may never ask again
 			after[i].PreviousUntil = in.firstUnopenedWindow()
 		}
+	}
+	for _, name := range regions {
+		if size := after.sizeFor(in, &Request{Region: name}, in.nextWindow()); size > 0 {
+			m, _ := after.Of(name)
+			after = after.Put(in, WithheldMinimum{Region: name, Previous: max(m.Previous, size)})
+		}
+	}
+	return after
+}
+
+// AfterRedefinition returns ms after the policy has changed its kind or its cadence. A region then counts
+// its minimum anew, so a new size must wait until the windows of the old one have ended.
+func (ms WithheldMinimums) AfterRedefinition() WithheldMinimums {
+	after := slices.Clone(ms)
+	for i := range after {
+		after[i].NotBefore = max(after[i].NotBefore, after[i].PreviousUntil)
 	}
 	return after
 }

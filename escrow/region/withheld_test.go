@@ -12,12 +12,15 @@ type rootFixture struct {
 	RootInputs
 	minimums   WithheldMinimums
 	generation uint64
+	// listsKeys is true if the root can list the keys that have too little left.
+	listsKeys bool
 }
 
 // newRootFixture returns a root at 105_000 at which the region "eu", with session 1, has long had
 // and acknowledged a minimum of 20.
 func newRootFixture() *rootFixture {
-	f := &rootFixture{RootInputs: RootInputs{Policy: testPolicy, SmallestLimit: testPolicy.Limit, Now: 50_000}}
+	f := &rootFixture{RootInputs: RootInputs{Policy: testPolicy, Room: testPolicy.Limit, Now: 50_000}}
+	f.FindShortKeys = func(escrow.Credits) (KeySet, bool) { return "", f.listsKeys }
 	f.request(Request{Region: "eu", Holder: 1})
 	f.ack(1, 1, 50_001)
 	f.Now = 105_000
@@ -51,6 +54,37 @@ func TestWithheldMinimums(t *testing.T) {
 	}{
 		{"an unchanged size needs no update", func(f *rootFixture) { f.configure(20) }, capacities{80, 80, 80, 80, 80, 80}, true},
 		{"an increase begins with the next window", func(f *rootFixture) { f.configure(30) }, capacities{80, 70, 70, 70, 70, 70}, false},
+		{
+			"an increase begins at once if the root can list the short keys",
+			func(f *rootFixture) {
+				f.listsKeys = true
+				f.configure(30)
+			},
+			capacities{70, 70, 70, 70, 70, 70}, false,
+		},
+		{
+			"no increase begins in a window that an earlier session may have spent",
+			func(f *rootFixture) {
+				f.listsKeys = true
+				f.request(Request{Region: "eu", Holder: 2})
+				f.Policy.Minimum = 30
+				f.request(Request{Region: "eu", Holder: 2})
+			},
+			capacities{80, 80, 80, 80, 70, 70}, false,
+		},
+		{
+			"a recovered root withholds what a region has kept",
+			func(f *rootFixture) {
+				f.minimums, f.OnHold = f.minimums.AfterRecovery(&f.RootInputs, nil), true
+				f.request(Request{Region: "eu", Holder: 2, Acks: []MinimumAck{{Policy: "api", Kept: 45}}})
+			},
+			capacities{55, 55, 55, 55, 55, 55}, false,
+		},
+		{
+			"a recovered root withholds the minimum that a region may have got later",
+			func(f *rootFixture) { f.minimums = f.minimums.AfterRecovery(&f.RootInputs, []string{"eu", "us"}) },
+			capacities{60, 60, 60, 60, 60, 60}, false,
+		},
 		{"a decrease waits for the ack", func(f *rootFixture) { f.configure(5) }, capacities{80, 80, 80, 80, 80, 80}, false},
 		{
 			"an acknowledged decrease begins with the next window",
@@ -110,7 +144,7 @@ func TestWithheldMinimums(t *testing.T) {
 		},
 		{
 			"a recovery withholds the minimum until a new ack",
-			func(f *rootFixture) { f.minimums = f.minimums.AfterRecovery(&f.RootInputs) }, capacities{80, 80, 80, 80, 80, 80}, false,
+			func(f *rootFixture) { f.minimums = f.minimums.AfterRecovery(&f.RootInputs, nil) }, capacities{80, 80, 80, 80, 80, 80}, false,
 		},
 		{
 			"a second region adds its minimum",
@@ -123,7 +157,7 @@ func TestWithheldMinimums(t *testing.T) {
 			tt.change(f)
 			var got capacities
 			for i := range got {
-				got[i] = f.minimums.Capacity(100, clock.Millis(100_000+10_000*i))
+				got[i] = 100 - f.minimums.In(clock.Millis(100_000+10_000*i))
 			}
 			if got != tt.want {
 				t.Errorf("the capacities are %v, want %v", got, tt.want)
@@ -176,5 +210,22 @@ func TestEndOfMinimum(t *testing.T) {
 				t.Errorf("Ended() = %t, want %t", ended, tt.ended)
 			}
 		})
+	}
+}
+
+// The month of a key with a billing day overlaps two calendar months, in each of which a region has a minimum.
+func TestMinimumsOfABillingMonth(t *testing.T) {
+	const day, february, march = 86_400_000, 31 * 86_400_000, 59 * 86_400_000
+	months := escrow.Cadence{Kind: escrow.CalendarMonth, BillingDays: true}
+	// The minimum was lowered from 20 to 5 in January.
+	ms := WithheldMinimums{{MinimumSize: size(2, 5, 0), Region: "eu", Previous: 20, PreviousUntil: february}}
+	for end, want := range map[clock.Millis]escrow.Credits{february: 20, february + 14*day: 25, march: 5, march + 14*day: 10} {
+		if got := ms.Until(end, months, true); got != want {
+			t.Errorf("a window that ends on day %d has %d withheld, want %d", end/day, got, want)
+		}
+	}
+	in := &RootInputs{Policy: Policy{Cadence: months}, Now: february + day}
+	if got := ms.Sum(in); got != 20 {
+		t.Errorf("in February the sum is %d, want the 20 of January, which billing months still overlap", got)
 	}
 }

@@ -59,11 +59,11 @@ type consumeBatch struct {
 }
 
 // sendToRoot runs at a node of a region, and charges parts whose policies belong to the root. If a
-// policy has a guaranteed minimum, the part is charged to that minimum first.
+// policy spends its guaranteed minimum first, so does the part.
 func (b *consumeBatch) sendToRoot(ctx context.Context, d *dispatcher, indexes []int) {
 	var withMinimum, forwarded []int
 	for _, i := range indexes {
-		if b.parts[i].Policy.RegionMinimum > 0 && b.parts[i].Requested == (policy.Requested{}) {
+		if p := &b.parts[i]; p.Policy.RegionMinimum > 0 && p.Policy.SpendsMinimumFirst() && p.Requested == (policy.Requested{}) {
 			withMinimum = append(withMinimum, i)
 		} else {
 			forwarded = append(forwarded, i)

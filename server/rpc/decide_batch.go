@@ -177,7 +177,8 @@ func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem
 		if x.err == nil {
 			x.err = r.dispatcher.updateCache(&x.call, x.cacheable, b.begin, received)
 		}
-		retries := x.err != nil && ctx.Err() == nil && (canRetry(&x.call, x.err) || errors.Is(x.err, fsm.ErrForward))
+		retries := x.err != nil && ctx.Err() == nil &&
+			(canRetry(&x.call, x.err) || errors.Is(x.err, fsm.ErrForward) || r.dispatcher.mayNeedMinimum(&x.call, x.err))
 		if retries || r.dispatcher.isCutOffFromShadow(&x.call, x.err) || x.err == nil && x.wait != nil {
 			slow = append(slow, x)
 		} else {

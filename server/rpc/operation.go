@@ -44,6 +44,10 @@ var operations = [...]*operation{
 
 	reserveOperation: writeOperation(tkcoordv1.Reservations_Reserve_FullMethodName, policy.Stack, reservationCommand, reservationResponse),
 	settleOperation:  writeOperation(tkcoordv1.Reservations_Settle_FullMethodName, noPolicy, settleCommand, settleResponse),
+
+	// A spending of minimums has no gRPC method either, and is a step of the check that needs it.
+	spendMinimumOperation: writeOperation(throttlekitv1.RateLimiter_Check_FullMethodName, noPolicy,
+		spendMinimumCommand, spendMinimumResponse),
 }
 
 // These are the indexes in operations of the methods that an item of Edge.Decide can call.
@@ -57,6 +61,9 @@ const (
 	reserveOperation = 22
 	settleOperation  = 23
 )
+
+// spendMinimumOperation is the index in operations of a SpendMinimumRequest.
+const spendMinimumOperation = 24
 
 // operationNumbers maps the type name of a request to its index in operations.
 var operationNumbers = func() map[protoreflect.FullName]uint32 {

@@ -94,17 +94,17 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	case *tkcoordv1.SettleRequest:
 		return d.settleInRegion(ctx, c, req)
 	case *tkcoordv1.ConsumeRequest: // Server.Consume has already taken out the parts of the region's own policies.
-		return d.forwardToParent(ctx, c)
+		return d.forwardOrSpendMinimum(ctx, c)
 	}
 	err := fsm.ErrForward
-	if !d.belongsToParent(c) && !errors.Is(c.err, fsm.ErrForward) {
+	if !d.belongsToParent(c) && !errors.Is(c.err, fsm.ErrForward) && !d.mayNeedMinimum(c, c.err) {
 		err = d.dispatchInCluster(ctx, c)
 	}
 	switch {
 	case errors.Is(err, fsm.ErrForward) && d.isMixedStack(c):
 		return d.chargeMixedStack(ctx, c)
-	case errors.Is(err, fsm.ErrForward):
-		return d.forwardToParent(ctx, c)
+	case errors.Is(err, fsm.ErrForward) || d.mayNeedMinimum(c, err):
+		return d.forwardOrSpendMinimum(ctx, c)
 	case reason.Of(err) == reason.UnknownPolicy && d.parentState().Owner == "":
 		text := status.Convert(err).Message() + "; this cluster has not joined its parent: run tkcoord regions for the reason"
 		return wire.Error(codes.NotFound, text, reason.UnknownPolicy, nil)

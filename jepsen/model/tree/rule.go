@@ -25,7 +25,7 @@ const (
 	ReportsFirst    Rule = "report-first"      // a return is reported before it is in the log
 	ForgetsReturned Rule = "forget-returned"   // an escrow is forgotten when all of it was returned
 	NoMaxTTL        Rule = "no-max-ttl"        // credits are leased until the window ends, beyond the maximum lease TTL
-	MinimumAtOnce   Rule = "minimum-at-once"   // a region uses a new minimum in the present window
+	MinimumAtOnce   Rule = "minimum-at-once"   // a region uses a new minimum for a key that has too little left
 	TakenAtOnce     Rule = "minimum-unacked"   // the root takes a minimum back before the region knows
 	AckWithoutStart Rule = "ack-no-start"      // an acknowledgement does not say which windows the region has opened
 	SameHolder      Rule = "same-holder"       // a restored region goes on as who it was
@@ -64,7 +64,7 @@ func (s *State) breakLink(i int, l *fsm.ParentReply) {
 		longer = begin
 	case MinimumAtOnce:
 		for k := range l.MinimumUpdates {
-			l.MinimumUpdates[k].From = 0
+			l.MinimumUpdates[k].From, l.MinimumUpdates[k].Except = 0, ""
 		}
 	case MinimumAgain:
 		s.tamper(i, func(p *fsm.Packed) { p.Parent.LastReplyAt = 0 })

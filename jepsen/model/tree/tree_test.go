@@ -33,8 +33,11 @@ func TestRefutations(t *testing.T) {
 // keyWorlds returns small worlds in which the key has a limit of its own.
 func keyWorlds() map[string]*World {
 	return map[string]*World{
-		"recalls":  {Regions: 1, Limit: 1, Window: 1, MaxLeaseTTL: 2, Budget: Budget{Requests: 2, Returns: 1, KeyChanges: 1}},
-		"minimum":  {Regions: 1, Limit: 4, Plan: 2, Minimum: 3, Window: 1, MaxLeaseTTL: 2, Budget: Budget{Requests: 1, KeyChanges: 1}},
+		"recalls": {Regions: 1, Limit: 1, Window: 1, MaxLeaseTTL: 2, Budget: Budget{Requests: 2, Returns: 1, KeyChanges: 1}},
+		"minimum": {Regions: 1, Limit: 4, Plan: 2, Minimum: 3, Window: 1, MaxLeaseTTL: 2, Budget: Budget{Requests: 1, KeyChanges: 1}},
+		"kept": {
+			Regions: 1, Limit: 2, Minimum: 1, Window: 1, MaxLeaseTTL: 1, Budget: Budget{Ticks: 1, Requests: 2, RootRestores: 1},
+		},
 		"recovery": {Regions: 1, Limit: 2, Plan: 1, Window: 1, MaxLeaseTTL: 1, Budget: Budget{Ticks: 2, RootRestores: 1}},
 	}
 }

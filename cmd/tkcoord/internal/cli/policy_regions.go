@@ -27,7 +27,7 @@ func (p *plan) checkRegions(ctx context.Context, c *client, wanted []policy.Poli
 	}
 	first := slices.IndexFunc(p.Changes, putsPolicy)
 	switch {
-	case first < 0 || p.inRegion && p.Local:
+	case p.inRegion && (first < 0 || p.Local), !slices.ContainsFunc(p.Changes, changesPolicy):
 		return nil
 	case p.inRegion:
 		return hint(fmt.Errorf("this cluster is a region, so policy %q would count only the requests of this region, "+
@@ -39,17 +39,21 @@ func (p *plan) checkRegions(ctx context.Context, c *client, wanted []policy.Poli
 	if err != nil {
 		return nil // The remaining checks are advisory: the cluster makes its own, and raises its own alarms.
 	}
-	if p.Local && len(res.Regions) > 0 {
+	if p.Local && first >= 0 && len(res.Regions) > 0 {
 		return hint(fmt.Errorf("cluster %s is a root, so its policies hold in all of its regions and cannot be local", res.Cluster),
 			"leave --local out, or give the --addr of a region")
 	}
 	p.warnOfReplaced(res.Regions)
+	p.warnOfDelays(res.Regions)
 	p.warnOfUnsuitable(slices.DeleteFunc(res.Regions, (*tkcoordv1.RegionStatus).GetRemoved))
 	return nil
 }
 
 // putsPolicy reports whether a change adds or updates a policy.
 func putsPolicy(c policy.Change) bool { return c.Kind == policy.Add || c.Kind == policy.Update }
+
+// changesPolicy reports whether a change adds, updates or deletes a policy.
+func changesPolicy(c policy.Change) bool { return c.Kind != policy.Unchanged }
 
 // excludeInherited removes the root's policies from a plan for a region. It fails if the files
 // would change one of those policies.
@@ -118,17 +122,20 @@ func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 	for i := range p.Changes {
 		c := &p.Changes[i]
 		q := &c.New
-		if !putsPolicy(*c) || !q.ServedFromEscrow(policy.Check) && !q.ServedFromEscrow(policy.Debit) {
+		if !putsPolicy(*c) {
+			continue
+		}
+		if int(q.RegionMinimum)*len(regions) > int(policy.Whole) {
+			c.Notes = append(c.Notes,
+				fmt.Sprintf("warning: the guaranteed minimums of %d regions exceed the limit: the last regions get less", len(regions)))
+		}
+		if !q.ServedFromEscrow(policy.Check) && !q.ServedFromEscrow(policy.Debit) {
 			continue
 		}
 		if length := int64(q.Cadence.Period); length > 0 && length < minWindowRoundTrips*far.RoundTripMs {
 			c.Notes = append(c.Notes, fmt.Sprintf("warning: region %s has no credits for %s of each window of %s: "+
 				"use windows of %s or more", far.Name, formatDuration(far.RoundTripMs), formatDuration(length),
 				formatDuration(minWindowRoundTrips*far.RoundTripMs)))
-		}
-		if int(q.RegionMinimum)*len(regions) > int(policy.Whole) {
-			c.Notes = append(c.Notes,
-				fmt.Sprintf("warning: the guaranteed minimums of %d regions exceed the limit: the last regions get less", len(regions)))
 		}
 	}
 }

@@ -79,6 +79,7 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 			escrows.row(shortName(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Outstanding, e.Minimum, e.Refused)
 		}
 		write(&escrows, len(p.Escrows))
+		b.WriteString(pendingMinimumsText(p.Escrows))
 	}
 	regions.row("REGION", "STATE", "ROUND TRIP", "EXCHANGES", "REFUSED")
 	holdings.row("REGION", "POLICY", "KEYS", "HELD", "USED", "MINIMUM")
@@ -291,6 +292,9 @@ type escrowReport struct {
 	Outstanding int64  `json:"outstanding"`
 	Minimum     int64  `json:"minimum"`
 	Refused     int64  `json:"refused"`
+
+	MinimumStartsInMs int64 `json:"minimum_starts_in_ms,omitempty"`
+	MinimumExceptions int64 `json:"minimum_exceptions,omitempty"`
 }
 
 type regionReport struct {
@@ -338,6 +342,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 		for _, e := range p.Escrows {
 			all.Parent.Escrows = append(all.Parent.Escrows, escrowReport{
 				e.Policy, e.Forwarded, e.Outage, e.Keys, e.Held, e.Outstanding, e.Minimum, e.Refused,
+				e.MinimumStartsInMs, e.MinimumExceptions,
 			})
 		}
 	}

@@ -1,0 +1,117 @@
+package policy
+
+import (
+	"errors"
+	"fmt"
+	"math"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// A Fraction is a part of a limit, in millionths, from 0 to Whole.
+type Fraction uint32
+
+// Whole is the Fraction that stands for the entire limit.
+const Whole Fraction = 1_000_000
+
+// Of returns the fraction f of limit, rounded down.
+func (f Fraction) Of(limit escrow.Credits) escrow.Credits {
+	const whole = escrow.Credits(Whole)
+	return limit/whole*escrow.Credits(f) + limit%whole*escrow.Credits(f)/whole
+}
+
+// String formats f as in a policy file, such as 0.1.
+func (f Fraction) String() string { return formatNumber(float64(f) / float64(Whole)) }
+
+// MinimumCredits returns the credits of each key and window that are guaranteed to each region. A region
+// does not know the limit of a key, so RegionMinimum is a fraction of the smallest limit.
+func (p *Policy) MinimumCredits() escrow.Credits { return p.RegionMinimum.Of(p.SmallestLimit()) }
+
+// CountsInWindows reports whether the policy is a rate limit, a quota, a fair share or a token budget whose
+// own limit holds for fixed or calendar windows. Only such a limit can have a guaranteed minimum.
+func (p *Policy) CountsInWindows() bool { return p.UsesLedger() && p.Serves(Check) || p.Kind == Meter }
+
+// SpendsMinimumFirst reports whether a region spends and leases its guaranteed minimum before it asks
+// the root, which saves round trips. Under all other policies, a region keeps its minimum for the
+// requests that the root cannot admit.
+func (p *Policy) SpendsMinimumFirst() bool { return p.Kind == Federated }
+
+// readRegionMinimum reads the key regionMinimum, which may stand in a policy or in its block.
+func (m section) readRegionMinimum(p *Policy) {
+	e := m.find("regionMinimum")
+	if e == nil {
+		return
+	}
+	x, ok := m.numberOf(e)
+	switch {
+	case !ok || !(x >= 0 && x <= 1):
+		m.reject(e.node.line, m.at.to(e.key), "got %v: must be a fraction of the limit, from 0 to 1", &e.node)
+	case p.RegionMinimum != 0:
+		m.reject(e.line, m.at.to(e.key), "is also set in the policy's block: remove one of the two")
+	default:
+		p.RegionMinimum = Fraction(math.Round(x * float64(Whole)))
+	}
+}
+
+// checkRegionMinimum returns an error if RegionMinimum is out of range, or does not apply to p.
+func (p *Policy) checkRegionMinimum() error {
+	switch {
+	case p.RegionMinimum == 0:
+		return nil
+	case p.RegionMinimum > Whole:
+		return fmt.Errorf("a guaranteed minimum of %d millionths exceeds the limit", p.RegionMinimum)
+	case !p.CountsInWindows():
+		return errors.New("regionMinimum needs a limit with fixed or calendar windows: " +
+			"fixedWindow, a quota that is not rolling, federated, a token budget or a fair share")
+	case p.BlockFor > 0:
+		return errors.New("regionMinimum excludes blockFor, because no cluster knows when a key has used up all minimums")
+	}
+	for _, w := range p.Windows.All() {
+		if !w.CountsInWindows() {
+			return fmt.Errorf("regionMinimum needs fixed or calendar windows: make the window %.40q a fixedWindow or a quota", w.Name)
+		}
+	}
+	return nil
+}
+
+// minimumWarnings returns a warning for the policy's own limit, and for each of its windows, under which
+// RegionMinimum guarantees nothing.
+func minimumWarnings(p *Policy) (warnings []string) {
+	if p.RegionMinimum == 0 {
+		return nil
+	}
+	for _, q := range append([]Policy{*p}, p.WindowPolicies()...) {
+		if q.MinimumCredits() > 0 {
+			continue
+		}
+		smallest := q.SmallestLimit()
+		what := fmt.Sprintf("the limit %d", smallest) + q.ownerOfLimit(smallest)
+		if name, ok := strings.CutPrefix(q.Name, p.Name+WindowSeparator); ok {
+			what += fmt.Sprintf(" in the window %q", name)
+		}
+		least := Fraction((escrow.Credits(Whole) + smallest - 1) / smallest)
+		warnings = append(warnings, fmt.Sprintf("warning: regionMinimum %v of %s rounds to zero, so a region that is cut off admits "+
+			"nothing for any key: raise that limit, or set regionMinimum to at least %v", p.RegionMinimum, what, least))
+	}
+	return warnings
+}
+
+// ownerOfLimit returns a phrase that names a plan or a pattern with the given limit, or "" if that is the
+// policy's own limit.
+func (p *Policy) ownerOfLimit(limit escrow.Credits) string {
+	if limit == p.Limit {
+		return ""
+	}
+	for name, s := range p.Plans.All() {
+		if s.CreditsOr(p.Limit) == limit {
+			return fmt.Sprintf(" of the plan %q", name)
+		}
+	}
+	for name, s := range p.Patterns.All() {
+		if s.CreditsOr(p.Limit) == limit {
+			return fmt.Sprintf(" of the pattern %q", name)
+		}
+	}
+	return ""
+}

@@ -1,0 +1,49 @@
+package servertest
+
+import (
+	"bytes"
+	"path/filepath"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// Backup returns the present state of the cluster, for Restore.
+func (c *Cluster) Backup() []byte {
+	c.t.Helper()
+	replica := c.Leader().server.Node().Replica()
+	view := replica.Freeze()
+	defer replica.Release(view)
+	var b bytes.Buffer
+	if _, err := view.WriteTo(&b); err != nil {
+		c.t.Fatalf("servertest: back up cluster %s: %v", c.name, err)
+	}
+	return b.Bytes()
+}
+
+// Restore kills all nodes, and starts the first one as a cluster of one node with the state of a Backup, as
+// "tkcoord snapshot restore" does. The cluster's policies are then on a recovery hold.
+func (c *Cluster) Restore(backup []byte) {
+	c.t.Helper()
+	for _, n := range c.Nodes {
+		n.Kill()
+	}
+	n := c.Nodes[0]
+	c.Nodes = c.Nodes[:1]
+	n.config.Node.DataDir, n.config.Node.OpenDisk = filepath.Join(c.t.TempDir(), "restored"), server.DefaultConfig().Node.OpenDisk
+	m, err := fsm.Restore(bytes.NewReader(backup))
+	if err == nil {
+		now := clock.Millis(time.Now().UnixMilli())
+		err = transport.ApplyRecovery(m, m.Index(), fsm.Recover{Generation: m.NextGeneration(now), To: now})
+	}
+	if err == nil {
+		err = transport.RestoreBackup(n.config.Node.DataDir, n.Name, m, n.config.Node.Log)
+	}
+	if err != nil {
+		c.t.Fatalf("servertest: restore cluster %s: %v", c.name, err)
+	}
+	n.Start()
+}
