@@ -97,6 +97,20 @@ func TestBadRequestsChangeNothing(t *testing.T) {
 	})
 }
 
+func TestPoliciesThatForgetUsage(t *testing.T) {
+	run(t, func(c client) {
+		const file = "version: 2\nlimiters:\n  daily: { strategy: fixedWindow, limit: 3, period: 1d }\n"
+		c.post("/v1/policies", file).want(200)
+		c.post("/v1/check", `{"policy": "daily", "key": "ann"}`).want(200, "remaining=2")
+		c.do("DELETE", "/v1/policies?name=daily&dry_run=true", "").
+			want(200, "usage_effects.0.keys=1", "usage_effects.0.units=1", "usage_effects.0.needs_forget_usage=true")
+		c.do("DELETE", "/v1/policies?name=daily", "").want(409, `reason="FORGETS_USAGE"`)
+		c.do("DELETE", "/v1/policies?name=daily&forget_usage=true", "").want(200, "applied=true")
+		c.post("/v1/policies", file).want(200)
+		c.post("/v1/check", `{"policy": "daily", "key": "ann"}`).want(200, "remaining=1")
+	})
+}
+
 func TestPolicies(t *testing.T) {
 	run(t, func(c client) {
 		c.get("/v1/policies?name=api").

@@ -45,7 +45,7 @@ type PolicyPlan struct {
 	Changes  []PolicyChange `json:"changes"`
 	Warnings []string       `json:"warnings,omitempty" doc:"The keys of a version 1 file that have no effect."`
 	// UsageEffects is set only in a dry run.
-	UsageEffects []UsageEffect `json:"usage_effects,omitempty" doc:"In a dry run, the usage and key records that are forgotten or restored."`
+	UsageEffects []UsageEffect `json:"usage_effects,omitempty" doc:"In a dry run, what is forgotten or restored."`
 }
 
 // A PolicyChange is the change to one policy.

@@ -300,7 +300,8 @@ func TestStreamsEndWithTheirAuthorization(t *testing.T) {
 	if _, err := relay.Recv(); err == nil || ctx.Err() != nil {
 		t.Errorf("the relay stream of a withdrawn node token did not end: %v", err)
 	}
-	must(tkcoordv1.NewAdminClient(as("ann")).ApplyPolicies(ctx, &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"bucket"}, ForgetUsage: true}))
+	must(tkcoordv1.NewAdminClient(as("ann")).ApplyPolicies(ctx,
+		&tkcoordv1.ApplyPoliciesRequest{Delete: []string{"bucket"}, ForgetUsage: true}))
 	if _, err := watches["kept"].Recv(); err != nil {
 		t.Errorf("the stream of an unchanged caller ended: %v", err)
 	}
