@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -228,7 +229,7 @@ func (b *oracle) windowOf(id int, start millis, generation uint64) *window {
 	if o := b.open[id]; o != nil && o.start == start && o.generation == generation {
 		return o
 	}
-	for _, o := range b.lost {
+	for _, o := range slices.Concat(b.lost, b.overlapping) {
 		if o.budget == id && o.start == start && o.generation == generation {
 			return o
 		}

@@ -94,12 +94,13 @@ func firstError(out fsm.Outcome) error {
 
 // A recovery is what the oracle knows about the last recovery.
 type recovery struct {
-	at       clock.Millis            // where the cluster clock started over
-	stepped  clock.Millis            // by how much it has stepped since
-	opens    map[string]clock.Millis // from when each policy gives something out
-	lost     []*window               // whose credits may still be spent until then
-	barred   []clock.Millis          // of each budget: no window begins before, since one of the lost cluster ended then
-	reopened bool                    // a recovery has chosen service, so that a window may continue one of a lost cluster
+	at          clock.Millis            // where the cluster clock started over
+	stepped     clock.Millis            // by how much it has stepped since
+	opens       map[string]clock.Millis // from when each policy gives something out
+	lost        []*window               // whose credits may still be spent until then
+	overlapping []*window               // of lost clusters whose recovery chose service; no stamp ends them
+	barred      []clock.Millis          // of each budget: no window begins before, since one of the lost cluster ended then
+	reopened    bool                    // a recovery has chosen service, so that a window may continue one of a lost cluster
 }
 
 // recordRecovery starts a new generation in the oracle. The windows of the lost cluster end when
@@ -116,7 +117,7 @@ func (b *oracle) recordRecovery(m *fsm.Machine) {
 	if m.Recovery().Reopened {
 		// Credits of the lost cluster may be spent beside the new ones. Each cluster's window must
 		// still keep the limit, which bounds the excess.
-		r.lost = nil
+		r.lost, r.overlapping = nil, append(r.overlapping, r.lost...)
 	}
 	for _, o := range r.lost {
 		if r.at < b.newestClock { // not R3: windows that were open may be opened again
