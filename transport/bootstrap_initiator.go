@@ -109,9 +109,9 @@ func (n *Node) validateBootstrap(f *BootstrapConfig) error {
 	if err := g.Validate(); err != nil {
 		return err
 	}
-	if size := len(fsm.Encode(g)); size > fsm.MaxPolicyCommandBytes {
+	if size := len(fsm.Encode(g)); size > n.cfg.Proposer.MaxPolicyBytes {
 		return fmt.Errorf("policies: %d of them take %d bytes, more than the %d of one log entry: "+
-			"begin with fewer and apply the rest later", len(f.Policies), size, fsm.MaxPolicyCommandBytes)
+			"begin with fewer and apply the rest later", len(f.Policies), size, n.cfg.Proposer.MaxPolicyBytes)
 	}
 	b := fsm.Batch{Format: fsm.NewestFormat}
 	b.Add(g)

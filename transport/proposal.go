@@ -162,7 +162,7 @@ func (p *Proposer) encode(f fsm.Format, cmd fsm.Command) ([]byte, error) {
 	encoded := f.Encode(cmd)
 	limit := p.cfg.MaxBytes
 	if fsm.CarriesPolicies(cmd) {
-		limit = fsm.MaxPolicyCommandBytes
+		limit = max(limit, p.cfg.MaxPolicyBytes)
 	}
 	if len(encoded) > limit {
 		return nil, fmt.Errorf("command of %d bytes, at most %d fit into an entry: %w", len(encoded), limit, ErrTooLarge)

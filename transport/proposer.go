@@ -27,9 +27,12 @@ var (
 type ProposerConfig struct {
 	// MaxCommands and MaxBytes bound one batch, which becomes one log entry. A
 	// larger batch means fewer writes to the disk, and a longer wait for its first
-	// command. A single command with policies may exceed MaxBytes; see fsm.MaxPolicyCommandBytes.
+	// command.
 	MaxCommands int
 	MaxBytes    int
+	// MaxPolicyBytes bounds a command that carries policies. If it exceeds MaxBytes, it gets an entry
+	// of its own.
+	MaxPolicyBytes int
 	// MaxKeys bounds the time that an entry takes to apply, and so the time for which it delays the
 	// next entry. A batch takes no more commands of one priority once they have MaxKeys keys.
 	MaxKeys int
@@ -47,6 +50,7 @@ func DefaultProposerConfig() ProposerConfig {
 	return ProposerConfig{
 		MaxCommands:    1024,
 		MaxBytes:       fsm.MaxEntryBytes,
+		MaxPolicyBytes: fsm.MaxPolicyCommandBytes,
 		MaxKeys:        4096,
 		InFlight:       1,
 		EnqueueTimeout: 2 * time.Second,

@@ -2,11 +2,9 @@ package transport
 
 import (
 	"context"
-	"encoding/base64"
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"sync"
@@ -607,30 +605,18 @@ func TestLinger(t *testing.T) {
 
 // A command with policies may be larger than other entries, up to a bound of its own.
 func TestProposeLargest(t *testing.T) {
-	lead := newProposing(t, 1, nil)[0]
+	const maxPolicyBytes = 8192
+	lead := newProposing(t, 1, func(_ *rafttest.Node, c *ProposerConfig) { c.MaxBytes, c.MaxPolicyBytes = 4096, maxPolicyBytes })[0]
 	var c fsm.Policies
-	random := rand.NewChaCha8([32]byte{})
-	randomName := func() string { // The names are random, because a large list of policies is compressed.
-		name := make([]byte, 190)
-		_, _ = random.Read(name)
-		return base64.RawURLEncoding.EncodeToString(name)
-	}
-	for range 400 {
-		patterns := map[string]policy.Size{}
-		for range 400 {
-			patterns[randomName()[:60]] = policy.Size{Limit: 1}
-		}
+	for len(fsm.Encode(c)) <= maxPolicyBytes {
 		c.Put = append(c.Put, policy.Policy{
-			Name: randomName(), Strategy: policy.FixedWindow, Limit: 1, MaxKeys: 1, Cadence: testCadence, Patterns: policy.SizesOf(patterns),
+			Name: strings.Repeat("p", len(c.Put)+1), Strategy: policy.FixedWindow, Limit: 1, MaxKeys: 1, Cadence: testCadence,
 		})
 	}
 	if _, err := lead.Propose(t.Context(), c); !errors.Is(err, ErrTooLarge) {
 		t.Errorf("Propose = %v, want ErrTooLarge", err)
 	}
-	c.Put = c.Put[:40]
-	if size := len(fsm.Encode(c)); size <= fsm.MaxEntryBytes {
-		t.Fatalf("the command has %d bytes, want more than a normal entry", size)
-	}
+	c.Put = c.Put[:len(c.Put)-1]
 	lead.must(t, c)
 }
 
