@@ -119,11 +119,11 @@ func (*fairEngine) preparePolicy(p *policyState) error {
 	return p.checkWindows()
 }
 
-// applyPolicy updates the engine after a policy was added, changed or deleted. It opens accounts
-// for the tenants that the policy lists by name, and drops the allocators that no longer belong to
-// a policy.
-func (e *fairEngine) applyPolicy(p *policyState) {
-	e.expectNamedTenants(p)
+// applyPolicy opens accounts for the tenants that a policy lists by name, after it was added or changed.
+func (e *fairEngine) applyPolicy(p *policyState) { e.expectNamedTenants(p) }
+
+// dropUnusedAllocators drops the allocators that no longer belong to a policy.
+func (e *fairEngine) dropUnusedAllocators() {
 	for id := range e.allocators { // any order: the entries are independent
 		if e.m.names[id] == "" {
 			delete(e.allocators, id)

@@ -90,7 +90,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	c = withWindows(m, c)
 	changed, before := len(m.outcome.ChangedPolicies), m.history.beforeChange(c)
 	retained := m.retention.retain(c, inherited)
-	revoked := make(map[uint32]bool)
+	revoked, orphans := make(map[uint32]bool), len(m.orphans)
 	for i := range c.Put {
 		if old := m.policies.Get([]byte(c.Put[i].Name)); old != nil && revokesWindows(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
 			revoked[old.id] = true
@@ -110,6 +110,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		m.applyPolicyToEngines(p, &p.Policy)
 		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
 	}
+	releaseDroppedStates(m, len(m.orphans) > orphans)
 	m.ledgers.revokeWindows(revoked)
 	m.retention.restore(retained)
 	if len(m.outcome.ChangedPolicies) > changed {

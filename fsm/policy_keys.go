@@ -87,13 +87,19 @@ func (m *Machine) dropStates(p *policyState) {
 	delete(m.names, p.statesID)
 	if p.Counters.states > 0 {
 		m.orphans[p.statesID] = int(p.Counters.states)
-		for _, t := range m.tables {
-			if t.tableHooks().states != nil {
-				t.resetExpiry(&m.state)
-			}
-		}
 	}
 	p.statesID, p.Counters.states = 0, 0
+}
+
+// releaseDroppedStates must follow the calls of dropStates for one change of policies. It does the work
+// that would take quadratic time if it were done for each policy.
+func releaseDroppedStates(m *Machine, hasNewOrphans bool) {
+	m.fair.dropUnusedAllocators()
+	for _, t := range m.tables {
+		if hasNewOrphans && t.tableHooks().states != nil {
+			t.resetExpiry(&m.state)
+		}
+	}
 }
 
 // forgetState decrements the count of state records with the given ID, in the policy that owns the

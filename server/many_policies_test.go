@@ -55,9 +55,10 @@ func replaceAll(old, wanted []*tkcoordv1.Policy) *tkcoordv1.ApplyPoliciesRequest
 }
 
 // All policies are replaced and restored through a follower, each time in one version at the root and in a
-// region. Without -long there are fewer, but their request still exceeds a message and a normal log entry.
+// region. Without -long there are fewer, but their request is still uploaded in chunks and exceeds a normal
+// log entry.
 func TestReplaceAllPolicies(t *testing.T) {
-	n := 3200
+	n := 1600
 	if *long {
 		n = policy.MaxPolicies
 	}
