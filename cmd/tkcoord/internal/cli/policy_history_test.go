@@ -48,7 +48,9 @@ func TestPolicyHistoryAndRollback(t *testing.T) {
 	c.on("policy", "get").wantsOutput(t, exitDone, second)
 
 	c.must("policy", "rollback", "1", "--policy", "b")
-	c.must("policy", "rollback", "1", "--yes", "-m", "too high")
+	c.check(0, "c", "ann") // The rollback now has usage to forget.
+	c.on("policy", "rollback", "1", "--yes").wants(t, exitFailed, `(?s).*--forget-usage.*`)
+	c.must("policy", "rollback", "1", "--yes", "--forget-usage", "-m", "too high")
 	c.on("policy", "get").wantsOutput(t, exitDone, first)
 	c.on("policy", "get", "--at", "2").wantsOutput(t, exitDone, second)
 	c.on("policy", "diff", "1", "4").wantsOutput(t, exitDone, "from version 1 to version 4: no difference\n")
