@@ -347,9 +347,9 @@ func TestBadAdminCalls(t *testing.T) {
 		{"one twice", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Name = "fine" })}, codes.InvalidArgument,
 			"put", "each policy once"},
 		{"put and deleted", &tkcoordv1.ApplyPoliciesRequest{
-			Put: good(func(*tkcoordv1.Policy) {}), Delete: []string{"api", "new"},
+			Put: good(func(*tkcoordv1.Policy) {}), Delete: []string{"api", "new"}, ForgetUsage: true,
 		}, codes.NotFound, "", `delete: "new": unknown policy`},
-		{"unknown deleted", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api", "apj"}}, codes.NotFound, "",
+		{"unknown deleted", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api", "apj"}, ForgetUsage: true}, codes.NotFound, "",
 			`delete: "apj": unknown policy`},
 		{"deleted without a name", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{""}}, codes.InvalidArgument, "delete[0]", "delete[0]"},
 		{"deleted with a long name", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{strings.Repeat("x", 1000)}},
