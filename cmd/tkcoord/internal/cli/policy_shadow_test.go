@@ -30,7 +30,7 @@ limiters:
 	run(exitDone, `api \(shadow\)`, "policy get --counters")
 	run(exitFailed, `while its policy "api" is in shadow mode`, "policy enforce api@trial --yes")
 	run(exitDone, `shadow: true -> none # enforcement starts`, "policy enforce api --yes")
-	run(exitNo, `no 1 0 .* limit`, "check api ann")
+	run(exitNo, `NO 1 0 .* limit`, "check api ann")
 	run(exitDone, `window trial: enforcement stops`, "policy shadow api@trial --yes")
 }
 
