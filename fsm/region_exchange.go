@@ -183,7 +183,8 @@ func (e *regionEngine) identifyRegion(x *RegionExchange) (RegionState, error) {
 		r.ClusterID, r.Generation = x.ClusterID, x.OwnGeneration
 	case r.ClusterID != x.ClusterID:
 		return r, fmt.Errorf("%w: region %q is cluster %s, not %s. A drill does not affect it. If it is permanently lost, run at the "+
-			"parent: tkcoord region remove %[2]s --destroyed, and then tkcoord region add %[2]s", ErrRegion, r.Name, r.ClusterID, x.ClusterID)
+			"parent: tkcoord region remove %[2]s --destroyed, and then tkcoord region add %[2]s",
+			ErrRegion, r.Name, r.ClusterID, x.ClusterID)
 	case e.wasAcceptedBeforeRecovery(&r, x):
 		r.switchGeneration(x.OwnGeneration)
 	case x.OwnGeneration != r.Generation:

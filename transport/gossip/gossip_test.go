@@ -174,7 +174,9 @@ func TestGossipRefusesOtherClusters(t *testing.T) {
 		cfg.ClusterID = "theirs"
 		b := startGossip(t, cfg)
 		for _, g := range []testGossip{a, b} {
-			rafttest.PollUntil(t, "both refuse", func() bool { return g.lines.Count("WARN", "node refused", "another cluster of the same name") > 0 })
+			rafttest.PollUntil(t, "both refuse", func() bool {
+				return g.lines.Count("WARN", "node refused", "another cluster of the same name") > 0
+			})
 		}
 		if !a.sees("a") || !b.sees("b") {
 			t.Errorf("a sees %v, b %v", a.Members(), b.Members())
