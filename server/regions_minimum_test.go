@@ -2,8 +2,8 @@ package server_test
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
-	"net/http"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -164,7 +164,12 @@ func TestMinimumInEveryAPI(t *testing.T) {
 			"http": func(key string) bool {
 				body := strings.NewReader(`{"policy": "monthly", "key": "` + key + `"}`)
 				res, err := web.Post(us.Nodes[0].APIURL()+"/v1/check", "application/json", body)
-				return err == nil && res.Body.Close() == nil && res.StatusCode == http.StatusOK
+				if err != nil {
+					return false
+				}
+				defer res.Body.Close()
+				var decision struct{ Allowed bool }
+				return json.NewDecoder(res.Body).Decode(&decision) == nil && decision.Allowed
 			},
 			"envoy": func(key string) bool {
 				res, entries := new(envoyv1.RateLimitResponse), []*envoyv1.Entry{{Key: "user", Value: []byte(key)}}
