@@ -24,7 +24,7 @@ import (
 // The windows are ten years long, so that no test crosses a window boundary.
 const rootPolicies = `version: 2
 limiters:
-  api:    { strategy: fixedWindow, limit: 100, period: 3650d, federated: { batch: 10, regionMinimum: 0.1 } }
+  api:    { strategy: fixedWindow, limit: 100, period: 3650d, federated: { batch: 10 } }
   login:  { strategy: gcra, limit: 2, period: 1h }
   tokens: { fleetBudget: { budget: 1000, windowMs: 315360000000 } }
   db:     { concurrency: { minLimit: 20, maxLimit: 20 } }
