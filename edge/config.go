@@ -155,7 +155,7 @@ type Config struct {
 	// Logger receives messages about an unreachable cluster, ended sessions and errors. The
 	// default is slog.Default().
 	Logger *slog.Logger
-	// Meter, if not nil, is used to create the edge's OpenTelemetry metrics. See docs/metrics.md.
+	// Meter, if not nil, is used to create the edge's OpenTelemetry metrics. See docs/reference/metrics.md.
 	Meter metric.Meter
 
 	// exchange replaces the connections to Addresses in the edges that run inside a node. It is set

@@ -6,10 +6,10 @@ import (
 	"testing"
 )
 
-// Every example in docs/policies.md parses without problems or warnings, and together the examples
+// Every example in docs/reference/policies.md parses without problems or warnings, and together the examples
 // cover every kind, strategy and key.
 func TestDocs(t *testing.T) {
-	page := string(read(t, "../docs/policies.md"))
+	page := string(read(t, "../docs/reference/policies.md"))
 	used := map[string]bool{}
 	examples := 0
 	for rest := page; ; examples++ {

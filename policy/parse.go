@@ -26,7 +26,7 @@ type File struct {
 // document, without aliases, anchors or tags. A JSON file may have either version.
 //
 // A file with a top-level domain or descriptors key and no limiters key is an envoyproxy/ratelimit
-// configuration; see docs/envoy.md.
+// configuration; see docs/guides/envoy.md.
 //
 // tkcoord differs from the ThrottleKit contract as follows:
 //

@@ -34,7 +34,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
-const metricsPage = "../docs/metrics.md"
+const metricsPage = "../docs/reference/metrics.md"
 
 var update = flag.Bool("update", false, "rewrite the tables of "+metricsPage)
 
@@ -50,7 +50,7 @@ limiters:
     fairEscrow: {limit: 10, windowMs: 3600000}
 `
 
-// docs/metrics.md lists exactly the metrics that the code creates, with the type, unit and
+// docs/reference/metrics.md lists exactly the metrics that the code creates, with the type, unit and
 // description of each instrument, and with the name and labels that Prometheus sees.
 func TestMetricsPage(t *testing.T) {
 	t.Parallel()

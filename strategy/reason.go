@@ -2,7 +2,7 @@ package strategy
 
 import "strconv"
 
-// A Reason says why a request was refused. docs/denials.md explains each reason. The values are
+// A Reason says why a request was refused. docs/reference/denials.md explains each reason. The values are
 // those of the enum throttlekit.v1.Reason, and are stored in snapshots: never renumber them.
 type Reason uint8
 

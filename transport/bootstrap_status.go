@@ -58,14 +58,14 @@ func (n *Node) notInitializedError() error {
 		}
 	}
 	if absent != "" { // NB: a bootstrap would grant every budget again.
-		return fmt.Errorf("%w: waiting for the cluster of node %s, which is not running: start or recover it, see docs/recovery.md",
+		return fmt.Errorf("%w: waiting for the cluster of node %s, which is not running: start or recover it, see docs/guides/recovery.md",
 			errNotInitialized, absent)
 	}
 	slices.Sort(empty)
 	empty = slices.Compact(empty) // a node that lost its disk appears twice for a while
 	return fmt.Errorf("%w: bootstrap one, once, with: tkcoord init %s; "+
 		"or start this node with --join and the gossip address of a node of the cluster to join; "+
-		"if these nodes have lost a cluster, restore it instead: see docs/recovery.md", errNotInitialized, strings.Join(empty, " "))
+		"if these nodes have lost a cluster, restore it instead: see docs/guides/recovery.md", errNotInitialized, strings.Join(empty, " "))
 }
 
 func (n *Node) namesOf(conf raft.Configuration) (names []string) {

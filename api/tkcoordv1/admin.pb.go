@@ -2001,7 +2001,7 @@ func (x *GetPoliciesResponse) GetMayHold() bool {
 	return false
 }
 
-// Policy is the definition of one limit; see docs/policies.md. Fields that its kind does not use
+// Policy is the definition of one limit; see docs/reference/policies.md. Fields that its kind does not use
 // are absent.
 type Policy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2330,7 +2330,7 @@ func (x *LimitSize) GetWeight() uint32 {
 }
 
 // Rule says how to limit the requests for which Envoy sends a matching descriptor; see
-// docs/policies.md.
+// docs/reference/policies.md.
 type Rule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The descriptor to match, such as "plan=free,user".

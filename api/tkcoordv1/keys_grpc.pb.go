@@ -31,7 +31,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Keys reads and changes the limit and the count of single keys. docs/keys.md describes its use.
+// Keys reads and changes the limit and the count of single keys. docs/guides/keys.md describes its use.
 //
 // Every node serves every method. A node of a region forwards GetKey, ResetKey and RefundKey for a
 // policy of the root to the root, and refuses the other methods with the reason REGION. A key of more
@@ -134,7 +134,7 @@ func (c *keysClient) RefundKey(ctx context.Context, in *RefundKeyRequest, opts .
 // All implementations must embed UnimplementedKeysServer
 // for forward compatibility.
 //
-// Keys reads and changes the limit and the count of single keys. docs/keys.md describes its use.
+// Keys reads and changes the limit and the count of single keys. docs/guides/keys.md describes its use.
 //
 // Every node serves every method. A node of a region forwards GetKey, ResetKey and RefundKey for a
 // policy of the root to the root, and refuses the other methods with the reason REGION. A key of more

@@ -11,7 +11,7 @@ tests:
       - {eval_time: 45s, alertname: TkcoordLimitExceeded, exp_alerts: []}
       - eval_time: 1m
         alertname: TkcoordLimitExceeded
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1, policy: api}, exp_annotations: {summary: "Policy api admitted more than its limit, which violates the guarantee", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordlimitexceeded'}}]
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1, policy: api}, exp_annotations: {summary: "Policy api admitted more than its limit, which violates the guarantee", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordlimitexceeded'}}]
   - name: TkcoordNoLeader
     interval: 15s
     input_series:
@@ -22,7 +22,7 @@ tests:
       - {eval_time: 3m, alertname: TkcoordNoLeader, exp_alerts: []}
       - eval_time: 4m
         alertname: TkcoordNoLeader
-        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: {summary: "The cluster has no leader and grants nothing, or no node is being scraped", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnoleader'}}]
+        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: {summary: "The cluster has no leader and grants nothing, or no node is being scraped", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnoleader'}}]
   - name: TkcoordAlarm
     interval: 15s
     input_series:
@@ -32,7 +32,7 @@ tests:
       - {eval_time: 45s, alertname: TkcoordAlarm, exp_alerts: []}
       - eval_time: 1m
         alertname: TkcoordAlarm
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: digest}, exp_annotations: {summary: "The cluster has raised an alarm (digest): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordalarm'}}]
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: digest}, exp_annotations: {summary: "The cluster has raised an alarm (digest): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm'}}]
   - name: TkcoordAlarm for a destroyed region that returns
     interval: 15s
     input_series:
@@ -40,7 +40,7 @@ tests:
     alert_rule_test:
       - eval_time: 1m
         alertname: TkcoordAlarm
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: region-returned}, exp_annotations: {summary: "The cluster has raised an alarm (region-returned): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordalarm'}}]
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: region-returned}, exp_annotations: {summary: "The cluster has raised an alarm (region-returned): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm'}}]
   - name: TkcoordAlarm for wall clocks that have jumped
     interval: 15s
     input_series:
@@ -48,7 +48,7 @@ tests:
     alert_rule_test:
       - eval_time: 1m
         alertname: TkcoordAlarm
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: clock-jump}, exp_annotations: {summary: "The cluster has raised an alarm (clock-jump): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordalarm'}}]
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: clock-jump}, exp_annotations: {summary: "The cluster has raised an alarm (clock-jump): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm'}}]
   - name: TkcoordUndecided
     interval: 15s
     input_series:
@@ -58,7 +58,7 @@ tests:
       - {eval_time: 6m, alertname: TkcoordUndecided, exp_alerts: []}
       - eval_time: 9m
         alertname: TkcoordUndecided
-        exp_alerts: [{exp_labels: {severity: critical, instance: n2}, exp_annotations: {summary: "n2 is answering checks according to --fail, because the cluster cannot decide them", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordundecided'}}]
+        exp_alerts: [{exp_labels: {severity: critical, instance: n2}, exp_annotations: {summary: "n2 is answering checks according to --fail, because the cluster cannot decide them", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordundecided'}}]
   - name: TkcoordParentUnreachable
     interval: 15s
     input_series:
@@ -67,7 +67,7 @@ tests:
       - {eval_time: 2m30s, alertname: TkcoordParentUnreachable, exp_alerts: []}
       - eval_time: 3m
         alertname: TkcoordParentUnreachable
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1}, exp_annotations: {summary: "The region of n1 cannot reach its parent, and has only its guaranteed minimums", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable'}}]
+        exp_alerts: [{exp_labels: {severity: critical, instance: n1}, exp_annotations: {summary: "The region of n1 cannot reach its parent, and has only its guaranteed minimums", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentunreachable'}}]
   - name: TkcoordParentMismatch
     interval: 1m
     input_series:
@@ -76,7 +76,7 @@ tests:
       - {eval_time: 8m, alertname: TkcoordParentMismatch, exp_alerts: []}
       - eval_time: 9m
         alertname: TkcoordParentMismatch
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The --parent of n1 differs from its cluster's: tkcoord status says how", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentmismatch'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The --parent of n1 differs from its cluster's: tkcoord status says how", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentmismatch'}}]
   - name: TkcoordNotReady in a drained region
     interval: 1m
     input_series:
@@ -93,7 +93,7 @@ tests:
       - {eval_time: 6m, alertname: TkcoordOverloaded, exp_alerts: []}
       - eval_time: 9m
         alertname: TkcoordOverloaded
-        exp_alerts: [{exp_labels: {severity: warning, instance: n2, priority: normal}, exp_annotations: {summary: "n2 is shedding calls of normal priority: its log names the callers", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordoverloaded'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n2, priority: normal}, exp_annotations: {summary: "n2 is shedding calls of normal priority: its log names the callers", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordoverloaded'}}]
   - name: TkcoordVoterMissing
     interval: 15s
     input_series:
@@ -104,7 +104,7 @@ tests:
       - {eval_time: 4m, alertname: TkcoordVoterMissing, exp_alerts: []}
       - eval_time: 5m
         alertname: TkcoordVoterMissing
-        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "1 voters are unreachable or lagging: losing another one may stop the cluster", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordvotermissing'}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "1 voters are unreachable or lagging: losing another one may stop the cluster", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordvotermissing'}}]
   - name: TkcoordNotReady
     interval: 15s
     input_series:
@@ -113,7 +113,7 @@ tests:
       - {eval_time: 1m30s, alertname: TkcoordNotReady, exp_alerts: []}
       - eval_time: 4m
         alertname: TkcoordNotReady
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 is not ready for traffic: /readyz gives the reason", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnotready'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 is not ready for traffic: /readyz gives the reason", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnotready'}}]
   - name: TkcoordNotDeciding
     interval: 15s
     input_series:
@@ -122,7 +122,7 @@ tests:
       - {eval_time: 1m30s, alertname: TkcoordNotDeciding, exp_alerts: []}
       - eval_time: 4m
         alertname: TkcoordNotDeciding
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 cannot get requests decided: if all nodes report this, the quorum is lost", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnotdeciding'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 cannot get requests decided: if all nodes report this, the quorum is lost", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnotdeciding'}}]
   - name: TkcoordLeaderChanges
     interval: 15s
     input_series:
@@ -132,7 +132,7 @@ tests:
       - {eval_time: 1m, alertname: TkcoordLeaderChanges, exp_alerts: []}
       - eval_time: 10m
         alertname: TkcoordLeaderChanges
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 has seen frequent leader changes: a disk, a CPU or the network is too slow", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordleaderchanges'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 has seen frequent leader changes: a disk, a CPU or the network is too slow", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordleaderchanges'}}]
   - name: TkcoordSlowDisk
     interval: 15s
     input_series:
@@ -145,7 +145,7 @@ tests:
       - {eval_time: 4m, alertname: TkcoordSlowDisk, exp_alerts: []}
       - eval_time: 6m
         alertname: TkcoordSlowDisk
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, op: log}, exp_annotations: {summary: "Writes to the log of n1 are slow: latencies close to --heartbeat cause elections", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordslowdisk'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, op: log}, exp_annotations: {summary: "Writes to the log of n1 are slow: latencies close to --heartbeat cause elections", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordslowdisk'}}]
   - name: TkcoordDiskSpaceLow
     interval: 15s
     input_series:
@@ -157,7 +157,7 @@ tests:
       - {eval_time: 30s, alertname: TkcoordDiskSpaceLow, exp_alerts: []}
       - eval_time: 2m
         alertname: TkcoordDiskSpaceLow
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 is running out of disk space", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoorddiskspacelow'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 is running out of disk space", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoorddiskspacelow'}}]
   - name: TkcoordWallClock
     interval: 15s
     input_series:
@@ -166,7 +166,7 @@ tests:
       - {eval_time: 1m30s, alertname: TkcoordWallClock, exp_alerts: []}
       - eval_time: 2m15s
         alertname: TkcoordWallClock
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The wall clock of n1 differs from the cluster clock: check its NTP setup", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordwallclock'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The wall clock of n1 differs from the cluster clock: check its NTP setup", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordwallclock'}}]
   - name: TkcoordCertificateExpiring
     interval: 15s
     input_series:
@@ -176,7 +176,7 @@ tests:
       - {eval_time: 30s, alertname: TkcoordCertificateExpiring, exp_alerts: []}
       - eval_time: 45s
         alertname: TkcoordCertificateExpiring
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, certificate: node}, exp_annotations: {summary: "A certificate of n1 (node) expires soon: replace its file", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateexpiring'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, certificate: node}, exp_annotations: {summary: "A certificate of n1 (node) expires soon: replace its file", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordcertificateexpiring'}}]
   - name: TkcoordDenyListInvalid
     interval: 15s
     input_series:
@@ -185,7 +185,7 @@ tests:
       - {eval_time: 30s, alertname: TkcoordDenyListInvalid, exp_alerts: []}
       - eval_time: 45s
         alertname: TkcoordDenyListInvalid
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The deny list of n1 is invalid, so a certificate may not be revoked: see tkcoord cert connected", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoorddenylistinvalid'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The deny list of n1 is invalid, so a certificate may not be revoked: see tkcoord cert connected", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoorddenylistinvalid'}}]
   - name: TkcoordRecoveryHold
     interval: 15s
     input_series: # a short hold, then a long one, which an operator ends
@@ -194,7 +194,7 @@ tests:
       - {eval_time: 4m, alertname: TkcoordRecoveryHold, exp_alerts: []}
       - eval_time: 8m
         alertname: TkcoordRecoveryHold
-        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes: see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordrecoveryhold'}}]
+        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes: see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordrecoveryhold'}}]
       - {eval_time: 12m, alertname: TkcoordRecoveryHold, exp_alerts: []}
   - name: TkcoordBackupOld
     interval: 15s
@@ -204,7 +204,7 @@ tests:
       - {eval_time: 9m, alertname: TkcoordBackupOld, exp_alerts: []}
       - eval_time: 11m
         alertname: TkcoordBackupOld
-        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold'}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordbackupold'}}]
   - name: TkcoordAccessRefused
     interval: 15s
     input_series:
@@ -214,7 +214,7 @@ tests:
       - {eval_time: 6m, alertname: TkcoordAccessRefused, exp_alerts: []}
       - eval_time: 9m
         alertname: TkcoordAccessRefused
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, enforced: 'false'}, exp_annotations: {summary: "n1 keeps receiving calls that the caller's role does not allow (enforced: false)", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordaccessrefused'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, enforced: 'false'}, exp_annotations: {summary: "n1 keeps receiving calls that the caller's role does not allow (enforced: false)", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordaccessrefused'}}]
   - name: TkcoordBackupOld without any backup
     interval: 1m
     input_series:
@@ -225,7 +225,7 @@ tests:
       - {eval_time: 25h, alertname: TkcoordBackupOld, exp_alerts: []}
       - eval_time: 26h10m
         alertname: TkcoordBackupOld
-        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold'}}]
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "No snapshot has been saved for more than a day", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordbackupold'}}]
   - name: TkcoordEnvoyRefused
     interval: 15s
     input_series:
@@ -238,8 +238,8 @@ tests:
       - eval_time: 5m
         alertname: TkcoordEnvoyRefused
         exp_alerts:
-          - {exp_labels: {severity: critical, job: prod, instance: n1}, exp_annotations: {summary: "n1 refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordenvoyrefused'}}
-          - {exp_labels: {severity: critical, job: prod, instance: n2}, exp_annotations: {summary: "n2 refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordenvoyrefused'}}
+          - {exp_labels: {severity: critical, job: prod, instance: n1}, exp_annotations: {summary: "n1 refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoyrefused'}}
+          - {exp_labels: {severity: critical, job: prod, instance: n2}, exp_annotations: {summary: "n2 refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoyrefused'}}
   - name: TkcoordHandshakesFailing
     interval: 15s
     input_series:
@@ -250,7 +250,7 @@ tests:
       - {eval_time: 6m, alertname: TkcoordHandshakesFailing, exp_alerts: []}
       - eval_time: 9m
         alertname: TkcoordHandshakesFailing
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, listener: raft, cause: expired}, exp_annotations: {summary: "Handshakes on the raft listener of n1 keep failing (expired): see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordhandshakesfailing'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, listener: raft, cause: expired}, exp_annotations: {summary: "Handshakes on the raft listener of n1 keep failing (expired): see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordhandshakesfailing'}}]
   - name: TkcoordKeysNearlyFull
     interval: 15s
     input_series:
@@ -262,7 +262,7 @@ tests:
       - {eval_time: 5m, alertname: TkcoordKeysNearlyFull, exp_alerts: []}
       - eval_time: 7m
         alertname: TkcoordKeysNearlyFull
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, policy: api}, exp_annotations: {summary: "api is close to maxKeys, beyond which new keys are not counted exactly", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, policy: api}, exp_annotations: {summary: "api is close to maxKeys, beyond which new keys are not counted exactly", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordkeysnearlyfull'}}]
   - name: TkcoordBoundNearlyFull
     interval: 15s
     input_series:
@@ -274,7 +274,7 @@ tests:
       - {eval_time: 5m, alertname: TkcoordBoundNearlyFull, exp_alerts: []}
       - eval_time: 7m
         alertname: TkcoordBoundNearlyFull
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, bound: sessions}, exp_annotations: {summary: "The bound sessions is nearly full at n1: its largest caller will soon be refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordboundnearlyfull'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, bound: sessions}, exp_annotations: {summary: "The bound sessions is nearly full at n1: its largest caller will soon be refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordboundnearlyfull'}}]
   - name: TkcoordBoundReached
     interval: 15s
     input_series:
@@ -284,7 +284,7 @@ tests:
       - {eval_time: 1m, alertname: TkcoordBoundReached, exp_alerts: []}
       - eval_time: 4m
         alertname: TkcoordBoundReached
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, bound: streams}, exp_annotations: {summary: "n1 refuses a caller that has reached its part of the bound streams", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordboundreached'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, bound: streams}, exp_annotations: {summary: "n1 refuses a caller that has reached its part of the bound streams", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordboundreached'}}]
       - {eval_time: 15m, alertname: TkcoordBoundReached, exp_alerts: []}
   - name: TkcoordEdgeDisconnected
     interval: 15s
@@ -294,7 +294,7 @@ tests:
       - {eval_time: 1m30s, alertname: TkcoordEdgeDisconnected, exp_alerts: []}
       - eval_time: 4m
         alertname: TkcoordEdgeDisconnected
-        exp_alerts: [{exp_labels: {severity: warning, instance: e1}, exp_annotations: {summary: "The edge e1 cannot reach any node: it spends its leased credits, then applies its fail policy", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordedgedisconnected'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: e1}, exp_annotations: {summary: "The edge e1 cannot reach any node: it spends its leased credits, then applies its fail policy", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordedgedisconnected'}}]
   - name: TkcoordNearlySpent
     interval: 15s
     input_series:
@@ -304,4 +304,4 @@ tests:
       - {eval_time: 5m, alertname: TkcoordNearlySpent, exp_alerts: []}
       - eval_time: 7m
         alertname: TkcoordNearlySpent
-        exp_alerts: [{exp_labels: {severity: info, instance: n1, policy: api}, exp_annotations: {summary: "Nearly all credits of api are spent or leased: requests may soon be denied", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnearlyspent'}}]
+        exp_alerts: [{exp_labels: {severity: info, instance: n1, policy: api}, exp_annotations: {summary: "Nearly all credits of api are spent or leased: requests may soon be denied", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnearlyspent'}}]

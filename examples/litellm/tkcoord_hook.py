@@ -1,7 +1,7 @@
 """A hook for the LiteLLM proxy that keeps users, teams and organisations within token budgets.
 
 It reserves the most that a chat completion can cost, and settles with the real usage. See
-docs/llm-gateways.md for its policies. Put this file beside LiteLLM's config.yaml, and add:
+docs/guides/llm-gateways.md for its policies. Put this file beside LiteLLM's config.yaml, and add:
 
     litellm_settings:
       callbacks: tkcoord_hook.hook

@@ -11,9 +11,9 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// example returns a file of docs/envoy.md.
+// example returns a file of docs/guides/envoy.md.
 func example(t *testing.T, name string) string {
-	_, rest, found := strings.Cut(read(t, "../../docs/envoy.md"), " as "+name+" -->\n```yaml\n")
+	_, rest, found := strings.Cut(read(t, "../../docs/guides/envoy.md"), " as "+name+" -->\n```yaml\n")
 	if !found {
 		t.Fatal("the page has no " + name)
 	}

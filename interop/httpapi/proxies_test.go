@@ -14,7 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
-// A proxy is one of the programs of docs/proxies.md.
+// A proxy is one of the programs of docs/guides/proxies.md.
 type proxy struct {
 	// file is the name under which the page saves the proxy's configuration.
 	file string
@@ -66,11 +66,11 @@ func findTraefik(t *testing.T) string {
 	}), "env/bin/traefik")
 }
 
-// blockOf returns the block of docs/proxies.md that is saved under a name.
+// blockOf returns the block of docs/guides/proxies.md that is saved under a name.
 func blockOf(t *testing.T, name string) string {
-	_, after, found := strings.Cut(read(t, "docs/proxies.md"), "<!-- test: saved as "+name+" -->\n```text\n")
+	_, after, found := strings.Cut(read(t, "docs/guides/proxies.md"), "<!-- test: saved as "+name+" -->\n```text\n")
 	if !found {
-		t.Fatalf("docs/proxies.md has no block %s", name)
+		t.Fatalf("docs/guides/proxies.md has no block %s", name)
 	}
 	block, _, _ := strings.Cut(after, "```\n")
 	return block

@@ -1,5 +1,5 @@
 // Package trafficlog reads recorded requests from JSON lines and from the access logs of nginx and
-// Envoy, and puts them into the order of their times. docs/changing-policies.md describes the formats.
+// Envoy, and puts them into the order of their times. docs/guides/changing-policies.md describes the formats.
 //
 // reader.go splits a log into lines. access.go and json.go find the fields of a line, mapping.go
 // turns the fields of an access log into a request, and order.go merges and sorts the requests.

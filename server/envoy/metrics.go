@@ -58,7 +58,7 @@ func (c *counts) recordCall(res *envoyv1.RateLimitResponse, err error) {
 	}
 }
 
-// instrument registers the server's metrics, which docs/metrics.md lists.
+// instrument registers the server's metrics, which docs/reference/metrics.md lists.
 func (s *Server) instrument(m metric.Meter) (err error) {
 	type series map[string]*atomic.Int64 // series maps label values to counters.
 	observe := func(label string, all series) metric.Int64ObservableOption {

@@ -24,7 +24,7 @@ api: false
 settings: {}
 
 storage:
-  # "Disk space" in docs/operations.md says how much a node can take.
+  # "Disk space" in docs/guides/operations.md says how much a node can take.
   size: 10Gi
   # "" is the default class of the Kubernetes cluster.
   class: ""

@@ -73,7 +73,7 @@ func DefaultConfig() Config {
 	}
 }
 
-// Counts holds the values of the RLQS metrics, which docs/metrics.md describes.
+// Counts holds the values of the RLQS metrics, which docs/reference/metrics.md describes.
 type Counts struct {
 	// Streams and Buckets are gauges.
 	Streams, Buckets atomic.Int64

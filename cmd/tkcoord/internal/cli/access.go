@@ -34,7 +34,7 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.roles, "roles", o.roles, "`enforce or warn`: "+
 		"reject calls that the caller's role does not permit, or only record them; see tkcoord refused")
 	f.StringVar(&o.callersFile, "callers", "",
-		"`file` that assigns roles to tokens, and to certificates without a role; see docs/security.md")
+		"`file` that assigns roles to tokens, and to certificates without a role; see docs/guides/security.md")
 	f.BoolVar(&o.plainGRPC, "tls-terminated-by-proxy", false,
 		"a proxy or mesh terminates TLS, so --grpc is plaintext; callers and nodes authenticate with tokens, see --callers")
 	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the gossip keys, each 16, 24 or 32 bytes in base64, "+

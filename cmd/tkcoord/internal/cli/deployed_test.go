@@ -132,7 +132,7 @@ func TestChart(t *testing.T) {
 	becomesCluster(t, nodes, containers["Job"].Args)
 }
 
-// writeGossipKey writes the key file that docs/deploy.md creates.
+// writeGossipKey writes the key file that docs/guides/deploy.md creates.
 func writeGossipKey(t *testing.T, dir string) {
 	t.Helper()
 	if err := os.WriteFile(dir+"/gossip.key", []byte(base64.StdEncoding.EncodeToString(make([]byte, 32))+"\n"), 0o600); err != nil {

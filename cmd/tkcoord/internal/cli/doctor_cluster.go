@@ -125,13 +125,13 @@ type problemKind struct{ check, severity, advice string }
 var (
 	leaderProblem = problemKind{check: checkQuorum}
 	nodeProblem   = problemKind{
-		checkNodes, severityFail, "See the node's log. " + doctorNodeAdvice + " If its disk is lost, see docs/recovery.md.",
+		checkNodes, severityFail, "See the node's log. " + doctorNodeAdvice + " If its disk is lost, see docs/guides/recovery.md.",
 	}
 	parentProblem = problemKind{
-		checkParents, severityFail, "See tkcoord regions here and tkcoord refused at the parent, and docs/regions.md.",
+		checkParents, severityFail, "See tkcoord regions here and tkcoord refused at the parent, and docs/guides/regions.md.",
 	}
 	holdProblem = problemKind{
-		checkHolds, severityFail, "Wait for the end of the hold, or end it with tkcoord policy reopen; docs/recovery.md has the cost.",
+		checkHolds, severityFail, "Wait for the end of the hold, or end it with tkcoord policy reopen; docs/guides/recovery.md has the cost.",
 	}
 	applicantProblem = problemKind{checkParents, severityWarn, "If it should not be a region, remove --parent from its nodes."}
 	diskProblem      = problemKind{checkDisk, severityFail, diskAdvice}
@@ -149,9 +149,9 @@ func (d *diagnosis) examineStatus(r *statusReport) {
 		}
 	}
 	for _, a := range r.Alarms {
-		advice := "See Alarms in docs/operations.md."
+		advice := "See Alarms in docs/guides/operations.md."
 		if a.Kind == transport.AlarmClock || a.Kind == transport.AlarmClockJump {
-			advice = "Compare the nodes' clocks with one that you trust, and see docs/recovery.md."
+			advice = "Compare the nodes' clocks with one that you trust, and see docs/guides/recovery.md."
 		}
 		d.fail(checkAlarms, a.NodeID, a.Kind+": "+a.Detail, advice)
 	}
@@ -166,7 +166,7 @@ func (d *diagnosis) examineStatus(r *statusReport) {
 
 func (d *diagnosis) examineQuorum(r *statusReport) {
 	if err := r.checkLeader(); err != nil {
-		d.addError(checkQuorum, "", err, "See docs/recovery.md.")
+		d.addError(checkQuorum, "", err, "See docs/guides/recovery.md.")
 		return
 	}
 	voters := 0
@@ -201,7 +201,7 @@ func (d *diagnosis) examineVersions(r *statusReport) {
 	case len(releases) == 0:
 	case len(releases) > 1:
 		d.warn(checkVersions, "", "the nodes run different releases: "+strings.Join(releases, "; "),
-			"Finish the upgrade one node at a time; see Upgrading in docs/operations.md.")
+			"Finish the upgrade one node at a time; see Upgrading in docs/guides/operations.md.")
 	case r.ClusterVersion > 0 && slices.Min(formats) > r.ClusterVersion:
 		d.warn(checkVersions, "", fmt.Sprintf("the cluster version is %d, and all nodes support %d", r.ClusterVersion, slices.Min(formats)),
 			"Once you will not roll back, run tkcoord cluster-version raise.")
@@ -294,9 +294,9 @@ func (r *statusReport) isLocalOnly() bool {
 // These are the findings about a node that does not secure its connections.
 const (
 	noTLS           = "TLS is off, so others on the network can read requests and pose as a node"
-	noTLSAdvice     = "Give every node --tls-cert, --tls-key and --tls-ca; see docs/security.md."
+	noTLSAdvice     = "Give every node --tls-cert, --tls-key and --tls-ca; see docs/guides/security.md."
 	noGossipKey     = "gossip has no key, so others on the network can forge the health of nodes"
-	gossipKeyAdvice = "Give every node the same --gossip-key-file; see Gossip and addresses in docs/security.md."
+	gossipKeyAdvice = "Give every node the same --gossip-key-file; see Gossip and addresses in docs/guides/security.md."
 )
 
 func (d *diagnosis) examineAccess(nodes []*nodeFacts, r *statusReport) {
@@ -361,7 +361,7 @@ func diskText(available, needed int64) string {
 }
 
 func (d *diagnosis) examineBackups(nodes []*nodeFacts) {
-	const advice = "Run tkcoord snapshot save FILE now, and schedule it with --every; see Backups in docs/recovery.md."
+	const advice = "Run tkcoord snapshot save FILE now, and schedule it with --every; see Backups in docs/guides/recovery.md."
 	newest := slices.MaxFunc(nodes, func(a, b *nodeFacts) int { return cmp.Compare(a.LastBackupMs, b.LastBackupMs) })
 	age := max(0, newest.wall().Sub(time.UnixMilli(newest.LastBackupMs)))
 	switch {

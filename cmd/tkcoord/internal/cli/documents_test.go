@@ -48,7 +48,7 @@ func withCluster(t *testing.T, blocks []block) []block {
 	if i < 0 {
 		return blocks
 	}
-	setup := blocksOf(t, "docs/operations.md")
+	setup := blocksOf(t, "docs/guides/operations.md")
 	setup = setup[:slices.IndexFunc(setup, func(b block) bool { return b.lang == "go" })]
 	setup[0].long = blocks[i].long
 	return slices.Insert(blocks, i, setup...)

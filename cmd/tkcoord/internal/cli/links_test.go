@@ -18,16 +18,9 @@ var (
 // Each link of a page leads to a file that exists, and to a heading that it has.
 func TestLinks(t *testing.T) {
 	t.Parallel()
-	pages, err := filepath.Glob("../../../../docs/*.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	decisions, err := filepath.Glob("../../../../docs/decisions/*.md")
-	if err != nil {
-		t.Fatal(err)
-	}
 	links := 0
-	for _, page := range append(append(pages, decisions...), "../../../../README.md") {
+	for _, page := range findPages(t, "*.md", "docs/*.md", "docs/*/*.md") {
+		page = filepath.Join("../../../..", page)
 		text, err := os.ReadFile(page)
 		if err != nil {
 			t.Fatal(err)

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -39,7 +40,7 @@ type directives struct {
 	// stands for that entry's index.
 	halted string
 	// "needs a cluster": before the block runs, the reader follows "A cluster of three" in
-	// docs/operations.md, which starts nodes with TLS on 10.0.0.1 to 10.0.0.3.
+	// docs/guides/operations.md, which starts nodes with TLS on 10.0.0.1 to 10.0.0.3.
 	needsCluster bool
 	// "long": the rest of the page runs only with -long.
 	long bool
@@ -134,13 +135,21 @@ func (b *block) read(t *testing.T, comment string) {
 // pages returns the pages whose blocks are tested.
 func pages(t *testing.T) []string {
 	t.Helper()
-	found, err := filepath.Glob("../../../../docs/*.md")
-	if err != nil || len(found) < 5 {
-		t.Fatalf("%q, %v", found, err)
+	return findPages(t, "README.md", "docs/*.md", "docs/tutorials/*.md", "docs/guides/*.md", "docs/reference/*.md")
+}
+
+// findPages returns the paths, relative to the repository, of the pages that match the patterns.
+func findPages(t *testing.T, patterns ...string) (all []string) {
+	t.Helper()
+	for _, pattern := range patterns {
+		found, err := fs.Glob(os.DirFS("../../../.."), pattern)
+		if err != nil {
+			t.Fatal(err)
+		}
+		all = append(all, found...)
 	}
-	all := []string{"README.md"}
-	for _, f := range found {
-		all = append(all, "docs/"+filepath.Base(f))
+	if len(all) < 5 {
+		t.Fatalf("the patterns %q match only %q", patterns, all)
 	}
 	return all
 }

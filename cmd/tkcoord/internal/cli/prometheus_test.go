@@ -27,18 +27,18 @@ type watcher struct {
 	before  []string // the alerts that had fired when expect last returned
 }
 
-// startPrometheus starts a Prometheus that scrapes the edges, and the nodes as docs/deploy.md
+// startPrometheus starts a Prometheus that scrapes the edges, and the nodes as docs/guides/deploy.md
 // describes.
 func startPrometheus(t testing.TB, root string, nodes []string, edges string) *watcher {
 	t.Helper()
 	dir := t.TempDir()
-	page, err := os.ReadFile("../../../../docs/deploy.md")
+	page, err := os.ReadFile("../../../../docs/guides/deploy.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	block := regexp.MustCompile("(?s)```yaml\n(rule_files: .*?)```").FindSubmatch(page)
 	if block == nil {
-		t.Fatal("docs/deploy.md has no configuration of Prometheus")
+		t.Fatal("docs/guides/deploy.md has no configuration of Prometheus")
 	}
 	config := "global: {scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s}\n" + string(block[1]) +
 		fmt.Sprintf("  - job_name: edges\n    static_configs: [{targets: [%q]}]\n", edges)

@@ -13,12 +13,12 @@ import (
 const (
 	alertsFile    = "../../../../deploy/chart/tkcoord/watch/alerts.yaml"
 	dashboardFile = "../../../../deploy/chart/tkcoord/watch/dashboard.json"
-	runbook       = "../../../../docs/alerts.md"
-	metricsPage   = "../../../../docs/metrics.md"
-	runbookURL    = "https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#"
+	runbook       = "../../../../docs/reference/alerts.md"
+	metricsPage   = "../../../../docs/reference/metrics.md"
+	runbookURL    = "https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#"
 )
 
-// pageMetrics parses docs/metrics.md and returns the labels of each Prometheus series.
+// pageMetrics parses docs/reference/metrics.md and returns the labels of each Prometheus series.
 func pageMetrics(t testing.TB) map[string][]string {
 	t.Helper()
 	page, err := os.ReadFile(metricsPage)
@@ -64,7 +64,7 @@ var (
 	valueIn    = regexp.MustCompile(`\$labels\.(\w+)|\{\{(\w+)\}\}`)
 )
 
-// unknownIn returns the names that docs/metrics.md does not document: series in the query, labels
+// unknownIn returns the names that docs/reference/metrics.md does not document: series in the query, labels
 // that the query selects or groups by, and labels that text refers to.
 func unknownIn(known map[string][]string, query, text string) (unknown []string) {
 	have := []string{"job", "instance"} // labels of every target

@@ -1,4 +1,4 @@
-# Sample policies of `tkcoord dev`, see docs/policies.md. Each key under a policy is
+# Sample policies of `tkcoord dev`, see docs/reference/policies.md. Each key under a policy is
 # counted on its own.
 version: 2
 limiters:
@@ -21,7 +21,7 @@ limiters:
     tokenBudget: { budget: 100000, windowMs: 3600000 }
   # One at a time: tkcoord lock deploy -- COMMAND
   deploy: { concurrency: { minLimit: 1, maxLimit: 1 } }
-  # 20 requests in flight across all edges: docs/concurrency.md
+  # 20 requests in flight across all edges: docs/guides/concurrency.md
   db: { concurrency: { minLimit: 20, maxLimit: 20 } }
   # A concurrency limit that adapts to latency, and 50 requests per second for each key.
   checkout:

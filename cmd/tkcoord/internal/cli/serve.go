@@ -89,12 +89,12 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.gossip, "gossip", o.gossip, "`address` for gossip, TCP and UDP")
 	f.StringVar(&o.http, "http", o.http, "`address` for /metrics, /healthz, /readyz, /safez")
 	f.StringVar(&o.api.Address, "api", "",
-		"`address` for the HTTP API, such as 127.0.0.1:7705, which is secured like --grpc; see docs/http.md")
+		"`address` for the HTTP API, such as 127.0.0.1:7705, which is secured like --grpc; see docs/reference/http.md")
 	f.StringSliceVar(&o.api.Hosts, "api-hosts", nil,
 		"public DNS `names` by which clients may reach --api if the node does not authenticate them")
 	f.StringVar(&o.advertise, "advertise", "", "`host` at which others reach this node; needed when it listens on all interfaces")
 	f.StringSliceVar(&o.join, "join", nil, "gossip `addresses` of other nodes; one reachable node is enough")
-	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/operations.md")
+	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/guides/operations.md")
 	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
 	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the CA certificates for verifying nodes and clients")
 	f.BoolVar(&o.insecure, "insecure", false,
@@ -107,7 +107,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.DurationVar(&o.maxQueueDelay, "max-queue-delay", o.maxQueueDelay,
 		"how long the calls of one caller may wait before the node sheds that caller's excess; see docs/overload.md")
 	o.parent.register(f)
-	o.envoy.register(f, "see docs/envoy.md")
+	o.envoy.register(f, "see docs/guides/envoy.md")
 	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see checkSecretFlags
 	_ = f.MarkHidden("gossip-key")                  // fails only for an undefined flag
 	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")

@@ -161,7 +161,7 @@ func (r *statusReport) findHolds() {
 
 // errNoCluster says that the nodes that have responded are in no cluster.
 var errNoCluster = hint(errors.New("no node that answers is in a cluster"),
-	"if they have lost one, see docs/recovery.md; only for a new cluster, run tkcoord init")
+	"if they have lost one, see docs/guides/recovery.md; only for a new cluster, run tkcoord init")
 
 // checkLeader returns nil if the cluster has a leader, and otherwise an error that says what to do.
 func (r *statusReport) checkLeader() error {
@@ -189,10 +189,10 @@ func (r *statusReport) checkLeader() error {
 	switch spare := voters - (voters/2 + 1); {
 	case len(emptied) > spare:
 		return hint(fmt.Errorf("no leader: the majority is lost, because the data of %s is gone", strings.Join(emptied, " and ")),
-			"no leader will be elected: run tkcoord recover on node %s, see docs/recovery.md", r.Source)
+			"no leader will be elected: run tkcoord recover on node %s, see docs/guides/recovery.md", r.Source)
 	case len(emptied)+len(silent) > spare:
 		return hint(fmt.Errorf("no leader: too few voters answer, and %s must run", strings.Join(silent, " or ")),
-			"start or reconnect the nodes; if their disks are permanently lost, run tkcoord recover, see docs/recovery.md")
+			"start or reconnect the nodes; if their disks are permanently lost, run tkcoord recover, see docs/guides/recovery.md")
 	}
 	return hint(errors.New("no leader, although a majority of the voters answers"),
 		"an election takes seconds; if this lasts, check the nodes' logs and the connections between their Raft ports")

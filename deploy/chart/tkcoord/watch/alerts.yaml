@@ -1,4 +1,4 @@
-# Prometheus alerts. docs/alerts.md explains what each one means and what to do.
+# Prometheus alerts. docs/reference/alerts.md explains what each one means and what to do.
 # Severities: critical needs action now, warning needs action today, and info needs none.
 groups:
   - name: tkcoord
@@ -8,34 +8,34 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Policy {{ $labels.policy }} admitted more than its limit, which violates the guarantee"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordlimitexceeded
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordlimitexceeded
       - alert: TkcoordNoLeader
         expr: absent(tkcoord_raft_leading == 1)
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The cluster has no leader and grants nothing, or no node is being scraped"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnoleader
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnoleader
       - alert: TkcoordAlarm
         expr: tkcoord_alarms > 0
         labels: {severity: critical}
         annotations:
           summary: "The cluster has raised an alarm ({{ $labels.kind }}): see tkcoord status"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordalarm
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm
       - alert: TkcoordUndecided
         expr: rate(tkcoord_undecided_total[2m]) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is answering checks according to --fail, because the cluster cannot decide them"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordundecided
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordundecided
       - alert: TkcoordParentUnreachable
         expr: tkcoord_parent_unreachable > 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The region of {{ $labels.instance }} cannot reach its parent, and has only its guaranteed minimums"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentunreachable
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentunreachable
       - alert: TkcoordEnvoyRefused
         expr: >-
           sum by (job, instance) (rate(tkcoord_handshake_failures_total{listener="envoy"}[2m])) > 0
@@ -44,88 +44,88 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordenvoyrefused
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoyrefused
       - alert: TkcoordParentMismatch
         expr: tkcoord_parent_mismatch > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The --parent of {{ $labels.instance }} differs from its cluster's: tkcoord status says how"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordparentmismatch
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentmismatch
       - alert: TkcoordOverloaded
         expr: rate(tkcoord_admission_shed_total[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is shedding calls of {{ $labels.priority }} priority: its log names the callers"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordoverloaded
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordoverloaded
       - alert: TkcoordVoterMissing
         expr: max by (job) (tkcoord_voters_missing) > 0 # only the current leader reports this metric
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} voters are unreachable or lagging: losing another one may stop the cluster"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordvotermissing
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordvotermissing
       - alert: TkcoordNotReady
         expr: tkcoord_node_ready == 0 unless tkcoord_parent_draining > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is not ready for traffic: /readyz gives the reason"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnotready
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnotready
       - alert: TkcoordNotDeciding
         expr: tkcoord_node_deciding == 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot get requests decided: if all nodes report this, the quorum is lost"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnotdeciding
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnotdeciding
       - alert: TkcoordLeaderChanges
         expr: increase(tkcoord_raft_leader_changes_total[1h]) > 8
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has seen frequent leader changes: a disk, a CPU or the network is too slow"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordleaderchanges
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordleaderchanges
       - alert: TkcoordSlowDisk
         expr: histogram_quantile(0.99, rate(tkcoord_log_store_write_seconds_bucket[5m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Writes to the log of {{ $labels.instance }} are slow: latencies close to --heartbeat cause elections"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordslowdisk
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordslowdisk
       - alert: TkcoordDiskSpaceLow
         expr: tkcoord_disk_available_bytes < 4 * tkcoord_disk_needed_bytes
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is running out of disk space"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoorddiskspacelow
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoorddiskspacelow
       - alert: TkcoordWallClock
         expr: abs(tkcoord_clock_wall_offset_milliseconds) > 1000
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The wall clock of {{ $labels.instance }} differs from the cluster clock: check its NTP setup"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordwallclock
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordwallclock
       - alert: TkcoordCertificateExpiring
         expr: tkcoord_certificate_expires_in_seconds < 1209600 # 14 days; lower this for short-lived certificates
         labels: {severity: warning}
         annotations:
           summary: "A certificate of {{ $labels.instance }} ({{ $labels.certificate }}) expires soon: replace its file"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordcertificateexpiring
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordcertificateexpiring
       - alert: TkcoordDenyListInvalid
         expr: tkcoord_deny_list_invalid > 0
         labels: {severity: warning}
         annotations:
           summary: "The deny list of {{ $labels.instance }} is invalid, so a certificate may not be revoked: see tkcoord cert connected"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoorddenylistinvalid
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoorddenylistinvalid
       - alert: TkcoordRecoveryHold
         expr: max by (job) (tkcoord_recovery_hold_remaining_seconds) > 600
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes: see tkcoord status"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordrecoveryhold
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordrecoveryhold
       - alert: TkcoordBackupOld
         # The second line covers a cluster that has run for 26 hours and has no known snapshot at all.
         expr: >-
@@ -134,52 +134,52 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "No snapshot has been saved for more than a day"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordbackupold
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordbackupold
       - alert: TkcoordAccessRefused
         expr: rate(tkcoord_access_refused_total[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} keeps receiving calls that the caller's role does not allow (enforced: {{ $labels.enforced }})"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordaccessrefused
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordaccessrefused
       - alert: TkcoordHandshakesFailing
         expr: rate(tkcoord_handshake_failures_total{listener!="envoy"}[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Handshakes on the {{ $labels.listener }} listener of {{ $labels.instance }} keep failing ({{ $labels.cause }}): see tkcoord refused"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordhandshakesfailing
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordhandshakesfailing
       - alert: TkcoordKeysNearlyFull
         expr: tkcoord_policy_keys > 0.9 * tkcoord_policy_max_keys
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.policy }} is close to maxKeys, beyond which new keys are not counted exactly"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordkeysnearlyfull
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordkeysnearlyfull
       - alert: TkcoordBoundNearlyFull
         expr: tkcoord_bound_used > 0.6 * tkcoord_bound_limit
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The bound {{ $labels.bound }} is nearly full at {{ $labels.instance }}: its largest caller will soon be refused"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordboundnearlyfull
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordboundnearlyfull
       - alert: TkcoordBoundReached
         expr: increase(tkcoord_bound_refused_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} refuses a caller that has reached its part of the bound {{ $labels.bound }}"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordboundreached
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordboundreached
       - alert: TkcoordEdgeDisconnected
         expr: tkcoord_edge_cluster_unreachable_ratio == 1
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: "The edge {{ $labels.instance }} cannot reach any node: it spends its leased credits, then applies its fail policy"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordedgedisconnected
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordedgedisconnected
       - alert: TkcoordNearlySpent
         expr: tkcoord_policy_outstanding > 0.95 * tkcoord_policy_capacity
         for: 5m
         labels: {severity: info}
         annotations:
           summary: "Nearly all credits of {{ $labels.policy }} are spent or leased: requests may soon be denied"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/alerts.md#tkcoordnearlyspent
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnearlyspent
