@@ -10,7 +10,7 @@
 // [Decision.Reason] explains every refusal.
 //
 //	cfg := edge.DefaultConfig()
-//	cfg.Addresses = []string{"10.0.0.1:7700", "10.0.0.2:7700", "10.0.0.3:7700"}
+//	cfg.Addresses = []string{"192.0.2.1:7700", "192.0.2.2:7700", "192.0.2.3:7700"}
 //	e, err := edge.Open(ctx, cfg)
 //	if err != nil {
 //		return err

@@ -17,7 +17,7 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	cfg := edge.DefaultConfig()
-	cfg.Addresses = []string{"10.0.0.1:7700", "10.0.0.2:7700", "10.0.0.3:7700"}
+	cfg.Addresses = []string{"192.0.2.1:7700", "192.0.2.2:7700", "192.0.2.3:7700"}
 	cfg.TLSFiles = edge.TLSFiles{Cert: "tls/client-ops.pem", Key: "tls/client-ops-key.pem", CA: "tls/ca.pem"}
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {

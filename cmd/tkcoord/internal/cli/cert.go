@@ -53,9 +53,9 @@ certificate keeps the old one's cluster, hosts (for a node) and policies (for th
 roles client, edge and support). The old certificate stays valid until it
 expires or is revoked, so revoke it before you replace its file.`
 	cmd.Example = `  tkcoord cert ca --dir certs
-  tkcoord cert node n1 --dir certs --host 10.0.0.1,n1.example.com
+  tkcoord cert node n1 --dir certs --host 192.0.2.1,n1.example.com
   tkcoord cert operator ops --dir certs
-  tkcoord status --tls-dir certs --addr 10.0.0.1`
+  tkcoord status --tls-dir certs --addr 192.0.2.1`
 	p := cmd.PersistentFlags()
 	p.StringVar(&f.dir, "dir", f.dir, "`directory` of the certificate authority; new files are written there")
 	p.IntVar(&f.days, "days", f.days, "days for which the certificate is valid, capped by the authority's expiry")
@@ -93,7 +93,7 @@ func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
 
 func newCertNodeCommand(a *cli, f *certFlags) *cobra.Command {
 	cmd := newIssueCommand(a, f, "node", "Issue a certificate for a node: node-NAME.pem and node-NAME-key.pem", ca.IssueNode)
-	cmd.Example = "  tkcoord cert node n1 --dir certs --host 10.0.0.1,n1.example.com"
+	cmd.Example = "  tkcoord cert node n1 --dir certs --host 192.0.2.1,n1.example.com"
 	cmd.Flags().StringSliceVar(&f.hosts, "host", nil, "DNS `names` and IP addresses at which clients reach the node, besides localhost")
 	return cmd
 }

@@ -37,7 +37,7 @@ func newReader(t *testing.T) *reader {
 	r := &reader{t: t, dir: t.TempDir()}
 	r.base = freePorts(t)
 	r.replace(
-		"10.0.0.", fmt.Sprintf("127.%d.%d.", 1+rand.IntN(250), rand.IntN(250)),
+		"192.0.2.", fmt.Sprintf("127.%d.%d.", 1+rand.IntN(250), rand.IntN(250)),
 		"127.0.0.1:7700", fmt.Sprintf("127.0.0.1:%d", r.base),
 		"127.0.0.1:7703", fmt.Sprintf("127.0.0.1:%d", r.base+3),
 		"127.0.0.1:7705", fmt.Sprintf("127.0.0.1:%d", r.base+5),
@@ -138,7 +138,7 @@ func (r *reader) emptyNodes(b *block) error {
 // until one of them has halted at it.
 func (r *reader) haltNodes(b *block) error {
 	systemctl := func(verb string) error {
-		return r.shell(b, "for i in 1 2 3; do ssh 10.0.0.$i systemctl "+verb+" tkcoord; done\n", r.dir)
+		return r.shell(b, "for i in 1 2 3; do ssh 192.0.2.$i systemctl "+verb+" tkcoord; done\n", r.dir)
 	}
 	if err := systemctl("stop"); err != nil {
 		return err

@@ -154,7 +154,7 @@ func TestMistakesInDocuments(t *testing.T) {
 		t.Error(err)
 	}
 	for what, err := range map[string]error{
-		"a flag":         r.run(&block{text: "tkcoord cert node a --dir tls --hosts 10.0.0.1\ntrue\n"}),
+		"a flag":         r.run(&block{text: "tkcoord cert node a --dir tls --hosts 192.0.2.1\ntrue\n"}),
 		"an exit code":   r.run(&block{text: "tkcoord policy plan   # exit code 3\n"}),
 		"a machine":      r.run(&block{text: "name=a\n", directives: directives{on: []string{"node=a"}}}),
 		"an output":      r.compare(&block{text: "tkcoord: policy plan: --flie ...\n"}),

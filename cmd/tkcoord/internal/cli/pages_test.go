@@ -40,7 +40,7 @@ type directives struct {
 	// stands for that entry's index.
 	halted string
 	// "needs a cluster": before the block runs, the reader follows "A cluster of three" in
-	// docs/guides/operations.md, which starts nodes with TLS on 10.0.0.1 to 10.0.0.3.
+	// docs/guides/operations.md, which starts nodes with TLS on 192.0.2.1 to 192.0.2.3.
 	needsCluster bool
 	// "long": the rest of the page runs only with -long.
 	long bool

@@ -35,7 +35,7 @@ is no leader. That copy may be out of date, or may never have taken effect.`,
 		Example: `  tkcoord policy get > limits.yaml
   tkcoord policy get api --counters
   tkcoord policy get --at 7
-  tkcoord policy get --stale --addr 10.0.0.2 > limits.yaml
+  tkcoord policy get --stale --addr 192.0.2.2 > limits.yaml
   tkcoord policy get -o json | jq '.policies[].counters'`,
 		ValidArgsFunction: a.completePolicies(0),
 		RunE: func(cmd *cobra.Command, names []string) error {

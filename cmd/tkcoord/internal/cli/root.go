@@ -104,7 +104,7 @@ lease, fleet-lease, member safe, doctor, refused, cert connected, and policy
 plan --detailed-exitcode). It is 4 if policy plan --replay exceeds a bound.
 tkcoord lock exits with the code of the command that it runs.`,
 		Example: `  tkcoord status
-  tkcoord policy apply -f limits.yaml --addr 10.0.0.1,10.0.0.2,10.0.0.3
+  tkcoord policy apply -f limits.yaml --addr 192.0.2.1,192.0.2.2,192.0.2.3
   tkcoord check api user-17`,
 		Version:       buildVersion(),
 		SilenceErrors: true,

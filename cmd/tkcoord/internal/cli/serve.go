@@ -258,8 +258,8 @@ it. A node that is already a member rejoins its cluster from its --data
 directory, regardless of the flags.`,
 		Example: `  tkcoord serve --node-id a
   tkcoord serve --config /etc/tkcoord/node.yaml
-  tkcoord serve --node-id a --join 10.0.0.1:7702,10.0.0.2:7702,10.0.0.3:7702 \
-      --grpc 10.0.0.1:7700 --raft 10.0.0.1:7701 --gossip 10.0.0.1:7702 --http 10.0.0.1:7703 \
+  tkcoord serve --node-id a --join 192.0.2.1:7702,192.0.2.2:7702,192.0.2.3:7702 \
+      --grpc 192.0.2.1:7700 --raft 192.0.2.1:7701 --gossip 192.0.2.1:7702 --http 192.0.2.1:7703 \
       --tls-cert a.pem --tls-key a-key.pem --tls-ca ca.pem --gossip-key-file gossip.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := o.resolve(cmd.LocalFlags(), file, os.Getenv, os.Environ()); err != nil {

@@ -27,7 +27,7 @@ recovery, are listed at the top, or under "problems" in JSON output.
 The exit code is 1 if no node responds, or if the cluster has no leader. The
 error then says what to do.`,
 		Example: `  tkcoord status
-  tkcoord status --addr 10.0.0.1,10.0.0.2 --timeout 2s
+  tkcoord status --addr 192.0.2.1,192.0.2.2 --timeout 2s
   tkcoord status -o json | jq .problems`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,

@@ -65,12 +65,12 @@ func TestSystemdEnvironment(t *testing.T) {
 		t.Fatal(err)
 	}
 	dir := t.TempDir()
-	for _, args := range []string{"cert ca", "cert node a --cluster prod --host 10.0.0.1"} {
+	for _, args := range []string{"cert ca", "cert node a --cluster prod --host 192.0.2.1"} {
 		tkcoord(t, append(strings.Fields(args), "--dir", dir)...).wants(t, exitDone, "")
 	}
 	writeGossipKey(t, dir)
 	settings := strings.NewReplacer("/etc/tkcoord/node", dir+"/node-a", "/etc/tkcoord", dir, "/var/lib/tkcoord", dir+"/data",
-		"10.0.0.1", "127.0.0.1", "10.0.0.", "127.0.0.").Replace(string(text))
+		"192.0.2.1", "127.0.0.1", "192.0.2.", "127.0.0.").Replace(string(text))
 	// The addresses are given as flags, since tests share this machine.
 	c := &child{t: t, name: "a"}
 	for line := range strings.Lines(settings) {
