@@ -45,8 +45,8 @@ func newReader(t *testing.T) *reader {
 		"127.0.0.1:7740", fmt.Sprintf("127.0.0.1:%d", r.base+40),
 		"127.0.0.1:8080", fmt.Sprintf("127.0.0.1:%d", r.base+9),
 		"/var/lib/tkcoord", "tkcoord-data",
-		// The shell on each machine expands these patterns to the names that docs/guides/operations.md
-		// gives.
+		// The shell on each machine expands these patterns to the names that
+		// docs/tutorials/production-cluster.md gives.
 		"/etc/tkcoord/node.pem", "node-?.pem", "/etc/tkcoord/node-key.pem", "node-?-key.pem", "/etc/tkcoord/ca.pem", "ca.pem",
 	)
 	repo, err := filepath.Abs("../../../..")

@@ -39,9 +39,11 @@ type directives struct {
 	// "halted at INDEX": before the block runs, an entry halts all nodes. From then on, INDEX
 	// stands for that entry's index.
 	halted string
-	// "needs a cluster": before the block runs, the reader follows "A cluster of three" in
-	// docs/guides/operations.md, which starts nodes with TLS on 192.0.2.1 to 192.0.2.3.
+	// "needs a cluster": before the block runs, the reader follows
+	// docs/tutorials/production-cluster.md, which starts nodes with TLS on 192.0.2.1 to 192.0.2.3.
 	needsCluster bool
+	// "completes the cluster": the last block of that tutorial that "needs a cluster" runs.
+	completesCluster bool
 	// "long": the rest of the page runs only with -long.
 	long bool
 	// "output": the block shows the output of the previous block, where ... matches anything.
@@ -51,7 +53,7 @@ type directives struct {
 func (b *block) String() string { return fmt.Sprintf("%s:%d", b.page, b.line) }
 
 // languages are the languages that a block may have. Text blocks are neither run nor parsed.
-var languages = []string{"sh", "go", "yaml", "text", "ini"}
+var languages = []string{"sh", "go", "yaml", "text", "ini", "python", "js", "json", "nginx"}
 
 var testComment = regexp.MustCompile(`^<!-- test: (.*) -->$`)
 
@@ -99,6 +101,9 @@ func blocksOf(t *testing.T, page string) (all []block) {
 func (b *block) read(t *testing.T, comment string) {
 	var skip bool
 	b.notRun, skip = strings.CutPrefix(comment, "not run: ")
+	if skip && len(strings.Fields(b.notRun)) < 3 {
+		t.Errorf("%s: the comment must say in a sentence why the block is not run", b)
+	}
 	if skip || comment == "" {
 		return
 	}
@@ -122,6 +127,8 @@ func (b *block) read(t *testing.T, comment string) {
 			b.halted = strings.TrimPrefix(word, "halted at ")
 		case word == "needs a cluster":
 			b.needsCluster = true
+		case word == "completes the cluster":
+			b.completesCluster = true
 		case word == "long":
 			b.long = true
 		case word == "output":
