@@ -91,7 +91,7 @@ func TestMutants(t *testing.T) {
 }
 
 // TestUse measures the admitted requests as a percentage of those that could have been admitted,
-// with random arrival times. docs/guides/envoy.md quotes the results.
+// with random arrival times.
 func TestUse(t *testing.T) {
 	const s = time.Second
 	two, ten := []float64{300, 100}, []float64{140, 70, 45, 35, 28, 22, 18, 16, 14, 12}
