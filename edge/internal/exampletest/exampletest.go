@@ -10,7 +10,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -22,15 +24,16 @@ type Cluster struct {
 
 // NewCluster starts a cluster from the text of a policy file. The caller must call Close.
 //
-// Examples use windows of one day. NewCluster waits if the day is about to end, so that no example
-// straddles two windows.
+// Examples use windows of one day, and fair shares depend on how much of a window has passed. The
+// cluster's clock therefore starts at midnight, so that no output depends on the time of day.
 func NewCluster(policies string) *Cluster {
-	const day = 24 * time.Hour
-	if left := time.Until(time.Now().Truncate(day).Add(day)); left < time.Minute {
-		time.Sleep(left + time.Second)
-	}
+	const day = 24 * 60 * 60 * 1000
+	sinceMidnight := time.Now().UnixMilli() % day
+	atMidnight := servertest.WithServerConfig(func(cfg *server.Config) {
+		cfg.Node.Clocks.Wall = func() clock.Millis { return clock.Millis(time.Now().UnixMilli() - sinceMidnight) }
+	})
 	tb := &exampleTB{}
-	return &Cluster{Cluster: servertest.NewCluster(tb, policies), tb: tb}
+	return &Cluster{Cluster: servertest.NewCluster(tb, policies, atMidnight), tb: tb}
 }
 
 // EdgeConfig returns the configuration of an edge of the cluster. Its timeouts are long, so that the
