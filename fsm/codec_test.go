@@ -117,7 +117,8 @@ func drawCommand() *rapid.Generator[Command] {
 	})
 	pol := rapid.Custom(func(t *rapid.T) policy.Policy {
 		return policy.Policy{
-			Name: text.Draw(t, "name"), Kind: policy.Kind(rapid.Byte().Draw(t, "kind")),
+			Name: text.Draw(t, "name"), Kind: policy.Kind(rapid.ByteMax(kindInShadow-1).Draw(t, "kind")),
+			Shadow:   rapid.Bool().Draw(t, "shadow"),
 			Strategy: policy.Strategy(text.Draw(t, "strategy")), Limit: credits.Draw(t, "limit"), Cadence: cadence.Draw(t, "cadence"),
 			OnMaxKeys: policy.Overflow(rapid.IntRange(0, int(policy.Allow)).Draw(t, "onMaxKeys")),
 			MaxKeys:   bound.Draw(t, "maxKeys"), Rate: params.Draw(t, "rate"), Tier: tier.Draw(t, "tier"),

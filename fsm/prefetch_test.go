@@ -59,7 +59,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "2875f37caeaa81f8eaf4d57e4fbc376fe97b0f0fa0498c02634e25ca03821ea4"
+	const want = "5b3935feff3b16599fdaf82c495707597491a1ef3d3e910a9098fcf399e8189a"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.tokens.meters.Len(), m.sessions.count(), m.idempotency.count())
