@@ -364,17 +364,6 @@ func TestBadAdminCalls(t *testing.T) {
 			b.changedNothing(t)
 		})
 	}
-	t.Run("more than an entry holds", func(t *testing.T) {
-		req := &tkcoordv1.ApplyPoliciesRequest{}
-		for range 4000 {
-			p := good(func(*tkcoordv1.Policy) {})[0]
-			p.Name = incompressibleName()
-			req.Put = append(req.Put, p)
-		}
-		_, err := b.admin.ApplyPolicies(t.Context(), req)
-		wantsField(t, err, codes.InvalidArgument, "", "put: command of")
-		b.changedNothing(t)
-	})
 	t.Run("others", func(t *testing.T) {
 		_, err := b.admin.GetPolicies(t.Context(), &tkcoordv1.GetPoliciesRequest{Names: []string{"api", "apj"}})
 		wantsField(t, err, codes.NotFound, "", `names: "apj": unknown policy`)

@@ -131,7 +131,8 @@ var (
 		checkParents, severityFail, "See tkcoord regions here and tkcoord refused at the parent, and docs/guides/regions.md.",
 	}
 	holdProblem = problemKind{
-		checkHolds, severityFail, "Wait for the end of the hold, or end it with tkcoord policy reopen; docs/guides/recovery.md has the cost.",
+		checkHolds, severityFail,
+		"Wait for the end of the hold, or end it with tkcoord policy reopen; docs/guides/recovery.md has the cost.",
 	}
 	applicantProblem = problemKind{checkParents, severityWarn, "If it should not be a region, remove --parent from its nodes."}
 	diskProblem      = problemKind{checkDisk, severityFail, diskAdvice}

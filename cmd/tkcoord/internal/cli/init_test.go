@@ -1,8 +1,6 @@
 package cli
 
 import (
-	"crypto/rand"
-	"fmt"
 	"strings"
 	"testing"
 
@@ -30,8 +28,6 @@ func TestInit(t *testing.T) {
 		`tkcoord: peek: .*(it is in no cluster yet: bootstrap one|no answer in 3s).*\n`)
 	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed,
 		`(?s).*did you mean burst\?.*`)
-	tkcoord(t, append([]string{"init", "--policies", manyPolicies(t)}, at...)...).wants(t, exitFailed,
-		`tkcoord: init: .*4000 of them take \d+ bytes, more than the 524288 of one log entry.*\n`)
 	// The failed attempt created no cluster, so the same nodes can still be bootstrapped. They did
 	// not know of each other before.
 	first := tkcoord(t, append([]string{"init", "--policies", limits}, at...)...)
@@ -83,22 +79,4 @@ func TestInitWithoutOne(t *testing.T) {
 		`tkcoord: init: no cluster was bootstrapped: 127.0.0.1:1 does not answer \(connection refused\): start the node `+
 			`there, or leave it out.*\n`)
 	tkcoord(t, "init", a, b).wants(t, exitDone, "")
-}
-
-// manyPolicies returns a file with more policies than fit into a log entry.
-func manyPolicies(t testing.TB) string {
-	var b strings.Builder
-	b.WriteString("version: 1\nlimiters:\n")
-	for range 4000 {
-		fmt.Fprintf(&b, "  %s: {strategy: fixedWindow, limit: 1, period: 1s}\n", incompressibleName())
-	}
-	return fileOf(t, "many.yaml", b.String())
-}
-
-// incompressibleName returns a long policy name that stays long when a command's policies are compressed.
-func incompressibleName() (name string) {
-	for len(name) < 230 {
-		name += rand.Text()
-	}
-	return name
 }

@@ -133,7 +133,7 @@ func fullAddress(addr string) (string, error) {
 		addr = net.JoinHostPort(bare, defaultPort)
 	}
 	host, port, err := net.SplitHostPort(addr)
-	if err != nil || host == "" || port == "" || strings.ContainsAny(host, "/ ") {
+	if err != nil || host == "" || port == "" || strings.ContainsAny(addr, "/ ") {
 		return "", fmt.Errorf("got %q, want HOST:PORT or HOST", addr)
 	}
 	if n, err := net.LookupPort("tcp", port); err != nil || n == 0 {

@@ -153,7 +153,7 @@ func TestPolicyApplyBroken(t *testing.T) {
 	r := c.on("policy", "apply", "-f", fileOf(t, "limits.yaml", onePolicy))
 	r.wants(t, exitFailed,
 		`tkcoord: policy apply: .*: the outcome is not known: the change may have been made: .* \(run the command again: `+
-			`it applies what is missing\)\n`)
+			`the change was made completely or not at all\)\n`)
 }
 
 // Policies of every kind survive a round trip through a cluster, and can be printed in every

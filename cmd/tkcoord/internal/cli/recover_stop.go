@@ -26,7 +26,8 @@ func haltingEntry(err error) (index uint64, ok bool) {
 // haltHint returns the advice for a node that halts at the log entry with the given index.
 func haltHint(index uint64) string {
 	return fmt.Sprintf("if the other nodes serve, clear the data directory: the node then joins as a new server. "+
-		"If no node gets past this entry, see \"An entry halts every node\" in docs/guides/recovery.md: tkcoord recover --stop-before %d", index)
+		"If no node gets past this entry, see \"An entry halts every node\" in docs/guides/recovery.md: "+
+		"tkcoord recover --stop-before %d", index)
 }
 
 // objectionToStopping returns why a recovery should not stop before the entry that --stop-before
