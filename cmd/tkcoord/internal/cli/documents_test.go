@@ -84,7 +84,12 @@ func follow(t *testing.T, blocks []block) {
 // sameAsProgram compares a Go block with the program that its comment names. That program is
 // compiled with the rest of the module.
 func (b *block) sameAsProgram() error {
-	text, err := os.ReadFile(filepath.Join("../../../..", b.source))
+	// "is part of FILE" names consecutive lines of a function's body, without their first tab.
+	path, isExcerpt := strings.CutPrefix(b.source, "part of ")
+	text, err := os.ReadFile(filepath.Join("../../../..", path))
+	if isExcerpt && strings.Contains(strings.ReplaceAll(string(text), "\n\t", "\n"), "\n"+b.text) {
+		return nil
+	}
 	if err == nil && string(text) != b.text {
 		err = fmt.Errorf("%s: it is not the text of %s, which the comment names", b, b.source)
 	}
@@ -151,6 +156,7 @@ func TestMistakesInDocuments(t *testing.T) {
 		"a machine":      r.run(&block{text: "name=a\n", directives: directives{on: []string{"node=a"}}}),
 		"an output":      r.compare(&block{text: "tkcoord: policy plan: --flie ...\n"}),
 		"a program":      (&block{text: "package main\n", directives: directives{source: "examples/web/main.go"}}).sameAsProgram(),
+		"an excerpt":     (&block{text: "e.Close()\n", directives: directives{source: "part of examples/web/main.go"}}).sameAsProgram(),
 		"a policy":       (&block{text: "version: 2\nlimiters:\n  x: { strategy: fixedWidnow, limit: 1, period: 1s }\n"}).checkPolicies(),
 		"another sample": (&block{text: "version: 2\nlimiters:\n  api: { strategy: fixedWindow, limit: 1, period: 1s }\n"}).checkPolicies(),
 	} {
