@@ -236,6 +236,7 @@ func TestPeekOfLeasedKeysAndTokens(t *testing.T) {
 	runOnNode(t, keyPolicies, func(t *testing.T, c *servertest.Cluster) {
 		e := c.NewEdge()
 		spendUntilLeased(t, []client{limiterClient(e)}, "hot", "k", 300)
+		time.Sleep(100 * time.Millisecond) // A peek that overtakes a usage report misses that usage.
 		if d, err := e.Limiter("hot").Peek(t.Context(), "k"); err != nil || !d.Allowed || d.Remaining != 700 || d.Held == 0 {
 			t.Errorf("a leased key: %+v, %v", d, err)
 		}
