@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -23,6 +22,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/docpage"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -90,31 +90,17 @@ func TestMetricsPage(t *testing.T) {
 			seen[name] = s
 		}
 	}
-	data, err := os.ReadFile(metricsPage)
-	if err != nil {
-		t.Fatal(err)
-	}
-	page := string(data)
-	for _, part := range []struct{ name, table string }{
-		{"contract", node.table(t, "throttlekit.", seen)},
-		{"contract-series", seriesTable(monitor.AllSeries)},
-		{"node", node.table(t, "tkcoord.", seen)},
-		{"envoy", envoys.table(t, "tkcoord.envoy.", seenByEdges)},
-		{"edge", edges.table(t, "tkcoord.edge.", seenByEdges)},
-	} {
-		page = replaced(t, page, part.name, part.table)
-	}
+	docpage.CheckParts(t, metricsPage, map[string]string{
+		"contract":        node.table(t, "throttlekit.", seen),
+		"contract-series": seriesTable(monitor.AllSeries),
+		"node":            node.table(t, "tkcoord.", seen),
+		"envoy":           envoys.table(t, "tkcoord.envoy.", seenByEdges),
+		"edge":            edges.table(t, "tkcoord.edge.", seenByEdges),
+	}, *update)
 	for name := range node.made {
 		if !strings.HasPrefix(name, "throttlekit.") && !strings.HasPrefix(name, "tkcoord.") {
 			t.Errorf("%s is in neither namespace", name)
 		}
-	}
-	if *update {
-		if err := os.WriteFile(metricsPage, []byte(page), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	} else if page != string(data) {
-		t.Errorf("%s is not what the code makes; -update rewrites its tables:\n%s", metricsPage, page)
 	}
 }
 
@@ -323,17 +309,6 @@ func seriesTable(all []monitor.Series) string {
 		fmt.Fprintf(&b, "| `%s` | %s | `%s` | %s |\n", s.Name, s.Type, strings.Join(s.Labels, "`, `"), s.Help)
 	}
 	return b.String()
-}
-
-// replaced returns page with table between the begin and end markers of the given part.
-func replaced(t *testing.T, page, part, table string) string {
-	t.Helper()
-	begin, end := "<!-- begin "+part+" -->\n", "<!-- end "+part+" -->\n"
-	i, j := strings.Index(page, begin), strings.Index(page, end)
-	if i < 0 || j < i {
-		t.Fatalf("%s has no part %s", metricsPage, part)
-	}
-	return page[:i+len(begin)] + table + page[j:]
 }
 
 // waitForAdmission holds calls in a gate until one has to wait.

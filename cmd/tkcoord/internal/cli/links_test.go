@@ -6,6 +6,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/docpage"
 )
 
 var (
@@ -18,7 +20,7 @@ var (
 // Each link of a page leads to a file that exists, and to a heading that it has.
 func TestLinks(t *testing.T) {
 	t.Parallel()
-	links := 0
+	links, anchors := 0, map[string]map[string]bool{}
 	for _, page := range findPages(t, "*.md", "docs/*.md", "docs/*/*.md") {
 		page = filepath.Join("../../../..", page)
 		text, err := os.ReadFile(page)
@@ -37,7 +39,15 @@ func TestLinks(t *testing.T) {
 			}
 			if _, err := os.Stat(to); err != nil {
 				t.Errorf("%s links to %s: %v", page, m[1], err)
-			} else if anchor != "" && !hasHeading(t, to, anchor) {
+				continue
+			}
+			if anchor == "" {
+				continue
+			}
+			if anchors[to] == nil {
+				anchors[to] = anchorsOf(t, to)
+			}
+			if !anchors[to][anchor] {
 				t.Errorf("%s links to %s, which has no such heading", page, m[1])
 			}
 		}
@@ -47,17 +57,12 @@ func TestLinks(t *testing.T) {
 	}
 }
 
-// hasHeading reports whether a page has a heading with the anchor that GitHub gives it.
-func hasHeading(t *testing.T, page, anchor string) bool {
+// anchorsOf returns the anchors that GitHub gives the headings of a page.
+func anchorsOf(t *testing.T, page string) map[string]bool {
 	t.Helper()
-	text, err := os.ReadFile(page)
-	if err != nil {
-		t.Fatal(err)
+	anchors := map[string]bool{}
+	for _, h := range headingIn.FindAllStringSubmatch(codeIn.ReplaceAllString(docpage.Read(t, page), ""), -1) {
+		anchors[strings.ReplaceAll(noAnchor.ReplaceAllString(strings.ToLower(h[1]), ""), " ", "-")] = true
 	}
-	for _, h := range headingIn.FindAllStringSubmatch(codeIn.ReplaceAllString(string(text), ""), -1) {
-		if strings.ReplaceAll(noAnchor.ReplaceAllString(strings.ToLower(h[1]), ""), " ", "-") == anchor {
-			return true
-		}
-	}
-	return false
+	return anchors
 }
