@@ -127,7 +127,7 @@ func screenForwardAuth(r *http.Request) (rpc.HTTPHeaders, *Problem) {
 }
 
 type authInput struct {
-	Policy string `path:"policy" minLength:"1" example:"api"`
+	Policy string `path:"policy" minLength:"1" example:"api" doc:"The name of the policy."`
 	Rule   string `path:"rule" example:"ip,cost=2" doc:"ip, header=NAME or key=KEY, then any of cost=N, deny=STATUS, plan=NAME and hops=N."`
 	// ForwardedFor only documents the header, which may have several lines.
 	ForwardedFor string `header:"X-Forwarded-For" required:"true" minLength:"1" example:"192.0.2.1" doc:"Ends with the client's address."`

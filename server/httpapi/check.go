@@ -59,7 +59,7 @@ type DebitRequest struct {
 
 // A Decision is the answer for one key.
 type Decision struct {
-	Allowed      bool   `json:"allowed"`
+	Allowed      bool   `json:"allowed" doc:"Whether the request may proceed."`
 	Reason       string `json:"reason" example:"LIMIT" doc:"NONE, or why the request was refused, such as LIMIT, BLOCKED or UNAVAILABLE."`
 	Limit        int64  `json:"limit" doc:"The key's limit, or the burst of a bucket."`
 	Remaining    int64  `json:"remaining" doc:"How many more requests with a cost of 1 would be allowed now."`

@@ -18,7 +18,7 @@ import (
 type KeyRecord struct {
 	Plan           *string  `json:"plan,omitempty" doc:"One of the policy's plans. It replaces unlimited, limit, burst and weight."`
 	Unlimited      *bool    `json:"unlimited,omitempty" doc:"True if the key is counted, but never denied for its usage."`
-	Limit          *int64   `json:"limit,omitempty" minimum:"1" maximum:"9007199254740991" example:"15"`
+	Limit          *int64   `json:"limit,omitempty" minimum:"1" maximum:"9007199254740991" example:"15" doc:"Replaces the policy's limit."`
 	Burst          *int64   `json:"burst,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Only for a strategy with a burst."`
 	Weight         *float64 `json:"weight,omitempty" minimum:"0.001" maximum:"100000" doc:"Only for a fairEscrow policy."`
 	Blocked        *bool    `json:"blocked,omitempty" doc:"True if all requests are denied with the reason BLOCKED."`
@@ -51,14 +51,14 @@ type BlockKeyRequest struct {
 
 // A KeyChange is one change of a batch.
 type KeyChange struct {
-	Key string `json:"key" example:"ann"`
+	Key string `json:"key" example:"ann" doc:"The key, such as a customer's ID."`
 	KeySettings
 	Unset bool `json:"unset,omitempty" doc:"Remove the record. It excludes all other fields but key."`
 }
 
 // A KeyBatch changes the records of many keys.
 type KeyBatch struct {
-	Policy  string      `json:"policy" minLength:"1" example:"api"`
+	Policy  string      `json:"policy" minLength:"1" example:"api" doc:"The name of the policy."`
 	Changes []KeyChange `json:"changes" minItems:"1" maxItems:"1000" doc:"They apply in this order."`
 	DryRun  bool        `json:"dry_run,omitempty" doc:"Only check the changes."`
 }
@@ -74,15 +74,15 @@ type KeyStatus struct {
 	Subject
 	Record         *KeyRecord  `json:"record,omitempty" doc:"Absent if the key has no record."`
 	Limit          int64       `json:"limit" doc:"The limit in force, without top-ups. It is 0 if unlimited is true."`
-	Unlimited      bool        `json:"unlimited"`
-	Burst          int64       `json:"burst,omitempty"`
-	Weight         float64     `json:"weight,omitempty"`
+	Unlimited      bool        `json:"unlimited" doc:"True if the key is never denied for its usage."`
+	Burst          int64       `json:"burst,omitempty" doc:"The burst in force, if the strategy has one."`
+	Weight         float64     `json:"weight,omitempty" doc:"The weight in force, under a fairEscrow policy."`
 	Source         string      `json:"source" doc:"Where the limit comes from: policy, pattern, request or record."`
 	Plan           string      `json:"plan,omitempty" doc:"The plan that sets the limit."`
 	Pattern        string      `json:"pattern,omitempty" doc:"The pattern that sets the limit."`
 	Used           int64       `json:"used" doc:"The units that count against the limit, as far as their holders have reported them."`
 	Leased         int64       `json:"leased" doc:"The units that edges and regions have leased and not reported as used."`
-	Reserved       int64       `json:"reserved,omitempty" doc:"The units that open reservations hold. used and remaining lack them."`
+	Reserved       int64       `json:"reserved,omitempty" doc:"The units that open reservations hold. They are neither used nor remaining."`
 	Waiting        int64       `json:"waiting,omitempty" doc:"The requests that wait under a concurrency limit."`
 	InFlight       bool        `json:"in_flight,omitempty" doc:"True under a concurrency limit: used counts requests in flight."`
 	ToppedUp       int64       `json:"topped_up" doc:"The units that top-ups have added to the current window."`
@@ -91,11 +91,11 @@ type KeyStatus struct {
 	ResetAtMs      int64       `json:"reset_at_ms" doc:"When the key has its whole limit again, or 0 if that does not depend on time."`
 	Allowed        bool        `json:"allowed" doc:"Whether a request with a cost of 1 would be allowed now."`
 	Reason         string      `json:"reason" doc:"NONE, or why the request would be denied."`
-	RetryAfterMs   int64       `json:"retry_after_ms"`
+	RetryAfterMs   int64       `json:"retry_after_ms" doc:"How long a denied request must wait. It is 0 if waiting does not help."`
 	Explanation    string      `json:"explanation,omitempty" doc:"The same answer in English sentences. Its wording may change."`
 	Holders        []KeyHolder `json:"holders,omitempty" doc:"At most 100 of the edges and regions that have leased units."`
-	OmittedHolders int64       `json:"omitted_holders,omitempty"`
-	Withheld       int64       `json:"withheld,omitempty" doc:"The units that regions keep as guaranteed minimums. remaining lacks them."`
+	OmittedHolders int64       `json:"omitted_holders,omitempty" doc:"The number of holders that are not listed."`
+	Withheld       int64       `json:"withheld,omitempty" doc:"The guaranteed minimums of regions. remaining excludes them."`
 	BlockedUntilMs int64       `json:"blocked_until_ms,omitempty" doc:"When the key's block ends, if it has an end."`
 	Windows        []KeyStatus `json:"windows,omitempty" doc:"The key in each further window of the policy, named POLICY@WINDOW."`
 	NowMs          int64       `json:"now_ms" doc:"The time of the description."`
@@ -103,15 +103,15 @@ type KeyStatus struct {
 
 // A KeyHolder is an edge or a region that has leased units of a key.
 type KeyHolder struct {
-	Name   string `json:"name"`
-	Region bool   `json:"region"`
-	Used   int64  `json:"used"`
-	Leased int64  `json:"leased"`
+	Name   string `json:"name" doc:"The ID of the edge or the name of the region. It is empty if the session has ended."`
+	Region bool   `json:"region" doc:"True if the holder is a region."`
+	Used   int64  `json:"used" doc:"The units that the holder has reported as used."`
+	Leased int64  `json:"leased" doc:"The units that the holder may still hold."`
 }
 
 // A KeyPage is one page of a listing.
 type KeyPage struct {
-	Keys          []KeyStatus `json:"keys"`
+	Keys          []KeyStatus `json:"keys" doc:"The keys of this page."`
 	NextPageToken string      `json:"next_page_token,omitempty" doc:"Absent on the last page."`
 }
 
@@ -128,9 +128,9 @@ type KeyAdjusted struct {
 }
 
 type getKeyInput struct {
-	Policy string `query:"policy" required:"true" minLength:"1" example:"api"`
-	Key    string `query:"key" example:"ann"`
-	Plan   string `query:"plan" doc:"The plan that the key's requests name, if they name one."`
+	Policy string `query:"policy" required:"true" minLength:"1" example:"api" doc:"The name of the policy."`
+	Key    string `query:"key" example:"ann" doc:"The key, such as a customer's ID."`
+	Plan   string `query:"plan" doc:"The plan, if the application sends one with the key's requests."`
 }
 
 // Resolve implements huma.Resolver. huma's own check for a required parameter would refuse the empty key.
@@ -142,10 +142,10 @@ func (*getKeyInput) Resolve(ctx huma.Context) []error {
 }
 
 type listKeysInput struct {
-	Policy    string `query:"policy" required:"true" minLength:"1" example:"api"`
+	Policy    string `query:"policy" required:"true" minLength:"1" example:"api" doc:"The name of the policy."`
 	Prefix    string `query:"prefix" doc:"List only the keys that begin with it."`
 	Select    string `query:"select" enum:"records,all,nearest" default:"records" doc:"all adds keys in use; nearest sorts those by usage."`
-	PageSize  int32  `query:"page_size" minimum:"1" maximum:"10000" default:"1000"`
+	PageSize  int32  `query:"page_size" minimum:"1" maximum:"10000" default:"1000" doc:"The most keys to return."`
 	PageToken string `query:"page_token" doc:"The next_page_token of the previous page."`
 }
 

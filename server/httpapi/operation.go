@@ -77,7 +77,7 @@ func register[I, O any](api huma.API, op operation, handler func(context.Context
 	problem := api.OpenAPI().Components.Schemas.Schema(reflect.TypeFor[Problem](), true, "")
 	huma.Register(api, huma.Operation{
 		Method: op.method, Path: op.path, OperationID: op.id, Tags: []string{op.tag}, Summary: op.summary, Description: op.description,
-		Metadata: map[string]any{operationKey: &op},
+		Metadata: map[string]any{operationKey: &op}, Extensions: map[string]any{"x-grpc-method": op.rpc},
 		Responses: map[string]*huma.Response{"default": {
 			Description: "An error (RFC 9457).", Content: map[string]*huma.MediaType{problemType: {Schema: problem}},
 		}},

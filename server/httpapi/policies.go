@@ -27,12 +27,12 @@ const maxPlanAttempts = 16
 // A PolicyList has policies of the cluster.
 type PolicyList struct {
 	Version  uint64         `json:"version" doc:"The version of the cluster's set of policies, which grows with each change."`
-	Policies []PolicyStatus `json:"policies"`
+	Policies []PolicyStatus `json:"policies" doc:"The policies."`
 }
 
 // A PolicyStatus describes one policy.
 type PolicyStatus struct {
-	Name       string         `json:"name"`
+	Name       string         `json:"name" doc:"The name of the policy."`
 	Definition map[string]any `json:"definition" doc:"The policy as in a policy file of version 2, without the default values."`
 	Inherited  bool           `json:"inherited" doc:"True if this cluster is a region and the policy belongs to the root."`
 	LiveKeys   int64          `json:"live_keys" doc:"The number of keys that the cluster currently tracks."`
@@ -42,7 +42,7 @@ type PolicyStatus struct {
 type PolicyPlan struct {
 	Applied  bool           `json:"applied" doc:"False after a dry run, and if there was nothing to change."`
 	Version  uint64         `json:"version" doc:"The version of the policies after the request."`
-	Changes  []PolicyChange `json:"changes"`
+	Changes  []PolicyChange `json:"changes" doc:"One element for each policy that differs."`
 	Warnings []string       `json:"warnings,omitempty" doc:"The keys of a version 1 file that have no effect."`
 	// UsageEffects is set only in a dry run.
 	UsageEffects []UsageEffect `json:"usage_effects,omitempty" doc:"In a dry run, what is forgotten or restored."`
@@ -51,7 +51,7 @@ type PolicyPlan struct {
 // A PolicyChange is the change to one policy.
 type PolicyChange struct {
 	Kind   string               `json:"kind" doc:"add, update or delete."`
-	Name   string               `json:"name"`
+	Name   string               `json:"name" doc:"The name of the policy."`
 	Fields []policy.FieldChange `json:"fields,omitempty" doc:"The keys of the policy file that differ."`
 	Notes  []string             `json:"notes,omitempty" doc:"The effects of the change on requests."`
 }
@@ -77,7 +77,7 @@ type applyPoliciesInput struct {
 
 type deletePolicyInput struct {
 	PlanOptions
-	Name string `query:"name" required:"true" minLength:"1"`
+	Name string `query:"name" required:"true" minLength:"1" doc:"The policy to delete."`
 }
 
 func addPolicies(api huma.API) {

@@ -8,7 +8,7 @@ import (
 
 // A UsageEffect says what a change does to the counts and key records of one policy.
 type UsageEffect struct {
-	Policy             string `json:"policy"`
+	Policy             string `json:"policy" doc:"The name of the policy."`
 	Window             string `json:"window,omitempty" doc:"One of the policy's further windows."`
 	Keys               int64  `json:"keys" doc:"The number of keys whose usage no longer counts."`
 	Units              int64  `json:"units" doc:"The units that those keys have used or leased."`

@@ -35,8 +35,8 @@ type Problem struct {
 
 // A Violation is one invalid part of a request.
 type Violation struct {
-	Location string `json:"location" example:"body.cost"`
-	Message  string `json:"message"`
+	Location string `json:"location" example:"body.cost" doc:"Where in the request the invalid value is."`
+	Message  string `json:"message" doc:"What is wrong with the value."`
 }
 
 // defaultReasons has the reason of each status for which it is not reason.Invalid.

@@ -10,38 +10,38 @@ import (
 
 // Status describes a node, and the cluster as that node sees it.
 type Status struct {
-	Node              string   `json:"node"`
+	Node              string   `json:"node" doc:"The name of this node."`
 	Version           string   `json:"version" doc:"The version of the node's program."`
-	Cluster           string   `json:"cluster"`
+	Cluster           string   `json:"cluster" doc:"The name of the cluster."`
 	ClusterID         string   `json:"cluster_id" doc:"Empty before the cluster is bootstrapped."`
-	Serving           bool     `json:"serving"`
-	NotServingReason  string   `json:"not_serving_reason,omitempty"`
+	Serving           bool     `json:"serving" doc:"True if this node serves requests."`
+	NotServingReason  string   `json:"not_serving_reason,omitempty" doc:"Why serving is false."`
 	Leader            string   `json:"leader" doc:"Empty if the node knows no leader. Its view may then be out of date."`
-	Term              uint64   `json:"term"`
-	AppliedIndex      uint64   `json:"applied_index"`
-	PolicyVersion     uint64   `json:"policy_version"`
+	Term              uint64   `json:"term" doc:"The node's Raft term."`
+	AppliedIndex      uint64   `json:"applied_index" doc:"The index of the last log entry that the node has applied."`
+	PolicyVersion     uint64   `json:"policy_version" doc:"The version of the cluster's set of policies."`
 	ClockMs           int64    `json:"clock_ms" doc:"The node's estimate of the cluster clock."`
 	Edges             int64    `json:"edges" doc:"The number of sessions of edges."`
 	ParentUnreachable bool     `json:"parent_unreachable,omitempty" doc:"True if the cluster is a region that cannot reach its parent."`
-	Members           []Member `json:"members"`
+	Members           []Member `json:"members" doc:"The nodes of the cluster."`
 	Alarms            []Alarm  `json:"alarms" doc:"The conditions that need an operator's attention."`
 }
 
 // A Member is one node of the cluster.
 type Member struct {
-	Node    string `json:"node"`
-	Version string `json:"version"`
-	Voter   bool   `json:"voter"`
-	Leader  bool   `json:"leader"`
-	Healthy bool   `json:"healthy"`
+	Node    string `json:"node" doc:"The name of the node."`
+	Version string `json:"version" doc:"The version of the node's program."`
+	Voter   bool   `json:"voter" doc:"True if the node is a Raft voter."`
+	Leader  bool   `json:"leader" doc:"True if the node is the leader."`
+	Healthy bool   `json:"healthy" doc:"True if the node is reachable and up to date."`
 }
 
 // An Alarm is a condition that needs an operator's attention.
 type Alarm struct {
-	Kind       string `json:"kind"`
-	Node       string `json:"node"`
-	Detail     string `json:"detail"`
-	RaisedAtMs int64  `json:"raised_at_ms"`
+	Kind       string `json:"kind" doc:"The kind of alarm, such as clock-jump."`
+	Node       string `json:"node" doc:"The node that the alarm is about."`
+	Detail     string `json:"detail" doc:"What has happened, for people."`
+	RaisedAtMs int64  `json:"raised_at_ms" doc:"When the alarm was raised."`
 }
 
 func addStatus(api huma.API) {
