@@ -38,7 +38,7 @@ func newAdmitCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "admit POLICY [KEY]",
 		GroupID: groupPolicies,
-		Short:   "Acquire a slot of a concurrency policy, hold it, and release it",
+		Short:   "Take a slot of a concurrency policy, hold it, and release it",
 		Long: `Acquire a slot of a policy that limits concurrency. If the policy also has a
 rate limit, one unit is charged to KEY. The command holds the slot for --hold,
 sending a heartbeat every second, and then releases it. Ctrl-C releases the slot

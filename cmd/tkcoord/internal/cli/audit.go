@@ -24,7 +24,7 @@ func newAuditCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "audit",
 		GroupID: groupCluster,
-		Short:   "Show who changed policies, members and the cluster, or tried to",
+		Short:   "Show who changed the cluster or its policies, or tried to",
 		Long: `Show the audit records of a cluster, oldest first. Each record says who
 requested a change and from where, what it changed, and whether it succeeded.
 

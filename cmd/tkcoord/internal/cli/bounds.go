@@ -87,7 +87,7 @@ func newBoundsCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "bounds",
 		GroupID: groupCluster,
-		Short:   "Show who uses the sessions, streams and other bounded resources",
+		Short:   "Show who uses sessions, streams and other bounded resources",
 		Long: `Show the limit and the use of each bound of the cluster and of the node that
 responds, with the caller or policy that uses the most. One caller alone can
 take 80 % of a bound, so that the others are not affected when it reaches its

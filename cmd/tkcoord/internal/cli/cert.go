@@ -36,9 +36,9 @@ func newCertCommand(a *cli) *cobra.Command {
 	cmd := newGroupCommand("cert", "Issue and revoke certificates", newCertCACommand(a, f), newCertNodeCommand(a, f),
 		newCertRoleCommand(a, f, access.Operator, "Issue a certificate for an operator"),
 		newCertRoleCommand(a, f, access.Reader, "Issue a certificate for read-only access"),
-		newCertRoleCommand(a, f, access.Client, "Issue a certificate for a ThrottleKit client"),
-		newCertRoleCommand(a, f, access.Edge, "Issue a certificate for edges"),
-		newCertRoleCommand(a, f, access.Support, "Issue a certificate for managing keys"),
+		newCertRoleCommand(a, f, access.Client, "Issue a certificate for an application that checks limits"),
+		newCertRoleCommand(a, f, access.Edge, "Issue a certificate for a program that uses the Go SDK"),
+		newCertRoleCommand(a, f, access.Support, "Issue a certificate for staff who manage customers' keys"),
 		newCertRevokeCommand(a, f), newCertConnectedCommand(a))
 	cmd.GroupID = groupNodes
 	cmd.Long = `Create certificates for trying out TLS, or for a cluster that has no other
@@ -49,8 +49,8 @@ the addresses that clients dial. Every other certificate contains a URI with its
 role, such as tkcoord://CLUSTER/operator.
 
 An existing certificate is replaced. Unless flags override them, the new
-certificate keeps the old one's cluster, hosts (for a node) and policies (for the
-roles client, edge and support). The old certificate stays valid until it
+certificate keeps the old one's cluster, hosts (for a node) and policies (for
+the roles client, edge and support). The old certificate stays valid until it
 expires or is revoked, so revoke it before you replace its file.`
 	cmd.Example = `  tkcoord cert ca --dir certs
   tkcoord cert node n1 --dir certs --host 192.0.2.1,n1.example.com
@@ -92,7 +92,8 @@ func newCertCACommand(a *cli, f *certFlags) *cobra.Command {
 }
 
 func newCertNodeCommand(a *cli, f *certFlags) *cobra.Command {
-	cmd := newIssueCommand(a, f, "node", "Issue a certificate for a node: node-NAME.pem and node-NAME-key.pem", ca.IssueNode)
+	cmd := newIssueCommand(a, f, "node", "Issue a certificate for a node", ca.IssueNode)
+	cmd.Long = cmd.Short + ".\nThe command writes node-NAME.pem and node-NAME-key.pem into --dir."
 	cmd.Example = "  tkcoord cert node n1 --dir certs --host 192.0.2.1,n1.example.com"
 	cmd.Flags().StringSliceVar(&f.hosts, "host", nil, "DNS `names` and IP addresses at which clients reach the node, besides localhost")
 	return cmd
@@ -100,10 +101,11 @@ func newCertNodeCommand(a *cli, f *certFlags) *cobra.Command {
 
 // newCertRoleCommand returns the command that issues a client certificate with role r.
 func newCertRoleCommand(a *cli, f *certFlags, r access.Role, short string) *cobra.Command {
-	cmd := newIssueCommand(a, f, string(r), short+": client-NAME.pem and client-NAME-key.pem", func(req ca.Request) (pki.Files, error) {
+	cmd := newIssueCommand(a, f, string(r), short, func(req ca.Request) (pki.Files, error) {
 		req.Role = r
 		return ca.IssueClient(req)
 	})
+	cmd.Long = short + ".\nThe command writes client-NAME.pem and client-NAME-key.pem into --dir."
 	cmd.Example = fmt.Sprintf("  tkcoord cert %s ann --dir certs --cluster prod", r)
 	if r.CanBeConfined() {
 		cmd.Example += "\n  tkcoord cert " + string(r) + " shop --dir certs --cluster prod --policy 'orders,login-*'"

@@ -21,7 +21,8 @@ func newDigestCommand(a *cli) *cobra.Command {
 		GroupID: groupCluster,
 		Short:   "Compare the state of all replicas at one index",
 		Long: `Compare the state of all replicas at one index. The command fails if they
-differ. A replica that differs from the majority then stops serving, with an alarm.`,
+differ. A replica that differs from the majority then stops serving, with an
+alarm.`,
 		Example:           "  tkcoord digest",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,

@@ -19,7 +19,7 @@ func newDoctorCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "doctor",
 		GroupID: groupCluster,
-		Short:   "Check a cluster or a node, and say what to do about each problem",
+		Short:   "Find the problems of a cluster or a node, and their fixes",
 		Long: `Check a cluster, and say what to do about each problem: quorum, nodes, alarms,
 recovery holds, clocks, certificates, access, refused callers, gossip keys, disk
 space, backups, versions and parents. The command changes nothing, needs the

@@ -36,9 +36,9 @@ var contractEnv = map[string]string{
 }
 
 func (o *serviceOptions) register(f *pflag.FlagSet) {
-	f.StringVar(&o.fail, "fail", o.fail, "`mode` of Check and CheckMany while the cluster cannot decide: closed denies, "+
+	f.StringVar(&o.fail, "fail", o.fail, "`mode` for checks while the cluster cannot decide: closed denies, "+
 		"so that no limit is ever exceeded; open allows everything")
-	f.StringVar(&o.monitor, "monitor", o.monitor, "serve the Monitor service, which exposes the keys of requests: `on or off`")
+	f.StringVar(&o.monitor, "monitor", o.monitor, "`state` of the Monitor service, which exposes the keys of requests: on or off")
 	f.StringVar(&o.monitorSecret, "monitor-secret", "", "`secret` that callers of Monitor must present")
 	f.StringVar(&o.fleetSecret, "fleet-secret", "", "`secret` that callers of Fleet must present")
 	// These flags are hidden because they expose secrets; see checkSecretFlags. MarkHidden fails

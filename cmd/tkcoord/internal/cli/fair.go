@@ -32,7 +32,7 @@ A tenant is "expected" if it was active in recent windows but has made no
 request in this one. Credits are held back for it, fewer as the window goes on.`,
 		Example: `  tkcoord fair tenants
   tkcoord fair tenants --watch
-  tkcoord fair tenants --max-results 1000 -o json | jq '.shares[] | select(.refused > 0)'`,
+  tkcoord fair tenants -o json | jq '.shares[] | select(.refused > 0)'`,
 		Args:              wantArgs(1, 1, "POLICY"),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -45,7 +45,7 @@ A node serves this call to callers on its own machine or, if it has a Fleet
 secret, to callers that present the secret. The exit code is 3 if no units were
 left.`,
 		Example: `  tkcoord fleet-lease global --want 64
-  tkcoord fleet-lease global --domain tenant-3 --want 64 --fleet-secret-file fleet.secret`,
+  tkcoord fleet-lease global --domain tenant-3 --fleet-secret-file fleet.secret`,
 		Args:              wantArgs(1, 1, "POLICY"),
 		ValidArgsFunction: a.completePolicies(1),
 		RunE: func(cmd *cobra.Command, args []string) error {

@@ -93,7 +93,8 @@ nodes already form a cluster, it only reports that.
 
 The settings below apply to the whole cluster. Only the bounds can be changed
 later, with 'tkcoord bounds set'. This command ignores --addr.`,
-		Example: `  tkcoord init 192.0.2.1:7700 192.0.2.2:7700 192.0.2.3:7700 --policies limits.yaml --tls-dir tls
+		Example: `  tkcoord init 192.0.2.1:7700 192.0.2.2:7700 192.0.2.3:7700 \
+      --policies limits.yaml --tls-dir tls
   tkcoord init 127.0.0.1`,
 		Args:              wantArgs(1, -1, "the gRPC addresses of the first nodes"),
 		ValidArgsFunction: cobra.NoFileCompletions,

@@ -25,9 +25,9 @@ func newKeyCommand(a *cli) *cobra.Command {
 		newKeyUnblockCommand(a), newKeyResetCommand(a), newKeyTopUpCommand(a), newKeyRefundCommand(a), newKeyImportCommand(a),
 		newKeyExportCommand(a))
 	cmd.GroupID = groupPolicies
-	cmd.Long = `Show and change single keys, such as the key of one customer. A key has one count
-under a policy. Its record can give it a plan or a limit of its own, or block
-it, and the key keeps its count when its limit changes.
+	cmd.Long = `Show and change single keys, such as the key of one customer. A key has one
+count under a policy. Its record can give it a plan or a limit of its own, or
+block it, and the key keeps its count when its limit changes.
 
 Each change is written to the audit log, together with its key.`
 	cmd.Example = `  tkcoord key get api ann
@@ -117,7 +117,7 @@ func callKeys[Q, R any](
 
 // addPlanFlag defines the flag for the plan that a key's requests name.
 func addPlanFlag(cmd *cobra.Command, plan *string) {
-	cmd.Flags().StringVar(plan, "plan", "", "`name` of the plan that the key's requests name, if they name one")
+	cmd.Flags().StringVar(plan, "plan", "", "`name` of the plan, if the application sends one with the key's requests")
 }
 
 func newKeyGetCommand(a *cli) *cobra.Command {

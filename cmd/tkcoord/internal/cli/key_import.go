@@ -82,7 +82,7 @@ func callKeysPatiently[Q, R any](
 // also be given as a flag. run receives "-" for the standard stream.
 func (a *cli) withFileArgument(cmd *cobra.Command, takesKeys bool, run func(s *keySession, path string) error) *cobra.Command {
 	var file string
-	cmd.Flags().StringVarP(&file, "file", "f", "", "the same as the argument FILE")
+	cmd.Flags().StringVarP(&file, "file", "f", "", "`file` to use, as an alternative to the argument FILE")
 	cmd.Args = wantArgs(1, 2, "POLICY and perhaps FILE")
 	cmd.ValidArgsFunction = func(cmd *cobra.Command, args []string, prefix string) ([]cobra.Completion, cobra.ShellCompDirective) {
 		if len(args) == 1 {
@@ -106,11 +106,11 @@ func newKeyImportCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "import POLICY [FILE]",
 		Short: "Set the records of many keys from JSON lines",
-		Long: `Read one JSON object from each line of FILE or of the standard input, and replace
-the record of its key. The records of other keys stay. A line has the field key,
-and some of plan, unlimited, limit, burst, weight, blocked, blocked_until,
-expires_at, billing_day and note. Times are in RFC 3339. A line with
-"unset": true removes the record.
+		Long: `Read one JSON object from each line of FILE or of the standard input, and
+replace the record of its key. The records of other keys stay. A line has the
+field key, and some of plan, unlimited, limit, burst, weight, blocked,
+blocked_until, expires_at, billing_day and note. Times are in RFC 3339. A line
+with "unset": true removes the record.
 
 The whole input is checked before anything changes. It is then applied in
 batches of up to 1,000 lines, each of them whole or not at all. If the import is

@@ -23,9 +23,9 @@ func newKeyListCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list POLICY",
 		Short: "List the keys of a policy, or those nearest to their limit",
-		Long: `List the keys of a policy that have a record, sorted by key. With --all, the list
-also has the keys that are in use and have no record. With --nearest, it has the
-keys that have used the largest fraction of their limit, highest first.
+		Long: `List the keys of a policy that have a record, sorted by key. With --all, the
+list also has the keys that are in use and have no record. With --nearest, it
+has the keys that have used the largest fraction of their limit, highest first.
 
 The keys are fetched in pages, which do not delay the cluster's other work.`,
 		Example: `  tkcoord key list api

@@ -33,8 +33,8 @@ func newKeySetCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "set POLICY KEY...",
 		Short: "Give keys a plan or a limit of their own",
-		Long: `Create or change the records of keys, either all of them or none. A key keeps its
-count: if it has used 10 of 10 and is raised to 15, it gets 5 more.
+		Long: `Create or change the records of keys, either all of them or none. A key keeps
+its count: if it has used 10 of 10 and is raised to 15, it gets 5 more.
 
 --plan, --unlimited, --limit, --burst and --weight together replace the size
 that the record had, and its expiry, so a new plan replaces an earlier limit.

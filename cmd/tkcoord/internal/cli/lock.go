@@ -51,12 +51,12 @@ that of every earlier holder. A resource that COMMAND changes should reject
 tokens that are smaller than the largest one it has seen.
 
 The permit is held until COMMAND and all processes that it started have exited.
-Processes that COMMAND leaves behind get SIGTERM, and SIGKILL after --kill-after.
-SIGTERM to tkcoord lock ends all of them in the same way. SIGINT, SIGHUP and
-SIGQUIT are passed on to all of them. If the permit is lost because no node
-answered in time, or tkcoord lock is killed, SIGKILL follows SIGTERM after a
-sixteenth of --ttl. A job that is suspended with Ctrl-Z keeps its permit. On
-macOS, a process that detaches from COMMAND quickly can be missed.
+Processes that COMMAND leaves behind get SIGTERM, and SIGKILL after
+--kill-after. SIGTERM to tkcoord lock ends all of them in the same way. SIGINT,
+SIGHUP and SIGQUIT are passed on to all of them. If the permit is lost because
+no node answered in time, or tkcoord lock is killed, SIGKILL follows SIGTERM
+after a sixteenth of --ttl. A job that is suspended with Ctrl-Z keeps its
+permit. On macOS, a process that detaches from COMMAND quickly can be missed.
 
 The exit code is that of COMMAND, or 128 plus the number of the signal that
 terminated it, or one of these:
@@ -67,7 +67,7 @@ terminated it, or one of these:
   126  COMMAND could not be started
   127  COMMAND was not found`,
 		Example: `  tkcoord lock deploy -- ./deploy.sh production
-  tkcoord lock deploy --wait 1m -- sh -c 'echo "my token is $` + lockTokenVariable + `"'`,
+  tkcoord lock deploy --wait 1m -- sh -c 'echo "token: $` + lockTokenVariable + `"'`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if cmd.ArgsLenAtDash() != 1 || len(args) < 2 {
 				return usagef("want POLICY -- COMMAND, got %q", args)

@@ -18,14 +18,22 @@ func newManCommand() *cobra.Command {
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			root := cmd.Root()
-			serve, _, err := root.Find([]string{"serve"})
-			if err != nil {
-				return err
-			}
-			// instead of the build machine's name
-			serve.Flags().Lookup("node-id").DefValue = "the machine's name"
+			hideHostName(root)
 			root.DisableAutoGenTag = true
 			return doc.GenManTree(root, &doc.GenManHeader{Source: "tkcoord " + buildVersion(), Manual: "tkcoord"}, args[0])
 		},
+	}
+}
+
+// hostNameDefault stands for the default of --node-id in generated documents.
+const hostNameDefault = "the machine's name"
+
+// hideHostName keeps the name of the build machine out of the documentation of cmd and its subcommands.
+func hideHostName(cmd *cobra.Command) {
+	if f := cmd.Flags().Lookup("node-id"); f != nil {
+		f.DefValue = hostNameDefault
+	}
+	for _, sub := range cmd.Commands() {
+		hideHostName(sub)
 	}
 }

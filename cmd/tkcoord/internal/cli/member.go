@@ -13,7 +13,7 @@ import (
 )
 
 func newMemberCommand(a *cli) *cobra.Command {
-	cmd := newGroupCommand("member", "List, stop or remove the nodes of a cluster, or transfer leadership",
+	cmd := newGroupCommand("member", "List or remove nodes, or transfer leadership",
 		newMemberListCommand(a),
 		newMemberSafeCommand(a),
 		newMemberTransferCommand(a),

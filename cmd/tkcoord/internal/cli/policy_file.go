@@ -18,9 +18,9 @@ import (
 const stdinPath = "-"
 
 // severalFilesHelp is a paragraph of the help of the commands that have the flag -f.
-const severalFilesHelp = `-f can be repeated, and a directory stands for the .yaml, .yml and .json files in
-it and in its subdirectories. All files make one change, and no policy or domain
-may be defined in two of them.`
+const severalFilesHelp = `-f can be repeated, and a directory stands for the .yaml, .yml and .json files
+in it and in its subdirectories. All files make one change, and no policy or
+domain may be defined in two of them.`
 
 // readPolicies reads the policies of all paths as one set. A path is a policy file, a directory of such files, or stdinPath. Problems
 // and warnings go to stderr, one line each, and the error counts the problems.

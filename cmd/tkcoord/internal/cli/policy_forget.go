@@ -27,6 +27,7 @@ type consentFlags struct {
 
 func (f *consentFlags) register(cmd *cobra.Command) {
 	registerYes(cmd, &f.yes)
+	cmd.Flags().Lookup("yes").Usage = "do not ask for confirmation; without a terminal, required to delete policies or forget usage"
 	cmd.Flags().StringVarP(&f.message, "message", "m", "", "`text` that explains the change in the history and the audit log")
 	cmd.Flags().BoolVar(&f.forgetUsage, "forget-usage", false, "accept that the change forgets the usage or the records of keys")
 }

@@ -53,12 +53,12 @@ func (f *replayFlags) register(cmd *cobra.Command) {
 	s.StringArrayVar(&f.logs, "replay", nil, "replay the requests in this `log`, - for stdin; may be repeated")
 	s.StringArrayVar(&f.policies, "replay-policy", nil, "`name` of the policy for lines that name none; repeat it for a stack")
 	s.StringArrayVar(&f.keys, "replay-key", nil,
-		"`field` with the key of such lines; one for all policies, or one for each (default client)")
-	s.StringVar(&f.cost, "replay-cost", "", "`field` with the cost of such lines (default cost, or else 1)")
-	s.StringVar(&f.plan, "replay-plan", "", "`field` with the plan of such lines (default plan)")
-	s.StringVar(&f.domain, "replay-domain", "", "apply the Envoy rules of this `domain` to such lines, instead of a policy")
+		"`field` with the key for --replay-policy; one for all policies, or one for each (default client)")
+	s.StringVar(&f.cost, "replay-cost", "", "`field` with the cost for --replay-policy (default cost, or else 1)")
+	s.StringVar(&f.plan, "replay-plan", "", "`field` with the plan for --replay-policy (default plan)")
+	s.StringVar(&f.domain, "replay-domain", "", "apply the Envoy rules of this `domain` to lines that name no policy")
 	s.StringArrayVar(&f.descriptors, "replay-descriptor", nil,
-		"descriptor for that domain, with `entries` such as plan=free,user={user}; may be repeated")
+		"descriptor for --replay-domain, with `entries` such as plan=free,user={user}; may be repeated")
 	s.BoolVar(&f.spread, "replay-spread", true, "spread requests whose times are whole seconds evenly over their second")
 	s.IntVar(&f.top, "replay-top", 10, "show this `number` of the most affected keys")
 	s.StringVar(&f.secretFile, "pseudonym-secret-file", "",

@@ -18,7 +18,7 @@ func newRecoverCommand(a *cli) *cobra.Command {
 	var stopBefore uint64
 	cmd := &cobra.Command{
 		Use:     "recover",
-		Short:   "Rebuild a cluster from a surviving node after losing the majority",
+		Short:   "Rebuild a cluster from one node after losing the majority",
 		GroupID: groupCluster,
 		Long: `Rebuild a cluster from a surviving node after the majority is permanently lost.
 Run the command on that node's machine while the node is stopped. If several

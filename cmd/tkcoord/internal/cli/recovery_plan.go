@@ -35,7 +35,7 @@ type recoveryPlan struct {
 
 func (r *recoveryPlan) register(f *pflag.FlagSet) {
 	f.StringVar(&r.data, "data", "tkcoord-data", "data `directory` of the node, the same as for tkcoord serve")
-	f.Var(&r.choice, "choose", "`safety|service`: hold policies, or serve at once; required if a hold would exceed 10 minutes")
+	f.Var(&r.choice, "choose", "`priority`: safety holds policies, service serves at once; required if a hold would exceed 10 minutes")
 	f.BoolVar(&r.force, "force", false, "proceed even if the safety checks fail")
 	// Accept --data-dir for --data, so that an operator need not recall the exact name during an
 	// outage.

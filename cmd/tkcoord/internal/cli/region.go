@@ -194,9 +194,9 @@ func newRegionClearAlarmCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:   "clear-alarm NAME",
 		Short: "Clear the alarm about a destroyed region that has returned",
-		Long: `Clear the alarm about a region that was declared destroyed and has returned. Run it
-at the parent, at least 10 seconds after you have stopped the region's nodes. The
-region stays destroyed, and the alarm is raised again if it returns again.
+		Long: `Clear the alarm about a region that was declared destroyed and has returned. Run
+it at the parent, at least 10 seconds after you have stopped the region's nodes.
+The region stays destroyed, and the alarm is raised again if it returns again.
 
 To take the region back instead, run 'tkcoord region add'.`,
 		Example: `  tkcoord region clear-alarm eu`,

@@ -16,7 +16,7 @@ func newRegionsCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "regions",
 		GroupID: groupCluster,
-		Short:   "Show the parent and the regions of a cluster, and what they hold",
+		Short:   "Show the parent and the regions, and the credits they hold",
 		Long: `Show the parent and the regions of a cluster, and what they hold.
 
 In a region, HELD is the number of credits that the region holds of the root's

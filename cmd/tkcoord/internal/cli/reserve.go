@@ -145,8 +145,9 @@ func newSettleCommand(a *cli) *cobra.Command {
 		Use:     "settle ID COST...",
 		GroupID: groupPolicies,
 		Short:   "End a reservation with the real cost",
-		Long: `End a reservation with the real cost of its request, which may be 0. A cost below
-the estimate gives the difference back. A cost above it is charged in full.
+		Long: `End a reservation with the real cost of its request, which may be 0. A cost
+below the estimate gives the difference back. A cost above it is charged in
+full.
 
 Give one cost for each policy of the reservation. A single cost stands for all
 policies that were not --final, if their estimates were equal. The command may

@@ -99,10 +99,9 @@ several addresses. Each global flag can also be set in the environment, such as
 TKCOORD_TLS_DIR for --tls-dir. A flag takes precedence over the environment.
 
 The exit code is 0 for success, 1 for a failure, 2 for an invalid command line,
-and 3 for a negative result (of check, peek, debit, reserve, settle, admit,
-lease, fleet-lease, member safe, doctor, refused, cert connected, and policy
-plan --detailed-exitcode). It is 4 if policy plan --replay exceeds a bound.
-tkcoord lock exits with the code of the command that it runs.`,
+and 3 for a negative result, such as a denial. The help of each command says
+when it exits with 3. The exit code is 4 if policy plan --replay exceeds a
+bound. tkcoord lock exits with the code of the command that it runs.`,
 		Example: `  tkcoord status
   tkcoord policy apply -f limits.yaml --addr 192.0.2.1,192.0.2.2,192.0.2.3
   tkcoord check api user-17`,
@@ -120,7 +119,8 @@ tkcoord lock exits with the code of the command that it runs.`,
 	root.SetOut(a.stdout)
 	root.SetErr(a.stderr)
 	root.SetVersionTemplate("tkcoord {{.Version}}\n")
-	root.SetUsageTemplate(strings.ReplaceAll(root.UsageTemplate(), ".FlagUsages", ".FlagUsagesWrapped 80"))
+	fit := strings.NewReplacer(".FlagUsages", ".FlagUsagesWrapped 80", "for more information about", "for help on")
+	root.SetUsageTemplate(fit.Replace(root.UsageTemplate()))
 	root.SetFlagErrorFunc(explainFlagError)
 	root.AddGroup(
 		&cobra.Group{ID: groupNodes, Title: "Run nodes:"},

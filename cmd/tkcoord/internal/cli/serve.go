@@ -84,17 +84,17 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.data, "data", o.data, "`directory` of this node's log and snapshots")
 	f.StringVar((*string)(&o.tuning.LogStore), "log-store", string(o.tuning.LogStore),
 		"`store` for the log of a new data directory: wal or boltdb; an existing log stays in its store")
-	f.StringVar(&o.grpc, "grpc", o.grpc, "`address` for edges, operators and forwarding")
-	f.StringVar(&o.raft, "raft", o.raft, "`address` for raft")
+	f.StringVar(&o.grpc, "grpc", o.grpc, "`address` for the gRPC API, which applications, the CLI and other nodes call")
+	f.StringVar(&o.raft, "raft", o.raft, "`address` for Raft traffic between the nodes")
 	f.StringVar(&o.gossip, "gossip", o.gossip, "`address` for gossip, TCP and UDP")
-	f.StringVar(&o.http, "http", o.http, "`address` for /metrics, /healthz, /readyz, /safez")
+	f.StringVar(&o.http, "http", o.http, "`address` for /metrics, /healthz, /readyz and /safez; the HTTP API is at --api")
 	f.StringVar(&o.api.Address, "api", "",
 		"`address` for the HTTP API, such as 127.0.0.1:7705, which is secured like --grpc; see docs/reference/http.md")
 	f.StringSliceVar(&o.api.Hosts, "api-hosts", nil,
 		"public DNS `names` by which clients may reach --api if the node does not authenticate them")
 	f.StringVar(&o.advertise, "advertise", "", "`host` at which others reach this node; needed when it listens on all interfaces")
 	f.StringSliceVar(&o.join, "join", nil, "gossip `addresses` of other nodes; one reachable node is enough")
-	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/guides/operations.md")
+	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/guides/security.md")
 	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
 	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the CA certificates for verifying nodes and clients")
 	f.BoolVar(&o.insecure, "insecure", false,
@@ -113,14 +113,14 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")
 	f.StringVar(&o.otlp, "otlp-endpoint", "", "`URL` to which metrics and traces are sent by OTLP over gRPC, "+
 		"such as http://127.0.0.1:4317; the standard variables OTEL_EXPORTER_OTLP_ENDPOINT and so on work, too")
-	f.StringVar(&o.logLevel, "log-level", o.logLevel, "debug, info, warn or error")
-	f.StringVar(&o.logFormat, "log-format", o.logFormat, "text or json")
+	f.StringVar(&o.logLevel, "log-level", o.logLevel, "lowest `level` that is logged: debug, info, warn or error")
+	f.StringVar(&o.logFormat, "log-format", o.logFormat, "`format` of the log on stderr: text or json")
 	o.contract.register(f)
 	f.DurationVar(&o.tuning.Heartbeat, "heartbeat", o.tuning.Heartbeat,
 		"how long the leader's heartbeats may be overdue before the other nodes elect a new leader")
-	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "how often an idle leader writes a log entry although nothing expires")
-	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold, "entries after which a snapshot is taken")
-	f.Uint64Var(&o.tuning.TrailingLogs, "trailing-logs", o.tuning.TrailingLogs, "entries kept after a snapshot for nodes that are behind")
+	f.DurationVar(&o.tuning.Tick, "tick", o.tuning.Tick, "longest time for which an idle leader writes no log entry")
+	f.Uint64Var(&o.tuning.SnapshotThreshold, "snapshot-threshold", o.tuning.SnapshotThreshold, "new log `entries` that cause a snapshot")
+	f.Uint64Var(&o.tuning.TrailingLogs, "trailing-logs", o.tuning.TrailingLogs, "log `entries` kept after a snapshot, for slow nodes")
 	f.DurationVar(&o.tuning.SnapshotInterval, "snapshot-interval", o.tuning.SnapshotInterval,
 		"minimum time between a snapshot and one that --snapshot-threshold causes")
 	f.Var((*byteSize)(&o.tuning.SnapshotBytes), "snapshot-bytes",
@@ -258,9 +258,11 @@ it. A node that is already a member rejoins its cluster from its --data
 directory, regardless of the flags.`,
 		Example: `  tkcoord serve --node-id a
   tkcoord serve --config /etc/tkcoord/node.yaml
-  tkcoord serve --node-id a --join 192.0.2.1:7702,192.0.2.2:7702,192.0.2.3:7702 \
-      --grpc 192.0.2.1:7700 --raft 192.0.2.1:7701 --gossip 192.0.2.1:7702 --http 192.0.2.1:7703 \
-      --tls-cert a.pem --tls-key a-key.pem --tls-ca ca.pem --gossip-key-file gossip.key`,
+  tkcoord serve --node-id a --join 192.0.2.2:7702,192.0.2.3:7702 \
+      --grpc 192.0.2.1:7700 --raft 192.0.2.1:7701 \
+      --gossip 192.0.2.1:7702 --http 192.0.2.1:7703 \
+      --tls-cert a.pem --tls-key a-key.pem --tls-ca ca.pem \
+      --gossip-key-file gossip.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := o.resolve(cmd.LocalFlags(), file, os.Getenv, os.Environ()); err != nil {
 				return usageError{err}

@@ -17,7 +17,7 @@ func newStatusCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:     "status",
 		GroupID: groupCluster,
-		Short:   "Show the members, the leader, the clock and the alarms of a cluster",
+		Short:   "Show the members, the leader, the clock and the alarms",
 		Long: `Show the members, the leader, the clock and the alarms of a cluster.
 
 The command queries all addresses, and then all members that the first response

@@ -33,7 +33,7 @@ func newTopCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "top",
 		GroupID: groupCluster,
-		Short:   "Show what a cluster admits and denies, and which keys are denied most",
+		Short:   "Show what is admitted and denied, and the most denied keys",
 		Long: `Show what a cluster has admitted and denied in the current minute, the most
 frequently denied keys, the concurrency guards, and the latest denials. The
 counts include the decisions of edges. Requests that were refused because nobody

@@ -12,7 +12,7 @@ func newVersionCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:     "version",
 		GroupID: groupNodes,
-		Short:   "Show the version of this program and the log formats that it reads",
+		Short:   "Show the version of this program and its log formats",
 		Long: `Show the version of this program, the commit that it was built from, and the log
 formats that it can read. The cluster version, which 'tkcoord cluster-version'
 shows, must be one of these formats.`,
