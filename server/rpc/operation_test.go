@@ -48,13 +48,13 @@ func TestOperations(t *testing.T) {
 			}
 		}
 	}
-	found++
-	if operationNumbers["tkcoord.v1.RegionExchangeRequest"] != 13 {
-		t.Error("the exchange of a region has lost its number")
-	}
-	found++
-	if operationNumbers["tkcoord.v1.ConsumeRequest"] != 14 {
-		t.Error("ConsumeRequest has lost its number")
+	for name, want := range map[protoreflect.FullName]uint32{
+		"tkcoord.v1.RegionExchangeRequest": 13, "tkcoord.v1.ConsumeRequest": 14, "tkcoord.v1.SpendMinimumRequest": 24,
+	} {
+		found++
+		if n := operationNumbers[name]; n != want {
+			t.Errorf("%s has number %d, want %d", name, n, want)
+		}
 	}
 	if found != len(operations)-1 {
 		t.Errorf("%d methods for %d operations", found, len(operations)-1)
