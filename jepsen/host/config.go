@@ -23,9 +23,13 @@ import (
 type Config struct {
 	Dir    string // of the run; made if need be
 	RunID  string // see NewRunID
-	Binary string // tkcoord, built by Build
+	Binary string // path of tkcoord
 	Mode   Mode
 	Seed   uint64 // of what happens to packets
+
+	// NoFaultHooks must be true if Binary may have been built without the faults tag, as a release is.
+	// The nodes then get no fault file, and the cluster lacks CanHooks.
+	NoFaultHooks bool
 
 	Nodes int // n1, n2, ...
 	Edges int // e1, e2, ...

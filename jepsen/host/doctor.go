@@ -15,6 +15,9 @@ type Capability string
 const (
 	// CanBuild is the Go toolchain, within the module.
 	CanBuild Capability = "build"
+	// CanHooks is a tkcoord that was built with the faults tag, so that its clocks and log writes
+	// can be made to fail. It is a property of the program, and Probe does not report it.
+	CanHooks Capability = "hooks"
 	// CanLoopback is what the loopback mode needs.
 	CanLoopback Capability = "loopback"
 	// CanNetns is what the netns mode needs.
@@ -27,6 +30,9 @@ const (
 	// CanCutPower is disks whose power can be cut, see Config.Disks.
 	CanCutPower Capability = "power"
 )
+
+// NoHooksReason explains why a program lacks CanHooks.
+const NoHooksReason = "this tkcoord has no fault hooks, which releases leave out"
 
 // A ProbeResult reports whether an attempt to use a capability succeeded.
 type ProbeResult struct {
@@ -45,7 +51,7 @@ type probe struct {
 
 func probes() []probe {
 	return []probe{
-		{CanBuild, "building tkcoord with its fault hooks", probeBuild},
+		{CanBuild, "mutants and upgrades, which are built from the source", probeBuild},
 		{CanLoopback, "hosts as processes, without root", func(context.Context) error { return probeLoopback() }},
 		{CanNetns, "hosts as network namespaces (--netns)", func(context.Context) error { return probeNetns() }},
 		{CanPackets, "losing, doubling and reordering all packets", func(context.Context) error { return probePackets() }},
@@ -65,12 +71,11 @@ func Probe(ctx context.Context) []ProbeResult {
 }
 
 func probeBuild(ctx context.Context) error {
-	out, err := exec.CommandContext(ctx, "go", "list", "-m").Output()
-	if err != nil {
-		return fmt.Errorf("go list -m: %w", err)
+	if _, err := exec.LookPath("go"); err != nil {
+		return errors.New("there is no go command on the PATH")
 	}
-	if module := strings.TrimSpace(string(out)); !strings.HasPrefix(Program, module+"/") {
-		return errors.New("the working directory is not within tkcoord's module")
+	if err := exec.CommandContext(ctx, "go", "list", Program).Run(); err != nil {
+		return errors.New("the working directory is not in a checkout of tkcoord")
 	}
 	return nil
 }
@@ -102,6 +107,10 @@ func (c *Cluster) MissingCapability(need Capability) string {
 	case CanLoopback:
 		if c.cfg.Mode != Loopback {
 			return fmt.Sprintf("the hosts are in %s", c.cfg.Mode)
+		}
+	case CanHooks:
+		if c.cfg.NoFaultHooks {
+			return NoHooksReason
 		}
 	case CanQuota:
 		if c.quota == nil {

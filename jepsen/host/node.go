@@ -103,7 +103,6 @@ func (n *Node) argv(int) []string {
 		"--node-id=" + n.Name(),
 		"--cluster=" + n.cluster.Name(),
 		"--data=" + n.DataDir,
-		"--fault-file=" + n.FaultFile.Path(),
 		"--grpc=" + at(n.place.listen, portCalls),
 		"--raft=" + at(n.place.listen, portRaft),
 		"--gossip=" + at(n.place.listen, portGossip),
@@ -112,6 +111,9 @@ func (n *Node) argv(int) []string {
 		"--join=" + strings.Join(n.cluster.seeds(), ","),
 		"--heartbeat=" + c.Heartbeat.String(),
 		"--tick=" + c.Tick.String(),
+	}
+	if !c.NoFaultHooks {
+		argv = append(argv, "--fault-file="+n.FaultFile.Path())
 	}
 	if root := n.cluster.root; root != nil {
 		argv = append(argv, "--parent="+strings.Join(root.Addresses(), ","))

@@ -60,6 +60,7 @@ func (o Options) Validate() (err error) {
 func Run(ctx context.Context, o Options) (missed bool, err error) {
 	cfg, node, settings := host.DefaultConfig(), transport.DefaultNodeConfig(), fsm.DefaultSettings()
 	cfg.Dir, cfg.RunID, cfg.Binary, cfg.Policies = o.Dir, host.NewRunID(), o.Binary, filepath.Join(o.Dir, "policies.yaml")
+	cfg.NoFaultHooks = true
 	cfg.Regions, cfg.Heartbeat, cfg.Tick = []string{"us", "eu", "ap"}, node.Heartbeat, node.Tick
 	cfg.MaxLease, cfg.SessionIdle = time.Duration(settings.MaxLeaseTTL)*ms, time.Duration(settings.SessionIdle)*ms
 	if !o.Loopback {

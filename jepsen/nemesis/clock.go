@@ -81,6 +81,7 @@ func clocks() []Nemesis {
 	for _, l := range clockFaults() {
 		all = append(all, Nemesis{
 			Name: "clock-" + l.name, Description: l.about, ExpectedErrors: l.excuses,
+			Needs: []host.Capability{host.CanHooks},
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				return injectClockFault(ctx, c, rng, l)
 			},
@@ -89,6 +90,7 @@ func clocks() []Nemesis {
 	return append(all, Nemesis{
 		Name: "clock-step", Description: "let the wall clocks of a majority jump ahead together, so that the cluster clock steps",
 		ExpectedErrors: []string{clockAhead, clockJumped},
+		Needs:          []host.Capability{host.CanHooks},
 		Start:          startStep,
 	})
 }

@@ -32,6 +32,7 @@ func recoveries() []Nemesis {
 			"and make a cluster of the last one",
 		ExpectedErrors: []string{clockAhead, clockJumped},
 		Exclusive:      true, // as above
+		Needs:          []host.Capability{host.CanHooks},
 		Start:          startFutureClock,
 	}}
 }

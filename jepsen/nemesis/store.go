@@ -18,6 +18,7 @@ func stores() []Nemesis {
 		all = append(all, Nemesis{
 			Name:        "store-slow-" + who.name,
 			Description: "make each log write of " + who.about + " slow",
+			Needs:       []host.Capability{host.CanHooks},
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				nodes, err := who.pick(ctx, c, rng)
 				if err != nil {
@@ -37,6 +38,7 @@ func stores() []Nemesis {
 			MayLoseLeader:  who.breaks,
 			Description:    "let a log write of " + who.about + " hang; a node gives up after its deadline, and is started again",
 			ExpectedErrors: []string{"node stops"},
+			Needs:          []host.Capability{host.CanHooks},
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				nodes, err := who.pick(ctx, c, rng)
 				if err != nil {
@@ -54,6 +56,7 @@ func stores() []Nemesis {
 			Description: "let the disk of " + who.about + " be full; a node ends at its next write, " +
 				"and is started again when there is room",
 			ExpectedErrors: []string{"node stops"},
+			Needs:          []host.Capability{host.CanHooks},
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				nodes, err := who.pick(ctx, c, rng)
 				if err != nil {

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/jepsen/check"
+	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/nemesis"
 	"github.com/tkcoord/tkcoord/jepsen/report"
 )
@@ -93,11 +94,11 @@ func TestCaught(t *testing.T) {
 func TestMixKeepsToLoopback(t *testing.T) {
 	cuts := 0
 	for seed := range uint64(100) {
-		s := RandomScenario(seed)
-		all, left := len(s.Nemeses), s.WithoutPowerCuts()
+		s, left := RandomScenario(seed).Without(host.CanCutPower)
 		cuts += len(left)
-		if len(left)+len(s.Nemeses) != all || len(s.Requires()) > 0 {
-			t.Errorf("seed %d: of %d nemeses %v are left out, and %v is needed for %v", seed, all, left, s.Requires(), s.Nemeses)
+		s, _ = s.Without(host.CanHooks)
+		if len(s.Requires()) > 0 {
+			t.Errorf("seed %d: %v are left out, and %v is needed for %v", seed, left, s.Requires(), s.Nemeses)
 		}
 		for _, name := range s.Nemeses {
 			if n, ok := nemesis.Find(name); !ok || len(n.Needs) > 0 {

@@ -15,10 +15,15 @@ import (
 // Options give the directory and the programs for a run.
 type Options struct {
 	Dir     string // of the run; made, and must not hold another run
-	Node    string // tkcoord, built with its fault hooks
+	Node    string // path of tkcoord
 	Client  string // tkjepsen, whose edge command the clients are
-	Version string // of the source
+	Version string // of tkcoord, for the report
 	Mutant  string // active in both programs, for the report
+	// NoFaultHooks is true if Node was built without the faults tag. The scenario must then not
+	// require host.CanHooks.
+	NoFaultHooks bool
+	// Command is the command line that repeats the run, without the flags of the scenario.
+	Command string
 	// KeepData keeps the nodes' data directories also if the run passes.
 	KeepData bool
 	// Progress receives what happens, line by line.

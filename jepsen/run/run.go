@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -90,7 +91,8 @@ func (r *runner) open() (err error) {
 		return err
 	}
 	r.meta = check.Meta{
-		Name: r.s.Name, Seed: r.s.Seed, Version: r.Version, Mutant: r.Mutant, Command: r.s.Command(), Started: time.Now().UTC(),
+		Name: r.s.Name, Seed: r.s.Seed, Version: r.Version, Mutant: r.Mutant, Started: time.Now().UTC(),
+		Command:  r.Command + " " + strings.Join(r.s.Flags(), " "),
 		Workload: r.s.Workload, Nemeses: r.s.Nemeses, Need: r.s.needs(r.workload), Linear: []string{traffic.CellPolicy},
 		Setup: map[string]string{},
 	}
@@ -141,7 +143,7 @@ func (r *runner) openCluster(policies string) (err error) {
 	cfg.Dir, cfg.RunID, cfg.Binary, cfg.Seed = r.path(check.HostsDir), host.NewRunID(), r.Node, r.s.Seed
 	cfg.Nodes, cfg.Edges, cfg.TLS, cfg.Policies, cfg.DriftPPM = r.s.Nodes, len(r.specs("", nil)), r.s.TLS, policies, r.s.DriftPPM
 	cfg.NewPeriods = r.workload.Admin != nil && r.workload.Admin.Churn
-	cfg.SlewPPM, cfg.Disks = slewPPM, slices.ContainsFunc(r.s.Nemeses, cutsPower)
+	cfg.SlewPPM, cfg.Disks = slewPPM, slices.Contains(r.s.Requires(), host.CanCutPower)
 	// Long pauses last up to three leases. They must stay below the 5 s after which
 	// a node gives up a write to its log: it counts the time that it was paused.
 	cfg.MaxLease = 1500 * time.Millisecond
@@ -157,8 +159,11 @@ func (r *runner) openCluster(policies string) (err error) {
 	if r.s.Netns {
 		cfg.Mode = host.Netns
 	}
-	// Small segments make the log begin a new one every few seconds, so that faults strike then too.
-	cfg.Flags = []string{"--digest-every=2s", "--fault-segment-size=65536"}
+	cfg.Flags, cfg.NoFaultHooks = []string{"--digest-every=2s"}, r.NoFaultHooks
+	if !r.NoFaultHooks {
+		// Small segments make the log begin a new one every few seconds, so that faults strike then too.
+		cfg.Flags = append(cfg.Flags, "--fault-segment-size=65536")
+	}
 	if r.s.LogStore != "" {
 		cfg.Flags = append(cfg.Flags, "--log-store="+r.s.LogStore)
 	}

@@ -86,32 +86,42 @@ func (s Scenario) Validate() error {
 	return errors.Join(errs...)
 }
 
-// Requires returns what the machine must have: without it the run cannot begin.
+// Requires returns the capabilities of the machine and of tkcoord without which the run cannot begin.
 func (s Scenario) Requires() []host.Capability {
 	var all []host.Capability
 	if s.Netns {
 		all = append(all, host.CanNetns)
 	}
-	if slices.ContainsFunc(s.Nemeses, cutsPower) {
-		all = append(all, host.CanCutPower)
+	for _, c := range []host.Capability{host.CanCutPower, host.CanHooks} {
+		if _, left := s.Without(c); len(left) > 0 {
+			all = append(all, c)
+		}
 	}
 	return all
 }
 
-// WithoutPowerCuts leaves the nemeses out that cut the power, and returns their names.
-func (s *Scenario) WithoutPowerCuts() (left []string) {
-	s.Nemeses = slices.DeleteFunc(slices.Clone(s.Nemeses), func(name string) bool {
-		if cutsPower(name) {
-			left = append(left, name)
+// Without returns the scenario without the faults that need capability c, and the names of those
+// faults. A combination keeps its other parts.
+func (s Scenario) Without(c host.Capability) (rest Scenario, left []string) {
+	rest = s
+	rest.Nemeses = nil
+	for _, combination := range s.Nemeses {
+		var kept []string
+		for name := range strings.SplitSeq(combination, "+") {
+			if n, _ := nemesis.Find(name); slices.Contains(n.Needs, c) {
+				left = append(left, name)
+			} else {
+				kept = append(kept, name)
+			}
 		}
-		return cutsPower(name)
-	})
-	return left
-}
-
-func cutsPower(name string) bool {
-	n, _ := nemesis.Find(name)
-	return slices.Contains(n.Needs, host.CanCutPower)
+		if len(kept) > 0 {
+			rest.Nemeses = append(rest.Nemeses, strings.Join(kept, "+"))
+		}
+	}
+	if c == host.CanHooks && s.InitiatorClock != 0 {
+		rest.InitiatorClock, left = 0, append(left, "--initiator-clock")
+	}
+	return rest, left
 }
 
 // Flags returns the flags of tkjepsen run that do the same again.
@@ -138,11 +148,6 @@ func (s Scenario) Flags() []string {
 		}
 	}
 	return flags
-}
-
-// Command returns the command line that does the same again.
-func (s Scenario) Command() string {
-	return "go run ./jepsen/cmd/tkjepsen run " + strings.Join(s.Flags(), " ")
 }
 
 // needs are what the run must have seen, for what it does.

@@ -54,7 +54,7 @@ func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*ru
 	}
 	cfg := host.DefaultConfig()
 	cfg.Dir, cfg.RunID, cfg.Binary, cfg.Policies = o.Dir, host.NewRunID(), o.This, file
-	cfg.Log, cfg.Regions = slog.New(slog.DiscardHandler), regions
+	cfg.Log, cfg.Regions, cfg.NoFaultHooks = slog.New(slog.DiscardHandler), regions, true
 	// Snapshots are taken all the time, so that each build starts from those of the
 	// other.
 	cfg.Flags = []string{

@@ -3,7 +3,6 @@ package main
 import (
 	"fmt"
 	"io"
-	"os/exec"
 	"path/filepath"
 	"strings"
 
@@ -74,17 +73,4 @@ func printResult(w io.Writer, r report.Result) {
 	if !r.OK {
 		fmt.Fprintf(w, "  again: %s\n", r.Command)
 	}
-}
-
-// version is the commit that the programs are built from.
-func version() string {
-	rev, err := exec.Command("git", "rev-parse", "--short=12", "HEAD").Output()
-	if err != nil {
-		return "unknown"
-	}
-	v := strings.TrimSpace(string(rev))
-	if err := exec.Command("git", "diff", "--quiet", "HEAD").Run(); err != nil {
-		v += " with changes"
-	}
-	return v
 }

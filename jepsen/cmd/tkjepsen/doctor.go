@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -25,6 +26,8 @@ It fails with status 1 if no cluster can be run here at all.`,
 		Args: cobra.NoArgs,
 	}
 	form := c.Flags().StringP("output", "o", "table", "`form` of the answer: table or json")
+	var tkcoord string
+	registerProgramFlag(c.Flags(), &tkcoord)
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		if *form != "table" && *form != "json" {
 			return fmt.Errorf("--output: got %q, want table or json", *form)
@@ -33,7 +36,7 @@ It fails with status 1 if no cluster can be run here at all.`,
 		if err != nil {
 			return err
 		}
-		d := diagnosis{Findings: host.Probe(c.Context()), Removed: reaped}
+		d := diagnosis{Findings: append(probeProgram(c.Context(), tkcoord), host.Probe(c.Context())...), Removed: reaped}
 		d.Skipped = skipped(d.Findings)
 		if err := d.print(c.OutOrStdout(), *form); err != nil {
 			return err
@@ -41,6 +44,26 @@ It fails with status 1 if no cluster can be run here at all.`,
 		return d.verdict()
 	}
 	return c
+}
+
+// hasProgram is the finding that there is a tkcoord to test.
+const hasProgram host.Capability = "tkcoord"
+
+// probeProgram reports whether there is a program to test, and whether it has fault hooks.
+func probeProgram(ctx context.Context, path string) []host.ProbeResult {
+	found := host.ProbeResult{Capability: hasProgram, For: "the program under test"}
+	p, err := findProgram(ctx, path)
+	if err == nil {
+		err = p.checkCommit(ownCommit())
+	}
+	if err != nil {
+		found.Why = err.Error()
+		return []host.ProbeResult{found}
+	}
+	found.OK = true
+	return []host.ProbeResult{found, {
+		Capability: host.CanHooks, For: "faults of the nodes' clocks and log writes", OK: !p.noHooks, Why: p.missing(ctx, host.CanHooks),
+	}}
 }
 
 // A diagnosis is what the doctor says.
@@ -85,7 +108,7 @@ func skipped(found []host.ProbeResult) map[host.Mode][]string {
 }
 
 func (d *diagnosis) verdict() error {
-	if !has(d.Findings, host.CanBuild) || len(d.Skipped) == 0 {
+	if !has(d.Findings, hasProgram) || len(d.Skipped) == 0 {
 		return errFound
 	}
 	return nil

@@ -1,5 +1,6 @@
 // Command tkjepsen runs clusters of real tkcoord processes, injects faults into them, and checks
-// that they kept the guarantees of docs/guarantees.md. See jepsen/README.md.
+// that they kept the guarantees of docs/guarantees.md. See docs/tutorials/fault-suite.md and
+// jepsen/README.md.
 package main
 
 import (
@@ -49,8 +50,9 @@ func commands() []*cobra.Command {
 
 func newRootCommand() *cobra.Command {
 	root := &cobra.Command{
-		Use:   "tkjepsen",
-		Short: "break tkcoord clusters on purpose, and judge what they did",
+		Use:     "tkjepsen",
+		Version: ownVersion(),
+		Short:   "break tkcoord clusters on purpose, and judge what they did",
 		Long: `tkjepsen runs clusters of real tkcoord processes with real disks, hurts them in
 every way that this machine allows, and checks what clients saw.
 

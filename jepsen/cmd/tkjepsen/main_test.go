@@ -71,10 +71,10 @@ func TestDiagnosis(t *testing.T) {
 		code  int
 		modes int
 	}{
-		{"everything", found(host.CanBuild, host.CanLoopback, host.CanNetns, host.CanPackets), 0, 2},
-		{"no root", found(host.CanBuild, host.CanLoopback), 0, 1},
-		{"no hosts", found(host.CanBuild), 1, 0},
-		{"no toolchain", found(host.CanLoopback), 1, 1},
+		{"everything", found(hasProgram, host.CanLoopback, host.CanNetns, host.CanPackets), 0, 2},
+		{"no root", found(hasProgram, host.CanLoopback), 0, 1},
+		{"no hosts", found(hasProgram), 1, 0},
+		{"no tkcoord", found(host.CanLoopback), 1, 1},
 	} {
 		d := diagnosis{Findings: tt.found, Skipped: skipped(tt.found)}
 		if code := exitCode(d.verdict()); code != tt.code || len(d.Skipped) != tt.modes {

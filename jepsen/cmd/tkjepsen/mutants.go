@@ -15,6 +15,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/report"
 	"github.com/tkcoord/tkcoord/jepsen/run"
 )
@@ -39,6 +40,9 @@ Without arguments it runs all mutants.`,
 			mutants, err := chooseMutants(names)
 			if err != nil {
 				return err
+			}
+			if why := host.MissingCapability(cmd.Context(), host.CanBuild); why != "" {
+				return fmt.Errorf("all mutants are skipped, because they are built from the source: %s", why)
 			}
 			return f.run(cmd.Context(), cmd.OutOrStdout(), mutants)
 		},
@@ -78,7 +82,7 @@ func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mut
 	}
 	missed := 0
 	for _, p := range mutants {
-		if capability, why := lacks(ctx, p.Scenario); why != "" {
+		if capability, why := (program{}).lacks(ctx, p.Scenario); why != "" {
 			fmt.Fprintf(out, "%-14s skipped: %s\n", p.Name, why)
 			if err := testenv.ReportMissing(string(capability), why); err != nil {
 				return err
@@ -121,7 +125,7 @@ func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, p run.Mutan
 		return report.Result{}, err
 	}
 	s := p.Scenario
-	args := append(s.Flags(), "--name", s.Name, "--node-binary", programs.Node, "--mutant", string(p.Name), "--out", dir)
+	args := append(s.Flags(), "--name", s.Name, "--tkcoord", programs.Node, "--mutant", string(p.Name), "--out", dir)
 	cmd := exec.CommandContext(ctx, programs.Client, append([]string{"run"}, args...)...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
 	log, err := os.Create(filepath.Join(dir, "run.log"))

@@ -50,7 +50,7 @@ root, and otherwise with SIGSTOP and SIGCONT.`,
 	f.DurationVar(&o.Duration, "time", o.Duration, "how long each flood lasts")
 	f.StringSliceVar(&o.Only, "only", nil, "`floods` to run: "+strings.Join(overload.Floods(), ", ")+" (default: all)")
 	f.BoolVar(&o.Signals, "signals", false, "throttle the nodes with signals even if control groups are available")
-	f.StringVar(&o.Binary, "tkcoord", "", "`path` of the tkcoord program to test; by default it is built from this repository")
+	registerProgramFlag(f, &o.Binary)
 	c.AddCommand(&cobra.Command{
 		Use:    "bystanders",
 		Short:  "Be the other callers during one flood",
@@ -69,6 +69,11 @@ func runOverload(cmd *cobra.Command, o overload.Options) error {
 		return err
 	}
 	o.Bystanders = []string{self, "overload", "bystanders"}
+	p, err := findProgram(cmd.Context(), o.Binary)
+	if err != nil {
+		return err
+	}
+	o.Binary = p.path
 	if o.Binary == "" {
 		o.Binary = filepath.Join(o.Dir, "tkcoord")
 		if err := host.Build(cmd.Context(), host.BuildOptions{Package: host.Program, NoFaults: true, Out: o.Binary}); err != nil {

@@ -13,7 +13,7 @@ import (
 
 func newRegionsCommand() *cobra.Command {
 	var o measure.Options
-	var f runFlags
+	var tkcoord string
 	c := &cobra.Command{
 		Use:   "regions",
 		Short: "Measure a root and three regions, with round trips between them",
@@ -31,30 +31,33 @@ Exit status: 0 if all targets are met, 1 if one is missed or a limit is exceeded
 			if err := o.Validate(); err != nil {
 				return err
 			}
-			f.out, err = os.MkdirTemp("", "tkjepsen-regions-")
+			p, err := findProgram(cmd.Context(), tkcoord)
 			if err != nil {
 				return err
 			}
-			programs, err := f.programs(cmd.Context(), cmd.OutOrStdout())
+			o.Dir, err = os.MkdirTemp("", "tkjepsen-regions-")
 			if err != nil {
 				return err
 			}
-			o.Dir, o.Binary, o.Out = f.out, programs.Node, cmd.OutOrStdout()
+			p, err = p.prepare(cmd.Context(), cmd.OutOrStdout(), o.Dir, false)
+			if err != nil {
+				return err
+			}
+			o.Binary, o.Out = p.path, cmd.OutOrStdout()
 			o.Loopback = o.Loopback || host.MissingCapability(cmd.Context(), host.CanNetns) != ""
 			missed, err := measure.Run(cmd.Context(), o)
 			if err != nil && cmd.Context().Err() == nil {
-				return fmt.Errorf("%w; what the nodes said is in %s", err, f.out)
+				return fmt.Errorf("%w; what the nodes said is in %s", err, o.Dir)
 			}
 			if err == nil && missed {
 				err = errFound
 			}
-			return errors.Join(err, os.RemoveAll(f.out))
+			return errors.Join(err, os.RemoveAll(o.Dir))
 		},
 	}
 	c.Flags().StringSliceVar(&o.Only, "only", nil, "`names` of the tables to measure (default: all)")
 	c.Flags().StringVar(&o.Docs, "out", "", "`directory` whose evaluation.md gets tables and plots")
 	c.Flags().BoolVar(&o.Loopback, "loopback", false, "use proxies on loopback, also as root")
-	c.Flags().StringVar(&f.node, "node-binary", "", "tkcoord built with -tags faults; `file` instead of building it")
-	_ = c.Flags().MarkHidden("node-binary") // fails only for a flag that is not defined
+	registerProgramFlag(c.Flags(), &tkcoord)
 	return c
 }

@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -22,9 +23,11 @@ type runFlags struct {
 	scenario   run.Scenario
 	ci         bool
 	out        string
-	node       string
+	tkcoord    string
 	mutantName string
 	keep       bool
+	// program is the executable that the flag tkcoord selects.
+	program program
 }
 
 func newRunCommand() *cobra.Command {
@@ -37,8 +40,8 @@ func newRunCommandWith(f *runFlags) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "run",
 		Short: "Run a cluster under traffic and faults, and judge what happened",
-		Long: `Run builds tkcoord, starts a cluster of real processes, puts traffic on it,
-hurts it, heals it, and judges the run by what the clients recorded, by the
+		Long: `Run starts a cluster of real tkcoord processes, puts traffic on it, injects
+faults, heals them, and judges the run by what the clients recorded, by the
 committed log and by the nodes' logs. The directory of the run keeps all of it,
 with a report in report.html.
 
@@ -46,8 +49,11 @@ Without flags it draws workload, faults and setup from a new seed, which the
 report and the last line name. With --ci it runs the scenarios of the gate
 instead, one after the other, with --untimed and with seed 1 unless --seed is given.
 
+A released tkcoord has no hooks for faults of its clocks and log writes. Such
+faults are reported as skipped. In a checkout, tkcoord is built with the hooks.
+
 Exit status: 0 if all verdicts are good, 1 if one is not, 2 if a run could not be
-done.`,
+done or the only scenario was skipped.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			return f.run(cmd)
@@ -72,25 +78,36 @@ done.`,
 	c.Flags().BoolVar(&s.Race, "race", false, "build the programs with the race detector")
 	c.Flags().StringVar(&f.out, "out", "", "`directory` for runs (default: a new temporary one)")
 	c.Flags().BoolVar(&f.keep, "keep", false, "keep the nodes' data also if the run passes")
-	c.Flags().StringVar(&f.node, "node-binary", "", "tkcoord built with -tags faults; `file` instead of building it")
+	registerProgramFlag(c.Flags(), &f.tkcoord)
 	c.Flags().StringVar(&f.mutantName, "mutant", "", "`name` of the mutant that the programs are built with")
 	c.Flags().StringVar(&s.Name, "name", "", "`name` of the run and its directory")
-	_ = c.Flags().MarkHidden("node-binary") // fails only for a flag that is not defined
-	_ = c.Flags().MarkHidden("mutant")
+	_ = c.Flags().MarkHidden("mutant") // fails only for a flag that is not defined
 	return c
 }
 
-func (f *runFlags) run(cmd *cobra.Command) error {
+func (f *runFlags) run(cmd *cobra.Command) (err error) {
+	ctx, out := cmd.Context(), cmd.OutOrStdout()
+	f.program, err = findProgram(ctx, f.tkcoord)
+	if err != nil {
+		return err
+	}
+	if err := f.program.checkCommit(ownCommit()); err != nil {
+		return err
+	}
+	if f.scenario.Race && f.program.path != "" {
+		return fmt.Errorf("--race applies only to a tkcoord that is built from a checkout, not to %s", f.program.path)
+	}
 	scenarios, err := f.scenarios(cmd)
 	if err != nil {
 		return err
 	}
-	if !f.ci {
-		if _, why := lacks(cmd.Context(), scenarios[0]); why != "" {
-			return fmt.Errorf("%s cannot run here: %s", scenarios[0].Name, why)
-		}
+	scenarios, skipped, err := f.skipUnsupported(ctx, scenarios)
+	if err != nil {
+		return err
 	}
-	out := cmd.OutOrStdout()
+	if len(scenarios) == 0 {
+		return errors.New(strings.Join(skipped, "; "))
+	}
 	if f.out == "" {
 		f.out, err = os.MkdirTemp("", "tkjepsen-")
 		if err != nil {
@@ -102,21 +119,19 @@ func (f *runFlags) run(cmd *cobra.Command) error {
 	} else if len(removed) > 0 {
 		fmt.Fprintf(out, "removed what earlier runs left behind: %s\n", strings.Join(removed, ", "))
 	}
-	programs, err := f.programs(cmd.Context(), out)
+	return f.runAll(ctx, out, scenarios, skipped)
+}
+
+// runAll runs the scenarios and prints a summary, which includes the lines in skipped.
+func (f *runFlags) runAll(ctx context.Context, out io.Writer, scenarios []run.Scenario, skipped []string) error {
+	options, err := f.options(ctx, out)
 	if err != nil {
 		return err
 	}
 	failed := 0
 	var summary []string
 	for _, s := range scenarios {
-		if capability, why := lacks(cmd.Context(), s); why != "" && f.ci {
-			fmt.Fprintf(out, "\n=== %s\n--- skipped: %s\n", s.Name, why)
-			if err := testenv.ReportMissing(string(capability), why); err != nil {
-				return err
-			}
-			continue
-		}
-		res, line, err := f.one(cmd.Context(), out, s, programs)
+		res, line, err := f.one(ctx, out, s, options)
 		if err != nil {
 			return err
 		}
@@ -125,25 +140,63 @@ func (f *runFlags) run(cmd *cobra.Command) error {
 			failed++
 		}
 	}
-	if len(scenarios) > 1 {
-		fmt.Fprintf(out, "\n%s\n", strings.Join(summary, "\n"))
+	if f.ci {
+		fmt.Fprintf(out, "\n%s\n", strings.Join(append(summary, skipped...), "\n"))
 	}
+	fmt.Fprintf(out, "\n%d passed, %d failed, %d skipped\n", len(scenarios)-failed, failed, len(skipped))
 	if failed > 0 {
-		fmt.Fprintf(out, "\n%d of %d runs failed\n", failed, len(scenarios))
 		return errFound
 	}
 	return nil
 }
 
-// lacks returns the first capability that a scenario requires and this machine does not have,
-// with the reason. Both are empty if the machine can run the scenario.
-func lacks(ctx context.Context, s run.Scenario) (host.Capability, string) {
-	for _, c := range s.Requires() {
-		if why := host.MissingCapability(ctx, c); why != "" {
-			return c, why
+// skipUnsupported returns the scenarios that can run, and a line with the reason for each of the
+// others. With --ci, the faults of a skipped scenario that need no fault hooks run as a scenario with
+// another name, so that the original is never reported as passed.
+func (f *runFlags) skipUnsupported(ctx context.Context, all []run.Scenario) (supported []run.Scenario, skipped []string, err error) {
+	for _, s := range all {
+		capability, why := f.program.lacks(ctx, s)
+		if why == "" {
+			supported = append(supported, s)
+			continue
+		}
+		rest, left := s.Without(capability)
+		if len(left) > 0 {
+			why = strings.Join(left, ", ") + ": " + why
+		}
+		skipped = append(skipped, fmt.Sprintf("%s skipped: %s", s.Name, why))
+		if err := testenv.ReportMissing(string(capability), why); err != nil {
+			return nil, nil, err
+		}
+		if _, why := f.program.lacks(ctx, rest); f.ci && why == "" && len(rest.Nemeses) > 0 {
+			rest.Name += "-rest"
+			supported = append(supported, rest)
 		}
 	}
-	return "", ""
+	return supported, skipped, nil
+}
+
+// narrow removes from a drawn scenario the faults that cannot be injected, and names them. If no
+// fault would remain, it returns the scenario unchanged, which is then skipped. It also keeps an
+// --initiator-clock that the user asked for.
+func (f *runFlags) narrow(cmd *cobra.Command, drawn run.Scenario) run.Scenario {
+	s := drawn
+	for _, c := range drawn.Requires() {
+		why := f.program.missing(cmd.Context(), c)
+		if why == "" {
+			continue
+		}
+		var left []string
+		s, left = s.Without(c)
+		fmt.Fprintf(cmd.OutOrStdout(), "skipped: %s: %s\n", strings.Join(left, ", "), why)
+	}
+	if len(s.Nemeses) == 0 {
+		return drawn
+	}
+	if cmd.Flags().Changed("initiator-clock") {
+		s.InitiatorClock = drawn.InitiatorClock
+	}
+	return s
 }
 
 // scenarios are those that the flags ask for.
@@ -179,9 +232,7 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 		if mix.Nodes < 3 && !cmd.Flags().Changed("initiator-clock") {
 			mix.InitiatorClock = 0 // two nodes cannot tell whose clock is right
 		}
-		if _, why := lacks(cmd.Context(), mix); why != "" {
-			fmt.Fprintf(cmd.OutOrStdout(), "left out: %s: %s\n", strings.Join(mix.WithoutPowerCuts(), ", "), why)
-		}
+		mix = f.narrow(cmd, mix)
 		mix.Netns, mix.Race, mix.Untimed = s.Netns, s.Race, s.Untimed
 		s = mix
 	}
@@ -194,35 +245,39 @@ func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
 	return []run.Scenario{s}, s.Validate()
 }
 
-// programs are built unless one was given. Clients are this very program.
-func (f *runFlags) programs(ctx context.Context, out io.Writer) (run.Programs, error) {
+// options prepares the program under test, and returns the options that all runs share. The clients
+// are processes of tkjepsen itself.
+func (f *runFlags) options(ctx context.Context, out io.Writer) (run.Options, error) {
 	self, err := os.Executable()
-	if err != nil || f.node != "" {
-		return run.Programs{Node: f.node, Client: self}, err
+	if err != nil {
+		return run.Options{}, err
 	}
-	began := time.Now()
-	node := filepath.Join(f.out, "bin", "tkcoord")
-	fmt.Fprintln(out, "building tkcoord with its fault hooks")
-	err = host.Build(ctx, host.BuildOptions{Package: host.Program, Race: f.scenario.Race, Out: node})
-	fmt.Fprintf(out, "built in %.1fs\n", time.Since(began).Seconds())
-	return run.Programs{Node: node, Client: self}, err
+	command := "tkjepsen run"
+	if f.program.path == "" {
+		command = "go run ./jepsen/cmd/tkjepsen run"
+	} else if f.tkcoord != "" {
+		command += " --tkcoord " + f.program.path
+	}
+	p, err := f.program.prepare(ctx, out, f.out, f.scenario.Race)
+	return run.Options{
+		Node: p.path, NoFaultHooks: p.noHooks, Client: self, Version: p.version, Command: command,
+		Mutant: f.mutantName, KeepData: f.keep, Progress: out,
+	}, err
 }
 
 // one does one run and returns its result, and a line about it.
-func (f *runFlags) one(ctx context.Context, out io.Writer, s run.Scenario, p run.Programs) (report.Result, string, error) {
+func (f *runFlags) one(ctx context.Context, out io.Writer, s run.Scenario, o run.Options) (report.Result, string, error) {
 	began := time.Now()
 	fmt.Fprintf(out, "\n=== %s: %s with %s\n", s.Name, s.Workload, orNone(s.Nemeses))
-	dir := filepath.Join(f.out, s.Name)
-	res, err := run.Run(ctx, s, run.Options{
-		Dir: dir, Node: p.Node, Client: p.Client, Version: version(), Mutant: f.mutantName, KeepData: f.keep, Progress: out,
-	})
+	o.Dir = filepath.Join(f.out, s.Name)
+	res, err := run.Run(ctx, s, o)
 	if err != nil {
 		return res, "", err
 	}
 	printResult(out, res)
-	line := fmt.Sprintf("%s in %.1fs: %s", verdictOf(res), time.Since(began).Seconds(), filepath.Join(dir, report.PageFile))
+	line := fmt.Sprintf("%s in %.1fs: %s", verdictOf(res), time.Since(began).Seconds(), filepath.Join(o.Dir, report.PageFile))
 	fmt.Fprintf(out, "--- %s\n", line)
-	return res, fmt.Sprintf("%-12s %s", s.Name, line), nil
+	return res, fmt.Sprintf("%-15s %s", s.Name, line), nil
 }
 
 func orNone(names []string) string {

@@ -70,7 +70,7 @@ func TestCommandRepeatsScenario(t *testing.T) {
 		}
 		got, err := f.scenarios(c)
 		if err != nil || len(got) != 1 || !reflect.DeepEqual(got[0], s) {
-			t.Errorf("%q asks for %+v, %v, want %+v", s.Command(), got, err, s)
+			t.Errorf("%q asks for %+v, %v, want %+v", s.Flags(), got, err, s)
 		}
 	}
 }
@@ -94,7 +94,7 @@ func TestSelection(t *testing.T) {
 		if slices.Contains(n.Needs, host.CanCutPower) {
 			continue
 		}
-		if !covered[n.Family()] || len(n.Needs) > 0 && !covered[n.Name] {
+		if !covered[n.Family()] || slices.Contains(n.Needs, host.CanPackets) && !covered[n.Name] {
 			t.Errorf("no scenario of the gate has a fault like %s", n.Name)
 		}
 	}

@@ -25,6 +25,11 @@ cluster version, while edges admit requests. Replicas must stay equal, no limit 
 exceeded and nothing forgotten. Then it upgrades a root, and after it a region.`,
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
+			if this == "" || next == "" {
+				if why := host.MissingCapability(cmd.Context(), host.CanBuild); why != "" {
+					return fmt.Errorf("the upgrade is skipped, because without --this and --next its programs are built from the source: %s", why)
+				}
+			}
 			dir, err := os.MkdirTemp("", "tkjepsen-upgrade-")
 			if err != nil {
 				return err
@@ -38,7 +43,7 @@ exceeded and nothing forgotten. Then it upgrades a root, and after it a region.`
 	}
 	c.Flags().BoolVar(&withMutant, "mutant", false,
 		"build the next version as a mutant that the test must catch: it applies a changed rule to older entries too")
-	c.Flags().StringVar(&this, "this", "", "`program` to begin with, instead of one that is built; with the tag faults")
+	c.Flags().StringVar(&this, "this", "", "`program` to begin with, instead of one that is built")
 	c.Flags().StringVar(&next, "next", "", "`program` to upgrade to, likewise; its newest log format must be one above")
 	return c
 }
