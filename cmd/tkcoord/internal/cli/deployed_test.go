@@ -22,7 +22,8 @@ type deployed struct {
 
 // becomesCluster runs nodes with the settings from a deployment file, and then the command that
 // bootstraps them. The nodes run as local processes, with addresses in 127.0.0.0/8 as their hosts.
-func becomesCluster(t *testing.T, nodes []deployed, init []string) {
+// Each of the commands in healthChecks must then succeed.
+func becomesCluster(t *testing.T, nodes []deployed, init []string, healthChecks ...[]string) {
 	t.Helper()
 	if runtime.GOOS != "linux" {
 		t.Skip("only Linux has all addresses of 127.0.0.0/8")
@@ -45,6 +46,9 @@ func becomesCluster(t *testing.T, nodes []deployed, init []string) {
 			c.at[listener] = here.Replace(n.host) + n.env[envName(listener)]
 		}
 		for name, value := range n.env {
+			if name == envName("api") {
+				value = n.host + value
+			}
 			c.env = append(c.env, name+"="+here.Replace(value))
 		}
 		for _, arg := range n.args {
@@ -63,6 +67,10 @@ func becomesCluster(t *testing.T, nodes []deployed, init []string) {
 			t.Errorf("%v says %q, want %q", init, r.stdout, want)
 		}
 	}
+	for _, check := range healthChecks {
+		args := strings.Fields(here.Replace(strings.Join(check, " ")))
+		within(t, "the health check passes", func() bool { return tkcoord(t, args...).code == exitDone })
+	}
 }
 
 func TestCompose(t *testing.T) {
@@ -73,22 +81,28 @@ func TestCompose(t *testing.T) {
 	}
 	var file struct {
 		Services map[string]struct {
-			Command, Profiles []string
-			Environment       map[string]string
+			Command, Profiles, Ports []string
+			Environment              map[string]string
+			Healthcheck              struct{ Test []string }
 		}
 	}
 	if err := yaml.Unmarshal(text, &file); err != nil {
 		t.Fatal(err)
 	}
 	var nodes []deployed
+	var healthChecks [][]string
 	for _, id := range []string{"a", "b", "c"} {
 		s := file.Services["tkcoord-"+id]
+		if api := s.Environment[envName("api")]; api == "" || len(s.Ports) != 1 || !strings.HasSuffix(s.Ports[0], api) {
+			t.Errorf("node %s has its API at %q, and publishes %q", id, api, s.Ports)
+		}
+		healthChecks = append(healthChecks, s.Healthcheck.Test[2:]) // after "CMD" and the program
 		nodes = append(nodes, deployed{id, "tkcoord-" + id, s.Command[1:], s.Environment})
 	}
 	if len(file.Services["init"].Profiles) == 0 {
 		t.Error("each docker compose up would found a cluster")
 	}
-	becomesCluster(t, nodes, file.Services["init"].Command)
+	becomesCluster(t, nodes, file.Services["init"].Command, healthChecks...)
 }
 
 // rendered.yaml is Helm's output for the chart. A test in deploy/chart keeps it current.

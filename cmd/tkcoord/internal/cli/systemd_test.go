@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -39,7 +40,7 @@ func TestSystemdUnit(t *testing.T) {
 	for _, f := range []struct {
 		name, text string
 		mode       os.FileMode
-	}{{"etc/systemd/system/tkcoord.service", string(text), 0o644}, {"usr/local/bin/tkcoord", "#!", 0o755}, {"usr/bin/kill", "#!", 0o755}} {
+	}{{"etc/systemd/system/tkcoord.service", string(text), 0o644}, {"usr/local/bin/tkcoord", "#!", 0o755}, {"bin/sh", "#!", 0o755}} {
 		path := filepath.Join(root, f.name)
 		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 			t.Fatal(err)
@@ -72,12 +73,15 @@ func TestSystemdEnvironment(t *testing.T) {
 	settings := strings.NewReplacer("/etc/tkcoord/node", dir+"/node-a", "/etc/tkcoord", dir, "/var/lib/tkcoord", dir+"/data",
 		"192.0.2.1", "127.0.0.1", "192.0.2.", "127.0.0.").Replace(string(text))
 	// The addresses are given as flags, since tests share this machine.
-	c := &child{t: t, name: "a"}
+	c := &child{t: t, name: "a", args: []string{"--api=127.0.0.1:0"}}
 	for line := range strings.Lines(settings) {
 		line = strings.TrimSpace(line)
 		if line != "" && !strings.HasPrefix(line, "#") {
 			c.env = append(c.env, line)
 		}
+	}
+	if !slices.Contains(c.env, "TKCOORD_API=:7705") {
+		t.Error("the HTTP API and the console are off")
 	}
 	c.start()
 	defer c.kill()
