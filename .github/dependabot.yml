@@ -18,7 +18,7 @@ updates:
       prefix: deps
 
   - package-ecosystem: gomod
-    directories: [/tools, /tools/lint, /interop/grpcurl]
+    directories: [/tools, /tools/lint, /tools/nfpm, /interop/grpcurl]
     schedule:
       interval: monthly
     allow:

@@ -14,7 +14,7 @@ jobs:
   build:
     needs: gate
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     container: golang:1.26-bookworm
     steps:
       - uses: actions/checkout@v5
@@ -41,6 +41,8 @@ jobs:
         with:
           name: dist
           path: dist
+      # The draft gets the archives, packages, image, SBOMs and checksums. When a maintainer
+      # publishes it, image.yml pushes the image to a registry.
       - name: Create a draft release
         env:
           GH_TOKEN: ${{ github.token }}

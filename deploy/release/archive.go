@@ -63,20 +63,22 @@ func checksums(files []file) file {
 	return file{"SHA256SUMS", 0o644, b.Bytes()}
 }
 
-// archive returns an archive with the program and extras in the directory dir. The archive is a zip
+// archive returns an archive with t's programs and extras in one directory. The archive is a zip
 // file for Windows and a tar.gz file for other systems.
-func (b *binary) archive(dir string, extras []file) (file, error) {
-	program := file{"tkcoord", 0o755, b.data}
-	pack, suffix := makeTarGzip, ".tar.gz"
-	if b.os == "windows" {
-		program.name, pack, suffix = "tkcoord.exe", makeZip, ".zip"
+func (t target) archive(extras []file) (file, error) {
+	dir := t.node.releaseName()
+	write, suffix, executable := makeTarGzip, ".tar.gz", ""
+	if t.node.os == "windows" {
+		write, suffix, executable = makeZip, ".zip", ".exe"
 	}
 	var all []file
-	for _, f := range append([]file{program}, extras...) {
-		f.name = dir + "/" + f.name
-		all = append(all, f)
+	for _, b := range t.programs() {
+		all = append(all, file{dir + "/" + b.name + executable, 0o755, b.data})
 	}
-	data, err := pack(all, b.time)
+	for _, f := range extras {
+		all = append(all, file{dir + "/" + f.name, f.mode, f.data})
+	}
+	data, err := write(all, t.node.time)
 	return file{dir + suffix, 0o644, data}, err
 }
 

@@ -13,8 +13,10 @@ import (
 	"time"
 )
 
-// A binary is the tkcoord executable for one platform.
+// A binary is an executable for one platform.
 type binary struct {
+	// name is "tkcoord" or "tkjepsen".
+	name     string
 	os, arch string
 	// version has no leading "v".
 	version string
@@ -26,11 +28,51 @@ type binary struct {
 
 func (b *binary) platform() string { return b.os + "/" + b.arch }
 
-// build compiles tkcoord for platform, which has the form OS/ARCH. To make the build reproducible,
-// it overrides the settings that depend on the machine or the user: paths, cgo, flags and the
-// workspace. It returns an error if the source is not in a repository, because the binary could
-// then not be traced to a commit.
-func build(root, platform string) (*binary, error) {
+// releaseName returns the name of b's release files, without their extension.
+func (b *binary) releaseName() string {
+	return strings.Join([]string{b.name, b.version, b.os, b.arch}, "-")
+}
+
+// A target holds the programs of one platform.
+type target struct {
+	node *binary
+	// suite is tkjepsen. It is nil on systems other than Linux, which the fault suite does not support.
+	suite *binary
+}
+
+func (t target) programs() []*binary {
+	if t.suite == nil {
+		return []*binary{t.node}
+	}
+	return []*binary{t.node, t.suite}
+}
+
+// buildTarget compiles the programs for platform. It reuses native if that is for the same platform.
+func buildTarget(root, platform string, native *binary) (t target, err error) {
+	t.node = native
+	if platform != native.platform() {
+		t.node, err = buildNode(root, platform)
+	}
+	if err != nil || t.node.os != "linux" {
+		return t, err
+	}
+	t.suite, err = build(filepath.Join(root, "jepsen"), "tkjepsen", platform, "-s -w -X main.release="+native.version)
+	if err != nil {
+		return t, err
+	}
+	t.suite.version = native.version // The repository's tags do not apply to a module in a subdirectory.
+	return t, nil
+}
+
+func buildNode(root, platform string) (*binary, error) {
+	return build(root, "tkcoord", platform, "-s -w")
+}
+
+// build compiles the command name of the module in the directory module for platform, which has the
+// form OS/ARCH. To make the build reproducible, it overrides the settings that depend on the machine
+// or the user: paths, cgo, flags and the workspace. It returns an error if the source is not in a
+// repository, because the binary could then not be traced to a commit.
+func build(module, name, platform, ldflags string) (*binary, error) {
 	goos, arch, ok := strings.Cut(platform, "/")
 	if !ok {
 		return nil, fmt.Errorf("got platform %q, want OS/ARCH", platform)
@@ -40,13 +82,13 @@ func build(root, platform string) (*binary, error) {
 		return nil, err
 	}
 	defer os.RemoveAll(dir)
-	path := filepath.Join(dir, "tkcoord")
-	cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=true", "-ldflags=-s -w", "-o", path, "./cmd/tkcoord")
-	cmd.Dir, cmd.Stderr = root, os.Stderr
+	path := filepath.Join(dir, name)
+	cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=true", "-ldflags="+ldflags, "-o", path, "./cmd/"+name)
+	cmd.Dir, cmd.Stderr = module, os.Stderr
 	cmd.Env = append(os.Environ(), "GOOS="+goos, "GOARCH="+arch, "CGO_ENABLED=0", "GOFLAGS=", "GOWORK=off",
 		"GOEXPERIMENT=", "GOAMD64=v1", "GOARM64=v8.0")
 	if err := cmd.Run(); err != nil {
-		return nil, fmt.Errorf("build for %s: %w", platform, err)
+		return nil, fmt.Errorf("build %s for %s: %w", name, platform, err)
 	}
 	data, err := os.ReadFile(path)
 	if err != nil {
@@ -56,7 +98,7 @@ func build(root, platform string) (*binary, error) {
 	if err != nil {
 		return nil, err
 	}
-	b := newBinary(goos, arch, info, data)
+	b := newBinary(name, goos, arch, info, data)
 	if b.time.IsZero() {
 		return nil, errors.New("the binary has no commit information: build releases in a clone of the repository, " +
 			"not in a git worktree or an unpacked archive")
@@ -64,8 +106,8 @@ func build(root, platform string) (*binary, error) {
 	return b, nil
 }
 
-func newBinary(goos, arch string, info *debug.BuildInfo, data []byte) *binary {
-	b := &binary{os: goos, arch: arch, version: strings.Trim(info.Main.Version, "v()"), info: info, data: data}
+func newBinary(name, goos, arch string, info *debug.BuildInfo, data []byte) *binary {
+	b := &binary{name: name, os: goos, arch: arch, version: strings.Trim(info.Main.Version, "v()"), info: info, data: data}
 	for _, s := range info.Settings {
 		if t, err := time.Parse(time.RFC3339, s.Value); s.Key == "vcs.time" && err == nil {
 			b.time = t.UTC()

@@ -24,61 +24,95 @@ type descriptor struct {
 	Type        string            `json:"mediaType"`
 	Digest      string            `json:"digest"`
 	Size        int               `json:"size"`
+	Platform    map[string]string `json:"platform,omitempty"`
 	Annotations map[string]string `json:"annotations,omitempty"`
 }
 
 func digest(data []byte) string { return fmt.Sprintf("sha256:%x", sha256.Sum256(data)) }
 
-// image returns a tar file that is an OCI image layout. It also has a manifest.json, so that
-// `docker load` can read it. The image contains only the program, a data directory and a directory
-// for temporary files.
-func (b *binary) image() ([]byte, error) {
-	layer, err := makeTar([]file{
+// A layout collects the files of an OCI image layout.
+type layout struct{ files []file }
+
+func (l *layout) addBlob(kind string, data []byte) descriptor {
+	d := descriptor{Type: kind, Digest: digest(data), Size: len(data)}
+	l.files = append(l.files, file{blobPath(d), 0o644, data})
+	return d
+}
+
+// marshal returns v as JSON. The values of this program always marshal.
+func marshal(v any) []byte {
+	data, _ := json.Marshal(v)
+	return data
+}
+
+func index(manifests ...descriptor) []byte {
+	return marshal(object{"schemaVersion": 2, "mediaType": typeIndex, "manifests": manifests})
+}
+
+// image returns a tar file that is an OCI image layout with one image, which is an index of a
+// manifest for each of the programs.
+//
+// The file also has a manifest.json, for `docker load` with Docker's classic image store. That store
+// has no indexes, so there each architecture has a tag of its own, such as 1.2.3-arm64.
+func image(programs []*binary) (file, error) {
+	first := programs[0]
+	tag := strings.ReplaceAll(first.version, "+", "-") // An image tag cannot contain "+".
+	l := layout{[]file{{"oci-layout", 0o644, []byte(`{"imageLayoutVersion":"1.0.0"}`)}}}
+	var manifests []descriptor
+	var docker []object
+	for _, b := range programs {
+		config, layer, err := l.addProgram(b)
+		if err != nil {
+			return file{}, err
+		}
+		manifest := l.addBlob(typeManifest,
+			marshal(object{"schemaVersion": 2, "mediaType": typeManifest, "config": config, "layers": []descriptor{layer}}))
+		manifest.Platform = map[string]string{"os": b.os, "architecture": b.arch}
+		manifests = append(manifests, manifest)
+		docker = append(docker, object{
+			"Config": blobPath(config), "RepoTags": []string{"tkcoord:" + tag + "-" + b.arch}, "Layers": []string{blobPath(layer)},
+		})
+	}
+	all := l.addBlob(typeIndex, index(manifests...))
+	all.Annotations = map[string]string{
+		"org.opencontainers.image.ref.name": tag,
+		"io.containerd.image.name":          "docker.io/library/tkcoord:" + tag,
+	}
+	l.files = append(l.files, file{"index.json", 0o644, index(all)}, file{"manifest.json", 0o644, marshal(docker)})
+	data, err := makeTar(l.files, first.time, 0)
+	return file{"tkcoord-" + first.version + ".image.tar", 0o644, data}, err
+}
+
+// addProgram adds the configuration and the only layer for b's platform. The layer contains the
+// program, a data directory and a directory for temporary files.
+func (l *layout) addProgram(b *binary) (config, layer descriptor, err error) {
+	plain, err := makeTar([]file{
 		{"usr/bin/tkcoord", 0o755, b.data},
 		{"var/lib/tkcoord/", fs.ModeDir | 0o700, nil},
 		{"tmp/", fs.ModeDir | 0o700, nil},
 	}, b.time, nonRoot)
 	if err != nil {
-		return nil, err
+		return config, layer, err
 	}
-	packed, err := compressGzip(layer)
+	packed, err := compressGzip(plain)
 	if err != nil {
-		return nil, err
+		return config, layer, err
 	}
-	all := []file{{"oci-layout", 0o644, []byte(`{"imageLayoutVersion":"1.0.0"}`)}}
-	blob := func(kind string, data []byte) descriptor {
-		d := descriptor{Type: kind, Digest: digest(data), Size: len(data)}
-		all = append(all, file{blobPath(d), 0o644, data})
-		return d
-	}
-	add := func(kind string, v any) descriptor {
-		data, _ := json.Marshal(v) // The values passed here always marshal.
-		return blob(kind, data)
-	}
-	type object = map[string]any
-	layers := []descriptor{blob(typeLayer, packed)}
-	config := add(typeConfig, object{
+	config = l.addBlob(typeConfig, marshal(object{
 		"created": b.time.Format(time.RFC3339), "os": b.os, "architecture": b.arch,
-		"rootfs": object{"type": "layers", "diff_ids": []string{digest(layer)}},
+		"rootfs": object{"type": "layers", "diff_ids": []string{digest(plain)}},
 		"config": object{
 			"User":       fmt.Sprintf("%d:%d", nonRoot, nonRoot),
 			"Env":        []string{"PATH=/usr/bin", "TKCOORD_DATA=/var/lib/tkcoord"},
 			"Entrypoint": []string{"/usr/bin/tkcoord"}, "Cmd": []string{"serve"},
 			"Volumes": object{"/var/lib/tkcoord": object{}},
-			"Labels":  object{"org.opencontainers.image.title": "tkcoord", "org.opencontainers.image.version": b.version},
+			"Labels": object{
+				"org.opencontainers.image.title": "tkcoord", "org.opencontainers.image.version": b.version,
+				"org.opencontainers.image.licenses": "Apache-2.0",
+			},
 		},
-	})
-	manifest := add(typeManifest, object{"schemaVersion": 2, "mediaType": typeManifest, "config": config, "layers": layers})
-	tag := strings.ReplaceAll(b.version, "+", "-") // An image tag cannot contain "+".
-	manifest.Annotations = map[string]string{
-		"org.opencontainers.image.ref.name": tag,
-		"io.containerd.image.name":          "docker.io/library/tkcoord:" + tag,
-	}
-	index, _ := json.Marshal(object{"schemaVersion": 2, "mediaType": typeIndex, "manifests": []descriptor{manifest}})
-	docker, _ := json.Marshal([]object{
-		{"Config": blobPath(config), "RepoTags": []string{"tkcoord:" + tag}, "Layers": []string{blobPath(layers[0])}},
-	})
-	return makeTar(append(all, file{"index.json", 0o644, index}, file{"manifest.json", 0o644, docker}), b.time, 0)
+	}))
+	return config, l.addBlob(typeLayer, packed), nil
 }
 
 func blobPath(d descriptor) string { return "blobs/sha256/" + strings.TrimPrefix(d.Digest, "sha256:") }

@@ -7,8 +7,10 @@
 package main
 
 import (
+	"errors"
 	"flag"
 	"fmt"
+	"io/fs"
 	"os"
 	"runtime"
 	"strings"
@@ -27,10 +29,12 @@ func main() {
 }
 
 // release builds the repository at root for each platform, and replaces the directory out with the
-// results: an archive and an SBOM for each platform, a container image for each Linux platform, and
-// a SHA256SUMS file that covers all of them.
+// results.
 func release(root, out string, platforms []string) error {
-	native, err := build(root, runtime.GOOS+"/"+runtime.GOARCH)
+	if err := checkReplaceable(out); err != nil {
+		return err
+	}
+	native, err := buildNode(root, runtime.GOOS+"/"+runtime.GOARCH)
 	if err != nil {
 		return err
 	}
@@ -38,46 +42,107 @@ func release(root, out string, platforms []string) error {
 	if err != nil {
 		return err
 	}
-	var made []file
-	for _, platform := range platforms {
-		b := native
-		if platform != native.platform() {
-			b, err = build(root, platform)
-			if err != nil {
-				return err
-			}
-		}
-		files, err := b.pack(extras)
-		if err != nil {
-			return fmt.Errorf("pack %s: %w", platform, err)
-		}
-		made = append(made, files...)
+	nfpm, err := findNFPM(root)
+	if err != nil {
+		return err
 	}
-	made = append(made, checksums(made))
+	var targets []target
+	for _, platform := range platforms {
+		t, err := buildTarget(root, platform, native)
+		if err != nil {
+			return err
+		}
+		targets = append(targets, t)
+	}
+	files, err := pack(targets, extras, nfpm)
+	if err != nil {
+		return err
+	}
 	if err := os.RemoveAll(out); err != nil {
 		return err
 	}
-	return writeFiles(out, made)
+	return writeFiles(out, files)
 }
 
-// pack returns the release files for b's platform.
-func (b *binary) pack(extras []file) ([]file, error) {
-	name := "tkcoord-" + b.version + "-" + b.os + "-" + b.arch
-	archive, err := b.archive(name, extras)
-	if err != nil {
-		return nil, err
+// checkReplaceable returns an error if the directory out holds something other than a release.
+func checkReplaceable(out string) error {
+	entries, err := os.ReadDir(out)
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return err
 	}
-	bom, err := b.sbom()
-	if err != nil {
-		return nil, err
+	for _, e := range entries {
+		name := e.Name()
+		if name != "SHA256SUMS" && !strings.HasPrefix(name, "tkcoord-") && !strings.HasPrefix(name, "tkjepsen-") {
+			return fmt.Errorf("--out: %s would be replaced, but it holds %s, which is not a release file", out, name)
+		}
 	}
-	files := []file{archive, {name + ".cdx.json", 0o644, bom}}
-	if b.os == "linux" {
-		image, err := b.image()
+	return nil
+}
+
+// pack returns the release files: an archive for each target, an SBOM for each program, deb and rpm
+// packages for each Linux target, one container image for all Linux targets, and a SHA256SUMS file
+// that covers all of them.
+func pack(targets []target, extras []file, nfpm string) ([]file, error) {
+	var all []file
+	var linux []*binary
+	for _, t := range targets {
+		files, err := t.archiveAndSBOMs(extras)
+		if err != nil {
+			return nil, fmt.Errorf("pack %s: %w", t.node.platform(), err)
+		}
+		all = append(all, files...)
+		if t.node.os != "linux" {
+			continue
+		}
+		files, err = t.packages(extras, nfpm)
 		if err != nil {
 			return nil, err
 		}
-		files = append(files, file{name + ".image.tar", 0o644, image})
+		all, linux = append(all, files...), append(linux, t.node)
+	}
+	if len(linux) > 0 {
+		f, err := image(linux)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, f)
+	}
+	return append(all, checksums(all)), nil
+}
+
+// archiveAndSBOMs returns t's archive, followed by the SBOM of each of its programs.
+func (t target) archiveAndSBOMs(extras []file) ([]file, error) {
+	archive, err := t.archive(extras)
+	if err != nil {
+		return nil, err
+	}
+	files := []file{archive}
+	for _, b := range t.programs() {
+		bom, err := b.sbom()
+		if err != nil {
+			return nil, err
+		}
+		files = append(files, file{b.releaseName() + ".cdx.json", 0o644, bom})
+	}
+	return files, nil
+}
+
+// packages returns the deb and rpm packages of a Linux target.
+func (t target) packages(extras []file, nfpm string) ([]file, error) {
+	var files []file
+	for _, format := range []string{"deb", "rpm"} {
+		node, nodeErr := t.node.nodePackage(format, extras)
+		suite, suiteErr := t.suite.suitePackage(format, extras)
+		if err := errors.Join(nodeErr, suiteErr); err != nil {
+			return nil, err
+		}
+		for _, p := range []linuxPackage{node, suite} {
+			f, err := p.build(nfpm)
+			if err != nil {
+				return nil, err
+			}
+			files = append(files, f)
+		}
 	}
 	return files, nil
 }

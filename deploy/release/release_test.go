@@ -15,16 +15,13 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
-// long enables the test that builds a whole release, which recompiles the program. .ci/nightly sets
-// it.
-var long = flag.Bool("long", false, "also make a release for this machine, twice")
+// long enables the tests that compile programs or need package managers. .ci/nightly sets it.
+var long = flag.Bool("long", false, "also make a release for this machine, and check packages and images with the real tools")
 
 // Two clones of the last commit, in different directories and with different user settings, produce
-// identical releases, and a node can run in the resulting image.
+// identical releases, a node runs in the image, and the fault suite runs from the archive.
 func TestRelease(t *testing.T) {
-	if !*long || runtime.GOOS != "linux" {
-		t.Skip("only with -long, and on Linux")
-	}
+	requireLong(t)
 	platform := []string{"linux/" + runtime.GOARCH}
 	sums, out := "", ""
 	for _, zone := range []string{"UTC", "Asia/Tokyo"} {
@@ -52,15 +49,41 @@ func TestRelease(t *testing.T) {
 	if text, err := check.CombinedOutput(); err != nil {
 		t.Errorf("sha256sum: %v\n%s", err, text)
 	}
-	images, err := filepath.Glob(out + "/*.image.tar")
-	if err != nil || len(images) != 1 {
-		t.Fatalf("images %v, %v", images, err)
+	t.Run("image", func(t *testing.T) { serveIn(t, []byte(readText(t, onlyFile(t, out+"/*.image.tar")))) })
+	t.Run("packages", func(t *testing.T) { runInstalled(t, out) })
+	t.Run("tutorial", func(t *testing.T) { followTutorial(t, onlyFile(t, out+"/*.tar.gz")) })
+}
+
+// onlyFile returns the path of the only file that matches pattern.
+func onlyFile(t *testing.T, pattern string) string {
+	t.Helper()
+	paths, err := filepath.Glob(pattern)
+	if err != nil || len(paths) != 1 {
+		t.Fatalf("%s matches %v, %v; want one file", pattern, paths, err)
 	}
-	image, err := os.ReadFile(images[0])
+	return paths[0]
+}
+
+func readText(t *testing.T, path string) string {
+	t.Helper()
+	data, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	serveIn(t, image)
+	return string(data)
+}
+
+// runInstalled installs the real packages, and runs their programs.
+func runInstalled(t *testing.T, dist string) {
+	for _, m := range packageManagers {
+		root := newScratchRoot(t)
+		m.install(root, onlyFile(t, dist+"/tkcoord-*."+m.format), onlyFile(t, dist+"/tkjepsen-*."+m.format))
+		node, suite := strings.Fields(root.run("tkcoord", "version")), strings.Fields(root.run("tkjepsen", "--version"))
+		if node[1] != suite[2] {
+			t.Errorf("%s: got %q and %q, want the same version", m.format, node, suite)
+		}
+		onlyFile(t, root.dir+"/usr/share/man/man1/tkcoord-serve.1.gz")
+	}
 }
 
 // serveIn unpacks an image and runs a node with the image's files, user and environment.
@@ -68,7 +91,7 @@ func serveIn(t *testing.T, image []byte) {
 	if os.Getuid() != 0 {
 		testenv.SkipMissing(t, "root", "only root can run a node in the image")
 	}
-	layer, config := rootOf(t, image)
+	layer, config := rootOf(t, image, runtime.GOARCH)
 	root := t.TempDir()
 	untar := exec.Command("tar", "-x", "-p", "--same-owner", "-C", root)
 	untar.Stdin = strings.NewReader(string(layer))

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/url"
+	"runtime/debug"
 	"strings"
 	"time"
 )
@@ -36,11 +37,15 @@ func (b *binary) sbom() ([]byte, error) {
 		Time      string    `json:"timestamp"`
 		Component component `json:"component"`
 	}
-	program := newComponent("application", b.info.Main.Path, b.info.Main.Version)
+	program := newComponent("application", b.info.Main.Path, "v"+b.version)
 	program.Hashes = []hash{{"SHA-256", fmt.Sprintf("%x", sha256.Sum256(b.data))}}
 	parts := []component{newComponent("library", "std", strings.TrimPrefix(b.info.GoVersion, "go"))}
 	for _, d := range b.info.Deps {
-		if d.Replace != nil {
+		switch {
+		case d.Replace != nil && strings.HasPrefix(d.Replace.Path, "."):
+			// A module in a directory of this repository has the version of the release.
+			d = &debug.Module{Path: d.Path, Version: "v" + b.version}
+		case d.Replace != nil:
 			d = d.Replace
 		}
 		parts = append(parts, newComponent("library", d.Path, d.Version))
