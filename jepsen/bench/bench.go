@@ -16,7 +16,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"runtime"
 	"slices"
 	"time"
 )
@@ -30,14 +29,12 @@ type Config struct {
 	Rounds   int           // of the measurements that are compared; the median counts
 	Kills    int           // of the leader
 	Holders  int           // known holders in the larger of two measurements
-	Only     []string      // names of measurements; empty means all
+	Only     []string      // names of measurements; empty means those of the performance page
 	Etcd     string        // path of the etcd program, "" leaves it out
 	// Gubernator is the path of that program, "" leaves it out.
 	Gubernator string
 	// Redis is the path of redis-server or valkey-server, "" leaves it out.
-	Redis string
-	// Against is the path of another tkcoord program with which the latency of checks is compared, or "".
-	Against  string
+	Redis    string
 	Progress io.Writer
 }
 
@@ -73,93 +70,70 @@ type Report struct {
 	When     time.Time `json:"when"`
 	Machine  string    `json:"machine"`
 	Go       string    `json:"go"`
+	Commit   string    `json:"commit"`
+	Others   []string  `json:"others,omitempty"` // the other programs, with their versions
 	Nodes    int       `json:"nodes"`
 	Duration string    `json:"duration"`
+	Rounds   int       `json:"rounds"`
 	Rows     []Row     `json:"rows"`
 	Ratios   []Ratio   `json:"ratios,omitempty"`
 	// What was asked for and could not be measured, with the reason.
 	Skipped []string `json:"skipped,omitempty"`
 }
 
-// Measurements in the order in which they run.
-var Measurements = []string{
-	"grants", "exchanges", "checkmany", "leased", "etcd", "checks", "http", "reservations", "idle", "overload",
-	"edges", "gcra", "guards", "holders", "freeze", "failover", "silent", "busy",
+// measurements lists all measurements in the order in which they run. Those with onPage are the
+// default, and fill the tables of the performance page.
+var measurements = []struct {
+	name   string
+	onPage bool
+	run    func(*Config, context.Context, *Report) error
+}{
+	{"checks", true, (*Config).strictChecks},
+	{"local", true, (*Config).localDecisions},
+	{"throughput", true, (*Config).throughput},
+	{"failover", true, (*Config).failover},
+	{"silent", true, (*Config).silent},
+	{"idle", true, (*Config).idle},
+	{"overload", false, (*Config).overload},
+	{"edges", false, (*Config).edges},
+	{"gcra", false, (*Config).hotGCRA},
+	{"guards", false, (*Config).guards},
+	{"holders", false, (*Config).holders},
+	{"freeze", false, (*Config).freeze},
+	{"busy", false, (*Config).busy},
 }
 
-// Run makes the measurements. The report is complete as far as it got when an
-// error is returned.
+// Measurements returns the names that Config.Only accepts.
+func Measurements() (names []string) {
+	for _, m := range measurements {
+		names = append(names, m.name)
+	}
+	return names
+}
+
+// Run makes the measurements. With an error, it returns the results that it had until then.
 func Run(ctx context.Context, c Config) (*Report, error) {
-	r := &Report{
-		When: time.Now().UTC(), Machine: fmt.Sprintf("%d CPUs, %s/%s", runtime.NumCPU(), runtime.GOOS, runtime.GOARCH),
-		Go: runtime.Version(), Nodes: c.Nodes, Duration: c.Duration.String(),
-	}
-	var err error
-	if c.wants("grants") || c.wants("exchanges") || c.wants("etcd") || c.wants("checkmany") || c.wants("leased") {
-		err = c.throughput(ctx, r)
-	}
-	if err == nil && c.wants("checks") {
-		err = c.strictChecks(ctx, r)
-	}
-	if err == nil && c.wants("http") {
-		err = c.httpChecks(ctx, r)
-	}
-	if err == nil && c.wants("reservations") {
-		err = c.reservations(ctx, r)
-	}
-	if err == nil && c.wants("idle") {
-		err = c.idle(ctx, r)
-	}
-	if err == nil && c.wants("overload") {
-		err = c.overload(ctx, r)
-	}
-	if err == nil && c.wants("edges") {
-		err = c.edges(ctx, r)
-	}
-	if err == nil && c.wants("gcra") {
-		err = c.hotGCRA(ctx, r)
-	}
-	if err == nil && c.wants("guards") {
-		err = c.guards(ctx, r)
-	}
-	if err == nil && c.wants("holders") {
-		err = c.holders(ctx, r)
-	}
-	if err == nil && c.wants("freeze") {
-		err = c.freeze(ctx, r)
-	}
-	if err == nil && c.wants("failover") {
-		err = c.failover(ctx, r)
-	}
-	if err == nil && c.wants("silent") {
-		err = c.silent(ctx, r)
-	}
-	if err == nil && c.wants("busy") {
-		err = c.busy(ctx, r)
-	}
-	return r, err
-}
-
-func (c *Config) wants(name string) bool {
-	if len(c.Only) == 0 {
-		return true
-	}
-	for _, n := range c.Only {
-		if n == name {
-			return true
+	r := newReport(ctx, &c)
+	for _, m := range measurements {
+		selected := slices.Contains(c.Only, m.name) || len(c.Only) == 0 && m.onPage
+		if !selected {
+			continue
+		}
+		c.logf("%v: measuring %s", time.Since(r.When).Round(time.Second), m.name)
+		if err := m.run(&c, ctx, r); err != nil {
+			return r, fmt.Errorf("%s: %w", m.name, err)
 		}
 	}
-	return false
+	return r, nil
 }
 
 func (c *Config) logf(format string, args ...any) { fmt.Fprintf(c.Progress, format+"\n", args...) }
 
-// Callers of the measurements, as the published targets have them.
+// The callers and keys of the measurements.
 const (
 	grantCallers   = 16
 	grantBudgets   = 100
 	singleCallers  = 64
-	etcdCallers    = 64
 	benchPolicy    = "bench"
 	fewHolders     = 100
 	keysPerCaller  = 1000
@@ -172,116 +146,6 @@ const (
 	noGubernator = "Gubernator: no gubernator program found"
 	noRedis      = "Redis: no redis-server or valkey-server program found (Debian's package is redis-server)"
 )
-
-// Loads of checks, by the name of the measurement.
-var checkings = []struct {
-	name string
-	checkLoad
-	row, unit, note string
-}{
-	{"checkmany", checkLoad{strictPolicy, batchCallers, keysPerBatch, strictKeys, 1}, "strict checks in batches", "keys/s",
-		"gcra, CheckMany of 100 keys, callers at all nodes"},
-	{"leased", checkLoad{leasedPolicy, checkCallers, 1, leasedKeys, leasedKeys}, "leased checks", "checks/s",
-		"twoTier, 200 keys, batch 10000, callers at all nodes"},
-}
-
-// throughput compares grants, exchanges and checks with etcd's puts, round by round. A call with
-// many budgets or keys is compared with a transaction of as many puts.
-func (c *Config) throughput(ctx context.Context, r *Report) error {
-	cl, err := startCluster(ctx, c, "throughput")
-	if err != nil {
-		return err
-	}
-	defer cl.stop()
-	var etcd *etcdCluster
-	if c.wants("etcd") {
-		if c.Etcd == "" {
-			r.Skipped = append(r.Skipped, noEtcd)
-		} else {
-			etcd, err = startEtcd(ctx, c)
-			if err != nil {
-				return err
-			} else {
-				defer etcd.stop()
-			}
-		}
-	}
-	var grants, singles, puts, transactions []sample
-	checked := make([][]sample, len(checkings))
-	for round := range c.Rounds {
-		c.logf("round %d of %d", round+1, c.Rounds)
-		if c.wants("grants") {
-			s, err := cl.load(ctx, load{callers: grantCallers, budgets: grantBudgets, duration: c.Duration})
-			if err != nil {
-				return fmt.Errorf("grants: %w", err)
-			}
-			grants = append(grants, s)
-		}
-		if c.wants("exchanges") {
-			s, err := cl.load(ctx, load{callers: singleCallers, budgets: 1, duration: c.Duration})
-			if err != nil {
-				return fmt.Errorf("exchanges: %w", err)
-			}
-			singles = append(singles, s)
-		}
-		for i, m := range checkings {
-			if !c.wants(m.name) {
-				continue
-			}
-			s, err := cl.checks(ctx, m.checkLoad, c.Duration)
-			if err != nil {
-				return fmt.Errorf("%s: %w", m.name, err)
-			}
-			checked[i] = append(checked[i], s)
-		}
-		if etcd != nil {
-			s, err := etcd.puts(ctx, etcdCallers, c.Duration)
-			if err != nil {
-				return fmt.Errorf("etcd: %w", err)
-			}
-			puts = append(puts, s)
-			s, err = etcd.transactions(ctx, grantCallers, grantBudgets, c.Duration)
-			if err != nil {
-				return fmt.Errorf("etcd: %w", err)
-			}
-			transactions = append(transactions, s)
-		}
-	}
-	etcdRate := map[int]float64{} // calls per second, by the number of puts in a call
-	if len(puts) > 0 {
-		one, many := middle(puts), middle(transactions)
-		etcdRate[1], etcdRate[grantBudgets] = one.rate(), many.rate()
-		r.Rows = append(r.Rows,
-			one.row("etcd durable puts", "puts/s", 1, fmt.Sprintf("%d callers, one put per call", etcdCallers)),
-			many.row("etcd durable puts in transactions", "puts/s", grantBudgets,
-				fmt.Sprintf("%d callers, %d puts per transaction", grantCallers, grantBudgets)))
-	}
-	if len(grants) > 0 {
-		m := middle(grants)
-		r.Rows = append(r.Rows, m.row("budget grants", "grants/s", grantBudgets,
-			fmt.Sprintf("%d callers, %d budgets per exchange%s", grantCallers, grantBudgets, ratio(m.rate(), etcdRate[grantBudgets]))))
-	}
-	if len(singles) > 0 {
-		m := middle(singles)
-		r.Rows = append(r.Rows, m.row("single-budget exchanges", "exchanges/s", 1,
-			fmt.Sprintf("%d callers%s", singleCallers, ratio(m.rate(), etcdRate[1]))))
-	}
-	for i, m := range checkings {
-		if len(checked[i]) > 0 {
-			s := middle(checked[i])
-			r.Rows = append(r.Rows,
-				s.row(m.row, m.unit, m.keys, fmt.Sprintf("%d callers, %s%s", m.callers, m.note, ratio(s.rate(), etcdRate[m.keys]))))
-		}
-	}
-	return nil
-}
-
-func ratio(rate, put float64) string {
-	if put == 0 {
-		return ""
-	}
-	return fmt.Sprintf("; %.1f times etcd", rate/put)
-}
 
 // holders compares the cost of an exchange when few and when many holders of one
 // budget are known.

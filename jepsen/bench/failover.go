@@ -4,12 +4,27 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/jepsen/host/local"
 )
+
+// The rows of the report that show how long a cluster accepts no write.
+const (
+	afterKill     = "tkcoord, leader killed"
+	afterHang     = "tkcoord, leader hangs"
+	etcdAfterHang = "etcd, leader hangs"
+)
+
+// outageRow reports the median and the longest of some outages.
+func outageRow(name string, outages []time.Duration) Row {
+	return Row{
+		Name: name, Value: ms(slices.Max(outages)), Unit: "ms at worst", P50: ms(quantile(outages, 0.5)), Samples: len(outages),
+	}
+}
 
 // failover kills the leader again and again and measures how long it takes until
 // something new is granted, while an edge with prefetched credits goes on
@@ -26,8 +41,7 @@ func (c *Config) failover(ctx context.Context, r *Report) error {
 	}
 	defer w.stop()
 	prober := newEdgeState("prober", benchPolicy, []string{"probe"})
-	s := sample{}
-	begin := time.Now()
+	var outages []time.Duration
 	for kill := range c.Kills {
 		lead, err := cl.leader(ctx)
 		if err != nil {
@@ -43,7 +57,7 @@ func (c *Config) failover(ctx context.Context, r *Report) error {
 		if err := cl.probe(ctx, prober, lead); err != nil {
 			return fmt.Errorf("after kill %d: %w", kill+1, err)
 		}
-		s.latencies = append(s.latencies, time.Since(at))
+		outages = append(outages, time.Since(at))
 		if err := lead.Start(); err != nil {
 			return err
 		}
@@ -52,17 +66,13 @@ func (c *Config) failover(ctx context.Context, r *Report) error {
 		}
 		if (kill+1)%10 == 0 {
 			c.logf("killed the leader %d of %d times, slowest new grant after %v",
-				kill+1, c.Kills, quantile(s.latencies, 1).Round(time.Millisecond))
+				kill+1, c.Kills, quantile(outages, 1).Round(time.Millisecond))
 		}
 	}
-	s.ops, s.took = len(s.latencies), time.Since(begin)
 	admitted, denied := w.counts()
-	r.Rows = append(r.Rows, Row{
-		Name: "new grant after kill -9 of the leader", Value: ms(quantile(s.latencies, 0.99)), Unit: "ms (p99)",
-		P50: ms(quantile(s.latencies, 0.50)), P99: ms(quantile(s.latencies, 0.99)), Samples: s.ops,
-		Note: fmt.Sprintf("worst %.0f ms; an edge with credits admitted %d and denied %d meanwhile",
-			ms(quantile(s.latencies, 1)), admitted, denied),
-	})
+	row := outageRow(afterKill, outages)
+	row.Note = fmt.Sprintf("an edge with a lease admitted %d requests meanwhile, and denied %d", admitted, denied)
+	r.Rows = append(r.Rows, row)
 	return nil
 }
 

@@ -9,17 +9,9 @@ import (
 	"strings"
 )
 
-// httpChecks compares the processor time that the nodes spend on a check over HTTP with that of a
-// unary gRPC check. Each caller has its own HTTP connection, while the gRPC callers share a few
-// connections.
-func (c *Config) httpChecks(ctx context.Context, r *Report) error {
-	var t contest
-	defer t.close()
-	cl, err := startCluster(ctx, c, "http", "--api=127.0.0.1:0")
-	if err != nil {
-		return err
-	}
-	t.onClose(cl.stop)
+// enterHTTP adds the contenders that send checks over HTTP to all nodes of a cluster. Each caller
+// has its own connection.
+func (t *contest) enterHTTP(ctx context.Context, cl *cluster) error {
 	var urls []string
 	for _, n := range cl.Nodes {
 		line, err := n.AwaitReady(ctx)
@@ -31,13 +23,10 @@ func (c *Config) httpChecks(ctx context.Context, r *Report) error {
 	}
 	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: checkCallers}}
 	t.onClose(client.CloseIdleConnections)
-	t.add(checksOverHTTP, checkCallers, cl.cpu, func(ctx context.Context, route int, key string) error {
+	t.addTwice(httpChecks, cl.cpu, func(ctx context.Context, route int, key string) error {
 		return checkOverHTTP(ctx, client, urls[route%len(urls)], key)
 	})
-	if err := t.addUnary(checksOverGRPC, checkCallers, cl, cl.Addresses()...); err != nil {
-		return err
-	}
-	return t.run(ctx, c, r)
+	return nil
 }
 
 // checkOverHTTP sends one check, which must be allowed.

@@ -1,12 +1,59 @@
 package bench
 
 import (
+	"context"
+	"debug/buildinfo"
 	"encoding/json"
 	"fmt"
 	"io"
+	"os"
+	"os/exec"
+	"regexp"
+	"runtime"
 	"slices"
+	"strings"
 	"text/tabwriter"
+	"time"
 )
+
+var (
+	versionNumber  = regexp.MustCompile(`\d+\.\d+\.\d+`)
+	processorModel = regexp.MustCompile(`model name\s*: (.+)`)
+)
+
+// newReport returns a report that describes the machine and the programs, and has no results yet.
+func newReport(ctx context.Context, c *Config) *Report {
+	r := &Report{
+		When: time.Now().UTC(), Machine: fmt.Sprintf("%s/%s, %d CPUs", runtime.GOOS, runtime.GOARCH, runtime.NumCPU()),
+		Go: runtime.Version(), Commit: outputOf(ctx, "git", "rev-parse", "--short", "HEAD"),
+		Nodes: c.Nodes, Duration: c.Duration.String(), Rounds: c.Rounds,
+	}
+	cpuinfo, _ := os.ReadFile("/proc/cpuinfo") // Only Linux has this file.
+	if model := processorModel.FindSubmatch(cpuinfo); model != nil {
+		r.Machine += fmt.Sprintf(" (%s)", model[1])
+	}
+	if c.Redis != "" {
+		version := outputOf(ctx, c.Redis, "--version")
+		name, _, _ := strings.Cut(version, " ") // Redis or Valkey
+		r.Others = append(r.Others, name+" "+versionNumber.FindString(version))
+	}
+	if info, err := buildinfo.ReadFile(c.Gubernator); err == nil {
+		r.Others = append(r.Others, "Gubernator "+versionNumber.FindString(info.Main.Version))
+	}
+	if c.Etcd != "" {
+		r.Others = append(r.Others, "etcd "+versionNumber.FindString(outputOf(ctx, c.Etcd, "--version")))
+	}
+	return r
+}
+
+// outputOf returns what a program prints, or "unknown" if it fails.
+func outputOf(ctx context.Context, program string, args ...string) string {
+	out, err := exec.CommandContext(ctx, program, args...).Output()
+	if err != nil {
+		return "unknown"
+	}
+	return strings.TrimSpace(string(out))
+}
 
 // WriteTable prints the report for people.
 func (r *Report) WriteTable(w io.Writer) error {

@@ -7,16 +7,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// reservations compares the processor time that the nodes spend on a reservation and its settlement
-// with that of a strict check. All calls are unary gRPC calls on the same number of connections.
-func (c *Config) reservations(ctx context.Context, r *Report) error {
-	var t contest
-	defer t.close()
-	cl, err := startCluster(ctx, c, "reservations")
-	if err != nil {
-		return err
-	}
-	t.onClose(cl.stop)
+// enterReservations adds the contender that reserves and settles each request with two gRPC calls.
+func (t *contest) enterReservations(cl *cluster) error {
 	var clients []tkcoordv1.ReservationsClient
 	for _, address := range slices.Repeat(cl.Addresses(), connsPerNode) {
 		conn, err := dial(address)
@@ -29,10 +21,7 @@ func (c *Config) reservations(ctx context.Context, r *Report) error {
 	t.add(settledReservations, checkCallers, cl.cpu, func(ctx context.Context, route int, key string) error {
 		return reserveAndSettle(ctx, clients[route%len(clients)], key)
 	})
-	if err := t.addUnary(checksBesideReservations, checkCallers, cl, cl.Addresses()...); err != nil {
-		return err
-	}
-	return t.run(ctx, c, r)
+	return nil
 }
 
 // reserveAndSettle makes one reservation, which must be allowed, and settles it for half of its estimate.

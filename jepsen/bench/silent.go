@@ -65,16 +65,11 @@ func (c *Config) silent(ctx context.Context, r *Report) error {
 			theirs = append(theirs, took)
 		}
 	}
-	r.Rows = append(r.Rows, silentRow("new grant after SIGSTOP of the leader", ours))
+	r.Rows = append(r.Rows, outageRow(afterHang, ours))
 	if etcd != nil {
-		r.Rows = append(r.Rows, silentRow("etcd put after SIGSTOP of the leader", theirs))
+		r.Rows = append(r.Rows, outageRow(etcdAfterHang, theirs))
 	}
 	return nil
-}
-
-func silentRow(name string, took []time.Duration) Row {
-	median := ms(quantile(took, 0.5))
-	return Row{Name: name, Value: median, Unit: "ms (p50)", P50: median, P99: ms(quantile(took, 0.99)), Samples: len(took)}
 }
 
 // timeWhilePaused pauses leader after one write has succeeded, and returns the time until the next

@@ -16,38 +16,25 @@ import (
 
 // The names of the contenders, which are also their rows in the report.
 const (
-	sdkChecks        = "strict checks, SDK"
-	unaryChecks      = "strict checks, unary at all nodes"
-	gubernatorChecks = "Gubernator"
-	memoryRedis      = "Redis in memory"
-	durableRedis     = "durable Redis"
-	loneSDK          = "one caller, SDK"
-	loneUnary        = "one caller, unary at all nodes"
-	otherLoneLeader  = "one caller, other build, unary at the leader"
-	otherLoneUnary   = "one caller, other build, unary at all nodes"
-	checksOverHTTP   = "strict checks over HTTP"
-	checksOverGRPC   = "strict checks over gRPC, unary"
+	sdkChecks           = "tkcoord, Go SDK"
+	unaryChecks         = "tkcoord, gRPC"
+	httpChecks          = "tkcoord, HTTP"
+	gubernatorChecks    = "Gubernator"
+	memoryRedis         = "Redis in memory"
+	durableRedis        = "Redis, durable"
+	settledReservations = "tkcoord, gRPC, a reservation and its settlement"
 
-	settledReservations      = "reservations with their settlements"
-	checksBesideReservations = "strict checks beside reservations"
+	// oneCaller is the suffix of a contender that has one request in flight.
+	oneCaller = ", one caller"
 )
 
-// strictRatios lists the comparisons. This SDK may not be able to talk to another build, so it is
-// compared with the fastest way to call that build through the public contract.
-var strictRatios = []struct {
-	name, ours, theirs string
-	of                 func(*sample) float64
-}{
-	{"SDK strict checks, against durable Redis", sdkChecks, durableRedis, (*sample).rate},
-	{"SDK strict checks, against Redis in memory", sdkChecks, memoryRedis, (*sample).rate},
-	{"SDK strict checks, against Gubernator", sdkChecks, gubernatorChecks, (*sample).rate},
-	{"unary strict checks, against durable Redis", unaryChecks, durableRedis, (*sample).rate},
-	{"unary strict checks, against Gubernator", unaryChecks, gubernatorChecks, (*sample).rate},
-	{"median latency of one SDK caller, against the other build", loneSDK, otherLoneLeader, (*sample).medianLatency},
-	{"median latency of one unary caller, against the other build", loneUnary, otherLoneUnary, (*sample).medianLatency},
-	{"checks over HTTP, against unary gRPC", checksOverHTTP, checksOverGRPC, (*sample).rate},
-	{"server CPU of a check over HTTP, against unary gRPC", checksOverHTTP, checksOverGRPC, (*sample).cpuPerOp},
-	{"server CPU of a reservation and its settlement, against a check", settledReservations, checksBesideReservations, (*sample).cpuPerOp},
+// strictRatios lists the contenders whose rates are compared within each round.
+var strictRatios = []struct{ ours, theirs string }{
+	{sdkChecks, durableRedis},
+	{sdkChecks, memoryRedis},
+	{unaryChecks, durableRedis},
+	{unaryChecks, memoryRedis},
+	{unaryChecks, gubernatorChecks},
 }
 
 // A checkFunc has one request for a key decided, and fails unless it is allowed. Consecutive
@@ -73,6 +60,12 @@ func (t *contest) add(name string, callers int, cpu func() time.Duration, check 
 	t.contenders = append(t.contenders, &contender{name: name, callers: callers, cpu: cpu, check: check})
 }
 
+// addTwice adds one contender with many callers, and one with a single caller.
+func (t *contest) addTwice(name string, cpu func() time.Duration, check checkFunc) {
+	t.add(name, checkCallers, cpu, check)
+	t.add(name+oneCaller, 1, cpu, check)
+}
+
 func (t *contest) onClose(f func()) { t.cleanups = append(t.cleanups, f) }
 
 func (t *contest) close() {
@@ -87,7 +80,7 @@ func (c *Config) strictChecks(ctx context.Context, r *Report) error {
 	var t contest
 	defer t.close()
 	for _, enter := range []func(context.Context, *Config, *Report) error{
-		t.enterTkcoord, t.enterOtherBuild, t.enterGubernator, t.enterRedis,
+		t.enterTkcoord, t.enterGubernator, t.enterRedis,
 	} {
 		if err := enter(ctx, c, r); err != nil {
 			return err
@@ -134,34 +127,34 @@ func (t *contest) report(r *Report) {
 	samples := map[string][]sample{}
 	for _, x := range t.contenders {
 		samples[x.name] = x.samples
-		r.Rows = append(r.Rows, middle(x.samples).row(x.name, "checks/s", 1, fmt.Sprintf("%d in flight, %d keys", x.callers, strictKeys)))
+		r.Rows = append(r.Rows, middle(x.samples).row(x.name, "requests/s", 1, fmt.Sprintf("%d in flight", x.callers)))
 	}
 	for _, ratio := range strictRatios {
 		var rounds []float64
 		for i, theirs := range samples[ratio.theirs] {
-			rounds = append(rounds, ratio.of(&samples[ratio.ours][i])/ratio.of(&theirs))
+			rounds = append(rounds, samples[ratio.ours][i].rate()/theirs.rate())
 		}
 		if len(rounds) > 0 {
-			r.Ratios = append(r.Ratios, newRatio(ratio.name, rounds...))
+			r.Ratios = append(r.Ratios, newRatio(ratio.ours+" ÷ "+ratio.theirs, rounds...))
 		}
 	}
 }
 
-// addUnary adds a contender that sends Check to the given nodes of a cluster.
-func (t *contest) addUnary(name string, callers int, cl *cluster, addresses ...string) error {
-	clients, closeAll, err := connect(addresses)
+// enterUnary adds the contenders that send Check to all nodes of a cluster.
+func (t *contest) enterUnary(cl *cluster) error {
+	clients, closeAll, err := connect(cl.Addresses())
 	if err != nil {
 		return err
 	}
 	t.onClose(closeAll)
-	t.add(name, callers, cl.cpu, func(ctx context.Context, route int, key string) error {
+	t.addTwice(unaryChecks, cl.cpu, func(ctx context.Context, route int, key string) error {
 		return checkKey(ctx, clients[route%len(clients)], strictPolicy, key)
 	})
 	return nil
 }
 
 func (t *contest) enterTkcoord(ctx context.Context, c *Config, _ *Report) error {
-	cl, err := startCluster(ctx, c, "checks")
+	cl, err := startCluster(ctx, c, "checks", "--api=127.0.0.1:0")
 	if err != nil {
 		return err
 	}
@@ -181,27 +174,8 @@ func (t *contest) enterTkcoord(ctx context.Context, c *Config, _ *Report) error 
 		}
 		return err
 	}
-	t.add(sdkChecks, checkCallers, cl.cpu, check)
-	t.add(loneSDK, 1, cl.cpu, check)
-	return errors.Join(t.addUnary(unaryChecks, checkCallers, cl, cl.Addresses()...), t.addUnary(loneUnary, 1, cl, cl.Addresses()...))
-}
-
-func (t *contest) enterOtherBuild(ctx context.Context, c *Config, _ *Report) error {
-	if c.Against == "" {
-		return nil
-	}
-	other := *c
-	other.Binary = c.Against
-	cl, err := startCluster(ctx, &other, "other-build")
-	if err != nil {
-		return err
-	}
-	t.onClose(cl.stop)
-	leader, err := cl.leader(ctx)
-	if err != nil {
-		return err
-	}
-	return errors.Join(t.addUnary(otherLoneLeader, 1, cl, leader.GRPC), t.addUnary(otherLoneUnary, 1, cl, cl.Addresses()...))
+	t.addTwice(sdkChecks, cl.cpu, check)
+	return errors.Join(t.enterUnary(cl), t.enterHTTP(ctx, cl), t.enterReservations(cl))
 }
 
 func (t *contest) enterGubernator(ctx context.Context, c *Config, r *Report) error {
@@ -223,7 +197,7 @@ func (t *contest) enterGubernator(ctx context.Context, c *Config, r *Report) err
 		t.onClose(func() { _ = conn.Close() }) // No call is in flight.
 		conns = append(conns, conn)
 	}
-	t.add(gubernatorChecks, checkCallers, g.cpu, func(ctx context.Context, route int, key string) error {
+	t.addTwice(gubernatorChecks, g.cpu, func(ctx context.Context, route int, key string) error {
 		return g.admit(ctx, conns[route%len(conns)], key)
 	})
 	return nil
@@ -240,7 +214,7 @@ func (t *contest) enterRedis(ctx context.Context, c *Config, r *Report) error {
 			return err
 		}
 		t.onClose(g.stop)
-		t.add(name, checkCallers, g.cpu, func(ctx context.Context, _ int, key string) error { return g.check(ctx, key) })
+		t.addTwice(name, g.cpu, func(ctx context.Context, _ int, key string) error { return g.check(ctx, key) })
 	}
 	return nil
 }

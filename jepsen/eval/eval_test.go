@@ -96,7 +96,7 @@ func TestShapes(t *testing.T) {
 	}
 }
 
-// Leases of pending units reach the targets in docs/evaluation.md. Run also checks the limit.
+// Leases of pending units reach the bounds in docs/evaluation.md. Run also checks the limit.
 func TestStrategiesThatRefill(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {

@@ -49,6 +49,7 @@ func TestDocumentedCommands(t *testing.T) {
 func TestInvalidCommands(t *testing.T) {
 	for _, line := range []string{
 		"bench", "run grants", "run --round 1", "run --nodes 2", "run --only grant", "run --duration 1ms", "eval --regions --out docs",
+		"run --only checks --out docs",
 	} {
 		if err := validateCommandLine(line); err == nil {
 			t.Errorf("tkbench %s was accepted", line)
@@ -79,7 +80,7 @@ func TestRun(t *testing.T) {
 	if err := root.ExecuteContext(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if !strings.Contains(stdout.String(), "strict checks") {
+	if !strings.Contains(stdout.String(), "tkcoord, HTTP") {
 		t.Errorf("the report has no row for strict checks:\n%s", &stdout)
 	}
 }

@@ -21,6 +21,7 @@ import (
 type runOptions struct {
 	cfg        bench.Config
 	json       string
+	out        string
 	etcd       string
 	gubernator string
 	redis      string
@@ -29,46 +30,44 @@ type runOptions struct {
 func newRunCommand() *cobra.Command {
 	o := runOptions{
 		etcd: "auto", gubernator: "auto", redis: "auto",
-		cfg: bench.Config{Nodes: 3, Duration: 5 * time.Second, Rounds: 3, Kills: 50, Holders: 100_000},
+		cfg: bench.Config{Nodes: 3, Duration: time.Second, Rounds: 5, Kills: 9, Holders: 100_000},
 	}
 	cmd := &cobra.Command{
 		Use:   "run",
 		Short: "Measure a cluster of real node processes on this machine",
 		Args:  cobra.NoArgs,
 		Long: `Starts clusters of node processes on loopback with data in a temporary
-directory, puts load on them and prints a table. The measurements are:
+directory, puts load on them and prints a table. By default it makes the
+measurements of docs/performance.md, which take about four minutes:
 
-  grants     budget grants, with 100 budgets in each exchange
-  exchanges  exchanges with one budget
-  checkmany  strict checks in batches of 100 keys
-  leased     checks of a policy that the nodes lease
-  etcd       durable puts of etcd, as a comparison for the four above
-  checks     strict checks through the SDK and as unary calls, from 64 callers and
-             from one, beside Gubernator and beside Redis in memory and durable
-  http       what a check over HTTP costs the nodes, beside a unary gRPC check
-  reservations
-             what a reservation and its settlement cost the nodes, beside a check
-  idle       the processor time of an idle cluster, beside etcd
-  overload   decisions at three times the capacity of three throttled nodes
-  edges      what edges admit for each second that the nodes compute, beside Gubernator
-  gcra       what a hot gcra key costs the nodes with leases, beside strict checks
-  guards     what shares of a concurrency limit cost, and how fast they move
-  holders    exchanges with few and with many known holders
-  freeze     exchanges during snapshots and digests of a million budgets
-  failover   the time until something new is granted after the leader fails
-  busy       how often the leader changes while all processors are busy
+  checks      strict checks through the SDK, gRPC and HTTP, and reservations,
+              beside Gubernator and beside Redis in memory and durable
+  local       decisions that the SDK makes in its process, beside x/time/rate
+  throughput  grants of leases, batches of checks and checks that nodes answer
+              from their leases, beside etcd
+  failover    the time until the next grant after the leader is killed
+  silent      the same after the leader hangs, beside etcd
+  idle        the processor time of an idle cluster, beside etcd
+
+These run only if --only names them:
+
+  overload    decisions at three times the capacity of three throttled nodes
+  edges       what edges admit for each CPU second of the nodes, beside Gubernator
+  gcra        what a hot gcra key costs the nodes with leases, and without
+  guards      what shares of a concurrency limit cost, and how fast they move
+  holders     exchanges with few and with many known holders
+  freeze      exchanges during snapshots and digests of a million budgets
+  busy        how often the leader changes while all processors are busy
 
 Other programs are measured if they are installed, in turns in the same run.
 Compare the ratios: machines differ.
 
 Every grant is replicated and synced. No other machine is involved.`,
 		Example: `  tkbench run
-  tkbench run --only grants,exchanges,etcd --duration 10s --json bench.json
-  tkbench run --only checks,idle,overload --duration 2s --rounds 7
-  tkbench run --only checks --against ./tkcoord-before
-  tkbench run --only edges --gubernator ~/go/bin/gubernator
-  tkbench run --only freeze
-  tkbench run --only failover --kills 10
+  tkbench run --out docs --gubernator ~/go/bin/gubernator
+  tkbench run --only throughput --duration 10s --json bench.json
+  tkbench run --only edges,freeze --duration 5s --rounds 3
+  tkbench run --only failover --kills 50
   tkbench run --only busy --duration 2m --rounds 1`,
 		PreRunE: func(*cobra.Command, []string) error { return o.validate() },
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -81,13 +80,14 @@ Every grant is replicated and synced. No other machine is involved.`,
 	f.IntVar(&o.cfg.Nodes, "nodes", o.cfg.Nodes, "`number` of nodes")
 	f.IntVar(&o.cfg.Kills, "kills", o.cfg.Kills, "how often the leader is killed")
 	f.IntVar(&o.cfg.Holders, "holders", o.cfg.Holders, "known holders in the larger measurement")
-	f.StringSliceVar(&o.cfg.Only, "only", nil, "`measurements` to make: "+strings.Join(bench.Measurements, ", "))
+	f.StringSliceVar(&o.cfg.Only, "only", nil, "`measurements` to make: "+strings.Join(bench.Measurements(), ", "))
 	f.StringVar(&o.cfg.Binary, "tkcoord", "", "`path` of the tkcoord program to measure; by default it is built from this repository")
 	f.StringVar(&o.etcd, "etcd", o.etcd, "`path` of the etcd program; auto looks for it, off leaves it out")
 	f.StringVar(&o.gubernator, "gubernator", o.gubernator, "`path` of the gubernator program; auto looks for it, off leaves it out")
 	f.StringVar(&o.redis, "redis", o.redis, "`path` of redis-server or valkey-server; auto looks for them, off leaves them out")
-	f.StringVar(&o.cfg.Against, "against", "", "`path` of another tkcoord program with which to compare the latency of one caller's checks")
+	f.StringVar(&o.out, "out", "", "`directory` with performance.md, whose tables are replaced; needs etcd, Gubernator and Redis")
 	f.StringVar(&o.json, "json", "", "`file` to write the report to as JSON")
+	cmd.MarkFlagsMutuallyExclusive("out", "only")
 	return cmd
 }
 
@@ -105,12 +105,13 @@ func (o *runOptions) validate() error {
 	want(c.Kills >= 1 && c.Kills <= 1000, "kills", c.Kills, "1 to 1000")
 	want(c.Holders > 100 && c.Holders <= 200_000, "holders", c.Holders, "101 to 200000")
 	for _, m := range c.Only {
-		want(slices.Contains(bench.Measurements, m), "only", m, "some of "+strings.Join(bench.Measurements, ", "))
+		want(slices.Contains(bench.Measurements(), m), "only", m, "some of "+strings.Join(bench.Measurements(), ", "))
 	}
 	return errors.Join(errs...)
 }
 
-func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err error) {
+// findOthers locates the programs with which tkcoord is compared.
+func (o *runOptions) findOthers() (err error) {
 	o.cfg.Etcd, err = findProgram("etcd", o.etcd, "etcd")
 	if err != nil {
 		return err
@@ -121,6 +122,16 @@ func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err err
 	}
 	o.cfg.Redis, err = findProgram("redis", o.redis, "redis-server", "valkey-server")
 	if err != nil {
+		return err
+	}
+	if o.out != "" && slices.Contains([]string{o.cfg.Etcd, o.cfg.Gubernator, o.cfg.Redis}, "") {
+		return errors.New("--out needs etcd, gubernator and redis-server; docs/performance.md says how to install them")
+	}
+	return nil
+}
+
+func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err error) {
+	if err := o.findOthers(); err != nil {
 		return err
 	}
 	o.cfg.Dir, err = os.MkdirTemp("", "tkbench-")
@@ -145,6 +156,14 @@ func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err err
 	if err != nil {
 		return err
 	}
+	return o.write(report, stdout)
+}
+
+// write prints the report, and then writes the files that the flags name.
+func (o *runOptions) write(report *bench.Report, stdout io.Writer) error {
+	if err := report.WriteTable(stdout); err != nil {
+		return err
+	}
 	if o.json != "" {
 		f, err := os.Create(o.json)
 		if err != nil {
@@ -154,7 +173,10 @@ func (o *runOptions) run(ctx context.Context, stdout, stderr io.Writer) (err err
 			return err
 		}
 	}
-	return report.WriteTable(stdout)
+	if o.out == "" {
+		return nil
+	}
+	return report.UpdatePage(filepath.Join(o.out, "performance.md"))
 }
 
 // findProgram returns the path of the program that a flag selects, or "" if the flag leaves it out.

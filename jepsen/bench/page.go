@@ -1,0 +1,114 @@
+package bench
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// A layout is the columns of a table on the performance page.
+type layout struct {
+	header string
+	cells  func(Row) string
+}
+
+var (
+	loadLayout = layout{"| | per second | p50 | p99 | server CPU for each |\n|---|--:|--:|--:|--:|", func(r Row) string {
+		return fmt.Sprintf("%s | %s ms | %s ms | %s µs", rounded(r.Value), rounded(r.P50), rounded(r.P99), rounded(r.CPU))
+	}}
+	latencyLayout = layout{"| | p50 | p99 |\n|---|--:|--:|", func(r Row) string {
+		return fmt.Sprintf("%s ms | %s ms", rounded(r.P50), rounded(r.P99))
+	}}
+	localLayout = layout{"| | time of a decision |\n|---|--:|", func(r Row) string {
+		return rounded(r.Value) + " ns"
+	}}
+	outageLayout = layout{"| | median | worst | trials | |\n|---|--:|--:|--:|---|", func(r Row) string {
+		return fmt.Sprintf("%s ms | %s ms | %d | %s", rounded(r.P50), rounded(r.Value), r.Samples, r.Note)
+	}}
+	idleLayout = layout{"| | CPU time of all processes in a minute |\n|---|--:|", func(r Row) string {
+		return rounded(r.Value) + " ms"
+	}}
+)
+
+// pageTables lists the tables of the performance page, with the names of their marks and rows.
+var pageTables = []struct {
+	mark   string
+	layout layout
+	rows   []string
+}{
+	{"checks", loadLayout, []string{sdkChecks, unaryChecks, httpChecks, durableRedis, memoryRedis, gubernatorChecks}},
+	{"one-caller", latencyLayout, []string{
+		sdkChecks + oneCaller, unaryChecks + oneCaller, httpChecks + oneCaller,
+		durableRedis + oneCaller, memoryRedis + oneCaller, gubernatorChecks + oneCaller,
+	}},
+	{"reservations", loadLayout, []string{settledReservations}},
+	{"local", localLayout, []string{allowOneKey, allowManyKeys, guardSlot, localLimiter}},
+	{"node-leases", loadLayout, []string{nodeLeasedChecks}},
+	{"batches", loadLayout, []string{singleGrants, etcdPuts, batchedGrants, batchedChecks, etcdTransactions}},
+	{"failover", outageLayout, []string{afterKill, afterHang, etcdAfterHang}},
+	{"idle", idleLayout, []string{idleCluster, idleEtcd}},
+}
+
+// UpdatePage replaces all figures of the performance page at path. Each table lies between the lines
+// "<!-- measured: NAME -->" and "<!-- end -->". If the report lacks a row or the page lacks a mark,
+// the page stays unchanged, so that it never mixes two runs.
+func (r *Report) UpdatePage(path string) error {
+	parts, err := r.pageParts()
+	if err != nil {
+		return err
+	}
+	old, err := os.ReadFile(path)
+	if err != nil {
+		return err
+	}
+	text := string(old)
+	for mark, part := range parts {
+		begin, end := "<!-- measured: "+mark+" -->\n", "<!-- end -->"
+		before, rest, _ := strings.Cut(text, begin)
+		_, after, found := strings.Cut(rest, end)
+		if !found {
+			return fmt.Errorf("%s has no %q with %q after it", path, begin, end)
+		}
+		text = before + begin + "\n" + part + "\n" + end + after
+	}
+	return os.WriteFile(path, []byte(text), 0o644)
+}
+
+// pageParts returns the Markdown for each mark of the page.
+func (r *Report) pageParts() (map[string]string, error) {
+	parts := map[string]string{
+		"run": fmt.Sprintf("- Date and commit: %s, %s\n- Machine: %s\n- Programs: %s, %s\n- Rounds: %d of %s each, with %d nodes\n",
+			r.When.Format(time.DateOnly), r.Commit, r.Machine, r.Go, strings.Join(r.Others, ", "), r.Rounds, r.Duration, r.Nodes),
+	}
+	ratios := []string{"| checks per second | median | range of the rounds |\n|---|--:|--:|\n"}
+	for _, ratio := range r.Ratios {
+		ratios = append(ratios, fmt.Sprintf("| %s | %.2f | %.2f to %.2f |\n", ratio.Name, ratio.Value, ratio.Min, ratio.Max))
+	}
+	parts["ratios"] = strings.Join(ratios, "")
+	for _, table := range pageTables {
+		lines := []string{table.layout.header + "\n"}
+		for _, name := range table.rows {
+			i := slices.IndexFunc(r.Rows, func(row Row) bool { return row.Name == name })
+			if i < 0 {
+				return nil, fmt.Errorf("the page needs the row %q, which was not measured", name)
+			}
+			lines = append(lines, fmt.Sprintf("| %s | %s |\n", strings.TrimSuffix(name, oneCaller), table.layout.cells(r.Rows[i])))
+		}
+		parts[table.mark] = strings.Join(lines, "")
+	}
+	return parts, nil
+}
+
+// rounded formats a number that is not negative with two significant digits, because the rounds of
+// a run differ by more than the third.
+func rounded(x float64) string {
+	x, _ = strconv.ParseFloat(strconv.FormatFloat(x, 'g', 2, 64), 64) // FormatFloat returns a valid number.
+	text := strconv.FormatFloat(x, 'f', -1, 64)
+	for i := len(text) - 3; x >= 1000 && i > 0; i -= 3 {
+		text = text[:i] + "," + text[i:]
+	}
+	return text
+}

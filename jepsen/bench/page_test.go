@@ -1,0 +1,52 @@
+package bench
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+// TestUpdatePage checks that one report replaces every table of the real performance page and none
+// of its prose, and that an incomplete report replaces nothing.
+func TestUpdatePage(t *testing.T) {
+	page, err := os.ReadFile("../../docs/performance.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	tables := regexp.MustCompile(`(?s)(<!-- measured: \S+ -->\n).*?(<!-- end -->)`)
+	stale := tables.ReplaceAllString(string(page), "${1}STALE\n$2")
+	path := filepath.Join(t.TempDir(), "performance.md")
+	if err := os.WriteFile(path, []byte(stale), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	update := func(rows []Row) (string, error) {
+		updateErr := (&Report{Rows: rows}).UpdatePage(path)
+		text, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return string(text), updateErr
+	}
+	var rows []Row
+	for _, table := range pageTables {
+		for _, name := range table.rows {
+			rows = append(rows, Row{Name: name, Value: 1_234_567, P50: 0.0456, P99: 20.9, CPU: 997})
+		}
+	}
+
+	if got, err := update(rows[1:]); err == nil || got != stale {
+		t.Errorf("an incomplete report returned %v, and changed the page: %t", err, got != stale)
+	}
+	got, err := update(rows)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if strings.Contains(got, "STALE") || tables.ReplaceAllString(got, "${1}STALE\n$2") != stale {
+		t.Errorf("a table was kept, or the prose was changed:\n%s", got)
+	}
+	if want := "| Gubernator | 1,200,000 | 0.046 ms | 21 ms | 1,000 µs |\n"; !strings.Contains(got, want) {
+		t.Errorf("the page lacks %q:\n%s", want, got)
+	}
+}
