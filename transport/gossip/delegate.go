@@ -97,16 +97,6 @@ func (d delegate) NotifyMerge(nodes []*memberlist.Node) error {
 	return nil
 }
 
-// NotifyConflict implements memberlist.ConflictDelegate. It logs that two nodes have the same id,
-// of which memberlist keeps the existing one. Raft distinguishes voters only by id, so two such
-// nodes could vote twice in one term.
-func (d delegate) NotifyConflict(existing, other *memberlist.Node) {
-	d.limitedLog.Log(slog.LevelError, "conflict "+other.Name+" "+other.Address(),
-		"gossip: two nodes have one id, the second is refused: stop one of them, and never copy a data directory",
-		"peer", other.Name, "address", existing.Address(), "refused", other.Address(),
-		"hint", "if the node has only moved, this ends when its old address is found dead")
-}
-
 // NotifyJoin implements memberlist.EventDelegate.
 func (d delegate) NotifyJoin(n *memberlist.Node) {
 	if d.recordNode(n) {

@@ -68,7 +68,8 @@ type Gossip struct {
 	address string // this node's gossip address
 	opened  time.Time
 
-	joinRequests chan []string // addresses passed to JoinSoon
+	joinRequests chan []string  // addresses passed to JoinSoon
+	duplicates   chan duplicate // conflicts that reportDuplicates has yet to examine
 
 	// listLock is a lock that serializes the slow calls that update, leave or shut down list. It
 	// also guards left and closed.
@@ -105,6 +106,7 @@ func Open(cfg Config, log *slog.Logger) (*Gossip, error) {
 		dirty:        make(chan struct{}, 1),
 		listLock:     make(chan struct{}, 1),
 		joinRequests: make(chan []string, 1),
+		duplicates:   make(chan duplicate, 4),
 		peers:        map[string]*peerRecord{},
 		changed:      make(chan struct{}),
 	}
@@ -280,6 +282,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	all.Go(func() { g.keepJoined(ctx) })
 	all.Go(func() { g.keepPublished(ctx) })
 	all.Go(func() { g.watchKeys(ctx) })
+	all.Go(func() { g.reportDuplicates(ctx) })
 	all.Wait()
 	return nil
 }

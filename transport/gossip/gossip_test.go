@@ -5,12 +5,15 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"net"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"github.com/hashicorp/memberlist"
 	"github.com/tkcoord/tkcoord/internal/loglimit"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
@@ -298,6 +301,28 @@ func TestGossipRefusesSameID(t *testing.T) {
 	}
 	if p, _ := b.Peer("a"); p.Address != a.Address() {
 		t.Errorf("b knows a at %s, want %s", p.Address, a.Address())
+	}
+}
+
+// A node that is killed and restarts at another address is not reported as two nodes with one id.
+func TestGossipAcceptsMovedNode(t *testing.T) {
+	t.Parallel() // it mostly waits
+	b := startGossip(t, testGossipConfig("b"))
+	// Nothing reads from this socket, as nothing does at the former address of a pod.
+	old, err := net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer old.Close()
+	a := startGossip(t, testGossipConfig("a", b.Address()))
+	before := &memberlist.Node{Name: "a", Addr: net.IPv4(127, 0, 0, 1), Port: netip.MustParseAddrPort(old.LocalAddr().String()).Port()}
+	delegate{b.Gossip}.NotifyConflict(before, a.list.LocalNode())
+	delegate{a.Gossip}.NotifyConflict(a.list.LocalNode(), before)
+	for _, g := range []testGossip{a, b} {
+		rafttest.PollUntil(t, "the move is logged", func() bool { return g.lines.Count("INFO", "has changed its address") == 1 })
+		if g.lines.Count("ERROR", "two nodes have one id") > 0 {
+			t.Error("a node that has moved is reported as a duplicate")
+		}
 	}
 }
 
