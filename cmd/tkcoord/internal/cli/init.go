@@ -78,6 +78,7 @@ func newInitCommand(a *cli) *cobra.Command {
 	o := defaultClusterOptions()
 	var files []string
 	var strict, local bool
+	var until string
 	cmd := &cobra.Command{
 		Use:     "init HOST:PORT...",
 		Short:   "Bootstrap a new cluster",
@@ -91,6 +92,10 @@ Nothing is changed unless every named node responds, is empty, and sees no node
 of an existing cluster. It is therefore safe to run the command again: if the
 nodes already form a cluster, it only reports that.
 
+Automation that may run the command again must give --until. After that time the
+command only checks that the cluster exists, so that it cannot replace a cluster
+that has lost its data with an empty one.
+
 The settings below apply to the whole cluster. Only the bounds can be changed
 later, with 'tkcoord bounds set'. This command ignores --addr.`,
 		Example: `  tkcoord init 192.0.2.1:7700 192.0.2.2:7700 192.0.2.3:7700 \
@@ -102,17 +107,11 @@ later, with 'tkcoord bounds set'. This command ignores --addr.`,
 			if err := o.validate(); err != nil {
 				return usageError{err}
 			}
-			req := &tkcoordv1.BootstrapRequest{Settings: o.toProto(), LocalPolicies: local}
-			for _, arg := range args {
-				at, err := fullAddress(arg)
-				if err != nil {
-					return usageError{err}
-				}
-				if slices.Contains(req.Nodes, at) {
-					return usageError{fmt.Errorf("%s is named twice: name each node once", at)}
-				}
-				req.Nodes = append(req.Nodes, at)
+			nodes, err := parseNodeAddresses(args)
+			if err != nil {
+				return err
 			}
+			req := &tkcoordv1.BootstrapRequest{Nodes: nodes, Settings: o.toProto(), LocalPolicies: local}
 			c, err := a.connect(cmd)
 			if err != nil {
 				return err
@@ -131,14 +130,33 @@ later, with 'tkcoord bounds set'. This command ignores --addr.`,
 			if !cmd.Flags().Changed("timeout") {
 				c.timeout = bootstrapTimeout
 			}
+			if cmd.Flags().Changed("until") {
+				return a.bootstrapUntil(cmd.Context(), c, req, until)
+			}
 			return a.bootstrap(cmd.Context(), c, req)
 		},
 	}
 	cmd.Flags().StringArrayVar(&files, "policies", nil, "`file` or directory with the initial policies, - for stdin; may be repeated")
 	cmd.Flags().BoolVar(&local, "local", false, "in a region: confirm that --policies count only the requests of this region")
+	cmd.Flags().StringVar(&until, "until", "", "bootstrap only before this `time`, in RFC 3339, or until the end of this date in UTC")
 	registerStrict(cmd.Flags(), "strict-policies", &strict)
 	o.register(cmd.Flags())
 	return cmd
+}
+
+// parseNodeAddresses completes the addresses with the default port, and rejects repeated ones.
+func parseNodeAddresses(args []string) (nodes []string, err error) {
+	for _, arg := range args {
+		at, err := fullAddress(arg)
+		if err != nil {
+			return nil, usageError{err}
+		}
+		if slices.Contains(nodes, at) {
+			return nil, usagef("%s is named twice: name each node once", at)
+		}
+		nodes = append(nodes, at)
+	}
+	return nodes, nil
 }
 
 func (a *cli) bootstrap(ctx context.Context, c *client, req *tkcoordv1.BootstrapRequest) error {
@@ -154,23 +172,28 @@ func (a *cli) bootstrap(ctx context.Context, c *client, req *tkcoordv1.Bootstrap
 	if !res.AlreadyBootstrapped {
 		awaitServing(ctx, c)
 	}
+	return a.showBootstrapped(res.ClusterId, res.NodeIds, res.AlreadyBootstrapped)
+}
+
+// showBootstrapped prints the result of tkcoord init. existed is true if the command changed nothing.
+func (a *cli) showBootstrapped(clusterID string, nodeIDs []string, existed bool) error {
 	if a.opts.output == formatJSON {
 		return writeJSON(a.stdout, struct {
 			ClusterID string   `json:"cluster_id"`
 			Nodes     []string `json:"nodes"`
 			Before    bool     `json:"already_bootstrapped"`
-		}{res.ClusterId, res.NodeIds, res.AlreadyBootstrapped})
+		}{clusterID, nodeIDs, existed})
 	}
-	nodes := strings.Join(res.NodeIds, ", ")
-	if res.AlreadyBootstrapped {
-		return a.print("nothing to do: cluster %s of %s is already initialized\n", res.ClusterId, nodes)
+	nodes := strings.Join(nodeIDs, ", ")
+	if existed {
+		return a.print("nothing to do: cluster %s of %s is already initialized\n", clusterID, nodes)
 	}
 	advice := ""
-	if len(res.NodeIds) == 2 {
+	if len(nodeIDs) == 2 {
 		// One node of two is not a majority, so the survivor could not even add a replacement.
 		advice = "if either of the two loses its disk the cluster is lost: start a third node with --join\n"
 	}
-	return a.print("initialized cluster %s of %s\n%s", res.ClusterId, nodes, advice)
+	return a.print("initialized cluster %s of %s\n%s", clusterID, nodes, advice)
 }
 
 // notifyIfSlow prints a message to stderr after two seconds, if stderr is a terminal. The caller

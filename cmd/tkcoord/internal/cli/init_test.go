@@ -3,6 +3,7 @@ package cli
 import (
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"google.golang.org/grpc/codes"
@@ -79,4 +80,27 @@ func TestInitWithoutOne(t *testing.T) {
 		`tkcoord: init: no cluster was bootstrapped: 127.0.0.1:1 does not answer \(connection refused\): start the node `+
 			`there, or leave it out.*\n`)
 	tkcoord(t, "init", a, b).wants(t, exitDone, "")
+}
+
+// After the deadline of --until, init succeeds for an existing cluster and never creates one.
+func TestInitUntil(t *testing.T) {
+	t.Parallel()
+	n := newNode(t, "a", "e2e").start()
+	t.Cleanup(func() { stopAll([]*realNode{n}) })
+	at, now := n.cfg.GRPCAddress, time.Now().UTC()
+	past := now.AddDate(0, 0, -1).Format(time.DateOnly)
+	tkcoord(t, "init", at, "--until", "").wants(t, exitUsage, `(?s).*--until: got "", want a date.*`)
+	tkcoord(t, "init", at, "--until", now.AddDate(0, 0, 9).Format(time.DateOnly)).wants(t, exitUsage, `(?s).*within the next 7 days.*`)
+	tkcoord(t, "init", at, "--until", past).wants(t, exitFailed, `.*the nodes are empty.*snapshot restore.*\n`)
+	gone := refusing(t)
+	tkcoord(t, "init", at, gone, "--until", past).wants(t, exitFailed, `.*cannot tell whether the cluster exists.*\n`)
+	first := tkcoord(t, "init", at, "--until", now.Add(time.Hour).Format(time.RFC3339))
+	again := tkcoord(t, "init", gone, at, "--until", past)
+	again.wants(t, exitDone, "")
+	if !strings.HasPrefix(first.stdout, "initialized cluster ") || !strings.HasSuffix(again.stdout, " of a is already initialized\n") {
+		t.Errorf("init said %q before the deadline, and %q after it", first.stdout, again.stdout)
+	}
+	if end, err := parseBootstrapDeadline("2026-03-01", now); err != nil || end.Format(time.RFC3339) != "2026-03-02T00:00:00Z" {
+		t.Errorf("a date ends at %v, %v; want the following midnight", end, err)
+	}
 }
