@@ -14,22 +14,27 @@ import (
 
 func newSnapshotInspectCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
-		Use:   "inspect FILE",
+		Use:   "inspect FILE|DIRECTORY",
 		Short: "Check a snapshot and show what is in it",
 		Long: `Check a snapshot and show what is in it. It needs no cluster.
 
-The whole file is read. The exit code is 1 if it is damaged.`,
+The whole file is read. The exit code is 1 if it is damaged. A directory stands
+for the newest snapshot in it.`,
 		Example: "  tkcoord snapshot inspect backup.snap",
-		Args:    wantArgs(1, 1, "one FILE"),
+		Args:    wantArgs(1, 1, "one FILE or DIRECTORY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if err := a.opts.resolve(cmd); err != nil {
 				return err
 			}
-			head, m, size, err := readSnapshot(args[0])
+			path, err := chooseSnapshot(args[0])
 			if err != nil {
 				return err
 			}
-			r := newSnapshotReport(args[0], head, size)
+			head, m, size, err := readSnapshot(path)
+			if err != nil {
+				return err
+			}
+			r := newSnapshotReport(path, head, size)
 			r.addContents(m)
 			if a.opts.output == formatJSON {
 				return writeJSON(a.stdout, r)

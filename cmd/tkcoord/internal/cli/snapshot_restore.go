@@ -17,9 +17,10 @@ func newSnapshotRestoreCommand(a *cli) *cobra.Command {
 	var r recoveryPlan
 	node := defaultServeOptions().nodeID
 	cmd := &cobra.Command{
-		Use:   "restore FILE",
+		Use:   "restore FILE|DIRECTORY",
 		Short: "Rebuild a cluster from a snapshot after losing all nodes",
-		Long: `Rebuild a cluster from a snapshot after all nodes are permanently lost.
+		Long: `Rebuild a cluster from a snapshot after all nodes are permanently lost. A
+directory stands for the newest snapshot in it.
 
 The command writes the data directory of the first node, which must be stopped
 and must never have been in a cluster. Start that node, and the other nodes join
@@ -34,7 +35,7 @@ give it a certificate with --tls-cert, --tls-key and --tls-ca.
 If any node survives, use 'tkcoord recover' instead, because the node has newer
 data than the snapshot.`,
 		Example: `  tkcoord snapshot restore backup.snap --data tkcoord-data --node-id a`,
-		Args:    wantArgs(1, 1, "one FILE"),
+		Args:    wantArgs(1, 1, "one FILE or DIRECTORY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c, err := a.connect(cmd)
 			if err != nil {
@@ -51,7 +52,11 @@ data than the snapshot.`,
 			if !isValidName(node) {
 				return usagef("--node-id: got %q, want 1 to 63 lower-case letters, digits and inner hyphens", node)
 			}
-			return a.restore(cmd.Context(), c, args[0], node, &r)
+			path, err := chooseSnapshot(args[0])
+			if err != nil {
+				return err
+			}
+			return a.restore(cmd.Context(), c, path, node, &r)
 		},
 	}
 	r.register(cmd.Flags())

@@ -46,6 +46,27 @@ func listSnapshots(dir string) ([]storedSnapshot, error) {
 	return all, nil
 }
 
+// chooseSnapshot returns path, or the newest snapshot in it if path is a directory. It fails if the
+// directory has no snapshot, or has snapshots of several clusters.
+func chooseSnapshot(path string) (string, error) {
+	if info, err := os.Stat(path); err != nil || !info.IsDir() {
+		return path, nil //nolint:nilerr // The caller reports the error when it opens the file.
+	}
+	all, err := listSnapshots(path)
+	if err != nil {
+		return "", err
+	}
+	if len(all) == 0 {
+		return "", fmt.Errorf("the directory %s has no snapshot", path)
+	}
+	for _, k := range all {
+		if k.head.ClusterID != all[0].head.ClusterID {
+			return "", hint(fmt.Errorf("%s has snapshots of several clusters", path), "name a file, such as %s or %s", all[0].path, k.path)
+		}
+	}
+	return all[0].path, nil
+}
+
 // readSnapshotHeader reads the header, which is the first line of a snapshot file. ok is false if
 // path is not a readable snapshot.
 func readSnapshotHeader(path string) (k storedSnapshot, ok bool) {

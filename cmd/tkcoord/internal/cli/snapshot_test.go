@@ -86,6 +86,7 @@ func TestKeepSnapshots(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+	tkcoord(t, "snapshot", "inspect", dir).wants(t, exitFailed, `.*has no snapshot\n`)
 	for range 3 {
 		r := tkcoord(t, "snapshot", "save", "--keep", "2", "--addr", addr, dir)
 		r.wants(t, exitDone, "")
@@ -93,10 +94,16 @@ func TestKeepSnapshots(t *testing.T) {
 		if _, err := os.Stat(path); err != nil {
 			t.Errorf("the newest one: %v", err)
 		}
+		if shown := tkcoord(t, "snapshot", "inspect", dir); !strings.Contains(shown.stdout, path) {
+			t.Errorf("inspect of the directory does not show the newest snapshot, %s:\n%s%s", path, shown.stdout, shown.stderr)
+		}
 	}
 	if kept, err := listSnapshots(dir); err != nil || len(kept) != 2 || len(filesIn(t, dir)) != 4 {
 		t.Errorf("%d snapshots, %v, among %v; want 2 and the other files", len(kept), err, filesIn(t, dir))
 	}
+	other := startReal(t, 1, onePolicy).members[0].addresses().GRPC
+	tkcoord(t, "snapshot", "save", "--keep", "1", "--addr", other, dir).wants(t, exitDone, "")
+	tkcoord(t, "snapshot", "restore", dir, "--data", t.TempDir()).wants(t, exitFailed, `.*several clusters \(name a file, .*\n`)
 	ctx, cancel := context.WithCancel(t.Context())
 	var out, errs output
 	ended := make(chan int)
