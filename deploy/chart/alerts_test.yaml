@@ -298,10 +298,82 @@ tests:
   - name: TkcoordNearlySpent
     interval: 15s
     input_series:
-      - {series: 'tkcoord_policy_outstanding{instance="n1", policy="api"}', values: '95x4 96x40'}
-      - {series: 'tkcoord_policy_capacity{instance="n1", policy="api"}', values: '100x44'}
+      - {series: 'tkcoord_policy_used{job="prod", policy="api"}', values: '95x4 96x40'}
+      - {series: 'tkcoord_policy_capacity{job="prod", policy="api"}', values: '100x44'}
+      - {series: 'tkcoord_policy_used{job="eu", policy="api"}', values: '100x44'}
+      - {series: 'tkcoord_policy_capacity{job="eu", policy="api"}', values: '100x44'}
+      - {series: 'tkcoord_parent_unreachable{job="eu"}', values: '0x44'}
     alert_rule_test:
       - {eval_time: 5m, alertname: TkcoordNearlySpent, exp_alerts: []}
       - eval_time: 7m
         alertname: TkcoordNearlySpent
-        exp_alerts: [{exp_labels: {severity: info, instance: n1, policy: api}, exp_annotations: {summary: "Nearly all credits of api are spent or leased: requests may soon be denied", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnearlyspent'}}]
+        exp_alerts:
+          - {exp_labels: {severity: info, job: prod, policy: api}, exp_annotations: {summary: "The active keys of api together have used more than 95 % of their limits", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnearlyspent'}}
+  - name: TkcoordNoLeader in one of two clusters
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_raft_leading{job="root", instance="n1"}', values: '1x40'}
+      - {series: 'tkcoord_raft_leading{job="eu", instance="n2"}', values: '1x4 0x36'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: TkcoordNoLeader, exp_alerts: []}
+      - eval_time: 3m
+        alertname: TkcoordNoLeader
+        exp_alerts:
+          - {exp_labels: {severity: critical, job: eu}, exp_annotations: {summary: "The cluster has no leader and grants nothing, or no node is being scraped", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnoleader'}}
+  - name: TkcoordNoLeader without any scrape
+    interval: 15s
+    input_series:
+      - {series: 'up{job="prod"}', values: '0x40'}
+    alert_rule_test:
+      - {eval_time: 30s, alertname: TkcoordNoLeader, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TkcoordNoLeader
+        exp_alerts:
+          - {exp_labels: {severity: critical}, exp_annotations: {summary: "The cluster has no leader and grants nothing, or no node is being scraped", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnoleader'}}
+  - name: TkcoordRegionSilent
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_region_silence_milliseconds{job="root", instance="n1", region="eu"}', values: '0+15000x20'}
+      - {series: 'tkcoord_region_silence_milliseconds{job="root", instance="n1", region="us"}', values: '2000x20'}
+      - {series: 'tkcoord_region_silence_milliseconds{job="root", instance="lagging", region="us"}', values: '0+15000x20'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: TkcoordRegionSilent, exp_alerts: []}
+      - eval_time: 3m
+        alertname: TkcoordRegionSilent
+        exp_alerts:
+          - {exp_labels: {severity: warning, job: root, region: eu}, exp_annotations: {summary: "The region eu has stopped contacting its parent: see tkcoord regions", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordregionsilent'}}
+  - name: TkcoordEnvoyNotLimited
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_envoy_rls_passed_total{job="a", reason="unknown_domain"}', values: '0+1x40'}
+      - {series: 'tkcoord_envoy_rls_total{job="b", code="invalid"}', values: '0+1x40'}
+      - {series: 'tkcoord_envoy_rls_passed_total{job="c", reason="no_rule"}', values: '0+1x40'}
+      - {series: 'tkcoord_envoy_rls_total{job="c", code="unavailable"}', values: '0x4 9x36'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: TkcoordEnvoyNotLimited, exp_alerts: []}
+      - eval_time: 7m
+        alertname: TkcoordEnvoyNotLimited
+        exp_alerts:
+          - {exp_labels: {severity: warning, job: a}, exp_annotations: {summary: "Calls of Envoy name an unknown domain or fail, so their requests may not be limited", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoynotlimited'}}
+          - {exp_labels: {severity: warning, job: b}, exp_annotations: {summary: "Calls of Envoy name an unknown domain or fail, so their requests may not be limited", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoynotlimited'}}
+  - name: TkcoordUnexpectedDenials
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_refusals_total{job="prod", policy="api", reason="TOO_LARGE"}', values: '0+1x60'}
+      - {series: 'tkcoord_refusals_total{job="prod", policy="api", reason="LIMIT"}', values: '0+9x60'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: TkcoordUnexpectedDenials, exp_alerts: []}
+      - eval_time: 12m
+        alertname: TkcoordUnexpectedDenials
+        exp_alerts:
+          - {exp_labels: {severity: warning, job: prod, policy: api, reason: TOO_LARGE}, exp_annotations: {summary: "api keeps denying requests with the reason TOO_LARGE, although their keys may have budget left", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordunexpecteddenials'}}
+  - name: TkcoordShadowDenials
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_shadowed_total{job="prod", policy="api", reason="LIMIT"}', values: '0+1x140'}
+    alert_rule_test:
+      - {eval_time: 29m, alertname: TkcoordShadowDenials, exp_alerts: []}
+      - eval_time: 32m
+        alertname: TkcoordShadowDenials
+        exp_alerts:
+          - {exp_labels: {severity: info, job: prod, policy: api}, exp_annotations: {summary: "api is in shadow mode, and allows requests that it would otherwise deny", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordshadowdenials'}}

@@ -37,12 +37,14 @@ limiters:
   api: {strategy: quota, limit: 100000000, resetCadence: fixed, period: 365d}
   tight: {strategy: gcra, limit: 1, period: 1h}
   few: {strategy: quota, limit: 100, resetCadence: fixed, period: 365d, maxKeys: 4}
+  trial: {strategy: gcra, limit: 1, period: 1h, shadow: true}
+  tenants: {fairEscrow: {limit: 100, windowMs: 60000}}
   jobs: {concurrency: {minLimit: 4, maxLimit: 4}}
 `
 
-// A real Prometheus scrapes a cluster whose nodes are restarted one by one. Every dashboard panel
-// must have data, and no alert may fire. Then faults are injected one after the other, and each
-// must trigger its alert.
+// A real Prometheus scrapes a cluster whose nodes are restarted one by one. No alert may fire.
+// Then faults are injected one after the other, and each must trigger its alert. In the end, every
+// panel of the dashboard must have had data.
 func TestWatched(t *testing.T) {
 	if !*long {
 		t.Skip("takes about a minute: run with -long")
@@ -66,12 +68,6 @@ func TestWatched(t *testing.T) {
 		n.start()
 		within(t, n.name+" is ready again", n.ready)
 	}
-	for _, p := range readDashboard(t) {
-		for _, target := range p.Targets {
-			q := strings.NewReplacer("$__rate_interval", "10s", "$job", "tkcoord").Replace(target.Expr)
-			within(t, fmt.Sprintf("panel %q has data: %s", p.Title, q), func() bool { return len(w.query(q)) > 0 })
-		}
-	}
 	within(t, "no alert waits to fire", func() bool {
 		return len(w.query(`tkcoord_node_ready == 1`)) == len(c.nodes) && len(w.query(`ALERTS{alertstate="pending"}`)) == 0
 	})
@@ -90,15 +86,21 @@ func TestWatched(t *testing.T) {
 	overreportUsage(t, c)
 	saveSnapshot(t, admin.clients["c"]) // the only backup, which then ages
 	sendForbiddenCalls(t, c)
+	stopMistakes := sendMistakenRequests(t, c)
 	stopPlaintext := sendPlaintext(t, a.at["grpc"], a.at["envoy"])
 	exhaustTickets(t, c, admin.clients["c"])
 	denyList := filepath.Join(c.dir, pki.DenyListFile)
 	replaceFile(t, denyList, fileOf(t, "malformed", "nmae eve\n"))
 	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateExpiring", "TkcoordLimitExceeded",
 		"TkcoordBackupOld", "TkcoordAccessRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
-		"TkcoordDenyListInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached", "TkcoordEnvoyRefused", "TkcoordHandshakesFailing")
+		"TkcoordDenyListInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached", "TkcoordEnvoyRefused", "TkcoordHandshakesFailing",
+		"TkcoordEnvoyNotLimited", "TkcoordUnexpectedDenials", "TkcoordShadowDenials")
 	stopPlaintext()
+	stopMistakes()
 	replaceFile(t, denyList) // empty, so that nodes can start again
+	region := addRegion(t, c, w)
+	region.kill()
+	w.expect("TkcoordRegionSilent")
 	for _, f := range faults {
 		change(t, f, func(f *faulthook.Faults) { f.StoreDelayMS = 150 })
 	}
@@ -152,6 +154,7 @@ func TestWatched(t *testing.T) {
 			t.Errorf("no fault makes %s fire", a.Alert)
 		}
 	}
+	w.checkPanels()
 }
 
 // sendPlaintext keeps sending plaintext to listeners with TLS, until the returned function is called.
@@ -340,6 +343,9 @@ func overreportUsage(t testing.TB, c *children) {
 			req.Session = res.Session
 			for i, a := range res.LeaseResponses {
 				req.LeaseRequests[i].WindowStartMs = a.WindowStartMs
+			}
+			for _, r := range req.LeaseRequests {
+				r.Used = r.Want
 			}
 			req.LeaseRequests[0].Used = 200_000_000
 			return true

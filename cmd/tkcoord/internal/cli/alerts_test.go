@@ -57,19 +57,24 @@ func scrapeOf(t testing.TB, address string) (all []sample) {
 	return all
 }
 
-var comparison = regexp.MustCompile(`^(?:abs\(|max by \(job\) \()?(tkcoord_\w+)\)? (>|<|==) (?:([\d.]+)|([\d.]+) \* (tkcoord_\w+))$`)
+var comparison = regexp.MustCompile(
+	`^(?:abs\(|m(?:ax|in) by \([\w, ]+\) \()?(tkcoord_\w+)\)? (>|<|==) (?:([\d.]+)|([\d.]+) \* (tkcoord_\w+))$`)
+
+// aggregatedComparison matches a comparison inside an aggregation, which holds if the comparison does.
+var aggregatedComparison = regexp.MustCompile(`^max by \([\w, ]+\) \((.* > .*)\)$`)
 
 // firing returns the samples for which the rule's comparison of gauges holds, as PromQL would.
 // Rules over a time range need history, so they cannot fire at startup.
 func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
 	t.Helper()
 	expr, exception, _ := strings.Cut(a.Expr, " unless ")
-	if exception != "" && len((&alert{Alert: a.Alert, Expr: exception}).firing(t, all)) > 0 {
+	if comparison.MatchString(exception) && len((&alert{Alert: a.Alert, Expr: exception}).firing(t, all)) > 0 {
 		return nil
 	}
-	m := comparison.FindStringSubmatch(expr)
+	expr, _, _ = strings.Cut(expr, " or absent(") // The node has been scraped.
+	m := comparison.FindStringSubmatch(aggregatedComparison.ReplaceAllString(expr, "$1"))
 	if m == nil {
-		if !strings.Contains(a.Expr, "[") && !strings.HasPrefix(a.Expr, "absent(") {
+		if !strings.Contains(a.Expr, "[") {
 			t.Errorf("%s: the test cannot read %s", a.Alert, a.Expr)
 		}
 		return nil
@@ -103,7 +108,7 @@ func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
 func TestNoFalseAlerts(t *testing.T) {
 	t.Parallel()
 	alerts := readAlerts(t)
-	without := []string{"TkcoordNotReady", "TkcoordNotDeciding"}
+	without := []string{"TkcoordNoLeader", "TkcoordNotReady", "TkcoordNotDeciding"}
 	// The condition of an alert that waits a minute may hold for a few seconds: a starting node is
 	// not ready, and a cluster that was down takes time to step its clock.
 	firing := func(at string) (names []string) {

@@ -24,6 +24,7 @@ import (
 type watcher struct {
 	t       testing.TB
 	address string
+	dir     string   // has the configuration, and region.json with the targets of the job region
 	before  []string // the alerts that had fired when expect last returned
 }
 
@@ -41,7 +42,8 @@ func startPrometheus(t testing.TB, root string, nodes []string, edges string) *w
 		t.Fatal("docs/guides/deploy.md has no configuration of Prometheus")
 	}
 	config := "global: {scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s}\n" + string(block[1]) +
-		fmt.Sprintf("  - job_name: edges\n    static_configs: [{targets: [%q]}]\n", edges)
+		fmt.Sprintf("  - job_name: edges\n    static_configs: [{targets: [%q]}]\n", edges) +
+		"  - job_name: region\n    file_sd_configs: [{files: [region.json], refresh_interval: 1s}]\n"
 	for i, n := range nodes {
 		config = strings.ReplaceAll(config, fmt.Sprintf("10.0.0.%d:7703", i+1), n)
 	}
@@ -54,7 +56,7 @@ func startPrometheus(t testing.TB, root string, nodes []string, edges string) *w
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := &watcher{t: t, address: l.Addr().String()}
+	w := &watcher{t: t, dir: dir, address: l.Addr().String()}
 	l.Close()
 	out := &output{}
 	cmd := exec.Command(filepath.Join(root, "usr", "bin", "prometheus"), "--config.file="+filepath.Join(dir, "prometheus.yml"),
@@ -83,7 +85,7 @@ func shortened(t testing.TB) string {
 		t.Fatal(err)
 	}
 	rules := regexp.MustCompile(`for: \d+m`).ReplaceAllString(string(text), "for: 8s")
-	return strings.NewReplacer("[2m]", "[4s]", "[5m]", "[10s]", "[1h]", "[5m]", "> 93600", "> 5").Replace(rules)
+	return strings.NewReplacer("[2m]", "[4s]", "[5m]", "[10s]", "[1h]", "[5m]", "> 93600", "> 5", "> 60000", "> 5000").Replace(rules)
 }
 
 // query returns the label sets of a query's current result.

@@ -10,7 +10,7 @@ groups:
           summary: "Policy {{ $labels.policy }} admitted more than its limit, which violates the guarantee"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordlimitexceeded
       - alert: TkcoordNoLeader
-        expr: absent(tkcoord_raft_leading == 1)
+        expr: max by (job) (tkcoord_raft_leading) == 0 or absent(tkcoord_raft_leading)
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -52,6 +52,29 @@ groups:
         annotations:
           summary: "The --parent of {{ $labels.instance }} differs from its cluster's: tkcoord status says how"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentmismatch
+      - alert: TkcoordRegionSilent
+        expr: min by (job, region) (tkcoord_region_silence_milliseconds) > 60000
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The region {{ $labels.region }} has stopped contacting its parent: see tkcoord regions"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordregionsilent
+      - alert: TkcoordEnvoyNotLimited
+        expr: >-
+          sum by (job) (rate(tkcoord_envoy_rls_passed_total{reason="unknown_domain"}[2m])) > 0
+          or sum by (job) (rate(tkcoord_envoy_rls_total{code=~"invalid|unavailable"}[2m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Calls of Envoy name an unknown domain or fail, so their requests may not be limited"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoynotlimited
+      - alert: TkcoordUnexpectedDenials
+        expr: sum by (job, policy, reason) (rate(tkcoord_refusals_total{reason=~"TOO_LARGE|TOO_MANY_KEYS|LEASED_ELSEWHERE"}[2m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.policy }} keeps denying requests with the reason {{ $labels.reason }}, although their keys may have budget left"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordunexpecteddenials
       - alert: TkcoordOverloaded
         expr: rate(tkcoord_admission_shed_total[2m]) > 0
         for: 5m
@@ -177,9 +200,19 @@ groups:
           summary: "The edge {{ $labels.instance }} cannot reach any node: it spends its leased credits, then applies its fail policy"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordedgedisconnected
       - alert: TkcoordNearlySpent
-        expr: tkcoord_policy_outstanding > 0.95 * tkcoord_policy_capacity
+        # Only regions have the last series. Their capacity is their escrow, and not the limit.
+        expr: >-
+          max by (job, policy) (tkcoord_policy_used > 0.95 * tkcoord_policy_capacity)
+          unless on (job) tkcoord_parent_unreachable
         for: 5m
         labels: {severity: info}
         annotations:
-          summary: "Nearly all credits of {{ $labels.policy }} are spent or leased: requests may soon be denied"
+          summary: "The active keys of {{ $labels.policy }} together have used more than 95 % of their limits"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnearlyspent
+      - alert: TkcoordShadowDenials
+        expr: sum by (job, policy) (rate(tkcoord_shadowed_total[5m])) > 0
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: "{{ $labels.policy }} is in shadow mode, and allows requests that it would otherwise deny"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordshadowdenials
