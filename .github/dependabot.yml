@@ -30,7 +30,7 @@ updates:
       prefix: deps
 
   - package-ecosystem: pip
-    directories: [/interop/python, /deploy/chart]
+    directories: [/interop/python]
     schedule:
       interval: monthly
     groups:

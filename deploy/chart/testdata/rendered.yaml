@@ -6,16 +6,37 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: tkcoord
+  namespace: "default"
   labels:
-    app.kubernetes.io/name: tkcoord
+    app.kubernetes.io/component: node
     app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
 spec:
   maxUnavailable: 1
+  # A pod that is not ready, such as one of a drained region, must not block the drain.
+  unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app.kubernetes.io/name: tkcoord
-      app.kubernetes.io/instance: tkcoord
+      app.kubernetes.io/instance: "tkcoord"
+      app.kubernetes.io/component: node
 
+---
+# Source: tkcoord/templates/policies.yaml
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: tkcoord-policies
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: policies
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+data:
+  limits.yaml: |
+    version: 2
+    limiters:
+      monthly: {strategy: quota, limit: 3, resetCadence: fixed, period: 365d}
 ---
 # Source: tkcoord/templates/service.yaml
 # This service gives each pod a DNS name. It also publishes pods that are not ready,
@@ -23,22 +44,49 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: tkcoord
+  name: tkcoord-nodes
+  namespace: "default"
   labels:
-    app.kubernetes.io/name: tkcoord
+    app.kubernetes.io/component: node
     app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: tkcoord
-    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/instance: "tkcoord"
+    app.kubernetes.io/component: node
   ports:
-    - {name: grpc, port: 7700}
-    - {name: raft, port: 7701}
-    - {name: gossip, port: 7702}
+    - {name: api, port: 7705, appProtocol: tcp}
+    - {name: envoy, port: 7704, appProtocol: tcp}
+    - {name: grpc, port: 7700, appProtocol: tcp}
+    - {name: raft, port: 7701, appProtocol: tcp}
+    - {name: gossip, port: 7702, appProtocol: tcp}
     - {name: gossip-udp, port: 7702, protocol: UDP}
     - {name: http, port: 7703}
+---
+# Source: tkcoord/templates/service.yaml
+# Clients use this service, which leads to the nodes that are ready. The nodes terminate TLS
+# themselves, so appProtocol tells a service mesh not to parse the traffic.
+apiVersion: v1
+kind: Service
+metadata:
+  name: tkcoord
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+spec:
+  selector:
+    app.kubernetes.io/name: tkcoord
+    app.kubernetes.io/instance: "tkcoord"
+    app.kubernetes.io/component: node
+  ports:
+    - {name: api, port: 7705, appProtocol: tcp}
+    - {name: envoy, port: 7704, appProtocol: tcp}
+    - {name: grpc, port: 7700, appProtocol: tcp}
 
 ---
 # Source: tkcoord/templates/nodes.yaml
@@ -46,75 +94,109 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: tkcoord
+  namespace: "default"
   labels:
-    app.kubernetes.io/name: tkcoord
+    app.kubernetes.io/component: node
     app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
 spec:
-  serviceName: tkcoord
+  serviceName: tkcoord-nodes
   replicas: 3
   # All pods start at once, because none is ready before the cluster is bootstrapped.
   # Upgrades still replace one pod at a time, and wait for its /readyz.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
-      app.kubernetes.io/name: tkcoord
+      app.kubernetes.io/component: node
       app.kubernetes.io/instance: tkcoord
+      app.kubernetes.io/name: tkcoord
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: tkcoord
+        app.kubernetes.io/component: node
         app.kubernetes.io/instance: tkcoord
+        app.kubernetes.io/name: tkcoord
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 30
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        seccompProfile: {type: RuntimeDefault}
-      # Two voters on one machine would be lost together.
+        seccompProfile:
+          type: RuntimeDefault
+      terminationGracePeriodSeconds: 30
       affinity:
+        # Two voters on one machine would be lost together.
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels:
-                  app.kubernetes.io/name: tkcoord
+                  app.kubernetes.io/component: node
                   app.kubernetes.io/instance: tkcoord
+                  app.kubernetes.io/name: tkcoord
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
-              app.kubernetes.io/name: tkcoord
+              app.kubernetes.io/component: node
               app.kubernetes.io/instance: tkcoord
+              app.kubernetes.io/name: tkcoord
       containers:
         - name: tkcoord
-          image: "tkcoord:1.0.0"
-          args: [serve]
+          image: "registry.example.com/tkcoord:0.1.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          # The node's certificate is given by flags, because the environment names the operator's
+          # certificate for commands under kubectl exec.
+          args:
+            - serve
+            - --tls-ca=/tls/ca.pem
+            - --tls-cert=/tls/node-$(TKCOORD_NODE_ID).pem
+            - --tls-key=/tls/node-$(TKCOORD_NODE_ID)-key.pem
           env:
             - name: TKCOORD_NODE_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: TKCOORD_ADVERTISE, value: "$(TKCOORD_NODE_ID).tkcoord.default.svc"}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
+            - {name: TKCOORD_ADVERTISE, value: "$(TKCOORD_NODE_ID).tkcoord-nodes.default.svc"}
+            - {name: TKCOORD_API, value: ":7705"}
             - {name: TKCOORD_CLUSTER, value: "prod"}
-            - {name: TKCOORD_JOIN, value: "tkcoord-0.tkcoord.default.svc:7702,tkcoord-1.tkcoord.default.svc:7702,tkcoord-2.tkcoord.default.svc:7702"}
+            - {name: TKCOORD_ENVOY, value: ":7704"}
+            - {name: TKCOORD_GOSSIP, value: "[$(POD_IP)]:7702"}
+            - {name: TKCOORD_GOSSIP_KEY_FILE, value: "/tls/gossip.key"}
             - {name: TKCOORD_GRPC, value: ":7700"}
-            - {name: TKCOORD_RAFT, value: ":7701"}
-            - {name: TKCOORD_GOSSIP, value: ":7702"}
             - {name: TKCOORD_HTTP, value: ":7703"}
-            - {name: TKCOORD_TLS_CERT, value: /tls/node-$(TKCOORD_NODE_ID).pem}
-            - {name: TKCOORD_TLS_KEY, value: /tls/node-$(TKCOORD_NODE_ID)-key.pem}
-            - {name: TKCOORD_TLS_CA, value: /tls/ca.pem}
-            - {name: TKCOORD_GOSSIP_KEY_FILE, value: /tls/gossip.key}
+            - {name: TKCOORD_JOIN, value: "tkcoord-0.tkcoord-nodes.default.svc:7702,tkcoord-1.tkcoord-nodes.default.svc:7702,tkcoord-2.tkcoord-nodes.default.svc:7702"}
+            - {name: TKCOORD_RAFT, value: ":7701"}
+            - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
+            - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
+            - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
           ports:
+            - {name: api, containerPort: 7705}
+            - {name: envoy, containerPort: 7704}
             - {name: grpc, containerPort: 7700}
             - {name: raft, containerPort: 7701}
             - {name: gossip, containerPort: 7702}
             - {name: gossip-udp, containerPort: 7702, protocol: UDP}
             - {name: http, containerPort: 7703}
+          # A node with a large state may need minutes to read it.
+          startupProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 2
+            failureThreshold: 300
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
@@ -122,10 +204,6 @@ spec:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10
             failureThreshold: 6
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           resources:
             requests:
               cpu: 500m
@@ -133,57 +211,568 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/tkcoord}
             - {name: tls, mountPath: /tls, readOnly: true}
+            - {name: operator, mountPath: /operator, readOnly: true}
       volumes:
         - name: tls
-          secret: {secretName: tkcoord-tls, defaultMode: 0440}
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: tkcoord-tls}
+              - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
+              - secret:
+                  name: tkcoord-0-tls
+                  optional: false
+                  items: [{key: tls.crt, path: node-tkcoord-0.pem}, {key: tls.key, path: node-tkcoord-0-key.pem}]
+              - secret:
+                  name: tkcoord-1-tls
+                  optional: false
+                  items: [{key: tls.crt, path: node-tkcoord-1.pem}, {key: tls.key, path: node-tkcoord-1-key.pem}]
+              - secret:
+                  name: tkcoord-2-tls
+                  optional: false
+                  items: [{key: tls.crt, path: node-tkcoord-2.pem}, {key: tls.key, path: node-tkcoord-2-key.pem}]
+              - secret:
+                  name: tkcoord-3-tls
+                  optional: true
+                  items: [{key: tls.crt, path: node-tkcoord-3.pem}, {key: tls.key, path: node-tkcoord-3-key.pem}]
+              - secret:
+                  name: tkcoord-4-tls
+                  optional: true
+                  items: [{key: tls.crt, path: node-tkcoord-4.pem}, {key: tls.key, path: node-tkcoord-4-key.pem}]
+        - name: operator
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
+              - secret:
+                  name: tkcoord-operator-tls
+                  items: [{key: tls.crt, path: client.pem}, {key: tls.key, path: client-key.pem}]
   volumeClaimTemplates:
-    - metadata:
+    # Argo CD reports a difference unless the template has its apiVersion and kind.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
-        resources: {requests: {storage: 10Gi}}
+        resources: {requests: {storage: "10Gi"}}
 
 ---
 # Source: tkcoord/templates/bootstrap.yaml
-# This job bootstraps the cluster during the install. It is not a Helm hook, because hooks
-# wait until the nodes are ready, and the nodes become ready only after the bootstrap.
+# This job bootstraps the cluster. It is not a Helm hook, because hooks wait until the nodes are
+# ready, and the nodes become ready only after the bootstrap. A job's pod cannot be changed, so the
+# name contains a hash of it: an upgrade that corrects the image replaces the job. After the time
+# of --until, the command only checks that the cluster exists.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: tkcoord-bootstrap
+  name: tkcoord-bootstrap-b0b938b1
+  namespace: "default"
   labels:
-    app.kubernetes.io/name: tkcoord
+    app.kubernetes.io/component: bootstrap
     app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
 spec:
   backoffLimit: 20
   template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: bootstrap
+        app.kubernetes.io/instance: tkcoord
+        app.kubernetes.io/name: tkcoord
     spec:
-      restartPolicy: OnFailure
+      # Each attempt gets a new pod, so that its log is kept.
+      restartPolicy: Never
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
         runAsNonRoot: true
         runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        seccompProfile: {type: RuntimeDefault}
+        seccompProfile:
+          type: RuntimeDefault
       containers:
-        - name: init
-          image: "tkcoord:1.0.0"
-          args:
-            - init
-            - tkcoord-0.tkcoord.default.svc
-            - tkcoord-1.tkcoord.default.svc
-            - tkcoord-2.tkcoord.default.svc
-            - --tls-ca=/tls/ca.pem
-            - --tls-cert=/tls/node-tkcoord-0.pem
-            - --tls-key=/tls/node-tkcoord-0-key.pem
+        - name: tkcoord
+          image: "registry.example.com/tkcoord:0.1.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
             allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
             readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
+          args:
+            - init
+            - tkcoord-0.tkcoord-nodes.default.svc
+            - tkcoord-1.tkcoord-nodes.default.svc
+            - tkcoord-2.tkcoord-nodes.default.svc
+            - --until=2020-01-01
+          env:
+            - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
+            - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
+            - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
+            - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
+          resources:
+            requests:
+              cpu: 100m
+              memory: 256Mi
           volumeMounts:
-            - {name: tls, mountPath: /tls, readOnly: true}
+            - {name: operator, mountPath: /operator, readOnly: true}
       volumes:
-        - name: tls
-          secret: {secretName: tkcoord-tls, defaultMode: 0440}
+        - name: operator
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
+              - secret:
+                  name: tkcoord-operator-tls
+                  items: [{key: tls.crt, path: client.pem}, {key: tls.key, path: client-key.pem}]
+
+---
+# Source: tkcoord/templates/backup.yaml
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  name: tkcoord-backup
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: backup
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+spec:
+  schedule: "17 * * * *"
+  timeZone: Etc/UTC
+  suspend: false
+  concurrencyPolicy: Forbid
+  jobTemplate:
+    spec:
+      backoffLimit: 3
+      # Without a deadline, a pod that cannot start would block all later backups.
+      activeDeadlineSeconds: 1800
+      template:
+        metadata:
+          labels:
+            app.kubernetes.io/component: backup
+            app.kubernetes.io/instance: tkcoord
+            app.kubernetes.io/name: tkcoord
+        spec:
+          # Each attempt gets a new pod, so that its log is kept.
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext:
+            fsGroup: 65532
+            fsGroupChangePolicy: OnRootMismatch
+            runAsGroup: 65532
+            runAsNonRoot: true
+            runAsUser: 65532
+            seccompProfile:
+              type: RuntimeDefault
+          containers:
+            - name: tkcoord
+              image: "registry.example.com/tkcoord:0.1.0"
+              imagePullPolicy: IfNotPresent
+              terminationMessagePolicy: FallbackToLogsOnError
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+                readOnlyRootFilesystem: true
+              args:
+                - snapshot
+                - save
+                - /backups
+                - --timeout=1m
+                - --keep=48
+              env:
+                - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
+                - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
+                - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
+                - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
+              resources:
+                requests:
+                  cpu: 100m
+                  memory: 256Mi
+              volumeMounts:
+                - {name: operator, mountPath: /operator, readOnly: true}
+                - {name: backups, mountPath: /backups}
+          volumes:
+            - name: operator
+              projected:
+                defaultMode: 0440
+                sources:
+                  - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
+                  - secret:
+                      name: tkcoord-operator-tls
+                      items: [{key: tls.crt, path: client.pem}, {key: tls.key, path: client-key.pem}]
+            - name: backups
+              persistentVolumeClaim:
+                claimName: tkcoord-backups
+
+---
+# Source: tkcoord/templates/certificates.yaml
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: tkcoord-operator
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+spec:
+  secretName: tkcoord-operator-tls
+  commonName: tkcoord-chart
+  uris: ["tkcoord://prod/operator"]
+  usages: [digital signature, client auth]
+  issuerRef:
+    group: cert-manager.io
+    kind: Issuer
+    name: tkcoord-ca
+  duration: 2160h
+  renewBefore: 720h
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+---
+# Source: tkcoord/templates/certificates.yaml
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: tkcoord-0
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+spec:
+  secretName: tkcoord-0-tls
+  commonName: tkcoord-0
+  dnsNames:
+    - tkcoord-0.prod.tkcoord
+    - tkcoord-0.tkcoord-nodes.default.svc
+    - localhost
+    - tkcoord
+    - tkcoord.default
+    - tkcoord.default.svc
+    - tkcoord.default.svc.cluster.local
+    - tkcoord-nodes
+    - tkcoord-nodes.default
+    - tkcoord-nodes.default.svc
+    - tkcoord-nodes.default.svc.cluster.local
+  ipAddresses: ["127.0.0.1"]
+  usages: [digital signature, server auth, client auth]
+  issuerRef:
+    group: cert-manager.io
+    kind: Issuer
+    name: tkcoord-ca
+  duration: 2160h
+  renewBefore: 720h
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+---
+# Source: tkcoord/templates/certificates.yaml
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: tkcoord-1
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+spec:
+  secretName: tkcoord-1-tls
+  commonName: tkcoord-1
+  dnsNames:
+    - tkcoord-1.prod.tkcoord
+    - tkcoord-1.tkcoord-nodes.default.svc
+    - localhost
+    - tkcoord
+    - tkcoord.default
+    - tkcoord.default.svc
+    - tkcoord.default.svc.cluster.local
+    - tkcoord-nodes
+    - tkcoord-nodes.default
+    - tkcoord-nodes.default.svc
+    - tkcoord-nodes.default.svc.cluster.local
+  ipAddresses: ["127.0.0.1"]
+  usages: [digital signature, server auth, client auth]
+  issuerRef:
+    group: cert-manager.io
+    kind: Issuer
+    name: tkcoord-ca
+  duration: 2160h
+  renewBefore: 720h
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+---
+# Source: tkcoord/templates/certificates.yaml
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  name: tkcoord-2
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+spec:
+  secretName: tkcoord-2-tls
+  commonName: tkcoord-2
+  dnsNames:
+    - tkcoord-2.prod.tkcoord
+    - tkcoord-2.tkcoord-nodes.default.svc
+    - localhost
+    - tkcoord
+    - tkcoord.default
+    - tkcoord.default.svc
+    - tkcoord.default.svc.cluster.local
+    - tkcoord-nodes
+    - tkcoord-nodes.default
+    - tkcoord-nodes.default.svc
+    - tkcoord-nodes.default.svc.cluster.local
+  ipAddresses: ["127.0.0.1"]
+  usages: [digital signature, server auth, client auth]
+  issuerRef:
+    group: cert-manager.io
+    kind: Issuer
+    name: tkcoord-ca
+  duration: 2160h
+  renewBefore: 720h
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+---
+# Source: tkcoord/templates/policies.yaml
+# This job is a hook, so that a refused change of policies fails the upgrade. It is retried,
+# because it may start before the cluster is bootstrapped.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: tkcoord-policies
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: policies
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+  annotations:
+    helm.sh/hook: post-install,post-upgrade,post-rollback
+    helm.sh/hook-delete-policy: before-hook-creation
+spec:
+  backoffLimit: 4
+  ttlSecondsAfterFinished: 86400
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: policies
+        app.kubernetes.io/instance: tkcoord
+        app.kubernetes.io/name: tkcoord
+    spec:
+      # Each attempt gets a new pod, so that its log is kept.
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: tkcoord
+          image: "registry.example.com/tkcoord:0.1.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          args:
+            - policy
+            - apply
+            - --yes
+            - --timeout=1m
+            - --message=Helm release default/tkcoord
+            - --file=/policies
+          env:
+            - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
+            - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
+            - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
+            - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
+          resources:
+            requests:
+              cpu: 100m
+              memory: 256Mi
+          volumeMounts:
+            - {name: operator, mountPath: /operator, readOnly: true}
+            - {name: policies, mountPath: /policies}
+      volumes:
+        - name: operator
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
+              - secret:
+                  name: tkcoord-operator-tls
+                  items: [{key: tls.crt, path: client.pem}, {key: tls.key, path: client-key.pem}]
+        - name: policies
+          configMap:
+            name: tkcoord-policies
+
+---
+# Source: tkcoord/templates/maintenance.yaml
+# This job runs one command on the volume of a stopped node. The name contains a hash of the pod,
+# so each new command replaces the job.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: tkcoord-maintenance-a61ebf2e
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: maintenance
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+spec:
+  backoffLimit: 0
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: maintenance
+        app.kubernetes.io/instance: tkcoord
+        app.kubernetes.io/name: tkcoord
+    spec:
+      # Each attempt gets a new pod, so that its log is kept.
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: tkcoord
+          image: "registry.example.com/tkcoord:0.1.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          args:
+            - recover
+            - --choose=service
+            - --yes
+          env:
+            - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
+            - {name: TKCOORD_NODE_ID, value: "tkcoord-0"}
+            - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
+            - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
+            - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
+          resources:
+            requests:
+              cpu: 100m
+              memory: 256Mi
+          volumeMounts:
+            - {name: operator, mountPath: /operator, readOnly: true}
+            - {name: data, mountPath: /var/lib/tkcoord}
+      volumes:
+        - name: operator
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
+              - secret:
+                  name: tkcoord-operator-tls
+                  items: [{key: tls.crt, path: client.pem}, {key: tls.key, path: client-key.pem}]
+        - name: data
+          persistentVolumeClaim:
+            claimName: data-tkcoord-0
+---
+# Source: tkcoord/templates/maintenance.yaml
+# This job runs one command on the volume of a stopped node. The name contains a hash of the pod,
+# so each new command replaces the job.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: tkcoord-maintenance-643481a9
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: maintenance
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+spec:
+  backoffLimit: 0
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/component: maintenance
+        app.kubernetes.io/instance: tkcoord
+        app.kubernetes.io/name: tkcoord
+    spec:
+      # Each attempt gets a new pod, so that its log is kept.
+      restartPolicy: Never
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
+        seccompProfile:
+          type: RuntimeDefault
+      containers:
+        - name: tkcoord
+          image: "registry.example.com/tkcoord:0.1.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          args:
+            - snapshot
+            - restore
+            - /backups
+            - --choose=service
+            - --yes
+          env:
+            - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
+            - {name: TKCOORD_NODE_ID, value: "tkcoord-0"}
+            - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
+            - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
+            - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
+          resources:
+            requests:
+              cpu: 100m
+              memory: 256Mi
+          volumeMounts:
+            - {name: operator, mountPath: /operator, readOnly: true}
+            - {name: data, mountPath: /var/lib/tkcoord}
+            - {name: backups, mountPath: /backups}
+      volumes:
+        - name: operator
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
+              - secret:
+                  name: tkcoord-operator-tls
+                  items: [{key: tls.crt, path: client.pem}, {key: tls.key, path: client-key.pem}]
+        - name: data
+          persistentVolumeClaim:
+            claimName: data-tkcoord-0
+        - name: backups
+          persistentVolumeClaim:
+            claimName: tkcoord-backups

@@ -1,7 +1,6 @@
 package cli
 
 import (
-	"bytes"
 	"encoding/base64"
 	"fmt"
 	"math/rand/v2"
@@ -103,47 +102,6 @@ func TestCompose(t *testing.T) {
 		t.Error("each docker compose up would found a cluster")
 	}
 	becomesCluster(t, nodes, file.Services["init"].Command, healthChecks...)
-}
-
-// rendered.yaml is Helm's output for the chart. A test in deploy/chart keeps it current.
-func TestChart(t *testing.T) {
-	t.Parallel()
-	text, err := os.ReadFile("../../../../deploy/chart/rendered.yaml")
-	if err != nil {
-		t.Fatal(err)
-	}
-	type container struct {
-		Args []string
-		Env  []struct{ Name, Value string }
-	}
-	containers := map[string]container{} // by kind
-	for _, part := range bytes.Split(text, []byte("\n---\n")) {
-		var object struct {
-			Kind string
-			Spec struct {
-				Template struct {
-					Spec struct{ Containers []container }
-				}
-			}
-		}
-		if err := yaml.Unmarshal(part, &object); err != nil {
-			t.Fatal(err)
-		}
-		if all := object.Spec.Template.Spec.Containers; len(all) > 0 {
-			containers[object.Kind] = all[0]
-		}
-	}
-	var nodes []deployed
-	for i := range 3 {
-		id := fmt.Sprintf("tkcoord-%d", i)
-		env := map[string]string{}
-		for _, v := range containers["StatefulSet"].Env {
-			env[v.Name] = strings.ReplaceAll(v.Value, "$(TKCOORD_NODE_ID)", id)
-		}
-		env["TKCOORD_NODE_ID"] = id // the name of the pod
-		nodes = append(nodes, deployed{id, id + ".tkcoord.default.svc", containers["StatefulSet"].Args[1:], env})
-	}
-	becomesCluster(t, nodes, containers["Job"].Args)
 }
 
 // writeGossipKey writes the key file that docs/guides/deploy.md creates.

@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -57,6 +58,7 @@ func (a *cli) reportExistingCluster(ctx context.Context, c *client, deadline tim
 		for _, m := range s.res.Members {
 			nodes = append(nodes, m.NodeId)
 		}
+		slices.Sort(nodes)
 		return a.showBootstrapped(s.res.ClusterId, nodes, true)
 	}
 	if unreachable != nil {

@@ -107,7 +107,7 @@ func (o *output) String() string {
 	return o.buf.String()
 }
 
-var listening = regexp.MustCompile(`(?m)^listening node=\S+ grpc=(\S+) raft=(\S+) gossip=(\S+) http=(\S+)(?: envoy=(\S+))?$`)
+var listening = regexp.MustCompile(`(?m)^listening node=\S+ grpc=(\S+) raft=(\S+) gossip=(\S+) http=(\S+)(?: envoy=(\S+))?(?: api=\S+)?$`)
 
 // start starts the process, on its previous addresses if it has run before, and waits until it
 // listens.

@@ -1,27 +1,123 @@
-{{- define "tkcoord.selector" -}}
-app.kubernetes.io/name: tkcoord
-app.kubernetes.io/instance: {{ .Release.Name }}
+{{/* The prefix of all names. The limit leaves room for suffixes within the 63 characters of a label. */}}
+{{- define "tkcoord.name" -}}
+{{- $name := default .Release.Name .Values.fullnameOverride }}
+{{- if not (regexMatch "^[a-z]([a-z0-9-]{0,38}[a-z0-9])?$" $name) }}
+{{- fail (printf "the name %q must be a DNS label of at most 40 characters: set fullnameOverride" $name) }}
+{{- end }}
+{{- $name }}
 {{- end }}
 
-{{/* The addresses of the pods, as a JSON list. */}}
-{{- define "tkcoord.hosts" -}}
+{{/* The labels that select the nodes' pods, and not those of the jobs. */}}
+{{- define "tkcoord.selector" -}}
+app.kubernetes.io/name: tkcoord
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+app.kubernetes.io/component: node
+{{- end }}
+
+{{/* The labels of a resource or a pod. It takes a dict with root, and optionally component and labels. */}}
+{{- define "tkcoord.labels" -}}
+{{- $own := include "tkcoord.selector" .root | fromYaml }}
+{{- $_ := set $own "app.kubernetes.io/component" (default "node" .component) }}
+{{- merge $own (default dict .labels) .root.Values.commonLabels | toYaml }}
+{{- end }}
+
+{{/* The metadata of a resource. It takes the dict of tkcoord.labels, optionally with suffix and annotations. */}}
+{{- define "tkcoord.metadata" -}}
+name: {{ include "tkcoord.name" .root }}{{ with .suffix }}-{{ . }}{{ end }}
+namespace: {{ .root.Release.Namespace | quote }}
+labels: {{- include "tkcoord.labels" . | nindent 2 }}
+{{- with merge dict (default dict .annotations) .root.Values.commonAnnotations }}
+annotations: {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{/* The domain below which each pod has its DNS name. */}}
+{{- define "tkcoord.domain" -}}
+{{ include "tkcoord.name" . }}-nodes.{{ .Release.Namespace }}.svc
+{{- end }}
+
+{{/*
+The DNS names of the first three pods, as a JSON list. The other pods find the cluster through these,
+so scaling between three and five nodes restarts no pod.
+*/}}
+{{- define "tkcoord.seeds" -}}
 {{- $hosts := list }}
-{{- range until (int .Values.replicas) }}
-{{- $hosts = append $hosts (printf "%s-%d.%s.%s.svc" $.Release.Name . $.Release.Name $.Release.Namespace) }}
+{{- range until (int (min .Values.replicas 3)) }}
+{{- $hosts = append $hosts (printf "%s-%d.%s" (include "tkcoord.name" $) . (include "tkcoord.domain" $)) }}
 {{- end }}
 {{- toJson $hosts }}
 {{- end }}
 
-{{- define "tkcoord.security" -}}
-allowPrivilegeEscalation: false
-readOnlyRootFilesystem: true
-capabilities: {drop: [ALL]}
+{{/* The ports for clients, as a YAML map. */}}
+{{- define "tkcoord.clientPorts" -}}
+grpc: 7700
+{{- if .Values.envoy }}
+envoy: 7704
+{{- end }}
+{{- if .Values.api }}
+api: 7705
+{{- end }}
 {{- end }}
 
-{{- define "tkcoord.user" -}}
-runAsNonRoot: true
-runAsUser: 65532
-runAsGroup: 65532
-fsGroup: 65532
-seccompProfile: {type: RuntimeDefault}
+{{/* The fields that the specs of all pods share. */}}
+{{- define "tkcoord.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
+{{- range $field := list "imagePullSecrets" "serviceAccountName" "priorityClassName" "nodeSelector" "tolerations" }}
+{{- with get $.Values $field }}
+{{ dict $field . | toYaml }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* The fields that all containers share. */}}
+{{- define "tkcoord.container" -}}
+name: tkcoord
+{{- with .Values.image }}
+image: "{{ .repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ default $.Chart.AppVersion .tag }}{{ end }}"
+imagePullPolicy: {{ .pullPolicy }}
+{{- end }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
+{{- end }}
+
+{{/*
+The pod template of a job that runs a command as the operator. It takes a dict with root, component and
+args, and optionally env and volumes. volumes is a list of dicts with name, mountPath and source.
+*/}}
+{{- define "tkcoord.jobPod" -}}
+{{- $values := .root.Values -}}
+metadata:
+  labels: {{- include "tkcoord.labels" (dict "root" .root "component" .component "labels" $values.jobs.podLabels) | nindent 4 }}
+  {{- with $values.jobs.podAnnotations }}
+  annotations: {{- toYaml . | nindent 4 }}
+  {{- end }}
+spec:
+  # Each attempt gets a new pod, so that its log is kept.
+  restartPolicy: Never
+  {{- include "tkcoord.pod" .root | nindent 2 }}
+  {{- with $values.affinity.nodeAffinity }}
+  affinity:
+    nodeAffinity: {{- toYaml . | nindent 6 }}
+  {{- end }}
+  containers:
+    - {{ include "tkcoord.container" .root | indent 6 | trim }}
+      args: {{- toYaml .args | nindent 8 }}
+      env:
+        {{- range $name, $value := merge (include "tkcoord.operatorEnv" .root | fromYaml) (default dict .env) }}
+        - {name: {{ $name }}, value: {{ $value | quote }}}
+        {{- end }}
+      resources: {{- toYaml $values.jobs.resources | nindent 8 }}
+      volumeMounts:
+        - {name: operator, mountPath: /operator, readOnly: true}
+        {{- range .volumes }}
+        - {name: {{ .name }}, mountPath: {{ .mountPath }}}
+        {{- end }}
+  volumes:
+    - {{ include "tkcoord.operatorVolume" .root | indent 6 | trim }}
+    {{- range .volumes }}
+    - name: {{ .name }}
+      {{- toYaml .source | nindent 6 }}
+    {{- end }}
 {{- end }}

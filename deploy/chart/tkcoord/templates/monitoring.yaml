@@ -1,33 +1,34 @@
-{{- if .Values.watch.enabled }}
-# These resources make the Prometheus operator scrape the nodes and load the alerts.
+{{- if .Values.monitoring.enabled }}
+{{- $metadata := include "tkcoord.metadata" (dict "root" . "labels" .Values.monitoring.labels) -}}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{- merge (include "tkcoord.selector" . | fromYaml) .Values.watch.labels | toYaml | nindent 4 }}
+metadata: {{- $metadata | nindent 2 }}
 spec:
   selector:
     matchLabels: {{- include "tkcoord.selector" . | nindent 6 }}
   podMetricsEndpoints:
-    - {port: http, path: /metrics, interval: 15s}
+    - port: http
+      path: /metrics
+      interval: 15s
+      # A pod's address changes at each restart, and its name does not.
+      relabelings:
+        - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
+{{- if .Values.monitoring.alerts }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{- merge (include "tkcoord.selector" . | fromYaml) .Values.watch.labels | toYaml | nindent 4 }}
+metadata: {{- $metadata | nindent 2 }}
 spec:
   {{- .Files.Get "watch/alerts.yaml" | nindent 2 }}
+{{- end }}
+{{- if .Values.monitoring.dashboard }}
 ---
 # Grafana's sidecar finds the dashboard by the label.
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: {{ .Release.Name }}-dashboard
-  labels:
-    {{- include "tkcoord.selector" . | nindent 4 }}
-    grafana_dashboard: "1"
+metadata: {{- include "tkcoord.metadata" (dict "root" . "suffix" "dashboard" "labels" (dict "grafana_dashboard" "1")) | nindent 2 }}
 data:
   tkcoord.json: |
     {{- .Files.Get "watch/dashboard.json" | nindent 4 }}
+{{- end }}
 {{- end }}

@@ -1,70 +1,106 @@
+{{- define "tkcoord.nodeEnv" -}}
+TKCOORD_ADVERTISE: $(TKCOORD_NODE_ID).{{ include "tkcoord.domain" . }}
+TKCOORD_CLUSTER: {{ .Values.cluster | quote }}
+TKCOORD_JOIN: {{ include "tkcoord.seeds" . | fromJsonArray | join ":7702," }}:7702
+TKCOORD_RAFT: ":7701"
+{{- /* On all addresses, gossip would look for a private one, and pods may have none. */}}
+TKCOORD_GOSSIP: "[$(POD_IP)]:7702"
+TKCOORD_HTTP: ":7703"
+{{- range $name, $port := include "tkcoord.clientPorts" . | fromYaml }}
+TKCOORD_{{ upper $name }}: ":{{ $port }}"
+{{- end }}
+TKCOORD_GOSSIP_KEY_FILE: /tls/gossip.key
+{{- with .Values.parent.addresses }}
+TKCOORD_PARENT: {{ join "," . | quote }}
+{{- end }}
+{{- if .Values.parent.caSecret }}
+TKCOORD_PARENT_CA: /tls/parent-ca.pem
+{{- end }}
+{{- if .Values.tls.operatorInNodes }}
+{{ include "tkcoord.operatorEnv" . }}
+{{- end }}
+{{- end }}
+
+{{- $selector := include "tkcoord.selector" . | fromYaml }}
+{{- $csi := and .Values.tls.certManager.enabled .Values.tls.certManager.csiDriver -}}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "tkcoord.selector" . | nindent 4 }}
+metadata: {{- include "tkcoord.metadata" (dict "root" .) | nindent 2 }}
 spec:
-  serviceName: {{ .Release.Name }}
-  replicas: {{ .Values.replicas }}
+  serviceName: {{ include "tkcoord.name" . }}-nodes
+  replicas: {{ ternary 0 .Values.replicas .Values.maintenance.enabled }}
   # All pods start at once, because none is ready before the cluster is bootstrapped.
   # Upgrades still replace one pod at a time, and wait for its /readyz.
   podManagementPolicy: Parallel
   selector:
-    matchLabels: {{- include "tkcoord.selector" . | nindent 6 }}
+    matchLabels: {{- toYaml $selector | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "tkcoord.selector" . | nindent 8 }}
+      labels: {{- include "tkcoord.labels" (dict "root" . "labels" .Values.podLabels) | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
+      {{- include "tkcoord.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: 30
-      securityContext: {{- include "tkcoord.user" . | nindent 8 }}
-      # Two voters on one machine would be lost together.
       affinity:
+        {{- with .Values.affinity }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+        {{- if not (hasKey .Values.affinity "podAntiAffinity") }}
+        # Two voters on one machine would be lost together.
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
-                matchLabels: {{- include "tkcoord.selector" . | nindent 18 }}
+                matchLabels: {{- toYaml $selector | nindent 18 }}
+        {{- end }}
       topologySpreadConstraints:
+        {{- range .Values.topologySpreadConstraints }}
+        - {{ hasKey . "labelSelector" | ternary . (merge (dict "labelSelector" (dict "matchLabels" $selector)) .) | toJson }}
+        {{- else }}
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
-            matchLabels: {{- include "tkcoord.selector" . | nindent 14 }}
+            matchLabels: {{- toYaml $selector | nindent 14 }}
+        {{- end }}
       containers:
-        - name: tkcoord
-          image: "{{ .Values.image }}:{{ required "set tag to that of the image" .Values.tag }}"
-          args: [serve]
+        - {{ include "tkcoord.container" . | indent 10 | trim }}
+          # The node's certificate is given by flags, because the environment names the operator's
+          # certificate for commands under kubectl exec.
+          args:
+            - serve
+            - --tls-ca=/tls/ca.pem
+            - --tls-cert={{ ternary "/node-tls/tls.crt" "/tls/node-$(TKCOORD_NODE_ID).pem" $csi }}
+            - --tls-key={{ ternary "/node-tls/tls.key" "/tls/node-$(TKCOORD_NODE_ID)-key.pem" $csi }}
+            {{- with .Values.extraArgs }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           env:
             - name: TKCOORD_NODE_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - {name: TKCOORD_ADVERTISE, value: "$(TKCOORD_NODE_ID).{{ .Release.Name }}.{{ .Release.Namespace }}.svc"}
-            - {name: TKCOORD_CLUSTER, value: {{ .Values.cluster | quote }}}
-            - {name: TKCOORD_JOIN, value: "{{ include "tkcoord.hosts" . | fromJsonArray | join ":7702," }}:7702"}
-            - {name: TKCOORD_GRPC, value: ":7700"}
-            - {name: TKCOORD_RAFT, value: ":7701"}
-            - {name: TKCOORD_GOSSIP, value: ":7702"}
-            - {name: TKCOORD_HTTP, value: ":7703"}
-            {{- if .Values.api }}
-            - {name: TKCOORD_API, value: ":7705"}
-            {{- end }}
-            - {name: TKCOORD_TLS_CERT, value: /tls/node-$(TKCOORD_NODE_ID).pem}
-            - {name: TKCOORD_TLS_KEY, value: /tls/node-$(TKCOORD_NODE_ID)-key.pem}
-            - {name: TKCOORD_TLS_CA, value: /tls/ca.pem}
-            - {name: TKCOORD_GOSSIP_KEY_FILE, value: /tls/gossip.key}
-            {{- range $name, $value := .Values.settings }}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
+            {{- range $name, $value := mergeOverwrite (include "tkcoord.nodeEnv" . | fromYaml) .Values.settings }}
             - {name: {{ $name }}, value: {{ $value | quote }}}
             {{- end }}
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
           ports:
-            - {name: grpc, containerPort: 7700}
+            {{- range $name, $port := include "tkcoord.clientPorts" . | fromYaml }}
+            - {name: {{ $name }}, containerPort: {{ $port }}}
+            {{- end }}
             - {name: raft, containerPort: 7701}
             - {name: gossip, containerPort: 7702}
             - {name: gossip-udp, containerPort: 7702, protocol: UDP}
             - {name: http, containerPort: 7703}
-            {{- if .Values.api }}
-            - {name: api, containerPort: 7705}
-            {{- end }}
+          # A node with a large state may need minutes to read it.
+          startupProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 2
+            failureThreshold: 300
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
@@ -72,20 +108,36 @@ spec:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10
             failureThreshold: 6
-          securityContext: {{- include "tkcoord.security" . | nindent 12 }}
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/tkcoord}
             - {name: tls, mountPath: /tls, readOnly: true}
+            {{- if $csi }}
+            - {name: node-tls, mountPath: /node-tls, readOnly: true}
+            {{- end }}
+            {{- if .Values.tls.operatorInNodes }}
+            - {name: operator, mountPath: /operator, readOnly: true}
+            {{- end }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
-        - name: tls
-          secret: {secretName: {{ .Values.tlsSecret }}, defaultMode: 0440}
+        {{- include "tkcoord.nodeVolumes" . | nindent 8 }}
+        {{- if .Values.tls.operatorInNodes }}
+        - {{ include "tkcoord.operatorVolume" . | indent 10 | trim }}
+        {{- end }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
-    - metadata:
+    # Argo CD reports a difference unless the template has its apiVersion and kind.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.class }}
-        storageClassName: {{ . }}
+        storageClassName: {{ . | quote }}
         {{- end }}
-        resources: {requests: {storage: {{ .Values.storage.size }}}}
+        resources: {requests: {storage: {{ .Values.storage.size | quote }}}}

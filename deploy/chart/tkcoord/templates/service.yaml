@@ -1,20 +1,48 @@
+{{- $ports := include "tkcoord.clientPorts" . | fromYaml -}}
 # This service gives each pod a DNS name. It also publishes pods that are not ready,
 # because the nodes must be reachable for the bootstrap, and become ready only after it.
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ .Release.Name }}
-  labels: {{- include "tkcoord.selector" . | nindent 4 }}
+metadata: {{- include "tkcoord.metadata" (dict "root" . "suffix" "nodes") | nindent 2 }}
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {{- include "tkcoord.selector" . | nindent 4 }}
   ports:
-    - {name: grpc, port: 7700}
-    - {name: raft, port: 7701}
-    - {name: gossip, port: 7702}
+    {{- range $name, $port := $ports }}
+    - {name: {{ $name }}, port: {{ $port }}, appProtocol: tcp}
+    {{- end }}
+    - {name: raft, port: 7701, appProtocol: tcp}
+    - {name: gossip, port: 7702, appProtocol: tcp}
     - {name: gossip-udp, port: 7702, protocol: UDP}
     - {name: http, port: 7703}
-    {{- if .Values.api }}
-    - {name: api, port: 7705}
+---
+# Clients use this service, which leads to the nodes that are ready. The nodes terminate TLS
+# themselves, so appProtocol tells a service mesh not to parse the traffic.
+apiVersion: v1
+kind: Service
+metadata: {{- include "tkcoord.metadata" (dict "root" . "annotations" .Values.service.annotations) | nindent 2 }}
+spec:
+  selector: {{- include "tkcoord.selector" . | nindent 4 }}
+  ports:
+    {{- range $name, $port := $ports }}
+    - {name: {{ $name }}, port: {{ $port }}, appProtocol: tcp}
     {{- end }}
+{{- with .Values.externalService }}
+{{- if .enabled }}
+---
+apiVersion: v1
+kind: Service
+metadata: {{- include "tkcoord.metadata" (dict "root" $ "suffix" "external" "annotations" .annotations) | nindent 2 }}
+spec:
+  type: {{ .type }}
+  {{- with .spec }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+  selector: {{- include "tkcoord.selector" $ | nindent 4 }}
+  ports:
+    {{- range .ports }}
+    - {name: {{ . }}, port: {{ get $ports . | required (printf "externalService.ports has %s, so set %s to true" . .) }}, appProtocol: tcp}
+    {{- end }}
+{{- end }}
+{{- end }}

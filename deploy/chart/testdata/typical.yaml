@@ -1,0 +1,11 @@
+# The values for rendered.yaml, whose commands TestChart in cmd/tkcoord runs.
+image: {repository: registry.example.com/tkcoord}
+bootstrap: {until: 2020-01-01}
+tls: {certManager: {enabled: true, issuerRef: {name: tkcoord-ca}}}
+policies:
+  files:
+    limits.yaml: |
+      version: 2
+      limiters:
+        monthly: {strategy: quota, limit: 3, resetCadence: fixed, period: 365d}
+backup: {enabled: true, volume: {persistentVolumeClaim: {claimName: tkcoord-backups}}}

@@ -1,0 +1,35 @@
+{{- $policies := .Values.policies }}
+{{- $volumes := list }}
+{{- if $policies.files }}
+{{- $source := dict "configMap" (dict "name" (printf "%s-policies" (include "tkcoord.name" .))) }}
+{{- $volumes = append $volumes (dict "name" "policies" "mountPath" "/policies" "source" $source) -}}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "tkcoord.metadata" (dict "root" . "component" "policies" "suffix" "policies") | nindent 2 }}
+data: {{- toYaml $policies.files | nindent 2 }}
+{{- end }}
+{{- with $policies.existingConfigMap }}
+{{- $volumes = append $volumes (dict "name" "more-policies" "mountPath" "/more-policies" "source" (dict "configMap" (dict "name" .))) }}
+{{- end }}
+{{- if and $volumes (not .Values.maintenance.enabled) }}
+{{- $args := list "policy" "apply" "--yes" "--timeout=1m" (printf "--message=Helm release %s/%s" .Release.Namespace .Release.Name) }}
+{{- range $volumes }}
+{{- $args = append $args (printf "--file=%s" .mountPath) }}
+{{- end }}
+{{- range $flag, $isSet := dict "--prune" $policies.prune "--forget-usage" $policies.forgetUsage "--local" $policies.local }}
+{{- if $isSet }}
+{{- $args = append $args $flag }}
+{{- end }}
+{{- end }}
+{{- $hook := dict "helm.sh/hook" "post-install,post-upgrade,post-rollback" "helm.sh/hook-delete-policy" "before-hook-creation" }}
+---
+# This job is a hook, so that a refused change of policies fails the upgrade. It is retried,
+# because it may start before the cluster is bootstrapped.
+apiVersion: batch/v1
+kind: Job
+metadata: {{- include "tkcoord.metadata" (dict "root" . "component" "policies" "suffix" "policies" "annotations" $hook) | nindent 2 }}
+spec:
+  backoffLimit: 4
+  ttlSecondsAfterFinished: 86400
+  template: {{- include "tkcoord.jobPod" (dict "root" . "component" "policies" "args" $args "volumes" $volumes) | nindent 4 }}
+{{- end }}
