@@ -81,12 +81,13 @@ func TestReferenceOperations(t *testing.T) {
 		object := doc.Components.Schemas[name]
 		fmt.Fprintf(&objects, "### %s\n\n%s", name, docpage.Header("Field", "Type", "Description"))
 		for _, field := range slices.Sorted(maps.Keys(object.Properties)) {
-			s := object.Properties[field]
-			objects.WriteString(docpage.Row("`"+field+"`", s.describe(slices.Contains(object.Required, field)), docpage.Escape(s.Description)))
+			s, required := object.Properties[field], slices.Contains(object.Required, field)
+			objects.WriteString(docpage.Row("`"+field+"`", s.describe(required), docpage.Escape(s.Description)))
 		}
 		objects.WriteString("\n")
 	}
-	docpage.CheckParts(t, referenceDir+"http.md", map[string]string{"operations": operations.String(), "objects": objects.String()}, *update)
+	parts := map[string]string{"operations": operations.String(), "objects": objects.String()}
+	docpage.CheckParts(t, referenceDir+"http.md", parts, *update)
 }
 
 func (op apiOperation) section() string {
