@@ -12,6 +12,7 @@
 package bench
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -121,7 +122,8 @@ func Run(ctx context.Context, c Config) (*Report, error) {
 		}
 		c.logf("%v: measuring %s", time.Since(r.When).Round(time.Second), m.name)
 		if err := m.run(&c, ctx, r); err != nil {
-			return r, fmt.Errorf("%s: %w", m.name, err)
+			// An interrupted measurement fails with errors that only follow from the interruption.
+			return r, fmt.Errorf("%s: %w", m.name, cmp.Or(ctx.Err(), err))
 		}
 	}
 	return r, nil

@@ -39,6 +39,10 @@ func (c *Config) localDecisions(ctx context.Context, r *Report) error {
 		return err
 	}
 	limiter, keys := e.Limiter(benchPolicy), tenants(0, leasedKeys)
+	// Without a batch, one sequential caller would spend the rounds on the strict checks that earn a lease.
+	if err := limiter.SetBatch(edge.Batch{Size: 10_000_000, LowWater: 5_000_000}); err != nil {
+		return err
+	}
 	const neverReached = 1_000_000_000
 	local := rate.NewLimiter(neverReached, neverReached)
 	for _, m := range []struct {
@@ -71,8 +75,8 @@ func acquireAndRelease(ctx context.Context, guard *edge.Guard) bool {
 // timeDecisions calls decide with increasing numbers, and returns the median round. It fails if a
 // request is denied.
 func (c *Config) timeDecisions(decide func(n int) bool) (*sample, error) {
-	// In the first rounds, which do not count, the edge earns its leases and learns its demand.
-	const warmUpRounds, decisionsPerClockReading = 3, 1000
+	// In the first rounds, which do not count, the edge gets its leases.
+	const warmUpRounds, decisionsPerClockReading = 2, 1000
 	var samples []sample
 	for range warmUpRounds + c.Rounds {
 		var s sample
