@@ -21,7 +21,7 @@ import (
 // A reader executes one page of the documentation, in a clone of this repository with Go and
 // tkcoord on the PATH. Only the page's addresses are replaced (see the field replacer), so that
 // parallel tests do not collide. A fake ssh reaches the page's machines, and a fake systemctl stops
-// and starts their nodes.
+// and starts their nodes, with the settings in /etc/tkcoord/tkcoord.env or of the last `tkcoord serve`.
 type reader struct {
 	t *testing.T
 	// dir is the working directory. dir/IP is the home directory on the machine with that IP.
@@ -29,7 +29,7 @@ type reader struct {
 	replacer *strings.Replacer
 	pairs    []string // the arguments of replacer
 	base     int      // first port of `tkcoord dev`
-	running  []*exec.Cmd
+	running  []program
 	output   string // the output of the last block
 }
 
@@ -38,17 +38,10 @@ func newReader(t *testing.T) *reader {
 	r.base = freePorts(t)
 	r.replace(
 		"192.0.2.", fmt.Sprintf("127.%d.%d.", 1+rand.IntN(250), rand.IntN(250)),
-		"127.0.0.1:7700", fmt.Sprintf("127.0.0.1:%d", r.base),
-		"127.0.0.1:7703", fmt.Sprintf("127.0.0.1:%d", r.base+3),
-		"127.0.0.1:7705", fmt.Sprintf("127.0.0.1:%d", r.base+5),
-		"127.0.0.1:7730", fmt.Sprintf("127.0.0.1:%d", r.base+30),
-		"127.0.0.1:7740", fmt.Sprintf("127.0.0.1:%d", r.base+40),
-		"127.0.0.1:8080", fmt.Sprintf("127.0.0.1:%d", r.base+9),
-		"/var/lib/tkcoord", "tkcoord-data",
-		// The shell on each machine expands these patterns to the names that
-		// docs/tutorials/production-cluster.md gives.
-		"/etc/tkcoord/node.pem", "node-?.pem", "/etc/tkcoord/node-key.pem", "node-?-key.pem", "/etc/tkcoord/ca.pem", "ca.pem",
+		"/var/lib/tkcoord", "tkcoord-data", "/etc/tkcoord", "tkcoord-etc",
+		"timeout: 0.25s", "timeout: 20s", // Envoy's, because the machine may be busy
 	)
+	r.replacePorts()
 	repo, err := filepath.Abs("../../../..")
 	if err != nil {
 		t.Fatal(err)
@@ -67,7 +60,9 @@ func newReader(t *testing.T) *reader {
 			fmt.Sprintf("%s=1 exec %q \"$@\"\n", asProgram, self),
 		"ssh": "cd \"" + r.dir + "/$1\"\nshift\nunset TKCOORD_ADDR TKCOORD_TLS_DIR\nexec sh -c \"$*\"\n",
 		"systemctl": `case "$1 $2" in
-"start tkcoord") grep -qs "^State:.[^Z]" /proc/$(cat pid)/status || eval "setsid tkcoord $(cat served) >>log 2>&1 &" ;;
+"start tkcoord" | "enable --now") ! grep -qs "^State:.[^Z]" "/proc/$(cat pid 2>/dev/null)/status" || exit 0
+	[ ! -f tkcoord-etc/tkcoord.env ] || { set -a; . tkcoord-etc/tkcoord.env; echo serve >served; }
+	eval "setsid tkcoord $(cat served) >>log 2>&1 &" ;;
 "stop tkcoord") pid=$(cat pid); kill $pid
 	while grep -qs "^State:.[^Z]" /proc/$pid/status; do sleep 0.05; done ;;
 *) exit 1 ;;
@@ -83,8 +78,12 @@ esac
 esac
 exec %[2]q -C %[3]q "$@"
 `, r.dir, golang, repo),
-		"scp": "for to; do :; done\nmkdir -p \"" + r.dir + "/${to%:}\"\nwhile [ $# -gt 1 ]; do cp \"$1\" \"" + r.dir +
-			"/${to%:}/\"; shift; done\n",
+		"scp": fmt.Sprintf(`for to; do :; done
+home=%q/${to%%%%:*}
+mkdir -p "$home/tkcoord-etc"
+while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
+`, r.dir),
+		"chgrp": "", // The machines have no group tkcoord.
 	} {
 		r.write("bin/"+name, "#!/bin/sh\n"+text, 0o755)
 	}
@@ -108,6 +107,45 @@ exec %[2]q -C %[3]q "$@"
 func (r *reader) replace(pairs ...string) {
 	r.pairs = append(r.pairs, pairs...)
 	r.replacer = strings.NewReplacer(r.pairs...)
+}
+
+// replacePorts maps the ports that the pages use on 127.0.0.1 to the reader's own: those of
+// `tkcoord dev`, of an application (8000), of its proxy or server (8080) and of Envoy's admin
+// interface (9901). A node uses only the first six of its ten ports.
+func (r *reader) replacePorts() {
+	offsets := map[int]int{8000: 8, 8080: 9, 9901: 18}
+	for offset := range portsPerReader {
+		if offset%10 < 6 {
+			offsets[7700+offset] = offset
+		}
+	}
+	for port, offset := range offsets {
+		for _, context := range []string{"127.0.0.1:", "port_value: ", "--port ", "http.server ", "listen("} {
+			r.replace(fmt.Sprint(context, port), fmt.Sprint(context, r.base+offset))
+		}
+	}
+}
+
+// execute saves a block, runs it, or compares it with the output of the previous block.
+func (r *reader) execute(b *block) error {
+	for _, name := range b.needs {
+		r.provide(name)
+	}
+	if b.stops != "" {
+		if err := r.stopProgram(b); err != nil {
+			return err
+		}
+	}
+	if b.saved != "" {
+		r.write(b.saved, r.replacer.Replace(b.text), 0o644)
+	}
+	switch {
+	case b.lang == "sh":
+		return r.run(b)
+	case b.output:
+		return r.compare(b)
+	}
+	return nil
 }
 
 // emptyNodes makes the nodes that the block names as lost run with empty data directories. They
@@ -158,10 +196,12 @@ func (r *reader) haltNodes(b *block) error {
 	return nil
 }
 
-// freePorts returns the first of forty unused ports. They lie below the range of ephemeral ports.
+const portsPerReader = 60
+
+// freePorts returns the first of portsPerReader unused ports. They lie below the range of ephemeral ports.
 func freePorts(t *testing.T) int {
 	t.Helper()
-	base, err := ports.ReserveRange(60)
+	base, err := ports.ReserveRange(portsPerReader)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -231,6 +271,9 @@ func (r *reader) withinMinute(b *block) error {
 	}
 }
 
+// blockTimeout ends a block that hangs, such as a loop that waits in vain. A block may compile a program.
+const blockTimeout = 5 * time.Minute
+
 func (r *reader) shell(b *block, text, dir string) error {
 	text = exitCode.ReplaceAllString(r.replacer.Replace(text), "code=0; { $1; } || code=$$?; [ $$code = $2 ]")
 	keep := "\nexport -p >" + r.dir + "/environment\n"
@@ -247,6 +290,9 @@ func (r *reader) shell(b *block, text, dir string) error {
 		return err
 	}
 	if !stays {
+		// If the kill fails, the block has just ended.
+		timeout := time.AfterFunc(blockTimeout, func() { _ = syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) })
+		defer timeout.Stop()
 		err := cmd.Wait()
 		r.output = out.String()
 		if err != nil {
@@ -254,21 +300,10 @@ func (r *reader) shell(b *block, text, dir string) error {
 		}
 		return nil
 	}
-	r.running = append(r.running, cmd)
-	within(r.t, fmt.Sprintf("%s says %q and answers %q", b, b.says, b.answers), func() bool {
-		if strings.Contains(out.String(), b.says) && r.listens(b.answers) {
-			return true
-		}
-		if syscall.Kill(cmd.Process.Pid, 0) != nil {
-			r.t.Fatalf("%s: it ended:\n%s", b, out)
-		}
-		return false
-	})
-	r.output = out.String()
-	return nil
+	return r.keepRunning(b, cmd, out)
 }
 
-// listens reports whether a process listens at an address of the page. It returns false for "".
+// listens reports whether a process listens at an address of the page. It returns true for "".
 func (r *reader) listens(address string) bool {
 	if address == "" {
 		return true
@@ -309,33 +344,6 @@ func (r *reader) stopNodes() {
 	}
 }
 
-// stop terminates the programs that still run, and checks that each exits cleanly. Examples get
-// SIGTERM, as they would from a service manager, and other programs get Ctrl-C.
-func (r *reader) stop() {
-	r.stopNodes()
-	for _, cmd := range slices.Backward(r.running) {
-		signal := syscall.SIGINT
-		if strings.Contains(cmd.String(), "go run ./examples/") {
-			signal = syscall.SIGTERM
-		}
-		_ = syscall.Kill(-cmd.Process.Pid, signal) // Wait reports the result
-		ended := make(chan error, 1)
-		go func() { ended <- cmd.Wait() }()
-		var err error
-		within(r.t, "a program ends after its signal", func() bool {
-			select {
-			case err = <-ended:
-				return true
-			default:
-				return false
-			}
-		})
-		if err != nil {
-			r.t.Errorf("after the signal %q: %v", signal, err)
-		}
-	}
-}
-
 // compare checks the output that a page shows against the actual output of the previous block.
 func (r *reader) compare(b *block) error {
 	var pattern []string
@@ -348,7 +356,7 @@ func (r *reader) compare(b *block) error {
 			pattern = append(pattern, `[ \t]*`+strings.Join(fields, `[ \t]+`)+`[ \t]*`)
 		}
 	}
-	if !regexp.MustCompile(`(?m)^` + strings.Join(pattern, `\n(?:.*\n)*?`) + `$`).MatchString(r.output) {
+	if !regexp.MustCompile(`(?m)^` + strings.Join(pattern, `\n(?:.*\n)*?`) + `$`).MatchString(strings.ReplaceAll(r.output, "\r\n", "\n")) {
 		return fmt.Errorf("%s: the page says\n%sit was\n%s", b, b.text, r.output)
 	}
 	return nil

@@ -22,13 +22,11 @@ func TestDocuments(t *testing.T) {
 	}
 	for _, page := range pages(t) {
 		all := blocksOf(t, page)
-		for i := range all {
-			if all[i].notRun != "" {
-				all[i].checkNamesExist(t)
-			}
-		}
-		t.Run(filepath.Base(page), func(t *testing.T) {
+		t.Run(testName(page), func(t *testing.T) {
 			t.Parallel()
+			for i := range all {
+				all[i].checkText(t)
+			}
 			follow(t, withCluster(t, all))
 		})
 	}
@@ -52,37 +50,48 @@ func follow(t *testing.T, blocks []block) {
 	var r *reader // created only if the page needs one
 	for i := range blocks {
 		b := &blocks[i]
-		if b.long && !*long {
+		if (b.long || len(b.needs) > 0) && !*long {
 			return
 		}
-		if b.notRun != "" || b.lang == "text" && !b.output || b.lang == "ini" {
+		if b.notRun != "" || b.lang != "sh" && !b.output && b.saved == "" {
 			continue
 		}
-		if r == nil && (b.lang != "yaml" || b.saved != "") {
+		if r == nil {
 			r = newReader(t)
 		}
-		var err error
-		switch b.lang {
-		case "sh":
-			err = r.run(b)
-		case "text":
-			err = r.compare(b)
-		case "go", "python", "js":
-			err = b.sameAsProgram()
-		case "yaml":
-			err = b.checkPolicies()
-		}
-		if err != nil {
+		if err := r.execute(b); err != nil {
 			t.Fatal(err)
-		}
-		if b.saved != "" {
-			r.write(b.saved, b.text, 0o644)
 		}
 	}
 }
 
-// sameAsProgram compares a Go block with the program that its comment names. That program is
-// compiled with the rest of the module.
+// testName returns the name of a page's test: its file name, after "tutorial-" for a tutorial,
+// because a guide may have the same file name.
+func testName(page string) string {
+	if strings.HasPrefix(page, "docs/tutorials/") {
+		return "tutorial-" + filepath.Base(page)
+	}
+	return filepath.Base(page)
+}
+
+// checkText makes the checks that run no command, so it also covers the blocks that need -long.
+func (b *block) checkText(t *testing.T) {
+	var err error
+	switch {
+	case b.notRun != "":
+		b.checkNamesExist(t)
+	case b.source != "" || slices.Contains([]string{"go", "python", "js"}, b.lang):
+		err = b.sameAsProgram()
+	case b.lang == "yaml":
+		err = b.checkPolicies()
+	}
+	if err != nil {
+		t.Error(err)
+	}
+}
+
+// sameAsProgram compares a block with the file that its comment names. A Go program is compiled with
+// the rest of the module.
 func (b *block) sameAsProgram() error {
 	// "is part of FILE" names consecutive lines of a function's body, without their first tab.
 	path, isExcerpt := strings.CutPrefix(b.source, "part of ")

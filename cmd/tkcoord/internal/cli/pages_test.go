@@ -32,7 +32,7 @@ type directives struct {
 	on []string
 	// "saved as FILE": the block is written to FILE in the reader's directory.
 	saved  string
-	source string // "is FILE": the block is a copy of FILE in this repository.
+	source string // "is FILE": the block is a copy of FILE in this repository, and no policy file.
 	// "lost ADDRESS": before the block runs, the node at ADDRESS stops and loses its disk. Once the
 	// cluster has no leader, the node starts again, as it would under a service manager.
 	lost []string
@@ -44,6 +44,11 @@ type directives struct {
 	needsCluster bool
 	// "completes the cluster": the last block of that tutorial that "needs a cluster" runs.
 	completesCluster bool
+	// "needs PROGRAM": the rest of the page runs only with -long, and needs that program. The step
+	// "tutorials" of .ci/nightly installs it.
+	needs []string
+	// "stops TEXT": before the block runs, the running block that contains TEXT is stopped, as with Ctrl-C.
+	stops string
 	// "long": the rest of the page runs only with -long.
 	long bool
 	// "output": the block shows the output of the previous block, where ... matches anything.
@@ -108,35 +113,37 @@ func (b *block) read(t *testing.T, comment string) {
 		return
 	}
 	b.notRun = ""
-	for _, word := range strings.Split(comment, "; ") {
-		name, rest, _ := strings.Cut(word, " ")
-		switch {
-		case strings.HasPrefix(word, "saved as "):
-			b.saved = strings.TrimPrefix(word, "saved as ")
-		case name == "says":
-			b.says = rest
-		case name == "answers":
-			b.answers = rest
-		case name == "on":
-			b.on = append(b.on, rest)
-		case name == "is":
-			b.source = rest
-		case name == "lost":
-			b.lost = append(b.lost, rest)
-		case strings.HasPrefix(word, "halted at "):
-			b.halted = strings.TrimPrefix(word, "halted at ")
-		case word == "needs a cluster":
-			b.needsCluster = true
-		case word == "completes the cluster":
-			b.completesCluster = true
-		case word == "long":
-			b.long = true
-		case word == "output":
-			b.output = true
-		default:
-			t.Errorf("%s: the comment says %q", b, word)
+	for word := range strings.SplitSeq(comment, "; ") {
+		if !b.readDirective(word) {
+			t.Errorf("%s: the comment has the unknown directive %q", b, word)
 		}
 	}
+}
+
+// readDirective parses one directive, and reports whether it is known.
+func (d *directives) readDirective(word string) bool {
+	switches := map[string]*bool{
+		"needs a cluster": &d.needsCluster, "completes the cluster": &d.completesCluster, "long": &d.long, "output": &d.output,
+	}
+	if field := switches[word]; field != nil {
+		*field = true
+		return true
+	}
+	for prefix, field := range map[string]*string{
+		"saved as ": &d.saved, "says ": &d.says, "answers ": &d.answers, "is ": &d.source, "halted at ": &d.halted, "stops ": &d.stops,
+	} {
+		if rest, ok := strings.CutPrefix(word, prefix); ok {
+			*field = rest
+			return true
+		}
+	}
+	for prefix, field := range map[string]*[]string{"on ": &d.on, "lost ": &d.lost, "needs ": &d.needs} {
+		if rest, ok := strings.CutPrefix(word, prefix); ok {
+			*field = append(*field, rest)
+			return true
+		}
+	}
+	return false
 }
 
 // pages returns the pages whose blocks are tested.
