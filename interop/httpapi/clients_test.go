@@ -37,7 +37,9 @@ func TestFastAPIExample(t *testing.T) {
 	write(t, dir, "app.py", read(t, "examples/fastapi/app.py"))
 	_, port, _ := net.SplitHostPort(address)
 	serve(t, dir, address, c.exampleEnv(t), interpreter, "-m", "uvicorn", "app:app", "--port", port)
-	get := func(key string) response { return send(t, loopback, "http://"+address, "", "X-Api-Key: "+key) }
+	get := func(key string) response {
+		return send(t, loopback, "http://"+address+"/report", "", "X-Customer: "+key)
+	}
 
 	for _, remaining := range []string{"4", "3", "2", "1", "0"} {
 		if got := get("ann").want(t, http.StatusOK).header.Get("RateLimit-Remaining"); got != remaining {
@@ -48,7 +50,7 @@ func TestFastAPIExample(t *testing.T) {
 		t.Error("a denial has no Retry-After")
 	}
 	get("bob").want(t, http.StatusOK)
-	c.changeKey(t, "set", `{"policy": "api", "key": "ann", "plan": "pro"}`)
+	c.changeKey(t, "set", `{"policy": "reports", "key": "ann", "plan": "pro"}`)
 	get("ann").want(t, http.StatusOK)
 }
 

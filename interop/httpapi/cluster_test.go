@@ -26,10 +26,11 @@ var (
 // startTimeout only ends a test that would otherwise hang.
 const startTimeout = 2 * time.Minute
 
-// The limits of api and login recover so slowly that no test sees it.
+// The limits of api, reports and login recover so slowly that no test sees it.
 const policies = `version: 2
 limiters:
   api:    { strategy: gcra, limit: 5, period: 240h, plans: { pro: { limit: 20 } } }
+  reports: { strategy: gcra, limit: 5, period: 240h, plans: { pro: { limit: 20 } } }
   login:  { strategy: gcra, limit: 5, period: 240h }
   hourly: { strategy: fixedWindow, limit: 100, period: 1h }
   tokens: { tokenBudget: { budget: 100000, windowMs: 3600000 } }
