@@ -56,7 +56,7 @@ func buildTarget(root, platform string, native *binary) (t target, err error) {
 	if err != nil || t.node.os != "linux" {
 		return t, err
 	}
-	t.suite, err = build(filepath.Join(root, "jepsen"), "tkjepsen", platform, "-s -w -X main.release="+native.version)
+	t.suite, err = build(filepath.Join(root, "jepsen"), "tkjepsen", platform, "-s -w -X main.release=v"+native.version)
 	if err != nil {
 		return t, err
 	}
