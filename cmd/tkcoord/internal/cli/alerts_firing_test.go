@@ -114,10 +114,10 @@ func TestWatched(t *testing.T) {
 	var dead *child
 	for round := range 4 { // the last one stays dead
 		if dead != nil {
-			dead.args = append(dead.args, "--parent", "127.0.0.1:1") // an unreachable parent
+			dead.args = append(dead.args, "--parent", "127.0.0.1:1") // superfluous, because the cluster is a root
 			dead.start()
 			c.waitReady(t)
-			if round == 1 { // The other two nodes have no --parent yet.
+			if round == 1 {
 				w.expect("TkcoordParentMismatch")
 			}
 		}
@@ -130,7 +130,7 @@ func TestWatched(t *testing.T) {
 	work, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { admin.swap(work) })
-	w.expect("TkcoordLeaderChanges", "TkcoordParentUnreachable")
+	w.expect("TkcoordLeaderChanges")
 	stop()
 	running.Wait()
 	w.expect("TkcoordVoterMissing")
@@ -142,8 +142,9 @@ func TestWatched(t *testing.T) {
 		"--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key).wants(t, exitDone, "")
 	killed := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead })] // Two nodes were left.
 	killed.kill()
+	region.start() // Its parent has no quorum now.
 	w.expect("TkcoordNotReady", "TkcoordNotDeciding", "TkcoordNoLeader", "TkcoordUndecided", "TkcoordEdgeDisconnected",
-		"TkcoordDiskSpaceLow")
+		"TkcoordDiskSpaceLow", "TkcoordParentUnreachable")
 	last := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead && n != killed })]
 	last.kill()
 	tkcoord(t, "recover", "--data", filepath.Join(c.dir, last.name), "--choose", "safety", "--force", "--yes").wants(t, exitDone, "(?s).*")

@@ -94,7 +94,7 @@ func TestKeepSnapshots(t *testing.T) {
 		if _, err := os.Stat(path); err != nil {
 			t.Errorf("the newest one: %v", err)
 		}
-		if shown := tkcoord(t, "snapshot", "inspect", dir); !strings.Contains(shown.stdout, path) {
+		if shown := tkcoord(t, "snapshot", "inspect", dir, "-o", "json"); !strings.Contains(shown.stdout, filepath.Base(path)) {
 			t.Errorf("inspect of the directory does not show the newest snapshot, %s:\n%s%s", path, shown.stdout, shown.stderr)
 		}
 	}
