@@ -74,10 +74,14 @@ func (n *Node) watchVoterDisks(ctx context.Context) error {
 
 // transferToRoom transfers leadership to a voter whose DiskLevel is better than this node's, if
 // there is one. reported has the disks by server id.
+//
+// This rule and that of transferToAny follow one order, so that neither undoes the other: a leader
+// should have a disk that is not full, then a link to the parent, and then a disk that is not low.
 func (n *Node) transferToRoom(ctx context.Context, reported map[string]DiskStatus) {
-	for level := range reported[string(n.id)].Level {
+	own := reported[string(n.id)].Level
+	for level := range own {
 		for _, id := range slices.Sorted(maps.Keys(reported)) {
-			if reported[id].Level != level {
+			if reported[id].Level != level || own != DiskFull && n.hasBetterParentLink(id) {
 				continue
 			}
 			err := n.members.Transfer(ctx, raft.ServerID(id))

@@ -160,10 +160,31 @@ func (n *Node) publishReach(others parentSurvey) {
 	}
 }
 
+// hasBetterParentLink reports whether this node uses or reaches the parent, and the node with the given
+// server id does not.
+func (n *Node) hasBetterParentLink(serverID string) bool {
+	if !n.UsesParent() {
+		return false
+	}
+	p, _ := n.gossip.Load().Peer(serverID)
+	return !p.HasParent || !p.ReachesParent && (*n.replica.agent.Load()).Reach().Reached
+}
+
+// hasRoomToLead reports whether the named node responds that its disk is not full. It asks the node,
+// because a new leader has no stats of the voters yet.
+func (n *Node) hasRoomToLead(ctx context.Context, name string) bool {
+	named := slices.DeleteFunc(n.Members(), func(m MemberStatus) bool { return m.ID != name || m.Replaced })
+	levels := queryVoters(ctx, named, func(ctx context.Context, m MemberStatus) (DiskLevel, error) {
+		s, err := n.peers.Stats(ctx, m.GRPCAddress)
+		return s.Disk.Level, err
+	})
+	return len(levels) > 0 && levels[0] != DiskFull
+}
+
 // transferToAny transfers leadership to the first of the named nodes that takes it, and reports whether
-// one did.
+// one did. It skips a node whose disk is full, which would transfer it back; see transferToRoom.
 func (n *Node) transferToAny(ctx context.Context, names []string) bool {
-	i := slices.IndexFunc(names, func(name string) bool { return n.Transfer(ctx, name) == nil })
+	i := slices.IndexFunc(names, func(name string) bool { return n.hasRoomToLead(ctx, name) && n.Transfer(ctx, name) == nil })
 	if i >= 0 {
 		n.log.Warn("transferred leadership, because this node has no link to the parent", "to", names[i])
 	}

@@ -1,6 +1,8 @@
 package transport
 
 import (
+	"context"
+	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -31,5 +33,38 @@ func TestSecondLeadOfATermDropsItsClockSample(t *testing.T) {
 				t.Errorf("at the start of term %d the clock sample of term %d holds: %t", leads, term, anchored)
 			}
 		})
+	}
+}
+
+// A linkedAgent always reaches its parent, and exchanges nothing with it.
+type linkedAgent struct{}
+
+func (linkedAgent) Lead(ctx context.Context, _ uint64)      { <-ctx.Done() }
+func (linkedAgent) RecordDemand(clock.Millis, []fsm.Demand) {}
+func (linkedAgent) Reach() ParentReach                      { return ParentReach{Reached: true} }
+
+// Neither the rule for disks nor the rule for --parent transfers leadership to a node that the other rule
+// would take it from.
+func TestDiskAndParentRulesAgree(t *testing.T) {
+	t.Parallel()
+	c, disks := newDiskNodes(t, 3)
+	leader := c.ready()
+	full, unlinked := c.followers(leader)[0], c.followers(leader)[1]
+	disks[full.cfg.ID].available.Store(noSpace)
+	c.awaitDiskAlarm(full, true)
+	eventually(t, "only the node with room may lead", func() bool {
+		return leader.hasRoomToLead(t.Context(), unlinked.cfg.ID) && !leader.hasRoomToLead(t.Context(), full.cfg.ID)
+	})
+	disks[full.cfg.ID].available.Store(plenty)
+	c.awaitDiskAlarm(full, false)
+
+	leader.UseAgent(linkedAgent{})
+	full.UseAgent(linkedAgent{})
+	eventually(t, "the nodes with a parent are the majority", func() bool {
+		return len(leader.surveyParents().with) == 1 && !leader.outvoted.Load() && leader.hasBetterParentLink(string(unlinked.id))
+	})
+	leader.transferToRoom(t.Context(), map[string]DiskStatus{string(leader.id): {Level: DiskLow}, string(unlinked.id): {Level: DiskOK}})
+	if strings.Contains(leader.out.String(), "leadership transferred for lack of disk space") {
+		t.Error("a leader with a low disk has transferred leadership to a node without a link to the parent")
 	}
 }
