@@ -25,7 +25,8 @@ type SpendMinimum struct {
 type SpendMode uint8
 
 const (
-	// SpendAll charges all parts if all are covered, and otherwise none.
+	// SpendAll charges nothing unless all enforced parts are covered. A part in shadow mode is then charged
+	// only if it is covered too.
 	SpendAll SpendMode = iota
 	// SpendEach charges each part that is covered, from the first to the last.
 	SpendEach
@@ -112,11 +113,13 @@ func (e *regionEngine) spendMinimum(c *SpendMinimum) Result {
 			limits[i] = append(limits[i], escrowPart{q, []byte(part.Key), escrow.Credits(part.Cost)})
 		}
 	}
-	if c.Mode == SpendAll && !e.minimumsCover(slices.Concat(limits...)) {
+	enforced := slices.DeleteFunc(slices.Clone(limits), func(part []escrowPart) bool { return part[0].policy.Shadow })
+	if c.Mode == SpendAll && !e.minimumsCover(slices.Concat(enforced...)) {
 		return res
 	}
 	for i, part := range c.Parts {
-		covered := c.Mode == SpendAll || e.minimumsCover(limits[i])
+		p := limits[i][0].policy
+		covered := c.Mode == SpendAll && !p.Shadow || e.minimumsCover(limits[i])
 		if !covered && c.Mode != SpendIncurred {
 			continue
 		}
@@ -125,6 +128,7 @@ func (e *regionEngine) spendMinimum(c *SpendMinimum) Result {
 			d = joinDecisions(d, e.chargeMinimum(&x, part.Requested))
 		}
 		if covered {
+			p.applyShadow(&d)
 			res.Decisions[i] = d
 		}
 	}

@@ -72,7 +72,7 @@ func (d *dispatcher) forwardOrSpendMinimum(ctx context.Context, c *call) error {
 	var decisions []strategy.Decision
 	if err == nil {
 		decisions = partDecisions(c)
-		if !slices.ContainsFunc(decisions, func(x strategy.Decision) bool { return !x.Allowed }) {
+		if !slices.ContainsFunc(decisions, wouldDeny) {
 			return nil
 		}
 	}
@@ -95,6 +95,8 @@ func (d *dispatcher) forwardOrSpendMinimum(ctx context.Context, c *call) error {
 	}
 	return d.respondFromMinimum(c, decisions, err)
 }
+
+func wouldDeny(x strategy.Decision) bool { return x.WouldDeny() }
 
 // partDecisions returns the decision of each part in the response to c.
 func partDecisions(c *call) (all []strategy.Decision) {
@@ -120,13 +122,16 @@ func partDecisions(c *call) (all []strategy.Decision) {
 	return all
 }
 
-// undecidedParts returns the denials of parts that the root has not decided.
+// undecidedParts returns the decisions of parts that the root has not decided, which are denials except in
+// shadow mode.
 func (d *dispatcher) undecidedParts(parts []*throttlekitv1.Part) []strategy.Decision {
 	all := make([]strategy.Decision, len(parts))
 	for i, p := range parts {
 		all[i].Reason = strategy.ReasonUnavailable
 		all[i].CorrectRetryAfter(unavailableRetryDelay.Milliseconds())
-		if e := d.catalog.find(p.Policy); e != nil {
+		if e := d.catalog.find(p.Policy); e != nil && e.Shadow {
+			all[i] = e.undecidedInShadow(strategy.ReasonUnavailable)
+		} else if e != nil {
 			all[i].Limit = e.reportedLimit
 		}
 	}
@@ -136,37 +141,41 @@ func (d *dispatcher) undecidedParts(parts []*throttlekitv1.Part) []strategy.Deci
 // partsForMinimum returns the indexes of the parts that the minimums should pay for, given the root's
 // decisions. That is none if the node's replica shows that the minimums are used up.
 func (d *dispatcher) partsForMinimum(c *call, r *minimumRequest, decisions []strategy.Decision) (places []int) {
-	if len(decisions) != len(r.parts) || r.anyOf && slices.ContainsFunc(decisions, func(x strategy.Decision) bool { return x.Allowed }) {
+	admits := func(x strategy.Decision) bool { return !x.WouldDeny() }
+	if len(decisions) != len(r.parts) || r.anyOf && slices.ContainsFunc(decisions, admits) {
 		return nil
 	}
 	// A retry must get the stored response, even if the first attempt has used up the minimum.
 	mayBeRetry := c.batch != nil && !c.firstAttempt || c.idempotencyKey != "" && r.mode != fsm.SpendIncurred
+	// The root has charged no part of a stack that it has denied.
+	needsAll := r.mode == fsm.SpendAll && slices.ContainsFunc(decisions, func(x strategy.Decision) bool { return !x.Allowed })
 	now := d.node.ClusterTime()
 	d.node.Replica().Query(func(m *fsm.Machine) {
 		minimums := fsm.MinimumsOf(m)
 		for i, p := range r.parts {
 			// The root withholds the minimums from the limits that it knows, which a request may lower.
 			namesLimit := p.Limit != 0 || i < len(c.requestedLimits) && c.requestedLimits[i] != 0
-			mayPay := d.leavesMinimum(p.Policy, &decisions[i]) || decisions[i].Allowed && r.mode == fsm.SpendAll
+			mayPay := d.leavesMinimum(p.Policy, &decisions[i]) || needsAll && !decisions[i].WouldDeny()
 			if mayPay && !namesLimit && (minimums.MayCover(p.Policy, p.Key, now) || mayBeRetry && minimums.Has(p.Policy)) {
 				places = append(places, i)
+			} else if needsAll && !decisions[i].Unenforced {
+				places = nil
+				return
 			}
 		}
 	})
-	if r.mode == fsm.SpendAll && len(places) < len(r.parts) {
-		return nil
-	}
 	return places
 }
 
-// leavesMinimum reports whether x is a denial under the named policy that does not rule out the minimum.
+// leavesMinimum reports whether x is a denial under the named policy, enforced or not, that does not rule out
+// the minimum.
 func (d *dispatcher) leavesMinimum(name string, x *strategy.Decision) bool {
 	switch x.Reason {
 	case strategy.ReasonUnavailable, strategy.ReasonRecovering, strategy.ReasonLeasedElsewhere:
-		return !x.Allowed
+		return x.WouldDeny()
 	case strategy.ReasonLimit, strategy.ReasonFairShare: // The tenants' budget at the root excludes the minimums.
 		e := d.catalog.find(name)
-		return !x.Allowed && e != nil && e.Kind == policy.Fair
+		return x.WouldDeny() && e != nil && e.Kind == policy.Fair
 	default:
 		return false
 	}
@@ -216,10 +225,11 @@ func (d *dispatcher) respondFromMinimum(c *call, decisions []strategy.Decision, 
 	for i := range decisions {
 		part := &tkcoordv1.Consumption{Decision: wire.DecisionToProto(&decisions[i]), Balance: decisions[i].Remaining}
 		if rootErr == nil {
-			if atRoot := c.res.(*tkcoordv1.ConsumeResponse).Parts[i]; atRoot.Decision.GetAllowed() == decisions[i].Allowed {
+			atRoot := c.res.(*tkcoordv1.ConsumeResponse).Parts[i]
+			if wouldDeny(wire.DecisionFromProto(atRoot.Decision)) == decisions[i].WouldDeny() {
 				part = atRoot
 			}
-		} else if !decisions[i].Allowed {
+		} else if decisions[i].WouldDeny() {
 			part.Error = rootErr.Error()
 		}
 		res.Parts = append(res.Parts, part)
