@@ -113,8 +113,6 @@ func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 	if p.deleted || revokesWindows(before, &p.Policy) {
 		m.sketches.drop(p.id)
 	}
-	m.keys.applyPolicy(p)
-	m.penalties.applyPolicy(p)
 	m.concurrency.applyPolicy(p)
 	m.tokens.applyPolicy(p, before)
 	m.fair.applyPolicy(p)

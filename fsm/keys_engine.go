@@ -212,21 +212,10 @@ func (e *keyEngine) store(p *policyState, key []byte, r KeyRecord) {
 	e.count(&next, 1)
 }
 
-// applyPolicy removes the records of a policy that no longer counts keys, or now belongs to the root. It
-// also removes those of a deleted policy, unless they are retained.
-func (e *keyEngine) applyPolicy(p *policyState) {
-	if !p.CountsKeys() || p.inherited || p.deleted && !e.m.retention.keepsRecords(p) {
-		e.removeAll(p)
-	}
-}
-
-// removeAll removes the records of a policy. It visits all records, which is acceptable because that is rare.
-func (e *keyEngine) removeAll(p *policyState) {
-	if p.keyRecords == 0 {
-		return
-	}
-	for shard := range budgetShards {
-		e.records.DeleteIf(shard, func(r *storedKeyRecord) bool { return r.policy == p.id }, func(r *storedKeyRecord) { e.count(r, -1) })
+// removeAll removes the records of the policies with the given IDs. Unless there are none, it visits all records.
+func (e *keyEngine) removeAll(ids map[uint32]bool) {
+	for shard := 0; len(ids) > 0 && shard < budgetShards; shard++ {
+		e.records.DeleteIf(shard, func(r *storedKeyRecord) bool { return ids[r.policy] }, func(r *storedKeyRecord) { e.count(r, -1) })
 	}
 }
 

@@ -40,6 +40,13 @@ func (e *ledgerEngine) carryRetained(s *supply, p *policyState, key []byte, b *b
 	s.capacity = max(0, adjusted-s.withheld-s.prior)
 }
 
+// openCarried opens the next window of a key that has no current one, with the count that carryRetained finds.
+func (e *ledgerEngine) openCarried(p *policyState, key []byte) {
+	at, tableKey := e.m.locateKey(p, key), newTableKey(p.id, key)
+	b := e.budgets.EditAt(at, tableKey)
+	e.openWindow(p, at, tableKey, b, new(e.supplyOf(p, &locatedKey{key: key}, b, e.m.now)))
+}
+
 // restoreCount makes c count in the ledger of a key now, and returns the key's budget. A window that is still open
 // under another method gets the difference as a debt. restoreCount returns nil if it leaves the count to a later
 // call of carryRetained.

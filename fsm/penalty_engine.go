@@ -150,17 +150,9 @@ func (e *penaltyEngine) liftBlock(p *policyState, key []byte) bool {
 // count returns the number of penalties of a policy.
 func (e *penaltyEngine) count(p *policyState) int { return e.counts[p.id] }
 
-// applyPolicy removes the penalties of a policy that no longer blocks keys. It also removes those of a
-// deleted policy, unless they are retained.
-func (e *penaltyEngine) applyPolicy(p *policyState) {
-	if p.BlockFor == 0 || p.deleted && !e.m.retention.keepsRecords(p) {
-		e.removeAll(p)
-	}
-}
-
-// removeAll removes the penalties of a policy.
-func (e *penaltyEngine) removeAll(p *policyState) {
-	for shard := 0; e.counts[p.id] > 0 && shard < budgetShards; shard++ {
-		e.table.DeleteIf(shard, func(x *penalty) bool { return x.policy == p.id }, e.uncount)
+// removeAll removes the penalties of the policies with the given IDs.
+func (e *penaltyEngine) removeAll(ids map[uint32]bool) {
+	for shard := 0; len(ids) > 0 && shard < budgetShards; shard++ {
+		e.table.DeleteIf(shard, func(x *penalty) bool { return ids[x.policy] }, e.uncount)
 	}
 }

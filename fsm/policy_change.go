@@ -75,7 +75,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}
 	}
-	if err := m.validatePolicyChange(c); err != nil {
+	if err := CheckPolicyChange(m, c); err != nil {
 		return Result{Err: err}
 	}
 	m.applyAlarm(Alarm{Kind: AlarmPolicy, Clear: true})
@@ -110,6 +110,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		m.applyPolicyToEngines(p, &p.Policy)
 		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
 	}
+	dropUnusedRecords(m, m.outcome.ChangedPolicies[changed:])
 	releaseDroppedStates(m, len(m.orphans) > orphans)
 	m.ledgers.revokeWindows(revoked)
 	m.retention.restore(retained)
@@ -119,9 +120,9 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	return Result{Version: m.policyVersion}
 }
 
-// validatePolicyChange returns an error if the policies that c puts or deletes must be refused. It
-// does not change the state.
-func (m *Machine) validatePolicyChange(c Policies) error {
+// CheckPolicyChange returns the error with which m would refuse c, apart from ErrVersion. It only
+// reads, like Machine.Peek.
+func CheckPolicyChange(m *Machine, c Policies) error {
 	return cmp.Or(
 		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.keys.checkPolicyChange(c), m.checkRules(c),
 		m.tokens.checkPoolZones(c), checkWindowNames(m, c),

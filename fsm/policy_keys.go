@@ -83,7 +83,7 @@ func (m *Machine) dropStates(p *policyState) {
 		return
 	}
 	m.sketches.drop(p.statesID)
-	m.rates.dropPending(p)
+	m.rates.noteDropped(p)
 	delete(m.names, p.statesID)
 	if p.Counters.states > 0 {
 		m.orphans[p.statesID] = int(p.Counters.states)
@@ -94,12 +94,31 @@ func (m *Machine) dropStates(p *policyState) {
 // releaseDroppedStates must follow the calls of dropStates for one change of policies. It does the work
 // that would take quadratic time if it were done for each policy.
 func releaseDroppedStates(m *Machine, hasNewOrphans bool) {
+	m.rates.releaseDropped()
 	m.fair.dropUnusedAllocators()
 	for _, t := range m.tables {
 		if hasNewOrphans && t.tableHooks().states != nil {
 			t.resetExpiry(&m.state)
 		}
 	}
+}
+
+// dropUnusedRecords removes the key records and the penalties for which the named policies have no more use. It
+// visits each table at most once.
+func dropUnusedRecords(m *Machine, names []string) {
+	records, penalties := make(map[uint32]bool), make(map[uint32]bool)
+	for _, name := range names {
+		p := m.policies.Get([]byte(name))
+		isGone := p.deleted && m.retention.retained(p, m.now) == nil
+		if p.keyRecords > 0 && (isGone || !p.CountsKeys() || p.inherited) {
+			records[p.id] = true
+		}
+		if m.penalties.count(p) > 0 && (isGone || p.BlockFor == 0) {
+			penalties[p.id] = true
+		}
+	}
+	m.keys.removeAll(records)
+	m.penalties.removeAll(penalties)
 }
 
 // forgetState decrements the count of state records with the given ID, in the policy that owns the

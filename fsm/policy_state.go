@@ -74,6 +74,8 @@ type policyState struct {
 	// was reopened; see rateEngine.lostUsage.
 	usageAfterRecovery strategy.Summary
 	exhaustedAt        clock.Millis
+	// recoveredAt is Recovery.At, at which the windows that the recovery has carried over start.
+	recoveredAt clock.Millis
 	// windows lists the names of the policy's derived policies; see policy_derived.go.
 	windows [][]byte
 	// plans and patterns are the tables of Policy.Plans and Policy.AllPatterns.

@@ -232,17 +232,32 @@ func (e *rateEngine) releasePending(p *policyState, key []byte, x *pendingKey) {
 	}
 }
 
-// dropPending forgets the pending units of a policy whose rate states are being dropped. Its
-// holders get new terms with their next requests.
-func (e *rateEngine) dropPending(p *policyState) {
-	if p.pendingKeys == 0 {
+// noteDropped notes that the rate states of a policy are being dropped, for releaseDropped.
+func (e *rateEngine) noteDropped(p *policyState) {
+	if p.pendingKeys == 0 && e.recovered.Len() == 0 {
+		return
+	}
+	if e.dropped == nil {
+		e.dropped = make(map[uint32]string)
+	}
+	e.dropped[p.statesID] = p.Name
+}
+
+// releaseDropped forgets the pending units and the recovered states of the policies that were passed to
+// noteDropped. Their holders get new terms with their next requests.
+func (e *rateEngine) releaseDropped() {
+	if e.dropped == nil {
 		return
 	}
 	for shard := range edgeShards {
-		e.pending.DeleteIf(shard, func(x *pendingKey) bool { return x.policy == p.statesID }, func(x *pendingKey) {
-			e.m.bounds.addLeases(p.Name, -x.Holders())
+		e.pending.DeleteIf(shard, func(x *pendingKey) bool { return e.dropped[x.policy] != "" }, func(x *pendingKey) {
+			e.m.bounds.addLeases(e.dropped[x.policy], -x.Holders())
 		})
 	}
+	for shard := range budgetShards {
+		e.recovered.DeleteIf(shard, func(c *rateState) bool { return e.dropped[c.policy] != "" }, func(*rateState) {})
+	}
+	e.dropped = nil
 	e.rebuildPending()
 }
 

@@ -14,7 +14,8 @@ import (
 // assumed usage if the policy is reopened.
 
 // recoveredRateTable describes the table of the rate states that a recovery has set aside. No
-// decision reads them, and they count against no bound, because only a recovery adds records.
+// decision reads them, and they count against no bound, because only a recovery adds records, and
+// an undo puts back those that a change has removed.
 var recoveredRateTable = tableSpec[rateState]{
 	name: "recovered rate state", record: recordRecoveredRate, shards: budgetShards, clone: rateTable.clone,
 	table:  func(s *state) **cow.Table[rateState] { return &s.rates.recovered },
@@ -98,19 +99,31 @@ type incurredUsage struct {
 	units    int64
 }
 
+// incurredUnits returns the units in c, the rate state of a key or nil, beyond those that a recovery hold
+// assumes at now. isHeld is false if the hold assumes none, or if a reset or a refund has corrected c.
+func (e *rateEngine) incurredUnits(p *policyState, key []byte, c *rateState, now clock.Millis) (units int64, isHeld bool) {
+	r, at := e.rateForRead(p, &locatedKey{key: key}, e.m.now), int64(max(now, p.exhaustedAt))
+	lost := e.lostUsage(p, key, r, now)
+	switch {
+	case int64(now) >= lost.Expires(), c != nil && c.keptUntil != 0:
+		return 0, false
+	case c == nil:
+		return 0, true
+	}
+	assumed := lost.State(r.counter, at)
+	return strategy.RoundUp(max(0, strategy.Used(r.counter, &c.State, at)-strategy.Used(r.counter, &assumed, at))), true
+}
+
 // takeStates removes the rate states that include assumed usage at now, for the policies that
 // match. It returns the rest of their usage. A state that a reset or a refund has corrected stays.
 func (e *rateEngine) takeStates(now clock.Millis, match func(*policyState) bool) (all []incurredUsage) {
 	for key, c := range e.states.Sorted() {
 		p := e.policyOfState(key)
-		if p == nil || c.keptUntil != 0 || !match(p) {
+		if p == nil || !match(p) {
 			continue
 		}
-		r, at := e.rateOfState(p, key), max(now, p.exhaustedAt)
-		if lost := e.lostUsage(p, []byte(key[4:]), r, now); int64(now) < lost.Expires() {
-			assumed := lost.State(r.counter, int64(at))
-			units := strategy.Used(r.counter, &c.State, int64(at)) - strategy.Used(r.counter, &assumed, int64(at))
-			all = append(all, incurredUsage{key, strategy.RoundUp(max(0, units))})
+		if units, isHeld := e.incurredUnits(p, []byte(key[4:]), c, now); isHeld {
+			all = append(all, incurredUsage{key, units})
 		}
 	}
 	for _, u := range all {

@@ -27,10 +27,10 @@ import (
 // early; see recover_reopen.go.
 
 // isOnHold reports whether a recovery hold blocks a key at now. b is the key's budget, or nil if it
-// has none. A key is exempt while it has a current window that began before the hold, because that
-// window was opened in the current generation.
+// has none. A key is exempt while it has a current window that began before the hold and after
+// the recovery, because that window was opened in the current generation.
 func (p *policyState) isOnHold(b *budget, now clock.Millis) bool {
-	return now < p.notBefore && (b == nil || now >= b.Window().End || b.Window().Start >= p.heldAt)
+	return now < p.notBefore && (b == nil || now >= b.Window().End || b.Window().Start >= p.heldAt || b.Window().Start == p.recoveredAt)
 }
 
 // resetAfterRecovery resets a policy's record counts and guard, and starts its recovery hold. The
@@ -92,7 +92,7 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 // cluster, that is the usage of a key that was exhausted at the time of the recovery or, if the lost
 // cluster may have leased its units, when the last of those leases expires.
 func (m *Machine) setUsageAfterRecovery(p *policyState) {
-	p.usageAfterRecovery, p.exhaustedAt = strategy.Summary{}, 0
+	p.usageAfterRecovery, p.exhaustedAt, p.recoveredAt = strategy.Summary{}, 0, m.recovery.At
 	if p.rate == nil || m.recovery.At == 0 || p.reopened || m.recovery.Reopened {
 		return
 	}

@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A methodChange is the change of one policy, or one window of a policy, to another counting method or to none.
@@ -29,11 +30,13 @@ type countRestorer interface {
 // listMethodChanges returns the parts of c, which must include its windows, that delete a policy, add a deleted
 // one again, or change what a policy counts. It ignores inherited policies, and may run on a View.
 func (e *retentionEngine) listMethodChanges(c Policies) (all []methodChange) {
+	seen := make(map[string]bool) // A plan may repeat a name, and must not get a list of keys for each repetition.
 	add := func(name string, after *policy.Policy) {
 		p := e.m.policies.Get([]byte(name))
-		if p == nil || p.inherited {
+		if p == nil || p.inherited || seen[name] {
 			return
 		}
+		seen[name] = true
 		if p.deleted || after == nil || p.method() != methodOf(after) || p.CountsKeys() != after.CountsKeys() {
 			all = append(all, methodChange{before: p, name: name, after: after})
 		}
@@ -52,7 +55,7 @@ func (e *retentionEngine) listMethodChanges(c Policies) (all []methodChange) {
 func (e *retentionEngine) listKeys(changes []methodChange) {
 	keys := make(keyLists)
 	for _, c := range changes {
-		if p := c.before; p.Counters.keys+p.Counters.states > 0 || p.pendingKeys > 0 || e.stored(p) != nil {
+		if p := c.before; p.Counters.keys+p.Counters.states > 0 || p.pendingKeys > 0 || p.exhaustedAt != 0 || e.stored(p) != nil {
 			keys[p.id], keys[p.statesID] = nil, nil
 		}
 	}
@@ -172,7 +175,7 @@ func (e *retentionEngine) retainKey(c *methodChange, x, earlier *retainedPolicy,
 		}
 		k.ledger = trackLedger(b)
 	} else {
-		k.addUsage(earlier, k.usageAboveBase(e.m.keys.counterOf(p).usageOf(p, &locatedKey{key: key}, now), now), now)
+		k.addUsage(earlier, k.usageAboveBase(e.usageOf(p, key), now), now)
 	}
 	if own == nil {
 		return count
@@ -202,12 +205,28 @@ func (e *retentionEngine) countOf(p *policyState, key []byte, after *policy.Poli
 	case inRateState:
 		c = e.m.rates.copyCount(p, key, !keepsRateStates(&p.Policy, after))
 	case inMeter, inAccount:
-		if u := e.m.keys.counterOf(p).usageOf(p, &locatedKey{key: key}, now); u.inUse()+u.ToppedUp > 0 {
+		if u := e.usageOf(p, key); u.inUse()+u.ToppedUp > 0 {
 			c = keyCount{end: u.ResetAt, used: u.inUse(), toppedUp: u.ToppedUp}
 		}
 	}
 	c.end = min(c.end, clock.MaxInstant)
 	return c
+}
+
+// usageOf returns the usage from which a key would continue if p had no recovery hold. It may run on a View.
+func (e *retentionEngine) usageOf(p *policyState, key []byte) KeyUsage {
+	now, k := e.m.now, &locatedKey{key: key}
+	if now < p.notBefore {
+		reopened := *p
+		reopened.notBefore = now
+		p = &reopened
+	}
+	u := e.m.keys.counterOf(p).usageOf(p, k, now)
+	if c, isHeld := e.m.rates.heldCount(p, key); isHeld {
+		recovered := strategy.Used(e.m.rates.rateForRead(p, k, now).counter, &c.state, int64(now))
+		u.Used = escrow.Credits(strategy.RoundUp(recovered)) + c.used
+	}
+	return u
 }
 
 // inUse returns the units that a key has used or that holders have leased, at most escrow.MaxCredits.
@@ -247,13 +266,12 @@ func (e *retentionEngine) restoreKey(p *policyState, x *retainedPolicy, i int, k
 		e.restoreLedger(p, x, i, k, key)
 		return
 	}
-	counter := e.m.keys.counterOf(p)
 	if i >= 0 {
 		if c := k.count(x.methods[i].serial); c != nil && now < c.end {
-			counter.(countRestorer).restoreCount(p, key, &c.keyCount)
+			e.m.keys.counterOf(p).(countRestorer).restoreCount(p, key, &c.keyCount)
 			c.keyCount = keyCount{end: c.end} // The engine has the count from now on.
 		}
 	}
-	u := counter.usageOf(p, key, now)
+	u := e.usageOf(p, key.key)
 	k.base, k.baseEnd = u.inUse(), min(u.ResetAt, clock.MaxInstant)
 }

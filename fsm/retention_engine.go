@@ -158,8 +158,11 @@ var retainedPolicyTable = tableSpec[retainedPolicy]{
 		}
 		return nil
 	},
-	expiresAt:      func(_ *Machine, x *retainedPolicy) clock.Millis { return x.until },
-	onRemove:       func(m *Machine, x *retainedPolicy) { m.retention.dropRecords(x.policy) },
+	expiresAt: func(_ *Machine, x *retainedPolicy) clock.Millis { return x.until },
+	beforeRemove: func(m *Machine) func(string, *retainedPolicy) {
+		return func(_ string, x *retainedPolicy) { m.retention.dropRecords(x.policy) }
+	},
+	onRemove:       func(*Machine, *retainedPolicy) {},
 	encodedInImage: true,
 	hooks: hooks{
 		ignoredByIdle: true, rarelyExpires: true, survivesRecovery: true,
@@ -233,18 +236,19 @@ func (e *retentionEngine) stored(p *policyState) *retainedPolicy {
 	return e.policies.Get(appendTableKey(buf[:0], p.id, ""))
 }
 
-// keepsRecords reports whether p is deleted, and its key records and penalties must stay in case it is
-// added again.
-func (e *retentionEngine) keepsRecords(p *policyState) bool {
-	return p.deleted && e.retained(p, e.m.now) != nil
-}
-
-// dropRecords removes the key records and penalties of a deleted policy whose retainedPolicy has expired.
+// dropRecords removes the key records and penalties of a deleted policy whose retainedPolicy has expired. In the
+// same pass it removes those of all other such policies, because policies that were deleted together expire together.
 func (e *retentionEngine) dropRecords(policyID uint32) {
-	if p := e.m.policies.Edit([]byte(e.m.names[policyID])); p.deleted {
-		e.m.keys.removeAll(p)
-		e.m.penalties.removeAll(p)
+	if p := e.m.owner(policyID); !p.deleted || p.keyRecords+e.m.penalties.count(p) == 0 {
+		return
 	}
+	var deleted []string
+	for name, p := range e.m.policies.Sorted() {
+		if p.deleted {
+			deleted = append(deleted, name)
+		}
+	}
+	dropUnusedRecords(e.m, deleted)
 }
 
 // checkDeleted returns an error if nothing would remove the key records or penalties of a deleted policy.
@@ -286,7 +290,7 @@ func (e *retentionEngine) editKey(x *retainedPolicy, key []byte, maxKeys int) *r
 }
 
 // applyRecovery forgets the retained methods. The recovery has dropped their counts, whose times refer to the
-// old cluster clock. Deleted policies keep their key records.
+// old cluster clock; see also openCarriedLedgers. Deleted policies keep their key records.
 func (e *retentionEngine) applyRecovery() {
 	e.policies.EditAll(func(x *retainedPolicy) { x.methods = nil })
 }

@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"encoding/binary"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -60,6 +62,28 @@ func (e *retentionEngine) carriedCount(p *policyState, key []byte, b *budget, no
 		return min(max(0, c.used+b.counted()-k.ledger.counted), escrow.MaxCredits), max(c.toppedUp, b.adjustments().ToppedUp)
 	}
 	return c.used, c.toppedUp
+}
+
+// openCarriedLedgers opens a ledger for each key whose present count is only in its retainedKey, which a recovery
+// drops. It ignores maxKeys, and ends the recovery holds of those keys' policies, which the recovery starts again.
+func (e *retentionEngine) openCarriedLedgers() {
+	now := e.m.now
+	var tableKeys []string
+	for tableKey := range e.keys.Sorted() {
+		tableKeys = append(tableKeys, tableKey)
+	}
+	for _, tableKey := range tableKeys {
+		p, key := e.m.owner(binary.BigEndian.Uint32([]byte(tableKey))), []byte(tableKey[4:])
+		if p == nil || !p.hasLedgers {
+			continue
+		}
+		b := e.m.ledgers.budgetOf(p, key)
+		if used, toppedUp := e.carriedCount(p, key, b, now); used+toppedUp > 0 && (b == nil || now >= b.Window().End) {
+			p = e.m.policies.Edit([]byte(p.Name))
+			p.notBefore = min(p.notBefore, now)
+			e.m.ledgers.openCarried(p, key)
+		}
+	}
 }
 
 // closeLedger is called before b, the budget of a key, is removed or gets a new window.

@@ -114,9 +114,9 @@ func (u *usagePlanner) effectOf(c *methodChange) (effect UsageEffect) {
 	x, records := u.retained(p, now), p.keyRecords+u.penalties[p.id]
 	from, to := x.find(p.method(), now), x.find(methodOf(c.after), now)
 	effect.RestoresUsage = to >= 0
-	// The usage under a method that came later is added to the restored counts.
-	if isUndo := to >= 0 && (from < 0 || from > to); !isUndo && u.restartsUsage(c) {
-		u.countUsage(c, &effect)
+	if u.restartsUsage(c) {
+		// The usage under a method that came later is added to the restored counts, unless either is in a pool.
+		u.countUsage(c, to >= 0 && (from < 0 || from > to) && p.Pool == "" && c.after.Pool == "", &effect)
 	}
 	switch keepsRecords := c.after != nil && c.after.CountsKeys(); {
 	case p.deleted && keepsRecords && x != nil:
@@ -147,24 +147,25 @@ func (u *usagePlanner) restartsUsage(c *methodChange) bool {
 	return c.after.Kind != policy.Meter || c.after.Cadence.Unit() != p.Cadence.Unit() // see pastPool
 }
 
-// countUsage sets the fields of effect that describe forgotten usage.
-func (u *usagePlanner) countUsage(c *methodChange, effect *UsageEffect) {
+// countUsage sets the fields of effect that describe forgotten usage. If isAdded is true, the usage of the keys that
+// can be retained is not forgotten.
+func (u *usagePlanner) countUsage(c *methodChange, isAdded bool, effect *UsageEffect) {
 	p, now := c.before, u.m.now
-	counter, keys := u.m.keys.counterOf(p), slices.Values(c.keys)
+	keys := slices.Values(c.keys)
 	if p.Pool != "" {
-		keys = counter.keysInUse(p)
+		keys = u.m.tokens.keysInUse(p)
 	}
 	for key := range keys {
 		u.visited++
 		if u.visited%keysPerPause == 0 && u.pause != nil {
 			u.pause()
 		}
-		if usage := counter.usageOf(p, &locatedKey{key: []byte(key)}, now); usage.inUse()+usage.ToppedUp > 0 {
+		if isRetained := p.Pool == "" && u.reserveRoom(p, key); isRetained && isAdded {
+			continue
+		}
+		if usage := u.usageOf(p, []byte(key)); usage.inUse()+usage.ToppedUp > 0 {
 			effect.Keys++
 			effect.Units = min(effect.Units+usage.inUse(), escrow.MaxCredits)
-		}
-		if p.Pool == "" && u.keys.Get(newTableKey(p.id, key)) == nil {
-			u.room--
 		}
 	}
 	effect.Sketch = u.m.sketches.bytes(p.sketchID()) > 0 && !keepsRateStates(&p.Policy, c.after)
@@ -176,4 +177,13 @@ func (u *usagePlanner) countUsage(c *methodChange, effect *UsageEffect) {
 	if period >= minRetainedPeriod && (u.room >= 0 || p.Pool != "") {
 		effect.UsageKeptUntil = end
 	}
+}
+
+// reserveRoom counts a key against u.room unless it is retained already, and reports whether it can be retained.
+func (u *usagePlanner) reserveRoom(p *policyState, key string) bool {
+	if u.keys.Get(newTableKey(p.id, key)) != nil {
+		return true
+	}
+	u.room--
+	return u.room >= 0
 }

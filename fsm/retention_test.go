@@ -156,8 +156,10 @@ func TestUndoKeepsCounts(t *testing.T) {
 				}
 				j.pass(2000)
 			}
-			if effects := j.plan(tt.steps[0]); slices.ContainsFunc(effects, func(e UsageEffect) bool { return e.NeedsConsent }) {
-				t.Errorf("the undo needs consent: %+v", effects)
+			// Nothing is added to a pool, so that undo forgets the usage in between.
+			effects := j.plan(tt.steps[0])
+			if slices.ContainsFunc(effects, func(e UsageEffect) bool { return e.NeedsConsent }) != (tt.name == "pool") {
+				t.Errorf("the undo has the effects %+v", effects)
 			}
 			j.change(tt.steps[0])
 			j.pass(1000)
@@ -375,5 +377,52 @@ func TestRetainedKeysAreBounded(t *testing.T) {
 	}
 	if got := j.plan(deletion); len(got) != 1 || got[0].Keys != 15 || got[0].UsageKeptUntil != 0 {
 		t.Errorf("got %+v, want 15 keys that cannot be restored", got)
+	}
+	if got := j.plan(perMonth); len(got) != 1 || got[0].Keys != 15 || !got[0].RestoresUsage || !got[0].NeedsConsent {
+		t.Errorf("got %+v, want an undo that forgets the usage of 15 keys", got)
+	}
+}
+
+func TestPlanCountsARepeatedNameOnce(t *testing.T) {
+	j := newUndoJournal(t, perMonth)
+	j.spend("ann", 10)
+	v := j.m.Freeze()
+	defer v.Release()
+	if _, got := v.PlanPolicies(Policies{Delete: []string{"p", "p"}}); len(got) != 1 {
+		t.Errorf("got %+v, want one effect", got)
+	}
+}
+
+// The first of the policies to expire takes along the key records of the others, except those that are still retained.
+func TestRecordsOfDeletedPoliciesGoInOnePass(t *testing.T) {
+	j := newUndoJournal(t, perMonth)
+	for _, name := range []string{"a", "b", "later"} {
+		j.must(Policies{Put: policiesOfFile(t, "  "+name+": {"+perSecond+"}")})
+		j.must(&SetKeys{Policy: name, Changes: []KeyChange{{Key: "k", Fields: FieldNote, Record: KeyRecord{Note: "note"}}}})
+	}
+	j.must(Policies{Delete: []string{"a", "b"}})
+	j.now += oneHour
+	j.must(Policies{Delete: []string{"later"}})
+	j.m.now = j.now + minRecordRetention - 1
+	j.m.retention.dropRecords(j.m.policies.Get([]byte("a")).id)
+	if n := j.m.keys.records.Len(); n != 1 || j.m.policies.Get([]byte("later")).keyRecords != 1 {
+		t.Errorf("%d key records are left, want that of the policy that was deleted later", n)
+	}
+}
+
+// The key's revoked window outlasts the undo, so no ledger has its count when the cluster is recovered.
+func TestRecoveryKeepsUndoneCounts(t *testing.T) {
+	for _, swept := range []bool{true, false} {
+		j := newUndoJournal(t, perMonth)
+		j.spend("ann", 800)
+		j.must(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "ann", Need: 100, Want: 100}}})
+		j.change(perWeek)
+		j.change(perMonth)
+		if swept {
+			j.pass(oneHour)
+		}
+		j.must(Recover{Generation: 2, To: j.now, Reopen: true})
+		j.pass(oneHour)
+		j.wantLeft("ann", 100)
 	}
 }

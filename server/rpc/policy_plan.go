@@ -30,6 +30,9 @@ func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesReq
 // planUsage computes the effects of a change from a frozen view, so that the log is applied meanwhile. It
 // fails with transport.ErrNotLeader on a follower.
 func (a *Admin) planUsage(ctx context.Context, cmd fsm.Policies) (version uint64, effects []fsm.UsageEffect, err error) {
+	if err := cmd.Validate(); err != nil {
+		return 0, nil, err
+	}
 	if err := a.node.ReadBarrier(ctx); err != nil {
 		return 0, nil, err
 	}
@@ -45,8 +48,8 @@ func (a *Admin) planUsage(ctx context.Context, cmd fsm.Policies) (version uint64
 	return version, effects, nil
 }
 
-// checkKeepsUsage returns an error that wraps fsm.ErrForgetsUsage if a change needs consent, and records
-// that refusal of change in the audit log.
+// checkKeepsUsage returns an error that wraps fsm.ErrForgetsUsage if a change needs consent, or the state
+// machine's error if that change is also invalid. It records either refusal of change in the audit log.
 func (a *Admin) checkKeepsUsage(ctx context.Context, cmd fsm.Policies, change Change) error {
 	version, effects, err := a.planUsage(ctx, cmd)
 	effects = slices.DeleteFunc(effects, func(e fsm.UsageEffect) bool { return !e.NeedsConsent })
@@ -54,12 +57,21 @@ func (a *Admin) checkKeepsUsage(ctx context.Context, cmd fsm.Policies, change Ch
 	if err != nil || len(effects) == 0 || cmd.ExpectVersion != 0 && cmd.ExpectVersion < version {
 		return err
 	}
+	// Consent would not help a change that is invalid.
+	a.node.Replica().Query(func(m *fsm.Machine) { err = fsm.CheckPolicyChange(m, cmd) })
+	if err == nil {
+		err = forgetsUsageError(effects)
+	}
+	a.audit.Record(ctx, change, err)
+	return err
+}
+
+// forgetsUsageError returns the error for a change with the given effects, which need consent.
+func forgetsUsageError(effects []fsm.UsageEffect) error {
 	e, others := effects[0], ""
 	if len(effects) > 1 {
 		others = fmt.Sprintf(", and %d more policies or windows", len(effects)-1)
 	}
-	err = fmt.Errorf("forget_usage: not set, and %w: policy %q (keys: %d, units: %d, key records: %d)%s",
+	return fmt.Errorf("forget_usage: not set, and %w: policy %q (keys: %d, units: %d, key records: %d)%s",
 		fsm.ErrForgetsUsage, e.Policy, e.Keys, e.Units, e.KeyRecords, others)
-	a.audit.Record(ctx, change, err)
-	return err
 }

@@ -1,6 +1,7 @@
 package servertest_test
 
 import (
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -8,6 +9,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // A region and its edge spend 600 units of a month. The period is then mistyped and corrected, and the
@@ -41,6 +44,14 @@ func TestUndoInRegions(t *testing.T) {
 			}
 			if _, err := admin.ApplyPolicies(t.Context(), change); reason.Of(err) != reason.ForgetsUsage {
 				t.Fatalf("a deletion without forget_usage: got %v", err)
+			}
+			typo := &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api", "ipa"}}
+			if _, err := admin.ApplyPolicies(t.Context(), typo); status.Code(err) != codes.NotFound {
+				t.Errorf("a deletion that also names an unknown policy: got %v", err)
+			}
+			flood := &tkcoordv1.PlanPoliciesRequest{Delete: slices.Repeat(change.Delete, 100_000)}
+			if _, err := admin.PlanPolicies(t.Context(), flood); status.Code(err) != codes.InvalidArgument {
+				t.Errorf("a plan with more names than a change can have: got %v", err)
 			}
 		}
 
