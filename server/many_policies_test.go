@@ -145,3 +145,30 @@ func TestIncompleteUploadChangesNothing(t *testing.T) {
 		}
 	})
 }
+
+// The new leader has the whole history, with its messages, and the policies of each version.
+func TestHistoryAfterFailover(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, manyPolicies(1, 2), servertest.WithNodes(3))
+		leader := c.Leader()
+		admin := tkcoordv1.NewAdminClient(leader.Conn())
+		first := policiesAt(t, admin, nil)
+		change := &tkcoordv1.ApplyPoliciesRequest{Delete: []string{first[0].Name}, Message: "m"}
+		if _, err := admin.ApplyPolicies(t.Context(), change); err != nil {
+			t.Fatal(err)
+		}
+		before, err := admin.GetPolicyHistory(t.Context(), &tkcoordv1.GetPolicyHistoryRequest{})
+		if v := before.GetVersions(); len(v) != 2 || v[0].Message != "m" {
+			t.Fatal(before, err)
+		}
+		leader.Kill()
+		time.Sleep(10 * time.Second)
+		admin = tkcoordv1.NewAdminClient(c.Leader().Conn())
+		if after, err := admin.GetPolicyHistory(t.Context(), &tkcoordv1.GetPolicyHistoryRequest{}); !proto.Equal(after, before) {
+			t.Errorf("the history is %v, %v, and was %v", after, err, before)
+		}
+		if old := policiesAt(t, admin, new(uint64(1))); len(old) != 2 || !proto.Equal(old[0], first[0]) {
+			t.Errorf("version 1 has the policies %v, want %v", old, first)
+		}
+	})
+}

@@ -286,3 +286,27 @@ func TestMinimumThroughARestoreOfTheRoot(t *testing.T) {
 		})
 	}
 }
+
+// The root serves at once, and still leaves the regions their minimums, of which the backup knows nothing.
+func TestMinimumThroughARestoreForService(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root, us, eu := newTree(t, withMinimum(minimumKinds, 0))
+		backup := root.Backup()
+		root.ApplyPolicies(withMinimum(minimumKinds, 0.2))
+		time.Sleep(settleTime)
+		root.Nodes[0].Kill()
+		time.Sleep(settleTime)
+		for _, policy := range minimumPolicies {
+			us.want(policy, "k", 1, 1)
+		}
+		root.RestoreForService(backup)
+		time.Sleep(settleTime)
+		atRoot := newCounter(t, root)
+		for _, policy := range minimumPolicies {
+			atRoot.want(policy, "k", 14, 12)
+			us.want(policy, "k", 5, 3)
+			eu.want(policy, "k", 5, 4)
+		}
+	})
+}

@@ -28,6 +28,17 @@ func (c *Cluster) Backup() []byte {
 // "tkcoord snapshot restore" does. The cluster's policies are then on a recovery hold.
 func (c *Cluster) Restore(backup []byte) {
 	c.t.Helper()
+	c.restore(backup, false)
+}
+
+// RestoreForService is like Restore, but has the effect of "--choose service": no policy is put on hold.
+func (c *Cluster) RestoreForService(backup []byte) {
+	c.t.Helper()
+	c.restore(backup, true)
+}
+
+func (c *Cluster) restore(backup []byte, reopen bool) {
+	c.t.Helper()
 	for _, n := range c.Nodes {
 		n.Kill()
 	}
@@ -37,7 +48,7 @@ func (c *Cluster) Restore(backup []byte) {
 	m, err := fsm.Restore(bytes.NewReader(backup))
 	if err == nil {
 		now := clock.Millis(time.Now().UnixMilli())
-		err = transport.ApplyRecovery(m, m.Index(), fsm.Recover{Generation: m.NextGeneration(now), To: now})
+		err = transport.ApplyRecovery(m, m.Index(), fsm.Recover{Generation: m.NextGeneration(now), To: now, Reopen: reopen})
 	}
 	if err == nil {
 		err = transport.RestoreBackup(n.config.Node.DataDir, n.Name, m, n.config.Node.Log)
