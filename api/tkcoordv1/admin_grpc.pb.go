@@ -22,6 +22,8 @@ const (
 	Admin_Status_FullMethodName              = "/tkcoord.v1.Admin/Status"
 	Admin_Bootstrap_FullMethodName           = "/tkcoord.v1.Admin/Bootstrap"
 	Admin_GetPolicies_FullMethodName         = "/tkcoord.v1.Admin/GetPolicies"
+	Admin_ListPolicies_FullMethodName        = "/tkcoord.v1.Admin/ListPolicies"
+	Admin_GetTraffic_FullMethodName          = "/tkcoord.v1.Admin/GetTraffic"
 	Admin_ApplyPolicies_FullMethodName       = "/tkcoord.v1.Admin/ApplyPolicies"
 	Admin_PlanPolicies_FullMethodName        = "/tkcoord.v1.Admin/PlanPolicies"
 	Admin_GetPolicyHistory_FullMethodName    = "/tkcoord.v1.Admin/GetPolicyHistory"
@@ -58,6 +60,12 @@ type AdminClient interface {
 	// GetPolicies returns policies with their counters. The read is linearizable, unless the request
 	// allows a stale read.
 	GetPolicies(ctx context.Context, in *GetPoliciesRequest, opts ...grpc.CallOption) (*GetPoliciesResponse, error)
+	// ListPolicies returns one page of the policies that the caller may use, sorted by name and without
+	// their counters. It reads the called node's replica, so it works without a leader.
+	ListPolicies(ctx context.Context, in *ListPoliciesRequest, opts ...grpc.CallOption) (*ListPoliciesResponse, error)
+	// GetTraffic returns the requests that all nodes and their edges have decided in the last five
+	// minutes. It works without a leader.
+	GetTraffic(ctx context.Context, in *GetTrafficRequest, opts ...grpc.CallOption) (*GetTrafficResponse, error)
 	// ApplyPolicies atomically adds, replaces and deletes policies. It fails with FAILED_PRECONDITION
 	// if the policies are not at the version that the request expects. A request of more than 2 MiB
 	// must be sent with Upload.CallInChunks.
@@ -148,6 +156,26 @@ func (c *adminClient) GetPolicies(ctx context.Context, in *GetPoliciesRequest, o
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetPoliciesResponse)
 	err := c.cc.Invoke(ctx, Admin_GetPolicies_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) ListPolicies(ctx context.Context, in *ListPoliciesRequest, opts ...grpc.CallOption) (*ListPoliciesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListPoliciesResponse)
+	err := c.cc.Invoke(ctx, Admin_ListPolicies_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) GetTraffic(ctx context.Context, in *GetTrafficRequest, opts ...grpc.CallOption) (*GetTrafficResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetTrafficResponse)
+	err := c.cc.Invoke(ctx, Admin_GetTraffic_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -350,6 +378,12 @@ type AdminServer interface {
 	// GetPolicies returns policies with their counters. The read is linearizable, unless the request
 	// allows a stale read.
 	GetPolicies(context.Context, *GetPoliciesRequest) (*GetPoliciesResponse, error)
+	// ListPolicies returns one page of the policies that the caller may use, sorted by name and without
+	// their counters. It reads the called node's replica, so it works without a leader.
+	ListPolicies(context.Context, *ListPoliciesRequest) (*ListPoliciesResponse, error)
+	// GetTraffic returns the requests that all nodes and their edges have decided in the last five
+	// minutes. It works without a leader.
+	GetTraffic(context.Context, *GetTrafficRequest) (*GetTrafficResponse, error)
 	// ApplyPolicies atomically adds, replaces and deletes policies. It fails with FAILED_PRECONDITION
 	// if the policies are not at the version that the request expects. A request of more than 2 MiB
 	// must be sent with Upload.CallInChunks.
@@ -424,6 +458,12 @@ func (UnimplementedAdminServer) Bootstrap(context.Context, *BootstrapRequest) (*
 }
 func (UnimplementedAdminServer) GetPolicies(context.Context, *GetPoliciesRequest) (*GetPoliciesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetPolicies not implemented")
+}
+func (UnimplementedAdminServer) ListPolicies(context.Context, *ListPoliciesRequest) (*ListPoliciesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListPolicies not implemented")
+}
+func (UnimplementedAdminServer) GetTraffic(context.Context, *GetTrafficRequest) (*GetTrafficResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetTraffic not implemented")
 }
 func (UnimplementedAdminServer) ApplyPolicies(context.Context, *ApplyPoliciesRequest) (*ApplyPoliciesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ApplyPolicies not implemented")
@@ -547,6 +587,42 @@ func _Admin_GetPolicies_Handler(srv interface{}, ctx context.Context, dec func(i
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServer).GetPolicies(ctx, req.(*GetPoliciesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_ListPolicies_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListPoliciesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).ListPolicies(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_ListPolicies_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).ListPolicies(ctx, req.(*ListPoliciesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_GetTraffic_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetTrafficRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetTraffic(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetTraffic_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetTraffic(ctx, req.(*GetTrafficRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -868,6 +944,14 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetPolicies",
 			Handler:    _Admin_GetPolicies_Handler,
+		},
+		{
+			MethodName: "ListPolicies",
+			Handler:    _Admin_ListPolicies_Handler,
+		},
+		{
+			MethodName: "GetTraffic",
+			Handler:    _Admin_GetTraffic_Handler,
 		},
 		{
 			MethodName: "ApplyPolicies",

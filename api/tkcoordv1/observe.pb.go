@@ -23,7 +23,10 @@ const (
 )
 
 type ReportRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If present, the response has this traffic instead of policies and denials. A query without keys
+	// needs no Monitor secret.
+	Traffic       *TrafficQuery `protobuf:"bytes,1,opt,name=traffic,proto3" json:"traffic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -58,6 +61,13 @@ func (*ReportRequest) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{0}
 }
 
+func (x *ReportRequest) GetTraffic() *TrafficQuery {
+	if x != nil {
+		return x.Traffic
+	}
+	return nil
+}
+
 type ReportResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -67,6 +77,7 @@ type ReportResponse struct {
 	Policies []*ObservedPolicy `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
 	// At most 200 recent denials, oldest first.
 	Denials       []*ObservedDenial `protobuf:"bytes,4,rep,name=denials,proto3" json:"denials,omitempty"`
+	Traffic       *RecentTraffic    `protobuf:"bytes,5,opt,name=traffic,proto3" json:"traffic,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -125,6 +136,13 @@ func (x *ReportResponse) GetPolicies() []*ObservedPolicy {
 func (x *ReportResponse) GetDenials() []*ObservedDenial {
 	if x != nil {
 		return x.Denials
+	}
+	return nil
+}
+
+func (x *ReportResponse) GetTraffic() *RecentTraffic {
+	if x != nil {
+		return x.Traffic
 	}
 	return nil
 }
@@ -522,13 +540,15 @@ var File_tkcoord_v1_observe_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\n" +
 	"\x18tkcoord/v1/observe.proto\x12\n" +
-	"tkcoord.v1\x1a\x1cthrottlekit/v1/monitor.proto\x1a!throttlekit/v1/rate_limiter.proto\"\x0f\n" +
-	"\rReportRequest\"\xb2\x01\n" +
+	"tkcoord.v1\x1a\x1cthrottlekit/v1/monitor.proto\x1a!throttlekit/v1/rate_limiter.proto\x1a\x18tkcoord/v1/traffic.proto\"C\n" +
+	"\rReportRequest\x122\n" +
+	"\atraffic\x18\x01 \x01(\v2\x18.tkcoord.v1.TrafficQueryR\atraffic\"\xe7\x01\n" +
 	"\x0eReportResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x19\n" +
 	"\bclock_ms\x18\x02 \x01(\x03R\aclockMs\x126\n" +
 	"\bpolicies\x18\x03 \x03(\v2\x1a.tkcoord.v1.ObservedPolicyR\bpolicies\x124\n" +
-	"\adenials\x18\x04 \x03(\v2\x1a.tkcoord.v1.ObservedDenialR\adenials\"\x88\x05\n" +
+	"\adenials\x18\x04 \x03(\v2\x1a.tkcoord.v1.ObservedDenialR\adenials\x123\n" +
+	"\atraffic\x18\x05 \x01(\v2\x19.tkcoord.v1.RecentTrafficR\atraffic\"\x88\x05\n" +
 	"\x0eObservedPolicy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\badmitter\x18\x02 \x01(\bR\badmitter\x12\x1a\n" +
@@ -585,28 +605,32 @@ var file_tkcoord_v1_observe_proto_goTypes = []any{
 	(*ObservedDenial)(nil),         // 4: tkcoord.v1.ObservedDenial
 	(*DenialsRequest)(nil),         // 5: tkcoord.v1.DenialsRequest
 	(*DenialsResponse)(nil),        // 6: tkcoord.v1.DenialsResponse
-	(*throttlekitv1.KeyCount)(nil), // 7: throttlekit.v1.KeyCount
-	(*throttlekitv1.Decision)(nil), // 8: throttlekit.v1.Decision
+	(*TrafficQuery)(nil),           // 7: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),          // 8: tkcoord.v1.RecentTraffic
+	(*throttlekitv1.KeyCount)(nil), // 9: throttlekit.v1.KeyCount
+	(*throttlekitv1.Decision)(nil), // 10: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_observe_proto_depIdxs = []int32{
-	2,  // 0: tkcoord.v1.ReportResponse.policies:type_name -> tkcoord.v1.ObservedPolicy
-	4,  // 1: tkcoord.v1.ReportResponse.denials:type_name -> tkcoord.v1.ObservedDenial
-	7,  // 2: tkcoord.v1.ObservedPolicy.top_requested:type_name -> throttlekit.v1.KeyCount
-	7,  // 3: tkcoord.v1.ObservedPolicy.top_denied:type_name -> throttlekit.v1.KeyCount
-	3,  // 4: tkcoord.v1.ObservedPolicy.top_denied_by_lane:type_name -> tkcoord.v1.KeyCounts
-	7,  // 5: tkcoord.v1.ObservedPolicy.top_shadowed:type_name -> throttlekit.v1.KeyCount
-	7,  // 6: tkcoord.v1.KeyCounts.counts:type_name -> throttlekit.v1.KeyCount
-	8,  // 7: tkcoord.v1.ObservedDenial.decision:type_name -> throttlekit.v1.Decision
-	4,  // 8: tkcoord.v1.DenialsResponse.denial:type_name -> tkcoord.v1.ObservedDenial
-	0,  // 9: tkcoord.v1.Observe.Report:input_type -> tkcoord.v1.ReportRequest
-	5,  // 10: tkcoord.v1.Observe.Denials:input_type -> tkcoord.v1.DenialsRequest
-	1,  // 11: tkcoord.v1.Observe.Report:output_type -> tkcoord.v1.ReportResponse
-	6,  // 12: tkcoord.v1.Observe.Denials:output_type -> tkcoord.v1.DenialsResponse
-	11, // [11:13] is the sub-list for method output_type
-	9,  // [9:11] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	7,  // 0: tkcoord.v1.ReportRequest.traffic:type_name -> tkcoord.v1.TrafficQuery
+	2,  // 1: tkcoord.v1.ReportResponse.policies:type_name -> tkcoord.v1.ObservedPolicy
+	4,  // 2: tkcoord.v1.ReportResponse.denials:type_name -> tkcoord.v1.ObservedDenial
+	8,  // 3: tkcoord.v1.ReportResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	9,  // 4: tkcoord.v1.ObservedPolicy.top_requested:type_name -> throttlekit.v1.KeyCount
+	9,  // 5: tkcoord.v1.ObservedPolicy.top_denied:type_name -> throttlekit.v1.KeyCount
+	3,  // 6: tkcoord.v1.ObservedPolicy.top_denied_by_lane:type_name -> tkcoord.v1.KeyCounts
+	9,  // 7: tkcoord.v1.ObservedPolicy.top_shadowed:type_name -> throttlekit.v1.KeyCount
+	9,  // 8: tkcoord.v1.KeyCounts.counts:type_name -> throttlekit.v1.KeyCount
+	10, // 9: tkcoord.v1.ObservedDenial.decision:type_name -> throttlekit.v1.Decision
+	4,  // 10: tkcoord.v1.DenialsResponse.denial:type_name -> tkcoord.v1.ObservedDenial
+	0,  // 11: tkcoord.v1.Observe.Report:input_type -> tkcoord.v1.ReportRequest
+	5,  // 12: tkcoord.v1.Observe.Denials:input_type -> tkcoord.v1.DenialsRequest
+	1,  // 13: tkcoord.v1.Observe.Report:output_type -> tkcoord.v1.ReportResponse
+	6,  // 14: tkcoord.v1.Observe.Denials:output_type -> tkcoord.v1.DenialsResponse
+	13, // [13:15] is the sub-list for method output_type
+	11, // [11:13] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_observe_proto_init() }
@@ -614,6 +638,7 @@ func file_tkcoord_v1_observe_proto_init() {
 	if File_tkcoord_v1_observe_proto != nil {
 		return
 	}
+	file_tkcoord_v1_traffic_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

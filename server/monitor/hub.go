@@ -32,6 +32,7 @@ type Hub struct {
 	cfg Config
 	// recorders maps policy names to their recorders. The map is copied on write.
 	recorders atomic.Pointer[map[string]*policyRecorder]
+	timelines timelines
 	denials   denialRing
 	watchers  watchers
 
@@ -98,18 +99,22 @@ func (h *Hub) RecordTraffic(t Traffic) {
 	if h == nil {
 		return
 	}
-	h.recorderFor(t.Policy).addTraffic(h.cfg.Now(), truncateKey(t.Key), &t)
+	now, key, shadowed := h.cfg.Now(), truncateKey(t.Key), t.Shadowed.Denied()
+	h.recorderFor(t.Policy).addTraffic(now, key, &t)
+	h.timelines.add(now, t.Policy, key, &Counts{Admitted: saturatingAdd(t.Admitted, shadowed), Refused: t.Refused, Shadowed: shadowed})
 }
 
-// RecordRefusals counts n refused requests by their reason, and in no other way. It is for requests
-// that are not checks, and for those that nobody decided.
-func (h *Hub) RecordRefusals(policy string, reason strategy.Reason, n int) {
+// RecordOutcome counts a request that is not a check, or that nobody decided. It appears in the recent
+// traffic and in the counts by reason, and nowhere else. key may be empty.
+func (h *Hub) RecordOutcome(policy, key string, allowed bool, reason strategy.Reason) {
 	if h == nil || reason >= strategy.NumReasons {
 		return
 	}
-	var refused ReasonCounts
-	refused[reason] = int64(n)
-	h.recorderFor(policy).addRefusals(h.cfg.Now(), &refused)
+	now, counts := h.cfg.Now(), countsOf(allowed, reason)
+	h.timelines.add(now, policy, truncateKey(key), &counts)
+	if !allowed {
+		h.recorderFor(policy).addRefusals(now, &counts.Refused)
+	}
 }
 
 // RecordShadowed counts n requests of a key that only shadow mode has allowed, by the reason with which they
@@ -120,7 +125,9 @@ func (h *Hub) RecordShadowed(policy, key string, reason strategy.Reason, n int64
 	}
 	var shadowed ReasonCounts
 	shadowed[reason] = n
-	h.recorderFor(policy).addShadowed(h.cfg.Now(), truncateKey(key), &shadowed)
+	now, key := h.cfg.Now(), truncateKey(key)
+	h.recorderFor(policy).addShadowed(now, key, &shadowed)
+	h.timelines.add(now, policy, key, &Counts{Shadowed: n})
 }
 
 func millis(d time.Duration) float64 { return float64(d) / float64(time.Millisecond) }
@@ -130,9 +137,7 @@ func (h *Hub) record(policy string, e event) {
 		h.RecordShadowed(policy, e.key, e.d.Reason, 1)
 	}
 	if e.d.Reason.Undecided() {
-		if !e.d.Allowed {
-			h.RecordRefusals(policy, e.d.Reason, 1)
-		}
+		h.RecordOutcome(policy, e.key, e.d.Allowed, e.d.Reason)
 		return
 	}
 	if e.d.Reason >= strategy.NumReasons { // A later version has decided the request.
@@ -150,6 +155,8 @@ func (h *Hub) record(policy string, e event) {
 		e.lane = Policy
 	}
 	h.recorderFor(policy).record(&e)
+	counts := countsOf(e.d.Allowed, e.d.Reason)
+	h.timelines.add(e.now, policy, e.key, &counts)
 	if e.d.Allowed {
 		return
 	}

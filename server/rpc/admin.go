@@ -31,6 +31,8 @@ type Admin struct {
 	// planning is a semaphore that lets planUsage scan one view at a time.
 	planning chan struct{}
 	audit    *Auditor
+	catalog  *catalog
+	traffic  trafficReader
 	// drain is closed when the node begins to shut down.
 	drain <-chan struct{}
 	log   *slog.Logger

@@ -7,10 +7,12 @@ import (
 	"errors"
 	"io"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/handshake"
@@ -179,6 +181,18 @@ func (s *Server) BeginHTTP(ctx context.Context, conn *HTTPConn, h HTTPHeaders, m
 
 // Context returns a child of the context that BeginHTTP was given. Call needs it or a child of it.
 func (r *HTTPRequest) Context() context.Context { return r.ctx }
+
+// Caller returns the caller of the request.
+func (r *HTTPRequest) Caller() Caller { return CallerOf(r.ctx) }
+
+// MissingRoles returns nil if the caller's role allows a method, and otherwise the roles that do. Unlike a
+// refused Call, it leaves no audit record.
+func (r *HTTPRequest) MissingRoles(method string) []access.Role {
+	if r.server.authDisabled() || r.server.cfg.Lenient || slices.Contains(permissions[method], r.Caller().Role) {
+		return nil
+	}
+	return slices.Clone(permissions[method])
+}
 
 // Reserve charges memory for the request's body to the caller's part of Limits.RequestBytes, until End is
 // called. The error is a status error.

@@ -33,9 +33,14 @@ type Observe struct {
 }
 
 // Report returns the monitoring data that this node has recorded.
-func (o *Observe) Report(ctx context.Context, _ *tkcoordv1.ReportRequest) (*tkcoordv1.ReportResponse, error) {
-	if err := o.authorize(ctx); err != nil {
-		return nil, err
+func (o *Observe) Report(ctx context.Context, req *tkcoordv1.ReportRequest) (*tkcoordv1.ReportResponse, error) {
+	if revealsKeys := req.Traffic == nil || req.Traffic.Keys; revealsKeys {
+		if err := o.authorize(ctx); err != nil {
+			return nil, err
+		}
+	}
+	if q := req.Traffic; q != nil {
+		return &tkcoordv1.ReportResponse{NodeId: o.node, Traffic: wireTraffic(o.hub.Recent(q.Policy, q.Keys))}, nil
 	}
 	r := o.hub.Report(o.node)
 	return wireReport(&r), nil
@@ -143,6 +148,17 @@ func (s *clusterObserver) client(ctx context.Context, to observedNode) (context.
 // collect fetches the reports of all other nodes concurrently. Nodes that fail or do not respond in
 // time are returned in missing, with the error.
 func (s *clusterObserver) collect(ctx context.Context) (reports []monitor.Report, missing []monitor.MissingNode) {
+	responses, missing := s.fetchAll(ctx, &tkcoordv1.ReportRequest{})
+	for _, res := range responses {
+		reports = append(reports, reportFromWire(res.NodeId, res))
+	}
+	return reports, missing
+}
+
+// fetchAll is like collect, but sends any request and does not convert the responses.
+func (s *clusterObserver) fetchAll(
+	ctx context.Context, req *tkcoordv1.ReportRequest,
+) (reports []*tkcoordv1.ReportResponse, missing []monitor.MissingNode) {
 	limit := reportTimeout
 	if d, ok := ctx.Deadline(); ok { // Leave time to tell the caller which nodes are missing.
 		limit = min(limit, time.Until(d)*3/4)
@@ -150,10 +166,10 @@ func (s *clusterObserver) collect(ctx context.Context) (reports []monitor.Report
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	all := s.nodes()
-	got, errs := make([]monitor.Report, len(all)), make([]error, len(all))
+	got, errs := make([]*tkcoordv1.ReportResponse, len(all)), make([]error, len(all))
 	var fetching sync.WaitGroup
 	for i, to := range all {
-		fetching.Go(func() { got[i], errs[i] = s.fetchReport(ctx, to) })
+		fetching.Go(func() { got[i], errs[i] = s.fetchReport(ctx, to, req) })
 	}
 	fetching.Wait()
 	for i, to := range all {
@@ -167,19 +183,19 @@ func (s *clusterObserver) collect(ctx context.Context) (reports []monitor.Report
 	return reports, missing
 }
 
-func (s *clusterObserver) fetchReport(ctx context.Context, to observedNode) (monitor.Report, error) {
+func (s *clusterObserver) fetchReport(ctx context.Context, to observedNode, req *tkcoordv1.ReportRequest) (*tkcoordv1.ReportResponse, error) {
 	ctx, c, err := s.client(ctx, to)
 	if err != nil {
-		return monitor.Report{}, err
+		return nil, err
 	}
-	res, err := c.Report(ctx, &tkcoordv1.ReportRequest{}, grpc.MaxCallRecvMsgSize(maxReportBytes))
+	res, err := c.Report(ctx, req, grpc.MaxCallRecvMsgSize(maxReportBytes))
 	if err != nil {
-		return monitor.Report{}, errors.New(status.Convert(err).Message())
+		return nil, errors.New(status.Convert(err).Message())
 	}
 	if res.NodeId != to.name {
-		return monitor.Report{}, fmt.Errorf("node %q answers at its address %s", res.NodeId, to.address)
+		return nil, fmt.Errorf("node %q answers at its address %s", res.NodeId, to.address)
 	}
-	return reportFromWire(to.name, res), nil
+	return res, nil
 }
 
 // logMissing logs the missing nodes if they differ from those of the previous call.

@@ -109,15 +109,13 @@ func (r *Recorder) Decision(
 }
 
 // recordOutcome records a request that got the decision d, but is not a check that a policy
-// decided: a debit, or a check that the fail mode answered. Only refusals are counted, and only by
-// their reason, apart from the requests that only shadow mode has allowed.
+// decided: a debit, or a check that the fail mode answered. See monitor.Hub.RecordOutcome.
 func (r *Recorder) recordOutcome(ctx context.Context, e *catalogEntry, key string, d *throttlekitv1.Decision) {
 	if r == nil || e == nil {
 		return
 	}
-	if !d.GetAllowed() {
-		r.hub.RecordRefusals(e.Name, strategy.Reason(d.GetReason()), 1)
-	} else if d.Shadow {
+	r.hub.RecordOutcome(e.Name, key, d.GetAllowed(), strategy.Reason(d.GetReason()))
+	if d.GetAllowed() && d.Shadow {
 		r.hub.RecordShadowed(e.Name, key, strategy.Reason(d.Reason), 1)
 	}
 	if span := trace.SpanFromContext(ctx); span.IsRecording() {

@@ -176,13 +176,15 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		grpc.KeepaliveEnforcementPolicy(keepalive.EnforcementPolicy{MinTime: 2 * time.Second, PermitWithoutStream: true}),
 		grpc.WaitForHandlers(true),
 	)...)
-	s.registerPublic()
+	peers := &clusterObserver{node: node, forwarder: s.forwarder, secrets: s.monitorGate.secrets, log: cfg.Log}
+	s.registerPublic(peers)
 	s.edges = &Edge{waiters: s.pools.waiters, server: s, dispatcher: s.limiter.dispatcher, log: cfg.Log, drain: s.drain}
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
 		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,
 		planning: make(chan struct{}, 1),
-		waiters:  s.pools.waiters, log: cfg.Log,
+		waiters:  s.pools.waiters, log: cfg.Log, catalog: s.catalog,
+		traffic: trafficReader{hub: cfg.Hub, peers: peers, authorizeKeys: s.authorizeTrafficKeys},
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
 	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin, scans: make(chan struct{}, maxScans)})
@@ -199,7 +201,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 
 // registerPublic registers the throttlekit.v1 services, and the Relay and Observe services that
 // nodes need to provide them.
-func (s *Server) registerPublic() {
+func (s *Server) registerPublic(peers *clusterObserver) {
 	d := &dispatcher{
 		waiters: s.pools.waiters,
 		node:    s.node,
@@ -234,7 +236,7 @@ func (s *Server) registerPublic() {
 	}
 	throttlekitv1.RegisterMonitorServer(s.grpc, &Monitor{
 		node: s.node, hub: s.cfg.Hub, streams: s.pools.monitorStreams, failMode: string(fail), log: s.cfg.Log, drain: s.drain,
-		peers: &clusterObserver{node: s.node, forwarder: s.forwarder, secrets: s.monitorGate.secrets, log: s.cfg.Log},
+		peers: peers,
 	})
 }
 
