@@ -53,7 +53,8 @@ var mayImport = map[string]string{
 	"access":           "internal/secretfile",
 	"federation":       domain + " api forecast fsm transport internal/deadline",
 	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
-	"server/httpapi":   domain + " api edge server/rpc",
+	"server/console":   domain + " access api server/monitor server/rpc internal/policytext",
+	"server/httpapi":   domain + " api edge server/console server/rpc",
 	"server/monitor":   "strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private server/admission",
 	"server/rpc": domain +
@@ -62,11 +63,11 @@ var mayImport = map[string]string{
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 	"server": domain +
 		" access federation fsm transport server/admission server/envoy server/httpapi server/monitor server/rpc " +
-		"server/tier internal/handshake internal/pki",
+		"server/console server/tier internal/handshake internal/pki",
 	"replay":            domain + " edge/clientip fsm server/envoy/descriptor",
 	"server/servertest": domain + " api edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm replay server transport internal/ca internal/faulthook " +
-		"internal/pki internal/ports internal/secretfile internal/spelling internal/wan",
+		"internal/pki internal/policytext internal/ports internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
 	"internal/capacity":    "internal/loglimit",
@@ -75,6 +76,7 @@ var mayImport = map[string]string{
 	"internal/fakecluster": domain + " api fsm",
 	"internal/faulthook":   "clock",
 	"internal/handshake":   "internal/pki",
+	"internal/policytext":  "policy",
 	"internal/timezone":    "escrow",
 	"internal/private":     "api/tkcoordv1 clock edge internal/edgehook",
 

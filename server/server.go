@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/internal/handshake"
+	"github.com/tkcoord/tkcoord/server/console"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/httpapi"
 	"github.com/tkcoord/tkcoord/server/monitor"
@@ -166,9 +167,21 @@ func (s *Server) openAPI() error {
 	if s.listeners.api != nil {
 		s.api = httpapi.NewServer(httpapi.Config{
 			RPC: s.rpc, Clock: s.node.ClusterTime, Hosts: append([]string{s.cfg.AdvertiseHost}, s.cfg.API.Hosts...), Log: s.log,
+			Console: s.newConsole(),
 		})
 	}
 	return nil
+}
+
+func (s *Server) newConsole() *console.Console {
+	cfg := console.Config{RPC: s.rpc, Log: s.log, Node: func() console.Node {
+		_, hasLeader := s.node.Leader()
+		return console.Node{Name: s.node.ID(), Cluster: s.node.Cluster(), HasLeader: hasLeader, ClockMs: int64(s.node.ClusterTime())}
+	}}
+	if s.cfg.Callers != nil {
+		cfg.SessionSecret = s.cfg.Callers.NodeToken
+	}
+	return console.New(cfg)
 }
 
 // Run serves until ctx ends, and then shuts the node down gracefully and returns nil. It returns

@@ -17,8 +17,8 @@ import (
 // that can change something, and Sec-Fetch-Site with every request to loopback or over TLS. A page
 // can remove neither.
 //
-// A node serves no pages, so a browser that reports the node's own origin is a victim of DNS
-// rebinding, unless that origin is one that no public DNS server can provide.
+// The pages of the console never call the API, so a browser that reports the node's own origin is a
+// victim of DNS rebinding, unless that origin is one that no public DNS server can provide.
 func checkOrigin(r *http.Request) *Problem {
 	site, origin := r.Header.Get("Sec-Fetch-Site"), r.Header.Values("Origin")
 	ownOrigin := len(origin) == 0 ||

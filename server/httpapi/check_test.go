@@ -90,7 +90,7 @@ func TestBadRequestsChangeNothing(t *testing.T) {
 		c.with("Content-Type: text/plain").post("/v1/check", checkAnn).want(415)
 		c.with("Content-Encoding: gzip").post("/v1/check", checkAnn).want(415)
 		c.get("/v1/check").want(405).wantHeader("Allow", "POST")
-		for _, path := range []string{"/", "/docs", "/v1/nothing", "/v1/check/", "//v1/check", "/v1/x/../check"} {
+		for _, path := range []string{"/docs", "/v1/nothing", "/v1/check/", "//v1/check", "/v1/x/../check"} {
 			c.post(path, checkAnn).want(404)
 		}
 		c.with("Content-Type: application/json; charset=utf-8", "Accept: text/html").wantRemaining("ann", 10)

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/server/console"
 	"github.com/tkcoord/tkcoord/server/rpc"
 )
 
@@ -39,7 +40,9 @@ type Config struct {
 	Clock func() clock.Millis
 	// Hosts lists further DNS names by which clients may address a node that does not authenticate them.
 	Hosts []string
-	Log   *slog.Logger
+	// Console serves the pages for browsers.
+	Console *console.Console
+	Log     *slog.Logger
 }
 
 // A Server serves the HTTP API of one node.
@@ -149,6 +152,7 @@ func (s *Server) newRouter() *http.ServeMux {
 	addStatus(api)
 	s.addForwardAuth(api)
 	finishDocument(api.OpenAPI())
+	s.addConsole(mux)
 
 	document := sync.OnceValues(func() ([]byte, error) { return json.Marshal(api.OpenAPI()) })
 	mux.HandleFunc("GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
@@ -163,6 +167,19 @@ func (s *Server) newRouter() *http.ServeMux {
 	paths := strings.Join(slices.Sorted(maps.Keys(api.OpenAPI().Paths)), ", ")
 	mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) { unrouted(mux, r, paths).write(w) })
 	return mux
+}
+
+// addConsole routes the pages of the console, which has its own checks of a request's origin.
+func (s *Server) addConsole(mux *http.ServeMux) {
+	for pattern, serve := range s.cfg.Console.Routes() {
+		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
+			if p := s.checkHost(r); p != nil {
+				p.write(w)
+				return
+			}
+			serve(w, r, r.Context().Value(connKey{}).(*rpc.HTTPConn))
+		})
+	}
 }
 
 // unrouted returns the problem with a request that matches no operation. paths lists those of the API.

@@ -183,7 +183,9 @@ func (s *clusterObserver) fetchAll(
 	return reports, missing
 }
 
-func (s *clusterObserver) fetchReport(ctx context.Context, to observedNode, req *tkcoordv1.ReportRequest) (*tkcoordv1.ReportResponse, error) {
+func (s *clusterObserver) fetchReport(
+	ctx context.Context, to observedNode, req *tkcoordv1.ReportRequest,
+) (*tkcoordv1.ReportResponse, error) {
 	ctx, c, err := s.client(ctx, to)
 	if err != nil {
 		return nil, err

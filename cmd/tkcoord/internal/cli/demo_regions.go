@@ -14,6 +14,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/policytext"
 )
 
 // A regionDemo is the demo of a cluster with regions. All regions send requests for one key, and
@@ -148,7 +149,7 @@ func (t *regionDemo) render() (screen, line string) {
 	var b strings.Builder
 	text, limit := t.phase.Load().text, t.policy.Limit
 	fmt.Fprintf(&b, "policy %s: %d per %s, for %s together\nnow: %s\n\n",
-		t.policy.Name, limit, windowText(&t.policy), pluralize(len(t.regions), "region"), text)
+		t.policy.Name, limit, policytext.Window(&t.policy), pluralize(len(t.regions), "region"), text)
 	fmt.Fprintf(&b, "%-8s %-7s %10s %9s  %s\n", "REGION", "PARENT", "ADMITTED/S", "DENIED/S", "ESCROW: # granted, + available")
 	for _, s := range t.regions {
 		var e fsm.EscrowState
@@ -170,7 +171,8 @@ func (t *regionDemo) render() (screen, line string) {
 	if keys := t.tally.topKeys(1); len(keys) > 0 {
 		admitted = keys[0].admitted
 	}
-	fmt.Fprintf(&b, "\nall      admitted %d of %d in this window; ever exceeded by Δ = %d\nroot     leader killed %s\n\nCtrl-C stops it\n",
+	fmt.Fprintf(&b, "\nall      admitted %d of %d in this window; ever exceeded by Δ = %d\nroot     leader killed %s\n\n",
 		admitted, limit, worst, pluralize(t.kills.Load(), "time"))
+	b.WriteString(t.cluster.consoleLines() + "Ctrl-C stops it\n")
 	return b.String(), fmt.Sprintf("%sworst Δ %d  %s", line, worst, text)
 }

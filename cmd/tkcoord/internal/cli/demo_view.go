@@ -7,6 +7,8 @@ import (
 	"os"
 	"strings"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/policytext"
 )
 
 // A frame is a sample of the demo's counters. The live view shows the rates between two frames.
@@ -112,7 +114,7 @@ func (d *demo) screen(a, b frame) string {
 	row := func(format string, args ...any) { fmt.Fprintf(&s, format+"\n", args...) }
 	adm, den, exch, per := rates(a, b)
 	row("%s at %s, policy %s: %d per %s and key", pluralize(len(d.edges), "edge"), pluralize(len(d.cluster.members), "node"),
-		d.policy.Name, d.policy.Limit, windowText(&d.policy))
+		d.policy.Name, d.policy.Limit, policytext.Window(&d.policy))
 	row("")
 	row("%-12s admitted in this window, a full bar is the limit", "KEY")
 	keys := d.tally.topKeys(demoKeys)
@@ -134,6 +136,7 @@ func (d *demo) screen(a, b frame) string {
 	row("limit        reached %s by a key in a window; exceeded by Δ = %d", pluralize(full, "time"), worst)
 	row("no leader    %d denied because the cluster was unavailable", d.tally.deniedUnavailable.Load())
 	row("")
+	row("console %s/", d.cluster.apiURL())
 	row("Ctrl-C stops it")
 	return s.String()
 }

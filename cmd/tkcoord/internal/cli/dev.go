@@ -16,6 +16,7 @@ import (
 	"syscall"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -196,11 +197,12 @@ func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 	// anyway.
 	_ = nodes.write(w)
 	fmt.Fprintf(w, "api %s\n", c.apiURL())
+	fmt.Fprint(w, c.consoleLines())
 	fmt.Fprint(w, c.envoyLine())
 	list := &table{}
 	list.row("POLICY", "EACH KEY HAS")
 	for i := range policies {
-		list.row(policies[i].Name, describePolicy(&policies[i]))
+		list.row(policies[i].Name, policytext.Describe(&policies[i]))
 	}
 	_ = list.write(w)
 	try := suggestions(policies, programName(), c.addresses()[0])
@@ -249,6 +251,15 @@ func suggestions(policies []policy.Policy, program, addr string) string {
 
 // apiURL returns the base URL of the HTTP API of the first node.
 func (c *devCluster) apiURL() string { return "http://" + c.members[0].cfg.API.Address }
+
+// consoleLines returns a line with the URL of the cluster's console, and one for each of its regions.
+func (c *devCluster) consoleLines() string {
+	lines := fmt.Sprintf("console %s/\n", c.apiURL())
+	for _, r := range c.regions {
+		lines += fmt.Sprintf("console %s/ (region %s)\n", r.apiURL(), r.name)
+	}
+	return lines
+}
 
 // curlSuggestion returns a command line that calls the HTTP API at url. It checks a key under the first
 // policy that supports checks, or gets the status if there is no such policy.

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -141,7 +142,8 @@ func (b *block) checkPolicies() error {
 		for _, s := range samples.Policies {
 			if s.Name == p.Name && s != p {
 				errs = append(errs,
-					fmt.Errorf("%s: policy %s is %s, and among the samples of dev %s", b, p.Name, describePolicy(&p), describePolicy(&s)))
+					fmt.Errorf("%s: policy %s is %s, and among the samples of dev %s",
+						b, p.Name, policytext.Describe(&p), policytext.Describe(&s)))
 			}
 		}
 	}

@@ -81,7 +81,7 @@ func tenantUsageText(res *tkcoordv1.GetSharesResponse) string {
 		if s.Expected {
 			state = "expected"
 		}
-		t.row(shortKey(s.Tenant), formatNumber(float64(s.Weight)/1000), s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed),
+		t.row(shortKey(s.Tenant), fmt.Sprint(float64(s.Weight)/1000), s.Guaranteed, s.Used, max(0, s.Used-s.Guaranteed),
 			s.Debt, s.Refused, s.Refused-s.RefusedExhausted, state)
 	}
 	b.WriteByte('\n')

@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -123,7 +124,8 @@ func countersTable(res *tkcoordv1.GetPoliciesResponse, all []policy.Policy) *tab
 	t.row("NAME", "LIMIT", "WINDOW", "KEYS", "OUT", "USED", "USED TOTAL", "REFUSED", "WORST")
 	for i, p := range all {
 		c := res.Policies[i].GetCounters()
-		t.row(shadowLabel(p.Name, p.Shadow), limitText(&p), windowText(&p), c.GetLiveKeys(), c.GetLiveOutstanding(), c.GetLiveUsed(),
+		t.row(shadowLabel(p.Name, p.Shadow), policytext.Limit(&p), policytext.Window(&p),
+			c.GetLiveKeys(), c.GetLiveOutstanding(), c.GetLiveUsed(),
 			c.GetUsedTotal(), c.GetRefusedTotal(), c.GetWorstOvershoot())
 	}
 	return &t

@@ -1,19 +1,21 @@
-package cli
+// Package policytext describes policies in a few words, for the command line and the console.
+package policytext
 
 import (
 	"fmt"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// limitText formats the amount that a policy admits, without the period; see windowText.
-func limitText(p *policy.Policy) string {
+// Limit formats the amount that a policy admits, without the period; see Window.
+func Limit(p *policy.Policy) string {
 	r := p.Rate
 	switch {
 	case p.Kind == policy.Domain:
-		return pluralize(len(p.Rules.All()), "rule")
+		return formatRules(len(p.Rules.All()))
 	case p.Limit > 0:
 		return strconv.FormatInt(int64(p.Limit), 10)
 	case r.Name == policy.TokenBucket:
@@ -28,9 +30,9 @@ func limitText(p *policy.Policy) string {
 	return slotsText(p)
 }
 
-// windowText formats the period of a policy's limit, or the refill rate of a token bucket. It
+// Window formats the period of a policy's limit, or the refill rate of a token bucket. It
 // returns "" for a policy that limits only concurrency.
-func windowText(p *policy.Policy) string {
+func Window(p *policy.Policy) string {
 	r := p.Rate
 	switch {
 	case p.Cadence.Period > 0:
@@ -71,24 +73,24 @@ func slotsText(p *policy.Policy) string {
 	return fmt.Sprintf("%d-%d slots", g.MinLimit, g.MaxLimit)
 }
 
-// describePolicy summarizes a policy in a few words: "gcra 100 per 1m0s, burst 20".
-func describePolicy(p *policy.Policy) string {
+// Describe summarizes a policy in a few words: "gcra 100 per 1m0s, burst 20".
+func Describe(p *policy.Policy) string {
 	var b strings.Builder
 	switch {
 	case p.Kind == policy.Domain:
-		b.WriteString(limitText(p) + " for descriptors of Envoy")
+		b.WriteString(Limit(p) + " for descriptors of Envoy")
 	case p.IsOverride():
-		b.WriteString("the limit per " + windowText(p) + " that its request brings")
+		b.WriteString("the limit per " + Window(p) + " that its request brings")
 	case p.Kind == policy.Meter:
-		fmt.Fprintf(&b, "%d tokens per %s", p.Limit, windowText(p))
+		fmt.Fprintf(&b, "%d tokens per %s", p.Limit, Window(p))
 	case p.Rate.Name == policy.TokenBucket:
-		fmt.Fprintf(&b, "tokenBucket %s, refilled at %s", limitText(p), windowText(p))
+		fmt.Fprintf(&b, "tokenBucket %s, refilled at %s", Limit(p), Window(p))
 	case p.Rate.Name == policy.LeakyBucket:
 		fmt.Fprintf(&b, "leakyBucket %s/s, with a wait of up to %s", formatNumber(p.Rate.RefillPerSec), formatPeriod(p.Rate.Period))
 	case p.Rate.Name == policy.GCRA:
-		fmt.Fprintf(&b, "gcra %s per %s, burst %s", formatNumber(p.Rate.Limit), windowText(p), formatNumber(p.Rate.Burst))
+		fmt.Fprintf(&b, "gcra %s per %s, burst %s", formatNumber(p.Rate.Limit), Window(p), formatNumber(p.Rate.Burst))
 	case p.Strategy != "":
-		fmt.Fprintf(&b, "%s %s per %s", p.Strategy, limitText(p), windowText(p))
+		fmt.Fprintf(&b, "%s %s per %s", p.Strategy, Limit(p), Window(p))
 	}
 	switch p.Kind {
 	case policy.TwoTier:
@@ -107,7 +109,7 @@ func describePolicy(p *policy.Policy) string {
 		b.WriteString(slotsText(p))
 	}
 	for _, w := range p.Windows.All() {
-		b.WriteString(", and " + describePolicy(&w))
+		b.WriteString(", and " + Describe(&w))
 	}
 	if p.BlockFor > 0 {
 		b.WriteString(", then blocked for " + formatDuration(int64(p.BlockFor)))
@@ -116,3 +118,12 @@ func describePolicy(p *policy.Policy) string {
 }
 
 func formatNumber(x float64) string { return strconv.FormatFloat(x, 'g', -1, 64) }
+
+func formatDuration(ms int64) string { return (time.Duration(ms) * time.Millisecond).String() }
+
+func formatRules(n int) string {
+	if n == 1 {
+		return "1 rule"
+	}
+	return strconv.Itoa(n) + " rules"
+}

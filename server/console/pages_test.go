@@ -1,0 +1,178 @@
+package console_test
+
+import (
+	"fmt"
+	"net/url"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+const (
+	checkAnn = `{"policy": "api", "key": "ann"}`
+	annsPage = "/console/key?policy=api&key=ann"
+)
+
+// The pages of one node show the requests of all nodes, and say what is missing without a leader.
+func TestClusterOfThree(t *testing.T) {
+	run(t, 3, func(b browser) {
+		for _, n := range b.cluster.Nodes {
+			b.url = n.APIURL()
+			b.api(4, "/v1/check", checkAnn)
+		}
+		reader := b.as("reader")
+		reader.get("/").want(200, "Admitted 10", "Limit reached 2", "Overshoot 0", "3 of 3", "Leader", "api 10 2", "!no leader")
+		reader.get("/console/policy?name=api").want(200, "Most denied keys", "ann 12", "ann 2")
+
+		for _, n := range b.cluster.Nodes[:2] {
+			n.Kill()
+		}
+		time.Sleep(10 * time.Second)
+		reader.get("/").want(200, "The cluster has no leader", "did not respond", "Admitted 2")
+		reader.get("/console/policies").want(200, "The cluster has no leader", "hourly")
+		reader.get("/console/audit").want(200, "Caller Action")
+		reader.get(annsPage).want(503, "This needs the cluster's leader")
+	})
+}
+
+func TestPolicyPages(t *testing.T) {
+	run(t, 1, func(b browser) {
+		b.api(3, "/v1/check", `{"policy": "trial", "key": "tom"}`)
+		b.api(7, "/v1/check", `{"policy": "tenants", "key": "acme"}`)
+		b.api(2, "/v1/debit", `{"policy": "tokens", "key": "ann", "tokens": 30}`)
+		b.api(3, "/v1/permits/acquire", `{"policy": "db"}`)
+		b.api(1, "/v1/permits/acquire", `{"policy": "jobs", "key": "ann"}`)
+		ops := b.as("operator")
+		ops.get("/console/policy?name=trial").want(200, "Shadow mode would have denied 2", "tom 2")
+		ops.get("/console/policy?name=tenants").want(200, "Tenants' shares", "7 of 100 used", "acme")
+		ops.get("/console/policy?name=tokens").want(200, "Admitted 2", "60 100")
+		ops.get("/console/policy?name=db").want(200, "3 of 4 in flight")
+		ops.get("/console/key?policy=jobs&key=ann").want(200, "1 of 2 in flight")
+		ops.get("/console/key?policy=hourly@second&key=ann").want(200, "of 900")
+		ops.get("/console/key?policy=trial&key=tom").want(200, "Allowed only by shadow mode")
+		ops.get("/console/key?policy=trial&key=t").want(200, "Keys that begin with", "tom")
+		ops.get("/console/policy?name=nothing").want(404, "There is no policy")
+		ops.get("/console/nothing").want(404, "Page not found")
+	})
+}
+
+func TestEdgesAndRegions(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := servertest.NewCluster(t, policies, servertest.WithNodes(1))
+		b := newBrowser(t, root)
+		b.get("/console/regions").want(200, "no regions and no parent")
+		region := root.NewRegion("eu", servertest.WithNodes(1))
+		for _, cluster := range []*servertest.Cluster{root, region} {
+			limiter := cluster.NewEdge().Limiter("hourly")
+			for range 5 {
+				must(limiter.Check(t.Context(), "ann", 1))
+			}
+		}
+		time.Sleep(3 * time.Second)
+		b.get("/").want(200, "Admitted 5")
+		b.get("/console/policy?name=hourly").want(200, "eu region all", "The busiest keys are not shown") // The browser is remote.
+		b.get("/console/regions").want(200, "eu connected", "round trip", "eu hourly")
+		inRegion := newBrowser(t, region)
+		inRegion.get("/console/regions").want(200, "Parent root", "eu this cluster")
+		inRegion.get(annsPage).want(200, "in the console of the root")
+
+		region.Partition()
+		time.Sleep(15 * time.Second)
+		b.get("/console/regions").want(200, "eu cut off", "silent for")
+		inRegion.get("/console/regions").want(200, "Parent unreachable")
+
+		b.with("Host: rebound.example").get("/").want(403, "!Overview")
+	})
+}
+
+func TestManyPolicies(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		file := []string{"version: 2", "limiters:"}
+		for i := range 10_000 {
+			file = append(file, fmt.Sprintf("  p%04d: { strategy: gcra, limit: 5, period: 1m }", i))
+		}
+		b := newBrowser(t, servertest.NewCluster(t, strings.Join(file, "\n"), servertest.WithNodes(1)))
+		first := b.get("/console/policies").want(200, "1 to 50 of 10,000", "p0049", "!p0050")
+		b.get(first.find(`href="([^"]*)" rel="next"`)).want(200, "51 to 100 of 10,000", "p0050", "!p0049")
+		b.get("/console/policies?search=P999").want(200, "1 to 10 of 10", "p9999")
+		b.get("/console/policies?search=q&offset=50").want(200, "No policy matches")
+		for _, path := range []string{"/", "/console/policies", "/console/policy?name=p9999", "/console/history", "/console/audit"} {
+			if size := len(b.get(path).want(200).source); size > 64<<10 {
+				t.Errorf("%s has %d bytes", path, size)
+			}
+		}
+	})
+}
+
+func TestSupportChangesAKey(t *testing.T) {
+	run(t, 1, func(b browser) {
+		b.api(11, "/v1/check", checkAnn)
+		support := b.as("support")
+		support.get("/").want(200, "api", "hourly", "!smooth", "!Admitted")
+		support.get("/console/policy?name=api").want(200, "This needs the role reader or operator", "ann")
+		support.get("/console/key?policy=smooth&key=ann").want(404)
+		support.get("/console/audit").want(200, "This needs the role reader or operator")
+		key := support.get(annsPage).want(200, "Denied: Limit reached", "10 of 10", "Used up")
+
+		topUp := key.submit("topup", url.Values{"amount": {"5"}}).want(200, "Top up by 5?")
+		support.get(annsPage).want(200, "10 of 10")
+		topUp.confirm().want(200, "The key was topped up", "10 of 15")
+		time.Sleep(45 * time.Second)
+		topUp.confirm().want(200, "10 of 15")
+		time.Sleep(30 * time.Second) // The cluster has forgotten the idempotency key.
+		topUp.confirm().want(200, "The confirmation had expired", "Topped up 5")
+		key.submit("topup", url.Values{"amount": {"-1"}}).want(422, "whole number")
+
+		key.submit("plan", url.Values{"plan": {"pro"}}).confirm().want(200, "10 of 25", "plan pro")
+		key.submit("plan", url.Values{"plan": {"gold"}}).confirm().want(422, "gold")
+		key.submit("plan", nil).confirm().want(200, "10 of 15", "!plan pro")
+		reset := key.submit("reset", nil)
+		reset.confirm().want(200, "The usage was reset", "Usage 0 of")
+		b.api(1, "/v1/check", checkAnn)
+		reset.confirm().want(200, "Usage 1 of")
+
+		reader := b.as("reader")
+		reader.get("/console/audit").want(200, "helpdesk support key topup", "key reset", "!needs the role")
+		reader.get(annsPage).want(200, "This needs the role support or operator", "!Reset usage")
+		forbidden := key.submit("reset", nil)
+		forbidden.browser = reader
+		forbidden.confirm().want(403)
+		reader.get(annsPage).want(200, "Usage 1 of")
+	})
+}
+
+func TestForecast(t *testing.T) {
+	run(t, 1, func(b browser) {
+		support, reader := b.as("support"), b.as("reader")
+		time.Sleep(time.Until(time.Now().Truncate(time.Hour).Add(6*time.Minute + 10*time.Second)))
+		b.api(1, "/v1/check", `{"policy": "hourly", "key": "ann", "cost": 400}`)
+		b.api(1, "/v1/check", `{"policy": "hourly", "key": "bob", "cost": 50}`)
+		support.get("/console/key?policy=hourly&key=ann").want(200, "Runs out in 9 min", "average pace of this window")
+		bob := support.get("/console/key?policy=hourly&key=bob").want(200, "Lasts until the reset")
+		smooth := reader.get("/console/key?policy=smooth&key=ann").want(200, "Measuring")
+
+		time.Sleep(10 * time.Second)
+		b.api(1, "/v1/check", `{"policy": "hourly", "key": "bob", "cost": 100}`)
+		b.api(1, "/v1/check", `{"policy": "smooth", "key": "ann", "cost": 10}`)
+		support.get(bob.find(`data-update="([^"]*)"`)).want(200, "Runs out in 1 min 25 s", "pace of the last 10 s")
+		reader.get(smooth.find(`data-update="([^"]*)"`)).want(200, "Runs out in 1 min 30 s")
+	})
+}
+
+func TestHistory(t *testing.T) {
+	run(t, 1, func(b browser) {
+		b.cluster.ApplyPolicies(strings.Replace(policies, "limit: 100, period: 100h", "limit: 150, period: 100h", 1))
+		for i := range 60 {
+			b.api(1, "/v1/keys/set", fmt.Sprintf(`{"policy": "api", "key": "user-%02d", "plan": "pro"}`, i))
+		}
+		reader := b.as("reader")
+		reader.get("/console/history?policy=smooth").want(200, "limit: 100 → 150", "!tenants")
+		newest := reader.get("/console/audit").want(200, "user-59", "user-10", "!user-09")
+		reader.get(newest.find(`href="([^"]*)" rel="next"`)).want(200, "user-09", "user-00", "!user-10", "!Older")
+	})
+}

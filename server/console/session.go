@@ -1,0 +1,139 @@
+package console
+
+import (
+	"cmp"
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/binary"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
+)
+
+// A browser presents a client certificate by itself, but not a token. The user therefore enters the token
+// once, and a cookie carries it. The cookie is encrypted and expires, because browsers also send it to the
+// other ports of the same host. The token is checked anew for each call.
+
+const sessionLength = 12 * time.Hour
+
+// signedIn returns an action that calls page if the caller has a role, or needs none.
+func signedIn(page func(*visit)) func(*visit) {
+	return func(v *visit) {
+		authorization := v.r.Header.Get("Authorization") // A proxy may have signed the user in.
+		if token := v.sessionToken(); token != "" {
+			authorization, v.hasSession = "Bearer "+token, true
+		}
+		// Every caller may call this method, so it only identifies the caller.
+		req, err := v.begin(authorization, grpc_health_v1.Health_Check_FullMethodName)
+		if err != nil {
+			v.showFailure(failureOf(err))
+			return
+		}
+		defer req.End()
+		caller := req.Caller()
+		if caller.Via == "" && caller.Role == access.None && !v.console.cfg.RPC.ServesAnonymous() {
+			v.showSignIn(v.r.URL.RequestURI(), "")
+			return
+		}
+		v.req = req
+		page(v)
+	}
+}
+
+func (v *visit) begin(authorization, method string) (*rpc.HTTPRequest, error) {
+	return v.console.cfg.RPC.BeginHTTP(v.r.Context(), v.conn, rpc.HTTPHeaders{Authorization: authorization}, method)
+}
+
+// showSignIn shows the form for a token. next is the page to show afterwards.
+func (v *visit) showSignIn(next, problem string) {
+	v.w.Header().Set("WWW-Authenticate", `Bearer realm="tkcoord"`)
+	v.render(http.StatusUnauthorized, "sign-in", frame{Title: "Sign in"}, struct{ Next, Problem string }{next, problem})
+}
+
+func signIn(v *visit) {
+	token, next := strings.TrimSpace(v.r.PostForm.Get("token")), v.r.PostForm.Get("next")
+	if !strings.HasPrefix(next, "/console/") || strings.Contains(next, "..") { // Never lead to another site.
+		next = "/"
+	}
+	// A refusal is recorded like that of any call.
+	req, err := v.begin("Bearer "+token, tkcoordv1.Admin_ListPolicies_FullMethodName)
+	switch status.Code(err) {
+	case codes.OK:
+		req.End()
+		v.setSession(v.console.sealSession(token, v.node.ClockMs), 0)
+		v.redirect(next)
+	case codes.Unauthenticated:
+		v.showSignIn(next, "This cluster does not know that token.")
+	case codes.PermissionDenied:
+		v.showSignIn(next, "The console needs a token with the role reader, support or operator.")
+	default:
+		v.showFailure(failureOf(err))
+	}
+}
+
+func signOut(v *visit) {
+	v.setSession("", -1)
+	v.redirect("/")
+}
+
+// cookieName differs between clusters, which may share a host.
+func (v *visit) cookieName() string {
+	return "tkcoord-" + base64.RawURLEncoding.EncodeToString([]byte(v.node.Cluster))
+}
+
+// setSession sets the cookie. maxAge is 0 to keep it until the browser is closed, or -1 to delete it.
+func (v *visit) setSession(value string, maxAge int) {
+	http.SetCookie(v.w, &http.Cookie{
+		Name: v.cookieName(), Value: value, Path: "/", MaxAge: maxAge, HttpOnly: true,
+		SameSite: http.SameSiteLaxMode,                                    // Links from other sites must work.
+		Secure:   strings.HasPrefix(v.r.Header.Get("Origin"), "https://"), // A proxy may have terminated TLS.
+	})
+}
+
+// sessionToken returns the token in the request's cookie, or "" if there is no valid cookie.
+func (v *visit) sessionToken() string {
+	cookie, err := v.r.Cookie(v.cookieName())
+	if err != nil {
+		return ""
+	}
+	return v.console.openSession(cookie.Value, v.node.ClockMs)
+}
+
+// sealSession returns the value of the cookie for a session that begins at nowMs.
+func (c *Console) sealSession(token string, nowMs int64) string {
+	plain := append(binary.BigEndian.AppendUint64(nil, uint64(nowMs+sessionLength.Milliseconds())), token...)
+	return base64.RawURLEncoding.EncodeToString(c.sessionCipher().Seal(nil, nil, plain, nil))
+}
+
+// openSession returns the token in the value of a cookie, or "" if the value is forged or has expired.
+func (c *Console) openSession(value string, nowMs int64) string {
+	sealed, err := base64.RawURLEncoding.DecodeString(value)
+	if err != nil {
+		return ""
+	}
+	plain, err := c.sessionCipher().Open(nil, nil, sealed, nil)
+	if err != nil || int64(binary.BigEndian.Uint64(plain)) <= nowMs {
+		return ""
+	}
+	return string(plain[8:])
+}
+
+func (c *Console) sessionCipher() cipher.AEAD {
+	var shared string
+	if c.cfg.SessionSecret != nil {
+		shared = c.cfg.SessionSecret()
+	}
+	key := sha256.Sum256([]byte("tkcoord console session\x00" + cmp.Or(shared, c.ownSecret)))
+	block, _ := aes.NewCipher(key[:])              // The key has a valid length.
+	aead, _ := cipher.NewGCMWithRandomNonce(block) // The block cipher is AES.
+	return aead
+}

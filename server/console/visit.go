@@ -1,0 +1,159 @@
+package console
+
+import (
+	"bytes"
+	"cmp"
+	"html/template"
+	"net/http"
+	"strconv"
+	"sync"
+
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+)
+
+// templates returns the parsed templates. They are parsed for the first page, which keeps the start of a node cheap.
+var templates = sync.OnceValue(parseTemplates)
+
+func parseTemplates() *template.Template {
+	return template.Must(template.New("").Funcs(functions).ParseFS(files, "templates/*.html"))
+}
+
+// A visit is one request of a browser.
+type visit struct {
+	console *Console
+	w       http.ResponseWriter
+	r       *http.Request
+	conn    *rpc.HTTPConn
+	node    Node
+	// req is nil until the caller has been accepted.
+	req *rpc.HTTPRequest
+	// hasSession is true if the caller's token came from a cookie.
+	hasSession bool
+}
+
+func (v *visit) param(name string) string { return v.r.Form.Get(name) }
+
+// numberParam returns a parameter that is a number of at most the given bits, or 0 if it is anything else.
+func (v *visit) numberParam(name string, bits int) uint64 {
+	n, err := strconv.ParseUint(v.param(name), 10, bits)
+	if err != nil {
+		return 0
+	}
+	return n
+}
+
+// isUpdate reports whether the script of an open page has sent the request. It needs only the live parts.
+func (v *visit) isUpdate() bool { return v.r.Header.Get("Tkcoord-Update") != "" }
+
+func (v *visit) redirect(to string) { http.Redirect(v.w, v.r, to, http.StatusSeeOther) }
+
+// A failure explains why a page, or a part of one, cannot be shown.
+type failure struct {
+	// Status is the HTTP status if the whole page fails.
+	Status      int
+	Title, Text string
+}
+
+var noLeader = &failure{http.StatusServiceUnavailable, "No leader", "This needs the cluster's leader, and there is none at the moment."}
+
+// failureOf converts a status error.
+func failureOf(err error) *failure {
+	s := status.Convert(err)
+	f := &failure{http.StatusServiceUnavailable, "Not available", sentence(s.Message())}
+	switch s.Code() {
+	case codes.InvalidArgument, codes.OutOfRange, codes.Unimplemented:
+		f.Status, f.Title = http.StatusUnprocessableEntity, "Not possible"
+	case codes.FailedPrecondition, codes.Aborted, codes.AlreadyExists:
+		f.Status, f.Title = http.StatusConflict, "Not possible"
+	case codes.NotFound:
+		f.Status, f.Title = http.StatusNotFound, "Not found"
+	case codes.Unauthenticated, codes.PermissionDenied:
+		f.Status, f.Title = http.StatusForbidden, "Not allowed"
+	case codes.ResourceExhausted:
+		f.Status, f.Title = http.StatusTooManyRequests, "Too busy"
+	case codes.DeadlineExceeded:
+		f.Text = "The cluster did not respond in time."
+	}
+	return f
+}
+
+// checkRole returns nil if the caller's role allows a method.
+func (v *visit) checkRole(method string) *failure {
+	var names []string
+	for _, role := range v.req.MissingRoles(method) {
+		names = append(names, string(role))
+	}
+	if names == nil {
+		return nil
+	}
+	return &failure{http.StatusForbidden, "Not allowed", "This needs the role " + joinWithOr(names) + "."}
+}
+
+// call calls a gRPC method whose response has the type *R. It does not try a method that the caller's role
+// forbids, because the audit log would record that for every update of a page.
+func call[R any](v *visit, method string, req proto.Message) (*R, *failure) {
+	if f := v.checkRole(method); f != nil {
+		return nil, f
+	}
+	res, err := v.req.Call(v.req.Context(), method, req)
+	if err != nil {
+		return nil, failureOf(err)
+	}
+	return res.(*R), nil
+}
+
+// callLeader is like call, for a method that needs the leader. It does not wait for an election.
+func callLeader[R any](v *visit, method string, req proto.Message) (*R, *failure) {
+	if !v.node.HasLeader {
+		return nil, cmp.Or(v.checkRole(method), noLeader)
+	}
+	return call[R](v, method, req)
+}
+
+// A frame is what surrounds the content of every page.
+type frame struct {
+	Title string
+	// Section names the current entry of the navigation.
+	Section string
+	// Update is the URL from which the script updates the page, or "" if the page is not live.
+	Update string
+
+	// The remaining fields are set by render. Caller is nil before the caller has been accepted.
+	Node       Node
+	Caller     *rpc.Caller
+	HasSession bool
+	Content    template.HTML
+}
+
+// show renders a page that updates itself from its own URL.
+func (v *visit) show(name, title, section string, data any) {
+	v.render(http.StatusOK, name, frame{Title: title, Section: section, Update: v.r.URL.RequestURI()}, data)
+}
+
+func (v *visit) showFailure(f *failure) {
+	v.render(f.Status, "error", frame{Title: f.Title}, f)
+}
+
+func (v *visit) showError(code int, title, text string) { v.showFailure(&failure{code, title, text}) }
+
+// render sends the named template inside the frame.
+func (v *visit) render(code int, name string, f frame, data any) {
+	if v.req != nil {
+		f.Node, f.Caller, f.HasSession = v.node, new(v.req.Caller()), v.hasSession
+	}
+	var content, page bytes.Buffer
+	all := templates()
+	err := all.ExecuteTemplate(&content, name+".html", data)
+	f.Content = template.HTML(content.String()) // The template has escaped it.
+	if err := cmp.Or(err, all.ExecuteTemplate(&page, "frame.html", f)); err != nil {
+		v.console.cfg.Log.Error("failed to render a page of the console", "page", name, "err", err)
+		http.Error(v.w, "internal error, see the node's log", http.StatusInternalServerError)
+		return
+	}
+	v.w.Header().Set("Content-Type", "text/html; charset=utf-8")
+	v.w.WriteHeader(code)
+	_, _ = page.WriteTo(v.w) // The write fails only if the client has disconnected.
+}
