@@ -138,7 +138,8 @@ func (c *renderedChart) issue(spec certificateSpec) map[string]string {
 		c.must(err)
 		cert.URIs = append(cert.URIs, uri)
 	}
-	for name, usage := range map[string]x509.ExtKeyUsage{"server auth": x509.ExtKeyUsageServerAuth, "client auth": x509.ExtKeyUsageClientAuth} {
+	usages := map[string]x509.ExtKeyUsage{"server auth": x509.ExtKeyUsageServerAuth, "client auth": x509.ExtKeyUsageClientAuth}
+	for name, usage := range usages {
 		if slices.Contains(spec.Usages, name) {
 			cert.ExtKeyUsage = append(cert.ExtKeyUsage, usage)
 		}

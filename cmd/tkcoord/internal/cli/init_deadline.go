@@ -21,7 +21,7 @@ func parseBootstrapDeadline(text string, now time.Time) (time.Time, error) {
 	}
 	today := now.UTC().Format(time.DateOnly)
 	if err != nil {
-		return deadline, usagef("--until: got %q, want a date such as %s, or a time such as %s", text, today, now.UTC().Format(time.RFC3339))
+		return deadline, usagef("--until: got %q, want a date such as %s, or a time such as %sT12:00:00Z", text, today, today)
 	}
 	if deadline.Sub(now) > maxBootstrapNotice {
 		return deadline, usagef("--until: got %s, want a time within the next 7 days, such as %s", text, today)
