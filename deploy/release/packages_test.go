@@ -127,7 +127,8 @@ func TestPackageMetadata(t *testing.T) {
 	if want := "1.2.3~rc.1-1 arm64 tkcoord (= 1.2.3~rc.1-1)"; deb != want {
 		t.Errorf("deb: got %q, want %q", deb, want)
 	}
-	rpm := mustRun(t, "rpm", "--dbpath", t.TempDir(), "-qp", "--qf=%{EVR} %{ARCH} %{BUILDHOST} %{BUILDTIME} [%{REQUIRENEVRS};]", suite+".rpm")
+	const format = "--qf=%{EVR} %{ARCH} %{BUILDHOST} %{BUILDTIME} [%{REQUIRENEVRS};]"
+	rpm := mustRun(t, "rpm", "--dbpath", t.TempDir(), "-qp", format, suite+".rpm")
 	if want := "1.2.3~rc.1-1 aarch64 localhost 1797512704 tkcoord = 1.2.3~rc.1-1;"; !strings.HasPrefix(rpm, want) {
 		t.Errorf("rpm: got %q, want %q", rpm, want)
 	}

@@ -27,7 +27,7 @@ exceeded and nothing forgotten. Then it upgrades a root, and after it a region.`
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if this == "" || next == "" {
 				if why := host.MissingCapability(cmd.Context(), host.CanBuild); why != "" {
-					return fmt.Errorf("the upgrade is skipped, because without --this and --next its programs are built from the source: %s", why)
+					return fmt.Errorf("the upgrade is skipped, because it needs the source, or --this and --next: %s", why)
 				}
 			}
 			dir, err := os.MkdirTemp("", "tkjepsen-upgrade-")
