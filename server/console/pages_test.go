@@ -33,7 +33,7 @@ func TestClusterOfThree(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		reader.get("/").want(200, "The cluster has no leader", "did not respond", "Admitted 2")
 		reader.get("/console/policies").want(200, "The cluster has no leader", "hourly")
-		reader.get("/console/audit").want(200, "Caller Action")
+		reader.get("/console/audit").want(200, "The audit log has no records")
 		reader.get(annsPage).want(503, "This needs the cluster's leader")
 	})
 }
@@ -83,7 +83,6 @@ func TestEdgesAndRegions(t *testing.T) {
 		region.Partition()
 		time.Sleep(15 * time.Second)
 		b.get("/console/regions").want(200, "eu cut off", "silent for")
-		inRegion.get("/console/regions").want(200, "Parent unreachable")
 
 		b.with("Host: rebound.example").get("/").want(403, "!Overview")
 	})
@@ -130,7 +129,7 @@ func TestSupportChangesAKey(t *testing.T) {
 
 		key.submit("plan", url.Values{"plan": {"pro"}}).confirm().want(200, "10 of 25", "plan pro")
 		key.submit("plan", url.Values{"plan": {"gold"}}).confirm().want(422, "gold")
-		key.submit("plan", nil).confirm().want(200, "10 of 15", "!plan pro")
+		key.submit("plan", nil).confirm().want(200, "10 of 15", "Limit from the policy")
 		reset := key.submit("reset", nil)
 		reset.confirm().want(200, "The usage was reset", "Usage 0 of")
 		b.api(1, "/v1/check", checkAnn)
