@@ -39,7 +39,7 @@ var mayImport = map[string]string{
 	// The SDK.
 	"edge": "clock escrow strategy forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
 		"internal/deadline internal/edgehook internal/pki internal/secretfile",
-	"edge/internal": "clock concurrency api/tkcoordv1 edge internal/private server/servertest",
+	"edge/internal": "clock concurrency api/tkcoordv1 edge internal/private server server/servertest",
 
 	// The Raft node.
 	"transport":            "clock escrow policy access fsm transport internal/capacity internal/handshake internal/loglimit internal/pki",
