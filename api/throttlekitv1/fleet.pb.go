@@ -149,15 +149,17 @@ func (x *Caller) GetPriority() int64 {
 }
 
 type ReserveRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Caller *Caller                `protobuf:"bytes,2,opt,name=caller,proto3" json:"caller,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string  `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Caller *Caller `protobuf:"bytes,2,opt,name=caller,proto3" json:"caller,omitempty"`
 	// The number of units to lease. 0 and negative numbers mean 1.
 	Wants int64 `protobuf:"varint,3,opt,name=wants,proto3" json:"wants,omitempty"`
 	// The fields has and used are ignored.
-	Has            int64  `protobuf:"varint,4,opt,name=has,proto3" json:"has,omitempty"`
-	Used           int64  `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
-	Axis           Axis   `protobuf:"varint,6,opt,name=axis,proto3,enum=throttlekit.v1.Axis" json:"axis,omitempty"`
+	Has  int64 `protobuf:"varint,4,opt,name=has,proto3" json:"has,omitempty"`
+	Used int64 `protobuf:"varint,5,opt,name=used,proto3" json:"used,omitempty"`
+	Axis Axis  `protobuf:"varint,6,opt,name=axis,proto3,enum=throttlekit.v1.Axis" json:"axis,omitempty"`
+	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

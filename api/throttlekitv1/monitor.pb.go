@@ -181,13 +181,16 @@ func (x *Snapshot) GetRawJson() string {
 }
 
 type MonitorMeta struct {
-	state       protoimpl.MessageState `protogen:"open.v1"`
-	GeneratedAt int64                  `protobuf:"varint,1,opt,name=generated_at,json=generatedAt,proto3" json:"generated_at,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the snapshot was made, in Unix milliseconds.
+	GeneratedAt int64 `protobuf:"varint,1,opt,name=generated_at,json=generatedAt,proto3" json:"generated_at,omitempty"`
 	// The length of the window that the counts cover.
 	WindowMs int64 `protobuf:"varint,2,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
 	// The scope of the snapshot. "cluster" means that it combines all nodes.
-	Mode          string `protobuf:"bytes,3,opt,name=mode,proto3" json:"mode,omitempty"`
-	LensVersion   string `protobuf:"bytes,4,opt,name=lens_version,json=lensVersion,proto3" json:"lens_version,omitempty"`
+	Mode string `protobuf:"bytes,3,opt,name=mode,proto3" json:"mode,omitempty"`
+	// The version of the format of raw_json.
+	LensVersion string `protobuf:"bytes,4,opt,name=lens_version,json=lensVersion,proto3" json:"lens_version,omitempty"`
+	// The node that made the snapshot.
 	NodeId        string `protobuf:"bytes,5,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -260,18 +263,22 @@ func (x *MonitorMeta) GetNodeId() string {
 
 type PolicySummary struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The name of the policy.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Either "limiter" or "admitter".
-	Kind     string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
+	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The policy's strategy.
 	Strategy string `protobuf:"bytes,3,opt,name=strategy,proto3" json:"strategy,omitempty"`
 	// The numbers of allowed and denied requests in the current window.
 	Allowed int64 `protobuf:"varint,4,opt,name=allowed,proto3" json:"allowed,omitempty"`
 	Denied  int64 `protobuf:"varint,5,opt,name=denied,proto3" json:"denied,omitempty"`
 	// The limit in the latest decision, or 0 if there has been none.
-	Limit        int64           `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
-	Latency      *LatencySummary `protobuf:"bytes,7,opt,name=latency,proto3" json:"latency,omitempty"`
-	TopDenied    []*KeyCount     `protobuf:"bytes,8,rep,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
-	TopRequested []*KeyCount     `protobuf:"bytes,9,rep,name=top_requested,json=topRequested,proto3" json:"top_requested,omitempty"`
+	Limit   int64           `protobuf:"varint,6,opt,name=limit,proto3" json:"limit,omitempty"`
+	Latency *LatencySummary `protobuf:"bytes,7,opt,name=latency,proto3" json:"latency,omitempty"`
+	// The keys that were denied most often.
+	TopDenied []*KeyCount `protobuf:"bytes,8,rep,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
+	// The keys with the most requests.
+	TopRequested []*KeyCount `protobuf:"bytes,9,rep,name=top_requested,json=topRequested,proto3" json:"top_requested,omitempty"`
 	// The refused requests of the current window, for each reason that occurred. Those with
 	// REASON_UNAVAILABLE or REASON_OVERLOADED are not part of denied, because nobody decided them.
 	RefusedByReason []*ReasonCount `protobuf:"bytes,100,rep,name=refused_by_reason,json=refusedByReason,proto3" json:"refused_by_reason,omitempty"`
@@ -452,7 +459,8 @@ func (x *ReasonCount) GetCount() int64 {
 
 type KeyCount struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// An estimate that may be too high, but is never too low.
 	Count         int64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -582,14 +590,16 @@ func (x *LatencySummary) GetN() int64 {
 
 // GuardSummary describes the concurrency limit of one policy.
 type GuardSummary struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	Limit         int64                  `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
-	Inflight      int64                  `protobuf:"varint,3,opt,name=inflight,proto3" json:"inflight,omitempty"`
-	Share         float64                `protobuf:"fixed64,4,opt,name=share,proto3" json:"share,omitempty"`
-	LGlobal       int64                  `protobuf:"varint,5,opt,name=l_global,json=lGlobal,proto3" json:"l_global,omitempty"`
-	Nodes         int64                  `protobuf:"varint,6,opt,name=nodes,proto3" json:"nodes,omitempty"`
-	Fenced        bool                   `protobuf:"varint,7,opt,name=fenced,proto3" json:"fenced,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Name  string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Limit int64  `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
+	// The number of requests in flight.
+	Inflight      int64   `protobuf:"varint,3,opt,name=inflight,proto3" json:"inflight,omitempty"`
+	Share         float64 `protobuf:"fixed64,4,opt,name=share,proto3" json:"share,omitempty"`
+	LGlobal       int64   `protobuf:"varint,5,opt,name=l_global,json=lGlobal,proto3" json:"l_global,omitempty"`
+	Nodes         int64   `protobuf:"varint,6,opt,name=nodes,proto3" json:"nodes,omitempty"`
+	Fenced        bool    `protobuf:"varint,7,opt,name=fenced,proto3" json:"fenced,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -674,16 +684,20 @@ func (x *GuardSummary) GetFenced() bool {
 }
 
 type DenialEvent struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	At     int64                  `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
-	Policy string                 `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key    string                 `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// When the request was denied, in Unix milliseconds.
+	At int64 `protobuf:"varint,1,opt,name=at,proto3" json:"at,omitempty"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// For a denied Admit, the limit that denied it: "rate" or "concurrency". Otherwise it is empty.
 	Axis  string `protobuf:"bytes,4,opt,name=axis,proto3" json:"axis,omitempty"`
 	Limit int64  `protobuf:"varint,5,opt,name=limit,proto3" json:"limit,omitempty"`
 	// The fields remaining and retry_after_ms have the true values; see Decision.exact_remaining.
-	Remaining     int64  `protobuf:"varint,6,opt,name=remaining,proto3" json:"remaining,omitempty"`
-	RetryAfterMs  int64  `protobuf:"varint,7,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	Remaining    int64 `protobuf:"varint,6,opt,name=remaining,proto3" json:"remaining,omitempty"`
+	RetryAfterMs int64 `protobuf:"varint,7,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`
+	// Why the request was denied.
 	Reason        Reason `protobuf:"varint,100,opt,name=reason,proto3,enum=throttlekit.v1.Reason" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

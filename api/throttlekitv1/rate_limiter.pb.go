@@ -109,8 +109,9 @@ func (Reason) EnumDescriptor() ([]byte, []int) {
 
 // Decision is the result for one key.
 type Decision struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	Allowed bool                   `protobuf:"varint,1,opt,name=allowed,proto3" json:"allowed,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the request may proceed.
+	Allowed bool `protobuf:"varint,1,opt,name=allowed,proto3" json:"allowed,omitempty"`
 	// The most units that can be taken at once: the burst or capacity of a bucket, or the limit or
 	// budget of a window. It is the key's own limit, without top-ups, so remaining can exceed it.
 	Limit int64 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -254,11 +255,14 @@ func (x *Decision) GetUnenforced() bool {
 }
 
 type CheckRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// Any string, including the empty string.
-	Key            string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Cost           int64  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The units that the request costs. 0 and negative numbers mean 1.
+	Cost int64 `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// At most 63 further limits on the same request. The fields above form part 0, and these are the
 	// parts from 1 on. Either all parts are charged, or none. Parts with the same policy and key
@@ -385,10 +389,13 @@ func (x *CheckRequest) GetPlan() string {
 
 // Part is the cost of a request under one of several policies.
 type Part struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Cost   int64                  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The units that the request costs. 0 and negative numbers mean 1.
+	Cost int64 `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
 	// Lowers the policy's limit for this request alone. 0 leaves the limit unchanged. It is supported
 	// only for fixedWindow and for a quota that is not rolling, and only if the policy has no block
 	// such as twoTier or federated.
@@ -546,12 +553,14 @@ func (x *CheckResponse) GetBindingPolicy() string {
 }
 
 type CheckManyRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// At most 4096 keys.
 	Keys []string `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	// The cost to charge to each key.
-	Cost           int64  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	Cost int64 `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// As CheckRequest.self_paced. By default the node holds the response for the longest delay.
 	SelfPaced bool `protobuf:"varint,104,opt,name=self_paced,json=selfPaced,proto3" json:"self_paced,omitempty"`
@@ -688,9 +697,11 @@ func (x *CheckManyResponse) GetDecisions() []*Decision {
 }
 
 type PeekRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// See Part.plan.
 	Plan          string `protobuf:"bytes,100,opt,name=plan,proto3" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -793,10 +804,13 @@ func (x *PeekResponse) GetDecision() *Decision {
 }
 
 type ForecastRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Cost   int64                  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The units that the request costs. 0 and negative numbers mean 1.
+	Cost int64 `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
 	// See Part.plan.
 	Plan          string `protobuf:"bytes,100,opt,name=plan,proto3" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -969,11 +983,15 @@ func (x *ForecastResponse) GetForecast() *Forecast {
 }
 
 type DebitRequest struct {
-	state          protoimpl.MessageState `protogen:"open.v1"`
-	Policy         string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key            string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	Tokens         int64                  `protobuf:"varint,3,opt,name=tokens,proto3" json:"tokens,omitempty"`
-	IdempotencyKey string                 `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The tokens that have been used. 0 and negative numbers mean 1.
+	Tokens int64 `protobuf:"varint,3,opt,name=tokens,proto3" json:"tokens,omitempty"`
+	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
+	IdempotencyKey string `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// See Part.plan.
 	Plan          string `protobuf:"bytes,101,opt,name=plan,proto3" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1090,14 +1108,16 @@ func (x *DebitResponse) GetDecision() *Decision {
 }
 
 type AdmitRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// The key for the policy's rate limit. Slots have no key.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The fields cost, hold and value have no effect on any policy that a server can have.
-	Cost           int64  `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
-	Hold           int64  `protobuf:"varint,4,opt,name=hold,proto3" json:"hold,omitempty"`
-	Value          int64  `protobuf:"varint,5,opt,name=value,proto3" json:"value,omitempty"`
+	Cost  int64 `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	Hold  int64 `protobuf:"varint,4,opt,name=hold,proto3" json:"hold,omitempty"`
+	Value int64 `protobuf:"varint,5,opt,name=value,proto3" json:"value,omitempty"`
+	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,100,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1257,8 +1277,9 @@ func (x *AdmitResponse) GetPolicyDenied() bool {
 }
 
 type ReleaseRequest struct {
-	state   protoimpl.MessageState `protogen:"open.v1"`
-	LeaseId string                 `protobuf:"bytes,1,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The lease_id from the response to Admit.
+	LeaseId string `protobuf:"bytes,1,opt,name=lease_id,json=leaseId,proto3" json:"lease_id,omitempty"`
 	// True if the work was abandoned, failed or timed out, which signals that the concurrency limit
 	// should be lowered.
 	Dropped       bool `protobuf:"varint,2,opt,name=dropped,proto3" json:"dropped,omitempty"`

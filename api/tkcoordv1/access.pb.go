@@ -58,8 +58,9 @@ func (*RefusedRequest) Descriptor() ([]byte, []int) {
 }
 
 type RefusedResponse struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the node.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// True if the node refuses such calls. Otherwise it allows and only counts them.
 	Enforced bool `protobuf:"varint,2,opt,name=enforced,proto3" json:"enforced,omitempty"`
 	// At most 1000 entries, most recent first.
@@ -363,8 +364,9 @@ func (*CertificatesRequest) Descriptor() ([]byte, []int) {
 }
 
 type CertificatesResponse struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the node.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// At most 10,000 certificates, sorted by name.
 	Certificates []*ConnectedCertificate `protobuf:"bytes,2,rep,name=certificates,proto3" json:"certificates,omitempty"`
 	// The number of further certificates that are not listed.

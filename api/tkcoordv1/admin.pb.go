@@ -510,8 +510,9 @@ func (*SetBoundsResponse) Descriptor() ([]byte, []int) {
 }
 
 type BootstrapResponse struct {
-	state     protoimpl.MessageState `protogen:"open.v1"`
-	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the cluster.
+	ClusterId string `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The names of the voters.
 	NodeIds []string `protobuf:"bytes,2,rep,name=node_ids,json=nodeIds,proto3" json:"node_ids,omitempty"`
 	// True if an earlier call formed the cluster, and this call changed nothing.
@@ -956,8 +957,9 @@ func (*StatusRequest) Descriptor() ([]byte, []int) {
 }
 
 type StatusResponse struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the node.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The name of the cluster.
 	Cluster string `protobuf:"bytes,2,opt,name=cluster,proto3" json:"cluster,omitempty"`
 	// The ID that the cluster got when it was bootstrapped. It is empty before the bootstrap.
@@ -965,28 +967,38 @@ type StatusResponse struct {
 	// The label of the node's location, from --site. It may be empty.
 	Site string `protobuf:"bytes,4,opt,name=site,proto3" json:"site,omitempty"`
 	// The version of the node's program.
-	Version      string  `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
-	Leader       *Leader `protobuf:"bytes,6,opt,name=leader,proto3" json:"leader,omitempty"`
-	Term         uint64  `protobuf:"varint,7,opt,name=term,proto3" json:"term,omitempty"`
-	RaftState    string  `protobuf:"bytes,8,opt,name=raft_state,json=raftState,proto3" json:"raft_state,omitempty"`
-	LastIndex    uint64  `protobuf:"varint,9,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
-	CommitIndex  uint64  `protobuf:"varint,10,opt,name=commit_index,json=commitIndex,proto3" json:"commit_index,omitempty"`
-	AppliedIndex uint64  `protobuf:"varint,11,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
+	Version string `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
+	// The leader, if the node knows one.
+	Leader *Leader `protobuf:"bytes,6,opt,name=leader,proto3" json:"leader,omitempty"`
+	// The node's Raft term.
+	Term uint64 `protobuf:"varint,7,opt,name=term,proto3" json:"term,omitempty"`
+	// The node's role in Raft.
+	RaftState string `protobuf:"bytes,8,opt,name=raft_state,json=raftState,proto3" json:"raft_state,omitempty"`
+	// The index of the last entry in the node's log.
+	LastIndex uint64 `protobuf:"varint,9,opt,name=last_index,json=lastIndex,proto3" json:"last_index,omitempty"`
+	// The highest index that the node knows to be committed.
+	CommitIndex uint64 `protobuf:"varint,10,opt,name=commit_index,json=commitIndex,proto3" json:"commit_index,omitempty"`
+	// The index of the last entry that the node has applied.
+	AppliedIndex uint64 `protobuf:"varint,11,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
 	// This node's estimate of the cluster clock, in Unix milliseconds.
 	ClockMs int64 `protobuf:"varint,12,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	// This node's wall clock, in Unix milliseconds.
 	WallMs int64 `protobuf:"varint,13,opt,name=wall_ms,json=wallMs,proto3" json:"wall_ms,omitempty"`
 	// The voters' median wall clock minus the cluster clock. Only the leader sets it.
-	MedianLagMs   int64     `protobuf:"varint,14,opt,name=median_lag_ms,json=medianLagMs,proto3" json:"median_lag_ms,omitempty"`
-	Members       []*Member `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
-	Alarms        []*Alarm  `protobuf:"bytes,16,rep,name=alarms,proto3" json:"alarms,omitempty"`
-	PolicyVersion uint64    `protobuf:"varint,17,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
+	MedianLagMs int64 `protobuf:"varint,14,opt,name=median_lag_ms,json=medianLagMs,proto3" json:"median_lag_ms,omitempty"`
+	// The nodes of the cluster.
+	Members []*Member `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
+	// The conditions that need an operator's attention.
+	Alarms []*Alarm `protobuf:"bytes,16,rep,name=alarms,proto3" json:"alarms,omitempty"`
+	// The version of the cluster's set of policies.
+	PolicyVersion uint64 `protobuf:"varint,17,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
 	// The number of leader changes that this node has seen since it started.
 	Elections uint64 `protobuf:"varint,18,opt,name=elections,proto3" json:"elections,omitempty"`
 	// The number of sessions in the state machine.
 	Edges int64 `protobuf:"varint,19,opt,name=edges,proto3" json:"edges,omitempty"`
 	// The number of budgets in the state machine.
-	Budgets          int64  `protobuf:"varint,20,opt,name=budgets,proto3" json:"budgets,omitempty"`
+	Budgets int64 `protobuf:"varint,20,opt,name=budgets,proto3" json:"budgets,omitempty"`
+	// True if the node serves requests. If not, not_serving_reason says why.
 	Serving          bool   `protobuf:"varint,21,opt,name=serving,proto3" json:"serving,omitempty"`
 	NotServingReason string `protobuf:"bytes,22,opt,name=not_serving_reason,json=notServingReason,proto3" json:"not_serving_reason,omitempty"`
 	// The cluster version as far as this node knows it, or 0 before the bootstrap.
@@ -1309,8 +1321,9 @@ func (x *StatusResponse) GetHolds() []*RecoveryHold {
 
 // Member describes one node of the cluster.
 type Member struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the node.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The label of the node's location, from --site. It may be empty.
 	Site        string `protobuf:"bytes,2,opt,name=site,proto3" json:"site,omitempty"`
 	RaftAddress string `protobuf:"bytes,3,opt,name=raft_address,json=raftAddress,proto3" json:"raft_address,omitempty"`
@@ -1479,7 +1492,8 @@ type Alarm struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One of digest, clock, snapshot, name-conflict, policy, undeclared-policy, region-returned and
 	// region-destroyed.
-	Kind   string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The name of the node.
 	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	Detail string `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`
 	// When the alarm was raised, in Unix milliseconds.
@@ -3539,8 +3553,9 @@ func (x *Staleness) GetClockMs() int64 {
 }
 
 type GetOccupancyRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// Must be empty unless the policy has a limit for each key.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The maximum number of edges, and of tickets, to list. 0 means 100, and the upper bound is
@@ -3941,8 +3956,9 @@ func (x *Ticket) GetToken() uint64 {
 }
 
 type GetSharesRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// The maximum number of tenants to list, beginning with those that have used the most. 0 means
 	// 100, and the upper bound is 10,000.
 	MaxResults    int32 `protobuf:"varint,2,opt,name=max_results,json=maxResults,proto3" json:"max_results,omitempty"`
@@ -4566,8 +4582,9 @@ func (x *PlanPoliciesResponse) GetHolds() []*RecoveryHold {
 
 // UsageEffect says what a change does to the counts and key records of one policy.
 type UsageEffect struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// The name of one of the policy's further windows, or empty for the policy's own limit.
 	Window string `protobuf:"bytes,2,opt,name=window,proto3" json:"window,omitempty"`
 	// The number of keys whose usage or top-ups no longer count after the change.
@@ -4704,8 +4721,9 @@ func (x *UsageEffect) GetRestoredKeyRecords() int64 {
 // RecoveryHold says that a policy denies requests with the reason RECOVERING, because a cluster
 // that was recovered does not know what its keys have used.
 type RecoveryHold struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// When the hold ends by itself, on the cluster clock, in Unix milliseconds.
 	UntilMs int64 `protobuf:"varint,2,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
 	// The time from the response to until_ms.
@@ -5151,8 +5169,9 @@ func (x *GetClusterVersionResponse) GetVoters() []*VoterFormat {
 
 // VoterFormat says which log formats a voter can read.
 type VoterFormat struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the node.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The newest log format that the voter can read.
 	NewestFormat uint32 `protobuf:"varint,2,opt,name=newest_format,json=newestFormat,proto3" json:"newest_format,omitempty"`
 	// The reason why the voter did not respond. It is empty if the voter responded.
@@ -5498,8 +5517,9 @@ func (x *DigestResponse) GetEqual() bool {
 }
 
 type NodeDigest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the node.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The digest in hexadecimal. It is empty if the node did not respond.
 	Digest        string `protobuf:"bytes,2,opt,name=digest,proto3" json:"digest,omitempty"`
 	Error         string `protobuf:"bytes,3,opt,name=error,proto3" json:"error,omitempty"`
@@ -6085,7 +6105,8 @@ func (x *CheckSafeToStopRequest) GetNodeId() string {
 
 type CheckSafeToStopResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Safe  bool                   `protobuf:"varint,1,opt,name=safe,proto3" json:"safe,omitempty"`
+	// True if the node can be stopped without losing the quorum.
+	Safe bool `protobuf:"varint,1,opt,name=safe,proto3" json:"safe,omitempty"`
 	// The reason why stopping the node is not safe. It is empty if safe is true.
 	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -6367,7 +6388,8 @@ type GetAuditResponse struct {
 	Dropped uint64 `protobuf:"varint,4,opt,name=dropped,proto3" json:"dropped,omitempty"`
 	// The number of dropped records of denied requests. Such records have a separate capacity.
 	DroppedDenied uint64 `protobuf:"varint,5,opt,name=dropped_denied,json=droppedDenied,proto3" json:"dropped_denied,omitempty"`
-	ClusterId     string `protobuf:"bytes,6,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// The ID of the cluster.
+	ClusterId string `protobuf:"bytes,6,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// The number of dropped records whose number is larger than the request's field after.
 	Missed        uint64 `protobuf:"varint,7,opt,name=missed,proto3" json:"missed,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -269,7 +269,8 @@ func (x *KeyRecord) GetBillingDay() int32 {
 // KeyChange is a change to the record of one key. A record in which no field is set is removed.
 type KeyChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The new values.
 	Record *KeyRecord `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
 	// The fields of the record to replace. A listed field that is absent in record is cleared. Without
@@ -365,17 +366,20 @@ func (x *KeyChange) GetUnset() bool {
 
 // KeyStatus describes one key at one moment.
 type KeyStatus struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The key's record. It is absent if the key has none.
 	Record *KeyRecord `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
 	// The limit in force, without top-ups. It is 0 if unlimited is true.
 	Limit     int64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	Unlimited bool  `protobuf:"varint,5,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
 	// The burst and the weight in force. Each is 0 if the strategy has none.
-	Burst  int64       `protobuf:"varint,6,opt,name=burst,proto3" json:"burst,omitempty"`
-	Weight float64     `protobuf:"fixed64,7,opt,name=weight,proto3" json:"weight,omitempty"`
+	Burst  int64   `protobuf:"varint,6,opt,name=burst,proto3" json:"burst,omitempty"`
+	Weight float64 `protobuf:"fixed64,7,opt,name=weight,proto3" json:"weight,omitempty"`
+	// Where the limit comes from.
 	Source LimitSource `protobuf:"varint,8,opt,name=source,proto3,enum=tkcoord.v1.LimitSource" json:"source,omitempty"`
 	// The plan or the pattern that sets the limit, if one does.
 	Plan    string `protobuf:"bytes,9,opt,name=plan,proto3" json:"plan,omitempty"`
@@ -680,7 +684,8 @@ type KeyHolder struct {
 	Name   string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Region bool   `protobuf:"varint,2,opt,name=region,proto3" json:"region,omitempty"`
 	// The units that the holder has reported as used, and those that it may still hold.
-	Used          int64 `protobuf:"varint,3,opt,name=used,proto3" json:"used,omitempty"`
+	Used int64 `protobuf:"varint,3,opt,name=used,proto3" json:"used,omitempty"`
+	// See used.
 	Leased        int64 `protobuf:"varint,4,opt,name=leased,proto3" json:"leased,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -745,9 +750,11 @@ func (x *KeyHolder) GetLeased() int64 {
 }
 
 type GetKeyRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The plan that the key's requests name, if they name one.
 	Plan          string `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -850,10 +857,12 @@ func (x *GetKeyResponse) GetStatus() *KeyStatus {
 }
 
 type ListKeysRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// If it is not empty, only keys that begin with it are returned.
-	Prefix    string       `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	Prefix string `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Which keys to list.
 	Selection KeySelection `protobuf:"varint,3,opt,name=selection,proto3,enum=tkcoord.v1.KeySelection" json:"selection,omitempty"`
 	// The maximum number of keys, up to 10,000. With 0 it is 1,000. A page also ends at 1 MiB.
 	PageSize int32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
@@ -991,11 +1000,13 @@ func (x *ListKeysResponse) GetNextPageToken() string {
 }
 
 type SetKeysRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// From 1 to 1,000 changes, which apply in this order.
-	Changes        []*KeyChange `protobuf:"bytes,2,rep,name=changes,proto3" json:"changes,omitempty"`
-	IdempotencyKey string       `protobuf:"bytes,3,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	Changes []*KeyChange `protobuf:"bytes,2,rep,name=changes,proto3" json:"changes,omitempty"`
+	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
+	IdempotencyKey string `protobuf:"bytes,3,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// True to check the changes against the policy without making them. There may then be none.
 	ValidateOnly  bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1115,13 +1126,16 @@ func (x *SetKeysResponse) GetStatus() *KeyStatus {
 }
 
 type TopUpKeyRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The number of units, at least 1.
 	Amount int64 `protobuf:"varint,3,opt,name=amount,proto3" json:"amount,omitempty"`
 	// As in GetKeyRequest.
-	Plan           string `protobuf:"bytes,4,opt,name=plan,proto3" json:"plan,omitempty"`
+	Plan string `protobuf:"bytes,4,opt,name=plan,proto3" json:"plan,omitempty"`
+	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1193,11 +1207,14 @@ func (x *TopUpKeyRequest) GetIdempotencyKey() string {
 }
 
 type ResetKeyRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// As in GetKeyRequest.
-	Plan           string `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
+	Plan string `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
+	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,4,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// True asks for an audit record even though the caller is an application, which means that it has
 	// the role client or edge, or is not authenticated. Other callers always get a record.
@@ -1272,13 +1289,16 @@ func (x *ResetKeyRequest) GetAudit() bool {
 }
 
 type RefundKeyRequest struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Key    string                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The number of units, at least 1.
 	Amount int64 `protobuf:"varint,3,opt,name=amount,proto3" json:"amount,omitempty"`
 	// As in GetKeyRequest.
-	Plan           string `protobuf:"bytes,4,opt,name=plan,proto3" json:"plan,omitempty"`
+	Plan string `protobuf:"bytes,4,opt,name=plan,proto3" json:"plan,omitempty"`
+	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// As in ResetKeyRequest.
 	Audit         bool `protobuf:"varint,6,opt,name=audit,proto3" json:"audit,omitempty"`

@@ -1454,8 +1454,9 @@ func (x *ParentStatus) GetDraining() bool {
 // EscrowStatus describes a region's escrow under one policy. Its sums cover the keys that the
 // region currently tracks.
 type EscrowStatus struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// What the region does while its parent is unreachable: "minimum" if a guaranteed minimum is in
 	// force, and otherwise "fail-closed".
 	Outage string `protobuf:"bytes,2,opt,name=outage,proto3" json:"outage,omitempty"`
@@ -1797,10 +1798,11 @@ func (x *RegionClaim) GetSilentMs() int64 {
 // RegionHolding describes the credits that one region holds under one policy in the current
 // windows.
 type RegionHolding struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	Keys   int64                  `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`
-	Held   int64                  `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	Keys   int64  `protobuf:"varint,2,opt,name=keys,proto3" json:"keys,omitempty"`
+	Held   int64  `protobuf:"varint,3,opt,name=held,proto3" json:"held,omitempty"`
 	// The credits that the region last reported as spent.
 	Used int64 `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`
 	// The credits of each key that the parent withholds as the region's guaranteed minimum.
