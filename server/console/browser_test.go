@@ -25,6 +25,7 @@ limiters:
   api:     { strategy: fixedWindow, limit: 10, period: 1h, plans: { pro: { limit: 20 } } }
   hourly:  { strategy: fixedWindow, limit: 1000, period: 1h, windows: { second: { strategy: gcra, limit: 900, period: 1s } } }
   monthly: { strategy: fixedWindow, limit: 10, period: 8760h }
+  leased:  { strategy: fixedWindow, limit: 1000, period: 1h, federated: { regionMinimum: 0.1 } }
   smooth:  { strategy: gcra, limit: 100, period: 100h }
   trial:   { strategy: fixedWindow, limit: 1, period: 1h, shadow: true }
   tenants: { fairEscrow: { limit: 100, windowMs: 3600000 } }

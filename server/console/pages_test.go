@@ -67,15 +67,15 @@ func TestEdgesAndRegions(t *testing.T) {
 		b.get("/console/regions").want(200, "no regions and no parent")
 		region := root.NewRegion("eu", servertest.WithNodes(1))
 		for _, cluster := range []*servertest.Cluster{root, region} {
-			limiter := cluster.NewEdge().Limiter("hourly")
+			limiter := cluster.NewEdge().Limiter("leased")
 			for range 5 {
 				must(limiter.Check(t.Context(), "ann", 1))
 			}
 		}
 		time.Sleep(3 * time.Second)
 		b.get("/").want(200, "Admitted 5")
-		b.get("/console/policy?name=hourly").want(200, "eu region all", "The busiest keys are not shown") // The browser is remote.
-		b.get("/console/regions").want(200, "eu connected", "round trip", "eu hourly")
+		b.get("/console/policy?name=leased").want(200, "eu region all", "Busiest keys")
+		b.get("/console/regions").want(200, "eu connected", "round trip", "eu leased")
 		inRegion := newBrowser(t, region)
 		inRegion.get("/console/regions").want(200, "Parent root", "eu this cluster")
 		inRegion.get(annsPage).want(200, "in the console of the root")
