@@ -51,7 +51,7 @@ func (d delegate) checkNode(n *memberlist.Node) (NodeInfo, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	err = d.info.CheckPeer(info)
-	d.recordNameConflict(err, info, n.Address())
+	d.suspectNameConflict(err, foreignNode{n.Name, info.ClusterID, n.Address()})
 	return info, err
 }
 

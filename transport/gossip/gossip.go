@@ -68,8 +68,9 @@ type Gossip struct {
 	address string // this node's gossip address
 	opened  time.Time
 
-	joinRequests chan []string  // addresses passed to JoinSoon
-	duplicates   chan duplicate // conflicts that reportDuplicates has yet to examine
+	joinRequests chan []string    // addresses passed to JoinSoon
+	duplicates   chan duplicate   // conflicts that reportDuplicates has yet to examine
+	foreignNodes chan foreignNode // nodes that confirmNameConflicts has yet to probe
 
 	// listLock is a lock that serializes the slow calls that update, leave or shut down list. It
 	// also guards left and closed.
@@ -82,6 +83,9 @@ type Gossip struct {
 	peers        map[string]*peerRecord // by id; excludes this node
 	changed      chan struct{}          // closed at the next change
 	nameConflict nameConflict           // the most recently seen conflict
+
+	// foreignAddress is the address of the latest foreignNode, whether or not it has responded.
+	foreignAddress string
 }
 
 // A peerRecord is what this node knows about another node.
@@ -107,6 +111,7 @@ func Open(cfg Config, log *slog.Logger) (*Gossip, error) {
 		listLock:     make(chan struct{}, 1),
 		joinRequests: make(chan []string, 1),
 		duplicates:   make(chan duplicate, 4),
+		foreignNodes: make(chan foreignNode, 8),
 		peers:        map[string]*peerRecord{},
 		changed:      make(chan struct{}),
 	}
@@ -283,6 +288,7 @@ func (g *Gossip) Run(ctx context.Context) error {
 	all.Go(func() { g.keepPublished(ctx) })
 	all.Go(func() { g.watchKeys(ctx) })
 	all.Go(func() { g.reportDuplicates(ctx) })
+	all.Go(func() { g.confirmNameConflicts(ctx) })
 	all.Wait()
 	return nil
 }

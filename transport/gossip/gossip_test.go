@@ -389,3 +389,28 @@ func TestGossipLines(t *testing.T) {
 		t.Errorf("logged:\n%s", out)
 	}
 }
+
+// Gossip about a node of another cluster is a name conflict only if that node still runs.
+func TestNameConflictNeedsALiveNode(t *testing.T) {
+	t.Parallel() // it mostly waits
+	cfg := testGossipConfig("a")
+	cfg.ClusterID = "ours"
+	a, err := Open(cfg, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer a.Close()
+	b := startGossip(t, testGossipConfig("b/new"))
+	isConflict := func(id string) bool {
+		info, at := NodeInfo{Cluster: cfg.Cluster, ClusterID: "theirs"}, netip.MustParseAddrPort(b.Address())
+		if (delegate{a}).NotifyAlive(&memberlist.Node{Name: id, Addr: at.Addr().AsSlice(), Port: at.Port(), Meta: info.Encode()}) == nil {
+			t.Fatal("the node is not refused")
+		}
+		a.confirmNameConflict(t.Context(), <-a.foreignNodes)
+		return a.NameConflict() != ""
+	}
+	if isConflict("b/old") {
+		t.Errorf("a node that was replaced at its address is a conflict: %s", a.NameConflict())
+	}
+	rafttest.PollUntil(t, "a node that runs is a conflict", func() bool { return isConflict("b/new") })
+}

@@ -78,8 +78,10 @@ func (g *Gossip) absentAddresses(seeds []string) []string {
 	skip := map[string]bool{g.address: true}
 	var lost []string
 	g.mu.Lock()
-	if g.nameConflict.address != "" { // check whether the conflicting cluster still exists
-		lost = append(lost, g.nameConflict.address)
+	for _, a := range []string{g.nameConflict.address, g.foreignAddress} {
+		if a != "" { // check whether the conflicting cluster still exists
+			lost = append(lost, a)
+		}
 	}
 	for _, r := range g.peers {
 		if r.State == Dead || r.refused {

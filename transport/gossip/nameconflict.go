@@ -1,8 +1,10 @@
 package gossip
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"net"
 	"time"
 
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
@@ -27,21 +29,58 @@ var (
 	errNewerGeneration = errors.New("it belongs to this cluster as it is since a recovery")
 )
 
-// recordNameConflict records a name conflict if err, the result of NodeInfo.CheckPeer for info,
-// shows one. g.mu must be held.
-func (g *Gossip) recordNameConflict(err error, info NodeInfo, address string) {
-	if errors.Is(err, errNameConflict) || errors.Is(err, errOlderGeneration) {
-		g.nameConflict = nameConflict{info.ClusterID, address, time.Now()}
-		g.notify()
+// A foreignNode is a node that, according to gossip, belongs to another cluster with the same name.
+// Gossip goes on describing a node for a while after it has died, so the node may not exist.
+type foreignNode struct {
+	id, clusterID string
+	address       string // the node's gossip address
+}
+
+// suspectNameConflict has Run probe the node n if err, the result of NodeInfo.CheckPeer for n, shows
+// a name conflict. If the queue is full, n is dropped: a lasting conflict is seen again. g.mu must
+// be held.
+func (g *Gossip) suspectNameConflict(err error, n foreignNode) {
+	if !errors.Is(err, errNameConflict) && !errors.Is(err, errOlderGeneration) {
+		return
 	}
+	g.foreignAddress = n.address
+	select {
+	case g.foreignNodes <- n:
+	default:
+	}
+}
+
+// confirmNameConflicts probes the suspected nodes until ctx ends.
+func (g *Gossip) confirmNameConflicts(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case n := <-g.foreignNodes:
+			g.confirmNameConflict(ctx, n)
+		}
+	}
+}
+
+// confirmNameConflict records a name conflict if n responds. A node that was emptied and runs at the
+// same address has a new id, and ignores probes for the old one.
+func (g *Gossip) confirmNameConflict(ctx context.Context, n foreignNode) {
+	address, err := net.ResolveUDPAddr("udp", n.address)
+	if err != nil || !g.responds(ctx, n.id, address) {
+		return
+	}
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	g.nameConflict = nameConflict{n.clusterID, n.address, time.Now()}
+	g.notify()
 }
 
 // A name conflict is forgotten when it has not been seen for nameConflictRejoins times
 // Config.Rejoin.
 const nameConflictRejoins = 10
 
-// NameConflict describes another cluster with the same name as this one, if gossip has recently
-// seen such a cluster. Otherwise it returns "".
+// NameConflict describes another cluster with the same name as this one, if a node of such a
+// cluster has recently responded. Otherwise it returns "".
 func (g *Gossip) NameConflict() string {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -18,7 +18,7 @@ func (g *Gossip) SetClusterID(id string) error {
 	for id, r := range g.peers {
 		if err := g.info.CheckPeer(r.NodeInfo); err != nil && !r.refused {
 			r.refused = true
-			g.recordNameConflict(err, r.NodeInfo, r.Address)
+			g.suspectNameConflict(err, foreignNode{id, r.ClusterID, r.Address})
 			g.log.Warn("gossip: node of another cluster", "peer", id, "address", r.Address, "err", err)
 		}
 	}
