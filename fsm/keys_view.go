@@ -129,7 +129,7 @@ func (k Keys) Describe(policyName, key string, requested policy.Requested, now c
 
 // describe implements Keys.Describe for one policy, without its windows.
 func (e *keyEngine) describe(p *policyState, located *locatedKey, now clock.Millis) KeyStatus {
-	s := e.statusOf(p, located, now)
+	s := e.shownStatus(p, located, now)
 	e.counterOf(p).explain(p, located, now, &s)
 	s.Reserved = e.m.reservations.reservedUnits(p, located.key, now)
 	if p.rate == nil {
@@ -172,6 +172,24 @@ func (e *keyEngine) statusOf(p *policyState, k *locatedKey, now clock.Millis) Ke
 		s.Remaining = 0
 	}
 	return s
+}
+
+// shownStatus is statusOf for display. Commands must not use it.
+func (e *keyEngine) shownStatus(p *policyState, k *locatedKey, now clock.Millis) KeyStatus {
+	s := e.statusOf(p, k, now)
+	e.showRecovered(p, k, now, &s.KeyUsage)
+	return s
+}
+
+// showRecovered sets the count in u to the recovered one if the policy is on a recovery hold. The key
+// continues from that count if the policy is reopened.
+func (e *keyEngine) showRecovered(p *policyState, k *locatedKey, now clock.Millis, u *KeyUsage) {
+	if now < p.notBefore {
+		reopened := *p
+		reopened.notBefore = now
+		recovered := e.counterOf(p).usageOf(&reopened, k, now)
+		u.Used, u.Adjustments = recovered.Used, recovered.Adjustments
+	}
 }
 
 // A KeySelection says which keys View.ListKeys returns, and in which order.
@@ -219,8 +237,8 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 	page = make([]KeyStatus, len(keys))
 	for i, k := range keys {
 		located := &locatedKey{key: []byte(k.key)}
-		page[i] = m.keys.statusOf(p, located, m.now)
-		m.keys.describeWindows(p, &page[i], func(w *policyState) KeyStatus { return m.keys.statusOf(w, located, m.now) })
+		page[i] = m.keys.shownStatus(p, located, m.now)
+		m.keys.describeWindows(p, &page[i], func(w *policyState) KeyStatus { return m.keys.shownStatus(w, located, m.now) })
 	}
 	return page, more, nil
 }
@@ -272,7 +290,9 @@ func (e *keyEngine) selectKeys(p *policyState, q *KeyQuery, pause func()) []rank
 func (e *keyEngine) rankKey(limits []*policyState, key string) (highest rankedKey, firstUsed int) {
 	highest, firstUsed = rankedKey{key: key, of: 1}, -1
 	for i, p := range slices.Backward(limits) {
-		u := e.counterOf(p).usageOf(p, &locatedKey{key: []byte(key)}, e.m.now)
+		k := &locatedKey{key: []byte(key)}
+		u := e.counterOf(p).usageOf(p, k, e.m.now)
+		e.showRecovered(p, k, e.m.now, &u)
 		if u.Used == 0 && u.Leased == 0 && u.Adjustments == (escrow.Adjustments{}) {
 			continue
 		}

@@ -247,3 +247,20 @@ func TestFleetWindowStaysOnHold(t *testing.T) {
 	j.reload()
 	j.expectLeft("k", 0, strategy.ReasonRecovering)
 }
+
+// During a hold, a key is described and listed with its recovered usage, and nothing remains.
+func TestKeysShowUsageDuringAHold(t *testing.T) {
+	for _, kind := range []string{"quota", "tokens", "pool", "fair"} {
+		j := newHoldJournal(t, slowPolicies[kind])
+		j.spend(&j.p, "k", 8)
+		j.recoverAt(j.now+1000, false)
+		s, err := j.m.Keys().Describe("p", "k", policy.Requested{}, j.now)
+		if err != nil || s.Used != 8 || s.Remaining != 0 || s.Decision.Reason != strategy.ReasonRecovering {
+			t.Errorf("%s: Describe() = %+v, %v", kind, s, err)
+		}
+		keys := j.m.keys.selectKeys(j.m.policies.Get([]byte("p")), &KeyQuery{Selection: AllKeys, MaxKeys: 10}, nil)
+		if len(keys) != 1 {
+			t.Errorf("%s: the keys in use are %+v", kind, keys)
+		}
+	}
+}

@@ -107,7 +107,7 @@ func explainDecision(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
 		return denied + "the policy has reached maxKeys, and has no room to count this key. Raise maxKeys, or give the key a record " +
 			"(tkcoord key set), since a key with a record always has room."
 	case strategy.ReasonRecovering:
-		return denied + "the cluster was recovered, and does not know what the key had used before." + retry +
+		return denied + "the cluster was recovered, and may have lost the key's latest usage." + retry +
 			" An operator can end this recovery hold now (tkcoord policy reopen)."
 	default:
 		return denied + "of the reason " + reason.String() + "." + retry
