@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"google.golang.org/grpc"
@@ -138,6 +139,16 @@ func TestOutcomes(t *testing.T) {
 				t.Errorf("got %q, want %q", got, tt.want)
 			}
 		})
+	}
+}
+
+func TestUnansweredDecisionPointsToStatus(t *testing.T) {
+	c := newTestClient(t, testTimeout, startCluster(t, 1).addrs()...)
+	_, err := callLimiter(t.Context(), c, retryDeduplicated, func(context.Context, throttlekitv1.RateLimiterClient) (int, error) {
+		return 0, status.Error(codes.DeadlineExceeded, "x")
+	})
+	if !errors.Is(err, errUnknownOutcome) || !strings.Contains(err.Error(), "tkcoord status") {
+		t.Errorf("got %v", err)
 	}
 }
 

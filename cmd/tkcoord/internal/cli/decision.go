@@ -136,9 +136,13 @@ func (a *cli) showDecision(d decisionReport) error {
 func callLimiter[R any](
 	ctx context.Context, c *client, e retrySafety, f func(context.Context, throttlekitv1.RateLimiterClient) (R, error),
 ) (R, error) {
-	return callCluster(ctx, c, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
+	res, err := callCluster(ctx, c, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
 		return f(ctx, throttlekitv1.NewRateLimiterClient(conn))
 	})
+	if errors.Is(err, errUnknownOutcome) && ctx.Err() == nil {
+		err = hint(err, "tkcoord status shows whether there is a leader")
+	}
+	return res, err
 }
 
 // newPolicyKeyCommand returns a command whose arguments are one policy and one key.

@@ -69,7 +69,7 @@ func (d *diagnosis) examineFacts(nodes []*nodeFacts, r *statusReport) {
 	d.examineAccess(nodes, r)
 	d.examineGossipKeys(nodes, r)
 	d.examineDisks(nodes)
-	d.examineBackups(nodes)
+	d.examineBackups(nodes, r)
 }
 
 // gatherFacts requests the diagnostics of each node of the cluster that has reported its status.
@@ -190,13 +190,13 @@ func (d *diagnosis) examineVersions(r *statusReport) {
 	nodes, formats := make(map[string][]string), []uint32(nil)
 	for _, m := range r.Members {
 		formats = append(formats, m.LogVersion)
-		if m.Node != nil {
+		if m.Node != nil && m.Version != "" {
 			nodes[m.Version] = append(nodes[m.Version], m.NodeID)
 		}
 	}
 	var releases []string
 	for _, version := range slices.Sorted(maps.Keys(nodes)) {
-		releases = append(releases, cmp.Or(version, "an unknown release")+" on "+strings.Join(nodes[version], ", "))
+		releases = append(releases, version+" on "+strings.Join(nodes[version], ", "))
 	}
 	switch {
 	case len(releases) == 0:
@@ -361,11 +361,12 @@ func diskText(available, needed int64) string {
 	return fmt.Sprintf("%d MiB are available, and the node needs at least %d MiB", available>>20, needed>>20)
 }
 
-func (d *diagnosis) examineBackups(nodes []*nodeFacts) {
+func (d *diagnosis) examineBackups(nodes []*nodeFacts, r *statusReport) {
 	const advice = "Run tkcoord snapshot save FILE now, and schedule it with --every; see Backups in docs/guides/recovery.md."
 	newest := slices.MaxFunc(nodes, func(a, b *nodeFacts) int { return cmp.Compare(a.LastBackupMs, b.LastBackupMs) })
 	age := max(0, newest.wall().Sub(time.UnixMilli(newest.LastBackupMs)))
 	switch {
+	case r.Leader == nil && age > maxBackupAge: // The nodes may not have applied the record of the newest backup.
 	case newest.LastBackupMs == 0:
 		d.warn(checkBackups, "", "no backup was ever made, as far as the audit log goes back", advice)
 	case age > maxBackupAge:

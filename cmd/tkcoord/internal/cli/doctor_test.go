@@ -204,13 +204,13 @@ func TestDoctorComparesNodes(t *testing.T) {
 	now := time.Now()
 	node := func(name string, offset time.Duration, keys ...string) *nodeFacts {
 		return &nodeFacts{
-			&tkcoordv1.StatusResponse{NodeId: name, WallMs: now.UnixMilli()},
+			&tkcoordv1.StatusResponse{NodeId: name, Version: "v1", WallMs: now.UnixMilli()},
 			&tkcoordv1.DiagnosticsResponse{GossipKeys: keys, DiskSizeBytes: 1 << 40, DiskAvailableBytes: 1 << 30, DiskNeededBytes: 1 << 25},
 			offset, offset + time.Millisecond,
 		}
 	}
 	examine := func(nodes ...*nodeFacts) *diagnosis {
-		d, r := new(diagnosis), &statusReport{ClusterVersion: 1}
+		d, r := new(diagnosis), &statusReport{ClusterVersion: 1, Leader: &leaderReport{NodeID: "a"}}
 		for _, n := range nodes {
 			r.Members = append(r.Members, memberReport{
 				NodeID: n.NodeId, GRPCAddress: "192.0.2.1:7700", Version: n.Version, LogVersion: 2, Node: &nodeReport{},

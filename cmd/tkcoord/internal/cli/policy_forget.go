@@ -61,7 +61,7 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 		return fmt.Errorf("find out what the change forgets: %w", err)
 	}
 	p.Holds = newHoldReports(res.Holds)
-	notes := make(map[string][]string)
+	notes, restored := make(map[string][]string), make(map[string][]string)
 	for _, e := range res.Effects {
 		effect := usageEffect{
 			Policy: e.Policy, Window: e.Window, Keys: e.Keys, Units: e.Units, KeyRecords: e.KeyRecords, Sketch: e.Sketch,
@@ -69,9 +69,16 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 			UsageKeptUntil: formatSeconds(e.UsageKeptUntilMs), RecordsKeptUntil: formatSeconds(e.RecordsKeptUntilMs),
 		}
 		p.UsageEffects, notes[e.Policy] = append(p.UsageEffects, effect), append(notes[e.Policy], effect.notes()...)
+		if e.RestoresUsage {
+			restored[e.Policy] = append(restored[e.Policy], e.Window)
+		}
 	}
 	for i := range p.Changes {
-		p.Changes[i].Notes = append(p.Changes[i].Notes, notes[p.Changes[i].Name]...)
+		change := &p.Changes[i]
+		for _, window := range restored[change.Name] {
+			change.Notes = slices.DeleteFunc(change.Notes, func(note string) bool { return policy.IsRestartNote(note, window) })
+		}
+		change.Notes = append(change.Notes, notes[change.Name]...)
 	}
 	return nil
 }

@@ -40,6 +40,9 @@ func TestForgetUsageAndUndo(t *testing.T) {
 	r = c.applyText(t, right)
 	r.wants(t, exitDone, "")
 	r.wantOutput(t, `undoes an earlier change`)
+	if strings.Contains(r.stdout, "every key restarts") {
+		t.Errorf("the plan of an undo says that the keys restart:\n%s", r.stdout)
+	}
 	wantKept()
 
 	r = c.on("policy", "delete", "api", "--yes", "-o", "json")

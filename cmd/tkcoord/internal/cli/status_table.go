@@ -44,22 +44,34 @@ func (r *statusReport) summaryTable() *table {
 		leader = fmt.Sprintf("%s at %s", r.Leader.NodeID, r.Leader.Address)
 	}
 	t.row("leader", fmt.Sprintf("%s, term %d", leader, r.Term))
-	t.row("log", fmt.Sprintf("last %d, committed %d, applied %d, cluster version %d",
-		r.LastIndex, r.CommitIndex, r.AppliedIndex, r.ClusterVersion))
+	t.row("log", fmt.Sprintf("last %d, committed %d, applied %d, cluster version %s",
+		r.LastIndex, r.CommitIndex, r.AppliedIndex, r.ifKnown(fmt.Sprint(r.ClusterVersion))))
 	t.row("clock", r.clockText())
 	if r.ClusterID != "" && r.MedianLagMs != nil {
 		t.row("median", lagText(time.Duration(*r.MedianLagMs)*time.Millisecond)+" the voters' median wall clock")
 	}
-	t.row("policies", fmt.Sprintf("version %d", r.PolicyVersion))
-	t.row("in use", fmt.Sprintf("%s, %s", pluralize(r.Edges, "edge"), pluralize(r.Budgets, "budget")))
+	t.row("policies", r.ifKnown(fmt.Sprintf("version %d", r.PolicyVersion)))
+	t.row("in use", r.ifKnown(fmt.Sprintf("%s, %s", pluralize(r.Edges, "edge"), pluralize(r.Budgets, "budget"))))
 	t.row("seen by", r.Source)
 	return &t
+}
+
+// ifKnown returns text, which describes the replicated state, or "unknown" if the node r.Source has
+// not loaded that state. A node that restarts without a snapshot loads it only once there is a leader.
+func (r *statusReport) ifKnown(text string) string {
+	if r.ClusterID != "" && r.ClusterVersion == 0 {
+		return "unknown"
+	}
+	return text
 }
 
 // clockText compares the cluster clock with the wall clock of the node r.Source.
 func (r *statusReport) clockText() string {
 	if r.ClusterID == "" {
 		return "" // an uninitialized cluster has no clock
+	}
+	if r.ClockMs == 0 {
+		return "unknown"
 	}
 	behind := time.Duration(r.WallMs-r.ClockMs) * time.Millisecond
 	return fmt.Sprintf("%s, %s the wall clock of %s", formatMillis(r.ClockMs), lagText(behind), r.Source)
@@ -75,7 +87,7 @@ func (r *statusReport) membersTable() *table {
 		if n := m.Node; n != nil {
 			applied = fmt.Sprint(n.AppliedIndex)
 		}
-		if m.Node != nil && r.ClusterID != "" { // an uninitialized cluster has no clock
+		if m.Node != nil && r.ClusterID != "" && r.ClockMs != 0 { // otherwise there is no clock to compare with
 			wall = formatDuration(m.WallOffsetMs)
 		}
 		t.row(m.NodeID, m.Role, m.state(), m.GRPCAddress, applied, formatLag(m.Lag), wall, m.Site, shortVersion(m.Version))

@@ -91,3 +91,21 @@ func TestStatusWithoutNodes(t *testing.T) {
 		t.Errorf("got\n%swant it to begin with\n%s", &out, want)
 	}
 }
+
+// A node that restarts without a quorum has applied nothing. What it does not know causes no advice.
+func TestSurvivorWithoutState(t *testing.T) {
+	a := &tkcoordv1.StatusResponse{NodeId: "a", ClusterId: "c0ffee", LastIndex: 40, WallMs: 1_800_000_000_000,
+		Members: []*tkcoordv1.Member{{NodeId: "a", Version: "v1"}, {NodeId: "b"}}}
+	r := newStatusReport([]statusResult{{addr: "a", res: a}, {addr: "b", res: &tkcoordv1.StatusResponse{NodeId: "b"}}})
+	var out output
+	if err := r.write(&out); err != nil {
+		t.Fatal(err)
+	}
+	result{stdout: out.String()}.wantOutput(t, `cluster version unknown clock unknown policies unknown in use unknown`)
+	var d diagnosis
+	d.examineVersions(r)
+	d.examineBackups([]*nodeFacts{{StatusResponse: a, DiagnosticsResponse: &tkcoordv1.DiagnosticsResponse{}}}, r)
+	if d.has(severityWarn, checkVersions) || d.has(severityWarn, checkBackups) {
+		t.Errorf("doctor finds %+v", d.Findings)
+	}
+}
