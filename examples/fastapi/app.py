@@ -36,7 +36,7 @@ async def tkcoord(method: str, path: str, **request) -> dict:
         if response.is_error:
             raise RuntimeError(f"tkcoord: {response.text}")
         answer = response.json()
-        if answer["allowed"] or answer["reason"] not in ("UNAVAILABLE", "OVERLOADED"):
+        if answer.get("allowed", True) or answer["reason"] not in ("UNAVAILABLE", "OVERLOADED"):
             return answer
     raise HTTPException(503, "The quota could not be checked.", {"Retry-After": "1"})
 
