@@ -2,6 +2,7 @@ package console
 
 import (
 	"net/http"
+	"net/url"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/policy"
@@ -41,7 +42,7 @@ func showKey(v *visit) {
 		v.showFailure(f)
 		return
 	}
-	page := keyPage{Policy: d, Name: name, Key: key, Status: partOf(v.readKey(name, key)), Done: changeKinds[v.param("done")].done}
+	page := keyPage{Policy: d, Name: name, Key: key, Status: partOf(v.readKey(name, key)), Done: v.successNotice()}
 	fr, code := frame{Title: key + " · " + name, Section: "policies", Update: keyLink(name, key)}, http.StatusOK
 	if f := page.Status.Failure; f != nil {
 		code = f.Status
@@ -54,6 +55,16 @@ func showKey(v *visit) {
 		page.addDetails(v, s)
 	}
 	v.render(code, "key", fr, page)
+}
+
+// successNotice returns the text that confirms the change in the parameter "done". It returns ""
+// unless the browser comes from a confirmation page, because anybody can write such a link.
+func (v *visit) successNotice() string {
+	from, err := url.Parse(v.r.Referer())
+	if err != nil || from.Host != v.r.Host || from.Path != "/console/change" {
+		return ""
+	}
+	return changeKinds[v.param("done")].done
 }
 
 // limitOf returns the window of d with the given full name, or else d's own policy.

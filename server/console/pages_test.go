@@ -112,7 +112,10 @@ func TestSupportChangesAKey(t *testing.T) {
 	run(t, 1, func(b browser) {
 		b.api(11, "/v1/check", checkAnn)
 		support := b.as("support")
-		support.get("/").want(200, "api", "hourly", "!smooth", "!Admitted")
+		support.get("/").want(200, "api", "hourly", "!smooth", "!Admitted", "!Regions", "!History")
+		for _, from := range []string{"", "https://example.com/console/change", b.url + "/console/sign-in"} {
+			support.with("Referer: "+from).get(annsPage+"&done=topup").want(200, "!The key was topped up")
+		}
 		support.get("/console/policy?name=api").want(200, "This needs the role reader or operator", "ann")
 		support.get("/console/key?policy=smooth&key=ann").want(404)
 		support.get("/console/audit").want(200, "This needs the role reader or operator")

@@ -32,15 +32,15 @@ type Observe struct {
 	drain <-chan struct{}
 }
 
-// Report returns the monitoring data that this node has recorded.
+// Report returns the monitoring data that this node has recorded. A caller that asks for the
+// recent traffic, but may not see keys, gets only the counts.
 func (o *Observe) Report(ctx context.Context, req *tkcoordv1.ReportRequest) (*tkcoordv1.ReportResponse, error) {
-	if revealsKeys := req.Traffic == nil || req.Traffic.Keys; revealsKeys {
-		if err := o.authorize(ctx); err != nil {
-			return nil, err
-		}
-	}
 	if q := req.Traffic; q != nil {
-		return &tkcoordv1.ReportResponse{NodeId: o.node, Traffic: wireTraffic(o.hub.Recent(q.Policy, q.Keys))}, nil
+		withKeys := q.Keys && o.authorize(ctx) == nil
+		return &tkcoordv1.ReportResponse{NodeId: o.node, Traffic: wireTraffic(o.hub.Recent(q.Policy, withKeys))}, nil
+	}
+	if err := o.authorize(ctx); err != nil {
+		return nil, err
 	}
 	r := o.hub.Report(o.node)
 	return wireReport(&r), nil

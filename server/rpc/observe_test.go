@@ -103,6 +103,19 @@ func TestCollect(t *testing.T) {
 	}
 }
 
+// A node that does not reveal its keys to another node still reports its counts.
+func TestTrafficWithoutKeys(t *testing.T) {
+	for secret, wantKeys := range map[string]int{"s3cret": 1, "another secret": 0} {
+		a := observe(t, "a", secret)
+		a.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
+		req := &tkcoordv1.ReportRequest{Traffic: &tkcoordv1.TrafficQuery{Policy: "p", Keys: true}}
+		res, err := newClusterObserver(t).fetchReport(t.Context(), a.observedNode, req)
+		if got := res.GetTraffic(); err != nil || len(got.GetIntervals()) == 0 || len(got.GetTopDenied()) != wantKeys {
+			t.Errorf("%s: got %v and %v, want counts and %d keys", secret, got, err, wantKeys)
+		}
+	}
+}
+
 // watch delivers the denials of other nodes for the requested policy, starting when it subscribes,
 // and returns when its context ends.
 func TestWatchOtherNodes(t *testing.T) {
