@@ -74,7 +74,8 @@ func (e *Edge) awaitContact(ctx context.Context) {
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	if err := e.contact.err(); err != nil {
+	// An edge inside a node has no addresses or credentials to check, and is opened without waiting.
+	if err := e.contact.err(); err != nil && e.cfg.exchange == nil {
 		e.contact.logged = true
 		e.log.Warn("the edge has not reached the cluster and keeps trying: check its addresses, certificates and role",
 			"addresses", e.cfg.Addresses, "err", err)
