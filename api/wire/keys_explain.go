@@ -139,12 +139,21 @@ func describeSource(s *tkcoordv1.KeyStatus) string {
 	return "the policy"
 }
 
-// formatWait formats a time in ms, and rounds it up to the unit that it uses.
+// formatWait formats a time in ms, and rounds it up to the smallest unit that it uses.
 func formatWait(ms int64) string {
 	const second, hour, day = 1000, 3600 * 1000, 24 * 3600 * 1000
 	switch {
 	case ms > 2*day:
-		return fmt.Sprintf("%d days", (ms+day-1)/day)
+		const hoursPerDay = day / hour
+		hours := (ms + hour - 1) / hour
+		days := fmt.Sprintf("%d days", hours/hoursPerDay)
+		switch hours % hoursPerDay {
+		case 0:
+			return days
+		case 1:
+			return days + " 1 hour"
+		}
+		return fmt.Sprintf("%s %d hours", days, hours%hoursPerDay)
 	case ms > 2*hour:
 		return fmt.Sprintf("%d hours", (ms+hour-1)/hour)
 	case ms > second:
