@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/types/known/fieldmaskpb"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // keySetOptions are the flags of tkcoord key set.
@@ -59,8 +60,48 @@ The other parts of the record change only if their flag is given.`,
 		if err != nil {
 			return usageError{err}
 		}
-		return s.setKeys(keys, change)
+		warnings := s.lostPlanWarnings(keys, change)
+		if err := s.setKeys(keys, change); err != nil {
+			return err
+		}
+		fmt.Fprint(a.stderr, warnings)
+		return nil
 	})
+}
+
+// lostPlanWarnings returns a warning for each key whose plan the change would remove. It stops at a
+// key that it cannot read, and leaves it to the change to report the error.
+func (s *keySession) lostPlanWarnings(keys []string, change *tkcoordv1.KeyChange) string {
+	isSize := func(field string) bool {
+		return slices.Contains([]string{"unlimited", "limit", "burst", "weight"}, field)
+	}
+	isWindow := strings.Contains(s.policy, policy.WindowSeparator)
+	if change.Record.Plan != "" || isWindow || !slices.ContainsFunc(change.UpdateMask.Paths, isSize) {
+		return ""
+	}
+	var b strings.Builder
+	for _, key := range keys {
+		req := &tkcoordv1.GetKeyRequest{Policy: s.policy, Key: s.storedKey(key)}
+		res, err := callKeys(s, retrySafe, req, tkcoordv1.KeysClient.GetKey)
+		if err != nil {
+			break
+		}
+		if plan := res.GetStatus().GetRecord().GetPlan(); plan != "" {
+			b.WriteString(wrapText("", fmt.Sprintf("warning: the key %q has lost its plan %q, which does not come back when the "+
+				"new limit expires or is unset. To restore the plan, run:", key, plan)))
+			fmt.Fprintf(&b, "  tkcoord key set %s %s --plan %s\n", shellWord(s.policy), shellWord(req.Key), shellWord(plan))
+		}
+	}
+	return b.String()
+}
+
+// shellWord returns text as one argument for a POSIX shell, in quotes if it needs them.
+func shellWord(text string) string {
+	const plain = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_./:@,="
+	if text != "" && strings.Trim(text, plain) == "" {
+		return text
+	}
+	return "'" + strings.ReplaceAll(oneLine(text), "'", `'\''`) + "'"
 }
 
 // change returns the change, without a key, that the flags in f ask for.

@@ -250,3 +250,17 @@ func TestParseLongDuration(t *testing.T) {
 		}
 	}
 }
+
+func TestKeySetWarnsOfALostPlan(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, keyPolicies)
+	set := func(args ...string) result {
+		args = append(args, "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")
+		return tkcoord(t, append([]string{"key", "set", "reports"}, args...)...)
+	}
+	set("ann b", "--plan", "pro").wants(t, exitDone, "")
+	set("ann b", "--note", "keeps the plan").wants(t, exitDone, "")
+	set("bob", "ann b", "--limit", "5").wants(t, exitDone,
+		`(?s)warning: the key "ann b" has lost its plan "pro".*\n  tkcoord key set reports 'ann b' --plan pro\n`)
+	set("ann b", "--limit", "6").wants(t, exitDone, "")
+}

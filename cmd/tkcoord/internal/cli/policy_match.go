@@ -55,6 +55,9 @@ The exit code is 3 if no policy counts the descriptor.`,
 			if err != nil {
 				return err
 			}
+			if match.Policy == "" && !match.Denied && slices.ContainsFunc(entries, looksLikeSeveralEntries) {
+				fmt.Fprintln(a.stderr, "warning: a comma is part of the value; separate the entries with spaces")
+			}
 			return a.showMatch(match)
 		},
 	}
@@ -72,6 +75,12 @@ func parseEntries(args []string) (d policy.Descriptor, err error) {
 		d = append(d, policy.Entry{Key: key, Value: value})
 	}
 	return d, nil
+}
+
+// looksLikeSeveralEntries reports whether e was given in the form a=b,c=d.
+func looksLikeSeveralEntries(e policy.Entry) bool {
+	_, rest, _ := strings.Cut(e.Value, ",")
+	return strings.Contains(rest, "=")
 }
 
 // A matchReport is the JSON output of tkcoord policy match.

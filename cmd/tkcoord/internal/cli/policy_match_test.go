@@ -34,6 +34,7 @@ descriptors:
 			t.Errorf("%s: got %q, want %q", args, got, want)
 		}
 	}
+	c.on("policy", "match", "edge", "path=/a/1,ip=x").wants(t, exitNo, `warning: .*with spaces\n`)
 	c.on("policy", "match", "egde", "user=ann").wants(t, exitFailed, `(?s).*"egde" has no rules.*`)
 	c.on("policy", "match", "edge", "ann").wants(t, exitUsage, `(?s).*KEY=VALUE.*`)
 	c.on("policy", "match", "edge", "user=ann", "--unit", "days").wants(t, exitUsage, `(?s).*--unit.*`)

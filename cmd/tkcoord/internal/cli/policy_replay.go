@@ -26,6 +26,8 @@ type replayResult struct {
 	Notes []string `json:"notes"`
 	// Exceeded names the flags whose bounds are exceeded.
 	Exceeded []string `json:"exceeded"`
+	// keyFields are the fields of the log from which the keys are taken, if they are known.
+	keyFields []string
 }
 
 // planWithReplay runs tkcoord policy plan if --replay or --against is given. It returns the plan that

@@ -139,6 +139,9 @@ func (f *replayFlags) mapping() (_ *trafficlog.Mapping, err error) {
 		m.Charges = append(m.Charges, c)
 	}
 	for _, text := range f.descriptors {
+		if _, rest, _ := strings.Cut(text, " "); strings.Contains(strings.Split(rest, ",")[0], "=") {
+			return nil, usagef("--replay-descriptor: got %q, want only commas between the entries; write a space in a value as %%20", text)
+		}
 		var entries []trafficlog.EntryTemplate
 		for _, e := range policy.ParseDescriptor(text) {
 			if e.Key == "" || e.Value == "" {

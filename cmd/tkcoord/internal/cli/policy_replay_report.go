@@ -27,7 +27,10 @@ var skipTexts = map[replay.SkipReason]string{
 
 // newReplayResult adds the conclusions to the report of a replay with the given configuration and flags.
 func newReplayResult(report *replay.Report, cfg replay.Config, f *replayFlags) *replayResult {
-	r := &replayResult{Report: report, Exceeded: []string{}}
+	r := &replayResult{Report: report, Exceeded: []string{}, keyFields: f.keys}
+	if len(f.keys) == 0 && len(f.policies) > 0 {
+		r.keyFields = []string{"client"}
+	}
 	for _, records := range cfg.Records {
 		r.KeyRecords += len(records)
 	}
@@ -80,6 +83,9 @@ func (r *replayResult) write(w io.Writer) error {
 	b.WriteString("\n")
 	for _, s := range r.Skipped {
 		text := fmt.Sprintf("not replayed: %s %s", pluralize(s.Count, "request"), skipTexts[s.Reason])
+		if s.Reason == replay.NoKey && len(r.keyFields) > 0 {
+			text += " (" + strings.Join(r.keyFields, ", ") + ")"
+		}
 		if len(s.Examples) > 0 {
 			text += ": " + listSafely(s.Examples)
 		}

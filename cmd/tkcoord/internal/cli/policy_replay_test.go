@@ -32,7 +32,7 @@ func TestReplayWithoutCluster(t *testing.T) {
 	_, report, _ := strings.Cut(r.stdout, "\nreplayed ")
 	for _, want := range []string{
 		"8 requests from 2026-01-01T12:00:00Z", "newly denied:  2 (25.00%)", "1 -> 3", `api     \x1b[2J\u202exxx`, "empty counts",
-		"not replayed: 1 request on malformed lines", "not replayed: 1 request without the field of the key", "spread evenly",
+		"not replayed: 1 request on malformed lines", "not replayed: 1 request without the field of the key (user)", "spread evenly",
 	} {
 		if !strings.Contains(report, want) {
 			t.Errorf("the report lacks %q:\n%s", want, r.stdout)
@@ -105,5 +105,14 @@ func TestReplayProgress(t *testing.T) {
 	logs.readers(nil)[0].Next()
 	if got, want := logs.progress(), "replaying [====================                    ] 50% of 0.0 MiB"; got != want {
 		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func TestReplayDescriptorWithSpaces(t *testing.T) {
+	for text, valid := range map[string]bool{"a=b c={c}": false, "a=b, c={c}": false, "a=b c,d={d}": true, "a=b%20c={c}": true} {
+		f := replayFlags{domain: "edge", descriptors: []string{text}}
+		if _, err := f.mapping(); (err == nil) != valid {
+			t.Errorf("%s: got the error %v", text, err)
+		}
 	}
 }
