@@ -163,7 +163,8 @@ func TestOpenConnections(t *testing.T) {
 			writeFile(c.T, filepath.Join(c.certs.dir, pki.DenyListFile), "serial "+serial)
 			time.Sleep(2 * time.Second)
 			c.expectEnded("revoked")
-			if r := c.server.node.Handshakes().Entries(); len(r) != 1 || r[0].Name != "shop" || !strings.Contains(r[0].Reason(), serial) {
+			isRevoked := func(e handshake.Entry) bool { return e.Name == "shop" && strings.Contains(e.Reason(), serial) }
+			if r := c.server.node.Handshakes().Entries(); !slices.ContainsFunc(r, isRevoked) { // The cases share the node.
 				c.Errorf("refusals: %v, want the revoked certificate", r)
 			}
 		},
