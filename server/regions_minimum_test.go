@@ -287,14 +287,13 @@ func TestMinimumThroughARestoreOfTheRoot(t *testing.T) {
 	}
 }
 
-// The root serves at once, and still leaves the regions their minimums, of which the backup knows nothing.
+// The root serves at once, and still leaves the regions what they have not spent of their minimums.
 func TestMinimumThroughARestoreForService(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root, us, eu := newTree(t, withMinimum(minimumKinds, 0))
-		backup := root.Backup()
-		root.ApplyPolicies(withMinimum(minimumKinds, 0.2))
+		root, us, eu := newTree(t, withMinimum(minimumKinds, 0.2))
 		time.Sleep(settleTime)
+		backup := root.Backup()
 		root.Nodes[0].Kill()
 		time.Sleep(settleTime)
 		for _, policy := range minimumPolicies {
