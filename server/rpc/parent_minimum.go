@@ -77,6 +77,9 @@ func (d *dispatcher) forwardOrSpendMinimum(ctx context.Context, c *call) error {
 		}
 	}
 	r := minimumRequestOf(c)
+	if d.hasTriedMinimum(c, &r) {
+		return err
+	}
 	if err != nil {
 		decisions = d.undecidedParts(r.parts)
 	}
@@ -94,6 +97,16 @@ func (d *dispatcher) forwardOrSpendMinimum(ctx context.Context, c *call) error {
 		return err
 	}
 	return d.respondFromMinimum(c, decisions, err)
+}
+
+// hasTriedMinimum reports whether the region's log has already found that the minimum does not cover c. That
+// is so for a single check under a policy that spends its minimum first.
+func (d *dispatcher) hasTriedMinimum(c *call, r *minimumRequest) bool {
+	if c.number != checkOperation || len(r.parts) != 1 {
+		return false
+	}
+	e := d.catalog.find(r.parts[0].Policy)
+	return e != nil && e.SpendsMinimumFirst() && r.parts[0].Plan == "" && !d.belongsToParent(c)
 }
 
 func wouldDeny(x strategy.Decision) bool { return x.WouldDeny() }
@@ -207,7 +220,9 @@ func (d *dispatcher) spendMinimum(ctx context.Context, c *call, r *minimumReques
 		spend, err = try("")
 	}
 	if res, _ := spend.res.(*tkcoordv1.ConsumeResponse); err == nil && len(res.GetParts()) == len(places) {
-		c.index, c.clock = spend.index, spend.clock
+		if slices.ContainsFunc(res.Parts, func(p *tkcoordv1.Consumption) bool { return p.GetDecision().GetAllowed() }) {
+			c.index, c.clock = spend.index, spend.clock
+		}
 		return res.Parts
 	}
 	return nil
