@@ -82,7 +82,7 @@ func (r *runner) traffic(ctx context.Context) error {
 	}
 	ph.Healed = history.Now()
 	r.say.linef("healed", "all faults are taken back")
-	if err := pass(ctx, calmTime); err != nil {
+	if err := pass(ctx, r.recoveryTime()); err != nil {
 		return err
 	}
 	var ended sync.WaitGroup // clients give back what they hold

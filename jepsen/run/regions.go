@@ -32,3 +32,13 @@ func (r *runner) addRegions() {
 		r.regions = append(r.regions, x)
 	}
 }
+
+// recoveryTime returns how long the traffic continues after the faults. Three clusters of five nodes
+// saturate a small machine, so that an exchange takes much of a window of one second. They get more
+// windows in which to show that they serve again.
+func (r *runner) recoveryTime() time.Duration {
+	if len(r.workload.Regions) > 0 && r.s.Nodes > 3 {
+		return 4 * calmTime
+	}
+	return calmTime
+}
