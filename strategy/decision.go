@@ -71,7 +71,8 @@ func (d *Decision) MarkTooLarge() {
 type Forecast struct {
 	// SpendableNow is how many requests of the given cost would be admitted now.
 	SpendableNow int64
-	// NextReplenishAt is when at least one more unit becomes available, in Unix ms.
+	// NextReplenishAt is when at least one more unit becomes available, in Unix ms. If the limit or
+	// the burst has a fraction, the contract's formula may give an instant after FullAt.
 	NextReplenishAt int64
 	// FullAt is when the full limit is available again, in Unix ms.
 	FullAt int64

@@ -100,7 +100,12 @@ func (g *gcra) Forecast(s *State, now int64, cost float64) Forecast {
 	k := max(0, math.Floor(g.remainingUnits(tat-t)))
 	f := Forecast{NextReplenishAt: now, FullAt: now}
 	if tat > t {
-		f.NextReplenishAt, f.FullAt = s.fullAt(ceil(tat-g.tau+float64((k+1)*g.t)), now), s.fullAt(ceil(tat), now)
+		f.NextReplenishAt, f.FullAt = ceil(tat-g.tau+float64((k+1)*g.t)), ceil(tat)
+		// NB: The contract's NextReplenishAt can be later than its FullAt, for example under a fractional
+		// burst. Only a state that expires early, which the contract does not have, may shorten it.
+		if expiry := s.fullAt(f.FullAt, now); expiry < f.FullAt {
+			f.NextReplenishAt, f.FullAt = min(f.NextReplenishAt, expiry), expiry
+		}
 	}
 	if validCost(cost) {
 		f.SpendableNow = wholeUnits(k / cost)

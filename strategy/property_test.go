@@ -144,6 +144,20 @@ func TestModel(t *testing.T) {
 	})
 }
 
+// Under a fractional burst, the contract's next unit can be due after the key is full again. Forecast
+// once reported the earlier instant.
+func TestForecastWithFractionalBurst(t *testing.T) {
+	st, err := New(Params{Name: GCRA, Limit: 2, Period: 5, Burst: 1.5})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var s State
+	st.Check(&s, 0, 1)
+	if got, want := st.Forecast(&s, 2, 1), (Forecast{SpendableNow: 1, NextReplenishAt: 4, FullAt: 3}); got != want {
+		t.Errorf("Forecast(2, 1) = %+v, want %+v", got, want)
+	}
+}
+
 // checkLeft checks that an admission at now leaves an unexpired state whose history is no longer
 // than necessary.
 func checkLeft(t *rapid.T, p Params, s *State, now int64) {
