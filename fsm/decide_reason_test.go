@@ -31,6 +31,17 @@ func TestReasonsAtMaxKeys(t *testing.T) {
 	})
 }
 
+// The contract's GCRA can deny the whole burst to an unused key, because of a rounding error. Such
+// a key has no record, and was once told that its policy has too many keys.
+func TestReasonForAnUnusedKey(t *testing.T) {
+	p := rated("p", strategy.Params{Name: strategy.GCRA, Limit: 1.15625, Period: 1000, Burst: 2})
+	j := newJournal(t, DefaultSettings(), p)
+	j.now = 333
+	if d := j.spend(&p, "k", 2); d.Allowed || d.Reason != strategy.ReasonLimit || d.RetryAfter != 1 {
+		t.Errorf("Check = %+v, want a denial with the reason LIMIT for 1 ms", d)
+	}
+}
+
 // After a recovery, a key that has never been used is not told that it has used up its limit.
 func TestReasonAfterRecovery(t *testing.T) {
 	forEachFlooded(t, 100, func(t *testing.T, p policy.Policy) {

@@ -141,7 +141,7 @@ func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strate
 		e.states.NoteExpiry(k.at, c.removableAt())
 		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
 	} else {
-		p.explainDenial(d, c, e.m.now)
+		p.explainDenial(d, c, false, e.m.now)
 	}
 	if r.pending.Leased > 0 {
 		e.recallEarly(p, k.key, d)
@@ -155,12 +155,13 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, r keyRate, cost
 	now := int64(e.m.now)
 	var usage strategy.Summary
 	e.initial, usage = e.stateOfNewKey(p, k, r, e.m.now)
+	estimated := now < e.initial.Expires()
 	d := r.check(&e.initial, now, cost, k.maxDelay)
 	charged := d.Allowed || incurred
 	if charged && !d.Allowed {
 		d = e.addDebt(r, &e.initial, cost)
 	}
-	p.explainDenial(&d, nil, e.m.now)
+	p.explainDenial(&d, nil, estimated, e.m.now)
 	switch hasRoom := e.m.checkKeyCapacity(p, k.key) == nil; {
 	case hasRoom && charged:
 		c := &rateState{State: e.initial, policy: p.statesID}
@@ -182,14 +183,14 @@ func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, r keyRate, cost
 
 // explainDenial corrects the reason of a decision at now whose denial rests on usage that the key
 // may not have. c is the key's record, or nil. After a recovery every key starts as exhausted,
-// until that assumed usage has expired or a reset or a refund has corrected it. Otherwise, the
-// usage of a key that has no record is only the sketch's estimate.
-func (p *policyState) explainDenial(d *strategy.Decision, c *rateState, now clock.Millis) {
+// until that assumed usage has expired or a reset or a refund has corrected it. Otherwise, the usage
+// is uncertain if estimated is true, which means that the sketch has supplied it.
+func (p *policyState) explainDenial(d *strategy.Decision, c *rateState, estimated bool, now clock.Millis) {
 	switch {
 	case d.Reason != strategy.ReasonLimit, c != nil && c.keptUntil != 0:
 	case int64(now) < p.usageAfterRecovery.Expires():
 		d.Reason = strategy.ReasonRecovering
-	case c == nil:
+	case estimated:
 		d.Reason = strategy.ReasonTooManyKeys
 	}
 }
@@ -209,7 +210,7 @@ func (e *rateEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits)
 	d := r.check(&c.State, int64(e.m.now), int64(cost), 0)
 	if !d.Allowed {
 		d = e.addDebt(r, &c.State, int64(cost))
-		p.explainDenial(&d, c, e.m.now)
+		p.explainDenial(&d, c, false, e.m.now)
 	}
 	e.states.NoteExpiry(k.at, c.removableAt())
 	p.Counters.addWithoutHolder(cost, 0)
@@ -239,7 +240,7 @@ func (e *rateEngine) peek(p *policyState, k *locatedKey, now clock.Millis) (d st
 	r := e.rateForRead(p, k, now)
 	s, c := e.stateOf(p, k, r, now)
 	d = r.peek(&s, int64(now))
-	p.explainDenial(&d, c, now)
+	p.explainDenial(&d, c, c == nil && int64(now) < s.Expires(), now)
 	return d, c != nil || r.unlimited
 }
 
