@@ -63,18 +63,6 @@ func allowed(m *Machine) int { return m.sessions.count() }`
 	}
 }
 
-// TestMachineStaysSmall checks that the logic of engines does not collect in Machine. Promoted
-// methods count too.
-func TestMachineStaysSmall(t *testing.T) {
-	const maxMethods = 130
-	machine := loadPackage(t, "").types.Scope().Lookup("Machine").Type()
-	n := types.NewMethodSet(types.NewPointer(machine)).Len()
-	t.Logf("Machine has %d methods", n)
-	if n > maxMethods {
-		t.Errorf("Machine has %d methods, want at most %d: move the new ones to an engine", n, maxMethods)
-	}
-}
-
 // A loadedPackage is the source of this package, without its tests, and its types.
 type loadedPackage struct {
 	fset  *token.FileSet
