@@ -119,8 +119,12 @@ func (t *tenantLease) fillResponse(resp *LeaseResponse, unspent escrow.Credits) 
 
 // windowIsStale reports whether b is the ledger of a tenant under a Fair policy, and the allocator
 // does not track its window. That happens if a clock step extended the window beyond its regular
-// end and that end has passed, or if the window has Fleet leases from before the policy became
-// Fair. Credits that were granted in such a window stay valid, but no more are granted.
+// end and that end has passed, or if the window dates from before the policy became Fair. Only a
+// window with Fleet leases survives that change, and it has them as untracked credits or as a debt.
+// Credits that were granted in a stale window stay valid, but no more are granted.
 func (p *policyState) windowIsStale(b *budget, now clock.Millis) bool {
-	return p.Kind == policy.Fair && (b.Untracked() > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End)
+	if p.Kind != policy.Fair {
+		return false
+	}
+	return b.Untracked() > 0 || b.debt() > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End
 }

@@ -48,11 +48,10 @@ func (e *fairEngine) rebuildLeasing() {
 }
 
 // leasingBudget returns a tenant's ledger if it has unspent credits that the allocator counts. It
-// returns nil otherwise. A ledger with a debt dates from before the policy became Fair, so the
-// allocator does not count it.
+// returns nil otherwise.
 func (e *fairEngine) leasingBudget(p *policyState, tenant []byte) *budget {
 	b := e.m.ledgers.liveBudget(p, tenant)
-	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || b.debt() > 0 || p.windowIsStale(b, e.m.now) {
+	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || p.windowIsStale(b, e.m.now) {
 		return nil
 	}
 	return b

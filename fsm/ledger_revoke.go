@@ -38,8 +38,7 @@ func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 	}
 	isRevocable := func(b *budget) bool { return ids[b.policy] && b.maxLeaseTTL > 0 && e.m.now < b.Window().End }
 	e.budgets.EditIf(isRevocable, func(b *budget) {
-		// A debt may be the estimate from a sketch, of which only the pages with Fleet leases are left.
-		if b.Untracked() == 0 && (b.debt() == 0 || e.m.sketches.bytes(sketchID(b.policy)) == 0) {
+		if !e.mayHaveFleetLeases(b) {
 			b.Shorten(e.revokedWindowEnd(b))
 		} else if e.m.owner(b.policy).Kind != policy.Meter {
 			// NB: The window has Fleet leases, whose clients were told its end, so it must run to
@@ -51,6 +50,13 @@ func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 		b.maxLeaseTTL = 0
 	})
 	e.budgets.ResetExpiry()
+}
+
+// mayHaveFleetLeases reports whether Fleet clients may hold credits of a window that a policy change
+// has revoked or made stale. The ledger has counted those credits itself, or has them in its debt,
+// as the estimate from a sketch of which the change has left only the pages with Fleet leases.
+func (e *ledgerEngine) mayHaveFleetLeases(b *budget) bool {
+	return b.Untracked() > 0 || b.debt() > 0 && e.m.sketches.bytes(sketchID(b.policy)) > 0
 }
 
 // revokedWindowEnd returns the time, on the cluster clock, by which a window that is being revoked

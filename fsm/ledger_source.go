@@ -75,8 +75,8 @@ func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseRes
 
 // settleRevoked processes a lease request for a draining window, which was revoked or is a stale
 // window of a Fair policy. It records the totals, and grants no credits of that window. If no
-// holder has unspent credits any more, it ends the window and settles the request in the next one,
-// which may grant credits.
+// holder or Fleet client can have unspent credits any more, it ends the window and settles the
+// request in the next one, which may grant credits.
 func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	want := a.want
 	a.want = 0
@@ -84,7 +84,7 @@ func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseRe
 	granted := e.raiseGrant(a, b)
 	e.m.retention.countReturned(a.state, a.key, b, before-b.Outstanding())
 	// A window lasts at least 1 ms, so one that has just begun cannot end yet.
-	if b.HasUnspent() || a.supply.Start >= e.m.now {
+	if b.HasUnspent() || e.mayHaveFleetLeases(b) || a.supply.Start >= e.m.now {
 		e.respondWithGrant(a, b, granted, a.supply.End-e.m.now, resp)
 		return
 	}

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"bytes"
 	"fmt"
 	"slices"
@@ -410,6 +411,52 @@ func TestFleetLeaseInTheSketchKeepsItsWindow(t *testing.T) {
 				t.Errorf("after %s, with a record %v: %+v", name, recorded, d)
 			}
 		}
+	}
+}
+
+// A window that has a Fleet lease in the sketch outlasts a change to a fair policy, whose allocator
+// has not granted the window's credits. The allocator once took them back all the same when an edge
+// returned them, and then admitted that many more than the limit.
+func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
+	p := policiesOfFile(t, "  p: {strategy: fixedWindow, limit: 20, period: 5s, maxKeys: 1, federated: {}}")[0]
+	roomy, shared := p, fixed("p", 20, 5000)
+	roomy.MaxKeys, shared.Kind = 2, policy.Fair
+	j := newJournal(t, DefaultSettings(), p)
+	j.spend(&p, "first", 1)
+	j.apply(&FleetLease{Policy: "p", Key: "k", Wants: 12}, Policies{Put: []policy.Policy{roomy}})
+	leased := j.apply(&Exchange{
+		EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 8, Want: 8}},
+	}).Results[0]
+	if leased.Leases[0].Granted != 8 {
+		t.Fatalf("the edge got %+v, want 8 credits", leased.Leases[0])
+	}
+
+	j.now += 10
+	j.apply(Policies{Put: []policy.Policy{shared}})
+	if err := j.m.CheckConsistency(); err != nil {
+		t.Errorf("after the change: %v", err)
+	}
+	returned := j.apply(&Exchange{
+		EdgeID: "e", Incarnation: 1, Session: leased.Session, Seq: 2,
+		Leases: []LeaseRequest{{Policy: "p", Key: "k", Window: leased.Leases[0].Window.Start, Returned: 8}},
+	}).Results[0]
+	if err := cmp.Or(returned.Err, returned.Leases[0].Err); err != nil {
+		t.Fatal(err)
+	}
+	admitted := 0
+	for range 40 {
+		if j.spend(&shared, "k", 1).Allowed {
+			admitted++
+		}
+	}
+	if admitted != 20 {
+		t.Errorf("the fair policy admitted %d requests, want 20", admitted)
+	}
+
+	j.apply(Policies{Put: []policy.Policy{roomy}})
+	j.now += 10
+	if d := j.spend(&roomy, "k", 9); d.Allowed {
+		t.Errorf("back under the first policy, the credits of the Fleet lease were admitted again: %+v", d)
 	}
 }
 
