@@ -10,6 +10,7 @@ linters:
   default: standard
   enable:
     - errorlint
+    - forbidigo
     - gocritic
     - nilnesserr
     - nolintlint
@@ -20,6 +21,10 @@ linters:
         - (*bufio.Writer).WriteString # The writer keeps the first error, and Flush returns it.
     errorlint:
       errorf: false # We format an error with %v on purpose where callers must not match it.
+    forbidigo:
+      forbid:
+        - pattern: ^rapid\.(Check|MakeCheck)$
+          msg: Call Check of internal/testenv/property, which has a fixed seed.
     gocritic:
       disabled-checks:
         - appendAssign # Reusing the memory of another slice is common in the state machine.

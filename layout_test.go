@@ -78,6 +78,7 @@ var mayImport = map[string]string{
 	"internal/handshake":   "internal/pki",
 	"internal/policytext":  "policy",
 	"internal/timezone":    "escrow",
+	"internal/testenv":     "",
 	"internal/private":     "api/tkcoordv1 clock edge internal/edgehook",
 
 	// Programs that use the product from the outside.

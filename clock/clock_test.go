@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func drawRates(t *rapid.T) Rates {
@@ -21,7 +23,7 @@ func exactUsable(r Rates, ttl Millis) *big.Rat {
 
 // Usable never exceeds the exact formula, and falls short of it by less than 2 ns.
 func TestUsableIsExact(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		r := drawRates(t)
 		if err := r.Validate(); err != nil {
 			t.Fatal(err)
@@ -99,7 +101,7 @@ func TestStretch(t *testing.T) {
 // A lease that was granted before a clock step, within the maximum lease TTL and the window's end,
 // still fits in the window after one or more steps.
 func TestStretchKeepsLeases(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		span := rapid.Int64Range(0, 100_000)
 		longest := Millis(span.Draw(t, "longest") + 1)
 		now := Millis(span.Draw(t, "now"))

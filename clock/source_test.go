@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func TestSourceRuns(t *testing.T) {
@@ -45,7 +47,7 @@ func TestSourceRuns(t *testing.T) {
 // Changing the slew does not make the clock jump. It loses less than 2 ns, and never moves the
 // clock forward.
 func TestSourceSteersSmoothly(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		var s Source
 		at := Nanos(rapid.Int64Range(0, 1e15).Draw(t, "first"))
 		s.RecordApplied(Millis(rapid.Int64Range(1, int64(MaxInstant)/2).Draw(t, "now")), at)

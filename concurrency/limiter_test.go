@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 // With the default parameters, gradient2 matches the vector that the ThrottleKit contract
@@ -138,7 +140,7 @@ func drawConfig(t *rapid.T) Config {
 
 // Limiter matches naiveLimiter bit for bit, across reconfiguration, cloning and encoding.
 func TestLimiter(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		c := drawConfig(t)
 		if err := c.Validate(); err != nil {
 			t.Fatal(err)

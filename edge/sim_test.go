@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -271,7 +272,7 @@ func (w *world) check() {
 }
 
 func TestEdgesNeverExceedTheLimit(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		w := newWorld(t)
 		t.Repeat(map[string]func(*rapid.T){
 			"allow": func(t *rapid.T) {

@@ -11,12 +11,13 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
 // TestTable compares the table with a map.
 func TestTable(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		tab, model := newTable(maphash.MakeSeed()), map[string]*Key{}
 		name := rapid.Custom(func(t *rapid.T) string { return fmt.Sprint(rapid.IntRange(0, 60).Draw(t, "name")) })
 		t.Repeat(map[string]func(*rapid.T){

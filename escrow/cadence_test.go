@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -90,7 +91,7 @@ func dated(c Cadence, t Millis) Window {
 }
 
 func TestCadenceAgreesWithTime(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		c, at := calendar.Draw(t, "cadence"), instant.Draw(t, "instant")
 		if got, want := c.At(at), dated(c, at); got != want {
 			t.Fatalf("%+v.At(%d) = %v, want %v", c, at, got, want)
@@ -116,7 +117,7 @@ func TestCadenceEveryMonth(t *testing.T) {
 // The windows of a cadence are adjacent, every instant lies in one of them, and all instants of a
 // window map to that window.
 func TestCadenceTiles(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		c, at := anyCadence.Draw(t, "cadence"), instant.Draw(t, "instant")
 		w := c.At(at)
 		if !w.Contains(at) {
@@ -140,7 +141,7 @@ func TestCadenceTiles(t *testing.T) {
 // However the cadence changes and however far a step extends a window, the windows of one budget
 // never overlap, their starts increase, and each contains the instant at which it was opened.
 func TestWindowAfter(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		c, now := anyCadence.Draw(t, "cadence"), instant.Draw(t, "instant")
 		w := Handover{}.WindowAfter(c, 0, 0, now)
 		if aligned := c.At(now); w != (Window{max(aligned.Start, 0), aligned.End}) {

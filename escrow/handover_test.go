@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func date(year int, month time.Month, d int) Millis {
@@ -34,7 +36,7 @@ func TestBillingDays(t *testing.T) {
 // However often the offset changes, the current window keeps its end, the next one starts there, and no
 // window is much shorter or longer than its unit.
 func TestHandoverKeepsWindows(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		c := Cadence{Kind: rapid.SampledFrom([]Kind{CalendarDay, CalendarWeek, CalendarMonth}).Draw(t, "kind")}
 		c.BillingDays = c.Kind == CalendarMonth
 		lengths := map[Kind][2]Millis{
@@ -65,7 +67,7 @@ func TestHandoverKeepsWindows(t *testing.T) {
 
 // A zone from a request either is refused, or divides time into windows.
 func TestArbitraryZones(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		now := date(2027, 1, 10)
 		var transitions []Transition
 		for at := now - 2*day; at < now+2*day; at += minute * Millis(rapid.IntRange(200, 2000).Draw(t, "gap")) {

@@ -6,6 +6,8 @@ import (
 	"unicode/utf8"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 // Nodes and edges of all versions must agree on these.
@@ -22,7 +24,7 @@ func TestKeyOf(t *testing.T) {
 }
 
 func TestKeyOfShortensEveryKey(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		name := rapid.StringN(MaxKeyLen/2, 2*MaxKeyLen, -1).Draw(t, "name")
 		key := KeyOf(name)
 		switch {

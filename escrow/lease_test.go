@@ -6,13 +6,14 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
 // For any order of grants, stale responses, returns and spends, spent <= granted − returned always
 // holds, and nothing is spent at or after the deadline.
 func TestLeaseSpendsWithinTotals(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		l := NewLease(Holding{}, expiredDeadline)
 		rates := clock.Rates{Drift: 100_000, Slew: 100_000}
 		var now Nanos

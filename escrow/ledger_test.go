@@ -4,10 +4,12 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func TestLedgerConserves(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		l := Open(Window{0, 50}, Credits(rapid.Int64Range(0, 100).Draw(t, "capacity")))
 		holder := rapid.Custom(func(t *rapid.T) HolderID { return HolderID(rapid.Uint64Range(1, 20).Draw(t, "h")) })
 		total := rapid.Custom(func(t *rapid.T) Credits { return Credits(rapid.Int64Range(0, 120).Draw(t, "total")) })

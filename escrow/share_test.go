@@ -4,6 +4,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func TestTarget(t *testing.T) {
@@ -42,7 +44,7 @@ func TestTarget(t *testing.T) {
 // Whatever holders want and in whatever order they ask, their leases leave the floor unleased, and a
 // repeated request gains nothing. No input makes the arithmetic overflow.
 func TestLeasesLeaveTheFloor(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		credits := rapid.Custom(func(t *rapid.T) Credits {
 			return Credits(rapid.Int64Range(0, int64(MaxCredits)).Draw(t, "credits") >> rapid.IntRange(0, 52).Draw(t, "shift"))
 		})
@@ -71,7 +73,7 @@ func TestLeasesLeaveTheFloor(t *testing.T) {
 
 // Removing holders in any order keeps their usage and the other accounts, with and without an index.
 func TestRemoveHolders(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		l := Open(Window{0, 1000}, 10_000)
 		var holders []HolderID
 		for i := range rapid.IntRange(1, 2*minIndexedLen).Draw(t, "holders") {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -101,7 +102,7 @@ func TestFirstRequest(t *testing.T) {
 
 // The safety factor decreases with the spare credits per holder, and stays within its bounds.
 func TestSafetyFactor(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		credits := rapid.Custom(func(t *rapid.T) escrow.Credits {
 			return escrow.Credits(
 				rapid.Int64Range(0, int64(escrow.MaxCredits)).Draw(t, "credits") >> rapid.IntRange(0, 52).Draw(t, "shift"))
@@ -137,7 +138,7 @@ func TestSafetyFactor(t *testing.T) {
 
 // No input that a holder can see produces a result that is out of range.
 func TestAnyNumbers(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		var d Demand
 		now, total := clock.Nanos(0), int64(0)
 		span := rapid.Custom(func(t *rapid.T) clock.Nanos {

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
@@ -73,7 +74,7 @@ func TestAuditOfManyPolicies(t *testing.T) {
 // allow, and denied requests never evict the records of authorized ones. A snapshot preserves all
 // records.
 func TestAuditRings(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		s := DefaultSettings()
 		s.MaxAudits, s.MaxAuditBytes = rapid.IntRange(1, 40).Draw(t, "records"), rapid.IntRange(1, 5000).Draw(t, "bytes")
 		m := New()

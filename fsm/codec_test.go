@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -37,7 +38,7 @@ func decodeEntry(entry []byte) (header, []Command, error) {
 
 // TestCodecRoundTrip checks that every command decodes to the value that was encoded.
 func TestCodecRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		cmds := rapid.SliceOfN(drawCommand(), 0, 5).Draw(t, "commands")
 		stamp := clock.Millis(rapid.Int64Range(0, int64(clock.MaxInstant)).Draw(t, "stamp"))
 		proposer := rapid.Uint64().Draw(t, "proposer")

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
@@ -16,7 +17,7 @@ import (
 // For any sequence of edge reports and policy changes, nothing is granted above the limit, a
 // restored replica stays equal to the original, and no records remain after everything has expired.
 func TestSharesBesideSlotsAndPermits(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		n := func(below int) int { return rapid.IntRange(0, below-1).Draw(t, "n") }
 		draw := func() []policy.Policy {
 			p := lockPolicy("p", 2+n(8), n(4) == 3)

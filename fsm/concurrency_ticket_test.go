@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -84,7 +85,7 @@ func (q *modelQueue) ahead(t *modelTicket) (n int64) {
 // For any sequence of client commands, permits are granted first come, first served, never exceed
 // the limit, and have increasing fencing tokens.
 func TestPermitsAreServedInOrder(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		perKey := rapid.Bool().Draw(t, "perKey")
 		keys := []string{""}
 		if perKey {

@@ -5,10 +5,12 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func TestWaitListBehavesLikeASlice(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		var got waitList
 		var want []waiter
 		for at := range uint64(rapid.IntRange(1, 200).Draw(t, "steps")) {

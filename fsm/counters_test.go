@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -37,7 +38,7 @@ func TestCountersDoNotOverflow(t *testing.T) {
 }
 
 func TestSumIsExact(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		var s sum128
 		want := new(big.Int)
 		for _, n := range rapid.SliceOf(rapid.Int64Range(0, math.MaxInt64)).Draw(t, "numbers") {

@@ -9,6 +9,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -37,7 +38,7 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
   reference: {fairEscrow: {limit: 20, windowMs: 1000, mode: reference}}
   meter: {tokenBudget: {budget: 20, windowMs: 1000}}
   pooled: {fleetBudget: {budget: 20, windowMs: 1000}}`)
-	rapid.Check(outer, func(t *rapid.T) {
+	property.Check(outer, func(t *rapid.T) {
 		j := newJournal(outer, DefaultSettings(), all...)
 		name := rapid.SampledFrom(all).Draw(t, "policy").Name
 		for i := range byte(10) {

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
@@ -17,7 +18,7 @@ var leaking = strategy.Params{Name: strategy.Leaky, RefillPerSec: 10, Period: 25
 // A Stack gets the same decisions as separate checks of its parts. If it is admitted, it leaves the
 // same state as those checks. Otherwise it leaves the same state as denied checks.
 func TestStackIsItsChecks(outer *testing.T) {
-	rapid.Check(outer, func(t *rapid.T) {
+	property.Check(outer, func(t *rapid.T) {
 		shared := fixed("fair", 20, 1000)
 		shared.Kind, shared.Sharing.Reference = policy.Fair, rapid.Bool().Draw(t, "reference")
 		all := []policy.Policy{drawRated(t, "a"), drawRated(t, "b"), rated("leaky", leaking), shared}

@@ -6,12 +6,13 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 // After any history, a leader that writes entries only at the times of NextExpiry and NextSweep
 // misses nothing, and comes to rest.
 func TestEntriesWhenDueSuffice(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		_, m := drawLog(t, 30, DefaultSettings())
 		held := func() int {
 			return m.concurrency.slots.Len() + m.concurrency.tickets.Len() + m.concurrency.sharedLimits.Len()

@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
@@ -15,7 +16,7 @@ import (
 // For any sequence of checks, policy changes and restores, no window admits more than the largest
 // limit that it had. The test counts only what the decisions say.
 func TestSharedBudgetHolds(outer *testing.T) {
-	rapid.Check(outer, func(t *rapid.T) {
+	property.Check(outer, func(t *rapid.T) {
 		m, now := New(), clock.Millis(1000)
 		p := fixed("p", 20, 100)
 		p.Kind, p.Sharing.Reference = policy.Fair, rapid.Bool().Draw(t, "reference")
@@ -61,7 +62,7 @@ func TestSharedBudgetHolds(outer *testing.T) {
 // In each window, the credits that checks have spent plus those leased to edges are at most the
 // window's largest limit. The test counts only what the responses say.
 func TestLeasedSharesHold(outer *testing.T) {
-	rapid.Check(outer, func(t *rapid.T) {
+	property.Check(outer, func(t *rapid.T) {
 		m, now := New(), clock.Millis(1000)
 		p := fixed("p", 30, 100)
 		p.Kind = policy.Fair

@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -13,7 +14,7 @@ import (
 // it. A retry gets the same response and has the same effect on the state as an empty entry, even
 // on a replica that was restored in between.
 func TestIdempotentExecutesOnce(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		settings := tightSettings()
 		settings.MaxResponses = 1000
 		_, m := drawLog(rt, 12, settings)

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
@@ -26,7 +27,7 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 	} {
 		kinds = append(kinds, policiesOfFile(t, "  p: {"+spec+"}"))
 	}
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		replicas := [2]keyJournal{{&journal{t: t, m: New()}}, {&journal{t: t, m: New()}}}
 		now := clock.Millis(1_700_000_000_000)
 		apply := func(c Command) Result {

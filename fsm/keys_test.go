@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
@@ -14,7 +15,7 @@ import (
 // TestKeysAgreeWithOneCounter changes the limits and counts of a few keys between strict checks, and
 // compares every decision with a counter that simply subtracts what is given back.
 func TestKeysAgreeWithOneCounter(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		const policyLimit, period = 10, 1000
 		p := fixed("api", policyLimit, period)
 		p.Plans = policy.SizesOf(map[string]policy.Size{"pro": {Limit: 25}})

@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 // imageListing returns an image that lists every record that the command generator can create.
@@ -47,7 +49,7 @@ func imageListing(m *Machine) *Image {
 // A machine that loads an image behaves like the machine from which the image was saved, whatever
 // state it had before.
 func TestLoadedImageBehavesTheSame(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		m, other := New(), New()
 		s := newGenerator(t, m)
 		s.wide, s.noSketches = rapid.Bool().Draw(t, "wide"), true

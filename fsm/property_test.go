@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
@@ -15,7 +16,7 @@ import (
 // TestAgreesWithReference checks that the machine responds like the reference implementation to any
 // commands from edges and operators, and that all invariants hold after every entry.
 func TestAgreesWithReference(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		m, ref := New(), newReference(tightSettings())
 		s := newGenerator(t, m)
 		seen := witness{windows: map[string]escrow.Window{}, revoked: map[string]bool{}}

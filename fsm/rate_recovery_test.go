@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
@@ -22,7 +23,7 @@ func TestRateStatesAreSafeAfterRecovery(t *testing.T) {
 		{Name: strategy.Quota, Limit: 6, Period: 100, Rolling: true, Buckets: 4},
 	} {
 		t.Run(string(p.Name), func(t *testing.T) {
-			rapid.Check(t, func(t *rapid.T) {
+			property.Check(t, func(t *rapid.T) {
 				s, err := strategy.New(p)
 				if err != nil {
 					t.Fatal(err)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
@@ -79,7 +80,7 @@ func bytesOf(t testing.TB, v *View) []byte {
 // TestReplicasAreByteEqual checks that equal logs produce identical snapshots, with and without
 // results, and after a restore at any point.
 func TestReplicasAreByteEqual(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		log, m := drawLog(rt, 25, tightSettings())
 		want := bytesOf(t, m.Freeze())
 
@@ -116,7 +117,7 @@ func TestReplicasAreByteEqual(t *testing.T) {
 // TestViewsAreImmutable serializes views in other goroutines while entries are applied. Each view
 // must show the state at the time when it was frozen.
 func TestViewsAreImmutable(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		log, _ := drawLog(rt, 40, tightSettings())
 		m := New()
 		var writers sync.WaitGroup
@@ -173,7 +174,7 @@ func TestRepeatsChangeNothing(t *testing.T) {
 		}
 		return ""
 	}
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		// Raise the size limits, because a key that is refused at a limit may be accepted a little
 		// later.
 		wide := tightSettings()
@@ -228,7 +229,7 @@ func TestRepeatsChangeNothing(t *testing.T) {
 // exchange has exactly the same effect as a separate exchange that follows immediately. The proofs
 // for duplicated and reordered exchanges therefore cover it.
 func TestDuplicateLeaseRequestIsHarmless(t *testing.T) {
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		_, m := drawLog(rt, 10, tightSettings())
 		s := newGenerator(rt, m)
 		s.now = m.now

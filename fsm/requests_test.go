@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -48,7 +49,7 @@ func drawRated(t *rapid.T, name string) policy.Policy {
 // TestChecksAreTheStrategy checks that, without leases and clock steps, Check, Peek and Forecast
 // give exactly the results of the strategy alone, across sweeps, restores and limit changes.
 func TestChecksAreTheStrategy(outer *testing.T) {
-	rapid.Check(outer, func(t *rapid.T) {
+	property.Check(outer, func(t *rapid.T) {
 		m := New()
 		p := drawRated(t, "p")
 		now := clock.Millis(rapid.SampledFrom([]int64{0, 1_700_000_000_000}).Draw(t, "start"))
@@ -119,7 +120,7 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 // and Fleet leases together do not exceed the window's largest limit. It judges by the responses
 // alone.
 func TestLimitHoldsForAll(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		m := New()
 		p := fixed("p", 20, 100)
 		p.Kind, p.Batch = policy.Federated, 1
@@ -216,7 +217,7 @@ func TestLimitHoldsForAll(t *testing.T) {
 // TestMeters checks that token budgets behave as the ThrottleKit contract specifies, and that a
 // window's overshoot is less than its largest debit.
 func TestMeters(outer *testing.T) {
-	rapid.Check(outer, func(t *rapid.T) {
+	property.Check(outer, func(t *rapid.T) {
 		m := New()
 		p := policy.Policy{
 			Name: "p", Kind: policy.Meter, Meter: policy.TokenBudget, Limit: 10, MaxKeys: 100,
@@ -297,7 +298,7 @@ func (g *referenceGuard) reclaim(now clock.Millis) {
 // TestSlots checks that slots are granted, renewed, released and reclaimed as in referenceGuard,
 // that fencing tokens increase, and that a slot keeps its remaining lifetime in a clock step.
 func TestSlots(outer *testing.T) {
-	rapid.Check(outer, func(t *rapid.T) {
+	property.Check(outer, func(t *rapid.T) {
 		m := New()
 		p := policy.Policy{Name: "p", Kind: policy.Guarded, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
 		p.Guard.MinLimit, p.Guard.InitialLimit, p.Guard.MaxLimit = 1, 3, 8

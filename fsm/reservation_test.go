@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -247,7 +248,7 @@ func restoredCopy(t *rapid.T, m *Machine) *Machine {
 // charged or given back exactly once, in the window of its reservation.
 func TestReservationsAgreeWithModel(t *testing.T) {
 	policies := parsePolicyFile(t, modelPolicies)
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		x := &reservationModel{generator: newGenerator(t, New()), counts: map[string]*modelCount{}}
 		one(t, x.m, x.now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, x.m, x.now, Policies{Put: policies})
@@ -288,7 +289,7 @@ func (s *generator) reservationCommand() Command {
 // arbitrary policy changes. A count must always contain the units that reservations can give back to it, and
 // nothing may be left once all reservations have ended.
 func TestReservationsSurviveChanges(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		m := New()
 		s := newGenerator(t, m)
 		s.wide = true

@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -22,7 +23,7 @@ import (
 // holders, clock steps and recoveries. After every step, restoring each of them must give an
 // identical snapshot.
 func TestEveryStateRestores(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		root, region := newExtremeStory(t, "root"), newExtremeStory(t, "region")
 		root.run(root.changePolicies(3))
 		root.run(ChangeRegion{Action: AddRegion, Name: "eu"})

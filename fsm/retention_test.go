@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
@@ -336,7 +337,7 @@ func TestPlanOfRepeatedChange(t *testing.T) {
 // Whatever definitions come in between, the month admits exactly its limit minus all earlier admissions.
 func TestUndoAgreesWithOneCounter(t *testing.T) {
 	definitions := []string{perMonth, perWeek, perDay, perSecond, deletion}
-	rapid.Check(t, func(rt *rapid.T) {
+	property.Check(t, func(rt *rapid.T) {
 		j := undoJournal{&journal{t: t, m: New(), now: 1}}
 		j.apply(Bootstrap{ClusterID: "test", Settings: DefaultSettings()})
 		j.change(perMonth)

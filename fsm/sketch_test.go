@@ -1,8 +1,8 @@
 package fsm
 
 import (
-	"cmp"
 	"bytes"
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
@@ -13,6 +13,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -179,7 +180,7 @@ func (o *sketchOracle) restore(t *rapid.T) {
 func TestSketchNeverAdmitsTooMuch(t *testing.T) {
 	forEachFlooded(t, 1, func(t *testing.T, p policy.Policy) {
 		t.Parallel()
-		rapid.Check(t, func(t *rapid.T) {
+		property.Check(t, func(t *rapid.T) {
 			o := &sketchOracle{t: t, p: p, full: New(), exact: New(), now: 1_700_000_000_000}
 			for _, m := range []*Machine{o.full, o.exact} {
 				one(t, m, o.now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})

@@ -8,6 +8,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -129,7 +130,7 @@ func TestTokenResetRecallsLeases(t *testing.T) {
 // Whatever is leased when a key is adjusted, it gets its budget plus what the adjustments report, and no
 // more is forgiven than was spent.
 func TestTokenAdjustmentsCreateNothing(outer *testing.T) {
-	rapid.Check(outer, func(t *rapid.T) {
+	property.Check(outer, func(t *rapid.T) {
 		j := newTokenJournal(outer)
 		name := rapid.SampledFrom([]string{"own", "a"}).Draw(t, "policy")
 		var h escrow.Holding

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
@@ -22,7 +23,7 @@ func tokens(name string, budget escrow.Credits) policy.Policy {
 // most what is left, a debit is allowed as long as anything is left, and returned tokens become
 // available to all. So a window's overshoot is less than its largest debit.
 func TestLeasedTokensAreCounted(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		const budget = 20
 		m, now, seq := New(), clock.Millis(0), uint64(0)
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
@@ -181,7 +182,7 @@ func TestLeasedTokensAndChanges(t *testing.T) {
 // However a policy changes while edges hold its tokens, its meters count those tokens until no edge
 // can spend them any more. Machine.Check verifies that rule; see checkLeased.
 func TestLeasedTokensOutliveChanges(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		m, now, seq := New(), clock.Millis(0), uint64(0)
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{fleet("p", "x", 10), fleet("q", "x", 12)}})

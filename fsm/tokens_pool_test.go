@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
@@ -24,7 +25,7 @@ func fleet(name, pool string, budget escrow.Credits) policy.Policy {
 // restored. Debits of 1 never exceed the largest budget in total. A policy that changes its pool
 // also counts in the old pool until the window ends.
 func TestPoolIsOneBudget(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		m := New()
 		now := clock.Millis(0)
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})

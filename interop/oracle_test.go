@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/debs"
 	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
 )
@@ -35,22 +36,15 @@ func TestOracle(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	seed := flag.Lookup("rapid.seed").Value.String()
-	if seed == "0" {
-		seed = fmt.Sprint(time.Now().UnixNano())
-		set("seed", seed)
-	}
-	set("nofailfile", "true")
 	set("shrinktime", "10s")
 	if !given("rapid.checks") {
 		set("checks", "150")
 	}
-	fmt.Printf("oracle: -rapid.seed %s repeats this run\n", seed)
 	t.Run("defects", func(t *testing.T) { testDefects(t, r) })
 	for _, name := range slices.Sorted(maps.Keys(draws)) {
 		t.Run(string(name), func(t *testing.T) {
 			asked, admitted, differ, begin := 0, 0, false, time.Now()
-			rapid.Check(t, func(rt *rapid.T) {
+			property.Check(t, func(rt *rapid.T) {
 				if asked > 1000 && !differ && time.Since(begin) > longestCheck {
 					return
 				}

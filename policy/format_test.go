@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
 )
@@ -234,7 +235,7 @@ func checkRoundTrip(t rapid.TB, policies []Policy) {
 }
 
 func TestFormatRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		policies := drawPolicies(t, "policies", anyName)
 		for _, p := range policies {
 			if err := p.Validate(); err != nil {
@@ -261,7 +262,7 @@ func quoteUnlessLiteral(word string) string {
 
 // TestNotationsAgree: a file means the same in JSON as in YAML.
 func TestNotationsAgree(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		policies := drawPolicies(t, "policies", anyName)
 		limiters := map[string]map[string]any{}
 		for _, p := range policies {

@@ -9,6 +9,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
 )
@@ -35,7 +36,7 @@ func apply(current []Policy, changes []Change) []Policy {
 // Applying the planned changes to current gives wanted, plus, without prune, the policies that only
 // current has. Each change describes itself accurately.
 func TestPlanLeadsToWanted(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		current := drawPolicies(t, "current", shortName)
 		wanted := drawPolicies(t, "wanted", shortName)
 		for i := range wanted { // make some policies similar, which random ones never are

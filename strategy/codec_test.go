@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 // sampleStates returns states of every kind, with a history where the kind has one.
@@ -109,7 +111,7 @@ func TestDecodeRefuses(t *testing.T) {
 // After any sequence of additions and drops, a history holds the remaining items and little spare
 // capacity.
 func TestHistory(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		p, want, before, next := &history{}, []item(nil), uint64(0), uint64(0)
 		for range rapid.IntRange(1, 200).Draw(t, "steps") {
 			switch n := rapid.IntRange(-2, 40).Draw(t, "step"); {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -103,7 +104,7 @@ func (f *traffic) cost(t *rapid.T) float64 {
 // While time does not go backwards, every field of every decision matches the contract's model,
 // even if the state is encoded and decoded in between.
 func TestModel(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		p := drawParams(t, false)
 		st, err := New(p)
 		if err != nil {
@@ -181,7 +182,7 @@ func checkLeft(t *rapid.T, p Params, s *State, now int64) {
 // admitted than at the time of the last admission, states survive Append and Decode, and an expired
 // state behaves like a cold one.
 func TestAnyTime(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		p := drawParams(t, false)
 		st, err := New(p)
 		if err != nil {
@@ -261,7 +262,7 @@ func checkSame(t *rapid.T, st Strategy, a, b *State, now int64, cost float64) {
 // Exactly SpendableNow requests are admitted back to back. Floating-point rounding may change the
 // number by one.
 func TestForecastHolds(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		p := drawParams(t, true)
 		st, err := New(p)
 		if err != nil {
@@ -290,7 +291,7 @@ func TestForecastHolds(t *testing.T) {
 // The units admitted in any interval stay within the bound that each strategy promises. The
 // parameters are integers, so the bounds are exact.
 func TestAdmittedIsBounded(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		p := drawParams(t, true)
 		st, err := New(p)
 		if err != nil {
@@ -342,7 +343,7 @@ func bound(p Params, from, to int64) (units float64, ok bool) {
 // A state written with different parameters of the same kind is carried over without losing usage:
 // units that were just used cannot be used again. Buckets of the same length are kept as they are.
 func TestOtherParameters(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		old := Params{
 			Name: SlidingWindow, Limit: 10, Period: float64(rapid.IntRange(100, 1000).Draw(t, "period")),
 			Buckets: rapid.IntRange(1, 12).Draw(t, "buckets"),

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 const resizeStart = 1_700_000_000_000
@@ -78,7 +80,7 @@ func TestConvertChangesTheRateAtOnce(t *testing.T) {
 // However requests alternate between limits, they get no more than the largest limit alone allows,
 // a denial changes nothing, its retry time holds, and the state can be restored.
 func TestAlternatingLimitsCreateNoUnits(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		p := rapid.SampledFrom(tenPerMinute[:6]).Draw(t, "params")
 		largest := rapid.Int64Range(1, 40).Draw(t, "largest")
 		var s, alone State

@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 // Every denial has a reason. After ReasonLimit, the request is admitted at the stated time and not
@@ -12,7 +14,7 @@ import (
 // unit requests that are admitted afterwards. All of this also holds for a key in debt, and for a
 // state that was written with other parameters.
 func TestDecisionsAreTrue(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		p := drawParams(t, false)
 		if rapid.IntRange(0, 6).Draw(t, "leaky") == 6 {
 			rate, queue := rapid.IntRange(1, 60).Draw(t, "rate"), rapid.IntRange(0, 1000).Draw(t, "queue")

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -14,7 +15,7 @@ import (
 // limit is used, and neither edges nor slot clients starve. If the limit is lower than the number
 // of edges, they take turns.
 func TestOverload(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		const work = 50 * milli
 		limit, n := rapid.IntRange(1, 20).Draw(t, "limit"), rapid.IntRange(1, 10).Draw(t, "edges")
 		f := newFleet(rapid.Uint64().Draw(t, "seed"), int64(limit))

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -121,7 +122,7 @@ func TestGreed(t *testing.T) {
 // Two pools that receive the same calls stay equal, even if one is stored and reloaded at arbitrary
 // times.
 func TestReplicas(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		var c, d share.Pool
 		x, y := share.Env{Now: 5000}, share.Env{Now: 5000}
 		both := func(do func(*share.Pool, *share.Env)) {

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func near(a, b float64) bool { return math.Abs(a-b) <= 1e-6*max(1, math.Abs(a), math.Abs(b)) }
@@ -57,7 +59,7 @@ func drawBudgets(t *rapid.T) Budgets {
 // TestNoPricesAreBetter checks optimality. D is convex, so prices are optimal if no nearby prices
 // are better. The test also samples distant prices.
 func TestNoPricesAreBetter(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		types, b := drawTypes(t, 6), drawBudgets(t)
 		slots := rapid.Bool().Draw(t, "slots")
 		solve := Solve
@@ -95,7 +97,7 @@ func TestNoPricesAreBetter(t *testing.T) {
 // the budgets, and that a budget with a positive price is used up if the break-even types are
 // admitted too.
 func TestPricesKeepTheBudgets(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		types, b := drawTypes(t, 6), drawBudgets(t)
 		p, _, err := SolveSlots(types, b)
 		if err != nil {
@@ -133,7 +135,7 @@ func TestPricesKeepTheBudgets(t *testing.T) {
 // TestSlotsWithoutNeed: a slot budget that cannot bind has no price and changes
 // nothing.
 func TestSlotsWithoutNeed(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		types, b := drawTypes(t, 6), drawBudgets(t)
 		_, d, err := Solve(types, b)
 		b.Slot = 1e9

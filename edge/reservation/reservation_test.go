@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 var prices = Prices{Hold: 1, Overrun: 4}
@@ -132,7 +134,7 @@ func TestPredictiveOutcomes(t *testing.T) {
 
 // TestReservationsStayInBounds checks that reservations stay in [Min, Max] for any input.
 func TestReservationsStayInBounds(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		c := DefaultConfig(Prices{
 			Hold: rapid.Float64Range(1e-9, 1e9).Draw(t, "h"), Overrun: rapid.Float64Range(1e-9, 1e9).Draw(t, "p"),
 		}, 0, 1)

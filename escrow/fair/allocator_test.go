@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -51,7 +52,7 @@ func (s *harness) restore() {
 // decide like one that saw the whole history. The granted credits never exceed the limit unless it
 // was lowered.
 func TestAllocatorRebuildsFromAccounts(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		one, two := harness{accounts: map[int]*Account{}}, harness{accounts: map[int]*Account{}}
 		q := Request{Window: 1, Length: 100, Limit: 30}
 		t.Repeat(map[string]func(*rapid.T){

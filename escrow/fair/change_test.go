@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -18,7 +19,7 @@ func TestChangesKeepTheBudget(t *testing.T) {
 		Preview(Account, Request) Result
 		Check(iter.Seq[*Account]) error
 	}
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		const limit = 100
 		var p divider = new(Allocator)
 		if rapid.Bool().Draw(t, "reference") {

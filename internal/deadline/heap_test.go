@@ -6,11 +6,12 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/internal/deadline"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
 func TestPushKeepsArrivalOrderAmongEqualDeadlines(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		deadlines := rapid.SliceOf(rapid.Int64Range(0, 5)).Draw(t, "deadlines")
 		var h deadline.Heap[int64, int]
 		var got, want []int
@@ -31,7 +32,7 @@ func TestPushKeepsArrivalOrderAmongEqualDeadlines(t *testing.T) {
 
 // TestHandles compares a heap with a map from each queued value to its deadline.
 func TestHandles(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		var h deadline.Heap[int64, int]
 		var handles [24]deadline.Handle
 		want := map[int]int64{}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -15,7 +16,7 @@ type machineClock struct{ at time.Time }
 func (m *machineClock) now() time.Time { return m.at }
 
 func TestMonotonicIsContinuous(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		m := &machineClock{time.Unix(1_800_000_000, 0)}
 		c := newClocks(m.now)
 		var rate int64

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -16,7 +17,7 @@ import (
 // firstDenied finds an excess exactly if some span has one.
 func TestFirstDenied(t *testing.T) {
 	const limit, period = 5, 20 // ms
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		var list []placedAdmission
 		earliest := int64(0)
 		for range rapid.IntRange(1, 8).Draw(t, "admissions") {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -68,7 +69,7 @@ func TestOperationsComeBack(t *testing.T) {
 func TestSumsAreExact(t *testing.T) {
 	dir := t.TempDir()
 	runs := 0
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		runs++
 		path := filepath.Join(dir, time.Now().Format("150405.000000000")+"-"+string(rune('a'+runs%26))+".jsonl")
 		w, err := Create(path, Header{Client: "e"})

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 // options are the defaults with a number of workers.
@@ -97,7 +99,7 @@ func plain(r *Result) *Result {
 }
 
 func TestExploreAgreesWithDumb(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		g := drawGraph(t)
 		got, err := Explore(t.Context(), g, counting(2))
 		if err != nil {

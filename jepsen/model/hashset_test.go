@@ -5,10 +5,12 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func TestHashSet(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		// Few values of b make long runs of taken slots, and some that wrap.
 		word := rapid.SampledFrom([]uint64{0, 1, 1 << 61, 1 << 62, 1<<64 - 1})
 		var s hashSet

@@ -7,6 +7,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func TestNames(t *testing.T) {
@@ -29,7 +31,7 @@ func TestNames(t *testing.T) {
 
 func TestDraw(t *testing.T) {
 	all := All()
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		seed := rapid.Uint64().Draw(t, "seed")
 		count, most := rapid.IntRange(0, 40).Draw(t, "count"), rapid.IntRange(1, 4).Draw(t, "most")
 		drawn := RandomCombinations(seed, all, count, most)

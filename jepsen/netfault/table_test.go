@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func onAll(e Effect) func(Flow) Effect { return func(Flow) Effect { return e } }
@@ -58,7 +60,7 @@ func TestEffectWith(t *testing.T) {
 			BytesPerSecond: rapid.Int64Range(0, 3).Draw(t, "capacity"),
 		}
 	})
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		a, b := gen.Draw(t, "a"), gen.Draw(t, "b")
 		if a.With(b) != b.With(a) {
 			t.Errorf("%+v and %+v differ from the other order", a.With(b), b.With(a))

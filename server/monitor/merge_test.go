@@ -5,13 +5,15 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 // No count is too low, and no missing key was seen more often than the smallest count. The same
 // holds for the merged lists of several nodes.
 func TestHeavyHitters(t *testing.T) {
 	key := rapid.SampledFrom([]string{"a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l", "m", "n", "o"})
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		all := map[string]int64{}
 		var lists [][]Count
 		for _, stream := range rapid.SliceOfN(rapid.SliceOfN(key, 0, 60), 1, 4).Draw(t, "nodes") {

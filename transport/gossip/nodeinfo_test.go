@@ -8,6 +8,8 @@ import (
 
 	"github.com/hashicorp/memberlist"
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 func drawNodeInfo(t *rapid.T) NodeInfo {
@@ -24,7 +26,7 @@ func drawNodeInfo(t *rapid.T) NodeInfo {
 }
 
 func TestNodeInfoRoundTrip(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		n := drawNodeInfo(t)
 		b := n.Encode()
 		if n.checkSize() == nil && len(b) > memberlist.MetaMaxSize {

@@ -13,6 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 	"pgregory.net/rapid"
 
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/transport/internal/hraft"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
@@ -332,7 +333,7 @@ func (s *brokenSink) Close() error {
 // Whatever is appended, truncated, compacted and installed, in the ways raft
 // does it, the invariant holds, and entry S is never answered with a wrong term.
 func TestBoundaryInvariant(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		logs := raft.NewInmemStore()
 		l, s, err := newBoundary(logs, raft.NewInmemSnapshotStore(), func(error) {})
 		if err != nil {

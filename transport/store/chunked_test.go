@@ -8,6 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 	"pgregory.net/rapid"
 
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 
@@ -39,7 +40,7 @@ func (l *crashingLog) DeleteRange(low, high uint64) error {
 // a chunk at a time, and never leaves a hole behind, provided that there would
 // be none in the end.
 func TestChunkedLogDeletes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		first := rapid.Uint64Range(1, 10).Draw(t, "first")
 		last := first + rapid.Uint64Range(0, 40).Draw(t, "more")
 		chunk := rapid.Uint64Range(1, 12).Draw(t, "chunk")

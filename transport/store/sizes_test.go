@@ -5,11 +5,13 @@ import (
 
 	"github.com/hashicorp/raft"
 	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
 // Sizes agrees with the entries of the log after any appends, deletions and restarts.
 func TestSizes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		file := raft.NewInmemStore()
 		var log sizedLog
 		restart := func(t *rapid.T) {

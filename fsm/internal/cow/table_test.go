@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
 
@@ -100,7 +101,7 @@ func (p *frozenView) check() error {
 
 // TestTable checks that a table behaves like a map, and that frozen views never change.
 func TestTable(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		tab := New(4, (*deadline).part, nil)
 		want := map[string]clock.Millis{}
 		var frozen []*frozenView
@@ -211,7 +212,7 @@ func TestTable(t *testing.T) {
 // TestShardProbes checks that keys with equal or adjacent tags can be added, found and removed in
 // any order.
 func TestShardProbes(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
+	property.Check(t, func(t *rapid.T) {
 		var s shard[int]
 		c := new(copier[int])
 		tags := map[string]uint32{}

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/jepsen/model"
 	"pgregory.net/rapid"
 )
@@ -51,14 +52,14 @@ func busy() map[string]World {
 }
 
 // inBusy runs a property in each busy world.
-func inBusy(t *testing.T, property func(*rapid.T, World)) {
+func inBusy(t *testing.T, check func(*rapid.T, World)) {
 	for name, w := range busy() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			if err := w.Validate(); err != nil {
 				t.Fatal(err)
 			}
-			rapid.Check(t, func(t *rapid.T) { property(t, w) })
+			property.Check(t, func(t *rapid.T) { check(t, w) })
 		})
 	}
 }
