@@ -4,11 +4,13 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // search runs many worlds and returns the first violation.
-func search(rates Rates, r rules, seeds uint64, events int) string {
-	for seed := range seeds {
+func search(rates Rates, r rules, seeds, events int) string {
+	for seed := range testenv.Seeds(seeds) {
 		w := newWorld(seed, rates, r)
 		w.run(events)
 		if w.broken != "" {

@@ -1,14 +1,15 @@
 package clock
 
 import (
-	"math/rand/v2"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // Lemma 3 holds when the clocks of two leaders run at the extremes that the rates allow. The test
 // also checks that the bounds are nearly reached, so they are tight.
 func TestBoundsOfAnotherClock(t *testing.T) {
-	rnd := rand.New(rand.NewPCG(1, 2))
+	rnd := testenv.Rand(0)
 	for _, r := range []Rates{{}, DefaultRates(), {Drift: 100_000}, {Slew: 100_000}, {MaxRate, MaxRate}} {
 		leader := func(sign PPM) func(real Nanos) Millis {
 			var s Source

@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -163,7 +164,7 @@ func (a *adversary) refusal() error {
 // TestAdversary checks that no window of any key admits more than its limit, whatever the network
 // does, and that the edges work normally once the faults stop.
 func TestAdversary(t *testing.T) {
-	for seed := range uint64(12) {
+	for seed := range testenv.Seeds(12) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) { fight(t, seed) })
 	}
 }

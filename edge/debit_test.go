@@ -5,6 +5,8 @@ import (
 	"math/rand/v2"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // served returns what the cluster counted for a key under policy p.
@@ -20,7 +22,7 @@ func (b *bubble) served(key string) int64 {
 // TestDebitsCountOnce loses responses after the cluster has counted the debit, both singly and for
 // longer than the edge retries. Admitted tokens must be counted once.
 func TestDebitsCountOnce(t *testing.T) {
-	for seed := range uint64(8) {
+	for seed := range testenv.Seeds(8) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
 				r := rand.New(rand.NewPCG(seed, 5))

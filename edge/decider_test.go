@@ -21,6 +21,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/fakecluster"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -193,7 +194,7 @@ func TestLoneCheckTakesOneRoundTrip(t *testing.T) {
 // TestAdmittedEqualsCharged loses, delays and duplicates messages, and restarts the cluster. The
 // duplicates arrive up to an hour late, when the cluster has forgotten the sequence.
 func TestAdmittedEqualsCharged(t *testing.T) {
-	for seed := range uint64(4) {
+	for seed := range testenv.Seeds(4) {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			e, l := b.warm(func(c *Config) { c.UnavailableAfter = 20 * time.Second })
 			var mu sync.Mutex // guards random

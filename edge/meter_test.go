@@ -19,6 +19,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -148,7 +149,7 @@ func TestMeterReturnsBlocks(t *testing.T) {
 // TestMeterOvershoot checks that several processes with blocks together exceed the budget of a
 // window by less than one debit.
 func TestMeterOvershoot(t *testing.T) {
-	for seed := range uint64(12) {
+	for seed := range testenv.Seeds(12) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
 				r := rand.New(rand.NewPCG(seed, 3))

@@ -2,9 +2,10 @@ package edge
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // TestPiggyback checks that keys that will soon need credits join the exchange that another key
@@ -13,7 +14,7 @@ func TestPiggyback(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		l := e.Limiter("p")
-		r := rand.New(rand.NewPCG(1, 1))
+		r := testenv.Rand(0)
 		names := make([]string, 100)
 		for i := range names {
 			names[i] = fmt.Sprint("k", i)

@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -162,7 +163,7 @@ func (a *faultyProxy) decide(ctx context.Context, req *tkcoordv1.DecideRequest) 
 // TestInvalidResponses checks that a replayed, forged or foreign response admits no request, and
 // that a lost response does not charge a request twice. Exactly the limit is admitted.
 func TestInvalidResponses(t *testing.T) {
-	for seed := range uint64(4) {
+	for seed := range testenv.Seeds(4) {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			now := func() clock.Millis { return clock.Millis(time.Now().UnixMilli()) }
 			other := &bubble{

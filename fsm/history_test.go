@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -46,7 +47,7 @@ func randomChange(random *rand.Rand, current []policy.Policy) (c Policies) {
 
 // Every version can be read as it was, also after snapshots and a recovery.
 func TestHistoryReconstructsEveryVersion(t *testing.T) {
-	j, random := newJournal(t, DefaultSettings()), rand.New(rand.NewPCG(1, 2))
+	j, random := newJournal(t, DefaultSettings()), testenv.Rand(0)
 	want, messages := map[uint64][]policy.Policy{0: nil}, map[uint64]string{}
 	for i := range 120 {
 		note := AuditNote{What: "test", Who: "ann", Message: fmt.Sprint("change ", i)}

@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -339,7 +340,7 @@ func recent[T any](w *world, from []T) (m T, ok bool) {
 // limit in a window, and nothing after the window has ended at the owner.
 func TestHoldersKeepTheLimit(t *testing.T) {
 	total := escrow.Credits(0)
-	for seed := range uint64(150) {
+	for seed := range testenv.Seeds(150) {
 		w := newWorld(t, seed)
 		for range 500 {
 			w.round()

@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // anyCommand returns a random command. Most of the kinds that it returns support prefetching.
@@ -61,7 +62,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 func TestLargeStateKeepsItsDigest(t *testing.T) {
 	const want = "5b3935feff3b16599fdaf82c495707597491a1ef3d3e910a9098fcf399e8189a"
 	for _, results := range []bool{true, false} {
-		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
+		m := crowded(t, testenv.Rand(0), results)
 		n := min(m.ledgers.budgets.Len(), m.tokens.meters.Len(), m.sessions.count(), m.idempotency.count())
 		if n <= cow.PrefetchThreshold {
 			t.Errorf("a table has only %d records", n)
@@ -74,7 +75,7 @@ func TestLargeStateKeepsItsDigest(t *testing.T) {
 
 // readAhead reads commands before they have been validated, so it must tolerate corrupt ones.
 func TestDamagedCommandsAreReadAhead(t *testing.T) {
-	rnd := rand.New(rand.NewPCG(3, 4))
+	rnd := testenv.Rand(1)
 	m, halts := crowded(t, rnd, false), 0
 	for range 3000 {
 		var b Batch

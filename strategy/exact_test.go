@@ -7,6 +7,8 @@ import (
 	"math/rand/v2"
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // This file reimplements the strategies that are subject to floating-point rounding, using the same
@@ -214,7 +216,7 @@ func TestDrift(t *testing.T) {
 	var table strings.Builder
 	fmt.Fprintf(&table, "%-36s %8s %8s %8s  %s\n", "", "replies", "any", "allowed", "remaining, resetAt, retryAfter (most)")
 	for _, row := range rows {
-		r := rand.New(rand.NewPCG(4, uint64(len(row.name))))
+		r := testenv.Rand(uint64(len(row.name)))
 		var d drift
 		for range keys {
 			p := row.params(r)

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"pgregory.net/rapid"
 )
@@ -143,7 +144,7 @@ func TestScenarios(t *testing.T) {
 
 func (s *scenario) play() (used, part float64) {
 	const limit, length, windows = 1000, 100, 10
-	r := rand.New(rand.NewPCG(5, 6))
+	r := testenv.Rand(0)
 	shop := harness{accounts: map[int]*Account{}}
 	got, could := int64(0), int64(0)
 	part = 1
@@ -210,7 +211,7 @@ func TestNearlyEverything(t *testing.T) {
 		for _, greedy := range []int{1, 9} {
 			// requests per ms of the other tenants; with 1, each wants exactly its share
 			t.Run(fmt.Sprint(cost, "/", greedy), func(t *testing.T) {
-				r := rand.New(rand.NewPCG(1, 2))
+				r := testenv.Rand(0)
 				s := harness{accounts: map[int]*Account{}}
 				const windows = 60
 				has := make([]float64, 10)
@@ -243,7 +244,7 @@ func TestNearlyEverything(t *testing.T) {
 // Tenants with occasional requests are admitted even beside a greedy tenant.
 func TestOccasional(t *testing.T) {
 	for gap := 1; gap <= 3; gap++ {
-		r := rand.New(rand.NewPCG(3, 4))
+		r := testenv.Rand(0)
 		s := harness{accounts: map[int]*Account{}}
 		asked, admitted := 0, 0
 		for window := range 60 {

@@ -1,13 +1,14 @@
 package fair
 
 import (
-	"math/rand/v2"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // TestLevels: the sums are those of a scan over all tenants, and the tree stays balanced.
 func TestLevels(t *testing.T) {
-	r := rand.New(rand.NewPCG(1, 2))
+	r := testenv.Rand(0)
 	var l levels
 	type tenant struct{ out, weight uint64 }
 	there := map[int32]tenant{}

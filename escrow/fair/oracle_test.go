@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // An instance is one window: what each tenant wants, its weight, and the limit.
@@ -116,7 +117,7 @@ func (x *instance) play(r *rand.Rand) []int64 {
 // Tenants that request their full demand get what both oracles give them, within a few units, and
 // no credits that a tenant wants are left over.
 func TestShares(t *testing.T) {
-	r := rand.New(rand.NewPCG(3, 4))
+	r := testenv.Rand(0)
 	// late is the worst error where some tenants were satisfied, so their credits were released later.
 	worst, late, exact := int64(0), int64(0), 0
 	const instances = 20_000

@@ -2,11 +2,11 @@ package fair
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // TestReferenceTranscripts checks the transcripts that the ThrottleKit contract publishes. Each
@@ -68,7 +68,7 @@ func TestReferenceTranscripts(t *testing.T) {
 
 // The incremental sums give the same results as evaluating the contract's rule over all tenants.
 func TestReferenceIsTheRule(t *testing.T) {
-	r := rand.New(rand.NewPCG(5, 6))
+	r := testenv.Rand(0)
 	for range 300 {
 		var p Reference
 		accounts := make([]Account, 2+r.IntN(6))

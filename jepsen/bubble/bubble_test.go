@@ -11,10 +11,12 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 var (
-	firstSeed = flag.Uint64("seed", 1, "first seed")
+	firstSeed = flag.Uint64("seed", testenv.Seed(), "first seed")
 	seeds     = flag.Int("seeds", 0, "how many seeds; 0 is a few")
 	trace     = flag.String("trace", "", "write what everybody logs in the last run to this file")
 )

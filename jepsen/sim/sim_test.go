@@ -5,6 +5,8 @@ import (
 	"runtime"
 	"testing"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // report fails a test with everything that a run says about its violation.
@@ -22,7 +24,7 @@ func report(t *testing.T, r Result) {
 
 func TestPromisesHold(t *testing.T) {
 	var sum Result
-	for seed := range uint64(12) {
+	for seed := range testenv.Seeds(12) {
 		r := Run(Options{Seed: seed, Edges: 40, Span: 4 * time.Minute})
 		report(t, r)
 		sum.Admissions += r.Admissions

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -190,7 +191,7 @@ func playScenes(t *testing.T, a api, scenes []scene, clientCounts []int) {
 			specs[scenePolicy(i, n)] = a.spec(s.limit, time.Minute)
 		}
 	}
-	for seed := range ifLong[uint64](2, 1) {
+	for seed := range testenv.Seeds(ifLong(2, 1)) {
 		t.Run(fmt.Sprint(a.name, ", seed ", seed), func(t *testing.T) {
 			runOnCluster(t, policyFile(specs), func(t *testing.T, c *servertest.Cluster) {
 				clients := a.newClients(c, clientCounts[len(clientCounts)-1])
