@@ -388,11 +388,25 @@ func (d *diagnosis) examineRefusals(ctx context.Context, c *client, results []st
 	for _, s := range results {
 		wall[s.res.GetNodeId()] = s.res.GetWallMs()
 	}
-	shown := make(map[string]int)
-	for _, x := range r.Refused {
-		if wall[x.Node]-x.LastMs > recentRefusal.Milliseconds() {
-			continue
+	d.addRefusals(slices.DeleteFunc(r.Refused, func(x refusedCall) bool { return wall[x.Node]-x.LastMs > recentRefusal.Milliseconds() }))
+}
+
+// addRefusals adds findings for refusals, which are sorted newest first. A misconfigured caller is
+// usually refused by every node and from many hosts. Such repetitions come last, so that they do not
+// displace other problems from the maxRefusalFindings that are shown.
+func (d *diagnosis) addRefusals(refusals []refusedCall) {
+	type problem struct{ name, role, listener, cause string }
+	seen := make(map[problem]bool)
+	var distinct, repeated []refusedCall
+	for _, x := range refusals {
+		if p := (problem{x.Name, x.Role, x.Listener, x.Cause}); seen[p] {
+			repeated = append(repeated, x)
+		} else {
+			seen[p], distinct = true, append(distinct, x)
 		}
+	}
+	shown := make(map[string]int)
+	for _, x := range slices.Concat(distinct, repeated) {
 		f := finding{Check: checkRefused, Severity: severityWarn, Summary: x.summary(), Advice: sentence(cmp.Or(x.Reason, "refused"))}
 		if !x.Passed && (x.Listener == "envoy" || strings.HasPrefix(x.Method, "/envoy.")) {
 			f.Severity, f.Summary = severityFail, f.Summary+": an Envoy may be letting all requests pass"

@@ -88,15 +88,18 @@ func TestDoctorCluster(t *testing.T) {
 		t.Fatal(err)
 	}
 	foreign := foreignCertificate(t)
-	for text, args := range map[string][]string{
-		"--tls-dir if the node has TLS": addr,
-		"not in --tls-ca":               as(foreign.CA, c.tls.Cert, c.tls.Key),
-		"refuses the certificate":       as(c.tls.CA, foreign.Cert, foreign.Key),
-		"tkcoord cert reader":           as(c.tls.CA, roleless.Cert, roleless.Key),
-		"no such file":                  as(c.tls.CA, "missing.pem", c.tls.Key),
+	for _, tt := range []struct {
+		text string
+		args []string
+	}{
+		{"refuses the certificate", as(c.tls.CA, foreign.Cert, foreign.Key)}, // The later refusals must not hide this one.
+		{"--tls-dir if the node has TLS", addr},
+		{"not in --tls-ca", as(foreign.CA, c.tls.Cert, c.tls.Key)},
+		{"tkcoord cert reader", as(c.tls.CA, roleless.Cert, roleless.Key)},
+		{"no such file", as(c.tls.CA, "missing.pem", c.tls.Key)},
 	} {
-		if _, code := awaitFinding(t, args, severityFail, checkConnection, text); code != exitFailed {
-			t.Errorf("%s: the exit code is %d", text, code)
+		if _, code := awaitFinding(t, tt.args, severityFail, checkConnection, tt.text); code != exitFailed {
+			t.Errorf("%s: the exit code is %d", tt.text, code)
 		}
 	}
 	awaitFinding(t, operator, severityWarn, checkRefused, "on --grpc", "unknown authority")
@@ -243,6 +246,19 @@ func TestDoctorComparesNodes(t *testing.T) {
 
 	examine(node("a", 0), node("b", 0, "key")).wants(t, severityFail, checkGossip, "a has none")
 	examine(node("a", time.Hour)).wants(t, severityWarn, checkClocks, "ahead of this machine's")
+}
+
+// A caller that every node refuses does not hide an older, different problem.
+func TestDoctorShowsDistinctRefusalsFirst(t *testing.T) {
+	var refusals []refusedCall
+	for i := range maxRefusalFindings {
+		refusals = append(refusals, refusedCall{Node: fmt.Sprint("n", i), Listener: "grpc", Cause: "plaintext", Reason: "no TLS"})
+	}
+	var d diagnosis
+	d.addRefusals(append(refusals, refusedCall{Node: "n0", Listener: "grpc", Cause: "expired", Reason: "it has expired"}))
+	d.wants(t, severityWarn, checkRefused, "No TLS")
+	d.wants(t, severityWarn, checkRefused, "It has expired")
+	d.wants(t, severityWarn, checkRefused, "more callers were refused")
 }
 
 // Each problem that tkcoord status finds appears under its own check.
