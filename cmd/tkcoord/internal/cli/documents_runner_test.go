@@ -99,6 +99,7 @@ while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
 		r.write(strings.TrimPrefix(filepath.ToSlash(path), "../../../../"), r.replacer.Replace(string(text)), 0o644)
 	}
 	r.write("environment", "", 0o644)
+	r.write(".curlrc", "noproxy = \"*\"\n", 0o644) // curl would use the user's proxy even for loopback addresses.
 	t.Cleanup(r.stop)
 	return r
 }

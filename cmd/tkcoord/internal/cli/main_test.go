@@ -43,6 +43,7 @@ func TestMain(m *testing.M) {
 	if os.Getenv(asProgram) == "" {
 		_ = flag.Set("test.parallel", "6") // Most tests mostly wait for clusters. The command line overrides this.
 		flag.Parse()
+		unsetInheritedSettings()
 		os.Exit(m.Run())
 	}
 	if size := os.Getenv(fileSize); size != "" {
@@ -60,6 +61,17 @@ func TestMain(m *testing.M) {
 		}
 	}
 	os.Exit(Main())
+}
+
+// unsetInheritedSettings removes the variables that configure tkcoord from the environment, which
+// the commands under test and their child processes would otherwise read.
+func unsetInheritedSettings() {
+	for _, assignment := range os.Environ() {
+		name, _, _ := strings.Cut(assignment, "=")
+		if prefix, _, _ := strings.Cut(name, "_"); prefix == "TKCOORD" || prefix == "THROTTLEKIT" || prefix == "OTEL" {
+			_ = os.Unsetenv(name) // The name is valid.
+		}
+	}
 }
 
 // within waits until cond is true. Its timeout is generous, because it only has to end a test that
