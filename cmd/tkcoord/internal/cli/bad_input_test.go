@@ -60,7 +60,7 @@ type badInput struct {
 }
 
 func newBadInput(t *testing.T) *badInput {
-	c := startReal(t, 1, badInputPolicies)
+	c := startAtMidday(t, 1, badInputPolicies)
 	b := &badInput{t: t, cluster: c, edge: c.edge(0), admin: c.admin(0)}
 	a := b.must(&tkcoordv1.LeaseRequest{Policy: "api", Key: "k", Need: 10, Want: 10})
 	b.window = a.WindowStartMs

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
 )
@@ -52,7 +51,7 @@ func (r result) lines() (all [][]string) {
 
 func TestTry(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 1, tryPolicies)
+	c := startAtMidday(t, 1, tryPolicies)
 	t.Run("check", func(t *testing.T) {
 		r := c.on("check", "api", "a")
 		r.wants(t, exitDone, "")
@@ -65,7 +64,7 @@ func TestTry(t *testing.T) {
 		var got checkReport
 		r.json(t, &got)
 		if got.Allowed != 3 || got.Denied != 2 || len(got.Decisions) != 5 || got.Decisions[4].RetryAfterMs <= 0 ||
-			got.Decisions[0].Reason != "" || got.Decisions[4].Reason != "LIMIT" || got.Decisions[0].ResetAtMs < time.Now().UnixMilli() {
+			got.Decisions[0].Reason != "" || got.Decisions[4].Reason != "LIMIT" || got.Decisions[0].ResetAtMs < c.wall() {
 			t.Errorf("got %+v", got)
 		}
 		if r := c.on("check", "api", "part", "api", "b"); !strings.Contains(r.stdout, "BOUND BY") ||
@@ -107,7 +106,7 @@ func TestTry(t *testing.T) {
 		}
 		var f forecastReport
 		c.on("forecast", "api", "b", "-o", "json").json(t, &f)
-		if f.SpendableNow != 0 || f.FullAtMs < time.Now().UnixMilli() {
+		if f.SpendableNow != 0 || f.FullAtMs < c.wall() {
 			t.Errorf("got %+v", f)
 		}
 		c.on("forecast", "global", "b").wants(t, exitFailed, `tkcoord: forecast: policy "global" does not support forecast\n`)
@@ -154,7 +153,7 @@ func TestTry(t *testing.T) {
 	t.Run("fleet-lease", func(t *testing.T) {
 		var l fleetLeaseReport
 		c.on("fleet-lease", "global", "--want", "8", "-o", "json").json(t, &l)
-		if l.Capacity != 8 || l.Limit != 10 || l.ExpiryMs < time.Now().UnixMilli() {
+		if l.Capacity != 8 || l.Limit != 10 || l.ExpiryMs < c.wall() {
 			t.Errorf("got %+v", l)
 		}
 		r := c.on("fleet-lease", "global", "--want", "8")

@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
+	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/internal/policytext"
@@ -35,6 +36,8 @@ type devOptions struct {
 	regions  devRegionOptions
 	envoy    envoyOptions
 	demo     demoOptions
+	// wallOffset is added to the wall clock of the nodes. Only tests set it.
+	wallOffset time.Duration
 }
 
 func newDevCommand(a *cli) *cobra.Command {

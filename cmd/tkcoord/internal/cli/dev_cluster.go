@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
@@ -131,6 +132,9 @@ func (p *devPosition) config(o *devOptions, i int, id, dir string, files pki.Fil
 	c, err := s.serverConfig(log)
 	if err != nil {
 		return c, err
+	}
+	if o.wallOffset != 0 {
+		c.Node.Clocks.Wall = func() clock.Millis { return clock.Millis(time.Now().Add(o.wallOffset).UnixMilli()) }
 	}
 	if p.parent != nil {
 		c.Parent.Addresses, c.Parent.Options = p.parent.addresses(), append(c.Parent.Options, grpc.WithContextDialer(p.link.Dial))

@@ -73,7 +73,7 @@ func TestEdgeTrafficIsSeen(t *testing.T) {
 // Two edges that spend more than they were granted show up in the overshoot metric.
 func TestExceededLimitShows(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 1, onePerHour) // a limit of 1000 per key
+	c := startAtMidday(t, 1, onePerHour) // a limit of 1000 per key
 	for i, id := range []string{"a", "b"} {
 		req := &tkcoordv1.ExchangeRequest{
 			EdgeId: id, Incarnation: uint64(i + 1), Seq: 1,

@@ -15,7 +15,7 @@ import (
 // Every series that docs/guides/operations.md recommends watching exists, and no series exposes a key.
 func TestDocumentedMetrics(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 1, onePerHour)
+	c := startAtMidday(t, 1, onePerHour)
 	const key = "customer-4711"
 	if _, err := c.edge(0).Exchange(t.Context(), &tkcoordv1.ExchangeRequest{
 		EdgeId: "edge-4712", Incarnation: 1, Seq: 1, LeaseRequests: []*tkcoordv1.LeaseRequest{{Policy: "p", Key: key, Need: 5, Want: 5}},

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -43,19 +42,13 @@ func (c *realCluster) monitor(i int) throttlekitv1.MonitorClient {
 // decisions under a policy that it does not know yet.
 func startObserved(t *testing.T, nodes int) *realCluster {
 	t.Helper()
-	c := startReal(t, nodes, observedPolicies)
+	c := startAtMidday(t, nodes, observedPolicies) // The counts cover the current minute.
 	for i := range nodes {
 		within(t, "each node knows the policies", func() bool {
 			res, err := c.monitor(i).GetSnapshot(t.Context(), &throttlekitv1.GetSnapshotRequest{})
 			return err == nil && len(res.Snapshot.Policies) == 2
 		})
 	}
-	// The counts cover one minute, so a test must run within a single minute. The minute must also have
-	// begun on the cluster clock, which may be slightly behind the wall clock.
-	within(t, "a minute has begun and has at least 20 s left", func() bool {
-		elapsed := time.Now().UnixMilli() % monitor.WindowMs
-		return elapsed >= 2_000 && elapsed < 40_000
-	})
 	return c
 }
 

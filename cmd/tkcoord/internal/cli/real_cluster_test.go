@@ -26,7 +26,26 @@ type realCluster struct {
 	log *output
 }
 
+// startReal starts a cluster on this machine's clock. Any window may end during the test.
 func startReal(t testing.TB, nodes int, policies string) *realCluster {
+	t.Helper()
+	return startRealWith(t, &devOptions{nodes: nodes}, policies)
+}
+
+// startAtMidday starts a cluster whose clocks are set forward to the next 12:30:02 UTC. The current
+// minute then lasts for 58 s, the hour for half an hour, and windows of whole days for at least 11
+// hours. The two seconds allow for a cluster clock that is slightly behind the wall clock.
+func startAtMidday(t testing.TB, nodes int, policies string) *realCluster {
+	t.Helper()
+	const day, midday = 24 * time.Hour, 12*time.Hour + 30*time.Minute + 2*time.Second
+	sinceMidnight := time.Duration(time.Now().UnixNano()) % day
+	return startRealWith(t, &devOptions{nodes: nodes, wallOffset: (day + midday - sinceMidnight) % day}, policies)
+}
+
+// wall returns the wall clock of the cluster's first node, in Unix ms.
+func (c *realCluster) wall() int64 { return int64(c.members[0].server.Node().Wall()) }
+
+func startRealWith(t testing.TB, o *devOptions, policies string) *realCluster {
 	t.Helper()
 	f, err := policy.Parse("test", []byte(policies))
 	if err != nil {
@@ -34,7 +53,7 @@ func startReal(t testing.TB, nodes int, policies string) *realCluster {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	c := &realCluster{t: t, log: &output{}, dir: t.TempDir()}
-	c.devCluster, err = openDevCluster(ctx, &devOptions{nodes: nodes}, c.dir, f.Policies, textLog(c.log))
+	c.devCluster, err = openDevCluster(ctx, o, c.dir, f.Policies, textLog(c.log))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -43,7 +43,7 @@ limiters:
 // own credits if it has any, and the nodes together admit exactly the limit.
 func TestNodesDecide(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := startReal(t, 3, tiers)
+	c := startAtMidday(t, 3, tiers)
 	c.awaitPolicy("leased")
 	var rates []throttlekitv1.RateLimiterClient
 	for _, m := range c.members {
@@ -173,7 +173,7 @@ func (c *realCluster) applied() (index uint64) {
 // credits can be spent elsewhere.
 func TestNodesDecideThroughFailover(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 3, tiers)
+	c := startAtMidday(t, 3, tiers)
 	c.awaitPolicy("leased")
 	lead := c.leader()
 	var other *devMember
@@ -215,7 +215,7 @@ func TestNodesDecideThroughFailover(t *testing.T) {
 // even one that is killed meanwhile. So do requests under a policy that cannot be leased.
 func TestMeterOverNodes(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 3, "version: 2\nlimiters:\n  tokens:\n    tokenBudget: {budget: 1000, windowMs: 31536000000}\n  smooth: "+
+	c := startAtMidday(t, 3, "version: 2\nlimiters:\n  tokens:\n    tokenBudget: {budget: 1000, windowMs: 31536000000}\n  smooth: "+
 		"{strategy: gcra, limit: 1, period: 24h, burst: 500}\n")
 	var admitted, passed atomic.Int64
 	var work sync.WaitGroup
@@ -285,7 +285,7 @@ func TestMeterOverNodes(t *testing.T) {
 // A node that stops cleanly returns its credits.
 func TestNodeReturnsCredits(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 3, tiers)
+	c := startAtMidday(t, 3, tiers)
 	c.awaitPolicy("leased")
 	m := c.members[0]
 	at := throttlekitv1.NewRateLimiterClient(dialPlain(t, m.addresses().GRPC))
