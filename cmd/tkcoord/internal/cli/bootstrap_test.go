@@ -165,12 +165,13 @@ func TestSixNodes(t *testing.T) {
 			return v == "n1 n2 n3 n4 n5" && o == "n6" && s.Leader.GetAddress() != ""
 		})
 	}
+	const week = 7 * 86_400_000 // The window began an hour ago, so it lasts for the whole test.
 	applied, err := tkcoordv1.NewAdminClient(dialPlain(t, nodes[5].cfg.GRPCAddress)).ApplyPolicies(t.Context(),
 		&tkcoordv1.ApplyPoliciesRequest{
 			Put: []*tkcoordv1.Policy{
 				{
-					Name: "p", Strategy: "fixedWindow", Limit: 1000, MaxKeys: 10,
-					Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 7 * 86_400_000},
+					Name: "p", Strategy: "quota", Limit: 1000, MaxKeys: 10,
+					Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: week, AnchorMs: time.Now().Add(-time.Hour).UnixMilli() % week},
 				},
 			},
 		})

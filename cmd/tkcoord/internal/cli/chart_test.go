@@ -100,6 +100,9 @@ func readChart(t *testing.T) *renderedChart {
 		case "Certificate":
 			c.files[r.Spec.SecretName] = c.issue(r.Spec.certificateSpec)
 		case "ConfigMap":
+			for name, text := range r.Data { // The quota's window must not end during the test.
+				r.Data[name] = strings.ReplaceAll(text, "period: 365d", "period: 365d, anchor: "+anHourAgo())
+			}
 			c.files[r.Metadata.Name] = r.Data
 		case "StatefulSet", "Job":
 			c.pods = append(c.pods, r.Spec.Template.Spec)

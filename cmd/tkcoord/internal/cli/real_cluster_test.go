@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"io"
 	"log/slog"
+	"strconv"
 	"testing"
 	"time"
 
@@ -71,6 +72,9 @@ func startRealWith(t testing.TB, o *devOptions, policies string) *realCluster {
 	}
 	return c
 }
+
+// anHourAgo returns an anchor for a quota whose current window began an hour ago.
+func anHourAgo() string { return strconv.FormatInt(time.Now().Add(-time.Hour).UnixMilli(), 10) }
 
 func textLog(w io.Writer) *slog.Logger { return slog.New(slog.NewTextHandler(w, nil)) }
 

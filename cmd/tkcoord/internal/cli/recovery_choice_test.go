@@ -13,12 +13,12 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-const heldPolicies = `version: 2
+// The window of the yearly quota has just begun, so its hold is long on any date.
+var heldPolicies = `version: 2
 limiters:
   api: {strategy: fixedWindow, limit: 5, period: 1s}
   bucket: {strategy: gcra, limit: 50, period: 100d}
-  yearly: {strategy: quota, limit: 1000, resetCadence: fixed, period: 365d}
-`
+  yearly: {strategy: quota, limit: 1000, resetCadence: fixed, period: 365d, anchor: ` + anHourAgo() + "}\n"
 
 func wantInOutput(t *testing.T, output string, parts ...string) {
 	t.Helper()
