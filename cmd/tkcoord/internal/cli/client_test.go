@@ -10,6 +10,7 @@ import (
 	"os"
 	"regexp"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -30,17 +31,20 @@ func TestUnreachable(t *testing.T) {
 		name, addr, want string
 	}{
 		{"refused", refused, refused + `: connection refused \(is a node running there\? use --addr for other nodes\)`},
-		{"two", refused + "," + mute, `no node answered: ` + refused + `: connection refused; ` + mute + `: no answer in 200ms \(is .*`},
+		{"two", refused + "," + mute, `no node answered: ` + refused + `: connection refused; ` + mute + `: no answer in 2s \(is .*`},
 		{"unknown host", "host.invalid", `host.invalid:7700: .*`},
 	}
+	var commands sync.WaitGroup // They wait for the silent address at the same time.
+	defer commands.Wait()
 	for _, tt := range tests {
 		for _, args := range []string{"status", "policy get", "policy delete x", "digest", "lease a b --want 1", "member transfer"} {
-			t.Run(tt.name+" "+args, func(t *testing.T) {
+			test := func(t *testing.T) {
 				command, _, _ := strings.Cut(args, " a b")
 				command = strings.TrimSuffix(command, " x")
-				r := tkcoord(t, append(strings.Fields(args), "--addr", tt.addr, "--timeout", "400ms")...)
+				r := tkcoord(t, append(strings.Fields(args), "--addr", tt.addr)...)
 				r.wants(t, exitFailed, "tkcoord: "+command+": "+tt.want+"\n")
-			})
+			}
+			commands.Go(func() { t.Run(tt.name+" "+args, test) })
 		}
 	}
 }
@@ -50,7 +54,7 @@ func TestFailOver(t *testing.T) {
 	c := startCluster(t, 3).withPolicies(onePolicy)
 	get := func(addrs ...string) result {
 		t.Helper()
-		return tkcoord(t, "policy", "get", "api", "--timeout", "2s", "--addr", strings.Join(addrs, ","))
+		return tkcoord(t, "policy", "get", "api", "--timeout", testTimeout.String(), "--addr", strings.Join(addrs, ","))
 	}
 	t.Run("to the next address", func(t *testing.T) {
 		get(refusing(t), c.nodes[0].addr).wants(t, exitDone, "")
@@ -67,7 +71,7 @@ func TestFailOver(t *testing.T) {
 	t.Run("without a leader", func(t *testing.T) {
 		c.set(func() { c.leader = -1 })
 		defer c.set(func() { c.leader = 0 })
-		r := tkcoord(t, "policy", "get", "--timeout", "1s", "--addr", c.nodes[0].addr)
+		r := tkcoordConnected(t, "policy", "get", "--timeout", "1s", "--addr", c.nodes[0].addr)
 		r.wants(t, exitFailed, "tkcoord: policy get: "+c.nodes[0].addr+": not the leader \\(--stale reads a node's own copy without a "+
 			"leader\\)\n")
 		c.set(func() {
@@ -115,14 +119,14 @@ func TestOutcomes(t *testing.T) {
 		{"not allowed", status.Error(codes.PermissionDenied, "nodes only"), retrySafe, "not allowed: nodes only", false},
 		{"too old", status.Error(codes.Unimplemented, "unknown method"), retrySafe,
 			"A: the node does not support this call (is its version older than " + buildVersion() + "?)", false},
-		{"late, repeats", status.Error(codes.DeadlineExceeded, "x"), retrySafe, "A: no answer in 1s (try a longer --timeout)", false},
+		{"late, repeats", status.Error(codes.DeadlineExceeded, "x"), retrySafe, "A: no answer in 30s (try a longer --timeout)", false},
 		{"late, changes", status.Error(codes.DeadlineExceeded, "x"), retryUnsafe,
 			"A: the outcome is not known: the change may have been made: no answer in time", true},
 	}
 	c := startCluster(t, 2)
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			cl := newTestClient(t, time.Second, c.addrs()...)
+			cl := newTestClient(t, testTimeout, c.addrs()...)
 			first := true
 			_, err := callCluster(t.Context(), cl, tt.effect, func(context.Context, grpc.ClientConnInterface) (int, error) {
 				if first {

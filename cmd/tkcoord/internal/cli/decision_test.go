@@ -233,12 +233,18 @@ func TestTryLeaderless(t *testing.T) {
 	}
 	within(t, "the node has given up its leader", func() bool { _, known := alone.server.Node().Leader(); return !known })
 	at := alone.addresses().GRPC
-	tkcoord(t, "check", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
+	// The node responds only 100 ms before the command's deadline, which a busy machine may miss.
+	var checked result
+	within(t, "the node responds before the deadline", func() bool {
+		checked = tkcoord(t, "check", "api", "a", "--addr", at, "--timeout", "1s")
+		return !strings.Contains(checked.stderr, "no answer in")
+	})
+	checked.wants(t, exitFailed,
 		`tkcoord: check: the cluster could not decide because it is unavailable; in that case the node denies `+
 			`\(tkcoord status shows whether there is a leader\)\n`)
-	tkcoord(t, "peek", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
+	tkcoordConnected(t, "peek", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: peek: .*(no leader is known|no answer in 1s).*\n`)
-	tkcoord(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
+	tkcoordConnected(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: debit: .*(no leader is known|the outcome is not known|no answer in 1s).*\n`)
 	lost := refusing(t)
 	tkcoord(t, "check", "api", "a", "--addr", lost).wants(t, exitFailed, "tkcoord: check: "+lost+`: connection refused \(.*\)\n`)

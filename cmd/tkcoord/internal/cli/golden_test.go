@@ -35,6 +35,20 @@ func tkcoordStdin(t testing.TB, stdin io.Reader, args ...string) result {
 	return result{code, stdout.String(), stderr.String()}
 }
 
+var connectTimedOut = regexp.MustCompile(`no answer in \S+ \(is a node running there`)
+
+// tkcoordConnected runs a command line whose short --timeout is meant to expire at a running node.
+// A command has only half of its timeout to connect. If a busy machine needs longer, the command has
+// sent nothing, and is run again.
+func tkcoordConnected(t testing.TB, args ...string) (r result) {
+	t.Helper()
+	within(t, "the command connects", func() bool {
+		r = tkcoord(t, args...)
+		return !connectTimedOut.MatchString(r.stderr)
+	})
+	return r
+}
+
 // on runs a command line against all nodes of a cluster.
 func (c *testCluster) on(args ...string) result {
 	c.t.Helper()
