@@ -32,7 +32,8 @@ func TestUnreachable(t *testing.T) {
 	}{
 		{"refused", refused, refused + `: connection refused \(is a node running there\? use --addr for other nodes\)`},
 		{"two", refused + "," + mute, `no node answered: ` + refused + `: connection refused; ` + mute + `: no answer in 2s \(is .*`},
-		{"unknown host", "host.invalid", `host.invalid:7700: .*`},
+		// A name with an empty label fails to resolve without a DNS query.
+		{"unknown host", "host..invalid", `host\.\.invalid:7700: .*`},
 	}
 	var commands sync.WaitGroup // They wait for the silent address at the same time.
 	defer commands.Wait()
