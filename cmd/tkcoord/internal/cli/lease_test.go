@@ -50,17 +50,32 @@ func TestLeaseHold(t *testing.T) {
 		wantReturned(t, r, 10)
 	})
 	t.Run("until interrupted", func(t *testing.T) {
-		ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
-		defer cancel()
-		var stdout, stderr strings.Builder
-		code := run(ctx, []string{"lease", "api", "b", "--want", "10", "--hold", "1h", "-o", "json", "--addr", addr}, nil, &stdout, &stderr)
+		ctx, interrupt := context.WithCancel(t.Context())
+		defer interrupt()
+		var stdout, stderr output
+		done := make(chan int, 1)
+		go func() {
+			done <- run(ctx, []string{"lease", "api", "b", "--want", "10", "--hold", "1h", "--addr", addr}, nil, &stdout, &stderr)
+		}()
+		within(t, "the lease is granted", func() bool { return contains(stdout.String(), "granted 10 of 10") })
+		interrupt()
+		code := <-done
 		r := result{code, stdout.String(), stderr.String()}
 		r.wants(t, exitDone, "")
-		wantReturned(t, r, 10)
+		r.wantOutput(t, `returned 10, 100 left$`)
 	})
 	t.Run("past the window's end", func(t *testing.T) {
-		time.AfterFunc(50*time.Millisecond, func() { c.set(func() { c.now += 60_000 }) })
-		wantReturned(t, tkcoord(t, "lease", "api", "c", "--want", "10", "--hold", "200ms", "-o", "json", "--addr", addr), 0)
+		exchanges := 0 // guarded by c.mu
+		endWindowBeforeReturn := func(string) {
+			c.set(func() {
+				exchanges++
+				if exchanges == 2 {
+					c.now += 60_000
+				}
+			})
+		}
+		c.set(func() { c.nodes[0].before = endWindowBeforeReturn })
+		wantReturned(t, tkcoord(t, "lease", "api", "c", "--want", "10", "--hold", "1ms", "-o", "json", "--addr", addr), 0)
 	})
 }
 
