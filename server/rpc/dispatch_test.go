@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -138,14 +139,12 @@ func keepChecking(t *testing.T, n *testNode, policy string, count *counted, stop
 // A node that cannot reach a leader waits for one, and then applies its fail mode to checks before
 // the client's deadline. All other methods return UNAVAILABLE.
 func TestFailMode(t *testing.T) {
-	t.Parallel() // The test mostly waits.
-	c := startNodes(t, 3, contractPolicies, nil)
-	alone := c.follower()
-	for _, n := range c.nodes {
-		if n != alone {
-			n.crash()
-		}
-	}
+	t.Parallel()
+	synctest.Test(t, testFailMode)
+}
+
+func testFailMode(t *testing.T) {
+	alone := StartNodeWithoutQuorum(t, contractPolicies)
 	within(t, "no leader is known", func() bool { _, ok := alone.node.Leader(); return !ok })
 	d := &dispatcher{node: alone.node, relays: alone.relays, gate: alone.gate, catalog: alone.catalog, log: alone.cfg.Log}
 	limit := map[string]int64{"window": 5, "spaced": 3, "bucket": 4, "global": 20, "leased": 50}
@@ -233,27 +232,26 @@ func TestFailMode(t *testing.T) {
 	if n, want := undecided.Load(), int64(2*4*len(limit)); n != want {
 		t.Errorf("%d keys were answered by the fail mode as it counts them, want %d", n, want)
 	}
-	t.Run("a policy that came a moment ago", func(t *testing.T) {
-		late := &catalog{replica: alone.node.Replica()}
-		late.current.Store(newCatalogSnapshot(0, nil))
-		r := &RateLimiter{
-			dispatcher: &dispatcher{node: d.node, relays: d.relays, gate: d.gate, catalog: late, log: d.log}, failMode: FailOpen,
-			countUndecided: func(int) {}, log: d.log,
-		}
-		if res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil || !res.Decision.Allowed {
-			t.Errorf("%v, %v, want what the fail mode says", res, err)
-		}
-	})
-	t.Run("default timeout", func(t *testing.T) {
-		r := &RateLimiter{dispatcher: d, failMode: FailClosed, countUndecided: func(int) {}, log: alone.cfg.Log}
-		begin := time.Now()
-		if _, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil {
-			t.Error(err)
-		}
-		if took := time.Since(begin); took < defaultLeaderWait-50*time.Millisecond {
-			t.Errorf("a check without a deadline waited %v for a leader, want %v", took, defaultLeaderWait)
-		}
-	})
+
+	// The fail mode also applies to a policy that the replica has, but the catalog does not have yet.
+	late := &catalog{replica: alone.node.Replica()}
+	late.current.Store(newCatalogSnapshot(0, nil))
+	r := &RateLimiter{
+		dispatcher: &dispatcher{node: d.node, relays: d.relays, gate: d.gate, catalog: late, log: d.log}, failMode: FailOpen,
+		countUndecided: func(int) {}, log: d.log,
+	}
+	if res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil || !res.Decision.Allowed {
+		t.Errorf("a policy that came a moment ago: %v, %v, want what the fail mode says", res, err)
+	}
+
+	r = &RateLimiter{dispatcher: d, failMode: FailClosed, countUndecided: func(int) {}, log: alone.cfg.Log}
+	begin := time.Now()
+	if _, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil {
+		t.Error(err)
+	}
+	if took := time.Since(begin); took < defaultLeaderWait-50*time.Millisecond {
+		t.Errorf("a check without a deadline waited %v for a leader, want %v", took, defaultLeaderWait)
+	}
 }
 
 // shortContext returns a context with a timeout of two seconds.
