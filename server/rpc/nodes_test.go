@@ -31,6 +31,11 @@ import (
 // for every window length that the tests use.
 const noon clock.Millis = 1_785_585_600_000
 
+// patientHeartbeat is the heartbeat timeout of the test nodes. It exceeds defaultCallTimeout, so that a
+// stall of the process that calls survive does not change the leader either. The tests do not normally
+// wait for it, because a bootstrap, a transfer and the exit of the leader each start an election at once.
+const patientHeartbeat = defaultCallTimeout + time.Second
+
 // within polls cond until it is true. Its timeout is generous, for busy machines, and only ends a
 // test that would otherwise hang.
 func within(t testing.TB, what string, cond func() bool) {
@@ -119,7 +124,7 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 		cfg := transport.DefaultNodeConfig()
 		cfg.ID = fmt.Sprintf("n%d", i+1)
 		cfg.Cluster, cfg.DataDir, cfg.DigestEvery = "test", filepath.Join(dir, cfg.ID), 0
-		cfg.Heartbeat = 500 * time.Millisecond // the machine may be busy
+		cfg.Heartbeat = patientHeartbeat
 		cfg.GRPCAddress, cfg.RaftAddress = ports.Must(t), ports.Must(t)
 		cfg.Gossip.Bind, cfg.Gossip.Timing, cfg.Gossip.JoinRetry = ports.Must(t), localTiming, 20*time.Millisecond
 		for _, other := range c.nodes {
