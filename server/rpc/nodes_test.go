@@ -144,9 +144,17 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 	for _, n := range c.nodes {
 		bootstrap.Nodes = append(bootstrap.Nodes, n.cfg.GRPCAddress)
 	}
-	if _, err := c.nodes[0].node.Bootstrap(t.Context(), bootstrap); err != nil {
-		t.Fatal(err)
-	}
+	within(t, "the cluster is bootstrapped", func() bool {
+		_, err := c.nodes[0].node.Bootstrap(t.Context(), bootstrap)
+		if errors.Is(err, transport.ErrBootstrapAborted) { // A node may have taken more than a second to respond.
+			t.Log(err)
+			return false
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		return true
+	})
 	within(t, "all nodes serve, with all policies", func() bool {
 		return !slices.ContainsFunc(c.nodes, func(n *testNode) bool {
 			return n.node.Ready() != nil || slices.ContainsFunc(f.Policies, func(p policy.Policy) bool { return !n.HasPolicy(p.Name) })
@@ -186,7 +194,7 @@ func (n *testNode) start(setup func(*Config)) {
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff: backoff.Config{
 				BaseDelay: 20 * time.Millisecond, Multiplier: 1, MaxDelay: 20 * time.Millisecond,
-			}, MinConnectTimeout: time.Second,
+			}, MinConnectTimeout: 20 * time.Second, // This is the default of gRPC.
 		}))
 	if err != nil {
 		t.Fatal(err)
