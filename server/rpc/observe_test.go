@@ -10,11 +10,13 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc"
@@ -33,13 +35,26 @@ type observed struct {
 	hub *monitor.Hub
 }
 
-// observe starts an Observe service that requires the given secret.
-func observe(t *testing.T, name, secret string) observed {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
+// onVirtualHost runs test on virtual time with an in-memory network of one host, so that a node
+// exceeds reportTimeout only if it does not respond.
+func onVirtualHost(t *testing.T, test func(t *testing.T, host *memnet.Host)) {
+	synctest.Test(t, func(t *testing.T) { test(t, memnet.New(memnet.Config{}).NewHost("127.0.0.1")) })
+}
+
+// listenOn listens on a free port of host, other than port 1, until the test ends.
+func listenOn(t *testing.T, host *memnet.Host) net.Listener {
+	for port := 2; ; port++ {
+		if l, err := host.Listen(fmt.Sprint("127.0.0.1:", port)); err == nil {
+			t.Cleanup(func() { _ = l.Close() })
+			return l
+		}
 	}
+}
+
+// observe starts an Observe service that requires the given secret.
+func observe(t *testing.T, host *memnet.Host, name, secret string) observed {
+	t.Helper()
+	l := listenOn(t, host)
 	hub := monitor.New(monitor.Config{Now: func() int64 { return 60_500 }})
 	s := grpc.NewServer(grpc.WaitForHandlers(true))
 	tkcoordv1.RegisterObserveServer(s,
@@ -54,8 +69,8 @@ func observe(t *testing.T, name, secret string) observed {
 	return observed{observedNode{name, l.Addr().String()}, hub}
 }
 
-func newClusterObserver(t *testing.T, list ...observedNode) *clusterObserver {
-	f := NewForwarder(nil, insecure.NewCredentials(), nil)
+func newClusterObserver(t *testing.T, host *memnet.Host, list ...observedNode) *clusterObserver {
+	f := NewForwarder(nil, insecure.NewCredentials(), host.Dial)
 	t.Cleanup(func() { _ = f.Close() })
 	return &clusterObserver{
 		list: func() []observedNode { return list }, forwarder: f, secrets: theSecret("s3cret"), log: slog.New(slog.DiscardHandler),
@@ -65,123 +80,125 @@ func newClusterObserver(t *testing.T, list ...observedNode) *clusterObserver {
 // collect returns the reports of the nodes that respond, and lists every other node with the
 // reason, before the caller's deadline.
 func TestCollect(t *testing.T) {
-	t.Parallel() // The test mostly waits.
-	a, b := observe(t, "a", "s3cret"), observe(t, "b", "s3cret")
-	stranger, other := observe(t, "stranger", "s3cret"), observe(t, "other", "another secret")
-	mute, err := net.Listen("tcp", "127.0.0.1:0") // This listener accepts connections and never responds.
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer mute.Close()
-	a.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
-	b.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
-	s := newClusterObserver(t, a.observedNode, b.observedNode, observedNode{"mute", mute.Addr().String()},
-		observedNode{"down", "127.0.0.1:1"}, observedNode{"lost", ""},
-		observedNode{"renamed", stranger.address}, other.observedNode)
-	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
-	defer cancel()
-	reports, missing := s.collect(ctx)
-	if ctx.Err() != nil {
-		t.Error("the caller's deadline passed")
-	}
-	all := monitor.Merge(reports...)
-	if len(reports) != 2 || all.Policies[0].Denied != 2 || all.Denials[1].Node != "b" {
-		t.Errorf("got reports %+v", reports)
-	}
-	want := map[string]string{
-		"mute": "", "down": "connection refused", "lost": "its address is not known", "renamed": `node "stranger" answers`,
-		"other": "monitor: no secret",
-	}
-	for _, m := range missing {
-		if text, ok := want[m.Node]; !ok || m.Error == "" || !strings.Contains(m.Error, text) {
-			t.Errorf("missing %+v, want %q", m, text)
+	onVirtualHost(t, func(t *testing.T, host *memnet.Host) {
+		a, b := observe(t, host, "a", "s3cret"), observe(t, host, "b", "s3cret")
+		stranger, other := observe(t, host, "stranger", "s3cret"), observe(t, host, "other", "another secret")
+		mute := listenOn(t, host) // This listener accepts connections and never responds.
+		a.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
+		b.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
+		s := newClusterObserver(t, host, a.observedNode, b.observedNode, observedNode{"mute", mute.Addr().String()},
+			observedNode{"down", "127.0.0.1:1"}, observedNode{"lost", ""},
+			observedNode{"renamed", stranger.address}, other.observedNode)
+		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
+		defer cancel()
+		reports, missing := s.collect(ctx)
+		if ctx.Err() != nil {
+			t.Error("the caller's deadline passed")
 		}
-		delete(want, m.Node)
-	}
-	for n := range want {
-		t.Errorf("%s is not named as missing", n)
-	}
+		all := monitor.Merge(reports...)
+		if len(reports) != 2 || all.Policies[0].Denied != 2 || all.Denials[1].Node != "b" {
+			t.Errorf("got reports %+v", reports)
+		}
+		want := map[string]string{
+			"mute": "", "down": "connection refused", "lost": "its address is not known", "renamed": `node "stranger" answers`,
+			"other": "monitor: no secret",
+		}
+		for _, m := range missing {
+			if text, ok := want[m.Node]; !ok || m.Error == "" || !strings.Contains(m.Error, text) {
+				t.Errorf("missing %+v, want %q", m, text)
+			}
+			delete(want, m.Node)
+		}
+		for n := range want {
+			t.Errorf("%s is not named as missing", n)
+		}
+	})
 }
 
 // A node that does not reveal its keys to another node still reports its counts.
 func TestTrafficWithoutKeys(t *testing.T) {
-	for secret, wantKeys := range map[string]int{"s3cret": 1, "another secret": 0} {
-		a := observe(t, "a", secret)
-		a.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
-		req := &tkcoordv1.ReportRequest{Traffic: &tkcoordv1.TrafficQuery{Policy: "p", Keys: true}}
-		res, err := newClusterObserver(t).fetchReport(t.Context(), a.observedNode, req)
-		if got := res.GetTraffic(); err != nil || len(got.GetIntervals()) == 0 || len(got.GetTopDenied()) != wantKeys {
-			t.Errorf("%s: got %v and %v, want counts and %d keys", secret, got, err, wantKeys)
+	onVirtualHost(t, func(t *testing.T, host *memnet.Host) {
+		for secret, wantKeys := range map[string]int{"s3cret": 1, "another secret": 0} {
+			a := observe(t, host, "a", secret)
+			a.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
+			req := &tkcoordv1.ReportRequest{Traffic: &tkcoordv1.TrafficQuery{Policy: "p", Keys: true}}
+			res, err := newClusterObserver(t, host).fetchReport(t.Context(), a.observedNode, req)
+			if got := res.GetTraffic(); err != nil || len(got.GetIntervals()) == 0 || len(got.GetTopDenied()) != wantKeys {
+				t.Errorf("%s: got %v and %v, want counts and %d keys", secret, got, err, wantKeys)
+			}
 		}
-	}
+	})
 }
 
 // watch delivers the denials of other nodes for the requested policy, starting when it subscribes,
 // and returns when its context ends.
 func TestWatchOtherNodes(t *testing.T) {
-	a, b := observe(t, "a", "s3cret"), observe(t, "b", "s3cret")
-	s := newClusterObserver(t, a.observedNode, b.observedNode, observedNode{"down", "127.0.0.1:1"})
-	ctx, cancel := context.WithCancel(t.Context())
-	out, listening, ended := make(chan monitor.Denial, 10), make(chan struct{}), make(chan struct{})
-	a.hub.RecordDecision("p", "gcra", "before", 1, denied, 0)
-	go func() {
-		defer close(ended)
-		s.watch(ctx, "p", out, func() { close(listening) })
-	}()
-	<-listening
-	a.hub.RecordDecision("p", "gcra", "x", 1, denied, 0)
-	a.hub.RecordDecision("q", "gcra", "y", 1, denied, 0)
-	b.hub.RecordAdmission(monitor.Admission{Policy: "p", Key: "z", Lane: monitor.Rate, Decision: denied})
-	got := map[string]monitor.Denial{}
-	for range 2 {
-		d := <-out
-		got[d.Key] = d
-	}
-	if x := got["x"]; x != (monitor.Denial{At: 60_500, Policy: "p", Key: "x", Decision: denied, Node: "a"}) {
-		t.Errorf("%+v", x)
-	}
-	if z := got["z"]; z.Node != "b" || z.Lane != monitor.Rate {
-		t.Errorf("%+v", z)
-	}
-	cancel()
-	<-ended
-	if len(out) != 0 {
-		t.Errorf("and %+v", <-out)
-	}
+	onVirtualHost(t, func(t *testing.T, host *memnet.Host) {
+		a, b := observe(t, host, "a", "s3cret"), observe(t, host, "b", "s3cret")
+		s := newClusterObserver(t, host, a.observedNode, b.observedNode, observedNode{"down", "127.0.0.1:1"})
+		ctx, cancel := context.WithCancel(t.Context())
+		out, listening, ended := make(chan monitor.Denial, 10), make(chan struct{}), make(chan struct{})
+		a.hub.RecordDecision("p", "gcra", "before", 1, denied, 0)
+		go func() {
+			defer close(ended)
+			s.watch(ctx, "p", out, func() { close(listening) })
+		}()
+		<-listening
+		a.hub.RecordDecision("p", "gcra", "x", 1, denied, 0)
+		a.hub.RecordDecision("q", "gcra", "y", 1, denied, 0)
+		b.hub.RecordAdmission(monitor.Admission{Policy: "p", Key: "z", Lane: monitor.Rate, Decision: denied})
+		got := map[string]monitor.Denial{}
+		for range 2 {
+			d := <-out
+			got[d.Key] = d
+		}
+		if x := got["x"]; x != (monitor.Denial{At: 60_500, Policy: "p", Key: "x", Decision: denied, Node: "a"}) {
+			t.Errorf("%+v", x)
+		}
+		if z := got["z"]; z.Node != "b" || z.Lane != monitor.Rate {
+			t.Errorf("%+v", z)
+		}
+		cancel()
+		<-ended
+		if len(out) != 0 {
+			t.Errorf("and %+v", <-out)
+		}
+	})
 }
 
 // watch picks up nodes that join after it has started.
 func TestWatchFollowsMembers(t *testing.T) {
-	t.Parallel() // The test mostly waits.
-	a, b := observe(t, "a", "s3cret"), observe(t, "b", "s3cret")
-	var now atomic.Pointer[[]observedNode]
-	now.Store(&[]observedNode{a.observedNode})
-	s := newClusterObserver(t)
-	s.list = func() []observedNode { return *now.Load() }
-	ctx, cancel := context.WithCancel(t.Context())
-	out, ended := make(chan monitor.Denial, 1), make(chan struct{})
-	go func() {
-		defer close(ended)
-		s.watch(ctx, "", out, func() {})
-	}()
-	from := func(o observed) {
-		for {
-			o.hub.RecordDecision("p", "gcra", "k", 1, denied, 0)
-			select {
-			case d := <-out:
-				if d.Node == o.name {
-					return
+	onVirtualHost(t, func(t *testing.T, host *memnet.Host) {
+		a, b := observe(t, host, "a", "s3cret"), observe(t, host, "b", "s3cret")
+		var now atomic.Pointer[[]observedNode]
+		now.Store(&[]observedNode{a.observedNode})
+		s := newClusterObserver(t, host)
+		s.list = func() []observedNode { return *now.Load() }
+		ctx, cancel := context.WithCancel(t.Context())
+		out, ended := make(chan monitor.Denial, 1), make(chan struct{})
+		go func() {
+			defer close(ended)
+			s.watch(ctx, "", out, func() {})
+		}()
+		from := func(o observed) {
+			for {
+				o.hub.RecordDecision("p", "gcra", "k", 1, denied, 0)
+				select {
+				case d := <-out:
+					if d.Node == o.name {
+						return
+					}
+				case <-time.After(10 * time.Millisecond):
+					// The stream is not open yet, so record another denial.
 				}
-			case <-time.After(10 * time.Millisecond):
-				// The stream is not open yet, so record another denial.
 			}
 		}
-	}
-	from(a)
-	now.Store(&[]observedNode{b.observedNode})
-	from(b)
-	cancel()
-	<-ended
+		from(a)
+		now.Store(&[]observedNode{b.observedNode})
+		from(b)
+		cancel()
+		<-ended
+	})
 }
 
 // A report survives a round trip through its wire format.
