@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"log/slog"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -107,9 +106,7 @@ func TestRolesAreAudited(t *testing.T) {
 	write := func(role string) {
 		t.Helper()
 		text := "- {name: nodes, role: node, token: nodes-0123456789}\n- {name: ann, role: " + role + ", token: ann-0123456789ab}\n"
-		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		writeFile(t, path, text)
 	}
 	write("reader")
 	callers, err := access.OpenCallers(path, slog.New(slog.DiscardHandler))
