@@ -19,6 +19,9 @@ import (
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
 
+// unresolvable is a host name with an empty label, which a resolver rejects without sending a query.
+const unresolvable = "no..host"
+
 func testGossipConfig(id string, join ...string) Config {
 	c := DefaultConfig()
 	c.NodeID, c.Cluster, c.Site = id, "test", "here"
@@ -145,9 +148,9 @@ func TestGossipDeadAndLeft(t *testing.T) {
 func TestGossipKeepsTrying(t *testing.T) {
 	t.Parallel() // it mostly waits
 	seed := ports.Must(t)
-	a := startGossip(t, testGossipConfig("a", seed, "seed.invalid:1"))
+	a := startGossip(t, testGossipConfig("a", seed, unresolvable+":1"))
 	rafttest.PollUntil(t, "complaints", func() bool {
-		return a.lines.Count("WARN", "not reached", seed) == 1 && a.lines.Count("WARN", "not resolved", "seed.invalid") == 1
+		return a.lines.Count("WARN", "not reached", seed) == 1 && a.lines.Count("WARN", "not resolved", unresolvable) == 1
 	})
 	cfg := testGossipConfig("b", seed)
 	cfg.Bind = seed
@@ -340,7 +343,7 @@ func TestGossipConfigValidate(t *testing.T) {
 			t.Errorf("Validate() = %v, lacks %q", err, want)
 		}
 	}
-	for _, bind := range []string{"nonsense", "127.0.0.1", "no.such.host.invalid:1", "127.0.0.1:99999"} {
+	for _, bind := range []string{"nonsense", "127.0.0.1", unresolvable + ":1", "127.0.0.1:99999"} {
 		c := valid
 		c.Bind = bind
 		if g, err := Open(c, slog.New(slog.DiscardHandler)); err == nil {
