@@ -353,7 +353,7 @@ func TestOpenWhileUnreachable(t *testing.T) {
 // The Decide stream does not share its connection with the RPCs that renew leases and locks.
 func TestDecideHasItsOwnConnection(t *testing.T) {
 	cfg := quietConfig()
-	cfg.Addresses = []string{"a:1"}
+	cfg.Addresses = []string{"127.0.0.1:1"}
 	n, err := newNodePool(cfg)
 	if err != nil {
 		t.Fatal(err)
