@@ -25,7 +25,8 @@ func clusterOf(n *testNode) (id string) {
 // settings. It bootstrapped a second cluster, and both clusters granted the whole budget of 1000.
 func TestFirstNodeLosesItsDisk(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newTestNodes(t, 3, nil, testPolicy)
+	// The leader's address may be in use again so soon that there is no fast failover.
+	c := newTestNodes(t, 3, func(cfg *NodeConfig) { cfg.Heartbeat = quickHeartbeat }, testPolicy)
 	c.ready()
 	if got := c.must(leaseExchange("e", 1000)); got.Leases[0].Granted != 1000 {
 		t.Fatalf("granted %+v, want 1000", got.Leases)

@@ -56,6 +56,16 @@ func eventually(t testing.TB, what string, cond func() bool) {
 	}
 }
 
+// These are the values of NodeConfig.Heartbeat in tests.
+const (
+	// steadyHeartbeat keeps the leader in place while the process stalls for several seconds. The
+	// first election, transfers and fast failovers do not wait for it.
+	steadyHeartbeat = 5 * time.Second
+	// quickHeartbeat is for clusters that have to wait for Raft's timeout to elect a leader. If such
+	// a cluster has several voters, its test must allow for a change of leader at any time.
+	quickHeartbeat = time.Second
+)
+
 var errDown = errors.New("down")
 
 // testNodes form one cluster.
@@ -105,7 +115,10 @@ func openTestNodes(t testing.TB, n int, setup func(*NodeConfig)) *testNodes {
 		cfg := &node.cfg
 		cfg.ID, cfg.Cluster, cfg.DataDir, cfg.GRPCAddress = id, "test", filepath.Join(dir, id), "grpc-"+id
 		cfg.DigestEvery, cfg.RaftDial = 0, node.conns.dial
-		cfg.Heartbeat = time.Second // the machine may be busy
+		cfg.Heartbeat = steadyHeartbeat
+		if n == 1 { // A single voter cannot lose leadership, and waits for the timeout after a restart.
+			cfg.Heartbeat = quickHeartbeat
+		}
 		cfg.steerEvery, cfg.stableFor = 50*time.Millisecond, 100*time.Millisecond
 		cfg.Gossip.Bind, cfg.Gossip.Timing = ports.Must(t), calmTiming
 		cfg.Gossip.JoinRetry, cfg.Gossip.Rejoin = 20*time.Millisecond, 300*time.Millisecond
@@ -156,7 +169,8 @@ func (n *testNode) start() {
 	})
 }
 
-// stop stops all nodes concurrently. If the test has failed, it prints their logs.
+// stop stops all nodes concurrently. If the test has failed, it prints their logs. Nodes that start
+// again afterwards use quickHeartbeat, because only Raft's timeout starts their next election.
 func (c *testNodes) stop() {
 	var all sync.WaitGroup
 	for _, n := range c.nodes {
@@ -164,6 +178,7 @@ func (c *testNodes) stop() {
 	}
 	all.Wait()
 	for _, n := range c.nodes {
+		n.cfg.Heartbeat = quickHeartbeat
 		if c.t.Failed() {
 			c.t.Logf("%s said:\n%s", n.cfg.ID, n.out)
 		}
