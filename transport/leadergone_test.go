@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"context"
 	"errors"
 	"net"
 	"sync/atomic"
@@ -18,7 +19,7 @@ import (
 // the first must therefore have been elected by fast failover.
 func slowTimeoutNodes(t *testing.T, n int, dial map[string]*atomic.Pointer[error]) *testNodes {
 	c := newTestNodes(t, n, func(cfg *NodeConfig) {
-		cfg.Heartbeat = time.Second // for the first election
+		cfg.Heartbeat = time.Minute
 		if fails := dial[cfg.ID]; fails != nil {
 			cfg.RaftDial = func(at string, timeout time.Duration) (net.Conn, error) {
 				if err := fails.Load(); err != nil {
@@ -29,13 +30,6 @@ func slowTimeoutNodes(t *testing.T, n int, dial map[string]*atomic.Pointer[error
 		}
 	})
 	c.ready()
-	for _, n := range c.nodes {
-		rc := n.raft.ReloadableConfig()
-		rc.HeartbeatTimeout, rc.ElectionTimeout = time.Minute, time.Minute
-		if err := n.raft.ReloadConfig(rc); err != nil {
-			t.Fatal(err)
-		}
-	}
 	return c
 }
 
@@ -83,13 +77,14 @@ func TestFastFailover(t *testing.T) {
 // Failures that only resemble the exit of the leader start no election. The test calls
 // replaceLeader directly, so it does not have to wait.
 func TestNoFalseFastFailover(t *testing.T) {
-	// NB: not parallel, because load from other tests could make the leader miss its one-second
-	// timeout.
+	t.Parallel() // it mostly waits
 	refused, hangs := error(&net.OpError{Op: "dial", Err: syscall.ECONNREFUSED}), errors.New("timeout")
 	dial := map[string]*atomic.Pointer[error]{"n0": {}, "n1": {}, "n2": {}}
 	c := slowTimeoutNodes(t, 3, dial)
 	l := c.leader()
 	f := c.followers(l)
+	term := l.raft.CurrentTerm()
+	hasCampaigned := func() bool { return f[0].raft.CurrentTerm() > term || f[1].raft.CurrentTerm() > term }
 	all := func(err *error) {
 		for _, n := range f {
 			dial[n.cfg.ID].Store(err)
@@ -98,9 +93,12 @@ func TestNoFalseFastFailover(t *testing.T) {
 	nobody := func(what string) {
 		t.Helper()
 		for _, n := range f {
-			if n.replaceLeader(t.Context()) {
+			// A node that finds the leader gone keeps asking the other voters until ctx ends.
+			ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+			if n.replaceLeader(ctx) {
 				t.Errorf("%s: %s called an election", what, n.cfg.ID)
 			}
+			cancel()
 		}
 	}
 	nobody("all is well")
@@ -121,17 +119,19 @@ func TestNoFalseFastFailover(t *testing.T) {
 	cut(f[1])
 	nobody("the leader hangs, or is cut off")
 
-	all(&refused)
-	if l.raft.State() != raft.Leader {
+	if l.raft.State() != raft.Leader || hasCampaigned() {
 		t.Error("the leader was deposed")
 	}
+
+	// Refused connections do start an election, or the steps above would show nothing. The node's
+	// own watchLeaderProcess may start it before the call below does.
+	all(&refused)
 	first := f[0]
 	if f[1].candidate().precedes(first.candidate()) {
 		first = f[1]
 	}
-	if !first.replaceLeader(t.Context()) {
-		t.Error("nobody would ever replace it: the test shows nothing")
-	}
+	first.replaceLeader(soon(t))
+	eventually(t, "a follower starts an election", hasCampaigned)
 }
 
 func TestMayReplaceLeader(t *testing.T) {
