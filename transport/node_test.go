@@ -117,9 +117,12 @@ func TestNodeMedianNeedsMajority(t *testing.T) {
 	others[0].wall.Store(700) // below a step, so that steering leaves it
 	check := func(name string, majority bool) {
 		t.Helper()
+		begin, before := time.Now(), leader.clock.WallOffset()
 		got, ok := leader.medianLag(t.Context())
-		offset := leader.clock.WallOffset()
-		if ok != majority || ok && (got < offset-300 || got > offset+300) {
+		offset := leader.clock.WallOffset() // It differs from before if the clock has stepped.
+		// A sample is only accurate to half of its round trip.
+		slack := 300 + clock.Millis(time.Since(begin).Milliseconds()/2)
+		if ok != majority || ok && (got < min(before, offset)-slack || got > max(before, offset)+slack) {
 			t.Errorf("%s: medianLag = %d, %v; want about %d, as two of the clocks say, %v", name, got, ok, offset, majority)
 		}
 	}
