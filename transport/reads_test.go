@@ -311,7 +311,7 @@ func TestReadsCluster(t *testing.T) {
 	for range 8 { // each goroutine reads its own writes
 		readers.Go(func() {
 			for i := range 20 {
-				f := c[lead].Apply(fmt.Append(nil, i), time.Second)
+				f := c[lead].Apply(fmt.Append(nil, i), 0)
 				if err := f.Error(); err != nil {
 					t.Error(err)
 					return
@@ -324,7 +324,7 @@ func TestReadsCluster(t *testing.T) {
 		})
 	}
 	readers.Wait()
-	if err := c[lead].Barrier(time.Second).Error(); err != nil { // an entry that is never applied
+	if err := c[lead].Barrier(0).Error(); err != nil { // an entry that is never applied
 		t.Fatal(err)
 	}
 	if _, err := r.Await(soon(t)); err != nil {
@@ -366,7 +366,7 @@ func TestReadsAfterAPause(t *testing.T) {
 	fooled := c[0].VerifyLeader()
 	for i := range 30 { // raft takes one request at a time, in any order
 		last := c[0].LastIndex()
-		c[0].Apply(fmt.Append(nil, "old", i), time.Second)
+		c[0].Apply(fmt.Append(nil, "old", i), 0)
 		rafttest.PollUntil(t, "raft has taken a request", func() bool { return c[0].LastIndex() > last })
 	}
 	answer := make(chan error, 1)

@@ -352,7 +352,7 @@ func TestMembershipTransferToNobody(t *testing.T) {
 	if n := held.Load(); n != 1<<32+1 {
 		t.Errorf("held up %d times, and released %d times", n&(1<<32-1), n>>32)
 	}
-	err := l.node.Barrier(time.Second).Error()
+	err := l.node.Barrier(0).Error()
 	if lost := errors.Is(err, raft.ErrLeadershipLost) || errors.Is(err, raft.ErrNotLeader); err != nil && !lost {
 		// a busy machine may elect another
 		t.Errorf("after %v the leader refuses: %v", time.Since(begin), err)

@@ -38,12 +38,7 @@ func TestRaftForgetsTransfer(t *testing.T) {
 	rafttest.PollUntil(t, "the old leader follows", func() bool { return c[old].State() == raft.Follower })
 	release()
 	c.Settle(t)
-	_, from := raft.NewInmemTransport("")
-	from.Connect(c[old].Address, c[old].Transport.InmemTransport)
-	req := &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: 3}}
-	if err := from.TimeoutNow(c[old].Config.LocalID, c[old].Address, req, &raft.TimeoutNowResponse{}); err != nil {
-		t.Fatal(err)
-	}
+	rafttest.StartElection(t, c[old].Transport.InmemTransport)
 	rafttest.PollUntil(t, "it leads again", func() bool { return c[old].State() == raft.Leader })
 	for begin := time.Now(); time.Since(begin) < 3*c[old].Config.ElectionTimeout; time.Sleep(20 * time.Millisecond) {
 		if err := c[old].Barrier(0).Error(); !errors.Is(err, raft.ErrLeadershipTransferInProgress) {

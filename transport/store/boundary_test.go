@@ -128,7 +128,7 @@ func newFakeLeader(t *testing.T, last, trailing uint64, setup func(*rafttest.Nod
 	setup(n)
 	n.Start(t)
 	t.Cleanup(func() { n.Shutdown().Error() })
-	_, f.trans = raft.NewInmemTransport("n1")
+	_, f.trans = raft.NewInmemTransportWithTimeout("n1", time.Minute)
 	f.trans.Connect(n.Address, n.Transport.InmemTransport)
 	return f
 }

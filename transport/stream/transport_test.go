@@ -9,7 +9,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -235,7 +234,7 @@ func TestRaftTransportTrimsRequests(t *testing.T) {
 	})
 	data := make([]byte, maxAppendBytes/16)
 	for range 40 {
-		if err := c[0].Apply(data, time.Second).Error(); err != nil {
+		if err := c[0].Apply(data, 0).Error(); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -41,7 +41,7 @@ func TestAwaitShutdownUnderLoad(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	answered := make(chan error, waiters)
 	for range waiters {
-		f := lead.Apply([]byte("x"), time.Second)
+		f := lead.Apply([]byte("x"), 0)
 		go func() { answered <- hraft.Await(ctx, f) }()
 	}
 	rafttest.PollUntil(t, "all are committed", func() bool { return lead.CommitIndex() >= waiters })

@@ -223,15 +223,21 @@ func (c Cluster) Cut(i int) {
 	}
 }
 
+// StartElection makes the node with the given transport start an election now.
+func StartElection(t testing.TB, node *raft.InmemTransport) {
+	t.Helper()
+	_, from := raft.NewInmemTransportWithTimeout("", time.Minute)
+	from.Connect(node.LocalAddr(), node)
+	req := &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: 3}}
+	if err := from.TimeoutNow("", node.LocalAddr(), req, &raft.TimeoutNowResponse{}); err != nil {
+		t.Fatal(err)
+	}
+}
+
 // Elect makes node i the leader now. It must have all entries that were committed.
 func (c Cluster) Elect(t testing.TB, i int) {
 	t.Helper()
-	_, from := raft.NewInmemTransport("")
-	from.Connect(c[i].Address, c[i].Transport.InmemTransport)
-	req := &raft.TimeoutNowRequest{RPCHeader: raft.RPCHeader{ProtocolVersion: 3}}
-	if err := from.TimeoutNow(c[i].Config.LocalID, c[i].Address, req, &raft.TimeoutNowResponse{}); err != nil {
-		t.Fatal(err)
-	}
+	StartElection(t, c[i].Transport.InmemTransport)
 	PollUntil(t, "the node leads", func() bool { return c[i].State() == raft.Leader })
 	if err := c[i].Barrier(0).Error(); err != nil {
 		t.Fatal(err)
@@ -272,7 +278,7 @@ func (c Cluster) Leader(t testing.TB, except ...int) int {
 func (c Cluster) Apply(t testing.TB, i, n int, name string) {
 	t.Helper()
 	for k := range n {
-		if err := c[i].Apply(fmt.Append(nil, name, k), time.Second).Error(); err != nil {
+		if err := c[i].Apply(fmt.Append(nil, name, k), 0).Error(); err != nil {
 			t.Fatalf("apply %s%d: %v", name, k, err)
 		}
 	}
