@@ -305,7 +305,7 @@ func soon(t testing.TB) context.Context {
 func TestReadsCluster(t *testing.T) {
 	c := rafttest.NewCluster(t, 3, nil)
 	const lead = 0
-	r := newReader(c[lead], time.Second)
+	r := newReader(c[lead], time.Minute)
 	r.Established(c[lead].CurrentTerm())
 	var readers sync.WaitGroup
 	for range 8 { // each goroutine reads its own writes
@@ -335,7 +335,9 @@ func TestReadsCluster(t *testing.T) {
 	}
 	c.Settle(t)
 	c.Cut(lead)
-	if _, err := r.Await(soon(t)); !errors.Is(err, ErrNotLeader) {
+	impatient := newReader(c[lead], 100*time.Millisecond) // Only the timeout ends its round.
+	impatient.Established(c[lead].CurrentTerm())
+	if _, err := impatient.Await(soon(t)); !errors.Is(err, ErrNotLeader) {
 		t.Errorf("Await on an isolated leader = %v, want ErrNotLeader", err)
 	}
 	c.Elect(t, 1)
@@ -351,9 +353,10 @@ func TestReadsCluster(t *testing.T) {
 // timeouts are long, so the old leader has no other way to notice, as if its clock had stopped.
 func TestReadsAfterAPause(t *testing.T) {
 	c := rafttest.NewCluster(t, 3, nil)
-	r := newReader(c[0], time.Second)
+	patient, r := newReader(c[0], time.Minute), newReader(c[0], time.Second)
+	patient.Established(c[0].CurrentTerm())
 	r.Established(c[0].CurrentTerm())
-	if _, err := r.Await(soon(t)); err != nil {
+	if _, err := patient.Await(soon(t)); err != nil {
 		t.Fatalf("Await while all is well = %v", err)
 	}
 
