@@ -94,8 +94,6 @@ func memOf(nodes []*proposing) (mem rafttest.Cluster) {
 	return mem
 }
 
-func cutOff(nodes []*proposing, i int) { memOf(nodes).Cut(i) }
-
 // must proposes a command and fails the test if the command is refused.
 func (p *proposing) must(t testing.TB, c fsm.Command) Applied {
 	t.Helper()
@@ -328,27 +326,25 @@ func TestProposeAbandonedAfterSubmit(t *testing.T) {
 	})
 }
 
-// A leader that has lost its followers steps down. Its proposed entries may or may not be in the
+// A leader that has lost its followers is deposed. Its proposed entries may or may not be in the
 // next leader's log, so their callers get ErrOutcomeUnknown.
 func TestProposeLeadershipLost(t *testing.T) {
-	n := newProposing(t, 3, func(m *rafttest.Node, _ *ProposerConfig) { m.ShortenTimeouts() })
-	rafttest.PollUntil(t, "a leader with a proposal that reaches no follower", func() bool {
-		for i, p := range n {
-			if p.State() != raft.Leader {
-				continue
-			}
-			cutOff(n, i)
-			_, err := p.Propose(t.Context(), session("e"))
-			if errors.Is(err, ErrNotLeader) {
-				continue // it had stepped down just before
-			}
-			if !errors.Is(err, ErrOutcomeUnknown) || !errors.Is(err, raft.ErrLeadershipLost) {
-				t.Fatalf("Propose = %v, want ErrOutcomeUnknown", err)
-			}
-			return true
-		}
-		return false
-	})
+	n := newProposing(t, 3, nil)
+	c := memOf(n)
+	c.Settle(t)
+	c.Cut(0)
+	last, ctx := c[0].LastIndex(), soon(t)
+	outcome := make(chan error, 1)
+	go func() {
+		_, err := n[0].Propose(ctx, session("e"))
+		outcome <- err
+	}()
+	rafttest.PollUntil(t, "the leader has appended the proposal", func() bool { return c[0].LastIndex() > last })
+	c.Elect(t, 1)
+	c.Connect(0)
+	if err := <-outcome; !errors.Is(err, ErrOutcomeUnknown) || !errors.Is(err, raft.ErrLeadershipLost) {
+		t.Errorf("Propose = %v, want ErrOutcomeUnknown", err)
+	}
 }
 
 // An entry waits for Raft while another node is briefly the leader. The entry carries a stamp from
