@@ -302,50 +302,52 @@ func TestLeadershipRunEnds(t *testing.T) {
 // Leadership moves among real Raft nodes. Each leader's work runs only during its term, and none
 // keeps running afterwards.
 func TestLeadershipCluster(t *testing.T) {
-	var loops [3]*LeadershipLoop
-	c := rafttest.NewCluster(t, 3, func(i int, n *rafttest.Node) {
-		n.ShortenTimeouts()
-		loops[i] = NewLeadershipLoop(slog.New(slog.DiscardHandler))
-		loops[i].Configure(&n.Config)
-	})
-	ctx, cancel := context.WithCancel(t.Context())
-	var running sync.WaitGroup
-	var leading [3]atomic.Uint64 // the term whose barrier was applied, 0 after it ended
-	for i, n := range c {
-		running.Go(func() {
-			loops[i].Run(ctx, controllerTransfer{Raft: n.Raft}, func(ctx context.Context, term uint64) error {
-				if err := hraft.Await(ctx, n.Barrier(0)); err != nil {
-					return err
-				}
-				leading[i].Store(term)
-				defer leading[i].Store(0)
-				<-ctx.Done()
-				return nil
+	synctest.Test(t, func(t *testing.T) {
+		var loops [3]*LeadershipLoop
+		c := rafttest.NewCluster(t, 3, func(i int, n *rafttest.Node) {
+			n.ShortenTimeouts()
+			loops[i] = NewLeadershipLoop(slog.New(slog.DiscardHandler))
+			loops[i].Configure(&n.Config)
+		})
+		ctx, cancel := context.WithCancel(t.Context())
+		var running sync.WaitGroup
+		var leading [3]atomic.Uint64 // the term whose barrier was applied, 0 after it ended
+		for i, n := range c {
+			running.Go(func() {
+				loops[i].Run(ctx, controllerTransfer{Raft: n.Raft}, func(ctx context.Context, term uint64) error {
+					if err := hraft.Await(ctx, n.Barrier(0)); err != nil {
+						return err
+					}
+					leading[i].Store(term)
+					defer leading[i].Store(0)
+					<-ctx.Done()
+					return nil
+				})
 			})
-		})
-	}
-	at := func() int {
-		lead := c.Leader(t)
-		rafttest.PollUntil(t, "the leader's work runs in its term", func() bool {
-			if c[lead].State() != raft.Leader {
-				lead = c.Leader(t)
-			}
-			return leading[lead].Load() == c[lead].CurrentTerm()
-		})
-		return lead
-	}
-	for range 10 {
-		lead := at()
-		if err := c[lead].LeadershipTransfer().Error(); err != nil {
-			t.Logf("transfer: %v", err) // an election timeout is short here
 		}
-		rafttest.PollUntil(t, "the old leader's work ends", func() bool {
-			return leading[lead].Load() == 0 || c[lead].State() == raft.Leader
-		})
-	}
-	lead := at()
-	c.Cut(lead)
-	rafttest.PollUntil(t, "the isolated leader's work ends", func() bool { return leading[lead].Load() == 0 })
-	cancel()
-	running.Wait()
+		at := func() int {
+			lead := c.Leader(t)
+			rafttest.PollUntil(t, "the leader's work runs in its term", func() bool {
+				if c[lead].State() != raft.Leader {
+					lead = c.Leader(t)
+				}
+				return leading[lead].Load() == c[lead].CurrentTerm()
+			})
+			return lead
+		}
+		for range 10 {
+			lead := at()
+			if err := c[lead].LeadershipTransfer().Error(); err != nil {
+				t.Logf("transfer: %v", err) // an election timeout is short here
+			}
+			rafttest.PollUntil(t, "the old leader's work ends", func() bool {
+				return leading[lead].Load() == 0 || c[lead].State() == raft.Leader
+			})
+		}
+		lead := at()
+		c.Cut(lead)
+		rafttest.PollUntil(t, "the isolated leader's work ends", func() bool { return leading[lead].Load() == 0 })
+		cancel()
+		running.Wait()
+	})
 }

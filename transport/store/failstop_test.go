@@ -215,40 +215,41 @@ func TestFailStopAfterClose(t *testing.T) {
 // With the watchdog, a leader with a hung disk exits, and there is a new leader within the deadline
 // plus one election. Without it, there is no new leader for as long as the disk hangs.
 func TestFailStopFreesTheCluster(t *testing.T) {
-	t.Parallel() // it mostly waits
-	release := make(chan struct{})
-	var hung [3]chan struct{}
-	died := make(chan int, 3)
-	c := rafttest.NewCluster(t, 3, func(i int, n *rafttest.Node) {
-		n.ShortenTimeouts()
-		hung[i] = make(chan struct{})
-		s := &failStop{store: n.Logs.(*raft.InmemStore), deadline: 100 * time.Millisecond, now: time.Now}
-		s.fatal = func(error) { died <- i }
-		s.delay = func(op string) {
-			select {
-			case <-hung[i]:
-				if op == OpStoreLogs {
-					<-release
+	synctest.Test(t, func(t *testing.T) {
+		release := make(chan struct{})
+		var hung [3]chan struct{}
+		died := make(chan int, 3)
+		c := rafttest.NewCluster(t, 3, func(i int, n *rafttest.Node) {
+			n.ShortenTimeouts()
+			hung[i] = make(chan struct{})
+			s := &failStop{store: n.Logs.(*raft.InmemStore), deadline: 100 * time.Millisecond, now: time.Now}
+			s.fatal = func(error) { died <- i }
+			s.delay = func(op string) {
+				select {
+				case <-hung[i]:
+					if op == OpStoreLogs {
+						<-release
+					}
+				default:
 				}
-			default:
 			}
+			n.Logs, n.Stable = s, s
+		})
+		lead := c.Leader(t)
+		close(hung[lead])
+		t.Cleanup(func() { close(release) }) // before the nodes are shut down
+		c[lead].Apply([]byte("stuck"), time.Second)
+		select {
+		case i := <-died:
+			if i != lead {
+				t.Fatalf("node %d was given up, want the leader %d", i, lead)
+			}
+		case <-time.After(10 * time.Second):
+			t.Fatal("the leader's disk hangs and nobody noticed")
 		}
-		n.Logs, n.Stable = s, s
-	})
-	lead := c.Leader(t)
-	close(hung[lead])
-	t.Cleanup(func() { close(release) }) // before the nodes are shut down
-	c[lead].Apply([]byte("stuck"), time.Second)
-	select {
-	case i := <-died:
-		if i != lead {
-			t.Fatalf("node %d was given up, want the leader %d", i, lead)
-		}
-	case <-time.After(10 * time.Second):
-		t.Fatal("the leader's disk hangs and nobody noticed")
-	}
-	c.Cut(lead) // what the end of its process does
-	rafttest.PollUntil(t, "another leader commits", func() bool {
-		return c[c.Leader(t, lead)].Apply([]byte("after"), time.Second).Error() == nil
+		c.Cut(lead) // what the end of its process does
+		rafttest.PollUntil(t, "another leader commits", func() bool {
+			return c[c.Leader(t, lead)].Apply([]byte("after"), time.Second).Error() == nil
+		})
 	})
 }
