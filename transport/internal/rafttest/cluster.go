@@ -181,7 +181,8 @@ func NewConfig(i int) raft.Config {
 }
 
 // ShortenTimeouts is for tests in which nodes must notice by themselves that
-// another one is gone.
+// another one is gone. Such tests must run in a synctest bubble, because on the
+// real clock any stall deposes the leader.
 func (n *Node) ShortenTimeouts() {
 	n.Config.HeartbeatTimeout, n.Config.ElectionTimeout = 300*time.Millisecond, 300*time.Millisecond
 	n.Config.LeaderLeaseTimeout = 200 * time.Millisecond
