@@ -29,6 +29,13 @@ func testGossipConfig(id string, join ...string) Config {
 	c.RaftAddress, c.GRPCAddress, c.HTTPAddress = "raft-"+id, "grpc-"+id, "http-"+id
 	c.Version, c.LogVersion = "v1", 7
 	c.JoinRetry = 20 * time.Millisecond
+	c.Timing = rafttest.PatientGossip
+	return c
+}
+
+// quickGossipConfig is testGossipConfig for tests that wait for a node to be declared dead.
+func quickGossipConfig(id string, join ...string) Config {
+	c := testGossipConfig(id, join...)
 	c.Timing = rafttest.QuickGossip
 	return c
 }
@@ -115,9 +122,9 @@ func TestGossipFindsOthers(t *testing.T) {
 
 func TestGossipDeadAndLeft(t *testing.T) {
 	t.Parallel() // it mostly waits
-	a := startGossip(t, testGossipConfig("a"))
-	b := startGossip(t, testGossipConfig("b", a.Address()))
-	c := startGossip(t, testGossipConfig("c", a.Address()))
+	a := startGossip(t, quickGossipConfig("a"))
+	b := startGossip(t, quickGossipConfig("b", a.Address()))
+	c := startGossip(t, quickGossipConfig("c", a.Address()))
 	for _, g := range []testGossip{a, b, c} {
 		rafttest.PollUntil(t, "all see all", func() bool { return g.sees("a", "b", "c") })
 	}
@@ -137,8 +144,8 @@ func TestGossipDeadAndLeft(t *testing.T) {
 	}
 	// memberlist has forgotten both by now, or will: the same nodes come back at
 	// other addresses, and find the others.
-	b2 := startGossip(t, testGossipConfig("b", a.Address()))
-	c2 := startGossip(t, testGossipConfig("c", a.Address()))
+	b2 := startGossip(t, quickGossipConfig("b", a.Address()))
+	c2 := startGossip(t, quickGossipConfig("c", a.Address()))
 	for _, g := range []testGossip{a, b2, c2} {
 		rafttest.PollUntil(t, "both are back", func() bool { return g.sees("a", "b", "c") })
 	}
@@ -148,11 +155,11 @@ func TestGossipDeadAndLeft(t *testing.T) {
 func TestGossipKeepsTrying(t *testing.T) {
 	t.Parallel() // it mostly waits
 	seed := ports.Must(t)
-	a := startGossip(t, testGossipConfig("a", seed, unresolvable+":1"))
+	a := startGossip(t, quickGossipConfig("a", seed, unresolvable+":1"))
 	rafttest.PollUntil(t, "complaints", func() bool {
 		return a.lines.Count("WARN", "not reached", seed) == 1 && a.lines.Count("WARN", "not resolved", unresolvable) == 1
 	})
-	cfg := testGossipConfig("b", seed)
+	cfg := quickGossipConfig("b", seed)
 	cfg.Bind = seed
 	b := startGossip(t, cfg)
 	rafttest.PollUntil(t, "joined", func() bool { return a.sees("a", "b") && b.sees("a", "b") })
@@ -267,9 +274,9 @@ func TestGossipKeyChanges(t *testing.T) {
 // has not learned its cluster id yet.
 func TestGossipOtherClusterFoundLater(t *testing.T) {
 	t.Parallel() // it mostly waits
-	a := startGossip(t, testGossipConfig("a"))
-	b := startGossip(t, testGossipConfig("b", a.Address()))
-	c := startGossip(t, testGossipConfig("c", a.Address()))
+	a := startGossip(t, quickGossipConfig("a"))
+	b := startGossip(t, quickGossipConfig("b", a.Address()))
+	c := startGossip(t, quickGossipConfig("c", a.Address()))
 	for _, g := range []testGossip{a, b, c} {
 		rafttest.PollUntil(t, "all see all", func() bool { return g.sees("a", "b", "c") })
 	}
@@ -285,7 +292,7 @@ func TestGossipOtherClusterFoundLater(t *testing.T) {
 		defer a.mu.Unlock()
 		return a.peers["b"].State == Dead
 	})
-	b = startGossip(t, testGossipConfig("b", a.Address()))
+	b = startGossip(t, quickGossipConfig("b", a.Address()))
 	for _, g := range []testGossip{a, b, c} {
 		rafttest.PollUntil(t, "all see all again", func() bool { return g.sees("a", "b", "c") })
 	}

@@ -60,6 +60,14 @@ func QuickGossip() *memberlist.Config {
 	return c
 }
 
+// PatientGossip is like QuickGossip, but takes a minute to declare a node dead. It is for tests that
+// need no such declaration, and that would fail if a stalled node were taken for dead.
+func PatientGossip() *memberlist.Config {
+	c := QuickGossip()
+	c.SuspicionMult = int(time.Minute / c.ProbeInterval)
+	return c
+}
+
 // A FutureFunc is a raft.Future whose result is that of a function.
 type FutureFunc func() error
 
