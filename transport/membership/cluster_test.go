@@ -72,6 +72,8 @@ func (g testDirectory) RemovalNotifiedAt() time.Time {
 type testCluster struct {
 	t     testing.TB
 	nodes map[string]*testNode // those that run
+	// steady is true if the cluster was made by newSteadyCluster.
+	steady bool
 
 	mu  sync.Mutex                       // guards ids
 	ids map[raft.ServerAddress]*testNode // the node at each address, for the nodes' goroutines
@@ -85,6 +87,14 @@ func newTestCluster(t testing.TB) *testCluster {
 	clusterSlots <- struct{}{}
 	t.Cleanup(func() { <-clusterSlots })
 	return &testCluster{t: t, nodes: map[string]*testNode{}, ids: map[raft.ServerAddress]*testNode{}}
+}
+
+// newSteadyCluster returns a cluster that neither changes its leader nor declares a node dead when
+// the process stalls for several seconds. It is for tests that do not stop the leader.
+func newSteadyCluster(t testing.TB) *testCluster {
+	c := newTestCluster(t)
+	c.steady = true
+	return c
 }
 
 func quickMembership() Config {
@@ -106,6 +116,9 @@ func (c *testCluster) start(id, address string) *testNode {
 	n.config.Logger = hraft.NewLogger(slog.New(slog.DiscardHandler))
 	n.config.HeartbeatTimeout, n.config.ElectionTimeout, n.config.LeaderLeaseTimeout = 250*time.Millisecond, 250*time.Millisecond,
 		200*time.Millisecond
+	if c.steady {
+		n.config.HeartbeatTimeout, n.config.ElectionTimeout, n.config.LeaderLeaseTimeout = 5*time.Second, 5*time.Second, 5*time.Second
+	}
 	n.config.CommitTimeout = 5 * time.Millisecond
 	return c.run(n, address)
 }
@@ -135,6 +148,9 @@ func (c *testCluster) run(n *testNode, address string) *testNode {
 	gc := gossip.DefaultConfig()
 	gc.NodeID, gc.Cluster, gc.Bind, gc.Join = string(n.id()), "test", "127.0.0.1:0", seeds
 	gc.JoinRetry, gc.Timing = 20*time.Millisecond, rafttest.QuickGossip
+	if c.steady {
+		gc.Timing = rafttest.PatientGossip
+	}
 	gc.RaftAddress, gc.HasState = address, hadState
 	if hadState {
 		gc.ClusterID = testClusterID
@@ -395,6 +411,12 @@ func (c *testCluster) bootstrap(n int) {
 	}
 	if err := c.nodes["n0"].node.BootstrapCluster(conf).Error(); err != nil {
 		c.t.Fatal(err)
+	}
+	if c.steady {
+		for _, node := range c.nodes {
+			c.poll("gossip shows all nodes", func() bool { return len(node.gossip.Members()) == n })
+		}
+		rafttest.StartElection(c.t, c.nodes["n0"].trans)
 	}
 	c.become(strings.Join(ids, " "))
 }

@@ -202,7 +202,7 @@ func TestMembershipDead(t *testing.T) {
 
 func TestMembershipRemove(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newTestCluster(t)
+	c := newSteadyCluster(t)
 	c.bootstrap(3)
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
@@ -277,7 +277,7 @@ func TestMembershipRemove(t *testing.T) {
 
 func TestMembershipTransfer(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newTestCluster(t)
+	c := newSteadyCluster(t)
 	c.bootstrap(3)
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
@@ -315,7 +315,7 @@ func TestMembershipTransfer(t *testing.T) {
 // paused for a target that is down.
 func TestMembershipTransferToNobody(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newTestCluster(t)
+	c := newSteadyCluster(t)
 	c.bootstrap(3)
 	dead := c.follower()
 	dead.stop()
@@ -352,16 +352,14 @@ func TestMembershipTransferToNobody(t *testing.T) {
 	if n := held.Load(); n != 1<<32+1 {
 		t.Errorf("held up %d times, and released %d times", n&(1<<32-1), n>>32)
 	}
-	err := l.node.Barrier(0).Error()
-	if lost := errors.Is(err, raft.ErrLeadershipLost) || errors.Is(err, raft.ErrNotLeader); err != nil && !lost {
-		// a busy machine may elect another
+	if err := l.node.Barrier(0).Error(); err != nil {
 		t.Errorf("after %v the leader refuses: %v", time.Since(begin), err)
 	}
 }
 
 func TestMembershipPromote(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newTestCluster(t)
+	c := newSteadyCluster(t)
 	c.bootstrap(1)
 	l := c.leader()
 	c.start("n1", "n1")
@@ -399,7 +397,7 @@ func TestMembershipConfigValidate(t *testing.T) {
 // than before, whenever the leader fails.
 func TestMembershipPromotesSpareFirst(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := newTestCluster(t)
+	c := newSteadyCluster(t)
 	c.bootstrap(3)
 	c.start("n3", "n3")
 	c.become("n0 n1 n2 (n3)")
