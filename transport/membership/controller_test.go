@@ -321,8 +321,10 @@ func TestMembershipTransferToNobody(t *testing.T) {
 	dead.stop()
 	l := c.leader()
 	var held atomic.Int64 // how many pauses there were, and are
-	pause := func(context.Context) (func(), error) {
+	var second error      // the result of a transfer that starts during another one
+	pause := func(ctx context.Context) (func(), error) {
 		held.Add(1)
+		second = l.Transfer(ctx, "")
 		return func() { held.Add(1 << 32) }, nil
 	}
 	l.pausing.Store(&pause)
@@ -336,18 +338,16 @@ func TestMembershipTransferToNobody(t *testing.T) {
 		t.Errorf("commands were held up for a dead node")
 	}
 
-	asked, other := make(chan struct{}), c.follower()
-	hang := func(raft.Server) error { close(asked); return nil }
+	var asked atomic.Bool
+	hang := func(raft.Server) error { asked.Store(true); return nil }
 	l.electing.Store(&hang)
 	begin := time.Now()
-	first := make(chan error, 1)
-	go func() { first <- l.Transfer(t.Context(), other.id()) }()
-	<-asked
-	if err := l.Transfer(t.Context(), ""); !errors.Is(err, ErrTransferring) {
-		t.Errorf("a second transfer = %v, want %v", err, ErrTransferring)
-	}
-	if err := <-first; !errors.Is(err, ErrTransferFailed) {
+	if err := l.Transfer(t.Context(), c.follower().id()); !errors.Is(err, ErrTransferFailed) {
 		t.Errorf("Transfer to a node that hangs = %v, want %v", err, ErrTransferFailed)
+	}
+	c.poll("the target was asked to take over", asked.Load)
+	if !errors.Is(second, ErrTransferring) {
+		t.Errorf("a second transfer = %v, want %v", second, ErrTransferring)
 	}
 	if n := held.Load(); n != 1<<32+1 {
 		t.Errorf("held up %d times, and released %d times", n&(1<<32-1), n>>32)
