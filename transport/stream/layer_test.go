@@ -217,34 +217,28 @@ func TestStreamRefusedError(t *testing.T) {
 // handshake timeout.
 func TestStreamSilentPeers(t *testing.T) {
 	n1 := newTestStream(t, "n1", pki.Files{}, nil)
-	n2 := newTestStream(t, "n2", pki.Files{}, func(c *Config) { c.MaxHandshakes, c.HandshakeTimeout = 3, 300*time.Millisecond })
-	silent := func() net.Conn {
-		c, err := net.Dial("tcp", n2.Addr().String())
+	n2 := newTestStream(t, "n2", pki.Files{}, func(c *Config) { c.MaxHandshakes, c.HandshakeTimeout = 3, time.Minute })
+	silent := func(to *testStream) net.Conn {
+		c, err := net.Dial("tcp", to.Addr().String())
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { c.Close() })
 		return c
 	}
-	held := []net.Conn{silent(), silent()}
+	held := []net.Conn{silent(n2), silent(n2)}
 	conn, err := n1.dial(n2, "n2")
 	if err != nil {
 		t.Fatalf("dial beside two silent peers: %v", err)
 	}
 	echo(t, conn, <-n2.accepted)
 
-	held = append(held, silent())
+	held = append(held, silent(n2))
 	rafttest.PollUntil(t, "all slots are taken", func() bool { return len(n2.slots) == 3 })
 	if _, err := n1.dial(n2, "n2"); err == nil {
 		t.Error("a fourth handshake was begun, want at most 3")
 	}
-	for _, c := range held {
-		if n, err := c.Read(make([]byte, 1)); err == nil && n == 0 {
-			t.Error("a silent connection is still open")
-		} else if err == nil { // our hello, which the layer writes first
-			io.Copy(io.Discard, c)
-		}
-	}
+	held[0].Close()
 	rafttest.PollUntil(t, "a slot is free again", func() bool {
 		c, err := n1.dial(n2, "n2")
 		if err == nil {
@@ -252,6 +246,15 @@ func TestStreamSilentPeers(t *testing.T) {
 		}
 		return err == nil
 	})
+
+	// No handshake has to succeed at n3, so its timeout can be short.
+	n3 := newTestStream(t, "n3", pki.Files{}, func(c *Config) { c.HandshakeTimeout = 50 * time.Millisecond })
+	c := silent(n3)
+	c.SetReadDeadline(time.Now().Add(10 * time.Second))
+	if _, err := io.Copy(io.Discard, c); errors.Is(err, os.ErrDeadlineExceeded) { // The layer writes its hello first.
+		t.Error("a silent connection is still open")
+	}
+	rafttest.PollUntil(t, "the timeout frees the slot", func() bool { return len(n3.slots) == 0 })
 }
 
 func TestStreamLimit(t *testing.T) {
