@@ -3,6 +3,7 @@ package server_test
 import (
 	"context"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/tkcoord/tkcoord/policy"
@@ -45,7 +46,11 @@ func consumeAt(t *testing.T, s *server.Server, parts ...policy.Part) []strategy.
 // Costs that Envoy reports are charged on the same budget from every node of the root and
 // of its regions, and recall the credits that those nodes hold.
 func TestConsumeInATreeOfClusters(t *testing.T) {
-	t.Parallel() // It mostly waits.
+	t.Parallel()
+	synctest.Test(t, testConsumeInATreeOfClusters)
+}
+
+func testConsumeInATreeOfClusters(t *testing.T) {
 	root := servertest.NewCluster(t, `version: 2
 limiters:
   tokens: {strategy: fixedWindow, limit: 1000, period: 8760h}
@@ -56,41 +61,41 @@ limiters:
 	eu := region.Nodes[0].Server()
 	nodes := []*server.Server{root.Nodes[0].Server(), root.Nodes[1].Server(), root.Nodes[2].Server(), eu}
 
-	t.Run("policies of the root and of the region in one call", func(t *testing.T) {
-		got := consumeAt(t, eu, partAt(t, eu, "own", "k", 600), partAt(t, eu, "tokens", "k", 600))
-		if got[0].Balance != -550 || got[1].Balance != 400 {
-			t.Errorf("Consume = %+v, want balances of -550 and 400", got)
+	// One call can charge policies of the root and of the region.
+	both := consumeAt(t, eu, partAt(t, eu, "own", "k", 600), partAt(t, eu, "tokens", "k", 600))
+	if both[0].Balance != -550 || both[1].Balance != 400 {
+		t.Errorf("Consume = %+v, want balances of -550 and 400", both)
+	}
+	for i, s := range nodes {
+		if got := consumeAt(t, s, partAt(t, s, "tokens", "k", 150))[0]; got.Allowed != (i < 2) {
+			t.Errorf("node %d: Consume = %+v after %d of 1000", i, got, 600+150*i)
 		}
-		for i, s := range nodes {
-			if got := consumeAt(t, s, partAt(t, s, "tokens", "k", 150))[0]; got.Allowed != (i < 2) {
-				t.Errorf("node %d: Consume = %+v after %d of 1000", i, got, 600+150*i)
-			}
+	}
+
+	// A charge recalls the credits that the nodes have leased.
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	for i, s := range nodes {
+		v, err := s.Tier().CheckAll(ctx, []policy.Part{partAt(t, s, "tokens", "leased", 1)})
+		if err != nil || !v.Decision().Allowed {
+			t.Fatalf("node %d: CheckAll = %+v, %v", i, v, err)
 		}
-	})
-	t.Run("recall", func(t *testing.T) {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		defer cancel()
-		for i, s := range nodes {
-			v, err := s.Tier().CheckAll(ctx, []policy.Part{partAt(t, s, "tokens", "leased", 1)})
-			if err != nil || !v.Decision().Allowed {
-				t.Fatalf("node %d: CheckAll = %+v, %v", i, v, err)
-			}
-		}
-		got := consumeAt(t, eu, partAt(t, eu, "tokens", "leased", 996))[0]
-		for got.Leased > 0 && ctx.Err() == nil {
-			got = consumeAt(t, eu, partAt(t, eu, "tokens", "leased", 0))[0]
-		}
-		if got.Balance != 0 || got.Leased != 0 {
-			t.Errorf("Consume = %+v, want a balance of 0 and nothing leased", got)
-		}
-	})
-	t.Run("reserve", func(t *testing.T) {
-		served := 0
-		for ; served < 10 && consumeAt(t, eu, partAt(t, eu, "reserved", "k", 0))[0].Allowed; served++ {
-			consumeAt(t, eu, partAt(t, eu, "reserved", "k", 300))
-		}
-		if served != 4 {
-			t.Errorf("the region served %d requests of 300 under a limit of 1000, want 4", served)
-		}
-	})
+	}
+	got := consumeAt(t, eu, partAt(t, eu, "tokens", "leased", 996))[0]
+	for got.Leased > 0 && ctx.Err() == nil {
+		time.Sleep(10 * time.Millisecond) // Virtual time passes only while the test waits.
+		got = consumeAt(t, eu, partAt(t, eu, "tokens", "leased", 0))[0]
+	}
+	if got.Balance != 0 || got.Leased != 0 {
+		t.Errorf("Consume = %+v, want a balance of 0 and nothing leased", got)
+	}
+
+	// The region is not limited to its minimum.
+	served := 0
+	for ; served < 10 && consumeAt(t, eu, partAt(t, eu, "reserved", "k", 0))[0].Allowed; served++ {
+		consumeAt(t, eu, partAt(t, eu, "reserved", "k", 300))
+	}
+	if served != 4 {
+		t.Errorf("the region served %d requests of 300 under a limit of 1000, want 4", served)
+	}
 }
