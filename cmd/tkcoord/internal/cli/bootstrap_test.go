@@ -199,6 +199,16 @@ func TestSixNodes(t *testing.T) {
 
 func (n *realNode) leads() bool { return n.Node().Status().Leading }
 
+// awaitLeaderIndex waits until one of the nodes leads, and returns its index.
+func awaitLeaderIndex(t testing.TB, nodes []*realNode) (i int) {
+	t.Helper()
+	within(t, "a node leads", func() bool {
+		i = slices.IndexFunc(nodes, (*realNode).leads)
+		return i >= 0
+	})
+	return i
+}
+
 // everyNodeAnswers asks each node for one more credit than the previous node granted. A request
 // that is lost in an election is retried.
 func everyNodeAnswers(t *testing.T, nodes []*realNode, version uint64, granted int64) {

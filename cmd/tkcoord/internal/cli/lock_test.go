@@ -288,7 +288,7 @@ func TestQueueOutlivesLeader(t *testing.T) {
 			}
 		})
 	}
-	if err := c.kill(c.leader()); err != nil {
+	if err := c.kill(c.awaitLeader()); err != nil {
 		t.Fatal(err)
 	}
 	held.Release()

@@ -90,6 +90,16 @@ func dialPlain(t testing.TB, address string, opts ...grpc.DialOption) *grpc.Clie
 	return conn
 }
 
+// awaitLeader returns the leader. On a busy machine, even a ready cluster may be in an election.
+func (c *realCluster) awaitLeader() (m *devMember) {
+	c.t.Helper()
+	within(c.t, "a node leads", func() bool {
+		m = c.leader()
+		return m != nil
+	})
+	return m
+}
+
 func (c *realCluster) edge(i int) tkcoordv1.EdgeClient {
 	return tkcoordv1.NewEdgeClient(dialPlain(c.t, c.members[i].addresses().GRPC))
 }

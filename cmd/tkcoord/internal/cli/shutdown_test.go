@@ -36,7 +36,7 @@ func TestGracefulStop(t *testing.T) {
 	for _, n := range nodes {
 		within(t, "all are ready", func() bool { return n.Node().Ready() == nil })
 	}
-	i := slices.IndexFunc(nodes, (*realNode).leads)
+	i := awaitLeaderIndex(t, nodes)
 	lead, others := nodes[i], slices.Delete(slices.Clone(nodes), i, i+1)
 	stream, err := tkcoordv1.NewEdgeClient(dialPlain(t, lead.cfg.GRPCAddress)).Watch(t.Context(), &tkcoordv1.WatchRequest{EdgeId: "e"})
 	if err != nil {

@@ -119,7 +119,7 @@ func TestOTLP(t *testing.T) {
 		})
 		return asked >= 0
 	})
-	leader := nodes[slices.IndexFunc(nodes, (*realNode).leads)].cfg.Node.ID
+	leader := nodes[awaitLeaderIndex(t, nodes)].cfg.Node.ID
 	limiter := throttlekitv1.NewRateLimiterClient(dialPlain(t, nodes[asked].Node().Addresses().GRPC))
 	if _, err := limiter.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "customer-4711"}); err != nil {
 		t.Fatal(err)

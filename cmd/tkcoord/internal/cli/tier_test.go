@@ -175,7 +175,7 @@ func TestNodesDecideThroughFailover(t *testing.T) {
 	t.Parallel()
 	c := startAtMidday(t, 3, tiers)
 	c.awaitPolicy("leased")
-	lead := c.leader()
+	lead := c.awaitLeader()
 	var other *devMember
 	for _, m := range c.members {
 		if m != lead {
@@ -266,7 +266,7 @@ func TestMeterOverNodes(t *testing.T) {
 		})
 	}
 	within(t, "some of the budget to be used", func() bool { return admitted.Load() > 300 })
-	lead := c.leader()
+	lead := c.awaitLeader()
 	if err := c.kill(lead); err != nil {
 		t.Fatal(err)
 	}
