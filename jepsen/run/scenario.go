@@ -219,8 +219,8 @@ func loopbackNemeses() []nemesis.Nemesis {
 	return slices.DeleteFunc(nemesis.All(), func(n nemesis.Nemesis) bool { return slices.Contains(n.Needs, host.CanPackets) })
 }
 
-// CI lists the scenarios of the gate: every family of faults once, each with the
-// workload that it is most likely to break.
+// CI lists the standard scenarios: every family of faults, with the workloads that it is
+// most likely to break.
 func CI() []Scenario {
 	make := func(name, workload string, edit func(*Scenario), nemeses ...string) Scenario {
 		s := DefaultScenario()
@@ -258,4 +258,10 @@ func CI() []Scenario {
 		make("mixed", "mixed", nil, "restart-rolling"),
 		make("packets", "boundaries", func(s *Scenario) { s.Netns = true }, "link-loss", "link-reorder+partition-mute", "link-duplicate"),
 	}
+}
+
+// ShortCI lists the scenarios of CI that the gate runs. They still have every family of faults.
+func ShortCI() []Scenario {
+	nightlyOnly := []string{"pause", "partition", "bridge", "ahead", "far-clocks", "full", "far-guards", "mixed"}
+	return slices.DeleteFunc(CI(), func(s Scenario) bool { return slices.Contains(nightlyOnly, s.Name) })
 }

@@ -14,7 +14,7 @@ import (
 func newListCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:   "list",
-		Short: "List workloads, scenarios of the gate, mutants and nemeses",
+		Short: "List workloads, standard scenarios, mutants and nemeses",
 		Long: `List shows what there is with what it does. Names of nemeses joined by plus signs
 are a combination: kill-leader+link-delay. In a workload with regions a nemesis
 hits the root, and with region- before its name it hits one region.`,

@@ -22,6 +22,7 @@ import (
 type runFlags struct {
 	scenario   run.Scenario
 	ci         bool
+	short      bool
 	out        string
 	tkcoord    string
 	mutantName string
@@ -46,7 +47,7 @@ committed log and by the nodes' logs. The directory of the run keeps all of it,
 with a report in report.html.
 
 Without flags it draws workload, faults and setup from a new seed, which the
-report and the last line name. With --ci it runs the scenarios of the gate
+report and the last line name. With --ci it runs the standard scenarios
 instead, one after the other, with --untimed and with seed 1 unless --seed is given.
 
 A released tkcoord has no hooks for faults of its clocks and log writes. Such
@@ -60,7 +61,8 @@ done or the only scenario was skipped.`,
 		},
 	}
 	s := &f.scenario
-	c.Flags().BoolVar(&f.ci, "ci", false, "run all scenarios of the gate")
+	c.Flags().BoolVar(&f.ci, "ci", false, "run the standard scenarios")
+	c.Flags().BoolVar(&f.short, "short", false, "with --ci, run only enough scenarios to have every family of faults")
 	c.Flags().Uint64Var(&s.Seed, "seed", 0, "`seed` of what is drawn; 0 draws one")
 	c.Flags().StringVar(&s.Workload, "workload", s.Workload, "`name` of the workload, see tkjepsen list")
 	c.Flags().StringSliceVar(&s.Nemeses, "nemesis", nil, "`names` of nemeses, taken in turns; a plus sign combines two")
@@ -201,8 +203,14 @@ func (f *runFlags) narrow(cmd *cobra.Command, drawn run.Scenario) run.Scenario {
 
 // scenarios are those that the flags ask for.
 func (f *runFlags) scenarios(cmd *cobra.Command) ([]run.Scenario, error) {
+	if f.short && !f.ci {
+		return nil, errors.New("--short applies only to --ci")
+	}
 	if f.ci {
 		all := run.CI()
+		if f.short {
+			all = run.ShortCI()
+		}
 		for i := range all {
 			all[i].Seed = cmp.Or(f.scenario.Seed, all[i].Seed)
 			all[i].Race, all[i].LogStore = f.scenario.Race, f.scenario.LogStore

@@ -37,17 +37,17 @@ func TestRunRefuses(t *testing.T) {
 	}
 }
 
-// The gate runs every scenario, with a fixed seed and without the verdicts that depend on the
+// The gate runs its scenarios with a fixed seed and without the verdicts that depend on the
 // speed of the machine.
 func TestGateIsFixed(t *testing.T) {
 	f := runFlags{scenario: run.DefaultScenario()}
 	c := newRunCommandWith(&f)
-	if err := c.ParseFlags([]string{"--ci"}); err != nil {
+	if err := c.ParseFlags([]string{"--ci", "--short"}); err != nil {
 		t.Fatal(err)
 	}
 	got, err := f.scenarios(c)
-	if err != nil || len(got) != len(run.CI()) {
-		t.Fatalf("got %d scenarios, %v; want %d", len(got), err, len(run.CI()))
+	if err != nil || len(got) != len(run.ShortCI()) {
+		t.Fatalf("got %d scenarios, %v; want %d", len(got), err, len(run.ShortCI()))
 	}
 	for _, s := range got {
 		if s.Seed != 1 || !s.Untimed {
@@ -83,6 +83,8 @@ func TestSelection(t *testing.T) {
 		if err := s.Validate(); err != nil {
 			t.Errorf("%s: %v", s.Name, err)
 		}
+	}
+	for _, s := range run.ShortCI() {
 		for _, name := range s.Nemeses {
 			for part := range strings.SplitSeq(name, "+") {
 				n, _ := nemesis.Find(part)
