@@ -121,3 +121,44 @@ func TestReportMissing(t *testing.T) {
 		t.Errorf("the file has %q, %v; want %q", got, err, want)
 	}
 }
+
+// withFakeGo returns a directory with the scripts, and a shell assignment that replaces the go
+// command with the given script.
+func withFakeGo(t *testing.T, script string) (root, path string) {
+	t.Helper()
+	root = copyScripts(t)
+	if err := os.WriteFile(filepath.Join(root, "go"), []byte("#!/bin/sh\n"+script), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	return root, `PATH="$PWD:$PATH"`
+}
+
+// The gate once set a seed that users did not have, and so passed while their tests failed.
+func TestGateRunsTheCommandOfTheReadme(t *testing.T) {
+	root, path := withFakeGo(t, `[ "$1" != test ] || { echo "go $*" >command; env >gate.env; }`)
+	out, status := bash(t, root, "-c", `unset GOFLAGS "${!RAPID_@}" "${!TKTEST_@}"; export `+path+`
+		env >user.env
+		RAPID_SEED=5 bash .ci/run tests >log || cat log
+		cat command
+		sort user.env gate.env | uniq -u | grep -Ev '^(_|SHLVL|OLDPWD|PWD)='`)
+	readme, err := os.ReadFile("README.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	// The status is that of grep, which finds no variable that differs.
+	if status != 1 || !strings.HasPrefix(out, "go test") || !strings.Contains(string(readme), "```sh\n"+out+"```") {
+		t.Errorf("want a command of README.md and no variables, but the gate ran:\n%s", out)
+	}
+}
+
+// The search runs a package with new seeds until one fails, and says how to repeat that run.
+func TestSearch(t *testing.T) {
+	root, path := withFakeGo(t, `case $1 in
+		list) printf 'good %s\nbad %s\n' "$PWD" "$PWD" ;;
+		test) printf '#!/bin/sh\n[ %s = good ] || [ $TKTEST_SEED != 200007 ]\n' "$5" >"$4"; chmod +x "$4" ;;
+		esac`)
+	out, status := bash(t, root, "-c", path+" NIGHTLY_SEED=7 SEARCH_SECONDS=600 bash .ci/nightly search")
+	if status != 1 || !strings.Contains(out, "good: 100 runs") || !strings.Contains(out, "TKTEST_SEED=200007 go test -shuffle 200007 bad") {
+		t.Errorf("got status %d, want 1, 100 runs of one package and the failed seed of the other:\n%s", status, out)
+	}
+}
