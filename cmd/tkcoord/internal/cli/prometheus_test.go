@@ -4,7 +4,6 @@ package cli
 
 import (
 	"encoding/json"
-	"fmt"
 	"net"
 	"net/http"
 	"net/url"
@@ -33,20 +32,7 @@ type watcher struct {
 func startPrometheus(t testing.TB, root string, nodes []string, edges string) *watcher {
 	t.Helper()
 	dir := t.TempDir()
-	page, err := os.ReadFile("../../../../docs/guides/deploy.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	block := regexp.MustCompile("(?s)```yaml\n(rule_files: .*?)```").FindSubmatch(page)
-	if block == nil {
-		t.Fatal("docs/guides/deploy.md has no configuration of Prometheus")
-	}
-	config := "global: {scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s}\n" + string(block[1]) +
-		fmt.Sprintf("  - job_name: edges\n    static_configs: [{targets: [%q]}]\n", edges) +
-		"  - job_name: region\n    file_sd_configs: [{files: [region.json], refresh_interval: 1s}]\n"
-	for i, n := range nodes {
-		config = strings.ReplaceAll(config, fmt.Sprintf("10.0.0.%d:7703", i+1), n)
-	}
+	config := prometheusConfig(t, nodes, edges)
 	for name, text := range map[string]string{"prometheus.yml": config, "alerts.yaml": shortened(t)} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o644); err != nil {
 			t.Fatal(err)
