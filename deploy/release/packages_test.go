@@ -5,6 +5,8 @@ import (
 	"runtime"
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // sampleRelease writes a release of fake programs for both Linux architectures, with the real files
@@ -42,6 +44,9 @@ func sampleRelease(t *testing.T, version string) string {
 
 // The real dpkg and rpm install a release candidate, upgrade it to the release, and remove it.
 func TestPackageLifecycle(t *testing.T) {
+	for _, name := range []string{"preinstall.sh", "postinstall.sh", "preremove.sh", "postremove.sh"} {
+		testenv.RequireLocal(t, "deploy/release/scripts/"+name, readText(t, "scripts/"+name))
+	}
 	requireLong(t)
 	candidate, final := sampleRelease(t, "1.2.3-rc.1"), sampleRelease(t, "1.2.3")
 	for _, m := range packageManagers {

@@ -7,11 +7,30 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // tutorialBlock matches a block of commands that the tutorial leaves to this test, and the block after
 // it, which shows their output. In the output, "..." stands for any text.
 var tutorialBlock = regexp.MustCompile("(?s)<!-- test: not run: TestRelease runs it[^>]*-->\n```sh\n(.*?)```\n\n```text\n(.*?)```")
+
+// readTutorial returns the matches of tutorialBlock in the fault suite's tutorial. Their commands must
+// name no address beyond this machine.
+func readTutorial(t *testing.T) [][]string {
+	page := readText(t, "../../docs/tutorials/fault-suite.md")
+	blocks := tutorialBlock.FindAllStringSubmatch(page, -1)
+	if want := strings.Count(page, "TestRelease runs it"); len(blocks) != want || want == 0 {
+		t.Fatalf("found %d of %d blocks with their output", len(blocks), want)
+	}
+	for _, block := range blocks {
+		testenv.RequireLocal(t, "docs/tutorials/fault-suite.md", block[1])
+	}
+	return blocks
+}
+
+// TestRelease needs -long. This test checks the addresses in the tutorial without a release.
+func TestTutorialIsLocal(t *testing.T) { readTutorial(t) }
 
 // followTutorial runs the commands of the fault suite's tutorial as its reader would: as an ordinary
 // user, in an empty directory, and with only the unpacked archive on the PATH.
@@ -36,12 +55,7 @@ func followTutorial(t *testing.T, archive string) {
 			t.Fatal(err)
 		}
 	}
-	page := readText(t, "../../docs/tutorials/fault-suite.md")
-	blocks := tutorialBlock.FindAllStringSubmatch(page, -1)
-	if want := strings.Count(page, "TestRelease runs it"); len(blocks) != want || want == 0 {
-		t.Fatalf("found %d of %d blocks with their output", len(blocks), want)
-	}
-	for _, block := range blocks {
+	for _, block := range readTutorial(t) {
 		cmd := exec.CommandContext(t.Context(), "/bin/sh", "-c", block[1])
 		cmd.Dir, cmd.Env = home, []string{"PATH=" + programs}
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: user}

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
@@ -18,6 +19,7 @@ func example(t *testing.T, name string) string {
 		t.Fatal("the page has no " + name)
 	}
 	text, _, _ := strings.Cut(rest, "```")
+	testenv.RequireLocal(t, name+" in docs/guides/envoy.md", text)
 	return text
 }
 

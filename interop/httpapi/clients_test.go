@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 const loopback = "127.0.0.1"
@@ -17,6 +19,20 @@ func python(t *testing.T, name, requirements string) string {
 		run(t, dir, "python3", "-m", "venv", ".")
 		run(t, dir, "bin/python", "-m", "pip", "install", "--quiet", "-r", write(t, dir, "requirements.txt", text))
 	}), "bin/python")
+}
+
+// readExample returns a program in the directory examples. The program must name no address beyond this machine.
+func readExample(t *testing.T, name string) string {
+	text := read(t, "examples/"+name)
+	testenv.RequireLocal(t, "examples/"+name, text)
+	return text
+}
+
+// The tests that run these programs need -long. This test checks their addresses without running them.
+func TestProgramsAreLocal(t *testing.T) {
+	for _, name := range []string{"fastapi/app.py", "express/store.js", "express/app.js", "litellm/tkcoord_hook.py"} {
+		readExample(t, name)
+	}
 }
 
 // exampleEnv returns the settings of an example. Nothing listens at the first URL, so the example must try the next.
@@ -34,7 +50,7 @@ func TestFastAPIExample(t *testing.T) {
 	needLong(t)
 	interpreter := python(t, "fastapi", "examples/fastapi/requirements.txt")
 	c, dir, address := startCluster(t, false), t.TempDir(), freeAddress(t)
-	write(t, dir, "app.py", read(t, "examples/fastapi/app.py"))
+	write(t, dir, "app.py", readExample(t, "fastapi/app.py"))
 	_, port, _ := net.SplitHostPort(address)
 	serve(t, dir, address, c.exampleEnv(t), interpreter, "-m", "uvicorn", "app:app", "--port", port)
 	get := func(key string) response {
@@ -61,8 +77,8 @@ func TestExpressExample(t *testing.T) {
 		write(t, dir, "package.json", manifest)
 		run(t, dir, "npm", "install", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error")
 	})
-	write(t, modules, "store.js", read(t, "examples/express/store.js"))
-	app := write(t, modules, "app.js", read(t, "examples/express/app.js"))
+	write(t, modules, "store.js", readExample(t, "express/store.js"))
+	app := write(t, modules, "app.js", readExample(t, "express/app.js"))
 	c, address := startCluster(t, false), freeAddress(t)
 	_, port, _ := net.SplitHostPort(address)
 	serve(t, t.TempDir(), address, append(c.exampleEnv(t), "PORT="+port), "node", app)

@@ -109,7 +109,7 @@ func TestLiteLLM(t *testing.T) {
 	interpreter := python(t, "litellm", "examples/litellm/requirements.txt")
 	c, dir, address := startCluster(t, false), t.TempDir(), freeAddress(t)
 	const longAnswer = 500 // tokens
-	write(t, dir, "tkcoord_hook.py", read(t, "examples/litellm/tkcoord_hook.py"))
+	write(t, dir, "tkcoord_hook.py", readExample(t, "litellm/tkcoord_hook.py"))
 	write(t, dir, "pace.py", litellmPace)
 	write(t, dir, "auth.py", litellmAuth)
 	write(t, dir, "config.yaml", fmt.Sprintf(litellmConfig, strings.Repeat("word ", longAnswer)))

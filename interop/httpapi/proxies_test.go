@@ -73,7 +73,16 @@ func blockOf(t *testing.T, name string) string {
 		t.Fatalf("docs/guides/proxies.md has no block %s", name)
 	}
 	block, _, _ := strings.Cut(after, "```\n")
+	testenv.RequireLocal(t, name+" in docs/guides/proxies.md", block)
 	return block
+}
+
+// TestProxies needs -long. This test checks the addresses in its configurations without the proxies.
+func TestConfigurationsAreLocal(t *testing.T) {
+	for _, p := range proxies {
+		blockOf(t, p.file)
+		blockOf(t, p.file+".tls")
+	}
 }
 
 // start runs p with the page's configuration, in which rule replaces the source "ip", in front of an

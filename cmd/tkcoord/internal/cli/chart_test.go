@@ -21,6 +21,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"go.yaml.in/yaml/v3"
 )
 
@@ -215,6 +216,7 @@ func (c *renderedChart) prepare(command, podName string) (args, env []string) {
 	for _, v := range container.Env {
 		env = append(env, local(v.Name+"="+v.Value))
 	}
+	testenv.RequireLocal(c.t, "the pod of deploy/chart that runs "+command, slices.Concat(args, env)...)
 	return args, env
 }
 

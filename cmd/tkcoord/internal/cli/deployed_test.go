@@ -3,12 +3,15 @@ package cli
 import (
 	"encoding/base64"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"os"
 	"runtime"
+	"slices"
 	"strings"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"go.yaml.in/yaml/v3"
 )
 
@@ -38,6 +41,11 @@ func becomesCluster(t *testing.T, nodes []deployed, init []string, healthChecks 
 		tkcoord(t, "cert", "node", n.id, "--cluster", "prod", "--host", at, "--dir", dir).wants(t, exitDone, "")
 	}
 	here := strings.NewReplacer(pairs...)
+	settings := slices.Concat(init, slices.Concat(healthChecks...))
+	for _, n := range nodes {
+		settings = slices.Concat(settings, n.args, slices.Collect(maps.Values(n.env)))
+	}
+	testenv.RequireLocal(t, "the deployment file", here.Replace(strings.Join(settings, "\n")))
 	for _, n := range nodes {
 		c := &child{t: t, name: n.id, at: map[string]string{}, args: []string{"--data", t.TempDir()}}
 		for _, listener := range []string{"grpc", "raft", "gossip", "http"} {

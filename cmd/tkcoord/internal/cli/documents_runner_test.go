@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // A reader executes one page of the documentation, in a clone of this repository with Go and
@@ -36,8 +37,8 @@ type reader struct {
 func newReader(t *testing.T) *reader {
 	r := &reader{t: t, dir: t.TempDir()}
 	r.base = freePorts(t)
+	r.replace(loopbackNetworks()...)
 	r.replace(
-		"192.0.2.", fmt.Sprintf("127.%d.%d.", 1+rand.IntN(250), rand.IntN(250)),
 		"/var/lib/tkcoord", "tkcoord-data", "/etc/tkcoord", "tkcoord-etc",
 		"timeout: 0.25s", "timeout: 20s", // Envoy's, because the machine may be busy
 	)
@@ -96,12 +97,31 @@ while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
 		if err != nil {
 			t.Fatal(err)
 		}
-		r.write(strings.TrimPrefix(filepath.ToSlash(path), "../../../../"), r.replacer.Replace(string(text)), 0o644)
+		name := strings.TrimPrefix(filepath.ToSlash(path), "../../../../")
+		r.write(name, localize(t, r.replacer, name, string(text)), 0o644)
 	}
 	r.write("environment", "", 0o644)
 	r.write(".curlrc", "noproxy = \"*\"\n", 0o644) // curl would use the user's proxy even for loopback addresses.
 	t.Cleanup(r.stop)
 	return r
+}
+
+// loopbackNetworks returns pairs of an example network of the pages and the part of 127.0.0.0/8 that
+// takes its place. The pages have their machines in the first network, and end users in the second.
+func loopbackNetworks() []string {
+	return []string{"192.0.2.", fmt.Sprintf("127.%d.%d.", 1+rand.IntN(250), rand.IntN(250)), "203.0.113.", "127.0.113."}
+}
+
+// certificateNames matches the names that the pages only use as identities in certificates, and never resolve.
+var certificateNames = regexp.MustCompile(`--host \$pod\.[\w.,-]+|spiffe://[\w./-]+`)
+
+// localize returns a text of the documents after the replacements. It ends the test if the result
+// still names an address beyond this machine.
+func localize(t *testing.T, replacer *strings.Replacer, source, text string) string {
+	t.Helper()
+	text = replacer.Replace(text)
+	testenv.RequireLocal(t, source, certificateNames.ReplaceAllString(text, ""))
+	return text
 }
 
 // replace adds pairs of a text in the page and the text that takes its place.
@@ -138,7 +158,7 @@ func (r *reader) execute(b *block) error {
 		}
 	}
 	if b.saved != "" {
-		r.write(b.saved, r.replacer.Replace(b.text), 0o644)
+		r.write(b.saved, localize(r.t, r.replacer, b.String(), b.text), 0o644)
 	}
 	switch {
 	case b.lang == "sh":
@@ -276,7 +296,8 @@ func (r *reader) withinMinute(b *block) error {
 const blockTimeout = 5 * time.Minute
 
 func (r *reader) shell(b *block, text, dir string) error {
-	text = exitCode.ReplaceAllString(r.replacer.Replace(text), "code=0; { $1; } || code=$$?; [ $$code = $2 ]")
+	text = localize(r.t, r.replacer, b.String(), text)
+	text = exitCode.ReplaceAllString(text, "code=0; { $1; } || code=$$?; [ $$code = $2 ]")
 	keep := "\nexport -p >" + r.dir + "/environment\n"
 	stays := b.says != "" || b.answers != ""
 	if stays {

@@ -28,7 +28,9 @@ func TestDocuments(t *testing.T) {
 			for i := range all {
 				all[i].checkText(t)
 			}
-			follow(t, withCluster(t, all))
+			blocks := withCluster(t, all)
+			requireLocalBlocks(t, blocks)
+			follow(t, blocks)
 		})
 	}
 }
@@ -43,6 +45,18 @@ func withCluster(t *testing.T, blocks []block) []block {
 	setup = setup[:1+slices.IndexFunc(setup, func(b block) bool { return b.completesCluster })]
 	setup[0].long = blocks[i].long
 	return slices.Insert(blocks, i, setup...)
+}
+
+// requireLocalBlocks ends the test before its first command if a block that is run or saved would name
+// an address beyond this machine. It also covers the blocks that need -long.
+func requireLocalBlocks(t *testing.T, blocks []block) {
+	replacer := strings.NewReplacer(loopbackNetworks()...)
+	for i := range blocks {
+		b := &blocks[i]
+		if b.notRun == "" && (b.lang == "sh" || b.saved != "") {
+			localize(t, replacer, b.String(), strings.Join(slices.Concat([]string{b.text, b.answers}, b.on, b.lost), "\n"))
+		}
+	}
 }
 
 // follow executes the blocks of one page in order. It stops at the first failure, because later

@@ -72,6 +72,7 @@ func TestSystemdEnvironment(t *testing.T) {
 	writeGossipKey(t, dir)
 	settings := strings.NewReplacer("/etc/tkcoord/node", dir+"/node-a", "/etc/tkcoord", dir, "/var/lib/tkcoord", dir+"/data",
 		"192.0.2.1", "127.0.0.1", "192.0.2.", "127.0.0.").Replace(string(text))
+	testenv.RequireLocal(t, "deploy/systemd/tkcoord.env", settings)
 	// The addresses are given as flags, since tests share this machine.
 	c := &child{t: t, name: "a", args: []string{"--api=127.0.0.1:0"}}
 	for line := range strings.Lines(settings) {
