@@ -62,7 +62,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 func TestLargeStateKeepsItsDigest(t *testing.T) {
 	const want = "5b3935feff3b16599fdaf82c495707597491a1ef3d3e910a9098fcf399e8189a"
 	for _, results := range []bool{true, false} {
-		m := crowded(t, testenv.Rand(0), results)
+		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.tokens.meters.Len(), m.sessions.count(), m.idempotency.count())
 		if n <= cow.PrefetchThreshold {
 			t.Errorf("a table has only %d records", n)
