@@ -35,6 +35,12 @@ type reader struct {
 }
 
 func newReader(t *testing.T) *reader {
+	for _, tool := range []string{"bash", "curl"} {
+		if _, err := exec.LookPath(tool); err != nil {
+			testenv.SkipMissing(t, tool, err)
+		}
+	}
+	avoidMidnight()
 	r := &reader{t: t, dir: t.TempDir()}
 	r.base = freePorts(t)
 	r.replace(loopbackNetworks()...)
@@ -104,6 +110,21 @@ while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
 	r.write(".curlrc", "noproxy = \"*\"\n", 0o644) // curl would use the user's proxy even for loopback addresses.
 	t.Cleanup(r.stop)
 	return r
+}
+
+// avoidMidnight waits for the next day in UTC if a page could still be running then. The pages use up
+// daily and monthly quotas, and their nodes run on the machine's clock. They expect no denial under
+// a shorter fixed window.
+func avoidMidnight() {
+	const day, clusterClockLag = 24 * time.Hour, 2 * time.Second
+	longestPage := 2 * time.Minute
+	if *long {
+		longestPage = 5 * time.Minute
+	}
+	now := time.Now()
+	if nextDay := now.Add(-clusterClockLag).Truncate(day).Add(day + clusterClockLag); nextDay.Sub(now) < longestPage {
+		time.Sleep(nextDay.Sub(now))
+	}
 }
 
 // loopbackNetworks returns pairs of an example network of the pages and the part of 127.0.0.0/8 that
@@ -254,9 +275,6 @@ func (r *reader) run(b *block) error {
 		}
 		return r.shell(b, b.text, r.dir)
 	}
-	if exitCode.MatchString(b.text) {
-		return r.withinMinute(b)
-	}
 	if len(b.on) == 0 {
 		return r.shell(b, b.text, r.dir)
 	}
@@ -274,22 +292,6 @@ func (r *reader) run(b *block) error {
 		}
 	}
 	return nil
-}
-
-// withinMinute runs a block that expects a denial. The request would be allowed again in the next
-// minute, so the block is rerun if it crossed into that minute. The first two seconds of a minute
-// are avoided, because the cluster clock may be a second late.
-func (r *reader) withinMinute(b *block) error {
-	for {
-		within(r.t, "a minute has 10 s left", func() bool { s := time.Now().Second(); return s >= 2 && s < 50 })
-		minute := time.Now().Minute()
-		err := r.shell(b, b.text, r.dir)
-		if err == nil || time.Now().Minute() == minute {
-			return err
-		}
-		for minute = time.Now().Minute(); time.Now().Minute() == minute; time.Sleep(100 * time.Millisecond) {
-		}
-	}
 }
 
 // blockTimeout ends a block that hangs, such as a loop that waits in vain. A block may compile a program.
