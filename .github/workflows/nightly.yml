@@ -14,7 +14,7 @@ permissions:
 jobs:
   nightly:
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 360
     container:
       image: golang:1.26-bookworm
       options: --privileged --init

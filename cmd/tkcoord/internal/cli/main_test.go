@@ -33,7 +33,7 @@ const (
 	asNobody  = "TEST_AS_NOBODY"  // drop root privileges, which would bypass file permissions
 )
 
-// long enables the tests that inherently take many seconds. .ci/run sets it.
+// long enables the tests that inherently take many seconds. .ci/nightly sets it.
 var long = flag.Bool("long", false, "also kill and replace nodes of a cluster, again and again")
 
 // timed enables the verdicts that depend on the speed of the machine. Only .ci/nightly sets it.
