@@ -55,8 +55,9 @@ func Mutants() []Mutant {
 			func(s *Scenario) { s.DriftPPM = 100_000 }, "clock-drift"),
 		newMutant(mutant.NoStretch, "lets a clock step end windows that have outstanding credits", "I1 owner", "returns",
 			nil, "clock-step"),
+		// This mutant does harm only if an edge restarts within the window in which it crashed.
 		newMutant(mutant.SameHolder, "makes a restarted edge reuse the incarnation of its previous run", "I1 limit",
-			"returns", nil, "edge-crash"),
+			"long", nil, "edge-crash"),
 		newMutant(mutant.ReturnEarly, "makes an edge report credits as returned while it can still spend them", "I1 limit",
 			"hot", nil, "link-delay"),
 		newMutant(mutant.LocalRead, "lets any node serve a Peek from its own replica, without a read barrier", "P3 order", "strict", nil),
