@@ -36,7 +36,9 @@ func (e *fairEngine) creditsOf(p *policyState, tenant []byte, now clock.Millis) 
 	if a == nil || a.Window != p.windowNumber(p.Cadence.At(now).End) {
 		return 0, 0, 0
 	}
-	leased = min(a.Credits, e.m.ledgers.unspentCredits(p, tenant, now))
+	if b := e.m.ledgers.budgetOf(p, tenant); b != nil && !p.windowIsStale(b, now) {
+		leased = min(a.Credits, e.m.ledgers.unspentCredits(p, tenant, now))
+	}
 	return a.Credits - leased, a.Forgiven, leased
 }
 

@@ -53,8 +53,9 @@ func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
 }
 
 // mayHaveFleetLeases reports whether Fleet clients may hold credits of a window that a policy change
-// has revoked or made stale. The ledger has counted those credits itself, or has them in its debt,
-// as the estimate from a sketch of which the change has left only the pages with Fleet leases.
+// has revoked or made stale. A ledger counts a Fleet lease as untracked credits. If the key had no
+// ledger at the time, the sketch has counted the lease, and it is part of the ledger's debt. A policy
+// change drops all pages of the sketch that have no Fleet leases, so without a sketch no debt is one.
 func (e *ledgerEngine) mayHaveFleetLeases(b *budget) bool {
 	return b.Untracked() > 0 || b.debt() > 0 && e.m.sketches.bytes(sketchID(b.policy)) > 0
 }

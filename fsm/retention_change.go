@@ -180,7 +180,7 @@ func (e *retentionEngine) retainKey(c *methodChange, x, earlier *retainedPolicy,
 	if own == nil {
 		return count
 	}
-	if p.rate == nil && !p.hasLedgers && b != nil && b.isOpen(now) && b.Untracked() == 0 {
+	if p.rate == nil && !p.hasLedgers && b != nil && b.isOpen(now) && b.Untracked() == 0 && !p.windowIsStale(b, now) {
 		k.ledger = trackedLedger{id: ledgerID(b), leasedFrom: own.serial}
 	}
 	kept := k.ensureCount(x, own.serial, clock.MaxInstant)

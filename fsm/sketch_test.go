@@ -419,46 +419,74 @@ func TestFleetLeaseInTheSketchKeepsItsWindow(t *testing.T) {
 // has not granted the window's credits. The allocator once took them back all the same when an edge
 // returned them, and then admitted that many more than the limit.
 func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
-	p := policiesOfFile(t, "  p: {strategy: fixedWindow, limit: 20, period: 5s, maxKeys: 1, federated: {}}")[0]
-	roomy, shared := p, fixed("p", 20, 5000)
-	roomy.MaxKeys, shared.Kind = 2, policy.Fair
-	j := newJournal(t, DefaultSettings(), p)
-	j.spend(&p, "first", 1)
-	j.apply(&FleetLease{Policy: "p", Key: "k", Wants: 12}, Policies{Put: []policy.Policy{roomy}})
-	leased := j.apply(&Exchange{
-		EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 8, Want: 8}},
-	}).Results[0]
-	if leased.Leases[0].Granted != 8 {
-		t.Fatalf("the edge got %+v, want 8 credits", leased.Leases[0])
+	put := func(j *journal, p policy.Policy) {
+		j.now += 10
+		j.apply(Policies{Put: []policy.Policy{p}})
 	}
-
-	j.now += 10
-	j.apply(Policies{Put: []policy.Policy{shared}})
-	if err := j.m.CheckConsistency(); err != nil {
-		t.Errorf("after the change: %v", err)
+	admitted := func(j *journal, p policy.Policy, requests int) (n int) {
+		for range requests {
+			if j.spend(&p, "k", 1).Allowed {
+				n++
+			}
+		}
+		return n
 	}
-	returned := j.apply(&Exchange{
-		EdgeID: "e", Incarnation: 1, Session: leased.Session, Seq: 2,
-		Leases: []LeaseRequest{{Policy: "p", Key: "k", Window: leased.Leases[0].Window.Start, Returned: 8}},
-	}).Results[0]
-	if err := cmp.Or(returned.Err, returned.Leases[0].Err); err != nil {
-		t.Fatal(err)
-	}
-	admitted := 0
-	for range 40 {
-		if j.spend(&shared, "k", 1).Allowed {
-			admitted++
+	// start leases 12 credits to a Fleet client and 8 to an edge, and then changes to the fair policy.
+	start := func(t *testing.T, period clock.Millis) (j *journal, federated, fair policy.Policy, returnLease func()) {
+		federated, fair = fixed("p", 20, period), fixed("p", 20, period)
+		federated.Kind, federated.Batch, federated.MaxKeys, fair.Kind = policy.Federated, 1, 1, policy.Fair
+		j = newJournal(t, DefaultSettings(), federated)
+		j.spend(&federated, "first", 1)
+		j.apply(&FleetLease{Policy: "p", Key: "k", Wants: 12})
+		federated.MaxKeys = 2
+		put(j, federated)
+		leased := j.apply(&Exchange{
+			EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 8, Want: 8}},
+		}).Results[0]
+		if leased.Leases[0].Granted != 8 {
+			t.Fatalf("the edge got %+v, want 8 credits", leased.Leases[0])
+		}
+		put(j, fair)
+		return j, federated, fair, func() {
+			returned := j.apply(&Exchange{
+				EdgeID: "e", Incarnation: 1, Session: leased.Session, Seq: 2,
+				Leases: []LeaseRequest{{Policy: "p", Key: "k", Window: leased.Leases[0].Window.Start, Returned: 8}},
+			}).Results[0]
+			if err := cmp.Or(returned.Err, returned.Leases[0].Err); err != nil {
+				t.Fatal(err)
+			}
 		}
 	}
-	if admitted != 20 {
-		t.Errorf("the fair policy admitted %d requests, want 20", admitted)
-	}
 
-	j.apply(Policies{Put: []policy.Policy{roomy}})
-	j.now += 10
-	if d := j.spend(&roomy, "k", 9); d.Allowed {
-		t.Errorf("back under the first policy, the credits of the Fleet lease were admitted again: %+v", d)
-	}
+	t.Run("the edge returns its credits", func(t *testing.T) {
+		j, federated, fair, returnLease := start(t, minRetainedPeriod/2)
+		returnLease()
+		if n := admitted(j, fair, 40); n != 20 {
+			t.Errorf("the fair policy admitted %d requests, want 20", n)
+		}
+		put(j, federated)
+		if n := admitted(j, federated, 40); n > 8 {
+			t.Errorf("the first policy admitted %d requests beside the Fleet lease of 12, want at most 8", n)
+		}
+	})
+	t.Run("the edge returns them after an undo", func(t *testing.T) {
+		j, _, fair, returnLease := start(t, minRetainedPeriod)
+		before := admitted(j, fair, 40)
+		j.apply(Policies{Delete: []string{"p"}})
+		put(j, fair)
+		returnLease()
+		if n := before + admitted(j, fair, 40); n != 20 {
+			t.Errorf("the fair policy admitted %d requests, want 20", n)
+		}
+	})
+	t.Run("the tenant is reset", func(t *testing.T) {
+		j, _, fair, _ := start(t, minRetainedPeriod/2)
+		admitted(j, fair, 20)
+		j.apply(&AdjustKey{Policy: "p", Key: "k", Kind: Reset, NoWait: true})
+		if n := admitted(j, fair, 40); n != 20 {
+			t.Errorf("the fair policy admitted %d requests after the reset, want 20", n)
+		}
+	})
 }
 
 // A recovery with Reopen keeps what the sketch has counted.
