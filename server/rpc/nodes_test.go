@@ -256,6 +256,7 @@ func (c *testNodes) follower() *testNode {
 func (c *testNodes) advanceClock(d time.Duration) {
 	c.t.Helper()
 	to := noon + clock.Millis(c.elapsed.Add(d.Milliseconds()))
+	c.leader().node.Tick() // An idle leader would otherwise propose nothing until its next sweep.
 	within(c.t, "an entry with the new time", func() bool {
 		return !slices.ContainsFunc(c.nodes, func(n *testNode) bool { return n.node.Replica().Clock() < to })
 	})
