@@ -395,11 +395,11 @@ func (d *diagnosis) examineRefusals(ctx context.Context, c *client, results []st
 // usually refused by every node and from many hosts. Such repetitions come last, so that they do not
 // displace other problems from the maxRefusalFindings that are shown.
 func (d *diagnosis) addRefusals(refusals []refusedCall) {
-	type problem struct{ name, role, listener, cause string }
+	type problem struct{ name, role, method, listener, cause string }
 	seen := make(map[problem]bool)
 	var distinct, repeated []refusedCall
 	for _, x := range refusals {
-		if p := (problem{x.Name, x.Role, x.Listener, x.Cause}); seen[p] {
+		if p := (problem{x.Name, x.Role, x.Method, x.Listener, x.Cause}); seen[p] {
 			repeated = append(repeated, x)
 		} else {
 			seen[p], distinct = true, append(distinct, x)
