@@ -136,9 +136,9 @@ func withFakeGo(t *testing.T, script string) (root, path string) {
 // The gate once set a seed that users did not have, and so passed while their tests failed.
 func TestGateRunsTheCommandOfTheReadme(t *testing.T) {
 	root, path := withFakeGo(t, `[ "$1" != test ] || { echo "go $*" >command; env >gate.env; }`)
-	out, status := bash(t, root, "-c", `unset GOFLAGS "${!RAPID_@}" "${!TKTEST_@}"; export `+path+`
-		env >user.env
-		RAPID_SEED=5 bash .ci/run tests >log || cat log
+	out, status := bash(t, root, "-c", path+`
+		env -i PATH="$PATH" env >user.env
+		env -i PATH="$PATH" RAPID_SEED=5 bash .ci/run tests >log || cat log
 		cat command
 		sort user.env gate.env | uniq -u | grep -Ev '^(_|SHLVL|OLDPWD|PWD)='`)
 	readme, err := os.ReadFile("README.md")

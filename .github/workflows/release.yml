@@ -11,8 +11,22 @@ jobs:
   gate:
     uses: ./.github/workflows/ci.yml
 
+  # These steps are too long for the gate, and a release must pass them too.
+  long-tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: golang:1.26-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/prepare
+      - run: .ci/nightly processes upgrade envoy all-faults
+
   build:
-    needs: gate
+    needs: [gate, long-tests]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     container: golang:1.26-bookworm
