@@ -3,7 +3,6 @@ package edge
 import (
 	"context"
 	"fmt"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -12,6 +11,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 )
 
 // limiters opens n edges, and returns their limiters of policy p.
@@ -221,7 +221,7 @@ func TestBusyKeyStaysLocal(t *testing.T) {
 		var local, total atomic.Int64
 		end := time.Now().Add(windows * window)
 		for i, l := range b.limiters(edges) {
-			random := rand.New(rand.NewPCG(1, uint64(i)))
+			random := testenv.Rand(uint64(i))
 			meanPause := float64(4*window*edges) / (0.8 * limit) // between two bursts of 4 requests
 			callers.Go(func() {
 				for at := time.Now(); at.Before(end); at = at.Add(time.Duration(random.ExpFloat64() * meanPause)) {

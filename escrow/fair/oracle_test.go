@@ -148,6 +148,9 @@ func TestShares(t *testing.T) {
 		if !satisfied {
 			worst = max(worst, d)
 		}
+		if d > 15 {
+			t.Errorf("%+v: got %v, want about %v", x, got, want)
+		}
 		if d > 6 || unused > 0 {
 			outliers++
 		}

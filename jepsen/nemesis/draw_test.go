@@ -1,13 +1,13 @@
 package nemesis
 
 import (
-	"math/rand/v2"
 	"slices"
 	"strings"
 	"testing"
 
 	"pgregory.net/rapid"
 
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/internal/testenv/property"
 )
 
@@ -86,7 +86,7 @@ func TestDrawFromFew(t *testing.T) {
 }
 
 func TestJump(t *testing.T) {
-	rng := rand.New(rand.NewPCG(1, 1))
+	rng := testenv.Rand(0)
 	var small, large, back int
 	for range 10_000 {
 		j := jump(rng)
@@ -107,7 +107,7 @@ func TestJump(t *testing.T) {
 }
 
 func TestRateWithin(t *testing.T) {
-	rng := rand.New(rand.NewPCG(1, 1))
+	rng := testenv.Rand(0)
 	extremes := 0
 	for range 1000 {
 		r := rateWithin(rng, 500)

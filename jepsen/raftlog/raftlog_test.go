@@ -2,7 +2,6 @@ package raftlog
 
 import (
 	"errors"
-	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"reflect"
@@ -15,6 +14,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/transport/store"
 )
 
@@ -114,7 +114,7 @@ func TestReadNode(t *testing.T) {
 // and accepts every torn write.
 func TestDamage(t *testing.T) {
 	for _, backend := range []store.Backend{store.WAL, store.BoltDB} {
-		rng := rand.New(rand.NewPCG(1, 2))
+		rng := testenv.Rand(0)
 		dir, inEntries := writeNode(t, backend, time.Unix(1_800_000_000, 123)), 0
 		for range 100 {
 			flipped, undo, err := FlipBit(dir, false, rng)

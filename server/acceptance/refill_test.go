@@ -2,11 +2,11 @@ package acceptance
 
 import (
 	"fmt"
-	"math/rand/v2"
 	"testing"
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/testenv"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -37,7 +37,7 @@ func TestStrategiesThatRefill(t *testing.T) {
 					if err := tt.judge(burst, send(t, clients, "once", moving(burst*11/10, burst/5, time.Second)(nil))); err != nil {
 						t.Error(err)
 					}
-					random := rand.New(rand.NewPCG(1, 1))
+					random := testenv.Rand(0)
 					steady, entries := atRandom(burst*5/4, 4*period)(random), logEntries(c)
 					if n := countAdmitted(send(t, clients, "steady", steady)); n != len(steady) {
 						t.Errorf("%d of %d requests within the limit were admitted", n, len(steady))
