@@ -113,8 +113,8 @@ while [ $# -gt 1 ]; do cp "$1" "$home/${to#*:}" || exit; shift; done
 }
 
 // avoidMidnight waits for the next day in UTC if a page could still be running then. The pages use up
-// daily and monthly quotas, and their nodes run on the machine's clock. They expect no denial under
-// a shorter fixed window.
+// daily and monthly quotas to show a denial, and their nodes run on the machine's clock. A page must
+// not use up a fixed window that is shorter than a day, because that window could end at any time.
 func avoidMidnight() {
 	const day, clusterClockLag = 24 * time.Hour, 2 * time.Second
 	longestPage := 2 * time.Minute
