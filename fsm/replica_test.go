@@ -205,6 +205,11 @@ func TestRepeatsChangeNothing(t *testing.T) {
 			if what := grew(before, m); what != "" {
 				rt.Fatalf("%+v again: %s", x, what)
 			}
+			// The generator may give a number to several exchanges, which an edge never does. Those are not
+			// duplicates: each replaces the demand that the other has reported, on which grants depend.
+			sent = slices.DeleteFunc(sent, func(earlier *Exchange) bool {
+				return earlier.EdgeID == x.EdgeID && earlier.Incarnation == x.Incarnation && earlier.Seq == x.Seq
+			})
 			if onlyAsks {
 				sent = append(sent, x)
 			}
