@@ -399,7 +399,7 @@ func (x *Case) nodeAdmissions(p *problems) map[*Window]escrow.Credits {
 	}
 	edgeOf := x.edgeOf()
 	for w, units := range sums {
-		var kept escrow.Credits
+		kept := w.takenInGap
 		for h, a := range w.Holders {
 			// NB: edges record their holders, and nodes keep no record. So one that is
 			// known from a snapshot alone, since it began in a gap of the log, is a node's.

@@ -195,13 +195,19 @@ func TestGoodPublicRun(t *testing.T) {
 
 // TestNodesInAGap: a node that began to lease in a part of the log that is gone, and
 // was started again there, is known from a snapshot by the credits of its holders
-// alone.
+// alone. If the node has left the ledger, the snapshot has its usage as taken credits.
 func TestNodesInAGap(t *testing.T) {
 	for _, tt := range []struct {
-		name string
-		more int64 // than was granted
-		want []string
-	}{{"what was granted", 0, nil}, {"one more", 1, []string{"P2 limits"}}} {
+		name   string
+		more   int64 // than was granted
+		leaves bool
+		want   []string
+	}{
+		{"what was granted", 0, false, nil},
+		{"one more", 1, false, []string{"P2 limits"}},
+		{"what was granted to a node that has left", 0, true, nil},
+		{"one more than to a node that has left", 1, true, []string{"P2 limits"}},
+	} {
 		t.Run(tt.name, func(t *testing.T) {
 			p := newPublicPlay(t)
 			var granted int64
@@ -212,6 +218,12 @@ func TestNodesInAGap(t *testing.T) {
 				})
 				a := &out.Results[0].Leases[0]
 				granted, p.end = granted+int64(a.Granted), int64(a.Window.End)
+				if tt.leaves {
+					p.entry(&fsm.Exchange{
+						EdgeID: "node:n2", Incarnation: life + 1, Seq: 2,
+						Leases: []fsm.LeaseRequest{{Policy: "leased", Key: "a", Window: a.Window.Start, Used: a.Granted, Leave: true}},
+					})
+				}
 			}
 			s := saveSnapshot(t, p.machine, p.index)
 			p.local("leased", granted+tt.more, strategy.Decision{Allowed: true, Limit: 20, ResetAt: p.end})

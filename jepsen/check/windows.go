@@ -34,6 +34,9 @@ type Window struct {
 	// Loaded: it began in a gap of the log. Partial: it ended in one, so Holders
 	// may be too small.
 	Loaded, Partial bool
+	// takenInGap is Taken as of the snapshot from which a Loaded window is known. It includes the usage
+	// of the holders that left the ledger before that snapshot, who are not in Holders.
+	takenInGap escrow.Credits
 	// Continues is a window that was lost before it had ended, if this one began within it.
 	Continues *Window
 	// guessed: no response has given the start yet.
@@ -214,7 +217,7 @@ func (b *oracle) load(m *fsm.Machine) {
 		w := &Window{
 			WindowID: WindowID{history.Budget{Policy: s.Policy, Key: s.Key}, s.Window.Start, b.recoveries}, End: s.Window.End,
 			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, maxLeaseTTL: s.MaxLeaseTTL, draining: s.MaxLeaseTTL == 0,
-			Taken: s.Taken, Given: s.Untracked, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven,
+			Taken: s.Taken, takenInGap: s.Taken, Given: s.Untracked, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven,
 			Holders: make(map[escrow.HolderID]escrow.Allotment),
 		}
 		for _, h := range s.Holders {
