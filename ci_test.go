@@ -68,6 +68,11 @@ func TestStepRunner(t *testing.T) {
 			status: 1, want: `failed: first: timed out after 3 s`,
 		},
 		{
+			name: "a timeout asks for stack traces", usual: "1",
+			body:   `sh -c 'trap "echo got SIGQUIT; exit" QUIT; while :; do sleep 0.1; done' || true`,
+			status: 1, want: `(?s)got SIGQUIT.*timed out after 3 s`,
+		},
+		{
 			name: "a missing tool fails", body: `echo "envoy not found" >>"$TKTEST_MISSING_TOOLS"`, usual: "100",
 			status: 1, want: `failed: first: envoy is missing`,
 		},
