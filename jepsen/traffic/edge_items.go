@@ -45,7 +45,7 @@ var errResponseLost = wire.Error(codes.Unavailable, "the response was lost on pu
 // ItemRecorder records the strict checks and debits that an edge sends on its Decide streams. All
 // attempts of an item together are one operation, whose outcome is unknown if there was no decision.
 func ItemRecorder(w *history.Writer) grpc.StreamClientInterceptor {
-	items := &edgeItems{record: w, lostAt: w.Now(), open: make(map[itemID]*openItem)}
+	items := &edgeItems{record: w, lostAt: w.Now(), open: make(map[itemID]*openItem), decided: make(map[itemID]bool)}
 	return func(
 		ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
 	) (grpc.ClientStream, error) {
@@ -61,13 +61,16 @@ func ItemRecorder(w *history.Writer) grpc.StreamClientInterceptor {
 	}
 }
 
-// edgeItems holds the items of one edge that have no decision yet.
+// edgeItems holds the state of the items of one edge.
 type edgeItems struct {
 	record *history.Writer
 	mu     sync.Mutex // guards the rest
 	lanes  int
 	lostAt history.Time // lostAt is when an item was last chosen to lose its response.
 	open   map[itemID]*openItem
+	// decided has the items whose decision was recorded. The edge sends such an item again if it gives up
+	// the stream just as the response arrives, for example after a pause.
+	decided map[itemID]bool
 }
 
 // An itemID identifies an item by the nonce of its batch and its position.
@@ -110,6 +113,9 @@ func (e *edgeItems) recordRequest(req *tkcoordv1.DecideRequest, target string) {
 	defer e.mu.Unlock()
 	for _, item := range req.Items {
 		id := itemID{req.Header.Nonce, item.Position}
+		if e.decided[id] {
+			continue // If the cluster charges the item again, the log has a command that belongs to no operation.
+		}
 		if e.open[id] == nil {
 			c, d := item.GetCheck(), item.GetDebit()
 			call := &history.Public{Method: history.Debit, Policy: d.GetPolicy(), Keys: []string{d.GetKey()}, Amount: d.GetTokens()}
@@ -148,6 +154,7 @@ func (e *edgeItems) recordResponse(res *tkcoordv1.DecideResponse) error {
 		case r.Index != 0 && res.ClusterId != "": // The edge refuses a decision from a node that does not know its cluster yet.
 			reply := withDecisions(&history.PublicReply{Index: r.Index, Clock: clock.Millis(r.ClockMs)}, r.Decision)
 			e.record.Return(history.Return{Op: item.op, At: e.record.Now(), Outcome: history.OK, Public: reply})
+			e.decided[id] = true
 		case item.attempts == 1 && reasonOf(r.Status) == reason.SequenceEpoch: // The edge sends it again as a new item.
 			e.record.Return(history.Return{Op: item.op, At: e.record.Now(), Outcome: history.Fail})
 		default:
