@@ -41,6 +41,28 @@ func TestSoak(t *testing.T) {
 	soak(t, *seeds)
 }
 
+// A member takes some time to start. If the run ended meanwhile, shutDown once found no process to
+// stop, and then waited forever for the new process to end.
+func TestShutDownWhileAMemberStarts(t *testing.T) {
+	inBubble(t, 1, func(c *cluster) {
+		c.boot()
+		m := c.members[0]
+		m.crash()
+		time.Sleep(time.Second)
+		c.do(m.start)
+		synctest.Wait() // The member now waits for a write to its disk.
+		if m.running() != nil {
+			t.Error("the member started without waiting, so the test shows nothing")
+		}
+		go c.shutDown()
+		time.Sleep(time.Minute)
+		if m.running() != nil {
+			t.Error("the member still runs a minute after the run has ended")
+			m.stop()
+		}
+	})
+}
+
 func soak(t *testing.T, n int) {
 	var all stats
 	began := used()

@@ -114,6 +114,9 @@ func (m *member) start() {
 	}
 	m.proc = p
 	m.c.note("start", m.id)
+	if m.c.over.Load() { // The run ended while the node was being opened, so shutDown found no process.
+		m.c.do(m.stop)
+	}
 }
 
 // open opens the node and runs it.
