@@ -11,10 +11,12 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/memberlist"
 	"github.com/tkcoord/tkcoord/internal/loglimit"
+	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/internal/ports"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
@@ -120,16 +122,35 @@ func TestGossipFindsOthers(t *testing.T) {
 	})
 }
 
-func TestGossipDeadAndLeft(t *testing.T) {
-	t.Parallel() // it mostly waits
-	a := startGossip(t, quickGossipConfig("a"))
-	b := startGossip(t, quickGossipConfig("b", a.Address()))
-	c := startGossip(t, quickGossipConfig("c", a.Address()))
+// The test runs on virtual time, because a node that stalls is declared dead before it can leave.
+func TestGossipDeadAndLeft(t *testing.T) { synctest.Test(t, testGossipDeadAndLeft) }
+
+func testGossipDeadAndLeft(t *testing.T) {
+	t.Cleanup(func() { time.Sleep(time.Minute) }) // Goroutines of memberlist outlast Close until their timers expire.
+	network, hosts := memnet.New(memnet.Config{}), 0
+	start := func(id string, join ...string) testGossip {
+		hosts++
+		cfg, ip := quickGossipConfig(id, join...), fmt.Sprint("127.0.0.", hosts)
+		cfg.Bind = ip + ":7702"
+		transport, err := network.NewHost(ip).ListenGossip(cfg.Bind)
+		if err != nil {
+			t.Fatal(err)
+		}
+		cfg.Timing = func() *memberlist.Config {
+			timing := rafttest.QuickGossip()
+			timing.Transport = transport
+			return timing
+		}
+		return startGossip(t, cfg)
+	}
+	a := start("a")
+	b := start("b", a.Address())
+	c := start("c", a.Address())
 	for _, g := range []testGossip{a, b, c} {
 		rafttest.PollUntil(t, "all see all", func() bool { return g.sees("a", "b", "c") })
 	}
 	if err := b.Leave(6 * time.Second); err != nil {
-		t.Log(err) // the machine is busy
+		t.Error(err)
 	}
 	if !b.sees("a", "b:left", "c") {
 		t.Errorf("b sees %+v after leaving", b.Members())
@@ -144,8 +165,8 @@ func TestGossipDeadAndLeft(t *testing.T) {
 	}
 	// memberlist has forgotten both by now, or will: the same nodes come back at
 	// other addresses, and find the others.
-	b2 := startGossip(t, quickGossipConfig("b", a.Address()))
-	c2 := startGossip(t, quickGossipConfig("c", a.Address()))
+	b2 := start("b", a.Address())
+	c2 := start("c", a.Address())
 	for _, g := range []testGossip{a, b2, c2} {
 		rafttest.PollUntil(t, "both are back", func() bool { return g.sees("a", "b", "c") })
 	}
