@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
 )
@@ -173,28 +174,25 @@ func TestTry(t *testing.T) {
 func TestAdmit(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, tryPolicies)
-	held := make(chan result, 1)
-	hold := func() { held <- c.on("admit", "slots", "--hold", "3s", "-o", "json") }
-	go hold()
-	within(t, "the slot is taken", func() bool {
-		select {
-		case <-held: // one of the probes below held the slot
-			go hold()
-		default:
+	// An attempt fails if a probe takes the slot first, or if the machine stalls until the slot has expired.
+	within(t, "a slot is held with heartbeats, and is denied to others meanwhile", func() bool {
+		held := make(chan result, 1)
+		go func() { held <- c.on("admit", "slots", "--hold", "3s", "-o", "json") }()
+		denied := false
+		for !denied && len(held) == 0 {
+			time.Sleep(50 * time.Millisecond)
+			var a admitReport
+			r := c.on("admit", "slots", "-o", "json")
+			r.json(t, &a)
+			denied = r.code == exitNo && a.BindingAxis == "concurrency" && a.LeaseID == "" && a.RetryAfterMs > 0
 		}
-		r := c.on("admit", "slots", "-o", "json")
 		var a admitReport
+		r := <-held
 		r.json(t, &a)
-		return r.code == exitNo && a.BindingAxis == "concurrency" && a.LeaseID == "" && a.RetryAfterMs > 0
+		t.Logf("another request was denied: %v; the holder's result: %+v", denied, r)
+		return denied && r.code == exitDone && r.stderr == "" && a.LeaseID != "" && a.Heartbeats >= 2 && a.Released
 	})
-	r := <-held
-	r.wants(t, exitDone, "")
-	var a admitReport
-	r.json(t, &a)
-	if a.LeaseID == "" || a.Heartbeats < 2 || !a.Released {
-		t.Errorf("got %+v", a)
-	}
-	r = c.on("admit", "slots", "k", "--dropped")
+	r := c.on("admit", "slots", "k", "--dropped")
 	r.wants(t, exitDone, "")
 	if l := r.lines(); len(l) != 3 || l[0][0] != "ADMITTED" || l[1][0] != "yes" || l[2][0] != "released" {
 		t.Errorf("got %s", r.stdout)
