@@ -89,6 +89,23 @@ func TestReplacementOutlastsARecoveryOfTheRoot(t *testing.T) {
 	root.want("admitted", us.drain("api"), 20)
 }
 
+// If the region was cut off from the replacement until the recovery of the root, then neither of them
+// knows of the replacement, and the operator must repeat it.
+func TestReplacementThatOnlyALostLogKnew(t *testing.T) {
+	root := newRoot(t, federated(20, "1m", 0))
+	us := root.region("us")
+	backup := root.Snapshot()
+	us.requestsLost = true
+	us.restore(us.Snapshot())
+	root.restore(backup)
+	us.requestsLost = false
+	root.nextWindow(minute)
+	root.want("the response to the region", us.problem, fsm.ErrRegion)
+	root.must(us.replaceAtParent())
+	root.nextWindow(minute)
+	root.want("admitted", us.drain("api"), 20)
+}
+
 func TestRegionWithRegionsChangesItsParent(t *testing.T) {
 	root := newRoot(t, federated(20, "1m", 0.25))
 	eu := root.region("eu")

@@ -141,10 +141,15 @@ func faults(t *testing.T, rnd *rand.Rand) {
 	}
 	for _, c := range root.all {
 		c.requestsLost, c.repliesLost = false, false
+		if c.parent != nil && c.Machine().Position().AcceptedBy == 0 { // See TestReplacementThatOnlyALostLogKnew.
+			c.must(c.replaceAtParent())
+		}
 	}
 	root.advance(minute)
 	for i, c := range root.all {
-		root.want("at the end, in "+c.name, c.call(check("api", 1, c.name)).Decisions[0].Allowed, true)
+		if r := c.call(check("api", 1, c.name)); r.Err != nil || !r.Decisions[0].Allowed {
+			t.Fatalf("at the end, %s decides %+v, %v; its last exchange with its parent had the error %v", c.name, r.Decisions, r.Err, c.problem)
+		}
 		guards[2*i].want, guards[2*i+1].want = 1, 1
 	}
 	root.want("in flight at the end", work(10_000, guards...), []int{1, 1, 1, 1, 1, 1, 1, 1})
