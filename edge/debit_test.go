@@ -22,6 +22,7 @@ func (b *bubble) served(key string) int64 {
 // TestDebitsCountOnce loses responses after the cluster has counted the debit, both singly and for
 // longer than the edge retries. Admitted tokens must be counted once.
 func TestDebitsCountOnce(t *testing.T) {
+	unanswered := 0 // This counts the debits that the edge stopped retrying. A single seed may have none.
 	for seed := range testenv.Seeds(8) {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
 			inBubble(t, func(t *testing.T, b *bubble) {
@@ -58,10 +59,14 @@ func TestDebitsCountOnce(t *testing.T) {
 				if err := m.edge.Close(); err != nil { // Close returns the meter's block.
 					t.Fatal(err)
 				}
-				if got := b.served("k"); got != passed || failed == 0 {
+				if got := b.served("k"); got != passed {
 					t.Errorf("%d tokens passed, %d were counted; %d debits had no answer", passed, got, failed)
 				}
+				unanswered += failed
 			}, metering("p", 1_000_000, time.Hour))
 		})
+	}
+	if unanswered == 0 {
+		t.Error("no outage outlasted the retries of the edge, so the test shows too little")
 	}
 }
