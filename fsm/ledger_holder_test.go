@@ -43,6 +43,7 @@ type party struct {
 	held       creditStore
 	lastReport escrow.Report // the latest report
 	sent       escrow.Nanos  // the clock before that report was sent
+	answered   bool          // whether a response to that report has been applied
 }
 
 type request struct {
@@ -175,7 +176,7 @@ func (w *world) startOver(p *party) {
 func (w *world) sendRequest(p *party, need, more escrow.Credits) {
 	p.Seq++
 	q := p.held.Holding().Request(need, need+more)
-	p.lastReport, p.sent = q.Report, w.now
+	p.lastReport, p.sent, p.answered = q.Report, w.now, false
 	w.questions = append(w.questions, request{p, p.Holder, q})
 }
 
@@ -211,9 +212,12 @@ func (w *world) deliverResponse(a response) {
 	if !a.ValidFor(p.lastReport) || p.Apply(a.Holder) != nil {
 		return
 	}
-	if h := p.held.Holding(); h.ConflictsWith(a.LeaseResponse) {
+	// A duplicated request may be granted more the second time, and the two responses may arrive in either
+	// order. A real holder receives only one of them, so only the first to arrive must not conflict.
+	if h := p.held.Holding(); !p.answered && h.ConflictsWith(a.LeaseResponse) {
 		w.t.Fatalf("%s: %+v is less than %+v", p.name, a.LeaseResponse, h)
 	}
+	p.answered = true
 	p.held.applyResponse(a.LeaseResponse, p.sent)
 	if a.IsRecall() {
 		p.held.returnCredits(most)
@@ -351,6 +355,23 @@ func TestHoldersKeepTheLimit(t *testing.T) {
 	}
 	if total < 5_000 {
 		t.Errorf("only %d were spent", total)
+	}
+}
+
+// A request that is duplicated around a raise of the limit gets two different responses. A holder that
+// receives them in reverse order keeps the larger grant.
+func TestResponsesToADuplicatedRequest(t *testing.T) {
+	w := newWorld(t, 0)
+	p := w.parties[0]
+	w.limit(5)
+	w.sendRequest(p, 7, 0)
+	w.deliverRequest(w.questions[0])
+	w.limit(9)
+	w.deliverRequest(w.questions[0])
+	w.deliverResponse(w.answers[1])
+	w.deliverResponse(w.answers[0])
+	if first, held := w.answers[0].Granted, p.held.Holding().Granted; first >= 7 || held != 7 {
+		t.Errorf("the first response grants %d and the holder has %d, want fewer than 7, and 7", first, held)
 	}
 }
 
