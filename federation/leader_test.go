@@ -173,6 +173,24 @@ func TestLoweredLimit(t *testing.T) {
 	root.want("admitted", n+us.drain("api"), 5)
 }
 
+// The region has spent its minimum, which is then lowered twice. The root once stopped withholding the
+// first size if one request both acknowledged the second size and found the third.
+func TestMinimumIsLoweredTwiceInOneWindow(t *testing.T) {
+	root := newRoot(t, federated(100, "1m", 0.2))
+	us := root.region("us")
+	root.nextWindow(minute)
+	admitted := us.drain("api") + root.drain("api")
+	generation := us.Machine().MinimumAck("api").Generation
+	root.must(root.put(federated(100, "1m", 0.1)))
+	for us.Machine().MinimumAck("api").Generation == generation {
+		root.now += 10
+		us.exchange()
+	}
+	root.must(root.put(federated(100, "1m", 0)))
+	root.advance(3000)
+	root.want("admitted", admitted+root.drain("api"), 100)
+}
+
 func TestRemovedAndAdded(t *testing.T) {
 	root := newRoot(t, federated(100, "1m", 0.2))
 	us := root.region("us")

@@ -193,17 +193,20 @@ func (ms WithheldMinimums) Reconcile(in *RootInputs, req *Request, nextGeneratio
 
 // applyAck applies an acknowledgement from the given session of the region.
 func (m *WithheldMinimum) applyAck(in *RootInputs, holder escrow.HolderID, ack *MinimumAck) {
+	// NB: The region may have spent the earlier size in a window that began before ack.Until and has not
+	// ended. previousEnded relies on PreviousUntil being the end of that window.
+	until := in.Policy.windowEnd(max(ack.Until, 1) - 1)
 	if ack.Kept > 0 && m.Generation == 0 {
 		// The root has sent nothing since its recovery, so the region spends Kept in all windows.
 		m.Holder, m.PreviousUntil = 0, 0
 	}
 	if m.AwaitsAck() && ack.Generation == m.Generation && holder == m.Holder {
-		m.PreviousUntil, m.Except = max(m.From, ack.Until), ""
+		m.PreviousUntil, m.Except = max(m.From, until), ""
 	}
 	if ack.Kept > m.Previous {
 		m.Previous = ack.Kept
 		if m.Acknowledged() {
-			m.PreviousUntil = max(m.PreviousUntil, ack.Until)
+			m.PreviousUntil = max(m.PreviousUntil, until)
 		}
 	}
 }
@@ -248,9 +251,6 @@ func (ms WithheldMinimums) sizeFor(in *RootInputs, req *Request, from clock.Mill
 // Put returns ms with m as the minimum of its region, and without the minimums of other regions
 // that have ended.
 func (ms WithheldMinimums) Put(in *RootInputs, m WithheldMinimum) WithheldMinimums {
-	if m.Acknowledged() { // round up to the end of a window, which previousEnded relies on
-		m.PreviousUntil = max(m.PreviousUntil, in.Policy.windowEnd(m.PreviousUntil-1))
-	}
 	others := slices.DeleteFunc(slices.Clone(ms), func(x WithheldMinimum) bool { return x.Region == m.Region || x.ended(in) })
 	return append(others, m)
 }

@@ -63,6 +63,16 @@ func TestWithheldMinimums(t *testing.T) {
 			capacities{70, 70, 70, 70, 70, 70}, false,
 		},
 		{
+			"a change in the request that acknowledges a decrease leaves the old size in the current window",
+			func(f *rootFixture) {
+				f.listsKeys = true
+				f.configure(10)
+				f.Now, f.Policy.Minimum = 106_000, 0
+				f.ack(1, 2, 105_001)
+			},
+			capacities{80, 80, 80, 80, 80, 80}, false,
+		},
+		{
 			"no increase begins in a window that an earlier session may have spent",
 			func(f *rootFixture) {
 				f.listsKeys = true
