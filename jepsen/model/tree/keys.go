@@ -85,7 +85,7 @@ func (s *State) allowance(window int16) (highest, toppedUp, forgiven int16) {
 // record adds a change to the account. A recovery loses the changes after its backup, so the model restores
 // only backups that have all of them.
 func (s *State) record(c keyChange) {
-	c.Window, s.Clusters[root].Backup = int16(s.rootResponse().Window.Start), 0
+	c.Window, s.Clusters[root].Backup = s.rootWindow(), 0
 	for i := range s.KeyChanges {
 		if s.KeyChanges[i].Window == 0 {
 			s.KeyChanges[i] = c
@@ -130,7 +130,7 @@ func (s *State) adjust(kind fsm.AdjustKind, amount int64) {
 		return
 	}
 	must(r.Err)
-	after, window := s.key(), int16(s.rootResponse().Window.Start)
+	after, window := s.key(), s.rootWindow()
 	if kind == fsm.TopUp {
 		after.ToppedUp = int8(amount)
 	} else {
@@ -147,7 +147,7 @@ func (s *State) adjust(kind fsm.AdjustKind, amount int64) {
 func (s *State) check(int) {
 	r := s.commit(root, &fsm.Check{Policy: thePolicy, Keys: []string{theKey}, Cost: 1})
 	must(r.Err)
-	d, key, window := r.Decisions[0], s.key(), int16(s.rootResponse().Window.Start)
+	d, key, window := r.Decisions[0], s.key(), s.rootWindow()
 	_, toppedUp, forgiven := s.allowance(window)
 	switch limit := int16(key.Limit) + toppedUp + forgiven; {
 	case key.Blocked != (d.Reason == strategy.ReasonBlocked), d.Reason == strategy.ReasonLimit && s.spentIn(window) < limit:

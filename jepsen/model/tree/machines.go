@@ -130,6 +130,23 @@ func (s *State) tamper(i int, f func(*fsm.Packed)) {
 	s.Clusters[i].Machine = s.w.machines.change(p, func(*fsm.Machine) {})
 }
 
+// rootWindow returns the start of the window in which the root counts the key now. The request of
+// rootResponse ends a revoked window of which nothing is leased any more, and opens the next one. Checks and
+// adjustments do not. Freeze is slow, so the ledger is read only if that request may have opened a window.
+func (s *State) rootWindow() int16 {
+	start, now := s.rootResponse().Window.Start, clock.Millis(s.Clusters[root].Clock)
+	if start == now && s.Left.Corrections < s.w.Corrections {
+		s.w.machines.change(s.at(root).packed, func(m *fsm.Machine) {
+			for b := range m.Freeze().Budgets {
+				if now < b.Window.End {
+					start = b.Window.Start
+				}
+			}
+		})
+	}
+	return int16(start)
+}
+
 // rootResponse returns what the root would say about the budget now.
 func (s *State) rootResponse() *fsm.LeaseResponse {
 	c := &s.Clusters[root]

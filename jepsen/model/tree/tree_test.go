@@ -69,6 +69,21 @@ func explore(t *testing.T, w *World) *model.Result {
 	return res
 }
 
+// The period is corrected in the instant in which a window opens, so the window outlasts the return of its
+// last lease. The model once counted the checks of that window in the next one.
+func TestCheckInARevokedWindow(t *testing.T) {
+	w := &World{Regions: 1, Limit: 2, Window: 4, MaxLeaseTTL: 3, Budget: Budget{Ticks: 1, Returns: 1, Corrections: 1, KeyChanges: 1}}
+	w.Init(func(s *State) {
+		for _, name := range []string{"lease", "correct", "return", "tick", "check", "check", "check"} {
+			must(w.Apply(s, model.Act(uint8(slices.Index(w.Kinds(), name)), root)))
+			must(w.Check(s))
+		}
+		if revoked := s.Spent[0]; revoked.Start != int16(begin) || revoked.Credits != 2 {
+			t.Errorf("the checks are counted as %v, want 2 in the window at %d", s.Spent, begin)
+		}
+	})
+}
+
 // With two regions and all faults together there are too many states to visit. So it takes random ways.
 func TestWalks(t *testing.T) {
 	taken, spent := make([]int, len(kinds)), 0
