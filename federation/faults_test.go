@@ -148,7 +148,7 @@ func faults(t *testing.T, rnd *rand.Rand) {
 	root.advance(minute)
 	for i, c := range root.all {
 		if r := c.call(check("api", 1, c.name)); r.Err != nil || !r.Decisions[0].Allowed {
-			t.Fatalf("at the end, %s decides %+v, %v; its last exchange with its parent had the error %v", c.name, r.Decisions, r.Err, c.problem)
+			t.Fatalf("at the end, %s decides %+v, %v; the error of its last exchange is %v", c.name, r.Decisions, r.Err, c.problem)
 		}
 		guards[2*i].want, guards[2*i+1].want = 1, 1
 	}
