@@ -546,13 +546,19 @@ func (n *Node) Close() error {
 	if g := n.gossip.Load(); g != nil {
 		errs = append(errs, g.Close())
 	}
+	var stopped raft.Future
 	if n.raft != nil {
-		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
-		defer cancel()
-		errs = append(errs, hraft.Await(ctx, n.raft.Shutdown()))
+		stopped = n.raft.Shutdown()
 	}
+	// NB: Raft stops only when its requests to other nodes have ended. Closing the transport ends them, so
+	// that Close does not wait for a peer that is unreachable or is stopping too.
 	if n.trans != nil {
 		errs = append(errs, n.trans.Close())
+	}
+	if stopped != nil {
+		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
+		defer cancel()
+		errs = append(errs, hraft.Await(ctx, stopped))
 	}
 	if n.stores != nil {
 		errs = append(errs, n.stores.Close())

@@ -394,3 +394,16 @@ func TestNodeAloneAfterRestart(t *testing.T) {
 		t.Errorf("Ready() = %v, want that no leader is known and who must run", err)
 	}
 }
+
+// Raft's shutdown waits for its requests to other nodes. Close once waited with it, and failed after
+// closeTimeout if a peer did not respond. Two candidates that stopped together waited for each other.
+func TestCloseWithARequestInFlight(t *testing.T) {
+	t.Parallel() // it mostly waits
+	c := newTestNodes(t, 3, nil)
+	c.ready()
+	leader := c.leader()
+	silent := c.followers(leader)[0]
+	silent.raft.Shutdown() // Its transport stays open, because nobody waits for the future.
+	c.must(leaseExchange("e", 1))
+	leader.halt() // This fails the test if Close fails.
+}
