@@ -13,7 +13,9 @@ func TestDeadPeerIsLoggedOnce(t *testing.T) {
 	t.Parallel() // it mostly waits
 	var nodes []*realNode
 	for _, id := range []string{"n1", "n2", "n3"} {
-		nodes = append(nodes, newNode(t, id, "e2e", nodes...).start())
+		n := newNode(t, id, "e2e", nodes...)
+		n.cfg.Node.Heartbeat = steadyHeartbeat // Only the leader that lost the peer logs that it is back.
+		nodes = append(nodes, n.start())
 	}
 	t.Cleanup(func() { stopAll(nodes) })
 	bootstrapNodes(t, nil, nodes...)

@@ -14,11 +14,11 @@ import (
 	"path/filepath"
 	"strings"
 	"syscall"
-	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 //go:embed samples.throttlekit.yaml
@@ -36,8 +36,8 @@ type devOptions struct {
 	regions  devRegionOptions
 	envoy    envoyOptions
 	demo     demoOptions
-	// wallOffset is added to the wall clock of the nodes. Only tests set it.
-	wallOffset time.Duration
+	// configureNode changes the settings of each node, unless it is nil. Only tests set it.
+	configureNode func(*transport.NodeConfig)
 }
 
 func newDevCommand(a *cli) *cobra.Command {

@@ -15,7 +15,6 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
@@ -133,8 +132,8 @@ func (p *devPosition) config(o *devOptions, i int, id, dir string, files pki.Fil
 	if err != nil {
 		return c, err
 	}
-	if o.wallOffset != 0 {
-		c.Node.Clocks.Wall = func() clock.Millis { return clock.Millis(time.Now().Add(o.wallOffset).UnixMilli()) }
+	if o.configureNode != nil {
+		o.configureNode(&c.Node)
 	}
 	if p.parent != nil {
 		c.Parent.Addresses, c.Parent.Options = p.parent.addresses(), append(c.Parent.Options, grpc.WithContextDialer(p.link.Dial))

@@ -14,9 +14,11 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // A realCluster is a cluster of real nodes in this process, as `tkcoord dev` runs them.
@@ -33,14 +35,24 @@ func startReal(t testing.TB, nodes int, policies string) *realCluster {
 	return startRealWith(t, &devOptions{nodes: nodes}, policies)
 }
 
+// steadyHeartbeat is a heartbeat timeout that keeps the leader in place while the process stalls for
+// several seconds. The first election and the failover from a killed leader do not wait for it.
+const steadyHeartbeat = 5 * time.Second
+
 // startAtMidday starts a cluster whose clocks are set forward to the next 12:30:02 UTC. The current
 // minute then lasts for 58 s, the hour for half an hour, and windows of whole days for at least 11
-// hours. The two seconds allow for a cluster clock that is slightly behind the wall clock.
+// hours. The two seconds allow for a cluster clock that is slightly behind the wall clock. It is
+// for tests that count exactly, so its nodes also use steadyHeartbeat.
 func startAtMidday(t testing.TB, nodes int, policies string) *realCluster {
 	t.Helper()
 	const day, midday = 24 * time.Hour, 12*time.Hour + 30*time.Minute + 2*time.Second
 	sinceMidnight := time.Duration(time.Now().UnixNano()) % day
-	return startRealWith(t, &devOptions{nodes: nodes, wallOffset: (day + midday - sinceMidnight) % day}, policies)
+	offset := (day + midday - sinceMidnight) % day
+	configure := func(cfg *transport.NodeConfig) {
+		cfg.Clocks.Wall = func() clock.Millis { return clock.Millis(time.Now().Add(offset).UnixMilli()) }
+		cfg.Heartbeat = steadyHeartbeat
+	}
+	return startRealWith(t, &devOptions{nodes: nodes, configureNode: configure}, policies)
 }
 
 // wall returns the wall clock of the cluster's first node, in Unix ms.
