@@ -300,12 +300,12 @@ const blockTimeout = 5 * time.Minute
 func (r *reader) shell(b *block, text, dir string) error {
 	text = localize(r.t, r.replacer, b.String(), text)
 	text = exitCode.ReplaceAllString(text, "code=0; { $1; } || code=$$?; [ $$code = $2 ]")
-	keep := "\nexport -p >" + r.dir + "/environment\n"
+	keep := "\nexport -p >'" + r.dir + "/environment'\n"
 	stays := b.says != "" || b.answers != ""
 	if stays {
 		keep, text = "", "trap : TERM\n"+text // The shell outlives a SIGTERM, and exits with the program's code.
 	}
-	cmd, out := exec.Command("bash", "-euc", ". "+r.dir+"/environment\n"+text+keep), &output{}
+	cmd, out := exec.Command("bash", "-euc", ". '"+r.dir+"/environment'\n"+text+keep), &output{}
 	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, out, out
 	cmd.Env = append(os.Environ(), "PATH="+r.dir+"/bin:"+os.Getenv("PATH"), "HOME="+r.dir,
 		fmt.Sprintf("TKCOORD_ADDR=127.0.0.1:%d", r.base), goEnv("GOCACHE"), goEnv("GOPATH"), goEnv("GOMODCACHE"))
