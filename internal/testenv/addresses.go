@@ -25,7 +25,8 @@ var (
 //
 // The check refuses every IP address that is neither loopback nor unspecified, even one that is only
 // data, and every word other than localhost that is recognisable as a host name. It cannot recognise a
-// name that has no reserved domain, no URL scheme and no port, such as the one in "--addr node1".
+// name that has no reserved domain, no URL scheme and no port, such as the one in "--addr node1". It also
+// accepts a name without a domain if its port is absent or below 1000, as in a URL of an nginx upstream.
 func RequireLocal(t Test, source string, texts ...string) {
 	t.Helper()
 	if found := findRemoteAddresses(strings.Join(texts, "\n")); len(found) > 0 {
