@@ -159,8 +159,12 @@ func TestGateRunsTheCommandOfTheReadme(t *testing.T) {
 // The search runs a package with new seeds until one fails, and says how to repeat that run.
 func TestSearch(t *testing.T) {
 	root, path := withFakeGo(t, `case $1 in
-		list) printf 'good %s\nbad %s\n' "$PWD" "$PWD" ;;
-		test) printf '#!/bin/sh\n[ %s = good ] || [ $TKTEST_SEED != 200007 ]\n' "$5" >"$4"; chmod +x "$4" ;;
+		list) printf 'good %s\nbad %s\n' "$PWD/.ci" "$PWD/.ci" ;;
+		test)
+			echo '#!/bin/sh -e' >"$4"
+			echo 'test "$*" = "-test.shuffle $TKTEST_SEED -test.timeout 10m"; test -f nightly' >>"$4"
+			echo "test $5 = good || test \$TKTEST_SEED != 200007" >>"$4"
+			chmod +x "$4" ;;
 		esac`)
 	out, status := bash(t, root, "-c", path+" NIGHTLY_SEED=7 SEARCH_SECONDS=600 bash .ci/nightly search")
 	if status != 1 || !strings.Contains(out, "good: 100 runs") || !strings.Contains(out, "TKTEST_SEED=200007 go test -shuffle 200007 bad") {
