@@ -169,6 +169,13 @@ func (c *Cluster) Leader() *Node {
 	return leader
 }
 
+// Now waits until a node is the leader, and returns the time on its cluster clock, which decides when
+// windows end. After an election, that clock can be a little behind time.Now.
+func (c *Cluster) Now() time.Time {
+	c.t.Helper()
+	return time.UnixMilli(int64(c.Leader().server.Node().ClusterTime()))
+}
+
 // Partition cuts the cluster off from its clients, its parent and its regions until Heal is
 // called. The nodes still reach each other. As in a real partition, requests time out instead of
 // being refused.

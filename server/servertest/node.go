@@ -39,10 +39,11 @@ type Node struct {
 	config  server.Config
 
 	// These fields describe the current run. server is nil while the node is down.
-	server *server.Server
-	host   *memnet.Host
-	cancel context.CancelFunc // cancel starts a graceful shutdown.
-	done   chan error         // done receives the result of server.Run.
+	server    *server.Server
+	host      *memnet.Host
+	cancel    context.CancelFunc // cancel starts a graceful shutdown.
+	done      chan error         // done receives the result of server.Run.
+	snapshots raft.SnapshotStore
 }
 
 // newNode configures the next node of c without starting it.
@@ -107,11 +108,37 @@ func (n *Node) Restart(configure func(*server.Config)) {
 	n.Start()
 }
 
+// RestartFromSnapshot restarts the node as Restart does, so that it rebuilds its present state from a
+// snapshot instead of the log. A majority of the nodes must be running.
+func (n *Node) RestartFromSnapshot() {
+	c := n.cluster
+	c.t.Helper()
+	usual, applied := n.config.Node, c.Leader().server.Node().AppliedIndex()
+	// A node takes snapshots only by itself, so it first runs with settings that make one due at once.
+	n.Restart(func(cfg *server.Config) {
+		cfg.Node.SnapshotThreshold, cfg.Node.SnapshotInterval = 1, 10*time.Millisecond
+	})
+	c.await("take a snapshot at node "+n.Name, func() error {
+		snapshots, err := n.snapshots.List()
+		if err == nil && (len(snapshots) == 0 || snapshots[0].Index < applied) {
+			err = fmt.Errorf("no snapshot has the index %d", applied)
+		}
+		return err
+	})
+	n.Restart(func(cfg *server.Config) { cfg.Node = usual })
+}
+
 func (n *Node) start() {
 	n.cluster.t.Helper()
 	n.host = n.cluster.network.NewHost(n.ip)
 	n.config.Network = n.host
-	s, err := server.Open(n.config)
+	cfg := n.config
+	cfg.Node.OpenDisk = func(c store.Config) (store.Disk, error) {
+		disk, err := n.config.Node.OpenDisk(c)
+		n.snapshots = disk.Snapshots
+		return disk, err
+	}
+	s, err := server.Open(cfg)
 	if err != nil {
 		n.cluster.t.Fatalf("servertest: start node %s: %v", n.Name, err)
 	}

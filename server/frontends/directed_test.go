@@ -1,0 +1,213 @@
+package frontends
+
+import (
+	"maps"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+// A directedCase is a small scenario that is written out. It gets the key "ann" under each of its policies.
+type directedCase struct {
+	policies []*policySpec
+	run      func(w *world, keys ...subject)
+}
+
+// newPolicy returns a policy with the given limit for each hour.
+func newPolicy(name string, kind limitKind, limit int64) *policySpec {
+	return &policySpec{name: name, limits: []*limitSpec{{kind: kind, limit: limit, burst: limit, period: time.Hour}}}
+}
+
+func (p *policySpec) withShadow() *policySpec {
+	p.shadow = true
+	return p
+}
+
+func (p *policySpec) withBlockFor(d time.Duration) *policySpec {
+	p.blockFor = d
+	return p
+}
+
+func (p *policySpec) withPeriod(d time.Duration) *policySpec {
+	p.limits[0].period = d
+	return p
+}
+
+func (p *policySpec) withWindow(kind limitKind, limit int64) *policySpec {
+	p.limits = append(p.limits, &limitSpec{window: "w1", kind: kind, limit: limit, burst: limit, period: time.Hour})
+	return p
+}
+
+// check returns a request that charges cost to all of the subjects or to none.
+func check(cost int64, subjects ...subject) request {
+	q := request{mode: allOf}
+	for _, s := range subjects {
+		q.parts = append(q.parts, part{subject: s, cost: cost})
+	}
+	return q
+}
+
+// through returns a plain call through the first front end with the given API at the root.
+func (w *world) through(name api) call { return call{via: w.at(name)} }
+
+// reserveOne reserves an estimate over HTTP.
+func (w *world) reserveOne(s subject, estimate int64) *receipt {
+	_, r := w.charge(w.through(httpAPI), request{mode: reserve, parts: []part{{s, estimate, true}}, ttl: time.Hour})
+	return r
+}
+
+var directedCases = map[string]directedCase{
+	"Envoy charges a token budget together with the other descriptors": {
+		[]*policySpec{newPolicy("requests", fixedWindow, 100), newPolicy("tokens", tokenBudget, 5)},
+		func(w *world, keys ...subject) {
+			w.burst(slices.Repeat([]*frontEnd{w.at(envoyAPI)}, 40), check(1, keys...))
+			w.viewEverywhere(keys[0])
+			w.viewEverywhere(keys[1])
+			// Two descriptors cross the budget together, whatever the order of concurrent requests is.
+			other := subject{keyID: keyID{keys[1].policy, "bob"}}
+			w.charge(w.through(envoyAPI), check(5, other, other))
+		},
+	},
+	"Envoy decides descriptors in shadow mode together with the others": {
+		[]*policySpec{newPolicy("trial", fixedWindow, 3).withShadow()},
+		func(w *world, keys ...subject) {
+			w.charge(w.through(envoyAPI), check(2, keys[0], keys[0]))
+			w.viewEverywhere(keys[0])
+		},
+	},
+	"an incurred cost begins a block when a check would": {
+		[]*policySpec{newPolicy("api", fixedWindow, 3).withBlockFor(time.Minute)},
+		func(w *world, keys ...subject) {
+			w.charge(w.through(envoyAPI), request{mode: incurred, parts: check(9, keys...).parts})
+			w.viewEverywhere(keys[0])
+		},
+	},
+	"a window with a debt ends on time after an outage": {
+		[]*policySpec{newPolicy("api", fixedWindow, 3).withPeriod(20 * time.Second)},
+		func(w *world, keys ...subject) {
+			w.charge(w.through(envoyAPI), request{mode: incurred, parts: check(9, keys...).parts})
+			for _, n := range w.root.Nodes {
+				n.Kill()
+			}
+			time.Sleep(20 * time.Second)
+			for _, n := range w.root.Nodes {
+				n.Start()
+			}
+			w.awaitCalm()
+			w.viewEverywhere(keys[0])
+		},
+	},
+	"the HTTP status of a key has unenforced": {
+		[]*policySpec{newPolicy("trial", fixedWindow, 3).withShadow()},
+		func(w *world, keys ...subject) { w.viewEverywhere(keys[0]) },
+	},
+	"the SDK's status of a key has all fields": {
+		[]*policySpec{newPolicy("trial", gcra, 3).withShadow().withWindow(fixedWindow, 5)},
+		func(w *world, keys ...subject) {
+			w.charge(w.through(sdkAPI), check(1, keys...))
+			w.viewEverywhere(keys[0])
+		},
+	},
+	"lists show reserved units": {
+		[]*policySpec{newPolicy("calls", fixedWindow, 10), newPolicy("rate", gcra, 10)},
+		func(w *world, keys ...subject) {
+			for _, s := range keys {
+				w.reserveOne(s, 10)
+				w.viewEverywhere(s)
+			}
+		},
+	},
+	"lists show the decision of a check": {
+		[]*policySpec{newPolicy("calls", fixedWindow, 10), newPolicy("leased", fixedWindow, 1000)},
+		func(w *world, keys ...subject) {
+			w.charge(w.through(httpAPI), check(10, keys[0]))
+			w.viewEverywhere(keys[0])
+			w.compareListWithSilentHolder(keys[1])
+		},
+	},
+	"a settlement reports what it has charged": {
+		[]*policySpec{newPolicy("daily", gcra, 10), newPolicy("calls", fixedWindow, 10).withPeriod(5 * time.Second)},
+		func(w *world, keys ...subject) {
+			w.settle(w.through(httpAPI), w.reserveOne(keys[0], 5), []int64{50}) // The debt is at most that of an hour.
+			late := w.reserveOne(keys[1], 8)
+			w.sleep(5 * time.Second) // The estimate stays charged to the window that has ended.
+			w.settle(w.through(httpAPI), late, []int64{1})
+		},
+	},
+	"a refund reports the largest amount in any window": {
+		[]*policySpec{newPolicy("both", gcra, 10).withPeriod(time.Second).withWindow(fixedWindow, 100)},
+		func(w *world, keys ...subject) {
+			w.charge(w.through(httpAPI), check(10, keys...))
+			w.sleep(1500 * time.Millisecond)
+			w.change(w.through(httpAPI), keyChange{action: refundAction, subject: keys[0], amount: 4})
+		},
+	},
+}
+
+// compareListWithSilentHolder lets an edge lease the whole limit of a key and fall silent. The reference knows no leases, so
+// the list is compared with a check and with the key's own status.
+func (w *world) compareListWithSilentHolder(s subject) {
+	ctx, cancel := w.context()
+	defer cancel()
+	holder := newSDKClient(w.t, w.root, edge.FailClosed)
+	limiter := holder.edge.Limiter(s.policy.name)
+	if err := limiter.SetBatch(edge.Batch{Size: s.policy.limits[0].limit}); err != nil {
+		w.t.Fatal(err)
+	}
+	limiter.Allow(ctx, s.key, 1)
+	w.sleep(100 * time.Millisecond)
+	holder.isSilent.Store(true)
+
+	via := w.at(httpAPI)
+	client := via.client.(httpClient)
+	denial, err := client.charge(ctx, check(1, s), "")
+	if err != nil || denial["reason"] != "LEASED_ELSEWHERE" {
+		w.t.Fatalf("a check of a key whose holder is silent: got %v, %v", denial, err)
+	}
+	want, err := client.get(ctx, s)
+	w.compare(observation{via: via, operation: "get", subject: s}, want, err, fields{"allowed": false, "reason": denial["reason"]})
+	listed, err := client.list(ctx, s.policy, allKeys)
+	w.compare(observation{via: via, operation: "list", subject: s}, listed[s.key], err, want)
+}
+
+// A case must fail if and only if knownFaults has its name, so that the list cannot go stale.
+func TestDirectedCases(t *testing.T) {
+	for _, fault := range knownFaults {
+		if directedCases[fault.name].run == nil {
+			t.Errorf("the known fault %q has no directed case", fault.name)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(directedCases)) {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) { runDirectedCase(t, name) })
+		})
+	}
+}
+
+func runDirectedCase(t *testing.T, name string) {
+	c := directedCases[name]
+	w := newWorld(t, c.policies, false)
+	isThisFault := func(e *exception) bool { return e.name == name }
+	isKnown, occurs := slices.ContainsFunc(knownFaults, isThisFault), false
+	w.exceptions = slices.DeleteFunc(w.exceptions, isThisFault)
+	if isKnown {
+		w.onMismatch = func(m *mismatch) {
+			if !occurs {
+				t.Logf("known fault: %v", m)
+			}
+			occurs = true
+		}
+	}
+	var keys []subject
+	for _, p := range c.policies {
+		keys = append(keys, subject{keyID: keyID{p, "ann"}})
+	}
+	c.run(w, keys...)
+	if isKnown && !occurs {
+		t.Error("the fault no longer occurs: delete its entry in knownFaults")
+	}
+}

@@ -1,0 +1,21 @@
+// Package frontends checks that every way to reach a cluster decides, charges and reports alike. It
+// has only tests.
+//
+// TestFrontEndsAgree draws policies and operations, and sends each operation both to a simple
+// reference and to a real cluster, through the HTTP API, forward authentication, throttlekit.v1,
+// the SDK or Envoy's service, at the root or in a region. In between, it loses responses, restarts
+// nodes from snapshots, takes the quorum away and recovers the cluster. Every response and every
+// view of a key must equal that of the reference. At the end, package replay must reach the
+// reference's decisions too. The test uses only public interfaces, and runs on virtual time.
+//
+// Read the files in this order:
+//
+//   - policies_test.go describes and draws the policies.
+//   - reference_test.go decides a request, reference_keys_test.go has reservations and the operations
+//     on keys, and reference_count_test.go counts the units of one key under one limit.
+//   - exceptions_test.go lists where a front end may differ from the reference.
+//   - world_test.go sends an operation to both sides and compares the results. The clients are in
+//     http_test.go, contract_test.go, sdk_test.go, envoy_test.go and replay_test.go.
+//   - generated_test.go draws the operations, and faults_test.go injects the faults.
+//   - directed_test.go has small cases that are written out.
+package frontends

@@ -1,0 +1,358 @@
+package frontends
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/internal/testenv"
+)
+
+const (
+	// scenarios is the number of worlds in a run, and shortScenarios is that with the flag -short.
+	scenarios, shortScenarios = 8, 2
+	// policiesPerScenario is the number of the root's policies. Consecutive scenarios take turns through allKinds.
+	policiesPerScenario = 4
+	// stepsPerPhase is the number of operations before, between and after the faults of a scenario.
+	stepsPerPhase = 60
+)
+
+func TestFrontEndsAgree(t *testing.T) {
+	n := scenarios
+	if testing.Short() {
+		n = shortScenarios
+	}
+	for seed := range testenv.Seeds(n) {
+		// A scenario depends only on its own seed, so that TKTEST_SEED can make it the first.
+		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
+			t.Parallel()
+			synctest.Test(t, func(t *testing.T) { runScenario(t, seed) })
+		})
+	}
+}
+
+// runScenario draws policies, and sends operations before and after each fault.
+func runScenario(t *testing.T, seed uint64) {
+	rnd := rand.New(rand.NewPCG(seed, 0))
+	var kinds []limitKind
+	for i := range uint64(policiesPerScenario) {
+		kinds = append(kinds, allKinds[(seed+3*i)%uint64(len(allKinds))])
+	}
+	g := &generator{world: newWorld(t, drawPolicies(rnd, kinds), seed%2 == 0), rnd: rnd}
+	g.focus = g.drawSubject()
+	faults := []func(){g.restartFromSnapshots, g.loseQuorum, g.recoverRoot}
+	rnd.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
+	g.avoidsDebts = g.isAvoided(func(e *exception) bool { return e.avoidsDebtsBeforeOutages })
+	if g.avoidsDebts {
+		faults = []func(){g.loseQuorum, g.restartFromSnapshots, g.recoverRoot}
+	}
+	g.runSteps(stepsPerPhase)
+	for _, fault := range faults {
+		fault()
+		g.viewAllKeys()
+		g.runSteps(stepsPerPhase)
+	}
+	g.viewAllKeys()
+	g.checkReplay()
+}
+
+// A generator draws the operations of a world.
+type generator struct {
+	*world
+	rnd *rand.Rand
+	// focus is the subject of a recent operation. Many operations use it again, so that they meet at one key.
+	focus subject
+	// receipts has recent reservations, of which some have ended.
+	receipts []*receipt
+	// retries has the operations with an idempotency key whose callers may still repeat them.
+	retries []retry
+	// avoidsDebts is true while no cost may be charged beyond a limit.
+	avoidsDebts bool
+	// idempotencyKeys is the number of idempotency keys so far.
+	idempotencyKeys int
+}
+
+// A retry repeats an operation whose response its caller may have lost.
+type retry struct {
+	observation
+	sentAt time.Time
+	// send repeats the operation through a front end, and want has the fields of the first response that must not change.
+	send func(context.Context, *frontEnd) (fields, error)
+	want fields
+}
+
+// retryTime is how long after an operation the generator may repeat it. The cluster remembers a response for a minute.
+const retryTime = 50 * time.Second
+
+func (g *generator) runSteps(n int) {
+	for range n {
+		switch x := g.rnd.IntN(100); {
+		case x < 50:
+			g.sendRequest(g.drawRequest())
+		case x < 56:
+			g.sendBurst()
+		case x < 68:
+			g.sendSettlement()
+		case x < 84:
+			g.sendChange(g.drawChange())
+		case x < 89:
+			g.sendRetry()
+		default:
+			g.sleep(time.Duration(1+g.rnd.IntN(pick(g.rnd, 300, 1500, 6000))) * time.Millisecond)
+			g.viewSome(g.focus)
+		}
+	}
+}
+
+func (g *generator) drawSubject() subject {
+	if g.focus.policy != nil && oneIn(g.rnd, 3) {
+		return g.focus
+	}
+	s := subject{keyID: keyID{pick(g.rnd, g.policies...), pick(g.rnd, keyNames...)}}
+	if oneIn(g.rnd, 3) {
+		s.plan = pick(g.rnd, append(s.policy.plans(), proPlan)...)
+	}
+	return s
+}
+
+func (g *generator) drawCost() int64 { return pick[int64](g.rnd, 1, 1, 1, 1, 2, 2, 3, 4, 9) }
+
+func (g *generator) drawRequest() request {
+	q := request{mode: pick(g.rnd, allOf, allOf, allOf, allOf, allOf, anyOf, eachOf, reserve, reserve, reserve, incurred)}
+	if q.mode == incurred && g.avoidsDebts {
+		q.mode = allOf
+	}
+	n := pick(g.rnd, 1, 1, 2, 2, 3)
+	if q.mode == anyOf {
+		n = max(n, 2)
+	}
+	for range n {
+		p := part{subject: g.drawSubject(), cost: g.drawCost()}
+		if q.mode == eachOf && len(q.parts) > 0 {
+			p = q.parts[0]
+			p.key = pick(g.rnd, keyNames...)
+		}
+		for _, earlier := range q.parts {
+			if earlier.keyID == p.keyID {
+				p.plan = earlier.plan // A request may name only one plan for a key.
+			}
+		}
+		p.estimate = q.mode == reserve && !p.policy.isLeaky() && !oneIn(g.rnd, 4)
+		q.parts = append(q.parts, p)
+	}
+	switch {
+	case q.mode != reserve:
+	case q.has(isLocal): // The reference lets reservations expire only on the root's clock.
+		q.ttl = time.Hour
+	default:
+		q.ttl = pick(g.rnd, 2*time.Second, 15*time.Second, time.Hour)
+	}
+	g.focus = pick(g.rnd, q.parts...).subject
+	return q
+}
+
+// drawFrontEnd returns one of the front ends that match, or nil if none does. It first draws an API and a cluster, so
+// that the SDK is as likely as an API that each node has.
+func (g *generator) drawFrontEnd(matches func(*frontEnd) bool) *frontEnd {
+	var all []*frontEnd
+	for _, f := range g.frontEnds {
+		switch {
+		case !matches(f):
+		case f.api == sdkAPI:
+			all = append(all, f, f, f)
+		case f.inRegion:
+			all = append(all, f, f)
+		default:
+			all = append(all, f)
+		}
+	}
+	if all == nil {
+		return nil
+	}
+	return pick(g.rnd, all...)
+}
+
+// drawCall decides how an operation is sent through a front end.
+func (g *generator) drawCall(via *frontEnd) call {
+	c := call{via: via, losesResponse: via.api == sdkAPI && oneIn(g.rnd, 3)}
+	if via.takesIdempotencyKeys() && oneIn(g.rnd, 3) {
+		g.idempotencyKeys++
+		c.idempotencyKey = fmt.Sprint("once-", g.idempotencyKeys)
+	}
+	return c
+}
+
+func (g *generator) sendRequest(q request) {
+	g.catchUp()
+	via := g.drawFrontEnd(func(f *frontEnd) bool { return g.canSend(f, q) })
+	if via == nil {
+		return
+	}
+	c, sentAt := g.drawCall(via), time.Now()
+	got, r := g.charge(c, q)
+	if r != nil {
+		g.receipts = append(g.receipts, r)
+	}
+	if c.idempotencyKey != "" {
+		send := func(ctx context.Context, via *frontEnd) (fields, error) {
+			return via.client.(charger).charge(ctx, q, c.idempotencyKey)
+		}
+		g.retries = append(g.retries, retry{observation{via: via, operation: "retry", request: q}, sentAt, send, got})
+	}
+	g.viewParts(q)
+}
+
+func (g *generator) sendBurst() {
+	g.catchUp()
+	q := g.drawRequest()
+	hasShadowLimit := func(p *policySpec) bool {
+		return p.shadow || slices.ContainsFunc(p.limits, func(l *limitSpec) bool { return l.trial })
+	}
+	// A burst needs one verdict for each request, and reservations that do not differ from each other.
+	if q.mode == eachOf || q.mode == reserve && q.has(hasShadowLimit) {
+		return
+	}
+	var vias []*frontEnd
+	for range 4 + g.rnd.IntN(12) {
+		via := g.drawFrontEnd(func(f *frontEnd) bool {
+			return g.canSend(f, q) && !g.isAvoided(func(e *exception) bool { return e.avoidsInBursts != nil && e.avoidsInBursts(f, q) })
+		})
+		if via == nil {
+			return
+		}
+		vias = append(vias, via)
+	}
+	g.receipts = append(g.receipts, g.burst(vias, q)...)
+	g.viewParts(q)
+}
+
+// sendSettlement settles one of the receipts, which may be late or a repetition.
+func (g *generator) sendSettlement() {
+	if len(g.receipts) > 0 {
+		g.settleReceipt(pick(g.rnd, g.receipts...))
+	}
+}
+
+func (g *generator) settleReceipt(r *receipt) {
+	costs := r.costs
+	for _, p := range r.parts[len(costs):] {
+		if p.estimate && g.avoidsDebts {
+			p.cost = g.rnd.Int64N(p.cost + 1)
+		} else if p.estimate {
+			p.cost = pick(g.rnd, 0, p.cost-1, p.cost, p.cost+1, p.cost+5)
+		}
+		costs = append(costs, p.cost)
+	}
+	// Only the caller that has reserved can settle, and a caller in the region is not the same as one at the root.
+	via := g.drawFrontEnd(func(f *frontEnd) bool {
+		_, ok := f.client.(settler)
+		return ok && f.inRegion == r.inRegion
+	})
+	g.settle(call{via: via, losesResponse: g.drawCall(via).losesResponse}, r, costs)
+	if !oneIn(g.rnd, 4) {
+		g.receipts = slices.DeleteFunc(g.receipts, func(x *receipt) bool { return x == r })
+	}
+	g.focus = r.parts[0].subject
+	g.viewParts(r.request)
+}
+
+func (g *generator) drawChange() keyChange {
+	x := keyChange{subject: g.drawSubject()}
+	g.focus = x.subject
+	x.action = pick(g.rnd, setAction, setAction, unsetAction, unsetAction, blockAction, unblockAction,
+		topUpAction, topUpAction, refundAction, refundAction, resetAction, resetAction)
+	switch x.action {
+	case setAction:
+		x.record = pick(g.rnd, record{plan: pick(g.rnd, x.policy.plans()...)}, record{limit: pick[int64](g.rnd, 2, 5, 16)})
+		if x.policy.neverLeased && oneIn(g.rnd, 6) {
+			x.record = record{limit: unlimited}
+		}
+	case blockAction:
+		x.duration = pick(g.rnd, 0, 2*time.Second, 15*time.Second)
+	case topUpAction:
+		x.amount, x.window = g.drawCost(), g.rnd.IntN(len(x.policy.limits))
+		l := x.policy.limits[x.window]
+		if limit, _ := g.ref.limitOf(x.subject, l); limit == unlimited || !l.hasFixedWindows() { // There is nothing to top up.
+			x.action, x.window = refundAction, 0
+		}
+		return x
+	case refundAction:
+		x.amount = g.drawCost()
+		return x
+	case resetAction:
+		return x
+	}
+	x.plan = ""
+	return x
+}
+
+func (g *generator) sendChange(x keyChange) {
+	// A region forwards only refunds and resets to the root.
+	isForwarded := x.action == refundAction || x.action == resetAction
+	via := g.drawFrontEnd(func(f *frontEnd) bool {
+		c, ok := f.client.(changer)
+		return ok && c.offers(x) && (f.inRegion == x.policy.local || f.inRegion && isForwarded)
+	})
+	c, sentAt := g.drawCall(via), time.Now()
+	got := g.change(c, x)
+	if c.idempotencyKey != "" {
+		send := func(ctx context.Context, via *frontEnd) (fields, error) {
+			return via.client.(changer).change(ctx, x, c.idempotencyKey)
+		}
+		g.retries = append(g.retries, retry{observation{via: via, operation: "retry", subject: x.subject}, sentAt, send, got.only("amount")})
+	}
+	g.sleep(noticeTime)
+	g.viewSome(x.subject)
+}
+
+// noticeTime is the time after which all edges and regions have heard that a key has changed.
+const noticeTime = 60 * time.Millisecond
+
+// sendRetry repeats an earlier operation at any node of the same cluster, as a caller does that has lost the response.
+// It must get the first response again, and change nothing.
+func (g *generator) sendRetry() {
+	g.retries = slices.DeleteFunc(g.retries, func(r retry) bool { return time.Since(r.sentAt) > retryTime })
+	if len(g.retries) == 0 {
+		return
+	}
+	r := pick(g.rnd, g.retries...)
+	r.via = g.drawFrontEnd(func(f *frontEnd) bool { return f.api == r.via.api && f.inRegion == r.via.inRegion })
+	g.logf("repeat the operation of %.3fs through %v", r.sentAt.Sub(g.start).Seconds(), r.via)
+	got, err := g.run(call{via: r.via}, func(ctx context.Context) (fields, error) { return r.send(ctx, r.via) })
+	g.compare(r.observation, got, err, r.want)
+	if r.request.parts == nil {
+		g.viewSome(r.subject)
+	}
+	g.viewParts(r.request)
+}
+
+// viewParts compares some views of each key of a request with the reference.
+func (g *generator) viewParts(q request) {
+	for _, p := range q.parts {
+		g.viewSome(p.subject)
+	}
+}
+
+// viewSome compares a key's status with the reference, so that a wrong charge is noticed at once, and one further view.
+func (g *generator) viewSome(s subject) {
+	isOwner := func(f *frontEnd) bool { return f.inRegion == s.policy.local }
+	g.view(g.drawFrontEnd(func(f *frontEnd) bool { return isOwner(f) && (f.api == httpAPI || f.api == sdkAPI) }), s)
+	if oneIn(g.rnd, 3) {
+		g.viewList(g.drawFrontEnd(isOwner), s.policy, pick(g.rnd, keysWithRecords, keysInUse, keysInUse, allKeys))
+	} else {
+		g.view(g.drawFrontEnd(func(f *frontEnd) bool { return f.inRegion || isOwner(f) }), s)
+	}
+}
+
+// viewAllKeys compares some views of every key with the reference.
+func (g *generator) viewAllKeys() {
+	for _, p := range g.policies {
+		for _, key := range keyNames {
+			g.viewSome(subject{keyID: keyID{p, key}})
+		}
+	}
+}

@@ -1,0 +1,265 @@
+package frontends
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"regexp"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// A webNode is the HTTP listener of one node.
+type webNode struct {
+	client *http.Client
+	url    string
+}
+
+// An object is a JSON object in a request.
+type object = map[string]any
+
+// send makes a request, which is a POST unless body is nil. It returns the response and its body.
+func (n webNode) send(ctx context.Context, path string, body object, header http.Header) (*http.Response, []byte, error) {
+	method, text := http.MethodGet, []byte(nil)
+	if body != nil {
+		method = http.MethodPost
+		text, _ = json.Marshal(body) // An object holds only strings, numbers and further objects.
+	}
+	req, err := http.NewRequestWithContext(ctx, method, n.url+path, bytes.NewReader(text))
+	if err != nil {
+		return nil, nil, err
+	}
+	if header != nil {
+		req.Header = header
+	}
+	res, err := n.client.Do(req)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer res.Body.Close()
+	text, err = io.ReadAll(res.Body)
+	return res, text, err
+}
+
+// call makes a request to the JSON API, and decodes the response into result.
+func (n webNode) call(ctx context.Context, path string, body object, idempotencyKey string, result any) error {
+	header := http.Header{"Content-Type": {"application/json"}}
+	if idempotencyKey != "" {
+		header.Set("Idempotency-Key", idempotencyKey)
+	}
+	res, text, err := n.send(ctx, path, body, header)
+	switch {
+	case err != nil:
+		return err
+	case res.StatusCode == http.StatusServiceUnavailable:
+		return fmt.Errorf("%w: %s", errUnavailable, text)
+	case res.StatusCode != http.StatusOK:
+		return fmt.Errorf("%s: %s", res.Status, text)
+	}
+	return json.Unmarshal(text, result)
+}
+
+// UnmarshalText reads the name of a reason, where NONE means that there is none.
+func (r *reason) UnmarshalText(text []byte) error {
+	*r = reason(strings.TrimPrefix(string(text), "NONE"))
+	return nil
+}
+
+// An httpClient uses the JSON API.
+type httpClient struct{ webNode }
+
+func subjectJSON(s subject) object {
+	o := object{"policy": s.policy.name, "key": s.key}
+	if s.plan != "" {
+		o["plan"] = s.plan
+	}
+	return o
+}
+
+func partJSON(p part, m mode) object {
+	o := subjectJSON(p.subject)
+	o["cost"] = p.cost
+	if m == reserve {
+		o["final"] = !p.estimate
+	}
+	return o
+}
+
+func (httpClient) serves(q request) bool {
+	return q.mode == allOf || q.mode == anyOf || q.mode == reserve
+}
+
+func (c httpClient) charge(ctx context.Context, q request, idempotencyKey string) (fields, error) {
+	path, body := "/v1/check", partJSON(q.parts[0], q.mode)
+	var also []object
+	for _, p := range q.parts[1:] {
+		also = append(also, partJSON(p, q.mode))
+	}
+	if also != nil {
+		body["also"], body["any_of"] = also, q.mode == anyOf
+	}
+	body["self_paced"] = true
+	switch {
+	case q.mode == reserve:
+		path, body["ttl_ms"] = "/v1/reservations", q.ttl.Milliseconds()
+	case q.isDebit():
+		path, body = "/v1/debit", subjectJSON(q.parts[0].subject)
+		body["tokens"] = q.parts[0].cost
+	}
+	var res struct {
+		decision
+		ID string `json:"id"`
+	}
+	err := c.call(ctx, path, body, idempotencyKey, &res)
+	return fieldsOf(res.decision).with(idField, res.ID), err
+}
+
+func (c httpClient) settle(ctx context.Context, id string, costs []int64) (fields, error) {
+	var res settlement
+	err := c.call(ctx, "/v1/reservations/"+id+"/settle", object{"costs": costs}, "", &res)
+	return fieldsOf(res), err
+}
+
+func (c httpClient) peek(ctx context.Context, s subject) (fields, error) {
+	var res decision
+	err := c.call(ctx, "/v1/peek", subjectJSON(s), "", &res)
+	return fieldsOf(res), err
+}
+
+func (c httpClient) get(ctx context.Context, s subject) (fields, error) {
+	query := url.Values{"policy": {s.policy.name}, "key": {s.key}, "plan": {s.plan}}
+	var res keyStatus
+	err := c.call(ctx, "/v1/key?"+query.Encode(), nil, "", &res)
+	return fieldsOf(res), err
+}
+
+func (c httpClient) list(ctx context.Context, p *policySpec, which selection) (map[string]fields, error) {
+	var res struct {
+		Keys []keyStatus `json:"keys"`
+	}
+	err := c.call(ctx, "/v1/keys?policy="+p.name+"&select="+string(which), nil, "", &res)
+	byKey := map[string]fields{}
+	for _, s := range res.Keys {
+		byKey[s.Key] = fieldsOf(s)
+	}
+	return byKey, err
+}
+
+func (httpClient) offers(keyChange) bool { return true }
+
+func (c httpClient) change(ctx context.Context, x keyChange, idempotencyKey string) (fields, error) {
+	body := subjectJSON(x.subject)
+	body["policy"] = x.policyName()
+	switch {
+	case x.record.plan != "":
+		body["plan"] = x.record.plan
+	case x.record.limit == unlimited:
+		body["unlimited"] = true
+	case x.record.limit > 0:
+		body["limit"] = x.record.limit
+	case x.duration > 0:
+		body["for_ms"] = x.duration.Milliseconds()
+	case x.amount > 0:
+		body["amount"] = x.amount
+	}
+	var res struct {
+		Amount int64     `json:"amount"`
+		Status keyStatus `json:"status"`
+	}
+	err := c.call(ctx, "/v1/keys/"+string(x.action), body, idempotencyKey, &res)
+	if x.window > 0 { // The status is that of the window alone.
+		return fields{"amount": res.Amount}, err
+	}
+	return fieldsOf(res.Status).with("amount", res.Amount), err
+}
+
+// A proxyClient uses forward authentication, as nginx does.
+type proxyClient struct{ webNode }
+
+func (proxyClient) serves(q request) bool {
+	return q.mode == allOf && len(q.parts) == 1 && !q.isDebit()
+}
+
+func (c proxyClient) charge(ctx context.Context, q request, _ string) (fields, error) {
+	p, start := q.parts[0], time.Now()
+	path := fmt.Sprintf("/v1/auth/%s/key=%s,cost=%d", p.policy.name, p.key, p.cost)
+	if p.plan != "" {
+		path += ",plan=" + p.plan
+	}
+	res, text, err := c.send(ctx, path, nil, http.Header{"X-Forwarded-For": {"127.0.0.1"}})
+	if err != nil {
+		return nil, err
+	}
+	switch shadow := res.Header.Get("RateLimit-Shadow"); res.StatusCode {
+	case http.StatusOK:
+		return fields{"allowed": true, "shadow": shadow != "", "reason": shadow, "delay_ms": time.Since(start).Milliseconds()}, nil
+	case http.StatusTooManyRequests:
+		return fields{"allowed": false, "reason": res.Header.Get("RateLimit-Reason")}, nil
+	}
+	return nil, fmt.Errorf("%s: %s", res.Status, text)
+}
+
+// A consoleClient reads the pages of the web console.
+type consoleClient struct{ webNode }
+
+func (c consoleClient) page(ctx context.Context, path string) (string, error) {
+	res, text, err := c.send(ctx, path, nil, nil)
+	if err == nil && res.StatusCode != http.StatusOK {
+		err = fmt.Errorf("%s: %s", res.Status, text)
+	}
+	return string(text), err
+}
+
+var (
+	consoleVerdict  = regexp.MustCompile(`<strong>(Denied|Allowed)`)
+	consoleUsed     = regexp.MustCompile(`<p class="figure">(\d+) <small>`)
+	consoleReserved = regexp.MustCompile(`<dt>Reserved</dt><dd>(\d+)<`)
+	consoleLeased   = regexp.MustCompile(`<dt>Leased</dt><dd>(\d+)<`)
+	consoleLeft     = regexp.MustCompile(`<dt>Remaining</dt><dd>(\d+)<`)
+	consoleNearest  = regexp.MustCompile(`(?s)<h2>Keys nearest to their limit</h2>.*?</section>`)
+	consoleRow      = regexp.MustCompile(`(?s)<tr><td><a href="[^"]*key=(\w+).*?<td class="n">(\d+)</td>`)
+)
+
+// numberIn returns the number that the first group of pattern matches in a page, or 0 if the page lacks it.
+func numberIn(page string, pattern *regexp.Regexp) (n int64) {
+	if match := pattern.FindStringSubmatch(page); match != nil {
+		n, _ = strconv.ParseInt(match[1], 10, 64) // The group has only digits.
+	}
+	return n
+}
+
+func (c consoleClient) get(ctx context.Context, s subject) (fields, error) {
+	if s.plan != "" {
+		return nil, errNotOffered
+	}
+	page, err := c.page(ctx, "/console/key?policy="+s.policy.name+"&key="+s.key)
+	if err != nil {
+		return nil, err
+	}
+	verdict := consoleVerdict.FindStringSubmatch(page)
+	if verdict == nil {
+		return nil, fmt.Errorf("the page does not say whether the key is allowed: %s", page)
+	}
+	return fields{
+		"allowed": verdict[1] == "Allowed", "used": numberIn(page, consoleUsed), "remaining": numberIn(page, consoleLeft),
+		"reserved": numberIn(page, consoleReserved), "leased": numberIn(page, consoleLeased),
+	}, nil
+}
+
+func (c consoleClient) list(ctx context.Context, p *policySpec, which selection) (map[string]fields, error) {
+	if which != keysInUse {
+		return nil, errNotOffered
+	}
+	page, err := c.page(ctx, "/console/policy?name="+p.name)
+	byKey := map[string]fields{}
+	for _, row := range consoleRow.FindAllStringSubmatch(consoleNearest.FindString(page), -1) {
+		used, _ := strconv.ParseInt(row[2], 10, 64) // The group has only digits.
+		byKey[row[1]] = fields{"used": used}
+	}
+	return byKey, err
+}

@@ -1,0 +1,300 @@
+package frontends
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"time"
+
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A policySpec describes a policy independently of the format of the policy file.
+type policySpec struct {
+	name string
+	// limits has the policy's own limit, followed by its further windows.
+	limits   []*limitSpec
+	blockFor time.Duration
+	shadow   bool
+	// local is true if the policy belongs to the region instead of the root.
+	local        bool
+	neverLeased  bool
+	cacheDenials bool
+}
+
+// A limitSpec describes a policy's own limit, or one of its further windows.
+type limitSpec struct {
+	// window is the name of a further window, and is empty for the policy's own limit.
+	window string
+	kind   limitKind
+	// limit is the number of units in each period. For the two buckets it is the capacity, and period
+	// is the time in which the whole capacity comes back. A calendar quota has no period.
+	limit  int64
+	period time.Duration
+	burst  int64 // only for gcra
+	// trial is true if only this further window is in shadow mode.
+	trial bool
+	// planLimit is the limit under proPlan, and patternLimit is that of the keys that begin with vipPrefix.
+	// 0 keeps the value of limit.
+	planLimit, patternLimit int64
+}
+
+// A limitKind says how a limit counts.
+type limitKind string
+
+const (
+	fixedWindow      limitKind = "fixedWindow"
+	anchoredQuota    limitKind = "anchored quota"
+	dailyQuota       limitKind = "daily quota"
+	monthlyQuota     limitKind = "monthly quota"
+	tokenBudget      limitKind = "tokenBudget"
+	gcra             limitKind = "gcra"
+	tokenBucket      limitKind = "tokenBucket"
+	slidingWindow    limitKind = "slidingWindow"
+	slidingWindowLog limitKind = "slidingWindowLog"
+	rollingQuota     limitKind = "rolling quota"
+	leakyBucket      limitKind = "leakyBucket"
+)
+
+// allKinds ends with the one kind that cannot be a further window.
+var allKinds = []limitKind{
+	fixedWindow, anchoredQuota, dailyQuota, monthlyQuota, tokenBudget,
+	gcra, tokenBucket, slidingWindow, slidingWindowLog, rollingQuota, leakyBucket,
+}
+
+// Every policy has the plan proPlan and a pattern for vipPrefix. The policies that are never leased
+// also have unlimitedPlan.
+const (
+	proPlan       = "pro"
+	unlimitedPlan = "unlimited"
+	vipPrefix     = "vip"
+)
+
+const (
+	// quotaAnchor is a Unix time in ms at which a window of an anchored quota starts.
+	quotaAnchor = 5000
+	// calendarOffset is the time zone of calendar quotas, east of UTC. Virtual time starts at midnight UTC
+	// on 1 January, so a day and a month end one minute into each test.
+	calendarOffset = -time.Minute
+	// slidingBuckets is the number of buckets of a sliding window.
+	slidingBuckets = 4
+)
+
+func (p *policySpec) isTokenBudget() bool { return p.limits[0].kind == tokenBudget }
+func (p *policySpec) isLeaky() bool       { return p.limits[0].kind == leakyBucket }
+
+// plans returns the names of the policy's plans.
+func (p *policySpec) plans() []string {
+	if p.neverLeased {
+		return []string{proPlan, unlimitedPlan}
+	}
+	return []string{proPlan}
+}
+
+// nameOf returns the name under which the operations on keys know one of the policy's limits.
+func (p *policySpec) nameOf(l *limitSpec) string {
+	if l.window == "" {
+		return p.name
+	}
+	return p.name + "@" + l.window
+}
+
+// windowAt returns the end of the fixed window that contains now. Both are in Unix ms. ok is false if the
+// limit has no fixed windows.
+func (l *limitSpec) windowAt(now int64) (end int64, ok bool) {
+	period, zone := l.period.Milliseconds(), time.FixedZone("", int(calendarOffset.Seconds()))
+	year, month, day := time.UnixMilli(now).In(zone).Date()
+	switch l.kind {
+	case fixedWindow, tokenBudget:
+		return now - now%period + period, true
+	case anchoredQuota:
+		return now - (now-quotaAnchor)%period + period, true
+	case dailyQuota:
+		return time.Date(year, month, day+1, 0, 0, 0, 0, zone).UnixMilli(), true
+	case monthlyQuota:
+		return time.Date(year, month+1, 1, 0, 0, 0, 0, zone).UnixMilli(), true
+	}
+	return 0, false
+}
+
+func (l *limitSpec) hasFixedWindows() bool {
+	_, ok := l.windowAt(0)
+	return ok
+}
+
+// params returns the parameters of a limit without fixed windows.
+func (l *limitSpec) params() strategy.Params {
+	limit, ms := float64(l.limit), float64(l.period.Milliseconds())
+	switch l.kind {
+	case gcra:
+		return strategy.Params{Name: strategy.GCRA, Limit: limit, Period: ms, Burst: float64(l.burst)}
+	case tokenBucket:
+		return strategy.Params{Name: strategy.TokenBucket, Capacity: limit, RefillPerSec: limit / l.period.Seconds()}
+	case leakyBucket: // The last unit that an empty queue accepts waits for all others.
+		return strategy.Params{Name: strategy.Leaky, RefillPerSec: limit / l.period.Seconds(), Period: ms - ms/limit}
+	case slidingWindowLog:
+		return strategy.Params{Name: strategy.SlidingWindowLog, Limit: limit, Period: ms}
+	}
+	return strategy.Params{Name: strategy.SlidingWindow, Limit: limit, Period: ms, Buckets: slidingBuckets}
+}
+
+// drawPolicies returns a policy of each given kind for the root, and one policy for the region.
+//
+// All limits are too small to be leased, so that every count is exact at once. Only a policy that is never
+// leased gets unlimited keys, for the same reason. TestBusyKeys covers leases.
+func drawPolicies(rnd *rand.Rand, kinds []limitKind) []*policySpec {
+	var all []*policySpec
+	for i, kind := range kinds {
+		p := drawPolicy(rnd, fmt.Sprint("p", i), kind)
+		if kind != leakyBucket && oneIn(rnd, 3) {
+			p.blockFor = pick(rnd, 3*time.Second, 20*time.Second)
+		}
+		all = append(all, p)
+	}
+	local := drawPolicy(rnd, "local", pick(rnd, fixedWindow, tokenBudget, gcra))
+	local.local = true
+	return append(all, local)
+}
+
+func drawPolicy(rnd *rand.Rand, name string, kind limitKind) *policySpec {
+	p := &policySpec{
+		name: name, limits: []*limitSpec{drawLimit(rnd, kind)},
+		shadow: oneIn(rnd, 4), neverLeased: oneIn(rnd, 2), cacheDenials: oneIn(rnd, 2),
+	}
+	for i := range pick(rnd, 0, 0, 0, 1, 1, 2) {
+		windowKind := kind
+		for kind != tokenBudget {
+			windowKind = pick(rnd, allKinds...)
+			if windowKind != tokenBudget && windowKind != leakyBucket {
+				break
+			}
+		}
+		w := drawLimit(rnd, windowKind)
+		w.window, w.trial = fmt.Sprint("w", i+1), !p.shadow && oneIn(rnd, 3)
+		p.limits = append(p.limits, w)
+	}
+	return p
+}
+
+func drawLimit(rnd *rand.Rand, kind limitKind) *limitSpec {
+	l := &limitSpec{
+		kind: kind, limit: pick[int64](rnd, 4, 5, 8, 10), period: pick(rnd, 10*time.Second, 40*time.Second, 200*time.Second),
+		planLimit: pick[int64](rnd, 0, 2, 16, 20, 20), patternLimit: pick[int64](rnd, 0, 2, 16),
+	}
+	l.burst = l.limit + pick[int64](rnd, 0, 0, -2, 3)
+	if kind == leakyBucket {
+		l.period = 2 * time.Second // Requests wait for their turn, so the queue is short.
+	}
+	return l
+}
+
+func pick[T any](rnd *rand.Rand, choices ...T) T { return choices[rnd.IntN(len(choices))] }
+
+func oneIn(rnd *rand.Rand, n int) bool { return rnd.IntN(n) == 0 }
+
+const (
+	// probePolicy denies nothing. The test uses it to find out whether a client is connected.
+	probePolicy = "probe"
+	envoyDomain = "shop"
+)
+
+// A ruleMode says how an Envoy rule treats the cost of its descriptor.
+type ruleMode string
+
+const (
+	prepaidRule     ruleMode = "prepaid"
+	alternativeRule ruleMode = "alternative"
+	reportedRule    ruleMode = "reported"
+)
+
+// ruleName returns the key of the descriptor that selects a policy, a plan and a mode.
+func ruleName(policy, plan string, mode ruleMode) string {
+	return policy + "." + plan + "." + string(mode)
+}
+
+// policyFile returns the policy file of the region if local is true, and otherwise that of the root. No other
+// function of this package knows the format of the file.
+func policyFile(policies []*policySpec, local bool) string {
+	describeLimit := func(l *limitSpec) string {
+		ms, offset := l.period.Milliseconds(), calendarOffset.Minutes()
+		switch l.kind {
+		case tokenBudget:
+			return fmt.Sprintf("tokenBudget: {budget: %d, windowMs: %d}", l.limit, ms)
+		case anchoredQuota:
+			return fmt.Sprintf("strategy: quota, limit: %d, resetCadence: fixed, period: %dms, anchor: %d", l.limit, ms, quotaAnchor)
+		case dailyQuota:
+			return fmt.Sprintf("strategy: quota, limit: %d, resetCadence: calendar-day, offsetMinutes: %v", l.limit, offset)
+		case monthlyQuota:
+			return fmt.Sprintf("strategy: quota, limit: %d, resetCadence: calendar-month, offsetMinutes: %v", l.limit, offset)
+		case rollingQuota:
+			return fmt.Sprintf("strategy: quota, limit: %d, resetCadence: rolling, period: %dms, buckets: %d", l.limit, ms, slidingBuckets)
+		case slidingWindow:
+			return fmt.Sprintf("strategy: slidingWindow, limit: %d, period: %dms, buckets: %d", l.limit, ms, slidingBuckets)
+		case gcra:
+			return fmt.Sprintf("strategy: gcra, limit: %d, period: %dms, burst: %d", l.limit, ms, l.burst)
+		case tokenBucket:
+			return fmt.Sprintf("strategy: tokenBucket, capacity: %d, refillPerSec: %v", l.limit, l.params().RefillPerSec)
+		case leakyBucket:
+			return fmt.Sprintf("strategy: leakyBucket, ratePerSec: %v, maxQueueMs: %v", l.params().RefillPerSec, l.params().Period)
+		}
+		return fmt.Sprintf("strategy: %s, limit: %d, period: %dms", l.kind, l.limit, ms)
+	}
+	describeSize := func(p *policySpec, limitOf func(*limitSpec) int64) string {
+		var keys, windows []string
+		for _, l := range p.limits {
+			switch n := limitOf(l); {
+			case n == 0:
+			case l.window == "":
+				keys = append(keys, fmt.Sprint("limit: ", n))
+			default:
+				windows = append(windows, fmt.Sprintf("%s: {limit: %d}", l.window, n))
+			}
+		}
+		if len(windows) > 0 {
+			keys = append(keys, "windows: {"+strings.Join(windows, ", ")+"}")
+		}
+		return "{" + strings.Join(keys, ", ") + "}"
+	}
+
+	var text, rules strings.Builder
+	text.WriteString("version: 2\nlimiters:\n")
+	for _, p := range policies {
+		if p.local != local {
+			continue
+		}
+		plans := proPlan + ": " + describeSize(p, func(l *limitSpec) int64 { return l.planLimit })
+		keys := []string{describeLimit(p.limits[0]), fmt.Sprint("shadow: ", p.shadow), fmt.Sprint("cacheDenials: ", p.cacheDenials)}
+		if p.neverLeased {
+			keys, plans = append(keys, "leasing: never"), plans+", "+unlimitedPlan+": {unlimited: true}"
+		}
+		if p.blockFor > 0 {
+			keys = append(keys, fmt.Sprintf("blockFor: %dms", p.blockFor.Milliseconds()))
+		}
+		pattern := describeSize(p, func(l *limitSpec) int64 { return l.patternLimit })
+		keys = append(keys, fmt.Sprintf("\n    plans: {%s}, patterns: {%q: %s}", plans, vipPrefix+"*", pattern))
+		var windows []string
+		for _, w := range p.limits[1:] {
+			windows = append(windows, fmt.Sprintf("%s: {%s, shadow: %t}", w.window, describeLimit(w), w.trial))
+		}
+		if len(windows) > 0 {
+			keys = append(keys, "\n    windows: {"+strings.Join(windows, ", ")+"}")
+		}
+		fmt.Fprintf(&text, "  %s: {%s}\n", p.name, strings.Join(keys, ", "))
+
+		for _, plan := range append(p.plans(), "") {
+			target := "policy: " + p.name
+			if plan != "" {
+				target += ", plan: " + plan
+			}
+			fmt.Fprintf(&rules, "      %s: {%s, prepaid: true}\n", ruleName(p.name, plan, prepaidRule), target)
+			fmt.Fprintf(&rules, "      %s: {%s, prepaid: true, quotaMode: true}\n", ruleName(p.name, plan, alternativeRule), target)
+			fmt.Fprintf(&rules, "      %s: {%s, refunds: true}\n", ruleName(p.name, plan, reportedRule), target)
+		}
+	}
+	if !local {
+		fmt.Fprintf(&text, "  %s: {strategy: fixedWindow, limit: 1000000, period: 1s, leasing: never}\n", probePolicy)
+		fmt.Fprintf(&text, "  %s/:\n    descriptors:\n%s", envoyDomain, rules.String())
+		fmt.Fprintf(&text, "      %s: {policy: %s, prepaid: true}\n", ruleName(probePolicy, "", prepaidRule), probePolicy)
+	}
+	return text.String()
+}

@@ -1,0 +1,123 @@
+package frontends
+
+import (
+	"cmp"
+
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// unlimited is the limit of a key that has none, as decisions report it.
+const unlimited = 1<<53 - 1
+
+// A count is the usage of one key under one limit. A key has one count whatever its limit is, so the methods
+// take the key's limit as an argument: a number of units, unlimited, or 0 for the limit of the policy. All
+// times are Unix ms on the cluster clock.
+type count struct {
+	spec *limitSpec
+	// reserved is the sum of the estimates of open reservations.
+	reserved int64
+
+	// These fields describe the current window of a limit with fixed windows.
+	windowEnd, used, toppedUp, forgiven int64
+
+	// state is the usage under a limit without fixed windows.
+	state strategy.State
+}
+
+// advance starts a new window if the current one has ended. Everything ends with its window, including
+// top-ups, debts and reserved units.
+func (c *count) advance(now int64) {
+	if end, ok := c.spec.windowAt(now); ok && end != c.windowEnd {
+		*c = count{spec: c.spec, windowEnd: end}
+	}
+}
+
+// strategy returns the arithmetic of a limit without fixed windows. An unlimited key is counted at the rate of
+// its policy.
+func (c *count) strategy(limit int64) strategy.Strategy {
+	if limit == unlimited {
+		limit = 0
+	}
+	s, err := strategy.New(c.spec.params().Resized(limit, 0))
+	if err != nil {
+		panic(err)
+	}
+	return s
+}
+
+// remaining returns how many more units fit.
+func (c *count) remaining(now, limit int64) int64 {
+	switch {
+	case limit == unlimited:
+		return unlimited
+	case c.spec.hasFixedWindows():
+		return max(0, cmp.Or(limit, c.spec.limit)+c.toppedUp-c.used-c.reserved)
+	}
+	return max(0, c.strategy(limit).Peek(&c.state, now).Remaining-c.reserved)
+}
+
+// usage returns the units that count against the limit, without the reserved ones.
+func (c *count) usage(now, limit int64) int64 {
+	if c.spec.hasFixedWindows() {
+		return c.used
+	}
+	return strategy.RoundUp(strategy.Used(c.strategy(limit), &c.state, now))
+}
+
+// test decides whether the given number of units fit. It charges nothing.
+func (c *count) test(now, limit, units int64) decision {
+	d := decision{Allowed: true, Limit: cmp.Or(limit, c.spec.limit), Remaining: c.remaining(now, limit)}
+	switch {
+	case limit == unlimited:
+	case !c.spec.hasFixedWindows():
+		x := strategy.Pending{Reserved: c.reserved}.Test(c.strategy(limit), &c.state, now, units)
+		d.Allowed, d.Reason, d.Limit, d.RetryAfterMs, d.DelayMs = x.Allowed, reasonOf(x.Reason), x.Limit, x.RetryAfter, int64(x.Delay)
+	case units <= d.Remaining:
+	case units > d.Limit:
+		d.Allowed, d.Reason = false, reasonTooLarge
+	case units <= d.Limit+c.toppedUp-c.used: // The units would fit if the reservations were settled for nothing.
+		d.Allowed, d.Reason, d.RetryAfterMs = false, reasonReserved, min(c.windowEnd-now, strategy.MaxPendingRetry)
+	default:
+		d.Allowed, d.Reason, d.RetryAfterMs = false, reasonLimit, c.windowEnd-now
+	}
+	return d
+}
+
+// add counts units, even beyond the limit, and returns how many of them count. That is all of them, unless the
+// strategy bounds a key's debt.
+func (c *count) add(now, limit, units int64) (counted int64) {
+	switch {
+	case units == 0:
+	case c.spec.hasFixedWindows():
+		c.used += units
+	case limit == unlimited:
+		strategy.CountUnlimited(c.strategy(limit), &c.state, now, float64(units))
+	default:
+		s := c.strategy(limit)
+		before := strategy.Used(s, &c.state, now)
+		s.Consume(&c.state, now, float64(units))
+		return min(units, strategy.RoundUp(strategy.Used(s, &c.state, now)-before))
+	}
+	return units
+}
+
+// refund gives back up to the given number of used units, and returns how many it has given back.
+func (c *count) refund(now, limit, units int64) int64 {
+	if c.spec.hasFixedWindows() {
+		units = min(units, c.used)
+		c.used, c.forgiven = c.used-units, c.forgiven+units
+		return units
+	}
+	if strategy.Used(c.strategy(limit), &c.state, now) == 0 {
+		return 0
+	}
+	return strategy.RoundUp(strategy.Refund(c.strategy(limit), &c.state, now, float64(units)))
+}
+
+// changeLimit records that the key's record has changed its limit. The units in use stay, and come back at the
+// new rate from now on.
+func (c *count) changeLimit(now, from, to int64) {
+	if !c.spec.hasFixedWindows() && from != to {
+		strategy.Convert(c.strategy(from), c.strategy(to), &c.state, now)
+	}
+}

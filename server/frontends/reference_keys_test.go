@@ -1,0 +1,269 @@
+package frontends
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+)
+
+// A reservation is an admitted request whose estimates await their real costs.
+type reservation struct {
+	request
+	expiresAt int64
+	// holds has, for each part, the counts to which that part was charged. A limit in shadow mode that had no room
+	// is not among them.
+	holds [][]hold
+	// settlement is nil while the reservation is open.
+	settlement *settlement
+}
+
+// A hold names a count, and the window in which a reservation was charged to it.
+type hold struct {
+	count     *count
+	windowEnd int64
+}
+
+// A settlement is the response to the settling of a reservation. Its JSON form is that of the HTTP API.
+type settlement struct {
+	// Costs has what each part was charged in the end. If that differs among the limits of a policy, it is the
+	// largest amount.
+	Costs    []int64 `json:"costs"`
+	Repeated bool    `json:"repeated"`
+	Late     bool    `json:"late"`
+}
+
+// openReservation records the reservation for a request whose trials have been charged.
+func (r *reference) openReservation(q request, trials []*trial) *reservation {
+	v := &reservation{request: q, expiresAt: r.rootTime + q.ttl.Milliseconds(), holds: make([][]hold, len(q.parts))}
+	for i, p := range q.parts {
+		t := trials[slices.IndexFunc(trials, func(t *trial) bool { return t.keyID == p.keyID })]
+		for _, c := range t.charged {
+			v.holds[i] = append(v.holds[i], hold{c, c.windowEnd})
+		}
+	}
+	r.open = append(r.open, v)
+	return v
+}
+
+// settle replaces the estimates of a reservation by the real costs, which are charged even beyond the limit. A
+// reservation ends only once.
+func (r *reference) settle(v *reservation, costs []int64) settlement {
+	if v.settlement != nil {
+		again := *v.settlement
+		again.Repeated = !again.Late
+		return again
+	}
+	v.settlement = &settlement{Costs: make([]int64, len(costs))}
+	for i, p := range v.parts {
+		r.key(p.keyID) // This starts a new window if the reservation's has ended.
+		for _, h := range v.holds[i] {
+			charged := p.cost // This stays charged if the part is final, or if its window has ended.
+			if p.estimate && h.count.windowEnd == h.windowEnd {
+				limit, _ := r.limitOf(p.subject, h.count.spec)
+				h.count.reserved -= p.cost
+				charged = h.count.add(r.now(p.policy), limit, costs[i])
+			}
+			v.settlement.Costs[i] = max(v.settlement.Costs[i], charged)
+		}
+	}
+	r.open = slices.DeleteFunc(r.open, func(x *reservation) bool { return x == v })
+	return *v.settlement
+}
+
+// expire charges the estimates of a reservation that nobody has settled.
+func (r *reference) expire(v *reservation) {
+	var estimates []int64
+	for _, p := range v.parts {
+		estimates = append(estimates, p.cost)
+	}
+	r.settle(v, estimates)
+	v.settlement.Late = true
+}
+
+// recover describes a recovery of the root from its present state. Counts and records survive, open reservations
+// are charged their estimates, and the blocks of blockFor are lifted. No reservation may mix the root's policies
+// with those of the region.
+func (r *reference) recover() {
+	r.open = slices.DeleteFunc(r.open, func(v *reservation) bool { return !v.parts[0].policy.local })
+	for id := range r.keys {
+		if id.policy.local {
+			continue
+		}
+		k := r.key(id)
+		k.penaltyEnd, k.penaltyRetry = 0, 0
+		for _, c := range k.counts {
+			limit, _ := r.limitOf(subject{keyID: id}, c.spec) // The plans of the reservations are lost with them.
+			if limit == unlimited {
+				limit = 0
+			}
+			c.add(r.rootTime, limit, c.reserved)
+			c.reserved = 0
+		}
+	}
+	r.onHold = true
+}
+
+// An action is what an operation does to a key. Its value is the last element of the path in the HTTP API.
+type action string
+
+const (
+	setAction     action = "set"
+	unsetAction   action = "unset"
+	blockAction   action = "block"
+	unblockAction action = "unblock"
+	topUpAction   action = "topup"
+	refundAction  action = "refund"
+	resetAction   action = "reset"
+)
+
+// A keyChange is an operation on one key. Only top-ups, refunds and resets use the plan of the subject.
+type keyChange struct {
+	action action
+	subject
+	// record has the plan or the limit to set.
+	record record
+	// duration is the length of a block, or 0 for a block without an end.
+	duration time.Duration
+	// amount is the size of a top-up or a refund.
+	amount int64
+	// window is the index of the limit that a top-up applies to, and otherwise 0.
+	window int
+}
+
+// policyName returns the name of the policy or the window that the operation names.
+func (c keyChange) policyName() string { return c.policy.nameOf(c.policy.limits[c.window]) }
+
+func (c keyChange) String() string {
+	switch c.action {
+	case setAction:
+		return fmt.Sprintf("set %v to plan %q, limit %d", c.subject, c.record.plan, c.record.limit)
+	case blockAction:
+		return fmt.Sprintf("block %v for %v", c.subject, c.duration)
+	case topUpAction, refundAction:
+		return fmt.Sprintf("%s %v in %s by %d", c.action, c.subject, c.policyName(), c.amount)
+	}
+	return fmt.Sprintf("%s %v", c.action, c.subject)
+}
+
+// change executes an operation on a key. For a top-up, a refund or a reset it returns the number of units that the
+// key got, which is the largest amount in any of the policy's limits.
+func (r *reference) change(c keyChange) (amount int64) {
+	k := r.key(c.keyID)
+	switch c.action {
+	case setAction:
+		r.setRecord(c.keyID, record{plan: c.record.plan, limit: c.record.limit, blockedUntil: k.record.blockedUntil})
+	case unsetAction:
+		r.setRecord(c.keyID, record{})
+		k.penaltyEnd, k.penaltyRetry = 0, 0
+	case blockAction:
+		k.record.blockedUntil = forever
+		if c.duration > 0 {
+			k.record.blockedUntil = r.now(c.policy) + c.duration.Milliseconds()
+		}
+	case unblockAction:
+		k.record.blockedUntil, k.penaltyEnd, k.penaltyRetry = 0, 0, 0
+	case topUpAction:
+		k.counts[c.window].toppedUp += c.amount
+		return c.amount
+	case resetAction:
+		k.penaltyEnd, k.penaltyRetry, c.amount = 0, 0, unlimited
+		fallthrough
+	case refundAction:
+		for _, count := range k.counts {
+			limit, _ := r.limitOf(c.subject, count.spec)
+			amount = max(amount, count.refund(r.now(c.policy), limit, c.amount))
+		}
+	}
+	return amount
+}
+
+// setRecord replaces the record of a key, which keeps its counts.
+func (r *reference) setRecord(id keyID, to record) {
+	k := r.key(id)
+	var before []int64
+	for _, c := range k.counts {
+		limit, _ := r.limitOf(subject{keyID: id}, c.spec)
+		before = append(before, limit)
+	}
+	k.record = to
+	for i, c := range k.counts {
+		after, _ := r.limitOf(subject{keyID: id}, c.spec)
+		c.changeLimit(r.now(id.policy), before[i], after)
+	}
+}
+
+// A keyStatus describes a key. Its JSON form is that of the HTTP API. Allowed, Reason and RetryAfterMs are those of a
+// peek, and cover all windows. The other fields describe one limit.
+type keyStatus struct {
+	Key          string `json:"key"`
+	Allowed      bool   `json:"allowed"`
+	Reason       reason `json:"reason"`
+	RetryAfterMs int64  `json:"retry_after_ms"`
+	Unenforced   bool   `json:"unenforced"`
+
+	Limit     int64  `json:"limit"`
+	Unlimited bool   `json:"unlimited"`
+	Burst     int64  `json:"burst"`
+	Source    string `json:"source"`
+	Plan      string `json:"plan"`
+
+	Used           int64 `json:"used"`
+	Reserved       int64 `json:"reserved"`
+	Leased         int64 `json:"leased"`
+	Remaining      int64 `json:"remaining"`
+	ToppedUp       int64 `json:"topped_up"`
+	Forgiven       int64 `json:"forgiven"`
+	BlockedUntilMs int64 `json:"blocked_until_ms"`
+
+	Windows []keyStatus `json:"windows"`
+}
+
+// status describes a key for the requests that name the subject's plan.
+func (r *reference) status(s subject) keyStatus {
+	k, t := r.key(s.keyID), r.test(s, 1, 0)
+	var all []keyStatus
+	for i, c := range k.counts {
+		limit, source := r.limitOf(s, c.spec)
+		d := t.byLimit[i]
+		x := keyStatus{
+			Key: s.key, Unenforced: s.policy.shadow || c.spec.trial, Unlimited: limit == unlimited, Source: source,
+			Plan: map[string]string{"record": k.record.plan, "request": s.plan}[source],
+			Used: c.usage(r.now(s.policy), limit), Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven,
+		}
+		if !x.Unlimited {
+			x.Limit, x.Remaining = cmp.Or(limit, c.spec.limit), d.Remaining
+			if !c.spec.hasFixedWindows() && c.spec.params().HasBurst() {
+				x.Burst = int64(c.strategy(limit).Limit())
+			}
+		}
+		if i == 0 {
+			d = r.peek(s)
+		}
+		x.Allowed, x.Reason, x.RetryAfterMs = d.Allowed || x.Unenforced, d.Reason, d.RetryAfterMs
+		all = append(all, x)
+	}
+	own := all[0]
+	own.Windows = all[1:]
+	if until := r.blockedUntil(s.keyID); until != forever {
+		own.BlockedUntilMs = until
+	}
+	return own
+}
+
+// A selection says which keys a list has. Its value is that of the HTTP API.
+type selection string
+
+const (
+	keysWithRecords selection = "records"
+	keysInUse       selection = "nearest"
+	allKeys         selection = "all"
+)
+
+// isListed reports whether a key belongs in a list.
+func (r *reference) isListed(id keyID, which selection) bool {
+	s := r.status(subject{keyID: id})
+	hasRecord := r.key(id).record != record{}
+	isInUse := slices.ContainsFunc(append(s.Windows, s), func(s keyStatus) bool { return s.Used+s.Reserved+s.ToppedUp+s.Forgiven > 0 })
+	return hasRecord && which != keysInUse || isInUse && which != keysWithRecords
+}

@@ -1,0 +1,211 @@
+package frontends
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+// An sdkClient uses package edge.
+type sdkClient struct {
+	edge *edge.Edge
+	// losesResponse is true if the next response to a caller's request is lost on its way to the edge.
+	losesResponse *atomic.Bool
+	// isSilent is true if the edge can no longer report or return its leases, as if it had crashed.
+	isSilent *atomic.Bool
+}
+
+func newSDKClient(t *testing.T, c *servertest.Cluster, fail edge.Fail) sdkClient {
+	client, cfg := sdkClient{losesResponse: new(atomic.Bool), isSilent: new(atomic.Bool)}, c.EdgeConfig()
+	cfg.Fail = fail
+	cfg.DialOptions = append(cfg.DialOptions,
+		grpc.WithChainUnaryInterceptor(client.interceptCall), grpc.WithChainStreamInterceptor(client.interceptStream))
+	var err error
+	client.edge, err = edge.Open(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = client.edge.Close() }) // Close fails if a failed test has left the cluster unreachable.
+	return client
+}
+
+// received returns the error with which the edge sees a response to the given method, whose real error is err.
+func (c sdkClient) received(method string, err error) error {
+	isBackground := strings.HasSuffix(method, "/Exchange") || strings.HasSuffix(method, "/Watch")
+	if err == nil && !isBackground && c.losesResponse.CompareAndSwap(true, false) {
+		return status.Error(codes.Unavailable, "the test has lost the response")
+	}
+	return err
+}
+
+func (c sdkClient) interceptCall(
+	ctx context.Context, method string, req, res any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption,
+) error {
+	if c.isSilent.Load() {
+		return status.Error(codes.Unavailable, "the test has silenced the edge")
+	}
+	return c.received(method, invoke(ctx, method, req, res, conn, opts...))
+}
+
+func (c sdkClient) interceptStream(
+	ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, opts ...grpc.CallOption,
+) (grpc.ClientStream, error) {
+	stream, err := open(ctx, desc, conn, method, opts...)
+	return lossyStream{stream, c, method}, err
+}
+
+// A lossyStream breaks when its client loses a response.
+type lossyStream struct {
+	grpc.ClientStream
+	client sdkClient
+	method string
+}
+
+func (s lossyStream) RecvMsg(m any) error {
+	return s.client.received(s.method, s.ClientStream.RecvMsg(m))
+}
+
+func sdkDecision(d edge.Decision, parts ...edge.Decision) decision {
+	converted := decision{
+		Allowed: d.Allowed, Reason: reasonOf(d.Reason), Limit: d.Limit, Remaining: d.Remaining,
+		RetryAfterMs: d.RetryAfter.Milliseconds(), Shadow: d.Shadow, Unenforced: d.Unenforced,
+	}
+	if len(parts) > 1 {
+		for _, p := range parts {
+			converted.Parts = append(converted.Parts, sdkDecision(p))
+		}
+	}
+	return converted
+}
+
+func (sdkClient) serves(q request) bool { return q.mode == allOf || q.mode == reserve }
+
+// charge implements charger. The SDK chooses its idempotency keys itself, and waits for a leaky bucket's delay.
+func (c sdkClient) charge(ctx context.Context, q request, _ string) (fields, error) {
+	var parts []edge.Part
+	for _, p := range q.parts {
+		parts = append(parts, edge.Part{Limiter: c.edge.Limiter(p.policy.name), Key: p.key, Cost: p.cost, Plan: p.plan, Final: !p.estimate})
+	}
+	var (
+		d   edge.StackDecision
+		id  string
+		err error
+	)
+	first, start := q.parts[0], time.Now()
+	switch {
+	case q.mode == reserve:
+		var r *edge.Reservation
+		r, err = edge.ReserveAll(ctx, edge.ReserveOptions{TTL: q.ttl}, parts...)
+		d, id = r.StackDecision, r.ID
+	case len(parts) > 1:
+		d, err = edge.CheckAll(ctx, parts...)
+	case q.isDebit() && first.plan == "":
+		d.Decision, err = c.edge.Meter(first.policy.name).Debit(ctx, first.key, first.cost)
+	case q.isDebit():
+		d.Decision, err = c.edge.Meter(first.policy.name).WithPlan(first.plan).Debit(ctx, first.key, first.cost)
+	case first.plan == "":
+		d.Decision, err = parts[0].Limiter.Check(ctx, first.key, first.cost)
+	default:
+		d.Decision, err = parts[0].Limiter.WithPlan(first.plan).Check(ctx, first.key, first.cost)
+	}
+	if errors.Is(err, edge.ErrUnavailable) { // The fail policy has decided.
+		err = nil
+	}
+	f := fieldsOf(sdkDecision(d.Decision, d.Parts...)).without("delay_ms")
+	return f.with(idField, id).with("delay_ms", time.Since(start).Milliseconds()), err
+}
+
+func (c sdkClient) settle(ctx context.Context, id string, costs []int64) (fields, error) {
+	err := c.edge.Settle(ctx, id, costs...)
+	if errors.Is(err, edge.ErrExpired) {
+		return fields{"late": true}, nil
+	}
+	return fields{"late": false}, err
+}
+
+func (c sdkClient) peek(ctx context.Context, s subject) (fields, error) {
+	peek := c.edge.Limiter(s.policy.name).WithPlan(s.plan).Peek
+	if s.policy.isTokenBudget() {
+		peek = c.edge.Meter(s.policy.name).WithPlan(s.plan).Peek
+	}
+	d, err := peek(ctx, s.key)
+	return fieldsOf(sdkDecision(d)), err
+}
+
+// sdkStatus converts s. It copies the fields by their names, so that a field that the SDK lacks is compared as zero.
+func sdkStatus(s edge.KeyStatus) (converted keyStatus) {
+	from, to := reflect.ValueOf(s), reflect.ValueOf(&converted).Elem()
+	for i := range to.NumField() {
+		if field := from.FieldByName(to.Type().Field(i).Name); field.IsValid() && field.Type() == to.Field(i).Type() {
+			to.Field(i).Set(field)
+		}
+	}
+	converted.Reason, converted.RetryAfterMs = reasonOf(s.Reason), s.RetryAfter.Milliseconds()
+	if !s.BlockedUntil.IsZero() {
+		converted.BlockedUntilMs = s.BlockedUntil.UnixMilli()
+	}
+	for _, name := range slices.Sorted(maps.Keys(s.Windows)) {
+		converted.Windows = append(converted.Windows, sdkStatus(s.Windows[name]))
+	}
+	return converted
+}
+
+func (c sdkClient) get(ctx context.Context, s subject) (fields, error) {
+	res, err := c.edge.Keys().WithPlan(s.plan).Get(ctx, s.policy.name, s.key)
+	return fieldsOf(sdkStatus(res)), err
+}
+
+func (c sdkClient) list(ctx context.Context, p *policySpec, which selection) (map[string]fields, error) {
+	selections := map[selection]edge.KeySelection{
+		keysWithRecords: edge.KeysWithRecords, keysInUse: edge.KeysNearestLimit, allKeys: edge.AllKeys,
+	}
+	byKey := map[string]fields{}
+	for s, err := range c.edge.Keys().List(ctx, p.name, edge.KeyQuery{Select: selections[which]}) {
+		if err != nil {
+			return nil, err
+		}
+		byKey[s.Key] = fieldsOf(sdkStatus(s))
+	}
+	return byKey, nil
+}
+
+func (sdkClient) offers(keyChange) bool { return true }
+
+func (c sdkClient) change(ctx context.Context, x keyChange, _ string) (fields, error) {
+	keys, name := c.edge.Keys().WithPlan(x.plan), x.policyName()
+	switch x.action {
+	case setAction:
+		if x.record.limit == unlimited {
+			return fields{}, keys.Set(ctx, name, x.key, edge.KeyRecord{Unlimited: true})
+		}
+		return fields{}, keys.Set(ctx, name, x.key, edge.KeyRecord{Plan: x.record.plan, Limit: x.record.limit})
+	case unsetAction:
+		return fields{}, keys.Unset(ctx, name, x.key)
+	case blockAction:
+		return fields{}, keys.Block(ctx, name, x.key, x.duration)
+	case unblockAction:
+		return fields{}, keys.Unblock(ctx, name, x.key)
+	case topUpAction:
+		return fields{}, keys.TopUp(ctx, name, x.key, x.amount)
+	case resetAction:
+		return fields{}, keys.Reset(ctx, name, x.key)
+	case refundAction:
+		amount, err := keys.Refund(ctx, name, x.key, x.amount)
+		return fields{"amount": amount}, err
+	}
+	return nil, fmt.Errorf("unknown action %q", x.action)
+}
