@@ -100,7 +100,8 @@ var knownFaults = []*exception{
 			isTooLarge := func(d decision) bool { return d.Reason == reasonTooLarge }
 			return q.mode == incurred && slices.ContainsFunc(q.parts, func(p part) bool {
 				hasReservations := slices.ContainsFunc(w.ref.key(p.keyID).counts, func(c *count) bool { return c.reserved > 0 })
-				return hasBlockFor(p.policy) && (hasReservations || slices.ContainsFunc(w.ref.test(p.subject, p.cost, 0).byLimit, isTooLarge))
+				exceedsLimit := slices.ContainsFunc(w.ref.test(p.subject, p.cost, 0).byLimit, isTooLarge)
+				return hasBlockFor(p.policy) && (hasReservations || exceedsLimit)
 			})
 		},
 	},
@@ -126,7 +127,8 @@ var knownFaults = []*exception{
 		// A list counts reserved units as used under fixed windows and omits them otherwise, and gives the reason LIMIT.
 		name: "lists show reserved units",
 		excuses: func(m *mismatch) bool {
-			return m.operation == "list" && m.isOneOf("used", "reserved", "listed", "reason") && strings.Contains(m.wantFields.String(), "reserved=")
+			hasReservations := strings.Contains(m.wantFields.String(), "reserved=")
+			return m.operation == "list" && m.isOneOf("used", "reserved", "listed", "reason") && hasReservations
 		},
 	},
 	{

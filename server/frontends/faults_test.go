@@ -78,6 +78,9 @@ func (g *generator) loseQuorum() {
 		// A node keeps trying to charge an incurred cost. A block that blockFor has imposed may end at any time.
 		mayBeUnblocked := slices.ContainsFunc(q.parts, func(p part) bool { return g.ref.blockEndsWithin(p.keyID, 30*time.Second) })
 		if via != nil && q.mode != incurred && q.mode != eachOf && !q.has(isLocal) && !mayBeUnblocked {
+			if via.api == sdkAPI && q.isDebit() { // The SDK charges the debits that it admits later, at a time of its choice.
+				q.parts[0].key = "unwatched"
+			}
 			vias, requests = append(vias, via), append(requests, q)
 		}
 	}
@@ -96,7 +99,7 @@ func (g *generator) loseQuorum() {
 		n.Start()
 	}
 	g.awaitCalm()
-	g.avoidsDebts = false
+	g.avoidsDebts, g.outageEndedAt = false, time.Now()
 }
 
 // checkOutage compares the result of a request that the root could not decide with the reference.

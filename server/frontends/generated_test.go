@@ -70,6 +70,8 @@ type generator struct {
 	receipts []*receipt
 	// retries has the operations with an idempotency key whose callers may still repeat them.
 	retries []retry
+	// outageEndedAt is when the root last regained its quorum.
+	outageEndedAt time.Time
 	// avoidsDebts is true while no cost may be charged beyond a limit.
 	avoidsDebts bool
 	// idempotencyKeys is the number of idempotency keys so far.
@@ -178,7 +180,9 @@ func (g *generator) drawFrontEnd(matches func(*frontEnd) bool) *frontEnd {
 
 // drawCall decides how an operation is sent through a front end.
 func (g *generator) drawCall(via *frontEnd) call {
-	c := call{via: via, losesResponse: via.api == sdkAPI && oneIn(g.rnd, 3)}
+	// The SDK takes a failure soon after an outage for a part of that outage, and does not retry it.
+	retries := via.api == sdkAPI && time.Since(g.outageEndedAt) > 10*time.Second
+	c := call{via: via, losesResponse: retries && oneIn(g.rnd, 3)}
 	if via.takesIdempotencyKeys() && oneIn(g.rnd, 3) {
 		g.idempotencyKeys++
 		c.idempotencyKey = fmt.Sprint("once-", g.idempotencyKeys)
@@ -303,7 +307,8 @@ func (g *generator) sendChange(x keyChange) {
 		send := func(ctx context.Context, via *frontEnd) (fields, error) {
 			return via.client.(changer).change(ctx, x, c.idempotencyKey)
 		}
-		g.retries = append(g.retries, retry{observation{via: via, operation: "retry", subject: x.subject}, sentAt, send, got.only("amount")})
+		o := observation{via: via, operation: "retry", subject: x.subject}
+		g.retries = append(g.retries, retry{o, sentAt, send, got.only("amount")})
 	}
 	g.sleep(noticeTime)
 	g.viewSome(x.subject)

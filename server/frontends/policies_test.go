@@ -141,7 +141,7 @@ func (l *limitSpec) params() strategy.Params {
 // drawPolicies returns a policy of each given kind for the root, and one policy for the region.
 //
 // All limits are too small to be leased, so that every count is exact at once. Only a policy that is never
-// leased gets unlimited keys, for the same reason. TestBusyKeys covers leases.
+// leased gets unlimited keys, for the same reason. Package acceptance covers leases.
 func drawPolicies(rnd *rand.Rand, kinds []limitKind) []*policySpec {
 	var all []*policySpec
 	for i, kind := range kinds {

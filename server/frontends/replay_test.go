@@ -23,9 +23,6 @@ type recorded struct {
 	costs       []int64
 }
 
-// replayFrontEnd stands for package replay in the exceptions.
-var replayFrontEnd = &frontEnd{api: "replay"}
-
 // trafficLog returns the recorded traffic as lines of a log. A replay has no operations on keys and no faults, so a new
 // reference decides the requests again, and each line has that decision. Requests that a log cannot express are left out.
 func (w *world) trafficLog() (lines []string) {
@@ -100,6 +97,5 @@ func (w *world) checkReplay() {
 	}
 	last := sort.Search(len(lines), func(i int) bool { return differs(i + 1) })
 	w.logf("replay this log:\n%s", strings.Join(lines[:last+1], "\n"))
-	o := observation{via: replayFrontEnd, operation: "replay"}
-	w.compare(o, fields{"agrees with the last line": false}, nil, fields{"agrees with the last line": true})
+	w.fatalf("the replay skips the last line of the log, or decides it differently")
 }

@@ -221,9 +221,9 @@ type mismatch struct {
 // An observation describes the operation that had a result.
 type observation struct {
 	via *frontEnd
-	// operation is "charge", "burst", "outage", "settle", "peek", "get", "list", or an action.
+	// operation is "charge", "burst", "outage", "settle", "retry", "peek", "get", "list", or an action.
 	operation string
-	// request is set for the first four operations, and subject for the others.
+	// Either request or subject is set.
 	request request
 	subject subject
 	// mayBeCached is true if a node or an edge may repeat an earlier denial instead of deciding the request.
