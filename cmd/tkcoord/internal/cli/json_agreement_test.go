@@ -1,0 +1,105 @@
+package cli
+
+import (
+	"encoding/json"
+	"maps"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+)
+
+// knownJSONFaults lists the fields of a key's status in which the JSON of the CLI and that of the HTTP API still
+// differ. Each must differ while it is listed. Delete an entry when you fix it.
+var knownJSONFaults = []string{
+	"unenforced", // The HTTP API does not say that a limit is in shadow mode.
+	"reason",     // The HTTP API says NONE where the CLI omits the field.
+	"record",     // The CLI has null where the HTTP API omits the field, and formats the times in a record differently.
+	"now_ms",     // The CLI omits the time of the description.
+	"in_flight",  // The CLI does not say that a key's usage counts requests in flight.
+}
+
+// Package server/frontends compares the HTTP API with a reference, but cannot run the CLI. This test closes that gap.
+func TestKeyJSONAgreesWithHTTP(t *testing.T) {
+	t.Parallel()
+	c := startAtMidday(t, 1, `version: 2
+limiters:
+  calls:
+    {strategy: quota, limit: 10, resetCadence: calendar-day, plans: {pro: {limit: 20}}, patterns: {"b*": {limit: 2}},
+     windows: {month: {strategy: quota, limit: 50, resetCadence: calendar-month}}}
+  trial: {strategy: gcra, limit: 2, period: 3000d, shadow: true}
+  slots: {concurrency: {minLimit: 2, maxLimit: 2, perKey: true}}
+`)
+	on := func(command string) result {
+		return tkcoord(t, append(strings.Fields(command), "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")...)
+	}
+	for _, command := range []string{
+		"key set calls ann --plan pro --note hello", "check calls ann -n 5", "key topup calls ann 3", "key refund calls ann 1",
+		"reserve calls ann -n 4 --ttl 1h", "check calls bob -n 2", "key block calls eve --for 1h", "check trial ann -n 2",
+	} {
+		if got := on(command); got.code != exitDone {
+			t.Fatalf("%s: %+v", command, got)
+		}
+	}
+
+	differing := map[string]bool{}
+	for _, subject := range []string{"calls ann", "calls bob", "calls eve", "calls new", "trial ann", "trial new", "slots ann"} {
+		policy, key, _ := strings.Cut(subject, " ")
+		code, body := httpGet(t, c.members[0].cfg.API.Address, "/v1/key?policy="+policy+"&key="+key)
+		if code != http.StatusOK {
+			t.Fatalf("%s: got status %d: %s", subject, code, body)
+		}
+		web, cli := flattenJSON(t, body), flattenJSON(t, on("key get "+subject+" -o json").stdout)
+		paths := slices.Concat(slices.Collect(maps.Keys(web)), slices.Collect(maps.Keys(cli)))
+		for _, path := range paths {
+			names := strings.Split(path, ".")
+			fault := slices.IndexFunc(knownJSONFaults, func(name string) bool { return slices.Contains(names, name) })
+			switch {
+			case web[path] == cli[path]:
+			case fault >= 0:
+				differing[knownJSONFaults[fault]] = true
+			default:
+				t.Errorf("%s: %s is %v over HTTP and %v in the CLI", subject, path, web[path], cli[path])
+			}
+		}
+	}
+	for _, name := range knownJSONFaults {
+		if !differing[name] {
+			t.Errorf("%s no longer differs: delete it from knownJSONFaults", name)
+		}
+	}
+}
+
+// flattenJSON returns the values in a key's status by their paths, such as "windows.0.used". Of the values that
+// change as real time passes, it keeps only that they are present.
+func flattenJSON(t *testing.T, text string) map[string]any {
+	t.Helper()
+	var root any
+	if err := json.Unmarshal([]byte(text), &root); err != nil {
+		t.Fatalf("%v: %s", err, text)
+	}
+	values := map[string]any{}
+	var add func(path, name string, v any)
+	add = func(path, name string, v any) {
+		switch v := v.(type) {
+		case map[string]any:
+			for name, member := range v {
+				add(path+name+".", name, member)
+			}
+		case []any:
+			for i, element := range v {
+				add(path+strconv.Itoa(i)+".", name, element)
+			}
+		case nil:
+			values[path] = "null"
+		default:
+			values[path] = v
+			if slices.Contains([]string{"now_ms", "retry_after_ms", "reset_at_ms", "explanation"}, name) {
+				values[path] = "present"
+			}
+		}
+	}
+	add("", "", root)
+	return values
+}
