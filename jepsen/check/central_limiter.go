@@ -105,6 +105,11 @@ func (x *Case) placedAdmissions() map[history.Budget][]placedAdmission {
 		for _, r := range c.Reserved {
 			add(history.Budget{Policy: r.Policy, Key: r.Key}, r.Sent, r.Received, r.Cost)
 		}
+		for _, s := range c.Stacks {
+			if s.Decision.Allowed && !s.AllInShadow {
+				add(history.Budget{Policy: s.Policy, Key: s.Key}, s.Sent, s.Received, s.Cost)
+			}
+		}
 	}
 	for _, o := range x.ops {
 		if o.Kind != history.KindPublic || o.Outcome != history.OK || signatureOfCall(o.Public).method != history.CheckMany {

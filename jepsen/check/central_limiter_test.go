@@ -57,6 +57,16 @@ func TestPendingUnits(t *testing.T) {
 		t.Fatal(err)
 	}
 	paced := history.Budget{Policy: "paced", Key: "a"}
+	allowed, denied := strategy.Decision{Allowed: true}, strategy.Decision{Reason: strategy.ReasonLimit}
+	shadowed := strategy.Decision{Allowed: true, Reason: strategy.ReasonLimit, Unenforced: true}
+	undecided := strategy.Decision{Allowed: true, Reason: strategy.ReasonUnavailable, Unenforced: true}
+	addStack := func(cost int64, d strategy.Decision, parts ...strategy.Decision) func(*play, escrow.Millis) {
+		return func(p *play, _ escrow.Millis) {
+			p.client("s", history.RolePublic).Stacks = []history.ShadowStack{
+				{Policy: "paced", Key: "b", Cost: cost, Sent: p.at, Received: p.at + ms, Decision: d, Parts: parts},
+			}
+		}
+	}
 	// Each case begins when e2 holds the whole burst, in the term that began at start.
 	for _, tt := range []struct {
 		name string
@@ -98,6 +108,11 @@ func TestPendingUnits(t *testing.T) {
 				Settlements: []history.Settlement{{Charged: 5}, {Charged: 5}},
 			}}
 		}, []string{"P9 reservations"}},
+		{"a stack that only shadow mode has allowed", addStack(5, shadowed, shadowed, allowed), nil},
+		{"a stack beyond its enforced limit", addStack(101, shadowed, shadowed, allowed), []string{"P8 central limiter"}},
+		{"a stack that its part in shadow mode has denied", addStack(5, denied, denied, allowed), []string{"P10 shadow mode"}},
+		{"a stack that its enforced part has denied", addStack(5, shadowed, shadowed, denied), []string{"P10 shadow mode"}},
+		{"a stack that is admitted without a leader", addStack(5, undecided), []string{"P10 shadow mode"}},
 		{"spent after a recovery, which refills only when the lease has expired", func(p *play, start escrow.Millis) {
 			p.recover(p.backup())
 			p.meta.Need.InFlight = 0

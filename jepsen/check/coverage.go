@@ -59,6 +59,9 @@ func traffic(x *Case, p *problems) {
 	}
 	x.publicTraffic(need)
 	x.pendingTraffic(need)
+	if x.Need.Shadowed > 0 {
+		need("stacks that only shadow mode allowed", float64(x.shadowedStacks()), float64(x.Need.Shadowed))
+	}
 	need("changes of policies", float64(x.Replayed.Changes), float64(x.Need.Changes))
 	if x.Need.KeyChanges > 0 {
 		need("changes of keys", float64(len(x.keyOps(history.OK))), float64(x.Need.KeyChanges))

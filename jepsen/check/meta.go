@@ -86,6 +86,8 @@ type Requirements struct {
 	// Reservations the number of reservations that must be allowed.
 	Pending      int `json:"pending,omitempty"`
 	Reservations int `json:"reservations,omitempty"`
+	// Shadowed is the number of stacks with an enforced part that only shadow mode must allow.
+	Shadowed int `json:"shadowed,omitempty"`
 	// PromptAnswers requires that holders answer every recall in time until the first fault.
 	PromptAnswers bool `json:"prompt_answers,omitempty"`
 	// Of calls of the public contract:

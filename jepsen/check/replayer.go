@@ -228,6 +228,7 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 		for _, part := range c.Parts {
 			n.reserved[part.Policy] = true
 		}
+	case *fsm.Stack: // judged by what clients say, see shadowMode
 	case *fsm.Settle:
 	case fsm.EndSequence: // changes no budget
 	default:

@@ -136,6 +136,8 @@ func Checkers() []Checker {
 			"reservations have admitted", centralLimiter, theWhole},
 		{"P9 reservations", "a reservation is settled once, and is charged its real cost, or its estimate if it has expired",
 			reservations, theWhole},
+		{"P10 shadow mode", "a policy in shadow mode denies nothing, and a stack with an enforced part is admitted only if that part is",
+			shadowMode, theWhole},
 		{"G8 denials", "LIMIT is said only if the reported usage leaves no room, and LEASED_ELSEWHERE only during a recall or of " +
 			"credits that cannot be recalled; edges and nodes only repeat recent denials", falseDenials, theWhole},
 		{"K1 keys", "every acknowledged change of a key stands in the log once, and none that was not sent; " +

@@ -86,6 +86,21 @@ type Reservation struct {
 	Settlements []Settlement `json:"settled,omitempty"`
 }
 
+// A ShadowStack records a check of two parts with the same key and cost, of which the first is in shadow mode.
+type ShadowStack struct {
+	// Policy is that of the second part. AllInShadow is true if it is in shadow mode too.
+	Policy      string `json:"policy"`
+	AllInShadow bool   `json:"all,omitempty"`
+	Key         string `json:"key"`
+	Cost        int64  `json:"cost"`
+	// Sent and Received are the times of the request and of its response.
+	Sent     Time              `json:"f"`
+	Received Time              `json:"l"`
+	Decision strategy.Decision `json:"d"`
+	// Parts may be empty if a node's fail mode has answered.
+	Parts []strategy.Decision `json:"parts,omitempty"`
+}
+
 // A Settlement is the response to a Settle.
 type Settlement struct {
 	Repeated bool  `json:"repeated,omitempty"`

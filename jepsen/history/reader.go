@@ -27,6 +27,7 @@ type Client struct {
 	Denied   []Denial
 	Held     []SlotHold // by the time of their end
 	Reserved []Reservation
+	Stacks   []ShadowStack
 	// Truncated: the file ends in the middle of a line, as it does when its
 	// client is killed.
 	Truncated bool
@@ -169,6 +170,8 @@ func (c *Client) take(l *line, n int, open map[int64]int) error {
 		c.Held = append(c.Held, *l.Held)
 	case l.Reserved != nil:
 		c.Reserved = append(c.Reserved, *l.Reserved)
+	case l.Stack != nil:
+		c.Stacks = append(c.Stacks, *l.Stack)
 	case l.End != nil:
 		c.Complete = true
 	default:

@@ -225,5 +225,6 @@ type line struct {
 	Denied   *Denied      `json:"den,omitempty"`
 	Held     *SlotHold    `json:"held,omitempty"`
 	Reserved *Reservation `json:"reserved,omitempty"`
+	Stack    *ShadowStack `json:"stack,omitempty"`
 	End      *Time        `json:"end,omitempty"` // the client closed its record: nothing is missing
 }

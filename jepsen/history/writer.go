@@ -139,6 +139,14 @@ func (w *Writer) Reserve(r Reservation) {
 	w.flush()
 }
 
+// Stack records a stack that has had a response.
+func (w *Writer) Stack(s ShadowStack) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.put(line{Stack: &s})
+	w.flush()
+}
+
 // Flush writes the sums of all time buckets that have ended, and returns the Writer's first error.
 // Call it about once per BucketWidth, because unwritten sums are lost if the process is killed.
 func (w *Writer) Flush() error {

@@ -38,6 +38,8 @@ type PublicLoad struct {
 
 	// Reserved lists policies without fixed windows, under which one more client makes reservations.
 	Reserved []string `json:"reserved,omitempty"`
+	// Shadow, if it is not nil, adds a client that checks stacks with a part in shadow mode.
+	Shadow *ShadowLoad `json:"shadow,omitempty"`
 
 	Holders int `json:"holders"` // of slots
 	// Guards are the policies that they take slots of.
@@ -74,6 +76,9 @@ func runPublic(ctx context.Context, r *program) error {
 	var work sync.WaitGroup
 	if len(reserver.Policies) > 0 {
 		work.Go(func() { reserver.Run(ctx, 50*time.Millisecond) })
+	}
+	if r.Public.Shadow != nil {
+		work.Go(func() { r.checkShadowStacks(ctx, endpoints, rand.New(rand.NewPCG(r.Seed, 6000))) })
 	}
 	if r.Public.Waiters > 0 {
 		e, err := r.openQueue(ctx)

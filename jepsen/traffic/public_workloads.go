@@ -39,7 +39,8 @@ func publicNeeds(edit func(*check.Requirements)) check.Requirements {
 
 func strict() Workload {
 	w := Workload{
-		Name: "strict", Description: "strict checks, of one key and of many, and peeks of every strategy, on a few keys at their limits",
+		Name: "strict", Description: "strict checks, of one key and of many, and peeks of every strategy, on a few keys at their limits; " +
+			"stacks with a part in shadow mode beside them",
 		Policies: append(parsed(`version: 2
 limiters:
   even: { strategy: gcra, limit: 20, period: 1s, burst: 6 }
@@ -47,11 +48,14 @@ limiters:
   fixed: { strategy: fixedWindow, limit: 12, period: 500ms }
   sliding: { strategy: slidingWindow, limit: 20, period: 1s, buckets: 10 }
   log: { strategy: slidingWindowLog, limit: 20, period: 1s }
+  trial: { strategy: gcra, limit: 5, period: 1s, shadow: true }
+  enforced: { strategy: gcra, limit: 20, period: 1s, burst: 6 }
 `), window("aside", 600, 1000)),
 		Edge:         aside(),
 		Public:       &PublicLoad{Clients: 8, Rate: 20, Keys: 2, IdempotentPolicies: []string{"even", "fixed", "log"}},
 		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied, n.PublicLinear = 800, 100, 800 }),
 	}
+	w.Public.Shadow, w.Requirements.Shadowed = &ShadowLoad{Trial: "trial", Enforced: "enforced"}, 10
 	w.Edge.Strict = []string{"bucket", "sliding"}
 	for _, name := range []string{"even", "bucket", "fixed", "sliding", "log"} {
 		w.Public.Calls = append(w.Public.Calls,
