@@ -41,6 +41,11 @@ func (p *policySpec) withWindow(kind limitKind, limit int64) *policySpec {
 	return p
 }
 
+func (p *policySpec) withTrialWindow(kind limitKind, limit int64) *policySpec {
+	p.withWindow(kind, limit).limits[1].trial = true
+	return p
+}
+
 // check returns a request that charges cost to all of the subjects or to none.
 func check(cost int64, subjects ...subject) request {
 	q := request{mode: allOf}
@@ -76,6 +81,22 @@ var directedCases = map[string]directedCase{
 		func(w *world, keys ...subject) {
 			w.charge(w.through(envoyAPI), check(2, keys[0], keys[0]))
 			w.viewEverywhere(keys[0])
+		},
+	},
+	"Envoy blocks no alternative of an admitted request": {
+		[]*policySpec{newPolicy("small", fixedWindow, 1).withBlockFor(time.Minute), newPolicy("large", fixedWindow, 9)},
+		func(w *world, keys ...subject) {
+			for range 2 {
+				w.charge(w.through(envoyAPI), request{mode: anyOf, parts: check(1, keys...).parts})
+			}
+			w.viewEverywhere(keys[0])
+		},
+	},
+	"an alternative with room hides the trial window of another": {
+		[]*policySpec{newPolicy("large", fixedWindow, 100).withTrialWindow(fixedWindow, 1), newPolicy("small", fixedWindow, 5)},
+		func(w *world, keys ...subject) {
+			w.charge(w.through(httpAPI), request{mode: anyOf, parts: check(2, keys...).parts})
+			w.checkReplay()
 		},
 	},
 	"an incurred cost begins a block when a check would": {

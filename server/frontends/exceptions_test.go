@@ -93,6 +93,21 @@ var knownFaults = []*exception{
 		},
 	},
 	{
+		// Envoy's service first tries all alternatives as one stack, whose denial blocks the key of an alternative without room.
+		name: "Envoy blocks no alternative of an admitted request",
+		avoids: func(_ *world, via *frontEnd, q request) bool {
+			return via.api == envoyAPI && q.mode == anyOf && q.has(hasBlockFor)
+		},
+	},
+	{
+		// A request is reported as admitted only by shadow mode if a trial window of its binding alternative has no room, although
+		// another alternative has allowed it. Package replay does not report it.
+		name: "an alternative with room hides the trial window of another",
+		excuses: func(m *mismatch) bool {
+			return m.request.mode == anyOf && m.gotFields["shadow"] == true && (m.path == "shadow" || m.path == "reason")
+		},
+	},
+	{
 		// An incurred cost begins a block by other rules than a check: also if it is larger than the whole limit, and depending on
 		// the debt that remains after open reservations.
 		name: "an incurred cost begins a block when a check would",

@@ -78,8 +78,11 @@ func (g *generator) loseQuorum() {
 		// A node keeps trying to charge an incurred cost. A block that blockFor has imposed may end at any time.
 		mayBeUnblocked := slices.ContainsFunc(q.parts, func(p part) bool { return g.ref.blockEndsWithin(p.keyID, 30*time.Second) })
 		if via != nil && q.mode != incurred && q.mode != eachOf && !q.has(isLocal) && !mayBeUnblocked {
-			if via.api == sdkAPI && q.isDebit() { // The SDK charges the debits that it admits later, at a time of its choice.
-				q.parts[0].key = "unwatched"
+			for i, p := range q.parts {
+				// After the outage, the SDK charges the debits that it has admitted, and tokens may be leased for the waiting demand.
+				if p.policy.isTokenBudget() && (via.api == sdkAPI || !p.policy.neverLeased) {
+					q.parts[i].key = "unwatched-" + p.key
+				}
 			}
 			vias, requests = append(vias, via), append(requests, q)
 		}

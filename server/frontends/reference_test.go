@@ -277,31 +277,31 @@ func (r *reference) charge(t *trial, isIncurred bool) {
 }
 
 // join returns the one decision of a policy with all of its windows, as if the policy were enforced.
-func (r *reference) join(t *trial) decision {
-	var all []decision
-	remaining := int64(unlimited)
-	for i, d := range t.byLimit {
-		if t.policy.limits[i].trial {
-			d = d.inShadow()
-		} else {
-			remaining = min(remaining, d.Remaining)
+func (t *trial) join() decision {
+	d := t.byLimit[0]
+	isBlocked := d.Reason == reasonBlocked
+	for i, window := range t.byLimit[1:] {
+		if t.policy.limits[1+i].trial {
+			d = combine(allOf, []decision{d, window.inShadow()})
+			continue
 		}
-		all = append(all, d)
+		if isBlocked && window.Reason == reasonTooLarge {
+			continue // A block keeps its retry time, although this request will never fit.
+		}
+		remaining := min(d.Remaining, window.Remaining)
+		d = combine(allOf, []decision{d, window})
+		d.Remaining = remaining
 	}
-	d := combine(allOf, all)
-	if own := t.byLimit[0]; own.Reason == reasonBlocked && d.Reason == reasonTooLarge {
-		d = own
-	} else if own.Reason == reasonBlocked {
+	if isBlocked {
 		d.Reason = reasonBlocked // A block is reported before any other reason.
 	}
-	d.Remaining = remaining
 	return d
 }
 
 // conclude returns the final decision for t. If mayBlock is true and the key has exceeded its limit, the policy's
 // blockFor begins a block.
 func (r *reference) conclude(t *trial, mayBlock bool) decision {
-	d, k, now := r.join(t), r.key(t.keyID), r.now(t.policy)
+	d, k, now := t.join(), r.key(t.keyID), r.now(t.policy)
 	if mayBlock && t.policy.blockFor > 0 && !d.Allowed && d.Reason == reasonLimit && now >= k.penaltyRetry {
 		k.penaltyEnd = now + t.policy.blockFor.Milliseconds()
 		d = d.blocked(now, k.penaltyEnd)
@@ -340,6 +340,9 @@ func combine(m mode, all []decision) decision {
 	}
 	isPlainAdmission := func(d decision) bool { return d.Allowed && !d.Shadow }
 	needsShadow := binding.Allowed && (m != anyOf || !slices.ContainsFunc(all, isPlainAdmission))
+	if binding.Shadow && !needsShadow { // Another alternative has admitted the request without shadow mode.
+		binding.Shadow, binding.Reason = false, ""
+	}
 	for _, d := range all {
 		if needsShadow && d.Shadow && !binding.Shadow {
 			binding.Shadow, binding.Reason = true, d.Reason

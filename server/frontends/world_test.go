@@ -258,6 +258,9 @@ func (w *world) compare(o observation, got fields, err error, want fields) {
 		if !ok || got[path] == wanted {
 			continue
 		}
+		if ms, _ := wanted.(int64); o.via.inRegion && lastName(path) == "retry_after_ms" && got[path] == ms+1 {
+			continue // A retry time that has passed through the region is sometimes one ms longer.
+		}
 		m := &mismatch{o, path, got[path], wanted}
 		if !slices.ContainsFunc(w.exceptions, func(e *exception) bool { return e.excuses != nil && e.excuses(m) }) {
 			w.onMismatch(m)
