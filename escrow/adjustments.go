@@ -3,8 +3,8 @@ package escrow
 import "github.com/tkcoord/tkcoord/internal/mutant"
 
 // Adjustments are the corrections that operators and applications have made to one key's count in one
-// window. They add to the key's limit, and never reduce its count, because holders keep absolute totals
-// of that count. Both totals only grow.
+// window. They add to the key's limit, and do not reduce its count, because holders keep absolute totals
+// of that count. Both totals only grow, until Forgiven is so large that it must be rebased; see NeedsRebase.
 //
 // Invariant: 0 <= ToppedUp <= MaxCredits, and 0 <= Forgiven <= the credits that the key has spent.
 type Adjustments struct {
@@ -33,8 +33,13 @@ func (a *Adjustments) TopUp(n, limit Credits) bool {
 	return true
 }
 
+// AllSpent is the argument of Forgive for a reset. It exceeds what a key can have spent, which is at most
+// MaxCredits from its ledger and as much again as a debt.
+const AllSpent Credits = 4 * MaxCredits
+
 // Forgive gives back up to n of the credits that the key has spent in the window, and returns how many it
-// gave back. A reset forgives MaxCredits. No credit is forgiven twice, so repeating the call creates none.
+// gave back. No credit is forgiven twice, so repeating the call creates none. The caller must then consult
+// NeedsRebase.
 func (a *Adjustments) Forgive(n, spent Credits) Credits {
 	if mutant.Active(mutant.ForgiveTwice) {
 		spent += a.Forgiven
@@ -42,7 +47,15 @@ func (a *Adjustments) Forgive(n, spent Credits) Credits {
 	if mutant.Active(mutant.RefundUncapped) && n < MaxCredits {
 		spent += n
 	}
-	n = min(n, a.Counted(min(spent, MaxCredits)))
+	n = min(n, a.Counted(spent))
 	a.Forgiven += n
 	return n
+}
+
+// NeedsRebase reports whether Forgiven is so large that Capacity saturates under the given limit, or would
+// under a limit of MaxCredits/2. That happens when an absurdly large cost is forgiven. The owner must then
+// subtract as much as it can from both Forgiven and the credits that it has counted itself, which leaves
+// Counted and the totals of holders unchanged.
+func (a Adjustments) NeedsRebase(limit Credits) bool {
+	return max(limit, MaxCredits/2)+a.ToppedUp+a.Forgiven > MaxCredits
 }

@@ -138,7 +138,6 @@ func (e *fairEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 	} else {
 		fair.ForgiveDebt(x, &a.Account)
 	}
-	amount = min(amount, escrow.MaxCredits-a.Forgiven)
 	fair.Forgive(x, &a.Account, amount)
 	e.updateExpiry(p, at, a, x)
 	return amount, nil, nil

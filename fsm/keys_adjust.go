@@ -117,12 +117,12 @@ func (c *AdjustKey) needsReports(counted escrow.Credits) bool {
 }
 
 // applyTo changes the adjustments of a window in which a key with the given limit has spent credits, and
-// returns the number of credits that the key got. It fails if a top-up is too large.
+// returns the number of credits that the key got, at most escrow.MaxCredits. It fails if a top-up is too large.
 func (c *AdjustKey) applyTo(a *escrow.Adjustments, limit, spent escrow.Credits) (escrow.Credits, error) {
 	n := escrow.Credits(c.Amount)
 	switch {
 	case c.Kind == Reset:
-		return a.Forgive(escrow.MaxCredits, spent), nil
+		return min(a.Forgive(escrow.AllSpent, spent), escrow.MaxCredits), nil
 	case c.Kind == Refund:
 		return a.Forgive(n, spent), nil
 	case a.TopUp(n, limit):

@@ -101,9 +101,7 @@ func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits
 	p.Counters.addWithoutHolder(cost, 0)
 	switch {
 	case b != nil:
-		b.Take(cost)
-		p.Counters.outstanding.add(cost)
-		p.Counters.used.add(cost)
+		b.count(p, &from, cost)
 		p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
 		if b.NeedsEarlyRecall(b.Left()) {
 			e.recallReturns(p, k.key)
@@ -160,16 +158,13 @@ func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit esc
 		return e.consumeOverflow(p, key, &from, cost, limit)
 	}
 	if cost > 0 {
-		taken := min(cost, from.left(b))
 		if !from.live {
 			b, from.live = e.openWindow(p, at, tableKey, b, &from), true
 		}
 		p.Counters.remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
-		b.Take(taken)
-		b.setCorrections(corrections{min(b.debt()+cost-taken, escrow.MaxCredits), b.adjustments()})
-		b.SetCapacity(max(0, from.capacity-(cost-taken)))
 		p.Counters.add(&b.Ledger)
+		b.count(p, &from, cost)
 		p.Counters.addWithoutHolder(cost, 0)
 	}
 	balance := Balance{Net: limit - from.withheld}
@@ -178,6 +173,9 @@ func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit esc
 		balance.Leased = b.Unspent()
 	} else {
 		balance.Net += from.toppedUp - from.prior
+	}
+	if from.unlimited && limit == from.limit {
+		balance.Net = from.left(b)
 	}
 	d := e.decideByBalance(balance.Net, cost, limit, from.End)
 	d.Remaining = int64(max(0, balance.Net+balance.Leased))
@@ -197,6 +195,9 @@ func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit esc
 // consumeOverflow is like consume for a key that overflows. limit is the limit of this part.
 func (e *ledgerEngine) consumeOverflow(p *policyState, key []byte, from *supply, cost, limit escrow.Credits) (strategy.Decision, Balance) {
 	net := limit - from.withheld - from.prior - cost
+	if from.unlimited && limit == from.limit {
+		net = from.capacity
+	}
 	d := e.decideByBalance(net, cost, limit, from.End)
 	if sketched := e.m.overflow(p, &d); sketched && cost > 0 {
 		e.addToSketch(p, key, from, cost)

@@ -50,7 +50,7 @@ type budget struct {
 // corrections are what changes the capacity of a budget's window, apart from the key's limit.
 type corrections struct {
 	// debt is the cost that Consume commands charged in this window after the credits ran out, at
-	// most escrow.MaxCredits. It also includes supply.prior of the time when the window was
+	// most escrow.MaxCredits; see budget.count. It also includes supply.prior of the time when the window was
 	// opened. It lowers the capacity, so returned credits pay it off first.
 	debt escrow.Credits
 	// Adjustments are the top-ups, resets and refunds in this window. They are zero under a token budget or
@@ -151,6 +151,10 @@ type supply struct {
 	// or a retained count. It is already subtracted from capacity, to which toppedUp, the retained top-ups, is
 	// already added.
 	prior, toppedUp escrow.Credits
+	// waived is the debt or the estimate of an unlimited key, which is not subtracted from capacity.
+	waived escrow.Credits
+	// unlimited is true if the key has no limit.
+	unlimited bool
 	// live is true if the key's ledger is already open for this window.
 	live bool
 	// draining is true if the window must grant no more leases: it was revoked, it is a stale
@@ -179,13 +183,23 @@ func (e *ledgerEngine) supplyOf(p *policyState, k *locatedKey, b *budget, now cl
 // estimate includes Fleet leases of a window that ends later, the supply's window lasts as long.
 func (s *supply) subtractEstimate(usage strategy.Summary) {
 	s.prior = escrow.Credits(usage.Units())
-	s.capacity, s.End = max(0, s.capacity-s.prior), max(s.End, clock.Millis(usage.Expires()))
+	s.subtractDebt(s.prior)
+	s.End = max(s.End, clock.Millis(usage.Expires()))
+}
+
+// subtractDebt lowers the capacity by credits that the key has used outside its ledger, unless the key is unlimited.
+func (s *supply) subtractDebt(debt escrow.Credits) {
+	if s.unlimited {
+		s.waived = debt
+		return
+	}
+	s.capacity = max(0, s.capacity-debt)
 }
 
 // set overwrites s with the window and the capacity of a key at now, like ledgerEngine.supplyOf but
 // without regard to the sketch. b is the key's budget, or nil.
 func (s *supply) set(p *policyState, l *keyLimit, b *budget, now clock.Millis) {
-	*s = supply{limit: l.credits(p), limitEnd: l.expiresAt}
+	*s = supply{limit: l.credits(p), limitEnd: l.expiresAt, unlimited: l.Unlimited}
 	switch {
 	case p.isOnHold(b, now):
 		s.Start, s.End, s.capacity, s.onHold = p.heldAt, p.notBefore, s.limit, true
@@ -205,7 +219,8 @@ func (s *supply) set(p *policyState, l *keyLimit, b *budget, now clock.Millis) {
 		adjusted, debt = b.adjustments().Capacity(s.limit), b.debt()
 	}
 	s.withheld = min(adjusted, p.withheldIn(s.Window))
-	s.capacity = max(0, adjusted-s.withheld-debt)
+	s.capacity = adjusted - s.withheld
+	s.subtractDebt(debt)
 }
 
 // left returns how many credits of the supply can still be granted. b is the key's budget, and may
@@ -245,7 +260,9 @@ func (s *supply) unspent(b *budget) escrow.Credits {
 // the lower limit.
 func (s *supply) lowerLimit(ownLimit escrow.Credits) escrow.Credits {
 	limit := min(s.limit, cmp.Or(ownLimit, s.limit))
-	s.capacity = max(0, s.capacity-(s.limit-limit))
+	if limit < s.limit {
+		s.capacity = max(0, s.capacity-(s.limit-limit)-s.waived)
+	}
 	return limit
 }
 

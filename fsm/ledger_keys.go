@@ -19,6 +19,68 @@ func (b *budget) spent() escrow.Credits {
 	return min(b.Used()+b.Untracked(), b.Outstanding()) + b.debt()
 }
 
+// stillCounted returns how many of n reserved credits the budget counts. That is all of them, unless the
+// estimates of an unlimited key have saturated its debt. Their sum may then even have overflowed.
+func (b *budget) stillCounted(n escrow.Credits) escrow.Credits {
+	counted := b.adjustments().Counted(b.spent())
+	if n < 0 {
+		return counted
+	}
+	return min(n, counted)
+}
+
+// maxTaken is the number of outstanding credits above which the owner counts its own charges as debt. The two
+// are equivalent under a limit. For an unlimited key, which ignores its debt, the bound keeps half of the
+// ledger free.
+const maxTaken = escrow.MaxCredits / 2
+
+// count adds a cost to the budget, whose capacity must be that of its supply, from. The part of the cost that
+// the ledger has no room for becomes debt.
+func (b *budget) count(p *policyState, from *supply, cost escrow.Credits) {
+	taken := min(cost, b.Left(), max(0, maxTaken-b.Outstanding()))
+	b.Take(taken)
+	p.Counters.outstanding.add(taken)
+	p.Counters.used.add(taken)
+	if taken == cost {
+		return
+	}
+	b.setCorrections(corrections{min(b.debt()+cost-taken, escrow.MaxCredits), b.adjustments()})
+	if !from.unlimited {
+		lost := min(cost-taken, b.Capacity())
+		b.SetCapacity(b.Capacity() - lost)
+		p.Counters.capacity.sub(lost)
+	}
+}
+
+// uncount removes up to n of the credits that count has added, and returns how many it removed. If the debt
+// falls, the caller must update the capacity.
+func (b *budget) uncount(p *policyState, n escrow.Credits) escrow.Credits {
+	taken, _ := b.WithoutHolder()
+	taken = min(n, taken)
+	repaid := min(n-taken, b.debt())
+	p.Counters.remove(&b.Ledger)
+	b.Untake(taken)
+	p.Counters.add(&b.Ledger)
+	b.setCorrections(corrections{b.debt() - repaid, b.adjustments()})
+	return taken + repaid
+}
+
+// rebase subtracts the same amount from the forgiven and the spent credits if they are about to saturate; see
+// escrow.Adjustments.NeedsRebase. It keeps the reserved credits, which their settlements may give back, and the
+// credits of holders and Fleet leases. The caller must update the capacity.
+func (b *budget) rebase(p *policyState, from *supply, reserved escrow.Credits) {
+	a, limit := b.adjustments(), from.limit
+	if from.unlimited {
+		limit = 0 // Its capacity is always saturated, and maxTaken keeps room in its ledger.
+	}
+	if !a.NeedsRebase(limit) {
+		return
+	}
+	taken, _ := b.WithoutHolder()
+	a.Forgiven -= b.uncount(p, min(a.Forgiven, max(0, taken+b.debt()-reserved)))
+	b.setCorrections(corrections{b.debt(), a})
+}
+
 // usageOf implements keyCounter.
 func (e *ledgerEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
 	b := e.budgets.Get(newTableKey(p.id, k.key))
@@ -75,10 +137,11 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 	if from.onHold {
 		return 0, nil, p.holdError()
 	}
-	adjustments, spent := escrow.Adjustments{ToppedUp: from.toppedUp}, from.prior
+	adjustments, spent, reserved := escrow.Adjustments{ToppedUp: from.toppedUp}, from.prior, escrow.Credits(0)
 	if from.live {
 		// Reserved credits are not forgiven, because their settlement may give them back.
-		adjustments, spent = b.adjustments(), b.spent()-e.m.reservations.reservedUnits(p, k.key, e.m.now)
+		reserved = b.stillCounted(e.m.reservations.reservedUnits(p, k.key, e.m.now))
+		adjustments, spent = b.adjustments(), b.spent()-reserved
 	}
 	if c.needsReports(adjustments.Counted(spent)) {
 		if wait := e.recallForAdjustment(p, k.key); wait != nil {
@@ -98,6 +161,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 		b = e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
 	}
 	b.setCorrections(corrections{b.debt(), adjustments})
+	b.rebase(p, &from, reserved)
 	if mutant.Active(mutant.ResetClears) && c.Kind == Reset {
 		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
 	}
@@ -156,9 +220,11 @@ func (e *ledgerEngine) windowOf(p *policyState, key []byte, now clock.Millis) cl
 // giveBack implements windowCounter.
 func (e *ledgerEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits) {
 	b := e.budgets.Edit(e.m.tableKey(p.id, k.key))
-	p.Counters.remove(&b.Ledger)
-	b.Untake(n)
-	p.Counters.add(&b.Ledger)
+	debt := b.debt()
+	b.uncount(p, b.stillCounted(n))
+	if b.debt() != debt {
+		e.updateCapacity(p, k, b)
+	}
 }
 
 // countRecords returns the number of budgets of all policies, which keysInUse visits.

@@ -137,7 +137,7 @@ func (e *tokenEngine) adjust(p *policyState, located *locatedKey, c *AdjustKey) 
 				return 0, wait, nil
 			}
 		}
-		n, err := c.applyTo(&x.Adjustments, k.limit, spent)
+		n, err := c.applyTo(&x.Adjustments, k.limit, min(spent, escrow.MaxCredits))
 		if err != nil {
 			return 0, nil, err
 		}

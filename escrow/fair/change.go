@@ -32,7 +32,7 @@ func GiveBack(sums Sums, a *Account, n escrow.Credits) {
 // Forgive is like GiveBack for credits that the tenant has spent, and records them in a.Forgiven.
 func Forgive(sums Sums, a *Account, n escrow.Credits) {
 	GiveBack(sums, a, n)
-	a.Forgiven += n
+	a.Forgiven = min(a.Forgiven+n, escrow.MaxCredits)
 }
 
 // ForgiveDebt cancels the debt that a tenant has from earlier windows, and the debt that it would

@@ -32,7 +32,8 @@ type Account struct {
 	// share.
 	Weight  Weight
 	Credits escrow.Credits // Credits is the number of credits that the tenant received in Window.
-	// Forgiven is the number of credits that Forgive has taken off Credits in Window.
+	// Forgiven is the number of credits that Forgive has taken off Credits in Window. It saturates at
+	// escrow.MaxCredits.
 	Forgiven escrow.Credits
 	// Share is the tenant's guaranteed part of the limit in Window, by weight; see Allocator.
 	Share escrow.Credits
