@@ -60,9 +60,6 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	if p.HasWindows() || p.WindowOf != "" || p.BlockFor != 0 {
 		flags |= hasWindowsOrBlock
 	}
-	if p.BoundsExcess {
-		flags |= hasMaxExcess
-	}
 	b = appendString(append(b, flags), string(p.Sharing.Weights))
 	if flags&hasRegionMinimum != 0 {
 		b = appendNumbers(b, p.RegionMinimum)
@@ -75,9 +72,6 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	}
 	if flags&hasWindowsOrBlock != 0 {
 		b = appendList(appendString(appendNumbers(b, p.BlockFor), p.WindowOf), p.Windows.All(), appendPolicy)
-	}
-	if flags&hasMaxExcess != 0 {
-		b = appendNumbers(b, p.MaxExcess)
 	}
 	return b
 }
@@ -97,7 +91,6 @@ const (
 	hasSizes         = 1 << 5
 
 	hasWindowsOrBlock = 1 << 6
-	hasMaxExcess      = 1 << 7
 )
 
 const (
@@ -228,9 +221,6 @@ func (r *reader) policyWithWindows(maxWindows uint64) policy.Policy {
 	if flags&hasWindowsOrBlock != 0 {
 		p.BlockFor, p.WindowOf = r.millis(), r.string(policy.MaxNameLen)
 		p.Windows = policy.WindowsOf(readList(r, maxWindows, func(r *reader) policy.Policy { return r.policyWithWindows(0) }))
-	}
-	if flags&hasMaxExcess != 0 {
-		p.BoundsExcess, p.MaxExcess = true, r.credits()
 	}
 	return p
 }

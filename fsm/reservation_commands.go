@@ -207,8 +207,7 @@ func (e *reservationEngine) store(c *Reserve, parts []stackPart) *Reservation {
 // A repeat with the same costs changes nothing, and neither does a Settle after the reservation has
 // expired; see Result.Settlement. The command is refused with ErrUnknownReservation, with
 // ErrSettled if the reservation was settled with other costs, with ErrForward in a region that has
-// not made the reservation, or with a FieldError if the costs do not match the parts or exceed
-// policy.Policy.MaxExcess.
+// not made the reservation, or with a FieldError if the costs do not match the parts.
 type Settle struct {
 	ID string
 	// Costs has one element for each part of the Reserve, in [0, strategy.MaxCost]. A single
@@ -284,9 +283,6 @@ func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {
 	case r.state == reservationSettled:
 		return &Settlement{Repeated: true, Costs: costs}, nil
 	case err != nil:
-		return nil, err
-	}
-	if err := e.checkExcess(r, costs); err != nil {
 		return nil, err
 	}
 	if !c.DryRun {

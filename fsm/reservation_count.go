@@ -113,18 +113,6 @@ func (e *reservationEngine) explainDenial(p *policyState, key []byte, needed int
 	d.Contract.RetryAfter = 0
 }
 
-// checkExcess returns an error if a cost exceeds its estimate by more than the part's policy allows.
-func (e *reservationEngine) checkExcess(r *reservation, costs []int64) error {
-	for _, h := range r.holds {
-		p, estimate := e.m.policies.Get([]byte(h.policy)), r.estimates[h.part]
-		if p != nil && !p.deleted && !p.Shadow && p.BoundsExcess && costs[h.part]-estimate > int64(p.MaxExcess) {
-			const want = "at most %d, because the estimate was %d and policy %q has maxExcess %d"
-			return fieldError("cost", costs[h.part], want, estimate+int64(p.MaxExcess), estimate, p.Name, p.MaxExcess)
-		}
-	}
-	return nil
-}
-
 // settleHold replaces the estimate of a hold by the real cost, at the instant at. It does nothing
 // if the count is gone, because its window has ended or its policy has changed.
 func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, at clock.Millis) {

@@ -371,14 +371,10 @@ func TestReservationBounds(t *testing.T) {
 	}
 }
 
-func TestMaxExcess(t *testing.T) {
-	j := newJournal(t, DefaultSettings(),
-		parsePolicyFile(t, "version: 2\nlimiters:\n  p: {tokenBudget: {budget: 100, windowMs: 60000}, maxExcess: 20}")...)
+func TestCountersOfReservations(t *testing.T) {
+	j := newJournal(t, DefaultSettings(), fixed("p", 100, 60_000))
 	r := reserveOne(j, "p", "k", 10)
 	reserveOne(j, "p", "k", 10)
-	if err := settleOne(j, r, 31).Err; err == nil || !strings.Contains(err.Error(), "at most 30") {
-		t.Fatalf("an excess of 21: %v", err)
-	}
 	if err := settleOne(j, r, 30).Err; err != nil {
 		t.Fatalf("an excess of 20: %v", err)
 	}

@@ -54,7 +54,6 @@ const (
 	noteNewWindow  = "applies immediately, and every key starts with no usage in it"
 	noteNoWindow   = "no longer applies"
 	noteBlockFor   = "keys that exceed their limit from now on are blocked for the new time; current blocks keep their end"
-	noteMaxExcess  = "applies to all later settlements, including those of open reservations"
 	noteNoBlockFor = "keys that are blocked for exceeding their limit are unblocked immediately"
 )
 
@@ -233,7 +232,6 @@ func effects(o, n Policy) []string {
 	note(o.GrantsLeases() && n.Serves(Lease) && !n.GrantsLeases(), noteNoLeasing)
 	note(n.BlockFor != o.BlockFor && n.BlockFor > 0, noteBlockFor)
 	note(n.BlockFor == 0 && o.BlockFor > 0, noteNoBlockFor)
-	note(n.BoundsExcess != o.BoundsExcess || n.MaxExcess != o.MaxExcess, noteMaxExcess)
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
 	note(n.OnMaxKeys != o.OnMaxKeys, overflowNotes[n.Overflow()])

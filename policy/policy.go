@@ -217,11 +217,6 @@ type Policy struct {
 	// BlockFor is how many ms a key is blocked after a request has exceeded its limit, in [0,
 	// escrow.MaxPeriod]. 0 means not at all. Only a Plain policy or a Meter has it.
 	BlockFor escrow.Millis
-	// If BoundsExcess is true, the real cost in a settlement may exceed its estimate by at most
-	// MaxExcess units, in [0, strategy.MaxCost]. Otherwise MaxExcess is 0. Only a policy that
-	// serves Stack has them.
-	BoundsExcess bool
-	MaxExcess    escrow.Credits
 }
 
 // UsesLedger reports whether the policy counts in windows on an escrow.Ledger, with Limit credits

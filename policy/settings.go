@@ -61,9 +61,6 @@ func settings(p Policy) []setting {
 	if p.BlockFor > 0 {
 		w.word("blockFor", formatDuration(p.BlockFor), "")
 	}
-	if p.BoundsExcess {
-		w.word("maxExcess", strconv.FormatInt(int64(p.MaxExcess), 10), "")
-	}
 	if p.RegionMinimum > 0 {
 		w.word("regionMinimum", p.RegionMinimum.String(), "")
 	}

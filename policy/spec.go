@@ -15,7 +15,7 @@ var blocks = []string{
 var policyKeys = []string{
 	"strategy", "limit", "period", "windowMs", "periodMs", "burst", "capacity", "refillPerSec", "buckets", "ratePerSec", "maxQueueMs",
 	"resetCadence", "anchor", "offsetMinutes", "weekStartsOn", "timezone", "billingDays",
-	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix", "plans", "patterns", "windows", "blockFor", "maxExcess",
+	"maxKeys", "onMaxKeys", "cacheDenials", "leasing", "prefix", "plans", "patterns", "windows", "blockFor",
 	"regionMinimum", "shadow",
 }
 
@@ -51,7 +51,6 @@ func (t *fileParser) readPolicy(e *field, limiters *path) Policy {
 	if p.acceptsCacheDenials() && m.find("cacheDenials") != nil {
 		p.NoDenialCache = !m.boolean("cacheDenials")
 	}
-	m.readMaxExcess(&p)
 	m.readRegionMinimum(&p)
 	if err := p.checkRegionMinimum(); err != nil && m.problems.count() == problems {
 		m.reject(m.line, m.at, "%v", err)

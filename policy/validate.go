@@ -26,7 +26,7 @@ func (p Policy) Validate() error {
 	if p.NoDenialCache && !p.acceptsCacheDenials() {
 		errs = append(errs, errors.New("cacheDenials does not apply to a concurrency limit, a domain, or the modes strict and cached-deny"))
 	}
-	errs = append(errs, p.checkMaxExcess(), p.checkShadow())
+	errs = append(errs, p.checkShadow())
 	errs = append(errs, p.checkRegionMinimum())
 	if p.NeverLeases && !p.acceptsLeasing() {
 		errs = append(errs, errors.New("leasing does not apply to a concurrency limit, a domain, or the blocks federated and twoTier"))

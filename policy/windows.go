@@ -129,8 +129,8 @@ func (p *Policy) checkWindow(w *Policy) error {
 	case w.RegionMinimum != 0:
 		return errors.New("regionMinimum belongs to the policy, and applies to all of its windows")
 	case w.MaxKeys != 0 || w.OnMaxKeys != Sketch || w.NoDenialCache || w.NeverLeases || w.BlockFor != 0 ||
-		w.BoundsExcess || w.HasWindows() || w.WindowOf != "":
-		return errors.New("maxKeys, onMaxKeys, cacheDenials, leasing, blockFor, maxExcess and windows belong to the policy, not a window")
+		w.HasWindows() || w.WindowOf != "":
+		return errors.New("maxKeys, onMaxKeys, cacheDenials, leasing, blockFor and windows belong to the policy, not a window")
 	}
 	return nil
 }

@@ -21,7 +21,7 @@ import (
 const reservationPolicies = `
 version: 2
 limiters:
-  tokens: {tokenBudget: {budget: 1000, windowMs: 86400000}, maxExcess: 100}
+  tokens: {tokenBudget: {budget: 1000, windowMs: 86400000}}
   window: {strategy: fixedWindow, limit: 1000, period: 24h}
   rate: {strategy: gcra, limit: 1000, period: 8760h, burst: 1000}
   fair: {fairEscrow: {limit: 1000, windowMs: 86400000}}
@@ -130,7 +130,6 @@ func TestReservations(t *testing.T) {
 		id := at[0].reserve("", estimate("tokens", "bad", 10)).GetId()
 		at[1].wantRefusal(codes.InvalidArgument, reason.Invalid, id, -1)
 		at[1].wantRefusal(codes.InvalidArgument, reason.Invalid, id)
-		at[1].wantRefusal(codes.InvalidArgument, reason.Invalid, id, 111)
 		for _, unknown := range []string{"", "nonsense", "a.b.ab", strings.Repeat("x", 500), id[:len(id)-32] + strings.Repeat("0", 32)} {
 			at[1].wantRefusal(codes.NotFound, reason.UnknownReservation, unknown, 1)
 		}
@@ -177,7 +176,7 @@ func TestReservationsInRegions(t *testing.T) {
 		root := servertest.NewCluster(t, reservationPolicies)
 		eu := newFarRegion(root, "eu")
 		paris := newFarRegion(eu, "paris")
-		paris.ApplyPolicies("version: 2\nlimiters:\n  own: {strategy: fixedWindow, limit: 100, period: 24h, maxExcess: 0}")
+		paris.ApplyPolicies("version: 2\nlimiters:\n  own: {strategy: fixedWindow, limit: 100, period: 24h}")
 		atRoot, atEU, atParis := reserverAt(t, root.Nodes[0]), reserverAt(t, eu.Nodes[0]), reserverAt(t, paris.Nodes[0])
 
 		ids := reserveConcurrently([]reserver{atRoot, atEU, atParis}, estimate("tokens", "k", 500))
@@ -214,9 +213,9 @@ func TestReservationsInRegions(t *testing.T) {
 		if again := atParis.reserve("once", parts...).GetId(); again != id {
 			t.Errorf("the retry got the reservation %s, want %s", again, id)
 		}
-		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5)          // The estimates differ.
-		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5, 1, 41)   // The region refuses.
-		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 151, 1, 10) // The root refuses.
+		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5)         // The estimates differ.
+		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5, 2, 10)  // The region refuses.
+		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, -1, 1, 10) // The root refuses.
 		atParis.wantCount("tokens", "mixed", 0, 50)
 		atParis.wantCount("own", "mixed", 0, 40)
 		first, repeat := atParis.settle(id, 5, 1, 6), atParis.settle(id, 5, 1, 6)

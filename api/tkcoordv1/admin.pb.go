@@ -2324,9 +2324,6 @@ type Policy struct {
 	BlockForMs int64 `protobuf:"varint,26,opt,name=block_for_ms,json=blockForMs,proto3" json:"block_for_ms,omitempty"`
 	// The rules of a domain, in order.
 	Rules []*Rule `protobuf:"bytes,40,rep,name=rules,proto3" json:"rules,omitempty"`
-	// By how many units the real cost in a settlement may exceed its estimate. If it is absent, there is
-	// no bound.
-	MaxExcess *int64 `protobuf:"varint,50,opt,name=max_excess,json=maxExcess,proto3,oneof" json:"max_excess,omitempty"`
 	// If true, the policy or window is in shadow mode: it counts as if it were enforced, but admits the
 	// requests that it would deny.
 	Shadow        bool `protobuf:"varint,70,opt,name=shadow,proto3" json:"shadow,omitempty"`
@@ -2516,13 +2513,6 @@ func (x *Policy) GetRules() []*Rule {
 		return x.Rules
 	}
 	return nil
-}
-
-func (x *Policy) GetMaxExcess() int64 {
-	if x != nil && x.MaxExcess != nil {
-		return *x.MaxExcess
-	}
-	return 0
 }
 
 func (x *Policy) GetShadow() bool {
@@ -7043,7 +7033,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05stale\x18\x03 \x01(\v2\x15.tkcoord.v1.StalenessR\x05stale\x12\x1b\n" +
 	"\tin_region\x18\x04 \x01(\bR\binRegion\x12.\n" +
 	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\x12\x19\n" +
-	"\bmay_hold\x18L \x01(\bR\amayHold\"\x84\b\n" +
+	"\bmay_hold\x18L \x01(\bR\amayHold\"\xd1\a\n" +
 	"\x06Policy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bstrategy\x18\x02 \x01(\tR\bstrategy\x12\x14\n" +
@@ -7068,9 +7058,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\awindows\x18\x19 \x03(\v2\x12.tkcoord.v1.PolicyR\awindows\x12 \n" +
 	"\fblock_for_ms\x18\x1a \x01(\x03R\n" +
 	"blockForMs\x12&\n" +
-	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\x12\"\n" +
-	"\n" +
-	"max_excess\x182 \x01(\x03H\x00R\tmaxExcess\x88\x01\x01\x12\x16\n" +
+	"\x05rules\x18( \x03(\v2\x10.tkcoord.v1.RuleR\x05rules\x12\x16\n" +
 	"\x06shadow\x18F \x01(\bR\x06shadow\x1aO\n" +
 	"\n" +
 	"PlansEntry\x12\x10\n" +
@@ -7078,8 +7066,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x15.tkcoord.v1.LimitSizeR\x05value:\x028\x01\x1aR\n" +
 	"\rPatternsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
-	"\x05value\x18\x02 \x01(\v2\x15.tkcoord.v1.LimitSizeR\x05value:\x028\x01B\r\n" +
-	"\v_max_excess\"m\n" +
+	"\x05value\x18\x02 \x01(\v2\x15.tkcoord.v1.LimitSizeR\x05value:\x028\x01\"m\n" +
 	"\tLimitSize\x12\x1c\n" +
 	"\tunlimited\x18\x01 \x01(\bR\tunlimited\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x14\n" +
@@ -7690,7 +7677,6 @@ func file_tkcoord_v1_admin_proto_init() {
 	file_tkcoord_v1_edge_proto_init()
 	file_tkcoord_v1_traffic_proto_init()
 	file_tkcoord_v1_admin_proto_msgTypes[17].OneofWrappers = []any{}
-	file_tkcoord_v1_admin_proto_msgTypes[26].OneofWrappers = []any{}
 	file_tkcoord_v1_admin_proto_msgTypes[46].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -52,8 +52,7 @@ type ReservationsClient interface {
 	// both apply only while the window of the reservation lasts. Settle may be repeated with the same
 	// costs. It fails with these codes, and has then changed nothing:
 	//
-	//   - INVALID_ARGUMENT: a cost is negative, the costs do not match the parts, or a cost exceeds its
-	//     estimate by more than the policy's maxExcess.
+	//   - INVALID_ARGUMENT: a cost is negative, or the costs do not match the parts.
 	//   - NOT_FOUND, with the reason UNKNOWN_RESERVATION: the id is unknown, belongs to another caller, or
 	//     names a reservation that ended more than 10 minutes ago.
 	//   - FAILED_PRECONDITION, with the reason ALREADY_SETTLED: it was settled with other costs.
@@ -117,8 +116,7 @@ type ReservationsServer interface {
 	// both apply only while the window of the reservation lasts. Settle may be repeated with the same
 	// costs. It fails with these codes, and has then changed nothing:
 	//
-	//   - INVALID_ARGUMENT: a cost is negative, the costs do not match the parts, or a cost exceeds its
-	//     estimate by more than the policy's maxExcess.
+	//   - INVALID_ARGUMENT: a cost is negative, or the costs do not match the parts.
 	//   - NOT_FOUND, with the reason UNKNOWN_RESERVATION: the id is unknown, belongs to another caller, or
 	//     names a reservation that ended more than 10 minutes ago.
 	//   - FAILED_PRECONDITION, with the reason ALREADY_SETTLED: it was settled with other costs.

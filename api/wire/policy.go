@@ -25,9 +25,6 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 		Shadow:        p.Shadow,
 		Plans:         sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns), BlockForMs: int64(p.BlockFor),
 	}
-	if p.BoundsExcess {
-		w.MaxExcess = new(int64(p.MaxExcess))
-	}
 	for _, window := range p.Windows.All() {
 		w.Windows = append(w.Windows, PolicyToProto(window))
 	}
@@ -88,7 +85,6 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 		NeverLeases:   p.GetNeverLeases(),
 		Shadow:        p.GetShadow(),
 		BlockFor:      escrow.Millis(p.GetBlockForMs()),
-		BoundsExcess:  p != nil && p.MaxExcess != nil, MaxExcess: escrow.Credits(p.GetMaxExcess()),
 	}
 	var err error
 	if p.GetKind() != "" { // An empty kind means Plain.

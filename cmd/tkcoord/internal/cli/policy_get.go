@@ -173,7 +173,6 @@ type policyReport struct {
 	// NeverLeases is true if the policy says leasing: never.
 	NeverLeases bool                  `json:"never_leases,omitempty"`
 	BlockForMs  int64                 `json:"block_for_ms,omitempty"`
-	MaxExcess   *int64                `json:"max_excess,omitempty"`
 	Plans       map[string]sizeReport `json:"plans,omitempty"`
 	Patterns    map[string]sizeReport `json:"patterns,omitempty"`
 	// Windows lists the limits in addition to the policy's own. They have no counters.
@@ -275,7 +274,7 @@ func newPolicyReport(p *tkcoordv1.Policy) policyReport {
 	r := policyReport{
 		Name: p.GetName(), Kind: p.GetKind(), Strategy: p.GetStrategy(), Limit: p.GetLimit(), MaxKeys: p.GetMaxKeys(),
 		Batch: p.GetBatch(), Meter: p.GetMeter(), Rules: p.GetRules(), NoDenialCache: p.GetNoDenialCache(), OnMaxKeys: p.GetOnMaxKeys(),
-		NeverLeases: p.GetNeverLeases(), BlockForMs: p.GetBlockForMs(), MaxExcess: p.MaxExcess, Shadow: p.GetShadow(),
+		NeverLeases: p.GetNeverLeases(), BlockForMs: p.GetBlockForMs(), Shadow: p.GetShadow(),
 		Plans: newSizeReports(p.GetPlans()), Patterns: newSizeReports(p.GetPatterns()),
 	}
 	for _, w := range p.GetWindows() {
