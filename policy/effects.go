@@ -3,7 +3,6 @@ package policy
 import (
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -56,17 +55,6 @@ const (
 	noteBlockFor   = "keys that exceed their limit from now on are blocked for the new time; current blocks keep their end"
 	noteNoBlockFor = "keys that are blocked for exceeding their limit are unblocked immediately"
 )
-
-// IsRestartNote reports whether a note of a plan says that the keys restart with no usage under the named
-// window, or under the policy's own limit if window is "". Such a note does not apply to a change that
-// restores earlier usage, which only the cluster can tell.
-func IsRestartNote(note, window string) bool {
-	prefix := ""
-	if window != "" {
-		prefix = "window " + window + ": "
-	}
-	return strings.HasPrefix(note, prefix+noteRevoke) || note == prefix+noteReset
-}
 
 // overflowNotes explains the effect of each value of onMaxKeys.
 var overflowNotes = map[Overflow]string{

@@ -4511,7 +4511,8 @@ type PlanPoliciesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The version of the policies with which the change was compared.
 	Version uint64 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
-	// One element for each policy, or window of a policy, that would lose or regain something.
+	// One element for each policy, or window of a policy, that would lose usage or key records, or
+	// regain key records.
 	Effects []*UsageEffect `protobuf:"bytes,2,rep,name=effects,proto3" json:"effects,omitempty"`
 	// The recovery holds that the policies in put would have.
 	Holds         []*RecoveryHold `protobuf:"bytes,75,rep,name=holds,proto3" json:"holds,omitempty"`
@@ -4579,24 +4580,20 @@ type UsageEffect struct {
 	Window string `protobuf:"bytes,2,opt,name=window,proto3" json:"window,omitempty"`
 	// The number of keys whose usage or top-ups no longer count after the change.
 	Keys int64 `protobuf:"varint,3,opt,name=keys,proto3" json:"keys,omitempty"`
-	// The units that those keys have used, including the units that edges and regions have leased.
+	// The units that those keys have used, leased or reserved, plus their top-ups.
 	Units int64 `protobuf:"varint,4,opt,name=units,proto3" json:"units,omitempty"`
 	// The number of key records and blocks that no longer apply after the change.
 	KeyRecords int64 `protobuf:"varint,5,opt,name=key_records,json=keyRecords,proto3" json:"key_records,omitempty"`
-	// True if the change also forgets the usage of keys beyond maxKeys, which an undo does not restore.
+	// True if the change also forgets the usage of keys beyond maxKeys.
 	Sketch bool `protobuf:"varint,6,opt,name=sketch,proto3" json:"sketch,omitempty"`
 	// True if ApplyPolicies needs forget_usage. Usage under a limit whose period is shorter than one
 	// minute does not need it.
 	NeedsConsent bool `protobuf:"varint,7,opt,name=needs_consent,json=needsConsent,proto3" json:"needs_consent,omitempty"`
-	// The time until which undoing the change restores the usage, in Unix ms, or 0 if it does not. The
-	// usage of a key is restored only until the end of that key's window.
-	UsageKeptUntilMs int64 `protobuf:"varint,8,opt,name=usage_kept_until_ms,json=usageKeptUntilMs,proto3" json:"usage_kept_until_ms,omitempty"`
-	// The time until which undoing the change restores the key records, in Unix ms, or 0 if it does not.
-	RecordsKeptUntilMs int64 `protobuf:"varint,9,opt,name=records_kept_until_ms,json=recordsKeptUntilMs,proto3" json:"records_kept_until_ms,omitempty"`
-	// True if the change undoes an earlier one, so that the usage from before that change counts again.
-	RestoresUsage bool `protobuf:"varint,10,opt,name=restores_usage,json=restoresUsage,proto3" json:"restores_usage,omitempty"`
+	// If the change deletes a policy with key records, the time until which a policy that is added under
+	// its name gets those records, in Unix ms. Otherwise it is 0.
+	RecordsKeptUntilMs int64 `protobuf:"varint,8,opt,name=records_kept_until_ms,json=recordsKeptUntilMs,proto3" json:"records_kept_until_ms,omitempty"`
 	// The number of key records and blocks of a deleted policy that apply again after the change.
-	RestoredKeyRecords int64 `protobuf:"varint,11,opt,name=restored_key_records,json=restoredKeyRecords,proto3" json:"restored_key_records,omitempty"`
+	RestoredKeyRecords int64 `protobuf:"varint,9,opt,name=restored_key_records,json=restoredKeyRecords,proto3" json:"restored_key_records,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -4680,25 +4677,11 @@ func (x *UsageEffect) GetNeedsConsent() bool {
 	return false
 }
 
-func (x *UsageEffect) GetUsageKeptUntilMs() int64 {
-	if x != nil {
-		return x.UsageKeptUntilMs
-	}
-	return 0
-}
-
 func (x *UsageEffect) GetRecordsKeptUntilMs() int64 {
 	if x != nil {
 		return x.RecordsKeptUntilMs
 	}
 	return 0
-}
-
-func (x *UsageEffect) GetRestoresUsage() bool {
-	if x != nil {
-		return x.RestoresUsage
-	}
-	return false
 }
 
 func (x *UsageEffect) GetRestoredKeyRecords() int64 {
@@ -7243,7 +7226,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x14PlanPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x121\n" +
 	"\aeffects\x18\x02 \x03(\v2\x17.tkcoord.v1.UsageEffectR\aeffects\x12.\n" +
-	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\x80\x03\n" +
+	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\xaa\x02\n" +
 	"\vUsageEffect\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06window\x18\x02 \x01(\tR\x06window\x12\x12\n" +
@@ -7252,12 +7235,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\vkey_records\x18\x05 \x01(\x03R\n" +
 	"keyRecords\x12\x16\n" +
 	"\x06sketch\x18\x06 \x01(\bR\x06sketch\x12#\n" +
-	"\rneeds_consent\x18\a \x01(\bR\fneedsConsent\x12-\n" +
-	"\x13usage_kept_until_ms\x18\b \x01(\x03R\x10usageKeptUntilMs\x121\n" +
-	"\x15records_kept_until_ms\x18\t \x01(\x03R\x12recordsKeptUntilMs\x12%\n" +
-	"\x0erestores_usage\x18\n" +
-	" \x01(\bR\rrestoresUsage\x120\n" +
-	"\x14restored_key_records\x18\v \x01(\x03R\x12restoredKeyRecords\"\x9c\x01\n" +
+	"\rneeds_consent\x18\a \x01(\bR\fneedsConsent\x121\n" +
+	"\x15records_kept_until_ms\x18\b \x01(\x03R\x12recordsKeptUntilMs\x120\n" +
+	"\x14restored_key_records\x18\t \x01(\x03R\x12restoredKeyRecords\"\x9c\x01\n" +
 	"\fRecoveryHold\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x19\n" +
 	"\buntil_ms\x18\x02 \x01(\x03R\auntilMs\x12!\n" +

@@ -12,8 +12,7 @@ func PlanPoliciesResponse(version uint64, effects []fsm.UsageEffect) *tkcoordv1.
 		res.Effects = append(res.Effects, &tkcoordv1.UsageEffect{
 			Policy: e.Policy, Window: e.Window, Keys: int64(e.Keys), Units: int64(e.Units), KeyRecords: int64(e.KeyRecords),
 			Sketch: e.Sketch, NeedsConsent: e.NeedsConsent,
-			UsageKeptUntilMs: int64(e.UsageKeptUntil), RecordsKeptUntilMs: int64(e.RecordsKeptUntil),
-			RestoresUsage: e.RestoresUsage, RestoredKeyRecords: int64(e.RestoredKeyRecords),
+			RecordsKeptUntilMs: int64(e.RecordsKeptUntil), RestoredKeyRecords: int64(e.RestoredKeyRecords),
 		})
 	}
 	return res

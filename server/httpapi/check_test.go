@@ -106,8 +106,7 @@ func TestPoliciesThatForgetUsage(t *testing.T) {
 			want(200, "usage_effects.0.keys=1", "usage_effects.0.units=1", "usage_effects.0.needs_forget_usage=true")
 		c.do("DELETE", "/v1/policies?name=daily", "").want(409, `reason="FORGETS_USAGE"`)
 		c.do("DELETE", "/v1/policies?name=daily&forget_usage=true", "").want(200, "applied=true")
-		c.post("/v1/policies", file).want(200)
-		c.post("/v1/check", `{"policy": "daily", "key": "ann"}`).want(200, "remaining=1")
+		c.do("GET", "/v1/policies?name=daily", "").want(404)
 	})
 }
 

@@ -11,13 +11,11 @@ type UsageEffect struct {
 	Policy             string `json:"policy" doc:"The name of the policy."`
 	Window             string `json:"window,omitempty" doc:"One of the policy's further windows."`
 	Keys               int64  `json:"keys" doc:"The number of keys whose usage no longer counts."`
-	Units              int64  `json:"units" doc:"The units that those keys have used or leased."`
+	Units              int64  `json:"units" doc:"The units that those keys have used, leased or reserved, plus their top-ups."`
 	KeyRecords         int64  `json:"key_records" doc:"The number of key records and blocks that no longer apply."`
-	Sketch             bool   `json:"sketch,omitempty" doc:"True if the usage of keys beyond maxKeys is forgotten for good."`
+	Sketch             bool   `json:"sketch,omitempty" doc:"True if the usage of keys beyond maxKeys is forgotten."`
 	NeedsConsent       bool   `json:"needs_forget_usage" doc:"True if the change needs the parameter forget_usage."`
-	UsageKeptUntil     int64  `json:"usage_kept_until_ms,omitempty" doc:"Until when an undo restores the usage, in Unix ms."`
-	RecordsKeptUntil   int64  `json:"records_kept_until_ms,omitempty" doc:"Until when an undo restores the key records, in Unix ms."`
-	RestoresUsage      bool   `json:"restores_usage,omitempty" doc:"True if the usage from before an earlier change counts again."`
+	RecordsKeptUntil   int64  `json:"records_kept_until_ms,omitempty" doc:"Until when a deleted policy keeps its key records, in Unix ms."`
 	RestoredKeyRecords int64  `json:"restored_key_records,omitempty" doc:"The number of key records that apply again."`
 }
 
@@ -31,8 +29,7 @@ func (p PolicyPlan) withUsageEffects(ctx context.Context, change *tkcoordv1.Appl
 	p.UsageEffects = convertAll(res.Effects, func(e *tkcoordv1.UsageEffect) UsageEffect {
 		return UsageEffect{
 			Policy: e.Policy, Window: e.Window, Keys: e.Keys, Units: e.Units, KeyRecords: e.KeyRecords, Sketch: e.Sketch,
-			NeedsConsent: e.NeedsConsent, UsageKeptUntil: e.UsageKeptUntilMs, RecordsKeptUntil: e.RecordsKeptUntilMs,
-			RestoresUsage: e.RestoresUsage, RestoredKeyRecords: e.RestoredKeyRecords,
+			NeedsConsent: e.NeedsConsent, RecordsKeptUntil: e.RecordsKeptUntilMs, RestoredKeyRecords: e.RestoredKeyRecords,
 		}
 	})
 	return &response[PolicyPlan]{p}, nil

@@ -10,7 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// PlanPolicies reports the usage and the key records that a change of policies would forget or restore.
+// PlanPolicies reports the usage that a change of policies would forget, and the key records that it would
+// forget or restore.
 func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.PlanPolicies, func() (*tkcoordv1.PlanPoliciesResponse, error) {
 		cmd, err := wire.ApplyPoliciesCommand(&tkcoordv1.ApplyPoliciesRequest{Put: req.Put, Delete: req.Delete})

@@ -16,8 +16,8 @@ import (
 const consentHelp = `The plan is shown first. On a terminal, the command asks for confirmation unless
 --yes is given. Without a terminal, a change that deletes a policy or forgets
 usage needs --yes. A change that forgets usage or key records also needs
---forget-usage, which --yes does not imply. The plan says how much is forgotten,
-and until when undoing the change restores it.`
+--forget-usage, which --yes does not imply. The plan says how much is forgotten.
+Forgotten usage cannot be restored.`
 
 // consentFlags are the flags with which the user agrees to a change of policies and explains it.
 type consentFlags struct {
@@ -41,9 +41,7 @@ type usageEffect struct {
 	KeyRecords         int64  `json:"key_records"`
 	Sketch             bool   `json:"sketch,omitempty"`
 	NeedsConsent       bool   `json:"needs_forget_usage"`
-	UsageKeptUntil     string `json:"usage_kept_until,omitempty"`
 	RecordsKeptUntil   string `json:"records_kept_until,omitempty"`
-	RestoresUsage      bool   `json:"restores_usage,omitempty"`
 	RestoredKeyRecords int64  `json:"restored_key_records,omitempty"`
 }
 
@@ -61,23 +59,16 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 		return fmt.Errorf("find out what the change forgets: %w", err)
 	}
 	p.Holds = newHoldReports(res.Holds)
-	notes, restored := make(map[string][]string), make(map[string][]string)
+	notes := make(map[string][]string)
 	for _, e := range res.Effects {
 		effect := usageEffect{
 			Policy: e.Policy, Window: e.Window, Keys: e.Keys, Units: e.Units, KeyRecords: e.KeyRecords, Sketch: e.Sketch,
-			NeedsConsent: e.NeedsConsent, RestoresUsage: e.RestoresUsage, RestoredKeyRecords: e.RestoredKeyRecords,
-			UsageKeptUntil: formatSeconds(e.UsageKeptUntilMs), RecordsKeptUntil: formatSeconds(e.RecordsKeptUntilMs),
+			NeedsConsent: e.NeedsConsent, RestoredKeyRecords: e.RestoredKeyRecords, RecordsKeptUntil: formatSeconds(e.RecordsKeptUntilMs),
 		}
 		p.UsageEffects, notes[e.Policy] = append(p.UsageEffects, effect), append(notes[e.Policy], effect.notes()...)
-		if e.RestoresUsage {
-			restored[e.Policy] = append(restored[e.Policy], e.Window)
-		}
 	}
 	for i := range p.Changes {
 		change := &p.Changes[i]
-		for _, window := range restored[change.Name] {
-			change.Notes = slices.DeleteFunc(change.Notes, func(note string) bool { return policy.IsRestartNote(note, window) })
-		}
 		change.Notes = append(change.Notes, notes[change.Name]...)
 	}
 	return nil
@@ -92,21 +83,13 @@ func (e *usageEffect) notes() (notes []string) {
 			notes = append(notes, text)
 		}
 	}
-	note(e.Keys > 0, fmt.Sprintf("forgets the usage of %s (%s); %s",
-		pluralize(e.Keys, "key"), pluralize(e.Units, "unit"), undoText(e.UsageKeptUntil)))
-	note(e.Sketch, "forgets the usage of the keys beyond maxKeys; "+undoText(""))
-	note(e.KeyRecords > 0, fmt.Sprintf("forgets %s (plans, limits and blocks); %s",
-		pluralize(e.KeyRecords, "key record"), undoText(e.RecordsKeptUntil)))
-	note(e.RestoresUsage, "undoes an earlier change: the usage from before that change counts again")
+	note(e.Keys > 0, fmt.Sprintf("forgets the usage of %s (%s) for good", pluralize(e.Keys, "key"), pluralize(e.Units, "unit")))
+	note(e.Sketch, "forgets the usage of the keys beyond maxKeys for good")
+	records := "forgets " + pluralize(e.KeyRecords, "key record") + " (plans, limits and blocks)"
+	note(e.KeyRecords > 0 && e.RecordsKeptUntil == "", records+" for good")
+	note(e.KeyRecords > 0 && e.RecordsKeptUntil != "", records+", unless a policy of this name is added before "+e.RecordsKeptUntil)
 	note(e.RestoredKeyRecords > 0, "restores "+pluralize(e.RestoredKeyRecords, "key record")+" of the deleted policy")
 	return notes
-}
-
-func undoText(until string) string {
-	if until == "" {
-		return "this cannot be undone"
-	}
-	return "this can be undone until " + until
 }
 
 // forgottenText sums up the effects that need --forget-usage. It is empty if there are none.

@@ -16,7 +16,7 @@ func (r result) wantOutput(t *testing.T, pattern string) {
 }
 
 // The windows last years, so that none ends during the test.
-func TestForgetUsageAndUndo(t *testing.T) {
+func TestForgetUsage(t *testing.T) {
 	t.Parallel()
 	const right = "api: {strategy: fixedWindow, limit: 10, period: 3650d}"
 	const mistaken = "api: {strategy: fixedWindow, limit: 10, period: 3600d}"
@@ -24,32 +24,22 @@ func TestForgetUsageAndUndo(t *testing.T) {
 	c.on("check", "api", "ann", "--cost", "7").wants(t, exitDone, "")
 	c.on("check", "api", "bob").wants(t, exitDone, "")
 	c.on("key", "block", "api", "mallory").wants(t, exitDone, "")
-	wantKept := func() {
-		t.Helper()
-		c.on("check", "api", "ann", "--cost", "4").wants(t, exitNo, "")
-		c.on("check", "api", "mallory").wants(t, exitNo, "")
-	}
 
 	r := c.applyText(t, mistaken, "--yes")
 	r.wants(t, exitFailed, `.*nothing was applied: the change forgets the usage of 2 keys \(8 units\) \(add --forget-usage .*\n`)
-	r.wantOutput(t, `forgets the usage of 2 keys \(8 units\); this can be undone until 2\d+-.* applying it needs --forget-usage$`)
+	r.wantOutput(t, `forgets the usage of 2 keys \(8 units\) for good .* applying it needs --forget-usage$`)
 	c.applyText(t, mistaken, "--forget-usage").wants(t, exitFailed, `(?s).*there is no terminal to ask on: add --yes.*`)
-	wantKept()
+	c.on("check", "api", "ann", "--cost", "4").wants(t, exitNo, "")
 	c.applyText(t, mistaken, "--forget-usage", "--yes").wants(t, exitDone, "")
-	c.on("check", "api", "bob", "--cost", "2").wants(t, exitDone, "")
-	r = c.applyText(t, right)
-	r.wants(t, exitDone, "")
-	r.wantOutput(t, `undoes an earlier change`)
-	if strings.Contains(r.stdout, "every key restarts") {
-		t.Errorf("the plan of an undo says that the keys restart:\n%s", r.stdout)
-	}
-	wantKept()
+	c.on("check", "api", "ann", "--cost", "10").wants(t, exitDone, "")
+	c.on("check", "api", "mallory").wants(t, exitNo, "")
 
-	r = c.on("policy", "delete", "api", "--yes", "-o", "json")
-	r.wants(t, exitFailed, `.*forgets the usage of 2 keys \(10 units\) and 1 key record .*\n`)
-	c.on("policy", "delete", "api", "--yes", "--forget-usage", "-o", "json").wantOutput(t, `"keys": 2, "units": 10, "key_records": 1,`)
+	r = c.on("policy", "delete", "api", "--yes")
+	r.wants(t, exitFailed, `.*forgets the usage of 1 key \(10 units\) and 1 key record .*\n`)
+	r.wantOutput(t, `forgets 1 key record \(plans, limits and blocks\), unless a policy of this name is added before 2\d+-`)
+	c.on("policy", "delete", "api", "--yes", "--forget-usage", "-o", "json").wantOutput(t, `"keys": 1, "units": 10, "key_records": 1,`)
 	c.applyText(t, right).wantOutput(t, `restores 1 key record of the deleted policy .* applied`)
-	wantKept()
+	c.on("check", "api", "mallory").wants(t, exitNo, "")
 	c.applyText(t, strings.Replace(right, "10", "11", 1)).wants(t, exitDone, "")
 }
 

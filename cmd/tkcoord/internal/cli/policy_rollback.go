@@ -27,7 +27,8 @@ were added since are deleted. With --policy, only the named ones are restored.
 
 A rollback is a change like any other: its plan is shown first, it needs the
 same confirmation as 'policy apply', and it makes a new version, which can be
-rolled back in turn. It restores definitions, not the counts or records of keys.
+rolled back in turn. It restores definitions, and never the usage that an
+earlier change has forgotten.
 
 In a region, it restores the region's own policies. The root's policies are
 rolled back at the root.`,

@@ -13,12 +13,13 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// A region and its edge spend 600 units of a month. The period is then mistyped and corrected, and the
-// policy is deleted and added again.
-func TestUndoInRegions(t *testing.T) {
+// A region and its edge spend 600 units of a month. The period is then changed, and the policy is deleted
+// and added again. Each of the two changes lets the key spend one further limit, and no more.
+func TestForgetUsageInRegions(t *testing.T) {
 	const (
 		month = "version: 2\nlimiters: {api: {strategy: quota, limit: 1000, resetCadence: calendar-month}}"
 		week  = "version: 2\nlimiters: {api: {strategy: quota, limit: 1000, resetCadence: calendar-week}}"
+		day   = "version: 2\nlimiters: {api: {strategy: quota, limit: 1000, resetCadence: calendar-day}}"
 	)
 	synctest.Test(t, func(t *testing.T) {
 		root := servertest.NewCluster(t, month, servertest.WithNodes(3))
@@ -55,21 +56,20 @@ func TestUndoInRegions(t *testing.T) {
 			}
 		}
 
+		// The revoked windows end within one maximum lease TTL, and the new ones begin then.
+		wantOneLimit := func(after string) {
+			time.Sleep(15 * time.Minute)
+			if used := spend(150); used != 1000 {
+				t.Errorf("after %s, %d units were admitted under a limit of 1000", after, used)
+			}
+		}
 		root.ApplyPolicies(week)
-		used += spend(10)
-		root.ApplyPolicies(month)
-		used += spend(10)
+		wantOneLimit("a new period")
 		change.ForgetUsage = true
 		if _, err := tkcoordv1.NewAdminClient(root.Conn()).ApplyPolicies(t.Context(), change); err != nil {
 			t.Fatal(err)
 		}
-		root.ApplyPolicies(month)
-		used += spend(50)
-		time.Sleep(2 * time.Minute)
-		used += spend(50)
-		// Credits that were leased when the policy was deleted may be lost.
-		if used > 1000 || used < 800 {
-			t.Errorf("%d units were admitted under a limit of 1000", used)
-		}
+		root.ApplyPolicies(day)
+		wantOneLimit("a deletion")
 	})
 }
