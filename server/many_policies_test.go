@@ -47,7 +47,7 @@ func policiesAt(t *testing.T, admin tkcoordv1.AdminClient, version *uint64) (all
 }
 
 func replaceAll(old, wanted []*tkcoordv1.Policy) *tkcoordv1.ApplyPoliciesRequest {
-	req := &tkcoordv1.ApplyPoliciesRequest{Put: wanted, ForgetUsage: true}
+	req := &tkcoordv1.ApplyPoliciesRequest{Put: wanted, ForgetUsage: []string{"*"}}
 	for _, p := range old {
 		req.Delete = append(req.Delete, p.Name)
 	}

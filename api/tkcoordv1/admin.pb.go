@@ -4316,10 +4316,11 @@ type ApplyPoliciesRequest struct {
 	// region refuses to add or change a policy without this flag, and a root that has regions refuses
 	// a request with it. Both fail with FAILED_PRECONDITION and the reason REGION.
 	Local bool `protobuf:"varint,4,opt,name=local,proto3" json:"local,omitempty"`
-	// Accepts that the change forgets usage or key records. Without this flag, a change for which
-	// PlanPolicies reports a loss with needs_consent fails with FAILED_PRECONDITION and the reason
-	// FORGETS_USAGE.
-	ForgetUsage bool `protobuf:"varint,60,opt,name=forget_usage,json=forgetUsage,proto3" json:"forget_usage,omitempty"`
+	// The names of the policies whose usage or key records the change may forget. A name covers the
+	// policy's further windows, and a name that ends in * covers all names with that prefix. If
+	// PlanPolicies reports a loss with needs_consent for a policy that is not covered, the change fails
+	// with FAILED_PRECONDITION and the reason FORGETS_USAGE.
+	ForgetUsage []string `protobuf:"bytes,60,rep,name=forget_usage,json=forgetUsage,proto3" json:"forget_usage,omitempty"`
 	// Explains the change in the history and in the audit log. It has at most 512 bytes.
 	Message string `protobuf:"bytes,65,opt,name=message,proto3" json:"message,omitempty"`
 	// If present, the change is recorded as a rollback to this version. The field has no other effect:
@@ -4387,11 +4388,11 @@ func (x *ApplyPoliciesRequest) GetLocal() bool {
 	return false
 }
 
-func (x *ApplyPoliciesRequest) GetForgetUsage() bool {
+func (x *ApplyPoliciesRequest) GetForgetUsage() []string {
 	if x != nil {
 		return x.ForgetUsage
 	}
-	return false
+	return nil
 }
 
 func (x *ApplyPoliciesRequest) GetMessage() string {
@@ -4586,8 +4587,8 @@ type UsageEffect struct {
 	KeyRecords int64 `protobuf:"varint,5,opt,name=key_records,json=keyRecords,proto3" json:"key_records,omitempty"`
 	// True if the change also forgets the usage of keys beyond maxKeys.
 	Sketch bool `protobuf:"varint,6,opt,name=sketch,proto3" json:"sketch,omitempty"`
-	// True if ApplyPolicies needs forget_usage. Usage under a limit whose period is shorter than one
-	// minute does not need it.
+	// True if ApplyPolicies needs the policy's name in forget_usage. Usage under a limit whose period
+	// is shorter than one minute does not need it.
 	NeedsConsent bool `protobuf:"varint,7,opt,name=needs_consent,json=needsConsent,proto3" json:"needs_consent,omitempty"`
 	// If the change deletes a policy with key records, the time until which a policy that is added under
 	// its name gets those records, in Unix ms. Otherwise it is 0.
@@ -7213,7 +7214,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06delete\x18\x02 \x03(\tR\x06delete\x12%\n" +
 	"\x0eexpect_version\x18\x03 \x01(\x04R\rexpectVersion\x12\x14\n" +
 	"\x05local\x18\x04 \x01(\bR\x05local\x12!\n" +
-	"\fforget_usage\x18< \x01(\bR\vforgetUsage\x12\x18\n" +
+	"\fforget_usage\x18< \x03(\tR\vforgetUsage\x12\x18\n" +
 	"\amessage\x18A \x01(\tR\amessage\x12$\n" +
 	"\vrollback_to\x18B \x01(\x04H\x00R\n" +
 	"rollbackTo\x88\x01\x01B\x0e\n" +

@@ -89,7 +89,8 @@ func testOptions(t *testing.T) {
 		"example.com/pod: node": 1, "example.com/note: node": 1, "example.com/rack": 1, "podAntiAffinity": 1, "GOMEMLIMIT": 1,
 		"--log-format=json": 1, "TKCOORD_FAIL": 1, "mountPath: /callers": 1, "secretName: callers": 1, "--max-lease-ttl=2m": 1,
 		"root.example.com:7700": 1, "/tls/parent-ca.pem": 1, "- eu.example.com": 5, "loadBalancerSourceRanges": 1,
-		"- --forget-usage": 1, "- --prune": 1, "- --local": 1, "--file=": 2, "port: 7704": 3, "port: 7705": 3,
+		"- --forget-usage=api\n": 1, `- --forget-usage="a,b"`: 1,
+		"- --prune": 1, "- --local": 1, "--file=": 2, "port: 7704": 3, "port: 7705": 3,
 		"example.com/owner: platform": strings.Count(all, "\nkind: "),
 	} {
 		if got := strings.Count(all, text); got != want {
@@ -113,6 +114,7 @@ func testMistakes(t *testing.T) {
 		"nodeSelecter.a=b":              "nodeSelecter",
 		"bootstrap.until=today":         "until",
 		"policies.files.limits=text":    "limits", // tkcoord would ignore a file with this name
+		"policies.forgetUsage=true":     "forgetUsage",
 		"backup.enabled=true":           "backup.volume must name a volume",
 		"tls.certManager.enabled=true":  "issuerRef.name must name an issuer",
 		"fullnameOverride=rate.limiter": "must be a DNS label",

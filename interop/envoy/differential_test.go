@@ -157,7 +157,7 @@ func TestSameCountsAfterReload(t *testing.T) {
 		}
 		rules = randomRules(r, version+1)
 		check(t, os.Rename(write(t, dir, "next.yaml", rules), filepath.Join(dir, "ratelimit/config/0.yaml")))
-		run(t, c.dir, tkcoord(t), "policy", "apply", "--yes", "--forget-usage", "--addr", c.nodes[0].GRPC,
+		run(t, c.dir, tkcoord(t), "policy", "apply", "--yes", "--forget-usage", "*", "--addr", c.nodes[0].GRPC,
 			"-f", write(t, c.dir, "next.yaml", rules))
 	}
 	t.Logf("both denied %d of %d requests", denied, versions*requests)

@@ -95,7 +95,7 @@ func (o *operator) restore() { o.apply(o.Admin.Policies, nil) }
 func (o *operator) apply(put []policy.Policy, drop []string) {
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
-	req := &tkcoordv1.ApplyPoliciesRequest{Delete: drop, ForgetUsage: true}
+	req := &tkcoordv1.ApplyPoliciesRequest{Delete: drop, ForgetUsage: []string{"*"}}
 	changes := &history.PolicyChanges{Limits: make(map[string]escrow.Credits), Delete: drop}
 	for _, p := range put {
 		req.Put = append(req.Put, wire.PolicyToProto(p))

@@ -105,7 +105,13 @@ func TestPoliciesThatForgetUsage(t *testing.T) {
 		c.do("DELETE", "/v1/policies?name=daily&dry_run=true", "").
 			want(200, "usage_effects.0.keys=1", "usage_effects.0.units=1", "usage_effects.0.needs_forget_usage=true")
 		c.do("DELETE", "/v1/policies?name=daily", "").want(409, `reason="FORGETS_USAGE"`)
-		c.do("DELETE", "/v1/policies?name=daily&forget_usage=true", "").want(200, "applied=true")
+		for _, other := range []string{"true", "", "dail", "daily,other", "daily2*"} {
+			c.do("DELETE", "/v1/policies?name=daily&forget_usage="+other, "").want(409, `reason="FORGETS_USAGE"`,
+				`detail="the change forgets usage or key records: policy \"daily\" (keys: 1, units: 1, key records: 0); `+
+					`to accept that, add [\"daily\"] to forget_usage"`)
+		}
+		c.post("/v1/check", `{"policy": "daily", "key": "ann"}`).want(200, "remaining=1")
+		c.do("DELETE", "/v1/policies?name=daily&forget_usage=other&forget_usage=daily", "").want(200, "applied=true")
 		c.do("GET", "/v1/policies?name=daily", "").want(404)
 	})
 }

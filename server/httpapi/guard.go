@@ -66,6 +66,9 @@ func (s *Server) screen(r *http.Request, op *operation) (rpc.HTTPHeaders, *Probl
 	}, checkQuery(r.URL.RawQuery)
 }
 
+// repeatableParameter is the only query parameter that takes a list of values.
+const repeatableParameter = "forget_usage"
+
 // checkQuery refuses a query of which huma would ignore a part.
 func checkQuery(query string) *Problem {
 	if query == "" {
@@ -76,7 +79,7 @@ func checkQuery(query string) *Problem {
 		return newProblem(http.StatusBadRequest, "the query is malformed, so percent-encode its values: "+err.Error())
 	}
 	for name, all := range values {
-		if len(all) > 1 {
+		if len(all) > 1 && name != repeatableParameter {
 			return newProblem(http.StatusBadRequest, fmt.Sprintf("the query has the parameter %.64q more than once", name))
 		}
 	}

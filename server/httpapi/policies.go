@@ -58,10 +58,10 @@ type PolicyChange struct {
 
 // PlanOptions are the parameters of all changes to policies.
 type PlanOptions struct {
-	DryRun        bool   `query:"dry_run" doc:"Only list the changes."`
-	ExpectVersion int64  `query:"expect_version" minimum:"1" doc:"Fail with 409 unless the policies are at this version."`
-	Message       string `query:"message" maxLength:"512" doc:"Explains the change in the history and the audit log."`
-	ForgetUsage   bool   `query:"forget_usage" doc:"Accept that the change forgets usage or key records, instead of failing with 409."`
+	DryRun        bool     `query:"dry_run" doc:"Only list the changes."`
+	ExpectVersion int64    `query:"expect_version" minimum:"1" doc:"Fail with 409 unless the policies are at this version."`
+	Message       string   `query:"message" maxLength:"512" doc:"Explains the change in the history and the audit log."`
+	ForgetUsage   []string `query:"forget_usage,explode" doc:"A policy, or a prefix and *, whose usage may be forgotten. Repeatable."`
 }
 
 type listPoliciesInput struct {

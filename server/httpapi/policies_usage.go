@@ -14,7 +14,7 @@ type UsageEffect struct {
 	Units              int64  `json:"units" doc:"The units that those keys have used, leased or reserved, plus their top-ups."`
 	KeyRecords         int64  `json:"key_records" doc:"The number of key records and blocks that no longer apply."`
 	Sketch             bool   `json:"sketch,omitempty" doc:"True if the usage of keys beyond maxKeys is forgotten."`
-	NeedsConsent       bool   `json:"needs_forget_usage" doc:"True if the change needs the parameter forget_usage."`
+	NeedsConsent       bool   `json:"needs_forget_usage" doc:"True if the change needs the policy's name in forget_usage."`
 	RecordsKeptUntil   int64  `json:"records_kept_until_ms,omitempty" doc:"Until when a deleted policy keeps its key records, in Unix ms."`
 	RestoredKeyRecords int64  `json:"restored_key_records,omitempty" doc:"The number of key records that apply again."`
 }

@@ -215,10 +215,8 @@ func (a *Admin) applyPolicies(ctx context.Context, req *tkcoordv1.ApplyPoliciesR
 		a.audit.Record(ctx, policyChangeOf(req), err)
 		return nil, err
 	}
-	if !req.ForgetUsage {
-		if err := a.checkKeepsUsage(ctx, cmd, policyChangeOf(req)); err != nil {
-			return nil, err
-		}
+	if err := a.checkConsent(ctx, cmd, req.ForgetUsage, policyChangeOf(req)); err != nil {
+		return nil, err
 	}
 	applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: a.audit.newNote(ctx, policyChangeOf(req))})
 	if err == nil && applied.Err != nil {

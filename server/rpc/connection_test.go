@@ -302,7 +302,7 @@ func TestStreamsEndWithTheirAuthorization(t *testing.T) {
 		t.Errorf("the relay stream of a withdrawn node token did not end: %v", err)
 	}
 	must(tkcoordv1.NewAdminClient(as("ann")).ApplyPolicies(ctx,
-		&tkcoordv1.ApplyPoliciesRequest{Delete: []string{"bucket"}, ForgetUsage: true}))
+		&tkcoordv1.ApplyPoliciesRequest{Delete: []string{"bucket"}, ForgetUsage: []string{"*"}}))
 	if _, err := watches["kept"].Recv(); err != nil {
 		t.Errorf("the stream of an unchanged caller ended: %v", err)
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // PlanPolicies reports the usage that a change of policies would forget, and the key records that it would
@@ -49,11 +50,23 @@ func (a *Admin) planUsage(ctx context.Context, cmd fsm.Policies) (version uint64
 	return version, effects, nil
 }
 
-// checkKeepsUsage returns an error that wraps fsm.ErrForgetsUsage if a change needs consent, or the state
-// machine's error if that change is also invalid. It records either refusal of change in the audit log.
-func (a *Admin) checkKeepsUsage(ctx context.Context, cmd fsm.Policies, change Change) error {
+// checkConsent returns an error that wraps fsm.ErrForgetsUsage if a change needs consent for a policy that
+// consent does not cover, or the state machine's error if that change is also invalid. It records either
+// refusal of change in the audit log.
+func (a *Admin) checkConsent(ctx context.Context, cmd fsm.Policies, consent policy.Consent, change Change) error {
+	changed := slices.Clone(cmd.Delete)
+	for i := range cmd.Put {
+		changed = append(changed, cmd.Put[i].Name)
+	}
+	uncovered := consent.Uncovered(changed)
+	if len(uncovered) == 0 {
+		return nil // The plan, which visits the keys, could not refuse the change.
+	}
 	version, effects, err := a.planUsage(ctx, cmd)
-	effects = slices.DeleteFunc(effects, func(e fsm.UsageEffect) bool { return !e.NeedsConsent })
+	effects = slices.DeleteFunc(effects, func(e fsm.UsageEffect) bool {
+		_, isUncovered := slices.BinarySearch(uncovered, e.Policy)
+		return !e.NeedsConsent || !isUncovered
+	})
 	// The state machine refuses a change that was planned against another version, which is the better error.
 	if err != nil || len(effects) == 0 || cmd.ExpectVersion != 0 && cmd.ExpectVersion < version {
 		return err
@@ -67,12 +80,16 @@ func (a *Admin) checkKeepsUsage(ctx context.Context, cmd fsm.Policies, change Ch
 	return err
 }
 
-// forgetsUsageError returns the error for a change with the given effects, which need consent.
+// forgetsUsageError returns the error for a change with the given effects, which lack consent.
 func forgetsUsageError(effects []fsm.UsageEffect) error {
+	names := make([]string, len(effects))
+	for i := range effects {
+		names[i] = effects[i].Policy
+	}
 	e, others := effects[0], ""
 	if len(effects) > 1 {
 		others = fmt.Sprintf(", and %d more policies or windows", len(effects)-1)
 	}
-	return fmt.Errorf("forget_usage: not set, and %w: policy %q (keys: %d, units: %d, key records: %d)%s",
-		fsm.ErrForgetsUsage, e.Policy, e.Keys, e.Units, e.KeyRecords, others)
+	return fmt.Errorf("%w: policy %q (keys: %d, units: %d, key records: %d)%s; to accept that, add %q to forget_usage",
+		fsm.ErrForgetsUsage, e.Policy, e.Keys, e.Units, e.KeyRecords, others, policy.ConsentFor(names))
 }

@@ -36,7 +36,7 @@ func TestForgetUsageInRegions(t *testing.T) {
 		}
 		used := spend(60)
 
-		change := &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api"}}
+		change := &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api"}, ForgetUsage: []string{"ap", "api2", "b*"}}
 		for _, n := range root.Nodes {
 			admin := tkcoordv1.NewAdminClient(n.Conn())
 			plan, err := admin.PlanPolicies(t.Context(), &tkcoordv1.PlanPoliciesRequest{Delete: change.Delete})
@@ -44,7 +44,7 @@ func TestForgetUsageInRegions(t *testing.T) {
 				t.Fatalf("after %d units, the plan is %v, %v", used, plan, err)
 			}
 			if _, err := admin.ApplyPolicies(t.Context(), change); reason.Of(err) != reason.ForgetsUsage {
-				t.Fatalf("a deletion without forget_usage: got %v", err)
+				t.Fatalf("a deletion whose forget_usage names other policies: got %v", err)
 			}
 			typo := &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api", "ipa"}}
 			if _, err := admin.ApplyPolicies(t.Context(), typo); status.Code(err) != codes.NotFound {
@@ -65,7 +65,7 @@ func TestForgetUsageInRegions(t *testing.T) {
 		}
 		root.ApplyPolicies(week)
 		wantOneLimit("a new period")
-		change.ForgetUsage = true
+		change.ForgetUsage = []string{"api"}
 		if _, err := tkcoordv1.NewAdminClient(root.Conn()).ApplyPolicies(t.Context(), change); err != nil {
 			t.Fatal(err)
 		}

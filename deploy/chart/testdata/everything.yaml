@@ -29,7 +29,7 @@ policies:
         api: {strategy: fixedWindow, limit: 1000000, period: 1m}
   existingConfigMap: team-policies
   prune: true
-  forgetUsage: true
+  forgetUsage: [api, "a,b"]
   local: true
 backup: {enabled: true, volume: {persistentVolumeClaim: {claimName: backups}}}
 storage: {size: 20Gi, class: fast}

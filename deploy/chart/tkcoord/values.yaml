@@ -90,9 +90,9 @@ policies:
   existingConfigMap: ""
   # Whether to delete the policies that are in none of the files.
   prune: false
-  # Whether to accept a change that forgets the usage or the records of keys. Set it for one
-  # upgrade, and then unset it.
-  forgetUsage: false
+  # The names of the policies whose usage or key records a change may forget. A name that ends in *
+  # covers all names with that prefix. Set the list for one upgrade, and then empty it.
+  forgetUsage: []
   # In a region: confirms that the policies count only the requests of this region.
   local: false
 

@@ -347,10 +347,10 @@ func TestBadAdminCalls(t *testing.T) {
 		{"one twice", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Name = "fine" })}, codes.InvalidArgument,
 			"put", "each policy once"},
 		{"put and deleted", &tkcoordv1.ApplyPoliciesRequest{
-			Put: good(func(*tkcoordv1.Policy) {}), Delete: []string{"api", "new"}, ForgetUsage: true,
+			Put: good(func(*tkcoordv1.Policy) {}), Delete: []string{"api", "new"}, ForgetUsage: []string{"*"},
 		}, codes.NotFound, "", `delete: "new": unknown policy`},
-		{"unknown deleted", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api", "apj"}, ForgetUsage: true}, codes.NotFound, "",
-			`delete: "apj": unknown policy`},
+		{"unknown deleted", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api", "apj"}, ForgetUsage: []string{"*"}}, codes.NotFound,
+			"", `delete: "apj": unknown policy`},
 		{"deleted without a name", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{""}}, codes.InvalidArgument, "delete[0]", "delete[0]"},
 		{"deleted with a long name", &tkcoordv1.ApplyPoliciesRequest{Delete: []string{strings.Repeat("x", 1000)}},
 			codes.InvalidArgument, "delete[0]", "delete[0]"},

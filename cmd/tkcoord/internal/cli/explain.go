@@ -28,7 +28,7 @@ var hintsByReason = map[string]string{
 	reason.Overloaded:     "the node shed this call, so nothing was changed; try again in a moment, and see docs/overload.md",
 	reason.NoSpace:        "tkcoord status names the nodes that need more disk space",
 	reason.TooLarge:       "split the change into smaller ones",
-	reason.ForgetsUsage:   "add --forget-usage if that is intended",
+	reason.ForgetsUsage:   "the usage began after the plan was made: run the command again for a new plan",
 }
 
 // explainRPCError converts the error of an RPC that was sent to addr into an error for the user.

@@ -19,10 +19,17 @@ func newPolicyDeleteCommand(a *cli) *cobra.Command {
 
 ` + consentHelp,
 		Example: `  tkcoord policy delete api
-  tkcoord policy delete api uploads --yes --forget-usage`,
+  tkcoord policy delete api uploads --yes --forget-usage api,uploads`,
 		Args:              wantArgs(1, -1, "NAME..."),
 		ValidArgsFunction: a.completePolicies(0),
 		RunE: func(cmd *cobra.Command, names []string) error {
+			// In "--forget-usage api uploads", the flag takes a name that was meant as an argument.
+			for _, element := range consent.forgetUsage {
+				if slices.Equal(policy.Consent{element}.Uncovered(names), policy.Consent{}.Uncovered(names)) {
+					return usagef("--forget-usage: %q covers none of the policies to delete, which are %s",
+						element, strings.Join(quoted(names), ", "))
+				}
+			}
 			c, err := a.connect(cmd)
 			if err != nil {
 				return err

@@ -16,20 +16,49 @@ import (
 const consentHelp = `The plan is shown first. On a terminal, the command asks for confirmation unless
 --yes is given. Without a terminal, a change that deletes a policy or forgets
 usage needs --yes. A change that forgets usage or key records also needs
---forget-usage, which --yes does not imply. The plan says how much is forgotten.
-Forgotten usage cannot be restored.`
+--forget-usage with the names of those policies, which --yes does not imply. A
+name that ends in * covers all names with that prefix. The plan says how much is
+forgotten, and gives the flag. Forgotten usage cannot be restored.`
 
 // consentFlags are the flags with which the user agrees to a change of policies and explains it.
 type consentFlags struct {
-	yes, forgetUsage bool
-	message          string
+	yes         bool
+	forgetUsage []string
+	message     string
 }
 
 func (f *consentFlags) register(cmd *cobra.Command) {
 	registerYes(cmd, &f.yes)
 	cmd.Flags().Lookup("yes").Usage = "do not ask for confirmation; without a terminal, required to delete policies or forget usage"
 	cmd.Flags().StringVarP(&f.message, "message", "m", "", "`text` that explains the change in the history and the audit log")
-	cmd.Flags().BoolVar(&f.forgetUsage, "forget-usage", false, "accept that the change forgets the usage or the records of keys")
+	cmd.Flags().StringSliceVar(&f.forgetUsage, "forget-usage", nil,
+		"accept that the change forgets the usage or the key records of the policies with these `names`; NAME* covers a prefix")
+	cmd.PreRunE = func(cmd *cobra.Command, _ []string) error { return f.checkNames(cmd) }
+}
+
+// checkNames returns a usage error if --forget-usage has no names, so that the flag parser has taken the
+// next flag for its value.
+func (f *consentFlags) checkNames(cmd *cobra.Command) error {
+	for _, name := range f.forgetUsage {
+		long, isLong := strings.CutPrefix(name, "--")
+		long, _, _ = strings.Cut(long, "=")
+		isShort := len(name) > 1 && name[0] == '-' && cmd.Flags().ShorthandLookup(name[1:2]) != nil
+		if isShort || isLong && cmd.Flags().Lookup(long) != nil {
+			return usagef("--forget-usage: got the flag %s, want the names of policies, as in --forget-usage api,uploads", name)
+		}
+	}
+	return nil
+}
+
+// forgetFlag returns the flag that covers the named policies, as it is typed in a shell.
+func forgetFlag(names []string) string {
+	elements := policy.ConsentFor(names)
+	for i, element := range elements {
+		if strings.ContainsAny(element, `,"`) { // The flag's value is a line of CSV.
+			elements[i] = `"` + strings.ReplaceAll(element, `"`, `""`) + `"`
+		}
+	}
+	return "--forget-usage " + shellWord(strings.Join(elements, ","))
 }
 
 // A usageEffect is the JSON form of a tkcoordv1.UsageEffect.
@@ -92,13 +121,24 @@ func (e *usageEffect) notes() (notes []string) {
 	return notes
 }
 
-// forgottenText sums up the effects that need --forget-usage. It is empty if there are none.
-func (p *plan) forgottenText() string {
+// policiesNeedingConsent returns the sorted names of the policies that --forget-usage must cover.
+func (p *plan) policiesNeedingConsent() (names []string) {
+	for _, e := range p.UsageEffects {
+		if e.NeedsConsent {
+			names = append(names, e.Policy)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
+// forgottenText sums up the effects that need --forget-usage, under the policies with the given sorted names.
+func (p *plan) forgottenText(names []string) string {
 	var keys, records int64
 	var units uint64 // Each effect has less than 2^53 units.
 	var sketch bool
 	for _, e := range p.UsageEffects {
-		if e.NeedsConsent {
+		if _, isNamed := slices.BinarySearch(names, e.Policy); isNamed && e.NeedsConsent {
 			keys, records, sketch = keys+e.Keys, records+e.KeyRecords, sketch || e.Sketch
 			units = min(units+uint64(e.Units), 1<<63)
 		}
@@ -118,21 +158,24 @@ func (p *plan) forgottenText() string {
 
 // forgetWarning returns the last lines of a plan that needs --forget-usage, and otherwise "".
 func (p *plan) forgetWarning() string {
-	if text := p.forgottenText(); text != "" {
-		return wrapText("", "warning: this change forgets "+text+", so applying it needs --forget-usage")
+	names := p.policiesNeedingConsent()
+	if len(names) == 0 {
+		return ""
 	}
-	return ""
+	return wrapText("", "warning: this change forgets "+p.forgottenText(names)+", so applying it needs") + "    " + forgetFlag(names) + "\n"
 }
 
-// checkConsent returns an error if the plan needs --forget-usage, and the user has not given it.
+// checkConsent returns an error if the plan forgets the usage of a policy that --forget-usage does not cover.
 func (p *plan) checkConsent() error {
-	if text := p.forgottenText(); text != "" && !p.forgetUsage {
-		return hint(errors.New("nothing was applied: the change forgets "+text), "add --forget-usage if that is intended")
+	if names := p.forgetUsage.Uncovered(p.policiesNeedingConsent()); len(names) > 0 {
+		return hint(errors.New("nothing was applied: the change forgets "+p.forgottenText(names)),
+			"add %s if that is intended", forgetFlag(names))
 	}
 	return nil
 }
 
 // isDestructive reports whether the plan deletes a policy or needs --forget-usage.
 func (p *plan) isDestructive() bool {
-	return p.forgottenText() != "" || slices.ContainsFunc(p.Changes, func(c policy.Change) bool { return c.Kind == policy.Delete })
+	isDeletion := func(c policy.Change) bool { return c.Kind == policy.Delete }
+	return len(p.policiesNeedingConsent()) > 0 || slices.ContainsFunc(p.Changes, isDeletion)
 }

@@ -26,21 +26,53 @@ func TestForgetUsage(t *testing.T) {
 	c.on("key", "block", "api", "mallory").wants(t, exitDone, "")
 
 	r := c.applyText(t, mistaken, "--yes")
-	r.wants(t, exitFailed, `.*nothing was applied: the change forgets the usage of 2 keys \(8 units\) \(add --forget-usage .*\n`)
-	r.wantOutput(t, `forgets the usage of 2 keys \(8 units\) for good .* applying it needs --forget-usage$`)
-	c.applyText(t, mistaken, "--forget-usage").wants(t, exitFailed, `(?s).*there is no terminal to ask on: add --yes.*`)
+	r.wants(t, exitFailed, `.*nothing was applied: the change forgets the usage of 2 keys \(8 units\) \(add --forget-usage api if .*\n`)
+	r.wantOutput(t, `forgets the usage of 2 keys \(8 units\) for good .* applying it needs --forget-usage api$`)
+	c.applyText(t, mistaken, "--forget-usage", "api").wants(t, exitFailed, `(?s).*there is no terminal to ask on: add --yes.*`)
 	c.on("check", "api", "ann", "--cost", "4").wants(t, exitNo, "")
-	c.applyText(t, mistaken, "--forget-usage", "--yes").wants(t, exitDone, "")
+	c.applyText(t, mistaken, "--forget-usage", "api", "--yes").wants(t, exitDone, "")
 	c.on("check", "api", "ann", "--cost", "10").wants(t, exitDone, "")
 	c.on("check", "api", "mallory").wants(t, exitNo, "")
 
 	r = c.on("policy", "delete", "api", "--yes")
 	r.wants(t, exitFailed, `.*forgets the usage of 1 key \(10 units\) and 1 key record .*\n`)
 	r.wantOutput(t, `forgets 1 key record \(plans, limits and blocks\), unless a policy of this name is added before 2\d+-`)
-	c.on("policy", "delete", "api", "--yes", "--forget-usage", "-o", "json").wantOutput(t, `"keys": 1, "units": 10, "key_records": 1,`)
+	c.on("policy", "delete", "api", "--yes", "--forget-usage", "api", "-o", "json").
+		wantOutput(t, `"keys": 1, "units": 10, "key_records": 1,`)
 	c.applyText(t, right).wantOutput(t, `restores 1 key record of the deleted policy .* applied`)
 	c.on("check", "api", "mallory").wants(t, exitNo, "")
 	c.applyText(t, strings.Replace(right, "10", "11", 1)).wants(t, exitDone, "")
+}
+
+// The windows last years, so that none ends during the test.
+func TestForgetUsageNamesPolicies(t *testing.T) {
+	t.Parallel()
+	const window = "strategy: fixedWindow, limit: 10, period: 3650d"
+	const before = "api: {" + window + ", windows: {long: {" + window + "}}}, api2: {" + window + "}, 'a,b': {" + window + "}"
+	after := strings.ReplaceAll(before, "3650d", "3600d")
+	c := startReal(t, 1, "version: 2\nlimiters: {"+before+"}")
+	spendAll := func(want int) {
+		t.Helper()
+		for _, name := range []string{"api", "api2", "a,b"} {
+			c.on("check", name, "ann", "--cost", "10").wants(t, want, "")
+		}
+	}
+	spendAll(exitDone)
+
+	const wantsNames = `(?s).*--forget-usage: got the flag -.*, want the names of policies.*`
+	c.applyText(t, after, "--forget-usage", "--yes").wants(t, exitUsage, wantsNames)
+	c.on("policy", "rollback", "0", "--forget-usage", "-y").wants(t, exitUsage, wantsNames)
+	c.on("policy", "delete", "--yes", "--forget-usage", "api", "api2").wants(t, exitUsage, `(?s).*"api" covers none of the policies.*`)
+	c.applyText(t, after, "--yes", "--forget-usage=true").wants(t, exitFailed, `.*\(add --forget-usage '"a,b",api,api2' if .*\n`)
+	c.applyText(t, after, "--yes", "--forget-usage", `api,"a,b"`).
+		wants(t, exitFailed, `.*of 1 key \(10 units\) \(add --forget-usage api2 if .*\n`)
+	spendAll(exitNo)
+
+	c.applyText(t, after, "--yes", "--forget-usage", `"a,b",api`, "--forget-usage", "api2").wants(t, exitDone, "")
+	spendAll(exitDone)
+	c.on("policy", "rollback", "0", "--yes", "--forget-usage", "api*").wants(t, exitFailed, `.*\(add --forget-usage '"a,b"' if .*\n`)
+	spendAll(exitNo)
+	c.on("policy", "rollback", "0", "--yes", "--forget-usage", "a*").wants(t, exitDone, "")
 }
 
 // An answer on the standard input of a script is not a confirmation.

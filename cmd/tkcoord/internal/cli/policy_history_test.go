@@ -49,8 +49,8 @@ func TestPolicyHistoryAndRollback(t *testing.T) {
 
 	c.must("policy", "rollback", "1", "--policy", "b")
 	c.check(0, "c", "ann") // The rollback now has usage to forget.
-	c.on("policy", "rollback", "1", "--yes").wants(t, exitFailed, `(?s).*--forget-usage.*`)
-	c.must("policy", "rollback", "1", "--yes", "--forget-usage", "-m", "too high")
+	c.on("policy", "rollback", "1", "--yes").wants(t, exitFailed, `(?s).*add --forget-usage c if.*`)
+	c.must("policy", "rollback", "1", "--yes", "--forget-usage", "c", "-m", "too high")
 	c.on("policy", "get").wantsOutput(t, exitDone, first)
 	c.on("policy", "get", "--at", "2").wantsOutput(t, exitDone, second)
 	c.on("policy", "diff", "1", "4").wantsOutput(t, exitDone, "from version 1 to version 4: no difference\n")

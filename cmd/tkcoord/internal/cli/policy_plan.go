@@ -125,8 +125,8 @@ type plan struct {
 	inRegion bool                               // the cluster is a region, or is about to join a parent
 	current  map[string]*tkcoordv1.PolicyStatus // the policies in force, by name
 
-	forgetUsage bool   // the user has given --forget-usage
-	message     string // the value of --message
+	forgetUsage policy.Consent // the value of --forget-usage
+	message     string         // the value of --message
 }
 
 // plan reads the policy files and compares them with the cluster.

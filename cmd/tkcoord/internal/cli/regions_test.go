@@ -297,7 +297,7 @@ func TestRegions(t *testing.T) {
 	})
 	t.Run("policies", func(t *testing.T) {
 		const local = "own: {concurrency: {}}, rate: {strategy: gcra, limit: 9, period: 1h}"
-		paris.applyText(t, local, "--prune", "--local", "--yes", "--forget-usage").wants(t, exitDone, "")
+		paris.applyText(t, local, "--prune", "--local", "--yes", "--forget-usage", "*").wants(t, exitDone, "")
 		paris.applyText(t, "login: {concurrency: {}}").wants(t, exitFailed, `(?s).*"login" belongs to the root.*`)
 		if r := root.applyText(t, "short: {strategy: fixedWindow, limit: 9, period: 50ms, federated: {}}"); !strings.Contains(r.stdout,
 			"warning: region eu has no credits for") {

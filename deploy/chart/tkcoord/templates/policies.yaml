@@ -16,7 +16,12 @@ data: {{- toYaml $policies.files | nindent 2 }}
 {{- range $volumes }}
 {{- $args = append $args (printf "--file=%s" .mountPath) }}
 {{- end }}
-{{- range $flag, $isSet := dict "--prune" $policies.prune "--forget-usage" $policies.forgetUsage "--local" $policies.local }}
+{{- range $policies.forgetUsage }}
+{{- /* The value of the flag is a line of CSV. */}}
+{{- $name := ternary (printf "\"%s\"" (replace "\"" "\"\"" .)) . (regexMatch "[,\"]" .) }}
+{{- $args = append $args (printf "--forget-usage=%s" $name) }}
+{{- end }}
+{{- range $flag, $isSet := dict "--prune" $policies.prune "--local" $policies.local }}
 {{- if $isSet }}
 {{- $args = append $args $flag }}
 {{- end }}
