@@ -36,7 +36,6 @@
 //	fair_*          each tenant's share of a common budget                escrow/fair
 //	sketch_*        the usage of keys for which a policy has no room      strategy
 //	penalty_*       the blocks of keys that have exceeded their limits
-//	retention_*     the counts that undoing a policy change restores
 //	concurrency_*   slots, semaphore permits and the shares of edges      concurrency, concurrency/share
 //	reservation_*   estimated costs that wait for their settlement
 //	idempotency_*   responses to requests with an idempotency key

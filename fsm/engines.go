@@ -33,7 +33,6 @@ type engines struct {
 	history      historyEngine
 	regions      regionEngine
 	bounds       boundEngine
-	retention    retentionEngine
 }
 
 // newEngines returns the engines of m. Their tables are nil until anyTable.open creates them.
@@ -55,7 +54,6 @@ func newEngines(m *Machine) engines {
 		history:      newHistoryEngine(m),
 		regions:      newRegionEngine(m),
 		bounds:       newBoundEngine(m),
-		retention:    newRetentionEngine(m),
 	}
 }
 
@@ -64,7 +62,7 @@ var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
 	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
-	&retainedPolicyTable, &retainedKeyTable, &historyTable, &recoveredRateTable,
+	&historyTable, &recoveredRateTable,
 }
 
 // commandList lists all commands.
@@ -110,6 +108,7 @@ func (m *Machine) prepareEngines(p *policyState) error {
 // before has only the name.
 func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 	m.updateKeyStates(p, before)
+	m.updateKeyRecords(p)
 	if p.deleted || revokesWindows(before, &p.Policy) {
 		m.sketches.drop(p.id)
 	}

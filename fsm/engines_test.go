@@ -18,7 +18,6 @@ var enginePrefixes = map[string]string{
 	"keyEngine":         "keys_",
 	"reservationEngine": "reservation_",
 	"ledgerEngine":      "ledger_",
-	"retentionEngine":   "retention_",
 	"rateEngine":        "rate_",
 	"tokenEngine":       "tokens_",
 	"sketchEngine":      "sketch_",

@@ -174,3 +174,6 @@ func (e *fairEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits) {
 	fair.GiveBack(x, &a.Account, min(n, a.Credits))
 	e.updateExpiry(p, at, a, x)
 }
+
+// collectKeys appends the tenants that have an account to the lists of their policies.
+func (e *fairEngine) collectKeys(into keyLists) { collectKeys(e.accounts, into) }

@@ -24,7 +24,7 @@ type keyEngine struct {
 
 	records *cow.Table[storedKeyRecord] // by policy ID and key
 
-	// limits counts the stored records by their limit, for each policy ID. It is derived from records.
+	// limits counts the valid records that set a limit or a block, for each policy ID. It is derived from records.
 	limits map[uint32]*limitCounts
 }
 
@@ -127,6 +127,15 @@ type storedKeyRecord struct {
 	// only the usage of other keys.
 	sketchedUntil clock.Millis
 	policy        uint32 // policyState.id
+	version       versionStamp
+}
+
+// policyOf returns the policy of a record for reading, or nil if the policy has dropped the record.
+func (e *keyEngine) policyOf(r *storedKeyRecord) *policyState {
+	if p := e.m.owner(r.policy); p != nil && r.version >= p.recordsFrom {
+		return p
+	}
+	return nil
 }
 
 // keyRecordTable describes the table of key records.
@@ -134,26 +143,34 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	name: "key record", record: recordKeyRecord, shards: budgetShards,
 	table: func(s *state) **cow.Table[storedKeyRecord] { return &s.keys.records },
 	append: func(b []byte, key string, r *storedKeyRecord) []byte {
-		return appendNumbers(appendKeyRecord(appendString(b, key), &r.KeyRecord), r.sketchedUntil)
+		return appendNumbers(appendNumbers(appendKeyRecord(appendString(b, key), &r.KeyRecord), r.sketchedUntil), r.version)
 	},
 	read: func(l *loader, r *reader) ([]byte, *storedKeyRecord) {
 		key, id := l.idKey(r)
-		return key, &storedKeyRecord{KeyRecord: r.keyRecord(), sketchedUntil: r.millis(), policy: id}
+		return key, &storedKeyRecord{KeyRecord: r.keyRecord(), sketchedUntil: r.millis(), policy: id, version: r.versionStamp()}
 	},
 	validate: func(m *Machine, key string, r *storedKeyRecord) error {
-		if p := m.owner(r.policy); p == nil || p.id != r.policy || r.KeyRecord == (KeyRecord{}) {
-			return fmt.Errorf("key record %q is empty, or its policy %d does not exist", key[4:], r.policy)
+		if p := m.owner(r.policy); p != nil && p.id != r.policy || r.policy >= m.nextPolicy || r.KeyRecord == (KeyRecord{}) {
+			return fmt.Errorf("key record %q is empty, or %d is not the ID of a policy", key[4:], r.policy)
 		}
 		return r.validate()
 	},
 	charge: func(m *Machine, r *storedKeyRecord) charge {
-		return charge{boundKeyRecords, bound.Owner(m.names[r.policy]), 1}
+		if p := m.keys.policyOf(r); p != nil {
+			return charge{boundKeyRecords, bound.Owner(p.Name), 1}
+		}
+		return charge{bound: boundKeyRecords}
 	},
-	expiresAt: func(_ *Machine, r *storedKeyRecord) clock.Millis { return r.end() },
-	onRemove:  func(m *Machine, r *storedKeyRecord) { m.keys.count(r, -1) },
-	image:     images[storedKeyRecord](func(img *Image) []KeyImage { return img.Keys }),
+	expiresAt: func(m *Machine, r *storedKeyRecord) clock.Millis {
+		if p := m.keys.policyOf(r); p != nil {
+			return p.recordExpiry(r.end())
+		}
+		return 0
+	},
+	onRemove: func(m *Machine, r *storedKeyRecord) { m.keys.count(r, -1) },
+	image:    images[storedKeyRecord](func(img *Image) []KeyImage { return img.Keys }),
 	hooks: hooks{
-		ignoredByIdle: true, rarelyExpires: true, survivesRecovery: !mutant.Active(mutant.KeysUnrecovered),
+		ignoredByIdle: true, rarelyExpires: true, expiresWithPolicy: true, survivesRecovery: !mutant.Active(mutant.KeysUnrecovered),
 		rebuild: func(m *Machine) { m.keys.recount() },
 		check:   func(m *Machine) error { return m.keys.checkCounts() },
 	},
@@ -166,7 +183,10 @@ func (e *keyEngine) stored(p *policyState, key []byte) *storedKeyRecord {
 		return nil
 	}
 	var buf [4 + MaxKeyLen]byte
-	return e.records.Get(appendTableKey(buf[:0], p.id, key))
+	if r := e.records.Get(appendTableKey(buf[:0], p.id, key)); r != nil && r.version >= p.recordsFrom {
+		return r
+	}
+	return nil
 }
 
 // recordOf returns the record of a key at now, which is zero if the key has none. It may run
@@ -192,7 +212,7 @@ func (e *keyEngine) bypassesSketch(p *policyState, key []byte, now clock.Millis)
 
 // store replaces the record of a key. It removes the record if r is zero.
 func (e *keyEngine) store(p *policyState, key []byte, r KeyRecord) {
-	next := storedKeyRecord{KeyRecord: r, policy: p.id}
+	next := storedKeyRecord{KeyRecord: r, policy: p.id, version: e.m.currentVersion()}
 	old := e.stored(p, key)
 	switch {
 	case old != nil && e.m.now < old.end():
@@ -212,29 +232,26 @@ func (e *keyEngine) store(p *policyState, key []byte, r KeyRecord) {
 	e.count(&next, 1)
 }
 
-// removeAll removes the records of the policies with the given IDs. Unless there are none, it visits all records.
-func (e *keyEngine) removeAll(ids map[uint32]bool) {
-	for shard := 0; len(ids) > 0 && shard < budgetShards; shard++ {
-		e.records.DeleteIf(shard, func(r *storedKeyRecord) bool { return ids[r.policy] }, func(r *storedKeyRecord) { e.count(r, -1) })
+// dropAll drops all records of a policy in constant time. The sweep removes them later.
+func (e *keyEngine) dropAll(p *policyState) {
+	if p.keyRecords == 0 {
+		return
 	}
+	e.m.bounds.release(boundKeyRecords, bound.Owner(p.Name), p.keyRecords)
+	p.keyRecords, p.recordsFrom = 0, e.m.nextVersion()
+	delete(e.limits, p.id)
 }
 
 // count updates the derived state after a record was added, for which n is 1, or removed, for which n is -1.
+// It ignores a record that its policy has dropped.
 func (e *keyEngine) count(r *storedKeyRecord, n int) {
-	name := e.m.names[r.policy]
-	e.m.policies.Edit([]byte(name)).keyRecords += n
-	e.m.bounds.add(charge{boundKeyRecords, bound.Owner(name), n})
-	if r.Size.Limit == 0 {
+	p := e.m.policies.Edit([]byte(e.m.names[r.policy]))
+	if p == nil || r.version < p.recordsFrom {
 		return
 	}
-	if e.limits[r.policy] == nil {
-		e.limits[r.policy] = &limitCounts{records: make(map[escrow.Credits]int)}
-	}
-	counts := e.limits[r.policy]
-	counts.add(escrow.Credits(r.Size.Limit), n)
-	if len(counts.records) == 0 {
-		delete(e.limits, r.policy)
-	}
+	p.keyRecords += n
+	e.m.bounds.add(charge{boundKeyRecords, bound.Owner(p.Name), n})
+	e.countLimit(r, n)
 }
 
 // recount rebuilds the derived state from the records.
@@ -251,7 +268,9 @@ func (e *keyEngine) recount() {
 func (e *keyEngine) checkCounts() error {
 	found := make(map[uint32]int)
 	for _, r := range e.records.All() {
-		found[r.policy]++
+		if e.policyOf(r) != nil {
+			found[r.policy]++
+		}
 	}
 	var errs []error
 	for name, p := range e.m.policies.Sorted() {

@@ -15,9 +15,45 @@ import (
 
 // limitCounts is the multiset of the limits in the key records of one policy.
 type limitCounts struct {
+	// blocks is the number of records with a block, which may have ended.
+	blocks  int
 	records map[escrow.Credits]int // the number of records with each limit, never 0
 	// cachedSmallest is the smallest limit, or 0 if it must be searched for.
 	cachedSmallest escrow.Credits
+}
+
+// countLimit adds a record to the limitCounts of its policy if n is 1, and removes it if n is -1.
+func (e *keyEngine) countLimit(r *storedKeyRecord, n int) {
+	if r.Size.Limit == 0 && r.BlockedUntil == 0 {
+		return
+	}
+	if e.limits[r.policy] == nil {
+		e.limits[r.policy] = &limitCounts{records: make(map[escrow.Credits]int)}
+	}
+	counts := e.limits[r.policy]
+	if r.BlockedUntil != 0 {
+		counts.blocks += n
+	}
+	if r.Size.Limit != 0 {
+		counts.add(escrow.Credits(r.Size.Limit), n)
+	}
+	if len(counts.records) == 0 && counts.blocks == 0 {
+		delete(e.limits, r.policy)
+	}
+}
+
+// mayContradict reports whether a record may forbid the guaranteed minimum of q. c may be nil. It only reads.
+func (c *limitCounts) mayContradict(q *policy.Policy) bool {
+	if c == nil {
+		return false
+	}
+	guaranteed := q.MinimumCredits()
+	for limit := range c.records { // any order: the result is the same
+		if limit < guaranteed {
+			return true
+		}
+	}
+	return c.blocks > 0 && q.SpendsMinimumFirst()
 }
 
 // add changes the number of records with the given limit by n.
@@ -31,7 +67,7 @@ func (c *limitCounts) add(limit escrow.Credits, n int) {
 	}
 }
 
-// smallest returns the smallest limit in the multiset, which must not be empty.
+// smallest returns the smallest limit in the multiset, or escrow.MaxCredits if it is empty.
 func (c *limitCounts) smallest() escrow.Credits {
 	if c.cachedSmallest == 0 {
 		c.cachedSmallest = escrow.MaxCredits
@@ -72,12 +108,12 @@ func checkRecordAbove(p *policy.Policy, guaranteed escrow.Credits, key string, r
 }
 
 // checkPolicyChange returns an error if c gives a policy a guaranteed minimum that one of its key records
-// contradicts. It visits all records if c raises a minimum.
+// contradicts. It visits the records only to find one that it has reason to expect.
 func (e *keyEngine) checkPolicyChange(c Policies) error {
-	raised, c := make(map[uint32]*policy.Policy), withWindows(e.m, c)
+	raised, c := make(map[uint32]*policy.Policy), e.m.withWindows(c)
 	for i := range c.Put {
 		q := &c.Put[i]
-		if p := e.m.policies.Get([]byte(q.Name)); p != nil && p.keyRecords > 0 && q.MinimumCredits() > p.MinimumCredits() {
+		if p := e.m.policies.Get([]byte(q.Name)); p != nil && q.MinimumCredits() > p.MinimumCredits() && e.limits[p.id].mayContradict(q) {
 			raised[p.id] = q
 		}
 	}
@@ -89,7 +125,7 @@ func (e *keyEngine) checkPolicyChange(c Policies) error {
 		guaranteed[id] = q.MinimumCredits()
 	}
 	for key, r := range e.records.Sorted() {
-		if q := raised[r.policy]; q != nil {
+		if q := raised[r.policy]; q != nil && e.policyOf(r) != nil && e.m.now < e.policyOf(r).recordExpiry(r.end()) {
 			if err := checkRecordAbove(q, guaranteed[r.policy], key[4:], new(r.At(e.m.now))); err != nil {
 				return fmt.Errorf("put: a key record contradicts the policy: %w", err)
 			}

@@ -185,9 +185,7 @@ func (e *keyEngine) shownStatus(p *policyState, k *locatedKey, now clock.Millis)
 // continues from that count if the policy is reopened.
 func (e *keyEngine) showRecovered(p *policyState, k *locatedKey, now clock.Millis, u *KeyUsage) {
 	if now < p.notBefore {
-		reopened := *p
-		reopened.notBefore = now
-		recovered := e.counterOf(p).usageOf(&reopened, k, now)
+		recovered := e.counterOf(p).usageOf(p.withoutHold(now), k, now)
 		u.Used, u.Adjustments = recovered.Used, recovered.Adjustments
 	}
 }
@@ -243,18 +241,27 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 	return page, more, nil
 }
 
-// keysPerPause is the number of keys that ListKeys visits between two calls of View.Pause.
-const keysPerPause = 4096
+// A keyPacer calls View.Pause, which may be nil, at regular intervals while keys are visited.
+type keyPacer struct {
+	pause   func()
+	visited int
+}
+
+// countKey notes that one more key is visited.
+func (p *keyPacer) countKey() {
+	const keysPerPause = 4096
+	p.visited++
+	if p.visited%keysPerPause == 0 && p.pause != nil {
+		p.pause()
+	}
+}
 
 // selectKeys returns the first q.MaxKeys + 1 keys that q selects, in order. pause may be nil.
 func (e *keyEngine) selectKeys(p *policyState, q *KeyQuery, pause func()) []rankedKey {
 	first, now := firstKeys{size: q.MaxKeys + 1}, e.m.now
-	visited := 0
+	pacer := keyPacer{pause: pause}
 	matches := func(key string) bool {
-		visited++
-		if visited%keysPerPause == 0 && pause != nil {
-			pause()
-		}
+		pacer.countKey()
 		return key >= q.From && strings.HasPrefix(key, q.Prefix) && (q.Selection == KeysNearestLimit || first.accepts(rankedKey{key: key}))
 	}
 	if q.Selection != KeysNearestLimit {

@@ -172,7 +172,7 @@ func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit esc
 		balance.Net = b.adjustments().Capacity(limit) - from.withheld - b.Outstanding() - b.debt()
 		balance.Leased = b.Unspent()
 	} else {
-		balance.Net += from.toppedUp - from.prior
+		balance.Net -= from.prior
 	}
 	if from.unlimited && limit == from.limit {
 		balance.Net = from.left(b)

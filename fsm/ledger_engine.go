@@ -95,9 +95,8 @@ var budgetTable = tableSpec[budget]{
 	charge: func(m *Machine, b *budget) charge {
 		return charge{boundLeases, bound.Owner(m.names[b.policy]), b.Holders()}
 	},
-	expiresAt:    func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
-	onRemove:     func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
-	beforeRemove: func(m *Machine) func(string, *budget) { return m.retention.ledgerCloser() },
+	expiresAt: func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
+	onRemove:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
 	onClockStep: func(b *budget, before, now clock.Millis) {
 		// A debt may stand for Fleet leases that a sketch has counted.
 		if (b.HasLeased() || b.debt() > 0) && !mutant.Active(mutant.NoStretch) {
@@ -147,10 +146,9 @@ type supply struct {
 	withheld escrow.Credits
 	// limitEnd is when the limit in the key's record expires, or 0.
 	limitEnd clock.Millis
-	// prior is what the key has used in a window for which its ledger is not open yet: the sketch's estimate,
-	// or a retained count. It is already subtracted from capacity, to which toppedUp, the retained top-ups, is
-	// already added.
-	prior, toppedUp escrow.Credits
+	// prior is what the key has used in a window for which its ledger is not open yet, by the sketch's
+	// estimate. It is already subtracted from capacity.
+	prior escrow.Credits
 	// waived is the debt or the estimate of an unlimited key, which is not subtracted from capacity.
 	waived escrow.Credits
 	// unlimited is true if the key has no limit.
@@ -175,7 +173,6 @@ func (e *ledgerEngine) supplyOf(p *policyState, k *locatedKey, b *budget, now cl
 	if b == nil && !s.onHold {
 		s.subtractEstimate(e.m.estimateOf(p, k, now))
 	}
-	e.carryRetained(&s, p, k.key, b, now)
 	return s
 }
 
@@ -272,15 +269,13 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 	if b == nil {
 		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {
-		e.m.retention.closeLedger(p, key[4:], b)
 		p.Counters.remove(&b.Ledger)
 		e.m.bounds.addLeases(p.Name, -b.Holders())
 		b.Ledger = b.Next(s.Window, s.capacity)
 	}
-	b.setCorrections(corrections{s.prior, escrow.Adjustments{ToppedUp: s.toppedUp}})
+	b.setCorrections(corrections{debt: s.prior})
 	b.maxLeaseTTL = uint32(p.maxLeaseTTL(e.m.settings))
 	p.Counters.add(&b.Ledger)
-	e.m.retention.openLedger(p, key[4:], b)
 	return b
 }
 

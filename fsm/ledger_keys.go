@@ -86,7 +86,6 @@ func (e *ledgerEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) 
 	b := e.budgets.Get(newTableKey(p.id, k.key))
 	from := e.supplyOf(p, k, b, now)
 	u := KeyUsage{Limit: from.limit, Used: from.prior, Withheld: from.withheld, Remaining: from.remaining(b), ResetAt: from.End}
-	u.ToppedUp = from.toppedUp
 	if from.live {
 		u.Used, u.Leased, u.Adjustments = b.adjustments().Counted(b.spent()), b.Unspent(), b.adjustments()
 	}
@@ -137,7 +136,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 	if from.onHold {
 		return 0, nil, p.holdError()
 	}
-	adjustments, spent, reserved := escrow.Adjustments{ToppedUp: from.toppedUp}, from.prior, escrow.Credits(0)
+	adjustments, spent, reserved := escrow.Adjustments{}, from.prior, escrow.Credits(0)
 	if from.live {
 		// Reserved credits are not forgiven, because their settlement may give them back.
 		reserved = b.stillCounted(e.m.reservations.reservedUnits(p, k.key, e.m.now))
@@ -229,3 +228,11 @@ func (e *ledgerEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits)
 
 // countRecords returns the number of budgets of all policies, which keysInUse visits.
 func (e *ledgerEngine) countRecords() int { return e.budgets.Len() }
+
+// budgetOf returns the budget of a key for reading, or nil. Its window may have ended.
+func (e *ledgerEngine) budgetOf(p *policyState, key []byte) *budget {
+	return e.budgets.Get(newTableKey(p.id, key))
+}
+
+// collectKeys appends the keys that have a budget to the lists of their policies.
+func (e *ledgerEngine) collectKeys(into keyLists) { collectKeys(e.budgets, into) }

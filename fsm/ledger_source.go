@@ -37,7 +37,6 @@ func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	if b == nil && a.state.hasLedgers && !a.supply.onHold {
 		a.supply.subtractEstimate(e.m.estimateOf(a.state, &locatedKey{key: a.key}, e.m.now))
 	}
-	e.carryRetained(&a.supply, a.state, a.key, b, e.m.now)
 	return b, nil
 }
 
@@ -80,9 +79,7 @@ func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseRes
 func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	want := a.want
 	a.want = 0
-	before := b.Outstanding()
 	granted := e.raiseGrant(a, b)
-	e.m.retention.countReturned(a.state, a.key, b, before-b.Outstanding())
 	// A window lasts at least 1 ms, so one that has just begun cannot end yet.
 	if b.HasUnspent() || e.mayHaveFleetLeases(b) || a.supply.Start >= e.m.now {
 		e.respondWithGrant(a, b, granted, a.supply.End-e.m.now, resp)

@@ -24,6 +24,8 @@ type PolicyImage struct {
 	// Deleted is true if the policy was deleted, but the sweep has not removed its record yet, for
 	// example because one of its windows has not ended.
 	Deleted bool
+	// RecordsKeptUntil is when a deleted policy loses its key records, on the cluster clock.
+	RecordsKeptUntil clock.Millis
 	// StatesID is the id under which the policy's rate states, meters or accounts are stored, or 0 if it
 	// has none.
 	StatesID uint32
@@ -53,14 +55,15 @@ func (img *PolicyImage) exists() bool { return img.Exists }
 
 func (img *PolicyImage) load(m *Machine, p *policyState) error {
 	*p = policyState{
-		Policy:    img.Policy,
-		id:        img.ID,
-		notBefore: img.NotBefore,
-		heldAt:    img.HeldAt,
-		handover:  img.Handover,
-		deleted:   img.Deleted,
-		statesID:  img.StatesID,
-		past:      pastPool{img.PastPool, img.PastPeriod, img.PastEnd},
+		Policy:           img.Policy,
+		id:               img.ID,
+		notBefore:        img.NotBefore,
+		heldAt:           img.HeldAt,
+		handover:         img.Handover,
+		deleted:          img.Deleted,
+		recordsKeptUntil: img.RecordsKeptUntil,
+		statesID:         img.StatesID,
+		past:             pastPool{img.PastPool, img.PastPeriod, img.PastEnd},
 	}
 	if err := m.preparePolicy(p); err != nil {
 		return err
@@ -87,17 +90,18 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 		return nil
 	}
 	*img = PolicyImage{
-		Policy:     p.Policy,
-		Exists:     true,
-		ID:         p.id,
-		NotBefore:  p.notBefore,
-		HeldAt:     p.heldAt,
-		Handover:   p.handover,
-		Deleted:    p.deleted,
-		StatesID:   p.statesID,
-		PastPool:   p.past.name,
-		PastPeriod: p.past.period,
-		PastEnd:    p.past.end,
+		Policy:           p.Policy,
+		Exists:           true,
+		ID:               p.id,
+		NotBefore:        p.notBefore,
+		HeldAt:           p.heldAt,
+		Handover:         p.handover,
+		Deleted:          p.deleted,
+		RecordsKeptUntil: p.recordsKeptUntil,
+		StatesID:         p.statesID,
+		PastPool:         p.past.name,
+		PastPeriod:       p.past.period,
+		PastEnd:          p.past.end,
 	}
 	switch {
 	case p.guard == nil:
@@ -213,9 +217,9 @@ func (img *KeyImage) load(m *Machine, r *storedKeyRecord) error {
 	return nil
 }
 
-func (img *KeyImage) save(_ *Machine, r *storedKeyRecord) error {
-	img.Exists, img.KeyRecord = r != nil, KeyRecord{}
-	if r != nil {
+func (img *KeyImage) save(m *Machine, r *storedKeyRecord) error {
+	img.Exists, img.KeyRecord = r != nil && m.keys.policyOf(r) != nil, KeyRecord{}
+	if img.Exists {
 		img.KeyRecord = r.KeyRecord
 	}
 	return nil

@@ -20,14 +20,15 @@ type penaltyEngine struct {
 
 	table *cow.Table[penalty] // by policyState.id and key
 
-	counts map[uint32]int // the number of penalties by policyState.id; derived from the table
+	counts map[uint32]int // the number of valid penalties by policyState.id; derived from the table
 }
 
 func newPenaltyEngine(m *Machine) penaltyEngine { return penaltyEngine{m: m, counts: map[uint32]int{}} }
 
 // A penalty is the block of one key. Its times are on the cluster clock.
 type penalty struct {
-	policy uint32 // policyState.id
+	policy  uint32 // policyState.id
+	version versionStamp
 	// until is the end of the block.
 	until clock.Millis
 	// retryAt is the retry time of the request that began the block. It is later than until if the limit
@@ -40,22 +41,28 @@ var penaltyTable = tableSpec[penalty]{
 	name: "penalty", record: recordPenalty, shards: budgetShards,
 	table: func(s *state) **cow.Table[penalty] { return &s.penalties.table },
 	append: func(b []byte, key string, x *penalty) []byte {
-		return appendNumbers(appendString(b, key), x.until, x.retryAt)
+		return appendNumbers(appendNumbers(appendString(b, key), x.version), x.until, x.retryAt)
 	},
 	read: func(l *loader, r *reader) ([]byte, *penalty) {
 		key, id := l.idKey(r)
-		return key, &penalty{id, r.millis(), r.millis()}
+		return key, &penalty{id, r.versionStamp(), r.millis(), r.millis()}
 	},
 	validate: func(m *Machine, key string, x *penalty) error {
-		if p := m.owner(x.policy); p == nil || p.id != x.policy || p.BlockFor == 0 || x.retryAt < x.until {
+		if p := m.penalties.policyOf(x); p != nil && (p.id != x.policy || p.BlockFor == 0) || x.retryAt < x.until {
 			return fmt.Errorf("penalty %q is %+v, and needs a policy that blocks keys and a retry time after the block", key[4:], *x)
 		}
 		return nil
 	},
-	expiresAt: func(_ *Machine, x *penalty) clock.Millis { return x.retryAt },
-	onRemove:  func(m *Machine, x *penalty) { m.penalties.uncount(x) },
+	expiresAt: func(m *Machine, x *penalty) clock.Millis {
+		if p := m.penalties.policyOf(x); p != nil {
+			return p.recordExpiry(x.retryAt)
+		}
+		return 0
+	},
+	onRemove: func(m *Machine, x *penalty) { m.penalties.uncount(x) },
 	hooks: hooks{
-		rebuild: func(m *Machine) { m.penalties.counts = m.penalties.countAll() },
+		expiresWithPolicy: true,
+		rebuild:           func(m *Machine) { m.penalties.recount() },
 		check: func(m *Machine) error {
 			if want := m.penalties.countAll(); !maps.Equal(m.penalties.counts, want) {
 				return fmt.Errorf("penalties are counted as %v, and the records make %v", m.penalties.counts, want)
@@ -65,15 +72,40 @@ var penaltyTable = tableSpec[penalty]{
 	},
 }
 
+// policyOf returns the policy of a penalty for reading, or nil if the policy has dropped the penalty.
+func (e *penaltyEngine) policyOf(x *penalty) *policyState {
+	if p := e.m.owner(x.policy); p != nil && x.version >= p.penaltiesFrom {
+		return p
+	}
+	return nil
+}
+
+// stored returns the penalty of a key for reading, or nil. It may have ended. stored may run concurrently
+// with itself.
+func (e *penaltyEngine) stored(p *policyState, key []byte) *penalty {
+	if x := e.table.Get(newTableKey(p.id, key)); x != nil && x.version >= p.penaltiesFrom {
+		return x
+	}
+	return nil
+}
+
+// recount rebuilds the derived state from the table.
+func (e *penaltyEngine) recount() { e.counts = e.countAll() }
+
 func (e *penaltyEngine) countAll() map[uint32]int {
 	counts := map[uint32]int{}
 	for _, x := range e.table.Sorted() {
-		counts[x.policy]++
+		if e.policyOf(x) != nil {
+			counts[x.policy]++
+		}
 	}
 	return counts
 }
 
 func (e *penaltyEngine) uncount(x *penalty) {
+	if e.policyOf(x) == nil {
+		return
+	}
 	e.counts[x.policy]--
 	if e.counts[x.policy] == 0 {
 		delete(e.counts, x.policy)
@@ -86,7 +118,7 @@ func (e *penaltyEngine) blockedUntil(p *policyState, key []byte, now clock.Milli
 	if p.BlockFor == 0 || e.table.Len() == 0 {
 		return 0
 	}
-	if x := e.table.Get(newTableKey(p.id, key)); x != nil && now < x.until {
+	if x := e.stored(p, key); x != nil && now < x.until {
 		return x.until
 	}
 	return 0
@@ -112,7 +144,7 @@ func (e *penaltyEngine) blockKey(p *policyState, key []byte, d *strategy.Decisio
 		return
 	}
 	now := e.m.now
-	switch old := e.table.Get(e.m.tableKey(p.id, key)); {
+	switch old := e.stored(p, key); {
 	case old != nil && now < old.retryAt:
 		return
 	case old != nil:
@@ -123,7 +155,7 @@ func (e *penaltyEngine) blockKey(p *policyState, key []byte, d *strategy.Decisio
 		e.m.newKeys++
 		e.counts[p.id]++
 	}
-	x := penalty{policy: p.id, until: min(now+p.BlockFor, clock.MaxInstant)}
+	x := penalty{policy: p.id, version: e.m.currentVersion(), until: min(now+p.BlockFor, clock.MaxInstant)}
 	x.retryAt = max(x.until, now+min(clock.Millis(d.RetryAfter), clock.MaxInstant-now))
 	tableKey := e.m.tableKey(p.id, key)
 	e.table.PutAt(e.table.Locate(tableKey), tableKey, &x, x.retryAt)
@@ -137,7 +169,7 @@ func (e *penaltyEngine) blockKey(p *policyState, key []byte, d *strategy.Decisio
 
 // liftBlock removes the key's penalty, and reports whether the key was blocked.
 func (e *penaltyEngine) liftBlock(p *policyState, key []byte) bool {
-	x := e.table.Get(e.m.tableKey(p.id, key))
+	x := e.stored(p, key)
 	if x == nil {
 		return false
 	}
@@ -150,9 +182,10 @@ func (e *penaltyEngine) liftBlock(p *policyState, key []byte) bool {
 // count returns the number of penalties of a policy.
 func (e *penaltyEngine) count(p *policyState) int { return e.counts[p.id] }
 
-// removeAll removes the penalties of the policies with the given IDs.
-func (e *penaltyEngine) removeAll(ids map[uint32]bool) {
-	for shard := 0; len(ids) > 0 && shard < budgetShards; shard++ {
-		e.table.DeleteIf(shard, func(x *penalty) bool { return ids[x.policy] }, e.uncount)
+// dropAll drops all penalties of a policy in constant time. The sweep removes them later.
+func (e *penaltyEngine) dropAll(p *policyState) {
+	if e.counts[p.id] > 0 {
+		p.penaltiesFrom = e.m.nextVersion()
+		delete(e.counts, p.id)
 	}
 }

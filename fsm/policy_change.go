@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/policy"
@@ -69,8 +70,10 @@ var policiesCommand = allowAudited(newCommandSpec(KindPolicies, (*reader).polici
 // new windows start once those have ended. A deleted policy refuses all new requests immediately,
 // and its current windows are revoked too. Its record stays until those windows have ended, so that
 // a new policy with the same name cannot grant the outstanding credits again. The engines handle
-// all other changes; see applyPolicyToEngines. Counts that a change restarts are retained for an undo;
-// see retentionEngine.
+// all other changes; see applyPolicyToEngines.
+//
+// A change visits no keys, so that it delays requests by a time that does not depend on their number. It
+// only marks the policy. The marks take effect when a key's record is next read or swept.
 func (m *Machine) applyPolicies(c Policies) Result {
 	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}
@@ -87,10 +90,9 @@ func (m *Machine) applyPolicies(c Policies) Result {
 // changePolicies applies a change that has passed checkPolicies. inherited is true if the change
 // comes from this region's parent.
 func (m *Machine) changePolicies(c Policies, inherited bool) Result {
-	c = withWindows(m, c)
+	c = m.withWindows(c)
 	changed, before := len(m.outcome.ChangedPolicies), m.history.beforeChange(c)
-	retained := m.retention.retain(c, inherited)
-	revoked, orphans := make(map[uint32]bool), len(m.orphans)
+	revoked := make(map[uint32]bool)
 	for i := range c.Put {
 		if old := m.policies.Get([]byte(c.Put[i].Name)); old != nil && revokesWindows(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
 			revoked[old.id] = true
@@ -106,15 +108,14 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		if p.Counters.keys > 0 {
 			revoked[p.id] = true
 		}
-		p.deleted, p.minimum = true, region.Minimum{}
+		p.deleted, p.minimum, p.recordsKeptUntil = true, region.Minimum{}, min(m.now+deletedRecordsTTL, clock.MaxInstant)
 		m.applyPolicyToEngines(p, &p.Policy)
 		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
 	}
-	dropUnusedRecords(m, m.outcome.ChangedPolicies[changed:])
-	releaseDroppedStates(m, len(m.orphans) > orphans)
+	m.fair.dropUnusedAllocators()
 	m.ledgers.revokeWindows(revoked)
-	m.retention.restore(retained)
 	if len(m.outcome.ChangedPolicies) > changed {
+		m.reconsiderExpiries()
 		m.history.addVersion(1, before, inherited)
 	}
 	return Result{Version: m.policyVersion}
@@ -125,7 +126,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 func CheckPolicyChange(m *Machine, c Policies) error {
 	return cmp.Or(
 		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.keys.checkPolicyChange(c), m.checkRules(c),
-		m.tokens.checkPoolZones(c), checkWindowNames(m, c),
+		m.tokens.checkPoolZones(c), m.checkWindowNames(c),
 	)
 }
 
@@ -142,7 +143,7 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 		}
 		names = append(names, c.Put[i].Name)
 	}
-	whole := withWindows(m, c)
+	whole := m.withWindows(c)
 	for _, q := range whole.Put {
 		if err := m.preparePolicy(&policyState{Policy: q}); err != nil {
 			return fmt.Errorf("put: policy %q: %w", q.Name, err)
@@ -160,7 +161,7 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 			return fieldError("put", names[i], "each policy once in put and delete")
 		}
 	}
-	return checkPolicyCount(m, whole, inherited)
+	return m.checkPolicyCount(whole, inherited)
 }
 
 // restartsWindows reports whether a policy change starts a new sequence of windows from the time of

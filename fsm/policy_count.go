@@ -13,7 +13,7 @@ const maxPolicyRecords = 5 * policy.MaxPolicies
 // checkPolicyCount returns an error if there would be too many policies after c, which must include
 // the changes of derived policies. A region's own policies and those that it inherits are counted
 // separately, so that its own cannot keep it from copying the root's. inherited says to which c belongs.
-func checkPolicyCount(m *Machine, c Policies, inherited bool) error {
+func (m *Machine) checkPolicyCount(c Policies, inherited bool) error {
 	if m.policies.Len()+len(c.Put) <= policy.MaxPolicies {
 		return nil
 	}

@@ -36,7 +36,7 @@ func (p *policyState) windowsOf(lookUp func(name []byte) *policyState) (all []*p
 }
 
 // withWindows returns c with the changes of derived policies that it implies.
-func withWindows(m *Machine, c Policies) Policies {
+func (m *Machine) withWindows(c Policies) Policies {
 	var derived []policy.Policy
 	changed := slices.Clone(c.Delete)
 	put := make(map[string]bool, len(c.Put))
@@ -60,7 +60,7 @@ func withWindows(m *Machine, c Policies) Policies {
 }
 
 // checkWindowNames returns an error if, after c, a policy and a window would have the same name.
-func checkWindowNames(m *Machine, c Policies) error {
+func (m *Machine) checkWindowNames(c Policies) error {
 	changed := make(map[string]bool, len(c.Put)+len(c.Delete))
 	for _, name := range c.Delete {
 		changed[name] = true
@@ -69,7 +69,7 @@ func checkWindowNames(m *Machine, c Policies) error {
 		changed[c.Put[i].Name] = true
 	}
 	added := make(map[string]bool, len(c.Put))
-	for _, q := range withWindows(m, c).Put {
+	for _, q := range m.withWindows(c).Put {
 		p := m.policies.Get([]byte(q.Name))
 		taken := p != nil && !p.deleted && p.WindowOf != q.WindowOf && !changed[cmp.Or(p.WindowOf, p.Name)]
 		if taken || added[q.Name] {

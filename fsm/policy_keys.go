@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/policy"
@@ -14,6 +15,26 @@ import (
 // records begin with the same ID, policyState.statesID. When the policy is deleted or changes
 // incompatibly, the records become useless. They are not deleted at once: the policy drops the ID,
 // and the records remain as orphans until the sweep removes them.
+//
+// Key records and penalties are stored under policyState.id, which the policy keeps. Each of them is stamped
+// with the policy version at its creation, and a policy drops them all by raising the version from which
+// they are valid.
+
+// A versionStamp is the policy version at which a record was created.
+type versionStamp uint32
+
+// currentVersion returns the stamp for a record that is created now.
+func (m *Machine) currentVersion() versionStamp { return versionStamp(m.policyVersion) }
+
+// nextVersion returns a stamp that is higher than that of any record, and not higher than that of the records
+// that are created after the present change of policies.
+func (m *Machine) nextVersion() versionStamp { return m.currentVersion() + 1 }
+
+func (r *reader) versionStamp() versionStamp { return versionStamp(r.count(math.MaxUint32)) }
+
+// deletedRecordsTTL is for how many ms a deleted policy keeps its key records and penalties. A policy that is
+// added under its name in that time gets them.
+const deletedRecordsTTL clock.Millis = 24 * 60 * 60 * 1000
 
 // A stateRule says which policies keep their per-key state in a given table.
 type stateRule struct {
@@ -28,7 +49,7 @@ type stateRule struct {
 // counting of records and the handling of orphans. expires returns the time on the cluster clock
 // from which a record no longer has any effect.
 func keyStateTable[V any](e tableSpec[V], rule stateRule, expires func(*V) clock.Millis) tableSpec[V] {
-	e.states = &rule
+	e.states, e.expiresWithPolicy = &rule, true
 	e.tally = func(c *counters, _ *V) { c.states++ }
 	e.expiresAt = func(m *Machine, v *V) clock.Millis {
 		if len(m.orphans) > 0 && m.orphans[e.owner(v)] > 0 {
@@ -83,7 +104,7 @@ func (m *Machine) dropStates(p *policyState) {
 		return
 	}
 	m.sketches.drop(p.statesID)
-	m.rates.noteDropped(p)
+	m.rates.orphanPending(p)
 	delete(m.names, p.statesID)
 	if p.Counters.states > 0 {
 		m.orphans[p.statesID] = int(p.Counters.states)
@@ -91,34 +112,41 @@ func (m *Machine) dropStates(p *policyState) {
 	p.statesID, p.Counters.states = 0, 0
 }
 
-// releaseDroppedStates must follow the calls of dropStates for one change of policies. It does the work
-// that would take quadratic time if it were done for each policy.
-func releaseDroppedStates(m *Machine, hasNewOrphans bool) {
-	m.rates.releaseDropped()
-	m.fair.dropUnusedAllocators()
+// isOrphaned reports whether the policy that owned an ID has dropped it.
+func (m *Machine) isOrphaned(id uint32) bool { return m.names[id] == "" }
+
+// reconsiderExpiries makes the sweep look at all records again, because a change of policies may have made
+// some of them expire earlier. Its cost depends only on the number of shards.
+func (m *Machine) reconsiderExpiries() {
 	for _, t := range m.tables {
-		if hasNewOrphans && t.tableHooks().states != nil {
+		if t.len(&m.state) > 0 && t.tableHooks().expiresWithPolicy {
 			t.resetExpiry(&m.state)
 		}
 	}
 }
 
-// dropUnusedRecords removes the key records and the penalties for which the named policies have no more use. It
-// visits each table at most once.
-func dropUnusedRecords(m *Machine, names []string) {
-	records, penalties := make(map[uint32]bool), make(map[uint32]bool)
-	for _, name := range names {
-		p := m.policies.Get([]byte(name))
-		isGone := p.deleted && m.retention.retained(p, m.now) == nil
-		if p.keyRecords > 0 && (isGone || !p.CountsKeys() || p.inherited) {
-			records[p.id] = true
-		}
-		if m.penalties.count(p) > 0 && (isGone || p.BlockFor == 0) {
-			penalties[p.id] = true
-		}
+// updateKeyRecords drops the key records and the penalties for which a policy that was added, changed or
+// deleted has no more use.
+func (m *Machine) updateKeyRecords(p *policyState) {
+	haveExpired := false
+	if !p.deleted && p.recordsKeptUntil != 0 {
+		haveExpired, p.recordsKeptUntil = m.now >= p.recordsKeptUntil, 0
 	}
-	m.keys.removeAll(records)
-	m.penalties.removeAll(penalties)
+	if haveExpired || !p.CountsKeys() || p.inherited {
+		m.keys.dropAll(p)
+	}
+	if haveExpired || p.BlockFor == 0 {
+		m.penalties.dropAll(p)
+	}
+}
+
+// recordExpiry returns when a key record or a penalty of the policy is removed, given its own end. Both
+// times are on the cluster clock.
+func (p *policyState) recordExpiry(end clock.Millis) clock.Millis {
+	if p.deleted {
+		return min(end, p.recordsKeptUntil)
+	}
+	return end
 }
 
 // forgetState decrements the count of state records with the given ID, in the policy that owns the

@@ -46,6 +46,12 @@ type policyState struct {
 	// deleted is true if the policy was deleted. Its record stays until its budgets and other state
 	// are gone; see Machine.canRemovePolicy.
 	deleted bool
+	// recordsKeptUntil is when a deleted policy loses its key records and penalties, on the cluster clock.
+	// It is 0 unless the policy is deleted.
+	recordsKeptUntil clock.Millis
+	// recordsFrom and penaltiesFrom are the lowest stamps of valid key records and penalties. Those with
+	// a lower stamp were dropped, and wait for the sweep.
+	recordsFrom, penaltiesFrom versionStamp
 	// guard is the concurrency state of a policy of kind policy.Guarded. If the policy is deleted
 	// or changes its kind, the guard stays, retired, while it is still in use. All other policies
 	// have a nil guard.
@@ -83,10 +89,11 @@ type policyState struct {
 	// smallestLimit caches Policy.SmallestLimit.
 	smallestLimit escrow.Credits
 
-	// keyRecords is the number of stored key records. The key engine derives it from its table.
+	// keyRecords is the number of valid key records. The key engine derives it from its table.
 	keyRecords int
-	// pendingKeys is the number of keys that have pending units. The rate engine derives it from its table.
-	pendingKeys int
+	// pendingKeys is the number of keys that have pending units, and pendingLeases is the number of their
+	// leases. The rate engine derives both from its table.
+	pendingKeys, pendingLeases int
 }
 
 // policyTable describes the table of policies, which is keyed by name.
@@ -219,7 +226,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendHold(appendBool(b, p.reopened), &p.rootHold)
 	b = binary.AppendUvarint(appendString(b, p.past.name), uint64(p.past.period))
 	b = binary.AppendUvarint(b, uint64(p.past.end))
-	b = appendBool(b, p.deleted)
+	b = appendNumbers(appendNumbers(appendBool(b, p.deleted), p.recordsKeptUntil), p.recordsFrom, p.penaltiesFrom)
 	b = appendCounters(b, &p.Counters)
 	if p.Cadence.Kind > escrow.Fixed {
 		b = appendHandover(b, &p.handover)
@@ -238,7 +245,11 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		rootHold:  r.hold(),
 		past:      pastPool{r.string(policy.MaxNameLen), r.millis(), r.millis()},
 		deleted:   r.bool(),
-		Counters:  r.counters(),
+
+		recordsKeptUntil: r.millis(),
+		recordsFrom:      r.versionStamp(),
+		penaltiesFrom:    r.versionStamp(),
+		Counters:         r.counters(),
 	}
 	if p.Cadence.Kind > escrow.Fixed {
 		p.handover = r.handover()

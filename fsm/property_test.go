@@ -3,13 +3,11 @@ package fsm
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/testenv/property"
-	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
 )
 
@@ -24,9 +22,6 @@ func TestAgreesWithReference(t *testing.T) {
 		ref.now = s.now
 		c := Command(s.initialPolicies())
 		for range rapid.IntRange(1, 60).Draw(t, "entries") {
-			if isUndo(m, c) {
-				return // The reference retains no counts. The tests of retentionEngine cover that.
-			}
 			stamp := s.stamp()
 			want, err := ref.apply(m, stamp, c)
 			if err != nil {
@@ -50,15 +45,6 @@ func TestAgreesWithReference(t *testing.T) {
 			}
 			c = s.command()
 		}
-	})
-}
-
-// isUndo reports whether c returns a policy to a counting method whose counts m has retained.
-func isUndo(m *Machine, c Command) bool {
-	change, _ := c.(Policies)
-	return slices.ContainsFunc(change.Put, func(q policy.Policy) bool {
-		p := m.policies.Get([]byte(q.Name))
-		return p != nil && m.retention.stored(p).find(methodOf(&q), m.now) >= 0
 	})
 }
 

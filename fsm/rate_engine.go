@@ -23,9 +23,6 @@ type rateEngine struct {
 	recovered *cow.Table[rateState]
 
 	expiries leaseExpiries
-	// dropped has, during a change of policies, the names of the policies for releaseDropped by their
-	// former statesID. It is nil otherwise.
-	dropped map[uint32]string
 
 	// The following fields are scratch memory. initial is the state of a key that has no record
 	// yet. builder holds the strategy for a key's limit, and previous that for the limit before a

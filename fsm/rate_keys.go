@@ -138,3 +138,10 @@ func (e *rateEngine) editExactState(p *policyState, k *locatedKey, r keyRate) (*
 	s.keepUntil(max(now+1, clock.Millis(e.m.estimateOf(p, k, now).Expires()), clock.Millis(e.lostUsage(p, k.key, r, now).Expires())))
 	return s, nil
 }
+
+// collectKeys appends the keys that have a state or pending units to the lists of their policies.
+func (e *rateEngine) collectKeys(into keyLists) {
+	collectKeys(e.states, into)
+	collectKeys(e.pending, into)
+	collectKeys(e.recovered, into)
+}

@@ -81,7 +81,7 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 		e.chargeSettled(p, k, after.Granted-a.have.Granted, e.m.now)
 	}
 	p.Counters.addAllotmentChange(a.have, after)
-	e.m.bounds.addLeases(p.Name, x.Holders()-holders)
+	e.countLeases(p, x.Holders()-holders)
 
 	e.describeKey(p, k, x, resp)
 	resp.Window, resp.Granted = a.supply.Window, after.Granted

@@ -118,7 +118,7 @@ func (x *pendingKey) firstExpiry() clock.Millis {
 	return slices.MinFunc(x.terms, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) }).expiresAt
 }
 
-// pendingTable describes the table of pending units. The sweep never removes its records.
+// pendingTable describes the table of pending units. The sweep removes only its orphans.
 var pendingTable = tableSpec[pendingKey]{
 	name: "pending key", record: recordPendingKey, shards: edgeShards,
 	clone: func(x *pendingKey) { x.Ledger, x.terms = x.Clone(), slices.Clone(x.terms) },
@@ -138,7 +138,7 @@ var pendingTable = tableSpec[pendingKey]{
 		return key, x
 	},
 	validate: func(m *Machine, key string, x *pendingKey) error {
-		if p := m.owner(x.policy); p == nil || p.statesID != x.policy || p.rate == nil {
+		if p := m.owner(x.policy); p != nil && (p.statesID != x.policy || p.rate == nil) || x.policy >= m.nextPolicy {
 			return fmt.Errorf("pending key %q belongs to no policy with a rate strategy", key[4:])
 		}
 		if err := x.check(m.now); err != nil {
@@ -147,11 +147,21 @@ var pendingTable = tableSpec[pendingKey]{
 		return nil
 	},
 	charge: func(m *Machine, x *pendingKey) charge {
+		if m.isOrphaned(x.policy) {
+			return charge{bound: boundLeases}
+		}
 		return charge{boundLeases, bound.Owner(m.names[x.policy]), x.Holders()}
 	},
+	expiresAt: func(m *Machine, x *pendingKey) clock.Millis {
+		if m.isOrphaned(x.policy) {
+			return 0
+		}
+		return clock.MaxInstant
+	},
+	onRemove:       func(*Machine, *pendingKey) {},
 	onClockStep:    func(x *pendingKey, before, now clock.Millis) { x.terms.shift(now - before) },
 	encodedInImage: true,
-	hooks:          hooks{rebuild: func(m *Machine) { m.rates.rebuildPending() }},
+	hooks:          hooks{rarelyExpires: true, expiresWithPolicy: true, rebuild: func(m *Machine) { m.rates.rebuildPending() }},
 }
 
 // check returns an error if the record is empty, or if its terms do not match its ledger at now.
@@ -186,9 +196,14 @@ func (q *leaseExpiries) remove(tableKey string) {
 // rebuildPending recomputes the state that is derived from the table of pending units.
 func (e *rateEngine) rebuildPending() {
 	e.expiries = leaseExpiries{handles: make(map[string]*deadline.Handle)}
-	e.m.policies.EditIf(func(p *policyState) bool { return p.pendingKeys != 0 }, func(p *policyState) { p.pendingKeys = 0 })
+	hasPending := func(p *policyState) bool { return p.pendingKeys != 0 }
+	e.m.policies.EditIf(hasPending, func(p *policyState) { p.pendingKeys, p.pendingLeases = 0, 0 })
 	for key, x := range e.pending.All() {
-		e.m.policies.Edit([]byte(e.m.names[x.policy])).pendingKeys++
+		if e.m.isOrphaned(x.policy) {
+			continue
+		}
+		p := e.m.policies.Edit([]byte(e.m.names[x.policy]))
+		p.pendingKeys, p.pendingLeases = p.pendingKeys+1, p.pendingLeases+x.Holders()
 		if len(x.terms) > 0 {
 			e.expiries.set(key, x.firstExpiry())
 		}
@@ -216,7 +231,8 @@ func (e *rateEngine) editPending(p *policyState, key []byte) *pendingKey {
 		return x
 	}
 	p.pendingKeys++
-	return e.pending.Put(tableKey, &pendingKey{Ledger: escrow.Open(ledgerWindow, 0), policy: p.statesID})
+	x := &pendingKey{Ledger: escrow.Open(ledgerWindow, 0), policy: p.statesID}
+	return e.pending.PutAt(e.pending.Locate(tableKey), tableKey, x, clock.MaxInstant)
 }
 
 // releasePending removes x, the record of a key, if the key has neither leases nor reservations.
@@ -232,33 +248,17 @@ func (e *rateEngine) releasePending(p *policyState, key []byte, x *pendingKey) {
 	}
 }
 
-// noteDropped notes that the rate states of a policy are being dropped, for releaseDropped.
-func (e *rateEngine) noteDropped(p *policyState) {
-	if p.pendingKeys == 0 && e.recovered.Len() == 0 {
-		return
-	}
-	if e.dropped == nil {
-		e.dropped = make(map[uint32]string)
-	}
-	e.dropped[p.statesID] = p.Name
+// countLeases notes that the keys of a policy have n more leases. n is negative if leases have ended.
+func (e *rateEngine) countLeases(p *policyState, n int) {
+	p.pendingLeases += n
+	e.m.bounds.addLeases(p.Name, n)
 }
 
-// releaseDropped forgets the pending units and the recovered states of the policies that were passed to
-// noteDropped. Their holders get new terms with their next requests.
-func (e *rateEngine) releaseDropped() {
-	if e.dropped == nil {
-		return
-	}
-	for shard := range edgeShards {
-		e.pending.DeleteIf(shard, func(x *pendingKey) bool { return e.dropped[x.policy] != "" }, func(x *pendingKey) {
-			e.m.bounds.addLeases(e.dropped[x.policy], -x.Holders())
-		})
-	}
-	for shard := range budgetShards {
-		e.recovered.DeleteIf(shard, func(c *rateState) bool { return e.dropped[c.policy] != "" }, func(*rateState) {})
-	}
-	e.dropped = nil
-	e.rebuildPending()
+// orphanPending forgets the pending units of a policy that drops its statesID. The sweep removes their
+// records later, and their holders get new terms with their next requests.
+func (e *rateEngine) orphanPending(p *policyState) {
+	e.countLeases(p, -p.pendingLeases)
+	p.pendingKeys = 0
 }
 
 // chargeSettled charges units that are no longer pending to a key at the instant at, which must not
@@ -314,7 +314,7 @@ func (e *rateEngine) settleReserved(p *policyState, k *locatedKey, estimate, cos
 func (e *rateEngine) reservedByKey() map[countID]escrow.Credits {
 	all := make(map[countID]escrow.Credits)
 	for key, x := range e.pending.All() {
-		if x.reserved != 0 {
+		if x.reserved != 0 && !e.m.isOrphaned(x.policy) {
 			all[countID{table: string(sketchID(x.policy)), key: key[4:]}] = x.reserved
 		}
 	}
@@ -337,6 +337,10 @@ func (e *rateEngine) expireLeases(until clock.Millis) {
 	for e.expiries.Due(until) {
 		_, tableKey := e.expiries.Peek()
 		x := e.pending.Edit([]byte(tableKey))
+		if x == nil || e.m.isOrphaned(x.policy) {
+			e.expiries.remove(tableKey)
+			continue
+		}
 		p, k := e.m.policies.Edit([]byte(e.m.names[x.policy])), &locatedKey{key: []byte(tableKey[4:])}
 		var expired []leaseTerm
 		x.terms = slices.DeleteFunc(x.terms, func(t leaseTerm) bool {
@@ -351,7 +355,7 @@ func (e *rateEngine) expireLeases(until clock.Millis) {
 				e.chargeSettled(p, k, unspent, t.expiresAt)
 			}
 		}
-		e.m.bounds.addLeases(p.Name, -len(expired))
+		e.countLeases(p, -len(expired))
 		if len(x.terms) > 0 {
 			e.expiries.set(tableKey, x.firstExpiry())
 		}

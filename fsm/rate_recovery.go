@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -14,8 +15,7 @@ import (
 // assumed usage if the policy is reopened.
 
 // recoveredRateTable describes the table of the rate states that a recovery has set aside. No
-// decision reads them, and they count against no bound, because only a recovery adds records, and
-// an undo puts back those that a change has removed.
+// decision reads them, and they count against no bound, because only a recovery adds records.
 var recoveredRateTable = tableSpec[rateState]{
 	name: "recovered rate state", record: recordRecoveredRate, shards: budgetShards, clone: rateTable.clone,
 	table:  func(s *state) **cow.Table[rateState] { return &s.rates.recovered },
@@ -26,10 +26,15 @@ var recoveredRateTable = tableSpec[rateState]{
 		}
 		return nil
 	},
-	expiresAt:      func(_ *Machine, c *rateState) clock.Millis { return c.removableAt() },
+	expiresAt: func(m *Machine, c *rateState) clock.Millis {
+		if m.isOrphaned(c.policy) {
+			return 0
+		}
+		return c.removableAt()
+	},
 	onRemove:       func(*Machine, *rateState) {},
 	encodedInImage: true,
-	hooks:          hooks{ignoredByIdle: true, rarelyExpires: true},
+	hooks:          hooks{ignoredByIdle: true, rarelyExpires: true, expiresWithPolicy: true},
 }
 
 // policyOfState returns the policy that uses the rate state with the given table key, or nil if the
@@ -112,6 +117,21 @@ func (e *rateEngine) incurredUnits(p *policyState, key []byte, c *rateState, now
 	}
 	assumed := lost.State(r.counter, at)
 	return strategy.RoundUp(max(0, strategy.Used(r.counter, &c.State, at)-strategy.Used(r.counter, &assumed, at))), true
+}
+
+// withoutAssumedUsage returns what a key has really used, given the usage in its state. During a recovery
+// hold, that is the usage that the recovery has set aside, plus the units that the key has used since. It
+// may run on a View.
+func (e *rateEngine) withoutAssumedUsage(p *policyState, key []byte, used escrow.Credits) escrow.Credits {
+	tableKey, now := newTableKey(p.statesID, key), e.m.now
+	units, isHeld := e.incurredUnits(p, key, e.states.Get(tableKey), now)
+	if !isHeld {
+		return used
+	}
+	if c := e.recovered.Get(tableKey); c != nil {
+		units += strategy.RoundUp(strategy.Used(e.rateForRead(p, &locatedKey{key: key}, now).counter, &c.State, int64(now)))
+	}
+	return min(escrow.Credits(units), escrow.MaxCredits)
 }
 
 // takeStates removes the rate states that include assumed usage at now, for the policies that

@@ -33,6 +33,16 @@ func (p *policyState) isOnHold(b *budget, now clock.Millis) bool {
 	return now < p.notBefore && (b == nil || now >= b.Window().End || b.Window().Start >= p.heldAt || b.Window().Start == p.recoveredAt)
 }
 
+// withoutHold returns the policy as it would be at now if it were reopened, for reading the counts of its keys.
+func (p *policyState) withoutHold(now clock.Millis) *policyState {
+	if now >= p.notBefore {
+		return p
+	}
+	reopened := *p
+	reopened.notBefore = now
+	return &reopened
+}
+
 // resetAfterRecovery resets a policy's record counts and guard, and starts its recovery hold. The
 // recovery has already dropped the records of all keys.
 func resetAfterRecovery(m *Machine, p *policyState) {

@@ -191,50 +191,19 @@ func TestUndoneChangeStaysOnHold(t *testing.T) {
 	}
 }
 
-// During a hold, a change needs consent for the recovered usage, and its undo keeps that usage.
-func TestUndoDuringAHoldKeepsUsage(t *testing.T) {
+// During a hold, a change needs consent for the recovered usage.
+func TestChangeDuringAHoldForgetsRecoveredUsage(t *testing.T) {
 	for kind, text := range slowPolicies {
-		for _, mistake := range []string{perWeek, "strategy: gcra, limit: 20, period: 1h", deletion} {
-			for _, then := range []string{"undo first", "reopen first", "recover again"} {
-				t.Run(kind+"/"+mistake+"/"+then, func(t *testing.T) {
-					j := newHoldJournal(t, text)
-					u := undoJournal{j.journal}
-					j.spend(&j.p, "k", 8)
-					j.recoverAt(j.now+1000, false)
-					forgetsAll := func(e UsageEffect) bool { return e.NeedsConsent && e.Keys == 1 && e.Units == 8 }
-					if !slices.ContainsFunc(u.plan(mistake), forgetsAll) {
-						t.Errorf("the change has the effects %+v, want 8 units that need consent", u.plan(mistake))
-					}
-					u.change(mistake)
-					u.pass(1000)
-					if then == "reopen first" {
-						j.must(Reopen{All: true})
-					}
-					j.must(Policies{Put: []policy.Policy{j.p}})
-					u.pass(1000)
-					if then == "recover again" {
-						j.recoverAt(j.now, false)
-					}
-					j.must(Reopen{All: true})
-					j.expectLeft("k", 12, strategy.ReasonLimit)
-				})
+		for _, after := range []string{perWeek, "strategy: gcra, limit: 20, period: 1h", deletion} {
+			j := newHoldJournal(t, text)
+			j.spend(&j.p, "k", 8)
+			j.recoverAt(j.now+1000, false)
+			effects := changeJournal{j.journal}.plan(after)
+			if !slices.ContainsFunc(effects, func(e UsageEffect) bool { return e.NeedsConsent && e.Keys == 1 && e.Units == 8 }) {
+				t.Errorf("%s to %q: the change has the effects %+v, want 8 units that need consent", kind, after, effects)
 			}
 		}
 	}
-}
-
-// An undo keeps what a key has used since the recovery, both during the hold and after it.
-func TestUndoDuringAHoldKeepsUsageSinceRecovery(t *testing.T) {
-	j := newHoldJournal(t, slowPolicies["gcra"])
-	j.spend(&j.p, "k", 8)
-	j.recoverAt(j.now, false)
-	j.now += 10*dayMillis + 60_000 // Two units come back.
-	j.expectLeft("k", 2, strategy.ReasonRecovering)
-	j.must(Policies{Delete: []string{"p"}})
-	j.must(Policies{Put: []policy.Policy{j.p}})
-	j.expectLeft("k", 0, strategy.ReasonRecovering)
-	j.must(Reopen{Policies: []string{"p"}})
-	j.expectLeft("k", 20-(8-2)-2, strategy.ReasonLimit)
 }
 
 // A change of period does not revoke a window with Fleet leases, which must stay on hold nevertheless.

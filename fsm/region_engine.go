@@ -251,7 +251,7 @@ func (e *regionEngine) checkPolicyChange(c Policies) error {
 			return e.checkMayRedefine(p, q)
 		}
 	}
-	all := withWindows(e.m, c)
+	all := e.m.withWindows(c)
 	for i := range all.Put {
 		if err := check(all.Put[i].Name, &all.Put[i]); err != nil {
 			return err

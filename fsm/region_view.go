@@ -180,7 +180,9 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 		}
 	}
 	for _, x := range v.rates.allPending() {
-		ledger(names[x.policy], &x.Ledger, v.now)
+		if name, isOwned := names[x.policy]; isOwned {
+			ledger(name, &x.Ledger, v.now)
+		}
 	}
 	for _, c := range v.concurrency.allSharedLimits() {
 		for _, x := range c.Members() {

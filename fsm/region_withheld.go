@@ -157,7 +157,7 @@ func (s *shortKeySearch) find(p *policyState, n escrow.Credits) (keys region.Key
 		sketch = p.meterSketchID(p.Pool)
 	}
 	switch _, moved := p.previousPool(m.now); {
-	case moved || m.sketches.bytes(sketch) > 0 || m.retention.retainsCounts(p):
+	case moved || m.sketches.bytes(sketch) > 0:
 		// Some usage may not be in the records that keysInUse lists.
 		return "", false
 	case inUse == 0:

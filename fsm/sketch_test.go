@@ -432,8 +432,8 @@ func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
 		return n
 	}
 	// start leases 12 credits to a Fleet client and 8 to an edge, and then changes to the fair policy.
-	start := func(t *testing.T, period clock.Millis) (j *journal, federated, fair policy.Policy, returnLease func()) {
-		federated, fair = fixed("p", 20, period), fixed("p", 20, period)
+	start := func(t *testing.T) (j *journal, federated, fair policy.Policy, returnLease func()) {
+		federated, fair = fixed("p", 20, 5000), fixed("p", 20, 5000)
 		federated.Kind, federated.Batch, federated.MaxKeys, fair.Kind = policy.Federated, 1, 1, policy.Fair
 		j = newJournal(t, DefaultSettings(), federated)
 		j.spend(&federated, "first", 1)
@@ -459,7 +459,7 @@ func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
 	}
 
 	t.Run("the edge returns its credits", func(t *testing.T) {
-		j, federated, fair, returnLease := start(t, minRetainedPeriod/2)
+		j, federated, fair, returnLease := start(t)
 		returnLease()
 		if n := admitted(j, fair, 40); n != 20 {
 			t.Errorf("the fair policy admitted %d requests, want 20", n)
@@ -469,18 +469,8 @@ func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
 			t.Errorf("the first policy admitted %d requests beside the Fleet lease of 12, want at most 8", n)
 		}
 	})
-	t.Run("the edge returns them after an undo", func(t *testing.T) {
-		j, _, fair, returnLease := start(t, minRetainedPeriod)
-		before := admitted(j, fair, 40)
-		j.apply(Policies{Delete: []string{"p"}})
-		put(j, fair)
-		returnLease()
-		if n := before + admitted(j, fair, 40); n != 20 {
-			t.Errorf("the fair policy admitted %d requests, want 20", n)
-		}
-	})
 	t.Run("the tenant is reset", func(t *testing.T) {
-		j, _, fair, _ := start(t, minRetainedPeriod/2)
+		j, _, fair, _ := start(t)
 		admitted(j, fair, 20)
 		j.apply(&AdjustKey{Policy: "p", Key: "k", Kind: Reset, NoWait: true})
 		if n := admitted(j, fair, 40); n != 20 {

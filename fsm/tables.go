@@ -35,10 +35,8 @@ const (
 	recordReservation = 31
 	recordPenalty     = 28
 
-	recordRetainedPolicy = 40
-	recordRetainedKey    = 41
-	recordPolicyVersion  = 42
-	recordRecoveredRate  = 46
+	recordPolicyVersion = 42
+	recordRecoveredRate = 46
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the
@@ -104,6 +102,8 @@ type hooks struct {
 	// rarelyExpires is true if the records do not count towards the sweep's bound on visited records. The
 	// sweep skips their shards until one is due, so they must not slow down the sweep of other tables.
 	rarelyExpires bool
+	// expiresWithPolicy is true if a change of policies can make records expire earlier.
+	expiresWithPolicy bool
 	// survivesRecovery is true if a recovery keeps the records.
 	survivesRecovery bool
 
@@ -159,9 +159,6 @@ type tableSpec[V any] struct {
 	// through this spec, for example because their engine removes them itself.
 	expiresAt func(*Machine, *V) clock.Millis
 	onRemove  func(*Machine, *V)
-	// beforeRemove returns a function that the sweep calls with each expired record of a shard and its key, in
-	// any order, before it removes them. The field and its result may be nil.
-	beforeRemove func(*Machine) func(key string, v *V)
 	// isExpired replaces expiresAt for records whose expiry is not a time on the cluster clock. It
 	// needs onRemove too.
 	isExpired func(*Machine, *V) bool
@@ -243,23 +240,12 @@ func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int
 	case e.isExpired != nil:
 		visited = t.DeleteIf(shard, func(v *V) bool { return e.isExpired(m, v) }, func(v *V) { e.onRemove(m, v) })
 	default:
-		e.announceRemovals(m, shard)
 		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, func(v *V) { e.onRemove(m, v) })
 	}
 	if e.rarelyExpires {
 		visited = 0
 	}
 	return visited, t.NextShard(shard+1, end)
-}
-
-// announceRemovals implements beforeRemove for one shard.
-func (e *tableSpec[V]) announceRemovals(m *Machine, shard int) {
-	if e.beforeRemove == nil {
-		return
-	}
-	if f := e.beforeRemove(m); f != nil {
-		e.of(&m.state).EachExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, f)
-	}
 }
 
 func (e *tableSpec[V]) nextSweep(s *state) clock.Millis {

@@ -208,3 +208,5 @@ func (e *tokenEngine) giveBack(p *policyState, located *locatedKey, n escrow.Cre
 // countRecords returns the number of meters of all policies and pools, which bounds those that keysInUse
 // visits.
 func (e *tokenEngine) countRecords() int { return e.meters.Len() + e.poolMeters.Len() }
+
+func (e *tokenEngine) collectKeys(into keyLists) { collectKeys(e.meters, into) }

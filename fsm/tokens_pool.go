@@ -97,10 +97,6 @@ func (p *policyState) poolPeriod() clock.Millis {
 // checkPoolZones returns an error if, after the change, two policies would share meters although they have
 // different time zones. Each of them would open windows that end at its own midnight.
 func (e *tokenEngine) checkPoolZones(c Policies) error {
-	type poolKey struct {
-		name string
-		unit escrow.Cadence
-	}
 	first, changed := make(map[poolKey]*policy.Policy), make(map[string]bool)
 	var members []*policy.Policy
 	for i := range c.Put {

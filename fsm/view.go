@@ -43,10 +43,10 @@ func (v *View) Release() {
 	v.policies, v.engines = nil, engines{} // Make later reads panic, instead of seeing an empty state.
 }
 
-// readOnlyMachine returns a machine on the tables of the view. It has no derived state, so only methods
-// that read nothing but tables may be called.
+// readOnlyMachine returns a machine on the tables of the view. Its engines have no derived state, so only
+// methods that read nothing but tables may be called.
 func (v *View) readOnlyMachine() *Machine {
-	m := &Machine{state: v.state}
+	m := &Machine{state: v.state, names: v.policyNames()}
 	m.engines = newEngines(m)
 	for _, t := range tables {
 		t.share(&m.state, &v.state)

@@ -209,17 +209,6 @@ func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Mil
 	return before
 }
 
-// EachExpired calls f with the key and the value of each entry that DeleteExpired would delete, for reading
-// only and in any order. The table must not be empty.
-func (t *Table[V]) EachExpired(i int, now clock.Millis, end func(*V) clock.Millis, f func(key string, v *V)) {
-	s := &t.shards[i]
-	for n := 0; now >= s.minExpiry && n < int(s.len); n++ {
-		if v := &s.slot(n).value; end(v) <= now {
-			f(s.key(n), v)
-		}
-	}
-}
-
 // NextExpiry returns a time before which DeleteExpired deletes no value, or clock.MaxInstant if the
 // table is empty.
 func (t *Table[V]) NextExpiry() clock.Millis {

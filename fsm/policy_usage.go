@@ -1,0 +1,216 @@
+package fsm
+
+import (
+	"errors"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// ErrForgetsUsage means that a change of policies has a UsageEffect that needs consent, and was requested
+// without it. The machine itself never returns this error, because computing the effects takes too long for
+// a command.
+var ErrForgetsUsage = errors.New("the change forgets usage or key records")
+
+// minConsentPeriod is the shortest period, in ms, of a limit whose usage is not forgotten without consent.
+// Restarting a shorter window admits what the keys would get within a minute anyway.
+const minConsentPeriod = 60_000
+
+// A UsageEffect says what a change does to the counts and the key records of one policy.
+type UsageEffect struct {
+	// Window names one of the policy's further windows, or is "" for the policy's own limit.
+	Policy, Window string
+	// Keys is the number of keys whose usage, reservations or top-ups no longer count. Units is the sum of
+	// those, including what edges and regions have leased, and at most escrow.MaxCredits.
+	Keys  int
+	Units escrow.Credits
+	// KeyRecords is the number of key records and penalties that no longer apply.
+	KeyRecords int
+	// Sketch is true if the usage in the policy's sketch is forgotten too.
+	Sketch bool
+	// NeedsConsent is true if the change forgets key records, or usage under a period of a minute or more.
+	NeedsConsent bool
+	// RecordsKeptUntil is the time, on the cluster clock, until which a policy that is added under the name
+	// of a deleted one gets its key records. It is 0 if the change drops the records at once.
+	RecordsKeptUntil clock.Millis
+	// RestoredKeyRecords is the number of key records and penalties of a deleted policy that apply again.
+	RestoredKeyRecords int
+}
+
+// PlanPolicies returns the policy version, and the effects that c would have as of View.Now on the policies
+// that lose or regain something. It does not check whether c would be accepted. If c restarts any counts,
+// PlanPolicies visits all keys of the view.
+func (v *View) PlanPolicies(c Policies) (version uint64, effects []UsageEffect) {
+	m := v.readOnlyMachine()
+	changes := m.listChanges(m.withWindows(c))
+	m.listKeysInUse(changes)
+	m.sketches.recountPages()
+	m.penalties.recount()
+	pacer := keyPacer{pause: v.Pause}
+	for i := range changes {
+		if effect := m.effectOf(&changes[i], &pacer); effect != (UsageEffect{}) {
+			p := changes[i].before
+			effect.Policy = p.Name
+			if p.WindowOf != "" {
+				effect.Policy, effect.Window = p.WindowOf, strings.TrimPrefix(p.Name, p.WindowOf+policy.WindowSeparator)
+			}
+			effects = append(effects, effect)
+		}
+	}
+	return m.policyVersion, effects
+}
+
+// A plannedChange is the change of one existing policy, or of one window of a policy.
+type plannedChange struct {
+	before *policyState
+	// after is nil if the change deletes the policy.
+	after *policy.Policy
+	// forgetsUsage is true if the usage of the policy's keys stops counting, or stops counting sooner.
+	forgetsUsage bool
+	// keys lists the keys that may have usage, if forgetsUsage is true.
+	keys []string
+}
+
+// listChanges returns the parts of c, which must include its windows, that concern an existing or recently
+// deleted policy of this cluster.
+func (m *Machine) listChanges(c Policies) (all []plannedChange) {
+	seen := make(map[string]bool) // A plan may repeat a name, and must not get a list of keys for each repetition.
+	pools := m.remainingPools(c)
+	add := func(name string, after *policy.Policy) {
+		p := m.policies.Get([]byte(name))
+		if p == nil || p.inherited || seen[name] {
+			return
+		}
+		seen[name] = true
+		outlivesPolicy := after == nil && pools[poolOf(&p.Policy)]
+		all = append(all, plannedChange{before: p, after: after, forgetsUsage: p.losesUsage(after) && !outlivesPolicy})
+	}
+	for i := range c.Put {
+		add(c.Put[i].Name, &c.Put[i])
+	}
+	for _, name := range c.Delete {
+		add(name, nil)
+	}
+	return all
+}
+
+// A poolKey identifies the count that several policies share.
+type poolKey struct {
+	name string
+	unit escrow.Cadence
+}
+
+func poolOf(p *policy.Policy) poolKey { return poolKey{p.Pool, p.Cadence.Unit()} }
+
+// remainingPools returns the pools that have a member after c.
+func (m *Machine) remainingPools(c Policies) map[poolKey]bool {
+	changed, pools := make(map[string]bool), make(map[poolKey]bool)
+	for _, name := range c.Delete {
+		changed[name] = true
+	}
+	for i := range c.Put {
+		changed[c.Put[i].Name] = true
+		if c.Put[i].Pool != "" {
+			pools[poolOf(&c.Put[i])] = true
+		}
+	}
+	for name, p := range m.policies.Sorted() {
+		if p.Pool != "" && !p.deleted && !changed[name] {
+			pools[poolOf(&p.Policy)] = true
+		}
+	}
+	return pools
+}
+
+// losesUsage reports whether the usage of the policy's keys stops counting for it, or stops counting
+// sooner, if the policy is replaced by after. after is nil for a deletion.
+func (p *policyState) losesUsage(after *policy.Policy) bool {
+	switch {
+	case p.deleted || p.Limit == 0 && p.rate == nil:
+		return false
+	case after == nil:
+		return true
+	case p.rate != nil:
+		return after.Rate.Name != p.Rate.Name || after.RatePeriod() < p.RatePeriod()
+	}
+	return revokesWindows(&p.Policy, after)
+}
+
+// listKeysInUse sets the keys of each change that forgets usage. It visits each table once, however many
+// changes there are.
+func (m *Machine) listKeysInUse(changes []plannedChange) {
+	keys := make(keyLists)
+	for _, c := range changes {
+		if c.forgetsUsage {
+			keys[c.before.id], keys[c.before.statesID] = nil, nil
+		}
+	}
+	if len(keys) == 0 {
+		return
+	}
+	m.ledgers.collectKeys(keys)
+	m.rates.collectKeys(keys)
+	m.tokens.collectKeys(keys)
+	m.fair.collectKeys(keys)
+	for i := range changes {
+		c := &changes[i]
+		c.keys = slices.Concat(keys[c.before.id], keys[c.before.statesID])
+		if c.forgetsUsage && c.before.Pool != "" {
+			c.keys = slices.Collect(m.tokens.keysInUse(c.before))
+		}
+		slices.Sort(c.keys)
+		c.keys = slices.Compact(c.keys)
+	}
+}
+
+// effectOf returns the effect of a change without the name of its policy.
+func (m *Machine) effectOf(c *plannedChange, pacer *keyPacer) (effect UsageEffect) {
+	p := c.before
+	if c.forgetsUsage {
+		for _, key := range c.keys {
+			pacer.countKey()
+			if units := m.forgettableUnits(p, []byte(key)); units > 0 {
+				effect.Keys++
+				effect.Units = min(effect.Units+units, escrow.MaxCredits)
+			}
+		}
+		keepsSketch := p.rate != nil && c.after != nil && c.after.Rate.Name == p.Rate.Name
+		effect.Sketch = m.sketches.bytes(p.sketchID()) > 0 && !keepsSketch
+		effect.NeedsConsent = (effect.Keys > 0 || effect.Sketch) && p.usageLifetime(m.now) >= minConsentPeriod
+	}
+	records := p.keyRecords + m.penalties.count(p)
+	switch keepsRecords := c.after != nil && c.after.CountsKeys(); {
+	case p.deleted && keepsRecords && m.now < p.recordsKeptUntil:
+		effect.RestoredKeyRecords = records
+	case p.deleted || keepsRecords || records == 0:
+	case c.after == nil:
+		effect.KeyRecords, effect.NeedsConsent, effect.RecordsKeptUntil = records, true, m.now+deletedRecordsTTL
+	default:
+		effect.KeyRecords, effect.NeedsConsent = records, true
+	}
+	return effect
+}
+
+// forgettableUnits returns the units that a key has used, leased, reserved or received as top-ups, at most
+// escrow.MaxCredits. During a recovery hold, it counts the usage from which the key would continue if the
+// policy were reopened.
+func (m *Machine) forgettableUnits(p *policyState, key []byte) escrow.Credits {
+	u := m.keys.counterOf(p).usageOf(p.withoutHold(m.now), &locatedKey{key: key}, m.now)
+	if p.rate != nil { // The other counters include reserved units in the usage.
+		u.Used = m.rates.withoutAssumedUsage(p, key, u.Used) + escrow.Credits(m.rates.pendingOf(p, key).units().Reserved)
+	}
+	return min(max(0, u.Used+u.Leased)+u.ToppedUp, escrow.MaxCredits)
+}
+
+// usageLifetime returns for how many ms usage that is admitted at now can count. The policy must have a limit
+// on its usage.
+func (p *policyState) usageLifetime(now clock.Millis) clock.Millis {
+	if p.rate != nil {
+		return p.RefillTime()
+	}
+	w := p.Cadence.At(now)
+	return w.End - w.Start
+}

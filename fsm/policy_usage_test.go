@@ -1,0 +1,272 @@
+package fsm
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// Definitions of the policy "p", each with a limit of 1000.
+const (
+	perMonth    = "strategy: quota, limit: 1000, resetCadence: calendar-month"
+	perWeek     = "strategy: quota, limit: 1000, resetCadence: calendar-week"
+	perDay      = "strategy: fixedWindow, limit: 1000, period: 1d"
+	perSecond   = "strategy: fixedWindow, limit: 1000, period: 1s"
+	gcraPerDay  = "strategy: gcra, limit: 1000, period: 1d"
+	logPerDay   = "strategy: slidingWindowLog, limit: 1000, period: 1d"
+	meterPerDay = "tokenBudget: {budget: 1000, windowMs: 86400000}"
+	poolPerDay  = "fleetBudget: {budget: 1000, windowMs: 86400000}"
+	fairPerDay  = "fairEscrow: {limit: 1000, windowMs: 86400000}"
+	deletion    = ""
+
+	oneHour = clock.Millis(3_600_000)
+)
+
+// A changeJournal changes the policy "p", and counts what its keys are admitted.
+type changeJournal struct{ *journal }
+
+// newChangeJournal starts at the beginning of a Tuesday that is the first day of a month.
+func newChangeJournal(t testing.TB, definition string) changeJournal {
+	j := changeJournal{newJournal(t, DefaultSettings())}
+	j.now = clock.Millis(time.Date(2026, 9, 1, 0, 0, 0, 0, time.UTC).UnixMilli())
+	j.change(definition)
+	return j
+}
+
+func (j changeJournal) command(definition string) Policies {
+	j.t.Helper()
+	if definition == deletion {
+		return Policies{Delete: []string{"p"}}
+	}
+	f, err := policy.Parse("test", fmt.Appendf(nil, "version: 2\nlimiters:\n  p: {%s}\n", definition))
+	if err != nil {
+		j.t.Fatal(err)
+	}
+	return Policies{Put: f.Policies}
+}
+
+func (j changeJournal) must(c Command) Result {
+	j.t.Helper()
+	res := j.apply(c).Results[0]
+	if res.Err != nil {
+		j.t.Fatalf("%+v: %v", c, res.Err)
+	}
+	return res
+}
+
+func (j changeJournal) change(definition string) { j.t.Helper(); j.must(j.command(definition)) }
+
+func (j changeJournal) plan(definition string) []UsageEffect {
+	v := j.m.Freeze()
+	defer v.Release()
+	v.AdvanceClock(j.now)
+	_, effects := v.PlanPolicies(j.command(definition))
+	return effects
+}
+
+// pass lets time pass, sweeps the whole state, and replaces the machine with its restored snapshot.
+func (j changeJournal) pass(d clock.Millis) {
+	j.t.Helper()
+	j.now += d
+	j.apply(Sweep{})
+	j.apply(Sweep{})
+	if err := j.m.Check(); err != nil {
+		j.t.Fatal(err)
+	}
+	var snapshot bytes.Buffer
+	v := j.m.Freeze()
+	_, err := v.WriteTo(&snapshot)
+	v.Release()
+	if err == nil {
+		j.m, err = Restore(&snapshot)
+	}
+	if err != nil {
+		j.t.Fatal(err)
+	}
+}
+
+// spend makes requests of 10 units for a key until n units are admitted or one request is denied, and returns the
+// admitted units.
+func (j changeJournal) spend(key string, n int64) (admitted int64) {
+	j.t.Helper()
+	var c Command = &Check{Policy: "p", Keys: []string{key}, Cost: 10}
+	if j.m.policies.Get([]byte("p")).Kind == policy.Meter {
+		c = &Debit{Policy: "p", Key: key, Tokens: 10}
+	}
+	for admitted < n && j.must(c).Decisions[0].Allowed {
+		admitted += 10
+	}
+	return admitted
+}
+
+func (j changeJournal) wantLeft(key string, want int64) {
+	j.t.Helper()
+	if got := j.spend(key, 5000); got != want {
+		j.t.Errorf("key %q was admitted %d more units, want %d", key, got, want)
+	}
+}
+
+// newJournalWithRecords returns a journal in which "big" has a higher limit, "bad" is blocked by its record,
+// and "greedy" is blocked for exceeding its limit.
+func newJournalWithRecords(t *testing.T, definition string) changeJournal {
+	j := newChangeJournal(t, definition)
+	j.must(&SetKeys{Policy: "p", Changes: []KeyChange{
+		{Key: "big", Fields: FieldLimit, Record: KeyRecord{Size: policy.Size{Limit: 2000}}},
+		{Key: "bad", Fields: FieldBlock, Record: KeyRecord{BlockedUntil: Forever}},
+	}})
+	j.spend("greedy", 5000)
+	return j
+}
+
+// wantRecords checks whether the records and the penalty of newJournalWithRecords apply. The keys must have
+// no usage.
+func (j changeJournal) wantRecords(records, penalty bool) {
+	j.t.Helper()
+	for key, applies := range map[string]bool{"big": records, "bad": records, "greedy": penalty} {
+		s, err := j.m.Keys().Describe("p", key, policy.Requested{}, j.now)
+		if got := s.Limit != 1000 || s.BlockedUntil != 0; err != nil || got != applies {
+			j.t.Errorf("key %q is %+v, %v; want a record or a block: %v", key, s, err, applies)
+		}
+	}
+	if err := j.m.Check(); err != nil {
+		j.t.Fatal(err)
+	}
+}
+
+func TestDeletedPolicyKeepsKeyRecordsForADay(t *testing.T) {
+	const definition = perMonth + ", blockFor: 100h"
+	for _, sweeps := range []bool{true, false} {
+		for _, age := range []clock.Millis{24*oneHour - 1, 24 * oneHour} {
+			j, isKept := newJournalWithRecords(t, definition), age < 24*oneHour
+			want := []UsageEffect{{Policy: "p", Keys: 1, Units: 1000, KeyRecords: 3, NeedsConsent: true, RecordsKeptUntil: j.now + 24*oneHour}}
+			if got := j.plan(deletion); !slices.Equal(got, want) {
+				t.Errorf("the deletion has the effects %+v, want %+v", got, want)
+			}
+			j.change(deletion)
+			j.now += age
+			if sweeps {
+				j.pass(0)
+				if left := j.m.policies.Len() + j.m.keys.records.Len() + j.m.penalties.table.Len(); (left > 0) != isKept {
+					t.Errorf("after %d ms, %d records are left", age, left)
+				}
+			}
+			want = nil
+			if isKept {
+				want = []UsageEffect{{Policy: "p", RestoredKeyRecords: 3}}
+			}
+			if got := j.plan(definition); !slices.Equal(got, want) {
+				t.Errorf("after %d ms, adding the policy has the effects %+v, want %+v", age, got, want)
+			}
+			j.change(definition)
+			j.wantRecords(isKept, isKept)
+			j.pass(48 * oneHour)
+			j.wantRecords(isKept, isKept)
+		}
+	}
+}
+
+// Records that a change has dropped must not apply again, although the sweep has not removed them yet.
+func TestDroppedRecordsStayDropped(t *testing.T) {
+	const definition = perSecond + ", blockFor: 100h"
+	for between, keepsRecords := range map[string]bool{perSecond: true, "concurrency: {maxLimit: 5}": false} {
+		j := newJournalWithRecords(t, definition)
+		j.now += 1000
+		j.m.sweepsOnDemand = true
+		j.change(between)
+		j.change(definition)
+		j.wantRecords(keepsRecords, false)
+		j.reload()
+		j.wantRecords(keepsRecords, false)
+		j.pass(0)
+		if n := j.m.penalties.table.Len(); n > 0 || (j.m.keys.records.Len() > 0) != keepsRecords {
+			t.Errorf("%s: the sweep has left %d penalties and %d key records", between, n, j.m.keys.records.Len())
+		}
+	}
+}
+
+func TestReservationsAndTopUpsCountAsUsage(t *testing.T) {
+	for _, definition := range []string{perMonth, meterPerDay, poolPerDay, fairPerDay, gcraPerDay, logPerDay} {
+		j := newChangeJournal(t, definition)
+		j.must(&Reserve{Parts: []ReservedPart{{Part: Part{Policy: "p", Key: "ann", Cost: 70}}}, TTL: oneHour})
+		want := UsageEffect{Policy: "p", Keys: 1, Units: 70, NeedsConsent: true}
+		if j.apply(&AdjustKey{Policy: "p", Key: "bob", Kind: TopUp, Amount: 500}).Results[0].Err == nil {
+			want.Keys, want.Units = 2, 570
+		}
+		for _, after := range []string{deletion, perWeek} {
+			if got := j.plan(after); !slices.Equal(got, []UsageEffect{want}) {
+				t.Errorf("from %q to %q: got %+v, want %+v", definition, after, got, want)
+			}
+		}
+	}
+}
+
+// Returning to an earlier definition is a change like any other: it needs consent, and restores no count.
+func TestReturningToADefinitionForgetsUsage(t *testing.T) {
+	j := newChangeJournal(t, perMonth)
+	j.spend("ann", 600)
+	j.now++
+	j.change(perWeek)
+	j.spend("ann", 100)
+	j.now++
+	want := []UsageEffect{{Policy: "p", Keys: 1, Units: 100, NeedsConsent: true}}
+	if got := j.plan(perMonth); !slices.Equal(got, want) {
+		t.Errorf("got %+v, want %+v", got, want)
+	}
+	j.change(perMonth)
+	j.wantLeft("ann", 1000)
+}
+
+func TestPlanPolicies(t *testing.T) {
+	tests := []struct {
+		name, before, after, window string
+		forgets, needsConsent       bool
+	}{
+		{"higher limit", perMonth, "strategy: quota, limit: 2000, resetCadence: calendar-month", "", false, false},
+		{"time zone", perMonth, perMonth + ", timezone: Asia/Tokyo", "", false, false},
+		{"fewer keys", perMonth, perMonth + ", maxKeys: 1", "", false, false},
+		{"longer period of a rate", gcraPerDay, "strategy: gcra, limit: 1000, period: 2d", "", false, false},
+		{"other pool", poolPerDay, "fleetBudget: {budget: 1000, windowMs: 86400000, prefix: other}", "", true, true},
+		{"short window", perSecond, perMonth, "", true, false},
+		{"calendar", perMonth, perWeek, "", true, true},
+		{"period", perDay, perSecond, "", true, true},
+		{"shorter period of a rate", gcraPerDay, "strategy: gcra, limit: 1000, period: 60ms", "", true, true},
+		{"strategy", gcraPerDay, logPerDay, "", true, true},
+		{"kind", perDay, meterPerDay, "", true, true},
+		{"into a pool", meterPerDay, poolPerDay, "", true, true},
+		{"last policy of a pool", poolPerDay, deletion, "", true, true},
+		{"fair share", fairPerDay, deletion, "", true, true},
+		{"window", perSecond + ", windows: {long: {" + perMonth + "}}", perSecond, "long", true, true},
+	}
+	for _, tt := range tests {
+		t.Run(tt.name, func(t *testing.T) {
+			j := newChangeJournal(t, tt.before)
+			if got := j.plan(tt.after); got != nil {
+				t.Errorf("without usage, the effects are %+v", got)
+			}
+			j.spend("ann", 30)
+			j.spend("bob", 20)
+			var want []UsageEffect
+			if tt.forgets {
+				want = []UsageEffect{{Policy: "p", Window: tt.window, Keys: 2, Units: 50, NeedsConsent: tt.needsConsent}}
+			}
+			if got := j.plan(tt.after); !slices.Equal(got, want) {
+				t.Errorf("got %+v, want %+v", got, want)
+			}
+		})
+	}
+}
+
+func TestPlanCountsARepeatedNameOnce(t *testing.T) {
+	j := newChangeJournal(t, perMonth)
+	j.spend("ann", 10)
+	v := j.m.Freeze()
+	defer v.Release()
+	if _, got := v.PlanPolicies(Policies{Delete: []string{"p", "p"}}); len(got) != 1 {
+		t.Errorf("got %+v, want one effect", got)
+	}
+}
