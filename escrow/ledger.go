@@ -60,6 +60,8 @@ type Ledger struct {
 	used        Credits
 	untracked   Credits
 	outlook     outlook
+	// lastHolders is the number of holders in the previous window. It is next to leaseCost to avoid padding.
+	lastHolders int32
 	// leaseCost is the typical cost of a request at the latest lease that Target kept above a floor.
 	// It is 0 if there has been no such lease since the last recall of returns.
 	leaseCost uint32

@@ -26,8 +26,6 @@ type outlook struct {
 	expected Credits
 	// lastExpected is the value of expected at the end of the previous window, or 0 if unknown.
 	lastExpected Credits
-	// lastHolders is the number of holders in the previous window.
-	lastHolders int32
 }
 
 // Next returns an empty ledger for a later window w of the same budget. If w immediately follows
@@ -35,7 +33,7 @@ type outlook struct {
 func (l *Ledger) Next(w Window, capacity Credits) Ledger {
 	n := Open(w, capacity)
 	if w.Start == l.window.End {
-		n.outlook = outlook{lastExpected: l.outlook.expected, lastHolders: int32(l.Holders())}
+		n.outlook.lastExpected, n.lastHolders = l.outlook.expected, int32(l.Holders())
 	}
 	return n
 }
@@ -66,8 +64,7 @@ func (l *Ledger) TotalExpected() Credits { return l.outlook.expected }
 // History returns the part of the outlook that cannot be derived from the holders' accounts: the
 // demand and the number of holders of the previous window.
 func (l *Ledger) History() Outlook {
-	o := &l.outlook
-	return Outlook{o.lastExpected, int64(o.lastHolders)}
+	return Outlook{l.outlook.lastExpected, int64(l.lastHolders)}
 }
 
 // LoadHistory restores a value that History returned. It returns an error if a field is out of
@@ -76,7 +73,7 @@ func (l *Ledger) LoadHistory(p Outlook) error {
 	if p.Demand < 0 || p.Demand > maxExpected || p.Holders < 0 || p.Holders > math.MaxInt32 {
 		return fmt.Errorf("outlook %+v is out of range", p)
 	}
-	l.outlook.lastExpected, l.outlook.lastHolders = p.Demand, int32(p.Holders)
+	l.outlook.lastExpected, l.lastHolders = p.Demand, int32(p.Holders)
 	return nil
 }
 
@@ -93,7 +90,7 @@ type Outlook struct {
 // window, because few holders have sent a request early in a window.
 func (l *Ledger) Outlook() Outlook {
 	o := &l.outlook
-	return Outlook{max(o.expected, o.lastExpected), max(int64(l.Holders()), int64(o.lastHolders))}
+	return Outlook{max(o.expected, o.lastExpected), max(int64(l.Holders()), int64(l.lastHolders))}
 }
 
 // A Claim is a holder's request for a larger grant.
@@ -138,7 +135,7 @@ func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
 	}
 	share, all := expected, max(l.outlook.expected-l.Expected(h)+expected, l.outlook.lastExpected)
 	if expected == 0 {
-		share, all = 1, max(holders, Credits(l.outlook.lastHolders))
+		share, all = 1, max(holders, Credits(l.lastHolders))
 	}
 	consumed := have.Used + have.Returned
 	target := min(c.Want, consumed+partOf(max(0, spare/2), share, all))

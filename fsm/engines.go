@@ -111,6 +111,7 @@ func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 	m.updateKeyRecords(p)
 	if p.deleted || revokesWindows(before, &p.Policy) {
 		m.sketches.drop(p.id)
+		m.ledgers.revokeWindows(p)
 	}
 	m.concurrency.applyPolicy(p)
 	m.tokens.applyPolicy(p, before)

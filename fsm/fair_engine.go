@@ -336,7 +336,7 @@ func (e *fairEngine) checkAllocators() error {
 			errs = append(errs, fmt.Errorf("policy %q has accounts and no allocator", e.m.names[id]))
 		}
 	}
-	for key, b := range e.m.ledgers.all() {
+	for key, b := range e.m.ledgers.all(&e.m.state) {
 		p := e.m.owner(b.policy)
 		if p == nil || p.deleted || p.Kind != policy.Fair || b.maxLeaseTTL == 0 || e.m.now >= b.Window().End ||
 			p.windowIsStale(b, e.m.now) {

@@ -64,7 +64,7 @@ func (e *ledgerEngine) grantFleetLease(c amountView) Result {
 	var d strategy.Decision
 	k := &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}
 	if e.m.keys.blockedUntil(p, c.key, e.m.now) != 0 {
-		from := e.supplyOf(p, k, e.budgets.Get(e.m.tableKey(p.id, c.key)), e.m.now)
+		from := e.supplyOf(p, k, e.budgetOf(p, c.key), e.m.now)
 		p.Counters.refused++
 		return Result{ResultDetails: ResultDetails{FleetGrant: &FleetGrant{Limit: from.limit, Window: from.Window}}}
 	}
@@ -116,7 +116,7 @@ func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits
 // does not overflow, findCredits also returns its budget for writing, with the window open.
 func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Credits, d *strategy.Decision) (*budget, supply) {
 	key := e.m.tableKey(p.id, k.key)
-	b := e.budgets.EditAt(k.at, key)
+	b := e.editBudgetAt(p, k.at, key)
 	from := e.supplyOf(p, k, b, e.m.now)
 	*d = e.decide(b, from, need, 0, e.m.now)
 	switch {
@@ -148,7 +148,7 @@ func (e *ledgerEngine) addToSketch(p *policyState, key []byte, from *supply, n e
 func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit escrow.Credits) (strategy.Decision, Balance) {
 	key := k.key
 	at, tableKey := e.m.locateKey(p, key), e.m.tableKey(p.id, key)
-	b := e.budgets.EditAt(at, tableKey)
+	b := e.editBudgetAt(p, at, tableKey)
 	from := e.supplyOf(p, k, b, e.m.now)
 	limit := min(from.limit, cmp.Or(ownLimit, from.limit))
 	if from.onHold {
@@ -221,7 +221,7 @@ func (e *ledgerEngine) decideByBalance(net, cost, limit escrow.Credits, end cloc
 // peek returns the decision for a cost of 1 at now, on the cluster clock, and whether the key has a
 // record. The decision allows a request that a recall would probably make room for.
 func (e *ledgerEngine) peek(p *policyState, k *locatedKey, now clock.Millis) (d strategy.Decision, recorded bool) {
-	b := e.budgets.Get(newTableKey(p.id, k.key))
+	b := e.budgetOf(p, k.key)
 	from := e.supplyOf(p, k, b, now)
 	d = e.decide(b, from, 1, 0, now)
 	if d.Reason == strategy.ReasonLeasedElsewhere && from.live &&
@@ -234,7 +234,7 @@ func (e *ledgerEngine) peek(p *policyState, k *locatedKey, now clock.Millis) (d 
 // testPart sets the decision that a part of a Stack would get from its key's ledger, and sets
 // x.needsRecord. It charges nothing, so the decision's Remaining is the value before the charge.
 func (e *ledgerEngine) testPart(x *stackPart) {
-	b := e.budgets.Get(e.m.tableKey(x.policy.id, x.key))
+	b := e.budgetOf(x.policy, x.key)
 	from := e.supplyOf(x.policy, &x.locatedKey, b, e.m.now)
 	x.Decision = e.decide(b, from, escrow.Credits(x.cost), escrow.Credits(x.limit), e.m.now)
 	x.needsRecord = b == nil

@@ -35,7 +35,8 @@ type ledgerEngine struct {
 
 func newLedgerEngine(m *Machine) ledgerEngine { return ledgerEngine{m: m} }
 
-// A budget is the ledger of one key of a policy.
+// A budget is the ledger of one key of a policy. A stored budget may lack a revocation, so get it through
+// budgetOf or editBudget; see ledger_revoke.go.
 type budget struct {
 	// corrected is nil if the corrections are zero, as they are for most keys. Its target is never
 	// modified, so copies of the budget share it. Use the methods corrections and setCorrections.
@@ -45,6 +46,10 @@ type budget struct {
 	// maxLeaseTTL is the maximum TTL of a lease in this window, in ms. It is 0 once the window is
 	// revoked: no more leases are granted or renewed; see ledgerEngine.revokeWindows.
 	maxLeaseTTL uint32
+	// version is the policy version at which the window was opened.
+	version versionStamp
+	// debtHasFleetLeases is true if the debt may include Fleet leases that a sketch has counted.
+	debtHasFleetLeases bool
 }
 
 // corrections are what changes the capacity of a budget's window, apart from the key's limit.
@@ -85,7 +90,8 @@ var budgetTable = tableSpec[budget]{
 	name: "budget", record: recordBudget, shards: budgetShards, clone: func(b *budget) { b.Ledger = b.Clone() },
 	table: func(s *state) **cow.Table[budget] { return &s.ledgers.budgets },
 	append: func(b []byte, key string, x *budget) []byte {
-		return appendCorrections(appendBudget(appendString(b, key), x), x)
+		b = appendNumbers(appendBudget(appendString(b, key), x), x.version)
+		return appendCorrections(appendBool(b, x.debtHasFleetLeases), x)
 	},
 	touch:    func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
 	read:     (*loader).budget,
@@ -95,16 +101,20 @@ var budgetTable = tableSpec[budget]{
 	charge: func(m *Machine, b *budget) charge {
 		return charge{boundLeases, bound.Owner(m.names[b.policy]), b.Holders()}
 	},
-	expiresAt: func(_ *Machine, b *budget) clock.Millis { return b.Window().End },
-	onRemove:  func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
+	expiresAt: func(m *Machine, b *budget) clock.Millis {
+		if m.now >= b.Window().End { // Most budgets that the sweep looks at need no lookup of their policy.
+			return b.Window().End
+		}
+		return m.owner(b.policy).withRevocation(b).Window().End
+	},
+	onRemove: func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
 	onClockStep: func(b *budget, before, now clock.Millis) {
-		// A debt may stand for Fleet leases that a sketch has counted.
-		if (b.HasLeased() || b.debt() > 0) && !mutant.Active(mutant.NoStretch) {
+		if (b.HasLeased() || b.debtHasFleetLeases) && !mutant.Active(mutant.NoStretch) {
 			b.stretch(before, now)
 		}
 	},
 	image: images[budget](func(img *Image) []BudgetImage { return img.Budgets }),
-	hooks: hooks{keyed: true},
+	hooks: hooks{keyed: true, expiresWithPolicy: true},
 }
 
 // preparePolicy returns an error if a policy that needs ledgers has an invalid limit or cadence, or
@@ -123,8 +133,36 @@ func (*ledgerEngine) preparePolicy(p *policyState) error {
 // it.
 func (e *ledgerEngine) finder() finder { return e.budgets }
 
-// all yields every budget with its key in the table, for reading only.
-func (e *ledgerEngine) all() iter.Seq2[string, *budget] { return e.budgets.Sorted() }
+// budgetOf returns the budget of a key for reading, or nil. Its window may have ended. budgetOf may run
+// concurrently with itself.
+func (e *ledgerEngine) budgetOf(p *policyState, key []byte) *budget {
+	return p.withRevocation(e.budgets.Get(appendTableKey(make([]byte, 0, 128), p.id, key)))
+}
+
+// editBudget is like budgetOf, for writing.
+func (e *ledgerEngine) editBudget(p *policyState, key []byte) *budget {
+	tableKey := e.m.tableKey(p.id, key)
+	return e.editBudgetAt(p, e.budgets.Locate(tableKey), tableKey)
+}
+
+// editBudgetAt is like editBudget, for a budget whose table key and location are known.
+func (e *ledgerEngine) editBudgetAt(p *policyState, at cow.Location, tableKey []byte) *budget {
+	b := e.budgets.EditAt(at, tableKey)
+	p.applyRevocation(b)
+	return b
+}
+
+// all yields every budget with its key in the table, for reading only. It may run on a View.
+func (e *ledgerEngine) all(s *state) iter.Seq2[string, *budget] {
+	return func(yield func(string, *budget) bool) {
+		names := s.policyNames()
+		for key, b := range e.budgets.Sorted() {
+			if !yield(key, s.policies.Get([]byte(names[b.policy])).withRevocation(b)) {
+				return
+			}
+		}
+	}
+}
 
 // checkWindows returns an error if the policy's limit or cadence is invalid.
 func (p *policyState) checkWindows() error {
@@ -274,7 +312,8 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 		b.Ledger = b.Next(s.Window, s.capacity)
 	}
 	b.setCorrections(corrections{debt: s.prior})
-	b.maxLeaseTTL = uint32(p.maxLeaseTTL(e.m.settings))
+	b.maxLeaseTTL, b.version = uint32(p.maxLeaseTTL(e.m.settings)), e.m.currentVersion()
+	b.debtHasFleetLeases = s.prior > 0 && e.m.sketches.mayHaveFleetLeases(p.sketchID(), key[4:])
 	p.Counters.add(&b.Ledger)
 	return b
 }
@@ -318,7 +357,7 @@ func (e *ledgerEngine) forgetBudget(b *budget) {
 	p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 	p.Counters.remove(&b.Ledger)
 	e.m.bounds.addLeases(p.Name, -b.Holders())
-	p.notBefore = max(p.notBefore, b.Window().End)
+	p.notBefore = max(p.notBefore, p.withRevocation(b).Window().End)
 }
 
 func appendBudget(b []byte, x *budget) []byte {
@@ -364,6 +403,9 @@ func appendCorrections(b []byte, x *budget) []byte {
 func (l *loader) budget(r *reader) ([]byte, *budget) {
 	key, id := l.idKey(r)
 	b := r.budget(id)
+	if r.err == nil {
+		b.version, b.debtHasFleetLeases = r.versionStamp(), r.bool()
+	}
 	if r.err != nil || len(r.buf) == 0 {
 		return key, b
 	}

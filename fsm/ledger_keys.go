@@ -83,7 +83,7 @@ func (b *budget) rebase(p *policyState, from *supply, reserved escrow.Credits) {
 
 // usageOf implements keyCounter.
 func (e *ledgerEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
-	b := e.budgets.Get(newTableKey(p.id, k.key))
+	b := e.budgetOf(p, k.key)
 	from := e.supplyOf(p, k, b, now)
 	u := KeyUsage{Limit: from.limit, Used: from.prior, Withheld: from.withheld, Remaining: from.remaining(b), ResetAt: from.End}
 	if from.live {
@@ -103,7 +103,7 @@ func (e *ledgerEngine) explain(p *policyState, k *locatedKey, now clock.Millis, 
 // holdersOf returns the holders that have used or leased credits of a key in the window that contains now.
 // It may run concurrently with itself.
 func (e *ledgerEngine) holdersOf(p *policyState, key []byte, now clock.Millis) []KeyHolder {
-	if b := e.budgets.Get(newTableKey(p.id, key)); b != nil && now < b.Window().End {
+	if b := e.budgetOf(p, key); b != nil && now < b.Window().End {
 		return e.describeHolders(&b.Ledger)
 	}
 	return nil
@@ -122,7 +122,7 @@ func (e *ledgerEngine) describeHolders(l *escrow.Ledger) (all []KeyHolder) {
 // unspentCredits returns the credits of a key that holders have leased and not reported as used, in
 // the window that contains now. It may run concurrently with itself.
 func (e *ledgerEngine) unspentCredits(p *policyState, key []byte, now clock.Millis) escrow.Credits {
-	if b := e.budgets.Get(newTableKey(p.id, key)); b != nil && now < b.Window().End {
+	if b := e.budgetOf(p, key); b != nil && now < b.Window().End {
 		return b.Unspent()
 	}
 	return 0
@@ -131,7 +131,7 @@ func (e *ledgerEngine) unspentCredits(p *policyState, key []byte, now clock.Mill
 // adjust implements keyCounter.
 func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow.Credits, *Wait, error) {
 	at := e.m.locateKey(p, k.key)
-	b := e.budgets.EditAt(at, e.m.tableKey(p.id, k.key))
+	b := e.editBudgetAt(p, at, e.m.tableKey(p.id, k.key))
 	from := e.supplyOf(p, k, b, e.m.now)
 	if from.onHold {
 		return 0, nil, p.holdError()
@@ -174,7 +174,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 // limitChanged implements keyCounter.
 func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 	if e.liveBudget(p, key) != nil {
-		e.updateCapacity(p, &locatedKey{key: key}, e.budgets.Edit(e.m.tableKey(p.id, key)))
+		e.updateCapacity(p, &locatedKey{key: key}, e.editBudget(p, key))
 		if !mutant.Active(mutant.BlockNoRecall) {
 			e.recallLeases(p, key)
 		}
@@ -210,7 +210,7 @@ func (e *ledgerEngine) recallForAdjustment(p *policyState, key []byte) *Wait {
 
 // windowOf implements windowCounter. A ledger's window is identified by its start, which may be 0.
 func (e *ledgerEngine) windowOf(p *policyState, key []byte, now clock.Millis) clock.Millis {
-	if b := e.budgets.Get(newTableKey(p.id, key)); b != nil && now < b.Window().End {
+	if b := e.budgetOf(p, key); b != nil && now < b.Window().End {
 		return max(1, b.Window().Start+1)
 	}
 	return 0
@@ -218,7 +218,7 @@ func (e *ledgerEngine) windowOf(p *policyState, key []byte, now clock.Millis) cl
 
 // giveBack implements windowCounter.
 func (e *ledgerEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits) {
-	b := e.budgets.Edit(e.m.tableKey(p.id, k.key))
+	b := e.editBudget(p, k.key)
 	debt := b.debt()
 	b.uncount(p, b.stillCounted(n))
 	if b.debt() != debt {
@@ -228,11 +228,6 @@ func (e *ledgerEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits)
 
 // countRecords returns the number of budgets of all policies, which keysInUse visits.
 func (e *ledgerEngine) countRecords() int { return e.budgets.Len() }
-
-// budgetOf returns the budget of a key for reading, or nil. Its window may have ended.
-func (e *ledgerEngine) budgetOf(p *policyState, key []byte) *budget {
-	return e.budgets.Get(newTableKey(p.id, key))
-}
 
 // collectKeys appends the keys that have a budget to the lists of their policies.
 func (e *ledgerEngine) collectKeys(into keyLists) { collectKeys(e.budgets, into) }

@@ -1,8 +1,6 @@
 package fsm
 
 import (
-	"encoding/binary"
-
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -129,7 +127,7 @@ func (e *ledgerEngine) recallCredits(p *policyState, k *locatedKey, cost, ownLim
 	if needed == 0 {
 		return nil
 	}
-	b := e.budgets.Edit(e.m.tableKey(p.id, k.key))
+	b := e.editBudget(p, k.key)
 	from := e.supplyOf(p, k, b, e.m.now)
 	limit := from.lowerLimit(ownLimit)
 	*d = denialWhileWaiting(limit, from.remaining(b), e.m.now, from.End)
@@ -162,7 +160,7 @@ func (e *ledgerEngine) liveBudget(p *policyState, key []byte) *budget {
 
 // budgetAt is like liveBudget for the window that contains now. It may run concurrently with itself.
 func (e *ledgerEngine) budgetAt(p *policyState, key []byte, now clock.Millis) *budget {
-	b := e.budgets.Get(append(binary.BigEndian.AppendUint32(make([]byte, 0, 128), p.id), key...))
+	b := e.budgetOf(p, key)
 	if b == nil || now >= b.Window().End {
 		return nil
 	}
@@ -172,7 +170,7 @@ func (e *ledgerEngine) budgetAt(p *policyState, key []byte, now clock.Millis) *b
 // recallReturns recalls the unspent credits of a key, whose ledger must exist. It returns the end
 // of the recall.
 func (e *ledgerEngine) recallReturns(p *policyState, key []byte) (deadline clock.Millis) {
-	b := e.budgets.Edit(e.m.tableKey(p.id, key))
+	b := e.editBudget(p, key)
 	b.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
 	return b.LatestRecall().End
 }

@@ -44,6 +44,7 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 			kept := e.budgets.Put([]byte(key), &budget{
 				Ledger: b.CopySpent(p.recoveredWindow(w, b.Window().End), b.adjustments().Capacity(limit.credits(p))), policy: p.id,
 				maxLeaseTTL: uint32(p.maxLeaseTTL(e.m.settings)), corrected: b.corrected,
+				version: e.m.currentVersion(), debtHasFleetLeases: b.debtHasFleetLeases,
 			})
 			p.Counters.add(&kept.Ledger)
 		}

@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"slices"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
@@ -27,48 +29,97 @@ func (b *budget) ttl(now clock.Millis) clock.Millis {
 	return b.Window().TTL(now, clock.Millis(b.maxLeaseTTL))
 }
 
-// revokeWindows revokes the current windows of the policies with the given IDs. The leases of a
-// revoked window are no longer renewed, and the window ends as soon as no holder can spend its
-// credits, at the latest after one maximum lease TTL plus clock.Resolution. A window with Fleet
-// leases keeps its end, and is revoked only if it belongs to a token budget. revokeWindows visits
-// every budget in the table, which is acceptable because revocations are rare.
-func (e *ledgerEngine) revokeWindows(ids map[uint32]bool) {
-	if len(ids) == 0 {
+// A revocation revokes the windows that a policy had open at one instant. The leases of a revoked window are
+// no longer renewed, and the window ends as soon as no holder can spend its credits, at the latest after one
+// maximum lease TTL plus clock.Resolution. A window with Fleet leases keeps its end, and is revoked only if
+// it belongs to a token budget.
+//
+// The policy records the revocation, and each budget gets it when it is next read or written. A budget does
+// not change in between, so the result is the same as if all had been visited at once.
+type revocation struct {
+	// before is higher than the versions of the revoked budgets, and not higher than those of later ones.
+	before versionStamp
+	// at is the time of the revocation, on the cluster clock.
+	at clock.Millis
+}
+
+// maxRevocations bounds the revocations that a policy records. A budget whose revocation is no longer recorded
+// gets the next one, so its window may end later than necessary.
+const maxRevocations = 16
+
+// revokeWindows revokes the current windows of a policy that is being changed or deleted, in constant time.
+func (e *ledgerEngine) revokeWindows(p *policyState) {
+	if p.Counters.keys == 0 {
+		p.revocations = nil
 		return
 	}
-	isRevocable := func(b *budget) bool { return ids[b.policy] && b.maxLeaseTTL > 0 && e.m.now < b.Window().End }
-	e.budgets.EditIf(isRevocable, func(b *budget) {
-		if !e.mayHaveFleetLeases(b) {
-			b.Shorten(e.revokedWindowEnd(b))
-		} else if e.m.owner(b.policy).Kind != policy.Meter {
-			// NB: The window has Fleet leases, whose clients were told its end, so it must run to
-			// that end.
-			return
-		}
-		// Mark the window as revoked. That includes a window with Fleet leases whose policy has
-		// become a token budget, because the token budget must not lease from it.
-		b.maxLeaseTTL = 0
-	})
-	e.budgets.ResetExpiry()
+	recent := p.revocations[max(0, len(p.revocations)+1-maxRevocations):]
+	p.revocations = append(slices.Clip(recent), revocation{e.m.nextVersion(), e.m.now})
 }
 
-// mayHaveFleetLeases reports whether Fleet clients may hold credits of a window that a policy change
-// has revoked or made stale. A ledger counts a Fleet lease as untracked credits. If the key had no
-// ledger at the time, the sketch has counted the lease, and it is part of the ledger's debt. A policy
-// change drops all pages of the sketch that have no Fleet leases, so without a sketch no debt is one.
-func (e *ledgerEngine) mayHaveFleetLeases(b *budget) bool {
-	return b.Untracked() > 0 || b.debt() > 0 && e.m.sketches.bytes(sketchID(b.policy)) > 0
-}
-
-// revokedWindowEnd returns the time, on the cluster clock, by which a window that is being revoked
-// can end: now if no holder has unspent credits, and otherwise a time by which all of its leases
-// have expired. The result may be later than the window's current end, which then stays.
-func (e *ledgerEngine) revokedWindowEnd(b *budget) clock.Millis {
-	if !b.HasUnspent() {
-		return e.m.now
+// pendingRevocation returns the time of the revocation that b, a budget of the policy or nil, has yet to get.
+// p may be nil while an inconsistent state is checked.
+func (p *policyState) pendingRevocation(b *budget) (at clock.Millis, isPending bool) {
+	if p == nil || len(p.revocations) == 0 || b == nil || b.maxLeaseTTL == 0 {
+		return 0, false
 	}
-	return e.m.now + clock.Millis(b.maxLeaseTTL) + clock.Resolution
+	for _, r := range p.revocations {
+		if b.version < r.before {
+			// NB: The clients of Fleet leases were told the end of their window, so it must run to that end. A token
+			// budget must not lease from such a window, though.
+			return r.at, r.at < b.Window().End && (!b.mayHaveFleetLeases() || p.Kind == policy.Meter)
+		}
+	}
+	return 0, false
 }
+
+// applyRevocation revokes the window of b, a budget of the policy or nil, if a revocation is pending.
+func (p *policyState) applyRevocation(b *budget) {
+	at, isPending := p.pendingRevocation(b)
+	if !isPending {
+		return
+	}
+	switch {
+	case b.mayHaveFleetLeases():
+	case b.HasUnspent(): // All leases have expired by this time.
+		b.Shorten(at + clock.Millis(b.maxLeaseTTL) + clock.Resolution)
+	default:
+		b.Shorten(at)
+	}
+	b.maxLeaseTTL = 0
+}
+
+// withRevocation is like applyRevocation, but leaves b unchanged and returns a budget for reading.
+func (p *policyState) withRevocation(b *budget) *budget {
+	if _, isPending := p.pendingRevocation(b); !isPending {
+		return b
+	}
+	revoked := *b
+	p.applyRevocation(&revoked)
+	return &revoked
+}
+
+// applyAllRevocations applies the pending revocations to all budgets. It must precede a clock step and a
+// recovery, after which their times would be wrong.
+func (e *ledgerEngine) applyAllRevocations() {
+	isPending := func(b *budget) bool {
+		_, isPending := e.m.owner(b.policy).pendingRevocation(b)
+		return isPending
+	}
+	e.budgets.EditIf(isPending, func(b *budget) { e.m.owner(b.policy).applyRevocation(b) })
+	e.m.policies.EditIf(func(p *policyState) bool { return p.revocations != nil }, func(p *policyState) { p.revocations = nil })
+}
+
+func appendRevocation(b []byte, r *revocation) []byte {
+	return appendNumbers(appendNumbers(b, r.before), r.at)
+}
+
+func (r *reader) revocation() revocation { return revocation{r.versionStamp(), r.millis()} }
+
+// mayHaveFleetLeases reports whether Fleet clients may hold credits of the budget's window. A ledger counts a
+// Fleet lease as untracked credits. If the key had no ledger at the time, the sketch has counted the lease,
+// and it is part of the ledger's debt.
+func (b *budget) mayHaveFleetLeases() bool { return b.Untracked() > 0 || b.debtHasFleetLeases }
 
 // stretch extends the window when the cluster clock steps from before to after, so that its leases
 // keep their remaining lifetime. A revoked window no longer records the TTL of its leases, so it

@@ -260,7 +260,7 @@ func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *locatedRequest) {
 	if p == nil || p.deleted || !p.servesLeases {
 		return
 	}
-	b := e.budgets.Get(e.m.tableKey(p.id, a.key))
+	b := e.budgetOf(p, a.key)
 	if b == nil || b.Window().Start != a.window || e.m.now >= b.Window().End {
 		return
 	}

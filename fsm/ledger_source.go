@@ -29,7 +29,7 @@ type source interface {
 
 // findSupply implements source. It finds the same supply as supplyOf, and never fails.
 func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
-	b := e.budgets.EditAt(a.at, a.tableKey)
+	b := e.editBudgetAt(a.state, a.at, a.tableKey)
 	a.supply.set(a.state, new(e.m.keys.limitOf(a.state, a.key, policy.Requested{}, e.m.now)), b, e.m.now)
 	if mutant.Active(mutant.LeaseIgnoresLimit) {
 		a.supply.set(a.state, &keyLimit{}, b, e.m.now)
@@ -81,7 +81,7 @@ func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseRe
 	a.want = 0
 	granted := e.raiseGrant(a, b)
 	// A window lasts at least 1 ms, so one that has just begun cannot end yet.
-	if b.HasUnspent() || e.mayHaveFleetLeases(b) || a.supply.Start >= e.m.now {
+	if b.HasUnspent() || b.mayHaveFleetLeases() || a.supply.Start >= e.m.now {
 		e.respondWithGrant(a, b, granted, a.supply.End-e.m.now, resp)
 		return
 	}

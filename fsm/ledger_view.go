@@ -57,7 +57,7 @@ func (s *BudgetState) fill(policy string, b *budget) {
 // returns false. It does not visit a region's escrows.
 func (v *View) Budgets(f func(BudgetState) bool) {
 	names := v.policyNames()
-	for k, b := range v.ledgers.budgets.Sorted() {
+	for k, b := range v.ledgers.all(&v.state) {
 		s := BudgetState{Key: k[4:]}
 		s.fill(names[b.policy], b)
 		if !f(s) {

@@ -83,7 +83,9 @@ func (e *sessionEngine) resetForPack() {
 }
 
 func (e *ledgerEngine) resetForPack() {
+	e.applyAllRevocations()
 	for _, b := range e.budgets.Sorted() {
+		b.version = 0
 		_ = b.LoadHistory(escrow.Outlook{}) // The zero Outlook is always valid.
 	}
 }

@@ -193,7 +193,7 @@ func (img *BudgetImage) save(m *Machine, b *budget) error {
 		return nil
 	}
 	img.Exists = true
-	img.fill(m.names[b.policy], b)
+	img.fill(m.names[b.policy], m.owner(b.policy).withRevocation(b))
 	return b.Check()
 }
 

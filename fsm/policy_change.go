@@ -92,11 +92,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	c = m.withWindows(c)
 	changed, before := len(m.outcome.ChangedPolicies), m.history.beforeChange(c)
-	revoked := make(map[uint32]bool)
 	for i := range c.Put {
-		if old := m.policies.Get([]byte(c.Put[i].Name)); old != nil && revokesWindows(&old.Policy, &c.Put[i]) && old.Counters.keys > 0 {
-			revoked[old.id] = true
-		}
 		replaced := m.putPolicy(c.Put[i], inherited)
 		declared := c.Local && m.regions.declareLocal(c.Put[i].Name)
 		if replaced || declared {
@@ -105,15 +101,11 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	}
 	for _, name := range c.Delete {
 		p := m.policies.Edit([]byte(name))
-		if p.Counters.keys > 0 {
-			revoked[p.id] = true
-		}
 		p.deleted, p.minimum, p.recordsKeptUntil = true, region.Minimum{}, min(m.now+deletedRecordsTTL, clock.MaxInstant)
 		m.applyPolicyToEngines(p, &p.Policy)
 		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
 	}
 	m.fair.dropUnusedAllocators()
-	m.ledgers.revokeWindows(revoked)
 	if len(m.outcome.ChangedPolicies) > changed {
 		m.reconsiderExpiries()
 		m.history.addVersion(1, before, inherited)

@@ -40,6 +40,9 @@ type policyState struct {
 	rootHold Hold
 	// handover continues the windows across changes of the time zone; see policy_calendar.go.
 	handover escrow.Handover
+	// revocations lists the most recent revocations of the policy's windows, oldest first. It is never modified
+	// in place.
+	revocations []revocation
 	// past is the token pool that the policy has left, if any; its tokens still count there until
 	// past.end.
 	past pastPool
@@ -227,7 +230,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = binary.AppendUvarint(appendString(b, p.past.name), uint64(p.past.period))
 	b = binary.AppendUvarint(b, uint64(p.past.end))
 	b = appendNumbers(appendNumbers(appendBool(b, p.deleted), p.recordsKeptUntil), p.recordsFrom, p.penaltiesFrom)
-	b = appendCounters(b, &p.Counters)
+	b = appendCounters(appendList(b, p.revocations, appendRevocation), &p.Counters)
 	if p.Cadence.Kind > escrow.Fixed {
 		b = appendHandover(b, &p.handover)
 	}
@@ -249,6 +252,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		recordsKeptUntil: r.millis(),
 		recordsFrom:      r.versionStamp(),
 		penaltiesFrom:    r.versionStamp(),
+		revocations:      readList(r, maxRevocations, (*reader).revocation),
 		Counters:         r.counters(),
 	}
 	if p.Cadence.Kind > escrow.Fixed {

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"fmt"
 	"slices"
+	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -268,5 +270,42 @@ func TestPlanCountsARepeatedNameOnce(t *testing.T) {
 	defer v.Release()
 	if _, got := v.PlanPolicies(Policies{Delete: []string{"p", "p"}}); len(got) != 1 {
 		t.Errorf("got %+v, want one effect", got)
+	}
+}
+
+// A change leaves the records of keys to later requests and to the sweep, so that its time does not depend on
+// their number.
+func TestPolicyChangeLeavesKeysAlone(t *testing.T) {
+	const keys = 100
+	for _, definition := range []string{perMonth + ", blockFor: 1h", gcraPerDay + ", blockFor: 1h", meterPerDay, fairPerDay} {
+		for _, after := range []string{perWeek, "concurrency: {maxLimit: 5}", deletion} {
+			j := newChangeJournal(t, definition)
+			j.m.sweepsOnDemand = true
+			for i := range keys {
+				key := strconv.Itoa(i)
+				j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldNote, Record: KeyRecord{Note: "note"}}}})
+				j.must(&Reserve{Parts: []ReservedPart{{Part: Part{Policy: "p", Key: key, Cost: 1}}}, TTL: oneHour})
+				j.must(&Consume{Parts: []Part{{Policy: "p", Key: key, Cost: 2000}}})
+			}
+			encodeKeys := func() string {
+				var text strings.Builder
+				w := &recordWriter{w: &text}
+				for _, table := range tables {
+					if table.tableHooks().expiresWithPolicy {
+						table.writeAll(&j.m.state, w)
+					}
+				}
+				_ = w.flush() // Writing to a strings.Builder cannot fail.
+				return text.String()
+			}
+			before := encodeKeys()
+			j.change(after)
+			if len(before) < keys || encodeKeys() != before {
+				t.Errorf("from %q to %q: the change has modified the records of keys", definition, after)
+			}
+			if err := j.m.CheckConsistency(); err != nil {
+				t.Errorf("from %q to %q: %v", definition, after, err)
+			}
+		}
 	}
 }

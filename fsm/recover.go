@@ -164,6 +164,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 		return Result{Err: fmt.Errorf("generation: %d, this one is %d: %w", c.Generation, m.recovery.Generation, ErrGeneration)}
 	}
 	m.rates.restoreUsage(func(*policyState) bool { return true }) // An earlier recovery may have set usage aside.
+	m.ledgers.applyAllRevocations()
 	old, before := m.engines, m.now
 	m.now, m.policyRemovedAt = c.To, 0
 	// Skip the fencing tokens that the lost cluster may have issued after this state was taken.

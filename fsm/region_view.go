@@ -168,7 +168,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 			b.Each(func(h escrow.HolderID, a escrow.Allotment) { add(policy, h, a.Granted-a.Returned, a.Used, a.Unspent()) })
 		}
 	}
-	for _, b := range v.ledgers.all() {
+	for _, b := range v.ledgers.all(&v.state) {
 		ledger(names[b.policy], &b.Ledger, v.now)
 	}
 	for key, s := range v.regions.escrows.Sorted() {

@@ -504,11 +504,11 @@ func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 	}{
 		{"other parameters", cells, []Policies{put(rated("p", slower))}, true},
 		{"deleted and made with windows", cells, []Policies{gone, put(window)}, false},
-		{"deleted and made again", cells, []Policies{gone, put(rated("p", slower))}, true},
-		{"another strategy and back", cells, []Policies{put(rated("p", bucket)), put(rated("p", slower))}, true},
+		{"deleted and made again", cells, []Policies{gone, put(rated("p", slower))}, false},
+		{"another strategy and back", cells, []Policies{put(rated("p", bucket)), put(rated("p", slower))}, false},
 		{"a meter and then windows", cells, []Policies{put(meter), put(window)}, false},
 		{"a meter with another budget", meter, []Policies{put(less)}, true},
-		{"a meter deleted and made again", meter, []Policies{gone, put(less)}, true},
+		{"a meter deleted and made again", meter, []Policies{gone, put(less)}, false},
 		{"a strategy and another meter", meter, []Policies{put(cells), put(longer)}, false},
 	} {
 		t.Run(tc.name, func(t *testing.T) {

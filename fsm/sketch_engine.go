@@ -138,6 +138,24 @@ func (e *sketchEngine) estimate(sketch, key []byte, by strategy.Strategy, now cl
 	return usage
 }
 
+// mayHaveFleetLeases reports whether the estimate of a key may include Fleet leases.
+func (e *sketchEngine) mayHaveFleetLeases(sketch, key []byte) bool {
+	counts := e.sketches[string(sketch)]
+	if counts == nil {
+		return false
+	}
+	h := e.hash(key)
+	for level, n := range counts {
+		if n == 0 {
+			continue
+		}
+		if page := e.pages.Get(pageKey(nil, sketch, level, h.page(level))); page != nil && page.leased {
+			return true
+		}
+	}
+	return false
+}
+
 // record makes the cells of a key cover usage, which must include the key's estimate and the new
 // charge. It raises a cell only as far as necessary (the conservative update of Estan and Varghese,
 // 2002). It returns the page, which is valid until the next change of the table.

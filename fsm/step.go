@@ -12,6 +12,7 @@ func (m *Machine) applyClockStep(c Step) Result {
 	if c.To <= m.now {
 		return Result{}
 	}
+	m.ledgers.applyAllRevocations()
 	before := m.now
 	m.now = c.To
 	for _, t := range tables {

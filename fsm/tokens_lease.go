@@ -132,7 +132,7 @@ func (e *tokenEngine) checkLeased() error {
 	type place struct{ pool, key string }
 	leased := make(map[place]escrow.Credits)
 	var errs []error
-	for id, b := range e.m.ledgers.all() {
+	for id, b := range e.m.ledgers.all(&e.m.state) {
 		p := e.m.owner(b.policy)
 		if p == nil || p.Kind != policy.Meter || b.maxLeaseTTL == 0 || e.m.now >= b.Window().End || b.Outstanding() == 0 {
 			continue
