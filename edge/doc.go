@@ -55,13 +55,13 @@
 // # Which requests are decided locally
 //
 // An edge can lease the credits of fixed windows, quotas, gcra, token buckets, sliding windows,
-// token budgets, and fairEscrow except in its reference mode. A key earns a lease by being busy,
-// and only while more than 128 of its typical requests are left of its limit or burst. Every other
-// request is a strict check, which takes one round trip. That includes all requests under a leaky
-// bucket, and under a policy with several windows or blockFor. The concurrent strict checks and
-// debits of a process travel in batches on one stream, and each is charged once even if the edge
-// has to repeat it after a failover. The edge repeats a denial for up to a second, or until the key
-// is changed. docs/decisions/lease-sizes.md has the details.
+// token budgets, and fairEscrow. A key earns a lease by being busy, and only while more than 128 of
+// its typical requests are left of its limit or burst. Every other request is a strict check, which
+// takes one round trip. That includes all requests under a leaky bucket, and under a policy with
+// several windows or blockFor. The concurrent strict checks and debits of a process travel in
+// batches on one stream, and each is charged once even if the edge has to repeat it after a
+// failover. The edge repeats a denial for up to a second, or until the key is changed.
+// docs/decisions/lease-sizes.md has the details.
 //
 // # When the cluster is unreachable
 //

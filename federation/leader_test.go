@@ -43,10 +43,10 @@ func TestOneLimit(t *testing.T) {
 func TestWhatIsForwarded(t *testing.T) {
 	root := newRoot(t, federated(9, "1m", 0)+
 		`, plain: {strategy: fixedWindow, limit: 9, period: 1m}, rate: {strategy: gcra, limit: 9, period: 1m},
-  db: {concurrency: {}}, old: {fairEscrow: {limit: 9, windowMs: 1000, mode: reference}}`)
+  db: {concurrency: {}}`)
 	us := root.region("us")
 	for _, cmd := range []fsm.Command{
-		check("plain", 1, "k"), check("rate", 1, "k"), check("old", 1, "k"), &fsm.Admit{Policy: "db"},
+		check("plain", 1, "k"), check("rate", 1, "k"), &fsm.Admit{Policy: "db"},
 		&fsm.FleetLease{Policy: "api", Wants: 1},
 		fsm.Acquire{Policy: "db", N: 1, TTL: 1000}, &fsm.Stack{Parts: []fsm.Part{{Policy: "api", Cost: 1}, {Policy: "rate", Cost: 1}}},
 	} {

@@ -124,8 +124,7 @@ func drawCommand() *rapid.Generator[Command] {
 			OnMaxKeys: policy.Overflow(rapid.IntRange(0, int(policy.Allow)).Draw(t, "onMaxKeys")),
 			MaxKeys:   bound.Draw(t, "maxKeys"), Rate: params.Draw(t, "rate"), Tier: tier.Draw(t, "tier"),
 			Batch: bound.Draw(t, "batch"), Meter: policy.MeterName(text.Draw(t, "meter")), Pool: text.Draw(t, "pool"),
-			Guard:   guard.Draw(t, "guard"),
-			Sharing: policy.Sharing{Reference: rapid.Bool().Draw(t, "reference"), Weights: policy.Weights(text.Draw(t, "weights"))},
+			Guard: guard.Draw(t, "guard"),
 		}
 	})
 	note := rapid.Custom(func(t *rapid.T) AuditNote {

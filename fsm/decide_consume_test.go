@@ -35,7 +35,6 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
   ring: {strategy: slidingWindow, limit: 20, period: 1s}
   log: {strategy: slidingWindowLog, limit: 3, period: 1s}
   fair: {fairEscrow: {limit: 20, windowMs: 1000}}
-  reference: {fairEscrow: {limit: 20, windowMs: 1000, mode: reference}}
   meter: {tokenBudget: {budget: 20, windowMs: 1000}}
   pooled: {fleetBudget: {budget: 20, windowMs: 1000}}`)
 	property.Check(outer, func(t *rapid.T) {

@@ -20,7 +20,7 @@ var leaking = strategy.Params{Name: strategy.Leaky, RefillPerSec: 10, Period: 25
 func TestStackIsItsChecks(outer *testing.T) {
 	property.Check(outer, func(t *rapid.T) {
 		shared := fixed("fair", 20, 1000)
-		shared.Kind, shared.Sharing.Reference = policy.Fair, rapid.Bool().Draw(t, "reference")
+		shared.Kind = policy.Fair
 		all := []policy.Policy{drawRated(t, "a"), drawRated(t, "b"), rated("leaky", leaking), shared}
 		stacked, single := newJournal(outer, DefaultSettings(), all...), newJournal(outer, DefaultSettings(), all...)
 		for range 12 {

@@ -4,10 +4,8 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"iter"
 	"math"
 	"slices"
-	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -30,7 +28,7 @@ type fairEngine struct {
 
 	// allocators holds the allocator of each policy, by policyState.statesID. It is derived from the
 	// accounts, and is not in snapshots.
-	allocators map[uint32]allocator
+	allocators map[uint32]*fair.Allocator
 
 	// leasing holds the tenants with leases of each policy, by policyState.statesID. It is derived too.
 	leasing map[uint32]leasingTenants
@@ -40,7 +38,7 @@ type fairEngine struct {
 }
 
 func newFairEngine(m *Machine) fairEngine {
-	return fairEngine{m: m, allocators: make(map[uint32]allocator), leasing: make(map[uint32]leasingTenants)}
+	return fairEngine{m: m, allocators: make(map[uint32]*fair.Allocator), leasing: make(map[uint32]leasingTenants)}
 }
 
 // An account records one tenant's use of the budget of a Fair policy.
@@ -51,20 +49,6 @@ type account struct {
 	// expiresAt is the time, on the cluster clock, from which the account no longer affects any
 	// decision, and may be removed. It is computed from the other fields.
 	expiresAt clock.Millis
-}
-
-// An allocator divides the budget of one Fair policy among the accounts of its tenants. Its state
-// is derived from those accounts. It is implemented by fair.Allocator and fair.Reference.
-type allocator interface {
-	Take(*fair.Account, *fair.Request) fair.Result
-	Preview(fair.Account, fair.Request) fair.Result
-	Overdraw(*fair.Account, *fair.Request)
-	ExpiryWindow(*fair.Account) int64
-	Load(*fair.Account)
-	Remove(*fair.Account)
-	Granted(window int64) escrow.Credits
-	HeldBack(*fair.Request) escrow.Credits
-	Check(iter.Seq[*fair.Account]) error
 }
 
 // accountTable describes the table of the tenants' accounts under Fair policies.
@@ -137,20 +121,13 @@ func (e *fairEngine) dropUnusedAllocators() {
 func (e *fairEngine) finder() finder { return e.accounts }
 
 // allocatorOf returns the allocator of a Fair policy, and creates it if necessary.
-func (e *fairEngine) allocatorOf(p *policyState) allocator {
+func (e *fairEngine) allocatorOf(p *policyState) *fair.Allocator {
 	x := e.allocators[p.statesID]
 	if x == nil {
-		x = newAllocator(p)
+		x = new(fair.Allocator)
 		e.allocators[p.statesID] = x
 	}
 	return x
-}
-
-func newAllocator(p *policyState) allocator {
-	if p.Sharing.Reference {
-		return new(fair.Reference)
-	}
-	return new(fair.Allocator)
 }
 
 // rebuildAllocators rebuilds all allocators, and the expiry times of the accounts, from the
@@ -258,7 +235,7 @@ func (p *policyState) fairRequest(weight fair.Weight, cost escrow.Credits, now c
 
 // updateExpiry recomputes when an account may be removed, and records that time in the table for
 // the sweep.
-func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x allocator) {
+func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x *fair.Allocator) {
 	a.expiresAt = p.windowStart(x.ExpiryWindow(&a.Account))
 	if mutant.Active(mutant.TenantSwept) {
 		a.expiresAt = p.windowStart(a.Window + 1)
@@ -282,17 +259,18 @@ func (e *fairEngine) editAccount(p *policyState, k *locatedKey) (*account, error
 
 // expectNamedTenants opens an account for each tenant that the policy lists by name, as if the
 // tenant had been active in the previous window. The allocator then holds back the tenant's share
-// before its first request. It skips patterns, tenants that already have an account, and tenants
+// before its first request. It skips wildcards, tenants that already have an account, and tenants
 // beyond the maximum number of keys. It does nothing unless p is a Fair policy of this cluster that
-// is not deleted and does not set Sharing.Reference.
+// is not deleted.
 func (e *fairEngine) expectNamedTenants(p *policyState) {
-	if p.Kind != policy.Fair || p.deleted || p.inherited || p.Sharing.Reference {
+	if p.Kind != policy.Fair || p.deleted || p.inherited {
 		return
 	}
-	for name := range p.AllPatterns().All() {
+	for pattern := range p.Patterns.All() {
+		name, isExact := policy.ExactKey(pattern)
 		tenant := []byte(escrow.KeyOf(name))
 		key := e.m.tableKey(p.statesID, tenant)
-		if strings.Contains(name, "*") || e.accounts.Get(key) != nil {
+		if !isExact || e.accounts.Get(key) != nil {
 			continue
 		}
 		k := locatedKey{key: tenant, at: e.accounts.Locate(key)}
@@ -300,7 +278,7 @@ func (e *fairEngine) expectNamedTenants(p *policyState) {
 		if err != nil {
 			return
 		}
-		x := e.allocatorOf(p).(*fair.Allocator)
+		x := e.allocatorOf(p)
 		x.Expect(&a.Account, p.windowNumber(p.Cadence.At(e.m.now).End), e.weightOf(p, &k, e.m.now))
 		e.updateExpiry(p, k.at, a, x)
 	}

@@ -75,7 +75,7 @@ func (e *fairEngine) explain(p *policyState, k *locatedKey, now clock.Millis, s 
 		tenant = a.Account
 	}
 	q := p.fairRequest(s.Weight, 1, now)
-	r := cmp.Or(e.allocators[p.statesID], newAllocator(p)).Preview(tenant, q)
+	r := cmp.Or(e.allocators[p.statesID], new(fair.Allocator)).Preview(tenant, q)
 	d := strategy.Decision{
 		Allowed: r.Allowed, Limit: int64(r.Allowance), Remaining: int64(r.Left + s.Leased), ResetAt: int64(s.ResetAt),
 		RetryAfter: int64(r.RetryAfter),
@@ -136,9 +136,9 @@ func (e *fairEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 	if c.Kind == Refund {
 		amount = min(amount, escrow.Credits(c.Amount))
 	} else {
-		fair.ForgiveDebt(x, &a.Account)
+		x.ForgiveDebt(&a.Account)
 	}
-	fair.Forgive(x, &a.Account, amount)
+	x.Forgive(&a.Account, amount)
 	e.updateExpiry(p, at, a, x)
 	return amount, nil, nil
 }
@@ -147,7 +147,7 @@ func (e *fairEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 // The tenant's leases are recalled, because they were sized for its old share.
 func (e *fairEngine) limitChanged(p *policyState, tenant []byte, _ *keyLimit) {
 	if a := e.accounts.Edit(e.m.tableKey(p.statesID, tenant)); a != nil {
-		fair.Reweigh(e.allocatorOf(p), &a.Account, e.weightOf(p, &locatedKey{key: tenant}, e.m.now))
+		e.allocatorOf(p).Reweigh(&a.Account, e.weightOf(p, &locatedKey{key: tenant}, e.m.now))
 	}
 	e.m.ledgers.recallLeases(p, tenant)
 }
@@ -171,7 +171,7 @@ func (e *fairEngine) windowOf(p *policyState, tenant []byte, now clock.Millis) c
 func (e *fairEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits) {
 	at, x := e.m.locateKey(p, k.key), e.allocatorOf(p)
 	a := e.accounts.EditAt(at, e.m.tableKey(p.statesID, k.key))
-	fair.GiveBack(x, &a.Account, min(n, a.Credits))
+	x.GiveBack(&a.Account, min(n, a.Credits))
 	e.updateExpiry(p, at, a, x)
 }
 

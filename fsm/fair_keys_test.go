@@ -10,72 +10,64 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// forEachSharing runs test for both modes of a budget of 100 an hour, of which ann and bob have
-// used 10 each.
-func forEachSharing(t *testing.T, test func(t *testing.T, j keyJournal)) {
-	for _, mode := range []string{"guaranteed", "reference"} {
-		t.Run(mode, func(t *testing.T) {
-			j := newKeyJournal(t, "fairEscrow: {limit: 100, windowMs: 3600000, mode: "+mode+"}, plans: {gold: {weight: 3}}")
-			j.expect("ann", "", 10, 10)
-			j.expect("bob", "", 10, 10)
-			test(t, j)
-		})
-	}
+// newTenantJournal returns a journal with a budget of 100 an hour, of which ann and bob have used 10 each.
+func newTenantJournal(t *testing.T) keyJournal {
+	j := newKeyJournal(t, "fairEscrow: {limit: 100, windowMs: 3600000}, plans: {gold: {weight: 3}}")
+	j.expect("ann", "", 10, 10)
+	j.expect("bob", "", 10, 10)
+	return j
 }
 
 func TestWeightAppliesInTheCurrentWindow(t *testing.T) {
-	forEachSharing(t, func(t *testing.T, j keyJournal) {
-		j.set("ann", KeyRecord{Plan: "gold"})
-		if s := j.describe("bob"); s.Limit != 25 || s.Used != 10 || s.Remaining != 15 || s.Weight != fair.One || !s.Decision.Allowed {
-			t.Errorf("before ann's next request: %+v", s)
-		}
-		j.expect("bob", "", 99, 15)
-		if s := j.describe("bob"); s.Decision.Reason != strategy.ReasonFairShare {
-			t.Errorf("at the end of the share: %+v", s)
-		}
-		j.expect("ann", "", 99, 65)
-	})
-	forEachSharing(t, func(_ *testing.T, j keyJournal) { j.expect("ann", "gold", 99, 65) })
+	j := newTenantJournal(t)
+	j.set("ann", KeyRecord{Plan: "gold"})
+	if s := j.describe("bob"); s.Limit != 25 || s.Used != 10 || s.Remaining != 15 || s.Weight != fair.One || !s.Decision.Allowed {
+		t.Errorf("before ann's next request: %+v", s)
+	}
+	j.expect("bob", "", 99, 15)
+	if s := j.describe("bob"); s.Decision.Reason != strategy.ReasonFairShare {
+		t.Errorf("at the end of the share: %+v", s)
+	}
+	j.expect("ann", "", 99, 65)
+	newTenantJournal(t).expect("ann", "gold", 99, 65)
 }
 
 func TestBlockedTenantHoldsNoShare(t *testing.T) {
-	forEachSharing(t, func(t *testing.T, j keyJournal) {
-		j.set("ann", KeyRecord{BlockedUntil: Forever})
-		j.set("cy", KeyRecord{BlockedUntil: Forever})
-		j.run(&Consume{Parts: []Part{{Policy: "p", Key: "ann", Cost: 3}, {Policy: "p", Key: "cy", Cost: 2}}})
-		j.restart()
-		if d := j.decide("ann", ""); d.Reason != strategy.ReasonBlocked {
-			t.Errorf("the blocked tenant: %+v", d)
-		}
-		j.expect("bob", "", 99, 75)
-		j.wait(3_600_000)
-		j.expect("bob", "", 999, 100)
-	})
+	j := newTenantJournal(t)
+	j.set("ann", KeyRecord{BlockedUntil: Forever})
+	j.set("cy", KeyRecord{BlockedUntil: Forever})
+	j.run(&Consume{Parts: []Part{{Policy: "p", Key: "ann", Cost: 3}, {Policy: "p", Key: "cy", Cost: 2}}})
+	j.restart()
+	if d := j.decide("ann", ""); d.Reason != strategy.ReasonBlocked {
+		t.Errorf("the blocked tenant: %+v", d)
+	}
+	j.expect("bob", "", 99, 75)
+	j.wait(3_600_000)
+	j.expect("bob", "", 999, 100)
 }
 
 func TestAdjustmentsOfTenants(t *testing.T) {
-	forEachSharing(t, func(t *testing.T, j keyJournal) {
-		j.expect("ann", "", 99, 40)
-		j.expect("bob", "", 99, 40)
-		refunded := j.adjust("ann", Refund, 5)
-		j.expect("bob", "", 99, 0)
-		j.expect("ann", "", 99, 5)
-		reset, again := j.adjust("ann", Reset, 0), j.adjust("ann", Reset, 0)
-		j.restart()
-		j.expect("ann", "", 99, 50)
-		if s := j.describe("ann"); refunded != 5 || reset != 50 || again != 0 || s.Forgiven != 55 || s.Used != 50 {
-			t.Errorf("given back: %d, %d and %d, want 5, 50 and 0: %+v", refunded, reset, again, s)
+	j := newTenantJournal(t)
+	j.expect("ann", "", 99, 40)
+	j.expect("bob", "", 99, 40)
+	refunded := j.adjust("ann", Refund, 5)
+	j.expect("bob", "", 99, 0)
+	j.expect("ann", "", 99, 5)
+	reset, again := j.adjust("ann", Reset, 0), j.adjust("ann", Reset, 0)
+	j.restart()
+	j.expect("ann", "", 99, 50)
+	if s := j.describe("ann"); refunded != 5 || reset != 50 || again != 0 || s.Forgiven != 55 || s.Used != 50 {
+		t.Errorf("given back: %d, %d and %d, want 5, 50 and 0: %+v", refunded, reset, again, s)
+	}
+	if err := j.apply(&AdjustKey{Policy: "p", Key: "ann", Kind: TopUp, Amount: 3}).Results[0].Err; !errors.Is(err, ErrUnsupported) {
+		t.Errorf("a top-up: %v", err)
+	}
+	for _, size := range []policy.Size{{Limit: 5}, {Unlimited: true}} {
+		c := &SetKeys{Policy: "p", Changes: []KeyChange{{Key: "ann", Fields: FieldLimit, Record: KeyRecord{Size: size}}}}
+		if j.apply(c).Results[0].Err == nil {
+			t.Errorf("a tenant got the size %+v", size)
 		}
-		if err := j.apply(&AdjustKey{Policy: "p", Key: "ann", Kind: TopUp, Amount: 3}).Results[0].Err; !errors.Is(err, ErrUnsupported) {
-			t.Errorf("a top-up: %v", err)
-		}
-		for _, size := range []policy.Size{{Limit: 5}, {Unlimited: true}} {
-			c := &SetKeys{Policy: "p", Changes: []KeyChange{{Key: "ann", Fields: FieldLimit, Record: KeyRecord{Size: size}}}}
-			if j.apply(c).Results[0].Err == nil {
-				t.Errorf("a tenant got the size %+v", size)
-			}
-		}
-	})
+	}
 }
 
 // A reset waits for the tenant's holders, and a block recalls their credits for the other tenants.

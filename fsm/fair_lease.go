@@ -36,7 +36,7 @@ func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.C
 	t := &tenantLease{
 		account:   a,
 		at:        k.at,
-		allocator: e.allocatorOf(p).(*fair.Allocator),
+		allocator: e.allocatorOf(p),
 		request:   p.fairRequest(e.weightOf(p, &k, e.m.now), max(1, need), e.m.now),
 	}
 	t.available = t.allocator.Available(&a.Account, &t.request)

@@ -7,7 +7,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
@@ -19,7 +18,7 @@ func TestSharedBudgetHolds(outer *testing.T) {
 	property.Check(outer, func(t *rapid.T) {
 		m, now := New(), clock.Millis(1000)
 		p := fixed("p", 20, 100)
-		p.Kind, p.Sharing.Reference = policy.Fair, rapid.Bool().Draw(t, "reference")
+		p.Kind = policy.Fair
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
 		admitted, largest, end := int64(0), p.Limit, now
@@ -153,12 +152,12 @@ func TestLeasedSharesHold(outer *testing.T) {
 	})
 }
 
-// A tenant that the weights list by name gets its share of the rest of the first window, whatever
+// A tenant that a pattern names exactly gets its share of the rest of the first window, whatever
 // other tenants have spent before its first request.
 func TestNamedTenantsAreExpected(t *testing.T) {
 	for _, begins := range []clock.Millis{0, 5000} {
 		p := fixed("p", 100, 1000)
-		p.Kind, p.Sharing.Weights = policy.Fair, policy.WeightsOf(map[string]fair.Weight{"gold": 3000, "x*": 9000})
+		p.Kind, p.Patterns = policy.Fair, policy.SizesOf(map[string]policy.Size{"gold": {Weight: 3000}, "x*": {Weight: 9000}})
 		m := New()
 		apply(t, m, begins, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
 		admitted := func(tenant string, now clock.Millis) (n int) {

@@ -87,7 +87,7 @@ func (v *View) newTenantUsage(p *policyState) *TenantUsage {
 		Window:       w,
 		Limit:        p.Limit,
 		windowNumber: number,
-		sum:          fair.WeightSum{Window: number, Reference: p.Sharing.Reference},
+		sum:          fair.WeightSum{Window: number},
 	}
 }
 

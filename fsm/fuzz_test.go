@@ -63,12 +63,10 @@ func populated(t testing.TB) *Machine {
 	}})
 	shared := fixed("shared", 9, 5000)
 	shared.Kind = policy.Fair
-	contract := shared
-	contract.Name, contract.Sharing.Reference = "contract", true
 	fed := fixed("fed", 9, 5000)
 	fed.Kind, fed.Batch = policy.Federated, 3
 	orphan := rated("orphan", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e6, Burst: 3})
-	j.apply(Policies{Put: []policy.Policy{fed, orphan, shared, contract}})
+	j.apply(Policies{Put: []policy.Policy{fed, orphan, shared}})
 	for e := range 3 {
 		j.now += 20
 		j.apply(&Exchange{EdgeID: fmt.Sprint("e", e), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{
@@ -80,8 +78,7 @@ func populated(t testing.TB) *Machine {
 		&Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1}, &Check{Policy: "past", Keys: []string{"k"}, Cost: 2},
 		&Debit{Policy: "tokens", Key: "k", Tokens: 5},
 		&Check{Policy: "orphan", Keys: []string{"k"}, Cost: 1}, Policies{Delete: []string{"orphan"}})
-	j.apply(&Check{Policy: "shared", Keys: []string{"k", "l", "k"}, Cost: 4},
-		&Check{Policy: "contract", Keys: []string{"k", "l", "k"}, Cost: 4})
+	j.apply(&Check{Policy: "shared", Keys: []string{"k", "l", "k"}, Cost: 4})
 	for n := range 3 {
 		a := j.apply(&Admit{Policy: "guard", Key: "k", Nonce: [16]byte{byte(n)}}).Results[0].Admission
 		j.now += 5

@@ -5,7 +5,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -35,10 +34,7 @@ func (s *generator) widen(p *policy.Policy) {
 			*p = fixed(p.Name, p.Limit, 100)
 			p.Kind, p.MaxKeys = policy.Fair, 3
 		}
-		p.Sharing = policy.Sharing{
-			Reference: s.one("reference", 3) == 2,
-			Weights:   pick(s, "weights", "", policy.WeightsOf(map[string]fair.Weight{"k0": 500, "k*": 3000})),
-		}
+		p.Patterns = pick(s, "weights", "", policy.SizesOf(map[string]policy.Size{"k0": {Weight: 500}, "k*": {Weight: 3000}}))
 	case policy.Meter:
 		p.Strategy, p.Meter = "", policy.TokenBudget
 		if s.one("shared", 2) == 1 {

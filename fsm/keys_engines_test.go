@@ -23,7 +23,7 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 		"strategy: tokenBucket, capacity: 4.5, refillPerSec: 3" + sizes, "strategy: leakyBucket, ratePerSec: 2, maxQueueMs: 900" + sizes,
 		"strategy: slidingWindow, limit: 6, period: 1s" + sizes, "strategy: slidingWindow, limit: 6, period: 700ms, buckets: 3" + sizes,
 		"strategy: slidingWindowLog, limit: 6, period: 1s" + sizes, "concurrency: {minLimit: 2, maxLimit: 2, perKey: true}" + sizes,
-		"fairEscrow: {limit: 500, windowMs: 1000}" + weights, "fairEscrow: {limit: 20, windowMs: 1000, mode: reference}" + weights,
+		"fairEscrow: {limit: 500, windowMs: 1000}" + weights, "fairEscrow: {limit: 20, windowMs: 1000}" + weights,
 	} {
 		kinds = append(kinds, policiesOfFile(t, "  p: {"+spec+"}"))
 	}

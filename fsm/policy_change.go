@@ -159,8 +159,7 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 // restartsWindows reports whether a policy change starts a new sequence of windows from the time of
 // the change. A new time zone does not; see escrow.Handover.
 func restartsWindows(before, after *policy.Policy) bool {
-	return before.Cadence.Unit() != after.Cadence.Unit() || (before.Kind == policy.Fair) != (after.Kind == policy.Fair) ||
-		before.Sharing.Reference != after.Sharing.Reference
+	return before.Cadence.Unit() != after.Cadence.Unit() || (before.Kind == policy.Fair) != (after.Kind == policy.Fair)
 }
 
 // revokesWindows reports whether a policy change revokes the current windows, because it restarts

@@ -39,9 +39,6 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	b = appendString(b, p.Pool)
 	b = appendGuard(b, &p.Guard)
 	var flags byte
-	if p.Sharing.Reference {
-		flags |= hasReference
-	}
 	if p.RegionMinimum != 0 {
 		flags |= hasRegionMinimum
 	}
@@ -60,7 +57,7 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 	if p.HasWindows() || p.WindowOf != "" || p.BlockFor != 0 {
 		flags |= hasWindowsOrBlock
 	}
-	b = appendString(append(b, flags), string(p.Sharing.Weights))
+	b = append(b, flags)
 	if flags&hasRegionMinimum != 0 {
 		b = appendNumbers(b, p.RegionMinimum)
 	}
@@ -79,18 +76,16 @@ func appendPolicy(b []byte, p *policy.Policy) []byte {
 // kindInShadow is set in the byte with the kind of a policy that is in shadow mode.
 const kindInShadow = 1 << 7
 
-// Flags of an encoded policy. hasReference, hasNoDenialCache and hasNeverLeases are the values of the
+// Flags of an encoded policy. hasNoDenialCache and hasNeverLeases are the values of the
 // policy's boolean fields. The other flags indicate optional fields, which follow at the end of the
 // policy in this order.
 const (
-	hasReference     = 1 << 0
-	hasRegionMinimum = 1 << 1
-	hasNoDenialCache = 1 << 2
-	hasRules         = 1 << 3
-	hasNeverLeases   = 1 << 4
-	hasSizes         = 1 << 5
-
-	hasWindowsOrBlock = 1 << 6
+	hasRegionMinimum = 1 << iota
+	hasNoDenialCache
+	hasRules
+	hasNeverLeases
+	hasSizes
+	hasWindowsOrBlock
 )
 
 const (
@@ -208,7 +203,6 @@ func (r *reader) policyWithWindows(maxWindows uint64) policy.Policy {
 	}
 	flags := r.u8()
 	p.NoDenialCache, p.NeverLeases = flags&hasNoDenialCache != 0, flags&hasNeverLeases != 0
-	p.Sharing = policy.Sharing{Reference: flags&hasReference != 0, Weights: policy.Weights(r.string(policy.MaxWeightBytes))}
 	if flags&hasRegionMinimum != 0 {
 		p.RegionMinimum = policy.Fraction(r.count(uint64(policy.Whole)))
 	}

@@ -87,7 +87,7 @@ type policyState struct {
 	recoveredAt clock.Millis
 	// windows lists the names of the policy's derived policies; see policy_derived.go.
 	windows [][]byte
-	// plans and patterns are the tables of Policy.Plans and Policy.AllPatterns.
+	// plans and patterns are the tables of Policy.Plans and Policy.Patterns.
 	plans, patterns *policy.SizeTable
 	// smallestLimit caches Policy.SmallestLimit.
 	smallestLimit escrow.Credits
@@ -114,7 +114,7 @@ var policyTable = tableSpec[policyState]{
 // policy is invalid.
 func (m *Machine) preparePolicy(p *policyState) error {
 	p.hasLedgers, p.servesLeases, p.adaptiveTier = p.UsesLedger() && p.Kind != policy.Fair, p.Serves(policy.Lease), nil
-	p.plans, p.patterns, p.smallestLimit = p.Plans.Table(), p.AllPatterns().Table(), p.SmallestLimit()
+	p.plans, p.patterns, p.smallestLimit = p.Plans.Table(), p.Patterns.Table(), p.SmallestLimit()
 	if p.Tier.Sizing != policy.FixedSizes {
 		p.adaptiveTier = new(p.Tier)
 	}

@@ -3,6 +3,7 @@ package fsm
 import (
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"strconv"
 	"strings"
 	"testing"
@@ -46,15 +47,13 @@ func (p *words) policy() policy.Policy {
 			q.Pool, q.Meter = p.next(), policy.FleetBudget
 		case "per-key":
 			q.Guard.PerKey = true
-		case "fair", "reference":
-			q.Kind, q.Sharing.Reference = policy.Fair, w == "reference"
-		case "weighs": // adds one tenant's weight
-			by := map[string]fair.Weight{}
-			for name, w := range q.Sharing.Weights.All() {
-				by[name] = w
-			}
-			by[p.next()] = fair.Weight(p.number())
-			q.Sharing.Weights = policy.WeightsOf(by)
+		case "fair":
+			q.Kind = policy.Fair
+		case "weighs": // adds a pattern with a weight
+			by := maps.Collect(q.Patterns.All())
+			pattern := p.next()
+			by[pattern] = policy.Size{Weight: fair.Weight(p.number())}
+			q.Patterns = policy.SizesOf(by)
 		case "meter":
 			q.Kind, q.Strategy, q.Meter = policy.Meter, "", policy.TokenBudget
 		case "guard", "aimd":

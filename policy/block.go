@@ -22,7 +22,7 @@ type block struct {
 	checkLimit func(p *Policy) error
 	// checkUnset is called for policies of other kinds, and returns an error if any of this block's
 	// fields are set. checkFields is called for policies of this kind, and returns an error if any
-	// of the fields are out of range.
+	// of the fields are out of range. Both are nil if the block has no fields of its own.
 	checkUnset  func(p *Policy) error
 	checkFields func(p *Policy) error
 }
@@ -54,7 +54,7 @@ func (p *Policy) checkBlocks() error {
 	var errs []error
 	for k, b := range kinds {
 		switch {
-		case Kind(k) == Plain:
+		case b.checkFields == nil:
 		case Kind(k) == p.Kind:
 			errs = append(errs, b.checkFields(p))
 		default:

@@ -8,20 +8,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/fair"
 )
 
-// These are the values of the mode key of a fairEscrow block.
-const (
-	guaranteed = "guaranteed"
-	reference  = "reference"
-)
-
-// A Sharing holds the settings of a fairEscrow block that control how tenants share the budget.
-type Sharing struct {
-	// Reference is true if tenants share the budget as the ThrottleKit contract specifies
-	// (fair.Reference), and false if a fair.Allocator divides it.
-	Reference bool
-	Weights   Weights
-}
-
 // fairBlock describes policies whose budget is shared among tenants by weight.
 var fairBlock = block{
 	names: []string{"fairEscrow", "federatedFairEscrow"},
@@ -33,12 +19,6 @@ var fairBlock = block{
 		w.block = "fairEscrow"
 		w.int("limit", int64(p.Limit))
 		w.int("windowMs", int64(p.Cadence.Period))
-		w.word("weights", p.Sharing.Weights.String(), "{}")
-		mode := guaranteed
-		if p.Sharing.Reference {
-			mode = reference
-		}
-		w.word("mode", mode, guaranteed)
 		w.keyBound(p)
 	},
 	checkStrategy: func(p *Policy) error {
@@ -47,13 +27,6 @@ var fairBlock = block{
 		}
 		return nil
 	},
-	checkUnset: func(p *Policy) error {
-		if p.Sharing != (Sharing{}) {
-			return fmt.Errorf("a %v policy has no tenants that share its budget", p.Kind)
-		}
-		return nil
-	},
-	checkFields: func(p *Policy) error { return p.Sharing.Weights.validate() },
 }
 
 // readFair reads a fairEscrow or federatedFairEscrow block into p.
@@ -70,8 +43,7 @@ func (b section) readFair(p *Policy, name string) {
 	}
 	p.MaxKeys = int(b.floor("maxKeys", 1, MaxMaxKeys, int64(p.MaxKeys)))
 	p.OnMaxKeys = b.readOverflow(p.OnMaxKeys)
-	mode, _ := b.choice("mode", guaranteed, "got", []string{guaranteed, reference})
-	p.Sharing = Sharing{Reference: mode == reference, Weights: b.readWeights()}
+	p.Patterns = b.readWeights()
 	// ignored lists the keys of the ThrottleKit contract that are accepted but do not affect the
 	// policy. Looking them up marks them as read.
 	ignored := []string{"costRoom", "costRoomMaxKeys", "costRoomRingSize", "unit"}
@@ -83,11 +55,12 @@ func (b section) readFair(p *Policy, name string) {
 		b.find(key)
 	}
 	b.readRegionMinimum(p)
-	b.reportUnread(name, append(ignored, "limit", "windowMs", "maxKeys", "onMaxKeys", "weights", "mode", "regionMinimum"))
+	b.reportUnread(name, append(ignored, "limit", "windowMs", "maxKeys", "onMaxKeys", "weights", "regionMinimum"))
 }
 
-// readWeights reads the weights key, which maps tenant names and patterns to numbers.
-func (b section) readWeights() Weights {
+// readWeights reads the weights key, which maps the exact names of tenants to numbers, and returns a
+// pattern for each tenant.
+func (b section) readWeights() Sizes {
 	e := b.find("weights")
 	if e == nil {
 		return ""
@@ -96,19 +69,20 @@ func (b section) readWeights() Weights {
 	if !w.isMap("expected an object: a map from tenants to their weights") {
 		return ""
 	}
-	by := map[string]fair.Weight{}
+	by := map[string]Size{}
 	for i := range e.node.fields {
 		f := &e.node.fields[i]
-		if err := checkTenant(f.key); err != nil {
-			w.reject(f.line, w.at, "%v", err)
+		pattern := exactPattern(f.key)
+		if err := checkPattern(pattern); err != nil {
+			w.reject(f.line, w.at, "weight of %.40q: %v", f.key, err)
 			continue
 		}
 		if n := w.readWeight(f); n > 0 {
-			by[f.key] = n
+			by[pattern] = Size{Weight: n}
 		}
 	}
-	all := WeightsOf(by)
-	if err := all.validate(); err != nil {
+	all := SizesOf(by)
+	if err := patternsKey.check(&Policy{Kind: Fair, Strategy: FixedWindow, Patterns: all}); err != nil {
 		w.reject(e.line, w.at, "%v", err)
 	}
 	return all

@@ -31,7 +31,6 @@ const (
 	noteUnguarded = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"
 	noteNoRate    = "from now on only concurrency is limited"
 	noteRate      = "until now only concurrency was limited: every key starts with no usage"
-	noteWeights   = "the new weights apply from each tenant's next request; usage so far still counts"
 	noteRules     = "the new rules apply immediately, in their new order"
 	noteNoRules   = "requests that Envoy sends for this domain are no longer limited"
 	noteCache     = "denials are cached for up to 1s from now on"
@@ -106,8 +105,6 @@ func leasingNote(p *Policy) string {
 		return ""
 	case p.Strategy == LeakyBucket:
 		return noteStrict + "a leakyBucket gives each request its own turn"
-	case p.Sharing.Reference:
-		return noteStrict + "fairEscrow is in its reference mode"
 	case p.HasWindows():
 		return noteStrict + "the policy has several windows"
 	case p.BlockFor > 0:
@@ -197,7 +194,7 @@ func effects(o, n Policy) []string {
 		leased := isLeasable(&n)
 		note(n.Limit < o.Limit && leased, noteRecall+maxLeaseTTLText(&o))
 		note(n.Limit < o.Limit && !leased, noteLower)
-		restarts := n.Cadence.Unit() != o.Cadence.Unit() || n.Sharing.Reference != o.Sharing.Reference
+		restarts := n.Cadence.Unit() != o.Cadence.Unit()
 		note(restarts && after == inWindows, noteRevoke+maxLeaseTTLText(&o))
 		note(restarts && after != inWindows, noteReset)
 		if !restarts {
@@ -212,7 +209,6 @@ func effects(o, n Policy) []string {
 	note(sameKind && n.Meter != o.Meter, noteMeter)
 	note(sameKind && n.Guard != o.Guard, noteGuard)
 	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)
-	note(sameKind && n.Sharing.Weights != o.Sharing.Weights, noteWeights)
 	note(sameKind && n.Rules != o.Rules, noteRules)
 	note(o.NoDenialCache && n.CachesDenials(), noteCache)
 	note(n.NoDenialCache && !o.NoDenialCache, noteNoCache)

@@ -12,7 +12,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/internal/testenv/property"
 	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
@@ -37,13 +36,6 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 			p.Strategy = ""
 		case Fair:
 			drawLedger(t, &p, FixedWindow)
-			p.Sharing.Reference = rapid.Bool().Draw(t, "reference")
-			weight := rapid.Uint32Range(1, uint32(fair.MaxWeight))
-			by := map[string]fair.Weight{}
-			for name, w := range rapid.MapOfN(anyName, weight, 0, 4).Draw(t, "weights") {
-				by[name] = fair.Weight(w)
-			}
-			p.Sharing.Weights = WeightsOf(by)
 		case Federated:
 			drawLedger(t, &p, FixedWindow)
 			p.Strategy = rapid.SampledFrom([]Strategy{FixedWindow, SlidingWindow, Quota}).Draw(t, "strategy")
@@ -285,12 +277,6 @@ func TestNotationsAgree(t *testing.T) {
 				}
 				m[s.key] = s.value
 				switch {
-				case s.key == "weights":
-					weights := map[string]json.Number{}
-					for tenant, w := range p.Sharing.Weights.All() {
-						weights[tenant] = json.Number(formatNumber(float64(w) / 1000))
-					}
-					m[s.key] = weights
 				case numeral.MatchString(s.value):
 					m[s.key] = json.Number(s.value)
 				case s.value == "true" || s.value == "false":

@@ -57,7 +57,7 @@ func (p *Policy) Serves(op Operation) bool {
 	case Peek, Forecast:
 		return p.Kind == Plain || p.Kind == Meter || p.Kind == TwoTier && p.Tier.Mode == Strict
 	case Lease:
-		return p.Serves(Check) && p.Strategy != LeakyBucket && !p.Sharing.Reference || p.Kind == Meter
+		return p.Serves(Check) && p.Strategy != LeakyBucket || p.Kind == Meter
 	case FleetLease:
 		return p.Kind == Federated
 	case Debit:

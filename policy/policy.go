@@ -201,10 +201,9 @@ type Policy struct {
 	// Pool is the prefix of a fleetBudget policy, 1 to MaxNameLen bytes, and is empty for other
 	// policies. Policies with the same Pool and window length share one counter per key, and each
 	// compares that counter with its own Limit.
-	Pool    string
-	Guard   concurrency.Config // set for a Guarded policy
-	Sharing Sharing            // set for a Fair policy
-	Rules   Rules              // set for a Domain policy
+	Pool  string
+	Guard concurrency.Config // set for a Guarded policy
+	Rules Rules              // set for a Domain policy
 	// Plans and Patterns give some keys another size of limit, on the same count. A key gets a plan from
 	// its record or from the request, and otherwise the longest pattern that matches it.
 	Plans, Patterns Sizes

@@ -106,20 +106,6 @@ func (p *Policy) CheckSize(s Size) error {
 	return nil
 }
 
-// AllPatterns returns Patterns together with the weights of a Fair policy, which are patterns that
-// set only a weight. If both have the same name, Patterns takes precedence.
-func (p *Policy) AllPatterns() Sizes {
-	if p.Sharing.Weights == "" {
-		return p.Patterns
-	}
-	all := make(map[string]Size)
-	for name, weight := range p.Sharing.Weights.All() {
-		all[name] = Size{Weight: weight}
-	}
-	maps.Insert(all, p.Patterns.All())
-	return SizesOf(all)
-}
-
 // SmallestLimit returns the lowest number of credits in each window that the policy, its plans and its
 // patterns give any key.
 func (p *Policy) SmallestLimit() escrow.Credits {
@@ -207,18 +193,18 @@ type NamedSize struct {
 
 // A SizeTable looks up the plans or the patterns of a policy. It is immutable. A nil SizeTable is empty.
 type SizeTable struct {
-	exact map[string]*NamedSize // keyed by escrow.KeyOf of the name
-	// wildcards holds the patterns with a *, by the text before their first * and then by the text after
+	exact map[string]*NamedSize // by escrow.KeyOf of the plan's name or the pattern's key
+	// wildcards holds the patterns with a wildcard, by the text before their first * and then by the text after
 	// their last one. So the cost of a lookup depends on the length of the key, and hardly on the number
 	// of patterns.
 	wildcards affixIndex[affixIndex[[]wildcard]]
 }
 
-// A wildcard is a pattern with at least one *.
+// A wildcard is a pattern with at least one * that is not escaped.
 type wildcard struct {
 	NamedSize
 	inner   [][]byte // the texts between the stars
-	literal int      // the number of bytes other than *
+	literal int      // the number of bytes in the texts around the stars
 }
 
 // An affixIndex maps the prefixes or the suffixes of keys to values.
@@ -248,14 +234,14 @@ func (s Sizes) Table() *SizeTable {
 	}
 	t := &SizeTable{exact: map[string]*NamedSize{}}
 	for name, size := range s.All() {
-		pieces := bytes.Split([]byte(name), []byte("*"))
+		pieces := splitPattern(name)
 		last := len(pieces) - 1
 		if last == 0 {
-			t.exact[escrow.KeyOf(name)] = &NamedSize{name, size}
+			t.exact[escrow.KeyOf(string(pieces[0]))] = &NamedSize{name, size}
 			continue
 		}
 		list := t.wildcards.add(string(pieces[0])).add(string(pieces[last]))
-		*list = append(*list, wildcard{NamedSize{name, size}, pieces[1:last], len(name) - last})
+		*list = append(*list, wildcard{NamedSize{name, size}, pieces[1:last], len(slices.Concat(pieces...))})
 	}
 	return t
 }
@@ -268,7 +254,7 @@ func (t *SizeTable) Named(name string) *NamedSize {
 	return t.exact[name]
 }
 
-// Match returns the pattern without a * that equals key, or else the longest pattern that matches key, or
+// Match returns the pattern without a wildcard that equals key, or else the longest pattern that matches key, or
 // else nil. A * matches any text, and does not count towards the length. Of patterns that are equally
 // long, the last in byte order wins. key must be in the form that escrow.KeyOf returns. The caller must
 // not modify the result.

@@ -47,17 +47,6 @@ func checkPlanName(name string) error {
 	return nil
 }
 
-// checkPattern returns an error if name is neither a key nor a valid pattern.
-func checkPattern(name string) error {
-	switch {
-	case !isPrintable(name, maxTenantLen) || isReservedKey(name):
-		return fmt.Errorf("a pattern has 1 to %d bytes of UTF-8 without control characters", maxTenantLen)
-	case strings.IndexByte(name, '*') > escrow.KeyPrefixLen:
-		return fmt.Errorf("a pattern has at most %d bytes before its *, because the rest of a long key is hashed", escrow.KeyPrefixLen)
-	}
-	return nil
-}
-
 // isPrintable reports whether s has 1 to maxLen bytes of UTF-8 without control characters.
 func isPrintable(s string, maxLen int) bool {
 	return s != "" && len(s) <= maxLen && utf8.ValidString(s) && !strings.ContainsFunc(s, unicode.IsControl)
@@ -107,7 +96,8 @@ func (m section) readPlansAndPatterns(p *Policy, windows []Policy) {
 // readSizes reads the section, which is the value of the key k, into p and its windows.
 func (m section) readSizes(k sizesKey, p *Policy, windows []Policy) {
 	problems := m.problems.count()
-	ofPolicy, ofWindows := map[string]Size{}, map[string]map[string]Size{}
+	// An entry replaces the pattern with the same name that the weights of a fairEscrow block have made.
+	ofPolicy, ofWindows := sizesByName(*k.of(p)), map[string]map[string]Size{}
 	var names []string
 	for i := range windows {
 		names, ofWindows[windows[i].Name] = append(names, windows[i].Name), map[string]Size{}

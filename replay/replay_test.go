@@ -70,7 +70,7 @@ func TestKinds(t *testing.T) {
 		"strategy: fixedWindow, limit: %d, period: 1m", "strategy: slidingWindow, limit: %d, period: 1m",
 		"strategy: slidingWindowLog, limit: %d, period: 1m", "strategy: quota, limit: %d, resetCadence: calendar-month",
 		"strategy: leakyBucket, ratePerSec: %d, maxQueueMs: 900", "strategy: fixedWindow, limit: %d, period: 1m, federated: {}",
-		"tokenBudget: {budget: %d, windowMs: 60000}", "fairEscrow: {limit: %d, windowMs: 60000, mode: reference}",
+		"tokenBudget: {budget: %d, windowMs: 60000}", "fairEscrow: {limit: %d, windowMs: 60000}",
 		"strategy: fixedWindow, limit: 100, period: 1h, windows: {second: {strategy: gcra, limit: %d, period: 1s}}",
 		"strategy: fixedWindow, limit: 100, period: 1h, patterns: {'a*': {limit: %d}}",
 	} {

@@ -59,12 +59,6 @@ func PolicyToProto(p policy.Policy) *tkcoordv1.Policy {
 			ProbeSamples: int64(g.Recalibration.Samples),
 		}
 	}
-	if s := p.Sharing; s != (policy.Sharing{}) {
-		w.Sharing = &tkcoordv1.Sharing{Reference: s.Reference, Weights: map[string]uint32{}}
-		for tenant, x := range s.Weights.All() {
-			w.Sharing.Weights[tenant] = uint32(x)
-		}
-	}
 	for _, r := range p.Rules.All() {
 		w.Rules = append(w.Rules, &tkcoordv1.Rule{
 			Entries: r.Descriptor.String(), Policy: r.Policy, DenyMs: int64(r.Deny), Unlimited: r.Unlimited, Shadow: r.Shadow,
@@ -131,13 +125,6 @@ func PolicyFromProto(p *tkcoordv1.Policy) (policy.Policy, error) {
 				Samples: int(g.GetProbeSamples()),
 			},
 		}
-	}
-	if s := p.GetSharing(); s != nil {
-		weights := map[string]fair.Weight{}
-		for tenant, x := range s.GetWeights() {
-			weights[tenant] = fair.Weight(x)
-		}
-		q.Sharing = policy.Sharing{Reference: s.GetReference(), Weights: policy.WeightsOf(weights)}
 	}
 	q.Rules = rulesFromProto(p.GetRules())
 	var errs [3]error

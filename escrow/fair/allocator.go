@@ -195,7 +195,7 @@ func (p *Allocator) activate(a *Account, q *Request) {
 		a.Share = p.shareOf(a, q.Limit)
 		a.NextDebt = max(0, a.Debt-max(1, a.Share))
 	case a.Weight != q.Weight:
-		Reweigh(p, a, q.Weight)
+		p.Reweigh(a, q.Weight)
 		fallthrough
 	default:
 		a.Share = p.shareOf(a, q.Limit)

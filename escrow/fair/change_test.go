@@ -1,7 +1,6 @@
 package fair
 
 import (
-	"iter"
 	"slices"
 	"testing"
 
@@ -13,18 +12,9 @@ import (
 // Whatever is changed by hand, the sums match the accounts, a window admits at most its limit plus what was
 // forgiven, and Preview predicts a dry run without affecting it.
 func TestChangesKeepTheBudget(t *testing.T) {
-	type divider interface {
-		Sums
-		Take(*Account, *Request) Result
-		Preview(Account, Request) Result
-		Check(iter.Seq[*Account]) error
-	}
 	property.Check(t, func(t *rapid.T) {
 		const limit = 100
-		var p divider = new(Allocator)
-		if rapid.Bool().Draw(t, "reference") {
-			p = new(Reference)
-		}
+		p := new(Allocator)
 		accounts := []*Account{{}, {}, {}, {}}
 		check := func() error { // The caller stores only the accounts of tenants that have made a request.
 			return p.Check(slices.Values(slices.DeleteFunc(slices.Clone(accounts), func(a *Account) bool { return a.Window == 0 })))
@@ -38,14 +28,14 @@ func TestChangesKeepTheBudget(t *testing.T) {
 			case action == 0:
 				window, counted = window+1, 0
 			case action == 1 && a.Window != 0:
-				Reweigh(p, a, 0)
+				p.Reweigh(a, 0)
 			case action == 2 && a.Window != 0:
-				Reweigh(p, a, weight)
+				p.Reweigh(a, weight)
 			case action == 3 && a.Window == window:
 				counted -= min(n, a.Credits)
-				Forgive(p, a, min(n, a.Credits))
+				p.Forgive(a, min(n, a.Credits))
 			case action == 4 && a.Window != 0:
-				ForgiveDebt(p, a)
+				p.ForgiveDebt(a)
 			default:
 				q := Request{Window: window, Elapsed: 300, Length: 1000, Limit: limit, Weight: weight, Cost: n, DryRun: true}
 				preview := p.Preview(*a, q)

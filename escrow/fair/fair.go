@@ -1,8 +1,8 @@
 // Package fair divides one budget among tenants in proportion to their weights.
 //
-// An Allocator provides the fairness guarantee G5 of docs/guarantees.md. A Reference decides
-// exactly as the ThrottleKit contract specifies. Both are pure: the caller stores the tenants'
-// accounts, passes the time with each request, and can rebuild the allocator from the accounts.
+// An Allocator provides the fairness guarantee G5 of docs/guarantees.md. It is pure: the caller
+// stores the tenants' accounts, passes the time with each request, and can rebuild the allocator
+// from the accounts.
 //
 // This package is not a stable API.
 package fair
@@ -38,8 +38,7 @@ type Account struct {
 	// Share is the tenant's guaranteed part of the limit in Window, by weight; see Allocator.
 	Share escrow.Credits
 	// Debt is carried over from earlier windows, and counts towards the tenant's level like
-	// Credits. NextDebt is the Debt with which the tenant's next window begins. A Reference uses
-	// neither.
+	// Credits. NextDebt is the Debt with which the tenant's next window begins.
 	Debt, NextDebt escrow.Credits
 
 	// Refused counts the tenant's denied requests in Window. Exhausted counts those among them
@@ -47,8 +46,7 @@ type Account struct {
 	// for other tenants. Both counters saturate.
 	Refused, Exhausted uint32
 
-	// Demand is the demand of the edges that hold credits for the tenant. It is zero in a
-	// Reference.
+	// Demand is the demand of the edges that hold credits for the tenant.
 	Demand
 
 	// node is the tenant's ID in the levels tree. It is meaningless once Window has ended.

@@ -15,17 +15,6 @@ func (p *Allocator) Overdraw(a *Account, q *Request) {
 	}
 }
 
-// Overdraw counts a cost that was already spent, although Take has just denied it or the tenant is
-// blocked.
-func (p *Reference) Overdraw(a *Account, q *Request) {
-	p.advanceWindow(q.Window)
-	p.activate(a, q.Weight)
-	cost := overdraft(q, p.used)
-	a.Credits += cost
-	p.used += cost
-	p.classOf(a.Weight).move(a.node, uint64(a.Credits), 1)
-}
-
 // overdraft returns how much of q.Cost is counted. credits is the number of credits that the window
 // has counted so far. A window counts up to twice its limit, which bounds the debt from an absurdly
 // large cost.

@@ -39,8 +39,7 @@ func TestReferenceTranscripts(t *testing.T) {
 			50 c 1 = 1 2 1 0
 			60 a 1 = 1 6 1 0`},
 	} {
-		var p Reference
-		accounts := map[string]*Account{}
+		accounts := make([]Account, 3)
 		for line := range strings.Lines(strings.TrimSpace(tt.script)) {
 			var at escrow.Millis
 			var tenant, want string
@@ -49,10 +48,7 @@ func TestReferenceTranscripts(t *testing.T) {
 				t.Fatal(line, err)
 			}
 			_, want, _ = strings.Cut(strings.TrimSpace(line), "= ")
-			if accounts[tenant] == nil {
-				accounts[tenant] = &Account{}
-			}
-			r := p.Take(accounts[tenant], &Request{
+			r := referenceTake(accounts, &accounts[strings.ToLower(tenant)[0]-'a'], &Request{
 				Window: 1, Elapsed: at, Length: tt.length, Limit: 10, Weight: max(1, tt.weights[tenant]) * One, Cost: cost,
 			})
 			allowed := 0
@@ -66,32 +62,48 @@ func TestReferenceTranscripts(t *testing.T) {
 	}
 }
 
-// The incremental sums give the same results as evaluating the contract's rule over all tenants.
-func TestReferenceIsTheRule(t *testing.T) {
+// An Allocator departs from the contract only to protect other tenants, so a tenant that is alone
+// is admitted exactly when the contract admits it.
+func TestLoneTenantIsAdmittedAsInTheContract(t *testing.T) {
 	r := testenv.Rand(0)
 	for range 300 {
-		var p Reference
-		accounts := make([]Account, 2+r.IntN(6))
-		limit := escrow.Credits(1 + r.Int64N(60))
-		for step := range 60 {
-			a := &accounts[r.IntN(len(accounts))]
+		var p Allocator
+		var a Account
+		reference := make([]Account, 1)
+		limit, weight := escrow.Credits(1+r.Int64N(60)), One/2*Weight(1+r.IntN(3))
+		for step := range 90 {
 			q := Request{
-				Window: 1 + int64(step/30), Length: 10, Limit: limit, Weight: One / 2 * Weight(1+r.IntN(3)),
+				Window: 1 + int64(step/30), Elapsed: escrow.Millis(step % 30), Length: 30, Limit: limit, Weight: weight,
 				Cost: 1 + escrow.Credits(r.IntN(4)),
 			}
-			if a.Weight != 0 && r.IntN(5) > 0 {
-				q.Weight = a.Weight
-			}
-			want := naiveTake(accounts, a, &q)
-			if got := p.Take(a, &q); got.Allowed != want.Allowed || got.Allowance != want.Allowance || got.Left != want.Left {
+			want := referenceTake(reference, &reference[0], &q)
+			if got := p.Take(&a, &q); got.Allowed != want.Allowed {
 				t.Fatalf("step %d of %+v: got %+v, want %+v", step, q, got, want)
 			}
 		}
 	}
 }
 
-// naiveTake is a literal transcription of the contract's rule.
-func naiveTake(all []Account, a *Account, q *Request) Result {
+// referenceTake decides and counts a request of the tenant with the account a, which is an element
+// of all, as the ThrottleKit contract specifies. Each tenant that has made a request in the window
+// is guaranteed ⌊weight·limit/total weight⌋. A tenant may exceed its guarantee with credits that are
+// guaranteed to no one, by at most the cost of one request. Nothing carries over to the next window.
+func referenceTake(all []Account, a *Account, q *Request) Result {
+	r := referenceRule(all, a, q)
+	if a.Window != q.Window {
+		a.Credits = 0
+	}
+	a.Window, a.Weight = q.Window, q.Weight
+	if r.Allowed {
+		a.Credits += q.Cost
+	} else {
+		r.RetryAfter = q.Length - q.Elapsed
+	}
+	return r
+}
+
+// referenceRule is a literal transcription of the contract's rule.
+func referenceRule(all []Account, a *Account, q *Request) Result {
 	weight, used := escrow.Credits(0), escrow.Credits(0)
 	here := func(o *Account) (w, credits escrow.Credits) {
 		switch {

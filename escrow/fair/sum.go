@@ -6,8 +6,6 @@ import "github.com/tkcoord/tkcoord/escrow"
 // Allocator.
 type WeightSum struct {
 	Window int64 // the number of the current window
-	// Reference selects the rules of a Reference, under which absent tenants do not count.
-	Reference bool
 
 	active      uint64
 	pastWeights [expectedWindows]uint64
@@ -16,8 +14,7 @@ type WeightSum struct {
 // Includes reports whether the tenant has made a request in the current window or is expected in
 // it.
 func (s *WeightSum) Includes(a *Account) bool {
-	ago := s.Window - a.Window
-	return ago == 0 || ago <= expectedWindows && !s.Reference
+	return s.Window-a.Window <= expectedWindows
 }
 
 // Add adds the account's weight if Includes(a) is true.

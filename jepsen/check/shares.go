@@ -124,10 +124,10 @@ func (x *Case) checkLeasedShares(admitted map[sharedID]int64, p *problems) {
 // deny checks that a tenant is denied rightly, see G5: it has its part for what is left of
 // the window, but for rounding and what it owes, if all tenants were there in the window before.
 func (w *sharedWindow) deny(tenant string, cost, now int64, of *policy.Policy, at Problem, p *problems) {
-	if of.Sharing.Reference || w.leased {
+	if w.leased {
 		return
 	}
-	patterns := of.AllPatterns().Table()
+	patterns := of.Patterns.Table()
 	weightOf := func(tenant string) int64 {
 		if pattern := patterns.Match([]byte(tenant)); pattern != nil {
 			return int64(pattern.Weight)
@@ -140,9 +140,10 @@ func (w *sharedWindow) deny(tenant string, cost, now int64, of *policy.Policy, a
 		other := weightOf(t)
 		all, least = all+other, min(least, other)
 	}
-	for t, other := range of.Sharing.Weights.All() {
-		if _, known := w.known[t]; !known && !policy.IsPattern(t) { // expected from the beginning
-			all += int64(other)
+	for pattern, size := range of.Patterns.All() {
+		t, isExact := policy.ExactKey(pattern)
+		if _, known := w.known[t]; !known && isExact { // expected from the beginning
+			all += int64(size.Weight)
 		}
 	}
 	for t := range w.has {

@@ -119,8 +119,8 @@ func shares() Workload {
 		Policies: append(parsed(`version: 2
 limiters:
   tenants: { fairEscrow: { limit: 80, windowMs: 1000 } }
-  weighted: { fairEscrow: { limit: 60, windowMs: 700, weights: { ka00: 3, "k*": 0.5 } } }
-  contract: { fairEscrow: { limit: 60, windowMs: 500, mode: reference } }
+  weighted: { fairEscrow: { limit: 60, windowMs: 700, weights: { ka00: 3 } }, patterns: { "k*": { weight: 0.5 } } }
+  short: { fairEscrow: { limit: 60, windowMs: 500 } }
   leased: { fairEscrow: { limit: 600, windowMs: 1000 } }
   late: { fairEscrow: { limit: 300, windowMs: 4000 } }
 `), window("aside", 600, 1000)),
@@ -137,7 +137,7 @@ limiters:
 		},
 		Public: &PublicLoad{Clients: 10, Rate: 25, Keys: 4, Hog: "late", IdempotentPolicies: []string{"weighted"}, Calls: []PublicCall{
 			{history.Check, "tenants", 2}, {history.Check, "tenants", 2}, {history.CheckMany, "tenants", 1}, {history.Check, "weighted", 3},
-			{history.Check, "contract", 3}, {history.Check, "leased", 8},
+			{history.Check, "short", 3}, {history.Check, "leased", 8},
 		}},
 		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied = 800, 50 }),
 	}

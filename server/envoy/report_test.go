@@ -256,7 +256,6 @@ func TestReportedCostsUnderEveryPolicy(t *testing.T) {
 		"cached deny":    {"strategy: gcra, limit: 1000, period: 1h, twoTier: {mode: cached-deny}", 0},
 		"federated":      {window + ", federated: {}", 0},
 		"fair":           {"fairEscrow: {limit: 1000, windowMs: 3600000}", 0},
-		"fair reference": {"fairEscrow: {limit: 1000, windowMs: 3600000, mode: reference}", 0},
 		"token budget":   {"tokenBudget: {budget: 1000, windowMs: 3600000}", 0},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -124,9 +124,9 @@ func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 		Traffic:            slices.Repeat([]*tkcoordv1.Traffic{{Policy: "p", Key: key, Admitted: 1 << 50}}, fsm.MaxLeaseRequests),
 		ConcurrencyReports: slices.Repeat([]*tkcoordv1.ConcurrencyReport{{Policy: "p", Key: key, InUse: 1}}, fsm.MaxConcurrencyReports),
 	}
-	weights := make(map[string]uint32)
-	for i := range policy.MaxWeights {
-		weights[fmt.Sprint(i)] = 1
+	patterns := make(map[string]*tkcoordv1.LimitSize)
+	for i := range 1000 {
+		patterns[fmt.Sprint(i)] = &tkcoordv1.LimitSize{Weight: 1}
 	}
 	apply := func(p *tkcoordv1.Policy, n int) proto.Message {
 		return &tkcoordv1.ApplyPoliciesRequest{Put: slices.Repeat([]*tkcoordv1.Policy{p}, n)}
@@ -143,7 +143,7 @@ func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 		tkcoordv1.Relay_Run_FullMethodName:       {batch},
 		tkcoordv1.Admin_ApplyPolicies_FullMethodName: {
 			apply(&tkcoordv1.Policy{Name: key[:150], Rate: &tkcoordv1.Rate{}, Tier: &tkcoordv1.Tier{}}, policy.MaxPolicies),
-			apply(&tkcoordv1.Policy{Sharing: &tkcoordv1.Sharing{Weights: weights}}, 100),
+			apply(&tkcoordv1.Policy{Patterns: patterns}, 100),
 			apply(&tkcoordv1.Policy{Rules: slices.Repeat([]*tkcoordv1.Rule{{Entries: "a=1", Policy: "p"}}, 1000)}, 100),
 		},
 	} {

@@ -24,7 +24,7 @@ func (n *testNode) GetShares(_ context.Context, req *tkcoordv1.GetSharesRequest)
 func TestFair(t *testing.T) {
 	c := startCluster(t, 2).withPolicies(`version: 2
 limiters:
-  tenants: { fairEscrow: { limit: 90, windowMs: 60000, weights: { gold: 3, "trial-*": 0.5 } } }
+  tenants: { fairEscrow: { limit: 90, windowMs: 60000, weights: { gold: 3 } }, patterns: { "trial-*": { weight: 0.5 } } }
 `)
 	check := func(cost int64, tenants ...string) { c.must(&fsm.Check{Policy: "tenants", Keys: tenants, Cost: cost}) }
 	check(2, "gold", "silver", "trial-7")
