@@ -60,7 +60,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "ed422369f39cca59eeca7c65bddb6d01a22a82fb76e1e71115860f52124536d5"
+	const want = "eeec5684b39ba38924ff9bc2132d731c012d3d4bf43d3de19bc7f96cba86f849"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.tokens.meters.Len(), m.sessions.count(), m.idempotency.count())

@@ -14,8 +14,6 @@ type exception struct {
 	excuses        func(*mismatch) bool
 	avoids         func(*world, *frontEnd, request) bool
 	avoidsInBursts func(*frontEnd, request) bool
-	// avoidsDebtsBeforeOutages makes the loss of the quorum the first fault, and charges nothing beyond a limit before it.
-	avoidsDebtsBeforeOutages bool
 }
 
 // documentedDifferences lists where front ends differ on purpose.
@@ -119,11 +117,6 @@ var knownFaults = []*exception{
 				return hasBlockFor(p.policy) && (hasReservations || exceedsLimit)
 			})
 		},
-	},
-	{
-		// When the cluster clock steps forward after an outage, a fixed window with a debt is extended, although nothing is leased.
-		name:                     "a window with a debt ends on time after an outage",
-		avoidsDebtsBeforeOutages: true,
 	},
 	{
 		// The HTTP API does not say that the limit of a key is in shadow mode.

@@ -102,7 +102,7 @@ func (g *generator) loseQuorum() {
 		n.Start()
 	}
 	g.awaitCalm()
-	g.avoidsDebts, g.outageEndedAt = false, time.Now()
+	g.outageEndedAt = time.Now()
 }
 
 // checkOutage compares the result of a request that the root could not decide with the reference.

@@ -46,10 +46,6 @@ func runScenario(t *testing.T, seed uint64) {
 	g.focus = g.drawSubject()
 	faults := []func(){g.restartFromSnapshots, g.loseQuorum, g.recoverRoot}
 	rnd.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
-	g.avoidsDebts = g.isAvoided(func(e *exception) bool { return e.avoidsDebtsBeforeOutages })
-	if g.avoidsDebts {
-		faults = []func(){g.loseQuorum, g.restartFromSnapshots, g.recoverRoot}
-	}
 	g.runSteps(stepsPerPhase)
 	for _, fault := range faults {
 		fault()
@@ -72,8 +68,6 @@ type generator struct {
 	retries []retry
 	// outageEndedAt is when the root last regained its quorum.
 	outageEndedAt time.Time
-	// avoidsDebts is true while no cost may be charged beyond a limit.
-	avoidsDebts bool
 	// idempotencyKeys is the number of idempotency keys so far.
 	idempotencyKeys int
 }
@@ -125,9 +119,6 @@ func (g *generator) drawCost() int64 { return pick[int64](g.rnd, 1, 1, 1, 1, 2, 
 
 func (g *generator) drawRequest() request {
 	q := request{mode: pick(g.rnd, allOf, allOf, allOf, allOf, allOf, anyOf, eachOf, reserve, reserve, reserve, incurred)}
-	if q.mode == incurred && g.avoidsDebts {
-		q.mode = allOf
-	}
 	n := pick(g.rnd, 1, 1, 2, 2, 3)
 	if q.mode == anyOf {
 		n = max(n, 2)
@@ -244,9 +235,7 @@ func (g *generator) sendSettlement() {
 func (g *generator) settleReceipt(r *receipt) {
 	costs := r.costs
 	for _, p := range r.parts[len(costs):] {
-		if p.estimate && g.avoidsDebts {
-			p.cost = g.rnd.Int64N(p.cost + 1)
-		} else if p.estimate {
+		if p.estimate {
 			p.cost = pick(g.rnd, 0, p.cost-1, p.cost, p.cost+1, p.cost+5)
 		}
 		costs = append(costs, p.cost)
