@@ -11,9 +11,9 @@ import (
 
 // served returns what the cluster counted for a key under policy p.
 func (b *bubble) served(key string) int64 {
-	for x := range b.freeze().Meters {
+	for x := range b.freeze().Budgets {
 		if x.Key == key {
-			return int64(x.Served)
+			return int64(x.Outstanding + x.Debt)
 		}
 	}
 	return 0

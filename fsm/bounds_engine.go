@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // boundEngine divides the bounds of the replicated state by the rule of package bound. Sessions,
@@ -170,14 +169,11 @@ func (e *boundEngine) hasBudgetRoom(p *policyState) bool {
 }
 
 // keyRecordsOf returns how many of the records that count against Settings.MaxBudgets belong to a
-// policy. The meters of a pool count for each of its policies.
+// policy. The budgets of a pool count for each of its policies.
 func (e *boundEngine) keyRecordsOf(p *policyState) int {
-	n := p.Counters.keys + p.Counters.states
+	n := e.m.countOwnerOf(p).Counters.keys + p.Counters.states
 	if p.guard != nil {
 		n += p.guard.sharedLimits
-	}
-	if p.Kind == policy.Meter && p.Pool != "" {
-		n += e.m.tokens.poolKeys(p)
 	}
 	if p.inherited {
 		n += e.m.regions.countEscrows(p.Name)
@@ -203,6 +199,11 @@ func (e *boundEngine) checkKeyRecords(p *policyState, n int) error {
 		return nil
 	}
 	return e.refuse(boundKeyRecords, policyOwner(p.Name), u.Held(owner), u.Used())
+}
+
+// leasesOf returns the number of leases that are charged to a policy.
+func (e *boundEngine) leasesOf(p *policyState) int {
+	return e.usage[boundLeases].Held(bound.Owner(p.Name))
 }
 
 // addLeases charges n leases to the named policy. n is negative if leases were removed.

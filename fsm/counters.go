@@ -11,10 +11,10 @@ import (
 // Counters are statistics of one policy, summed over its keys. A sum that exceeds math.MaxInt64 is
 // reported as math.MaxInt64.
 type Counters struct {
-	// LiveKeys is the number of keys that currently have a record, such as a ledger, a rate state
-	// or a meter. Slots, tickets and concurrency shares are not included. LiveCapacity,
-	// LiveOutstanding and LiveUsed are sums over the ledgers of those keys, so for a token budget
-	// they cover only the leased tokens. Machine.Policies makes two exceptions: for a fairEscrow
+	// LiveKeys is the number of keys that currently have a record, such as a ledger or a rate
+	// state. Slots, tickets and concurrency shares are not included. LiveCapacity,
+	// LiveOutstanding and LiveUsed are sums over the ledgers of those keys, which the
+	// policies of a pool share. Machine.Policies makes two exceptions: for a fairEscrow
 	// policy they describe the common budget, and for a policy that a region inherits they describe
 	// the region's escrows.
 	LiveKeys                                int64
@@ -77,6 +77,11 @@ func (c *counters) remove(l *escrow.Ledger) {
 	c.capacity.sub(l.Capacity())
 	c.outstanding.sub(l.Outstanding())
 	c.used.sub(l.Used())
+}
+
+// setSums copies the number of ledgers, and the sums over them, from other.
+func (c *counters) setSums(other *counters) {
+	c.keys, c.capacity, c.outstanding, c.used = other.keys, other.capacity, other.outstanding, other.used
 }
 
 // addAllotmentChange adds the change in one holder's totals to the cumulative counters.

@@ -250,7 +250,7 @@ func (m *Machine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.
 		m.testPart(&x)
 		*d = x.Decision
 	case p.hasLedgers:
-		m.ledgers.charge(p, k, escrow.Credits(cost), d)
+		m.ledgers.charge(p, k, escrow.Credits(cost), escrow.Credits(cost), d)
 	case p.Kind == policy.Fair:
 		*d = m.fair.charge(p, k, escrow.Credits(cost), false)
 	default:

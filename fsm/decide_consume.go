@@ -43,7 +43,7 @@ type Consumed struct {
 // charged or leased, and is negative if the key is in debt. Leased is the number of credits that
 // holders have leased and not yet reported as used or returned; it excludes Fleet leases. Both are
 // 0 for a Fair policy and a strategy without a ledger, during a recovery hold, and for a key that
-// overflows under a token budget or that onMaxKeys denies. Under a policy that a region has
+// onMaxKeys denies. Under a policy that a region has
 // inherited, Leased is 0 and Net is the negated cost that the root must still count.
 type Balance struct{ Net, Leased escrow.Credits }
 
@@ -161,8 +161,6 @@ func (m *Machine) consume(c *Consume) Result {
 // Part.Limit.
 func consumeOne(m *Machine, p *policyState, k *locatedKey, cost, ownLimit escrow.Credits) (d strategy.Decision, balance Balance) {
 	switch {
-	case p.Kind == policy.Meter:
-		d, balance = m.tokens.consume(p, k, cost)
 	case p.Kind == policy.Fair:
 		d = m.fair.consume(p, k, cost)
 	case p.hasLedgers:
@@ -193,8 +191,6 @@ func (m *Machine) recallForConsume(p *policyState, k *locatedKey, cost escrow.Cr
 		return nil
 	case balance.Leased == 0:
 		return nil
-	case p.Kind == policy.Meter:
-		return m.tokens.recallForConsume(p, k, cost)
 	}
 	return m.ledgers.recallForConsume(p, k.key, balance)
 }

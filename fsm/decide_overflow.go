@@ -67,10 +67,7 @@ func (m *Machine) estimateOf(p *policyState, k *locatedKey, now clock.Millis) st
 
 // sketchID returns the ID of the sketch in which the policy counts keys that overflow.
 func (p *policyState) sketchID() []byte {
-	switch {
-	case p.Kind == policy.Meter:
-		return p.meterSketchID(p.Pool)
-	case p.hasLedgers:
+	if p.hasLedgers {
 		return sketchID(p.id)
 	}
 	return sketchID(p.statesID)

@@ -31,12 +31,9 @@ func (m *Machine) Peek(name, key string, requested policy.Requested, now clock.M
 // peek implements Peek for a policy of this cluster that is a token budget, or has a strategy and is not Fair.
 func (m *Machine) peek(p *policyState, k *locatedKey, now clock.Millis) (d strategy.Decision) {
 	var recorded bool
-	switch {
-	case p.hasLedgers:
+	if p.hasLedgers {
 		d, recorded = m.ledgers.peek(p, k, now)
-	case p.Kind == policy.Meter:
-		d, recorded = m.tokens.peek(p, k, now)
-	default:
+	} else {
 		d, recorded = m.rates.peek(p, k, now)
 	}
 	m.reservations.explainDenial(p, k.key, 1, &d, now)

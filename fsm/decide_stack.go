@@ -139,10 +139,8 @@ type stackPart struct {
 	exceeded bool
 	// needsRecord is true if the key has no record yet, so that charging the part creates one.
 	// markOverflowingParts clears it for a part that will get no record. It is never set under a Fair
-	// policy or a token budget, where testPart itself creates the record.
+	// policy, where testPart itself creates the record.
 	needsRecord bool
-	// mayRecallTokens is true if a token budget denies the part, and a recall could reverse that.
-	mayRecallTokens bool
 	// neverOverflows is true if the part is admitted even if there is no room for its record.
 	neverOverflows bool
 	// estimated is how much of cost is the estimate of a reservation. isPending is set if the
@@ -169,8 +167,9 @@ func (x *stackPart) isChargeable(parts []stackPart) bool {
 }
 
 // decideStack first tests all parts and then charges them. Once resolveParts has merged duplicates,
-// no two parts draw on the same credits, so each charge has the outcome that its test predicted. Parts
-// under token budgets may share a pool, and keep the decisions of their tests; see tokens_stack.go.
+// no two parts draw on the same credits, so each charge has the outcome that its test predicted. The
+// exception are parts under the policies of a pool. They are all tested before any of them is counted, so they
+// cross the budget together, as one debit.
 func (m *Machine) decideStack(parts []stackPart, anyOf bool) Result {
 	if res, ok := m.regions.decideStack(parts, anyOf); ok {
 		return res
@@ -270,7 +269,7 @@ func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
 		case !isDenied(x, i) || !mayNeedRecall(m, x):
 		case !hopeless:
 			wait = cmp.Or(wait, recallForPart(m, x))
-		case x.Reason == strategy.ReasonLeasedElsewhere && (x.Remaining >= x.cost || x.policy.Kind == policy.Meter):
+		case x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.neededUnits():
 			x.Allowed, x.Reason, x.RetryAfter = true, strategy.ReasonNone, 0
 		}
 	}
@@ -281,22 +280,17 @@ func (m *Machine) recallForParts(parts []stackPart, anyOf bool) (wait *Wait) {
 func mayNeedRecall(m *Machine, x *stackPart) bool {
 	isLeased := x.Reason == strategy.ReasonLeasedElsewhere
 	switch {
-	case x.policy.Kind == policy.Meter:
-		return isLeased && x.mayRecallTokens
 	case x.policy.Kind == policy.Fair:
 		return isLeased || x.Reason == strategy.ReasonFairShare && m.fair.hasLeases(x.policy, x.key)
 	case x.policy.rate != nil:
 		return isLeased && m.rates.recallableNeed(x.policy, &x.locatedKey, escrow.Credits(x.cost)) > 0
 	}
-	return isLeased && m.ledgers.recallableNeed(x.policy, &x.locatedKey, escrow.Credits(x.cost), escrow.Credits(x.limit)) > 0
+	return isLeased && m.ledgers.recallableNeed(x.policy, &x.locatedKey, escrow.Credits(x.neededUnits()), escrow.Credits(x.limit)) > 0
 }
 
 // recallForPart recalls the leased credits that a denied part needs, and returns the wait for them.
 func recallForPart(m *Machine, x *stackPart) *Wait {
-	if x.policy.Kind == policy.Meter {
-		return m.tokens.recallForPart(x)
-	}
-	return m.recallCredits(x.policy, &x.locatedKey, escrow.Credits(x.cost), escrow.Credits(x.limit), &x.Decision)
+	return m.recallCredits(x.policy, &x.locatedKey, escrow.Credits(x.neededUnits()), escrow.Credits(x.limit), &x.Decision)
 }
 
 // resolveParts looks up the policy and the record location of each part, and merges parts that have
@@ -355,7 +349,7 @@ func (p *policyState) checkPartLimit(limit int64) error {
 func (m *Machine) testPart(x *stackPart) {
 	p := x.policy
 	blockedUntil := m.keys.blockedUntil(p, x.key, m.now)
-	if p.Kind != policy.Fair && p.Kind != policy.Meter {
+	if p.Kind != policy.Fair {
 		// NB: The charge must start from the same estimate as the test. Charging an earlier part may raise
 		// cells that this key shares, which adds nothing to this key's own usage.
 		x.tested = m.estimateOf(p, &x.locatedKey, m.now)
@@ -364,8 +358,6 @@ func (m *Machine) testPart(x *stackPart) {
 	switch {
 	case p.hasLedgers:
 		m.ledgers.testPart(x)
-	case p.Kind == policy.Meter:
-		m.tokens.testPart(x)
 	case p.Kind != policy.Fair:
 		m.rates.testPart(x)
 	default:
@@ -388,9 +380,13 @@ func (m *Machine) markOverflowingParts(parts []stackPart) {
 		}
 		addedToPolicy := 0
 		for j := range i {
-			if parts[j].needsRecord && parts[j].policy == x.policy {
+			if parts[j].needsRecord && parts[j].policy.id == x.policy.id {
 				addedToPolicy++
+				x.needsRecord = x.needsRecord && !bytes.Equal(parts[j].key, x.key) // Another policy of the pool adds it.
 			}
+		}
+		if !x.needsRecord {
+			continue
 		}
 		if m.checkKeyCapacityAfter(x.policy, x.key, addedToPolicy, addedInTotal) != nil && !x.neverOverflows {
 			m.newKeys++ // makes the sweep free more records
@@ -410,8 +406,8 @@ func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 	for i := range parts {
 		switch x := &parts[i]; {
 		case x.first != i || x.Allowed != allowed || allowed && !x.isChargeable(parts):
-		case x.policy.Kind == policy.Meter:
-			m.tokens.chargePart(x)
+		case allowed && x.policy.Kind == policy.Meter:
+			m.ledgers.charge(x.policy, &x.locatedKey, 0, escrow.Credits(x.cost), &x.Decision)
 		case allowed && x.estimated > 0 && x.policy.rate != nil && m.rates.canReserve(x):
 			m.rates.reservePart(x)
 		case !allowed && x.Overflow && x.policy.Overflow() == policy.Deny:
@@ -419,7 +415,7 @@ func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 			x.policy.Counters.refused++
 			x.policy.Counters.countOverflow(false)
 		case x.limit == 0:
-			m.charge(x.policy, &x.locatedKey, x.cost, &x.Decision)
+			m.charge(x.policy, &x.locatedKey, x.neededUnits(), &x.Decision)
 		case allowed: // charge ignores Part.Limit, so keep the decision from testPart.
 			m.charge(x.policy, &x.locatedKey, x.cost, new(strategy.Decision))
 			x.Remaining -= x.cost

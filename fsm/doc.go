@@ -32,7 +32,6 @@
 //	keys_*          the records that give single keys another limit       policy
 //	ledger_*        the credits that are leased or spent in each window   escrow
 //	rate_*          the state of keys under GCRA, token buckets, etc.     strategy
-//	tokens_*        token budgets, and the pools that share them          escrow
 //	fair_*          each tenant's share of a common budget                escrow/fair
 //	sketch_*        the usage of keys for which a policy has no room      strategy
 //	penalty_*       the blocks of keys that have exceeded their limits

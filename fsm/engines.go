@@ -21,7 +21,6 @@ type engines struct {
 	keys         keyEngine
 	ledgers      ledgerEngine
 	rates        rateEngine
-	tokens       tokenEngine
 	fair         fairEngine
 	sketches     sketchEngine
 	penalties    penaltyEngine
@@ -42,7 +41,6 @@ func newEngines(m *Machine) engines {
 		keys:         newKeyEngine(m),
 		ledgers:      newLedgerEngine(m),
 		rates:        newRateEngine(m),
-		tokens:       newTokenEngine(m),
 		fair:         newFairEngine(m),
 		sketches:     newSketchEngine(m),
 		penalties:    newPenaltyEngine(m),
@@ -59,8 +57,8 @@ func newEngines(m *Machine) engines {
 
 // tables lists all tables, in the order of their records in a snapshot.
 var tables = [...]anyTable{
-	&policyTable, &sessionTable, &budgetTable, &rateTable, &meterTable, &slotTable, &responseTable, &auditTable,
-	&poolTable, &accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
+	&policyTable, &sessionTable, &budgetTable, &rateTable, &slotTable, &responseTable, &auditTable,
+	&accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
 	&historyTable, &recoveredRateTable,
 }
@@ -97,7 +95,6 @@ func (m *Machine) prepareEngines(p *policyState) error {
 	return cmp.Or(
 		m.ledgers.preparePolicy(p),
 		m.rates.preparePolicy(p),
-		m.tokens.preparePolicy(p),
 		m.concurrency.preparePolicy(p),
 		m.fair.preparePolicy(p),
 	)
@@ -114,7 +111,6 @@ func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 		m.ledgers.revokeWindows(p)
 	}
 	m.concurrency.applyPolicy(p)
-	m.tokens.applyPolicy(p, before)
 	m.fair.applyPolicy(p)
 }
 
@@ -125,8 +121,6 @@ func (m *Machine) sourceOf(p *policyState) source {
 		return &m.regions
 	case p.rate != nil:
 		return &m.rates
-	case p.Kind == policy.Meter:
-		return &m.tokens
 	case p.Kind == policy.Fair:
 		return &m.fair
 	}

@@ -19,7 +19,6 @@ var enginePrefixes = map[string]string{
 	"reservationEngine": "reservation_",
 	"ledgerEngine":      "ledger_",
 	"rateEngine":        "rate_",
-	"tokenEngine":       "tokens_",
 	"sketchEngine":      "sketch_",
 	"fairEngine":        "fair_",
 	"penaltyEngine":     "penalty_",
@@ -45,7 +44,7 @@ func TestEngineBoundaries(t *testing.T) {
 func TestEngineBoundariesFindViolations(t *testing.T) {
 	const intruder = `package fsm
 func direct(m *Machine) int { return m.fair.accounts.Len() }
-func throughVariable(v *View) { e := &v.tokens; clear(e.pools) }
+func throughVariable(v *View) { e := &v.sketches; clear(e.sketches) }
 func promoted(m *Machine) { m.regions.parent.Removed = true }
 func literal() auditEngine { return auditEngine{last: 1} }
 func (e *rateEngine) misplaced() int { return e.states.Len() }
@@ -56,7 +55,7 @@ func allowed(m *Machine) int { return m.sessions.count() }`
 			got = append(got, v.field)
 		}
 	}
-	want := []string{"fairEngine.accounts", "tokenEngine.pools", "regionEngine.parent", "auditEngine.last", "rateEngine.states"}
+	want := []string{"fairEngine.accounts", "sketchEngine.sketches", "regionEngine.parent", "auditEngine.last", "rateEngine.states"}
 	if !slices.Equal(got, want) {
 		t.Errorf("found uses of %v, want %v", got, want)
 	}

@@ -10,7 +10,7 @@ import (
 )
 
 // generatorPools are prefixes of token budgets.
-var generatorPools = []string{"x", "y"}
+var generatorPools = []string{"x", "p1"}
 
 // widen changes a policy to a random kind.
 func (s *generator) widen(p *policy.Policy) {

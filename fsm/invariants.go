@@ -51,6 +51,9 @@ func (m *Machine) CheckConsistency() error {
 	errs = append(errs, m.checkOrphans(sums), m.bounds.checkUsage(), m.reservations.checkDerived())
 	for name, p := range m.policies.Sorted() {
 		c, s := p.Counters, sums[p.id]
+		if p.countOwner != "" {
+			s = &counters{}
+		}
 		if c.keys != s.keys || c.capacity != s.capacity || c.outstanding != s.outstanding || c.used != s.used {
 			errs = append(errs, fmt.Errorf("policy %q counts %+v, the sums over its ledgers are %+v", name, c, *s))
 		}

@@ -37,8 +37,6 @@ func (e *keyEngine) counterOf(p *policyState) keyCounter {
 	switch {
 	case p.hasLedgers:
 		return &e.m.ledgers
-	case p.Kind == policy.Meter:
-		return &e.m.tokens
 	case p.Kind == policy.Fair:
 		return &e.m.fair
 	case p.rate != nil:

@@ -34,9 +34,13 @@ func (e *keyEngine) guaranteesRoom(p *policyState, key []byte, now clock.Millis)
 	return e.hasRecord(p, key, now) || p.WindowOf != "" && e.hasRecord(e.m.policies.Get([]byte(p.WindowOf)), key, now)
 }
 
-// reportChange adds a key to Outcome.ChangedKeys, under the policy that its requests name.
+// reportChange adds a key to Outcome.ChangedKeys, under the policy that its requests name, and under the
+// other policies that share its count.
 func (e *keyEngine) reportChange(p *policyState, key string) {
 	e.m.outcome.ChangedKeys = append(e.m.outcome.ChangedKeys, ChangedKey{cmp.Or(p.WindowOf, p.Name), key})
+	for other := range e.m.otherMembers(p) {
+		e.m.outcome.ChangedKeys = append(e.m.outcome.ChangedKeys, ChangedKey{other.Name, key})
+	}
 }
 
 // storeForAllWindows is like store, and tells the engines of p's windows if the key's limit changes in them.

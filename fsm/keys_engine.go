@@ -126,7 +126,7 @@ type storedKeyRecord struct {
 	// record, or 0. A key with a record is never counted in the sketch, so from then on the sketch holds
 	// only the usage of other keys.
 	sketchedUntil clock.Millis
-	policy        uint32 // policyState.id
+	policy        uint32 // policyState.recordsID
 	version       versionStamp
 }
 
@@ -150,7 +150,7 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 		return key, &storedKeyRecord{KeyRecord: r.keyRecord(), sketchedUntil: r.millis(), policy: id, version: r.versionStamp()}
 	},
 	validate: func(m *Machine, key string, r *storedKeyRecord) error {
-		if p := m.owner(r.policy); p != nil && p.id != r.policy || r.policy >= m.nextPolicy || r.KeyRecord == (KeyRecord{}) {
+		if p := m.owner(r.policy); p != nil && p.recordsID != r.policy || r.policy >= m.nextPolicy || r.KeyRecord == (KeyRecord{}) {
 			return fmt.Errorf("key record %q is empty, or %d is not the ID of a policy", key[4:], r.policy)
 		}
 		return r.validate()
@@ -183,7 +183,7 @@ func (e *keyEngine) stored(p *policyState, key []byte) *storedKeyRecord {
 		return nil
 	}
 	var buf [4 + MaxKeyLen]byte
-	if r := e.records.Get(appendTableKey(buf[:0], p.id, key)); r != nil && r.version >= p.recordsFrom {
+	if r := e.records.Get(appendTableKey(buf[:0], p.recordsID, key)); r != nil && r.version >= p.recordsFrom {
 		return r
 	}
 	return nil
@@ -212,7 +212,7 @@ func (e *keyEngine) bypassesSketch(p *policyState, key []byte, now clock.Millis)
 
 // store replaces the record of a key. It removes the record if r is zero.
 func (e *keyEngine) store(p *policyState, key []byte, r KeyRecord) {
-	next := storedKeyRecord{KeyRecord: r, policy: p.id, version: e.m.currentVersion()}
+	next := storedKeyRecord{KeyRecord: r, policy: e.m.ensureRecordsID(p), version: e.m.currentVersion()}
 	old := e.stored(p, key)
 	switch {
 	case old != nil && e.m.now < old.end():
@@ -223,7 +223,7 @@ func (e *keyEngine) store(p *policyState, key []byte, r KeyRecord) {
 	if old != nil {
 		e.count(old, -1)
 	}
-	tableKey := e.m.tableKey(p.id, key)
+	tableKey := e.m.tableKey(p.recordsID, key)
 	if r == (KeyRecord{}) {
 		e.records.Delete(tableKey)
 		return
@@ -239,7 +239,7 @@ func (e *keyEngine) dropAll(p *policyState) {
 	}
 	e.m.bounds.release(boundKeyRecords, bound.Owner(p.Name), p.keyRecords)
 	p.keyRecords, p.recordsFrom = 0, e.m.nextVersion()
-	delete(e.limits, p.id)
+	delete(e.limits, p.recordsID)
 }
 
 // count updates the derived state after a record was added, for which n is 1, or removed, for which n is -1.
@@ -274,8 +274,8 @@ func (e *keyEngine) checkCounts() error {
 	}
 	var errs []error
 	for name, p := range e.m.policies.Sorted() {
-		if p.keyRecords != found[p.id] {
-			errs = append(errs, fmt.Errorf("policy %q counts %d key records and has %d", name, p.keyRecords, found[p.id]))
+		if p.keyRecords != found[p.recordsID] {
+			errs = append(errs, fmt.Errorf("policy %q counts %d key records and has %d", name, p.keyRecords, found[p.recordsID]))
 		}
 	}
 	return errors.Join(errs...)

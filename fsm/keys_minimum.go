@@ -80,7 +80,7 @@ func (c *limitCounts) smallest() escrow.Credits {
 
 // smallestLimit returns the lowest limit that any key of a policy has, by its record, a plan or a pattern.
 func (e *keyEngine) smallestLimit(p *policyState) escrow.Credits {
-	if counts := e.limits[p.id]; counts != nil {
+	if counts := e.limits[p.recordsID]; counts != nil {
 		return min(p.smallestLimit, counts.smallest())
 	}
 	return p.smallestLimit
@@ -113,8 +113,8 @@ func (e *keyEngine) checkPolicyChange(c Policies) error {
 	raised, c := make(map[uint32]*policy.Policy), e.m.withWindows(c)
 	for i := range c.Put {
 		q := &c.Put[i]
-		if p := e.m.policies.Get([]byte(q.Name)); p != nil && q.MinimumCredits() > p.MinimumCredits() && e.limits[p.id].mayContradict(q) {
-			raised[p.id] = q
+		if p := e.m.policies.Get([]byte(q.Name)); p != nil && q.MinimumCredits() > p.MinimumCredits() && e.limits[p.recordsID].mayContradict(q) {
+			raised[p.recordsID] = q
 		}
 	}
 	if len(raised) == 0 {

@@ -265,7 +265,7 @@ func (e *keyEngine) selectKeys(p *policyState, q *KeyQuery, pause func()) []rank
 		return key >= q.From && strings.HasPrefix(key, q.Prefix) && (q.Selection == KeysNearestLimit || first.accepts(rankedKey{key: key}))
 	}
 	if q.Selection != KeysNearestLimit {
-		for key := range keysWithID(e.records, p.id) {
+		for key := range keysWithID(e.records, p.recordsID) {
 			if matches(key) && e.hasRecord(p, []byte(key), now) {
 				first.add(rankedKey{key: key})
 			}

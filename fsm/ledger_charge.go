@@ -82,7 +82,7 @@ func (e *ledgerEngine) grantFleetLease(c amountView) Result {
 	p.Counters.addWithoutHolder(0, res.Granted)
 	switch {
 	case b != nil:
-		p.Counters.outstanding.add(b.GrantUntracked(res.Granted))
+		e.sumsOf(p).outstanding.add(b.GrantUntracked(res.Granted))
 	case p.Overflow() == policy.Sketch:
 		e.addToSketch(p, c.key, &from, res.Granted).leased = true
 	}
@@ -91,9 +91,10 @@ func (e *ledgerEngine) grantFleetLease(c amountView) Result {
 
 // charge decides a strict check against the key's ledger, which is the same ledger that grants
 // leases. Without leases, debt, guaranteed minimums and recovery holds, the decisions equal those
-// of the fixedWindow and quota strategies.
-func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, d *strategy.Decision) {
-	b, from := e.findCredits(p, k, cost, d)
+// of the fixedWindow and quota strategies. The request is allowed if need credits are left, and the
+// rest of its cost becomes debt.
+func (e *ledgerEngine) charge(p *policyState, k *locatedKey, need, cost escrow.Credits, d *strategy.Decision) {
+	b, from := e.findCredits(p, k, need, d)
 	if !d.Allowed {
 		return
 	}
@@ -101,7 +102,7 @@ func (e *ledgerEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits
 	p.Counters.addWithoutHolder(cost, 0)
 	switch {
 	case b != nil:
-		b.count(p, &from, cost)
+		b.count(e.sumsOf(p), &from, cost)
 		p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
 		if b.NeedsEarlyRecall(b.Left()) {
 			e.recallReturns(p, k.key)
@@ -128,9 +129,9 @@ func (e *ledgerEngine) findCredits(p *policyState, k *locatedKey, need escrow.Cr
 	case !from.live:
 		b = e.openWindow(p, k.at, key, b, &from)
 	case b.Capacity() != from.capacity:
-		p.Counters.remove(&b.Ledger)
+		e.sumsOf(p).remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
-		p.Counters.add(&b.Ledger)
+		e.sumsOf(p).add(&b.Ledger)
 	}
 	return b, from
 }
@@ -161,10 +162,10 @@ func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit esc
 		if !from.live {
 			b, from.live = e.openWindow(p, at, tableKey, b, &from), true
 		}
-		p.Counters.remove(&b.Ledger)
+		e.sumsOf(p).remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
-		p.Counters.add(&b.Ledger)
-		b.count(p, &from, cost)
+		e.sumsOf(p).add(&b.Ledger)
+		b.count(e.sumsOf(p), &from, cost)
 		p.Counters.addWithoutHolder(cost, 0)
 	}
 	balance := Balance{Net: limit - from.withheld}
@@ -177,7 +178,7 @@ func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit esc
 	if from.unlimited && limit == from.limit {
 		balance.Net = from.left(b)
 	}
-	d := e.decideByBalance(balance.Net, cost, limit, from.End)
+	d := e.decideByBalance(balance.Net, p.leastBalance(cost), limit, from.End)
 	d.Remaining = int64(max(0, balance.Net+balance.Leased))
 	if d.Allowed && from.live && b.NeedsEarlyRecall(b.Left()) {
 		e.recallReturns(p, key)
@@ -187,7 +188,7 @@ func (e *ledgerEngine) consume(p *policyState, k *locatedKey, cost, ownLimit esc
 		if from.live {
 			leased.add(e.m, &b.Ledger)
 		}
-		leased.explainShortfall(&d, max(1-cost, 0)-balance.Net, e.m.now)
+		leased.explainShortfall(&d, p.leastBalance(cost)-balance.Net, e.m.now)
 	}
 	return d, balance
 }
@@ -198,7 +199,7 @@ func (e *ledgerEngine) consumeOverflow(p *policyState, key []byte, from *supply,
 	if from.unlimited && limit == from.limit {
 		net = from.capacity
 	}
-	d := e.decideByBalance(net, cost, limit, from.End)
+	d := e.decideByBalance(net, p.leastBalance(cost), limit, from.End)
 	if sketched := e.m.overflow(p, &d); sketched && cost > 0 {
 		e.addToSketch(p, key, from, cost)
 	}
@@ -209,11 +210,20 @@ func (e *ledgerEngine) consumeOverflow(p *policyState, key []byte, from *supply,
 	return d, Balance{Net: net}
 }
 
+// leastBalance returns the lowest balance after the cost of a part of a Consume with which the part is allowed.
+// A cost of 0 needs one credit, and so does any cost under a token budget.
+func (p *policyState) leastBalance(cost escrow.Credits) escrow.Credits {
+	if cost == 0 || p.Kind == policy.Meter {
+		return 1 - cost
+	}
+	return 0
+}
+
 // decideByBalance returns the decision for a part of a Consume whose key has the balance net after
-// the cost, in a window that ends at end.
-func (e *ledgerEngine) decideByBalance(net, cost, limit escrow.Credits, end clock.Millis) strategy.Decision {
-	if net > 0 || net == 0 && cost > 0 {
-		return strategy.Decision{Allowed: true, Limit: int64(limit), Remaining: int64(net), ResetAt: int64(end)}
+// the cost, and needs the balance least, in a window that ends at end.
+func (e *ledgerEngine) decideByBalance(net, least, limit escrow.Credits, end clock.Millis) strategy.Decision {
+	if net >= least {
+		return strategy.Decision{Allowed: true, Limit: int64(limit), Remaining: int64(max(0, net)), ResetAt: int64(end)}
 	}
 	return e.m.denial(strategy.ReasonLimit, limit, end)
 }
@@ -236,7 +246,7 @@ func (e *ledgerEngine) peek(p *policyState, k *locatedKey, now clock.Millis) (d 
 func (e *ledgerEngine) testPart(x *stackPart) {
 	b := e.budgetOf(x.policy, x.key)
 	from := e.supplyOf(x.policy, &x.locatedKey, b, e.m.now)
-	x.Decision = e.decide(b, from, escrow.Credits(x.cost), escrow.Credits(x.limit), e.m.now)
+	x.Decision = e.decide(b, from, escrow.Credits(x.neededUnits()), escrow.Credits(x.limit), e.m.now)
 	x.needsRecord = b == nil
 }
 

@@ -54,12 +54,12 @@ type budget struct {
 
 // corrections are what changes the capacity of a budget's window, apart from the key's limit.
 type corrections struct {
-	// debt is the cost that Consume commands charged in this window after the credits ran out, at
+	// debt is the cost that was charged in this window after the credits ran out, at
 	// most escrow.MaxCredits; see budget.count. It also includes supply.prior of the time when the window was
 	// opened. It lowers the capacity, so returned credits pay it off first.
 	debt escrow.Credits
-	// Adjustments are the top-ups, resets and refunds in this window. They are zero under a token budget or
-	// a Fair policy, whose engines keep the key's count.
+	// Adjustments are the top-ups, resets and refunds in this window. They are zero under a Fair
+	// policy, whose engine keeps the key's count.
 	escrow.Adjustments
 }
 
@@ -99,13 +99,19 @@ var budgetTable = tableSpec[budget]{
 	owner:    func(b *budget) uint32 { return b.policy },
 	tally:    func(c *counters, b *budget) { c.add(&b.Ledger) },
 	charge: func(m *Machine, b *budget) charge {
+		if m.isOrphaned(b.policy) {
+			return charge{bound: boundLeases}
+		}
 		return charge{boundLeases, bound.Owner(m.names[b.policy]), b.Holders()}
 	},
 	expiresAt: func(m *Machine, b *budget) clock.Millis {
 		if m.now >= b.Window().End { // Most budgets that the sweep looks at need no lookup of their policy.
 			return b.Window().End
 		}
-		return m.owner(b.policy).withRevocation(b).Window().End
+		if p := m.owner(b.policy); p != nil {
+			return p.withRevocation(b).Window().End
+		}
+		return 0 // The budget is an orphan; see ledgerEngine.releaseCount.
 	},
 	onRemove: func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
 	onClockStep: func(b *budget, before, now clock.Millis) {
@@ -152,12 +158,12 @@ func (e *ledgerEngine) editBudgetAt(p *policyState, at cow.Location, tableKey []
 	return b
 }
 
-// all yields every budget with its key in the table, for reading only. It may run on a View.
+// all yields every budget that is no orphan with its key in the table, for reading only. It may run on a View.
 func (e *ledgerEngine) all(s *state) iter.Seq2[string, *budget] {
 	return func(yield func(string, *budget) bool) {
 		names := s.policyNames()
 		for key, b := range e.budgets.Sorted() {
-			if !yield(key, s.policies.Get([]byte(names[b.policy])).withRevocation(b)) {
+			if p := s.policies.Get([]byte(names[b.policy])); p != nil && !yield(key, p.withRevocation(b)) {
 				return
 			}
 		}
@@ -207,7 +213,7 @@ type supply struct {
 // hold, and its capacity is the whole limit, none of which can be granted. now is on the cluster
 // clock.
 func (e *ledgerEngine) supplyOf(p *policyState, k *locatedKey, b *budget, now clock.Millis) (s supply) {
-	s.set(p, new(e.m.keys.limitOf(p, k.key, k.requested, now)), b, now)
+	e.setSupply(&s, p, new(e.m.keys.limitOf(p, k.key, k.requested, now)), b, now)
 	if b == nil && !s.onHold {
 		s.subtractEstimate(e.m.estimateOf(p, k, now))
 	}
@@ -231,9 +237,9 @@ func (s *supply) subtractDebt(debt escrow.Credits) {
 	s.capacity = max(0, s.capacity-debt)
 }
 
-// set overwrites s with the window and the capacity of a key at now, like ledgerEngine.supplyOf but
+// setSupply overwrites s with the window and the capacity of a key at now, like ledgerEngine.supplyOf but
 // without regard to the sketch. b is the key's budget, or nil.
-func (s *supply) set(p *policyState, l *keyLimit, b *budget, now clock.Millis) {
+func (e *ledgerEngine) setSupply(s *supply, p *policyState, l *keyLimit, b *budget, now clock.Millis) {
 	*s = supply{limit: l.credits(p), limitEnd: l.expiresAt, unlimited: l.Unlimited}
 	switch {
 	case p.isOnHold(b, now):
@@ -253,7 +259,7 @@ func (s *supply) set(p *policyState, l *keyLimit, b *budget, now clock.Millis) {
 	if s.live {
 		adjusted, debt = b.adjustments().Capacity(s.limit), b.debt()
 	}
-	s.withheld = min(adjusted, p.withheldIn(s.Window))
+	s.withheld = min(adjusted, e.m.regions.withheldFromCount(p, s.Window))
 	s.capacity = adjusted - s.withheld
 	s.subtractDebt(debt)
 }
@@ -307,14 +313,14 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 	if b == nil {
 		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {
-		p.Counters.remove(&b.Ledger)
-		e.m.bounds.addLeases(p.Name, -b.Holders())
+		e.sumsOf(p).remove(&b.Ledger)
+		e.m.bounds.addLeases(p.countOwnerName(), -b.Holders())
 		b.Ledger = b.Next(s.Window, s.capacity)
 	}
 	b.setCorrections(corrections{debt: s.prior})
 	b.maxLeaseTTL, b.version = uint32(p.maxLeaseTTL(e.m.settings)), e.m.currentVersion()
 	b.debtHasFleetLeases = s.prior > 0 && e.m.sketches.mayHaveFleetLeases(p.sketchID(), key[4:])
-	p.Counters.add(&b.Ledger)
+	e.sumsOf(p).add(&b.Ledger)
 	return b
 }
 
@@ -325,9 +331,9 @@ func (e *ledgerEngine) checkHolderCapacity(p *policyState, key []byte, b *budget
 	switch {
 	case b == nil && e.m.keys.guaranteesRoom(p, key, e.m.now):
 		return e.m.bounds.checkLeases(p)
-	case b == nil && (p.Kind == policy.Fair || p.Kind == policy.Meter):
-		// The key already counts against the policy's maxKeys through the tenant's account or the
-		// meter, so check only the cluster-wide bound.
+	case b == nil && p.Kind == policy.Fair:
+		// The key already counts against the policy's maxKeys through the tenant's account, so
+		// check only the cluster-wide bound.
 		return cmp.Or(e.m.bounds.checkBudgets(p, 0, 0), e.m.bounds.checkLeases(p))
 	case b == nil:
 		return cmp.Or(e.m.checkKeyCapacity(p, key), e.m.bounds.checkLeases(p))
@@ -354,10 +360,18 @@ func (e *ledgerEngine) checkHolderLimit(p *policyState, l *escrow.Ledger) error 
 // start before that time. That matters if the window did not end on a boundary of the cadence,
 // because a clock step extended it or the cadence has changed.
 func (e *ledgerEngine) forgetBudget(b *budget) {
+	if e.m.isOrphaned(b.policy) {
+		return
+	}
 	p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
-	p.Counters.remove(&b.Ledger)
-	e.m.bounds.addLeases(p.Name, -b.Holders())
-	p.notBefore = max(p.notBefore, p.withRevocation(b).Window().End)
+	e.sumsOf(p).remove(&b.Ledger)
+	e.m.bounds.addLeases(p.countOwnerName(), -b.Holders())
+	if end := p.withRevocation(b).Window().End; end > p.notBefore {
+		p.notBefore = end
+		for _, name := range p.members {
+			e.m.policies.Edit([]byte(name)).notBefore = end
+		}
+	}
 }
 
 func appendBudget(b []byte, x *budget) []byte {
@@ -455,7 +469,7 @@ func (r *reader) budget(id uint32) *budget {
 func (e *ledgerEngine) checkBudget(key string, b *budget) error {
 	w := b.Window()
 	switch {
-	case e.m.names[b.policy] == "":
+	case b.policy == 0 || b.policy >= e.m.nextPolicy:
 		return fmt.Errorf("budget %q belongs to policy %d, which is unknown", key[4:], b.policy)
 	case string(e.m.tableKey(b.policy, []byte(key[4:]))) != key:
 		return fmt.Errorf("budget %q of policy %d is stored under another key", key[4:], b.policy)

@@ -7,10 +7,11 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // This file implements keyCounter for policies whose keys have ledgers of their own. It also has the
-// operations on leases that the engines of token budgets and fair shares need for the same purpose.
+// operations on leases that the engine of fair shares needs for the same purpose.
 
 // spent returns the credits that the key has spent in the budget's window. Fleet leases count as spent,
 // because they never come back. Usage that a holder reported beyond its grant does not, because it took
@@ -36,11 +37,11 @@ const maxTaken = escrow.MaxCredits / 2
 
 // count adds a cost to the budget, whose capacity must be that of its supply, from. The part of the cost that
 // the ledger has no room for becomes debt.
-func (b *budget) count(p *policyState, from *supply, cost escrow.Credits) {
+func (b *budget) count(sums *counters, from *supply, cost escrow.Credits) {
 	taken := min(cost, b.Left(), max(0, maxTaken-b.Outstanding()))
 	b.Take(taken)
-	p.Counters.outstanding.add(taken)
-	p.Counters.used.add(taken)
+	sums.outstanding.add(taken)
+	sums.used.add(taken)
 	if taken == cost {
 		return
 	}
@@ -48,19 +49,19 @@ func (b *budget) count(p *policyState, from *supply, cost escrow.Credits) {
 	if !from.unlimited {
 		lost := min(cost-taken, b.Capacity())
 		b.SetCapacity(b.Capacity() - lost)
-		p.Counters.capacity.sub(lost)
+		sums.capacity.sub(lost)
 	}
 }
 
 // uncount removes up to n of the credits that count has added, and returns how many it removed. If the debt
 // falls, the caller must update the capacity.
-func (b *budget) uncount(p *policyState, n escrow.Credits) escrow.Credits {
+func (b *budget) uncount(sums *counters, n escrow.Credits) escrow.Credits {
 	taken, _ := b.WithoutHolder()
 	taken = min(n, taken)
 	repaid := min(n-taken, b.debt())
-	p.Counters.remove(&b.Ledger)
+	sums.remove(&b.Ledger)
 	b.Untake(taken)
-	p.Counters.add(&b.Ledger)
+	sums.add(&b.Ledger)
 	b.setCorrections(corrections{b.debt() - repaid, b.adjustments()})
 	return taken + repaid
 }
@@ -68,7 +69,7 @@ func (b *budget) uncount(p *policyState, n escrow.Credits) escrow.Credits {
 // rebase subtracts the same amount from the forgiven and the spent credits if they are about to saturate; see
 // escrow.Adjustments.NeedsRebase. It keeps the reserved credits, which their settlements may give back, and the
 // credits of holders and Fleet leases. The caller must update the capacity.
-func (b *budget) rebase(p *policyState, from *supply, reserved escrow.Credits) {
+func (b *budget) rebase(sums *counters, from *supply, reserved escrow.Credits) {
 	a, limit := b.adjustments(), from.limit
 	if from.unlimited {
 		limit = 0 // Its capacity is always saturated, and maxTaken keeps room in its ledger.
@@ -77,7 +78,7 @@ func (b *budget) rebase(p *policyState, from *supply, reserved escrow.Credits) {
 		return
 	}
 	taken, _ := b.WithoutHolder()
-	a.Forgiven -= b.uncount(p, min(a.Forgiven, max(0, taken+b.debt()-reserved)))
+	a.Forgiven -= b.uncount(sums, min(a.Forgiven, max(0, taken+b.debt()-reserved)))
 	b.setCorrections(corrections{b.debt(), a})
 }
 
@@ -97,7 +98,7 @@ func (e *ledgerEngine) keysInUse(p *policyState) iter.Seq[string] { return keysW
 
 // explain implements keyCounter.
 func (e *ledgerEngine) explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus) {
-	s.Decision, s.Holders = e.m.peek(p, k, now), e.holdersOf(p, k.key, now)
+	s.Decision, s.Holders, s.IsTokenBudget = e.m.peek(p, k, now), e.holdersOf(p, k.key, now), p.Kind == policy.Meter
 }
 
 // holdersOf returns the holders that have used or leased credits of a key in the window that contains now.
@@ -141,6 +142,9 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 		// Reserved credits are not forgiven, because their settlement may give them back.
 		reserved = b.stillCounted(e.m.reservations.reservedUnits(p, k.key, e.m.now))
 		adjustments, spent = b.adjustments(), b.spent()-reserved
+		if mutant.Active(mutant.LeasedForgiven) {
+			spent += b.Unspent()
+		}
 	}
 	if c.needsReports(adjustments.Counted(spent)) {
 		if wait := e.recallForAdjustment(p, k.key); wait != nil {
@@ -160,7 +164,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 		b = e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
 	}
 	b.setCorrections(corrections{b.debt(), adjustments})
-	b.rebase(p, &from, reserved)
+	b.rebase(e.sumsOf(p), &from, reserved)
 	if mutant.Active(mutant.ResetClears) && c.Kind == Reset {
 		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
 	}
@@ -184,9 +188,9 @@ func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 // updateCapacity sets the capacity of b, the budget of a key in the current window, to that of its supply.
 func (e *ledgerEngine) updateCapacity(p *policyState, k *locatedKey, b *budget) {
 	if from := e.supplyOf(p, k, b, e.m.now); from.live {
-		p.Counters.remove(&b.Ledger)
+		e.sumsOf(p).remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
-		p.Counters.add(&b.Ledger)
+		e.sumsOf(p).add(&b.Ledger)
 	}
 }
 
@@ -220,7 +224,7 @@ func (e *ledgerEngine) windowOf(p *policyState, key []byte, now clock.Millis) cl
 func (e *ledgerEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits) {
 	b := e.editBudget(p, k.key)
 	debt := b.debt()
-	b.uncount(p, b.stillCounted(n))
+	b.uncount(e.sumsOf(p), b.stillCounted(n))
 	if b.debt() != debt {
 		e.updateCapacity(p, k, b)
 	}
@@ -231,3 +235,14 @@ func (e *ledgerEngine) countRecords() int { return e.budgets.Len() }
 
 // collectKeys appends the keys that have a budget to the lists of their policies.
 func (e *ledgerEngine) collectKeys(into keyLists) { collectKeys(e.budgets, into) }
+
+// forgetDebits discards the debits under all token budgets. It injects the deliberate bug mutant.DebitForgotten
+// into a machine that was just restored, for mutation tests.
+func (e *ledgerEngine) forgetDebits() {
+	e.budgets.EditAll(func(b *budget) {
+		if p := e.m.policies.Edit([]byte(e.m.names[b.policy])); p != nil && p.Kind == policy.Meter {
+			b.uncount(&p.Counters, escrow.AllSpent)
+			b.setCorrections(corrections{})
+		}
+	})
+}

@@ -52,8 +52,6 @@ func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswe
 		return 0, false
 	case p.inherited:
 		return m.regions.recallProgress(p, key)
-	case p.Kind == policy.Meter:
-		return m.tokens.recallProgress(p, key)
 	case p.Kind == policy.Fair:
 		return 0, m.fair.awaitsAnswers(p)
 	case p.rate != nil:
@@ -72,15 +70,13 @@ func (p *policyState) budgetID(key []byte) BudgetID {
 	case p.inherited: // A region has an escrow for each key.
 	case p.Kind == policy.Fair:
 		return BudgetID(p.Name)
-	case p.Pool != "":
-		return BudgetID("\x00" + string(poolID(nil, p.Pool, p.poolPeriod())) + string(key))
 	}
-	return BudgetID(p.Name + "\x00" + string(key))
+	return BudgetID(p.countOwnerName() + "\x00" + string(key))
 }
 
 // hasUnspentLeases reports in constant time whether holders may have unspent credits of any key.
 func (p *policyState) hasUnspentLeases() bool {
-	return p.Counters.outstanding != p.Counters.used || p.pendingKeys > 0
+	return p.Counters.outstanding != p.Counters.used || p.pendingKeys > 0 || p.countOwner != ""
 }
 
 // newWait returns the Wait for a request of a key. awaitsAnswers is false if only time can end it.
@@ -181,7 +177,7 @@ func (m *Machine) notifier(p *policyState, key []byte) func(escrow.HolderID, esc
 		if mutant.Active(mutant.NoNotice) {
 			return
 		}
-		notice := Recall{Policy: p.Name, Key: string(key), EdgeID: m.sessions.edgeIDOf(h), Return: kind == escrow.RecallReturns}
+		notice := Recall{Policy: p.countOwnerName(), Key: string(key), EdgeID: m.sessions.edgeIDOf(h), Return: kind == escrow.RecallReturns}
 		m.outcome.Recalls = append(m.outcome.Recalls, notice)
 	}
 }

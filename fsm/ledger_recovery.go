@@ -38,8 +38,7 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range before.Sorted() {
 		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
-		// hasLedgers excludes token budgets, whose meters already count this usage.
-		if w, ok := p.recoveryWindow(e.m.now); ok && p.hasLedgers && b.Window().End > e.m.now {
+		if w, ok := p.recoveryWindow(e.m.now); ok && b.Window().End > e.m.now {
 			limit := e.m.keys.limitOf(p, []byte(key[4:]), policy.Requested{}, e.m.now)
 			kept := e.budgets.Put([]byte(key), &budget{
 				Ledger: b.CopySpent(p.recoveredWindow(w, b.Window().End), b.adjustments().Capacity(limit.credits(p))), policy: p.id,

@@ -5,7 +5,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // maxLeaseTTL returns the maximum lease TTL for new windows of the policy, in ms. The result fits
@@ -31,8 +30,7 @@ func (b *budget) ttl(now clock.Millis) clock.Millis {
 
 // A revocation revokes the windows that a policy had open at one instant. The leases of a revoked window are
 // no longer renewed, and the window ends as soon as no holder can spend its credits, at the latest after one
-// maximum lease TTL plus clock.Resolution. A window with Fleet leases keeps its end, and is revoked only if
-// it belongs to a token budget.
+// maximum lease TTL plus clock.Resolution. A window with Fleet leases is not revoked.
 //
 // The policy records the revocation, and each budget gets it when it is next read or written. A budget does
 // not change in between, so the result is the same as if all had been visited at once.
@@ -58,16 +56,15 @@ func (e *ledgerEngine) revokeWindows(p *policyState) {
 }
 
 // pendingRevocation returns the time of the revocation that b, a budget of the policy or nil, has yet to get.
-// p may be nil while an inconsistent state is checked.
+// p is nil if b is an orphan.
 func (p *policyState) pendingRevocation(b *budget) (at clock.Millis, isPending bool) {
 	if p == nil || len(p.revocations) == 0 || b == nil || b.maxLeaseTTL == 0 {
 		return 0, false
 	}
 	for _, r := range p.revocations {
 		if b.version < r.before {
-			// NB: The clients of Fleet leases were told the end of their window, so it must run to that end. A token
-			// budget must not lease from such a window, though.
-			return r.at, r.at < b.Window().End && (!b.mayHaveFleetLeases() || p.Kind == policy.Meter)
+			// NB: The clients of Fleet leases were told the end of their window, so it must run to that end.
+			return r.at, r.at < b.Window().End && !b.mayHaveFleetLeases()
 		}
 	}
 	return 0, false
@@ -79,13 +76,10 @@ func (p *policyState) applyRevocation(b *budget) {
 	if !isPending {
 		return
 	}
-	switch {
-	case b.mayHaveFleetLeases():
-	case b.HasUnspent(): // All leases have expired by this time.
-		b.Shorten(at + clock.Millis(b.maxLeaseTTL) + clock.Resolution)
-	default:
-		b.Shorten(at)
+	if b.HasUnspent() { // Wait until all leases have expired.
+		at += clock.Millis(b.maxLeaseTTL) + clock.Resolution
 	}
+	b.Shorten(at)
 	b.maxLeaseTTL = 0
 }
 

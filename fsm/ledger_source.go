@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"fmt"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -8,7 +10,7 @@ import (
 )
 
 // A source is the engine from which the ledgers of a policy get their credits. The ledger engine
-// supplies the policy's limit, the token engine what is left of a token budget, the fair engine a
+// supplies the policy's limit, the fair engine a
 // tenant's share, the rate engine a key's free units, and the region engine the credits that the
 // parent has granted. ledgerEngine.settleRequest treats all sources alike, and Machine.sourceOf
 // selects one.
@@ -27,12 +29,15 @@ type source interface {
 	countOverspent(a *locatedRequest, b *budget)
 }
 
-// findSupply implements source. It finds the same supply as supplyOf, and never fails.
+// findSupply implements source. It finds the same supply as supplyOf.
 func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b := e.editBudgetAt(a.state, a.at, a.tableKey)
-	a.supply.set(a.state, new(e.m.keys.limitOf(a.state, a.key, policy.Requested{}, e.m.now)), b, e.m.now)
+	if b != nil && b.version < a.state.leasableFrom && e.m.now < b.Window().End {
+		return nil, fmt.Errorf("key: its window began under another policy of the pool, and cannot be leased: %w", ErrExhausted)
+	}
+	e.setSupply(&a.supply, a.state, new(e.m.keys.limitOf(a.state, a.key, policy.Requested{}, e.m.now)), b, e.m.now)
 	if mutant.Active(mutant.LeaseIgnoresLimit) {
-		a.supply.set(a.state, &keyLimit{}, b, e.m.now)
+		e.setSupply(&a.supply, a.state, &keyLimit{}, b, e.m.now)
 	}
 	if b == nil && a.state.hasLedgers && !a.supply.onHold {
 		a.supply.subtractEstimate(e.m.estimateOf(a.state, &locatedKey{key: a.key}, e.m.now))

@@ -45,7 +45,7 @@ func (m *Machine) Load(img *Image) error {
 	clear(m.names)
 	clear(m.orphans)
 	m.bounds.resetAll()
-	m.tokens.clearPools()
+	m.policyVersion = max(m.policyVersion, imageVersion)
 	for _, t := range tables {
 		if err := t.loadAll(m, img); err != nil {
 			return err
@@ -74,11 +74,9 @@ func (m *Machine) Save(img *Image) error {
 type Images struct {
 	Budgets    []BudgetImage
 	RateStates []RateStateImage
-	Meters     []MeterImage
 	Slots      []SlotImage
 	Replies    []ReplyImage
 	Accounts   []AccountImage
-	Pools      []PoolImage
 	Keys       []KeyImage
 	// Encoded has all records of pending units, reservations and recovered rate states, as in a
 	// snapshot.

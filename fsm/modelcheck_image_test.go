@@ -26,15 +26,7 @@ func imageListing(m *Machine) *Image {
 			key := fmt.Sprintf("k%d", i)
 			img.Budgets = append(img.Budgets, BudgetImage{PolicyID: id, BudgetState: BudgetState{Key: key}})
 			img.RateStates = append(img.RateStates, RateStateImage{StatesID: id, Key: key})
-			img.Meters = append(img.Meters, MeterImage{StatesID: id, Key: key})
 			img.Accounts = append(img.Accounts, AccountImage{StatesID: id, Key: key})
-		}
-	}
-	for _, pool := range generatorPools {
-		for _, period := range generatorPeriods {
-			for i := range 3 {
-				img.Pools = append(img.Pools, PoolImage{Pool: pool, Period: period, Key: fmt.Sprintf("k%d", i)})
-			}
 		}
 	}
 	for _, fence := range m.Fences() {
@@ -57,6 +49,12 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 		one(t, m, s.now, s.initialPolicies())
 		for range rapid.IntRange(1, 40).Draw(t, "entries") {
 			c, stamp := s.command(), s.stamp()
+			for _, b := range m.ledgers.budgets.Sorted() {
+				if m.isOrphaned(b.policy) { // An image has no orphaned budgets, which count against the bound.
+					m.SweepAll()
+					break
+				}
+			}
 			img := imageListing(m)
 			if err := m.Save(img); err != nil {
 				t.Fatal(err)

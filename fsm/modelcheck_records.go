@@ -26,15 +26,15 @@ type PolicyImage struct {
 	Deleted bool
 	// RecordsKeptUntil is when a deleted policy loses its key records, on the cluster clock.
 	RecordsKeptUntil clock.Millis
-	// StatesID is the id under which the policy's rate states, meters or accounts are stored, or 0 if it
+	// StatesID is the id under which the policy's rate states or accounts are stored, or 0 if it
 	// has none.
 	StatesID uint32
 	Guard    GuardImage
 
-	// PastPool, PastPeriod and PastEnd describe the policy's previous token pool, in which its
-	// tokens also count until PastEnd; see pastPool.
-	PastPool            string
-	PastPeriod, PastEnd clock.Millis
+	// RecordsID is the id under which the policy's key records are stored, or 0 if it has none yet.
+	RecordsID uint32
+	// CountOwner is the name of the policy that owns ID, or "" if that is this policy.
+	CountOwner string
 }
 
 // A GuardImage represents the guard of a Guarded policy in an Image. It has no count of slots,
@@ -63,7 +63,9 @@ func (img *PolicyImage) load(m *Machine, p *policyState) error {
 		deleted:          img.Deleted,
 		recordsKeptUntil: img.RecordsKeptUntil,
 		statesID:         img.StatesID,
-		past:             pastPool{img.PastPool, img.PastPeriod, img.PastEnd},
+		recordsID:        img.RecordsID,
+		countOwner:       img.CountOwner,
+		leasableFrom:     imageVersion,
 	}
 	if err := m.preparePolicy(p); err != nil {
 		return err
@@ -99,9 +101,8 @@ func (img *PolicyImage) save(_ *Machine, p *policyState) error {
 		Deleted:          p.deleted,
 		RecordsKeptUntil: p.recordsKeptUntil,
 		StatesID:         p.statesID,
-		PastPool:         p.past.name,
-		PastPeriod:       p.past.period,
-		PastEnd:          p.past.end,
+		RecordsID:        p.recordsID,
+		CountOwner:       p.countOwner,
 	}
 	switch {
 	case p.guard == nil:
@@ -149,7 +150,12 @@ type BudgetImage struct {
 	BudgetState
 	Exists   bool
 	PolicyID uint32
+	// Adopted is true if the window began while another policy owned the count, so that it is not leased.
+	Adopted bool
 }
+
+// imageVersion is the policy version of a machine that has loaded an Image. Only adopted budgets are older.
+const imageVersion = 1
 
 func (img *BudgetImage) key(m *Machine) []byte { return m.tableKey(img.PolicyID, []byte(img.Key)) }
 
@@ -157,6 +163,9 @@ func (img *BudgetImage) exists() bool { return img.Exists }
 
 func (img *BudgetImage) load(m *Machine, b *budget) error {
 	*b = budget{Ledger: escrow.Open(img.Window, img.Peak), policy: img.PolicyID, maxLeaseTTL: uint32(img.MaxLeaseTTL)}
+	if !img.Adopted {
+		b.version = imageVersion
+	}
 	b.setCorrections(corrections{img.Debt, img.Adjustments})
 	if err := b.LoadRecall(img.Recall, img.LeaseCost); err != nil {
 		return err
@@ -189,15 +198,16 @@ func (img *BudgetImage) load(m *Machine, b *budget) error {
 
 func (img *BudgetImage) save(m *Machine, b *budget) error {
 	*img = BudgetImage{BudgetState: BudgetState{Key: img.Key, Holders: img.Holders[:0]}, PolicyID: img.PolicyID}
-	if b == nil {
+	if b == nil || m.isOrphaned(b.policy) {
 		return nil
 	}
-	img.Exists = true
+	img.Exists, img.Adopted = true, b.version < m.owner(b.policy).leasableFrom
 	img.fill(m.names[b.policy], m.owner(b.policy).withRevocation(b))
 	return b.Check()
 }
 
-// A KeyImage represents the record of one key in an Image. PolicyID and Key identify it.
+// A KeyImage represents the record of one key in an Image. PolicyID, which is the PolicyImage.RecordsID of its
+// policy, and Key identify it.
 type KeyImage struct {
 	PolicyID uint32
 	Key      string
@@ -251,74 +261,6 @@ func (img *RateStateImage) save(_ *Machine, c *rateState) error {
 		img.State = c.append(img.State)
 	}
 	return nil
-}
-
-// A MeterImage represents the token meter of one key in an Image. StatesID is the PolicyImage.StatesID
-// of its policy.
-type MeterImage struct {
-	StatesID uint32
-	Key      string
-	Exists   bool
-	escrow.Meter
-}
-
-func (img *MeterImage) key(m *Machine) []byte { return m.tableKey(img.StatesID, []byte(img.Key)) }
-
-func (img *MeterImage) exists() bool { return img.Exists }
-
-func (img *MeterImage) load(m *Machine, x *meter) error {
-	*x = meter{img.Meter, img.StatesID}
-	return nil
-}
-
-func (img *MeterImage) save(_ *Machine, x *meter) error {
-	img.Exists, img.Meter = x != nil, (escrow.Meter{})
-	if x != nil {
-		img.Meter = x.Meter
-	}
-	return nil
-}
-
-// A PoolImage represents the pooled token meter of one key in an Image. All policies with this Pool
-// and this Period share the meter.
-type PoolImage struct {
-	Pool   string
-	Period clock.Millis
-	Key    string
-	Exists bool
-	escrow.Meter
-}
-
-func (img *PoolImage) id(m *Machine) []byte {
-	m.keyBuf = poolID(m.keyBuf[:0], img.Pool, img.Period)
-	return m.keyBuf
-}
-
-func (img *PoolImage) key(m *Machine) []byte {
-	m.keyBuf = append(img.id(m), img.Key...)
-	return m.keyBuf
-}
-
-func (img *PoolImage) exists() bool { return img.Exists }
-
-func (img *PoolImage) load(m *Machine, x *poolMeter) error {
-	*x = poolMeter{img.Meter, m.tokens.poolOf(img.id(m))}
-	x.pool.keys++
-	return nil
-}
-
-func (img *PoolImage) save(_ *Machine, x *poolMeter) error {
-	img.Exists, img.Meter = x != nil, (escrow.Meter{})
-	if x != nil {
-		img.Meter = x.Meter
-	}
-	return nil
-}
-
-// clearPools forgets all pools, before Load creates those of an Image.
-func (e *tokenEngine) clearPools() {
-	clear(e.pools)
-	e.members = nil
 }
 
 // An AccountImage represents the account of one tenant in an Image. Key is the tenant, and StatesID

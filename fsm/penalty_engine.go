@@ -18,16 +18,16 @@ import (
 type penaltyEngine struct {
 	m *Machine // nil in a View
 
-	table *cow.Table[penalty] // by policyState.id and key
+	table *cow.Table[penalty] // by policyState.recordsID and key
 
-	counts map[uint32]int // the number of valid penalties by policyState.id; derived from the table
+	counts map[uint32]int // the number of valid penalties by policyState.recordsID; derived from the table
 }
 
 func newPenaltyEngine(m *Machine) penaltyEngine { return penaltyEngine{m: m, counts: map[uint32]int{}} }
 
 // A penalty is the block of one key. Its times are on the cluster clock.
 type penalty struct {
-	policy  uint32 // policyState.id
+	policy  uint32 // policyState.recordsID
 	version versionStamp
 	// until is the end of the block.
 	until clock.Millis
@@ -48,7 +48,7 @@ var penaltyTable = tableSpec[penalty]{
 		return key, &penalty{id, r.versionStamp(), r.millis(), r.millis()}
 	},
 	validate: func(m *Machine, key string, x *penalty) error {
-		if p := m.penalties.policyOf(x); p != nil && (p.id != x.policy || p.BlockFor == 0) || x.retryAt < x.until {
+		if p := m.penalties.policyOf(x); p != nil && (p.recordsID != x.policy || p.BlockFor == 0) || x.retryAt < x.until {
 			return fmt.Errorf("penalty %q is %+v, and needs a policy that blocks keys and a retry time after the block", key[4:], *x)
 		}
 		return nil
@@ -83,7 +83,7 @@ func (e *penaltyEngine) policyOf(x *penalty) *policyState {
 // stored returns the penalty of a key for reading, or nil. It may have ended. stored may run concurrently
 // with itself.
 func (e *penaltyEngine) stored(p *policyState, key []byte) *penalty {
-	if x := e.table.Get(newTableKey(p.id, key)); x != nil && x.version >= p.penaltiesFrom {
+	if x := e.table.Get(newTableKey(p.recordsID, key)); x != nil && x.version >= p.penaltiesFrom {
 		return x
 	}
 	return nil
@@ -144,20 +144,21 @@ func (e *penaltyEngine) blockKey(p *policyState, key []byte, d *strategy.Decisio
 		return
 	}
 	now := e.m.now
+	e.m.ensureRecordsID(p)
 	switch old := e.stored(p, key); {
 	case old != nil && now < old.retryAt:
 		return
 	case old != nil:
-	case e.counts[p.id] >= p.MaxKeys || bound.Room(e.counts[p.id], e.m.settings.MaxBudgets-e.table.Len()) <= 0:
+	case e.counts[p.recordsID] >= p.MaxKeys || bound.Room(e.counts[p.recordsID], e.m.settings.MaxBudgets-e.table.Len()) <= 0:
 		e.m.newKeys++ // makes the sweep free more records
 		return
 	default:
 		e.m.newKeys++
-		e.counts[p.id]++
+		e.counts[p.recordsID]++
 	}
-	x := penalty{policy: p.id, version: e.m.currentVersion(), until: min(now+p.BlockFor, clock.MaxInstant)}
+	x := penalty{policy: p.recordsID, version: e.m.currentVersion(), until: min(now+p.BlockFor, clock.MaxInstant)}
 	x.retryAt = max(x.until, now+min(clock.Millis(d.RetryAfter), clock.MaxInstant-now))
-	tableKey := e.m.tableKey(p.id, key)
+	tableKey := e.m.tableKey(p.recordsID, key)
 	e.table.PutAt(e.table.Locate(tableKey), tableKey, &x, x.retryAt)
 	markBlocked(d, x.until, now)
 	// Holders may have credits from before the policy said blockFor.
@@ -175,17 +176,17 @@ func (e *penaltyEngine) liftBlock(p *policyState, key []byte) bool {
 	}
 	blocked := e.m.now < x.until
 	e.uncount(x)
-	e.table.Delete(e.m.tableKey(p.id, key))
+	e.table.Delete(e.m.tableKey(p.recordsID, key))
 	return blocked
 }
 
 // count returns the number of penalties of a policy.
-func (e *penaltyEngine) count(p *policyState) int { return e.counts[p.id] }
+func (e *penaltyEngine) count(p *policyState) int { return e.counts[p.recordsID] }
 
 // dropAll drops all penalties of a policy in constant time. The sweep removes them later.
 func (e *penaltyEngine) dropAll(p *policyState) {
-	if e.counts[p.id] > 0 {
+	if e.counts[p.recordsID] > 0 {
 		p.penaltiesFrom = e.m.nextVersion()
-		delete(e.counts, p.id)
+		delete(e.counts, p.recordsID)
 	}
 }

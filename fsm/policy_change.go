@@ -92,6 +92,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 	c = m.withWindows(c)
 	changed, before := len(m.outcome.ChangedPolicies), m.history.beforeChange(c)
+	pools := m.ledgers.leavePools(c, inherited)
 	for i := range c.Put {
 		replaced := m.putPolicy(c.Put[i], inherited)
 		declared := c.Local && m.regions.declareLocal(c.Put[i].Name)
@@ -105,6 +106,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 		m.applyPolicyToEngines(p, &p.Policy)
 		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, name)
 	}
+	m.ledgers.joinPools(pools)
 	m.fair.dropUnusedAllocators()
 	if len(m.outcome.ChangedPolicies) > changed {
 		m.reconsiderExpiries()
@@ -118,7 +120,7 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 func CheckPolicyChange(m *Machine, c Policies) error {
 	return cmp.Or(
 		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.keys.checkPolicyChange(c), m.checkRules(c),
-		m.tokens.checkPoolZones(c), m.checkWindowNames(c),
+		m.checkPoolZones(c), m.checkWindowNames(c),
 	)
 }
 
@@ -165,7 +167,7 @@ func restartsWindows(before, after *policy.Policy) bool {
 // revokesWindows reports whether a policy change revokes the current windows, because it restarts
 // the windows or makes the policy count against a different budget.
 func revokesWindows(before, after *policy.Policy) bool {
-	return restartsWindows(before, after) || before.Pool != after.Pool || (before.Kind == policy.Meter) != (after.Kind == policy.Meter)
+	return restartsWindows(before, after) || cmp.Or(before.Pool, before.Name) != cmp.Or(after.Pool, after.Name)
 }
 
 // putPolicy adds or replaces one policy, and reports whether anything changed. inherited is true if
@@ -188,10 +190,6 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 		p.continueWindows(&q, m.now)
 	}
 	before := p.Policy
-	if p.deleted {
-		// The policy already left its pool when it was deleted; see tokenEngine.applyPolicy.
-		before.Pool = ""
-	}
 	p.Policy, p.deleted, p.inherited, p.local = q, false, inherited, false
 	p.reopened = isReopened(&m.state, &q)
 	if err := m.preparePolicy(p); err != nil {

@@ -10,13 +10,13 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Some policies keep a state record for each key, in the table of one engine: a rate state, the
-// meter of a token budget without a pool, or a tenant's account. The table keys of all those
+// Some policies keep a state record for each key, in the table of one engine: a rate state or a
+// tenant's account. The table keys of all those
 // records begin with the same ID, policyState.statesID. When the policy is deleted or changes
 // incompatibly, the records become useless. They are not deleted at once: the policy drops the ID,
 // and the records remain as orphans until the sweep removes them.
 //
-// Key records and penalties are stored under policyState.id, which the policy keeps. Each of them is stamped
+// Key records and penalties are stored under policyState.recordsID, which the policy keeps. Each of them is stamped
 // with the policy version at its creation, and a policy drops them all by raising the version from which
 // they are valid.
 
@@ -125,6 +125,14 @@ func (m *Machine) reconsiderExpiries() {
 	}
 }
 
+// ensureRecordsID returns the policy's recordsID, and assigns one if the policy has none yet.
+func (m *Machine) ensureRecordsID(p *policyState) uint32 {
+	if p.recordsID == 0 {
+		p.recordsID = m.newID(p.Name)
+	}
+	return p.recordsID
+}
+
 // updateKeyRecords drops the key records and the penalties for which a policy that was added, changed or
 // deleted has no more use.
 func (m *Machine) updateKeyRecords(p *policyState) {
@@ -198,7 +206,7 @@ func (m *Machine) checkOrphans(sums map[uint32]*counters) error {
 	var errs []error
 	ids := 0
 	for id, s := range sums { // any order: it affects only the order of the errors
-		if m.names[id] != "" {
+		if m.names[id] != "" || s.states == 0 { // Orphaned budgets are not counted.
 			continue
 		}
 		ids++
@@ -276,13 +284,8 @@ func (m *Machine) hasRoom(p *policyState, key []byte) bool {
 
 // countKeys returns the number of keys that count against the policy's maxKeys.
 func (m *Machine) countKeys(p *policyState) int64 {
-	switch {
-	case p.Pool != "":
-		return m.tokens.poolKeys(p)
-	case p.Kind == policy.Fair || p.Kind == policy.Meter:
-		// Count only the tenants or meters, because a key that also has a ledger must not count
-		// twice.
+	if p.Kind == policy.Fair { // A tenant that also has a ledger must not count twice.
 		return p.Counters.states
 	}
-	return p.Counters.keys + p.Counters.states
+	return m.countOwnerOf(p).Counters.keys + p.Counters.states
 }

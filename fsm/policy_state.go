@@ -14,14 +14,21 @@ import (
 // A policyState is a policy together with its counters and its other replicated state.
 type policyState struct {
 	policy.Policy
-	// id, statesID and guard.id come from one counter, so no two of them are equal, even across
-	// policies.
+	// id, recordsID, statesID and guard.id come from one counter, so no two of them are equal, except that
+	// the policies of a pool have the same id.
 
 	// id prefixes the table keys of the policy's budgets. A policy name keeps its id for as long as
-	// any of those budgets has a record.
+	// any of those budgets has a record, unless it joins or leaves a pool; see ledger_shared.go.
 	id uint32
-	// statesID prefixes the table keys of the policy's per-key state records, such as rate states
-	// or meters. It is 0 if the policy is deleted or keeps no per-key state.
+	// countOwner is the name of the policy that owns id, or "" if that is this policy.
+	countOwner string
+	// leasableFrom is the lowest stamp of the budgets that the policy may lease.
+	leasableFrom versionStamp
+	// recordsID prefixes the table keys of the policy's key records and penalties. It is 0 until the policy
+	// gets its first.
+	recordsID uint32
+	// statesID prefixes the table keys of the policy's per-key state records, which are rate
+	// states or accounts. It is 0 if the policy is deleted or keeps no per-key state.
 	statesID uint32
 	// notBefore is the earliest start of a new window, on the cluster clock, so that the windows of
 	// a budget never overlap or start at the same instant. It is the latest of these times: the
@@ -43,9 +50,6 @@ type policyState struct {
 	// revocations lists the most recent revocations of the policy's windows, oldest first. It is never modified
 	// in place.
 	revocations []revocation
-	// past is the token pool that the policy has left, if any; its tokens still count there until
-	// past.end.
-	past pastPool
 	// deleted is true if the policy was deleted. Its record stays until its budgets and other state
 	// are gone; see Machine.canRemovePolicy.
 	deleted bool
@@ -65,9 +69,8 @@ type policyState struct {
 	// The remaining fields are not in snapshots. Machine.preparePolicy derives them from Policy and
 	// the cluster's recovery.
 
-	// hasLedgers is true if each key counts against a ledger of its own: Policy.UsesLedger is true
-	// and the policy is not Fair. It is false for Fair policies and token budgets, although they
-	// record their leases in ledgers.
+	// hasLedgers is true if each key counts against a ledger of its own. It is false for Fair policies,
+	// although they record their leases in ledgers.
 	hasLedgers bool
 	// servesLeases is true if holders can lease the policy's credits. It caches
 	// Serves(policy.Lease).
@@ -92,6 +95,9 @@ type policyState struct {
 	// smallestLimit caches Policy.SmallestLimit.
 	smallestLimit escrow.Credits
 
+	// members lists the sorted names of the policies of the policy's pool, including its own, or is nil if it
+	// has no pool. It is never modified in place.
+	members []string
 	// keyRecords is the number of valid key records. The key engine derives it from its table.
 	keyRecords int
 	// pendingKeys is the number of keys that have pending units, and pendingLeases is the number of their
@@ -107,13 +113,16 @@ var policyTable = tableSpec[policyState]{
 	read:     (*loader).policy,
 	validate: (*Machine).checkPolicy,
 	image:    images[policyState](func(img *Image) []PolicyImage { return img.Policies }),
-	hooks:    hooks{ignoredByIdle: true, survivesRecovery: true},
+	hooks: hooks{
+		ignoredByIdle: true, survivesRecovery: true,
+		rebuild: (*Machine).rebuildMembers, check: (*Machine).checkPools,
+	},
 }
 
 // preparePolicy computes the fields of p that are derived from p.Policy. It fails only if the
 // policy is invalid.
 func (m *Machine) preparePolicy(p *policyState) error {
-	p.hasLedgers, p.servesLeases, p.adaptiveTier = p.UsesLedger() && p.Kind != policy.Fair, p.Serves(policy.Lease), nil
+	p.hasLedgers, p.servesLeases, p.adaptiveTier = p.UsesLedger() && p.Kind != policy.Fair || p.Kind == policy.Meter, p.Serves(policy.Lease), nil
 	p.plans, p.patterns, p.smallestLimit = p.Plans.Table(), p.Patterns.Table(), p.SmallestLimit()
 	if p.Tier.Sizing != policy.FixedSizes {
 		p.adaptiveTier = new(p.Tier)
@@ -121,8 +130,7 @@ func (m *Machine) preparePolicy(p *policyState) error {
 	if !p.Kind.Known() {
 		return fmt.Errorf("kind %d is unknown", p.Kind)
 	}
-	if states := m.stateRuleOf(&p.Policy) != nil ||
-		p.Pool != ""; !states && !p.hasLedgers && p.Kind != policy.Domain && (p.Kind != policy.Guarded || p.Strategy != "") {
+	if m.stateRuleOf(&p.Policy) == nil && !p.hasLedgers && p.Kind != policy.Domain && (p.Kind != policy.Guarded || p.Strategy != "") {
 		return fmt.Errorf("a policy of kind %v needs a strategy with parameters, and has %q", p.Kind, p.Strategy)
 	}
 	if err := m.prepareEngines(p); err != nil {
@@ -140,9 +148,15 @@ func (p *policyState) cloneGuard() {
 	}
 }
 
-// ids returns all IDs that the policy owns: id, and statesID and the guard's ID if it has them.
+// ids returns all IDs that the policy owns: id, recordsID, statesID and the guard's ID, as far as it has them.
 func (p *policyState) ids() []uint32 {
-	ids := []uint32{p.id}
+	var ids []uint32
+	if p.countOwner == "" {
+		ids = append(ids, p.id)
+	}
+	if p.recordsID != 0 {
+		ids = append(ids, p.recordsID)
+	}
 	if p.statesID != 0 {
 		ids = append(ids, p.statesID)
 	}
@@ -227,8 +241,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = binary.AppendUvarint(b, uint64(p.notBefore))
 	b = binary.AppendUvarint(b, uint64(p.heldAt))
 	b = appendHold(appendBool(b, p.reopened), &p.rootHold)
-	b = binary.AppendUvarint(appendString(b, p.past.name), uint64(p.past.period))
-	b = binary.AppendUvarint(b, uint64(p.past.end))
+	b = appendNumbers(appendNumbers(appendString(b, p.countOwner), p.leasableFrom), p.recordsID)
 	b = appendNumbers(appendNumbers(appendBool(b, p.deleted), p.recordsKeptUntil), p.recordsFrom, p.penaltiesFrom)
 	b = appendCounters(appendList(b, p.revocations, appendRevocation), &p.Counters)
 	if p.Cadence.Kind > escrow.Fixed {
@@ -239,15 +252,17 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p := &policyState{
-		Policy:    r.policy(),
-		id:        r.id(),
-		statesID:  r.id(),
-		notBefore: r.millis(),
-		heldAt:    r.millis(),
-		reopened:  r.bool(),
-		rootHold:  r.hold(),
-		past:      pastPool{r.string(policy.MaxNameLen), r.millis(), r.millis()},
-		deleted:   r.bool(),
+		Policy:       r.policy(),
+		id:           r.id(),
+		statesID:     r.id(),
+		notBefore:    r.millis(),
+		heldAt:       r.millis(),
+		reopened:     r.bool(),
+		rootHold:     r.hold(),
+		countOwner:   r.policyName(),
+		leasableFrom: r.versionStamp(),
+		recordsID:    r.id(),
+		deleted:      r.bool(),
 
 		recordsKeptUntil: r.millis(),
 		recordsFrom:      r.versionStamp(),

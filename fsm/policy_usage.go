@@ -78,15 +78,22 @@ type plannedChange struct {
 // deleted policy of this cluster.
 func (m *Machine) listChanges(c Policies) (all []plannedChange) {
 	seen := make(map[string]bool) // A plan may repeat a name, and must not get a list of keys for each repetition.
-	pools := m.remainingPools(c)
+	poolsBefore, poolsAfter := m.listPools(), m.listPoolsAfter(c, false)
 	add := func(name string, after *policy.Policy) {
 		p := m.policies.Get([]byte(name))
 		if p == nil || p.inherited || seen[name] {
 			return
 		}
 		seen[name] = true
-		outlivesPolicy := after == nil && pools[poolOf(&p.Policy)]
-		all = append(all, plannedChange{before: p, after: after, forgetsUsage: p.losesUsage(after) && !outlivesPolicy})
+		change := plannedChange{before: p, after: after, forgetsUsage: p.losesUsage(after)}
+		switch from, to := p.pool(), poolOf(after); {
+		case from == to || p.deleted:
+		case len(poolsAfter[from]) > 0: // The count stays with the pool, from which a deleted policy can get it back.
+			change.forgetsUsage = after != nil
+		case len(poolsBefore[to]) > 0: // The policy gives up its own count for that of the pool.
+			change.forgetsUsage = p.losesUsage(nil)
+		}
+		all = append(all, change)
 	}
 	for i := range c.Put {
 		add(c.Put[i].Name, &c.Put[i])
@@ -95,34 +102,6 @@ func (m *Machine) listChanges(c Policies) (all []plannedChange) {
 		add(name, nil)
 	}
 	return all
-}
-
-// A poolKey identifies the count that several policies share.
-type poolKey struct {
-	name string
-	unit escrow.Cadence
-}
-
-func poolOf(p *policy.Policy) poolKey { return poolKey{p.Pool, p.Cadence.Unit()} }
-
-// remainingPools returns the pools that have a member after c.
-func (m *Machine) remainingPools(c Policies) map[poolKey]bool {
-	changed, pools := make(map[string]bool), make(map[poolKey]bool)
-	for _, name := range c.Delete {
-		changed[name] = true
-	}
-	for i := range c.Put {
-		changed[c.Put[i].Name] = true
-		if c.Put[i].Pool != "" {
-			pools[poolOf(&c.Put[i])] = true
-		}
-	}
-	for name, p := range m.policies.Sorted() {
-		if p.Pool != "" && !p.deleted && !changed[name] {
-			pools[poolOf(&p.Policy)] = true
-		}
-	}
-	return pools
 }
 
 // losesUsage reports whether the usage of the policy's keys stops counting for it, or stops counting
@@ -153,14 +132,13 @@ func (m *Machine) listKeysInUse(changes []plannedChange) {
 	}
 	m.ledgers.collectKeys(keys)
 	m.rates.collectKeys(keys)
-	m.tokens.collectKeys(keys)
 	m.fair.collectKeys(keys)
 	for i := range changes {
 		c := &changes[i]
-		c.keys = slices.Concat(keys[c.before.id], keys[c.before.statesID])
-		if c.forgetsUsage && c.before.Pool != "" {
-			c.keys = slices.Collect(m.tokens.keysInUse(c.before))
+		if !c.forgetsUsage {
+			continue
 		}
+		c.keys = slices.Concat(keys[c.before.id], keys[c.before.statesID])
 		slices.Sort(c.keys)
 		c.keys = slices.Compact(c.keys)
 	}

@@ -60,10 +60,10 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "eeec5684b39ba38924ff9bc2132d731c012d3d4bf43d3de19bc7f96cba86f849"
+	const want = "430c354e3f78a76b8562c87ee27ef49cd960f31b27e823a7f258d585934b0c2a"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
-		n := min(m.ledgers.budgets.Len(), m.tokens.meters.Len(), m.sessions.count(), m.idempotency.count())
+		n := min(m.ledgers.budgets.Len(), m.sessions.count(), m.idempotency.count())
 		if n <= cow.PrefetchThreshold {
 			t.Errorf("a table has only %d records", n)
 		}

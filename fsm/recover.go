@@ -191,7 +191,6 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.regions.applyRecovery()
 	m.policies.EditAll(func(p *policyState) { resetAfterRecovery(m, p) })
 	m.ledgers.recoverFrom(&old.ledgers, before)
-	m.tokens.recoverFrom(&old.tokens)
 	m.rates.recoverFrom(&old.rates, before)
 	m.fair.recoverFrom(&old.fair, before)
 	m.sketches.recoverFrom(&old.sketches, before)

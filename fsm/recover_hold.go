@@ -46,10 +46,10 @@ func (p *policyState) withoutHold(now clock.Millis) *policyState {
 // resetAfterRecovery resets a policy's record counts and guard, and starts its recovery hold. The
 // recovery has already dropped the records of all keys.
 func resetAfterRecovery(m *Machine, p *policyState) {
-	c := &p.Counters
-	c.keys, c.states, c.capacity, c.outstanding, c.used = 0, 0, sum128{}, sum128{}, sum128{}
+	p.Counters.setSums(&counters{})
+	p.Counters.states = 0
 	m.concurrency.resetGuard(p)
-	p.notBefore, p.heldAt, p.past, p.reopened = m.now, m.now, pastPool{}, false
+	p.notBefore, p.heldAt, p.reopened = m.now, m.now, false
 	m.startHold(p, p.maxSpendTime(m.settings))
 	m.setUsageAfterRecovery(p)
 }
@@ -82,9 +82,9 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
 	// An inherited policy needs no hold for its credits, because the root still counts those that
 	// it granted to the lost region.
-	if (p.hasLedgers || p.Kind == policy.Meter || p.Kind == policy.Fair) && !p.inherited && !p.reopened && !r.Reopened {
+	if (p.hasLedgers || p.Kind == policy.Fair) && !p.inherited && !p.reopened && !r.Reopened {
 		until = p.latestWindowEnd(r.At)
-		if p.servesLeases {
+		if p.servesLeases || p.Pool != "" { // Another policy of the pool may have been leased.
 			until = max(until, r.Began+maxTTL+clock.Resolution)
 		}
 	}
@@ -130,9 +130,9 @@ func extendHolds(m *Machine, before, now clock.Millis) {
 }
 
 // recoveryWindow returns the window in which the keys of a policy keep their usage after a recovery
-// at now. ok is false if p is nil, or if this cluster counts no ledgers or meters for it.
+// at now. ok is false if p is nil, or if this cluster counts no ledgers for it.
 func (p *policyState) recoveryWindow(now clock.Millis) (w escrow.Window, ok bool) {
-	if p == nil || p.deleted || p.inherited || !p.hasLedgers && p.Kind != policy.Meter {
+	if p == nil || p.deleted || p.inherited || !p.hasLedgers {
 		return w, false
 	}
 	return escrow.Window{Start: now, End: p.latestWindowEnd(now)}, true

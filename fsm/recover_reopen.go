@@ -60,6 +60,9 @@ func applyReopen(m *Machine, c Reopen) Result {
 			return Result{Err: fmt.Errorf("%w: policy %q belongs to the root: reopen it there", ErrRegion, name)}
 		}
 		named[name] = true
+		for _, member := range m.policies.Get([]byte(name)).members { // They share the count, and so its hold.
+			named[member] = true
+		}
 	}
 	if m.recovery.At == 0 {
 		return Result{Version: m.policyVersion}

@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// This file says how much the root withholds from its ledgers, meters and allocators for the guaranteed
+// This file says how much the root withholds from its ledgers and allocators for the guaranteed
 // minimums of regions, and whether there is room for more.
 
 // withheldIn returns the credits that the root withholds in the window w of a key with a ledger of its own.
@@ -46,37 +46,29 @@ func (p *policyState) minimumsPerWindow(now clock.Millis) escrow.Credits {
 	return 1
 }
 
-// poolMates yields the other policies that count in a pool in which p counts at now. It yields nothing
-// in a cluster without regions, and may run concurrently with itself.
-func (e *regionEngine) poolMates(p *policyState, now clock.Millis) iter.Seq[*policyState] {
-	return func(yield func(*policyState) bool) {
-		if len(e.regions) == 0 && e.minimumGeneration == 0 {
-			return
-		}
-		for pool := range (&meteredKey{policy: p, now: now}).pools {
-			for other := range e.m.tokens.otherMembers(p, pool) {
-				if !yield(other) {
-					return
-				}
-			}
-		}
+// poolMates yields the other policies that share the count of p. It yields nothing in a cluster without
+// regions, and may run concurrently with itself.
+func (e *regionEngine) poolMates(p *policyState) iter.Seq[*policyState] {
+	if len(e.regions) == 0 && e.minimumGeneration == 0 {
+		return func(func(*policyState) bool) {}
 	}
+	return e.m.otherMembers(p)
 }
 
-// withheldTokens returns the tokens that the root withholds at now from a meter of p whose window ends at
-// end. The policies of a pool share the meter, so all of their minimums count. It may run concurrently
-// with itself.
-func (e *regionEngine) withheldTokens(p *policyState, end, now clock.Millis) (sum escrow.Credits) {
-	if len(p.minimums) > 0 {
-		sum = p.withheldUntil(end, now)
+// withheldFromCount is like policyState.withheldIn, but includes the minimums of all policies that share the
+// count of p. It may run concurrently with itself.
+func (e *regionEngine) withheldFromCount(p *policyState, w escrow.Window) escrow.Credits {
+	sum := p.withheldIn(w)
+	if len(p.members) > 1 {
+		sum = min(sum+e.withheldByPoolMates(p, w), escrow.MaxCredits)
 	}
-	if p.Pool == "" && now >= p.past.end {
-		return sum
-	}
-	for other := range e.poolMates(p, now) {
-		if len(other.minimums) > 0 {
-			sum = min(sum+other.withheldUntil(end, now), escrow.MaxCredits)
-		}
+	return sum
+}
+
+// withheldByPoolMates returns the sum of policyState.withheldIn over the other policies that share the count of p.
+func (e *regionEngine) withheldByPoolMates(p *policyState, w escrow.Window) (sum escrow.Credits) {
+	for other := range e.poolMates(p) {
+		sum = min(sum+other.withheldIn(w), escrow.MaxCredits)
 	}
 	return sum
 }
@@ -85,7 +77,7 @@ func (e *regionEngine) withheldTokens(p *policyState, end, now clock.Millis) (su
 // minimums, in any window that has not ended. It includes the minimums of the policy's pool.
 func (e *regionEngine) sumMinimums(p *policyState) escrow.Credits {
 	sum := p.minimums.Sum(e.rootInputs(p))
-	for other := range e.poolMates(p, e.m.now) {
+	for other := range e.poolMates(p) {
 		sum = min(sum+other.minimums.Sum(e.rootInputs(other)), escrow.MaxCredits)
 	}
 	return sum * p.minimumsPerWindow(e.m.now)
@@ -93,9 +85,8 @@ func (e *regionEngine) sumMinimums(p *policyState) escrow.Credits {
 
 // roomForMinimums returns region.RootInputs.Room.
 func (e *regionEngine) roomForMinimums(p *policyState) escrow.Credits {
-	e.m.tokens.cacheMembers()
 	smallest, taken := e.m.keys.smallestLimit(p), escrow.Credits(0)
-	for other := range e.poolMates(p, e.m.now) {
+	for other := range e.poolMates(p) {
 		if sum := other.minimums.Sum(e.rootInputs(other)); sum > 0 {
 			smallest, taken = min(smallest, e.m.keys.smallestLimit(other)), min(taken+sum, escrow.MaxCredits)
 		}
@@ -114,7 +105,7 @@ func (e *regionEngine) checkMayRedefine(p *policyState, q *policy.Policy) error 
 		return err
 	}
 	if leavesPool && p.Pool != "" && !e.minimumsEnded(p) {
-		for other := range e.poolMates(p, e.m.now) {
+		for other := range e.poolMates(p) {
 			return fmt.Errorf("%w: regions may have spent their guaranteed minimums under policy %q in the current window, and only that "+
 				"policy withholds them from %q, which shares its budget: try again in the next window", ErrRegion, p.Name, other.Name)
 		}
@@ -151,16 +142,12 @@ func (s *shortKeySearch) find(p *policyState, n escrow.Credits) (keys region.Key
 	if p.Kind == policy.Fair { // The tenants share one minimum.
 		return "", m.fair.canWithhold(p, n)
 	}
-	records, inUse, sketch := m.ledgers.countRecords(), p.Counters.keys, p.sketchID()
-	if p.Kind == policy.Meter {
-		records, inUse = m.tokens.countRecords(), p.Counters.states+m.tokens.poolKeys(p)
-		sketch = p.meterSketchID(p.Pool)
-	}
-	switch _, moved := p.previousPool(m.now); {
-	case moved || m.sketches.bytes(sketch) > 0:
+	records := m.ledgers.countRecords()
+	switch {
+	case m.sketches.bytes(p.sketchID()) > 0:
 		// Some usage may not be in the records that keysInUse lists.
 		return "", false
-	case inUse == 0:
+	case m.countKeys(p) == 0:
 		return "", true
 	case records > maxVisitedRecords && p.latestWindowEnd(m.now)-m.now < minSearchGain:
 		return "", false

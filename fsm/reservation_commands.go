@@ -158,7 +158,7 @@ func (e *reservationEngine) resolveParts(parts []stackPart) error {
 		}
 		// Such parts would be tested independently, and could exceed the pool together.
 		sharesPool := func(x stackPart) bool {
-			return x.policy != p && bytes.Equal(x.key, key) && p.sharesPool(x.policy, e.m.now)
+			return x.policy != p && bytes.Equal(x.key, key) && p.id == x.policy.id
 		}
 		if slices.ContainsFunc(parts[:i], sharesPool) {
 			return fieldError("parts", fmt.Sprintf("two policies with the pool of %q", p.Name), "one policy of each pool for a key")

@@ -1,8 +1,6 @@
 package fsm
 
 import (
-	"slices"
-
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -61,28 +59,6 @@ func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.
 
 // countOpen returns the number of open reservations that have an estimate under a policy.
 func (e *reservationEngine) countOpen(p *policyState) int { return e.open[p.Name] }
-
-// reservedIn returns how many units of a count belong to open reservations.
-func (e *reservationEngine) reservedIn(id countID) escrow.Credits { return e.reserved[id] }
-
-// followStretchedMeters is called after the cluster clock has stepped from before. The step may have
-// moved the end of a meter's window, by which its holds identify that window.
-func (e *reservationEngine) followStretchedMeters(before clock.Millis) {
-	e.reservations.EditAll(func(r *reservation) {
-		r.holds = slices.Clone(r.holds)
-		for i := range r.holds {
-			h := &r.holds[i]
-			p := e.m.policies.Get([]byte(h.policy))
-			if p == nil || p.deleted || p.Kind != policy.Meter || h.count.window <= before {
-				continue
-			}
-			if id := e.countOf(p, []byte(h.count.key), e.m.now); id.table == h.count.table && id.window != 0 {
-				h.count = id
-			}
-		}
-	})
-	e.rebuild()
-}
 
 // explainDenial gives the reason RESERVED and a short retry time to a denial that a settlement
 // could reverse. needed is the number of units that must be left for the request. Nodes and edges

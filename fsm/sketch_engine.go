@@ -7,7 +7,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -50,7 +49,7 @@ const (
 	minSketchLevel  = 4
 	maxSketchLevel  = 20 // enough for policy.MaxMaxKeys
 	pageAddressLen  = 1 + 4
-	maxSketchKeyLen = poolHeaderLen + policy.MaxNameLen + pageAddressLen
+	maxSketchKeyLen = 4 + pageAddressLen
 )
 
 // All sketches together may reserve one page for every recordsPerPage records of
@@ -76,16 +75,10 @@ type sketchPage struct {
 }
 
 // sketchID returns the ID of the sketch that complements the records with the given policy-owned ID.
-// The sketch of a token pool has the pool's ID instead, which is longer.
 func sketchID(id uint32) []byte { return binary.BigEndian.AppendUint32(nil, id) }
 
-// owner returns the policy-owned ID of the page's sketch, or 0 if the sketch belongs to a pool.
-func (x *sketchPage) owner() uint32 {
-	if len(x.sketch) != 4 {
-		return 0
-	}
-	return binary.BigEndian.Uint32([]byte(x.sketch))
-}
+// owner returns the policy-owned ID of the page's sketch.
+func (x *sketchPage) owner() uint32 { return binary.BigEndian.Uint32([]byte(x.sketch)) }
 
 // pageKey appends the table key of a page to b.
 func pageKey(b, sketch []byte, level int, number uint32) []byte {
@@ -223,7 +216,12 @@ func (e *sketchEngine) bytes(sketch []byte) (n int64) {
 
 // drop removes the sketch of a policy-owned ID, because a policy change has reset the usage of all
 // keys. It keeps the pages with Fleet leases, as ledgerEngine.revokeWindows keeps such windows.
-func (e *sketchEngine) drop(id uint32) {
+func (e *sketchEngine) drop(id uint32) { e.dropPages(id, false) }
+
+// dropAll is like drop, but keeps no page, because no policy will have the ID any more.
+func (e *sketchEngine) dropAll(id uint32) { e.dropPages(id, true) }
+
+func (e *sketchEngine) dropPages(id uint32, includesLeased bool) {
 	sketch := sketchID(id)
 	counts := e.sketches[string(sketch)]
 	if counts == nil {
@@ -233,7 +231,7 @@ func (e *sketchEngine) drop(id uint32) {
 	for level := range counts {
 		for number := uint32(0); number < 1<<level && counts[level] > 0; number++ {
 			k = pageKey(k[:0], sketch, level, number)
-			if page := e.pages.Get(k); page != nil && !page.leased {
+			if page := e.pages.Get(k); page != nil && (includesLeased || !page.leased) {
 				e.countPage(page, -1)
 				e.pages.Delete(k)
 			}

@@ -59,7 +59,7 @@ func (r *reader) sketchPage() ([]byte, *sketchPage) {
 // checkSketchPage returns an error if a page belongs to no policy, or if its expiry time is not that
 // of its last cell.
 func checkSketchPage(m *Machine, key string, x *sketchPage) error {
-	if id := x.owner(); id != 0 && m.names[id] == "" {
+	if id := x.owner(); m.names[id] == "" {
 		return fmt.Errorf("sketch page %q belongs to id %d, which no policy has", key, id)
 	}
 	var last int64

@@ -372,7 +372,7 @@ func TestSketchFollowsPolicyChanges(t *testing.T) {
 		j.apply(Policies{Delete: []string{"p"}})
 		j.now++
 		j.apply(Policies{Put: []policy.Policy{p}})
-		if d := j.spend(&p, "second", 1); d.Allowed != (p.Pool == "") { // The counts of a pool outlive its policies.
+		if d := j.spend(&p, "second", 1); !d.Allowed {
 			t.Errorf("after the policy was deleted and created again: %+v", d)
 		}
 		if err := j.m.Check(); err != nil {

@@ -65,7 +65,7 @@ func (l *loader) complete() error {
 		return fmt.Errorf("%w: it is empty", errCorrupt)
 	}
 	for name, p := range l.m.policies.Sorted() {
-		if p.Counters.keys != l.records[p.id] {
+		if owner := l.m.countOwnerOf(p); owner == nil || owner.id != p.id || owner.Counters.keys != l.records[p.id] {
 			return fmt.Errorf("policy %q counts %d keys and has %d", name, p.Counters.keys, l.records[p.id])
 		}
 		if p.statesID != 0 && p.Counters.states != l.records[p.statesID] {

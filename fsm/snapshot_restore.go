@@ -47,7 +47,7 @@ func Restore(r io.Reader) (*Machine, error) {
 	}
 	switch {
 	case mutant.Active(mutant.DebitForgotten):
-		l.m.tokens.forgetDebits()
+		l.m.ledgers.forgetDebits()
 	case mutant.Active(mutant.SlotForgotten):
 		l.m.concurrency.forgetSlots()
 	}

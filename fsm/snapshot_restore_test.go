@@ -72,8 +72,9 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"a policy with impossible windows", func(m *Machine) { policyOf(m, "api").Cadence.Period = 0 }, "period 0"},
 		{"windows that may not begin", func(m *Machine) { policyOf(m, "api").notBefore = m.now + 1 }, "may not begin"},
 		{"keys miscounted", func(m *Machine) { policyOf(m, "gone").Counters.keys = 0 }, "counts 0 keys and has 1"},
-		{"a budget without its policy", func(m *Machine) {
-			m.policies.Delete([]byte("gone"))
+		{"a budget of a policy to come", func(m *Machine) {
+			b := &budget{Ledger: escrow.Open(escrow.Window{End: 1}, 1), policy: m.nextPolicy}
+			m.ledgers.budgets.Put(m.tableKey(m.nextPolicy, []byte("k")), b)
 		}, "which is unknown"},
 		{"an empty window", func(m *Machine) {
 			budgetOf(m, "api", "k").Ledger = escrow.Open(escrow.Window{Start: 5, End: 5}, 1)
@@ -86,7 +87,7 @@ func TestRestoreChecksContent(t *testing.T) {
 			m.sessions.edges.Edit([]byte("e1")).holder = m.nextHolder
 		}, "was never assigned"},
 		{"an index that no fence holds", func(m *Machine) { m.index = 1 << 60 }, "is above"},
-		{"one id of two things", func(m *Machine) { policyOf(m, "rate").statesID = policyOf(m, "tokens").statesID }, "appears twice"},
+		{"one id of two things", func(m *Machine) { policyOf(m, "rate").statesID = policyOf(m, "shared").statesID }, "appears twice"},
 		{"a strategy without states", func(m *Machine) { policyOf(m, "rate").statesID = 0 }, "has states 0"},
 		{"a guard that is missing", func(m *Machine) { policyOf(m, "guard").guard = nil }, "guard <nil>"},
 		{"a kind of the future", func(m *Machine) { policyOf(m, "rate").Kind = 99 }, "kind 99"},
@@ -102,15 +103,11 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"slots miscounted", func(m *Machine) {
 			policyOf(m, "guard").guard.inflight--
 		}, "counts 2 slots, tickets and shared limits, and has 3"},
-		{"a rate state of a meter", func(m *Machine) {
-			p := policyOf(m, "tokens")
+		{"a rate state of a fair share", func(m *Machine) {
+			p := policyOf(m, "shared")
 			c := &rateState{State: *cellOf(m), policy: p.statesID}
 			m.rates.states.Put(m.tableKey(p.statesID, []byte("c")), c)
-		}, "rate state \"c\" belongs to policy \"tokens\""},
-		{"a meter of a strategy", func(m *Machine) {
-			p := policyOf(m, "rate")
-			m.tokens.meters.Put(m.tableKey(p.statesID, []byte("x")), &meter{escrow.Meter{End: 1, Served: 1}, p.statesID})
-		}, "meter \"x\" belongs to policy \"rate\""},
+		}, "rate state \"c\" belongs to policy \"shared\""},
 		{"an empty rate state", func(m *Machine) {
 			*cellOf(m) = strategy.State{}
 		}, "is empty"},
@@ -119,15 +116,12 @@ func TestRestoreChecksContent(t *testing.T) {
 			m.rates.states.Put(m.tableKey(m.nextPolicy, []byte("c")), c)
 		}, "was never assigned"},
 		{"an account of a window to come", func(m *Machine) { accountOf(m).Window++ }, "has not begun"},
-		{"an account of a meter", func(m *Machine) {
-			p := policyOf(m, "tokens")
+		{"an account of a strategy", func(m *Machine) {
+			p := policyOf(m, "rate")
 			m.fair.accounts.Put(m.tableKey(p.statesID, []byte("x")), &account{
 				Account: fair.Account{Window: 1, Weight: 1}, policy: p.statesID,
 			})
-		}, "account \"x\" belongs to policy \"tokens\""},
-		{"a meter that leased more than it served", func(m *Machine) {
-			m.tokens.meters.Edit(m.tableKey(policyOf(m, "tokens").statesID, []byte("k"))).Leased = 100
-		}, "of which 100 are leased"},
+		}, "account \"x\" belongs to policy \"rate\""},
 		{"a slot that has ended", func(m *Machine) { slotOf(m).expiresAt = m.now }, "is over"},
 		{"a slot that lasts too long", func(m *Machine) { slotOf(m).expiresAt = m.now + SlotTTL + 1 }, "lasts too long"},
 		{"a slot of the future", func(m *Machine) { slotOf(m).start = m.now + 1 }, "has not begun"},

@@ -5,7 +5,7 @@ package fsm
 // responses, and, up to the maximum lease TTL, windows with leased credits. The skipped time does
 // not count as idle time of an edge, because all sessions would otherwise expire.
 //
-// Other records, such as rate states, and budgets and meters without leases, treat the step as
+// Other records, such as rate states, and budgets without leases, treat the step as
 // elapsed time, because no client relies on their deadlines. A step visits every record of most
 // tables, which is acceptable because steps are rare.
 func (m *Machine) applyClockStep(c Step) Result {
@@ -18,7 +18,6 @@ func (m *Machine) applyClockStep(c Step) Result {
 	for _, t := range tables {
 		t.stepAll(m, before, m.now)
 	}
-	m.reservations.followStretchedMeters(before)
 	extendHolds(m, before, m.now)
 	m.regions.applyClockStep(before)
 	m.outcome.Stepped = true

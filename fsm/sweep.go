@@ -29,7 +29,7 @@ var sweepCommand = newCommandSpec(KindSweep, func(*reader) Sweep { return Sweep{
 	return Result{}
 })
 
-// sweep removes records that no longer have any effect: budgets, meters and accounts whose window
+// sweep removes records that no longer have any effect: budgets and accounts whose window
 // has ended, expired rate states, escrows and sketch pages, orphans (see policy_keys.go), idle sessions, and
 // deleted policies (see canRemovePolicy). It visits a few shards after each entry, the same ones on
 // every replica. effort multiplies the bounds sweepRecords and sweepShards.
@@ -76,11 +76,12 @@ func (m *Machine) sweep(effort int) {
 // canRemovePolicy reports whether p is deleted and no longer has any state that a new policy with
 // the same name would have to respect.
 func (m *Machine) canRemovePolicy(p *policyState) bool {
-	return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.now >= p.past.end && m.regions.minimumsEnded(p) &&
+	return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.regions.minimumsEnded(p) &&
 		m.sketches.bytes(sketchID(p.id)) == 0 && p.keyRecords+m.penalties.count(p) == 0
 }
 
 func (m *Machine) onPolicyRemoved(p *policyState) {
 	delete(m.names, p.id)
+	delete(m.names, p.recordsID)
 	m.policyRemovedAt = m.now
 }

@@ -17,11 +17,9 @@ const (
 	recordSession     = 3
 	recordBudget      = 4
 	recordRateState   = 5
-	recordMeter       = 6
 	recordSlot        = 7
 	recordResponse    = 8
 	recordAudit       = 9
-	recordPool        = 10
 	recordAccount     = 11
 	recordTicket      = 12
 	recordSharedLimit = 13

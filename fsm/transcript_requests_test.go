@@ -303,13 +303,6 @@ func describeStates(m *Machine) (lines []string) {
 	for c := range v.RateKeys {
 		add("%s/%s used, until %d", c.Policy, c.Key, c.Expires)
 	}
-	for x := range v.Meters {
-		leased := ""
-		if x.Leased > 0 {
-			leased = fmt.Sprintf(", %d leased,", x.Leased)
-		}
-		add("%s/%s served %d%s until %d", x.Policy, x.Key, x.Served, leased, x.End)
-	}
 	for x := range v.Tenants {
 		s := fmt.Sprintf("%s/%s has %d in window %d, its part is %d by weight %d",
 			x.Policy, x.Tenant, x.Credits, x.Window, x.Share, x.Weight)

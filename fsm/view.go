@@ -97,15 +97,10 @@ type PolicyStatus struct {
 func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 	for _, p := range m.policies.Sorted() {
 		if p.isListed() {
-			s := PolicyStatus{Policy: p.Policy, Counters: p.Counters.export(), Local: p.local, SketchBytes: m.sketches.bytes(p.sketchID())}
+			counters := p.Counters
+			counters.setSums(&m.countOwnerOf(p).Counters)
+			s := PolicyStatus{Policy: p.Policy, Counters: counters.export(), Local: p.local, SketchBytes: m.sketches.bytes(p.sketchID())}
 			s.KeyRecords, s.OpenReservations = p.keyRecords, m.reservations.countOpen(p)
-			switch {
-			case p.Pool != "":
-				s.Counters.LiveKeys = m.tokens.poolKeys(p)
-			case p.Kind == policy.Meter:
-				// Count only the meters, because a key that also has a ledger must not count twice.
-				s.Counters.LiveKeys = p.Counters.states
-			}
 			if p.Kind == policy.Fair {
 				m.fair.fillStatus(p, &s)
 			}
@@ -126,7 +121,7 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 func (m *Machine) PolicyVersion() uint64 { return m.policyVersion }
 
 // Sizes returns the number of records that count against Settings.MaxBudgets, which include rate
-// states and meters, and the number of sessions.
+// states and accounts, and the number of sessions.
 func (m *Machine) Sizes() (budgets, edges int) { return m.countKeyRecords(), m.sessions.count() }
 
 // Idle reports whether the machine has no records other than policies, sessions, stored responses,

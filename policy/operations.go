@@ -57,7 +57,7 @@ func (p *Policy) Serves(op Operation) bool {
 	case Peek, Forecast:
 		return p.Kind == Plain || p.Kind == Meter || p.Kind == TwoTier && p.Tier.Mode == Strict
 	case Lease:
-		return p.Serves(Check) && p.Strategy != LeakyBucket || p.Kind == Meter
+		return p.Serves(Check) && p.Strategy != LeakyBucket || p.Kind == Meter && (p.Pool == "" || p.Pool == p.Name)
 	case FleetLease:
 		return p.Kind == Federated
 	case Debit:

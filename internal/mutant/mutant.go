@@ -60,8 +60,6 @@ const (
 	DebitForgotten Name = "debit-forgotten"
 	// PoolDropped discards the debits of a shared token budget when one of its policies is deleted.
 	PoolDropped Name = "pool-dropped"
-	// LeasedUncounted does not count tokens that are leased to edges against the budget.
-	LeasedUncounted Name = "leased-uncounted"
 
 	// ResetClears makes a reset replace the key's ledger with an empty one.
 	ResetClears Name = "reset-clears"

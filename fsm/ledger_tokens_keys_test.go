@@ -18,8 +18,8 @@ const tokenPolicies = `
     tokenBudget: {budget: 10, windowMs: 3600000}
     plans: {pro: {limit: 100}}
     patterns: {"trial:*": {limit: 2}}
-  a: {fleetBudget: {budget: 10, windowMs: 3600000, prefix: x}}
-  b: {fleetBudget: {budget: 10, windowMs: 3600000, prefix: x}}
+  a: {fleetBudget: {budget: 10, windowMs: 3600000, prefix: b}}
+  b: {fleetBudget: {budget: 10, windowMs: 3600000, prefix: b}}
   calls: {strategy: fixedWindow, limit: 2, period: 1h}
   few: {tokenBudget: {budget: 10, windowMs: 3600000, maxKeys: 1}}
   closed: {tokenBudget: {budget: 10, windowMs: 3600000, maxKeys: 1, onMaxKeys: deny}}`

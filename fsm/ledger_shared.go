@@ -1,0 +1,303 @@
+package fsm
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"iter"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// Policies with the same pool and period share one count: they have the same policyState.id, and so the same
+// budgets and the same sketch. Each of them compares that count with its own limit. The count lasts while any
+// of them exists.
+//
+// One member, the owner, holds the ID and the sums over the budgets. That is the policy that has the pool's
+// name if there is one, because only that policy is leased. The fields that determine the windows are equal in
+// all members.
+
+// A poolKey identifies the count that several policies share.
+type poolKey struct {
+	name string
+	unit escrow.Cadence
+}
+
+// poolOf returns the pool of a policy. The result is zero if p is nil or has no pool.
+func poolOf(p *policy.Policy) poolKey {
+	if p == nil || p.Pool == "" {
+		return poolKey{}
+	}
+	return poolKey{p.Pool, p.Cadence.Unit()}
+}
+
+// pool returns the pool in which the policy counts in this cluster, or zero.
+func (p *policyState) pool() poolKey {
+	if p.deleted || p.inherited {
+		return poolKey{}
+	}
+	return poolOf(&p.Policy)
+}
+
+// countOwnerName returns the name of the policy that owns the count of p.
+func (p *policyState) countOwnerName() string { return cmp.Or(p.countOwner, p.Name) }
+
+// countOwnerOf returns the policy that owns the count of p, for reading. It may run concurrently with itself.
+func (s *state) countOwnerOf(p *policyState) *policyState {
+	if p.countOwner == "" {
+		return p
+	}
+	return s.policies.Get([]byte(p.countOwner))
+}
+
+// sumsOf returns the counters that hold the sums over the budgets of p, for writing.
+func (e *ledgerEngine) sumsOf(p *policyState) *counters {
+	if p.countOwner == "" {
+		return &p.Counters
+	}
+	return &e.m.policies.Edit([]byte(p.countOwner)).Counters
+}
+
+// otherMembers yields the other policies that share the count of p, for reading. It may run concurrently with
+// itself.
+func (s *state) otherMembers(p *policyState) iter.Seq[*policyState] {
+	return func(yield func(*policyState) bool) {
+		for _, name := range p.members {
+			if name != p.Name && !yield(s.policies.Get([]byte(name))) {
+				return
+			}
+		}
+	}
+}
+
+// listPools returns the sorted names of the members of each pool.
+func (s *state) listPools() map[poolKey][]string {
+	pools := make(map[poolKey][]string)
+	for name, p := range s.policies.All() { // any order: the lists are sorted below
+		if pool := p.pool(); pool != (poolKey{}) {
+			pools[pool] = append(pools[pool], name)
+		}
+	}
+	for _, names := range pools { // any order: each list is sorted separately
+		slices.Sort(names)
+	}
+	return pools
+}
+
+// listPoolsAfter is like listPools, for the state after c. inherited is true if c comes from this region's parent.
+func (s *state) listPoolsAfter(c Policies, inherited bool) map[poolKey][]string {
+	changed := make(map[string]bool, len(c.Put)+len(c.Delete))
+	for _, name := range c.Delete {
+		changed[name] = true
+	}
+	for i := range c.Put {
+		changed[c.Put[i].Name] = true
+	}
+	pools := s.listPools()
+	for pool, names := range pools { // any order: the pools are independent
+		pools[pool] = slices.DeleteFunc(names, func(name string) bool { return changed[name] })
+	}
+	for i := range c.Put {
+		if pool := poolOf(&c.Put[i]); pool != (poolKey{}) && !inherited {
+			pools[pool] = append(pools[pool], c.Put[i].Name)
+		}
+	}
+	for _, names := range pools { // any order: each list is sorted separately
+		slices.Sort(names)
+	}
+	return pools
+}
+
+// rebuildMembers recomputes policyState.members after the policies were loaded.
+func (m *Machine) rebuildMembers() {
+	for _, names := range m.listPools() { // any order: the pools are independent
+		for _, name := range names {
+			m.policies.Edit([]byte(name)).members = names
+		}
+	}
+}
+
+// checkPoolZones returns an error if, after the change, two policies would share a count although they have
+// different time zones. Each of them would open windows that end at its own midnight.
+func (m *Machine) checkPoolZones(c Policies) error {
+	put := make(map[string]*policy.Policy)
+	for i := range c.Put {
+		if q := &c.Put[i]; q.Pool != "" && q.Cadence.Kind != escrow.Fixed {
+			put[q.Name] = q
+		}
+	}
+	if len(put) == 0 {
+		return nil
+	}
+	pools := m.listPoolsAfter(c, false)
+	for i := range c.Put {
+		q := &c.Put[i]
+		if put[q.Name] == nil {
+			continue
+		}
+		// The unchanged members have one zone, so it suffices to compare q with one of them.
+		members := pools[poolOf(q)]
+		other := put[members[0]]
+		if j := slices.IndexFunc(members, func(name string) bool { return put[name] == nil }); j >= 0 {
+			other = &m.policies.Get([]byte(members[j])).Policy
+		}
+		if other.Cadence != q.Cadence {
+			const want = "the time zone and zone rules of policy %q, with which it shares the budget %q: change both together"
+			return fieldError("put", q.Name, want, other.Name, q.Pool)
+		}
+	}
+	return nil
+}
+
+// A poolChange is a pool that a change of policies concerns.
+type poolChange struct {
+	pool poolKey
+	// members lists the members after the change. It is empty if the pool ends.
+	members []string
+	// owner is a copy of the pool's owner from before the change, and leases is the number of its leases.
+	// owner is nil if the pool is new or ends.
+	owner  *policyState
+	leases int
+}
+
+// leavePools prepares the pools for c, which must include its windows. It takes the count of each pool that
+// outlasts c from its owner, and gives each policy that leaves such a count an empty one. The caller must apply
+// c, and then pass the result to joinPools. inherited is true if c comes from this region's parent.
+func (e *ledgerEngine) leavePools(c Policies, inherited bool) (changes []poolChange) {
+	var before, after map[poolKey][]string
+	seen := make(map[poolKey]bool)
+	note := func(pool poolKey) {
+		if pool == (poolKey{}) || seen[pool] {
+			return
+		}
+		if before == nil {
+			before, after = e.m.listPools(), e.m.listPoolsAfter(c, inherited)
+		}
+		seen[pool] = true
+		changes = append(changes, e.leavePool(pool, before[pool], after[pool]))
+	}
+	notePresent := func(name string) {
+		if p := e.m.policies.Get([]byte(name)); p != nil {
+			note(p.pool())
+		}
+	}
+	for i := range c.Put {
+		notePresent(c.Put[i].Name)
+		if !inherited {
+			note(poolOf(&c.Put[i]))
+		}
+	}
+	for _, name := range c.Delete {
+		notePresent(name)
+	}
+	return changes
+}
+
+// leavePool implements leavePools for one pool, which has the given members before and after the change.
+func (e *ledgerEngine) leavePool(pool poolKey, before, after []string) poolChange {
+	change := poolChange{pool: pool, members: after}
+	if len(before) == 0 {
+		return change
+	}
+	owner := e.m.policies.Edit([]byte(e.m.policies.Get([]byte(before[0])).countOwnerName()))
+	if len(after) > 0 {
+		change.owner, change.leases = new(*owner), e.releaseCount(owner)
+	}
+	for _, name := range before {
+		p := e.m.policies.Edit([]byte(name))
+		_, stays := slices.BinarySearch(after, name)
+		if !stays && (len(after) > 0 || p != owner) {
+			p.id, p.revocations, p.leasableFrom = e.m.newID(name), nil, 0
+			p.notBefore = max(p.notBefore, e.m.now) // Holders tell windows apart by their start.
+		}
+		p.countOwner, p.members = "", nil
+	}
+	if mutant.Active(mutant.PoolDropped) && len(after) > 0 && len(after) < len(before) {
+		change.owner.id, change.owner.Counters, change.leases = e.m.newID(owner.Name), counters{}, 0
+	}
+	return change
+}
+
+// releaseCount makes p give up the count that it owns, and returns the number of its leases. Unless another
+// policy takes the count, its budgets are orphans, which the sweep removes.
+func (e *ledgerEngine) releaseCount(p *policyState) (leases int) {
+	delete(e.m.names, p.id)
+	p.Counters.setSums(&counters{})
+	leases = e.m.bounds.leasesOf(p) - p.pendingLeases
+	e.m.bounds.addLeases(p.Name, -leases)
+	return leases
+}
+
+// joinPools gives the members of each pool its count, after a change of policies. A new pool starts with the
+// count of its owner.
+func (e *ledgerEngine) joinPools(changes []poolChange) {
+	for _, c := range changes {
+		if len(c.members) == 0 {
+			continue
+		}
+		ownerName := c.members[0]
+		if _, isMember := slices.BinarySearch(c.members, c.pool.name); isMember {
+			ownerName = c.pool.name
+		}
+		owner := e.m.policies.Edit([]byte(ownerName))
+		if c.owner == nil {
+			c.owner, c.leases = new(*owner), e.releaseCount(owner)
+		}
+		for _, name := range c.members {
+			p := e.m.policies.Edit([]byte(name))
+			e.joinCount(p, c.owner)
+			p.members = c.members
+			if p != owner {
+				p.countOwner = ownerName
+			}
+		}
+		e.m.names[owner.id] = ownerName
+		owner.Counters.setSums(&c.owner.Counters)
+		e.m.bounds.addLeases(ownerName, c.leases)
+		if ownerName != c.owner.Name {
+			// The budgets may have accounts from an earlier time in which this policy was their owner. A holder that
+			// has forgotten such an account would take its credits for new ones.
+			owner.leasableFrom = e.m.nextVersion()
+		}
+	}
+}
+
+// joinCount makes p count in the budgets of from, a copy of their owner before the change of policies.
+func (e *ledgerEngine) joinCount(p, from *policyState) {
+	if p.id != from.id {
+		e.releaseCount(p)
+		e.m.sketches.dropAll(p.id)
+	}
+	p.id, p.revocations, p.leasableFrom = from.id, from.revocations, from.leasableFrom
+	p.notBefore, p.heldAt, p.reopened, p.handover = from.notBefore, from.heldAt, from.reopened, from.handover
+	if p.Cadence != from.Cadence {
+		p.handover = from.handover.Change(from.Cadence, p.Cadence, e.m.now)
+	}
+}
+
+// checkPools returns an error if a policy does not agree with the owner of its count.
+func (m *Machine) checkPools() error {
+	var errs []error
+	pools := m.listPools()
+	for _, p := range m.policies.Sorted() {
+		errs = append(errs, m.checkPool(p, pools[p.pool()]))
+	}
+	return errors.Join(errs...)
+}
+
+// checkPool implements checkPools for one policy, whose pool has the given members.
+func (m *Machine) checkPool(p *policyState, members []string) error {
+	owner := m.countOwnerOf(p)
+	switch {
+	case !slices.Equal(p.members, members) || len(members) > 0 && m.policies.Get([]byte(members[0])).id != p.id:
+		return fmt.Errorf("policy %q shares its count with %q, and its pool has %q", p.Name, p.members, members)
+	case owner == nil || owner.countOwner != "" || owner.id != p.id || owner.pool() != p.pool():
+		return fmt.Errorf("policy %q counts under %q, which does not own its count", p.Name, p.countOwner)
+	case owner.notBefore != p.notBefore || !slices.Equal(owner.revocations, p.revocations):
+		return fmt.Errorf("policy %q has other windows than %q, whose count it shares", p.Name, p.countOwner)
+	}
+	return nil
+}
