@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -18,28 +19,31 @@ const (
 	noteLease  = "busy keys can be leased: edges that cannot reach the cluster keep spending their leased credits for up to "
 	noteRecall = "the lower limit applies immediately, including to the current windows: edges return their excess credits, " +
 		"and unreachable edges stop within "
-	noteRevoke        = "every key restarts with no usage as soon as none of its credits are leased, at the latest after "
-	noteStrategy      = "the strategy's name changes, but its windows and behavior stay the same"
-	noteReset         = "every key is reset: earlier usage no longer counts, so up to one additional limit may be admitted"
+	noteRevoke   = "every key restarts with no usage as soon as none of its credits are leased, at the latest after "
+	noteStrategy = "the strategy's name changes, but its windows and behavior stay the same"
+	noteReset    = "every key is reset: earlier usage no longer counts, so up to one additional limit may be admitted"
+	notePrefix   = "every key continues with its count under the prefix %q; " +
+		"its usage under the prefix %q no longer counts for this policy"
 	noteCounts        = "the new parameters apply immediately, and usage so far still counts"
 	noteTier          = "nodes use the new tier from their next request on; credits that they hold may be spent until their leases end"
 	noteBatch         = "nodes request batches of the new size from now on"
 	noteRegionMinimum = "each region uses the new guaranteed minimum when it receives the update; " +
 		"the root withholds the larger of the old and new minimum until that window ends"
-	noteMeter     = "the block's name changes, but its meaning stays the same"
-	noteGuard     = "the new bounds apply immediately: held slots are kept, and the estimated limit is clamped to the bounds"
-	noteUnguarded = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"
-	noteNoRate    = "from now on only concurrency is limited"
-	noteRate      = "until now only concurrency was limited: every key starts with no usage"
-	noteRules     = "the new rules apply immediately, in their new order"
-	noteNoRules   = "requests that Envoy sends for this domain are no longer limited"
-	noteCache     = "denials are cached for up to 1s from now on"
-	noteNoCache   = "denials are no longer cached: each repeated denial costs a command in the log"
-	noteNoLeasing = "edges return their credits, and each request costs a command in the log from now on"
-	noteMoreKeys  = "more keys are accepted immediately"
-	noteFewerKeys = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
-	noteDelete    = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
-	noteKept      = "not in the file: kept"
+	noteKeepsCounts = "usage so far still counts; only a token budget admits the request that crosses the limit"
+	noteMeter       = "the block's name changes, but its meaning stays the same"
+	noteGuard       = "the new bounds apply immediately: held slots are kept, and the estimated limit is clamped to the bounds"
+	noteUnguarded   = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"
+	noteNoRate      = "from now on only concurrency is limited"
+	noteRate        = "until now only concurrency was limited: every key starts with no usage"
+	noteRules       = "the new rules apply immediately, in their new order"
+	noteNoRules     = "requests that Envoy sends for this domain are no longer limited"
+	noteCache       = "denials are cached for up to 1s from now on"
+	noteNoCache     = "denials are no longer cached: each repeated denial costs a command in the log"
+	noteNoLeasing   = "edges return their credits, and each request costs a command in the log from now on"
+	noteMoreKeys    = "more keys are accepted immediately"
+	noteFewerKeys   = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
+	noteDelete      = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
+	noteKept        = "not in the file: kept"
 
 	noteStrict = "cannot be leased, so each request goes through the log: "
 
@@ -66,29 +70,29 @@ var overflowNotes = map[Overflow]string{
 // its counts are lost.
 const (
 	inWindows = "windows of a ledger"
-	asTokens  = "tokens of a meter"
 	inShares  = "shares of a budget"
 )
 
-// countingMethod returns how the keys of p are counted: inWindows, asTokens, inShares, the name of
+// countingMethod returns how the keys of p are counted: inWindows, inShares, the name of
 // a rate strategy, or "" if they are not counted.
 func countingMethod(p *Policy) string {
 	switch {
-	case p.Kind == Meter:
-		return asTokens
 	case p.Kind == Fair:
 		return inShares
-	case p.UsesLedger():
+	case p.UsesLedger() || p.Kind == Meter:
 		return inWindows
 	}
 	return string(p.Rate.Name)
 }
 
-// isLeasable reports whether the notes about leased credits apply to p: it counts in the windows of
-// a ledger, in the tenant shares of a fair.Allocator, or has pending units. Unlike Serves(Lease), it is
-// false for a Meter, and true for a Guarded policy that uses a ledger.
+// countName returns the name of the count that p draws on: its prefix if it has one, and otherwise its own name.
+func countName(p *Policy) string { return cmp.Or(p.Pool, p.Name) }
+
+// isLeasable reports whether the notes about leased credits apply to p: it counts under its own name in
+// the windows of a ledger, in the tenant shares of a fair.Allocator, or has pending units. Unlike
+// Serves(Lease), it is true for a Guarded policy that uses a ledger.
 func isLeasable(p *Policy) bool {
-	return countingMethod(p) == inWindows || p.Kind != Meter && p.Serves(Lease)
+	return countName(p) == p.Name && (countingMethod(p) == inWindows || p.Serves(Lease))
 }
 
 // minLeasedLimit is the smallest limit or burst of which the cluster grants a lease; see
@@ -105,6 +109,8 @@ func leasingNote(p *Policy) string {
 		return ""
 	case p.Strategy == LeakyBucket:
 		return noteStrict + "a leakyBucket gives each request its own turn"
+	case countName(p) != p.Name:
+		return noteStrict + "the policy's prefix is not its own name"
 	case p.HasWindows():
 		return noteStrict + "the policy has several windows"
 	case p.BlockFor > 0:
@@ -189,7 +195,9 @@ func effects(o, n Policy) []string {
 	note(before == "" && after != "", noteRate)
 	note(before != "" && after == "", noteNoRate)
 	note(before != after && before != "" && after != "", noteReset)
-	if before == after {
+	if before == after && countName(&o) != countName(&n) {
+		notes = append(notes, fmt.Sprintf(notePrefix, countName(&n), countName(&o)))
+	} else if before == after {
 		note(n.Limit > o.Limit, noteRaise)
 		leased := isLeasable(&n)
 		note(n.Limit < o.Limit && leased, noteRecall+maxLeaseTTLText(&o))
@@ -200,13 +208,15 @@ func effects(o, n Policy) []string {
 		if !restarts {
 			notes = append(notes, calendarEffects(o.Cadence, n.Cadence)...)
 		}
-		note(n.Strategy != o.Strategy && n.Cadence == o.Cadence && n.Rate == o.Rate, noteStrategy)
+		isMeter := o.Kind == Meter || n.Kind == Meter
+		note(n.Strategy != o.Strategy && !isMeter && n.Cadence == o.Cadence && n.Rate == o.Rate, noteStrategy)
+		note(!sameKind && isMeter && !restarts, noteKeepsCounts)
 		note(n.Rate != o.Rate, noteCounts)
 	}
 	note(sameKind && n.Tier != o.Tier && (o.LeasedByNodes() || n.Tier.Mode != Leased || n.LeasedByNodes()), noteTier)
 	note(sameKind && n.Batch != o.Batch, noteBatch)
 	note(n.RegionMinimum != o.RegionMinimum, noteRegionMinimum)
-	note(sameKind && n.Meter != o.Meter, noteMeter)
+	note(sameKind && n.Meter != o.Meter && countName(&o) == countName(&n), noteMeter)
 	note(sameKind && n.Guard != o.Guard, noteGuard)
 	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)
 	note(sameKind && n.Rules != o.Rules, noteRules)

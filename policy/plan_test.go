@@ -172,6 +172,40 @@ func TestPlanOfSizesAndWindows(t *testing.T) {
 	golden(t, "testdata/plan_sizes.want", b.String())
 }
 
+// The notes treat a token budget as a fixed window whose count has the name of its prefix.
+func TestNotesOfTokenBudgets(t *testing.T) {
+	const (
+		window = "strategy: fixedWindow, limit: 1000, period: 1m"
+		tokens = "tokenBudget: {budget: 1000, windowMs: 60000}"
+		fleet  = "fleetBudget: {budget: 1000, windowMs: 60000}"
+		shared = "fleetBudget: {budget: 1000, windowMs: 60000, prefix: team}"
+	)
+	parse := func(settings string) Policy {
+		f, err := Parse("test", []byte("version: 2\nlimiters:\n  p: {"+settings+"}"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return f.Policies[0]
+	}
+	for _, tt := range []struct {
+		before, after string
+		want          []string
+	}{
+		{window, tokens, []string{noteKind, noteKeepsCounts}},
+		{fleet, window, []string{noteKind, noteKeepsCounts}},
+		{tokens, fleet, []string{noteMeter}},
+		{tokens, strings.Replace(tokens, "60000", "120000", 1), []string{noteRevoke + "30s"}},
+		{tokens, strings.Replace(tokens, "1000", "500", 1), []string{noteRecall + "30s"}},
+		{shared, strings.Replace(shared, "1000", "500", 1), []string{noteLower}},
+		{shared, tokens, []string{fmt.Sprintf(notePrefix, "p", "team"), noteLease + "30s"}},
+		{tokens, "strategy: gcra, limit: 1000, period: 1m", []string{noteKind, noteReset, noteLease + "5s"}},
+	} {
+		if got := effects(parse(tt.before), parse(tt.after)); !slices.Equal(got, tt.want) {
+			t.Errorf("from %s to %s:\ngot  %q\nwant %q", tt.before, tt.after, got, tt.want)
+		}
+	}
+}
+
 // A plan that adds a policy says whether the policy can be leased, and if not, why.
 func TestLeasingNote(t *testing.T) {
 	const large = "strategy: gcra, limit: 1000, period: 1s"
@@ -184,6 +218,8 @@ func TestLeasingNote(t *testing.T) {
 		"strategy: leakyBucket, ratePerSec: 1000, maxQueueMs: 1000":                    "leakyBucket",
 		large + ", burst: 20, twoTier: {batch: 2}":                                     "the burst is too small",
 		large + ", burst: 20, plans: {pro: {burst: 500}}":                              "only keys whose plan or pattern has a burst",
+		"fleetBudget: {budget: 1000, windowMs: 1000}":                                  "busy keys can be leased",
+		"fleetBudget: {budget: 1000, windowMs: 1000, prefix: team}":                    "prefix is not its own name",
 		large + ", leasing: never":                                                     "leasing: never",
 		large + ", blockFor: 1m":                                                       "blockFor",
 		large + ", windows: {day: {strategy: fixedWindow, limit: 100000, period: 1d}}": "several windows",
