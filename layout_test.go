@@ -33,8 +33,9 @@ var mayImport = map[string]string{
 	"fsm":         domain + " internal/deadline",
 
 	// The contract.
-	"api":      "",
-	"api/wire": domain + " api fsm internal/timezone",
+	"api":        "",
+	"api/jsonv1": "strategy api/throttlekitv1 api/tkcoordv1",
+	"api/wire":   domain + " api fsm internal/timezone",
 
 	// The SDK.
 	"edge": "clock escrow strategy forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +

@@ -71,6 +71,11 @@ type KeyStatus struct {
 	// Limit is the limit in force, without top-ups. It is 0 if Unlimited is true.
 	Limit     int64
 	Unlimited bool
+	// Burst is the burst in force if the strategy has one, and Weight is a tenant's weight under a fair share.
+	Burst  int64
+	Weight float64
+	// Unenforced is true if the limit is in shadow mode, so that it denies nothing.
+	Unenforced bool
 	// Source says where the limit comes from: "record", "request", "pattern" or "policy". Plan and
 	// Pattern name the plan or the pattern that sets it, if one does.
 	Source, Plan, Pattern string
@@ -81,8 +86,12 @@ type KeyStatus struct {
 	// Reserved is the number of units that open reservations hold. Neither Used nor Remaining includes it.
 	// Only Keys.Get sets it.
 	Reserved int64
-	// Waiting is the number of requests that wait under a concurrency limit. Used is the number in
-	// flight there.
+	// Withheld is the number of units that are set aside as the guaranteed minimums of regions. Remaining
+	// excludes it.
+	Withheld int64
+	// InFlight is true under a concurrency limit, where Used is the number of requests in flight.
+	InFlight bool
+	// Waiting is the number of requests that wait under a concurrency limit.
 	Waiting int64
 	// ToppedUp is what top-ups have added to the current window, and Forgiven is what resets and refunds
 	// have given back.
@@ -91,6 +100,8 @@ type KeyStatus struct {
 	ResetAt time.Time
 	// Holders lists up to 100 edges and regions that have leased units in the current window.
 	Holders []KeyHolder
+	// OmittedHolders is the number of further holders.
+	OmittedHolders int64
 
 	// Allowed is true if a request for one unit would be admitted now. Otherwise Reason says why not,
 	// and RetryAfter how long the request must wait.
@@ -176,7 +187,8 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 			Blocked: r.GetBlocked(), BlockedUntil: timeOfMillis(r.GetBlockedUntilMs()), ExpiresAt: timeOfMillis(r.GetExpiresAtMs()),
 			Note: r.GetNote(), BillingDay: int(r.GetBillingDay()),
 		},
-		Limit: s.Limit, Unlimited: s.Unlimited, Plan: s.Plan, Pattern: s.Pattern,
+		Limit: s.Limit, Unlimited: s.Unlimited, Plan: s.Plan, Pattern: s.Pattern, Burst: s.Burst, Weight: s.Weight,
+		Unenforced: s.Unenforced, Withheld: s.Withheld, InFlight: s.InFlight, OmittedHolders: s.OmittedHolders,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")),
 		Used:   s.Used, Leased: s.Leased, Remaining: s.Remaining, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Waiting: s.Waiting,
 		Reserved: s.Reserved, ResetAt: timeOfMillis(s.ResetAtMs), Allowed: s.Allowed, Reason: Reason(s.Reason), Explanation: s.Explanation,

@@ -12,6 +12,7 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/clientip"
@@ -165,7 +166,7 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 	if err != nil {
 		return nil, err
 	}
-	d := s.decisionOf(res.Decision)
+	d := jsonv1.DecisionOf(res.Decision, int64(s.cfg.Clock()))
 	fields := headers.Draft.Of(edge.Decision{
 		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, Window: s.cfg.RPC.WindowOf(in.Policy),
 		ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs),

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/danielgtaylor/huma/v2"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
@@ -45,7 +46,7 @@ type PolicyPlan struct {
 	Changes  []PolicyChange `json:"changes" doc:"One element for each policy that differs."`
 	Warnings []string       `json:"warnings,omitempty" doc:"The keys of a version 1 file that have no effect."`
 	// UsageEffects is set only in a dry run.
-	UsageEffects []UsageEffect `json:"usage_effects,omitempty" doc:"In a dry run, what is forgotten or restored."`
+	UsageEffects []jsonv1.UsageEffect `json:"usage_effects,omitempty" doc:"In a dry run, what is forgotten or restored."`
 }
 
 // A PolicyChange is the change to one policy.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/danielgtaylor/huma/v2"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"google.golang.org/grpc/status"
 )
@@ -26,24 +27,10 @@ type ReserveRequest struct {
 	Pacing
 }
 
-// A ReserveResponse is the answer to a reservation.
-type ReserveResponse struct {
-	CheckResponse
-	ID          string `json:"id,omitempty" doc:"Names the reservation in its settlement, at any node. A denial has no id."`
-	ExpiresAtMs int64  `json:"expires_at_ms,omitempty" doc:"When the estimates are charged, unless the reservation has been settled."`
-}
-
 // A SettleRequest has the real costs of a reservation, in exactly one of its fields.
 type SettleRequest struct {
 	Cost  *int64  `json:"cost,omitempty" minimum:"0" maximum:"9007199254740991" doc:"The real cost of all parts that are not final."`
 	Costs []int64 `json:"costs,omitempty" minItems:"1" maxItems:"64" doc:"Instead of cost, the real cost of each part, final or not."`
-}
-
-// A Settlement is the answer to a settlement.
-type Settlement struct {
-	Costs    []int64 `json:"costs" doc:"The cost that was charged for each part."`
-	Repeated bool    `json:"repeated" doc:"True if the reservation had been settled with the same costs. Nothing has changed."`
-	Late     bool    `json:"late" doc:"True if the reservation had expired, and was charged its estimates. Nothing has changed."`
 }
 
 type settleInput struct {
@@ -65,7 +52,7 @@ func (s *Server) addReservations(api huma.API) {
 	}, settle)
 }
 
-func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*response[ReserveResponse], error) {
+func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*response[jsonv1.ReserveResponse], error) {
 	b := &in.Body
 	if b.AnyOf {
 		return nil, invalidf("any_of: got true, but a reservation needs all of its parts")
@@ -80,24 +67,19 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 	if err != nil {
 		return nil, err
 	}
-	out := ReserveResponse{CheckResponse: CheckResponse{Decision: s.decisionOf(res.Decision)}, ID: res.Id, ExpiresAtMs: res.ExpiresAtMs}
-	if len(parts) > 1 {
-		out.BindingPolicy = res.BindingPolicy
-		for i, d := range res.Parts {
-			out.Parts = append(out.Parts, PartDecision{parts[i].Subject, s.decisionOf(d)})
-		}
-	}
+	subjects := convertAll(parts, func(p ReservedPart) jsonv1.Subject { return p.Subject })
+	out := jsonv1.ReserveResponseOf(res, subjects, int64(s.cfg.Clock()))
 	if out.DelayMs > 0 && !b.SelfPaced {
 		if err := s.awaitTurn(ctx, &out.CheckResponse); err != nil {
 			return nil, err
 		}
 	}
-	return &response[ReserveResponse]{out}, nil
+	return &response[jsonv1.ReserveResponse]{out}, nil
 }
 
 // awaitTurn holds a response for the delay that a leaky bucket has imposed, as the gRPC handler of a check
 // does. If the node shuts down first, the response keeps the rest of the delay for the caller.
-func (s *Server) awaitTurn(ctx context.Context, out *CheckResponse) error {
+func (s *Server) awaitTurn(ctx context.Context, out *jsonv1.CheckResponse) error {
 	begin := time.Now()
 	select {
 	case <-time.After(duration(out.DelayMs)):
@@ -113,7 +95,7 @@ func (s *Server) awaitTurn(ctx context.Context, out *CheckResponse) error {
 	return nil
 }
 
-func settle(ctx context.Context, in *settleInput) (*response[Settlement], error) {
+func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement], error) {
 	req := &tkcoordv1.SettleRequest{Id: strings.ToValidUTF8(in.ID, "?"), Costs: in.Body.Costs}
 	if (in.Body.Cost == nil) == (in.Body.Costs == nil) {
 		return nil, invalidf("the body must have either cost, or costs with one element for each part")
@@ -125,5 +107,5 @@ func settle(ctx context.Context, in *settleInput) (*response[Settlement], error)
 	if err != nil {
 		return nil, err
 	}
-	return &response[Settlement]{Settlement{Costs: res.Costs, Repeated: res.Repeated, Late: res.Late}}, nil
+	return &response[jsonv1.Settlement]{jsonv1.SettlementOf(res)}, nil
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/headers"
@@ -152,13 +153,21 @@ func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int)
 		if err != nil {
 			return err
 		}
-		d, err := newDecisionReport(res.Decision)
-		if err != nil {
+		if err := checkDecided(res.Decision); err != nil {
 			return err
 		}
-		r.add(d, int(res.BindingPart))
+		r.add(decisionReport{CheckResponse: jsonv1.CheckResponseOf(res, r.subjects(), time.Now().UnixMilli())}, int(res.BindingPart))
 	}
 	return nil
+}
+
+// subjects returns the policy and the key of each part of the request.
+func (r *checkReport) subjects() []jsonv1.Subject {
+	subjects := []jsonv1.Subject{{Policy: r.Policy, Key: r.Key}}
+	for _, p := range r.Also {
+		subjects = append(subjects, jsonv1.Subject{Policy: p.Policy, Key: p.Key})
+	}
+	return subjects
 }
 
 // showChecks prints the decisions in r, even if the command failed after making them. It returns
@@ -238,7 +247,7 @@ func (r *checkReport) checkAtEdge(ctx context.Context, e *edge.Edge, timeout tim
 		case err != nil:
 			return err
 		}
-		r.add(edgeDecision(v.Decision), v.Binding)
+		r.add(edgeReport(v, r.subjects()), v.Binding)
 	}
 	return nil
 }
@@ -247,9 +256,9 @@ func (r *checkReport) checkAtEdge(ctx context.Context, e *edge.Edge, timeout tim
 // policy, and i for r.Also[i-1].
 func (r *checkReport) add(d decisionReport, binding int) {
 	if binding > 0 && binding <= len(r.Also) {
-		d.BoundBy = &r.Also[binding-1]
+		d.boundBy = &r.Also[binding-1]
 	} else if len(r.Also) > 0 {
-		d.BoundBy = &partReport{r.Policy, r.Key, r.N, r.Plan}
+		d.boundBy = &partReport{r.Policy, r.Key, r.N, r.Plan}
 	}
 	if d.Allowed {
 		r.Allowed++
@@ -259,11 +268,23 @@ func (r *checkReport) add(d decisionReport, binding int) {
 	r.Decisions = append(r.Decisions, d)
 }
 
-func edgeDecision(d edge.Decision) decisionReport {
-	one := decisionReport{
+// edgeReport converts the decision of an edge on a request whose parts have the given subjects.
+func edgeReport(v edge.StackDecision, subjects []jsonv1.Subject) decisionReport {
+	r := decisionReport{WindowMs: v.Window.Milliseconds(), Source: v.Source.String()}
+	r.Decision = edgeDecision(v.Decision)
+	if len(subjects) > 1 {
+		r.BindingPolicy = subjects[v.Binding].Policy
+		for i, d := range v.Parts {
+			r.Parts = append(r.Parts, jsonv1.PartDecision{Subject: subjects[i], Decision: edgeDecision(d)})
+		}
+	}
+	return r
+}
+
+func edgeDecision(d edge.Decision) jsonv1.Decision {
+	one := jsonv1.Decision{
 		Allowed: d.Allowed, Limit: d.Limit, Remaining: d.Remaining, ResetAfterMs: d.ResetAfter.Milliseconds(),
-		RetryAfterMs: headers.RetryAfterMillis(d), Reason: reasonName(d.Reason),
-		WindowMs: d.Window.Milliseconds(), Source: d.Source.String(), Shadow: d.Shadow, Unenforced: d.Unenforced,
+		RetryAfterMs: headers.RetryAfterMillis(d), Reason: d.Reason.String(), Shadow: d.Shadow, Unenforced: d.Unenforced,
 	}
 	if !d.ResetAt.IsZero() {
 		one.ResetAtMs = d.ResetAt.UnixMilli()
@@ -291,8 +312,8 @@ func (r *checkReport) write(w io.Writer, format string) error {
 	}
 	for i, d := range r.Decisions {
 		head, bound := "", ""
-		if d.BoundBy != nil {
-			head, bound = "BOUND BY", d.BoundBy.Policy+" "+d.BoundBy.Key
+		if d.boundBy != nil {
+			head, bound = "BOUND BY", d.boundBy.Policy+" "+d.boundBy.Key
 		}
 		if i == 0 {
 			row(decisionHeader, "WAIT", head)

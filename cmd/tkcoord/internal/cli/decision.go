@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -9,9 +10,9 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc"
@@ -22,64 +23,50 @@ import (
 // This file has peek, forecast and debit, and the code that they share with check, admit and
 // reserve. All of these commands call the public services, as an application would.
 
-// A decisionReport is the JSON form of a decision.
+// A decisionReport is a decision of the cluster, whose JSON form is that of the HTTP API, or one of check --local,
+// which has two more fields.
 type decisionReport struct {
-	Allowed      bool  `json:"allowed"`
-	Limit        int64 `json:"limit"`
-	Remaining    int64 `json:"remaining"`
-	ResetAtMs    int64 `json:"reset_at_ms"`
-	ResetAfterMs int64 `json:"reset_after_ms"`
-	RetryAfterMs int64 `json:"retry_after_ms"` // 0 if allowed, or if waiting does not help
-	// Reason is the name of a strategy.Reason. It is empty if the request was within its limits.
-	Reason string `json:"reason,omitempty"`
-	// Shadow is true if only shadow mode has allowed the request, which would have been denied with Reason.
-	// Unenforced is true if the numbers describe a limit in shadow mode.
-	Shadow     bool `json:"shadow,omitempty"`
-	Unenforced bool `json:"unenforced,omitempty"`
-	// WindowMs is the length of the window. It is set only by check --local, and is 0 for calendar
-	// windows.
-	WindowMs int64  `json:"window_ms"`
-	Source   string `json:"source"`
+	jsonv1.CheckResponse
+	// WindowMs is the length of the window. It is 0 for calendar windows.
+	WindowMs int64 `json:"window_ms,omitempty"`
+	// Source says where the edge got the decision.
+	Source string `json:"source,omitempty"`
 
-	DelayMs int64       `json:"delay_ms,omitempty"` // only for a leaky bucket
-	BoundBy *partReport `json:"bound_by,omitempty"` // only for a request with several parts
+	boundBy *partReport // the binding part of a request with several parts
 }
 
-// fromCluster is the Source of decisions that the cluster made.
+// fromCluster is the source of decisions that the cluster made, in the text output.
 const fromCluster = "cluster"
 
-// newDecisionReport converts a decision of the RateLimiter service. It returns errUndecided if the
-// cluster could not decide and the node applied its --fail mode.
+// newDecisionReport converts a decision of the RateLimiter service. It returns the error of checkDecided.
 func newDecisionReport(res *throttlekitv1.Decision) (decisionReport, error) {
-	d := wire.DecisionFromProto(res)
-	r := decisionReport{
-		Allowed: d.Allowed, Reason: reasonName(d.Reason), Limit: d.Limit, Remaining: d.Remaining, ResetAtMs: d.ResetAt,
-		RetryAfterMs: d.RetryAfter, DelayMs: int64(d.Delay), Source: fromCluster, Shadow: d.Shadowed(), Unenforced: d.Unenforced,
+	d := jsonv1.DecisionOf(res, time.Now().UnixMilli())
+	return decisionReport{CheckResponse: jsonv1.CheckResponse{Decision: d}}, checkDecided(res)
+}
+
+// checkDecided returns errUndecided if the cluster could not decide, so that the node applied its --fail mode.
+func checkDecided(d *throttlekitv1.Decision) error {
+	why := strategy.Reason(d.GetReason())
+	if !why.Undecided() {
+		return nil
 	}
-	if d.Reason.Undecided() {
-		verb := "denies"
-		if r.Allowed {
-			verb = "allows"
-		}
-		err := fmt.Errorf("%w because it is %s; in that case the node %s", errUndecided, reasonText(r.Reason), verb)
-		return r, hint(err, "tkcoord status shows whether there is a leader")
+	verb := "denies"
+	if d.GetAllowed() {
+		verb = "allows"
 	}
-	r.ResetAfterMs = max(0, r.ResetAtMs-time.Now().UnixMilli())
-	return r, nil
+	err := fmt.Errorf("%w because it is %s; in that case the node %s", errUndecided, reasonText(why.String()), verb)
+	return hint(err, "tkcoord status shows whether there is a leader")
 }
 
 var errUndecided = errors.New("the cluster could not decide")
 
-// reasonName returns the name of a reason in JSON output, or "" if there is no reason.
-func reasonName(r strategy.Reason) string {
-	if r == strategy.ReasonNone {
+// reasonText returns the name of a reason in words, such as "leased elsewhere", or "" if there is no reason.
+func reasonText(name string) string {
+	if name == strategy.ReasonNone.String() {
 		return ""
 	}
-	return r.String()
+	return strings.ToLower(strings.ReplaceAll(name, "_", " "))
 }
-
-// reasonText returns the name of a reason in words, such as "leased elsewhere".
-func reasonText(name string) string { return strings.ToLower(strings.ReplaceAll(name, "_", " ")) }
 
 // retryText formats the retry time of a denial with the named reason.
 func retryText(reason string, ms int64) string {
@@ -103,7 +90,7 @@ func (d *decisionReport) row() []any {
 	}
 	return []any{
 		d.verdict(), limit, remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry,
-		reasonText(d.Reason), d.Source,
+		reasonText(d.Reason), cmp.Or(d.Source, fromCluster),
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -65,7 +66,7 @@ func TestTry(t *testing.T) {
 		var got checkReport
 		r.json(t, &got)
 		if got.Allowed != 3 || got.Denied != 2 || len(got.Decisions) != 5 || got.Decisions[4].RetryAfterMs <= 0 ||
-			got.Decisions[0].Reason != "" || got.Decisions[4].Reason != "LIMIT" || got.Decisions[0].ResetAtMs < c.wall() {
+			got.Decisions[0].Reason != "NONE" || got.Decisions[4].Reason != "LIMIT" || got.Decisions[0].ResetAtMs < c.wall() {
 			t.Errorf("got %+v", got)
 		}
 		if r := c.on("check", "api", "part", "api", "b"); !strings.Contains(r.stdout, "BOUND BY") ||
@@ -125,7 +126,7 @@ func TestTry(t *testing.T) {
 		}
 	})
 	t.Run("reserve and settle", func(t *testing.T) {
-		var r reserveReport
+		var r jsonv1.ReserveResponse
 		c.on("reserve", "api", "r", "tokens", "r", "-n", "1,70", "--final", "api", "-o", "json").json(t, &r)
 		c.on("reserve", "tokens", "r", "-n", "70").wants(t, exitNo, "")
 		c.on("settle", r.ID, "2", "10").wants(t, exitFailed, `tkcoord: settle: .*\n`)

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/pflag"
 	"google.golang.org/grpc"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -142,11 +143,11 @@ The command charges nothing. Its exit code is 0 for a denied key too; use
 		if err != nil {
 			return err
 		}
-		report := newKeyReport(res.Status)
+		report := jsonv1.KeyStatusOf(res.Status)
 		if a.opts.output == formatJSON {
 			return writeJSON(a.stdout, report)
 		}
-		return report.write(a.stdout)
+		return (*keyText)(&report).write(a.stdout)
 	})
 }
 
@@ -241,23 +242,20 @@ func (a *cli) withAmount(cmd *cobra.Command, run func(s *keySession, key, plan s
 
 // showAdjustment prints the result of a top-up, a reset or a refund. status may be nil.
 func (s *keySession) showAdjustment(verb string, amount int64, status *tkcoordv1.KeyStatus) error {
-	report := newKeyReport(status)
+	report := jsonv1.OptionalKeyStatus(status)
 	if s.opts.output == formatJSON {
-		return writeJSON(s.stdout, struct {
-			Amount int64 `json:"amount"`
-			*keyReport
-		}{amount, report})
+		return writeJSON(s.stdout, jsonv1.KeyAdjusted{Amount: amount, Status: report})
 	}
 	return s.showChange(verb+" "+pluralize(amount, "unit"), report)
 }
 
 // showChange prints the summary of a change, and the state of its key if report is not nil.
-func (s *keySession) showChange(summary string, report *keyReport) error {
+func (s *keySession) showChange(summary string, report *jsonv1.KeyStatus) error {
 	if report == nil {
 		return s.print("%s\n", summary)
 	}
 	if err := s.print("%s\n\n", summary); err != nil {
 		return err
 	}
-	return report.write(s.stdout)
+	return (*keyText)(report).write(s.stdout)
 }

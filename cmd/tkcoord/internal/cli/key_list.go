@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 )
@@ -81,7 +82,7 @@ func (s *keySession) listAsTable(req *tkcoordv1.ListKeysRequest, limit int) erro
 	out := bufio.NewWriter(s.stdout)
 	return s.eachPage(req, limit, func(page []*tkcoordv1.KeyStatus) error {
 		for _, status := range page {
-			r := newKeyReport(status)
+			r := keyText(jsonv1.KeyStatusOf(status))
 			from := r.Source
 			if r.Plan != "" {
 				from = "plan " + r.Plan
@@ -101,7 +102,7 @@ func (s *keySession) listAsJSON(req *tkcoordv1.ListKeysRequest, limit int) error
 	before := opening
 	err := s.eachPage(req, limit, func(page []*tkcoordv1.KeyStatus) error {
 		for _, status := range page {
-			line, err := json.Marshal(newKeyReport(status))
+			line, err := json.Marshal(jsonv1.KeyStatusOf(status))
 			if err != nil {
 				return err
 			}

@@ -6,44 +6,15 @@ import (
 	"io"
 	"strings"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A keyReport is the JSON output of tkcoord key get. Its fields are those of tkcoordv1.KeyStatus.
-type keyReport struct {
-	Policy         string         `json:"policy"`
-	Key            string         `json:"key"`
-	Record         *recordReport  `json:"record"`
-	Limit          int64          `json:"limit"`
-	Unlimited      bool           `json:"unlimited"`
-	Burst          int64          `json:"burst,omitempty"`
-	Weight         float64        `json:"weight,omitempty"`
-	Source         string         `json:"source"`
-	Plan           string         `json:"plan,omitempty"`
-	Pattern        string         `json:"pattern,omitempty"`
-	Used           int64          `json:"used"`
-	Leased         int64          `json:"leased"`
-	Reserved       int64          `json:"reserved,omitempty"`
-	Withheld       int64          `json:"withheld,omitempty"`
-	Waiting        int64          `json:"waiting,omitempty"`
-	ToppedUp       int64          `json:"topped_up"`
-	Forgiven       int64          `json:"forgiven"`
-	Remaining      int64          `json:"remaining"`
-	ResetAtMs      int64          `json:"reset_at_ms"`
-	Allowed        bool           `json:"allowed"`
-	Unenforced     bool           `json:"unenforced,omitempty"`
-	Reason         string         `json:"reason,omitempty"`
-	RetryAfterMs   int64          `json:"retry_after_ms"`
-	Explanation    string         `json:"explanation,omitempty"`
-	Holders        []holderReport `json:"holders,omitempty"`
-	OmittedHolders int64          `json:"omitted_holders,omitempty"`
-	BlockedUntilMs int64          `json:"blocked_until_ms,omitempty"`
-	Windows        []*keyReport   `json:"windows,omitempty"`
-}
+// A keyText formats the status of a key for the text output.
+type keyText jsonv1.KeyStatus
 
-// A recordReport is the record of a key, in a keyReport and in the lines of an export. Its times are in
-// RFC 3339.
+// A recordReport is the record of a key, in the lines of an export or an import. Its times are in RFC 3339.
 type recordReport struct {
 	Plan         string   `json:"plan,omitempty"`
 	Unlimited    bool     `json:"unlimited,omitempty"`
@@ -57,14 +28,6 @@ type recordReport struct {
 	Note         string   `json:"note,omitempty"`
 }
 
-// A holderReport is an edge or a region in a keyReport.
-type holderReport struct {
-	Name   string `json:"name"`
-	Region bool   `json:"region"`
-	Used   int64  `json:"used"`
-	Leased int64  `json:"leased"`
-}
-
 func newRecordReport(r *tkcoordv1.KeyRecord) recordReport {
 	return recordReport{
 		Plan: r.Plan, Unlimited: r.Unlimited, Limit: r.Limit, Burst: r.Burst, Weight: r.Weight, Blocked: r.Blocked,
@@ -72,32 +35,8 @@ func newRecordReport(r *tkcoordv1.KeyRecord) recordReport {
 	}
 }
 
-// newKeyReport converts s, and returns nil if s is nil.
-func newKeyReport(s *tkcoordv1.KeyStatus) *keyReport {
-	if s == nil {
-		return nil
-	}
-	r := &keyReport{
-		Policy: s.Policy, Key: s.Key, Limit: s.Limit, Unlimited: s.Unlimited, Burst: s.Burst, Weight: s.Weight, Unenforced: s.Unenforced,
-		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
-		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
-		Allowed: s.Allowed, Reason: reasonName(strategy.Reason(s.Reason)), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
-		Reserved: s.Reserved, Withheld: s.Withheld, Waiting: s.Waiting, OmittedHolders: s.OmittedHolders, BlockedUntilMs: s.BlockedUntilMs,
-	}
-	for _, w := range s.Windows {
-		r.Windows = append(r.Windows, newKeyReport(w))
-	}
-	if s.Record != nil {
-		r.Record = new(newRecordReport(s.Record))
-	}
-	for _, h := range s.Holders {
-		r.Holders = append(r.Holders, holderReport{h.Name, h.Region, h.Used, h.Leased})
-	}
-	return r
-}
-
 // remainingText formats the units that the key has left.
-func (r *keyReport) remainingText() string {
+func (r *keyText) remainingText() string {
 	if r.Unlimited && r.Reason != strategy.ReasonBlocked.String() {
 		return "unlimited"
 	}
@@ -105,7 +44,7 @@ func (r *keyReport) remainingText() string {
 }
 
 // limitText formats the key's limit.
-func (r *keyReport) limitText() string {
+func (r *keyText) limitText() string {
 	if r.Unlimited {
 		return "unlimited"
 	}
@@ -113,7 +52,7 @@ func (r *keyReport) limitText() string {
 }
 
 // sourceText says where the key's limit comes from.
-func (r *keyReport) sourceText() string {
+func (r *keyText) sourceText() string {
 	switch {
 	case r.Plan != "" && r.Source == "request":
 		return "the plan " + r.Plan + " in the request"
@@ -128,18 +67,18 @@ func (r *keyReport) sourceText() string {
 }
 
 // verdict says in a word or two whether the key's next request would be allowed.
-func (r *keyReport) verdict() string {
+func (r *keyText) verdict() string {
 	switch {
 	case !r.Allowed:
 		return "denied (" + r.Reason + ")"
-	case r.Reason != "":
+	case r.Reason != strategy.ReasonNone.String():
 		return "shadow (" + r.Reason + ")"
 	}
 	return "allowed"
 }
 
 // write writes the report as text.
-func (r *keyReport) write(w io.Writer) error {
+func (r *keyText) write(w io.Writer) error {
 	t := table{minWidth: labelWidth}
 	t.row("policy", r.Policy)
 	t.row("key", r.Key)
@@ -164,16 +103,13 @@ func (r *keyReport) write(w io.Writer) error {
 	optional("withheld", fmt.Sprintf("%d, as the guaranteed minimums of regions", r.Withheld), r.Withheld != 0)
 	t.row("remaining", r.remainingText())
 	optional("resets", formatSeconds(r.ResetAtMs), r.ResetAtMs != 0)
+	record := cmp.Or(r.Record, &jsonv1.KeyRecord{})
 	optional("blocked", "until "+formatSeconds(r.BlockedUntilMs)+", for exceeding the limit",
-		r.BlockedUntilMs != 0 && (r.Record == nil || !r.Record.Blocked))
-	if c := r.Record; c != nil {
-		optional("blocked", "until "+cmp.Or(c.BlockedUntil, "it is unblocked"), c.Blocked)
-		optional("expires", c.ExpiresAt, c.ExpiresAt != "")
-		if c.BillingDay != nil {
-			t.row("billed on", fmt.Sprintf("day %d of the month", *c.BillingDay))
-		}
-		optional("note", c.Note, c.Note != "")
-	}
+		r.BlockedUntilMs != 0 && record.Blocked == nil)
+	optional("blocked", "until "+cmp.Or(formatMillis(valueOf(record.BlockedUntilMs)), "it is unblocked"), record.Blocked != nil)
+	optional("expires", formatMillis(valueOf(record.ExpiresAtMs)), record.ExpiresAtMs != nil)
+	optional("billed on", fmt.Sprintf("day %d of the month", valueOf(record.BillingDay)), record.BillingDay != nil)
+	optional("note", valueOf(record.Note), record.Note != nil)
 	t.row("now", r.verdict())
 	if err := t.write(w); err != nil {
 		return err
@@ -190,19 +126,28 @@ func (r *keyReport) write(w io.Writer) error {
 	return nil
 }
 
-func (r *keyReport) writeWindows(w io.Writer) error {
+// valueOf returns the value of an optional field, or the zero value if the field is absent.
+func valueOf[T any](field *T) (value T) {
+	if field != nil {
+		value = *field
+	}
+	return value
+}
+
+func (r *keyText) writeWindows(w io.Writer) error {
 	if len(r.Windows) == 0 {
 		return nil
 	}
 	t := table{rows: [][]string{nil}} // The table begins with an empty line.
 	t.row("WINDOW", "LIMIT", "USED", "REMAINING", "RESETS", "NOW")
-	for _, x := range r.Windows {
+	for i := range r.Windows {
+		x := (*keyText)(&r.Windows[i])
 		t.row(x.Policy, x.limitText(), x.Used, x.remainingText(), formatSeconds(x.ResetAtMs), x.verdict())
 	}
 	return t.write(w)
 }
 
-func (r *keyReport) writeHolders(w io.Writer) error {
+func (r *keyText) writeHolders(w io.Writer) error {
 	if len(r.Holders) == 0 {
 		return nil
 	}

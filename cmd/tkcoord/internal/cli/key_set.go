@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/fieldmaskpb"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -280,12 +281,9 @@ func (s *keySession) setKeys(keys []string, change *tkcoordv1.KeyChange) error {
 	if err != nil {
 		return err
 	}
-	report := newKeyReport(res.Status)
+	report := jsonv1.OptionalKeyStatus(res.Status)
 	if s.opts.output == formatJSON {
-		return writeJSON(s.stdout, struct {
-			Changed int64 `json:"changed"`
-			*keyReport
-		}{res.Changed, report})
+		return writeJSON(s.stdout, jsonv1.KeysChanged{Changed: res.Changed, Status: report})
 	}
 	return s.showChange("changed "+pluralize(res.Changed, "record"), report)
 }

@@ -12,6 +12,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -104,7 +105,7 @@ func TestKeyImportAndExport(t *testing.T) {
 	if n := c.series(`tkcoord_bound_used{bound="key_records"}`); n != 1500 {
 		t.Errorf("the metric counts %d records, want 1500", n)
 	}
-	var listed struct{ Keys []keyReport }
+	var listed jsonv1.KeyPage
 	on("", "key", "list", "reports", "--prefix", "customer-00001", "--limit", "30", "-o", "json").json(t, &listed)
 	if len(listed.Keys) != 30 || listed.Keys[0].Reason != "BLOCKED" || listed.Keys[2].Limit != 100 {
 		t.Errorf("the list is %+v", listed.Keys)
@@ -115,7 +116,7 @@ func TestKeyImportAndExport(t *testing.T) {
 	on("", "key", "set", "reports", longKey, "--limit", "3").wants(t, exitDone, "")
 	wantOutput(on("", "key", "export", "reports", file, "--prefix", "z"), "exported 1 record to "+file+"\n")
 	on("", "key", "import", "copy", file).wants(t, exitDone, "")
-	var report keyReport
+	var report jsonv1.KeyStatus
 	on("", "key", "get", "copy", longKey, "-o", "json").json(t, &report)
 	if report.Key != escrow.KeyOf(longKey) || report.Limit != 3 {
 		t.Errorf("got %+v", report)

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc"
@@ -61,19 +62,6 @@ func forgetFlag(names []string) string {
 	return "--forget-usage " + shellWord(strings.Join(elements, ","))
 }
 
-// A usageEffect is the JSON form of a tkcoordv1.UsageEffect.
-type usageEffect struct {
-	Policy             string `json:"policy"`
-	Window             string `json:"window,omitempty"`
-	Keys               int64  `json:"keys"`
-	Units              int64  `json:"units"`
-	KeyRecords         int64  `json:"key_records"`
-	Sketch             bool   `json:"sketch,omitempty"`
-	NeedsConsent       bool   `json:"needs_forget_usage"`
-	RecordsKeptUntil   string `json:"records_kept_until,omitempty"`
-	RestoredKeyRecords int64  `json:"restored_key_records,omitempty"`
-}
-
 // addUsageEffects asks the cluster what the plan would forget or restore, and adds the answer to the plan.
 func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 	if !p.hasChanges() {
@@ -90,11 +78,8 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 	p.Holds = newHoldReports(res.Holds)
 	notes := make(map[string][]string)
 	for _, e := range res.Effects {
-		effect := usageEffect{
-			Policy: e.Policy, Window: e.Window, Keys: e.Keys, Units: e.Units, KeyRecords: e.KeyRecords, Sketch: e.Sketch,
-			NeedsConsent: e.NeedsConsent, RestoredKeyRecords: e.RestoredKeyRecords, RecordsKeptUntil: formatSeconds(e.RecordsKeptUntilMs),
-		}
-		p.UsageEffects, notes[e.Policy] = append(p.UsageEffects, effect), append(notes[e.Policy], effect.notes()...)
+		effect := jsonv1.UsageEffectOf(e)
+		p.UsageEffects, notes[e.Policy] = append(p.UsageEffects, effect), append(notes[e.Policy], usageNotes(&effect)...)
 	}
 	for i := range p.Changes {
 		change := &p.Changes[i]
@@ -103,8 +88,8 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 	return nil
 }
 
-// notes describes the effect in the words of a plan.
-func (e *usageEffect) notes() (notes []string) {
+// usageNotes describes an effect in the words of a plan.
+func usageNotes(e *jsonv1.UsageEffect) (notes []string) {
 	note := func(when bool, text string) {
 		if when && e.Window != "" {
 			notes = append(notes, "window "+e.Window+": "+text)
@@ -115,8 +100,9 @@ func (e *usageEffect) notes() (notes []string) {
 	note(e.Keys > 0, fmt.Sprintf("forgets the usage of %s (%s) for good", pluralize(e.Keys, "key"), pluralize(e.Units, "unit")))
 	note(e.Sketch, "forgets the usage of the keys beyond maxKeys for good")
 	records := "forgets " + pluralize(e.KeyRecords, "key record") + " (plans, limits and blocks)"
-	note(e.KeyRecords > 0 && e.RecordsKeptUntil == "", records+" for good")
-	note(e.KeyRecords > 0 && e.RecordsKeptUntil != "", records+", unless a policy of this name is added before "+e.RecordsKeptUntil)
+	keptUntil := formatSeconds(e.RecordsKeptUntil)
+	note(e.KeyRecords > 0 && keptUntil == "", records+" for good")
+	note(e.KeyRecords > 0 && keptUntil != "", records+", unless a policy of this name is added before "+keptUntil)
 	note(e.RestoredKeyRecords > 0, "restores "+pluralize(e.RestoredKeyRecords, "key record")+" of the deleted policy")
 	return notes
 }

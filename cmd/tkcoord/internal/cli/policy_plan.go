@@ -11,6 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -117,7 +118,7 @@ type plan struct {
 	// Replay is set only with --replay.
 	Replay *replayResult `json:"replay,omitempty"`
 	// UsageEffects says what the policies would forget or regain.
-	UsageEffects []usageEffect `json:"usage_effects,omitempty"`
+	UsageEffects []jsonv1.UsageEffect `json:"usage_effects,omitempty"`
 	// Holds are the recovery holds that the added and updated policies will have.
 	Holds []holdReport `json:"holds,omitempty"`
 

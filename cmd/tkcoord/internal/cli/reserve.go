@@ -9,19 +9,12 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"google.golang.org/grpc"
 )
-
-// A reserveReport is the JSON output of tkcoord reserve.
-type reserveReport struct {
-	decisionReport
-	// ID and ExpiresAtMs are absent if the request was denied.
-	ID          string `json:"id,omitempty"`
-	ExpiresAtMs int64  `json:"expires_at_ms,omitempty"`
-}
 
 // reserveFlags are the flags of tkcoord reserve.
 type reserveFlags struct {
@@ -108,17 +101,23 @@ func (f *reserveFlags) request(args []string) (*tkcoordv1.ReserveRequest, error)
 
 // showReservation prints the response to req, and returns errNo if it is a denial.
 func (a *cli) showReservation(req *tkcoordv1.ReserveRequest, res *tkcoordv1.ReserveResponse, quiet bool) error {
-	d, err := newDecisionReport(res.Decision)
+	err := checkDecided(res.Decision)
 	if err != nil {
 		return err
 	}
+	var subjects []jsonv1.Subject
+	for _, p := range req.Parts {
+		subjects = append(subjects, jsonv1.Subject{Policy: p.Policy, Key: p.Key})
+	}
+	reservation := jsonv1.ReserveResponseOf(res, subjects, time.Now().UnixMilli())
+	d := decisionReport{CheckResponse: reservation.CheckResponse}
 	if i := int(res.BindingPart); len(req.Parts) > 1 && i < len(req.Parts) {
 		p := req.Parts[i]
-		d.BoundBy = &partReport{p.Policy, p.Key, p.Cost, p.Plan}
+		d.boundBy = &partReport{p.Policy, p.Key, p.Cost, p.Plan}
 	}
 	switch {
 	case a.opts.output == formatJSON:
-		err = writeJSON(a.stdout, reserveReport{d, res.Id, res.ExpiresAtMs})
+		err = writeJSON(a.stdout, reservation)
 	case !quiet:
 		err = (&checkReport{Decisions: []decisionReport{d}}).write(a.stdout, a.opts.output)
 		if err == nil && d.Allowed {
@@ -131,13 +130,6 @@ func (a *cli) showReservation(req *tkcoordv1.ReserveRequest, res *tkcoordv1.Rese
 		return errNo
 	}
 	return err
-}
-
-// A settleReport is the JSON output of tkcoord settle.
-type settleReport struct {
-	Costs    []int64 `json:"costs"`
-	Repeated bool    `json:"repeated"`
-	Late     bool    `json:"late"`
 }
 
 func newSettleCommand(a *cli) *cobra.Command {
@@ -179,13 +171,13 @@ The exit code is 3 if the reservation had expired, and was charged its estimate.
 			if err != nil {
 				return err
 			}
-			return a.showSettlement(settleReport{res.Costs, res.Repeated, res.Late})
+			return a.showSettlement(jsonv1.SettlementOf(res))
 		},
 	}
 }
 
 // showSettlement prints r, and returns errNo if the settlement came too late.
-func (a *cli) showSettlement(r settleReport) (err error) {
+func (a *cli) showSettlement(r jsonv1.Settlement) (err error) {
 	outcome := "settled"
 	switch {
 	case r.Late:

@@ -1,0 +1,97 @@
+package jsonv1
+
+import (
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A Subject names one key of one policy.
+type Subject struct {
+	Policy string `json:"policy" minLength:"1" example:"api" doc:"The name of the policy."`
+	Key    string `json:"key" example:"ann" doc:"Whose usage is counted, such as a customer's ID. It may be any string."`
+}
+
+// A Decision is the answer for one key.
+type Decision struct {
+	Allowed      bool   `json:"allowed" doc:"Whether the request may proceed."`
+	Reason       string `json:"reason" example:"LIMIT" doc:"NONE, or why the request was refused, such as LIMIT, BLOCKED or UNAVAILABLE."`
+	Limit        int64  `json:"limit" doc:"The key's limit, or the burst of a bucket."`
+	Remaining    int64  `json:"remaining" doc:"How many more requests with a cost of 1 would be allowed now."`
+	RetryAfterMs int64  `json:"retry_after_ms" doc:"How long a denied request must wait. It is 0 if waiting does not help."`
+	ResetAtMs    int64  `json:"reset_at_ms" doc:"When the key has its whole limit again, or 0 if that is unknown."`
+	ResetAfterMs int64  `json:"reset_after_ms" doc:"The time from now until reset_at_ms."`
+	DelayMs      int64  `json:"delay_ms,omitempty" doc:"With self_paced, how long an allowed request must wait before it proceeds."`
+	Shadow       bool   `json:"shadow,omitempty" doc:"True if only shadow mode allows the request. reason says why it would be denied."`
+	Unenforced   bool   `json:"unenforced,omitempty" doc:"True if the numbers describe a limit in shadow mode. Do not show them to users."`
+}
+
+// A PartDecision is the answer for one part of a stack.
+type PartDecision struct {
+	Subject
+	Decision
+}
+
+// A CheckResponse is the answer to a check. For a stack, its decision is that of the binding part.
+type CheckResponse struct {
+	Decision
+	BindingPolicy string         `json:"binding_policy,omitempty" doc:"For a stack, the policy that denied it or has the least left."`
+	Parts         []PartDecision `json:"parts,omitempty" doc:"For a stack, the decision of each part, in the order of the request."`
+}
+
+// A ReserveResponse is the answer to a reservation.
+type ReserveResponse struct {
+	CheckResponse
+	ID          string `json:"id,omitempty" doc:"Names the reservation in its settlement, at any node. A denial has no id."`
+	ExpiresAtMs int64  `json:"expires_at_ms,omitempty" doc:"When the estimates are charged, unless the reservation has been settled."`
+}
+
+// A Settlement is the answer to a settlement.
+type Settlement struct {
+	Costs    []int64 `json:"costs" doc:"The cost that was charged for each part."`
+	Repeated bool    `json:"repeated" doc:"True if the reservation had been settled with the same costs. Nothing has changed."`
+	Late     bool    `json:"late" doc:"True if the reservation had expired, and was charged its estimates. Nothing has changed."`
+}
+
+// DecisionOf converts d at the time nowMs, in Unix ms. It uses the true values where those of the
+// ThrottleKit contract are wrong.
+func DecisionOf(d *throttlekitv1.Decision, nowMs int64) Decision {
+	out := Decision{
+		Allowed: d.GetAllowed(), Reason: strategy.Reason(d.GetReason()).String(), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
+		RetryAfterMs: d.TrueRetryAfterMs(), ResetAtMs: d.GetResetAt(), ResetAfterMs: max(0, d.GetResetAt()-nowMs),
+		DelayMs: d.GetDelayMs(), Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
+	}
+	if out.Allowed {
+		out.RetryAfterMs = 0
+	}
+	return out
+}
+
+// A StackResponse is the response to a check or to a reservation.
+type StackResponse interface {
+	GetDecision() *throttlekitv1.Decision
+	GetParts() []*throttlekitv1.Decision
+	GetBindingPolicy() string
+}
+
+// CheckResponseOf converts res at the time nowMs, in Unix ms. subjects has an element for each part of the request.
+func CheckResponseOf(res StackResponse, subjects []Subject, nowMs int64) CheckResponse {
+	out := CheckResponse{Decision: DecisionOf(res.GetDecision(), nowMs)}
+	if len(subjects) > 1 {
+		out.BindingPolicy = res.GetBindingPolicy()
+		for i, d := range res.GetParts() {
+			out.Parts = append(out.Parts, PartDecision{subjects[i], DecisionOf(d, nowMs)})
+		}
+	}
+	return out
+}
+
+// ReserveResponseOf is like CheckResponseOf for a reservation.
+func ReserveResponseOf(res *tkcoordv1.ReserveResponse, subjects []Subject, nowMs int64) ReserveResponse {
+	return ReserveResponse{CheckResponse: CheckResponseOf(res, subjects, nowMs), ID: res.Id, ExpiresAtMs: res.ExpiresAtMs}
+}
+
+// SettlementOf converts res.
+func SettlementOf(res *tkcoordv1.SettleResponse) Settlement {
+	return Settlement{Costs: res.Costs, Repeated: res.Repeated, Late: res.Late}
+}

@@ -1,0 +1,124 @@
+package jsonv1
+
+import (
+	"strings"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A KeyRecord has the settings of one key. In a change, a field that is absent keeps its value.
+type KeyRecord struct {
+	Plan           *string  `json:"plan,omitempty" doc:"One of the policy's plans. It replaces unlimited, limit, burst and weight."`
+	Unlimited      *bool    `json:"unlimited,omitempty" doc:"True if the key is counted, but never denied for its usage."`
+	Limit          *int64   `json:"limit,omitempty" minimum:"1" maximum:"9007199254740991" example:"15" doc:"Replaces the policy's limit."`
+	Burst          *int64   `json:"burst,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Only for a strategy with a burst."`
+	Weight         *float64 `json:"weight,omitempty" minimum:"0.001" maximum:"100000" doc:"Only for a fairEscrow policy."`
+	Blocked        *bool    `json:"blocked,omitempty" doc:"True if all requests are denied with the reason BLOCKED."`
+	BlockedUntilMs *int64   `json:"blocked_until_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the block ends."`
+	ExpiresAtMs    *int64   `json:"expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the plan or limit ends."`
+	Note           *string  `json:"note,omitempty" doc:"Free text, such as the number of a support ticket."`
+	BillingDay     *int32   `json:"billing_day,omitempty" minimum:"1" maximum:"31" doc:"The day on which a monthly quota resets."`
+}
+
+// A KeyStatus describes one key at one moment.
+type KeyStatus struct {
+	Subject
+	Record         *KeyRecord  `json:"record,omitempty" doc:"Absent if the key has no record."`
+	Limit          int64       `json:"limit" doc:"The limit in force, without top-ups. It is 0 if unlimited is true."`
+	Unlimited      bool        `json:"unlimited" doc:"True if the key is never denied for its usage."`
+	Burst          int64       `json:"burst,omitempty" doc:"The burst in force, if the strategy has one."`
+	Weight         float64     `json:"weight,omitempty" doc:"The weight in force, under a fairEscrow policy."`
+	Source         string      `json:"source" doc:"Where the limit comes from: policy, pattern, request or record."`
+	Plan           string      `json:"plan,omitempty" doc:"The plan that sets the limit."`
+	Pattern        string      `json:"pattern,omitempty" doc:"The pattern that sets the limit."`
+	Used           int64       `json:"used" doc:"The units that count against the limit, as far as their holders have reported them."`
+	Leased         int64       `json:"leased" doc:"The units that edges and regions have leased and not reported as used."`
+	Reserved       int64       `json:"reserved,omitempty" doc:"The units that open reservations hold. They are neither used nor remaining."`
+	Waiting        int64       `json:"waiting,omitempty" doc:"The requests that wait under a concurrency limit."`
+	InFlight       bool        `json:"in_flight,omitempty" doc:"True under a concurrency limit: used counts requests in flight."`
+	ToppedUp       int64       `json:"topped_up" doc:"The units that top-ups have added to the current window."`
+	Forgiven       int64       `json:"forgiven" doc:"The units that resets and refunds have given back in the current window."`
+	Remaining      int64       `json:"remaining" doc:"The units that are left, including leased ones. It is 0 if blocked or unlimited."`
+	ResetAtMs      int64       `json:"reset_at_ms" doc:"When the key has its whole limit again, or 0 if that does not depend on time."`
+	Allowed        bool        `json:"allowed" doc:"Whether a request with a cost of 1 would be allowed now."`
+	Reason         string      `json:"reason" doc:"NONE, or why the request would be denied."`
+	Unenforced     bool        `json:"unenforced,omitempty" doc:"True if the limit is in shadow mode, so that it denies nothing."`
+	RetryAfterMs   int64       `json:"retry_after_ms" doc:"How long a denied request must wait. It is 0 if waiting does not help."`
+	Explanation    string      `json:"explanation,omitempty" doc:"The same answer in English sentences. Its wording may change."`
+	Holders        []KeyHolder `json:"holders,omitempty" doc:"At most 100 of the edges and regions that have leased units."`
+	OmittedHolders int64       `json:"omitted_holders,omitempty" doc:"The number of holders that are not listed."`
+	Withheld       int64       `json:"withheld,omitempty" doc:"The guaranteed minimums of regions. remaining excludes them."`
+	BlockedUntilMs int64       `json:"blocked_until_ms,omitempty" doc:"When the key's block ends, if it has an end."`
+	Windows        []KeyStatus `json:"windows,omitempty" doc:"The key in each further window of the policy, named POLICY@WINDOW."`
+	NowMs          int64       `json:"now_ms" doc:"The time of the description."`
+}
+
+// A KeyHolder is an edge or a region that has leased units of a key.
+type KeyHolder struct {
+	Name   string `json:"name" doc:"The ID of the edge or the name of the region. It is empty if the session has ended."`
+	Region bool   `json:"region" doc:"True if the holder is a region."`
+	Used   int64  `json:"used" doc:"The units that the holder has reported as used."`
+	Leased int64  `json:"leased" doc:"The units that the holder may still hold."`
+}
+
+// A KeyPage is one page of a listing.
+type KeyPage struct {
+	Keys          []KeyStatus `json:"keys" doc:"The keys of this page."`
+	NextPageToken string      `json:"next_page_token,omitempty" doc:"Absent on the last page."`
+}
+
+// KeysChanged is the answer to a change of records.
+type KeysChanged struct {
+	Changed int64      `json:"changed" doc:"The number of records that are different than before."`
+	Status  *KeyStatus `json:"status,omitempty" doc:"The key just after the change, if the request changes only one key."`
+}
+
+// KeyAdjusted is the answer to a change of a count.
+type KeyAdjusted struct {
+	Amount int64      `json:"amount" doc:"The units that were added or given back."`
+	Status *KeyStatus `json:"status,omitempty" doc:"The key just after the change."`
+}
+
+// KeyStatusOf converts s, which must not be nil.
+func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
+	out := KeyStatus{
+		Subject: Subject{Policy: s.Policy, Key: s.Key}, Limit: s.Limit, Unlimited: s.Unlimited, Burst: s.Burst, Weight: s.Weight,
+		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
+		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
+		Allowed: s.Allowed, Reason: strategy.Reason(s.Reason).String(), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
+		OmittedHolders: s.OmittedHolders, Withheld: s.Withheld, Reserved: s.Reserved, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
+		Waiting: s.Waiting, InFlight: s.InFlight, Unenforced: s.Unenforced,
+	}
+	for _, w := range s.Windows {
+		out.Windows = append(out.Windows, KeyStatusOf(w))
+	}
+	for _, h := range s.Holders {
+		out.Holders = append(out.Holders, KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Leased: h.Leased})
+	}
+	if r := s.Record; r != nil {
+		out.Record = &KeyRecord{
+			Plan: unlessZero(r.Plan), Unlimited: unlessZero(r.Unlimited), Limit: r.Limit, Burst: r.Burst, Weight: r.Weight,
+			Blocked: unlessZero(r.Blocked), BlockedUntilMs: unlessZero(r.BlockedUntilMs), ExpiresAtMs: unlessZero(r.ExpiresAtMs),
+			Note: unlessZero(r.Note), BillingDay: r.BillingDay,
+		}
+	}
+	return out
+}
+
+// OptionalKeyStatus converts s, and returns nil if s is nil.
+func OptionalKeyStatus(s *tkcoordv1.KeyStatus) *KeyStatus {
+	if s == nil {
+		return nil
+	}
+	return new(KeyStatusOf(s))
+}
+
+// unlessZero returns a pointer to v, or nil if v is the zero value.
+func unlessZero[T comparable](v T) *T {
+	var zero T
+	if v == zero {
+		return nil
+	}
+	return &v
+}

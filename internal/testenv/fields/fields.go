@@ -1,0 +1,117 @@
+// Package fields tests that a conversion between two types does not drop a field.
+package fields
+
+import (
+	"encoding/json"
+	"maps"
+	"reflect"
+	"slices"
+	"testing"
+)
+
+// CheckConversion changes each exported field of a source value, one at a time, and fails the test if the
+// JSON encoding of the converted value stays the same. It descends into structs, pointers and slices, so
+// the source may be a protobuf message. newSource returns a new copy of the value to start from.
+//
+// omitted maps the paths of the fields that the conversion is meant to drop, such as "Record.Note", to the
+// reasons. The test also fails if one of those fields is not dropped, or does not exist.
+func CheckConversion[Source, Result any](t testing.TB, newSource func() *Source, convert func(*Source) Result, omitted map[string]string) {
+	t.Helper()
+	encode := func(source *Source) string {
+		text, err := json.Marshal(convert(source))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return string(text)
+	}
+	dropped := make(map[string]bool)
+	for _, f := range listLeaves(reflect.TypeFor[Source](), nil) {
+		before, after := newSource(), newSource()
+		f.reach(reflect.ValueOf(before))
+		change(t, f.reach(reflect.ValueOf(after)))
+		dropped[f.path] = encode(before) == encode(after)
+		if dropped[f.path] && omitted[f.path] == "" {
+			t.Errorf("the conversion drops the field %s of %T", f.path, *new(*Source))
+		}
+	}
+	for _, path := range slices.Sorted(maps.Keys(omitted)) {
+		if !dropped[path] {
+			t.Errorf("the field %s is listed as omitted, but it is converted or does not exist", path)
+		}
+	}
+}
+
+// A leaf is a field that is changed as a whole.
+type leaf struct {
+	path    string // the names of the fields that lead to the leaf, joined by dots
+	indexes []int  // the indexes of those fields in their structs
+}
+
+// listLeaves returns the leaves of a struct type. A field whose type is that of an enclosing struct is a leaf.
+func listLeaves(structType reflect.Type, enclosing []reflect.Type) (leaves []leaf) {
+	enclosing = append(slices.Clip(enclosing), structType)
+	for i := range structType.NumField() {
+		field := structType.Field(i)
+		if !field.IsExported() {
+			continue
+		}
+		inner := field.Type
+		for inner.Kind() == reflect.Pointer || inner.Kind() == reflect.Slice {
+			inner = inner.Elem()
+		}
+		if inner.Kind() != reflect.Struct || slices.Contains(enclosing, inner) {
+			leaves = append(leaves, leaf{field.Name, []int{i}})
+			continue
+		}
+		for _, f := range listLeaves(inner, enclosing) {
+			leaves = append(leaves, leaf{field.Name + "." + f.path, append([]int{i}, f.indexes...)})
+		}
+	}
+	return leaves
+}
+
+// reach returns the leaf within v, and creates the values that contain it.
+func (f leaf) reach(v reflect.Value) reflect.Value {
+	for _, i := range f.indexes {
+		v = element(v).Field(i)
+	}
+	return v
+}
+
+// element follows pointers and the first elements of slices from v, and creates those that are missing.
+func element(v reflect.Value) reflect.Value {
+	switch {
+	case v.Kind() == reflect.Pointer:
+		if v.IsNil() {
+			v.Set(reflect.New(v.Type().Elem()))
+		}
+		return element(v.Elem())
+	case v.Kind() == reflect.Slice:
+		if v.Len() == 0 {
+			v.Set(reflect.MakeSlice(v.Type(), 1, 1))
+		}
+		return element(v.Index(0))
+	}
+	return v
+}
+
+// change gives a leaf another value.
+func change(t testing.TB, v reflect.Value) {
+	t.Helper()
+	v = element(v)
+	switch {
+	case v.Kind() == reflect.Struct: // The leaf has an enclosing type, and creating its element has changed it.
+	case v.Kind() == reflect.Bool:
+		v.SetBool(!v.Bool())
+	case v.Kind() == reflect.String:
+		v.SetString(v.String() + "x")
+	case v.CanInt():
+		v.SetInt(v.Int() + 1)
+	case v.CanUint():
+		v.SetUint(v.Uint() + 1)
+	case v.CanFloat():
+		v.SetFloat(v.Float() + 1)
+	default:
+		t.Fatalf("cannot change a value of the type %v", v.Type())
+	}
+}
