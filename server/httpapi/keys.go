@@ -184,7 +184,8 @@ func adjusted(res adjustment, err error) (*response[jsonv1.KeyAdjusted], error) 
 	if err != nil {
 		return nil, err
 	}
-	return &response[jsonv1.KeyAdjusted]{jsonv1.KeyAdjusted{Amount: res.GetAmount(), Status: jsonv1.OptionalKeyStatus(res.GetStatus())}}, nil
+	status := jsonv1.OptionalKeyStatus(res.GetStatus())
+	return &response[jsonv1.KeyAdjusted]{jsonv1.KeyAdjusted{Amount: res.GetAmount(), Status: status}}, nil
 }
 
 // toProto converts c. The mask lists the fields that are present in the JSON object, so that false,
