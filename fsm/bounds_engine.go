@@ -201,11 +201,6 @@ func (e *boundEngine) checkKeyRecords(p *policyState, n int) error {
 	return e.refuse(boundKeyRecords, policyOwner(p.Name), u.Held(owner), u.Used())
 }
 
-// leasesOf returns the number of leases that are charged to a policy.
-func (e *boundEngine) leasesOf(p *policyState) int {
-	return e.usage[boundLeases].Held(bound.Owner(p.Name))
-}
-
 // addLeases charges n leases to the named policy. n is negative if leases were removed.
 func (e *boundEngine) addLeases(policy string, n int) {
 	if n != 0 {

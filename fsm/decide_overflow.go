@@ -59,7 +59,8 @@ func (m *Machine) estimateOf(p *policyState, k *locatedKey, now clock.Millis) st
 	if k.estimate != nil {
 		return *k.estimate
 	}
-	if m.sketches.isEmpty() || m.keys.bypassesSketch(p, k.key, now) {
+	// The other policies of a pool may count the key in the sketch although it has a record under this one.
+	if m.sketches.isEmpty() || p.Pool == "" && m.keys.bypassesSketch(p, k.key, now) {
 		return strategy.Summary{}
 	}
 	return m.sketches.estimate(p.sketchID(), k.key, p.rate, now)

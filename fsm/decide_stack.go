@@ -380,13 +380,10 @@ func (m *Machine) markOverflowingParts(parts []stackPart) {
 		}
 		addedToPolicy := 0
 		for j := range i {
-			if parts[j].needsRecord && parts[j].policy.id == x.policy.id {
+			// Two policies of a pool add only one record for a key.
+			if parts[j].needsRecord && parts[j].policy.id == x.policy.id && !bytes.Equal(parts[j].key, x.key) {
 				addedToPolicy++
-				x.needsRecord = x.needsRecord && !bytes.Equal(parts[j].key, x.key) // Another policy of the pool adds it.
 			}
-		}
-		if !x.needsRecord {
-			continue
 		}
 		if m.checkKeyCapacityAfter(x.policy, x.key, addedToPolicy, addedInTotal) != nil && !x.neverOverflows {
 			m.newKeys++ // makes the sweep free more records
@@ -407,6 +404,9 @@ func (m *Machine) chargeParts(parts []stackPart, allowed bool) {
 		switch x := &parts[i]; {
 		case x.first != i || x.Allowed != allowed || allowed && !x.isChargeable(parts):
 		case allowed && x.policy.Kind == policy.Meter:
+			if len(x.policy.members) > 1 { // An earlier part may have counted the key in the pool's sketch.
+				x.estimate = nil
+			}
 			m.ledgers.charge(x.policy, &x.locatedKey, 0, escrow.Credits(x.cost), &x.Decision)
 		case allowed && x.estimated > 0 && x.policy.rate != nil && m.rates.canReserve(x):
 			m.rates.reservePart(x)

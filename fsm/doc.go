@@ -60,7 +60,7 @@
 //  3. policy_state.go and policy_change.go hold the policies. policy_keys.go ties records to them.
 //  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (its
 //     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go and
-//     ledger_revoke.go.
+//     ledger_revoke.go. ledger_shared.go lets several policies share one count.
 //  5. decide_*.go has the commands that decide a request directly, without a lease. The policy
 //     selects the engine. decide_overflow.go explains what happens to keys beyond maxKeys.
 //     keys_limit.go says which limit a key has, and keys_counter.go how its count is corrected.

@@ -108,7 +108,7 @@ func checkRecordAbove(p *policy.Policy, guaranteed escrow.Credits, key string, r
 }
 
 // checkPolicyChange returns an error if c gives a policy a guaranteed minimum that one of its key records
-// contradicts. It visits the records only to find one that it has reason to expect.
+// contradicts. It visits the records only if the counts in e.limits suggest that there is such a record.
 func (e *keyEngine) checkPolicyChange(c Policies) error {
 	raised, c := make(map[uint32]*policy.Policy), e.m.withWindows(c)
 	for i := range c.Put {
@@ -125,7 +125,7 @@ func (e *keyEngine) checkPolicyChange(c Policies) error {
 		guaranteed[id] = q.MinimumCredits()
 	}
 	for key, r := range e.records.Sorted() {
-		if q := raised[r.policy]; q != nil && e.policyOf(r) != nil && e.m.now < e.policyOf(r).recordExpiry(r.end()) {
+		if q, p := raised[r.policy], e.policyOf(r); q != nil && p != nil && e.m.now < p.recordExpiry(r.end()) {
 			if err := checkRecordAbove(q, guaranteed[r.policy], key[4:], new(r.At(e.m.now))); err != nil {
 				return fmt.Errorf("put: a key record contradicts the policy: %w", err)
 			}

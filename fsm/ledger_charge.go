@@ -211,7 +211,7 @@ func (e *ledgerEngine) consumeOverflow(p *policyState, key []byte, from *supply,
 }
 
 // leastBalance returns the lowest balance after the cost of a part of a Consume with which the part is allowed.
-// A cost of 0 needs one credit, and so does any cost under a token budget.
+// For a cost of 0, and for any cost under a token budget, one credit must be left before the cost.
 func (p *policyState) leastBalance(cost escrow.Credits) escrow.Credits {
 	if cost == 0 || p.Kind == policy.Meter {
 		return 1 - cost

@@ -26,6 +26,9 @@ type ledgerEngine struct {
 
 	budgets *cow.Table[budget] // by policy ID and key
 
+	// holders is the number of holders in the budgets with each policy ID. It is derived from budgets.
+	holders map[uint32]int
+
 	// Scratch memory, reused for each exchange.
 	requests     [cow.PrefetchBatch]locatedRequest
 	responseSlab []LeaseResponse // unused memory for Result.Leases; see allocFromSlab
@@ -33,7 +36,33 @@ type ledgerEngine struct {
 	discarded LeaseResponse
 }
 
-func newLedgerEngine(m *Machine) ledgerEngine { return ledgerEngine{m: m} }
+func newLedgerEngine(m *Machine) ledgerEngine {
+	return ledgerEngine{m: m, holders: make(map[uint32]int)}
+}
+
+// countHolders notes that a budget has n more holders. n is negative if holders were removed.
+func (e *ledgerEngine) countHolders(b *budget, n int) {
+	if n == 0 {
+		return
+	}
+	e.holders[b.policy] += n
+	if e.holders[b.policy] == 0 {
+		delete(e.holders, b.policy)
+	}
+	if !e.m.isOrphaned(b.policy) {
+		e.m.bounds.addLeases(e.m.names[b.policy], n)
+	}
+}
+
+// recountHolders rebuilds e.holders from the budgets.
+func (e *ledgerEngine) recountHolders() {
+	clear(e.holders)
+	for _, b := range e.budgets.All() {
+		if n := b.Holders(); n > 0 {
+			e.holders[b.policy] += n
+		}
+	}
+}
 
 // A budget is the ledger of one key of a policy. A stored budget may lack a revocation, so get it through
 // budgetOf or editBudget; see ledger_revoke.go.
@@ -120,7 +149,7 @@ var budgetTable = tableSpec[budget]{
 		}
 	},
 	image: images[budget](func(img *Image) []BudgetImage { return img.Budgets }),
-	hooks: hooks{keyed: true, expiresWithPolicy: true},
+	hooks: hooks{keyed: true, expiresWithPolicy: true, rebuild: func(m *Machine) { m.ledgers.recountHolders() }},
 }
 
 // preparePolicy returns an error if a policy that needs ledgers has an invalid limit or cadence, or
@@ -158,7 +187,8 @@ func (e *ledgerEngine) editBudgetAt(p *policyState, at cow.Location, tableKey []
 	return b
 }
 
-// all yields every budget that is no orphan with its key in the table, for reading only. It may run on a View.
+// all yields the table key and the budget of each key, for reading only. It skips orphans.
+// It may run on a View.
 func (e *ledgerEngine) all(s *state) iter.Seq2[string, *budget] {
 	return func(yield func(string, *budget) bool) {
 		names := s.policyNames()
@@ -314,7 +344,7 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {
 		e.sumsOf(p).remove(&b.Ledger)
-		e.m.bounds.addLeases(p.countOwnerName(), -b.Holders())
+		e.countHolders(b, -b.Holders())
 		b.Ledger = b.Next(s.Window, s.capacity)
 	}
 	b.setCorrections(corrections{debt: s.prior})
@@ -360,12 +390,12 @@ func (e *ledgerEngine) checkHolderLimit(p *policyState, l *escrow.Ledger) error 
 // start before that time. That matters if the window did not end on a boundary of the cadence,
 // because a clock step extended it or the cadence has changed.
 func (e *ledgerEngine) forgetBudget(b *budget) {
+	e.countHolders(b, -b.Holders())
 	if e.m.isOrphaned(b.policy) {
 		return
 	}
 	p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 	e.sumsOf(p).remove(&b.Ledger)
-	e.m.bounds.addLeases(p.countOwnerName(), -b.Holders())
 	if end := p.withRevocation(b).Window().End; end > p.notBefore {
 		p.notBefore = end
 		for _, name := range p.members {

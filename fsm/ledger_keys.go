@@ -30,7 +30,7 @@ func (b *budget) stillCounted(n escrow.Credits) escrow.Credits {
 	return min(n, counted)
 }
 
-// maxTaken is the number of outstanding credits above which the owner counts its own charges as debt. The two
+// maxTaken is the number of outstanding credits above which the cluster counts its own charges as debt. The two
 // are equivalent under a limit. For an unlimited key, which ignores its debt, the bound keeps half of the
 // ledger free.
 const maxTaken = escrow.MaxCredits / 2

@@ -74,7 +74,8 @@ func (p *policyState) budgetID(key []byte) BudgetID {
 	return BudgetID(p.countOwnerName() + "\x00" + string(key))
 }
 
-// hasUnspentLeases reports in constant time whether holders may have unspent credits of any key.
+// hasUnspentLeases reports in constant time whether holders may have unspent credits of any key. It
+// is always true for a policy that counts in the budgets of another one.
 func (p *policyState) hasUnspentLeases() bool {
 	return p.Counters.outstanding != p.Counters.used || p.pendingKeys > 0 || p.countOwner != ""
 }

@@ -55,7 +55,7 @@ func (e *ledgerEngine) revokeWindows(p *policyState) {
 	p.revocations = append(slices.Clip(recent), revocation{e.m.nextVersion(), e.m.now})
 }
 
-// pendingRevocation returns the time of the revocation that b, a budget of the policy or nil, has yet to get.
+// pendingRevocation returns the time of a revocation that was not applied to b, a budget of the policy or nil.
 // p is nil if b is an orphan.
 func (p *policyState) pendingRevocation(b *budget) (at clock.Millis, isPending bool) {
 	if p == nil || len(p.revocations) == 0 || b == nil || b.maxLeaseTTL == 0 {

@@ -287,7 +287,7 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 			b.RecordAnswer(h, true, e.m.now)
 		}
 	}
-	e.m.bounds.addLeases(a.state.Name, b.Holders()-holders)
+	e.countHolders(b, b.Holders()-holders)
 	c.outstanding.addSigned(b.Outstanding() - outstanding)
 	c.used.addSigned(b.Used() - used)
 	c.addAllotmentChange(have, after)

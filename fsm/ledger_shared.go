@@ -101,7 +101,10 @@ func (s *state) listPoolsAfter(c Policies, inherited bool) map[poolKey][]string 
 		pools[pool] = slices.DeleteFunc(names, func(name string) bool { return changed[name] })
 	}
 	for i := range c.Put {
-		if pool := poolOf(&c.Put[i]); pool != (poolKey{}) && !inherited {
+		// A region may repeat a policy of the root, which then stays inherited.
+		p := s.policies.Get([]byte(c.Put[i].Name))
+		staysInherited := p != nil && p.inherited && !p.deleted
+		if pool := poolOf(&c.Put[i]); pool != (poolKey{}) && !inherited && !staysInherited {
 			pools[pool] = append(pools[pool], c.Put[i].Name)
 		}
 	}
@@ -157,10 +160,8 @@ type poolChange struct {
 	pool poolKey
 	// members lists the members after the change. It is empty if the pool ends.
 	members []string
-	// owner is a copy of the pool's owner from before the change, and leases is the number of its leases.
-	// owner is nil if the pool is new or ends.
-	owner  *policyState
-	leases int
+	// owner is a copy of the pool's owner from before the change. It is nil if the pool is new or ends.
+	owner *policyState
 }
 
 // leavePools prepares the pools for c, which must include its windows. It takes the count of each pool that
@@ -204,7 +205,8 @@ func (e *ledgerEngine) leavePool(pool poolKey, before, after []string) poolChang
 	}
 	owner := e.m.policies.Edit([]byte(e.m.policies.Get([]byte(before[0])).countOwnerName()))
 	if len(after) > 0 {
-		change.owner, change.leases = new(*owner), e.releaseCount(owner)
+		change.owner = new(*owner)
+		e.releaseCount(owner)
 	}
 	for _, name := range before {
 		p := e.m.policies.Edit([]byte(name))
@@ -216,19 +218,17 @@ func (e *ledgerEngine) leavePool(pool poolKey, before, after []string) poolChang
 		p.countOwner, p.members = "", nil
 	}
 	if mutant.Active(mutant.PoolDropped) && len(after) > 0 && len(after) < len(before) {
-		change.owner.id, change.owner.Counters, change.leases = e.m.newID(owner.Name), counters{}, 0
+		change.owner.id, change.owner.Counters = e.m.newID(owner.Name), counters{}
 	}
 	return change
 }
 
-// releaseCount makes p give up the count that it owns, and returns the number of its leases. Unless another
-// policy takes the count, its budgets are orphans, which the sweep removes.
-func (e *ledgerEngine) releaseCount(p *policyState) (leases int) {
+// releaseCount makes p give up the count that it owns. Unless another policy takes the count,
+// its budgets are orphans, which the sweep removes.
+func (e *ledgerEngine) releaseCount(p *policyState) {
 	delete(e.m.names, p.id)
 	p.Counters.setSums(&counters{})
-	leases = e.m.bounds.leasesOf(p) - p.pendingLeases
-	e.m.bounds.addLeases(p.Name, -leases)
-	return leases
+	e.m.bounds.addLeases(p.Name, -e.holders[p.id])
 }
 
 // joinPools gives the members of each pool its count, after a change of policies. A new pool starts with the
@@ -244,7 +244,15 @@ func (e *ledgerEngine) joinPools(changes []poolChange) {
 		}
 		owner := e.m.policies.Edit([]byte(ownerName))
 		if c.owner == nil {
-			c.owner, c.leases = new(*owner), e.releaseCount(owner)
+			c.owner = new(*owner)
+			e.releaseCount(owner)
+		}
+		if ownerName != c.owner.Name {
+			// The new owner's holders may know windows of its earlier count, and tell windows apart by their start.
+			c.owner.notBefore = max(c.owner.notBefore, e.m.now)
+			// The open windows are not leased again. They may have the accounts of holders that leased them under an
+			// earlier owner, and a holder that has forgotten its account would take those credits for new ones.
+			c.owner.leasableFrom = e.m.nextVersion()
 		}
 		for _, name := range c.members {
 			p := e.m.policies.Edit([]byte(name))
@@ -256,12 +264,7 @@ func (e *ledgerEngine) joinPools(changes []poolChange) {
 		}
 		e.m.names[owner.id] = ownerName
 		owner.Counters.setSums(&c.owner.Counters)
-		e.m.bounds.addLeases(ownerName, c.leases)
-		if ownerName != c.owner.Name {
-			// The budgets may have accounts from an earlier time in which this policy was their owner. A holder that
-			// has forgotten such an account would take its credits for new ones.
-			owner.leasableFrom = e.m.nextVersion()
-		}
+		e.m.bounds.addLeases(ownerName, e.holders[owner.id])
 	}
 }
 

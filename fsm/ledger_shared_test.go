@@ -73,7 +73,7 @@ func TestPoolIsOneBudget(t *testing.T) {
 				}
 				d := res.Decisions[0]
 				if d.Allowed != allowed || d.Remaining != max(0, budgets[n]-served[pools[n]]) || d.ResetAt != int64(now/100+1)*100 {
-					t.Fatalf("debit of %d under %s: %+v, want %v; the pools are %v and have served %v", tokens, n, d, allowed, pools, served)
+					t.Fatalf("debit of %d under %s: %+v, want %v; the pools %v have served %v", tokens, n, d, allowed, pools, served)
 				}
 			},
 			"restore": func(t *rapid.T) { m = restoredCopy(t, m) },
@@ -212,5 +212,57 @@ func TestPoolHasOnePeriod(t *testing.T) {
 		if d := j.apply(&Debit{Policy: name, Key: "k", Tokens: 10}).Results[0].Decisions[0]; !d.Allowed {
 			t.Errorf("%s: %+v", name, d)
 		}
+	}
+}
+
+// A key with a record under one policy of a pool starts from what another policy has counted in the sketch.
+func TestPoolSharesItsSketch(t *testing.T) {
+	p, q := fleet("p", "x", 10), fleet("q", "x", 10)
+	p.MaxKeys, q.MaxKeys = 1, 1
+	j := newJournal(t, DefaultSettings(), p, q)
+	j.setSize("p", "k", policy.Size{Limit: 12})
+	j.must(&Debit{Policy: "q", Key: "first", Tokens: 1})
+	j.must(&Debit{Policy: "q", Key: "k", Tokens: 7})
+	if n := j.drainTokens("p", "k"); n != 5 {
+		t.Errorf("%d tokens were debited after 7 of 12, want 5", n)
+	}
+}
+
+// The root has the counts of inherited policies, so they join no pool in a region, even if the region repeats them.
+func TestInheritedPolicyJoinsNoPool(t *testing.T) {
+	j := newJournal(t, DefaultSettings(), fleet("own", "x", 10))
+	c := Policies{Put: []policy.Policy{fleet("x", "x", 10)}}
+	j.m.changePolicies(c, true)
+	j.m.changePolicies(c, false)
+	if err := j.m.checkPools(); err != nil || j.m.policies.Get([]byte("own")).countOwner != "" {
+		t.Errorf("the region's own policy counts under the root's: %v", err)
+	}
+}
+
+// Two parts of a stack that share a count are both counted, also in the sketch.
+func TestPoolCountsBothPartsInTheSketch(t *testing.T) {
+	p, q := fleet("p", "x", 100), fleet("q", "x", 100)
+	p.MaxKeys, q.MaxKeys = 1, 1
+	j := newJournal(t, DefaultSettings(), p, q)
+	j.must(&Debit{Policy: "p", Key: "first", Tokens: 1})
+	j.must(&Stack{Parts: []Part{{Policy: "p", Key: "k", Cost: 10}, {Policy: "q", Key: "k", Cost: 20}}})
+	if n := j.drainTokens("p", "k"); n != 70 {
+		t.Errorf("%d tokens were debited after 30 of 100, want 70", n)
+	}
+}
+
+// A holder's totals from before its policy joined a pool belong to an earlier window. If they were refused as
+// impossible, the holder would give up its session, and with it the leases of all policies.
+func TestHolderFollowsItsPolicyIntoAPool(t *testing.T) {
+	j := newJournal(t, DefaultSettings(), tokens("p", 10), fleet("q", "p", 10))
+	j.now = 110
+	lease := j.leaseFor("e", "p", 0, 0, 0, 8)
+	j.now++
+	j.must(Policies{Put: []policy.Policy{fleet("p", "p", 10)}})
+	if resp := j.leaseFor("e", "p", lease.Window.Start, 4, 0, 8); resp.Err != nil || resp.Window.Start <= lease.Window.Start {
+		t.Errorf("after the lease %+v, the holder got %+v", lease, resp)
+	}
+	if err := j.m.Check(); err != nil {
+		t.Error(err)
 	}
 }

@@ -111,7 +111,7 @@ type scratch struct {
 
 // The number of shards in each table.
 const (
-	budgetShards = 4096 // for budgets, rate states, meters, accounts and escrows
+	budgetShards = 4096 // for budgets, rate states, accounts and escrows
 	edgeShards   = 1024 // for sessions, stored responses and the concurrency engine's tables
 	policyShards = 256
 	auditShards  = 64

@@ -64,6 +64,7 @@ func (m *Machine) Unpack(p Packed) error {
 	}
 	m.sessions.rebuildEdgeIDs()
 	m.keys.recount()
+	m.ledgers.recountHolders()
 	m.regions.unpackParent(p.Parent)
 	return nil
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// The windows of a ledger or a meter follow from the policy's cadence, from earlier changes of its time
+// The windows of a ledger follow from the policy's cadence, from earlier changes of its time
 // zone, and from the key's billing day. They are chosen only when a key opens a window. A window that is
 // open keeps its end, so a new billing day takes effect when the key's current window ends.
 

@@ -69,11 +69,12 @@ var policiesCommand = allowAudited(newCommandSpec(KindPolicies, (*reader).polici
 // new cadence, revoke the current windows (see revokesWindows and ledgerEngine.revokeWindows), and
 // new windows start once those have ended. A deleted policy refuses all new requests immediately,
 // and its current windows are revoked too. Its record stays until those windows have ended, so that
-// a new policy with the same name cannot grant the outstanding credits again. The engines handle
+// a new policy with the same name cannot grant the outstanding credits again. A policy that
+// joins or leaves a pool switches to its new count at once; see ledger_shared.go. The engines handle
 // all other changes; see applyPolicyToEngines.
 //
-// A change visits no keys, so that it delays requests by a time that does not depend on their number. It
-// only marks the policy. The marks take effect when a key's record is next read or swept.
+// A change does not visit the counts of keys, so that it delays requests by a time that does not depend on their
+// number. It only marks the policy, and the marks take effect when a key's record is next read or swept.
 func (m *Machine) applyPolicies(c Policies) Result {
 	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}

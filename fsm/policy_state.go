@@ -22,7 +22,7 @@ type policyState struct {
 	id uint32
 	// countOwner is the name of the policy that owns id, or "" if that is this policy.
 	countOwner string
-	// leasableFrom is the lowest stamp of the budgets that the policy may lease.
+	// leasableFrom is the lowest version of the budgets that the policy may lease.
 	leasableFrom versionStamp
 	// recordsID prefixes the table keys of the policy's key records and penalties. It is 0 until the policy
 	// gets its first.
@@ -34,7 +34,7 @@ type policyState struct {
 	// a budget never overlap or start at the same instant. It is the latest of these times: the
 	// last change that restarted the windows (see restartsWindows), state.policyRemovedAt when the
 	// policy was created, the latest end of a window that the sweep removed (a key without a record
-	// may have had a window until then), and the end of a recovery hold. A recovery first resets it
+	// may have had a window until then), the last change of its count's owner, and the end of a recovery hold. A recovery first resets it
 	// to the new cluster clock.
 	notBefore clock.Millis
 	// heldAt is when the policy's most recent recovery hold began, on the cluster clock. A recovery
@@ -56,8 +56,8 @@ type policyState struct {
 	// recordsKeptUntil is when a deleted policy loses its key records and penalties, on the cluster clock.
 	// It is 0 unless the policy is deleted.
 	recordsKeptUntil clock.Millis
-	// recordsFrom and penaltiesFrom are the lowest stamps of valid key records and penalties. Those with
-	// a lower stamp were dropped, and wait for the sweep.
+	// recordsFrom and penaltiesFrom are the lowest versions of valid key records and penalties. Those with
+	// a lower version were dropped, and wait for the sweep.
 	recordsFrom, penaltiesFrom versionStamp
 	// guard is the concurrency state of a policy of kind policy.Guarded. If the policy is deleted
 	// or changes its kind, the guard stays, retired, while it is still in use. All other policies
@@ -130,7 +130,8 @@ func (m *Machine) preparePolicy(p *policyState) error {
 	if !p.Kind.Known() {
 		return fmt.Errorf("kind %d is unknown", p.Kind)
 	}
-	if m.stateRuleOf(&p.Policy) == nil && !p.hasLedgers && p.Kind != policy.Domain && (p.Kind != policy.Guarded || p.Strategy != "") {
+	countsUsage := p.hasLedgers || m.stateRuleOf(&p.Policy) != nil
+	if !countsUsage && p.Kind != policy.Domain && (p.Kind != policy.Guarded || p.Strategy != "") {
 		return fmt.Errorf("a policy of kind %v needs a strategy with parameters, and has %q", p.Kind, p.Strategy)
 	}
 	if err := m.prepareEngines(p); err != nil {

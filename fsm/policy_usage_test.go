@@ -145,7 +145,9 @@ func TestDeletedPolicyKeepsKeyRecordsForADay(t *testing.T) {
 	for _, sweeps := range []bool{true, false} {
 		for _, age := range []clock.Millis{24*oneHour - 1, 24 * oneHour} {
 			j, isKept := newJournalWithRecords(t, definition), age < 24*oneHour
-			want := []UsageEffect{{Policy: "p", Keys: 1, Units: 1000, KeyRecords: 3, NeedsConsent: true, RecordsKeptUntil: j.now + 24*oneHour}}
+			want := []UsageEffect{
+				{Policy: "p", Keys: 1, Units: 1000, KeyRecords: 3, NeedsConsent: true, RecordsKeptUntil: j.now + 24*oneHour},
+			}
 			if got := j.plan(deletion); !slices.Equal(got, want) {
 				t.Errorf("the deletion has the effects %+v, want %+v", got, want)
 			}

@@ -87,7 +87,7 @@ type sized interface{ Len() int }
 
 // hooks are the fields of a tableSpec that do not depend on its value type.
 type hooks struct {
-	// states says which policies keep their per-key state (rate states, meters or accounts) in this
+	// states says which policies keep their per-key state (rate states or accounts) in this
 	// table. keyStateTable sets it, and it is nil for all other tables.
 	states *stateRule
 	// keyed makes each record of the table count against Settings.MaxBudgets, the bound on the

@@ -43,8 +43,8 @@ func (v *View) Release() {
 	v.policies, v.engines = nil, engines{} // Make later reads panic, instead of seeing an empty state.
 }
 
-// readOnlyMachine returns a machine on the tables of the view. Its engines have no derived state, so only
-// methods that read nothing but tables may be called.
+// readOnlyMachine returns a machine on the tables of the view. Its engines have no derived state, so a
+// caller must rebuild the derived state that it needs, and must not write to the tables.
 func (v *View) readOnlyMachine() *Machine {
 	m := &Machine{state: v.state, names: v.policyNames()}
 	m.engines = newEngines(m)
