@@ -49,7 +49,7 @@ func TestRecallOracle(t *testing.T) {
 		{"the holder still has time", func(b *oracle) { recall(b); deny(b, 1199, 3, elsewhere, nil) }, "reason LEASED_ELSEWHERE"},
 		{"used credits count as leased", func(b *oracle) { lease(b, 300, 1, 8, 0, 8); deny(b, 310, 3, elsewhere, nil) }, "reason LEASED"},
 		{"no notice", func(b *oracle) { deny(b, 200, 3, elsewhere, wait) }, "no holder was sent a notice"},
-		{"a needless wait", func(b *oracle) { deny(b, 200, 2, elsewhere, wait) }, "a check of 2 waits"},
+		{"a needless wait", func(b *oracle) { deny(b, 200, 2, elsewhere, wait) }, "a request for 2 waits"},
 		{"a grant during the recall", func(b *oracle) { recall(b); lease(b, 300, 2, 0, 0, 2) }, "while the credits of a are recalled"},
 		{"a cost above the limit", func(b *oracle) { deny(b, 200, 11, limit, nil) }, "a cost of 11 under the limit 10"},
 	} {

@@ -21,9 +21,8 @@ type oracle struct {
 	policy      map[string]policy.Policy  // all that there were
 	changed     map[string]bool           // policies that were changed or deleted after their creation
 	slots       *slotOracle
-	meters      *meterOracle
 	tenantUsage map[string]tenantUsage // by Fair policy
-	hasGap      bool                   // part of the log is missing: slots and meters are not known
+	hasGap      bool                   // part of the log is missing: slots are not known
 	maxLeaseTTL clock.Millis           // max_lease_ttl
 	regions     int                    // that have asked
 	open        map[history.Budget]*Window
@@ -51,7 +50,7 @@ func newOracle() *oracle {
 	return &oracle{
 		limits: make(map[string]escrow.Credits), policy: make(map[string]policy.Policy), open: make(map[history.Budget]*Window),
 		latest: make(map[history.Budget]*Window),
-		slots:  newSlotOracle(), meters: newMeterOracle(), tenantUsage: make(map[string]tenantUsage), onHold: make(map[WindowID]bool),
+		slots:  newSlotOracle(), tenantUsage: make(map[string]tenantUsage), onHold: make(map[WindowID]bool),
 		recalls: recallOracle{sessions: make(map[string]sessionRecord)}, changed: make(map[string]bool),
 		keys:  keyOracle{records: make(map[history.Budget]keyRecord)},
 		terms: make(map[WindowID]*Window), openTerms: make(map[WindowID]*Window),
@@ -90,9 +89,6 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	budget := history.Budget{Policy: a.Policy, Key: a.Key}
 	at := Problem{At: e.at, Index: e.index, Client: e.cmd.EdgeID, Budget: budget.String()}
 	p := b.policy[a.Policy]
-	if p.Kind == policy.Meter && b.hasGap {
-		return // nobody knows what else was debited
-	}
 	if refills(p) {
 		b.applyPendingLease(e, a, ans, at)
 		return
@@ -146,12 +142,7 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	after := escrow.Allotment{Granted: ans.Granted, Returned: max(before.Returned, returned), Used: max(before.Used, used)}
 	b.applyAnswer(w, e, escrow.Allotment{Granted: before.Granted, Returned: after.Returned, Used: after.Used}, after.Granted, at)
 	out, shared := w.Outstanding(), b.isShared(w, e.now)
-	var meter *served // a token budget is shared with debits, and with other policies
-	switch {
-	case p.Kind == policy.Meter:
-		meter = b.meters.of(meterOf(&p, a.Key), &p, e.now)
-		out = meter.tokens
-	case shared:
+	if shared {
 		out = b.sharedOutstanding(&p, e.now)
 	}
 	free := max(0, ans.Limit+w.adjustments()-out+after.Returned-before.Returned)
@@ -186,14 +177,9 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	if a.Leave && !e.overtaken && after.Unspent() == 0 {
 		w.recordLeave(h)
 	}
-	switch {
-	case meter != nil && !w.draining: // else what comes back stays counted
-		meter.addLeased(after.Granted - after.Returned - before.Granted + before.Returned)
-		out = meter.tokens
-	case shared:
+	out = w.Outstanding()
+	if shared {
 		out = b.sharedOutstanding(&p, e.now)
-	default:
-		out = w.Outstanding()
 	}
 	b.checkResponse(w, ans, out, need, blocked, at)
 }
@@ -252,7 +238,7 @@ func (b *oracle) checkResponse(w *Window, ans *fsm.LeaseResponse, out, need escr
 	}
 	capacity := ans.Limit + w.adjustments()
 	w.Peak = max(w.Peak, capacity)
-	if out := w.Outstanding(); out > w.Peak {
+	if out := w.Outstanding() - w.Debt; out > w.Peak {
 		b.conserve.add(at, "%d credits are out in window %d, its limit was never above %d", out, w.Start, w.Peak)
 	}
 	waits := ans.Left == 0 && b.policy[w.Policy].Kind == policy.Fair // a tenant may have to, for others
@@ -270,8 +256,7 @@ func (b *oracle) checkResponse(w *Window, ans *fsm.LeaseResponse, out, need escr
 // applyPolicyChange enters a change that took effect.
 func (b *oracle) applyPolicyChange(c *fsm.Policies, now clock.Millis) {
 	for i := range c.Put {
-		if old, known := b.policy[c.Put[i].Name]; known && (old.Cadence != c.Put[i].Cadence || old.Pool != c.Put[i].Pool ||
-			(old.Kind == policy.Meter) != (c.Put[i].Kind == policy.Meter)) {
+		if old, known := b.policy[c.Put[i].Name]; known && (old.Cadence != c.Put[i].Cadence || countName(&old) != countName(&c.Put[i])) {
 			b.revokeWindows(c.Put[i].Name, now)
 		}
 		_, b.changed[c.Put[i].Name] = b.policy[c.Put[i].Name]

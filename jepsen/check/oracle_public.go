@@ -28,7 +28,13 @@ func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 		}
 		e.windows = make([]*Window, len(c.Keys))
 		if wait := e.result.Wait; wait != nil { // The command charged none of its keys.
-			b.applyWait(&p, c, wait, e, at)
+			var cost escrow.Credits // A key may be listed several times.
+			for _, key := range c.Keys {
+				if key == wait.Key {
+					cost += escrow.Credits(c.Cost)
+				}
+			}
+			b.applyWait(&p, cost, e, at)
 			return
 		}
 		for i, key := range c.Keys {
@@ -41,14 +47,7 @@ func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 			e.windows = []*Window{b.applyFleetLease(&p, c, e.result.FleetGrant, e, at)}
 		}
 	case *fsm.Debit:
-		switch p, known := b.policy[c.Policy]; {
-		case !known || b.hasGap:
-		case e.now < b.reopens[c.Policy]:
-			if e.result.Decisions[0].Allowed {
-				b.debited.add(at, "a debit of %s is allowed before the policy serves again after a recovery, at %d",
-					c.Policy, b.reopens[c.Policy])
-			}
-		default:
+		if p, known := b.policy[c.Policy]; known {
 			b.applyDebit(&p, c, e, at)
 		}
 	case *fsm.Admit:
@@ -99,82 +98,100 @@ func (b *oracle) windowTo(budget history.Budget, p *policy.Policy, end clock.Mil
 	return w
 }
 
-// applyStrictCheck enters a check that a ledger decided and returns its window, nil if it was
-// denied.
+// applyStrictCheck enters a check or a debit that a ledger decided and returns its window, nil if it was
+// denied. A debit needs only one credit, and may cross the limit with the rest of its cost.
 func (b *oracle) applyStrictCheck(
 	p *policy.Policy, key string, cost escrow.Credits, d *strategy.Decision, e *publicEffect, at Problem,
 ) *Window {
-	budget := history.Budget{Policy: p.Name, Key: key}
-	at.Budget = budget.String()
-	if b.isOnHold(budget, e.now) {
+	budget, count := history.Budget{Policy: p.Name, Key: key}, countOf(p, key)
+	at.Budget = count.String()
+	request, need, wrong := "check", cost, &b.conserve
+	if p.Kind == policy.Meter {
+		request, need, wrong = "debit", 1, &b.debited
+	}
+	if b.isOnHold(count, e.now) {
 		if d.Allowed {
-			b.conserve.add(at, "a check of %d is allowed before the policy serves again after a recovery, at %d", cost, b.reopens[p.Name])
+			wrong.add(at, "a %s of %d is allowed before the policy serves again after a recovery, at %d", request, cost, b.reopens[p.Name])
 		}
 		return nil
 	}
 	if blocked := b.isBlocked(budget, e.now); blocked || d.Reason == strategy.ReasonBlocked {
 		if !blocked || d.Allowed || d.Reason != strategy.ReasonBlocked {
-			b.keys.wrong.add(at, "a check is answered %+v, and the key is blocked: %t", *d, blocked)
+			b.keys.wrong.add(at, "a %s is answered %+v, and the key is blocked: %t", request, *d, blocked)
 		}
 		return nil
 	}
-	s, limit := b.shortfallOf(budget, p, cost, e.now), b.limitOf(budget)
+	s, limit := b.shortfallOf(p, key, need, e.now), b.limitOf(budget)
 	// A top-up can make room for a cost above the limit.
-	tooLarge := cost > limit && s.missing > s.unspent
+	tooLarge := need > limit && s.missing > s.unspent
 	if d.Allowed && s.missing > 0 || !d.Allowed && s.missing+s.withheld <= 0 {
-		b.conserve.add(at, "a check of %d is answered %+v, while %d of %d are left", cost, *d, cost-s.missing, limit)
+		wrong.add(at, "a %s of %d is answered %+v, while %d of %d are left", request, cost, *d, need-s.missing, limit)
 	}
 	var w *Window
-	remaining := cost - s.missing + s.unspent // Credits of Fleet clients never come back, so they are not included below.
-	if open := b.open[budget]; open != nil {
+	remaining := need - s.missing + s.unspent // Credits of Fleet clients never come back, so they are not included below.
+	if open := b.open[count]; open != nil {
 		remaining -= open.Given
 	}
 	switch {
 	case d.Allowed:
-		w = b.windowTo(budget, p, clock.Millis(d.ResetAt), e, at)
+		w = b.windowTo(count, p, clock.Millis(d.ResetAt), e, at)
 		w.Taken += cost
-		w.Peak = max(w.Peak, b.adjustedLimitOf(budget))
+		w.Debt += max(0, cost-need+min(0, s.missing))
+		w.Peak = max(w.Peak, limit+w.adjustments())
 		remaining -= cost
 	case (d.Reason == strategy.ReasonTooLarge) != tooLarge:
 		b.refused.add(at, "a cost of %d under the limit %d is denied with the reason %v", cost, limit, d.Reason)
 	case !tooLarge:
-		b.checkReason(s, d.Reason, false, at)
+		b.checkReason(s, d.Reason, e.result.Wait != nil, at)
 	}
 	if got := escrow.Credits(d.Remaining); d.Limit != int64(limit) || got > max(0, remaining) || got < remaining-s.withheld ||
 		(d.RetryAfter > 0) != (!d.Allowed && !tooLarge) {
-		b.conserve.add(at, "a check of %d is answered %+v; %d of %d are not known to be used", cost, *d, remaining, limit)
+		wrong.add(at, "a %s of %d is answered %+v; %d of %d are not known to be used", request, cost, *d, remaining, limit)
 	}
 	return w
 }
 
-// shortfallOf describes the budget of a ledger before a request of the given cost.
-func (b *oracle) shortfallOf(budget history.Budget, p *policy.Policy, cost escrow.Credits, now clock.Millis) shortfall {
-	s := shortfall{missing: cost - b.adjustedLimitOf(budget), withheld: b.regionMinimums(p.Name)}
-	if w := b.open[budget]; w != nil {
-		s.missing += w.Outstanding()
+// shortfallOf describes the ledger of a key before a request that needs the given number of credits.
+func (b *oracle) shortfallOf(p *policy.Policy, key string, need escrow.Credits, now clock.Millis) shortfall {
+	s := shortfall{missing: need - b.limitOf(history.Budget{Policy: p.Name, Key: key}), withheld: b.regionMinimums(p.Name)}
+	if w := b.open[countOf(p, key)]; w != nil {
+		s.missing += w.Outstanding() - w.adjustments()
 		s.unspent, s.stuck = b.unspent(w, now)
 	}
 	return s
 }
 
-// applyWait enters a check that waits for a recall.
-func (b *oracle) applyWait(p *policy.Policy, c *fsm.Check, wait *fsm.Wait, e *publicEffect, at Problem) {
-	budget := history.Budget{Policy: p.Name, Key: wait.Key}
-	at.Budget = budget.String()
-	var cost escrow.Credits // A key may be listed several times.
-	for _, key := range c.Keys {
-		if key == wait.Key {
-			cost += escrow.Credits(c.Cost)
-		}
-	}
-	switch s := b.shortfallOf(budget, p, cost, e.now); {
+// applyWait enters a check or a debit that waits for a recall, because it needs the given number of credits.
+func (b *oracle) applyWait(p *policy.Policy, need escrow.Credits, e *publicEffect, at Problem) {
+	wait := e.result.Wait
+	count := countOf(p, wait.Key)
+	at.Budget = count.String()
+	switch s := b.shortfallOf(p, wait.Key, need, e.now); {
 	case s.missing+s.withheld <= 0 || s.unspent == 0:
-		b.refused.add(at, "a check of %d waits, while %d of %d are unleased and %d may be unspent",
-			cost, cost-s.missing, p.Limit, s.unspent)
+		b.refused.add(at, "a request for %d waits, while %d of %d are unleased and %d may be unspent",
+			need, need-s.missing, p.Limit, s.unspent)
 	case wait.Deadline > e.now+escrow.RecallTimeout:
-		b.refused.add(at, "a check at %d waits until %d", e.now, wait.Deadline)
+		b.refused.add(at, "a request at %d waits until %d", e.now, wait.Deadline)
 	default:
-		b.recalls.waiting = append(b.recalls.waiting, b.open[budget])
+		b.recalls.waiting = append(b.recalls.waiting, b.open[count])
+	}
+}
+
+// applyDebit enters a debit, and checks its decision.
+func (b *oracle) applyDebit(p *policy.Policy, c *fsm.Debit, e *publicEffect, at Problem) {
+	d := &e.result.Decisions[0]
+	b.applyStrictCheck(p, c.Key, escrow.Credits(c.Tokens), d, e, at)
+	if e.result.Wait != nil {
+		b.applyWait(p, 1, e, at)
+	}
+	w := b.open[countOf(p, c.Key)]
+	if w == nil || d.Allowed || d.Reason == strategy.ReasonBlocked {
+		return
+	}
+	if left := int64(w.End - e.now); d.ResetAt != int64(w.End) || d.RetryAfter > left ||
+		d.Reason == strategy.ReasonLimit && d.RetryAfter != left {
+		at.Budget = w.Budget.String()
+		b.debited.add(at, "a debit at %d is answered %+v, and its window ends at %d", e.now, *d, w.End)
 	}
 }
 
@@ -206,90 +223,6 @@ func (b *oracle) applyFleetLease(p *policy.Policy, c *fsm.FleetLease, r *fsm.Fle
 	w.Given += r.Granted
 	w.Peak = max(w.Peak, b.adjustedLimitOf(budget))
 	return w
-}
-
-// A meterID names a meter: of a key of one policy, or of all policies that share a prefix and
-// have windows of one length.
-type meterID struct {
-	history.Budget              // of the prefix, if it is shared
-	shared         clock.Millis // length of the windows, 0 if it is not shared
-}
-
-func meterOf(p *policy.Policy, key string) meterID {
-	if p.Pool == "" {
-		return meterID{Budget: history.Budget{Policy: p.Name, Key: key}}
-	}
-	return meterID{history.Budget{Policy: p.Pool, Key: key}, p.Cadence.Period}
-}
-
-// A meterOracle counts what each meter served. No workload changes a prefix in the middle of a
-// window.
-type meterOracle struct{ served map[meterID]*served }
-
-type served struct {
-	end    clock.Millis
-	tokens escrow.Credits // debited, and leased to edges
-	leased escrow.Credits
-}
-
-func newMeterOracle() *meterOracle { return &meterOracle{make(map[meterID]*served)} }
-
-// of returns what a meter has served in the window that runs.
-func (b *meterOracle) of(id meterID, p *policy.Policy, now clock.Millis) *served {
-	s := b.served[id]
-	if s == nil || now >= s.end {
-		s = &served{end: p.Cadence.At(now).End}
-		b.served[id] = s
-	}
-	return s
-}
-
-// addLeased counts what edges got, or gave back if n < 0.
-func (s *served) addLeased(n escrow.Credits) {
-	s.tokens += n
-	s.leased += n
-}
-
-// step keeps windows of which tokens are leased for what they had left.
-func (b *meterOracle) step(before, to, longest clock.Millis) {
-	for _, s := range b.served {
-		if s.leased > 0 && s.end > before {
-			s.end = max(s.end, to+min(s.end-before, longest+clock.Resolution))
-		}
-	}
-}
-
-// applyDebit enters a debit, and checks its decision.
-func (b *oracle) applyDebit(p *policy.Policy, c *fsm.Debit, e *publicEffect, at Problem) {
-	id, d := meterOf(p, c.Key), e.result.Decisions[0]
-	at.Budget = id.String()
-	meter := b.meters.of(id, p, e.now)
-	before, s := meter.tokens, shortfall{missing: meter.tokens + 1 - p.Limit}
-	for budget, w := range b.open {
-		// The tokens of a revoked window stay counted, even if they are returned.
-		if of := b.policy[budget.Policy]; of.Kind == policy.Meter && !w.draining && meterOf(&of, budget.Key) == id {
-			unspent, stuck := b.unspent(w, e.now)
-			s.unspent, s.stuck = s.unspent+unspent, s.stuck+stuck
-		}
-	}
-	allowed := s.missing <= 0
-	if allowed {
-		meter.tokens += escrow.Credits(c.Tokens)
-	} else if !d.Allowed {
-		b.checkReason(s, d.Reason, e.result.Wait != nil, at)
-	}
-	want := strategy.Decision{
-		Allowed: allowed, Limit: int64(p.Limit), Remaining: int64(max(0, p.Limit-meter.tokens+s.unspent)), ResetAt: int64(meter.end),
-	}
-	if !allowed {
-		want.Reason, want.RetryAfter = d.Reason, int64(meter.end-e.now)
-	}
-	if d.Reason == strategy.ReasonLeasedElsewhere && d.RetryAfter > 0 {
-		want.RetryAfter = min(want.RetryAfter, d.RetryAfter)
-	}
-	if d != want {
-		b.debited.add(at, "a debit of %d after %d of %d is answered %+v, want %+v", c.Tokens, before, p.Limit, d, want)
-	}
 }
 
 // A slotOracle tracks the slots that are held.

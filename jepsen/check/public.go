@@ -577,11 +577,11 @@ func overLog(list []allowedCheck, limit float64, period clock.Millis) (worst flo
 	return worst, at
 }
 
-// publicDebits checks meters, both with the oracle and against the responses that clients received.
+// publicDebits checks token budgets, both with the oracle and against the responses that clients received.
 func publicDebits(x *Case, p *problems) {
 	p.take(x.Replayed.oracle.debited)
 	type meter struct {
-		meterID
+		history.Budget
 		end int64
 	}
 	debitOps := make(map[meter][]*history.Op)
@@ -589,7 +589,7 @@ func publicDebits(x *Case, p *problems) {
 		if o.Kind == history.KindPublic && o.Public.Method == history.Debit && o.Outcome == history.OK {
 			of := x.Replayed.Policies[o.Public.Policy]
 			of.Name = o.Public.Policy // also if the log does not know it
-			m := meter{meterOf(&of, o.Public.Keys[0]), o.PublicReply.Decisions[0].ResetAt}
+			m := meter{countOf(&of, o.Public.Keys[0]), o.PublicReply.Decisions[0].ResetAt}
 			debitOps[m] = append(debitOps[m], o)
 		}
 	}
@@ -597,7 +597,7 @@ func publicDebits(x *Case, p *problems) {
 	blocks, peak, leased := make(map[meter]int64), make(map[meter]int64), int64(0)
 	for id, s := range x.admissions() {
 		if of, w := x.Replayed.Policies[id.Policy], x.Replayed.Windows[id]; of.Kind == policy.Meter && w != nil && !w.draining {
-			m := meter{meterOf(&of, id.Key), int64(w.End)}
+			m := meter{countOf(&of, id.Key), int64(w.End)}
 			blocks[m] += int64(s.units)
 			peak[m] = max(peak[m], int64(w.Peak))
 			leased += int64(s.units)
@@ -634,7 +634,7 @@ func publicDebits(x *Case, p *problems) {
 			}
 		}
 	}
-	p.stat("windows of meters", "%d", len(debitOps))
+	p.stat("windows of token budgets", "%d", len(debitOps))
 	p.stat("debited by edges from blocks", "%d", leased)
 	p.stat("overdrawn at most by", "%d", overdrawn)
 }

@@ -590,8 +590,8 @@ func TestLeasedTokensOracle(t *testing.T) {
 	}
 }
 
-// TestMeterOracle: a meter that forgets, or that counts what it denied.
-func TestMeterOracle(t *testing.T) {
+// TestDebitOracle checks that the oracle lets exactly one debit cross a token budget in each window.
+func TestDebitOracle(t *testing.T) {
 	p := &policy.Policy{Name: "p", Kind: policy.Meter, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}}
 	type line struct {
 		now       clock.Millis
@@ -611,7 +611,9 @@ func TestMeterOracle(t *testing.T) {
 		{"carries over", []line{{100, 9, true, 1}, {1000, 1, true, 0}}, true},
 	} {
 		b := newOracle()
+		b.applyPolicyChange(&fsm.Policies{Put: []policy.Policy{*p}}, 0)
 		for _, l := range tt.lines {
+			b.expireWindows(l.now, 0, 0)
 			end := l.now/1000*1000 + 1000
 			d := strategy.Decision{Allowed: l.allowed, Limit: 10, Remaining: l.remaining, ResetAt: int64(end)}
 			if !l.allowed {

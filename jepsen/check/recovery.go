@@ -128,13 +128,13 @@ func (b *oracle) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 	lost, was := b.open, b.policy
 	b.open, b.limits, b.policy = make(map[history.Budget]*Window), make(map[string]escrow.Credits), make(map[string]policy.Policy)
 	b.before, b.recoveries = make(map[history.Budget]*Window), b.recoveries+1
-	b.slots, b.meters, b.hasGap = &slotOracle{
+	b.slots, b.hasGap = &slotOracle{
 		held:   make(map[string]*heldSlot),
 		fence:  b.slots.fence,
 		taken:  b.slots.taken,
 		ended:  b.slots.ended,
 		oldest: b.slots.oldest,
-	}, newMeterOracle(), false
+	}, false
 	_, policies := m.Policies()
 	for i := range policies {
 		b.limits[policies[i].Name], b.policy[policies[i].Name] = policies[i].Limit, policies[i].Policy
@@ -181,7 +181,8 @@ func (b *oracle) holdUntil(p *policy.Policy, at clock.Millis) clock.Millis {
 	if p.UsesLedger() || p.Kind == policy.Meter {
 		until = p.Cadence.At(at).End
 	}
-	if p.Serves(policy.Lease) && !refills(*p) { // See oracle.refillsAt for the others.
+	// Another policy of a pool may have been leased. See oracle.refillsAt for the strategies that refill.
+	if p.Serves(policy.Lease) && !refills(*p) || p.Pool != "" {
 		longest := p.Cadence.MaxLeaseTTL(b.maxLeaseTTL)
 		if p.Cadence.Kind == escrow.Fixed {
 			longest = min(longest, p.Cadence.Period)

@@ -125,7 +125,7 @@ func Checkers() []Checker {
 			publicLimits, theRoot},
 		{"P3 order", "a call that was sent after another was answered comes after it; " +
 			"calls on each key have an order in which the strategy gives their answers", publicOrder, theRoot},
-		{"P4 debits", "a meter is overdrawn by less than one debit, and no acknowledged one is forgotten", publicDebits, theRoot},
+		{"P4 debits", "a budget is overdrawn by less than one debit, and no acknowledged one is forgotten", publicDebits, theRoot},
 		{"P5 slots", "never are more slots held than the limit, as their holders see it; fences grow; " +
 			"a slot that was given up is free in time, and none comes back", publicSlots, theWhole},
 		{"P6 shares", "tenants that share a budget are together admitted at most its limit; " +

@@ -1,11 +1,24 @@
 package check
 
 import (
+	"cmp"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/policy"
 )
+
+// countName returns the name under which the windows of a policy are kept: its prefix if it has one, and
+// otherwise its own name. The oracle requires that the policies of one prefix have the same period, and that
+// the one whose name is the prefix outlasts the others. All workloads meet these conditions.
+func countName(p *policy.Policy) string { return cmp.Or(p.Pool, p.Name) }
+
+// countOf returns the budget in whose windows the requests for a key of a policy are counted.
+func countOf(p *policy.Policy, key string) history.Budget {
+	return history.Budget{Policy: countName(p), Key: key}
+}
 
 // A WindowID identifies one window of one budget. No two windows of a budget start at the same
 // time, even if its policy changes, unless a recovery set the clock back.
@@ -21,8 +34,10 @@ type Window struct {
 	End     clock.Millis   // on the cluster clock, stretched as the log says
 	Peak    escrow.Credits // the largest limit plus adjustments in force while it ran
 	Holders map[escrow.HolderID]escrow.Allotment
-	// What checks took, and what was given away for the rest of the window.
+	// What checks and debits took, and what was given away for the rest of the window.
 	Taken, Given escrow.Credits
+	// Debt is the part of Taken by which debits have crossed their limits.
+	Debt escrow.Credits
 	// ToppedUp and Forgiven sum the top-ups, and what resets and refunds have given back.
 	ToppedUp, Forgiven escrow.Credits
 	OpenedAt           uint64       // index
@@ -94,9 +109,6 @@ func (w *Window) leased() (out escrow.Credits) {
 	return out
 }
 
-// longestLease is that of any window.
-var longestLease = escrow.Cadence{Kind: escrow.Fixed, Period: escrow.MaxPeriod}.MaxLeaseTTL(escrow.MaxPeriod)
-
 // spendable reports whether somebody has credits that he did not spend.
 func (w *Window) spendable() bool {
 	for _, a := range w.Holders {
@@ -162,7 +174,6 @@ func (b *oracle) applyClockStep(before, to clock.Millis, v *fsm.View, at Problem
 		b.lost[i].until += to - before
 	}
 	b.stepTerms(before, to)
-	b.meters.step(before, to, longestLease)
 	want := make(map[history.Budget]clock.Millis)
 	for budget, w := range b.open {
 		left := w.End - before
@@ -208,7 +219,7 @@ func (b *oracle) load(m *fsm.Machine) {
 		b.limits[policies[i].Name] = policies[i].Limit
 		b.policy[policies[i].Name] = policies[i].Policy
 	}
-	b.slots, b.meters, b.keys.records = newSlotOracle(), newMeterOracle(), keyRecordsOf(m)
+	b.slots, b.keys.records = newSlotOracle(), keyRecordsOf(m)
 	b.hasGap, b.recalls.sessionIdle = true, m.Settings().SessionIdle
 	m.Freeze().Budgets(func(s fsm.BudgetState) bool {
 		if s.Window.End <= m.Now() {
@@ -217,8 +228,8 @@ func (b *oracle) load(m *fsm.Machine) {
 		w := &Window{
 			WindowID: WindowID{history.Budget{Policy: s.Policy, Key: s.Key}, s.Window.Start, b.recoveries}, End: s.Window.End,
 			Peak: s.Peak, OpenedAt: m.Index(), Ended: history.Never, Loaded: true, maxLeaseTTL: s.MaxLeaseTTL, draining: s.MaxLeaseTTL == 0,
-			Taken: s.Taken, takenInGap: s.Taken, Given: s.Untracked, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven,
-			Holders: make(map[escrow.HolderID]escrow.Allotment),
+			Taken: s.Taken + s.Debt, Debt: s.Debt, takenInGap: s.Taken, Given: s.Untracked,
+			ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Holders: make(map[escrow.HolderID]escrow.Allotment),
 		}
 		for _, h := range s.Holders {
 			w.Holders[h.Holder] = h.Allotment

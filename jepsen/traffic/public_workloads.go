@@ -73,10 +73,10 @@ limiters:
   tokens: { tokenBudget: { budget: 100, windowMs: 1000 } }
 `)
 	edges := aside()
-	edges.Meters, edges.Block, edges.Debits, edges.Tokens = []string{"fleet", "part", "tokens"}, 12, 40, 5
+	edges.Meters, edges.Block, edges.Debits, edges.Tokens = []string{"fleet", "tokens"}, 12, 40, 5 // Only fleet can lease the shared count.
 	return Workload{
-		Name: "debits", Description: "clients and edges, which lease blocks, debit tokens from meters that run dry in every window; " +
-			"two policies share one, and an operator deletes one of them and recreates it",
+		Name: "debits", Description: "clients and edges, which lease blocks, debit tokens from budgets that run dry in every window; " +
+			"two policies share a leased one, and an operator deletes one of them and recreates it",
 		Policies: append(policies, window("aside", 600, 1000)),
 		Edge:     edges,
 		Public: &PublicLoad{Clients: 8, Rate: 20, Keys: 2, IdempotentPolicies: []string{"fleet"}, Calls: []PublicCall{
