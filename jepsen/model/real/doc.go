@@ -5,7 +5,7 @@
 // # What is real
 //
 // Log entries are built by fsm.Batch and applied by fsm.Machine. So sessions, ledgers, windows, the
-// caps on leases, recalls, slots, meters, clock steps, sweeps, snapshots and policy changes use the
+// caps on leases, recalls, slots, debits, clock steps, sweeps, snapshots and policy changes use the
 // production code. Each node has a clock.Source that produces its timestamps, and that is driven by
 // the same calls as in package transport. Edges spend credits from an escrow.Lease, with deadlines
 // from clock.Rates.Usable. The bound ρ on clock drift is one quarter, so that a few ticks show the

@@ -19,7 +19,8 @@ const (
 	policyName = "requests"
 	budgetKey  = "key"
 	policyID   = 1
-	partID     = 2 // of the meters or the guard
+	partID     = 2 // of the rate states, the accounts or the guard
+	recordsID  = 3 // of the key record
 	firstNew   = 1000
 )
 

@@ -21,6 +21,8 @@ type ledger struct {
 	// The account, until the window ends.
 	admitted escrow.Credits
 	most     escrow.Credits // highest allowance under which something was asked for
+	// overshoot is by how much debits may exceed most: one less than the largest debit.
+	overshoot escrow.Credits
 	// toppedUp sums the operator's top-ups. Resets and refunds have given back between forgivenAtLeast
 	// and forgivenAtMost admissions. The two differ if the owner could not know of all admissions.
 	toppedUp, forgivenAtLeast, forgivenAtMost escrow.Credits
@@ -40,7 +42,7 @@ func (l *ledger) serialize(f *codec) {
 	f.instant(&l.window.Start)
 	num(f, &length)
 	l.window.End = l.window.Start + length
-	nums(f, &l.admitted, &l.most)
+	nums(f, &l.admitted, &l.most, &l.overshoot)
 	f.instant(&l.due)
 	if l.open {
 		nums(f, &l.capacity, &l.peak)
@@ -67,7 +69,8 @@ func (l *ledger) allowance(s *state) (least, most escrow.Credits) {
 
 // clearAccount begins the account of a new window.
 func (l *ledger) clearAccount() {
-	l.admitted, l.most, l.due, l.toppedUp, l.forgivenAtLeast, l.forgivenAtMost = 0, 0, 0, 0, 0, 0
+	l.admitted, l.most, l.overshoot, l.due = 0, 0, 0, 0
+	l.toppedUp, l.forgivenAtLeast, l.forgivenAtMost = 0, 0, 0
 }
 
 // normalise: the account of a window that is over cannot be added to, admit
@@ -149,7 +152,7 @@ func (l *ledger) admit(s *state, start clock.Millis) error {
 		}
 	}
 	l.admitted++
-	if l.admitted > l.most {
+	if l.admitted > l.most+l.overshoot {
 		return fmt.Errorf("G1: %d admitted in %s with limit %d", l.admitted, s.span(l.window), l.most)
 	}
 	return nil

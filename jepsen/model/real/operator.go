@@ -133,9 +133,12 @@ func (o *operator) describe(b *strings.Builder) {
 }
 
 func (o *operator) show(img *fsm.Image) {
+	if p := &img.Policies[0]; p.Exists {
+		p.RecordsID, img.NextPolicy = recordsID, recordsID+1
+	}
 	img.Keys = sized(img.Keys, 1)
 	k := &img.Keys[0]
-	*k = fsm.KeyImage{PolicyID: policyID, Key: budgetKey, Exists: o.stored != keySettings{}}
+	*k = fsm.KeyImage{PolicyID: recordsID, Key: budgetKey, Exists: o.stored != keySettings{}}
 	k.Size.Limit, k.BillingDay = int64(o.stored.limit), o.stored.billingDay
 	if o.stored.blocked {
 		k.BlockedUntil = fsm.Forever

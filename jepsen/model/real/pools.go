@@ -1,21 +1,21 @@
 package real
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/model"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Pooling: policies of one prefix share their budget. The policy of the world has the first
-// prefix; its limit and its windows may change. Each client has a policy of its own, with the
-// limit and the windows that the world begins with. It may get the other prefix, and be deleted
-// and made again. Nobody holds anything, so anything may be debited at any time.
+// Pooling: policies with the same prefix and period share one count, which lasts while any of them exists.
+// The policy of the world has the first prefix, which is its name; its limit and its windows may change. Each
+// client has a policy of its own, with the limit and the windows that the world begins with. It may get the
+// other prefix, and be deleted and made again. Nobody holds anything, so anything may be debited at any time.
 var pooling = engine{
 	name: "pools",
 	kinds: []kind{
@@ -34,75 +34,110 @@ const (
 )
 
 // prefixes are those that policies may have.
-var prefixes = [...]string{"one", "two"}
+var prefixes = [...]string{policyName, "other"}
 
-// Names and ids of the clients' policies. See the names in driver.go for their shards.
+// besideNames has the sorted names of the clients' policies. See the names in driver.go for their shards.
 var besideNames = [maxProcesses]string{"fleet-a", "fleet-b", "fleet-c", "fleet-d", "fleet-e", "fleet-f"}
 
-const firstBeside = 10
+// firstMemberID is the ID of the count that the world's policy owns. Those of the clients' policies follow it.
+const firstMemberID = 10
 
 type pools struct {
 	plain
-	meters []poolMeter  // all that may come to exist
-	kept   clock.Millis // the world's policy was deleted, and is not forgotten before that
-	beside []besidePolicy
+	accounts []poolAccount // of all pools that may come to exist
+	members  []poolMember  // the policy of the world, followed by those of the clients
 }
 
-// A poolMeter is that of one prefix and length of windows.
-type poolMeter struct {
+// A poolAccount is the world's own account of the policies with one prefix and period.
+type poolAccount struct {
 	prefix int
 	period clock.Millis
-	exists bool
-	escrow.Meter
-	// The world's own account: what all policies together were allowed in the window that runs.
+	// debited is what all policies of the pool together were allowed in the current window.
 	debited int
+
+	sizeBefore int // the number of its policies before the newest entry. No part of the state
 }
 
-// A besidePolicy is that of a client. Prefixes are counted from 1, 0 is none.
-type besidePolicy struct {
+// A poolMember is the state of one policy.
+type poolMember struct {
 	exists, deleted bool
-	prefix          int
-	past            int // it counts with that one, too, until the instant
-	until           clock.Millis
-
-	// The world's own account: the prefix with which it began the window that runs, or was
-	// made in it.
-	began int
-
-	was int // its prefix before the newest entry. No part of the state
+	prefix          int // counted from 1
+	// count is the budget that the policy counts in. All policies of a pool have a copy, so that the state does
+	// not depend on which of them owns it, and clients can be permuted.
+	count debitCount
 }
 
 // has returns the prefix of a policy that exists and is not deleted, or 0.
-func (p *besidePolicy) has() int {
+func (p *poolMember) has() int {
 	if !p.exists || p.deleted {
 		return 0
 	}
 	return p.prefix
 }
 
+func (p *poolMember) serialize(f *codec) {
+	f.bits(&p.exists, &p.deleted)
+	num(f, &p.prefix)
+	p.count.serialize(f)
+}
+
 func newPools(s *state) engineState {
-	r := &pools{plain: plain{s}, beside: make([]besidePolicy, s.w.Clients)}
+	r := &pools{plain: plain{s}, members: make([]poolMember, 1+s.w.Clients)}
 	for _, length := range append([]int{int(s.w.Length)}, s.w.Lengths...) {
-		if p := clock.Millis(length); r.meter(1, p) == nil {
-			r.meters = append(r.meters, poolMeter{prefix: 1, period: p})
+		if p := clock.Millis(length); r.account(1, p) == nil {
+			r.accounts = append(r.accounts, poolAccount{prefix: 1, period: p})
 		}
 	}
-	r.meters = append(r.meters, poolMeter{prefix: 2, period: s.w.Length})
+	r.accounts = append(r.accounts, poolAccount{prefix: 2, period: s.w.Length})
 	return r
 }
 
-// meter returns the one of a prefix, nil if there can be none.
-func (r *pools) meter(prefix int, period clock.Millis) *poolMeter {
-	i := slices.IndexFunc(r.meters, func(m poolMeter) bool { return m.prefix == prefix && m.period == period })
+// account returns the account of a pool, or nil if there can be no such pool.
+func (r *pools) account(prefix int, period clock.Millis) *poolAccount {
+	i := slices.IndexFunc(r.accounts, func(a poolAccount) bool { return a.prefix == prefix && a.period == period })
 	if i < 0 {
 		return nil
 	}
-	return &r.meters[i]
+	return &r.accounts[i]
+}
+
+// poolOf returns the pool of member k, or nil if its policy is deleted or does not exist.
+func (r *pools) poolOf(k int) *poolAccount {
+	if k == 0 {
+		return r.account(r.members[0].has(), r.state.policy.length)
+	}
+	return r.account(r.members[k].has(), r.w.Length)
+}
+
+// sizeOf returns the number of policies in a pool.
+func (r *pools) sizeOf(pool *poolAccount) (n int) {
+	for k := range r.members {
+		n += order(r.poolOf(k) == pool)
+	}
+	return n
+}
+
+// ownerOf returns the member that owns the count of member k, which is the first of its pool.
+func (r *pools) ownerOf(k int) int {
+	for first := range k {
+		if pool := r.poolOf(k); pool != nil && r.poolOf(first) == pool {
+			return first
+		}
+	}
+	return k
+}
+
+// memberName returns the name of the policy of member k.
+func memberName(k int) string {
+	if k == 0 {
+		return policyName
+	}
+	return besideNames[k-1]
 }
 
 func (r *pools) begin() {
-	for i := range r.beside {
-		r.beside[i] = besidePolicy{exists: true, prefix: 1, began: 1}
+	for k := range r.members {
+		r.members[k] = poolMember{exists: true, prefix: 1}
 	}
 }
 
@@ -125,44 +160,31 @@ func (r *pools) changes(c change) bool {
 }
 
 func (r *pools) serialize(f *codec) {
-	f.instant(&r.kept)
-	for i := range r.meters {
-		m := &r.meters[i]
-		f.bits(&m.exists)
-		f.instant(&m.End)
-		num(f, &m.Served)
-		num(f, &m.debited)
+	r.members[0].serialize(f)
+	for i := range r.accounts {
+		num(f, &r.accounts[i].debited)
 	}
 }
 
-func (r *pools) serializeStored(f *codec, i int) {
-	p := &r.beside[i]
-	f.bits(&p.exists, &p.deleted)
-	nums(f, &p.prefix, &p.past)
-	f.instant(&p.until)
-}
-
-func (r *pools) serializeClient(f *codec, i int) {
-	r.serializeStored(f, i)
-	num(f, &r.beside[i].began)
-}
+func (r *pools) serializeStored(f *codec, i int) { r.members[1+i].serialize(f) }
+func (r *pools) serializeClient(f *codec, i int) { r.serializeStored(f, i) }
 
 func (r *pools) actions(dst []model.Action) []model.Action {
 	if !r.canFinishBatch() {
 		return dst
 	}
 	for k := range r.w.Debits {
-		if p := &r.state.policy; p.exists && !p.deleted {
+		if r.members[0].has() != 0 {
 			dst = append(dst, choice{place: k}.of(debitTogether))
 		}
-		for i := range r.beside {
-			if r.beside[i].has() != 0 {
+		for i := range r.w.Clients {
+			if r.members[1+i].has() != 0 {
 				dst = append(dst, choice{process: i, place: k}.of(debitBeside))
 			}
 		}
 	}
-	for i := range r.beside {
-		has := r.beside[i].has()
+	for i := range r.w.Clients {
+		has := r.members[1+i].has()
 		if r.left.Changes == 0 && (has != 0 || !r.w.Recovers) {
 			continue
 		}
@@ -181,9 +203,9 @@ func (r *pools) actions(dst []model.Action) []model.Action {
 func (r *pools) do(kind uint8, c choice) error {
 	switch kind {
 	case debitTogether:
-		return r.debit(policyName, nil, r.w.Debits[c.place])
+		return r.debit(0, r.state.policy.limit, r.w.Debits[c.place])
 	case debitBeside:
-		return r.debit(besideNames[c.process], &r.beside[c.process], r.w.Debits[c.place])
+		return r.debit(1+c.process, r.w.Limit, r.w.Debits[c.place])
 	case putBeside:
 		return r.amend(fsm.Policies{Put: []policy.Policy{r.besideOf(c.process, c.place+1)}})
 	case dropBeside:
@@ -204,161 +226,130 @@ func (r *pools) amend(cmd fsm.Policies) error {
 	return err
 }
 
-// debit debits under a policy: that of a client, or nil for the world's. It is allowed as long as
-// all policies together have debited less than the limit of this one, with its prefix and with
-// the one that it had when the window began.
-func (r *pools) debit(name string, p *besidePolicy, tokens int) error {
-	res, err := r.propose(&fsm.Debit{Policy: name, Key: budgetKey, Tokens: int64(tokens)})
+// debit debits under the policy of member k, which has the given limit. The debit must be allowed exactly if
+// all policies of its pool together have debited less than that limit.
+func (r *pools) debit(k, limit, tokens int) error {
+	res, err := r.propose(&fsm.Debit{Policy: memberName(k), Key: budgetKey, Tokens: int64(tokens)})
 	if err == nil {
 		err = res.Err
 	}
 	if err != nil {
 		return fmt.Errorf("Debit: %w", err)
 	}
-	limit, meters := r.state.policy.limit, []*poolMeter{r.meter(1, r.state.policy.length)}
-	if p != nil { // NB: as it is after the entry, with which a window may have begun
-		limit, meters = r.w.Limit, []*poolMeter{r.meter(p.prefix, r.w.Length)}
-		if p.began != p.prefix {
-			meters = append(meters, r.meter(p.began, r.w.Length))
-		}
-	}
-	allowed, most := res.Decisions[0].Allowed, 0
-	for _, m := range meters {
-		most = max(most, m.debited)
-	}
-	if allowed != (most < limit) {
-		return fmt.Errorf("Pools: %d of %d were debited, and another debit is %s",
-			most, limit, map[bool]string{true: "allowed", false: "denied"}[allowed])
-	}
-	if allowed {
-		for _, m := range meters {
-			m.debited += tokens
-		}
-	}
-	return r.check()
-}
-
-// applied begins the account of a window with the first entry in it.
-func (r *pools) applied(e *entry) error {
-	over := func(period clock.Millis) bool { return r.now/period != r.state.was.now/period }
-	for i := range r.meters {
-		if m := &r.meters[i]; over(m.period) {
-			m.debited = 0
-		}
-	}
-	for i := range r.beside {
-		p := &r.beside[i]
-		if over(r.w.Length) {
-			p.began = p.was
-		}
-		if p.began == 0 {
-			p.began = p.has()
-		}
-	}
-	r.breakRule(e)
-	return r.check()
-}
-
-// check reports debits that were acknowledged and are forgotten.
-func (r *pools) check() error {
-	if r.w.Rule != Intact {
+	pool, count, allowed := r.poolOf(k), &r.members[k].count, res.Decisions[0].Allowed
+	if count.maxLeaseTTL == 0 && count.window.End == count.window.Start+1 {
+		// No window is empty, so one that is revoked as it begins lasts for that millisecond. It belongs to the
+		// policy's earlier pool.
 		return nil
 	}
-	for i := range r.meters {
-		m := &r.meters[i]
-		if m.debited > 0 && (!m.exists || m.End <= r.now || int(m.Served) < m.debited) {
-			return fmt.Errorf("Pools: %d were acknowledged with prefix %d in windows of %d, the meter has %d before %d",
-				m.debited, m.prefix, m.period, m.Served, r.rel(m.End))
+	if allowed != (pool.debited < limit) {
+		return fmt.Errorf("Pools: %d of %d were debited, and another debit is %s",
+			pool.debited, limit, map[bool]string{true: "allowed", false: "denied"}[allowed])
+	}
+	if allowed {
+		pool.debited += tokens
+	}
+	return nil
+}
+
+// applied clears the account of a pool whose window has ended or whose last policy has left.
+func (r *pools) applied(*entry) error {
+	for i := range r.accounts {
+		pool := &r.accounts[i]
+		size := r.sizeOf(pool)
+		if size == 0 || r.now/pool.period != r.was.now/pool.period {
+			pool.debited = 0
+		}
+		if r.w.Rule == DropPools && size < pool.sizeBefore {
+			r.forgetCount(pool)
 		}
 	}
 	return nil
 }
 
-// sweepable: meters whose window is over, and deleted policies that count no more.
+// check reports a policy whose count differs from the debits that were acknowledged in its pool.
+func (r *pools) check() error {
+	for k := range r.members {
+		pool, count := r.poolOf(k), &r.members[k].count
+		if r.w.Rule != Intact || pool == nil || pool.debited == 0 {
+			continue
+		}
+		if count.served() != pool.debited || count.window.End != r.now-r.now%pool.period+pool.period {
+			return fmt.Errorf("Pools: %d were acknowledged with prefix %d in windows of %d, %s counts %d before %d",
+				pool.debited, pool.prefix, pool.period, memberName(k), count.served(), r.rel(count.window.End))
+		}
+	}
+	return nil
+}
+
+// sweepable reports whether a window has ended, or a deleted policy has no window.
 func (r *pools) sweepable() bool {
-	p := &r.state.policy
-	return p.exists && p.deleted && r.now >= r.kept ||
-		slices.ContainsFunc(r.meters, func(m poolMeter) bool { return m.exists && r.now >= m.End }) ||
-		slices.ContainsFunc(r.beside, func(p besidePolicy) bool { return p.exists && p.deleted && r.now >= p.until })
+	return slices.ContainsFunc(r.members, func(p poolMember) bool { return p.count.hasEnded(r.now) || p.deleted && !p.count.exists })
 }
 
 func (r *pools) counts() (n counts) {
-	for i := range r.meters {
-		n.admitted, n.out = max(n.admitted, r.meters[i].debited), max(n.out, int(r.meters[i].Served))
+	for i := range r.accounts {
+		n.admitted = max(n.admitted, r.accounts[i].debited)
 	}
-	for i := range r.beside {
-		n.holders += order(r.beside[i].has() != 0)
+	for k := range r.members {
+		n.out = max(n.out, r.members[k].count.served())
+		n.holders += order(k > 0 && r.members[k].has() != 0)
 	}
 	return n
 }
 
 func (r *pools) show(img *fsm.Image) {
-	img.NextPolicy = firstBeside + maxProcesses
-	img.Policies = sized(img.Policies, 1+len(r.beside))
-	if r.kept != 0 {
-		q := &img.Policies[0]
-		q.PastPool, q.PastPeriod, q.PastEnd = prefixes[0], r.state.policy.length, r.kept
+	for i := range r.accounts {
+		r.accounts[i].sizeBefore = r.sizeOf(&r.accounts[i])
 	}
-	for i := range r.beside {
-		p, q := &r.beside[i], &img.Policies[1+i]
-		p.was = p.has()
-		*q = fsm.PolicyImage{Exists: p.exists, ID: firstBeside + uint32(i), Deleted: p.deleted, PastPeriod: r.w.Length, PastEnd: p.until}
-		q.Name = besideNames[i]
-		if p.exists {
-			q.Policy = r.besideOf(i, p.prefix)
+	img.NextPolicy = firstMemberID + uint32(len(r.members))
+	img.Policies, img.Budgets = sized(img.Policies, len(r.members)), sized(img.Budgets, len(r.members))
+	for k := range r.members {
+		p, q, owner := &r.members[k], &img.Policies[k], r.ownerOf(k)
+		if k > 0 {
+			*q = fsm.PolicyImage{Policy: policy.Policy{Name: memberName(k)}, Exists: p.exists, Deleted: p.deleted}
+			if p.exists {
+				q.Policy = r.besideOf(k-1, p.prefix)
+			}
 		}
-		if p.past != 0 {
-			q.PastPool = prefixes[p.past-1]
+		q.ID, img.Budgets[k] = firstMemberID+uint32(owner), p.count.image(firstMemberID+uint32(k))
+		if owner != k {
+			q.CountOwner, img.Budgets[k].Exists = memberName(owner), false
 		}
-	}
-	img.Pools = sized(img.Pools, len(r.meters))
-	for i := range r.meters {
-		m := &r.meters[i]
-		img.Pools[i] = fsm.PoolImage{Pool: prefixes[m.prefix-1], Period: m.period, Key: budgetKey, Exists: m.exists, Meter: m.Meter}
 	}
 }
 
 func (r *pools) take(img *fsm.Image) error {
-	r.kept = img.Policies[0].PastEnd
-	for i := range r.beside {
-		p, q := &r.beside[i], &img.Policies[1+i]
-		p.exists, p.deleted, p.until = q.Exists, q.Deleted, q.PastEnd
-		p.prefix, p.past = 1+slices.Index(prefixes[:], q.Pool), 1+slices.Index(prefixes[:], q.PastPool)
+	// The earliest start of a policy's windows does not affect which debits they allow.
+	r.state.policy.since, r.state.policy.forgotten = 0, 0
+	for k := range r.members {
+		p, q := &r.members[k], &img.Policies[k]
+		*p = poolMember{exists: q.Exists, deleted: q.Deleted, prefix: 1 + slices.Index(prefixes[:], q.Pool)}
+		if i := slices.IndexFunc(img.Budgets, func(b fsm.BudgetImage) bool { return b.PolicyID == q.ID }); i >= 0 {
+			p.count = newDebitCount(&img.Budgets[i])
+		}
 	}
-	for i := range r.meters {
-		r.meters[i].exists, r.meters[i].Meter = img.Pools[i].Exists, img.Pools[i].Meter
+	for k := range r.members {
+		if q, owner := &img.Policies[k], memberName(r.ownerOf(k)); cmp.Or(q.CountOwner, q.Name) != owner {
+			return fmt.Errorf("Pools: the count of %s is owned by %q, want %s", q.Name, q.CountOwner, owner)
+		}
 	}
 	return nil
 }
 
-// normalise: meters do not care since when a policy may have windows. The prefix of a deleted
-// policy is that of its past, and a past that is over, or the present, is like none.
+// normalise gives all deleted policies the same prefix, because they are in no pool.
 func (r *pools) normalise() {
-	r.state.policy.since, r.state.policy.forgotten = 0, 0
-	if r.now >= r.kept {
-		r.kept = 0
-	}
-	for i := range r.beside {
-		p := &r.beside[i]
-		if p.exists && p.deleted {
+	for k := range r.members {
+		if p := &r.members[k]; p.deleted {
 			p.prefix = 1
 		}
-		if r.now >= p.until || p.past == p.has() {
-			p.past, p.until = 0, 0
-		}
 	}
 }
 
-func (r *pools) describe(b *strings.Builder) {
-	for i := range r.meters {
-		if m := &r.meters[i]; m.exists {
-			fmt.Fprintf(b, " %s/%d served %d before %d", prefixes[m.prefix-1], m.period, m.Served, r.rel(m.End))
-		}
-	}
-}
+func (r *pools) describe(b *strings.Builder) { r.members[0].count.describe(r.state, b) }
 
 func (r *pools) describeClient(b *strings.Builder, i int) {
-	p := &r.beside[i]
+	p := &r.members[1+i]
 	switch {
 	case !p.exists:
 		b.WriteString(" no policy")
@@ -367,42 +358,30 @@ func (r *pools) describeClient(b *strings.Builder, i int) {
 	default:
 		b.WriteString(" " + prefixes[p.prefix-1])
 	}
-	if p.past != 0 {
-		fmt.Fprintf(b, " and %s before %d", prefixes[p.past-1], r.rel(p.until))
-	}
+	p.count.describe(r.state, b)
 }
 
 // Rules of shared budgets.
 const (
-	// ForgetPools: shared meters are no part of snapshots.
+	// ForgetPools omits shared counts from snapshots.
 	ForgetPools Rule = "pool-forgotten"
-	// DropPools: a policy that is deleted takes its shared meter along.
+	// DropPools discards a shared count when one of its policies leaves the pool.
 	DropPools Rule = "pool-dropped"
-	// LeavePools: a policy that gets another prefix counts with that one only.
-	LeavePools Rule = "pool-left"
 )
 
 func (r *pools) restored() {
 	if r.w.Rule == ForgetPools {
-		for i := range r.meters {
-			r.meters[i].exists, r.meters[i].Meter = false, escrow.Meter{}
+		for i := range r.accounts {
+			r.forgetCount(&r.accounts[i])
 		}
 	}
 }
 
-// breakRule does after an entry what a program without a rule would have done.
-func (r *pools) breakRule(e *entry) {
-	forget := func(m *poolMeter) { m.exists, m.Meter = false, escrow.Meter{} }
-	if r.w.Rule == DropPools && e.what == aChange && r.state.policy.deleted {
-		forget(r.meter(1, r.state.policy.length))
-	}
-	for i := range r.beside {
-		p := &r.beside[i]
-		switch {
-		case r.w.Rule == DropPools && p.was != 0 && p.has() == 0:
-			forget(r.meter(p.was, r.w.Length))
-		case r.w.Rule == LeavePools:
-			p.past, p.until = 0, 0
+// forgetCount removes the count of a pool from the state machine.
+func (r *pools) forgetCount(pool *poolAccount) {
+	for k := range r.members {
+		if r.poolOf(k) == pool {
+			r.members[k].count = debitCount{}
 		}
 	}
 }
@@ -411,6 +390,5 @@ func poolingRules() []Refutation {
 	return []Refutation{
 		refuted("pools", ForgetPools, 3, "Pools: 1 of 1 were debited", func(w *World) { w.Restores = 1 }),
 		refuted("pools", DropPools, 3, "Pools: 1 of 1 were debited", func(w *World) { w.Changes, w.Delete = 1, true }),
-		refuted("pools", LeavePools, 3, "Pools: 1 of 1 were debited", func(w *World) { w.Changes, w.Delete = 1, true }),
 	}
 }

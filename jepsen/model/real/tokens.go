@@ -12,7 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Metering: debits of one meter, of which one has an idempotency key. Nobody holds
+// Metering: debits of one token budget, of which one has an idempotency key. Nobody holds
 // anything, so the clients do not matter: anything may be debited at any time.
 var metering = engine{
 	name:     "tokens",
@@ -26,10 +26,50 @@ const (
 	retryDebit
 )
 
+// A debitCount is the state machine's budget of the one key, under a token budget that nobody leases. It is
+// zero if the key has no budget.
+type debitCount struct {
+	exists                      bool
+	window                      escrow.Window
+	maxLeaseTTL                 clock.Millis // 0 if the window is revoked
+	capacity, peak, taken, debt escrow.Credits
+}
+
+// newDebitCount returns the count in the image of a budget.
+func newDebitCount(b *fsm.BudgetImage) debitCount {
+	return debitCount{b.Exists, b.Window, b.MaxLeaseTTL, b.Capacity, b.Peak, b.Taken, b.Debt}
+}
+
+// image returns the count as a budget of the policy with the given ID.
+func (c *debitCount) image(id uint32) fsm.BudgetImage {
+	return fsm.BudgetImage{Exists: c.exists, PolicyID: id, BudgetState: fsm.BudgetState{
+		Key: budgetKey, Window: c.window, MaxLeaseTTL: c.maxLeaseTTL, Capacity: c.capacity, Peak: c.peak, Taken: c.taken, Debt: c.debt,
+	}}
+}
+
+func (c *debitCount) serialize(f *codec) {
+	f.bits(&c.exists)
+	f.instant(&c.window.Start)
+	f.instant(&c.window.End)
+	num(f, &c.maxLeaseTTL)
+	nums(f, &c.capacity, &c.peak, &c.taken, &c.debt)
+}
+
+// served returns the number of tokens that the state machine counts.
+func (c *debitCount) served() int { return int(c.taken + c.debt) }
+
+// hasEnded reports whether there is a budget whose window has ended at now.
+func (c *debitCount) hasEnded(now clock.Millis) bool { return c.exists && now >= c.window.End }
+
+func (c *debitCount) describe(s *state, b *strings.Builder) {
+	if c.exists {
+		fmt.Fprintf(b, " served %d in %s", c.served(), s.span(c.window))
+	}
+}
+
 type tokens struct {
 	plain
-	exists bool // the meter
-	meter  escrow.Meter
+	count debitCount
 
 	// What became of the one debit that has a key. Somebody sends it again whenever it
 	// pleases them. No run is as long as the response is remembered.
@@ -55,9 +95,8 @@ func (r *tokens) policy(limit int, length clock.Millis) policy.Policy {
 }
 
 func (r *tokens) serialize(f *codec) {
-	f.bits(&r.exists, &r.remembered, &r.counted)
-	f.instant(&r.meter.End)
-	num(f, &r.meter.Served)
+	f.bits(&r.remembered, &r.counted)
+	r.count.serialize(f)
 	nums(f, &r.served, &r.largest, &r.most)
 	f.instant(&r.end)
 }
@@ -98,7 +137,7 @@ func (r *tokens) debit(cmd fsm.Command) (fsm.Result, error) {
 		return res, fmt.Errorf("Debit: %w", err)
 	}
 	if r.w.Rule == CutDebit {
-		r.meter.Served = min(r.meter.Served, escrow.Credits(r.state.policy.limit))
+		r.count.debt = 0
 	}
 	return res, nil
 }
@@ -107,15 +146,15 @@ var errForgotten = errors.New("Once: an answer is forgotten before its time")
 
 // retryDebit has somebody send the debit that has a key, for the first time or again.
 func (r *tokens) retryDebit(cmd fsm.Command, tokens int) error {
-	before := r.meter
+	before := r.count
 	res, err := r.debit(cmd)
 	switch {
 	case err != nil:
 		return err
 	case res.First == nil && r.counted:
-		return fmt.Errorf("Once: the same debit is counted again, %d served", r.meter.Served)
-	case res.First != nil && r.meter != before:
-		return fmt.Errorf("Once: a repeat changed the meter from %+v to %+v", before, r.meter)
+		return fmt.Errorf("Once: the same debit is counted again, %d served", r.count.served())
+	case res.First != nil && r.count != before:
+		return fmt.Errorf("Once: a repeat changed the count from %+v to %+v", before, r.count)
 	case !r.remembered:
 		return errForgotten
 	case res.First != nil:
@@ -145,8 +184,8 @@ func (r *tokens) account(tokens int) error {
 }
 
 func (r *tokens) applied(e *entry) error {
-	if e.what == aChange && r.w.Rule == RestartMeters {
-		r.exists, r.meter = false, escrow.Meter{}
+	if e.what == aChange && r.w.Rule == RestartDebits {
+		r.count = debitCount{}
 	}
 	return r.check()
 }
@@ -156,30 +195,28 @@ func (r *tokens) check() error {
 	if r.w.Rule != Intact || r.now >= r.end {
 		return nil
 	}
-	if !r.exists || r.meter.End != r.end || int(r.meter.Served) < r.served {
-		return fmt.Errorf("Debits: %d were acknowledged before %d, the meter has %d before %d",
-			r.served, r.rel(r.end), r.meter.Served, r.rel(r.meter.End))
+	if r.count.window.End != r.end || r.count.served() < r.served {
+		return fmt.Errorf("Debits: %d were acknowledged before %d, the budget has %d before %d",
+			r.served, r.rel(r.end), r.count.served(), r.rel(r.count.window.End))
 	}
 	return nil
 }
 
 func (r *tokens) restored() {
 	switch r.w.Rule {
-	case ForgetMeters:
-		r.exists, r.meter = false, escrow.Meter{}
+	case ForgetDebits:
+		r.count = debitCount{}
 	case ForgetReplies:
 		r.remembered = false
 	}
 }
 
-func (r *tokens) sweepable() bool { return r.exists && r.now >= r.meter.End }
+func (r *tokens) sweepable() bool { return r.count.hasEnded(r.now) }
 
-func (r *tokens) counts() counts { return counts{admitted: r.served, out: int(r.meter.Served)} }
+func (r *tokens) counts() counts { return counts{admitted: r.served, out: r.count.served()} }
 
 func (r *tokens) show(img *fsm.Image) {
-	img.Policies[0].StatesID = partID
-	img.Meters = sized(img.Meters, 1)
-	img.Meters[0] = fsm.MeterImage{StatesID: partID, Key: budgetKey, Exists: r.exists, Meter: r.meter}
+	img.Budgets = append(img.Budgets[:0], r.count.image(policyID))
 	img.Replies = sized(img.Replies, 1)
 	img.Replies[0] = fsm.ReplyImage{ID: debitID}
 	if r.remembered {
@@ -204,7 +241,7 @@ func (w *World) firstReply() fsm.ReplyImage {
 }
 
 func (r *tokens) take(img *fsm.Image) error {
-	r.exists, r.meter = img.Meters[0].Exists, img.Meters[0].Meter
+	r.count = newDebitCount(&img.Budgets[0])
 	r.remembered = img.Replies[0].Exists
 	return nil
 }
@@ -217,9 +254,7 @@ func (r *tokens) normalise() {
 }
 
 func (r *tokens) describe(b *strings.Builder) {
-	if r.exists {
-		fmt.Fprintf(b, " served %d before %d", r.meter.Served, r.rel(r.meter.End))
-	}
+	r.count.describe(r.state, b)
 	if r.served > 0 {
 		fmt.Fprintf(b, " acknowledged=%d", r.served)
 	}
@@ -227,21 +262,21 @@ func (r *tokens) describe(b *strings.Builder) {
 
 // Rules of debits.
 const (
-	// ForgetMeters: meters are no part of snapshots.
-	ForgetMeters Rule = "debit-forgotten"
+	// ForgetDebits omits the counts of token budgets from snapshots.
+	ForgetDebits Rule = "debit-forgotten"
 	// ForgetReplies omits the stored replies of calls with an idempotency key from snapshots.
 	ForgetReplies Rule = "idempotency-forgotten"
 	// CutDebit: the debit that crosses the budget is counted up to the budget only.
 	CutDebit Rule = "debit-cut"
-	// RestartMeters: a changed budget begins a window again.
-	RestartMeters Rule = "debit-change-restarts"
+	// RestartDebits: a changed budget begins a window again.
+	RestartDebits Rule = "debit-change-restarts"
 )
 
 func meteringRules() []Refutation {
 	return []Refutation{
-		refuted("tokens", ForgetMeters, 3, "Debits: 2 served", func(w *World) { w.Restores = 1 }),
+		refuted("tokens", ForgetDebits, 3, "Debits: 2 served", func(w *World) { w.Restores = 1 }),
 		refuted("tokens", ForgetReplies, 3, "Once: the same debit", func(w *World) { w.Restores = 1 }),
 		refuted("tokens", CutDebit, 3, "Debits: 4 served", func(w *World) { w.Changes, w.Limits, w.Debits = 1, []int{2}, []int{2} }),
-		refuted("tokens", RestartMeters, 4, "Debits: 3 served", func(w *World) { w.Changes, w.Limits = 1, []int{2} }),
+		refuted("tokens", RestartDebits, 4, "Debits: 3 served", func(w *World) { w.Changes, w.Limits = 1, []int{2} }),
 	}
 }
