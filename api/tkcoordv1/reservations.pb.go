@@ -105,12 +105,10 @@ type ReservationPart struct {
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The estimate. 0 means 1, and a negative cost is an error.
 	Cost int64 `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
-	// As in throttlekit.v1.Part.
-	Limit int64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	// One of the policy's plans. It sets the key's limit, unless the key's record does.
-	Plan string `protobuf:"bytes,5,opt,name=plan,proto3" json:"plan,omitempty"`
+	Plan string `protobuf:"bytes,4,opt,name=plan,proto3" json:"plan,omitempty"`
 	// True if cost is the real cost, such as 1 under a limit on requests. It is charged at once.
-	Final         bool `protobuf:"varint,6,opt,name=final,proto3" json:"final,omitempty"`
+	Final         bool `protobuf:"varint,5,opt,name=final,proto3" json:"final,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -162,13 +160,6 @@ func (x *ReservationPart) GetKey() string {
 func (x *ReservationPart) GetCost() int64 {
 	if x != nil {
 		return x.Cost
-	}
-	return 0
-}
-
-func (x *ReservationPart) GetLimit() int64 {
-	if x != nil {
-		return x.Limit
 	}
 	return 0
 }
@@ -406,14 +397,13 @@ const file_tkcoord_v1_reservations_proto_rawDesc = "" +
 	"\x06ttl_ms\x18\x02 \x01(\x03R\x05ttlMs\x12'\n" +
 	"\x0fidempotency_key\x18\x03 \x01(\tR\x0eidempotencyKey\x12 \n" +
 	"\fmax_delay_ms\x18\x04 \x01(\x03R\n" +
-	"maxDelayMs\"\x8f\x01\n" +
+	"maxDelayMs\"y\n" +
 	"\x0fReservationPart\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
-	"\x04cost\x18\x03 \x01(\x03R\x04cost\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\x03R\x05limit\x12\x12\n" +
-	"\x04plan\x18\x05 \x01(\tR\x04plan\x12\x14\n" +
-	"\x05final\x18\x06 \x01(\bR\x05final\"\xf5\x01\n" +
+	"\x04cost\x18\x03 \x01(\x03R\x04cost\x12\x12\n" +
+	"\x04plan\x18\x04 \x01(\tR\x04plan\x12\x14\n" +
+	"\x05final\x18\x05 \x01(\bR\x05final\"\xf5\x01\n" +
 	"\x0fReserveResponse\x124\n" +
 	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
 	"\x05parts\x18\x02 \x03(\v2\x18.throttlekit.v1.DecisionR\x05parts\x12!\n" +

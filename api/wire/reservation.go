@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -25,8 +26,9 @@ func ReservationCommand(req *tkcoordv1.ReserveRequest) (*fsm.Reserve, error) {
 		MaxDelay: MaxDelay(req.MaxDelayMs),
 	}
 	for i, p := range req.Parts {
-		cmd.Parts[i] = fsm.ReservedPart{Part: PartFromProto(p), Final: p.GetFinal()}
-		cmd.Parts[i].Cost = cmp.Or(p.GetCost(), 1) // Unlike in a check, a negative cost is an error.
+		cost := cmp.Or(p.GetCost(), 1) // Unlike in a check, a negative cost is an error.
+		part := fsm.Part{Policy: p.GetPolicy(), Key: p.GetKey(), Cost: cost, Requested: policy.Requested{Plan: p.GetPlan()}}
+		cmd.Parts[i] = fsm.ReservedPart{Part: part, Final: p.GetFinal()}
 	}
 	return cmd, cmd.Validate()
 }
