@@ -22,10 +22,7 @@ func sampleStates(t testing.TB) (all []State) {
 		}
 		all = append(all, s)
 	}
-	l, err := NewLeakyBucket(3, 1000)
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := LeakyBucket{t: 1000.0 / 3, maxQueue: 1000}
 	var s State
 	l.Check(&s, now, 2)
 	return append(all, s, State{})

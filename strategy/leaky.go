@@ -1,10 +1,6 @@
 package strategy
 
-import (
-	"errors"
-	"fmt"
-	"math"
-)
+import "math"
 
 // A LeakyBucket shapes traffic instead of denying it: each unit leaves the queue 1000/rate ms after
 // the previous one, and a request learns how long it must wait. Policies use it through the
@@ -23,25 +19,6 @@ type LeakyResult struct {
 	Delay int64
 	// RetryAfter is how many ms a denied request must wait until the queue is short enough.
 	RetryAfter int64
-}
-
-// NewLeakyBucket returns a bucket that passes ratePerSec units per second, and admits a request if
-// it would wait at most maxQueueMs. ratePerSec must be in (0, MaxNumber] and maxQueueMs in [0,
-// MaxNumber].
-func NewLeakyBucket(ratePerSec, maxQueueMs float64) (*LeakyBucket, error) {
-	var errs []error
-	l := &LeakyBucket{t: 1000 / ratePerSec, maxQueue: maxQueueMs}
-	if !(ratePerSec > 0 && ratePerSec <= MaxNumber && l.t <= MaxNumber) {
-		errs = append(errs,
-			fmt.Errorf("ratePerSec %v: must be above 0 and at most %d, and 1000/ratePerSec at most that", ratePerSec, int64(MaxNumber)))
-	}
-	if !(maxQueueMs >= 0 && maxQueueMs <= MaxNumber) {
-		errs = append(errs, fmt.Errorf("maxQueueMs %v: must be in [0, %d]", maxQueueMs, int64(MaxNumber)))
-	}
-	if errs != nil {
-		return nil, errors.Join(errs...)
-	}
-	return l, nil
 }
 
 // Check queues a request with the given cost. If the queue is too long, Check denies the request

@@ -1,5 +1,18 @@
 package strategy
 
+// MaxDimensions bounds the parts of one request.
+const MaxDimensions = 64
+
+// Need says how many parts of a request must admit it.
+type Need uint8
+
+const (
+	// All requires every part to admit the request. If one denies it, none is charged.
+	All Need = iota + 1
+	// Any requires at least one part to admit the request. Only the parts that admit it are charged.
+	Any
+)
+
 // A StackDecision is the outcome of one request that is subject to several limits, called its
 // parts.
 type StackDecision struct {
@@ -7,8 +20,10 @@ type StackDecision struct {
 	// request. Remaining is what the part has left after the request, so it is unchanged for a part
 	// that was not charged.
 	Parts []Decision
-	// Binding is the index of the part that determines the overall decision, chosen as in
-	// Multi.Check.
+	// Binding is the index of the part that determines the overall decision. For an admitted
+	// request, that is the admitting part with the fewest units left (All) or the most (Any). For a
+	// denied request, it is the denying part with the longest wait (All) or the shortest (Any). Ties
+	// go to the first part.
 	Binding int
 	// ShadowReason is the reason with which the request would have been denied, if it is allowed only
 	// because of shadow mode. Otherwise it is ReasonNone, as it is if nobody has decided the parts in
