@@ -8,6 +8,7 @@ import (
 	"io"
 	"log/slog"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -212,7 +213,7 @@ func (c *client) checkReachable(ctx context.Context) error {
 // closed.
 func (c *client) edgeConfig() edge.Config {
 	cfg := edge.DefaultConfig()
-	cfg.EdgeID = newTempEdge().id
+	cfg.EdgeID = "tkcoord-" + strings.ToLower(rand.Text())
 	cfg.Addresses = c.addrs
 	cfg.DialOptions = []grpc.DialOption{grpc.WithTransportCredentials(c.creds)}
 	if c.token != nil {

@@ -11,13 +11,10 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
-	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 // This file has peek, forecast and debit, and the code that they share with check, admit and
@@ -268,9 +265,4 @@ exhausted.`,
 	cmd.Flags().Int64VarP(&n, "tokens", "n", n, "tokens that were used")
 	addPlanFlag(cmd, &plan)
 	return cmd
-}
-
-// isServiceMissing reports whether err means that the node does not offer the gRPC service.
-func isServiceMissing(err error) bool {
-	return status.Code(err) == codes.Unimplemented && reason.Of(err) == ""
 }

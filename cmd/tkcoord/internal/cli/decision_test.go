@@ -152,23 +152,6 @@ func TestTry(t *testing.T) {
 		c.on("debit", "tokens", "a").wants(t, exitNo, "")
 		c.on("debit", "api", "a").wants(t, exitFailed, `tkcoord: debit: policy "api" does not support debit\n`)
 	})
-	t.Run("fleet-lease", func(t *testing.T) {
-		var l fleetLeaseReport
-		c.on("fleet-lease", "global", "--want", "8", "-o", "json").json(t, &l)
-		if l.Capacity != 8 || l.Limit != 10 || l.ExpiryMs < c.wall() {
-			t.Errorf("got %+v", l)
-		}
-		r := c.on("fleet-lease", "global", "--want", "8")
-		r.wants(t, exitDone, "")
-		if l := r.lines(); len(l) != 2 || l[1][0] != "2" {
-			t.Errorf("got %s", r.stdout)
-		}
-		c.on("fleet-lease", "global").wants(t, exitNo, "")
-		c.on("fleet-lease", "global", "--domain", "other").wants(t, exitDone, "")
-		c.on("fleet-lease", "api").wants(t, exitFailed,
-			`tkcoord: fleet-lease: fleet: no leasable policy "api"; leasable policies: "global" \(.*\)\n`)
-		c.on("fleet-lease", "global", "--want", "0").wants(t, exitUsage, `tkcoord: fleet-lease: --want: got 0, .*\n`)
-	})
 }
 
 // Heartbeats keep a slot beyond its TTL, and the slot is released when the command exits.
@@ -201,12 +184,6 @@ func TestAdmit(t *testing.T) {
 	c.on("admit", "api").wants(t, exitFailed, `tkcoord: admit: policy "api" does not support admit\n`)
 	c.on("admit", "slots", "--hold", "-1s").wants(t, exitUsage, `tkcoord: admit: --hold: got -1s, .*\n`)
 	c.on("admit").wants(t, exitUsage, `tkcoord: admit: want POLICY and an optional KEY, .*\n`)
-}
-
-func TestFleetLeaseWithoutFederated(t *testing.T) {
-	t.Parallel()
-	c := startReal(t, 1, onePolicy)
-	c.on("fleet-lease", "api").wants(t, exitFailed, `tkcoord: fleet-lease: no policy of the cluster is federated \(.*\)\n`)
 }
 
 // A command fails if the cluster could not decide, regardless of the node's fail mode.

@@ -101,13 +101,13 @@ func TestSecretFlags(t *testing.T) {
 
 // A command sends the first secret in the file, or else the secret in the environment.
 func TestLoadClientSecret(t *testing.T) {
-	t.Setenv("THROTTLEKIT_FLEET_SECRET", "contract")
+	t.Setenv("THROTTLEKIT_MONITOR_SECRET", "contract")
 	for path, want := range map[string]string{"": "contract", fileOf(t, "secrets", "new\nold\n"): "new"} {
-		if got, err := loadClientSecret(path, "fleet-secret"); got != want || err != nil {
+		if got, err := loadClientSecret(path, "monitor-secret"); got != want || err != nil {
 			t.Errorf("%q: %q, %v; want %q", path, got, err, want)
 		}
 	}
-	if _, err := loadClientSecret("/none", "fleet-secret"); err == nil || !strings.HasPrefix(err.Error(), "--fleet-secret-file: ") {
+	if _, err := loadClientSecret("/none", "monitor-secret"); err == nil || !strings.HasPrefix(err.Error(), "--monitor-secret-file: ") {
 		t.Errorf("a file that is not there: %v", err)
 	}
 }

@@ -69,7 +69,7 @@ func (r result) wants(t testing.TB, code int, stderr string) {
 	}
 }
 
-var tempEdgeID = regexp.MustCompile(`[0-9a-f]{16}`)
+var randomID = regexp.MustCompile(`[0-9a-f]{16}`)
 
 // golden compares stdout with testdata/NAME.golden. Ports and random ids are
 // replaced by others of the same length, so that columns stay aligned.
@@ -79,7 +79,7 @@ func (c *testCluster) golden(r result, name string) {
 	for i, n := range c.nodes {
 		got = strings.ReplaceAll(got, n.addr, "127.0.0.1:1770"+string(rune('1'+i)))
 	}
-	got = tempEdgeID.ReplaceAllString(got, "0123456789abcdef")
+	got = randomID.ReplaceAllString(got, "0123456789abcdef")
 	path := filepath.Join("testdata", name+".golden")
 	if *update {
 		if err := os.WriteFile(path, []byte(got), 0o644); err != nil {

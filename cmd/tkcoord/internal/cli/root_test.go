@@ -30,7 +30,7 @@ func TestCommandLines(t *testing.T) {
 		{"no arguments wanted", "status n1", exitUsage, `tkcoord: status: got "n1", want no arguments`},
 		{"file without its flag", "policy apply limits.yaml", exitUsage,
 			`tkcoord: policy apply: got "limits.yaml", want the file as -f limits.yaml`},
-		{"too few arguments", "lease api", exitUsage, `tkcoord: lease: want POLICY and KEY, got "api"`},
+		{"too few arguments", "forecast api", exitUsage, `tkcoord: forecast: want POLICY and KEY, got "api"`},
 		{"no argument", "member remove", exitUsage, `tkcoord: member remove: want one NODE, got no arguments`},
 		{"all options at once", "status -o xml --timeout 0s --addr a:b:c,h:99999,:1 --tls-ca x", exitUsage,
 			`tkcoord: status: --output: got "xml", want table or json; --timeout: got 0s, want 1ms to 1h; ` +
@@ -39,13 +39,9 @@ func TestCommandLines(t *testing.T) {
 				`TLS needs --tls-ca, --tls-cert and --tls-key, or --tls-dir: --tls-cert and --tls-key missing (see tkcoord status --help)`},
 		{"no address", "status --addr=", exitUsage, `tkcoord: status: --addr: want at least one address`},
 		{"yaml is for policies", "status -o yaml", exitUsage, `--output: got "yaml", want table or json (see`},
-		{"lease without want", "lease api k", exitUsage, `tkcoord: lease: --want is missing: how many credits?`},
-		{"lease flags", "lease api k --want 5 --need 6 --hold -1s", exitUsage, `--need: got 6, want 0 to --want (5); --hold: got -1s,`},
 		{"a secret for all to read", "top --secret s3cret", exitUsage,
 			`tkcoord: top: --secret: other users of this machine can read command lines: put the secret into a file and ` +
 				`give --monitor-secret-file, or set TKCOORD_MONITOR_SECRET (see`},
-		{"another one", "fleet-lease p --fleet-secret=s3cret", exitUsage,
-			`tkcoord: fleet-lease: --fleet-secret: other users of this machine can read command lines`},
 		{"files without their flag", "policy apply -f a b c", exitUsage, `got "b c", want the file as -f b -f c`},
 		{"short and long name", "status -o json --output=table", exitUsage, `tkcoord: status: --output is given more than once`},
 		{"before and after the command", "--timeout 1s status --timeout 2s", exitUsage, `--timeout is given more than once`},

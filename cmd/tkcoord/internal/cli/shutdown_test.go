@@ -91,7 +91,7 @@ func TestDevLeavesNothingBehind(t *testing.T) {
 	}
 	grpc := regexp.MustCompile(`ready ([^,]+),`).FindStringSubmatch(out.String())[1]
 	tkcoord(t, "status", "--addr", grpc).wants(t, exitDone, "")
-	tkcoord(t, "lease", "login", "k", "--want", "5", "--addr", grpc).wants(t, exitDone, "")
+	tkcoord(t, "check", "login", "k", "--addr", grpc).wants(t, exitDone, "")
 	if err := cmd.Process.Signal(os.Interrupt); err != nil {
 		t.Fatal(err)
 	}
