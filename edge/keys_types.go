@@ -117,7 +117,6 @@ type KeyStatus struct {
 	// Windows has the key's status in each further window of the policy, under the name
 	// POLICY@WINDOW, which the methods of [Keys] accept as a policy. Allowed, Reason, RetryAfter
 	// and Explanation cover all windows, and the other fields only the policy's own limit.
-	// [Keys.List] leaves Windows nil.
 	Windows map[string]KeyStatus
 }
 

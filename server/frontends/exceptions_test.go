@@ -119,19 +119,6 @@ var knownFaults = []*exception{
 		},
 	},
 	{
-		// The HTTP API does not say that the limit of a key is in shadow mode.
-		name:    "the HTTP status of a key has unenforced",
-		excuses: func(m *mismatch) bool { return m.via.api == httpAPI && m.isStatus() && m.field() == "unenforced" },
-	},
-	{
-		// The SDK's KeyStatus lacks Burst and Unenforced, and in a list also Windows.
-		name: "the SDK's status of a key has all fields",
-		excuses: func(m *mismatch) bool {
-			isMissing := m.isOneOf("burst", "unenforced") || m.operation == "list" && m.path == "windows"
-			return m.via.api == sdkAPI && m.isStatus() && isMissing
-		},
-	},
-	{
 		// A list counts reserved units as used under fixed windows and omits them otherwise, and gives the reason LIMIT.
 		name: "lists show reserved units",
 		excuses: func(m *mismatch) bool {

@@ -10,16 +10,6 @@ import (
 	"testing"
 )
 
-// knownJSONFaults lists the fields of a key's status in which the JSON of the CLI and that of the HTTP API still
-// differ. Each must differ while it is listed. Delete an entry when you fix it.
-var knownJSONFaults = []string{
-	"unenforced", // The HTTP API does not say that a limit is in shadow mode.
-	"reason",     // The HTTP API says NONE where the CLI omits the field.
-	"record",     // The CLI has null where the HTTP API omits the field, and formats the times in a record differently.
-	"now_ms",     // The CLI omits the time of the description.
-	"in_flight",  // The CLI does not say that a key's usage counts requests in flight.
-}
-
 // Package server/frontends compares the HTTP API with a reference, but cannot run the CLI. This test closes that gap.
 func TestKeyJSONAgreesWithHTTP(t *testing.T) {
 	t.Parallel()
@@ -43,7 +33,6 @@ limiters:
 		}
 	}
 
-	differing := map[string]bool{}
 	for _, subject := range []string{"calls ann", "calls bob", "calls eve", "calls new", "trial ann", "trial new", "slots ann"} {
 		policy, key, _ := strings.Cut(subject, " ")
 		code, body := httpGet(t, c.members[0].cfg.API.Address, "/v1/key?policy="+policy+"&key="+key)
@@ -53,20 +42,9 @@ limiters:
 		web, cli := flattenJSON(t, body), flattenJSON(t, on("key get "+subject+" -o json").stdout)
 		paths := slices.Concat(slices.Collect(maps.Keys(web)), slices.Collect(maps.Keys(cli)))
 		for _, path := range paths {
-			names := strings.Split(path, ".")
-			fault := slices.IndexFunc(knownJSONFaults, func(name string) bool { return slices.Contains(names, name) })
-			switch {
-			case web[path] == cli[path]:
-			case fault >= 0:
-				differing[knownJSONFaults[fault]] = true
-			default:
+			if web[path] != cli[path] {
 				t.Errorf("%s: %s is %v over HTTP and %v in the CLI", subject, path, web[path], cli[path])
 			}
-		}
-	}
-	for _, name := range knownJSONFaults {
-		if !differing[name] {
-			t.Errorf("%s no longer differs: delete it from knownJSONFaults", name)
 		}
 	}
 }
