@@ -104,7 +104,7 @@ func mayDeny(p *policy.Policy, reason strategy.Reason, recovered, inRegion bool)
 	case strategy.ReasonLimit, strategy.ReasonTooLarge, strategy.ReasonBlocked: // The oracle checks these.
 		return true
 	case strategy.ReasonLeasedElsewhere:
-		return p.Serves(policy.Lease)
+		return p.Serves(policy.Lease) || p.Pool != "" // Another policy of the pool may be leased.
 	case strategy.ReasonReserved: // Workloads reserve only under these policies.
 		return refills(*p)
 	case strategy.ReasonFairShare:
