@@ -113,7 +113,8 @@ func (e *keyEngine) checkPolicyChange(c Policies) error {
 	raised, c := make(map[uint32]*policy.Policy), e.m.withWindows(c)
 	for i := range c.Put {
 		q := &c.Put[i]
-		if p := e.m.policies.Get([]byte(q.Name)); p != nil && q.MinimumCredits() > p.MinimumCredits() && e.limits[p.recordsID].mayContradict(q) {
+		p := e.m.policies.Get([]byte(q.Name))
+		if p != nil && q.MinimumCredits() > p.MinimumCredits() && e.limits[p.recordsID].mayContradict(q) {
 			raised[p.recordsID] = q
 		}
 	}

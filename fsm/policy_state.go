@@ -122,7 +122,8 @@ var policyTable = tableSpec[policyState]{
 // preparePolicy computes the fields of p that are derived from p.Policy. It fails only if the
 // policy is invalid.
 func (m *Machine) preparePolicy(p *policyState) error {
-	p.hasLedgers, p.servesLeases, p.adaptiveTier = p.UsesLedger() && p.Kind != policy.Fair || p.Kind == policy.Meter, p.Serves(policy.Lease), nil
+	p.hasLedgers = p.UsesLedger() && p.Kind != policy.Fair || p.Kind == policy.Meter
+	p.servesLeases, p.adaptiveTier = p.Serves(policy.Lease), nil
 	p.plans, p.patterns, p.smallestLimit = p.Plans.Table(), p.Patterns.Table(), p.SmallestLimit()
 	if p.Tier.Sizing != policy.FixedSizes {
 		p.adaptiveTier = new(p.Tier)

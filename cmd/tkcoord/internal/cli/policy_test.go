@@ -14,7 +14,8 @@ import (
 
 func TestPolicyGet(t *testing.T) {
 	c := startCluster(t, 1).withPolicies(twoPolicies)
-	c.must(&fsm.Exchange{EdgeID: "edge", Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "api", Key: "k", Need: 1, Want: 40}}})
+	leases := []fsm.LeaseRequest{{Policy: "api", Key: "k", Need: 40, Want: 40}}
+	c.must(&fsm.Exchange{EdgeID: "edge", Incarnation: 1, Seq: 1, Leases: leases})
 	t.Run("as a file", func(t *testing.T) {
 		r := c.on("policy", "get")
 		r.wants(t, exitDone, "")
