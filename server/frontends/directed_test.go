@@ -31,6 +31,11 @@ func (p *policySpec) withBlockFor(d time.Duration) *policySpec {
 	return p
 }
 
+func (p *policySpec) withCachedDenials() *policySpec {
+	p.cacheDenials = true
+	return p
+}
+
 func (p *policySpec) withPeriod(d time.Duration) *policySpec {
 	p.limits[0].period = d
 	return p
@@ -103,6 +108,15 @@ var directedCases = map[string]directedCase{
 		[]*policySpec{newPolicy("api", fixedWindow, 3).withBlockFor(time.Minute)},
 		func(w *world, keys ...subject) {
 			w.charge(w.through(envoyAPI), request{mode: incurred, parts: check(9, keys...).parts})
+			w.viewEverywhere(keys[0])
+		},
+	},
+	"a debit begins a block after a peek has found the budget used up": {
+		[]*policySpec{newPolicy("api", tokenBudget, 2).withBlockFor(time.Minute).withCachedDenials()},
+		func(w *world, keys ...subject) {
+			w.charge(w.through(httpAPI), check(2, keys...))
+			w.viewEverywhere(keys[0])
+			w.charge(w.through(httpAPI), check(1, keys...))
 			w.viewEverywhere(keys[0])
 		},
 	},

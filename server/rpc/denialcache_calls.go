@@ -198,6 +198,8 @@ func (d *dispatcher) recordConsumption(r cacheableRequest, p policy.Part, result
 		d.denials.forget(r.parts)
 	case result.Leased > 0 || result.Reason == strategy.ReasonLeasedElsewhere:
 		// The denial has started a recall, and may be over in a moment.
+	case result.Reason == strategy.ReasonLimit && p.Policy.BlockFor > 0:
+		// A part without a cost begins no block. Its denial must not answer a debit, which would begin one.
 	default:
 		d.denials.record(r, logDecision{StackDecision: onePart(result.Decision), sent: sent, received: time.Now()})
 	}
