@@ -12,12 +12,6 @@ import (
 // zone, and from the key's billing day. They are chosen only when a key opens a window. A window that is
 // open keeps its end, so a new billing day takes effect when the key's current window ends.
 
-// windowAt returns the window that contains t, on the cluster clock, for a key with the given billing day,
-// or with none if billingDay is 0.
-func (p *policyState) windowAt(billingDay int, t clock.Millis) escrow.Window {
-	return p.handover.At(p.Cadence, billingDay, t)
-}
-
 // nextWindow returns the window that a key's ledger opens at now. prevEnd is the end of the ledger's
 // previous window, or 0 if the key has no ledger.
 func (p *policyState) nextWindow(billingDay int, prevEnd, now clock.Millis) escrow.Window {

@@ -163,9 +163,6 @@ func isEnvoyRequestWithBudget(via *frontEnd, q request) bool {
 // isOneOf reports whether the field that differs has one of the names.
 func (m *mismatch) isOneOf(names ...string) bool { return slices.Contains(names, m.field()) }
 
-// isStatus reports whether the result that differs is the status of a key.
-func (m *mismatch) isStatus() bool { return m.wantFields["source"] != nil }
-
 // isAdmittedByShadowMode reports whether the request must be admitted whatever the counts and the fail mode are.
 func (m *mismatch) isAdmittedByShadowMode() bool {
 	return newReference().decideInOutage(m.request, false)

@@ -31,7 +31,7 @@ func CheckConversion[Source, Result any](t testing.TB, newSource func() *Source,
 		change(t, f.reach(reflect.ValueOf(after)))
 		dropped[f.path] = encode(before) == encode(after)
 		if dropped[f.path] && omitted[f.path] == "" {
-			t.Errorf("the conversion drops the field %s of %T", f.path, *new(*Source))
+			t.Errorf("the conversion drops the field %s of %T", f.path, (*Source)(nil))
 		}
 	}
 	for _, path := range slices.Sorted(maps.Keys(omitted)) {
