@@ -24,6 +24,7 @@ func (w *world) awaitCalm() {
 		}
 		time.Sleep(500 * time.Millisecond)
 	}
+	time.Sleep(time.Until(w.faultEndsAt))
 	w.catchUp()
 }
 

@@ -43,12 +43,18 @@ func runScenario(t *testing.T, seed uint64) {
 		kinds = append(kinds, allKinds[(seed+3*i)%uint64(len(allKinds))])
 	}
 	g := &generator{world: newWorld(t, drawPolicies(rnd, kinds), seed%2 == 0), rnd: rnd}
+	const startAfter = 5 * time.Second // The first elections take a random time.
+	g.sleep(time.Until(time.Now().Truncate(startAfter).Add(startAfter)))
 	g.focus = g.drawSubject()
-	faults := []func(){g.restartFromSnapshots, g.loseQuorum, g.recoverRoot}
+	faults := []struct {
+		inject   func()
+		duration time.Duration
+	}{{g.restartFromSnapshots, 15 * time.Second}, {g.loseQuorum, 30 * time.Second}, {g.recoverRoot, 10 * time.Second}}
 	rnd.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
 	g.runSteps(stepsPerPhase)
 	for _, fault := range faults {
-		fault()
+		g.faultEndsAt = time.Now().Add(fault.duration)
+		fault.inject()
 		g.viewAllKeys()
 		g.runSteps(stepsPerPhase)
 	}

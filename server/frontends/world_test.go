@@ -104,6 +104,10 @@ func (q request) isMixed() bool { return q.has(isLocal) && q.has(isInherited) }
 //
 // The network has no delay, so an operation is decided at the virtual instant at which it is sent.
 type world struct {
+	// faultEndsAt is the earliest time at which the operations continue after a fault. Elections take a random
+	// time, which must not decide in which windows the later operations fall.
+	faultEndsAt time.Time
+
 	t            *testing.T
 	policies     []*policySpec
 	failsOpen    bool
@@ -354,12 +358,14 @@ func (w *world) run(c call, send func(context.Context) (fields, error)) (fields,
 		return send(ctx)
 	}
 	sdk := c.via.client.(sdkClient)
+	endsAt := time.Now().Add(time.Second) // The edge waits for a random time before it retries.
 	sdk.losesResponse.Store(true)
 	got, err := send(ctx)
 	sdk.losesResponse.Store(false) // The edge may have answered from its cache.
 	for !w.probe(sdk) {            // The edge reconnects.
 		time.Sleep(100 * time.Millisecond)
 	}
+	time.Sleep(time.Until(endsAt))
 	return got.without("delay_ms"), err // The retry has taken time.
 }
 
