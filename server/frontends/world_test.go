@@ -127,7 +127,8 @@ type world struct {
 	history []string
 }
 
-// newWorld starts the clusters. It must be called in a synctest bubble. failsOpen is the fail mode of all nodes and edges.
+// newWorld starts the clusters. It must be called inside synctest.Test. failsOpen is the fail mode of all
+// nodes and edges.
 func newWorld(t *testing.T, policies []*policySpec, failsOpen bool) *world {
 	w := &world{
 		t: t, policies: policies, failsOpen: failsOpen, ref: newReference(), exceptions: slices.Concat(documentedDifferences, knownFaults),

@@ -199,7 +199,8 @@ func (d *dispatcher) recordConsumption(r cacheableRequest, p policy.Part, result
 	case result.Leased > 0 || result.Reason == strategy.ReasonLeasedElsewhere:
 		// The denial has started a recall, and may be over in a moment.
 	case result.Reason == strategy.ReasonLimit && p.Policy.BlockFor > 0:
-		// A part without a cost begins no block. Its denial must not answer a debit, which would begin one.
+		// A part without a cost does not start a blockFor block. If its denial were cached, it would also
+		// answer the next debit, which must reach the log to start that block.
 	default:
 		d.denials.record(r, logDecision{StackDecision: onePart(result.Decision), sent: sent, received: time.Now()})
 	}
