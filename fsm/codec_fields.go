@@ -1,0 +1,88 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"fmt"
+)
+
+// A record or a command with a hand-written encoding ends in a list of optional fields:
+//
+//	required fields | (tag u8 | value)* | 0 u8
+//
+// The tags ascend, and a field with its zero value is omitted, so each value has exactly one encoding. To add
+// a field, give it the next free tag. Older data then still decodes, and so does newer data in which the field is
+// zero. A reader fails on a tag that it does not know, because a replica that ignored a field would diverge; the
+// rules of Format keep such a tag out of the log until all replicas know it.
+
+// A fieldTag identifies an optional field within one record or command. Tags begin at 1, and are never reused.
+type fieldTag uint8
+
+// appendNumberField appends an optional field with a number that is not negative, unless the number is 0.
+func appendNumberField[N ~int | ~int32 | ~int64 | ~uint8 | ~uint32 | ~uint64](b []byte, tag fieldTag, n N) []byte {
+	if n == 0 {
+		return b
+	}
+	return binary.AppendUvarint(append(b, byte(tag)), uint64(n))
+}
+
+// appendStringField appends an optional field with a string, unless the string is empty.
+func appendStringField(b []byte, tag fieldTag, s string) []byte {
+	if s == "" {
+		return b
+	}
+	return appendString(append(b, byte(tag)), s)
+}
+
+// appendFlagField appends the tag of an optional field if isSet is true. A boolean field consists of its tag alone.
+// For a field of any other type, the caller then appends the value.
+func appendFlagField(b []byte, tag fieldTag, isSet bool) []byte {
+	if !isSet {
+		return b
+	}
+	return append(b, byte(tag))
+}
+
+// appendEndOfFields ends a list of optional fields.
+func appendEndOfFields(b []byte) []byte { return append(b, 0) }
+
+// hasField reports whether the next optional field has the tag, and if so consumes the tag. A decoder asks for its
+// fields in the order of their tags, and then calls endOfFields.
+func (r *reader) hasField(tag fieldTag) bool {
+	if len(r.buf) == 0 || r.buf[0] != byte(tag) {
+		return false
+	}
+	r.buf = r.buf[1:]
+	return true
+}
+
+// numberField reads an optional field with a number in [1, limit], and returns 0 if the field is absent.
+func (r *reader) numberField(tag fieldTag, limit uint64) uint64 {
+	if !r.hasField(tag) {
+		return 0
+	}
+	n := r.count(limit)
+	if n == 0 {
+		r.fail("an optional field is 0")
+	}
+	return n
+}
+
+// bytesField reads an optional field with a string of 1 to limit bytes, and returns nil if the field is absent. The
+// result points into the buffer.
+func (r *reader) bytesField(tag fieldTag, limit int) []byte {
+	if !r.hasField(tag) {
+		return nil
+	}
+	s := r.bytes(limit)
+	if len(s) == 0 {
+		r.fail("an optional field is empty")
+	}
+	return s
+}
+
+// endOfFields reads the end of a list of optional fields, and fails if a field is left.
+func (r *reader) endOfFields() {
+	if tag := r.u8(); tag != 0 {
+		r.fail(fmt.Sprintf("the optional field %d is unknown or out of order", tag))
+	}
+}
