@@ -21,6 +21,9 @@ func OnBehalfOf(caller bound.Owner, c Command) Command {
 	if caller == "" || !commands[c.kind()].chargesCaller {
 		return c
 	}
+	if charge, ok := c.(*Charge); ok && charge.Reservation == nil {
+		return c
+	}
 	return &OnBehalf{Caller: caller, Command: c}
 }
 

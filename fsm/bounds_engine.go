@@ -162,10 +162,10 @@ func (e *boundEngine) checkBudgets(p *policyState, addedToPolicy, addedInTotal i
 	return e.refuse(boundBudgets, policyOwner(p.Name), held, used)
 }
 
-// hasBudgetRoom reports whether checkBudgets(p, 0, 0) would succeed. It records no refusal, so it may
-// run concurrently with itself.
-func (e *boundEngine) hasBudgetRoom(p *policyState) bool {
-	return bound.Room(e.keyRecordsOf(p), e.limit(boundBudgets)-e.m.countKeyRecords()) > 0
+// hasBudgetRoom reports whether checkBudgets would succeed. It records no refusal, so it may run
+// concurrently with itself.
+func (e *boundEngine) hasBudgetRoom(p *policyState, addedToPolicy, addedInTotal int) bool {
+	return bound.Room(e.keyRecordsOf(p)+addedToPolicy, e.limit(boundBudgets)-e.m.countKeyRecords()-addedInTotal) > 0
 }
 
 // keyRecordsOf returns how many of the records that count against Settings.MaxBudgets belong to a

@@ -165,15 +165,10 @@ func drawCommand() *rapid.Generator[Command] {
 				Kind: text.Draw(t, "kind"), Node: text.Draw(t, "node"), Detail: text.Draw(t, "detail"),
 				Clear: rapid.Bool().Draw(t, "clear"),
 			}
-		case KindCheck:
-			return &Check{
-				Policy: name.Draw(t, "policy"), Keys: some(rapid.SliceOfN(text, 0, 3).Draw(t, "keys")), Cost: cost.Draw(t, "cost"),
-				MaxDelay: rapid.Int64Range(0, strategy.MaxQueue).Draw(t, "max delay"),
-			}
+		case KindCharge:
+			return drawCharge(t, name, text, cost)
 		case KindFleetLease:
 			return &FleetLease{Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key"), Wants: cost.Draw(t, "wants")}
-		case KindDebit:
-			return &Debit{Policy: name.Draw(t, "policy"), Key: text.Draw(t, "key"), Tokens: cost.Draw(t, "tokens")}
 		case KindAdmit:
 			c := &Admit{Policy: text.Draw(t, "policy"), Key: text.Draw(t, "key")}
 			copy(c.Nonce[:], rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "nonce"))
@@ -194,7 +189,7 @@ func drawCommand() *rapid.Generator[Command] {
 			return &Heartbeat{LeaseIDs: some(rapid.SliceOfN(text, 0, 3).Draw(t, "leases"))}
 		case KindIdempotent:
 			return &Idempotent{
-				Key: IdempotencyKey(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "id")), Command: command(t, KindCheck, KindAdmit),
+				Key: IdempotencyKey(rapid.SliceOfN(rapid.Byte(), 16, 16).Draw(t, "id")), Command: command(t, KindCharge, KindAdmit),
 			}
 		case KindSequenced:
 			h := BatchHeader{
@@ -204,7 +199,7 @@ func drawCommand() *rapid.Generator[Command] {
 			}
 			slices.Sort(h.Unacknowledged)
 			position := rapid.IntRange(0, MaxBatchItems-1).Draw(t, "position")
-			return &Sequenced{Batch: h, Position: position, Command: command(t, KindCheck, KindAdmit)}
+			return &Sequenced{Batch: h, Position: position, Command: command(t, KindCharge, KindAdmit)}
 		case KindEndSequence:
 			return EndSequence{SequenceID{rapid.Byte().Draw(t, "sequence")}}
 		case KindRaiseClusterVersion:
@@ -346,4 +341,34 @@ func TestFinishPanicsOnInvalidEntry(t *testing.T) {
 			seal()
 		})
 	}
+}
+
+// drawCharge returns a valid Charge with any combination of fields.
+func drawCharge(t *rapid.T, name, key *rapid.Generator[string], cost *rapid.Generator[int64]) *Charge {
+	flag := func(label string) bool { return rapid.IntRange(0, 3).Draw(t, label) == 3 }
+	c := &Charge{
+		Mode: Mode(rapid.IntRange(0, int(ModeTest)).Draw(t, "mode")), MaxDelay: rapid.Int64Range(0, strategy.MaxQueue).Draw(t, "delay"),
+		Operation: rapid.SampledFrom([]policy.Operation{policy.Charge, policy.Check, policy.Debit}).Draw(t, "operation"),
+	}
+	if c.Mode == ModeAll && flag("reserves") {
+		c.Reservation = &ReservationTerms{TTL: MaxReservationTTL, Owner: name.Draw(t, "owner"), Nonce: [16]byte{1, 15: 2}}
+	}
+	isReservation := c.Reservation != nil
+	c.FromMinimum = !isReservation && c.Mode != ModeTest && flag("from minimum")
+	for range rapid.IntRange(1, 4).Draw(t, "runs") {
+		p := Part{
+			Policy: name.Draw(t, "policy"), Cost: cost.Draw(t, "cost"), Crossing: flag("crossing"), Shadow: flag("shadow"),
+			Alternative: !isReservation && !c.FromMinimum && c.Mode != ModeEach && flag("alternative"),
+			Incurred:    !isReservation && flag("incurred"), Estimate: isReservation && flag("estimate"),
+		}
+		if flag("limits") {
+			p.Limit, p.Requested.Limit = cost.Draw(t, "limit"), cost.Draw(t, "requested limit")
+		} else if flag("plan") {
+			p.Requested.Plan = "pro"
+		}
+		for _, p.Key = range rapid.SliceOfN(key, 1, 3).Draw(t, "keys") {
+			c.Parts = append(c.Parts, p)
+		}
+	}
+	return c
 }

@@ -19,9 +19,8 @@ const (
 	KindDigest    Kind = 5
 	KindAlarm     Kind = 6
 
-	KindCheck               Kind = 7
+	KindCharge              Kind = 7
 	KindFleetLease          Kind = 8
-	KindDebit               Kind = 9
 	KindAdmit               Kind = 10
 	KindRelease             Kind = 11
 	KindHeartbeat           Kind = 12
@@ -39,10 +38,6 @@ const (
 	KindParentLost     Kind = 23
 	KindMirror         Kind = 30
 	KindReturnCredits  Kind = 31
-	KindSpendMinimum   Kind = 115
-
-	KindStack   Kind = 24
-	KindConsume Kind = 40
 
 	KindSequenced   Kind = 25
 	KindEndSequence Kind = 26
@@ -54,8 +49,7 @@ const (
 	KindSetKeys   Kind = 70
 	KindAdjustKey Kind = 71
 
-	KindReserve Kind = 80
-	KindSettle  Kind = 81
+	KindSettle Kind = 81
 
 	KindReopen Kind = 105
 

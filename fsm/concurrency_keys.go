@@ -86,7 +86,7 @@ func (e *concurrencyEngine) indexView() {
 }
 
 // usageOf implements keyCounter.
-func (e *concurrencyEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
+func (e *concurrencyEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage {
 	e.indexView()
 	key := string(k.key)
 	limit, o := e.perKeyLimit(p, key, now), e.occupancyOf(p, key)
@@ -120,8 +120,8 @@ func (e *concurrencyEngine) keysInUse(p *policyState) iter.Seq[string] {
 	return slices.Values(slices.Sorted(maps.Keys(keys)))
 }
 
-// explain implements keyCounter. It visits the tickets of all policies.
-func (e *concurrencyEngine) explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus) {
+// describe implements keyCounter. It also sets s.Decision. It visits the tickets of all policies.
+func (e *concurrencyEngine) describe(p *policyState, k *resolvedKey, now clock.Millis, s *KeyStatus) {
 	key := string(k.key)
 	o := e.occupancyOf(p, key)
 	left := max(0, e.perKeyLimit(p, key, now)-o.inUse)
@@ -131,6 +131,9 @@ func (e *concurrencyEngine) explain(p *policyState, k *locatedKey, now clock.Mil
 		d.Allowed, d.Reason, d.Remaining, d.RetryAfter = false, strategy.ReasonRecovering, 0, int64(p.notBefore-now)
 	case left <= o.waiting: // Waiting requests are served first.
 		d.Allowed, d.Reason, d.RetryAfter = false, strategy.ReasonLimit, max(1, int64(p.guard.limiter.LastRTT()))
+	}
+	if s.BlockedUntil != 0 {
+		markBlocked(&s.Decision, s.BlockedUntil, now)
 	}
 	if c := e.findSharedLimit(p.guard, key); c != nil {
 		for _, x := range c.Members() {
@@ -147,7 +150,7 @@ func (e *concurrencyEngine) explain(p *policyState, k *locatedKey, now clock.Mil
 }
 
 // adjust implements keyCounter. It always fails, because the count is that of the work in progress.
-func (*concurrencyEngine) adjust(p *policyState, _ *locatedKey, _ *AdjustKey) (escrow.Credits, *Wait, error) {
+func (*concurrencyEngine) adjust(p *policyState, _ *resolvedKey, _ *AdjustKey, _ escrow.Credits) (escrow.Credits, *Wait, error) {
 	return 0, nil, fmt.Errorf("policy: %q counts requests in flight, so a top-up, a reset or a refund is %w: "+
 		"give the key a higher limit, or release its permits", p.Name, ErrUnsupported)
 }

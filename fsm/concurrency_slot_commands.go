@@ -226,8 +226,7 @@ func (e *concurrencyEngine) takeSlot(p *policyState, c admitView) Result {
 		return Result{Err: err}
 	}
 	if p.Strategy != "" {
-		var d strategy.Decision
-		e.m.charge(p, &locatedKey{key: c.key, at: e.m.locateKey(p, c.key)}, 1, &d)
+		d := e.m.decideKey(p, c.key)
 		a.Decision = combine(a.Decision, d)
 		if !d.Allowed {
 			a.Axis = AxisRate

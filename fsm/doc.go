@@ -62,7 +62,7 @@
 //     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go and
 //     ledger_revoke.go. ledger_shared.go lets several policies share one count.
 //  5. decide_*.go has the commands that decide a request directly, without a lease. The policy
-//     selects the engine. decide_overflow.go explains what happens to keys beyond maxKeys.
+//     selects the engine. charge_overflow.go explains what happens to keys beyond maxKeys.
 //     keys_limit.go says which limit a key has, and keys_counter.go how its count is corrected.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine last, because it builds on ledgers and concurrency shares.

@@ -66,15 +66,14 @@ var tables = [...]anyTable{
 // commandList lists all commands.
 var commandList = slices.Concat(
 	machineCommands,
-	[]commandSpec{checkCommand, stackCommand, consumeCommand}, // the engine depends on the named policy
+	[]commandSpec{chargeCommand}, // the engine depends on the named policy
 	[]commandSpec{exchangeCommand, fleetLeaseCommand},
-	[]commandSpec{debitCommand},
 	[]commandSpec{admitCommand, releaseCommand, heartbeatCommand, acquireCommand, releaseTicketCommand, exchangeWithReportsCommand},
 	[]commandSpec{idempotentCommand},
 	[]commandSpec{sequencedCommand, endSequenceCommand},
 	[]commandSpec{auditedCommand},
 	[]commandSpec{setKeysCommand, adjustKeyCommand},
-	[]commandSpec{reserveCommand, settleCommand},
+	[]commandSpec{settleCommand},
 	regionCommands,
 	[]commandSpec{onBehalfCommand, setBoundsCommand},
 )

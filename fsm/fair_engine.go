@@ -130,6 +130,14 @@ func (e *fairEngine) allocatorOf(p *policyState) *fair.Allocator {
 	return x
 }
 
+// allocatorForRead is like allocatorOf, but stores no new allocator, so it may run concurrently with itself.
+func (e *fairEngine) allocatorForRead(p *policyState) *fair.Allocator {
+	if x := e.allocators[p.statesID]; x != nil {
+		return x
+	}
+	return new(fair.Allocator)
+}
+
 // rebuildAllocators rebuilds all allocators, and the expiry times of the accounts, from the
 // accounts table.
 func (e *fairEngine) rebuildAllocators() {
@@ -156,65 +164,104 @@ func (p *policyState) windowStart(number int64) clock.Millis {
 	return min(clock.MaxInstant, clock.Millis(number-1)*p.Cadence.Period)
 }
 
-// charge decides a request of a tenant under a Fair policy, and spends its cost if the request is
-// allowed. If dryRun is true, it spends nothing, but still creates the tenant's account and makes
-// the tenant active in the window. During a recovery hold or a block, it denies the request and
-// changes nothing.
-func (e *fairEngine) charge(p *policyState, k *locatedKey, cost escrow.Credits, dryRun bool) strategy.Decision {
-	if p.isOnHold(nil, e.m.now) {
-		return e.m.denial(strategy.ReasonRecovering, p.Limit, p.notBefore)
+// test implements counter. Outside ModeTest, it creates the tenant's account and makes the tenant active in the window,
+// unless the tenant is blocked.
+func (e *fairEngine) test(x *part, now clock.Millis) {
+	p := x.policy
+	a := e.accountOf(p, x.key)
+	if a == nil && !e.m.hasRoomAfter(p, x.key, 0, 0) {
+		x.Decision, x.needsRecord = p.decideWithoutAccount(escrow.Credits(x.need), now), true
+		return
 	}
-	weight := e.weightOf(p, k, e.m.now)
-	if weight == 0 { // The caller completes the denial; see markBlocked.
-		return strategy.Decision{Reason: strategy.ReasonBlocked, Limit: int64(p.Limit)}
-	}
-	a, err := e.editAccount(p, k)
-	if err != nil {
-		return e.decideOverflow(p, cost, dryRun)
-	}
-	x := e.allocatorOf(p)
-	q := &e.request
-	*q = p.fairRequest(weight, cost, e.m.now)
-	q.DryRun = dryRun
-	r := x.Take(&a.Account, q)
-	e.updateExpiry(p, k.at, a, x)
-	switch {
-	case dryRun:
-	case r.Allowed:
-		p.Counters.addWithoutHolder(cost, 0)
-	case !r.Exhausted:
-		p.Counters.refusedForOthers++
-	}
-	d := strategy.Decision{
-		Allowed: r.Allowed, Limit: int64(r.Allowance), Remaining: int64(r.Left),
-		ResetAt: int64(e.m.now + q.Length - q.Elapsed), RetryAfter: int64(r.RetryAfter),
-	}
-	if p.hasUnspentLeases() {
-		if b := e.leasingBudget(p, k.key); b != nil {
-			d.Remaining += int64(b.Unspent())
+	var r fair.Result
+	if x.isTest || x.isBlocked() {
+		var tenant fair.Account
+		if a != nil {
+			tenant = a.Account
 		}
-		if d.Allowed && !dryRun {
-			e.recallEarly(p, cost)
-		}
+		r = e.allocatorForRead(p).Preview(tenant, p.fairRequest(x.limit.weight(), escrow.Credits(x.need), now))
+	} else {
+		r = e.take(x, x.need, true)
 	}
-	if !d.Allowed {
-		e.explainDenial(p, k.key, cost, &d)
+	x.Decision = strategy.Decision{Allowed: r.Allowed, ResetAt: int64(p.Cadence.At(now).End), RetryAfter: int64(r.RetryAfter)}
+	e.describeShare(x, r, now)
+	if !r.Allowed {
+		e.explainDenial(x, now)
 	}
-	return d
 }
 
-// decideOverflow decides the request of a tenant for whose account there is no room. Such a request
-// takes nothing from the other tenants' budget.
-func (e *fairEngine) decideOverflow(p *policyState, cost escrow.Credits, dryRun bool) strategy.Decision {
-	d := e.m.denial(strategy.ReasonNone, p.Limit, p.Cadence.At(e.m.now).End)
-	if cost <= p.Limit {
-		d.Allowed, d.Remaining, d.RetryAfter = true, int64(p.Limit-cost), 0
-	} else {
-		d.MarkTooLarge()
+// take asks the allocator for credits on behalf of a part's tenant, and spends them if they are allowed and dryRun is
+// false. There must be room for the tenant's account.
+func (e *fairEngine) take(x *part, credits int64, dryRun bool) fair.Result {
+	p := x.policy
+	a, allocator := e.openAccount(p, &x.resolvedKey), e.allocatorOf(p)
+	e.request = p.fairRequest(x.limit.activeWeight(), escrow.Credits(credits), e.m.now)
+	e.request.DryRun = dryRun
+	r := allocator.Take(&a.Account, &e.request)
+	e.updateExpiry(p, x.at, a, allocator)
+	if !dryRun && !r.Allowed && !r.Exhausted {
+		p.Counters.refusedForOthers++
 	}
-	p.markOverflow(&d, e.m.now)
-	if !dryRun {
-		p.Counters.countOverflow(d.Allowed)
+	return r
+}
+
+// describeShare sets the limit and the remaining credits in a part's decision, given the allocator's result.
+func (e *fairEngine) describeShare(x *part, r fair.Result, now clock.Millis) {
+	x.Limit, x.Remaining = int64(r.Allowance), int64(r.Left)
+	if x.policy.hasUnspentLeases() {
+		if b := e.leasingBudgetAt(x.policy, x.key, now); b != nil {
+			x.Remaining += int64(b.Unspent())
+		}
+	}
+}
+
+// count implements counter. A window counts at most twice the policy's limit. A tenant without room for its account takes
+// nothing from the budget of the others.
+func (e *fairEngine) count(x *part) {
+	p, cost := x.policy, escrow.Credits(x.cost)
+	if x.overflows {
+		x.Remaining = max(0, x.Remaining-x.cost)
+		return
+	}
+	if !x.isBlocked() {
+		if r := e.take(x, x.cost, false); r.Allowed {
+			e.describeShare(x, r, e.m.now)
+			e.recallEarly(p, cost)
+			return
+		}
+	}
+	a, allocator := e.openAccount(p, &x.resolvedKey), e.allocatorOf(p)
+	allocator.Overdraw(&a.Account, new(p.fairRequest(x.limit.activeWeight(), cost, e.m.now)))
+	e.updateExpiry(p, x.at, a, allocator)
+	x.Remaining = max(0, x.Remaining-x.cost)
+	if !x.isBlocked() && p.mayRecallLeases() { // Holders must stop admitting requests.
+		next := part{policy: p, resolvedKey: x.resolvedKey, need: 1}
+		e.test(&next, e.m.now)
+		e.recall(&next)
+	}
+}
+
+// noteDenial implements counter. The allocator counts the denials of each tenant.
+func (e *fairEngine) noteDenial(x *part) {
+	if x.overflows {
+		return
+	}
+	p := x.policy
+	e.request = p.fairRequest(x.limit.weight(), escrow.Credits(x.need-x.ahead), e.m.now)
+	if r := e.allocatorOf(p).Refuse(&e.openAccount(p, &x.resolvedKey).Account, &e.request); !r.Exhausted {
+		p.Counters.refusedForOthers++
+	}
+}
+
+// decideWithoutAccount returns the decision at now for a tenant that needs the given credits, and for whose account there is
+// no room.
+func (p *policyState) decideWithoutAccount(need escrow.Credits, now clock.Millis) strategy.Decision {
+	d := strategy.Decision{Allowed: need <= p.Limit, Limit: int64(p.Limit), ResetAt: int64(p.Cadence.At(now).End)}
+	if d.Allowed {
+		d.Remaining = d.Limit
+	} else {
+		d.RetryAfter = d.ResetAt - int64(now)
+		d.MarkTooLarge()
 	}
 	return d
 }
@@ -243,18 +290,32 @@ func (e *fairEngine) updateExpiry(p *policyState, at cow.Location, a *account, x
 	e.accounts.NoteExpiry(at, a.expiresAt)
 }
 
-// editAccount returns the account of a tenant for writing, and creates it if necessary. It fails
-// with ErrExhausted if there is no capacity for another key.
-func (e *fairEngine) editAccount(p *policyState, k *locatedKey) (*account, error) {
+// accountOf returns the account of a tenant for reading, or nil. It may run concurrently with itself.
+func (e *fairEngine) accountOf(p *policyState, tenant []byte) *account {
+	return e.accounts.Get(appendTableKey(make([]byte, 0, 128), p.statesID, tenant))
+}
+
+// editAccount is like openAccount, but sets k.at, and fails with ErrExhausted if there is no room for the account.
+func (e *fairEngine) editAccount(p *policyState, k *resolvedKey) (*account, error) {
+	k.at = e.m.locateKey(p, k.key)
+	if e.accountOf(p, k.key) == nil {
+		if err := e.m.checkKeyCapacityAfter(p, k.key, 0, 0); err != nil {
+			e.m.newKeys++
+			return nil, err
+		}
+	}
+	return e.openAccount(p, k), nil
+}
+
+// openAccount returns the account of a tenant for writing, and creates it if necessary. k.at must be set.
+func (e *fairEngine) openAccount(p *policyState, k *resolvedKey) *account {
 	key := e.m.tableKey(p.statesID, k.key)
 	if a := e.accounts.EditAt(k.at, key); a != nil {
-		return a, nil
+		return a
 	}
-	if err := e.m.checkKeyCapacity(p, k.key); err != nil {
-		return nil, err
-	}
+	e.m.newKeys++
 	p.Counters.states++
-	return e.accounts.PutAt(k.at, key, &account{policy: p.statesID}, 0), nil
+	return e.accounts.PutAt(k.at, key, &account{policy: p.statesID}, 0)
 }
 
 // expectNamedTenants opens an account for each tenant that the policy lists by name, as if the
@@ -269,17 +330,16 @@ func (e *fairEngine) expectNamedTenants(p *policyState) {
 	for pattern := range p.Patterns.All() {
 		name, isExact := policy.ExactKey(pattern)
 		tenant := []byte(escrow.KeyOf(name))
-		key := e.m.tableKey(p.statesID, tenant)
-		if !isExact || e.accounts.Get(key) != nil {
+		if !isExact || e.accountOf(p, tenant) != nil {
 			continue
 		}
-		k := locatedKey{key: tenant, at: e.accounts.Locate(key)}
-		a, err := e.editAccount(p, &k)
+		k := e.m.plainKey(p, tenant)
+		a, err := e.editAccount(p, k)
 		if err != nil {
 			return
 		}
 		x := e.allocatorOf(p)
-		x.Expect(&a.Account, p.windowNumber(p.Cadence.At(e.m.now).End), e.weightOf(p, &k, e.m.now))
+		x.Expect(&a.Account, p.windowNumber(p.Cadence.At(e.m.now).End), k.limit.activeWeight())
 		e.updateExpiry(p, k.at, a, x)
 	}
 }
@@ -330,25 +390,4 @@ func (e *fairEngine) checkAllocators() error {
 		}
 	}
 	return errors.Join(errs...)
-}
-
-// consume executes one part of a Consume command under a Fair policy. The cost has already been
-// incurred, so it is charged to the tenant even if the decision is a denial, except during a
-// recovery hold or if no account can be created. A window counts at most twice the policy's limit
-// in this way. A cost of 0 only asks whether one more credit would be allowed.
-func (e *fairEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits) strategy.Decision {
-	k.at = e.m.locateKey(p, k.key)
-	d := e.charge(p, k, max(cost, 1), cost == 0)
-	if d.Allowed || cost == 0 || p.isOnHold(nil, e.m.now) {
-		return d
-	}
-	a, err := e.editAccount(p, k)
-	if err != nil {
-		return d
-	}
-	alloc, req := e.allocatorOf(p), p.fairRequest(e.weightOf(p, k, e.m.now), cost, e.m.now)
-	alloc.Overdraw(&a.Account, &req)
-	e.updateExpiry(p, k.at, a, alloc)
-	p.Counters.addWithoutHolder(cost, 0)
-	return d
 }

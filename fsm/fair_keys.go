@@ -8,17 +8,14 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // The policy.Size of a tenant sets only its weight. The budget belongs to all tenants, so a tenant
 // has neither a limit of its own nor top-ups. A reset or a refund returns the tenant's credits to
 // that budget, which then admits at most its limit plus what was forgiven.
 
-// weightOf returns the weight of a tenant for a request at now, which is 0 while the tenant is
-// blocked. It may run concurrently with itself.
-func (e *fairEngine) weightOf(p *policyState, k *locatedKey, now clock.Millis) fair.Weight {
-	l := e.m.keys.limitOf(p, k.key, k.requested, now)
+// activeWeight returns the weight of a tenant with the limit l, which is 0 while the tenant is blocked.
+func (l *keyLimit) activeWeight() fair.Weight {
 	if l.blockedUntil != 0 {
 		return 0
 	}
@@ -32,7 +29,7 @@ func (l *keyLimit) weight() fair.Weight { return cmp.Or(l.Weight, fair.One) }
 // that, and what its holders have leased and not reported as used. spent excludes forgiven.
 // creditsOf reads only tables, and may run concurrently with itself.
 func (e *fairEngine) creditsOf(p *policyState, tenant []byte, now clock.Millis) (spent, forgiven, leased escrow.Credits) {
-	a := e.accounts.Get(newTableKey(p.statesID, tenant))
+	a := e.accountOf(p, tenant)
 	if a == nil || a.Window != p.windowNumber(p.Cadence.At(now).End) {
 		return 0, 0, 0
 	}
@@ -44,10 +41,9 @@ func (e *fairEngine) creditsOf(p *policyState, tenant []byte, now clock.Millis) 
 
 // usageOf implements keyCounter. The limit is the tenant's share as of its latest request, because
 // the present share depends on all other tenants.
-func (e *fairEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
-	l := e.m.keys.limitOf(p, k.key, k.requested, now)
-	u := KeyUsage{Limit: p.Limit, Weight: l.weight(), ResetAt: p.Cadence.At(now).End}
-	if a := e.accounts.Get(newTableKey(p.statesID, k.key)); a != nil && a.Window == p.windowNumber(u.ResetAt) {
+func (e *fairEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage {
+	u := KeyUsage{Limit: p.Limit, Weight: k.limit.weight(), ResetAt: p.Cadence.At(now).End}
+	if a := e.accountOf(p, k.key); a != nil && a.Window == p.windowNumber(u.ResetAt) {
 		u.Limit = a.Share
 	}
 	u.Used, u.Forgiven, u.Leased = e.creditsOf(p, k.key, now)
@@ -60,59 +56,16 @@ func (e *fairEngine) keysInUse(p *policyState) iter.Seq[string] {
 	return keysWithID(e.accounts, p.statesID)
 }
 
-// explain implements keyCounter. It also replaces the tenant's share in s with the present one.
-func (e *fairEngine) explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus) {
-	s.Holders = e.m.ledgers.holdersOf(p, k.key, now)
-	if p.isOnHold(nil, now) {
-		s.Remaining, s.Decision = 0, strategy.Decision{
-			Reason: strategy.ReasonRecovering, Limit: int64(p.Limit), ResetAt: int64(p.notBefore), RetryAfter: int64(p.notBefore - now),
-		}
-		return
+// describe implements keyCounter. It also replaces the tenant's share in s with the present one, which s.Decision has.
+func (e *fairEngine) describe(p *policyState, k *resolvedKey, now clock.Millis, s *KeyStatus) {
+	s.Holders, s.Remaining = e.m.ledgers.holdersOf(p, k.key, now), escrow.Credits(s.Decision.Remaining)
+	if !p.isOnHold(nil, now) {
+		s.Limit = escrow.Credits(s.Decision.Limit)
 	}
-	var tenant fair.Account
-	a := e.accounts.Get(newTableKey(p.statesID, k.key))
-	if a != nil {
-		tenant = a.Account
-	}
-	q := p.fairRequest(s.Weight, 1, now)
-	r := cmp.Or(e.allocators[p.statesID], new(fair.Allocator)).Preview(tenant, q)
-	d := strategy.Decision{
-		Allowed: r.Allowed, Limit: int64(r.Allowance), Remaining: int64(r.Left + s.Leased), ResetAt: int64(s.ResetAt),
-		RetryAfter: int64(r.RetryAfter),
-	}
-	switch {
-	case r.Allowed:
-	case s.Leased > 0: // The request would recall the tenant's own leases.
-		d.Allowed, d.RetryAfter = true, 0
-	case !r.Exhausted:
-		d.Reason = strategy.ReasonFairShare
-	case e.othersHaveLeases(p, now):
-		d.Reason, d.RetryAfter = strategy.ReasonLeasedElsewhere, min(d.RetryAfter, int64(minLeasedRetry))
-	default:
-		d.Reason = strategy.ReasonLimit
-	}
-	if a == nil && !e.m.hasRoom(p, k.key) {
-		p.markOverflow(&d, now)
-	}
-	s.Decision, s.Limit = d, r.Allowance
-	if s.BlockedUntil == 0 {
-		s.Remaining = escrow.Credits(d.Remaining)
-	}
-}
-
-// othersHaveLeases reports whether the holders of any tenant have unspent credits at now. It may
-// run concurrently with itself.
-func (e *fairEngine) othersHaveLeases(p *policyState, now clock.Millis) bool {
-	for name := range e.leasing[p.statesID].names { // any order: the result is the same
-		if e.m.ledgers.unspentCredits(p, []byte(name), now) > 0 {
-			return true
-		}
-	}
-	return false
 }
 
 // adjust implements keyCounter.
-func (e *fairEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow.Credits, *Wait, error) {
+func (e *fairEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserved escrow.Credits) (escrow.Credits, *Wait, error) {
 	switch {
 	case c.Kind == TopUp:
 		return 0, nil, fmt.Errorf("policy: the tenants of %q share one budget, so a top-up is %w: "+
@@ -121,7 +74,7 @@ func (e *fairEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 		return 0, nil, p.holdError()
 	}
 	amount, _, _ := e.creditsOf(p, k.key, e.m.now)
-	amount = max(0, amount-e.m.reservations.reservedUnits(p, k.key, e.m.now)) // Their settlement gives them back.
+	amount = max(0, amount-reserved) // Their settlement gives them back.
 	if c.needsReports(amount) && e.hasLeases(p, k.key) {
 		if wait := e.m.ledgers.recallForAdjustment(p, k.key); wait != nil {
 			return 0, wait, nil
@@ -147,7 +100,7 @@ func (e *fairEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 // The tenant's leases are recalled, because they were sized for its old share.
 func (e *fairEngine) limitChanged(p *policyState, tenant []byte, _ *keyLimit) {
 	if a := e.accounts.Edit(e.m.tableKey(p.statesID, tenant)); a != nil {
-		e.allocatorOf(p).Reweigh(&a.Account, e.weightOf(p, &locatedKey{key: tenant}, e.m.now))
+		e.allocatorOf(p).Reweigh(&a.Account, e.m.plainKey(p, tenant).limit.activeWeight())
 	}
 	e.m.ledgers.recallLeases(p, tenant)
 }
@@ -161,14 +114,14 @@ func (*fairEngine) currentWindow(p *policyState, now clock.Millis) clock.Millis 
 // windowOf implements windowCounter.
 func (e *fairEngine) windowOf(p *policyState, tenant []byte, now clock.Millis) clock.Millis {
 	end := e.currentWindow(p, now)
-	if a := e.accounts.Get(newTableKey(p.statesID, tenant)); a != nil && a.Window == p.windowNumber(end) {
+	if a := e.accountOf(p, tenant); a != nil && a.Window == p.windowNumber(end) {
 		return end
 	}
 	return 0
 }
 
 // giveBack implements windowCounter.
-func (e *fairEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits) {
+func (e *fairEngine) giveBack(p *policyState, k *resolvedKey, n escrow.Credits) {
 	at, x := e.m.locateKey(p, k.key), e.allocatorOf(p)
 	a := e.accounts.EditAt(at, e.m.tableKey(p.statesID, k.key))
 	x.GiveBack(&a.Account, min(n, a.Credits))
@@ -177,3 +130,16 @@ func (e *fairEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits) {
 
 // collectKeys appends the tenants that have an account to the lists of their policies.
 func (e *fairEngine) collectKeys(into keyLists) { collectKeys(e.accounts, into) }
+
+// indexView builds the allocator of p and its list of leasing tenants, in a machine that has only the tables of a View. An
+// allocator writes to its accounts, so the engine first replaces the table by a private copy of p's accounts.
+func (e *fairEngine) indexView(p *policyState) {
+	frozen, allocator := e.accounts, e.allocatorOf(p)
+	accountTable.open(&e.m.state)
+	for key, a := range frozen.Sorted() {
+		if a.policy == p.statesID {
+			allocator.Load(&e.accounts.Put([]byte(key), new(*a)).Account)
+		}
+	}
+	e.rebuildLeasing()
+}

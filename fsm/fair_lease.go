@@ -28,7 +28,7 @@ type tenantLease struct {
 // newTenantLease makes the tenant active in the current window, and asks the allocator how many
 // credits are available to it. need is how many more credits the edge needs.
 func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.Credits) (*tenantLease, error) {
-	k := locatedKey{key: tenant, at: e.accounts.Locate(e.m.tableKey(p.statesID, tenant))}
+	k := e.m.resolveKey(p, tenant, policy.Requested{}, e.m.now)
 	a, err := e.editAccount(p, &k)
 	if err != nil {
 		return nil, err
@@ -37,7 +37,7 @@ func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.C
 		account:   a,
 		at:        k.at,
 		allocator: e.allocatorOf(p),
-		request:   p.fairRequest(e.weightOf(p, &k, e.m.now), max(1, need), e.m.now),
+		request:   p.fairRequest(k.limit.activeWeight(), max(1, need), e.m.now),
 	}
 	t.available = t.allocator.Available(&a.Account, &t.request)
 	return t, nil

@@ -6,12 +6,12 @@ import "github.com/tkcoord/tkcoord/escrow"
 // rest. It reports whether the tenant may have cost credits, and counts them unless dryRun is true. Its
 // windows are on the region's own clock, so the limit must not depend on it.
 func (e *fairEngine) takeOfMinimum(p *policyState, tenant []byte, cost, minimum escrow.Credits, dryRun bool) bool {
-	k := &locatedKey{key: tenant, at: e.m.locateKey(p, tenant)}
+	k := e.m.plainKey(p, tenant)
 	a, err := e.editAccount(p, k)
 	if err != nil {
 		return false
 	}
-	x, q := e.allocatorOf(p), p.fairRequest(e.weightOf(p, k, e.m.now), cost, e.m.now)
+	x, q := e.allocatorOf(p), p.fairRequest(k.limit.activeWeight(), cost, e.m.now)
 	q.Limit, q.DryRun = minimum, dryRun
 	defer e.updateExpiry(p, k.at, a, x)
 	return x.Take(&a.Account, &q).Allowed

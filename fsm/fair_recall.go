@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"iter"
 	"maps"
 	"slices"
 
@@ -50,11 +51,28 @@ func (e *fairEngine) rebuildLeasing() {
 // leasingBudget returns a tenant's ledger if it has unspent credits that the allocator counts. It
 // returns nil otherwise.
 func (e *fairEngine) leasingBudget(p *policyState, tenant []byte) *budget {
-	b := e.m.ledgers.liveBudget(p, tenant)
-	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || p.windowIsStale(b, e.m.now) {
+	return e.leasingBudgetAt(p, tenant, e.m.now)
+}
+
+// leasingBudgetAt is like leasingBudget at now. It may run concurrently with itself.
+func (e *fairEngine) leasingBudgetAt(p *policyState, tenant []byte, now clock.Millis) *budget {
+	b := e.m.ledgers.budgetAt(p, tenant, now)
+	if b == nil || b.Unspent() == 0 || b.maxLeaseTTL == 0 || p.windowIsStale(b, now) {
 		return nil
 	}
 	return b
+}
+
+// leasingBudgets yields the name and the ledger of each tenant for which leasingBudgetAt returns one, in any order. It may
+// run concurrently with itself.
+func (e *fairEngine) leasingBudgets(p *policyState, now clock.Millis) iter.Seq2[string, *budget] {
+	return func(yield func(string, *budget) bool) {
+		for name := range e.leasing[p.statesID].names { // any order: the callers compute sums or sort the names
+			if b := e.leasingBudgetAt(p, []byte(name), now); b != nil && !yield(name, b) {
+				return
+			}
+		}
+	}
 }
 
 // hasLeases reports whether a tenant has leased credits that may be unspent.
@@ -83,58 +101,71 @@ func (p *policyState) mayRecallOthers(cost, missing, remaining escrow.Credits) b
 	return missing > 0 && (cost <= remaining || cost-missing <= p.scarceBelow())
 }
 
-// restOfShare returns how much of its share a tenant is not known to have used.
-func (e *fairEngine) restOfShare(p *policyState, tenant []byte) (rest escrow.Credits) {
-	if a := e.accounts.Get(e.m.tableKey(p.statesID, tenant)); a != nil {
-		rest = a.Share - a.Credits
+// restOfShare returns how much of its share a tested part's tenant is not known to have used at now.
+func (e *fairEngine) restOfShare(x *part, now clock.Millis) escrow.Credits {
+	spent, _, _ := e.creditsOf(x.policy, x.key, now)
+	if a := e.accountOf(x.policy, x.key); a != nil && !x.isTest {
+		return a.Share - spent
 	}
-	if b := e.leasingBudget(p, tenant); b != nil {
-		rest += b.Unspent()
-	}
-	return rest
+	return escrow.Credits(x.Limit) - spent // A test has not updated the share in the account.
 }
 
-// recallCredits implements Machine.recallCredits for a tenant. It recalls the tenant's own leases,
-// and those of all tenants if mayRecallOthers allows that. earlier is the total cost that the same
-// command charges to other tenants before this one.
-func (e *fairEngine) recallCredits(p *policyState, k *locatedKey, cost, earlier escrow.Credits, d *strategy.Decision) *Wait {
-	if p.isOnHold(nil, e.m.now) || cost > p.Limit {
+// tenantsToRecall returns the sorted names of the tenants whose leases a tested part must recall at now, or nil if the part
+// fits already or a recall cannot make it fit. Those are the tenant itself, and all others if mayRecallOthers allows that.
+// It may run concurrently with itself.
+func (e *fairEngine) tenantsToRecall(x *part, now clock.Millis) (names []string) {
+	p, need := x.policy, escrow.Credits(x.need)
+	missing := e.missingCredits(p, need+escrow.Credits(x.aheadInBudget), now)
+	if need > p.Limit || x.Allowed && missing <= 0 || x.needsRecord || x.overflows {
 		return nil
-	}
-	tenant := k.key
-	tested := e.charge(p, &locatedKey{key: tenant, requested: k.requested, at: e.m.locateKey(p, tenant)}, cost, true)
-	candidates, missing := []string{string(tenant)}, e.missingCredits(p, cost+earlier)
-	if tested.Allowed && missing <= 0 || tested.Overflow {
-		return nil
-	}
-	if p.mayRecallOthers(cost, missing, e.restOfShare(p, tenant)) {
-		candidates = e.tenantsWithLeases(p)
 	}
 	var recallable escrow.Credits
-	candidates = slices.DeleteFunc(candidates, func(name string) bool {
-		before := recallable
-		if b := e.leasingBudget(p, []byte(name)); b != nil {
-			recallable += b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable
+	add := func(name string, b *budget) {
+		if n := b.Leased(now, e.m.sessions.isCurrent).Recallable; n > 0 {
+			names, recallable = append(names, name), recallable+n
 		}
-		return recallable == before
-	})
+	}
+	if p.mayRecallOthers(need, missing, e.restOfShare(x, now)) {
+		for name, b := range e.leasingBudgets(p, now) {
+			add(name, b)
+		}
+	} else if b := e.leasingBudgetAt(p, x.key, now); b != nil {
+		add(string(x.key), b)
+	}
 	if recallable < max(1, missing) {
 		return nil
 	}
-	var deadline clock.Millis
-	for _, name := range candidates {
-		deadline = max(deadline, e.m.ledgers.recallReturns(p, []byte(name)))
+	slices.Sort(names)
+	return names
+}
+
+// mayRecall implements counter.
+func (e *fairEngine) mayRecall(x *part, now clock.Millis) bool {
+	return e.tenantsToRecall(x, now) != nil
+}
+
+// recall implements counter.
+func (e *fairEngine) recall(x *part) *Wait {
+	names := e.tenantsToRecall(x, e.m.now)
+	if names == nil {
+		return nil
 	}
-	end := clock.Millis(tested.ResetAt)
-	*d = denialWhileWaiting(escrow.Credits(tested.Limit), escrow.Credits(tested.Remaining), e.m.now, end)
-	return p.newWait(tenant, cost, min(deadline, end), true)
+	var deadline clock.Millis
+	for _, name := range names {
+		deadline = max(deadline, e.m.ledgers.recallReturns(x.policy, []byte(name)))
+	}
+	x.denyWhileWaiting(e.m.now)
+	return x.policy.newWait(x.key, escrow.Credits(x.need), min(deadline, clock.Millis(x.ResetAt)), true)
 }
 
 // recallEarly is called after an admission of the given cost. If the admission has made the common
 // budget scarce, or taken it to the floor, recallEarly recalls the leases of all tenants before a
 // request has to wait for them.
 func (e *fairEngine) recallEarly(p *policyState, cost escrow.Credits) {
-	left := -e.missingCredits(p, 0)
+	if !p.hasUnspentLeases() {
+		return
+	}
+	left := -e.missingCredits(p, 0, e.m.now)
 	crossed := func(mark escrow.Credits) bool { return left <= mark && left+cost > mark }
 	if !crossed(p.scarceBelow()) && !crossed(escrow.FloorRequests) {
 		return
@@ -147,37 +178,36 @@ func (e *fairEngine) recallEarly(p *policyState, cost escrow.Credits) {
 }
 
 // missingCredits returns by how much cost exceeds the credits of the common budget that are neither
-// spent nor leased. The result is negative if credits would be left.
-func (e *fairEngine) missingCredits(p *policyState, cost escrow.Credits) escrow.Credits {
-	return cost - p.sharedLimit(e.m.now) + e.allocatorOf(p).Granted(p.windowNumber(p.Cadence.At(e.m.now).End))
+// spent nor leased at now. The result is negative if credits would be left.
+func (e *fairEngine) missingCredits(p *policyState, cost escrow.Credits, now clock.Millis) escrow.Credits {
+	return cost - p.sharedLimit(now) + e.allocatorForRead(p).Granted(p.windowNumber(p.Cadence.At(now).End))
 }
 
-// explainDenial sets the reason of d, the allocator's denial of a tenant's request with the given
-// cost.
-func (e *fairEngine) explainDenial(p *policyState, tenant []byte, cost escrow.Credits, d *strategy.Decision) {
-	missing := e.missingCredits(p, cost)
-	switch {
-	case cost > p.Limit:
-		d.MarkTooLarge()
+// explainDenial sets the reason for a part that the allocator has denied at now. It may run concurrently with itself.
+func (e *fairEngine) explainDenial(x *part, now clock.Millis) {
+	p, need := x.policy, escrow.Credits(x.need)
+	switch missing := e.missingCredits(p, need, now); {
+	case need > p.Limit:
+		x.MarkTooLarge()
 	case missing <= 0:
-		d.Reason = strategy.ReasonFairShare
+		x.Reason = strategy.ReasonFairShare
 	case !p.hasUnspentLeases():
-		d.Reason = strategy.ReasonLimit
-	case !p.mayRecallOthers(cost, missing, e.restOfShare(p, tenant)):
-		d.Reason, d.RetryAfter = strategy.ReasonFairShare, min(d.RetryAfter, int64(minLeasedRetry))
+		x.Reason = strategy.ReasonLimit
+	case !p.mayRecallOthers(need, missing, e.restOfShare(x, now)):
+		x.Reason, x.RetryAfter = strategy.ReasonFairShare, min(x.RetryAfter, int64(minLeasedRetry))
 	default:
 		var all leasedCredits
-		for _, name := range e.tenantsWithLeases(p) {
-			all.add(e.m, &e.leasingBudget(p, []byte(name)).Ledger)
+		for _, b := range e.leasingBudgets(p, now) {
+			all.add(e.m, &b.Ledger)
 		}
-		all.explainShortfall(d, missing, e.m.now)
+		all.explainShortfall(&x.Decision, missing, now)
 	}
 }
 
 // awaitsAnswers reports whether a holder has yet to answer a recall under the policy.
 func (e *fairEngine) awaitsAnswers(p *policyState) bool {
-	for name := range e.leasing[p.statesID].names { // any order: the result is the same
-		if b := e.leasingBudget(p, []byte(name)); b != nil && b.AwaitsAnswers(e.m.now) {
+	for _, b := range e.leasingBudgets(p, e.m.now) {
+		if b.AwaitsAnswers(e.m.now) {
 			return true
 		}
 	}

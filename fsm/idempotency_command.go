@@ -19,11 +19,11 @@ import (
 // for every key, nothing is stored, and the next Idempotent with the same Key executes the command
 // again. A recovery drops all stored responses. Each stored response weighs as much as its number
 // of decisions, and at least 1. An Idempotent with a new Key is refused with ErrExhausted if its
-// response would exceed its caller's part of Settings.MaxResponses. The few parts of a Stack or a
-// Consume count as one for that check.
+// response would exceed its caller's part of Settings.MaxResponses. The few parts of a Charge in
+// ModeAll count as one for that check.
 type Idempotent struct {
 	Key     IdempotencyKey
-	Command Command // a *Check, *Stack, *Consume, *FleetLease, *Debit, *Admit, *Reserve, *SetKeys or *AdjustKey
+	Command Command // a *Charge, *FleetLease, *Admit, *SetKeys or *AdjustKey
 }
 
 // An IdempotencyKey identifies a request that must take effect at most once. Callers must not use
@@ -106,7 +106,7 @@ func (r *reader) wrapped() (o wrappedView) {
 	case o.command.err != nil || len(o.command.buf) > 0:
 		r.fail(fmt.Sprintf("the idempotent command: %v, %d bytes are left", o.command.err, len(o.command.buf)))
 	default:
-		o.requestHash = xxhash.Sum64(body[:len(body)-c.nonceLen])
+		o.requestHash = xxhash.Sum64(body[:len(body)-c.nonceLen-o.command.nonceLen])
 	}
 	o.command.buf = body
 	return o

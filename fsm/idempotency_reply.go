@@ -3,6 +3,7 @@ package fsm
 import (
 	"encoding/binary"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -56,13 +57,14 @@ var decisionsReply = replyCodec{
 	},
 }
 
-// Flags of an encoded decision.
+// The optional fields of a decision.
 const (
-	flagAllowed  = 1
-	flagOverflow = 2
-	flagDelayed  = 4 // the encoding includes Decision.Delay, where 0 stands for Decision.Unenforced
-	flagDeviates = 8 // the encoding includes Decision.Contract
-	reasonShift  = 4 // the upper four bits are Decision.Reason
+	tagDecisionReason fieldTag = iota + 1
+	tagDecisionRetryAfter
+	tagDecisionOverflow
+	tagDecisionUnenforced
+	tagDecisionDelay
+	tagDecisionContract
 )
 
 func appendReply(b []byte, f FirstExecution, r *Result) []byte {
@@ -74,30 +76,20 @@ func appendReply(b []byte, f FirstExecution, r *Result) []byte {
 }
 
 func appendDecision(b []byte, d *strategy.Decision) []byte {
-	flags := byte(d.Reason) << reasonShift
-	if d.Contract != (strategy.Deviation{}) {
-		flags |= flagDeviates
-	}
-	if d.Allowed {
-		flags |= flagAllowed
-	}
-	if d.Delay > 0 || d.Unenforced {
-		flags |= flagDelayed
-	}
-	if d.Overflow {
-		flags |= flagOverflow
-	}
-	b = append(b, flags)
-	for _, n := range [...]int64{d.Limit, d.Remaining, d.ResetAt, d.RetryAfter} {
+	b = appendBool(b, d.Allowed)
+	for _, n := range [...]int64{d.Limit, d.Remaining, d.ResetAt} {
 		b = binary.AppendVarint(b, n)
 	}
-	if flags&flagDelayed != 0 {
-		b = binary.AppendUvarint(b, uint64(d.Delay))
-	}
-	if flags&flagDeviates != 0 {
+	b = appendNumberField(b, tagDecisionReason, d.Reason)
+	b = appendNumberField(b, tagDecisionRetryAfter, d.RetryAfter)
+	b = appendFlagField(b, tagDecisionOverflow, d.Overflow)
+	b = appendFlagField(b, tagDecisionUnenforced, d.Unenforced)
+	b = appendNumberField(b, tagDecisionDelay, d.Delay)
+	if d.Contract != (strategy.Deviation{}) {
+		b = appendFlagField(b, tagDecisionContract, true)
 		b = binary.AppendVarint(binary.AppendVarint(b, d.Contract.Remaining), d.Contract.RetryAfter)
 	}
-	return b
+	return appendEndOfFields(b)
 }
 
 // replayResponse decodes a stored response into res, which must be zero.
@@ -132,19 +124,15 @@ func (r *reader) reply(res *Result) {
 }
 
 func (r *reader) decision() (d strategy.Decision) {
-	flags := r.u8()
-	d.Allowed, d.Limit, d.Remaining, d.ResetAt, d.RetryAfter = flags&flagAllowed != 0, r.varint(), r.varint(), r.varint(), r.varint()
-	d.Overflow = flags&flagOverflow != 0
-	if flags&flagDelayed != 0 {
-		d.Delay = int32(r.count(strategy.MaxQueue))
-		d.Unenforced = d.Delay == 0
-	}
-	if flags&flagDeviates != 0 {
+	d.Allowed, d.Limit, d.Remaining, d.ResetAt = r.bool(), r.varint(), r.varint(), r.varint()
+	d.Reason = strategy.Reason(r.numberField(tagDecisionReason, uint64(strategy.NumReasons-1)))
+	d.RetryAfter = int64(r.numberField(tagDecisionRetryAfter, math.MaxUint64))
+	d.Overflow = r.hasField(tagDecisionOverflow)
+	d.Unenforced = r.hasField(tagDecisionUnenforced)
+	d.Delay = int32(r.numberField(tagDecisionDelay, strategy.MaxQueue))
+	if r.hasField(tagDecisionContract) {
 		d.Contract = strategy.Deviation{Remaining: r.varint(), RetryAfter: r.varint()}
 	}
-	d.Reason = strategy.Reason(flags >> reasonShift)
-	if d.Reason >= strategy.NumReasons {
-		r.fail(fmt.Sprintf("a decision with the reason %d", d.Reason))
-	}
+	r.endOfFields()
 	return d
 }

@@ -47,7 +47,8 @@ const (
 
 // Adjusted is the response to an AdjustKey.
 type Adjusted struct {
-	// Amount is the number of units that the key got.
+	// Amount is the number of units that the key got. Under a policy with several windows, it is the largest number in
+	// any of them.
 	Amount escrow.Credits
 }
 
@@ -80,7 +81,7 @@ func (r *reader) adjustKey() *AdjustKey {
 }
 
 var adjustKeyCommand = func() commandSpec {
-	c := newCommandSpec(KindAdjustKey, (*reader).adjustKey, asCommand, func(m *Machine, c *AdjustKey) Result { return m.keys.adjustKey(c) })
+	c := newCommandSpec(KindAdjustKey, (*reader).adjustKey, asCommand, func(m *Machine, c *AdjustKey) Result { return m.Keys().adjustKey(c) })
 	c.nonceLen = 1 // NoWait
 	return allowAudited(allowIdempotent(c))
 }()
@@ -92,20 +93,21 @@ var adjustedReply = replyCodec{
 }
 
 // adjustKey executes an AdjustKey.
-func (e *keyEngine) adjustKey(c *AdjustKey) Result {
-	p := e.m.policies.Edit([]byte(c.Policy))
+func (ops Keys) adjustKey(c *AdjustKey) Result {
+	p := ops.m.policies.Edit([]byte(c.Policy))
 	if err := cmp.Or(checkCountsKeys(p, c.Policy), c.Validate()); err != nil {
 		return Result{Err: err}
 	}
 	if err := p.checkRequested(c.Requested); err != nil {
 		return Result{Err: err}
 	}
-	amount, changed, wait, err := e.adjustAllWindows(p, &locatedKey{key: []byte(c.Key), requested: c.Requested}, c)
+	amount, wait, err := ops.adjustAllWindows(p, new(ops.m.resolveKey(p, []byte(c.Key), c.Requested, ops.m.now)), c)
 	if wait != nil || err != nil {
 		return Result{Wait: wait, Err: err}
 	}
-	if unblocked := c.Kind == Reset && e.m.penalties.liftBlock(p, []byte(c.Key)); changed || unblocked {
-		e.reportChange(p, c.Key)
+	unblocked := c.Kind == Reset && ops.m.penalties.liftBlock(p, []byte(c.Key))
+	if amount > 0 || unblocked {
+		ops.reportChange(p, c.Key)
 	}
 	return Result{ResultDetails: ResultDetails{Adjusted: &Adjusted{Amount: amount}}}
 }

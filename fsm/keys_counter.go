@@ -11,38 +11,38 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A keyCounter is an engine that keeps the counts of keys. The key engine uses it to describe and to
+// A keyCounter is an engine that keeps the counts of keys. Keys uses it to describe and to
 // correct one key. The policy always belongs to this cluster, and all times are on the cluster clock.
 //
 // usageOf and keysInUse also run on a View, which has only tables. They must therefore use no
-// scratch memory, and must rebuild any derived state that they need. Both methods and explain may
+// scratch memory, and must rebuild any derived state that they need. Both methods and describe may
 // run concurrently with each other.
 type keyCounter interface {
 	// usageOf returns the usage of a key at now, under the limit that k requests. It ignores a block.
-	usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage
+	usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage
 	// keysInUse yields each key that may have usage once, in any order.
 	keysInUse(p *policyState) iter.Seq[string]
-	// explain sets s.Decision as if the key were not blocked, and lists the key's holders in any order.
-	explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus)
+	// describe adds the key's holders to s, in any order, and whatever else only the counter knows.
+	describe(p *policyState, k *resolvedKey, now clock.Millis, s *KeyStatus)
 	// adjust executes c, and returns the number of units that it added or gave back. It changes no count if
-	// it returns a Wait or an error.
-	adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow.Credits, *Wait, error)
+	// it returns a Wait or an error. reserved is how many of the key's units belong to open reservations.
+	adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserved escrow.Credits) (escrow.Credits, *Wait, error)
 	// limitChanged is called after the size in the key's record has changed, or the key was blocked or
 	// unblocked. It recalls whatever holders have of the key. before is the key's limit before the change.
 	limitChanged(p *policyState, key []byte, before *keyLimit)
 }
 
-// counterOf returns the engine that counts the keys of a policy for which CountsKeys is true.
-func (e *keyEngine) counterOf(p *policyState) keyCounter {
-	switch {
-	case p.hasLedgers:
-		return &e.m.ledgers
-	case p.Kind == policy.Fair:
-		return &e.m.fair
-	case p.rate != nil:
-		return &e.m.rates
+// keyCounterOf returns the engine that counts the keys of a policy for which CountsKeys is true.
+func (m *Machine) keyCounterOf(p *policyState) keyCounter {
+	if p.hasCounter() {
+		return m.counterOf(p)
 	}
-	return &e.m.concurrency
+	return &m.concurrency
+}
+
+// hasCounter reports whether the policy has a limit that a counter counts.
+func (p *policyState) hasCounter() bool {
+	return p.hasLedgers || p.Kind == policy.Fair || p.rate != nil
 }
 
 // checkCountsKeys returns an error unless the named policy, p, exists, counts keys, and belongs to this

@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
-	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -36,64 +35,53 @@ func (e *keyEngine) guaranteesRoom(p *policyState, key []byte, now clock.Millis)
 
 // reportChange adds a key to Outcome.ChangedKeys, under the policy that its requests name, and under the
 // other policies that share its count.
-func (e *keyEngine) reportChange(p *policyState, key string) {
-	e.m.outcome.ChangedKeys = append(e.m.outcome.ChangedKeys, ChangedKey{cmp.Or(p.WindowOf, p.Name), key})
-	for other := range e.m.otherMembers(p) {
-		e.m.outcome.ChangedKeys = append(e.m.outcome.ChangedKeys, ChangedKey{other.Name, key})
+func (ops Keys) reportChange(p *policyState, key string) {
+	ops.m.outcome.ChangedKeys = append(ops.m.outcome.ChangedKeys, ChangedKey{cmp.Or(p.WindowOf, p.Name), key})
+	for other := range ops.m.otherMembers(p) {
+		ops.m.outcome.ChangedKeys = append(ops.m.outcome.ChangedKeys, ChangedKey{other.Name, key})
 	}
 }
 
 // storeForAllWindows is like store, and tells the engines of p's windows if the key's limit changes in them.
-func (e *keyEngine) storeForAllWindows(p *policyState, key []byte, r KeyRecord) {
-	windows := p.windowsOf(e.m.policies.Edit)
+func (ops Keys) storeForAllWindows(p *policyState, key []byte, r KeyRecord) {
+	windows := p.windowsOf(ops.m.policies.Edit)
 	before := make([]keyLimit, len(windows))
 	for i, w := range windows {
-		before[i] = e.limitOf(w, key, policy.Requested{}, e.m.now)
+		before[i] = ops.m.keys.limitOf(w, key, policy.Requested{}, ops.m.now)
 	}
-	e.store(p, key, r)
+	ops.m.keys.store(p, key, r)
 	for i, w := range windows {
-		if e.limitOf(w, key, policy.Requested{}, e.m.now) != before[i] {
-			e.counterOf(w).limitChanged(w, key, &before[i])
+		if ops.m.keys.limitOf(w, key, policy.Requested{}, ops.m.now) != before[i] {
+			ops.m.keyCounterOf(w).limitChanged(w, key, &before[i])
 		}
 	}
 }
 
-// adjustAllWindows executes c under p, and a reset or a refund also under p's windows. amount is the number
-// of units that the key got under p. changed is true if any count has changed. Nothing has changed if there
-// is a wait or an error.
-func (e *keyEngine) adjustAllWindows(p *policyState, k *locatedKey, c *AdjustKey) (amount escrow.Credits, changed bool, _ *Wait, _ error) {
+// adjustAllWindows executes c under p, and a reset or a refund also under p's windows. amount is the
+// largest number of units that the key got under any of them. Nothing has changed if there is a wait or an error.
+func (ops Keys) adjustAllWindows(p *policyState, k *resolvedKey, c *AdjustKey) (amount escrow.Credits, _ *Wait, _ error) {
 	var windows []*policyState
 	if c.Kind != TopUp {
-		windows = p.windowsOf(e.m.policies.Edit)
+		windows = p.windowsOf(ops.m.policies.Edit)
 	}
 	for _, w := range windows {
-		if w.rate == nil && w.isOnHold(e.m.ledgers.liveBudget(w, k.key), e.m.now) {
-			return 0, false, nil, w.holdError()
+		if ops.m.isKeyOnHold(w, k.key, ops.m.now) {
+			return 0, nil, w.holdError()
 		}
 	}
-	amount, wait, err := e.counterOf(p).adjust(p, k, c)
+	amount, wait, err := ops.m.keyCounterOf(p).adjust(p, k, c, ops.m.reservations.reservedUnits(p, k.key, ops.m.now))
 	if errors.Is(err, ErrUnsupported) && len(p.windows) > 0 {
 		err = fmt.Errorf("%w; to top up one of the policy's windows, name it as the policy: %s", err, bytes.Join(p.windows, []byte(", ")))
 	}
 	if wait != nil || err != nil {
-		return 0, false, wait, err
+		return 0, wait, err
 	}
-	changed = amount > 0
 	for _, w := range windows {
 		// The only possible error is that the window has no room for the key. The key's usage then stays in the
 		// window's sketch, from which nothing can be removed.
-		n, _, _ := e.counterOf(w).adjust(w, k.forWindow(), c)
-		changed = changed || n > 0
+		reserved := ops.m.reservations.reservedUnits(w, k.key, ops.m.now)
+		n, _, _ := ops.m.keyCounterOf(w).adjust(w, new(ops.m.resolveForWindow(w, k, ops.m.now)), c, reserved)
+		amount = max(amount, n)
 	}
-	return amount, changed, nil, nil
-}
-
-// describeWindows adds the windows of p to s, the status of a key under p. describe returns the key's status
-// under one window.
-func (e *keyEngine) describeWindows(p *policyState, s *KeyStatus, describe func(*policyState) KeyStatus) {
-	for _, w := range p.windowsOf(e.m.policies.Get) {
-		x := describe(w)
-		x.Window = strings.TrimPrefix(w.Name, p.Name+policy.WindowSeparator)
-		s.Windows = append(s.Windows, x)
-	}
+	return amount, nil, nil
 }

@@ -82,22 +82,6 @@ func (e *keyEngine) blockedUntil(p *policyState, key []byte, now clock.Millis) c
 	return max(e.recordOf(p, key, now).BlockedUntil, e.m.penalties.blockedUntil(p, key, now))
 }
 
-// shortenRetry corrects the retry time of d, a decision at now for a request that needs the given number of
-// units, if the key's own limit expires earlier and the limit after it admits the request. It may run
-// concurrently with itself.
-func (e *keyEngine) shortenRetry(p *policyState, k *locatedKey, needed int64, d *strategy.Decision, now clock.Millis) {
-	if d.Reason != strategy.ReasonLimit || p.keyRecords == 0 && p.WindowOf == "" || p.Kind == policy.Fair {
-		return
-	}
-	end := e.limitOf(p, k.key, k.requested, now).expiresAt
-	if end == 0 || int64(end-now) >= d.RetryAfter {
-		return
-	}
-	if then := e.m.peek(p, &locatedKey{key: k.key, requested: k.requested}, end); then.Allowed && then.Remaining >= needed {
-		d.RetryAfter, d.Contract.RetryAfter = int64(end-now), 0
-	}
-}
-
 // blockedRetry is the retry time that the ThrottleKit contract reports for a block without an end, in ms.
 // The contract has no way to say that waiting does not help.
 const blockedRetry = 60_000

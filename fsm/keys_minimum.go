@@ -88,8 +88,8 @@ func (e *keyEngine) smallestLimit(p *policyState) escrow.Credits {
 
 // checkAgainstMinimums returns an error that wraps ErrRegion if regions could admit requests from their
 // guaranteed minimums that the record r of a key forbids.
-func (e *keyEngine) checkAgainstMinimums(p *policyState, key string, r *KeyRecord) error {
-	return checkRecordAbove(&p.Policy, max(e.m.regions.sumMinimums(p), p.RegionMinimum.Of(p.smallestLimit)), key, r)
+func (ops Keys) checkAgainstMinimums(p *policyState, key string, r *KeyRecord) error {
+	return checkRecordAbove(&p.Policy, max(ops.m.regions.sumMinimums(p), p.RegionMinimum.Of(p.smallestLimit)), key, r)
 }
 
 // checkRecordAbove implements checkAgainstMinimums for minimums that add up to guaranteed credits.

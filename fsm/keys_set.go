@@ -111,7 +111,7 @@ func (r *reader) setKeys() *SetKeys {
 }
 
 var setKeysCommand = allowAudited(allowIdempotent(newCommandSpec(KindSetKeys, (*reader).setKeys, asCommand,
-	func(m *Machine, c *SetKeys) Result { return m.keys.setKeys(c) })))
+	func(m *Machine, c *SetKeys) Result { return m.Keys().setKeys(c) })))
 
 var keysChangedReply = replyCodec{
 	matches: func(r *Result) bool { return r.KeysChanged != nil },
@@ -155,29 +155,29 @@ type recordUpdate struct {
 }
 
 // setKeys executes a SetKeys.
-func (e *keyEngine) setKeys(c *SetKeys) Result {
-	p := e.m.policies.Edit([]byte(c.Policy))
+func (ops Keys) setKeys(c *SetKeys) Result {
+	p := ops.m.policies.Edit([]byte(c.Policy))
 	if err := cmp.Or(checkCountsKeys(p, c.Policy), c.Validate()); err != nil {
 		return Result{Err: err}
 	}
-	updates, err := e.planUpdates(p, c)
+	updates, err := ops.planUpdates(p, c)
 	if err != nil {
 		return Result{Err: err}
 	}
 	changed := new(KeysChanged)
 	for _, u := range updates {
 		key := []byte(u.key)
-		unblocked := u.setsBlock && u.after.BlockedUntil == 0 && e.m.penalties.liftBlock(p, key)
+		unblocked := u.setsBlock && u.after.BlockedUntil == 0 && ops.m.penalties.liftBlock(p, key)
 		if u.after == u.before && !unblocked {
 			continue
 		}
-		before := e.limitOf(p, key, policy.Requested{}, e.m.now)
-		e.storeForAllWindows(p, key, u.after)
+		before := ops.m.keys.limitOf(p, key, policy.Requested{}, ops.m.now)
+		ops.storeForAllWindows(p, key, u.after)
 		if u.after.Size != u.before.Size || u.after.Plan != u.before.Plan || u.after.ExpiresAt != u.before.ExpiresAt ||
 			u.after.BlockedUntil != u.before.BlockedUntil {
-			e.counterOf(p).limitChanged(p, key, &before)
+			ops.m.keyCounterOf(p).limitChanged(p, key, &before)
 		}
-		e.reportChange(p, u.key)
+		ops.reportChange(p, u.key)
 		changed.Count++
 	}
 	return Result{ResultDetails: ResultDetails{KeysChanged: changed}}
@@ -186,9 +186,8 @@ func (e *keyEngine) setKeys(c *SetKeys) Result {
 // CheckChanges returns the error with which the machine would refuse c, if each change is taken by itself
 // and there is room for the records. It considers the policy's regionMinimum, but not the minimums that
 // regions still have from an earlier version of the policy. c may have no changes.
-func (k Keys) CheckChanges(c *SetKeys) error {
-	e := k.engine
-	p := e.m.policies.Get([]byte(c.Policy))
+func (ops Keys) CheckChanges(c *SetKeys) error {
+	p := ops.m.policies.Get([]byte(c.Policy))
 	if err := checkCountsKeys(p, c.Policy); err != nil || len(c.Changes) == 0 {
 		return err
 	}
@@ -197,8 +196,8 @@ func (k Keys) CheckChanges(c *SetKeys) error {
 	}
 	for i := range c.Changes {
 		change := &c.Changes[i]
-		after := change.applyTo(e.recordOf(p, []byte(change.Key), e.m.now), e.m.now)
-		if err := e.checkChange(p, change, &after); err != nil {
+		after := change.applyTo(ops.m.keys.recordOf(p, []byte(change.Key), ops.m.now), ops.m.now)
+		if err := ops.checkChange(p, change, &after); err != nil {
 			return c.ErrorAt(i, err)
 		}
 	}
@@ -207,23 +206,23 @@ func (k Keys) CheckChanges(c *SetKeys) error {
 
 // planUpdates returns one update for each key that c names, or the reason why c must be refused. It
 // changes nothing.
-func (e *keyEngine) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, error) {
+func (ops Keys) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, error) {
 	updates, places := make([]recordUpdate, 0, len(c.Changes)), make(map[string]int, len(c.Changes))
 	for i := range c.Changes {
 		change := &c.Changes[i]
 		if _, known := places[change.Key]; !known {
-			r := e.recordOf(p, []byte(change.Key), e.m.now)
+			r := ops.m.keys.recordOf(p, []byte(change.Key), ops.m.now)
 			places[change.Key], updates = len(updates), append(updates, recordUpdate{key: change.Key, before: r, after: r})
 		}
 		u := &updates[places[change.Key]]
-		u.after, u.setsBlock = change.applyTo(u.after, e.m.now), u.setsBlock || change.Fields&FieldBlock != 0
-		if err := cmp.Or(e.checkAgainstMinimums(p, u.key, &u.after), e.checkChange(p, change, &u.after)); err != nil {
+		u.after, u.setsBlock = change.applyTo(u.after, ops.m.now), u.setsBlock || change.Fields&FieldBlock != 0
+		if err := cmp.Or(ops.checkAgainstMinimums(p, u.key, &u.after), ops.checkChange(p, change, &u.after)); err != nil {
 			return nil, c.ErrorAt(i, err)
 		}
 	}
 	added := 0 // NB: The table may still hold a record that has ended, which an update replaces.
 	for _, u := range updates {
-		switch isStored := e.stored(p, []byte(u.key)) != nil; {
+		switch isStored := ops.m.keys.stored(p, []byte(u.key)) != nil; {
 		case u.after == u.before:
 		case !isStored:
 			added++
@@ -231,7 +230,7 @@ func (e *keyEngine) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, err
 			added--
 		}
 	}
-	if err := e.m.bounds.checkKeyRecords(p, added); err != nil {
+	if err := ops.m.bounds.checkKeyRecords(p, added); err != nil {
 		return nil, fmt.Errorf("there is no room for %d more key records: %w", added, err)
 	}
 	return updates, nil
@@ -240,7 +239,7 @@ func (e *keyEngine) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, err
 // checkChange returns an error if a change does not suit the policy. after is the record that results
 // from it. Fields that the change leaves alone are not checked, because the policy may have changed since
 // they were set, and that must not prevent a block. checkChange may run concurrently with itself.
-func (e *keyEngine) checkChange(p *policyState, c *KeyChange, after *KeyRecord) error {
+func (ops Keys) checkChange(p *policyState, c *KeyChange, after *KeyRecord) error {
 	if c.Fields&FieldLimit != 0 {
 		if err := p.checkPlan(c.Record.Plan); err != nil {
 			return err
@@ -255,7 +254,7 @@ func (e *keyEngine) checkChange(p *policyState, c *KeyChange, after *KeyRecord) 
 		const want = "none, unless policy %q has resetCadence: calendar-month and billingDays: true"
 		return fieldError("billing_day", c.Record.BillingDay, want, p.Name)
 	}
-	return cmp.Or(c.checkInstants(e.m.now), checkRecordAbove(&p.Policy, p.RegionMinimum.Of(p.smallestLimit), c.Key, after))
+	return cmp.Or(c.checkInstants(ops.m.now), checkRecordAbove(&p.Policy, p.RegionMinimum.Of(p.smallestLimit), c.Key, after))
 }
 
 // checkInstants returns an error if the change sets an end that has passed at now, such as a time in seconds.

@@ -65,13 +65,11 @@ type KeyStatus struct {
 	Windows []KeyStatus
 	Window  string
 
-	// Only Keys.Describe sets the remaining fields.
-
-	// Reserved is what open reservations hold. Describe does not include it in Used.
+	// Reserved is what open reservations hold. Used does not include it.
 	Reserved escrow.Credits
 	// Decision is what a request with a cost of 1 would get.
 	Decision strategy.Decision
-	// IsTokenBudget is true if a request is allowed even if it costs more than remains; see Debit.
+	// IsTokenBudget is true if a request is allowed even if it costs more than remains; see Part.Crossing.
 	IsTokenBudget bool
 	// Holders lists up to MaxListedHolders holders: first the regions, and then those with most credits.
 	Holders        []KeyHolder
@@ -95,48 +93,65 @@ func newKeyHolder(edgeID string, used, leased escrow.Credits) KeyHolder {
 	return KeyHolder{Name: edgeID, Used: used, Leased: leased}
 }
 
-// Keys reads the state of single keys. Its methods may run concurrently with each other and with
-// Machine.Peek, but not with Apply.
-type Keys struct{ engine *keyEngine }
+// Keys has the operations on single keys, which combine a key's record with its counts. Its exported methods only
+// read. They may run concurrently with each other and with Machine.Test, but not with Apply.
+type Keys struct{ m *Machine }
 
-// Keys returns the reader for single keys.
-func (m *Machine) Keys() Keys { return Keys{&m.keys} }
+// Keys returns the operations on single keys.
+func (m *Machine) Keys() Keys { return Keys{m} }
 
 // Describe returns the status of a key at now, in Unix ms, or at the time of the cluster clock if that is
 // later. requested is what the key's requests ask for. Describe fails with ErrUnknownPolicy,
 // ErrUnknownPlan, ErrUnsupported if the policy does not count keys, or ErrForward in a region that has
 // inherited the policy.
-func (k Keys) Describe(policyName, key string, requested policy.Requested, now clock.Millis) (KeyStatus, error) {
-	e := k.engine
-	p := e.m.policies.Get([]byte(policyName))
+func (ops Keys) Describe(policyName, key string, requested policy.Requested, now clock.Millis) (KeyStatus, error) {
+	p := ops.m.policies.Get([]byte(policyName))
 	if err := cmp.Or(checkCountsKeys(p, policyName), checkKey("key", key)); err != nil {
 		return KeyStatus{}, err
 	}
 	if err := p.checkRequested(requested); err != nil {
 		return KeyStatus{}, err
 	}
-	now = max(now, e.m.now)
-	located := &locatedKey{key: []byte(key), requested: requested}
-	s := e.describe(p, located, now)
-	e.describeWindows(p, &s, func(w *policyState) KeyStatus { return e.describe(w, located.forWindow(), now) })
-	for i, w := range p.windowsOf(e.m.policies.Get) {
-		s.Decision = p.joinWindow(s.Decision, w, s.Windows[i].Decision)
-		w.applyShadow(&s.Windows[i].Decision)
-	}
-	p.applyShadow(&s.Decision)
-	return s, nil
+	return ops.statusOf(p, []byte(key), requested, max(now, ops.m.now)), nil
 }
 
-// describe implements Keys.Describe for one policy, without its windows.
-func (e *keyEngine) describe(p *policyState, located *locatedKey, now clock.Millis) KeyStatus {
-	s := e.shownStatus(p, located, now)
-	e.counterOf(p).explain(p, located, now, &s)
-	s.Reserved = e.m.reservations.reservedUnits(p, located.key, now)
+// statusOf returns the status of a key at now. It is the only source of a KeyStatus, and its decisions are those of a charge in
+// ModeTest. Commands must not use it, because it shows the counts from before a recovery.
+func (ops Keys) statusOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) KeyStatus {
+	test := ops.m.newKeyTest(p, key, requested, now)
+	if p.hasCounter() {
+		test.decideParts()
+	}
+	s := ops.statusUnderLimit(&test.parts[0], now)
+	for i := 1; i < len(test.parts); i++ {
+		window := ops.statusUnderLimit(&test.parts[i], now)
+		window.Window = strings.TrimPrefix(test.parts[i].policy.Name, p.Name+policy.WindowSeparator)
+		s.Windows = append(s.Windows, window)
+	}
+	return s
+}
+
+// statusUnderLimit returns the status of a tested part's key under the part's own limit.
+func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
+	p, k, counter := x.policy, &x.resolvedKey, ops.m.keyCounterOf(x.policy)
+	s := KeyStatus{
+		Key: string(k.key), Record: ops.m.keys.recordOf(p, k.key, now), Source: k.limit.source, Unlimited: k.limit.Unlimited,
+		InShadow: p.Shadow, BlockedUntil: k.limit.blockedUntil, KeyUsage: counter.usageOf(p, k, now),
+		Reserved: ops.m.reservations.reservedUnits(p, k.key, now), Decision: x.Decision,
+	}
+	if s.Source == FromPattern {
+		s.Pattern = k.limit.name
+	} else {
+		s.Plan = k.limit.name
+	}
+	ops.showRecovered(p, k, now, &s.KeyUsage)
+	counter.describe(p, k, now, &s)
+	p.applyShadow(&s.Decision)
 	if p.rate == nil {
 		s.Used = max(0, s.Used-s.Reserved)
 	}
 	if s.BlockedUntil != 0 {
-		markBlocked(&s.Decision, s.BlockedUntil, now)
+		s.Remaining = 0
 	}
 	slices.SortFunc(s.Holders, compareHolders)
 	if len(s.Holders) > MaxListedHolders {
@@ -156,36 +171,11 @@ func compareHolders(a, b KeyHolder) int {
 	return cmp.Or(cmp.Compare(b.Leased, a.Leased), cmp.Compare(b.Used, a.Used), cmp.Compare(a.Name, b.Name))
 }
 
-// statusOf returns the fields of a key's status that need only the tables.
-func (e *keyEngine) statusOf(p *policyState, k *locatedKey, now clock.Millis) KeyStatus {
-	l := e.limitOf(p, k.key, k.requested, now)
-	s := KeyStatus{
-		Key: string(k.key), Record: e.recordOf(p, k.key, now), Source: l.source, Unlimited: l.Unlimited, BlockedUntil: l.blockedUntil,
-		KeyUsage: e.counterOf(p).usageOf(p, k, now), InShadow: p.Shadow,
-	}
-	if l.source == FromPattern {
-		s.Pattern = l.name
-	} else {
-		s.Plan = l.name
-	}
-	if s.BlockedUntil != 0 {
-		s.Remaining = 0
-	}
-	return s
-}
-
-// shownStatus is statusOf for display. Commands must not use it.
-func (e *keyEngine) shownStatus(p *policyState, k *locatedKey, now clock.Millis) KeyStatus {
-	s := e.statusOf(p, k, now)
-	e.showRecovered(p, k, now, &s.KeyUsage)
-	return s
-}
-
 // showRecovered sets the count in u to the recovered one if the policy is on a recovery hold. The key
 // continues from that count if the policy is reopened.
-func (e *keyEngine) showRecovered(p *policyState, k *locatedKey, now clock.Millis, u *KeyUsage) {
+func (ops Keys) showRecovered(p *policyState, k *resolvedKey, now clock.Millis, u *KeyUsage) {
 	if now < p.notBefore {
-		recovered := e.counterOf(p).usageOf(p.withoutHold(now), k, now)
+		recovered := ops.m.keyCounterOf(p).usageOf(p.withoutHold(now), k, now)
 		u.Used, u.Adjustments = recovered.Used, recovered.Adjustments
 	}
 }
@@ -218,7 +208,8 @@ type KeyQuery struct {
 }
 
 // ListKeys returns the first q.MaxKeys keys that q selects, as of View.Now, and whether there are more.
-// It visits all keys of the view, and needs memory only for the page. It fails as Keys.Describe does.
+// The statuses are those of Keys.Describe, without their holders. ListKeys visits all keys of the view, and fails
+// as Keys.Describe does.
 func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 	m := v.readOnlyMachine()
 	p := m.policies.Get([]byte(q.Policy))
@@ -228,15 +219,15 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 	if q.MaxKeys < 1 || q.MaxKeys > MaxListedKeys {
 		return nil, false, fieldError("page_size", q.MaxKeys, "1 to %d", MaxListedKeys)
 	}
-	keys := m.keys.selectKeys(p, &q, v.Pause)
+	m.indexForStatus(p)
+	keys := m.Keys().selectKeys(p, &q, v.Pause)
 	if len(keys) > q.MaxKeys {
 		keys, more = keys[:q.MaxKeys], true
 	}
 	page = make([]KeyStatus, len(keys))
 	for i, k := range keys {
-		located := &locatedKey{key: []byte(k.key)}
-		page[i] = m.keys.shownStatus(p, located, m.now)
-		m.keys.describeWindows(p, &page[i], func(w *policyState) KeyStatus { return m.keys.shownStatus(w, located, m.now) })
+		page[i] = m.Keys().statusOf(p, []byte(k.key), policy.Requested{}, m.now)
+		page[i].Holders, page[i].OmittedHolders = nil, 0
 	}
 	return page, more, nil
 }
@@ -257,16 +248,16 @@ func (p *keyPacer) countKey() {
 }
 
 // selectKeys returns the first q.MaxKeys + 1 keys that q selects, in order. pause may be nil.
-func (e *keyEngine) selectKeys(p *policyState, q *KeyQuery, pause func()) []rankedKey {
-	first, now := firstKeys{size: q.MaxKeys + 1}, e.m.now
+func (ops Keys) selectKeys(p *policyState, q *KeyQuery, pause func()) []rankedKey {
+	first, now := firstKeys{size: q.MaxKeys + 1}, ops.m.now
 	pacer := keyPacer{pause: pause}
 	matches := func(key string) bool {
 		pacer.countKey()
 		return key >= q.From && strings.HasPrefix(key, q.Prefix) && (q.Selection == KeysNearestLimit || first.accepts(rankedKey{key: key}))
 	}
 	if q.Selection != KeysNearestLimit {
-		for key := range keysWithID(e.records, p.recordsID) {
-			if matches(key) && e.hasRecord(p, []byte(key), now) {
+		for key := range keysWithID(ops.m.keys.records, p.recordsID) {
+			if matches(key) && ops.m.keys.hasRecord(p, []byte(key), now) {
 				first.add(rankedKey{key: key})
 			}
 		}
@@ -274,13 +265,13 @@ func (e *keyEngine) selectKeys(p *policyState, q *KeyQuery, pause func()) []rank
 	if q.Selection == KeysWithRecords {
 		return first.sorted()
 	}
-	limits := append([]*policyState{p}, p.windowsOf(e.m.policies.Get)...)
+	limits := append([]*policyState{p}, p.windowsOf(ops.m.policies.Get)...)
 	for i, limit := range limits {
-		for key := range e.counterOf(limit).keysInUse(limit) {
-			if !matches(key) || q.Selection == AllKeys && e.hasRecord(p, []byte(key), now) {
+		for key := range ops.m.keyCounterOf(limit).keysInUse(limit) {
+			if !matches(key) || q.Selection == AllKeys && ops.m.keys.hasRecord(p, []byte(key), now) {
 				continue
 			}
-			switch ranked, firstUsed := e.rankKey(limits, key); {
+			switch ranked, firstUsed := ops.rankKey(limits, key); {
 			case firstUsed != i: // The key is not in use, or is listed for another of the limits.
 			case q.Selection == AllKeys:
 				first.add(rankedKey{key: key})
@@ -294,12 +285,15 @@ func (e *keyEngine) selectKeys(p *policyState, q *KeyQuery, pause func()) []rank
 
 // rankKey ranks a key by the one of the limits, a policy and its windows, of which it has used the largest
 // fraction. firstUsed is the index of the first limit under which the key is in use, or -1.
-func (e *keyEngine) rankKey(limits []*policyState, key string) (highest rankedKey, firstUsed int) {
+func (ops Keys) rankKey(limits []*policyState, key string) (highest rankedKey, firstUsed int) {
 	highest, firstUsed = rankedKey{key: key, of: 1}, -1
 	for i, p := range slices.Backward(limits) {
-		k := &locatedKey{key: []byte(key)}
-		u := e.counterOf(p).usageOf(p, k, e.m.now)
-		e.showRecovered(p, k, e.m.now, &u)
+		k := ops.m.plainKey(p, []byte(key))
+		u := ops.m.keyCounterOf(p).usageOf(p, k, ops.m.now)
+		ops.showRecovered(p, k, ops.m.now, &u)
+		if p.rate != nil { // Under fixed windows, Used already includes them.
+			u.Used += ops.m.reservations.reservedUnits(p, k.key, ops.m.now)
+		}
 		if u.Used == 0 && u.Leased == 0 && u.Adjustments == (escrow.Adjustments{}) {
 			continue
 		}

@@ -242,8 +242,8 @@ type supply struct {
 // nil if the key has none yet. During a recovery hold, the supply's window is the period of the
 // hold, and its capacity is the whole limit, none of which can be granted. now is on the cluster
 // clock.
-func (e *ledgerEngine) supplyOf(p *policyState, k *locatedKey, b *budget, now clock.Millis) (s supply) {
-	e.setSupply(&s, p, new(e.m.keys.limitOf(p, k.key, k.requested, now)), b, now)
+func (e *ledgerEngine) supplyOf(p *policyState, k *resolvedKey, b *budget, now clock.Millis) (s supply) {
+	e.setSupply(&s, p, &k.limit, b, now)
 	if b == nil && !s.onHold {
 		s.subtractEstimate(e.m.estimateOf(p, k, now))
 	}
@@ -289,7 +289,7 @@ func (e *ledgerEngine) setSupply(s *supply, p *policyState, l *keyLimit, b *budg
 	if s.live {
 		adjusted, debt = b.adjustments().Capacity(s.limit), b.debt()
 	}
-	s.withheld = min(adjusted, e.m.regions.withheldFromCount(p, s.Window))
+	s.withheld = min(adjusted, e.m.withheldFromCount(p, s.Window))
 	s.capacity = adjusted - s.withheld
 	s.subtractDebt(debt)
 }

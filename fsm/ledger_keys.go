@@ -83,7 +83,7 @@ func (b *budget) rebase(sums *counters, from *supply, reserved escrow.Credits) {
 }
 
 // usageOf implements keyCounter.
-func (e *ledgerEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
+func (e *ledgerEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage {
 	b := e.budgetOf(p, k.key)
 	from := e.supplyOf(p, k, b, now)
 	u := KeyUsage{Limit: from.limit, Used: from.prior, Withheld: from.withheld, Remaining: from.remaining(b), ResetAt: from.End}
@@ -96,9 +96,9 @@ func (e *ledgerEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) 
 // keysInUse implements keyCounter.
 func (e *ledgerEngine) keysInUse(p *policyState) iter.Seq[string] { return keysWithID(e.budgets, p.id) }
 
-// explain implements keyCounter.
-func (e *ledgerEngine) explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus) {
-	s.Decision, s.Holders, s.IsTokenBudget = e.m.peek(p, k, now), e.holdersOf(p, k.key, now), p.Kind == policy.Meter
+// describe implements keyCounter.
+func (e *ledgerEngine) describe(p *policyState, k *resolvedKey, now clock.Millis, s *KeyStatus) {
+	s.Holders, s.IsTokenBudget = e.holdersOf(p, k.key, now), p.Kind == policy.Meter
 }
 
 // holdersOf returns the holders that have used or leased credits of a key in the window that contains now.
@@ -130,17 +130,17 @@ func (e *ledgerEngine) unspentCredits(p *policyState, key []byte, now clock.Mill
 }
 
 // adjust implements keyCounter.
-func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow.Credits, *Wait, error) {
+func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserved escrow.Credits) (escrow.Credits, *Wait, error) {
 	at := e.m.locateKey(p, k.key)
 	b := e.editBudgetAt(p, at, e.m.tableKey(p.id, k.key))
 	from := e.supplyOf(p, k, b, e.m.now)
 	if from.onHold {
 		return 0, nil, p.holdError()
 	}
-	adjustments, spent, reserved := escrow.Adjustments{}, from.prior, escrow.Credits(0)
+	adjustments, spent := escrow.Adjustments{}, from.prior
 	if from.live {
 		// Reserved credits are not forgiven, because their settlement may give them back.
-		reserved = b.stillCounted(e.m.reservations.reservedUnits(p, k.key, e.m.now))
+		reserved = b.stillCounted(reserved)
 		adjustments, spent = b.adjustments(), b.spent()-reserved
 		if mutant.Active(mutant.LeasedForgiven) {
 			spent += b.Unspent()
@@ -178,7 +178,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escr
 // limitChanged implements keyCounter.
 func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 	if e.liveBudget(p, key) != nil {
-		e.updateCapacity(p, &locatedKey{key: key}, e.editBudget(p, key))
+		e.updateCapacity(p, e.m.plainKey(p, key), e.editBudget(p, key))
 		if !mutant.Active(mutant.BlockNoRecall) {
 			e.recallLeases(p, key)
 		}
@@ -186,7 +186,7 @@ func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 }
 
 // updateCapacity sets the capacity of b, the budget of a key in the current window, to that of its supply.
-func (e *ledgerEngine) updateCapacity(p *policyState, k *locatedKey, b *budget) {
+func (e *ledgerEngine) updateCapacity(p *policyState, k *resolvedKey, b *budget) {
 	if from := e.supplyOf(p, k, b, e.m.now); from.live {
 		e.sumsOf(p).remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
@@ -221,7 +221,7 @@ func (e *ledgerEngine) windowOf(p *policyState, key []byte, now clock.Millis) cl
 }
 
 // giveBack implements windowCounter.
-func (e *ledgerEngine) giveBack(p *policyState, k *locatedKey, n escrow.Credits) {
+func (e *ledgerEngine) giveBack(p *policyState, k *resolvedKey, n escrow.Credits) {
 	b := e.editBudget(p, k.key)
 	debt := b.debt()
 	b.uncount(e.sumsOf(p), b.stillCounted(n))

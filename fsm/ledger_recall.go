@@ -92,58 +92,40 @@ func (p *policyState) newWait(key []byte, cost escrow.Credits, deadline clock.Mi
 // minLeasedRetry is the shortest retry time of a denial with the reason LEASED_ELSEWHERE, in ms.
 const minLeasedRetry = escrow.RecallTimeout
 
-// denialWhileWaiting returns the decision for a request that cannot wait for a recall, in a window
-// that ends at end.
-func denialWhileWaiting(limit, remaining escrow.Credits, now, end clock.Millis) strategy.Decision {
-	return strategy.Decision{
-		Reason: strategy.ReasonLeasedElsewhere, Limit: int64(limit), Remaining: int64(remaining), ResetAt: int64(end),
-		RetryAfter: int64(min(minLeasedRetry, end-now)),
+// denyWhileWaiting turns the decision of a tested part into the denial for a request that cannot wait for a recall.
+func (x *part) denyWhileWaiting(now clock.Millis) {
+	x.Decision = strategy.Decision{
+		Reason: strategy.ReasonLeasedElsewhere, Limit: x.Limit, Remaining: x.Remaining, ResetAt: x.ResetAt,
+		RetryAfter: min(int64(minLeasedRetry), x.ResetAt-int64(now)),
 	}
 }
 
-// recallCredits recalls leased credits if a request for a key of a policy with a strategy can be
-// admitted only with their help. It then returns what the request must wait for, and stores in d
-// the denial for a request that cannot wait. Otherwise it returns nil. ownLimit is Part.Limit.
-func (m *Machine) recallCredits(p *policyState, k *locatedKey, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
-	switch {
-	case !p.hasUnspentLeases(), mutant.Active(mutant.LeasedIsUsed), mutant.Active(mutant.NoRecall):
-		return nil
-	case p.Kind == policy.Fair:
-		return m.fair.recallCredits(p, k, cost, 0, d)
-	case p.hasLedgers:
-		return m.ledgers.recallCredits(p, k, cost, ownLimit, d)
-	case p.rate != nil:
-		return m.rates.recallCredits(p, k, cost, d)
-	}
-	return nil
-}
+// mayRecall implements counter.
+func (e *ledgerEngine) mayRecall(x *part, now clock.Millis) bool { return e.recallableNeed(x, now) > 0 }
 
-// recallCredits implements Machine.recallCredits for a key with a ledger of its own.
-func (e *ledgerEngine) recallCredits(p *policyState, k *locatedKey, cost, ownLimit escrow.Credits, d *strategy.Decision) *Wait {
-	needed := e.recallableNeed(p, k, cost, ownLimit)
+// recall implements counter.
+func (e *ledgerEngine) recall(x *part) *Wait {
+	p, needed := x.policy, e.recallableNeed(x, e.m.now)
 	if needed == 0 {
 		return nil
 	}
-	b := e.editBudget(p, k.key)
-	from := e.supplyOf(p, k, b, e.m.now)
-	limit := from.lowerLimit(ownLimit)
-	*d = denialWhileWaiting(limit, from.remaining(b), e.m.now, from.End)
-	deadline := b.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, k.key))
-	return p.newWait(k.key, needed, min(deadline, from.End), b.AwaitsAnswers(e.m.now))
+	b := e.editBudget(p, x.key)
+	x.denyWhileWaiting(e.m.now)
+	deadline := b.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
+	return p.newWait(x.key, needed, min(deadline, b.Window().End), b.AwaitsAnswers(e.m.now))
 }
 
-// recallableNeed returns how many credits of the key's ledger must be unleased for a request to
-// fit. It returns 0 if the request fits now, or if a recall cannot make it fit. ownLimit is
-// Part.Limit.
-func (e *ledgerEngine) recallableNeed(p *policyState, k *locatedKey, cost, ownLimit escrow.Credits) escrow.Credits {
-	b := e.liveBudget(p, k.key)
+// recallableNeed returns how many credits of the key's ledger must be unleased at now for a part to fit. It
+// returns 0 if the part fits already, or if a recall cannot make it fit.
+func (e *ledgerEngine) recallableNeed(x *part, now clock.Millis) escrow.Credits {
+	b := e.budgetAt(x.policy, x.key, now)
 	if b == nil || b.Unspent() == 0 {
 		return 0
 	}
-	from := e.supplyOf(p, k, b, e.m.now)
-	from.lowerLimit(ownLimit)
-	missing := cost - (from.capacity - b.Outstanding())
-	if from.onHold || missing <= 0 || missing > b.Unspent() || missing > b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable {
+	from := e.supplyOf(x.policy, &x.resolvedKey, b, now)
+	from.lowerLimit(escrow.Credits(x.ownLimit))
+	missing := escrow.Credits(x.need) - (from.capacity - b.Outstanding())
+	if missing <= 0 || missing > b.Unspent() || missing > b.Leased(now, e.m.sessions.isCurrent).Recallable {
 		return 0
 	}
 	return min(b.Left()+missing, escrow.MaxCredits)
@@ -246,8 +228,8 @@ func (c *leasedCredits) explainShortfall(d *strategy.Decision, missing escrow.Cr
 
 // decide returns the decision for a request of the given cost from a key's supply, with the
 // Remaining from before the charge. b is the key's budget or nil, and ownLimit is Part.Limit. It
-// changes nothing, and starts no recall.
-func (e *ledgerEngine) decide(b *budget, from supply, cost, ownLimit escrow.Credits, now clock.Millis) strategy.Decision {
+// changes nothing except that it lowers the supply, and starts no recall.
+func (e *ledgerEngine) decide(b *budget, from *supply, cost, ownLimit escrow.Credits, now clock.Millis) strategy.Decision {
 	limit := from.lowerLimit(ownLimit)
 	d := strategy.Decision{
 		Allowed: cost <= from.left(b), Limit: int64(limit), Remaining: int64(from.remaining(b)), ResetAt: int64(from.End),
@@ -256,7 +238,7 @@ func (e *ledgerEngine) decide(b *budget, from supply, cost, ownLimit escrow.Cred
 		return d
 	}
 	d.Reason, d.RetryAfter = strategy.ReasonLimit, int64(from.End-now)
-	leased, missing := unreturnableCredits(b, &from), cost-from.capacity
+	leased, missing := unreturnableCredits(b, from), cost-from.capacity
 	if from.live {
 		missing += b.Outstanding()
 	}
@@ -264,8 +246,6 @@ func (e *ledgerEngine) decide(b *budget, from supply, cost, ownLimit escrow.Cred
 	case cost > limit && missing > leased.total+from.unspent(b):
 		// A top-up can make room for a cost above the limit, but a later window cannot.
 		d.MarkTooLarge()
-	case from.onHold:
-		d.Reason = strategy.ReasonRecovering
 	case !from.live:
 		leased.explainShortfall(&d, missing, now)
 	case missing <= leased.total+b.Unspent():

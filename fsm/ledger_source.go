@@ -35,12 +35,13 @@ func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	if b != nil && b.version < a.state.leasableFrom && e.m.now < b.Window().End {
 		return nil, fmt.Errorf("key: its window began under another policy of the pool, and cannot be leased: %w", ErrExhausted)
 	}
-	e.setSupply(&a.supply, a.state, new(e.m.keys.limitOf(a.state, a.key, policy.Requested{}, e.m.now)), b, e.m.now)
+	k := e.m.resolveKey(a.state, a.key, policy.Requested{}, e.m.now)
+	e.setSupply(&a.supply, a.state, &k.limit, b, e.m.now)
 	if mutant.Active(mutant.LeaseIgnoresLimit) {
 		e.setSupply(&a.supply, a.state, &keyLimit{}, b, e.m.now)
 	}
 	if b == nil && a.state.hasLedgers && !a.supply.onHold {
-		a.supply.subtractEstimate(e.m.estimateOf(a.state, &locatedKey{key: a.key}, e.m.now))
+		a.supply.subtractEstimate(e.m.estimateOf(a.state, &k, e.m.now))
 	}
 	return b, nil
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A Machine holds the replicated state. It is not safe for concurrent use, except that Peek and
+// A Machine holds the replicated state. It is not safe for concurrent use, except that Test and
 // Forecast may run concurrently with each other. Another goroutine may read a View (see Freeze)
 // while the machine applies entries.
 //
@@ -99,10 +99,7 @@ type state struct {
 
 // scratch is memory that the machine reuses between commands, to avoid allocations.
 type scratch struct {
-	// keys holds the keys of a Check that are charged next.
-	keys [cow.PrefetchBatch]locatedKey
-	// parts holds the parts of the current Stack.
-	parts        []stackPart
+	charging     charging            // the current Charge; see Machine.newCharging
 	ahead        reader              // the reader that readAhead uses
 	decisionSlab []strategy.Decision // unused memory for allocDecisions
 	result       Result              // receives results that the caller does not need

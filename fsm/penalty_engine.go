@@ -7,8 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // penaltyEngine keeps the blocks that policies with policy.Policy.BlockFor impose on keys that exceed
@@ -124,48 +122,27 @@ func (e *penaltyEngine) blockedUntil(p *policyState, key []byte, now clock.Milli
 	return 0
 }
 
-// hasExceededLimit reports whether a part that was tested is denied because of what its key has used. That
-// is not so if the request has lowered its own limit or delay, or if the usage is a sketch's estimate.
-func hasExceededLimit(m *Machine, x *stackPart) bool {
-	p := x.policy
-	switch {
-	case x.Reason != strategy.ReasonLimit || x.limit > 0 || p.BlockFor == 0 && p.WindowOf == "":
-		return false
-	case p.hasLedgers:
-		return m.ledgers.liveBudget(p, x.key) != nil
-	}
-	return p.Rate.Name != policy.LeakyBucket || x.Remaining == 0
-}
-
-// blockKey begins a block if d, the final decision of a request, says that the key has exceeded its limit.
-// d then becomes the first denial of the block.
-func (e *penaltyEngine) blockKey(p *policyState, key []byte, d *strategy.Decision) {
-	if p.BlockFor == 0 || d.Reason != strategy.ReasonLimit {
-		return
-	}
+// blockKey begins the block of a key that has exceeded its limit, and returns the end of the block. retryAfter is in how
+// many ms the limit admits the request. blockKey returns 0 if it is too early for another block, or if there is no room.
+func (e *penaltyEngine) blockKey(p *policyState, key []byte, retryAfter clock.Millis) (until clock.Millis) {
 	now := e.m.now
 	e.m.ensureRecordsID(p)
 	switch old := e.stored(p, key); {
 	case old != nil && now < old.retryAt:
-		return
+		return 0
 	case old != nil:
 	case e.counts[p.recordsID] >= p.MaxKeys || bound.Room(e.counts[p.recordsID], e.m.settings.MaxBudgets-e.table.Len()) <= 0:
 		e.m.newKeys++ // makes the sweep free more records
-		return
+		return 0
 	default:
 		e.m.newKeys++
 		e.counts[p.recordsID]++
 	}
 	x := penalty{policy: p.recordsID, version: e.m.currentVersion(), until: min(now+p.BlockFor, clock.MaxInstant)}
-	x.retryAt = max(x.until, now+min(clock.Millis(d.RetryAfter), clock.MaxInstant-now))
+	x.retryAt = max(x.until, now+min(retryAfter, clock.MaxInstant-now))
 	tableKey := e.m.tableKey(p.recordsID, key)
 	e.table.PutAt(e.table.Locate(tableKey), tableKey, &x, x.retryAt)
-	markBlocked(d, x.until, now)
-	// Holders may have credits from before the policy said blockFor.
-	if p.hasUnspentLeases() {
-		limit := e.m.keys.limitOf(p, key, policy.Requested{}, now)
-		e.m.keys.counterOf(p).limitChanged(p, key, &limit)
-	}
+	return x.until
 }
 
 // liftBlock removes the key's penalty, and reports whether the key was blocked.

@@ -222,7 +222,7 @@ func (m *Machine) checkRules(c Policies) error {
 		// A policy of kind policy.Domain, which holds the rules, serves no operation. A change to
 		// the rules therefore sets mayBreakRules too.
 		old := m.policies.Get([]byte(p.Name))
-		mayBreakRules = mayBreakRules || !p.Serves(policy.Consume) || old == nil || old.deleted || old.Plans != p.Plans
+		mayBreakRules = mayBreakRules || !p.Serves(policy.Charge) || old == nil || old.deleted || old.Plans != p.Plans
 		if p.Kind == policy.Domain {
 			domains = append(domains, p)
 		}
@@ -241,7 +241,7 @@ func (m *Machine) checkRules(c Policies) error {
 			if p := m.policies.Get([]byte(r.Policy)); p != nil && !p.deleted && !isChanged && changed[d.Name] != nil {
 				named = &p.Policy
 			}
-			if named != nil && !named.Serves(policy.Consume) {
+			if named != nil && !named.Serves(policy.Charge) {
 				const want = "a rate limit, a quota, a fair share or a token budget, because the rule %q of %q names this policy"
 				return fieldError("policy", r.Policy, want, r.Descriptor, d.Name)
 			}

@@ -10,7 +10,7 @@ import (
 // Each window of a policy (policy.Windows) is counted under a derived policy, which has its own
 // policyState, so that the engines need not know about windows. Derived policies are added, changed and
 // deleted only together with their policy, and Machine.Policies does not list them. Operations on keys
-// may name a derived policy, but requests may not. decide_derived.go decides the requests.
+// may name a derived policy, but requests may not. charge_derived.go decides the requests.
 
 // isListed reports whether p is a policy that an operator has applied and not deleted.
 func (p *policyState) isListed() bool { return !p.deleted && p.WindowOf == "" }

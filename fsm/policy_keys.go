@@ -277,9 +277,10 @@ func (m *Machine) checkKeyCapacityAfter(p *policyState, key []byte, addedToPolic
 	return m.bounds.checkBudgets(p, addedToPolicy, addedInTotal)
 }
 
-// hasRoom reports whether checkKeyCapacity would succeed. It may run concurrently with itself.
-func (m *Machine) hasRoom(p *policyState, key []byte) bool {
-	return m.countKeys(p) < int64(p.MaxKeys) && m.bounds.hasBudgetRoom(p) || m.keys.guaranteesRoom(p, key, m.now)
+// hasRoomAfter reports whether checkKeyCapacityAfter would succeed. It may run concurrently with itself.
+func (m *Machine) hasRoomAfter(p *policyState, key []byte, addedToPolicy, addedInTotal int) bool {
+	return m.countKeys(p)+int64(addedToPolicy) < int64(p.MaxKeys) && m.bounds.hasBudgetRoom(p, addedToPolicy, addedInTotal) ||
+		m.keys.guaranteesRoom(p, key, m.now)
 }
 
 // countKeys returns the number of keys that count against the policy's maxKeys.

@@ -185,19 +185,15 @@ func (m *Machine) owner(id uint32) *policyState {
 	return m.policies.Get([]byte(name))
 }
 
-// localPolicyForRead is like localPolicy, for read-only operations. The caller must not modify the
-// policy.
-func (m *Machine) localPolicyForRead(name string, op policy.Operation) (*policyState, error) {
-	p := m.policies.Get([]byte(name))
+// checkServes returns an error unless p, the policy with the given name, exists and serves op. p may be nil.
+func checkServes(p *policyState, name []byte, op policy.Operation) error {
 	switch {
 	case p == nil || !p.isListed():
-		return nil, unknownPolicy([]byte(name))
+		return unknownPolicy(name)
 	case !p.Serves(op):
-		return nil, p.unsupportedError(op)
-	case p.inherited:
-		return nil, p.forwardError()
+		return p.unsupportedError(op)
 	}
-	return p, nil
+	return nil
 }
 
 // policyFor returns the named policy, for writing. It fails if the policy does not exist or does
@@ -205,11 +201,8 @@ func (m *Machine) localPolicyForRead(name string, op policy.Operation) (*policyS
 // that case.
 func (m *Machine) policyFor(name []byte, op policy.Operation) (*policyState, error) {
 	p := m.policies.Edit(name)
-	switch {
-	case p == nil || !p.isListed():
-		return nil, unknownPolicy(name)
-	case !p.Serves(op):
-		return nil, p.unsupportedError(op)
+	if err := checkServes(p, name, op); err != nil {
+		return nil, err
 	}
 	return p, nil
 }

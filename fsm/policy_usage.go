@@ -176,7 +176,7 @@ func (m *Machine) effectOf(c *plannedChange, pacer *keyPacer) (effect UsageEffec
 // escrow.MaxCredits. During a recovery hold, it counts the usage from which the key would continue if the
 // policy were reopened.
 func (m *Machine) forgettableUnits(p *policyState, key []byte) escrow.Credits {
-	u := m.keys.counterOf(p).usageOf(p.withoutHold(m.now), &locatedKey{key: key}, m.now)
+	u := m.keyCounterOf(p).usageOf(p.withoutHold(m.now), m.plainKey(p, key), m.now)
 	if p.rate != nil { // The other counters include reserved units in the usage.
 		u.Used = m.rates.withoutAssumedUsage(p, key, u.Used) + escrow.Credits(m.rates.pendingOf(p, key).units().Reserved)
 	}

@@ -123,59 +123,86 @@ func (*rateEngine) preparePolicy(p *policyState) (err error) {
 // finder returns the table of rate states as a finder.
 func (e *rateEngine) finder() finder { return e.states }
 
-// charge decides whether a key can pay cost now, charges the key if so, and stores the decision in
-// d.
-func (e *rateEngine) charge(p *policyState, k *locatedKey, cost int64, d *strategy.Decision) {
-	r := e.rateFor(p, k)
-	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
-	if c == nil {
-		*d = e.chargeNewKey(p, k, r, cost, false)
-		e.recallEarly(p, k.key, d)
+// test implements counter. A part that charges nothing ignores leased units, because a recall would probably make room.
+func (e *rateEngine) test(x *part, now clock.Millis) {
+	p, r := x.policy, e.rateOfPart(x)
+	if r.unlimited { // Such a key is admitted even if there is no room to count it.
+		x.Decision = unlimitedDecision(int64(now))
 		return
 	}
-	*d = r.check(&c.State, int64(e.m.now), cost, k.maxDelay)
-	if d.Allowed {
-		e.states.NoteExpiry(k.at, c.removableAt())
-		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
-	} else {
-		p.explainDenial(d, c, false, e.m.now)
+	if x.isTest || x.cost == 0 {
+		r.pending.Leased = 0
 	}
-	if r.pending.Leased > 0 {
-		e.recallEarly(p, k.key, d)
+	s, c := e.stateForTest(x, r, now)
+	x.needsRecord = c == nil
+	if x.isContractPeek {
+		x.Decision = r.peek(s, int64(now))
+	} else {
+		x.Decision = r.test(s, int64(now), x.need, x.maxDelay)
+	}
+	p.explainDenial(&x.Decision, c, c == nil && int64(now) < s.Expires(), now)
+}
+
+// stateForTest is like stateOf for the key of a part. Outside ModeTest it does not allocate, and the state is valid until
+// the next call.
+func (e *rateEngine) stateForTest(x *part, r keyRate, now clock.Millis) (*strategy.State, *rateState) {
+	if x.isTest {
+		s, c := e.stateOf(x.policy, &x.resolvedKey, r, now)
+		return &s, c
+	}
+	if c := e.states.Get(e.m.tableKey(x.policy.statesID, x.key)); c != nil {
+		return &c.State, c
+	}
+	e.initial, _ = e.stateOfNewKey(x.policy, &x.resolvedKey, r, now)
+	return &e.initial, nil
+}
+
+// count implements counter. An estimate becomes pending if it can.
+func (e *rateEngine) count(x *part) {
+	p := x.policy
+	if x.estimated > 0 && e.canReserve(x) {
+		e.reservePart(x)
+		return
+	}
+	r := e.rateFor(p, &x.resolvedKey)
+	if c := e.states.EditAt(x.at, e.m.tableKey(p.statesID, x.key)); c != nil {
+		e.addCost(x, r, &c.State)
+		p.explainDenial(&x.Decision, c, false, e.m.now)
+		e.states.NoteExpiry(x.at, c.removableAt())
+	} else {
+		e.countNewKey(x, r)
+	}
+	switch {
+	case r.pending.Leased == 0:
+	case x.Allowed:
+		e.recallEarly(p, x.key, &x.Decision)
+	default: // The key is in debt, so its holders must stop admitting requests.
+		e.recallLeases(p, x.key)
 	}
 }
 
-// chargeNewKey charges a key that has no record. If incurred is true, it charges the cost even if the
-// decision is a denial. It stores a charged key's state in a new record or, if the key overflows, in
-// the sketch. An unlimited key that overflows is admitted without being counted.
-func (e *rateEngine) chargeNewKey(p *policyState, k *locatedKey, r keyRate, cost int64, incurred bool) strategy.Decision {
-	now := int64(e.m.now)
+// noteDenial implements counter.
+func (e *rateEngine) noteDenial(x *part) { e.recallEarly(x.policy, x.key, &x.Decision) }
+
+// countNewKey counts a part whose key has no record. It stores the key's state in a new record or, if the key overflows, in
+// the sketch. An unlimited key for which there is no room is not counted.
+func (e *rateEngine) countNewKey(x *part, r keyRate) {
+	p, now := x.policy, int64(e.m.now)
 	var usage strategy.Summary
-	e.initial, usage = e.stateOfNewKey(p, k, r, e.m.now)
-	estimated := now < e.initial.Expires()
-	d := r.check(&e.initial, now, cost, k.maxDelay)
-	charged := d.Allowed || incurred
-	if charged && !d.Allowed {
-		d = e.addDebt(r, &e.initial, cost)
-	}
-	p.explainDenial(&d, nil, estimated, e.m.now)
-	switch hasRoom := e.m.checkKeyCapacity(p, k.key) == nil; {
-	case hasRoom && charged:
+	e.initial, usage = e.stateOfNewKey(p, &x.resolvedKey, r, e.m.now)
+	isEstimated := now < e.initial.Expires()
+	e.addCost(x, r, &e.initial)
+	p.explainDenial(&x.Decision, nil, isEstimated, e.m.now)
+	switch {
+	case r.unlimited && e.m.checkKeyCapacity(p, x.key) != nil:
+	case !x.overflows:
 		c := &rateState{State: e.initial, policy: p.statesID}
-		e.states.PutAt(k.at, e.m.tableKey(p.statesID, k.key), c, c.removableAt())
+		e.states.PutAt(x.at, e.m.tableKey(p.statesID, x.key), c, c.removableAt())
 		p.Counters.states++
-	case !hasRoom && !r.unlimited:
-		sketched := e.m.overflow(p, &d)
-		if sketched && charged {
-			usage = p.sketchScale(k.key, r).Add(usage, r.counter, &e.initial, now, strategy.Cost(cost))
-			e.m.sketches.record(p, p.sketchID(), k.key, usage)
-		}
-		charged = d.Allowed || sketched && charged
+	case p.Overflow() == policy.Sketch:
+		usage = p.sketchScale(x.key, r).Add(usage, r.counter, &e.initial, now, strategy.Cost(x.cost))
+		e.m.sketches.record(p, p.sketchID(), x.key, usage)
 	}
-	if charged {
-		p.Counters.addWithoutHolder(escrow.Credits(cost), 0)
-	}
-	return d
 }
 
 // explainDenial corrects the reason of a decision at now whose denial rests on usage that the key
@@ -192,38 +219,27 @@ func (p *policyState) explainDenial(d *strategy.Decision, c *rateState, estimate
 	}
 }
 
-// consume executes one part of a Consume for a strategy that does not use a ledger. It charges the
-// cost even if the decision is a denial.
-func (e *rateEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits) strategy.Decision {
-	if cost == 0 {
-		return e.m.peek(p, k, e.m.now)
-	}
-	r := e.rateFor(p, k)
-	k.at = e.m.locateKey(p, k.key)
-	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
-	if c == nil {
-		return e.chargeNewKey(p, k, r, int64(cost), true)
-	}
-	d := r.check(&c.State, int64(e.m.now), int64(cost), 0)
+// addCost adds the cost of a tested part to s, the state of its key, and updates the part's decision. If the strategy denies the
+// cost, the key goes into debt, and a part that did not fit gets the denial that the same cost would get afterwards.
+func (e *rateEngine) addCost(x *part, r keyRate, s *strategy.State) {
+	now := int64(e.m.now)
+	d := r.check(s, now, x.cost, x.maxDelay)
 	if !d.Allowed {
-		d = e.addDebt(r, &c.State, int64(cost))
-		p.explainDenial(&d, c, false, e.m.now)
+		r.counter.Consume(s, now, strategy.Cost(x.cost))
+		d = r.pending.Test(r.counter, s, now, x.cost)
 	}
-	e.states.NoteExpiry(k.at, c.removableAt())
-	p.Counters.addWithoutHolder(cost, 0)
-	return d
-}
-
-// addDebt charges a cost that the strategy has denied to s, and returns the denial that the same cost
-// gets afterwards.
-func (e *rateEngine) addDebt(r keyRate, s *strategy.State, cost int64) strategy.Decision {
-	r.counter.Consume(s, int64(e.m.now), strategy.Cost(cost))
-	return r.pending.Test(r.counter, s, int64(e.m.now), cost)
+	if d.Allowed == x.Allowed {
+		x.Decision = d
+		return
+	}
+	// The part is crossing, or was tested on top of another one.
+	after := r.peek(s, now)
+	x.Remaining, x.Contract.Remaining, x.ResetAt = after.Remaining, after.Contract.Remaining, after.ResetAt
 }
 
 // stateOf returns the state of a key at now, and the key's record or nil. Both are for reading
 // only. stateOf may run concurrently with itself.
-func (e *rateEngine) stateOf(p *policyState, k *locatedKey, r keyRate, now clock.Millis) (strategy.State, *rateState) {
+func (e *rateEngine) stateOf(p *policyState, k *resolvedKey, r keyRate, now clock.Millis) (strategy.State, *rateState) {
 	if c := e.states.Get(newTableKey(p.statesID, k.key)); c != nil {
 		return c.State, c
 	}
@@ -231,19 +247,9 @@ func (e *rateEngine) stateOf(p *policyState, k *locatedKey, r keyRate, now clock
 	return s, nil
 }
 
-// peek returns the decision for a cost of 1 at now, and whether the key is exempt from onMaxKeys,
-// because it has a record or is unlimited. It may run concurrently with itself.
-func (e *rateEngine) peek(p *policyState, k *locatedKey, now clock.Millis) (d strategy.Decision, exempt bool) {
-	r := e.rateForRead(p, k, now)
-	s, c := e.stateOf(p, k, r, now)
-	d = r.peek(&s, int64(now))
-	p.explainDenial(&d, c, c == nil && int64(now) < s.Expires(), now)
-	return d, c != nil || r.unlimited
-}
-
 // forecast implements Machine.Forecast. It may run concurrently with itself.
-func (e *rateEngine) forecast(p *policyState, k *locatedKey, cost int64, now clock.Millis) strategy.Forecast {
-	r := e.rateForRead(p, k, now)
+func (e *rateEngine) forecast(p *policyState, k *resolvedKey, cost int64, now clock.Millis) strategy.Forecast {
+	r := e.rateForRead(p, k)
 	if r.unlimited {
 		return strategy.Forecast{SpendableNow: int64(escrow.MaxCredits) / cost, NextReplenishAt: int64(now), FullAt: int64(now)}
 	}
@@ -253,29 +259,6 @@ func (e *rateEngine) forecast(p *policyState, k *locatedKey, cost int64, now clo
 		f.SpendableNow = r.peek(&s, int64(now)).Remaining / cost
 	}
 	return f
-}
-
-// testPart stores in x the decision that this part of a Stack would get, and whether its key needs
-// a new record. It charges nothing.
-func (e *rateEngine) testPart(x *stackPart) {
-	p, now := x.policy, int64(e.m.now)
-	r, s := e.rateFor(p, &x.locatedKey), &e.initial
-	if c := e.states.Get(e.m.tableKey(p.statesID, x.key)); c != nil {
-		s = &c.State
-	} else {
-		e.initial, _ = e.stateOfNewKey(p, &x.locatedKey, r, e.m.now)
-		x.needsRecord = true
-	}
-	if r.unlimited {
-		x.Decision, x.neverOverflows = unlimitedDecision(now), true
-		return
-	}
-	x.Decision = r.pending.Test(strategy.WithMaxDelay(r.counter, x.maxDelay), s, now, x.cost)
-	if x.Allowed {
-		// A part that is never charged must report the state before the charge.
-		before := r.peek(s, now)
-		x.Remaining, x.Contract.Remaining, x.ResetAt, x.Delay = before.Remaining, before.Contract.Remaining, before.ResetAt, 0
-	}
 }
 
 // A RateKeyState describes one key in the rate engine, for tests and tools. From Expires on, which

@@ -8,18 +8,16 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // usageOf implements keyCounter.
-func (e *rateEngine) usageOf(p *policyState, k *locatedKey, now clock.Millis) KeyUsage {
-	l := e.m.keys.limitOf(p, k.key, k.requested, now)
-	r := e.rateForRead(p, k, now)
+func (e *rateEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage {
+	r := e.rateForRead(p, k)
 	s, _ := e.stateOf(p, k, r, now)
 	u := KeyUsage{
 		Leased:    escrow.Credits(r.pending.Leased),
-		Limit:     l.CreditsOr(escrow.Credits(cmp.Or(p.Rate.Limit, p.rate.Limit()))),
+		Limit:     k.limit.CreditsOr(escrow.Credits(cmp.Or(p.Rate.Limit, p.rate.Limit()))),
 		Used:      escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, &s, int64(now)))),
 		Remaining: escrow.Credits(r.peek(&s, int64(now)).Remaining),
 	}
@@ -49,20 +47,15 @@ func (e *rateEngine) keysInUse(p *policyState) iter.Seq[string] {
 	}
 }
 
-// explain implements keyCounter.
-func (e *rateEngine) explain(p *policyState, k *locatedKey, now clock.Millis, s *KeyStatus) {
-	s.Decision = e.m.peek(p, k, now)
-	if d := &s.Decision; d.Reason == strategy.ReasonLimit && d.Remaining > 0 {
-		// The contract's Peek of gcra may lose the last unit to a rounding error, which a check does not.
-		d.Allowed, d.Reason, d.RetryAfter, d.Contract.RetryAfter = true, strategy.ReasonNone, 0, 0
-	}
+// describe implements keyCounter.
+func (e *rateEngine) describe(p *policyState, k *resolvedKey, _ clock.Millis, s *KeyStatus) {
 	if x := e.pendingOf(p, k.key); x != nil {
 		s.Holders = e.m.ledgers.describeHolders(&x.Ledger)
 	}
 }
 
 // adjust implements keyCounter.
-func (e *rateEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow.Credits, *Wait, error) {
+func (e *rateEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, _ escrow.Credits) (escrow.Credits, *Wait, error) {
 	if c.Kind == TopUp {
 		return 0, nil, fmt.Errorf("policy: %q has no fixed windows, so a top-up is %w: "+
 			"reset the key, refund units, or give the key a higher limit with an expiry", p.Name, ErrUnsupported)
@@ -95,8 +88,9 @@ func (e *rateEngine) adjust(p *policyState, k *locatedKey, c *AdjustKey) (escrow
 // from now.
 func (e *rateEngine) limitChanged(p *policyState, key []byte, before *keyLimit) {
 	e.recallLeases(p, key)
-	k := &locatedKey{key: key, at: e.m.locateKey(p, key)}
-	after := e.m.keys.limitOf(p, key, policy.Requested{}, e.m.now)
+	k := e.m.plainKey(p, key)
+	k.at = e.m.locateKey(p, key)
+	after := &k.limit
 	if after.Size == before.Size || strategy.Rate(p.rate) == 0 {
 		return
 	}
@@ -123,7 +117,7 @@ func (e *rateEngine) limitChanged(p *policyState, key []byte, before *keyLimit) 
 // editExactState returns the record of a key for writing, and creates it from the estimates if
 // necessary. The record stays until those estimates have expired, so that they cannot replace a
 // lower usage that the caller writes. It sets k.at, and fails if there is no room for the record.
-func (e *rateEngine) editExactState(p *policyState, k *locatedKey, r keyRate) (*rateState, error) {
+func (e *rateEngine) editExactState(p *policyState, k *resolvedKey, r keyRate) (*rateState, error) {
 	now := e.m.now
 	k.at = e.m.locateKey(p, k.key)
 	s := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))

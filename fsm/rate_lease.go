@@ -24,7 +24,7 @@ func refillTimeOf(by strategy.Strategy) clock.Millis {
 }
 
 // freeUnits returns how many more units of a key can be handed out now; see strategy.Pending.Free.
-func (e *rateEngine) freeUnits(p *policyState, k *locatedKey) escrow.Credits {
+func (e *rateEngine) freeUnits(p *policyState, k *resolvedKey) escrow.Credits {
 	r := e.rateFor(p, k)
 	if r.unlimited {
 		return escrow.MaxCredits - escrow.Credits(r.pending.Total())
@@ -52,7 +52,7 @@ func (*rateEngine) countOverspent(a *locatedRequest, _ *budget) {
 
 // grant implements source.
 func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
-	p, k := a.state, &locatedKey{key: a.key}
+	p, k := a.state, e.m.plainKey(a.state, a.key)
 	if !a.known && a.want > 0 {
 		resp.Err = e.checkRoomForHolder(p, k)
 		if resp.Err != nil {
@@ -85,7 +85,7 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 
 	e.describeKey(p, k, x, resp)
 	resp.Window, resp.Granted = a.supply.Window, after.Granted
-	if free < 0 || x.MustReturn(a.holder, e.m.now) || e.m.keys.blockedUntil(p, a.key, e.m.now) != 0 || !p.GrantsLeases() {
+	if free < 0 || x.MustReturn(a.holder, e.m.now) || k.limit.blockedUntil != 0 || !p.GrantsLeases() {
 		resp.TTL = 0
 	}
 	if x.Outstanding() == escrow.MaxCredits || after.Granted == escrow.MaxCredits {
@@ -100,7 +100,7 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 }
 
 // checkRoomForHolder returns an error if a bound prevents a new lease of a key.
-func (e *rateEngine) checkRoomForHolder(p *policyState, k *locatedKey) error {
+func (e *rateEngine) checkRoomForHolder(p *policyState, k *resolvedKey) error {
 	if x := e.pendingOf(p, k.key); x != nil {
 		return e.m.ledgers.checkHolderLimit(p, &x.Ledger)
 	}
@@ -114,7 +114,7 @@ func (e *rateEngine) checkRoomForHolder(p *policyState, k *locatedKey) error {
 
 // recordReport records the totals of a request that has passed checkTotals in x, the record of its key, and
 // charges the newly used credits. It returns the holder's totals.
-func (e *rateEngine) recordReport(a *locatedRequest, k *locatedKey, x *pendingKey) escrow.Allotment {
+func (e *rateEngine) recordReport(a *locatedRequest, k *resolvedKey, x *pendingKey) escrow.Allotment {
 	mustReport(&x.Ledger, a)
 	after, _ := x.AllotmentOf(a.holder)
 	at := e.m.now
@@ -127,7 +127,7 @@ func (e *rateEngine) recordReport(a *locatedRequest, k *locatedKey, x *pendingKe
 
 // describeKey fills in the fields of a lease response that are the same for all holders of a key. x is the
 // key's record, with its free units set.
-func (e *rateEngine) describeKey(p *policyState, k *locatedKey, x *pendingKey, resp *LeaseResponse) {
+func (e *rateEngine) describeKey(p *policyState, k *resolvedKey, x *pendingKey, resp *LeaseResponse) {
 	r := e.rateFor(p, k)
 	s, _ := e.stateOf(p, k, r, e.m.now)
 	d := r.peek(&s, int64(e.m.now))
@@ -136,7 +136,7 @@ func (e *rateEngine) describeKey(p *policyState, k *locatedKey, x *pendingKey, r
 	resp.Length = refillTimeOf(r.counter)
 	resp.ResetAfter = min(max(0, clock.Millis(d.ResetAt)-e.m.now), escrow.MaxPeriod)
 	resp.TTL = e.m.settings.pendingLeaseTTL()
-	if end := e.m.keys.limitOf(p, k.key, k.requested, e.m.now).expiresAt; end != 0 {
+	if end := k.limit.expiresAt; end != 0 {
 		resp.TTL = min(resp.TTL, end-e.m.now) // The key may have a lower limit from then on.
 	}
 	resp.ReportWithin = escrow.ReportDelay(resp.Length, resp.Left, resp.Limit)
@@ -165,38 +165,33 @@ func (e *rateEngine) updateTerm(a *locatedRequest, x *pendingKey, ttl clock.Mill
 	}
 }
 
-// recallableNeed returns the cost of a request if a recall may make it fit, and 0 if the request fits now
-// or cannot fit.
-func (e *rateEngine) recallableNeed(p *policyState, k *locatedKey, cost escrow.Credits) escrow.Credits {
-	x := e.pendingOf(p, k.key)
-	if x == nil || x.Unspent() == 0 {
-		return 0
+// mayRecall implements counter. test has already ignored the leases for a part that charges nothing.
+func (e *rateEngine) mayRecall(x *part, _ clock.Millis) bool {
+	if x.isTest || x.cost == 0 {
+		return false
 	}
-	if missing := cost - e.freeUnits(p, k); missing <= 0 || missing > x.Leased(e.m.now, e.m.sessions.isCurrent).Recallable {
-		return 0
+	pending := e.pendingOf(x.policy, x.key)
+	if pending == nil || pending.Unspent() == 0 {
+		return false
 	}
-	return cost
+	missing := escrow.Credits(x.need) - e.freeUnits(x.policy, &x.resolvedKey)
+	return missing > 0 && missing <= pending.Leased(e.m.now, e.m.sessions.isCurrent).Recallable
 }
 
-// recallCredits implements Machine.recallCredits for a strategy without fixed windows.
-func (e *rateEngine) recallCredits(p *policyState, k *locatedKey, cost escrow.Credits, d *strategy.Decision) *Wait {
-	if e.recallableNeed(p, k, cost) == 0 {
+// recall implements counter.
+func (e *rateEngine) recall(x *part) *Wait {
+	if x.Allowed || !e.mayRecall(x, e.m.now) { // Pending.Free rounds down, so mayRecall may be true for an allowed part.
 		return nil
 	}
-	test := stackPart{locatedKey: *k, cost: int64(cost), policy: p}
-	e.testPart(&test)
-	if test.Allowed { // Pending.Free rounds down.
-		return nil
-	}
-	*d = test.Decision
 	// The progress of a recall is measured under the key's own limit, which the request may have replaced.
-	x, missing := e.editPending(p, k.key), cost-e.freeUnits(p, k)
-	x.setFree(e.freeUnits(p, &locatedKey{key: k.key}))
-	needed := min(x.Left()+missing, escrow.MaxCredits)
-	end := x.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, k.key))
+	p := x.policy
+	pending, missing := e.editPending(p, x.key), escrow.Credits(x.need)-e.freeUnits(p, &x.resolvedKey)
+	pending.setFree(e.freeUnits(p, e.m.plainKey(p, x.key)))
+	needed := min(pending.Left()+missing, escrow.MaxCredits)
+	end := pending.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
 	// The refill may make room before the holders answer.
-	end = min(end, e.m.now+max(escrow.MinReportDelay, clock.Millis(d.RetryAfter)))
-	return p.newWait(k.key, needed, end, x.AwaitsAnswers(e.m.now))
+	end = min(end, e.m.now+max(escrow.MinReportDelay, clock.Millis(x.RetryAfter)))
+	return p.newWait(x.key, needed, end, pending.AwaitsAnswers(e.m.now))
 }
 
 // recallProgress implements Machine.RecallProgress for a strategy without fixed windows.
@@ -205,7 +200,7 @@ func (e *rateEngine) recallProgress(p *policyState, key []byte) (available escro
 	if x == nil {
 		return 0, false
 	}
-	return max(0, e.freeUnits(p, &locatedKey{key: key})), x.AwaitsAnswers(e.m.now)
+	return max(0, e.freeUnits(p, e.m.plainKey(p, key))), x.AwaitsAnswers(e.m.now)
 }
 
 // recallEarly recalls the leases of a key whose latest decision, d, has left no more free units than the
@@ -216,7 +211,7 @@ func (e *rateEngine) recallEarly(p *policyState, key []byte, d *strategy.Decisio
 		return
 	}
 	// d may be under a small plan that its request has named, which is no reason to end the leases.
-	if x.NeedsEarlyRecall(e.freeUnits(p, &locatedKey{key: key})) {
+	if x.NeedsEarlyRecall(e.freeUnits(p, e.m.plainKey(p, key))) {
 		e.recallLeases(p, key)
 	}
 }

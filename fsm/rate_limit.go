@@ -38,22 +38,25 @@ func (p *policyState) resizedRate(size policy.Size, b *strategy.Builder) strateg
 }
 
 // rateFor returns the keyRate of a request that Apply executes. It is valid until the next call.
-func (e *rateEngine) rateFor(p *policyState, k *locatedKey) keyRate {
-	r := keyRate{counter: p.rate}
-	if p.keyRecords > 0 || p.WindowOf != "" || p.patterns != nil || k.requested != (policy.Requested{}) {
-		l := e.m.keys.limitOf(p, k.key, k.requested, e.m.now)
-		r = p.rateOf(&l, &e.builder)
-	}
+func (e *rateEngine) rateFor(p *policyState, k *resolvedKey) keyRate {
+	r := p.rateOf(&k.limit, &e.builder)
 	r.pending = e.pendingOf(p, k.key).units()
 	return r
 }
 
-// rateForRead is like rateFor, at now. It may run concurrently with itself.
-func (e *rateEngine) rateForRead(p *policyState, k *locatedKey, now clock.Millis) keyRate {
-	l := e.m.keys.limitOf(p, k.key, k.requested, now)
-	r := p.rateOf(&l, nil)
+// rateForRead is like rateFor, but may run concurrently with itself.
+func (e *rateEngine) rateForRead(p *policyState, k *resolvedKey) keyRate {
+	r := p.rateOf(&k.limit, nil)
 	r.pending = e.pendingOf(p, k.key).units()
 	return r
+}
+
+// rateOfPart is like rateForRead in ModeTest, and otherwise like rateFor.
+func (e *rateEngine) rateOfPart(x *part) keyRate {
+	if x.isTest {
+		return e.rateForRead(x.policy, &x.resolvedKey)
+	}
+	return e.rateFor(x.policy, &x.resolvedKey)
 }
 
 // unlimitedDecision is the decision for every request of an unlimited key at now.
@@ -61,13 +64,24 @@ func unlimitedDecision(now int64) strategy.Decision {
 	return strategy.Decision{Allowed: true, Limit: int64(escrow.MaxCredits), Remaining: int64(escrow.MaxCredits), ResetAt: now}
 }
 
-// check is like Strategy.Check. maxDelay is Check.MaxDelay.
+// check is like Strategy.Check. maxDelay is Charge.MaxDelay.
 func (r keyRate) check(s *strategy.State, now, cost, maxDelay int64) strategy.Decision {
 	if r.unlimited {
 		strategy.CountUnlimited(r.counter, s, now, strategy.Cost(cost))
 		return unlimitedDecision(now)
 	}
 	return r.pending.Check(strategy.WithMaxDelay(r.counter, maxDelay), s, now, cost)
+}
+
+// test is like Strategy.Test for a key with a limit, except that an admission describes the state before the charge, which may
+// never follow. maxDelay is Charge.MaxDelay.
+func (r keyRate) test(s *strategy.State, now, cost, maxDelay int64) strategy.Decision {
+	d := r.pending.Test(strategy.WithMaxDelay(r.counter, maxDelay), s, now, cost)
+	if d.Allowed {
+		before := r.peek(s, now)
+		d.Remaining, d.Contract.Remaining, d.ResetAt, d.Delay = before.Remaining, before.Contract.Remaining, before.ResetAt, 0
+	}
+	return d
 }
 
 // peek is like Strategy.Peek.
@@ -145,7 +159,7 @@ func (e *rateEngine) lostUsage(p *policyState, key []byte, r keyRate, now clock.
 
 // stateOfNewKey returns a state that covers the usage of a key that has no rate state, and the
 // Summary to which the sketch adds a charge. It may run concurrently with itself.
-func (e *rateEngine) stateOfNewKey(p *policyState, k *locatedKey, r keyRate, now clock.Millis) (strategy.State, strategy.Summary) {
+func (e *rateEngine) stateOfNewKey(p *policyState, k *resolvedKey, r keyRate, now clock.Millis) (strategy.State, strategy.Summary) {
 	at := int64(now)
 	sketched, lost := e.m.estimateOf(p, k, now), e.lostUsage(p, k.key, r, now)
 	if sketched.Expires() <= at || strategy.Rate(p.rate) == 0 {

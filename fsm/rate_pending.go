@@ -264,7 +264,7 @@ func (e *rateEngine) orphanPending(p *policyState) {
 // chargeSettled charges units that are no longer pending to a key at the instant at, which must not
 // be later than the cluster clock. It cannot refuse: the key may go into debt, and gets a rate
 // state even beyond maxKeys. The bounds on leases and reservations bound the number of such states.
-func (e *rateEngine) chargeSettled(p *policyState, k *locatedKey, units escrow.Credits, at clock.Millis) {
+func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.Credits, at clock.Millis) {
 	if units == 0 {
 		return
 	}
@@ -287,23 +287,22 @@ func (e *rateEngine) chargeSettled(p *policyState, k *locatedKey, units escrow.C
 
 // canReserve reports whether the estimate of an allowed part can be kept as pending units. Otherwise it is
 // charged at once.
-func (e *rateEngine) canReserve(x *stackPart) bool {
-	return !x.Overflow && x.policy.Strategy != strategy.Leaky &&
+func (e *rateEngine) canReserve(x *part) bool {
+	return !x.overflows && x.policy.Strategy != strategy.Leaky &&
 		e.pendingOf(x.policy, x.key).units().Total()+x.cost <= strategy.MaxCost
 }
 
 // reservePart adds the estimate of an allowed part to the pending units of its key, and charges the
 // rest of its cost.
-func (e *rateEngine) reservePart(x *stackPart) {
+func (e *rateEngine) reservePart(x *part) {
 	e.editPending(x.policy, x.key).reserved += escrow.Credits(x.estimated)
-	e.chargeSettled(x.policy, &x.locatedKey, escrow.Credits(x.cost-x.estimated), e.m.now)
-	x.policy.Counters.addWithoutHolder(escrow.Credits(x.cost), 0)
+	e.chargeSettled(x.policy, &x.resolvedKey, escrow.Credits(x.cost-x.estimated), e.m.now)
 	x.isPending, x.Remaining = true, max(0, x.Remaining-x.cost)
 	e.recallEarly(x.policy, x.key, &x.Decision)
 }
 
 // settleReserved removes an estimate from the pending units of a key, and charges cost at the instant at.
-func (e *rateEngine) settleReserved(p *policyState, k *locatedKey, estimate, cost escrow.Credits, at clock.Millis) {
+func (e *rateEngine) settleReserved(p *policyState, k *resolvedKey, estimate, cost escrow.Credits, at clock.Millis) {
 	x := e.editPending(p, k.key)
 	x.reserved -= estimate
 	e.releasePending(p, k.key, x)
@@ -341,7 +340,8 @@ func (e *rateEngine) expireLeases(until clock.Millis) {
 			e.expiries.remove(tableKey)
 			continue
 		}
-		p, k := e.m.policies.Edit([]byte(e.m.names[x.policy])), &locatedKey{key: []byte(tableKey[4:])}
+		p := e.m.policies.Edit([]byte(e.m.names[x.policy]))
+		k := e.m.plainKey(p, []byte(tableKey[4:]))
 		var expired []leaseTerm
 		x.terms = slices.DeleteFunc(x.terms, func(t leaseTerm) bool {
 			if t.expiresAt <= until {

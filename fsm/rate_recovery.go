@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -49,7 +50,7 @@ func (e *rateEngine) policyOfState(tableKey string) *policyState {
 
 // rateOfState returns the strategy for the key of a rate state, for requests that name no plan.
 func (e *rateEngine) rateOfState(p *policyState, tableKey string) keyRate {
-	return e.rateForRead(p, &locatedKey{key: []byte(tableKey[4:])}, e.m.now)
+	return e.rateForRead(p, e.m.plainKey(p, []byte(tableKey[4:])))
 }
 
 // storeState stores the rate state of a key that has none, unless the state has no effect.
@@ -107,7 +108,7 @@ type incurredUsage struct {
 // incurredUnits returns the units in c, the rate state of a key or nil, beyond those that a recovery hold
 // assumes at now. isHeld is false if the hold assumes none, or if a reset or a refund has corrected c.
 func (e *rateEngine) incurredUnits(p *policyState, key []byte, c *rateState, now clock.Millis) (units int64, isHeld bool) {
-	r, at := e.rateForRead(p, &locatedKey{key: key}, e.m.now), int64(max(now, p.exhaustedAt))
+	r, at := e.rateForRead(p, e.m.plainKey(p, key)), int64(max(now, p.exhaustedAt))
 	lost := e.lostUsage(p, key, r, now)
 	switch {
 	case int64(now) >= lost.Expires(), c != nil && c.keptUntil != 0:
@@ -129,7 +130,8 @@ func (e *rateEngine) withoutAssumedUsage(p *policyState, key []byte, used escrow
 		return used
 	}
 	if c := e.recovered.Get(tableKey); c != nil {
-		units += strategy.RoundUp(strategy.Used(e.rateForRead(p, &locatedKey{key: key}, now).counter, &c.State, int64(now)))
+		r := e.rateForRead(p, new(e.m.resolveKey(p, key, policy.Requested{}, now)))
+		units += strategy.RoundUp(strategy.Used(r.counter, &c.State, int64(now)))
 	}
 	return min(escrow.Credits(units), escrow.MaxCredits)
 }
@@ -201,7 +203,7 @@ func (e *rateEngine) chargeIncurred(all []incurredUsage) {
 	for _, u := range all {
 		p := e.policyOfState(u.tableKey)
 		r, c := e.rateOfState(p, u.tableKey), rateState{policy: p.statesID}
-		c.State, _ = e.stateOfNewKey(p, &locatedKey{key: []byte(u.tableKey[4:])}, r, e.m.now)
+		c.State, _ = e.stateOfNewKey(p, e.m.plainKey(p, []byte(u.tableKey[4:])), r, e.m.now)
 		addUnits(r.counter, &c.State, e.m.now, u.units)
 		e.storeState(p, u.tableKey, c)
 	}

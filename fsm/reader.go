@@ -19,6 +19,10 @@ type reader struct {
 	commands *[256]commandSpec // specs by Kind; nil if the data has no command kinds, as in a snapshot
 	// inner is reused to read the command inside each Idempotent or Sequenced.
 	inner *reader
+	// nonceLen is like commandSpec.nonceLen, for a command that has called trailingNonce.
+	nonceLen int
+	// part is reused for each part of a Charge.
+	part requestedPart
 }
 
 // fail records that the data is corrupt, unless an earlier error is already recorded.

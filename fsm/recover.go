@@ -189,13 +189,13 @@ func (m *Machine) applyRecover(c Recover) Result {
 		}
 	}
 	m.regions.applyRecovery()
-	m.policies.EditAll(func(p *policyState) { resetAfterRecovery(m, p) })
+	m.policies.EditAll(func(p *policyState) { m.resetAfterRecovery(p) })
 	m.ledgers.recoverFrom(&old.ledgers, before)
 	m.rates.recoverFrom(&old.rates, before)
 	m.fair.recoverFrom(&old.fair, before)
 	m.sketches.recoverFrom(&old.sketches, before)
 	if c.Reopen {
-		applyReopen(m, Reopen{All: true})
+		m.applyReopen(Reopen{All: true})
 	}
 	if c.AuditNote != (AuditNote{}) {
 		a := AuditRecord{AuditNote: c.AuditNote}

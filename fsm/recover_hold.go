@@ -45,7 +45,7 @@ func (p *policyState) withoutHold(now clock.Millis) *policyState {
 
 // resetAfterRecovery resets a policy's record counts and guard, and starts its recovery hold. The
 // recovery has already dropped the records of all keys.
-func resetAfterRecovery(m *Machine, p *policyState) {
+func (m *Machine) resetAfterRecovery(p *policyState) {
 	p.Counters.setSums(&counters{})
 	p.Counters.states = 0
 	m.concurrency.resetGuard(p)
@@ -116,7 +116,7 @@ func (m *Machine) setUsageAfterRecovery(p *policyState) {
 // extendHolds extends the recovery holds when the cluster clock steps from before to now, so that
 // they still outlast the lost cluster's leases. It uses the cluster-wide maximum TTLs, because
 // those leases may belong to an earlier cadence.
-func extendHolds(m *Machine, before, now clock.Millis) {
+func (m *Machine) extendHolds(before, now clock.Millis) {
 	if m.recovery.At == 0 {
 		return
 	}

@@ -46,11 +46,11 @@ func (c Reopen) append(b []byte) []byte {
 
 var reopenCommand = allowAudited(newCommandSpec(KindReopen, func(r *reader) Reopen {
 	return Reopen{readList(r, policy.MaxPolicies, func(r *reader) string { return r.string(policy.MaxNameLen) }), r.bool()}
-}, asCommand, applyReopen))
+}, asCommand, (*Machine).applyReopen))
 
 // applyReopen executes a Reopen command. It reports the policies whose holds it ends as changed, so
 // that edges, regions and the nodes' caches of denials learn of it.
-func applyReopen(m *Machine, c Reopen) Result {
+func (m *Machine) applyReopen(c Reopen) Result {
 	named := make(map[string]bool, len(c.Policies))
 	for _, name := range c.Policies {
 		switch p := m.policies.Get([]byte(name)); {

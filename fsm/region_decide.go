@@ -16,29 +16,124 @@ import (
 // A region never denies a request under a policy of the root, because it cannot know that the limit is
 // used up. It admits the request if its escrows cover all of it, and otherwise leaves it to the root.
 
-// An escrowPart is the cost of a command for one key of an inherited policy.
-type escrowPart struct {
-	policy *policyState
-	key    []byte
-	cost   escrow.Credits
+// decideInRegion decides a charge of which the given number of parts have inherited policies.
+func (c *charging) decideInRegion(inherited int, res *Result) error {
+	isOrdinary := func(q requestedPart) bool { return !q.isIncurred }
+	switch {
+	case c.mode == ModeTest:
+	case !slices.ContainsFunc(c.requested, isOrdinary):
+		c.decideEach(res)
+		return nil
+	case c.hasIncurred:
+	case inherited < len(c.requested) && c.mode == ModeAll && !c.hasAlternative:
+		return c.decideOwnParts(res)
+	case inherited == len(c.requested) && c.isServedFromEscrows():
+		return c.payFromEscrows(res)
+	}
+	return c.forwardError()
 }
 
-// decide executes a check, a stack or a debit whose parts all have policies that are served from
-// escrows. Parts may repeat a key. The result is one of these, and only the first charges anything:
+// forwardError returns the error for a charge that only the root can decide. A part must have an inherited policy.
+func (c *charging) forwardError() error {
+	i := slices.IndexFunc(c.requested, func(q requestedPart) bool { return q.policy.inherited })
+	return c.requested[i].policy.forwardError()
+}
+
+// decideOwnParts tests those parts of a charge that have policies of the region, and charges nothing. If they deny the
+// request, the inherited parts count as allowed. Otherwise the result is ForwardToRoot, and the caller must charge both sides.
+func (c *charging) decideOwnParts(res *Result) error {
+	c.needsRoot = true
+	if err := c.decideAll(res); err != nil {
+		return err
+	}
+	if c.isAdmitted {
+		*res = Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
+		return nil
+	}
+	for i := range c.requested {
+		if q := &c.requested[i]; q.policy.inherited {
+			limit := int64(q.policy.inheritedLimit(q.key, nil))
+			c.report(res, i, strategy.Decision{Allowed: true, Limit: limit, Remaining: limit}, Balance{})
+		}
+	}
+	return nil
+}
+
+// isServedFromEscrows reports whether the region's escrows may pay for a charge whose policies are all inherited. They
+// cannot if it makes a reservation, changes a limit, or needs two tenants of one Fair policy together.
+func (c *charging) isServedFromEscrows() bool {
+	for i := range c.requested {
+		q := &c.requested[i]
+		if !q.policy.ServedFromEscrow(policy.Charge) || q.ownLimit > 0 || q.requested != (policy.Requested{}) {
+			return false
+		}
+		isOtherTenant := func(y requestedPart) bool { return y.policy == q.policy && !bytes.Equal(y.key, q.key) }
+		if q.policy.Kind == policy.Fair && c.mode == ModeAll && slices.ContainsFunc(c.requested[:i], isOtherTenant) {
+			return false
+		}
+	}
+	return !c.isReservation()
+}
+
+// payFromEscrows decides a charge for which isServedFromEscrows is true, in any mode. The result is one of these, and only
+// the first charges anything:
 //
-//   - Each part is allowed.
-//   - Wait is set, if the command needs credits of the guaranteed minimum, which the root cannot
-//     spend, and the region will soon be able to cover it; see mustWait.
+//   - Each part is allowed. A crossing part must be covered in full too, because only the root can pick the one that
+//     crosses the limit among all regions.
+//   - Wait is set, if the charge needs credits of the guaranteed minimum, which the root cannot
+//     spend, and the region will soon be able to cover it; see regionEngine.mustWait.
 //   - ForwardToRoot is set.
-//   - Err wraps region.ErrParentUnreachable.
-func (e *regionEngine) decide(parts []escrowPart) Result {
-	// waiting is the first part that the region can cover later.
-	var waiting *escrowPart
-	forward, allInShadow := false, areInShadow(parts)
+//   - The error wraps region.ErrParentUnreachable.
+func (c *charging) payFromEscrows(res *Result) error {
+	e := &c.m.regions
+	parts := make([]escrowPart, len(c.requested))
+	for i := range c.requested {
+		parts[i] = c.requested[i].inEscrowOf(c.requested[i].policy)
+	}
+	waiting, forward, err := e.test(parts, areInShadow(c.requested))
+	switch {
+	case err != nil:
+		return err
+	case forward:
+		*res = Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
+	case waiting != nil:
+		var denial strategy.Decision
+		denial, res.Wait = e.waitFor(waiting)
+		for i := range parts {
+			c.report(res, i, denial, Balance{})
+		}
+	default:
+		for i, x := range parts {
+			if o, err := e.offerOf(x.policy, x.key); err == nil { // The test has ruled out an error.
+				c.report(res, i, e.charge(x.policy, x.key, &o, x.cost), Balance{})
+			}
+		}
+	}
+	return nil
+}
+
+// An escrowPart is the cost of a command for one key of an inherited policy.
+type escrowPart struct {
+	policy   *policyState
+	key      []byte
+	cost     escrow.Credits
+	isShadow bool
+}
+
+// inEscrowOf returns the cost of q under p, which is its policy or a window of that policy.
+func (q *requestedPart) inEscrowOf(p *policyState) escrowPart {
+	return escrowPart{p, q.key, escrow.Credits(q.cost), q.isShadow}
+}
+
+// test finds out whether the escrows cover all parts, which may repeat a key, and reports the demand for those that they do
+// not cover. forward is true if the root must decide. Otherwise waiting is the first part that the region can cover only
+// later, or nil. test fails if the root must decide and is unreachable.
+func (e *regionEngine) test(parts []escrowPart, allInShadow bool) (waiting *escrowPart, forward bool, _ error) {
 	for _, x := range sumCosts(parts) {
+		x.cost = max(1, x.cost)
 		switch o, err := e.offerOf(x.policy, x.key); {
 		case err == nil && x.cost <= o.Available:
-		case (allInShadow || !x.policy.Shadow) && e.mustWait(&x, &o, err): // A part in shadow mode must not hold up the others.
+		case (allInShadow || !x.isShadow) && e.mustWait(&x, &o, err): // A part in shadow mode must not hold up the others.
 			if waiting == nil {
 				waiting = &x
 			}
@@ -50,26 +145,10 @@ func (e *regionEngine) decide(parts []escrowPart) Result {
 			}
 		}
 	}
-	switch {
-	case forward && e.parent.Unreachable:
-		return Result{Err: fmt.Errorf("policy: %q: %w", parts[0].policy.Name, region.ErrParentUnreachable)}
-	case forward:
-		return Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
-	case waiting != nil:
-		return e.waitFor(waiting, parts)
+	if forward && e.parent.Unreachable {
+		return nil, false, fmt.Errorf("policy: %q: %w", parts[0].policy.Name, region.ErrParentUnreachable)
 	}
-	res := Result{Decisions: e.m.allocDecisions(len(parts))}
-	for i, x := range parts {
-		if o, err := e.offerOf(x.policy, x.key); err == nil { // The loop above has ruled out an error.
-			res.Decisions[i] = e.charge(x.policy, x.key, &o, x.cost)
-		}
-	}
-	return res
-}
-
-// areInShadow reports whether the policies of all parts are in shadow mode.
-func areInShadow(parts []escrowPart) bool {
-	return !slices.ContainsFunc(parts, func(x escrowPart) bool { return !x.policy.Shadow })
+	return waiting, forward, nil
 }
 
 // sumCosts returns one part for each key, with the sum of the key's costs.
@@ -77,15 +156,12 @@ func sumCosts(parts []escrowPart) []escrowPart {
 	if len(parts) == 1 {
 		return parts
 	}
-	type budgetKey struct {
-		policy *policyState
-		key    string
-	}
-	sums, places := make([]escrowPart, 0, len(parts)), make(map[budgetKey]int, len(parts))
+	sums, places := make([]escrowPart, 0, len(parts)), make(map[keyOfPolicy]int, len(parts))
 	for _, x := range parts {
-		k := budgetKey{x.policy, string(x.key)}
+		k := keyOfPolicy{x.policy, string(x.key)}
 		if i, known := places[k]; known {
 			sums[i].cost = min(sums[i].cost+x.cost, escrow.MaxCredits+1)
+			sums[i].isShadow = sums[i].isShadow && x.isShadow
 		} else {
 			places[k], sums = len(sums), append(sums, x)
 		}
@@ -121,10 +197,10 @@ func (e *regionEngine) canRecallFor(o *offer, cost escrow.Credits) bool {
 	return missing <= o.Leased(e.m.now, e.m.sessions.isCurrent).Recallable
 }
 
-// waitFor returns the result of a command with the given parts that must wait for the part x. It
-// starts the recall, or reports the demand, that x needs.
-func (e *regionEngine) waitFor(x *escrowPart, parts []escrowPart) Result {
-	p, res := x.policy, Result{Decisions: e.m.allocDecisions(len(parts))}
+// waitFor returns the wait for the part x, and the denial for a request that cannot wait. It starts the recall, or
+// reports the demand, that x needs.
+func (e *regionEngine) waitFor(x *escrowPart) (denial strategy.Decision, wait *Wait) {
+	p := x.policy
 	reason, retry := strategy.ReasonLeasedElsewhere, minLeasedRetry
 	o, err := e.offerOf(p, x.key)
 	end, limit, remaining := o.Window().End, p.inheritedLimit(x.key, o.regionEscrow), o.Remaining()
@@ -132,24 +208,18 @@ func (e *regionEngine) waitFor(x *escrowPart, parts []escrowPart) Result {
 	case err == nil && e.canRecallFor(&o, x.cost):
 		o.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
 		retry = min(retry, end-o.RootNow)
-		res.Wait = p.newWait(x.key, x.cost, min(o.LatestRecall().End, e.m.now+retry), true)
+		wait = p.newWait(x.key, x.cost, min(o.LatestRecall().End, e.m.now+retry), true)
 	case errors.Is(err, region.ErrBetweenWindows):
 		reason, retry = strategy.ReasonUnavailable, e.parent.Root.Rates.MaxElapsed(end-e.parent.Earliest(e.m.now))+clock.Resolution
-		res.Wait = p.newWait(x.key, x.cost, e.m.now+retry, false)
+		wait = p.newWait(x.key, x.cost, e.m.now+retry, false)
 	default: // The leader's next request is delayed by a fraction of a round trip at most.
 		e.reportDemand(p, x.key, Demand{Shortfall: x.cost, Need: x.cost})
 		reason, retry = strategy.ReasonUnavailable, e.parent.RoundTrip()*5/4+escrow.RecallGrace/2
-		res.Wait = p.newWait(x.key, x.cost, e.m.now+retry, false)
+		wait = p.newWait(x.key, x.cost, e.m.now+retry, false)
 	}
-	for i := range res.Decisions {
-		res.Decisions[i] = strategy.Decision{
-			Reason: reason, Limit: int64(limit), Remaining: int64(remaining), ResetAt: int64(end), RetryAfter: int64(retry),
-		}
-		if areInShadow(parts) {
-			res.Decisions[i].AdmitInShadow()
-		}
-	}
-	return res
+	return strategy.Decision{
+		Reason: reason, Limit: int64(limit), Remaining: int64(remaining), ResetAt: int64(end), RetryAfter: int64(retry),
+	}, wait
 }
 
 // recallProgress implements Machine.RecallProgress for an inherited policy.
@@ -173,88 +243,7 @@ func (e *regionEngine) charge(p *policyState, key []byte, o *offer, cost escrow.
 	if o.TenantShare > 0 {
 		d.Limit, d.Remaining = int64(o.TenantShare), min(d.Remaining, int64(o.TenantShare))
 	}
-	p.applyShadow(&d)
 	return d
-}
-
-// runCheck executes a Check command in a region, under a policy of the root. It fails with ErrForward
-// if only the root serves checks of the policy, or the command names a plan or a limit.
-func (e *regionEngine) runCheck(p *policyState, c checkView, r *reader) (Result, error) {
-	parts := make([]escrowPart, 0, min(c.keys, len(r.buf)))
-	for n := c.keys; n > 0 && r.err == nil; n-- {
-		parts = append(parts, escrowPart{p, r.key(), escrow.Credits(c.cost)})
-	}
-	if r.err != nil || !p.ServedFromEscrow(policy.Check) || c.requested != (policy.Requested{}) {
-		return Result{Err: p.forwardError()}, r.err
-	}
-	return e.decide(parts), nil
-}
-
-// decideStack executes a Stack whose parts all have inherited policies that are served from
-// escrows, and none of which lowers its limit, names a plan or names a second tenant, or a Stack
-// that needs all of its parts and mixes inherited policies with the region's own. ok is false for
-// any other stack.
-func (e *regionEngine) decideStack(stack []stackPart, anyOf bool) (res Result, ok bool) {
-	if e.parent.Owner == "" {
-		return res, false
-	}
-	own := slices.DeleteFunc(slices.Clone(stack), e.isInheritedPart)
-	if len(own) > 0 && len(own) < len(stack) && !anyOf {
-		return e.testOwnParts(stack, own), true
-	}
-	var parts []escrowPart
-	for i := range stack {
-		x := &stack[i]
-		p, err := e.m.policyFor(x.policyName, policy.Stack)
-		if err != nil || !p.inherited || !p.ServedFromEscrow(policy.Stack) || x.limit > 0 || x.requested != (policy.Requested{}) {
-			return res, false
-		}
-		isOtherTenant := func(y escrowPart) bool { return y.policy == p && !bytes.Equal(y.key, x.key) }
-		if p.Kind == policy.Fair && slices.ContainsFunc(parts, isOtherTenant) {
-			return res, false
-		}
-		parts = append(parts, escrowPart{p, x.key, escrow.Credits(x.cost)})
-	}
-	return e.decide(parts), true
-}
-
-func (e *regionEngine) isInheritedPart(x stackPart) bool { return e.m.Inherits(string(x.policyName)) }
-
-// testOwnParts tests the parts of a mixed stack that have policies of the region, and charges nothing. If
-// they deny the stack, the inherited parts count as allowed. Otherwise the result is ForwardToRoot, and
-// the caller must charge both sides.
-func (e *regionEngine) testOwnParts(stack, own []stackPart) Result {
-	wanted := e.m.wantResults
-	e.m.wantResults = true
-	res := e.m.decideOwnStack(own, false, false)
-	e.m.wantResults = wanted
-	if res.Err != nil {
-		return res
-	}
-	tested := res.Decisions
-	if !slices.ContainsFunc(tested, func(d strategy.Decision) bool { return !d.Allowed }) {
-		return Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
-	}
-	res.Decisions = e.m.allocDecisions(len(stack))
-	for i, x := range stack {
-		if e.isInheritedPart(x) {
-			p := e.m.policies.Get(x.policyName)
-			limit := int64(p.inheritedLimit(x.key, nil))
-			res.Decisions[i] = strategy.Decision{Allowed: true, Unenforced: p.Shadow, Limit: limit, Remaining: limit}
-		} else {
-			res.Decisions[i], tested = tested[0], tested[1:]
-		}
-	}
-	return res
-}
-
-// debit executes a Debit command in a region, under a policy of the root. A token budget allows one
-// debit to exceed what remains of it, which only the root can pick among all regions.
-func (e *regionEngine) debit(p *policyState, c amountView) Result {
-	if c.requested != (policy.Requested{}) {
-		return Result{Err: p.forwardError()}
-	}
-	return e.decide([]escrowPart{{p, c.key, escrow.Credits(c.n)}})
 }
 
 // forwardToRootReply stores a ForwardToRoot result in an Idempotent or a Sequenced. A retry is then
@@ -265,14 +254,15 @@ var forwardToRootReply = replyCodec{
 	read:    func(_ *reader, res *Result) { res.ForwardToRoot = true },
 }
 
-// consume executes one part of a Consume command in a region, under a policy of the root.
+// payIncurred decides an incurred part in a region, under a policy of the root.
 //
 // The root cannot spend the region's guaranteed minimum, so a region that spends it first pays from its
 // escrow, and allows the part if the escrow covers the cost. If it does not, or if the region
 // has no minimum or the part names a plan or a limit, the decision is zero, and the negated Net of
 // the returned Balance is the cost that the root must still count.
-func (e *regionEngine) consume(p *policyState, k *locatedKey, cost escrow.Credits) (strategy.Decision, Balance) {
-	if key := k.key; p.SpendsMinimumFirst() && p.minimum.Credits > 0 && k.requested == (policy.Requested{}) {
+func (e *regionEngine) payIncurred(q *requestedPart) (strategy.Decision, Balance) {
+	p, key, cost := q.policy, q.key, escrow.Credits(q.cost)
+	if p.SpendsMinimumFirst() && p.minimum.Credits > 0 && q.requested == (policy.Requested{}) {
 		o, err := e.offerOf(p, key)
 		if err == nil && o.Available >= max(cost, 1) {
 			return e.charge(p, key, &o, cost), Balance{}

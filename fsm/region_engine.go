@@ -119,8 +119,6 @@ var regionCommands = []commandSpec{
 		func(m *Machine, c Mirror) Result { return m.regions.mirrorPolicies(c) }),
 	newCommandSpec(KindReturnCredits, (*reader).returnCredits, asCommand,
 		func(m *Machine, c ReturnCredits) Result { return m.regions.returnCredits(c) }),
-	allowIdempotent(newCommandSpec(KindSpendMinimum, (*reader).spendMinimum, asCommand,
-		func(m *Machine, c *SpendMinimum) Result { return m.regions.spendMinimum(c) })),
 }
 
 // applyClockStep updates the topology after this cluster's clock has jumped forward from before to

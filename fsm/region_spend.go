@@ -4,58 +4,10 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
-
-// SpendMinimum is the command with which a region pays for a request from its guaranteed minimums, after
-// the root could not be reached or had nothing left but those minimums. Its Result is like that of a
-// Consume, without balances. A part that is not allowed is not covered, which does not mean that its key
-// has reached the limit. A part is charged under its policy and under all windows of that policy.
-type SpendMinimum struct {
-	// Parts has 1 to MaxCheckKeys elements, whose Limit is ignored. A Cost of 0 charges nothing, and is
-	// covered if at least one credit is left.
-	Parts []Part
-	Mode  SpendMode
-}
-
-// A SpendMode says which parts of a SpendMinimum are charged.
-type SpendMode uint8
-
-const (
-	// SpendAll charges nothing unless all enforced parts are covered. A part in shadow mode is then charged
-	// only if it is covered too.
-	SpendAll SpendMode = iota
-	// SpendEach charges each part that is covered, from the first to the last.
-	SpendEach
-	// SpendIncurred is like SpendEach for costs that were already incurred. A part that is not covered uses
-	// up the rest of its minimum.
-	SpendIncurred
-)
-
-func (*SpendMinimum) kind() Kind { return KindSpendMinimum }
-
-// Validate returns an error if a field is out of range.
-func (c *SpendMinimum) Validate() error { return validateByDecoding(c, (*reader).spendMinimum) }
-
-func (c *SpendMinimum) append(b []byte) []byte {
-	return appendList(append(b, byte(c.Mode)), c.Parts, func(b []byte, p *Part) []byte {
-		return appendRequested(appendAmount(b, p.Policy, p.Key, p.Cost), p.Requested)
-	})
-}
-
-func (r *reader) spendMinimum() *SpendMinimum {
-	c := &SpendMinimum{Mode: SpendMode(r.count(uint64(SpendIncurred)))}
-	c.Parts = readList(r, MaxCheckKeys, func(r *reader) Part {
-		return Part{Policy: r.policyName(), Key: string(r.key()), Cost: int64(r.count(strategy.MaxCost)), Requested: r.requested()}
-	})
-	if len(c.Parts) == 0 {
-		r.fail("a spending of minimums has no parts")
-	}
-	return c
-}
 
 // minimumKey appends to b the table key of the escrow in which a region counts its minimum of a key. Unless
 // the policy spends its minimum first, that escrow is separate from the one with the root's grants, so its
@@ -70,7 +22,7 @@ func (p *policyState) minimumKey(b, key []byte) []byte {
 	return append(append(append(b, p.Name...), minimumSeparator), key...)
 }
 
-// Minimums answers queries about the guaranteed minimums of a region. Its methods only read, like Peek.
+// Minimums answers queries about the guaranteed minimums of a region. Its methods only read, like Machine.Test.
 type Minimums struct{ m *Machine }
 
 // MinimumsOf returns the queries for m.
@@ -94,45 +46,48 @@ func (s Minimums) Has(name string) bool {
 	return p != nil && (p.RegionMinimum > 0 || p.minimum.Credits > 0)
 }
 
-// spendMinimum executes a SpendMinimum.
-func (e *regionEngine) spendMinimum(c *SpendMinimum) Result {
-	res := Result{Decisions: e.m.allocDecisions(len(c.Parts))}
-	res.Consumed = &Consumed{make([]Balance, len(c.Parts))}
-	// limits has, for each part, its cost under its policy and under each window that is enforced.
-	limits := make([][]escrowPart, len(c.Parts))
-	for i, part := range c.Parts {
-		p, err := e.m.policyFor([]byte(part.Policy), policy.Stack)
-		if err != nil {
-			return Result{Err: err}
+// payFromMinimums decides a charge with Charge.FromMinimum. A part is charged under its policy and under all enforced windows
+// of that policy. ModeAll charges nothing unless all enforced parts are covered, and then charges a part in shadow mode only
+// if it is covered too. An incurred part that is not covered uses up the rest of its minimum.
+func (c *charging) payFromMinimums(res *Result) error {
+	e := &c.m.regions
+	limits := make([][]escrowPart, len(c.requested)) // the cost of each part under its policy and its windows
+	var needed []escrowPart
+	for i := range c.requested {
+		q := &c.requested[i]
+		if err := q.policy.checkPlan(q.requested.Plan); err != nil {
+			return err
 		}
-		if err := p.checkPlan(part.Requested.Plan); err != nil {
-			return Result{Err: err}
+		limits[i] = []escrowPart{q.inEscrowOf(q.policy)}
+		for _, w := range slices.DeleteFunc(q.policy.windowsOf(c.lookUpPolicy), q.policy.isTrial) {
+			limits[i] = append(limits[i], q.inEscrowOf(w))
 		}
-		windows := slices.DeleteFunc(p.windowsOf(e.m.policies.Edit), func(w *policyState) bool { return w.Shadow && !p.Shadow })
-		for _, q := range append([]*policyState{p}, windows...) {
-			limits[i] = append(limits[i], escrowPart{q, []byte(part.Key), escrow.Credits(part.Cost)})
-		}
-	}
-	enforced := slices.DeleteFunc(slices.Clone(limits), func(part []escrowPart) bool { return part[0].policy.Shadow })
-	if c.Mode == SpendAll && !e.minimumsCover(slices.Concat(enforced...)) {
-		return res
-	}
-	for i, part := range c.Parts {
-		p := limits[i][0].policy
-		covered := c.Mode == SpendAll && !p.Shadow || e.minimumsCover(limits[i])
-		if !covered && c.Mode != SpendIncurred {
-			continue
-		}
-		d := e.chargeMinimum(&limits[i][0], part.Requested)
-		for _, x := range limits[i][1:] {
-			d = joinDecisions(d, e.chargeMinimum(&x, part.Requested))
-		}
-		if covered {
-			p.applyShadow(&d)
-			res.Decisions[i] = d
+		if c.mode == ModeAll && !q.isShadow {
+			needed = append(needed, limits[i]...)
 		}
 	}
-	return res
+	isAdmitted := e.minimumsCover(needed)
+	// The enforced parts come first, so that no part in shadow mode takes their credits.
+	for _, inShadow := range [...]bool{false, true} {
+		for i := range c.requested {
+			q := &c.requested[i]
+			if q.isShadow != inShadow {
+				continue
+			}
+			isCovered := isAdmitted && (c.mode == ModeAll && !q.isShadow || e.minimumsCover(limits[i]))
+			if !isCovered && !q.isIncurred {
+				continue
+			}
+			d := e.chargeMinimum(&limits[i][0], q.requested)
+			for _, x := range limits[i][1:] {
+				d = joinDecisions(d, e.chargeMinimum(&x, q.requested))
+			}
+			if isCovered {
+				c.report(res, i, d, Balance{})
+			}
+		}
+	}
+	return nil
 }
 
 // minimumsCover reports whether the region's minimums can pay for all parts together.

@@ -57,17 +57,17 @@ func (e *regionEngine) poolMates(p *policyState) iter.Seq[*policyState] {
 
 // withheldFromCount is like policyState.withheldIn, but includes the minimums of all policies that share the
 // count of p. It may run concurrently with itself.
-func (e *regionEngine) withheldFromCount(p *policyState, w escrow.Window) escrow.Credits {
+func (m *Machine) withheldFromCount(p *policyState, w escrow.Window) escrow.Credits {
 	sum := p.withheldIn(w)
 	if len(p.members) > 1 {
-		sum = min(sum+e.withheldByPoolMates(p, w), escrow.MaxCredits)
+		sum = min(sum+m.withheldByPoolMates(p, w), escrow.MaxCredits)
 	}
 	return sum
 }
 
 // withheldByPoolMates returns the sum of policyState.withheldIn over the other policies that share the count of p.
-func (e *regionEngine) withheldByPoolMates(p *policyState, w escrow.Window) (sum escrow.Credits) {
-	for other := range e.poolMates(p) {
+func (m *Machine) withheldByPoolMates(p *policyState, w escrow.Window) (sum escrow.Credits) {
+	for other := range m.otherMembers(p) {
 		sum = min(sum+other.withheldIn(w), escrow.MaxCredits)
 	}
 	return sum
@@ -166,12 +166,12 @@ func (s *shortKeySearch) scan(p *policyState, n escrow.Credits) (keys region.Key
 		smallestPlan = min(smallestPlan, size.CreditsOr(p.Limit))
 	}
 	var short []string
-	counter := s.m.keys.counterOf(p)
+	counter := s.m.keyCounterOf(p)
 	for key := range counter.keysInUse(p) { // any order: KeySetOf sorts the keys
-		k := locatedKey{key: []byte(key)}
-		u := counter.usageOf(p, &k, s.m.now)
+		k := s.m.plainKey(p, []byte(key))
+		u := counter.usageOf(p, k, s.m.now)
 		left := u.Remaining - u.Leased
-		if u.Limit > smallestPlan && s.m.keys.limitOf(p, k.key, policy.Requested{}, s.m.now).source != FromRecord {
+		if u.Limit > smallestPlan && k.limit.source != FromRecord {
 			left -= u.Limit - smallestPlan // The key's requests may name that plan.
 		}
 		if left < n {

@@ -14,7 +14,6 @@ import (
 
 // Size limits for the commands that serve the ThrottleKit contract.
 const (
-	MaxCheckKeys  = 4096
 	MaxLeaseIDs   = 4096 // in one Heartbeat
 	MaxLeaseIDLen = 64   // bytes; no valid lease ID is longer
 )
@@ -87,33 +86,10 @@ func checkMaxDelay(ms int64) error {
 	return nil
 }
 
-// appendMaxDelay encodes the MaxDelay of a command, in front of a number that is never 0. Few commands
-// have one, so 0 takes no space, and any other value follows a zero byte.
-func appendMaxDelay(b []byte, ms int64) []byte {
-	if ms == 0 {
-		return b
-	}
-	return binary.AppendUvarint(append(b, 0), uint64(ms))
-}
-
-func (r *reader) maxDelay() int64 {
-	if len(r.buf) == 0 || r.buf[0] != 0 {
-		return 0
-	}
-	r.u8()
-	ms := int64(r.count(strategy.MaxQueue))
-	if ms == 0 {
-		r.fail("an amount is 0")
-	}
-	return ms
-}
-
-// An amountView is a decoded FleetLease, Debit or Part. policy and key point into the entry.
+// An amountView is a decoded FleetLease. policy and key point into the entry.
 type amountView struct {
 	policy, key []byte
-	// requested is Debit.Requested. It is zero in other commands.
-	requested policy.Requested
-	n         int64
+	n           int64
 }
 
 func (r *reader) amountView() (v amountView) {
@@ -126,28 +102,12 @@ func (r *reader) nonce() (n [16]byte) {
 	return n
 }
 
+// trailingNonce reads a nonce that ends a command which does not always have one.
+func (r *reader) trailingNonce() [16]byte {
+	r.nonceLen = 16
+	return r.nonce()
+}
+
 func (r *reader) leaseID() []byte { return r.bytes(MaxLeaseIDLen) }
 
 func (r *reader) policyName() string { return r.string(policy.MaxNameLen) }
-
-// appendOptionalRequested encodes the Requested of a command, in front of the name of its policy, which is
-// never empty. Few commands have one, so the zero value takes no space, and any other value follows a zero
-// byte.
-func appendOptionalRequested(b []byte, requested policy.Requested) []byte {
-	if requested == (policy.Requested{}) {
-		return b
-	}
-	return appendRequested(append(b, 0), requested)
-}
-
-func (r *reader) optionalRequested() (requested policy.Requested) {
-	if len(r.buf) == 0 || r.buf[0] != 0 {
-		return requested
-	}
-	r.u8()
-	requested = r.requested()
-	if requested == (policy.Requested{}) {
-		r.fail("the name of a policy is empty")
-	}
-	return requested
-}

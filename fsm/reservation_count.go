@@ -36,13 +36,13 @@ type windowCounter interface {
 	windowOf(p *policyState, key []byte, now clock.Millis) clock.Millis
 	// giveBack removes n units, which a reservation was charged in the current window, from the
 	// key's count.
-	giveBack(p *policyState, k *locatedKey, n escrow.Credits)
+	giveBack(p *policyState, k *resolvedKey, n escrow.Credits)
 }
 
 // countOf returns the count in which a key's units count at now. It may run concurrently with itself.
 func (e *reservationEngine) countOf(p *policyState, key []byte, now clock.Millis) countID {
 	id := countID{table: string(p.sketchID()), key: string(key)}
-	if counter, ok := e.m.keys.counterOf(p).(windowCounter); ok {
+	if counter, ok := e.m.keyCounterOf(p).(windowCounter); ok {
 		id.window = counter.windowOf(p, key, now)
 	}
 	return id
@@ -60,14 +60,14 @@ func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.
 // countOpen returns the number of open reservations that have an estimate under a policy.
 func (e *reservationEngine) countOpen(p *policyState) int { return e.open[p.Name] }
 
-// explainDenial gives the reason RESERVED and a short retry time to a denial that a settlement
-// could reverse. needed is the number of units that must be left for the request. Nodes and edges
-// cache denials with other reasons, so callers must pass every denial to explainDenial, once no
-// recall can reverse it. Under a strategy without fixed windows, strategy.Pending sets the reason,
-// so only LEASED_ELSEWHERE is reconsidered here. explainDenial may run concurrently with itself.
-func (e *reservationEngine) explainDenial(p *policyState, key []byte, needed int64, d *strategy.Decision, now clock.Millis) {
+// explainDenial gives the reason RESERVED and a short retry time to a denied part that a settlement
+// could allow. Nodes and edges cache denials with other reasons. Under a strategy without fixed
+// windows, strategy.Pending sets the reason, so only LEASED_ELSEWHERE is reconsidered here.
+// explainDenial may run concurrently with itself.
+func (e *reservationEngine) explainDenial(x *part, now clock.Millis) {
+	p, key, needed, d := x.policy, x.key, x.need, &x.Decision
 	isUsedUp := d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare
-	if len(e.reserved) == 0 || d.Reason != strategy.ReasonLeasedElsewhere && (!isUsedUp || p.rate != nil) {
+	if len(e.reserved) == 0 || d.Reason != strategy.ReasonLeasedElsewhere && (!isUsedUp || p.rate != nil) || x.overflows {
 		return
 	}
 	id := e.countOf(p, key, now)
@@ -80,7 +80,7 @@ func (e *reservationEngine) explainDenial(p *policyState, key []byte, needed int
 	}
 	if d.Remaining == 0 && d.Reason == strategy.ReasonLimit && p.Kind != policy.Fair {
 		// The key's debt may be larger than all that its reservations can give back.
-		if s := e.m.keys.statusOf(p, &locatedKey{key: key}, now); int64(s.Used-s.ToppedUp)-reserved+needed > d.Limit {
+		if s := e.m.keyCounterOf(p).usageOf(p, &x.resolvedKey, now); int64(s.Used-s.ToppedUp)-reserved+needed > d.Limit {
 			return
 		}
 	}
@@ -96,7 +96,7 @@ func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, a
 	if p == nil || p.deleted {
 		return
 	}
-	k := &locatedKey{key: []byte(h.count.key), requested: h.requested}
+	k := new(e.m.resolveKey(p, []byte(h.count.key), h.requested, e.m.now))
 	p.Counters.countSettlement(estimate, cost)
 	switch current := e.countOf(p, k.key, e.m.now); {
 	case !h.refundable:
@@ -105,12 +105,9 @@ func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, a
 	case h.count.window == 0:
 		e.m.rates.settleReserved(p, k, estimate, min(cost, estimate), at)
 	case cost < estimate:
-		e.m.keys.counterOf(p).(windowCounter).giveBack(p, k, estimate-cost)
+		e.m.keyCounterOf(p).(windowCounter).giveBack(p, k, estimate-cost)
 	}
-	if cost > estimate && !p.inherited && p.Serves(policy.Consume) {
-		k.at = e.m.locateKey(p, k.key)
-		if d, balance := consumeOne(e.m, p, k, cost-estimate, 0); !d.Allowed && !d.Overflow {
-			e.m.recallForConsume(p, k, cost-estimate, balance)
-		}
+	if cost > estimate && !p.inherited && p.Serves(policy.Charge) {
+		e.m.countIncurred(p, k, cost-estimate)
 	}
 }

@@ -76,9 +76,9 @@ const (
 	reservationExpired
 )
 
-// A reservation is the record of one allowed Reserve.
+// A reservation is the record of one admitted Charge with ReservationTerms.
 type reservation struct {
-	// estimates has the cost of each part of the Reserve, and final has one bit for each part that was
+	// estimates has the cost of each part of the Charge, and final has one bit for each part that was
 	// charged at once. Both stay after a settlement, and estimates then holds the settled costs.
 	estimates []int64
 	final     uint64
@@ -86,7 +86,7 @@ type reservation struct {
 	// reservation has ended. Neither slice is ever modified in place, so copies of the record share
 	// them.
 	holds []hold
-	// owner is Reserve.Owner, and caller is the caller against whose part of a bound the record counts.
+	// owner is ReservationTerms.Owner, and caller is the caller against whose part of a bound the record counts.
 	owner  string
 	caller bound.Owner
 	nonce  [16]byte

@@ -323,11 +323,11 @@ func TestReservationsSurviveChanges(t *testing.T) {
 func checkCountsHaveReservedUnits(m *Machine) error {
 	for _, r := range m.reservations.reservations.All() {
 		for _, h := range r.holds {
-			p, k := m.policies.Get([]byte(h.policy)), &locatedKey{key: []byte(h.count.key)}
+			p, k := m.policies.Get([]byte(h.policy)), &resolvedKey{key: []byte(h.count.key)}
 			if p == nil || p.deleted || h.count.window == 0 || m.reservations.countOf(p, k.key, m.now) != h.count {
 				continue
 			}
-			s := m.keys.statusOf(p, k, m.now)
+			s := m.keyCounterOf(p).usageOf(p, k, m.now)
 			if p.Kind == policy.Fair { // A tenant's status takes the leases of an earlier policy for its own.
 				s.Used += s.Leased
 			}

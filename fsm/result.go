@@ -69,8 +69,7 @@ type Result struct {
 	// Bootstrap.
 	Version uint64
 
-	// Decisions has one element for each key of a Check, one for each part of a Stack or a Consume,
-	// and one for a Debit. It is empty if Err or ForwardToRoot is set.
+	// Decisions has one element for each part of a Charge. It is empty if Err or ForwardToRoot is set.
 	Decisions []strategy.Decision
 	// Wait is not nil if the Decisions are denials that a recall may reverse, or if an AdjustKey
 	// needs the answers to a recall. The command has then charged nothing, and an Idempotent or a
@@ -184,14 +183,14 @@ type ResultDetails struct {
 	Admission    *Admission       // for Admit
 	Beat         *HeartbeatResult // for Heartbeat
 	Permit       *Permit          // for Acquire
-	Consumed     *Consumed        // for Consume
-	Reservation  *Reservation     // for an allowed Reserve
+	Consumed     *Consumed        // for a Charge with an incurred part
+	Reservation  *Reservation     // for an admitted Charge with Charge.Reservation
 	Settlement   *Settlement      // for Settle
 	KeysChanged  *KeysChanged     // for SetKeys
 	Adjusted     *Adjusted        // for AdjustKey
 	Audit        uint64           // for Audited: the sequence number of its audit record, or 0 if it wrote none
 	ParentStatus *ParentStatus    // for RegionExchange
-	// ForwardToRoot is true if a region did not charge a Check, a Stack or a Debit, because its
-	// escrows do not cover the command. The root must decide it.
+	// ForwardToRoot is true if a region did not decide a Charge, because its escrows do not cover it,
+	// or because it has parts of both clusters. The root must decide it.
 	ForwardToRoot bool
 }

@@ -18,7 +18,7 @@ func (m *Machine) applyClockStep(c Step) Result {
 	for _, t := range tables {
 		t.stepAll(m, before, m.now)
 	}
-	extendHolds(m, before, m.now)
+	m.extendHolds(before, m.now)
 	m.regions.applyClockStep(before)
 	m.outcome.Stepped = true
 	return Result{}

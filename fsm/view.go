@@ -54,6 +54,18 @@ func (v *View) readOnlyMachine() *Machine {
 	return m
 }
 
+// indexForStatus rebuilds the derived state that Keys.statusOf needs for the keys of p, in a machine from readOnlyMachine.
+func (m *Machine) indexForStatus(p *policyState) {
+	m.tables = tables[:]
+	m.listKeyedTables()
+	m.sessions.rebuildEdgeIDs()
+	m.reservations.rebuild()
+	m.sketches.recountPages()
+	if p.Kind == policy.Fair {
+		m.fair.indexView(p)
+	}
+}
+
 // AdvanceClock makes the view describe its records as of now, on the cluster clock, if that is later
 // than the last entry. The view then differs from every replica's state, so it must not be written
 // or hashed.

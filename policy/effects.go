@@ -105,7 +105,7 @@ func leasingNote(p *Policy) string {
 	// Under fixed windows, the batches of a node are exempt from the floor.
 	hasBatches := p.LeasedByNodes() && p.UsesLedger() && p.Kind == TwoTier
 	switch size, noun := p.unitsAtOnce(Size{}); {
-	case !p.Serves(Consume) || p.WindowOf != "":
+	case !p.Serves(Charge) || p.WindowOf != "":
 		return ""
 	case p.Strategy == LeakyBucket:
 		return noteStrict + "a leakyBucket gives each request its own turn"

@@ -12,8 +12,11 @@ import (
 type Operation uint8
 
 const (
+	// Charge spends the cost of one part of a request. Every policy with a limit serves it, and under a token budget the
+	// part is decided like a Debit.
+	Charge Operation = iota
 	// Check spends a cost on each of one or more keys, if the limit allows it.
-	Check Operation = iota
+	Check
 	// Peek reports whether a cost of 1 would be allowed, without spending anything.
 	Peek
 	// Forecast reports how much would be allowed and when, without spending anything.
@@ -28,17 +31,11 @@ const (
 	Admit
 	// Acquire waits for permits and holds them, or holds a share of the concurrency limit.
 	Acquire
-	// Consume counts a cost that may already be spent, even beyond the limit.
-	Consume
-	// Stack spends the cost of one part of a request whose parts are charged all or none. Under a token
-	// budget, the part is decided like a Debit.
-	Stack
 )
 
 var operationNames = [...]string{
 	Check: "check", Peek: "peek", Forecast: "forecast", Lease: "lease", FleetLease: "reserve", Debit: "debit", Admit: "admit",
-	Acquire: "acquire",
-	Consume: "consume", Stack: "stack",
+	Acquire: "acquire", Charge: "charge",
 }
 
 func (op Operation) String() string {
@@ -62,7 +59,7 @@ func (p *Policy) Serves(op Operation) bool {
 		return p.Kind == Federated
 	case Debit:
 		return p.Kind == Meter
-	case Consume, Stack:
+	case Charge:
 		return p.Serves(Check) || p.Serves(Debit)
 	case Admit:
 		return p.Kind == Guarded
@@ -112,7 +109,7 @@ func (p *Policy) RefillTime() clock.Millis {
 // ServedFromEscrow reports whether a region serves op itself, from credits that the root has
 // granted to the region. A region forwards all other operations on the root's policies.
 func (p *Policy) ServedFromEscrow(op Operation) bool {
-	if op == Stack {
+	if op == Charge {
 		return p.Kind == Meter && p.ServedFromEscrow(Debit) || p.ServedFromEscrow(Check)
 	}
 	return p.GrantsLeases() && (op == Lease || op == Debit || op == Check && (p.Kind == Federated || p.Kind == Fair))

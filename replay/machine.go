@@ -111,7 +111,7 @@ func newMachine(policies []policy.Policy) *machine {
 	for i := range policies {
 		p := &policies[i]
 		m.policies[p.Name] = p
-		if p.Serves(policy.Stack) { // The sweep affects decisions only by making room below MaxKeys.
+		if p.Serves(policy.Charge) { // The sweep affects decisions only by making room below MaxKeys.
 			m.sweepEvery = min(m.sweepEvery, p.MaxKeys/8)
 		}
 	}

@@ -42,6 +42,36 @@ func Combine(need Need, parts []Decision) StackDecision {
 	return v
 }
 
+// CombineMixed is like Combine for a request that needs all of its parts, except that it needs only one of those for
+// whose index isAlternative is true.
+func CombineMixed(parts []Decision, isAlternative func(i int) bool) StackDecision {
+	alternatives := 0
+	for i := range parts {
+		if isAlternative(i) {
+			alternatives++
+		}
+	}
+	switch alternatives {
+	case 0:
+		return Combine(All, parts)
+	case len(parts):
+		return Combine(Any, parts)
+	}
+	var needed, choices []Decision
+	var neededAt, choicesAt []int
+	for i, d := range parts {
+		if isAlternative(i) {
+			choices, choicesAt = append(choices, d), append(choicesAt, i)
+		} else {
+			needed, neededAt = append(needed, d), append(neededAt, i)
+		}
+	}
+	best := Combine(Any, choices)
+	v := Combine(All, append(needed, best.Decision()))
+	v.Parts, v.Binding = parts, append(neededAt, choicesAt[best.Binding])[v.Binding]
+	return v
+}
+
 // Decision returns the decision for the whole request: that of the binding part, with the longest
 // Delay of any part, and with ShadowReason if it has no reason of its own.
 func (v StackDecision) Decision() Decision {

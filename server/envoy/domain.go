@@ -30,7 +30,7 @@ type domain struct {
 	hasRefunds bool
 }
 
-// A counter is a policy that serves policy.Consume, with the tables of its plans and patterns.
+// A counter is a policy that serves policy.Charge, with the tables of its plans and patterns.
 type counter struct {
 	policy          *policy.Policy
 	plans, patterns *policy.SizeTable
@@ -79,7 +79,7 @@ type rule struct {
 func newDomains(policies map[string]*policy.Policy) *domains {
 	counters := map[string]counter{}
 	for name, p := range policies {
-		if p.Serves(policy.Consume) {
+		if p.Serves(policy.Charge) {
 			counters[name] = newCounter(p)
 		}
 	}

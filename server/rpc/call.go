@@ -106,7 +106,7 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 // neededOperation returns the operation that each policy of the call must support, or noPolicy.
 func (c *call) neededOperation() policy.Operation {
 	if len(extraParts(c.req)) > 0 {
-		return policy.Stack
+		return policy.Charge
 	}
 	return c.needs
 }

@@ -170,7 +170,7 @@ func (d *dispatcher) dispatchCheckMany(ctx context.Context, c *call, req *thrott
 // cacheableConsumption returns the argument for cachedConsumption and recordConsumption. It has no parts if
 // p, a part of Server.Consume, is not cacheable.
 func (d *dispatcher) cacheableConsumption(policies *catalogSnapshot, p policy.Part) cacheableRequest {
-	r, _ := policies.cacheableRequest(policy.Consume, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Limit: p.Limit, Requested: p.Requested})
+	r, _ := policies.cacheableRequest(policy.Charge, fsm.Part{Policy: p.Policy.Name, Key: p.Key, Limit: p.Limit, Requested: p.Requested})
 	r.readKeyVersion(d.node.Replica().KeyChanges())
 	return r
 }

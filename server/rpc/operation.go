@@ -42,7 +42,7 @@ var operations = [...]*operation{
 	20: writeOperation(tkcoordv1.Keys_RefundKey_FullMethodName, noPolicy, refundCommand, refundResponse),
 	21: readOperation(tkcoordv1.Edge_PeekKey_FullMethodName, noPolicy, readPeekKey),
 
-	reserveOperation: writeOperation(tkcoordv1.Reservations_Reserve_FullMethodName, policy.Stack, reservationCommand, reservationResponse),
+	reserveOperation: writeOperation(tkcoordv1.Reservations_Reserve_FullMethodName, policy.Charge, reservationCommand, reservationResponse),
 	settleOperation:  writeOperation(tkcoordv1.Reservations_Settle_FullMethodName, noPolicy, settleCommand, settleResponse),
 
 	// A spending of minimums has no gRPC method either, and is a step of the check that needs it.

@@ -172,7 +172,7 @@ func (c *catalog) resolveParts(cmd *fsm.Stack) []policy.Part {
 	parts := make([]policy.Part, len(cmd.Parts))
 	for i, p := range cmd.Parts {
 		e := c.find(p.Policy)
-		if e == nil || !e.Serves(policy.Stack) {
+		if e == nil || !e.Serves(policy.Charge) {
 			return nil
 		}
 		parts[i] = policy.Part{Policy: &e.Policy, Key: p.Key, Cost: p.Cost, Limit: p.Limit, Requested: p.Requested, MaxDelay: cmd.MaxDelay}

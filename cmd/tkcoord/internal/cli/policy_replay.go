@@ -94,7 +94,7 @@ func (a *cli) planForReplay(cmd *cobra.Command, flags planFlags, f *replayFlags)
 	}
 	records := make(map[string][]fsm.KeyChange)
 	for i := range p.Changes {
-		if c := &p.Changes[i]; c.Kind != policy.Add && c.Old.Serves(policy.Stack) {
+		if c := &p.Changes[i]; c.Kind != policy.Add && c.Old.Serves(policy.Charge) {
 			s.policy = c.Name
 			records[c.Name], err = s.readRecords()
 			if err != nil {
@@ -156,7 +156,7 @@ func checkMappedPolicies(m *trafficlog.Mapping, changes []policy.Change) error {
 		if changes[i].Kind == policy.Add {
 			p = &changes[i].New
 		}
-		if !p.Serves(policy.Stack) {
+		if !p.Serves(policy.Charge) {
 			return fmt.Errorf("--replay-policy: %q cannot be replayed, because it is not a rate limit, a quota or a token budget", p.Name)
 		}
 	}

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"fmt"
 	"io"
 
@@ -10,9 +11,9 @@ import (
 )
 
 // A key overflows if it has no record and its policy has no room for one; see
-// Machine.checkKeyCapacity. Every engine decides such a key in the same steps. It first decides the
-// request as if the key had a record with the sketch's estimate. If that admits the request,
-// Machine.overflow applies the policy's onMaxKeys. A decision of this kind has Overflow set.
+// Machine.checkKeyCapacity. The counter tests such a key as if it had a record with the sketch's
+// estimate, and Machine.applyMaxKeys then applies the policy's onMaxKeys. A decision of this kind has
+// Overflow set.
 //
 // Whatever onMaxKeys says, a key without a record starts from its estimate, and so does the record
 // that the key gets once there is room. Otherwise the key could use its limit a second time.
@@ -24,12 +25,34 @@ type Secret [32]byte
 // Format implements fmt.Formatter, and hides the secret from every formatting verb.
 func (Secret) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, "[secret]") }
 
-// overflow completes the decision d for a key that overflows, and counts it. It reports whether the
-// caller must record the key's cost in the sketch, if that cost is charged.
-func (m *Machine) overflow(p *policyState, d *strategy.Decision) (sketched bool) {
-	p.markOverflow(d, m.now)
-	p.Counters.countOverflow(d.Allowed)
-	return p.Overflow() == policy.Sketch
+// applyMaxKeys marks the tested parts whose keys will find no room when the parts are counted in order, and applies
+// onMaxKeys to them.
+func (m *Machine) applyMaxKeys(parts []part) {
+	addedInTotal := 0
+	for i := range parts {
+		x := &parts[i]
+		if !x.needsRecord {
+			continue
+		}
+		addedToPolicy := 0
+		for j := range i {
+			// Two policies of a pool add only one record for a key.
+			if parts[j].needsRecord && parts[j].policy.id == x.policy.id && !bytes.Equal(parts[j].key, x.key) {
+				addedToPolicy++
+			}
+		}
+		if x.isTest || x.cost == 0 {
+			x.overflows = !m.hasRoomAfter(x.policy, x.key, addedToPolicy, addedInTotal)
+		} else {
+			m.newKeys++
+			x.overflows = m.checkKeyCapacityAfter(x.policy, x.key, addedToPolicy, addedInTotal) != nil
+		}
+		x.fits = x.fits && (!x.overflows || x.policy.Overflow() != policy.Deny)
+		x.needsRecord = (x.fits || x.isIncurred) && x.cost > 0 && !x.overflows
+		if x.needsRecord {
+			addedInTotal++
+		}
+	}
 }
 
 // markOverflow marks d as the decision for a key that overflows at now, on the cluster clock. If the
@@ -55,9 +78,9 @@ func (p *policyState) markOverflow(d *strategy.Decision, now clock.Millis) {
 
 // estimateOf returns the sketch's estimate for a key without a record, under a policy with a strategy
 // that is not Fair. It may run concurrently with itself.
-func (m *Machine) estimateOf(p *policyState, k *locatedKey, now clock.Millis) strategy.Summary {
-	if k.estimate != nil {
-		return *k.estimate
+func (m *Machine) estimateOf(p *policyState, k *resolvedKey, now clock.Millis) strategy.Summary {
+	if k.hasEstimate {
+		return k.estimate
 	}
 	// The other policies of a pool may count the key in the sketch although it has a record under this one.
 	if m.sketches.isEmpty() || p.Pool == "" && m.keys.bypassesSketch(p, k.key, now) {

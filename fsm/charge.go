@@ -1,0 +1,286 @@
+package fsm
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// Charge is the command that decides a request directly, without a lease. It serves every API: a check, a debit,
+// a stack, a reservation and the descriptors of Envoy are all charges. charge_stages.go says how it is decided.
+//
+// Its Result has one decision for each part; see Join. If the Result has an error or a Wait, nothing was charged.
+// The errors are ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported, ErrExhausted at the caller's part of
+// Settings.MaxReservations, and a FieldError. Under the policies of the root, a region admits the charge from its
+// escrows or leaves it to the root, with Result.ForwardToRoot or ErrForward; see region_decide.go.
+type Charge struct {
+	// Parts has 1 to MaxParts elements, or up to MaxCheckKeys in ModeEach.
+	Parts []Part
+	Mode  Mode
+	// Operation is the operation of the caller's API, which every policy must serve. Each policy with a limit
+	// serves the zero value, policy.Charge.
+	Operation policy.Operation
+	// MaxDelay is in [0, strategy.MaxQueue]. If it is not 0, a leaky bucket denies a part that would have to wait
+	// for more than this many ms.
+	MaxDelay int64
+	// Reservation is not nil if an admitted charge must become a reservation, which Result.Reservation then names
+	// for a Settle. It needs ModeAll, and allows neither alternatives nor incurred parts.
+	Reservation *ReservationTerms
+	// FromMinimum makes a region pay from its guaranteed minimums, after the root could not be reached or had
+	// nothing left but those minimums. A part that they do not cover gets the zero decision, which does not mean
+	// that its key has reached the limit. Part.Limit is ignored. See region_spend.go.
+	FromMinimum bool
+}
+
+// A Mode says how the parts of a Charge belong together.
+type Mode uint8
+
+const (
+	// ModeAll admits the request if its parts fit, and then charges all of them. Parts with the same policy and key
+	// are merged into one, which has the sum of their costs and the lowest of their limits. The parts may name only
+	// one tenant of each Fair policy.
+	ModeAll Mode = iota
+	// ModeEach decides each part by itself, from the first to the last, so a key that is listed twice is charged
+	// twice. If a part must wait for a recall, no part is charged.
+	ModeEach
+	// ModeTest is like ModeAll, but changes nothing, so it needs no log entry; see Machine.Test. A part is allowed
+	// if a recall would probably make room for it, and its Remaining is the value before the request.
+	ModeTest
+)
+
+// These constants bound the number of parts in a Charge.
+const (
+	MaxParts     = strategy.MaxDimensions
+	MaxCheckKeys = 4096 // in ModeEach
+)
+
+// A Part is the cost of a request for one key of one policy.
+type Part struct {
+	Policy, Key string
+	// Cost is in [0, strategy.MaxCost]. A cost of 0 tests for one unit, and may recall leases for it. It charges
+	// nothing, and begins no block.
+	Cost int64
+	// Limit lowers the policy's limit for this request only. It is in [0, strategy.MaxCost], where 0 means the
+	// policy's limit. Only a policy of the kind policy.Plain that counts in fixed windows accepts a Limit. Any other
+	// policy refuses the whole command with a FieldError.
+	Limit int64
+	// Requested is the plan or the limit that the request names. Unlike Limit, it replaces the limit of the
+	// policy, and sets the capacity of the key's ledger. A plan that the policy does not have refuses the
+	// whole command with ErrUnknownPlan.
+	Requested policy.Requested
+
+	// Alternative is true if the request needs only one of the parts with this attribute to fit. Those that fit are
+	// charged. ModeEach has no alternatives.
+	Alternative bool
+	// Incurred is true if the cost was already spent. It is counted even if the request is denied, and even beyond the
+	// limit, unless a recovery hold or onMaxKeys forbids it. The part is allowed if the cost fitted. The debt may be
+	// capped: for example, a window of a Fair policy counts at most twice its limit.
+	//
+	// A Charge with an incurred cost above 0 never has a Result.Wait, although it starts recalls. Its caller can wait
+	// for those with a second Charge whose costs are 0.
+	Incurred bool
+	// Estimate is true if a Settle will give the real cost. It needs Charge.Reservation and a Cost above 0, and must
+	// fit in full. A leaky bucket refuses an estimate with ErrUnsupported.
+	Estimate bool
+	// Crossing is true if the part fits as long as one unit is left, and is then counted in full. Under a token
+	// budget, every part but an estimate is crossing.
+	Crossing bool
+	// Shadow decides the part as if its policy were in shadow mode; see charge_shadow.go.
+	Shadow bool
+}
+
+// ReservationTerms describe the reservation that a Charge makes. A reservation that nobody settles is charged in
+// full when it expires. Two of its parts must not share a pool.
+type ReservationTerms struct {
+	// TTL is in how many ms the reservation expires, from 1 to MaxReservationTTL.
+	TTL clock.Millis
+	// Owner names the only caller that may settle the reservation. It has at most bound.MaxOwnerLen
+	// bytes, and may be "".
+	Owner string
+	// Nonce must be random. It becomes a part of the reservation's ID.
+	Nonce [16]byte
+}
+
+// Consumed is the part of a Result that only a Charge with an incurred part has.
+type Consumed struct {
+	Balances []Balance // one for each part, and zero unless the part is incurred
+}
+
+// A Balance describes the ledger of an incurred part after it was charged. Net is the key's limit, or Part.Limit
+// if that is lower, plus its adjustments, minus the regions' guaranteed minimums and everything that was charged or
+// leased, and is negative if the key is in debt. Leased is the number of credits that holders have leased and not
+// yet reported as used or returned; it excludes Fleet leases. Both are 0 for a Fair policy and a strategy without a
+// ledger, during a recovery hold, and for a key that onMaxKeys denies. Under a policy that a region has inherited,
+// Leased is 0 and Net is the negated cost that the root must still count.
+type Balance struct{ Net, Leased escrow.Credits }
+
+// Consumptions returns the decision and the balance of each part. r must be the Result of a Charge with an
+// incurred part, and r.Err must be nil.
+func (r *Result) Consumptions() []strategy.Consumption {
+	all := make([]strategy.Consumption, len(r.Decisions))
+	for i, b := range r.Consumed.Balances {
+		all[i] = strategy.Consumption{Decision: r.Decisions[i], Balance: int64(b.Net), Leased: int64(b.Leased)}
+	}
+	return all
+}
+
+// NewCheck returns the charge for a check, which decides the same cost for each of the keys by itself.
+func NewCheck(policyName string, cost int64, keys ...string) *Charge {
+	c := &Charge{Mode: ModeEach, Operation: policy.Check, Parts: make([]Part, len(keys))}
+	for i, key := range keys {
+		c.Parts[i] = Part{Policy: policyName, Key: key, Cost: cost}
+	}
+	return c
+}
+
+// NewDebit returns the charge for a debit, which counts tokens under a token budget unless the budget is used up.
+func NewDebit(policyName, key string, tokens int64) *Charge {
+	return &Charge{Operation: policy.Debit, Parts: []Part{{Policy: policyName, Key: key, Cost: tokens}}}
+}
+
+func (*Charge) kind() Kind { return KindCharge }
+
+// Validate reports the first field that is out of range, or that contradicts another one.
+func (c *Charge) Validate() error {
+	terms := c.terms()
+	for i := range c.Parts {
+		if err := c.validatePart(i); err != nil {
+			return err
+		}
+		terms.notePart(new(c.Parts[i].terms()))
+	}
+	switch r := c.Reservation; {
+	case r == nil:
+	case r.TTL < 1 || r.TTL > MaxReservationTTL:
+		return fieldError("ttl_ms", r.TTL, "1 to %d", MaxReservationTTL)
+	case len(r.Owner) > bound.MaxOwnerLen:
+		return fieldError("owner", abbreviate(r.Owner), "at most %d bytes", bound.MaxOwnerLen)
+	}
+	return cmp.Or(terms.validate(len(c.Parts)), checkMaxDelay(c.MaxDelay))
+}
+
+// validatePart reports the first field of the part with index i that is out of range.
+func (c *Charge) validatePart(i int) error {
+	p := &c.Parts[i]
+	if err := checkPolicyName(p.Policy); err != nil {
+		return err
+	}
+	switch err := checkKey("key", p.Key); {
+	case err != nil && c.Mode == ModeEach:
+		return checkKey(fmt.Sprintf("keys[%d]", i), p.Key)
+	case err != nil:
+		return err
+	case p.Cost < 0 || p.Cost > strategy.MaxCost || p.Cost == 0 && p.Estimate:
+		return checkAmount(c.costField(), p.Cost)
+	case p.Limit < 0 || p.Limit > strategy.MaxCost:
+		return fieldError("limit", p.Limit, "0 to %d", int64(strategy.MaxCost))
+	}
+	return validateRequested(p.Requested)
+}
+
+// costField returns the name under which errors report Part.Cost.
+func (c *Charge) costField() string {
+	if c.Operation == policy.Debit {
+		return "tokens"
+	}
+	return "cost"
+}
+
+// Join returns the decision for the whole request, given the decisions of its parts from Result.Decisions. It makes no
+// sense in ModeEach.
+func (c *Charge) Join(decisions []strategy.Decision) strategy.StackDecision {
+	return strategy.CombineMixed(decisions, func(i int) bool { return c.Parts[i].Alternative })
+}
+
+// chargeTerms are the fields of a Charge other than its parts, with a summary of the parts.
+type chargeTerms struct {
+	mode        Mode
+	operation   policy.Operation
+	maxDelay    int64
+	fromMinimum bool
+	// reservation is zero unless the charge makes a reservation.
+	reservation ReservationTerms
+
+	// Each of these is true if some part has the property.
+	hasCost, hasAlternative, hasIncurred, hasIncurredCost, hasEstimate bool
+}
+
+// terms returns the terms of c, without the summary of its parts.
+func (c *Charge) terms() chargeTerms {
+	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay, fromMinimum: c.FromMinimum}
+	if c.Reservation != nil {
+		t.reservation = *c.Reservation
+	}
+	return t
+}
+
+func (t *chargeTerms) isReservation() bool { return t.reservation.TTL != 0 }
+
+// notePart adds a part to the summary.
+func (t *chargeTerms) notePart(p *partTerms) {
+	t.hasCost = t.hasCost || p.cost > 0
+	t.hasAlternative = t.hasAlternative || p.isAlternative
+	t.hasIncurred = t.hasIncurred || p.isIncurred
+	t.hasIncurredCost = t.hasIncurredCost || p.isIncurred && p.cost > 0
+	t.hasEstimate = t.hasEstimate || p.isEstimate
+}
+
+// validate returns an error if the terms contradict each other, or the number of parts.
+func (t *chargeTerms) validate(parts int) error {
+	switch {
+	case t.mode > ModeTest:
+		return fieldError("mode", t.mode, "all, each or test")
+	case t.mode == ModeEach && parts > MaxCheckKeys:
+		return fieldError("keys", fmt.Sprintf("%d of them", parts), "at most %d", MaxCheckKeys)
+	case t.mode != ModeEach && (parts < 1 || parts > MaxParts):
+		return fieldError("parts", fmt.Sprintf("%d of them", parts), "1 to %d", MaxParts)
+	case t.mode == ModeEach && t.hasAlternative:
+		return fieldError("parts", "an alternative", "none if each part is decided by itself")
+	case t.hasEstimate && !t.isReservation():
+		return fieldError("parts", "an estimate", "none unless the request makes a reservation")
+	case t.isReservation() && (t.mode != ModeAll || t.hasAlternative || t.hasIncurred || t.fromMinimum):
+		return fieldError("parts", "a reservation that may be charged in part", "one that is charged to all of its parts or to none")
+	case t.fromMinimum && (t.mode == ModeTest || t.hasAlternative):
+		return fieldError("parts", "a test or an alternative", "neither if a region pays from its guaranteed minimums")
+	}
+	return nil
+}
+
+// partTerms are the fields of a Part other than its policy and its key.
+type partTerms struct {
+	cost      int64
+	ownLimit  int64 // Part.Limit
+	requested policy.Requested
+
+	isAlternative, isIncurred, isEstimate, isCrossing, isShadow bool
+}
+
+func (p *Part) terms() partTerms {
+	return partTerms{
+		cost: p.Cost, ownLimit: p.Limit, requested: p.Requested,
+		isAlternative: p.Alternative, isIncurred: p.Incurred, isEstimate: p.Estimate, isCrossing: p.Crossing, isShadow: p.Shadow,
+	}
+}
+
+// A requestedPart is a decoded Part, whose names may point into the entry.
+type requestedPart struct {
+	policyName, key []byte
+	partTerms
+	// policy is set by charging.findPolicies, and merged by charging.mergeParts. merged is the index of the element of
+	// charging.parts that decides this part.
+	policy *policyState
+	merged int
+}
+
+// toPart is the inverse of Part.terms.
+func (q *requestedPart) toPart() Part {
+	return Part{
+		Policy: string(q.policyName), Key: string(q.key), Cost: q.cost, Limit: q.ownLimit, Requested: q.requested,
+		Alternative: q.isAlternative, Incurred: q.isIncurred, Estimate: q.isEstimate, Crossing: q.isCrossing, Shadow: q.isShadow,
+	}
+}

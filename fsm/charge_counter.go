@@ -1,0 +1,240 @@
+package fsm
+
+import (
+	"cmp"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A counter is the engine that counts the keys of a policy: the ledger engine for fixed windows, the rate engine for the
+// other strategies, and the fair engine for fair shares. A counter only counts. It gets the key's limit with the part,
+// and knows nothing of further windows, blocks, reservations or shadow mode, which are stages of a charging.
+type counter interface {
+	keyCounter
+	// test sets x.Decision to whether x.need units fit at now, with the Remaining from before the charge. It also sets
+	// x.needsRecord, and x.balance if the part is incurred. If x.isTest is true, test changes nothing, and may run
+	// concurrently with itself.
+	test(x *part, now clock.Millis)
+	// mayRecall reports whether a recall of leases could make room for a part that test has denied. It changes
+	// nothing, and may run concurrently with itself if x.isTest is true.
+	mayRecall(x *part, now clock.Millis) bool
+	// recall recalls leases if a tested part fits only with their help. It then returns what the part must wait for, and
+	// sets x.Decision to the denial for a request that cannot wait. Otherwise it returns nil.
+	recall(x *part) *Wait
+	// count adds x.cost to the count of a tested part, even beyond its limit, and updates x.Decision and x.balance.
+	// If x.overflows is true, it creates no record, and uses the sketch if the policy has one.
+	count(x *part)
+	// noteDenial is called for a part that test has denied, once that denial is final, unless the part is counted.
+	noteDenial(x *part)
+}
+
+// counterOf returns the counter of a policy with a limit.
+func (m *Machine) counterOf(p *policyState) counter {
+	switch {
+	case p.hasLedgers:
+		return &m.ledgers
+	case p.Kind == policy.Fair:
+		return &m.fair
+	}
+	return &m.rates
+}
+
+// A resolvedKey is a key together with the limit that applies to it. Machine.resolveKey creates one.
+type resolvedKey struct {
+	key   []byte // may point into the entry
+	limit keyLimit
+	// requested is what the request has asked for; see Part.Requested. limit already reflects it.
+	requested policy.Requested
+	// at is the location of the key's record in the table of its counter. Only the code that writes the record sets it.
+	at cow.Location
+	// estimate replaces the sketch's estimate of the key if hasEstimate is true; see Machine.testPart.
+	estimate    strategy.Summary
+	hasEstimate bool
+}
+
+// resolveKey returns a key with its limit at now, for a request that asks for requested. It may run concurrently with
+// itself.
+func (m *Machine) resolveKey(p *policyState, key []byte, requested policy.Requested, now clock.Millis) resolvedKey {
+	return resolvedKey{key: key, requested: requested, limit: m.keys.limitOf(p, key, requested, now)}
+}
+
+// plainKey is like resolveKey at the time of the cluster clock, for a request that names no plan, such as a lease request.
+func (m *Machine) plainKey(p *policyState, key []byte) *resolvedKey {
+	return new(m.resolveKey(p, key, policy.Requested{}, m.now))
+}
+
+// A part is the working state of one count while a charge is decided. It stands for all requested parts that were merged
+// into it, or for one further window of their policy.
+type part struct {
+	policy *policyState
+	resolvedKey
+	// cost is the number of units to count, of which estimated await a settlement.
+	cost, estimated int64
+	// need is how many units must be left for the part to fit; see part.setNeed. It includes ahead, the cost of the
+	// parts that take precedence over this one in the same count.
+	need, ahead int64
+	// aheadInBudget is the cost of the earlier parts of other tenants, under a Fair policy in ModeEach.
+	aheadInBudget int64
+	ownLimit      int64 // Part.Limit
+	maxDelay      int64 // Charge.MaxDelay
+	// owner is the index of the part whose policy has this part as a window, and otherwise the part's own index.
+	owner int
+
+	isAlternative, isIncurred, isCrossing bool
+	// isShadow is true if the part or its policy is in shadow mode.
+	isShadow bool
+	// isTest is true in ModeTest. isContractPeek is true if the test must have the numbers of ThrottleKit's Peek.
+	isTest, isContractPeek bool
+
+	// The counter sets these fields.
+
+	strategy.Decision
+	balance Balance
+	// needsRecord is true if the key has no record, and needs room for one.
+	needsRecord bool
+	// isPending is true if the estimate was counted as pending units.
+	isPending bool
+
+	// The stages set these fields.
+
+	// isOnHold is true if a recovery hold denies the part, and overflows if there is no room for its record.
+	isOnHold, overflows bool
+	// fits is true if the part has room, and neither a hold, a block nor onMaxKeys denies it.
+	fits bool
+	// isRecallable is true if the part does not fit, but a recall may change that.
+	isRecallable bool
+	// passes is true if the part and all of its enforced windows fit, and mayPass if they would after a recall.
+	passes, mayPass bool
+	// exceeded is true if the part does not fit because its key has used up its limit.
+	exceeded  bool
+	isCounted bool
+}
+
+// setNeed sets x.need. A part needs its whole cost, unless it is crossing. Under a token budget that is every part
+// without an estimate.
+func (x *part) setNeed() {
+	own := max(1, x.cost)
+	if x.estimated == 0 && (x.isCrossing || x.policy.Kind == policy.Meter) {
+		own = 1
+	}
+	x.need = min(x.ahead+own, strategy.MaxCost)
+}
+
+func (x *part) isBlocked() bool { return x.limit.blockedUntil != 0 }
+
+// isCountable reports whether the key's count can take a cost at all.
+func (x *part) isCountable() bool {
+	return x.cost > 0 && !x.isOnHold && (!x.overflows || x.policy.Overflow() != policy.Deny)
+}
+
+// testPart tests a part at now in its counter, and applies recovery holds and blocks.
+func (m *Machine) testPart(x *part, now clock.Millis) {
+	p := x.policy
+	x.setNeed()
+	if !x.isTest {
+		x.at = m.locateKey(p, x.key)
+	}
+	x.isOnHold = m.isKeyOnHold(p, x.key, now)
+	if x.isOnHold {
+		x.denyOnHold(now)
+		return
+	}
+	if p.Kind != policy.Fair && !m.sketches.isEmpty() {
+		// NB: The count must start from the same estimate as the test. Counting an earlier part may raise
+		// cells that this key shares, which adds nothing to this key's own usage.
+		x.estimate = m.estimateOf(p, &x.resolvedKey, now)
+	}
+	x.hasEstimate = true
+	m.counterOf(p).test(x, now)
+	x.fits = x.Allowed && !x.isBlocked()
+}
+
+// isKeyOnHold reports whether a recovery hold denies the requests of a key at now. A strategy without fixed windows has
+// no hold, because it treats its keys as exhausted instead; see rate_recovery.go.
+func (m *Machine) isKeyOnHold(p *policyState, key []byte, now clock.Millis) bool {
+	switch {
+	case p.rate != nil || !p.isOnHold(nil, now):
+		return false
+	case p.hasLedgers:
+		return p.isOnHold(m.ledgers.budgetOf(p, key), now)
+	}
+	return true
+}
+
+// denyOnHold sets the decision of a part during a recovery hold.
+func (x *part) denyOnHold(now clock.Millis) {
+	limit, end := int64(x.limit.credits(x.policy)), x.policy.notBefore
+	limit = min(limit, cmp.Or(x.ownLimit, limit))
+	x.Decision = strategy.Decision{Reason: strategy.ReasonRecovering, Limit: limit, ResetAt: int64(end), RetryAfter: int64(end - now)}
+	if x.need-x.ahead > limit && !x.isIncurred {
+		x.MarkTooLarge()
+	}
+}
+
+// countPart counts the cost of a tested part, for which isCountable must be true.
+func (m *Machine) countPart(x *part) {
+	if len(x.policy.members) > 1 || x.ahead > 0 { // An earlier part may have counted the same key in the sketch.
+		x.hasEstimate = false
+	}
+	m.counterOf(x.policy).count(x)
+	x.policy.Counters.addWithoutHolder(escrow.Credits(x.cost), 0)
+	x.isCounted = true
+}
+
+// countIncurred counts a cost that was already spent under one limit, without a decision. It reports whether the
+// key's count could take the cost.
+func (m *Machine) countIncurred(p *policyState, k *resolvedKey, cost escrow.Credits) bool {
+	parts := []part{{policy: p, resolvedKey: *k, cost: int64(cost), isIncurred: true}}
+	m.testPart(&parts[0], m.now)
+	m.applyMaxKeys(parts)
+	if parts[0].isCountable() {
+		m.countPart(&parts[0])
+	}
+	return parts[0].isCounted
+}
+
+// A finder locates and prefetches records in a cow.Table of any value type.
+type finder interface {
+	Locate(key []byte) cow.Location
+	Expect(cow.Location)
+	Prefetch()
+}
+
+// finderOf returns the table that holds the per-key records of a policy with a strategy, and the ID
+// that prefixes the policy's keys in that table. The records are budgets, tenant accounts or rate
+// states.
+func (m *Machine) finderOf(p *policyState) (finder, uint32) {
+	switch {
+	case p.hasLedgers:
+		return m.ledgers.finder(), p.id
+	case p.Kind == policy.Fair:
+		return m.fair.finder(), p.statesID
+	}
+	return m.rates.finder(), p.statesID
+}
+
+// locateKey returns the location of the record for one key of a policy.
+func (m *Machine) locateKey(p *policyState, key []byte) cow.Location {
+	t, id := m.finderOf(p)
+	return t.Locate(m.tableKey(id, key))
+}
+
+// allocDecisions returns a slice of n zero decisions.
+func (m *Machine) allocDecisions(n int) []strategy.Decision {
+	return allocFromSlab(&m.scratch.decisionSlab, n, 64)
+}
+
+// allocFromSlab returns a slice of n zero values from the front of *slab. If the slab is too short,
+// it is replaced by a new one of at least minSlab values, so that most calls do not allocate.
+func allocFromSlab[T any](slab *[]T, n, minSlab int) []T {
+	if n > len(*slab) {
+		*slab = make([]T, max(n, minSlab))
+	}
+	d := (*slab)[:n:n]
+	*slab = (*slab)[n:]
+	return d
+}

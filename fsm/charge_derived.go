@@ -1,0 +1,84 @@
+package fsm
+
+import (
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A part under a policy with several windows is decided together with one part for each derived policy (see
+// policy_derived.go), and gets one decision. Such a policy grants no leases, so no request waits for a recall under a
+// derived policy.
+
+// addWindows appends one part for each further window of each part.
+func (c *charging) addWindows() {
+	for i := range len(c.parts) {
+		if len(c.parts[i].policy.windows) == 0 {
+			continue
+		}
+		for _, w := range c.parts[i].policy.windowsOf(c.lookUpPolicy) {
+			x := c.parts[i]
+			x.policy, x.resolvedKey, x.isShadow = w, c.m.resolveForWindow(w, &x.resolvedKey, c.now), x.isShadow || w.Shadow
+			x.ownLimit, x.maxDelay = 0, 0
+			c.parts = append(c.parts, x)
+		}
+	}
+}
+
+// resolveForWindow returns the key k as w, a window of its policy, sees it at now. A plan holds for all windows, but the
+// limit in a request replaces only the policy's own.
+func (m *Machine) resolveForWindow(w *policyState, k *resolvedKey, now clock.Millis) resolvedKey {
+	return m.resolveKey(w, k.key, policy.Requested{Plan: k.requested.Plan}, now)
+}
+
+// joinWindows merges the decision of each window into that of the part that owns it. If countsRefusals is true, the denial
+// of a window also counts in the statistics of its policy.
+func (c *charging) joinWindows(countsRefusals bool) {
+	for i := range c.parts {
+		x, owner := &c.parts[i], &c.parts[c.parts[i].owner]
+		switch {
+		case x == owner:
+		case owner.policy.isTrial(x.policy):
+			owner.Decision = joinTrialWindow(owner.Decision, x.Decision)
+		default:
+			if countsRefusals && x.cost > 0 && owner.Allowed && !x.Allowed {
+				owner.policy.Counters.refused++
+			}
+			if x.isIncurred && strategy.Combine(strategy.All, []strategy.Decision{owner.Decision, x.Decision}).Binding == 1 {
+				owner.balance = x.balance
+			}
+			owner.Decision, owner.exceeded = joinDecisions(owner.Decision, x.Decision), owner.exceeded || x.exceeded
+		}
+	}
+}
+
+// joinDecisions returns the decision for a request under two limits. It describes the limit that binds,
+// except that a block is reported before any other reason, and Remaining is the lower of the two.
+func joinDecisions(a, b strategy.Decision) strategy.Decision {
+	d := strategy.Combine(strategy.All, []strategy.Decision{a, b}).Decision()
+	for _, x := range [...]*strategy.Decision{&a, &b} {
+		switch {
+		case x.Allowed || x.Reason != strategy.ReasonBlocked || d.Reason == strategy.ReasonBlocked:
+		case d.Reason == strategy.ReasonTooLarge:
+			d = *x
+		default: // The retry must also wait for the other limit.
+			d.Reason, d.Contract = strategy.ReasonBlocked, strategy.Deviation{}
+		}
+	}
+	if least := min(a.Remaining, b.Remaining); least < d.Remaining {
+		d.Remaining, d.Contract.Remaining = least, 0
+	}
+	if !d.Allowed {
+		d.Delay = 0
+	}
+	return d
+}
+
+// joinForecasts returns the forecast for a key under two limits.
+func joinForecasts(a, b strategy.Forecast) strategy.Forecast {
+	if b.SpendableNow < a.SpendableNow || b.SpendableNow == a.SpendableNow && b.NextReplenishAt > a.NextReplenishAt {
+		a, b = b, a
+	}
+	a.FullAt = max(a.FullAt, b.FullAt)
+	return a
+}

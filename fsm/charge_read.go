@@ -1,0 +1,103 @@
+package fsm
+
+import (
+	"cmp"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// Test decides a charge in ModeTest, whatever its Mode is, and returns the decision of each part. It evaluates the keys at
+// now, in Unix ms, or at the time of the cluster clock if that is later. It ignores Charge.Reservation and
+// Charge.FromMinimum. It fails as the command does, and with ErrForward if this region has inherited one of the policies.
+//
+// Test and Forecast may be called concurrently with each other, but not with Apply.
+func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error) {
+	if err := c.Validate(); err != nil {
+		return nil, err
+	}
+	test := charging{m: m, now: max(now, m.now), chargeTerms: chargeTerms{mode: ModeTest, operation: c.Operation, maxDelay: c.MaxDelay}}
+	for i := range c.Parts {
+		p := &c.Parts[i]
+		test.requested = append(test.requested, requestedPart{policyName: []byte(p.Policy), key: []byte(p.Key), partTerms: p.terms()})
+		test.requested[i].isIncurred = false // The caller gets no balances.
+	}
+	if err := test.validate(len(c.Parts)); err != nil {
+		return nil, err
+	}
+	switch inherited, err := test.findPolicies(); {
+	case err != nil:
+		return nil, err
+	case inherited > 0:
+		return nil, test.forwardError()
+	}
+	res := Result{Decisions: make([]strategy.Decision, len(c.Parts))}
+	if err := test.decideAll(&res); err != nil {
+		return nil, err
+	}
+	return res.Decisions, nil
+}
+
+// Peek is like Test, for the request of ThrottleKit's Peek: one unit of one key, under a policy that serves policy.Peek.
+func (m *Machine) Peek(name, key string, requested policy.Requested, now clock.Millis) (strategy.Decision, error) {
+	all, err := m.Test(&Charge{Operation: policy.Peek, Parts: []Part{{Policy: name, Key: key, Cost: 1, Requested: requested}}}, now)
+	if err != nil {
+		return strategy.Decision{}, err
+	}
+	return all[0], nil
+}
+
+// newKeyTest returns a charging that tests one unit of a key at now, under a policy of this cluster.
+func (m *Machine) newKeyTest(p *policyState, key []byte, requested policy.Requested, now clock.Millis) *charging {
+	c := &charging{m: m, now: now, chargeTerms: chargeTerms{mode: ModeTest}}
+	c.addPart(&requestedPart{policy: p, key: key, partTerms: partTerms{cost: 1, requested: requested}})
+	return c
+}
+
+// peekLimit returns the decision for one unit of a key at now, as if the policy were enforced and had no further windows.
+// It may run concurrently with itself.
+func (m *Machine) peekLimit(p *policyState, key []byte, requested policy.Requested, now clock.Millis) strategy.Decision {
+	c := m.newKeyTest(p, key, requested, now)
+	c.testParts()
+	c.completeDecisions()
+	return c.parts[0].Decision
+}
+
+// Forecast returns how many requests of the given cost a key could make now, and when its budget is
+// replenished. cost must be in [1, strategy.MaxCost]. Like Test, it evaluates the key at now or at
+// the time of the cluster clock, whichever is later, and may fail with ErrUnknownPolicy,
+// ErrUnsupported or ErrForward. It returns a FieldError if cost is out of range.
+func (m *Machine) Forecast(name, key string, cost int64, requested policy.Requested, now clock.Millis) (strategy.Forecast, error) {
+	now = max(now, m.now)
+	p := m.policies.Get([]byte(name))
+	if err := checkServes(p, []byte(name), policy.Forecast); err != nil {
+		return strategy.Forecast{}, err
+	}
+	if p.inherited {
+		return strategy.Forecast{}, p.forwardError()
+	}
+	if err := cmp.Or(checkAmount("cost", cost), p.checkRequested(requested)); err != nil {
+		return strategy.Forecast{}, err
+	}
+	k := m.resolveKey(p, []byte(key), requested, now)
+	f := m.forecastLimit(p, &k, cost, now)
+	for _, w := range p.windowsOf(m.policies.Get) {
+		if !p.isTrial(w) {
+			f = joinForecasts(f, m.forecastLimit(w, new(m.resolveForWindow(w, &k, now)), cost, now))
+		}
+	}
+	return f, nil
+}
+
+// forecastLimit implements Forecast for one policy, without its windows.
+func (m *Machine) forecastLimit(p *policyState, k *resolvedKey, cost int64, now clock.Millis) strategy.Forecast {
+	d := m.peekLimit(p, k.key, k.requested, now)
+	if p.rate != nil && d.Reason != strategy.ReasonBlocked && (!d.Overflow || p.Overflow() != policy.Deny) {
+		return m.rates.forecast(p, k, cost, now)
+	}
+	x := part{policy: p, cost: cost}
+	x.setNeed()
+	// Each request takes its cost, but the last one needs only x.need units.
+	return strategy.Forecast{SpendableNow: (d.Remaining + cost - x.need) / cost, NextReplenishAt: d.ResetAt, FullAt: d.ResetAt}
+}

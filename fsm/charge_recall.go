@@ -1,0 +1,60 @@
+package fsm
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/internal/mutant"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// This file has the stage of a charging that recalls leases; ledger_recall.go explains recalls.
+
+// mayRecall reports whether a recall could make a tested part fit. An incurred cost cannot wait for that.
+func (c *charging) mayRecall(x *part) bool {
+	isDeniedAnyway := x.Allowed || x.isOnHold || x.isBlocked() || x.overflows && x.policy.Overflow() == policy.Deny
+	if isDeniedAnyway || x.isIncurred && x.cost > 0 && !x.isTest {
+		return false
+	}
+	return x.policy.mayRecallLeases() && c.m.counterOf(x.policy).mayRecall(x, c.now)
+}
+
+// mayRecallLeases reports in constant time whether a recall may bring back credits of any key of the policy.
+func (p *policyState) mayRecallLeases() bool {
+	return p.hasUnspentLeases() && !mutant.Active(mutant.LeasedIsUsed) && !mutant.Active(mutant.NoRecall)
+}
+
+// assumeRecall makes a recallable part fit without a recall. The part must not be counted.
+func (x *part) assumeRecall() {
+	x.fits, x.Allowed, x.Reason, x.RetryAfter, x.Contract.RetryAfter = true, true, strategy.ReasonNone, 0, 0
+}
+
+// recallLeases recalls the leased credits that could change the outcome of the request, and returns the first wait.
+//
+// A request that is admitted waits only if all of its parts are in shadow mode. Otherwise a part in shadow mode would delay
+// it, and a caller that cannot wait would proceed without a charge to the enforced parts.
+func (c *charging) recallLeases() (wait *Wait) {
+	for i := range c.parts {
+		x := &c.parts[i]
+		switch {
+		case !x.isRecallable || x.isShadow != c.isAdmitted:
+		case !c.admits(func(y *part) bool { return y.mayPass || y.isShadow }):
+			// The request is denied in any case, so the other parts determine the reason and the retry time.
+			if x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.need {
+				x.assumeRecall()
+			}
+		case x.isShadow || !x.isAlternative || !c.admits(func(y *part) bool { return y.passes || y.isShadow || !y.isAlternative }):
+			wait = cmp.Or(wait, c.m.counterOf(x.policy).recall(x))
+		}
+	}
+	if wait == nil || !c.canWait || c.isAdmitted && !c.isAllInShadow() {
+		return nil
+	}
+	return wait
+}
+
+// isAllInShadow reports whether all parts of the request that is being decided are in shadow mode.
+func (c *charging) isAllInShadow() bool {
+	return !slices.ContainsFunc(c.parts, func(x part) bool { return !x.isShadow })
+}

@@ -1,0 +1,52 @@
+package fsm
+
+import (
+	"slices"
+
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// The counters know nothing of shadow mode (policy.Policy.Shadow and Part.Shadow). They count and deny as usual, and
+// charging.report then turns the denial into an admission, which has charged nothing. So no limit is overshot,
+// and enforcement can begin at any time with the right counts.
+//
+// A part in shadow mode is charged if the request is admitted and the part itself fits. It has no effect on the parts of
+// any other count, whether or not they are in shadow mode too.
+
+// report stores d and balance in res, as the outcome of the requested part with index i, and applies shadow mode. It does
+// nothing if the caller of Apply needs no results.
+func (c *charging) report(res *Result, i int, d strategy.Decision, balance Balance) {
+	if res.Decisions == nil {
+		return
+	}
+	q := &c.requested[i]
+	if q.isShadow && d != (strategy.Decision{}) { // A region leaves a part with the zero decision to the root.
+		d.AdmitInShadow()
+	}
+	res.Decisions[i] = d
+	if q.isIncurred {
+		res.Consumed.Balances[i] = balance
+	}
+}
+
+// areInShadow reports whether all parts are in shadow mode.
+func areInShadow(parts []requestedPart) bool {
+	return !slices.ContainsFunc(parts, func(q requestedPart) bool { return !q.isShadow })
+}
+
+// applyShadow makes d an admission if the policy is in shadow mode. It serves the decisions that are not part of a charge.
+func (p *policyState) applyShadow(d *strategy.Decision) {
+	if p.Shadow {
+		d.AdmitInShadow()
+	}
+}
+
+// isTrial reports whether the window w is in shadow mode although its policy p is enforced.
+func (p *policyState) isTrial(w *policyState) bool { return w.Shadow && !p.Shadow }
+
+// joinTrialWindow returns the decision under a policy, given its decision d so far and the decision of a trial window.
+// Such a window adds nothing but the reason with which it would have denied the request.
+func joinTrialWindow(d, window strategy.Decision) strategy.Decision {
+	window.AdmitInShadow()
+	return strategy.Combine(strategy.All, []strategy.Decision{d, window}).Decision()
+}

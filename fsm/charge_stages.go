@@ -1,0 +1,403 @@
+package fsm
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A charging decides one Charge. Every request that the state machine decides directly passes through its stages, in
+// this order, and each rule is applied in one of them:
+//
+//  1. findPolicies looks up the policies. If they belong to the root, the region engine takes over.
+//  2. mergeParts merges the parts that have the same count, and resolves the limit of each key.
+//  3. addWindows adds a part for each further window of a policy.
+//  4. Machine.testPart applies recovery holds and blocks, and asks the counter whether the part fits.
+//  5. Machine.applyMaxKeys finds the keys for which there is no room.
+//  6. recallLeases recalls leased credits if they could change the outcome. The charge may then have to wait.
+//  7. explainDenials finds the denials that a settlement could reverse, and those that may begin a block.
+//  8. countCosts counts the costs.
+//  9. completeDecisions and joinWindows make one decision for each part.
+//  10. beginBlocks applies blockFor.
+//  11. report applies shadow mode.
+//
+// All parts are tested before any is counted. Parts that draw on the same credits are merged or tested on top of each
+// other, so the counting has the outcome that the tests have predicted. The exception are parts under the policies of a
+// pool, which cross the budget together, as one debit.
+type charging struct {
+	m *Machine
+	// now is the cluster clock, or a later time in Machine.Test.
+	now clock.Millis
+	chargeTerms
+	requested []requestedPart
+
+	// parts holds the merged parts of the request that is being decided, followed by their windows.
+	parts []part
+	// canWait is false if the charge must not have a Wait, because it charges something in any case.
+	canWait bool
+	// needsRoot is true if the request has further parts, which only the root can decide. If the parts here admit the
+	// request, they are then not charged yet.
+	needsRoot bool
+	// isAdmitted is true if the parts admit the request.
+	isAdmitted bool
+}
+
+// newCharging returns the machine's charging, which it reuses for each command.
+func (m *Machine) newCharging() *charging {
+	c := &m.scratch.charging
+	*c = charging{m: m, now: m.now, requested: c.requested[:0], parts: c.parts[:0]}
+	return c
+}
+
+// execute decides the charge, and fills in res, which must be zero.
+func (c *charging) execute(res *Result) {
+	inherited, err := c.findPolicies()
+	if err == nil {
+		c.canWait = !c.hasIncurredCost
+		if c.m.wantResults {
+			c.allocResult(res)
+		}
+		switch {
+		case c.fromMinimum:
+			err = c.payFromMinimums(res)
+		case inherited > 0:
+			err = c.decideInRegion(inherited, res)
+		case c.mode == ModeEach:
+			c.decideEach(res)
+		default:
+			err = c.decideAll(res)
+		}
+	}
+	if err != nil {
+		*res = Result{Err: err}
+	}
+}
+
+// allocResult gives res a zero decision for each part, and a zero balance if it needs them.
+func (c *charging) allocResult(res *Result) {
+	res.Decisions = c.m.allocDecisions(len(c.requested))
+	if c.hasIncurred {
+		res.Consumed = &Consumed{Balances: make([]Balance, len(c.requested))}
+	}
+}
+
+// findPolicies sets the policy of each requested part, and returns the number of parts whose policies this cluster has
+// inherited from the root.
+func (c *charging) findPolicies() (inherited int, _ error) {
+	var p *policyState
+	for i := range c.requested {
+		q := &c.requested[i]
+		if p == nil || p.Name != string(q.policyName) {
+			p = c.lookUpPolicy(q.policyName)
+			if err := checkServes(p, q.policyName, c.operation); err != nil {
+				return 0, err
+			}
+			if !p.Serves(policy.Charge) {
+				return 0, p.unsupportedError(policy.Charge)
+			}
+		}
+		q.policy, q.isShadow = p, q.isShadow || p.Shadow
+		if p.inherited {
+			inherited++
+		} else if err := cmp.Or(p.checkPartLimit(q.ownLimit), p.checkRequested(q.requested)); err != nil {
+			return 0, err
+		}
+	}
+	return inherited, nil
+}
+
+// lookUpPolicy returns the named policy or nil. Unless the charge is a test, the caller may modify it.
+func (c *charging) lookUpPolicy(name []byte) *policyState {
+	if c.mode == ModeTest {
+		return c.m.policies.Get(name)
+	}
+	return c.m.policies.Edit(name)
+}
+
+// checkPartLimit returns an error if limit, a Part.Limit, is set although the policy does not
+// support it.
+func (p *policyState) checkPartLimit(limit int64) error {
+	if limit > 0 && (!p.hasLedgers || p.Kind != policy.Plain) {
+		return fieldError("limit", limit, "none: policy %q is not a plain fixedWindow or quota with windows", p.Name)
+	}
+	return nil
+}
+
+// decideAll decides the requested parts together, in ModeAll or ModeTest. It skips those with inherited policies.
+func (c *charging) decideAll(res *Result) error {
+	if err := c.mergeParts(); err != nil {
+		return err
+	}
+	if c.isReservation() {
+		if err := c.m.reservations.checkParts(c.requested, c.parts); err != nil {
+			return err
+		}
+	}
+	res.Wait = c.decideParts()
+	for i := range c.requested {
+		if q := &c.requested[i]; !q.policy.inherited {
+			c.report(res, i, c.parts[q.merged].Decision, c.parts[q.merged].balance)
+		}
+	}
+	if c.isReservation() && c.isAdmitted && res.Wait == nil && !c.needsRoot {
+		res.Reservation = c.m.reservations.store(&c.reservation, c.requested, c.parts)
+	}
+	return nil
+}
+
+// addPart appends a part for q to c.parts, and returns it.
+func (c *charging) addPart(q *requestedPart) *part {
+	c.parts = append(c.parts, part{})
+	x := &c.parts[len(c.parts)-1]
+	x.policy, x.owner, x.resolvedKey = q.policy, len(c.parts)-1, c.m.resolveKey(q.policy, q.key, q.requested, c.now)
+	x.cost, x.estimated, x.ownLimit, x.maxDelay = q.cost, q.estimatedCost(), q.ownLimit, c.maxDelay
+	x.isAlternative, x.isIncurred, x.isCrossing, x.isShadow = q.isAlternative, q.isIncurred, q.isCrossing, q.isShadow
+	x.isTest, x.isContractPeek = c.mode == ModeTest, c.mode == ModeTest && c.operation == policy.Peek
+	return x
+}
+
+// estimatedCost returns how much of the part's cost awaits a settlement.
+func (t *partTerms) estimatedCost() int64 {
+	if t.isEstimate {
+		return t.cost
+	}
+	return 0
+}
+
+// mergeParts sets c.parts to the requested parts of this cluster. It merges those that have the same count and the same
+// precedence. If they differ in precedence, each is tested on top of those that precede it.
+func (c *charging) mergeParts() error {
+	for i := range c.requested {
+		q := &c.requested[i]
+		if q.policy.inherited {
+			continue
+		}
+		q.merged = len(c.parts)
+		if err := c.mergeLastPart(q, c.addPart(q)); err != nil {
+			return err
+		}
+	}
+	for i := range c.parts {
+		for j := range c.parts {
+			if x, y := &c.parts[i], &c.parts[j]; i != j && y.precedence() > x.precedence() && x.hasCountOf(y) {
+				x.ahead = min(x.ahead+y.cost, strategy.MaxCost)
+			}
+		}
+	}
+	return nil
+}
+
+// mergeLastPart merges last, the part that was just added for q, into an earlier one if it can.
+func (c *charging) mergeLastPart(q *requestedPart, last *part) error {
+	for i := range len(c.parts) - 1 {
+		x := &c.parts[i]
+		if x.policy == last.policy && x.policy.Kind == policy.Fair && !x.hasCountOf(last) {
+			// Two tenants cannot be tested independently, because what one may use depends on what the other was charged.
+			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", q.policyName), "one for a request")
+		}
+		if !x.hasCountOf(last) || x.precedence() != last.precedence() {
+			continue
+		}
+		if x.requested.Plan != last.requested.Plan || (x.requested.Limit == 0) != (last.requested.Limit == 0) {
+			return fieldError("parts", fmt.Sprintf("two plans for one key of policy %q", q.policyName), "the same plan in both parts")
+		}
+		if last.requested.Limit < x.requested.Limit {
+			x.resolvedKey = last.resolvedKey
+		}
+		x.ownLimit = min(cmp.Or(x.ownLimit, last.ownLimit), cmp.Or(last.ownLimit, x.ownLimit)) // 0 means none.
+		x.cost, x.estimated, x.isCrossing = x.cost+last.cost, x.estimated+last.estimated, x.isCrossing && last.isCrossing
+		q.merged, c.parts = i, c.parts[:len(c.parts)-1]
+		return checkAmount("sum of the costs of one key", max(1, x.cost))
+	}
+	return nil
+}
+
+func (x *part) hasCountOf(y *part) bool { return x.policy == y.policy && bytes.Equal(x.key, y.key) }
+
+// precedence ranks the parts of one count. An incurred cost is counted in any case, a part in shadow mode must not
+// take the room of an enforced one, and an alternative must not take that of a part which the request needs.
+func (x *part) precedence() (rank int) {
+	for _, takesPrecedence := range [...]bool{x.isIncurred, !x.isShadow, !x.isAlternative} {
+		rank *= 2
+		if takesPrecedence {
+			rank++
+		}
+	}
+	return rank
+}
+
+// decideParts runs the stages from addWindows to beginBlocks on c.parts. It returns the wait of the request, if any.
+func (c *charging) decideParts() *Wait {
+	c.addWindows()
+	c.testParts()
+	isTest := c.mode == ModeTest
+	var wait *Wait
+	if !isTest {
+		wait = c.recallLeases()
+	}
+	if wait == nil {
+		c.explainDenials()
+	}
+	if wait == nil && !isTest {
+		c.countCosts()
+	}
+	c.completeDecisions()
+	c.joinWindows(wait == nil && !isTest)
+	if wait == nil && !isTest {
+		c.beginBlocks()
+	}
+	return wait
+}
+
+// testParts finds out which parts fit, and whether they admit the request.
+func (c *charging) testParts() {
+	for i := range c.parts {
+		c.m.testPart(&c.parts[i], c.now)
+	}
+	c.m.applyMaxKeys(c.parts)
+	for i := range c.parts {
+		x := &c.parts[i]
+		x.isRecallable = !x.fits && c.mayRecall(x)
+		if x.isRecallable && x.isTest {
+			x.assumeRecall()
+		}
+		x.passes, x.mayPass = x.fits, x.fits || x.isRecallable
+		if owner := &c.parts[x.owner]; !owner.policy.isTrial(x.policy) {
+			owner.passes, owner.mayPass = owner.passes && x.passes, owner.mayPass && x.mayPass
+		}
+	}
+	c.isAdmitted = c.admits(func(x *part) bool { return x.passes || x.isShadow })
+}
+
+// admits reports whether the request is admitted if the parts for which passes is true allow it.
+func (c *charging) admits(passes func(*part) bool) bool {
+	hasAlternatives, hasPassingAlternative := false, false
+	for i := range c.parts {
+		switch x := &c.parts[i]; {
+		case x.owner != i:
+		case x.isAlternative:
+			hasAlternatives, hasPassingAlternative = true, hasPassingAlternative || passes(x)
+		case !passes(x):
+			return false
+		}
+	}
+	return !hasAlternatives || hasPassingAlternative
+}
+
+// explainDenials refines the reasons of the parts that do not fit, before anything is counted.
+func (c *charging) explainDenials() {
+	for i := range c.parts {
+		x := &c.parts[i]
+		if x.Allowed || x.isOnHold {
+			continue
+		}
+		if x.ahead > 0 && x.Reason == strategy.ReasonTooLarge && x.need-x.ahead <= x.Limit {
+			x.Reason, x.RetryAfter = strategy.ReasonLimit, max(1, x.ResetAt-int64(c.now))
+		}
+		c.m.reservations.explainDenial(x, c.now)
+		x.exceeded = c.hasExceededLimit(x)
+	}
+}
+
+// hasExceededLimit reports whether a part is denied because of what its key has used. That is not so if the request has
+// lowered its own limit or delay, or if the usage is a sketch's estimate.
+func (c *charging) hasExceededLimit(x *part) bool {
+	switch p := x.policy; {
+	case x.Reason != strategy.ReasonLimit || x.cost == 0 || x.ownLimit > 0 || x.overflows || p.BlockFor == 0 && p.WindowOf == "":
+		return false
+	case p.hasLedgers:
+		return c.m.ledgers.budgetAt(p, x.key, c.now) != nil
+	}
+	return x.policy.Rate.Name != policy.LeakyBucket || x.Remaining == 0
+}
+
+// countCosts counts the incurred costs and, if the request is admitted, those of the parts that fit. It also keeps the
+// policies' statistics.
+func (c *charging) countCosts() {
+	for i := range c.parts {
+		x := &c.parts[i]
+		isCharged := x.isIncurred || c.isAdmitted && !c.needsRoot && x.fits && c.parts[x.owner].passes
+		switch {
+		case x.cost == 0:
+			continue
+		case isCharged && x.isCountable():
+			c.m.countPart(x)
+		case !x.Allowed && !x.isOnHold && !x.isBlocked():
+			c.m.counterOf(x.policy).noteDenial(x)
+		}
+		if !x.fits {
+			x.policy.Counters.refused++
+		}
+		if x.overflows && (x.isCounted || !x.fits) {
+			x.policy.Counters.countOverflow(x.fits)
+		}
+	}
+}
+
+// completeDecisions adds to the decision of each counter what the counter does not know: onMaxKeys, the end of a
+// temporary limit, and the key's block.
+func (c *charging) completeDecisions() {
+	for i := range c.parts {
+		x := &c.parts[i]
+		if x.overflows {
+			x.policy.markOverflow(&x.Decision, c.now)
+		}
+		if x.overflows && x.policy.Overflow() == policy.Deny {
+			x.balance = Balance{}
+		}
+		if x.Reason == strategy.ReasonLimit && x.limit.expiresAt != 0 {
+			c.shortenRetry(x)
+		}
+		if x.isBlocked() {
+			markBlocked(&x.Decision, x.limit.blockedUntil, c.now)
+		}
+	}
+}
+
+// shortenRetry corrects the retry time of a denied part, if the key's own limit expires earlier and the limit after it
+// admits the part.
+func (c *charging) shortenRetry(x *part) {
+	end := x.limit.expiresAt
+	if x.ownLimit > 0 || x.policy.Kind == policy.Fair || int64(end-c.now) >= x.RetryAfter {
+		return
+	}
+	if then := c.m.peekLimit(x.policy, x.key, x.requested, end); then.Allowed && then.Remaining >= x.need-x.ahead {
+		x.RetryAfter, x.Contract.RetryAfter = int64(end-c.now), 0
+	}
+}
+
+// beginBlocks blocks the keys that have exceeded their limits under a policy with blockFor. An alternative that does not
+// fit is blocked only if the whole request is denied, or would be without shadow mode.
+func (c *charging) beginBlocks() {
+	for i := range c.parts {
+		x := &c.parts[i]
+		p := x.policy
+		if !x.exceeded || p.BlockFor == 0 || x.Reason != strategy.ReasonLimit {
+			continue
+		}
+		if c.isAdmitted && (!x.isShadow || c.admits(func(y *part) bool { return y.passes })) {
+			continue
+		}
+		until := c.m.penalties.blockKey(p, x.key, clock.Millis(x.RetryAfter))
+		if until == 0 {
+			continue
+		}
+		markBlocked(&x.Decision, until, c.now)
+		if p.hasUnspentLeases() { // Holders may have credits from before the policy said blockFor.
+			c.m.keyCounterOf(p).limitChanged(p, x.key, &c.m.plainKey(p, x.key).limit)
+		}
+	}
+}
+
+// decideKey decides a cost of 1 for one key of a policy of this cluster, and returns the decision as if the policy were
+// enforced. It does not wait for a recall.
+func (m *Machine) decideKey(p *policyState, key []byte) strategy.Decision {
+	c := m.newCharging()
+	c.addPart(&requestedPart{policy: p, key: key, partTerms: partTerms{cost: 1}})
+	c.decideParts()
+	return c.parts[0].Decision
+}
