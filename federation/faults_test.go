@@ -115,7 +115,7 @@ func faults(t *testing.T, rnd *rand.Rand) {
 		name, bound := []string{"api", "fair", "llm"}[rnd.IntN(3)], int64(limit)
 		var cmd fsm.Command = check(name, cost, "k")
 		if name == "llm" {
-			cmd, bound = &fsm.Debit{Policy: name, Key: "k", Tokens: cost}, limit+largest-1
+			cmd, bound = fsm.NewDebit(name, "k", cost), limit+largest-1
 		}
 		if r := c.try(cmd); len(r.Decisions) > 0 && r.Decisions[0].Allowed {
 			window := fmt.Sprint(name, " until ", r.Decisions[0].ResetAt)

@@ -48,7 +48,7 @@ func TestWhatIsForwarded(t *testing.T) {
 	for _, cmd := range []fsm.Command{
 		check("plain", 1, "k"), check("rate", 1, "k"), &fsm.Admit{Policy: "db"},
 		&fsm.FleetLease{Policy: "api", Wants: 1},
-		fsm.Acquire{Policy: "db", N: 1, TTL: 1000}, &fsm.Stack{Parts: []fsm.Part{{Policy: "api", Cost: 1}, {Policy: "rate", Cost: 1}}},
+		fsm.Acquire{Policy: "db", N: 1, TTL: 1000}, &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Cost: 1}, {Policy: "rate", Cost: 1}}},
 	} {
 		root.want(fmt.Sprintf("%T %[1]v", cmd), us.Commit(cmd), fsm.ErrForward)
 	}
@@ -82,7 +82,7 @@ func TestAllKeysOrNone(t *testing.T) {
 	us.warm("api")
 	us.warm("other")
 	stack := func(key string) fsm.Command {
-		return &fsm.Stack{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1}, {Policy: "other", Key: key, Cost: 1}}}
+		return &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1}, {Policy: "other", Key: key, Cost: 1}}}
 	}
 	tooMany := slices.Repeat([]string{"k"}, int(us.Machine().Escrow("api", "k").Free)+1)
 	for _, cmd := range []fsm.Command{check("api", 1, "k", "new"), stack("new"), check("api", 1, tooMany...)} {
@@ -284,7 +284,7 @@ func TestOnlyOneDebitCrossesTheBudget(t *testing.T) {
 	us, eu := root.region("us"), root.region("eu")
 	debit := func(c *cluster, id byte, n int64) bool {
 		return c.call(&fsm.Idempotent{
-			Key: fsm.IdempotencyKey{id}, Command: &fsm.Debit{Policy: "llm", Key: "k", Tokens: n},
+			Key: fsm.IdempotencyKey{id}, Command: fsm.NewDebit("llm", "k", n),
 		}).Decisions[0].Allowed
 	}
 	root.want("allowed", []bool{

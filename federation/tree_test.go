@@ -309,8 +309,8 @@ func (c *cluster) warm(name string) {
 	c.want("whether "+c.name+" holds credits", c.Machine().Escrow(name, "k").Free > 0, true)
 }
 
-func check(name string, cost int64, keys ...string) *fsm.Check {
-	return &fsm.Check{Policy: name, Keys: keys, Cost: cost}
+func check(name string, cost int64, keys ...string) *fsm.Charge {
+	return fsm.NewCheck(name, cost, keys...)
 }
 
 // drain checks the key "k" until a check is denied or fails, and returns how many were allowed.

@@ -54,16 +54,16 @@ func refuseNone(t testing.TB, out Outcome) Outcome {
 	return out
 }
 
-// checks returns Check commands that together check the given number of keys once each, with n keys
+// checks returns commands that together check the given number of keys once each, with n keys
 // per command.
-func checks(name string, keys, n int) []*Check {
-	var all []*Check
+func checks(name string, keys, n int) []*Charge {
+	var all []*Charge
 	for at := 0; at < max(keys, n); at += n {
-		c := &Check{Policy: name, Cost: 1}
+		var some []string
 		for i := range n {
-			c.Keys = append(c.Keys, fmt.Sprintf("tenant-%07d", (at+i)%keys))
+			some = append(some, fmt.Sprintf("tenant-%07d", (at+i)%keys))
 		}
-		all = append(all, c)
+		all = append(all, NewCheck(name, 1, some...))
 	}
 	return all
 }
@@ -131,7 +131,7 @@ func BenchmarkApplyDebit(b *testing.B) {
 			for at := 0; at < keys; at += 100 {
 				var batch Batch
 				for i := range 100 {
-					batch.Add(&Debit{Policy: "meter", Key: fmt.Sprintf("tenant-%07d", at+i), Tokens: 3})
+					batch.Add(NewDebit("meter", fmt.Sprintf("tenant-%07d", at+i), 3))
 				}
 				entries = append(entries, batch.buf)
 				if _, err := m.Apply(m.Index()+1, batch.Finish(0, 1), false); err != nil {
@@ -195,8 +195,8 @@ func BenchmarkHeartbeat(b *testing.B) {
 // by 10 ms, so that 600,000 responses are stored.
 func BenchmarkIdempotent(b *testing.B) {
 	for name, command := range map[string]func(key string) Command{
-		"check": func(key string) Command { return &Check{Policy: "gcra", Keys: []string{key}, Cost: 1} },
-		"debit": func(key string) Command { return &Debit{Policy: "meter", Key: key, Tokens: 3} },
+		"check": func(key string) Command { return NewCheck("gcra", 1, key) },
+		"debit": func(key string) Command { return NewDebit("meter", key, 3) },
 	} {
 		for _, how := range []string{"plain", "once", "again"} {
 			b.Run(name+"/"+how, func(b *testing.B) {

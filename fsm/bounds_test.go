@@ -67,7 +67,7 @@ func TestOneCallerCannotExhaustABound(t *testing.T) {
 			return &Exchange{EdgeID: fmt.Sprint(who, i), Incarnation: 1, Seq: 1}
 		}},
 		{bound: "responses", owner: "shop", take: func(who string, i int) Command {
-			return &Idempotent{Key: idOf(who, i), Command: &Check{Policy: who, Keys: []string{"k"}, Cost: 1}}
+			return &Idempotent{Key: idOf(who, i), Command: NewCheck(who, 1, "k")}
 		}},
 		{bound: "tickets", owner: "shop", take: func(who string, i int) Command {
 			return Acquire{Policy: who + "-lock", Ticket: idOf(who, i), N: 1, TTL: MaxTicketTTL, Wait: true}
@@ -133,7 +133,7 @@ func TestOneCallerCannotExhaustABound(t *testing.T) {
 func TestOneLargeResponseCannotTakeThePartOfOthers(t *testing.T) {
 	j := newJournal(t, smallBounds("responses"), fixed("p", 1000, 60_000))
 	check := func(keys int) error {
-		c := &Idempotent{Key: idOf("shop", keys), Command: &Check{Policy: "p", Keys: make([]string, keys), Cost: 1}}
+		c := &Idempotent{Key: idOf("shop", keys), Command: NewCheck("p", 1, make([]string, keys)...)}
 		return j.apply(OnBehalfOf("shop", c)).Results[0].Err
 	}
 	if err := check(9); !errors.Is(err, ErrExhausted) {

@@ -137,7 +137,8 @@ func drawCommand() *rapid.Generator[Command] {
 	})
 	var command func(t *rapid.T, least, most Kind) Command
 	command = func(t *rapid.T, least, most Kind) Command {
-		switch Kind(rapid.IntRange(int(least), int(most)).Draw(t, "kind")) {
+		isUsed := func(k int) bool { return commands[k].run != nil }
+		switch Kind(rapid.IntRange(int(least), int(most)).Filter(isUsed).Draw(t, "kind")) {
 		case KindBootstrap:
 			return Bootstrap{ClusterID: text.Draw(t, "cluster"), Settings: Settings{
 				Rates:       clock.Rates{Drift: ppm.Draw(t, "drift"), Slew: ppm.Draw(t, "slew")},
@@ -286,21 +287,30 @@ func TestUnreadableIsNotProposed(t *testing.T) {
 		{"deleted name", Policies{Delete: []string{"a", long}}, "delete[1]"},
 		{"alarm kind", Alarm{Kind: long[:65], Node: "n"}, "kind"},
 		{"alarm node", Alarm{Kind: "k", Node: long[:maxNodeIDLen+1]}, "node_id"},
-		{"check of a policy", &Check{Policy: long, Cost: 1}, "policy"},
-		{"keys", &Check{Policy: "p", Keys: make([]string, MaxCheckKeys+1), Cost: 1}, "keys"},
-		{"key of a check", &Check{Policy: "p", Keys: []string{"a", long}, Cost: 1}, "keys[1]"},
-		{"cost", &Check{Policy: "p", Cost: strategy.MaxCost + 1}, "cost"},
-		{"no cost", &Check{Policy: "p"}, "cost"},
+		{"check of a policy", NewCheck(long, 1, "k"), "policy"},
+		{"keys", NewCheck("p", 1, make([]string, MaxCheckKeys+1)...), "keys"},
+		{"key of a check", NewCheck("p", 1, "a", long), "keys[1]"},
+		{"cost", NewCheck("p", strategy.MaxCost+1, "k"), "cost"},
+		{"negative cost", NewCheck("p", -1, "k"), "cost"},
+		{"no estimate", estimated(1, Part{Policy: "p"}), "cost"},
+		{"no parts", &Charge{}, "parts"},
+		{"too many parts", &Charge{Parts: make([]Part, MaxParts+1)}, "parts"},
+		{"mode", &Charge{Parts: make([]Part, 1), Mode: ModeTest + 1}, "mode"},
+		{"an alternative by itself", &Charge{Parts: []Part{{Alternative: true}}, Mode: ModeEach}, "parts"},
+		{"an estimate without a reservation", &Charge{Parts: []Part{{Cost: 1, Estimate: true}}}, "parts"},
+		{"a reservation of an incurred cost", estimated(1, Part{Cost: 1, Incurred: true}), "parts"},
+		{"a reservation without an end", estimated(0, Part{Cost: 1}), "ttl_ms"},
+		{"a test of minimums", &Charge{Parts: make([]Part, 1), Mode: ModeTest, FromMinimum: true}, "parts"},
 		{"wants", &FleetLease{Policy: "p", Wants: -1}, "wants"},
 		{"key of a reserve", &FleetLease{Policy: "p", Key: long, Wants: 1}, "key"},
-		{"tokens", &Debit{Policy: "p", Tokens: strategy.MaxCost + 1}, "tokens"},
-		{"debit of a policy", &Debit{Policy: long, Tokens: 1}, "policy"},
+		{"tokens", NewDebit("p", "", strategy.MaxCost+1), "tokens"},
+		{"debit of a policy", NewDebit(long, "", 1), "policy"},
 		{"key of an admit", &Admit{Policy: "p", Key: long}, "key"},
 		{"lease id", &Release{LeaseID: long[:MaxLeaseIDLen+1]}, "lease_id"},
 		{"lease ids", &Heartbeat{LeaseIDs: make([]string, MaxLeaseIDs+1)}, "lease_ids"},
 		{"one lease id", &Heartbeat{LeaseIDs: []string{"", long}}, "lease_ids[1]"},
 		{"an idempotent heartbeat", &Idempotent{Command: &Heartbeat{}}, "idempotent"},
-		{"a debit once", &Idempotent{Command: &Debit{Policy: "p"}}, "tokens"},
+		{"a debit once", &Idempotent{Command: NewDebit("p", "", -1)}, "tokens"},
 		{"alarm detail", Alarm{Kind: "k", Node: "n", Detail: long}, "detail"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {

@@ -25,11 +25,11 @@ func TestDecodeReversesFinish(t *testing.T) {
 		Digest{},
 		Sweep{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
-		&Stack{Parts: []Part{{Policy: "p", Key: "k", Cost: 1}, {Policy: "q", Key: "", Cost: 300}}, Any: true},
-		&Consume{Parts: []Part{{Policy: "p", Key: "k", Cost: 0, Limit: 7}, {Policy: "q", Key: "", Cost: 300}}},
-		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5},
+		anyOf([]Part{{Policy: "p", Key: "k", Cost: 1}, {Policy: "q", Key: "", Cost: 300}}),
+		incurred([]Part{{Policy: "p", Key: "k", Cost: 0, Limit: 7}, {Policy: "q", Key: "", Cost: 300}}),
+		NewCheck("p", 5, "k", ""),
 		&FleetLease{Policy: "p", Key: "k", Wants: 1 << 50},
-		&Debit{Policy: "p", Key: "", Tokens: 3},
+		NewDebit("p", "", 3),
 		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}},
 		&Release{LeaseID: "5-00", Dropped: true},
 		&Heartbeat{LeaseIDs: []string{"a", "b"}},
@@ -62,7 +62,7 @@ func FuzzDecode(f *testing.F) {
 	b.Add(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Want: 4}}})
 	f.Add(b.Finish(1234, 42))
 	b.Reset()
-	b.Add(&Idempotent{Command: &Check{Policy: "p", Keys: []string{"k"}, Cost: 1}})
+	b.Add(&Idempotent{Command: NewCheck("p", 1, "k")})
 	f.Add(b.Finish(1234, 42))
 	b.Reset()
 	f.Add(b.Finish(1, 1))

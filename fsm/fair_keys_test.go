@@ -36,7 +36,7 @@ func TestBlockedTenantHoldsNoShare(t *testing.T) {
 	j := newTenantJournal(t)
 	j.set("ann", KeyRecord{BlockedUntil: Forever})
 	j.set("cy", KeyRecord{BlockedUntil: Forever})
-	j.run(&Consume{Parts: []Part{{Policy: "p", Key: "ann", Cost: 3}, {Policy: "p", Key: "cy", Cost: 2}}})
+	j.run(incurred([]Part{{Policy: "p", Key: "ann", Cost: 3}, {Policy: "p", Key: "cy", Cost: 2}}))
 	j.restart()
 	if d := j.decide("ann", ""); d.Reason != strategy.ReasonBlocked {
 		t.Errorf("the blocked tenant: %+v", d)
@@ -98,7 +98,7 @@ func TestChangesOfTenantsWithLeases(t *testing.T) {
 		t.Errorf("the block sent the recalls %+v", out.Recalls)
 	}
 	exchange(400, 1600, 5000)
-	if d := j.run(&Check{Policy: "p", Keys: []string{"bob"}, Cost: 9900}).Decisions[0]; !d.Allowed || d.Remaining != 0 {
+	if d := j.run(NewCheck("p", 9900, "bob")).Decisions[0]; !d.Allowed || d.Remaining != 0 {
 		t.Errorf("the rest of the budget: %+v", d)
 	}
 }

@@ -24,16 +24,17 @@ func TestSharedBudgetHolds(outer *testing.T) {
 		admitted, largest, end := int64(0), p.Limit, now
 		t.Repeat(map[string]func(*rapid.T){
 			"check": func(t *rapid.T) {
-				c := &Check{Policy: "p", Cost: rapid.SampledFrom([]int64{1, 1, 3, 18}).Draw(t, "cost")}
+				cost := rapid.SampledFrom([]int64{1, 1, 3, 18}).Draw(t, "cost")
+				var tenants []string
 				for range rapid.IntRange(1, 40).Draw(t, "keys") {
-					c.Keys = append(c.Keys, fmt.Sprint(rapid.IntRange(0, 4).Draw(t, "tenant")))
+					tenants = append(tenants, fmt.Sprint(rapid.IntRange(0, 4).Draw(t, "tenant")))
 				}
-				for _, d := range one(t, m, now, c).Decisions {
+				for _, d := range one(t, m, now, NewCheck("p", cost, tenants...)).Decisions {
 					if reset := clock.Millis(d.ResetAt); reset > end {
 						admitted, largest, end = 0, p.Limit, reset
 					}
 					if d.Allowed {
-						admitted += c.Cost
+						admitted += cost
 					}
 				}
 				if admitted > int64(largest) {
@@ -109,14 +110,11 @@ func TestLeasedSharesHold(outer *testing.T) {
 				leased[holding{edge, tenant, resp.Window.Start}] = x
 			},
 			"check": func(t *rapid.T) {
-				c := &Check{
-					Policy: "p", Cost: rapid.SampledFrom([]int64{1, 1, 3, 18}).Draw(t, "cost"), Keys: []string{
-						rapid.SampledFrom([]string{"a", "b", "d"}).Draw(t, "tenant"),
-					},
-				}
+				c := NewCheck("p", rapid.SampledFrom([]int64{1, 1, 3, 18}).Draw(t, "cost"),
+					rapid.SampledFrom([]string{"a", "b", "d"}).Draw(t, "tenant"))
 				limit()
 				if d := one(t, m, now, c).Decisions[0]; d.Allowed {
-					taken[clock.Millis(d.ResetAt)] += escrow.Credits(c.Cost)
+					taken[clock.Millis(d.ResetAt)] += escrow.Credits(c.Parts[0].Cost)
 				}
 			},
 			"wait": func(t *rapid.T) { now += clock.Millis(rapid.SampledFrom([]int{1, 10, 60, 450}).Draw(t, "ms")) },
@@ -161,7 +159,7 @@ func TestNamedTenantsAreExpected(t *testing.T) {
 		m := New()
 		apply(t, m, begins, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
 		admitted := func(tenant string, now clock.Millis) (n int) {
-			for apply(t, m, now, &Check{Policy: "p", Keys: []string{tenant}, Cost: 1}).Results[0].Decisions[0].Allowed {
+			for apply(t, m, now, NewCheck("p", 1, tenant)).Results[0].Decisions[0].Allowed {
 				n++
 			}
 			return n

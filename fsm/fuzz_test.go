@@ -74,11 +74,11 @@ func populated(t testing.TB) *Machine {
 			{Policy: "gone", Key: "k", Need: 1, Want: 1},
 		}})
 	}
-	j.apply(&FleetLease{Policy: "fed", Key: "k", Wants: 2}, &Check{Policy: "fed", Keys: []string{"k"}, Cost: 3},
-		&Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1}, &Check{Policy: "past", Keys: []string{"k"}, Cost: 2},
-		&Debit{Policy: "tokens", Key: "k", Tokens: 5},
-		&Check{Policy: "orphan", Keys: []string{"k"}, Cost: 1}, Policies{Delete: []string{"orphan"}})
-	j.apply(&Check{Policy: "shared", Keys: []string{"k", "l", "k"}, Cost: 4})
+	j.apply(&FleetLease{Policy: "fed", Key: "k", Wants: 2}, NewCheck("fed", 3, "k"),
+		NewCheck("rate", 1, "k", "l"), NewCheck("past", 2, "k"),
+		NewDebit("tokens", "k", 5),
+		NewCheck("orphan", 1, "k"), Policies{Delete: []string{"orphan"}})
+	j.apply(NewCheck("shared", 4, "k", "l", "k"))
 	for n := range 3 {
 		a := j.apply(&Admit{Policy: "guard", Key: "k", Nonce: [16]byte{byte(n)}}).Results[0].Admission
 		j.now += 5
@@ -87,7 +87,7 @@ func populated(t testing.TB) *Machine {
 		}
 	}
 	j.apply(&Idempotent{
-		Key: IdempotencyKey{1}, Command: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1},
+		Key: IdempotencyKey{1}, Command: NewCheck("rate", 1, "k", "l"),
 	}, &Idempotent{Key: IdempotencyKey{2}, Command: &FleetLease{Policy: "fed", Key: "k", Wants: 1}},
 		&Idempotent{Key: IdempotencyKey{3}, Command: &Admit{Policy: "guard", Key: "k", Nonce: [16]byte{9}}})
 	j.apply(Policies{Delete: []string{"gone"}}, Alarm{Kind: "clock", Node: "n1", Detail: "d"}, Step{To: 1500})
@@ -198,10 +198,10 @@ func exerciseMachine(t *testing.T, m *Machine) {
 	for _, p := range policies[:min(len(policies), 100)] {
 		x.Leases = append(x.Leases, LeaseRequest{Policy: p.Name, Key: "k", Need: 1, Want: 1})
 		for _, key := range []string{"k", "new"} {
-			requests = append(requests, &Stack{Parts: []Part{{Policy: p.Name, Key: key, Cost: 1}, {Policy: "rate", Key: key, Cost: 1}}})
-			requests = append(requests, &Check{Policy: p.Name, Keys: []string{key, key}, Cost: 2},
+			requests = append(requests, &Charge{Parts: []Part{{Policy: p.Name, Key: key, Cost: 1}, {Policy: "rate", Key: key, Cost: 1}}})
+			requests = append(requests, NewCheck(p.Name, 2, key, key),
 				&FleetLease{Policy: p.Name, Key: key, Wants: 2},
-				&Debit{Policy: p.Name, Key: key, Tokens: 2}, &Admit{Policy: p.Name, Key: key})
+				NewDebit(p.Name, key, 2), &Admit{Policy: p.Name, Key: key})
 			_, _ = m.Peek(p.Name, key, policy.Requested{}, m.now) // it must not panic
 			_, _ = m.Forecast(p.Name, key, 2, policy.Requested{}, m.now)
 		}
@@ -213,7 +213,7 @@ func exerciseMachine(t *testing.T, m *Machine) {
 	}
 	for id := range m.idempotency.responses.Sorted() {
 		requests = append(requests, &Idempotent{
-			Key: IdempotencyKey([]byte(id)), Command: &Check{Policy: "rate", Keys: []string{"k", "l"}, Cost: 1},
+			Key: IdempotencyKey([]byte(id)), Command: NewCheck("rate", 1, "k", "l"),
 		})
 	}
 	stamp := m.now

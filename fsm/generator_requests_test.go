@@ -100,21 +100,21 @@ func (s *generator) request() Command {
 	switch kind {
 	default:
 		if s.one("stacked", 4) == 3 {
-			c := &Stack{Any: s.one("any", 3) == 2, Parts: []Part{{Policy: name, Key: key(), Cost: amount()}}}
+			parts := []Part{{Policy: name, Key: key(), Cost: amount()}}
 			for range s.one("parts", 3) {
-				c.Parts = append(c.Parts, Part{Policy: pick(s, "also", name, "p0", "p1", "p2"), Key: key(), Cost: amount()})
+				parts = append(parts, Part{Policy: pick(s, "also", name, "p0", "p1", "p2"), Key: key(), Cost: amount()})
 			}
-			return c
+			return s.chargeOf(parts)
 		}
-		c := &Check{Policy: name, Cost: amount()}
-		for range s.one("keys", 4) {
-			c.Keys = append(c.Keys, key())
+		cost, keys := amount(), make([]string, s.one("keys", 4))
+		for i := range keys {
+			keys[i] = key()
 		}
-		return c
+		return NewCheck(name, cost, keys...)
 	case 1:
 		return &FleetLease{Policy: name, Key: key(), Wants: amount()}
 	case 2:
-		return &Debit{Policy: name, Key: key(), Tokens: amount()}
+		return NewDebit(name, key(), amount())
 	case 3:
 		return &Admit{Policy: name, Key: key(), Nonce: [16]byte{byte(s.one("nonce", 200))}}
 	case 4:
@@ -175,4 +175,19 @@ func (s *generator) sequenced(c Command) Command {
 		}
 	}
 	return &Sequenced{Batch: h, Position: s.one("position", 3), Command: c}
+}
+
+// chargeOf returns a charge of the parts in any mode, with any attributes.
+func (s *generator) chargeOf(parts []Part) *Charge {
+	c := &Charge{Parts: parts, Mode: pick(s, "mode", ModeAll, ModeAll, ModeAll, ModeEach, ModeTest)}
+	isSet := func(label string) bool { return s.one(label, 5) == 4 }
+	for i := range parts {
+		p := &parts[i]
+		p.Alternative = c.Mode != ModeEach && s.one("alternative", 3) == 2
+		p.Incurred, p.Crossing, p.Shadow = isSet("incurred"), isSet("crossing"), isSet("shadow")
+		if isSet("free") {
+			p.Cost = 0
+		}
+	}
+	return c
 }

@@ -30,17 +30,17 @@ func TestEncodings(t *testing.T) {
 	for _, c := range []Command{
 		bootstrap, Step{To: 2000}, exchange, Policies{Put: []policy.Policy{pol}, Delete: []string{"q"}, ExpectVersion: 1}, Digest{},
 		Alarm{Kind: "digest", Node: "n1", Detail: "d", Clear: true},
-		&Check{Policy: "p", Keys: []string{"k", ""}, Cost: 5}, &FleetLease{Policy: "p", Key: "k", Wants: 1 << 50},
-		&Debit{Policy: "p", Tokens: 3},
+		NewCheck("p", 5, "k", ""), &FleetLease{Policy: "p", Key: "k", Wants: 1 << 50},
+		NewDebit("p", "", 3),
 		&Admit{Policy: "p", Key: "k", Nonce: [16]byte{15: 1}}, &Release{LeaseID: "5-00", Dropped: true},
 		&Heartbeat{LeaseIDs: []string{"a", "b"}},
-		&Idempotent{Key: IdempotencyKey{1}, Command: &Debit{Policy: "p", Key: "k", Tokens: 2}}, RaiseClusterVersion{},
+		&Idempotent{Key: IdempotencyKey{1}, Command: NewDebit("p", "k", 2)}, RaiseClusterVersion{},
 		Recover{Generation: 1 << 40, To: 3000, Reopen: true},
 		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"},
 		ReleaseTicket{TicketID{2}},
 		&Sequenced{
 			Batch:    BatchHeader{Sequence: SequenceID{3}, Epoch: 1 << 20, Number: 300, Nonce: 1 << 60, Unacknowledged: []uint64{7, 299}},
-			Position: 200, Command: &Debit{Policy: "p", Key: "k", Tokens: 2},
+			Position: 200, Command: NewDebit("p", "k", 2),
 		},
 		EndSequence{SequenceID{3}},
 		&Exchange{
@@ -57,7 +57,7 @@ func TestEncodings(t *testing.T) {
 			{Descriptor: policy.ParseDescriptor("a"), Deny: 1000, Shadow: true}, {Descriptor: policy.ParseDescriptor("b"), Unlimited: true},
 		})}}},
 		Policies{Put: []policy.Policy{lockPolicy("p", 3, true)}},
-		&Stack{Parts: []Part{{Policy: "p", Key: "k", Cost: 1}, {Policy: "q", Key: "", Cost: 300}}, Any: true},
+		anyOf([]Part{{Policy: "p", Key: "k", Cost: 1}, {Policy: "q", Key: "", Cost: 300}}),
 		&Audited{
 			Command: Policies{Delete: []string{"p"}}, Note: AuditNote{
 				Who: "ann", Role: "operator", From: "10.0.0.1:5", Node: "n1", Wall: 7, What: "policies",
@@ -103,7 +103,14 @@ func TestEncodings(t *testing.T) {
 			Grants:       []region.Grant{grant},
 			Shares:       []ShareGrant{{"q", "k", share.Share{Generation: 1, Share: 2, Limit: 3, Holders: 4, Others: 5, TTL: 6}}},
 		},
-		&SpendMinimum{Parts: []Part{{Policy: "p", Key: "k", Cost: 1, Requested: policy.Requested{Plan: "a"}}}, Mode: SpendEach},
+		&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 1, Requested: policy.Requested{Plan: "a"}}}, Mode: ModeEach, FromMinimum: true},
+		&Charge{Parts: []Part{
+			{Policy: "p", Key: "k", Limit: 2, Requested: policy.Requested{Limit: 3}, Incurred: true, Crossing: true, Shadow: true},
+		}, MaxDelay: 4},
+		&Charge{
+			Parts:       []Part{{Policy: "p", Key: "k", Cost: 1, Estimate: true}},
+			Reservation: &ReservationTerms{TTL: 5, Owner: "o", Nonce: [16]byte{6}},
+		},
 		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReports}}}, ChangeRegion{AddRegion, "e", "pem", 2},
 		&RegionExchange{*exchange, "d", 1, 2, true, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local},
 	} {

@@ -78,7 +78,7 @@ func TestChangeWithPastEndIsRefused(t *testing.T) {
 
 func TestRefundedUnitIsDescribedAsAvailable(t *testing.T) {
 	j := newKeyJournal(t, "strategy: gcra, limit: 3, period: 1s")
-	j.run(&Check{Policy: "p", Keys: []string{"ann", "ann", "ann"}, Cost: 1})
+	j.run(NewCheck("p", 1, "ann", "ann", "ann"))
 	j.adjust("ann", Refund, 1)
 	if s, d := j.describe("ann"), j.decide("ann", ""); s.Decision.Allowed != d.Allowed || (s.Remaining > 0) != d.Allowed {
 		t.Errorf("the status is %+v, but a check gets %+v", s, d)

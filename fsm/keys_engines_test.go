@@ -57,7 +57,7 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 				exchange.Leases = []LeaseRequest{{Policy: "p", Key: key, Need: 1, Want: escrow.Credits(n)}}
 			}
 			commands := []Command{
-				&Stack{Parts: parts}, &Stack{Parts: parts}, &Consume{Parts: parts}, exchange, &Admit{Policy: "p", Key: key},
+				&Charge{Parts: parts}, &Charge{Parts: parts}, incurred(parts), exchange, &Admit{Policy: "p", Key: key},
 				Acquire{Policy: "p", Key: key, Ticket: TicketID{byte(step)}, N: min(n, 2), TTL: MinTicketTTL, Wait: true},
 				set(limitRecord(n)), set(KeyRecord{Plan: plan, ExpiresAt: now + 500}), set(KeyRecord{}),
 				set(KeyRecord{BlockedUntil: now + 700}),

@@ -50,7 +50,7 @@ func forEachWrongCost(t *testing.T, test func(t *testing.T, j keyJournal, overch
 // incur charges a cost that was already spent, and reports whether it was within the limit.
 func (j keyJournal) incur(key string, cost int64) bool {
 	j.t.Helper()
-	return j.run(&Consume{Parts: []Part{{Policy: "p", Key: key, Cost: cost}}}).Decisions[0].Allowed
+	return j.run(incurred([]Part{{Policy: "p", Key: key, Cost: cost}})).Decisions[0].Allowed
 }
 
 // checkAndRestart checks the invariants of the machine, and replaces it with one that is restored from its snapshot.

@@ -44,7 +44,7 @@ func TestKeysAgreeWithOneCounter(t *testing.T) {
 			"check": func(rt *rapid.T) {
 				key, c, cost := pick(rt)
 				want := !c.blocked && c.used+cost <= c.limit+c.extra
-				if d := run(&Check{Policy: "api", Keys: []string{key}, Cost: cost}).Decisions[0]; d.Allowed != want || d.Limit != c.limit {
+				if d := run(NewCheck("api", cost, key)).Decisions[0]; d.Allowed != want || d.Limit != c.limit {
 					rt.Fatalf("a cost of %d for %+v: %+v", cost, *c, d)
 				}
 				if want {
@@ -118,10 +118,10 @@ func TestListKeysInPages(t *testing.T) {
 			want[key] = true
 		}
 		if i%3 == 0 {
-			j.apply(&Check{Policy: "api", Keys: []string{key}, Cost: 1})
+			j.apply(NewCheck("api", 1, key))
 			want[key] = true
 		}
-		j.apply(&Check{Policy: "other", Keys: []string{key}, Cost: 1})
+		j.apply(NewCheck("other", 1, key))
 	}
 	view := j.m.Freeze()
 	defer view.Release()
@@ -153,7 +153,7 @@ func TestKeyRecordsDoNotSlowTheSweep(t *testing.T) {
 		for i := range MaxKeyChanges {
 			c.Changes = append(c.Changes, KeyChange{Key: fmt.Sprint(batch, "-", i), Fields: FieldNote, Record: KeyRecord{Note: "known"}})
 		}
-		j.apply(c, &Check{Policy: "visitors", Keys: []string{fmt.Sprint(batch)}, Cost: 1})
+		j.apply(c, NewCheck("visitors", 1, fmt.Sprint(batch)))
 	}
 	j.now += 1000
 	j.apply(Sweep{})

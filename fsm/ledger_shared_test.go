@@ -60,7 +60,7 @@ func TestPoolIsOneBudget(t *testing.T) {
 			"sweep": func(t *rapid.T) { one(t, m, now, Sweep{}) },
 			"debit": func(t *rapid.T) {
 				n, tokens := name.Draw(t, "name"), rapid.Int64Range(1, 4).Draw(t, "tokens")
-				res := one(t, m, now, &Debit{Policy: n, Key: "k", Tokens: tokens})
+				res := one(t, m, now, NewDebit(n, "k", tokens))
 				if pools[n] == "" {
 					if !errors.Is(res.Err, ErrUnknownPolicy) {
 						t.Fatalf("%s does not exist and answers %+v", n, res)
@@ -150,7 +150,7 @@ func TestPlanOfAPool(t *testing.T) {
 // The policies of a pool share its recovery hold.
 func TestPoolIsReopenedTogether(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fleet("p", "x", 10), fleet("q", "x", 10))
-	j.must(&Debit{Policy: "p", Key: "k", Tokens: 4})
+	j.must(NewDebit("p", "k", 4))
 	j.must(Recover{Generation: 2, To: 20})
 	j.now = 21
 	j.must(Reopen{Policies: []string{"q"}})
@@ -166,7 +166,7 @@ func TestPoolIsBounded(t *testing.T) {
 	p.MaxKeys, q.MaxKeys = 1, 2
 	j := newJournal(t, DefaultSettings(), p, q)
 	overflows := func(name, key string) bool {
-		return j.apply(&Debit{Policy: name, Key: key, Tokens: 1}).Results[0].Decisions[0].Overflow
+		return j.apply(NewDebit(name, key, 1)).Results[0].Decisions[0].Overflow
 	}
 	if a, b, c, d := overflows("p", "1"), overflows("p", "2"), overflows("q", "2"), overflows("q", "3"); a || !b || c || !d {
 		t.Errorf("the debits overflow: %v, %v, %v, %v, want every second one", a, b, c, d)
@@ -191,7 +191,7 @@ func TestPoolIsHeldAfterRecovery(t *testing.T) {
 		t.Errorf("Reopens() = %v, want %v", got, want)
 	}
 	for j.now = 120; j.now <= 121; j.now++ {
-		if d := j.apply(&Debit{Policy: "p", Key: "k", Tokens: 1}).Results[0].Decisions[0]; d.Allowed != (j.now == 121) {
+		if d := j.apply(NewDebit("p", "k", 1)).Results[0].Decisions[0]; d.Allowed != (j.now == 121) {
 			t.Errorf("at %d: %+v", j.now, d)
 		}
 	}
@@ -209,7 +209,7 @@ func TestPoolHasOnePeriod(t *testing.T) {
 	j.apply(Policies{Delete: []string{"p"}})
 	j.apply(Policies{Put: []policy.Policy{longer("p", "y")}})
 	for _, name := range []string{"p", "q"} {
-		if d := j.apply(&Debit{Policy: name, Key: "k", Tokens: 10}).Results[0].Decisions[0]; !d.Allowed {
+		if d := j.apply(NewDebit(name, "k", 10)).Results[0].Decisions[0]; !d.Allowed {
 			t.Errorf("%s: %+v", name, d)
 		}
 	}
@@ -221,8 +221,8 @@ func TestPoolSharesItsSketch(t *testing.T) {
 	p.MaxKeys, q.MaxKeys = 1, 1
 	j := newJournal(t, DefaultSettings(), p, q)
 	j.setSize("p", "k", policy.Size{Limit: 12})
-	j.must(&Debit{Policy: "q", Key: "first", Tokens: 1})
-	j.must(&Debit{Policy: "q", Key: "k", Tokens: 7})
+	j.must(NewDebit("q", "first", 1))
+	j.must(NewDebit("q", "k", 7))
 	if n := j.drainTokens("p", "k"); n != 5 {
 		t.Errorf("%d tokens were debited after 7 of 12, want 5", n)
 	}
@@ -244,8 +244,8 @@ func TestPoolCountsBothPartsInTheSketch(t *testing.T) {
 	p, q := fleet("p", "x", 100), fleet("q", "x", 100)
 	p.MaxKeys, q.MaxKeys = 1, 1
 	j := newJournal(t, DefaultSettings(), p, q)
-	j.must(&Debit{Policy: "p", Key: "first", Tokens: 1})
-	j.must(&Stack{Parts: []Part{{Policy: "p", Key: "k", Cost: 10}, {Policy: "q", Key: "k", Cost: 20}}})
+	j.must(NewDebit("p", "first", 1))
+	j.must(&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 10}, {Policy: "q", Key: "k", Cost: 20}}})
 	if n := j.drainTokens("p", "k"); n != 70 {
 		t.Errorf("%d tokens were debited after 30 of 100, want 70", n)
 	}

@@ -32,7 +32,7 @@ func newTokenJournal(t *testing.T) *journal {
 
 // drainTokens debits single tokens until one is denied, and returns how many were allowed.
 func (j *journal) drainTokens(policy, key string) (n int) {
-	for n < 1000 && j.must(&Debit{Policy: policy, Key: key, Tokens: 1}).Decisions[0].Allowed {
+	for n < 1000 && j.must(NewDebit(policy, key, 1)).Decisions[0].Allowed {
 		n++
 	}
 	return n
@@ -75,7 +75,7 @@ func TestTokenBudgetOfOneKey(t *testing.T) {
 		}
 		j.setSize(name, "k", policy.Size{Unlimited: true})
 		for range 3 {
-			if d := j.must(&Debit{Policy: name, Key: "k", Tokens: strategy.MaxCost}).Decisions[0]; !d.Allowed {
+			if d := j.must(NewDebit(name, "k", strategy.MaxCost)).Decisions[0]; !d.Allowed {
 				t.Errorf("%s denies an unlimited key: %+v", name, d)
 			}
 		}
@@ -88,12 +88,14 @@ func TestTokenPlansAndPatterns(t *testing.T) {
 		t.Errorf("%d debits under the pattern, want 2", got)
 	}
 	pro := []Part{{Policy: "own", Key: "trial:ann", Cost: 8, Requested: policy.Requested{Plan: "pro"}}}
-	for i, c := range []Command{&Stack{Parts: pro}, &Consume{Parts: pro}} {
+	for i, c := range []Command{&Charge{Parts: pro}, incurred(pro)} {
 		if d := j.must(c).Decisions[0]; !d.Allowed || d.Limit != 100 || d.Remaining != int64(90-8*i) {
 			t.Errorf("%T under the plan: %+v", c, d)
 		}
 	}
-	if d := j.must(&Debit{Policy: "own", Key: "trial:ann", Tokens: 2, Requested: pro[0].Requested}).Decisions[0]; d.Remaining != 80 {
+	debit := NewDebit("own", "trial:ann", 2)
+	debit.Parts[0].Requested = pro[0].Requested
+	if d := j.must(debit).Decisions[0]; d.Remaining != 80 {
 		t.Errorf("a debit under the plan: %+v", d)
 	}
 	j.setSize("own", "k", policy.Size{Limit: 30})
@@ -150,7 +152,7 @@ func TestTokenAdjustmentsCreateNothing(outer *testing.T) {
 				c := &AdjustKey{Policy: name, Key: "k", Kind: kind, Amount: amount.Draw(t, "amount"), NoWait: true}
 				forgiven += j.must(c).Adjusted.Amount
 			case 0:
-				if j.must(&Debit{Policy: name, Key: "k", Tokens: 1}).Decisions[0].Allowed {
+				if j.must(NewDebit(name, "k", 1)).Decisions[0].Allowed {
 					debited++
 				}
 			default:
@@ -173,7 +175,7 @@ func TestTokenAdjustmentsCreateNothing(outer *testing.T) {
 func TestTokenBudgetInAStack(t *testing.T) {
 	j := newTokenJournal(t)
 	stack := func(user, name string, tokens int64) Result {
-		return j.must(&Stack{Parts: []Part{{Policy: "calls", Key: user, Cost: 1}, {Policy: name, Key: "k", Cost: tokens}}})
+		return j.must(&Charge{Parts: []Part{{Policy: "calls", Key: user, Cost: 1}, {Policy: name, Key: "k", Cost: tokens}}})
 	}
 	remaining := func(name, key string) int64 {
 		d, err := j.m.Peek(name, key, policy.Requested{}, 0)
@@ -211,7 +213,7 @@ func TestTokenBudgetInAStack(t *testing.T) {
 	if res := stack("eve", "a", 1); !res.Decisions[1].Allowed || res.Decisions[1].Remaining != 6 {
 		t.Errorf("after the recall: %+v", res)
 	}
-	if err := j.apply(&Check{Policy: "own", Keys: []string{"k"}, Cost: 1}).Results[0].Err; !errors.Is(err, ErrUnsupported) {
+	if err := j.apply(NewCheck("own", 1, "k")).Results[0].Err; !errors.Is(err, ErrUnsupported) {
 		t.Errorf("a check of a token budget alone: %v", err)
 	}
 }
@@ -219,7 +221,7 @@ func TestTokenBudgetInAStack(t *testing.T) {
 func TestTokenPartsThatOverflow(t *testing.T) {
 	j := newTokenJournal(t)
 	stack := func(name string) strategy.Decision {
-		return j.must(&Stack{Parts: []Part{{Policy: name, Key: "k", Cost: 1}, {Policy: name, Key: "l", Cost: 6}}}).Decisions[1]
+		return j.must(&Charge{Parts: []Part{{Policy: name, Key: "k", Cost: 1}, {Policy: name, Key: "l", Cost: 6}}}).Decisions[1]
 	}
 	for i, allowed := range []bool{true, true, false} {
 		if d := stack("few"); d.Allowed != allowed || !d.Overflow {

@@ -111,7 +111,7 @@ func TestLeasedTokensAreCounted(t *testing.T) {
 				roll()
 				n := rapid.Int64Range(1, 12).Draw(t, "tokens")
 				all := leased()
-				d := one(t, m, now, &Debit{Policy: name.Draw(t, "policy"), Key: "k", Tokens: n}).Decisions[0]
+				d := one(t, m, now, NewDebit(name.Draw(t, "policy"), "k", n)).Decisions[0]
 				if d.Allowed != (all+debited < budget) {
 					t.Fatalf("a debit with %d leased and %d debited of %d: %+v", all, debited, budget, d)
 				}
@@ -160,7 +160,7 @@ func TestLeasedTokensAndChanges(t *testing.T) {
 			}
 			j.now = 110
 			first := ask(LeaseRequest{Need: 8, Want: 8})
-			j.apply(&Debit{Policy: "q", Key: "k", Tokens: 2})
+			j.apply(NewDebit("q", "k", 2))
 			for _, c := range change {
 				j.must(c)
 			}
@@ -169,7 +169,7 @@ func TestLeasedTokensAndChanges(t *testing.T) {
 				t.Errorf("with 5 unspent of the old window: %+v", a)
 			}
 			a := ask(LeaseRequest{Window: first.Window.Start, Used: 3, Returned: 5})
-			if d := j.apply(&Debit{Policy: "q", Key: "k", Tokens: 1}).Results[0].Decisions[0]; d.Allowed {
+			if d := j.apply(NewDebit("q", "k", 1)).Results[0].Decisions[0]; d.Allowed {
 				t.Errorf("after %+v the others got %+v of a budget that was granted", a, d)
 			}
 		})
@@ -201,7 +201,7 @@ func TestLeasedTokensOutliveChanges(t *testing.T) {
 				one(t, m, now, Policies{Put: forms[:1]})
 				one(t, m, now, Policies{Delete: []string{"p"}})
 			},
-			"debit":   func(t *rapid.T) { one(t, m, now, &Debit{Policy: name.Draw(t, "policy"), Key: "k", Tokens: 3}) },
+			"debit":   func(t *rapid.T) { one(t, m, now, NewDebit(name.Draw(t, "policy"), "k", 3)) },
 			"reserve": func(t *rapid.T) { one(t, m, now, &FleetLease{Policy: "p", Key: "k", Wants: 2}) },
 			"exchange": func(t *rapid.T) {
 				p := name.Draw(t, "policy")

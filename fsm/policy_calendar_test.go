@@ -80,7 +80,7 @@ func (j calendarJournal) setBillingDay(key string, day int) {
 func (j calendarJournal) expect(now clock.Millis, key string, remaining int64, resetAt clock.Millis) {
 	j.t.Helper()
 	j.now = now
-	d := j.must(&Stack{Parts: []Part{{Policy: "p", Key: key, Cost: 1}}}).Decisions[0]
+	d := j.must(&Charge{Parts: []Part{{Policy: "p", Key: key, Cost: 1}}}).Decisions[0]
 	if !d.Allowed || d.Remaining != remaining || d.ResetAt != int64(resetAt) {
 		j.t.Errorf("%s at %v: %+v until %v, want %d until %v", key, time.UnixMilli(int64(now)).UTC(), d, time.UnixMilli(d.ResetAt).UTC(),
 			remaining, time.UnixMilli(int64(resetAt)).UTC())
@@ -195,7 +195,7 @@ func TestRecoveryHoldsAllBillingDays(t *testing.T) {
 			j.put(later)
 			j.must(Recover{Generation: 1 << 40, To: j.now})
 			j.now = in2027(2, 9, 23) // The lost cluster may have used up a window from January 10.
-			d := j.must(&Stack{Parts: []Part{{Policy: "p", Key: "k", Cost: 1}}}).Decisions[0]
+			d := j.must(&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 1}}}).Decisions[0]
 			if d.Reason != strategy.ReasonRecovering || d.ResetAt != int64(in2027(2, 10, 0)) {
 				t.Errorf("with %s: %+v", later, d)
 			}

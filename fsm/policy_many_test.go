@@ -41,7 +41,7 @@ func BenchmarkReplaceAllPolicies(b *testing.B) {
 		b.StopTimer()
 		j := newJournal(b, DefaultSettings(), old.Put...)
 		for _, name := range replacement.Delete {
-			check := &Check{Policy: name, Keys: []string{"k"}, Cost: 1}
+			check := NewCheck(name, 1, "k")
 			record := KeyChange{Key: "vip", Fields: FieldNote, Record: KeyRecord{Note: "note"}}
 			j.apply(check, check, &SetKeys{Policy: name, Changes: []KeyChange{record}})
 		}

@@ -96,9 +96,9 @@ func (j changeJournal) pass(d clock.Millis) {
 // admitted units.
 func (j changeJournal) spend(key string, n int64) (admitted int64) {
 	j.t.Helper()
-	var c Command = &Check{Policy: "p", Keys: []string{key}, Cost: 10}
+	var c Command = NewCheck("p", 10, key)
 	if j.m.policies.Get([]byte("p")).Kind == policy.Meter {
-		c = &Debit{Policy: "p", Key: key, Tokens: 10}
+		c = NewDebit("p", key, 10)
 	}
 	for admitted < n && j.must(c).Decisions[0].Allowed {
 		admitted += 10
@@ -196,7 +196,7 @@ func TestDroppedRecordsStayDropped(t *testing.T) {
 func TestReservationsAndTopUpsCountAsUsage(t *testing.T) {
 	for _, definition := range []string{perMonth, meterPerDay, poolPerDay, fairPerDay, gcraPerDay, logPerDay} {
 		j := newChangeJournal(t, definition)
-		j.must(&Reserve{Parts: []ReservedPart{{Part: Part{Policy: "p", Key: "ann", Cost: 70}}}, TTL: oneHour})
+		j.must(estimated(oneHour, Part{Policy: "p", Key: "ann", Cost: 70}))
 		want := UsageEffect{Policy: "p", Keys: 1, Units: 70, NeedsConsent: true}
 		if j.apply(&AdjustKey{Policy: "p", Key: "bob", Kind: TopUp, Amount: 500}).Results[0].Err == nil {
 			want.Keys, want.Units = 2, 570
@@ -287,8 +287,8 @@ func TestPolicyChangeLeavesKeysAlone(t *testing.T) {
 			for i := range keys {
 				key := strconv.Itoa(i)
 				j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldNote, Record: KeyRecord{Note: "note"}}}})
-				j.must(&Reserve{Parts: []ReservedPart{{Part: Part{Policy: "p", Key: key, Cost: 1}}}, TTL: oneHour})
-				j.must(&Consume{Parts: []Part{{Policy: "p", Key: key, Cost: 2000}}})
+				j.must(estimated(oneHour, Part{Policy: "p", Key: key, Cost: 1}))
+				j.must(incurred([]Part{{Policy: "p", Key: key, Cost: 2000}}))
 			}
 			encodeKeys := func() string {
 				var text strings.Builder

@@ -18,17 +18,17 @@ func anyCommand(rnd *rand.Rand) Command {
 	n := []int{0, 1, 1, 1, 1, 1, 2, 40}[rnd.IntN(8)]
 	switch rnd.IntN(9) {
 	case 0, 1:
-		return &Debit{Policy: "meter", Key: key(), Tokens: 3}
+		return NewDebit("meter", key(), 3)
 	case 2, 3:
 		return &Idempotent{
-			Key: IdempotencyKey{byte(rnd.Int()), byte(rnd.IntN(16))}, Command: &Check{Policy: name, Keys: []string{""}, Cost: 1},
+			Key: IdempotencyKey{byte(rnd.Int()), byte(rnd.IntN(16))}, Command: NewCheck(name, 1, ""),
 		}
 	case 4, 5:
-		c := &Check{Policy: name, Cost: 1}
-		for range n {
-			c.Keys = append(c.Keys, key())
+		keys := make([]string, n)
+		for i := range keys {
+			keys[i] = key()
 		}
-		return c
+		return NewCheck(name, 1, keys...)
 	case 6, 7:
 		x := &Exchange{EdgeID: fmt.Sprint("edge-", rnd.IntN(2000)), Incarnation: 1, Seq: 1}
 		for range n {
@@ -60,7 +60,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "430c354e3f78a76b8562c87ee27ef49cd960f31b27e823a7f258d585934b0c2a"
+	const want = "8e0e0585bde4799cc4e07bb6840314bb5ea2976c2fc7dbf23c1e739b9bca65fe"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.sessions.count(), m.idempotency.count())

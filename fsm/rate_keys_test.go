@@ -57,7 +57,7 @@ func (j keyJournal) describe(key string) KeyStatus {
 
 func (j keyJournal) decide(key, plan string) strategy.Decision {
 	j.t.Helper()
-	return j.run(&Stack{Parts: []Part{{Policy: "p", Key: key, Cost: 1, Requested: policy.Requested{Plan: plan}}}}).Decisions[0]
+	return j.run(&Charge{Parts: []Part{{Policy: "p", Key: key, Cost: 1, Requested: policy.Requested{Plan: plan}}}}).Decisions[0]
 }
 
 // expect makes up to tries requests of cost 1, and checks how many are admitted before the first
@@ -228,7 +228,7 @@ func TestSizedChecksDoNotAllocate(t *testing.T) {
 	allocations := func(key string) float64 {
 		j := newKeyJournal(t, `strategy: gcra, limit: 1000, period: 1h, patterns: {"big:*": {limit: 2000}}`)
 		var b Batch
-		b.Add(&Check{Policy: "p", Keys: []string{key}, Cost: 1})
+		b.Add(NewCheck("p", 1, key))
 		entry := b.Finish(j.now, 1)
 		return testing.AllocsPerRun(100, func() {
 			j.index++

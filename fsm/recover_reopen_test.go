@@ -168,7 +168,7 @@ func TestClockStepAfterReportedCost(t *testing.T) {
 	for _, text := range []string{"{strategy: gcra, limit: 20, period: 1m}", "{strategy: slidingWindowLog, limit: 20, period: 1m}"} {
 		j := newHoldJournal(t, text)
 		j.recoverAt(j.now, false)
-		j.must(&Consume{Parts: []Part{{Policy: "p", Key: "k", Cost: 1}}})
+		j.must(incurred([]Part{{Policy: "p", Key: "k", Cost: 1}}))
 		j.must(Step{To: j.now + dayMillis})
 		j.now += dayMillis
 		j.expectLeft("k", 0, strategy.ReasonRecovering)

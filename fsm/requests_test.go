@@ -63,13 +63,14 @@ func TestChecksAreTheStrategy(outer *testing.T) {
 		draw := rapid.SampledFrom([]string{"", "a", "b"})
 		t.Repeat(map[string]func(*rapid.T){
 			"check": func(t *rapid.T) {
-				c := &Check{Policy: "p", Keys: rapid.SliceOfN(draw, 0, 3).Draw(t, "keys"), Cost: rapid.Int64Range(1, 5).Draw(t, "cost")}
+				c := NewCheck("p", rapid.Int64Range(1, 5).Draw(t, "cost"), rapid.SliceOfN(draw, 0, 3).Draw(t, "keys")...)
 				// more keys than one prefetch batch
-				c.Keys = slices.Repeat(c.Keys, rapid.SampledFrom([]int{1, 1, 1, 25}).Draw(t, "times"))
+				c.Parts = slices.Repeat(c.Parts, rapid.SampledFrom([]int{1, 1, 1, 25}).Draw(t, "times"))
 				now += clock.Millis(rapid.SampledFrom([]int64{0, 0, 1, 30, 100, 333, 2000, 40 * 86_400_000}).Draw(t, "pause"))
 				r := one(t, m, now, c)
-				for i, k := range c.Keys {
-					if want := reference.Check(states[k], int64(now), float64(c.Cost)); r.Decisions[i] != want {
+				for i, part := range c.Parts {
+					k := part.Key
+					if want := reference.Check(states[k], int64(now), float64(part.Cost)); r.Decisions[i] != want {
 						t.Fatalf("%+v at %d: %q got %+v, want %+v", c, now, k, r.Decisions[i], want)
 					}
 				}
@@ -174,7 +175,7 @@ func TestLimitHoldsForAll(t *testing.T) {
 			},
 			"check": func(t *rapid.T) {
 				cost := rapid.Int64Range(1, 12).Draw(t, "cost")
-				d := one(t, m, now, &Check{Policy: "p", Keys: []string{"k"}, Cost: cost}).Decisions[0]
+				d := one(t, m, now, NewCheck("p", cost, "k")).Decisions[0]
 				in(clock.Millis(d.ResetAt))
 				if d.Allowed {
 					taken += escrow.Credits(cost)
@@ -235,7 +236,7 @@ func TestMeters(outer *testing.T) {
 				m = thaw(outer, m.Freeze())
 			}
 			k, n := rapid.SampledFrom([]string{"a", "b"}).Draw(t, "key"), rapid.Int64Range(1, 15).Draw(t, "tokens")
-			got := one(t, m, clock.Millis(now), &Debit{Policy: "p", Key: k, Tokens: n}).Decisions[0]
+			got := one(t, m, clock.Millis(now), NewDebit("p", k, n)).Decisions[0]
 			d := meters[k]
 			if now >= d.start+100 {
 				*d = dumb{start: now / 100 * 100}
@@ -464,7 +465,7 @@ func TestRequestBounds(t *testing.T) {
 	j := newJournal(t, s, gcra, both, fixed("window", 9, 1000))
 	check := func(name string, keys ...string) Result {
 		t.Helper()
-		return j.apply(&Check{Policy: name, Keys: keys, Cost: 1}).Results[0]
+		return j.apply(NewCheck(name, 1, keys...)).Results[0]
 	}
 	r := check("gcra", "a", "b", "c", "a")
 	if !r.Decisions[0].Allowed || !r.Decisions[1].Allowed || !r.Decisions[3].Allowed {
@@ -517,9 +518,9 @@ func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 			// use charges a key and returns what it has left then.
 			use := func(key string) int64 {
 				if tc.first.Kind == policy.Meter {
-					return j.apply(&Debit{Policy: "p", Key: key, Tokens: 1}).Results[0].Decisions[0].Remaining
+					return j.apply(NewDebit("p", key, 1)).Results[0].Decisions[0].Remaining
 				}
-				return j.apply(&Check{Policy: "p", Keys: []string{key}, Cost: 1}).Results[0].Decisions[0].Remaining
+				return j.apply(NewCheck("p", 1, key)).Results[0].Decisions[0].Remaining
 			}
 			sweep := func() {
 				for range 70 {
@@ -560,7 +561,7 @@ func TestSweepsAgree(t *testing.T) {
 	bucket := strategy.Params{Name: strategy.TokenBucket, Capacity: 10, RefillPerSec: 0.01}
 	j := newJournal(t, DefaultSettings(), rated("p", bucket))
 	j.now = 1
-	c := &Check{Policy: "p", Keys: []string{"a", "b", "c"}, Cost: 1}
+	c := NewCheck("p", 1, "a", "b", "c")
 	sweep := func() {
 		for range 70 {
 			j.apply()

@@ -51,7 +51,7 @@ type modelCount struct{ used, reserved int64 }
 
 type modelReservation struct {
 	id        string
-	parts     []ReservedPart
+	parts     []Part
 	counts    [][]*modelCount // for each part
 	expiresAt clock.Millis
 	state     reservationState
@@ -89,7 +89,7 @@ func (*reservationModel) end(r *modelReservation, state reservationState, costs 
 	r.state, r.costs = state, costs
 	for i, p := range r.parts {
 		for _, c := range r.counts[i] {
-			if !p.Final {
+			if p.Estimate {
 				c.reserved, c.used = c.reserved-p.Cost, c.used+costs[i]
 			}
 		}
@@ -104,19 +104,20 @@ func (r *modelReservation) estimates() (costs []int64) {
 }
 
 func (x *reservationModel) reserve() {
-	c := &Reserve{TTL: pick[clock.Millis](x.generator, "ttl", 5000, 1, 300)}
+	c := &Charge{Reservation: &ReservationTerms{TTL: pick[clock.Millis](x.generator, "ttl", 5000, 1, 300)}}
 	sums, hasEstimate := map[string]int64{}, map[string]bool{}
 	for range 1 + x.one("parts", 3) {
 		p := Part{Policy: pick(x.generator, "policy", modelPolicyNames...), Key: "k", Cost: pick[int64](x.generator, "cost", 30, 1, 10, 33)}
 		final := x.one("final", 4) == 3
-		c.Parts = append(c.Parts, ReservedPart{p, final})
+		p.Estimate = !final
+		c.Parts = append(c.Parts, p)
 		sums[p.Policy], hasEstimate[p.Policy] = sums[p.Policy]+p.Cost, hasEstimate[p.Policy] || !final
 	}
 	res := one(x.t, x.m, x.now, c)
 	if res.Err != nil {
 		x.t.Fatalf("%+v: %v", c, res.Err)
 	}
-	r, allowed := &modelReservation{parts: c.Parts, expiresAt: x.now + c.TTL}, true
+	r, allowed := &modelReservation{parts: c.Parts, expiresAt: x.now + c.Reservation.TTL}, true
 	for i, p := range c.Parts {
 		needed, want := sums[p.Policy], strategy.ReasonNone
 		if p.Policy == "tokens" && !hasEstimate[p.Policy] {
@@ -150,7 +151,7 @@ func (x *reservationModel) reserve() {
 	r.id, x.reservations = res.Reservation.ID, append(x.reservations, r)
 	for i, p := range c.Parts {
 		for _, count := range r.counts[i] {
-			if p.Final {
+			if !p.Estimate {
 				count.used += p.Cost
 			} else {
 				count.reserved += p.Cost
@@ -166,7 +167,7 @@ func (x *reservationModel) settle() {
 	r := x.reservations[len(x.reservations)-1-x.one("ago", min(4, len(x.reservations)))]
 	costs := r.estimates()
 	for i, p := range r.parts {
-		if !p.Final {
+		if p.Estimate {
 			costs[i] = pick(x.generator, "real", 0, p.Cost/2, p.Cost, p.Cost+1)
 			x.hasExcess = x.hasExcess || costs[i] > p.Cost
 		}
@@ -276,11 +277,12 @@ func (s *generator) reservationCommand() Command {
 		id := s.reservationIDs[len(s.reservationIDs)-1-s.one("ago", min(3, len(s.reservationIDs)))]
 		return &Settle{ID: id, Costs: []int64{pick[int64](s, "real", 0, 1, 3, 60, strategy.MaxCost)}}
 	}
-	c := &Reserve{TTL: pick[clock.Millis](s, "ttl", 5000, 1, 30)}
+	c := &Charge{Reservation: &ReservationTerms{TTL: pick[clock.Millis](s, "ttl", 5000, 1, 30)}}
 	cost := pick[int64](s, "estimate", 1, 2, 40)
 	for range 1 + s.one("parts", 2) {
 		p := Part{Policy: pick(s, "policy", "p0", "p1", "p2"), Key: pick(s, "key", "k0", "k0", "k1", "k2"), Cost: cost}
-		c.Parts = append(c.Parts, ReservedPart{p, s.one("final", 5) == 4})
+		p.Estimate = s.one("final", 5) != 4
+		c.Parts = append(c.Parts, p)
 	}
 	return c
 }
@@ -340,7 +342,7 @@ func checkCountsHaveReservedUnits(m *Machine) error {
 }
 
 func reserveOne(j *journal, name, key string, cost int64) Result {
-	return j.apply(&Reserve{Parts: []ReservedPart{{Part: Part{Policy: name, Key: key, Cost: cost}}}, TTL: 5000}).Results[0]
+	return j.apply(estimated(5000, Part{Policy: name, Key: key, Cost: cost})).Results[0]
 }
 
 func settleOne(j *journal, r Result, cost int64) Result {
@@ -396,7 +398,7 @@ func TestReservedWithUnreturnableCredits(t *testing.T) {
 	j.apply(&FleetLease{Policy: "p", Key: "k", Wants: 30})
 	r := reserveOne(j, "p", "k", 70)
 	check := func(cost escrow.Credits) strategy.Reason {
-		return j.apply(&Check{Policy: "p", Keys: []string{"k"}, Cost: int64(cost)}).Results[0].Decisions[0].Reason
+		return j.apply(NewCheck("p", int64(cost), "k")).Results[0].Decisions[0].Reason
 	}
 	if got, reserving := check(10), reserveOne(j, "p", "k", 10).Decisions[0].Reason; got != strategy.ReasonReserved || reserving != got {
 		t.Errorf("the reasons are %v and %v, want RESERVED", got, reserving)

@@ -60,7 +60,7 @@ func TestOverspentLedgerRestores(t *testing.T) {
 		report(edge, escrow.MaxCredits)
 	}
 	report(513, 1)
-	apply(t, m, now, &Check{Policy: "api", Keys: []string{"k"}, Cost: 5})
+	apply(t, m, now, NewCheck("api", 5, "k"))
 	report(514, escrow.MaxCredits)
 	if thaw(t, m.Freeze()).Freeze().Digest() != m.Freeze().Digest() {
 		t.Error("the restored state differs")
@@ -232,7 +232,7 @@ func (s *extremeGenerator) crowd() {
 			window = answers[0].Window.Start
 		}
 	}
-	s.run(&Check{Policy: name, Keys: []string{"k0"}, Cost: 1}, &Debit{Policy: name, Key: "k0", Tokens: strategy.MaxCost})
+	s.run(NewCheck(name, 1, "k0"), NewDebit(name, "k0", strategy.MaxCost))
 }
 
 // exchangeWith performs one round of a region's leader: it sends the parent a lease request for

@@ -35,7 +35,7 @@ func newSender(tb testing.TB, j *journal, caller bound.Owner, id byte) *sender {
 
 func (s *sender) item(number uint64, position int, unacknowledged ...uint64) Command {
 	h := BatchHeader{Sequence: s.id, Epoch: s.epoch, Number: number, Unacknowledged: unacknowledged}
-	return OnBehalfOf(s.caller, &Sequenced{Batch: h, Position: position, Command: &Check{Policy: "p", Keys: []string{"k"}, Cost: 1}})
+	return OnBehalfOf(s.caller, &Sequenced{Batch: h, Position: position, Command: NewCheck("p", 1, "k")})
 }
 
 func (s *sender) send(c Command) Result { return s.apply(c).Results[0] }
@@ -169,7 +169,7 @@ func TestOneSequenceIsBounded(t *testing.T) {
 	var err error
 	for number := uint64(1); err == nil && number < 20; number++ {
 		h := BatchHeader{Sequence: s.id, Epoch: s.epoch, Number: number, Unacknowledged: open}
-		err = s.send(&Sequenced{Batch: h, Command: &Check{Policy: "p", Keys: make([]string, MaxCheckKeys), Cost: 1}}).Err
+		err = s.send(&Sequenced{Batch: h, Command: NewCheck("p", 1, make([]string, MaxCheckKeys)...)}).Err
 		open = append(open, number)
 	}
 	if _, weight := s.m.Sequences(); !errors.Is(err, ErrExhausted) || weight > MaxSequenceDecisions {

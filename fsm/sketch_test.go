@@ -48,9 +48,9 @@ func forEachFlooded(t *testing.T, maxKeys int, test func(*testing.T, policy.Poli
 // spend returns the command that charges cost to a key of p, if the policy allows it.
 func spend(p *policy.Policy, key string, cost int64) Command {
 	if p.Kind == policy.Meter {
-		return &Debit{Policy: p.Name, Key: key, Tokens: cost}
+		return NewDebit(p.Name, key, cost)
 	}
-	return &Check{Policy: p.Name, Keys: []string{key}, Cost: cost}
+	return NewCheck(p.Name, cost, key)
 }
 
 func (j *journal) spend(p *policy.Policy, key string, cost int64) strategy.Decision {
@@ -105,13 +105,13 @@ func (o *sketchOracle) check(*rapid.T) {
 }
 
 func (o *sketchOracle) stack(t *rapid.T) {
-	c := &Stack{Any: rapid.Bool().Draw(t, "any")}
+	c, needsAny := new(Charge), rapid.Bool().Draw(t, "any")
 	for _, key := range rapid.SliceOfNDistinct(rapid.SampledFrom(collidingKeys), 1, 3, rapid.ID).Draw(t, "keys") {
-		c.Parts = append(c.Parts, Part{Policy: "p", Key: key, Cost: o.cost()})
+		c.Parts = append(c.Parts, Part{Policy: "p", Key: key, Cost: o.cost(), Alternative: needsAny})
 	}
 	_, before := o.full.Policies()
 	all := one(t, o.full, o.now, c).Decisions
-	allowed := c.Any || !slices.ContainsFunc(all, func(d strategy.Decision) bool { return !d.Allowed })
+	allowed := needsAny || !slices.ContainsFunc(all, func(d strategy.Decision) bool { return !d.Allowed })
 	charged := before[0].Counters.Used
 	for i, d := range all {
 		if allowed && d.Allowed {
@@ -125,7 +125,7 @@ func (o *sketchOracle) stack(t *rapid.T) {
 }
 
 func (o *sketchOracle) consume(t *rapid.T) {
-	c := &Consume{Parts: []Part{{Policy: "p", Key: o.key(), Cost: rapid.SampledFrom([]int64{0, 1, 9, 30}).Draw(t, "cost")}}}
+	c := incurred([]Part{{Policy: "p", Key: o.key(), Cost: rapid.SampledFrom([]int64{0, 1, 9, 30}).Draw(t, "cost")}})
 	if got, want := one(t, o.full, o.now, c).Decisions[0], one(t, o.exact, o.now, c).Decisions[0]; got.Allowed && !want.Allowed {
 		t.Fatalf("%+v at %d: got %+v, the exact decision is %+v", c, o.now, got, want)
 	}
@@ -313,7 +313,7 @@ func TestStackWithAnOverflowingPartChargesNothing(t *testing.T) {
 		}
 		p.OnMaxKeys = policy.Deny
 		j := newJournal(t, DefaultSettings(), p, fixed("other", 5, 1000))
-		got := j.apply(&Stack{Parts: []Part{
+		got := j.apply(&Charge{Parts: []Part{
 			{Policy: "other", Key: "k", Cost: 1}, {Policy: "p", Key: "a", Cost: 1}, {Policy: "p", Key: "b", Cost: 1},
 		}}).Results[0].Decisions
 		if !got[0].Allowed || !got[1].Allowed || got[2].Allowed || !got[2].Overflow || !j.m.Idle() {
@@ -519,7 +519,7 @@ func TestSketchesShareBoundedMemory(t *testing.T) {
 		keys[i] = strconv.Itoa(i)
 	}
 	for _, p := range all {
-		got := j.apply(&Check{Policy: p.Name, Keys: keys, Cost: 1}).Results[0].Decisions
+		got := j.apply(NewCheck(p.Name, 1, keys...)).Results[0].Decisions
 		if i := slices.IndexFunc(got, func(d strategy.Decision) bool { return !d.Allowed }); i >= 0 {
 			t.Fatalf("key %d of policy %s: %+v", i, p.Name, got[i])
 		}

@@ -8,12 +8,12 @@ import (
 // The sweep cursor is part of the digest, so all releases must leave it at the same shard.
 func TestSweepStopsAfterAFullShard(t *testing.T) {
 	const full = 300
-	m, c := requestMachine(t), &Check{Policy: "window", Cost: 1}
-	p := m.policies.Get([]byte(c.Policy))
-	for i, key := int64(0), []byte(nil); len(c.Keys) < sweepRecords; i++ {
+	m, c := requestMachine(t), NewCheck("window", 1)
+	p := m.policies.Get([]byte("window"))
+	for i, key := int64(0), []byte(nil); len(c.Parts) < sweepRecords; i++ {
 		key = strconv.AppendInt(key[:0], i, 36)
 		if m.locateKey(p, key).Shard() == full {
-			c.Keys = append(c.Keys, string(key))
+			c.Parts = append(c.Parts, Part{Policy: "window", Key: string(key), Cost: 1})
 		}
 	}
 	refuseNone(t, apply(t, m, 0, c))

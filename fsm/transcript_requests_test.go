@@ -132,24 +132,27 @@ func (p *words) rate(q *policy.Policy) {
 func (p *words) request(word string) Command {
 	switch word {
 	case "check":
-		c := &Check{Policy: p.next()}
-		cost := p.next()
-		c.Cost, _ = strconv.ParseInt(strings.TrimSuffix(cost, ":"), 10, 64)
+		name := p.next()
+		cost, _ := strconv.ParseInt(strings.TrimSuffix(p.next(), ":"), 10, 64)
+		var keys []string
 		for _, k := range p.list {
-			c.Keys = append(c.Keys, strings.TrimPrefix(k, "-"))
+			keys = append(keys, strings.TrimPrefix(k, "-"))
 		}
-		return c
+		return NewCheck(name, cost, keys...)
 	case "set", "topup", "refund", "reset":
 		return p.keyCommand(word)
 	case "reserve", "settle":
 		return p.reservationCommand(word)
 	case "consume":
-		return &Consume{Parts: p.request("stack").(*Stack).Parts}
+		return incurred(p.request("stack").(*Charge).Parts)
 	case "stack":
-		c := &Stack{Any: p.accept("any")}
+		c, needsAny := new(Charge), p.accept("any")
 		for len(p.list) > 0 {
 			name, key, _ := strings.Cut(p.next(), "/")
-			c.Parts = append(c.Parts, Part{Policy: name, Key: key, Cost: p.number(), Requested: p.requested()})
+			c.Parts = append(c.Parts, Part{
+				Policy: name, Key: key, Cost: p.number(), Requested: p.requested(), Alternative: p.accept("alternative") || needsAny,
+				Incurred: p.accept("incurred"), Crossing: p.accept("crossing"), Shadow: p.accept("shadow"),
+			})
 		}
 		return c
 	case "release":
@@ -167,7 +170,7 @@ func (p *words) request(word string) Command {
 	case "fleet":
 		return &FleetLease{Policy: name, Key: key, Wants: n}
 	case "debit":
-		return &Debit{Policy: name, Key: key, Tokens: n}
+		return NewDebit(name, key, n)
 	}
 	c := &Admit{Policy: name, Key: key}
 	binary.BigEndian.PutUint64(c.Nonce[8:], uint64(n))
@@ -255,8 +258,8 @@ func describeRequest(c Command, r Result) (lines []string) {
 	}
 	for i, d := range r.Decisions {
 		name := ""
-		if x, ok := c.(*Check); ok {
-			name = fmt.Sprintf("%q: ", x.Keys[i])
+		if x, ok := c.(*Charge); ok && x.Operation == policy.Check {
+			name = fmt.Sprintf("%q: ", x.Parts[i].Key)
 		}
 		add("%s%s", name, describeDecision(d))
 	}

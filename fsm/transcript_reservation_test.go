@@ -34,10 +34,10 @@ func (p *words) reservationCommand(word string) Command {
 		}
 		return c
 	}
-	c := &Reserve{TTL: clock.Millis(p.number()), Owner: owner}
+	c := &Charge{Reservation: &ReservationTerms{TTL: clock.Millis(p.number()), Owner: owner}}
 	for len(p.list) > 0 {
 		name, key, _ := strings.Cut(p.next(), "/")
-		c.Parts = append(c.Parts, ReservedPart{Part{Policy: name, Key: key, Cost: p.number(), Requested: p.requested()}, p.accept("final")})
+		c.Parts = append(c.Parts, Part{Policy: name, Key: key, Cost: p.number(), Requested: p.requested(), Estimate: !p.accept("final")})
 	}
 	return c
 }

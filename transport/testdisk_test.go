@@ -73,7 +73,7 @@ func largeCheck() fsm.Command {
 	for i := range keys {
 		keys[i] = fmt.Sprintf("%031d", i)
 	}
-	return &fsm.Check{Policy: "unknown", Keys: keys, Cost: 1}
+	return fsm.NewCheck("unknown", 1, keys...)
 }
 
 // grow appends about 256 KB to the log through the current leader.

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -126,9 +125,9 @@ func (x *Case) eachLoggedDenial(f func(b history.Budget, d loggedDenial, index u
 				continue
 			}
 			switch c := e.cmd.(type) {
-			case *fsm.Check:
+			case *loggedCheck:
 				f(history.Budget{Policy: c.Policy, Key: c.Keys[i]}, loggedDenial{d, e.at, escrow.Credits(c.Cost), false}, e.index)
-			case *fsm.Debit:
+			case *loggedDebit:
 				f(history.Budget{Policy: c.Policy, Key: c.Key}, loggedDenial{d, e.at, escrow.Credits(c.Tokens), true}, e.index)
 			}
 		}

@@ -28,7 +28,7 @@ func TestRecallOracle(t *testing.T) {
 	}
 	deny := func(b *oracle, now clock.Millis, cost int64, reason strategy.Reason, wait *fsm.Wait, notices ...fsm.Recall) {
 		res := fsm.Result{Decisions: []strategy.Decision{{Reason: reason}}, Wait: wait}
-		b.applyPublic(&publicEffect{now: now, cmd: &fsm.Check{Policy: "p", Keys: []string{"k"}, Cost: cost}, result: res}, Problem{})
+		b.applyPublic(&publicEffect{now: now, cmd: publicCommandOf(fsm.NewCheck("p", cost, "k")), result: res}, Problem{})
 		b.recordNotices(notices, now, Problem{})
 	}
 	wait := &fsm.Wait{Key: "k", Deadline: 1200}

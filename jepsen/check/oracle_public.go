@@ -16,7 +16,7 @@ import (
 // applyPublic enters a command of the public contract.
 func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 	switch c := e.cmd.(type) {
-	case *fsm.Check:
+	case *loggedCheck:
 		p, known := b.policy[c.Policy]
 		switch {
 		case known && p.Kind == policy.Fair:
@@ -46,7 +46,7 @@ func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 		if p, known := b.policy[c.Policy]; known {
 			e.windows = []*Window{b.applyFleetLease(&p, c, e.result.FleetGrant, e, at)}
 		}
-	case *fsm.Debit:
+	case *loggedDebit:
 		if p, known := b.policy[c.Policy]; known {
 			b.applyDebit(&p, c, e, at)
 		}
@@ -178,7 +178,7 @@ func (b *oracle) applyWait(p *policy.Policy, need escrow.Credits, e *publicEffec
 }
 
 // applyDebit enters a debit, and checks its decision.
-func (b *oracle) applyDebit(p *policy.Policy, c *fsm.Debit, e *publicEffect, at Problem) {
+func (b *oracle) applyDebit(p *policy.Policy, c *loggedDebit, e *publicEffect, at Problem) {
 	d := &e.result.Decisions[0]
 	b.applyStrictCheck(p, c.Key, escrow.Credits(c.Tokens), d, e, at)
 	if e.result.Wait != nil {

@@ -3,7 +3,6 @@ package check
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -15,7 +14,7 @@ type tenantUsage struct {
 }
 
 // applyTenantCheck enters a check that tenants of a Fair policy made.
-func (b *oracle) applyTenantCheck(p *policy.Policy, c *fsm.Check, e *publicEffect, at Problem) {
+func (b *oracle) applyTenantCheck(p *policy.Policy, c *loggedCheck, e *publicEffect, at Problem) {
 	for i := range c.Keys {
 		if e.result.Decisions[i].Overflow || !e.result.Decisions[i].Allowed {
 			continue

@@ -22,7 +22,7 @@ type publicEffect struct {
 	index  uint64
 	at     history.Time
 	now    clock.Millis
-	cmd    fsm.Command
+	cmd    any // a result of publicCommandOf
 	result fsm.Result
 	// windows in which a ledger was charged, one for each key; nil where none was.
 	windows []*Window
@@ -96,6 +96,42 @@ func indexOf(o *history.Op) uint64 {
 	return 0
 }
 
+// A loggedCheck is a charge that serves the contract's Check or CheckMany.
+type loggedCheck struct {
+	Policy string
+	Keys   []string
+	Cost   int64
+}
+
+// A loggedDebit is a charge that serves the contract's Debit.
+type loggedDebit struct {
+	Policy, Key string
+	Tokens      int64
+}
+
+// publicCommandOf returns a *loggedCheck or a *loggedDebit if c is such a charge, nil for any other charge, and otherwise c.
+func publicCommandOf(c fsm.Command) any {
+	charge, ok := c.(*fsm.Charge)
+	switch {
+	case !ok:
+		return c
+	case len(charge.Parts) == 0 || len(charge.Parts) > 1 && charge.Mode != fsm.ModeEach || charge.FromMinimum:
+		return nil
+	}
+	first := &charge.Parts[0]
+	switch charge.Operation {
+	case policy.Debit:
+		return &loggedDebit{first.Policy, first.Key, first.Cost}
+	case policy.Check:
+		check := &loggedCheck{Policy: first.Policy, Cost: first.Cost}
+		for i := range charge.Parts {
+			check.Keys = append(check.Keys, charge.Parts[i].Key)
+		}
+		return check
+	}
+	return nil
+}
+
 // A callSignature holds the fields that a command and a call have in common. They are matched by
 // it, because calls have no identity. Calls that have the same signature, and get the same response
 // from the same entry, are interchangeable.
@@ -110,13 +146,13 @@ func joined(keys []string) string { return strings.Join(keys, "\x00") }
 
 // commandSignature returns the shape of a command. A check of one key may have been asked
 // for as one of many.
-func commandSignature(c fsm.Command) callSignature {
+func commandSignature(c any) callSignature {
 	switch c := c.(type) {
-	case *fsm.Check:
+	case *loggedCheck:
 		return callSignature{history.CheckMany, c.Policy, joined(c.Keys), c.Cost, false}
 	case *fsm.FleetLease:
 		return callSignature{history.Reserve, c.Policy, c.Key, c.Wants, false}
-	case *fsm.Debit:
+	case *loggedDebit:
 		return callSignature{history.Debit, c.Policy, c.Key, c.Tokens, false}
 	case *fsm.Admit:
 		return callSignature{history.Admit, c.Policy, c.Key, 0, false}

@@ -30,9 +30,9 @@ limiters:
 func commandOf(c *history.Public) fsm.Command {
 	switch c.Method {
 	case history.Check, history.CheckMany:
-		return &fsm.Check{Policy: c.Policy, Keys: c.Keys, Cost: c.Amount}
+		return fsm.NewCheck(c.Policy, c.Amount, c.Keys...)
 	case history.Debit:
-		return &fsm.Debit{Policy: c.Policy, Key: c.Keys[0], Tokens: c.Amount}
+		return fsm.NewDebit(c.Policy, c.Keys[0], c.Amount)
 	case history.Reserve:
 		return &fsm.FleetLease{Policy: c.Policy, Key: c.Keys[0], Wants: c.Amount}
 	case history.Admit:
@@ -271,7 +271,7 @@ func TestBadPublicRuns(t *testing.T) {
 			o.Outcome, o.PublicReply = history.Fail, nil
 		}, []string{"P1 decided"}, "refused or never sent"},
 		{"a call took effect twice", func(p *publicPlay) {
-			p.entry(&fsm.Check{Policy: "even", Keys: []string{"z"}, Cost: 1}, &fsm.Check{Policy: "even", Keys: []string{"z"}, Cost: 1})
+			p.entry(fsm.NewCheck("even", 1, "z"), fsm.NewCheck("even", 1, "z"))
 			c := p.client("late", history.RolePublic)
 			c.Began = p.at - 10*ms
 			c.Ops = append(c.Ops, history.Op{
@@ -290,10 +290,10 @@ func TestBadPublicRuns(t *testing.T) {
 			a.Other = &other
 		}, []string{"P1 decided"}, "under the same idempotency key"},
 		{"a key that is forgotten", func(p *publicPlay) {
-			p.entry(&fsm.Idempotent{Key: fsm.IdempotencyKey{2}, Command: &fsm.Debit{Policy: "other", Key: "a", Tokens: 5}})
+			p.entry(&fsm.Idempotent{Key: fsm.IdempotencyKey{2}, Command: fsm.NewDebit("other", "a", 5)})
 		}, []string{"P1 decided"}, "refused or never sent"},
 		{"an effect before its call", func(p *publicPlay) {
-			p.entry(&fsm.Debit{Policy: "meter", Key: "z", Tokens: 1})
+			p.entry(fsm.NewDebit("meter", "z", 1))
 			c := p.client("late", history.RolePublic)
 			c.Ops = append(c.Ops, history.Op{
 				Client: "late", Call: history.Call{
@@ -529,7 +529,7 @@ func TestStrictCheckOracle(t *testing.T) {
 					if l.cost > 10 {
 						l.d.MarkTooLarge()
 					}
-					e.cmd, e.result = &fsm.Check{Policy: "p", Keys: []string{"a"}, Cost: int64(l.cost)},
+					e.cmd, e.result = publicCommandOf(fsm.NewCheck("p", int64(l.cost), "a")),
 						fsm.Result{Decisions: []strategy.Decision{l.d}}
 					b.applyPublic(e, Problem{})
 				}
@@ -570,7 +570,7 @@ func TestLeasedTokensOracle(t *testing.T) {
 		debit := func(tokens, remaining int64) {
 			d := strategy.Decision{Allowed: true, Limit: 10, Remaining: remaining, ResetAt: 1000}
 			b.applyPublic(&publicEffect{
-				now: 100, cmd: &fsm.Debit{Policy: "p", Key: "a", Tokens: tokens}, result: fsm.Result{Decisions: []strategy.Decision{d}},
+				now: 100, cmd: publicCommandOf(fsm.NewDebit("p", "a", tokens)), result: fsm.Result{Decisions: []strategy.Decision{d}},
 			}, Problem{})
 		}
 		addLeased(1, 4, 6)
@@ -620,7 +620,7 @@ func TestDebitOracle(t *testing.T) {
 				d.Reason, d.RetryAfter = strategy.ReasonLimit, int64(end-l.now)
 			}
 			e := &publicEffect{now: l.now, result: fsm.Result{Decisions: []strategy.Decision{d}}}
-			b.applyDebit(p, &fsm.Debit{Policy: "p", Key: "a", Tokens: l.tokens}, e, Problem{})
+			b.applyDebit(p, &loggedDebit{Policy: "p", Key: "a", Tokens: l.tokens}, e, Problem{})
 		}
 		if bad := b.debited; (bad.found > 0) != tt.bad {
 			t.Errorf("%s: problems %+v", tt.name, bad.list)

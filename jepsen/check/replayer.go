@@ -224,11 +224,15 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 		if res.First == nil {
 			n.applyCommand(c.Command, res, at)
 		}
-	case *fsm.Reserve: // judged by what clients say, see reservations
-		for _, part := range c.Parts {
-			n.reserved[part.Policy] = true
+	case *fsm.Charge:
+		// Reservations and stacks are judged by what clients say; see reservations and shadowMode.
+		if c.Reservation != nil {
+			for _, part := range c.Parts {
+				n.reserved[part.Policy] = true
+			}
+		} else if public := publicCommandOf(c); public != nil {
+			n.applyPublic(&publicEffect{index: at.Index, at: at.At, now: n.now, cmd: public, result: res}, at)
 		}
-	case *fsm.Stack: // judged by what clients say, see shadowMode
 	case *fsm.Settle:
 	case fsm.EndSequence: // changes no budget
 	default:

@@ -2,7 +2,6 @@ package check
 
 import (
 	"github.com/tkcoord/tkcoord/escrow/fair"
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -47,7 +46,7 @@ func publicShares(x *Case, p *problems) {
 	windows, admitted := make(map[string]*sharedWindow), make(map[sharedID]int64)
 	count, full, denied := 0, 0, 0
 	for _, e := range x.Replayed.Public { // in the order of the log
-		c, ok := e.cmd.(*fsm.Check)
+		c, ok := e.cmd.(*loggedCheck)
 		if !ok || x.Replayed.Policies[c.Policy].Kind != policy.Fair || e.result.Wait != nil {
 			continue
 		}

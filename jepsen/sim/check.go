@@ -55,7 +55,7 @@ func (e *edge) check(a *account, n int64) {
 func (e *edge) sendCheck(c *strictCheck) {
 	w, life, to := e.w, e.life, e.w.nodes[e.target]
 	bit, arrived, answered := uint8(1)<<to.id, false, false
-	command := fsm.Encode(&fsm.Check{Policy: c.Request.Policy, Keys: []string{c.Request.Key}, Cost: int64(c.cost)})
+	command := fsm.Encode(fsm.NewCheck(c.Request.Policy, int64(c.cost), c.Request.Key))
 	proposal := &call{command: command, check: c}
 	proposal.reply = func(n *node, o outcome) {
 		hint := n.leader

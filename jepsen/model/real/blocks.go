@@ -75,7 +75,7 @@ func (r *blocks) do(kind uint8, c choice) error {
 }
 
 func (r *blocks) debit(tokens int) error {
-	res, err := r.propose(&fsm.Debit{Policy: policyName, Key: budgetKey, Tokens: int64(tokens)})
+	res, err := r.propose(fsm.NewDebit(policyName, budgetKey, int64(tokens)))
 	if err == nil {
 		err = res.Err
 	}

@@ -117,7 +117,7 @@ func (r *buckets) do(kind uint8, c choice) error {
 
 // decide proposes a strict check, and compares its decision with the world's account.
 func (r *buckets) decide(cost escrow.Credits) error {
-	res, err := r.propose(&fsm.Check{Policy: policyName, Keys: []string{budgetKey}, Cost: int64(cost)})
+	res, err := r.propose(fsm.NewCheck(policyName, int64(cost), budgetKey))
 	if err := cmp.Or(err, res.Err); err != nil {
 		return fmt.Errorf("Check: %w", err)
 	}

@@ -284,7 +284,7 @@ func (r *pending) checkDecision(d strategy.Decision, cost escrow.Credits) error 
 }
 
 func (r *pending) checkStrictly(cost escrow.Credits) error {
-	res, err := r.propose(&fsm.Check{Policy: policyName, Keys: []string{budgetKey}, Cost: int64(cost)})
+	res, err := r.propose(fsm.NewCheck(policyName, int64(cost), budgetKey))
 	if err := cmp.Or(err, res.Err); err != nil {
 		return fmt.Errorf("Check: %w", err)
 	}

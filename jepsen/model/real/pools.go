@@ -229,7 +229,7 @@ func (r *pools) amend(cmd fsm.Policies) error {
 // debit debits under the policy of member k, which has the given limit. The debit must be allowed exactly if
 // all policies of its pool together have debited less than that limit.
 func (r *pools) debit(k, limit, tokens int) error {
-	res, err := r.propose(&fsm.Debit{Policy: memberName(k), Key: budgetKey, Tokens: int64(tokens)})
+	res, err := r.propose(fsm.NewDebit(memberName(k), budgetKey, int64(tokens)))
 	if err == nil {
 		err = res.Err
 	}

@@ -188,7 +188,7 @@ func (r *recalls) recordNotices() {
 
 // decide proposes a strict check and judges its result.
 func (r *recalls) decide(cost escrow.Credits) error {
-	res, err := r.propose(&fsm.Check{Policy: policyName, Keys: []string{budgetKey}, Cost: int64(cost)})
+	res, err := r.propose(fsm.NewCheck(policyName, int64(cost), budgetKey))
 	err = errors.Join(err, res.Err)
 	if err != nil {
 		return fmt.Errorf("Check: %w", err)

@@ -62,8 +62,8 @@ func (r *pending) reservationActions(dst []model.Action) []model.Action {
 // reserve proposes a reservation whose TTL is World.MaxLeaseTTL.
 func (r *pending) reserve(estimate escrow.Credits) error {
 	ttl := r.w.MaxLeaseTTL
-	part := fsm.ReservedPart{Part: fsm.Part{Policy: policyName, Key: budgetKey, Cost: int64(estimate)}}
-	res, err := r.propose(&fsm.Reserve{Parts: []fsm.ReservedPart{part}, TTL: ttl})
+	part := fsm.Part{Policy: policyName, Key: budgetKey, Cost: int64(estimate), Estimate: true}
+	res, err := r.propose(&fsm.Charge{Parts: []fsm.Part{part}, Reservation: &fsm.ReservationTerms{TTL: ttl}})
 	if err := cmp.Or(err, res.Err); err != nil {
 		return fmt.Errorf("Reserve: %w", err)
 	}

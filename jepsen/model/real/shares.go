@@ -84,7 +84,7 @@ func (r *shares) actions(dst []model.Action) []model.Action {
 }
 
 func (r *shares) do(_ uint8, c choice) error {
-	res, err := r.propose(&fsm.Check{Policy: policyName, Keys: tenantKeys[c.process : c.process+1], Cost: 1})
+	res, err := r.propose(fsm.NewCheck(policyName, 1, tenantKeys[c.process:c.process+1]...))
 	if err == nil {
 		err = res.Err
 	}

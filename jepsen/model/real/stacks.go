@@ -56,10 +56,12 @@ func (r *stacks) do(kind uint8, ch choice) error {
 	if kind != checkSecond && kind != checkBoth {
 		return r.units.do(kind, ch)
 	}
-	cmd := &fsm.Stack{Parts: []fsm.Part{{Policy: policyName, Key: secondKey, Cost: 1}}, Any: r.w.Rule == ChargeEach}
+	part := fsm.Part{Policy: policyName, Key: secondKey, Cost: 1, Alternative: r.w.Rule == ChargeEach}
+	cmd := &fsm.Charge{Parts: []fsm.Part{part}}
 	ledgers := []*ledger{&r.second}
 	if kind == checkBoth {
-		cmd.Parts, ledgers = append(cmd.Parts, fsm.Part{Policy: policyName, Key: budgetKey, Cost: 1}), append(ledgers, &r.ledger)
+		part.Key = budgetKey
+		cmd.Parts, ledgers = append(cmd.Parts, part), append(ledgers, &r.ledger)
 	}
 	before := [...]escrow.Credits{r.charged, r.outstanding()}
 	res, err := r.propose(cmd)

@@ -109,7 +109,7 @@ func (r *tenantLeases) actions(dst []model.Action) []model.Action {
 func (r *tenantLeases) do(kind uint8, c choice) error {
 	t, key := &r.tenants[c.process], tenantKeys[c.process]
 	if kind == checkAs {
-		res, err := r.propose(&fsm.Check{Policy: policyName, Keys: []string{key}, Cost: 1})
+		res, err := r.propose(fsm.NewCheck(policyName, 1, key))
 		if err == nil {
 			err = res.Err
 		}

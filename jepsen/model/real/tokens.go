@@ -117,7 +117,7 @@ func (r *tokens) actions(dst []model.Action) []model.Action {
 
 func (r *tokens) do(kind uint8, c choice) error {
 	tokens := r.w.Debits[c.place]
-	cmd := &fsm.Debit{Policy: policyName, Key: budgetKey, Tokens: int64(tokens)}
+	cmd := fsm.NewDebit(policyName, budgetKey, int64(tokens))
 	if kind == retryDebit {
 		return r.retryDebit(&fsm.Idempotent{Key: debitID, Command: cmd}, tokens)
 	}

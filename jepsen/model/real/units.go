@@ -237,7 +237,7 @@ func (r *units) reserve(i int, q unitRequest, ch choice) error {
 // when that was sent: there is nothing in it that could be old. It counts as admitted
 // whether or not the response arrives.
 func (r *units) check1() error {
-	res, err := r.propose(&fsm.Check{Policy: policyName, Keys: []string{budgetKey}, Cost: 1})
+	res, err := r.propose(fsm.NewCheck(policyName, 1, budgetKey))
 	if err == nil {
 		err = res.Err
 	}

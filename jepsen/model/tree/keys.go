@@ -145,7 +145,7 @@ func (s *State) adjust(kind fsm.AdjustKind, amount int64) {
 // check decides a strict check at the root. The reason LIMIT must be true of the key's present limit plus
 // its adjustments, and the reason BLOCKED of its block.
 func (s *State) check(int) {
-	r := s.commit(root, &fsm.Check{Policy: thePolicy, Keys: []string{theKey}, Cost: 1})
+	r := s.commit(root, fsm.NewCheck(thePolicy, 1, theKey))
 	must(r.Err)
 	d, key, window := r.Decisions[0], s.key(), s.rootWindow()
 	_, toppedUp, forgiven := s.allowance(window)

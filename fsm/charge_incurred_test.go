@@ -44,10 +44,10 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
 			j.now += clock.Millis(rapid.SampledFrom([]int{0, 1, 30, 400}).Draw(t, "later"))
 			key := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key")
 			cost := rapid.SampledFrom([]int64{0, 1, 5, 21, strategy.MaxCost}).Draw(t, "cost")
-			c := &Idempotent{Key: IdempotencyKey{i}, Command: &Consume{Parts: []Part{
+			c := &Idempotent{Key: IdempotencyKey{i}, Command: incurred([]Part{
 				{Policy: name, Key: key, Cost: cost}, {Policy: name, Key: key, Cost: 0},
-			}}}
-			res := j.apply(c, c, &Check{Policy: name, Keys: []string{key}, Cost: 1}).Results
+			})}
+			res := j.apply(c, c, NewCheck(name, 1, key)).Results
 			first, again := res[0].Consumptions(), res[1].Consumptions()
 			if !reflect.DeepEqual(first, again) {
 				t.Fatalf("the first result is %+v, and the repeated one %+v", first, again)
@@ -64,7 +64,7 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		look := &Consume{Parts: []Part{{Policy: name, Key: "k", Cost: 0}}}
+		look := incurred([]Part{{Policy: name, Key: "k", Cost: 0}})
 		want := j.apply(look).Results[0].Consumptions()
 		j.m = restored
 		if got := j.apply(look).Results[0].Consumptions(); !reflect.DeepEqual(got, want) {
@@ -77,9 +77,9 @@ func TestConsumeChargesOtherPartsIfOneHasNoRoom(t *testing.T) {
 	few := fixed("few", 5, 1000)
 	few.MaxKeys, few.OnMaxKeys = 1, policy.Deny
 	j := newJournal(t, DefaultSettings(), few, fixed("other", 5, 1000))
-	got := j.apply(&Consume{Parts: []Part{
+	got := j.apply(incurred([]Part{
 		{Policy: "few", Key: "a", Cost: 1}, {Policy: "few", Key: "b", Cost: 1}, {Policy: "other", Key: "b", Cost: 2},
-	}}).Results[0].Consumptions()
+	})).Results[0].Consumptions()
 	if !got[0].Allowed || got[1].Allowed || !got[1].Overflow || got[2].Remaining != 3 {
 		t.Errorf("Consume = %+v, want the first and the last part charged", got)
 	}
@@ -90,7 +90,7 @@ func TestConsumeChargesOtherPartsIfOneHasNoRoom(t *testing.T) {
 func TestConsumeBeyondAFairShare(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), policiesOfFile(t, "  p: {fairEscrow: {limit: 100, windowMs: 1000, weights: {a: 1, b: 1}}}")...)
 	allowed := func(tenant string, cost int64) bool {
-		return j.apply(&Consume{Parts: []Part{{Policy: "p", Key: tenant, Cost: cost}}}).Results[0].Decisions[0].Allowed
+		return j.apply(incurred([]Part{{Policy: "p", Key: tenant, Cost: cost}})).Results[0].Decisions[0].Allowed
 	}
 	if !allowed("b", 0) || !allowed("a", 10) || allowed("a", 80) || allowed("a", 0) || !allowed("b", 10) || allowed("b", 0) {
 		t.Error("want 10 of 100 left for b after a has spent 90")

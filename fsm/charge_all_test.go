@@ -26,17 +26,17 @@ func TestStackIsItsChecks(outer *testing.T) {
 		for range 12 {
 			stacked.now += clock.Millis(rapid.SampledFrom([]int{0, 0, 30, 400}).Draw(t, "later"))
 			single.now = stacked.now
-			c := &Stack{Any: rapid.Bool().Draw(t, "any")}
+			c, needsAny := new(Charge), rapid.Bool().Draw(t, "any")
 			var checks, denied []Command
 			for _, p := range rapid.Permutation(all).Draw(t, "policies")[:rapid.IntRange(1, 4).Draw(t, "parts")] {
 				key, cost := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key"), rapid.Int64Range(1, 5).Draw(t, "cost")
-				c.Parts = append(c.Parts, Part{Policy: p.Name, Key: key, Cost: cost})
-				checks = append(checks, &Check{Policy: p.Name, Keys: []string{key}, Cost: cost})
-				denied = append(denied, &Check{Policy: p.Name, Keys: []string{key}, Cost: 1000})
+				c.Parts = append(c.Parts, Part{Policy: p.Name, Key: key, Cost: cost, Alternative: needsAny})
+				checks = append(checks, NewCheck(p.Name, cost, key))
+				denied = append(denied, NewCheck(p.Name, 1000, key))
 			}
 			before := bytesOf(outer, single.m.Freeze())
 			got, want := stacked.apply(c).Results[0], single.apply(checks...).Results
-			charged := c.Any || !slices.ContainsFunc(want, func(r Result) bool { return !r.Decisions[0].Allowed })
+			charged := needsAny || !slices.ContainsFunc(want, func(r Result) bool { return !r.Decisions[0].Allowed })
 			for i, r := range want {
 				if g, w := got.Decisions[i], r.Decisions[0]; g.Allowed != w.Allowed || (charged || !w.Allowed) && g != w {
 					t.Fatalf("%+v: part %d is %+v, alone %+v", c, i, g, w)
@@ -67,7 +67,7 @@ func TestStackThatFailsChargesNothing(t *testing.T) {
 		"a sum that is too big": {[]Part{{Policy: "p", Key: "k", Cost: strategy.MaxCost}}, nil},
 	} {
 		j := newJournal(t, DefaultSettings(), fixed("p", 5, 1000), shared, lockPolicy("lock", 1, false))
-		err := j.apply(&Stack{Parts: append([]Part{{Policy: "p", Key: "k", Cost: 1}}, c.also...)}).Results[0].Err
+		err := j.apply(&Charge{Parts: append([]Part{{Policy: "p", Key: "k", Cost: 1}}, c.also...)}).Results[0].Err
 		if _, field := errors.AsType[*FieldError](err); field != (c.want == nil) || !field && !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}
@@ -83,8 +83,8 @@ func TestStackBesideOthers(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fixed("p", 10, 1000), rated("leaky", leaking))
 	j.apply(&Exchange{
 		EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 3, Want: 3}},
-	}, &Check{Policy: "leaky", Keys: []string{"k"}, Cost: 1})
-	c := &Stack{Parts: []Part{{Policy: "p", Key: "k", Cost: 2}, {Policy: "leaky", Key: "k", Cost: 1}, {Policy: "p", Key: "k", Cost: 2}}}
+	}, NewCheck("leaky", 1, "k"))
+	c := &Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 2}, {Policy: "leaky", Key: "k", Cost: 1}, {Policy: "p", Key: "k", Cost: 2}}}
 	res := j.apply(&Idempotent{IdempotencyKey{1}, c}, &Idempotent{IdempotencyKey{1}, c}, c).Results
 	if d := res[0].Decisions; d[0].Remaining != 6 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {
 		t.Errorf("%+v, and repeated %+v", d, res[1].Decisions)
@@ -103,7 +103,7 @@ func TestStackDuringRecoveryHold(t *testing.T) {
 	j.apply(Recover{Generation: 1 << 40, To: 1000})
 	j.now = 1100
 	for _, onHold := range []string{"long", "fair", "leaky"} {
-		d := j.apply(&Stack{Parts: []Part{{Policy: "short", Key: "k", Cost: 1}, {Policy: onHold, Key: "k", Cost: 1}}}).Results[0].Decisions
+		d := j.apply(&Charge{Parts: []Part{{Policy: "short", Key: "k", Cost: 1}, {Policy: onHold, Key: "k", Cost: 1}}}).Results[0].Decisions
 		if !d[0].Allowed || d[0].Remaining != 5 || d[1].Allowed || d[1].RetryAfter == 0 {
 			t.Errorf("with %s: %+v", onHold, d)
 		}
@@ -114,7 +114,7 @@ func TestStackDuringRecoveryHold(t *testing.T) {
 func BenchmarkStack(b *testing.B) {
 	j := newJournal(b, DefaultSettings(), fixed("user", 1<<50, 1000), fixed("team", 1<<50, 1000), fixed("org", 1<<50, 1000))
 	var batch Batch
-	batch.Add(&Stack{Parts: []Part{
+	batch.Add(&Charge{Parts: []Part{
 		{Policy: "user", Key: "ann", Cost: 1}, {Policy: "team", Key: "red", Cost: 1}, {Policy: "org", Key: "acme", Cost: 1},
 	}})
 	entry := batch.Finish(1, 1)
