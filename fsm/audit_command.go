@@ -163,9 +163,8 @@ func (n AuditNote) validateOptional() error {
 // append encodes the inner command before the note, because a replica must be able to tell from the
 // first bytes of an entry whether the entry raises the cluster version.
 func (c *Audited) append(b []byte) []byte {
-	if c.Command == nil {
-		b = append(b, 0)
-	} else {
+	b = appendBool(b, c.Command != nil)
+	if c.Command != nil {
 		b = appendCommand(b, c.Command)
 	}
 	return appendAuditNote(b, &c.Note)
@@ -179,7 +178,7 @@ func appendAuditNote(b []byte, n *AuditNote) []byte {
 	b = append(b, byte(n.Outcome))
 	b = appendBool(b, n.Denied)
 	b = binary.AppendUvarint(b, n.Skipped)
-	return binary.AppendUvarint(b, n.Ends)
+	return appendEndOfFields(binary.AppendUvarint(b, n.Ends))
 }
 
 func (r *reader) auditNote() (n AuditNote) {
@@ -187,6 +186,7 @@ func (r *reader) auditNote() (n AuditNote) {
 		*s = r.string(MaxNoteLen)
 	}
 	n.Wall, n.Outcome, n.Denied, n.Skipped, n.Ends = r.millis(), AuditOutcome(r.u8()), r.bool(), r.uvarint(), r.uvarint()
+	r.endOfFields()
 	if n.Outcome >= numAuditOutcomes {
 		r.fail(fmt.Sprintf("audit outcome %d", n.Outcome))
 	}
@@ -202,11 +202,9 @@ var auditedCommand = commandSpec{
 
 func (r *reader) auditedCommand() *Audited {
 	c := &Audited{}
-	if len(r.buf) > 0 && r.buf[0] == 0 {
-		r.u8()
-	} else if row := r.command(); row != nil {
-		if row.allowsAudited || row.kind == KindIdempotent {
-			c.Command = row.read(r)
+	if hasCommand := r.bool(); hasCommand {
+		if spec := r.command(); spec != nil && (spec.allowsAudited || spec.kind == KindIdempotent) {
+			c.Command = spec.read(r)
 		}
 		if r.err != nil || c.Command == nil || !r.commands[withoutIdempotent(c.Command).kind()].allowsAudited {
 			r.fail("a command that cannot be audited")
@@ -239,6 +237,7 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 		a.Changes, a.OmittedChanges = e.describeChanges(change)
 	}
 	version := e.m.policyVersion
+	inner.bool() // The command is present.
 	err := inner.command().run(e.m, &inner, res)
 	switch {
 	case err != nil:

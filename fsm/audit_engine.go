@@ -97,11 +97,7 @@ func appendRecord(b []byte, a *AuditRecord) []byte {
 		b = binary.AppendUvarint(b, n)
 	}
 	b = appendAuditNote(append(b, a.refusal), &a.AuditNote)
-	b = binary.AppendUvarint(b, uint64(len(a.Changes)))
-	for i := range a.Changes {
-		b = appendChange(b, &a.Changes[i])
-	}
-	return b
+	return appendStructs(b, a.Changes, appendChange)
 }
 
 func (r *reader) auditRecord() *AuditRecord {
@@ -114,9 +110,7 @@ func (r *reader) auditRecord() *AuditRecord {
 		OmittedChanges: r.int(),
 		refusal:        r.u8(),
 		AuditNote:      r.auditNote(),
-	}
-	for n := int(r.count(maxPolicyBatch)); n > 0 && r.err == nil; n-- {
-		a.Changes = append(a.Changes, r.change())
+		Changes:        readStructs(r, maxPolicyBatch, (*reader).change),
 	}
 	a.size = size - len(r.buf)
 	if int(a.refusal) >= len(refusals) {

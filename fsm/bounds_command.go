@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"encoding/binary"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/internal/bound"
@@ -116,18 +115,13 @@ func (c SetBounds) Validate() error {
 }
 
 func (c SetBounds) append(b []byte) []byte {
-	b = binary.AppendUvarint(b, uint64(len(c.Limits)))
-	for _, l := range c.Limits {
-		b = binary.AppendUvarint(appendString(b, string(l.Bound)), uint64(l.Value))
-	}
-	return b
+	return appendStructs(b, c.Limits, func(b []byte, l *Limit) []byte { return appendNumbers(appendString(b, string(l.Bound)), l.Value) })
 }
 
-func (r *reader) setBounds() (c SetBounds) {
-	for n := r.count(maxLimits); n > 0 && r.err == nil; n-- {
-		c.Limits = append(c.Limits, Limit{Bound: bound.Name(r.string(maxBoundName)), Value: r.int()})
-	}
-	return c
+func (r *reader) setBounds() SetBounds {
+	return SetBounds{readStructs(r, maxLimits, func(r *reader) Limit {
+		return Limit{Bound: bound.Name(r.string(maxBoundName)), Value: r.int()}
+	})}
 }
 
 var setBoundsCommand = allowAudited(newCommandSpec(KindSetBounds, (*reader).setBounds, asCommand, func(m *Machine, c SetBounds) Result {

@@ -13,7 +13,7 @@ import (
 
 // A Charge is encoded as
 //
-//	runs uvarint | run* | optional fields | the nonce, if the charge makes a reservation
+//	runs uvarint | run* | optional fields
 //
 // A run stands for consecutive parts that differ only in their keys, so that many keys of one policy take little space:
 //
@@ -25,8 +25,7 @@ const (
 	tagChargeOperation
 	tagChargeMaxDelay
 	tagChargeFromMinimum
-	tagChargeReservationTTL
-	tagChargeReservationOwner
+	tagChargeReservation
 )
 
 // The optional fields of a run of parts.
@@ -69,16 +68,13 @@ func (c *Charge) append(b []byte) []byte {
 		n := runLength(rest)
 		b, rest = appendRun(b, rest[:n]), rest[n:]
 	}
-	terms := c.terms()
 	b = appendNumberField(b, tagChargeMode, c.Mode)
 	b = appendNumberField(b, tagChargeOperation, c.Operation)
 	b = appendNumberField(b, tagChargeMaxDelay, c.MaxDelay)
 	b = appendFlagField(b, tagChargeFromMinimum, c.FromMinimum)
-	b = appendNumberField(b, tagChargeReservationTTL, terms.reservation.TTL)
-	b = appendStringField(b, tagChargeReservationOwner, terms.reservation.Owner)
-	b = appendEndOfFields(b)
-	if c.Reservation != nil {
-		b = append(b, c.Reservation.Nonce[:]...)
+	if x := c.Reservation; x != nil {
+		b = appendFlagField(b, tagChargeReservation, true)
+		b = append(appendString(appendNumbers(b, x.TTL), x.Owner), x.Nonce[:]...)
 	}
 	return b
 }
@@ -117,13 +113,12 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 	t.operation = policy.Operation(r.numberField(tagChargeOperation, math.MaxUint8))
 	t.maxDelay = int64(r.numberField(tagChargeMaxDelay, strategy.MaxQueue))
 	t.fromMinimum = r.hasField(tagChargeFromMinimum)
-	t.reservation.TTL = clock.Millis(r.numberField(tagChargeReservationTTL, uint64(MaxReservationTTL)))
-	if t.isReservation() {
-		t.reservation.Owner = string(r.bytesField(tagChargeReservationOwner, bound.MaxOwnerLen))
-	}
-	r.endOfFields()
-	if t.isReservation() {
-		t.reservation.Nonce = r.trailingNonce()
+	if r.hasField(tagChargeReservation) {
+		t.reservation.TTL = clock.Millis(r.count(uint64(MaxReservationTTL)))
+		t.reservation.Owner, t.reservation.Nonce = r.string(bound.MaxOwnerLen), r.perAttemptNonce()
+		if t.reservation.TTL == 0 {
+			r.fail("the TTL of a reservation is 0")
+		}
 	}
 	if err := t.validate(parts); err != nil {
 		r.fail(err.Error())

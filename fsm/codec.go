@@ -14,8 +14,8 @@ import (
 //	format u8 | term uvarint | stamp uvarint | proposer u64 | count uvarint | commands | crc32c u32
 //
 // Fixed-size numbers are little endian. A command is encoded as its kind (u8), followed by its
-// fields. Strings and lists are prefixed with their length. Signed numbers that are never negative
-// are encoded as uvarints.
+// required fields and its optional fields; see codec_fields.go. Strings and lists are prefixed with
+// their length. Signed numbers that are never negative are encoded as uvarints.
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
@@ -159,7 +159,10 @@ func openEntry(e []byte) (header, reader, error) {
 	return h, r, r.err
 }
 
-func appendCommand(b []byte, c Command) []byte { return c.append(append(b, byte(c.kind()))) }
+// appendCommand appends the kind of c and its fields, and ends its optional fields.
+func appendCommand(b []byte, c Command) []byte {
+	return appendEndOfFields(c.append(append(b, byte(c.kind()))))
+}
 
 func appendString(b []byte, s string) []byte {
 	b = binary.AppendUvarint(b, uint64(len(s)))
@@ -211,7 +214,7 @@ func validateByDecoding[C Command](c C, read func(*reader) C) error {
 }
 
 // appendList appends the length of the slice all to b, and then each element, which the function
-// one encodes.
+// one encodes. The elements cannot get further fields, so a list of structs uses appendStructs instead.
 func appendList[T any](b []byte, all []T, one func([]byte, *T) []byte) []byte {
 	b = appendNumbers(b, len(all))
 	for i := range all {

@@ -5,14 +5,22 @@ import (
 	"fmt"
 )
 
-// A record or a command with a hand-written encoding ends in a list of optional fields:
+// Every command and every snapshot record ends in a list of optional fields:
 //
 //	required fields | (tag u8 | value)* | 0 u8
 //
-// The tags ascend, and a field with its zero value is omitted, so each value has exactly one encoding. To add
-// a field, give it the next free tag. Older data then still decodes, and so does newer data in which the field is
-// zero. A reader fails on a tag that it does not know, because a replica that ignored a field would diverge; the
+// The tags ascend, and a field with its zero value is omitted, so each value has exactly one encoding. A
+// reader fails on a tag that it does not know, because a replica that ignored a field would diverge; the
 // rules of Format keep such a tag out of the log until all replicas know it.
+//
+// To add a field, declare the next free tag beside the encoder. Append the field at the end of the encoder,
+// and read it at the end of the decoder. Older data then still decodes, and so does newer data in which the
+// field is zero. appendSlot and reader.slot are a small example.
+//
+// An encoder or a decoder does not end its own list. appendCommand and withEndOfFields do that for all
+// commands, appendFramedRecord and loader.load for all records, and appendStructs and readStructs for the
+// elements of lists. Only a part that several encodings share, such as an AuditNote, calls appendEndOfFields
+// and reader.endOfFields itself, so that it has tags of its own.
 
 // A fieldTag identifies an optional field within one record or command. Tags begin at 1, and are never reused.
 type fieldTag uint8
@@ -85,4 +93,18 @@ func (r *reader) endOfFields() {
 	if tag := r.u8(); tag != 0 {
 		r.fail(fmt.Sprintf("the optional field %d is unknown or out of order", tag))
 	}
+}
+
+// appendStructs is like appendList, but ends the optional fields of each element.
+func appendStructs[T any](b []byte, all []T, one func([]byte, *T) []byte) []byte {
+	return appendList(b, all, func(b []byte, x *T) []byte { return appendEndOfFields(one(b, x)) })
+}
+
+// readStructs decodes a list of at most limit elements that appendStructs has encoded.
+func readStructs[T any](r *reader, limit uint64, one func(*reader) T) []T {
+	return readList(r, limit, func(r *reader) T {
+		x := one(r)
+		r.endOfFields()
+		return x
+	})
 }

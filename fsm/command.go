@@ -30,7 +30,6 @@ const (
 	KindAudited             Kind = 16
 	KindAcquire             Kind = 17
 	KindReleaseTicket       Kind = 18
-	KindConcurrencyReports  Kind = 19
 
 	KindRegionExchange Kind = 20
 	KindChangeRegion   Kind = 21

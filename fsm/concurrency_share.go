@@ -214,18 +214,20 @@ func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
 	return nil
 }
 
+// sharedLimitFromParent is the optional field of a shared limit's record that has sharedLimit.fromParent.
+const sharedLimitFromParent fieldTag = 1
+
 func appendSharedLimit(b []byte, _ string, c *sharedLimit) []byte {
 	b = appendString(appendNumbers(b, c.guard), c.key)
 	b = appendNumbers(b, c.estimate, c.Limit, c.Slots, c.RefusedSlots, c.KeptForSlots, c.Shortfall, c.Events, c.HeadSlots, c.QueuedSlots)
 	b = appendNumbers(b, c.OpensAt, c.RefusedAt, c.SlotsSince, c.HeadSince, c.contendedSince, c.contendedUntil)
-	b = appendNumbers(b, uint64(c.NextToLower), uint64(len(c.Members())))
-	for _, x := range c.Members() {
+	b = appendStructs(appendNumbers(b, c.NextToLower), c.Members(), func(b []byte, x *share.Member) []byte {
 		b = appendNumbers(b, uint64(x.Holder), uint64(x.Generation), x.Seq)
 		b = appendNumbers(b, x.Share, x.High, x.InUse, x.Want, x.Estimate, x.Waiting, x.Spare)
 		b = appendNumbers(b, x.ExpiresAt, x.TurnSince, x.OverSince)
-		b = appendString(appendBool(b, x.UsesSlots), x.Name)
-	}
-	return c.fromParent.append(b)
+		return appendString(appendBool(b, x.UsesSlots), x.Name)
+	})
+	return c.fromParent.append(b, sharedLimitFromParent)
 }
 
 func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
@@ -238,16 +240,15 @@ func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
 	}
 	c.contendedSince, c.contendedUntil = r.millis(), clock.Millis(sum())
 	s.NextToLower = escrow.HolderID(r.uvarint())
-	var members []share.Member
-	for n := r.count(maxShareHolders); n > 0 && r.err == nil; n-- {
-		members = append(members, share.Member{
+	members := readStructs(r, maxShareHolders, func(r *reader) share.Member {
+		return share.Member{
 			Holder: escrow.HolderID(r.uvarint()), Generation: share.Generation(r.uvarint()), Seq: r.uvarint(),
 			Share: r.requestCount(), High: r.requestCount(), InUse: r.requestCount(), Want: r.requestCount(), Estimate: r.requestCount(),
 			Waiting: r.requestCount(), Spare: r.requestCount(),
 			ExpiresAt: clock.Millis(sum()), TurnSince: r.millis(), OverSince: r.millis(), UsesSlots: r.bool(), Name: r.string(MaxEdgeIDLen),
-		})
-	}
-	c.fromParent = r.regionShare()
+		}
+	})
+	c.fromParent = r.regionShare(sharedLimitFromParent)
 	var err error
 	c.Pool, err = share.Load(s, members, share.Generation(l.m.token))
 	if err != nil {

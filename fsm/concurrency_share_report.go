@@ -68,30 +68,17 @@ type ShareResponse struct {
 	Config concurrency.Config
 }
 
-// exchangeWithReportsCommand is an Exchange that carries concurrency reports. The reports are
-// encoded and executed after the lease requests.
-var exchangeWithReportsCommand = commandSpec{
-	kind: KindConcurrencyReports, chargesCaller: true,
-	read: func(r *reader) Command { return r.exchangeWithReports() },
-	skip: func(r *reader) { r.exchangeWithReports() },
-	run: func(m *Machine, r *reader, res *Result) error {
-		head := *r
-		x := head.exchangeHead()
-		_ = m.ledgers.runExchange(r, res) // The only possible error is r.err, which is checked below.
-		reports := r.concurrencyReports()
-		if r.err != nil || res.Err != nil {
-			return r.err
+// applyReports applies the concurrency reports of the Exchange x, whose session is res.Session, and adds the
+// responses to res.
+func (e *concurrencyEngine) applyReports(x *exchangeView, reports []ConcurrencyReport, res *Result) {
+	name := string(x.edgeID)
+	for i := range reports {
+		reports[i].Seq, reports[i].Name = x.seq, name
+		_, reports[i].IsRegion = RegionOf(name)
+		if a := e.applyReport(res.Session, &reports[i]); e.m.wantResults {
+			res.Shares = append(res.Shares, a)
 		}
-		name := string(x.edgeID)
-		for i := range reports {
-			reports[i].Seq, reports[i].Name = x.seq, name
-			_, reports[i].IsRegion = RegionOf(name)
-			if a := m.concurrency.applyReport(res.Session, &reports[i]); m.wantResults {
-				res.Shares = append(res.Shares, a)
-			}
-		}
-		return nil
-	},
+	}
 }
 
 // applyReport applies one concurrency report of the holder h. It returns the holder's current
@@ -203,35 +190,33 @@ func (e *concurrencyEngine) prepareForNewHolder(p *policyState, key string, c *s
 	return e.editSharedLimit(p, key), nil
 }
 
-func appendConcurrencyReports(b []byte, reports []ConcurrencyReport) []byte {
-	b = appendNumbers(b, len(reports))
-	for i := range reports {
-		u := &reports[i]
+// appendConcurrencyReports appends reports as an optional field.
+func appendConcurrencyReports(b []byte, tag fieldTag, reports []ConcurrencyReport) []byte {
+	if len(reports) == 0 {
+		return b
+	}
+	return appendStructs(appendFlagField(b, tag, true), reports, func(b []byte, u *ConcurrencyReport) []byte {
 		b = appendNumbers(appendString(appendString(b, u.Policy), u.Key), u.Applied)
 		b = appendNumbers(b, u.InUse, u.Want, u.Waiting, u.Estimate, int64(u.RTT), u.Spare)
-		b = appendBool(appendBool(appendBool(b, u.UsesSlots), u.Leave), u.Dropped)
-	}
-	return b
+		return appendBool(appendBool(appendBool(b, u.UsesSlots), u.Leave), u.Dropped)
+	})
 }
 
-func (r *reader) concurrencyReports() (all []ConcurrencyReport) {
-	for n := r.count(MaxConcurrencyReports); n > 0 && r.err == nil; n-- {
+func (r *reader) concurrencyReports(tag fieldTag) []ConcurrencyReport {
+	if !r.hasField(tag) {
+		return nil
+	}
+	all := readStructs(r, MaxConcurrencyReports, func(r *reader) ConcurrencyReport {
 		u := ConcurrencyReport{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen)}
 		u.Applied = share.Generation(r.uvarint())
 		u.InUse, u.Want, u.Waiting, u.Estimate, u.RTT = r.requestCount(), r.requestCount(), r.requestCount(), r.requestCount(),
 			clock.Millis(r.requestCount())
 		u.Spare = r.requestCount()
 		u.UsesSlots, u.Leave, u.Dropped = r.bool(), r.bool(), r.bool()
-		all = append(all, u)
-	}
+		return u
+	})
 	if len(all) == 0 {
 		r.fail("an exchange that should carry concurrency reports has none")
 	}
 	return all
-}
-
-func (r *reader) exchangeWithReports() *Exchange {
-	x := r.decodeExchange()
-	x.ConcurrencyReports = r.concurrencyReports()
-	return x
 }

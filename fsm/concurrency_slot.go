@@ -79,18 +79,9 @@ func (e *concurrencyEngine) recountKeySlots() {
 // slotTable describes the table of held slots.
 var slotTable = tableSpec[heldSlot]{
 	name: "slot", record: recordSlot, shards: edgeShards,
-	table:  func(s *state) **cow.Table[heldSlot] { return &s.concurrency.slots },
-	append: func(b []byte, key string, s *heldSlot) []byte { return appendSlot(append(b, key...), s) },
-	read: func(_ *loader, r *reader) ([]byte, *heldSlot) {
-		key, s := r.fixed(8), &heldSlot{
-			nonce: r.nonce(), guard: r.id(), inflightAtStart: int64(r.count(maxInflight)), start: r.millis(),
-			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))), caller: r.caller(),
-		}
-		if r.err == nil && len(r.buf) > 0 {
-			s.perKey, s.key = true, r.string(MaxKeyLen)
-		}
-		return key, s
-	},
+	table:    func(s *state) **cow.Table[heldSlot] { return &s.concurrency.slots },
+	append:   func(b []byte, key string, s *heldSlot) []byte { return appendSlot(append(b, key...), s) },
+	read:     func(_ *loader, r *reader) ([]byte, *heldSlot) { return r.fixed(8), r.slot() },
 	validate: func(m *Machine, key string, s *heldSlot) error { return m.concurrency.checkSlot(key, s) },
 	owner:    func(s *heldSlot) uint32 { return s.guard },
 	tally:    func(c *counters, _ *heldSlot) { c.states++ },
@@ -190,16 +181,27 @@ func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
 	return fence
 }
 
+// These are the optional fields of a slot's record.
+const (
+	slotPerKey fieldTag = iota + 1
+	slotKeyName
+)
+
 func appendSlot(b []byte, s *heldSlot) []byte {
 	b = append(b, s.nonce[:]...)
 	b = binary.AppendUvarint(b, uint64(s.guard))
 	b = binary.AppendUvarint(b, uint64(s.inflightAtStart))
 	b = binary.AppendUvarint(b, uint64(s.start))
 	b = appendCaller(binary.AppendUvarint(b, uint64(s.expiresAt)), s.caller)
-	if s.perKey {
-		b = appendString(b, s.key)
+	return appendStringField(appendFlagField(b, slotPerKey, s.perKey), slotKeyName, s.key)
+}
+
+func (r *reader) slot() *heldSlot {
+	return &heldSlot{
+		nonce: r.nonce(), guard: r.id(), inflightAtStart: int64(r.count(maxInflight)), start: r.millis(),
+		expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))), caller: r.caller(),
+		perKey: r.hasField(slotPerKey), key: string(r.bytesField(slotKeyName, MaxKeyLen)),
 	}
-	return b
 }
 
 func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {

@@ -64,13 +64,9 @@ func (c *Release) append(b []byte) []byte { return appendBool(appendString(b, c.
 
 func (c *Heartbeat) append(b []byte) []byte { return appendStrings(b, c.LeaseIDs) }
 
-var admitCommand = func() commandSpec {
-	c := allowIdempotent(newCommandSpec(KindAdmit, (*reader).admit, func(v admitView) Command {
-		return &Admit{Policy: string(v.policy), Key: string(v.key), Nonce: v.nonce}
-	}, func(m *Machine, c admitView) Result { return m.concurrency.admit(c) }))
-	c.nonceLen = len(Admit{}.Nonce)
-	return chargeCaller(c)
-}()
+var admitCommand = chargeCaller(allowIdempotent(newCommandSpec(KindAdmit, (*reader).admit, func(v admitView) Command {
+	return &Admit{Policy: string(v.policy), Key: string(v.key), Nonce: v.nonce}
+}, func(m *Machine, c admitView) Result { return m.concurrency.admit(c) })))
 
 // A releaseView is a decoded Release whose id points into the log entry, which avoids a copy.
 type releaseView struct {
@@ -168,7 +164,7 @@ type admitView struct {
 }
 
 func (r *reader) admit() admitView {
-	return admitView{policy: r.bytes(policy.MaxNameLen), key: r.key(), nonce: r.nonce()}
+	return admitView{policy: r.bytes(policy.MaxNameLen), key: r.key(), nonce: r.perAttemptNonce()}
 }
 
 // admit executes an Admit command. It takes a slot and, if the policy has a rate strategy, charges

@@ -2,7 +2,8 @@ package fsm
 
 import "fmt"
 
-// A commandSpec tells the machine how to decode and execute one kind of Command.
+// A commandSpec tells the machine how to decode and execute one kind of Command. Its functions read the
+// command's fields, but leave the end of its optional fields to withEndOfFields.
 type commandSpec struct {
 	kind Kind
 	// since is the first log format that has the command. 0 means OldestFormat.
@@ -17,9 +18,6 @@ type commandSpec struct {
 	// countDecisions returns how many decisions the encoded command asks for, without advancing the
 	// reader. It is nil for commands that never have more than a few.
 	countDecisions func(reader) int
-	// nonceLen is the number of random bytes at the end of the encoded command. They differ between
-	// retries, so they are ignored when an Idempotent compares requests.
-	nonceLen int
 	// read decodes the command.
 	read func(*reader) Command
 	// skip advances the reader past the command without executing it.
@@ -72,6 +70,34 @@ func chargeCaller(c commandSpec) commandSpec {
 	return c
 }
 
+// withEndOfFields returns c with functions that also read the end of the command's optional fields, and so
+// fail on a field that c does not know. run has then executed the command already, which is harmless,
+// because its error halts the replica.
+func withEndOfFields(c commandSpec) commandSpec {
+	read, skip, run, expect := c.read, c.skip, c.run, c.expect
+	c.read = func(r *reader) Command {
+		command := read(r)
+		r.endOfFields()
+		return command
+	}
+	c.skip = func(r *reader) {
+		skip(r)
+		r.endOfFields()
+	}
+	c.run = func(m *Machine, r *reader, res *Result) error {
+		if err := run(m, r, res); err != nil {
+			return err
+		}
+		r.endOfFields()
+		return r.err
+	}
+	if expect != nil {
+		// expect need not read optional fields. Reading ahead then stops at a command that has any.
+		c.expect = func(m *Machine, r *reader) bool { return expect(m, r) && r.u8() == 0 }
+	}
+	return c
+}
+
 // commands holds the spec of every command, indexed by Kind. The spec of an unused Kind has a nil
 // run.
 var commands = func() (all [256]commandSpec) {
@@ -80,7 +106,7 @@ var commands = func() (all [256]commandSpec) {
 			panic(fmt.Sprintf("fsm: command kind %d appears twice", c.kind))
 		}
 		c.since = max(c.since, OldestFormat)
-		all[c.kind] = c
+		all[c.kind] = withEndOfFields(c)
 	}
 	return all
 }()

@@ -82,13 +82,14 @@ func (m *Machine) ClusterVersion() Format { return m.clusterVersion }
 // unless the entry's first command is a RaiseClusterVersion, which may be wrapped in an Audited, or
 // the cluster is not bootstrapped yet.
 func (m *Machine) checkClusterVersion(h header, commands reader) error {
-	first := commands.buf
-	if h.count > 0 && len(first) > 1 && Kind(first[0]) == KindAudited {
-		// The encoding of an Audited begins with the command that it wraps.
-		first = first[1:]
+	if h.format <= m.clusterVersion || m.clusterID == "" {
+		return nil
 	}
-	raises := h.count > 0 && len(first) > 0 && Kind(first[0]) == KindRaiseClusterVersion
-	if h.format > m.clusterVersion && m.clusterID != "" && !raises {
+	first := Kind(commands.u8())
+	if first == KindAudited && commands.bool() { // The encoding of an Audited begins with the command that it wraps.
+		first = Kind(commands.u8())
+	}
+	if h.count == 0 || first != KindRaiseClusterVersion {
 		return fmt.Errorf("it has log format %d, above the cluster version, %d", h.format, m.clusterVersion)
 	}
 	return nil

@@ -192,7 +192,7 @@ func appendPolicyVersion(b []byte, v *PolicyVersion) []byte {
 	for _, s := range v.texts() {
 		b = appendString(b, *s)
 	}
-	return appendList(b, v.Replaced, appendReplaced)
+	return appendStructs(b, v.Replaced, appendReplaced)
 }
 
 func (r *reader) policyVersion() *PolicyVersion {
@@ -200,7 +200,7 @@ func (r *reader) policyVersion() *PolicyVersion {
 	for _, s := range v.texts() {
 		*s = r.string(MaxNoteLen)
 	}
-	v.Replaced = readList(r, math.MaxInt32, (*reader).replaced)
+	v.Replaced = readStructs(r, math.MaxInt32, (*reader).replaced)
 	v.size = sizeOfReplaced(v.Replaced)
 	return v
 }

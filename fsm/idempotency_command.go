@@ -78,8 +78,8 @@ type wrappedView struct {
 	// command reads the wrapped command, starting at its kind. It is valid until the next wrapped
 	// command is decoded.
 	command *reader
-	// requestHash is the hash of the encoded wrapped command without its nonce, the random bytes at
-	// its end that differ between retries.
+	// requestHash is the hash of the encoded wrapped command without the bytes that may differ between
+	// retries; see reader.perAttemptBytes.
 	requestHash uint64
 }
 
@@ -106,10 +106,24 @@ func (r *reader) wrapped() (o wrappedView) {
 	case o.command.err != nil || len(o.command.buf) > 0:
 		r.fail(fmt.Sprintf("the idempotent command: %v, %d bytes are left", o.command.err, len(o.command.buf)))
 	default:
-		o.requestHash = xxhash.Sum64(body[:len(body)-c.nonceLen-o.command.nonceLen])
+		o.requestHash = o.command.hashRequest(body)
 	}
 	o.command.buf = body
 	return o
+}
+
+// hashRequest returns the hash of an encoded command that r has just read, without the field that r has read
+// with perAttemptBytes.
+func (r *reader) hashRequest(command []byte) uint64 {
+	if r.perAttempt.size == 0 {
+		return xxhash.Sum64(command)
+	}
+	end := len(command) - int(r.perAttempt.bytesAfter)
+	var digest xxhash.Digest
+	digest.Reset()
+	_, _ = digest.Write(command[:end-int(r.perAttempt.size)]) // Writing to a digest cannot fail.
+	_, _ = digest.Write(command[end:])
+	return digest.Sum64()
 }
 
 func (r *reader) decodeIdempotent() *Idempotent {

@@ -12,7 +12,7 @@ import (
 
 // The Result of a command in an Idempotent or a Sequenced is stored in an encoded form, called a reply:
 //
-//	kind u8 | index uvarint | now uvarint | the kind's fields
+//	kind u8 | index uvarint | now uvarint | the kind's fields | optional fields
 //
 // kind is an index into replyCodecs. Most of a reply consists of decisions, which take about 12
 // bytes each.
@@ -72,7 +72,7 @@ func appendReply(b []byte, f FirstExecution, r *Result) []byte {
 	b = append(b, byte(kind))
 	b = binary.AppendUvarint(b, f.Index)
 	b = binary.AppendUvarint(b, uint64(f.Now))
-	return replyCodecs[kind].append(b, r)
+	return appendEndOfFields(replyCodecs[kind].append(b, r))
 }
 
 func appendDecision(b []byte, d *strategy.Decision) []byte {
@@ -121,6 +121,7 @@ func (r *reader) reply(res *Result) {
 		return
 	}
 	replyCodecs[kind].read(r, res)
+	r.endOfFields()
 }
 
 func (r *reader) decision() (d strategy.Decision) {

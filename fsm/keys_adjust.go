@@ -76,15 +76,12 @@ func (c *AdjustKey) append(b []byte) []byte {
 func (r *reader) adjustKey() *AdjustKey {
 	return &AdjustKey{
 		Policy: r.policyName(), Key: string(r.key()), Amount: int64(r.credits()), Kind: AdjustKind(r.u8()),
-		Requested: r.requested(), NoWait: r.bool(),
+		Requested: r.requested(), NoWait: string(r.perAttemptBytes(1)) == "\x01",
 	}
 }
 
-var adjustKeyCommand = func() commandSpec {
-	c := newCommandSpec(KindAdjustKey, (*reader).adjustKey, asCommand, func(m *Machine, c *AdjustKey) Result { return m.Keys().adjustKey(c) })
-	c.nonceLen = 1 // NoWait
-	return allowAudited(allowIdempotent(c))
-}()
+var adjustKeyCommand = allowAudited(allowIdempotent(newCommandSpec(KindAdjustKey, (*reader).adjustKey, asCommand,
+	func(m *Machine, c *AdjustKey) Result { return m.Keys().adjustKey(c) })))
 
 var adjustedReply = replyCodec{
 	matches: func(r *Result) bool { return r.Adjusted != nil },
@@ -138,24 +135,3 @@ func (c *AdjustKey) applyTo(a *escrow.Adjustments, limit, spent escrow.Credits) 
 
 // holdError returns the error for an AdjustKey during the policy's recovery hold.
 func (p *policyState) holdError() error { return fmt.Errorf("policy: %q: %w", p.Name, ErrOnHold) }
-
-// appendAdjustments appends the optional last fields of a record. It appends nothing if a is zero, as it
-// is for most keys.
-func appendAdjustments(b []byte, a escrow.Adjustments) []byte {
-	if a == (escrow.Adjustments{}) {
-		return b
-	}
-	return appendNumbers(b, a.ToppedUp, a.Forgiven)
-}
-
-// adjustments decodes what appendAdjustments has appended to a record.
-func (r *reader) adjustments() (a escrow.Adjustments) {
-	if r.err != nil || len(r.buf) == 0 {
-		return a
-	}
-	a.ToppedUp, a.Forgiven = r.credits(), r.credits()
-	if a == (escrow.Adjustments{}) {
-		r.fail("a record ends with adjustments of 0")
-	}
-	return a
-}

@@ -106,17 +106,19 @@ func (r *KeyRecord) validate() error {
 func appendKeyRecord(b []byte, r *KeyRecord) []byte {
 	b = appendBool(appendNumbers(b, r.Size.Limit, r.Size.Burst, int64(r.Size.Weight)), r.Size.Unlimited)
 	b = appendNumbers(appendString(b, r.Plan), r.ExpiresAt, r.BlockedUntil)
-	return appendNumbers(appendString(b, r.Note), r.BillingDay)
+	return appendEndOfFields(appendNumbers(appendString(b, r.Note), r.BillingDay))
 }
 
 func (r *reader) keyRecord() KeyRecord {
-	return KeyRecord{
+	record := KeyRecord{
 		Size: policy.Size{
 			Limit: int64(r.credits()), Burst: int64(r.credits()), Weight: fair.Weight(r.count(uint64(fair.MaxWeight))), Unlimited: r.bool(),
 		},
 		Plan: r.string(policy.MaxPlanNameLen), ExpiresAt: r.millis(), BlockedUntil: r.millis(),
 		Note: r.string(MaxKeyNoteLen), BillingDay: int(r.count(escrow.MaxBillingDay)),
 	}
+	r.endOfFields()
+	return record
 }
 
 // A storedKeyRecord is a KeyRecord in its table. The record may have ended; see KeyRecord.At.

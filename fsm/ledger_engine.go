@@ -117,11 +117,8 @@ func (b *budget) adjustments() escrow.Adjustments { return b.corrections().Adjus
 // checks and Fleet leases take from the current window of one key.
 var budgetTable = tableSpec[budget]{
 	name: "budget", record: recordBudget, shards: budgetShards, clone: func(b *budget) { b.Ledger = b.Clone() },
-	table: func(s *state) **cow.Table[budget] { return &s.ledgers.budgets },
-	append: func(b []byte, key string, x *budget) []byte {
-		b = appendNumbers(appendBudget(appendString(b, key), x), x.version)
-		return appendCorrections(appendBool(b, x.debtHasFleetLeases), x)
-	},
+	table:    func(s *state) **cow.Table[budget] { return &s.ledgers.budgets },
+	append:   appendBudgetRecord,
 	touch:    func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
 	read:     (*loader).budget,
 	validate: func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
@@ -430,33 +427,41 @@ func appendBudget(b []byte, x *budget) []byte {
 		b = binary.AppendUvarint(b, uint64(a.Used))
 		b = binary.AppendUvarint(b, uint64(x.Expected(h)))
 		b = binary.AppendUvarint(b, uint64(x.StatusOf(h)))
+		b = appendEndOfFields(b)
 	})
 	return b
 }
 
-// appendCorrections appends the optional last fields of a budget's record: its debt and its adjustments.
-// It appends nothing if they are 0, as they are in most budgets.
-func appendCorrections(b []byte, x *budget) []byte {
-	if x.corrected == nil {
-		return b
-	}
-	return appendAdjustments(appendNumbers(b, x.debt()), x.adjustments())
+// These are the optional fields of a budget's record. Most budgets have none of them.
+const (
+	budgetDebt fieldTag = iota + 1
+	budgetToppedUp
+	budgetForgiven
+	budgetDebtHasFleetLeases
+)
+
+func appendBudgetRecord(b []byte, key string, x *budget) []byte {
+	b = appendNumbers(appendBudget(appendString(b, key), x), x.version)
+	b = appendNumberField(b, budgetDebt, x.debt())
+	b = appendNumberField(b, budgetToppedUp, x.adjustments().ToppedUp)
+	b = appendNumberField(b, budgetForgiven, x.adjustments().Forgiven)
+	return appendFlagField(b, budgetDebtHasFleetLeases, x.debtHasFleetLeases)
 }
 
 // budget decodes a budget's record in a snapshot, and returns its table key and its value.
 func (l *loader) budget(r *reader) ([]byte, *budget) {
 	key, id := l.idKey(r)
 	b := r.budget(id)
-	if r.err == nil {
-		b.version, b.debtHasFleetLeases = r.versionStamp(), r.bool()
+	if r.err != nil {
+		return nil, nil
 	}
-	if r.err != nil || len(r.buf) == 0 {
-		return key, b
+	b.version = r.versionStamp()
+	credits := func(tag fieldTag) escrow.Credits {
+		return escrow.Credits(r.numberField(tag, uint64(escrow.MaxCredits)))
 	}
-	b.setCorrections(corrections{r.credits(), r.adjustments()})
-	if b.corrected == nil {
-		r.fail("a budget ends with a debt of 0")
-	}
+	debt := credits(budgetDebt)
+	b.setCorrections(corrections{debt, escrow.Adjustments{ToppedUp: credits(budgetToppedUp), Forgiven: credits(budgetForgiven)}})
+	b.debtHasFleetLeases = r.hasField(budgetDebtHasFleetLeases)
 	return key, b
 }
 
@@ -481,6 +486,7 @@ func (r *reader) budget(id uint32) *budget {
 		h := escrow.HolderID(r.uvarint())
 		a, expect := escrow.Allotment{Granted: r.credits(), Returned: r.credits(), Used: r.credits()}, r.credits()
 		status := escrow.HolderStatus(r.count(math.MaxUint8))
+		r.endOfFields()
 		if r.err == nil {
 			r.failOn(b.Load(h, a))
 			r.failOn(b.LoadStatus(h, status))

@@ -50,29 +50,7 @@ type LeaseRequest struct {
 	Irrevocable bool
 }
 
-// The bits of the number that encodes the flags of a LeaseRequest.
-const (
-	leaseFlagLeave = 1 << iota
-	leaseFlagIrrevocable
-	allLeaseFlags = 1<<iota - 1
-)
-
-func (a *LeaseRequest) flags() (flags uint64) {
-	if a.Leave {
-		flags |= leaseFlagLeave
-	}
-	if a.Irrevocable {
-		flags |= leaseFlagIrrevocable
-	}
-	return flags
-}
-
-func (x *Exchange) kind() Kind {
-	if len(x.ConcurrencyReports) > 0 {
-		return KindConcurrencyReports
-	}
-	return KindExchange
-}
+func (*Exchange) kind() Kind { return KindExchange }
 
 // Validate reports the first field that is out of range. It does not validate the elements of
 // Leases and ConcurrencyReports. The caller validates each of them separately, so that one invalid
@@ -136,10 +114,32 @@ var exchangeCommand = commandSpec{
 		for n := r.exchangeHead().leases; n > 0 && r.err == nil; n-- {
 			r.leaseRequest(&a)
 		}
+		r.concurrencyReports(exchangeReports)
 	},
-	run:    func(m *Machine, r *reader, res *Result) error { return m.ledgers.runExchange(r, res) },
+	run:    runExchange,
 	expect: func(m *Machine, r *reader) bool { return m.ledgers.expectExchange(r) },
 }
+
+// runExchange executes the lease requests of an Exchange, and then its concurrency reports.
+func runExchange(m *Machine, r *reader, res *Result) error {
+	x := r.exchangeHead()
+	if err := m.ledgers.runLeaseRequests(&x, r, res); err != nil {
+		return err
+	}
+	if reports := r.concurrencyReports(exchangeReports); len(reports) > 0 && r.err == nil && res.Err == nil {
+		m.concurrency.applyReports(&x, reports, res)
+	}
+	return r.err
+}
+
+// exchangeReports is the optional field of an Exchange that has its ConcurrencyReports.
+const exchangeReports fieldTag = 1
+
+// These are the optional fields of a LeaseRequest.
+const (
+	leaseLeave fieldTag = iota + 1
+	leaseIrrevocable
+)
 
 func (x *Exchange) append(b []byte) []byte {
 	// Estimate the size. Growing the buffer step by step would produce three times as much garbage.
@@ -157,10 +157,7 @@ func (x *Exchange) append(b []byte) []byte {
 	for i := range x.Leases {
 		b = appendLeaseRequest(b, &x.Leases[i])
 	}
-	if len(x.ConcurrencyReports) > 0 {
-		b = appendConcurrencyReports(b, x.ConcurrencyReports)
-	}
-	return b
+	return appendConcurrencyReports(b, exchangeReports, x.ConcurrencyReports)
 }
 
 func appendLeaseRequest(b []byte, a *LeaseRequest) []byte {
@@ -173,7 +170,7 @@ func appendLeaseRequest(b []byte, a *LeaseRequest) []byte {
 	b = binary.AppendUvarint(b, uint64(a.Want))
 	b = binary.AppendUvarint(b, uint64(a.Expect))
 	b = binary.AppendUvarint(b, uint64(a.TypicalCost))
-	return binary.AppendUvarint(b, a.flags())
+	return appendEndOfFields(appendFlagField(appendFlagField(b, leaseLeave, a.Leave), leaseIrrevocable, a.Irrevocable))
 }
 
 // An exchangeView is the decoded header of an Exchange. edgeID points into the entry, and leases is
@@ -196,17 +193,14 @@ func (r *reader) exchangeHead() exchangeView {
 
 // A leaseRequestView is a decoded LeaseRequest whose policy and key point into the entry.
 type leaseRequestView struct {
-	policy, key    []byte
-	window         clock.Millis
-	used, returned escrow.Credits
-	need, want     escrow.Credits
-	expect         escrow.Credits
-	typicalCost    escrow.Credits
-	flags          uint64
+	policy, key           []byte
+	window                clock.Millis
+	used, returned        escrow.Credits
+	need, want            escrow.Credits
+	expect                escrow.Credits
+	typicalCost           escrow.Credits
+	leaves, isIrrevocable bool
 }
-
-func (a *leaseRequestView) leaves() bool        { return a.flags&leaseFlagLeave != 0 }
-func (a *leaseRequestView) isIrrevocable() bool { return a.flags&leaseFlagIrrevocable != 0 }
 
 // leaseRequest decodes a LeaseRequest into a. Lease requests make up most of the log, so the common
 // case has a fast path.
@@ -221,24 +215,26 @@ func (r *reader) leaseRequest(a *leaseRequestView) {
 func (r *reader) leaseRequestSlow(a *leaseRequestView) {
 	a.policy, a.key, a.window = r.bytes(policy.MaxNameLen), r.bytes(MaxKeyLen), r.millis()
 	a.used, a.returned, a.need, a.want, a.expect = r.credits(), r.credits(), r.credits(), r.credits(), r.credits()
-	a.typicalCost, a.flags = r.credits(), r.count(allLeaseFlags)
+	a.typicalCost = r.credits()
+	a.leaves, a.isIrrevocable = r.hasField(leaseLeave), r.hasField(leaseIrrevocable)
+	r.endOfFields()
 }
 
-// readFast decodes a valid LeaseRequest whose policy and key are each shorter than 128 bytes, and
-// returns its encoded length. For any other input it returns 0.
+// readFast decodes a valid LeaseRequest whose policy and key are each shorter than 128 bytes and that has
+// no optional field, and returns its encoded length. For any other input it returns 0.
 func (a *leaseRequestView) readFast(b []byte) int {
 	if len(b) == 0 || b[0] > min(policy.MaxNameLen, 0x7f) {
 		return 0
 	}
-	// key is the offset of the key's length byte, and numbers is the offset of the eight numbers.
+	// key is the offset of the key's length byte, and numbers is the offset of the seven numbers.
 	key := 1 + int(b[0])
 	if key >= len(b) || b[key] > min(MaxKeyLen, 0x7f) {
 		return 0
 	}
 	numbers := key + 1 + int(b[key])
-	var n [8]uint64
+	var n [7]uint64
 	// The first number is a time, and the next six are credits, so the upper bound in the variable
-	// limit changes after the first number. The flags are checked after the loop.
+	// limit changes after the first number.
 	at, limit := numbers, uint64(clock.MaxInstant)
 	for i := range n {
 		if at >= len(b) {
@@ -253,18 +249,17 @@ func (a *leaseRequestView) readFast(b []byte) int {
 		}
 		n[i], at, limit = v, at+size, uint64(escrow.MaxCredits)
 	}
-	if n[7] > allLeaseFlags {
+	if at >= len(b) || b[at] != 0 { // The optional fields do not end here.
 		return 0
 	}
 	a.policy, a.key, a.window = b[1:key], b[key+1:numbers], clock.Millis(n[0])
 	a.used, a.returned = escrow.Credits(n[1]), escrow.Credits(n[2])
 	a.need, a.want, a.expect = escrow.Credits(n[3]), escrow.Credits(n[4]), escrow.Credits(n[5])
-	a.typicalCost, a.flags = escrow.Credits(n[6]), n[7]
-	return at
+	a.typicalCost, a.leaves, a.isIrrevocable = escrow.Credits(n[6]), false, false
+	return at + 1
 }
 
-// decodeExchange decodes an Exchange with its lease requests, but not the concurrency reports that
-// may follow them. The result does not point into the entry.
+// decodeExchange decodes an Exchange. The result does not point into the entry.
 func (r *reader) decodeExchange() *Exchange {
 	x := &Exchange{
 		EdgeID: r.string(MaxEdgeIDLen), Incarnation: r.u64(),
@@ -275,8 +270,9 @@ func (r *reader) decodeExchange() *Exchange {
 		r.leaseRequestSlow(&a)
 		x.Leases = append(x.Leases, LeaseRequest{
 			Policy: string(a.policy), Key: string(a.key), Window: a.window, Used: a.used, Returned: a.returned,
-			Need: a.need, Want: a.want, Expect: a.expect, TypicalCost: a.typicalCost, Leave: a.leaves(), Irrevocable: a.isIrrevocable(),
+			Need: a.need, Want: a.want, Expect: a.expect, TypicalCost: a.typicalCost, Leave: a.leaves, Irrevocable: a.isIrrevocable,
 		})
 	}
+	x.ConcurrencyReports = r.concurrencyReports(exchangeReports)
 	return x
 }

@@ -173,11 +173,11 @@ func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
 		m.outcome.Wakeups = append(m.outcome.Wakeups, a.state.budgetID(a.key))
 	}
 	if a.newest {
-		l.RecordAnswer(a.holder, a.isIrrevocable(), m.now)
+		l.RecordAnswer(a.holder, a.isIrrevocable, m.now)
 		if l.Recalling(m.now) == escrow.RecallReports {
 			l.ContinueRecall(m.now, m.sessions.isCurrent, m.notifier(a.state, a.key))
 		}
-		if a.leaves() {
+		if a.leaves {
 			l.Remove(a.holder)
 		}
 	}

@@ -9,10 +9,9 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// runExchange executes an Exchange. It reads all lease requests even if the session is refused, so
-// that r ends up at the next command.
-func (e *ledgerEngine) runExchange(r *reader, res *Result) error {
-	x := r.exchangeHead()
+// runLeaseRequests opens the session of the Exchange x, and executes the lease requests that follow in r. It
+// reads all of them even if the session is refused, so that r advances to their end.
+func (e *ledgerEngine) runLeaseRequests(x *exchangeView, r *reader, res *Result) error {
 	if r.err != nil {
 		return r.err
 	}
@@ -182,7 +181,7 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	if b != nil && a.supply.live {
 		a.have, a.known = b.AllotmentOf(a.holder)
 	}
-	if a.leaves() && !a.known { // The holder had no account, or this is a repeat.
+	if a.leaves && !a.known { // The holder had no account, or this is a repeat.
 		e.respondWithoutGrant(resp, p, &a.supply, 0)
 		return
 	}
@@ -281,9 +280,9 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 		mustReport(&b.Ledger, a)
 	}
 	e.m.recordAnswer(a, &b.Ledger)
-	if a.newest && !a.leaves() {
+	if a.newest && !a.leaves {
 		after.Granted = b.Lease(h, a.claim(), e.m.now)
-		if !a.known && a.isIrrevocable() { // recordAnswer has found no account.
+		if !a.known && a.isIrrevocable { // recordAnswer has found no account.
 			b.RecordAnswer(h, true, e.m.now)
 		}
 	}

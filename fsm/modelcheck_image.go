@@ -172,8 +172,7 @@ func (e *tableSpec[V]) saveAll(m *Machine, img *Image) error {
 	n, t := 0, e.of(&m.state)
 	if e.encodedInImage && t.Len() > 0 {
 		for key, v := range t.Sorted() {
-			body := e.append(nil, key, v)
-			img.Encoded = append(binary.AppendUvarint(append(img.Encoded, e.record), uint64(len(body))), body...)
+			img.Encoded = appendFramedRecord(img.Encoded, e.record, e.append(nil, key, v))
 		}
 		return nil
 	}

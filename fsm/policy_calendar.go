@@ -52,13 +52,13 @@ func (p *policyState) continueWindows(after *policy.Policy, now clock.Millis) {
 }
 
 func appendHandover(b []byte, h *escrow.Handover) []byte {
-	return appendList(appendNumbers(b, h.BillingEnd), h.Bridges, func(b []byte, x *escrow.Bridge) []byte {
+	return appendStructs(appendNumbers(b, h.BillingEnd), h.Bridges, func(b []byte, x *escrow.Bridge) []byte {
 		return appendNumbers(b, x.Start, x.End, x.NextEnd)
 	})
 }
 
 func (r *reader) handover() escrow.Handover {
-	return escrow.Handover{BillingEnd: clock.Millis(r.uvarint()), Bridges: readList(r, escrow.MaxBillingDay, (*reader).bridge)}
+	return escrow.Handover{BillingEnd: clock.Millis(r.uvarint()), Bridges: readStructs(r, escrow.MaxBillingDay, (*reader).bridge)}
 }
 
 func (r *reader) bridge() escrow.Bridge {

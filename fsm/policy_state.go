@@ -229,6 +229,9 @@ func (p *policyState) unsupportedError(op policy.Operation) error {
 	return fmt.Errorf("policy: %q is of kind %v: %v is %w", p.Name, p.Kind, op, ErrUnsupported)
 }
 
+// policyInTopology is the optional field of a policy's record that has its policyTopology.
+const policyInTopology fieldTag = 1
+
 func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendPolicy(b, &p.Policy)
 	b = binary.AppendUvarint(b, uint64(p.id))
@@ -238,11 +241,11 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendHold(appendBool(b, p.reopened), &p.rootHold)
 	b = appendNumbers(appendNumbers(appendString(b, p.countOwner), p.leasableFrom), p.recordsID)
 	b = appendNumbers(appendNumbers(appendBool(b, p.deleted), p.recordsKeptUntil), p.recordsFrom, p.penaltiesFrom)
-	b = appendCounters(appendList(b, p.revocations, appendRevocation), &p.Counters)
+	b = appendCounters(appendStructs(b, p.revocations, appendRevocation), &p.Counters)
 	if p.Cadence.Kind > escrow.Fixed {
 		b = appendHandover(b, &p.handover)
 	}
-	return appendPolicyTopology(appendGuardState(b, p.guard), &p.policyTopology)
+	return appendPolicyTopology(appendGuardState(b, p.guard), policyInTopology, &p.policyTopology)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -262,7 +265,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		recordsKeptUntil: r.millis(),
 		recordsFrom:      r.versionStamp(),
 		penaltiesFrom:    r.versionStamp(),
-		revocations:      readList(r, maxRevocations, (*reader).revocation),
+		revocations:      readStructs(r, maxRevocations, (*reader).revocation),
 		Counters:         r.counters(),
 	}
 	if p.Cadence.Kind > escrow.Fixed {
@@ -272,7 +275,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		r.fail(fmt.Sprintf("policy %q: %v", p.Name, err))
 	}
 	p.guard = r.guardState(p.Guard)
-	p.policyTopology = r.policyTopology()
+	p.policyTopology = r.policyTopology(policyInTopology)
 	if r.err != nil {
 		return nil, nil
 	}

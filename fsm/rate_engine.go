@@ -57,27 +57,21 @@ func (c *rateState) removableAt() clock.Millis {
 	return max(clock.Millis(c.Expires()), clock.Millis(c.keptUntil)*millisPerMinute)
 }
 
-// append appends the record's value to b. Most records have no keptUntil, and omit it.
+// rateKeptUntil is the optional field of a rate state's record that has rateState.keptUntil.
+const rateKeptUntil fieldTag = 1
+
+// append appends the record's value to b.
 func (c *rateState) append(b []byte) []byte {
-	b = c.Append(b)
-	if c.keptUntil == 0 {
-		return b
-	}
-	return appendNumbers(b, c.keptUntil)
+	return appendNumberField(c.Append(b), rateKeptUntil, c.keptUntil)
 }
 
-// rateState decodes what rateState.append has written at the end of r.
+// rateState decodes what rateState.append has written.
 func (r *reader) rateState(statesID uint32) *rateState {
 	c := &rateState{policy: statesID}
 	var err error
 	c.State, r.buf, err = strategy.Decode(r.buf)
 	r.failOn(err)
-	if r.err == nil && len(r.buf) > 0 {
-		c.keptUntil = uint32(r.count(math.MaxUint32))
-		if c.keptUntil == 0 {
-			r.fail("a rate state is kept until 0")
-		}
-	}
+	c.keptUntil = uint32(r.numberField(rateKeptUntil, math.MaxUint32))
 	return c
 }
 

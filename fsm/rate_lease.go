@@ -71,9 +71,9 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 	}
 	x.setFree(free)
 	e.m.recordAnswer(a, &x.Ledger)
-	if a.newest && !a.leaves() {
+	if a.newest && !a.leaves {
 		after.Granted = x.Lease(a.holder, a.claim(), e.m.now)
-		if !a.known && a.isIrrevocable() { // recordAnswer has found no account.
+		if !a.known && a.isIrrevocable { // recordAnswer has found no account.
 			x.RecordAnswer(a.holder, true, e.m.now)
 		}
 	}

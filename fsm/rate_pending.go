@@ -85,14 +85,14 @@ func (terms leaseTerms) check(l *escrow.Ledger, now clock.Millis) error {
 }
 
 func appendLeaseTerms(b []byte, terms leaseTerms) []byte {
-	return appendList(b, terms, func(b []byte, t *leaseTerm) []byte {
+	return appendStructs(b, terms, func(b []byte, t *leaseTerm) []byte {
 		return appendNumbers(appendNumbers(b, t.holder), t.start, t.expiresAt)
 	})
 }
 
 // leaseTerms reads the terms of the holders of l.
 func (r *reader) leaseTerms(l *escrow.Ledger) leaseTerms {
-	return readList(r, uint64(l.Holders()), func(r *reader) leaseTerm {
+	return readStructs(r, uint64(l.Holders()), func(r *reader) leaseTerm {
 		return leaseTerm{escrow.HolderID(r.uvarint()), r.millis(), r.millis()}
 	})
 }

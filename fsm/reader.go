@@ -19,8 +19,8 @@ type reader struct {
 	commands *[256]commandSpec // specs by Kind; nil if the data has no command kinds, as in a snapshot
 	// inner is reused to read the command inside each Idempotent or Sequenced.
 	inner *reader
-	// nonceLen is like commandSpec.nonceLen, for a command that has called trailingNonce.
-	nonceLen int
+	// perAttempt locates the bytes that perAttemptBytes has read last.
+	perAttempt struct{ size, bytesAfter int32 }
 	// part is reused for each part of a Charge.
 	part requestedPart
 }
@@ -140,9 +140,23 @@ func (r *reader) fixed(n int) []byte {
 	return v
 }
 
+// perAttemptBytes is like fixed, for a field that may differ between the attempts of one request, such as
+// a nonce. An Idempotent ignores the field when it compares requests. A command has at most one such field.
+func (r *reader) perAttemptBytes(n int) []byte {
+	v := r.fixed(n)
+	r.perAttempt.size, r.perAttempt.bytesAfter = int32(len(v)), int32(len(r.buf))
+	return v
+}
+
+// perAttemptNonce reads a nonce with perAttemptBytes.
+func (r *reader) perAttemptNonce() (nonce [16]byte) {
+	copy(nonce[:], r.perAttemptBytes(len(nonce)))
+	return nonce
+}
+
 func (r *reader) string(limit int) string { return string(r.bytes(limit)) }
 
-func (r *reader) bool() bool { return r.u8() == 1 }
+func (r *reader) bool() bool { return r.count(1) == 1 }
 
 func (r *reader) id() uint32 { return uint32(r.count(1<<32 - 1)) }
 

@@ -153,27 +153,28 @@ func (e *regionEngine) applyRecovery() {
 	e.recoverMinimums()
 }
 
-// appendTopology appends the snapshot encoding of the topology to b. It appends nothing if the
-// topology is empty, as it is in a standalone cluster that no other cluster has tried to join.
-func (f *topology) appendTopology(b []byte) []byte {
+// appendTopology appends the topology as an optional field. It appends nothing if the topology is
+// empty, as it is in a standalone cluster that no other cluster has tried to join.
+func (f *topology) appendTopology(b []byte, tag fieldTag) []byte {
 	p := &f.parent
 	if *p == (region.ParentState{}) && len(f.regions)+len(f.applicants)+len(f.destroyed) == 0 && f.steppedAt == 0 &&
 		f.minimumGeneration == 0 && f.membership == (membership{}) {
 		return b
 	}
+	b = appendFlagField(b, tag, true)
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
 	b = appendNumbers(b, p.Term, p.MirroredVersion, f.minimumGeneration)
 	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt)
-	b = appendList(appendBool(appendBool(appendBool(b, p.Unreachable), p.ParentCutOff), p.Removed), f.regions, appendRegion)
+	b = appendStructs(appendBool(appendBool(appendBool(b, p.Unreachable), p.ParentCutOff), p.Removed), f.regions, appendRegion)
 	b = appendMembership(b, &f.membership)
-	return appendList(appendList(b, f.applicants, appendRegion), f.destroyed, appendRegion)
+	return appendStructs(appendStructs(b, f.applicants, appendRegion), f.destroyed, appendRegion)
 }
 
 // loadTopology restores the topology from the encoding that appendTopology has written.
-func (e *regionEngine) loadTopology(r *reader) { e.topology = r.topology() }
+func (e *regionEngine) loadTopology(r *reader, tag fieldTag) { e.topology = r.topology(tag) }
 
-func (r *reader) topology() (f topology) {
-	if len(r.buf) == 0 {
+func (r *reader) topology(tag fieldTag) (f topology) {
+	if !r.hasField(tag) {
 		return f
 	}
 	p := &f.parent
@@ -181,10 +182,10 @@ func (r *reader) topology() (f topology) {
 	p.Term, p.MirroredVersion, f.minimumGeneration = r.uvarint(), r.uvarint(), r.uvarint()
 	p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt = r.millis(), r.millis(), r.millis(), r.millis(), r.millis()
 	p.Unreachable, p.ParentCutOff, p.Removed = r.bool(), r.bool(), r.bool()
-	f.regions = readList(r, MaxRegions, (*reader).region)
+	f.regions = readStructs(r, MaxRegions, (*reader).region)
 	f.membership = r.membership()
-	f.applicants = readList(r, maxApplicants, (*reader).region)
-	f.destroyed = readList(r, maxDestroyed, (*reader).region)
+	f.applicants = readStructs(r, maxApplicants, (*reader).region)
+	f.destroyed = readStructs(r, maxDestroyed, (*reader).region)
 	return f
 }
 
@@ -217,20 +218,20 @@ type policyTopology struct {
 	minimums region.WithheldMinimums
 }
 
-// appendPolicyTopology appends the snapshot encoding of f to b. It appends nothing for the zero
-// value.
-func appendPolicyTopology(b []byte, f *policyTopology) []byte {
+// appendPolicyTopology appends f as an optional field.
+func appendPolicyTopology(b []byte, tag fieldTag, f *policyTopology) []byte {
 	if !f.inherited && !f.local && len(f.minimums) == 0 {
 		return b
 	}
-	return appendList(appendMinimum(appendBool(appendBool(b, f.inherited), f.local), &f.minimum), f.minimums, appendWithheldMinimum)
+	b = appendFlagField(b, tag, true)
+	return appendStructs(appendMinimum(appendBool(appendBool(b, f.inherited), f.local), &f.minimum), f.minimums, appendWithheldMinimum)
 }
 
-func (r *reader) policyTopology() policyTopology {
-	if len(r.buf) == 0 {
+func (r *reader) policyTopology(tag fieldTag) policyTopology {
+	if !r.hasField(tag) {
 		return policyTopology{}
 	}
-	return policyTopology{r.bool(), r.bool(), r.minimum(), readList(r, MaxRegions, (*reader).withheldMinimum)}
+	return policyTopology{r.bool(), r.bool(), r.minimum(), readStructs(r, MaxRegions, (*reader).withheldMinimum)}
 }
 
 // checkPolicyChange returns an error that wraps ErrRegion if c is not allowed at this cluster's

@@ -213,13 +213,13 @@ func (ReturnCredits) kind() Kind { return KindReturnCredits }
 func (c ReturnCredits) Validate() error { return validateByDecoding(c, (*reader).returnCredits) }
 
 func (c ReturnCredits) append(b []byte) []byte {
-	return appendList(b, c.Returns, func(b []byte, k *CreditReturn) []byte {
+	return appendStructs(b, c.Returns, func(b []byte, k *CreditReturn) []byte {
 		return append(appendString(appendString(b, k.Policy), k.Key), byte(k.Recall))
 	})
 }
 
 func (r *reader) returnCredits() ReturnCredits {
-	return ReturnCredits{readList(r, MaxLeaseRequests, func(r *reader) CreditReturn {
+	return ReturnCredits{readStructs(r, MaxLeaseRequests, func(r *reader) CreditReturn {
 		return CreditReturn{r.policyName(), r.string(MaxKeyLen), escrow.RecallKind(r.count(uint64(escrow.RecallReturns)))}
 	})}
 }

@@ -76,32 +76,34 @@ func (x *RegionExchange) Validate() error {
 	return cmp.Or(checkRegionName(x.EdgeID), x.Exchange.Validate(), validateByDecoding(x, (*reader).regionExchange))
 }
 
+// regionExchangeLocal is the optional field of a RegionExchange that has its LocalReport.
+const regionExchangeLocal fieldTag = 1
+
 func (x *RegionExchange) append(b []byte) []byte {
+	b = appendEndOfFields(x.Exchange.append(b))
 	b = appendNumbers(appendString(b, x.ClusterID), x.OwnGeneration, uint64(x.RoundTrip), x.AcceptedBy)
 	b = appendBool(b, x.Draining)
-	b = appendBool(appendList(b, x.Acks, appendMinimumAck), x.Local != nil)
+	b = appendFlagField(appendStructs(b, x.Acks, appendMinimumAck), regionExchangeLocal, x.Local != nil)
 	if x.Local != nil {
 		b = appendLocalReport(b, x.Local)
 	}
-	return x.Exchange.append(appendBool(b, len(x.ConcurrencyReports) > 0))
+	return b
 }
 
 func (r *reader) regionExchange() *RegionExchange {
+	exchange := r.decodeExchange()
+	r.endOfFields()
 	x := &RegionExchange{
+		Exchange:      *exchange,
 		ClusterID:     r.string(maxClusterID),
 		OwnGeneration: r.uvarint(),
 		RoundTrip:     r.millis(),
 		AcceptedBy:    r.uvarint(),
 		Draining:      r.bool(),
-		Acks:          readList(r, MaxMinimumUpdates, (*reader).minimumAck),
+		Acks:          readStructs(r, MaxMinimumUpdates, (*reader).minimumAck),
 	}
-	if r.bool() {
+	if r.hasField(regionExchangeLocal) {
 		x.Local = new(r.localReport())
-	}
-	if r.bool() {
-		x.Exchange = *r.exchangeWithReports()
-	} else {
-		x.Exchange = *r.decodeExchange()
 	}
 	r.failOn(checkRegionName(x.EdgeID))
 	return x
@@ -121,16 +123,12 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 	}
 	e.restrictExchange(x, status.Root.Latest != 0)
 	x.EdgeID = RegionEdgeID(x.EdgeID)
-	run := exchangeCommand.run
-	if len(x.ConcurrencyReports) > 0 {
-		run = exchangeWithReportsCommand.run
-	}
 	wanted := e.m.wantResults
 	// RegionState.Refused is replicated state and is computed from the responses, so followers must
 	// build the responses too.
 	e.m.wantResults = true
 	var res Result
-	err = run(e.m, &reader{buf: x.Exchange.append(nil), format: e.m.format}, &res)
+	err = runExchange(e.m, &reader{buf: x.Exchange.append(nil), format: e.m.format}, &res)
 	e.m.wantResults = wanted
 	if err != nil {
 		panic(fmt.Sprintf("fsm: the exchange of region %q failed to decode a second time: %v", r.Name, err))

@@ -173,11 +173,11 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 	} else if !e.parent.Unreachable { // Otherwise the lease of the returned credits may have ended.
 		o.Available = o.Free()
 	}
-	if a.newest && !a.leaves() {
+	if a.newest && !a.leaves {
 		claim := a.claim()
 		claim.Expected = min(claim.Expected, a.supply.limit)
 		after.Granted = o.Offer.Lease(h, claim, e.m.now)
-		if !a.known && a.isIrrevocable() { // recordAnswer has found no account.
+		if !a.known && a.isIrrevocable { // recordAnswer has found no account.
 			o.RecordAnswer(h, true, e.m.now)
 		}
 	}

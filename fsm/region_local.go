@@ -172,13 +172,13 @@ func andMore(n int) string {
 }
 
 func appendLocalReport(b []byte, r *LocalReport) []byte {
-	b = appendList(b, r.Policies, func(b []byte, p *LocalPolicy) []byte { return appendString(appendString(b, p.Region), p.Name) })
+	b = appendStructs(b, r.Policies, func(b []byte, p *LocalPolicy) []byte { return appendString(appendString(b, p.Region), p.Name) })
 	return appendNumbers(b, r.Omitted)
 }
 
 func (r *reader) localReport() LocalReport {
 	bytes := 0
-	policies := readList(r, maxReportedPolicies, func(r *reader) LocalPolicy {
+	policies := readStructs(r, maxReportedPolicies, func(r *reader) LocalPolicy {
 		p := LocalPolicy{r.string(maxRegionName), r.policyName()}
 		if p.Region != "" {
 			r.failOn(checkRegionName(p.Region))

@@ -244,7 +244,7 @@ func appendRegion(b []byte, r *RegionState) []byte {
 	b = appendNumbers(b, r.Generation, r.Exchanges, r.Refused)
 	b = appendBool(appendNumbers(b, r.LastSeen, r.RoundTrip), r.Removed)
 	b = appendNumbers(appendLocalReport(b, &r.Local), r.localSeq, uint64(r.Drain))
-	return appendList(b, r.Claims, appendRegionClaim)
+	return appendStructs(b, r.Claims, appendRegionClaim)
 }
 
 func (r *reader) region() RegionState {
@@ -253,6 +253,6 @@ func (r *reader) region() RegionState {
 		Generation: r.uvarint(), Exchanges: r.uvarint(), Refused: r.uvarint(), LastSeen: r.millis(), RoundTrip: r.millis(),
 		Removed: r.bool(),
 		Local:   r.localReport(), localSeq: r.uvarint(),
-		Drain: DrainState(r.count(uint64(DrainAcknowledged))), Claims: readList(r, maxClaims, (*reader).regionClaim),
+		Drain: DrainState(r.count(uint64(DrainAcknowledged))), Claims: readStructs(r, maxClaims, (*reader).regionClaim),
 	}
 }

@@ -51,13 +51,16 @@ func (c Mirror) Validate() error {
 }
 
 func (c Mirror) append(b []byte) []byte {
-	return appendList(appendNumbers(c.Change.append(b), c.Version), c.Holds, func(b []byte, h *HeldPolicy) []byte {
+	b = appendEndOfFields(c.Change.append(b))
+	return appendStructs(appendNumbers(b, c.Version), c.Holds, func(b []byte, h *HeldPolicy) []byte {
 		return appendHold(appendString(b, h.Policy), &h.Hold)
 	})
 }
 
 func (r *reader) mirror() Mirror {
-	return Mirror{r.policies(), r.uvarint(), readList(r, policy.MaxPolicies, func(r *reader) HeldPolicy {
+	change := r.policies()
+	r.endOfFields()
+	return Mirror{change, r.uvarint(), readStructs(r, policy.MaxPolicies, func(r *reader) HeldPolicy {
 		return HeldPolicy{Policy: r.string(policy.MaxNameLen), Hold: r.hold()}
 	})}
 }

@@ -47,8 +47,8 @@ func (c *ParentReply) Validate() error { return validateByDecoding(c, (*reader).
 func (c *ParentReply) append(b []byte) []byte {
 	b = appendRootClock(appendHolder(appendNumbers(b, c.Term, uint64(c.SentAt)), &c.To), &c.Root)
 	b = appendBool(appendBool(appendBool(appendNumbers(b, c.PolicyVersion), c.Removed), c.Draining), c.Unreachable)
-	b = appendList(b, c.MinimumUpdates, appendMinimumUpdate)
-	return appendList(appendList(b, c.Grants, appendGrant), c.Shares, appendShareGrant)
+	b = appendStructs(b, c.MinimumUpdates, appendMinimumUpdate)
+	return appendStructs(appendStructs(b, c.Grants, appendGrant), c.Shares, appendShareGrant)
 }
 
 func (r *reader) parentReply() *ParentReply {
@@ -60,9 +60,9 @@ func (r *reader) parentReply() *ParentReply {
 			Removed:        r.bool(),
 			Draining:       r.bool(),
 			Unreachable:    r.bool(),
-			MinimumUpdates: readList(r, MaxMinimumUpdates, (*reader).minimumUpdate),
+			MinimumUpdates: readStructs(r, MaxMinimumUpdates, (*reader).minimumUpdate),
 		},
-		Grants: readList(r, MaxLeaseRequests, (*reader).grant), Shares: readList(r, MaxConcurrencyReports, (*reader).shareGrant),
+		Grants: readStructs(r, MaxLeaseRequests, (*reader).grant), Shares: readStructs(r, MaxConcurrencyReports, (*reader).shareGrant),
 	}
 }
 

@@ -137,17 +137,18 @@ func (r *reader) shareGrant() ShareGrant {
 	}}
 }
 
-// append appends the snapshot encoding of the share to b. It appends nothing for the zero value.
-func (x *regionShare) append(b []byte) []byte {
+// append appends the share as an optional field.
+func (x *regionShare) append(b []byte, tag fieldTag) []byte {
 	if *x == (regionShare{}) {
 		return b
 	}
+	b = appendFlagField(b, tag, true)
 	b = appendNumbers(appendNumbers(b, x.applied), x.size, x.limit, x.holders, x.others)
 	return appendBool(appendNumbers(appendNumbers(b, x.term), x.sentAt, x.ttl), x.blocked)
 }
 
-func (r *reader) regionShare() regionShare {
-	if len(r.buf) == 0 {
+func (r *reader) regionShare(tag fieldTag) regionShare {
+	if !r.hasField(tag) {
 		return regionShare{}
 	}
 	return regionShare{

@@ -102,12 +102,6 @@ func (r *reader) nonce() (n [16]byte) {
 	return n
 }
 
-// trailingNonce reads a nonce that ends a command which does not always have one.
-func (r *reader) trailingNonce() [16]byte {
-	r.nonceLen = 16
-	return r.nonce()
-}
-
 func (r *reader) leaseID() []byte { return r.bytes(MaxLeaseIDLen) }
 
 func (r *reader) policyName() string { return r.string(policy.MaxNameLen) }

@@ -132,7 +132,7 @@ var reservationTable = tableSpec[reservation]{
 		b = append(append(append(b, key...), r.nonce[:]...), byte(r.state))
 		b = appendCaller(appendString(appendNumbers(b, r.final, uint64(r.deadline)), r.owner), r.caller)
 		b = appendList(b, r.estimates, func(b []byte, n *int64) []byte { return appendNumbers(b, *n) })
-		return appendList(b, r.holds, func(b []byte, h *hold) []byte {
+		return appendStructs(b, r.holds, func(b []byte, h *hold) []byte {
 			b = appendRequested(appendString(appendNumbers(b, h.part), h.policy), h.requested)
 			b = appendNumbers(appendString(appendString(b, h.count.table), h.count.key), h.count.window)
 			return appendBool(b, h.refundable)
@@ -144,7 +144,7 @@ var reservationTable = tableSpec[reservation]{
 			nonce: r.nonce(), state: reservationState(r.count(uint64(reservationExpired))),
 			final: r.uvarint(), deadline: r.millis(), owner: r.string(bound.MaxOwnerLen), caller: r.caller(),
 			estimates: readList(r, MaxParts, func(r *reader) int64 { return int64(r.credits()) }),
-			holds: readList(r, maxRecord, func(r *reader) hold {
+			holds: readStructs(r, maxRecord, func(r *reader) hold {
 				return hold{
 					part: int(r.count(MaxParts)), policy: r.policyName(), requested: r.requested(),
 					count:      countID{table: r.string(maxRecord), key: string(r.key()), window: r.millis()},

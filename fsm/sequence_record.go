@@ -132,14 +132,14 @@ func (r *reader) storedItem() storedItem {
 
 func (s *sequence) append(b []byte) []byte {
 	b = appendNumbers(appendCaller(b, s.caller), s.epoch, uint64(s.lastSeenAt))
-	return appendList(b, s.batches, func(b []byte, x *storedBatch) []byte {
+	return appendStructs(b, s.batches, func(b []byte, x *storedBatch) []byte {
 		return append(appendNumbers(b, x.number, uint64(len(x.items))), x.items...)
 	})
 }
 
 func (r *reader) sequence() *sequence {
 	s := &sequence{caller: r.caller(), epoch: r.uvarint(), lastSeenAt: r.millis(), weight: emptySequenceWeight}
-	s.batches = readList(r, MaxUnacknowledged+1, func(r *reader) storedBatch {
+	s.batches = readStructs(r, MaxUnacknowledged+1, func(r *reader) storedBatch {
 		b, err := decodeBatch(r.uvarint(), r.bytes(maxRecord))
 		r.failOn(err)
 		s.weight += 1 + b.decisions

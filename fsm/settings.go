@@ -119,11 +119,11 @@ func appendSettings(b []byte, s Settings) []byte {
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
 	}
-	return b
+	return appendEndOfFields(b)
 }
 
 func (r *reader) settings() Settings {
-	return Settings{
+	s := Settings{
 		Rates:             clock.Rates{Drift: clock.PPM(r.count(uint64(clock.MaxRate))), Slew: clock.PPM(r.count(uint64(clock.MaxRate)))},
 		MaxLeaseTTL:       r.millis(),
 		SessionIdle:       r.millis(),
@@ -140,4 +140,6 @@ func (r *reader) settings() Settings {
 		MaxKeyRecords:     r.int(),
 		MaxReservations:   r.int(),
 	}
+	r.endOfFields()
+	return s
 }

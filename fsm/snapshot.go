@@ -18,6 +18,8 @@ import (
 //
 //	kind u8 | length uvarint | body
 //
+// in which the body ends in optional fields; see codec_fields.go.
+//
 // The format is the cluster version, so every release that can read the log can also read the
 // snapshot, and writes an identical one. The order of the records depends only on the state. Equal
 // states therefore have equal snapshots, and the hash serves as the digest that replicas compare.
@@ -86,10 +88,16 @@ type recordWriter struct {
 
 func (w *recordWriter) record(kind byte, body []byte) {
 	w.body = body // reuse the buffer for the next record
-	w.pending = append(binary.AppendUvarint(append(w.pending, kind), uint64(len(body))), body...)
+	w.pending = appendFramedRecord(w.pending, kind, body)
 	if whole := len(w.pending) / chunkSize * chunkSize; whole > 0 {
 		w.write(whole)
 	}
+}
+
+// appendFramedRecord appends a record with the given encoded fields, and ends its optional fields.
+func appendFramedRecord(b []byte, kind byte, fields []byte) []byte {
+	b = binary.AppendUvarint(append(b, kind), uint64(len(fields)+1))
+	return appendEndOfFields(append(b, fields...))
 }
 
 // write writes the first n bytes of w.pending and removes them from it.
@@ -118,6 +126,13 @@ func (s *state) write(w *recordWriter) {
 	w.record(recordEnd, nil)
 }
 
+// These are the optional fields of the head record.
+const (
+	headTopology fieldTag = 1
+	// headUpgradeProbes exists only in nextFormat, and leaves the lower tags to real fields.
+	headUpgradeProbes fieldTag = 255
+)
+
 // appendHead appends the body of the head record, which holds all state that is not in a table.
 func (s *state) appendHead(b []byte) []byte {
 	b = binary.AppendUvarint(b, s.index)
@@ -131,15 +146,9 @@ func (s *state) appendHead(b []byte) []byte {
 	b = binary.AppendUvarint(b, uint64(s.policyRemovedAt))
 	b = binary.AppendUvarint(b, uint64(s.sweepCursor))
 	b = binary.AppendUvarint(b, s.token)
-	if s.clusterVersion >= nextFormat {
-		b = binary.AppendUvarint(b, s.upgradeProbes)
-	}
-	b = binary.AppendUvarint(b, uint64(len(s.alarms)))
-	for _, a := range s.alarms {
-		b = appendString(b, a.Kind)
-		b = appendString(b, a.Node)
-		b = appendString(b, a.Detail)
-		b = binary.AppendUvarint(b, uint64(a.At))
-	}
-	return s.regions.appendTopology(b)
+	b = appendStructs(b, s.alarms, func(b []byte, a *RaisedAlarm) []byte {
+		return appendNumbers(appendString(appendString(appendString(b, a.Kind), a.Node), a.Detail), a.At)
+	})
+	b = s.regions.appendTopology(b, headTopology)
+	return appendNumberField(b, headUpgradeProbes, s.upgradeProbes)
 }

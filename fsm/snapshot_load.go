@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"fmt"
+	"math"
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -25,9 +26,15 @@ func (l *loader) load(kind byte, body []byte) error {
 		return fmt.Errorf("a record of kind %d comes after one of kind %d", kind, l.kind)
 	}
 	l.kind = kind
+	if kind == recordSession && mutant.Active(mutant.DropSessions) || kind == recordKeyRecord && mutant.Active(mutant.KeysForgotten) {
+		return nil
+	}
 	r := &l.reader
 	*r = reader{buf: body, format: l.format}
 	err := l.record(kind, r)
+	if err == nil {
+		r.endOfFields()
+	}
 	if r.err != nil {
 		return r.err
 	}
@@ -44,10 +51,6 @@ func (l *loader) record(kind byte, r *reader) error {
 			l.m.clusterVersion = l.format
 		}
 		return l.m.checkHead()
-	}
-	if kind == recordSession && mutant.Active(mutant.DropSessions) || kind == recordKeyRecord && mutant.Active(mutant.KeysForgotten) {
-		r.buf = nil
-		return nil
 	}
 	for _, t := range tables {
 		if t.kind() == kind {
@@ -97,14 +100,11 @@ func (m *Machine) loadHead(r *reader) {
 	m.policyRemovedAt = r.millis()
 	m.sweepCursor = uint32(r.count(budgetShards - 1))
 	m.token = r.count(maxToken)
+	m.alarms = readStructs(r, maxAlarms, func(r *reader) RaisedAlarm {
+		return RaisedAlarm{Kind: r.string(maxAlarmKind), Node: r.string(maxNodeIDLen), Detail: r.string(maxDetailLen), At: r.millis()}
+	})
+	m.regions.loadTopology(r, headTopology)
 	if r.format >= nextFormat {
-		m.upgradeProbes = r.uvarint()
+		m.upgradeProbes = r.numberField(headUpgradeProbes, math.MaxUint64)
 	}
-	n := int(r.count(maxAlarms))
-	for range n {
-		m.alarms = append(m.alarms, RaisedAlarm{
-			Kind: r.string(maxAlarmKind), Node: r.string(maxNodeIDLen), Detail: r.string(maxDetailLen), At: r.millis(),
-		})
-	}
-	m.regions.loadTopology(r)
 }
