@@ -30,12 +30,13 @@ var mayImport = map[string]string{
 	"strategy":    "clock escrow",
 	"concurrency": "clock escrow",
 	"policy":      domain + " internal/spelling internal/timezone",
-	"fsm":         domain + " internal/deadline",
+	"fsm":         domain + " api/policyproto internal/deadline",
 
 	// The contract.
-	"api":        "",
-	"api/jsonv1": "strategy api/throttlekitv1 api/tkcoordv1",
-	"api/wire":   domain + " api fsm internal/timezone",
+	"api":             "",
+	"api/jsonv1":      "strategy api/throttlekitv1 api/tkcoordv1",
+	"api/policyproto": domain + " api/tkcoordv1",
+	"api/wire":        domain + " api fsm internal/timezone",
 
 	// The SDK.
 	"edge": "clock escrow strategy forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +

@@ -278,7 +278,11 @@ func refusalOf(err error) uint8 {
 
 // A PolicyChange holds the old definition of a policy and the requested new one. Before is nil if
 // the policy did not exist, and After is nil if the request was to delete it.
-type PolicyChange struct{ Before, After *policy.Policy }
+type PolicyChange struct {
+	Before, After *policy.Policy
+
+	beforeMessage, afterMessage policyMessage
+}
 
 // maxChangeBytes bounds the encoded size of the Changes of one audit record. In memory they take
 // several times as much.
@@ -288,14 +292,14 @@ const maxChangeBytes = 32 << 10
 // total of maxChangeBytes. more is the number of changes that did not fit.
 func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int) {
 	size := 0
-	note := func(name string, after *policy.Policy) {
-		change := PolicyChange{After: after}
-		if old := e.m.policies.Get([]byte(name)); old != nil && !old.deleted {
+	note := func(name string, after *policy.Policy, afterMessage policyMessage) {
+		change := PolicyChange{After: after, afterMessage: afterMessage}
+		if old := e.m.policies.Get([]byte(name)); old != nil && old.isListed() {
 			if after != nil && old.Policy == *after {
 				return
 			}
 			before := old.Policy
-			change.Before = &before
+			change.Before, change.beforeMessage = &before, old.message
 		}
 		if change.Before == nil && after == nil {
 			return // Deleting an unknown policy changes nothing, and the command will be refused.
@@ -309,30 +313,38 @@ func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int)
 	}
 	for i := range c.Put {
 		after := c.Put[i]
-		note(after.Name, &after)
+		note(after.Name, &after, c.messages[i])
 	}
 	for _, name := range c.Delete {
-		note(name, nil)
+		note(name, nil, "")
 	}
 	return all, more
 }
 
+// These are the optional fields of a PolicyChange.
+const (
+	changeBefore fieldTag = iota + 1
+	changeAfter
+)
+
 func appendChange(b []byte, e *PolicyChange) []byte {
-	for _, p := range [...]*policy.Policy{e.Before, e.After} {
-		b = appendBool(b, p != nil)
-		if p != nil {
-			b = appendPolicy(b, p)
-		}
+	if e.Before != nil {
+		b = appendPolicy(appendFlagField(b, changeBefore, true), e.beforeMessage)
+	}
+	if e.After != nil {
+		b = appendPolicy(appendFlagField(b, changeAfter, true), e.afterMessage)
 	}
 	return b
 }
 
 func (r *reader) change() (e PolicyChange) {
-	for _, p := range [...]**policy.Policy{&e.Before, &e.After} {
-		if r.bool() {
-			q := r.policy()
-			*p = &q
-		}
+	if r.hasField(changeBefore) {
+		e.Before = new(policy.Policy)
+		*e.Before, e.beforeMessage = r.policy("")
+	}
+	if r.hasField(changeAfter) {
+		e.After = new(policy.Policy)
+		*e.After, e.afterMessage = r.policy("")
 	}
 	return e
 }

@@ -88,6 +88,9 @@ type Bootstrap struct {
 	// Local declares that the initial policies apply to this cluster only, rather than coming from
 	// the root. It has the same effect as Policies.Local.
 	Local bool
+
+	// messages has the message of each policy in Policies. Only the decoder sets it.
+	messages []policyMessage
 }
 
 // Step is the command for a clock step: it moves the cluster clock forward to To, in Unix ms. The
@@ -167,10 +170,10 @@ func (c Bootstrap) append(b []byte) []byte {
 }
 
 func (r *reader) bootstrap() Bootstrap {
-	return Bootstrap{
-		ClusterID: r.string(maxClusterID), Secret: r.secret(), Settings: r.settings(), At: r.millis(),
-		Policies: r.policyList(), Local: r.bool(), AuditNote: r.auditNote(),
-	}
+	c := Bootstrap{ClusterID: r.string(maxClusterID), Secret: r.secret(), Settings: r.settings(), At: r.millis()}
+	c.Policies, c.messages = r.policyList()
+	c.Local, c.AuditNote = r.bool(), r.auditNote()
+	return c
 }
 
 func (r *reader) secret() (s Secret) {
@@ -187,7 +190,7 @@ func (m *Machine) applyBootstrap(c Bootstrap) Result {
 	if m.clusterID != "" {
 		return Result{Err: fmt.Errorf("cluster_id: %q, this one is %q: %w", c.ClusterID, m.clusterID, ErrAlreadyInitialized)}
 	}
-	first := Policies{Put: c.Policies, Local: c.Local}
+	first := Policies{Put: c.Policies, Local: c.Local, messages: c.messages}
 	if err := CheckPolicyChange(m, first); err != nil {
 		return Result{Err: err}
 	}

@@ -45,6 +45,9 @@ func TestDecodeReversesFinish(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	for i, c := range got.Commands {
+		got.Commands[i] = withoutMessages(c)
+	}
 	if got.Format != OldestFormat || got.Stamp != 1234 || got.Proposer != 42 || !reflect.DeepEqual(got.Commands, want) {
 		t.Errorf("Decode() = %+v, want the commands that were encoded", got)
 	}

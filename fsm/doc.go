@@ -56,7 +56,8 @@
 //  1. machine.go has the state and Apply. engines.go lists the engines, their tables and their
 //     commands, and tables.go says how a table is described to the machine.
 //  2. command.go, dispatch.go, codec.go and result.go define commands, their encoding and their
-//     results. format.go explains how the encoding may change between releases.
+//     results. codec_fields.go explains how to add a field, and format.go how the encoding may
+//     change between releases.
 //  3. policy_state.go and policy_change.go hold the policies. policy_keys.go ties records to them.
 //  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (its
 //     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go and

@@ -20,7 +20,9 @@ import (
 //   - F1: Increase currentFormat by one, at most once per release.
 //   - F2: For a new command, set commandSpec.since. For a changed rule or an added field, declare a
 //     method on Format that names the change, like Format.shrinksGrants, and call it on the format
-//     of the entry that is being applied: Machine.format or reader.format.
+//     of the entry that is being applied: Machine.format or reader.format. MinFormat must return the
+//     new format for a command that sets an added field. codec_fields.go and policy_codec.go explain
+//     how such a field is encoded.
 //   - F3: State that the new format adds must stay zero, and must not be written to snapshots,
 //     until the cluster version has reached that format.
 type Format uint8

@@ -61,6 +61,8 @@ type PolicyDefinition struct {
 	policy.Policy
 	// Inherited and Local have the same meaning as in PolicyStatus.
 	Inherited, Local bool
+
+	message policyMessage
 }
 
 // A ReplacedPolicy is the state of one policy before a change.
@@ -96,7 +98,7 @@ func (e *historyEngine) definitionOf(name string) *PolicyDefinition {
 	if p == nil || !p.isListed() {
 		return nil
 	}
-	return &PolicyDefinition{Policy: p.Policy, Inherited: p.inherited, Local: p.local}
+	return &PolicyDefinition{Policy: p.Policy, Inherited: p.inherited, Local: p.local, message: p.message}
 }
 
 // beforeChange returns the current state of the policies that c names, for addVersion.
@@ -209,7 +211,7 @@ func appendReplaced(b []byte, r *ReplacedPolicy) []byte {
 	if r.Before == nil {
 		return appendString(appendBool(b, false), r.Name)
 	}
-	b = appendPolicy(appendBool(b, true), &r.Before.Policy)
+	b = appendPolicy(appendBool(b, true), r.Before.message)
 	return appendBool(appendBool(appendBool(b, r.Before.Inherited), r.Before.Local), r.Deleted)
 }
 
@@ -217,6 +219,7 @@ func (r *reader) replaced() ReplacedPolicy {
 	if existed := r.bool(); !existed {
 		return ReplacedPolicy{Name: r.string(policy.MaxNameLen)}
 	}
-	before := &PolicyDefinition{Policy: r.policy(), Inherited: r.bool(), Local: r.bool()}
+	p, message := r.policy("")
+	before := &PolicyDefinition{Policy: p, message: message, Inherited: r.bool(), Local: r.bool()}
 	return ReplacedPolicy{Name: before.Name, Before: before, Deleted: r.bool()}
 }

@@ -115,7 +115,7 @@ func TestHistoryIsBoundedByCount(t *testing.T) {
 // The oldest versions make room for large ones, and the newest is kept whatever its size.
 func TestHistoryIsBoundedByBytes(t *testing.T) {
 	j := newJournal(t, DefaultSettings())
-	large := &PolicyDefinition{Policy: policy.Policy{Name: "p", Rules: policy.Rules(strings.Repeat("r", 1<<20))}}
+	large := &PolicyDefinition{Policy: policy.Policy{Name: "p"}, message: policyMessage(strings.Repeat("r", 1<<20))}
 	for _, step := range []struct {
 		mebibytes int
 		oldest    uint64

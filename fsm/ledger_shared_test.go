@@ -232,6 +232,7 @@ func TestPoolSharesItsSketch(t *testing.T) {
 func TestInheritedPolicyJoinsNoPool(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), fleet("own", "x", 10))
 	c := Policies{Put: []policy.Policy{fleet("x", "x", 10)}}
+	c.messages = []policyMessage{mustMarshal(&c.Put[0])}
 	j.m.changePolicies(c, true)
 	j.m.changePolicies(c, false)
 	if err := j.m.checkPools(); err != nil || j.m.policies.Get([]byte("own")).countOwner != "" {

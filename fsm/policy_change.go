@@ -23,6 +23,9 @@ type Policies struct {
 	// Local declares that the policies in Put apply to this cluster only. Without it, a region
 	// refuses to add or change a policy, with ErrRegion.
 	Local bool
+
+	// messages has the message of each policy in Put. Only the decoder sets it.
+	messages []policyMessage
 }
 
 func (Policies) kind() Kind { return KindPolicies }
@@ -37,7 +40,7 @@ func (c Policies) Validate() error {
 		return fieldError("delete", fmt.Sprintf("%d of them", len(c.Delete)), "at most %d", maxPolicyBatch)
 	}
 	for i := range c.Put {
-		if err := c.Put[i].Validate(); err != nil {
+		if err := checkProposable(&c.Put[i]); err != nil {
 			return fieldError(fmt.Sprintf("put[%d]", i), abbreviate(c.Put[i].Name), "a valid policy: %v", err)
 		}
 	}
@@ -51,12 +54,13 @@ func (c Policies) Validate() error {
 
 func (c Policies) append(b []byte) []byte {
 	b = appendPolicies(b, c.Put)
-	b = appendNames(b, c.Delete)
+	b = appendCompressible(b, appendStrings(nil, c.Delete))
 	return appendBool(binary.AppendUvarint(b, c.ExpectVersion), c.Local)
 }
 
-func (r *reader) policies() Policies {
-	c := Policies{Put: r.policyList(), Delete: r.nameList()}
+func (r *reader) policies() (c Policies) {
+	c.Put, c.messages = r.policyList()
+	c.Delete = readCompressible(r, (*reader).policyName)
 	c.ExpectVersion, c.Local = r.uvarint(), r.bool()
 	return c
 }
@@ -91,11 +95,15 @@ func (m *Machine) applyPolicies(c Policies) Result {
 // changePolicies applies a change that has passed checkPolicies. inherited is true if the change
 // comes from this region's parent.
 func (m *Machine) changePolicies(c Policies, inherited bool) Result {
+	messages := make(map[string]policyMessage, len(c.Put))
+	for i := range c.Put {
+		messages[c.Put[i].Name] = c.messages[i]
+	}
 	c = m.withWindows(c)
 	changed, before := len(m.outcome.ChangedPolicies), m.history.beforeChange(c)
 	pools := m.ledgers.leavePools(c, inherited)
 	for i := range c.Put {
-		replaced := m.putPolicy(c.Put[i], inherited)
+		replaced := m.putPolicy(c.Put[i], messages[cmp.Or(c.Put[i].WindowOf, c.Put[i].Name)], inherited)
 		declared := c.Local && m.regions.declareLocal(c.Put[i].Name)
 		if replaced || declared {
 			m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, c.Put[i].Name)
@@ -133,9 +141,6 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 		if err := c.Put[i].Validate(); err != nil {
 			return fmt.Errorf("put: policy %q: %w", c.Put[i].Name, err)
 		}
-		if c.Put[i].WindowOf != "" {
-			return fieldError("put", c.Put[i].Name, "a policy, not a window of one")
-		}
 		names = append(names, c.Put[i].Name)
 	}
 	whole := m.withWindows(c)
@@ -171,9 +176,9 @@ func revokesWindows(before, after *policy.Policy) bool {
 	return restartsWindows(before, after) || cmp.Or(before.Pool, before.Name) != cmp.Or(after.Pool, after.Name)
 }
 
-// putPolicy adds or replaces one policy, and reports whether anything changed. inherited is true if
-// the policy comes from this region's parent.
-func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
+// putPolicy adds or replaces one policy, and reports whether anything changed. message is the value for
+// policyState.message. inherited is true if the policy comes from this region's parent.
+func (m *Machine) putPolicy(q policy.Policy, message policyMessage, inherited bool) bool {
 	p := m.policies.Edit([]byte(q.Name))
 	restarts := p == nil || restartsWindows(&p.Policy, &q) || p.deleted
 	switch {
@@ -191,7 +196,7 @@ func (m *Machine) putPolicy(q policy.Policy, inherited bool) bool {
 		p.continueWindows(&q, m.now)
 	}
 	before := p.Policy
-	p.Policy, p.deleted, p.inherited, p.local = q, false, inherited, false
+	p.Policy, p.message, p.deleted, p.inherited, p.local = q, message, false, inherited, false
 	p.reopened = isReopened(&m.state, &q)
 	if err := m.preparePolicy(p); err != nil {
 		panic(fmt.Sprintf("fsm: policy %q was checked: %v", q.Name, err))

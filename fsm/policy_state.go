@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -14,6 +15,10 @@ import (
 // A policyState is a policy together with its counters and its other replicated state.
 type policyState struct {
 	policy.Policy
+	// message is the encoding of Policy or, for a derived policy, of the policy that has the window. It is
+	// empty in a machine that has loaded an Image.
+	message policyMessage
+
 	// id, recordsID, statesID and guard.id come from one counter, so no two of them are equal, except that
 	// the policies of a pool have the same id.
 
@@ -115,7 +120,7 @@ var policyTable = tableSpec[policyState]{
 	image:    images[policyState](func(img *Image) []PolicyImage { return img.Policies }),
 	hooks: hooks{
 		ignoredByIdle: true, survivesRecovery: true,
-		rebuild: (*Machine).rebuildMembers, check: (*Machine).checkPools,
+		rebuild: (*Machine).rebuildMembers, check: func(m *Machine) error { return errors.Join(m.checkPools(), m.checkMessages()) },
 	},
 }
 
@@ -233,7 +238,7 @@ func (p *policyState) unsupportedError(op policy.Operation) error {
 const policyInTopology fieldTag = 1
 
 func appendPolicyState(b []byte, p *policyState) []byte {
-	b = appendPolicy(b, &p.Policy)
+	b = appendPolicy(appendString(b, derivedNameOf(&p.Policy)), p.message)
 	b = binary.AppendUvarint(b, uint64(p.id))
 	b = binary.AppendUvarint(b, uint64(p.statesID))
 	b = binary.AppendUvarint(b, uint64(p.notBefore))
@@ -249,8 +254,10 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
+	definition, message := r.policy(r.policyName())
 	p := &policyState{
-		Policy:       r.policy(),
+		Policy:       definition,
+		message:      message,
 		id:           r.id(),
 		statesID:     r.id(),
 		notBefore:    r.millis(),
@@ -286,6 +293,20 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		l.m.names[id] = p.Name
 	}
 	return []byte(p.Name), p
+}
+
+// checkMessages returns an error if a policy differs from its message. A snapshot would then restore another
+// policy, although the digests were equal.
+func (m *Machine) checkMessages() error {
+	for name, p := range m.policies.Sorted() {
+		if p.message == "" {
+			continue
+		}
+		if err := p.message.checkDecodesTo(&p.Policy); err != nil {
+			return fmt.Errorf("policy %q: %w", name, err)
+		}
+	}
+	return nil
 }
 
 // checkPolicy returns an error if a policy's record is invalid or inconsistent with the rest of the

@@ -90,7 +90,7 @@ func TestRestoreChecksContent(t *testing.T) {
 		{"one id of two things", func(m *Machine) { policyOf(m, "rate").statesID = policyOf(m, "shared").statesID }, "appears twice"},
 		{"a strategy without states", func(m *Machine) { policyOf(m, "rate").statesID = 0 }, "has states 0"},
 		{"a guard that is missing", func(m *Machine) { policyOf(m, "guard").guard = nil }, "guard <nil>"},
-		{"a kind of the future", func(m *Machine) { policyOf(m, "rate").Kind = 99 }, "kind 99"},
+		{"a kind of the future", func(m *Machine) { policyOf(m, "rate").Kind = 99 }, "Kind(99)"},
 		{"a policy without a strategy", func(m *Machine) {
 			policyOf(m, "rate").Rate, policyOf(m, "rate").Strategy = strategy.Params{}, ""
 		}, "needs a strategy"},
@@ -146,6 +146,9 @@ func TestRestoreChecksContent(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			m := populated(t)
 			tc.breaks(m)
+			for _, p := range m.policies.Sorted() {
+				p.message = mustMarshal(&p.Policy)
+			}
 			_, err := Restore(bytes.NewReader(bytesOf(t, m.Freeze())))
 			switch {
 			case tc.want == "" && err != nil:

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
@@ -75,7 +76,7 @@ func TestReplaceAllPolicies(t *testing.T) {
 		}
 		var second []*tkcoordv1.Policy
 		for _, p := range file.Policies {
-			second = append(second, wire.PolicyToProto(p))
+			second = append(second, policyproto.ToProto(p))
 		}
 		if _, err := admin.ApplyPolicies(t.Context(), replaceAll(first, second)); err != nil {
 			t.Fatal(err)

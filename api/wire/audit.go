@@ -4,6 +4,7 @@ import (
 	"strings"
 	"unicode"
 
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -16,10 +17,10 @@ func AuditRecordToProto(r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
 	for _, c := range r.Changes {
 		e := &tkcoordv1.PolicyChange{}
 		if c.Before != nil {
-			e.Before = PolicyToProto(*c.Before)
+			e.Before = policyproto.ToProto(*c.Before)
 		}
 		if c.After != nil {
-			e.After = PolicyToProto(*c.After)
+			e.After = policyproto.ToProto(*c.After)
 		}
 		w.Changes = append(w.Changes, e)
 	}

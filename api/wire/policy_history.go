@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"google.golang.org/protobuf/proto"
@@ -86,7 +87,7 @@ func listChanges(replaced []fsm.ReplacedPolicy, after map[string]*fsm.PolicyDefi
 		if d == nil {
 			return nil
 		}
-		return PolicyToProto(d.Policy)
+		return policyproto.ToProto(d.Policy)
 	}
 	for i, bytes := 0, 0; i < min(len(replaced), maxListedChanges) && bytes < historyPageBytes; i++ {
 		c := &tkcoordv1.PolicyChange{Before: toProto(replaced[i].Before), After: toProto(after[replaced[i].Name])}

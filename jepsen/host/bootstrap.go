@@ -7,8 +7,8 @@ import (
 	"os"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -74,7 +74,7 @@ func (c *Cluster) bootstrapRequest() (*tkcoordv1.BootstrapRequest, error) {
 	}
 	policies, err := c.Policies()
 	for _, p := range policies {
-		req.Policies = append(req.Policies, wire.PolicyToProto(p))
+		req.Policies = append(req.Policies, policyproto.ToProto(p))
 	}
 	return req, err
 }

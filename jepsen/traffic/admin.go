@@ -7,8 +7,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/policy"
@@ -98,7 +98,7 @@ func (o *operator) apply(put []policy.Policy, drop []string) {
 	req := &tkcoordv1.ApplyPoliciesRequest{Delete: drop, ForgetUsage: []string{"*"}}
 	changes := &history.PolicyChanges{Limits: make(map[string]escrow.Credits), Delete: drop}
 	for _, p := range put {
-		req.Put = append(req.Put, wire.PolicyToProto(p))
+		req.Put = append(req.Put, policyproto.ToProto(p))
 		changes.Limits[p.Name] = p.Limit
 	}
 	i := o.random.IntN(len(o.endpoints))

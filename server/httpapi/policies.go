@@ -10,6 +10,7 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
@@ -254,7 +255,7 @@ func (o *PlanOptions) apply(ctx context.Context, version uint64, changes []polic
 		if c := &changes[i]; c.Kind == policy.Delete {
 			req.Delete = append(req.Delete, c.Name)
 		} else {
-			req.Put = append(req.Put, wire.PolicyToProto(c.New))
+			req.Put = append(req.Put, policyproto.ToProto(c.New))
 		}
 	}
 	ctx, cancel := context.WithTimeout(ctx, adminTimeout)

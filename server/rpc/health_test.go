@@ -5,9 +5,9 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection/grpc_reflection_v1"
@@ -59,7 +59,7 @@ func TestHealth(t *testing.T) {
 		t.Errorf("the first message about a service that is not served: %v", s)
 	}
 	version, err := n.adminClient().ApplyPolicies(t.Context(),
-		&tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{wire.PolicyToProto(parseOne(t, `version: 1
+		&tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{policyproto.ToProto(parseOne(t, `version: 1
 limiters:
   later:
     strategy: fixedWindow

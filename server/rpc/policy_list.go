@@ -5,8 +5,8 @@ import (
 	"context"
 	"strings"
 
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -35,7 +35,7 @@ func (a *Admin) ListPolicies(ctx context.Context, req *tkcoordv1.ListPoliciesReq
 		}
 		res.Matches++
 		if res.Matches > req.Offset && len(res.Policies) < pageSize && size < policyPageBytes {
-			p := &tkcoordv1.PolicyStatus{Policy: wire.PolicyToProto(e.Policy), Inherited: e.inherited}
+			p := &tkcoordv1.PolicyStatus{Policy: policyproto.ToProto(e.Policy), Inherited: e.inherited}
 			res.Policies, size = append(res.Policies, p), size+proto.Size(p)
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
@@ -99,7 +100,7 @@ func (r *Region) Policies(ctx context.Context, req *tkcoordv1.RegionPoliciesRequ
 	res := &tkcoordv1.RegionPoliciesResponse{ClusterId: d.node.Replica().Notice().ClusterID, Version: current.version}
 	for _, e := range current.all {
 		if root || e.inherited {
-			res.Policies = append(res.Policies, wire.PolicyToProto(e.Policy))
+			res.Policies = append(res.Policies, policyproto.ToProto(e.Policy))
 		}
 	}
 	res.Holds = slices.DeleteFunc(currentHolds(d.node, nil), func(h *tkcoordv1.RecoveryHold) bool { return !root && !h.Inherited })

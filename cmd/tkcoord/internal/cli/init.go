@@ -10,8 +10,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"google.golang.org/grpc"
@@ -123,7 +123,7 @@ later, with 'tkcoord bounds set'. This command ignores --addr.`,
 					return err
 				}
 				for i := range policies {
-					req.Policies = append(req.Policies, wire.PolicyToProto(policies[i]))
+					req.Policies = append(req.Policies, policyproto.ToProto(policies[i]))
 				}
 			}
 			c.addrs = req.Nodes

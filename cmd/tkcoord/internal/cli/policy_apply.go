@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc"
 )
@@ -127,7 +127,7 @@ func (p *plan) request() *tkcoordv1.ApplyPoliciesRequest {
 	for _, c := range p.Changes {
 		switch c.Kind {
 		case policy.Add, policy.Update:
-			req.Put = append(req.Put, wire.PolicyToProto(c.New))
+			req.Put = append(req.Put, policyproto.ToProto(c.New))
 		case policy.Delete:
 			req.Delete = append(req.Delete, c.Name)
 		case policy.Unchanged:

@@ -12,10 +12,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/wan"
@@ -157,7 +157,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	tkcoord(t, append(bootstrap, "--policies", limits, "--local")...).wants(t, exitDone, "")
 
 	refusedEverywhere := func(when string) {
-		wire := wire.PolicyToProto(parse(t, "version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 21, period: 1d}}")[0])
+		wire := policyproto.ToProto(parse(t, "version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 21, period: 1d}}")[0])
 		for _, addr := range eu.devCluster.addresses() {
 			for _, command := range []string{"plan", "apply"} {
 				wantRefusal(t, command+" "+when, tkcoord(t, "policy", command, "-f", domain, "--addr", addr), "--local")

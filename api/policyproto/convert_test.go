@@ -1,4 +1,4 @@
-package wire
+package policyproto
 
 import (
 	"os"
@@ -6,7 +6,9 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/timezone"
 	"github.com/tkcoord/tkcoord/policy"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -32,15 +34,11 @@ func TestPolicyOnTheWire(t *testing.T) {
 	kinds := map[policy.Kind]bool{}
 	for _, p := range f.Policies {
 		kinds[p.Kind] = true
-		encoded, err := proto.Marshal(PolicyToProto(p))
+		encoded, err := Marshal(p)
 		if err != nil {
 			t.Fatal(err)
 		}
-		var w tkcoordv1.Policy
-		if err := proto.Unmarshal(encoded, &w); err != nil {
-			t.Fatal(err)
-		}
-		if got, err := PolicyFromProto(&w); err != nil || got != p {
+		if got, err := Unmarshal(encoded); err != nil || got != p {
 			t.Errorf("sent %+v, got %+v, %v", p, got, err)
 		}
 	}
@@ -49,8 +47,8 @@ func TestPolicyOnTheWire(t *testing.T) {
 	}
 }
 
-// PolicyFromProto rejects values that a Policy cannot represent, and leaves other checks to Validate.
-func TestPolicyFromProtoRefuses(t *testing.T) {
+// FromProto rejects values that a Policy cannot represent, and leaves other checks to Validate.
+func TestFromProtoRefuses(t *testing.T) {
 	fixed := &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: 1000}
 	for _, tc := range []struct {
 		name string
@@ -70,7 +68,7 @@ func TestPolicyFromProtoRefuses(t *testing.T) {
 		}, "batch -1 is outside"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			p, err := PolicyFromProto(tc.w)
+			p, err := FromProto(tc.w, timezone.Compile)
 			if err == nil {
 				err = p.Validate()
 			}
@@ -78,5 +76,38 @@ func TestPolicyFromProtoRefuses(t *testing.T) {
 				t.Errorf("got %+v, %v, want error %q", p, err, tc.want)
 			}
 		})
+	}
+}
+
+// Unmarshal refuses a message from which replicas of two releases, or on two machines, could get different policies.
+func TestUnmarshalRefuses(t *testing.T) {
+	const unknown = "is unknown to this version"
+	addField := func(m proto.Message) {
+		m.ProtoReflect().SetUnknown(protowire.AppendVarint(protowire.AppendTag(nil, 9999, protowire.VarintType), 1))
+	}
+	for _, tc := range []struct {
+		name   string
+		change func(*tkcoordv1.Policy)
+		want   string
+	}{
+		{"nothing", func(*tkcoordv1.Policy) {}, ""},
+		{"a new field", func(p *tkcoordv1.Policy) { addField(p) }, unknown},
+		{"a new field of a cadence", func(p *tkcoordv1.Policy) { addField(p.Cadence) }, unknown},
+		{"a new field of a plan", func(p *tkcoordv1.Policy) { addField(p.Plans["b"]) }, unknown},
+		{"a new field within a window", func(p *tkcoordv1.Policy) { addField(p.Windows[1].Rate) }, unknown},
+		{"a zone without rules", func(p *tkcoordv1.Policy) { p.Cadence.Timezone = "Europe/Paris" }, "the rules of the time zone"},
+	} {
+		message := &tkcoordv1.Policy{
+			Cadence: &tkcoordv1.Cadence{Kind: "calendar-day"}, Plans: map[string]*tkcoordv1.LimitSize{"a": {}, "b": {}, "c": {}},
+			Windows: []*tkcoordv1.Policy{{}, {Rate: &tkcoordv1.Rate{}}, {}},
+		}
+		tc.change(message)
+		encoded, err := proto.Marshal(message)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := Unmarshal(encoded); (err == nil) != (tc.want == "") || err != nil && !strings.Contains(err.Error(), tc.want) {
+			t.Errorf("%s: got the error %v, want %q", tc.name, err, tc.want)
+		}
 	}
 }

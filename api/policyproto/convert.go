@@ -1,0 +1,237 @@
+// Package policyproto converts between a policy.Policy and its protobuf message, which is the form of
+// a policy in the API, in the Raft log and in snapshots.
+//
+// Replicas execute Unmarshal, so its result must depend only on its input, and must stay the same for
+// the messages that an existing log format allows.
+//
+// This package is not a stable API.
+package policyproto
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/concurrency"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A ZoneCompiler returns the rules of the time zone with an IANA name.
+type ZoneCompiler func(name string) (escrow.Zone, error)
+
+// ToProto converts a policy to its protobuf message.
+func ToProto(p policy.Policy) *tkcoordv1.Policy {
+	w := &tkcoordv1.Policy{
+		Name: p.Name, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit), MaxKeys: int64(p.MaxKeys),
+		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, RegionMinimumPpm: uint32(p.RegionMinimum),
+		NoDenialCache: p.NoDenialCache,
+		NeverLeases:   p.NeverLeases,
+		Shadow:        p.Shadow,
+		Plans:         sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns), BlockForMs: int64(p.BlockFor),
+	}
+	for _, window := range p.Windows.All() {
+		w.Windows = append(w.Windows, ToProto(window))
+	}
+	if p.OnMaxKeys != policy.Sketch {
+		w.OnMaxKeys = p.OnMaxKeys.String()
+	}
+	if c := p.Cadence; c != (escrow.Cadence{}) {
+		w.Cadence = &tkcoordv1.Cadence{
+			Kind: c.Kind.String(), PeriodMs: int64(c.Period), AnchorMs: int64(c.Anchor), OffsetMinutes: c.OffsetMinutes,
+			WeekStart: c.WeekStart, Timezone: c.Zone.Name(), CompiledTimezone: []byte(c.Zone), BillingDays: c.BillingDays,
+		}
+	}
+	if r := p.Rate; r != (strategy.Params{}) {
+		w.Rate = &tkcoordv1.Rate{
+			Limit: r.Limit, PeriodMs: r.Period, Burst: r.Burst, Capacity: r.Capacity, RefillPerSec: r.RefillPerSec,
+			Buckets: int64(r.Buckets),
+		}
+	}
+	if t := p.Tier; t != (policy.Tier{}) {
+		w.Tier = &tkcoordv1.Tier{
+			Mode: string(t.Mode), Batch: int64(t.Batch), LowWater: t.LowWater, WindowCoupled: t.WindowCoupled,
+			ReturnIdleAfterMs: int64(t.ReturnIdleAfter),
+			Sizing:            string(t.Sizing), OrderCost: t.OrderCost, StrandPenalty: t.StrandPenalty,
+		}
+	}
+	if g := p.Guard; g != (concurrency.Config{}) {
+		w.Guard = &tkcoordv1.Guard{
+			MinLimit: int64(g.MinLimit), MaxLimit: int64(g.MaxLimit), InitialLimit: int64(g.InitialLimit), Algorithm: string(g.Algorithm),
+			RttWindow: int64(g.RTTWindow), Smoothing: g.Smoothing, Tolerance: g.Tolerance, BackoffRatio: g.BackoffRatio, PerKey: g.PerKey,
+			HeartbeatMs: int64(g.Heartbeat), Aggregate: string(g.Aggregate), LocalOnly: g.LocalOnly,
+			ProbeEveryMs: int64(g.Recalibration.Every), ProbeLimit: int64(g.Recalibration.Limit),
+			ProbeSamples: int64(g.Recalibration.Samples),
+		}
+	}
+	for _, r := range p.Rules.All() {
+		w.Rules = append(w.Rules, &tkcoordv1.Rule{
+			Entries: r.Descriptor.String(), Policy: r.Policy, DenyMs: int64(r.Deny), Unlimited: r.Unlimited, Shadow: r.Shadow,
+			Shared: r.Shared, Prepaid: r.Prepaid, Name: r.Name, Replaces: r.Replaces,
+			Plan: r.Plan, Limit: r.Limit, QuotaMode: r.QuotaMode, Metadata: r.Metadata, Refunds: r.Refunds,
+		})
+	}
+	return w
+}
+
+// FromProto is the reverse of ToProto. It rejects only values that a policy.Policy
+// cannot represent, so the caller must also call policy.Policy.Validate. It calls compile for
+// each time zone that the message names without its rules.
+func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error) {
+	q := policy.Policy{
+		Name: p.GetName(), Strategy: policy.Strategy(p.GetStrategy()), Limit: escrow.Credits(p.GetLimit()), MaxKeys: int(p.GetMaxKeys()),
+		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
+		NoDenialCache: p.GetNoDenialCache(),
+		NeverLeases:   p.GetNeverLeases(),
+		Shadow:        p.GetShadow(),
+		BlockFor:      escrow.Millis(p.GetBlockForMs()),
+	}
+	var err error
+	if p.GetKind() != "" { // An empty kind means Plain.
+		q.Kind, err = policy.ParseKind(p.GetKind())
+		if err != nil {
+			return q, err
+		}
+	}
+	q.OnMaxKeys, err = policy.ParseOverflow(cmp.Or(p.GetOnMaxKeys(), policy.Sketch.String()))
+	if err != nil {
+		return q, err
+	}
+	q.Cadence, err = cadenceFromProto(p.GetCadence(), compile)
+	if err != nil {
+		return q, err
+	}
+	q.Pool = p.GetPool()
+	if q.Meter == policy.FleetBudget && q.Pool == "" { // The pool defaults to the policy's name, as in a policy file.
+		q.Pool = q.Name
+	}
+	if r := p.GetRate(); r != nil {
+		q.Rate = strategy.Params{
+			Name: q.Strategy, Limit: r.GetLimit(), Period: r.GetPeriodMs(), Burst: r.GetBurst(), Capacity: r.GetCapacity(),
+			RefillPerSec: r.GetRefillPerSec(), Buckets: int(r.GetBuckets()), Rolling: q.Strategy == strategy.Quota,
+		}
+	}
+	if t := p.GetTier(); t != nil {
+		q.Tier = policy.Tier{
+			Mode: policy.Mode(t.GetMode()), Batch: int(t.GetBatch()), LowWater: t.GetLowWater(), WindowCoupled: t.GetWindowCoupled(),
+			ReturnIdleAfter: escrow.Millis(t.GetReturnIdleAfterMs()),
+			Sizing:          policy.Sizing(t.GetSizing()), OrderCost: t.GetOrderCost(), StrandPenalty: t.GetStrandPenalty(),
+		}
+	}
+	if g := p.GetGuard(); g != nil {
+		q.Guard = concurrency.Config{
+			MinLimit: int(g.GetMinLimit()), MaxLimit: int(g.GetMaxLimit()), InitialLimit: int(g.GetInitialLimit()),
+			Algorithm: concurrency.Algorithm(g.GetAlgorithm()), RTTWindow: int(g.GetRttWindow()),
+			Smoothing: g.GetSmoothing(), Tolerance: g.GetTolerance(), BackoffRatio: g.GetBackoffRatio(), PerKey: g.GetPerKey(),
+			Heartbeat: concurrency.Millis(g.GetHeartbeatMs()), Aggregate: concurrency.Aggregate(g.GetAggregate()),
+			LocalOnly: g.GetLocalOnly(),
+			Recalibration: concurrency.Recalibration{
+				Every:   concurrency.Millis(g.GetProbeEveryMs()),
+				Limit:   int(g.GetProbeLimit()),
+				Samples: int(g.GetProbeSamples()),
+			},
+		}
+	}
+	q.Rules = rulesFromProto(p.GetRules())
+	var errs [3]error
+	q.Plans, errs[0] = sizesFromProto("plans", p.GetPlans())
+	q.Patterns, errs[1] = sizesFromProto("patterns", p.GetPatterns())
+	q.Windows, errs[2] = windowsFromProto(p.GetWindows(), compile)
+	return q, cmp.Or(errs[:]...)
+}
+
+func sizesToProto(sizes policy.Sizes) map[string]*tkcoordv1.LimitSize {
+	if sizes == "" {
+		return nil
+	}
+	by := map[string]*tkcoordv1.LimitSize{}
+	for name, s := range sizes.All() {
+		by[name] = &tkcoordv1.LimitSize{Unlimited: s.Unlimited, Limit: s.Limit, Burst: s.Burst, Weight: uint32(s.Weight)}
+	}
+	return by
+}
+
+func sizesFromProto(field string, messages map[string]*tkcoordv1.LimitSize) (policy.Sizes, error) {
+	by := make(map[string]policy.Size, len(messages))
+	for _, name := range slices.Sorted(maps.Keys(messages)) {
+		s := messages[name]
+		size := policy.Size{Unlimited: s.GetUnlimited(), Limit: s.GetLimit(), Burst: s.GetBurst(), Weight: fair.Weight(s.GetWeight())}
+		if err := size.Validate(); err != nil {
+			return "", fmt.Errorf("%s[%.40q]: %w", field, name, err)
+		}
+		if strings.Contains(name, "\n") {
+			return "", fmt.Errorf("%s[%.40q]: the name has a control character", field, name)
+		}
+		by[name] = size
+	}
+	return policy.SizesOf(by), nil
+}
+
+func windowsFromProto(messages []*tkcoordv1.Policy, compile ZoneCompiler) (policy.Windows, error) {
+	if len(messages) > policy.MaxWindows {
+		return policy.Windows{}, fmt.Errorf("windows: got %d, want at most %d", len(messages), policy.MaxWindows)
+	}
+	var all []policy.Policy
+	for i, w := range messages {
+		if len(w.GetWindows()) > 0 {
+			return policy.Windows{}, fmt.Errorf("windows[%d]: a window has no windows of its own", i)
+		}
+		window, err := FromProto(w, compile)
+		if err != nil {
+			return policy.Windows{}, fmt.Errorf("windows[%d]: %w", i, err)
+		}
+		all = append(all, window)
+	}
+	return policy.WindowsOf(all), nil
+}
+
+func rulesFromProto(messages []*tkcoordv1.Rule) policy.Rules {
+	var all []policy.Rule
+	for _, r := range messages {
+		all = append(all, policy.Rule{
+			Descriptor: policy.ParseDescriptor(r.GetEntries()), Policy: r.GetPolicy(), Deny: escrow.Millis(r.GetDenyMs()),
+			Unlimited: r.GetUnlimited(), Shadow: r.GetShadow(), Shared: r.GetShared(), Prepaid: r.GetPrepaid(),
+			Name: r.GetName(), Replaces: r.GetReplaces(),
+			Plan: r.GetPlan(), Limit: r.GetLimit(), QuotaMode: r.GetQuotaMode(), Metadata: r.GetMetadata(), Refunds: r.GetRefunds(),
+		})
+	}
+	return policy.RulesOf(all)
+}
+
+// cadenceFromProto converts a cadence. It returns the zero Cadence if c is nil.
+func cadenceFromProto(c *tkcoordv1.Cadence, compile ZoneCompiler) (escrow.Cadence, error) {
+	if c == nil {
+		return escrow.Cadence{}, nil
+	}
+	for k := escrow.Fixed; k <= escrow.CalendarMonth; k++ {
+		if k.String() == c.GetKind() {
+			zone, err := zoneFromProto(c, compile)
+			return escrow.Cadence{
+				Kind: k, Period: escrow.Millis(c.GetPeriodMs()), Anchor: escrow.Millis(c.GetAnchorMs()),
+				OffsetMinutes: c.GetOffsetMinutes(), WeekStart: c.GetWeekStart(), Zone: zone, BillingDays: c.GetBillingDays(),
+			}, err
+		}
+	}
+	return escrow.Cadence{},
+		fmt.Errorf("cadence.kind: got %.40q, want one of fixed, calendar-day, calendar-week, calendar-month", c.GetKind())
+}
+
+// zoneFromProto returns the time zone of a cadence, and compiles it if the message has only its name.
+func zoneFromProto(c *tkcoordv1.Cadence, compile ZoneCompiler) (escrow.Zone, error) {
+	if c.GetTimezone() == "" {
+		return "", nil
+	}
+	if z := escrow.Zone(c.GetCompiledTimezone()); z.Name() == c.GetTimezone() {
+		return z, nil
+	}
+	z, err := compile(c.GetTimezone())
+	if err != nil {
+		return "", fmt.Errorf("cadence.timezone: %w", err)
+	}
+	return z, nil
+}
