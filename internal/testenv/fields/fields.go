@@ -6,15 +6,18 @@ import (
 	"maps"
 	"reflect"
 	"slices"
+	"strings"
 	"testing"
 )
 
 // CheckConversion changes each exported field of a source value, one at a time, and fails the test if the
-// JSON encoding of the converted value stays the same. It descends into structs, pointers and slices, so
-// the source may be a protobuf message. newSource returns a new copy of the value to start from.
+// JSON encoding of the converted value stays the same. It descends into structs, pointers, slices and maps
+// of pointers, so the source may be a protobuf message. newSource returns a new copy of the value to
+// start from.
 //
 // omitted maps the paths of the fields that the conversion is meant to drop, such as "Record.Note", to the
-// reasons. The test also fails if one of those fields is not dropped, or does not exist.
+// reasons. The test also fails if one of those fields is not dropped, or does not exist. The path of a struct
+// stands for all of its fields that are dropped.
 func CheckConversion[Source, Result any](t testing.TB, newSource func() *Source, convert func(*Source) Result, omitted map[string]string) {
 	t.Helper()
 	encode := func(source *Source) string {
@@ -29,8 +32,15 @@ func CheckConversion[Source, Result any](t testing.TB, newSource func() *Source,
 		before, after := newSource(), newSource()
 		f.reach(reflect.ValueOf(before))
 		change(t, f.reach(reflect.ValueOf(after)))
-		dropped[f.path] = encode(before) == encode(after)
-		if dropped[f.path] && omitted[f.path] == "" {
+		if encode(before) != encode(after) {
+			continue
+		}
+		path := f.path
+		for omitted[path] == "" && strings.Contains(path, ".") {
+			path = path[:strings.LastIndexByte(path, '.')]
+		}
+		dropped[path] = true
+		if omitted[path] == "" {
 			t.Errorf("the conversion drops the field %s of %T", f.path, (*Source)(nil))
 		}
 	}
@@ -56,7 +66,7 @@ func listLeaves(structType reflect.Type, enclosing []reflect.Type) (leaves []lea
 			continue
 		}
 		inner := field.Type
-		for inner.Kind() == reflect.Pointer || inner.Kind() == reflect.Slice {
+		for inner.Kind() == reflect.Pointer || inner.Kind() == reflect.Slice || inner.Kind() == reflect.Map {
 			inner = inner.Elem()
 		}
 		if inner.Kind() != reflect.Struct || slices.Contains(enclosing, inner) {
@@ -78,7 +88,8 @@ func (f leaf) reach(v reflect.Value) reflect.Value {
 	return v
 }
 
-// element follows pointers and the first elements of slices from v, and creates those that are missing.
+// element follows pointers, the first elements of slices, and the elements of maps with the zero key from v. It
+// creates those that are missing.
 func element(v reflect.Value) reflect.Value {
 	switch {
 	case v.Kind() == reflect.Pointer:
@@ -91,6 +102,15 @@ func element(v reflect.Value) reflect.Value {
 			v.Set(reflect.MakeSlice(v.Type(), 1, 1))
 		}
 		return element(v.Index(0))
+	case v.Kind() == reflect.Map && v.Type().Elem().Kind() == reflect.Pointer:
+		if v.IsNil() {
+			v.Set(reflect.MakeMap(v.Type()))
+		}
+		key := reflect.Zero(v.Type().Key())
+		if !v.MapIndex(key).IsValid() {
+			v.SetMapIndex(key, reflect.New(v.Type().Elem().Elem()))
+		}
+		return element(v.MapIndex(key))
 	}
 	return v
 }
