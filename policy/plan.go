@@ -17,14 +17,15 @@ const (
 	Unchanged ChangeKind = "unchanged"
 )
 
-// A Change describes what applying a set of policies does to one policy.
+// A Change describes what applying a set of policies does to one policy. The doc tags describe its JSON
+// form in the reference of the HTTP API.
 type Change struct {
-	Kind ChangeKind `json:"kind"`
-	Name string     `json:"name"`
+	Kind ChangeKind `json:"kind" doc:"add, update or delete."`
+	Name string     `json:"name" doc:"The name of the policy."`
 	// Fields lists the keys that differ, in the order of a policy file.
-	Fields []FieldChange `json:"fields,omitempty"`
+	Fields []FieldChange `json:"fields,omitempty" doc:"The keys of the policy file that differ."`
 	// Notes explain the effects of the change on requests.
-	Notes []string `json:"notes,omitempty"`
+	Notes []string `json:"notes,omitempty" doc:"The effects of the change on requests."`
 
 	Old Policy `json:"-"` // set for Update, Delete and Unchanged
 	New Policy `json:"-"` // set for Add, Update and Unchanged

@@ -1,11 +1,16 @@
 package jsonv1
 
 import (
+	"encoding/json"
+	"os"
+	"path/filepath"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/testenv/fields"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 func zero[T any]() *T { return new(T) }
@@ -17,5 +22,65 @@ func TestConversionsDropNoField(t *testing.T) {
 	fields.CheckConversion(t, zero, func(res *tkcoordv1.ReserveResponse) any { return ReserveResponseOf(res, subjects, 0) }, omitted)
 	fields.CheckConversion(t, zero, SettlementOf, nil)
 	fields.CheckConversion(t, zero, KeyStatusOf, nil)
-	fields.CheckConversion(t, zero, UsageEffectOf, nil)
+	fields.CheckConversion(t, zero, PlanEffectsOf, map[string]string{"Version": "the plan has it as base_version"})
+}
+
+func TestStatusDropsNoField(t *testing.T) {
+	ofLeader := func() *tkcoordv1.StatusResponse { return &tkcoordv1.StatusResponse{Leader: &tkcoordv1.Leader{}} }
+	fields.CheckConversion(t, ofLeader, StatusOf, nil)
+}
+
+func TestPolicyListDropsNoField(t *testing.T) {
+	convert := func(res *tkcoordv1.GetPoliciesResponse) PolicyList {
+		list, err := PolicyListOf(res, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return list
+	}
+	fields.CheckConversion(t, zero, convert, map[string]string{
+		"Policies.Policy": "the definition comes from the converted policy; see TestDefinitionsAreAPolicyFile",
+		"MayHold":         "it only tells tkcoord policy reopen whether there is anything to do",
+	})
+}
+
+// The definitions in a list, put into a policy file, are the same policies again.
+func TestDefinitionsAreAPolicyFile(t *testing.T) {
+	names, err := filepath.Glob("../../policy/testdata/good/*.yaml")
+	if err != nil || len(names) == 0 {
+		t.Fatalf("no policy files: %v", err)
+	}
+	for _, name := range names {
+		data, err := os.ReadFile(name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		file, err := policy.Parse(name, data)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var res tkcoordv1.GetPoliciesResponse
+		for _, p := range file.Policies {
+			res.Policies = append(res.Policies, &tkcoordv1.PolicyStatus{Policy: policyproto.ToProto(p)})
+		}
+		list, err := PolicyListOf(&res, file.Policies)
+		if err != nil {
+			t.Fatal(err)
+		}
+		definitions := map[string]any{}
+		for _, p := range list.Policies {
+			definitions[p.Name] = p.Definition
+		}
+		data, err = json.Marshal(map[string]any{"version": 2, "limiters": definitions})
+		if err != nil {
+			t.Fatal(err)
+		}
+		again, err := policy.Parse("definitions.json", data)
+		if err != nil {
+			t.Fatalf("%s: %v", name, err)
+		}
+		if changes := NewPolicyPlan(0, policy.Compare(file.Policies, again.Policies)).Changes; len(changes) > 0 {
+			t.Errorf("%s: the definitions differ from the policies: %v", name, changes)
+		}
+	}
 }

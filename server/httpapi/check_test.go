@@ -49,7 +49,8 @@ func TestDecisions(t *testing.T) {
 		}
 		c.wantRemaining("kim", 7)
 
-		c.get("/v1/status").want(200, "serving=true", `leader="`+c.cluster.Leader().Name+`"`, "members.2.voter=true", "alarms=[]")
+		c.get("/v1/status").want(200, "serving=true", `leader.node_id="`+c.cluster.Leader().Name+`"`,
+			`members.2.gossip="alive"`, "alarms=[]")
 
 		// Without a quorum, a check gets the fail mode's denial, and other requests get 503.
 		for _, n := range c.cluster.Nodes {

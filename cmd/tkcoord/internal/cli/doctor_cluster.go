@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/transport"
@@ -172,7 +173,7 @@ func (d *diagnosis) examineQuorum(r *statusReport) {
 	}
 	voters := 0
 	for _, m := range r.Members {
-		if m.Role != "non-voter" {
+		if m.Role != jsonv1.RoleNonVoter {
 			voters++
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/ca"
@@ -213,10 +214,12 @@ func TestDoctorComparesNodes(t *testing.T) {
 		}
 	}
 	examine := func(nodes ...*nodeFacts) *diagnosis {
-		d, r := new(diagnosis), &statusReport{ClusterVersion: 1, Leader: &leaderReport{NodeID: "a"}}
+		d, r := new(diagnosis), new(statusReport)
+		r.ClusterVersion, r.Leader = 1, &jsonv1.Leader{NodeID: "a"}
 		for _, n := range nodes {
 			r.Members = append(r.Members, memberReport{
-				NodeID: n.NodeId, GRPCAddress: "192.0.2.1:7700", Version: n.Version, LogVersion: 2, Node: &nodeReport{},
+				Member: jsonv1.Member{NodeID: n.NodeId, GRPCAddress: "192.0.2.1:7700", Version: n.Version, LogVersion: 2},
+				Node:   &jsonv1.NodeStatus{},
 			})
 		}
 		d.examineFacts(nodes, r)

@@ -5,27 +5,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 )
 
-// A holdReport describes the recovery hold of a policy in JSON output. See tkcoordv1.RecoveryHold.
-type holdReport struct {
-	Policy      string `json:"policy"`
-	UntilMs     int64  `json:"until_ms"`
-	RemainingMs int64  `json:"remaining_ms"`
-	Refills     bool   `json:"refills"`
-	Inherited   bool   `json:"inherited,omitempty"`
-}
-
-func newHoldReports(holds []*tkcoordv1.RecoveryHold) (all []holdReport) {
-	for _, h := range holds {
-		all = append(all, holdReport{h.Policy, h.UntilMs, h.RemainingMs, h.Refills, h.Inherited})
-	}
-	return all
-}
-
-// effect says what the hold does to requests, and until when.
-func (h holdReport) effect() string {
+// holdEffect says what the hold does to requests, and until when.
+func holdEffect(h jsonv1.RecoveryHold) string {
 	until := fmt.Sprintf("until %s (%s)", formatSeconds(h.UntilMs+999), formatHoldLength(h.RemainingMs))
 	if h.Refills {
 		return "its keys refill from empty " + until
@@ -33,20 +17,21 @@ func (h holdReport) effect() string {
 	return "it denies requests " + until
 }
 
-// String describes the hold and how to end it.
-func (h holdReport) String() string {
+// describeHold describes the hold and how to end it.
+func describeHold(h jsonv1.RecoveryHold) string {
 	if h.Inherited {
 		return fmt.Sprintf("policy %s is on hold after a recovery of the root: %s; "+
-			"to end the hold, run at the root: tkcoord policy reopen %[1]s", h.Policy, h.effect())
+			"to end the hold, run at the root: tkcoord policy reopen %[1]s", h.Policy, holdEffect(h))
 	}
-	return fmt.Sprintf("policy %s is on hold after a recovery: %s; to end the hold, run: tkcoord policy reopen %[1]s", h.Policy, h.effect())
+	return fmt.Sprintf("policy %s is on hold after a recovery: %s; to end the hold, run: tkcoord policy reopen %[1]s",
+		h.Policy, holdEffect(h))
 }
 
 // holdComments describes recovery holds in comments of a policy file.
-func holdComments(holds []holdReport) string {
+func holdComments(holds []jsonv1.RecoveryHold) string {
 	var b strings.Builder
 	for _, h := range holds[:min(len(holds), maxHoldRows)] {
-		for _, line := range strings.Split(strings.TrimSpace(wrapText("  ", oneLine(h.String()))), "\n") {
+		for _, line := range strings.Split(strings.TrimSpace(wrapText("  ", oneLine(describeHold(h)))), "\n") {
 			b.WriteString("# " + strings.TrimSpace(line) + "\n")
 		}
 	}
@@ -57,10 +42,10 @@ func holdComments(holds []holdReport) string {
 }
 
 // plannedHoldsText warns that a plan puts policies on hold. It returns "" if there are none.
-func plannedHoldsText(holds []holdReport) (text string) {
+func plannedHoldsText(holds []jsonv1.RecoveryHold) (text string) {
 	for _, h := range holds[:min(len(holds), maxHoldRows)] {
 		text += wrapText("", fmt.Sprintf("! policy %s will be on hold, because the cluster was recovered: %s. "+
-			"To open it at once, run afterwards: tkcoord policy reopen %[1]s", oneLine(h.Policy), h.effect()))
+			"To open it at once, run afterwards: tkcoord policy reopen %[1]s", oneLine(h.Policy), holdEffect(h)))
 	}
 	if more := len(holds) - maxHoldRows; more > 0 {
 		text += fmt.Sprintf("! %d more will be on hold (-o json lists all)\n", more)

@@ -49,7 +49,30 @@ limiters:
 	}
 }
 
-// flattenJSON returns the values in a key's status by their paths, such as "windows.0.used". Of the values that
+func TestPolicyAndStatusJSONAgreeWithHTTP(t *testing.T) {
+	t.Parallel()
+	c := startAtMidday(t, 1, twoPolicies)
+	get := func(path string, command ...string) (web, cli map[string]any) {
+		code, body := httpGet(t, c.members[0].cfg.API.Address, path)
+		if code != http.StatusOK {
+			t.Fatalf("%s: got status %d: %s", path, code, body)
+		}
+		printed := tkcoord(t, append(command, "-o", "json", "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")...)
+		return flattenJSON(t, body), flattenJSON(t, printed.stdout)
+	}
+	if web, cli := get("/v1/policies", "policy", "get"); !maps.Equal(web, cli) || web["policies.0.definition.limit."] == nil {
+		t.Errorf("the policies are %v over HTTP and %v in the CLI", web, cli)
+	}
+	// The values of a status change all the time, and the CLI adds the responses of the other members.
+	web, cli := get("/v1/status", "status")
+	for path := range web {
+		if _, ok := cli[path]; !ok {
+			t.Errorf("the status in the CLI lacks %s", path)
+		}
+	}
+}
+
+// flattenJSON returns the values in a JSON text by their paths, such as "windows.0.used". Of the values that
 // change as real time passes, it keeps only that they are present.
 func flattenJSON(t *testing.T, text string) map[string]any {
 	t.Helper()

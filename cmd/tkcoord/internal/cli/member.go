@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"google.golang.org/grpc"
 )
@@ -74,31 +75,15 @@ func getStatus(ctx context.Context, c *client) (*tkcoordv1.StatusResponse, error
 
 // A membersReport is the JSON output of tkcoord member list.
 type membersReport struct {
-	Members []memberAddresses `json:"members"`
-}
-
-type memberAddresses struct {
-	NodeID      string `json:"node_id"`
-	ServerID    string `json:"server_id"`
-	Site        string `json:"site"`
-	Role        string `json:"role"`
-	RaftAddress string `json:"raft_address"`
-	GRPCAddress string `json:"grpc_address"`
-	HTTPAddress string `json:"http_address"`
-	Gossip      string `json:"gossip"`
-	Version     string `json:"version"`
-	LogVersion  uint32 `json:"log_version"`
+	Members []jsonv1.Member `json:"members"`
 }
 
 func writeMembers(w io.Writer, format string, members []*tkcoordv1.Member) error {
-	r := membersReport{[]memberAddresses{}}
+	r := membersReport{jsonv1.MembersOf(members)}
 	var t table
 	t.row("NODE", "SERVER", "ROLE", "GRPC", "RAFT", "HTTP") // fits into 80 columns
-	for _, m := range members {
-		r.Members = append(r.Members, memberAddresses{
-			m.NodeId, m.ServerId, m.Site, memberRole(m), m.RaftAddress, m.GrpcAddress, m.HttpAddress, m.Gossip, m.Version, m.LogVersion,
-		})
-		t.row(m.NodeId, m.ServerId, memberRole(m), m.GrpcAddress, m.RaftAddress, m.HttpAddress)
+	for _, m := range r.Members {
+		t.row(m.NodeID, m.ServerID, m.Role, m.GRPCAddress, m.RaftAddress, m.HTTPAddress)
 	}
 	if format == formatJSON {
 		return writeJSON(w, r)
@@ -195,7 +180,7 @@ func removalText(members []*tkcoordv1.Member, node string) (string, error) {
 		}
 	}
 	return fmt.Sprintf("%s is a %s. Now %s; without %s, %s.",
-		node, memberRole(m), faultToleranceText(voters), node, faultToleranceText(voters-1)), nil
+		node, jsonv1.RoleOf(m), faultToleranceText(voters), node, faultToleranceText(voters-1)), nil
 }
 
 var errNoMember = errors.New("no member has that name")
@@ -210,7 +195,7 @@ func findMember(members []*tkcoordv1.Member, name string) (*tkcoordv1.Member, er
 		case m.ServerId:
 			return m, nil
 		case m.NodeId:
-			found, ids = append(found, m), append(ids, fmt.Sprintf("%s (%s)", m.ServerId, memberRole(m)))
+			found, ids = append(found, m), append(ids, fmt.Sprintf("%s (%s)", m.ServerId, jsonv1.RoleOf(m)))
 		}
 	}
 	switch len(found) {

@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"google.golang.org/grpc"
 )
@@ -77,13 +78,9 @@ const leaderPollInterval = 50 * time.Millisecond
 
 func (a *cli) showTransfer(l *tkcoordv1.Leader) error {
 	if a.opts.output == formatJSON {
-		var report struct {
-			Leader *leaderReport `json:"leader"` // null if the new leader is unknown
-		}
-		if l != nil {
-			report.Leader = &leaderReport{l.NodeId, l.Address, l.Term}
-		}
-		return writeJSON(a.stdout, report)
+		return writeJSON(a.stdout, struct {
+			Leader *jsonv1.Leader `json:"leader"` // null if the new leader is unknown
+		}{jsonv1.OptionalLeader(l)})
 	}
 	if l == nil {
 		return a.print("leadership was transferred\n")

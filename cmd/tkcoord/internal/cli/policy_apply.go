@@ -91,7 +91,7 @@ func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, consent consent
 	}
 	switch {
 	case quiet:
-		return writeJSON(a.stdout, p)
+		return writeJSON(a.stdout, p.report())
 	case p.Applied:
 		return a.print("applied: the policies are at version %d\n", p.NewVersion)
 	default:

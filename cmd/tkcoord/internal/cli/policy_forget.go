@@ -75,11 +75,10 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 	if err != nil {
 		return fmt.Errorf("find out what the change forgets: %w", err)
 	}
-	p.Holds = newHoldReports(res.Holds)
+	p.PlanEffects = jsonv1.PlanEffectsOf(res)
 	notes := make(map[string][]string)
-	for _, e := range res.Effects {
-		effect := jsonv1.UsageEffectOf(e)
-		p.UsageEffects, notes[e.Policy] = append(p.UsageEffects, effect), append(notes[e.Policy], usageNotes(&effect)...)
+	for _, e := range p.UsageEffects {
+		notes[e.Policy] = append(notes[e.Policy], usageNotes(&e)...)
 	}
 	for i := range p.Changes {
 		change := &p.Changes[i]

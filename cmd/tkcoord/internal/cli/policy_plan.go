@@ -104,23 +104,16 @@ func refuseFileArgs(_ *cobra.Command, args []string) error {
 	return nil
 }
 
-// A plan is a set of changes to one version of the cluster's policies. Its JSON form is stable.
+// A plan is a set of changes to one version of the cluster's policies.
 type plan struct {
-	Version uint64          `json:"version"` // the policy version that the changes apply to
-	Changes []policy.Change `json:"changes"`
-	Applied bool            `json:"applied"`
+	Version uint64 // the policy version that the changes apply to
+	// Changes also has an element for each policy that is unchanged.
+	Changes []policy.Change
+	Applied bool
 	// NewVersion is the policy version after the plan was applied, or 0 if it was not applied.
-	NewVersion uint64 `json:"new_version"`
-	// Local declares that the added and updated policies count only the requests of this cluster.
-	Local bool `json:"local,omitempty"`
-	// RollbackTo is the version that the plan restores, or nil if the plan is not a rollback.
-	RollbackTo *uint64 `json:"rollback_to,omitempty"`
-	// Replay is set only with --replay.
-	Replay *replayResult `json:"replay,omitempty"`
-	// UsageEffects says what the policies would forget or regain.
-	UsageEffects []jsonv1.UsageEffect `json:"usage_effects,omitempty"`
-	// Holds are the recovery holds that the added and updated policies will have.
-	Holds []holdReport `json:"holds,omitempty"`
+	NewVersion uint64
+	jsonv1.PlanEffects
+	planDetails
 
 	against  []string                           // the files that stand for the cluster, if there are any
 	inRegion bool                               // the cluster is a region, or is about to join a parent
@@ -128,6 +121,31 @@ type plan struct {
 
 	forgetUsage policy.Consent // the value of --forget-usage
 	message     string         // the value of --message
+}
+
+// planDetails are the parts of a plan that only the command line has.
+type planDetails struct {
+	// Local declares that the added and updated policies count only the requests of this cluster.
+	Local bool `json:"local,omitempty"`
+	// RollbackTo is the version that the plan restores, or nil if the plan is not a rollback.
+	RollbackTo *uint64 `json:"rollback_to,omitempty"`
+	// Replay is set only with --replay.
+	Replay *replayResult `json:"replay,omitempty"`
+}
+
+// A planReport is the JSON output of the commands that plan or change policies.
+type planReport struct {
+	jsonv1.PolicyPlan
+	planDetails
+}
+
+func (p *plan) report() planReport {
+	r := planReport{jsonv1.NewPolicyPlan(p.Version, p.Changes), p.planDetails}
+	r.PlanEffects = p.PlanEffects
+	if p.Applied {
+		r.Applied, r.Version = true, p.NewVersion
+	}
+	return r
 }
 
 // plan reads the policy files and compares them with the cluster.
@@ -182,7 +200,7 @@ func (p *plan) hasChanges() bool {
 // showPlan writes a plan to stdout in the selected output format.
 func (a *cli) showPlan(p *plan) error {
 	if a.opts.output == formatJSON {
-		return writeJSON(a.stdout, p)
+		return writeJSON(a.stdout, p.report())
 	}
 	return p.write(a.stdout)
 }

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc"
@@ -49,8 +50,8 @@ hold for their 30 seconds. Reopen a policy of the root at the root.`,
 // A reopenReport is the JSON output of tkcoord policy reopen.
 type reopenReport struct {
 	// Reopened are the holds that the policies had, and Remaining those that they still have.
-	Reopened  []plannedHold `json:"reopened"`
-	Remaining []holdReport  `json:"still_on_hold"`
+	Reopened  []plannedHold         `json:"reopened"`
+	Remaining []jsonv1.RecoveryHold `json:"still_on_hold"`
 }
 
 func (a *cli) reopen(ctx context.Context, c *client, req *tkcoordv1.ReopenPoliciesRequest, yes bool) error {
@@ -58,13 +59,13 @@ func (a *cli) reopen(ctx context.Context, c *client, req *tkcoordv1.ReopenPolici
 	if err != nil {
 		return err
 	}
-	r := reopenReport{Remaining: []holdReport{}}
+	r := reopenReport{Remaining: []jsonv1.RecoveryHold{}}
 	r.Reopened, err = holdsToEnd(current, req.All)
 	if err != nil {
 		return err
 	}
 	if len(r.Reopened) == 0 && (!req.All || !current.MayHold) {
-		r.Remaining = append(r.Remaining, newHoldReports(current.Holds)...)
+		r.Remaining = append(r.Remaining, jsonv1.RecoveryHoldsOf(current.Holds)...)
 		return a.showReopened(r, "nothing to reopen")
 	}
 	if err := a.confirmReopen(ctx, r.Reopened, req.All, yes); err != nil {
@@ -77,7 +78,7 @@ func (a *cli) reopen(ctx context.Context, c *client, req *tkcoordv1.ReopenPolici
 	if err != nil {
 		return err
 	}
-	r.Remaining = append(r.Remaining, newHoldReports(res.Holds)...)
+	r.Remaining = append(r.Remaining, jsonv1.RecoveryHoldsOf(res.Holds)...)
 	return a.showReopened(r, "reopened")
 }
 
@@ -93,7 +94,7 @@ func holdsToEnd(res *tkcoordv1.GetPoliciesResponse, all bool) ([]plannedHold, er
 		byName[policies[i].Name] = &policies[i]
 	}
 	holds := []plannedHold{}
-	for _, h := range newHoldReports(res.Holds) {
+	for _, h := range jsonv1.RecoveryHoldsOf(res.Holds) {
 		if p := byName[h.Policy]; p != nil && !h.Inherited {
 			holds = append(holds, newPlannedHold(h, p))
 		}
@@ -129,7 +130,7 @@ func (a *cli) showReopened(r reopenReport, outcome string) error {
 		if h.Inherited {
 			why = "only the root can reopen it"
 		}
-		text += wrapText("", fmt.Sprintf("policy %s: %s, so %s", oneLine(h.Policy), why, h.effect()))
+		text += wrapText("", fmt.Sprintf("policy %s: %s, so %s", oneLine(h.Policy), why, holdEffect(h)))
 	}
 	return a.print("%s", text)
 }

@@ -88,7 +88,7 @@ func TestReplayWithKeyRecords(t *testing.T) {
 			"policy", "plan", "-f", wanted, "--replay", log, "--replay-policy", "api", "--replay-key", "user", "-o", "json",
 		}, args...)...)
 		r.wants(t, exitDone, "")
-		var got plan
+		var got planReport
 		r.json(t, &got)
 		if p := got.Replay; len(got.Changes) != 1 || p.KeyRecords != 1 || p.NewlyDenied != 1 || p.Keys[0].Key != "bob" {
 			t.Errorf("got %s, want only bob to be denied", r.stdout)

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -54,7 +55,7 @@ serving for more than ten minutes, you must choose, at a prompt or with
 
 // A plannedHold is the recovery hold of a policy, with the cost of ending it.
 type plannedHold struct {
-	holdReport
+	jsonv1.RecoveryHold
 	// MaxExcess is the most units by which a key with the policy's own limit may exceed it if the
 	// policy is reopened. Under a fair policy it applies to all tenants together.
 	MaxExcess  int64 `json:"may_be_exceeded_by"`
@@ -62,8 +63,8 @@ type plannedHold struct {
 }
 
 // newPlannedHold adds the cost of reopening p to its hold.
-func newPlannedHold(h holdReport, p *policy.Policy) plannedHold {
-	x := plannedHold{holdReport: h, MaxExcess: int64(p.Limit)}
+func newPlannedHold(h jsonv1.RecoveryHold, p *policy.Policy) plannedHold {
+	x := plannedHold{RecoveryHold: h, MaxExcess: int64(p.Limit)}
 	if s, err := strategy.New(p.Rate); err == nil {
 		x.MaxExcess = int64(s.Limit())
 	}
@@ -86,7 +87,9 @@ func planHolds(m *fsm.Machine, policies []fsm.PolicyStatus) []plannedHold {
 	for _, h := range m.Holds(m.Now()) {
 		i, _ := slices.BinarySearchFunc(policies, h.Policy, func(p fsm.PolicyStatus, name string) int { return cmp.Compare(p.Name, name) })
 		if !h.Inherited {
-			report := holdReport{Policy: h.Policy, UntilMs: int64(h.Until), RemainingMs: int64(h.Until - m.Now()), Refills: h.Refills}
+			report := jsonv1.RecoveryHold{
+				Policy: h.Policy, UntilMs: int64(h.Until), RemainingMs: int64(h.Until - m.Now()), Refills: h.Refills,
+			}
 			all = append(all, newPlannedHold(report, &policies[i].Policy))
 		}
 	}

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 )
@@ -98,8 +99,8 @@ func TestPolicyReopen(t *testing.T) {
 func TestHoldCostsAreBounded(t *testing.T) {
 	var holds []plannedHold
 	for i := range 10_000 {
-		h := holdReport{Policy: fmt.Sprint("monthly-", i), UntilMs: int64(clock.MaxInstant) / 2, RemainingMs: 30 * 86_400_000}
-		holds = append(holds, plannedHold{holdReport: h, excessText: "1000000000 per key"})
+		h := jsonv1.RecoveryHold{Policy: fmt.Sprint("monthly-", i), UntilMs: int64(clock.MaxInstant) / 2, RemainingMs: 30 * 86_400_000}
+		holds = append(holds, plannedHold{RecoveryHold: h, excessText: "1000000000 per key"})
 	}
 	var out bytes.Buffer
 	if err := writeHoldCosts(&out, holds, "SAFETY", "SERVICE: EXCESS"); err != nil || strings.Count(out.String(), "\n") > 25 {
@@ -110,14 +111,15 @@ func TestHoldCostsAreBounded(t *testing.T) {
 
 // Without a leader, the advice depends on which voters answer and still have their data.
 func TestAdviceWithoutLeader(t *testing.T) {
-	states := map[rune]*nodeReport{'d': {LastIndex: 9}, 'e': {}, '-': nil} // has its data, is empty, does not answer
+	states := map[rune]*jsonv1.NodeStatus{'d': {LastIndex: 9}, 'e': {}, '-': nil} // has its data, is empty, does not answer
 	for voters, want := range map[string]string{
 		"": "no node that answers is in a cluster", "dee": "the majority is lost", "de-": "c must run", "d--": "b or c must run",
 		"dde": "a majority of the voters answers", "ddee-": "e must run", "ddeee": "the majority is lost",
 	} {
 		var r statusReport
 		for i, state := range voters {
-			r.Members = append(r.Members, memberReport{NodeID: string(rune('a' + i)), Role: "voter", Node: states[state]})
+			member := jsonv1.Member{NodeID: string(rune('a' + i)), Role: jsonv1.RoleVoter}
+			r.Members = append(r.Members, memberReport{Member: member, Node: states[state]})
 		}
 		if err := r.checkLeader(); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, want %q", voters, err, want)

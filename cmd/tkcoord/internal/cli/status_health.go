@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 )
 
 // maxClockLag is the largest difference between the cluster clock and the voters' median wall clock
@@ -55,7 +57,7 @@ func (r *statusReport) findProblems(results []statusResult) {
 	}
 	for _, m := range r.Members {
 		switch {
-		case m.Role == replacedRole:
+		case m.Role == jsonv1.RoleReplaced:
 			problem("node %s is a new server, which does not vote yet: take no other node down", m.NodeID)
 			continue
 		case m.Node == nil:
@@ -66,8 +68,8 @@ func (r *statusReport) findProblems(results []statusResult) {
 		case !m.Healthy:
 			problem("node %s is not healthy", m.NodeID)
 		}
-		if r.Leader != nil && m.Node.LeaderID != "" && m.Node.LeaderID != r.Leader.NodeID {
-			problem("node %s says that %s is the leader, in term %d", m.NodeID, m.Node.LeaderID, m.Node.Term)
+		if r.Leader != nil && m.Node.Leader != nil && m.Node.Leader.NodeID != r.Leader.NodeID {
+			problem("node %s says that %s is the leader, in term %d", m.NodeID, m.Node.Leader.NodeID, m.Node.Term)
 		}
 	}
 	for _, a := range results {
@@ -152,7 +154,7 @@ func (r *statusReport) findLowDisks(results []statusResult) {
 // findHolds adds a problem for each recovery hold that the status lists.
 func (r *statusReport) findHolds() {
 	for _, h := range r.Holds {
-		r.reporter(holdProblem)("%s", h.String())
+		r.reporter(holdProblem)("%s", describeHold(h))
 	}
 	if more := r.HeldPolicies - int64(len(r.Holds)); more > 0 {
 		r.reporter(holdProblem)("%d more are on hold; to end all holds, run: tkcoord policy reopen --all", more)
@@ -174,7 +176,7 @@ func (r *statusReport) checkLeader() error {
 	var voters int
 	var emptied, silent []string
 	for _, m := range r.Members {
-		if m.Role == "non-voter" {
+		if m.Role == jsonv1.RoleNonVoter {
 			continue
 		}
 		voters++
@@ -189,7 +191,7 @@ func (r *statusReport) checkLeader() error {
 	switch spare := voters - (voters/2 + 1); {
 	case len(emptied) > spare:
 		return hint(fmt.Errorf("no leader: the majority is lost, because the data of %s is gone", strings.Join(emptied, " and ")),
-			"no leader will be elected: run tkcoord recover on node %s, see docs/guides/recovery.md", r.Source)
+			"no leader will be elected: run tkcoord recover on node %s, see docs/guides/recovery.md", r.NodeID)
 	case len(emptied)+len(silent) > spare:
 		return hint(fmt.Errorf("no leader: too few voters answer, and %s must run", strings.Join(silent, " or ")),
 			"start or reconnect the nodes; if their disks are permanently lost, run tkcoord recover, see docs/guides/recovery.md")

@@ -52,11 +52,11 @@ func (r *statusReport) summaryTable() *table {
 	}
 	t.row("policies", r.ifKnown(fmt.Sprintf("version %d", r.PolicyVersion)))
 	t.row("in use", r.ifKnown(fmt.Sprintf("%s, %s", pluralize(r.Edges, "edge"), pluralize(r.Budgets, "budget"))))
-	t.row("seen by", r.Source)
+	t.row("seen by", r.NodeID)
 	return &t
 }
 
-// ifKnown returns text, which describes the replicated state, or "unknown" if the node r.Source has
+// ifKnown returns text, which describes the replicated state, or "unknown" if the node r.NodeID has
 // not loaded that state. A node that restarts without a snapshot loads it only once there is a leader.
 func (r *statusReport) ifKnown(text string) string {
 	if r.ClusterID != "" && r.ClusterVersion == 0 {
@@ -65,7 +65,7 @@ func (r *statusReport) ifKnown(text string) string {
 	return text
 }
 
-// clockText compares the cluster clock with the wall clock of the node r.Source.
+// clockText compares the cluster clock with the wall clock of the node r.NodeID.
 func (r *statusReport) clockText() string {
 	if r.ClusterID == "" {
 		return "" // an uninitialized cluster has no clock
@@ -74,7 +74,7 @@ func (r *statusReport) clockText() string {
 		return "unknown"
 	}
 	behind := time.Duration(r.WallMs-r.ClockMs) * time.Millisecond
-	return fmt.Sprintf("%s, %s the wall clock of %s", formatMillis(r.ClockMs), lagText(behind), r.Source)
+	return fmt.Sprintf("%s, %s the wall clock of %s", formatMillis(r.ClockMs), lagText(behind), r.NodeID)
 }
 
 // membersTable returns the table of members. To fit into 80 columns it omits details: problems are

@@ -1,0 +1,177 @@
+package jsonv1
+
+import (
+	"strings"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+)
+
+// Status describes a node, and the cluster as that node sees it.
+type Status struct {
+	Cluster        string `json:"cluster" doc:"The name of the cluster."`
+	ClusterID      string `json:"cluster_id" doc:"Empty before the cluster is bootstrapped."`
+	Generation     uint64 `json:"generation" doc:"It is 1 for a new cluster, and increases with each recovery."`
+	ClusterVersion uint32 `json:"cluster_version" doc:"The newest log format in use, or 0 before the bootstrap."`
+	Stale          bool   `json:"stale" doc:"True if the node knows no leader, so that its view may be out of date."`
+	NodeStatus
+	MedianLagMs *int64   `json:"median_lag_ms,omitempty" doc:"At the leader, the voters' median wall clock minus clock_ms."`
+	Edges       int64    `json:"edges" doc:"The number of sessions of edges."`
+	Budgets     int64    `json:"budgets" doc:"The number of budgets in the state machine."`
+	Members     []Member `json:"members" doc:"The nodes of the cluster."`
+	Alarms      []Alarm  `json:"alarms" doc:"The conditions that need an operator's attention."`
+
+	HeldPolicies int64          `json:"held_policies,omitempty" doc:"The number of policies that are on hold after a recovery."`
+	Holds        []RecoveryHold `json:"holds,omitempty" doc:"The ten recovery holds that last longest."`
+
+	ParentUnreachable bool     `json:"parent_unreachable,omitempty" doc:"True if the cluster is a region that cannot reach its parent."`
+	ParentJoinProblem string   `json:"parent_join_problem,omitempty" doc:"At the leader, why the cluster has not joined its parent."`
+	RegionApplicants  []string `json:"region_applicants,omitempty" doc:"The clusters that ask to become regions of this one."`
+	ClaimedRegions    []string `json:"claimed_regions,omitempty" doc:"The regions that a restored or recovered copy asks to replace."`
+}
+
+// A NodeStatus is a node's own view of its state.
+type NodeStatus struct {
+	NodeID        string  `json:"node_id" doc:"The name of the node."`
+	Site          string  `json:"site" doc:"The label of the node's location. It may be empty."`
+	Version       string  `json:"version" doc:"The version of the node's program."`
+	Leader        *Leader `json:"leader,omitempty" doc:"Absent if the node knows no leader."`
+	Term          uint64  `json:"term" doc:"The node's Raft term."`
+	RaftState     string  `json:"raft_state" doc:"The node's role in Raft."`
+	LastIndex     uint64  `json:"last_index" doc:"The index of the last entry in the node's log."`
+	LastTerm      uint64  `json:"last_term" doc:"The term of that entry."`
+	CommitIndex   uint64  `json:"commit_index" doc:"The highest index that the node knows to be committed."`
+	AppliedIndex  uint64  `json:"applied_index" doc:"The index of the last log entry that the node has applied."`
+	ClockMs       int64   `json:"clock_ms" doc:"The node's estimate of the cluster clock."`
+	WallMs        int64   `json:"wall_ms" doc:"The node's wall clock."`
+	PolicyVersion uint64  `json:"policy_version" doc:"The version of the cluster's set of policies."`
+	Elections     uint64  `json:"elections" doc:"The number of leader changes that the node has seen since it started."`
+	Serving       bool    `json:"serving" doc:"True if the node serves requests."`
+
+	NotServingReason string      `json:"not_serving_reason,omitempty" doc:"Why serving is false."`
+	NoTrafficReason  string      `json:"no_traffic_reason,omitempty" doc:"Why /readyz fails although the node serves."`
+	LowDisk          *DiskStatus `json:"low_disk,omitempty" doc:"Present only while the node is short of disk space."`
+	ParentAddresses  []string    `json:"parent_addresses,omitempty" doc:"The addresses that the node was given with --parent."`
+	ParentMismatch   string      `json:"parent_mismatch,omitempty" doc:"How the node's --parent differs from that of its cluster."`
+}
+
+// A Leader identifies the leader of a cluster.
+type Leader struct {
+	NodeID  string `json:"node_id" doc:"The name of the node."`
+	Address string `json:"address" doc:"The node's gRPC address."`
+	Term    uint64 `json:"term" doc:"The Raft term in which the node leads."`
+}
+
+// A DiskStatus describes the disk of a node's data directory.
+type DiskStatus struct {
+	Level          string `json:"level" doc:"low, or full if the node has also used up three quarters of its reserve."`
+	SizeBytes      int64  `json:"size_bytes" doc:"The size of the disk."`
+	AvailableBytes int64  `json:"available_bytes" doc:"The free space, including the node's reserve file."`
+	NeededBytes    int64  `json:"needed_bytes" doc:"The space for the reserve, the log's next writes and the next snapshot."`
+}
+
+// A Member is one node of the cluster.
+type Member struct {
+	NodeID       string `json:"node_id" doc:"The name of the node."`
+	ServerID     string `json:"server_id" doc:"The Raft server ID. A node that loses its disk gets a new one."`
+	Site         string `json:"site" doc:"The label of the node's location. It may be empty."`
+	Role         string `json:"role" doc:"leader, voter, non-voter, or replaced if the node runs under a new server ID."`
+	RaftAddress  string `json:"raft_address" doc:"The address at which the node serves Raft."`
+	GRPCAddress  string `json:"grpc_address" doc:"The address at which the node serves gRPC."`
+	HTTPAddress  string `json:"http_address" doc:"The address at which the node serves metrics and health checks."`
+	Version      string `json:"version" doc:"The version of the node's program."`
+	LogVersion   uint32 `json:"log_version" doc:"The newest log format that the node can read."`
+	Gossip       string `json:"gossip" doc:"The node's state in gossip: alive, suspect, dead, left or unknown."`
+	Healthy      bool   `json:"healthy" doc:"True if the node is reachable and up to date."`
+	Lag          *int64 `json:"lag,omitempty" doc:"By how many log entries the node is behind the leader. Absent if unknown."`
+	WallOffsetMs int64  `json:"wall_offset_ms" doc:"The node's wall clock minus the cluster clock."`
+}
+
+// These are the values of Member.Role.
+const (
+	RoleLeader   = "leader"
+	RoleVoter    = "voter"
+	RoleNonVoter = "non-voter"
+	// RoleReplaced is the role of a Raft server whose node lost its disk and has rejoined as a new server.
+	RoleReplaced = "replaced"
+)
+
+// An Alarm is a condition that needs an operator's attention.
+type Alarm struct {
+	Kind       string `json:"kind" doc:"The kind of alarm, such as digest or clock."`
+	NodeID     string `json:"node_id" doc:"The node that the alarm is about."`
+	Detail     string `json:"detail" doc:"What has happened, for people."`
+	RaisedAtMs int64  `json:"raised_at_ms" doc:"When the alarm was raised."`
+}
+
+// StatusOf converts s, which must not be nil.
+func StatusOf(s *tkcoordv1.StatusResponse) Status {
+	out := Status{
+		Cluster: s.Cluster, ClusterID: s.ClusterId, Generation: s.Generation, ClusterVersion: s.ClusterVersion, Stale: s.Stale,
+		NodeStatus: NodeStatusOf(s), Edges: s.Edges, Budgets: s.Budgets, Members: MembersOf(s.Members), Alarms: []Alarm{},
+		HeldPolicies: s.HeldPolicies, Holds: RecoveryHoldsOf(s.Holds), ParentUnreachable: s.ParentUnreachable,
+		ParentJoinProblem: s.ParentJoinProblem, RegionApplicants: s.RegionApplicants, ClaimedRegions: s.ClaimedRegions,
+	}
+	if s.Leader != nil && s.Leader.NodeId == s.NodeId {
+		out.MedianLagMs = new(s.MedianLagMs)
+	}
+	for _, a := range s.Alarms {
+		out.Alarms = append(out.Alarms, Alarm{Kind: a.Kind, NodeID: a.NodeId, Detail: a.Detail, RaisedAtMs: a.RaisedAtMs})
+	}
+	return out
+}
+
+// NodeStatusOf converts the part of s that describes the responding node itself. s must not be nil.
+func NodeStatusOf(s *tkcoordv1.StatusResponse) NodeStatus {
+	out := NodeStatus{
+		NodeID: s.NodeId, Site: s.Site, Version: s.Version, Leader: OptionalLeader(s.Leader), Term: s.Term, RaftState: s.RaftState,
+		LastIndex: s.LastIndex, LastTerm: s.LastTerm, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
+		ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Elections: s.Elections, Serving: s.Serving,
+		NotServingReason: s.NotServingReason, NoTrafficReason: s.NoTrafficReason,
+		ParentAddresses: s.ParentAddresses, ParentMismatch: s.ParentMismatch,
+	}
+	if d := s.LowDisk; d != nil {
+		out.LowDisk = &DiskStatus{
+			Level:     strings.ToLower(strings.TrimPrefix(d.Level.String(), "DISK_LEVEL_")),
+			SizeBytes: d.SizeBytes, AvailableBytes: d.AvailableBytes, NeededBytes: d.NeededBytes,
+		}
+	}
+	return out
+}
+
+// OptionalLeader converts l, and returns nil if l is nil.
+func OptionalLeader(l *tkcoordv1.Leader) *Leader {
+	if l == nil {
+		return nil
+	}
+	return &Leader{NodeID: l.NodeId, Address: l.Address, Term: l.Term}
+}
+
+// MembersOf converts members. The result is never nil.
+func MembersOf(members []*tkcoordv1.Member) []Member {
+	all := make([]Member, len(members))
+	for i, m := range members {
+		all[i] = Member{
+			NodeID: m.NodeId, ServerID: m.ServerId, Site: m.Site, Role: RoleOf(m), RaftAddress: m.RaftAddress, GRPCAddress: m.GrpcAddress,
+			HTTPAddress: m.HttpAddress, Version: m.Version, LogVersion: m.LogVersion, Gossip: m.Gossip, Healthy: m.Healthy,
+			WallOffsetMs: m.WallOffsetMs,
+		}
+		if m.Lag >= 0 {
+			all[i].Lag = new(m.Lag)
+		}
+	}
+	return all
+}
+
+// RoleOf returns the value of Member.Role for m.
+func RoleOf(m *tkcoordv1.Member) string {
+	switch {
+	case m.Leader:
+		return RoleLeader
+	case m.Replaced:
+		return RoleReplaced
+	case m.Voter:
+		return RoleVoter
+	default:
+		return RoleNonVoter
+	}
+}
