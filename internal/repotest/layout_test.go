@@ -1,4 +1,4 @@
-package tkcoord_test
+package repotest
 
 import (
 	"go/ast"
@@ -7,7 +7,6 @@ import (
 	"io/fs"
 	"os"
 	"path"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -15,6 +14,9 @@ import (
 )
 
 const module = "github.com/tkcoord/tkcoord"
+
+// repositoryRoot is the path from this package's directory, in which its tests run, to the top directory.
+const repositoryRoot = "../.."
 
 // domain lists the packages that define limits and their arithmetic.
 const domain = "clock escrow strategy concurrency policy"
@@ -129,7 +131,8 @@ func parseSource(t *testing.T, path, text string) sourceFile {
 func sourceFiles(t *testing.T) []sourceFile {
 	t.Helper()
 	var files []sourceFile
-	err := filepath.WalkDir(".", func(name string, entry fs.DirEntry, err error) error {
+	repository := os.DirFS(repositoryRoot)
+	err := fs.WalkDir(repository, ".", func(name string, entry fs.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
@@ -140,11 +143,11 @@ func sourceFiles(t *testing.T) []sourceFile {
 		if entry.IsDir() || !strings.HasSuffix(name, ".go") {
 			return nil
 		}
-		text, err := os.ReadFile(name)
+		text, err := fs.ReadFile(repository, name)
 		if err != nil {
 			return err
 		}
-		files = append(files, parseSource(t, filepath.ToSlash(name), string(text)))
+		files = append(files, parseSource(t, name, string(text)))
 		return nil
 	})
 	if err != nil {

@@ -1,4 +1,4 @@
-package tkcoord_test
+package repotest
 
 import (
 	"fmt"

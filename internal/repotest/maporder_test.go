@@ -1,4 +1,4 @@
-package tkcoord_test
+package repotest
 
 import (
 	"go/ast"
@@ -13,7 +13,7 @@ import (
 )
 
 // replicated are the packages that replicas execute.
-var replicated = []string{"clock", "escrow", "strategy", "fsm"}
+var replicated = []string{"clock", "escrow", "strategy", "fsm", "api/policyproto"}
 
 // anyOrder marks a range over a map whose order cannot reach the state. It stands
 // in the line or in the one above, with the reason.
@@ -58,7 +58,7 @@ func (c *checker) check(dir string) *types.Package {
 		return p
 	}
 	var files []*ast.File
-	names, _ := filepath.Glob(filepath.FromSlash(dir) + "/*.go")
+	names, _ := filepath.Glob(filepath.Join(repositoryRoot, dir, "*.go"))
 	for _, name := range names {
 		if strings.HasSuffix(name, "_test.go") {
 			continue

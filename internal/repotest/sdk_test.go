@@ -1,8 +1,9 @@
-package tkcoord_test
+package repotest
 
 import (
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -11,7 +12,7 @@ import (
 // TestLinkedModules compares edge/modules.txt with the modules that the SDK's public packages link.
 func TestLinkedModules(t *testing.T) {
 	const path = "edge/modules.txt"
-	text, err := os.ReadFile(path)
+	text, err := os.ReadFile(filepath.Join(repositoryRoot, path))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -36,6 +37,7 @@ func TestLinkedModules(t *testing.T) {
 func goList(t *testing.T, args ...string) []string {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), "go", append([]string{"list"}, args...)...)
+	cmd.Dir = repositoryRoot
 	cmd.Env = append(os.Environ(), "GOOS=linux", "GOARCH=amd64")
 	cmd.Stderr = t.Output()
 	out, err := cmd.Output()

@@ -1,4 +1,4 @@
-package tkcoord_test
+package repotest
 
 import (
 	"errors"
@@ -23,7 +23,7 @@ func copyScripts(t *testing.T) string {
 		testenv.SkipMissing(t, "bash", err)
 	}
 	root := t.TempDir()
-	if err := os.CopyFS(filepath.Join(root, ".ci"), os.DirFS(".ci")); err != nil {
+	if err := os.CopyFS(filepath.Join(root, ".ci"), os.DirFS(filepath.Join(repositoryRoot, ".ci"))); err != nil {
 		t.Fatal(err)
 	}
 	return root
@@ -146,7 +146,7 @@ func TestGateRunsTheCommandOfTheReadme(t *testing.T) {
 		env -i PATH="$PATH" RAPID_SEED=5 bash .ci/run tests >log || cat log
 		cat command
 		sort user.env gate.env | uniq -u | grep -Ev '^(_|SHLVL|OLDPWD|PWD)='`)
-	readme, err := os.ReadFile("README.md")
+	readme, err := os.ReadFile(filepath.Join(repositoryRoot, "README.md"))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,0 +1,3 @@
+// Package repotest has the tests that concern the repository as a whole: which package may import which,
+// the style of Go files, the modules that the SDK links, and the scripts in .ci. It has no other code.
+package repotest
