@@ -323,26 +323,26 @@ func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int)
 
 // These are the optional fields of a PolicyChange.
 const (
-	changeBefore fieldTag = iota + 1
-	changeAfter
+	tagChangeBefore fieldTag = iota + 1
+	tagChangeAfter
 )
 
 func appendChange(b []byte, e *PolicyChange) []byte {
 	if e.Before != nil {
-		b = appendPolicy(appendFlagField(b, changeBefore, true), e.beforeMessage)
+		b = appendPolicy(appendFlagField(b, tagChangeBefore, true), e.beforeMessage)
 	}
 	if e.After != nil {
-		b = appendPolicy(appendFlagField(b, changeAfter, true), e.afterMessage)
+		b = appendPolicy(appendFlagField(b, tagChangeAfter, true), e.afterMessage)
 	}
 	return b
 }
 
 func (r *reader) change() (e PolicyChange) {
-	if r.hasField(changeBefore) {
+	if r.hasField(tagChangeBefore) {
 		e.Before = new(policy.Policy)
 		*e.Before, e.beforeMessage = r.policy("")
 	}
-	if r.hasField(changeAfter) {
+	if r.hasField(tagChangeAfter) {
 		e.After = new(policy.Policy)
 		*e.After, e.afterMessage = r.policy("")
 	}

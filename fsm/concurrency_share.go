@@ -214,8 +214,8 @@ func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
 	return nil
 }
 
-// sharedLimitFromParent is the optional field of a shared limit's record that has sharedLimit.fromParent.
-const sharedLimitFromParent fieldTag = 1
+// tagSharedLimitFromParent is the optional field of a shared limit's record that has sharedLimit.fromParent.
+const tagSharedLimitFromParent fieldTag = 1
 
 func appendSharedLimit(b []byte, _ string, c *sharedLimit) []byte {
 	b = appendString(appendNumbers(b, c.guard), c.key)
@@ -227,7 +227,7 @@ func appendSharedLimit(b []byte, _ string, c *sharedLimit) []byte {
 		b = appendNumbers(b, x.ExpiresAt, x.TurnSince, x.OverSince)
 		return appendString(appendBool(b, x.UsesSlots), x.Name)
 	})
-	return c.fromParent.append(b, sharedLimitFromParent)
+	return c.fromParent.append(b, tagSharedLimitFromParent)
 }
 
 func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
@@ -248,7 +248,7 @@ func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
 			ExpiresAt: clock.Millis(sum()), TurnSince: r.millis(), OverSince: r.millis(), UsesSlots: r.bool(), Name: r.string(MaxEdgeIDLen),
 		}
 	})
-	c.fromParent = r.regionShare(sharedLimitFromParent)
+	c.fromParent = r.regionShare(tagSharedLimitFromParent)
 	var err error
 	c.Pool, err = share.Load(s, members, share.Generation(l.m.token))
 	if err != nil {

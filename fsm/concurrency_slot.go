@@ -183,8 +183,8 @@ func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
 
 // These are the optional fields of a slot's record.
 const (
-	slotPerKey fieldTag = iota + 1
-	slotKeyName
+	tagSlotPerKey fieldTag = iota + 1
+	tagSlotKey
 )
 
 func appendSlot(b []byte, s *heldSlot) []byte {
@@ -193,14 +193,14 @@ func appendSlot(b []byte, s *heldSlot) []byte {
 	b = binary.AppendUvarint(b, uint64(s.inflightAtStart))
 	b = binary.AppendUvarint(b, uint64(s.start))
 	b = appendCaller(binary.AppendUvarint(b, uint64(s.expiresAt)), s.caller)
-	return appendStringField(appendFlagField(b, slotPerKey, s.perKey), slotKeyName, s.key)
+	return appendStringField(appendFlagField(b, tagSlotPerKey, s.perKey), tagSlotKey, s.key)
 }
 
 func (r *reader) slot() *heldSlot {
 	return &heldSlot{
 		nonce: r.nonce(), guard: r.id(), inflightAtStart: int64(r.count(maxInflight)), start: r.millis(),
 		expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))), caller: r.caller(),
-		perKey: r.hasField(slotPerKey), key: string(r.bytesField(slotKeyName, MaxKeyLen)),
+		perKey: r.hasField(tagSlotPerKey), key: string(r.bytesField(tagSlotKey, MaxKeyLen)),
 	}
 }
 

@@ -434,18 +434,18 @@ func appendBudget(b []byte, x *budget) []byte {
 
 // These are the optional fields of a budget's record. Most budgets have none of them.
 const (
-	budgetDebt fieldTag = iota + 1
-	budgetToppedUp
-	budgetForgiven
-	budgetDebtHasFleetLeases
+	tagBudgetDebt fieldTag = iota + 1
+	tagBudgetToppedUp
+	tagBudgetForgiven
+	tagBudgetDebtHasFleetLeases
 )
 
 func appendBudgetRecord(b []byte, key string, x *budget) []byte {
 	b = appendNumbers(appendBudget(appendString(b, key), x), x.version)
-	b = appendNumberField(b, budgetDebt, x.debt())
-	b = appendNumberField(b, budgetToppedUp, x.adjustments().ToppedUp)
-	b = appendNumberField(b, budgetForgiven, x.adjustments().Forgiven)
-	return appendFlagField(b, budgetDebtHasFleetLeases, x.debtHasFleetLeases)
+	b = appendNumberField(b, tagBudgetDebt, x.debt())
+	b = appendNumberField(b, tagBudgetToppedUp, x.adjustments().ToppedUp)
+	b = appendNumberField(b, tagBudgetForgiven, x.adjustments().Forgiven)
+	return appendFlagField(b, tagBudgetDebtHasFleetLeases, x.debtHasFleetLeases)
 }
 
 // budget decodes a budget's record in a snapshot, and returns its table key and its value.
@@ -459,9 +459,9 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 	credits := func(tag fieldTag) escrow.Credits {
 		return escrow.Credits(r.numberField(tag, uint64(escrow.MaxCredits)))
 	}
-	debt := credits(budgetDebt)
-	b.setCorrections(corrections{debt, escrow.Adjustments{ToppedUp: credits(budgetToppedUp), Forgiven: credits(budgetForgiven)}})
-	b.debtHasFleetLeases = r.hasField(budgetDebtHasFleetLeases)
+	debt := credits(tagBudgetDebt)
+	b.setCorrections(corrections{debt, escrow.Adjustments{ToppedUp: credits(tagBudgetToppedUp), Forgiven: credits(tagBudgetForgiven)}})
+	b.debtHasFleetLeases = r.hasField(tagBudgetDebtHasFleetLeases)
 	return key, b
 }
 

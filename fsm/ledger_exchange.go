@@ -114,7 +114,7 @@ var exchangeCommand = commandSpec{
 		for n := r.exchangeHead().leases; n > 0 && r.err == nil; n-- {
 			r.leaseRequest(&a)
 		}
-		r.concurrencyReports(exchangeReports)
+		r.concurrencyReports(tagExchangeReports)
 	},
 	run:    runExchange,
 	expect: func(m *Machine, r *reader) bool { return m.ledgers.expectExchange(r) },
@@ -126,19 +126,19 @@ func runExchange(m *Machine, r *reader, res *Result) error {
 	if err := m.ledgers.runLeaseRequests(&x, r, res); err != nil {
 		return err
 	}
-	if reports := r.concurrencyReports(exchangeReports); len(reports) > 0 && r.err == nil && res.Err == nil {
+	if reports := r.concurrencyReports(tagExchangeReports); len(reports) > 0 && r.err == nil && res.Err == nil {
 		m.concurrency.applyReports(&x, reports, res)
 	}
 	return r.err
 }
 
-// exchangeReports is the optional field of an Exchange that has its ConcurrencyReports.
-const exchangeReports fieldTag = 1
+// tagExchangeReports is the optional field of an Exchange that has its ConcurrencyReports.
+const tagExchangeReports fieldTag = 1
 
 // These are the optional fields of a LeaseRequest.
 const (
-	leaseLeave fieldTag = iota + 1
-	leaseIrrevocable
+	tagLeaseLeave fieldTag = iota + 1
+	tagLeaseIrrevocable
 )
 
 func (x *Exchange) append(b []byte) []byte {
@@ -157,7 +157,7 @@ func (x *Exchange) append(b []byte) []byte {
 	for i := range x.Leases {
 		b = appendLeaseRequest(b, &x.Leases[i])
 	}
-	return appendConcurrencyReports(b, exchangeReports, x.ConcurrencyReports)
+	return appendConcurrencyReports(b, tagExchangeReports, x.ConcurrencyReports)
 }
 
 func appendLeaseRequest(b []byte, a *LeaseRequest) []byte {
@@ -170,7 +170,7 @@ func appendLeaseRequest(b []byte, a *LeaseRequest) []byte {
 	b = binary.AppendUvarint(b, uint64(a.Want))
 	b = binary.AppendUvarint(b, uint64(a.Expect))
 	b = binary.AppendUvarint(b, uint64(a.TypicalCost))
-	return appendEndOfFields(appendFlagField(appendFlagField(b, leaseLeave, a.Leave), leaseIrrevocable, a.Irrevocable))
+	return appendEndOfFields(appendFlagField(appendFlagField(b, tagLeaseLeave, a.Leave), tagLeaseIrrevocable, a.Irrevocable))
 }
 
 // An exchangeView is the decoded header of an Exchange. edgeID points into the entry, and leases is
@@ -216,7 +216,7 @@ func (r *reader) leaseRequestSlow(a *leaseRequestView) {
 	a.policy, a.key, a.window = r.bytes(policy.MaxNameLen), r.bytes(MaxKeyLen), r.millis()
 	a.used, a.returned, a.need, a.want, a.expect = r.credits(), r.credits(), r.credits(), r.credits(), r.credits()
 	a.typicalCost = r.credits()
-	a.leaves, a.isIrrevocable = r.hasField(leaseLeave), r.hasField(leaseIrrevocable)
+	a.leaves, a.isIrrevocable = r.hasField(tagLeaseLeave), r.hasField(tagLeaseIrrevocable)
 	r.endOfFields()
 }
 
@@ -273,6 +273,6 @@ func (r *reader) decodeExchange() *Exchange {
 			Need: a.need, Want: a.want, Expect: a.expect, TypicalCost: a.typicalCost, Leave: a.leaves, Irrevocable: a.isIrrevocable,
 		})
 	}
-	x.ConcurrencyReports = r.concurrencyReports(exchangeReports)
+	x.ConcurrencyReports = r.concurrencyReports(tagExchangeReports)
 	return x
 }

@@ -234,8 +234,8 @@ func (p *policyState) unsupportedError(op policy.Operation) error {
 	return fmt.Errorf("policy: %q is of kind %v: %v is %w", p.Name, p.Kind, op, ErrUnsupported)
 }
 
-// policyInTopology is the optional field of a policy's record that has its policyTopology.
-const policyInTopology fieldTag = 1
+// tagPolicyTopology is the optional field of a policy's record that has its policyTopology.
+const tagPolicyTopology fieldTag = 1
 
 func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendPolicy(appendString(b, derivedNameOf(&p.Policy)), p.message)
@@ -250,7 +250,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	if p.Cadence.Kind > escrow.Fixed {
 		b = appendHandover(b, &p.handover)
 	}
-	return appendPolicyTopology(appendGuardState(b, p.guard), policyInTopology, &p.policyTopology)
+	return appendPolicyTopology(appendGuardState(b, p.guard), tagPolicyTopology, &p.policyTopology)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -282,7 +282,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		r.fail(fmt.Sprintf("policy %q: %v", p.Name, err))
 	}
 	p.guard = r.guardState(p.Guard)
-	p.policyTopology = r.policyTopology(policyInTopology)
+	p.policyTopology = r.policyTopology(tagPolicyTopology)
 	if r.err != nil {
 		return nil, nil
 	}

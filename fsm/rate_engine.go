@@ -57,12 +57,12 @@ func (c *rateState) removableAt() clock.Millis {
 	return max(clock.Millis(c.Expires()), clock.Millis(c.keptUntil)*millisPerMinute)
 }
 
-// rateKeptUntil is the optional field of a rate state's record that has rateState.keptUntil.
-const rateKeptUntil fieldTag = 1
+// tagRateKeptUntil is the optional field of a rate state's record that has rateState.keptUntil.
+const tagRateKeptUntil fieldTag = 1
 
 // append appends the record's value to b.
 func (c *rateState) append(b []byte) []byte {
-	return appendNumberField(c.Append(b), rateKeptUntil, c.keptUntil)
+	return appendNumberField(c.Append(b), tagRateKeptUntil, c.keptUntil)
 }
 
 // rateState decodes what rateState.append has written.
@@ -71,7 +71,7 @@ func (r *reader) rateState(statesID uint32) *rateState {
 	var err error
 	c.State, r.buf, err = strategy.Decode(r.buf)
 	r.failOn(err)
-	c.keptUntil = uint32(r.numberField(rateKeptUntil, math.MaxUint32))
+	c.keptUntil = uint32(r.numberField(tagRateKeptUntil, math.MaxUint32))
 	return c
 }
 

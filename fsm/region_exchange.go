@@ -76,14 +76,14 @@ func (x *RegionExchange) Validate() error {
 	return cmp.Or(checkRegionName(x.EdgeID), x.Exchange.Validate(), validateByDecoding(x, (*reader).regionExchange))
 }
 
-// regionExchangeLocal is the optional field of a RegionExchange that has its LocalReport.
-const regionExchangeLocal fieldTag = 1
+// tagRegionExchangeLocal is the optional field of a RegionExchange that has its LocalReport.
+const tagRegionExchangeLocal fieldTag = 1
 
 func (x *RegionExchange) append(b []byte) []byte {
 	b = appendEndOfFields(x.Exchange.append(b))
 	b = appendNumbers(appendString(b, x.ClusterID), x.OwnGeneration, uint64(x.RoundTrip), x.AcceptedBy)
 	b = appendBool(b, x.Draining)
-	b = appendFlagField(appendStructs(b, x.Acks, appendMinimumAck), regionExchangeLocal, x.Local != nil)
+	b = appendFlagField(appendStructs(b, x.Acks, appendMinimumAck), tagRegionExchangeLocal, x.Local != nil)
 	if x.Local != nil {
 		b = appendLocalReport(b, x.Local)
 	}
@@ -102,7 +102,7 @@ func (r *reader) regionExchange() *RegionExchange {
 		Draining:      r.bool(),
 		Acks:          readStructs(r, MaxMinimumUpdates, (*reader).minimumAck),
 	}
-	if r.hasField(regionExchangeLocal) {
+	if r.hasField(tagRegionExchangeLocal) {
 		x.Local = new(r.localReport())
 	}
 	r.failOn(checkRegionName(x.EdgeID))

@@ -128,9 +128,9 @@ func (s *state) write(w *recordWriter) {
 
 // These are the optional fields of the head record.
 const (
-	headTopology fieldTag = 1
-	// headUpgradeProbes exists only in nextFormat, and leaves the lower tags to real fields.
-	headUpgradeProbes fieldTag = 255
+	tagHeadTopology fieldTag = 1
+	// tagHeadUpgradeProbes exists only in nextFormat, and leaves the lower tags to real fields.
+	tagHeadUpgradeProbes fieldTag = 255
 )
 
 // appendHead appends the body of the head record, which holds all state that is not in a table.
@@ -149,6 +149,6 @@ func (s *state) appendHead(b []byte) []byte {
 	b = appendStructs(b, s.alarms, func(b []byte, a *RaisedAlarm) []byte {
 		return appendNumbers(appendString(appendString(appendString(b, a.Kind), a.Node), a.Detail), a.At)
 	})
-	b = s.regions.appendTopology(b, headTopology)
-	return appendNumberField(b, headUpgradeProbes, s.upgradeProbes)
+	b = s.regions.appendTopology(b, tagHeadTopology)
+	return appendNumberField(b, tagHeadUpgradeProbes, s.upgradeProbes)
 }

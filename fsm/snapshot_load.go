@@ -103,8 +103,8 @@ func (m *Machine) loadHead(r *reader) {
 	m.alarms = readStructs(r, maxAlarms, func(r *reader) RaisedAlarm {
 		return RaisedAlarm{Kind: r.string(maxAlarmKind), Node: r.string(maxNodeIDLen), Detail: r.string(maxDetailLen), At: r.millis()}
 	})
-	m.regions.loadTopology(r, headTopology)
+	m.regions.loadTopology(r, tagHeadTopology)
 	if r.format >= nextFormat {
-		m.upgradeProbes = r.numberField(headUpgradeProbes, math.MaxUint64)
+		m.upgradeProbes = r.numberField(tagHeadUpgradeProbes, math.MaxUint64)
 	}
 }
