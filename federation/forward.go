@@ -30,7 +30,7 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 	for last, pause := region.ErrParentUnreachable, retryPause; ; pause = min(2*pause, 8*retryPause) {
 		var parent region.ParentState
 		var hasMinimum bool
-		a.node.Replica().Query(func(m *fsm.Machine) { parent, hasMinimum = m.Parent(), fsm.MinimumsOf(m).Has(policy) })
+		a.node.Replica().Query(func(m *fsm.Machine) { parent, hasMinimum = m.Parent(), m.Minimums().Has(policy) })
 		// A parent that is cut off from the root still admits requests from its guaranteed minimum.
 		if parent.Unreachable && !(parent.ParentCutOff && hasMinimum) {
 			return nil, last

@@ -188,7 +188,7 @@ func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
 // addAcks adds to q the acknowledgements of minimum updates, and then as many reports of kept minimums as fit.
 func (l *Leader) addAcks(m *fsm.Machine, q *Request) {
 	if !l.keptListed {
-		l.kept, l.keptListed = fsm.MinimumsOf(m).Kept(), true
+		l.kept, l.keptListed = m.Minimums().Kept(), true
 	}
 	for _, name := range slices.Concat(l.acks, l.kept[:min(len(l.kept), fsm.MaxMinimumUpdates-len(l.acks))]) {
 		q.Acks = append(q.Acks, m.MinimumAck(name))

@@ -181,8 +181,8 @@ func (m *Machine) expectCharge(r *reader) bool {
 			return
 		}
 		if p := m.policies.Get(q.policyName); p != nil {
-			t, id := m.finderOf(p)
-			t.Expect(t.Locate(m.tableKey(id, q.key)))
+			counter := m.counterOf(p)
+			counter.prefetcher().Expect(counter.locate(p, q.key))
 		}
 	})
 	return parts == 1

@@ -15,6 +15,11 @@ import (
 // and knows nothing of further windows, blocks, reservations or shadow mode, which are stages of a charging.
 type counter interface {
 	keyCounter
+
+	// locate returns the location of a key's record in the counter's table, which prefetcher returns.
+	locate(p *policyState, key []byte) cow.Location
+	prefetcher() prefetcher
+
 	// test sets x.Decision to whether x.need units fit at now, with the Remaining from before the charge. It also sets
 	// x.needsRecord, and x.balance if the part is incurred. If x.isTest is true, test changes nothing, and may run
 	// concurrently with itself.
@@ -136,7 +141,7 @@ func (m *Machine) testPart(x *part, now clock.Millis) {
 	p := x.policy
 	x.setNeed()
 	if !x.isTest {
-		x.at = m.locateKey(p, x.key)
+		x.at = m.counterOf(p).locate(p, x.key)
 	}
 	x.isOnHold = m.isKeyOnHold(p, x.key, now)
 	if x.isOnHold {
@@ -197,30 +202,10 @@ func (m *Machine) countIncurred(p *policyState, k *resolvedKey, cost escrow.Cred
 	return parts[0].isCounted
 }
 
-// A finder locates and prefetches records in a cow.Table of any value type.
-type finder interface {
-	Locate(key []byte) cow.Location
+// A prefetcher is a cow.Table of any value type, whose records can be prefetched.
+type prefetcher interface {
 	Expect(cow.Location)
 	Prefetch()
-}
-
-// finderOf returns the table that holds the per-key records of a policy with a strategy, and the ID
-// that prefixes the policy's keys in that table. The records are budgets, tenant accounts or rate
-// states.
-func (m *Machine) finderOf(p *policyState) (finder, uint32) {
-	switch {
-	case p.hasLedgers:
-		return m.ledgers.finder(), p.id
-	case p.Kind == policy.Fair:
-		return m.fair.finder(), p.statesID
-	}
-	return m.rates.finder(), p.statesID
-}
-
-// locateKey returns the location of the record for one key of a policy.
-func (m *Machine) locateKey(p *policyState, key []byte) cow.Location {
-	t, id := m.finderOf(p)
-	return t.Locate(m.tableKey(id, key))
 }
 
 // allocDecisions returns a slice of n zero decisions.

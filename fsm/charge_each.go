@@ -38,13 +38,14 @@ func (c *charging) decideEach(res *Result) {
 
 // prefetchRecords prefetches the records of those parts that have the policy of the first one.
 func (c *charging) prefetchRecords(parts []requestedPart) {
-	t, id := c.m.finderOf(parts[0].policy)
+	p := parts[0].policy
+	counter := c.m.counterOf(p)
 	for i := range parts {
-		if parts[i].policy == parts[0].policy {
-			t.Expect(t.Locate(c.m.tableKey(id, parts[i].key)))
+		if parts[i].policy == p {
+			counter.prefetcher().Expect(counter.locate(p, parts[i].key))
 		}
 	}
-	t.Prefetch()
+	counter.prefetcher().Prefetch()
 }
 
 // recallForEach recalls the leased credits that the requested parts need, each on top of those before it. If a part must

@@ -296,7 +296,8 @@ func (c *charging) explainDenials() {
 			continue
 		}
 		if x.ahead > 0 && x.Reason == strategy.ReasonTooLarge && x.need-x.ahead <= x.Limit {
-			x.Reason, x.RetryAfter = strategy.ReasonLimit, max(1, x.ResetAt-int64(c.now))
+			// The part's own cost is not too large, so it fits once the cost ahead of it no longer counts.
+			x.Reason, x.RetryAfter, x.Contract.RetryAfter = strategy.ReasonLimit, max(1, x.ResetAt-int64(c.now)), 0
 		}
 		c.m.reservations.explainDenial(x, c.now)
 		x.exceeded = c.hasExceededLimit(x)

@@ -191,7 +191,7 @@ func (m *Machine) applyBootstrap(c Bootstrap) Result {
 		return Result{Err: fmt.Errorf("cluster_id: %q, this one is %q: %w", c.ClusterID, m.clusterID, ErrAlreadyInitialized)}
 	}
 	first := Policies{Put: c.Policies, Local: c.Local, messages: c.messages}
-	if err := CheckPolicyChange(m, first); err != nil {
+	if err := m.CheckPolicyChange(first); err != nil {
 		return Result{Err: err}
 	}
 	m.clusterID, m.settings, m.clusterVersion = c.ClusterID, c.Settings, m.format

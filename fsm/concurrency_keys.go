@@ -120,7 +120,7 @@ func (e *concurrencyEngine) keysInUse(p *policyState) iter.Seq[string] {
 	return slices.Values(slices.Sorted(maps.Keys(keys)))
 }
 
-// describe implements keyCounter. It also sets s.Decision. It visits the tickets of all policies.
+// describe implements keyCounter. It sets s.Decision, because no charge can test a concurrency limit.
 func (e *concurrencyEngine) describe(p *policyState, k *resolvedKey, now clock.Millis, s *KeyStatus) {
 	key := string(k.key)
 	o := e.occupancyOf(p, key)
@@ -135,18 +135,24 @@ func (e *concurrencyEngine) describe(p *policyState, k *resolvedKey, now clock.M
 	if s.BlockedUntil != 0 {
 		markBlocked(&s.Decision, s.BlockedUntil, now)
 	}
+}
+
+// holdersOf implements keyCounter. It visits the tickets of all policies.
+func (e *concurrencyEngine) holdersOf(p *policyState, k []byte, _ clock.Millis) (all []KeyHolder) {
+	key := string(k)
 	if c := e.findSharedLimit(p.guard, key); c != nil {
 		for _, x := range c.Members() {
 			if x.Hold() > 0 {
-				s.Holders = append(s.Holders, newKeyHolder(x.Name, escrow.Credits(x.InUse), escrow.Credits(x.Hold()-x.InUse)))
+				all = append(all, newKeyHolder(x.Name, escrow.Credits(x.InUse), escrow.Credits(x.Hold()-x.InUse)))
 			}
 		}
 	}
 	for _, t := range e.tickets.All() {
 		if t.guard == p.guard.id && t.key == key && t.token != 0 {
-			s.Holders = append(s.Holders, KeyHolder{Name: t.holder, Used: escrow.Credits(t.permits)})
+			all = append(all, KeyHolder{Name: t.holder, Used: escrow.Credits(t.permits)})
 		}
 	}
+	return all
 }
 
 // adjust implements keyCounter. It always fails, because the count is that of the work in progress.

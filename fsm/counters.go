@@ -92,7 +92,7 @@ func (c *counters) addAllotmentChange(before, after escrow.Allotment) {
 }
 
 // addWithoutHolder adds credits that have no holder to the cumulative counters. spent is the
-// credits that were charged directly, by a command such as Check or Consume. untracked is the
+// credits that were charged directly, by a Charge. untracked is the
 // credits that were granted as a Fleet lease.
 func (c *counters) addWithoutHolder(spent, untracked escrow.Credits) {
 	c.granted = saturatingAdd(c.granted, spent+untracked)

@@ -25,7 +25,7 @@
 // The [Machine] keeps the cluster's identity, settings and clock, the policies and the alarms, and
 // it dispatches commands. The remaining state belongs to an engine. An engine is a struct that owns
 // its tables, the state that it derives from them, and its scratch memory. Only the files with the
-// engine's prefix use its fields.
+// engine's prefix use its fields, and engines_calls_test.go lists which engine may call which.
 //
 //	Files           What the engine keeps                                 Its rules
 //	session_*       the session of each edge and region
@@ -62,9 +62,9 @@
 //  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (its
 //     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go and
 //     ledger_revoke.go. ledger_shared.go lets several policies share one count.
-//  5. decide_*.go has the commands that decide a request directly, without a lease. The policy
-//     selects the engine. charge_overflow.go explains what happens to keys beyond maxKeys.
-//     keys_limit.go says which limit a key has, and keys_counter.go how its count is corrected.
+//  5. charge.go defines the one command that decides a request directly, without a lease, and
+//     charge_stages.go decides it. charge_counter.go has the interface of the three engines that
+//     count. keys_limit.go says which limit a key has, and keys_view.go describes a key.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine last, because it builds on ledgers and concurrency shares.
 //  7. sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the
@@ -82,10 +82,11 @@
 //  1. In NAME_engine.go, declare the engine, its records and a tableSpec for each table.
 //  2. Assign a number to each of its commands in command.go, and to each record type in tables.go.
 //  3. In engines.go, add the engine, its tables and its commands to the lists, and call it from the
-//     functions that concern it. If it serves [Check] or [Consume], add a case in decide_*.go.
+//     functions that concern it. If it serves a [Charge], implement counter in charge_counter.go.
 //  4. If holders can keep its credits or slots, add a case to holdEnd in recover_hold.go, so that a
 //     recovered cluster waits for them.
-//  5. Add its prefix to engines_test.go, and a transcript to testdata.
+//  5. Add its prefix to engines_test.go, its calls to engines_calls_test.go, and a transcript to
+//     testdata.
 //
 // New commands and records need a new log format once a release exists; see [Format].
 //

@@ -66,7 +66,8 @@ type loadedPackage struct {
 	fset  *token.FileSet
 	files []*ast.File
 	types *types.Package
-	uses  map[*ast.Ident]types.Object
+	// uses and definitions are as in types.Info.
+	uses, definitions map[*ast.Ident]types.Object
 }
 
 // emptyImporter imports every package as an empty one. The checks need only the declarations of
@@ -83,7 +84,7 @@ func (emptyImporter) Import(name string) (*types.Package, error) {
 // extra.go.
 func loadPackage(t *testing.T, extra string) *loadedPackage {
 	t.Helper()
-	p := &loadedPackage{fset: token.NewFileSet(), uses: make(map[*ast.Ident]types.Object)}
+	p := &loadedPackage{fset: token.NewFileSet(), uses: make(map[*ast.Ident]types.Object), definitions: make(map[*ast.Ident]types.Object)}
 	parse := func(name string, src any) {
 		f, err := parser.ParseFile(p.fset, name, src, parser.SkipObjectResolution)
 		if err != nil {
@@ -105,7 +106,7 @@ func loadPackage(t *testing.T, extra string) *loadedPackage {
 	}
 	// Each use of an imported name is an error, after which the type checker continues.
 	conf := types.Config{Importer: emptyImporter{}, Error: func(error) {}}
-	p.types, _ = conf.Check("fsm", p.fset, p.files, &types.Info{Uses: p.uses})
+	p.types, _ = conf.Check("fsm", p.fset, p.files, &types.Info{Uses: p.uses, Defs: p.definitions})
 	return p
 }
 

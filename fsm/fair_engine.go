@@ -116,9 +116,13 @@ func (e *fairEngine) dropUnusedAllocators() {
 	}
 }
 
-// finder returns the accounts table, in which callers locate a tenant's record before they charge
-// it.
-func (e *fairEngine) finder() finder { return e.accounts }
+// locate implements counter.
+func (e *fairEngine) locate(p *policyState, key []byte) cow.Location {
+	return e.accounts.Locate(e.m.tableKey(p.statesID, key))
+}
+
+// prefetcher implements counter.
+func (e *fairEngine) prefetcher() prefetcher { return e.accounts }
 
 // allocatorOf returns the allocator of a Fair policy, and creates it if necessary.
 func (e *fairEngine) allocatorOf(p *policyState) *fair.Allocator {
@@ -297,7 +301,7 @@ func (e *fairEngine) accountOf(p *policyState, tenant []byte) *account {
 
 // editAccount is like openAccount, but sets k.at, and fails with ErrExhausted if there is no room for the account.
 func (e *fairEngine) editAccount(p *policyState, k *resolvedKey) (*account, error) {
-	k.at = e.m.locateKey(p, k.key)
+	k.at = e.locate(p, k.key)
 	if e.accountOf(p, k.key) == nil {
 		if err := e.m.checkKeyCapacityAfter(p, k.key, 0, 0); err != nil {
 			e.m.newKeys++

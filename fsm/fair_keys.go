@@ -56,12 +56,17 @@ func (e *fairEngine) keysInUse(p *policyState) iter.Seq[string] {
 	return keysWithID(e.accounts, p.statesID)
 }
 
-// describe implements keyCounter. It also replaces the tenant's share in s with the present one, which s.Decision has.
-func (e *fairEngine) describe(p *policyState, k *resolvedKey, now clock.Millis, s *KeyStatus) {
-	s.Holders, s.Remaining = e.m.ledgers.holdersOf(p, k.key, now), escrow.Credits(s.Decision.Remaining)
+// describe implements keyCounter. It replaces the tenant's share in s with the present one, which s.Decision has.
+func (*fairEngine) describe(p *policyState, _ *resolvedKey, now clock.Millis, s *KeyStatus) {
+	s.Remaining = escrow.Credits(s.Decision.Remaining)
 	if !p.isOnHold(nil, now) {
 		s.Limit = escrow.Credits(s.Decision.Limit)
 	}
+}
+
+// holdersOf implements keyCounter.
+func (e *fairEngine) holdersOf(p *policyState, tenant []byte, now clock.Millis) []KeyHolder {
+	return e.m.ledgers.holdersOf(p, tenant, now)
 }
 
 // adjust implements keyCounter.
@@ -80,7 +85,7 @@ func (e *fairEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserv
 			return 0, wait, nil
 		}
 	}
-	at := e.m.locateKey(p, k.key)
+	at := e.locate(p, k.key)
 	a := e.accounts.EditAt(at, e.m.tableKey(p.statesID, k.key))
 	if a == nil {
 		return 0, nil, nil
@@ -122,7 +127,7 @@ func (e *fairEngine) windowOf(p *policyState, tenant []byte, now clock.Millis) c
 
 // giveBack implements windowCounter.
 func (e *fairEngine) giveBack(p *policyState, k *resolvedKey, n escrow.Credits) {
-	at, x := e.m.locateKey(p, k.key), e.allocatorOf(p)
+	at, x := e.locate(p, k.key), e.allocatorOf(p)
 	a := e.accounts.EditAt(at, e.m.tableKey(p.statesID, k.key))
 	x.GiveBack(&a.Account, min(n, a.Credits))
 	e.updateExpiry(p, at, a, x)

@@ -20,7 +20,7 @@ type tenantLease struct {
 	allocator *fair.Allocator
 	request   fair.Request
 	// available is how many more credits the allocator allows the tenant. It is negative if all
-	// tenants together have more than the limit, because the limit was lowered or a Consume
+	// tenants together have more than the limit, because the limit was lowered or an incurred cost
 	// exceeded it.
 	available escrow.Credits
 }

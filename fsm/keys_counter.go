@@ -14,16 +14,17 @@ import (
 // A keyCounter is an engine that keeps the counts of keys. Keys uses it to describe and to
 // correct one key. The policy always belongs to this cluster, and all times are on the cluster clock.
 //
-// usageOf and keysInUse also run on a View, which has only tables. They must therefore use no
-// scratch memory, and must rebuild any derived state that they need. Both methods and describe may
-// run concurrently with each other.
+// usageOf, keysInUse and describe also run on a View; see Machine.indexForStatus. They and holdersOf
+// must use no scratch memory, because they may run concurrently with each other.
 type keyCounter interface {
 	// usageOf returns the usage of a key at now, under the limit that k requests. It ignores a block.
 	usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage
 	// keysInUse yields each key that may have usage once, in any order.
 	keysInUse(p *policyState) iter.Seq[string]
-	// describe adds the key's holders to s, in any order, and whatever else only the counter knows.
+	// describe adds to s whatever only the counter knows.
 	describe(p *policyState, k *resolvedKey, now clock.Millis, s *KeyStatus)
+	// holdersOf lists the holders of a key at now, in any order.
+	holdersOf(p *policyState, key []byte, now clock.Millis) []KeyHolder
 	// adjust executes c, and returns the number of units that it added or gave back. It changes no count if
 	// it returns a Wait or an error. reserved is how many of the key's units belong to open reservations.
 	adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserved escrow.Credits) (escrow.Credits, *Wait, error)

@@ -72,6 +72,7 @@ type KeyStatus struct {
 	// IsTokenBudget is true if a request is allowed even if it costs more than remains; see Part.Crossing.
 	IsTokenBudget bool
 	// Holders lists up to MaxListedHolders holders: first the regions, and then those with most credits.
+	// View.ListKeys leaves them out.
 	Holders        []KeyHolder
 	OmittedHolders int
 }
@@ -112,10 +113,16 @@ func (ops Keys) Describe(policyName, key string, requested policy.Requested, now
 	if err := p.checkRequested(requested); err != nil {
 		return KeyStatus{}, err
 	}
-	return ops.statusOf(p, []byte(key), requested, max(now, ops.m.now)), nil
+	now = max(now, ops.m.now)
+	s := ops.statusOf(p, []byte(key), requested, now)
+	ops.addHolders(p, &s, now)
+	for i, w := range p.windowsOf(ops.m.policies.Get) {
+		ops.addHolders(w, &s.Windows[i], now)
+	}
+	return s, nil
 }
 
-// statusOf returns the status of a key at now. It is the only source of a KeyStatus, and its decisions are those of a charge in
+// statusOf returns the status of a key at now, without its holders. It is the only source of a KeyStatus, and its decisions are those of a charge in
 // ModeTest. Commands must not use it, because it shows the counts from before a recovery.
 func (ops Keys) statusOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) KeyStatus {
 	test := ops.m.newKeyTest(p, key, requested, now)
@@ -153,11 +160,14 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 	if s.BlockedUntil != 0 {
 		s.Remaining = 0
 	}
-	slices.SortFunc(s.Holders, compareHolders)
-	if len(s.Holders) > MaxListedHolders {
-		s.Holders, s.OmittedHolders = s.Holders[:MaxListedHolders], len(s.Holders)-MaxListedHolders
-	}
 	return s
+}
+
+// addHolders adds the holders at now to s, the status of a key under the limit p.
+func (ops Keys) addHolders(p *policyState, s *KeyStatus, now clock.Millis) {
+	all := ops.m.keyCounterOf(p).holdersOf(p, []byte(s.Key), now)
+	slices.SortFunc(all, compareHolders)
+	s.Holders, s.OmittedHolders = all[:min(len(all), MaxListedHolders)], max(0, len(all)-MaxListedHolders)
 }
 
 // compareHolders defines the order of KeyStatus.Holders.
@@ -227,7 +237,6 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 	page = make([]KeyStatus, len(keys))
 	for i, k := range keys {
 		page[i] = m.Keys().statusOf(p, []byte(k.key), policy.Requested{}, m.now)
-		page[i].Holders, page[i].OmittedHolders = nil, 0
 	}
 	return page, more, nil
 }

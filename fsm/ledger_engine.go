@@ -161,9 +161,13 @@ func (*ledgerEngine) preparePolicy(p *policyState) error {
 	return nil
 }
 
-// finder returns the table of budgets, in which callers locate a key's record before they charge
-// it.
-func (e *ledgerEngine) finder() finder { return e.budgets }
+// locate implements counter.
+func (e *ledgerEngine) locate(p *policyState, key []byte) cow.Location {
+	return e.budgets.Locate(e.m.tableKey(p.id, key))
+}
+
+// prefetcher implements counter.
+func (e *ledgerEngine) prefetcher() prefetcher { return e.budgets }
 
 // budgetOf returns the budget of a key for reading, or nil. Its window may have ended. budgetOf may run
 // concurrently with itself.

@@ -97,12 +97,11 @@ func (e *ledgerEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis)
 func (e *ledgerEngine) keysInUse(p *policyState) iter.Seq[string] { return keysWithID(e.budgets, p.id) }
 
 // describe implements keyCounter.
-func (e *ledgerEngine) describe(p *policyState, k *resolvedKey, now clock.Millis, s *KeyStatus) {
-	s.Holders, s.IsTokenBudget = e.holdersOf(p, k.key, now), p.Kind == policy.Meter
+func (*ledgerEngine) describe(p *policyState, _ *resolvedKey, _ clock.Millis, s *KeyStatus) {
+	s.IsTokenBudget = p.Kind == policy.Meter
 }
 
-// holdersOf returns the holders that have used or leased credits of a key in the window that contains now.
-// It may run concurrently with itself.
+// holdersOf implements keyCounter. It lists those that have used or leased credits in the window that contains now.
 func (e *ledgerEngine) holdersOf(p *policyState, key []byte, now clock.Millis) []KeyHolder {
 	if b := e.budgetOf(p, key); b != nil && now < b.Window().End {
 		return e.describeHolders(&b.Ledger)
@@ -131,7 +130,7 @@ func (e *ledgerEngine) unspentCredits(p *policyState, key []byte, now clock.Mill
 
 // adjust implements keyCounter.
 func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, reserved escrow.Credits) (escrow.Credits, *Wait, error) {
-	at := e.m.locateKey(p, k.key)
+	at := e.locate(p, k.key)
 	b := e.editBudgetAt(p, at, e.m.tableKey(p.id, k.key))
 	from := e.supplyOf(p, k, b, e.m.now)
 	if from.onHold {

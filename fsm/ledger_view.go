@@ -16,10 +16,10 @@ type BudgetState struct {
 	Peak              escrow.Credits
 	Outstanding, Used escrow.Credits
 	// Taken and Untracked are the parts of Outstanding that no holder has. Taken was spent by the
-	// cluster itself, for example for strict checks and Consume commands, and is included in Used.
+	// cluster itself, for requests that it has decided, and is included in Used.
 	// Untracked was granted as Fleet leases.
 	Taken, Untracked escrow.Credits
-	// Debt is the cost that Consume commands charged in this window after its credits ran out. It
+	// Debt is the cost that was charged in this window after its credits ran out. It
 	// is not part of Outstanding.
 	Debt escrow.Credits
 	escrow.Adjustments

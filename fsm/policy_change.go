@@ -83,7 +83,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 	if c.ExpectVersion != 0 && c.ExpectVersion != m.policyVersion {
 		return Result{Err: fmt.Errorf("expect_version: %d, it is %d now: %w", c.ExpectVersion, m.policyVersion, ErrVersion)}
 	}
-	if err := CheckPolicyChange(m, c); err != nil {
+	if err := m.CheckPolicyChange(c); err != nil {
 		return Result{Err: err}
 	}
 	m.applyAlarm(Alarm{Kind: AlarmPolicy, Clear: true})
@@ -125,8 +125,8 @@ func (m *Machine) changePolicies(c Policies, inherited bool) Result {
 }
 
 // CheckPolicyChange returns the error with which m would refuse c, apart from ErrVersion. It only
-// reads, like Machine.Peek.
-func CheckPolicyChange(m *Machine, c Policies) error {
+// reads, like Machine.Test.
+func (m *Machine) CheckPolicyChange(c Policies) error {
 	return cmp.Or(
 		m.checkPolicies(c, false), m.regions.checkPolicyChange(c), m.keys.checkPolicyChange(c), m.checkRules(c),
 		m.checkPoolZones(c), m.checkWindowNames(c),

@@ -114,8 +114,13 @@ func (*rateEngine) preparePolicy(p *policyState) (err error) {
 	return err
 }
 
-// finder returns the table of rate states as a finder.
-func (e *rateEngine) finder() finder { return e.states }
+// locate implements counter.
+func (e *rateEngine) locate(p *policyState, key []byte) cow.Location {
+	return e.states.Locate(e.m.tableKey(p.statesID, key))
+}
+
+// prefetcher implements counter.
+func (e *rateEngine) prefetcher() prefetcher { return e.states }
 
 // test implements counter. A part that charges nothing ignores leased units, because a recall would probably make room.
 func (e *rateEngine) test(x *part, now clock.Millis) {

@@ -48,10 +48,14 @@ func (e *rateEngine) keysInUse(p *policyState) iter.Seq[string] {
 }
 
 // describe implements keyCounter.
-func (e *rateEngine) describe(p *policyState, k *resolvedKey, _ clock.Millis, s *KeyStatus) {
-	if x := e.pendingOf(p, k.key); x != nil {
-		s.Holders = e.m.ledgers.describeHolders(&x.Ledger)
+func (*rateEngine) describe(*policyState, *resolvedKey, clock.Millis, *KeyStatus) {}
+
+// holdersOf implements keyCounter.
+func (e *rateEngine) holdersOf(p *policyState, key []byte, _ clock.Millis) []KeyHolder {
+	if x := e.pendingOf(p, key); x != nil {
+		return e.m.ledgers.describeHolders(&x.Ledger)
 	}
+	return nil
 }
 
 // adjust implements keyCounter.
@@ -89,7 +93,7 @@ func (e *rateEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, _ escr
 func (e *rateEngine) limitChanged(p *policyState, key []byte, before *keyLimit) {
 	e.recallLeases(p, key)
 	k := e.m.plainKey(p, key)
-	k.at = e.m.locateKey(p, key)
+	k.at = e.locate(p, key)
 	after := &k.limit
 	if after.Size == before.Size || strategy.Rate(p.rate) == 0 {
 		return
@@ -119,7 +123,7 @@ func (e *rateEngine) limitChanged(p *policyState, key []byte, before *keyLimit) 
 // lower usage that the caller writes. It sets k.at, and fails if there is no room for the record.
 func (e *rateEngine) editExactState(p *policyState, k *resolvedKey, r keyRate) (*rateState, error) {
 	now := e.m.now
-	k.at = e.m.locateKey(p, k.key)
+	k.at = e.locate(p, k.key)
 	s := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
 	if s == nil {
 		if err := e.m.checkKeyCapacity(p, k.key); err != nil {

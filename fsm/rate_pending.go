@@ -269,7 +269,7 @@ func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.
 		return
 	}
 	r := e.rateFor(p, k)
-	k.at = e.m.locateKey(p, k.key)
+	k.at = e.locate(p, k.key)
 	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
 	if c == nil {
 		initial, _ := e.stateOfNewKey(p, k, r, at)
@@ -301,12 +301,33 @@ func (e *rateEngine) reservePart(x *part) {
 	e.recallEarly(x.policy, x.key, &x.Decision)
 }
 
-// settleReserved removes an estimate from the pending units of a key, and charges cost at the instant at.
-func (e *rateEngine) settleReserved(p *policyState, k *resolvedKey, estimate, cost escrow.Credits, at clock.Millis) {
+// settleReserved removes an estimate from the pending units of a key, and charges cost at the instant at. It returns how
+// much of cost counts, which is less than all of it if the strategy has capped the debt.
+func (e *rateEngine) settleReserved(p *policyState, k *resolvedKey, estimate, cost escrow.Credits, at clock.Millis) escrow.Credits {
 	x := e.editPending(p, k.key)
 	x.reserved -= estimate
 	e.releasePending(p, k.key, x)
+	if cost <= estimate {
+		e.chargeSettled(p, k, cost, at)
+		return cost
+	}
+	before := e.usedUnits(p, k, at)
 	e.chargeSettled(p, k, cost, at)
+	p.Counters.addWithoutHolder(cost-estimate, 0)
+	if e.freeUnits(p, k) < 0 { // The key is in debt, so its holders must stop admitting requests.
+		e.recallLeases(p, k.key)
+	}
+	if k.limit.Unlimited {
+		return cost
+	}
+	return min(cost, escrow.Credits(strategy.RoundUp(e.usedUnits(p, k, at)-before)))
+}
+
+// usedUnits returns how many units count against a key at the instant at, without its pending units.
+func (e *rateEngine) usedUnits(p *policyState, k *resolvedKey, at clock.Millis) float64 {
+	r := e.rateFor(p, k)
+	s, _ := e.stateOf(p, k, r, at)
+	return strategy.Used(r.counter, &s, int64(at))
 }
 
 // reservedByKey returns the reserved units of every key that has any.

@@ -170,7 +170,7 @@ func (s *state) Holds(now clock.Millis) (all []HeldPolicy) {
 
 // HoldAfterChange returns the recovery hold that a policy would have at now, on the cluster clock,
 // if it were created or changed to q. q must be valid.
-func HoldAfterChange(m *Machine, q policy.Policy, now clock.Millis) (h Hold) {
+func (m *Machine) HoldAfterChange(q policy.Policy, now clock.Millis) (h Hold) {
 	if m.recovery.At == 0 {
 		return h
 	}

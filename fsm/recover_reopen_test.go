@@ -152,7 +152,7 @@ func TestHoldAfterChange(t *testing.T) {
 				}
 				j.now += 1000
 				q := policiesOfFile(t, "  p: "+after)[0]
-				predicted := HoldAfterChange(j.m, q, j.now)
+				predicted := j.m.HoldAfterChange(q, j.now)
 				j.must(Policies{Put: []policy.Policy{q}})
 				if got := holdAt(&j.m.state, j.m.policies.Get([]byte("p")), j.now); got != predicted || (got.Until == 0) != reopened {
 					t.Errorf("%s to %s, reopened %v: the hold is %+v, and %+v was predicted", from, to, reopened, got, predicted)

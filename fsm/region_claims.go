@@ -81,4 +81,4 @@ func (r *reader) regionClaim() RegionClaim { return RegionClaim{r.uvarint(), r.m
 // AssignDrillID gives m, a state that was restored from a backup and is not in service, another cluster
 // ID. No node, parent, region or edge of the original cluster then accepts it. id must be valid for
 // Bootstrap.ClusterID.
-func AssignDrillID(m *Machine, id string) { m.clusterID = id }
+func (m *Machine) AssignDrillID(id string) { m.clusterID = id }

@@ -13,9 +13,9 @@ import (
 type Demand struct {
 	Policy, Key string
 	// Holder is the edge or region that sent the lease request or concurrency report. It is 0 for
-	// other demand, such as a check, a debit or a Consume.
+	// other demand, such as that of a Charge.
 	Holder escrow.HolderID
-	// Cost is the cost of a check, debit or Consume. For a lease request, it is the holder's typical cost.
+	// Cost is the cost of a part of a Charge. For a lease request, it is the holder's typical cost.
 	Cost escrow.Credits
 	// Forwarded is true if the escrow did not cover the check or debit.
 	Forwarded bool

@@ -25,8 +25,8 @@ func (p *policyState) minimumKey(b, key []byte) []byte {
 // Minimums answers queries about the guaranteed minimums of a region. Its methods only read, like Machine.Test.
 type Minimums struct{ m *Machine }
 
-// MinimumsOf returns the queries for m.
-func MinimumsOf(m *Machine) Minimums { return Minimums{m} }
+// Minimums returns the queries about guaranteed minimums.
+func (m *Machine) Minimums() Minimums { return Minimums{m} }
 
 // MayCover reports whether this cluster is a region that may have credits left of its guaranteed
 // minimum for a key, when its clock shows now.

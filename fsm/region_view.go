@@ -53,7 +53,7 @@ func (e *EscrowState) Report() LeaseRequest {
 	return LeaseRequest{Policy: e.Policy, Key: e.Key, Window: e.Window.Start, Used: e.Used, Returned: e.Returned}
 }
 
-// Escrow returns the state of this region's escrow for a policy and key. Like Peek, it only reads,
+// Escrow returns the state of this region's escrow for a policy and key. Like Test, it only reads,
 // so it may run concurrently with other queries.
 func (m *Machine) Escrow(name, key string) EscrowState {
 	var buf [128]byte

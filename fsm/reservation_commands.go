@@ -57,10 +57,16 @@ func (e *reservationEngine) checkParts(requested []requestedPart, parts []part) 
 // store records the reservation of an admitted charge, whose parts have been counted.
 func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart, parts []part) *Reservation {
 	r := &reservation{owner: c.Owner, nonce: c.Nonce, deadline: min(e.m.now+c.TTL, clock.MaxInstant)}
+	r.estimates, r.charged = make([]int64, len(requested)), make([]int64, len(requested))
 	for i := range requested {
-		r.estimates = append(r.estimates, requested[i].cost)
-		if !requested[i].isEstimate {
-			r.final |= 1 << i
+		q := &requested[i]
+		r.estimates[i] = q.cost
+		if q.isEstimate {
+			continue
+		}
+		r.final |= 1 << i
+		if parts[q.merged].isCounted {
+			r.charged[i] = q.cost
 		}
 	}
 	for i := range parts {
@@ -100,7 +106,7 @@ type Settle struct {
 	Costs []int64
 	// Owner must equal ReservationTerms.Owner.
 	Owner string
-	// DryRun is true if the command must have its usual result, but change nothing.
+	// DryRun is true if the command must fail as it usually would, but change nothing.
 	DryRun bool
 }
 
@@ -109,7 +115,10 @@ type Settlement struct {
 	// Repeated is true if the reservation had already been settled with the same costs. Late is
 	// true if it had expired, and was therefore charged its estimates.
 	Repeated, Late bool
-	// Costs has the cost that was charged for each part. It must not be modified.
+	// Costs has what each part was charged in the end, and must not be modified. That is the real cost, except that it is
+	// the estimate if the window of the reservation has ended, 0 for a part in shadow mode that did not fit, and less than
+	// the real cost if the strategy has capped the debt. Under several windows, it is the largest amount in any of them.
+	// After a dry run, Costs has the real costs.
 	Costs []int64
 }
 
@@ -158,21 +167,22 @@ func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {
 		return nil, err
 	}
 	if r.state == reservationExpired {
-		return &Settlement{Late: true, Costs: r.estimates}, nil
+		return &Settlement{Late: true, Costs: r.charged}, nil
 	}
 	costs, err := r.costsOfParts(c.Costs)
 	switch {
 	case r.state == reservationSettled && (err != nil || !slices.Equal(costs, r.estimates)):
 		return nil, fmt.Errorf("id: %q: %w: they were %v", c.ID, ErrSettled, r.estimates)
 	case r.state == reservationSettled:
-		return &Settlement{Repeated: true, Costs: costs}, nil
+		return &Settlement{Repeated: true, Costs: r.charged}, nil
 	case err != nil:
 		return nil, err
 	}
-	if !c.DryRun {
-		e.end(number, r, reservationSettled, costs, e.m.now)
+	if c.DryRun {
+		return &Settlement{Costs: costs}, nil
 	}
-	return &Settlement{Costs: costs}, nil
+	e.end(number, r, reservationSettled, costs, e.m.now)
+	return &Settlement{Costs: r.charged}, nil
 }
 
 // costsOfParts returns one real cost for each part, given Settle.Costs.

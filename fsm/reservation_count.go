@@ -89,25 +89,27 @@ func (e *reservationEngine) explainDenial(x *part, now clock.Millis) {
 	d.Contract.RetryAfter = 0
 }
 
-// settleHold replaces the estimate of a hold by the real cost, at the instant at. It does nothing
-// if the count is gone, because its window has ended or its policy has changed.
-func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, at clock.Millis) {
+// settleHold replaces the estimate of a hold by the real cost, at the instant at, and returns how many units the hold has
+// been charged in the end. It changes no count if that is gone, because its window has ended or its policy has changed.
+func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, at clock.Millis) (charged escrow.Credits) {
 	p := e.m.policies.Edit([]byte(h.policy))
 	if p == nil || p.deleted {
-		return
+		return estimate
 	}
 	k := new(e.m.resolveKey(p, []byte(h.count.key), h.requested, e.m.now))
 	p.Counters.countSettlement(estimate, cost)
 	switch current := e.countOf(p, k.key, e.m.now); {
 	case !h.refundable:
 	case current != h.count && (current.window == 0 || !mutant.Active(mutant.RefundInNextWindow)):
-		return
+		return estimate
 	case h.count.window == 0:
-		e.m.rates.settleReserved(p, k, estimate, min(cost, estimate), at)
+		return e.m.rates.settleReserved(p, k, estimate, cost, at)
 	case cost < estimate:
 		e.m.keyCounterOf(p).(windowCounter).giveBack(p, k, estimate-cost)
+		return cost
 	}
-	if cost > estimate && !p.inherited && p.Serves(policy.Charge) {
-		e.m.countIncurred(p, k, cost-estimate)
+	if cost > estimate && !p.inherited && p.Serves(policy.Charge) && e.m.countIncurred(p, k, cost-estimate) {
+		return cost
 	}
+	return estimate
 }

@@ -82,8 +82,11 @@ type reservation struct {
 	// charged at once. Both stay after a settlement, and estimates then holds the settled costs.
 	estimates []int64
 	final     uint64
+	// charged has what each part was charged: the largest amount in any of its counts. While the reservation is
+	// open, that is 0 for a part with an estimate.
+	charged []int64
 	// holds lists the counts in which the reservation has set units aside. It is nil once the
-	// reservation has ended. Neither slice is ever modified in place, so copies of the record share
+	// reservation has ended. No slice is ever modified in place, so copies of the record share
 	// them.
 	holds []hold
 	// owner is ReservationTerms.Owner, and caller is the caller against whose part of a bound the record counts.
@@ -132,6 +135,7 @@ var reservationTable = tableSpec[reservation]{
 		b = append(append(append(b, key...), r.nonce[:]...), byte(r.state))
 		b = appendCaller(appendString(appendNumbers(b, r.final, uint64(r.deadline)), r.owner), r.caller)
 		b = appendList(b, r.estimates, func(b []byte, n *int64) []byte { return appendNumbers(b, *n) })
+		b = appendNumbers(b, r.charged...)
 		return appendStructs(b, r.holds, func(b []byte, h *hold) []byte {
 			b = appendRequested(appendString(appendNumbers(b, h.part), h.policy), h.requested)
 			b = appendNumbers(appendString(appendString(b, h.count.table), h.count.key), h.count.window)
@@ -140,18 +144,22 @@ var reservationTable = tableSpec[reservation]{
 	},
 	read: func(_ *loader, r *reader) ([]byte, *reservation) {
 		key := r.fixed(8)
-		return key, &reservation{
+		x := &reservation{
 			nonce: r.nonce(), state: reservationState(r.count(uint64(reservationExpired))),
 			final: r.uvarint(), deadline: r.millis(), owner: r.string(bound.MaxOwnerLen), caller: r.caller(),
 			estimates: readList(r, MaxParts, func(r *reader) int64 { return int64(r.credits()) }),
-			holds: readStructs(r, maxRecord, func(r *reader) hold {
-				return hold{
-					part: int(r.count(MaxParts)), policy: r.policyName(), requested: r.requested(),
-					count:      countID{table: r.string(maxRecord), key: string(r.key()), window: r.millis()},
-					refundable: r.bool(),
-				}
-			}),
 		}
+		for range x.estimates {
+			x.charged = append(x.charged, int64(r.credits()))
+		}
+		x.holds = readStructs(r, maxRecord, func(r *reader) hold {
+			return hold{
+				part: int(r.count(MaxParts)), policy: r.policyName(), requested: r.requested(),
+				count:      countID{table: r.string(maxRecord), key: string(r.key()), window: r.millis()},
+				refundable: r.bool(),
+			}
+		})
+		return key, x
 	},
 	validate: func(_ *Machine, key string, r *reservation) error {
 		isOutOfRange := func(h hold) bool { return h.part >= len(r.estimates) }
@@ -313,9 +321,11 @@ func (e *reservationEngine) end(number uint64, r *reservation, state reservation
 		costs = make([]int64, len(costs))
 	}
 	e.countHolds(r, -1)
+	r.charged = slices.Clone(r.charged)
 	for i := range r.holds {
 		h := &r.holds[i]
-		e.settleHold(h, escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part]), at)
+		charged := e.settleHold(h, escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part]), at)
+		r.charged[h.part] = max(r.charged[h.part], int64(charged))
 		if p := e.m.policies.Edit([]byte(h.policy)); p != nil && state == reservationExpired && r.isFirstOfPolicy(i) {
 			p.Counters.expiredReservations++
 		}

@@ -55,7 +55,8 @@ type modelReservation struct {
 	counts    [][]*modelCount // for each part
 	expiresAt clock.Millis
 	state     reservationState
-	costs     []int64
+	// costs are the real costs, and charged is what the parts were charged in the end.
+	costs, charged []int64
 }
 
 // A reservationModel predicts the responses of a machine.
@@ -85,10 +86,15 @@ func (x *reservationModel) countOf(name string) *modelCount {
 	return x.counts[name]
 }
 
-func (*reservationModel) end(r *modelReservation, state reservationState, costs []int64) {
-	r.state, r.costs = state, costs
+func (x *reservationModel) end(r *modelReservation, state reservationState, costs []int64) {
+	r.state, r.costs, r.charged = state, costs, make([]int64, len(costs))
 	for i, p := range r.parts {
-		for _, c := range r.counts[i] {
+		for n, c := range r.counts[i] {
+			if x.countOf(namesOfCounts(p.Policy)[n]) == c {
+				r.charged[i] = max(r.charged[i], costs[i])
+			} else { // The window has ended.
+				r.charged[i] = max(r.charged[i], p.Cost)
+			}
 			if p.Estimate {
 				c.reserved, c.used = c.reserved-p.Cost, c.used+costs[i]
 			}
@@ -183,7 +189,7 @@ func (x *reservationModel) settle() {
 		}
 		return
 	}
-	want.Costs = r.costs
+	want.Costs = r.charged
 	if res.Err != nil || fmt.Sprint(*res.Settlement) != fmt.Sprint(want) {
 		x.t.Fatalf("settle %+v: %+v, %v, want %+v", r, res.Settlement, res.Err, want)
 	}

@@ -12,7 +12,7 @@ func TestSweepStopsAfterAFullShard(t *testing.T) {
 	p := m.policies.Get([]byte("window"))
 	for i, key := int64(0), []byte(nil); len(c.Parts) < sweepRecords; i++ {
 		key = strconv.AppendInt(key[:0], i, 36)
-		if m.locateKey(p, key).Shard() == full {
+		if m.ledgers.locate(p, key).Shard() == full {
 			c.Parts = append(c.Parts, Part{Policy: "window", Key: string(key), Cost: 1})
 		}
 	}

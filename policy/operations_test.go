@@ -20,17 +20,17 @@ func TestServes(t *testing.T) {
 		p    Policy
 		want string
 	}{
-		{"plain, in windows", with(window, Plain, ""), "check peek forecast lease consume stack"},
-		{"plain, a rate", with(rate, Plain, ""), "check peek forecast lease consume stack"},
-		{"two tiers, strict", with(window, TwoTier, Strict), "check peek forecast lease consume stack"},
-		{"two tiers, cached-deny", with(rate, TwoTier, CachedDeny), "check lease consume stack"},
-		{"two tiers, leased", with(window, TwoTier, Leased), "check lease consume stack"},
-		{"federated", with(window, Federated, ""), "check lease reserve consume stack"},
-		{"meter", Policy{Kind: Meter}, "peek forecast lease debit consume stack"},
+		{"plain, in windows", with(window, Plain, ""), "charge check peek forecast lease"},
+		{"plain, a rate", with(rate, Plain, ""), "charge check peek forecast lease"},
+		{"two tiers, strict", with(window, TwoTier, Strict), "charge check peek forecast lease"},
+		{"two tiers, cached-deny", with(rate, TwoTier, CachedDeny), "charge check lease"},
+		{"two tiers, leased", with(window, TwoTier, Leased), "charge check lease"},
+		{"federated", with(window, Federated, ""), "charge check lease reserve"},
+		{"meter", Policy{Kind: Meter}, "charge peek forecast lease debit"},
 		{"guarded, in windows", with(window, Guarded, ""), "admit"},
 		{"guarded", Policy{Kind: Guarded}, "admit acquire"},
 		{"guarded, per key", Policy{Kind: Guarded, Guard: concurrency.Config{PerKey: true}}, "admit acquire"},
-		{"fair", with(window, Fair, ""), "check lease consume stack"},
+		{"fair", with(window, Fair, ""), "charge check lease"},
 	} {
 		var got []string
 		for op := range Operation(len(operationNames)) {

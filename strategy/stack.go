@@ -76,7 +76,9 @@ func CombineMixed(parts []Decision, isAlternative func(i int) bool) StackDecisio
 // Delay of any part, and with ShadowReason if it has no reason of its own.
 func (v StackDecision) Decision() Decision {
 	d := v.Parts[v.Binding]
-	if d.Reason == ReasonNone {
+	// The trial window of the binding alternative is no reason if another alternative has admitted the request.
+	isUnneeded := len(v.Parts) > 1 && v.ShadowReason == ReasonNone && d.Shadowed() && !d.Unenforced
+	if d.Reason == ReasonNone || isUnneeded {
 		d.Reason = v.ShadowReason
 	}
 	for i := range v.Parts {

@@ -54,7 +54,7 @@ func ApplyRecovery(m *fsm.Machine, last uint64, c fsm.Recover) error {
 // it cannot be taken for the successor of the original cluster. Call it before ApplyRecovery.
 func PrepareDrill(m *fsm.Machine) {
 	if m.ClusterID() != "" {
-		fsm.AssignDrillID(m, newClusterID())
+		m.AssignDrillID(newClusterID())
 	}
 }
 

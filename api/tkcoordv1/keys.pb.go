@@ -392,8 +392,7 @@ type KeyStatus struct {
 	// The units that regions keep as their guaranteed minimums. The root does not know how many of them
 	// are used, and remaining does not include them.
 	Withheld int64 `protobuf:"varint,24,opt,name=withheld,proto3" json:"withheld,omitempty"`
-	// The units that open reservations hold. Neither used nor remaining includes them. ListKeys leaves
-	// them out, and counts them as used under a policy with fixed windows.
+	// The units that open reservations hold. Neither used nor remaining includes them.
 	Reserved int64 `protobuf:"varint,50,opt,name=reserved,proto3" json:"reserved,omitempty"`
 	// The units that top-ups have added to the current window.
 	ToppedUp int64 `protobuf:"varint,13,opt,name=topped_up,json=toppedUp,proto3" json:"topped_up,omitempty"`
@@ -404,8 +403,7 @@ type KeyStatus struct {
 	// When the key has its whole limit again, or 0 if that does not depend on time.
 	ResetAtMs int64 `protobuf:"varint,16,opt,name=reset_at_ms,json=resetAtMs,proto3" json:"reset_at_ms,omitempty"`
 	// Whether a request with a cost of 1 would be allowed now. If not, reason says why, and
-	// retry_after_ms says how long the request must wait, or is 0 if waiting does not help. ListKeys gives
-	// no retry time, and only the reasons BLOCKED and, if nothing remains, LIMIT.
+	// retry_after_ms says how long the request must wait, or is 0 if waiting does not help.
 	Allowed      bool                 `protobuf:"varint,17,opt,name=allowed,proto3" json:"allowed,omitempty"`
 	Reason       throttlekitv1.Reason `protobuf:"varint,18,opt,name=reason,proto3,enum=throttlekit.v1.Reason" json:"reason,omitempty"`
 	RetryAfterMs int64                `protobuf:"varint,19,opt,name=retry_after_ms,json=retryAfterMs,proto3" json:"retry_after_ms,omitempty"`

@@ -329,7 +329,9 @@ type SettleResponse struct {
 	Repeated bool `protobuf:"varint,1,opt,name=repeated,proto3" json:"repeated,omitempty"`
 	// True if the reservation had expired, and was charged its estimates. Nothing has changed.
 	Late bool `protobuf:"varint,2,opt,name=late,proto3" json:"late,omitempty"`
-	// The cost that was charged for each part.
+	// What each part was charged in the end. That is the real cost, except that it is the estimate if the
+	// window of the reservation has ended, 0 for a part in shadow mode that did not fit, and less than the
+	// real cost if the strategy has capped the debt. Under several windows, it is the largest amount.
 	Costs         []int64 `protobuf:"varint,3,rep,packed,name=costs,proto3" json:"costs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -9,14 +9,12 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // SetKeysCommand converts a request whose keys have been shortened with escrow.KeyOf. It rejects the
@@ -160,9 +158,11 @@ var limitSources = [...]tkcoordv1.LimitSource{
 	fsm.FromRequest: tkcoordv1.LimitSource_LIMIT_SOURCE_REQUEST, fsm.FromRecord: tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD,
 }
 
-// keyUsageToProto converts the fields of s that both Keys.Describe and View.ListKeys set.
-func keyUsageToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tkcoordv1.KeyStatus {
+// listedStatusToProto converts s for the time now, without its holders and the explanation.
+func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tkcoordv1.KeyStatus {
+	decision := DecisionToProto(&s.Decision)
 	w := &tkcoordv1.KeyStatus{
+		Allowed: decision.Allowed, Reason: decision.Reason, RetryAfterMs: decision.TrueRetryAfterMs(), Unenforced: s.InShadow,
 		Policy: policyName, Key: strings.ToValidUTF8(s.Key, "\uFFFD"), Record: keyRecordToProto(&s.Record), Unlimited: s.Unlimited,
 		Weight: weightToFloat(s.Weight), Source: limitSources[s.Source], Plan: s.Plan, Pattern: s.Pattern,
 		Used: int64(s.Used), Leased: int64(s.Leased), Withheld: int64(s.Withheld), ToppedUp: int64(s.ToppedUp),
@@ -175,23 +175,28 @@ func keyUsageToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tkc
 	if !s.Unlimited {
 		w.Limit, w.Burst, w.Remaining = int64(s.Limit), int64(s.Burst), int64(s.Remaining)
 	}
+	for i := range s.Windows {
+		w.Windows = append(w.Windows, listedStatusToProto(policyName+policy.WindowSeparator+s.Windows[i].Window, &s.Windows[i], now))
+	}
 	return w
 }
 
 // KeyStatusToProto converts the result of Keys.Describe for the time now.
 func KeyStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tkcoordv1.KeyStatus {
-	w := keyUsageToProto(policyName, s, now)
-	decision := DecisionToProto(&s.Decision)
-	w.Allowed, w.Reason, w.RetryAfterMs = decision.Allowed, decision.Reason, decision.TrueRetryAfterMs()
-	w.Unenforced = s.InShadow
+	w := listedStatusToProto(policyName, s, now)
+	addDetails(w, s)
+	return w
+}
+
+// addDetails adds the holders and the explanation of s to w, its converted form.
+func addDetails(w *tkcoordv1.KeyStatus, s *fsm.KeyStatus) {
 	for _, h := range s.Holders {
 		w.Holders = append(w.Holders, &tkcoordv1.KeyHolder{Name: h.Name, Region: h.IsRegion, Used: int64(h.Used), Leased: int64(h.Leased)})
 	}
 	for i := range s.Windows {
-		w.Windows = append(w.Windows, KeyStatusToProto(policyName+policy.WindowSeparator+s.Windows[i].Window, &s.Windows[i], now))
+		addDetails(w.Windows[i], &s.Windows[i])
 	}
 	w.OmittedHolders, w.Explanation = int64(s.OmittedHolders), explainKey(w, s.IsTokenBudget)
-	return w
 }
 
 const (
@@ -240,27 +245,5 @@ func listedKeyToProto(req *tkcoordv1.ListKeysRequest, s *fsm.KeyStatus, now cloc
 	if req.OmitUsage {
 		return &tkcoordv1.KeyStatus{Key: strings.ToValidUTF8(s.Key, "\uFFFD"), Record: keyRecordToProto(&s.Record)}
 	}
-	return listedUsageToProto(req.Policy, s, now)
-}
-
-// listedUsageToProto converts a status that has no Decision, and derives the decision from its usage.
-func listedUsageToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tkcoordv1.KeyStatus {
-	w := keyUsageToProto(policyName, s, now)
-	switch {
-	case s.BlockedUntil != 0:
-		w.Reason = throttlekitv1.Reason(strategy.ReasonBlocked)
-	case !s.Unlimited && s.Remaining < 1:
-		w.Reason = throttlekitv1.Reason_REASON_LIMIT
-	default:
-		w.Allowed = true
-	}
-	for i := range s.Windows {
-		window := listedUsageToProto(policyName+policy.WindowSeparator+s.Windows[i].Window, &s.Windows[i], now)
-		w.Windows = append(w.Windows, window)
-		if window.Reason != 0 && s.BlockedUntil == 0 && (!window.Allowed || w.Allowed) {
-			w.Allowed, w.Reason = window.Allowed, window.Reason
-		}
-	}
-	w.Allowed, w.Unenforced = w.Allowed || s.InShadow, s.InShadow
-	return w
+	return listedStatusToProto(req.Policy, s, now)
 }

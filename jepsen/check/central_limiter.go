@@ -234,7 +234,9 @@ func reservations(x *Case, p *problems) {
 				} else if !s.Repeated {
 					first++
 				}
-				if s.Charged != want {
+				// The estimate stays charged if the window of the reservation has ended.
+				of := x.Replayed.Policies[r.Policy]
+				if s.Charged != want && (s.Charged != r.Estimate || of.Rate.Name != "") {
 					p.add(at, "a reservation of %d that cost %d is settled as %+v", r.Estimate, r.Cost, s)
 				}
 			}

@@ -97,55 +97,6 @@ var knownFaults = []*exception{
 			return via.api == envoyAPI && q.mode == anyOf && q.has(hasBlockFor)
 		},
 	},
-	{
-		// A request is reported as admitted only by shadow mode if a trial window of its binding alternative has no room, although
-		// another alternative has allowed it. Package replay does not report it.
-		name: "an alternative with room hides the trial window of another",
-		excuses: func(m *mismatch) bool {
-			return m.request.mode == anyOf && m.gotFields["shadow"] == true && (m.path == "shadow" || m.path == "reason")
-		},
-	},
-	{
-		// An incurred cost begins a block by other rules than a check: also if it is larger than the whole limit, and depending on
-		// the debt that remains after open reservations.
-		name: "an incurred cost begins a block when a check would",
-		avoids: func(w *world, _ *frontEnd, q request) bool {
-			isTooLarge := func(d decision) bool { return d.Reason == reasonTooLarge }
-			return q.mode == incurred && slices.ContainsFunc(q.parts, func(p part) bool {
-				hasReservations := slices.ContainsFunc(w.ref.key(p.keyID).counts, func(c *count) bool { return c.reserved > 0 })
-				exceedsLimit := slices.ContainsFunc(w.ref.test(p.subject, p.cost, 0).byLimit, isTooLarge)
-				return hasBlockFor(p.policy) && (hasReservations || exceedsLimit)
-			})
-		},
-	},
-	{
-		// A list counts reserved units as used under fixed windows and omits them otherwise, and gives the reason LIMIT.
-		name: "lists show reserved units",
-		excuses: func(m *mismatch) bool {
-			hasReservations := strings.Contains(m.wantFields.String(), "reserved=")
-			return m.operation == "list" && m.isOneOf("used", "reserved", "listed", "reason") && hasReservations
-		},
-	},
-	{
-		// A list derives its decision from the remaining units. It has no retry time, can name another window's reason, and
-		// allows a key whose units a crashed edge holds.
-		name: "lists show the decision of a check",
-		excuses: func(m *mismatch) bool {
-			leased, _ := m.gotFields["leased"].(int64)
-			return m.operation == "list" && (m.isOneOf("retry_after_ms", "reason") || leased > 0)
-		},
-	},
-	{
-		// The costs in the response to a settlement repeat the request, also if the window has ended, if a part in shadow mode was
-		// not charged, or if the strategy has bounded the debt.
-		name:    "a settlement reports what it has charged",
-		excuses: func(m *mismatch) bool { return m.operation == "settle" && m.field() == "costs" },
-	},
-	{
-		// The amount of a refund or a reset covers only the policy's own limit, and not its further windows.
-		name:    "a refund reports the largest amount in any window",
-		excuses: func(m *mismatch) bool { return m.path == "amount" && len(m.subject.policy.limits) > 1 },
-	},
 }
 
 func hasBlockFor(p *policySpec) bool        { return p.blockFor > 0 }

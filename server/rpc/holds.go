@@ -83,7 +83,7 @@ func (a *Admin) planHolds(policies []policy.Policy) []*tkcoordv1.RecoveryHold {
 	now := a.node.ClusterTime()
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		for i := range policies {
-			if h := fsm.HoldAfterChange(m, policies[i], now); h.Until != 0 {
+			if h := m.HoldAfterChange(policies[i], now); h.Until != 0 {
 				holds = append(holds, fsm.HeldPolicy{Policy: policies[i].Name, Hold: h})
 			}
 		}

@@ -57,7 +57,7 @@ func minimumRequestOf(c *call) (r minimumRequest) {
 // minimum of this region or of one above it may still admit c.
 func (d *dispatcher) mayNeedMinimum(c *call, err error) (may bool) {
 	if d.parent != nil && errors.Is(err, region.ErrParentUnreachable) && len(minimumRequestOf(c).parts) > 0 {
-		d.node.Replica().Query(func(m *fsm.Machine) { may = fsm.MinimumsOf(m).Has(c.firstPolicy()) })
+		d.node.Replica().Query(func(m *fsm.Machine) { may = m.Minimums().Has(c.firstPolicy()) })
 	}
 	return may
 }
@@ -164,7 +164,7 @@ func (d *dispatcher) partsForMinimum(c *call, r *minimumRequest, decisions []str
 	needsAll := r.mode == fsm.SpendAll && slices.ContainsFunc(decisions, func(x strategy.Decision) bool { return !x.Allowed })
 	now := d.node.ClusterTime()
 	d.node.Replica().Query(func(m *fsm.Machine) {
-		minimums := fsm.MinimumsOf(m)
+		minimums := m.Minimums()
 		for i, p := range r.parts {
 			// The root withholds the minimums from the limits that it knows, which a request may lower.
 			namesLimit := p.Limit != 0 || i < len(c.requestedLimits) && c.requestedLimits[i] != 0

@@ -72,7 +72,7 @@ func (a *Admin) checkConsent(ctx context.Context, cmd fsm.Policies, consent poli
 		return err
 	}
 	// Consent would not help a change that is invalid.
-	a.node.Replica().Query(func(m *fsm.Machine) { err = fsm.CheckPolicyChange(m, cmd) })
+	a.node.Replica().Query(func(m *fsm.Machine) { err = m.CheckPolicyChange(cmd) })
 	if err == nil {
 		err = forgetsUsageError(effects)
 	}

@@ -93,7 +93,9 @@ func (r *pending) settle(x *reservation, above bool) error {
 	if x.expired {
 		charged = x.estimate
 	}
-	if !r.w.replayOnly && (s.Late != x.expired || s.Repeated != (x.settled && !x.expired) || s.Costs[0] != int64(charged)) {
+	// The estimate stays charged if the window had ended at the first settlement.
+	isCharged := (r.countsNow(x) || x.settled) && s.Costs[0] == int64(charged) || !r.countsNow(x) && s.Costs[0] == int64(x.estimate)
+	if !r.w.replayOnly && (s.Late != x.expired || s.Repeated != (x.settled && !x.expired) || !isCharged) {
 		return fmt.Errorf("Settle: the reservation %+v is settled as %+v", *x, *s)
 	}
 	if x.expiresAt != 0 {
