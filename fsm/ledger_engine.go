@@ -219,7 +219,7 @@ type supply struct {
 	// withheld is the part of the key's limit that the regions' guaranteed minimums take. It is already
 	// subtracted from capacity.
 	withheld escrow.Credits
-	// limitEnd is when the limit in the key's record expires, or 0.
+	// limitEnd is when leases must end at the latest, as they must when the limit in the key's record expires, or 0.
 	limitEnd clock.Millis
 	// prior is what the key has used in a window for which its ledger is not open yet, by the sketch's
 	// estimate. It is already subtracted from capacity.

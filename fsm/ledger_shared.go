@@ -7,6 +7,7 @@ import (
 	"iter"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
@@ -214,6 +215,9 @@ func (e *ledgerEngine) leavePool(pool poolKey, before, after []string) poolChang
 		if !stays && (len(after) > 0 || p != owner) {
 			p.id, p.revocations, p.leasableFrom = e.m.newID(name), nil, 0
 			p.notBefore = max(p.notBefore, e.m.now) // Holders tell windows apart by their start.
+		} else if !stays {
+			// The policy keeps the count. The window of a key with a billing day may end in the next period.
+			p.pooledUntil = min(p.Cadence.At(p.Cadence.At(e.m.now).End).End, clock.MaxInstant)
 		}
 		p.countOwner, p.members = "", nil
 	}

@@ -267,3 +267,35 @@ func TestHolderFollowsItsPolicyIntoAPool(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// A key starts from what the sketch of a pool has counted, also after the key's policy has become the only one and has left the pool.
+func TestSketchOutlivesItsPool(t *testing.T) {
+	p, q, alone := fleet("p", "p", 10), fleet("q", "p", 10), tokens("p", 10)
+	p.MaxKeys, q.MaxKeys, alone.MaxKeys = 1, 1, 1
+	j := newJournal(t, DefaultSettings(), p, q)
+	j.setSize("p", "k", policy.Size{Limit: 12})
+	j.must(NewDebit("q", "first", 1))
+	j.must(NewDebit("q", "k", 7))
+	j.must(Policies{Delete: []string{"q"}})
+	j.must(Policies{Put: []policy.Policy{alone}})
+	j.reload()
+	if n := j.drainTokens("p", "k"); n != 5 {
+		t.Errorf("%d tokens were debited after 7 of 12, want 5", n)
+	}
+}
+
+// The holders of a pool's leased policy can return their credits after that policy was deleted and added again.
+func TestHolderReturnsCreditsToARecreatedPolicy(t *testing.T) {
+	j := newJournal(t, DefaultSettings(), fleet("p", "p", 10), fleet("q", "p", 10))
+	j.now = 110
+	lease := j.leaseFor("e", "p", 0, 0, 0, 8)
+	j.must(Policies{Delete: []string{"p"}})
+	j.must(Policies{Put: []policy.Policy{fleet("p", "p", 10)}})
+	if resp := j.leaseFor("e", "p", lease.Window.Start, 3, 0, 10); resp.Err != nil || resp.Granted != 8 || resp.TTL != 0 {
+		t.Errorf("the holder of 8 credits got %+v, want no more credits, and a TTL of 0", resp)
+	}
+	j.leaseFor("e", "p", lease.Window.Start, 3, 5, 0)
+	if n := j.drainTokens("q", "k"); n != 7 {
+		t.Errorf("%d tokens were debited after the holder has used 3 of 10, want 7", n)
+	}
+}

@@ -32,7 +32,8 @@ type source interface {
 // findSupply implements source. It finds the same supply as supplyOf.
 func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b := e.editBudgetAt(a.state, a.at, a.tableKey)
-	if b != nil && b.version < a.state.leasableFrom && e.m.now < b.Window().End {
+	isLeasable := b == nil || b.version >= a.state.leasableFrom || e.m.now >= b.Window().End
+	if !isLeasable && !a.hasUnspentCreditsOf(b) {
 		return nil, fmt.Errorf("key: its window began under another policy of the pool, and cannot be leased: %w", ErrExhausted)
 	}
 	k := e.m.resolveKey(a.state, a.key, policy.Requested{}, e.m.now)
@@ -43,7 +44,16 @@ func (e *ledgerEngine) findSupply(a *locatedRequest) (*budget, error) {
 	if b == nil && a.state.hasLedgers && !a.supply.onHold {
 		a.supply.subtractEstimate(e.m.estimateOf(a.state, &k, e.m.now))
 	}
+	if !isLeasable { // The holder gets no more credits, and must return those that it has.
+		a.need, a.want, a.supply.limitEnd = 0, 0, e.m.now
+	}
 	return b, nil
+}
+
+// hasUnspentCreditsOf reports whether the request's holder knows the window of b, and may have unspent credits of it.
+func (a *locatedRequest) hasUnspentCreditsOf(b *budget) bool {
+	totals, _ := b.AllotmentOf(a.holder)
+	return a.window == b.Window().Start && totals.Unspent() > 0
 }
 
 // grant implements source. It leases credits from the key's own ledger, and tells a holder whose

@@ -165,12 +165,16 @@ func TestLeasedTokensAndChanges(t *testing.T) {
 				j.must(c)
 			}
 			j.now = 120
-			if a := ask(LeaseRequest{Window: first.Window.Start, Used: 3, Need: 10, Want: 10}); a.Granted != 0 || a.TTL != 0 {
+			if a := ask(LeaseRequest{Window: first.Window.Start, Used: 3, Need: 10, Want: 10}); a.Granted > 8 || a.TTL != 0 {
 				t.Errorf("with 5 unspent of the old window: %+v", a)
 			}
-			a := ask(LeaseRequest{Window: first.Window.Start, Used: 3, Returned: 5})
 			if d := j.apply(NewDebit("q", "k", 1)).Results[0].Decisions[0]; d.Allowed {
-				t.Errorf("after %+v the others got %+v of a budget that was granted", a, d)
+				t.Errorf("the others got %+v of a budget that was granted", d)
+			}
+			// The returned tokens reach the pool only if the policy is in it again.
+			a := ask(LeaseRequest{Window: first.Window.Start, Used: 3, Returned: 5})
+			if n, want := j.drainTokens("q", "k"), map[bool]int{true: 0, false: 5}[name == "pool"]; n != want {
+				t.Errorf("after %+v the others got %d tokens, want %d", a, n, want)
 			}
 		})
 	}

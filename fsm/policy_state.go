@@ -29,6 +29,9 @@ type policyState struct {
 	countOwner string
 	// leasableFrom is the lowest version of the budgets that the policy may lease.
 	leasableFrom versionStamp
+	// pooledUntil is the time until which the policy's sketch may hold what other policies have counted in a pool that the
+	// policy has left, or 0.
+	pooledUntil clock.Millis
 	// recordsID prefixes the table keys of the policy's key records and penalties. It is 0 until the policy
 	// gets its first.
 	recordsID uint32
@@ -234,8 +237,11 @@ func (p *policyState) unsupportedError(op policy.Operation) error {
 	return fmt.Errorf("policy: %q is of kind %v: %v is %w", p.Name, p.Kind, op, ErrUnsupported)
 }
 
-// tagPolicyTopology is the optional field of a policy's record that has its policyTopology.
-const tagPolicyTopology fieldTag = 1
+// The optional fields of a policy's record.
+const (
+	tagPolicyTopology fieldTag = iota + 1
+	tagPolicyPooledUntil
+)
 
 func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendPolicy(appendString(b, derivedNameOf(&p.Policy)), p.message)
@@ -250,7 +256,8 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	if p.Cadence.Kind > escrow.Fixed {
 		b = appendHandover(b, &p.handover)
 	}
-	return appendPolicyTopology(appendGuardState(b, p.guard), tagPolicyTopology, &p.policyTopology)
+	b = appendPolicyTopology(appendGuardState(b, p.guard), tagPolicyTopology, &p.policyTopology)
+	return appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -283,6 +290,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	}
 	p.guard = r.guardState(p.Guard)
 	p.policyTopology = r.policyTopology(tagPolicyTopology)
+	p.pooledUntil = clock.Millis(r.numberField(tagPolicyPooledUntil, uint64(clock.MaxInstant)))
 	if r.err != nil {
 		return nil, nil
 	}
