@@ -19,7 +19,7 @@ import (
 // Settings.MaxReservations, and a FieldError. Under the policies of the root, a region admits the charge from its
 // escrows or leaves it to the root, with Result.ForwardToRoot or ErrForward; see region_decide.go.
 type Charge struct {
-	// Parts has 1 to MaxParts elements, or up to MaxCheckKeys in ModeEach.
+	// Parts has 1 to MaxParts elements, or 0 to MaxCheckKeys in ModeEach.
 	Parts []Part
 	Mode  Mode
 	// Operation is the operation of the caller's API, which every policy must serve. Each policy with a limit
@@ -33,7 +33,8 @@ type Charge struct {
 	Reservation *ReservationTerms
 	// FromMinimum makes a region pay from its guaranteed minimums, after the root could not be reached or had
 	// nothing left but those minimums. A part that they do not cover gets the zero decision, which does not mean
-	// that its key has reached the limit. Part.Limit is ignored. See region_spend.go.
+	// that its key has reached the limit. The minimums ignore Part.Limit, and pay for the parts in
+	// shadow mode last. See region_spend.go.
 	FromMinimum bool
 }
 
@@ -42,8 +43,9 @@ type Mode uint8
 
 const (
 	// ModeAll admits the request if its parts fit, and then charges all of them. Parts with the same policy and key
-	// are merged into one, which has the sum of their costs and the lowest of their limits. The parts may name only
-	// one tenant of each Fair policy.
+	// are merged into one, which has the sum of their costs and the lowest of their limits. If they differ in Incurred, Shadow or
+	// Alternative, they are not merged, but tested on top of each other: an incurred part first, then an enforced one before one
+	// in shadow mode, and then an ordinary one before an alternative. The parts may name only one tenant of each Fair policy.
 	ModeAll Mode = iota
 	// ModeEach decides each part by itself, from the first to the last, so a key that is listed twice is charged
 	// twice. If a part must wait for a recall, no part is charged.
@@ -62,8 +64,8 @@ const (
 // A Part is the cost of a request for one key of one policy.
 type Part struct {
 	Policy, Key string
-	// Cost is in [0, strategy.MaxCost]. A cost of 0 tests for one unit, and may recall leases for it. It charges
-	// nothing, and begins no block.
+	// Cost is in [0, strategy.MaxCost]. A cost of 0 tests for one unit, charges nothing, and begins no block. Under
+	// fixed windows it may recall leases for that unit, and under the other strategies it assumes that leases come back.
 	Cost int64
 	// Limit lowers the policy's limit for this request only. It is in [0, strategy.MaxCost], where 0 means the
 	// policy's limit. Only a policy of the kind policy.Plain that counts in fixed windows accepts a Limit. Any other
@@ -90,7 +92,7 @@ type Part struct {
 	// Crossing is true if the part fits as long as one unit is left, and is then counted in full. Under a token
 	// budget, every part but an estimate is crossing.
 	Crossing bool
-	// Shadow decides the part as if its policy were in shadow mode; see charge_shadow.go.
+	// Shadow decides the part as if its policy were in shadow mode, except that it begins no block; see charge_shadow.go.
 	Shadow bool
 }
 
@@ -119,12 +121,14 @@ type Consumed struct {
 // Leased is 0 and Net is the negated cost that the root must still count.
 type Balance struct{ Net, Leased escrow.Credits }
 
-// Consumptions returns the decision and the balance of each part. r must be the Result of a Charge with an
-// incurred part, and r.Err must be nil.
+// Consumptions returns the decision and the balance of each part of a Charge. The balance is zero unless the part is incurred.
 func (r *Result) Consumptions() []strategy.Consumption {
 	all := make([]strategy.Consumption, len(r.Decisions))
-	for i, b := range r.Consumed.Balances {
-		all[i] = strategy.Consumption{Decision: r.Decisions[i], Balance: int64(b.Net), Leased: int64(b.Leased)}
+	for i, d := range r.Decisions {
+		all[i].Decision = d
+		if r.Consumed != nil {
+			all[i].Balance, all[i].Leased = int64(r.Consumed.Balances[i].Net), int64(r.Consumed.Balances[i].Leased)
+		}
 	}
 	return all
 }

@@ -126,3 +126,48 @@ func BenchmarkStack(b *testing.B) {
 		}
 	}
 }
+
+// Two parts of one key that are not merged are both counted in the sketch, in either order.
+func TestUnmergedPartsShareTheSketch(t *testing.T) {
+	for _, incurredFirst := range []bool{false, true} {
+		p := fixed("p", 10, 1000)
+		p.MaxKeys = 1
+		j := newJournal(t, DefaultSettings(), p)
+		j.must(NewCheck("p", 1, "first"))
+		j.must(&Charge{Parts: []Part{
+			{Policy: "p", Key: "k", Cost: 2, Incurred: incurredFirst}, {Policy: "p", Key: "k", Cost: 3, Incurred: !incurredFirst},
+		}})
+		if d := j.must(NewCheck("p", 1, "k")).Decisions[0]; !d.Overflow || d.Remaining != 4 {
+			t.Errorf("after costs of 2 and 3, a check got %+v, want 4 remaining in the sketch", d)
+		}
+	}
+}
+
+// Two parts of one new key need room for only one record, and an unlimited key needs room too.
+func TestPartsCountTheirRecords(t *testing.T) {
+	const file = `version: 2
+limiters:
+  p: {strategy: gcra, limit: 10, period: 1m, maxKeys: 1, onMaxKeys: deny, patterns: {vip: {unlimited: true}}}
+  q: {strategy: gcra, limit: 10, period: 1m, maxKeys: 2, onMaxKeys: deny}
+`
+	j := newJournal(t, DefaultSettings(), parsePolicyFile(t, file)...)
+	if all := j.must(&Charge{Parts: []Part{{Policy: "p", Key: "vip", Cost: 1}, {Policy: "p", Key: "k", Cost: 1}}}).Decisions; all[1].Allowed {
+		t.Errorf("two keys got room for one record: %+v", all)
+	}
+	parts := []Part{{Policy: "q", Key: "k", Cost: 1}, {Policy: "q", Key: "k", Cost: 1, Shadow: true}, {Policy: "q", Key: "l", Cost: 1}}
+	if all := j.must(&Charge{Parts: parts}).Decisions; !all[2].Allowed {
+		t.Errorf("two keys got no room for two records: %+v", all)
+	}
+}
+
+// A part in shadow mode must not block its key under a policy that is enforced.
+func TestShadowPartBeginsNoBlock(t *testing.T) {
+	p := fixed("p", 10, 1000)
+	p.BlockFor = 5000
+	j := newJournal(t, DefaultSettings(), p)
+	j.must(NewCheck("p", 5, "k"))
+	j.must(&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 6, Shadow: true}}})
+	if d := j.must(NewCheck("p", 1, "k")).Decisions[0]; !d.Allowed {
+		t.Errorf("an enforced check got %+v", d)
+	}
+}

@@ -12,7 +12,7 @@ import (
 
 // A counter is the engine that counts the keys of a policy: the ledger engine for fixed windows, the rate engine for the
 // other strategies, and the fair engine for fair shares. A counter only counts. It gets the key's limit with the part,
-// and knows nothing of further windows, blocks, reservations or shadow mode, which are stages of a charging.
+// and denies the part only for lack of room. Windows, holds, blocks, onMaxKeys and shadow mode are stages of a charging.
 type counter interface {
 	keyCounter
 
@@ -31,7 +31,7 @@ type counter interface {
 	// sets x.Decision to the denial for a request that cannot wait. Otherwise it returns nil.
 	recall(x *part) *Wait
 	// count adds x.cost to the count of a tested part, even beyond its limit, and updates x.Decision and x.balance.
-	// If x.overflows is true, it creates no record, and uses the sketch if the policy has one.
+	// It creates a record only if x.getsRecord is true, and counts a key that overflows in the sketch if the policy has one.
 	count(x *part)
 	// noteDenial is called for a part that test has denied, once that denial is final, unless the part is counted.
 	noteDenial(x *part)
@@ -54,11 +54,12 @@ type resolvedKey struct {
 	limit keyLimit
 	// requested is what the request has asked for; see Part.Requested. limit already reflects it.
 	requested policy.Requested
-	// at is the location of the key's record in the table of its counter. Only the code that writes the record sets it.
+	// at is the location of the key's record in the table of its counter. It is set only outside ModeTest, by the
+	// code that may go on to write the record.
 	at cow.Location
-	// estimate replaces the sketch's estimate of the key if hasEstimate is true; see Machine.testPart.
-	estimate    strategy.Summary
-	hasEstimate bool
+	// sketched is the key's usage according to the sketch, if knowsSketched is true; see Machine.testPart.
+	sketched      strategy.Summary
+	knowsSketched bool
 }
 
 // resolveKey returns a key with its limit at now, for a request that asks for requested. It may run concurrently with
@@ -82,6 +83,9 @@ type part struct {
 	// need is how many units must be left for the part to fit; see part.setNeed. It includes ahead, the cost of the
 	// parts that take precedence over this one in the same count.
 	need, ahead int64
+	// incurredAhead is how much of ahead was incurred. sharesCount is true if another part has the same policy and key.
+	incurredAhead int64
+	sharesCount   bool
 	// aheadInBudget is the cost of the earlier parts of other tenants, under a Fair policy in ModeEach.
 	aheadInBudget int64
 	ownLimit      int64 // Part.Limit
@@ -97,10 +101,12 @@ type part struct {
 
 	// The counter sets these fields.
 
+	// Decision is the counter's own until charging.completeDecisions, so a blocked part may still be Allowed.
 	strategy.Decision
 	balance Balance
-	// needsRecord is true if the key has no record, and needs room for one.
-	needsRecord bool
+	// needsRecord is true if the key has no record. If neverOverflows is true, the part is admitted without being counted
+	// if there is no room for one.
+	needsRecord, neverOverflows bool
 	// isPending is true if the estimate was counted as pending units.
 	isPending bool
 
@@ -108,6 +114,8 @@ type part struct {
 
 	// isOnHold is true if a recovery hold denies the part, and overflows if there is no room for its record.
 	isOnHold, overflows bool
+	// getsRecord is true if counting the part may create the key's record.
+	getsRecord bool
 	// fits is true if the part has room, and neither a hold, a block nor onMaxKeys denies it.
 	fits bool
 	// isRecallable is true if the part does not fit, but a recall may change that.
@@ -151,9 +159,9 @@ func (m *Machine) testPart(x *part, now clock.Millis) {
 	if p.Kind != policy.Fair && !m.sketches.isEmpty() {
 		// NB: The count must start from the same estimate as the test. Counting an earlier part may raise
 		// cells that this key shares, which adds nothing to this key's own usage.
-		x.estimate = m.estimateOf(p, &x.resolvedKey, now)
+		x.sketched = m.estimateOf(p, &x.resolvedKey, now)
 	}
-	x.hasEstimate = true
+	x.knowsSketched = true
 	m.counterOf(p).test(x, now)
 	x.fits = x.Allowed && !x.isBlocked()
 }
@@ -182,8 +190,8 @@ func (x *part) denyOnHold(now clock.Millis) {
 
 // countPart counts the cost of a tested part, for which isCountable must be true.
 func (m *Machine) countPart(x *part) {
-	if len(x.policy.members) > 1 || x.ahead > 0 { // An earlier part may have counted the same key in the sketch.
-		x.hasEstimate = false
+	if len(x.policy.members) > 1 || x.sharesCount { // An earlier part may have counted the same key in the sketch.
+		x.knowsSketched = false
 	}
 	m.counterOf(x.policy).count(x)
 	x.policy.Counters.addWithoutHolder(escrow.Credits(x.cost), 0)

@@ -29,7 +29,7 @@ func (c *charging) decideEach(res *Result) {
 			c.report(res, i, d, balance)
 			continue
 		}
-		c.parts = c.parts[:0]
+		c.dropParts()
 		c.addPart(q)
 		res.Wait = cmp.Or(res.Wait, c.decideParts())
 		c.report(res, i, c.parts[0].Decision, c.parts[0].balance)
@@ -61,7 +61,7 @@ func (c *charging) recallForEach(res *Result) (wait *Wait) {
 	for i := range c.requested {
 		q := &c.requested[i]
 		p, id := q.policy, keyOfPolicy{q.policy, string(q.key)}
-		c.parts = c.parts[:0]
+		c.dropParts()
 		x := c.addPart(q)
 		x.ahead, x.aheadInBudget = ofKey[id], ofPolicy[p]-ofKey[id]
 		ofKey[id], ofPolicy[p] = min(ofKey[id]+q.cost, strategy.MaxCost), min(ofPolicy[p]+q.cost, strategy.MaxCost)

@@ -126,3 +126,16 @@ func TestRuleMustNameAPolicyThatCounts(t *testing.T) {
 		}
 	}
 }
+
+// A caller can wait for the recall after an incurred cost that fits only if all leased credits come back.
+func TestIncurredCostMayTakeTheLastCredit(t *testing.T) {
+	j := newJournal(t, DefaultSettings(), fixed("p", 10, 100_000))
+	if resp := j.leaseFor("e", "p", 0, 0, 0, 1); resp.Granted != 1 {
+		t.Fatalf("the edge got %+v, want one credit", resp)
+	}
+	j.must(NewCheck("p", 9, "k"))
+	j.must(incurred([]Part{{Policy: "p", Key: "k", Cost: 1}}))
+	if res := j.apply(incurred([]Part{{Policy: "p", Key: "k"}})).Results[0]; res.Wait == nil {
+		t.Errorf("a cost of 0 got %+v, want a wait for the edge's credit", res.Decisions)
+	}
+}

@@ -28,31 +28,44 @@ func (Secret) Format(f fmt.State, _ rune) { _, _ = io.WriteString(f, "[secret]")
 // applyMaxKeys marks the tested parts whose keys will find no room when the parts are counted in order, and applies
 // onMaxKeys to them.
 func (m *Machine) applyMaxKeys(parts []part) {
-	addedInTotal := 0
 	for i := range parts {
 		x := &parts[i]
 		if !x.needsRecord {
 			continue
 		}
-		addedToPolicy := 0
-		for j := range i {
-			// Two policies of a pool add only one record for a key.
-			if parts[j].needsRecord && parts[j].policy.id == x.policy.id && !bytes.Equal(parts[j].key, x.key) {
-				addedToPolicy++
-			}
-		}
+		addedToPolicy, addedInTotal := countNewRecords(parts[:i], x)
+		var hasRoom bool
 		if x.isTest || x.cost == 0 {
-			x.overflows = !m.hasRoomAfter(x.policy, x.key, addedToPolicy, addedInTotal)
+			hasRoom = m.hasRoomAfter(x.policy, x.key, addedToPolicy, addedInTotal)
 		} else {
 			m.newKeys++
-			x.overflows = m.checkKeyCapacityAfter(x.policy, x.key, addedToPolicy, addedInTotal) != nil
+			hasRoom = m.checkKeyCapacityAfter(x.policy, x.key, addedToPolicy, addedInTotal) == nil
 		}
+		x.overflows = !hasRoom && !x.neverOverflows
 		x.fits = x.fits && (!x.overflows || x.policy.Overflow() != policy.Deny)
-		x.needsRecord = (x.fits || x.isIncurred) && x.cost > 0 && !x.overflows
-		if x.needsRecord {
-			addedInTotal++
+		x.getsRecord = hasRoom && x.cost > 0 && (x.fits || x.isIncurred)
+	}
+}
+
+// countNewRecords returns how many records other than that of x the earlier parts create, under the policy of x and in total.
+func countNewRecords(earlier []part, x *part) (ofPolicy, inTotal int) {
+	// The policies of a pool have the same ID, and one record for a key.
+	hasRecordOf := func(a, b *part) bool { return a.policy.id == b.policy.id && bytes.Equal(a.key, b.key) }
+	for i := range earlier {
+		y := &earlier[i]
+		isNew := y.getsRecord && !hasRecordOf(y, x)
+		for j := 0; isNew && j < i && (y.sharesCount || len(y.policy.members) > 1); j++ {
+			isNew = !earlier[j].getsRecord || !hasRecordOf(&earlier[j], y)
+		}
+		if !isNew {
+			continue
+		}
+		inTotal++
+		if y.policy.id == x.policy.id {
+			ofPolicy++
 		}
 	}
+	return ofPolicy, inTotal
 }
 
 // markOverflow marks d as the decision for a key that overflows at now, on the cluster clock. If the
@@ -79,8 +92,8 @@ func (p *policyState) markOverflow(d *strategy.Decision, now clock.Millis) {
 // estimateOf returns the sketch's estimate for a key without a record, under a policy with a strategy
 // that is not Fair. It may run concurrently with itself.
 func (m *Machine) estimateOf(p *policyState, k *resolvedKey, now clock.Millis) strategy.Summary {
-	if k.hasEstimate {
-		return k.estimate
+	if k.knowsSketched {
+		return k.sketched
 	}
 	// The other policies of a pool may count the key in the sketch although it has a record under this one.
 	if m.sketches.isEmpty() || p.Pool == "" && now >= p.pooledUntil && m.keys.bypassesSketch(p, k.key, now) {

@@ -21,7 +21,6 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	for i := range c.Parts {
 		p := &c.Parts[i]
 		test.requested = append(test.requested, requestedPart{policyName: []byte(p.Policy), key: []byte(p.Key), partTerms: p.terms()})
-		test.requested[i].isIncurred = false // The caller gets no balances.
 	}
 	if err := test.validate(len(c.Parts)); err != nil {
 		return nil, err

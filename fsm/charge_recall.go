@@ -13,8 +13,8 @@ import (
 
 // mayRecall reports whether a recall could make a tested part fit. An incurred cost cannot wait for that.
 func (c *charging) mayRecall(x *part) bool {
-	isDeniedAnyway := x.Allowed || x.isOnHold || x.isBlocked() || x.overflows && x.policy.Overflow() == policy.Deny
-	if isDeniedAnyway || x.isIncurred && x.cost > 0 && !x.isTest {
+	lacksOnlyRoom := !x.Allowed && !x.isOnHold && !x.isBlocked() && (!x.overflows || x.policy.Overflow() != policy.Deny)
+	if !lacksOnlyRoom || x.isIncurred && x.cost > 0 && !x.isTest {
 		return false
 	}
 	return x.policy.mayRecallLeases() && c.m.counterOf(x.policy).mayRecall(x, c.now)
@@ -38,20 +38,32 @@ func (c *charging) recallLeases() (wait *Wait) {
 	for i := range c.parts {
 		x := &c.parts[i]
 		switch {
-		case !x.isRecallable || x.isShadow != c.isAdmitted:
-		case !c.admits(func(y *part) bool { return y.mayPass || y.isShadow }):
-			// The request is denied in any case, so the other parts determine the reason and the retry time.
-			if x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.need {
-				x.assumeRecall()
-			}
-		case x.isShadow || !x.isAlternative || !c.admits(func(y *part) bool { return y.passes || y.isShadow || !y.isAlternative }):
+		case !x.isRecallable || !c.needsRoomFor(x):
+		case c.admits(func(y *part) bool { return y.mayPass || y.isShadow }):
 			wait = cmp.Or(wait, c.m.counterOf(x.policy).recall(x))
+		case x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.need:
+			// The request is denied in any case, so the other parts must determine the reason and the retry time.
+			x.assumeRecall()
 		}
 	}
 	if wait == nil || !c.canWait || c.isAdmitted && !c.isAllInShadow() {
 		return nil
 	}
 	return wait
+}
+
+// needsRoomFor reports whether it matters that a part does not fit. A part in shadow mode matters only in an admitted request,
+// which it would be charged for. An enforced part matters only in a denied one, unless it is an alternative and another one passes.
+func (c *charging) needsRoomFor(x *part) bool {
+	if x.isShadow || c.isAdmitted {
+		return x.isShadow && c.isAdmitted
+	}
+	for i := range c.parts {
+		if y := &c.parts[i]; x.isAlternative && y.isAlternative && y.owner == i && (y.passes || y.isShadow) {
+			return false
+		}
+	}
+	return true
 }
 
 // isAllInShadow reports whether all parts of the request that is being decided are in shadow mode.

@@ -24,7 +24,7 @@ func (c *charging) report(res *Result, i int, d strategy.Decision, balance Balan
 		d.AdmitInShadow()
 	}
 	res.Decisions[i] = d
-	if q.isIncurred {
+	if q.isIncurred && res.Consumed != nil {
 		res.Consumed.Balances[i] = balance
 	}
 }

@@ -49,8 +49,16 @@ type charging struct {
 // newCharging returns the machine's charging, which it reuses for each command.
 func (m *Machine) newCharging() *charging {
 	c := &m.scratch.charging
-	*c = charging{m: m, now: m.now, requested: c.requested[:0], parts: c.parts[:0]}
+	clear(c.requested) // Its elements would keep the entry of the previous charge alive.
+	c.dropParts()
+	*c = charging{m: m, now: m.now, requested: c.requested[:0], parts: c.parts}
 	return c
+}
+
+// dropParts empties c.parts.
+func (c *charging) dropParts() {
+	clear(c.parts)
+	c.parts = c.parts[:0]
 }
 
 // execute decides the charge, and fills in res, which must be zero.
@@ -183,8 +191,8 @@ func (c *charging) mergeParts() error {
 	}
 	for i := range c.parts {
 		for j := range c.parts {
-			if x, y := &c.parts[i], &c.parts[j]; i != j && y.precedence() > x.precedence() && x.hasCountOf(y) {
-				x.ahead = min(x.ahead+y.cost, strategy.MaxCost)
+			if i != j && c.parts[i].hasKeyOf(&c.parts[j]) {
+				c.parts[i].shareCountWith(&c.parts[j])
 			}
 		}
 	}
@@ -195,11 +203,11 @@ func (c *charging) mergeParts() error {
 func (c *charging) mergeLastPart(q *requestedPart, last *part) error {
 	for i := range len(c.parts) - 1 {
 		x := &c.parts[i]
-		if x.policy == last.policy && x.policy.Kind == policy.Fair && !x.hasCountOf(last) {
+		if x.policy == last.policy && x.policy.Kind == policy.Fair && !x.hasKeyOf(last) {
 			// Two tenants cannot be tested independently, because what one may use depends on what the other was charged.
 			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", q.policyName), "one for a request")
 		}
-		if !x.hasCountOf(last) || x.precedence() != last.precedence() {
+		if !x.hasKeyOf(last) || x.precedence() != last.precedence() {
 			continue
 		}
 		if x.requested.Plan != last.requested.Plan || (x.requested.Limit == 0) != (last.requested.Limit == 0) {
@@ -210,13 +218,27 @@ func (c *charging) mergeLastPart(q *requestedPart, last *part) error {
 		}
 		x.ownLimit = min(cmp.Or(x.ownLimit, last.ownLimit), cmp.Or(last.ownLimit, x.ownLimit)) // 0 means none.
 		x.cost, x.estimated, x.isCrossing = x.cost+last.cost, x.estimated+last.estimated, x.isCrossing && last.isCrossing
+		*last = part{}
 		q.merged, c.parts = i, c.parts[:len(c.parts)-1]
 		return checkAmount("sum of the costs of one key", max(1, x.cost))
 	}
 	return nil
 }
 
-func (x *part) hasCountOf(y *part) bool { return x.policy == y.policy && bytes.Equal(x.key, y.key) }
+// hasKeyOf reports whether two parts have the same policy and key.
+func (x *part) hasKeyOf(y *part) bool { return x.policy == y.policy && bytes.Equal(x.key, y.key) }
+
+// shareCountWith notes that y, which was not merged with x, has the same policy and key.
+func (x *part) shareCountWith(y *part) {
+	x.sharesCount = true
+	if y.precedence() < x.precedence() {
+		return
+	}
+	x.ahead = min(x.ahead+y.cost, strategy.MaxCost)
+	if y.isIncurred {
+		x.incurredAhead = min(x.incurredAhead+y.cost, strategy.MaxCost)
+	}
+}
 
 // precedence ranks the parts of one count. An incurred cost is counted in any case, a part in shadow mode must not
 // take the room of an enforced one, and an alternative must not take that of a part which the request needs.
@@ -295,11 +317,11 @@ func (c *charging) explainDenials() {
 		if x.Allowed || x.isOnHold {
 			continue
 		}
-		if x.ahead > 0 && x.Reason == strategy.ReasonTooLarge && x.need-x.ahead <= x.Limit {
-			// The part's own cost is not too large, so it fits once the cost ahead of it no longer counts.
+		if x.incurredAhead > 0 && x.Reason == strategy.ReasonTooLarge && x.need-x.incurredAhead <= x.Limit {
+			// A retry will not repeat the incurred cost.
 			x.Reason, x.RetryAfter, x.Contract.RetryAfter = strategy.ReasonLimit, max(1, x.ResetAt-int64(c.now)), 0
 		}
-		c.m.reservations.explainDenial(x, c.now)
+		c.m.reservations.markReserved(x, c.now)
 		x.exceeded = c.hasExceededLimit(x)
 	}
 }
@@ -309,6 +331,8 @@ func (c *charging) explainDenials() {
 func (c *charging) hasExceededLimit(x *part) bool {
 	switch p := x.policy; {
 	case x.Reason != strategy.ReasonLimit || x.cost == 0 || x.ownLimit > 0 || x.overflows || p.BlockFor == 0 && p.WindowOf == "":
+		return false
+	case x.isShadow && !p.Shadow: // The block would deny the requests for which the policy is enforced.
 		return false
 	case p.hasLedgers:
 		return c.m.ledgers.budgetAt(p, x.key, c.now) != nil

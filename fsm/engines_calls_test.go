@@ -101,7 +101,8 @@ func (e *ledgerEngine) direct() { e.m.reservations.nextExpiry() }
 func (e *sketchEngine) throughMachine() { e.m.decideKey(nil, nil) }
 func (e *penaltyEngine) throughInterface() { e.m.counterOf(nil).count(nil) }`
 	calls := loadPackage(t, intruder).callsBetweenParts()
-	for from, to := range map[string]string{"ledgerEngine": "reservationEngine", "sketchEngine": "charging", "penaltyEngine": "fairEngine"} {
+	want := map[string]string{"ledgerEngine": "reservationEngine", "sketchEngine": "charging", "penaltyEngine": "fairEngine"}
+	for from, to := range want {
 		if calls[from][to] == "" {
 			t.Errorf("the call from %s to %s was not found", from, to)
 		}

@@ -227,7 +227,8 @@ func (e *fairEngine) count(x *part) {
 		x.Remaining = max(0, x.Remaining-x.cost)
 		return
 	}
-	if !x.isBlocked() {
+	crossesLimit := x.Allowed && x.need-x.ahead < x.cost && !x.isBlocked() && !e.take(x, x.cost, true).Allowed
+	if !x.isBlocked() && !crossesLimit { // The allocator counts a cost that it refuses as a denial.
 		if r := e.take(x, x.cost, false); r.Allowed {
 			e.describeShare(x, r, e.m.now)
 			e.recallEarly(p, cost)

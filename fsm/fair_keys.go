@@ -141,10 +141,12 @@ func (e *fairEngine) collectKeys(into keyLists) { collectKeys(e.accounts, into) 
 func (e *fairEngine) indexView(p *policyState) {
 	frozen, allocator := e.accounts, e.allocatorOf(p)
 	accountTable.open(&e.m.state)
-	for key, a := range frozen.Sorted() {
+	for key, a := range frozen.All() { // any order: the allocator keeps the tenants sorted
 		if a.policy == p.statesID {
 			allocator.Load(&e.accounts.Put([]byte(key), new(*a)).Account)
 		}
 	}
-	e.rebuildLeasing()
+	if p.hasUnspentLeases() {
+		e.rebuildLeasing()
+	}
 }

@@ -19,6 +19,5 @@ func (e *fairEngine) takeOfMinimum(p *policyState, tenant []byte, cost, minimum 
 
 // canWithhold reports whether the tenants of a Fair policy have left n credits of the current window.
 func (e *fairEngine) canWithhold(p *policyState, n escrow.Credits) bool {
-	x := e.allocators[p.statesID]
-	return x == nil || x.Granted(p.windowNumber(p.Cadence.At(e.m.now).End))+n <= p.sharedLimit(e.m.now)
+	return e.missingCredits(p, n, e.m.now) <= 0
 }

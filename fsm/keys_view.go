@@ -122,8 +122,8 @@ func (ops Keys) Describe(policyName, key string, requested policy.Requested, now
 	return s, nil
 }
 
-// statusOf returns the status of a key at now, without its holders. It is the only source of a KeyStatus, and its decisions are those of a charge in
-// ModeTest. Commands must not use it, because it shows the counts from before a recovery.
+// statusOf returns the status of a key at now, without its holders. It is the only source of a KeyStatus, and its decisions
+// are those of a charge in ModeTest. Commands must not use it, because it shows the counts from before a recovery.
 func (ops Keys) statusOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) KeyStatus {
 	test := ops.m.newKeyTest(p, key, requested, now)
 	if p.hasCounter() {
@@ -235,7 +235,9 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 		keys, more = keys[:q.MaxKeys], true
 	}
 	page = make([]KeyStatus, len(keys))
+	pacer := keyPacer{pause: v.Pause}
 	for i, k := range keys {
+		pacer.countKey()
 		page[i] = m.Keys().statusOf(p, []byte(k.key), policy.Requested{}, m.now)
 	}
 	return page, more, nil

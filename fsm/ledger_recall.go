@@ -111,7 +111,12 @@ func (e *ledgerEngine) recall(x *part) *Wait {
 	}
 	b := e.editBudget(p, x.key)
 	x.denyWhileWaiting(e.m.now)
-	deadline := b.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
+	var deadline clock.Millis
+	if x.awaitsOwnCost() {
+		deadline = e.recallReturns(p, x.key)
+	} else {
+		deadline = b.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
+	}
 	return p.newWait(x.key, needed, min(deadline, b.Window().End), b.AwaitsAnswers(e.m.now))
 }
 
@@ -125,11 +130,19 @@ func (e *ledgerEngine) recallableNeed(x *part, now clock.Millis) escrow.Credits 
 	from := e.supplyOf(x.policy, &x.resolvedKey, b, now)
 	from.lowerLimit(escrow.Credits(x.ownLimit))
 	missing := escrow.Credits(x.need) - (from.capacity - b.Outstanding())
-	if missing <= 0 || missing > b.Unspent() || missing > b.Leased(now, e.m.sessions.isCurrent).Recallable {
+	mustReturn := missing
+	if x.awaitsOwnCost() {
+		mustReturn = max(1, missing-1)
+	}
+	if missing <= 0 || mustReturn > b.Unspent() || mustReturn > b.Leased(now, e.m.sessions.isCurrent).Recallable {
 		return 0
 	}
 	return min(b.Left()+missing, escrow.MaxCredits)
 }
+
+// awaitsOwnCost reports whether the part is the second charge of a caller that waits for the recall after an incurred cost. That
+// cost may have taken exactly the last credit, so the part waits even if the recall cannot leave one more.
+func (x *part) awaitsOwnCost() bool { return x.isIncurred && x.cost == 0 && !x.isTest }
 
 // liveBudget returns the budget of a key for reading, or nil if the key has none in the current
 // window.

@@ -125,16 +125,12 @@ func (e *rateEngine) prefetcher() prefetcher { return e.states }
 // test implements counter. A part that charges nothing ignores leased units, because a recall would probably make room.
 func (e *rateEngine) test(x *part, now clock.Millis) {
 	p, r := x.policy, e.rateOfPart(x)
-	if r.unlimited { // Such a key is admitted even if there is no room to count it.
-		x.Decision = unlimitedDecision(int64(now))
-		return
-	}
 	if x.isTest || x.cost == 0 {
 		r.pending.Leased = 0
 	}
 	s, c := e.stateForTest(x, r, now)
-	x.needsRecord = c == nil
-	if x.isContractPeek {
+	x.needsRecord, x.neverOverflows = c == nil, r.unlimited
+	if x.isContractPeek || r.unlimited {
 		x.Decision = r.peek(s, int64(now))
 	} else {
 		x.Decision = r.test(s, int64(now), x.need, x.maxDelay)
@@ -193,12 +189,11 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 	e.addCost(x, r, &e.initial)
 	p.explainDenial(&x.Decision, nil, isEstimated, e.m.now)
 	switch {
-	case r.unlimited && e.m.checkKeyCapacity(p, x.key) != nil:
-	case !x.overflows:
+	case x.getsRecord:
 		c := &rateState{State: e.initial, policy: p.statesID}
 		e.states.PutAt(x.at, e.m.tableKey(p.statesID, x.key), c, c.removableAt())
 		p.Counters.states++
-	case p.Overflow() == policy.Sketch:
+	case x.overflows && p.Overflow() == policy.Sketch:
 		usage = p.sketchScale(x.key, r).Add(usage, r.counter, &e.initial, now, strategy.Cost(x.cost))
 		e.m.sketches.record(p, p.sketchID(), x.key, usage)
 	}

@@ -264,9 +264,10 @@ func (e *rateEngine) orphanPending(p *policyState) {
 // chargeSettled charges units that are no longer pending to a key at the instant at, which must not
 // be later than the cluster clock. It cannot refuse: the key may go into debt, and gets a rate
 // state even beyond maxKeys. The bounds on leases and reservations bound the number of such states.
-func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.Credits, at clock.Millis) {
+// It returns how many of the units count, which is less than all of them if the strategy has capped the debt.
+func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.Credits, at clock.Millis) (counted escrow.Credits) {
 	if units == 0 {
-		return
+		return 0
 	}
 	r := e.rateFor(p, k)
 	k.at = e.locate(p, k.key)
@@ -280,9 +281,10 @@ func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.
 	if r.unlimited {
 		strategy.CountUnlimited(r.counter, &c.State, int64(at), strategy.Cost(int64(units)))
 	} else {
-		r.counter.Consume(&c.State, int64(at), strategy.Cost(int64(units)))
+		units = escrow.Credits(strategy.ConsumeUnits(r.counter, &c.State, int64(at), int64(units)))
 	}
 	e.states.NoteExpiry(k.at, c.removableAt())
+	return units
 }
 
 // canReserve reports whether the estimate of an allowed part can be kept as pending units. Otherwise it is
@@ -301,33 +303,20 @@ func (e *rateEngine) reservePart(x *part) {
 	e.recallEarly(x.policy, x.key, &x.Decision)
 }
 
-// settleReserved removes an estimate from the pending units of a key, and charges cost at the instant at. It returns how
-// much of cost counts, which is less than all of it if the strategy has capped the debt.
+// settleReserved removes an estimate from the pending units of a key, and charges cost at the instant at. It returns the
+// result of chargeSettled.
 func (e *rateEngine) settleReserved(p *policyState, k *resolvedKey, estimate, cost escrow.Credits, at clock.Millis) escrow.Credits {
 	x := e.editPending(p, k.key)
 	x.reserved -= estimate
 	e.releasePending(p, k.key, x)
-	if cost <= estimate {
-		e.chargeSettled(p, k, cost, at)
-		return cost
+	counted := e.chargeSettled(p, k, cost, at)
+	if cost > estimate {
+		p.Counters.addWithoutHolder(cost-estimate, 0)
+		if e.freeUnits(p, k) < 0 { // The key is in debt, so its holders must stop admitting requests.
+			e.recallLeases(p, k.key)
+		}
 	}
-	before := e.usedUnits(p, k, at)
-	e.chargeSettled(p, k, cost, at)
-	p.Counters.addWithoutHolder(cost-estimate, 0)
-	if e.freeUnits(p, k) < 0 { // The key is in debt, so its holders must stop admitting requests.
-		e.recallLeases(p, k.key)
-	}
-	if k.limit.Unlimited {
-		return cost
-	}
-	return min(cost, escrow.Credits(strategy.RoundUp(e.usedUnits(p, k, at)-before)))
-}
-
-// usedUnits returns how many units count against a key at the instant at, without its pending units.
-func (e *rateEngine) usedUnits(p *policyState, k *resolvedKey, at clock.Millis) float64 {
-	r := e.rateFor(p, k)
-	s, _ := e.stateOf(p, k, r, at)
-	return strategy.Used(r.counter, &s, int64(at))
+	return counted
 }
 
 // reservedByKey returns the reserved units of every key that has any.

@@ -19,12 +19,13 @@ import (
 // decideInRegion decides a charge of which the given number of parts have inherited policies.
 func (c *charging) decideInRegion(inherited int, res *Result) error {
 	isOrdinary := func(q requestedPart) bool { return !q.isIncurred }
+	isAllIncurred := !slices.ContainsFunc(c.requested, isOrdinary)
 	switch {
-	case c.mode == ModeTest:
-	case !slices.ContainsFunc(c.requested, isOrdinary):
+	case c.mode == ModeTest || c.hasIncurred && !isAllIncurred:
+		return c.forwardError()
+	case isAllIncurred:
 		c.decideEach(res)
 		return nil
-	case c.hasIncurred:
 	case inherited < len(c.requested) && c.mode == ModeAll && !c.hasAlternative:
 		return c.decideOwnParts(res)
 	case inherited == len(c.requested) && c.isServedFromEscrows():

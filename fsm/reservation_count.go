@@ -48,8 +48,8 @@ func (e *reservationEngine) countOf(p *policyState, key []byte, now clock.Millis
 	return id
 }
 
-// reservedUnits returns how many units of a key's count at now belong to open reservations. It is 0 on a
-// View, and may run concurrently with itself.
+// reservedUnits returns how many units of a key's count at now belong to open reservations. It may run
+// concurrently with itself.
 func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.Millis) escrow.Credits {
 	if len(e.reserved) == 0 {
 		return 0
@@ -60,11 +60,11 @@ func (e *reservationEngine) reservedUnits(p *policyState, key []byte, now clock.
 // countOpen returns the number of open reservations that have an estimate under a policy.
 func (e *reservationEngine) countOpen(p *policyState) int { return e.open[p.Name] }
 
-// explainDenial gives the reason RESERVED and a short retry time to a denied part that a settlement
+// markReserved gives the reason RESERVED and a short retry time to a denied part that a settlement
 // could allow. Nodes and edges cache denials with other reasons. Under a strategy without fixed
 // windows, strategy.Pending sets the reason, so only LEASED_ELSEWHERE is reconsidered here.
-// explainDenial may run concurrently with itself.
-func (e *reservationEngine) explainDenial(x *part, now clock.Millis) {
+// markReserved may run concurrently with itself.
+func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 	p, key, needed, d := x.policy, x.key, x.need, &x.Decision
 	isUsedUp := d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonFairShare
 	if len(e.reserved) == 0 || d.Reason != strategy.ReasonLeasedElsewhere && (!isUsedUp || p.rate != nil) || x.overflows {

@@ -57,8 +57,10 @@ func (v *View) readOnlyMachine() *Machine {
 // indexForStatus rebuilds the derived state that Keys.statusOf needs for the keys of p, in a machine from readOnlyMachine.
 func (m *Machine) indexForStatus(p *policyState) {
 	m.tables = tables[:]
-	m.listKeyedTables()
-	m.sessions.rebuildEdgeIDs()
+	m.listKeyedTables() // This must precede fairEngine.indexView, which replaces a table.
+	if p.hasUnspentLeases() {
+		m.sessions.rebuildEdgeIDs()
+	}
 	m.reservations.rebuild()
 	m.sketches.recountPages()
 	if p.Kind == policy.Fair {

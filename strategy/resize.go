@@ -102,6 +102,14 @@ func Rate(by Strategy) float64 {
 	return 0
 }
 
+// ConsumeUnits is like Strategy.Consume, and returns how many of the units count. That is all of them, unless the strategy
+// has capped the key's debt.
+func ConsumeUnits(by Strategy, s *State, now, units int64) (counted int64) {
+	before := Used(by, s, now)
+	by.Consume(s, now, Cost(units))
+	return min(units, RoundUp(Used(by, s, now)-before))
+}
+
 // Used returns how many units of s count against the key's limit at now. It exceeds the limit if
 // the key is in debt, or if its limit was lowered.
 func Used(by Strategy, s *State, now int64) float64 {
