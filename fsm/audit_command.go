@@ -299,7 +299,7 @@ func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int)
 				return
 			}
 			before := old.Policy
-			change.Before, change.beforeMessage = &before, old.message
+			change.Before, change.beforeMessage = &before, old.storedMessage()
 		}
 		if change.Before == nil && after == nil {
 			return // Deleting an unknown policy changes nothing, and the command will be refused.

@@ -98,7 +98,7 @@ func (e *historyEngine) definitionOf(name string) *PolicyDefinition {
 	if p == nil || !p.isListed() {
 		return nil
 	}
-	return &PolicyDefinition{Policy: p.Policy, Inherited: p.inherited, Local: p.local, message: p.message}
+	return &PolicyDefinition{Policy: p.Policy, Inherited: p.inherited, Local: p.local, message: p.storedMessage()}
 }
 
 // beforeChange returns the current state of the policies that c names, for addVersion.

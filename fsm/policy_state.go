@@ -16,7 +16,7 @@ import (
 type policyState struct {
 	policy.Policy
 	// message is the encoding of Policy or, for a derived policy, of the policy that has the window. It is
-	// empty in a machine that has loaded an Image.
+	// empty in a machine that has loaded an Image; see storedMessage.
 	message policyMessage
 
 	// id, recordsID, statesID and guard.id come from one counter, so no two of them are equal, except that
@@ -244,7 +244,7 @@ const (
 )
 
 func appendPolicyState(b []byte, p *policyState) []byte {
-	b = appendPolicy(appendString(b, derivedNameOf(&p.Policy)), p.message)
+	b = appendPolicy(appendString(b, derivedNameOf(&p.Policy)), p.storedMessage())
 	b = binary.AppendUvarint(b, uint64(p.id))
 	b = binary.AppendUvarint(b, uint64(p.statesID))
 	b = binary.AppendUvarint(b, uint64(p.notBefore))
@@ -301,6 +301,15 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		l.m.names[id] = p.Name
 	}
 	return []byte(p.Name), p
+}
+
+// storedMessage returns p.message. A policy from an Image has none, because the model checker would spend its
+// time on encoding them, and is encoded here. Its machine is no replica, so any encoding will do.
+func (p *policyState) storedMessage() policyMessage {
+	if p.message == "" {
+		return mustMarshal(&p.Policy)
+	}
+	return p.message
 }
 
 // checkMessages returns an error if a policy differs from its message. A snapshot would then restore another
