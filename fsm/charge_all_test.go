@@ -151,10 +151,11 @@ limiters:
   q: {strategy: gcra, limit: 10, period: 1m, maxKeys: 2, onMaxKeys: deny}
 `
 	j := newJournal(t, DefaultSettings(), parsePolicyFile(t, file)...)
-	if all := j.must(&Charge{Parts: []Part{{Policy: "p", Key: "vip", Cost: 1}, {Policy: "p", Key: "k", Cost: 1}}}).Decisions; all[1].Allowed {
+	parts := []Part{{Policy: "p", Key: "vip", Cost: 1}, {Policy: "p", Key: "k", Cost: 1}}
+	if all := j.must(&Charge{Parts: parts}).Decisions; all[1].Allowed {
 		t.Errorf("two keys got room for one record: %+v", all)
 	}
-	parts := []Part{{Policy: "q", Key: "k", Cost: 1}, {Policy: "q", Key: "k", Cost: 1, Shadow: true}, {Policy: "q", Key: "l", Cost: 1}}
+	parts = []Part{{Policy: "q", Key: "k", Cost: 1}, {Policy: "q", Key: "k", Cost: 1, Shadow: true}, {Policy: "q", Key: "l", Cost: 1}}
 	if all := j.must(&Charge{Parts: parts}).Decisions; !all[2].Allowed {
 		t.Errorf("two keys got no room for two records: %+v", all)
 	}
