@@ -14,9 +14,7 @@ import (
 // An item is one strict check or debit of a decider. Its caller sets the first group of fields, which
 // must not change after decider.submit. decider.mu guards the others.
 type item struct {
-	// Exactly one of check.Check and debit.Debit is set.
-	check tkcoordv1.BatchItem_Check
-	debit tkcoordv1.BatchItem_Debit
+	charge tkcoordv1.ChargeRequest
 	// streak is shared by the items of one policy.
 	streak *failureStreak
 	// outlivesCaller keeps the item in its batch after a failed wait, until decider.retain.
@@ -68,15 +66,10 @@ func encodeSpan(ctx context.Context) []byte {
 
 // size returns the number of decisions that the item asks for, and the length of its names in bytes.
 func (it *item) size() (decisions, bytes int) {
-	if d := it.debit.Debit; d != nil {
-		return 1, len(d.Policy) + len(d.Key) + len(d.Plan)
-	}
-	c := it.check.Check
-	bytes = len(c.Policy) + len(c.Key) + len(c.Plan)
-	for _, p := range c.Also {
+	for _, p := range it.charge.Parts {
 		bytes += len(p.Policy) + len(p.Key) + len(p.Plan)
 	}
-	return 1 + len(c.Also), bytes
+	return len(it.charge.Parts), bytes
 }
 
 func (it *item) startWaiting(ctx context.Context, now clock.Nanos) {
@@ -223,10 +216,7 @@ func (b *itemBatch) takeItems(patience, now clock.Nanos) []*tkcoordv1.BatchItem 
 			continue
 		}
 		w := &slab[position]
-		w.Position, w.Trace, w.Request = uint32(position), it.trace, &it.check
-		if it.debit.Debit != nil {
-			w.Request = &it.debit
-		}
+		w.Position, w.Trace, w.Charge = uint32(position), it.trace, &it.charge
 		w.WaitMs = uint32(it.recallWait(patience, now) / clock.NanosPerMilli)
 		all, it.inFlight = append(all, w), true
 		if it.firstSentAt == 0 {

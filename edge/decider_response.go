@@ -96,9 +96,9 @@ func (d *decider) findAttempt(s *decideStream, res *tkcoordv1.DecideResponse) (*
 	b := d.open[i]
 	for _, r := range res.Results {
 		switch {
-		case int(r.Position) >= len(b.items) || r.Decision == nil && len(r.Status) == 0:
+		case int(r.Position) >= len(b.items) || r.Response.GetDecision() == nil && len(r.Status) == 0:
 			return nil, fmt.Errorf("%w: batch %d has no result at position %d", escrow.ErrUnexpectedResponse, res.Number, r.Position)
-		case r.Decision != nil && b.clusterID != "" && res.ClusterId != b.clusterID:
+		case r.Response != nil && b.clusterID != "" && res.ClusterId != b.clusterID:
 			return nil, &otherClusterError{res.ClusterId}
 		}
 	}

@@ -106,7 +106,7 @@ func (b *bubble) decide(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkc
 	defer time.Sleep(b.rtt / 2)
 	if len(req.Header.Epochs) > 0 || b.hasFailure(ctx) { // The request that only fetches the epoch is not counted.
 		for _, item := range req.Items {
-			b.countRequest(cmp.Or(item.GetCheck().GetKey(), item.GetDebit().GetKey()))
+			b.countRequest(item.Charge.Parts[0].Key)
 		}
 	}
 	later, _ := ctx.Value(laterKey{}).(func(*tkcoordv1.DecideResponse))
@@ -119,7 +119,7 @@ func (b *bubble) decide(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkc
 
 // hasFailure reports whether the cluster fails all requests.
 func (b *bubble) hasFailure(ctx context.Context) bool {
-	_, err := b.Peek(ctx, "", "")
+	_, err := b.Test(ctx, fsm.NewCheck("missing", 1, "k"))
 	return status.Code(err) != codes.NotFound
 }
 
@@ -254,7 +254,7 @@ func TestSlowBatchHoldsUpNoOther(t *testing.T) {
 		inBubble(t, func(t *testing.T, b *bubble) {
 			e, l := b.warm()
 			serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
-				if req.Retry || req.Items[0].GetCheck().Key != "slow" {
+				if req.Retry || req.Items[0].Charge.Parts[0].Key != "slow" {
 					return b.decide(ctx, req)
 				}
 				if executed {

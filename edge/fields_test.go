@@ -17,7 +17,7 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 
 func TestDecisionDropsNoField(t *testing.T) {
 	decode := func(d *throttlekitv1.Decision) Decision {
-		return new(Limiter).decodeDecision(&tkcoordv1.BatchResult{ClockMs: 1}, 0, d)
+		return new(Limiter).decodeDecision(&tkcoordv1.ChargeResponse{ClockMs: 1}, 0, d)
 	}
 	fields.CheckConversion(t, func() *throttlekitv1.Decision { return new(throttlekitv1.Decision) }, decode, map[string]string{
 		"DelayMs": "the SDK waits for the delay before it returns the decision",

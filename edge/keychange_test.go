@@ -38,7 +38,7 @@ func TestDenialFromBeforeAKeyChangeIsNotRepeated(t *testing.T) {
 				}
 				return func(ageMs uint32) {
 					d := &throttlekitv1.Decision{Reason: throttlekitv1.Reason_REASON_LIMIT, Limit: 1, RetryAfterMs: 60_000}
-					c.Complete(&tkcoordv1.BatchResult{Decision: d, CacheAgeMs: ageMs}, nil)
+					c.Complete(&tkcoordv1.BatchResult{Response: &tkcoordv1.ChargeResponse{Decision: d}, CacheAgeMs: ageMs}, nil)
 				}
 			}
 			check("at the start")(0)

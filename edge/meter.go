@@ -9,7 +9,6 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -50,15 +49,9 @@ type meterKey struct {
 	plan string
 	// unconfirmed has the failed calls with pending tokens that the cluster may have executed. The edge
 	// goes on retrying them, so that their tokens are not counted twice.
-	unconfirmed []*debitCall
+	unconfirmed []*item
 	// flushing is closed when the flush of the pending tokens ends. It is nil if there is none.
 	flushing chan struct{}
-}
-
-// A debitCall is a debit that a meter has sent to the cluster.
-type debitCall struct {
-	item
-	req throttlekitv1.DebitRequest
 }
 
 // Meter returns the meter for the named policy. Repeated calls return the same meter.
@@ -137,7 +130,7 @@ func (m *Meter) decideDebit(ctx context.Context, key, plan string, n int64, at c
 		return m.fail(key, plan, n, nil, err)
 	}
 	call := m.submitDebit(ctx, key, plan, n)
-	res, err := m.edge.decider.wait(ctx, &call.item)
+	res, err := m.edge.decider.wait(ctx, call)
 	if err != nil {
 		return m.fail(key, plan, n, call, err)
 	}
@@ -163,17 +156,17 @@ func (m *Meter) validateDebit(n int64) error {
 }
 
 // submitDebit submits a call that debits n tokens.
-func (m *Meter) submitDebit(ctx context.Context, key, plan string, n int64) *debitCall {
-	call := new(debitCall)
-	call.req.Policy, call.req.Key, call.req.Plan, call.req.Tokens = m.limiter.policy, key, plan, n
-	call.debit.Debit, call.streak, call.outlivesCaller = &call.req, &m.limiter.failures, true
-	m.edge.decider.submit(ctx, &call.item)
+func (m *Meter) submitDebit(ctx context.Context, key, plan string, n int64) *item {
+	call := &item{streak: &m.limiter.failures, outlivesCaller: true}
+	call.charge.Parts = []*tkcoordv1.ChargePart{{Policy: m.limiter.policy, Key: key, Cost: n, Plan: plan}}
+	call.charge.Operation = tkcoordv1.ChargeOperation_CHARGE_OPERATION_DEBIT
+	m.edge.decider.submit(ctx, call)
 	return call
 }
 
 // recordResult converts the cluster's result for a debit, and records it for Remaining.
 func (m *Meter) recordResult(key string, res *tkcoordv1.BatchResult) Decision {
-	d := m.limiter.decodeDecision(res, 0, res.Decision)
+	d := m.limiter.decodeDecision(res.Response, 0, res.Response.Decision)
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	k, now := m.key(key), m.edge.now()
@@ -183,9 +176,9 @@ func (m *Meter) recordResult(key string, res *tkcoordv1.BatchResult) Decision {
 
 // fail returns the Decision and the error for a debit of n tokens that failed with err. call is nil if the
 // debit was not sent. If the fail policy or shadow mode admits the tokens, they become pending.
-func (m *Meter) fail(key, plan string, n int64, call *debitCall, err error) (Decision, error) {
+func (m *Meter) fail(key, plan string, n int64, call *item, err error) (Decision, error) {
 	d := m.limiter.errorDecision(key, err)
-	unconfirmed := call != nil && m.edge.decider.retain(&call.item, d.Allowed)
+	unconfirmed := call != nil && m.edge.decider.retain(call, d.Allowed)
 	if d.Allowed && !errors.Is(err, ErrInvalid) && !errors.Is(err, ErrUnknownPlan) {
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -286,9 +279,9 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 	k.unconfirmed, k.flushing = nil, make(chan struct{})
 	m.mu.Unlock()
 
-	calls = slices.DeleteFunc(calls, func(call *debitCall) bool { return !m.edge.decider.resume(ctx, &call.item) })
+	calls = slices.DeleteFunc(calls, func(call *item) bool { return !m.edge.decider.resume(ctx, call) })
 	for _, call := range calls {
-		unsent -= call.req.Tokens
+		unsent -= call.charge.Parts[0].Cost
 	}
 	if unsent > 0 {
 		calls = append(calls, m.submitDebit(ctx, name, plan, unsent))
@@ -296,17 +289,17 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 	var counted int64
 	var failure error
 	lostPlan := false
-	calls = slices.DeleteFunc(calls, func(call *debitCall) bool {
-		res, err := m.edge.decider.wait(ctx, &call.item)
+	calls = slices.DeleteFunc(calls, func(call *item) bool {
+		res, err := m.edge.decider.wait(ctx, call)
 		if err != nil {
 			failure = err
 			if errors.Is(err, ErrUnknownPlan) { // The tokens must not keep all later debits of the key from being sent.
 				lostPlan, failure = true, nil
 			}
-			return !m.edge.decider.retain(&call.item, true)
+			return !m.edge.decider.retain(call, true)
 		}
 		if m.recordResult(name, res).Allowed {
-			counted += call.req.Tokens
+			counted += call.charge.Parts[0].Cost
 		}
 		return true
 	})

@@ -28,23 +28,22 @@ func (m *Meter) Peek(ctx context.Context, key string) (Decision, error) {
 // peek implements Peek for a request that names plan, which may be empty.
 func (l *Limiter) peek(ctx context.Context, key, plan string) (Decision, error) {
 	e := l.edge
-	req := &tkcoordv1.PeekKeyRequest{Policy: l.policy, Key: keyName(key), Plan: plan, ClusterId: e.clusterID()}
-	var res *tkcoordv1.PeekKeyResponse
+	part := &tkcoordv1.ChargePart{Policy: l.policy, Key: keyName(key), Cost: 1, Plan: plan}
+	req := &tkcoordv1.ChargeRequest{
+		Parts: []*tkcoordv1.ChargePart{part}, Mode: tkcoordv1.ChargeMode_CHARGE_MODE_TEST, ClusterId: e.clusterID(),
+	}
+	var res *tkcoordv1.ChargeResponse
 	err := cmp.Or(l.err, checkPlanName(plan), e.knownError())
 	if err == nil {
-		res, err = retryCall(ctx, &e.cfg, e.cfg.AttemptTimeout, func(ctx context.Context) (*tkcoordv1.PeekKeyResponse, error) {
-			return callNode(ctx, e.nodes, req, tkcoordv1.EdgeClient.PeekKey)
+		res, err = retryCall(ctx, &e.cfg, e.cfg.AttemptTimeout, func(ctx context.Context) (*tkcoordv1.ChargeResponse, error) {
+			return callService(ctx, e.nodes, req, tkcoordv1.NewChargesClient, tkcoordv1.ChargesClient.Charge)
 		})
 	}
 	if err != nil {
 		return Decision{}, fmt.Errorf("peek %q under policy %q: %w", abbreviate(key), abbreviate(l.policy), err)
 	}
-	result := &tkcoordv1.BatchResult{ClockMs: res.ClockMs}
-	if res.Traits != nil {
-		result.Policies = append(result.Policies, res.Traits)
-	}
-	d := l.decodeDecision(result, 0, res.Decision)
-	if k := l.keys.find(req.Key); k != nil {
+	d := l.decodeDecision(res, 0, res.Decision)
+	if k := l.keys.find(part.Key); k != nil {
 		k.includeLease(&d, plan == "")
 	}
 	return d, nil

@@ -129,21 +129,21 @@ func (r *Reservation) chooseEstimate(s stack) error {
 // reserveAtCluster requests the reservation for s, and records each part's decision in s.
 func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, ttl time.Duration) {
 	e, sentAt := r.edge, r.edge.now()
-	req := &tkcoordv1.ReserveRequest{
-		TtlMs: (ttl + time.Millisecond - 1).Milliseconds(), IdempotencyKey: rand.Text(), MaxDelayMs: s.maxDelay(ctx),
+	req := &tkcoordv1.ChargeRequest{
+		Parts: s.toProto(), Reservation: &tkcoordv1.ReservationTerms{TtlMs: (ttl + time.Millisecond - 1).Milliseconds()},
+		IdempotencyKey: rand.Text(), MaxDelayMs: s.maxDelay(ctx),
 	}
-	for _, p := range r.parts {
-		req.Parts = append(req.Parts, &tkcoordv1.ReservationPart{
-			Policy: p.Limiter.policy, Key: p.Key, Cost: p.Cost, Plan: p.Plan, Final: p.Final,
-		})
+	for i := range s {
+		req.Parts[i].Estimate = !s[i].Final
 	}
 	res, err := r.sendReserve(ctx, req)
-	if err == nil && len(res.Parts) != len(s) {
-		err = fmt.Errorf("the node decided %d of %d parts: %w", len(res.Parts), len(s), ErrUnsupported)
+	decisions := res.PartDecisions()
+	if err == nil && len(decisions) != len(s) {
+		err = fmt.Errorf("the node decided %d of %d parts: %w", len(decisions), len(s), ErrUnsupported)
 	}
 	delay := time.Duration(min(res.GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
 	if err == nil && !e.awaitTurn(ctx, delay) {
-		go r.release(ctx, res.Id)
+		go r.release(ctx, res.ReservationId)
 		err = cmp.Or(ctx.Err(), ErrClosed)
 	}
 	if err != nil {
@@ -156,13 +156,13 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, ttl time.Du
 		return
 	}
 	for i := range s {
-		s[i].Decision = s[i].Limiter.decodeDecision(new(tkcoordv1.BatchResult), i, res.Parts[i])
+		s[i].Decision = s[i].Limiter.decodeDecision(res, i, decisions[i])
 	}
-	if res.Id == "" {
+	if res.ReservationId == "" {
 		s.recordDecisions(sentAt, false) // The denial of an estimate says nothing about checks and debits.
 		return
 	}
-	r.ID, r.ExpiresAt = res.Id, time.UnixMilli(res.ExpiresAtMs)
+	r.ID, r.ExpiresAt = res.ReservationId, time.UnixMilli(res.ExpiresAtMs)
 	for i := range s {
 		if c := &s[i]; c.wouldDeny() {
 			c.Decision = c.Limiter.recordDenial(c.Decision)
@@ -174,21 +174,21 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, ttl time.Du
 
 // sendReserve sends req, and waits for the response until ctx ends. The call outlasts ctx, because the
 // cluster may already have made the reservation, and only the response has the ID that can release it.
-func (r *Reservation) sendReserve(ctx context.Context, req *tkcoordv1.ReserveRequest) (*tkcoordv1.ReserveResponse, error) {
+func (r *Reservation) sendReserve(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkcoordv1.ChargeResponse, error) {
 	if err := cmp.Or(ctx.Err(), r.edge.knownError()); err != nil {
 		return nil, err
 	}
 	type result struct {
-		res *tkcoordv1.ReserveResponse
+		res *tkcoordv1.ChargeResponse
 		err error
 	}
 	done := make(chan result)
 	go func() {
-		res, err := callReservations(ctx, r.edge, req, tkcoordv1.ReservationsClient.Reserve)
+		res, err := callCharges(ctx, r.edge, req, tkcoordv1.ChargesClient.Charge)
 		select {
 		case done <- result{res, err}:
 		case <-ctx.Done():
-			r.release(ctx, res.GetId())
+			r.release(ctx, res.GetReservationId())
 		}
 	}()
 	select {

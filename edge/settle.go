@@ -127,7 +127,7 @@ func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) error {
 		return fmt.Errorf("settle %q: %w", abbreviate(id), ErrUnknownReservation)
 	}
 	start := e.now()
-	res, err := callReservations(ctx, e, &tkcoordv1.SettleRequest{Id: id, Costs: costs}, tkcoordv1.ReservationsClient.Settle)
+	res, err := callCharges(ctx, e, &tkcoordv1.SettleRequest{Id: id, Costs: costs}, tkcoordv1.ChargesClient.Settle)
 	if err == nil && res.Late {
 		err = ErrExpired
 	}
@@ -140,16 +140,16 @@ func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) error {
 	return nil
 }
 
-// callReservations sends req with the RPC method call, and retries it at other nodes. It ignores the end of
-// ctx, and fails with ErrClosed once the edge has closed its connections.
-func callReservations[Q, R any](
-	ctx context.Context, e *Edge, req Q, call func(tkcoordv1.ReservationsClient, context.Context, Q, ...grpc.CallOption) (R, error),
+// callCharges sends req with the RPC method call, and retries it at other nodes. It ignores the end
+// of ctx, and fails with ErrClosed once the edge has closed its connections.
+func callCharges[Q, R any](
+	ctx context.Context, e *Edge, req Q, call func(tkcoordv1.ChargesClient, context.Context, Q, ...grpc.CallOption) (R, error),
 ) (none R, _ error) {
 	if e.nodes == nil {
 		return none, fmt.Errorf("an edge without connections has no reservations: %w", ErrRefused)
 	}
 	return retryCall(context.WithoutCancel(ctx), &e.cfg, e.cfg.AttemptTimeout, func(ctx context.Context) (R, error) {
-		return callService(ctx, e.nodes, req, tkcoordv1.NewReservationsClient, call)
+		return callService(ctx, e.nodes, req, tkcoordv1.NewChargesClient, call)
 	})
 }
 

@@ -250,7 +250,7 @@ func (w *world) decide(s *simEdge, key string, n int64) {
 	if request.decideLocally(s.Edge) {
 		return
 	}
-	a, err := w.c.Apply(&fsm.Check{Policy: simPolicy, Keys: []string{key}, Cost: n})
+	a, err := w.c.Apply(&fsm.Charge{Parts: []fsm.Part{{Policy: simPolicy, Key: key, Cost: n}}})
 	if err != nil {
 		w.t.Fatal(err)
 	}
@@ -258,7 +258,8 @@ func (w *world) decide(s *simEdge, key string, n int64) {
 	if d.Allowed {
 		w.admitted(simPolicy, key, n, w.budget(key).Window, 0)
 	}
-	request.applyResult(&tkcoordv1.BatchResult{Decision: wire.DecisionToProto(&d), ClockMs: int64(a.Now)}, nil, s.now())
+	response := &tkcoordv1.ChargeResponse{Decision: wire.DecisionToProto(&d), ClockMs: int64(a.Now)}
+	request.applyResult(&tkcoordv1.BatchResult{Response: response}, nil, s.now())
 }
 
 func (w *world) check() {

@@ -8,7 +8,6 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -49,14 +48,14 @@ func (s *steps) Check(policy, key string, n int64, decided func(allowed bool, re
 		finish()
 		return nil
 	}
-	check := &edgehook.StrictCheck{Request: new(throttlekitv1.CheckRequest), Complete: func(res *tkcoordv1.BatchResult, err error) {
+	check := &edgehook.StrictCheck{Request: new(tkcoordv1.ChargeRequest), Complete: func(res *tkcoordv1.BatchResult, err error) {
 		if errors.Is(err, ErrUnavailable) {
 			s.edge.probeCluster()
 		}
 		request.applyResult(res, err, sentAt)
 		finish()
 	}}
-	request.fillRequest(check.Request)
+	request.fillCheck(check.Request)
 	return check
 }
 

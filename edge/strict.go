@@ -18,12 +18,6 @@ import (
 // The edge counts an admission towards the key's lease (see earn.go), and caches a denial (see
 // denial.go).
 
-// A checkCall is a strict check that the edge has sent to the cluster.
-type checkCall struct {
-	item
-	req throttlekitv1.CheckRequest
-}
-
 // checkAtCluster sends the whole stack to the cluster as one check, and records each part's
 // decision.
 func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
@@ -31,21 +25,20 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 		s.applyResult(nil, fmt.Errorf("an edge without connections makes no strict checks: %w", ErrRefused), 0)
 		return
 	}
-	call, sentAt := new(checkCall), e.now()
-	s.fillRequest(&call.req)
-	call.req.MaxDelayMs = cmp.Or(s[0].maxDelay, s.maxDelay(ctx))
-	call.check.Check, call.streak = &call.req, &s[0].Limiter.failures
-	e.decider.submit(ctx, &call.item)
-	res, err := e.decider.wait(ctx, &call.item)
-	if err == nil && call.req.MaxDelayMs > 0 && slices.ContainsFunc(res.Policies, (*tkcoordv1.PolicyTraits).GetPaces) {
+	call, sentAt := new(item), e.now()
+	s.fillCheck(&call.charge)
+	call.charge.MaxDelayMs, call.streak = cmp.Or(s[0].maxDelay, s.maxDelay(ctx)), &s[0].Limiter.failures
+	e.decider.submit(ctx, call)
+	res, err := e.decider.wait(ctx, call)
+	if err == nil && call.charge.MaxDelayMs > 0 && slices.ContainsFunc(res.Response.Policies, (*tkcoordv1.PolicyTraits).GetPaces) {
 		res.NoCache = true // A caller with a later deadline might be admitted.
 	}
 	s.applyResult(res, err, sentAt)
-	delay := time.Duration(min(res.GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
+	delay := time.Duration(min(res.GetResponse().GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
 	s[0].delayed = delay > 0
 	if !e.awaitTurn(ctx, delay) {
 		// The request was charged, but has stopped waiting for its turn in a leaky bucket.
-		s[min(longestDelay(res.Parts), len(s)-1)].fail(cmp.Or(ctx.Err(), ErrClosed))
+		s[min(longestDelay(res.Response.Parts), len(s)-1)].fail(cmp.Or(ctx.Err(), ErrClosed))
 	}
 }
 
@@ -92,21 +85,27 @@ func (e *Edge) awaitTurn(ctx context.Context, delay time.Duration) bool {
 	return false
 }
 
-// fillRequest makes req the strict check for the stack.
-func (s stack) fillRequest(req *throttlekitv1.CheckRequest) {
-	req.Policy, req.Key, req.Cost, req.Plan = s[0].Limiter.policy, s[0].Key, s[0].Cost, s[0].Plan
-	for i := 1; i < len(s); i++ {
-		req.Also = append(req.Also, &throttlekitv1.Part{Policy: s[i].Limiter.policy, Key: s[i].Key, Cost: s[i].Cost, Plan: s[i].Plan})
+// fillCheck makes req the strict check for the stack.
+func (s stack) fillCheck(req *tkcoordv1.ChargeRequest) {
+	req.Parts = s.toProto()
+	if len(s) == 1 { // A token budget may only be a part of a stack.
+		req.Operation = tkcoordv1.ChargeOperation_CHARGE_OPERATION_CHECK
 	}
+}
+
+// toProto returns the parts of the stack as those of a charge.
+func (s stack) toProto() []*tkcoordv1.ChargePart {
+	parts := make([]*tkcoordv1.ChargePart, len(s))
+	for i := range s {
+		parts[i] = &tkcoordv1.ChargePart{Policy: s[i].Limiter.policy, Key: s[i].Key, Cost: s[i].Cost, Plan: s[i].Plan}
+	}
+	return parts
 }
 
 // applyResult records the result or the error of the stack's strict check, which was sent at sentAt
 // on the edge's clock.
 func (s stack) applyResult(res *tkcoordv1.BatchResult, err error, sentAt clock.Nanos) {
-	e, parts := s[0].Limiter.edge, res.GetParts()
-	if len(s) == 1 {
-		parts = []*throttlekitv1.Decision{res.GetDecision()}
-	}
+	e, parts := s[0].Limiter.edge, res.GetResponse().PartDecisions()
 	if err == nil && len(parts) != len(s) {
 		err = fmt.Errorf("the node decided %d of %d parts: %w", len(parts), len(s), ErrUnsupported)
 	}
@@ -120,7 +119,7 @@ func (s stack) applyResult(res *tkcoordv1.BatchResult, err error, sentAt clock.N
 		return
 	}
 	for i := range s {
-		s[i].Decision = s[i].Limiter.decodeDecision(res, i, parts[i])
+		s[i].Decision = s[i].Limiter.decodeDecision(res.Response, i, parts[i])
 	}
 	s.recordDecisions(earliestDecisionAt(res, sentAt), !res.NoCache)
 }
@@ -134,7 +133,7 @@ func earliestDecisionAt(res *tkcoordv1.BatchResult, sentAt clock.Nanos) clock.Na
 
 // decodeDecision converts d, the decision on part i of res. It also records what res says about the
 // part's policy.
-func (l *Limiter) decodeDecision(res *tkcoordv1.BatchResult, i int, d *throttlekitv1.Decision) Decision {
+func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *throttlekitv1.Decision) Decision {
 	if i < len(res.Policies) {
 		storeIfChanged(&l.windowMillis, res.Policies[i].GetWindowMs())
 		storeIfChanged(&l.refillMillis, min(res.Policies[i].GetRefillMs(), int64(escrow.MaxPeriod)))

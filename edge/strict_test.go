@@ -143,7 +143,8 @@ func (a *faultyProxy) decide(ctx context.Context, req *tkcoordv1.DecideRequest) 
 	case what == 2:
 		return a.other.decide(ctx, req)
 	case what == 3: // Another cluster that allows the request without looking at its cluster ID.
-		allowed := &tkcoordv1.BatchResult{Position: req.Items[0].Position, Decision: &throttlekitv1.Decision{Allowed: true}}
+		response := &tkcoordv1.ChargeResponse{Decision: &throttlekitv1.Decision{Allowed: true}}
+		allowed := &tkcoordv1.BatchResult{Position: req.Items[0].Position, Response: response}
 		return &tkcoordv1.DecideResponse{
 			Number: req.Header.Number, Nonce: req.Header.Nonce, ClusterId: "other", Results: []*tkcoordv1.BatchResult{allowed},
 		}, nil

@@ -19,6 +19,7 @@ type machine struct {
 	// policies holds the policies by name, and domains holds the rules by Envoy domain.
 	policies map[string]*policy.Policy
 	domains  map[string]*descriptor.Table
+	counters descriptor.Counters
 	// ignoresUnknown is true for the old policies. A policy that the change adds has limited nobody so
 	// far, whereas a request under a policy that the change deletes fails.
 	ignoresUnknown bool
@@ -33,7 +34,7 @@ type machine struct {
 	reservations openReservations
 
 	// These describe the current request, and are reused to avoid allocations.
-	matches []ruleMatch
+	matches []*descriptor.Match
 	parts   []fsm.Part
 	outcome outcome
 }
@@ -115,6 +116,7 @@ func newMachine(policies []policy.Policy) *machine {
 			m.sweepEvery = min(m.sweepEvery, p.MaxKeys/8)
 		}
 	}
+	m.counters = descriptor.NewCounters(m.policies)
 	for _, p := range m.policies {
 		if p.Kind == policy.Domain {
 			m.domains[p.EnvoyDomain()] = descriptor.NewTable(p.EnvoyDomain(), m.policies)
@@ -187,15 +189,19 @@ func (m *machine) decide(req *trafficlog.Request) *outcome {
 	}
 	for i := range req.Parts {
 		if p := &req.Parts[i]; m.limits(p) {
-			m.parts = append(m.parts, fsm.Part{Policy: p.Policy, Key: p.Key, Cost: p.Cost, Requested: policy.Requested{Plan: p.Plan}})
+			m.parts = append(m.parts, fsm.Part{
+				Policy: p.Policy, Key: p.Key, Cost: p.Cost, Requested: policy.Requested{Plan: p.Plan},
+				Alternative: req.AnyOf, Estimate: req.Op == trafficlog.Reserve && !p.Final,
+			})
 		}
 	}
+	charge := &fsm.Charge{Parts: m.parts, Operation: operationOf(req)}
 	switch {
 	case len(m.parts) == 0, req.AnyOf && len(m.parts) < len(req.Parts):
 	case req.Op == trafficlog.Reserve:
-		m.record(m.reserve(req), false)
+		m.record(charge, m.reserve(req, charge))
 	default:
-		m.record(m.apply(req.At, m.command(req)), req.AnyOf)
+		m.record(charge, m.apply(req.At, charge))
 	}
 	return &m.outcome
 }
@@ -205,43 +211,36 @@ func (m *machine) limits(p *trafficlog.Part) bool {
 	return !m.ignoresUnknown || m.policies[p.Policy] != nil
 }
 
-// command returns the command with which a node would decide req, whose parts are in m.parts.
-func (m *machine) command(req *trafficlog.Request) fsm.Command {
-	first := &m.parts[0]
+// operationOf returns the operation that the policies of req must serve at a node.
+func operationOf(req *trafficlog.Request) policy.Operation {
 	switch {
-	case len(req.Parts) > 1 || req.Op == trafficlog.Unspecified:
-		return &fsm.Stack{Parts: m.parts, Any: req.AnyOf}
-	case req.Op == trafficlog.Debit:
-		return &fsm.Debit{Policy: first.Policy, Key: first.Key, Tokens: first.Cost, Requested: first.Requested}
+	case len(req.Parts) == 1 && req.Op == trafficlog.Debit:
+		return policy.Debit
+	case len(req.Parts) == 1 && req.Op == trafficlog.Check:
+		return policy.Check
 	}
-	return &fsm.Check{Policy: first.Policy, Keys: []string{first.Key}, Cost: first.Cost, Requested: first.Requested}
+	return policy.Charge
 }
 
-// record adds the result of a command for m.parts to m.outcome. anyOf is as fsm.Stack.Any.
-func (m *machine) record(res *fsm.Result, anyOf bool) {
+// record adds the result of c to m.outcome.
+func (m *machine) record(c *fsm.Charge, res *fsm.Result) {
 	if res.Err != nil {
-		m.recordError(res.Err)
+		m.recordError(c.Parts, res.Err)
 		return
 	}
-	best, worst := denied, allowed
-	for i := range m.parts {
+	for i, p := range c.Parts {
 		d := &res.Decisions[i]
-		v := verdictOf(d)
-		m.outcome.parts = append(m.outcome.parts, partOutcome{policyKey{m.parts[i].Policy, m.parts[i].Key}, v, d.Reason.String()})
-		best, worst = min(best, v), max(worst, v)
+		m.outcome.parts = append(m.outcome.parts, partOutcome{policyKey{p.Policy, p.Key}, verdictOf(d), d.Reason.String()})
 	}
-	if anyOf {
-		worst = best
-	}
-	m.outcome.verdict = max(m.outcome.verdict, worst)
+	m.outcome.verdict = max(m.outcome.verdict, verdictOf(new(c.Join(res.Decisions).Decision())))
 }
 
-// recordError records that the command for m.parts has failed. It blames the parts whose policies do not
-// exist, or else all of them.
-func (m *machine) recordError(err error) {
+// recordError records that a charge with the given parts has failed. It blames the parts whose
+// policies do not exist, or else all of them.
+func (m *machine) recordError(parts []fsm.Part, err error) {
 	isUnknown := func(p fsm.Part) bool { return m.policies[p.Policy] == nil }
-	blamesAll := !slices.ContainsFunc(m.parts, isUnknown)
-	for _, p := range m.parts {
+	blamesAll := !slices.ContainsFunc(parts, isUnknown)
+	for _, p := range parts {
 		part := partOutcome{policyKey: policyKey{p.Policy, p.Key}}
 		if blamesAll || isUnknown(p) {
 			part.verdict, part.reason = denied, reasonError

@@ -25,14 +25,14 @@ type openReservation struct {
 	ignored uint64
 }
 
-// reserve executes a reservation, whose parts are in m.parts.
-func (m *machine) reserve(req *trafficlog.Request) *fsm.Result {
-	c := &fsm.Reserve{TTL: cmp.Or(req.TTL, defaultTTL)}
+// reserve executes c, which is the charge for req, as a reservation.
+func (m *machine) reserve(req *trafficlog.Request, c *fsm.Charge) *fsm.Result {
+	c.Reservation = &fsm.ReservationTerms{TTL: cmp.Or(req.TTL, defaultTTL)}
 	var ignored uint64
 	var estimates []int64
 	for i := range req.Parts {
 		if p := &req.Parts[i]; m.limits(p) {
-			c.Parts, estimates = append(c.Parts, fsm.ReservedPart{Part: m.parts[len(c.Parts)], Final: p.Final}), append(estimates, p.Cost)
+			estimates = append(estimates, p.Cost)
 		} else {
 			ignored |= 1 << i
 		}

@@ -2,45 +2,42 @@ package server_test
 
 import (
 	"context"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/servertest"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// partAt returns a part under a policy, once the node has that policy.
-func partAt(t *testing.T, s *server.Server, name, key string, cost int64) policy.Part {
-	t.Helper()
-	for {
-		all, changed := s.RPC().Policies()
-		for _, found := range all {
-			if found.Name == name {
-				return policy.Part{Policy: found, Key: key, Cost: cost, Local: true}
-			}
-		}
-		select {
-		case <-changed:
-		case <-time.After(time.Minute):
-			t.Fatalf("the node has no policy %q", name)
-		}
-	}
-}
-
-func consumeAt(t *testing.T, s *server.Server, parts ...policy.Part) []strategy.Consumption {
+// decideAt has a node decide a charge as it would for an Envoy, once the node has the policies.
+func decideAt(t *testing.T, s *server.Server, mode fsm.Mode, parts ...fsm.Part) decide.Result {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	all := s.RPC().Consume(ctx, parts)
-	for _, c := range all {
-		if c.Err != nil {
-			t.Fatal(c.Err)
-		}
+	for slices.ContainsFunc(parts, func(p fsm.Part) bool { return !s.RPC().HasPolicy(p.Policy) }) && ctx.Err() == nil {
+		time.Sleep(10 * time.Millisecond) // Virtual time passes only while the test waits.
 	}
-	return all
+	res, err := s.RPC().Decider().Decide(ctx, &decide.Request{
+		Charge: fsm.Charge{Parts: parts, Mode: mode}, Caller: decide.Caller{Method: envoyv1.ShouldRateLimit}, Credits: decide.EarnedCredits,
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return res
+}
+
+func incurred(policy, key string, cost int64) fsm.Part {
+	return fsm.Part{Policy: policy, Key: key, Cost: cost, Incurred: true}
+}
+
+func consumeAt(t *testing.T, s *server.Server, parts ...fsm.Part) decide.Result {
+	t.Helper()
+	return decideAt(t, s, fsm.ModeEach, parts...)
 }
 
 // Costs that Envoy reports are charged on the same budget from every node of the root and
@@ -62,13 +59,13 @@ limiters:
 	nodes := []*server.Server{root.Nodes[0].Server(), root.Nodes[1].Server(), root.Nodes[2].Server(), eu}
 
 	// One call can charge policies of the root and of the region.
-	both := consumeAt(t, eu, partAt(t, eu, "own", "k", 600), partAt(t, eu, "tokens", "k", 600))
-	if both[0].Balance != -550 || both[1].Balance != 400 {
-		t.Errorf("Consume = %+v, want balances of -550 and 400", both)
+	both := consumeAt(t, eu, incurred("own", "k", 600), incurred("tokens", "k", 600))
+	if both.Balances[0].Net != -550 || both.Balances[1].Net != 400 {
+		t.Errorf("got %+v, want balances of -550 and 400", both)
 	}
 	for i, s := range nodes {
-		if got := consumeAt(t, s, partAt(t, s, "tokens", "k", 150))[0]; got.Allowed != (i < 2) {
-			t.Errorf("node %d: Consume = %+v after %d of 1000", i, got, 600+150*i)
+		if got := consumeAt(t, s, incurred("tokens", "k", 150)).Decisions[0]; got.Allowed != (i < 2) {
+			t.Errorf("node %d: got %+v after %d of 1000", i, got, 600+150*i)
 		}
 	}
 
@@ -76,24 +73,23 @@ limiters:
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	for i, s := range nodes {
-		v, err := s.Tier().CheckAll(ctx, []policy.Part{partAt(t, s, "tokens", "leased", 1)})
-		if err != nil || !v.Decision().Allowed {
-			t.Fatalf("node %d: CheckAll = %+v, %v", i, v, err)
+		if got := decideAt(t, s, fsm.ModeAll, fsm.Part{Policy: "tokens", Key: "leased", Cost: 1}); !got.Decisions[0].Allowed {
+			t.Fatalf("node %d: got %+v", i, got)
 		}
 	}
-	got := consumeAt(t, eu, partAt(t, eu, "tokens", "leased", 996))[0]
+	got := consumeAt(t, eu, incurred("tokens", "leased", 996)).Balances[0]
 	for got.Leased > 0 && ctx.Err() == nil {
 		time.Sleep(10 * time.Millisecond) // Virtual time passes only while the test waits.
-		got = consumeAt(t, eu, partAt(t, eu, "tokens", "leased", 0))[0]
+		got = consumeAt(t, eu, incurred("tokens", "leased", 0)).Balances[0]
 	}
-	if got.Balance != 0 || got.Leased != 0 {
-		t.Errorf("Consume = %+v, want a balance of 0 and nothing leased", got)
+	if got.Net != 0 || got.Leased != 0 {
+		t.Errorf("got %+v, want a balance of 0 and nothing leased", got)
 	}
 
 	// The region is not limited to its minimum.
 	served := 0
-	for ; served < 10 && consumeAt(t, eu, partAt(t, eu, "reserved", "k", 0))[0].Allowed; served++ {
-		consumeAt(t, eu, partAt(t, eu, "reserved", "k", 300))
+	for ; served < 10 && consumeAt(t, eu, incurred("reserved", "k", 0)).Decisions[0].Allowed; served++ {
+		consumeAt(t, eu, incurred("reserved", "k", 300))
 	}
 	if served != 4 {
 		t.Errorf("the region served %d requests of 300 under a limit of 1000, want 4", served)

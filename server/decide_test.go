@@ -76,7 +76,7 @@ type trappedStream struct {
 
 func (s trappedStream) RecvMsg(m any) error {
 	err := s.ClientStream.RecvMsg(m)
-	if res, ok := m.(*tkcoordv1.DecideResponse); ok && len(res.Results) > 0 && res.Results[0].Decision != nil {
+	if res, ok := m.(*tkcoordv1.DecideResponse); ok && len(res.Results) > 0 && res.Results[0].Response != nil {
 		return s.trap.pass()
 	}
 	return err
@@ -361,7 +361,7 @@ func TestStreamUsesTheCacheOfDenials(t *testing.T) {
 				}
 			}
 		})
-		if ok, hits := <-allowed, node.RPC().CachedDenials(); !ok || hits != 2 {
+		if ok, hits := <-allowed, node.RPC().Decider().CachedDenials(); !ok || hits != 2 {
 			t.Errorf("the retry was allowed: %v, and %d denials came from the cache; want true and 2", ok, hits)
 		}
 	})

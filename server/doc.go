@@ -21,17 +21,18 @@
 //	SDK, CLI, other nodes              Envoy
 //	         |                           |
 //	         v                           v
-//	        rpc <-------> tier <------ envoy
-//	         |
+//	        rpc <------> decide <----- envoy
+//	         |             |
+//	         |             +---> tier
 //	         +---> federation ---> parent cluster
 //	         |
 //	         +---> transport (Raft) ---> fsm
 //
 // Package rpc authorizes each request, and either proposes it as a command or forwards it to the
-// leader. Package tier decides two-tier checks locally, from credits that the node leases in the
-// same way as an SDK client. Package envoy implements Envoy's rate limit and quota services on top
-// of those two. Package monitor aggregates the decisions of the node for the Monitor service and
-// the metrics.
+// leader. Package envoy implements Envoy's rate limit and quota services. Both pass every charge to
+// package decide, which chooses where it is decided. Package tier holds the credits that the node
+// leases in the same way as an SDK client. Package monitor aggregates the decisions of the node for
+// the Monitor service and the metrics.
 //
 // # Testing
 //
@@ -49,7 +50,7 @@
 //  5. http.go serves the health probes and the metrics.
 //  6. metrics*.go define the instruments, and telemetry.go exports them by OTLP.
 //
-// To follow a request further, continue with package rpc and then package transport.
+// To follow a request further, continue with the packages decide, rpc and transport.
 //
 // This package is not a stable API.
 package server

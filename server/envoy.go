@@ -31,21 +31,19 @@ func (s *Server) openEnvoy() (err error) {
 		s.hub.RecordShadowed(p.Name, key, strategy.ReasonLimit, n)
 	}
 	cfg := envoy.Config{
-		Ready:       s.node.ReadyForTraffic,
-		Credentials: s.rpc.InsecureCredentials(),
-		Gate:        s.rpc.Gate(),
-		GateName:    s.rpc.GateName,
-		Policies:    s.rpc.Policies,
-		WatchKeys:   s.rpc.WatchKeys,
-		Clock:       s.node.ClusterTime,
-		Tier:        s.tier,
-		Peek:        s.rpc.Peek,
-		Consume:     s.rpc.Consume,
-		Refund:      s.rpc.Refund,
-		Record:      s.recorder.StackDecision,
-		Quota:       quotas,
-		Meter:       s.metrics.meter(),
-		Log:         s.log,
+		Ready:          s.node.ReadyForTraffic,
+		Credentials:    s.rpc.InsecureCredentials(),
+		Gate:           s.rpc.Gate(),
+		GateName:       s.rpc.GateName,
+		Policies:       s.rpc.Policies,
+		WatchKeys:      s.rpc.WatchKeys,
+		Clock:          s.node.ClusterTime,
+		Decider:        s.rpc.Decider(),
+		RefreshCredits: s.tier.Refresh,
+		Refund:         s.rpc.Refund,
+		Quota:          quotas,
+		Meter:          s.metrics.meter(),
+		Log:            s.log,
 	}
 	if !s.cfg.Envoy.Insecure {
 		cfg.Credentials, cfg.Authorize, cfg.GuardStream = s.rpc.Credentials(), s.rpc.Authorize, s.rpc.GuardStream

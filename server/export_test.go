@@ -4,14 +4,11 @@ import (
 	"errors"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/tkcoord/tkcoord/server/tier"
 	"go.opentelemetry.io/otel/metric"
 	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
 )
 
 // The tests of this package are external, because package servertest imports it.
-
-func (s *Server) Tier() *tier.Tier { return s.tier }
 
 func (s *Server) Gatherer() prometheus.Gatherer { return s.metrics.registry }
 

@@ -196,7 +196,7 @@ func watchDenialCache(meter metric.Meter, s *rpc.Server) error {
 	_, err := meter.Int64ObservableCounter("tkcoord.denials.cached",
 		metric.WithDescription("Checks and debits that this node denied from its cache of recent denials, without a log entry."),
 		metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {
-			o.Observe(s.CachedDenials())
+			o.Observe(s.Decider().CachedDenials())
 			return nil
 		}))
 	return err

@@ -284,10 +284,10 @@ func TestEdgeThatDoesNotReadIsNotWork(t *testing.T) {
 			t.Fatal(err)
 		}
 		// A batch has about 256 KiB. Its items fail for lack of an epoch, so its response fills the window.
-		check := &throttlekitv1.CheckRequest{Policy: "wide", Key: strings.Repeat("k", 256)}
+		check := &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{{Policy: "wide", Key: strings.Repeat("k", 256), Cost: 1}}}
 		items := make([]*tkcoordv1.BatchItem, 1024)
 		for i := range items {
-			items[i] = &tkcoordv1.BatchItem{Position: uint32(i), Request: &tkcoordv1.BatchItem_Check{Check: check}}
+			items[i] = &tkcoordv1.BatchItem{Position: uint32(i), Charge: check}
 		}
 		const batches = 20
 		var sent atomic.Uint64

@@ -28,26 +28,30 @@ limiters:
   paced: {strategy: leakyBucket, ratePerSec: 10, maxQueueMs: 1000}
 `
 
-// A reserver calls the service Reservations at one node.
+// A reserver calls the service Charges at one node.
 type reserver struct {
 	t *testing.T
-	tkcoordv1.ReservationsClient
+	tkcoordv1.ChargesClient
 	keys tkcoordv1.KeysClient
 }
 
 func reserverAt(t *testing.T, n *servertest.Node) reserver {
 	conn := n.Conn()
-	return reserver{t, tkcoordv1.NewReservationsClient(conn), tkcoordv1.NewKeysClient(conn)}
+	return reserver{t, tkcoordv1.NewChargesClient(conn), tkcoordv1.NewKeysClient(conn)}
 }
 
-func estimate(policy, key string, cost int64) *tkcoordv1.ReservationPart {
-	return &tkcoordv1.ReservationPart{Policy: policy, Key: key, Cost: cost}
+func estimate(policy, key string, cost int64) *tkcoordv1.ChargePart {
+	return &tkcoordv1.ChargePart{Policy: policy, Key: key, Cost: cost, Estimate: true}
 }
 
-func (r reserver) reserve(idempotencyKey string, parts ...*tkcoordv1.ReservationPart) *tkcoordv1.ReserveResponse {
+func reservationOf(idempotencyKey string, parts ...*tkcoordv1.ChargePart) *tkcoordv1.ChargeRequest {
+	return &tkcoordv1.ChargeRequest{Parts: parts, Reservation: &tkcoordv1.ReservationTerms{}, IdempotencyKey: idempotencyKey}
+}
+
+func (r reserver) reserve(idempotencyKey string, parts ...*tkcoordv1.ChargePart) *tkcoordv1.ChargeResponse {
 	r.t.Helper()
-	res, err := r.Reserve(r.t.Context(), &tkcoordv1.ReserveRequest{Parts: parts, IdempotencyKey: idempotencyKey})
-	if err != nil || res.Decision.Allowed != (res.Id != "") {
+	res, err := r.Charge(r.t.Context(), reservationOf(idempotencyKey, parts...))
+	if err != nil || res.Decision.Allowed != (res.ReservationId != "") {
 		r.t.Errorf("Reserve(%v) = %v, %v", parts, res, err)
 	}
 	return res
@@ -79,13 +83,13 @@ func (r reserver) wantCount(policy, key string, used, reserved int64) {
 }
 
 // reserveConcurrently sends 40 requests at once, and returns the IDs of those that were allowed.
-func reserveConcurrently(at []reserver, parts ...*tkcoordv1.ReservationPart) []string {
+func reserveConcurrently(at []reserver, parts ...*tkcoordv1.ChargePart) []string {
 	ids := make([]string, 40)
 	var next atomic.Int64
 	var callers sync.WaitGroup
 	for i := range ids {
 		callers.Go(func() {
-			if id := at[i%len(at)].reserve("", parts...).GetId(); id != "" {
+			if id := at[i%len(at)].reserve("", parts...).GetReservationId(); id != "" {
 				ids[next.Add(1)-1] = id
 			}
 		})
@@ -127,7 +131,7 @@ func TestReservations(t *testing.T) {
 			at[0].wantCount(policy, key, 652, 0)
 		}
 
-		id := at[0].reserve("", estimate("tokens", "bad", 10)).GetId()
+		id := at[0].reserve("", estimate("tokens", "bad", 10)).GetReservationId()
 		at[1].wantRefusal(codes.InvalidArgument, reason.Invalid, id, -1)
 		at[1].wantRefusal(codes.InvalidArgument, reason.Invalid, id)
 		for _, unknown := range []string{"", "nonsense", "a.b.ab", strings.Repeat("x", 500), id[:len(id)-32] + strings.Repeat("0", 32)} {
@@ -137,29 +141,29 @@ func TestReservations(t *testing.T) {
 		at[2].settle(id, 5)
 		at[1].wantRefusal(codes.FailedPrecondition, reason.AlreadySettled, id, 6)
 		for _, tt := range []struct {
-			parts []*tkcoordv1.ReservationPart
+			parts []*tkcoordv1.ChargePart
 			want  codes.Code
 		}{
 			{nil, codes.InvalidArgument},
-			{[]*tkcoordv1.ReservationPart{estimate("tokens", "bad", -1)}, codes.InvalidArgument},
-			{[]*tkcoordv1.ReservationPart{estimate("tokens", "bad", 1), estimate("nope", "bad", 1)}, codes.NotFound},
-			{[]*tkcoordv1.ReservationPart{estimate("tokens", "bad", 1), estimate("paced", "bad", 1)}, codes.Unimplemented},
+			{[]*tkcoordv1.ChargePart{estimate("tokens", "bad", -1)}, codes.InvalidArgument},
+			{[]*tkcoordv1.ChargePart{estimate("tokens", "bad", 1), estimate("nope", "bad", 1)}, codes.NotFound},
+			{[]*tkcoordv1.ChargePart{estimate("tokens", "bad", 1), estimate("paced", "bad", 1)}, codes.Unimplemented},
 		} {
-			if _, err := at[1].Reserve(t.Context(), &tkcoordv1.ReserveRequest{Parts: tt.parts}); status.Code(err) != tt.want {
+			if _, err := at[1].Charge(t.Context(), reservationOf("", tt.parts...)); status.Code(err) != tt.want {
 				t.Errorf("Reserve(%v): %v, want %v", tt.parts, err, tt.want)
 			}
 		}
 		at[0].wantCount("tokens", "bad", 5, 0)
 
 		// A reservation, its idempotency key and a settlement survive the loss of the leader.
-		parts := []*tkcoordv1.ReservationPart{estimate("tokens", "failover", 400), estimate("rate", "failover", 400)}
-		open, settled := at[0].reserve("once", parts...).GetId(), at[0].reserve("", parts...).GetId()
+		parts := []*tkcoordv1.ChargePart{estimate("tokens", "failover", 400), estimate("rate", "failover", 400)}
+		open, settled := at[0].reserve("once", parts...).GetReservationId(), at[0].reserve("", parts...).GetReservationId()
 		at[0].settle(settled, 30)
 		leader := c.Leader()
 		survivor := at[(slices.Index(c.Nodes, leader)+1)%len(at)]
 		leader.Kill()
 		c.Leader()
-		if again := survivor.reserve("once", parts...).GetId(); again != open {
+		if again := survivor.reserve("once", parts...).GetReservationId(); again != open {
 			t.Errorf("the retry got the reservation %s, want %s", again, open)
 		}
 		if first, repeat := survivor.settle(open, 7), survivor.settle(settled, 30); first.GetRepeated() || !repeat.GetRepeated() {
@@ -187,7 +191,7 @@ func TestReservationsInRegions(t *testing.T) {
 		atEU.settle(ids[1], 2)
 		atParis.wantCount("tokens", "k", 3, 0)
 
-		id := atParis.reserve("", estimate("own", "k", 60)).GetId()
+		id := atParis.reserve("", estimate("own", "k", 60)).GetReservationId()
 		atEU.wantRefusal(codes.NotFound, reason.UnknownReservation, id, 1)
 		atParis.settle(id, 10)
 		atParis.wantCount("own", "k", 10, 0)
@@ -202,15 +206,15 @@ func TestReservationsInRegions(t *testing.T) {
 		atParis.wantCount("tokens", "race", 3, 80)
 		atParis.wantCount("own", "race", 3, 80)
 
-		requests := &tkcoordv1.ReservationPart{Policy: "own", Key: "requests", Cost: 1, Final: true}
-		if res := atParis.reserve("", requests, estimate("tokens", "k", 1000)); res.GetId() != "" || res.GetBindingPolicy() != "tokens" {
+		requests := &tkcoordv1.ChargePart{Policy: "own", Key: "requests", Cost: 1}
+		if res := atParis.reserve("", requests, estimate("tokens", "k", 1000)); res.GetReservationId() != "" || res.GetBindingPart() != 1 {
 			t.Errorf("got %v, want a denial by the root", res)
 		}
 		atParis.wantCount("own", "requests", 0, 0)
 
-		parts := []*tkcoordv1.ReservationPart{estimate("tokens", "mixed", 50), requests, estimate("own", "mixed", 40)}
-		id = atParis.reserve("once", parts...).GetId()
-		if again := atParis.reserve("once", parts...).GetId(); again != id {
+		parts := []*tkcoordv1.ChargePart{estimate("tokens", "mixed", 50), requests, estimate("own", "mixed", 40)}
+		id = atParis.reserve("once", parts...).GetReservationId()
+		if again := atParis.reserve("once", parts...).GetReservationId(); again != id {
 			t.Errorf("the retry got the reservation %s, want %s", again, id)
 		}
 		atParis.wantRefusal(codes.InvalidArgument, reason.Invalid, id, 5)         // The estimates differ.

@@ -6,12 +6,12 @@ import "github.com/tkcoord/tkcoord/server/tier"
 // prefix, because two edges with the same ID keep replacing each other's session.
 const nodeEdgePrefix = "node:"
 
-// openTier lets the node decide two-tier and federated checks from credits that it leases itself.
-// The tier calls the node's gRPC handlers directly, and they forward to the leader if necessary.
+// openTier lets the node pay for two-tier, federated and RLS checks from credits that it leases
+// itself. The tier calls the node's gRPC handlers directly, and they forward to the leader if
+// necessary.
 func (s *Server) openTier() (err error) {
 	cfg := tier.DefaultConfig()
 	cfg.WatchRecalls = s.rpc.WatchRecalls
-	cfg.Stack = s.rpc.CheckStack
 	cfg.Clock = s.node.ClusterTime
 	cfg.Edge.EdgeID = nodeEdgePrefix + s.node.ID()
 	cfg.Exchange = s.rpc.Exchange
@@ -21,6 +21,6 @@ func (s *Server) openTier() (err error) {
 	if err != nil {
 		return err
 	}
-	s.rpc.UseTier(s.tier)
+	s.rpc.Decider().UseCredits(s.tier)
 	return nil
 }

@@ -1,7 +1,6 @@
 package jsonv1
 
 import (
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -53,13 +52,12 @@ type Settlement struct {
 	Late     bool    `json:"late" doc:"True if the reservation had expired, and was charged its estimates. Nothing has changed."`
 }
 
-// DecisionOf converts d at the time nowMs, in Unix ms. It uses the true values where those of the
-// ThrottleKit contract are wrong.
-func DecisionOf(d *throttlekitv1.Decision, nowMs int64) Decision {
+// DecisionOf converts d at the time nowMs, in Unix ms.
+func DecisionOf(d strategy.Decision, nowMs int64) Decision {
 	out := Decision{
-		Allowed: d.GetAllowed(), Reason: strategy.Reason(d.GetReason()).String(), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
-		RetryAfterMs: d.TrueRetryAfterMs(), ResetAtMs: d.GetResetAt(), ResetAfterMs: max(0, d.GetResetAt()-nowMs),
-		DelayMs: d.GetDelayMs(), Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
+		Allowed: d.Allowed, Reason: d.Reason.String(), Limit: d.Limit, Remaining: d.Remaining, RetryAfterMs: d.RetryAfter,
+		ResetAtMs: d.ResetAt, ResetAfterMs: max(0, d.ResetAt-nowMs), DelayMs: int64(d.Delay),
+		Shadow: d.Shadowed(), Unenforced: d.Unenforced,
 	}
 	if out.Allowed {
 		out.RetryAfterMs = 0
@@ -67,28 +65,17 @@ func DecisionOf(d *throttlekitv1.Decision, nowMs int64) Decision {
 	return out
 }
 
-// A StackResponse is the response to a check or to a reservation.
-type StackResponse interface {
-	GetDecision() *throttlekitv1.Decision
-	GetParts() []*throttlekitv1.Decision
-	GetBindingPolicy() string
-}
-
-// CheckResponseOf converts res at the time nowMs, in Unix ms. subjects has an element for each part of the request.
-func CheckResponseOf(res StackResponse, subjects []Subject, nowMs int64) CheckResponse {
-	out := CheckResponse{Decision: DecisionOf(res.GetDecision(), nowMs)}
-	if len(subjects) > 1 {
-		out.BindingPolicy = res.GetBindingPolicy()
-		for i, d := range res.GetParts() {
+// CheckResponseOf converts v at the time nowMs, in Unix ms. subjects has an element for each part
+// of the request. If v does not have as many parts, the result lists none.
+func CheckResponseOf(v strategy.StackDecision, subjects []Subject, nowMs int64) CheckResponse {
+	out := CheckResponse{Decision: DecisionOf(v.Decision(), nowMs)}
+	if len(subjects) > 1 && len(v.Parts) == len(subjects) {
+		out.BindingPolicy = subjects[v.Binding].Policy
+		for i, d := range v.Parts {
 			out.Parts = append(out.Parts, PartDecision{subjects[i], DecisionOf(d, nowMs)})
 		}
 	}
 	return out
-}
-
-// ReserveResponseOf is like CheckResponseOf for a reservation.
-func ReserveResponseOf(res *tkcoordv1.ReserveResponse, subjects []Subject, nowMs int64) ReserveResponse {
-	return ReserveResponse{CheckResponse: CheckResponseOf(res, subjects, nowMs), ID: res.Id, ExpiresAtMs: res.ExpiresAtMs}
 }
 
 // SettlementOf converts res.

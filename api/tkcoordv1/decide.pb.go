@@ -7,7 +7,6 @@
 package tkcoordv1
 
 import (
-	throttlekitv1 "github.com/tkcoord/tkcoord/api/throttlekitv1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -22,7 +21,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// DecideRequest is a batch of independent checks and debits, or a retry of some items of a batch.
+// DecideRequest is a batch of independent charges, or a retry of some items of a batch.
 type DecideRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Header *BatchHeader           `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
@@ -201,22 +200,20 @@ func (x *BatchHeader) GetUnacknowledged() []uint64 {
 	return nil
 }
 
-// BatchItem is one request in a batch. Its field idempotency_key is ignored.
+// BatchItem is one request in a batch.
 type BatchItem struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The position of the item in its batch, from 0 to 1023. A retried item keeps its position.
 	Position uint32 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
-	// Types that are valid to be assigned to Request:
-	//
-	//	*BatchItem_Check
-	//	*BatchItem_Debit
-	Request isBatchItem_Request `protobuf_oneof:"request"`
+	// The charge, which must have CHARGE_MODE_UNSPECIFIED and no reservation. Its fields
+	// idempotency_key and cluster_id are ignored.
+	Charge *ChargeRequest `protobuf:"bytes,2,opt,name=charge,proto3" json:"charge,omitempty"`
 	// If the caller is in a trace, the trace ID, span ID and flags of its W3C trace context, 25 bytes
 	// in all.
-	Trace []byte `protobuf:"bytes,4,opt,name=trace,proto3" json:"trace,omitempty"`
+	Trace []byte `protobuf:"bytes,3,opt,name=trace,proto3" json:"trace,omitempty"`
 	// How long the item may wait for a recall of leased credits, even beyond timeout_ms. After that time
 	// it is denied with the reason LEASED_ELSEWHERE. With 0 it does not wait.
-	WaitMs        uint32 `protobuf:"varint,5,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	WaitMs        uint32 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -258,27 +255,9 @@ func (x *BatchItem) GetPosition() uint32 {
 	return 0
 }
 
-func (x *BatchItem) GetRequest() isBatchItem_Request {
+func (x *BatchItem) GetCharge() *ChargeRequest {
 	if x != nil {
-		return x.Request
-	}
-	return nil
-}
-
-func (x *BatchItem) GetCheck() *throttlekitv1.CheckRequest {
-	if x != nil {
-		if x, ok := x.Request.(*BatchItem_Check); ok {
-			return x.Check
-		}
-	}
-	return nil
-}
-
-func (x *BatchItem) GetDebit() *throttlekitv1.DebitRequest {
-	if x != nil {
-		if x, ok := x.Request.(*BatchItem_Debit); ok {
-			return x.Debit
-		}
+		return x.Charge
 	}
 	return nil
 }
@@ -296,22 +275,6 @@ func (x *BatchItem) GetWaitMs() uint32 {
 	}
 	return 0
 }
-
-type isBatchItem_Request interface {
-	isBatchItem_Request()
-}
-
-type BatchItem_Check struct {
-	Check *throttlekitv1.CheckRequest `protobuf:"bytes,2,opt,name=check,proto3,oneof"`
-}
-
-type BatchItem_Debit struct {
-	Debit *throttlekitv1.DebitRequest `protobuf:"bytes,3,opt,name=debit,proto3,oneof"`
-}
-
-func (*BatchItem_Check) isBatchItem_Request() {}
-
-func (*BatchItem_Debit) isBatchItem_Request() {}
 
 // DecideResponse has results for one DecideRequest. The first response to a request has the results
 // of all items that the cluster's log could decide at once, even if there are none. Items that take
@@ -401,25 +364,19 @@ func (x *DecideResponse) GetStatus() []byte {
 type BatchResult struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Position uint32                 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
-	// The decision and, for a check with several parts, the decision of each part, as in
-	// throttlekit.v1.CheckResponse.
-	Decision *throttlekitv1.Decision   `protobuf:"bytes,2,opt,name=decision,proto3" json:"decision,omitempty"`
-	Parts    []*throttlekitv1.Decision `protobuf:"bytes,3,rep,name=parts,proto3" json:"parts,omitempty"`
-	// An encoded google.rpc.Status, if the item failed. It is the status that the unary method
-	// returns. The node's fail mode does not apply.
-	Status []byte `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
-	// The index of the log entry that decided the item, and the cluster clock at that entry in Unix
-	// milliseconds. Both are 0 if the node decided the item itself.
-	Index   uint64 `protobuf:"varint,5,opt,name=index,proto3" json:"index,omitempty"`
-	ClockMs int64  `protobuf:"varint,6,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
+	// The response, unless the item has failed.
+	Response *ChargeResponse `protobuf:"bytes,2,opt,name=response,proto3" json:"response,omitempty"`
+	// An encoded google.rpc.Status, if the item has failed. It is the status that Charges.Charge
+	// returns.
+	Status []byte `protobuf:"bytes,3,opt,name=status,proto3" json:"status,omitempty"`
+	// The index of the log entry that decided the item. It is 0 if no single entry did.
+	Index uint64 `protobuf:"varint,4,opt,name=index,proto3" json:"index,omitempty"`
 	// If true, the decision is a denial that the edge must not repeat from its cache, because a policy
 	// of the item does not cache denials.
-	NoCache bool `protobuf:"varint,7,opt,name=no_cache,json=noCache,proto3" json:"no_cache,omitempty"`
-	// The policy of each part of a decided item, if the node knows all of them.
-	Policies []*PolicyTraits `protobuf:"bytes,8,rep,name=policies,proto3" json:"policies,omitempty"`
+	NoCache bool `protobuf:"varint,5,opt,name=no_cache,json=noCache,proto3" json:"no_cache,omitempty"`
 	// If the node has repeated a denial from its cache, how long ago the log made that denial. It counts
 	// towards the second for which the edge may repeat it.
-	CacheAgeMs    uint32 `protobuf:"varint,9,opt,name=cache_age_ms,json=cacheAgeMs,proto3" json:"cache_age_ms,omitempty"`
+	CacheAgeMs    uint32 `protobuf:"varint,6,opt,name=cache_age_ms,json=cacheAgeMs,proto3" json:"cache_age_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -461,16 +418,9 @@ func (x *BatchResult) GetPosition() uint32 {
 	return 0
 }
 
-func (x *BatchResult) GetDecision() *throttlekitv1.Decision {
+func (x *BatchResult) GetResponse() *ChargeResponse {
 	if x != nil {
-		return x.Decision
-	}
-	return nil
-}
-
-func (x *BatchResult) GetParts() []*throttlekitv1.Decision {
-	if x != nil {
-		return x.Parts
+		return x.Response
 	}
 	return nil
 }
@@ -489,13 +439,6 @@ func (x *BatchResult) GetIndex() uint64 {
 	return 0
 }
 
-func (x *BatchResult) GetClockMs() int64 {
-	if x != nil {
-		return x.ClockMs
-	}
-	return 0
-}
-
 func (x *BatchResult) GetNoCache() bool {
 	if x != nil {
 		return x.NoCache
@@ -503,90 +446,9 @@ func (x *BatchResult) GetNoCache() bool {
 	return false
 }
 
-func (x *BatchResult) GetPolicies() []*PolicyTraits {
-	if x != nil {
-		return x.Policies
-	}
-	return nil
-}
-
 func (x *BatchResult) GetCacheAgeMs() uint32 {
 	if x != nil {
 		return x.CacheAgeMs
-	}
-	return 0
-}
-
-// PolicyTraits describes a policy to an edge that has no lease under it.
-type PolicyTraits struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// True if an edge can lease the policy's credits.
-	Leasable bool `protobuf:"varint,1,opt,name=leasable,proto3" json:"leasable,omitempty"`
-	// The length of the policy's fixed window. It is 0 for calendar windows and other strategies.
-	WindowMs int64 `protobuf:"varint,2,opt,name=window_ms,json=windowMs,proto3" json:"window_ms,omitempty"`
-	// True if the policy is a leaky bucket, to which CheckRequest.max_delay_ms applies.
-	Paces bool `protobuf:"varint,3,opt,name=paces,proto3" json:"paces,omitempty"`
-	// The time in which the policy's strategy gives back a whole limit, if it has no fixed windows, and
-	// otherwise 0. A key with a limit of its own may differ; see LeaseResponse.window_ms.
-	RefillMs      int64 `protobuf:"varint,4,opt,name=refill_ms,json=refillMs,proto3" json:"refill_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PolicyTraits) Reset() {
-	*x = PolicyTraits{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PolicyTraits) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PolicyTraits) ProtoMessage() {}
-
-func (x *PolicyTraits) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PolicyTraits.ProtoReflect.Descriptor instead.
-func (*PolicyTraits) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{5}
-}
-
-func (x *PolicyTraits) GetLeasable() bool {
-	if x != nil {
-		return x.Leasable
-	}
-	return false
-}
-
-func (x *PolicyTraits) GetWindowMs() int64 {
-	if x != nil {
-		return x.WindowMs
-	}
-	return 0
-}
-
-func (x *PolicyTraits) GetPaces() bool {
-	if x != nil {
-		return x.Paces
-	}
-	return false
-}
-
-func (x *PolicyTraits) GetRefillMs() int64 {
-	if x != nil {
-		return x.RefillMs
 	}
 	return 0
 }
@@ -605,7 +467,7 @@ type EndSequenceRequest struct {
 
 func (x *EndSequenceRequest) Reset() {
 	*x = EndSequenceRequest{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -617,7 +479,7 @@ func (x *EndSequenceRequest) String() string {
 func (*EndSequenceRequest) ProtoMessage() {}
 
 func (x *EndSequenceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -630,7 +492,7 @@ func (x *EndSequenceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSequenceRequest.ProtoReflect.Descriptor instead.
 func (*EndSequenceRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *EndSequenceRequest) GetSequenceId() []byte {
@@ -662,7 +524,7 @@ type EndSequenceResponse struct {
 
 func (x *EndSequenceResponse) Reset() {
 	*x = EndSequenceResponse{}
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -674,7 +536,7 @@ func (x *EndSequenceResponse) String() string {
 func (*EndSequenceResponse) ProtoMessage() {}
 
 func (x *EndSequenceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_decide_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_decide_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -687,7 +549,7 @@ func (x *EndSequenceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndSequenceResponse.ProtoReflect.Descriptor instead.
 func (*EndSequenceResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_decide_proto_rawDescGZIP(), []int{6}
 }
 
 var File_tkcoord_v1_decide_proto protoreflect.FileDescriptor
@@ -695,7 +557,7 @@ var File_tkcoord_v1_decide_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/decide.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xc1\x01\n" +
+	"tkcoord.v1\x1a\x17tkcoord/v1/charge.proto\"\xc1\x01\n" +
 	"\rDecideRequest\x12/\n" +
 	"\x06header\x18\x01 \x01(\v2\x17.tkcoord.v1.BatchHeaderR\x06header\x12+\n" +
 	"\x05items\x18\x02 \x03(\v2\x15.tkcoord.v1.BatchItemR\x05items\x12\x1d\n" +
@@ -710,37 +572,27 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\x06epochs\x18\x02 \x03(\x04R\x06epochs\x12\x16\n" +
 	"\x06number\x18\x03 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05nonce\x18\x04 \x01(\x06R\x05nonce\x12&\n" +
-	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\xcd\x01\n" +
+	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\x89\x01\n" +
 	"\tBatchItem\x12\x1a\n" +
-	"\bposition\x18\x01 \x01(\rR\bposition\x124\n" +
-	"\x05check\x18\x02 \x01(\v2\x1c.throttlekit.v1.CheckRequestH\x00R\x05check\x124\n" +
-	"\x05debit\x18\x03 \x01(\v2\x1c.throttlekit.v1.DebitRequestH\x00R\x05debit\x12\x14\n" +
-	"\x05trace\x18\x04 \x01(\fR\x05trace\x12\x17\n" +
-	"\await_ms\x18\x05 \x01(\rR\x06waitMsB\t\n" +
-	"\arequest\"\xa8\x01\n" +
+	"\bposition\x18\x01 \x01(\rR\bposition\x121\n" +
+	"\x06charge\x18\x02 \x01(\v2\x19.tkcoord.v1.ChargeRequestR\x06charge\x12\x14\n" +
+	"\x05trace\x18\x03 \x01(\fR\x05trace\x12\x17\n" +
+	"\await_ms\x18\x04 \x01(\rR\x06waitMs\"\xa8\x01\n" +
 	"\x0eDecideResponse\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x06R\x05nonce\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x03 \x01(\tR\tclusterId\x121\n" +
 	"\aresults\x18\x04 \x03(\v2\x17.tkcoord.v1.BatchResultR\aresults\x12\x16\n" +
-	"\x06status\x18\x05 \x01(\fR\x06status\"\xcb\x02\n" +
+	"\x06status\x18\x05 \x01(\fR\x06status\"\xcc\x01\n" +
 	"\vBatchResult\x12\x1a\n" +
-	"\bposition\x18\x01 \x01(\rR\bposition\x124\n" +
-	"\bdecision\x18\x02 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12.\n" +
-	"\x05parts\x18\x03 \x03(\v2\x18.throttlekit.v1.DecisionR\x05parts\x12\x16\n" +
-	"\x06status\x18\x04 \x01(\fR\x06status\x12\x14\n" +
-	"\x05index\x18\x05 \x01(\x04R\x05index\x12\x19\n" +
-	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\x12\x19\n" +
-	"\bno_cache\x18\a \x01(\bR\anoCache\x124\n" +
-	"\bpolicies\x18\b \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\x12 \n" +
-	"\fcache_age_ms\x18\t \x01(\rR\n" +
-	"cacheAgeMs\"z\n" +
-	"\fPolicyTraits\x12\x1a\n" +
-	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
-	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x14\n" +
-	"\x05paces\x18\x03 \x01(\bR\x05paces\x12\x1b\n" +
-	"\trefill_ms\x18\x04 \x01(\x03R\brefillMs\"l\n" +
+	"\bposition\x18\x01 \x01(\rR\bposition\x126\n" +
+	"\bresponse\x18\x02 \x01(\v2\x1a.tkcoord.v1.ChargeResponseR\bresponse\x12\x16\n" +
+	"\x06status\x18\x03 \x01(\fR\x06status\x12\x14\n" +
+	"\x05index\x18\x04 \x01(\x04R\x05index\x12\x19\n" +
+	"\bno_cache\x18\x05 \x01(\bR\anoCache\x12 \n" +
+	"\fcache_age_ms\x18\x06 \x01(\rR\n" +
+	"cacheAgeMs\"l\n" +
 	"\x12EndSequenceRequest\x12\x1f\n" +
 	"\vsequence_id\x18\x01 \x01(\fR\n" +
 	"sequenceId\x12\x16\n" +
@@ -761,34 +613,29 @@ func file_tkcoord_v1_decide_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_decide_proto_rawDescData
 }
 
-var file_tkcoord_v1_decide_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_tkcoord_v1_decide_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_tkcoord_v1_decide_proto_goTypes = []any{
-	(*DecideRequest)(nil),              // 0: tkcoord.v1.DecideRequest
-	(*BatchHeader)(nil),                // 1: tkcoord.v1.BatchHeader
-	(*BatchItem)(nil),                  // 2: tkcoord.v1.BatchItem
-	(*DecideResponse)(nil),             // 3: tkcoord.v1.DecideResponse
-	(*BatchResult)(nil),                // 4: tkcoord.v1.BatchResult
-	(*PolicyTraits)(nil),               // 5: tkcoord.v1.PolicyTraits
-	(*EndSequenceRequest)(nil),         // 6: tkcoord.v1.EndSequenceRequest
-	(*EndSequenceResponse)(nil),        // 7: tkcoord.v1.EndSequenceResponse
-	(*throttlekitv1.CheckRequest)(nil), // 8: throttlekit.v1.CheckRequest
-	(*throttlekitv1.DebitRequest)(nil), // 9: throttlekit.v1.DebitRequest
-	(*throttlekitv1.Decision)(nil),     // 10: throttlekit.v1.Decision
+	(*DecideRequest)(nil),       // 0: tkcoord.v1.DecideRequest
+	(*BatchHeader)(nil),         // 1: tkcoord.v1.BatchHeader
+	(*BatchItem)(nil),           // 2: tkcoord.v1.BatchItem
+	(*DecideResponse)(nil),      // 3: tkcoord.v1.DecideResponse
+	(*BatchResult)(nil),         // 4: tkcoord.v1.BatchResult
+	(*EndSequenceRequest)(nil),  // 5: tkcoord.v1.EndSequenceRequest
+	(*EndSequenceResponse)(nil), // 6: tkcoord.v1.EndSequenceResponse
+	(*ChargeRequest)(nil),       // 7: tkcoord.v1.ChargeRequest
+	(*ChargeResponse)(nil),      // 8: tkcoord.v1.ChargeResponse
 }
 var file_tkcoord_v1_decide_proto_depIdxs = []int32{
-	1,  // 0: tkcoord.v1.DecideRequest.header:type_name -> tkcoord.v1.BatchHeader
-	2,  // 1: tkcoord.v1.DecideRequest.items:type_name -> tkcoord.v1.BatchItem
-	8,  // 2: tkcoord.v1.BatchItem.check:type_name -> throttlekit.v1.CheckRequest
-	9,  // 3: tkcoord.v1.BatchItem.debit:type_name -> throttlekit.v1.DebitRequest
-	4,  // 4: tkcoord.v1.DecideResponse.results:type_name -> tkcoord.v1.BatchResult
-	10, // 5: tkcoord.v1.BatchResult.decision:type_name -> throttlekit.v1.Decision
-	10, // 6: tkcoord.v1.BatchResult.parts:type_name -> throttlekit.v1.Decision
-	5,  // 7: tkcoord.v1.BatchResult.policies:type_name -> tkcoord.v1.PolicyTraits
-	8,  // [8:8] is the sub-list for method output_type
-	8,  // [8:8] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	1, // 0: tkcoord.v1.DecideRequest.header:type_name -> tkcoord.v1.BatchHeader
+	2, // 1: tkcoord.v1.DecideRequest.items:type_name -> tkcoord.v1.BatchItem
+	7, // 2: tkcoord.v1.BatchItem.charge:type_name -> tkcoord.v1.ChargeRequest
+	4, // 3: tkcoord.v1.DecideResponse.results:type_name -> tkcoord.v1.BatchResult
+	8, // 4: tkcoord.v1.BatchResult.response:type_name -> tkcoord.v1.ChargeResponse
+	5, // [5:5] is the sub-list for method output_type
+	5, // [5:5] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_decide_proto_init() }
@@ -796,17 +643,14 @@ func file_tkcoord_v1_decide_proto_init() {
 	if File_tkcoord_v1_decide_proto != nil {
 		return
 	}
-	file_tkcoord_v1_decide_proto_msgTypes[2].OneofWrappers = []any{
-		(*BatchItem_Check)(nil),
-		(*BatchItem_Debit)(nil),
-	}
+	file_tkcoord_v1_charge_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_decide_proto_rawDesc), len(file_tkcoord_v1_decide_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -7,7 +7,6 @@
 package tkcoordv1
 
 import (
-	throttlekitv1 "github.com/tkcoord/tkcoord/api/throttlekitv1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -103,141 +102,6 @@ func (Reason) EnumDescriptor() ([]byte, []int) {
 	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{0}
 }
 
-type PeekKeyRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the policy.
-	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// The key, such as a customer's ID.
-	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
-	// See throttlekit.v1.Part.plan.
-	Plan string `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
-	// The cluster to which the caller belongs; see ExchangeRequest.cluster_id.
-	ClusterId     string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PeekKeyRequest) Reset() {
-	*x = PeekKeyRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[0]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PeekKeyRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PeekKeyRequest) ProtoMessage() {}
-
-func (x *PeekKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[0]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PeekKeyRequest.ProtoReflect.Descriptor instead.
-func (*PeekKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{0}
-}
-
-func (x *PeekKeyRequest) GetPolicy() string {
-	if x != nil {
-		return x.Policy
-	}
-	return ""
-}
-
-func (x *PeekKeyRequest) GetKey() string {
-	if x != nil {
-		return x.Key
-	}
-	return ""
-}
-
-func (x *PeekKeyRequest) GetPlan() string {
-	if x != nil {
-		return x.Plan
-	}
-	return ""
-}
-
-func (x *PeekKeyRequest) GetClusterId() string {
-	if x != nil {
-		return x.ClusterId
-	}
-	return ""
-}
-
-type PeekKeyResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// The decision that a request for one unit would get. Its field remaining is the number of units
-	// left now.
-	Decision *throttlekitv1.Decision `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
-	// The time of the decision, in Unix milliseconds on the clock of the cluster that owns the policy.
-	ClockMs       int64         `protobuf:"varint,2,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
-	Traits        *PolicyTraits `protobuf:"bytes,3,opt,name=traits,proto3" json:"traits,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *PeekKeyResponse) Reset() {
-	*x = PeekKeyResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[1]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *PeekKeyResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*PeekKeyResponse) ProtoMessage() {}
-
-func (x *PeekKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[1]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use PeekKeyResponse.ProtoReflect.Descriptor instead.
-func (*PeekKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{1}
-}
-
-func (x *PeekKeyResponse) GetDecision() *throttlekitv1.Decision {
-	if x != nil {
-		return x.Decision
-	}
-	return nil
-}
-
-func (x *PeekKeyResponse) GetClockMs() int64 {
-	if x != nil {
-		return x.ClockMs
-	}
-	return 0
-}
-
-func (x *PeekKeyResponse) GetTraits() *PolicyTraits {
-	if x != nil {
-		return x.Traits
-	}
-	return nil
-}
-
 type AcquireRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
@@ -273,7 +137,7 @@ type AcquireRequest struct {
 
 func (x *AcquireRequest) Reset() {
 	*x = AcquireRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[0]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -285,7 +149,7 @@ func (x *AcquireRequest) String() string {
 func (*AcquireRequest) ProtoMessage() {}
 
 func (x *AcquireRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[0]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -298,7 +162,7 @@ func (x *AcquireRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcquireRequest.ProtoReflect.Descriptor instead.
 func (*AcquireRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{0}
 }
 
 func (x *AcquireRequest) GetPolicy() string {
@@ -410,7 +274,7 @@ type AcquireResponse struct {
 
 func (x *AcquireResponse) Reset() {
 	*x = AcquireResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -422,7 +286,7 @@ func (x *AcquireResponse) String() string {
 func (*AcquireResponse) ProtoMessage() {}
 
 func (x *AcquireResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -435,7 +299,7 @@ func (x *AcquireResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcquireResponse.ProtoReflect.Descriptor instead.
 func (*AcquireResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *AcquireResponse) GetToken() uint64 {
@@ -519,7 +383,7 @@ type ReleaseTicketRequest struct {
 
 func (x *ReleaseTicketRequest) Reset() {
 	*x = ReleaseTicketRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -531,7 +395,7 @@ func (x *ReleaseTicketRequest) String() string {
 func (*ReleaseTicketRequest) ProtoMessage() {}
 
 func (x *ReleaseTicketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -544,7 +408,7 @@ func (x *ReleaseTicketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseTicketRequest.ProtoReflect.Descriptor instead.
 func (*ReleaseTicketRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *ReleaseTicketRequest) GetTicket() []byte {
@@ -569,7 +433,7 @@ type ReleaseTicketResponse struct {
 
 func (x *ReleaseTicketResponse) Reset() {
 	*x = ReleaseTicketResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -581,7 +445,7 @@ func (x *ReleaseTicketResponse) String() string {
 func (*ReleaseTicketResponse) ProtoMessage() {}
 
 func (x *ReleaseTicketResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -594,7 +458,7 @@ func (x *ReleaseTicketResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReleaseTicketResponse.ProtoReflect.Descriptor instead.
 func (*ReleaseTicketResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{3}
 }
 
 type ExchangeRequest struct {
@@ -640,7 +504,7 @@ type ExchangeRequest struct {
 
 func (x *ExchangeRequest) Reset() {
 	*x = ExchangeRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -652,7 +516,7 @@ func (x *ExchangeRequest) String() string {
 func (*ExchangeRequest) ProtoMessage() {}
 
 func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -665,7 +529,7 @@ func (x *ExchangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeRequest.ProtoReflect.Descriptor instead.
 func (*ExchangeRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ExchangeRequest) GetEdgeId() string {
@@ -783,7 +647,7 @@ type ConcurrencyReport struct {
 
 func (x *ConcurrencyReport) Reset() {
 	*x = ConcurrencyReport{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -795,7 +659,7 @@ func (x *ConcurrencyReport) String() string {
 func (*ConcurrencyReport) ProtoMessage() {}
 
 func (x *ConcurrencyReport) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -808,7 +672,7 @@ func (x *ConcurrencyReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ConcurrencyReport.ProtoReflect.Descriptor instead.
 func (*ConcurrencyReport) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ConcurrencyReport) GetPolicy() string {
@@ -943,7 +807,7 @@ type Share struct {
 
 func (x *Share) Reset() {
 	*x = Share{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -955,7 +819,7 @@ func (x *Share) String() string {
 func (*Share) ProtoMessage() {}
 
 func (x *Share) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -968,7 +832,7 @@ func (x *Share) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Share.ProtoReflect.Descriptor instead.
 func (*Share) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Share) GetProblem() *Problem {
@@ -1092,7 +956,7 @@ type ShareTerms struct {
 
 func (x *ShareTerms) Reset() {
 	*x = ShareTerms{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1104,7 +968,7 @@ func (x *ShareTerms) String() string {
 func (*ShareTerms) ProtoMessage() {}
 
 func (x *ShareTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1117,7 +981,7 @@ func (x *ShareTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareTerms.ProtoReflect.Descriptor instead.
 func (*ShareTerms) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ShareTerms) GetHeartbeatMs() int64 {
@@ -1170,7 +1034,7 @@ type Estimator struct {
 
 func (x *Estimator) Reset() {
 	*x = Estimator{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1046,7 @@ func (x *Estimator) String() string {
 func (*Estimator) ProtoMessage() {}
 
 func (x *Estimator) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1059,7 @@ func (x *Estimator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Estimator.ProtoReflect.Descriptor instead.
 func (*Estimator) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Estimator) GetInitialLimit() int64 {
@@ -1295,7 +1159,7 @@ type Traffic struct {
 
 func (x *Traffic) Reset() {
 	*x = Traffic{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1307,7 +1171,7 @@ func (x *Traffic) String() string {
 func (*Traffic) ProtoMessage() {}
 
 func (x *Traffic) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1320,7 +1184,7 @@ func (x *Traffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Traffic.ProtoReflect.Descriptor instead.
 func (*Traffic) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Traffic) GetPolicy() string {
@@ -1399,7 +1263,7 @@ type LeaseRequest struct {
 
 func (x *LeaseRequest) Reset() {
 	*x = LeaseRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1411,7 +1275,7 @@ func (x *LeaseRequest) String() string {
 func (*LeaseRequest) ProtoMessage() {}
 
 func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1424,7 +1288,7 @@ func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *LeaseRequest) GetPolicy() string {
@@ -1541,7 +1405,7 @@ type ExchangeResponse struct {
 
 func (x *ExchangeResponse) Reset() {
 	*x = ExchangeResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1417,7 @@ func (x *ExchangeResponse) String() string {
 func (*ExchangeResponse) ProtoMessage() {}
 
 func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1430,7 @@ func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ExchangeResponse) GetSession() uint64 {
@@ -1681,7 +1545,7 @@ type ShadowPolicies struct {
 
 func (x *ShadowPolicies) Reset() {
 	*x = ShadowPolicies{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1693,7 +1557,7 @@ func (x *ShadowPolicies) String() string {
 func (*ShadowPolicies) ProtoMessage() {}
 
 func (x *ShadowPolicies) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1706,7 +1570,7 @@ func (x *ShadowPolicies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShadowPolicies.ProtoReflect.Descriptor instead.
 func (*ShadowPolicies) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ShadowPolicies) GetPolicyVersion() uint64 {
@@ -1778,7 +1642,7 @@ type LeaseResponse struct {
 
 func (x *LeaseResponse) Reset() {
 	*x = LeaseResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1790,7 +1654,7 @@ func (x *LeaseResponse) String() string {
 func (*LeaseResponse) ProtoMessage() {}
 
 func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1803,7 +1667,7 @@ func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseResponse.ProtoReflect.Descriptor instead.
 func (*LeaseResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *LeaseResponse) GetProblem() *Problem {
@@ -1954,7 +1818,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1966,7 +1830,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1979,7 +1843,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Batch) GetSize() int64 {
@@ -2037,7 +1901,7 @@ type Problem struct {
 
 func (x *Problem) Reset() {
 	*x = Problem{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2049,7 +1913,7 @@ func (x *Problem) String() string {
 func (*Problem) ProtoMessage() {}
 
 func (x *Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2062,7 +1926,7 @@ func (x *Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problem.ProtoReflect.Descriptor instead.
 func (*Problem) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Problem) GetReason() Reason {
@@ -2097,7 +1961,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2109,7 +1973,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2122,7 +1986,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *WatchRequest) GetEdgeId() string {
@@ -2173,7 +2037,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2185,7 +2049,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2198,7 +2062,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WatchResponse) GetLeader() *Leader {
@@ -2285,7 +2149,7 @@ type KeyNotice struct {
 
 func (x *KeyNotice) Reset() {
 	*x = KeyNotice{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2297,7 +2161,7 @@ func (x *KeyNotice) String() string {
 func (*KeyNotice) ProtoMessage() {}
 
 func (x *KeyNotice) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2310,7 +2174,7 @@ func (x *KeyNotice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyNotice.ProtoReflect.Descriptor instead.
 func (*KeyNotice) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *KeyNotice) GetPolicy() string {
@@ -2349,7 +2213,7 @@ type RecallNotice struct {
 
 func (x *RecallNotice) Reset() {
 	*x = RecallNotice{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2361,7 +2225,7 @@ func (x *RecallNotice) String() string {
 func (*RecallNotice) ProtoMessage() {}
 
 func (x *RecallNotice) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2374,7 +2238,7 @@ func (x *RecallNotice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecallNotice.ProtoReflect.Descriptor instead.
 func (*RecallNotice) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RecallNotice) GetPolicy() string {
@@ -2412,7 +2276,7 @@ type Leader struct {
 
 func (x *Leader) Reset() {
 	*x = Leader{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2424,7 +2288,7 @@ func (x *Leader) String() string {
 func (*Leader) ProtoMessage() {}
 
 func (x *Leader) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2437,7 +2301,7 @@ func (x *Leader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leader.ProtoReflect.Descriptor instead.
 func (*Leader) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Leader) GetNodeId() string {
@@ -2466,17 +2330,7 @@ var File_tkcoord_v1_edge_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\n" +
 	"\x15tkcoord/v1/edge.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x17tkcoord/v1/decide.proto\"m\n" +
-	"\x0ePeekKeyRequest\x12\x16\n" +
-	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
-	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
-	"\x04plan\x18\x03 \x01(\tR\x04plan\x12\x1d\n" +
-	"\n" +
-	"cluster_id\x18\x04 \x01(\tR\tclusterId\"\x94\x01\n" +
-	"\x0fPeekKeyResponse\x124\n" +
-	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12\x19\n" +
-	"\bclock_ms\x18\x02 \x01(\x03R\aclockMs\x120\n" +
-	"\x06traits\x18\x03 \x01(\v2\x18.tkcoord.v1.PolicyTraitsR\x06traits\"\x84\x02\n" +
+	"tkcoord.v1\x1a\x17tkcoord/v1/decide.proto\"\x84\x02\n" +
 	"\x0eAcquireRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
@@ -2692,14 +2546,13 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x10REASON_EXHAUSTED\x10\x06\x12\x16\n" +
 	"\x12REASON_UNSUPPORTED\x10\a\x12\x14\n" +
 	"\x10REASON_NO_ESCROW\x10\b\x12\x1d\n" +
-	"\x19REASON_PARENT_UNREACHABLE\x10\t2\x80\x04\n" +
+	"\x19REASON_PARENT_UNREACHABLE\x10\t2\xbc\x03\n" +
 	"\x04Edge\x12E\n" +
 	"\bExchange\x12\x1b.tkcoord.v1.ExchangeRequest\x1a\x1c.tkcoord.v1.ExchangeResponse\x12>\n" +
 	"\x05Watch\x12\x18.tkcoord.v1.WatchRequest\x1a\x19.tkcoord.v1.WatchResponse0\x01\x12B\n" +
 	"\aAcquire\x12\x1a.tkcoord.v1.AcquireRequest\x1a\x1b.tkcoord.v1.AcquireResponse\x12T\n" +
 	"\rReleaseTicket\x12 .tkcoord.v1.ReleaseTicketRequest\x1a!.tkcoord.v1.ReleaseTicketResponse\x12C\n" +
-	"\x06Decide\x12\x19.tkcoord.v1.DecideRequest\x1a\x1a.tkcoord.v1.DecideResponse(\x010\x01\x12B\n" +
-	"\aPeekKey\x12\x1a.tkcoord.v1.PeekKeyRequest\x1a\x1b.tkcoord.v1.PeekKeyResponse\x12N\n" +
+	"\x06Decide\x12\x19.tkcoord.v1.DecideRequest\x1a\x1a.tkcoord.v1.DecideResponse(\x010\x01\x12N\n" +
 	"\vEndSequence\x12\x1e.tkcoord.v1.EndSequenceRequest\x1a\x1f.tkcoord.v1.EndSequenceResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
@@ -2715,78 +2568,70 @@ func file_tkcoord_v1_edge_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_edge_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
 var file_tkcoord_v1_edge_proto_goTypes = []any{
-	(Reason)(0),                    // 0: tkcoord.v1.Reason
-	(*PeekKeyRequest)(nil),         // 1: tkcoord.v1.PeekKeyRequest
-	(*PeekKeyResponse)(nil),        // 2: tkcoord.v1.PeekKeyResponse
-	(*AcquireRequest)(nil),         // 3: tkcoord.v1.AcquireRequest
-	(*AcquireResponse)(nil),        // 4: tkcoord.v1.AcquireResponse
-	(*ReleaseTicketRequest)(nil),   // 5: tkcoord.v1.ReleaseTicketRequest
-	(*ReleaseTicketResponse)(nil),  // 6: tkcoord.v1.ReleaseTicketResponse
-	(*ExchangeRequest)(nil),        // 7: tkcoord.v1.ExchangeRequest
-	(*ConcurrencyReport)(nil),      // 8: tkcoord.v1.ConcurrencyReport
-	(*Share)(nil),                  // 9: tkcoord.v1.Share
-	(*ShareTerms)(nil),             // 10: tkcoord.v1.ShareTerms
-	(*Estimator)(nil),              // 11: tkcoord.v1.Estimator
-	(*Traffic)(nil),                // 12: tkcoord.v1.Traffic
-	(*LeaseRequest)(nil),           // 13: tkcoord.v1.LeaseRequest
-	(*ExchangeResponse)(nil),       // 14: tkcoord.v1.ExchangeResponse
-	(*ShadowPolicies)(nil),         // 15: tkcoord.v1.ShadowPolicies
-	(*LeaseResponse)(nil),          // 16: tkcoord.v1.LeaseResponse
-	(*Batch)(nil),                  // 17: tkcoord.v1.Batch
-	(*Problem)(nil),                // 18: tkcoord.v1.Problem
-	(*WatchRequest)(nil),           // 19: tkcoord.v1.WatchRequest
-	(*WatchResponse)(nil),          // 20: tkcoord.v1.WatchResponse
-	(*KeyNotice)(nil),              // 21: tkcoord.v1.KeyNotice
-	(*RecallNotice)(nil),           // 22: tkcoord.v1.RecallNotice
-	(*Leader)(nil),                 // 23: tkcoord.v1.Leader
-	(*throttlekitv1.Decision)(nil), // 24: throttlekit.v1.Decision
-	(*PolicyTraits)(nil),           // 25: tkcoord.v1.PolicyTraits
-	(*DecideRequest)(nil),          // 26: tkcoord.v1.DecideRequest
-	(*EndSequenceRequest)(nil),     // 27: tkcoord.v1.EndSequenceRequest
-	(*DecideResponse)(nil),         // 28: tkcoord.v1.DecideResponse
-	(*EndSequenceResponse)(nil),    // 29: tkcoord.v1.EndSequenceResponse
+	(Reason)(0),                   // 0: tkcoord.v1.Reason
+	(*AcquireRequest)(nil),        // 1: tkcoord.v1.AcquireRequest
+	(*AcquireResponse)(nil),       // 2: tkcoord.v1.AcquireResponse
+	(*ReleaseTicketRequest)(nil),  // 3: tkcoord.v1.ReleaseTicketRequest
+	(*ReleaseTicketResponse)(nil), // 4: tkcoord.v1.ReleaseTicketResponse
+	(*ExchangeRequest)(nil),       // 5: tkcoord.v1.ExchangeRequest
+	(*ConcurrencyReport)(nil),     // 6: tkcoord.v1.ConcurrencyReport
+	(*Share)(nil),                 // 7: tkcoord.v1.Share
+	(*ShareTerms)(nil),            // 8: tkcoord.v1.ShareTerms
+	(*Estimator)(nil),             // 9: tkcoord.v1.Estimator
+	(*Traffic)(nil),               // 10: tkcoord.v1.Traffic
+	(*LeaseRequest)(nil),          // 11: tkcoord.v1.LeaseRequest
+	(*ExchangeResponse)(nil),      // 12: tkcoord.v1.ExchangeResponse
+	(*ShadowPolicies)(nil),        // 13: tkcoord.v1.ShadowPolicies
+	(*LeaseResponse)(nil),         // 14: tkcoord.v1.LeaseResponse
+	(*Batch)(nil),                 // 15: tkcoord.v1.Batch
+	(*Problem)(nil),               // 16: tkcoord.v1.Problem
+	(*WatchRequest)(nil),          // 17: tkcoord.v1.WatchRequest
+	(*WatchResponse)(nil),         // 18: tkcoord.v1.WatchResponse
+	(*KeyNotice)(nil),             // 19: tkcoord.v1.KeyNotice
+	(*RecallNotice)(nil),          // 20: tkcoord.v1.RecallNotice
+	(*Leader)(nil),                // 21: tkcoord.v1.Leader
+	(*DecideRequest)(nil),         // 22: tkcoord.v1.DecideRequest
+	(*EndSequenceRequest)(nil),    // 23: tkcoord.v1.EndSequenceRequest
+	(*DecideResponse)(nil),        // 24: tkcoord.v1.DecideResponse
+	(*EndSequenceResponse)(nil),   // 25: tkcoord.v1.EndSequenceResponse
 }
 var file_tkcoord_v1_edge_proto_depIdxs = []int32{
-	24, // 0: tkcoord.v1.PeekKeyResponse.decision:type_name -> throttlekit.v1.Decision
-	25, // 1: tkcoord.v1.PeekKeyResponse.traits:type_name -> tkcoord.v1.PolicyTraits
-	13, // 2: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
-	12, // 3: tkcoord.v1.ExchangeRequest.traffic:type_name -> tkcoord.v1.Traffic
-	8,  // 4: tkcoord.v1.ExchangeRequest.concurrency_reports:type_name -> tkcoord.v1.ConcurrencyReport
-	18, // 5: tkcoord.v1.Share.problem:type_name -> tkcoord.v1.Problem
-	10, // 6: tkcoord.v1.Share.terms:type_name -> tkcoord.v1.ShareTerms
-	11, // 7: tkcoord.v1.ShareTerms.estimator:type_name -> tkcoord.v1.Estimator
-	16, // 8: tkcoord.v1.ExchangeResponse.lease_responses:type_name -> tkcoord.v1.LeaseResponse
-	9,  // 9: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
-	15, // 10: tkcoord.v1.ExchangeResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
-	18, // 11: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
-	17, // 12: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
-	0,  // 13: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
-	23, // 14: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
-	9,  // 15: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
-	22, // 16: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
-	21, // 17: tkcoord.v1.WatchResponse.key_notices:type_name -> tkcoord.v1.KeyNotice
-	15, // 18: tkcoord.v1.WatchResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
-	7,  // 19: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
-	19, // 20: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
-	3,  // 21: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
-	5,  // 22: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
-	26, // 23: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
-	1,  // 24: tkcoord.v1.Edge.PeekKey:input_type -> tkcoord.v1.PeekKeyRequest
-	27, // 25: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
-	14, // 26: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
-	20, // 27: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
-	4,  // 28: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	6,  // 29: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
-	28, // 30: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
-	2,  // 31: tkcoord.v1.Edge.PeekKey:output_type -> tkcoord.v1.PeekKeyResponse
-	29, // 32: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
-	26, // [26:33] is the sub-list for method output_type
-	19, // [19:26] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	11, // 0: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
+	10, // 1: tkcoord.v1.ExchangeRequest.traffic:type_name -> tkcoord.v1.Traffic
+	6,  // 2: tkcoord.v1.ExchangeRequest.concurrency_reports:type_name -> tkcoord.v1.ConcurrencyReport
+	16, // 3: tkcoord.v1.Share.problem:type_name -> tkcoord.v1.Problem
+	8,  // 4: tkcoord.v1.Share.terms:type_name -> tkcoord.v1.ShareTerms
+	9,  // 5: tkcoord.v1.ShareTerms.estimator:type_name -> tkcoord.v1.Estimator
+	14, // 6: tkcoord.v1.ExchangeResponse.lease_responses:type_name -> tkcoord.v1.LeaseResponse
+	7,  // 7: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
+	13, // 8: tkcoord.v1.ExchangeResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
+	16, // 9: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
+	15, // 10: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
+	0,  // 11: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
+	21, // 12: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
+	7,  // 13: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
+	20, // 14: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
+	19, // 15: tkcoord.v1.WatchResponse.key_notices:type_name -> tkcoord.v1.KeyNotice
+	13, // 16: tkcoord.v1.WatchResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
+	5,  // 17: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
+	17, // 18: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
+	1,  // 19: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
+	3,  // 20: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
+	22, // 21: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
+	23, // 22: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
+	12, // 23: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
+	18, // 24: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
+	2,  // 25: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
+	4,  // 26: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
+	24, // 27: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
+	25, // 28: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
+	23, // [23:29] is the sub-list for method output_type
+	17, // [17:23] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_edge_proto_init() }
@@ -2801,7 +2646,7 @@ func file_tkcoord_v1_edge_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_edge_proto_rawDesc), len(file_tkcoord_v1_edge_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   23,
+			NumMessages:   21,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

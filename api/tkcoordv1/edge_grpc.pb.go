@@ -24,7 +24,6 @@ const (
 	Edge_Acquire_FullMethodName       = "/tkcoord.v1.Edge/Acquire"
 	Edge_ReleaseTicket_FullMethodName = "/tkcoord.v1.Edge/ReleaseTicket"
 	Edge_Decide_FullMethodName        = "/tkcoord.v1.Edge/Decide"
-	Edge_PeekKey_FullMethodName       = "/tkcoord.v1.Edge/PeekKey"
 	Edge_EndSequence_FullMethodName   = "/tkcoord.v1.Edge/EndSequence"
 )
 
@@ -75,17 +74,14 @@ type EdgeClient interface {
 	// does not exist is not an error. For the next 30 s, an Acquire with the same ticket gets
 	// nothing, so it is harmless if a ReleaseTicket overtakes its Acquire.
 	ReleaseTicket(ctx context.Context, in *ReleaseTicketRequest, opts ...grpc.CallOption) (*ReleaseTicketResponse, error)
-	// Decide executes batches of checks and debits, for any mix of policies. Each item is authorized,
-	// decided, counted and traced like a call of throttlekit.v1.RateLimiter, and its error affects no
-	// other item. Several batches can be in progress, and their responses arrive in any order. An
-	// item without a result can be retried on any stream to any node; see BatchHeader.
+	// Decide executes batches of charges, for any mix of policies. Each item is authorized and
+	// decided like a call of Charges.Charge, is counted and traced as a check or a debit, and its
+	// error affects no other item. Several batches can be in progress, and their responses arrive in
+	// any order. An item without a result can be retried on any stream to any node; see BatchHeader.
 	//
 	// When the node shuts down, or the caller's credentials change or expire, the node finishes the
 	// batches that it has started and ends the stream.
 	Decide(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[DecideRequest, DecideResponse], error)
-	// PeekKey is like throttlekit.v1.RateLimiter.Peek, but serves every policy that serves checks or
-	// debits, including those for which the ThrottleKit contract refuses Peek.
-	PeekKey(ctx context.Context, in *PeekKeyRequest, opts ...grpc.CallOption) (*PeekKeyResponse, error)
 	// EndSequence makes the cluster forget a sequence of batches, which it would otherwise do after
 	// 10 minutes. Ending a sequence that does not exist is not an error.
 	EndSequence(ctx context.Context, in *EndSequenceRequest, opts ...grpc.CallOption) (*EndSequenceResponse, error)
@@ -161,16 +157,6 @@ func (c *edgeClient) Decide(ctx context.Context, opts ...grpc.CallOption) (grpc.
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Edge_DecideClient = grpc.BidiStreamingClient[DecideRequest, DecideResponse]
 
-func (c *edgeClient) PeekKey(ctx context.Context, in *PeekKeyRequest, opts ...grpc.CallOption) (*PeekKeyResponse, error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PeekKeyResponse)
-	err := c.cc.Invoke(ctx, Edge_PeekKey_FullMethodName, in, out, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	return out, nil
-}
-
 func (c *edgeClient) EndSequence(ctx context.Context, in *EndSequenceRequest, opts ...grpc.CallOption) (*EndSequenceResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(EndSequenceResponse)
@@ -228,17 +214,14 @@ type EdgeServer interface {
 	// does not exist is not an error. For the next 30 s, an Acquire with the same ticket gets
 	// nothing, so it is harmless if a ReleaseTicket overtakes its Acquire.
 	ReleaseTicket(context.Context, *ReleaseTicketRequest) (*ReleaseTicketResponse, error)
-	// Decide executes batches of checks and debits, for any mix of policies. Each item is authorized,
-	// decided, counted and traced like a call of throttlekit.v1.RateLimiter, and its error affects no
-	// other item. Several batches can be in progress, and their responses arrive in any order. An
-	// item without a result can be retried on any stream to any node; see BatchHeader.
+	// Decide executes batches of charges, for any mix of policies. Each item is authorized and
+	// decided like a call of Charges.Charge, is counted and traced as a check or a debit, and its
+	// error affects no other item. Several batches can be in progress, and their responses arrive in
+	// any order. An item without a result can be retried on any stream to any node; see BatchHeader.
 	//
 	// When the node shuts down, or the caller's credentials change or expire, the node finishes the
 	// batches that it has started and ends the stream.
 	Decide(grpc.BidiStreamingServer[DecideRequest, DecideResponse]) error
-	// PeekKey is like throttlekit.v1.RateLimiter.Peek, but serves every policy that serves checks or
-	// debits, including those for which the ThrottleKit contract refuses Peek.
-	PeekKey(context.Context, *PeekKeyRequest) (*PeekKeyResponse, error)
 	// EndSequence makes the cluster forget a sequence of batches, which it would otherwise do after
 	// 10 minutes. Ending a sequence that does not exist is not an error.
 	EndSequence(context.Context, *EndSequenceRequest) (*EndSequenceResponse, error)
@@ -266,9 +249,6 @@ func (UnimplementedEdgeServer) ReleaseTicket(context.Context, *ReleaseTicketRequ
 }
 func (UnimplementedEdgeServer) Decide(grpc.BidiStreamingServer[DecideRequest, DecideResponse]) error {
 	return status.Error(codes.Unimplemented, "method Decide not implemented")
-}
-func (UnimplementedEdgeServer) PeekKey(context.Context, *PeekKeyRequest) (*PeekKeyResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method PeekKey not implemented")
 }
 func (UnimplementedEdgeServer) EndSequence(context.Context, *EndSequenceRequest) (*EndSequenceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method EndSequence not implemented")
@@ -366,24 +346,6 @@ func _Edge_Decide_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Edge_DecideServer = grpc.BidiStreamingServer[DecideRequest, DecideResponse]
 
-func _Edge_PeekKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(PeekKeyRequest)
-	if err := dec(in); err != nil {
-		return nil, err
-	}
-	if interceptor == nil {
-		return srv.(EdgeServer).PeekKey(ctx, in)
-	}
-	info := &grpc.UnaryServerInfo{
-		Server:     srv,
-		FullMethod: Edge_PeekKey_FullMethodName,
-	}
-	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(EdgeServer).PeekKey(ctx, req.(*PeekKeyRequest))
-	}
-	return interceptor(ctx, in, info, handler)
-}
-
 func _Edge_EndSequence_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(EndSequenceRequest)
 	if err := dec(in); err != nil {
@@ -420,10 +382,6 @@ var Edge_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReleaseTicket",
 			Handler:    _Edge_ReleaseTicket_Handler,
-		},
-		{
-			MethodName: "PeekKey",
-			Handler:    _Edge_PeekKey_Handler,
 		},
 		{
 			MethodName: "EndSequence",

@@ -7,7 +7,6 @@
 package tkcoordv1
 
 import (
-	throttlekitv1 "github.com/tkcoord/tkcoord/api/throttlekitv1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -216,12 +215,13 @@ func (x *Caller) GetWallMs() int64 {
 	return 0
 }
 
-// Call is a request to a public service, as the client sent it.
+// Call is a request to a public service.
 type Call struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of the called method, as listed in server/rpc/operation.go.
 	Operation uint32 `protobuf:"varint,1,opt,name=operation,proto3" json:"operation,omitempty"`
-	// The encoded request message.
+	// The encoded request message. For every method that charges or tests a cost, it is a
+	// ChargeRequest, and the response is a ChargeResponse.
 	Request []byte `protobuf:"bytes,2,opt,name=request,proto3" json:"request,omitempty"`
 	// The call's idempotency key, from the request or its metadata. It is empty if the call has none.
 	// A call with a key takes effect once, even if it is forwarded several times.
@@ -256,12 +256,15 @@ type Call struct {
 	Audit *AuditRecord `protobuf:"bytes,16,opt,name=audit,proto3" json:"audit,omitempty"`
 	// For ResetKey and RefundKey, true if the call must take effect without waiting for a recall.
 	NoWait bool `protobuf:"varint,17,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
-	// For a check or a ConsumeRequest that a node makes for an Envoy, the limit in the descriptor of
-	// each part, or 0 for a part without one. The list may be empty. These limits can raise a key's
-	// limit, so they are not part of the request, which any client can send.
-	RequestedLimits []int64 `protobuf:"varint,20,rep,packed,name=requested_limits,json=requestedLimits,proto3" json:"requested_limits,omitempty"`
-	// For Reserve and Settle, a 16-byte hash that identifies the caller. Unlike scope, it is empty in every
-	// cluster of a tree if the caller is not authenticated.
+	// For a charge, the limits that its parts name by a number. The list is empty, or has an element
+	// for each part. For a refund that a node makes for an Envoy, it has at most one. A requested
+	// limit can raise a key's limit, so these numbers are not part of the request, which any client
+	// can send.
+	Limits []*PartLimits `protobuf:"bytes,18,rep,name=limits,proto3" json:"limits,omitempty"`
+	// For a charge, true if a region's leader must pay for it from the region's guaranteed minimums.
+	FromMinimum bool `protobuf:"varint,19,opt,name=from_minimum,json=fromMinimum,proto3" json:"from_minimum,omitempty"`
+	// For a reservation and for Settle, a 16-byte hash that identifies the caller. Unlike scope, it
+	// is empty in every cluster of a tree if the caller is not authenticated.
 	ReservationOwner []byte `protobuf:"bytes,21,opt,name=reservation_owner,json=reservationOwner,proto3" json:"reservation_owner,omitempty"`
 	// For Settle, true if the call must be checked but must change nothing.
 	DryRun        bool `protobuf:"varint,22,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
@@ -397,11 +400,18 @@ func (x *Call) GetNoWait() bool {
 	return false
 }
 
-func (x *Call) GetRequestedLimits() []int64 {
+func (x *Call) GetLimits() []*PartLimits {
 	if x != nil {
-		return x.RequestedLimits
+		return x.Limits
 	}
 	return nil
+}
+
+func (x *Call) GetFromMinimum() bool {
+	if x != nil {
+		return x.FromMinimum
+	}
+	return false
 }
 
 func (x *Call) GetReservationOwner() []byte {
@@ -418,6 +428,62 @@ func (x *Call) GetDryRun() bool {
 	return false
 }
 
+// PartLimits has the limits that one part of a charge names by a number. Each is 0 if the part
+// names none.
+type PartLimits struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The limit in an Envoy's descriptor or rule, which replaces that of the policy.
+	Requested int64 `protobuf:"varint,1,opt,name=requested,proto3" json:"requested,omitempty"`
+	// The value of throttlekit.v1.Part.limit, which only lowers the limit.
+	Lowered       int64 `protobuf:"varint,2,opt,name=lowered,proto3" json:"lowered,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PartLimits) Reset() {
+	*x = PartLimits{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PartLimits) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PartLimits) ProtoMessage() {}
+
+func (x *PartLimits) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PartLimits.ProtoReflect.Descriptor instead.
+func (*PartLimits) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *PartLimits) GetRequested() int64 {
+	if x != nil {
+		return x.Requested
+	}
+	return 0
+}
+
+func (x *PartLimits) GetLowered() int64 {
+	if x != nil {
+		return x.Lowered
+	}
+	return 0
+}
+
 type RunResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The ID of the batch.
@@ -430,7 +496,7 @@ type RunResponse struct {
 
 func (x *RunResponse) Reset() {
 	*x = RunResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -442,7 +508,7 @@ func (x *RunResponse) String() string {
 func (*RunResponse) ProtoMessage() {}
 
 func (x *RunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -455,7 +521,7 @@ func (x *RunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunResponse.ProtoReflect.Descriptor instead.
 func (*RunResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RunResponse) GetId() uint64 {
@@ -486,14 +552,16 @@ type Reply struct {
 	ClockMs int64 `protobuf:"varint,4,opt,name=clock_ms,json=clockMs,proto3" json:"clock_ms,omitempty"`
 	// Set if the response is a denial that a running recall may reverse. The call has had no effect,
 	// and the relaying node may send it again.
-	Wait          *Wait `protobuf:"bytes,5,opt,name=wait,proto3" json:"wait,omitempty"`
+	Wait *Wait `protobuf:"bytes,5,opt,name=wait,proto3" json:"wait,omitempty"`
+	// For a charge with an incurred part, one element for each part.
+	Balances      []*Balance `protobuf:"bytes,6,rep,name=balances,proto3" json:"balances,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -505,7 +573,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -518,7 +586,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Reply) GetResponse() []byte {
@@ -556,6 +624,13 @@ func (x *Reply) GetWait() *Wait {
 	return nil
 }
 
+func (x *Reply) GetBalances() []*Balance {
+	if x != nil {
+		return x.Balances
+	}
+	return nil
+}
+
 // Wait describes the recall for which a call can wait. Its fields are those of fsm.Wait.
 type Wait struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
@@ -571,7 +646,7 @@ type Wait struct {
 
 func (x *Wait) Reset() {
 	*x = Wait{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -583,7 +658,7 @@ func (x *Wait) String() string {
 func (*Wait) ProtoMessage() {}
 
 func (x *Wait) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -596,7 +671,7 @@ func (x *Wait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wait.ProtoReflect.Descriptor instead.
 func (*Wait) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Wait) GetBudget() []byte {
@@ -634,92 +709,30 @@ func (x *Wait) GetDeadlineMs() int64 {
 	return 0
 }
 
-// ConsumeRequest charges costs that may already have been incurred. Each part is charged in full,
-// even beyond its limit, and independently of the other parts. No public method takes this message:
-// a node sends it in a Call on behalf of an Envoy proxy.
-type ConsumeRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// From 1 to 64 parts. A cost of 0 charges nothing, and asks whether at least one unit is left.
-	Parts []*throttlekitv1.Part `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
-	// If it is not empty, the request takes effect once, however often it is sent.
-	IdempotencyKey string `protobuf:"bytes,2,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
-}
-
-func (x *ConsumeRequest) Reset() {
-	*x = ConsumeRequest{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ConsumeRequest) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ConsumeRequest) ProtoMessage() {}
-
-func (x *ConsumeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ConsumeRequest.ProtoReflect.Descriptor instead.
-func (*ConsumeRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{6}
-}
-
-func (x *ConsumeRequest) GetParts() []*throttlekitv1.Part {
-	if x != nil {
-		return x.Parts
-	}
-	return nil
-}
-
-func (x *ConsumeRequest) GetIdempotencyKey() string {
-	if x != nil {
-		return x.IdempotencyKey
-	}
-	return ""
-}
-
-// SpendMinimumRequest asks the leader of a region to pay for a request from the region's guaranteed
-// minimums. Only nodes send it. The response is a ConsumeResponse without balances.
-type SpendMinimumRequest struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// From 1 to 1024 parts. A cost of 0 charges nothing, and asks whether at least one unit is left.
-	Parts []*throttlekitv1.Part `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
-	// If it is not empty, the request takes effect once, however often it is sent.
-	IdempotencyKey string `protobuf:"bytes,2,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	// 0 charges all parts or none. 1 charges each part that is covered. 2 is like 1, but a part that
-	// is not covered uses up the rest of its minimum.
-	Mode          uint32 `protobuf:"varint,3,opt,name=mode,proto3" json:"mode,omitempty"`
+// Balance describes the count of an incurred part after its charge. Its fields are those of
+// fsm.Balance.
+type Balance struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Net           int64                  `protobuf:"varint,1,opt,name=net,proto3" json:"net,omitempty"`
+	Leased        int64                  `protobuf:"varint,2,opt,name=leased,proto3" json:"leased,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *SpendMinimumRequest) Reset() {
-	*x = SpendMinimumRequest{}
+func (x *Balance) Reset() {
+	*x = Balance{}
 	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *SpendMinimumRequest) String() string {
+func (x *Balance) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*SpendMinimumRequest) ProtoMessage() {}
+func (*Balance) ProtoMessage() {}
 
-func (x *SpendMinimumRequest) ProtoReflect() protoreflect.Message {
+func (x *Balance) ProtoReflect() protoreflect.Message {
 	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -731,150 +744,23 @@ func (x *SpendMinimumRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use SpendMinimumRequest.ProtoReflect.Descriptor instead.
-func (*SpendMinimumRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use Balance.ProtoReflect.Descriptor instead.
+func (*Balance) Descriptor() ([]byte, []int) {
 	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
 }
 
-func (x *SpendMinimumRequest) GetParts() []*throttlekitv1.Part {
+func (x *Balance) GetNet() int64 {
 	if x != nil {
-		return x.Parts
-	}
-	return nil
-}
-
-func (x *SpendMinimumRequest) GetIdempotencyKey() string {
-	if x != nil {
-		return x.IdempotencyKey
-	}
-	return ""
-}
-
-func (x *SpendMinimumRequest) GetMode() uint32 {
-	if x != nil {
-		return x.Mode
+		return x.Net
 	}
 	return 0
 }
 
-// ConsumeResponse is the response to a ConsumeRequest.
-type ConsumeResponse struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// One result for each part, in the same order.
-	Parts         []*Consumption `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *ConsumeResponse) Reset() {
-	*x = ConsumeResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *ConsumeResponse) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*ConsumeResponse) ProtoMessage() {}
-
-func (x *ConsumeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use ConsumeResponse.ProtoReflect.Descriptor instead.
-func (*ConsumeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{8}
-}
-
-func (x *ConsumeResponse) GetParts() []*Consumption {
-	if x != nil {
-		return x.Parts
-	}
-	return nil
-}
-
-// Consumption is the result of one part of a ConsumeRequest.
-type Consumption struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Says whether the cost was within the limit.
-	Decision *throttlekitv1.Decision `protobuf:"bytes,1,opt,name=decision,proto3" json:"decision,omitempty"`
-	// The limit of the window minus everything that was charged or leased. It is negative if the key
-	// is in debt.
-	Balance int64 `protobuf:"varint,2,opt,name=balance,proto3" json:"balance,omitempty"`
-	// The leased credits that may still be unspent.
-	Leased int64 `protobuf:"varint,3,opt,name=leased,proto3" json:"leased,omitempty"`
-	// If it is not empty, the policy had no capacity for another key, and this part was not charged.
-	Error         string `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *Consumption) Reset() {
-	*x = Consumption{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *Consumption) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*Consumption) ProtoMessage() {}
-
-func (x *Consumption) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use Consumption.ProtoReflect.Descriptor instead.
-func (*Consumption) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{9}
-}
-
-func (x *Consumption) GetDecision() *throttlekitv1.Decision {
-	if x != nil {
-		return x.Decision
-	}
-	return nil
-}
-
-func (x *Consumption) GetBalance() int64 {
-	if x != nil {
-		return x.Balance
-	}
-	return 0
-}
-
-func (x *Consumption) GetLeased() int64 {
+func (x *Balance) GetLeased() int64 {
 	if x != nil {
 		return x.Leased
 	}
 	return 0
-}
-
-func (x *Consumption) GetError() string {
-	if x != nil {
-		return x.Error
-	}
-	return ""
 }
 
 var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
@@ -882,7 +768,7 @@ var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\n" +
 	"\x16tkcoord/v1/relay.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x16tkcoord/v1/admin.proto\x1a\x17tkcoord/v1/decide.proto\"\xdd\x01\n" +
+	"tkcoord.v1\x1a\x16tkcoord/v1/admin.proto\x1a\x17tkcoord/v1/decide.proto\"\xdd\x01\n" +
 	"\n" +
 	"RunRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x1d\n" +
@@ -899,7 +785,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xa7\x04\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xcf\x04\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -916,40 +802,35 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\vmax_wait_ns\x18\v \x01(\x03R\tmaxWaitNs\x12\x14\n" +
 	"\x05owner\x18\x0f \x01(\tR\x05owner\x12-\n" +
 	"\x05audit\x18\x10 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x05audit\x12\x17\n" +
-	"\ano_wait\x18\x11 \x01(\bR\x06noWait\x12)\n" +
-	"\x10requested_limits\x18\x14 \x03(\x03R\x0frequestedLimits\x12+\n" +
+	"\ano_wait\x18\x11 \x01(\bR\x06noWait\x12.\n" +
+	"\x06limits\x18\x12 \x03(\v2\x16.tkcoord.v1.PartLimitsR\x06limits\x12!\n" +
+	"\ffrom_minimum\x18\x13 \x01(\bR\vfromMinimum\x12+\n" +
 	"\x11reservation_owner\x18\x15 \x01(\fR\x10reservationOwner\x12\x17\n" +
-	"\adry_run\x18\x16 \x01(\bR\x06dryRun\"J\n" +
+	"\adry_run\x18\x16 \x01(\bR\x06dryRun\"D\n" +
+	"\n" +
+	"PartLimits\x12\x1c\n" +
+	"\trequested\x18\x01 \x01(\x03R\trequested\x12\x18\n" +
+	"\alowered\x18\x02 \x01(\x03R\alowered\"J\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
-	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"\x92\x01\n" +
+	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"\xc3\x01\n" +
 	"\x05Reply\x12\x1a\n" +
 	"\bresponse\x18\x01 \x01(\fR\bresponse\x12\x16\n" +
 	"\x06status\x18\x02 \x01(\fR\x06status\x12\x14\n" +
 	"\x05index\x18\x03 \x01(\x04R\x05index\x12\x19\n" +
 	"\bclock_ms\x18\x04 \x01(\x03R\aclockMs\x12$\n" +
-	"\x04wait\x18\x05 \x01(\v2\x10.tkcoord.v1.WaitR\x04wait\"}\n" +
+	"\x04wait\x18\x05 \x01(\v2\x10.tkcoord.v1.WaitR\x04wait\x12/\n" +
+	"\bbalances\x18\x06 \x03(\v2\x13.tkcoord.v1.BalanceR\bbalances\"}\n" +
 	"\x04Wait\x12\x16\n" +
 	"\x06budget\x18\x01 \x01(\fR\x06budget\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12\x12\n" +
 	"\x04cost\x18\x04 \x01(\x03R\x04cost\x12\x1f\n" +
 	"\vdeadline_ms\x18\x05 \x01(\x03R\n" +
-	"deadlineMs\"e\n" +
-	"\x0eConsumeRequest\x12*\n" +
-	"\x05parts\x18\x01 \x03(\v2\x14.throttlekit.v1.PartR\x05parts\x12'\n" +
-	"\x0fidempotency_key\x18\x02 \x01(\tR\x0eidempotencyKey\"~\n" +
-	"\x13SpendMinimumRequest\x12*\n" +
-	"\x05parts\x18\x01 \x03(\v2\x14.throttlekit.v1.PartR\x05parts\x12'\n" +
-	"\x0fidempotency_key\x18\x02 \x01(\tR\x0eidempotencyKey\x12\x12\n" +
-	"\x04mode\x18\x03 \x01(\rR\x04mode\"@\n" +
-	"\x0fConsumeResponse\x12-\n" +
-	"\x05parts\x18\x01 \x03(\v2\x17.tkcoord.v1.ConsumptionR\x05parts\"\x8b\x01\n" +
-	"\vConsumption\x124\n" +
-	"\bdecision\x18\x01 \x01(\v2\x18.throttlekit.v1.DecisionR\bdecision\x12\x18\n" +
-	"\abalance\x18\x02 \x01(\x03R\abalance\x12\x16\n" +
-	"\x06leased\x18\x03 \x01(\x03R\x06leased\x12\x14\n" +
-	"\x05error\x18\x04 \x01(\tR\x05error2C\n" +
+	"deadlineMs\"3\n" +
+	"\aBalance\x12\x10\n" +
+	"\x03net\x18\x01 \x01(\x03R\x03net\x12\x16\n" +
+	"\x06leased\x18\x02 \x01(\x03R\x06leased2C\n" +
 	"\x05Relay\x12:\n" +
 	"\x03Run\x12\x16.tkcoord.v1.RunRequest\x1a\x17.tkcoord.v1.RunResponse(\x010\x01B4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
@@ -965,41 +846,35 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
-	(*RunRequest)(nil),             // 0: tkcoord.v1.RunRequest
-	(*Caller)(nil),                 // 1: tkcoord.v1.Caller
-	(*Call)(nil),                   // 2: tkcoord.v1.Call
-	(*RunResponse)(nil),            // 3: tkcoord.v1.RunResponse
-	(*Reply)(nil),                  // 4: tkcoord.v1.Reply
-	(*Wait)(nil),                   // 5: tkcoord.v1.Wait
-	(*ConsumeRequest)(nil),         // 6: tkcoord.v1.ConsumeRequest
-	(*SpendMinimumRequest)(nil),    // 7: tkcoord.v1.SpendMinimumRequest
-	(*ConsumeResponse)(nil),        // 8: tkcoord.v1.ConsumeResponse
-	(*Consumption)(nil),            // 9: tkcoord.v1.Consumption
-	(*BatchHeader)(nil),            // 10: tkcoord.v1.BatchHeader
-	(*AuditRecord)(nil),            // 11: tkcoord.v1.AuditRecord
-	(*throttlekitv1.Part)(nil),     // 12: throttlekit.v1.Part
-	(*throttlekitv1.Decision)(nil), // 13: throttlekit.v1.Decision
+	(*RunRequest)(nil),  // 0: tkcoord.v1.RunRequest
+	(*Caller)(nil),      // 1: tkcoord.v1.Caller
+	(*Call)(nil),        // 2: tkcoord.v1.Call
+	(*PartLimits)(nil),  // 3: tkcoord.v1.PartLimits
+	(*RunResponse)(nil), // 4: tkcoord.v1.RunResponse
+	(*Reply)(nil),       // 5: tkcoord.v1.Reply
+	(*Wait)(nil),        // 6: tkcoord.v1.Wait
+	(*Balance)(nil),     // 7: tkcoord.v1.Balance
+	(*BatchHeader)(nil), // 8: tkcoord.v1.BatchHeader
+	(*AuditRecord)(nil), // 9: tkcoord.v1.AuditRecord
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
-	2,  // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
-	1,  // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
-	10, // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
-	11, // 3: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
-	4,  // 4: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
-	5,  // 5: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
-	12, // 6: tkcoord.v1.ConsumeRequest.parts:type_name -> throttlekit.v1.Part
-	12, // 7: tkcoord.v1.SpendMinimumRequest.parts:type_name -> throttlekit.v1.Part
-	9,  // 8: tkcoord.v1.ConsumeResponse.parts:type_name -> tkcoord.v1.Consumption
-	13, // 9: tkcoord.v1.Consumption.decision:type_name -> throttlekit.v1.Decision
-	0,  // 10: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
-	3,  // 11: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
-	11, // [11:12] is the sub-list for method output_type
-	10, // [10:11] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	2, // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
+	1, // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
+	8, // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	9, // 3: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
+	3, // 4: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
+	5, // 5: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
+	6, // 6: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
+	7, // 7: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
+	0, // 8: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
+	4, // 9: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
+	9, // [9:10] is the sub-list for method output_type
+	8, // [8:9] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_relay_proto_init() }
@@ -1015,7 +890,7 @@ func file_tkcoord_v1_relay_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

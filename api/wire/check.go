@@ -4,6 +4,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -13,158 +14,94 @@ import (
 // treats a value that is not positive as 1.
 func Cost(field int64) int64 { return max(field, 1) }
 
-// IsStack reports whether a request has several parts or a limit override, and so needs an [fsm.Stack].
-func IsStack(req *throttlekitv1.CheckRequest) bool { return len(req.Also) > 0 || req.Limit != 0 }
-
-// CheckRequest returns the request that charges either all of the parts or none. parts must not be
-// empty. The request lacks the parts' requested limits; see RequestedLimits.
-func CheckRequest(parts []policy.Part) *throttlekitv1.CheckRequest {
-	first := &parts[0]
-	req := &throttlekitv1.CheckRequest{
-		Policy: first.Policy.Name, Key: first.Key, Cost: first.Cost, Limit: first.Limit, Plan: first.Requested.Plan,
-		Also: partsToProto(parts[1:]),
-	}
-	for i := range parts {
-		req.MaxDelayMs = max(req.MaxDelayMs, parts[i].MaxDelay)
-	}
-	return req
-}
-
-// RequestedLimits returns the value of Call.requested_limits for a request with the given parts.
-func RequestedLimits(parts []policy.Part) (limits []int64) {
-	for i := range parts {
-		if limit := parts[i].Requested.Limit; limit != 0 {
-			if limits == nil {
-				limits = make([]int64, len(parts))
-			}
-			limits[i] = limit
-		}
-	}
-	return limits
-}
-
-// SetRequestedLimits is the reverse of RequestedLimits: it stores limits, which may be empty, in parts.
-func SetRequestedLimits(parts []fsm.Part, limits []int64) {
-	for i := range min(len(parts), len(limits)) {
-		parts[i].Requested.Limit = limits[i]
-	}
-}
-
 // MaxDelay returns the value of a request's field max_delay_ms, in the range that commands accept.
 func MaxDelay(field int64) int64 { return min(max(field, 0), strategy.MaxQueue) }
 
-func partsToProto(parts []policy.Part) (all []*throttlekitv1.Part) {
-	for _, p := range parts {
-		all = append(all, &throttlekitv1.Part{Policy: p.Policy.Name, Key: p.Key, Cost: p.Cost, Limit: p.Limit, Plan: p.Requested.Plan})
-	}
-	return all
+// isStack reports whether a request has several parts or lowers its limit, so that its response
+// lists the parts.
+func isStack(req *throttlekitv1.CheckRequest) bool { return len(req.Also) > 0 || req.Limit != 0 }
+
+// contractPart returns a part of a request of throttlekit.v1, with a long key shortened.
+func contractPart(name, key string, cost int64, plan string) fsm.Part {
+	return fsm.Part{Policy: name, Key: escrow.KeyOf(key), Cost: Cost(cost), Requested: policy.Requested{Plan: plan}}
 }
 
-// CheckCommand converts a request to an [fsm.Stack] if IsStack is true or the request names a plan, and to
-// an [fsm.Check] otherwise.
-func CheckCommand(req *throttlekitv1.CheckRequest) (fsm.Command, error) {
-	if IsStack(req) || req.Plan != "" {
-		return StackCommand(req)
-	}
-	return &fsm.Check{Policy: req.Policy, Keys: []string{req.Key}, Cost: Cost(req.Cost), MaxDelay: MaxDelay(req.MaxDelayMs)}, nil
-}
-
-// StackCommand converts a request to an [fsm.Stack] and validates it. requestedLimits is as in
-// SetRequestedLimits.
-func StackCommand(req *throttlekitv1.CheckRequest, requestedLimits ...int64) (*fsm.Stack, error) {
+// CheckCommand converts a request of RateLimiter.Check. Like the results of the next three
+// functions, the result still has to be validated.
+func CheckCommand(req *throttlekitv1.CheckRequest) (fsm.Charge, error) {
 	if len(req.Also) >= fsm.MaxParts {
-		return nil, tooMany("also", len(req.Also), fsm.MaxParts-1)
+		return fsm.Charge{}, tooMany("also", len(req.Also), fsm.MaxParts-1)
 	}
-	cmd := &fsm.Stack{Any: req.AnyOf, MaxDelay: MaxDelay(req.MaxDelayMs), Parts: make([]fsm.Part, 0, 1+len(req.Also))}
-	cmd.Parts = append(cmd.Parts, PartFromProto(req))
-	for _, p := range req.Also {
-		cmd.Parts = append(cmd.Parts, PartFromProto(p))
+	c := fsm.Charge{Parts: make([]fsm.Part, 1+len(req.Also)), Operation: policy.Check, MaxDelay: MaxDelay(req.MaxDelayMs)}
+	c.Parts[0] = contractPart(req.Policy, req.Key, req.Cost, req.Plan)
+	c.Parts[0].Limit = req.Limit
+	if len(req.Also) == 0 {
+		return c, nil
 	}
-	SetRequestedLimits(cmd.Parts, requestedLimits)
-	return cmd, cmd.Validate()
-}
-
-// A PartMessage is a throttlekit.v1.Part, or a CheckRequest, which stands for its first part.
-type PartMessage interface {
-	GetPolicy() string
-	GetKey() string
-	GetCost() int64
-	GetLimit() int64
-	GetPlan() string
-}
-
-// PartFromProto converts a part of a check.
-func PartFromProto(p PartMessage) fsm.Part {
-	return fsm.Part{
-		Policy: p.GetPolicy(), Key: p.GetKey(), Cost: Cost(p.GetCost()), Limit: p.GetLimit(),
-		Requested: policy.Requested{Plan: p.GetPlan()},
+	c.Operation, c.Parts[0].Alternative = policy.Charge, req.AnyOf // A token budget may be a part of a stack.
+	for i, p := range req.Also {
+		part := contractPart(p.GetPolicy(), p.GetKey(), p.GetCost(), p.GetPlan())
+		part.Limit, part.Alternative = p.GetLimit(), req.AnyOf
+		c.Parts[1+i] = part
 	}
-}
-
-// CheckResponse converts the result of the command that CheckCommand returned for req.
-func CheckResponse(req *throttlekitv1.CheckRequest, r *fsm.Result) (*throttlekitv1.CheckResponse, error) {
-	switch {
-	case len(r.Decisions) != 1+len(req.Also): // A caller has made the hashes of two requests collide.
-		return nil, fsm.ErrOtherRequest
-	case IsStack(req):
-		need := strategy.All
-		if req.AnyOf {
-			need = strategy.Any
-		}
-		return StackDecisionToProto(req, strategy.Combine(need, r.Decisions)), nil
-	}
-	return &throttlekitv1.CheckResponse{Decision: DecisionToProto(&r.Decisions[0])}, nil
+	return c, nil
 }
 
 // CheckManyCommand converts a request of RateLimiter.CheckMany.
-func CheckManyCommand(req *throttlekitv1.CheckManyRequest) (*fsm.Check, error) {
-	keys := req.GetKeys()
-	if len(keys) > fsm.MaxCheckKeys {
-		return nil, tooMany("keys", len(keys), fsm.MaxCheckKeys)
+func CheckManyCommand(req *throttlekitv1.CheckManyRequest) (fsm.Charge, error) {
+	if len(req.Keys) > fsm.MaxCheckKeys {
+		return fsm.Charge{}, tooMany("keys", len(req.Keys), fsm.MaxCheckKeys)
 	}
-	return &fsm.Check{
-		Policy: req.GetPolicy(), Keys: keys, Cost: Cost(req.GetCost()), MaxDelay: MaxDelay(req.GetMaxDelayMs()),
-		Requested: policy.Requested{Plan: req.GetPlan()},
-	}, nil
+	c := fsm.Charge{Parts: make([]fsm.Part, len(req.Keys)), Mode: fsm.ModeEach, Operation: policy.Check, MaxDelay: MaxDelay(req.MaxDelayMs)}
+	for i, key := range req.Keys {
+		c.Parts[i] = contractPart(req.Policy, key, req.Cost, req.Plan)
+	}
+	return c, nil
 }
 
 // DebitCommand converts a request of RateLimiter.Debit.
-func DebitCommand(req *throttlekitv1.DebitRequest) *fsm.Debit {
-	requested := policy.Requested{Plan: req.GetPlan()}
-	return &fsm.Debit{Policy: req.GetPolicy(), Key: req.GetKey(), Tokens: Cost(req.GetTokens()), Requested: requested}
+func DebitCommand(req *throttlekitv1.DebitRequest) fsm.Charge {
+	return fsm.Charge{Parts: []fsm.Part{contractPart(req.Policy, req.Key, req.Tokens, req.Plan)}, Operation: policy.Debit}
 }
 
-// DebitResponse converts the result of an [fsm.Debit].
-func DebitResponse(r *fsm.Result) *throttlekitv1.DebitResponse {
-	return &throttlekitv1.DebitResponse{Decision: DecisionToProto(&r.Decisions[0])}
+// PeekCommand converts a request of RateLimiter.Peek.
+func PeekCommand(req *throttlekitv1.PeekRequest) fsm.Charge {
+	return fsm.Charge{Parts: []fsm.Part{contractPart(req.Policy, req.Key, 1, req.Plan)}, Mode: fsm.ModeTest, Operation: policy.Peek}
 }
 
-// StackDecisionToProto returns the response to a request for which IsStack is true.
-func StackDecisionToProto(req *throttlekitv1.CheckRequest, v strategy.StackDecision) *throttlekitv1.CheckResponse {
+// CheckResponse returns the response to req that has the decision v.
+func CheckResponse(req *throttlekitv1.CheckRequest, v strategy.StackDecision) *throttlekitv1.CheckResponse {
 	d := v.Decision()
-	res := &throttlekitv1.CheckResponse{
-		Decision:      DecisionToProto(&d),
-		Parts:         DecisionsToProto(v.Parts),
-		BindingPart:   uint32(v.Binding),
-		BindingPolicy: req.Policy,
+	res := &throttlekitv1.CheckResponse{Decision: DecisionToProto(&d)}
+	if !isStack(req) {
+		return res
 	}
+	res.Parts, res.BindingPart, res.BindingPolicy = DecisionsToProto(v.Parts), uint32(v.Binding), req.Policy
 	if v.Binding > 0 {
-		res.BindingPolicy = req.Also[v.Binding-1].Policy
+		res.BindingPolicy = req.Also[v.Binding-1].GetPolicy()
 	}
 	return res
 }
 
-// StackDecisionFromProto is the reverse of StackDecisionToProto. A response without parts becomes a
+// A StackResponse is a throttlekit.v1.CheckResponse or a tkcoord.v1.ChargeResponse.
+type StackResponse interface {
+	GetDecision() *throttlekitv1.Decision
+	GetParts() []*throttlekitv1.Decision
+	GetBindingPart() uint32
+}
+
+// StackDecisionFromProto returns the decisions in a response. A response without parts becomes a
 // decision with one part.
-func StackDecisionFromProto(res *throttlekitv1.CheckResponse) strategy.StackDecision {
-	if len(res.Parts) == 0 {
-		return strategy.StackDecision{Parts: []strategy.Decision{DecisionFromProto(res.Decision)}}
+func StackDecisionFromProto(res StackResponse) strategy.StackDecision {
+	parts := res.GetParts()
+	if len(parts) == 0 {
+		return strategy.StackDecision{Parts: []strategy.Decision{DecisionFromProto(res.GetDecision())}}
 	}
-	v := strategy.StackDecision{Parts: make([]strategy.Decision, len(res.Parts)), Binding: int(res.BindingPart)}
-	if res.Decision.GetShadow() {
-		v.ShadowReason = strategy.Reason(res.Decision.Reason)
+	v := strategy.StackDecision{Parts: make([]strategy.Decision, len(parts)), Binding: min(int(res.GetBindingPart()), len(parts)-1)}
+	if d := res.GetDecision(); d.GetShadow() {
+		v.ShadowReason = strategy.Reason(d.Reason)
 	}
-	for i, d := range res.Parts {
+	for i, d := range parts {
 		v.Parts[i] = DecisionFromProto(d)
 	}
 	return v

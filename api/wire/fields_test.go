@@ -1,10 +1,13 @@
 package wire
 
 import (
+	"reflect"
+	"slices"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testenv/fields"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -29,4 +32,28 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 		"Decision.Contract.Remaining":  "a status has only the true values",
 		"Decision.Contract.RetryAfter": "a status has only the true values",
 	})
+}
+
+// A charge reaches another node unchanged, with the fields that travel beside its request.
+func TestChargeSurvivesForwarding(t *testing.T) {
+	newPart := func() *fsm.Part { return new(fsm.Part) }
+	fields.CheckConversion(t, newPart, func(p *fsm.Part) any {
+		c := fsm.Charge{Parts: []fsm.Part{{Policy: p.Policy, Requested: policy.Requested{Plan: "other"}}, *p, *p}}
+		got, err := ChargeFromProto(ChargeToProto(&c))
+		SetLimits(got.Parts, LimitsToProto(c.Parts))
+		if err != nil || !slices.Equal(got.Parts, c.Parts) {
+			t.Errorf("got %+v, %v, want %+v", got.Parts, err, c.Parts)
+		}
+		return got.Parts
+	}, nil)
+	for _, c := range []fsm.Charge{
+		{Mode: fsm.ModeEach, Operation: policy.Check, MaxDelay: 5},
+		{Mode: fsm.ModeTest, Operation: policy.Peek},
+		{Operation: policy.Debit, Reservation: &fsm.ReservationTerms{TTL: 7}},
+	} {
+		c.Parts = []fsm.Part{{Policy: "p"}}
+		if got, err := ChargeFromProto(ChargeToProto(&c)); err != nil || !reflect.DeepEqual(got, c) {
+			t.Errorf("got %+v, %v, want %+v", got, err, c)
+		}
+	}
 }

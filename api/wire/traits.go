@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -16,16 +17,12 @@ func PolicyTraits(p *policy.Policy) *tkcoordv1.PolicyTraits {
 	return t
 }
 
-// ItemTraits returns BatchResult.Policies for an item. find returns the traits of a policy, or nil if the
+// TraitsOfParts returns ChargeResponse.Policies. find returns the traits of a policy, or nil if the
 // policy is unknown.
-func ItemTraits(item *tkcoordv1.BatchItem, find func(policy string) *tkcoordv1.PolicyTraits) []*tkcoordv1.PolicyTraits {
-	check, first := item.GetCheck(), item.GetDebit().GetPolicy()
-	if check != nil {
-		first = check.Policy
-	}
-	all := append(make([]*tkcoordv1.PolicyTraits, 0, 1+len(check.GetAlso())), find(first))
-	for _, p := range check.GetAlso() {
-		all = append(all, find(p.Policy))
+func TraitsOfParts(parts []fsm.Part, find func(policy string) *tkcoordv1.PolicyTraits) []*tkcoordv1.PolicyTraits {
+	all := make([]*tkcoordv1.PolicyTraits, len(parts))
+	for i := range parts {
+		all[i] = find(parts[i].Policy)
 	}
 	if slices.Contains(all, nil) {
 		return nil

@@ -8,7 +8,6 @@ import (
 	"context"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -107,7 +106,7 @@ type Steps interface {
 
 // A StrictCheck is a request of Steps.Check that the cluster must decide.
 type StrictCheck struct {
-	Request *throttlekitv1.CheckRequest
+	Request *tkcoordv1.ChargeRequest
 	// Complete ends the check with the cluster's result, or with an error. The fail policy decides the
 	// request if the error wraps edge.ErrUnavailable.
 	Complete func(res *tkcoordv1.BatchResult, err error)

@@ -1,79 +1,40 @@
 package fakecluster
 
 import (
+	"cmp"
 	"context"
-	"crypto/rand"
-	"errors"
-	"slices"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// This file has the methods of rpc.Server that the other parts of a node use. Unlike those of
-// rpc.Server, CheckStack and Peek fail at once if the cluster has no leader.
+// This file has what the parts of a node need from their cluster; see also package fakenode.
 
-// CheckStack charges all of the parts or none, in one command.
-func (c *Cluster) CheckStack(ctx context.Context, parts []policy.Part) (strategy.StackDecision, error) {
-	res, err := c.check(ctx, wire.CheckRequest(parts), wire.RequestedLimits(parts))
-	if err != nil {
-		return strategy.StackDecision{}, err
-	}
-	return wire.StackDecisionFromProto(res), nil
-}
-
-// Peek returns the decision that a check with a cost of 1 would get.
-func (c *Cluster) Peek(ctx context.Context, name, key string) (strategy.Decision, error) {
-	return roundTrip(ctx, c, func() (d strategy.Decision, err error) {
-		c.Query(func(m *fsm.Machine) { d, err = m.Peek(name, key, policy.Requested{}, c.Now()) })
-		return d, err
+// Execute sends a command to the leader, and lets it wait for recalls for at most maxWait, or for
+// as long as at a node if maxWait is 0. It fails at once if the cluster has no leader. Its errors
+// are status errors.
+func (c *Cluster) Execute(ctx context.Context, cmd fsm.Command, maxWait time.Duration) (wire.Applied, error) {
+	return roundTrip(ctx, c, func() (wire.Applied, error) {
+		return c.applyAndWait(ctx, cmd, min(cmp.Or(maxWait, maxParkTime), maxParkTime))
 	})
 }
 
-// retryPause is how long Consume waits before it looks for a leader again.
-const retryPause = time.Millisecond
-
-// Consume charges costs that may already be spent, and returns a result for each part. It waits for
-// a leader until ctx ends, and charges each part at most once.
-func (c *Cluster) Consume(ctx context.Context, parts []policy.Part) []strategy.Consumption {
-	req := wire.ConsumeRequest(parts)
-	var key fsm.IdempotencyKey
-	_, _ = rand.Read(key[:]) // never fails
-	handle := func() (*tkcoordv1.ConsumeResponse, error) {
-		cmd, err := wire.ConsumeCommand(req)
-		if err != nil {
-			return nil, err
-		}
-		wire.SetRequestedLimits(cmd.Parts, wire.RequestedLimits(parts))
-		a, err := c.applyAndWait(ctx, &fsm.Idempotent{Key: key, Command: cmd}, maxParkTime)
-		if err != nil {
-			return nil, err
-		}
-		return wire.ConsumeResponse(a.Result), nil
-	}
-	res, err := roundTrip(ctx, c, handle)
-	for errors.Is(err, errNoLeader) || errors.Is(err, errResponseLost) {
-		time.Sleep(retryPause)
-		res, err = roundTrip(ctx, c, handle)
-	}
-	if err != nil {
-		return slices.Repeat([]strategy.Consumption{{Err: err}}, len(parts))
-	}
-	results := make([]strategy.Consumption, len(parts))
-	for i, p := range res.Parts {
-		results[i] = wire.ConsumptionFromProto(p)
-	}
-	return results
+// Test is like Execute for fsm.Machine.Test.
+func (c *Cluster) Test(ctx context.Context, charge *fsm.Charge) ([]strategy.Decision, error) {
+	return roundTrip(ctx, c, func() (decisions []strategy.Decision, err error) {
+		now := c.Now()
+		c.Query(func(m *fsm.Machine) { decisions, err = m.Test(charge, now) })
+		return decisions, err
+	})
 }
 
 // Refund gives the cost of part back to its key. If a recall has no result, the key gets back only what its
 // holders have reported.
-func (c *Cluster) Refund(ctx context.Context, part policy.Part) error {
-	cmd := &fsm.AdjustKey{Policy: part.Policy.Name, Key: part.Key, Kind: fsm.Refund, Amount: part.Cost, Requested: part.Requested}
+func (c *Cluster) Refund(ctx context.Context, part fsm.Part) error {
+	cmd := &fsm.AdjustKey{Policy: part.Policy, Key: part.Key, Kind: fsm.Refund, Amount: part.Cost, Requested: part.Requested}
 	_, err := roundTrip(ctx, c, func() (wire.Applied, error) {
 		a, err := c.applyAndWait(ctx, cmd, maxParkTime)
 		if err == nil && a.Result.Wait != nil {

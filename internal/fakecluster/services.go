@@ -7,7 +7,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -80,29 +79,6 @@ func (c *Cluster) ReleaseTicket(ctx context.Context, req *tkcoordv1.ReleaseTicke
 	})
 }
 
-// Check serves RateLimiter.Check. It always decides through the log.
-func (c *Cluster) Check(ctx context.Context, req *throttlekitv1.CheckRequest) (*throttlekitv1.CheckResponse, error) {
-	return c.check(ctx, req, nil)
-}
-
-// check is like Check, with the limits that a node can send beside the request.
-func (c *Cluster) check(ctx context.Context, req *throttlekitv1.CheckRequest, limits []int64) (*throttlekitv1.CheckResponse, error) {
-	return roundTrip(ctx, c, func() (*throttlekitv1.CheckResponse, error) {
-		cmd, err := wire.CheckCommand(req)
-		if err == nil && len(limits) > 0 {
-			cmd, err = wire.StackCommand(req, limits...)
-		}
-		if err != nil {
-			return nil, err
-		}
-		a, err := c.applyAndWait(ctx, cmd, maxParkTime)
-		if err != nil {
-			return nil, err
-		}
-		return wire.CheckResponse(req, a.Result)
-	})
-}
-
 // Decide serves one request of Edge.Decide, and returns its first response. Each item gets a log entry of
 // its own. An error stands for the end of the stream. Each item that waits for a recall gets a further
 // response, which another goroutine passes to later. If later is nil, no item waits.
@@ -143,33 +119,23 @@ func (c *Cluster) decideItem(
 	ctx context.Context, h *tkcoordv1.BatchHeader, item *tkcoordv1.BatchItem, limit time.Duration,
 ) (result *tkcoordv1.BatchResult, waits bool) {
 	result = &tkcoordv1.BatchResult{Position: item.Position}
-	var cmd fsm.Command = wire.DebitCommand(item.GetDebit())
+	var cmd fsm.Command
 	var a wire.Applied
-	var err error
-	check := item.GetCheck()
-	if check != nil {
-		cmd, err = wire.CheckCommand(check)
-	}
+	charge, err := wire.ChargeFromProto(item.Charge)
 	if err == nil {
-		cmd, err = wire.SequencedCommand(h, item.Position, cmd)
+		cmd, err = wire.SequencedCommand(h, item.Position, &charge)
 	}
 	if err == nil {
 		a, err = c.applyAndWait(ctx, cmd, limit)
-	}
-	if err == nil && check == nil {
-		result.Decision = wire.DebitResponse(a.Result).Decision
-	} else if err == nil {
-		var res *throttlekitv1.CheckResponse
-		res, err = wire.CheckResponse(check, a.Result)
-		result.Decision, result.Parts = res.GetDecision(), res.GetParts()
 	}
 	if err != nil {
 		result.Status = EncodeStatus(Status(err))
 		return result, false
 	}
-	result.ClockMs, result.NoCache = int64(a.Now), a.Result.Wait != nil
+	result.Response, result.NoCache = wire.ChargeResponse(&charge, a.Decisions, nil), a.Result.Wait != nil
+	result.Response.ClockMs = int64(a.Now)
 	policies, _ := c.Policies()
-	result.Policies = wire.ItemTraits(item, func(name string) *tkcoordv1.PolicyTraits {
+	result.Response.Policies = wire.TraitsOfParts(charge.Parts, func(name string) *tkcoordv1.PolicyTraits {
 		return wire.PolicyTraits(policies[slices.IndexFunc(policies, func(p *policy.Policy) bool { return p.Name == name })])
 	})
 	return result, a.Result.Wait != nil

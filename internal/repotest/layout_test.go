@@ -58,12 +58,14 @@ var mayImport = map[string]string{
 	"federation":       domain + " api forecast fsm transport internal/deadline",
 	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
 	"server/console":   domain + " access api server/monitor server/rpc internal/policytext",
-	"server/httpapi":   domain + " api edge server/console server/rpc",
+	"server/httpapi":   domain + " api edge fsm server/console server/decide server/rpc",
+	"server/decide":    domain + " api/reason api/tkcoordv1 fsm transport server/admission",
 	"server/monitor":   "strategy",
-	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private server/admission",
+	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
 	"server/rpc": domain +
-		" access api fsm transport server/admission server/monitor internal/capacity internal/handshake internal/pki internal/rpclimit",
-	"server/envoy": domain + " access api/envoyv1 edge server/admission server/tier " +
+		" access api fsm transport server/admission server/decide server/monitor " +
+		"internal/capacity internal/handshake internal/pki internal/rpclimit",
+	"server/envoy": domain + " access api/envoyv1 edge fsm server/admission server/decide " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 	"server": domain +
 		" access federation fsm transport server/admission server/envoy server/httpapi server/monitor server/rpc " +
@@ -74,16 +76,17 @@ var mayImport = map[string]string{
 		"internal/pki internal/policytext internal/ports internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
-	"internal/capacity":    "internal/loglimit",
-	"internal/ca":          "access internal/pki",
-	"internal/edgehook":    "clock escrow strategy api/tkcoordv1 api/throttlekitv1",
-	"internal/fakecluster": domain + " api fsm",
-	"internal/faulthook":   "clock",
-	"internal/handshake":   "internal/pki",
-	"internal/policytext":  "policy",
-	"internal/timezone":    "escrow",
-	"internal/testenv":     "",
-	"internal/private":     "api/tkcoordv1 clock edge internal/edgehook",
+	"internal/capacity":             "internal/loglimit",
+	"internal/ca":                   "access internal/pki",
+	"internal/edgehook":             "clock escrow strategy api/tkcoordv1",
+	"internal/fakecluster":          domain + " api fsm",
+	"internal/fakecluster/fakenode": domain + " api fsm transport server/decide internal/fakecluster",
+	"internal/faulthook":            "clock",
+	"internal/handshake":            "internal/pki",
+	"internal/policytext":           "policy",
+	"internal/timezone":             "escrow",
+	"internal/testenv":              "",
+	"internal/private":              "api/tkcoordv1 clock edge internal/edgehook",
 
 	// Programs that use the product from the outside.
 	"examples": "edge",

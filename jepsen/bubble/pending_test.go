@@ -81,7 +81,7 @@ func (c *cluster) reserve(ctx context.Context) {
 	reserver := &traffic.Reserver{Record: w, Random: rand.New(rand.NewPCG(uint64(c.draw(1<<62)), 2)), Keys: []string{"k0"}}
 	host := c.newClientHost(operatorHost)
 	for _, address := range c.addresses(grpcPort) {
-		reserver.Nodes = append(reserver.Nodes, tkcoordv1.NewReservationsClient(c.dial(host, address)))
+		reserver.Nodes = append(reserver.Nodes, tkcoordv1.NewChargesClient(c.dial(host, address)))
 	}
 	for _, p := range c.swarm.policies {
 		reserver.Policies = append(reserver.Policies, p.Name)

@@ -211,23 +211,19 @@ func (t *simulation) request(i int, key string, cost int64) {
 		t.step(e)
 		return
 	}
-	cmd, err := wire.CheckCommand(check.Request)
+	cmd, err := wire.ChargeFromProto(check.Request)
 	must(err)
 	t.count(&t.counts.Messages)
 	respond := func(a wire.Applied, at clock.Nanos) {
 		decidedAt = at
-		res, err := wire.CheckResponse(check.Request, a.Result)
-		must(err)
-		result := &tkcoordv1.BatchResult{
-			Decision: res.Decision, ClockMs: int64(a.Now), NoCache: a.Result.Wait != nil,
-			Policies: []*tkcoordv1.PolicyTraits{wire.PolicyTraits(&t.policy)},
-		}
+		result := &tkcoordv1.BatchResult{Response: wire.ChargeResponse(&cmd, a.Decisions, nil), NoCache: a.Result.Wait != nil}
+		result.Response.ClockMs, result.Response.Policies = int64(a.Now), []*tkcoordv1.PolicyTraits{wire.PolicyTraits(&t.policy)}
 		t.after(t.oneWay(), func() {
 			check.Complete(result, nil)
 			t.step(e)
 		})
 	}
-	t.after(t.oneWay(), func() { e.cluster.decide(&call{cmd: cmd, respond: respond}) })
+	t.after(t.oneWay(), func() { e.cluster.decide(&call{cmd: &cmd, respond: respond}) })
 	t.step(e)
 }
 

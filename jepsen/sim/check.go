@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -55,7 +56,8 @@ func (e *edge) check(a *account, n int64) {
 func (e *edge) sendCheck(c *strictCheck) {
 	w, life, to := e.w, e.life, e.w.nodes[e.target]
 	bit, arrived, answered := uint8(1)<<to.id, false, false
-	command := fsm.Encode(fsm.NewCheck(c.Request.Policy, int64(c.cost), c.Request.Key))
+	part := fsm.Part{Policy: c.Request.Parts[0].Policy, Key: c.Request.Parts[0].Key, Cost: int64(c.cost)}
+	command := fsm.Encode(&fsm.Charge{Parts: []fsm.Part{part}, Operation: policy.Check})
 	proposal := &call{command: command, check: c}
 	proposal.reply = func(n *node, o outcome) {
 		hint := n.leader
@@ -88,8 +90,8 @@ func (e *edge) receiveDecision(c *strictCheck, o *outcome, hint int) {
 		if d := o.Decisions[0]; !d.Allowed {
 			c.account.rememberDenial(c.cost, d, o.made, e.w.now)
 		}
-		res := &tkcoordv1.BatchResult{Decision: wire.DecisionToProto(&o.Decisions[0]), ClockMs: int64(o.now), NoCache: o.Wait != nil}
-		e.completeCheck(c, res, nil)
+		res := &tkcoordv1.ChargeResponse{Decision: wire.DecisionToProto(&o.Decisions[0]), ClockMs: int64(o.now)}
+		e.completeCheck(c, &tkcoordv1.BatchResult{Response: res, NoCache: o.Wait != nil}, nil)
 	}
 }
 

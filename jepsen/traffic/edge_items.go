@@ -117,16 +117,16 @@ func (e *edgeItems) recordRequest(req *tkcoordv1.DecideRequest, target string) {
 			continue // If the cluster charges the item again, the log has a command that belongs to no operation.
 		}
 		if e.open[id] == nil {
-			c, d := item.GetCheck(), item.GetDebit()
-			call := &history.Public{Method: history.Debit, Policy: d.GetPolicy(), Keys: []string{d.GetKey()}, Amount: d.GetTokens()}
-			if c != nil {
-				call = &history.Public{Method: history.Check, Policy: c.Policy, Keys: []string{c.Key}, Amount: c.Cost}
+			p := item.Charge.Parts[0]
+			call := &history.Public{Method: history.Check, Policy: p.Policy, Keys: []string{p.Key}, Amount: p.Cost}
+			if item.Charge.Operation == tkcoordv1.ChargeOperation_CHARGE_OPERATION_DEBIT {
+				call.Method = history.Debit
 			}
 			// To the checker, an item is a call with an idempotency key: it may take effect only once.
 			call.IdempotencyKey = fmt.Sprintf("%x/%d", id.nonce, id.position)
 			e.lanes++
 			e.open[id] = &openItem{op: e.record.Call(history.Call{Kind: history.KindPublic, Lane: e.lanes, Target: target, Public: call})}
-			if now := e.record.Now(); c != nil && now.Sub(e.lostAt) >= loseEvery {
+			if now := e.record.Now(); call.Method == history.Check && now.Sub(e.lostAt) >= loseEvery {
 				e.open[id].loses, e.lostAt = true, now
 			}
 		}
@@ -149,10 +149,10 @@ func (e *edgeItems) recordResponse(res *tkcoordv1.DecideResponse) error {
 		switch {
 		case item == nil:
 			continue
-		case item.attempts > 1 && isProvisional(wire.DecisionFromProto(r.Decision)):
+		case item.attempts > 1 && isProvisional(wire.DecisionFromProto(r.Response.GetDecision())):
 			e.record.Return(history.Return{Op: item.op, At: e.record.Now(), Outcome: history.Info})
 		case r.Index != 0 && res.ClusterId != "": // The edge refuses a decision from a node that does not know its cluster yet.
-			reply := withDecisions(&history.PublicReply{Index: r.Index, Clock: clock.Millis(r.ClockMs)}, r.Decision)
+			reply := withDecisions(&history.PublicReply{Index: r.Index, Clock: clock.Millis(r.Response.ClockMs)}, r.Response.Decision)
 			e.record.Return(history.Return{Op: item.op, At: e.record.Now(), Outcome: history.OK, Public: reply})
 			e.decided[id] = true
 		case item.attempts == 1 && reasonOf(r.Status) == reason.SequenceEpoch: // The edge sends it again as a new item.

@@ -18,9 +18,11 @@ func TestItemThatIsSentAfterItsDecision(t *testing.T) {
 		t.Fatal(err)
 	}
 	items := &edgeItems{record: w, open: make(map[itemID]*openItem), decided: make(map[itemID]bool)}
-	request := &tkcoordv1.DecideRequest{Header: &tkcoordv1.BatchHeader{Nonce: 7}, Items: []*tkcoordv1.BatchItem{{}}}
+	debit := &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{{}}, Operation: tkcoordv1.ChargeOperation_CHARGE_OPERATION_DEBIT}
+	request := &tkcoordv1.DecideRequest{Header: &tkcoordv1.BatchHeader{Nonce: 7}, Items: []*tkcoordv1.BatchItem{{Charge: debit}}}
+	allowed := &tkcoordv1.ChargeResponse{Decision: &throttlekitv1.Decision{Allowed: true}}
 	response := &tkcoordv1.DecideResponse{
-		Nonce: 7, ClusterId: "c", Results: []*tkcoordv1.BatchResult{{Index: 552, Decision: &throttlekitv1.Decision{Allowed: true}}},
+		Nonce: 7, ClusterId: "c", Results: []*tkcoordv1.BatchResult{{Index: 552, Response: allowed}},
 	}
 	for range 2 {
 		items.recordRequest(request, "n1")

@@ -70,7 +70,7 @@ func runPublic(ctx context.Context, r *program) error {
 		}
 		defer func(c *grpc.ClientConn) { _ = c.Close() }(conn) // nothing is under way
 		endpoints = append(endpoints, publicEndpoint{a, throttlekitv1.NewRateLimiterClient(conn), throttlekitv1.NewFleetClient(conn)})
-		reserver.Nodes = append(reserver.Nodes, tkcoordv1.NewReservationsClient(conn))
+		reserver.Nodes = append(reserver.Nodes, tkcoordv1.NewChargesClient(conn))
 	}
 	r.started()
 	var work sync.WaitGroup

@@ -20,7 +20,7 @@ const (
 type Reserver struct {
 	Record *history.Writer
 	Random *rand.Rand
-	Nodes  []tkcoordv1.ReservationsClient
+	Nodes  []tkcoordv1.ChargesClient
 	// Policies must have strategies without fixed windows, because the oracle's ledgers know no
 	// reservations.
 	Policies, Keys []string
@@ -38,7 +38,7 @@ func (r *Reserver) Run(ctx context.Context, pause time.Duration) {
 	}
 }
 
-func (r *Reserver) anyNode() tkcoordv1.ReservationsClient {
+func (r *Reserver) anyNode() tkcoordv1.ChargesClient {
 	return r.Nodes[r.Random.IntN(len(r.Nodes))]
 }
 
@@ -49,9 +49,9 @@ func (r *Reserver) reserve(ctx context.Context) {
 		Policy: r.Policies[r.Random.IntN(len(r.Policies))], Key: r.Keys[r.Random.IntN(len(r.Keys))],
 		Estimate: 1 + r.Random.Int64N(maxEstimate), Sent: r.Record.Now(),
 	}
-	res, err := r.anyNode().Reserve(ctx, &tkcoordv1.ReserveRequest{
-		Parts: []*tkcoordv1.ReservationPart{{Policy: record.Policy, Key: record.Key, Cost: record.Estimate}},
-		TtlMs: reservationTTL.Milliseconds(),
+	res, err := r.anyNode().Charge(ctx, &tkcoordv1.ChargeRequest{
+		Parts:       []*tkcoordv1.ChargePart{{Policy: record.Policy, Key: record.Key, Cost: record.Estimate, Estimate: true}},
+		Reservation: &tkcoordv1.ReservationTerms{TtlMs: reservationTTL.Milliseconds()},
 	})
 	if err != nil || !res.GetDecision().GetAllowed() {
 		return
@@ -65,7 +65,7 @@ func (r *Reserver) reserve(ctx context.Context) {
 		time.Sleep(reservationTTL)
 	}
 	for range attempts {
-		s, err := r.anyNode().Settle(ctx, &tkcoordv1.SettleRequest{Id: res.Id, Costs: []int64{record.Cost}})
+		s, err := r.anyNode().Settle(ctx, &tkcoordv1.SettleRequest{Id: res.ReservationId, Costs: []int64{record.Cost}})
 		if err == nil {
 			record.Settlements = append(record.Settlements, history.Settlement{Repeated: s.Repeated, Late: s.Late, Charged: s.Costs[0]})
 		}

@@ -5,18 +5,19 @@ import (
 	"errors"
 	"net/http"
 	"net/http/httptest"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/edgegrpc"
 	"github.com/tkcoord/tkcoord/edge/edgehttp"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/servertest"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -192,22 +193,21 @@ func TestMiddlewareNamesPlansAndReportsBlocks(t *testing.T) {
 func TestNodesCarryRequestedLimits(t *testing.T) {
 	runOnCluster(t, planPolicies, func(t *testing.T, root *servertest.Cluster) {
 		for i, n := range append(root.NewRegion("eu").Nodes, root.Nodes...) {
-			s := n.Server().RPC()
-			all, _ := s.Policies()
-			p := all[slices.IndexFunc(all, func(p *policy.Policy) bool { return p.Name == "tiered" })]
+			isAllowed := func(cost, limit int64) bool {
+				part := fsm.Part{Policy: "tiered", Key: strconv.Itoa(i), Cost: cost, Incurred: cost == 0}
+				part.Requested.Limit = limit
+				r := &decide.Request{Charge: fsm.Charge{Parts: []fsm.Part{part}}, Caller: decide.Caller{Method: envoyv1.ShouldRateLimit}}
+				res, err := n.Server().RPC().Decider().Decide(t.Context(), r)
+				must(t, err)
+				return res.Decisions[0].Allowed
+			}
 			for _, step := range []struct {
 				limit, cost int64
 				allowed     bool
 			}{{0, 2, true}, {0, 1, false}, {4, 2, true}, {4, 1, false}, {5, 1, true}} {
-				parts := []policy.Part{{Policy: p, Key: strconv.Itoa(i), Cost: step.cost, Requested: policy.Requested{Limit: step.limit}}}
-				v, err := s.CheckStack(t.Context(), parts)
-				must(t, err)
-				parts[0].Cost = 0
-				left := s.Consume(t.Context(), parts)[0]
-				parts[0].Requested.Limit = 100
-				raised := s.Consume(t.Context(), parts)[0]
-				if v.Decision().Allowed != step.allowed || left.Allowed || left.Err != nil || !raised.Allowed {
-					t.Errorf("node %d, %+v: %+v, and then %+v and %+v", i, step, v, left, raised)
+				allowed, left, raised := isAllowed(step.cost, step.limit), isAllowed(0, step.limit), isAllowed(0, 100)
+				if allowed != step.allowed || left || !raised {
+					t.Errorf("node %d, %+v: allowed %t, and then %t and %t", i, step, allowed, left, raised)
 				}
 			}
 		}

@@ -22,53 +22,17 @@ type domains map[string]*domain
 
 // A domain holds the rules of one Envoy domain. table maps a descriptor to an index in rules.
 type domain struct {
-	table *descriptor.Table
-	rules []rule
-	// counters holds the policies of the cluster that can count requests, by name.
-	counters map[string]counter
+	table    *descriptor.Table
+	rules    []rule
+	counters descriptor.Counters
 	// hasRefunds is true if any rule has Refunds.
 	hasRefunds bool
 }
 
-// A counter is a policy that serves policy.Charge, with the tables of its plans and patterns.
-type counter struct {
-	policy          *policy.Policy
-	plans, patterns *policy.SizeTable
-	// windows holds the policy's additional windows.
-	windows []counter
-}
-
-func newCounter(p *policy.Policy) counter {
-	c := counter{policy: p, plans: p.Plans.Table(), patterns: p.Patterns.Table()}
-	for _, w := range p.WindowPolicies() {
-		c.windows = append(c.windows, newCounter(&w))
-	}
-	return c
-}
-
-// limitsOf returns the limit per period that a key without a record has, and the limit that its decisions
-// report. The two differ under gcra, whose decisions report the burst.
-func (c *counter) limitsOf(key string, requested policy.Requested) (perPeriod, decided int64) {
-	size := policy.Size{Limit: requested.Limit}
-	if named := cmp.Or(c.plans.Named(requested.Plan), c.patterns.Match([]byte(key))); named != nil && size.Limit == 0 {
-		size = named.Size
-	}
-	if size.Unlimited || c.policy.Limit > 0 {
-		n := int64(size.CreditsOr(c.policy.Limit))
-		return n, n
-	}
-	rate := c.policy.Rate.Resized(size.Limit, size.Burst)
-	perPeriod = int64(cmp.Or(rate.Limit, rate.Capacity))
-	return perPeriod, cmp.Or(int64(rate.Burst), perPeriod)
-}
-
-// A rule is a policy.Rule with the precomputed data that its responses need. All responses for the rule
-// share that data, so it must not be modified.
+// A rule is a descriptor.Rule with the precomputed data that its responses need. All responses for
+// the rule share that data, so it must not be modified.
 type rule struct {
-	policy.Rule
-	// counter is the policy that Rule.Policy names. It is zero if that policy does not exist or cannot
-	// count requests.
-	counter
+	descriptor.Rule
 	// limit is the limit that responses report for most keys.
 	limit *envoyv1.Limit
 	// metadata holds the fields of Rule.Metadata.
@@ -77,13 +41,7 @@ type rule struct {
 
 // newDomains builds the domains from all policies of the cluster, which are keyed by name.
 func newDomains(policies map[string]*policy.Policy) *domains {
-	counters := map[string]counter{}
-	for name, p := range policies {
-		if p.Serves(policy.Charge) {
-			counters[name] = newCounter(p)
-		}
-	}
-	all := domains{}
+	counters, all := descriptor.NewCounters(policies), domains{}
 	for name, p := range policies {
 		if p.Kind != policy.Domain {
 			continue
@@ -99,12 +57,12 @@ func newDomains(policies map[string]*policy.Policy) *domains {
 
 // newRule returns the rule for r.
 func (d *domain) newRule(r policy.Rule) rule {
-	built := rule{Rule: r, counter: d.counters[r.Policy]}
-	if p := built.policy; p == nil {
+	built := rule{Rule: d.counters.Bind(r)}
+	if p := built.Counter; p == nil {
 		built.limit = wireLimit(r.Name, 0, r.Deny)
 	} else {
-		built.Shadow = r.Shadow || p.Shadow
-		built.limit = wireLimit(r.Name, cmp.Or(r.Limit, int64(p.Limit), int64(p.Rate.Limit), int64(p.Rate.Capacity)), descriptor.Period(p))
+		limit := cmp.Or(r.Limit, int64(p.Limit), int64(p.Rate.Limit), int64(p.Rate.Capacity))
+		built.limit = wireLimit(r.Name, limit, descriptor.Period(p.Policy))
 	}
 	if r.Metadata != "" {
 		// Neither call can fail, because a valid rule has a JSON object.
@@ -116,29 +74,17 @@ func (d *domain) newRule(r policy.Rule) rule {
 	return built
 }
 
-// requestFor returns the size that a request must name to get the rule's limit for key. It is zero if the
-// policy gives the key that limit anyway, so that the request can be decided from leased credits.
-func (r *rule) requestFor(key string) policy.Requested {
-	if r.Limit == 0 {
-		return policy.Requested{Plan: r.Plan}
-	}
-	if limit, _ := r.limitsOf(key, policy.Requested{}); limit == r.Limit {
-		return policy.Requested{}
-	}
-	return policy.Requested{Limit: r.Limit}
-}
-
 // reportedLimit returns the limit that a response reports with d, which is a decision for key.
 func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
-	if r.policy == nil || r.policy.Kind == policy.Fair || d.Limit == 0 { // A fair policy's decisions have the tenant's share.
+	if r.Counter == nil || r.Counter.Kind == policy.Fair || d.Limit == 0 { // A fair policy's decisions have the tenant's share.
 		return r.limit
 	}
-	n, rate := d.Limit, &r.policy.Rate
-	if rate.Name == policy.GCRA || r.windows != nil {
+	n, rate := d.Limit, &r.Counter.Rate
+	if rate.Name == policy.GCRA || r.Counter.MoreWindows != nil {
 		// A decision says neither which window it describes, nor the rate that goes with its burst.
 		// So look for the window that has its limit. If there is none, the key has a record, whose
 		// burst is scaled with its limit.
-		if perPeriod, decided := r.limitsOf(key, r.requestFor(key)); decided == d.Limit {
+		if perPeriod, decided := r.Counter.LimitsOf(key, r.RequestFor(key)); decided == d.Limit {
 			n = perPeriod
 		} else if limit := r.windowLimit(key, d); limit != nil {
 			return limit
@@ -149,15 +95,14 @@ func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
 	if clamp32(n) == r.limit.RequestsPerUnit {
 		return r.limit
 	}
-	return wireLimit(r.Name, n, descriptor.Period(r.policy))
+	return wireLimit(r.Name, n, descriptor.Period(r.Counter.Policy))
 }
 
 // windowLimit returns the limit of the additional window that has the limit of d, or nil if none has.
 func (r *rule) windowLimit(key string, d *strategy.Decision) *envoyv1.Limit {
-	for i := range r.windows {
-		w := &r.windows[i]
-		if perPeriod, decided := w.limitsOf(key, policy.Requested{Plan: r.Plan}); decided == d.Limit {
-			return wireLimit(r.Name, perPeriod, descriptor.Period(w.policy))
+	for _, w := range r.Counter.MoreWindows {
+		if perPeriod, decided := w.LimitsOf(key, policy.Requested{Plan: r.Plan}); decided == d.Limit {
+			return wireLimit(r.Name, perPeriod, descriptor.Period(w.Policy))
 		}
 	}
 	return nil

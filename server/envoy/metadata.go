@@ -51,11 +51,20 @@ func buildMetadata(req *envoyv1.RateLimitRequest, items []item, binding *item) *
 	return &structpb.Struct{Fields: fields}
 }
 
-// shadowedItem returns the first item that would have denied an allowed request if its limit were not in shadow
-// mode, or nil. binding is the result of bindingItem.
+// shadowedItem returns the first item that would have denied an allowed request if its limit were
+// not in shadow mode, or nil. An item in quota mode would not have if another one has had room.
+// binding is the result of bindingItem.
 func shadowedItem(items []item, binding *item) *item {
+	if binding != nil {
+		return nil
+	}
+	hasQuotaLeft := false
 	for i := range items {
-		if it := &items[i]; binding == nil && it.decided && it.Shadowed() && !it.rule.QuotaMode {
+		it := &items[i]
+		hasQuotaLeft = hasQuotaLeft || it.Rule != nil && it.Rule.QuotaMode && it.Allowed && !it.Shadowed()
+	}
+	for i := range items {
+		if it := &items[i]; it.decided && it.Shadowed() && !(it.rule.QuotaMode && hasQuotaLeft) {
 			return it
 		}
 	}
@@ -102,7 +111,7 @@ func describeRequest(fields valueMap, req *envoyv1.RateLimitRequest) {
 func describeDenial(fields valueMap, it *item) {
 	fields[reasonKey] = structpb.NewStringValue(it.Reason.String())
 	if it.rule.Policy != "" {
-		fields["policy"], fields["key"] = structpb.NewStringValue(it.rule.Policy), structpb.NewStringValue(it.key)
+		fields["policy"], fields["key"] = structpb.NewStringValue(it.rule.Policy), structpb.NewStringValue(it.Key)
 	}
 	if !it.isDeniedForever() {
 		fields["retry_after_ms"] = structpb.NewNumberValue(float64(it.RetryAfter))

@@ -10,35 +10,32 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
-// maxDescriptors bounds the number of descriptors in a request. At most edge.MaxParts of them may
+// maxDescriptors bounds the number of descriptors in a request. At most fsm.MaxParts of them may
 // match a rule that has a policy.
 const maxDescriptors = 1024
 
 // An item holds the state of one descriptor while its request is being decided.
 type item struct {
-	// rule is nil if no limit applies to the descriptor.
+	descriptor.Match
+	// rule is the rule that the response describes, or nil. Match.Rule is nil if the descriptor
+	// takes no part in the decision, and is otherwise the same rule.
 	rule *rule
-	key  string
-	// hits is the descriptor's cost. A cost of 0 checks the limit without charging it.
-	hits int64
-	// reported is true if hits may be a cost that was already spent, see markReported.
-	reported bool
 	// isRefund is true if the descriptor has negative hits, and refund is their number. The field
-	// hits is then 0, and applyRefunds moves the rule to the field refunded while the request is
-	// decided.
+	// Hits is then 0.
 	isRefund bool
 	refund   int64
-	refunded *rule
 	strategy.Decision
 	// decided is true if Decision is set. An item without a decision does not deny the request.
 	decided bool
@@ -51,39 +48,21 @@ type item struct {
 // isOverLimit reports whether the item's limit denies the request, or would if it were enforced.
 func (it *item) isOverLimit() bool { return it.decided && it.WouldDeny() }
 
-// applyShadow returns d, a decision on the item, as an admission if the item's rule is in shadow mode.
-func (it *item) applyShadow(d strategy.Decision) strategy.Decision {
-	if it.rule.Shadow {
-		d.AdmitInShadow()
-	}
-	return d
-}
-
-// isEnforced reports whether the item's rule can deny the request.
-func (it *item) isEnforced() bool { return it.rule != nil && !it.rule.Unlimited && !it.rule.Shadow }
-
-// part returns the stack part that charges cost to the item's key. The item's rule must have a
-// policy.
-func (it *item) part(cost int64) policy.Part {
-	return policy.Part{Policy: it.rule.policy, Key: it.key, Cost: cost, Local: true, Requested: it.rule.requestFor(it.key)}
-}
-
 // shouldRateLimit decides an RLS request. An error is a gRPC status, and means that no decision was
 // made.
 func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequest) (*envoyv1.RateLimitResponse, error) {
-	items, err := s.match(req)
+	items, matches, err := s.match(req)
 	if err != nil {
 		return nil, err
 	}
 	callCtx := withEarlyDeadline(ctx)
 	defer callCtx.release()
-	if err := checkPolicies(items); err != nil {
-		s.chargeReported(callCtx, items)
+	if err := checkPolicies(matches); err != nil {
+		s.chargeReported(callCtx, matches)
 		return nil, err
 	}
 	s.applyRefunds(callCtx, items)
-	allowed, err := s.decide(callCtx, items)
-	s.decideShadow(callCtx, items, allowed, err == nil)
+	err = s.decide(callCtx, items, matches)
 	if errors.Is(err, admission.ErrOverloaded) {
 		return nil, admission.Status(err)
 	}
@@ -91,13 +70,16 @@ func (s *Server) shouldRateLimit(ctx context.Context, req *envoyv1.RateLimitRequ
 		return nil, status.Error(codes.Unavailable, "no decision: "+status.Convert(err).Message())
 	}
 	res := &envoyv1.RateLimitResponse{OverallCode: envoyv1.Code_CODE_OVER_LIMIT, Statuses: make([]*envoyv1.Status, len(items))}
-	if allowed {
+	now, binding := s.cfg.Clock(), bindingItem(items)
+	if binding == nil {
 		res.OverallCode = envoyv1.Code_CODE_OK
 	}
-	now, binding := s.cfg.Clock(), bindingItem(items)
 	for i := range items {
-		items[i].rule = cmp.Or(items[i].rule, items[i].refunded)
-		res.Statuses[i] = items[i].buildStatus(now, binding)
+		it := &items[i]
+		res.Statuses[i] = it.buildStatus(now, binding)
+		if binding == nil && it.isOverLimit() && it.rule.Shadow {
+			s.counts.passed[inShadow].Add(1)
+		}
 	}
 	res.DynamicMetadata = buildMetadata(req, items, binding)
 	return res, nil
@@ -111,10 +93,10 @@ func bindingItem(items []item) (binding *item) {
 	hasQuotaLeft := false
 	for i := range items {
 		it := &items[i]
-		denies := it.decided && !it.Allowed && it.isEnforced()
+		denies := it.decided && !it.Allowed && it.IsEnforced()
 		switch {
-		case it.rule == nil || it.rule.Unlimited:
-		case !it.rule.QuotaMode:
+		case it.Rule == nil || it.Rule.Unlimited:
+		case !it.Rule.QuotaMode:
 			if denies && (binding == nil || it.Wait() > binding.Wait()) {
 				binding = it
 			}
@@ -130,269 +112,159 @@ func bindingItem(items []item) (binding *item) {
 	return binding
 }
 
-// match returns one item for each descriptor of req, with the descriptor's rule, key and cost.
-func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, error) {
+// match returns one item for each descriptor of req, with the descriptor's rule, key and cost, and
+// the Match of each item.
+func (s *Server) match(req *envoyv1.RateLimitRequest) ([]item, []*descriptor.Match, error) {
 	all := s.domains.Load()
 	switch n := len(req.Descriptors); {
 	case req.Domain == "":
-		return nil, status.Error(codes.InvalidArgument, "rate limit domain must not be empty")
+		return nil, nil, status.Error(codes.InvalidArgument, "rate limit domain must not be empty")
 	case n == 0:
-		return nil, status.Error(codes.InvalidArgument, "rate limit descriptor list must not be empty")
+		return nil, nil, status.Error(codes.InvalidArgument, "rate limit descriptor list must not be empty")
 	case n > maxDescriptors:
-		return nil, status.Errorf(codes.InvalidArgument, "descriptors: got %d, want at most %d", n, maxDescriptors)
+		return nil, nil, status.Errorf(codes.InvalidArgument, "descriptors: got %d, want at most %d", n, maxDescriptors)
 	case all == nil:
-		return nil, errNotReady
+		return nil, nil, errNotReady
 	}
-	items := make([]item, len(req.Descriptors))
+	items, matches := make([]item, len(req.Descriptors)), make([]*descriptor.Match, len(req.Descriptors))
+	for i := range items {
+		matches[i] = &items[i].Match
+	}
 	d := (*all)[policy.DomainName(req.Domain)]
 	if d == nil {
 		s.counts.passed[unknownDomain].Add(int64(len(items)))
 		s.unknownDomainLog.Do(func() {
 			s.cfg.Log.Warn("allowing requests because their domain has no rules", "domain", req.Domain[:min(len(req.Domain), 100)])
 		})
-		return items, nil
+		return items, matches, nil
 	}
 	for i, w := range req.Descriptors {
-		hits := int64(max(1, req.HitsAddend))
-		if w.HitsAddend != nil {
-			hits = int64(min(w.HitsAddend.Value, strategy.MaxCost/edge.MaxParts))
-		}
-		r, key, err := d.find(w)
-		switch it := &items[i]; {
-		case err != nil:
-			return nil, err
-		case r == nil || r.Policy == "" && r.Deny == 0 && !r.Unlimited:
-			s.counts.passed[noRule].Add(1)
-		case w.IsNegativeHits && r.Refunds && r.Policy != "":
-			it.rule, it.key, it.isRefund, it.refund = r, key, true, hits
-		case w.IsNegativeHits && !r.Unlimited:
-			s.counts.passed[negativeHits].Add(1)
-		case w.IsNegativeHits:
-			it.rule = r
-		default:
-			it.rule, it.key, it.hits = r, key, hits
-			it.reported = hits > 1 || hits == 1 && w.HitsAddend != nil
+		if err := s.matchDescriptor(&items[i], d, w, int64(max(1, req.HitsAddend))); err != nil {
+			return nil, nil, err
 		}
 	}
-	dropReplacedRules(items)
-	markReported(items)
-	return items, nil
-}
-
-// dropReplacedRules clears the rule of each item whose rule is named in the Replaces list of a rule
-// that the request matched. An unlimited rule is never replaced.
-func dropReplacedRules(items []item) {
-	var names [][]string
+	descriptor.Resolve(matches)
 	for i := range items {
-		if r := items[i].rule; r != nil && r.Replaces != nil {
-			names = append(names, r.Replaces)
-		}
-	}
-	for _, replaced := range names {
-		for i := range items {
-			if r := items[i].rule; r != nil && !r.Unlimited && slices.Contains(replaced, r.Name) {
-				items[i].rule = nil
-			}
-		}
-	}
-}
-
-// checkPolicies returns an error if the items cannot be enforced, because a rule's policy is
-// missing or unsuitable, or because too many items have a policy. A shadow rule without a usable
-// policy is dropped instead.
-func checkPolicies(items []item) error {
-	counted := 0
-	for i := range items {
-		switch r := items[i].rule; {
-		case r == nil || r.Policy == "":
-		case r.policy != nil:
-			counted++
-		case r.Shadow:
+		if items[i].Rule == nil {
 			items[i].rule = nil
-		default:
+		}
+	}
+	return items, matches, nil
+}
+
+// matchDescriptor makes it the item of the descriptor w in the domain d. hits is the cost of a
+// descriptor that has none of its own.
+func (s *Server) matchDescriptor(it *item, d *domain, w *envoyv1.Descriptor, hits int64) error {
+	if w.HitsAddend != nil {
+		hits = int64(min(w.HitsAddend.Value, strategy.MaxCost/fsm.MaxParts))
+	}
+	r, key, err := d.find(w)
+	switch {
+	case err != nil:
+		return err
+	case r == nil || !r.HasEffect():
+		s.counts.passed[noRule].Add(1)
+		return nil
+	case !w.IsNegativeHits:
+		it.Hits, it.HasOwnHits = hits, w.HitsAddend != nil
+	case r.Refunds && r.Policy != "":
+		it.isRefund, it.refund = true, hits
+	case !r.Unlimited:
+		s.counts.passed[negativeHits].Add(1)
+		return nil
+	}
+	it.rule, it.Rule, it.Key = r, &r.Rule, key
+	return nil
+}
+
+// checkPolicies returns an error if the matches cannot be enforced, because a rule's policy is
+// missing or unsuitable, or because too many of them have a policy.
+func checkPolicies(matches []*descriptor.Match) error {
+	counted := 0
+	for _, m := range matches {
+		switch r := m.Rule; {
+		case r == nil || r.Policy == "":
+		case r.Counter == nil:
 			return status.Errorf(codes.FailedPrecondition, "policy %q does not exist, or its kind cannot be used for this request",
 				r.Policy)
+		default:
+			counted++
 		}
 	}
-	if counted > edge.MaxParts {
-		return status.Errorf(codes.InvalidArgument, "descriptors: %d have a limit, want at most %d", counted, edge.MaxParts)
+	if counted > fsm.MaxParts {
+		return status.Errorf(codes.InvalidArgument, "descriptors: %d have a limit, want at most %d", counted, fsm.MaxParts)
 	}
 	return nil
 }
 
-// decide decides the enforced items. It always charges the reported costs, and charges the other costs
-// only if the request is allowed. An allowed request is not charged to those of its items in quota mode
-// that are over their limits.
-func (s *Server) decide(ctx context.Context, items []item) (allowed bool, err error) {
-	var consumed, meters []*item
-	charged := make([]*item, 0, 4)
+// errUndecided means that a request depends on a descriptor that nobody could decide.
+var errUndecided = errors.New("the cluster that owns a policy cannot be reached")
+
+// decide sends the request's one charge, and stores its decisions in the items. If the request is
+// admitted, decide then waits for its turn in a leaky bucket. An error means that the request is
+// neither admitted nor denied.
+func (s *Server) decide(ctx context.Context, items []item, matches []*descriptor.Match) error {
+	charge, isDenied := descriptor.ChargeOf(matches)
+	end, _ := ctx.Deadline()
+	for _, m := range matches {
+		if m.Part >= 0 && m.IsEnforced() && !charge.Parts[m.Part].Incurred { // A request whose turn would come too late is not charged.
+			charge.MaxDelay = max(charge.MaxDelay, m.Rule.Counter.MaxDelayWithin(time.Until(end).Milliseconds()))
+		}
+	}
+	decisions, err := s.submit(ctx, charge)
 	for i := range items {
 		switch it := &items[i]; {
-		case !it.isEnforced():
-		case it.rule.Deny != 0:
-			it.deny()
-		case it.reported || it.hits == 0:
-			consumed = append(consumed, it)
-		case it.rule.policy.Kind == policy.Meter:
-			// A token budget cannot be part of a stack, so it is checked now and charged last.
-			consumed, meters = append(consumed, it), append(meters, it)
-		default:
-			charged = append(charged, it)
+		case it.Rule != nil && it.Rule.Deny != 0:
+			it.setDecision(strategy.Decision{Reason: strategy.ReasonTooLarge})
+		case it.Part >= 0 && err == nil:
+			it.setDecision(decisions[it.Part])
 		}
 	}
-	deniedByRule := bindingItem(items) != nil
-	err = s.consume(ctx, consumed, (*item).reportedCost)
-	if deniedByRule {
-		return false, nil
+	switch {
+	case isDenied || bindingItem(items) != nil || !slices.ContainsFunc(charge.Parts, func(p fsm.Part) bool { return !p.Shadow }):
+		return nil
+	case err != nil:
+		return err
+	case !decide.Admits(&charge, decisions):
+		return errUndecided
 	}
-	if bindingItem(items) != nil {
-		s.findOtherDenials(ctx, charged)
-		return false, nil
-	}
-	if err != nil {
-		return false, err
-	}
-	for len(charged) > 0 {
-		fits, err := s.charge(ctx, charged...)
-		if fits {
-			break
-		}
-		if err != nil || bindingItem(items) != nil {
-			return false, err
-		}
-		// Only items in quota mode were denied, and another one may have room.
-		charged = slices.DeleteFunc(charged, (*item).isOverLimit)
-	}
-	if err := s.consume(ctx, slices.DeleteFunc(meters, (*item).isOverLimit), (*item).fullCost); err != nil || bindingItem(items) != nil {
-		return false, err
-	}
-	s.awaitLeakyDelay(ctx, append(charged, consumed...))
-	return bindingItem(items) == nil, nil
+	s.awaitLeakyDelay(ctx, items)
+	return nil
 }
 
-// findOtherDenials sets the decisions of those items of a denied request that would deny it too, so that
-// the response has the longest wait. It charges nothing.
-func (s *Server) findOtherDenials(ctx context.Context, items []*item) {
-	for _, it := range items {
-		s.preview(ctx, it)
-		it.decided = it.isOverLimit()
+// newRequest returns the request for a charge that the node makes for an Envoy. If the cluster
+// cannot decide, Envoy's own failure_mode_deny applies, which must not admit a request under a
+// policy that fails closed.
+func newRequest(charge fsm.Charge) *decide.Request {
+	return &decide.Request{
+		Charge: charge, Caller: decide.Caller{Method: envoyv1.ShouldRateLimit},
+		Credits: decide.EarnedCredits, Fallback: decide.DenyIfClosed,
 	}
 }
 
-// decideShadow decides each item whose rule is in shadow mode, which means that the rule is
-// evaluated but never denies a request. Each such item is decided independently of the others. It
-// always charges reported costs, and charges other costs only if the request is allowed. decided is
-// false if no decision could be made for the enforced items. Errors are ignored, because shadow
-// rules do not affect the request.
-func (s *Server) decideShadow(ctx context.Context, items []item, allowed, decided bool) {
-	for len(items) > 0 && (items[0].rule == nil || !items[0].rule.Shadow) {
-		items = items[1:]
+// setDecision stores the decision on the item's part or rule.
+func (it *item) setDecision(d strategy.Decision) {
+	// A part may not have been evaluated because another one was denied, or because nobody could
+	// decide it.
+	it.decided = d.ResetAt != 0 || d.WouldDeny() && !d.Reason.Undecided()
+	switch {
+	case it.Rule.Shadow:
+		d.AdmitInShadow()
+	case d.Unenforced: // The part could not deny the request, but its status says whether it has had room.
+		d.Allowed, d.Unenforced = !d.WouldDeny(), false
 	}
-	if len(items) == 0 {
-		return
-	}
-	end, _ := ctx.Deadline()
-	// Shadow rules must not delay the response past its deadline.
-	ctx, cancel := context.WithTimeout(ctx, time.Until(end)*3/4)
-	defer cancel()
-	for i := range items {
-		it := &items[i]
-		switch {
-		case it.rule == nil || it.rule.Unlimited || it.isEnforced() || !decided && !it.reported:
-			continue
-		case it.rule.Deny != 0:
-			it.deny()
-		case it.reported || it.hits == 0:
-			_ = s.consume(ctx, []*item{it}, (*item).fullCost)
-		case allowed && it.rule.policy.Kind == policy.Meter: // As in decide, an exhausted budget is not charged.
-			if s.consume(ctx, []*item{it}, (*item).reportedCost) == nil && !it.isOverLimit() {
-				_ = s.consume(ctx, []*item{it}, (*item).fullCost)
-			}
-		case allowed:
-			_, _ = s.charge(ctx, it)
-		default:
-			s.preview(ctx, it)
-		}
-		if allowed && it.isOverLimit() {
-			s.counts.passed[inShadow].Add(1)
-		}
-	}
-}
-
-// deny records a denial for an item whose rule has a limit of 0.
-func (it *item) deny() {
-	it.Decision, it.decided = it.applyShadow(strategy.Decision{Reason: strategy.ReasonTooLarge}), true
-}
-
-// preview sets the decision of an item of a denied request, without charging the item. It uses the
-// node's credits where possible.
-func (s *Server) preview(ctx context.Context, it *item) {
-	p := it.part(1)
-	it.Decision, it.decided = s.cfg.Tier.Preview(p)
-	if it.decided {
-		return
-	}
-	var err error
-	if p.Requested == (policy.Requested{}) {
-		it.Decision, err = s.cfg.Peek(ctx, p.Policy.Name, p.Key)
-	} else {
-		result := s.cfg.Consume(ctx, []policy.Part{it.part(0)})[0]
-		it.Decision, err = result.Decision, result.Err
-	}
-	it.decided = err == nil
-}
-
-// charge decides items as one stack, and charges all of them or none.
-func (s *Server) charge(ctx context.Context, items ...*item) (allowed bool, err error) {
-	begin := time.Now()
-	parts := make([]policy.Part, len(items))
-	for i, it := range items {
-		parts[i] = it.part(it.hits)
-		if end, _ := ctx.Deadline(); it.isEnforced() { // A request whose turn would come too late must not be charged.
-			parts[i].MaxDelay = it.rule.policy.MaxDelayWithin(end.Sub(begin).Milliseconds())
-		}
-	}
-	requestLowestLimits(items, parts)
-	v, err := s.cfg.Tier.CheckAll(ctx, parts)
-	if err != nil {
-		return false, err
-	}
-	for i, it := range items {
-		it.Decision = it.applyShadow(v.Parts[i])
-		// Once one part is denied, the other parts may not have been evaluated.
-		it.decided = it.WouldDeny() || it.ResetAt != 0
-	}
-	if it := items[0]; it.rule.Shadow { // decideShadow charges one item at a time.
-		v = strategy.StackDecision{Parts: []strategy.Decision{it.Decision}}
-	}
-	s.cfg.Record(ctx, parts, v, time.Since(begin))
-	return v.Decision().Allowed, nil
-}
-
-// requestLowestLimits makes the parts that have the same policy and key request the lowest of their limits,
-// because a stack allows only one limit for a count. parts[i] belongs to items[i].
-func requestLowestLimits(items []*item, parts []policy.Part) {
-	for i := range parts {
-		for j := range parts {
-			a, b := &parts[i], &parts[j]
-			if a.Requested == b.Requested || a.Policy != b.Policy || a.Key != b.Key {
-				continue
-			}
-			own, _ := items[i].rule.limitsOf(a.Key, a.Requested)
-			if other, _ := items[i].rule.limitsOf(b.Key, b.Requested); other <= own {
-				a.Requested = b.Requested
-			}
-		}
-	}
+	it.Decision = d
 }
 
 // awaitLeakyDelay waits for the longest delay that a leaky bucket assigned to any of the items. If
 // the delay would outlast the call, or if ctx ends first, it marks that item as denied.
-func (s *Server) awaitLeakyDelay(ctx context.Context, items []*item) {
-	if len(items) == 0 {
-		return
+func (s *Server) awaitLeakyDelay(ctx context.Context, items []item) {
+	last := &items[0]
+	for i := range items {
+		if items[i].Delay > last.Delay {
+			last = &items[i]
+		}
 	}
-	last := slices.MaxFunc(items, func(a, b *item) int { return cmp.Compare(a.Delay, b.Delay) })
 	if last.Delay <= 0 {
 		return
 	}
@@ -425,13 +297,13 @@ func (it *item) buildStatus(now clock.Millis, binding *item) *envoyv1.Status {
 	}
 	// Envoy makes its headers from current_limit, and clients must not slow down for a policy in shadow mode.
 	// A shadow rule under an enforced policy still reports its limit, as it does in envoyproxy/ratelimit.
-	if it.Allowed && it.Limit == int64(escrow.MaxCredits) || it.rule.policy != nil && it.rule.policy.Shadow {
+	if it.Allowed && it.Limit == int64(escrow.MaxCredits) || it.rule.Counter != nil && it.rule.Counter.Shadow {
 		st.LimitRemaining = math.MaxUint32
 		return st
 	}
-	st.CurrentLimit, st.LimitRemaining = it.rule.reportedLimit(it.key, &it.Decision), clamp32(it.Remaining)
+	st.CurrentLimit, st.LimitRemaining = it.rule.reportedLimit(it.Key, &it.Decision), clamp32(it.Remaining)
 	denial := it
-	if !it.Allowed && it.isEnforced() {
+	if !it.Allowed && it.IsEnforced() {
 		// Envoy takes its headers from any one of the statuses, so each needs the wait of the whole request.
 		st.Code, denial = envoyv1.Code_CODE_OVER_LIMIT, cmp.Or(binding, it)
 	}

@@ -21,11 +21,11 @@ import (
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/fakecluster"
+	"github.com/tkcoord/tkcoord/internal/fakecluster/fakenode"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
 	"github.com/tkcoord/tkcoord/server/tier"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 const rules = `domain: d
@@ -51,19 +51,23 @@ descriptors:
 
 type testNode struct {
 	*Server
-	t      testing.TB
-	behind atomic.Bool
+	t       testing.TB
+	credits *tier.Tier
+	behind  atomic.Bool
 }
 
 func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	n, log := &testNode{t: t}, slog.New(slog.DiscardHandler)
 	cfg := tier.DefaultConfig()
-	cfg.Stack, cfg.Clock, cfg.Exchange, cfg.Edge.EdgeID, cfg.Edge.Logger = c.CheckStack, fakecluster.WallClock, c.Exchange, name, log
+	cfg.Clock, cfg.Exchange, cfg.Edge.EdgeID, cfg.Edge.Logger = fakecluster.WallClock, c.Exchange, name, log
 	cfg.WatchRecalls = c.WatchRecalls
 	credits, err := tier.New(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
+	node := fakenode.New(c)
+	node.UseCredits(credits)
+	n.credits = credits
 	gate := admission.NewGate(admission.Config{
 		MaxDelay: admission.DefaultMaxDelay, Bytes: capacity.NewMonitor(log).NewPool("request_bytes", admission.DefaultMaxBytes),
 		Progress: func() uint64 { return 0 }, Backlogged: func(admission.Priority) bool { return false },
@@ -72,9 +76,9 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	n.Server, err = NewServer(Config{
 		Gate: gate, GateName: func(context.Context) string { return "envoy" },
 		Ready:    func() error { return map[bool]error{true: errNotReady}[n.behind.Load()] },
-		Policies: c.Policies, Clock: fakecluster.WallClock, Tier: credits, Peek: c.Peek, Meter: noop.Meter{}, Log: log,
+		Policies: c.Policies, Clock: fakecluster.WallClock, Meter: noop.Meter{}, Log: log,
 		Quota:   quota.Config{Exchange: c.Exchange, Edge: cfg.Edge},
-		Consume: c.Consume, Refund: c.Refund, Record: func(context.Context, []policy.Part, strategy.StackDecision, time.Duration) {},
+		Decider: node.Decider, RefreshCredits: credits.Refresh, Refund: c.Refund,
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -242,7 +246,7 @@ func TestAnswers(t *testing.T) {
 			model=a +2 model=b +2 → OK 0/1! 1/3
 			model=a +0 model=b +0 team=t → OK 0/1! 1/3 99/100
 			model=a +2 model=b +2 → OVER_LIMIT 0/1! 0/3!
-			model=a +0 model=b +0 team=t → OVER_LIMIT 0/1! 0/3! -`,
+			model=a +0 model=b +0 team=t → OVER_LIMIT 0/1! 0/3! 99/100`,
 		"replaces": `
 			user=ann paid=ann → OK - 4/5
 			user=ann → OK 1/2`,
@@ -309,6 +313,19 @@ func TestDynamicMetadata(t *testing.T) {
 			}
 			if got, err := json.Marshal(res.DynamicMetadata.AsMap()); string(got) != step[1] {
 				t.Errorf("%s:\ngot  %s, %v\nwant %s", step[0], got, err, step[1])
+			}
+		}
+	})
+}
+
+// An alternative in shadow mode is reported only if no other alternative has had room.
+func TestShadowAmongQuotas(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		n := startNode(t, fakecluster.FromFile(t, rules), "n")
+		for i, want := range []bool{false, true} {
+			res, err := n.shouldRateLimit(t.Context(), request("model=a model=trial"))
+			if got := res.GetDynamicMetadata().GetFields()["shadow"] != nil; err != nil || got != want {
+				t.Errorf("request %d: shadow mode is reported: %t (%v), want %t", i, got, err, want)
 			}
 		}
 	})

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -12,8 +13,8 @@ import (
 // envoyproxy/ratelimit, such a descriptor is never over its limit, and is refunded whatever the other
 // descriptors of its request get.
 
-// applyRefunds refunds the items with negative hits, and sets their decisions. It moves the rule of
-// each such item to item.refunded, so that the item takes no part in the decision on the request.
+// applyRefunds refunds the items with negative hits, and sets their decisions. It removes the rule
+// from the Match of each such item, so that the item takes no part in the decision on the request.
 // It leaves at least half of the time until the deadline of ctx for that decision.
 func (s *Server) applyRefunds(ctx context.Context, items []item) {
 	var refunds []*item
@@ -33,9 +34,8 @@ func (s *Server) applyRefunds(ctx context.Context, items []item) {
 		all.Go(func() {
 			if s.refund(ctx, it) {
 				s.preview(ctx, it)
-				it.Allowed, it.Reason, it.RetryAfter = true, strategy.ReasonNone, 0
 			}
-			it.refunded, it.rule = it.rule, nil
+			it.Rule = nil
 		})
 	}
 	all.Wait()
@@ -48,13 +48,22 @@ func (s *Server) refund(ctx context.Context, it *item) bool {
 	if it.refund == 0 {
 		return true
 	}
-	part := it.part(it.refund)
-	refunded, err := outlastCall(ctx, s, func(ctx context.Context) bool {
+	part := it.ToPart(it.refund)
+	_, err := outlastCall(ctx, s, func(ctx context.Context) (struct{}, error) {
 		err := s.cfg.Refund(ctx, part)
 		if err != nil {
 			s.counts.lostReports.Add(1)
 		}
-		return err == nil
+		return struct{}{}, err
 	})
-	return refunded && err == nil
+	return err == nil
+}
+
+// preview gives a refunded item the numbers of its key, as an admission.
+func (s *Server) preview(ctx context.Context, it *item) {
+	res, err := s.cfg.Decider.Decide(ctx, newRequest(fsm.Charge{Parts: []fsm.Part{it.ToPart(1)}, Mode: fsm.ModeTest}))
+	if err == nil {
+		it.Decision, it.decided = res.Decisions[0], true
+		it.Allowed, it.Reason, it.RetryAfter, it.Delay = true, strategy.ReasonNone, 0, 0
+	}
 }

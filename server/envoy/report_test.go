@@ -120,7 +120,7 @@ func TestReports(t *testing.T) {
 			calls=u +100 → OK 0/100`,
 		"a denied check charges nothing": `
 			user=u +1000 → OK 0/1000
-			calls=u user=u +0 → OVER_LIMIT - 0/1000!
+			calls=u user=u +0 → OVER_LIMIT 100/100 0/1000!
 			calls=u +0 → OK 100/100`,
 		"a debt ends with its window": `
 			brief=u +9000 → OVER_LIMIT 0/1000!
@@ -200,7 +200,7 @@ func TestCreditsOfADeadNodeAreNotAdmittedAgain(t *testing.T) {
 		for i := range 10 {
 			dead.play(fmt.Sprintf("user=u → OK %d/1000\n10ms", 999-i))
 		}
-		dead.cfg.Tier.Abandon()
+		dead.credits.Abandon()
 		// The dead node has admitted 2 requests from its lease, which it never reports.
 		alive.play("user=u +990 → OVER_LIMIT 2/1000!\nuser=u +0 → OVER_LIMIT 2/1000!")
 	})
@@ -282,7 +282,7 @@ limiters:
 			tokens=o calls=a → OK 1/2 0/1
 			tokens=o calls=a → OVER_LIMIT 1/2 0/1!
 			tokens=o calls=b → OK 0/2 0/1
-			tokens=o calls=c → OVER_LIMIT 0/2! -
+			tokens=o calls=c → OVER_LIMIT 0/2! 1/1
 			calls=c → OK 0/1`)
 	})
 }

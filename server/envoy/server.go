@@ -20,13 +20,13 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"
-	"github.com/tkcoord/tkcoord/server/tier"
-	"github.com/tkcoord/tkcoord/strategy"
 	"go.opentelemetry.io/otel/metric"
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/time/rate"
@@ -67,16 +67,12 @@ type Config struct {
 	Policies func() (all []*policy.Policy, changed <-chan struct{})
 	// Clock returns this node's estimate of the cluster clock.
 	Clock func() clock.Millis
-	// Tier decides the costs that are charged in advance.
-	Tier *tier.Tier
-	// Peek returns the decision for a key without charging it.
-	Peek func(ctx context.Context, policy, key string) (strategy.Decision, error)
-	// Consume charges each part through the Raft log, even beyond its limit.
-	Consume func(ctx context.Context, parts []policy.Part) []strategy.Consumption
+	// Decider decides the charges of RLS calls.
+	Decider *decide.Decider
+	// RefreshCredits is called when the policies have changed; see tier.Tier.Refresh.
+	RefreshCredits func()
 	// Refund gives the cost of part back to its key, but no more than the key has used.
-	Refund func(ctx context.Context, part policy.Part) error
-	// Record records a decision in the metrics and the monitor of the node.
-	Record func(ctx context.Context, parts []policy.Part, v strategy.StackDecision, took time.Duration)
+	Refund func(ctx context.Context, part fsm.Part) error
 	Quota  quota.Config
 	Meter  metric.Meter
 	Log    *slog.Logger
@@ -351,7 +347,7 @@ func (s *Server) applyPolicies(all []*policy.Policy) {
 	}
 	s.quotas.SetPolicies(byName)
 	s.domains.Store(newDomains(byName))
-	s.cfg.Tier.Refresh()
+	s.cfg.RefreshCredits()
 }
 
 func (s *Server) setHealth(to grpc_health_v1.HealthCheckResponse_ServingStatus) {

@@ -1,7 +1,6 @@
 package frontends
 
 import (
-	"slices"
 	"strings"
 )
 
@@ -66,53 +65,9 @@ var documentedDifferences = []*exception{
 
 // knownFaults lists the defects of the product that this test has found. TestDirectedCases has a case with each name,
 // which must fail while the fault is listed. When you fix a fault, delete its entry here, and keep its case.
-var knownFaults = []*exception{
-	{
-		// Envoy's service tests a token budget, charges the other descriptors, and only then charges the budget. So it charges
-		// concurrent requests that it denies, and does not merge two descriptors with the same budget.
-		name: "Envoy charges a token budget together with the other descriptors",
-		avoids: func(_ *world, via *frontEnd, q request) bool {
-			return isEnvoyRequestWithBudget(via, q) && (len(q.parts) > 1 || q.has(hasWindowsOrBlocks))
-		},
-		avoidsInBursts: isEnvoyRequestWithBudget,
-	},
-	{
-		// Envoy's service decides each descriptor in shadow mode by itself, after the others and after the delay of a leaky
-		// bucket. It does not merge two with the same key, and begins no block in a denied request. An alternative in shadow
-		// mode is not reported, and does not admit its request in an outage.
-		name: "Envoy decides descriptors in shadow mode together with the others",
-		excuses: func(m *mismatch) bool {
-			return m.via.api == envoyAPI && m.request.mode == anyOf && (m.path == "shadow" || m.operation == "outage")
-		},
-		avoids: func(_ *world, via *frontEnd, q request) bool {
-			return via.api == envoyAPI && len(q.parts) > 1 && slices.ContainsFunc(q.parts, func(p part) bool {
-				return p.policy.shadow && (hasBlockFor(p.policy) || q.has((*policySpec).isLeaky) || q.repeats(p.keyID))
-			})
-		},
-	},
-	{
-		// Envoy's service first tries all alternatives as one stack, whose denial blocks the key of an alternative without room.
-		name: "Envoy blocks no alternative of an admitted request",
-		avoids: func(_ *world, via *frontEnd, q request) bool {
-			return via.api == envoyAPI && q.mode == anyOf && q.has(hasBlockFor)
-		},
-	},
-}
+var knownFaults []*exception
 
-func hasBlockFor(p *policySpec) bool        { return p.blockFor > 0 }
-func hasWindowsOrBlocks(p *policySpec) bool { return p.blockFor > 0 || len(p.limits) > 1 }
-
-// repeats reports whether several parts of the request have the key.
-func (q request) repeats(id keyID) bool {
-	return len(slices.DeleteFunc(slices.Clone(q.parts), func(p part) bool { return p.keyID != id })) > 1
-}
-
-func isEnvoyRequestWithBudget(via *frontEnd, q request) bool {
-	return via.api == envoyAPI && q.mode != incurred && q.has((*policySpec).isTokenBudget)
-}
-
-// isOneOf reports whether the field that differs has one of the names.
-func (m *mismatch) isOneOf(names ...string) bool { return slices.Contains(names, m.field()) }
+func hasBlockFor(p *policySpec) bool { return p.blockFor > 0 }
 
 // isAdmittedByShadowMode reports whether the request must be admitted whatever the counts and the fail mode are.
 func (m *mismatch) isAdmittedByShadowMode() bool {

@@ -17,6 +17,8 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/clientip"
 	"github.com/tkcoord/tkcoord/edge/headers"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -161,12 +163,11 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 	if err != nil {
 		return nil, err
 	}
-	req := &throttlekitv1.CheckRequest{Policy: in.Policy, Key: key, Plan: rule.plan, Cost: rule.cost}
-	res, err := call[throttlekitv1.CheckResponse](ctx, throttlekitv1.RateLimiter_Check_FullMethodName, req)
+	v, err := check(ctx, Pacing{}, fsm.Part{Policy: in.Policy, Key: key, Cost: rule.cost, Requested: policy.Requested{Plan: rule.plan}})
 	if err != nil {
 		return nil, err
 	}
-	d := jsonv1.DecisionOf(res.Decision, int64(s.cfg.Clock()))
+	d := jsonv1.DecisionOf(v.Decision(), int64(s.cfg.Clock()))
 	fields := headers.Draft.Of(edge.Decision{
 		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, Window: s.cfg.RPC.WindowOf(in.Policy),
 		ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs),

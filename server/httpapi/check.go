@@ -8,6 +8,10 @@ import (
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A PlannedSubject is a key together with the plan that its requests name.
@@ -36,13 +40,9 @@ type Pacing struct {
 	MaxDelayMs int64 `json:"max_delay_ms,omitempty" minimum:"1" maximum:"3600000" doc:"Under a leaky bucket, the longest acceptable wait."`
 }
 
-func (r *CheckRequest) toProto() *throttlekitv1.CheckRequest {
-	return &throttlekitv1.CheckRequest{
-		Policy: r.Policy, Key: r.Key, Plan: r.Plan, Cost: r.Cost, AnyOf: r.AnyOf, SelfPaced: r.SelfPaced, MaxDelayMs: r.MaxDelayMs,
-		Also: convertAll(r.Also, func(p Part) *throttlekitv1.Part {
-			return &throttlekitv1.Part{Policy: p.Policy, Key: p.Key, Plan: p.Plan, Cost: p.Cost}
-		}),
-	}
+// toPart returns the part that charges cost to the subject.
+func (s *PlannedSubject) toPart(cost int64) fsm.Part {
+	return fsm.Part{Policy: s.Policy, Key: s.Key, Cost: cost, Requested: policy.Requested{Plan: s.Plan}}
 }
 
 // A DebitRequest is the body of a debit.
@@ -58,7 +58,7 @@ func (s *Server) addChecks(api huma.API) {
 		description: "A denied request is charged nothing, and also has the status 200.",
 	}, s.check)
 	register(api, operation{
-		method: http.MethodPost, path: "/v1/peek", id: "peek", tag: "Decisions", rpc: tkcoordv1.Edge_PeekKey_FullMethodName,
+		method: http.MethodPost, path: "/v1/peek", id: "peek", tag: "Decisions", rpc: tkcoordv1.Charges_Charge_FullMethodName,
 		summary: "Get the decision for a cost of 1 without charging it",
 	}, s.peek)
 	register(api, operation{
@@ -69,28 +69,54 @@ func (s *Server) addChecks(api huma.API) {
 }
 
 func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*response[jsonv1.CheckResponse], error) {
-	res, err := call[throttlekitv1.CheckResponse](ctx, throttlekitv1.RateLimiter_Check_FullMethodName, in.Body.toProto())
+	b := &in.Body
+	parts := append([]Part{b.Part}, b.Also...)
+	v, err := check(ctx, b.Pacing, convertAll(parts, func(p Part) fsm.Part {
+		part := p.toPart(p.Cost)
+		part.Alternative = b.AnyOf
+		return part
+	})...)
 	if err != nil {
 		return nil, err
 	}
-	subjects := convertAll(append([]Part{in.Body.Part}, in.Body.Also...), func(p Part) jsonv1.Subject { return p.Subject })
-	return &response[jsonv1.CheckResponse]{jsonv1.CheckResponseOf(res, subjects, int64(s.cfg.Clock()))}, nil
+	subjects := convertAll(parts, func(p Part) jsonv1.Subject { return p.Subject })
+	return &response[jsonv1.CheckResponse]{jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))}, nil
+}
+
+// check decides a check, which may be paid from the node's credits. If the node's fail mode has
+// answered it, the result has only one part.
+func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.StackDecision, error) {
+	r := &decide.Request{
+		Charge: fsm.Charge{Parts: parts, MaxDelay: pacing.MaxDelayMs}, Credits: decide.ConfiguredCredits, Fallback: decide.UseFailMode,
+	}
+	if len(parts) == 1 { // A token budget may only be a part of a stack.
+		r.Operation, r.Parts[0].Alternative = policy.Check, false
+	}
+	res, err := requestIn(ctx).Charge(ctx, throttlekitv1.RateLimiter_Check_FullMethodName, r, !pacing.SelfPaced)
+	if err != nil {
+		return strategy.StackDecision{}, err
+	}
+	v := r.Join(res.Decisions)
+	if res.IsFallback {
+		v = strategy.StackDecision{Parts: []strategy.Decision{v.Decision()}}
+	}
+	return v, nil
 }
 
 func (s *Server) peek(ctx context.Context, in *request[PlannedSubject]) (*response[jsonv1.Decision], error) {
-	req := &tkcoordv1.PeekKeyRequest{Policy: in.Body.Policy, Key: in.Body.Key, Plan: in.Body.Plan}
-	res, err := call[tkcoordv1.PeekKeyResponse](ctx, tkcoordv1.Edge_PeekKey_FullMethodName, req)
-	if err != nil {
-		return nil, err
-	}
-	return &response[jsonv1.Decision]{jsonv1.DecisionOf(res.Decision, int64(s.cfg.Clock()))}, nil
+	return s.decideOne(ctx, tkcoordv1.Charges_Charge_FullMethodName, fsm.Charge{Parts: []fsm.Part{in.Body.toPart(1)}, Mode: fsm.ModeTest})
 }
 
 func (s *Server) debit(ctx context.Context, in *change[DebitRequest]) (*response[jsonv1.Decision], error) {
-	req := &throttlekitv1.DebitRequest{Policy: in.Body.Policy, Key: in.Body.Key, Plan: in.Body.Plan, Tokens: in.Body.Tokens}
-	res, err := call[throttlekitv1.DebitResponse](ctx, throttlekitv1.RateLimiter_Debit_FullMethodName, req)
+	charge := fsm.Charge{Parts: []fsm.Part{in.Body.toPart(in.Body.Tokens)}, Operation: policy.Debit}
+	return s.decideOne(ctx, throttlekitv1.RateLimiter_Debit_FullMethodName, charge)
+}
+
+// decideOne has the cluster decide a charge with one part, as a call of method.
+func (s *Server) decideOne(ctx context.Context, method string, charge fsm.Charge) (*response[jsonv1.Decision], error) {
+	res, err := requestIn(ctx).Charge(ctx, method, &decide.Request{Charge: charge}, false)
 	if err != nil {
 		return nil, err
 	}
-	return &response[jsonv1.Decision]{jsonv1.DecisionOf(res.Decision, int64(s.cfg.Clock()))}, nil
+	return &response[jsonv1.Decision]{jsonv1.DecisionOf(res.Decisions[0], int64(s.cfg.Clock()))}, nil
 }

@@ -9,6 +9,9 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"google.golang.org/grpc/status"
 )
 
@@ -41,13 +44,13 @@ type settleInput struct {
 func (s *Server) addReservations(api huma.API) {
 	const tag = "Reservations"
 	register(api, operation{
-		method: http.MethodPost, path: "/v1/reservations", id: "reserve", tag: tag, rpc: tkcoordv1.Reservations_Reserve_FullMethodName,
+		method: http.MethodPost, path: "/v1/reservations", id: "reserve", tag: tag, rpc: tkcoordv1.Charges_Charge_FullMethodName,
 		summary:     "Set the estimated cost of a request aside",
 		description: "A denied request reserves nothing, and also has the status 200. An unsettled reservation is charged when it expires.",
 	}, s.reserve)
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/reservations/{id}/settle", id: "settle", tag: tag,
-		rpc: tkcoordv1.Reservations_Settle_FullMethodName, summary: "End a reservation with the real cost",
+		rpc: tkcoordv1.Charges_Settle_FullMethodName, summary: "End a reservation with the real cost",
 		description: "A smaller cost gives the difference back, and a larger one is charged in full. It is safe to retry.",
 	}, settle)
 }
@@ -58,17 +61,23 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 		return nil, invalidf("any_of: got true, but a reservation needs all of its parts")
 	}
 	parts := append([]ReservedPart{b.ReservedPart}, b.Also...)
-	res, err := call[tkcoordv1.ReserveResponse](ctx, tkcoordv1.Reservations_Reserve_FullMethodName, &tkcoordv1.ReserveRequest{
-		TtlMs: b.TTLMs, MaxDelayMs: b.MaxDelayMs,
-		Parts: convertAll(parts, func(p ReservedPart) *tkcoordv1.ReservationPart {
-			return &tkcoordv1.ReservationPart{Policy: p.Policy, Key: p.Key, Plan: p.Plan, Cost: p.Cost, Final: p.Final}
+	r := &decide.Request{Charge: fsm.Charge{
+		MaxDelay: b.MaxDelayMs, Reservation: &fsm.ReservationTerms{TTL: clock.Millis(b.TTLMs)},
+		Parts: convertAll(parts, func(p ReservedPart) fsm.Part {
+			part := p.toPart(p.Cost)
+			part.Estimate = !p.Final
+			return part
 		}),
-	})
+	}}
+	res, err := requestIn(ctx).Charge(ctx, tkcoordv1.Charges_Charge_FullMethodName, r, false)
 	if err != nil {
 		return nil, err
 	}
 	subjects := convertAll(parts, func(p ReservedPart) jsonv1.Subject { return p.Subject })
-	out := jsonv1.ReserveResponseOf(res, subjects, int64(s.cfg.Clock()))
+	out := jsonv1.ReserveResponse{CheckResponse: jsonv1.CheckResponseOf(r.Join(res.Decisions), subjects, int64(s.cfg.Clock()))}
+	if made := res.Reservation; made != nil {
+		out.ID, out.ExpiresAtMs = made.ID, int64(made.ExpiresAt)
+	}
 	if out.DelayMs > 0 && !b.SelfPaced {
 		if err := s.awaitTurn(ctx, &out.CheckResponse); err != nil {
 			return nil, err
@@ -103,7 +112,7 @@ func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement],
 	if in.Body.Cost != nil {
 		req.Costs = []int64{*in.Body.Cost}
 	}
-	res, err := call[tkcoordv1.SettleResponse](ctx, tkcoordv1.Reservations_Settle_FullMethodName, req)
+	res, err := call[tkcoordv1.SettleResponse](ctx, tkcoordv1.Charges_Settle_FullMethodName, req)
 	if err != nil {
 		return nil, err
 	}

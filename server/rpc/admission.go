@@ -20,8 +20,7 @@ func priorityOf(method string) admission.Priority {
 	case throttlekitv1.RateLimiter_Check_FullMethodName, throttlekitv1.RateLimiter_CheckMany_FullMethodName,
 		throttlekitv1.RateLimiter_Peek_FullMethodName, throttlekitv1.RateLimiter_Forecast_FullMethodName,
 		throttlekitv1.RateLimiter_Debit_FullMethodName, throttlekitv1.RateLimiter_Admit_FullMethodName,
-		tkcoordv1.Edge_Decide_FullMethodName, tkcoordv1.Edge_PeekKey_FullMethodName, tkcoordv1.Reservations_Reserve_FullMethodName,
-		envoyv1.ShouldRateLimit:
+		tkcoordv1.Edge_Decide_FullMethodName, tkcoordv1.Charges_Charge_FullMethodName, envoyv1.ShouldRateLimit:
 		return admission.Normal
 	}
 	if isKeysMethod(method) {

@@ -59,6 +59,12 @@ func (s *Server) checkPermission(c *Caller, why error, method string, req policy
 	if c.Role == access.None && why != nil {
 		denial += ": " + why.Error()
 	}
+	return s.refuse(c, method, denial)
+}
+
+// refuse records that c may not make its call of method, for the reason denial, and returns the
+// result of checkPermission.
+func (s *Server) refuse(c *Caller, method, denial string) error {
 	lenient := s.cfg.Lenient && len(permissions[method]) > 0 && permissions[method][0] != access.Node &&
 		permissions[method][0] != access.Region
 	s.refusals.record(c, method, denial, !lenient)
@@ -113,7 +119,10 @@ func (s *Server) authorizeRelayed(ctx context.Context, who *Caller, c *call) err
 			return nil
 		}
 		req, _ := c.req.(policyRequest)
-		return s.checkPermission(who, nil, c.fullMethod, req)
+		if err := s.checkPermission(who, nil, c.fullMethod, req); err != nil || c.charge == nil {
+			return err
+		}
+		return s.authorizeCharge(who, c.fullMethod, c.charge)
 	case c.needs != policy.FleetLease:
 		return nil
 	case len(s.fleetGate.secrets()) > 0:

@@ -20,6 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -29,18 +30,18 @@ type call struct {
 	*operation
 	// number is the index of the operation in operations.
 	number uint32
+	// The request is either req or, if the operation is a charge, charge.
 	req    proto.Message
+	charge *fsm.Charge
 	// idempotencyKey is empty if the request has no idempotency key.
 	idempotencyKey string
 	// batch and position identify an item of Edge.Decide, which needs no idempotency key. batch is nil
 	// for all other calls. Its sequence ID is scoped to the caller, and the items of a batch share it.
 	batch    *tkcoordv1.BatchHeader
 	position uint32
-	// firstAttempt is true for an item that its edge sends for the first time.
-	firstAttempt bool
-	// requestedLimits has the limits of Envoy descriptors, for a check, a consumption or a refund. Only
-	// nodes can set it; see Call.requested_limits.
-	requestedLimits []int64
+	// refundLimit is the limit in the Envoy descriptor of a refund, or 0. Only nodes can set it;
+	// see Call.limits.
+	refundLimit int64
 	// maxPark bounds how long the call may wait for recalls. If it is 0, only its deadline does.
 	maxPark time.Duration
 	// secretDigest is the digest of the secret that a Fleet caller presented. It is nil if the
@@ -60,7 +61,7 @@ type call struct {
 
 	// scope identifies the caller that the idempotency key belongs to; see callerScope.
 	scope []byte
-	// reservationOwner identifies the caller of a Reserve or a Settle, and dryRun is
+	// reservationOwner identifies the caller of a reservation or a Settle, and dryRun is
 	// fsm.Settle.DryRun; see the same fields of tkcoordv1.Call.
 	reservationOwner []byte
 	dryRun           bool
@@ -70,21 +71,22 @@ type call struct {
 	// list allows all policies.
 	policies []string
 
-	// The result of the call is either err or res. index is the log index of the entry that decided
-	// the call or, for a read, of the last entry applied before the read. clock is the cluster time
-	// of the decision or read. index and clock are 0 if the cluster did not decide the call.
-	err   error
-	res   proto.Message
-	index uint64
-	clock clock.Millis
-	// wait is not nil if res is a denial that a recall may reverse; see dispatcher.awaitRecall.
+	// The result of the call is either err, or res for req, or charged for charge. index is the log
+	// index of the entry that decided the call or, for a read, of the last entry applied before the
+	// read. clock is the cluster time of the decision or read. index and clock are 0 if the cluster
+	// did not decide the call.
+	err     error
+	res     proto.Message
+	charged decide.Result
+	index   uint64
+	clock   clock.Millis
+	// wait is not nil if the result is a denial that a recall may reverse; see
+	// dispatcher.awaitRecall.
 	wait *fsm.Wait
-	// cacheAge is the age of res if the node has repeated it from its cache of denials.
-	cacheAge time.Duration
 }
 
-// newCall creates the call for a client's request. It takes the idempotency key from the request or
-// from the metadata in ctx, and fails if that key is malformed.
+// newCall creates the call for a client's request that is not a charge. It takes the idempotency
+// key from the request or from the metadata in ctx, and fails if that key is malformed.
 func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 	n := operationNumbers[typeName(req)]
 	c = &call{operation: operations[n], number: n, req: req, owner: ownerIn(ctx)}
@@ -94,7 +96,7 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 	if c.idempotencyKey != "" {
 		c.scope = callerScope(callerIn(ctx))
 	}
-	if n == reserveOperation || n == settleOperation {
+	if n == settleOperation {
 		c.reservationOwner = callerScope(callerIn(ctx))
 	}
 	if c.needs == policy.FleetLease {
@@ -103,42 +105,34 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 	return c, err
 }
 
-// neededOperation returns the operation that each policy of the call must support, or noPolicy.
-func (c *call) neededOperation() policy.Operation {
-	if len(extraParts(c.req)) > 0 {
-		return policy.Charge
-	}
-	return c.needs
+// isRead reports whether the leader answers the call from its state, without a log entry.
+func (c *call) isRead() bool {
+	return c.read != nil || c.charge != nil && c.charge.Mode == fsm.ModeTest
 }
 
 // isRepeatable reports whether the call can be sent again without being counted twice, because a
 // repetition has no effect or because the cluster recognizes it.
 func (c *call) isRepeatable() bool {
-	if c.batch != nil {
+	if c.batch != nil || c.idempotencyKey != "" || c.isRead() {
 		return true
 	}
-	if req, ok := c.req.(*tkcoordv1.ConsumeRequest); ok && c.idempotencyKey == "" {
-		return !slices.ContainsFunc(req.GetParts(), func(p *throttlekitv1.Part) bool { return p.GetCost() > 0 })
+	if c.charge != nil {
+		return c.charge.Reservation == nil && !slices.ContainsFunc(c.charge.Parts, func(p fsm.Part) bool { return p.Cost > 0 })
 	}
 	// The requests that have a field for an idempotency key are those that a repetition would count
 	// twice.
 	_, counts := c.req.(interface{ GetIdempotencyKey() string })
-	return !counts || c.idempotencyKey != ""
+	return !counts
 }
 
 // countKeys returns the number of keys, slots or budgets that the call names.
 func (c *call) countKeys() int {
+	if c.charge != nil {
+		return len(c.charge.Parts)
+	}
 	switch req := c.req.(type) {
-	case *throttlekitv1.CheckRequest:
-		return 1 + len(req.Also)
-	case *throttlekitv1.CheckManyRequest:
-		return len(req.Keys)
 	case *throttlekitv1.HeartbeatRequest:
 		return len(req.LeaseIds)
-	case *tkcoordv1.ConsumeRequest:
-		return len(req.Parts)
-	case *tkcoordv1.ReserveRequest:
-		return len(req.Parts)
 	case *tkcoordv1.SettleRequest:
 		return len(req.Costs)
 	case *tkcoordv1.SetKeysRequest:
@@ -151,22 +145,29 @@ func (c *call) countKeys() int {
 	return 1
 }
 
-// policy returns the name of the policy in the request, or "" if the request names no policy.
+// policy returns the name of the first policy in the request, or "" if the request names no policy.
 func (c *call) policy() string {
+	if c.charge != nil {
+		return c.charge.Parts[0].Policy
+	}
 	if r, ok := c.req.(interface{ GetPolicy() string }); ok {
 		return r.GetPolicy()
 	}
 	return ""
 }
 
-// namesLimit reports whether the call names a plan or a limit for any of its keys. Only the log of the
-// cluster that owns the policy can decide such a call.
-func (c *call) namesLimit() bool {
-	if r, ok := c.req.(interface{ GetPlan() string }); ok && r.GetPlan() != "" {
-		return true
+// policyNames iterates over the policy of each part of a charge, or yields the result of policy for
+// any other call.
+func (c *call) policyNames(yield func(string) bool) {
+	if c.charge == nil {
+		yield(c.policy())
+		return
 	}
-	hasPlan := func(p *throttlekitv1.Part) bool { return p.GetPlan() != "" }
-	return len(c.requestedLimits) > 0 || slices.ContainsFunc(extraParts(c.req), hasPlan)
+	for i := range c.charge.Parts {
+		if !yield(c.charge.Parts[i].Policy) {
+			return
+		}
+	}
 }
 
 // toWire encodes the call for forwarding to another node. trace is the encoded span of the request,
@@ -175,19 +176,28 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	if c.wire != nil {
 		return c.wire, nil
 	}
-	req, err := proto.Marshal(c.req)
+	w := &tkcoordv1.Call{
+		Operation: c.number, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
+		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position,
+		GateName: c.gateName, NoWait: c.noWait, ReservationOwner: c.reservationOwner, DryRun: c.dryRun,
+	}
+	req := c.req
+	if c.charge != nil {
+		req, w.Limits, w.FromMinimum = wire.ChargeToProto(c.charge), wire.LimitsToProto(c.charge.Parts), c.charge.FromMinimum
+	}
+	if c.refundLimit != 0 {
+		w.Limits = []*tkcoordv1.PartLimits{{Requested: c.refundLimit}}
+	}
+	if c.audit != nil {
+		w.Audit = wire.NoteToProto(c.audit)
+	}
+	var err error
+	w.Request, err = proto.Marshal(req)
 	if err != nil {
 		return nil, err
 	}
-	c.wire = &tkcoordv1.Call{
-		Operation: c.number, Request: req, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
-		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position,
-		GateName: c.gateName, NoWait: c.noWait, RequestedLimits: c.requestedLimits, ReservationOwner: c.reservationOwner, DryRun: c.dryRun,
-	}
-	if c.audit != nil {
-		c.wire.Audit = wire.NoteToProto(c.audit)
-	}
-	return c.wire, nil
+	c.wire = w
+	return w, nil
 }
 
 // decodeCall initializes c from a call that another node has forwarded. It sets c.err if the call
@@ -195,7 +205,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
 	c.scope, c.policies, c.owner = w.GetScope(), w.GetPolicies(), bound.Owner(w.GetOwner())
-	c.batch, c.position, c.noWait, c.requestedLimits = w.GetBatch(), w.GetPosition(), w.GetNoWait(), w.GetRequestedLimits()
+	c.batch, c.position, c.noWait = w.GetBatch(), w.GetPosition(), w.GetNoWait()
 	c.reservationOwner, c.dryRun = w.GetReservationOwner(), w.GetDryRun()
 	if w.GetAudit() != nil {
 		c.audit = new(wire.NoteFromProto(w.Audit))
@@ -205,9 +215,17 @@ func (c *call) decodeCall(w *tkcoordv1.Call) {
 		return
 	}
 	c.operation = operations[c.number]
-	c.req = c.newRequest()
-	if err := rpclimit.Unmarshal(w.GetRequest(), c.req, maxDecoded); err != nil {
-		c.err = &fsm.FieldError{Field: "request", Value: err.Error(), Want: "a " + string(typeName(c.req))}
+	req := c.newRequest()
+	switch err := rpclimit.Unmarshal(w.GetRequest(), req, maxDecoded); {
+	case err != nil:
+		c.err = &fsm.FieldError{Field: "request", Value: err.Error(), Want: "a " + string(typeName(req))}
+	case c.isCharge:
+		c.err = c.decodeCharge(req.(*tkcoordv1.ChargeRequest), w)
+	default:
+		c.req = req
+		if limits := w.GetLimits(); len(limits) > 0 {
+			c.refundLimit = limits[0].GetRequested()
+		}
 	}
 }
 
@@ -220,6 +238,9 @@ func (c *call) decodeReply(r *tkcoordv1.Reply) error {
 	c.wait = wire.WaitFromProto(r.GetWait())
 	if err := proto.Unmarshal(r.GetResponse(), c.res); err != nil {
 		return fmt.Errorf("%w: cannot decode the reply: %w", transport.ErrOutcomeUnknown, err)
+	}
+	if c.charge != nil {
+		return c.decodeChargeReply(c.res.(*tkcoordv1.ChargeResponse), r)
 	}
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/codes"
@@ -129,6 +130,21 @@ func reportedLimit(p *policy.Policy) int64 {
 	return int64(s.Limit())
 }
 
+// Find implements decide.Catalog.
+func (c *catalog) Find(name string) decide.Policy {
+	e := c.find(name)
+	if e == nil {
+		return decide.Policy{}
+	}
+	return decide.Policy{Policy: &e.Policy, ReportedLimit: e.reportedLimit, IsInherited: e.inherited}
+}
+
+// Version implements decide.Catalog.
+func (c *catalog) Version() uint64 { return c.current.Load().version }
+
+// Refresh implements decide.Catalog.
+func (c *catalog) Refresh() { c.refresh() }
+
 // find returns the entry of the named policy, or nil if there is none.
 func (c *catalog) find(name string) *catalogEntry { return c.current.Load().byName[name] }
 
@@ -144,23 +160,26 @@ func (c *catalog) policyOfWindow(name string) string {
 // require returns nil if all policies that c names exist and support its operation. Otherwise it
 // returns the status error that the ThrottleKit contract specifies.
 func (p *catalogSnapshot) require(c *call) error {
-	if c.needs == noPolicy {
+	needs := c.needs
+	if c.charge != nil {
+		needs = c.charge.Operation
+	}
+	if needs == noPolicy {
 		return nil
 	}
-	err := p.requireOne(c, c.policy())
-	for _, part := range extraParts(c.req) {
-		if err == nil {
-			err = p.requireOne(c, part.GetPolicy())
+	for name := range c.policyNames {
+		if e := p.byName[name]; e == nil || !e.Serves(needs) {
+			return p.policyError(c, name)
 		}
 	}
-	return err
+	return nil
 }
 
-func (p *catalogSnapshot) requireOne(c *call, name string) error {
+// policyError returns the error for a policy of c that does not exist, or does not support the
+// operation.
+func (p *catalogSnapshot) policyError(c *call, name string) error {
 	e := p.byName[name]
 	switch {
-	case e != nil && e.Serves(c.neededOperation()):
-		return nil
 	case c.needs == policy.FleetLease:
 		return wire.Error(codes.NotFound, "fleet: no leasable policy "+quoted(name)+"; leasable policies: "+p.fleetNames(),
 			reason.UnknownPolicy, nil)

@@ -23,7 +23,7 @@ const (
 	minBatchWeight = 16
 )
 
-// Decide executes the batches of checks and debits that one edge sends; see edge.proto. Each batch
+// Decide executes the batches of charges that one edge sends; see edge.proto. Each batch
 // has a goroutine of its own, so that a slow batch does not delay later ones.
 func (e *Edge) Decide(stream tkcoordv1.Edge_DecideServer) error {
 	ctx := stream.Context()

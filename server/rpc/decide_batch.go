@@ -17,11 +17,11 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
-	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -40,7 +40,7 @@ func weighBatch(req *tkcoordv1.DecideRequest) (weight, bytes int) {
 	repeated := listBytes * len(req.Items)
 	weight = admission.CallWeight + repeated/admission.BytesPerWeight
 	for _, item := range req.Items {
-		weight += itemWeight + len(item.GetCheck().GetAlso())
+		weight += itemWeight + len(item.GetCharge().GetParts()) - 1
 	}
 	return weight, proto.Size(req) + repeated
 }
@@ -53,19 +53,15 @@ type itemBatch struct {
 	begin time.Time
 	// owner is the caller against whose part of the bounds the items count.
 	owner bound.Owner
-	// confined is true if the caller may use only some policies.
-	confined bool
+	// skipsCache is the result of wantsIndex for the stream.
+	skipsCache bool
 }
 
-// A batchItem is one check or debit of an itemBatch.
+// A batchItem is one charge of an itemBatch.
 type batchItem struct {
-	call
+	decide.Item
 	// span is nil if tracing is off.
 	span trace.Span
-	// cacheable is the argument for dispatcher.updateCache.
-	cacheable cacheableRequest
-	// traits describes the item's policies to the edge.
-	traits []*tkcoordv1.PolicyTraits
 }
 
 // serveItems decides the items of one request, and passes their results to send. The items that this
@@ -73,8 +69,7 @@ type batchItem struct {
 // first response. Each other item goes on like a unary call, and its result is sent when it is ready.
 // The request passes the gate as a whole. If it is shed, the stream stays open.
 func (s *Server) serveItems(ctx context.Context, req *tkcoordv1.DecideRequest, send func(*tkcoordv1.DecideResponse)) {
-	b := &itemBatch{server: s, req: req, begin: time.Now(), owner: ownerIn(ctx)}
-	b.confined = s.isConfined(callerIn(ctx), tkcoordv1.Edge_Decide_FullMethodName)
+	b := &itemBatch{server: s, req: req, begin: time.Now(), owner: ownerIn(ctx), skipsCache: wantsIndex(ctx)}
 	if err := b.validate(); err != nil {
 		send(b.refusal(err))
 		return
@@ -134,8 +129,8 @@ func (b *itemBatch) validate() error {
 		case item.Position < next || item.Position >= fsm.MaxBatchItems:
 			want := fmt.Sprintf("ascending numbers below %d", fsm.MaxBatchItems)
 			return &fsm.FieldError{Field: "position", Value: fmt.Sprint(item.Position), Want: want}
-		case item.Request == nil:
-			return &fsm.FieldError{Field: "request", Value: "none", Want: "a check or a debit"}
+		case len(item.Charge.GetParts()) == 0:
+			return &fsm.FieldError{Field: "charge", Value: "no parts", Want: "at least one"}
 		}
 		next = item.Position + 1
 	}
@@ -149,37 +144,17 @@ func (b *itemBatch) validate() error {
 // decideTogether makes one attempt at all items that this cluster's log decides. It returns the items
 // that have their result, and those that need decideAlone.
 func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem) {
-	r, items := b.server.limiter, make([]batchItem, len(b.req.Items))
-	done = make([]*batchItem, 0, len(items))
-	together, calls := make([]*batchItem, 0, len(items)), make([]*call, 0, len(items))
+	items, all := make([]batchItem, len(b.req.Items)), make([]*decide.Item, len(b.req.Items))
 	for i := range items {
-		x := &items[i]
-		b.initItem(ctx, x, b.req.Items[i])
-		switch {
-		case x.err != nil:
-			done = append(done, x)
-		case r.dispatcher.belongsToParent(&x.call):
-			slow = append(slow, x)
-		case x.answerFromCache(ctx, r.dispatcher, b.begin):
-			done = append(done, x)
-		default:
-			together, calls = append(together, x), append(calls, &x.call)
-		}
-	}
-	if len(calls) == 0 {
-		return done, slow
+		b.initItem(ctx, &items[i], b.req.Items[i])
+		all[i] = &items[i].Item
 	}
 	ctx, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
-	r.dispatcher.dispatchAllOnce(ctx, calls)
-	received := time.Now()
-	for _, x := range together {
-		if x.err == nil {
-			x.err = r.dispatcher.updateCache(&x.call, x.cacheable, b.begin, received)
-		}
-		retries := x.err != nil && ctx.Err() == nil &&
-			(canRetry(&x.call, x.err) || errors.Is(x.err, fsm.ErrForward) || r.dispatcher.mayNeedMinimum(&x.call, x.err))
-		if retries || r.dispatcher.isCutOffFromShadow(&x.call, x.err) || x.err == nil && x.wait != nil {
+	b.server.Decider().Attempt(ctx, b.begin, all)
+	done = make([]*batchItem, 0, len(items))
+	for i := range items {
+		if x := &items[i]; x.IsPending {
 			slow = append(slow, x)
 		} else {
 			done = append(done, x)
@@ -188,64 +163,53 @@ func (b *itemBatch) decideTogether(ctx context.Context) (done, slow []*batchItem
 	return done, slow
 }
 
-// initItem makes x the call for an item, and starts its span. It sets x.err if the caller may not use
-// the item's policies.
+// initItem makes x the request for an item, and starts its span. It sets x.Err if the item is not
+// one that a batch may have, or if the caller may not use its policies.
 func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.BatchItem) {
-	var req policyRequest
-	if check := item.GetCheck(); check != nil {
-		shortenKeys(check)
-		x.req, x.number, req = check, checkOperation, check
-	} else {
-		debit := item.GetDebit()
-		debit.Key = escrow.KeyOf(debit.Key)
-		x.req, x.number, req = debit, debitOperation, debit
+	x.Charge, x.Err = wire.ChargeFromProto(item.Charge)
+	// An item is counted and traced like the unary call that does the same.
+	x.Caller = decide.Caller{Method: throttlekitv1.RateLimiter_Check_FullMethodName, Owner: b.owner}
+	if x.Operation == policy.Debit {
+		x.Caller.Method = throttlekitv1.RateLimiter_Debit_FullMethodName
 	}
-	x.operation, x.batch, x.position = operations[x.number], b.req.Header, item.Position
-	x.owner, x.firstAttempt = b.owner, !b.req.Retry
-	x.maxPark = min(max(time.Duration(item.WaitMs)*time.Millisecond, time.Nanosecond), maxParkTime)
-	x.traits = wire.ItemTraits(item, b.server.catalog.findTraits)
+	x.Once = decide.Once{Batch: b.req.Header, Position: item.Position, IsRetry: b.req.Retry}
+	x.MaxWait = min(max(time.Duration(item.WaitMs)*time.Millisecond, time.Nanosecond), maxParkTime)
+	x.SkipsCache = b.skipsCache
 	if traces := b.server.traces; traces != nil {
-		x.span = traces.startItem(ctx, x.fullMethod, item.Trace)
-		x.trace = traces.encodeSpan(x.context(ctx))
+		x.span = traces.startItem(ctx, x.Caller.Method, item.Trace)
 	}
-	if b.confined {
-		x.err = b.server.checkPermission(callerIn(ctx), nil, x.fullMethod, req)
+	x.Context = x.withSpan(ctx)
+	switch {
+	case x.Err != nil:
+	case x.Mode != fsm.ModeAll || x.Reservation != nil:
+		x.Err = &fsm.FieldError{Field: "charge", Value: "a mode or a reservation", Want: "neither in a batch"}
+	default:
+		x.Err = b.server.authorizeCharge(callerIn(ctx), x.Caller.Method, &x.Charge)
 	}
 }
 
-// answerFromCache reports whether the node's cache of denials has provided the item's result.
-func (x *batchItem) answerFromCache(ctx context.Context, d *dispatcher, now time.Time) (found bool) {
-	if !needsLogDecision(ctx, &x.call) {
-		x.cacheable, found = d.answerFromCache(&x.call, now)
-	}
-	return found
-}
-
-// context returns the context of the batch with the item's span.
-func (x *batchItem) context(ctx context.Context) context.Context {
+// withSpan returns ctx with the item's span.
+func (x *batchItem) withSpan(ctx context.Context) context.Context {
 	if x.span == nil {
 		return ctx
 	}
 	return trace.ContextWithSpan(ctx, x.span)
 }
 
-// decideAlone decides an item of a batch in the same way as a unary call, and stores the result in x. It
-// never uses the node's tier, because only the log recognizes a retry. x.err is the error of an earlier
-// attempt, or nil if there was none. ctx is the context of the batch, and stream is that of its stream.
+// decideAlone completes a pending item in the same way as a unary call. ctx is the context of the
+// batch, and stream is that of its stream.
 func (b *itemBatch) decideAlone(ctx, stream context.Context, x *batchItem) {
-	earlier := x.err
-	hasNoEffect := earlier == nil || errors.Is(earlier, fsm.ErrForward) || errors.Is(earlier, region.ErrParentUnreachable)
-	x.firstAttempt = x.firstAttempt && hasNoEffect && x.wait == nil
-	if deadline, ok := ctx.Deadline(); ok && hasNoEffect {
+	if deadline, ok := ctx.Deadline(); ok && x.HasHadNoEffect() {
 		// The item may wait for a recall, here or at the root, even beyond the timeout of the batch.
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithDeadline(context.WithoutCancel(ctx), deadline.Add(x.maxPark))
+		ctx, cancel = context.WithDeadline(context.WithoutCancel(ctx), deadline.Add(x.MaxWait))
 		defer cancel()
 		defer context.AfterFunc(stream, cancel)()
 	}
-	x.err = b.server.limiter.dispatcher.dispatch(x.context(ctx), &x.call)
+	earlier := x.Err
+	b.server.Decider().Complete(x.withSpan(ctx), b.begin, &x.Item)
 	if errors.Is(earlier, transport.ErrOutcomeUnknown) {
-		x.err = keepOutcomeUnknown(x.err)
+		x.Err = keepOutcomeUnknown(x.Err)
 	}
 }
 
@@ -256,28 +220,18 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 	results := make([]tkcoordv1.BatchResult, len(items)) // All results share one allocation.
 	for i, x := range items {
 		result := &results[i]
-		res.Results[i], result.Position = result, x.position
-		if x.err != nil {
+		res.Results[i], result.Position = result, x.Once.Position
+		if x.Err != nil {
 			result.Status = encodeStatus(status.Convert(b.finishFailed(ctx, x, took)))
 			continue
 		}
-		result.Index, result.ClockMs, result.Policies = x.index, int64(x.clock), x.traits
-		switch r := x.res.(type) {
-		case *throttlekitv1.CheckResponse:
-			result.Decision, result.Parts = r.Decision, r.Parts
-			b.server.limiter.recordCheck(x.context(ctx), x.req.(*throttlekitv1.CheckRequest), r, took)
-		case *throttlekitv1.DebitResponse:
-			result.Decision = r.Decision
-			debit := x.req.(*throttlekitv1.DebitRequest)
-			b.server.limiter.recorder.recordOutcome(x.context(ctx), b.server.catalog.find(debit.Policy), debit.Key, r.Decision)
-		}
-		if !result.Decision.GetAllowed() || result.Decision.Shadow {
-			_, cacheable := b.server.catalog.current.Load().cacheableCall(&x.call)
+		result.Index, result.Response = x.Result.Index, b.server.catalog.chargeResponse(&x.Charge, &x.Result)
+		if d := result.Response.Decision; !d.Allowed || d.Shadow {
 			// The age is rounded up, so that the edge cannot take the denial for newer than a
 			// change of its key.
-			result.NoCache, result.CacheAgeMs = !cacheable || x.wait != nil, uint32((x.cacheAge+time.Millisecond-1)/time.Millisecond)
+			result.NoCache, result.CacheAgeMs = !x.MayBeRepeated(), uint32((x.Result.CacheAge+time.Millisecond-1)/time.Millisecond)
 		}
-		b.server.observeCall(x.fullMethod, codes.OK, took)
+		b.server.observeCall(x.Caller.Method, codes.OK, took)
 		endItem(x.span, nil)
 	}
 	return res
@@ -285,15 +239,14 @@ func (b *itemBatch) response(ctx context.Context, items []*batchItem) *tkcoordv1
 
 // finishFailed records an item that has failed after the time took, and returns its status error.
 func (b *itemBatch) finishFailed(ctx context.Context, x *batchItem, took time.Duration) error {
-	r := b.server.limiter
-	public := publicStatus(x.err, r.log)
+	public := publicStatus(x.Err, b.server.cfg.Log)
 	endItem(x.span, public)
 	if reason.Of(public) == reason.SequenceEpoch { // This is a step of the protocol. The item is counted when it comes again.
 		return public
 	}
-	b.server.observeCall(x.fullMethod, status.Code(public), took)
-	if x.number == checkOperation && status.Code(public) == codes.Unavailable && !errors.Is(ctx.Err(), context.Canceled) {
-		r.noteUndecided(ctx, b.begin, 1, x.err)
+	b.server.observeCall(x.Caller.Method, status.Code(public), took)
+	if x.Operation != policy.Debit && status.Code(public) == codes.Unavailable {
+		b.server.route.Diagnose(ctx, b.begin, 1, x.Err) // This counts the check as undecided. The edge applies its own fail mode.
 	}
 	return public
 }

@@ -24,7 +24,6 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/edge"
@@ -66,13 +65,18 @@ func newBatchSender(t *testing.T, conn *grpc.ClientConn) *batchSender {
 	return s
 }
 
-func checkItem(policy, key string, cost int64, also ...*throttlekitv1.Part) *tkcoordv1.BatchItem {
-	check := &throttlekitv1.CheckRequest{Policy: policy, Key: key, Cost: cost, Also: also}
-	return &tkcoordv1.BatchItem{Request: &tkcoordv1.BatchItem_Check{Check: check}}
+func checkItem(policy, key string, cost int64, also ...*tkcoordv1.ChargePart) *tkcoordv1.BatchItem {
+	charge := &tkcoordv1.ChargeRequest{Parts: append([]*tkcoordv1.ChargePart{{Policy: policy, Key: key, Cost: cost}}, also...)}
+	if len(also) == 0 {
+		charge.Operation = tkcoordv1.ChargeOperation_CHARGE_OPERATION_CHECK
+	}
+	return &tkcoordv1.BatchItem{Charge: charge}
 }
 
 func debitItem(policy string, tokens int64) *tkcoordv1.BatchItem {
-	return &tkcoordv1.BatchItem{Request: &tkcoordv1.BatchItem_Debit{Debit: &throttlekitv1.DebitRequest{Policy: policy, Tokens: tokens}}}
+	item := checkItem(policy, "", tokens)
+	item.Charge.Operation = tkcoordv1.ChargeOperation_CHARGE_OPERATION_DEBIT
+	return item
 }
 
 func (s *batchSender) request(number uint64, items ...*tkcoordv1.BatchItem) *tkcoordv1.DecideRequest {
@@ -142,14 +146,14 @@ func TestWeighBatch(t *testing.T) {
 		req.Items = append(req.Items, checkItem("mine", "k", 1))
 	}
 	plain, _ := weighBatch(req)
-	req.Items[0] = checkItem("mine", "k", 1, &throttlekitv1.Part{}, &throttlekitv1.Part{})
+	req.Items[0] = checkItem("mine", "k", 1, &tkcoordv1.ChargePart{}, &tkcoordv1.ChargePart{})
 	if weight, _ := weighBatch(req); weight != plain+2 {
 		t.Errorf("with two more keys, the weight is %d, want %d", weight, plain+2)
 	}
 	for i := range uint64(fsm.MaxUnacknowledged) {
 		req.Header.Unacknowledged = append(req.Header.Unacknowledged, (i+1)<<50)
 	}
-	cmd, err := wire.SequencedCommand(req.Header, 0, &fsm.Check{Policy: "mine", Keys: []string{"k"}, Cost: 1})
+	cmd, err := wire.SequencedCommand(req.Header, 0, &fsm.Charge{Parts: []fsm.Part{{Policy: "mine", Key: "k", Cost: 1}}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -161,29 +165,32 @@ func TestWeighBatch(t *testing.T) {
 
 // An error affects only its own item.
 func testItemErrors(t *testing.T, s *batchSender) {
+	reservation := checkItem("mine", "k", 1)
+	reservation.Charge.Reservation = &tkcoordv1.ReservationTerms{}
 	cases := []struct {
 		item *tkcoordv1.BatchItem
 		want codes.Code
 	}{
 		{checkItem("mine", "k", 1), codes.OK},
 		{checkItem("theirs", "k", 1), codes.PermissionDenied},
-		{checkItem("mine", "k", 1, &throttlekitv1.Part{Policy: "theirs"}), codes.PermissionDenied},
+		{checkItem("mine", "k", 1, &tkcoordv1.ChargePart{Policy: "theirs"}), codes.PermissionDenied},
 		{debitItem("theirs", 1), codes.PermissionDenied},
 		{checkItem("missing", "k", 1), codes.NotFound},
 		{checkItem("tokens", "k", 1), codes.Unimplemented},
 		{debitItem("tokens", 1<<62), codes.InvalidArgument},
-		{checkItem("mine", "k", 1, &throttlekitv1.Part{Policy: "mine", Cost: 1 << 62}), codes.InvalidArgument},
+		{checkItem("mine", "k", 1, &tkcoordv1.ChargePart{Policy: "mine", Cost: 1 << 62}), codes.InvalidArgument},
 		{checkItem("mine", strings.Repeat("long", 200_000), 1), codes.OK},
-		{checkItem("mine", "\x00", 1, &throttlekitv1.Part{Policy: "mine"}), codes.OK},
+		{checkItem("mine", "\x00", 1, &tkcoordv1.ChargePart{Policy: "mine"}), codes.OK},
 		{debitItem("tokens", 1), codes.OK},
+		{reservation, codes.InvalidArgument},
 	}
 	var items []*tkcoordv1.BatchItem
 	for _, c := range cases {
 		items = append(items, c.item)
 	}
 	for i, r := range s.send(2, items...) {
-		if err := statusOf(r.Status); status.Code(err) != cases[i].want || r.Decision.GetAllowed() != (err == nil) {
-			t.Errorf("item %d: %v, %v, want %v", i, r.Decision, err, cases[i].want)
+		if err := statusOf(r.Status); status.Code(err) != cases[i].want || r.Response.GetDecision().GetAllowed() != (err == nil) {
+			t.Errorf("item %d: %v, %v, want %v", i, r.Response.GetDecision(), err, cases[i].want)
 		}
 	}
 }
@@ -198,7 +205,7 @@ func testMalformedBatches(t *testing.T, s *batchSender) {
 		"many epochs":       func(r *tkcoordv1.DecideRequest) { r.Header.Epochs = make([]uint64, 100) },
 		"repeated position": func(r *tkcoordv1.DecideRequest) { r.Items[1].Position = 0 },
 		"high position":     func(r *tkcoordv1.DecideRequest) { r.Items[1].Position = 1 << 31 },
-		"empty item":        func(r *tkcoordv1.DecideRequest) { r.Items[1].Request = nil },
+		"empty item":        func(r *tkcoordv1.DecideRequest) { r.Items[1].Charge = nil },
 		"other cluster":     func(r *tkcoordv1.DecideRequest) { r.ClusterId = "other" },
 	} {
 		req := s.request(2, checkItem("mine", "odd", 1), checkItem("mine", "odd", 1))
@@ -208,7 +215,7 @@ func testMalformedBatches(t *testing.T, s *batchSender) {
 			t.Errorf("%s: %v, want a refusal", name, res)
 		}
 	}
-	if d := s.send(2, checkItem("mine", "odd", 1))[0].Decision; d.GetRemaining() != 99 {
+	if d := s.send(2, checkItem("mine", "odd", 1))[0].Response.GetDecision(); d.GetRemaining() != 99 {
 		t.Errorf("afterwards: %v, want the first charge", d)
 	}
 }

@@ -12,12 +12,13 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -29,7 +30,6 @@ type dispatcher struct {
 	relays  *relays
 	gate    *admission.Gate
 	catalog *catalog
-	denials denialCache
 	// forwarder has the connections to the other nodes.
 	forwarder *Forwarder
 	// waiters bounds the calls that are parked during recalls.
@@ -66,30 +66,17 @@ func (notInitializedError) Unwrap() error { return errLeaderless }
 //     retry a call that could then count twice; see call.isRepeatable.
 //   - Any other error, from this node, the leader or the parent, means that the call was rejected.
 //
-// A check or debit that repeats a recent denial is answered from the denialCache instead. A call under
-// policies in shadow mode is allowed even if nobody can decide it.
+// A call under a policy in shadow mode is allowed even if nobody can decide it. c must not be a
+// charge, because package decide chooses the way of those.
 func (d *dispatcher) dispatch(ctx context.Context, c *call) error {
-	if err := d.dispatchToCacheOrLog(ctx, c); err != nil {
-		return d.decideWithoutShadow(ctx, c, err)
+	err := d.dispatchToLog(ctx, c)
+	if decide.IsUndecided(err) && d.allowInShadow(c) {
+		return nil
 	}
-	return nil
+	return err
 }
 
-// dispatchToCacheOrLog implements dispatch, except for the failures that shadow mode hides.
-func (d *dispatcher) dispatchToCacheOrLog(ctx context.Context, c *call) error {
-	if needsLogDecision(ctx, c) {
-		return d.dispatchToLog(ctx, c)
-	}
-	switch req := c.req.(type) {
-	case *throttlekitv1.CheckRequest, *throttlekitv1.DebitRequest:
-		return d.dispatchCached(ctx, c)
-	case *throttlekitv1.CheckManyRequest:
-		return d.dispatchCheckMany(ctx, c, req)
-	}
-	return d.dispatchToLog(ctx, c)
-}
-
-// dispatchToLog is like dispatch, but does not use the cache of denials.
+// dispatchToLog is like dispatch, but has no exception for shadow mode.
 func (d *dispatcher) dispatchToLog(ctx context.Context, c *call) error {
 	if d.inRegion() {
 		return d.dispatchInRegion(ctx, c)
@@ -97,28 +84,22 @@ func (d *dispatcher) dispatchToLog(ctx context.Context, c *call) error {
 	return d.dispatchInCluster(ctx, c)
 }
 
-// dispatchInCluster is like dispatchToLog, but never forwards to the parent cluster. If c.wait is set,
-// an earlier attempt has found that c must wait for a recall, and c waits first.
+// dispatchInCluster is like dispatchToLog, but never forwards to the parent cluster.
 func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
-	if c.wait == nil {
-		if err := d.dispatchUntilDecided(ctx, c); err != nil {
-			return err
-		}
+	if err := d.dispatchUntilDecided(ctx, c); err != nil {
+		return err
 	}
 	if c.wait != nil {
 		if err := d.awaitRecall(ctx, c); err != nil {
 			return err
 		}
 	}
-	if req, ok := c.req.(*throttlekitv1.CheckManyRequest); ok && c.wait != nil && c.idempotencyKey == "" {
-		return d.decideOtherKeys(ctx, c, req)
-	}
 	if c.wait != nil && c.isKeyCall() {
 		if err := d.adjustDespiteRecall(ctx, c); err != nil {
 			return err
 		}
 	}
-	sendIndexHeaders(ctx, c)
+	sendIndexHeaders(ctx, c.index, c.clock)
 	return nil
 }
 
@@ -146,22 +127,29 @@ func (d *dispatcher) dispatchUntilDecided(ctx context.Context, c *call) error {
 	}
 }
 
-// sendIndexHeaders sends reason.IndexHeader and reason.ClockHeader if the client asked for them.
-func sendIndexHeaders(ctx context.Context, c *call) {
-	if c.index == 0 || metadata.ValueFromIncomingContext(ctx, reason.IndexHeader) == nil {
+// wantsIndex reports whether the client asks for reason.IndexHeader. It then expects the position
+// of its own decision in the log, so its request must not be answered from the cache of denials.
+func wantsIndex(ctx context.Context) bool {
+	return metadata.ValueFromIncomingContext(ctx, reason.IndexHeader) != nil
+}
+
+// sendIndexHeaders sends reason.IndexHeader and reason.ClockHeader if the client asked for them,
+// unless index is 0.
+func sendIndexHeaders(ctx context.Context, index uint64, at clock.Millis) {
+	if index == 0 || !wantsIndex(ctx) {
 		return
 	}
 	// SetHeader fails only if the response has already been sent.
 	_ = grpc.SetHeader(ctx, metadata.Pairs(
-		reason.IndexHeader, strconv.FormatUint(c.index, 10),
-		reason.ClockHeader, strconv.FormatInt(int64(c.clock), 10),
+		reason.IndexHeader, strconv.FormatUint(index, 10),
+		reason.ClockHeader, strconv.FormatInt(int64(at), 10),
 	))
 }
 
 // dispatchOnce makes one attempt to execute c at the current leader, which may be this node.
 // leaderChanged is closed when the leader changes.
 func (d *dispatcher) dispatchOnce(ctx context.Context, c *call, leaderChanged <-chan struct{}) error {
-	if c.needs == policy.Peek && mutant.Active(mutant.LocalRead) {
+	if mutant.Active(mutant.LocalRead) && c.charge != nil && c.charge.Operation == policy.Peek {
 		return d.readReplica(c)
 	}
 	l, ok := d.node.Leader()

@@ -13,10 +13,14 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 )
 
 const (
@@ -151,15 +155,27 @@ func testFailMode(t *testing.T) {
 	var asking sync.WaitGroup // The calls run concurrently, because each one waits for its timeout.
 	var undecided atomic.Int64
 	for _, fail := range []FailMode{FailClosed, FailOpen} {
-		r := &RateLimiter{dispatcher: d, failMode: fail, countUndecided: func(n int) { undecided.Add(int64(n)) }, log: alone.cfg.Log}
+		r := alone.newLimiter(d, fail, func(n int) { undecided.Add(int64(n)) })
 		for policy, limit := range limit {
 			want := &throttlekitv1.Decision{Limit: limit, Reason: throttlekitv1.Reason_REASON_UNAVAILABLE}
-			want.ExactRetryAfterMs = new(unavailableRetryDelay.Milliseconds())
+			want.ExactRetryAfterMs = new(decide.UnavailableRetryDelay.Milliseconds())
 			if fail == FailOpen && policy != "global" { // A federated policy never fails open.
 				want.Allowed, want.Remaining, want.ExactRetryAfterMs = true, limit, nil
 			}
+			// A federated policy denies until the end of its window, which the contract's fields
+			// report.
+			clearWindow := func(all ...*throttlekitv1.Decision) {
+				for _, d := range all {
+					if policy == "global" && d.GetResetAt() > 0 && d.RetryAfterMs > d.TrueRetryAfterMs() {
+						d.ResetAt, d.RetryAfterMs = 0, 0
+					} else if policy == "global" {
+						t.Errorf("fail %s: %v, want a denial until the end of the window", fail, d)
+					}
+				}
+			}
 			asking.Go(func() {
 				res, err := r.CheckMany(shortContext(t), &throttlekitv1.CheckManyRequest{Policy: policy, Keys: []string{"a", "b", "a"}})
+				clearWindow(res.GetDecisions()...)
 				if err != nil || fmt.Sprint(res.Decisions) != fmt.Sprint([]*throttlekitv1.Decision{want, want, want}) {
 					t.Errorf("fail %s: CheckMany of %s: %v, %v, want 3 times %v", fail, policy, res, err, want)
 				}
@@ -170,6 +186,7 @@ func testFailMode(t *testing.T) {
 			}
 			asking.Go(func() {
 				one, err := r.Check(shortContext(t), req)
+				clearWindow(one.GetDecision())
 				if err != nil || one.Decision.String() != want.String() {
 					t.Errorf("fail %s: Check of %s: %v, %v, want %v", fail, policy, one, err, want)
 				}
@@ -177,7 +194,7 @@ func testFailMode(t *testing.T) {
 		}
 		// A stack with a federated part is never allowed.
 		asking.Go(func() {
-			r := &RateLimiter{dispatcher: d, failMode: fail, countUndecided: func(int) {}, log: alone.cfg.Log}
+			r := alone.newLimiter(d, fail, func(int) {})
 			res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{
 				Policy: "spaced", Also: []*throttlekitv1.Part{{Policy: "global"}},
 			})
@@ -236,15 +253,12 @@ func testFailMode(t *testing.T) {
 	// The fail mode also applies to a policy that the replica has, but the catalog does not have yet.
 	late := &catalog{replica: alone.node.Replica()}
 	late.current.Store(newCatalogSnapshot(0, nil))
-	r := &RateLimiter{
-		dispatcher: &dispatcher{node: d.node, relays: d.relays, gate: d.gate, catalog: late, log: d.log}, failMode: FailOpen,
-		countUndecided: func(int) {}, log: d.log,
-	}
+	r := alone.newLimiter(&dispatcher{node: d.node, relays: d.relays, gate: d.gate, catalog: late, log: d.log}, FailOpen, func(int) {})
 	if res, err := r.Check(shortContext(t), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil || !res.Decision.Allowed {
 		t.Errorf("a policy that came a moment ago: %v, %v, want what the fail mode says", res, err)
 	}
 
-	r = &RateLimiter{dispatcher: d, failMode: FailClosed, countUndecided: func(int) {}, log: alone.cfg.Log}
+	r = alone.newLimiter(d, FailClosed, func(int) {})
 	begin := time.Now()
 	if _, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window"}); err != nil {
 		t.Error(err)
@@ -252,6 +266,33 @@ func testFailMode(t *testing.T) {
 	if took := time.Since(begin); took < defaultLeaderWait-50*time.Millisecond {
 		t.Errorf("a check without a deadline waited %v for a leader, want %v", took, defaultLeaderWait)
 	}
+}
+
+// newLimiter returns a RateLimiter of the node that has its own dispatcher and fail mode, and runs
+// no probes.
+func (s *Server) newLimiter(d *dispatcher, fail FailMode, countUndecided func(int)) *RateLimiter {
+	route := &chargeRoute{dispatcher: d, countUndecided: countUndecided}
+	return &RateLimiter{dispatcher: d, charges: &Charges{dispatcher: d, decider: route.newDecider(fail, nil), authorize: s.authorizeCharge}}
+}
+
+// newClientCall is like newCall, but also takes a check or a charge, as their handlers would.
+func newClientCall(ctx context.Context, req proto.Message) (*call, error) {
+	r := &decide.Request{Caller: decide.Caller{Scope: callerScope(callerIn(ctx)), Owner: ownerIn(ctx)}}
+	var err error
+	switch req := req.(type) {
+	case *throttlekitv1.CheckRequest:
+		r.Caller.Method, r.Once.Key = throttlekitv1.RateLimiter_Check_FullMethodName, req.IdempotencyKey
+		r.Charge, err = wire.CheckCommand(req)
+	case *tkcoordv1.ChargeRequest:
+		r.Caller.Method, r.Once.Key = tkcoordv1.Charges_Charge_FullMethodName, req.IdempotencyKey
+		r.Charge, err = wire.ChargeFromProto(req)
+	default:
+		return newCall(ctx, req)
+	}
+	if r.Reservation != nil {
+		r.Reservation.Owner = string(r.Caller.Scope)
+	}
+	return newChargeCall(r), err
 }
 
 // shortContext returns a context with a timeout of two seconds.
@@ -353,7 +394,7 @@ func TestNewPolicyAtAFollower(t *testing.T) {
 		node: n.node, relays: n.relays, gate: n.gate, catalog: &catalog{replica: n.node.Replica()}, log: slog.New(slog.DiscardHandler),
 	}
 	d.catalog.current.Store(newCatalogSnapshot(0, nil)) // Start with an empty catalog.
-	r := &RateLimiter{dispatcher: d, failMode: FailClosed, countUndecided: func(int) {}, log: d.log}
+	r := n.newLimiter(d, FailClosed, func(int) {})
 	res, err := r.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "window", Key: "k"})
 	if err != nil || !res.Decision.Allowed {
 		t.Errorf("check: %v, %v", res, err)

@@ -4,12 +4,9 @@ import (
 	"context"
 
 	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 )
@@ -69,17 +66,4 @@ func (s *Server) Policies() (all []*policy.Policy, changed <-chan struct{}) {
 		all = append(all, &e.Policy)
 	}
 	return all, changed
-}
-
-// Peek asks the leader for the decision that a check with a cost of 1 would get. Like CheckStack,
-// it waits for a leader.
-func (s *Server) Peek(ctx context.Context, policy, key string) (strategy.Decision, error) {
-	c, err := newCall(context.Background(), &throttlekitv1.PeekRequest{Policy: policy, Key: key})
-	if err == nil {
-		err = s.limiter.dispatcher.dispatch(withCaller(ctx, nil), c)
-	}
-	if err != nil {
-		return strategy.Decision{}, err
-	}
-	return wire.DecisionFromProto(c.res.(*throttlekitv1.PeekResponse).Decision), nil
 }

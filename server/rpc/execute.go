@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -30,7 +31,7 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 	requests, callOf := make([]transport.Request, 0, len(calls)), make([]*call, 0, len(calls))
 	var reads []*call
 	for _, c := range calls {
-		if c.read != nil || policies.require(c) != nil {
+		if c.isRead() || policies.require(c) != nil {
 			// NB: An unknown policy is also handled as a read, because only a leader that has
 			// passed a read barrier can be sure that the policy does not exist.
 			reads = append(reads, c)
@@ -69,7 +70,11 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 		if a.First != nil {
 			c.index, c.clock = a.First.Index, a.First.Now
 		}
-		c.res, c.err = c.toResponse(d, c.req, a)
+		if c.charge != nil {
+			c.charged = decide.ResultOf(&a.Result, c.index, c.clock)
+		} else {
+			c.res, c.err = c.toResponse(d, c.req, a)
+		}
 	}
 	reading.Wait()
 }
@@ -77,10 +82,10 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 // buildCommand returns the state machine command for a write whose policy exists. If the call needs
 // no command, buildCommand stores the response in c and returns nil.
 func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
-	cmd, err := c.toCommand(d, c.req)
-	if err == nil && len(c.requestedLimits) > 0 {
-		cmd, err = c.addRequestedLimits(cmd)
+	if c.charge != nil {
+		return c.wrapCommand(c.chargeCommand())
 	}
+	cmd, err := c.toCommand(d, c.req)
 	if err != nil {
 		return nil, err
 	}
@@ -91,14 +96,22 @@ func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
 	if err := d.confineSlots(c, cmd); err != nil {
 		return nil, err
 	}
-	c.completeReservationCommand(cmd)
+	if settle, ok := cmd.(*fsm.Settle); ok {
+		settle.Owner, settle.DryRun = string(c.reservationOwner), c.dryRun
+	}
 	if c.isKeyCall() {
 		return c.wrapKeyCommand(cmd), nil
 	}
+	return c.wrapCommand(cmd)
+}
+
+// wrapCommand returns the command for the log that executes cmd on behalf of the caller of c, and
+// only once if c has an idempotency key or is an item of a batch.
+func (c *call) wrapCommand(cmd fsm.Command) (fsm.Command, error) {
 	if c.batch == nil {
 		return fsm.OnBehalfOf(c.owner, c.makeIdempotent(cmd)), nil
 	}
-	cmd, err = wire.SequencedCommand(c.batch, c.position, cmd)
+	cmd, err := wire.SequencedCommand(c.batch, c.position, cmd)
 	if err != nil {
 		return nil, err
 	}
@@ -131,7 +144,7 @@ func (d *dispatcher) readAfterBarrier(ctx context.Context, calls []*call) {
 		}
 		switch {
 		case c.err != nil:
-		case c.read == nil:
+		case !c.isRead():
 			// The write's policy exists after all. ErrNotLeader causes a retry, which will find the
 			// policy in the catalog.
 			c.err = fmt.Errorf("%w: the leader has only just learned of the policy", transport.ErrNotLeader)
@@ -148,7 +161,12 @@ func (d *dispatcher) readReplica(c *call) error {
 	var err error
 	d.node.Replica().Query(func(m *fsm.Machine) {
 		c.index = m.Index()
-		c.res, err = c.read(m, c.req, c.clock)
+		if c.charge != nil {
+			c.clock = max(c.clock, m.Now())
+			c.charged.Decisions, err = m.Test(c.charge, c.clock)
+		} else {
+			c.res, err = c.read(m, c.req, c.clock)
+		}
 	})
 	return d.toContractError(c, err)
 }

@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -11,13 +10,16 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
@@ -222,6 +224,55 @@ func (r *HTTPRequest) IdempotencyKey() (string, error) {
 // span of a gRPC call. Every call but a first one of the method that BeginHTTP was given is authorized
 // anew. The error is a status error.
 func (r *HTTPRequest) Call(ctx context.Context, method string, req proto.Message) (res any, err error) {
+	err = r.asCall(ctx, method, func(ctx context.Context, confined bool) error {
+		encoded, err := proto.Marshal(req) // The gate weighs and bounds encoded requests.
+		limit := MaxMessage
+		if wire.CarriesPolicies(method) {
+			limit = wire.MaxUploadBytes
+		}
+		switch {
+		case err != nil:
+			return errInvalidUTF8
+		case len(encoded) > limit:
+			return status.Errorf(codes.InvalidArgument, "the request is too large: encoded, it has more than %d bytes", limit)
+		case r.server.unary[method] == nil:
+			return status.Errorf(codes.Unimplemented, "this node does not serve %s", method)
+		}
+		res, err = r.server.unary[method](ctx, confined, rpclimit.Encoded(encoded))
+		return err
+	})
+	return res, err
+}
+
+var errInvalidUTF8 = status.Error(codes.InvalidArgument, "a string in the request is not valid UTF-8")
+
+// Charge is like Call for a method that charges or tests a cost, and takes the request in the form
+// that the method's handler would give it. It shortens the long keys in req. If holds is true,
+// Charge waits for the delay of a leaky bucket.
+func (r *HTTPRequest) Charge(ctx context.Context, method string, req *decide.Request, holds bool) (res decide.Result, err error) {
+	err = r.asCall(ctx, method, func(ctx context.Context, _ bool) error {
+		bytes := 0
+		for i := range req.Parts {
+			p := &req.Parts[i]
+			if !utf8.ValidString(p.Policy) || !utf8.ValidString(p.Key) || !utf8.ValidString(p.Requested.Plan) {
+				return errInvalidUTF8
+			}
+			bytes, p.Key = bytes+len(p.Policy)+len(p.Key)+len(p.Requested.Plan), escrow.KeyOf(p.Key)
+		}
+		gated := r.server.gate.NewCall(ctx, callerIn(ctx).gateName(), priorityOf(method))
+		defer gated.Finish()
+		if err := gated.AdmitWeight(admission.CallWeight+len(req.Parts)+bytes/admission.BytesPerWeight, bytes); err != nil {
+			return err
+		}
+		res, err = r.server.charges.serve(gated, method, req, pacingOf(!holds))
+		return err
+	})
+	return res, err
+}
+
+// asCall runs serve as an authorized call of a gRPC method, with the call's metrics and span. serve
+// gets the results of Server.authorize.
+func (r *HTTPRequest) asCall(ctx context.Context, method string, serve func(ctx context.Context, confined bool) error) (err error) {
 	s, start := r.server, time.Now()
 	ctx, span := s.traces.startHTTP(ctx, method, r.traceparent)
 	defer func() {
@@ -233,21 +284,8 @@ func (r *HTTPRequest) Call(ctx context.Context, method string, req proto.Message
 		ctx, confined, err = s.authorize(ctx, method)
 	}
 	r.method = ""
-	encoded, encodingErr := proto.Marshal(req) // The gate weighs and bounds encoded requests.
-	if encodingErr != nil {
-		err = cmp.Or(err, status.Error(codes.InvalidArgument, "a string in the request is not valid UTF-8"))
+	if err != nil {
+		return err
 	}
-	limit := MaxMessage
-	if wire.CarriesPolicies(method) {
-		limit = wire.MaxUploadBytes
-	}
-	switch {
-	case err != nil:
-		return nil, err
-	case len(encoded) > limit:
-		return nil, status.Errorf(codes.InvalidArgument, "the request is too large: encoded, it has more than %d bytes", limit)
-	case s.unary[method] == nil:
-		return nil, status.Errorf(codes.Unimplemented, "this node does not serve %s", method)
-	}
-	return s.unary[method](ctx, confined, rpclimit.Encoded(encoded))
+	return serve(ctx, confined)
 }

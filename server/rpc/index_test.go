@@ -47,10 +47,9 @@ func BenchmarkIndexNotWanted(b *testing.B) {
 	md := metadata.Pairs(":authority", "127.0.0.1:7400", "content-type", "application/grpc", "user-agent", "grpc-go/1.80.0",
 		"grpc-accept-encoding", "gzip")
 	ctx := metadata.NewIncomingContext(b.Context(), md)
-	c := &call{index: 7}
 	b.ReportAllocs()
 	for b.Loop() {
-		sendIndexHeaders(ctx, c)
+		sendIndexHeaders(ctx, 7, 0)
 	}
 }
 

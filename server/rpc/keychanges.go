@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -19,8 +20,9 @@ import (
 // deadNodeTimeout is how long awaitKeyChange tries to reach a node that gossip has declared dead.
 const deadNodeTimeout = 50 * time.Millisecond
 
-// awaitKeyChange returns once no node of this cluster repeats a denial from before the change of keys that
-// c has made. That is so when every node has applied the change, and at the latest after maxDenialAge.
+// awaitKeyChange returns once no node of this cluster repeats a denial from before the change of
+// keys that c has made. That is so when every node has applied the change, and at the latest after
+// decide.MaxDenialAge.
 //
 // If the parent has executed c, the nodes of this region get the parent's notice, which was sent before
 // the parent's response.
@@ -36,7 +38,7 @@ func (d *dispatcher) awaitKeyChange(ctx context.Context, c *call) {
 	admission.Yield(ctx)
 	ctx, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
-	ctx, cancel = context.WithTimeout(ctx, maxDenialAge)
+	ctx, cancel = context.WithTimeout(ctx, decide.MaxDenialAge)
 	defer cancel()
 	var all sync.WaitGroup
 	for _, m := range d.node.Members() {
@@ -50,8 +52,8 @@ func (d *dispatcher) awaitKeyChange(ctx context.Context, c *call) {
 
 // awaitAppliedAt returns when the member m has applied the entry with the given index, or ctx ends.
 // It gives up early on a member that neither gossip nor gRPC can reach, because such a node gets no
-// denials from the leader. Otherwise every change would take maxDenialAge for as long as a node is
-// down.
+// denials from the leader. Otherwise every change would take decide.MaxDenialAge for as long as a
+// node is down.
 func (d *dispatcher) awaitAppliedAt(ctx context.Context, m *transport.MemberStatus, index uint64) {
 	isDown := m.Gossip != "alive" && m.Gossip != "suspect"
 	if isDown {

@@ -2,36 +2,11 @@ package rpc
 
 import (
 	"testing"
-	"time"
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
-	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/codes"
 )
-
-func TestDenialInFlightDuringAKeyChangeIsNotRepeated(t *testing.T) {
-	cache, changes, now := new(denialCache), new(transport.KeyChangeLog), time.Now()
-	request := func() cacheableRequest {
-		r := cacheableRequest{parts: []policy.Part{{Policy: &policy.Policy{Name: "p"}, Key: "k", Cost: 1}}}
-		r.readKeyVersion(changes)
-		return r
-	}
-	d := strategy.Decision{Reason: strategy.ReasonLimit, RetryAfter: 60_000}
-	denial := logDecision{StackDecision: onePart(d), sent: now, received: now}
-	inFlight := request()
-	changes.Add([]transport.KeyChange{{Policy: "p", Key: "k"}})
-	cache.record(inFlight, denial)
-	if _, found := cache.lookup(request(), now); found {
-		t.Error("a denial from before the change is repeated")
-	}
-	cache.record(request(), denial)
-	if _, found := cache.lookup(request(), now); !found {
-		t.Error("a denial from after the change is not repeated")
-	}
-}
 
 func TestKeyNoticesStayWithinTheCallersPolicies(t *testing.T) {
 	t.Parallel()

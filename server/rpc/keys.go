@@ -16,7 +16,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // Keys serves tkcoord.v1.Keys. All of its calls but ListKeys pass through the dispatcher, like checks.
@@ -83,15 +82,15 @@ func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (
 
 // Refund gives the cost of part back to its key, but no more than the key has used, and writes no audit
 // record. It waits for a leader until ctx ends, and refunds at most once. It is safe for concurrent use.
-func (s *Server) Refund(ctx context.Context, part policy.Part) error {
+func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
 	d, ctx := s.limiter.dispatcher, withCaller(ctx, nil)
 	c, err := newCall(context.Background(), &tkcoordv1.RefundKeyRequest{
-		Policy: part.Policy.Name, Key: part.Key, Amount: part.Cost, Plan: part.Requested.Plan, IdempotencyKey: rand.Text(),
+		Policy: part.Policy, Key: part.Key, Amount: part.Cost, Plan: part.Requested.Plan, IdempotencyKey: rand.Text(),
 	})
 	if err != nil {
 		return err
 	}
-	c.requestedLimits = wire.RequestedLimits([]policy.Part{part})
+	c.refundLimit = part.Requested.Limit
 	if err := d.dispatch(ctx, c); err != nil {
 		return err
 	}

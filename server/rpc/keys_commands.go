@@ -50,7 +50,7 @@ func (d *dispatcher) statusAfterChange(req keyRequest) (status *tkcoordv1.KeySta
 // wrapKeyCommand returns the command for the log that executes cmd for the key call c.
 func (c *call) wrapKeyCommand(cmd fsm.Command) fsm.Command {
 	if adjust, ok := cmd.(*fsm.AdjustKey); ok {
-		adjust.NoWait = c.noWait
+		adjust.NoWait, adjust.Requested.Limit = c.noWait, c.refundLimit
 	}
 	cmd = c.makeIdempotent(cmd)
 	if c.audit != nil {

@@ -176,7 +176,7 @@ func (n *testNode) start(setup func(*Config)) {
 		t.Fatal(err)
 	}
 	n.node, n.Server = whole.Node(), whole.RPC()
-	n.UseTier(nil) // These tests cover the path through the leader, so it decides all checks.
+	n.Decider().UseCredits(nil) // These tests cover the path through the leader, so it decides all checks.
 	// The test's hooks replace those through which package server feeds its metrics.
 	if cfg.Refused != nil {
 		n.refusals.observe = cfg.Refused

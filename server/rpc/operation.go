@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"path"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
@@ -18,73 +19,62 @@ import (
 // operations lists the methods that the dispatcher executes at the leader. Nodes identify a
 // forwarded call by its index in this array, so the index of an operation must never change.
 var operations = [...]*operation{
-	checkOperation: writeOperation(throttlekitv1.RateLimiter_Check_FullMethodName, policy.Check, checkCommand, checkResponse),
-	2:              readOperation(throttlekitv1.RateLimiter_Peek_FullMethodName, policy.Peek, readPeek),
-	3:              readOperation(throttlekitv1.RateLimiter_Forecast_FullMethodName, policy.Forecast, readForecast),
-	debitOperation: writeOperation(throttlekitv1.RateLimiter_Debit_FullMethodName, policy.Debit, debitCommand, debitResponse),
-	5:              writeOperation(throttlekitv1.RateLimiter_Admit_FullMethodName, policy.Admit, admitCommand, admitResponse),
-	6:              writeOperation(throttlekitv1.RateLimiter_Release_FullMethodName, noPolicy, releaseCommand, releaseResponse),
-	7:              writeOperation(throttlekitv1.RateLimiter_Heartbeat_FullMethodName, noPolicy, heartbeatCommand, heartbeatResponse),
-	8:              writeOperation(throttlekitv1.Fleet_Reserve_FullMethodName, policy.FleetLease, reserveCommand, reserveResponse),
-	9:              writeOperation(throttlekitv1.RateLimiter_CheckMany_FullMethodName, policy.Check, checkManyCommand, checkManyResponse),
-	10:             writeOperation(tkcoordv1.Edge_Exchange_FullMethodName, noPolicy, exchangeCommand, exchangeResponse),
-	11:             writeOperation(tkcoordv1.Edge_Acquire_FullMethodName, policy.Acquire, acquireCommand, acquireResponse),
-	12:             writeOperation(tkcoordv1.Edge_ReleaseTicket_FullMethodName, noPolicy, releaseTicketCommand, releaseTicketResponse),
-	13:             writeOperation(tkcoordv1.Region_Exchange_FullMethodName, noPolicy, regionExchangeCommand, regionExchangeResponse),
-	// Server.Consume has no gRPC method of its own, so it uses the name of the Envoy method that it
-	// serves.
-	14: writeOperation(envoyv1.ShouldRateLimit, noPolicy, consumeCommand, consumeResponse),
+	1:  chargeOperation(throttlekitv1.RateLimiter_Check_FullMethodName),
+	2:  chargeOperation(throttlekitv1.RateLimiter_Peek_FullMethodName),
+	3:  readOperation(throttlekitv1.RateLimiter_Forecast_FullMethodName, policy.Forecast, readForecast),
+	4:  chargeOperation(throttlekitv1.RateLimiter_Debit_FullMethodName),
+	5:  writeOperation(throttlekitv1.RateLimiter_Admit_FullMethodName, policy.Admit, admitCommand, admitResponse),
+	6:  writeOperation(throttlekitv1.RateLimiter_Release_FullMethodName, noPolicy, releaseCommand, releaseResponse),
+	7:  writeOperation(throttlekitv1.RateLimiter_Heartbeat_FullMethodName, noPolicy, heartbeatCommand, heartbeatResponse),
+	8:  writeOperation(throttlekitv1.Fleet_Reserve_FullMethodName, policy.FleetLease, reserveCommand, reserveResponse),
+	9:  chargeOperation(throttlekitv1.RateLimiter_CheckMany_FullMethodName),
+	10: writeOperation(tkcoordv1.Edge_Exchange_FullMethodName, noPolicy, exchangeCommand, exchangeResponse),
+	11: writeOperation(tkcoordv1.Edge_Acquire_FullMethodName, policy.Acquire, acquireCommand, acquireResponse),
+	12: writeOperation(tkcoordv1.Edge_ReleaseTicket_FullMethodName, noPolicy, releaseTicketCommand, releaseTicketResponse),
+	13: writeOperation(tkcoordv1.Region_Exchange_FullMethodName, noPolicy, regionExchangeCommand, regionExchangeResponse),
+	14: chargeOperation(envoyv1.ShouldRateLimit),
 	15: writeOperation(tkcoordv1.Edge_EndSequence_FullMethodName, noPolicy, endSequenceCommand, endSequenceResponse),
 	16: readOperation(tkcoordv1.Keys_GetKey_FullMethodName, noPolicy, readKey),
 	17: writeOperation(tkcoordv1.Keys_SetKeys_FullMethodName, noPolicy, setKeysCommand, setKeysResponse),
 	18: writeOperation(tkcoordv1.Keys_TopUpKey_FullMethodName, noPolicy, topUpCommand, topUpResponse),
 	19: writeOperation(tkcoordv1.Keys_ResetKey_FullMethodName, noPolicy, resetCommand, resetResponse),
 	20: writeOperation(tkcoordv1.Keys_RefundKey_FullMethodName, noPolicy, refundCommand, refundResponse),
-	21: readOperation(tkcoordv1.Edge_PeekKey_FullMethodName, noPolicy, readPeekKey),
+	21: chargeOperation(tkcoordv1.Charges_Charge_FullMethodName),
 
-	reserveOperation: writeOperation(tkcoordv1.Reservations_Reserve_FullMethodName, policy.Charge, reservationCommand, reservationResponse),
-	settleOperation:  writeOperation(tkcoordv1.Reservations_Settle_FullMethodName, noPolicy, settleCommand, settleResponse),
-
-	// A spending of minimums has no gRPC method either, and is a step of the check that needs it.
-	spendMinimumOperation: writeOperation(throttlekitv1.RateLimiter_Check_FullMethodName, noPolicy,
-		spendMinimumCommand, spendMinimumResponse),
+	settleOperation: writeOperation(tkcoordv1.Charges_Settle_FullMethodName, noPolicy, settleCommand, settleResponse),
 }
 
-// These are the indexes in operations of the methods that an item of Edge.Decide can call.
-const (
-	checkOperation = 1
-	debitOperation = 4
-)
+// settleOperation is the index in operations of Charges.Settle.
+const settleOperation = 22
 
-// These are the indexes in operations of the methods of Reservations.
-const (
-	reserveOperation = 22
-	settleOperation  = 23
-)
-
-// spendMinimumOperation is the index in operations of a SpendMinimumRequest.
-const spendMinimumOperation = 24
-
-// operationNumbers maps the type name of a request to its index in operations.
-var operationNumbers = func() map[protoreflect.FullName]uint32 {
-	by := make(map[protoreflect.FullName]uint32, len(operations))
+// chargeOperations maps each method whose request is a charge to its index in operations.
+// operationNumbers maps the type name of each other request to its index.
+var chargeOperations, operationNumbers = func() (map[string]uint32, map[protoreflect.FullName]uint32) {
+	byMethod, byType := map[string]uint32{}, map[protoreflect.FullName]uint32{}
 	for i, o := range operations {
-		if o != nil {
-			by[typeName(o.newRequest())] = uint32(i)
+		switch {
+		case o == nil:
+		case o.isCharge:
+			byMethod[o.fullMethod] = uint32(i)
+		default:
+			byType[typeName(o.newRequest())] = uint32(i)
 		}
 	}
-	return by
+	return byMethod, byType
 }()
 
 func typeName(m proto.Message) protoreflect.FullName { return m.ProtoReflect().Descriptor().FullName() }
 
 // An operation describes how the leader executes one gRPC method. A write has toCommand and
-// toResponse, and a read has read.
+// toResponse, and a read has read. A charge has none of them.
 type operation struct {
 	// fullMethod is the full gRPC method name, as used in permissions.
 	fullMethod string
 	priority   admission.Priority
-	// newRequest and newResponse return empty messages of the method's types.
+	// isCharge is true if the method's handler converts its request to an fsm.Charge; see
+	// call.charge.
+	isCharge bool
+	// newRequest and newResponse return empty messages of the types that nodes forward.
 	newRequest, newResponse func() proto.Message
 	// needs is the operation that the request's policy must support, or noPolicy.
 	needs policy.Operation
@@ -105,6 +95,16 @@ type message[T any] interface {
 }
 
 func newEmpty[T any, M message[T]]() proto.Message { return M(new(T)) }
+
+// chargeOperation returns the operation for the charges that a method's handler makes. All such
+// operations are executed alike. They differ only in who may call them, and in the scope of their
+// idempotency keys.
+func chargeOperation(rpc string) *operation {
+	return &operation{
+		fullMethod: rpc, priority: priorityOf(rpc), isCharge: true, needs: noPolicy,
+		newRequest: newEmpty[tkcoordv1.ChargeRequest], newResponse: newEmpty[tkcoordv1.ChargeResponse],
+	}
+}
 
 // writeOperation returns an operation that goes through the Raft log. command converts a request to
 // a state machine command; its error must be a status error or a validation error. respond converts
@@ -136,8 +136,8 @@ func readOperation[Q, R any, Request message[Q], Response message[R]](rpc string
 }
 
 // contractName returns the operation's name as it appears in the error messages of the ThrottleKit
-// contract, such as "checkMany" for a CheckManyRequest.
+// contract, such as "checkMany".
 func (o *operation) contractName() string {
-	name := strings.TrimSuffix(string(typeName(o.newRequest()).Name()), "Request")
+	name := path.Base(o.fullMethod)
 	return strings.ToLower(name[:1]) + name[1:]
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -16,13 +17,12 @@ func TestOperations(t *testing.T) {
 	numbers := map[protoreflect.Name]uint32{
 		"Check": 1, "Peek": 2, "Forecast": 3, "Debit": 4, "Admit": 5, "Release": 6, "Heartbeat": 7, "Reserve": 8,
 		"CheckMany": 9, "Exchange": 10, "Acquire": 11, "ReleaseTicket": 12, "EndSequence": 15,
-		"GetKey": 16, "SetKeys": 17, "TopUpKey": 18, "ResetKey": 19, "RefundKey": 20, "PeekKey": 21,
-		"Reservations.Reserve": 22, "Settle": 23,
+		"GetKey": 16, "SetKeys": 17, "TopUpKey": 18, "ResetKey": 19, "RefundKey": 20, "Charge": 21, "Settle": 22,
 	}
 	found := 0
 	for _, file := range []protoreflect.FileDescriptor{
 		throttlekitv1.File_throttlekit_v1_rate_limiter_proto, throttlekitv1.File_throttlekit_v1_fleet_proto,
-		tkcoordv1.File_tkcoord_v1_edge_proto, tkcoordv1.File_tkcoord_v1_keys_proto, tkcoordv1.File_tkcoord_v1_reservations_proto,
+		tkcoordv1.File_tkcoord_v1_edge_proto, tkcoordv1.File_tkcoord_v1_keys_proto, tkcoordv1.File_tkcoord_v1_charge_proto,
 	} {
 		methods := file.Services().Get(0).Methods()
 		for i := range methods.Len() {
@@ -31,14 +31,18 @@ func TestOperations(t *testing.T) {
 				continue
 			}
 			found++
-			n := operationNumbers[m.Input().FullName()]
-			if want := cmp.Or(numbers[m.Parent().Name()+"."+m.Name()], numbers[m.Name()]); n == 0 || n != want {
+			method := fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name())
+			n := cmp.Or(chargeOperations[method], operationNumbers[m.Input().FullName()])
+			if want := numbers[m.Name()]; n == 0 || n != want {
 				t.Errorf("%s has number %d, want %d", m.FullName(), n, want)
 				continue
 			}
 			o := operations[n]
-			if want := fmt.Sprintf("/%s/%s", m.Parent().FullName(), m.Name()); o.fullMethod != want {
-				t.Errorf("%s is authorized as %s", want, o.fullMethod)
+			if o.fullMethod != method {
+				t.Errorf("%s is authorized as %s", method, o.fullMethod)
+			}
+			if o.isCharge {
+				continue
 			}
 			if got := typeName(o.newResponse()); got != m.Output().FullName() {
 				t.Errorf("%s answers with a %s, want %s", m.FullName(), got, m.Output().FullName())
@@ -48,13 +52,10 @@ func TestOperations(t *testing.T) {
 			}
 		}
 	}
-	for name, want := range map[protoreflect.FullName]uint32{
-		"tkcoord.v1.RegionExchangeRequest": 13, "tkcoord.v1.ConsumeRequest": 14, "tkcoord.v1.SpendMinimumRequest": 24,
-	} {
-		found++
-		if n := operationNumbers[name]; n != want {
-			t.Errorf("%s has number %d, want %d", name, n, want)
-		}
+	found += 2
+	if region, envoy := operationNumbers["tkcoord.v1.RegionExchangeRequest"], chargeOperations[envoyv1.ShouldRateLimit]; region != 13 ||
+		envoy != 14 {
+		t.Errorf("a region's exchange has number %d and an Envoy's charge %d, want 13 and 14", region, envoy)
 	}
 	if found != len(operations)-1 {
 		t.Errorf("%d methods for %d operations", found, len(operations)-1)

@@ -8,10 +8,26 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
+)
+
+// A FailMode determines the response of Check and CheckMany when the cluster cannot decide, because
+// the leader is unreachable or does not respond. A check that merely exceeded its own short
+// deadline, or that timed out under overload, is denied in both modes.
+type FailMode string
+
+const (
+	// FailClosed denies such checks, so that no limit is ever exceeded.
+	FailClosed FailMode = "closed"
+	// FailOpen allows such checks, so limits are not enforced during an outage. Checks of federated
+	// policies, and of keys that this node knows to be blocked, are still denied.
+	FailOpen FailMode = "open"
 )
 
 // A request with a short deadline can time out on a healthy cluster, so its failure is no evidence
@@ -35,9 +51,33 @@ func hasShortDeadline(ctx context.Context, begin time.Time) bool {
 	return ok && deadline.Sub(begin) < shortDeadline
 }
 
+// Diagnose implements decide.Cluster.
+func (r *chargeRoute) Diagnose(ctx context.Context, begin time.Time, decisions int, err error) decide.Cause {
+	public := publicStatus(err, r.log)
+	switch status.Code(public) {
+	case codes.NotFound, codes.Unimplemented, codes.InvalidArgument, codes.PermissionDenied, codes.Unauthenticated:
+		return decide.Refusal
+	}
+	if why := reason.Of(public); why == reason.Exhausted || why == reason.Overloaded || errors.Is(ctx.Err(), context.Canceled) {
+		return decide.Refusal
+	}
+	isOutage := r.isOutage(ctx, begin, err)
+	if isOutage || !r.knowsLeader() { // A caller's deadline alone must not raise the alert for undecided checks.
+		r.countUndecided(decisions)
+	}
+	r.log.Debug("the cluster has not decided a check", "outage", isOutage, "err", err)
+	switch {
+	case isOutage:
+		return decide.Outage
+	case r.isOverload(err):
+		return decide.Overload
+	}
+	return decide.NoAnswer
+}
+
 // isOutage reports whether err, the failure of a check that arrived at begin, is the cluster's fault and not possibly the result of
 // the caller's deadline or of overload, both of which a caller can bring about.
-func (r *RateLimiter) isOutage(ctx context.Context, begin time.Time, err error) bool {
+func (r *chargeRoute) isOutage(ctx context.Context, begin time.Time, err error) bool {
 	timedOut := errors.Is(err, context.DeadlineExceeded)
 	if r.isOverload(err) {
 		return false
@@ -47,16 +87,16 @@ func (r *RateLimiter) isOutage(ctx context.Context, begin time.Time, err error) 
 }
 
 // isOverload reports whether a check has failed with err because the cluster is too busy.
-func (r *RateLimiter) isOverload(err error) bool {
+func (r *chargeRoute) isOverload(err error) bool {
 	timedOut := errors.Is(err, context.DeadlineExceeded)
-	return errors.Is(err, transport.ErrOverloaded) || timedOut && r.dispatcher.gate.Overloaded() && r.dispatcher.knowsLeader()
+	return errors.Is(err, transport.ErrOverloaded) || timedOut && r.gate.Overloaded() && r.knowsLeader()
 }
 
 // watchLeader keeps leaderUnreachable up to date until ctx ends. During an outage a probe is nearly always in flight, so the end of
 // the outage is noticed at once.
-func (r *RateLimiter) watchLeader(ctx context.Context) {
+func (r *chargeRoute) watchLeader(ctx context.Context) {
 	for {
-		reachable := r.dispatcher.probeLeader(ctx)
+		reachable := r.probeLeader(ctx)
 		if ctx.Err() != nil {
 			return
 		}
@@ -79,14 +119,14 @@ func (r *RateLimiter) watchLeader(ctx context.Context) {
 func (d *dispatcher) probeLeader(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout+responseMargin)
 	defer cancel()
-	c, err := newCall(ctx, &throttlekitv1.PeekRequest{})
-	if err == nil {
-		urgent := *c.operation
-		urgent.priority = admission.High
-		c.operation = &urgent
-		err = d.dispatchInCluster(ctx, c)
-	}
-	code := status.Code(publicStatus(err, d.log))
+	c := newChargeCall(&decide.Request{
+		Charge: wire.PeekCommand(&throttlekitv1.PeekRequest{}),
+		Caller: decide.Caller{Method: throttlekitv1.RateLimiter_Peek_FullMethodName},
+	})
+	urgent := *c.operation
+	urgent.priority = admission.High
+	c.operation = &urgent
+	code := status.Code(publicStatus(d.dispatchUntilDecided(ctx, c), d.log))
 	return code != codes.Unavailable && code != codes.DeadlineExceeded
 }
 

@@ -22,10 +22,7 @@ func TestCallerCannotTriggerFailOpen(t *testing.T) {
 	c := startNodes(t, 3, contractPolicies, nil)
 	for _, n := range []*testNode{c.leader(), c.follower()} {
 		// This service runs no probes, which could time out on a slow machine.
-		r := &RateLimiter{
-			dispatcher: n.limiter.dispatcher, failMode: FailOpen, countUndecided: func(int) {}, recorder: n.limiter.recorder,
-			log: n.cfg.Log,
-		}
+		r := n.newLimiter(n.limiter.dispatcher, FailOpen, func(int) {})
 		for timeout := time.Duration(0); timeout < 2*time.Millisecond; timeout += 100 * time.Microsecond {
 			for _, also := range [][]*throttlekitv1.Part{nil, {{Policy: "window"}}} {
 				ctx, cancel := context.WithTimeout(t.Context(), timeout)
@@ -68,7 +65,7 @@ func TestFailOpenWithShortDeadlines(t *testing.T) {
 }
 
 func TestIsOutage(t *testing.T) {
-	r := &RateLimiter{dispatcher: &dispatcher{gate: admission.NewGate(admission.Config{})}}
+	r := &chargeRoute{dispatcher: &dispatcher{gate: admission.NewGate(admission.Config{})}}
 	begin := time.Now()
 	timedOut := fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, context.DeadlineExceeded)
 	for _, tt := range []struct {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
@@ -62,11 +61,7 @@ func (d *dispatcher) errorOf(a *transport.Applied) error {
 // policiesByOwner returns the name of one policy of c that is inherited from the root, and of one
 // that belongs to this cluster. Each name is empty if c has no such policy.
 func (d *dispatcher) policiesByOwner(c *call) (inherited, own string) {
-	names := []string{c.policy()}
-	for _, p := range extraParts(c.req) {
-		names = append(names, p.GetPolicy())
-	}
-	for _, name := range names {
+	for name := range c.policyNames {
 		if e := d.catalog.find(d.catalog.policyOfWindow(name)); e != nil && e.inherited {
 			inherited = name
 		} else if e != nil {
@@ -77,8 +72,7 @@ func (d *dispatcher) policiesByOwner(c *call) (inherited, own string) {
 }
 
 // dispatchInRegion implements dispatch on a node of a region. It forwards calls that only the root
-// can decide to the parent. It dispatches the other calls within this cluster, and forwards those
-// that the region's escrows do not cover. If c.err is fsm.ErrForward, an earlier attempt has found that.
+// can decide to the parent, and dispatches the other calls within this cluster.
 func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	if c.isKeyCall() {
 		return d.dispatchKeyCallInRegion(ctx, c)
@@ -93,38 +87,26 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 		return d.heartbeatInRegion(ctx, c, req)
 	case *tkcoordv1.SettleRequest:
 		return d.settleInRegion(ctx, c, req)
-	case *tkcoordv1.ConsumeRequest: // Server.Consume has already taken out the parts of the region's own policies.
-		return d.forwardOrSpendMinimum(ctx, c)
 	}
 	err := fsm.ErrForward
-	if !d.belongsToParent(c) && !errors.Is(c.err, fsm.ErrForward) && !d.mayNeedMinimum(c, c.err) {
+	// The catalog may be behind the leader, which then finds that the policy is the root's.
+	if e := d.catalog.find(c.policy()); e == nil || !e.inherited || !e.Serves(c.needs) {
 		err = d.dispatchInCluster(ctx, c)
 	}
-	switch {
-	case errors.Is(err, fsm.ErrForward) && d.isMixedStack(c):
-		return d.chargeMixedStack(ctx, c)
-	case errors.Is(err, fsm.ErrForward) || d.mayNeedMinimum(c, err):
-		return d.forwardOrSpendMinimum(ctx, c)
-	case reason.Of(err) == reason.UnknownPolicy && d.parentState().Owner == "":
-		text := status.Convert(err).Message() + "; this cluster has not joined its parent: run tkcoord regions for the reason"
-		return wire.Error(codes.NotFound, text, reason.UnknownPolicy, nil)
+	if errors.Is(err, fsm.ErrForward) {
+		return d.forwardToParent(ctx, c)
 	}
-	return err
+	return d.explainUnknownPolicy(err)
 }
 
-// belongsToParent reports whether this cluster is a region that forwards c without consulting its own
-// log.
-func (d *dispatcher) belongsToParent(c *call) bool {
-	if d.parent == nil || d.isMixedStack(c) {
-		return false
+// explainUnknownPolicy adds a hint to the error for an unknown policy if this cluster is a region
+// that has not joined its parent yet. It returns any other error unchanged.
+func (d *dispatcher) explainUnknownPolicy(err error) error {
+	if err == nil || !d.inRegion() || reason.Of(err) != reason.UnknownPolicy || d.parentState().Owner != "" {
+		return err
 	}
-	needsOwnersLog, op := c.namesLimit() || c.number == reserveOperation, c.neededOperation()
-	needsRoot := func(name string) bool {
-		e := d.catalog.find(name)
-		return e != nil && e.inherited && e.Serves(op) && (needsOwnersLog || !e.ServedFromEscrow(op))
-	}
-	return needsRoot(c.policy()) ||
-		slices.ContainsFunc(extraParts(c.req), func(p *throttlekitv1.Part) bool { return needsRoot(p.GetPolicy()) })
+	text := status.Convert(err).Message() + "; this cluster has not joined its parent: run tkcoord regions for the reason"
+	return wire.Error(codes.NotFound, text, reason.UnknownPolicy, nil)
 }
 
 // parentSlotPrefix marks the lease ID of a slot that the parent cluster granted.
@@ -132,13 +114,6 @@ const parentSlotPrefix = "up."
 
 // forwardToParent sends c to the parent cluster, and stores the response in c.
 func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
-	if inherited, own := d.policiesByOwner(c); inherited != "" && own != "" {
-		return &fsm.FieldError{
-			Field: "also",
-			Value: fmt.Sprintf("%s of the root and %s of this region", quoted(inherited), quoted(own)),
-			Want:  "policies of one cluster, since any_of is set",
-		}
-	}
 	atParent := *c
 	atParent.wire = nil
 	if h := c.batch; h != nil {
@@ -164,7 +139,7 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	ctx, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
 	admission.Yield(ctx)
-	reply, err := d.parent.Forward(ctx, c.firstPolicy(), w, c.isRepeatable(), c.priority == admission.High)
+	reply, err := d.parent.Forward(ctx, c.policy(), w, c.isRepeatable(), c.priority == admission.High)
 	if err == nil {
 		err = wire.FromParent(c.decodeReply(reply))
 	}
@@ -174,16 +149,10 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	if a, ok := c.res.(*throttlekitv1.AdmitResponse); ok && a.LeaseId != "" {
 		a.LeaseId = parentSlotPrefix + a.LeaseId
 	}
-	sendIndexHeaders(ctx, c)
-	return nil
-}
-
-// firstPolicy returns the name of the first policy in the request, or "" if there is none.
-func (c *call) firstPolicy() string {
-	if req, ok := c.req.(*tkcoordv1.ConsumeRequest); ok && len(req.Parts) > 0 {
-		return req.Parts[0].GetPolicy()
+	if c.charge == nil { // Charges.serve sends the headers of a charge, which may take further steps.
+		sendIndexHeaders(ctx, c.index, c.clock)
 	}
-	return c.policy()
+	return nil
 }
 
 // forwardRequestToParent creates a call for req, forwards it to the parent cluster and returns the

@@ -2,13 +2,8 @@ package rpc
 
 import (
 	"context"
-	"slices"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -72,28 +67,4 @@ func (d *dispatcher) park(ctx context.Context, waiter *transport.Waiter, c *call
 	case <-ctx.Done():
 	}
 	return ctx.Err() == nil
-}
-
-// decideOtherKeys completes a CheckMany that could not wait for the recall of one of its keys, and has
-// therefore charged none. That key keeps its denial, and the others are decided without it. A call with
-// an idempotency key cannot be divided like this, because its keys must take effect together.
-func (d *dispatcher) decideOtherKeys(ctx context.Context, c *call, req *throttlekitv1.CheckManyRequest) error {
-	decisions := c.res.(*throttlekitv1.CheckManyResponse).Decisions
-	isWaiting := func(key string) bool { return escrow.KeyOf(key) == c.wait.Key }
-	others := proto.CloneOf(req)
-	others.Keys = slices.DeleteFunc(others.Keys, isWaiting)
-	if len(others.Keys) == 0 || len(others.Keys) == len(req.Keys) || len(decisions) != len(req.Keys) {
-		return nil
-	}
-	rest := &call{operation: c.operation, number: c.number, req: others, owner: c.owner, maxPark: time.Nanosecond}
-	if err := d.dispatchInCluster(ctx, rest); err != nil {
-		return err
-	}
-	decided := decisionsIn(rest.res)
-	for i, key := range req.Keys {
-		if !isWaiting(key) && len(decided) > 0 {
-			decisions[i], decided = decided[0], decided[1:]
-		}
-	}
-	return nil
 }

@@ -50,7 +50,6 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Edge_Acquire_FullMethodName:       edgeRoles,
 	tkcoordv1.Edge_ReleaseTicket_FullMethodName: edgeRoles,
 	tkcoordv1.Edge_Decide_FullMethodName:        clientRoles, // Its items need the same roles as Check and Debit.
-	tkcoordv1.Edge_PeekKey_FullMethodName:       peekRoles,
 	tkcoordv1.Edge_EndSequence_FullMethodName:   clientRoles,
 
 	tkcoordv1.Keys_GetKey_FullMethodName:    append(slices.Clone(peekRoles), access.Support),
@@ -60,8 +59,8 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Keys_SetKeys_FullMethodName:   supportRoles,
 	tkcoordv1.Keys_TopUpKey_FullMethodName:  supportRoles,
 
-	tkcoordv1.Reservations_Reserve_FullMethodName: clientRoles,
-	tkcoordv1.Reservations_Settle_FullMethodName:  clientRoles,
+	tkcoordv1.Charges_Charge_FullMethodName: peekRoles, // Server.authorizeCharge lets a reader only test.
+	tkcoordv1.Charges_Settle_FullMethodName: clientRoles,
 
 	envoyv1.ShouldRateLimit: clientRoles, // These two methods are served by the Envoy listener.
 	envoyv1.StreamQuotas:    edgeRoles,
@@ -122,7 +121,7 @@ var permissions = map[string][]access.Role{
 }
 
 // denialReason explains why c may not call method, or returns "" if the call is allowed. If req is
-// not nil, the policies that it names are checked too.
+// not nil, the policy that it names is checked too.
 func denialReason(c *Caller, method string, req policyRequest) string {
 	roles := permissions[method]
 	short := method[strings.LastIndexByte(method, '/')+1:]
@@ -145,11 +144,6 @@ func denialReason(c *Caller, method string, req policyRequest) string {
 		return fmt.Sprintf("%s, and %s has the role %s", need, c.Name, c.Role)
 	case req != nil && !c.MayUse(req.GetPolicy()):
 		return policyDenialReason(c, req.GetPolicy())
-	}
-	for _, p := range extraParts(req) {
-		if !c.MayUse(p.GetPolicy()) {
-			return policyDenialReason(c, p.GetPolicy())
-		}
 	}
 	return ""
 }

@@ -64,7 +64,7 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	encode := func(req proto.Message, shown []byte) *tkcoordv1.Call {
-		c, err := newCall(ctx, req)
+		c, err := newClientCall(ctx, req)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -94,7 +94,7 @@ func TestRelayWantsTheSecretOfFleet(t *testing.T) {
 	if want := []codes.Code{codes.OK, no, no, codes.OK, no, codes.OK}; !slices.Equal(got, want) {
 		t.Fatalf("%v, want %v", got, want)
 	}
-	if first, last := all[0].(*throttlekitv1.CheckResponse), all[5].(*throttlekitv1.CheckResponse); first.Decision.Limit != 5 ||
+	if first, last := all[0].(*tkcoordv1.ChargeResponse), all[5].(*tkcoordv1.ChargeResponse); first.Decision.Limit != 5 ||
 		last.Decision.Limit != 3 ||
 		all[3].(*throttlekitv1.ReserveResponse).Lease.Capacity != 1 {
 		t.Errorf("replies are in another order than their calls: %v", all)

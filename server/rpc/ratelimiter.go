@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -27,20 +26,8 @@ import (
 type RateLimiter struct {
 	throttlekitv1.UnimplementedRateLimiterServer
 	dispatcher *dispatcher
-	// tier is nil if the leader decides all checks.
-	tier     localTier
-	failMode FailMode
-	// countUndecided is called with the number of keys in a check that the cluster could not
-	// decide.
-	countUndecided func(keys int)
-	recorder       *Recorder
-	log            *slog.Logger
-	// drain is closed when the node begins to shut down.
-	drain <-chan struct{}
-
-	// leaderUnreachable is true if the latest probe of watchLeader failed. It is always false under
-	// FailClosed.
-	leaderUnreachable atomic.Bool
+	charges    *Charges
+	recorder   *Recorder
 }
 
 // dispatchPublic dispatches a throttlekit.v1 request and returns its response. Errors are converted
@@ -79,17 +66,6 @@ func publicStatus(err error, log *slog.Logger) error {
 	return toStatus(err, "", log)
 }
 
-// Peek returns the decision that a check with a cost of 1 would get, without charging anything.
-func (r *RateLimiter) Peek(ctx context.Context, req *throttlekitv1.PeekRequest) (*throttlekitv1.PeekResponse, error) {
-	req.Key = escrow.KeyOf(req.Key)
-	return dispatchPublic[*throttlekitv1.PeekResponse](ctx, r.dispatcher, req)
-}
-
-func readPeek(m *fsm.Machine, req *throttlekitv1.PeekRequest, now clock.Millis) (*throttlekitv1.PeekResponse, error) {
-	d, err := m.Peek(req.GetPolicy(), req.GetKey(), policy.Requested{Plan: req.GetPlan()}, now)
-	return &throttlekitv1.PeekResponse{Decision: wire.DecisionToProto(&d)}, err
-}
-
 // Forecast returns how much a key could spend now, and when more becomes available.
 func (r *RateLimiter) Forecast(ctx context.Context, req *throttlekitv1.ForecastRequest) (*throttlekitv1.ForecastResponse, error) {
 	req.Key = escrow.KeyOf(req.Key)
@@ -103,22 +79,4 @@ func readForecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.
 	}
 	f, err := m.Forecast(req.GetPolicy(), req.GetKey(), cost, policy.Requested{Plan: req.GetPlan()}, now)
 	return &throttlekitv1.ForecastResponse{Forecast: wire.ForecastToProto(f)}, err
-}
-
-// Debit records tokens that have already been spent.
-func (r *RateLimiter) Debit(ctx context.Context, req *throttlekitv1.DebitRequest) (*throttlekitv1.DebitResponse, error) {
-	req.Key = escrow.KeyOf(req.Key)
-	res, err := dispatchPublic[*throttlekitv1.DebitResponse](ctx, r.dispatcher, req)
-	if err == nil {
-		r.recorder.recordOutcome(ctx, r.dispatcher.catalog.find(req.Policy), req.Key, res.Decision)
-	}
-	return res, err
-}
-
-func debitCommand(_ *dispatcher, req *throttlekitv1.DebitRequest) (fsm.Command, error) {
-	return wire.DebitCommand(req), nil
-}
-
-func debitResponse(_ *dispatcher, _ *throttlekitv1.DebitRequest, a *transport.Applied) (*throttlekitv1.DebitResponse, error) {
-	return wire.DebitResponse(&a.Result), nil
 }

@@ -6,8 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/strategy"
 	"go.opentelemetry.io/otel/attribute"
@@ -108,18 +107,18 @@ func (r *Recorder) Decision(
 	}
 }
 
-// recordOutcome records a request that got the decision d, but is not a check that a policy
+// Outcome records a request that got the decision d under p, but is not a check that a policy
 // decided: a debit, or a check that the fail mode answered. See monitor.Hub.RecordOutcome.
-func (r *Recorder) recordOutcome(ctx context.Context, e *catalogEntry, key string, d *throttlekitv1.Decision) {
-	if r == nil || e == nil {
+func (r *Recorder) Outcome(ctx context.Context, p *policy.Policy, key string, d strategy.Decision) {
+	if r == nil {
 		return
 	}
-	r.hub.RecordOutcome(e.Name, key, d.GetAllowed(), strategy.Reason(d.GetReason()))
-	if d.GetAllowed() && d.Shadow {
-		r.hub.RecordShadowed(e.Name, key, strategy.Reason(d.Reason), 1)
+	r.hub.RecordOutcome(p.Name, key, d.Allowed, d.Reason)
+	if d.Shadowed() {
+		r.hub.RecordShadowed(p.Name, key, d.Reason, 1)
 	}
 	if span := trace.SpanFromContext(ctx); span.IsRecording() {
-		describeSpan(span, string(e.Strategy), wire.DecisionFromProto(d), "")
+		describeSpan(span, string(p.Strategy), d, "")
 	}
 }
 

@@ -5,7 +5,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/strategy"
 	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
@@ -22,9 +21,7 @@ func TestRecorder(t *testing.T) {
 	}
 	ctx := t.Context()
 	r.Decision(ctx, "p", strategy.GCRA, "secret-key", 1, strategy.Decision{Allowed: true, Remaining: 3}, 5*time.Millisecond)
-	// For a denied stack, only the denying part is counted.
-	parts := []policy.Part{{Policy: &policy.Policy{Strategy: strategy.Quota}}, {Policy: &policy.Policy{Strategy: strategy.GCRA}}}
-	r.StackDecision(ctx, parts, strategy.Combine(strategy.All, []strategy.Decision{{Allowed: true}, {Remaining: 3}}), 5*time.Millisecond)
+	r.Decision(ctx, "p", strategy.GCRA, "secret-key", 1, strategy.Decision{Remaining: 3}, 5*time.Millisecond)
 	r.Decision(ctx, "p", "unheard-of", "secret-key", 1, strategy.Decision{}, 0)
 	for _, l := range []monitor.Lane{monitor.Rate, monitor.Concurrency, monitor.Cost, monitor.Policy} {
 		r.Admission(ctx, monitor.Admission{Lane: l})

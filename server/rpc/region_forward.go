@@ -264,6 +264,9 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 	if c.batch != nil {
 		c.batch.SequenceId = scopedSequence(regionScope(region, nil), c.batch.SequenceId)
 	}
+	if c.charge != nil {
+		return r.serveCharge(ctx, c)
+	}
 	switch req := c.req.(type) {
 	case *tkcoordv1.ExchangeRequest, *tkcoordv1.RegionExchangeRequest:
 		// NB: A forwarded exchange could impersonate any holder.
@@ -281,11 +284,20 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 		req.SequenceId = scopedSequence(regionScope(region, nil), req.SequenceId)
 		c.res, err = r.edges.endSequence(ctx, req)
 	default:
-		// The region's node has its own cache of denials, and may have bypassed it on purpose.
 		err = d.dispatchToLog(ctx, c)
 		if err == nil && c.isKeyCall() && c.read == nil {
 			d.awaitKeyChange(ctx, c)
 		}
 	}
+	return err
+}
+
+// serveCharge decides the charge that a region has forwarded in c, and stores the result in c.
+func (r *Region) serveCharge(ctx context.Context, c *call) error {
+	if c.charge.FromMinimum {
+		return fmt.Errorf("%w: a region can spend only its own minimums", fsm.ErrRegion)
+	}
+	res, err := r.edges.server.charges.decider.DecideForRegion(ctx, c.chargeRequest())
+	c.setChargeResult(res)
 	return err
 }

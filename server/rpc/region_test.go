@@ -93,7 +93,7 @@ func TestWhoIsARegion(t *testing.T) {
 	expectCode(t, "an operator with its name", callAsRegion(t, operator, "us"), codes.PermissionDenied)
 
 	forward := func(req proto.Message) error {
-		c, _ := newCall(t.Context(), req)
+		c, _ := newClientCall(t.Context(), req)
 		w, _ := c.toWire(nil)
 		reply, err := forwardAsRegion(t, us, "us", w)
 		if err == nil {

@@ -98,6 +98,7 @@ func (s *Server) guardUnary(method string, serve unaryHandler) grpc.MethodHandle
 // request names, and then calls the method next of the service impl.
 func (s *Server) admitUnary(method string, impl any, next grpc.MethodHandler) unaryHandler {
 	limit, gated, priority := decodeLimit(method, false), isGatedOnArrival(method), priorityOf(method)
+	authorizesItself := isChargeMethod(method)
 	return func(ctx context.Context, confined bool, decode func(any) error) (any, error) {
 		var admitter rpclimit.Admitter
 		if gated {
@@ -106,7 +107,7 @@ func (s *Server) admitUnary(method string, impl any, next grpc.MethodHandler) un
 			ctx, admitter = call, call
 		}
 		return next(impl, ctx, func(req any) error {
-			if err := rpclimit.ReceiveAdmitted(decode, req, limit, admitter); err != nil || !confined {
+			if err := rpclimit.ReceiveAdmitted(decode, req, limit, admitter); err != nil || !confined || authorizesItself {
 				return err
 			}
 			named, _ := req.(policyRequest)

@@ -146,7 +146,13 @@ func (r *Relay) execute(ctx context.Context, groups ...*relayedGroup) {
 // returns the extended buffer.
 func (c *call) encodeReply(reply *tkcoordv1.Reply, buffer []byte, log *slog.Logger) []byte {
 	err := c.err
+	if err == nil && c.charge != nil {
+		c.charged, err = c.chargeResult(nil)
+	}
 	if err == nil {
+		if res := &c.charged; c.charge != nil {
+			c.res, reply.Balances = wire.ChargeResponse(c.charge, res.Decisions, res.Reservation), wire.BalancesToProto(res.Balances)
+		}
 		longer, marshalErr := proto.MarshalOptions{}.MarshalAppend(buffer, c.res)
 		if marshalErr == nil {
 			reply.Response, reply.Index, reply.ClockMs = longer[len(buffer):len(longer):len(longer)], c.index, int64(c.clock)

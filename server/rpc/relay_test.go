@@ -324,7 +324,7 @@ func TestErrorsAreForwarded(t *testing.T) {
 		{fsm.ErrSession, fsm.ErrSession, codes.Aborted},
 		{fsm.ErrExhausted, fsm.ErrExhausted, codes.ResourceExhausted},
 		{&fsm.FieldError{Field: "cost", Value: "-1", Want: "more"}, nil, codes.InvalidArgument},
-		{newCatalogSnapshot(1, nil).require(&call{operation: operations[2], req: &throttlekitv1.PeekRequest{}}), nil, codes.NotFound},
+		{newCatalogSnapshot(1, nil).require(&call{operation: operations[3], req: &throttlekitv1.ForecastRequest{}}), nil, codes.NotFound},
 		{errors.New("a bug, \xff"), nil, codes.Internal},
 	} {
 		var wire tkcoordv1.Reply

@@ -38,7 +38,7 @@ func TestCallersAreIsolated(t *testing.T) {
 	forward := func(t *testing.T, region string, client access.Identity, req proto.Message) (proto.Message, error) {
 		t.Helper()
 		caller := &Caller{Identity: client, Via: ByCertificate}
-		sent, err := newCall(withCaller(ctx, caller), req)
+		sent, err := newClientCall(withCaller(ctx, caller), req)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -127,17 +127,18 @@ func TestCallersAreIsolated(t *testing.T) {
 	})
 
 	t.Run("reservations", func(t *testing.T) {
-		as := func(n *testNode, name string) tkcoordv1.ReservationsClient {
-			return tkcoordv1.NewReservationsClient(n.as(certs.of(name, access.Client, "logins")))
+		as := func(n *testNode, name string) tkcoordv1.ChargesClient {
+			return tkcoordv1.NewChargesClient(n.as(certs.of(name, access.Client, "logins")))
 		}
-		reserve := func(policy string) *tkcoordv1.ReserveRequest {
-			return &tkcoordv1.ReserveRequest{Parts: []*tkcoordv1.ReservationPart{{Policy: policy, Key: "reserved"}}}
+		reserve := func(policy string) *tkcoordv1.ChargeRequest {
+			part := &tkcoordv1.ChargePart{Policy: policy, Key: "reserved", Cost: 1, Estimate: true}
+			return &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{part}, Reservation: &tkcoordv1.ReservationTerms{}}
 		}
-		_, err := as(c.follower(), "ann").Reserve(ctx, reserve("orders"))
+		_, err := as(c.follower(), "ann").Charge(ctx, reserve("orders"))
 		expectCode(t, "Reserve under another policy", err, codes.PermissionDenied)
-		res, err := as(c.follower(), "ann").Reserve(ctx, reserve("logins"))
+		res, err := as(c.follower(), "ann").Charge(ctx, reserve("logins"))
 		expectCode(t, "Reserve", err, codes.OK)
-		settle := &tkcoordv1.SettleRequest{Id: res.GetId(), Costs: []int64{0}}
+		settle := &tkcoordv1.SettleRequest{Id: res.GetReservationId(), Costs: []int64{0}}
 		_, err = as(c.follower(), "bob").Settle(ctx, settle)
 		expectCode(t, "Settle by another caller", err, codes.NotFound)
 		_, err = as(c.leader(), "ann").Settle(ctx, settle)
@@ -147,7 +148,7 @@ func TestCallersAreIsolated(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		settle.Id = made.(*tkcoordv1.ReserveResponse).Id
+		settle.Id = made.(*tkcoordv1.ChargeResponse).ReservationId
 		for _, by := range [][2]string{{"eu", "bob"}, {"us", "ann"}, {"eu", "ann"}} {
 			_, err = forward(t, by[0], access.Identity{Name: by[1]}, settle)
 			if isOwner := by == [2]string{"eu", "ann"}; isOwner != (err == nil) || !isOwner && !errors.Is(err, fsm.ErrUnknownReservation) {
@@ -170,7 +171,7 @@ func TestCallersAreIsolated(t *testing.T) {
 		checkInRegion := func(region, name string, wantRemaining int64) {
 			t.Helper()
 			res, err := forward(t, region, access.Identity{Name: name}, request("orders"))
-			if err != nil || res.(*throttlekitv1.CheckResponse).Decision.Remaining != wantRemaining {
+			if err != nil || res.(*tkcoordv1.ChargeResponse).Decision.Remaining != wantRemaining {
 				t.Errorf("%s checks in %s: %v, %v; want %d remaining", name, region, res, err, wantRemaining)
 			}
 		}

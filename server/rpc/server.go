@@ -17,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/transport"
 	"go.opentelemetry.io/otel/trace"
@@ -120,6 +121,8 @@ type Server struct {
 	tap tap.ServerInHandle
 
 	limiter *RateLimiter
+	charges *Charges
+	route   *chargeRoute
 	audit   *Auditor
 	// roles is the snapshot of Config.Callers that NewServer took.
 	roles access.Snapshot
@@ -188,7 +191,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
 	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin, scans: make(chan struct{}, maxScans)})
-	tkcoordv1.RegisterReservationsServer(s.grpc, &Reservations{dispatcher: s.limiter.dispatcher, recorder: cfg.Record})
+	tkcoordv1.RegisterChargesServer(s.grpc, s.charges)
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
 	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin})
 	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit})
@@ -222,9 +225,9 @@ func (s *Server) registerPublic(peers *clusterObserver) {
 	if undecided == nil {
 		undecided = func(int) {}
 	}
-	s.limiter = &RateLimiter{
-		dispatcher: d, failMode: fail, countUndecided: undecided, recorder: s.cfg.Record, log: s.cfg.Log, drain: s.drain,
-	}
+	s.route = &chargeRoute{dispatcher: d, countUndecided: undecided}
+	s.charges = &Charges{dispatcher: d, decider: s.route.newDecider(fail, s.cfg.Record), authorize: s.authorizeCharge, drain: s.drain}
+	s.limiter = &RateLimiter{dispatcher: d, charges: s.charges, recorder: s.cfg.Record}
 	throttlekitv1.RegisterRateLimiterServer(s.grpc, s.limiter)
 	throttlekitv1.RegisterFleetServer(s.grpc, &Fleet{dispatcher: d})
 	tkcoordv1.RegisterRelayServer(s.grpc, &Relay{dispatcher: d, authorize: s.authorizeRelayed, log: s.cfg.Log, drain: s.drain})
@@ -239,6 +242,10 @@ func (s *Server) registerPublic(peers *clusterObserver) {
 		peers: peers,
 	})
 }
+
+// Decider returns the node's Decider. A caller that is not a client's handler makes requests with
+// the node's own permissions, and must name envoyv1.ShouldRateLimit as their method.
+func (s *Server) Decider() *decide.Decider { return s.charges.decider }
 
 // HasPolicy reports whether this node knows a policy with this name.
 func (s *Server) HasPolicy(policy string) bool { return s.catalog.find(policy) != nil }
@@ -269,7 +276,7 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	tasks.Go(func() { s.catalog.run(background) })
 	tasks.Go(func() { logHolds(background, s.audit.node, s.audit.logger) })
 	if s.cfg.Fail == FailOpen {
-		tasks.Go(func() { s.limiter.watchLeader(background) })
+		tasks.Go(func() { s.route.watchLeader(background) })
 	}
 	tasks.Go(func() { s.audit.logRecords(background) })
 	tasks.Go(func() { s.audit.watchRoles(background, s.cfg.Callers, s.roles) })
@@ -331,7 +338,7 @@ func (s *Server) reportHealth(ctx context.Context) {
 func (s *Server) servedServices() []string {
 	all := []string{
 		"", tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName, tkcoordv1.Keys_ServiceDesc.ServiceName,
-		tkcoordv1.Reservations_ServiceDesc.ServiceName, throttlekitv1.RateLimiter_ServiceDesc.ServiceName,
+		tkcoordv1.Charges_ServiceDesc.ServiceName, throttlekitv1.RateLimiter_ServiceDesc.ServiceName,
 	}
 	if s.cfg.Monitor {
 		all = append(all, throttlekitv1.Monitor_ServiceDesc.ServiceName)

@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -61,11 +61,11 @@ func TestStackedCheck(t *testing.T) {
 		limit int64
 		want  string
 	}{{3, "true 1 of 3"}, {3, "false 1 of 3"}, {1, "false 0 of 1"}, {9, "true 0 of 4"}, {9, "false 0 of 4"}} {
-		v, err := n.CheckStack(t.Context(), []policy.Part{{Policy: &policy.Policy{Name: "plan"}, Cost: 2, Limit: c.limit}})
+		res, err := n.rate().Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "plan", Cost: 2, Limit: c.limit})
 		if err != nil {
 			t.Fatal(err)
 		}
-		d := v.Decision()
+		d := wire.DecisionFromProto(res.Decision)
 		waitingHelps := !d.Allowed && c.limit >= 2
 		if fmt.Sprintf("%v %d of %d", d.Allowed, d.Remaining, d.Limit) != c.want || waitingHelps != (d.RetryAfter > 0) {
 			t.Errorf("limit %d: %+v, want %s", c.limit, d, c.want)
@@ -91,18 +91,29 @@ func TestStackedCheck(t *testing.T) {
 }
 
 func TestEachPartNeedsPermission(t *testing.T) {
-	var c Caller
-	c.Role, c.Policies = access.Client, []string{"user", "team"}
-	for name, may := range map[string]bool{"team": true, "org": false} {
-		req := &throttlekitv1.CheckRequest{Policy: "user", Also: []*throttlekitv1.Part{{Policy: name}}}
-		if why := denialReason(&c, throttlekitv1.RateLimiter_Check_FullMethodName, req); may != (why == "") {
-			t.Errorf("with %s: %q", name, why)
+	t.Parallel() // The test mostly waits.
+	certs := newCertificates(t)
+	n := startSecure(t, certs, 1, stackedPolicies, nil).leader()
+	client := n.as(certs.of("shop", access.Client, "user", "team"))
+	for name, want := range map[string]codes.Code{"team": codes.OK, "plan": codes.PermissionDenied} {
+		stack := &throttlekitv1.CheckRequest{Policy: "user", Also: []*throttlekitv1.Part{{Policy: name}}}
+		_, err := throttlekitv1.NewRateLimiterClient(client).Check(t.Context(), stack)
+		expectCode(t, "a check with "+name, err, want)
+		_, err = throttlekitv1.NewRateLimiterClient(client).CheckMany(t.Context(), &throttlekitv1.CheckManyRequest{Policy: name})
+		expectCode(t, "a check of no keys under "+name, err, want)
+		for _, parts := range [][]*tkcoordv1.ChargePart{{{Policy: name}}, {{Policy: "user"}, {Policy: name}}} {
+			_, err := tkcoordv1.NewChargesClient(client).Charge(t.Context(), &tkcoordv1.ChargeRequest{Parts: parts})
+			expectCode(t, fmt.Sprint("a charge of ", parts), err, want)
 		}
-		for _, parts := range [][]*tkcoordv1.ReservationPart{{{Policy: name}}, {{Policy: "user"}, {Policy: name}}} {
-			why := denialReason(&c, tkcoordv1.Reservations_Reserve_FullMethodName, &tkcoordv1.ReserveRequest{Parts: parts})
-			if may != (why == "") {
-				t.Errorf("a reservation of %v: %q", parts, why)
-			}
-		}
+	}
+	reader := tkcoordv1.NewChargesClient(n.as(certs.of("dashboard", access.Reader)))
+	for mode, want := range map[tkcoordv1.ChargeMode]codes.Code{
+		tkcoordv1.ChargeMode_CHARGE_MODE_TEST:        codes.OK,
+		tkcoordv1.ChargeMode_CHARGE_MODE_UNSPECIFIED: codes.PermissionDenied,
+		tkcoordv1.ChargeMode_CHARGE_MODE_EACH:        codes.PermissionDenied,
+	} {
+		req := &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{{Policy: "user", Cost: 1}}, Mode: mode}
+		_, err := reader.Charge(t.Context(), req)
+		expectCode(t, fmt.Sprint("a reader with ", mode), err, want)
 	}
 }

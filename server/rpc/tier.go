@@ -6,10 +6,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// UseTier makes t decide the checks that a node may decide locally. It must be called before Run.
-// Without a tier, the leader decides all checks.
-func (s *Server) UseTier(t localTier) { s.limiter.tier = t }
-
 // Exchange performs an exchange for the credits that this node holds itself. It is the in-process
 // equivalent of the Edge.Exchange RPC, and forwards to the leader if necessary. Its errors are
 // status errors.

@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/fakecluster"
+	"github.com/tkcoord/tkcoord/internal/fakecluster/fakenode"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -15,16 +16,18 @@ func BenchmarkCheck(b *testing.B) {
 	p := leased(escrow.MaxCredits, time.Hour, policy.Tier{Batch: 1e9})
 	c := fakecluster.Must(b, fakecluster.Config{ID: "test", Policies: []policy.Policy{p}})
 	cfg := DefaultConfig()
-	cfg.Stack, cfg.Exchange, cfg.WatchRecalls, cfg.Clock = c.CheckStack, c.Exchange, c.WatchRecalls, fakecluster.WallClock
+	cfg.Exchange, cfg.WatchRecalls, cfg.Clock = c.Exchange, c.WatchRecalls, fakecluster.WallClock
 	cfg.Edge.Logger = slog.New(slog.DiscardHandler)
 	tier, err := New(cfg)
 	if err != nil {
 		b.Fatal(err)
 	}
 	defer tier.Abandon()
+	n := &node{tier, fakenode.New(c)}
+	n.decider.UseCredits(tier)
 	b.ReportAllocs()
 	for b.Loop() {
-		if d, err := tier.Check(b.Context(), &p, "k", 1); err != nil || !d.Allowed {
+		if d, err := n.checkOne(b.Context(), &p, "k", 1); err != nil || !d.Allowed {
 			b.Fatal(d, err)
 		}
 	}

@@ -14,7 +14,9 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/fakecluster"
+	"github.com/tkcoord/tkcoord/internal/fakecluster/fakenode"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/strategy"
 	"go.uber.org/goleak"
 )
@@ -24,8 +26,9 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // A cluster is a fake cluster that counts the requests that it has handled.
 type cluster struct {
 	*fakecluster.Cluster
-	t                 *testing.T
-	exchanges, strict atomic.Int64
+	t         *testing.T
+	exchanges atomic.Int64
+	nodes     []*node
 }
 
 // inCluster runs f at the start of a minute.
@@ -45,27 +48,19 @@ func (c *cluster) apply(cmd fsm.Command) {
 	}
 }
 
-// count adds a request to n, unless the request failed with errDown before it reached the log.
-func count(n *atomic.Int64, err error) {
-	if !errors.Is(err, errDown) {
-		n.Add(1)
-	}
-}
-
-func (c *cluster) stack(ctx context.Context, parts []Part) (strategy.StackDecision, error) {
-	v, err := c.CheckStack(ctx, parts)
-	count(&c.strict, err)
-	return v, err
-}
-
 func (c *cluster) exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (*tkcoordv1.ExchangeResponse, error) {
 	res, err := c.Exchange(ctx, req)
-	count(&c.exchanges, err)
+	if !errors.Is(err, errDown) { // Otherwise the request has not reached the log.
+		c.exchanges.Add(1)
+	}
 	return res, err
 }
 
 func (c *cluster) counts() (exchanges, strict int) {
-	return int(c.exchanges.Load()), int(c.strict.Load())
+	for _, n := range c.nodes {
+		strict += n.decider.Charges()
+	}
+	return int(c.exchanges.Load()), strict
 }
 
 // out returns the outstanding credits of a key.
@@ -80,17 +75,34 @@ func (c *cluster) out(key string) (n escrow.Credits) {
 	return n
 }
 
-// tier returns the Tier of a node, which is closed when the test ends.
-func (c *cluster) tier(node string, change ...func(*Config)) *Tier {
+// A node is a Tier together with the Decider that uses it.
+type node struct {
+	*Tier
+	decider *fakenode.Node
+}
+
+// check decides a request, which may use the node's credits as the argument credits says.
+func (n *node) check(ctx context.Context, credits decide.CreditUse, parts ...fsm.Part) (strategy.Decision, error) {
+	r := &decide.Request{Charge: fsm.Charge{Parts: parts}, Credits: credits, Fallback: decide.DenyIfClosed}
+	res, err := n.decider.Decide(ctx, r)
+	if err != nil {
+		return strategy.Decision{}, err
+	}
+	return r.Join(res.Decisions).Decision(), nil
+}
+
+// checkOne decides a check of throttlekit.v1 with one part.
+func (n *node) checkOne(ctx context.Context, p *policy.Policy, key string, cost int64) (strategy.Decision, error) {
+	return n.check(ctx, decide.ConfiguredCredits, fsm.Part{Policy: p.Name, Key: key, Cost: cost})
+}
+
+// tier returns a new node, whose Tier is closed when the test ends.
+func (c *cluster) tier(name string) *node {
 	c.t.Helper()
 	cfg := DefaultConfig()
-	cfg.WatchRecalls, cfg.Exchange, cfg.Edge.EdgeID = c.WatchRecalls, c.exchange, node
-	cfg.Stack = c.stack
+	cfg.WatchRecalls, cfg.Exchange, cfg.Edge.EdgeID = c.WatchRecalls, c.exchange, name
 	cfg.Edge.Logger = slog.New(slog.DiscardHandler)
 	cfg.Clock = fakecluster.WallClock
-	for _, f := range change {
-		f(&cfg)
-	}
 	t, err := New(cfg)
 	if err != nil {
 		c.t.Fatal(err)
@@ -100,13 +112,16 @@ func (c *cluster) tier(node string, change ...func(*Config)) *Tier {
 			c.t.Error(err)
 		}
 	})
-	return t
+	n := &node{t, fakenode.New(c.Cluster)}
+	n.decider.UseCredits(t)
+	c.nodes = append(c.nodes, n)
+	return n
 }
 
 // decide makes a check, and fails the test on an error.
-func (c *cluster) decide(t *Tier, p policy.Policy, key string, cost int64) strategy.Decision {
+func (c *cluster) decide(t *node, p policy.Policy, key string, cost int64) strategy.Decision {
 	c.t.Helper()
-	d, err := t.Check(c.t.Context(), &p, key, cost)
+	d, err := t.checkOne(c.t.Context(), &p, key, cost)
 	if err != nil {
 		c.t.Fatalf("Check(%q, %d): %v", key, cost, err)
 	}

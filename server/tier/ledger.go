@@ -11,15 +11,12 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// edgeParts appends the parts to buffer in the form that the node's edge takes. It returns nil unless the
-// node may lease credits for all of them.
-func (t *Tier) edgeParts(buffer []edge.Part, parts []Part) []edge.Part {
+// edgeParts appends the parts to buffer in the form that the node's edge takes. It returns nil if
+// the Tier is closed.
+func (t *Tier) edgeParts(buffer []edge.Part, parts []policy.Part) []edge.Part {
 	for _, p := range parts {
-		if !p.UsesLeasedCredits() {
-			return nil
-		}
 		l, err := t.limiters.get(p.Policy, t.newLimiter)
-		if err != nil { // The Tier is closed.
+		if err != nil {
 			return nil
 		}
 		buffer = append(buffer, edge.Part{Limiter: l, Key: p.Key, Cost: p.Cost})
@@ -27,15 +24,19 @@ func (t *Tier) edgeParts(buffer []edge.Part, parts []Part) []edge.Part {
 	return buffer
 }
 
-// fromEdge converts the edge's admission of a part under p.
-func fromEdge(p *policy.Policy, d *edge.Decision) strategy.Decision {
-	return strategy.Decision{Allowed: true, Unenforced: p.Shadow, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt.UnixMilli()}
+// fromEdge converts the edge's admission of a part.
+func fromEdge(d *edge.Decision) strategy.Decision {
+	return strategy.Decision{Allowed: true, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt.UnixMilli()}
 }
 
-// recordAdmission tells the node's edge that the log has admitted parts, which earns their keys leases.
-// leased has the same parts for the edge. For a key that has a lease, recordAdmission lowers Remaining in
-// decisions by the admissions that the node has not reported yet.
-func (t *Tier) recordAdmission(parts []Part, leased []edge.Part, decisions []strategy.Decision) {
+// RecordAdmission tells the node's edge that the log has admitted parts, which earns their keys
+// leases. For a key that has a lease, it lowers Remaining in decisions by the admissions that the
+// node has not reported yet.
+func (t *Tier) RecordAdmission(parts []policy.Part, decisions []strategy.Decision) {
+	leased := t.edgeParts(nil, parts)
+	if leased == nil {
+		return
+	}
 	now, admissions := int64(t.cfg.Clock()), make([]edge.Decision, len(parts))
 	for i, d := range decisions {
 		admissions[i] = edge.Decision{

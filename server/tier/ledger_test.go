@@ -3,6 +3,7 @@ package tier
 import (
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -12,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -31,17 +33,17 @@ func TestExactlyTheLimit(t *testing.T) {
 		p, limit := tt.policy, int64(tt.policy.Limit)
 		inCluster(t, func(t *testing.T, c *cluster) {
 			c.SetLatency(time.Millisecond)
-			nodes := []*Tier{c.tier("n1"), c.tier("n2"), c.tier("n3")}
+			nodes := []*node{c.tier("n1"), c.tier("n2"), c.tier("n3")}
 			for i := range limit + 3 {
 				node := nodes[min(i%5, 2)]
 				if i > limit*3/4 {
 					node = nodes[0] // The other nodes are left with their credits.
 				}
-				v, err := node.CheckAll(t.Context(), []Part{{Policy: &p, Key: "k", Cost: 1, Local: true}})
+				d, err := node.check(t.Context(), decide.EarnedCredits, fsm.Part{Policy: p.Name, Key: "k", Cost: 1})
 				if err != nil {
 					t.Fatal(err)
 				}
-				d, left := v.Decision(), max(0, limit-i-1)
+				left := max(0, limit-i-1)
 				if d.Allowed != (i < limit) || !d.Allowed && d.Reason != strategy.ReasonLimit ||
 					d.Remaining < left || tt.exact && d.Remaining != left {
 					t.Fatalf("%s, request %d: %+v", name, i+1, d)
@@ -62,14 +64,18 @@ func TestCheckAll(t *testing.T) {
 	user.Name = "user"
 	inCluster(t, func(t *testing.T, c *cluster) {
 		node := c.tier("n1")
-		red, blue, ann := Part{Policy: &team, Key: "red", Cost: 1}, Part{Policy: &team, Key: "blue", Cost: 2}, Part{Policy: &user, Cost: 2}
+		red, blue := fsm.Part{Policy: team.Name, Key: "red", Cost: 1}, fsm.Part{Policy: team.Name, Key: "blue", Cost: 2}
+		ann := fsm.Part{Policy: user.Name, Cost: 2}
 		for i, tt := range []struct {
-			parts    []Part
+			parts    []fsm.Part
 			allowed  bool
 			commands int // so far
-		}{{[]Part{red, blue}, true, 1}, {[]Part{red, blue}, true, 1}, {[]Part{red, ann}, true, 2}, {[]Part{red, ann}, false, 3}} {
-			v, err := node.CheckAll(t.Context(), tt.parts)
-			if _, n := c.counts(); err != nil || v.Decision().Allowed != tt.allowed || n != tt.commands {
+		}{
+			{[]fsm.Part{red, blue}, true, 1}, {[]fsm.Part{red, blue}, true, 1},
+			{[]fsm.Part{red, ann}, true, 2}, {[]fsm.Part{red, ann}, false, 3},
+		} {
+			v, err := node.check(t.Context(), decide.ConfiguredCredits, tt.parts...)
+			if _, n := c.counts(); err != nil || v.Allowed != tt.allowed || n != tt.commands {
 				t.Errorf("request %d: %+v, %v after %d commands", i, v, err, n)
 			}
 			synctest.Wait()
@@ -78,6 +84,29 @@ func TestCheckAll(t *testing.T) {
 			t.Errorf("Close = %v, with %d charged for 3 admitted requests", err, c.out("red"))
 		}
 	}, team, user)
+}
+
+// The keys of a CheckMany for which the node has no credits share one command. Each used to wait
+// for a log entry of its own, so that a check of a thousand new keys timed out although they had
+// been charged.
+func TestNewKeysShareOneCommand(t *testing.T) {
+	p := leased(100, time.Hour, policy.Tier{Batch: 10})
+	inCluster(t, func(t *testing.T, c *cluster) {
+		n := c.tier("n1")
+		c.decide(n, p, "leased", 2)
+		r := &decide.Request{Charge: fsm.Charge{Mode: fsm.ModeEach}, Credits: decide.ConfiguredCredits}
+		for _, key := range []string{"new", "leased", "other", "new", "leased"} {
+			r.Parts = append(r.Parts, fsm.Part{Policy: p.Name, Key: key, Cost: 2})
+		}
+		res, err := n.decider.Decide(t.Context(), r)
+		var left []int64
+		for _, d := range res.Decisions {
+			left = append(left, d.Remaining)
+		}
+		if _, strict := c.counts(); err != nil || strict != 2 || !slices.Equal(left, []int64{98, 96, 98, 96, 94}) {
+			t.Errorf("%v are left after %d commands (%v), want the keys charged in order by one more command", left, strict, err)
+		}
+	}, p)
 }
 
 // A two-tier policy without windows is strict, and so is every policy after Close.
@@ -122,7 +151,7 @@ func TestClusterUnreachable(t *testing.T) {
 		if d := c.decide(tier, fed, "k", 1); d.Allowed || d.Reason != strategy.ReasonUnavailable || d.RetryAfter != 1000 {
 			t.Errorf("federated, cut off: %+v", d)
 		}
-		if d, err := tier.Check(t.Context(), &two, "k", 1); err == nil {
+		if d, err := tier.checkOne(t.Context(), &two, "k", 1); err == nil {
 			t.Errorf("two-tier, cut off: %+v, want an error", d)
 		}
 		c.SetFailure(nil)
@@ -153,7 +182,7 @@ func TestPolicyChanges(t *testing.T) {
 		p.Tier = policy.Tier{Mode: policy.Strict}
 		expectOut(10, 11)
 		c.apply(fsm.Policies{Delete: []string{"p"}})
-		if d, err := tier.Check(t.Context(), &p, "other", 1); reason.Of(err) != reason.UnknownPolicy || d.Allowed {
+		if d, err := tier.checkOne(t.Context(), &p, "other", 1); reason.Of(err) != reason.UnknownPolicy || d.Allowed {
 			t.Errorf("deleted: %+v, %v", d, err)
 		}
 	}, p)
@@ -165,7 +194,7 @@ func TestNodesShareOneLimit(t *testing.T) {
 	p := leased(100, time.Second, policy.Tier{Batch: 7, LowWater: 3, ReturnIdleAfter: 50})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		c.SetLatency(time.Millisecond)
-		nodes := []*Tier{c.tier("n1"), c.tier("n2"), c.tier("n3")}
+		nodes := []*node{c.tier("n1"), c.tier("n2"), c.tier("n3")}
 		var mu sync.Mutex
 		admitted := map[int64]int64{} // by the end of the window
 		var work sync.WaitGroup
@@ -184,13 +213,9 @@ func TestNodesShareOneLimit(t *testing.T) {
 						var d strategy.Decision
 						var err error
 						if r.IntN(10) == 0 {
-							var v strategy.StackDecision
-							v, err = c.stack(t.Context(), []Part{{Policy: &p, Key: "k", Cost: cost}})
-							if err == nil {
-								d = v.Decision()
-							}
+							d, err = n.check(t.Context(), decide.NoCredits, fsm.Part{Policy: p.Name, Key: "k", Cost: cost})
 						} else {
-							d, err = n.Check(t.Context(), &p, "k", cost)
+							d, err = n.checkOne(t.Context(), &p, "k", cost)
 						}
 						if err != nil {
 							t.Error(err)

@@ -1,5 +1,7 @@
 // Package descriptor matches an Envoy descriptor to its rule and key, in the same way as
-// envoyproxy/ratelimit. The fuzz test in interop/envoy compares the two implementations.
+// envoyproxy/ratelimit. The fuzz test in interop/envoy compares the two implementations. The
+// package also turns the matches of a request into one charge, for Envoy's rate limit service and
+// for package replay.
 //
 // This package is not a stable API.
 package descriptor

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/headers"
 	"google.golang.org/grpc"
@@ -157,7 +158,8 @@ func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int)
 		if err := checkDecided(res.Decision); err != nil {
 			return err
 		}
-		r.add(decisionReport{CheckResponse: jsonv1.CheckResponseOf(res, r.subjects(), time.Now().UnixMilli())}, int(res.BindingPart))
+		v := wire.StackDecisionFromProto(res)
+		r.add(decisionReport{CheckResponse: jsonv1.CheckResponseOf(v, r.subjects(), time.Now().UnixMilli())}, v.Binding)
 	}
 	return nil
 }

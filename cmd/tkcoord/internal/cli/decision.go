@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc"
@@ -37,7 +38,7 @@ const fromCluster = "cluster"
 
 // newDecisionReport converts a decision of the RateLimiter service. It returns the error of checkDecided.
 func newDecisionReport(res *throttlekitv1.Decision) (decisionReport, error) {
-	d := jsonv1.DecisionOf(res, time.Now().UnixMilli())
+	d := jsonv1.DecisionOf(wire.DecisionFromProto(res), time.Now().UnixMilli())
 	return decisionReport{CheckResponse: jsonv1.CheckResponse{Decision: d}}, checkDecided(res)
 }
 

@@ -26,7 +26,7 @@ func TestFair(t *testing.T) {
 limiters:
   tenants: { fairEscrow: { limit: 90, windowMs: 60000, weights: { gold: 3 } }, patterns: { "trial-*": { weight: 0.5 } } }
 `)
-	check := func(cost int64, tenants ...string) { c.must(&fsm.Check{Policy: "tenants", Keys: tenants, Cost: cost}) }
+	check := func(cost int64, tenants ...string) { c.must(fsm.NewCheck("tenants", cost, tenants...)) }
 	check(2, "gold", "silver", "trial-7")
 	c.set(func() { c.now += 60_000 })
 	check(20, "silver", "silver", "gold")

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 	"google.golang.org/grpc"
@@ -55,8 +56,8 @@ The exit code is 0 if the request was allowed, and 3 if it was denied.`,
 			}
 			defer c.Close()
 			res, err := callCluster(cmd.Context(), c, retryDeduplicated,
-				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ReserveResponse, error) {
-					return tkcoordv1.NewReservationsClient(conn).Reserve(ctx, req)
+				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ChargeResponse, error) {
+					return tkcoordv1.NewChargesClient(conn).Charge(ctx, req)
 				})
 			if err != nil {
 				return err
@@ -73,7 +74,7 @@ The exit code is 0 if the request was allowed, and 3 if it was denied.`,
 }
 
 // request returns the request for args, which are pairs of policy and key.
-func (f *reserveFlags) request(args []string) (*tkcoordv1.ReserveRequest, error) {
+func (f *reserveFlags) request(args []string) (*tkcoordv1.ChargeRequest, error) {
 	parts, err := parseParts(args, f.costs, f.plans)
 	if err != nil {
 		return nil, err
@@ -81,15 +82,15 @@ func (f *reserveFlags) request(args []string) (*tkcoordv1.ReserveRequest, error)
 	if f.ttl < time.Millisecond || f.ttl > edge.MaxReservationTTL {
 		return nil, usagef("--ttl: got %v, want 1ms to %v", f.ttl, edge.MaxReservationTTL)
 	}
-	req := &tkcoordv1.ReserveRequest{TtlMs: f.ttl.Milliseconds(), IdempotencyKey: rand.Text()}
+	req := &tkcoordv1.ChargeRequest{Reservation: &tkcoordv1.ReservationTerms{TtlMs: f.ttl.Milliseconds()}, IdempotencyKey: rand.Text()}
 	for _, p := range parts {
-		req.Parts = append(req.Parts, &tkcoordv1.ReservationPart{Policy: p.Policy, Key: p.Key, Cost: p.N, Plan: p.Plan})
+		req.Parts = append(req.Parts, &tkcoordv1.ChargePart{Policy: p.Policy, Key: p.Key, Cost: p.N, Plan: p.Plan, Estimate: true})
 	}
 	for _, name := range f.final {
 		found := false
 		for _, p := range req.Parts {
 			if p.Policy == name {
-				p.Final, found = true, true
+				p.Estimate, found = false, true
 			}
 		}
 		if !found {
@@ -100,7 +101,7 @@ func (f *reserveFlags) request(args []string) (*tkcoordv1.ReserveRequest, error)
 }
 
 // showReservation prints the response to req, and returns errNo if it is a denial.
-func (a *cli) showReservation(req *tkcoordv1.ReserveRequest, res *tkcoordv1.ReserveResponse, quiet bool) error {
+func (a *cli) showReservation(req *tkcoordv1.ChargeRequest, res *tkcoordv1.ChargeResponse, quiet bool) error {
 	err := checkDecided(res.Decision)
 	if err != nil {
 		return err
@@ -109,7 +110,10 @@ func (a *cli) showReservation(req *tkcoordv1.ReserveRequest, res *tkcoordv1.Rese
 	for _, p := range req.Parts {
 		subjects = append(subjects, jsonv1.Subject{Policy: p.Policy, Key: p.Key})
 	}
-	reservation := jsonv1.ReserveResponseOf(res, subjects, time.Now().UnixMilli())
+	reservation := jsonv1.ReserveResponse{
+		CheckResponse: jsonv1.CheckResponseOf(wire.StackDecisionFromProto(res), subjects, time.Now().UnixMilli()),
+		ID:            res.ReservationId, ExpiresAtMs: res.ExpiresAtMs,
+	}
 	d := decisionReport{CheckResponse: reservation.CheckResponse}
 	if i := int(res.BindingPart); len(req.Parts) > 1 && i < len(req.Parts) {
 		p := req.Parts[i]
@@ -121,10 +125,10 @@ func (a *cli) showReservation(req *tkcoordv1.ReserveRequest, res *tkcoordv1.Rese
 	case !quiet:
 		err = (&checkReport{Decisions: []decisionReport{d}}).write(a.stdout, a.opts.output)
 		if err == nil && d.Allowed {
-			_, err = fmt.Fprintf(a.stdout, "\nID       %s\nEXPIRES  %s\n", res.Id, formatSeconds(res.ExpiresAtMs))
+			_, err = fmt.Fprintf(a.stdout, "\nID       %s\nEXPIRES  %s\n", res.ReservationId, formatSeconds(res.ExpiresAtMs))
 		}
 	case d.Allowed:
-		_, err = fmt.Fprintln(a.stdout, res.Id)
+		_, err = fmt.Fprintln(a.stdout, res.ReservationId)
 	}
 	if err == nil && !d.Allowed {
 		return errNo
@@ -166,7 +170,7 @@ The exit code is 3 if the reservation had expired, and was charged its estimate.
 			defer c.Close()
 			res, err := callCluster(cmd.Context(), c, retrySafe,
 				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.SettleResponse, error) {
-					return tkcoordv1.NewReservationsClient(conn).Settle(ctx, req)
+					return tkcoordv1.NewChargesClient(conn).Settle(ctx, req)
 				})
 			if err != nil {
 				return err

@@ -1,0 +1,129 @@
+package decide
+
+import (
+	"context"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// Config connects a Decider to its node. All implementations of its interfaces must be safe for
+// concurrent use.
+type Config struct {
+	Catalog  Catalog
+	Replica  Replica
+	Cluster  Cluster
+	Recorder Recorder
+	// FailsOpen is true if requests with UseFailMode are admitted during an outage. Otherwise they
+	// are denied.
+	FailsOpen bool
+}
+
+// A Catalog has the policies that the node knows. It may lag slightly behind the node's replica.
+type Catalog interface {
+	// Find returns the named policy, or the zero Policy if there is none.
+	Find(name string) Policy
+	// Version returns a number that changes whenever a policy does.
+	Version() uint64
+	// Refresh catches up with the replica.
+	Refresh()
+}
+
+// A Policy is an element of a Catalog. It must not be modified.
+type Policy struct {
+	*policy.Policy
+	// ReportedLimit is the limit that the policy's decisions report for a key without a limit of
+	// its own.
+	ReportedLimit int64
+	// IsInherited is true if this cluster is a region and the policy belongs to the root.
+	IsInherited bool
+}
+
+// A Replica is the node's own copy of the cluster's state, which may be behind the leader's.
+type Replica interface {
+	// Query calls read with the state machine, which read must not modify or keep.
+	Query(read func(*fsm.Machine))
+	// Now returns the node's estimate of the cluster clock.
+	Now() clock.Millis
+	// KeyVersion returns a number that rises whenever the record or the count of a key is changed
+	// by hand.
+	KeyVersion(policy, key string) uint64
+	// IsServing reports whether the node may serve requests.
+	IsServing() bool
+}
+
+// A Cluster takes requests to the leader of the node's cluster and, in a region, to the parent. A
+// Result has one decision for each part. The errors fall into four classes:
+//
+//   - An error that wraps transport.ErrNotLeader, transport.ErrNotProposed or region.ErrParentUnreachable means that the
+//     request has had no effect.
+//   - transport.ErrOutcomeUnknown means that the request may still take effect.
+//   - fsm.ErrForward means that this cluster has charged nothing, and that the root must decide.
+//   - Any other error means that the request was refused.
+type Cluster interface {
+	// Execute has the leader decide r. It waits for a leader, and retries for as long as r cannot
+	// be charged twice.
+	Execute(ctx context.Context, r *Request) (Result, error)
+	// ExecuteOnce makes one attempt at each of the items, in one log entry if possible, and stores
+	// their outcomes in them.
+	ExecuteOnce(ctx context.Context, items []*Item)
+	// AwaitRecall takes a result of r that has a Wait, and executes r again whenever the recall has
+	// made progress. If r runs out of time, its result keeps its Wait.
+	AwaitRecall(ctx context.Context, r *Request, waiting Result) (Result, error)
+
+	// InRegion reports whether the cluster has a parent. The next two methods are called only if it
+	// has.
+	InRegion() bool
+	// Forward has the parent decide r.
+	Forward(ctx context.Context, r *Request) (Result, error)
+	// SettleAtParent settles a reservation that the parent has made for r. If that fails, the
+	// reservation expires.
+	SettleAtParent(ctx context.Context, r *Request, id string, costs []int64)
+
+	// Diagnose returns the cause of err, with which a request has failed that arrived at begin and
+	// asked for the given number of decisions. It also counts those decisions as undecided if the
+	// cluster is at fault.
+	Diagnose(ctx context.Context, begin time.Time, decisions int, err error) Cause
+}
+
+// A Cause says why a request has failed.
+type Cause uint8
+
+const (
+	// Refusal means that the request is at fault, that its caller has been shed or has reached a
+	// bound, or that its caller has left. No Fallback applies.
+	Refusal Cause = iota
+	// NoAnswer means that the request has got no answer, but that there is no evidence of an
+	// outage. A caller can bring that about with a short deadline, so the request never fails open.
+	NoAnswer
+	// Overload means that the request has timed out in a busy cluster. It never fails open either.
+	Overload
+	// Outage means that the cluster cannot decide.
+	Outage
+)
+
+// A Recorder receives the results of requests, for metrics and traces.
+type Recorder interface {
+	// Decision records the decision of a check for one key, and how long it took.
+	Decision(ctx context.Context, policy string, s strategy.Name, key string, cost int64, d strategy.Decision, took time.Duration)
+	// Outcome records a decision that does not count as a check: that of a debit, or of a Fallback.
+	Outcome(ctx context.Context, p *policy.Policy, key string, d strategy.Decision)
+}
+
+// Credits are the credits that the node has leased. All parts have a cost of at least 1, and
+// policies that grant leases.
+type Credits interface {
+	// Spend pays for all of the parts and returns their decisions. It pays for none and returns nil
+	// if one is not covered.
+	Spend(parts []policy.Part) []strategy.Decision
+	// Preview returns the decision with which Spend would admit a part, and pays nothing. ok is
+	// false if it is not covered.
+	Preview(part policy.Part) (d strategy.Decision, ok bool)
+	// RecordAdmission notes that the cluster has admitted the parts, which earns their keys leases.
+	// It lowers Remaining in decisions by the admissions that the node has not reported to the
+	// cluster yet.
+	RecordAdmission(parts []policy.Part, decisions []strategy.Decision)
+}

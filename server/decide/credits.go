@@ -1,0 +1,98 @@
+package decide
+
+import (
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// mayUseCredits reports whether the node may pay for any part of q. It pays for no request that may
+// be repeated, because only the log recognizes a repetition.
+func (d *Decider) mayUseCredits(q *request) bool {
+	return d.credits != nil && q.Credits != NoCredits && q.isKnown && q.Once == Once{} && q.Reservation == nil &&
+		(q.Credits == EarnedCredits || !q.some(q.isAlternative)) && q.some(q.isLeasable) && d.replica.IsServing()
+}
+
+// isLeasable reports whether the node may lease credits for the part with the index i. q.isKnown
+// must be true.
+func (q *request) isLeasable(i int) bool {
+	p := q.policies[i]
+	return q.Parts[i].Cost > 0 && !q.isIncurred(i) && !q.namesLimit(i) && p.GrantsLeases() &&
+		(p.LeasedByNodes() || q.Credits == EarnedCredits && p.Kind == policy.Plain)
+}
+
+// leasedPart returns the part with the index i in the form that Credits takes.
+func (q *request) leasedPart(i int) policy.Part {
+	return policy.Part{Policy: q.policies[i].Policy, Key: q.Parts[i].Key, Cost: q.Parts[i].Cost}
+}
+
+// spendCredits admits q if the node's credits cover all of its parts. Otherwise it spends nothing,
+// and returns nil.
+func (d *Decider) spendCredits(q *request) (decisions []strategy.Decision) {
+	if !d.mayUseCredits(q) || !q.every(q.isLeasable) {
+		return nil
+	}
+	parts := make([]policy.Part, len(q.Parts))
+	for i := range parts {
+		parts[i] = q.leasedPart(i)
+	}
+	if q.Mode != fsm.ModeTest {
+		decisions = d.credits.Spend(parts)
+	} else if preview, ok := d.credits.Preview(parts[0]); ok && len(parts) == 1 {
+		decisions = []strategy.Decision{preview}
+	}
+	for i := range decisions {
+		if q.isInShadow(i) {
+			decisions[i].AdmitInShadow()
+		}
+	}
+	return decisions
+}
+
+// spendCreditsOfEnforced pays for the enforced parts of q if the node's credits cover them, and
+// returns the groups of parts in shadow mode that are still to be decided. It returns no groups if
+// it has spent nothing and q must stay whole.
+//
+// A part in shadow mode that is over its limit has no credits, and would send every request that
+// has it to the log. By itself, it is answered from the cache of denials instead. The charges are
+// the same as in the log.
+func (d *Decider) spendCreditsOfEnforced(q *request) (paid Result, groups []group) {
+	// A shadow part that the node cannot lease could be invalid, which must be reported unless the
+	// front end has added it.
+	isSeparable := func(i int) bool { return !q.isAlternative(i) && (q.Parts[i].Shadow || q.isLeasable(i)) }
+	if q.Mode != fsm.ModeAll || !q.some(q.isInShadow) || !d.mayUseCredits(q) || !q.every(isSeparable) {
+		return Result{}, nil
+	}
+	enforced, groups := q.groupByShadow()
+	paid = q.notAsked()
+	if len(enforced.parts) == 0 && len(groups) > 1 {
+		return paid, groups
+	}
+	decisions := d.spendCredits(q.subset(enforced))
+	if decisions == nil {
+		return Result{}, nil
+	}
+	paid.merge(enforced, &Result{Decisions: decisions})
+	return paid, groups
+}
+
+// earnCredits counts an admission by the owner towards the leases of its keys. A lease is useless
+// if an enforced part of the request needs the owner anyway.
+func (d *Decider) earnCredits(q *request, res *Result) {
+	earns := func(i int) bool { return q.isLeasable(i) && !res.Decisions[i].WouldDeny() }
+	if q.Mode == fsm.ModeTest || !d.mayUseCredits(q) || !q.every(func(i int) bool { return earns(i) || q.isInShadow(i) }) {
+		return
+	}
+	indexes, _ := q.partition(earns)
+	if len(indexes) == 0 {
+		return
+	}
+	parts, decisions := make([]policy.Part, len(indexes)), make([]strategy.Decision, len(indexes))
+	for n, i := range indexes {
+		parts[n], decisions[n] = q.leasedPart(i), res.Decisions[i]
+	}
+	d.credits.RecordAdmission(parts, decisions)
+	for n, i := range indexes {
+		res.Decisions[i] = decisions[n]
+	}
+}

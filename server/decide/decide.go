@@ -1,0 +1,162 @@
+package decide
+
+import (
+	"context"
+	"time"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A Decider decides the requests that one node receives. It is safe for concurrent use.
+type Decider struct {
+	catalog   Catalog
+	replica   Replica
+	cluster   Cluster
+	recorder  Recorder
+	failsOpen bool
+	// credits is nil if the node leases none.
+	credits Credits
+	denials denialCache
+}
+
+// New returns a Decider that leases no credits.
+func New(cfg Config) *Decider {
+	return &Decider{catalog: cfg.Catalog, replica: cfg.Replica, cluster: cfg.Cluster, recorder: cfg.Recorder, failsOpen: cfg.FailsOpen}
+}
+
+// UseCredits lets the Decider pay from the node's credits. It must be called before the first
+// request.
+func (d *Decider) UseCredits(c Credits) { d.credits = c }
+
+// CachedDenials returns how many requests have been answered from the cache of denials. In
+// fsm.ModeEach, each part counts as one request.
+func (d *Decider) CachedDenials() int64 { return d.denials.hits.Load() }
+
+// Decide decides r, which must have at least one part, and records the result. It does not modify
+// r. An error is that of fsm.Charge.Validate, or one of those that [Cluster] describes.
+func (d *Decider) Decide(ctx context.Context, r *Request) (Result, error) {
+	q, err := d.accept(r)
+	if err != nil {
+		return Result{}, err
+	}
+	return d.complete(ctx, q, time.Now())
+}
+
+// DecideForRegion decides a request that a child region has forwarded. The region's node has
+// already consulted its own cache of denials, records the result, and answers the request if nobody
+// can decide it.
+func (d *Decider) DecideForRegion(ctx context.Context, r *Request) (Result, error) {
+	q, err := d.accept(r)
+	if err != nil {
+		return Result{}, err
+	}
+	return d.askOwner(ctx, q)
+}
+
+// accept validates r, and looks up its policies.
+func (d *Decider) accept(r *Request) (*request, error) {
+	q := &request{Request: *r}
+	if err := q.Validate(); err != nil {
+		return nil, err
+	}
+	d.resolve(q)
+	return q, nil
+}
+
+// complete decides and records a request that has arrived at begin.
+func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Result, error) {
+	res, err := d.decide(ctx, q)
+	if !q.isKnown { // The policies may have arrived in the meantime.
+		d.resolve(q)
+	}
+	if err != nil {
+		res, err = d.answerUndecided(ctx, q, begin, err)
+	}
+	if err != nil {
+		return Result{}, err
+	}
+	d.record(ctx, q, &res, time.Since(begin))
+	return res, nil
+}
+
+// decide takes a request, or a group of its parts, through the stages that can decide it.
+func (d *Decider) decide(ctx context.Context, q *request) (Result, error) {
+	if q.Mode == fsm.ModeEach {
+		return d.decideEach(ctx, q)
+	}
+	if groups := q.groupByIncurred(); groups != nil {
+		return d.split(ctx, q, q.notAsked(), groups, d.decide)
+	}
+	if decisions := d.spendCredits(q); decisions != nil {
+		return Result{Decisions: decisions}, nil
+	}
+	if paid, groups := d.spendCreditsOfEnforced(q); groups != nil {
+		return d.split(ctx, q, paid, groups, d.decide)
+	}
+	key := d.cacheKeyOf(q)
+	if denial, ok := d.repeatDenial(q, key); ok {
+		return denial, nil
+	}
+	res, err := d.askOwner(ctx, q)
+	if err != nil {
+		return d.decideWithoutShadow(ctx, q, err)
+	}
+	d.recheckIncurred(ctx, q, &res)
+	d.learn(q, key, &res)
+	return res, nil
+}
+
+// decideEach is like decide for fsm.ModeEach. The node answers each part that it can, and the
+// others go on together.
+func (d *Decider) decideEach(ctx context.Context, q *request) (Result, error) {
+	res := Result{Decisions: make([]strategy.Decision, len(q.Parts))}
+	open, keys := group{name: "open"}, make([]cacheKey, 0, len(q.Parts))
+	one := *q
+	for i := range q.Parts {
+		one.Parts, one.policies = q.Parts[i:i+1], q.policies[i:i+1]
+		if decisions := d.spendCredits(&one); decisions != nil {
+			res.Decisions[i] = decisions[0]
+			continue
+		}
+		key := d.cacheKeyOf(&one)
+		if denial, ok := d.repeatDenial(&one, key); ok {
+			res.Decisions[i] = denial.Decisions[0]
+			continue
+		}
+		open.parts, keys = append(open.parts, i), append(keys, key)
+	}
+	if len(open.parts) == 0 {
+		return res, nil
+	}
+	rest := q.subset(open)
+	decided, err := d.askOwner(ctx, rest)
+	if err != nil {
+		return Result{}, err
+	}
+	d.recheckIncurred(ctx, rest, &decided)
+	for n := range rest.Parts {
+		one.Parts, one.policies = rest.Parts[n:n+1], rest.policies[n:n+1]
+		d.learn(&one, keys[n], new(decided.ofPart(n)))
+	}
+	res.merge(open, &decided)
+	res.Index = decided.Index
+	return res, nil
+}
+
+// learn lets the node's cache and credits take note of the owner's result for q. key is from before
+// q was sent.
+func (d *Decider) learn(q *request, key cacheKey, res *Result) {
+	d.updateCache(q, key, res)
+	d.earnCredits(q, res)
+}
+
+// ofPart returns the result of one part of a request in fsm.ModeEach. It shares the decision with
+// r.
+func (r *Result) ofPart(i int) Result {
+	one := Result{Decisions: r.Decisions[i : i+1], Wait: r.Wait, Clock: r.Clock}
+	if len(r.Balances) > 0 {
+		one.Balances = r.Balances[i : i+1]
+	}
+	return one
+}

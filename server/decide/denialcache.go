@@ -1,0 +1,257 @@
+package decide
+
+import (
+	"hash/maphash"
+	"math"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+const (
+	// MaxDenialAge is how long a node repeats a denial at most. It bounds the time until a caller
+	// notices that credits have become available earlier than the denial said, for example because
+	// an edge has returned them.
+	MaxDenialAge = time.Second
+	// A denialCache has denialBuckets buckets with up to denialsPerBucket denials each. A denial
+	// takes about 200 bytes, whatever the length of its key.
+	denialBuckets    = 1 << 13
+	denialsPerBucket = 8
+)
+
+// A denialCache remembers the requests that the Raft log has recently denied, so that a node can
+// deny their repetitions without a log entry. The cache can only deny, so it has no bearing on the
+// guarantee that a limit is never exceeded.
+// Under a policy in shadow mode, it repeats the admissions that take the place of denials.
+//
+// A denial is repeated for at most MaxDenialAge and never beyond its RetryAfter. The cache drops it
+// earlier if any policy or one of the request's keys changes, if this node sees the key being
+// charged, or if its bucket is full.
+//
+// A denialCache is safe for concurrent use, and takes no locks: a bucket is an immutable slice that
+// is replaced as a whole. Concurrent updates of one bucket may lose one of the denials, which costs
+// only a log entry. The zero value is an empty cache.
+type denialCache struct {
+	buckets [denialBuckets]atomic.Pointer[[]*cachedDenial]
+	// hits counts the requests that were answered from the cache.
+	hits atomic.Int64
+}
+
+// A cacheKey has what identifies a request in a denialCache, apart from the request itself. It is
+// taken before the request is sent. A denial that is in flight while its key changes is therefore
+// stored under a hash that nobody looks up.
+type cacheKey struct {
+	// keyVersion is the sum of the versions of the request's keys.
+	keyVersion uint64
+	// sent is when the cacheKey was taken. It is zero if the cache has no part in the request.
+	sent time.Time
+}
+
+// isCacheable reports whether q can be denied without any effect, and all of its policies allow
+// repeating the denial.
+func (q *request) isCacheable() bool {
+	return q.isKnown && q.Mode != fsm.ModeTest && q.Reservation == nil && !q.some(q.owesCost) &&
+		q.every(func(i int) bool { return q.policies[i].CachesDenials() })
+}
+
+// cacheKeyOf returns the cacheKey of a request that is about to be sent. A request that may repeat
+// an admitted one needs the log.
+func (d *Decider) cacheKeyOf(q *request) (key cacheKey) {
+	if q.SkipsCache || q.Once.Key != "" || q.Once.IsRetry || !q.isCacheable() {
+		return cacheKey{}
+	}
+	for i := range q.Parts {
+		key.keyVersion += d.replica.KeyVersion(q.Parts[i].Policy, q.Parts[i].Key)
+	}
+	key.sent = time.Now()
+	return key
+}
+
+// repeatDenial returns the cached denial of q, if there is one.
+func (d *Decider) repeatDenial(q *request, key cacheKey) (Result, bool) {
+	if key.sent.IsZero() {
+		return Result{}, false
+	}
+	return d.denials.lookup(q, key)
+}
+
+// updateCache records the owner's result for q.
+func (d *Decider) updateCache(q *request, key cacheKey, res *Result) {
+	isProvisional := func(i int) bool {
+		x, isTest := &res.Decisions[i], q.Parts[i].Cost == 0
+		switch {
+		case x.Reason.Undecided(), x.Reason == strategy.ReasonReserved: // A settlement at any node can end the denial at once.
+			return true
+		case isTest && (x.Reason == strategy.ReasonLeasedElsewhere || len(res.Balances) > 0 && res.Balances[i].Leased > 0):
+			return true // The denial has started a recall, and may be over in a moment.
+		}
+		// A part without a cost begins no block. If its denial were cached, it would also answer
+		// the next request with a cost, which must reach the log to begin that block.
+		return isTest && x.Reason == strategy.ReasonLimit && q.policies[i].BlockFor > 0
+	}
+	// A request that shadow mode has allowed counts as a denial if it has charged nothing.
+	isCharged := q.admits(res.Decisions) && q.some(func(i int) bool { return !res.Decisions[i].WouldDeny() })
+	switch {
+	case q.Mode == fsm.ModeTest:
+	case isCharged || q.some(q.owesCost):
+		d.denials.forget(q.Parts)
+	case !key.sent.IsZero() && res.Wait == nil && !q.some(isProvisional):
+		d.denials.record(q, key, res, time.Now())
+	}
+}
+
+// A cachedDenial is an immutable entry of a denialCache.
+type cachedDenial struct {
+	decisions []strategy.Decision
+	// clock is the time of the decision on the cluster clock, or 0 if that is unknown. On this
+	// node's monotonic clock, the decision was made between sent and received.
+	clock          clock.Millis
+	sent, received time.Time
+	// keyHash identifies the policy and key of the binding part, and selects the bucket.
+	// requestHash identifies the whole request, and the denial applies to the costs from minCost to
+	// maxCost; see request.hash.
+	keyHash, requestHash uint64
+	minCost, maxCost     int64
+	expiry               time.Time
+}
+
+// denialSeed makes the hashes of requests unpredictable, so that a caller cannot construct a
+// collision with another caller's request.
+var denialSeed = maphash.MakeSeed()
+
+// lookup returns the cached denial of q, if there is one, as the log would have decided q when key
+// was taken.
+func (c *denialCache) lookup(q *request, key cacheKey) (Result, bool) {
+	for i := range q.Parts {
+		keyHash := hashPartKey(&q.Parts[i])
+		for _, d := range c.bucket(keyHash) {
+			if d.keyHash != keyHash || !key.sent.Before(d.expiry) {
+				continue
+			}
+			if hash, cost := q.hash(key); hash == d.requestHash && cost >= d.minCost && cost <= d.maxCost {
+				c.hits.Add(1)
+				return d.repeatAt(key.sent), true
+			}
+		}
+	}
+	return Result{}, false
+}
+
+// repeatAt returns the denial with its times advanced to now. Both times err on the late side, so
+// that a caller who waits for RetryAfter does not come back too early.
+func (d *cachedDenial) repeatAt(now time.Time) Result {
+	res := Result{Decisions: slices.Clone(d.decisions), CacheAge: now.Sub(d.sent)}
+	for i := range res.Decisions {
+		switch p, age := &res.Decisions[i], now.Sub(d.received).Milliseconds(); {
+		case p.Wait() == math.MaxInt64: // Only the contract's retry time counts down.
+			p.Contract.RetryAfter -= age
+		case p.WouldDeny():
+			p.RetryAfter -= age
+		}
+	}
+	if d.clock != 0 {
+		res.Clock = d.clock + clock.Millis(res.CacheAge.Milliseconds()+1)
+	}
+	return res
+}
+
+// record stores the denial res of q, which has arrived at the time received.
+func (c *denialCache) record(q *request, key cacheKey, res *Result, received time.Time) {
+	lifetime := MaxDenialAge.Milliseconds()
+	for _, p := range res.Decisions {
+		// RetryAfter counts from a time that was rounded down to a whole millisecond.
+		if p.WouldDeny() {
+			lifetime = min(lifetime, p.Wait()-1)
+		}
+		if !p.Allowed {
+			lifetime = min(lifetime, p.ContractRetryAfter()-1)
+		}
+	}
+	expiry := key.sent.Add(time.Duration(lifetime) * time.Millisecond)
+	if !received.Before(expiry) {
+		return
+	}
+	binding := 0
+	if len(q.Parts) > 1 {
+		binding = q.Join(res.Decisions).Binding
+	}
+	added := &cachedDenial{
+		decisions: slices.Clone(res.Decisions), clock: res.Clock, sent: key.sent, received: received,
+		keyHash: hashPartKey(&q.Parts[binding]), expiry: expiry,
+	}
+	added.requestHash, added.minCost = q.hash(key)
+	added.maxCost = highestEquivalentCost(&res.Decisions[binding], added.minCost)
+	denials := []*cachedDenial{added}
+	for _, old := range c.bucket(added.keyHash) {
+		replaced := old.requestHash == added.requestHash && old.minCost >= added.minCost && old.maxCost <= added.maxCost
+		if len(denials) < denialsPerBucket && received.Before(old.expiry) && !replaced {
+			denials = append(denials, old)
+		}
+	}
+	c.buckets[added.keyHash%denialBuckets].Store(&denials)
+}
+
+// highestEquivalentCost returns the highest cost that a policy with windows denies with the same
+// reason and retry time as in d, which is its denial of cost.
+func highestEquivalentCost(d *strategy.Decision, cost int64) int64 {
+	switch d.Reason {
+	case strategy.ReasonLimit:
+		return max(cost, d.Limit)
+	case strategy.ReasonTooLarge, strategy.ReasonBlocked:
+		return strategy.MaxCost
+	}
+	return cost
+}
+
+// forget drops the denials of the keys of parts. It is called when the keys have been charged,
+// which makes the Remaining and RetryAfter of earlier denials wrong.
+func (c *denialCache) forget(parts []fsm.Part) {
+	for i := range parts {
+		keyHash := hashPartKey(&parts[i])
+		isStale := func(d *cachedDenial) bool { return d.keyHash == keyHash }
+		if denials := c.bucket(keyHash); slices.ContainsFunc(denials, isStale) {
+			rest := slices.DeleteFunc(slices.Clone(denials), isStale)
+			c.buckets[keyHash%denialBuckets].Store(&rest)
+		}
+	}
+}
+
+// bucket returns the denials in the bucket of keyHash, newest first. The result must not be
+// modified.
+func (c *denialCache) bucket(keyHash uint64) []*cachedDenial {
+	if denials := c.buckets[keyHash%denialBuckets].Load(); denials != nil {
+		return *denials
+	}
+	return nil
+}
+
+func hashPartKey(p *fsm.Part) uint64 {
+	return maphash.Comparable(denialSeed, [2]string{p.Policy, p.Key})
+}
+
+// hash returns a hash that is equal for requests that can share a denial.
+//
+// If a request has one part, and its policy counts in windows, then its denial may also be the
+// right response to a higher cost, because both must wait for the end of the window. Such a cost is
+// returned separately instead of being hashed. In all other cases RetryAfter depends on the cost,
+// so the cost is part of the hash, and the returned cost is 0.
+func (q *request) hash(key cacheKey) (hash uint64, cost int64) {
+	var h maphash.Hash
+	h.SetSeed(denialSeed)
+	maphash.WriteComparable(&h, [3]uint64{q.policyVersion, key.keyVersion, uint64(q.MaxDelay)})
+	for i, part := range q.Parts {
+		if q.Operation == policy.Debit { // An exhausted token budget denies every debit, however small.
+			part.Cost = 0
+		}
+		if p := q.policies[i]; len(q.Parts) == 1 && p.Limit > 0 && p.Kind != policy.Fair {
+			cost, part.Cost = part.Cost, 0
+		}
+		maphash.WriteComparable(&h, part)
+	}
+	return h.Sum64(), cost
+}

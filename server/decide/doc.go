@@ -1,0 +1,42 @@
+// Package decide takes a request from the node that has received it to its decision. Every front
+// end converts what it receives to a [Request], which is an [fsm.Charge] with its caller, passes it
+// to [Decider.Decide], and converts the [Result]. Nothing in this package knows which front end has
+// called.
+//
+// # The path of a request
+//
+// A request stops at the first of these stages that can answer it:
+//
+//	spendCredits       the node's leased credits cover all parts
+//	denialCache        the owner has denied the same request within the last second
+//	askOwner           chooses the cluster: this one or, in a region, the root
+//	  askLog           proposes the charge in this cluster, and waits for a recall if one may help
+//	  askRoot          forwards the charge, and pays from the region's minimum if the root cannot
+//	answerUndecided    nobody has decided, so shadow mode or the fail mode answers
+//
+// Some requests cannot be decided in one place: their policies belong to two clusters, some of
+// their costs have already been incurred, or only their enforced parts are covered by credits.
+// Decider.split then sends groups of their parts along the same path, and joins the results.
+//
+// The package reaches the node only through the interfaces in [Config]. Package rpc implements them
+// with Raft, the relay to the leader and the link to the parent, and package tier implements
+// [Credits].
+//
+// # Outcomes
+//
+// A denial is a Result. An error means that the request was not decided, and keeps the distinction
+// that [Cluster] makes between a request that has had no effect and one whose outcome is unknown.
+//
+// # Reading order
+//
+//  1. request.go defines a request and its result, and config.go what the package needs from its node.
+//  2. decide.go has the sequence of stages, and record.go reports its results to the metrics.
+//  3. credits.go and denialcache.go answer at the node.
+//  4. owner.go asks the clusters. minimum.go spends a region's guaranteed minimums, and incurred.go
+//     has the steps that only incurred costs take.
+//  5. split.go divides a request, and reservation.go joins the reservations of two clusters.
+//  6. undecided.go answers when nobody can decide.
+//  7. batch.go lets the items of one of the SDK's batches share their first attempt.
+//
+// This package is not a stable API.
+package decide

@@ -1,0 +1,122 @@
+package decide
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// askOwner has the cluster that owns the policies of q decide it. A region first tries its own log,
+// unless it knows that only the root can decide.
+func (d *Decider) askOwner(ctx context.Context, q *request) (Result, error) {
+	if !d.cluster.InRegion() {
+		return d.askLog(ctx, q)
+	}
+	res, err := Result{}, fsm.ErrForward
+	if q.beginsInOwnLog() {
+		res, err = d.askLog(ctx, q)
+	}
+	if !errors.Is(err, fsm.ErrForward) && !d.mayNeedMinimum(q, err) {
+		return res, err
+	}
+	if !q.isKnown { // The leader knows policies that this node did not.
+		d.resolve(q)
+	}
+	switch {
+	case q.isMixed():
+		return d.askBothOwners(ctx, q)
+	case q.every(q.isIncurred):
+		return d.askRootForIncurred(ctx, q)
+	}
+	return d.askRoot(ctx, q)
+}
+
+// isMixed reports whether q has policies both of a region and of the root.
+func (q *request) isMixed() bool { return q.some(q.isInherited) && q.some(q.isOwn) }
+
+// beginsInOwnLog reports whether this cluster's log has anything to say about q. A region's log
+// decides what its escrows cover, and tests the region's own parts of a mixed request.
+func (q *request) beginsInOwnLog() bool {
+	switch {
+	case !q.isKnown || !q.some(q.isInherited):
+		return true
+	case q.Mode == fsm.ModeTest || q.some(q.isIncurred):
+		return false
+	case q.isMixed():
+		return q.Mode == fsm.ModeAll && !q.some(q.isAlternative)
+	}
+	return q.Reservation == nil && q.every(func(i int) bool { return !q.namesLimit(i) && q.policies[i].ServedFromEscrow(q.Operation) })
+}
+
+// askLog has this cluster's log decide q, and waits for a recall that may reverse a denial.
+func (d *Decider) askLog(ctx context.Context, q *request) (res Result, err error) {
+	if first := q.firstAttempt; first != nil {
+		res, err, q.firstAttempt = first.Result, first.Err, nil
+	} else {
+		res, err = q.send(ctx, d.cluster.Execute)
+	}
+	if err == nil && res.Wait != nil {
+		res, err = d.cluster.AwaitRecall(ctx, &q.Request, res)
+	}
+	if err == nil && res.Wait != nil && q.Mode == fsm.ModeEach && q.Once == (Once{}) {
+		return d.askLogForOtherKeys(ctx, q, res)
+	}
+	return res, err
+}
+
+// askLogForOtherKeys completes a request in fsm.ModeEach that could not wait for the recall of one
+// of its keys, and has therefore charged none. That key keeps its denial, and the others are
+// decided without it. A request with an idempotency key cannot be divided like this, because its
+// parts must take effect together.
+func (d *Decider) askLogForOtherKeys(ctx context.Context, q *request, res Result) (Result, error) {
+	waiting, others := q.partition(func(i int) bool { return q.Parts[i].Key == res.Wait.Key })
+	if len(waiting) == 0 || len(others) == 0 {
+		return res, nil
+	}
+	q.MaxWait = time.Nanosecond
+	return d.split(ctx, q, res, []group{{name: "other keys", parts: others}}, d.askLog)
+}
+
+// askRoot forwards q to the parent, and pays from the region's guaranteed minimums for what the
+// root does not admit.
+func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
+	res, err := q.send(ctx, d.cluster.Forward)
+	return d.spendMinimum(ctx, q, res, err)
+}
+
+// send passes q to a method of Cluster. If the cluster has no room for the response to an optional
+// idempotency key, send removes the key from q and tries again.
+func (q *request) send(ctx context.Context, to func(context.Context, *Request) (Result, error)) (Result, error) {
+	res, err := to(ctx, &q.Request)
+	if q.Once.IsOptional && errors.Is(err, fsm.ErrExhausted) {
+		q.Once = Once{}
+		return to(ctx, &q.Request)
+	}
+	return res, err
+}
+
+// askBothOwners decides a mixed request, which no single log can decide. The region's own parts are
+// tested first, and deny the request if they do not fit. Then the root's parts are charged, and
+// then the region's own. If a concurrent request uses up one of the latter in between, the request
+// is denied although the root's parts stay charged. No limit is exceeded.
+func (d *Decider) askBothOwners(ctx context.Context, q *request) (Result, error) {
+	groups, err := q.groupByOwner()
+	if err != nil {
+		return Result{}, err
+	}
+	if q.Reservation != nil {
+		return d.reserveAtBothOwners(ctx, q, groups)
+	}
+	// The region's log has already made the test, unless the request has alternatives. A retry must
+	// reach its stored result.
+	if q.Mode == fsm.ModeAll && q.some(q.isAlternative) && !q.some(q.isIncurred) && !q.Once.mayRepeat() {
+		test := *q
+		test.Mode, test.Once = fsm.ModeTest, Once{}
+		if res, err := d.split(ctx, &test, q.notAsked(), groups[1:], d.askLog); err != nil || !q.admits(res.Decisions) {
+			return res, err
+		}
+	}
+	return d.split(ctx, q, q.notAsked(), groups, d.askOwner)
+}

@@ -1,0 +1,55 @@
+package decide
+
+import (
+	"context"
+	"time"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// record reports the result of q, which took the given time, to the Recorder.
+func (d *Decider) record(ctx context.Context, q *request, res *Result, took time.Duration) {
+	switch {
+	case q.Mode == fsm.ModeTest || !q.isKnown: // A policy may just have been deleted.
+	case q.Mode == fsm.ModeEach:
+		for i := range q.Parts {
+			d.recordPart(ctx, q, res, i, took/time.Duration(len(q.Parts)))
+		}
+	case res.IsFallback:
+		d.recorder.Outcome(ctx, q.policies[0].Policy, "", q.Join(res.Decisions).Decision())
+	default:
+		// An admitted request is counted under the parts that were charged, and a denied one under
+		// the parts that have denied it. The binding part comes last, so that the request's span
+		// describes it.
+		whole := q.Join(res.Decisions)
+		for n := range q.Parts {
+			i := (whole.Binding + 1 + n) % len(q.Parts)
+			if q.isIncurred(i) || explains(&res.Decisions[i], whole) {
+				d.recordPart(ctx, q, res, i, took)
+			}
+		}
+	}
+}
+
+// explains reports whether the decision of a part has contributed to that of its whole request.
+func explains(part *strategy.Decision, whole strategy.StackDecision) bool {
+	if part.Shadowed() && !part.Reason.Undecided() && whole.Decision().Reason == strategy.ReasonNone {
+		return false // Another alternative has admitted the request, so enforcement would have changed nothing.
+	}
+	return part.Allowed == whole.Parts[whole.Binding].Allowed
+}
+
+// recordPart records the decision of the part with the index i.
+func (d *Decider) recordPart(ctx context.Context, q *request, res *Result, i int, took time.Duration) {
+	part, p, decision := &q.Parts[i], q.policies[i].Policy, res.Decisions[i]
+	switch {
+	case res.IsFallback:
+		d.recorder.Outcome(ctx, p, "", decision)
+	case q.Operation == policy.Debit:
+		d.recorder.Outcome(ctx, p, part.Key, decision)
+	case part.Cost > 0 || decision.WouldDeny():
+		d.recorder.Decision(ctx, p.Name, p.Strategy, part.Key, part.Cost, decision, took)
+	}
+}

@@ -1,0 +1,222 @@
+package decide
+
+import (
+	"slices"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A Request is a charge together with its caller, and with what its front end permits. Its keys
+// must have been shortened with escrow.KeyOf, and its caller must have been authorized for all of
+// its policies.
+type Request struct {
+	fsm.Charge
+	Caller Caller
+	Once   Once
+
+	// Credits says under which policies the node may pay from its own leased credits.
+	Credits CreditUse
+	// Fallback says how the request is answered if the cluster cannot decide it.
+	Fallback Fallback
+	// SkipsCache is true if a denial must not be repeated from the node's cache.
+	SkipsCache bool
+	// MaxWait bounds how long the request may wait for recalls. If it is 0, only its deadline does.
+	MaxWait time.Duration
+}
+
+// A Caller says on whose behalf a request is made.
+type Caller struct {
+	// Method is the full name of the gRPC method for which the caller has been authorized. The
+	// leader authorizes the request again for that method, and idempotency keys of different
+	// methods never match.
+	Method string
+	// Scope identifies the caller to whom the idempotency key belongs. It is nil for the node
+	// itself, and for callers that are not authenticated.
+	Scope []byte
+	// Owner is the caller against whose part of the cluster's bounds the request counts.
+	Owner bound.Owner
+}
+
+// Once says how the cluster recognizes a repetition of a request, so that the request is charged
+// only once. At most one of Key and Batch is set. With the zero value, a request whose outcome is
+// unknown is not sent again.
+type Once struct {
+	// Key is an idempotency key.
+	Key string
+	// IsOptional is true if the node has chosen Key itself, and no client repeats the request. The
+	// request is then executed without the key if the cluster has no room for its response.
+	IsOptional bool
+
+	// Batch and Position identify an item of Edge.Decide. The batch's sequence ID is already scoped
+	// to the caller.
+	Batch    *tkcoordv1.BatchHeader
+	Position uint32
+	// IsRetry is true for an item that may have been executed before.
+	IsRetry bool
+}
+
+// mayRepeat reports whether an earlier attempt at the request may have been charged. Only the log
+// knows its result then.
+func (o *Once) mayRepeat() bool { return o.Key != "" && !o.IsOptional || o.IsRetry }
+
+// A CreditUse says under which policies a node may pay for a request from credits that it has
+// leased.
+type CreditUse uint8
+
+const (
+	// NoCredits leaves the request to the cluster.
+	NoCredits CreditUse = iota
+	// ConfiguredCredits applies to the policies that ask for it, unless the request has
+	// alternatives; see policy.Policy.LeasedByNodes.
+	ConfiguredCredits
+	// EarnedCredits also applies to alternatives, and to plain policies, whose busy keys earn their
+	// leases.
+	EarnedCredits
+)
+
+// A Fallback says how a request is answered if the cluster cannot decide it. Whatever the Fallback
+// is, a request is admitted if it needs only limits that are in shadow mode.
+type Fallback uint8
+
+const (
+	// ReturnError leaves the answer to the caller, who gets the error.
+	ReturnError Fallback = iota
+	// DenyIfClosed is like ReturnError, but denies a request that needs a policy that fails closed,
+	// so that the caller cannot fail open.
+	DenyIfClosed
+	// UseFailMode answers as Config.FailsOpen says.
+	UseFailMode
+)
+
+// A Result is the answer to a Request.
+type Result struct {
+	// Decisions has one element for each part. fsm.Charge.Join gives the decision of the whole
+	// request.
+	Decisions []strategy.Decision
+	// Balances has one element for each part if a cluster has counted an incurred part, and is
+	// otherwise empty.
+	Balances []fsm.Balance
+	// Reservation is nil unless the request has made one.
+	Reservation *fsm.Reservation
+	// Wait is not nil if the request was denied although a recall that is still running may bring
+	// the credits.
+	Wait *fsm.Wait
+
+	// Index is the index of the log entry that has decided the request or, for a test, of the last
+	// entry before the read. It is 0 if no single entry has. Clock is the time of the decision on
+	// the deciding cluster's clock, or 0 if it is unknown.
+	Index uint64
+	Clock clock.Millis
+	// CacheAge is the age of a denial that the node has repeated from its cache.
+	CacheAge time.Duration
+	// IsFallback is true if nobody has decided the request, and Request.Fallback has answered it.
+	IsFallback bool
+}
+
+// ResultOf converts the result of an fsm.Charge that the entry with the given index has executed at
+// the time now.
+func ResultOf(r *fsm.Result, index uint64, now clock.Millis) Result {
+	res := Result{Decisions: r.Decisions, Reservation: r.Reservation, Wait: r.Wait, Index: index, Clock: now}
+	if r.Consumed != nil {
+		res.Balances = r.Consumed.Balances
+	}
+	return res
+}
+
+// A request is a valid Request, or some of its parts, while it is being decided.
+type request struct {
+	Request
+	// policies has the policy of each part, and policyVersion is the version of the catalog before
+	// they were looked up.
+	policies      []Policy
+	policyVersion uint64
+	// isKnown is true if all policies exist and serve the request's operation, as far as this node
+	// knows. Otherwise only the leader can say what is wrong, and an element of policies may be
+	// zero.
+	isKnown bool
+	// firstAttempt, if it is not nil, has the outcome of the request's first attempt in this
+	// cluster's log.
+	firstAttempt *Item
+}
+
+// resolve looks up the policies of q. If one is missing, it refreshes the catalog, which may be
+// behind the replica.
+func (d *Decider) resolve(q *request) {
+	q.policies = make([]Policy, len(q.Parts))
+	d.findPolicies(q)
+	if !q.isKnown {
+		d.catalog.Refresh()
+		d.findPolicies(q)
+	}
+}
+
+// findPolicies fills in q.policies and the fields that depend on it.
+func (d *Decider) findPolicies(q *request) {
+	q.policyVersion, q.isKnown = d.catalog.Version(), true
+	for i := range q.Parts {
+		q.policies[i] = d.catalog.Find(q.Parts[i].Policy)
+		q.isKnown = q.isKnown && q.policies[i].Policy != nil && q.policies[i].Serves(q.Operation)
+	}
+}
+
+// These methods describe the part with the index i.
+
+func (q *request) isInherited(i int) bool   { return q.policies[i].IsInherited }
+func (q *request) isOwn(i int) bool         { return q.policies[i].Policy != nil && !q.policies[i].IsInherited }
+func (q *request) isAlternative(i int) bool { return q.Parts[i].Alternative }
+func (q *request) isIncurred(i int) bool    { return q.Parts[i].Incurred && q.Mode != fsm.ModeTest }
+func (q *request) owesCost(i int) bool      { return q.isIncurred(i) && q.Parts[i].Cost > 0 }
+
+func (q *request) isInShadow(i int) bool {
+	return q.Parts[i].Shadow || q.policies[i].Policy != nil && q.policies[i].Shadow
+}
+
+// namesLimit reports whether the part names a plan or a limit. Only the log of the policy's owner
+// can decide such a part.
+func (q *request) namesLimit(i int) bool {
+	return q.Parts[i].Limit != 0 || q.Parts[i].Requested != policy.Requested{}
+}
+
+// some reports whether test is true for the index of any part.
+func (q *request) some(test func(i int) bool) bool {
+	for i := range q.Parts {
+		if test(i) {
+			return true
+		}
+	}
+	return false
+}
+
+// every reports whether test is true for the indexes of all parts.
+func (q *request) every(test func(i int) bool) bool {
+	return !q.some(func(i int) bool { return !test(i) })
+}
+
+// partition returns the indexes of the parts for which test is true, and those of the other parts.
+func (q *request) partition(test func(i int) bool) (matching, others []int) {
+	for i := range q.Parts {
+		if test(i) {
+			matching = append(matching, i)
+		} else {
+			others = append(others, i)
+		}
+	}
+	return matching, others
+}
+
+// Admits reports whether the decisions of the parts of c admit it or, in fsm.ModeEach, admit all of
+// its parts.
+func Admits(c *fsm.Charge, decisions []strategy.Decision) bool {
+	if c.Mode == fsm.ModeEach {
+		return !slices.ContainsFunc(decisions, func(d strategy.Decision) bool { return !d.Allowed })
+	}
+	return decisions[c.Join(decisions).Binding].Allowed
+}
+
+func (q *request) admits(decisions []strategy.Decision) bool { return Admits(&q.Charge, decisions) }

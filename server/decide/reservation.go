@@ -1,0 +1,141 @@
+package decide
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// A reservation with policies of a region and of the root consists of one reservation in each
+// cluster. The client gets a MixedID, from which any node of the region can settle both.
+
+// These are the indexes of the two sides of a mixed reservation.
+const (
+	RootSide = iota
+	RegionSide
+)
+
+// A MixedID names the two reservations of a mixed request. A client that alters it gains nothing,
+// because each cluster checks the owner and the costs of its own reservation.
+type MixedID struct {
+	// IDs is indexed by side. An ID is empty if only shadow mode has admitted its side, which then
+	// has nothing to settle.
+	IDs [2]string
+	// layout has one letter for each part of the request, from estimateLetters, differingLetters or
+	// finalLetters.
+	layout string
+}
+
+// These letters, by side, describe a part in MixedID.layout. differingLetters replace
+// estimateLetters for an estimate that differs from the request's first one.
+const (
+	estimateLetters  = "ab"
+	differingLetters = "cd"
+	finalLetters     = "AB"
+)
+
+// mixedIDSeparator occurs in no other ID, and needs no escaping in a URL.
+const mixedIDSeparator = "."
+
+func (id MixedID) String() string {
+	return strings.Join([]string{id.IDs[RootSide], id.IDs[RegionSide], id.layout}, mixedIDSeparator)
+}
+
+// ParseMixedID is the inverse of MixedID.String. It reports false for any other text.
+func ParseMixedID(text string) (MixedID, bool) {
+	fields := strings.SplitN(text, mixedIDSeparator, 3)
+	if len(fields) != 3 || len(fields[2]) > fsm.MaxParts || strings.Trim(fields[2], estimateLetters+differingLetters+finalLetters) != "" {
+		return MixedID{}, false
+	}
+	id := MixedID{IDs: [2]string{fields[0], fields[1]}, layout: fields[2]}
+	return id, id.IDs != [2]string{} && len(id.PartsOf(RootSide)) > 0 && len(id.PartsOf(RegionSide)) > 0
+}
+
+// Len returns the number of parts of both sides together.
+func (id MixedID) Len() int { return len(id.layout) }
+
+// PartsOf returns the indexes of the parts of one side.
+func (id MixedID) PartsOf(side int) (indexes []int) {
+	for i, letter := range []byte(id.layout) {
+		if letter == estimateLetters[side] || letter == differingLetters[side] || letter == finalLetters[side] {
+			indexes = append(indexes, i)
+		}
+	}
+	return indexes
+}
+
+// CheckCosts returns an error unless the number of costs in a settlement fits the reservation.
+func (id MixedID) CheckCosts(costs []int64) error {
+	if len(costs) == id.Len() || len(costs) == 1 && !strings.ContainsAny(id.layout, differingLetters) {
+		return nil
+	}
+	return &fsm.FieldError{
+		Field: "costs", Value: fmt.Sprintf("%d of them", len(costs)),
+		Want: fmt.Sprintf("one for each of the %d parts, or a single one if all estimates are equal", id.Len()),
+	}
+}
+
+// sideOf returns the side of the part with the index i.
+func (q *request) sideOf(i int) int {
+	if q.isInherited(i) {
+		return RootSide
+	}
+	return RegionSide
+}
+
+// layout returns MixedID.layout for q.
+func (q *request) layout() string {
+	var layout []byte
+	var firstEstimate int64
+	for i, p := range q.Parts {
+		letters := finalLetters
+		if p.Estimate {
+			firstEstimate, letters = cmp.Or(firstEstimate, p.Cost), estimateLetters
+			if p.Cost != firstEstimate {
+				letters = differingLetters
+			}
+		}
+		layout = append(layout, letters[q.sideOf(i)])
+	}
+	return string(layout)
+}
+
+// reserveAtBothOwners implements askBothOwners for a reservation. If the region denies its parts
+// after the root has reserved, the root's estimates are given back.
+func (d *Decider) reserveAtBothOwners(ctx context.Context, q *request, groups []group) (Result, error) {
+	id, expiresAt := MixedID{layout: q.layout()}, clock.MaxInstant
+	res, err := d.split(ctx, q, q.notAsked(), groups, func(ctx context.Context, side *request) (Result, error) {
+		reserved, err := d.askOwner(ctx, side)
+		if r := reserved.Reservation; err == nil && r != nil {
+			id.IDs[side.sideOf(0)], expiresAt = r.ID, min(expiresAt, r.ExpiresAt)
+		}
+		return reserved, err
+	})
+	// NB: A retry with the same idempotency key gets the root's reservation again. That reservation
+	// must therefore stay open, unless the region has stored a denial for the retry.
+	isStoredDenial := err == nil && res.Wait == nil
+	switch {
+	case id.IDs == [2]string{}:
+	case err == nil && q.admits(res.Decisions):
+		res.Reservation = &fsm.Reservation{ID: id.String(), ExpiresAt: expiresAt}
+	case id.IDs[RootSide] != "" && (q.Once.Key == "" || isStoredDenial):
+		d.cancelRootSide(ctx, q, id)
+	}
+	return res, err
+}
+
+// cancelRootSide gives back the estimates that q has reserved at the root.
+func (d *Decider) cancelRootSide(ctx context.Context, q *request, id MixedID) {
+	indexes := id.PartsOf(RootSide)
+	costs := make([]int64, len(indexes))
+	for n, i := range indexes {
+		if !q.Parts[i].Estimate {
+			costs[n] = q.Parts[i].Cost
+		}
+	}
+	d.cluster.SettleAtParent(context.WithoutCancel(ctx), &q.Request, id.IDs[RootSide], costs)
+}

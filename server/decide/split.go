@@ -1,0 +1,153 @@
+package decide
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A group consists of parts of a request that are decided together.
+type group struct {
+	// name tells the group from the other groups of its request. It becomes a part of the group's
+	// idempotency key.
+	name string
+	// parts has the indexes of the parts, in ascending order.
+	parts []int
+	// isOptional is true if the parts are in shadow mode, and no failure of theirs may fail the
+	// request.
+	isOptional bool
+}
+
+// split decides groups of the parts of q, one after the other, by passing each to decide. It stores
+// their decisions in res, which has those of all other parts, and returns res.
+//
+// Once q is denied or a group has failed, only groups of incurred parts are still decided. A group
+// in shadow mode that nobody can decide is admitted without a charge. After an error, the earlier
+// groups stay charged, and a repetition of q with the same Once completes the others.
+func (d *Decider) split(
+	ctx context.Context, q *request, res Result, groups []group, decide func(context.Context, *request) (Result, error),
+) (Result, error) {
+	var failure error
+	for _, g := range groups {
+		sub := q.subset(g)
+		isOver := failure != nil || q.Mode == fsm.ModeAll && !q.admits(res.Decisions)
+		if isOver && !sub.some(sub.isIncurred) {
+			continue
+		}
+		decided, err := decide(ctx, sub)
+		if err != nil && (g.isOptional || IsUndecided(err) && sub.isAdmittedByShadowMode()) {
+			decided, err = Result{Decisions: d.undecidedParts(sub, NoAnswer)}, nil
+		}
+		if err == nil {
+			res.merge(g, &decided)
+		}
+		failure = cmp.Or(failure, err)
+	}
+	return res, failure
+}
+
+// subset returns the request that consists of the parts of g. Its parts are its own. If q takes
+// effect once, so does the subset, by an idempotency key that a repetition of q derives again.
+func (q *request) subset(g group) *request {
+	sub := *q
+	sub.Parts, sub.policies, sub.firstAttempt = make([]fsm.Part, len(g.parts)), make([]Policy, len(g.parts)), nil
+	for n, i := range g.parts {
+		sub.Parts[n], sub.policies[n] = q.Parts[i], q.policies[i]
+	}
+	switch h := q.Once.Batch; {
+	case h != nil:
+		sub.Once = Once{Key: fmt.Sprintf("%x/%d/%x/%d/%s", h.SequenceId, h.Number, h.Nonce, q.Once.Position, g.name)}
+	case q.Once.IsOptional && !sub.some(sub.owesCost): // The node has chosen the key only for the incurred costs.
+		sub.Once = Once{}
+	case q.Once.Key != "":
+		sub.Once.Key += "\x00" + g.name
+	}
+	return &sub
+}
+
+// separateParts makes each part of q independent of the others.
+func (q *request) separateParts() {
+	q.Mode = fsm.ModeEach
+	for i := range q.Parts {
+		q.Parts[i].Alternative = false
+	}
+}
+
+// notAsked returns a result in which no part of q denies the request. Its decisions stand for the
+// parts that are never asked, because another group has denied the request.
+func (q *request) notAsked() Result {
+	res := Result{Decisions: make([]strategy.Decision, len(q.Parts))}
+	for i, p := range q.policies {
+		res.Decisions[i] = strategy.Decision{Allowed: true, Unenforced: q.isInShadow(i), Limit: p.ReportedLimit, Remaining: p.ReportedLimit}
+	}
+	return res
+}
+
+// merge stores decided, which is the result of the parts of g, in r.
+func (r *Result) merge(g group, decided *Result) {
+	if len(decided.Balances) > 0 && len(r.Balances) == 0 {
+		r.Balances = make([]fsm.Balance, len(r.Decisions))
+	}
+	for n, i := range g.parts {
+		r.Decisions[i] = decided.Decisions[n]
+		if len(decided.Balances) > 0 {
+			r.Balances[i] = decided.Balances[n]
+		}
+	}
+	r.Wait, r.Clock = cmp.Or(r.Wait, decided.Wait), cmp.Or(decided.Clock, r.Clock)
+}
+
+// groupByOwner returns the root's parts of a mixed request, followed by the region's. It fails if
+// both have an alternative that is not incurred, because neither cluster could know whether to
+// charge its own.
+func (q *request) groupByOwner() ([]group, error) {
+	inherited, own := q.partition(q.isInherited)
+	if q.Mode == fsm.ModeAll && !q.every(q.isIncurred) && q.haveAlternatives(inherited, own) {
+		value := fmt.Sprintf("%q of the root and %q of this region", q.Parts[inherited[0]].Policy, q.Parts[own[0]].Policy)
+		return nil, &fsm.FieldError{Field: "also", Value: value, Want: "policies of one cluster, since any_of is set"}
+	}
+	groups := []group{{name: "inherited", parts: inherited}, {name: "own", parts: own}}
+	if q.every(q.isIncurred) { // An unreachable root must not keep the region from counting its own costs.
+		slices.Reverse(groups)
+	}
+	return groups, nil
+}
+
+// groupByIncurred returns the incurred parts of q, followed by the others, or nil if one command
+// can decide all of them. A command that counts an incurred cost cannot wait for a recall, so the
+// other parts would be denied needlessly. In a region, incurred parts of the root's policies also
+// take a way of their own.
+func (q *request) groupByIncurred() []group {
+	if !q.some(q.isIncurred) || !q.some(q.owesCost) && !q.some(q.isInherited) {
+		return nil
+	}
+	incurred, others := q.partition(q.isIncurred)
+	if len(others) == 0 || q.haveAlternatives(incurred, others) {
+		return nil
+	}
+	return []group{{name: "incurred", parts: incurred}, {name: "not incurred", parts: others}}
+}
+
+// groupByShadow returns the enforced parts of q, and an optional group for each policy that has
+// parts in shadow mode.
+func (q *request) groupByShadow() (enforced group, inShadow []group) {
+	shadow, others := q.partition(q.isInShadow)
+	for _, i := range shadow {
+		name := "shadow " + q.Parts[i].Policy
+		n := slices.IndexFunc(inShadow, func(g group) bool { return g.name == name })
+		if n < 0 {
+			n, inShadow = len(inShadow), append(inShadow, group{name: name, isOptional: true})
+		}
+		inShadow[n].parts = append(inShadow[n].parts, i)
+	}
+	return group{name: "enforced", parts: others}, inShadow
+}
+
+// haveAlternatives reports whether each of two lists of indexes has an alternative.
+func (q *request) haveAlternatives(first, second []int) bool {
+	return slices.ContainsFunc(first, q.isAlternative) && slices.ContainsFunc(second, q.isAlternative)
+}

@@ -1,0 +1,157 @@
+package decide
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport"
+)
+
+// UnavailableRetryDelay is the retry time of a request that is denied because the cluster cannot
+// decide. It is about the duration of an election.
+const UnavailableRetryDelay = time.Second
+
+// IsUndecided reports whether err says that no cluster could decide a request, as opposed to having
+// refused it.
+func IsUndecided(err error) bool {
+	return slices.ContainsFunc([]error{
+		transport.ErrOutcomeUnknown, transport.ErrNotLeader, transport.ErrNotProposed, transport.ErrNoSpace, region.ErrParentUnreachable,
+	}, func(target error) bool { return errors.Is(err, target) })
+}
+
+// UndecidedInShadow returns the decision of a limit in shadow mode on a request that nobody has
+// decided.
+func UndecidedInShadow(limit int64, why strategy.Reason) strategy.Decision {
+	d := strategy.Decision{Reason: why, Limit: limit, Remaining: limit}
+	d.AdmitInShadow()
+	return d
+}
+
+// answerUndecided answers a request that has arrived at begin and has failed with err, or returns
+// an error. Shadow mode admits a request that needs no enforced limit, and Request.Fallback applies
+// to all others. Neither hides a misspelled policy, and neither answers a test.
+func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Time, err error) (Result, error) {
+	if !q.isKnown || q.Mode == fsm.ModeTest {
+		return Result{}, err
+	}
+	if IsUndecided(err) && q.isAdmittedByShadowMode() {
+		return Result{Decisions: d.undecidedParts(q, NoAnswer)}, nil
+	}
+	isDeniedAnyway := !q.admitsIf(func(i int) bool { return !q.failsClosed(i) || q.isIncurred(i) })
+	if q.Fallback == ReturnError || q.Fallback == DenyIfClosed && !isDeniedAnyway {
+		return Result{}, err
+	}
+	decisions := 1
+	if q.Mode == fsm.ModeEach {
+		decisions = len(q.Parts)
+	}
+	cause := d.cluster.Diagnose(ctx, begin, decisions, err)
+	if cause == Refusal {
+		return Result{}, err
+	}
+	res := Result{Decisions: d.undecidedParts(q, cause), IsFallback: true}
+	return res, d.keepBlocks(q, res.Decisions)
+}
+
+// undecidedParts returns the decision of each part of a request that nobody has decided. An
+// enforced part is allowed only if the cause is an Outage, the node fails open, and the part's
+// policy does not fail closed.
+func (d *Decider) undecidedParts(q *request, cause Cause) []strategy.Decision {
+	why, retry := strategy.ReasonUnavailable, UnavailableRetryDelay
+	if cause == Overload {
+		why, retry = strategy.ReasonOverloaded, admission.RetryDelay
+	}
+	decisions := make([]strategy.Decision, len(q.Parts))
+	for i, p := range q.policies {
+		x := strategy.Decision{Reason: why, Limit: p.ReportedLimit}
+		switch {
+		case q.isInShadow(i):
+			x = UndecidedInShadow(p.ReportedLimit, why)
+		case q.failsClosed(i) && cause != Overload: // The ThrottleKit contract specifies a denial until the end of the window.
+			now := d.replica.Now()
+			end := p.Cadence.At(now).End
+			x.ResetAt, x.RetryAfter = int64(end), max(1, int64(end-now))
+			x.CorrectRetryAfter(retry.Milliseconds())
+		case cause == Outage && d.failsOpen:
+			x.Allowed, x.Remaining = true, x.Limit
+		default:
+			x.CorrectRetryAfter(retry.Milliseconds())
+		}
+		decisions[i] = x
+	}
+	return decisions
+}
+
+// failsClosed reports whether the part with the index i is denied during an outage, whatever the
+// fail mode is.
+func (q *request) failsClosed(i int) bool {
+	return q.policies[i].Policy != nil && q.policies[i].FailsClosed() && !q.Parts[i].Shadow
+}
+
+// isAdmittedByShadowMode reports whether q is admitted whatever its enforced parts would say.
+func (q *request) isAdmittedByShadowMode() bool { return q.isKnown && q.admitsIf(q.isInShadow) }
+
+// admitsIf reports whether q is admitted if exactly the parts are allowed for whose indexes
+// isAllowed is true.
+func (q *request) admitsIf(isAllowed func(i int) bool) bool {
+	decisions := make([]strategy.Decision, len(q.Parts))
+	for i := range decisions {
+		decisions[i].Allowed = isAllowed(i)
+	}
+	return q.admits(decisions)
+}
+
+// keepBlocks replaces the decision of each part by a denial if this node's replica says that its
+// key is blocked. It fails if a part names a plan that the replica does not know, so that a
+// Fallback does not hide a misspelled name.
+func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) (err error) {
+	now := d.replica.Now()
+	d.replica.Query(func(m *fsm.Machine) {
+		for i, p := range q.Parts {
+			test := fsm.Charge{Parts: []fsm.Part{{Policy: p.Policy, Key: p.Key, Cost: 1, Requested: p.Requested, Shadow: p.Shadow}}}
+			switch tested, failure := m.Test(&test, now); {
+			case errors.Is(failure, fsm.ErrUnknownPlan):
+				err = failure
+			case failure == nil && tested[0].Reason == strategy.ReasonBlocked && !tested[0].Allowed:
+				decisions[i] = tested[0]
+			}
+		}
+	})
+	return err
+}
+
+// decideWithoutShadow is called when the owner has failed to decide q with err. If some parts in
+// shadow mode may be the cause, it decides q without them. Otherwise it returns err.
+func (d *Decider) decideWithoutShadow(ctx context.Context, q *request, err error) (Result, error) {
+	leftOut, rest := q.partition(q.mayCause(err))
+	if len(leftOut) == 0 || len(rest) == 0 && IsUndecided(err) {
+		return Result{}, err
+	}
+	res, shadow := q.notAsked(), group{parts: leftOut}
+	res.merge(shadow, &Result{Decisions: d.undecidedParts(q.subset(shadow), NoAnswer)})
+	if len(rest) == 0 {
+		return res, nil
+	}
+	return d.split(ctx, q, res, []group{{name: "enforced", parts: rest}}, d.askOwner)
+}
+
+// mayCause returns a function that reports whether the part with the index i is in shadow mode and
+// may have caused err, after which q has charged nothing. In a region that is cut off, that is a
+// part under a policy of the root. A part that the front end has put into shadow mode may also be
+// one that cannot be combined with the others.
+func (q *request) mayCause(err error) func(i int) bool {
+	_, isInvalid := errors.AsType[*fsm.FieldError](err)
+	isInvalid = isInvalid || reason.Of(err) == reason.Invalid
+	isCutOff := errors.Is(err, region.ErrParentUnreachable)
+	canDoWithout := q.isKnown && q.Mode == fsm.ModeAll && q.Reservation == nil && !q.some(q.isIncurred)
+	return func(i int) bool {
+		return canDoWithout && !q.isAlternative(i) && (isCutOff && q.isInherited(i) && q.isInShadow(i) || isInvalid && q.Parts[i].Shadow)
+	}
+}

@@ -1,0 +1,135 @@
+package descriptor
+
+import (
+	"slices"
+
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// A Match is one descriptor of a request, with the rule that applies to it.
+type Match struct {
+	// Rule is nil if no rule applies.
+	Rule *Rule
+	Key  string
+	// Hits is the descriptor's cost. A cost of 0 checks the limit without charging it.
+	Hits int64
+	// HasOwnHits is true if the descriptor has a hits_addend of its own.
+	HasOwnHits bool
+
+	// IsReported is true if Hits may be a cost that has already been spent. Resolve sets it.
+	IsReported bool
+	// Part is the index of the descriptor's part in the request's charge, or -1 if it has none.
+	// ChargeOf sets it.
+	Part int
+}
+
+// IsEnforced reports whether the match's rule can deny the request.
+func (m *Match) IsEnforced() bool { return m.Rule != nil && !m.Rule.Unlimited && !m.Rule.Shadow }
+
+// ToPart returns the part that charges cost to the match's key, without the attributes that depend
+// on other matches. The rule must name a policy.
+func (m *Match) ToPart(cost int64) fsm.Part {
+	return fsm.Part{Policy: m.Rule.Policy, Key: m.Key, Cost: cost, Requested: m.Rule.RequestFor(m.Key), Shadow: m.Rule.Shadow}
+}
+
+// Resolve applies the rules by which the matches of one request affect each other. It removes the
+// rules that are replaced, and the rules in shadow mode whose policies are missing, and sets
+// IsReported.
+func Resolve(matches []*Match) {
+	var replaced []string
+	for _, m := range matches {
+		if m.Rule != nil {
+			replaced = append(replaced, m.Rule.Replaces...)
+		}
+	}
+	for _, m := range matches {
+		if r := m.Rule; r != nil && !r.Unlimited && (slices.Contains(replaced, r.Name) || r.Shadow && r.Policy != "" && r.Counter == nil) {
+			m.Rule = nil
+		}
+	}
+	// With apply_on_stream_done, Envoy reports the cost of a request after the response, in a call
+	// that looks like any other. One explicit cost under an enforced rule means that the whole call
+	// may be such a report, so that its other costs may have been spent too. The cost of a prepaid
+	// rule never counts as reported.
+	isReport := slices.ContainsFunc(matches, func(m *Match) bool { return m.IsEnforced() && m.mayBeReported() && m.hasExplicitCost() })
+	for _, m := range matches {
+		m.IsReported = m.mayBeReported() && (isReport || m.hasExplicitCost())
+	}
+}
+
+func (m *Match) mayBeReported() bool   { return m.Rule != nil && !m.Rule.Prepaid && m.Hits > 0 }
+func (m *Match) hasExplicitCost() bool { return m.Hits > 1 || m.HasOwnHits }
+
+// ChargeOf returns the charge that decides a request with the given resolved matches, and sets
+// their field Part. The charge may have no parts. Rules in quota mode become alternatives, and
+// reported costs become incurred parts.
+//
+// isDenied is true if rules with a limit of 0 deny the request. The charge then only counts the
+// reported costs, and tests the rules in shadow mode.
+func ChargeOf(matches []*Match) (c fsm.Charge, isDenied bool) {
+	// Of the rules in quota mode, quotas have a policy. The others have a limit of 0, and pass only
+	// in shadow mode.
+	quotas, hasPassingQuota, hasFailingQuota := 0, false, false
+	for _, m := range matches {
+		switch r := m.Rule; {
+		case r == nil || r.Unlimited:
+		case !r.QuotaMode:
+			isDenied = isDenied || r.Deny != 0 && !r.Shadow
+		case r.Deny == 0:
+			quotas++
+		case r.Shadow:
+			hasPassingQuota = true
+		default:
+			hasFailingQuota = true
+		}
+	}
+	isDenied = isDenied || hasFailingQuota && !hasPassingQuota && quotas == 0
+	c.Parts, c.Mode = make([]fsm.Part, 0, len(matches)), fsm.ModeEach
+	for _, m := range matches {
+		m.Part = -1
+		if m.Rule == nil || m.Rule.Policy == "" {
+			continue
+		}
+		p := m.ToPart(m.Hits)
+		p.Incurred = m.IsReported || m.Hits == 0
+		switch {
+		case isDenied && !p.Incurred && !p.Shadow:
+			continue
+		case isDenied && !p.Incurred:
+			p.Cost, p.Incurred = 0, true
+		case m.Rule.QuotaMode && hasPassingQuota: // The part is charged if it fits, and denies nothing.
+			p.Shadow = true
+		default:
+			p.Alternative = m.Rule.QuotaMode && quotas > 1
+		}
+		if !p.Incurred || p.Alternative { // Otherwise no part depends on another.
+			c.Mode = fsm.ModeAll
+		}
+		m.Part, c.Parts = len(c.Parts), append(c.Parts, p)
+	}
+	if c.Mode == fsm.ModeAll {
+		requestLowestLimits(matches, c.Parts)
+	}
+	return c, isDenied
+}
+
+// requestLowestLimits makes the parts that have the same policy and key request the lowest of their
+// limits, because a charge allows only one limit for a count. A part in shadow mode does not lower
+// the limit of an enforced one.
+func requestLowestLimits(matches []*Match, parts []fsm.Part) {
+	for _, m := range matches {
+		if m.Part < 0 || m.Rule.Counter == nil {
+			continue
+		}
+		own := &parts[m.Part]
+		for _, other := range parts {
+			if own.Requested == other.Requested || own.Policy != other.Policy || own.Key != other.Key || own.Shadow != other.Shadow {
+				continue
+			}
+			ownLimit, _ := m.Rule.Counter.LimitsOf(own.Key, own.Requested)
+			if otherLimit, _ := m.Rule.Counter.LimitsOf(own.Key, other.Requested); otherLimit <= ownLimit {
+				own.Requested = other.Requested
+			}
+		}
+	}
+}

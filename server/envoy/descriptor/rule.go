@@ -1,0 +1,87 @@
+package descriptor
+
+import (
+	"cmp"
+
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A Counter is a policy that can count requests, with the tables of its plans and patterns. It is
+// immutable.
+type Counter struct {
+	*policy.Policy
+	// MoreWindows holds the policy's additional windows.
+	MoreWindows     []*Counter
+	plans, patterns *policy.SizeTable
+}
+
+func newCounter(p *policy.Policy) *Counter {
+	c := &Counter{Policy: p, plans: p.Plans.Table(), patterns: p.Patterns.Table()}
+	for _, w := range p.WindowPolicies() {
+		c.MoreWindows = append(c.MoreWindows, newCounter(&w))
+	}
+	return c
+}
+
+// LimitsOf returns the limit per period that a key without a record has, and the limit that its
+// decisions report. The two differ under gcra, whose decisions report the burst.
+func (c *Counter) LimitsOf(key string, requested policy.Requested) (perPeriod, decided int64) {
+	size := policy.Size{Limit: requested.Limit}
+	if named := cmp.Or(c.plans.Named(requested.Plan), c.patterns.Match([]byte(key))); named != nil && size.Limit == 0 {
+		size = named.Size
+	}
+	if size.Unlimited || c.Limit > 0 {
+		n := int64(size.CreditsOr(c.Limit))
+		return n, n
+	}
+	rate := c.Rate.Resized(size.Limit, size.Burst)
+	perPeriod = int64(cmp.Or(rate.Limit, rate.Capacity))
+	return perPeriod, cmp.Or(int64(rate.Burst), perPeriod)
+}
+
+// Counters holds the policies of a cluster that can count requests, by name.
+type Counters map[string]*Counter
+
+// NewCounters selects the Counters among a cluster's policies, which must not be modified
+// afterwards.
+func NewCounters(policies map[string]*policy.Policy) Counters {
+	counters := Counters{}
+	for name, p := range policies {
+		if p.Serves(policy.Charge) {
+			counters[name] = newCounter(p)
+		}
+	}
+	return counters
+}
+
+// A Rule is a rule of a domain together with its policy. Its field Shadow is also true if that
+// policy is in shadow mode.
+type Rule struct {
+	policy.Rule
+	// Counter is the policy that the field Policy names. It is nil if that policy does not exist or
+	// cannot count requests.
+	Counter *Counter
+}
+
+// Bind returns r together with its policy.
+func (c Counters) Bind(r policy.Rule) Rule {
+	bound := Rule{Rule: r, Counter: c[r.Policy]}
+	bound.Shadow = r.Shadow || bound.Counter != nil && bound.Counter.Shadow
+	return bound
+}
+
+// HasEffect reports whether the rule says anything about the descriptors that match it.
+func (r *Rule) HasEffect() bool { return r.Policy != "" || r.Deny != 0 || r.Unlimited }
+
+// RequestFor returns the size that a request must name to get the rule's limit for key. It is zero
+// if the policy gives the key that limit anyway, so that the request can be decided from leased
+// credits.
+func (r *Rule) RequestFor(key string) policy.Requested {
+	if r.Limit == 0 || r.Counter == nil {
+		return policy.Requested{Plan: r.Plan}
+	}
+	if limit, _ := r.Counter.LimitsOf(key, policy.Requested{}); limit == r.Limit {
+		return policy.Requested{}
+	}
+	return policy.Requested{Limit: r.Limit}
+}
