@@ -121,18 +121,6 @@ type Consumed struct {
 // Leased is 0 and Net is the negated cost that the root must still count.
 type Balance struct{ Net, Leased escrow.Credits }
 
-// Consumptions returns the decision and the balance of each part of a Charge. The balance is zero unless the part is incurred.
-func (r *Result) Consumptions() []strategy.Consumption {
-	all := make([]strategy.Consumption, len(r.Decisions))
-	for i, d := range r.Decisions {
-		all[i].Decision = d
-		if r.Consumed != nil {
-			all[i].Balance, all[i].Leased = int64(r.Consumed.Balances[i].Net), int64(r.Consumed.Balances[i].Leased)
-		}
-	}
-	return all
-}
-
 // NewCheck returns the charge for a check, which decides the same cost for each of the keys by itself.
 func NewCheck(policyName string, cost int64, keys ...string) *Charge {
 	c := &Charge{Mode: ModeEach, Operation: policy.Check, Parts: make([]Part, len(keys))}

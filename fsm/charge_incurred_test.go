@@ -48,7 +48,7 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
 				{Policy: name, Key: key, Cost: cost}, {Policy: name, Key: key, Cost: 0},
 			})}
 			res := j.apply(c, c, NewCheck(name, 1, key)).Results
-			first, again := res[0].Consumptions(), res[1].Consumptions()
+			first, again := outcomesOf(res[0]), outcomesOf(res[1])
 			if !reflect.DeepEqual(first, again) {
 				t.Fatalf("the first result is %+v, and the repeated one %+v", first, again)
 			}
@@ -65,9 +65,9 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
 			t.Fatal(err)
 		}
 		look := incurred([]Part{{Policy: name, Key: "k", Cost: 0}})
-		want := j.apply(look).Results[0].Consumptions()
+		want := outcomesOf(j.apply(look).Results[0])
 		j.m = restored
-		if got := j.apply(look).Results[0].Consumptions(); !reflect.DeepEqual(got, want) {
+		if got := outcomesOf(j.apply(look).Results[0]); !reflect.DeepEqual(got, want) {
 			t.Fatalf("after a restore the key is %+v, want %+v", got, want)
 		}
 	})
@@ -77,9 +77,9 @@ func TestConsumeChargesOtherPartsIfOneHasNoRoom(t *testing.T) {
 	few := fixed("few", 5, 1000)
 	few.MaxKeys, few.OnMaxKeys = 1, policy.Deny
 	j := newJournal(t, DefaultSettings(), few, fixed("other", 5, 1000))
-	got := j.apply(incurred([]Part{
+	got := outcomesOf(j.apply(incurred([]Part{
 		{Policy: "few", Key: "a", Cost: 1}, {Policy: "few", Key: "b", Cost: 1}, {Policy: "other", Key: "b", Cost: 2},
-	})).Results[0].Consumptions()
+	})).Results[0])
 	if !got[0].Allowed || got[1].Allowed || !got[1].Overflow || got[2].Remaining != 3 {
 		t.Errorf("Consume = %+v, want the first and the last part charged", got)
 	}
@@ -138,4 +138,17 @@ func TestIncurredCostMayTakeTheLastCredit(t *testing.T) {
 	if res := j.apply(incurred([]Part{{Policy: "p", Key: "k"}})).Results[0]; res.Wait == nil {
 		t.Errorf("a cost of 0 got %+v, want a wait for the edge's credit", res.Decisions)
 	}
+}
+
+// An incurredOutcome is the decision and the balance of one incurred part.
+type incurredOutcome struct {
+	strategy.Decision
+	Balance
+}
+
+func outcomesOf(r Result) (all []incurredOutcome) {
+	for i, d := range r.Decisions {
+		all = append(all, incurredOutcome{d, r.Consumed.Balances[i]})
+	}
+	return all
 }

@@ -2,21 +2,6 @@ package strategy
 
 import "math"
 
-// A Consumption is the result of counting a cost that may already be spent, or of a
-// check without a cost.
-type Consumption struct {
-	// Decision.Allowed reports whether the cost was within the limit. With a cost of 0
-	// it reports whether at least one unit is left.
-	Decision
-	// Balance is the limit of the window minus everything that was charged or leased. It is
-	// negative if the key is in debt. Leased is the number of leased credits that may be unspent,
-	// which bounds how far Balance can still rise. Both are 0 for a policy that does not use a
-	// ledger.
-	Balance, Leased int64
-	// Err is not nil if there is no decision for this key.
-	Err error
-}
-
 // maxDebtTime returns the longest time, in ms, for which a debt blocks a key under a strategy with
 // the given Window. Without a bound, one absurdly large cost would block the key, and keep its
 // state in memory, forever.
