@@ -24,7 +24,7 @@ linters:
     forbidigo:
       forbid:
         - pattern: ^rapid\.(Check|MakeCheck)$
-          msg: Call Check of internal/testenv/property, which has a fixed seed.
+          msg: Call Check of internal/testing/property, which has a fixed seed.
     gocritic:
       disabled-checks:
         - appendAssign # Reusing the memory of another slice is common in the state machine.

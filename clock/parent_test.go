@@ -3,7 +3,7 @@ package clock
 import (
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // Lemma 3 holds when the clocks of two leaders run at the extremes that the rates allow. The test

@@ -5,7 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/testenv/fields"
+	"github.com/tkcoord/tkcoord/internal/testing/fields"
 )
 
 func TestKeyStatusDropsNoField(t *testing.T) {

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 var longGuards = flag.Bool("long", false, "compare guards with a central semaphore on more and longer traffic")

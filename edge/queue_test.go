@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // TestPiggyback checks that keys that will soon need credits join the exchange that another key

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/testenv/property"
+	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"pgregory.net/rapid"
 )
 

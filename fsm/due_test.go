@@ -6,7 +6,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/internal/testenv/property"
+	"github.com/tkcoord/tkcoord/internal/testing/property"
 )
 
 // After any history, a leader that writes entries only at the times of NextExpiry and NextSweep

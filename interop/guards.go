@@ -8,7 +8,7 @@ import (
 	"time"
 
 	sdk "github.com/tkcoord/tkcoord/edge"
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 )
 

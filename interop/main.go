@@ -19,7 +19,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // options are the flags.

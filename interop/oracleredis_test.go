@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/redis/go-redis/v9"
-	"github.com/tkcoord/tkcoord/internal/debs"
+	"github.com/tkcoord/tkcoord/internal/testing/debs"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/docpage"
+	"github.com/tkcoord/tkcoord/internal/testing/docpage"
 )
 
 // The tables of keys in docs/reference/policies.md are generated from the JSON Schema, which

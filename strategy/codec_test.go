@@ -8,7 +8,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/tkcoord/tkcoord/internal/testenv/property"
+	"github.com/tkcoord/tkcoord/internal/testing/property"
 )
 
 // sampleStates returns states of every kind, with a history where the kind has one.

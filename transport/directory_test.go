@@ -15,8 +15,8 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/ca/catest"
 	"github.com/tkcoord/tkcoord/internal/ports"
+	"github.com/tkcoord/tkcoord/internal/testing/catest"
 	"github.com/tkcoord/tkcoord/transport/gossip"
 )
 

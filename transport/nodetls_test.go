@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/internal/ca/catest"
+	"github.com/tkcoord/tkcoord/internal/testing/catest"
 )
 
 // A changed certificate ends the raft connections that were made with the old

@@ -8,7 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/policyproto"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/internal/testenv/fields"
+	"github.com/tkcoord/tkcoord/internal/testing/fields"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )

@@ -6,7 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/testenv/fields"
+	"github.com/tkcoord/tkcoord/internal/testing/fields"
 	"github.com/tkcoord/tkcoord/policy"
 )
 

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // long enables the tests that compile programs or need package managers. .ci/nightly sets it.

@@ -3,7 +3,7 @@ package fair
 import (
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // TestLevels: the sums are those of a scan over all tenants, and the tree stays balanced.

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // TestReferenceTranscripts checks the transcripts that the ThrottleKit contract publishes. Each

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/ca"
-	"github.com/tkcoord/tkcoord/internal/ca/catest"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/testing/catest"
 )
 
 func leaf(t testing.TB, f pki.Files) (*x509.Certificate, *x509.CertPool) {

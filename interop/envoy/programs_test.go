@@ -15,9 +15,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/debs"
 	"github.com/tkcoord/tkcoord/internal/ports"
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/debs"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host"
 	"github.com/tkcoord/tkcoord/jepsen/host/local"
 	"github.com/tkcoord/tkcoord/policy"

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/debs"
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/debs"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // A proxy is one of the programs of docs/guides/proxies.md.

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/internal/faulthook"
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/jepsen/host/fakenode"
 	"github.com/tkcoord/tkcoord/jepsen/netfault"
 )

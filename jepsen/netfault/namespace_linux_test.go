@@ -16,7 +16,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // twoHosts are namespaces a and b on a switch, with a listener and a UDP socket

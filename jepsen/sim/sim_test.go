@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // report fails a test with everything that a run says about its violation.

@@ -20,8 +20,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/internal/capacity"
-	"github.com/tkcoord/tkcoord/internal/fakecluster"
-	"github.com/tkcoord/tkcoord/internal/fakecluster/fakenode"
+	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
+	"github.com/tkcoord/tkcoord/internal/testing/fakecluster/fakenode"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/envoy/quota"

@@ -18,7 +18,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 
-	"github.com/tkcoord/tkcoord/internal/docpage"
+	"github.com/tkcoord/tkcoord/internal/testing/docpage"
 )
 
 const referenceDir = "../../docs/reference/"

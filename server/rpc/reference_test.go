@@ -12,7 +12,7 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/code"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"github.com/tkcoord/tkcoord/internal/docpage"
+	"github.com/tkcoord/tkcoord/internal/testing/docpage"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/internal/fakecluster"
-	"github.com/tkcoord/tkcoord/internal/fakecluster/fakenode"
+	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
+	"github.com/tkcoord/tkcoord/internal/testing/fakecluster/fakenode"
 	"github.com/tkcoord/tkcoord/policy"
 )
 

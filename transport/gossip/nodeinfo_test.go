@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/memberlist"
 	"pgregory.net/rapid"
 
-	"github.com/tkcoord/tkcoord/internal/testenv/property"
+	"github.com/tkcoord/tkcoord/internal/testing/property"
 )
 
 func drawNodeInfo(t *rapid.T) NodeInfo {

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/testenv/property"
+	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/jepsen/model"
 	"pgregory.net/rapid"
 )

@@ -10,8 +10,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/tkcoord/tkcoord/internal/debs"
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/debs"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // A program is a block that keeps running, as it would in a terminal of its own.

@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/ports"
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // A reader executes one page of the documentation, in a clone of this repository with Go and

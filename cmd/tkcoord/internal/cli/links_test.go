@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/docpage"
+	"github.com/tkcoord/tkcoord/internal/testing/docpage"
 )
 
 var (

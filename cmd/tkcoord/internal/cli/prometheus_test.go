@@ -15,8 +15,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/internal/debs"
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/debs"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // A watcher is a real Prometheus that runs the project's rules with shortened durations.

@@ -12,7 +12,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/tkcoord/tkcoord/internal/docpage"
+	"github.com/tkcoord/tkcoord/internal/testing/docpage"
 )
 
 const referenceDir = "../../../../docs/reference/"

@@ -11,7 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/tkcoord/tkcoord/internal/testenv"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
 // Check is like rapid.Check, with other defaults. Unless -rapid.seed or RAPID_SEED selects a seed,

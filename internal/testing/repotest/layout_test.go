@@ -16,7 +16,7 @@ import (
 const module = "github.com/tkcoord/tkcoord"
 
 // repositoryRoot is the path from this package's directory, in which its tests run, to the top directory.
-const repositoryRoot = "../.."
+const repositoryRoot = "../../.."
 
 // domain lists the packages that define limits and their arithmetic.
 const domain = "clock escrow strategy concurrency policy"
@@ -76,21 +76,24 @@ var mayImport = map[string]string{
 		"internal/pki internal/policytext internal/ports internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
-	"internal/capacity":             "internal/loglimit",
-	"internal/ca":                   "access internal/pki",
-	"internal/edgehook":             "clock escrow strategy api/tkcoordv1",
-	"internal/fakecluster":          domain + " api fsm",
-	"internal/fakecluster/fakenode": domain + " api fsm transport server/decide internal/fakecluster",
-	"internal/faulthook":            "clock",
-	"internal/handshake":            "internal/pki",
-	"internal/policytext":           "policy",
-	"internal/timezone":             "escrow",
-	"internal/testenv":              "",
-	"internal/private":              "api/tkcoordv1 clock edge internal/edgehook",
+	"internal/capacity":                     "internal/loglimit",
+	"internal/ca":                           "access internal/pki",
+	"internal/edgehook":                     "clock escrow strategy api/tkcoordv1",
+	"internal/testing/fakecluster/fakenode": domain + " api fsm transport server/decide internal/testing/fakecluster",
+	"internal/faulthook":                    "clock",
+	"internal/handshake":                    "internal/pki",
+	"internal/policytext":                   "policy",
+	"internal/timezone":                     "escrow",
+	"internal/private":                      "api/tkcoordv1 clock edge internal/edgehook",
+
+	// Test helpers. See also TestProductImportsNoTestHelper.
+	"internal/testing":             "",
+	"internal/testing/catest":      "access internal/ca internal/pki",
+	"internal/testing/fakecluster": domain + " api fsm",
 
 	// Programs that use the product from the outside.
 	"examples": "edge",
-	"interop":  "edge jepsen/history jepsen/host internal/debs internal/ports internal/testenv",
+	"interop":  "edge jepsen/history jepsen/host internal/testing/debs internal/ports internal/testing/testenv",
 	"jepsen":   domain + " access api edge federation fsm server transport internal",
 }
 
@@ -183,6 +186,23 @@ func TestLayout(t *testing.T) {
 		}
 		if isCore {
 			checkDeterministic(t, file, slices.Contains(floatPackages, layer))
+		}
+	}
+}
+
+// TestProductImportsNoTestHelper checks that only tests, other helpers and the test tools import the
+// packages in internal/testing, whatever mayImport allows.
+func TestProductImportsNoTestHelper(t *testing.T) {
+	const helpers = "internal/testing"
+	for _, file := range sourceFiles(t) {
+		if strings.HasSuffix(file.path, "_test.go") || inTree(file.path, helpers) || inTree(file.path, "jepsen") ||
+			inTree(file.path, "interop") {
+			continue
+		}
+		for _, spec := range file.Imports {
+			if name, _ := strconv.Unquote(spec.Path.Value); inTree(name, module+"/"+helpers) {
+				t.Errorf("%s is part of the product, but imports the test helper %s", file.path, name)
+			}
 		}
 	}
 }
