@@ -39,7 +39,8 @@ const (
 // 80 bytes is shortened with a hash. Times are Unix milliseconds on the cluster clock.
 //
 // If the cluster cannot decide, both methods fail with UNAVAILABLE whatever the node's fail mode
-// is. The caller then decides whether to proceed.
+// is. The caller then decides whether to proceed. Charge does not fail in this way if the request
+// needs only parts in shadow mode, and leaves out such a part if it cannot be combined with the others.
 type ChargesClient interface {
 	// Charge decides a request, and charges it if it is admitted. A denial is a normal response. The
 	// role reader may send only requests with CHARGE_MODE_TEST. Charge fails with these codes, and
@@ -51,6 +52,10 @@ type ChargesClient interface {
 	//   - UNIMPLEMENTED: a policy limits concurrency, does not serve the operation, or is a leaky bucket
 	//     in a part that is an estimate.
 	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations or stored responses.
+	//
+	// The exception is a request that is decided in several steps, because it mixes incurred parts with
+	// others, or policies of a region with those of the root. If a later step is refused, the earlier
+	// ones stay charged.
 	Charge(ctx context.Context, in *ChargeRequest, opts ...grpc.CallOption) (*ChargeResponse, error)
 	// Settle ends a reservation with the real costs. A cost below its estimate gives the difference
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
@@ -108,7 +113,8 @@ func (c *chargesClient) Settle(ctx context.Context, in *SettleRequest, opts ...g
 // 80 bytes is shortened with a hash. Times are Unix milliseconds on the cluster clock.
 //
 // If the cluster cannot decide, both methods fail with UNAVAILABLE whatever the node's fail mode
-// is. The caller then decides whether to proceed.
+// is. The caller then decides whether to proceed. Charge does not fail in this way if the request
+// needs only parts in shadow mode, and leaves out such a part if it cannot be combined with the others.
 type ChargesServer interface {
 	// Charge decides a request, and charges it if it is admitted. A denial is a normal response. The
 	// role reader may send only requests with CHARGE_MODE_TEST. Charge fails with these codes, and
@@ -120,6 +126,10 @@ type ChargesServer interface {
 	//   - UNIMPLEMENTED: a policy limits concurrency, does not serve the operation, or is a leaky bucket
 	//     in a part that is an estimate.
 	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations or stored responses.
+	//
+	// The exception is a request that is decided in several steps, because it mixes incurred parts with
+	// others, or policies of a region with those of the root. If a later step is refused, the earlier
+	// ones stay charged.
 	Charge(context.Context, *ChargeRequest) (*ChargeResponse, error)
 	// Settle ends a reservation with the real costs. A cost below its estimate gives the difference
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed

@@ -56,7 +56,7 @@ type Replica interface {
 }
 
 // A Cluster takes requests to the leader of the node's cluster and, in a region, to the parent. A
-// Result has one decision for each part. The errors fall into four classes:
+// Result has one decision for each part, or none after an error. The errors fall into four classes:
 //
 //   - An error that wraps transport.ErrNotLeader, transport.ErrNotProposed or region.ErrParentUnreachable means that the
 //     request has had no effect.

@@ -2,10 +2,13 @@ package decide
 
 import (
 	"context"
+	"fmt"
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // A Decider decides the requests that one node receives. It is safe for concurrent use.
@@ -71,7 +74,7 @@ func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Re
 		d.resolve(q)
 	}
 	if err != nil {
-		res, err = d.answerUndecided(ctx, q, begin, err)
+		res, err = d.answerUndecided(ctx, q, begin, res, err)
 	}
 	if err != nil {
 		return Result{}, err
@@ -80,8 +83,12 @@ func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Re
 	return res, nil
 }
 
-// decide takes a request, or a group of its parts, through the stages that can decide it.
+// decide takes a request, or a group of its parts, through the stages that can decide it. If it
+// fails after some parts were decided, it returns their decisions too; see Decider.split.
 func (d *Decider) decide(ctx context.Context, q *request) (Result, error) {
+	if groups := q.groupByIndependentShadow(); groups != nil {
+		return d.split(ctx, q, q.notAsked(), groups, d.decide)
+	}
 	if q.Mode == fsm.ModeEach {
 		return d.decideEach(ctx, q)
 	}
@@ -98,9 +105,9 @@ func (d *Decider) decide(ctx context.Context, q *request) (Result, error) {
 	if denial, ok := d.repeatDenial(q, key); ok {
 		return denial, nil
 	}
-	res, err := d.askOwner(ctx, q)
+	res, err := d.sendToOwner(ctx, q)
 	if err != nil {
-		return d.decideWithoutShadow(ctx, q, err)
+		return d.decideWithoutShadow(ctx, q, res, err)
 	}
 	d.recheckIncurred(ctx, q, &res)
 	d.learn(q, key, &res)
@@ -130,9 +137,10 @@ func (d *Decider) decideEach(ctx context.Context, q *request) (Result, error) {
 		return res, nil
 	}
 	rest := q.subset(open)
-	decided, err := d.askOwner(ctx, rest)
+	decided, err := d.sendToOwner(ctx, rest)
 	if err != nil {
-		return Result{}, err
+		res.merge(open, d.partialResult(rest, decided))
+		return res, err
 	}
 	d.recheckIncurred(ctx, rest, &decided)
 	for n := range rest.Parts {
@@ -142,6 +150,20 @@ func (d *Decider) decideEach(ctx context.Context, q *request) (Result, error) {
 	res.merge(open, &decided)
 	res.Index = decided.Index
 	return res, nil
+}
+
+// sendToOwner is like askOwner, but lets an incurred cost outlast the request if the front end wants that.
+func (d *Decider) sendToOwner(ctx context.Context, q *request) (Result, error) {
+	if q.Outlast == nil || !q.some(q.owesCost) {
+		return d.askOwner(ctx, q)
+	}
+	detached := *q
+	detached.Parts, detached.policies = slices.Clone(q.Parts), slices.Clone(q.policies)
+	res, err := q.Outlast(ctx, &detached.Charge, func(ctx context.Context) (Result, error) { return d.askOwner(ctx, &detached) })
+	if err != nil && ctx.Err() != nil {
+		err = fmt.Errorf("%w: %w", transport.ErrOutcomeUnknown, err)
+	}
+	return res, err
 }
 
 // learn lets the node's cache and credits take note of the owner's result for q. key is from before

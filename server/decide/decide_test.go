@@ -123,7 +123,10 @@ func (s *script) answer(cluster string, r *Request, err error) (res Result, _ er
 	if err == nil && s.during != nil {
 		err = s.during(r)
 	}
-	return res, err
+	if err != nil {
+		return Result{}, err
+	}
+	return res, nil
 }
 
 func (s *script) Spend(parts []policy.Part) (decisions []strategy.Decision) {
@@ -225,7 +228,7 @@ func TestSteps(t *testing.T) {
 		},
 		{
 			name: "incurred costs come first", request: "own own2!", once: Once{Key: "k", IsOptional: true},
-			want: "log own2 once k+incurred, log own: admitted",
+			want: "log own2 once k+incurred+open, log own: admitted",
 		},
 		{name: "an incurred cost denies", request: "own own2/full!", want: "log own2: denied"},
 		{name: "incurred costs of two owners", request: "root! own/full!", want: "log own, root root: denied"},
@@ -236,6 +239,22 @@ func TestSteps(t *testing.T) {
 		{
 			name: "no room for an optional key", request: "own!", once: Once{Key: "k", IsOptional: true}, ownErr: fsm.ErrExhausted,
 			want: "log own once k, log own: error",
+		},
+		{
+			name: "a denial outlasts a failure", request: "root! own/full!", rootErr: region.ErrParentUnreachable,
+			want: "log own, root root: denied",
+		},
+		{
+			name: "an incurred cost beside an unknown policy", request: "own! missing", ownErr: fsm.ErrUnknownPolicy,
+			want: "log own missing: error",
+		},
+		{
+			name: "an incurred cost in shadow mode", request: "own2!~ leased/held", ownErr: transport.ErrNotLeader,
+			want: "credits leased, log own2: admitted",
+		},
+		{
+			name: "the root's part in shadow mode", request: "root~ own", rootErr: transport.ErrOverloaded,
+			want: "log own, root root: admitted",
 		},
 		{name: "no room for a client's key", request: "own", once: Once{Key: "k"}, ownErr: fsm.ErrExhausted, want: "log own once k: error"},
 	} {
@@ -387,4 +406,61 @@ func TestEachPartStopsAtTheFirstAnswer(t *testing.T) {
 			t.Errorf("got  %s\nwant %s", got, want)
 		}
 	})
+}
+
+// An error must not say that nothing has happened once a group of parts has been charged.
+func TestErrorAfterAChargedGroup(t *testing.T) {
+	s, d := newScript(false)
+	s.during = func(r *Request) error {
+		if !r.Parts[0].Incurred {
+			return transport.ErrNotLeader
+		}
+		return nil
+	}
+	if _, err := d.Decide(t.Context(), parse("own! own2")); !errors.Is(err, transport.ErrOutcomeUnknown) {
+		t.Errorf("got %v after %q, want an unknown outcome", err, s.steps)
+	}
+}
+
+func TestAlternativesOfBothOwners(t *testing.T) {
+	for request, want := range map[string]string{
+		"own? root?":            "log tests own, root root, log own: admitted",
+		"own/full? root?":       "log tests own, root root, log own: admitted",
+		"own? root/full?":       "log tests own, root root, log own: admitted",
+		"own/full? root/full?":  "log tests own, root root: denied",
+		"own/full own2? root?":  "log tests own own2: denied",
+		"own? root/full root2?": "log tests own, root root root2: denied",
+	} {
+		s, d := newScript(false)
+		r := parse(request)
+		r.MixesAlternatives = true
+		outcome := verdict(t, d, r)
+		if got := strings.Join(s.steps, ", ") + ": " + outcome; got != want {
+			t.Errorf("%s:\ngot  %s\nwant %s", request, got, want)
+		}
+	}
+}
+
+// The fail mode does not deny a key that the node has paid for.
+func TestFailModeAppliesOnlyToUndecidedKeys(t *testing.T) {
+	s, d := newScript(false)
+	s.ownErr = transport.ErrNotLeader
+	r := parse("leased/held leased")
+	r.Mode, r.Fallback = fsm.ModeEach, UseFailMode
+	if res, err := d.Decide(t.Context(), r); err != nil || !res.Decisions[0].Allowed || res.Decisions[1].Allowed {
+		t.Errorf("got %+v, %v, want only the first key admitted", res.Decisions, err)
+	}
+}
+
+// Only an incurred cost outlasts its request. The other parts are not charged after the caller has left.
+func TestOnlyIncurredCostsOutlastTheRequest(t *testing.T) {
+	s, d := newScript(false)
+	r := parse("own own2!")
+	r.Outlast = func(_ context.Context, c *fsm.Charge, _ func(context.Context) (Result, error)) (Result, error) {
+		s.steps = append(s.steps, "outlast "+c.Parts[0].Policy)
+		return Result{}, transport.ErrOutcomeUnknown
+	}
+	if got := verdict(t, d, r); got != "error" || !slices.Equal(s.steps, []string{"outlast own2"}) {
+		t.Errorf("%s after %q, want an error after the incurred part alone", got, s.steps)
+	}
 }

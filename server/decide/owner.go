@@ -3,6 +3,7 @@ package decide
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
@@ -111,12 +112,43 @@ func (d *Decider) askBothOwners(ctx context.Context, q *request) (Result, error)
 	}
 	// The region's log has already made the test, unless the request has alternatives. A retry must
 	// reach its stored result.
-	if q.Mode == fsm.ModeAll && q.some(q.isAlternative) && !q.some(q.isIncurred) && !q.Once.mayRepeat() {
-		test := *q
-		test.Mode, test.Once = fsm.ModeTest, Once{}
-		if res, err := d.split(ctx, &test, q.notAsked(), groups[1:], d.askLog); err != nil || !q.admits(res.Decisions) {
-			return res, err
+	if q.Mode != fsm.ModeAll || !q.some(q.isAlternative) || q.every(q.isIncurred) || q.Once.mayRepeat() {
+		return d.split(ctx, q, q.notAsked(), groups, d.askOwner)
+	}
+	test := *q
+	test.Mode, test.Once = fsm.ModeTest, Once{}
+	tested, err := d.split(ctx, &test, q.notAsked(), groups[1:], d.askLog)
+	if err != nil {
+		return Result{}, err
+	}
+	// hasPassed is true if the other cluster has an alternative that allows the request.
+	hasPassed := slices.ContainsFunc(groups[1].parts, func(i int) bool { return q.isAlternative(i) && tested.Decisions[i].Allowed })
+	return d.split(ctx, q, tested, groups, func(ctx context.Context, side *request) (Result, error) {
+		ask := d.askOwner
+		if hasPassed {
+			ask = d.askWithOptionalAlternatives
+		}
+		res, err := ask(ctx, side)
+		hasPassed = err == nil && side.some(func(i int) bool { return side.isAlternative(i) && res.Decisions[i].Allowed })
+		return res, err
+	})
+}
+
+// askWithOptionalAlternatives is like askOwner for a request that needs none of its alternatives.
+// Those that fit are charged, as parts in shadow mode are.
+func (d *Decider) askWithOptionalAlternatives(ctx context.Context, q *request) (Result, error) {
+	relaxed := *q
+	relaxed.Parts = slices.Clone(q.Parts)
+	for i := range relaxed.Parts {
+		if p := &relaxed.Parts[i]; p.Alternative {
+			p.Alternative, p.Shadow = false, true
 		}
 	}
-	return d.split(ctx, q, q.notAsked(), groups, d.askOwner)
+	res, err := d.askOwner(ctx, &relaxed)
+	for i := range res.Decisions {
+		if x := &res.Decisions[i]; q.isAlternative(i) && !q.isInShadow(i) {
+			x.Allowed, x.Unenforced = !x.WouldDeny(), false
+		}
+	}
+	return res, err
 }

@@ -45,8 +45,9 @@ func explains(part *strategy.Decision, whole strategy.StackDecision) bool {
 func (d *Decider) recordPart(ctx context.Context, q *request, res *Result, i int, took time.Duration) {
 	part, p, decision := &q.Parts[i], q.policies[i].Policy, res.Decisions[i]
 	switch {
-	case res.IsFallback:
+	case res.IsFallback && (decision.Reason.Undecided() || decision.Reason == strategy.ReasonBlocked):
 		d.recorder.Outcome(ctx, p, "", decision)
+	case decision.Reason.Undecided() && !decision.Unenforced: // Another part has denied the request.
 	case q.Operation == policy.Debit:
 		d.recorder.Outcome(ctx, p, part.Key, decision)
 	case part.Cost > 0 || decision.WouldDeny():

@@ -1,6 +1,7 @@
 package decide
 
 import (
+	"context"
 	"slices"
 	"time"
 
@@ -28,6 +29,12 @@ type Request struct {
 	SkipsCache bool
 	// MaxWait bounds how long the request may wait for recalls. If it is 0, only its deadline does.
 	MaxWait time.Duration
+	// MixesAlternatives is true if the alternatives may belong to both a region and the root. Such
+	// a request cannot be repeated with the same Once.Key, and is otherwise refused.
+	MixesAlternatives bool
+	// Outlast, if it is not nil, makes each call of send that takes c, a charge with an incurred
+	// cost, to its owner. If ctx ends first, it may return ctx.Err() and let send continue.
+	Outlast func(ctx context.Context, c *fsm.Charge, send func(context.Context) (Result, error)) (Result, error)
 }
 
 // A Caller says on whose behalf a request is made.
@@ -181,6 +188,16 @@ func (q *request) isInShadow(i int) bool {
 // can decide such a part.
 func (q *request) namesLimit(i int) bool {
 	return q.Parts[i].Limit != 0 || q.Parts[i].Requested != policy.Requested{}
+}
+
+// namesUnknownPlan reports whether the part names a plan that its policy does not have. q.isKnown must be true.
+func (q *request) namesUnknownPlan(i int) bool {
+	for name := range q.policies[i].Plans.All() {
+		if name == q.Parts[i].Requested.Plan {
+			return false
+		}
+	}
+	return q.Parts[i].Requested.Plan != ""
 }
 
 // some reports whether test is true for the index of any part.

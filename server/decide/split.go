@@ -3,11 +3,14 @@ package decide
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/strategy"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // A group consists of parts of a request that are decided together.
@@ -27,27 +30,55 @@ type group struct {
 //
 // Once q is denied or a group has failed, only groups of incurred parts are still decided. A group
 // in shadow mode that nobody can decide is admitted without a charge. After an error, the earlier
-// groups stay charged, and a repetition of q with the same Once completes the others.
+// groups stay charged, and a repetition of q with the same Once completes the others. res then has
+// the decisions of those groups, and an undecided reason for the parts that have none.
 func (d *Decider) split(
 	ctx context.Context, q *request, res Result, groups []group, decide func(context.Context, *request) (Result, error),
 ) (Result, error) {
 	var failure error
+	hasCharged := false
 	for _, g := range groups {
 		sub := q.subset(g)
-		isOver := failure != nil || q.Mode == fsm.ModeAll && !q.admits(res.Decisions)
-		if isOver && !sub.some(sub.isIncurred) {
+		if !sub.some(sub.isIncurred) && failure != nil {
+			res.merge(g, d.partialResult(sub, Result{}))
 			continue
 		}
-		decided, err := decide(ctx, sub)
-		if err != nil && (g.isOptional || IsUndecided(err) && sub.isAdmittedByShadowMode()) {
-			decided, err = Result{Decisions: d.undecidedParts(sub, NoAnswer)}, nil
+		if !sub.some(sub.isIncurred) && q.Mode == fsm.ModeAll && !q.admits(res.Decisions) {
+			continue
 		}
-		if err == nil {
-			res.merge(g, &decided)
+		decided, err := decideGroup(ctx, g, sub, decide)
+		hasCharged = hasCharged || err == nil && q.Mode != fsm.ModeTest
+		res.merge(g, d.partialResult(sub, decided))
+		if !g.isOptional && (!IsUndecided(err) || !sub.isAdmittedByShadowMode()) {
+			failure = cmp.Or(failure, err)
 		}
-		failure = cmp.Or(failure, err)
+	}
+	if hasCharged && (IsUndecided(failure) || errors.Is(failure, transport.ErrOverloaded)) {
+		failure = fmt.Errorf("%w: some parts were charged, and the others have failed: %w", transport.ErrOutcomeUnknown, failure)
 	}
 	return res, failure
+}
+
+// decideGroup passes sub, the request for the group g, to decide. An optional group gets only three quarters of the time that is
+// left, so that the response is not late. Incurred parts that do not depend on each other are not merged, so none can fail another.
+func decideGroup(ctx context.Context, g group, sub *request, decide func(context.Context, *request) (Result, error)) (Result, error) {
+	if end, ok := ctx.Deadline(); ok && g.isOptional {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(end)*3/4)
+		defer cancel()
+	}
+	if sub.Mode == fsm.ModeAll && sub.every(sub.isIncurred) && !sub.some(sub.isAlternative) {
+		sub.separateParts()
+	}
+	return decide(ctx, sub)
+}
+
+// partialResult returns res, the result of q, unless q has failed without any decision. All parts are then undecided.
+func (d *Decider) partialResult(q *request, res Result) *Result {
+	if len(res.Decisions) == 0 {
+		return &Result{Decisions: d.undecidedParts(q, NoAnswer)}
+	}
+	return &res
 }
 
 // subset returns the request that consists of the parts of g. Its parts are its own. If q takes
@@ -102,11 +133,10 @@ func (r *Result) merge(g group, decided *Result) {
 }
 
 // groupByOwner returns the root's parts of a mixed request, followed by the region's. It fails if
-// both have an alternative that is not incurred, because neither cluster could know whether to
-// charge its own.
+// both have an alternative that is not incurred, unless Request.MixesAlternatives allows that.
 func (q *request) groupByOwner() ([]group, error) {
 	inherited, own := q.partition(q.isInherited)
-	if q.Mode == fsm.ModeAll && !q.every(q.isIncurred) && q.haveAlternatives(inherited, own) {
+	if q.Mode == fsm.ModeAll && !q.MixesAlternatives && !q.every(q.isIncurred) && q.haveAlternatives(inherited, own) {
 		value := fmt.Sprintf("%q of the root and %q of this region", q.Parts[inherited[0]].Policy, q.Parts[own[0]].Policy)
 		return nil, &fsm.FieldError{Field: "also", Value: value, Want: "policies of one cluster, since any_of is set"}
 	}
@@ -125,11 +155,28 @@ func (q *request) groupByIncurred() []group {
 	if !q.some(q.isIncurred) || !q.some(q.owesCost) && !q.some(q.isInherited) {
 		return nil
 	}
+	if !q.isKnown || q.some(q.namesUnknownPlan) { // The log must refuse the request before any of it is charged.
+		return nil
+	}
 	incurred, others := q.partition(q.isIncurred)
 	if len(others) == 0 || q.haveAlternatives(incurred, others) {
 		return nil
 	}
 	return []group{{name: "incurred", parts: incurred}, {name: "not incurred", parts: others}}
+}
+
+// groupByIndependentShadow returns the rest of q, followed by an optional group with the parts that the caller has put into shadow
+// mode and that could delay or fail the rest: incurred costs, and parts under the root's policies. It returns nil if q has no such
+// part, or no enforced one.
+func (q *request) groupByIndependentShadow() []group {
+	isIndependent := func(i int) bool {
+		return q.Parts[i].Shadow && !q.isAlternative(i) && (q.owesCost(i) || q.isInherited(i))
+	}
+	if !q.isKnown || q.Mode == fsm.ModeTest || q.Reservation != nil || !q.some(isIndependent) || q.every(q.isInShadow) {
+		return nil
+	}
+	shadow, rest := q.partition(isIndependent)
+	return []group{{name: "without shadow", parts: rest}, {name: "independent shadow", parts: shadow, isOptional: true}}
 }
 
 // groupByShadow returns the enforced parts of q, and an optional group for each policy that has

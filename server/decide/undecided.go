@@ -37,9 +37,19 @@ func UndecidedInShadow(limit int64, why strategy.Reason) strategy.Decision {
 // answerUndecided answers a request that has arrived at begin and has failed with err, or returns
 // an error. Shadow mode admits a request that needs no enforced limit, and Request.Fallback applies
 // to all others. Neither hides a misspelled policy, and neither answers a test.
-func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Time, err error) (Result, error) {
+//
+// partial has the decisions of the parts that were decided before the failure, if there are any. A
+// denial among them stands, and in fsm.ModeEach the Fallback applies only to the other parts.
+func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Time, partial Result, err error) (Result, error) {
 	if !q.isKnown || q.Mode == fsm.ModeTest {
 		return Result{}, err
+	}
+	isDecided := func(i int) bool { return len(partial.Decisions) > 0 && !partial.Decisions[i].Reason.Undecided() }
+	// Unless the caller needs an answer for each part, one denial answers the request.
+	if q.Mode == fsm.ModeAll || q.Fallback == DenyIfClosed {
+		if IsUndecided(err) && !q.admitsIf(func(i int) bool { return !isDecided(i) || partial.Decisions[i].Allowed }) {
+			return partial, nil
+		}
 	}
 	if IsUndecided(err) && q.isAdmittedByShadowMode() {
 		return Result{Decisions: d.undecidedParts(q, NoAnswer)}, nil
@@ -57,6 +67,11 @@ func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Ti
 		return Result{}, err
 	}
 	res := Result{Decisions: d.undecidedParts(q, cause), IsFallback: true}
+	for i := range q.Parts {
+		if q.Mode == fsm.ModeEach && isDecided(i) {
+			res.Decisions[i] = partial.Decisions[i]
+		}
+	}
 	return res, d.keepBlocks(q, res.Decisions)
 }
 
@@ -128,11 +143,11 @@ func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) (err err
 }
 
 // decideWithoutShadow is called when the owner has failed to decide q with err. If some parts in
-// shadow mode may be the cause, it decides q without them. Otherwise it returns err.
-func (d *Decider) decideWithoutShadow(ctx context.Context, q *request, err error) (Result, error) {
+// shadow mode may be the cause, it decides q without them. Otherwise it returns partial and err.
+func (d *Decider) decideWithoutShadow(ctx context.Context, q *request, partial Result, err error) (Result, error) {
 	leftOut, rest := q.partition(q.mayCause(err))
 	if len(leftOut) == 0 || len(rest) == 0 && IsUndecided(err) {
-		return Result{}, err
+		return partial, err
 	}
 	res, shadow := q.notAsked(), group{parts: leftOut}
 	res.merge(shadow, &Result{Decisions: d.undecidedParts(q.subset(shadow), NoAnswer)})
@@ -144,7 +159,7 @@ func (d *Decider) decideWithoutShadow(ctx context.Context, q *request, err error
 
 // mayCause returns a function that reports whether the part with the index i is in shadow mode and
 // may have caused err, after which q has charged nothing. In a region that is cut off, that is a
-// part under a policy of the root. A part that the front end has put into shadow mode may also be
+// part under a policy of the root. A part that the caller has put into shadow mode may also be
 // one that cannot be combined with the others.
 func (q *request) mayCause(err error) func(i int) bool {
 	_, isInvalid := errors.AsType[*fsm.FieldError](err)

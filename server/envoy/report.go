@@ -48,20 +48,23 @@ func (s *Server) submit(ctx context.Context, charge fsm.Charge) ([]strategy.Deci
 		return nil, nil
 	}
 	r := newRequest(charge)
-	if !slices.ContainsFunc(charge.Parts, isReportedCost) {
-		res, err := s.cfg.Decider.Decide(ctx, r)
-		return res.Decisions, err
+	if slices.ContainsFunc(charge.Parts, isReportedCost) {
+		r.Once, r.Outlast = decide.Once{Key: rand.Text(), IsOptional: true}, s.sendReport
 	}
-	end, _ := ctx.Deadline()
-	r.Once, r.MaxWait = decide.Once{Key: rand.Text(), IsOptional: true}, max(time.Until(end)*3/4, time.Nanosecond)
-	return outlastCall(ctx, s, func(ctx context.Context) ([]strategy.Decision, error) {
-		res, err := s.cfg.Decider.Decide(ctx, r)
-		for i, p := range charge.Parts {
-			if isReportedCost(p) && (err != nil || res.Decisions[i].Reason.Undecided()) {
+	res, err := s.cfg.Decider.Decide(ctx, r)
+	return res.Decisions, err
+}
+
+// sendReport implements decide.Request.Outlast, and counts the reported costs that are lost.
+func (s *Server) sendReport(ctx context.Context, c *fsm.Charge, send func(context.Context) (decide.Result, error)) (decide.Result, error) {
+	return outlastCall(ctx, s, func(ctx context.Context) (decide.Result, error) {
+		res, err := send(ctx)
+		for i, p := range c.Parts {
+			if isReportedCost(p) && (len(res.Decisions) == 0 || res.Decisions[i].Reason.Undecided()) {
 				s.counts.lostReports.Add(1)
 			}
 		}
-		return res.Decisions, err
+		return res, err
 	})
 }
 

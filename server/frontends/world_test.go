@@ -239,9 +239,6 @@ type observation struct {
 	gotFields, wantFields fields
 }
 
-// field returns the name of the field that differs, without its position in the response.
-func (m *mismatch) field() string { return lastName(m.path) }
-
 func (m *mismatch) String() string {
 	var about any = m.request
 	if m.subject.policy != nil {

@@ -108,11 +108,12 @@ func (r *RateLimiter) answerInvalid(ctx context.Context, method, name string, ch
 	if err := r.charges.authorize(callerIn(ctx), method, &probe); err != nil {
 		return decide.Result{}, err
 	}
+	d.catalog.refresh()
 	e := d.catalog.find(name)
 	if e == nil || !e.Serves(charge.Operation) { // Only the leader can be sure of that.
 		c := newChargeCall(&decide.Request{Charge: probe, Caller: decide.Caller{Method: method}})
 		if err := d.dispatchUntilDecided(ctx, c); err != nil {
-			return decide.Result{}, publicStatus(err, d.log)
+			return decide.Result{}, publicStatus(d.explainUnknownPolicy(err), d.log)
 		}
 		e = &catalogEntry{Policy: policy.Policy{Name: name}, reportedLimit: c.charged.Decisions[0].Limit}
 	}

@@ -297,7 +297,7 @@ func (r *Region) serveCharge(ctx context.Context, c *call) error {
 	if c.charge.FromMinimum {
 		return fmt.Errorf("%w: a region can spend only its own minimums", fsm.ErrRegion)
 	}
-	res, err := r.edges.server.charges.decider.DecideForRegion(ctx, c.chargeRequest())
+	res, err := r.edges.server.charges.decider.DecideForRegion(r.edges.dispatcher.traceContext(ctx, c), c.chargeRequest())
 	c.setChargeResult(res)
 	return err
 }

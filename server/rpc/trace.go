@@ -67,6 +67,7 @@ func (t *tracing) dialOptions() []grpc.DialOption {
 var tracedServices = []string{
 	throttlekitv1.RateLimiter_ServiceDesc.ServiceName, throttlekitv1.Fleet_ServiceDesc.ServiceName,
 	throttlekitv1.Monitor_ServiceDesc.ServiceName,
+	tkcoordv1.Charges_ServiceDesc.ServiceName, tkcoordv1.Keys_ServiceDesc.ServiceName,
 	tkcoordv1.Edge_ServiceDesc.ServiceName, tkcoordv1.Admin_ServiceDesc.ServiceName,
 }
 
