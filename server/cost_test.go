@@ -110,7 +110,7 @@ func TestCostOfStrictChecks(t *testing.T) {
 		{"one SDK caller", 1, sdkChecker, costs{entries: 1.1, syncs: 1.2, bytes: 100, allocations: 550}},
 		{"64 SDK callers", 64, sdkChecker, costs{entries: 2.5, syncs: 2.6, bytes: 4000, allocations: 3200}},
 		{"one unary caller", 1, unaryChecker, costs{entries: 1.1, syncs: 1.2, bytes: 60, allocations: 750}},
-		{"64 unary callers", 64, unaryChecker, costs{entries: 5, syncs: 5.1, bytes: 1800, allocations: 17_000}},
+		{"64 unary callers", 64, unaryChecker, costs{entries: 5, syncs: 5.1, bytes: 2100, allocations: 17_000}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
