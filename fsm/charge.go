@@ -19,7 +19,8 @@ import (
 // Settings.MaxReservations, and a FieldError. Under the policies of the root, a region admits the charge from its
 // escrows or leaves it to the root, with Result.ForwardToRoot or ErrForward; see region_decide.go.
 type Charge struct {
-	// Parts has 1 to MaxParts elements, or 0 to MaxCheckKeys in ModeEach.
+	// Parts has 1 to MaxParts elements, or 0 to MaxCheckKeys in ModeEach. That many always fit into a log entry if they
+	// differ only in their keys. Otherwise long names may make them too large.
 	Parts []Part
 	Mode  Mode
 	// Operation is the operation of the caller's API, which every policy must serve. Each policy with a limit
@@ -153,7 +154,7 @@ func (c *Charge) Validate() error {
 	case len(r.Owner) > bound.MaxOwnerLen:
 		return fieldError("owner", abbreviate(r.Owner), "at most %d bytes", bound.MaxOwnerLen)
 	}
-	return cmp.Or(terms.validate(len(c.Parts)), checkMaxDelay(c.MaxDelay))
+	return cmp.Or(terms.validate(len(c.Parts)), checkMaxDelay(c.MaxDelay), c.checkSize())
 }
 
 // validatePart reports the first field of the part with index i that is out of range.

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -170,5 +171,22 @@ func TestShadowPartBeginsNoBlock(t *testing.T) {
 	j.must(&Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 6, Shadow: true}}})
 	if d := j.must(NewCheck("p", 1, "k")).Decisions[0]; !d.Allowed {
 		t.Errorf("an enforced check got %+v", d)
+	}
+}
+
+// Every valid charge fits into an Idempotent. A larger one would panic in Encode, and so let a client stop a node.
+func TestValidChargeFitsIntoAnEntry(t *testing.T) {
+	c := NewCheck(strings.Repeat("p", policy.MaxNameLen), 1, slices.Repeat([]string{strings.Repeat("k", MaxKeyLen)}, MaxCheckKeys)...)
+	if err := c.Validate(); err != nil {
+		t.Fatalf("the largest check is invalid: %v", err)
+	}
+	for i := 1; i < len(c.Parts) && c.Validate() == nil; i += 2 {
+		if i%128 == 1 {
+			Encode(&Idempotent{Command: c})
+		}
+		c.Parts[i].Cost, c.Parts[i].Requested.Plan = strategy.MaxCost, strings.Repeat("n", policy.MaxPlanNameLen)
+	}
+	if c.Validate() == nil {
+		t.Error("a charge is valid although each of its parts repeats the longest names")
 	}
 }

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"encoding/binary"
+	"fmt"
 	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -56,6 +57,25 @@ func runLength(parts []Part) int {
 		n++
 	}
 	return n
+}
+
+// checkSize returns an error if the encoded parts may not fit into a log entry.
+func (c *Charge) checkSize() error {
+	const (
+		maxBytes    = MaxEntryBytes - 4096 // leaves room for the other fields, and for the commands that wrap this one
+		bytesPerRun = 48                   // bounds the numbers, tags and lengths of a run
+	)
+	size := 0
+	for rest := c.Parts; len(rest) > 0; rest = rest[runLength(rest):] {
+		size += len(rest[0].Policy) + len(rest[0].Requested.Plan) + bytesPerRun
+	}
+	for i := range c.Parts {
+		size += 1 + len(c.Parts[i].Key)
+	}
+	if size > maxBytes {
+		return fieldError("parts", fmt.Sprintf("%d bytes of them", size), "at most %d bytes: send fewer parts in each request", maxBytes)
+	}
+	return nil
 }
 
 func (c *Charge) append(b []byte) []byte {

@@ -13,22 +13,6 @@ import (
 // A part in shadow mode is charged if the request is admitted and the part itself fits. It has no effect on the parts of
 // any other count, whether or not they are in shadow mode too.
 
-// report stores d and balance in res, as the outcome of the requested part with index i, and applies shadow mode. It does
-// nothing if the caller of Apply needs no results.
-func (c *charging) report(res *Result, i int, d strategy.Decision, balance Balance) {
-	if res.Decisions == nil {
-		return
-	}
-	q := &c.requested[i]
-	if q.isShadow && d != (strategy.Decision{}) { // A region leaves a part with the zero decision to the root.
-		d.AdmitInShadow()
-	}
-	res.Decisions[i] = d
-	if q.isIncurred && res.Consumed != nil {
-		res.Consumed.Balances[i] = balance
-	}
-}
-
 // areInShadow reports whether all parts are in shadow mode.
 func areInShadow(parts []requestedPart) bool {
 	return !slices.ContainsFunc(parts, func(q requestedPart) bool { return !q.isShadow })

@@ -16,7 +16,7 @@ import (
 //  1. findPolicies looks up the policies. If they belong to the root, the region engine takes over.
 //  2. mergeParts merges the parts that have the same count, and resolves the limit of each key.
 //  3. addWindows adds a part for each further window of a policy.
-//  4. Machine.testPart applies recovery holds and blocks, and asks the counter whether the part fits.
+//  4. Machine.testPart applies recovery holds, asks the counter whether the part has room, and applies blocks.
 //  5. Machine.applyMaxKeys finds the keys for which there is no room.
 //  6. recallLeases recalls leased credits if they could change the outcome. The charge may then have to wait.
 //  7. explainDenials finds the denials that a settlement could reverse, and those that may begin a block.
@@ -415,6 +415,22 @@ func (c *charging) beginBlocks() {
 		if p.hasUnspentLeases() { // Holders may have credits from before the policy said blockFor.
 			c.m.keyCounterOf(p).limitChanged(p, x.key, &c.m.plainKey(p, x.key).limit)
 		}
+	}
+}
+
+// report stores d and balance in res, as the outcome of the requested part with index i, and applies shadow mode. It does
+// nothing if the caller of Apply needs no results.
+func (c *charging) report(res *Result, i int, d strategy.Decision, balance Balance) {
+	if res.Decisions == nil {
+		return
+	}
+	q := &c.requested[i]
+	if q.isShadow && d != (strategy.Decision{}) { // A region leaves a part with the zero decision to the root.
+		d.AdmitInShadow()
+	}
+	res.Decisions[i] = d
+	if q.isIncurred && res.Consumed != nil {
+		res.Consumed.Balances[i] = balance
 	}
 }
 

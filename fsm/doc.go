@@ -44,6 +44,9 @@
 //	region_*        this cluster's parent, its regions, and its escrows   escrow/region
 //	bounds_*        the records that each caller and policy holds         internal/bound
 //
+// Two more types have no state of their own, and combine the engines: a charging (charge_*) decides
+// one [Charge], and [Keys] has the operations on single keys.
+//
 // The packages in the last column hold the arithmetic as pure functions and value types. The engines
 // store those values, decode commands, and enforce the bounds of the state.
 //
@@ -65,6 +68,7 @@
 //  5. charge.go defines the one command that decides a request directly, without a lease, and
 //     charge_stages.go decides it. charge_counter.go has the interface of the three engines that
 //     count. keys_limit.go says which limit a key has, and keys_view.go describes a key.
+//     idempotency_reply.go stores a decision for a repeated request.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine last, because it builds on ledgers and concurrency shares.
 //  7. sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the

@@ -45,7 +45,7 @@ type keyLimit struct {
 func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) (l keyLimit) {
 	if p.keyRecords > 0 || p.WindowOf != "" || p.BlockFor > 0 {
 		r := e.inheritRecord(p, key, e.recordOf(p, key, now), now)
-		l.blockedUntil, l.billingDay = max(r.BlockedUntil, e.m.penalties.blockedUntil(p, key, now)), r.BillingDay
+		l.blockedUntil, l.billingDay = e.endOfBlock(p, key, &r, now), r.BillingDay
 		if plan := p.plans.Named(r.Plan); plan != nil {
 			r.Size, l.name = plan.Size, plan.Name
 		}
@@ -79,7 +79,12 @@ func (e *keyEngine) blockedUntil(p *policyState, key []byte, now clock.Millis) c
 	if p.keyRecords == 0 && p.BlockFor == 0 {
 		return 0
 	}
-	return max(e.recordOf(p, key, now).BlockedUntil, e.m.penalties.blockedUntil(p, key, now))
+	return e.endOfBlock(p, key, new(e.recordOf(p, key, now)), now)
+}
+
+// endOfBlock implements blockedUntil for a key with the record r. A block comes from the record or from a penalty.
+func (e *keyEngine) endOfBlock(p *policyState, key []byte, r *KeyRecord, now clock.Millis) clock.Millis {
+	return max(r.BlockedUntil, e.m.penalties.blockedUntil(p, key, now))
 }
 
 // blockedRetry is the retry time that the ThrottleKit contract reports for a block without an end, in ms.

@@ -13,8 +13,8 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A region never denies a request under a policy of the root, because it cannot know that the limit is
-// used up. It admits the request if its escrows cover all of it, and otherwise leaves it to the root.
+// Under a policy of the root, a region denies only a request that cannot wait, because it cannot know that the
+// limit is used up. It admits the request if its escrows cover all of it, and otherwise leaves it to the root.
 
 // decideInRegion decides a charge of which the given number of parts have inherited policies.
 func (c *charging) decideInRegion(inherited int, res *Result) error {

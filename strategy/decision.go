@@ -13,6 +13,10 @@ const MaxCost = 1<<53 - 1
 
 // A Decision is the outcome of one request. The ThrottleKit contract computes its numbers as
 // doubles. Here they are truncated towards zero and clamped to the range of int64.
+//
+// A new field must be converted wherever a decision changes its form: in the stored responses of package fsm, in the message
+// throttlekit.v1.Decision and api/wire, in api/jsonv1, in edge.Decision, and back from that in server/tier and the CLI. Each
+// of those packages has a test named DropsNoField that fails until it is. The zero Decision stands for "not decided here".
 type Decision struct {
 	Allowed bool
 	// Reason says why the request was refused. It is ReasonNone if the policy admitted the request.

@@ -1,7 +1,7 @@
 // Package decide takes a request from the node that has received it to its decision. Every front
 // end converts what it receives to a [Request], which is an [fsm.Charge] with its caller, passes it
-// to [Decider.Decide], and converts the [Result]. Nothing in this package knows which front end has
-// called.
+// to [Decider.Decide], and converts the [Result]. The fields of the Request say what its front end
+// permits, and nothing else in this package depends on the front end.
 //
 // # The path of a request
 //
@@ -14,9 +14,13 @@
 //	  askRoot          forwards the charge, and pays from the region's minimum if the root cannot
 //	answerUndecided    nobody has decided, so shadow mode or the fail mode answers
 //
+// In fsm.ModeEach, the first two stages take each part by itself. [Decider.DecideForRegion] begins at
+// askOwner, and has no last stage.
+//
 // Some requests cannot be decided in one place: their policies belong to two clusters, some of
-// their costs have already been incurred, or only their enforced parts are covered by credits.
-// Decider.split then sends groups of their parts along the same path, and joins the results.
+// their costs have already been incurred, or their parts in shadow mode could delay or fail the
+// others. As soon as a stage finds that out, Decider.split sends groups of their parts along the same
+// path, and joins the results.
 //
 // The package reaches the node only through the interfaces in [Config]. Package rpc implements them
 // with Raft, the relay to the leader and the link to the parent, and package tier implements
