@@ -17,6 +17,16 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	if err := c.Validate(); err != nil {
 		return nil, err
 	}
+	if c.IsKeyPeek() {
+		part := &c.Parts[0]
+		if p := m.policies.Get([]byte(part.Policy)); p != nil && (p.WindowOf != "" || !p.Serves(policy.Charge)) {
+			s, err := m.Keys().Describe(part.Policy, part.Key, part.Requested, now)
+			if err != nil {
+				return nil, err
+			}
+			return []strategy.Decision{s.Decision}, nil
+		}
+	}
 	test := charging{m: m, now: max(now, m.now), chargeTerms: chargeTerms{mode: ModeTest, operation: c.Operation, maxDelay: c.MaxDelay}}
 	for i := range c.Parts {
 		p := &c.Parts[i]
@@ -36,6 +46,15 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 		return nil, err
 	}
 	return res.Decisions, nil
+}
+
+// IsKeyPeek reports whether c only tests one unit of one key. Machine.Test then has the decision of the key's status, so the
+// policy may also be one that no charge can name: a further window, or a concurrency limit that counts keys.
+func (c *Charge) IsKeyPeek() bool {
+	if c.Mode != ModeTest || c.Operation != policy.Charge || len(c.Parts) != 1 {
+		return false
+	}
+	return c.Parts[0].terms() == partTerms{cost: 1, requested: c.Parts[0].Requested}
 }
 
 // Peek is like Test, for the request of ThrottleKit's Peek: one unit of one key, under a policy that serves policy.Peek.

@@ -168,7 +168,11 @@ func (p *catalogSnapshot) require(c *call) error {
 		return nil
 	}
 	for name := range c.policyNames {
-		if e := p.byName[name]; e == nil || !e.Serves(needs) {
+		e := p.byName[name]
+		if c.charge != nil && c.charge.IsKeyPeek() && (e != nil || p.byWindow[name] != nil) {
+			continue
+		}
+		if e == nil || !e.Serves(needs) {
 			return p.policyError(c, name)
 		}
 	}
@@ -193,9 +197,17 @@ func (p *catalogSnapshot) policyError(c *call, name string) error {
 		return wire.Error(codes.NotFound, "unknown policy "+quoted(name)+"; configured policies: "+p.checkNames(),
 			reason.UnknownPolicy, nil)
 	default:
-		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" does not support "+c.contractName(),
+		return wire.Error(codes.Unimplemented, "policy "+quoted(name)+" does not support "+c.describeOperation(),
 			reason.Unsupported, nil)
 	}
+}
+
+// describeOperation names what the caller of c has asked for, in the words of its API.
+func (c *call) describeOperation() string {
+	if c.charge != nil && c.charge.Reservation != nil {
+		return "reserve"
+	}
+	return c.contractName()
 }
 
 // maxListedBytes bounds the list of policy names in an error message, because gRPC clients reject a
