@@ -299,8 +299,16 @@ func TestLeadershipRunEnds(t *testing.T) {
 	})
 }
 
-// Leadership moves among real Raft nodes. Each leader's work runs only during its term, and none
-// keeps running afterwards.
+// builtInTransfer is a leadershipRaft for nodes without a membership.Controller. It lets Raft choose
+// the next leader.
+type builtInTransfer struct{ *raft.Raft }
+
+func (r builtInTransfer) Transfer(ctx context.Context, _ raft.ServerID) error {
+	return hraft.Await(ctx, r.LeadershipTransfer())
+}
+
+// Leadership moves among real Raft nodes, the first time because the leader's work fails. Each
+// leader's work runs only during its term, and none keeps running afterwards.
 func TestLeadershipCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var loops [3]*LeadershipLoop
@@ -312,11 +320,15 @@ func TestLeadershipCluster(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		var running sync.WaitGroup
 		var leading [3]atomic.Uint64 // the term whose barrier was applied, 0 after it ended
+		var hasFailed atomic.Bool
 		for i, n := range c {
 			running.Go(func() {
-				loops[i].Run(ctx, controllerTransfer{Raft: n.Raft}, func(ctx context.Context, term uint64) error {
+				loops[i].Run(ctx, builtInTransfer{n.Raft}, func(ctx context.Context, term uint64) error {
 					if err := hraft.Await(ctx, n.Barrier(0)); err != nil {
 						return err
+					}
+					if !hasFailed.Swap(true) {
+						return errors.New("the first leader cannot lead")
 					}
 					leading[i].Store(term)
 					defer leading[i].Store(0)
