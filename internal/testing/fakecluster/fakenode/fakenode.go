@@ -121,7 +121,11 @@ func (r *route) Execute(ctx context.Context, req *decide.Request) (decide.Result
 		if req.Once.Key == "" || !errors.Is(err, transport.ErrNotLeader) && !errors.Is(err, transport.ErrOutcomeUnknown) {
 			return decide.Result{}, err
 		}
-		time.Sleep(retryPause)
+		select {
+		case <-time.After(retryPause):
+		case <-ctx.Done():
+			return decide.Result{}, err
+		}
 	}
 }
 
