@@ -18,6 +18,9 @@ import (
 // largestExactLimit is the largest limit that nodes never lease, so that its remaining count is exact.
 const largestExactLimit = 128
 
+// maxDenialAge is how long a node may repeat a denial, according to docs/reference/policies.md.
+const maxDenialAge = time.Second
+
 var differentialRules = fmt.Sprintf(`domain: d
 descriptors:
   - { key: tiny, rate_limit: { unit: day, requests_per_unit: 5 } }
@@ -62,22 +65,32 @@ func TestSameDecisions(t *testing.T) {
 			at, _ := startRatelimit(t, []string{differentialRules}, tt.settings...)
 			ours, theirs := startCluster(t, false, differentialRules).dialAll(), dial(t, at)
 			awaitRoomInDay()
-			r, denied := rand.New(rand.NewPCG(1, 2)), 0
+			r, denied, outdated := rand.New(rand.NewPCG(1, 2)), 0, 0
+			// lastAgreed holds when both sides last gave a response to a request.
+			lastAgreed := map[[2]string]time.Time{}
 			const requests = 4000
 			for i := range requests {
-				req := tt.next(r)
-				got, err := ours.ShouldRateLimit(t.Context(), req)
+				req, sent := tt.next(r), time.Now()
+				ourResponse, err := ours.ShouldRateLimit(t.Context(), req)
 				check(t, err)
-				want, err := theirs.ShouldRateLimit(t.Context(), req)
+				theirResponse, err := theirs.ShouldRateLimit(t.Context(), req)
 				check(t, err)
-				if got, want := formatExactParts(got), formatExactParts(want); got != want {
+				got, want := formatExactParts(ourResponse), formatExactParts(theirResponse)
+				isDenied := theirResponse.OverallCode != rls.RateLimitResponse_OK
+				switch exchange := [2]string{req.String(), got}; {
+				case got == want:
+					lastAgreed[exchange] = time.Now()
+				case isDenied && ourResponse.OverallCode == theirResponse.OverallCode && len(req.Descriptors) > 1 &&
+					sent.Sub(lastAgreed[exchange]) < maxDenialAge:
+					outdated++ // The node has repeated a denial, and another descriptor has been charged since.
+				default:
 					t.Fatalf("request %d, %v: tkcoord responded %q, and ratelimit %q", i, req, got, want)
 				}
-				if want.OverallCode != rls.RateLimitResponse_OK {
+				if isDenied {
 					denied++
 				}
 			}
-			t.Logf("both denied %d of %d requests", denied, requests)
+			t.Logf("both denied %d of %d requests; %d repeated denials had an outdated status", denied, requests, outdated)
 			if denied < requests/10 {
 				t.Error("too few requests reached a limit")
 			}
