@@ -123,8 +123,11 @@ type part struct {
 	// passes is true if the part and all of its enforced windows fit, and mayPass if they would after a recall.
 	passes, mayPass bool
 	// exceeded is true if the part does not fit because its key has used up its limit.
-	exceeded  bool
-	isCounted bool
+	exceeded bool
+	// isTooLarge is true if the cost exceeds a whole limit. Unlike the reason of the decision, that stays so when an
+	// incurred cost is counted.
+	isTooLarge bool
+	isCounted  bool
 }
 
 // setNeed sets x.need. A part needs its whole cost, unless it is crossing. Under a token budget that is every part

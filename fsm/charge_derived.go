@@ -47,7 +47,8 @@ func (c *charging) joinWindows(countsRefusals bool) {
 			if x.isIncurred && strategy.Combine(strategy.All, []strategy.Decision{owner.Decision, x.Decision}).Binding == 1 {
 				owner.balance = x.balance
 			}
-			owner.Decision, owner.exceeded = joinDecisions(owner.Decision, x.Decision), owner.exceeded || x.exceeded
+			owner.Decision = joinDecisions(owner.Decision, x.Decision)
+			owner.exceeded, owner.isTooLarge = owner.exceeded || x.exceeded, owner.isTooLarge || x.isTooLarge
 		}
 	}
 }

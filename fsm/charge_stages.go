@@ -322,7 +322,7 @@ func (c *charging) explainDenials() {
 			x.Reason, x.RetryAfter, x.Contract.RetryAfter = strategy.ReasonLimit, max(1, x.ResetAt-int64(c.now)), 0
 		}
 		c.m.reservations.markReserved(x, c.now)
-		x.exceeded = c.hasExceededLimit(x)
+		x.exceeded, x.isTooLarge = c.hasExceededLimit(x), x.Reason == strategy.ReasonTooLarge
 	}
 }
 
@@ -401,7 +401,7 @@ func (c *charging) beginBlocks() {
 	for i := range c.parts {
 		x := &c.parts[i]
 		p := x.policy
-		if !x.exceeded || p.BlockFor == 0 || x.Reason != strategy.ReasonLimit {
+		if !x.exceeded || x.isTooLarge || p.BlockFor == 0 || x.Reason != strategy.ReasonLimit {
 			continue
 		}
 		if c.isAdmitted && (!x.isShadow || c.admits(func(y *part) bool { return y.passes })) {

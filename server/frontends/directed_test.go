@@ -111,6 +111,19 @@ var directedCases = map[string]directedCase{
 			w.viewEverywhere(keys[0])
 		},
 	},
+	"an incurred cost that is too large for one window begins no block under another": {
+		[]*policySpec{
+			newPolicy("small", fixedWindow, 2).withWindow(fixedWindow, 4).withBlockFor(time.Minute),
+			newPolicy("large", fixedWindow, 4).withWindow(fixedWindow, 2).withBlockFor(time.Minute),
+		},
+		func(w *world, keys ...subject) {
+			for _, key := range keys {
+				w.charge(w.through(httpAPI), check(1, key))
+				w.charge(w.through(envoyAPI), request{mode: incurred, parts: check(4, key).parts})
+				w.viewEverywhere(key)
+			}
+		},
+	},
 	"a debit begins a block after a peek has found the budget used up": {
 		[]*policySpec{newPolicy("api", tokenBudget, 2).withBlockFor(time.Minute).withCachedDenials()},
 		func(w *world, keys ...subject) {
