@@ -42,6 +42,15 @@ var documentedDifferences = []*exception{
 		avoidsInBursts: func(_ *frontEnd, q request) bool { return q.isMixed() },
 	},
 	{
+		// A region asks the root about Envoy's descriptors in shadow mode only after the others have admitted the request, so
+		// a denied request begins no block under them.
+		name: "docs/guides/envoy.md#in-a-region",
+		avoids: func(_ *world, via *frontEnd, q request) bool {
+			blocksInShadow := func(p *policySpec) bool { return p.shadow && hasBlockFor(p) }
+			return via.api == envoyAPI && via.inRegion && q.has(blocksInShadow) && q.has(func(p *policySpec) bool { return !p.shadow })
+		},
+	},
+	{
 		// No fail mode admits a debit, a reservation or an Envoy's request at a node. The caller gets an error and decides.
 		name: "docs/reference/denials.md#where-to-find-the-reason",
 		excuses: func(m *mismatch) bool {
