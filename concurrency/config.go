@@ -115,10 +115,10 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("%s: got %v, want %s", field, value, fmt.Sprintf(want, args...)))
 		}
 	}
-	require(c.MinLimit >= 1 && c.MinLimit <= MaxMaxLimit, "minLimit", c.MinLimit, "1 to %d", MaxMaxLimit)
-	require(c.MaxLimit >= c.MinLimit && c.MaxLimit <= MaxMaxLimit, "maxLimit", c.MaxLimit, "minLimit (%d) to %d", c.MinLimit, MaxMaxLimit)
-	require(c.InitialLimit >= c.MinLimit && c.InitialLimit <= c.MaxLimit, "initialLimit", c.InitialLimit, "minLimit (%d) to maxLimit (%d)",
-		c.MinLimit, c.MaxLimit)
+	require(c.MinLimit >= 1 && c.MinLimit <= MaxMaxLimit, "adaptive.min", c.MinLimit, "1 to %d", MaxMaxLimit)
+	require(c.MaxLimit >= c.MinLimit && c.MaxLimit <= MaxMaxLimit, "limit", c.MaxLimit, "adaptive.min (%d) to %d", c.MinLimit, MaxMaxLimit)
+	require(c.InitialLimit >= c.MinLimit && c.InitialLimit <= c.MaxLimit, "adaptive.initial", c.InitialLimit,
+		"adaptive.min (%d) to limit (%d)", c.MinLimit, c.MaxLimit)
 	require(c.Algorithm == Gradient2 || c.Algorithm == AIMD, "algorithm", fmt.Sprintf("%.40q", string(c.Algorithm)), "%s or %s",
 		Gradient2, AIMD)
 	require(c.RTTWindow >= 1 && c.RTTWindow <= MaxRTTWindow, "rttWindow", c.RTTWindow, "1 to %d samples", MaxRTTWindow)
@@ -126,15 +126,15 @@ func (c Config) Validate() error {
 	require(c.Tolerance >= 1 && !math.IsInf(c.Tolerance, 1), "tolerance", c.Tolerance, "at least 1 and finite")
 	require(c.BackoffRatio >= 0.5 && c.BackoffRatio < 1, "backoffRatio", c.BackoffRatio, "0.5 to below 1")
 	require(!c.PerKey || c.MinLimit == c.MaxLimit, "perKey", c.PerKey,
-		"false unless the limit is fixed: minLimit (%d) must equal maxLimit (%d)", c.MinLimit, c.MaxLimit)
-	require(c.Heartbeat >= MinHeartbeat && c.Heartbeat <= MaxHeartbeat, "heartbeatMs", c.Heartbeat, "%d to %d", MinHeartbeat, MaxHeartbeat)
-	require(c.Aggregate == "" || c.Aggregate == Median || c.Aggregate == Minimum, "aggregate", fmt.Sprintf("%.40q", string(c.Aggregate)),
+		"false unless the limit is fixed: adaptive.min (%d) must equal limit (%d)", c.MinLimit, c.MaxLimit)
+	require(c.Heartbeat >= MinHeartbeat && c.Heartbeat <= MaxHeartbeat, "heartbeat", c.Heartbeat, "%d to %d ms", MinHeartbeat, MaxHeartbeat)
+	require(c.Aggregate == "" || c.Aggregate == Median || c.Aggregate == Minimum, "adaptive.by", fmt.Sprintf("%.40q", string(c.Aggregate)),
 		"%s or %s", Median, Minimum)
-	require(!c.LocalOnly || c.Aggregate != "", "onCoordinatorOutage", "local-only", "fail-closed unless each edge makes its own estimate")
+	require(!c.LocalOnly || c.Aggregate != "", "onOutage", "local", "deny unless each edge makes its own estimate")
 	if r := c.Recalibration; r != (Recalibration{}) {
-		require(r.Every >= 1 && r.Every <= MaxProbeEvery && c.Adaptive(), "probeEveryMs", r.Every, "1 to %d, and a limit that is not fixed",
+		require(r.Every >= 1 && r.Every <= MaxProbeEvery && c.Adaptive(), "probeEvery", r.Every, "1 to %d ms, and a limit that is not fixed",
 			MaxProbeEvery)
-		require(r.Limit >= c.MinLimit && r.Limit <= c.MaxLimit, "probeLimit", r.Limit, "minLimit (%d) to maxLimit (%d)",
+		require(r.Limit >= c.MinLimit && r.Limit <= c.MaxLimit, "probeLimit", r.Limit, "adaptive.min (%d) to limit (%d)",
 			c.MinLimit, c.MaxLimit)
 		require(r.Samples >= 1 && r.Samples <= MaxRTTWindow, "probeSamples", r.Samples, "1 to %d", MaxRTTWindow)
 	}

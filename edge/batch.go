@@ -8,9 +8,9 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A Batch makes a limiter request credits in batches of a fixed or learned size, as the two-tier limits
-// of the ThrottleKit contract do. A key requests its first batch after its first request, however small
-// the budget is. The cluster recalls a batch like any other lease. Without a Batch, a key must earn its
+// A Batch makes a limiter request credits in batches of a fixed or learned size, as nodes do under a
+// policy with leasing.batch. A key requests its first batch after its first request, however small the
+// budget is. The cluster recalls a batch like any other lease. Without a Batch, a key must earn its
 // leases, and sizes them from a forecast of its demand.
 //
 // Under a strategy without fixed windows, such as gcra, a key gets a batch only while more than 128 of its
@@ -62,7 +62,7 @@ func (b Batch) Validate() error {
 // their next lease request. SetBatch returns an error that wraps [ErrInvalid] if a field of b is
 // out of range.
 //
-// Without SetBatch, a limiter uses batches only if its policy has a twoTier.sizing that learns the
+// Without SetBatch, a limiter uses batches only if its policy has a leasing.sizing that learns the
 // batch size.
 func (l *Limiter) SetBatch(b Batch) error {
 	if err := b.Validate(); err != nil {

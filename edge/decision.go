@@ -18,7 +18,7 @@ type Decision struct {
 	// Reason says why the request was refused. It is also set if only the fail policy or shadow mode
 	// allows the request. It is ReasonNone after an error to which the fail policy does not apply.
 	Reason Reason
-	// Limit is the key's limit for one window, which may be [Unlimited], or, under a fairEscrow policy, the
+	// Limit is the key's limit for one window, which may be [Unlimited], or, under a fair share, the
 	// tenant's share. In the decision of a guard, it is the concurrency limit. It is 0 if the edge does not
 	// know the limit yet, and in a decision that comes with an error from a limiter or meter.
 	Limit int64

@@ -31,7 +31,7 @@
 //
 //   - A [Limiter] limits requests per key. [Limiter.Allow] waits for the cluster if the edge has no
 //     credits, [Limiter.Check] also says when to retry, and [Limiter.TryAllow] never waits, so
-//     it can deny requests within the limit. Under a fairEscrow policy, the keys are tenants that
+//     it can deny requests within the limit. Under a fair share, the keys are tenants that
 //     share one budget.
 //   - [Limiter.Wait] blocks until a request may pass, for callers of another party's rate-limited
 //     API. [Limiter.Peek] shows what is left of a key's limit, and charges nothing.
@@ -54,14 +54,14 @@
 //
 // # Which requests are decided locally
 //
-// An edge can lease the credits of fixed windows, quotas, gcra, token buckets, sliding windows,
-// token budgets, and fairEscrow. A key earns a lease by being busy, and only while more than 128 of
-// its typical requests are left of its limit or burst. Every other request is a strict check, which
-// takes one round trip. That includes all requests under a leaky bucket, and under a policy with
-// several windows or blockFor. The concurrent strict checks and debits of a process travel in
-// batches on one stream, and each is charged once even if the edge has to repeat it after a
-// failover. The edge repeats a denial for up to a second, or until the key is changed.
-// docs/decisions/lease-sizes.md has the details.
+// An edge can lease the credits of fixed and calendar windows, gcra, token buckets, sliding windows
+// and fair shares. A key earns a lease by being busy, and only while more than 128 of its typical
+// requests are left of its limit or burst. Every other request is a strict check, which takes one
+// round trip. That includes all requests under a leaky bucket, and under a policy with several
+// windows, blockFor, or a counter that is not its own name. The concurrent strict checks and debits
+// of a process travel in batches on one stream, and each is charged once even if the edge has to
+// repeat it after a failover. The edge repeats a denial for up to a second, or until the key is
+// changed. docs/decisions/lease-sizes.md has the details.
 //
 // # When the cluster is unreachable
 //

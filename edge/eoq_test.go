@@ -72,9 +72,8 @@ func TestEOQPredicted(t *testing.T) {
 // learned is like perWindow, with a learned batch size.
 func learned(limit escrow.Credits, length time.Duration, sizing policy.Sizing) policy.Policy {
 	p := perWindow("p", limit, length)
-	p.Kind = policy.TwoTier
-	p.Tier = policy.Tier{
-		Mode: policy.Leased, Batch: 1, Sizing: sizing, OrderCost: policy.DefaultOrderCost, StrandPenalty: policy.DefaultStrandPenalty,
+	p.Leasing = policy.Leasing{
+		ByNodes: true, Batch: 1, Sizing: sizing, OrderCost: policy.DefaultOrderCost, StrandPenalty: policy.DefaultStrandPenalty,
 	}
 	return p
 }

@@ -59,8 +59,8 @@ var (
 	// open reservations. It does not mean that a rate limit was reached. A rate limit or a meter
 	// that has reached maxKeys still decides requests, as its onMaxKeys says.
 	ErrExhausted = errors.New("a capacity limit of the cluster is reached")
-	// ErrUnsupported means that the policy does not support the operation, for example Debit on a
-	// policy without a token budget, or Check on a concurrency policy.
+	// ErrUnsupported means that the policy does not support the operation, for example Check on a concurrency
+	// policy, or Acquire on a rate limit.
 	ErrUnsupported = errors.New("the policy does not support this operation")
 	// ErrRefused means that the cluster rejected the request for a reason that no other error of
 	// this package covers, such as a missing permission.

@@ -15,9 +15,9 @@ import (
 func ExampleReserveAll() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   requests: {strategy: gcra, limit: 60, period: 1m}
-  tokens: {tokenBudget: {budget: 10000, resetCadence: calendar-month}}
+  tokens: {limit: 10000, period: month, overdraft: true}
 `)
 	defer cluster.Close()
 	ctx, e := context.Background(), cluster.NewEdge()
@@ -45,8 +45,8 @@ limiters:
 func ExampleMeter_Reserve() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
-  tokens: {tokenBudget: {budget: 10000, resetCadence: calendar-month}}
+policies:
+  tokens: {limit: 10000, period: month, overdraft: true}
 `)
 	defer cluster.Close()
 	ctx, tokens := context.Background(), cluster.NewEdge().Meter("tokens")

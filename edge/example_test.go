@@ -21,7 +21,7 @@ import (
 func Example() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   login: {strategy: fixedWindow, limit: 3, period: 24h}
 `)
 	defer cluster.Close()
@@ -53,7 +53,7 @@ limiters:
 func Example_strictChecks() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   reports: {strategy: gcra, limit: 1, period: 1h, burst: 2}
 `)
 	defer cluster.Close()
@@ -73,8 +73,8 @@ limiters:
 func Example_waiting() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
-  partner: {strategy: leakyBucket, ratePerSec: 20, maxQueueMs: 2000}
+policies:
+  partner: {strategy: leakyBucket, limit: 20, period: 1s, maxDelay: 2s}
 `)
 	defer cluster.Close()
 	ctx := context.Background()
@@ -93,12 +93,12 @@ limiters:
 	// paced: true
 }
 
-// Under a fairEscrow policy, the keys are tenants that share one budget according to their weights.
+// Under a fair share, the keys are tenants that share one budget according to their weights.
 func Example_tenants() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
-  api: {fairEscrow: {limit: 100, windowMs: 86400000, weights: {gold: 3, silver: 1}}}
+policies:
+  api: {limit: 100, period: 1d, fairShare: true, patterns: {gold: {weight: 3}, silver: {weight: 1}}}
 `)
 	defer cluster.Close()
 	ctx := context.Background()
@@ -120,7 +120,7 @@ limiters:
 func ExampleFail() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   search: {strategy: fixedWindow, limit: 100, period: 24h}
 `)
 	defer cluster.Close()
@@ -149,7 +149,7 @@ limiters:
 func ExampleConfig_shadow() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   export: {strategy: fixedWindow, limit: 1, period: 24h}
 `)
 	defer cluster.Close()
@@ -178,7 +178,7 @@ limiters:
 func ExampleLimiter_Check() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   uploads: {strategy: fixedWindow, limit: 10, period: 24h}
 `)
 	defer cluster.Close()
@@ -207,7 +207,7 @@ limiters:
 func ExampleKey_TryAllow() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   ingest: {strategy: fixedWindow, limit: 1000000, period: 24h}
 `)
 	defer cluster.Close()
@@ -230,7 +230,7 @@ limiters:
 func ExampleLimiter_SetBatch() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   api: {strategy: fixedWindow, limit: 1000, period: 24h}
 `)
 	defer cluster.Close()
@@ -258,7 +258,7 @@ limiters:
 func ExampleCheckAll() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   user: {strategy: fixedWindow, limit: 2, period: 24h}
   team: {strategy: fixedWindow, limit: 3, period: 24h}
 `)
@@ -294,8 +294,8 @@ limiters:
 func ExampleMeter() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
-  tokens: {tokenBudget: {budget: 4, windowMs: 86400000}}
+policies:
+  tokens: {limit: 4, period: 1d, overdraft: true}
 `)
 	defer cluster.Close()
 	ctx := context.Background()
@@ -329,8 +329,8 @@ limiters:
 func ExampleMeter_Remaining() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
-  tokens: {tokenBudget: {budget: 1000, windowMs: 86400000}}
+policies:
+  tokens: {limit: 1000, period: 1d, overdraft: true}
 `)
 	defer cluster.Close()
 	ctx := context.Background()
@@ -362,8 +362,8 @@ limiters:
 func ExampleGuard() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
-  db: {concurrency: {minLimit: 4, maxLimit: 4, heartbeatMs: 5000}}
+policies:
+  db: {concurrency: {limit: 4, heartbeat: 5s}}
 `)
 	defer cluster.Close()
 	ctx := context.Background()
@@ -397,8 +397,8 @@ limiters:
 func ExampleSemaphore() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
-  deploys: {concurrency: {minLimit: 1, maxLimit: 1, perKey: true}}
+policies:
+  deploys: {concurrency: {limit: 1, perKey: true}}
 `)
 	defer cluster.Close()
 	ctx := context.Background()
@@ -436,8 +436,8 @@ limiters:
 func ExampleAxes_Admit() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
-  workers: {concurrency: {minLimit: 8, maxLimit: 8, heartbeatMs: 5000}}
+policies:
+  workers: {concurrency: {limit: 8, heartbeat: 5s}}
   requests: {strategy: fixedWindow, limit: 100, period: 24h}
   rows: {strategy: fixedWindow, limit: 1000, period: 24h}
 `)

@@ -15,7 +15,7 @@ import (
 func ExampleLimiter_Wait() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   geocoder: {strategy: gcra, limit: 50, period: 1s, burst: 1}
 `)
 	defer cluster.Close()
@@ -38,7 +38,7 @@ limiters:
 func ExampleLimiter_Wait_deadline() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   exports: {strategy: gcra, limit: 1, period: 24h, burst: 1}
 `)
 	defer cluster.Close()
@@ -58,7 +58,7 @@ limiters:
 func ExampleLimiter_Peek() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   reports: {strategy: fixedWindow, limit: 10, period: 24h}
 `)
 	defer cluster.Close()
@@ -82,7 +82,7 @@ limiters:
 func ExampleLimiter_WithPlan() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   reports: {strategy: fixedWindow, limit: 10, period: 24h, plans: {pro: {limit: 15}}}
 `)
 	defer cluster.Close()

@@ -59,7 +59,7 @@ type GuardOptions struct {
 	// can be exceeded during that time. With a LocalLimit, an outage does not cancel the contexts
 	// of slots from a share, although it still cancels those of slots that hold permits.
 	//
-	// If LocalLimit is 0 and the policy sets onCoordinatorOutage: local-only, the process uses its
+	// If LocalLimit is 0 and the policy sets onOutage: local, the process uses its
 	// own estimate of the limit. Otherwise Config.Fail admits all such requests or none.
 	LocalLimit int64
 	// OnFenced, if not nil, is called in a new goroutine when the share of a key expires because it
@@ -141,7 +141,7 @@ func (g *Guard) Policy() string { return g.policy }
 // wait. If the cluster does not answer, the error is ErrUnavailable and never ErrFull.
 //
 // Acquire can fail with [ErrFull], [ErrBlocked], the error of ctx, [ErrUnavailable], [ErrInvalid]
-// (for example if n exceeds the policy's minLimit or the key's limit), [ErrUnknownPolicy],
+// (for example if n exceeds the policy's lowest limit or the key's limit), [ErrUnknownPolicy],
 // [ErrUnsupported], [ErrExhausted], [ErrRefused], [ErrReplaced] or [ErrClosed]. With Config.Shadow
 // it never fails, and never waits for other requests to finish. The same holds while the policy is in shadow
 // mode, except for an invalid request.

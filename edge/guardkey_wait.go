@@ -204,7 +204,7 @@ func (o *guardKey) admissionError(n int64, now clock.Nanos) error {
 	case o.blocked:
 		return ErrBlocked
 	case n > o.largestRequest():
-		return fmt.Errorf("n: got %d, want at most %d, the minLimit of policy %q or the limit of the key: %w",
+		return fmt.Errorf("n: got %d, want at most %d, the lowest limit of policy %q or the limit of the key: %w",
 			n, o.largestRequest(), o.guard.policy, ErrInvalid)
 	case o.isIsolated(now) && o.localLimit() == 0:
 		return o.rejectionError()

@@ -16,7 +16,7 @@ import (
 // a denial whose response arrives after the notice, and one that a lagging node repeats from its cache.
 
 // keyChangeTimes has the time of the latest notice, on the edge's clock, for each hash of a key's name.
-// The hash leaves out the policy, because several token budgets can share a count. A collision costs
+// The hash leaves out the policy, because several policies can share a count. A collision costs
 // only a strict check.
 type keyChangeTimes [1024]atomic.Int64
 

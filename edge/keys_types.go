@@ -18,7 +18,7 @@ type KeyRecord struct {
 	Unlimited bool
 	// Limit and Burst replace those of the policy.
 	Limit, Burst int64
-	// Weight is the key's weight under a fairEscrow policy, from 0.001 to 100,000.
+	// Weight is the key's weight under a fair share, from 0.001 to 100,000.
 	Weight float64
 	// Blocked denies all requests, until BlockedUntil if that is not zero.
 	Blocked      bool

@@ -15,11 +15,10 @@ import (
 )
 
 // A Meter limits a cost that becomes known only while it is incurred, such as the tokens of a
-// streamed response. All processes share the budget, which is a tokenBudget or fleetBudget policy
-// of the ThrottleKit contract. A debit is admitted if any budget was left before it, and is then
-// counted in full. Once the budget is used up, further debits are denied. All processes together
-// therefore exceed the budget of a window by less than one debit, apart from what [FailOpen] and
-// Config.Shadow admit.
+// streamed response. All processes share the budget, which may be any policy with a limit. A debit
+// is admitted if any budget was left before it, and is then counted in full. Once the budget is
+// used up, further debits are denied. All processes together therefore exceed the budget of a
+// window by less than one debit, apart from what [FailOpen] and Config.Shadow admit.
 //
 // Like a [Limiter], a meter sends debits to the cluster until a key has earned a lease, and then debits
 // its leased tokens locally. The bound on the overshoot is the same.
@@ -158,8 +157,7 @@ func (m *Meter) validateDebit(n int64) error {
 // submitDebit submits a call that debits n tokens.
 func (m *Meter) submitDebit(ctx context.Context, key, plan string, n int64) *item {
 	call := &item{streak: &m.limiter.failures, outlivesCaller: true}
-	call.charge.Parts = []*tkcoordv1.ChargePart{{Policy: m.limiter.policy, Key: key, Cost: n, Plan: plan}}
-	call.charge.Operation = tkcoordv1.ChargeOperation_CHARGE_OPERATION_DEBIT
+	call.charge.Parts = []*tkcoordv1.ChargePart{{Policy: m.limiter.policy, Key: key, Cost: n, Plan: plan, Crossing: true}}
 	m.edge.decider.submit(ctx, call)
 	return call
 }

@@ -26,7 +26,7 @@ import (
 // metering returns a meter policy with the given budget of tokens per window.
 func metering(name string, budget escrow.Credits, length time.Duration) policy.Policy {
 	p := perWindow(name, budget, length)
-	p.Strategy, p.Kind, p.Meter = "", policy.Meter, policy.TokenBudget
+	p.Overdraft = true
 	return p
 }
 

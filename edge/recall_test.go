@@ -198,7 +198,7 @@ func TestLeasesAreEarned(t *testing.T) {
 // No lease is requested that the cluster would not grant.
 func TestNoFutileLeaseRequests(t *testing.T) {
 	unleased := perWindow("never", 10_000, time.Hour)
-	unleased.NeverLeases = true
+	unleased.Leasing.Never = true
 	inBubble(t, func(t *testing.T, b *bubble) {
 		e := b.edge()
 		for range 100 {

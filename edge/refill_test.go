@@ -12,7 +12,7 @@ import (
 // refilling returns the policy p with the given settings, in the flow style of a policy file.
 func refilling(t *testing.T, settings string) policy.Policy {
 	t.Helper()
-	f, err := policy.Parse("test", fmt.Appendf(nil, "version: 1\nlimiters:\n  p: {%s}", settings))
+	f, err := policy.Parse("test", fmt.Appendf(nil, "version: 2\npolicies:\n  p: {%s}", settings))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -53,7 +53,7 @@ func (b *bubble) drain(l *Limiter) (admitted int) {
 // edge reports, because the demand is several times the burst.
 func TestStrategiesThatRefillAreLeased(t *testing.T) {
 	for _, settings := range []string{
-		gcraPerSecond, "strategy: tokenBucket, capacity: 1000, refillPerSec: 1000",
+		gcraPerSecond, "strategy: tokenBucket, burst: 1000, limit: 1000, period: 1s",
 		"strategy: slidingWindow, limit: 1000, period: 1s", "strategy: slidingWindowLog, limit: 1000, period: 1s",
 	} {
 		t.Run(settings, func(t *testing.T) {

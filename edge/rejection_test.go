@@ -40,7 +40,7 @@ func expectRejected(t *testing.T, e *Edge, want error, text string) {
 }
 
 func rejectionPolicies() []policy.Policy {
-	db := policy.Policy{Name: "db", Kind: policy.Guarded, MaxKeys: 1, Guard: concurrency.DefaultConfig()}
+	db := policy.Policy{Name: "db", Kind: policy.Concurrency, MaxKeys: 1, Guard: concurrency.DefaultConfig()}
 	return []policy.Policy{perWindow("p", 100, time.Hour), db}
 }
 

@@ -61,8 +61,8 @@ func (p PlanMeter) Reserve(ctx context.Context, key string, n int64, o ReserveOp
 
 // ReserveAll sets the estimated costs of one request aside under 1 to MaxParts limiters of the same Edge,
 // under all of them or none. A part that is [Part.Final] is charged at once. If no real cost exceeds its
-// estimate, no limit is exceeded. The limiter of any part may name a token budget. A part under a leaky
-// bucket must be final.
+// estimate, no limit is exceeded. An estimate must fit in full even under a policy with an overdraft. A
+// part under a leaky bucket must be final.
 //
 // The result is never nil, and its Allowed says whether the request may proceed. Call [Reservation.Settle]
 // when the request has ended. ReserveAll is safe for concurrent use.

@@ -16,11 +16,11 @@ import (
 
 const reservePolicies = `
 version: 2
-limiters:
-  tokens:   {tokenBudget: {budget: 1000, windowMs: 86400000}}
-  large:    {tokenBudget: {budget: 1000000, windowMs: 86400000}}
+policies:
+  tokens:   {limit: 1000, period: 1d, overdraft: true}
+  large:    {limit: 1000000, period: 1d, overdraft: true}
   requests: {strategy: fixedWindow, limit: 10, period: 24h, plans: {pro: {limit: 50}}}
-  paced:    {strategy: leakyBucket, ratePerSec: 1, maxQueueMs: 5000}
+  paced:    {strategy: leakyBucket, limit: 1, period: 1s, maxDelay: 5s}
 `
 
 // A reserver makes reservations at an edge of a real cluster.

@@ -135,7 +135,7 @@ func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.Le
 	k.windowEndAt = now + clock.Nanos(res.Window.End-res.Now)*clock.NanosPerMilli
 	length := clock.Millis(wire.WindowMs)
 	k.windowLen = clock.Nanos(cmp.Or(length, res.Window.End-res.Window.Start)) * clock.NanosPerMilli
-	// Under fairEscrow a tenant sees its own share as the limit, and nothing about other tenants.
+	// Under a fair share, a tenant sees its own share as the limit, and nothing about other tenants.
 	limit := cmp.Or(escrow.Credits(wire.TenantShare), res.Limit)
 	k.reportWithin = clock.Nanos(min(max(0, clock.Millis(wire.ReportWithinMs)), escrow.MaxPendingLease)) * clock.NanosPerMilli
 	k.reportBy, k.refills = sent+k.reportWithin, k.reportWithin > 0

@@ -90,7 +90,7 @@ func (e *Edge) Semaphore(policy string, o SemaphoreOptions) (*Semaphore, error) 
 // Acquire fails with [ErrUnavailable] if the cluster does not respond for Config.UnavailableAfter
 // or, once the caller is in the queue, for SemaphoreOptions.TTL. It can also fail with
 // context.Cause(ctx), [ErrBlocked], [ErrUnknownPolicy], [ErrUnsupported], [ErrInvalid] (for example
-// if n exceeds the policy's minLimit or the key's limit), [ErrExhausted], [ErrRefused] or
+// if n exceeds the policy's lowest limit or the key's limit), [ErrExhausted], [ErrRefused] or
 // [ErrClosed]. Config.Fail and shadow mode have no effect: only the cluster grants permits.
 func (s *Semaphore) Acquire(ctx context.Context, key string, n int64) (*Permit, error) {
 	return s.acquire(ctx, keyName(key), n, true)

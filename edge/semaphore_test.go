@@ -20,7 +20,7 @@ import (
 func semaphore(name string, permits int) policy.Policy {
 	c := concurrency.DefaultConfig()
 	c.MinLimit, c.InitialLimit, c.MaxLimit = permits, permits, permits
-	return policy.Policy{Name: name, Kind: policy.Guarded, MaxKeys: 9, Guard: c}
+	return policy.Policy{Name: name, Kind: policy.Concurrency, MaxKeys: 9, Guard: c}
 }
 
 // Acquire imitates the Acquire service of a node. A waiting caller learns of its turn only when

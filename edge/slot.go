@@ -89,7 +89,7 @@ func (s Slot) Do(ctx context.Context, work func(context.Context) Outcome) {
 // Context returns a context that is canceled when this process is fenced, which means that its
 // share was not renewed in time or the edge was closed. context.Cause then returns an error that
 // matches [ErrLost] or [ErrClosed]. The work must stop within three quarters of the policy's
-// heartbeatMs (750 ms by default), after which the cluster may give its capacity to other
+// heartbeat (750 ms by default), after which the cluster may give its capacity to other
 // processes. Do not use the context after Release, which may or may not cancel it.
 //
 // An expired share does not cancel the context if the guard may admit requests without a share, for

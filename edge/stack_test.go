@@ -196,7 +196,7 @@ func TestStackWithoutAnswer(t *testing.T) {
 }
 
 func TestLeakyBucketWaits(t *testing.T) {
-	rate := strategy.Params{Name: strategy.Leaky, RefillPerSec: 1, Period: 5000}
+	rate := strategy.Params{Name: strategy.Leaky, Limit: 1, Period: 1000, MaxDelay: 5000}
 	inBubble(t, func(t *testing.T, b *bubble) {
 		l, begin := b.edge().Limiter("p"), time.Now()
 		for i := range 3 {

@@ -55,7 +55,7 @@ func (s *steps) Check(policy, key string, n int64, decided func(allowed bool, re
 		request.applyResult(res, err, sentAt)
 		finish()
 	}}
-	request.fillCheck(check.Request)
+	check.Request.Parts = request.toProto()
 	return check
 }
 

@@ -26,7 +26,7 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 		return
 	}
 	call, sentAt := new(item), e.now()
-	s.fillCheck(&call.charge)
+	call.charge.Parts = s.toProto()
 	call.charge.MaxDelayMs, call.streak = cmp.Or(s[0].maxDelay, s.maxDelay(ctx)), &s[0].Limiter.failures
 	e.decider.submit(ctx, call)
 	res, err := e.decider.wait(ctx, call)
@@ -83,14 +83,6 @@ func (e *Edge) awaitTurn(ctx context.Context, delay time.Duration) bool {
 	case <-e.halted:
 	}
 	return false
-}
-
-// fillCheck makes req the strict check for the stack.
-func (s stack) fillCheck(req *tkcoordv1.ChargeRequest) {
-	req.Parts = s.toProto()
-	if len(s) == 1 { // A token budget may only be a part of a stack.
-		req.Operation = tkcoordv1.ChargeOperation_CHARGE_OPERATION_CHECK
-	}
 }
 
 // toProto returns the parts of the stack as those of a charge.

@@ -9,8 +9,8 @@ import (
 
 func TestTenantSeesItsShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		file, err := policy.Parse("test", []byte("version: 2\nlimiters:\n  api: { fairEscrow: { limit: 1000, windowMs: 60000, "+
-			"weights: { gold: 3, tin: 1 } } }\n"))
+		file, err := policy.Parse("test", []byte("version: 2\npolicies:\n  api: { limit: 1000, period: 1m, fairShare: true, "+
+			"patterns: { gold: { weight: 3 }, tin: { weight: 1 } } }\n"))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -188,7 +188,7 @@ func TestCalendarWindows(t *testing.T) {
 		if d := b.check(l, "k", 8); !d.Allowed {
 			t.Errorf("%+v on the next day", d)
 		}
-	}, policy.Policy{Name: "p", Strategy: policy.Quota, Limit: 10, MaxKeys: 10, Cadence: escrow.Cadence{Kind: escrow.CalendarDay}})
+	}, policy.Policy{Name: "p", Strategy: policy.FixedWindow, Limit: 10, MaxKeys: 10, Cadence: escrow.Cadence{Kind: escrow.CalendarDay}})
 }
 
 // TestEdgeTakesTheWiderRates checks that an edge that is configured with tighter clock bounds than

@@ -9,14 +9,16 @@ import (
 type Kind uint8
 
 const (
-	Fixed         Kind = iota + 1 // every Period ms, counted from Anchor
-	CalendarDay                   // from midnight to midnight
-	CalendarWeek                  // seven days from WeekStart
-	CalendarMonth                 // from the first of a month to the next
+	Fixed           Kind = iota + 1 // every Period ms, counted from Anchor
+	CalendarDay                     // from midnight to midnight
+	CalendarWeek                    // seven days from WeekStart
+	CalendarMonth                   // from the first of a month to the next
+	CalendarQuarter                 // three months from the first of January, April, July or October
+	CalendarYear                    // from the first of January to the next
 )
 
 var kindNames = map[Kind]string{
-	Fixed: "fixed", CalendarDay: "calendar-day", CalendarWeek: "calendar-week", CalendarMonth: "calendar-month",
+	Fixed: "fixed", CalendarDay: "day", CalendarWeek: "week", CalendarMonth: "month", CalendarQuarter: "quarter", CalendarYear: "year",
 }
 
 func (k Kind) String() string {
@@ -24,6 +26,16 @@ func (k Kind) String() string {
 		return n
 	}
 	return fmt.Sprintf("Kind(%d)", uint8(k))
+}
+
+// ParseKind is the inverse of Kind.String. ok is false if no kind has the name.
+func ParseKind(name string) (k Kind, ok bool) {
+	for k = Fixed; k <= CalendarYear; k++ {
+		if kindNames[k] == name {
+			return k, true
+		}
+	}
+	return 0, false
 }
 
 // A Cadence divides the cluster clock into consecutive windows without gaps. Fields that its Kind
@@ -82,7 +94,7 @@ func (c Cadence) Validate() error {
 		if c.Zone != "" {
 			errs = append(errs, fmt.Errorf("a %v cadence has no time zone (%.80q)", c.Kind, c.Zone.Name()))
 		}
-	case CalendarDay, CalendarWeek, CalendarMonth:
+	case CalendarDay, CalendarWeek, CalendarMonth, CalendarQuarter, CalendarYear:
 		if c.OffsetMinutes < -maxOffset || c.OffsetMinutes > maxOffset {
 			errs = append(errs, fmt.Errorf("offset %d minutes is outside [-840, 840]", c.OffsetMinutes))
 		}
@@ -128,6 +140,13 @@ func (c Cadence) windowOf(billingDay int, t Millis) Window {
 			month--
 		}
 		first, next = billingDate(month, billingDay), billingDate(month+1, billingDay)
+	case CalendarQuarter:
+		y, m := yearAndMonth(d)
+		month := 12*y + (m-1)/3*3
+		first, next = billingDate(month, 1), billingDate(month+3, 1)
+	case CalendarYear:
+		y, _ := yearAndMonth(d)
+		first, next = firstOfMonth(y, 1), firstOfMonth(y+1, 1)
 	}
 	return Window{c.midnight(first), c.midnight(next)}
 }

@@ -22,6 +22,8 @@ func TestCadencePublished(t *testing.T) {
 	}{
 		{"calendar-month", Cadence{Kind: CalendarMonth}, now, Window{1_706_745_600_000, 1_709_251_200_000}},
 		{"calendar-month, offset +60", Cadence{Kind: CalendarMonth, OffsetMinutes: 60}, now, Window{1_709_247_600_000, 1_711_926_000_000}},
+		{"quarter", Cadence{Kind: CalendarQuarter}, now, Window{1_704_067_200_000, 1_711_929_600_000}},
+		{"year, offset +60", Cadence{Kind: CalendarYear, OffsetMinutes: 60}, now, Window{1_704_063_600_000, 1_735_686_000_000}},
 		{"calendar-week", Cadence{Kind: CalendarWeek, WeekStart: 1}, now, Window{1_708_905_600_000, 1_709_510_400_000}},
 		{"calendar-week, weekStartsOn 0", Cadence{Kind: CalendarWeek}, now, Window{1_708_819_200_000, 1_709_424_000_000}},
 		{"calendar-day, offset -300", Cadence{Kind: CalendarDay, OffsetMinutes: -300}, now, Window{1_709_182_800_000, 1_709_269_200_000}},
@@ -63,8 +65,8 @@ func drawCadence(kinds ...Kind) *rapid.Generator[Cadence] {
 }
 
 var (
-	anyCadence = drawCadence(Fixed, CalendarDay, CalendarWeek, CalendarMonth)
-	calendar   = drawCadence(CalendarDay, CalendarWeek, CalendarMonth)
+	anyCadence = drawCadence(Fixed, CalendarDay, CalendarWeek, CalendarMonth, CalendarQuarter, CalendarYear)
+	calendar   = drawCadence(CalendarDay, CalendarWeek, CalendarMonth, CalendarQuarter, CalendarYear)
 
 	instant = rapid.OneOf( // 1970 to 2200, or anywhere
 		rapid.Custom(func(t *rapid.T) Millis { return Millis(rapid.Int64Range(0, 7_258_118_400_000).Draw(t, "ms")) }),
@@ -80,6 +82,10 @@ func dated(c Cadence, t Millis) Window {
 	switch c.Kind {
 	case CalendarMonth:
 		d, months, days = 1, 1, 0
+	case CalendarQuarter:
+		m, d, months, days = (m-1)/3*3+1, 1, 3, 0
+	case CalendarYear:
+		m, d, months, days = 1, 1, 12, 0
 	case CalendarWeek:
 		for time.Date(y, m, d, 0, 0, 0, 0, zone).Weekday() != time.Weekday(c.WeekStart) {
 			d--

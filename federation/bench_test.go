@@ -19,7 +19,7 @@ import (
 func BenchmarkKeys(b *testing.B) {
 	const keys = 100_000
 	must := (&tree{t: b}).must
-	file, err := policy.Parse("test", []byte("version: 2\nlimiters: {"+federated(1000, "1m", 0)+"}"))
+	file, err := policy.Parse("test", []byte("version: 2\npolicies: {"+federated(1000, "1m", 0)+"}"))
 	must(err)
 	for b.Loop() {
 		now := func() clock.Millis { return start }

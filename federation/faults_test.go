@@ -64,7 +64,7 @@ func work(d clock.Millis, all ...*guard) (inFlight []int64) {
 	return inFlight
 }
 
-const db = "db: {concurrency: {minLimit: 20, maxLimit: 20}}"
+const db = "db: {concurrency: {limit: 20}}"
 
 func TestShares(t *testing.T) {
 	root := newRoot(t, db)
@@ -100,8 +100,8 @@ func TestFaults(t *testing.T) {
 
 func faults(t *testing.T, rnd *rand.Rand) {
 	const limit, largest = 40, 3
-	root := newRoot(t, federated(limit, "5s", 0.2)+", "+db+", llm: {fleetBudget: {budget: 40, windowMs: 5000}}, fair: {fairEscrow: "+
-		"{limit: 40, windowMs: 5000}}")
+	root := newRoot(t, federated(limit, "5s", 0.2)+", "+db+", llm: {limit: 40, period: 5s, overdraft: true}, "+
+		"fair: {limit: 40, period: 5s, fairShare: true}")
 	root.region("us")
 	root.region("eu").region("paris")
 	var guards []*guard

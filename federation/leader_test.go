@@ -17,7 +17,7 @@ import (
 const minute, hour clock.Millis = 60_000, 3_600_000
 
 func federated(limit int, period string, minimum float64) string {
-	return fmt.Sprintf("api: {strategy: fixedWindow, limit: %d, period: %s, federated: {regionMinimum: %v}}", limit, period, minimum)
+	return fmt.Sprintf("api: {strategy: fixedWindow, limit: %d, period: %s, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: %v}", limit, period, minimum)
 }
 
 func TestOneLimit(t *testing.T) {
@@ -43,7 +43,7 @@ func TestOneLimit(t *testing.T) {
 func TestWhatIsForwarded(t *testing.T) {
 	root := newRoot(t, federated(9, "1m", 0)+
 		`, plain: {strategy: fixedWindow, limit: 9, period: 1m}, rate: {strategy: gcra, limit: 9, period: 1m},
-  db: {concurrency: {}}`)
+  db: {concurrency: {limit: 512, adaptive: {min: 4}}}`)
 	us := root.region("us")
 	for _, cmd := range []fsm.Command{
 		check("plain", 1, "k"), check("rate", 1, "k"), &fsm.Admit{Policy: "db"},
@@ -77,7 +77,7 @@ func TestNewLeaderLeasesAfterOneRequest(t *testing.T) {
 
 // A command that must be forwarded for one key charges none of its other keys in the region.
 func TestAllKeysOrNone(t *testing.T) {
-	us := newRoot(t, "api: {fairEscrow: {limit: 1000, windowMs: 60000}}, "+strings.Replace(federated(1000, "1m", 0), "api", "other", 1)).
+	us := newRoot(t, "api: {limit: 1000, period: 1m, fairShare: true}, "+strings.Replace(federated(1000, "1m", 0), "api", "other", 1)).
 		region("us")
 	us.warm("api")
 	us.warm("other")
@@ -256,12 +256,12 @@ func TestRestored(t *testing.T) {
 }
 
 func TestPoliciesOfTheRoot(t *testing.T) {
-	root := newRoot(t, "first: {concurrency: {}}")
+	root := newRoot(t, "first: {concurrency: {limit: 512, adaptive: {min: 4}}}")
 	us := root.region("us")
 	root.must(us.putLocal(federated(1000, "1m", 0) + ", own: {strategy: fixedWindow, limit: 3, period: 1m}"))
 	many := federated(5, "1m", 0)
 	for i := range 1500 { // more policies than fit into one log entry
-		many += fmt.Sprintf(", p%0250d: {concurrency: {}}", i)
+		many += fmt.Sprintf(", p%0250d: {concurrency: {limit: 512, adaptive: {min: 4}}}", i)
 	}
 	for half := range slices.Chunk(root.parse(many), 751) {
 		root.must(root.Commit(fsm.Policies{Put: half}))
@@ -280,7 +280,7 @@ func TestPoliciesOfTheRoot(t *testing.T) {
 
 // Only one debit among all regions may cross the budget, and retrying that debit counts nothing.
 func TestOnlyOneDebitCrossesTheBudget(t *testing.T) {
-	root := newRoot(t, "llm: {fleetBudget: {budget: 1000, windowMs: 60000}}")
+	root := newRoot(t, "llm: {limit: 1000, period: 1m, overdraft: true}")
 	us, eu := root.region("us"), root.region("eu")
 	debit := func(c *cluster, id byte, n int64) bool {
 		return c.call(&fsm.Idempotent{
@@ -297,7 +297,7 @@ func TestOnlyOneDebitCrossesTheBudget(t *testing.T) {
 
 // Weights hold across regions, and a tenant gains nothing by being active in two regions.
 func TestTenantsOverRegions(t *testing.T) {
-	root := newRoot(t, "api: {federatedFairEscrow: {limit: 400, windowMs: 10000, weights: {gold: 3, tin: 1}}}")
+	root := newRoot(t, "api: {limit: 400, period: 10s, fairShare: true, patterns: {gold: {weight: 3}, tin: {weight: 1}}}")
 	us, eu := root.region("us"), root.region("eu")
 	got := map[string]int{}
 	for root.now < start+30_000 {
@@ -315,7 +315,7 @@ func TestTenantsOverRegions(t *testing.T) {
 
 // The root decides the requests of a key for which it has no record.
 func TestKeysThatTheRootRefuses(t *testing.T) {
-	us := newRoot(t, "api: {strategy: fixedWindow, limit: 90, period: 1m, maxKeys: 1, federated: {}}").region("us")
+	us := newRoot(t, "api: {strategy: fixedWindow, limit: 90, period: 1m, maxKeys: 1, leasing: {}, fleetLeases: true, failOpen: false}").region("us")
 	us.call(check("api", 1, "first"))
 	us.want("admitted", us.drain("api"), 90)
 	us.want("forwarded", us.forwarded, 92)

@@ -13,7 +13,7 @@ func (c *cluster) reported() []fsm.LocalPolicy { return c.Machine().Regions()[0]
 // If one policy file is applied to the regions before the root, the tree still admits its limit
 // only once.
 func TestFileAppliedToRegionsFirst(t *testing.T) {
-	root := newRoot(t, "other: {concurrency: {}}")
+	root := newRoot(t, "other: {concurrency: {limit: 512, adaptive: {min: 4}}}")
 	eu := root.region("eu")
 	regions, file := []*cluster{eu, eu.region("paris"), root.region("us")}, federated(20, "1d", 0)
 	admitted := 0
@@ -31,7 +31,7 @@ func TestFileAppliedToRegionsFirst(t *testing.T) {
 }
 
 func TestLocalPolicyIsChangedOnlyIfDeclared(t *testing.T) {
-	us := newRoot(t, "other: {concurrency: {}}").region("us")
+	us := newRoot(t, "other: {concurrency: {limit: 512, adaptive: {min: 4}}}").region("us")
 	us.must(us.putLocal(federated(20, "1d", 0)))
 	us.want("changing it undeclared", us.put(federated(21, "1d", 0)), fsm.ErrRegion)
 	us.must(us.putLocal(federated(22, "1d", 0)))
@@ -44,11 +44,11 @@ func TestLocalPolicyIsChangedOnlyIfDeclared(t *testing.T) {
 // The root learns of a local policy two levels below it, and raises an alarm when it gets a policy
 // with the same name.
 func TestRootTakesLocalName(t *testing.T) {
-	root := newRoot(t, "other: {concurrency: {}}")
+	root := newRoot(t, "other: {concurrency: {limit: 512, adaptive: {min: 4}}}")
 	eu := root.region("eu")
 	paris := eu.region("paris")
-	root.must(eu.putLocal("mine: {concurrency: {}}"))
-	root.must(paris.putLocal("mine: {concurrency: {}}, " + federated(20, "1d", 0)))
+	root.must(eu.putLocal("mine: {concurrency: {limit: 512, adaptive: {min: 4}}}"))
+	root.must(paris.putLocal("mine: {concurrency: {limit: 512, adaptive: {min: 4}}}, " + federated(20, "1d", 0)))
 	root.advance(3000)
 	root.want("reported", root.reported(),
 		[]fsm.LocalPolicy{{Name: "mine"}, {Region: "paris", Name: "api"}, {Region: "paris", Name: "mine"}})
@@ -90,14 +90,14 @@ func TestClusterWithPoliciesJoinsRootWithout(t *testing.T) {
 }
 
 func TestLocalReportSurvivesFaults(t *testing.T) {
-	root := newRoot(t, "other: {concurrency: {}}")
+	root := newRoot(t, "other: {concurrency: {limit: 512, adaptive: {min: 4}}}")
 	us := root.region("us")
 	ofRoot, ofRegion := root.Snapshot(), us.Snapshot()
 	us.requestsLost = true
-	root.must(us.putLocal("a: {concurrency: {}}"))
+	root.must(us.putLocal("a: {concurrency: {limit: 512, adaptive: {min: 4}}}"))
 	root.advance(100)
 	delayed := us.requests[len(us.requests)-1]
-	root.must(us.putLocal("b: {concurrency: {}}"))
+	root.must(us.putLocal("b: {concurrency: {limit: 512, adaptive: {min: 4}}}"))
 	us.requestsLost = false
 	root.advance(1000)
 	root.reply(delayed)
@@ -115,11 +115,11 @@ func TestLocalReportSurvivesFaults(t *testing.T) {
 }
 
 func TestLocalReportIsBounded(t *testing.T) {
-	root := newRoot(t, "other: {concurrency: {}}")
+	root := newRoot(t, "other: {concurrency: {limit: 512, adaptive: {min: 4}}}")
 	us := root.region("us")
-	many := "first: {concurrency: {}}"
+	many := "first: {concurrency: {limit: 512, adaptive: {min: 4}}}"
 	for i := range 99 {
-		many += fmt.Sprintf(", p%0255d: {concurrency: {}}", i)
+		many += fmt.Sprintf(", p%0255d: {concurrency: {limit: 512, adaptive: {min: 4}}}", i)
 	}
 	root.must(us.putLocal(many))
 	root.advance(100)

@@ -55,7 +55,7 @@ func diffPolicies(have []fsm.PolicyStatus, want []policy.Policy) (change fsm.Pol
 		case !p.Inherited:
 		case q == nil:
 			change.Delete = append(change.Delete, p.Name)
-		case *q == p.Policy:
+		case q.Equal(p.Policy):
 			delete(missing, p.Name)
 		}
 	}

@@ -123,7 +123,7 @@ func (c *cluster) putLocal(policies string) error {
 }
 
 func (c *cluster) parse(policies string) []policy.Policy {
-	f, err := policy.Parse("test", []byte("version: 2\nlimiters: {"+policies+"}"))
+	f, err := policy.Parse("test", []byte("version: 2\npolicies: {"+policies+"}"))
 	c.must(err)
 	return f.Policies
 }

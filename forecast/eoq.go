@@ -7,7 +7,7 @@ import (
 )
 
 // A Learner sizes leases by the economic order quantity, as the ThrottleKit contract specifies for
-// two-tier limits with eoq sizing. Each lease has a cost, and so does each credit that is left
+// leases with eoq sizing. Each lease has a cost, and so does each credit that is left
 // unspent when its window ends. With a demand of D per window, leases of b credits cost
 //
 //	f(b) = OrderCost·D/b + StrandCost·b/2

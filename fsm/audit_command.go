@@ -295,7 +295,7 @@ func (e *auditEngine) describeChanges(c Policies) (all []PolicyChange, more int)
 	note := func(name string, after *policy.Policy, afterMessage policyMessage) {
 		change := PolicyChange{After: after, afterMessage: afterMessage}
 		if old := e.m.policies.Get([]byte(name)); old != nil && old.isListed() {
-			if after != nil && old.Policy == *after {
+			if after != nil && old.Policy.Equal(*after) {
 				return
 			}
 			before := old.Policy

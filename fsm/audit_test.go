@@ -33,7 +33,7 @@ func TestAuditOfPolicies(t *testing.T) {
 	}
 	all, _ := j.audits(0)
 	if a := all[0]; a.AuditNote != ann || a.At != 50 || a.Index != j.index || len(a.Changes) != 3 ||
-		a.Changes[0].Before.Limit != 10 || *a.Changes[0].After != higher || a.Changes[1].Before != nil || a.Changes[2].After != nil {
+		a.Changes[0].Before.Limit != 10 || !a.Changes[0].After.Equal(higher) || a.Changes[1].Before != nil || a.Changes[2].After != nil {
 		t.Errorf("got %+v", a)
 	}
 	if res := j.apply(&Audited{Command: Policies{Put: []policy.Policy{higher}}, Note: ann}).Results[0]; res.Audit != 0 {
@@ -46,8 +46,8 @@ func TestAuditOfPolicies(t *testing.T) {
 	}
 	all, _ = j.audits(1)
 	if a := auditTail(all); len(all) != 1 || a.Outcome != AuditRefused || a.OutcomeReason() != ErrVersion.Error() ||
-		*a.Changes[0].Before != higher ||
-		*a.Changes[0].After != lower {
+		!a.Changes[0].Before.Equal(higher) ||
+		!a.Changes[0].After.Equal(lower) {
 		t.Errorf("got %+v: %s", all, all[0].OutcomeReason())
 	}
 	if res := j.apply(&Audited{Command: Policies{Delete: []string{"nobody's"}}, Note: ann}).Results[0]; res.Err == nil || res.Audit != 3 {

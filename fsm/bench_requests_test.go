@@ -18,15 +18,15 @@ import (
 func requestMachine(b testing.TB) *Machine {
 	m := New()
 	meter, guard := fixed("meter", escrow.MaxCredits, 3_600_000),
-		policy.Policy{Name: "guard", Kind: policy.Guarded, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
-	meter.Kind, meter.Strategy, meter.Meter = policy.Meter, "", policy.TokenBudget
+		policy.Policy{Name: "guard", Kind: policy.Concurrency, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
+	meter.Overdraft = true
 	guard.Guard.MinLimit, guard.Guard.InitialLimit = 512, 512
 	both := rated("both", strategy.Params{Name: strategy.GCRA, Limit: 1e9, Period: 1000, Burst: 1e9})
-	both.Kind, both.Guard = policy.Guarded, guard.Guard
+	both.Kind, both.Guard = policy.Concurrency, guard.Guard
 	// rate states expire late
 	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e6, Burst: 1e9})
 	shares := fixed("shares", escrow.MaxCredits, 3_600_000)
-	shares.Kind = policy.Fair
+	shares.Kind = policy.FairShare
 	refuseNone(b, apply(b, m, 0, Bootstrap{ClusterID: "c", Settings: DefaultSettings()},
 		Policies{Put: []policy.Policy{gcra, fixed("window", escrow.MaxCredits, 3_600_000), meter, guard, both, shares}}))
 	return m

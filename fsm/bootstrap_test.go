@@ -43,8 +43,8 @@ func TestRefusedBootstrapChangesNothing(t *testing.T) {
 // A Bootstrap also changes nothing if its policies are each valid, but an Envoy rule names a policy
 // that cannot count requests.
 func TestBootstrapWithRefusedRuleChangesNothing(t *testing.T) {
-	rules := policy.RulesOf([]policy.Rule{{Descriptor: policy.ParseDescriptor("a"), Policy: "lock"}})
-	policies := []policy.Policy{{Name: "d/", Kind: policy.Domain, MaxKeys: 1, Rules: rules}, lockPolicy("lock", 3, true)}
+	rules := []policy.Rule{{Descriptor: policy.ParseDescriptor("a"), Policy: "lock"}}
+	policies := []policy.Policy{policy.NewDomain("d", rules), lockPolicy("lock", 3, true)}
 	j := &journal{t: t, m: New()}
 	res := j.apply(Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: 5, Policies: policies}).Results[0]
 	if res.Err == nil || !strings.Contains(res.Err.Error(), "names this policy") {

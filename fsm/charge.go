@@ -23,8 +23,8 @@ type Charge struct {
 	// differ only in their keys. Otherwise long names may make them too large.
 	Parts []Part
 	Mode  Mode
-	// Operation is the operation of the caller's API, which every policy must serve. Each policy with a limit
-	// serves the zero value, policy.Charge.
+	// Operation is the RPC of throttlekit.v1 that has made the charge, which every policy must serve. All other APIs use
+	// the zero value, policy.Charge, which each policy with a limit serves.
 	Operation policy.Operation
 	// MaxDelay is in [0, strategy.MaxQueue]. If it is not 0, a leaky bucket denies a part that would have to wait
 	// for more than this many ms.
@@ -69,7 +69,7 @@ type Part struct {
 	// fixed windows it may recall leases for that unit, and under the other strategies it assumes that leases come back.
 	Cost int64
 	// Limit lowers the policy's limit for this request only. It is in [0, strategy.MaxCost], where 0 means the
-	// policy's limit. Only a policy of the kind policy.Plain that counts in fixed windows accepts a Limit. Any other
+	// policy's limit. Only a policy of the kind policy.Limit that counts in fixed windows accepts a Limit. Any other
 	// policy refuses the whole command with a FieldError.
 	Limit int64
 	// Requested is the plan or the limit that the request names. Unlike Limit, it replaces the limit of the
@@ -90,8 +90,8 @@ type Part struct {
 	// Estimate is true if a Settle will give the real cost. It needs Charge.Reservation and a Cost above 0, and must
 	// fit in full. A leaky bucket refuses an estimate with ErrUnsupported.
 	Estimate bool
-	// Crossing is true if the part fits as long as one unit is left, and is then counted in full. Under a token
-	// budget, every part but an estimate is crossing.
+	// Crossing is true if the part fits as long as one unit is left, and is then counted in full. Under a policy
+	// with an overdraft, every part but an estimate is crossing.
 	Crossing bool
 	// Shadow decides the part as if its policy were in shadow mode, except that it begins no block; see charge_shadow.go.
 	Shadow bool
@@ -131,10 +131,13 @@ func NewCheck(policyName string, cost int64, keys ...string) *Charge {
 	return c
 }
 
-// NewDebit returns the charge for a debit, which counts tokens under a token budget unless the budget is used up.
+// NewDebit returns the charge for a debit, which counts all of the tokens unless the limit is used up.
 func NewDebit(policyName, key string, tokens int64) *Charge {
-	return &Charge{Operation: policy.Debit, Parts: []Part{{Policy: policyName, Key: key, Cost: tokens}}}
+	return &Charge{Operation: policy.Debit, Parts: []Part{{Policy: policyName, Key: key, Cost: tokens, Crossing: true}}}
 }
+
+// IsDebit reports whether c has only one part, which is crossing. Metrics do not count such a charge as a check.
+func (c *Charge) IsDebit() bool { return len(c.Parts) == 1 && c.Parts[0].Crossing }
 
 func (*Charge) kind() Kind { return KindCharge }
 

@@ -14,14 +14,14 @@ import (
 	"pgregory.net/rapid"
 )
 
-var leaking = strategy.Params{Name: strategy.Leaky, RefillPerSec: 10, Period: 250}
+var leaking = strategy.Params{Name: strategy.Leaky, Limit: 10, Period: 1000, MaxDelay: 250}
 
 // A Stack gets the same decisions as separate checks of its parts. If it is admitted, it leaves the
 // same state as those checks. Otherwise it leaves the same state as denied checks.
 func TestStackIsItsChecks(outer *testing.T) {
 	property.Check(outer, func(t *rapid.T) {
 		shared := fixed("fair", 20, 1000)
-		shared.Kind = policy.Fair
+		shared.Kind = policy.FairShare
 		all := []policy.Policy{drawRated(t, "a"), drawRated(t, "b"), rated("leaky", leaking), shared}
 		stacked, single := newJournal(outer, DefaultSettings(), all...), newJournal(outer, DefaultSettings(), all...)
 		for range 12 {
@@ -57,7 +57,7 @@ func TestStackIsItsChecks(outer *testing.T) {
 
 func TestStackThatFailsChargesNothing(t *testing.T) {
 	shared := fixed("fair", 5, 1000)
-	shared.Kind = policy.Fair
+	shared.Kind = policy.FairShare
 	for name, c := range map[string]struct {
 		also []Part
 		want error // nil: a field is out of range
@@ -99,7 +99,7 @@ func TestStackBesideOthers(t *testing.T) {
 // After a recovery, a part that is on hold or starts exhausted causes the whole Stack to be denied.
 func TestStackDuringRecoveryHold(t *testing.T) {
 	shared := fixed("fair", 5, 60_000)
-	shared.Kind = policy.Fair
+	shared.Kind = policy.FairShare
 	j := newJournal(t, DefaultSettings(), fixed("short", 5, 10), fixed("long", 5, 60_000), shared, rated("leaky", leaking))
 	j.apply(Recover{Generation: 1 << 40, To: 1000})
 	j.now = 1100
@@ -147,7 +147,7 @@ func TestUnmergedPartsShareTheSketch(t *testing.T) {
 // Two parts of one new key need room for only one record, and an unlimited key needs room too.
 func TestPartsCountTheirRecords(t *testing.T) {
 	const file = `version: 2
-limiters:
+policies:
   p: {strategy: gcra, limit: 10, period: 1m, maxKeys: 1, onMaxKeys: deny, patterns: {vip: {unlimited: true}}}
   q: {strategy: gcra, limit: 10, period: 1m, maxKeys: 2, onMaxKeys: deny}
 `
@@ -188,5 +188,38 @@ func TestValidChargeFitsIntoAnEntry(t *testing.T) {
 	}
 	if c.Validate() == nil {
 		t.Error("a charge is valid although each of its parts repeats the longest names")
+	}
+}
+
+// Without an overdraft, the parts of one charge under two policies with one counter must fit together.
+func TestPartsWithOneCounterFitTogether(t *testing.T) {
+	own, other := fixed("own", 10, 1000), fixed("other", 10, 1000)
+	other.Counter = "own"
+	j := newJournal(t, DefaultSettings(), own, other)
+	for _, step := range []struct {
+		cost       int64
+		isAdmitted bool
+	}{{6, false}, {5, true}, {1, false}} {
+		c := &Charge{Parts: []Part{{Policy: "own", Key: "k", Cost: step.cost}, {Policy: "other", Key: "k", Cost: step.cost}}}
+		if got := c.Join(j.apply(c).Results[0].Decisions); got.Decision().Allowed != step.isAdmitted {
+			t.Fatalf("two costs of %d: got %+v, want admitted = %v", step.cost, got, step.isAdmitted)
+		}
+	}
+	either := &Charge{Parts: []Part{
+		{Policy: "own", Key: "l", Cost: 6, Alternative: true}, {Policy: "other", Key: "l", Cost: 6, Alternative: true},
+	}}
+	if res := j.apply(either).Results[0]; res.Err == nil {
+		t.Errorf("two alternatives with one counter: got %+v, want an error", res.Decisions)
+	}
+}
+
+// A cost that crosses the limit of a leaky bucket waits for its turn, like a cost that fits.
+func TestCrossingCostIsPaced(t *testing.T) {
+	p := rated("p", strategy.Params{Name: strategy.Leaky, Limit: 1, Period: 1000, MaxDelay: 3000})
+	p.Overdraft = true
+	j := newJournal(t, DefaultSettings(), p)
+	j.apply(NewCheck("p", 2, "k"))
+	if d := j.apply(NewCheck("p", 50, "k")).Results[0].Decisions[0]; !d.Allowed || d.Delay != 2000 {
+		t.Errorf("got %+v, want an admission after 2000 ms", d)
 	}
 }

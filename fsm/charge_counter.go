@@ -42,7 +42,7 @@ func (m *Machine) counterOf(p *policyState) counter {
 	switch {
 	case p.hasLedgers:
 		return &m.ledgers
-	case p.Kind == policy.Fair:
+	case p.Kind == policy.FairShare:
 		return &m.fair
 	}
 	return &m.rates
@@ -130,11 +130,11 @@ type part struct {
 	isCounted  bool
 }
 
-// setNeed sets x.need. A part needs its whole cost, unless it is crossing. Under a token budget that is every part
+// setNeed sets x.need. A part needs its whole cost, unless it is crossing. Under a policy with an overdraft that is every part
 // without an estimate.
 func (x *part) setNeed() {
 	own := max(1, x.cost)
-	if x.estimated == 0 && (x.isCrossing || x.policy.Kind == policy.Meter) {
+	if x.crosses() {
 		own = 1
 	}
 	x.need = min(x.ahead+own, strategy.MaxCost)
@@ -159,7 +159,7 @@ func (m *Machine) testPart(x *part, now clock.Millis) {
 		x.denyOnHold(now)
 		return
 	}
-	if p.Kind != policy.Fair && !m.sketches.isEmpty() {
+	if p.Kind != policy.FairShare && !m.sketches.isEmpty() {
 		// NB: The count must start from the same estimate as the test. Counting an earlier part may raise
 		// cells that this key shares, which adds nothing to this key's own usage.
 		x.sketched = m.estimateOf(p, &x.resolvedKey, now)
@@ -234,3 +234,6 @@ func allocFromSlab[T any](slab *[]T, n, minSlab int) []T {
 	*slab = (*slab)[n:]
 	return d
 }
+
+// crosses reports whether the part fits as long as one unit is left.
+func (x *part) crosses() bool { return x.estimated == 0 && (x.isCrossing || x.policy.Overdraft) }

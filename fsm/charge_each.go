@@ -65,7 +65,7 @@ func (c *charging) recallForEach(res *Result) (wait *Wait) {
 		x := c.addPart(q)
 		x.ahead, x.aheadInBudget = ofKey[id], ofPolicy[p]-ofKey[id]
 		ofKey[id], ofPolicy[p] = min(ofKey[id]+q.cost, strategy.MaxCost), min(ofPolicy[p]+q.cost, strategy.MaxCost)
-		if !p.mayRecallLeases() || wait != nil && wait.Policy == p.Name && p.Kind == policy.Fair { // All tenants draw on one budget.
+		if !p.mayRecallLeases() || wait != nil && wait.Policy == p.Name && p.Kind == policy.FairShare { // All tenants draw on one budget.
 			continue
 		}
 		c.m.testPart(x, c.now)

@@ -16,7 +16,7 @@ import (
 
 func policiesOfFile(t testing.TB, limiters string) []policy.Policy {
 	t.Helper()
-	f, err := policy.Parse("test", []byte("version: 2\nlimiters:\n"+limiters))
+	f, err := policy.Parse("test", []byte("version: 2\npolicies:\n"+limiters))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -30,13 +30,13 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
   window: {strategy: fixedWindow, limit: 20, period: 1s}
   gcra: {strategy: gcra, limit: 20, period: 1s}
   fast: {strategy: gcra, limit: 9000000, burst: 20, period: 1s}
-  bucket: {strategy: tokenBucket, capacity: 20, refillPerSec: 7}
-  leaky: {strategy: leakyBucket, ratePerSec: 10, maxQueueMs: 250}
+  bucket: {strategy: tokenBucket, burst: 20, limit: 7, period: 1s}
+  leaky: {strategy: leakyBucket, limit: 10, period: 1s, maxDelay: 250ms}
   ring: {strategy: slidingWindow, limit: 20, period: 1s}
   log: {strategy: slidingWindowLog, limit: 3, period: 1s}
-  fair: {fairEscrow: {limit: 20, windowMs: 1000}}
-  meter: {tokenBudget: {budget: 20, windowMs: 1000}}
-  pooled: {fleetBudget: {budget: 20, windowMs: 1000}}`)
+  fair: {limit: 20, period: 1s, fairShare: true}
+  meter: {limit: 20, period: 1s, overdraft: true}
+  pooled: {limit: 20, period: 1s, overdraft: true}`)
 	property.Check(outer, func(t *rapid.T) {
 		j := newJournal(outer, DefaultSettings(), all...)
 		name := rapid.SampledFrom(all).Draw(t, "policy").Name
@@ -88,7 +88,7 @@ func TestConsumeChargesOtherPartsIfOneHasNoRoom(t *testing.T) {
 // A cost that a tenant has spent counts against all tenants now, and against that tenant
 // in the next window.
 func TestConsumeBeyondAFairShare(t *testing.T) {
-	j := newJournal(t, DefaultSettings(), policiesOfFile(t, "  p: {fairEscrow: {limit: 100, windowMs: 1000, weights: {a: 1, b: 1}}}")...)
+	j := newJournal(t, DefaultSettings(), policiesOfFile(t, "  p: {limit: 100, period: 1s, fairShare: true, patterns: {a: {weight: 1}, b: {weight: 1}}}")...)
 	allowed := func(tenant string, cost int64) bool {
 		return j.apply(incurred([]Part{{Policy: "p", Key: tenant, Cost: cost}})).Results[0].Decisions[0].Allowed
 	}
@@ -104,20 +104,20 @@ func TestConsumeBeyondAFairShare(t *testing.T) {
 
 func TestRuleMustNameAPolicyThatCounts(t *testing.T) {
 	const (
-		domain = "  d/: {descriptors: {k: {policy: p}}}\n"
-		lock   = "  p: {concurrency: {}}\n"
+		domain = "domains: {d: {k: {policy: p}}}\n"
+		lock   = "  p: {concurrency: {limit: 5}}\n"
 		rate   = "  p: {strategy: gcra, limit: 1, period: 1s}\n"
 	)
 	for _, c := range []struct {
 		name, before, change string
 		refused              bool
 	}{
-		{"both at once", rate, domain + lock, true},
-		{"the rule is new", lock, domain, true},
-		{"the policy changes", domain + rate, lock, true},
-		{"the rule names a domain", rate, strings.Replace(domain, "policy: p", "policy: d/", 1), true},
-		{"both change", lock, domain + rate, false},
-		{"the rule goes away", domain + rate, "  d/: {descriptors: {k: {}}}\n" + lock, false},
+		{"both at once", rate, lock + domain, true},
+		{"the rule is new", lock, " {}\n" + domain, true},
+		{"the policy changes", rate + domain, lock, true},
+		{"the rule names a domain", rate, " {}\n" + strings.Replace(domain, "policy: p", "policy: d/", 1), true},
+		{"both change", lock, rate + domain, false},
+		{"the rule goes away", rate + domain, lock + "domains: {d: {k: {}}}\n", false},
 	} {
 		j := newJournal(t, DefaultSettings(), policiesOfFile(t, c.before)...)
 		err := j.apply(Policies{Put: policiesOfFile(t, c.change)}).Results[0].Err

@@ -23,7 +23,7 @@ func TestReasonsAtMaxKeys(t *testing.T) {
 					t.Errorf("%v: the %s key got %+v, want %v", p.OnMaxKeys, c.key, d, c.want)
 				}
 				d := j.spend(&p, c.key, floodedLimit+1)
-				if p.Kind != policy.Meter && (d.Reason != strategy.ReasonTooLarge || d.RetryAfter != 0) {
+				if !p.Overdraft && (d.Reason != strategy.ReasonTooLarge || d.RetryAfter != 0) {
 					t.Errorf("%v: a cost above the limit got %+v for the %s key", p.OnMaxKeys, d, c.key)
 				}
 			}

@@ -26,8 +26,8 @@ import (
 //  11. report applies shadow mode.
 //
 // All parts are tested before any is counted. Parts that draw on the same credits are merged or tested on top of each
-// other, so the counting has the outcome that the tests have predicted. The exception are parts under the policies of a
-// pool, which cross the budget together, as one debit.
+// other, so the counting has the outcome that the tests have predicted. The exception are crossing parts under the
+// policies of a pool, which cross the limit together, as one debit.
 type charging struct {
 	m *Machine
 	// now is the cluster clock, or a later time in Machine.Test.
@@ -129,8 +129,8 @@ func (c *charging) lookUpPolicy(name []byte) *policyState {
 // checkPartLimit returns an error if limit, a Part.Limit, is set although the policy does not
 // support it.
 func (p *policyState) checkPartLimit(limit int64) error {
-	if limit > 0 && (!p.hasLedgers || p.Kind != policy.Plain) {
-		return fieldError("limit", limit, "none: policy %q is not a plain fixedWindow or quota with windows", p.Name)
+	if limit > 0 && (!p.hasLedgers || p.Kind != policy.Limit) {
+		return fieldError("limit", limit, "none: policy %q is not a limit with fixed windows", p.Name)
 	}
 	return nil
 }
@@ -191,8 +191,15 @@ func (c *charging) mergeParts() error {
 	}
 	for i := range c.parts {
 		for j := range c.parts {
-			if i != j && c.parts[i].hasKeyOf(&c.parts[j]) {
-				c.parts[i].shareCountWith(&c.parts[j])
+			switch x, y := &c.parts[i], &c.parts[j]; {
+			case i == j:
+			case x.hasKeyOf(y):
+				x.shareCountWith(y)
+			case !x.competesInPoolWith(y):
+			case x.isAlternative && y.isAlternative:
+				return fieldError("parts", fmt.Sprintf("two alternatives for one key of counter %q", x.policy.CounterName()), "at most one")
+			case x.precedence() != y.precedence() || j < i:
+				x.shareCountWith(y)
 			}
 		}
 	}
@@ -203,7 +210,7 @@ func (c *charging) mergeParts() error {
 func (c *charging) mergeLastPart(q *requestedPart, last *part) error {
 	for i := range len(c.parts) - 1 {
 		x := &c.parts[i]
-		if x.policy == last.policy && x.policy.Kind == policy.Fair && !x.hasKeyOf(last) {
+		if x.policy == last.policy && x.policy.Kind == policy.FairShare && !x.hasKeyOf(last) {
 			// Two tenants cannot be tested independently, because what one may use depends on what the other was charged.
 			return fieldError("parts", fmt.Sprintf("two tenants of policy %q", q.policyName), "one for a request")
 		}
@@ -228,7 +235,13 @@ func (c *charging) mergeLastPart(q *requestedPart, last *part) error {
 // hasKeyOf reports whether two parts have the same policy and key.
 func (x *part) hasKeyOf(y *part) bool { return x.policy == y.policy && bytes.Equal(x.key, y.key) }
 
-// shareCountWith notes that y, which was not merged with x, has the same policy and key.
+// competesInPoolWith reports whether two parts under different policies draw on the same count. Crossing parts do not
+// compete, because they cross the limit together.
+func (x *part) competesInPoolWith(y *part) bool {
+	return len(x.policy.members) > 1 && x.policy.id == y.policy.id && bytes.Equal(x.key, y.key) && !(x.crosses() && y.crosses())
+}
+
+// shareCountWith notes that y, which was not merged with x, draws on the same count.
 func (x *part) shareCountWith(y *part) {
 	x.sharesCount = true
 	if y.precedence() < x.precedence() {
@@ -387,7 +400,7 @@ func (c *charging) completeDecisions() {
 // admits the part.
 func (c *charging) shortenRetry(x *part) {
 	end := x.limit.expiresAt
-	if x.ownLimit > 0 || x.policy.Kind == policy.Fair || int64(end-c.now) >= x.RetryAfter {
+	if x.ownLimit > 0 || x.policy.Kind == policy.FairShare || int64(end-c.now) >= x.RetryAfter {
 		return
 	}
 	if then := c.m.peekLimit(x.policy, x.key, x.requested, end); then.Allowed && then.Remaining >= x.need-x.ahead {

@@ -363,6 +363,6 @@ func drawCharge(t *rapid.T, name, key *rapid.Generator[string], cost *rapid.Gene
 
 // withPattern returns p with one pattern.
 func withPattern(p policy.Policy, pattern string) policy.Policy {
-	p.Patterns = policy.SizesOf(map[string]policy.Size{pattern: {Limit: 2}})
+	p.Patterns = policy.Sizes{pattern: {Limit: 2}}
 	return p
 }

@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// concurrencyEngine enforces concurrency limits. Each policy of kind policy.Guarded has one limit,
+// concurrencyEngine enforces concurrency limits. Each policy of kind policy.Concurrency has one limit,
 // which is stored in its guard (concurrency_guard.go) and applies to each key separately if the
 // policy sets perKey. Clients use the limit through three protocols, which all count against it:
 //
@@ -58,7 +58,7 @@ func newConcurrencyEngine(m *Machine) concurrencyEngine {
 
 // preparePolicy returns an error if the concurrency limit of a policy is not valid.
 func (*concurrencyEngine) preparePolicy(p *policyState) error {
-	if p.Kind != policy.Guarded {
+	if p.Kind != policy.Concurrency {
 		return nil
 	}
 	return p.Guard.Validate()

@@ -47,7 +47,7 @@ func (g *guard) clone() *guard {
 // Otherwise the guard is retired.
 func (e *concurrencyEngine) applyPolicy(p *policyState) {
 	switch {
-	case p.deleted || p.Kind != policy.Guarded:
+	case p.deleted || p.Kind != policy.Concurrency:
 		e.retireGuard(p)
 	case p.guard == nil:
 		p.guard = &guard{id: e.m.newID(p.Name), limiter: concurrency.New(p.Guard)}

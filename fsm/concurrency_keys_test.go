@@ -8,7 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-const twoForEachKey = `concurrency: {minLimit: 2, maxLimit: 2, perKey: true}, patterns: {"big:*": {limit: 4}}`
+const twoForEachKey = `concurrency: {limit: 2, perKey: true}, patterns: {"big:*": {limit: 4}}`
 
 func TestPermitsFollowTheLimitOfTheirKey(t *testing.T) {
 	j := newKeyJournal(t, twoForEachKey)

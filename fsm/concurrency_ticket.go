@@ -129,7 +129,7 @@ func (e *concurrencyEngine) checkAcquire(p *policyState, c *Acquire) error {
 	case most != p.Guard.MinLimit:
 		return fieldError("n", c.N, "at most %d, the limit of the key", most)
 	}
-	return fieldError("n", c.N, "at most %d, the minLimit of the policy", p.Guard.MinLimit)
+	return fieldError("n", c.N, "at most %d, the lowest limit of the policy", p.Guard.MinLimit)
 }
 
 // checkConcurrencyKey returns an error if key is not empty and the policy has a single concurrency

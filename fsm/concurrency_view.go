@@ -52,7 +52,7 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	switch {
 	case p == nil || p.deleted:
 		return Occupancy{}, unknownPolicy([]byte(name))
-	case p.Kind != policy.Guarded:
+	case p.Kind != policy.Concurrency:
 		return Occupancy{}, fieldError("policy", name, "one with concurrency; this one is %v", p.Kind)
 	}
 	if err := p.checkConcurrencyKey(key); err != nil {

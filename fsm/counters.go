@@ -14,9 +14,9 @@ type Counters struct {
 	// LiveKeys is the number of keys that currently have a record, such as a ledger or a rate
 	// state. Slots, tickets and concurrency shares are not included. LiveCapacity,
 	// LiveOutstanding and LiveUsed are sums over the ledgers of those keys, which the
-	// policies of a pool share. Machine.Policies makes two exceptions: for a fairEscrow
-	// policy they describe the common budget, and for a policy that a region inherits they describe
-	// the region's escrows.
+	// policies of a pool share. Machine.Policies makes two exceptions: for a fair share they
+	// describe the common budget, and for a policy that a region inherits they describe the
+	// region's escrows.
 	LiveKeys                                int64
 	LiveCapacity, LiveOutstanding, LiveUsed escrow.Credits
 	// GrantedTotal, ReturnedTotal and Used are cumulative over all windows. A cost that is charged
@@ -25,7 +25,7 @@ type Counters struct {
 	// Refused is the cumulative number of denied requests, and of lease requests that were granted
 	// less than they needed. A region leaves out the requests that its parent may still cover.
 	Refused int64
-	// RefusedForOthers is the number of refusals, under a fairEscrow policy, that happened although
+	// RefusedForOthers is the number of refusals, under a fair share, that happened although
 	// the budget was not exhausted, because the remaining credits were held back for other tenants.
 	RefusedForOthers int64
 	// OverflowAllowed and OverflowDenied are the cumulative numbers of requests that were allowed and

@@ -120,7 +120,7 @@ func (m *Machine) sourceOf(p *policyState) source {
 		return &m.regions
 	case p.rate != nil:
 		return &m.rates
-	case p.Kind == policy.Fair:
+	case p.Kind == policy.FairShare:
 		return &m.fair
 	}
 	return &m.ledgers

@@ -91,13 +91,13 @@ var accountTable = keyStateTable(tableSpec[account]{
 		check: func(m *Machine) error { return m.fair.checkAllocators() },
 	},
 }, stateRule{
-	has:        func(p *policy.Policy) bool { return p.Kind == policy.Fair },
+	has:        func(p *policy.Policy) bool { return p.Kind == policy.FairShare },
 	compatible: func(before, after *policy.Policy) bool { return !restartsWindows(before, after) },
 }, func(a *account) clock.Millis { return a.expiresAt })
 
 // preparePolicy returns an error if the windows of a Fair policy are not valid.
 func (*fairEngine) preparePolicy(p *policyState) error {
-	if p.Kind != policy.Fair {
+	if p.Kind != policy.FairShare {
 		return nil
 	}
 	return p.checkWindows()
@@ -329,7 +329,7 @@ func (e *fairEngine) openAccount(p *policyState, k *resolvedKey) *account {
 // beyond the maximum number of keys. It does nothing unless p is a Fair policy of this cluster that
 // is not deleted.
 func (e *fairEngine) expectNamedTenants(p *policyState) {
-	if p.Kind != policy.Fair || p.deleted || p.inherited {
+	if p.Kind != policy.FairShare || p.deleted || p.inherited {
 		return
 	}
 	for pattern := range p.Patterns.All() {
@@ -381,7 +381,7 @@ func (e *fairEngine) checkAllocators() error {
 	}
 	for key, b := range e.m.ledgers.all(&e.m.state) {
 		p := e.m.owner(b.policy)
-		if p == nil || p.deleted || p.Kind != policy.Fair || b.maxLeaseTTL == 0 || e.m.now >= b.Window().End ||
+		if p == nil || p.deleted || p.Kind != policy.FairShare || b.maxLeaseTTL == 0 || e.m.now >= b.Window().End ||
 			p.windowIsStale(b, e.m.now) {
 			continue
 		}

@@ -12,7 +12,7 @@ import (
 
 // newTenantJournal returns a journal with a budget of 100 an hour, of which ann and bob have used 10 each.
 func newTenantJournal(t *testing.T) keyJournal {
-	j := newKeyJournal(t, "fairEscrow: {limit: 100, windowMs: 3600000}, plans: {gold: {weight: 3}}")
+	j := newKeyJournal(t, "limit: 100, period: 1h, fairShare: true, plans: {gold: {weight: 3}}")
 	j.expect("ann", "", 10, 10)
 	j.expect("bob", "", 10, 10)
 	return j
@@ -72,7 +72,7 @@ func TestAdjustmentsOfTenants(t *testing.T) {
 
 // A reset waits for the tenant's holders, and a block recalls their credits for the other tenants.
 func TestChangesOfTenantsWithLeases(t *testing.T) {
-	j := newKeyJournal(t, "fairEscrow: {limit: 10000, windowMs: 3600000}")
+	j := newKeyJournal(t, "limit: 10000, period: 1h, fairShare: true")
 	x, window := &Exchange{EdgeID: "e", Incarnation: 1}, j.now
 	exchange := func(used, returned, want escrow.Credits) LeaseResponse {
 		x.Seq++

@@ -123,7 +123,7 @@ func (t *tenantLease) fillResponse(resp *LeaseResponse, unspent escrow.Credits) 
 // window with Fleet leases survives that change, and it has them as untracked credits or as a debt.
 // Credits that were granted in a stale window stay valid, but no more are granted.
 func (p *policyState) windowIsStale(b *budget, now clock.Millis) bool {
-	if p.Kind != policy.Fair {
+	if p.Kind != policy.FairShare {
 		return false
 	}
 	return b.Untracked() > 0 || b.debt() > 0 || p.Cadence.At(b.Window().Start).End != p.Cadence.At(now).End

@@ -42,7 +42,7 @@ func (e *fairEngine) rebuildLeasing() {
 		return
 	}
 	for key, b := range e.m.ledgers.all(&e.m.state) {
-		if p := e.m.owner(b.policy); p != nil && p.Kind == policy.Fair && b.Unspent() > 0 && b.maxLeaseTTL > 0 {
+		if p := e.m.owner(b.policy); p != nil && p.Kind == policy.FairShare && b.Unspent() > 0 && b.maxLeaseTTL > 0 {
 			e.noteLeasing(p, []byte(key[4:]), b)
 		}
 	}

@@ -18,7 +18,7 @@ func TestSharedBudgetHolds(outer *testing.T) {
 	property.Check(outer, func(t *rapid.T) {
 		m, now := New(), clock.Millis(1000)
 		p := fixed("p", 20, 100)
-		p.Kind = policy.Fair
+		p.Kind = policy.FairShare
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
 		admitted, largest, end := int64(0), p.Limit, now
@@ -65,7 +65,7 @@ func TestLeasedSharesHold(outer *testing.T) {
 	property.Check(outer, func(t *rapid.T) {
 		m, now := New(), clock.Millis(1000)
 		p := fixed("p", 30, 100)
-		p.Kind = policy.Fair
+		p.Kind = policy.FairShare
 		settings := DefaultSettings()
 		settings.MaxLeaseTTL = 60
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: settings})
@@ -155,7 +155,7 @@ func TestLeasedSharesHold(outer *testing.T) {
 func TestNamedTenantsAreExpected(t *testing.T) {
 	for _, begins := range []clock.Millis{0, 5000} {
 		p := fixed("p", 100, 1000)
-		p.Kind, p.Patterns = policy.Fair, policy.SizesOf(map[string]policy.Size{"gold": {Weight: 3000}, "x*": {Weight: 9000}})
+		p.Kind, p.Patterns = policy.FairShare, policy.Sizes{"gold": {Weight: 3000}, "x*": {Weight: 9000}}
 		m := New()
 		apply(t, m, begins, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
 		admitted := func(tenant string, now clock.Millis) (n int) {
@@ -182,7 +182,7 @@ func TestNamedTenantsAreExpected(t *testing.T) {
 // window yet, it uses the demand of the previous window.
 func TestEdgesLearnDemandOfAllTenants(t *testing.T) {
 	p := fixed("p", 100, 1000)
-	p.Kind = policy.Fair
+	p.Kind = policy.FairShare
 	m := New()
 	apply(t, m, 1000, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
 	seq := uint64(0)
@@ -209,7 +209,7 @@ func TestEdgesLearnDemandOfAllTenants(t *testing.T) {
 // A tenant's lease is not renewed while more credits are outstanding than a lowered limit allows.
 func TestLoweredLimitEndsTenantLeases(t *testing.T) {
 	p := fixed("p", 100, 3_600_000)
-	p.Kind = policy.Fair
+	p.Kind = policy.FairShare
 	m, now := New(), clock.Millis(3_500_000)
 	apply(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}})
 	ask := LeaseRequest{Policy: "p", Key: "a", Need: 40, Want: 40}
@@ -232,12 +232,12 @@ func TestLoweredLimitEndsTenantLeases(t *testing.T) {
 // the shared budget are leased in that window.
 func TestSharingBeginsAfterFleetLeases(t *testing.T) {
 	p := fixed("p", 10, 200)
-	p.Kind, p.Batch = policy.Federated, 1
+	p.Leasing.ByNodes, p.FleetLeases = true, true
 	m := New()
 	apply(t, m, 1000, Bootstrap{ClusterID: "c", Settings: DefaultSettings()}, Policies{Put: []policy.Policy{p}},
 		&FleetLease{Policy: "p", Key: "a", Wants: 1})
 	p = fixed("p", 10, 100)
-	p.Kind = policy.Fair
+	p.Kind = policy.FairShare
 	apply(t, m, 1010, Policies{Put: []policy.Policy{p}})
 	for seq, tt := range []struct {
 		now     clock.Millis

@@ -55,7 +55,7 @@ func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) 
 	switch {
 	case p == nil || p.deleted:
 		return nil, unknownPolicy([]byte(name))
-	case p.Kind != policy.Fair:
+	case p.Kind != policy.FairShare:
 		return nil, fmt.Errorf("policy: %q is of kind %v, without tenants: %w", name, p.Kind, ErrUnsupported)
 	}
 	s := v.newTenantUsage(p)
@@ -67,7 +67,7 @@ func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) 
 func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
 	byID, all := map[uint32]*TenantUsage{}, []*TenantUsage(nil)
 	for _, p := range v.policies.Sorted() {
-		if p.Kind == policy.Fair && !p.deleted {
+		if p.Kind == policy.FairShare && !p.deleted {
 			byID[p.statesID] = v.newTenantUsage(p)
 			all = append(all, byID[p.statesID])
 		}

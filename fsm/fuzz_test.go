@@ -52,19 +52,19 @@ func populated(t testing.TB) *Machine {
 	s.MaxBudgets = 40
 	j.apply(Bootstrap{ClusterID: "c", Settings: s}, Policies{Put: []policy.Policy{
 		fixed("api", 100, 100), fixed("gone", 5, 100),
-		{Name: "month", Strategy: policy.Quota, Limit: 7, MaxKeys: 2, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth}},
+		{Name: "month", Strategy: policy.FixedWindow, Limit: 7, MaxKeys: 2, Cadence: escrow.Cadence{Kind: escrow.CalendarMonth}},
 		rated("rate", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1000, Burst: 3}),
 		rated("past", strategy.Params{Name: strategy.SlidingWindow, Limit: 9, Period: 1000, Buckets: 4}),
 		{
-			Name: "tokens", Kind: policy.Meter, Meter: policy.TokenBudget, Limit: 9, MaxKeys: 9,
+			Name: "tokens", Strategy: policy.FixedWindow, Overdraft: true, Limit: 9, MaxKeys: 9,
 			Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 5000},
 		},
-		{Name: "guard", Kind: policy.Guarded, MaxKeys: 9, Guard: concurrency.DefaultConfig()},
+		{Name: "guard", Kind: policy.Concurrency, MaxKeys: 9, Guard: concurrency.DefaultConfig()},
 	}})
 	shared := fixed("shared", 9, 5000)
-	shared.Kind = policy.Fair
+	shared.Kind = policy.FairShare
 	fed := fixed("fed", 9, 5000)
-	fed.Kind, fed.Batch = policy.Federated, 3
+	fed.Leasing.ByNodes, fed.FleetLeases = true, true
 	orphan := rated("orphan", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e6, Burst: 3})
 	j.apply(Policies{Put: []policy.Policy{fed, orphan, shared}})
 	for e := range 3 {

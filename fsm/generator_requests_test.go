@@ -14,36 +14,32 @@ var generatorPools = []string{"x", "p1"}
 
 // widen changes a policy to a random kind.
 func (s *generator) widen(p *policy.Policy) {
-	kind := policy.Kind(s.one("policyKind", int(policy.Fair)+1))
-	if kind != policy.Meter && kind != policy.Federated && kind != policy.Fair && s.one("cells", 2) == 1 {
+	shape := pick(s, "shape", "plain", "leased by nodes", "fleet", "overdraft", "concurrency", "fair")
+	if shape != "fleet" && shape != "fair" && s.one("cells", 2) == 1 {
 		p.Rate = s.rate()
 		p.Strategy, p.Limit, p.Cadence = p.Rate.Name, 0, escrow.Cadence{}
 	}
-	p.Kind = kind
-	switch kind {
-	case policy.TwoTier:
-		p.Tier = policy.Tier{Mode: pick(s, "mode", policy.Strict, policy.CachedDeny, policy.Leased), Batch: 10}
-	case policy.Federated:
-		p.Batch = 16
-		if p.Strategy == policy.Quota { // a Federated policy needs windows of a fixed length
+	switch shape {
+	case "leased by nodes":
+		p.Leasing = policy.Leasing{ByNodes: true, Batch: 10}
+	case "fleet":
+		p.Leasing.ByNodes, p.FleetLeases = true, true
+	case "fair":
+		if p.Cadence.Kind != escrow.Fixed || p.Cadence.Anchor != 0 {
 			*p = fixed(p.Name, p.Limit, 100)
-			p.Kind, p.Batch, p.MaxKeys = policy.Federated, 16, 3
+			p.MaxKeys = 3
 		}
-	case policy.Fair:
-		if p.Strategy == policy.Quota {
-			*p = fixed(p.Name, p.Limit, 100)
-			p.Kind, p.MaxKeys = policy.Fair, 3
-		}
-		p.Patterns = pick(s, "weights", "", policy.SizesOf(map[string]policy.Size{"k0": {Weight: 500}, "k*": {Weight: 3000}}))
-	case policy.Meter:
-		p.Strategy, p.Meter = "", policy.TokenBudget
-		if s.one("shared", 2) == 1 {
-			p.Meter, p.Pool = policy.FleetBudget, pick(s, "pool", generatorPools...)
-		}
-		if p.Cadence.Kind != escrow.Fixed {
+		p.Kind, p.Patterns = policy.FairShare, pick(s, "weights", nil, policy.Sizes{"k0": {Weight: 500}, "k*": {Weight: 3000}})
+	case "overdraft":
+		p.Overdraft = true
+		if p.HasFixedWindows() && p.Cadence.Kind != escrow.Fixed {
 			p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: 100}
 		}
-	case policy.Guarded:
+		if counter := pick(s, "pool", generatorPools...); p.HasFixedWindows() && counter != p.Name && s.one("shared", 4) > 0 {
+			p.Counter = counter
+		}
+	case "concurrency":
+		p.Kind = policy.Concurrency
 		p.Guard = concurrency.DefaultConfig()
 		p.Guard.MinLimit = 1 + s.one("minLimit", 3)
 		p.Guard.InitialLimit = p.Guard.MinLimit + s.one("initialLimit", 2)
@@ -53,9 +49,6 @@ func (s *generator) widen(p *policy.Policy) {
 		if p.Rate.Name == "" && s.one("noRate", 2) == 1 {
 			p.Strategy, p.Limit, p.Cadence = "", 0, escrow.Cadence{}
 		}
-	}
-	if p.Kind == policy.TwoTier && p.Tier.Mode != policy.Leased {
-		p.Tier.Batch = 0
 	}
 	if err := p.Validate(); err != nil {
 		s.t.Fatalf("%+v: %v", p, err)
@@ -68,13 +61,13 @@ func (s *generator) rate() strategy.Params {
 	default:
 		return strategy.Params{Name: strategy.GCRA, Limit: limit, Period: period, Burst: 1 + float64(s.one("burst", 4))}
 	case 1:
-		return strategy.Params{Name: strategy.TokenBucket, Capacity: limit, RefillPerSec: 1e4 / period}
+		return strategy.Params{Name: strategy.TokenBucket, Burst: limit, Limit: 10, Period: period}
 	case 2:
 		return strategy.Params{Name: strategy.SlidingWindow, Limit: limit, Period: period, Buckets: 1 + s.one("buckets", 5)}
 	case 3:
 		return strategy.Params{Name: strategy.SlidingWindowLog, Limit: limit, Period: period}
 	case 4:
-		return strategy.Params{Name: strategy.Quota, Limit: limit, Period: period, Buckets: 10, Rolling: true}
+		return strategy.Params{Name: strategy.SlidingWindow, Limit: limit, Period: period, Buckets: 10}
 	}
 }
 
@@ -91,9 +84,16 @@ func (s *generator) request() Command {
 	}
 	kind := s.one("request", kinds)
 	if p := s.m.policies.Get([]byte(name)); p != nil && s.one("fitting", 4) > 0 {
-		kind = map[policy.Kind]int{
-			policy.Federated: s.one("reserve", 2), policy.Meter: 2, policy.Guarded: 3 + s.one("slot", kinds-3),
-		}[p.Kind]
+		switch {
+		case p.FleetLeases:
+			kind = s.one("reserve", 2)
+		case p.Overdraft:
+			kind = 2
+		case p.Kind == policy.Concurrency:
+			kind = 3 + s.one("slot", kinds-3)
+		default:
+			kind = 0
+		}
 	}
 	key := func() string { return pick(s, "key", "k0", "k0", "k1", "k2") }
 	amount := func() int64 { return pick[int64](s, "amount", 1, 1, 2, 5, 60, strategy.MaxCost) }

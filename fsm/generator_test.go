@@ -167,7 +167,7 @@ var generatorPeriods = []clock.Millis{100, 10, 30, 1000, 1}
 func (s *generator) policy(name string) policy.Policy {
 	p := fixed(name, pick[escrow.Credits](s, "limit", 100, 50, 200, 1, escrow.MaxCredits), pick(s, "period", generatorPeriods...))
 	if s.one("calendar", 6) == 5 {
-		p.Strategy, p.Cadence = policy.Quota, escrow.Cadence{Kind: escrow.CalendarDay}
+		p.Strategy, p.Cadence = policy.FixedWindow, escrow.Cadence{Kind: escrow.CalendarDay}
 	}
 	p.MaxKeys = pick(s, "maxKeys", 1000, 3, 1)
 	if s.wide {

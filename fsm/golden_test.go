@@ -52,10 +52,10 @@ func TestEncodings(t *testing.T) {
 				},
 			},
 		},
-		Policies{Put: []policy.Policy{{Name: "d/", Kind: policy.Domain, MaxKeys: 1, Rules: policy.RulesOf([]policy.Rule{
+		Policies{Put: []policy.Policy{policy.NewDomain("d", []policy.Rule{
 			{Descriptor: policy.ParseDescriptor("a,b=c*"), Policy: "p", Shared: true, Name: "n", Replaces: []string{"m"}},
 			{Descriptor: policy.ParseDescriptor("a"), Deny: 1000, Shadow: true}, {Descriptor: policy.ParseDescriptor("b"), Unlimited: true},
-		})}}},
+		})}},
 		Policies{Put: []policy.Policy{lockPolicy("p", 3, true)}},
 		anyOf([]Part{{Policy: "p", Key: "k", Cost: 1}, {Policy: "q", Key: "", Cost: 300}}),
 		&Audited{
@@ -80,7 +80,7 @@ func TestEncodings(t *testing.T) {
 	}
 	show("snapshot", snapshot.Bytes())
 
-	pol.Kind, pol.Batch, pol.RegionMinimum = policy.Federated, 1, 500_000
+	pol.Leasing.ByNodes, pol.FleetLeases, pol.RegionMinimum = true, true, 500_000
 	local := &LocalReport{[]LocalPolicy{{"f", "l"}}, 1}
 	root := region.RootClock{ID: "r", RootStamp: 900, Latest: 901, SteppedAt: 800, PolicyVersion: 2, Rates: clock.DefaultRates()}
 	minimum := region.MinimumUpdate{Policy: "p", MinimumSize: region.MinimumSize{Generation: 1, Credits: 3, From: 1000}}
@@ -124,7 +124,7 @@ func TestEncodings(t *testing.T) {
 	_, _ = m.Freeze().WriteTo(&snapshot) // writing to a buffer cannot fail
 	show("snapshot of a region", snapshot.Bytes())
 
-	const path = "testdata/format4.golden"
+	const path = "testdata/format5.golden"
 	if *update {
 		if err := os.WriteFile(path, out.Bytes(), 0o644); err != nil {
 			t.Fatal(err)

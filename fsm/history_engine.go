@@ -65,6 +65,11 @@ type PolicyDefinition struct {
 	message policyMessage
 }
 
+// equal reports whether two definitions are the same.
+func (d *PolicyDefinition) equal(other *PolicyDefinition) bool {
+	return d.Policy.Equal(other.Policy) && d.Inherited == other.Inherited && d.Local == other.Local && d.message == other.message
+}
+
 // A ReplacedPolicy is the state of one policy before a change.
 type ReplacedPolicy struct {
 	Name string
@@ -121,7 +126,7 @@ func (e *historyEngine) addVersion(step uint64, before []ReplacedPolicy, inherit
 	e.m.policyVersion = v.Version
 	for _, r := range before {
 		after := e.definitionOf(r.Name)
-		if r.Before == nil && after == nil || r.Before != nil && after != nil && *r.Before == *after {
+		if r.Before == nil && after == nil || r.Before != nil && after != nil && r.Before.equal(after) {
 			continue
 		}
 		r.Deleted = after == nil
@@ -178,7 +183,7 @@ func sizeOfReplaced(all []ReplacedPolicy) (size int) {
 		b = appendReplaced(b[:0], &all[i])
 		size += len(b) + replacedOverhead
 		if all[i].Before != nil {
-			size += definitionOverhead * (1 + len(all[i].Before.Windows.All()))
+			size += definitionOverhead * (1 + len(all[i].Before.Windows))
 		}
 	}
 	return size

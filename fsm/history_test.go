@@ -34,7 +34,7 @@ func randomChange(random *rand.Rand, current []policy.Policy) (c Policies) {
 		if random.IntN(3) == 0 {
 			window := fixed("second", 1, 1000)
 			window.MaxKeys = 0
-			p.Windows = policy.WindowsOf([]policy.Policy{window})
+			p.Windows = []policy.Policy{window}
 		}
 		if random.IntN(3) == 0 && slices.ContainsFunc(current, func(q policy.Policy) bool { return q.Name == p.Name }) {
 			c.Delete = append(c.Delete, p.Name)
@@ -68,7 +68,8 @@ func TestHistoryReconstructsEveryVersion(t *testing.T) {
 	h := HistoryOf(j.m)
 	for version := range h.Current + 2 {
 		got, err := h.At(version)
-		if policies, existed := want[version]; existed == errors.Is(err, ErrUnknownVersion) || !slices.Equal(definitionsIn(got), policies) {
+		if policies, existed := want[version]; existed == errors.Is(err, ErrUnknownVersion) ||
+			!slices.EqualFunc(definitionsIn(got), policies, policy.Policy.Equal) {
 			t.Errorf("version %d: got %v, %v; want %v", version, definitionsIn(got), err, policies)
 		}
 	}

@@ -43,7 +43,7 @@ func (m *Machine) keyCounterOf(p *policyState) keyCounter {
 
 // hasCounter reports whether the policy has a limit that a counter counts.
 func (p *policyState) hasCounter() bool {
-	return p.hasLedgers || p.Kind == policy.Fair || p.rate != nil
+	return p.hasLedgers || p.Kind == policy.FairShare || p.rate != nil
 }
 
 // checkCountsKeys returns an error unless the named policy, p, exists, counts keys, and belongs to this

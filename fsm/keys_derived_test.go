@@ -59,7 +59,7 @@ func TestRetryEndsWithTemporaryLimit(t *testing.T) {
 	}
 	forEachRate(t, "", test)
 	test(t, newKeyJournal(t, "strategy: fixedWindow, limit: 10, period: 1h"))
-	test(t, newKeyJournal(t, "tokenBudget: {budget: 10, windowMs: 3600000}"))
+	test(t, newKeyJournal(t, "limit: 10, period: 1h, overdraft: true"))
 }
 
 func TestChangeWithPastEndIsRefused(t *testing.T) {

@@ -18,13 +18,13 @@ const mistakes = 1100
 func forEachWrongCost(t *testing.T, test func(t *testing.T, j keyJournal, overcharge func())) {
 	for name, spec := range map[string]string{
 		"window":  "strategy: fixedWindow, limit: 10, period: 1h",
-		"month":   "strategy: quota, limit: 10, resetCadence: calendar-month",
+		"month":   "limit: 10, period: month",
 		"gcra":    "strategy: gcra, limit: 10, period: 1h",
-		"token":   "strategy: tokenBucket, capacity: 10, refillPerSec: 0.002777",
-		"leaky":   "strategy: leakyBucket, ratePerSec: 0.002777, maxQueueMs: 3400000",
+		"token":   "strategy: tokenBucket, burst: 10, limit: 0.002777, period: 1s",
+		"leaky":   "strategy: leakyBucket, limit: 0.002777, period: 1s, maxDelay: 3400s",
 		"sliding": "strategy: slidingWindow, limit: 10, period: 1h",
 		"log":     "strategy: slidingWindowLog, limit: 10, period: 1h",
-		"fair":    "fairEscrow: {limit: 10, windowMs: 3600000}",
+		"fair":    "limit: 10, period: 1h, fairShare: true",
 		"windows": "strategy: gcra, limit: 100, period: 1h, windows: {hourly: {strategy: fixedWindow, limit: 10, period: 1h}}",
 	} {
 		t.Run(name+"/incurred", func(t *testing.T) {
@@ -95,7 +95,7 @@ func TestRefundRepairsWrongCosts(t *testing.T) {
 
 func TestUnlimitedKeyIsAdmittedAfterWrongCosts(t *testing.T) {
 	forEachWrongCost(t, func(t *testing.T, j keyJournal, overcharge func()) {
-		if j.m.policies.Get([]byte("p")).Kind == policy.Fair {
+		if j.m.policies.Get([]byte("p")).Kind == policy.FairShare {
 			t.Skip("a tenant cannot be unlimited")
 		}
 		overcharge()
@@ -192,7 +192,7 @@ func TestRepairKeepsTheTotalsOfHolders(t *testing.T) {
 }
 
 func TestResetsOfTenantWithHugeLimit(t *testing.T) {
-	j := newKeyJournal(t, "fairEscrow: {limit: 4000000000000000, windowMs: 3600000}")
+	j := newKeyJournal(t, "limit: 4000000000000000, period: 1h, fairShare: true")
 	for range 5 {
 		j.incur("ann", strategy.MaxCost)
 		j.adjust("ann", Reset, 0)

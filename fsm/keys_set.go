@@ -251,7 +251,7 @@ func (ops Keys) checkChange(p *policyState, c *KeyChange, after *KeyRecord) erro
 		}
 	}
 	if c.Fields&FieldBillingDay != 0 && c.Record.BillingDay != 0 && !p.acceptsBillingDays() {
-		const want = "none, unless policy %q has resetCadence: calendar-month and billingDays: true"
+		const want = "none, unless policy %q has period: month and billingDays: true"
 		return fieldError("billing_day", c.Record.BillingDay, want, p.Name)
 	}
 	return cmp.Or(c.checkInstants(ops.m.now), checkRecordAbove(&p.Policy, p.RegionMinimum.Of(p.smallestLimit), c.Key, after))

@@ -18,7 +18,7 @@ func TestKeysAgreeWithOneCounter(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
 		const policyLimit, period = 10, 1000
 		p := fixed("api", policyLimit, period)
-		p.Plans = policy.SizesOf(map[string]policy.Size{"pro": {Limit: 25}})
+		p.Plans = policy.Sizes{"pro": {Limit: 25}}
 		j := &journal{t: t, m: New()}
 		j.apply(Bootstrap{ClusterID: "test", Settings: DefaultSettings(), Policies: []policy.Policy{p}})
 		type customer struct {

@@ -69,8 +69,8 @@ type KeyStatus struct {
 	Reserved escrow.Credits
 	// Decision is what a request with a cost of 1 would get.
 	Decision strategy.Decision
-	// IsTokenBudget is true if a request is allowed even if it costs more than remains; see Part.Crossing.
-	IsTokenBudget bool
+	// HasOverdraft is true if a request is allowed even if it costs more than remains; see Part.Crossing.
+	HasOverdraft bool
 	// Holders lists up to MaxListedHolders holders: first the regions, and then those with most credits.
 	// View.ListKeys leaves them out.
 	Holders        []KeyHolder

@@ -12,8 +12,8 @@ import (
 
 // FleetLease is the command that grants a Fleet lease, which is a grant to a client that never reports
 // its usage. It grants Wants credits of a key, or as many as the window still has, which may be
-// none. The credits are valid for the rest of the window and cannot be returned. The policy must be
-// of the kind policy.Federated. A region refuses an inherited policy with ErrForward.
+// none. The credits are valid for the rest of the window and cannot be returned. The policy must
+// allow Fleet leases. A region refuses an inherited policy with ErrForward.
 type FleetLease struct {
 	Policy, Key string
 	Wants       int64 // in [1, strategy.MaxCost]
@@ -95,7 +95,7 @@ func (e *ledgerEngine) grantUntracked(x *part, wants escrow.Credits) *FleetGrant
 }
 
 // test implements counter. Charges draw on the same ledger that grants leases. Without leases, debt and guaranteed
-// minimums, the decisions equal those of the fixedWindow and quota strategies.
+// minimums, the decisions equal those of the strategy fixedWindow.
 func (e *ledgerEngine) test(x *part, now clock.Millis) {
 	b := e.budgetOf(x.policy, x.key)
 	from := e.supplyOf(x.policy, &x.resolvedKey, b, now)

@@ -150,13 +150,13 @@ var budgetTable = tableSpec[budget]{
 }
 
 // preparePolicy returns an error if a policy that needs ledgers has an invalid limit or cadence, or
-// if a policy of the kind policy.Federated has a strategy without ledgers.
+// if a policy without ledgers allows Fleet leases.
 func (*ledgerEngine) preparePolicy(p *policyState) error {
 	switch {
 	case p.hasLedgers:
 		return p.checkWindows()
-	case p.Kind == policy.Federated:
-		return fmt.Errorf("a policy of kind %v counts in windows, not by %q", p.Kind, p.Strategy)
+	case p.FleetLeases:
+		return fmt.Errorf("a policy with Fleet leases counts in windows, not by %q", p.Strategy)
 	}
 	return nil
 }
@@ -362,7 +362,7 @@ func (e *ledgerEngine) checkHolderCapacity(p *policyState, key []byte, b *budget
 	switch {
 	case b == nil && e.m.keys.guaranteesRoom(p, key, e.m.now):
 		return e.m.bounds.checkLeases(p)
-	case b == nil && p.Kind == policy.Fair:
+	case b == nil && p.Kind == policy.FairShare:
 		// The key already counts against the policy's maxKeys through the tenant's account, so
 		// check only the cluster-wide bound.
 		return cmp.Or(e.m.bounds.checkBudgets(p, 0, 0), e.m.bounds.checkLeases(p))

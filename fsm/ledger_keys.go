@@ -7,7 +7,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // This file implements keyCounter for policies whose keys have ledgers of their own. It also has the
@@ -98,7 +97,7 @@ func (e *ledgerEngine) keysInUse(p *policyState) iter.Seq[string] { return keysW
 
 // describe implements keyCounter.
 func (*ledgerEngine) describe(p *policyState, _ *resolvedKey, _ clock.Millis, s *KeyStatus) {
-	s.IsTokenBudget = p.Kind == policy.Meter
+	s.HasOverdraft = p.Overdraft
 }
 
 // holdersOf implements keyCounter. It lists those that have used or leased credits in the window that contains now.
@@ -235,11 +234,11 @@ func (e *ledgerEngine) countRecords() int { return e.budgets.Len() }
 // collectKeys appends the keys that have a budget to the lists of their policies.
 func (e *ledgerEngine) collectKeys(into keyLists) { collectKeys(e.budgets, into) }
 
-// forgetDebits discards the debits under all token budgets. It injects the deliberate bug mutant.DebitForgotten
+// forgetDebits discards the debits under all policies with an overdraft. It injects the deliberate bug mutant.DebitForgotten
 // into a machine that was just restored, for mutation tests.
 func (e *ledgerEngine) forgetDebits() {
 	e.budgets.EditAll(func(b *budget) {
-		if p := e.m.policies.Edit([]byte(e.m.names[b.policy])); p != nil && p.Kind == policy.Meter {
+		if p := e.m.policies.Edit([]byte(e.m.names[b.policy])); p != nil && p.Overdraft {
 			b.uncount(&p.Counters, escrow.AllSpent)
 			b.setCorrections(corrections{})
 		}

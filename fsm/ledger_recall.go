@@ -52,7 +52,7 @@ func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswe
 		return 0, false
 	case p.inherited:
 		return m.regions.recallProgress(p, key)
-	case p.Kind == policy.Fair:
+	case p.Kind == policy.FairShare:
 		return 0, m.fair.awaitsAnswers(p)
 	case p.rate != nil:
 		return m.rates.recallProgress(p, key)
@@ -68,7 +68,7 @@ func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswe
 func (p *policyState) budgetID(key []byte) BudgetID {
 	switch {
 	case p.inherited: // A region has an escrow for each key.
-	case p.Kind == policy.Fair:
+	case p.Kind == policy.FairShare:
 		return BudgetID(p.Name)
 	}
 	return BudgetID(p.countOwnerName() + "\x00" + string(key))

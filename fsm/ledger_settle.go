@@ -321,8 +321,8 @@ func (resp *LeaseResponse) setBudget(p *policyState, from *supply, left escrow.C
 	resp.Window, resp.Limit, resp.Left = from.Window, from.limit, left
 	// Write the pointer only if it is not nil, because the write barrier is slow while the garbage
 	// collector runs.
-	if p.adaptiveTier != nil {
-		resp.Tier = p.adaptiveTier
+	if p.learnedLeasing != nil {
+		resp.Leasing = p.learnedLeasing
 	}
 	if p.Cadence.Kind == escrow.Fixed {
 		resp.Length = p.Cadence.Period // stays 0 for calendar windows

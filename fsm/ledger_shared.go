@@ -13,13 +13,13 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Policies with the same pool and period share one count: they have the same policyState.id, and so the same
+// Policies with the same counter and period form a pool, which has one count: they have the same policyState.id, and so the same
 // budgets and the same sketch. Each of them compares that count with its own limit. The count lasts while any
 // of them exists.
 //
 // One member, the owner, holds the ID and the sums over the budgets. That is the policy that has the pool's
 // name if there is one, because only that policy is leased. The fields that determine the windows are equal in
-// all members.
+// all members. A policy that is alone with a counter of its own name needs none of this, and has no members.
 
 // A poolKey identifies the count that several policies share.
 type poolKey struct {
@@ -27,12 +27,27 @@ type poolKey struct {
 	unit escrow.Cadence
 }
 
-// poolOf returns the pool of a policy. The result is zero if p is nil or has no pool.
+// poolOf returns the pool of a policy. The result is zero if p is nil or cannot share its count.
 func poolOf(p *policy.Policy) poolKey {
-	if p == nil || p.Pool == "" {
+	if p == nil || p.Kind != policy.Limit || !p.HasFixedWindows() || p.WindowOf != "" {
 		return poolKey{}
 	}
-	return poolKey{p.Pool, p.Cadence.Unit()}
+	return poolKey{p.CounterName(), p.Cadence.Unit()}
+}
+
+// isShared reports whether a pool with the given members has one other than the policy that has the pool's name.
+func (k poolKey) isShared(members []string) bool {
+	return slices.ContainsFunc(members, func(name string) bool { return name != k.name })
+}
+
+// involvesCounters reports whether a policy names a counter, before or after c. Otherwise no pool is shared.
+func (s *state) involvesCounters(c Policies) bool {
+	for _, p := range s.policies.All() { // any order: the result does not depend on it
+		if p.Counter != "" {
+			return true
+		}
+	}
+	return slices.ContainsFunc(c.Put, func(q policy.Policy) bool { return q.Counter != "" })
 }
 
 // pool returns the pool in which the policy counts in this cluster, or zero.
@@ -117,7 +132,10 @@ func (s *state) listPoolsAfter(c Policies, inherited bool) map[poolKey][]string 
 
 // rebuildMembers recomputes policyState.members after the policies were loaded.
 func (m *Machine) rebuildMembers() {
-	for _, names := range m.listPools() { // any order: the pools are independent
+	for pool, names := range m.listPools() { // any order: the pools are independent
+		if !pool.isShared(names) {
+			continue
+		}
 		for _, name := range names {
 			m.policies.Edit([]byte(name)).members = names
 		}
@@ -125,15 +143,15 @@ func (m *Machine) rebuildMembers() {
 }
 
 // checkPoolZones returns an error if, after the change, two policies would share a count although they have
-// different time zones. Each of them would open windows that end at its own midnight.
+// different time zones or billing days. Each of them would open windows that end at its own midnight.
 func (m *Machine) checkPoolZones(c Policies) error {
 	put := make(map[string]*policy.Policy)
 	for i := range c.Put {
-		if q := &c.Put[i]; q.Pool != "" && q.Cadence.Kind != escrow.Fixed {
+		if q := &c.Put[i]; poolOf(q) != (poolKey{}) && q.Cadence.Kind != escrow.Fixed {
 			put[q.Name] = q
 		}
 	}
-	if len(put) == 0 {
+	if len(put) == 0 || !m.involvesCounters(c) {
 		return nil
 	}
 	pools := m.listPoolsAfter(c, false)
@@ -144,13 +162,16 @@ func (m *Machine) checkPoolZones(c Policies) error {
 		}
 		// The unchanged members have one zone, so it suffices to compare q with one of them.
 		members := pools[poolOf(q)]
+		if len(members) < 2 {
+			continue
+		}
 		other := put[members[0]]
 		if j := slices.IndexFunc(members, func(name string) bool { return put[name] == nil }); j >= 0 {
 			other = &m.policies.Get([]byte(members[j])).Policy
 		}
 		if other.Cadence != q.Cadence {
-			const want = "the time zone and zone rules of policy %q, with which it shares the budget %q: change both together"
-			return fieldError("put", q.Name, want, other.Name, q.Pool)
+			const want = "the time zone, zone rules and billingDays of policy %q, with which it shares the counter %q: change both together"
+			return fieldError("put", q.Name, want, other.Name, q.CounterName())
 		}
 	}
 	return nil
@@ -169,14 +190,14 @@ type poolChange struct {
 // outlasts c from its owner, and gives each policy that leaves such a count an empty one. The caller must apply
 // c, and then pass the result to joinPools. inherited is true if c comes from this region's parent.
 func (e *ledgerEngine) leavePools(c Policies, inherited bool) (changes []poolChange) {
-	var before, after map[poolKey][]string
+	if !e.m.involvesCounters(c) {
+		return nil
+	}
+	before, after := e.m.listPools(), e.m.listPoolsAfter(c, inherited)
 	seen := make(map[poolKey]bool)
 	note := func(pool poolKey) {
-		if pool == (poolKey{}) || seen[pool] {
+		if seen[pool] || !pool.isShared(before[pool]) && !pool.isShared(after[pool]) {
 			return
-		}
-		if before == nil {
-			before, after = e.m.listPools(), e.m.listPoolsAfter(c, inherited)
 		}
 		seen[pool] = true
 		changes = append(changes, e.leavePool(pool, before[pool], after[pool]))
@@ -216,8 +237,7 @@ func (e *ledgerEngine) leavePool(pool poolKey, before, after []string) poolChang
 			p.id, p.revocations, p.leasableFrom = e.m.newID(name), nil, 0
 			p.notBefore = max(p.notBefore, e.m.now) // Holders tell windows apart by their start.
 		} else if !stays {
-			// The policy keeps the count. The window of a key with a billing day may end in the next period.
-			p.pooledUntil = min(p.Cadence.At(p.Cadence.At(e.m.now).End).End, clock.MaxInstant)
+			p.keepPooledCount(e.m.now)
 		}
 		p.countOwner, p.members = "", nil
 	}
@@ -225,6 +245,12 @@ func (e *ledgerEngine) leavePool(pool poolKey, before, after []string) poolChang
 		change.owner.id, change.owner.Counters = e.m.newID(owner.Name), counters{}
 	}
 	return change
+}
+
+// keepPooledCount notes that p keeps a count that it no longer shares.
+func (p *policyState) keepPooledCount(now clock.Millis) {
+	// The window of a key with a billing day may end in the next period.
+	p.members, p.pooledUntil = nil, min(p.Cadence.At(p.Cadence.At(now).End).End, clock.MaxInstant)
 }
 
 // releaseCount makes p give up the count that it owns. Unless another policy takes the count,
@@ -266,6 +292,9 @@ func (e *ledgerEngine) joinPools(changes []poolChange) {
 				p.countOwner = ownerName
 			}
 		}
+		if !c.pool.isShared(c.members) {
+			owner.keepPooledCount(e.m.now)
+		}
 		e.m.names[owner.id] = ownerName
 		owner.Counters.setSums(&c.owner.Counters)
 		e.m.bounds.addLeases(ownerName, e.holders[owner.id])
@@ -298,6 +327,9 @@ func (m *Machine) checkPools() error {
 // checkPool implements checkPools for one policy, whose pool has the given members.
 func (m *Machine) checkPool(p *policyState, members []string) error {
 	owner := m.countOwnerOf(p)
+	if !p.pool().isShared(members) {
+		members = nil
+	}
 	switch {
 	case !slices.Equal(p.members, members) || len(members) > 0 && m.policies.Get([]byte(members[0])).id != p.id:
 		return fmt.Errorf("policy %q shares its count with %q, and its pool has %q", p.Name, p.members, members)

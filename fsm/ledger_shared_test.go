@@ -14,10 +14,14 @@ import (
 )
 
 func fleet(name, pool string, budget escrow.Credits) policy.Policy {
-	return policy.Policy{
-		Name: name, Kind: policy.Meter, Meter: policy.FleetBudget, Pool: pool, Limit: budget, MaxKeys: 100,
+	p := policy.Policy{
+		Name: name, Strategy: policy.FixedWindow, Overdraft: true, Limit: budget, MaxKeys: 100,
 		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 100},
 	}
+	if pool != name {
+		p.Counter = pool
+	}
+	return p
 }
 
 // The policies of one pool have one count for each key and window, which each compares with its own budget. The
@@ -118,7 +122,7 @@ func TestPoolIsLeasedUnderItsName(t *testing.T) {
 
 // A plan asks for consent if a policy gives up a count, but not if a deleted policy can get it back.
 func TestPlanOfAPool(t *testing.T) {
-	const other = "\n  q: {fleetBudget: {budget: 1000, windowMs: 86400000, prefix: p}}"
+	const other = "\n  q: {limit: 1000, period: 1d, overdraft: true, counter: p}"
 	for _, tt := range []struct {
 		before, after string
 		hasOther      bool
@@ -184,7 +188,6 @@ func TestPoolIsBounded(t *testing.T) {
 // lease of tokens may last as long as a window.
 func TestPoolIsHeldAfterRecovery(t *testing.T) {
 	alone := fleet("alone", "", 10)
-	alone.Meter = policy.TokenBudget
 	j := newJournal(t, DefaultSettings(), alone, fleet("p", "x", 10))
 	j.apply(Recover{Generation: 2, To: 20})
 	if got, want := j.m.Reopens(), []Reopening{{Policy: "alone", At: 121}, {Policy: "p", At: 121}}; !slices.Equal(got, want) {

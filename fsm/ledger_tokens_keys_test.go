@@ -15,14 +15,16 @@ import (
 
 const tokenPolicies = `
   own:
-    tokenBudget: {budget: 10, windowMs: 3600000}
+    limit: 10
+    period: 1h
+    overdraft: true
     plans: {pro: {limit: 100}}
     patterns: {"trial:*": {limit: 2}}
-  a: {fleetBudget: {budget: 10, windowMs: 3600000, prefix: b}}
-  b: {fleetBudget: {budget: 10, windowMs: 3600000, prefix: b}}
+  a: {limit: 10, period: 1h, overdraft: true, counter: b}
+  b: {limit: 10, period: 1h, overdraft: true, counter: b}
   calls: {strategy: fixedWindow, limit: 2, period: 1h}
-  few: {tokenBudget: {budget: 10, windowMs: 3600000, maxKeys: 1}}
-  closed: {tokenBudget: {budget: 10, windowMs: 3600000, maxKeys: 1, onMaxKeys: deny}}`
+  few: {limit: 10, period: 1h, overdraft: true, maxKeys: 1}
+  closed: {limit: 10, period: 1h, overdraft: true, maxKeys: 1, onMaxKeys: deny}`
 
 func newTokenJournal(t *testing.T) *journal {
 	j := newJournal(t, DefaultSettings(), policiesOfFile(t, tokenPolicies)...)

@@ -14,9 +14,7 @@ import (
 
 // tokens returns a token budget policy without a pool.
 func tokens(name string, budget escrow.Credits) policy.Policy {
-	p := fleet(name, "", budget)
-	p.Meter = policy.TokenBudget
-	return p
+	return fleet(name, "", budget)
 }
 
 // Leases and debits share the budget of a key, across all policies of a pool. Edges are granted at
@@ -187,7 +185,7 @@ func TestLeasedTokensOutliveChanges(t *testing.T) {
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: DefaultSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{fleet("p", "p", 10), fleet("q", "p", 12)}})
 		federated := fixed("p", 10, 100)
-		federated.Kind, federated.Batch = policy.Federated, 5
+		federated.Leasing.ByNodes, federated.FleetLeases = true, true
 		longer := fleet("p", "p", 10)
 		longer.Cadence.Period = 150
 		forms := []policy.Policy{fleet("p", "p", 10), fleet("p", "y", 8), fleet("p", "z", 10), tokens("p", 10), federated, longer}
@@ -243,7 +241,7 @@ func TestLeasedTokensOutliveChanges(t *testing.T) {
 func TestFleetLeasesOutliveATokenBudget(t *testing.T) {
 	const hour = 3_600_000
 	p := fixed("p", 10, hour)
-	p.Kind, p.Batch = policy.Federated, 5
+	p.Leasing.ByNodes, p.FleetLeases = true, true
 	budget := tokens("p", 10)
 	budget.Cadence = p.Cadence
 	j := newJournal(t, DefaultSettings(), p)

@@ -52,7 +52,7 @@ const bytesPerKeyRecord = 200
 func TestMemoryPerKeyRecord(t *testing.T) {
 	const records = 200_000
 	p := fixed("api", 10, 1000)
-	p.Plans = policy.SizesOf(map[string]policy.Size{"pro": {Limit: 100}})
+	p.Plans = policy.Sizes{"pro": {Limit: 100}}
 	j, heap := heapOf(func() *journal {
 		j := newJournal(t, DefaultSettings(), p)
 		for first := 0; first < records; first += MaxKeyChanges {

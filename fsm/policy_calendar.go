@@ -26,7 +26,7 @@ func (p *policyState) latestWindowEnd(t clock.Millis) clock.Millis {
 // acceptsBillingDays reports whether the policy, or one of its further windows, follows the billing
 // days of keys.
 func (p *policyState) acceptsBillingDays() bool {
-	return p.Cadence.BillingDays || slices.ContainsFunc(p.Windows.All(), func(w policy.Policy) bool { return w.Cadence.BillingDays })
+	return p.Cadence.BillingDays || slices.ContainsFunc(p.Windows, func(w policy.Policy) bool { return w.Cadence.BillingDays })
 }
 
 // recoveredWindow returns the window in which a key keeps its usage after a recovery. w is the

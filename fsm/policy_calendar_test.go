@@ -21,9 +21,9 @@ func in2027(month time.Month, day, hour int) clock.Millis {
 
 // These are the policies of 10 a month that have calendar windows, with a verb for further keys.
 var monthlyKinds = map[string]string{
-	"quota":       "  p: {strategy: quota, limit: 10, resetCadence: calendar-month, %s}",
-	"tokenBudget": "  p: {tokenBudget: {budget: 10, resetCadence: calendar-month, %s}}",
-	"fleetBudget": "  p: {fleetBudget: {budget: 10, resetCadence: calendar-month, %s}}",
+	"quota":     "  p: {limit: 10, period: month, %s}",
+	"overdraft": "  p: {limit: 10, period: month, overdraft: true, %s}",
+	"counter":   "  p: {limit: 10, period: month, overdraft: true, counter: shared, %s}",
 }
 
 // A calendarJournal is a journal with one policy of monthlyKinds, which starts on January 10, 2027.
@@ -34,7 +34,7 @@ type calendarJournal struct {
 
 func forMonthlyKinds(t *testing.T, keys string, f func(*testing.T, calendarJournal)) {
 	for name, format := range monthlyKinds {
-		if name == "fleetBudget" && strings.Contains(keys, "billingDays") {
+		if name == "counter" && strings.Contains(keys, "billingDays") {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {
@@ -122,7 +122,7 @@ func TestNewZoneTakesEffectWhenTheWindowEnds(t *testing.T) {
 
 func TestPoolHasOneZone(t *testing.T) {
 	member := func(name, zone string) policy.Policy {
-		return policiesOfFile(t, "  "+name+": {fleetBudget: {budget: 10, resetCadence: calendar-month, prefix: x, timezone: "+zone+"}}")[0]
+		return policiesOfFile(t, "  "+name+": {limit: 10, period: month, overdraft: true, counter: x, timezone: "+zone+"}")[0]
 	}
 	j := calendarJournal{journal: newJournal(t, DefaultSettings(), member("a", "Europe/Paris"), member("b", "Europe/Paris"))}
 	j.now = in2027(1, 10, 0)
@@ -143,7 +143,7 @@ func TestZoneIsEncodedOnce(t *testing.T) {
 		}
 		return len(Encode(c))
 	}
-	if more := sizeOf("timezone: Africa/Casablanca") - sizeOf("offsetMinutes: 0"); more > 5000 {
+	if more := sizeOf("timezone: Africa/Casablanca") - sizeOf("timezone: '+00:00'"); more > 5000 {
 		t.Errorf("a zone adds %d bytes to 1,000 policies", more)
 	}
 }
@@ -164,9 +164,9 @@ func TestBillingDayTakesEffectWhenTheWindowEnds(t *testing.T) {
 		j.expect(j.now, "new", 8, in2027(2, 28, 0))
 		j.expect(j.now, "used", 9, in2027(3, 15, 0))
 
-		j.put("billingDays: true, offsetMinutes: -60")
+		j.put("billingDays: true, timezone: '-01:00'")
 		j.expect(in2027(3, 15, 0), "used", 9, in2027(4, 15, 1))
-		j.put("offsetMinutes: -60")
+		j.put("timezone: '-01:00'")
 		j.expect(j.now, "used", 8, in2027(4, 15, 1))
 		j.expect(in2027(4, 15, 1), "used", 9, in2027(5, 1, 1))
 		c := &SetKeys{Policy: "p", Changes: []KeyChange{{Key: "k", Fields: AllKeyFields, Record: KeyRecord{BillingDay: 5}}}}
@@ -182,7 +182,7 @@ func TestBillingDayNeverMovesAStartBack(t *testing.T) {
 		first := j.leaseFor("e", "p", 0, 0, 0, 0)
 		j.setBillingDay("k", 20)
 		second := j.leaseFor("e", "p", first.Window.Start, 0, 0, 0)
-		j.put("offsetMinutes: 0")
+		j.put("timezone: '+00:00'")
 		if third := j.leaseFor("e", "p", second.Window.Start, 0, 0, 1); second.Window.End != in2027(1, 20, 0) || third.Granted != 1 {
 			t.Errorf("got %+v, and then %+v", second, third)
 		}
@@ -221,9 +221,11 @@ func TestReopenedRecoveryKeepsBillingWindows(t *testing.T) {
 func TestBillingDayOfAFurtherWindow(t *testing.T) {
 	j := calendarJournal{journal: newJournal(t, DefaultSettings(), policiesOfFile(t, `
   p:
-    tokenBudget: {budget: 100, windowMs: 1000}
+    limit: 100
+    period: 1s
+    overdraft: true
     windows:
-      month: {tokenBudget: {budget: 10, resetCadence: calendar-month, timezone: Asia/Tokyo, billingDays: true}}`)...)}
+      month: {limit: 10, period: month, timezone: Asia/Tokyo, billingDays: true}`)...)}
 	j.now = in2027(1, 10, 0)
 	j.setBillingDay("k", 20)
 	j.reload()

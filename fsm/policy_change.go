@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -167,13 +168,13 @@ func (m *Machine) checkPolicies(c Policies, inherited bool) error {
 // restartsWindows reports whether a policy change starts a new sequence of windows from the time of
 // the change. A new time zone does not; see escrow.Handover.
 func restartsWindows(before, after *policy.Policy) bool {
-	return before.Cadence.Unit() != after.Cadence.Unit() || (before.Kind == policy.Fair) != (after.Kind == policy.Fair)
+	return before.Cadence.Unit() != after.Cadence.Unit() || (before.Kind == policy.FairShare) != (after.Kind == policy.FairShare)
 }
 
 // revokesWindows reports whether a policy change revokes the current windows, because it restarts
 // the windows or makes the policy count against a different budget.
 func revokesWindows(before, after *policy.Policy) bool {
-	return restartsWindows(before, after) || cmp.Or(before.Pool, before.Name) != cmp.Or(after.Pool, after.Name)
+	return restartsWindows(before, after) || before.CounterName() != after.CounterName()
 }
 
 // putPolicy adds or replaces one policy, and reports whether anything changed. message is the value for
@@ -188,7 +189,7 @@ func (m *Machine) putPolicy(q policy.Policy, message policyMessage, inherited bo
 			id:        m.newID(q.Name),
 			notBefore: m.policyRemovedAt,
 		})
-	case p.Policy == q && !p.deleted && (p.inherited || !inherited):
+	case p.Equal(q) && !p.deleted && (p.inherited || !inherited):
 		return false
 	case restarts:
 		p.notBefore, p.handover = m.now, escrow.Handover{}
@@ -227,7 +228,7 @@ func (m *Machine) checkRules(c Policies) error {
 		// A policy of kind policy.Domain, which holds the rules, serves no operation. A change to
 		// the rules therefore sets mayBreakRules too.
 		old := m.policies.Get([]byte(p.Name))
-		mayBreakRules = mayBreakRules || !p.Serves(policy.Charge) || old == nil || old.deleted || old.Plans != p.Plans
+		mayBreakRules = mayBreakRules || !p.Serves(policy.Charge) || old == nil || old.deleted || !maps.Equal(old.Plans, p.Plans)
 		if p.Kind == policy.Domain {
 			domains = append(domains, p)
 		}
@@ -241,13 +242,13 @@ func (m *Machine) checkRules(c Policies) error {
 		}
 	}
 	for _, d := range domains {
-		for _, r := range d.Rules.All() {
+		for _, r := range d.Rules {
 			named, isChanged := changed[r.Policy]
 			if p := m.policies.Get([]byte(r.Policy)); p != nil && !p.deleted && !isChanged && changed[d.Name] != nil {
 				named = &p.Policy
 			}
 			if named != nil && !named.Serves(policy.Charge) {
-				const want = "a rate limit, a quota, a fair share or a token budget, because the rule %q of %q names this policy"
+				const want = "a limit or a fair share, because the rule %q of %q names this policy"
 				return fieldError("policy", r.Policy, want, r.Descriptor, d.Name)
 			}
 			if named != nil && r.Plan != "" && !named.Plans.Has(r.Plan) {

@@ -67,7 +67,7 @@ func (message policyMessage) decode(derivedName string) (policy.Policy, error) {
 // checkDecodesTo returns an error unless p is the policy in the message, or one of its derived policies.
 func (message policyMessage) checkDecodesTo(p *policy.Policy) error {
 	decoded, err := message.decode(derivedNameOf(p))
-	if err == nil && decoded != *p {
+	if err == nil && !decoded.Equal(*p) {
 		return errors.New("it differs from the policy in its protobuf message")
 	}
 	return err

@@ -18,7 +18,7 @@ func (p *policyState) isListed() bool { return !p.deleted && p.WindowOf == "" }
 // prepareWindows sets p.windows.
 func (p *policyState) prepareWindows() {
 	p.windows = nil
-	for _, w := range p.Windows.All() {
+	for _, w := range p.Windows {
 		p.windows = append(p.windows, []byte(p.Name+policy.WindowSeparator+w.Name))
 	}
 }

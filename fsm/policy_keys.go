@@ -285,7 +285,7 @@ func (m *Machine) hasRoomAfter(p *policyState, key []byte, addedToPolicy, addedI
 
 // countKeys returns the number of keys that count against the policy's maxKeys.
 func (m *Machine) countKeys(p *policyState) int64 {
-	if p.Kind == policy.Fair { // A tenant that also has a ledger must not count twice.
+	if p.Kind == policy.FairShare { // A tenant that also has a ledger must not count twice.
 		return p.Counters.states
 	}
 	return m.countOwnerOf(p).Counters.keys + p.Counters.states

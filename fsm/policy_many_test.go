@@ -10,11 +10,11 @@ import (
 // manyPolicies returns a change that adds the maximum number of policies. Their names begin with prefix.
 func manyPolicies(b *testing.B, prefix string) (c Policies) {
 	f, err := policy.Parse("test", []byte(`version: 2
-limiters:
-  a: {strategy: quota, limit: 1, resetCadence: calendar-month, timezone: Europe/Paris, plans: {pro: {limit: 9}}, blockFor: 1h}
+policies:
+  a: {limit: 1, period: month, timezone: Europe/Paris, plans: {pro: {limit: 9}}, blockFor: 1h}
   b: {strategy: gcra, limit: 1, period: 1h}
-  c: {tokenBudget: {budget: 100, windowMs: 3600000}}
-  d: {fairEscrow: {limit: 100, windowMs: 3600000}}
+  c: {limit: 100, period: 1h, overdraft: true}
+  d: {limit: 100, period: 1h, fairShare: true}
 `))
 	if err != nil {
 		b.Fatal(err)

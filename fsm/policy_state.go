@@ -67,7 +67,7 @@ type policyState struct {
 	// recordsFrom and penaltiesFrom are the lowest versions of valid key records and penalties. Those with
 	// a lower version were dropped, and wait for the sweep.
 	recordsFrom, penaltiesFrom versionStamp
-	// guard is the concurrency state of a policy of kind policy.Guarded. If the policy is deleted
+	// guard is the concurrency state of a policy of kind policy.Concurrency. If the policy is deleted
 	// or changes its kind, the guard stays, retired, while it is still in use. All other policies
 	// have a nil guard.
 	guard    *guard
@@ -83,9 +83,9 @@ type policyState struct {
 	// servesLeases is true if holders can lease the policy's credits. It caches
 	// Serves(policy.Lease).
 	servesLeases bool
-	// adaptiveTier is a copy of Policy.Tier if edges adapt their batch sizes, and nil otherwise.
+	// learnedLeasing is a copy of Policy.Leasing if edges adapt their batch sizes, and nil otherwise.
 	// Lease responses share it, so it must never be modified.
-	adaptiveTier *policy.Tier
+	learnedLeasing *policy.Leasing
 	// rate is the strategy of a policy that the rate engine decides, and nil for other policies.
 	rate      strategy.Strategy
 	planRates planRates
@@ -103,8 +103,8 @@ type policyState struct {
 	// smallestLimit caches Policy.SmallestLimit.
 	smallestLimit escrow.Credits
 
-	// members lists the sorted names of the policies of the policy's pool, including its own, or is nil if it
-	// has no pool. It is never modified in place.
+	// members lists the sorted names of the policies of the policy's pool, including its own, or is nil if
+	// the pool is not shared. It is never modified in place.
 	members []string
 	// keyRecords is the number of valid key records. The key engine derives it from its table.
 	keyRecords int
@@ -130,17 +130,17 @@ var policyTable = tableSpec[policyState]{
 // preparePolicy computes the fields of p that are derived from p.Policy. It fails only if the
 // policy is invalid.
 func (m *Machine) preparePolicy(p *policyState) error {
-	p.hasLedgers = p.UsesLedger() && p.Kind != policy.Fair || p.Kind == policy.Meter
-	p.servesLeases, p.adaptiveTier = p.Serves(policy.Lease), nil
+	p.hasLedgers = p.HasFixedWindows() && p.Kind != policy.FairShare
+	p.servesLeases, p.learnedLeasing = p.Serves(policy.Lease), nil
 	p.plans, p.patterns, p.smallestLimit = p.Plans.Table(), p.Patterns.Table(), p.SmallestLimit()
-	if p.Tier.Sizing != policy.FixedSizes {
-		p.adaptiveTier = new(p.Tier)
+	if p.Leasing.Sizing != policy.FixedSizes {
+		p.learnedLeasing = new(p.Leasing)
 	}
 	if !p.Kind.Known() {
 		return fmt.Errorf("kind %d is unknown", p.Kind)
 	}
 	countsUsage := p.hasLedgers || m.stateRuleOf(&p.Policy) != nil
-	if !countsUsage && p.Kind != policy.Domain && (p.Kind != policy.Guarded || p.Strategy != "") {
+	if !countsUsage && p.Kind != policy.Domain && (p.Kind != policy.Concurrency || p.Strategy != "") {
 		return fmt.Errorf("a policy of kind %v needs a strategy with parameters, and has %q", p.Kind, p.Strategy)
 	}
 	if err := m.prepareEngines(p); err != nil {
@@ -337,7 +337,7 @@ func (m *Machine) checkPolicy(name string, p *policyState) error {
 			return fmt.Errorf("policy %q has id %d, which means %q", name, id, m.names[id])
 		}
 	}
-	hasStates, guarded := m.stateRuleOf(&p.Policy) != nil, p.Kind == policy.Guarded
+	hasStates, guarded := m.stateRuleOf(&p.Policy) != nil, p.Kind == policy.Concurrency
 	switch {
 	case p.heldAt > m.now || p.notBefore > m.now && m.recovery.At == 0:
 		return fmt.Errorf("policy %q: windows may not begin before %d, and now is %d", name, p.notBefore, m.now)

@@ -113,7 +113,7 @@ func (p *policyState) losesUsage(after *policy.Policy) bool {
 	case after == nil:
 		return true
 	case p.rate != nil:
-		return after.Rate.Name != p.Rate.Name || after.RatePeriod() < p.RatePeriod()
+		return after.Rate.Name != p.Rate.Name || after.Rate.Period < p.Rate.Period
 	}
 	return revokesWindows(&p.Policy, after)
 }

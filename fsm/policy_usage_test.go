@@ -15,15 +15,15 @@ import (
 
 // Definitions of the policy "p", each with a limit of 1000.
 const (
-	perMonth    = "strategy: quota, limit: 1000, resetCadence: calendar-month"
-	perWeek     = "strategy: quota, limit: 1000, resetCadence: calendar-week"
+	perMonth    = "limit: 1000, period: month"
+	perWeek     = "limit: 1000, period: week"
 	perDay      = "strategy: fixedWindow, limit: 1000, period: 1d"
 	perSecond   = "strategy: fixedWindow, limit: 1000, period: 1s"
 	gcraPerDay  = "strategy: gcra, limit: 1000, period: 1d"
 	logPerDay   = "strategy: slidingWindowLog, limit: 1000, period: 1d"
-	meterPerDay = "tokenBudget: {budget: 1000, windowMs: 86400000}"
-	poolPerDay  = "fleetBudget: {budget: 1000, windowMs: 86400000}"
-	fairPerDay  = "fairEscrow: {limit: 1000, windowMs: 86400000}"
+	meterPerDay = "limit: 1000, period: 1d, overdraft: true"
+	poolPerDay  = "limit: 1000, period: 1d, overdraft: true"
+	fairPerDay  = "limit: 1000, period: 1d, fairShare: true"
 	deletion    = ""
 
 	oneHour = clock.Millis(3_600_000)
@@ -45,7 +45,7 @@ func (j changeJournal) command(definition string) Policies {
 	if definition == deletion {
 		return Policies{Delete: []string{"p"}}
 	}
-	f, err := policy.Parse("test", fmt.Appendf(nil, "version: 2\nlimiters:\n  p: {%s}\n", definition))
+	f, err := policy.Parse("test", fmt.Appendf(nil, "version: 2\npolicies:\n  p: {%s}\n", definition))
 	if err != nil {
 		j.t.Fatal(err)
 	}
@@ -97,7 +97,7 @@ func (j changeJournal) pass(d clock.Millis) {
 func (j changeJournal) spend(key string, n int64) (admitted int64) {
 	j.t.Helper()
 	var c Command = NewCheck("p", 10, key)
-	if j.m.policies.Get([]byte("p")).Kind == policy.Meter {
+	if j.m.policies.Get([]byte("p")).Overdraft {
 		c = NewDebit("p", key, 10)
 	}
 	for admitted < n && j.must(c).Decisions[0].Allowed {
@@ -177,7 +177,7 @@ func TestDeletedPolicyKeepsKeyRecordsForADay(t *testing.T) {
 // Records that a change has dropped must not apply again, although the sweep has not removed them yet.
 func TestDroppedRecordsStayDropped(t *testing.T) {
 	const definition = perSecond + ", blockFor: 100h"
-	for between, keepsRecords := range map[string]bool{perSecond: true, "concurrency: {maxLimit: 5}": false} {
+	for between, keepsRecords := range map[string]bool{perSecond: true, "concurrency: {limit: 5, adaptive: {min: 4}}": false} {
 		j := newJournalWithRecords(t, definition)
 		j.now += 1000
 		j.m.sweepsOnDemand = true
@@ -230,11 +230,11 @@ func TestPlanPolicies(t *testing.T) {
 		name, before, after, window string
 		forgets, needsConsent       bool
 	}{
-		{"higher limit", perMonth, "strategy: quota, limit: 2000, resetCadence: calendar-month", "", false, false},
+		{"higher limit", perMonth, "limit: 2000, period: month", "", false, false},
 		{"time zone", perMonth, perMonth + ", timezone: Asia/Tokyo", "", false, false},
 		{"fewer keys", perMonth, perMonth + ", maxKeys: 1", "", false, false},
 		{"longer period of a rate", gcraPerDay, "strategy: gcra, limit: 1000, period: 2d", "", false, false},
-		{"other pool", poolPerDay, "fleetBudget: {budget: 1000, windowMs: 86400000, prefix: other}", "", true, true},
+		{"other pool", poolPerDay, "limit: 1000, period: 1d, overdraft: true, counter: other", "", true, true},
 		{"short window", perSecond, perMonth, "", true, false},
 		{"calendar", perMonth, perWeek, "", true, true},
 		{"period", perDay, perSecond, "", true, true},
@@ -281,7 +281,7 @@ func TestPlanCountsARepeatedNameOnce(t *testing.T) {
 func TestPolicyChangeLeavesKeysAlone(t *testing.T) {
 	const keys = 100
 	for _, definition := range []string{perMonth + ", blockFor: 1h", gcraPerDay + ", blockFor: 1h", meterPerDay, fairPerDay} {
-		for _, after := range []string{perWeek, "concurrency: {maxLimit: 5}", deletion} {
+		for _, after := range []string{perWeek, "concurrency: {limit: 5, adaptive: {min: 4}}", deletion} {
 			j := newChangeJournal(t, definition)
 			j.m.sweepsOnDemand = true
 			for i := range keys {

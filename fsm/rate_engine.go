@@ -219,6 +219,9 @@ func (e *rateEngine) addCost(x *part, r keyRate, s *strategy.State) {
 	now := int64(e.m.now)
 	d := r.check(s, now, x.cost, x.maxDelay)
 	if !d.Allowed {
+		if x.Allowed && x.policy.Strategy == policy.LeakyBucket { // A crossing part waits for the turn of its first unit.
+			x.Delay = r.pending.Test(r.counter, s, now, 1).Delay
+		}
 		r.counter.Consume(s, now, strategy.Cost(x.cost))
 		d = r.pending.Test(r.counter, s, now, x.cost)
 	}

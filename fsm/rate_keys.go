@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"cmp"
 	"fmt"
 	"iter"
 	"math"
@@ -17,7 +16,7 @@ func (e *rateEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) K
 	s, _ := e.stateOf(p, k, r, now)
 	u := KeyUsage{
 		Leased:    escrow.Credits(r.pending.Leased),
-		Limit:     k.limit.CreditsOr(escrow.Credits(cmp.Or(p.Rate.Limit, p.rate.Limit()))),
+		Limit:     k.limit.CreditsOr(escrow.Credits(p.Rate.Limit)),
 		Used:      escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, &s, int64(now)))),
 		Remaining: escrow.Credits(r.peek(&s, int64(now)).Remaining),
 	}

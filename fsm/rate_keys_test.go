@@ -87,11 +87,11 @@ func limitRecord(limit int64) KeyRecord { return KeyRecord{Size: policy.Size{Lim
 func forEachRate(t *testing.T, more string, test func(t *testing.T, j keyJournal)) {
 	for name, spec := range map[string]string{
 		"gcra":    "strategy: gcra, limit: 10, period: 1h",
-		"token":   "strategy: tokenBucket, capacity: 10, refillPerSec: 0.002777",
-		"leaky":   "strategy: leakyBucket, ratePerSec: 0.002777, maxQueueMs: 3400000",
+		"token":   "strategy: tokenBucket, burst: 10, limit: 0.002777, period: 1s",
+		"leaky":   "strategy: leakyBucket, limit: 0.002777, period: 1s, maxDelay: 3400s",
 		"sliding": "strategy: slidingWindow, limit: 10, period: 1h",
 		"log":     "strategy: slidingWindowLog, limit: 10, period: 1h",
-		"rolling": "strategy: quota, limit: 10, resetCadence: rolling, period: 1h",
+		"rolling": "strategy: slidingWindow, limit: 10, period: 1h",
 	} {
 		t.Run(name, func(t *testing.T) {
 			test(t, newKeyJournal(t, spec+`, plans: {pro: {limit: 15}, vip: {unlimited: true}}, patterns: {"trial:*": {limit: 2}}`+more))
@@ -134,8 +134,8 @@ func TestRatesKeepOneCountWhenThePolicyChanges(t *testing.T) {
 		for _, specs := range [][3]string{
 			{"gcra, period: 1h, limit: 10", "gcra, period: 1h, limit: 15", "gcra, period: 1h, limit: 5"},
 			{
-				"tokenBucket, refillPerSec: 1, capacity: 10", "tokenBucket, refillPerSec: 1, capacity: 15",
-				"tokenBucket, refillPerSec: 1, capacity: 5",
+				"tokenBucket, limit: 1, period: 1s, burst: 10", "tokenBucket, limit: 1, period: 1s, burst: 15",
+				"tokenBucket, limit: 1, period: 1s, burst: 5",
 			},
 		} {
 			j := newKeyJournal(t, "strategy: "+specs[0]+more)

@@ -132,7 +132,7 @@ func (e *rateEngine) describeKey(p *policyState, k *resolvedKey, x *pendingKey, 
 	s, _ := e.stateOf(p, k, r, e.m.now)
 	d := r.peek(&s, int64(e.m.now))
 	resp.Limit, resp.Left, resp.Remaining = escrow.Credits(d.Limit), x.Left(), escrow.Credits(d.Remaining)
-	resp.Outlook, resp.Tier = x.Outlook(), p.adaptiveTier
+	resp.Outlook, resp.Leasing = x.Outlook(), p.learnedLeasing
 	resp.Length = refillTimeOf(r.counter)
 	resp.ResetAfter = min(max(0, clock.Millis(d.ResetAt)-e.m.now), escrow.MaxPeriod)
 	resp.TTL = e.m.settings.pendingLeaseTTL()

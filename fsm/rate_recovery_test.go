@@ -16,11 +16,11 @@ func TestRateStatesAreSafeAfterRecovery(t *testing.T) {
 	for _, p := range []strategy.Params{
 		{Name: strategy.GCRA, Limit: 5, Period: 100, Burst: 3},
 		{Name: strategy.GCRA, Limit: 5000, Period: 1, Burst: 300},
-		{Name: strategy.TokenBucket, Capacity: 4.5, RefillPerSec: 70},
-		{Name: strategy.Leaky, RefillPerSec: 30, Period: 90},
+		{Name: strategy.TokenBucket, Burst: 4.5, Limit: 70, Period: 1000},
+		{Name: strategy.Leaky, Limit: 30, Period: 1000, MaxDelay: 90},
 		{Name: strategy.SlidingWindow, Limit: 6, Period: 100, Buckets: 5},
 		{Name: strategy.SlidingWindowLog, Limit: 6, Period: 100},
-		{Name: strategy.Quota, Limit: 6, Period: 100, Rolling: true, Buckets: 4},
+		{Name: strategy.SlidingWindow, Limit: 6, Period: 100, Buckets: 4},
 	} {
 		t.Run(string(p.Name), func(t *testing.T) {
 			property.Check(t, func(t *rapid.T) {

@@ -82,13 +82,13 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
 	// An inherited policy needs no hold for its credits, because the root still counts those that
 	// it granted to the lost region.
-	if (p.hasLedgers || p.Kind == policy.Fair) && !p.inherited && !p.reopened && !r.Reopened {
+	if (p.hasLedgers || p.Kind == policy.FairShare) && !p.inherited && !p.reopened && !r.Reopened {
 		until = p.latestWindowEnd(r.At)
-		if p.servesLeases || p.Pool != "" { // Another policy of the pool may have been leased.
+		if p.servesLeases || p.Counter != "" { // Another policy of the pool may have been leased.
 			until = max(until, r.Began+maxTTL+clock.Resolution)
 		}
 	}
-	if p.Kind == policy.Guarded {
+	if p.Kind == policy.Concurrency {
 		maxTTL := SlotTTL
 		if p.Serves(policy.Acquire) {
 			maxTTL = max(MaxTicketTTL, concurrency.MaxShareTTL)

@@ -13,15 +13,15 @@ const dayMillis clock.Millis = 86_400_000
 
 // slowPolicies allow 20 units, and give none back within the tests.
 var slowPolicies = map[string]string{
-	"quota":   "{strategy: quota, limit: 20, resetCadence: calendar-month}",
-	"tokens":  "{tokenBudget: {budget: 20, resetCadence: calendar-month}}",
-	"pool":    "{fleetBudget: {budget: 20, windowMs: 8640000000}}",
-	"fair":    "{fairEscrow: {limit: 20, windowMs: 8640000000}}",
+	"quota":   "{limit: 20, period: month}",
+	"tokens":  "{limit: 20, period: month, overdraft: true}",
+	"pool":    "{limit: 20, period: 100d, overdraft: true}",
+	"fair":    "{limit: 20, period: 100d, fairShare: true}",
 	"gcra":    "{strategy: gcra, limit: 20, period: 100d}",
-	"bucket":  "{strategy: tokenBucket, capacity: 20, refillPerSec: 0.00001}",
+	"bucket":  "{strategy: tokenBucket, burst: 20, limit: 0.00001, period: 1s}",
 	"sliding": "{strategy: slidingWindow, limit: 20, period: 100d}",
 	"log":     "{strategy: slidingWindowLog, limit: 20, period: 100d}",
-	"window":  "{strategy: gcra, limit: 1000, period: 1s, windows: {month: {strategy: quota, limit: 20, resetCadence: calendar-month}}}",
+	"window":  "{strategy: gcra, limit: 1000, period: 1s, windows: {month: {limit: 20, period: month}}}",
 }
 
 // A holdJournal has one policy, named p.
@@ -93,7 +93,7 @@ func TestReopenKeepsUsage(t *testing.T) {
 					t.Errorf("Holds() = %+v", holds)
 				}
 				j.expectLeft("k", 12, strategy.ReasonLimit)
-				if j.p.Kind != policy.Fair {
+				if j.p.Kind != policy.FairShare {
 					j.expectLeft("unused", 20, strategy.ReasonLimit)
 				}
 			})
@@ -130,7 +130,7 @@ func TestReopenCountsPendingUnits(t *testing.T) {
 
 // Locks depend on the hold of slots, so that stays.
 func TestReopenKeepsHoldOfSlots(t *testing.T) {
-	j := newHoldJournal(t, "{concurrency: {minLimit: 1, maxLimit: 1}}")
+	j := newHoldJournal(t, "{concurrency: {limit: 1}}")
 	j.recoverAt(j.now, true)
 	j.must(Reopen{Policies: []string{"p"}})
 	if holds := j.m.Holds(j.now); len(holds) != 1 || holds[0].Until != j.now+MaxTicketTTL+1 {
@@ -181,7 +181,7 @@ func TestUndoneChangeStaysOnHold(t *testing.T) {
 		j := newHoldJournal(t, text)
 		j.spend(&j.p, "k", 8)
 		j.recoverAt(j.now, false)
-		for _, p := range []policy.Policy{policiesOfFile(t, "  p: {strategy: quota, limit: 20, resetCadence: calendar-week}")[0], j.p} {
+		for _, p := range []policy.Policy{policiesOfFile(t, "  p: {limit: 20, period: week}")[0], j.p} {
 			j.now += 1000
 			j.must(Policies{Put: []policy.Policy{p}})
 			if d := j.spend(&p, "k", 1); d.Reason != strategy.ReasonRecovering {
@@ -208,11 +208,11 @@ func TestChangeDuringAHoldForgetsRecoveredUsage(t *testing.T) {
 
 // A change of period does not revoke a window with Fleet leases, which must stay on hold nevertheless.
 func TestFleetWindowStaysOnHold(t *testing.T) {
-	j := newHoldJournal(t, "{strategy: fixedWindow, limit: 20, period: 100d, federated: {}}")
+	j := newHoldJournal(t, "{strategy: fixedWindow, limit: 20, period: 100d, leasing: {}, fleetLeases: true, failOpen: false}")
 	j.must(&FleetLease{Policy: "p", Key: "k", Wants: 5})
 	j.recoverAt(j.now+1000, false)
 	j.now += 1000
-	j.must(Policies{Put: policiesOfFile(t, "  p: {strategy: fixedWindow, limit: 20, period: 50d, federated: {}}")})
+	j.must(Policies{Put: policiesOfFile(t, "  p: {strategy: fixedWindow, limit: 20, period: 50d, leasing: {}, fleetLeases: true, failOpen: false}")})
 	j.reload()
 	j.expectLeft("k", 0, strategy.ReasonRecovering)
 }

@@ -153,7 +153,7 @@ func (r *reference) change(m *Machine, c Policies) Result {
 			r.policies[p.Name] = &refPolicy{Policy: p}
 		case m.policies.Get([]byte(p.Name)) == nil: // deleted, and removed by the sweep
 			r.policies[p.Name] = &refPolicy{Policy: p, odd: true}
-		case old.Policy == p && !old.deleted:
+		case old.Policy.Equal(p) && !old.deleted:
 			continue
 		default:
 			if old.Cadence != p.Cadence {

@@ -69,7 +69,7 @@ func (c *charging) isServedFromEscrows() bool {
 			return false
 		}
 		isOtherTenant := func(y requestedPart) bool { return y.policy == q.policy && !bytes.Equal(y.key, q.key) }
-		if q.policy.Kind == policy.Fair && c.mode == ModeAll && slices.ContainsFunc(c.requested[:i], isOtherTenant) {
+		if q.policy.Kind == policy.FairShare && c.mode == ModeAll && slices.ContainsFunc(c.requested[:i], isOtherTenant) {
 			return false
 		}
 	}

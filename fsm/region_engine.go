@@ -242,7 +242,7 @@ func (e *regionEngine) checkPolicyChange(c Policies) error {
 	// q is nil for a deletion.
 	check := func(name string, q *policy.Policy) error {
 		switch p := e.m.policies.Get([]byte(name)); {
-		case p == nil || p.deleted || q != nil && p.Policy == *q:
+		case p == nil || p.deleted || q != nil && p.Policy.Equal(*q):
 			return nil
 		case p.inherited:
 			return fmt.Errorf("%w: policy %q belongs to the root, and this cluster is a region: change it there", ErrRegion, name)

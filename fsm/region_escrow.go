@@ -143,7 +143,7 @@ func (p *policyState) inheritedLimit(key []byte, s *regionEscrow) escrow.Credits
 	if p.rate != nil {
 		return escrow.Credits(p.defaultRate(key).Limit())
 	}
-	if pattern := p.patterns.Match(key); pattern != nil && p.Kind != policy.Fair {
+	if pattern := p.patterns.Match(key); pattern != nil && p.Kind != policy.FairShare {
 		return pattern.CreditsOr(p.Limit)
 	}
 	return p.Limit

@@ -97,7 +97,7 @@ func (e *regionEngine) checkDeclaredLocal(c Policies) error {
 	}
 	for i := range c.Put {
 		q := &c.Put[i]
-		if p := e.m.policies.Get([]byte(q.Name)); p == nil || p.deleted || !p.inherited && p.Policy != *q {
+		if p := e.m.policies.Get([]byte(q.Name)); p == nil || p.deleted || !p.inherited && !p.Policy.Equal(*q) {
 			return fmt.Errorf("%w: this cluster is a region, so policy %q would count only the requests of this region, and each region "+
 				"would admit its whole limit: apply it at the root, or declare it local (--local) if that is meant", ErrRegion, q.Name)
 		}

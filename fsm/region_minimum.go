@@ -27,9 +27,15 @@ func (e *regionEngine) rootInputs(p *policyState) *region.RootInputs {
 	}
 }
 
+// keepsMinimums reports whether the minimums that regions hold under before mean the same under after.
+func keepsMinimums(before, after *policy.Policy) bool {
+	return before.Kind == after.Kind && before.Cadence == after.Cadence && before.Overdraft == after.Overdraft &&
+		before.SpendsMinimumFirst() == after.SpendsMinimumFirst()
+}
+
 // redefineMinimums updates the minimums of a policy that was added or changed.
 func (p *policyState) redefineMinimums(before *policy.Policy) {
-	if p.Kind != before.Kind || p.Cadence != before.Cadence {
+	if !keepsMinimums(before, &p.Policy) {
 		p.minimum, p.minimums = region.Minimum{}, p.minimums.AfterRedefinition()
 	}
 }

@@ -16,7 +16,7 @@ func (p *policyState) minimumKey(b, key []byte) []byte {
 	switch {
 	case p.SpendsMinimumFirst():
 		return escrowKey(b, p.Name, false, key)
-	case p.Kind == policy.Fair: // The tenants share one minimum.
+	case p.Kind == policy.FairShare: // The tenants share one minimum.
 		key = nil
 	}
 	return append(append(append(b, p.Name...), minimumSeparator), key...)
@@ -98,7 +98,7 @@ func (e *regionEngine) minimumsCover(parts []escrowPart) bool {
 		if o.Available < cost {
 			return false
 		}
-		if x.policy.Kind != policy.Fair {
+		if x.policy.Kind != policy.FairShare {
 			continue
 		}
 		// As at the root, two tenants of one policy cannot be tested independently.
@@ -123,13 +123,13 @@ func (e *regionEngine) chargeMinimum(x *escrowPart, requested policy.Requested) 
 		o.Spend(cost)
 		o.addToSums()
 		p.Counters.addWithoutHolder(cost, 0)
-		if p.Kind == policy.Fair {
+		if p.Kind == policy.FairShare {
 			e.m.fair.takeOfMinimum(p, x.key, cost, o.Minimum+o.Forfeited, false)
 		}
 	}
 	// The limit in a grant of the root reflects the key's record.
 	limit := p.inheritedLimit(x.key, e.escrows.Get(escrowKey(e.key[:0], p.Name, false, x.key)))
-	if plan := p.plans.Named(requested.Plan); plan != nil && p.Kind != policy.Fair {
+	if plan := p.plans.Named(requested.Plan); plan != nil && p.Kind != policy.FairShare {
 		limit = plan.CreditsOr(p.Limit)
 	}
 	return strategy.Decision{Allowed: true, Limit: int64(limit), Remaining: int64(o.Available), ResetAt: int64(o.Window().End)}

@@ -97,14 +97,14 @@ func (e *regionEngine) roomForMinimums(p *policyState) escrow.Credits {
 // checkMayRedefine returns an error that wraps ErrRegion if the minimums of regions forbid replacing p by
 // q, or deleting p if q is nil.
 func (e *regionEngine) checkMayRedefine(p *policyState, q *policy.Policy) error {
-	leavesPool := q == nil || p.Pool != q.Pool || p.Cadence.Unit() != q.Cadence.Unit()
-	if !leavesPool && p.Kind == q.Kind && p.Cadence == q.Cadence {
+	leavesPool := q == nil || poolOf(&p.Policy) != poolOf(q) || p.Cadence.Unit() != q.Cadence.Unit()
+	if !leavesPool && keepsMinimums(&p.Policy, q) {
 		return nil
 	}
 	if err := p.checkNoActiveMinimum(); err != nil {
 		return err
 	}
-	if leavesPool && p.Pool != "" && !e.minimumsEnded(p) {
+	if leavesPool && p.members != nil && !e.minimumsEnded(p) {
 		for other := range e.poolMates(p) {
 			return fmt.Errorf("%w: regions may have spent their guaranteed minimums under policy %q in the current window, and only that "+
 				"policy withholds them from %q, which shares its budget: try again in the next window", ErrRegion, p.Name, other.Name)
@@ -139,7 +139,7 @@ func (s *shortKeySearch) takeDeferred() (deferred bool) {
 // find implements region.RootInputs.FindShortKeys.
 func (s *shortKeySearch) find(p *policyState, n escrow.Credits) (keys region.KeySet, ok bool) {
 	m := s.m
-	if p.Kind == policy.Fair { // The tenants share one minimum.
+	if p.Kind == policy.FairShare { // The tenants share one minimum.
 		return "", m.fair.canWithhold(p, n)
 	}
 	records := m.ledgers.countRecords()

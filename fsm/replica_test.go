@@ -168,7 +168,7 @@ func TestRepeatsChangeNothing(t *testing.T) {
 	grew := func(before map[string]escrow.Credits, m *Machine) string {
 		for name, n := range outOf(m) {
 			policyName, _, _ := strings.Cut(name, "/")
-			if p := m.policies.Get([]byte(policyName)); n != before[name] && p.Kind != policy.Fair {
+			if p := m.policies.Get([]byte(policyName)); n != before[name] && p.Kind != policy.FairShare {
 				return fmt.Sprintf("%s has %d out after %d", name, n, before[name])
 			}
 		}

@@ -27,21 +27,21 @@ func drawRated(t *rapid.T, name string) policy.Policy {
 	p := fixed(name, limit, clock.Millis(rapid.SampledFrom([]int64{1, 10, 100, 700, 1000}).Draw(t, "period")))
 	switch rapid.IntRange(0, 8).Draw(t, "strategy") {
 	case 0:
-		p.Strategy, p.Cadence = policy.Quota, escrow.Cadence{Kind: escrow.CalendarMonth, OffsetMinutes: 60}
+		p.Strategy, p.Cadence = policy.FixedWindow, escrow.Cadence{Kind: escrow.CalendarMonth, OffsetMinutes: 60}
 	case 1:
-		p.Strategy, p.Cadence = policy.Quota, escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 1}
+		p.Strategy, p.Cadence = policy.FixedWindow, escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 1}
 	case 2:
-		p.Strategy, p.Cadence.Period, p.Cadence.Anchor = policy.Quota, 700, 33
+		p.Strategy, p.Cadence.Period, p.Cadence.Anchor = policy.FixedWindow, 700, 33
 	case 3:
 		return rated(name, strategy.Params{Name: strategy.GCRA, Limit: float64(limit) + 0.5, Period: 1000, Burst: float64(limit)})
 	case 4:
-		return rated(name, strategy.Params{Name: strategy.TokenBucket, Capacity: float64(limit), RefillPerSec: 3.7})
+		return rated(name, strategy.Params{Name: strategy.TokenBucket, Burst: float64(limit), Limit: 3.7, Period: 1000})
 	case 5:
 		return rated(name, strategy.Params{Name: strategy.SlidingWindow, Limit: float64(limit), Period: 1000, Buckets: 7})
 	case 6:
 		return rated(name, strategy.Params{Name: strategy.SlidingWindowLog, Limit: float64(limit), Period: 500})
 	case 7:
-		return rated(name, strategy.Params{Name: strategy.Quota, Rolling: true, Limit: float64(limit), Period: 300, Buckets: 10})
+		return rated(name, strategy.Params{Name: strategy.SlidingWindow, Limit: float64(limit), Period: 300, Buckets: 10})
 	}
 	return p
 }
@@ -124,7 +124,7 @@ func TestLimitHoldsForAll(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		m := New()
 		p := fixed("p", 20, 100)
-		p.Kind, p.Batch = policy.Federated, 1
+		p.Leasing.ByNodes, p.FleetLeases = true, true
 		now := clock.Millis(0)
 		one(t, m, now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
 		one(t, m, now, Policies{Put: []policy.Policy{p}})
@@ -221,7 +221,7 @@ func TestMeters(outer *testing.T) {
 	property.Check(outer, func(t *rapid.T) {
 		m := New()
 		p := policy.Policy{
-			Name: "p", Kind: policy.Meter, Meter: policy.TokenBudget, Limit: 10, MaxKeys: 100,
+			Name: "p", Strategy: policy.FixedWindow, Overdraft: true, Limit: 10, MaxKeys: 100,
 			Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 100},
 		}
 		p.Limit = escrow.Credits(rapid.Int64Range(1, 20).Draw(t, "budget"))
@@ -301,7 +301,7 @@ func (g *referenceGuard) reclaim(now clock.Millis) {
 func TestSlots(outer *testing.T) {
 	property.Check(outer, func(t *rapid.T) {
 		m := New()
-		p := policy.Policy{Name: "p", Kind: policy.Guarded, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
+		p := policy.Policy{Name: "p", Kind: policy.Concurrency, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
 		p.Guard.MinLimit, p.Guard.InitialLimit, p.Guard.MaxLimit = 1, 3, 8
 		p.Guard.RTTWindow = rapid.SampledFrom([]int{2, 100}).Draw(t, "rttWindow")
 		p.Guard.Algorithm = rapid.SampledFrom([]concurrency.Algorithm{concurrency.Gradient2, concurrency.AIMD}).Draw(t, "algorithm")
@@ -408,7 +408,7 @@ func TestSlots(outer *testing.T) {
 
 // TestLeaseIDs: a slot has one lease id.
 func TestLeaseIDs(t *testing.T) {
-	p := policy.Policy{Name: "p", Kind: policy.Guarded, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
+	p := policy.Policy{Name: "p", Kind: policy.Concurrency, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
 	j := newJournal(t, DefaultSettings(), p)
 	a := j.apply(Digest{}, &Admit{Policy: "p", Nonce: [16]byte{0xab, 15: 0xcd}}).Results[1].Admission
 	const id = "3001-ab0000000000000000000000000000cd"
@@ -430,7 +430,7 @@ func TestLeaseIDs(t *testing.T) {
 
 // TestSlotExpiryQueueStaysShort checks that heartbeats do not make the slots' expiry queue grow.
 func TestSlotExpiryQueueStaysShort(t *testing.T) {
-	p := policy.Policy{Name: "p", Kind: policy.Guarded, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
+	p := policy.Policy{Name: "p", Kind: policy.Concurrency, MaxKeys: 10, Guard: concurrency.DefaultConfig()}
 	p.Guard.MinLimit, p.Guard.InitialLimit = 20, 20
 	j := newJournal(t, DefaultSettings(), p)
 	var ids []string
@@ -461,7 +461,7 @@ func TestRequestBounds(t *testing.T) {
 	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1000, Burst: 9})
 	gcra.MaxKeys, gcra.OnMaxKeys = 2, policy.Deny
 	both := gcra
-	both.Name, both.Kind, both.Guard = "both", policy.Guarded, concurrency.DefaultConfig()
+	both.Name, both.Kind, both.Guard = "both", policy.Concurrency, concurrency.DefaultConfig()
 	j := newJournal(t, s, gcra, both, fixed("window", 9, 1000))
 	check := func(name string, keys ...string) Result {
 		t.Helper()
@@ -490,9 +490,9 @@ func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 	gcra := strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e9, Burst: 3}
 	slower := gcra
 	slower.Limit, slower.Burst = 0.5, 2
-	bucket := strategy.Params{Name: strategy.TokenBucket, Capacity: 1, RefillPerSec: 1}
+	bucket := strategy.Params{Name: strategy.TokenBucket, Burst: 1, Limit: 1, Period: 1000}
 	cells, window, meter := rated("p", gcra), fixed("p", 3, 1e9), fixed("p", 3, 1e9)
-	meter.Strategy, meter.Kind, meter.Meter = "", policy.Meter, policy.TokenBudget
+	meter.Overdraft = true
 	less, longer := meter, meter
 	less.Limit, longer.Cadence.Period = 2, 2e9
 	put := func(p policy.Policy) Policies { return Policies{Put: []policy.Policy{p}} }
@@ -517,7 +517,7 @@ func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 			j.now = 1
 			// use charges a key and returns what it has left then.
 			use := func(key string) int64 {
-				if tc.first.Kind == policy.Meter {
+				if tc.first.Overdraft {
 					return j.apply(NewDebit("p", key, 1)).Results[0].Decisions[0].Remaining
 				}
 				return j.apply(NewCheck("p", 1, key)).Results[0].Decisions[0].Remaining
@@ -558,7 +558,7 @@ func TestKeyStatesAreRemovedWithTheirPolicy(t *testing.T) {
 // has made it expire earlier. That includes a replica that was restored after the change, and so
 // has no cached expiry times.
 func TestSweepsAgree(t *testing.T) {
-	bucket := strategy.Params{Name: strategy.TokenBucket, Capacity: 10, RefillPerSec: 0.01}
+	bucket := strategy.Params{Name: strategy.TokenBucket, Burst: 10, Limit: 0.01, Period: 1000}
 	j := newJournal(t, DefaultSettings(), rated("p", bucket))
 	j.now = 1
 	c := NewCheck("p", 1, "a", "b", "c")
@@ -569,7 +569,7 @@ func TestSweepsAgree(t *testing.T) {
 	}
 	j.apply(c)
 	sweep()
-	bucket.RefillPerSec = 1
+	bucket.Limit = 1
 	j.apply(Policies{Put: []policy.Policy{rated("p", bucket)}})
 	j.apply(c)
 	other := thaw(t, j.m.Freeze())

@@ -71,14 +71,14 @@ func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 		return
 	}
 	id := e.countOf(p, key, now)
-	if p.Kind == policy.Fair { // What a tenant may use depends on all other tenants.
+	if p.Kind == policy.FairShare { // What a tenant may use depends on all other tenants.
 		id = countID{table: id.table, window: e.m.fair.currentWindow(p, now), allKeys: true}
 	}
 	reserved := int64(e.reserved[id])
 	if reserved == 0 || needed > d.Remaining+reserved {
 		return
 	}
-	if d.Remaining == 0 && d.Reason == strategy.ReasonLimit && p.Kind != policy.Fair {
+	if d.Remaining == 0 && d.Reason == strategy.ReasonLimit && p.Kind != policy.FairShare {
 		// The key's debt may be larger than all that its reservations can give back.
 		if s := e.m.keyCounterOf(p).usageOf(p, &x.resolvedKey, now); int64(s.Used-s.ToppedUp)-reserved+needed > d.Limit {
 			return

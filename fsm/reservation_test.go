@@ -23,12 +23,12 @@ const (
 	modelLimit    = 100
 	modelWindow   = 1000
 	modelPolicies = `version: 2
-limiters:
+policies:
   window: {strategy: fixedWindow, limit: 100, period: 1s}
-  tokens: {tokenBudget: {budget: 100, windowMs: 1000}}
-  fair: {fairEscrow: {limit: 100, windowMs: 86400000}}
+  tokens: {limit: 100, period: 1s, overdraft: true}
+  fair: {limit: 100, period: 1d, fairShare: true}
   gcra: {strategy: gcra, limit: 100, period: 8760h, burst: 100}
-  bucket: {strategy: tokenBucket, capacity: 100, refillPerSec: 0.000004}
+  bucket: {strategy: tokenBucket, burst: 100, limit: 0.000004, period: 1s}
   sliding: {strategy: slidingWindow, limit: 100, period: 8760h}
   log: {strategy: slidingWindowLog, limit: 100, period: 8760h}
   several: {strategy: fixedWindow, limit: 100, period: 1s, windows: {year: {strategy: gcra, limit: 100, period: 8760h, burst: 100}}}
@@ -336,7 +336,7 @@ func checkCountsHaveReservedUnits(m *Machine) error {
 				continue
 			}
 			s := m.keyCounterOf(p).usageOf(p, k, m.now)
-			if p.Kind == policy.Fair { // A tenant's status takes the leases of an earlier policy for its own.
+			if p.Kind == policy.FairShare { // A tenant's status takes the leases of an earlier policy for its own.
 				s.Used += s.Leased
 			}
 			if reserved := m.reservations.reserved[h.count]; s.Used < reserved {
@@ -399,7 +399,7 @@ func TestCountersOfReservations(t *testing.T) {
 // Nodes and edges repeat denials with other reasons than RESERVED, so a settlement must not be able to end one.
 func TestReservedWithUnreturnableCredits(t *testing.T) {
 	p := fixed("p", 100, 100_000)
-	p.Kind, p.Batch = policy.Federated, 16
+	p.Leasing.ByNodes, p.FleetLeases = true, true
 	j := newJournal(t, DefaultSettings(), p)
 	j.apply(&FleetLease{Policy: "p", Key: "k", Wants: 30})
 	r := reserveOne(j, "p", "k", 70)

@@ -148,10 +148,10 @@ func (s *extremeGenerator) changePolicies(n int) Command {
 		p := s.policy(fmt.Sprint("p", (first+i)%3))
 		switch s.one("forRegions", 5) {
 		case 3:
-			p = policy.Policy{Name: p.Name, Kind: policy.Guarded, MaxKeys: 9, Guard: concurrency.DefaultConfig()}
+			p = policy.Policy{Name: p.Name, Kind: policy.Concurrency, MaxKeys: 9, Guard: concurrency.DefaultConfig()}
 		case 4:
 			p = fixed(p.Name, 1000, 100)
-			p.Kind, p.Batch, p.RegionMinimum = policy.Federated, 16, pick(s.generator, "reserve", policy.Whole/4, 0)
+			p.Leasing.ByNodes, p.FleetLeases, p.RegionMinimum = true, true, pick(s.generator, "reserve", policy.Whole/4, 0)
 		}
 		if q := s.stretch(p); q.Validate() == nil {
 			p = q
@@ -173,7 +173,7 @@ func (s *extremeGenerator) stretch(p policy.Policy) policy.Policy {
 		p.Rate.Limit = pick(s.generator, "rateLimit", p.Rate.Limit, strategy.MaxNumber)
 		p.Rate.Period = pick(s.generator, "ratePeriod", p.Rate.Period, float64(escrow.MaxPeriod))
 	}
-	if g := &p.Guard; p.Kind == policy.Guarded {
+	if g := &p.Guard; p.Kind == policy.Concurrency {
 		g.MaxLimit = pick(s.generator, "maxLimit", g.MaxLimit, concurrency.MaxMaxLimit)
 		g.Heartbeat = pick(s.generator, "heartbeat", concurrency.MaxHeartbeat, concurrency.MinHeartbeat)
 		switch s.one("guard", 4) {

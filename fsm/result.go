@@ -121,9 +121,9 @@ type LeaseResponse struct {
 	RetryAfter clock.Millis
 	// Outlook summarizes the demand that all holders of the budget expect.
 	Outlook escrow.Outlook
-	// Tier is the policy's tier if the policy makes edges adapt their batch sizes, and nil
+	// Leasing is the policy's tier if the policy makes edges adapt their batch sizes, and nil
 	// otherwise. It must not be modified.
-	Tier *policy.Tier
+	Leasing *policy.Leasing
 	// TenantShare is the tenant's weighted share of the budget, or the credits that the tenant
 	// already has if that is more. Headroom is how much of TenantShare can still be granted. Both
 	// are 0 unless the policy is Fair.

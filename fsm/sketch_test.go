@@ -22,16 +22,16 @@ import (
 // and 20 units in 10 s.
 var floodedPolicies = map[string]string{
 	"fixedWindow":      "{strategy: fixedWindow, limit: 20, period: 10s}",
-	"quota":            "{strategy: quota, limit: 20, resetCadence: fixed, period: 10s, anchor: 333}",
-	"federated":        "{strategy: fixedWindow, limit: 20, period: 10s, federated: {}}",
+	"quota":            "{limit: 20, period: 10s, anchor: 333}",
+	"federated":        "{strategy: fixedWindow, limit: 20, period: 10s, leasing: {}, fleetLeases: true, failOpen: false}",
 	"gcra":             "{strategy: gcra, limit: 20, period: 10s}",
-	"tokenBucket":      "{strategy: tokenBucket, capacity: 20, refillPerSec: 2}",
-	"leakyBucket":      "{strategy: leakyBucket, ratePerSec: 2, maxQueueMs: 9500}",
+	"tokenBucket":      "{strategy: tokenBucket, burst: 20, limit: 2, period: 1s}",
+	"leakyBucket":      "{strategy: leakyBucket, limit: 2, period: 1s, maxDelay: 9500ms}",
 	"slidingWindow":    "{strategy: slidingWindow, limit: 20, period: 10s, buckets: 8}",
 	"slidingWindowLog": "{strategy: slidingWindowLog, limit: 20, period: 10s}",
-	"rollingQuota":     "{strategy: quota, limit: 20, resetCadence: rolling, period: 10s}",
-	"tokenBudget":      "{tokenBudget: {budget: 20, windowMs: 10000}}",
-	"fleetBudget":      "{fleetBudget: {budget: 20, windowMs: 10000}}",
+	"rollingQuota":     "{strategy: slidingWindow, limit: 20, period: 10s}",
+	"tokenBudget":      "{limit: 20, period: 10s, overdraft: true}",
+	"fleetBudget":      "{limit: 20, period: 10s, overdraft: true}",
 }
 
 const floodedLimit, floodedPeriod = 20, 10_000
@@ -47,7 +47,7 @@ func forEachFlooded(t *testing.T, maxKeys int, test func(*testing.T, policy.Poli
 
 // spend returns the command that charges cost to a key of p, if the policy allows it.
 func spend(p *policy.Policy, key string, cost int64) Command {
-	if p.Kind == policy.Meter {
+	if p.Overdraft {
 		return NewDebit(p.Name, key, cost)
 	}
 	return NewCheck(p.Name, cost, key)
@@ -138,7 +138,7 @@ func (o *sketchOracle) lease(t *rapid.T) {
 	var c Command = &Exchange{
 		EdgeID: fmt.Sprint(o.seq), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: key, Want: escrow.Credits(want)}},
 	}
-	if o.p.Kind == policy.Federated && rapid.Bool().Draw(t, "fleet") {
+	if o.p.FleetLeases && rapid.Bool().Draw(t, "fleet") {
 		c = &FleetLease{Policy: "p", Key: key, Wants: want}
 	}
 	r, granted := one(t, o.full, o.now, c), escrow.Credits(0)
@@ -301,7 +301,7 @@ func TestOnMaxKeys(t *testing.T) {
 	}
 	forEachFlooded(t, 1, test)
 	t.Run("fair", func(t *testing.T) {
-		test(t, policiesOfFile(t, "  p: {fairEscrow: {limit: 20, windowMs: 10000, maxKeys: 1}}")[0])
+		test(t, policiesOfFile(t, "  p: {limit: 20, period: 10s, fairShare: true, maxKeys: 1}")[0])
 	})
 }
 
@@ -384,7 +384,7 @@ func TestSketchFollowsPolicyChanges(t *testing.T) {
 // The client of a Fleet lease may spend it until the end that it was told, so no change of the
 // policy or the clock gives its key a new window earlier.
 func TestFleetLeaseInTheSketchKeepsItsWindow(t *testing.T) {
-	p := policiesOfFile(t, "  p: {strategy: fixedWindow, limit: 20, period: 10s, maxKeys: 1, federated: {}}")[0]
+	p := policiesOfFile(t, "  p: {strategy: fixedWindow, limit: 20, period: 10s, maxKeys: 1, leasing: {}, fleetLeases: true, failOpen: false}")[0]
 	shorter := p
 	shorter.Cadence.Period = 1000
 	for name, changes := range map[string][]Command{
@@ -434,7 +434,7 @@ func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
 	// start leases 12 credits to a Fleet client and 8 to an edge, and then changes to the fair policy.
 	start := func(t *testing.T) (j *journal, federated, fair policy.Policy, returnLease func()) {
 		federated, fair = fixed("p", 20, 5000), fixed("p", 20, 5000)
-		federated.Kind, federated.Batch, federated.MaxKeys, fair.Kind = policy.Federated, 1, 1, policy.Fair
+		federated.Leasing.ByNodes, federated.FleetLeases, federated.MaxKeys, fair.Kind = true, true, 1, policy.FairShare
 		j = newJournal(t, DefaultSettings(), federated)
 		j.spend(&federated, "first", 1)
 		j.apply(&FleetLease{Policy: "p", Key: "k", Wants: 12})
@@ -482,7 +482,7 @@ func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
 // A recovery with Reopen keeps what the sketch has counted.
 func TestSketchAcrossRecovery(t *testing.T) {
 	for _, text := range []string{
-		"{strategy: fixedWindow, limit: 20, period: 100d}", "{tokenBudget: {budget: 20, windowMs: 8640000000}}",
+		"{strategy: fixedWindow, limit: 20, period: 100d}", "{limit: 20, period: 100d, overdraft: true}",
 		"{strategy: gcra, limit: 20, period: 100d}", "{strategy: slidingWindowLog, limit: 20, period: 100d}",
 	} {
 		p := policiesOfFile(t, "  p: "+text)[0]

@@ -95,7 +95,7 @@ func TestRestoreChecksContent(t *testing.T) {
 			policyOf(m, "rate").Rate, policyOf(m, "rate").Strategy = strategy.Params{}, ""
 		}, "needs a strategy"},
 		{"impossible parameters", func(m *Machine) { policyOf(m, "rate").Rate.Limit = -1 }, "policy \"rate\""},
-		{"an impossible guard", func(m *Machine) { policyOf(m, "guard").Guard.MinLimit = 0 }, "minLimit"},
+		{"an impossible guard", func(m *Machine) { policyOf(m, "guard").Guard.MinLimit = 0 }, "adaptive.min"},
 		{"an estimate out of range", func(m *Machine) {
 			policyOf(m, "guard").Guard.MinLimit, policyOf(m, "guard").Guard.InitialLimit = 9, 9
 		}, "is outside"},

@@ -223,7 +223,7 @@ func (p *words) cadence() (policy.Strategy, escrow.Cadence) {
 	extra, _ := strconv.ParseInt(tail, 10, 64)
 	kinds := map[string]escrow.Kind{"day": escrow.CalendarDay, "week": escrow.CalendarWeek, "month": escrow.CalendarMonth}
 	if k, ok := kinds[name]; ok {
-		return policy.Quota, escrow.Cadence{Kind: k, OffsetMinutes: int32(extra)}
+		return policy.FixedWindow, escrow.Cadence{Kind: k, OffsetMinutes: int32(extra)}
 	}
 	period, err := strconv.ParseInt(name, 10, 64)
 	if err != nil {
@@ -231,7 +231,7 @@ func (p *words) cadence() (policy.Strategy, escrow.Cadence) {
 	}
 	c := escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(period), Anchor: clock.Millis(extra)}
 	if tail != "" {
-		return policy.Quota, c
+		return policy.FixedWindow, c
 	}
 	return policy.FixedWindow, c
 }

@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"fmt"
-	"maps"
 	"strings"
 	"testing"
 
@@ -35,9 +34,7 @@ func (p *words) size() policy.Size {
 
 // addSize parses a name and a SIZE, and adds them to sizes.
 func (p *words) addSize(sizes *policy.Sizes) {
-	byName, name := maps.Collect(sizes.All()), p.next()
-	byName[name] = p.size()
-	*sizes = policy.SizesOf(byName)
+	sizes.Set(p.next(), p.size())
 }
 
 func (p *words) requested() (r policy.Requested) {

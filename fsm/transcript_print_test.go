@@ -171,10 +171,13 @@ func describePolicy(p PolicyStatus) string {
 	if p.Limit == 0 {
 		s = cmp.Or(string(p.Strategy), "no rate")
 	}
-	if p.Kind != policy.Plain {
+	if p.Kind != policy.Limit {
 		s += ", " + p.Kind.String()
 	}
-	if p.Kind == policy.Guarded {
+	if p.Overdraft {
+		s += ", overdraft"
+	}
+	if p.Kind == policy.Concurrency {
 		s += fmt.Sprintf(", %d slots of %d, last rtt %d", p.Guard.InFlight, p.Guard.Limit, p.Guard.LastRTT)
 	}
 	return s

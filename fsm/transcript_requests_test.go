@@ -3,7 +3,7 @@ package fsm
 import (
 	"encoding/binary"
 	"fmt"
-	"maps"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -24,13 +24,12 @@ func (p *words) policy() policy.Policy {
 		switch w := p.next(); w {
 		case "keys":
 			q.MaxKeys = int(p.number())
-		case "strict", "leased":
-			q.Kind, q.Tier.Mode = policy.TwoTier, policy.Mode(w)
-			if w == "leased" {
-				q.Tier.Batch = 10
-			}
+		case "strict":
+			q.NoDenialCache, q.ThrottleKit.Block = true, "twoTier"
+		case "leased":
+			q.Leasing, q.ThrottleKit.Block = policy.Leasing{ByNodes: true, Batch: 10}, "twoTier"
 		case "federated":
-			q.Kind, q.Batch = policy.Federated, 16
+			q.Leasing.ByNodes, q.FleetLeases = true, true
 		case "minimum":
 			q.RegionMinimum = policy.Whole / 100 * policy.Fraction(p.number())
 		case "plan":
@@ -40,24 +39,24 @@ func (p *words) policy() policy.Policy {
 		case "block-for":
 			q.BlockFor = clock.Millis(p.number())
 		case "window":
-			q.Windows = policy.WindowsOf(append(q.Windows.All(), p.window()))
+			q.Windows = append(q.Windows, p.window())
+			slices.SortFunc(q.Windows, func(a, b policy.Policy) int { return strings.Compare(a.Name, b.Name) })
 		case "never-leases":
-			q.NeverLeases = true
+			q.Leasing.Never = true
 		case "pool":
-			q.Pool, q.Meter = p.next(), policy.FleetBudget
+			if counter := p.next(); counter != q.Name {
+				q.Counter = counter
+			}
 		case "per-key":
 			q.Guard.PerKey = true
 		case "fair":
-			q.Kind = policy.Fair
+			q.Kind = policy.FairShare
 		case "weighs": // adds a pattern with a weight
-			by := maps.Collect(q.Patterns.All())
-			pattern := p.next()
-			by[pattern] = policy.Size{Weight: fair.Weight(p.number())}
-			q.Patterns = policy.SizesOf(by)
+			q.Patterns.Set(p.next(), policy.Size{Weight: fair.Weight(p.number())})
 		case "meter":
-			q.Kind, q.Strategy, q.Meter = policy.Meter, "", policy.TokenBudget
+			q.Overdraft = true
 		case "guard", "aimd":
-			q.Kind, q.Guard = policy.Guarded, concurrency.DefaultConfig()
+			q.Kind, q.Guard = policy.Concurrency, concurrency.DefaultConfig()
 			lowest, highest, _ := strings.Cut(p.next(), "..")
 			q.Guard.MinLimit, _ = strconv.Atoi(lowest)
 			q.Guard.MaxLimit, _ = strconv.Atoi(highest)
@@ -72,13 +71,10 @@ func (p *words) policy() policy.Policy {
 	return q
 }
 
-// window parses NAME RATE [meter] [window-plan NAME SIZE].
+// window parses NAME RATE [window-plan NAME SIZE].
 func (p *words) window() policy.Policy {
 	w := policy.Policy{Name: p.next()}
 	p.rate(&w)
-	if p.accept("meter") {
-		w.Kind, w.Strategy, w.Meter = policy.Meter, "", policy.TokenBudget
-	}
 	if p.accept("window-plan") {
 		p.addSize(&w.Plans)
 	}
@@ -108,9 +104,9 @@ func (p *words) rate(q *policy.Policy) {
 	kind := p.next()
 	r := &q.Rate
 	if kind == "bucket" {
-		r.Name, r.Capacity = strategy.TokenBucket, double()
+		r.Name, r.Burst = strategy.TokenBucket, double()
 		p.next() // refill
-		r.RefillPerSec = double()
+		r.Limit, r.Period = double(), 1000
 	} else {
 		r.Limit = double()
 		p.next() // per

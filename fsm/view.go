@@ -63,7 +63,7 @@ func (m *Machine) indexForStatus(p *policyState) {
 	}
 	m.reservations.rebuild()
 	m.sketches.recountPages()
-	if p.Kind == policy.Fair {
+	if p.Kind == policy.FairShare {
 		m.fair.indexView(p)
 	}
 }
@@ -115,7 +115,7 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 			counters.setSums(&m.countOwnerOf(p).Counters)
 			s := PolicyStatus{Policy: p.Policy, Counters: counters.export(), Local: p.local, SketchBytes: m.sketches.bytes(p.sketchID())}
 			s.KeyRecords, s.OpenReservations = p.keyRecords, m.reservations.countOpen(p)
-			if p.Kind == policy.Fair {
+			if p.Kind == policy.FairShare {
 				m.fair.fillStatus(p, &s)
 			}
 			if p.inherited {

@@ -32,9 +32,9 @@ func BenchmarkGuard(b *testing.B) {
 		once func()
 	}{
 		{"clock", func() { _ = time.Since(base) }},
-		{"fixed", guarded(b, "concurrency: { minLimit: 1000, maxLimit: 1000 }")},
-		{"adaptive", guarded(b, "concurrency: { minLimit: 1000, maxLimit: 2000 }")},
-		{"distributed", guarded(b, "distributedConcurrency: { minLimit: 1000, maxLimit: 2000 }")},
+		{"fixed", guarded(b, "concurrency: { limit: 1000 }")},
+		{"adaptive", guarded(b, "concurrency: { limit: 2000, adaptive: { min: 1000 } }")},
+		{"distributed", guarded(b, "concurrency: { limit: 2000, adaptive: { min: 1000, by: median } }")},
 		{"semaphore", func() { _ = sem.Acquire(ctx, 1); sem.Release(1) }},
 		{"concurrency-limits", func() { l, _ := netflix.Acquire(ctx); l.OnSuccess() }},
 	} {
@@ -61,7 +61,7 @@ func guarded(b *testing.B, block string) (once func()) {
 			panic(err)
 		}
 	}
-	file, err := policy.Parse("bench", []byte("version: 2\nlimiters:\n  db: { "+block+" }\n"))
+	file, err := policy.Parse("bench", []byte("version: 2\npolicies:\n  db: { "+block+" }\n"))
 	must(err)
 	cluster, err := fakecluster.New(fakecluster.Config{ID: "bench", Policies: file.Policies})
 	must(err)

@@ -36,7 +36,7 @@ var draws = map[strategy.Name]func(*rapid.T) oracleCase{
 	strategy.TokenBucket: func(t *rapid.T) oracleCase {
 		capacity, rate := number(t, "capacity", 1, 50), number(t, "refillPerSec", 1, 2000)
 		return oracleCase{
-			params: strategy.Params{Name: strategy.TokenBucket, Capacity: capacity, RefillPerSec: rate},
+			params: strategy.Params{Name: strategy.TokenBucket, Burst: capacity, Limit: rate, Period: 1000},
 			script: "tokenBucket", args: map[string]float64{"capacity": capacity, "refillPerSec": rate},
 			edges: []float64{1000 / rate, capacity * 1000 / rate},
 		}
@@ -49,7 +49,7 @@ var draws = map[strategy.Name]func(*rapid.T) oracleCase{
 			edges: []float64{period},
 		}
 	},
-	strategy.SlidingWindow: func(t *rapid.T) oracleCase { return sliding(t, strategy.SlidingWindow) },
+	strategy.SlidingWindow: sliding,
 	strategy.SlidingWindowLog: func(t *rapid.T) oracleCase {
 		limit, period := float64(rapid.IntRange(1, 50).Draw(t, "limit")), length(t)
 		return oracleCase{
@@ -58,12 +58,7 @@ var draws = map[strategy.Name]func(*rapid.T) oracleCase{
 			edges: []float64{period},
 		}
 	},
-	strategy.Quota: func(t *rapid.T) oracleCase {
-		if rapid.IntRange(0, 4).Draw(t, "kind") == 0 {
-			return sliding(t, strategy.Quota)
-		}
-		return calendar(t)
-	},
+	"quota": calendar,
 }
 
 // clockStep is how far apart, in ms, instants are that doubles can hold from 2004 to 2039.
@@ -85,10 +80,10 @@ func fastGCRA(t *rapid.T, limit, period, burst float64) oracleCase {
 }
 
 // sliding draws a sliding window, or a quota that is rolling, which is one.
-func sliding(t *rapid.T, name strategy.Name) oracleCase {
+func sliding(t *rapid.T) oracleCase {
 	limit, period, buckets := number(t, "limit", 1, 50), length(t), rapid.IntRange(1, 30).Draw(t, "buckets")
 	return oracleCase{
-		params: strategy.Params{Name: name, Limit: limit, Period: period, Buckets: buckets, Rolling: name == strategy.Quota},
+		params: strategy.Params{Name: strategy.SlidingWindow, Limit: limit, Period: period, Buckets: buckets},
 		script: "slidingWindow", args: map[string]float64{"limit": limit, "windowMs": period, "buckets": float64(buckets)},
 		edges: []float64{period, period / float64(buckets), period + period/float64(buckets)},
 	}
@@ -120,7 +115,7 @@ func calendar(t *rapid.T) oracleCase {
 		}
 		w.window = func(now int64) (int64, int64) { return civil(c, now) }
 	}
-	w.params = strategy.Params{Name: strategy.Quota, Limit: limit, Cadence: c}
+	w.params = strategy.Params{Name: strategy.FixedWindow, Limit: limit, Cadence: c}
 	return w
 }
 

@@ -28,7 +28,7 @@ var defects = []struct {
 	{
 		name: "a full bucket lacks a part of a token", page: "a token bucket in the ms in which it is full again",
 		params: params{
-			strategy.Params{Name: strategy.TokenBucket, Capacity: 29, RefillPerSec: 1160},
+			strategy.Params{Name: strategy.TokenBucket, Burst: 29, Limit: 1160, Period: 1000},
 			map[string]float64{"capacity": 29, "refillPerSec": 1160},
 		},
 		asks: []ask{{Cost: 29}, {After: 25, Cost: 29}}, theirs: 29, ours: 58,
@@ -58,7 +58,7 @@ var defects = []struct {
 	{
 		name: "the same time refills a bucket twice", page: "It never runs back",
 		params: params{
-			strategy.Params{Name: strategy.TokenBucket, Capacity: 2, RefillPerSec: 1}, map[string]float64{"capacity": 2, "refillPerSec": 1},
+			strategy.Params{Name: strategy.TokenBucket, Burst: 2, Limit: 1, Period: 1000}, map[string]float64{"capacity": 2, "refillPerSec": 1},
 		},
 		asks: []ask{{Cost: 1}, {After: -1000, Cost: 1}, {After: 1000, Cost: 1}}, theirs: 3, ours: 2,
 	},

@@ -1,68 +1,136 @@
 package policy
 
 import (
+	"fmt"
+	"regexp"
+	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/timezone"
 )
 
-// calendarKinds maps the calendar values of resetCadence to their kinds.
-var calendarKinds = map[string]escrow.Kind{
-	escrow.CalendarDay.String():   escrow.CalendarDay,
-	escrow.CalendarWeek.String():  escrow.CalendarWeek,
-	escrow.CalendarMonth.String(): escrow.CalendarMonth,
+// usualLengths has a duration near to each calendar period, as advice for the strategies that need one.
+var usualLengths = map[escrow.Kind]string{
+	escrow.CalendarDay: "1d", escrow.CalendarWeek: "7d", escrow.CalendarMonth: "30d", escrow.CalendarQuarter: "91d",
+	escrow.CalendarYear: "365d",
 }
+
+// weekdays has the values of weekStartsOn, by their numbers.
+var weekdays = []string{"sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"}
 
 // monday is the first day of the week unless a policy says otherwise.
 const monday = 1
 
-// readCalendar reads the keys of a calendar cadence of the given kind.
-func (m section) readCalendar(kind escrow.Kind) escrow.Cadence {
-	c := escrow.Cadence{Kind: kind, OffsetMinutes: int32(m.whole("offsetMinutes", -840, 840, 0)), Zone: m.zone()}
+// maxOffsetMinutes bounds the offset of a time zone from UTC, in both directions.
+const maxOffsetMinutes = 840
+
+// calendarKindOf returns the kind of a period that is written as a word, such as month.
+func calendarKindOf(period *node) (k escrow.Kind, ok bool) {
+	k, ok = escrow.ParseKind(period.value)
+	return k, ok && k != escrow.Fixed
+}
+
+// readCadence reads the period of a limit with fixed windows, and the keys that place those windows. Its second
+// result is like that of readLimit.
+func (m section) readCadence() (c escrow.Cadence, what string) {
+	const want = "a duration such as 30s, 1m or 1h30m, or day, week, month, quarter or year"
+	e := m.find("period")
+	if e == nil {
+		m.reportMissing("period", want)
+		return c, ""
+	}
+	kind, isCalendar := calendarKindOf(&e.node)
+	if !isCalendar && !strings.ContainsAny(e.node.value, "0123456789") && durationsByName[e.node.value] == "" {
+		m.reject(e.node.line, m.at.to(e.key), "got %v: must be %s", &e.node, want)
+		return c, ""
+	}
+	if !isCalendar {
+		c = escrow.Cadence{Kind: escrow.Fixed, Period: m.millis("period", 1, escrow.MaxPeriod, 0)}
+		c.Anchor = m.anchor(c.Period)
+		return c, "a fixedWindow whose period is a duration"
+	}
+	c.Kind = kind
+	c.OffsetMinutes, c.Zone = m.readTimezone()
 	switch kind {
 	case escrow.CalendarWeek:
-		c.WeekStart = int32(m.whole("weekStartsOn", 0, 6, monday))
+		c.WeekStart = m.readWeekStart()
 	case escrow.CalendarMonth:
 		c.BillingDays = m.boolean("billingDays")
 	}
-	return c
+	return c, "a fixedWindow with the period " + kind.String()
 }
 
-// zone compiles the zone that the key timezone names. It returns "" if the key is absent or invalid.
-func (m section) zone() escrow.Zone {
+// anchor reads the instant to which fixed windows are aligned. Any window start is an equivalent
+// anchor, so anchor returns the one in [0, period), as Policy requires.
+func (m section) anchor(period escrow.Millis) escrow.Millis {
+	a := escrow.Millis(m.whole("anchor", -int64(escrow.MaxCredits), int64(escrow.MaxCredits), 0))
+	if period == 0 {
+		return 0
+	}
+	return (a%period + period) % period
+}
+
+// readWeekStart reads the key weekStartsOn, which is the name or the number of a day.
+func (m section) readWeekStart() int32 {
+	if e := m.find("weekStartsOn"); e != nil && e.node.kind == number {
+		return int32(m.whole(e.key, 0, int64(len(weekdays)-1), monday))
+	}
+	day, _ := m.choice("weekStartsOn", weekdays[monday], "got", weekdays)
+	return int32(slices.Index(weekdays, day))
+}
+
+var utcOffset = regexp.MustCompile(`^([+-])(\d\d):([0-5]\d)$`)
+
+// readTimezone reads the key timezone, which is an offset from UTC or the name of a zone. At most one result is set.
+func (m section) readTimezone() (offsetMinutes int32, _ escrow.Zone) {
 	e := m.find("timezone")
 	if e == nil {
-		return ""
+		return 0, ""
 	}
-	at := m.at.to("timezone")
-	if e.node.kind != text {
-		m.reject(e.node.line, at, "got %v: must be the name of a time zone, such as Europe/Paris", &e.node)
-		return ""
+	if match := utcOffset.FindStringSubmatch(e.node.value); match != nil {
+		hours, _ := strconv.Atoi(match[1] + match[2])
+		minutes, _ := strconv.Atoi(match[1] + match[3])
+		if offset := 60*hours + minutes; max(offset, -offset) <= maxOffsetMinutes {
+			return int32(offset), ""
+		}
 	}
-	if m.find("offsetMinutes") != nil {
-		m.reject(e.node.line, at, "got %v and offsetMinutes: keep one of the two", &e.node)
+	if e.node.kind != text || strings.HasPrefix(e.node.value, "+") || strings.HasPrefix(e.node.value, "-") {
+		m.reject(e.node.line, m.at.to(e.key),
+			`got %v: must be the name of a time zone, such as Europe/Paris, or an offset from "-14:00" to "+14:00"`, &e.node)
+		return 0, ""
 	}
-	z, err := timezone.Compile(e.node.value)
+	zone, err := timezone.Compile(e.node.value)
 	if err != nil {
-		m.reject(e.node.line, at, "%v", err)
+		m.reject(e.node.line, m.at.to(e.key), "%v", err)
 	}
-	return z
+	return 0, zone
 }
 
-// calendar writes the keys that readCalendar reads.
-func (w *writer) calendar(c escrow.Cadence) {
-	if c.Zone != "" {
-		w.word("timezone", strconv.Quote(c.Zone.Name()), "")
-	} else {
-		w.intOr("offsetMinutes", int64(c.OffsetMinutes), 0)
+// formatOffset returns the value of timezone for an offset east of UTC.
+func formatOffset(minutes int32) string {
+	sign := '+'
+	if minutes < 0 {
+		sign, minutes = '-', -minutes
 	}
+	return fmt.Sprintf(`"%c%02d:%02d"`, sign, minutes/60, minutes%60)
+}
+
+// cadence writes the keys that readCadence reads.
+func (w *writer) cadence(c escrow.Cadence) {
+	if c.Kind == escrow.Fixed {
+		w.word("period", formatDuration(c.Period), "")
+		w.wordIf(c.Anchor != 0, "anchor", strconv.FormatInt(int64(c.Anchor), 10))
+		return
+	}
+	w.word("period", c.Kind.String(), "")
+	w.wordIf(c.Zone != "", "timezone", strconv.Quote(c.Zone.Name()))
+	w.wordIf(c.OffsetMinutes != 0, "timezone", formatOffset(c.OffsetMinutes))
 	if c.Kind == escrow.CalendarWeek {
-		w.intOr("weekStartsOn", int64(c.WeekStart), monday)
+		w.word("weekStartsOn", weekdays[c.WeekStart], weekdays[monday])
 	}
-	if c.BillingDays {
-		w.word("billingDays", "true", "")
-	}
+	w.flag("billingDays", c.BillingDays)
 }
 
 // These notes explain the changes of a cadence that do not restart the windows.

@@ -2,56 +2,71 @@ package policy
 
 import (
 	"slices"
-	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
-func parseCalendarPolicy(text string) ([]Policy, error) {
-	f, err := Parse("test", []byte("version: 2\nlimiters:\n  p: "+text+"\n"))
-	return f.Policies, err
-}
-
-func TestCalendarsSurviveFormat(t *testing.T) {
-	for _, text := range []string{
-		"{strategy: quota, limit: 5, resetCadence: calendar-week, timezone: Etc/GMT+5, weekStartsOn: 0}",
-		"{strategy: quota, limit: 5, resetCadence: calendar-month, timezone: Europe/Paris, billingDays: true}",
-		"{tokenBudget: {budget: 5, resetCadence: calendar-month, timezone: Europe/Paris, billingDays: true}}",
-		"{fleetBudget: {budget: 5, resetCadence: calendar-week, offsetMinutes: 60}}",
+func TestCalendars(t *testing.T) {
+	for _, tc := range []struct {
+		keys string
+		want escrow.Cadence // without its Zone
+		zone string
+	}{
+		{"period: day", escrow.Cadence{Kind: escrow.CalendarDay}, ""},
+		{"period: quarter", escrow.Cadence{Kind: escrow.CalendarQuarter}, ""},
+		{"period: year, timezone: UTC", escrow.Cadence{Kind: escrow.CalendarYear}, "UTC"},
+		{"period: month, timezone: Europe/Paris, billingDays: true, overdraft: true",
+			escrow.Cadence{Kind: escrow.CalendarMonth, BillingDays: true}, "Europe/Paris"},
+		{"period: week", escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 1}, ""},
+		{"period: week, weekStartsOn: sunday, timezone: Etc/GMT+5", escrow.Cadence{Kind: escrow.CalendarWeek}, "Etc/GMT+5"},
+		{"period: week, weekStartsOn: wednesday", escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 3}, ""},
+		{"period: week, weekStartsOn: saturday", escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 6}, ""},
+		{"period: week, weekStartsOn: 0", escrow.Cadence{Kind: escrow.CalendarWeek}, ""},
+		{`period: day, timezone: "+00:00"`, escrow.Cadence{Kind: escrow.CalendarDay}, ""},
+		{`period: day, timezone: "+05:45", counter: team`, escrow.Cadence{Kind: escrow.CalendarDay, OffsetMinutes: 345}, ""},
+		{`period: day, timezone: "-00:30"`, escrow.Cadence{Kind: escrow.CalendarDay, OffsetMinutes: -30}, ""},
+		{`period: day, timezone: "-09:30"`, escrow.Cadence{Kind: escrow.CalendarDay, OffsetMinutes: -570}, ""},
+		{`period: day, timezone: "-14:00"`, escrow.Cadence{Kind: escrow.CalendarDay, OffsetMinutes: -840}, ""},
+		{"period: day, timezone: +14:00", escrow.Cadence{Kind: escrow.CalendarDay, OffsetMinutes: 840}, ""},
 	} {
-		all, err := parseCalendarPolicy(text)
-		if err != nil || all[0].Validate() != nil {
-			t.Fatalf("%s: %v", text, err)
+		all := mustParse(t, nativeFile("limit: 5, "+tc.keys))
+		got, zone := all[0].Cadence, all[0].Cadence.Zone.Name()
+		got.Zone = ""
+		if got != tc.want || zone != tc.zone {
+			t.Errorf("%s: got %+v in the zone %q, want %+v in %q", tc.keys, got, zone, tc.want, tc.zone)
 		}
-		if again, err := Parse("formatted", Format(all)); err != nil || !slices.Equal(again.Policies, all) {
-			t.Errorf("%s changes when it is formatted: %v\n%s", text, err, Format(all))
-		}
+		checkRoundTrip(t, all)
 	}
 }
 
 func TestCalendarProblems(t *testing.T) {
-	for text, want := range map[string]string{
-		"{strategy: quota, limit: 5, resetCadence: calendar-day, timezone: Mars/Olympus}":          "unknown time zone",
-		"{strategy: quota, limit: 5, resetCadence: calendar-day, timezone: 1}":                     "name of a time zone",
-		"{strategy: quota, limit: 5, resetCadence: calendar-day, timezone: UTC, offsetMinutes: 5}": "keep one of the two",
-		"{strategy: quota, limit: 5, resetCadence: calendar-day, billingDays: true}":               "does not use it",
-		"{strategy: fixedWindow, limit: 5, period: 24h, timezone: UTC}":                            "does not use it",
-		"{tokenBudget: {budget: 5, windowMs: 1000, timezone: UTC}}":                                "does not use it",
-		"{tokenBudget: {budget: 5, windowMs: 1000, resetCadence: calendar-day}}":                   "keep one of the two",
-		"{tokenBudget: {budget: 5, resetCadence: rolling}}":                                        "calendar-day",
-		"{fleetBudget: {budget: 5, resetCadence: calendar-month, billingDays: true}}":              "needs a tokenBudget",
+	const badOffset = `or an offset from "-14:00" to "+14:00"`
+	for _, tc := range []struct{ keys, want string }{
+		{"period: day, timezone: Mars/Olympus", "unknown time zone"},
+		{"period: day, timezone: 1", "name of a time zone"},
+		{`period: day, timezone: "+14:01"`, badOffset},
+		{`period: day, timezone: "-15:00"`, badOffset},
+		{`period: day, timezone: "+01:60"`, badOffset},
+		{`period: day, timezone: "+1"`, badOffset},
+		{"period: week, weekStartsOn: 7", "from 0 to 6"},
+		{"period: week, weekStartsOn: weekend", "must be one of sunday, monday,"},
+		{"period: month, weekStartsOn: monday", "does not use it"},
+		{"period: day, billingDays: true", "does not use it"},
+		{"period: quarter, billingDays: true", "does not use it"},
+		{"period: 24h, timezone: UTC", "does not use it"},
+		{"period: rolling", "or day, week, month, quarter or year"},
+		{"period: day, strategy: gcra", "only the strategy fixedWindow follows the calendar"},
+		{"period: day, fairShare: true", "with a duration as its period"},
+		{"period: month, billingDays: true, counter: team", "excludes billingDays"},
 	} {
-		if _, err := parseCalendarPolicy(text); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%s: got %v, want %q", text, err, want)
-		}
+		checkRejected(t, nativeFile("limit: 5, "+tc.keys), tc.want)
 	}
 }
 
 func TestPlanExplainsNewZone(t *testing.T) {
-	for _, format := range []string{
-		"{strategy: quota, limit: 5, resetCadence: calendar-day, ZONE}", "{tokenBudget: {budget: 5, resetCadence: calendar-day, ZONE}}",
-	} {
-		before, _ := parseCalendarPolicy(strings.Replace(format, "ZONE", "offsetMinutes: 60", 1))
-		after, _ := parseCalendarPolicy(strings.Replace(format, "ZONE", "timezone: Europe/Paris", 1))
+	for _, base := range []string{"limit: 5, period: day, ", "limit: 5, period: quarter, overdraft: true, "} {
+		before, after := mustParse(t, nativeFile(base+`timezone: "+01:00"`)), mustParse(t, nativeFile(base+"timezone: Europe/Paris"))
 		if c := Plan(before, after, false)[0]; !slices.Equal(c.Notes, []string{noteZone}) {
 			t.Errorf("got the plan\n%v", c)
 		}

@@ -122,7 +122,7 @@ func (p *Policy) EnvoyDomain() string { return unescape(strings.TrimSuffix(p.Nam
 // IsOverride reports whether p is a policy for limit overrides; see OverrideName.
 func (p *Policy) IsOverride() bool {
 	_, rest, _ := strings.Cut(p.Name, "/")
-	return p.Kind == Plain && p.Cadence.Period > 0 && rest == "~"+formatDuration(p.Cadence.Period)
+	return p.Kind == Limit && p.Cadence.Period > 0 && rest == "~"+formatDuration(p.Cadence.Period)
 }
 
 // A Unit is one of Envoy's named rate limit periods.

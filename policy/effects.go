@@ -1,13 +1,11 @@
 package policy
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // These notes explain the effects of a policy change to the operator. The state machine implements
@@ -19,31 +17,35 @@ const (
 	noteLease  = "busy keys can be leased: edges that cannot reach the cluster keep spending their leased credits for up to "
 	noteRecall = "the lower limit applies immediately, including to the current windows: edges return their excess credits, " +
 		"and unreachable edges stop within "
-	noteRevoke   = "every key restarts with no usage as soon as none of its credits are leased, at the latest after "
-	noteStrategy = "the strategy's name changes, but its windows and behavior stay the same"
-	noteReset    = "every key is reset: earlier usage no longer counts, so up to one additional limit may be admitted"
-	notePrefix   = "every key continues with its count under the prefix %q; " +
-		"its usage under the prefix %q no longer counts for this policy"
+	noteRevoke  = "every key restarts with no usage as soon as none of its credits are leased, at the latest after "
+	noteReset   = "every key is reset: earlier usage no longer counts, so up to one additional limit may be admitted"
+	noteCounter = "every key continues with its count under the counter %q; " +
+		"its usage under the counter %q no longer counts for this policy"
 	noteCounts        = "the new parameters apply immediately, and usage so far still counts"
-	noteTier          = "nodes use the new tier from their next request on; credits that they hold may be spent until their leases end"
-	noteBatch         = "nodes request batches of the new size from now on"
+	noteLeasing       = "nodes follow the new leasing from their next request on; credits that they hold may be spent until their leases end"
+	noteOverdraft     = "a request is admitted from now on as long as one unit is left, so a key may exceed its limit by less than one cost"
+	noteNoOverdraft   = "a request is admitted from now on only if its whole cost fits"
+	noteFailOpen      = "during an outage, the node's --fail decides checks"
+	noteNoFailOpen    = "during an outage, nodes deny checks even with --fail open"
+	noteFleetLeases   = "clients of the Fleet service can lease credits, which cannot be recalled"
+	noteNoFleetLeases = "the Fleet service refuses the policy; credits that its clients hold may be spent until their window ends"
+	noteOrigin        = "only the services of throttlekit.v1 are affected, which refuse some RPCs and report a strategy by the key throttlekit"
+	noteDescription   = "only the description changes, which has no effect on requests"
 	noteRegionMinimum = "each region uses the new guaranteed minimum when it receives the update; " +
 		"the root withholds the larger of the old and new minimum until that window ends"
-	noteKeepsCounts = "usage so far still counts; only a token budget admits the request that crosses the limit"
-	noteMeter       = "the block's name changes, but its meaning stays the same"
-	noteGuard       = "the new bounds apply immediately: held slots are kept, and the estimated limit is clamped to the bounds"
-	noteUnguarded   = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"
-	noteNoRate      = "from now on only concurrency is limited"
-	noteRate        = "until now only concurrency was limited: every key starts with no usage"
-	noteRules       = "the new rules apply immediately, in their new order"
-	noteNoRules     = "requests that Envoy sends for this domain are no longer limited"
-	noteCache       = "denials are cached for up to 1s from now on"
-	noteNoCache     = "denials are no longer cached: each repeated denial costs a command in the log"
-	noteNoLeasing   = "edges return their credits, and each request costs a command in the log from now on"
-	noteMoreKeys    = "more keys are accepted immediately"
-	noteFewerKeys   = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
-	noteDelete      = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
-	noteKept        = "not in the file: kept"
+	noteGuard     = "the new bounds apply immediately: held slots are kept, and the estimated limit is clamped to the bounds"
+	noteUnguarded = "held slots expire within 2s, and permits and shares within 30s, because they can no longer be renewed"
+	noteNoRate    = "from now on only concurrency is limited"
+	noteRate      = "until now only concurrency was limited: every key starts with no usage"
+	noteRules     = "the new rules apply immediately, in their new order"
+	noteNoRules   = "requests that Envoy sends for this domain are no longer limited"
+	noteCache     = "denials are cached for up to 1s from now on"
+	noteNoCache   = "denials are no longer cached: each repeated denial costs a command in the log"
+	noteNoLeasing = "edges return their credits, and each request costs a command in the log from now on"
+	noteMoreKeys  = "more keys are accepted immediately"
+	noteFewerKeys = "keys that are in use stay; onMaxKeys applies to new ones until there are fewer than the new bound"
+	noteDelete    = "requests for the policy are refused immediately; credits that edges hold may be spent until their leases end"
+	noteKept      = "not in the file: kept"
 
 	noteStrict = "cannot be leased, so each request goes through the log: "
 
@@ -77,22 +79,19 @@ const (
 // a rate strategy, or "" if they are not counted.
 func countingMethod(p *Policy) string {
 	switch {
-	case p.Kind == Fair:
+	case p.Kind == FairShare:
 		return inShares
-	case p.UsesLedger() || p.Kind == Meter:
+	case p.HasFixedWindows():
 		return inWindows
 	}
 	return string(p.Rate.Name)
 }
 
-// countName returns the name of the count that p draws on: its prefix if it has one, and otherwise its own name.
-func countName(p *Policy) string { return cmp.Or(p.Pool, p.Name) }
-
 // isLeasable reports whether the notes about leased credits apply to p: it counts under its own name in
 // the windows of a ledger, in the tenant shares of a fair.Allocator, or has pending units. Unlike
-// Serves(Lease), it is true for a Guarded policy that uses a ledger.
+// Serves(Lease), it is true for a concurrency limit with fixed windows.
 func isLeasable(p *Policy) bool {
-	return countName(p) == p.Name && (countingMethod(p) == inWindows || p.Serves(Lease))
+	return p.Counter == "" && (countingMethod(p) == inWindows || p.Serves(Lease))
 }
 
 // minLeasedLimit is the smallest limit or burst of which the cluster grants a lease; see
@@ -100,23 +99,15 @@ func isLeasable(p *Policy) bool {
 const minLeasedLimit = escrow.FloorRequests + 4
 
 // leasingNote returns the note that says whether the keys of p can be leased, and if not, why. It is empty
-// for a policy that serves neither checks nor debits, and for one window of another policy.
+// for a policy that serves no charges, and for one window of another policy.
 func leasingNote(p *Policy) string {
 	// Under fixed windows, the batches of a node are exempt from the floor.
-	hasBatches := p.LeasedByNodes() && p.UsesLedger() && p.Kind == TwoTier
+	hasBatches := p.Leasing.Batch > 0 && p.HasFixedWindows()
 	switch size, noun := p.unitsAtOnce(Size{}); {
 	case !p.Serves(Charge) || p.WindowOf != "":
 		return ""
-	case p.Strategy == LeakyBucket:
-		return noteStrict + "a leakyBucket gives each request its own turn"
-	case countName(p) != p.Name:
-		return noteStrict + "the policy's prefix is not its own name"
-	case p.HasWindows():
-		return noteStrict + "the policy has several windows"
-	case p.BlockFor > 0:
-		return noteStrict + "the policy has blockFor"
-	case p.NeverLeases:
-		return noteStrict + "the policy has leasing: never"
+	case !p.GrantsLeases():
+		return noteStrict + p.whyNotLeased()
 	case size >= minLeasedLimit || hasBatches:
 		return noteLease + maxLeaseTTLText(p)
 	case p.hasLeasableSize():
@@ -133,8 +124,8 @@ func (p *Policy) unitsAtOnce(s Size) (units escrow.Credits, noun string) {
 	if p.Rate.HasBurst() {
 		noun = "burst"
 	}
-	if by, err := strategy.New(p.Rate.Resized(s.Limit, s.Burst)); err == nil && !s.Unlimited {
-		units = escrow.Credits(by.Limit())
+	if p.Rate.Name != "" && !s.Unlimited {
+		units = escrow.Credits(p.Rate.Resized(s.Limit, s.Burst).AtOnce())
 	}
 	return units, noun
 }
@@ -195,8 +186,8 @@ func effects(o, n Policy) []string {
 	note(before == "" && after != "", noteRate)
 	note(before != "" && after == "", noteNoRate)
 	note(before != after && before != "" && after != "", noteReset)
-	if before == after && countName(&o) != countName(&n) {
-		notes = append(notes, fmt.Sprintf(notePrefix, countName(&n), countName(&o)))
+	if before == after && o.Counter != n.Counter {
+		notes = append(notes, fmt.Sprintf(noteCounter, n.CounterName(), o.CounterName()))
 	} else if before == after {
 		note(n.Limit > o.Limit, noteRaise)
 		leased := isLeasable(&n)
@@ -208,18 +199,19 @@ func effects(o, n Policy) []string {
 		if !restarts {
 			notes = append(notes, calendarEffects(o.Cadence, n.Cadence)...)
 		}
-		isMeter := o.Kind == Meter || n.Kind == Meter
-		note(n.Strategy != o.Strategy && !isMeter && n.Cadence == o.Cadence && n.Rate == o.Rate, noteStrategy)
-		note(!sameKind && isMeter && !restarts, noteKeepsCounts)
 		note(n.Rate != o.Rate, noteCounts)
 	}
-	note(sameKind && n.Tier != o.Tier && (o.LeasedByNodes() || n.Tier.Mode != Leased || n.LeasedByNodes()), noteTier)
-	note(sameKind && n.Batch != o.Batch, noteBatch)
+	note(sameKind && n.Overdraft && !o.Overdraft, noteOverdraft)
+	note(sameKind && o.Overdraft && !n.Overdraft, noteNoOverdraft)
+	note(n.Leasing != o.Leasing && (n.Leasing.ByNodes || o.Leasing.ByNodes), noteLeasing)
+	note(n.FleetLeases && !o.FleetLeases, noteFleetLeases)
+	note(o.FleetLeases && !n.FleetLeases, noteNoFleetLeases)
+	note(n.NeverFailsOpen && !o.NeverFailsOpen, noteNoFailOpen)
+	note(o.NeverFailsOpen && !n.NeverFailsOpen && n.Serves(Charge), noteFailOpen)
 	note(n.RegionMinimum != o.RegionMinimum, noteRegionMinimum)
-	note(sameKind && n.Meter != o.Meter && countName(&o) == countName(&n), noteMeter)
 	note(sameKind && n.Guard != o.Guard, noteGuard)
 	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)
-	note(sameKind && n.Rules != o.Rules, noteRules)
+	note(sameKind && !slices.EqualFunc(n.Rules, o.Rules, Rule.Equal), noteRules)
 	note(o.NoDenialCache && n.CachesDenials(), noteCache)
 	note(n.NoDenialCache && !o.NoDenialCache, noteNoCache)
 	note(leasingNote(&n) != leasingNote(&o) && leasingNote(&n) != "", leasingNote(&n))
@@ -229,7 +221,11 @@ func effects(o, n Policy) []string {
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
 	note(n.OnMaxKeys != o.OnMaxKeys, overflowNotes[n.Overflow()])
-	return slices.Concat(effectsOnShadow(&o, &n), notes, effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
+	notes = slices.Concat(effectsOnShadow(&o, &n), notes, effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
+	note(len(notes) == 0 && n.ThrottleKit != o.ThrottleKit, noteOrigin)
+	note(len(notes) == 0 && n.Leasing != o.Leasing, noteLeasing)
+	note(len(notes) == 0 && n.Description != o.Description, noteDescription)
+	return notes
 }
 
 // effectsOnSizes returns the notes for the changes of plans and patterns from o to n.
@@ -239,9 +235,8 @@ func effectsOnSizes(o, n *Policy) (notes []string) {
 		before, after := k.format(o), k.format(n)
 		changed = changed || !slices.Equal(before, after)
 		var removed []string
-		kept := sizesByName(*k.of(n))
 		for name := range k.of(o).All() {
-			if _, ok := kept[name]; !ok {
+			if !k.of(n).Has(name) {
 				removed = append(removed, name)
 			}
 		}
@@ -260,12 +255,12 @@ func effectsOnSizes(o, n *Policy) (notes []string) {
 
 // effectsOnWindows returns the notes for the changes of windows from o to n.
 func effectsOnWindows(o, n *Policy) (notes []string) {
-	before := byName(o.Windows.All())
-	for _, w := range n.Windows.All() {
+	before := byName(o.Windows)
+	for _, w := range n.Windows {
 		was, existed := before[w.Name]
 		delete(before, w.Name)
-		was.Plans, was.Patterns, was.NeverLeases = w.Plans, w.Patterns, true
-		w.NeverLeases = true
+		was.Plans, was.Patterns, was.Leasing.Never = w.Plans, w.Patterns, true
+		w.Leasing.Never = true
 		prefix := "window " + w.Name + ": "
 		switch {
 		case !existed && w.Shadow:
@@ -282,7 +277,7 @@ func effectsOnWindows(o, n *Policy) (notes []string) {
 			}
 		}
 	}
-	for _, w := range o.Windows.All() {
+	for _, w := range o.Windows {
 		if _, removed := before[w.Name]; removed {
 			notes = append(notes, "window "+w.Name+": "+noteNoWindow)
 		}

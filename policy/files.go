@@ -1,9 +1,6 @@
 package policy
 
-import (
-	"cmp"
-	"slices"
-)
+import "slices"
 
 // A Source is the content of one policy file. Name identifies the file in error messages.
 type Source struct {
@@ -12,7 +9,7 @@ type Source struct {
 }
 
 // ParseAll reads several policy files as one set of policies. Each file is read as by [Parse], so the files may have different
-// formats and versions, and the defaults of one file do not apply to another. If strict is true, each file is read as by
+// formats, and the defaults of one file do not apply to another. If strict is true, each file is read as by
 // [ParseStrict].
 //
 // It is a problem if two files define the same policy or the same domain of envoyproxy/ratelimit, even with equal contents, and if
@@ -41,7 +38,7 @@ func ParseAll(sources []Source, strict bool) (File, error) {
 	if len(problems.List) > 0 {
 		return File{}, &problems
 	}
-	slices.SortFunc(all.Policies, func(a, b Policy) int { return cmp.Compare(a.Name, b.Name) })
+	slices.SortFunc(all.Policies, compareNames)
 	return all, nil
 }
 

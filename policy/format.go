@@ -8,52 +8,61 @@ import (
 	"strings"
 )
 
-// Format encodes valid policies as a version 2 YAML file. It sorts them by name and omits keys that
+// Format encodes valid policies as a native YAML file. It sorts them by name and omits keys that
 // have their default value. Parse returns the same policies from the result, without warnings, and
 // equal sets of policies give equal bytes.
 func Format(policies []Policy) []byte {
-	sorted := slices.SortedFunc(slices.Values(policies), func(a, b Policy) int { return strings.Compare(a.Name, b.Name) })
-	var b bytes.Buffer
-	b.WriteString("version: 2\nlimiters:")
-	if len(sorted) == 0 {
-		b.WriteString(" {}")
+	var limits, domains bytes.Buffer
+	for _, p := range slices.SortedFunc(slices.Values(policies), compareNames) {
+		if p.Kind == Domain {
+			formatEntry(&domains, p.EnvoyDomain(), settings(p))
+		} else {
+			formatEntry(&limits, p.Name, settings(p))
+		}
 	}
-	b.WriteByte('\n')
-	for _, p := range sorted {
-		fmt.Fprintf(&b, "  %s:\n", formatKey(p.Name))
-		formatSettings(&b, settings(p))
+	b := []byte("version: 2\n")
+	switch {
+	case limits.Len() > 0:
+		b = append(append(b, "policies:\n"...), limits.Bytes()...)
+	case domains.Len() == 0:
+		b = append(b, "policies: {}\n"...)
 	}
-	return b.Bytes()
+	if domains.Len() > 0 {
+		b = append(append(b, "domains:\n"...), domains.Bytes()...)
+	}
+	return b
 }
+
+func compareNames(a, b Policy) int { return strings.Compare(a.Name, b.Name) }
 
 // maxImplicitKey is the length in bytes of the longest key that is written without "? " before it.
 // YAML allows 1024 characters.
 const maxImplicitKey = 1000
 
-// formatSettings writes the keys of one policy, with those of its block last. The block is written
-// even if all of its keys have default values, because it determines the policy's kind.
-func formatSettings(b *bytes.Buffer, list []setting) {
-	for i := 0; i < len(list); {
-		block := list[i].block
-		indent, empty := "    ", true
-		for ; i < len(list) && list[i].block == block; i++ {
-			s := list[i]
-			if s.isDefault {
-				continue
-			}
-			if block != "" && empty {
-				fmt.Fprintf(b, "    %s:\n", block)
-				indent = "      "
-			}
-			if len(s.key) > maxImplicitKey {
-				fmt.Fprintf(b, "%s? %s\n%[1]s: %[3]s\n", indent, s.key, s.value)
-			} else {
-				fmt.Fprintf(b, "%s%s: %s\n", indent, s.key, s.value)
-			}
-			empty = false
+// formatEntry writes one policy or domain with its settings.
+func formatEntry(b *bytes.Buffer, name string, list []setting) {
+	if len(list) == 0 {
+		fmt.Fprintf(b, "  %s: {}\n", formatKey(name))
+		return
+	}
+	fmt.Fprintf(b, "  %s:\n", formatKey(name))
+	block := ""
+	for _, s := range list {
+		if s.isDefault {
+			continue
 		}
-		if block != "" && empty {
-			fmt.Fprintf(b, "    %s: {}\n", block)
+		if s.block != block {
+			block = s.block
+			fmt.Fprintf(b, "    %s:\n", block)
+		}
+		indent := "    "
+		if block != "" {
+			indent += "  "
+		}
+		if len(s.key) > maxImplicitKey {
+			fmt.Fprintf(b, "%s? %s\n%[1]s: %[3]s\n", indent, s.key, s.value)
+		} else {
+			fmt.Fprintf(b, "%s%s: %s\n", indent, s.key, s.value)
 		}
 	}
 }
@@ -65,4 +74,13 @@ func formatKey(name string) string {
 		return name
 	}
 	return strconv.Quote(name)
+}
+
+// formatText is like formatKey, for a value that must be read as a string. It also quotes what
+// another YAML parser may take for a number.
+func formatText(s string) string {
+	if plainKind(s) != text || s[0] >= '0' && s[0] <= '9' {
+		return strconv.Quote(s)
+	}
+	return formatKey(s)
 }

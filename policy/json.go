@@ -19,7 +19,7 @@ func (t *fileParser) parseJSON(data []byte) (node, bool) {
 	}
 	j := jsonParser{fileParser: t, data: data, dec: json.NewDecoder(bytes.NewReader(data)), line: 1}
 	j.dec.UseNumber()
-	return j.value(1, config), true
+	return j.value(1, t.root()), true
 }
 
 // A jsonParser builds nodes from the tokens of a document that is known to be valid JSON.

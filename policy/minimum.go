@@ -1,7 +1,6 @@
 package policy
 
 import (
-	"errors"
 	"fmt"
 	"math"
 	"strings"
@@ -28,51 +27,41 @@ func (f Fraction) String() string { return formatNumber(float64(f) / float64(Who
 // does not know the limit of a key, so RegionMinimum is a fraction of the smallest limit.
 func (p *Policy) MinimumCredits() escrow.Credits { return p.RegionMinimum.Of(p.SmallestLimit()) }
 
-// CountsInWindows reports whether the policy is a rate limit, a quota, a fair share or a token budget whose
-// own limit holds for fixed or calendar windows. Only such a limit can have a guaranteed minimum.
-func (p *Policy) CountsInWindows() bool { return p.UsesLedger() && p.Serves(Check) || p.Kind == Meter }
+// CountsInWindows reports whether the policy serves charges, and its own limit holds for fixed or calendar
+// windows. Only such a limit can have a guaranteed minimum.
+func (p *Policy) CountsInWindows() bool { return p.HasFixedWindows() && p.Serves(Charge) }
 
 // SpendsMinimumFirst reports whether a region spends and leases its guaranteed minimum before it asks
 // the root, which saves round trips. Under all other policies, a region keeps its minimum for the
 // requests that the root cannot admit.
-func (p *Policy) SpendsMinimumFirst() bool { return p.Kind == Federated }
-
-// readRegionMinimum reads the key regionMinimum, which may stand in a policy or in its block.
-func (m section) readRegionMinimum(p *Policy) {
-	e := m.find("regionMinimum")
-	if e == nil {
-		return
-	}
-	x, ok := m.numberOf(e)
-	switch {
-	case !ok || !(x >= 0 && x <= 1):
-		m.reject(e.node.line, m.at.to(e.key), "got %v: must be a fraction of the limit, from 0 to 1", &e.node)
-	case p.RegionMinimum != 0:
-		m.reject(e.line, m.at.to(e.key), "is also set in the policy's block: remove one of the two")
-	default:
-		p.RegionMinimum = Fraction(math.Round(x * float64(Whole)))
-	}
+func (p *Policy) SpendsMinimumFirst() bool {
+	return p.Leasing.ByNodes && p.Cadence.Kind == escrow.Fixed && !p.Overdraft
 }
 
-// checkRegionMinimum returns an error if RegionMinimum is out of range, or does not apply to p.
-func (p *Policy) checkRegionMinimum() error {
+// readRegionMinimum reads the key regionMinimum.
+func (m section) readRegionMinimum() Fraction {
+	share := numberRule{"a fraction of the limit, from 0 to 1", func(x float64) bool { return x >= 0 && x <= 1 }}
+	return Fraction(math.Round(m.number("regionMinimum", share, 0) * float64(Whole)))
+}
+
+// checkRegionMinimum reports a RegionMinimum that is out of range, or does not apply to p.
+func (p *Policy) checkRegionMinimum(c *checker) {
+	const key = "regionMinimum"
 	switch {
 	case p.RegionMinimum == 0:
-		return nil
+		return
 	case p.RegionMinimum > Whole:
-		return fmt.Errorf("a guaranteed minimum of %d millionths exceeds the limit", p.RegionMinimum)
+		c.refuse(key, "%d millionths exceed the limit", p.RegionMinimum)
 	case !p.CountsInWindows():
-		return errors.New("regionMinimum needs a limit with fixed or calendar windows: " +
-			"fixedWindow, a quota that is not rolling, federated, a token budget or a fair share")
+		c.refuse(key, "needs a limit with fixed or calendar windows, and no concurrency: remove it")
 	case p.BlockFor > 0:
-		return errors.New("regionMinimum excludes blockFor, because no cluster knows when a key has used up all minimums")
+		c.refuse(key, "excludes blockFor, because no cluster knows when a key has used up all minimums: remove one of the two")
 	}
-	for _, w := range p.Windows.All() {
+	for _, w := range p.Windows {
 		if !w.CountsInWindows() {
-			return fmt.Errorf("regionMinimum needs fixed or calendar windows: make the window %.40q a fixedWindow or a quota", w.Name)
+			c.refuse(key, "needs fixed or calendar windows: make the window %.40q a fixedWindow", w.Name)
 		}
 	}
-	return nil
 }
 
 // minimumWarnings returns a warning for the policy's own limit, and for each of its windows, under which

@@ -5,60 +5,47 @@ import (
 	"testing"
 )
 
-func parseOnePolicy(text string) ([]Policy, error) {
-	f, err := Parse("test", []byte("version: 2\nlimiters: {p: {"+text+"}}"))
-	if err != nil {
-		return nil, err
-	}
-	return f.Policies, nil
-}
-
 func TestRegionMinimumSetting(t *testing.T) {
-	const hourly = "strategy: fixedWindow, limit: 50, period: 1h, "
-	for text, wantErr := range map[string]string{
-		hourly + "regionMinimum: 0.1":                                                       "",
-		hourly + "federated: {regionMinimum: 0.1}":                                          "",
-		hourly + "twoTier: {mode: leased, batch: 5}, regionMinimum: 0.1":                    "",
-		"strategy: quota, limit: 50, resetCadence: calendar-month, regionMinimum: 0.1":      "",
-		"tokenBudget: {budget: 50, windowMs: 1000}, regionMinimum: 0.1":                     "",
-		"fleetBudget: {budget: 50, windowMs: 1000, regionMinimum: 0.1}":                     "",
-		"fairEscrow: {limit: 50, windowMs: 1000, regionMinimum: 0.1}":                       "",
-		hourly + "regionMinimum: 10":                                                        "from 0 to 1",
-		hourly + "regionMinimum: 0.1, federated: {regionMinimum: 0.2}":                      "remove one",
-		hourly + "regionMinimum: 0.1, blockFor: 1m":                                         "excludes blockFor",
-		"strategy: gcra, limit: 50, period: 1h, regionMinimum: 0.1":                         "fixed or calendar windows",
-		hourly + "regionMinimum: 0.1, windows: {s: {strategy: gcra, limit: 9, period: 1s}}": `the window "s"`,
+	const hourly = "limit: 50, period: 1h, regionMinimum: 0.1"
+	for _, spec := range []string{
+		hourly,
+		hourly + ", leasing: {}, failOpen: false, fleetLeases: true",
+		hourly + ", leasing: {batch: 5}",
+		hourly + ", overdraft: true",
+		hourly + ", overdraft: true, counter: team",
+		hourly + ", fairShare: true",
+		"limit: 50, period: month, regionMinimum: 0.1",
 	} {
-		all, err := parseOnePolicy(text)
-		if wantErr != "" || err != nil {
-			if wantErr == "" || err == nil || !strings.Contains(err.Error(), wantErr) {
-				t.Errorf("%s: got the error %v, want %q", text, err, wantErr)
-			}
-			continue
+		all := mustParse(t, nativeFile(spec))
+		if got := all[0].MinimumCredits(); got != 5 {
+			t.Errorf("%s: the minimum is %d, want 5", spec, got)
 		}
-		if again, err := Parse("formatted", Format(all)); err != nil || again.Policies[0] != all[0] || all[0].MinimumCredits() != 5 {
-			t.Errorf("%s: the minimum is %d, and the formatted policy gives %v", text, all[0].MinimumCredits(), err)
-		}
+		checkRoundTrip(t, all)
+	}
+	for _, tc := range []struct{ spec, want string }{
+		{"limit: 50, period: 1h, regionMinimum: 10", "from 0 to 1"},
+		{hourly + ", blockFor: 1m", "excludes blockFor"},
+		{hourly + ", strategy: gcra", "fixed or calendar windows"},
+		{hourly + ", concurrency: {limit: 5}", "no concurrency"},
+		{hourly + ", windows: {s: {strategy: gcra, limit: 9, period: 1s}}", `the window "s"`},
+	} {
+		checkRejected(t, nativeFile(tc.spec), tc.want)
 	}
 }
 
 func TestPlanWarnsOfAZeroMinimum(t *testing.T) {
-	const base = "strategy: fixedWindow, period: 1h, regionMinimum: 0.1, "
-	for text, want := range map[string]string{
-		"limit: 10":                            "",
-		"limit: 5":                             "of the limit 5 rounds to zero",
-		"limit: 3":                             "at least 0.333334",
-		"limit: 50, plans: {free: {limit: 9}}": `the limit 9 of the plan "free"`,
-		"limit: 50, patterns: {'a*': {limit: 9}}":                                `the limit 9 of the pattern "a*"`,
-		"limit: 50, windows: {s: {strategy: fixedWindow, limit: 2, period: 1s}}": `the limit 2 in the window "s"`,
+	for _, tc := range []struct{ keys, want string }{
+		{"limit: 10", ""},
+		{"limit: 5", "of the limit 5 rounds to zero"},
+		{"limit: 3", "at least 0.333334"},
+		{"limit: 50, plans: {free: {limit: 9}}", `the limit 9 of the plan "free"`},
+		{"limit: 50, patterns: {'a*': {limit: 9}}", `the limit 9 of the pattern "a*"`},
+		{"limit: 50, windows: {s: {limit: 2, period: 1s}}", `the limit 2 in the window "s"`},
 	} {
-		all, err := parseOnePolicy(base + text)
-		if err != nil {
-			t.Fatal(err)
-		}
+		all := mustParse(t, nativeFile("period: 1h, regionMinimum: 0.1, "+tc.keys))
 		notes := strings.Join(Plan(nil, all, false)[0].Notes, "\n")
-		if !strings.Contains(notes, want) || strings.Contains(notes, "rounds to zero") != (want != "") {
-			t.Errorf("%s: the notes are %q, want %q", text, notes, want)
+		if !strings.Contains(notes, tc.want) || strings.Contains(notes, "rounds to zero") != (tc.want != "") {
+			t.Errorf("%s: the notes are %q, want %q", tc.keys, notes, tc.want)
 		}
 	}
 }

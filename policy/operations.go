@@ -12,21 +12,18 @@ import (
 type Operation uint8
 
 const (
-	// Charge spends the cost of one part of a request. Every policy with a limit serves it, and under a token budget the
-	// part is decided like a Debit.
+	// Charge spends or tests the cost of one part of a request. Every policy with a limit serves it.
 	Charge Operation = iota
-	// Check spends a cost on each of one or more keys, if the limit allows it.
+	// Check, Peek, Forecast and Debit are the RPCs of throttlekit.v1 that have these names. A policy with a limit
+	// serves them, unless its Origin refuses them.
 	Check
-	// Peek reports whether a cost of 1 would be allowed, without spending anything.
 	Peek
-	// Forecast reports how much would be allowed and when, without spending anything.
 	Forecast
+	Debit
 	// Lease grants credits to an edge.
 	Lease
 	// FleetLease grants a Fleet lease: credits for the rest of a window, whose use is never reported.
 	FleetLease
-	// Debit counts tokens that were already spent.
-	Debit
 	// Admit takes a slot, which the RPC Heartbeat renews and the RPC Release frees.
 	Admit
 	// Acquire waits for permits and holds them, or holds a share of the concurrency limit.
@@ -49,48 +46,54 @@ func (op Operation) String() string {
 // packages must not decide it themselves.
 func (p *Policy) Serves(op Operation) bool {
 	switch op {
-	case Check:
-		return p.Kind == Plain || p.Kind == TwoTier || p.Kind == Federated || p.Kind == Fair
-	case Peek, Forecast:
-		return p.Kind == Plain || p.Kind == Meter || p.Kind == TwoTier && p.Tier.Mode == Strict
-	case Lease:
-		return p.Serves(Check) && p.Strategy != LeakyBucket || p.Kind == Meter && (p.Pool == "" || p.Pool == p.Name)
-	case FleetLease:
-		return p.Kind == Federated
-	case Debit:
-		return p.Kind == Meter
 	case Charge:
-		return p.Serves(Check) || p.Serves(Debit)
+		return p.Kind == Limit || p.Kind == FairShare
+	case Check, Peek, Debit:
+		return p.Serves(Charge) && !p.originRefuses(op)
+	case Forecast: // What a tenant will get depends on the other tenants.
+		return p.Kind == Limit && !p.originRefuses(op)
+	case Lease:
+		return p.Serves(Charge) && p.Strategy != LeakyBucket && p.Counter == ""
+	case FleetLease:
+		return p.FleetLeases
 	case Admit:
-		return p.Kind == Guarded
+		return p.Kind == Concurrency
 	case Acquire:
-		return p.Kind == Guarded && p.Strategy == ""
+		return p.Kind == Concurrency && p.Strategy == ""
 	}
 	return false
 }
 
-// CachesDenials reports whether nodes and edges may answer a request by repeating a recent denial
-// of a strict check or a debit, instead of sending the request through the Raft log.
-func (p *Policy) CachesDenials() bool {
-	return (p.Serves(Check) || p.Serves(Debit)) && !p.NoDenialCache && p.Tier.Mode != Strict
-}
+// CachesDenials reports whether nodes and edges may answer a request by repeating a recent denial,
+// instead of sending the request through the Raft log.
+func (p *Policy) CachesDenials() bool { return p.Serves(Charge) && !p.NoDenialCache }
 
 // GrantsLeases reports whether a holder can get new credits under the policy. The owner's log decides
 // every request under a policy with Windows or BlockFor, because no holder could charge the other windows
 // or start a block.
-func (p *Policy) GrantsLeases() bool {
-	return p.Serves(Lease) && !p.NeverLeases && !p.HasWindows() && p.BlockFor == 0
-}
+func (p *Policy) GrantsLeases() bool { return p.Serves(Charge) && p.whyNotLeased() == "" }
 
-// LeasedByNodes reports whether nodes decide checks from credits that they have leased.
-func (p *Policy) LeasedByNodes() bool {
-	return (p.Kind == Federated || p.Kind == TwoTier && p.Tier.Mode == Leased) && p.Serves(Lease)
+// whyNotLeased returns the reason why no credits are leased under a policy that serves charges, or "".
+func (p *Policy) whyNotLeased() string {
+	switch {
+	case p.Strategy == LeakyBucket:
+		return "a leakyBucket gives each request its own turn"
+	case p.Counter != "":
+		return "the policy's counter is not its own name"
+	case p.HasWindows():
+		return "the policy has several windows"
+	case p.BlockFor > 0:
+		return "the policy has blockFor"
+	case p.Leasing.Never:
+		return "the policy has leasing: never"
+	}
+	return ""
 }
 
 // FixedWindowLength returns the length of the windows in which the policy's credits are counted. It is 0
 // for calendar windows, whose length varies, and for a strategy without fixed windows.
 func (p *Policy) FixedWindowLength() clock.Millis {
-	if p.Cadence.Kind != escrow.Fixed || p.Rate != (strategy.Params{}) {
+	if p.Cadence.Kind != escrow.Fixed {
 		return 0
 	}
 	return p.Cadence.Period
@@ -109,8 +112,11 @@ func (p *Policy) RefillTime() clock.Millis {
 // ServedFromEscrow reports whether a region serves op itself, from credits that the root has
 // granted to the region. A region forwards all other operations on the root's policies.
 func (p *Policy) ServedFromEscrow(op Operation) bool {
-	if op == Charge {
-		return p.Kind == Meter && p.ServedFromEscrow(Debit) || p.ServedFromEscrow(Check)
+	switch {
+	case !p.Serves(op) || !p.GrantsLeases():
+		return false
+	case op == Charge, op == Check, op == Debit:
+		return p.Kind == FairShare || p.HasFixedWindows() && (p.Overdraft || p.Leasing.ByNodes)
 	}
-	return p.GrantsLeases() && (op == Lease || op == Debit || op == Check && (p.Kind == Federated || p.Kind == Fair))
+	return op == Lease
 }

@@ -3,43 +3,54 @@ package policy
 import (
 	"strings"
 	"testing"
-
-	"github.com/tkcoord/tkcoord/concurrency"
 )
 
-// TestServes lists every combination, so that a new kind or operation must be added here.
-func TestServes(t *testing.T) {
-	window, rate := Policy{Strategy: FixedWindow}, Policy{Strategy: GCRA}
-	rate.Rate.Name = GCRA
-	with := func(p Policy, k Kind, m Mode) Policy {
-		p.Kind, p.Tier.Mode = k, m
-		return p
+// servedOperations lists the names of the operations that p serves.
+func servedOperations(p *Policy) string {
+	var names []string
+	for op := range Operation(len(operationNames)) {
+		if p.Serves(op) {
+			names = append(names, op.String())
+		}
 	}
-	for _, c := range []struct {
-		name string
-		p    Policy
-		want string
-	}{
-		{"plain, in windows", with(window, Plain, ""), "charge check peek forecast lease"},
-		{"plain, a rate", with(rate, Plain, ""), "charge check peek forecast lease"},
-		{"two tiers, strict", with(window, TwoTier, Strict), "charge check peek forecast lease"},
-		{"two tiers, cached-deny", with(rate, TwoTier, CachedDeny), "charge check lease"},
-		{"two tiers, leased", with(window, TwoTier, Leased), "charge check lease"},
-		{"federated", with(window, Federated, ""), "charge check lease reserve"},
-		{"meter", Policy{Kind: Meter}, "charge peek forecast lease debit"},
-		{"guarded, in windows", with(window, Guarded, ""), "admit"},
-		{"guarded", Policy{Kind: Guarded}, "admit acquire"},
-		{"guarded, per key", Policy{Kind: Guarded, Guard: concurrency.Config{PerKey: true}}, "admit acquire"},
-		{"fair", with(window, Fair, ""), "charge check lease"},
+	return strings.Join(names, " ")
+}
+
+// TestServes lists the operations of native policies, so that a new operation must be added here. TestThrottleKitBlocks has
+// those of converted policies.
+func TestServes(t *testing.T) {
+	const (
+		window = "limit: 5, period: 1m"
+		rpcs   = "charge check peek forecast debit"
+	)
+	for _, tc := range []struct{ spec, want string }{
+		{window, rpcs + " lease"},
+		{"limit: 5, period: month", rpcs + " lease"},
+		{window + ", strategy: gcra", rpcs + " lease"},
+		{window + ", strategy: tokenBucket", rpcs + " lease"},
+		{window + ", strategy: slidingWindow", rpcs + " lease"},
+		{window + ", strategy: slidingWindowLog", rpcs + " lease"},
+		{window + ", strategy: leakyBucket, maxDelay: 1s", rpcs},
+		{window + ", overdraft: true", rpcs + " lease"},
+		{window + ", counter: team", rpcs},
+		{window + ", leasing: never", rpcs + " lease"},
+		{window + ", leasing: {batch: 2}", rpcs + " lease"},
+		{window + ", leasing: {}, failOpen: false, fleetLeases: true", rpcs + " lease reserve"},
+		{window + ", fairShare: true", "charge check peek debit lease"},
+		{window + ", concurrency: {limit: 2}", "admit"},
+		{"concurrency: {limit: 2}", "admit acquire"},
+		{"concurrency: {limit: 2, perKey: true}", "admit acquire"},
 	} {
-		var got []string
-		for op := range Operation(len(operationNames)) {
-			if c.p.Serves(op) {
-				got = append(got, op.String())
-			}
+		p := &mustParse(t, nativeFile(tc.spec))[0]
+		if got := servedOperations(p); got != tc.want {
+			t.Errorf("%s serves %q, want %q", tc.spec, got, tc.want)
 		}
-		if s := strings.Join(got, " "); s != c.want {
-			t.Errorf("%s serves %q, want %q", c.name, s, c.want)
+		if got := p.ContractStrategy(); got != p.Strategy {
+			t.Errorf("%s: ContractStrategy() = %q, want %q", tc.spec, got, p.Strategy)
 		}
+	}
+	domain := NewDomain("d", nil)
+	if got := servedOperations(&domain); got != "" {
+		t.Errorf("a domain serves %q, want nothing", got)
 	}
 }

@@ -12,7 +12,7 @@ type Overflow uint8
 
 const (
 	// Sketch counts such keys together in a count-min sketch, which may deny a request early but
-	// never admits too much. A Fair policy cannot use a sketch, and treats Sketch like Deny.
+	// never admits too much. A FairShare cannot use a sketch, and treats Sketch like Deny.
 	Sketch Overflow = iota
 	// Deny denies all requests of such keys.
 	Deny
@@ -40,26 +40,11 @@ func ParseOverflow(name string) (Overflow, error) {
 }
 
 // Overflow returns how the policy really decides the requests of keys for which it has no room. That
-// is OnMaxKeys, except that a Fair policy denies instead of using a sketch: a tenant's share depends
+// is OnMaxKeys, except that a FairShare denies instead of using a sketch: a tenant's share depends
 // on which other tenants are active, and a sketch does not record that.
 func (p *Policy) Overflow() Overflow {
-	if p.Kind == Fair && p.OnMaxKeys == Sketch {
+	if p.Kind == FairShare && p.OnMaxKeys == Sketch {
 		return Deny
 	}
 	return p.OnMaxKeys
-}
-
-// readOverflow reads the key onMaxKeys, and returns def if it is absent or invalid.
-func (m section) readOverflow(def Overflow) Overflow {
-	name, ok := m.choice("onMaxKeys", def.String(), "got", overflowNames)
-	if !ok {
-		return def
-	}
-	return Overflow(slices.Index(overflowNames, name))
-}
-
-// keyBound writes the keys maxKeys and onMaxKeys.
-func (w *writer) keyBound(p *Policy) {
-	w.intOr("maxKeys", int64(p.MaxKeys), DefaultMaxKeys)
-	w.word("onMaxKeys", p.OnMaxKeys.String(), Sketch.String())
 }

@@ -13,9 +13,35 @@ import (
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/strategy"
+	"pgregory.net/rapid"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
+
+// nativeFile returns a native file with one policy, named p, whose keys are spec. The policy begins on line 2.
+func nativeFile(spec string) string { return "policies:\n  p: {" + spec + "}\n" }
+
+// throttleKitFile returns a file of ThrottleKit with one policy, named p, whose keys are spec. A block must be the last key.
+func throttleKitFile(spec string) string { return blockStyle("limiters:\n  p: {" + spec + "}\n") }
+
+func mustParse(t rapid.TB, file string) []Policy {
+	t.Helper()
+	f, err := Parse("f", []byte(file))
+	if err != nil {
+		t.Fatalf("%s\n%v", file, err)
+	}
+	return f.Policies
+}
+
+// checkRejected checks that Parse rejects file with an error that contains want.
+func checkRejected(t *testing.T, file, want string) {
+	t.Helper()
+	if _, err := Parse("f", []byte(file)); err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("%s\ngot the error %v, want one with %q", file, err, want)
+	}
+}
+
+func equalPolicies(a, b []Policy) bool { return slices.EqualFunc(a, b, Policy.Equal) }
 
 // TestParseGood compares the canonical form and the warnings of valid files with golden files.
 func TestParseGood(t *testing.T) {
@@ -84,7 +110,7 @@ func checkStrictness(t testing.TB, data []byte) {
 	switch {
 	case err != nil && serr == nil:
 		t.Errorf("%v is no problem if the file is read strictly", err)
-	case err == nil && serr == nil && !slices.Equal(f.Policies, strict.Policies):
+	case err == nil && serr == nil && !equalPolicies(f.Policies, strict.Policies):
 		t.Errorf("read strictly %+v, else %+v", strict.Policies, f.Policies)
 	case err == nil && serr != nil:
 		if left := len(f.Warnings.List) + f.Warnings.More; left < len(serr.(*Problems).List) {
@@ -138,22 +164,27 @@ func golden(t *testing.T, name, got string) {
 	}
 }
 
-func TestParseValues(t *testing.T) {
+// TestThrottleKitValues checks how the values in a file of ThrottleKit are read.
+func TestThrottleKitValues(t *testing.T) {
+	windows := func(origin Origin, c escrow.Cadence) Policy {
+		return Policy{Name: "p", Strategy: FixedWindow, Limit: 5, Cadence: c, MaxKeys: DefaultMaxKeys, ThrottleKit: origin}
+	}
 	window := func(period escrow.Millis) Policy {
-		return Policy{
-			Name: "a", Strategy: FixedWindow, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: period},
-			MaxKeys: DefaultMaxKeys,
-		}
+		return windows(Origin{Strategy: "fixedWindow"}, escrow.Cadence{Kind: escrow.Fixed, Period: period})
 	}
-	quota := func(c escrow.Cadence) Policy {
-		return Policy{Name: "a", Strategy: Quota, Limit: 5, Cadence: c, MaxKeys: DefaultMaxKeys}
+	quota := func(c escrow.Cadence) Policy { return windows(Origin{Strategy: "quota"}, c) }
+	rateFrom := func(original string, p strategy.Params) Policy {
+		return Policy{Name: "p", Strategy: p.Name, Rate: p, MaxKeys: DefaultMaxKeys, ThrottleKit: Origin{Strategy: original}}
 	}
-	rate := func(p strategy.Params) Policy {
-		return Policy{Name: "a", Strategy: p.Name, Rate: p, MaxKeys: DefaultMaxKeys}
-	}
-	leased := func(tier Tier) Policy {
+	rate := func(p strategy.Params) Policy { return rateFrom(string(p.Name), p) }
+	leased := func(l Leasing) Policy {
 		p := window(1000)
-		p.Kind, p.Tier = TwoTier, tier
+		p.ThrottleKit.Block, p.Leasing = twoTier, l
+		return p
+	}
+	federatedFrom := func(original string, batch int) Policy {
+		p := leased(Leasing{ByNodes: true, Batch: batch})
+		p.ThrottleKit, p.NeverFailsOpen, p.FleetLeases = Origin{Strategy: original, Block: federated}, true, true
 		return p
 	}
 	const fixed = "strategy: quota, limit: 5, resetCadence: fixed, "
@@ -189,44 +220,51 @@ func TestParseValues(t *testing.T) {
 		{"ten buckets", `strategy: slidingWindow, limit: 5, windowMs: 8`,
 			rate(strategy.Params{Name: SlidingWindow, Limit: 5, Period: 8, Buckets: 10})},
 		{"rolling", `strategy: quota, limit: 5, resetCadence: rolling, period: 8`,
-			rate(strategy.Params{Name: Quota, Rolling: true, Limit: 5, Period: 8, Buckets: 10})},
+			rateFrom("quota", strategy.Params{Name: SlidingWindow, Limit: 5, Period: 8, Buckets: 10})},
+		{"a bucket refills in a period of one second", `strategy: tokenBucket, capacity: 7, refillPerSec: 0.5`,
+			rate(strategy.Params{Name: TokenBucket, Limit: 0.5, Period: 1000, Burst: 7})},
+		{"a bucket leaks in a period of one second", `strategy: leakyBucket, ratePerSec: 0.5, maxQueueMs: 7`,
+			rate(strategy.Params{Name: LeakyBucket, Limit: 0.5, Period: 1000, MaxDelay: 7})},
 		{"modes without batches have none",
 			`strategy: fixedWindow, limit: 5, period: 1s, twoTier: {mode: cached-deny, batch: 5, lowWater: 1}`,
-			leased(Tier{Mode: CachedDeny})},
+			leased(Leasing{})},
 		{"leased is the default", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {batch: 5.5, windowCoupled: true}`,
-			leased(Tier{Mode: Leased, Batch: 5, WindowCoupled: true})},
+			leased(Leasing{ByNodes: true, Batch: 5})},
 		{"nearly never is not never", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {batch: 5, returnIdleAfterMs: 0.5}`,
-			leased(Tier{Mode: Leased, Batch: 5, ReturnIdleAfter: 1})},
-		{"fixed is the default", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {batch: 5, sizing: fixed}`,
-			leased(Tier{Mode: Leased, Batch: 5})},
-		{"who learns needs no batch", `strategy: fixedWindow, limit: 5, period: 1s, twoTier: {sizing: eoq}`,
-			leased(Tier{Mode: Leased, Batch: 1, Sizing: EOQ, OrderCost: 20, StrandPenalty: 1})},
+			leased(Leasing{ByNodes: true, Batch: 5, ReturnIdleAfter: 1})},
 		{"a federated sliding window counts in fixed ones", `strategy: slidingWindow, limit: 5, period: 1s, buckets: 5, federated: {}`,
+			federatedFrom("slidingWindow", 0)},
+		{"a federated quota has no anchor", fixed + `period: 1s, anchor: 500, federated: {batch: 5}`, federatedFrom("quota", 5)},
+		{"the keys of a token budget", `tokenBudget: {budget: 7.5, windowMs: 1000, maxKeys: 9}`,
 			Policy{
-				Name: "a", Kind: Federated, Strategy: SlidingWindow, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000},
-				Batch: 16, MaxKeys: DefaultMaxKeys,
-			}},
-		{"a federated quota has no anchor", fixed + `period: 1s, anchor: 500, federated: {batch: 5}`,
-			Policy{
-				Name: "a", Kind: Federated, Strategy: Quota, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000},
-				Batch: 5, MaxKeys: DefaultMaxKeys,
-			}},
-		{"the keys of a meter", `maxKeys: 5, tokenBudget: {budget: 7.5, windowMs: 1000, maxKeys: 9}`,
-			Policy{
-				Name: "a", Kind: Meter, Meter: TokenBudget, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 9,
+				Name: "p", Strategy: FixedWindow, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, Overdraft: true,
+				MaxKeys: 9, ThrottleKit: Origin{Block: tokenBudget},
 			}},
 		{"the estimate starts at minLimit", `concurrency: {minLimit: 7}`,
-			Policy{Name: "a", Kind: Guarded, MaxKeys: DefaultMaxKeys, Guard: concurrency.Config{
+			Policy{Name: "p", Kind: Concurrency, MaxKeys: DefaultMaxKeys, ThrottleKit: Origin{Block: localConcurrency}, Guard: concurrency.Config{
 				MinLimit: 7, MaxLimit: 512, InitialLimit: 7, Algorithm: concurrency.Gradient2, RTTWindow: 100, Smoothing: 0.2,
 				Tolerance: 2, BackoffRatio: 0.9, Heartbeat: 1000,
 			}}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
-			f, err := Parse("f", []byte(blockStyle("limiters:\n  a: {"+tc.spec+"}\n")))
-			if err != nil || len(f.Policies) != 1 || f.Policies[0] != tc.want {
-				t.Errorf("Parse = %+v, %v, want %+v", f.Policies, err, tc.want)
+			if got := mustParse(t, throttleKitFile(tc.spec)); !equalPolicies(got, []Policy{tc.want}) {
+				t.Errorf("Parse = %+v, want %+v", got, tc.want)
 			}
 		})
+	}
+}
+
+func TestLeasingValues(t *testing.T) {
+	for value, want := range map[string]Leasing{
+		"auto":                      {},
+		"never":                     {Never: true},
+		"{}":                        {ByNodes: true},
+		"{batch: 5, sizing: fixed}": {ByNodes: true, Batch: 5},
+		"{sizing: eoq}":             {ByNodes: true, Batch: 1, Sizing: EOQ, OrderCost: 20, StrandPenalty: 1},
+	} {
+		if got := mustParse(t, nativeFile("limit: 5, period: 1s, leasing: "+value))[0].Leasing; got != want {
+			t.Errorf("leasing: %s is read as %+v, want %+v", value, got, want)
+		}
 	}
 }
 
@@ -252,6 +290,8 @@ func TestParseLimits(t *testing.T) {
 	for _, tc := range []struct{ name, text, want string }{
 		{"size", strings.Repeat("#", MaxFileSize+1), "f: got 16777217 bytes: at most 16777216 are allowed"},
 		{"policies", many, "f:1: config.limiters: got 10001 policies: at most 10000 are allowed"},
+		{"native policies", strings.Replace(many, "limiters", "policies", 1),
+			"f:1: policies: got 10001 policies and domains: at most 10000 are allowed"},
 		{"a name", "limiters:\n  a" + strings.Repeat("é", 128) + ": {strategy: fixedWindow, limit: 1, period: 1s}",
 			`f:2: config.limiters["a` + strings.Repeat("é", 31) + `..."]: a name must have 1 to 256 bytes, this one has 257`},
 	} {

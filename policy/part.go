@@ -11,7 +11,7 @@ type Part struct {
 
 // FailsClosed reports whether the policy denies requests during an outage, whatever the node's fail
 // mode is.
-func (p *Policy) FailsClosed() bool { return p.Kind == Federated && !p.Shadow }
+func (p *Policy) FailsClosed() bool { return p.NeverFailsOpen && !p.Shadow }
 
 // MaxDelayWithin returns the longest delay, in ms, that a leaky bucket may impose on a call that
 // must be answered within timeLeft ms. It is 0 if the policy cannot delay a request for that long
@@ -22,7 +22,7 @@ func (p *Policy) FailsClosed() bool { return p.Kind == Federated && !p.Shadow }
 // denial.
 func (p *Policy) MaxDelayWithin(timeLeft int64) int64 {
 	ms := max(1, timeLeft-min(timeLeft/4, 500))
-	if p.Rate.Name != LeakyBucket || p.Shadow || float64(ms) >= p.Rate.Period {
+	if p.Rate.Name != LeakyBucket || p.Shadow || float64(ms) >= p.Rate.MaxDelay {
 		return 0
 	}
 	dropped := max(0, bits.Len64(uint64(ms))-3)

@@ -2,12 +2,14 @@ package policy
 
 import (
 	"fmt"
+	"net/netip"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A pattern without a * is exactly one key. In any other pattern, * stands for any text, \* for an asterisk,
+// A pattern in CIDR notation matches the keys that are addresses in that network, or smaller networks.
+// Another pattern without a * is exactly one key. In any other pattern, * stands for any text, \* for an asterisk,
 // and \\ for a backslash. Any other backslash stands for itself.
 
 // maxPatternLen bounds the length of a pattern, in bytes.
@@ -34,8 +36,11 @@ func splitPattern(pattern string) [][]byte {
 	return append(pieces, piece)
 }
 
-// ExactKey returns the only key that a pattern matches. ok is false if the pattern has a wildcard.
+// ExactKey returns the only key that a pattern matches. ok is false if the pattern has a wildcard, or is a network.
 func ExactKey(pattern string) (key string, ok bool) {
+	if _, isNetwork := parseNetwork(pattern); isNetwork {
+		return "", false
+	}
 	if pieces := splitPattern(pattern); len(pieces) == 1 {
 		return string(pieces[0]), true
 	}
@@ -59,4 +64,28 @@ func checkPattern(name string) error {
 		return fmt.Errorf("a pattern has at most %d bytes before its *, because the rest of a long key is hashed", escrow.KeyPrefixLen)
 	}
 	return nil
+}
+
+// parseNetwork parses a pattern in CIDR notation. The result has no bits beyond its prefix.
+func parseNetwork(pattern string) (network netip.Prefix, ok bool) {
+	if !strings.Contains(pattern, "/") {
+		return network, false
+	}
+	network, ok = parseAddressKey(pattern)
+	return network.Masked(), ok
+}
+
+// parseAddressKey parses a key that is an IP address, or a network such as the /64 of an IPv6 client. An address
+// becomes the network that has only that address. An IPv4 address in the notation of IPv6 is read as IPv4, and
+// the zone of an address is ignored.
+func parseAddressKey(key string) (network netip.Prefix, ok bool) {
+	if addr, err := netip.ParseAddr(key); err == nil {
+		return netip.PrefixFrom(addr.Unmap(), addr.Unmap().BitLen()), true
+	}
+	network, err := netip.ParsePrefix(key)
+	const mappedBits = 96 // the length of ::ffff:0:0/96
+	if network.Addr().Is4In6() && network.Bits() >= mappedBits {
+		network = netip.PrefixFrom(network.Addr().Unmap(), network.Bits()-mappedBits)
+	}
+	return network, err == nil
 }

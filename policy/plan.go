@@ -32,7 +32,7 @@ type Change struct {
 }
 
 // A FieldChange is a key of a policy file whose value differs, such as limit or
-// twoTier.batch. An empty value means that the policy has no such key.
+// plans.pro. An empty value means that the policy has no such key.
 type FieldChange struct {
 	Key string `json:"key"`
 	Old string `json:"old,omitempty"`
@@ -61,7 +61,7 @@ func planByName(old, want map[string]Policy, prune bool) []Change {
 		switch {
 		case !exists:
 			changes = append(changes, Change{Kind: Add, Name: name, New: n, Fields: diffFields(Policy{}, n), Notes: effectsOfAdding(n)})
-		case o == n:
+		case o.Equal(n):
 			changes = append(changes, Change{Kind: Unchanged, Name: name, Old: o, New: n})
 		default:
 			changes = append(changes, Change{Kind: Update, Name: name, Old: o, New: n, Fields: diffFields(o, n), Notes: effects(o, n)})
@@ -121,7 +121,7 @@ func diffFields(o, n Policy) []FieldChange {
 }
 
 func keysOf(p Policy) []setting {
-	if p == (Policy{}) {
+	if p.Name == "" {
 		return nil
 	}
 	return settings(p)

@@ -7,10 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/tkcoord/tkcoord/concurrency"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
-	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
 )
 
@@ -59,7 +56,7 @@ func TestPlanLeadsToWanted(t *testing.T) {
 				want = apply(want, []Change{{Kind: Add, Name: p.Name, New: p}})
 			}
 		}
-		if got := apply(current, changes); !slices.Equal(got, want) {
+		if got := apply(current, changes); !equalPolicies(got, want) {
 			t.Fatalf("Plan(%+v, %+v, %v)\n= %v\nleads to %+v", current, wanted, prune, changes, got)
 		}
 		if !slices.IsSortedFunc(changes, func(a, b Change) int { return strings.Compare(a.Name, b.Name) }) {
@@ -68,7 +65,7 @@ func TestPlanLeadsToWanted(t *testing.T) {
 		for _, c := range changes {
 			before, existed := byName(current)[c.Name]
 			after, exists := byName(want)[c.Name]
-			if c.Old != before || c.New != after {
+			if !c.Old.Equal(before) || !c.New.Equal(after) {
 				t.Fatalf("%+v: want old %+v, new %+v", c, before, after)
 			}
 			kind := Unchanged
@@ -77,11 +74,12 @@ func TestPlanLeadsToWanted(t *testing.T) {
 				kind = Add
 			case !exists:
 				kind = Delete
-			case before != after:
+			case !before.Equal(after):
 				kind = Update
 			}
 			explained := kind != Update || len(c.Notes) > 0
-			if c.Kind != kind || (len(c.Fields) > 0) != (kind != Unchanged) || !explained {
+			hasKeys := before.Kind != Domain && after.Kind != Domain || len(before.Rules)+len(after.Rules) > 0 // A domain without rules has no keys.
+			if c.Kind != kind || (len(c.Fields) > 0) != (kind != Unchanged && hasKeys) || !explained {
 				t.Fatalf("%+v: want kind %s with its fields and notes", c, kind)
 			}
 		}
@@ -89,43 +87,30 @@ func TestPlanLeadsToWanted(t *testing.T) {
 }
 
 func TestPlanReads(t *testing.T) {
-	minute := escrow.Cadence{Kind: escrow.Fixed, Period: 60_000}
-	monthly := escrow.Cadence{Kind: escrow.CalendarMonth, OffsetMinutes: 60}
-	gcra := strategy.Params{Name: GCRA, Limit: 10, Period: 60_000, Burst: 10}
-	faster := strategy.Params{Name: GCRA, Limit: 10, Period: 1000, Burst: 5}
-	current := []Policy{
-		{Name: "cadence", Strategy: FixedWindow, Limit: 10, Cadence: minute, MaxKeys: DefaultMaxKeys},
-		{Name: "gone", Strategy: Quota, Limit: 10, Cadence: monthly, MaxKeys: DefaultMaxKeys},
-		{Name: "lower", Strategy: FixedWindow, Limit: 10, Cadence: minute, MaxKeys: 100},
-		{Name: "raise", Strategy: FixedWindow, Limit: 10, Cadence: minute, MaxKeys: 100},
-		{Name: "same", Strategy: FixedWindow, Limit: 10, Cadence: minute, MaxKeys: DefaultMaxKeys},
-		{Name: "strategy", Strategy: FixedWindow, Limit: 10, Cadence: minute, MaxKeys: DefaultMaxKeys},
-		{Name: "to-bucket", Strategy: FixedWindow, Limit: 10, Cadence: minute, MaxKeys: DefaultMaxKeys},
-		{Name: "to-guard", Kind: TwoTier, Strategy: GCRA, Rate: gcra, MaxKeys: DefaultMaxKeys, Tier: Tier{Mode: Leased, Batch: 5}},
-		{Name: "to-lease", Strategy: GCRA, Rate: gcra, MaxKeys: DefaultMaxKeys},
-		{Name: "to-meter", Kind: Guarded, MaxKeys: DefaultMaxKeys, Guard: concurrency.DefaultConfig()},
-	}
-	wanted := []Policy{
-		{Name: "cadence", Strategy: Quota, Limit: 10, Cadence: monthly, MaxKeys: DefaultMaxKeys},
-		{Name: "lower", Strategy: FixedWindow, Limit: 5, Cadence: minute, MaxKeys: 10},
-		{
-			Name: "new: one", Strategy: Quota, Limit: 7, Cadence: escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 1},
-			MaxKeys: DefaultMaxKeys,
-		},
-		{Name: "raise", Strategy: FixedWindow, Limit: 20, Cadence: minute, MaxKeys: 1000},
-		{Name: "same", Strategy: FixedWindow, Limit: 10, Cadence: minute, MaxKeys: DefaultMaxKeys},
-		{Name: "strategy", Strategy: Quota, Limit: 10, Cadence: minute, MaxKeys: DefaultMaxKeys},
-		{
-			Name: "to-bucket", Strategy: TokenBucket, Rate: strategy.Params{Name: TokenBucket, Capacity: 10, RefillPerSec: 0.5},
-			MaxKeys: DefaultMaxKeys,
-		},
-		{Name: "to-guard", Kind: Guarded, MaxKeys: DefaultMaxKeys, Guard: concurrency.DefaultConfig()},
-		{
-			Name: "to-lease", Kind: TwoTier, Strategy: GCRA, Rate: faster, MaxKeys: DefaultMaxKeys,
-			Tier: Tier{Mode: Leased, Batch: 5, WindowCoupled: true},
-		},
-		{Name: "to-meter", Kind: Meter, Meter: TokenBudget, Limit: 10, Cadence: minute, MaxKeys: DefaultMaxKeys},
-	}
+	current := mustParse(t, `policies:
+  cadence: {limit: 10, period: 1m}
+  gone: {limit: 10, period: month, timezone: "+01:00"}
+  lower: {limit: 10, period: 1m, maxKeys: 100}
+  origin: {limit: 10, period: 1m, throttlekit: {strategy: fixedWindow}}
+  raise: {limit: 10, period: 1m, maxKeys: 100}
+  same: {limit: 10, period: 1m}
+  to-bucket: {limit: 10, period: 1m}
+  to-guard: {strategy: gcra, limit: 10, period: 1m, leasing: {batch: 5}}
+  to-lease: {strategy: gcra, limit: 10, period: 1m}
+  to-overdraft: {concurrency: {limit: 512, adaptive: {min: 4}}}
+`)
+	wanted := mustParse(t, `policies:
+  cadence: {limit: 10, period: month, timezone: "+01:00"}
+  lower: {limit: 5, period: 1m, maxKeys: 10}
+  "new: one": {limit: 7, period: week}
+  origin: {limit: 10, period: 1m, throttlekit: {strategy: quota}}
+  raise: {limit: 20, period: 1m, maxKeys: 1000}
+  same: {limit: 10, period: 1m}
+  to-bucket: {strategy: tokenBucket, limit: 0.5, period: 1s, burst: 10}
+  to-guard: {concurrency: {limit: 512, adaptive: {min: 4}}}
+  to-lease: {strategy: gcra, limit: 10, period: 1s, burst: 5, leasing: {batch: 5}}
+  to-overdraft: {limit: 10, period: 1m, overdraft: true}
+`)
 	var b strings.Builder
 	for _, prune := range []bool{true, false} {
 		changes := Plan(current, wanted, prune)
@@ -145,11 +130,7 @@ func TestPlanReads(t *testing.T) {
 // A change of plans, patterns, windows or blockFor lists what differs, and says what happens to the keys.
 func TestPlanOfSizesAndWindows(t *testing.T) {
 	parse := func(text string) []Policy {
-		f, err := Parse("f", []byte("version: 2\nlimiters:\n  api:\n    strategy: fixedWindow\n    limit: 10\n    period: 1h\n"+text))
-		if err != nil {
-			t.Fatal(err)
-		}
-		return f.Policies
+		return mustParse(t, "policies:\n  api:\n    limit: 10\n    period: 1h\n"+text)
 	}
 	var b strings.Builder
 	current := parse("")
@@ -159,10 +140,10 @@ func TestPlanOfSizesAndWindows(t *testing.T) {
     plans: {pro: {limit: 50}}`, `
     plans: {pro: {limit: 50}}
     blockFor: 15m
-    windows: {second: {strategy: gcra, limit: 2, period: 1s}, minute: {strategy: fixedWindow, limit: 5, period: 1m}}`, `
+    windows: {second: {strategy: gcra, limit: 2, period: 1s}, minute: {limit: 5, period: 1m}}`, `
     plans: {pro: {limit: 50, windows: {second: {limit: 9}}}}
     blockFor: 15m
-    windows: {second: {strategy: gcra, limit: 3, period: 1s}, minute: {strategy: fixedWindow, limit: 4, period: 1m}}`, `
+    windows: {second: {strategy: gcra, limit: 3, period: 1s}, minute: {limit: 4, period: 1m}}`, `
     plans: {pro: {limit: 50}}`,
 	} {
 		wanted := parse(text)
@@ -172,7 +153,7 @@ func TestPlanOfSizesAndWindows(t *testing.T) {
 	golden(t, "testdata/plan_sizes.want", b.String())
 }
 
-// The notes treat a token budget as a fixed window whose count has the name of its prefix.
+// The notes treat a token budget as a fixed window with an overdraft, whose counter is its prefix.
 func TestNotesOfTokenBudgets(t *testing.T) {
 	const (
 		window = "strategy: fixedWindow, limit: 1000, period: 1m"
@@ -180,25 +161,19 @@ func TestNotesOfTokenBudgets(t *testing.T) {
 		fleet  = "fleetBudget: {budget: 1000, windowMs: 60000}"
 		shared = "fleetBudget: {budget: 1000, windowMs: 60000, prefix: team}"
 	)
-	parse := func(settings string) Policy {
-		f, err := Parse("test", []byte("version: 2\nlimiters:\n  p: {"+settings+"}"))
-		if err != nil {
-			t.Fatal(err)
-		}
-		return f.Policies[0]
-	}
+	parse := func(spec string) Policy { return mustParse(t, throttleKitFile(spec))[0] }
 	for _, tt := range []struct {
 		before, after string
 		want          []string
 	}{
-		{window, tokens, []string{noteKind, noteKeepsCounts}},
-		{fleet, window, []string{noteKind, noteKeepsCounts}},
-		{tokens, fleet, []string{noteMeter}},
+		{window, tokens, []string{noteOverdraft}},
+		{fleet, window, []string{noteNoOverdraft}},
+		{tokens, fleet, []string{noteOrigin}},
 		{tokens, strings.Replace(tokens, "60000", "120000", 1), []string{noteRevoke + "30s"}},
 		{tokens, strings.Replace(tokens, "1000", "500", 1), []string{noteRecall + "30s"}},
 		{shared, strings.Replace(shared, "1000", "500", 1), []string{noteLower}},
-		{shared, tokens, []string{fmt.Sprintf(notePrefix, "p", "team"), noteLease + "30s"}},
-		{tokens, "strategy: gcra, limit: 1000, period: 1m", []string{noteKind, noteReset, noteLease + "5s"}},
+		{shared, tokens, []string{fmt.Sprintf(noteCounter, "p", "team"), noteLease + "30s"}},
+		{tokens, "strategy: gcra, limit: 1000, period: 1m", []string{noteReset, noteNoOverdraft, noteLease + "5s"}},
 	} {
 		if got := effects(parse(tt.before), parse(tt.after)); !slices.Equal(got, tt.want) {
 			t.Errorf("from %s to %s:\ngot  %q\nwant %q", tt.before, tt.after, got, tt.want)
@@ -211,24 +186,20 @@ func TestLeasingNote(t *testing.T) {
 	const large = "strategy: gcra, limit: 1000, period: 1s"
 	for settings, want := range map[string]string{
 		large: "can be leased: edges that cannot reach the cluster keep spending their leased credits for up to 5s",
-		"strategy: tokenBucket, capacity: 132, refillPerSec: 1":                        "busy keys can be leased",
-		"strategy: slidingWindow, limit: 1000, period: 1s":                             "busy keys can be leased",
-		"strategy: fixedWindow, limit: 10, period: 1s, twoTier: {batch: 2}":            "busy keys can be leased",
-		"strategy: slidingWindowLog, limit: 131, period: 1s":                           "the limit is too small",
-		"strategy: leakyBucket, ratePerSec: 1000, maxQueueMs: 1000":                    "leakyBucket",
-		large + ", burst: 20, twoTier: {batch: 2}":                                     "the burst is too small",
-		large + ", burst: 20, plans: {pro: {burst: 500}}":                              "only keys whose plan or pattern has a burst",
-		"fleetBudget: {budget: 1000, windowMs: 1000}":                                  "busy keys can be leased",
-		"fleetBudget: {budget: 1000, windowMs: 1000, prefix: team}":                    "prefix is not its own name",
-		large + ", leasing: never":                                                     "leasing: never",
-		large + ", blockFor: 1m":                                                       "blockFor",
-		large + ", windows: {day: {strategy: fixedWindow, limit: 100000, period: 1d}}": "several windows",
+		"strategy: tokenBucket, limit: 1, period: 1s, burst: 132":      "busy keys can be leased",
+		"strategy: slidingWindow, limit: 1000, period: 1s":             "busy keys can be leased",
+		"limit: 10, period: 1s, leasing: {batch: 2}":                   "busy keys can be leased",
+		"strategy: slidingWindowLog, limit: 131, period: 1s":           "the limit is too small",
+		"strategy: leakyBucket, limit: 1000, period: 1s, maxDelay: 1s": "leakyBucket",
+		large + ", burst: 20, leasing: {batch: 2}":                     "the burst is too small",
+		large + ", burst: 20, plans: {pro: {burst: 500}}":              "only keys whose plan or pattern has a burst",
+		"limit: 1000, period: 1s, overdraft: true":                     "busy keys can be leased",
+		"limit: 1000, period: 1s, overdraft: true, counter: team":      "counter is not its own name",
+		large + ", leasing: never":                                     "leasing: never",
+		large + ", blockFor: 1m":                                       "blockFor",
+		large + ", windows: {day: {limit: 100000, period: 1d}}":        "several windows",
 	} {
-		f, err := Parse("test", []byte("version: 2\nlimiters:\n  p: {"+settings+"}"))
-		if err != nil {
-			t.Fatal(err)
-		}
-		if notes := effectsOfAdding(f.Policies[0]); len(notes) != 1 || !strings.Contains(notes[0], want) {
+		if notes := effectsOfAdding(mustParse(t, nativeFile(settings))[0]); len(notes) != 1 || !strings.Contains(notes[0], want) {
 			t.Errorf("%s: got %q, want %q", settings, notes, want)
 		}
 	}

@@ -15,7 +15,7 @@ type Problem struct {
 	File string `json:"file"`
 	// Line starts at 1. It is 0 if the problem concerns the whole file.
 	Line int `json:"line,omitempty"`
-	// Key is the path of the value, such as config.limiters[api].limit. It is empty if the problem
+	// Key is the path of the value, such as policies.api.limit. It is empty if the problem
 	// concerns the whole file.
 	Key     string `json:"key,omitempty"`
 	Message string `json:"message"`

@@ -20,22 +20,22 @@ import (
 
 var (
 	domainKey   = regexp.MustCompile(`(?:^|[\x{feff}\s{,])["']?(?:domain|descriptors)["']?\s*:`)
-	limitersKey = regexp.MustCompile(`(?:^|[\x{feff}\s{,])["']?limiters["']?\s*:`)
+	otherFormat = regexp.MustCompile(`(?:^|[\x{feff}\s{,])["']?(?:policies|domains|limiters)["']?\s*:`)
 )
 
 // isRatelimit reports whether data looks like an envoyproxy/ratelimit configuration: it has a
-// domain or descriptors key, and no top-level limiters key. The configuration may be indented, and
+// domain or descriptors key, and no top-level key of another format. The configuration may be indented, and
 // may be JSON, which envoyproxy/ratelimit also reads with its YAML parser.
 func isRatelimit(data []byte) bool {
 	if len(data) > MaxFileSize || !domainKey.Match(data) {
 		return false
 	}
-	if !limitersKey.Match(data) {
+	if !otherFormat.Match(data) {
 		return true
 	}
 	// The word may also be part of a comment, a value or metadata.
-	var top struct{ Domain, Limiters yaml.Node }
-	return yaml.Unmarshal(data, &top) == nil && !top.Domain.IsZero() && top.Limiters.IsZero()
+	var top struct{ Domain, Policies, Domains, Limiters yaml.Node }
+	return yaml.Unmarshal(data, &top) == nil && !top.Domain.IsZero() && top.Policies.IsZero() && top.Domains.IsZero() && top.Limiters.IsZero()
 }
 
 // These are the keys of an envoyproxy/ratelimit configuration. strategy, burst, prepaid and
@@ -211,7 +211,7 @@ func (m yamlMap) policy(n uint32, period escrow.Millis) Policy {
 		m.rejectValue("strategy", "%v", suggestion{string(s), ratelimitStrategies})
 		return p
 	}
-	if err := p.Rate.Validate(); err != nil {
+	if err := checkRate(p.Rate); err != nil {
 		m.reject(m.line, m.at, "%v", err)
 	}
 	return p
@@ -231,8 +231,8 @@ func fixedWindowPolicy(name string, n uint32, period escrow.Millis) Policy {
 // finish returns all policies of the domain.
 func (d *ratelimitDomain) finish(t *fileParser) []Policy {
 	policies := d.generatePolicies(t)
-	p := Policy{Name: DomainName(d.domain), Kind: Domain, MaxKeys: DefaultMaxKeys, Rules: RulesOf(d.rules)}
-	if err := p.Rules.check(); err != nil {
+	p := NewDomain(d.domain, d.rules)
+	if err := checkRules(p.Rules); err != nil {
 		t.reject(d.line, config.to("descriptors"), "%v", err)
 	}
 	for _, u := range Units {

@@ -115,7 +115,7 @@ func (d *ratelimitDomain) sharePolicy(name string, group []ruleLimit) Policy {
 	p := group[0].policy
 	p.Name = name
 	differ := slices.ContainsFunc(group, func(l ruleLimit) bool { return l.size() != group[0].size() })
-	patterns, openRules := map[string]Size{}, 0
+	openRules := 0
 	for _, l := range group {
 		r := &d.rules[l.rule]
 		r.Policy = name
@@ -130,10 +130,9 @@ func (d *ratelimitDomain) sharePolicy(name string, group []ruleLimit) Policy {
 		// keys for which that matters by comparing the result of the patterns with Rule.Limit.
 		r.Limit = l.size().Limit
 		if r.Descriptor.specificity() > 0 && checkPattern(pattern) == nil {
-			patterns[pattern] = l.size()
+			p.Patterns.Set(pattern, l.size())
 		}
 	}
-	p.Patterns = SizesOf(patterns)
 	p.MaxKeys = DefaultMaxKeys * min(max(1, openRules), MaxMaxKeys/DefaultMaxKeys)
 	return p
 }
@@ -172,7 +171,7 @@ func (d Descriptor) keyPattern() string {
 // generatedPolicies returns the IDs of the generated policies of one domain, by name.
 func generatedPolicies(domain string, all map[string]Policy) map[string]counterID {
 	ids := map[string]counterID{}
-	for _, r := range all[domain].Rules.All() {
+	for _, r := range all[domain].Rules {
 		if _, seen := ids[r.Policy]; seen {
 			continue
 		}
@@ -233,10 +232,10 @@ func renamePolicies(domain string, all map[string]Policy, newNames map[string]st
 	maps.DeleteFunc(all, func(name string, _ Policy) bool { return newNames[name] != "" })
 	maps.Copy(all, renamed)
 	p := all[domain]
-	rules := p.Rules.All()
+	rules := slices.Clone(p.Rules)
 	for i := range rules {
 		rules[i].Policy = cmp.Or(newNames[rules[i].Policy], rules[i].Policy)
 	}
-	p.Rules = RulesOf(rules)
+	p.Rules = rules
 	all[domain] = p
 }

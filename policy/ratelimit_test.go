@@ -39,33 +39,31 @@ func TestRatelimitFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	const want = `version: 2
-limiters:
-  "ns%2Fgateway/":
-    descriptors:
-      user: {policy: "ns%2Fgateway/user", limit: 60, shadow: true, refunds: true, name: "usual"}
-      "user=007": {unlimited: true, replaces: "usual"}
-      "user=a%2Cb": {deny: 1h}
-      "user=ann": {policy: "ns%2Fgateway/user", limit: 90, refunds: true, quotaMode: true, metadata: "{\"key\":{\"name\":\"usual\",` +
-		`\"requests_per_unit\":60,\"unit\":\"MINUTE\"},\"limiters\":[1.5,\"yes\",true,null],\"tier\":\"gold\"}"}
-      "user=bob": {policy: "ns%2Fgateway/user~1d", refunds: true}
-      "%63onstru%63tor": {}
-      "path=/files/*": {shared: true}
-      "path=/files/*,user": {policy: "ns%2Fgateway/path,user", refunds: true, name: "usual"}
+policies:
   "ns%2Fgateway/path,user":
     strategy: gcra
     limit: 60
     period: 5m
     burst: 9
   "ns%2Fgateway/user":
-    strategy: fixedWindow
     limit: 60
     period: 1m
     patterns:
       ann: {limit: 90}
   "ns%2Fgateway/user~1d":
-    strategy: fixedWindow
     limit: 7
     period: 1d
+domains:
+  "ns/gateway":
+    user: {policy: "ns%2Fgateway/user", limit: 60, shadow: true, refunds: true, name: "usual"}
+    "user=007": {unlimited: true, replaces: "usual"}
+    "user=a%2Cb": {deny: 1h}
+    "user=ann": {policy: "ns%2Fgateway/user", limit: 90, refunds: true, quotaMode: true, metadata: "{\"key\":{\"name\":\"usual\",` +
+		`\"requests_per_unit\":60,\"unit\":\"MINUTE\"},\"limiters\":[1.5,\"yes\",true,null],\"tier\":\"gold\"}"}
+    "user=bob": {policy: "ns%2Fgateway/user~1d", refunds: true}
+    "%63onstru%63tor": {}
+    "path=/files/*": {shared: true}
+    "path=/files/*,user": {policy: "ns%2Fgateway/path,user", refunds: true, name: "usual"}
 `
 	own := slices.DeleteFunc(slices.Clone(f.Policies), func(p Policy) bool { return p.IsOverride() })
 	if got := string(Format(own)); got != want || len(f.Policies) != 4+6 {
@@ -104,15 +102,6 @@ func TestRatelimitProblems(t *testing.T) {
 	}
 }
 
-func mustParse(t *testing.T, text string) []Policy {
-	t.Helper()
-	f, err := Parse("f", []byte(text))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return f.Policies
-}
-
 // envoyproxy/ratelimit reads every file with a YAML parser, so all of these are the same to it.
 func TestRatelimitSpellings(t *testing.T) {
 	want := mustParse(t, "domain: d\ndescriptors:\n- key: limiters\n  rate_limit: {unit: day, requests_per_unit: 1}")
@@ -123,7 +112,7 @@ func TestRatelimitSpellings(t *testing.T) {
 			"{\"unit\": \"day\", \"requests_per_unit\": 1}}],\n\t\"domain\" : \"d\"\n}\n",
 		"flow": "# limiters: none\n--- {domain: d, descriptors: [{key: limiters, rate_limit: {unit: day, requests_per_unit: 1}}]}",
 	} {
-		if got := mustParse(t, text); !slices.Equal(got, want) {
+		if got := mustParse(t, text); !equalPolicies(got, want) {
 			t.Errorf("%s: got\n%s", name, Format(got))
 		}
 	}
@@ -153,7 +142,7 @@ func TestGeneratedPoliciesKeepTheirNames(t *testing.T) {
 			if c.Kind != Delete {
 				current = append(current, c.New)
 			}
-			if c.New.UsesLedger() && !c.New.IsOverride() {
+			if c.New.HasFixedWindows() && !c.New.IsOverride() {
 				got = append(got, c.Name+"="+formatDuration(c.New.Cadence.Period))
 			}
 		}
@@ -161,7 +150,7 @@ func TestGeneratedPoliciesKeepTheirNames(t *testing.T) {
 			t.Errorf("%s: got %v, want %s", step.rules, got, step.want)
 		}
 		all := byName(current)
-		for i, r := range all["d/"].Rules.All() {
+		for i, r := range all["d/"].Rules {
 			_, name, _ := strings.Cut(strings.Fields(step.rules)[i], "=")
 			if unit, _ := UnitNamed(name); all[r.Policy].Cadence.Period != unit.Period {
 				t.Errorf("%s: the rule %v names the policy %s", step.rules, r.Descriptor, r.Policy)
@@ -175,7 +164,7 @@ func TestRemovedRule(t *testing.T) {
 	parse := func(text string) []Policy { return mustParse(t, text) }
 	const limit = "rate_limit: {unit: day, requests_per_unit: 1}"
 	current := append(parse("domain: d\ndescriptors: [{key: a, "+limit+"}, {key: b, "+limit+"}]"),
-		parse("version: 2\nlimiters: {e/: {descriptors: {x: {policy: d/b}}}, d/c: {strategy: gcra, limit: 1, period: 1s}}")...)
+		parse("domains: {e: {x: {policy: d/b}}}\npolicies: {d/c: {strategy: gcra, limit: 1, period: 1s}}")...)
 	for _, c := range Plan(current, parse("domain: d"), false) {
 		if (c.Kind == Delete) != (c.Name == "d/a") {
 			t.Errorf("%s %s", c.Kind, c.Name)
@@ -201,7 +190,7 @@ func FuzzRatelimit(f *testing.F) {
 				t.Error(err)
 			}
 		}
-		if again, err := Parse("again", Format(file.Policies)); err != nil || !slices.Equal(again.Policies, file.Policies) {
+		if again, err := Parse("again", Format(file.Policies)); err != nil || !equalPolicies(again.Policies, file.Policies) {
 			t.Errorf("%v\n%s", err, Format(file.Policies))
 		}
 	})

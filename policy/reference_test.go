@@ -13,10 +13,7 @@ import (
 // schema_test.go compares with the parser.
 func TestReferenceKeys(t *testing.T) {
 	schema, parts := readSchema(t), map[string]string{}
-	for _, name := range []string{
-		"file", "strategy", "policy", "size", "twoTier", "tokenBudget", "fleetBudget", "concurrency", "distributedConcurrency",
-		"federated", "fairEscrow", "rule",
-	} {
+	for _, name := range []string{"file", "strategy", "policy", "size", "leasing", "concurrency", "adaptive", "rule"} {
 		columns := []string{"Key", "Value", "Default", "Meaning"}
 		if name == "strategy" || name == "policy" {
 			columns = append(columns, "Applies to")
@@ -35,26 +32,29 @@ func TestReferenceKeys(t *testing.T) {
 			parts[name] += docpage.Row([]string{"`" + p.key + "`", p.describeValue(), def, meaning, appliesTo}[:len(columns)]...)
 		}
 	}
-	docpage.CheckParts(t, "../docs/reference/policies.md", parts, *update)
+	docpage.CheckParts(t, policiesPage, parts, *update)
 }
 
 // describeValue returns the type and the range of a property.
 func (p *schemaNode) describeValue() string {
-	var words []string
+	var words, alternatives []string
+	for i := range p.AnyOf {
+		alternatives = append(alternatives, p.AnyOf[i].describeValue())
+	}
 	for _, v := range p.Enum {
 		if word := fmt.Sprintf("`%v`", v); !strings.Contains(strings.Join(words, ""), word) {
 			words = append(words, word)
 		}
 	}
 	switch {
+	case alternatives != nil:
+		return strings.Join(alternatives, ", or ")
 	case words != nil:
 		return strings.Join(words, ", ")
 	case p.Pattern != "":
 		return "duration"
-	case p.Type == "object":
+	case p.Type == "object" || p.Ref != "":
 		return "map"
-	case p.Type == "":
-		return "any"
 	case p.Minimum != nil && p.Maximum != nil:
 		return p.Type + ", " + describeBound(*p.Minimum) + " to " + describeBound(*p.Maximum)
 	}

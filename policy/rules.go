@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
 	"strings"
 	"unicode/utf8"
@@ -13,7 +14,7 @@ import (
 
 // These constants bound the rules of one domain.
 const (
-	MaxRuleBytes       = 4 << 20 // the maximum length of a Rules value
+	MaxRuleBytes       = 4 << 20 // the texts of all rules together
 	maxDescriptorBytes = 4 << 10
 )
 
@@ -54,73 +55,29 @@ type Rule struct {
 	Replaces []string
 }
 
-// Rules is a list of Rule encoded as one comparable string, with one line per rule and tabs between
-// the fields. If two patterns match a request, the earlier one wins.
-type Rules string
-
-// ruleFields is the number of fields of an encoded rule, without the names in Replaces.
-const ruleFields = 8
-
-// flags returns the rule's boolean fields. Field i is encoded as the bit 1<<i.
-func (r *Rule) flags() [6]*bool {
-	return [...]*bool{&r.Unlimited, &r.Shadow, &r.Shared, &r.Prepaid, &r.QuotaMode, &r.Refunds}
+// Equal reports whether two rules are the same.
+func (r Rule) Equal(o Rule) bool {
+	if !slices.Equal(r.Descriptor, o.Descriptor) || !slices.Equal(r.Replaces, o.Replaces) {
+		return false
+	}
+	o.Descriptor, o.Replaces = r.Descriptor, r.Replaces // DeepEqual tells nil from empty.
+	return reflect.DeepEqual(r, o)
 }
 
-// RulesOf encodes a list of rules.
-func RulesOf(all []Rule) Rules {
-	var b []byte
-	for _, r := range all {
-		flags := 0
-		for i, set := range r.flags() {
-			if *set {
-				flags |= 1 << i
-			}
-		}
-		b = fmt.Appendf(b, "%v\t%d\t%d\t%d", r.Descriptor, r.Limit, r.Deny, flags)
-		for _, text := range append([]string{r.Policy, r.Plan, r.Metadata, r.Name}, r.Replaces...) {
-			b = append(append(b, '\t'), Escape(text, "")...)
-		}
-		b = append(b, '\n')
-	}
-	return Rules(b)
-}
+// ruleOverhead is what a rule counts towards MaxRuleBytes in addition to its texts.
+const ruleOverhead = 11
 
-// All decodes the list of rules. If s was not produced by RulesOf, malformed parts may be skipped.
-func (s Rules) All() (all []Rule) {
-	for line := range strings.SplitSeq(string(s), "\n") {
-		f := strings.Split(line, "\t")
-		if len(f) < ruleFields {
-			continue
-		}
-		r := Rule{
-			Descriptor: ParseDescriptor(f[0]), Limit: integerOrZero(f[1]), Deny: escrow.Millis(integerOrZero(f[2])),
-			Policy: unescape(f[4]), Plan: unescape(f[5]), Metadata: unescape(f[6]), Name: unescape(f[7]),
-		}
-		flags := integerOrZero(f[3])
-		for i, set := range r.flags() {
-			*set = flags&(1<<i) != 0
-		}
-		for _, name := range f[ruleFields:] {
-			r.Replaces = append(r.Replaces, unescape(name))
-		}
-		all = append(all, r)
-	}
-	return all
-}
-
-// check returns an error if s is too long or malformed, or for its first invalid rule.
-func (s Rules) check() error {
-	if len(s) > MaxRuleBytes {
-		return fmt.Errorf("the rules take %d bytes: at most %d are allowed in one domain", len(s), MaxRuleBytes)
-	}
-	all, seen := s.All(), map[string]bool{}
-	if RulesOf(all) != s {
-		return errors.New("the rules cannot be read")
-	}
-	for _, r := range all {
+// checkRules returns an error for the first invalid rule of a domain, or if the rules are too large.
+func checkRules(rules []Rule) error {
+	seen, length := map[string]bool{}, 0
+	for _, r := range rules {
 		if err := r.check(seen); err != nil {
 			return fmt.Errorf("rule %q: %w", clip(r.Descriptor.String()), err)
 		}
+		length += ruleOverhead + len(r.Descriptor.String()+r.Policy+r.Plan+r.Metadata+r.Name+strings.Join(r.Replaces, ","))
+	}
+	if length > MaxRuleBytes {
+		return fmt.Errorf("the rules take %d bytes: at most %d are allowed in one domain", length, MaxRuleBytes)
 	}
 	return nil
 }
@@ -130,6 +87,9 @@ func (s Rules) check() error {
 func (r *Rule) check(seen map[string]bool) error {
 	if n := len(r.Descriptor.String()); n > maxDescriptorBytes {
 		return fmt.Errorf("the descriptor has %d bytes: at most %d are allowed", n, maxDescriptorBytes)
+	}
+	if len(r.Descriptor) == 0 {
+		return errors.New("the descriptor has no entry")
 	}
 	id := ""
 	for _, e := range r.Descriptor {
@@ -177,14 +137,14 @@ func isJSONObject(text string) bool {
 func orphans(current, wanted map[string]Policy) map[string]bool {
 	gone := map[string]bool{}
 	for name := range wanted {
-		for _, r := range current[name].Rules.All() {
+		for _, r := range current[name].Rules {
 			if r.HasGeneratedPolicy(name) {
 				gone[r.Policy] = true
 			}
 		}
 	}
-	keep := func(s Rules) {
-		for _, r := range s.All() {
+	keep := func(rules []Rule) {
+		for _, r := range rules {
 			delete(gone, r.Policy)
 		}
 	}

@@ -67,6 +67,9 @@ func exactMillis(decimal string, unit escrow.Millis) (escrow.Millis, bool) {
 
 // formatDuration formats ms for a policy file, in the longest unit that divides it.
 func formatDuration(ms escrow.Millis) string {
+	if ms == 0 {
+		return "0s"
+	}
 	for _, u := range units {
 		if ms%u.ms == 0 {
 			return strconv.FormatInt(int64(ms/u.ms), 10) + u.name
@@ -77,7 +80,7 @@ func formatDuration(ms escrow.Millis) string {
 
 // formatPeriod formats a duration in ms so that parsing it gives the same float64.
 func formatPeriod(ms float64) string {
-	if ms == math.Floor(ms) && ms > 0 && ms <= float64(escrow.MaxCredits) {
+	if ms == math.Floor(ms) && ms >= 0 && ms <= float64(escrow.MaxCredits) {
 		return formatDuration(escrow.Millis(ms))
 	}
 	return strconv.FormatFloat(ms, 'f', -1, 64) + "ms"

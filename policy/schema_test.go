@@ -52,7 +52,11 @@ func withStringKeys(value any) any {
 
 var yamlBlock = regexp.MustCompile("(?s)```yaml\n(.*?)```")
 
-// The schema accepts every policy file of the repository and of its pages that the parser accepts.
+// topLevelKey matches the texts that may be policy files, in any format.
+var topLevelKey = regexp.MustCompile(`(?:policies|domains|limiters|descriptors)"?\s*:`)
+
+// The schema accepts every policy file of the repository and of its pages that the parser accepts, and the
+// native file that it is converted to.
 func TestSchemaAcceptsValidFiles(t *testing.T) {
 	validate, checked := newValidator(t), 0
 	err := filepath.WalkDir("..", func(path string, entry fs.DirEntry, err error) error {
@@ -72,16 +76,20 @@ func TestSchemaAcceptsValidFiles(t *testing.T) {
 			}
 		}
 		for _, text := range texts {
-			if !strings.Contains(text, "limiters") && !strings.Contains(text, "descriptors:") {
+			if !topLevelKey.MatchString(text) {
 				continue
 			}
-			// The notation of version 1 allows some files that are not YAML, which no editor can check.
-			if _, err := Parse(path, []byte(text)); err != nil || yaml.Unmarshal([]byte(text), new(any)) != nil {
+			// ThrottleKit's notation allows some files that are not YAML, which no editor can check.
+			f, err := Parse(path, []byte(text))
+			if err != nil || yaml.Unmarshal([]byte(text), new(any)) != nil {
 				continue
 			}
 			checked++
 			if err := validate(text); err != nil {
 				t.Errorf("%s: %v", path, err)
+			}
+			if err := validate(string(Format(f.Policies))); err != nil {
+				t.Errorf("%s, converted: %v", path, err)
 			}
 		}
 		return nil
@@ -93,30 +101,65 @@ func TestSchemaAcceptsValidFiles(t *testing.T) {
 
 func TestSchemaRejectsMistakes(t *testing.T) {
 	validate := newValidator(t)
-	files := []string{"version: 2\nlimiter: {}", "version: 3\nlimiters: {}", "limiters:\n  p: { strategy: gcr, limit: 5, period: 1m }"}
+	files := []string{
+		"version: 2",
+		"version: 2\npolicy: {}",
+		"version: 1\npolicies: {}",
+		"version: 3\npolicies: {}",
+		"version: 2\nlimiters: {}",
+		"policies: {}\ndefaults: {prefix: a}",
+		"limiters:\n  p: { strategy: gcr, limit: 5, period: 1m }",
+		"domains: {shop: {user: {polcy: p}}}",
+		"domains: {shop: {user: {deny: 60}}}",
+	}
 	for _, p := range []string{
-		"strategy: gcra, limit: 5, period: 1m, brust: 2",
+		"",
+		"limit: 5",
+		"period: 1m",
+		"limit: 2.5, period: 1m",
+		"limit: -1, period: 1m",
+		"limit: 5, period: 60",
+		`limit: 5, period: "60"`,
+		"limit: 5, period: 1 minute",
+		"limit: 5, period: monthly",
+		"limit: 5, windowMs: 1000",
+		"limit: 5, period: 1m, burst: 2",
+		"limit: 5, period: 1m, buckets: 2",
+		"limit: 5, period: 1d, timezone: Europe/Paris",
+		"limit: 5, period: day, anchor: 1000",
+		"limit: 5, period: day, billingDays: true",
+		"limit: 5, period: month, weekStartsOn: sunday",
+		"limit: 5, period: week, weekStartsOn: sun",
+		"limit: 5, period: day, fairShare: true",
+		"limit: 5, period: 1m, blockFor: 900",
+		"limit: 5, period: 1m, plans: {pro: 100}",
+		"limit: 5, period: 1m, plans: {pro: {period: 1h}}",
+		"limit: 5, period: 1m, windows: {day: {limit: 100}}",
+		"limit: 5, period: 1m, windows: {day: {limit: 100, period: 1d, blockFor: 1m}}",
+		"limit: 5, period: 1m, leasing: always",
+		"limit: 5, period: 1m, leasing: {lowWater: 2}",
+		"limit: 5, period: 1m, leasing: {batch: 2, orderCost: 5}",
+		"limit: 5, period: 1m, throttlekit: {block: budget}",
 		"strategy: fixedwindow, limit: 5, period: 1m",
-		"strategy: gcra, limit: 5, period: 60",
-		`strategy: gcra, limit: 5, period: "60"`,
-		"strategy: gcra, limit: 5, period: 1 minute",
-		"strategy: gcra, limit: 5, period: 1m, blockFor: 900",
-		"strategy: gcra, limit: 5",
+		"strategy: quota, limit: 5, period: month",
 		"strategy: gcra, limit: 0, period: 1m",
-		"limit: 5, period: 1m",
-		"strategy: fixedWindow, limit: 5, period: 1m, burst: 2",
-		"strategy: tokenBucket, limit: 5, period: 1m",
-		"strategy: quota, limit: 5",
-		"strategy: quota, limit: 5, resetCadence: monthly",
-		"strategy: quota, limit: 5, resetCadence: calendar-day, billingDays: true",
-		"strategy: gcra, limit: 5, period: 1m, plans: {pro: 100}",
-		"strategy: gcra, limit: 5, period: 1m, plans: {pro: {period: 1h}}",
-		"strategy: gcra, limit: 5, period: 1m, windows: {day: {limit: 100, period: 1d}}",
-		"tokenBudget: {budget: 5}",
-		"tokenBudget: {budget: 5, windowMs: 1m}",
-		"concurrency: {limit: 5}",
+		"strategy: gcra, limit: 5, period: month",
+		"strategy: gcra, limit: 5, period: 1m, brust: 2",
+		"strategy: gcra, limit: 5, period: 1m, burst: 0.5",
+		"strategy: gcra, limit: 5, period: 1m, maxDelay: 1s",
+		"strategy: gcra, limit: 5, period: 1m, fairShare: true",
+		"strategy: leakyBucket, limit: 5, period: 1s",
+		"strategy: leakyBucket, limit: 5, period: 1s, maxDelay: 1s, burst: 2",
+		"tokenBudget: {budget: 5, windowMs: 1000}",
+		"concurrency: 5",
+		"concurrency: {}",
+		"concurrency: {maxLimit: 5}",
+		"concurrency: {limit: 5}, limit: 5",
+		"concurrency: {limit: 5}, perKey: true",
+		"concurrency: {limit: 5, adaptive: true}",
+		"concurrency: {limit: 5, adaptive: {probeLimit: 2}}",
 	} {
-		files = append(files, "version: 2\nlimiters: {p: {"+p+"}}")
+		files = append(files, "policies: {p: {"+p+"}}")
 	}
 	for _, text := range files {
 		if _, err := Parse("mistake", []byte(text)); err == nil {
@@ -130,80 +173,95 @@ func TestSchemaRejectsMistakes(t *testing.T) {
 
 // keyLookup matches the calls with which the parser reads a key.
 var keyLookup = regexp.MustCompile(
-	`\b[a-z]\.(?:find|whole|floor|number|required|boolean|choice|credits|text|optionalMap)\("(\w+)"|\.oneOf\(\w+, "(\w+)"`)
+	`\b[a-z]\.(?:find|whole|floor|number|required|boolean|isFalse|choice|credits|text|duration|millis|optionalMap)\("(\w+)"`)
 
-// The schema has every key that the parser reads, and no other.
+// The schema has every key that the parser of native files reads, and no other.
 func TestSchemaHasEveryKey(t *testing.T) {
-	known := slices.Concat(policyKeys, blocks, tierKeys, guardKeys, ruleKeys, sizeKeys)
-	var source string
+	schema, described := readSchema(t), map[string]bool{}
+	keysOf := map[string][]string{
+		"file": fileKeys, "strategy": limitKeys, "policy": policyKeys, "window": slices.Concat(limitKeys, []string{"shadow"}),
+		"size": sizeKeys, "leasing": leasingKeys, "concurrency": concurrencyKeys, "adaptive": adaptiveKeys, "rule": ruleKeys,
+		"throttlekit": {"strategy", "block"},
+	}
+	for name, want := range keysOf {
+		var got []string
+		for _, p := range schema.properties(name) {
+			got, described[p.key] = append(got, p.key), true
+			if p.Description == "" {
+				t.Errorf("%s.%s has no description", name, p.key)
+			}
+		}
+		slices.Sort(got)
+		if want := slices.Sorted(slices.Values(want)); !slices.Equal(got, want) {
+			t.Errorf("%s: the schema has the keys %v, and the parser has %v", name, got, want)
+		}
+	}
+	// The parser uses those lists only for its messages, so it could read a key that they lack.
 	names, err := filepath.Glob("*.go")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, name := range names {
-		if !strings.HasPrefix(name, "ratelimit") && !strings.HasSuffix(name, "_test.go") {
-			source += string(read(t, name))
+		if strings.HasPrefix(name, "ratelimit") || strings.HasPrefix(name, "throttlekit") || strings.HasSuffix(name, "_test.go") {
+			continue
 		}
-	}
-	for _, m := range keyLookup.FindAllStringSubmatch(source, -1) {
-		known = append(known, m[1]+m[2])
-	}
-	described := map[string]bool{}
-	schema := readSchema(t)
-	for name := range schema {
-		for _, p := range schema.properties(name) {
-			described[p.key] = true
-			if p.Description == "" || !strings.Contains(source, `"`+p.key+`"`) {
-				t.Errorf("%s.%s has no description, or the parser does not know it", name, p.key)
+		for _, m := range keyLookup.FindAllStringSubmatch(string(read(t, name)), -1) {
+			if !described[m[1]] {
+				t.Errorf("the schema lacks the key %s, which %s reads", m[1], name)
 			}
-		}
-	}
-	for _, key := range known {
-		if !described[key] {
-			t.Errorf("the schema lacks the key %s", key)
 		}
 	}
 }
 
-// probedPolicies has, for definitions of the schema, valid policies with a place for one more key.
-var probedPolicies = map[string][]string{
-	"policy": {
-		"strategy: gcra, limit: 5, period: 1m, %s", "strategy: slidingWindow, limit: 5, period: 1m, %s",
-		"strategy: quota, limit: 5, resetCadence: fixed, period: 1h, %s", "strategy: quota, limit: 5, resetCadence: calendar-week, %s",
-		"strategy: quota, limit: 5, resetCadence: calendar-month, %s",
-		"strategy: leakyBucket, ratePerSec: 1, %s", "strategy: leakyBucket, maxQueueMs: 0, %s",
-	},
-	"size": {
-		"strategy: gcra, limit: 5, period: 1m, plans: {a: {%s}}", "fairEscrow: {limit: 5, windowMs: 10}, plans: {a: {%s}}",
-		"concurrency: {minLimit: 1, maxLimit: 1, perKey: true}, plans: {a: {%s}}",
-	},
-	"tokenBudget": {
-		"tokenBudget: {budget: 5, %s}", "tokenBudget: {windowMs: 10, %s}",
-		"tokenBudget: {budget: 5, resetCadence: calendar-week, %s}", "tokenBudget: {budget: 5, resetCadence: calendar-month, %s}",
-	},
-	"distributedConcurrency": {"distributedConcurrency: {%s}", "distributedConcurrency: {probeEveryMs: 60000, %s}"},
-	"fairEscrow":             {"fairEscrow: {limit: 5, windowMs: 10, %s}", "fairEscrow: {limit: 5, %s}"},
-	"federated":              {"strategy: fixedWindow, limit: 5, period: 1m, federated: {%s}"},
-	"twoTier": {
-		"strategy: fixedWindow, limit: 5, period: 1m, twoTier: {batch: 2, %s}",
-		"strategy: fixedWindow, limit: 5, period: 1m, twoTier: {sizing: eoq, %s}",
-	},
+// probedFiles has, for definitions of the schema, files with a place for one more key.
+var probedFiles = map[string][]string{
+	"file": {"policies: {}\n%s"},
+	"policy": policyFiles(
+		"limit: 5, period: 1m, %s", "limit: 5, period: week, %s", "limit: 5, period: month, %s", "limit: 5, %s", "period: 1m, %s",
+		"strategy: gcra, period: 1m, %s", "strategy: gcra, limit: 5, period: 1m, %s", "strategy: tokenBucket, limit: 5, period: 1m, %s",
+		"strategy: slidingWindow, limit: 5, period: 1m, %s", "limit: 5, period: 1s, maxDelay: 1s, %s", "concurrency: {limit: 5}, %s",
+	),
+	"window": policyFiles(
+		"limit: 5, period: 1m, windows: {w: {limit: 5, period: 1m, %s}}",
+		"limit: 5, period: 1m, windows: {w: {limit: 5, period: week, %s}}",
+		"limit: 5, period: 1m, windows: {w: {limit: 5, period: month, %s}}",
+		"limit: 5, period: 1m, windows: {w: {strategy: slidingWindow, limit: 5, period: 1m, %s}}",
+	),
+	"size": policyFiles(
+		"strategy: gcra, limit: 5, period: 1m, plans: {a: {%s}}", "limit: 5, period: 1m, fairShare: true, plans: {a: {%s}}",
+		"concurrency: {limit: 1, perKey: true}, plans: {a: {%s}}",
+	),
+	"leasing": policyFiles(
+		"limit: 5, period: 1m, leasing: {%s}", "limit: 5, period: 1m, leasing: {batch: 2, %s}",
+		"limit: 5, period: 1m, leasing: {sizing: eoq, %s}",
+	),
+	"concurrency": policyFiles("concurrency: {%s}", "concurrency: {limit: 5, %s}"),
+	"adaptive": policyFiles(
+		"concurrency: {limit: 1000000, adaptive: {%s}}", "concurrency: {limit: 1000000, adaptive: {probeEvery: 1m, %s}}",
+	),
+	"rule": {"domains: {d: {user: {policy: p, %s}}}", "domains: {d: {user: {%s}}}"},
+}
+
+// policyFiles returns a file for each of the given contents of a policy.
+func policyFiles(contents ...string) (files []string) {
+	for _, content := range contents {
+		files = append(files, "policies: {p: {"+content+"}}")
+	}
+	return files
 }
 
 // The defaults in the schema are those of the parser, and the schema accepts the values at and around
 // its bounds that the parser accepts.
 func TestSchemaDefaultsAndBounds(t *testing.T) {
 	validate, schema := newValidator(t), readSchema(t)
-	file := func(template, setting string) string {
-		return "version: 2\nlimiters: {p: {" + fmt.Sprintf(template, setting) + "}}"
-	}
-	for name, templates := range probedPolicies {
+	file := func(template, setting string) string { return strings.Replace(template, "%s", setting, 1) }
+	for name, templates := range probedFiles {
 		for _, p := range schema.properties(name) {
 			isDefault := p.Default == nil
 			for _, template := range templates {
 				without, _ := Parse("", []byte(file(template, "")))
 				with, err := Parse("", []byte(file(template, p.key+": "+string(p.Default))))
-				isDefault = isDefault || err == nil && slices.Equal(with.Policies, without.Policies)
+				isDefault = isDefault || err == nil && slices.EqualFunc(with.Policies, without.Policies, Policy.Equal)
 				for _, value := range p.probes() {
 					text := file(template, p.key+": "+value)
 					if _, err := Parse("", []byte(text)); err == nil && validate(text) != nil {
@@ -220,6 +278,9 @@ func TestSchemaDefaultsAndBounds(t *testing.T) {
 
 // probes returns the values that the property enumerates, and the numbers at and next to its bounds.
 func (p *schemaNode) probes() (values []string) {
+	for i := range p.AnyOf {
+		values = append(values, p.AnyOf[i].probes()...)
+	}
 	for _, v := range p.Enum {
 		values = append(values, fmt.Sprint(v))
 	}
@@ -239,6 +300,7 @@ type schemaNode struct {
 	Enum                                                 []any
 	Minimum, ExclusiveMinimum, Maximum, ExclusiveMaximum *float64
 	Default                                              json.RawMessage
+	AnyOf                                                []schemaNode
 	Properties                                           schemaProperties
 }
 

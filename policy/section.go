@@ -44,16 +44,9 @@ func (m section) find(key string) *field {
 	return e
 }
 
-// block returns the section for the value of key, which must be present.
-func (m section) block(key string) section {
-	*m.readKeys = append(*m.readKeys, key)
-	e := m.node.find(key)
-	b := newSection(m.fileParser, &e.node, m.at.to(key), e.line)
-	if e.node.kind == null { // The ThrottleKit contract only checks that the key is present.
-		m.warnOrReject(e.line, b.at, "got nothing: read as a map without keys")
-		b.node = &node{kind: mapping, line: e.line}
-	}
-	return b
+// child returns the section for the value of e, which is one of the section's fields.
+func (m section) child(e *field) section {
+	return newSection(m.fileParser, &e.node, m.at.to(e.key), e.line)
 }
 
 // optionalMap returns the section for the value of key, and whether that value is a map. If the
@@ -63,8 +56,8 @@ func (m section) optionalMap(key, want string) (section, bool) {
 	if e == nil {
 		return newSection(m.fileParser, &node{}, m.at.to(key), m.line), false
 	}
-	s := newSection(m.fileParser, &e.node, m.at.to(key), e.line)
-	return s, s.isMap("expected an object: " + want)
+	s := m.child(e)
+	return s, s.isMap("expected " + want)
 }
 
 // reportUnread calls warnOrReject for every key of the section that was not read or has a null
@@ -76,13 +69,17 @@ func (m section) reportUnread(what string, known []string) {
 		e := &m.node.fields[i]
 		switch {
 		case slices.Contains(*m.readKeys, e.key):
-			if e.node.kind == null && !slices.Contains(blocks, e.key) {
+			if e.node.kind == null && m.isNative {
+				m.reject(e.line, m.at.to(e.key), "got nothing: give the key a value, or remove it")
+			} else if e.node.kind == null && !slices.Contains(throttleKitBlocks, e.key) {
 				m.warnOrReject(e.line, m.at.to(e.key), "got nothing: read as if the key were absent")
 			}
 		case slices.Contains(known, e.key):
 			if what != "" {
 				m.warnOrReject(e.line, m.at.to(e.key), "got %v: %s does not use it, remove it", &e.node, what)
 			}
+		case !m.isNative && isNativeOnly(m.at.key, e.key):
+			m.reject(e.line, m.at.to(e.key), nativeKeyProblem, e.key)
 		default:
 			m.warnOrReject(e.line, m.at.to(e.key), "got an unknown key: %v", suggestion{e.key, known})
 		}
@@ -158,10 +155,10 @@ func (m section) whole(key string, lo, hi, def int64) int64 {
 	return m.integer(key, lo, hi, def, false)
 }
 
-// floor is like whole, for a key that the ThrottleKit contract allows to be fractional. It rounds
-// the value down.
+// floor is like whole, for a key that the ThrottleKit contract allows to be fractional. In a file of
+// ThrottleKit, it rounds the value down.
 func (m section) floor(key string, lo, hi, def int64) int64 {
-	return m.integer(key, lo, hi, def, true)
+	return m.integer(key, lo, hi, def, !m.isNative)
 }
 
 // integer implements whole and, if allowFraction is true, floor.
@@ -207,6 +204,21 @@ func (m section) boolean(key string) bool {
 	return e.node.value == "true"
 }
 
+// isFalse reports whether a boolean key whose default is true is present and false.
+func (m section) isFalse(key string) bool { return m.find(key) != nil && !m.boolean(key) }
+
+// text returns the string value of key, or "" if the key is absent.
+func (m section) text(key string) string {
+	e := m.find(key)
+	if e == nil {
+		return ""
+	}
+	if e.node.kind != text {
+		m.reject(e.node.line, m.at.to(key), "got %v: must be a string", &e.node)
+	}
+	return e.node.value
+}
+
 // choice returns the value of key and reports whether it is one of allowed. If the key is absent,
 // choice returns def; an empty def makes the key required. problem begins the error message for any
 // other value, for example "unknown strategy".
@@ -223,14 +235,4 @@ func (m section) choice(key, def, problem string, allowed []string) (string, boo
 	}
 	m.reject(e.node.line, m.at.to(key), "%s %v: %v", problem, &e.node, suggestion{e.node.value, allowed})
 	return "", false
-}
-
-// prefix returns the field of the prefix key, or nil if it is absent or not a string.
-func (m section) prefix() *field {
-	e := m.find("prefix")
-	if e != nil && e.node.kind != text {
-		m.warnOrReject(e.node.line, m.at.to("prefix"), "got %v: must be a string", &e.node)
-		return nil
-	}
-	return e
 }

@@ -1,19 +1,22 @@
 package policy
 
 import (
+	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A setting is one key of a policy file, with its formatted value.
+// A setting is one key of a native file, with its formatted value.
 type setting struct {
-	block, key string // block is "" for the keys of the policy itself
+	// block is the key whose map has this one, such as plans. It is "" for the keys of the policy itself.
+	block, key string
 	value      string
 	isDefault  bool // true if value is the key's default
 }
 
-// name returns the key qualified with its block, such as twoTier.batch.
+// name returns the key qualified with its block, such as plans.pro.
 func (s setting) name() string {
 	if s.block == "" {
 		return s.key
@@ -21,18 +24,14 @@ func (s setting) name() string {
 	return s.block + "." + s.key
 }
 
-// A writer collects the settings of one policy.
-type writer struct {
-	// block is the name of the block to which the next keys belong, or "" outside a block.
-	block string
-	list  []setting
-}
+// A writer collects the settings of one map.
+type writer struct{ list []setting }
 
 // word adds a key with a formatted value. def is the key's default, or "" if it has none. Format
-// omits a key whose value is the default. number and int add a key without a default, and numberOr
-// and intOr add a key with one.
+// omits a key whose value is the default. number and int add a key without a default, and the methods
+// whose names end in Or add a key with one.
 func (w *writer) word(key, value, def string) {
-	w.list = append(w.list, setting{w.block, key, value, value == def})
+	w.list = append(w.list, setting{key: key, value: value, isDefault: value == def})
 }
 
 func (w *writer) number(key string, x float64) { w.word(key, formatNumber(x), "") }
@@ -47,88 +46,92 @@ func (w *writer) intOr(key string, n, def int64) {
 	w.word(key, strconv.FormatInt(n, 10), strconv.FormatInt(def, 10))
 }
 
-// settings returns the keys that a valid policy has in a file, in the order in
-// which Format writes them.
+func (w *writer) durationOr(key string, ms, def escrow.Millis) {
+	w.word(key, formatDuration(ms), formatDuration(def))
+}
+
+// wordIf adds a key without a default if isSet is true.
+func (w *writer) wordIf(isSet bool, key, value string) {
+	if isSet {
+		w.word(key, value, "")
+	}
+}
+
+// flag adds a boolean key if it is true.
+func (w *writer) flag(key string, isSet bool) { w.wordIf(isSet, key, "true") }
+
+// pairs returns each key that differs from its default as "key: value". The keys of a block become one pair.
+func (w *writer) pairs() (pairs []string) {
+	var inBlock []string
+	list := slices.DeleteFunc(slices.Clone(w.list), func(s setting) bool { return s.isDefault })
+	for i, s := range list {
+		if s.block == "" {
+			pairs = append(pairs, s.key+": "+s.value)
+			continue
+		}
+		inBlock = append(inBlock, s.key+": "+s.value)
+		if i+1 == len(list) || list[i+1].block != s.block {
+			pairs, inBlock = append(pairs, s.block+": "+formatMap(inBlock)), nil
+		}
+	}
+	return pairs
+}
+
+// flowMap returns the keys that differ from their defaults as a map in braces.
+func (w *writer) flowMap() string { return formatMap(w.pairs()) }
+
+// formatMap returns a map in braces with the given "key: value" pairs.
+func formatMap(pairs []string) string { return "{" + strings.Join(pairs, ", ") + "}" }
+
+// settings returns the keys that a valid policy has in a file, in the order in which Format writes them. The
+// keys of a domain are its descriptors.
 func settings(p Policy) []setting {
 	var w writer
-	w.shadow(&p)
-	if p.NoDenialCache {
-		w.word("cacheDenials", "false", "")
+	if p.Kind == Domain {
+		for _, r := range p.Rules {
+			w.word(formatKey(r.Descriptor.String()), r.format(), "")
+		}
+		return w.list
 	}
-	if p.NeverLeases {
-		w.word("leasing", "never", "")
-	}
-	if p.BlockFor > 0 {
-		w.word("blockFor", formatDuration(p.BlockFor), "")
-	}
-	if p.RegionMinimum > 0 {
-		w.word("regionMinimum", p.RegionMinimum.String(), "")
-	}
+	w.wordIf(p.Description != "", "description", strconv.Quote(p.Description))
+	w.flag("shadow", p.Shadow)
 	w.limit(&p)
-	w.windows(&p)
-	w.sizes(plansKey, &p)
-	w.sizes(patternsKey, &p)
-	return w.list
+	w.flag("overdraft", p.Overdraft)
+	w.flag("fairShare", p.Kind == FairShare)
+	w.wordIf(p.Kind == Concurrency, "concurrency", formatConcurrency(p.Guard))
+	w.wordIf(p.Counter != "", "counter", formatText(p.Counter))
+	w.wordIf(p.BlockFor > 0, "blockFor", formatDuration(p.BlockFor))
+	w.intOr("maxKeys", int64(p.MaxKeys), DefaultMaxKeys)
+	w.word("onMaxKeys", p.OnMaxKeys.String(), Sketch.String())
+	w.wordIf(p.NoDenialCache, "cacheDenials", "false")
+	w.wordIf(p.NeverFailsOpen, "failOpen", "false")
+	w.wordIf(p.Leasing != Leasing{}, "leasing", p.Leasing.format())
+	w.flag("fleetLeases", p.FleetLeases)
+	w.wordIf(p.RegionMinimum > 0, "regionMinimum", p.RegionMinimum.String())
+	w.wordIf(p.ThrottleKit != Origin{}, "throttlekit", p.ThrottleKit.format())
+	return slices.Concat(w.list, formatWindows(&p), plansKey.format(&p), patternsKey.format(&p))
 }
 
-// limit writes the strategy, the bound on keys and the block of a policy.
+// limit writes the limitKeys of a policy or a window.
 func (w *writer) limit(p *Policy) {
-	if p.Kind == Meter || p.Kind == Fair { // all other settings of these kinds are inside the block
-		kinds[p.Kind].write(w, p)
+	if p.Strategy == "" {
 		return
 	}
-	if p.Strategy != "" {
-		w.word("strategy", string(p.Strategy), "")
-		w.strategy(p)
+	w.word("strategy", string(p.Strategy), string(FixedWindow))
+	if p.HasFixedWindows() {
+		w.int("limit", int64(p.Limit))
+		w.cadence(p.Cadence)
+		return
 	}
-	w.keyBound(p)
-	if p.Kind != Plain {
-		kinds[p.Kind].write(w, p)
-	}
-}
-
-// strategy writes the parameters of a strategy.
-func (w *writer) strategy(p *Policy) {
 	r := p.Rate
+	w.number("limit", r.Limit)
+	w.word("period", formatPeriod(r.Period), "")
 	switch {
-	case p.UsesLedger():
-		w.ledger(p)
+	case r.HasBurst():
+		w.numberOr("burst", r.Burst, r.Limit)
+	case r.Name == SlidingWindow:
+		w.intOr("buckets", int64(r.Buckets), defaultBuckets)
 	case r.Name == LeakyBucket:
-		w.number("ratePerSec", r.RefillPerSec)
-		w.number("maxQueueMs", r.Period)
-	case r.Name == TokenBucket:
-		w.number("capacity", r.Capacity)
-		w.number("refillPerSec", r.RefillPerSec)
-	default:
-		w.number("limit", r.Limit)
-		if r.Rolling {
-			w.word("resetCadence", rolling, "")
-		}
-		w.word("period", formatPeriod(r.Period), "")
-		if r.Name == GCRA {
-			w.numberOr("burst", r.Burst, r.Limit)
-		}
-		if r.Name == SlidingWindow || r.Rolling {
-			w.intOr("buckets", int64(r.Buckets), defaultBuckets)
-		}
-	}
-}
-
-// ledger writes a limit and its windows.
-func (w *writer) ledger(p *Policy) {
-	c := p.Cadence
-	w.int("limit", int64(p.Limit))
-	if p.Strategy == Quota {
-		w.word("resetCadence", c.Kind.String(), "")
-	}
-	if c.Kind == escrow.Fixed {
-		w.word("period", formatDuration(c.Period), "")
-	}
-	switch {
-	case p.Strategy != Quota || p.Kind == Federated:
-	case c.Kind == escrow.Fixed:
-		w.intOr("anchor", int64(c.Anchor), 0)
-	default:
-		w.calendar(c)
+		w.word("maxDelay", formatPeriod(r.MaxDelay), "")
 	}
 }

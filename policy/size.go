@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"iter"
 	"maps"
+	"net/netip"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/concurrency"
@@ -19,7 +19,7 @@ import (
 // These constants bound the plans and patterns of one policy.
 const (
 	MaxPlanNameLen = 64      // bytes
-	MaxSizesBytes  = 4 << 20 // the length of a Sizes value
+	MaxSizesBytes  = 4 << 20 // the names in a Sizes value, and the results of Size.String
 )
 
 // A Size replaces the size of a policy's limit for some of its keys. It never changes the strategy or
@@ -29,7 +29,7 @@ type Size struct {
 	Limit int64
 	// Burst is in [0, escrow.MaxCredits], and applies to strategies that have a burst.
 	Burst int64
-	// Weight is in [0, fair.MaxWeight], and applies to the tenants of a Fair policy.
+	// Weight is in [0, fair.MaxWeight], and applies to the tenants of a FairShare.
 	Weight fair.Weight
 	// Unlimited is true if the key is never denied for its usage. It excludes the other fields.
 	Unlimited bool
@@ -82,25 +82,25 @@ func (s Size) CreditsOr(limit escrow.Credits) escrow.Credits {
 
 // CountsKeys reports whether the policy keeps a separate count for each key, so that plans, patterns and
 // key records apply to it.
-func (p *Policy) CountsKeys() bool { return p.Strategy != "" || p.Kind == Meter || p.Guard.PerKey }
+func (p *Policy) CountsKeys() bool { return p.Strategy != "" || p.Guard.PerKey }
 
 // CheckSize returns an error if s is out of range, or sets something that the policy does not have.
 func (p *Policy) CheckSize(s Size) error {
 	switch err := s.Validate(); {
 	case err != nil:
 		return err
-	case s.Weight != 0 && p.Kind != Fair:
-		return errors.New("only the tenants of a fairEscrow policy have a weight")
-	case p.Kind == Fair && s != Size{Weight: s.Weight}:
-		return errors.New("the tenants of a fairEscrow policy share one limit: give a tenant a weight instead")
+	case s.Weight != 0 && p.Kind != FairShare:
+		return errors.New("only the tenants of a fair share have a weight")
+	case p.Kind == FairShare && s != Size{Weight: s.Weight}:
+		return errors.New("the tenants of a fair share have one limit together: give a tenant a weight instead")
 	case s.Burst != 0 && !p.Rate.HasBurst():
-		return errors.New("only the strategies gcra, tokenBucket and leakyBucket have a burst")
-	case p.Kind == Guarded && p.Strategy == "" && s.Limit > concurrency.MaxMaxLimit:
+		return errors.New("only the strategies gcra and tokenBucket have a burst")
+	case p.Kind == Concurrency && p.Strategy == "" && s.Limit > concurrency.MaxMaxLimit:
 		return fmt.Errorf("limit %d is outside [1, %d], the range of a concurrency limit", s.Limit, concurrency.MaxMaxLimit)
-	case p.Rate.Name == "" || p.Rate.Validate() != nil:
+	case p.Rate.Name == "" || checkRate(p.Rate) != nil:
 		return nil
 	}
-	if err := p.Rate.Resized(s.Limit, s.Burst).Validate(); err != nil {
+	if err := checkRate(p.Rate.Resized(s.Limit, s.Burst)); err != nil {
 		return fmt.Errorf("%s would have parameters that are out of range: %w", p.Rate.Name, err)
 	}
 	return nil
@@ -114,7 +114,7 @@ func (p *Policy) SmallestLimit() escrow.Credits {
 		return smallest
 	}
 	for _, sizes := range [...]Sizes{p.Plans, p.Patterns} {
-		for _, s := range sizes.All() {
+		for _, s := range sizes { // any order: the minimum does not depend on it
 			smallest = min(smallest, s.CreditsOr(p.Limit))
 		}
 	}
@@ -131,36 +131,22 @@ type Requested struct {
 	Limit int64
 }
 
-// Sizes maps the names of plans, or patterns, to their sizes. It is encoded as a string so that policies
-// are comparable. Each line has the limit (or "*" for unlimited), the burst, the weight in thousandths
-// and the name, separated by spaces. The lines are sorted by name, without duplicates. A name must not
-// contain a newline.
-type Sizes string
+// Sizes maps the names of plans, or patterns, to their sizes.
+type Sizes map[string]Size
 
-// SizesOf encodes a map from names to sizes.
-func SizesOf(byName map[string]Size) Sizes {
-	var b strings.Builder
-	for _, name := range slices.Sorted(maps.Keys(byName)) {
-		s := byName[name]
-		limit := strconv.FormatInt(s.Limit, 10)
-		if s.Unlimited {
-			limit = "*"
-		}
-		fmt.Fprintf(&b, "%s %d %d %s\n", limit, s.Burst, s.Weight, name)
+// Set adds or replaces a size. It creates the map if that is nil.
+func (s *Sizes) Set(name string, size Size) {
+	if *s == nil {
+		*s = Sizes{}
 	}
-	return Sizes(b.String())
+	(*s)[name] = size
 }
 
-// All yields each name with its size, in order. A malformed number yields 0.
+// All yields each name with its size, sorted by name.
 func (s Sizes) All() iter.Seq2[string, Size] {
 	return func(yield func(string, Size) bool) {
-		for line := range strings.Lines(string(s)) {
-			limit, rest, _ := strings.Cut(strings.TrimSuffix(line, "\n"), " ")
-			burst, rest, _ := strings.Cut(rest, " ")
-			weight, name, _ := strings.Cut(rest, " ")
-			size := Size{Limit: integerOrZero(limit), Burst: integerOrZero(burst), Weight: fair.Weight(integerOrZero(weight))}
-			size.Unlimited = limit == "*"
-			if !yield(name, size) {
+		for _, name := range slices.Sorted(maps.Keys(s)) {
+			if !yield(name, s[name]) {
 				return
 			}
 		}
@@ -169,20 +155,8 @@ func (s Sizes) All() iter.Seq2[string, Size] {
 
 // Has reports whether s has a size with the given name.
 func (s Sizes) Has(name string) bool {
-	for other := range s.All() {
-		if other == name {
-			return true
-		}
-	}
-	return false
-}
-
-func integerOrZero(text string) int64 {
-	n, err := strconv.ParseInt(text, 10, 64)
-	if err != nil {
-		return 0
-	}
-	return n
+	_, ok := s[name]
+	return ok
 }
 
 // A NamedSize is a plan or a pattern.
@@ -198,6 +172,10 @@ type SizeTable struct {
 	// their last one. So the cost of a lookup depends on the length of the key, and hardly on the number
 	// of patterns.
 	wildcards affixIndex[affixIndex[[]wildcard]]
+	// networks holds the patterns that are IP networks, and prefixLengths their distinct lengths in bits, in
+	// ascending order.
+	networks      map[netip.Prefix]*NamedSize
+	prefixLengths []int
 }
 
 // A wildcard is a pattern with at least one * that is not escaped.
@@ -229,11 +207,14 @@ func (x *affixIndex[V]) add(affix string) *V {
 
 // Table builds the SizeTable for s, which must be valid.
 func (s Sizes) Table() *SizeTable {
-	if s == "" {
+	if len(s) == 0 {
 		return nil
 	}
-	t := &SizeTable{exact: map[string]*NamedSize{}}
+	t := &SizeTable{exact: map[string]*NamedSize{}, networks: map[netip.Prefix]*NamedSize{}}
 	for name, size := range s.All() {
+		if network, ok := parseNetwork(name); ok {
+			t.networks[network], t.prefixLengths = &NamedSize{name, size}, append(t.prefixLengths, network.Bits())
+		}
 		pieces := splitPattern(name)
 		last := len(pieces) - 1
 		if last == 0 {
@@ -243,6 +224,8 @@ func (s Sizes) Table() *SizeTable {
 		list := t.wildcards.add(string(pieces[0])).add(string(pieces[last]))
 		*list = append(*list, wildcard{NamedSize{name, size}, pieces[1:last], len(slices.Concat(pieces...))})
 	}
+	slices.Sort(t.prefixLengths)
+	t.prefixLengths = slices.Compact(t.prefixLengths)
 	return t
 }
 
@@ -254,8 +237,8 @@ func (t *SizeTable) Named(name string) *NamedSize {
 	return t.exact[name]
 }
 
-// Match returns the pattern without a wildcard that equals key, or else the longest pattern that matches key, or
-// else nil. A * matches any text, and does not count towards the length. Of patterns that are equally
+// Match returns the pattern without a wildcard that equals key, or else the smallest network that contains the IP address
+// key, or else the longest pattern with a wildcard that matches key, or else nil. A * matches any text, and does not count towards the length. Of patterns that are equally
 // long, the last in byte order wins. key must be in the form that escrow.KeyOf returns. The caller must
 // not modify the result.
 func (t *SizeTable) Match(key []byte) *NamedSize {
@@ -263,6 +246,9 @@ func (t *SizeTable) Match(key []byte) *NamedSize {
 		return nil
 	}
 	if s := t.exact[string(key)]; s != nil {
+		return s
+	}
+	if s := t.matchNetwork(key); s != nil {
 		return s
 	}
 	var best *wildcard
@@ -278,6 +264,26 @@ func (t *SizeTable) Match(key []byte) *NamedSize {
 		return nil
 	}
 	return &best.NamedSize
+}
+
+// matchNetwork returns the smallest network that contains key, which is an IP address or a network, or nil.
+func (t *SizeTable) matchNetwork(key []byte) *NamedSize {
+	if len(t.networks) == 0 {
+		return nil
+	}
+	subject, ok := parseAddressKey(string(key))
+	if !ok {
+		return nil
+	}
+	for _, bits := range slices.Backward(t.prefixLengths) {
+		if bits > subject.Bits() {
+			continue
+		}
+		if s := t.networks[netip.PrefixFrom(subject.Addr(), bits).Masked()]; s != nil {
+			return s
+		}
+	}
+	return nil
 }
 
 // longestMatch returns the winner among best, which may be nil, and those patterns in suffixes that match

@@ -3,11 +3,11 @@ package policy
 import "testing"
 
 func TestLongestPatternWins(t *testing.T) {
-	sizes := map[string]Size{}
+	sizes := Sizes{}
 	for _, name := range []string{"*", "a*", "ab*", "abc", "*,POST", "a*a", "x*m*z", "x*n*z", "longer-prefix*"} {
 		sizes[name] = Size{Limit: 1}
 	}
-	table := SizesOf(sizes).Table()
+	table := sizes.Table()
 	for key, want := range map[string]string{
 		"": "*", "a": "a*", "aa": "a*a", "ab": "ab*", "abc": "abc", "abcd": "ab*", "ab,POST": "*,POST",
 		"longer-prefix,POST": "longer-prefix*", "aba": "ab*", "xz": "*", "x-m-z": "x*m*z", "xmnz": "x*n*z", "xzm": "*",

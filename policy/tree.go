@@ -75,14 +75,22 @@ type path struct {
 	key string
 }
 
-// config is the root path of every file.
+// config is the root path of the files of ThrottleKit and of envoyproxy/ratelimit.
 var config = &path{key: "config"}
+
+// root returns the path of the file's top-level map.
+func (t *fileParser) root() *path {
+	if t.isNative {
+		return nil
+	}
+	return config
+}
 
 // to returns the path of the value of key in the map at p.
 func (p *path) to(key string) *path { return &path{p, key} }
 
-// String formats the path as the ThrottleKit contract does in its errors, for example
-// config.limiters[NAME].twoTier.batch.
+// String formats the path, for example policies.NAME.limit. A path in a file of ThrottleKit is formatted
+// as that contract does in its errors, for example config.limiters[NAME].limit.
 func (p *path) String() string {
 	if p == nil {
 		return ""
@@ -118,8 +126,9 @@ func clip(s string) string {
 
 // A fileParser reads one file, in any supported format, and collects its problems.
 type fileParser struct {
-	file   string
-	strict bool // the file is of version 2
+	file string
+	// isNative is true if the file has the native format, which has no strictProblems.
+	isNative bool
 	// problems are errors, which cause the file to be rejected.
 	problems Problems
 	// strictProblems are errors if the file is parsed strictly, and warnings otherwise.
@@ -140,15 +149,19 @@ func (t *fileParser) reject(line int, at *path, format string, args ...any) {
 }
 
 // warnOrReject records something that the ThrottleKit contract accepts but that is probably a
-// mistake. It becomes an error if the file is parsed strictly, and a warning otherwise.
+// mistake. It becomes an error if the file is native or is parsed strictly, and a warning otherwise.
 func (t *fileParser) warnOrReject(line int, at *path, format string, args ...any) {
+	if t.isNative {
+		t.reject(line, at, format, args...)
+		return
+	}
 	t.strictProblems.add(t.file, line, at, format, args...)
 }
 
 // put adds a field to the mapping n. seen maps each key of n to its index in n.fields. A duplicate
-// key replaces the earlier field, and is reported with warnOrReject. A reserved key is rejected.
+// key replaces the earlier field, and is reported with warnOrReject. In a file of ThrottleKit, a reserved key is rejected.
 func (t *fileParser) put(n *node, seen map[string]int, key string, line int, value node, at *path) {
-	if isReservedKey(key) {
+	if isReservedKey(key) && !t.isNative {
 		t.reject(line, at.to(key), "got a reserved key: the ThrottleKit contract refuses it at every level")
 		return
 	}
@@ -158,7 +171,11 @@ func (t *fileParser) put(n *node, seen map[string]int, key string, line int, val
 		n.fields = append(n.fields, field{key, line, value})
 		return
 	}
-	t.warnOrReject(line, at.to(key), "got a duplicate key: it is on line %d too, and the last one counts", n.fields[i].line)
+	ending := "and the last one counts"
+	if t.isNative {
+		ending = "remove one of the two"
+	}
+	t.warnOrReject(line, at.to(key), "got a duplicate key: it is on line %d too, %s", n.fields[i].line, ending)
 	n.fields[i] = field{key, line, value}
 }
 

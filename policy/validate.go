@@ -3,118 +3,138 @@ package policy
 import (
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"unicode"
 	"unicode/utf8"
 
+	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Validate returns an error that lists everything that is invalid in p. Fields that the kind, the
-// strategy or the cadence does not use must be zero, and an anchor must lie in [0, Period). A valid
-// policy therefore stays equal when it is formatted and parsed again.
+// Validate returns an error that lists everything that is invalid in p. Fields that do not apply to the
+// policy must be zero, and an anchor must lie in [0, Period). A valid policy therefore stays equal when it
+// is formatted and parsed again.
 func (p Policy) Validate() error {
-	errs := []error{checkName(p.Name), p.checkStrategyAndLimit(), p.checkBlocks(), p.checkSizes(), p.checkBlockFor(), p.checkWindowList()}
-	if p.MaxKeys < 1 || p.MaxKeys > MaxMaxKeys {
-		errs = append(errs, fmt.Errorf("maxKeys %d is outside [1, %d]", p.MaxKeys, MaxMaxKeys))
-	}
-	if !p.OnMaxKeys.known() {
-		errs = append(errs, fmt.Errorf("onMaxKeys %d is unknown", p.OnMaxKeys))
-	}
-	if p.NoDenialCache && !p.acceptsCacheDenials() {
-		errs = append(errs, errors.New("cacheDenials does not apply to a concurrency limit, a domain, or the modes strict and cached-deny"))
-	}
-	errs = append(errs, p.checkShadow())
-	errs = append(errs, p.checkRegionMinimum())
-	if p.NeverLeases && !p.acceptsLeasing() {
-		errs = append(errs, errors.New("leasing does not apply to a concurrency limit, a domain, or the blocks federated and twoTier"))
+	var errs []error
+	for _, r := range p.check() {
+		errs = append(errs, r)
 	}
 	return errors.Join(errs...)
 }
 
-// checkStrategyAndLimit returns an error if the kind does not allow the strategy, or if the limit,
-// the cadence or the rate parameters are invalid.
-func (p *Policy) checkStrategyAndLimit() error {
-	if !p.Kind.Known() {
-		return fmt.Errorf("unknown kind %d", p.Kind)
-	}
-	b := &kinds[p.Kind]
-	errs := []error{b.checkStrategy(p)}
-	if errs[0] != nil && checkKnownStrategy(p) != nil {
-		return errs[0] // the remaining checks need a known strategy
-	}
-	switch {
-	case b.checkLimit != nil:
-		errs = append(errs, b.checkLimit(p))
-	case p.needsLedger():
-		errs = append(errs, p.checkWindows())
-	case p.Limit != 0 || p.Cadence != (escrow.Cadence{}):
-		errs = append(errs,
-			fmt.Errorf("limit %d and cadence %v are those of a ledger or a meter, which this policy is not", p.Limit, p.Cadence.Kind))
-	}
-	return errors.Join(append(errs, p.checkRate())...)
+// A refusal says why a policy is invalid.
+type refusal struct {
+	// key is the key of a policy file that is at fault. It is empty if the problem names its own subject.
+	key, problem string
 }
 
-// checkKnownStrategy returns an error if the policy's strategy is unknown.
-func checkKnownStrategy(p *Policy) error {
-	if !slices.Contains(strategies, string(p.Strategy)) {
-		return fmt.Errorf("strategy %.40q is none of %s", string(p.Strategy), strings.Join(strategies, ", "))
+func (r refusal) Error() string {
+	if r.key == "" {
+		return r.problem
+	}
+	return r.key + ": " + r.problem
+}
+
+// A checker collects the refusals of one policy.
+type checker []refusal
+
+func (c *checker) refuse(key, format string, args ...any) {
+	*c = append(*c, refusal{key, fmt.Sprintf(format, args...)})
+}
+
+// refuseIf records a problem if isInvalid is true.
+func (c *checker) refuseIf(isInvalid bool, key, problem string) {
+	if isInvalid {
+		c.refuse(key, "%s", problem)
+	}
+}
+
+// refuseFor records err, unless it is nil.
+func (c *checker) refuseFor(key string, err error) {
+	if err != nil {
+		c.refuse(key, "%v", err)
+	}
+}
+
+// check implements Validate. The parser of native files calls it too, so that each rule that relates several
+// keys is written once.
+func (p *Policy) check() (c checker) {
+	c.refuseFor("", checkName(p.Name))
+	switch {
+	case !p.Kind.Known():
+		c.refuse("", "unknown kind %d", p.Kind)
+		return c
+	case p.Kind == Domain:
+		c.refuseFor("", p.checkDomain())
+		return c
+	}
+	if len(p.Description) > MaxDescriptionLen || !utf8.ValidString(p.Description) {
+		c.refuse("description", "must have at most %d bytes of UTF-8", MaxDescriptionLen)
+	}
+	p.checkLimit(&c)
+	p.checkKind(&c)
+	p.checkCounter(&c)
+	p.checkLeasing(&c)
+	c.refuseFor(plansKey.name, plansKey.check(p))
+	c.refuseFor(patternsKey.name, patternsKey.check(p))
+	p.checkWindows(&c)
+	p.checkRegionMinimum(&c)
+	c.refuseFor("throttlekit", p.ThrottleKit.validate())
+	if p.BlockFor < 0 || p.BlockFor > escrow.MaxPeriod {
+		c.refuse("blockFor", "%d ms is outside [0, %d]", p.BlockFor, escrow.MaxPeriod)
+	}
+	if p.MaxKeys < 1 || p.MaxKeys > MaxMaxKeys {
+		c.refuse("maxKeys", "%d is outside [1, %d]", p.MaxKeys, MaxMaxKeys)
+	}
+	if !p.OnMaxKeys.known() {
+		c.refuse("onMaxKeys", "%d is unknown", p.OnMaxKeys)
+	}
+	return c
+}
+
+// checkLimit checks the strategy and its parameters.
+func (p *Policy) checkLimit(c *checker) {
+	hasRate, hasCredits := p.Rate != strategy.Params{}, p.Limit != 0 || p.Cadence != escrow.Cadence{}
+	switch {
+	case p.Strategy == "" && p.Kind == Concurrency:
+		c.refuseIf(hasRate || hasCredits, "strategy", "is missing, although the policy has a limit or a period")
+	case !p.Strategy.Known():
+		c.refuse("strategy", "%.40q is none of %s", string(p.Strategy), strings.Join(strategies, ", "))
+	case p.HasFixedWindows() && hasRate, !p.HasFixedWindows() && (hasCredits || p.Rate.Name != p.Strategy):
+		c.refuse("strategy", "the policy must have the parameters of %s, and no others", p.Strategy)
+	case p.HasFixedWindows():
+		if p.Limit < 1 || p.Limit > escrow.MaxCredits {
+			c.refuse("limit", "%d is outside [1, %d]", p.Limit, escrow.MaxCredits)
+		}
+		c.refuseFor("period", checkCadence(p.Cadence))
+	default:
+		c.refuseFor("", checkRate(p.Rate))
+	}
+}
+
+// checkRate returns an error if the parameters of a strategy without fixed windows are invalid, or if usage
+// under them would last longer than the longest window.
+func checkRate(r strategy.Params) error {
+	if err := r.Validate(); err != nil {
+		return err
+	}
+	longest := float64(escrow.MaxPeriod)
+	switch {
+	case r.Period > longest:
+		return fmt.Errorf("the period is longer than %s, the longest window: shorten it", formatDuration(escrow.MaxPeriod))
+	case r.HasBurst() && r.Burst > r.Limit && r.Burst/r.Limit*r.Period > longest:
+		return fmt.Errorf("a burst of %s would take longer to refill than %s, the longest window: lower the burst, or raise the rate",
+			formatNumber(r.Burst), formatDuration(escrow.MaxPeriod))
 	}
 	return nil
 }
 
-// checkWindows returns an error if Limit or Cadence is out of range.
-func (p *Policy) checkWindows() error {
-	err := p.checkCadence()
-	if p.Limit < 1 || p.Limit > escrow.MaxCredits {
-		return errors.Join(err, fmt.Errorf("limit %d is outside [1, %d]", p.Limit, escrow.MaxCredits))
-	}
-	return err
-}
-
-// needsLedger reports whether the policy's kind and strategy require a ledger.
-func (p *Policy) needsLedger() bool {
-	rolling := p.Strategy == Quota && p.Rate != (strategy.Params{})
-	return p.Kind == Federated || p.Strategy == FixedWindow || p.Strategy == Quota && !rolling
-}
-
-// checkRate validates Rate. It must hold the parameters of the policy's strategy if that strategy
-// keeps a state per key, and must be zero otherwise.
-func (p *Policy) checkRate() error {
-	r := p.Rate
-	if p.Strategy == "" || p.needsLedger() {
-		if r != (strategy.Params{}) {
-			return fmt.Errorf("rate has parameters of %q, which this policy does not use", r.Name)
-		}
-		return nil
-	}
-	if r.Name != p.Strategy || r.Rolling != (p.Strategy == Quota) || r.Cadence != (escrow.Cadence{}) {
-		return fmt.Errorf("rate has parameters of %q, want those of strategy %q alone", r.Name, p.Strategy)
-	}
-	if r.Name == LeakyBucket && p.Kind != Plain {
-		return errLeakyBlock
-	}
-	return r.Validate()
-}
-
-var errLeakyBlock = errors.New("not with strategy leakyBucket: only a plain check can return the delay for which a request must wait")
-
-// checkCadence returns an error if the cadence is out of range or the strategy does not allow it.
-func (p *Policy) checkCadence() error {
-	c := p.Cadence
+// checkCadence returns an error if c is out of range, or has a field that its kind does not use.
+func checkCadence(c escrow.Cadence) error {
 	errs := []error{c.Validate()}
-	if p.Strategy == Quota && p.Kind != Federated && p.Kind != Meter {
-		if c.Kind == escrow.Fixed && c.Period > 0 && (c.Anchor < 0 || c.Anchor >= c.Period) {
-			errs = append(errs, fmt.Errorf("anchor %d ms is outside [0, %d): add or subtract whole periods", c.Anchor, c.Period))
-		}
-	} else if c.Kind != escrow.Fixed && p.Kind != Meter || c.Anchor != 0 {
-		what := "strategy " + string(p.Strategy)
-		if p.Kind == Meter || p.Kind == Federated {
-			what = "a " + p.Kind.String() + " policy"
-		}
-		errs = append(errs, fmt.Errorf("%s has windows of one length without an anchor, not %v with anchor %d", what, c.Kind, c.Anchor))
+	if c.Kind == escrow.Fixed && c.Period > 0 && (c.Anchor < 0 || c.Anchor >= c.Period) {
+		errs = append(errs, fmt.Errorf("anchor %d ms is outside [0, %d): add or subtract whole periods", c.Anchor, c.Period))
 	}
 	if c.Kind != escrow.Fixed && (c.Period != 0 || c.Anchor != 0) {
 		errs = append(errs, fmt.Errorf("a %v cadence has no period (%d ms) and no anchor (%d ms)", c.Kind, c.Period, c.Anchor))
@@ -126,6 +146,53 @@ func (p *Policy) checkCadence() error {
 		errs = append(errs, fmt.Errorf("a %v cadence has no first day of the week (%d)", c.Kind, c.WeekStart))
 	}
 	return errors.Join(errs...)
+}
+
+// checkKind reports the fields that the policy's kind does not allow.
+func (p *Policy) checkKind(c *checker) {
+	c.refuseIf(len(p.Rules) > 0, "", "only a domain has rules")
+	if p.Kind != Concurrency {
+		c.refuseIf(p.Guard != concurrency.Config{}, "concurrency", "needs a policy of the kind concurrency")
+	}
+	switch p.Kind {
+	case Limit:
+		return
+	case FairShare:
+		c.refuseIf(p.Cadence.Kind != escrow.Fixed || p.Cadence.Anchor != 0, "fairShare",
+			"needs the strategy fixedWindow with a duration as its period, such as 1d, and without an anchor")
+	case Concurrency:
+		c.refuseFor("concurrency", p.Guard.Validate())
+		c.refuseIf(p.Strategy == LeakyBucket, "concurrency",
+			"cannot accompany a leakyBucket, because a slot cannot be delayed: use the strategy gcra")
+	}
+	problem := fmt.Sprintf("does not apply to a policy with %v: remove it", p.Kind)
+	c.refuseIf(p.Counter != "", "counter", problem)
+	c.refuseIf(p.HasWindows(), "windows", problem)
+	c.refuseIf(p.BlockFor != 0, "blockFor", problem)
+	c.refuseIf(p.FleetLeases, "fleetLeases", problem)
+	c.refuseIf(p.Leasing.ByNodes || p.Leasing.Never && p.Kind == Concurrency, "leasing", problem)
+	if p.Kind == Concurrency {
+		c.refuseIf(p.Overdraft, "overdraft", problem)
+		c.refuseIf(p.NoDenialCache, "cacheDenials", problem)
+		c.refuseIf(p.NeverFailsOpen, "failOpen", problem)
+	}
+}
+
+// checkCounter reports a Counter that is invalid, or that the policy's windows do not allow.
+func (p *Policy) checkCounter(c *checker) {
+	const key = "counter"
+	switch {
+	case p.Counter == "":
+	case p.Counter == p.Name:
+		c.refuse(key, "must be empty if it is the policy's own name")
+	case len(p.Counter) > MaxNameLen || !utf8.ValidString(p.Counter):
+		c.refuse(key, "must have at most %d bytes of UTF-8", MaxNameLen)
+	case !p.HasFixedWindows():
+		c.refuse(key, "needs the strategy fixedWindow: remove it, or change the strategy")
+	case p.Cadence.BillingDays:
+		c.refuse(key, "excludes billingDays, because the policies that share a count could give one key different billing days: "+
+			"remove one of the two")
+	}
 }
 
 // checkName returns an error if name is not a valid policy name.

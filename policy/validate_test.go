@@ -10,7 +10,9 @@ import (
 )
 
 func TestValidate(t *testing.T) {
-	valid := Policy{Name: "a", Strategy: Quota, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 10}
+	const known = "fixedWindow, slidingWindow, slidingWindowLog, gcra, tokenBucket, leakyBucket"
+	bucket := strategy.Params{Name: TokenBucket, Limit: 1, Period: 1000, Burst: 1}
+	valid := Policy{Name: "a", Strategy: FixedWindow, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}, MaxKeys: 10}
 	for _, tc := range []struct {
 		name string
 		edit func(*Policy)
@@ -19,91 +21,67 @@ func TestValidate(t *testing.T) {
 		{"valid", func(*Policy) {}, ""},
 		{"largest", func(p *Policy) { p.Limit, p.MaxKeys = escrow.MaxCredits, MaxMaxKeys }, ""},
 		{"everything", func(p *Policy) { *p = Policy{} }, `a name must have 1 to 256 bytes, this one has 0
-strategy "" is none of gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota, leakyBucket
-maxKeys 0 is outside [1, 100000000]`},
-		{"limit", func(p *Policy) { p.Limit = escrow.MaxCredits + 1 }, "limit 9007199254740992 is outside [1, 9007199254740991]"},
+strategy: "" is none of ` + known + `
+maxKeys: 0 is outside [1, 100000000]`},
+		{"limit", func(p *Policy) { p.Limit = escrow.MaxCredits + 1 }, "limit: 9007199254740992 is outside [1, 9007199254740991]"},
+		{"description", func(p *Policy) { p.Description = "\xff" }, "description: must have at most 1024 bytes of UTF-8"},
 		{"control", func(p *Policy) { p.Name = "a\x00" }, `name "a\x00" has a control character`},
 		{"encoding", func(p *Policy) { p.Name = "\xff" }, `name "\xff" is not valid UTF-8`},
 		{"reserved", func(p *Policy) { p.Name = "__proto__" }, `name "__proto__" is reserved in the ThrottleKit contract`},
-		{"anchor", func(p *Policy) { p.Cadence.Anchor = 1000 }, "anchor 1000 ms is outside [0, 1000): add or subtract whole periods"},
+		{"anchor", func(p *Policy) { p.Cadence.Anchor = 1000 }, "period: anchor 1000 ms is outside [0, 1000): add or subtract whole periods"},
 		{"offset of fixed", func(p *Policy) { p.Cadence.OffsetMinutes, p.Cadence.WeekStart = 5, 6 },
-			"a fixed cadence has no offset (5 minutes)\na fixed cadence has no first day of the week (6)"},
+			"period: a fixed cadence has no offset (5 minutes)\na fixed cadence has no first day of the week (6)"},
 		{"period of a calendar", func(p *Policy) { p.Cadence.Kind = escrow.CalendarDay },
-			"a calendar-day cadence has no period (1000 ms) and no anchor (0 ms)"},
+			"period: a day cadence has no period (1000 ms) and no anchor (0 ms)"},
 		{"week start of a month", func(p *Policy) { p.Cadence = escrow.Cadence{Kind: escrow.CalendarMonth, WeekStart: 1} },
-			"a calendar-month cadence has no first day of the week (1)"},
-		{"window by the calendar", func(p *Policy) { p.Strategy, p.Cadence = FixedWindow, escrow.Cadence{Kind: escrow.CalendarDay} },
-			"strategy fixedWindow has windows of one length without an anchor, not calendar-day with anchor 0"},
+			"period: a month cadence has no first day of the week (1)"},
+		{"window by the calendar", func(p *Policy) { p.Cadence = escrow.Cadence{Kind: escrow.CalendarDay} }, ""},
 		{"kind", func(p *Policy) { p.Kind = 60 }, "unknown kind 60"},
-		{"strategy", func(p *Policy) { p.Strategy = "sketch" },
-			`strategy "sketch" is none of gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota, leakyBucket`},
-		{"rate without parameters", func(p *Policy) {
-			*p = Policy{Name: "a", Strategy: GCRA, MaxKeys: 1}
-		}, `rate has parameters of "", want those of strategy "gcra" alone`},
-		{"parameters of another strategy", func(p *Policy) {
-			*p = Policy{
-				Name: "a", Strategy: SlidingWindowLog, MaxKeys: 1, Rate: strategy.Params{Name: TokenBucket, Capacity: 1, RefillPerSec: 1},
-			}
-		}, `rate has parameters of "tokenBucket", want those of strategy "slidingWindowLog" alone`},
+		{"strategy", func(p *Policy) { p.Strategy = "quota" }, `strategy: "quota" is none of ` + known},
+		{"rate without parameters", func(p *Policy) { *p = Policy{Name: "a", Strategy: GCRA, MaxKeys: 1} },
+			"strategy: the policy must have the parameters of gcra, and no others"},
+		{"parameters of another strategy", func(p *Policy) { *p = Policy{Name: "a", Strategy: SlidingWindowLog, MaxKeys: 1, Rate: bucket} },
+			"strategy: the policy must have the parameters of slidingWindowLog, and no others"},
 		{"parameters out of range", func(p *Policy) {
-			*p = Policy{
-				Name: "a", Strategy: TokenBucket, MaxKeys: 1,
-				Rate: strategy.Params{Name: TokenBucket, Capacity: math.NaN(), RefillPerSec: 1},
-			}
-		}, "capacity NaN: must be above 0 and at most 9007199254740991"},
-		{"parameters beside a ledger", func(p *Policy) {
-			p.Strategy, p.Rate = FixedWindow, strategy.Params{Name: FixedWindow, Limit: 5, Period: 1000}
-		}, `rate has parameters of "fixedWindow", which this policy does not use`},
-		{"a quota that does not roll", func(p *Policy) {
-			*p = Policy{
-				Name: "a", Strategy: Quota, MaxKeys: 1, Rate: strategy.Params{
-					Name: Quota, Limit: 5, Cadence: escrow.Cadence{Kind: escrow.CalendarDay},
-				},
-			}
-		}, `rate has parameters of "quota", want those of strategy "quota" alone`},
-		{"blocks of other kinds", func(p *Policy) {
-			p.Tier.Mode, p.Batch, p.Meter, p.Guard.MinLimit = Strict, 1, TokenBudget, 1
-		}, `a plain policy has no tier
-a plain policy has no batch outside of its tier (1)
-a plain policy is not a meter ("tokenBudget")
-a plain policy does not limit concurrency`},
-		{"tier", func(p *Policy) {
-			p.Kind, p.Tier = TwoTier, Tier{Mode: "fast", LowWater: math.NaN(), ReturnIdleAfter: -1}
-		},
-			`mode "fast" is none of strict, cached-deny, leased
-batch 0 is outside [1, 9007199254740991]
-lowWater NaN is outside [0, 9007199254740991]
-returnIdleAfterMs -1 is outside [0, 316224000000]`},
+			*p = Policy{Name: "a", Strategy: TokenBucket, MaxKeys: 1, Rate: bucket}
+			p.Rate.Burst = math.NaN()
+		}, "burst NaN: must be above 0 and at most 9007199254740991"},
+		{"a rate beside fixed windows", func(p *Policy) { p.Rate = strategy.Params{Name: FixedWindow, Limit: 5, Period: 1000} },
+			"strategy: the policy must have the parameters of fixedWindow, and no others"},
+		{"fixed windows beside a rate", func(p *Policy) { p.Strategy, p.Rate = TokenBucket, bucket },
+			"strategy: the policy must have the parameters of tokenBucket, and no others"},
+		{"fields of other kinds", func(p *Policy) { p.Rules, p.Guard.MinLimit = []Rule{{}}, 1 },
+			"only a domain has rules\nconcurrency: needs a policy of the kind concurrency"},
+		{"own counter", func(p *Policy) { p.Counter = p.Name }, "counter: must be empty if it is the policy's own name"},
+		{"batch", func(p *Policy) { p.Leasing = Leasing{ByNodes: true, Batch: -1} }, "leasing: batch -1 is outside [0, 9007199254740991]"},
+		{"lowWater", func(p *Policy) { p.Leasing = Leasing{ByNodes: true, Batch: 1, LowWater: math.NaN()} },
+			"leasing: lowWater NaN is outside [0, 9007199254740991]"},
+		{"returnIdleAfter", func(p *Policy) { p.Leasing = Leasing{ByNodes: true, Batch: 1, ReturnIdleAfter: -1} },
+			"leasing: returnIdleAfter -1 ms is outside [0, 316224000000]"},
 		{"sizes without windows", func(p *Policy) {
-			*p = Policy{
-				Name: "a", Kind: TwoTier, Strategy: TokenBucket, MaxKeys: 1,
-				Rate: strategy.Params{Name: TokenBucket, Capacity: 1, RefillPerSec: 1},
-			}
-			p.Tier = Tier{Mode: Leased, Batch: 1, Sizing: EOQ, OrderCost: 20, StrandPenalty: 1}
-		}, `sizing "eoq": a size is learned from the demand of windows, which only fixedWindow and a quota that is not rolling have`},
+			*p = Policy{Name: "a", Strategy: TokenBucket, MaxKeys: 1, Rate: bucket}
+			p.Leasing = Leasing{ByNodes: true, Batch: 1, Sizing: EOQ, OrderCost: 20, StrandPenalty: 1}
+		}, "leasing: sizing eoq learns from the demand of windows, which only fixedWindow has: write a batch instead"},
 		{"prices", func(p *Policy) {
-			p.Kind, p.Tier = TwoTier, Tier{Mode: Leased, Batch: 1, Sizing: PredictiveEOQ, OrderCost: math.Inf(1), StrandPenalty: 1}
-		}, "orderCost +Inf or strandPenalty 1 is outside (0, 1e9]"},
-		{"prices of nothing", func(p *Policy) { p.Kind, p.Tier = TwoTier, Tier{Mode: Leased, Batch: 1, OrderCost: 1} },
-			"orderCost 1 and strandPenalty 0 are for sizing eoq and eoq-predicted"},
-		{"sizing", func(p *Policy) { p.Kind, p.Tier = TwoTier, Tier{Mode: Leased, Batch: 1, Sizing: "large"} },
-			`sizing "large" is none of fixed, eoq, eoq-predicted`},
-		{"batch of a strict tier", func(p *Policy) {
-			p.Kind, p.Tier = TwoTier, Tier{Mode: Strict, Batch: 1}
-		}, "a tier in mode strict has nothing but its mode"},
-		{"federated", func(p *Policy) { p.Kind, p.Strategy, p.Cadence.Anchor = Federated, GCRA, 5 },
-			`strategy "gcra" cannot be federated: it is none of fixedWindow, slidingWindow, quota
-a federated policy has windows of one length without an anchor, not fixed with anchor 5
-batch 0 is outside [1, 9007199254740991]`},
-		{"meter", func(p *Policy) { p.Kind, p.Cadence = Meter, escrow.Cadence{Kind: escrow.CalendarDay} },
-			`a meter has no strategy, this one has "quota"
-meter "" is neither tokenBudget nor fleetBudget`},
+			p.Leasing = Leasing{ByNodes: true, Batch: 1, Sizing: PredictiveEOQ, OrderCost: math.Inf(1), StrandPenalty: 1}
+		}, "leasing: orderCost +Inf or strandPenalty 1 is outside (0, 1e9]"},
+		{"prices of nothing", func(p *Policy) { p.Leasing = Leasing{ByNodes: true, Batch: 1, OrderCost: 1} },
+			"leasing: orderCost and strandPenalty need a learned size"},
+		{"sizing", func(p *Policy) { p.Leasing = Leasing{ByNodes: true, Batch: 1, Sizing: "large"} },
+			`leasing: sizing "large" is none of fixed, eoq, eoq-predicted`},
+		{"batch without leasing by nodes", func(p *Policy) { p.Leasing.Batch = 1 }, "leasing: has settings that need a batch size"},
+		{"Fleet leases without windows", func(p *Policy) {
+			*p = Policy{Name: "a", Strategy: TokenBucket, MaxKeys: 1, Rate: bucket, FleetLeases: true}
+		}, "fleetLeases: needs the strategy fixedWindow: remove it"},
+		{"fair share with an anchor", func(p *Policy) { p.Kind, p.Cadence.Anchor = FairShare, 5 },
+			"fairShare: needs the strategy fixedWindow with a duration as its period, such as 1d, and without an anchor"},
+		{"origin", func(p *Policy) { p.ThrottleKit.Block = "meter" }, `throttlekit: block "meter" is none of tokenBudget, fleetBudget, ` +
+			"fairEscrow, federatedFairEscrow, concurrency, distributedConcurrency, twoTier, federated"},
 		{"guard", func(p *Policy) {
-			*p = Policy{Name: "a", Kind: Guarded, MaxKeys: 1, Guard: concurrency.DefaultConfig(), Limit: 1}
+			*p = Policy{Name: "a", Kind: Concurrency, MaxKeys: 1, Guard: concurrency.DefaultConfig(), Limit: 1}
 			p.Guard.MinLimit = 0
-		},
-			`limit 1 and cadence Kind(0) are those of a ledger or a meter, which this policy is not
-concurrency: minLimit: got 0, want 1 to 1000000`},
+		}, `strategy: is missing, although the policy has a limit or a period
+concurrency: adaptive.min: got 0, want 1 to 1000000`},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			p := valid

@@ -7,7 +7,7 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
-// parseYAML parses a version 2 YAML document. Scalars have the same meaning as in the ThrottleKit
+// parseYAML parses the YAML document of a native file. Scalars have the same meaning as in the ThrottleKit
 // contract's subset: everything but null, true, false and decimal numbers is a string.
 func (t *fileParser) parseYAML(data []byte) (node, bool) {
 	lines := lineReader{rest: data}
@@ -28,7 +28,7 @@ func (t *fileParser) parseYAML(data []byte) (node, bool) {
 	case !errors.Is(err, io.EOF):
 		t.reportYAMLError(data, lines.read, err)
 	}
-	return t.fromYAML(doc.Content[0], 1, config), true
+	return t.fromYAML(doc.Content[0], 1, t.root()), true
 }
 
 func (t *fileParser) fromYAML(y *yaml.Node, depth int, at *path) node {

@@ -191,11 +191,11 @@ func (m *machine) decide(req *trafficlog.Request) *outcome {
 		if p := &req.Parts[i]; m.limits(p) {
 			m.parts = append(m.parts, fsm.Part{
 				Policy: p.Policy, Key: p.Key, Cost: p.Cost, Requested: policy.Requested{Plan: p.Plan},
-				Alternative: req.AnyOf, Estimate: req.Op == trafficlog.Reserve && !p.Final,
+				Alternative: req.AnyOf, Estimate: req.Op == trafficlog.Reserve && !p.Final, Crossing: req.Op == trafficlog.Debit,
 			})
 		}
 	}
-	charge := &fsm.Charge{Parts: m.parts, Operation: operationOf(req)}
+	charge := &fsm.Charge{Parts: m.parts}
 	switch {
 	case len(m.parts) == 0, req.AnyOf && len(m.parts) < len(req.Parts):
 	case req.Op == trafficlog.Reserve:
@@ -209,17 +209,6 @@ func (m *machine) decide(req *trafficlog.Request) *outcome {
 // limits reports whether a part is given to the state machine.
 func (m *machine) limits(p *trafficlog.Part) bool {
 	return !m.ignoresUnknown || m.policies[p.Policy] != nil
-}
-
-// operationOf returns the operation that the policies of req must serve at a node.
-func operationOf(req *trafficlog.Request) policy.Operation {
-	switch {
-	case len(req.Parts) == 1 && req.Op == trafficlog.Debit:
-		return policy.Debit
-	case len(req.Parts) == 1 && req.Op == trafficlog.Check:
-		return policy.Check
-	}
-	return policy.Charge
 }
 
 // record adds the result of c to m.outcome.

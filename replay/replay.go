@@ -121,7 +121,7 @@ func (r *replayer) reasonToSkip(req *trafficlog.Request) (why SkipReason, exampl
 			p = r.after.policies[name]
 		}
 		switch {
-		case req.Op == trafficlog.Acquire || p != nil && p.Kind == policy.Guarded:
+		case req.Op == trafficlog.Acquire || p != nil && p.Kind == policy.Concurrency:
 			return Concurrency, name
 		case p == nil:
 			return UnknownPolicy, name

@@ -20,7 +20,7 @@ func configOf(t testing.TB, old, wanted string) Config {
 	t.Helper()
 	parse := func(text string) []policy.Policy {
 		if !strings.Contains(text, "\n") {
-			text = "version: 2\nlimiters: {" + text + "}"
+			text = "version: 2\npolicies: {" + text + "}"
 		}
 		f, err := policy.ParseAll([]policy.Source{{Name: "test.yaml", Data: []byte(text)}}, true)
 		if err != nil {
@@ -66,11 +66,11 @@ const (
 // Every kind of policy admits 5 of 8 requests with a limit of 5, and 3 with a limit of 3.
 func TestKinds(t *testing.T) {
 	for _, spec := range []string{
-		"strategy: gcra, limit: %d, period: 1m", "strategy: tokenBucket, capacity: %d, refillPerSec: 1",
+		"strategy: gcra, limit: %d, period: 1m", "strategy: tokenBucket, burst: %d, limit: 1, period: 1s",
 		"strategy: fixedWindow, limit: %d, period: 1m", "strategy: slidingWindow, limit: %d, period: 1m",
-		"strategy: slidingWindowLog, limit: %d, period: 1m", "strategy: quota, limit: %d, resetCadence: calendar-month",
-		"strategy: leakyBucket, ratePerSec: %d, maxQueueMs: 900", "strategy: fixedWindow, limit: %d, period: 1m, federated: {}",
-		"tokenBudget: {budget: %d, windowMs: 60000}", "fairEscrow: {limit: %d, windowMs: 60000}",
+		"strategy: slidingWindowLog, limit: %d, period: 1m", "limit: %d, period: month",
+		"strategy: leakyBucket, limit: %d, period: 1s, maxDelay: 900ms", "strategy: fixedWindow, limit: %d, period: 1m, leasing: {}, fleetLeases: true, failOpen: false",
+		"limit: %d, period: 1m, overdraft: true", "limit: %d, period: 1m, fairShare: true",
 		"strategy: fixedWindow, limit: 100, period: 1h, windows: {second: {strategy: gcra, limit: %d, period: 1s}}",
 		"strategy: fixedWindow, limit: 100, period: 1h, patterns: {'a*': {limit: %d}}",
 	} {
@@ -89,8 +89,8 @@ func TestKinds(t *testing.T) {
 
 func TestChanges(t *testing.T) {
 	const (
-		daily    = "p: {strategy: quota, limit: 2, resetCadence: calendar-day, timezone: %s}"
-		tokens   = "p: {tokenBudget: {budget: %d, windowMs: 3600000}},"
+		daily    = "p: {limit: 2, period: day, timezone: %s}"
+		tokens   = "p: {limit: %d, period: 1h, overdraft: true},"
 		rules    = "domain: d\ndescriptors:\n- {key: user, shadow_mode: %t, rate_limit: {unit: hour, requests_per_unit: %d}}"
 		toEnvoy  = `"domain":"d","descriptors":[{"entries":[{"key":"user","value":"ann"}]}]`
 		shadowed = "shadow: true"
@@ -160,7 +160,7 @@ func TestKeyRecords(t *testing.T) {
 }
 
 func TestSkipped(t *testing.T) {
-	const guard = "c: {concurrency: {minLimit: 1, maxLimit: 1}},"
+	const guard = "c: {concurrency: {limit: 1}},"
 	r := run(t, configOf(t, guard+hourly("p", 1, "")+hourly("q", 1, ""), guard+hourly("p", 1, "")+hourly("q", 2, "")),
 		burst(1, `"policy":"c","key":""`)+burst(2, `"policy":"typo","key":""`)+"{\n"+burst(1, ann+`,"op":"debit"`)+
 			`{"op":"dropped","count":7}`+"\n"+burst(2, ann+`,"allowed":true`))

@@ -17,15 +17,15 @@ import (
 
 const recordedPolicies = `
 version: 2
-limiters:
+policies:
   busy:   {strategy: fixedWindow, limit: 1000, period: 24h}
   user:   {strategy: gcra, limit: 5, period: 1h, plans: {pro: {limit: 8}}}
-  org:    {strategy: quota, limit: 7, resetCadence: calendar-day}
-  tokens: {tokenBudget: {budget: 100, windowMs: 86400000}}
-  tenant: {fairEscrow: {limit: 6, windowMs: 86400000}}
+  org:    {limit: 7, period: day}
+  tokens: {limit: 100, period: 1d, overdraft: true}
+  tenant: {limit: 6, period: 1d, fairShare: true}
   trial:  {strategy: gcra, limit: 3, period: 1h, shadow: true}
   paced:  {strategy: gcra, limit: 1, period: 1s}
-  slots:  {concurrency: {minLimit: 1, maxLimit: 1}}
+  slots:  {concurrency: {limit: 1}}
 `
 
 func openEdge(t *testing.T, cfg edge.Config, onDecision func(edge.Event)) *edge.Edge {

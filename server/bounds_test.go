@@ -18,7 +18,7 @@ import (
 // policy of the SDK or of a node.
 func TestReachedBoundsDoNotFailOpen(t *testing.T) {
 	const policies = `version: 2
-limiters:
+policies:
   api: {strategy: gcra, limit: 1000, period: 1s}
 `
 	// watch opens four streams, each on its own connection.

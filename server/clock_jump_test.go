@@ -33,7 +33,7 @@ func runClockTest(t *testing.T, nodes int, f func(*clockTest)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := &clockTest{T: t}
-		c.cluster = servertest.NewCluster(t, "version: 2\nlimiters:\n  daily: {strategy: quota, limit: 3, resetCadence: calendar-day}\n",
+		c.cluster = servertest.NewCluster(t, "version: 2\npolicies:\n  daily: {limit: 3, period: day}\n",
 			servertest.WithNodes(nodes), c.clocks())
 		time.Sleep(2 * time.Second)
 		f(c)

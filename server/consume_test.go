@@ -49,12 +49,12 @@ func TestConsumeInATreeOfClusters(t *testing.T) {
 
 func testConsumeInATreeOfClusters(t *testing.T) {
 	root := servertest.NewCluster(t, `version: 2
-limiters:
+policies:
   tokens: {strategy: fixedWindow, limit: 1000, period: 8760h}
-  reserved: {strategy: fixedWindow, limit: 1000, period: 8760h, federated: {regionMinimum: 0.4}}
+  reserved: {strategy: fixedWindow, limit: 1000, period: 8760h, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.4}
 `, servertest.WithNodes(3))
 	region := root.NewRegion("eu")
-	region.ApplyPolicies("version: 2\nlimiters:\n  own: {strategy: fixedWindow, limit: 50, period: 8760h}")
+	region.ApplyPolicies("version: 2\npolicies:\n  own: {strategy: fixedWindow, limit: 50, period: 8760h}")
 	eu := region.Nodes[0].Server()
 	nodes := []*server.Server{root.Nodes[0].Server(), root.Nodes[1].Server(), root.Nodes[2].Server(), eu}
 

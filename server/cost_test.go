@@ -115,7 +115,7 @@ func TestCostOfStrictChecks(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				var meter costMeter
-				const policies = "version: 2\nlimiters:\n  strict: {strategy: gcra, limit: 1000, period: 24h, leasing: never}\n"
+				const policies = "version: 2\npolicies:\n  strict: {strategy: gcra, limit: 1000, period: 24h, leasing: never}\n"
 				cluster := servertest.NewCluster(t, policies,
 					servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) { cfg.Node.OpenDisk = meter.openDisk }))
 				check := tt.open(cluster)

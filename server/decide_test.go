@@ -25,12 +25,12 @@ import (
 
 // streamPolicies replenish nothing during a test, except for the leaky bucket.
 const streamPolicies = `version: 2
-limiters:
+policies:
   user: {strategy: slidingWindowLog, limit: 1000, period: 24h}
   team: {strategy: gcra, limit: 1000, period: 8760h}
   one: {strategy: gcra, limit: 1, period: 24h}
-  paced: {strategy: leakyBucket, ratePerSec: 2, maxQueueMs: 5000}
-  tokens: {tokenBudget: {budget: 1000, windowMs: 86400000}}
+  paced: {strategy: leakyBucket, limit: 2, period: 1s, maxDelay: 5s}
+  tokens: {limit: 1000, period: 1d, overdraft: true}
 `
 
 // A trap lets a test act at the moment when a response arrives, and then loses that response.
@@ -287,7 +287,7 @@ func TestSlowChecksHoldUpNoOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const roundTrip = 150 * time.Millisecond
 		region := servertest.NewCluster(t, streamPolicies).NewRegion("eu", servertest.WithRoundTrip(roundTrip))
-		region.ApplyPolicies("version: 2\nlimiters: {local: {strategy: gcra, limit: 1000, period: 1s}}")
+		region.ApplyPolicies("version: 2\npolicies: {local: {strategy: gcra, limit: 1000, period: 1s}}")
 		e := region.NewEdge()
 		check := func(policy string, least, most time.Duration) {
 			start := time.Now()

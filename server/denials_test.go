@@ -21,23 +21,23 @@ import (
 // The token bucket refills by a power of two each millisecond, so that its arithmetic is exact.
 var limitsOfTen = map[string]string{
 	"gcra":             "strategy: gcra, limit: 10, period: 1h",
-	"tokenBucket":      "strategy: tokenBucket, capacity: 10, refillPerSec: 0.0019073486328125",
+	"tokenBucket":      "strategy: tokenBucket, burst: 10, limit: 0.0019073486328125, period: 1s",
 	"fixedWindow":      "strategy: fixedWindow, limit: 10, period: 1h",
 	"slidingWindow":    "strategy: slidingWindow, limit: 10, period: 1h",
 	"slidingWindowLog": "strategy: slidingWindowLog, limit: 10, period: 1h",
-	"fairEscrow":       "fairEscrow: {limit: 10, windowMs: 3600000}",
-	"tokenBudget":      "tokenBudget: {budget: 10, windowMs: 3600000}",
+	"fairEscrow":       "limit: 10, period: 1h, fairShare: true",
+	"tokenBudget":      "limit: 10, period: 1h, overdraft: true",
 }
 
 // denialPolicies returns a file with the policy "cached", the same policy without the cache as
 // "uncached", a generous policy "wide", and the Envoy domain "shop".
 func denialPolicies(spec string) string {
 	return fmt.Sprintf(`version: 2
-limiters:
+policies:
   cached: {%s}
   uncached: {%[1]s, cacheDenials: false}
   wide: {strategy: gcra, limit: 1000000, period: 1s}
-  shop/: {descriptors: {cached: {policy: cached}, uncached: {policy: uncached}}}
+domains: {shop: {cached: {policy: cached}, uncached: {policy: uncached}}}
 `, spec)
 }
 

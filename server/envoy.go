@@ -23,7 +23,7 @@ func (s *Server) openEnvoy() (err error) {
 	quotas.Edge.Logger = s.log
 	quotas.Reported = func(p *policy.Policy, key string, allowed, denied int64) {
 		s.hub.RecordTraffic(monitor.Traffic{
-			Policy: p.Name, Strategy: string(p.Strategy), Key: key, Admitted: allowed, Limit: int64(p.Limit),
+			Policy: p.Name, Strategy: string(p.ContractStrategy()), Key: key, Admitted: allowed, Limit: int64(p.Limit),
 			Refused: monitor.ReasonCounts{strategy.ReasonLimit: denied}, // An Envoy does not report why it has denied a request.
 		})
 	}

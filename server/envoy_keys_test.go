@@ -158,12 +158,12 @@ func TestEnvoyRefunds(t *testing.T) {
 
 		cluster.ApplyPolicies(`
 version: 2
-limiters:
+policies:
   daily: { strategy: fixedWindow, limit: 3, period: 24h }
-  d/:
-    descriptors:
-      "opted": { policy: daily, refunds: true }
-      "plain": { policy: daily }
+domains:
+  d:
+    "opted": { policy: daily, refunds: true }
+    "plain": { policy: daily }
 `)
 		synctest.Wait()
 		g := newGateway(t, cluster)
@@ -221,9 +221,9 @@ func TestEnvoySeveralWindows(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g := newGateway(t, servertest.NewCluster(t, `version: 2
-limiters:
+policies:
   api: {strategy: fixedWindow, limit: 5, period: 1d, windows: {minute: {strategy: gcra, limit: 3, period: 1m}}}
-  d/: {descriptors: {user: {policy: api}}}
+domains: {d: {user: {policy: api}}}
 `))
 		g.exhaust("user=ann", 0, "3 more of 3 per MINUTE, LIMIT")
 		time.Sleep(time.Minute)
@@ -235,7 +235,7 @@ limiters:
 func TestEnvoyQuotasFollowKeyRecords(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, "version: 2\nlimiters: {api: {strategy: fixedWindow, limit: 100000, period: 1d}}")
+		cluster := servertest.NewCluster(t, "version: 2\npolicies: {api: {strategy: fixedWindow, limit: 100000, period: 1d}}")
 		keys := cluster.NewEdge().Keys()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()

@@ -17,10 +17,10 @@ import (
 var floodable = map[string]string{
 	"plain":     "strategy: fixedWindow, limit: 10, period: 24h, %s",
 	"gcra":      "strategy: gcra, limit: 10, period: 24h, %s",
-	"leased":    "strategy: fixedWindow, limit: 10, period: 24h, twoTier: {mode: leased, batch: 2}, %s",
-	"batched":   "strategy: gcra, limit: 10, period: 24h, twoTier: {mode: leased, batch: 2}, %s",
-	"federated": "strategy: fixedWindow, limit: 10, period: 24h, federated: {}, %s",
-	"tokens":    "tokenBudget: {budget: 10, windowMs: 86400000, %s}",
+	"leased":    "strategy: fixedWindow, limit: 10, period: 24h, leasing: {batch: 2}, %s",
+	"batched":   "strategy: gcra, limit: 10, period: 24h, leasing: {batch: 2}, %s",
+	"federated": "strategy: fixedWindow, limit: 10, period: 24h, leasing: {}, fleetLeases: true, failOpen: false, %s",
+	"tokens":    "limit: 10, period: 1d, overdraft: true, %s",
 }
 
 // An admitter makes a request of one unit, and reports whether it was admitted.
@@ -69,7 +69,7 @@ func admitters(t *testing.T, c *servertest.Cluster) map[string]admitter {
 // startFloodable starts a root with the floodable policies and a region, and returns the clients of
 // both.
 func startFloodable(t *testing.T, keys string) map[string]admitter {
-	file := "version: 2\nlimiters:\n  wide: {strategy: fixedWindow, limit: 1000000, period: 24h}\n"
+	file := "version: 2\npolicies:\n  wide: {strategy: fixedWindow, limit: 1000000, period: 24h}\n"
 	for name, spec := range floodable {
 		file += fmt.Sprintf("  %s: {"+spec+"}\n", name, keys)
 	}
@@ -138,10 +138,10 @@ func TestFullPolicyLeavesOtherDescriptorsDecided(t *testing.T) {
 			t.Run(name+"/"+onMaxKeys, func(t *testing.T) {
 				synctest.Test(t, func(t *testing.T) {
 					c := servertest.NewCluster(t, fmt.Sprintf(`version: 2
-limiters:
+policies:
   address: {`+spec+`}
   user: {strategy: gcra, limit: 5, period: 1h}
-  shop/: {descriptors: {address: {policy: address}, user: {policy: user}}}
+domains: {shop: {address: {policy: address}, user: {policy: user}}}
 `, "maxKeys: 1, onMaxKeys: "+onMaxKeys))
 					conn, admitted := c.EnvoyConn(), 0
 					for i := range 20 {

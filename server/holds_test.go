@@ -17,10 +17,10 @@ import (
 // usage.
 func TestReopenReachesEdgesAndRegions(t *testing.T) {
 	const policies = `version: 2
-limiters:
-  quota: {strategy: quota, limit: 1000, resetCadence: calendar-month}
+policies:
+  quota: {limit: 1000, period: month}
   gcra: {strategy: gcra, limit: 1000, period: 3000d}
-  shared: {federated: {}, strategy: fixedWindow, limit: 1000, period: 300d}
+  shared: {leasing: {}, fleetLeases: true, failOpen: false, strategy: fixedWindow, limit: 1000, period: 300d}
 `
 	synctest.Test(t, func(t *testing.T) {
 		root := servertest.NewCluster(t, policies, servertest.WithNodes(1))

@@ -26,7 +26,7 @@ import (
 )
 
 const keysAPIPolicies = `version: 2
-limiters:
+policies:
   api: {strategy: fixedWindow, limit: 10, period: 1h, plans: {pro: {limit: 100}, team: {limit: 50}}, patterns: {"trial:*": {limit: 2}}}
   login: {strategy: gcra, limit: 3, period: 1h}
 `
@@ -389,7 +389,7 @@ func TestKeysAPIInARegion(t *testing.T) {
 				t.Errorf("got %v, want an error with the address of the root", err)
 			}
 		}
-		t.cluster.ApplyPolicies("version: 2\nlimiters:\n  own: {strategy: fixedWindow, limit: 1, period: 1h}\n")
+		t.cluster.ApplyPolicies("version: 2\npolicies:\n  own: {strategy: fixedWindow, limit: 1, period: 1h}\n")
 		t.must(t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "own", Key: "ann", Amount: 1}))
 		t.wantAdmitted("own", "ann", 2)
 		root.wantAudited("eu/ key reset login ann")

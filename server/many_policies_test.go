@@ -25,11 +25,11 @@ import (
 // manyPolicies returns a policy file with n policies whose names have the maximum length and cannot be compressed.
 func manyPolicies(seed byte, n int) string {
 	var b strings.Builder
-	b.WriteString("version: 2\nlimiters:\n")
+	b.WriteString("version: 2\npolicies:\n")
 	random, name := rand.NewChaCha8([32]byte{seed}), make([]byte, policy.MaxNameLen*3/4)
 	for i := range n {
 		_, _ = random.Read(name)
-		fmt.Fprintf(&b, "  %q: {strategy: quota, limit: %d, resetCadence: calendar-month, timezone: %s, plans: {pro: {limit: %d}}}\n",
+		fmt.Fprintf(&b, "  %q: {limit: %d, period: month, timezone: %s, plans: {pro: {limit: %d}}}\n",
 			base64.RawURLEncoding.EncodeToString(name), i+1, []string{"Europe/Paris", "America/Chicago"}[i%2], 10*i+10)
 	}
 	return b.String()

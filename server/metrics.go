@@ -361,7 +361,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 			observePolicy(o, p, limit, keys, maxKeys, capacity, outstanding, used, granted, returned, spent, refused, over,
 				overflowAllowed, overflowDenied, sketchSize, openReservations, expiredReservations, excess)
 			by := metric.WithAttributes(attribute.String("policy", p.Name))
-			if p.Kind == policy.Fair {
+			if p.Kind == policy.FairShare {
 				o.ObserveInt64(heldBack, int64(p.HeldBack), by)
 				o.ObserveInt64(others, p.Counters.RefusedForOthers, by)
 			}

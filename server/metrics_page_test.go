@@ -39,15 +39,19 @@ const metricsPage = "../docs/reference/metrics.md"
 var update = flag.Bool("update", false, "rewrite the tables of "+metricsPage)
 
 const observedPolicies = `version: 2
-limiters:
+policies:
   api: {strategy: fixedWindow, limit: 4, period: 720h}
-  global: {strategy: fixedWindow, limit: 9, period: 1m, federated: {regionMinimum: 0.5}}
+  global: {strategy: fixedWindow, limit: 9, period: 1m, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.5}
   jobs:
-    concurrency: {minLimit: 1, maxLimit: 1}
+    concurrency: {limit: 1}
   tokens:
-    tokenBudget: {budget: 1000, windowMs: 3600000}
+    limit: 1000
+    period: 1h
+    overdraft: true
   tenants:
-    fairEscrow: {limit: 10, windowMs: 3600000}
+    limit: 10
+    period: 1h
+    fairShare: true
 `
 
 // docs/reference/metrics.md lists exactly the metrics that the code creates, with the type, unit and

@@ -28,10 +28,10 @@ import (
 )
 
 const overloadPolicies = `version: 2
-limiters:
+policies:
   wide: {strategy: gcra, limit: 100000000, period: 1s}
-  lock: {concurrency: {minLimit: 1, maxLimit: 1}}
-  pool: {concurrency: {minLimit: 1000, maxLimit: 1000}}
+  lock: {concurrency: {limit: 1}}
+  pool: {concurrency: {limit: 1000}}
 `
 
 // slowSync is the duration of a write to the log of a slow cluster. An entry takes two of them, and

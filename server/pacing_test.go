@@ -18,10 +18,10 @@ import (
 
 // pacedPolicies lets a request of the policy "paced" pass every 200 ms.
 const pacedPolicies = `version: 2
-limiters:
-  paced: {strategy: leakyBucket, ratePerSec: 5, maxQueueMs: 2000}
+policies:
+  paced: {strategy: leakyBucket, limit: 5, period: 1s, maxDelay: 2s}
   wide: {strategy: gcra, limit: 1000000, period: 1s}
-  shop/: {descriptors: {paced: {policy: paced}}}
+domains: {shop: {paced: {policy: paced}}}
 `
 
 // pacedCalls returns, for each way to make a request under the policy "paced", a function that reports

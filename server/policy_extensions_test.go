@@ -15,14 +15,13 @@ import (
 
 const windowsAndBlocks = `
 version: 2
-limiters:
+policies:
   api:
-    strategy: quota
     limit: 1000
-    resetCadence: calendar-day
+    period: day
     windows: {minute: {strategy: slidingWindowLog, limit: 400, period: 1m}}
   login: {strategy: fixedWindow, limit: 300, period: 1m, blockFor: 15m}
-  shop/: {descriptors: {api: {policy: api}, login: {policy: login}}}
+domains: {shop: {api: {policy: api}, login: {policy: login}}}
 `
 
 // entrancesOf returns one function for each way to make a request in a cluster. Each reports whether the
@@ -124,7 +123,7 @@ func TestLoweredPatternReachesLeases(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		withLimit := func(n string) string {
-			return `{"limiters": {"api": {"strategy": "fixedWindow", "limit": 10, "period": "1h",
+			return `{"policies": {"api": {"strategy": "fixedWindow", "limit": 10, "period": "1h",
 				"patterns": {"pro:*": {"limit": ` + n + `}}}}}`
 		}
 		c := servertest.NewCluster(t, withLimit("100000"))

@@ -20,14 +20,16 @@ import (
 // stands for the setting. The tests begin on the first of January 2000, and end on the same day.
 const minimumKinds = `
 version: 2
-limiters:
-  federated: {strategy: fixedWindow, limit: 20, period: 1d, federated: {}, MINIMUM}
-  monthly: {strategy: quota, limit: 20, resetCadence: calendar-month, timezone: Asia/Tokyo, plans: {pro: {limit: 40}}, MINIMUM}
-  windows: {strategy: quota, limit: 200, resetCadence: calendar-month, MINIMUM,
+policies:
+  leasing: {}
+  fleetLeases: true
+  failOpen: false
+  monthly: {limit: 20, period: month, timezone: Asia/Tokyo, plans: {pro: {limit: 40}}, MINIMUM}
+  windows: {limit: 200, period: month, MINIMUM,
     windows: {day: {strategy: fixedWindow, limit: 20, period: 1d}}}
-  tiered: {strategy: fixedWindow, limit: 20, period: 1d, twoTier: {mode: leased, batch: 1}, MINIMUM}
-  fair: {fairEscrow: {limit: 20, windowMs: 86400000}, MINIMUM}
-  tokens: {tokenBudget: {budget: 20, windowMs: 86400000}, MINIMUM}
+  tiered: {strategy: fixedWindow, limit: 20, period: 1d, leasing: {batch: 1}, MINIMUM}
+  fair: {limit: 20, period: 1d, fairShare: true, MINIMUM}
+  tokens: {limit: 20, period: 1d, overdraft: true, MINIMUM}
 `
 
 var minimumPolicies = []string{"federated", "monthly", "windows", "tiered", "fair", "tokens"}
@@ -131,7 +133,7 @@ func TestMinimumOfEveryKind(t *testing.T) {
 func TestMinimumInEveryAPI(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root, us, _ := newTree(t, withMinimum(minimumKinds, 0.2)+"  shop/: {descriptors: {user: {policy: monthly}}}\n")
+		root, us, _ := newTree(t, withMinimum(minimumKinds, 0.2)+"domains: {shop: {user: {policy: monthly}}}\n")
 		city := newCounter(t, us.NewRegion("city"))
 		root.Partition()
 		time.Sleep(settleTime)
@@ -228,9 +230,9 @@ func TestMinimumsOfAPool(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		root, us, _ := newTree(t, withMinimum(`
 version: 2
-limiters:
-  tokens-a: {fleetBudget: {budget: 20, windowMs: 86400000, prefix: pool}, MINIMUM}
-  tokens-b: {fleetBudget: {budget: 20, windowMs: 86400000, prefix: pool}}
+policies:
+  tokens-a: {limit: 20, period: 1d, overdraft: true, counter: pool, MINIMUM}
+  tokens-b: {limit: 20, period: 1d, overdraft: true, counter: pool}
 `, 0.2))
 		root.Partition()
 		time.Sleep(settleTime)

@@ -22,10 +22,10 @@ import (
 
 const operatedPolicies = `
 version: 2
-limiters:
-  daily: {strategy: fixedWindow, limit: 1000, period: 1d, federated: {}}
+policies:
+  daily: {strategy: fixedWindow, limit: 1000, period: 1d, leasing: {}, fleetLeases: true, failOpen: false}
   plain: {strategy: fixedWindow, limit: 1000, period: 1d}
-  short: {strategy: fixedWindow, limit: 100, period: 20s, federated: {regionMinimum: 0.2}}
+  short: {strategy: fixedWindow, limit: 100, period: 20s, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.2}
 `
 
 // admitAt sends n checks of the key "k" to a node, and returns how many were allowed.

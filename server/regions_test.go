@@ -27,14 +27,14 @@ const (
 
 const regionPolicies = `
 version: 2
-limiters:
-  users: {strategy: fixedWindow, limit: 1000, period: 30s, federated: {}}
+policies:
+  users: {strategy: fixedWindow, limit: 1000, period: 30s, leasing: {}, fleetLeases: true, failOpen: false}
   plain: {strategy: fixedWindow, limit: 1000, period: 1h}
-  hourly: {strategy: fixedWindow, limit: 1000, period: 1h, federated: {}}
-  busy: {strategy: fixedWindow, limit: 100000, period: 10s, federated: {}}
+  hourly: {strategy: fixedWindow, limit: 1000, period: 1h, leasing: {}, fleetLeases: true, failOpen: false}
+  busy: {strategy: fixedWindow, limit: 100000, period: 10s, leasing: {}, fleetLeases: true, failOpen: false}
   busy-plain: {strategy: fixedWindow, limit: 100000, period: 10s}
-  fair: {fairEscrow: {limit: 1000, windowMs: 3600000}}
-  tokens: {tokenBudget: {budget: 1000, windowMs: 3600000}}
+  fair: {limit: 1000, period: 1h, fairShare: true}
+  tokens: {limit: 1000, period: 1h, overdraft: true}
 `
 
 func newFarRegion(parent *servertest.Cluster, name string, opts ...servertest.Option) *servertest.Cluster {
@@ -290,7 +290,7 @@ func TestMixedStackInARegion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		root := servertest.NewCluster(t, regionPolicies)
 		region := root.NewRegion("eu")
-		region.ApplyPolicies("version: 2\nlimiters: {own: {strategy: fixedWindow, limit: 1000, period: 1h}}")
+		region.ApplyPolicies("version: 2\npolicies: {own: {strategy: fixedWindow, limit: 1000, period: 1h}}")
 		client := throttlekitv1.NewRateLimiterClient(region.Conn())
 		for i, step := range []struct {
 			id             string

@@ -20,12 +20,12 @@ import (
 
 const reservationPolicies = `
 version: 2
-limiters:
-  tokens: {tokenBudget: {budget: 1000, windowMs: 86400000}}
+policies:
+  tokens: {limit: 1000, period: 1d, overdraft: true}
   window: {strategy: fixedWindow, limit: 1000, period: 24h}
   rate: {strategy: gcra, limit: 1000, period: 8760h, burst: 1000}
-  fair: {fairEscrow: {limit: 1000, windowMs: 86400000}}
-  paced: {strategy: leakyBucket, ratePerSec: 10, maxQueueMs: 1000}
+  fair: {limit: 1000, period: 1d, fairShare: true}
+  paced: {strategy: leakyBucket, limit: 10, period: 1s, maxDelay: 1s}
 `
 
 // A reserver calls the service Charges at one node.
@@ -180,7 +180,7 @@ func TestReservationsInRegions(t *testing.T) {
 		root := servertest.NewCluster(t, reservationPolicies)
 		eu := newFarRegion(root, "eu")
 		paris := newFarRegion(eu, "paris")
-		paris.ApplyPolicies("version: 2\nlimiters:\n  own: {strategy: fixedWindow, limit: 100, period: 24h}")
+		paris.ApplyPolicies("version: 2\npolicies:\n  own: {strategy: fixedWindow, limit: 100, period: 24h}")
 		atRoot, atEU, atParis := reserverAt(t, root.Nodes[0]), reserverAt(t, eu.Nodes[0]), reserverAt(t, paris.Nodes[0])
 
 		ids := reserveConcurrently([]reserver{atRoot, atEU, atParis}, estimate("tokens", "k", 500))

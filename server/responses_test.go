@@ -29,14 +29,14 @@ import (
 // limitsOfSix has a policy for each strategy. Each allows 6 units at once.
 var limitsOfSix = map[string]string{
 	"gcra":    "strategy: gcra, limit: 6, period: 4s",
-	"bucket":  "strategy: tokenBucket, capacity: 6, refillPerSec: 1.3",
-	"leaky":   "strategy: leakyBucket, ratePerSec: 2, maxQueueMs: 2500",
+	"bucket":  "strategy: tokenBucket, burst: 6, limit: 1.3, period: 1s",
+	"leaky":   "strategy: leakyBucket, limit: 2, period: 1s, maxDelay: 2500ms",
 	"fixed":   "strategy: fixedWindow, limit: 6, period: 4s",
 	"sliding": "strategy: slidingWindow, limit: 6, period: 5s, buckets: 7",
 	"log":     "strategy: slidingWindowLog, limit: 6, period: 3s",
-	"quota":   "strategy: quota, limit: 6, resetCadence: fixed, period: 5s, anchor: 700",
-	"rolling": "strategy: quota, limit: 6, resetCadence: rolling, period: 4s, buckets: 4",
-	"fair":    "fairEscrow: {limit: 6, windowMs: 4000}",
+	"quota":   "limit: 6, period: 5s, anchor: 700",
+	"rolling": "strategy: slidingWindow, limit: 6, period: 4s, buckets: 4",
+	"fair":    "limit: 6, period: 4s, fairShare: true",
 }
 
 // A response is what a client learns from one of the APIs.
@@ -147,7 +147,7 @@ func TestResponsesAreTrue(t *testing.T) {
 			}
 			fmt.Fprintf(&rules, "%s-envoy: {policy: %[1]s-envoy, prepaid: true}, ", name)
 		}
-		file := fmt.Sprintf("version: 2\nlimiters:\n%s  shop/: {descriptors: {%s}}\n", &limiters, &rules)
+		file := fmt.Sprintf("version: 2\npolicies:\n%sdomains: {shop: {%s}}\n", &limiters, &rules)
 		cluster := servertest.NewCluster(t, file, servertest.WithNodes(3))
 		follower := cluster.Nodes[0]
 		if follower == cluster.Leader() {
@@ -275,10 +275,10 @@ func TestEnvoyGetsTheLongestWait(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		conn := servertest.NewCluster(t, `version: 2
-limiters:
+policies:
   short: {strategy: slidingWindowLog, limit: 1, period: 10s}
   long: {strategy: slidingWindowLog, limit: 1, period: 1h}
-  shop/: {descriptors: {short: {policy: short}, long: {policy: long}}}
+domains: {shop: {short: {policy: short}, long: {policy: long}}}
 `).EnvoyConn()
 		req, res := &envoyv1.RateLimitRequest{Domain: "shop"}, new(envoyv1.RateLimitResponse)
 		for _, name := range []string{"short", "long"} {

@@ -39,7 +39,7 @@ func runShadowTest(t *testing.T, limiters string, test func(*shadowTest)) {
 }
 
 func (t *shadowTest) file(shadow bool) string {
-	return "version: 2\nlimiters:\n" + strings.ReplaceAll(t.limiters, "SHADOW", fmt.Sprint(shadow))
+	return "version: 2\npolicies:\n" + strings.ReplaceAll(t.limiters, "SHADOW", fmt.Sprint(shadow))
 }
 
 // setShadow switches the policies, and waits for much less than the lifetime of a cached denial.
@@ -153,12 +153,12 @@ func TestShadowCountsAsIfEnforced(t *testing.T) {
 	for name, limit := range map[string]string{
 		"fixedWindow": window + ", shadow: SHADOW",
 		"gcra":        "strategy: gcra, limit: 200, period: 1000h, shadow: SHADOW",
-		"twoTier":     window + ", twoTier: {mode: leased, batch: 10}, shadow: SHADOW",
+		"twoTier":     window + ", leasing: {batch: 10}, shadow: SHADOW",
 		"blockFor":    window + ", blockFor: 1h, shadow: SHADOW",
 		"window":      "strategy: fixedWindow, limit: 9999, period: 1h, blockFor: 1h, windows: {w: {" + window + ", shadow: SHADOW}}",
 	} {
 		t.Run(name, func(t *testing.T) {
-			runShadowTest(t, "  p: {"+limit+"}\n  d/: {descriptors: {p: {policy: p}}}", func(t *shadowTest) {
+			runShadowTest(t, "  p: {"+limit+"}\ndomains: {d: {p: {policy: p}}}", func(t *shadowTest) {
 				requests := t.requestsIn(t.cluster, "p")
 				for api, request := range requests {
 					t.want(request, api, 220, 0, 20)
@@ -184,10 +184,10 @@ func TestShadowCountsAsIfEnforced(t *testing.T) {
 }
 
 const shadowStack = `
-  real: {strategy: fixedWindow, limit: 400, period: 1h, federated: {}}
-  trial: {strategy: fixedWindow, limit: 5, period: 1h, federated: {}, shadow: SHADOW}
-  loose: {strategy: fixedWindow, limit: 9999, period: 1h, federated: {}, shadow: SHADOW}
-  d/: {descriptors: {real: {policy: real}, trial: {policy: trial}, loose: {policy: loose}}}
+  real: {strategy: fixedWindow, limit: 400, period: 1h, leasing: {}, fleetLeases: true, failOpen: false}
+  trial: {strategy: fixedWindow, limit: 5, period: 1h, leasing: {}, fleetLeases: true, failOpen: false, shadow: SHADOW}
+  loose: {strategy: fixedWindow, limit: 9999, period: 1h, leasing: {}, fleetLeases: true, failOpen: false, shadow: SHADOW}
+domains: {d: {real: {policy: real}, trial: {policy: trial}, loose: {policy: loose}}}
 `
 
 func TestShadowPartsOfAStack(t *testing.T) {
@@ -261,7 +261,7 @@ func TestShadowDoesNotFloodTheLog(t *testing.T) {
 func TestShadowInARegion(t *testing.T) {
 	runShadowTest(t, shadowStack, func(t *shadowTest) {
 		region := t.cluster.NewRegion("eu")
-		region.ApplyPolicies("version: 2\nlimiters: {own: {strategy: fixedWindow, limit: 12, period: 1h}}")
+		region.ApplyPolicies("version: 2\npolicies: {own: {strategy: fixedWindow, limit: 12, period: 1h}}")
 		alone, mixed := t.requestsIn(region, "trial"), t.requestsIn(region, "own", "trial")
 		delete(mixed, "envoy") // The domain has no rule for the region's policy.
 		for api, request := range mixed {
@@ -282,11 +282,11 @@ func TestShadowInARegion(t *testing.T) {
 
 const shadowKinds = `
   api: {strategy: fixedWindow, limit: 2, period: 1h, maxKeys: 2, onMaxKeys: deny, shadow: SHADOW}
-  paced: {strategy: leakyBucket, ratePerSec: 1, maxQueueMs: 2000, shadow: SHADOW}
-  tokens: {tokenBudget: {budget: 2, windowMs: 3600000}, shadow: SHADOW}
-  fair: {fairEscrow: {limit: 2, windowMs: 3600000}, shadow: SHADOW}
-  fleet: {strategy: fixedWindow, limit: 20, period: 1h, federated: {}, shadow: SHADOW}
-  slots: {concurrency: {minLimit: 2, maxLimit: 2, perKey: true}, shadow: SHADOW}
+  paced: {strategy: leakyBucket, limit: 1, period: 1s, maxDelay: 2s, shadow: SHADOW}
+  tokens: {limit: 2, period: 1h, overdraft: true, shadow: SHADOW}
+  fair: {limit: 2, period: 1h, fairShare: true, shadow: SHADOW}
+  fleet: {strategy: fixedWindow, limit: 20, period: 1h, leasing: {}, fleetLeases: true, failOpen: false, shadow: SHADOW}
+  slots: {concurrency: {limit: 2, perKey: true}, shadow: SHADOW}
 `
 
 // otherRequests returns the requests that requestsIn lacks. Each allows two requests for a key.
@@ -384,7 +384,7 @@ func TestShadowDuringAnOutage(t *testing.T) {
 }
 
 func TestShadowLeavesPermitsEnforced(t *testing.T) {
-	runShadowTest(t, "  lock: {concurrency: {minLimit: 1, maxLimit: 1}, shadow: SHADOW}", func(t *shadowTest) {
+	runShadowTest(t, "  lock: {concurrency: {limit: 1}, shadow: SHADOW}", func(t *shadowTest) {
 		for i, want := range []bool{true, false} {
 			req := &tkcoordv1.AcquireRequest{Policy: "lock", Ticket: fmt.Appendf(nil, "%016d", i), N: 1, TtlMs: 5000}
 			if res, err := tkcoordv1.NewEdgeClient(t.cluster.Conn()).Acquire(t.Context(), req); err != nil || (res.Token != 0) != want {
@@ -450,7 +450,7 @@ const shadowMinimums = `
   real: {strategy: fixedWindow, limit: 20, period: 1d, regionMinimum: 0.3}
   trial: {strategy: fixedWindow, limit: 10, period: 1d, regionMinimum: 0.3, shadow: SHADOW}
   loose: {strategy: fixedWindow, limit: 1000, period: 1d, shadow: SHADOW}
-  d/: {descriptors: {real: {policy: real}, trial: {policy: trial}, loose: {policy: loose}}}
+domains: {d: {real: {policy: real}, trial: {policy: trial}, loose: {policy: loose}}}
 `
 
 // A region's minimum pays for a policy in shadow mode as if it were enforced, and such a policy never keeps the

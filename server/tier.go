@@ -6,9 +6,9 @@ import "github.com/tkcoord/tkcoord/server/tier"
 // prefix, because two edges with the same ID keep replacing each other's session.
 const nodeEdgePrefix = "node:"
 
-// openTier lets the node pay for two-tier, federated and RLS checks from credits that it leases
-// itself. The tier calls the node's gRPC handlers directly, and they forward to the leader if
-// necessary.
+// openTier lets the node pay for RLS checks, and for checks under policies with a leasing block,
+// from credits that it leases itself. The tier calls the node's gRPC handlers directly, and they
+// forward to the leader if necessary.
 func (s *Server) openTier() (err error) {
 	cfg := tier.DefaultConfig()
 	cfg.WatchRecalls = s.rpc.WatchRecalls

@@ -14,9 +14,9 @@ import (
 
 const calendarPolicies = `
 version: 2
-limiters:
-  calls: {strategy: quota, limit: 5000, resetCadence: calendar-day, timezone: Europe/Paris}
-  tokens: {tokenBudget: {budget: 3000, resetCadence: calendar-day, timezone: Europe/Paris}}
+policies:
+  calls: {limit: 5000, period: day, timezone: Europe/Paris}
+  tokens: {limit: 3000, period: day, overdraft: true, timezone: Europe/Paris}
 `
 
 // Edges at the root and in a region share a quota and a token budget in stacks. They get exactly the budget
@@ -64,7 +64,7 @@ func TestTokenStacksAcrossMidnight(t *testing.T) {
 		}
 
 		// The token budget is the only part of this stack that belongs to the root.
-		region.ApplyPolicies("version: 2\nlimiters: {own: {strategy: fixedWindow, limit: 5, period: 1h}}")
+		region.ApplyPolicies("version: 2\npolicies: {own: {strategy: fixedWindow, limit: 5, period: 1h}}")
 		for i, want := range []int64{4, 3, 3} {
 			res, err := client.Check(t.Context(), &throttlekitv1.CheckRequest{
 				Policy: "own", Key: "k", Also: []*throttlekitv1.Part{{Policy: "tokens", Key: "mixed", Cost: 2000}},

@@ -7,8 +7,8 @@ func TestConsumeBlocksUntilTheDebtIsPaid(t *testing.T) {
 	const start, hour = 1_700_000_000_000, 3_600_000
 	for _, p := range []Params{
 		{Name: GCRA, Limit: 10, Burst: 10, Period: 10_000},
-		{Name: TokenBucket, Capacity: 10, RefillPerSec: 1},
-		{Name: Leaky, RefillPerSec: 1, Period: 9000},
+		{Name: TokenBucket, Burst: 10, Limit: 1, Period: 1000},
+		{Name: Leaky, Limit: 1, Period: 1000, MaxDelay: 9000},
 	} {
 		by, err := New(p)
 		if err != nil {

@@ -59,13 +59,13 @@ func newModel(p Params) model {
 		t := period.quo(limit)
 		return &gcraModel{burst: dbl(p.Burst), t: t, tau: t.mul(dbl(p.Burst))}
 	case p.Name == TokenBucket:
-		r := dbl(p.RefillPerSec).quo(dbl(1000))
-		return &bucketModel{capacity: dbl(p.Capacity), r: r, ttl: one.max(dbl(p.Capacity).quo(r).ceil())}
-	case p.Name == SlidingWindow || p.Rolling:
+		r := limit.quo(period)
+		return &bucketModel{capacity: dbl(p.Burst), r: r, ttl: one.max(dbl(p.Burst).quo(r).ceil())}
+	case p.Name == SlidingWindow:
 		return &ringModel{limit: limit, windowMs: period, s: p.Buckets, w: period.quo(dbl(float64(p.Buckets)))}
 	case p.Name == SlidingWindowLog:
 		return &logModel{limit: limit, windowMs: period}
-	case p.Name == FixedWindow:
+	case p.Cadence.Kind == 0:
 		return &windowModel{limit: limit, bounds: func(now double) (double, double) {
 			ws := now.quo(period).floor().mul(period)
 			return ws, ws.add(period)

@@ -100,12 +100,12 @@ type Forecast struct {
 // admission, no strategy admits more than it would have at the time of that admission.
 type Strategy interface {
 	Name() Name
-	// Limit returns the limit that decisions report: Burst for GCRA, Capacity for TokenBucket, the
+	// Limit returns the limit that decisions report: Burst for GCRA and TokenBucket, the
 	// size of the queue for Leaky, and Limit for the other strategies.
 	Limit() float64
 	// Window returns the duration, in ms, to which Limit applies. That is Period, or the time that
 	// a TokenBucket takes to fill or a full Leaky queue takes to drain. It is 0 for a calendar
-	// quota.
+	// window.
 	Window() float64
 	// Check admits or denies a request with the given cost. A cost equal to all that remains is
 	// admitted, and a cost above the limit is always denied. A denial does not change the state.
@@ -130,7 +130,7 @@ func New(p Params) (Strategy, error) {
 	if err := p.Validate(); err != nil {
 		return nil, err
 	}
-	if p.Name == FixedWindow || p.Name == Quota && !p.Rolling {
+	if p.Name == FixedWindow {
 		return newWindow(p), nil
 	}
 	return new(Builder).Build(p), nil

@@ -68,8 +68,8 @@ type exactBucket struct {
 }
 
 func newExactBucket(p Params) exactModel {
-	c := fraction(p.Capacity)
-	return &exactBucket{capacity: c, r: over(fraction(p.RefillPerSec), whole64(1000)), tokens: c}
+	c := fraction(p.Burst)
+	return &exactBucket{capacity: c, r: over(fraction(p.Limit), fraction(p.Period)), tokens: c}
 }
 
 func (b *exactBucket) check(now int64, cost float64) Decision {
@@ -221,9 +221,6 @@ func TestDrift(t *testing.T) {
 		for range keys {
 			p := row.params(r)
 			unit := p.Period / p.Limit
-			if p.Name == TokenBucket {
-				unit = 1000 / p.RefillPerSec
-			}
 			d.run(must(t, p), unit, row.twin(p), r)
 		}
 		percent := func(n int) float64 { return 100 * float64(n) / float64(d.replies) }

@@ -18,7 +18,7 @@ var update = flag.Bool("update", false, "regenerate the results in testdata from
 // TestGolden compares the package and the model with the files in testdata, which document their
 // own format.
 func TestGolden(t *testing.T) {
-	for _, name := range []Name{GCRA, TokenBucket, FixedWindow, SlidingWindow, SlidingWindowLog, Quota} {
+	for _, name := range []Name{GCRA, TokenBucket, FixedWindow, SlidingWindow, SlidingWindowLog, "quota"} {
 		t.Run(string(name), func(t *testing.T) { golden(t, filepath.Join("testdata", string(name)+".txt")) })
 	}
 }
@@ -102,7 +102,10 @@ func parseParams(row string) (p Params, t0 int64, err error) {
 	for _, f := range fields[1:] {
 		key, value, _ := strings.Cut(f, "=")
 		if key == "resetCadence" {
-			p.Rolling, p.Cadence.Kind = value == "rolling", kindOf[value]
+			p.Name, p.Cadence.Kind = FixedWindow, kindOf[value]
+			if value == "rolling" {
+				p.Name = SlidingWindow
+			}
 			continue
 		}
 		x, err := strconv.ParseFloat(value, 64)
@@ -121,9 +124,9 @@ func parseParams(row string) (p Params, t0 int64, err error) {
 		case "burst":
 			p.Burst = x
 		case "capacity":
-			p.Capacity = x
+			p.Burst = x
 		case "refillPerSec":
-			p.RefillPerSec = x
+			p.Limit, p.Period = x, 1000
 		case "buckets":
 			p.Buckets = int(x)
 		case "anchor":

@@ -10,7 +10,6 @@ package strategy
 import (
 	"errors"
 	"fmt"
-	"math"
 
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -24,7 +23,6 @@ const (
 	FixedWindow      Name = "fixedWindow"
 	SlidingWindow    Name = "slidingWindow"
 	SlidingWindowLog Name = "slidingWindowLog"
-	Quota            Name = "quota"
 	Leaky            Name = "leakyBucket"
 )
 
@@ -47,141 +45,95 @@ const (
 // mean the same strategy. Fields that the strategy does not use are zero.
 type Params struct {
 	Name Name
-	// Limit is the number of units allowed per period. It must be positive. TokenBucket and Leaky
-	// do not use it.
+	// Limit is the number of units allowed in each period. It must be positive.
 	Limit float64
-	// Period is the positive window length in ms for GCRA, the three window strategies and a
-	// rolling Quota. Other quotas use Cadence instead. For Leaky, Period is maxQueueMs, the longest
-	// allowed wait, in [0, MaxQueue].
+	// Period is the positive time, in ms, in which Limit units are allowed. It is 0 for a FixedWindow
+	// that has a Cadence.
 	Period float64
-	// Burst is how many units GCRA admits at once. It is at least 1.
+	// Burst is how many units are admitted at once: at least 1 for GCRA, and a positive number for
+	// TokenBucket.
 	Burst float64
-	// Capacity and RefillPerSec are the size and the refill rate of a TokenBucket, in tokens. Both
-	// must be positive. For Leaky, RefillPerSec is ratePerSec, in [MinLeakRate, MaxLeakRate].
-	Capacity, RefillPerSec float64
-	// Buckets is the number of buckets of a SlidingWindow or a rolling Quota, in [1, MaxBuckets].
+	// MaxDelay is the longest wait that Leaky allows, in [0, MaxQueue] ms.
+	MaxDelay float64
+	// Buckets is the number of buckets of a SlidingWindow, in [1, MaxBuckets].
 	Buckets int
-	// Cadence defines the windows of a Quota that is not rolling.
+	// Cadence defines the windows of a FixedWindow. If it is zero, they last for Period and are aligned
+	// to the Unix epoch.
 	Cadence escrow.Cadence
-	// Rolling makes a Quota count as a SlidingWindow does.
-	Rolling bool
+}
+
+// Known reports whether n is one of the six strategies.
+func (n Name) Known() bool {
+	return n == GCRA || n == TokenBucket || n == FixedWindow || n == SlidingWindow || n == SlidingWindowLog || n == Leaky
 }
 
 // Validate returns an error that lists every parameter that is out of range, with its name in a
 // policy file, its value and the allowed range.
 func (p Params) Validate() error {
-	if p.Name == Leaky {
-		return p.validateLeaky()
-	}
-	used, errs := p.usedParams()
-	if used == nil {
-		return fmt.Errorf("strategy %q: must be gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota or leakyBucket",
+	if !p.Name.Known() {
+		return fmt.Errorf("strategy %q: must be fixedWindow, slidingWindow, slidingWindowLog, gcra, tokenBucket or leakyBucket",
 			string(p.Name))
 	}
-	positive := func(name string, v, lowest float64) {
+	var errs []error
+	positive := func(name string, v float64, isUsed bool, lowest float64) {
 		ok := v >= lowest && v <= MaxNumber
 		switch {
-		case !used[name] && v != 0:
-			errs = append(errs, fmt.Errorf("%s %v: %s has none", name, v, p.label()))
-		case used[name] && lowest > 0 && !ok:
+		case !isUsed && v != 0:
+			errs = append(errs, fmt.Errorf("%s %v: %s has none", name, v, p.Name))
+		case isUsed && lowest > 0 && !ok:
 			errs = append(errs, fmt.Errorf("%s %v: must be in [%v, %d]", name, v, lowest, int64(MaxNumber)))
-		case used[name] && !(ok && v > 0):
+		case isUsed && !(ok && v > 0):
 			errs = append(errs, fmt.Errorf("%s %v: must be above 0 and at most %d", name, v, int64(MaxNumber)))
 		}
 	}
-	span := MinSpan
-	if p.Name == GCRA {
-		span = 0
+	shortestPeriod, smallestBurst := MinSpan, 0.0
+	if p.HasBurst() || p.Name == Leaky {
+		shortestPeriod = 0
 	}
-	positive("limit", p.Limit, 0)
-	positive("period", p.Period, span)
-	positive("burst", p.Burst, 1)
-	positive("capacity", p.Capacity, 0)
-	positive("refillPerSec", p.RefillPerSec, 0)
+	if p.Name == GCRA {
+		smallestBurst = 1
+	}
+	hasCadence := p.Cadence != escrow.Cadence{}
+	positive("limit", p.Limit, true, 0)
+	positive("period", p.Period, p.Name != FixedWindow || !hasCadence, shortestPeriod)
+	positive("burst", p.Burst, p.HasBurst(), smallestBurst)
 	switch {
-	case !used["buckets"] && p.Buckets != 0:
-		errs = append(errs, fmt.Errorf("buckets %d: %s has none", p.Buckets, p.label()))
-	case used["buckets"] && (p.Buckets < 1 || p.Buckets > MaxBuckets):
+	case p.Name != Leaky && p.MaxDelay != 0:
+		errs = append(errs, fmt.Errorf("maxDelay %v: %s has none", p.MaxDelay, p.Name))
+	case !(p.MaxDelay >= 0 && p.MaxDelay <= MaxQueue):
+		errs = append(errs, fmt.Errorf("maxDelay %v: must be in [0, %d] ms", p.MaxDelay, MaxQueue))
+	}
+	switch {
+	case p.Name != SlidingWindow && p.Buckets != 0:
+		errs = append(errs, fmt.Errorf("buckets %d: %s has none", p.Buckets, p.Name))
+	case p.Name == SlidingWindow && (p.Buckets < 1 || p.Buckets > MaxBuckets):
 		errs = append(errs, fmt.Errorf("buckets %d: must be in [1, %d]", p.Buckets, MaxBuckets))
 	}
-	if len(errs) == 0 {
-		errs = append(errs, p.checkDerived())
+	switch {
+	case hasCadence && p.Name != FixedWindow:
+		errs = append(errs, fmt.Errorf("cadence %v: %s has none", p.Cadence.Kind, p.Name))
+	case hasCadence:
+		errs = append(errs, p.Cadence.Validate())
 	}
-	return errors.Join(errs...)
-}
-
-// label returns the strategy's name for use in error messages.
-func (p Params) label() string {
-	if p.Name == Quota && p.Rolling {
-		return "a rolling quota"
+	if err := errors.Join(errs...); err != nil {
+		return err
 	}
-	return string(p.Name)
-}
-
-// usedParams returns the set of numeric parameters that the strategy uses, or nil if the strategy
-// is unknown. It also returns the errors in the non-numeric parameters.
-func (p Params) usedParams() (used map[string]bool, errs []error) {
-	if p.Rolling && p.Name != Quota {
-		errs = append(errs, fmt.Errorf("resetCadence rolling: only a quota has one, not %s", p.Name))
-	}
-	if p.Cadence != (escrow.Cadence{}) && (p.Name != Quota || p.Rolling) {
-		errs = append(errs, fmt.Errorf("resetCadence %v: %s has none", p.Cadence.Kind, p.label()))
-	}
-	switch p.Name {
-	case GCRA:
-		used = map[string]bool{"limit": true, "period": true, "burst": true}
-	case TokenBucket:
-		used = map[string]bool{"capacity": true, "refillPerSec": true}
-	case FixedWindow, SlidingWindowLog:
-		used = map[string]bool{"limit": true, "period": true}
-	case SlidingWindow:
-		used = map[string]bool{"limit": true, "period": true, "buckets": true}
-	case Quota:
-		used = map[string]bool{"limit": true, "period": p.Rolling, "buckets": p.Rolling}
-		if !p.Rolling {
-			errs = append(errs, checkCadence(p.Cadence)...)
-		}
-	}
-	return used, errs
-}
-
-// checkCadence is like escrow.Cadence.Validate, but its errors use the key names of a policy file.
-func checkCadence(c escrow.Cadence) (errs []error) {
-	within := func(name string, v, lowest, highest int64) {
-		if v < lowest || v > highest {
-			errs = append(errs, fmt.Errorf("%s %d: must be in [%d, %d]", name, v, lowest, highest))
-		}
-	}
-	switch c.Kind {
-	case escrow.Fixed:
-		within("period", int64(c.Period), 1, int64(escrow.MaxPeriod))
-		within("anchor", int64(c.Anchor), -int64(escrow.MaxPeriod), int64(escrow.MaxPeriod))
-	case escrow.CalendarDay, escrow.CalendarWeek, escrow.CalendarMonth:
-		within("offsetMinutes", int64(c.OffsetMinutes), -840, 840)
-		within("weekStartsOn", int64(c.WeekStart), 0, 6)
-	case 0:
-		return []error{errors.New("resetCadence: a quota needs calendar-month, calendar-week, calendar-day, fixed or rolling")}
-	}
-	if err := c.Validate(); err != nil && errs == nil {
-		errs = append(errs, fmt.Errorf("resetCadence: %w", err))
-	}
-	return errs
+	return p.checkDerived()
 }
 
 // checkDerived returns an error if the parameters are individually in range, but a value that the
 // strategy derives from them is not.
 func (p Params) checkDerived() error {
 	switch {
-	case p.Name == GCRA:
+	case p.HasBurst():
 		if t := p.Period / p.Limit; t == 0 || t > MaxNumber {
 			return fmt.Errorf("limit %v: period/limit is %v ms, must be above 0 and at most %d", p.Limit, t, int64(MaxNumber))
 		} else if tau := float64(t * p.Burst); tau > MaxNumber {
 			return fmt.Errorf("burst %v: burst*period/limit is %v ms, must be at most %d", p.Burst, tau, int64(MaxNumber))
 		}
-	case p.Name == TokenBucket:
-		if r := p.RefillPerSec / 1000; r == 0 || math.Ceil(p.Capacity/r) > MaxNumber {
-			return fmt.Errorf("refillPerSec %v: a capacity of %v fills in %v ms, must be at most %d",
-				p.RefillPerSec, p.Capacity, p.Capacity/r, int64(MaxNumber))
+	case p.Name == Leaky:
+		if rate := p.perSecond(); !(rate >= MinLeakRate && rate <= MaxLeakRate) {
+			return fmt.Errorf("limit %v: the rate is %v units a second, must be in [%f, %.0f]", p.Limit, rate, MinLeakRate, MaxLeakRate)
 		}
 	case p.Buckets > 0:
 		if w := p.Period / float64(p.Buckets); w < MinSpan {
@@ -193,3 +145,6 @@ func (p Params) checkDerived() error {
 	}
 	return nil
 }
+
+// perSecond returns the number of units that p allows in a second.
+func (p Params) perSecond() float64 { return scale(p.Limit, 1000, p.Period) }

@@ -27,7 +27,7 @@ func TestValidate(t *testing.T) {
 		{bucketOf(MaxNumber, 1000), ""},
 		{quotaOf(10, escrow.Cadence{Kind: escrow.Fixed, Period: 1, Anchor: -1}), ""},
 
-		{Params{}, `strategy "": must be gcra, tokenBucket, fixedWindow, slidingWindow, slidingWindowLog, quota or leakyBucket`},
+		{Params{}, `strategy "": must be fixedWindow, slidingWindow, slidingWindowLog, gcra, tokenBucket or leakyBucket`},
 		{Params{Name: "sketch"}, `strategy "sketch": must be`},
 		{with(g, func(p *Params) { p.Limit = 0 }), "limit 0: must be above 0 and at most 9007199254740991"},
 		{with(f, func(p *Params) { p.Limit = -1 }), "limit -1: must be above 0"},
@@ -38,34 +38,32 @@ func TestValidate(t *testing.T) {
 		{with(f, func(p *Params) { p.Period = 0.03 }), "period 0.03: must be in [0.03125, 9007199254740991]"},
 		{with(f, func(p *Params) { p.Period = math.NaN() }), "period NaN: must be in"},
 		{with(g, func(p *Params) { p.Burst = 0.5 }), "burst 0.5: must be in [1, 9007199254740991]"},
-		{with(b, func(p *Params) { p.Capacity = 0 }), "capacity 0: must be above 0"},
-		{with(b, func(p *Params) { p.RefillPerSec = -5 }), "refillPerSec -5: must be above 0"},
+		{with(b, func(p *Params) { p.Burst = 0 }), "burst 0: must be above 0"},
+		{with(b, func(p *Params) { p.Limit = -5 }), "limit -5: must be above 0"},
 		{with(s, func(p *Params) { p.Buckets = 0 }), "buckets 0: must be in [1, 100000]"},
 		{with(s, func(p *Params) { p.Buckets = MaxBuckets + 1 }), "buckets 100001: must be in [1, 100000]"},
 
 		{gcraOf(0.01, MaxNumber, 1), "limit 0.01: period/limit is 9.007199254740991e+17 ms, must be above 0 and at most"},
 		{gcraOf(10, 5e-324, 1), "limit 10: period/limit is 0 ms, must be above 0"},
 		{gcraOf(1, MaxNumber, 2), "burst 2: burst*period/limit is 1.8014398509481982e+16 ms, must be at most 9007199254740991"},
-		{bucketOf(MaxNumber, 999), "refillPerSec 999: a capacity of 9.007199254740991e+15 fills in"},
-		{bucketOf(1, 5e-324), "refillPerSec 5e-324: a capacity of 1 fills in +Inf ms"},
+		{bucketOf(MaxNumber, 999), "burst 9.007199254740991e+15: burst*period/limit is"},
+		{bucketOf(1, 5e-324), "limit 5e-324: period/limit is +Inf ms"},
 		{slidingOf(1, 1, 100), "buckets 100: period/buckets is 0.01 ms, must be at least 0.03125"},
 		{logOf(MaxLogEntries+1, MaxLogEntries+1),
 			"limit 1.048577e+06: the number of log entries, the smaller of limit and period in ms, must be at most 1048576"},
 
 		{with(f, func(p *Params) { p.Burst = 3 }), "burst 3: fixedWindow has none"},
-		{with(b, func(p *Params) { p.Limit = 3 }), "limit 3: tokenBucket has none"},
+		{with(b, func(p *Params) { p.MaxDelay = 3 }), "maxDelay 3: tokenBucket has none"},
 		{with(g, func(p *Params) { p.Buckets = 3 }), "buckets 3: gcra has none"},
-		{with(day, func(p *Params) { p.Period = 3 }), "period 3: quota has none"},
-		{with(g, func(p *Params) { p.Cadence = day.Cadence }), "resetCadence calendar-day: gcra has none"},
-		{with(rollingOf(10, 1000, 10), func(p *Params) { p.Cadence = day.Cadence }), "resetCadence calendar-day: a rolling quota has none"},
-		{with(s, func(p *Params) { p.Rolling = true }), "resetCadence rolling: only a quota has one, not slidingWindow"},
+		{with(day, func(p *Params) { p.Period = 3 }), "period 3: fixedWindow has none"},
+		{with(g, func(p *Params) { p.Cadence = day.Cadence }), "cadence day: gcra has none"},
 
-		{quotaOf(10, escrow.Cadence{}), "resetCadence: a quota needs calendar-month, calendar-week, calendar-day, fixed or rolling"},
-		{quotaOf(10, escrow.Cadence{Kind: 9}), "resetCadence: unknown cadence kind 9"},
-		{quotaOf(10, escrow.Cadence{Kind: escrow.Fixed}), "period 0: must be in [1, 316224000000]"},
-		{quotaOf(10, escrow.Cadence{Kind: escrow.Fixed, Period: 1, Anchor: 1e15}), "anchor 1000000000000000: must be in"},
-		{quotaOf(10, escrow.Cadence{Kind: escrow.CalendarDay, OffsetMinutes: 841}), "offsetMinutes 841: must be in [-840, 840]"},
-		{quotaOf(10, escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 7}), "weekStartsOn 7: must be in [0, 6]"},
+		{quotaOf(10, escrow.Cadence{}), "period 0: must be in"},
+		{quotaOf(10, escrow.Cadence{Kind: 9}), "unknown cadence kind 9"},
+		{quotaOf(10, escrow.Cadence{Kind: escrow.Fixed}), "period 0 ms is outside [1, 316224000000]"},
+		{quotaOf(10, escrow.Cadence{Kind: escrow.Fixed, Period: 1, Anchor: 1e15}), "anchor 1000000000000000 ms is outside"},
+		{quotaOf(10, escrow.Cadence{Kind: escrow.CalendarDay, OffsetMinutes: 841}), "offset 841 minutes is outside [-840, 840]"},
+		{quotaOf(10, escrow.Cadence{Kind: escrow.CalendarWeek, WeekStart: 7}), "first day of the week 7 is outside [0, 6]"},
 	} {
 		err := tt.params.Validate()
 		st, newErr := New(tt.params)
@@ -80,7 +78,7 @@ func TestValidate(t *testing.T) {
 
 // Validate reports all errors at once.
 func TestValidateAll(t *testing.T) {
-	err := Params{Name: SlidingWindow, Limit: -1, Burst: 2, Rolling: true}.Validate()
+	err := Params{Name: SlidingWindow, Limit: -1, Burst: 2, MaxDelay: 1}.Validate()
 	if got, want := strings.Count(err.Error(), "\n"), 4; got != want {
 		t.Errorf("%v\nhas %d lines, want %d", err, got+1, want+1)
 	}

@@ -16,7 +16,7 @@ import (
 // period/limit for GCRA, so that all arithmetic is exact except for TokenBucket and bucketed
 // windows.
 func drawParams(t *rapid.T, whole bool) Params {
-	name := rapid.SampledFrom([]Name{GCRA, TokenBucket, FixedWindow, SlidingWindow, SlidingWindowLog, Quota}).Draw(t, "name")
+	name := rapid.SampledFrom([]Name{GCRA, TokenBucket, FixedWindow, SlidingWindow, SlidingWindowLog, "quota"}).Draw(t, "name")
 	number := func(label string, highest int) float64 {
 		n := float64(rapid.IntRange(1, highest).Draw(t, label))
 		if !whole && rapid.Bool().Draw(t, "fraction") {
@@ -35,13 +35,14 @@ func drawParams(t *rapid.T, whole bool) Params {
 			p.Period *= p.Limit
 		}
 	case TokenBucket:
-		p.Capacity, p.RefillPerSec = number("capacity", 30), number("refillPerSec", 200)
+		p.Burst, p.Limit, p.Period = number("burst", 30), number("limit", 200), 1000
 	case FixedWindow, SlidingWindowLog:
 		p.Period = number("period", 500)
 	case SlidingWindow:
 		p.Buckets = rapid.IntRange(1, 12).Draw(t, "buckets")
 		p.Period = number("period", 40) * float64(p.Buckets)
-	case Quota:
+	case "quota":
+		p.Name = FixedWindow
 		drawQuota(t, &p, number)
 	}
 	return p
@@ -53,7 +54,7 @@ func drawQuota(t *rapid.T, p *Params, number func(string, int) float64) {
 	}).Draw(t, "cadence")
 	switch kind {
 	case 0:
-		p.Rolling, p.Buckets = true, rapid.IntRange(1, 12).Draw(t, "buckets")
+		p.Name, p.Buckets = SlidingWindow, rapid.IntRange(1, 12).Draw(t, "buckets")
 		p.Period = number("period", 40) * float64(p.Buckets)
 		return
 	case escrow.Fixed:
@@ -328,13 +329,13 @@ func bound(p Params, from, to int64) (units float64, ok bool) {
 	case p.Name == GCRA:
 		return math.Floor(length*p.Limit/p.Period) + p.Burst, true
 	case p.Name == TokenBucket:
-		return p.Capacity + length*p.RefillPerSec/1000 + 1e-6, true
+		return p.Burst + length*p.Limit/p.Period + 1e-6, true
 	case p.Name == SlidingWindowLog:
 		return p.Limit, length < p.Period
 	case p.Buckets > 0: // S buckets in a row
 		w := p.Period / float64(p.Buckets)
 		return p.Limit, math.Floor(float64(to)/w)-math.Floor(float64(from)/w) < float64(p.Buckets)
-	case p.Name == FixedWindow:
+	case p.Name == FixedWindow && p.Cadence == escrow.Cadence{}:
 		return p.Limit, window(from) == window(to)
 	}
 	return p.Limit, p.Cadence.At(escrow.Millis(from)) == p.Cadence.At(escrow.Millis(to))

@@ -23,7 +23,7 @@ func gcraOf(limit, period, burst float64) Params {
 	return Params{Name: GCRA, Limit: limit, Period: period, Burst: burst}
 }
 func bucketOf(capacity, refill float64) Params {
-	return Params{Name: TokenBucket, Capacity: capacity, RefillPerSec: refill}
+	return Params{Name: TokenBucket, Burst: capacity, Limit: refill, Period: 1000}
 }
 func fixedOf(limit, period float64) Params {
 	return Params{Name: FixedWindow, Limit: limit, Period: period}
@@ -35,10 +35,10 @@ func logOf(limit, period float64) Params {
 	return Params{Name: SlidingWindowLog, Limit: limit, Period: period}
 }
 func rollingOf(limit, period float64, buckets int) Params {
-	return Params{Name: Quota, Rolling: true, Limit: limit, Period: period, Buckets: buckets}
+	return slidingOf(limit, period, buckets)
 }
 func quotaOf(limit float64, c escrow.Cadence) Params {
-	return Params{Name: Quota, Limit: limit, Cadence: c}
+	return Params{Name: FixedWindow, Limit: limit, Cadence: c}
 }
 
 // TestPublished checks the tables that the ThrottleKit contract publishes, verbatim.

@@ -3,6 +3,7 @@ package strategy
 import (
 	"math"
 
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -11,53 +12,36 @@ import (
 // file take strategies without fixed windows.
 
 // Resized returns the parameters of a key that has another limit than p, which must be valid and
-// must not have fixed windows. A limit or burst of 0 keeps the value of p. The period never
-// changes.
-//
-//	Strategy        limit replaces                         and scales
-//	GCRA            Limit                                  Burst
-//	TokenBucket     Capacity                               RefillPerSec
-//	Leaky           the units that an empty queue accepts  RefillPerSec
-//	the others      Limit
-//
-// burst then replaces the number of units that are admitted at once. Only the first three
-// strategies use it. The result may be invalid; see Params.Validate and Params.Clamped.
+// must not have fixed windows. limit replaces Limit and scales Burst with it, rounded down. burst then
+// replaces Burst. An argument of 0 keeps the value of p, and Period and MaxDelay never change. The
+// result may be invalid; see Params.Validate and Params.Clamped.
 func (p Params) Resized(limit, burst int64) Params {
-	n, atOnce := float64(limit), float64(burst)
-	switch p.Name {
-	case GCRA:
-		if limit > 0 && n != p.Limit {
-			p.Limit, p.Burst = n, min(max(1, math.Floor(scale(p.Burst, n, p.Limit))), MaxNumber)
+	if n := float64(limit); limit > 0 && n != p.Limit {
+		if p.HasBurst() {
+			p.Burst = min(max(1, math.Floor(scale(p.Burst, n, p.Limit))), MaxNumber)
 		}
-		if burst > 0 {
-			p.Burst = atOnce
-		}
-	case TokenBucket:
-		if limit > 0 {
-			p.Capacity, p.RefillPerSec = n, scale(p.RefillPerSec, n, p.Capacity)
-		}
-		if burst > 0 {
-			p.Capacity = atOnce
-		}
-	case Leaky:
-		own := newShaper(p)
-		if limit > 0 && n != own.Limit() {
-			p.RefillPerSec = scale(p.RefillPerSec, n, own.Limit())
-			p.Period = queueFor(n, p.RefillPerSec)
-		}
-		if burst > 0 {
-			p.Period = queueFor(atOnce, p.RefillPerSec)
-		}
-	default:
-		if limit > 0 {
-			p.Limit = n
-		}
+		p.Limit = n
+	}
+	if burst > 0 && p.HasBurst() {
+		p.Burst = float64(burst)
 	}
 	return p
 }
 
-// HasBurst reports whether Resized uses its argument burst.
-func (p Params) HasBurst() bool { return p.Name == GCRA || p.Name == TokenBucket || p.Name == Leaky }
+// HasBurst reports whether the strategy uses Burst.
+func (p Params) HasBurst() bool { return p.Name == GCRA || p.Name == TokenBucket }
+
+// AtOnce returns Strategy.Limit for the valid parameters p: the number of units that an idle key is admitted at once.
+func (p Params) AtOnce() float64 {
+	switch {
+	case p.HasBurst():
+		return p.Burst
+	case p.Name == Leaky:
+		queue := newShaper(p)
+		return queue.Limit()
+	}
+	return p.Limit
+}
 
 // scale returns x·to/from. The result is exact if x or to equals from.
 func scale(x, to, from float64) float64 {
@@ -70,22 +54,20 @@ func scale(x, to, from float64) float64 {
 	return float64(x*to) / from
 }
 
-// queueFor returns the maxQueueMs with which an empty queue accepts the given number of units at
-// once. Half an interval is added, so that rounding errors neither add nor remove a unit.
-func queueFor(units, ratePerSec float64) float64 { return float64((units-0.5)*1000) / ratePerSec }
-
 // Clamped returns valid parameters that admit no more than p, which must be a result of Resized,
-// except where p is slower than any valid rate. A key's size may be out of range because its policy
-// has changed since the size was checked, or because a request has named it.
+// except where p is slower than any valid rate. Their burst refills within escrow.MaxPeriod, unless it is
+// a single unit. A key's size may be out of range because its policy has changed since the size was
+// checked, or because a request has named it.
 func (p Params) Clamped() Params {
 	switch p.Name {
-	case GCRA:
-		p.Burst = max(1, min(p.Burst, math.Floor(MaxNumber/(p.Period/p.Limit))))
-	case TokenBucket:
-		p.RefillPerSec = min(max(p.RefillPerSec, float64(p.Capacity*2000)/MaxNumber), MaxNumber)
+	case GCRA, TokenBucket:
+		if interval := p.Period / p.Limit; float64(interval*p.Burst) > float64(escrow.MaxPeriod) {
+			p.Burst = min(p.Burst, max(1, math.Floor(float64(escrow.MaxPeriod)/interval)))
+		}
 	case Leaky:
-		rate := min(max(p.RefillPerSec, MinLeakRate), MaxLeakRate)
-		p.RefillPerSec, p.Period = rate, min(p.Period, scale(p.Period, p.RefillPerSec, rate), MaxQueue)
+		if rate := p.perSecond(); rate < MinLeakRate || rate > MaxLeakRate {
+			p.Limit, p.Period = min(max(rate, MinLeakRate), MaxLeakRate), 1000
+		}
 	case SlidingWindowLog:
 		if p.Period > MaxLogEntries {
 			p.Limit = min(p.Limit, MaxLogEntries)

@@ -13,7 +13,8 @@ const resizeStart = 1_700_000_000_000
 
 // tenPerMinute has a limit of 10 under every strategy without fixed windows.
 var tenPerMinute = []Params{
-	gcraOf(10, 60_000, 10), bucketOf(10, 10.0/60), {Name: Leaky, RefillPerSec: 10.0 / 60, Period: 57_000},
+	gcraOf(10, 60_000, 10), {Name: TokenBucket, Limit: 10, Period: 60_000, Burst: 10},
+	{Name: Leaky, Limit: 10, Period: 60_000, MaxDelay: 59_999},
 	slidingOf(10, 60_000, 6), logOf(10, 60_000), rollingOf(10, 60_000, 6),
 	{Name: GCRA, Limit: 10, Period: 0.001, Burst: 10}, // the fast variant
 }
@@ -96,7 +97,7 @@ func TestAlternatingLimitsCreateNoUnits(t *testing.T) {
 			switch d := by.Check(&s, now, 1); {
 			case d.Allowed:
 				top.Consume(&alone, now, 1)
-				if used := Used(top, &alone, now); used > float64(largest)+0.501 || p.Name != Leaky && used > float64(largest)+1e-3 {
+				if used := Used(top, &alone, now); used > float64(largest)+1 || p.Name != Leaky && used > float64(largest)+1e-3 {
 					t.Fatalf("%v units are in use under the largest limit, %d", used, largest)
 				}
 			case !by.Test(&s, now+d.RetryAfter, 1).Allowed || by.Test(&s, now+d.RetryAfter-1, 1).Allowed:

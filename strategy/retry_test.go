@@ -18,7 +18,7 @@ func TestDecisionsAreTrue(t *testing.T) {
 		p := drawParams(t, false)
 		if rapid.IntRange(0, 6).Draw(t, "leaky") == 6 {
 			rate, queue := rapid.IntRange(1, 60).Draw(t, "rate"), rapid.IntRange(0, 1000).Draw(t, "queue")
-			p = Params{Name: Leaky, RefillPerSec: float64(rate), Period: float64(queue)}
+			p = Params{Name: Leaky, Limit: float64(rate), Period: 1000, MaxDelay: float64(queue)}
 		}
 		p.Burst = math.Floor(8*p.Burst) / 8 // A burst within a rounding error of an integer is ambiguous.
 		var s State

@@ -13,7 +13,6 @@ import "math"
 // admissions.) A state that was written with a different bucket length is treated as if all of its
 // units were in its newest bucket.
 type ring struct {
-	name             Name
 	limit, period, w float64
 	s                float64 // S, a whole number
 	ttl              int64   // how many ms after its last admission a state expires
@@ -21,10 +20,10 @@ type ring struct {
 
 func newRing(p Params) ring {
 	w := p.Period / float64(p.Buckets)
-	return ring{name: p.Name, limit: p.Limit, period: p.Period, w: w, s: float64(p.Buckets), ttl: ceil(p.Period + w)}
+	return ring{limit: p.Limit, period: p.Period, w: w, s: float64(p.Buckets), ttl: ceil(p.Period + w)}
 }
 
-func (r *ring) Name() Name      { return r.name }
+func (r *ring) Name() Name      { return SlidingWindow }
 func (r *ring) Limit() float64  { return r.limit }
 func (r *ring) Window() float64 { return r.period }
 

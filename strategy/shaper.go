@@ -1,33 +1,15 @@
 package strategy
 
-import (
-	"errors"
-	"fmt"
-	"math"
-)
+import "math"
 
 // Limits on the parameters of Leaky.
 const (
-	MaxQueue    = 3_600_000 // the highest maxQueueMs, in ms
+	MaxQueue    = 3_600_000 // the highest Params.MaxDelay, in ms
 	MinLeakRate = 1e-6      // the lowest rate, in units per second
 	// MaxLeakRate is the highest rate, in units per second, that float64 instants of this century
 	// can space evenly.
 	MaxLeakRate = 1e6
 )
-
-func (p Params) validateLeaky() error {
-	var errs []error
-	if !(p.RefillPerSec >= MinLeakRate && p.RefillPerSec <= MaxLeakRate) {
-		errs = append(errs, fmt.Errorf("ratePerSec %v: must be in [%f, %.0f]", p.RefillPerSec, MinLeakRate, MaxLeakRate))
-	}
-	if !(p.Period >= 0 && p.Period <= MaxQueue) {
-		errs = append(errs, fmt.Errorf("maxQueueMs %v: must be in [0, %d]", p.Period, MaxQueue))
-	}
-	if p != (Params{Name: Leaky, RefillPerSec: p.RefillPerSec, Period: p.Period}) {
-		errs = append(errs, errors.New("leakyBucket has no parameters but ratePerSec and maxQueueMs"))
-	}
-	return errors.Join(errs...)
-}
 
 // A shaper adapts a LeakyBucket to the Strategy interface. Its limit is the number of units that an
 // empty queue accepts at one instant. Unlike a LeakyBucket it denies a cost above that limit, so
@@ -40,7 +22,7 @@ type shaper struct {
 }
 
 func newShaper(p Params) shaper {
-	return shaper{LeakyBucket{t: 1000 / p.RefillPerSec, maxQueue: p.Period}, p.Period}
+	return shaper{LeakyBucket{t: p.Period / p.Limit, maxQueue: p.MaxDelay}, p.MaxDelay}
 }
 
 // WithMaxDelay returns a strategy whose Check and Test are those of s, for a caller that can wait for

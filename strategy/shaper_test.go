@@ -3,7 +3,7 @@ package strategy
 import "testing"
 
 func TestShaper(t *testing.T) {
-	l, err := New(Params{Name: Leaky, RefillPerSec: 10, Period: 250})
+	l, err := New(Params{Name: Leaky, Limit: 10, Period: 1000, MaxDelay: 250})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -28,7 +28,9 @@ func TestShaper(t *testing.T) {
 	if got, want := l.Forecast(&s, 1400, 1), (Forecast{1, 1450, 1600}); got != want {
 		t.Errorf("Forecast = %+v, want %+v", got, want)
 	}
-	for _, p := range []Params{{}, {RefillPerSec: 2e6}, {RefillPerSec: 1, Period: MaxQueue + 1}, {RefillPerSec: 1, Burst: 1}} {
+	for _, p := range []Params{
+		{}, {Limit: 2e6, Period: 1000}, {Limit: 1, Period: 1000, MaxDelay: MaxQueue + 1}, {Limit: 1, Period: 1000, Burst: 1},
+	} {
 		p.Name = Leaky
 		if p.Validate() == nil {
 			t.Errorf("%+v is valid", p)

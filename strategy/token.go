@@ -20,8 +20,8 @@ type tokenBucket struct {
 }
 
 func newTokenBucket(p Params) tokenBucket {
-	r := p.RefillPerSec / 1000
-	return tokenBucket{capacity: p.Capacity, r: r, ttl: max(1, ceil(p.Capacity/r))}
+	r := p.Limit / p.Period
+	return tokenBucket{capacity: p.Burst, r: r, ttl: max(1, ceil(p.Burst/r))}
 }
 
 func (b *tokenBucket) Name() Name      { return TokenBucket }

@@ -6,34 +6,33 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// window counts usage in consecutive windows: epoch-aligned ones for FixedWindow, or those of a
-// Quota's cadence. By design, up to twice the limit may be admitted around a window boundary.
+// window counts usage in consecutive windows, which are aligned to the Unix epoch or follow a
+// cadence. By design, up to twice the limit may be admitted around a window boundary.
 //
 // If the clock goes backwards, the latest window stays open, so ResetAt may be more than one window
 // ahead. (ThrottleKit's reference implementation would reopen the earlier window with a count of
 // zero, and admit the limit again.)
 type window struct {
-	name    Name
 	limit   float64
-	period  float64        // 0 for a calendar quota
-	cadence escrow.Cadence // set only for a quota
+	period  float64        // 0 for calendar windows
+	cadence escrow.Cadence // may be zero
 }
 
 func newWindow(p Params) *window {
-	w := &window{name: p.Name, limit: p.Limit, period: p.Period, cadence: p.Cadence}
+	w := &window{limit: p.Limit, period: p.Period, cadence: p.Cadence}
 	if w.cadence.Kind == escrow.Fixed {
 		w.period = float64(w.cadence.Period)
 	}
 	return w
 }
 
-func (w *window) Name() Name      { return w.name }
+func (w *window) Name() Name      { return FixedWindow }
 func (w *window) Limit() float64  { return w.limit }
 func (w *window) Window() float64 { return w.period }
 
 // bounds returns the start and the end of the window that contains t.
 func (w *window) bounds(t float64) (start, end float64) {
-	if w.name == FixedWindow {
+	if w.cadence.Kind == 0 {
 		start = float64(math.Floor(t/w.period) * w.period)
 		return start, start + w.period
 	}
@@ -50,7 +49,7 @@ func (w *window) read(s *State, now int64) (start, end, count float64) {
 	if s.a > start { // the clock went backwards
 		start = s.a
 		end = start + w.period
-		if w.name != FixedWindow {
+		if w.cadence.Kind != 0 {
 			_, end = w.bounds(start)
 		}
 	}

@@ -21,7 +21,7 @@ import (
 
 // testPolicy has one window that began an hour ago and outlasts any test.
 var testPolicy = policy.Policy{
-	Name: "p", Strategy: policy.Quota, Limit: 1000, MaxKeys: 100,
+	Name: "p", Strategy: policy.FixedWindow, Limit: 1000, MaxKeys: 100,
 	Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: day, Anchor: clock.Millis(time.Now().Add(-time.Hour).UnixMilli()) % day},
 }
 

@@ -72,7 +72,7 @@ func TestDefinitionsAreAPolicyFile(t *testing.T) {
 		for _, p := range list.Policies {
 			definitions[p.Name] = p.Definition
 		}
-		data, err = json.Marshal(map[string]any{"version": 2, "limiters": definitions})
+		data, err = json.Marshal(map[string]any{"version": 2, "policies": definitions})
 		if err != nil {
 			t.Fatal(err)
 		}

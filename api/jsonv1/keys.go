@@ -13,7 +13,7 @@ type KeyRecord struct {
 	Unlimited      *bool    `json:"unlimited,omitempty" doc:"True if the key is counted, but never denied for its usage."`
 	Limit          *int64   `json:"limit,omitempty" minimum:"1" maximum:"9007199254740991" example:"15" doc:"Replaces the policy's limit."`
 	Burst          *int64   `json:"burst,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Only for a strategy with a burst."`
-	Weight         *float64 `json:"weight,omitempty" minimum:"0.001" maximum:"100000" doc:"Only for a fairEscrow policy."`
+	Weight         *float64 `json:"weight,omitempty" minimum:"0.001" maximum:"100000" doc:"Only for a fair share."`
 	Blocked        *bool    `json:"blocked,omitempty" doc:"True if all requests are denied with the reason BLOCKED."`
 	BlockedUntilMs *int64   `json:"blocked_until_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the block ends."`
 	ExpiresAtMs    *int64   `json:"expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the plan or limit ends."`
@@ -28,7 +28,7 @@ type KeyStatus struct {
 	Limit          int64       `json:"limit" doc:"The limit in force, without top-ups. It is 0 if unlimited is true."`
 	Unlimited      bool        `json:"unlimited" doc:"True if the key is never denied for its usage."`
 	Burst          int64       `json:"burst,omitempty" doc:"The burst in force, if the strategy has one."`
-	Weight         float64     `json:"weight,omitempty" doc:"The weight in force, under a fairEscrow policy."`
+	Weight         float64     `json:"weight,omitempty" doc:"The weight in force, under a fair share."`
 	Source         string      `json:"source" doc:"Where the limit comes from: policy, pattern, request or record."`
 	Plan           string      `json:"plan,omitempty" doc:"The plan that sets the limit."`
 	Pattern        string      `json:"pattern,omitempty" doc:"The pattern that sets the limit."`

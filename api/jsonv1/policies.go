@@ -27,7 +27,7 @@ type Staleness struct {
 // A PolicyStatus describes one policy.
 type PolicyStatus struct {
 	Name       string          `json:"name" doc:"The name of the policy."`
-	Definition json.RawMessage `json:"definition" doc:"An object with the policy as in a file of version 2, without the defaults."`
+	Definition json.RawMessage `json:"definition" doc:"An object with the policy as in a policy file, without the defaults. For a domain, it has the rules."`
 	Inherited  bool            `json:"inherited" doc:"True if this cluster is a region and the policy belongs to the root."`
 	Local      bool            `json:"local,omitempty" doc:"True if the policy was declared to count only the requests of this region."`
 	Counters   PolicyCounters  `json:"counters" doc:"The policy's counters in this cluster."`
@@ -61,7 +61,7 @@ type PolicyPlan struct {
 	BaseVersion uint64          `json:"base_version" doc:"The version of the policies for which the changes were planned."`
 	Version     uint64          `json:"version" doc:"The version of the policies after the request."`
 	Changes     []policy.Change `json:"changes" doc:"One element for each policy that differs."`
-	Warnings    []string        `json:"warnings,omitempty" doc:"The keys of a version 1 file that have no effect."`
+	Warnings    []string        `json:"warnings,omitempty" doc:"The keys in a file of ThrottleKit that have no effect."`
 	PlanEffects
 }
 
@@ -153,9 +153,12 @@ func definitionsOf(all []policy.Policy) (map[string]json.RawMessage, error) {
 	if err != nil {
 		return nil, err
 	}
-	var file struct{ Limiters map[string]json.RawMessage }
+	file := struct{ Policies, Domains map[string]json.RawMessage }{Policies: map[string]json.RawMessage{}}
 	err = json.Unmarshal(text, &file)
-	return file.Limiters, err
+	for domain, rules := range file.Domains {
+		file.Policies[policy.DomainName(domain)] = rules
+	}
+	return file.Policies, err
 }
 
 // appendAsJSON appends a YAML value to b as JSON. It keeps the order of the keys in a map, because the

@@ -28,14 +28,15 @@ type ZoneCompiler func(name string) (escrow.Zone, error)
 // ToProto converts a policy to its protobuf message.
 func ToProto(p policy.Policy) *tkcoordv1.Policy {
 	w := &tkcoordv1.Policy{
-		Name: p.Name, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit), MaxKeys: int64(p.MaxKeys),
-		Batch: int64(p.Batch), Meter: string(p.Meter), Pool: p.Pool, RegionMinimumPpm: uint32(p.RegionMinimum),
-		NoDenialCache: p.NoDenialCache,
-		NeverLeases:   p.NeverLeases,
-		Shadow:        p.Shadow,
-		Plans:         sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns), BlockForMs: int64(p.BlockFor),
+		Name: p.Name, Description: p.Description, Kind: p.Kind.String(), Strategy: string(p.Strategy), Limit: int64(p.Limit),
+		Overdraft: p.Overdraft, Counter: p.Counter, Plans: sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns),
+		BlockForMs: int64(p.BlockFor), Shadow: p.Shadow, MaxKeys: int64(p.MaxKeys), NoDenialCache: p.NoDenialCache,
+		NeverFailsOpen: p.NeverFailsOpen, FleetLeases: p.FleetLeases, RegionMinimumPpm: uint32(p.RegionMinimum),
 	}
-	for _, window := range p.Windows.All() {
+	if o := p.ThrottleKit; o != (policy.Origin{}) {
+		w.Throttlekit = &tkcoordv1.PolicyOrigin{Strategy: o.Strategy, Block: o.Block}
+	}
+	for _, window := range p.Windows {
 		w.Windows = append(w.Windows, ToProto(window))
 	}
 	if p.OnMaxKeys != policy.Sketch {
@@ -48,16 +49,12 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 		}
 	}
 	if r := p.Rate; r != (strategy.Params{}) {
-		w.Rate = &tkcoordv1.Rate{
-			Limit: r.Limit, PeriodMs: r.Period, Burst: r.Burst, Capacity: r.Capacity, RefillPerSec: r.RefillPerSec,
-			Buckets: int64(r.Buckets),
-		}
+		w.Rate = &tkcoordv1.Rate{Limit: r.Limit, PeriodMs: r.Period, Burst: r.Burst, MaxDelayMs: r.MaxDelay, Buckets: int64(r.Buckets)}
 	}
-	if t := p.Tier; t != (policy.Tier{}) {
-		w.Tier = &tkcoordv1.Tier{
-			Mode: string(t.Mode), Batch: int64(t.Batch), LowWater: t.LowWater, WindowCoupled: t.WindowCoupled,
-			ReturnIdleAfterMs: int64(t.ReturnIdleAfter),
-			Sizing:            string(t.Sizing), OrderCost: t.OrderCost, StrandPenalty: t.StrandPenalty,
+	if l := p.Leasing; l != (policy.Leasing{}) {
+		w.Leasing = &tkcoordv1.Leasing{
+			Never: l.Never, ByNodes: l.ByNodes, Batch: int64(l.Batch), LowWater: l.LowWater, ReturnIdleAfterMs: int64(l.ReturnIdleAfter),
+			Sizing: string(l.Sizing), OrderCost: l.OrderCost, StrandPenalty: l.StrandPenalty,
 		}
 	}
 	if g := p.Guard; g != (concurrency.Config{}) {
@@ -69,7 +66,7 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 			ProbeSamples: int64(g.Recalibration.Samples),
 		}
 	}
-	for _, r := range p.Rules.All() {
+	for _, r := range p.Rules {
 		w.Rules = append(w.Rules, &tkcoordv1.Rule{
 			Entries: r.Descriptor.String(), Policy: r.Policy, DenyMs: int64(r.Deny), Unlimited: r.Unlimited, Shadow: r.Shadow,
 			Shared: r.Shared, Prepaid: r.Prepaid, Name: r.Name, Replaces: r.Replaces,
@@ -84,15 +81,17 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 // each time zone that the message names without its rules.
 func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error) {
 	q := policy.Policy{
-		Name: p.GetName(), Strategy: policy.Strategy(p.GetStrategy()), Limit: escrow.Credits(p.GetLimit()), MaxKeys: int(p.GetMaxKeys()),
-		Batch: int(p.GetBatch()), Meter: policy.MeterName(p.GetMeter()), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
-		NoDenialCache: p.GetNoDenialCache(),
-		NeverLeases:   p.GetNeverLeases(),
-		Shadow:        p.GetShadow(),
-		BlockFor:      escrow.Millis(p.GetBlockForMs()),
+		Name: p.GetName(), Description: p.GetDescription(), Strategy: policy.Strategy(p.GetStrategy()), Limit: escrow.Credits(p.GetLimit()),
+		Overdraft: p.GetOverdraft(), Counter: p.GetCounter(), BlockFor: escrow.Millis(p.GetBlockForMs()), Shadow: p.GetShadow(),
+		MaxKeys: int(p.GetMaxKeys()), NoDenialCache: p.GetNoDenialCache(), NeverFailsOpen: p.GetNeverFailsOpen(),
+		FleetLeases: p.GetFleetLeases(), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
+		ThrottleKit: policy.Origin{Strategy: p.GetThrottlekit().GetStrategy(), Block: p.GetThrottlekit().GetBlock()},
+	}
+	if q.Counter == q.Name { // A client may spell the default out, as in a policy file.
+		q.Counter = ""
 	}
 	var err error
-	if p.GetKind() != "" { // An empty kind means Plain.
+	if p.GetKind() != "" { // An empty kind means Limit.
 		q.Kind, err = policy.ParseKind(p.GetKind())
 		if err != nil {
 			return q, err
@@ -106,21 +105,17 @@ func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error)
 	if err != nil {
 		return q, err
 	}
-	q.Pool = p.GetPool()
-	if q.Meter == policy.FleetBudget && q.Pool == "" { // The pool defaults to the policy's name, as in a policy file.
-		q.Pool = q.Name
-	}
 	if r := p.GetRate(); r != nil {
 		q.Rate = strategy.Params{
-			Name: q.Strategy, Limit: r.GetLimit(), Period: r.GetPeriodMs(), Burst: r.GetBurst(), Capacity: r.GetCapacity(),
-			RefillPerSec: r.GetRefillPerSec(), Buckets: int(r.GetBuckets()), Rolling: q.Strategy == strategy.Quota,
+			Name: q.Strategy, Limit: r.GetLimit(), Period: r.GetPeriodMs(), Burst: r.GetBurst(), MaxDelay: r.GetMaxDelayMs(),
+			Buckets: int(r.GetBuckets()),
 		}
 	}
-	if t := p.GetTier(); t != nil {
-		q.Tier = policy.Tier{
-			Mode: policy.Mode(t.GetMode()), Batch: int(t.GetBatch()), LowWater: t.GetLowWater(), WindowCoupled: t.GetWindowCoupled(),
-			ReturnIdleAfter: escrow.Millis(t.GetReturnIdleAfterMs()),
-			Sizing:          policy.Sizing(t.GetSizing()), OrderCost: t.GetOrderCost(), StrandPenalty: t.GetStrandPenalty(),
+	if l := p.GetLeasing(); l != nil {
+		q.Leasing = policy.Leasing{
+			Never: l.GetNever(), ByNodes: l.GetByNodes(), Batch: int(l.GetBatch()), LowWater: l.GetLowWater(),
+			ReturnIdleAfter: escrow.Millis(l.GetReturnIdleAfterMs()),
+			Sizing:          policy.Sizing(l.GetSizing()), OrderCost: l.GetOrderCost(), StrandPenalty: l.GetStrandPenalty(),
 		}
 	}
 	if g := p.GetGuard(); g != nil {
@@ -146,7 +141,7 @@ func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error)
 }
 
 func sizesToProto(sizes policy.Sizes) map[string]*tkcoordv1.LimitSize {
-	if sizes == "" {
+	if len(sizes) == 0 {
 		return nil
 	}
 	by := map[string]*tkcoordv1.LimitSize{}
@@ -156,42 +151,37 @@ func sizesToProto(sizes policy.Sizes) map[string]*tkcoordv1.LimitSize {
 	return by
 }
 
-func sizesFromProto(field string, messages map[string]*tkcoordv1.LimitSize) (policy.Sizes, error) {
-	by := make(map[string]policy.Size, len(messages))
+func sizesFromProto(field string, messages map[string]*tkcoordv1.LimitSize) (sizes policy.Sizes, _ error) {
 	for _, name := range slices.Sorted(maps.Keys(messages)) {
 		s := messages[name]
 		size := policy.Size{Unlimited: s.GetUnlimited(), Limit: s.GetLimit(), Burst: s.GetBurst(), Weight: fair.Weight(s.GetWeight())}
 		if err := size.Validate(); err != nil {
-			return "", fmt.Errorf("%s[%.40q]: %w", field, name, err)
+			return nil, fmt.Errorf("%s[%.40q]: %w", field, name, err)
 		}
-		if strings.Contains(name, "\n") {
-			return "", fmt.Errorf("%s[%.40q]: the name has a control character", field, name)
-		}
-		by[name] = size
+		sizes.Set(name, size)
 	}
-	return policy.SizesOf(by), nil
+	return sizes, nil
 }
 
-func windowsFromProto(messages []*tkcoordv1.Policy, compile ZoneCompiler) (policy.Windows, error) {
+func windowsFromProto(messages []*tkcoordv1.Policy, compile ZoneCompiler) (all []policy.Policy, _ error) {
 	if len(messages) > policy.MaxWindows {
-		return policy.Windows{}, fmt.Errorf("windows: got %d, want at most %d", len(messages), policy.MaxWindows)
+		return nil, fmt.Errorf("windows: got %d, want at most %d", len(messages), policy.MaxWindows)
 	}
-	var all []policy.Policy
 	for i, w := range messages {
 		if len(w.GetWindows()) > 0 {
-			return policy.Windows{}, fmt.Errorf("windows[%d]: a window has no windows of its own", i)
+			return nil, fmt.Errorf("windows[%d]: a window has no windows of its own", i)
 		}
 		window, err := FromProto(w, compile)
 		if err != nil {
-			return policy.Windows{}, fmt.Errorf("windows[%d]: %w", i, err)
+			return nil, fmt.Errorf("windows[%d]: %w", i, err)
 		}
 		all = append(all, window)
 	}
-	return policy.WindowsOf(all), nil
+	slices.SortStableFunc(all, func(a, b policy.Policy) int { return strings.Compare(a.Name, b.Name) })
+	return all, nil
 }
 
-func rulesFromProto(messages []*tkcoordv1.Rule) policy.Rules {
-	var all []policy.Rule
+func rulesFromProto(messages []*tkcoordv1.Rule) (all []policy.Rule) {
 	for _, r := range messages {
 		all = append(all, policy.Rule{
 			Descriptor: policy.ParseDescriptor(r.GetEntries()), Policy: r.GetPolicy(), Deny: escrow.Millis(r.GetDenyMs()),
@@ -200,7 +190,7 @@ func rulesFromProto(messages []*tkcoordv1.Rule) policy.Rules {
 			Plan: r.GetPlan(), Limit: r.GetLimit(), QuotaMode: r.GetQuotaMode(), Metadata: r.GetMetadata(), Refunds: r.GetRefunds(),
 		})
 	}
-	return policy.RulesOf(all)
+	return all
 }
 
 // cadenceFromProto converts a cadence. It returns the zero Cadence if c is nil.
@@ -208,17 +198,15 @@ func cadenceFromProto(c *tkcoordv1.Cadence, compile ZoneCompiler) (escrow.Cadenc
 	if c == nil {
 		return escrow.Cadence{}, nil
 	}
-	for k := escrow.Fixed; k <= escrow.CalendarMonth; k++ {
-		if k.String() == c.GetKind() {
-			zone, err := zoneFromProto(c, compile)
-			return escrow.Cadence{
-				Kind: k, Period: escrow.Millis(c.GetPeriodMs()), Anchor: escrow.Millis(c.GetAnchorMs()),
-				OffsetMinutes: c.GetOffsetMinutes(), WeekStart: c.GetWeekStart(), Zone: zone, BillingDays: c.GetBillingDays(),
-			}, err
-		}
+	kind, ok := escrow.ParseKind(c.GetKind())
+	if !ok {
+		return escrow.Cadence{}, fmt.Errorf("cadence.kind: got %.40q, want one of fixed, day, week, month, quarter, year", c.GetKind())
 	}
-	return escrow.Cadence{},
-		fmt.Errorf("cadence.kind: got %.40q, want one of fixed, calendar-day, calendar-week, calendar-month", c.GetKind())
+	zone, err := zoneFromProto(c, compile)
+	return escrow.Cadence{
+		Kind: kind, Period: escrow.Millis(c.GetPeriodMs()), Anchor: escrow.Millis(c.GetAnchorMs()),
+		OffsetMinutes: c.GetOffsetMinutes(), WeekStart: c.GetWeekStart(), Zone: zone, BillingDays: c.GetBillingDays(),
+	}, err
 }
 
 // zoneFromProto returns the time zone of a cadence, and compiles it if the message has only its name.

@@ -38,7 +38,7 @@ func TestPolicyOnTheWire(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got, err := Unmarshal(encoded); err != nil || got != p {
+		if got, err := Unmarshal(encoded); err != nil || !got.Equal(p) {
 			t.Errorf("sent %+v, got %+v, %v", p, got, err)
 		}
 	}
@@ -55,16 +55,16 @@ func TestFromProtoRefuses(t *testing.T) {
 		w    *tkcoordv1.Policy
 		want string
 	}{
-		{"an empty kind means plain", &tkcoordv1.Policy{Name: "p", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed}, ""},
+		{"an empty kind means limit", &tkcoordv1.Policy{Name: "p", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed}, ""},
 		{"nothing", nil, "a name must have"},
-		{"kind", &tkcoordv1.Policy{Kind: "Plain"}, `kind: got "Plain", want one of plain, twoTier, federated, meter, guarded, fair`},
+		{"kind", &tkcoordv1.Policy{Kind: "Plain"}, `kind: got "Plain", want one of limit, fairShare, concurrency, domain`},
 		{"cadence", &tkcoordv1.Policy{Cadence: &tkcoordv1.Cadence{Kind: "hourly"}}, `cadence.kind: got "hourly", want one of fixed, `},
 		{"no cadence", &tkcoordv1.Policy{Name: "p", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1}, "unknown cadence kind 0"},
 		{"a rate beside a ledger", &tkcoordv1.Policy{
 			Name: "p", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed, Rate: &tkcoordv1.Rate{},
-		}, "rate has parameters"},
+		}, "must have the parameters of fixedWindow"},
 		{"negative batch", &tkcoordv1.Policy{
-			Name: "p", Kind: "federated", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed, Batch: -1,
+			Name: "p", Strategy: "fixedWindow", Limit: 1, MaxKeys: 1, Cadence: fixed, Leasing: &tkcoordv1.Leasing{ByNodes: true, Batch: -1},
 		}, "batch -1 is outside"},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -98,7 +98,7 @@ func TestUnmarshalRefuses(t *testing.T) {
 		{"a zone without rules", func(p *tkcoordv1.Policy) { p.Cadence.Timezone = "Europe/Paris" }, "the rules of the time zone"},
 	} {
 		message := &tkcoordv1.Policy{
-			Cadence: &tkcoordv1.Cadence{Kind: "calendar-day"}, Plans: map[string]*tkcoordv1.LimitSize{"a": {}, "b": {}, "c": {}},
+			Cadence: &tkcoordv1.Cadence{Kind: "day"}, Plans: map[string]*tkcoordv1.LimitSize{"a": {}, "b": {}, "c": {}},
 			Windows: []*tkcoordv1.Policy{{}, {Rate: &tkcoordv1.Rate{}}, {}},
 		}
 		tc.change(message)

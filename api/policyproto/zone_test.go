@@ -17,13 +17,13 @@ func TestZoneFromProto(t *testing.T) {
 	}
 	otherBuild := escrow.NewZone("Europe/Paris", 60, nil)
 	for rules, want := range map[escrow.Zone]escrow.Zone{"": paris, otherBuild: otherBuild, escrow.NewZone("UTC", 0, nil): paris} {
-		message := &tkcoordv1.Cadence{Kind: "calendar-day", Timezone: "Europe/Paris", CompiledTimezone: []byte(rules)}
+		message := &tkcoordv1.Cadence{Kind: "day", Timezone: "Europe/Paris", CompiledTimezone: []byte(rules)}
 		c, err := cadenceFromProto(message, timezone.Compile)
 		if err != nil || c.Zone != want {
 			t.Errorf("with the rules %q: got %q, %v, want %q", rules, c.Zone, err, want)
 		}
 	}
-	_, err = cadenceFromProto(&tkcoordv1.Cadence{Kind: "calendar-day", Timezone: "Mars/Olympus"}, timezone.Compile)
+	_, err = cadenceFromProto(&tkcoordv1.Cadence{Kind: "day", Timezone: "Mars/Olympus"}, timezone.Compile)
 	if err == nil || !strings.Contains(err.Error(), "cadence.timezone: unknown time zone") {
 		t.Errorf("got %v for an unknown zone", err)
 	}

@@ -26,18 +26,18 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Fleet leases credits from the budgets of federated policies to callers, which then decide
-// requests locally. The service is available while the cluster has a federated policy. It serves
-// callers on the same machine or, if a secret is set, callers that present the secret in the
-// metadata x-fleet-secret or as a bearer token.
+// Fleet leases credits from the budgets of policies with fleetLeases to callers, which then decide
+// requests locally. The service is available while the cluster has such a policy. It serves callers
+// on the same machine or, if a secret is set, callers that present the secret in the metadata
+// x-fleet-secret or as a bearer token.
 type FleetClient interface {
 	// Reserve leases up to wants units from a budget's current window. Units cannot be returned, so
 	// those that are unspent at the end of the window are lost. A retried call leases units again,
 	// unless it has the same idempotency key; see RateLimiter.
 	//
 	// It fails with UNAUTHENTICATED if the caller is not admitted to the service, with NOT_FOUND if
-	// there is no such federated policy, with UNIMPLEMENTED if the axis cannot be leased, and with
-	// UNAVAILABLE if no leader responded.
+	// there is no such policy with fleetLeases, with UNIMPLEMENTED if the axis cannot be leased, and
+	// with UNAVAILABLE if no leader responded.
 	Reserve(ctx context.Context, in *ReserveRequest, opts ...grpc.CallOption) (*ReserveResponse, error)
 }
 
@@ -63,18 +63,18 @@ func (c *fleetClient) Reserve(ctx context.Context, in *ReserveRequest, opts ...g
 // All implementations must embed UnimplementedFleetServer
 // for forward compatibility.
 //
-// Fleet leases credits from the budgets of federated policies to callers, which then decide
-// requests locally. The service is available while the cluster has a federated policy. It serves
-// callers on the same machine or, if a secret is set, callers that present the secret in the
-// metadata x-fleet-secret or as a bearer token.
+// Fleet leases credits from the budgets of policies with fleetLeases to callers, which then decide
+// requests locally. The service is available while the cluster has such a policy. It serves callers
+// on the same machine or, if a secret is set, callers that present the secret in the metadata
+// x-fleet-secret or as a bearer token.
 type FleetServer interface {
 	// Reserve leases up to wants units from a budget's current window. Units cannot be returned, so
 	// those that are unspent at the end of the window are lost. A retried call leases units again,
 	// unless it has the same idempotency key; see RateLimiter.
 	//
 	// It fails with UNAUTHENTICATED if the caller is not admitted to the service, with NOT_FOUND if
-	// there is no such federated policy, with UNIMPLEMENTED if the axis cannot be leased, and with
-	// UNAVAILABLE if no leader responded.
+	// there is no such policy with fleetLeases, with UNIMPLEMENTED if the axis cannot be leased, and
+	// with UNAVAILABLE if no leader responded.
 	Reserve(context.Context, *ReserveRequest) (*ReserveResponse, error)
 	mustEmbedUnimplementedFleetServer()
 }

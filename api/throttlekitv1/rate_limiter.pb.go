@@ -397,8 +397,7 @@ type Part struct {
 	// The units that the request costs. 0 and negative numbers mean 1.
 	Cost int64 `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
 	// Lowers the policy's limit for this request alone. 0 leaves the limit unchanged. It is supported
-	// only for fixedWindow and for a quota that is not rolling, and only if the policy has no block
-	// such as twoTier or federated.
+	// only for limits with fixed or calendar windows, and not for fair shares.
 	Limit int64 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
 	// The name of one of the policy's plans, which sets the key's limit for this request unless the
 	// key's record does. The key has one count, whatever plan a request names. A request with a plan is

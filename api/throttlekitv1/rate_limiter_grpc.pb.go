@@ -44,7 +44,7 @@ const (
 // characters, and is chosen at random for each operation that must happen once. A caller that gets
 // no response retries the same request with the same key. For 60 s after the first response,
 // retries have no further effect and get the same response. A check with a key always goes
-// through the log, also under two-tier and federated policies.
+// through the log, also under policies that nodes lease.
 //
 // Calls fail with these status codes:
 //
@@ -182,7 +182,7 @@ func (c *rateLimiterClient) Heartbeat(ctx context.Context, in *HeartbeatRequest,
 // characters, and is chosen at random for each operation that must happen once. A caller that gets
 // no response retries the same request with the same key. For 60 s after the first response,
 // retries have no further effect and get the same response. A check with a key always goes
-// through the log, also under two-tier and federated policies.
+// through the log, also under policies that nodes lease.
 //
 // Calls fail with these status codes:
 //

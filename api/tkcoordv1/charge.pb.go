@@ -76,17 +76,18 @@ func (ChargeMode) EnumDescriptor() ([]byte, []int) {
 	return file_tkcoord_v1_charge_proto_rawDescGZIP(), []int{0}
 }
 
-// ChargeOperation names the operation that every policy of a request must serve.
+// ChargeOperation names the RPC of throttlekit.v1.RateLimiter for which a node forwards a request. A
+// policy that was converted from a file of ThrottleKit refuses the RPCs that its contract refuses.
 type ChargeOperation int32
 
 const (
 	// Every policy with a limit serves the request.
 	ChargeOperation_CHARGE_OPERATION_UNSPECIFIED ChargeOperation = 0
-	// The policies must serve throttlekit.v1.RateLimiter.Check, which token budgets do not.
+	// The policies must serve Check.
 	ChargeOperation_CHARGE_OPERATION_CHECK ChargeOperation = 1
-	// The policies must be token budgets.
+	// The policies must serve Debit.
 	ChargeOperation_CHARGE_OPERATION_DEBIT ChargeOperation = 2
-	// The policies must serve throttlekit.v1.RateLimiter.Peek.
+	// The policies must serve Peek.
 	ChargeOperation_CHARGE_OPERATION_PEEK ChargeOperation = 3
 )
 
@@ -138,7 +139,7 @@ type ChargeRequest struct {
 	// 1 to 64 parts, or up to 4096 with CHARGE_MODE_EACH.
 	Parts []*ChargePart `protobuf:"bytes,1,rep,name=parts,proto3" json:"parts,omitempty"`
 	Mode  ChargeMode    `protobuf:"varint,2,opt,name=mode,proto3,enum=tkcoord.v1.ChargeMode" json:"mode,omitempty"`
-	// Restricts the kinds of policies that the parts may have.
+	// Clients leave this field unset.
 	Operation ChargeOperation `protobuf:"varint,3,opt,name=operation,proto3,enum=tkcoord.v1.ChargeOperation" json:"operation,omitempty"`
 	// If positive, a leaky bucket denies the request if it would have to wait longer than this. The
 	// node never holds the response, so the caller must wait for Decision.delay_ms.

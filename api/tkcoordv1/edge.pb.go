@@ -112,7 +112,7 @@ type AcquireRequest struct {
 	// 16 random bytes, chosen again for each acquisition. Tickets are scoped to the authenticated
 	// caller: the same bytes from another caller name another ticket.
 	Ticket []byte `protobuf:"bytes,3,opt,name=ticket,proto3" json:"ticket,omitempty"`
-	// The number of permits, from 1 to the policy's minLimit or, with perKey, to the key's limit.
+	// The number of permits, from 1 to the policy's lowest limit or, with perKey, to the key's limit.
 	N int64 `protobuf:"varint,4,opt,name=n,proto3" json:"n,omitempty"`
 	// The token from an earlier response, or 0 if the caller has not received one yet.
 	Token uint64 `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"`
@@ -948,7 +948,7 @@ type ShareTerms struct {
 	// The bounds of the concurrency limit. The limit is adaptive if they differ.
 	MinLimit int64 `protobuf:"varint,2,opt,name=min_limit,json=minLimit,proto3" json:"min_limit,omitempty"`
 	MaxLimit int64 `protobuf:"varint,3,opt,name=max_limit,json=maxLimit,proto3" json:"max_limit,omitempty"`
-	// Set if each edge estimates the limit by itself (distributedConcurrency).
+	// Set if each edge estimates the limit by itself (adaptive.by is median or min).
 	Estimator     *Estimator `protobuf:"bytes,4,opt,name=estimator,proto3" json:"estimator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1013,7 +1013,7 @@ func (x *ShareTerms) GetEstimator() *Estimator {
 }
 
 // Estimator configures an edge's own estimate of a concurrency limit. Its fields correspond to the
-// keys of a policy's distributedConcurrency block.
+// keys of a policy's concurrency block.
 type Estimator struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	InitialLimit int64                  `protobuf:"varint,1,opt,name=initial_limit,json=initialLimit,proto3" json:"initial_limit,omitempty"`
@@ -1026,7 +1026,7 @@ type Estimator struct {
 	ProbeLimit   int64                  `protobuf:"varint,8,opt,name=probe_limit,json=probeLimit,proto3" json:"probe_limit,omitempty"`
 	ProbeSamples int64                  `protobuf:"varint,9,opt,name=probe_samples,json=probeSamples,proto3" json:"probe_samples,omitempty"`
 	Aggregate    string                 `protobuf:"bytes,10,opt,name=aggregate,proto3" json:"aggregate,omitempty"`
-	// True if onCoordinatorOutage is local-only.
+	// True if the policy says onOutage: local.
 	LocalOnly     bool `protobuf:"varint,11,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -148,7 +148,7 @@ type KeyRecord struct {
 	Limit *int64 `protobuf:"varint,3,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
 	// The key's burst, at least 1, under a strategy that has one.
 	Burst *int64 `protobuf:"varint,4,opt,name=burst,proto3,oneof" json:"burst,omitempty"`
-	// The key's weight under a fairEscrow policy, from 0.001 to 100,000. The default is 1.
+	// The key's weight under a fair share, from 0.001 to 100,000. The default is 1.
 	Weight *float64 `protobuf:"fixed64,5,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
 	// True if all requests are denied with the reason BLOCKED.
 	Blocked bool `protobuf:"varint,6,opt,name=blocked,proto3" json:"blocked,omitempty"`

@@ -108,7 +108,7 @@ func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Outstanding: int64(c.LiveOutstanding),
 		Minimum: int64(x.RegionMinimumCredits), Refused: c.Refused,
 		MinimumStartsInMs: int64(x.RegionMinimumStartsIn), MinimumExceptions: int64(x.RegionMinimumExceptions),
-		Forwarded: !x.ServedFromEscrow(policy.Check) && !x.ServedFromEscrow(policy.Debit) && !x.LeasedByNodes(),
+		Forwarded: !x.ServedFromEscrow(policy.Charge) && !x.Leasing.ByNodes,
 	}
 	if x.RegionMinimumCredits > 0 {
 		e.Outage = "minimum"

@@ -61,7 +61,9 @@ func CheckManyCommand(req *throttlekitv1.CheckManyRequest) (fsm.Charge, error) {
 
 // DebitCommand converts a request of RateLimiter.Debit.
 func DebitCommand(req *throttlekitv1.DebitRequest) fsm.Charge {
-	return fsm.Charge{Parts: []fsm.Part{contractPart(req.Policy, req.Key, req.Tokens, req.Plan)}, Operation: policy.Debit}
+	part := contractPart(req.Policy, req.Key, req.Tokens, req.Plan)
+	part.Crossing = true
+	return fsm.Charge{Parts: []fsm.Part{part}, Operation: policy.Debit}
 }
 
 // PeekCommand converts a request of RateLimiter.Peek.

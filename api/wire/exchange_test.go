@@ -14,12 +14,12 @@ import (
 // TestBatchOnTheWire checks that a response has a Batch only if the policy prescribes adaptive batch sizes.
 func TestBatchOnTheWire(t *testing.T) {
 	p := policy.Policy{
-		Name: "p", Kind: policy.TwoTier, Strategy: policy.FixedWindow, Limit: 10, MaxKeys: 1,
+		Name: "p", Strategy: policy.FixedWindow, Limit: 10, MaxKeys: 1,
 		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000},
-		Tier:    policy.Tier{Mode: policy.Leased, Batch: 2, LowWater: 1.5, ReturnIdleAfter: 4},
+		Leasing: policy.Leasing{ByNodes: true, Batch: 2, LowWater: 1.5, ReturnIdleAfter: 4},
 	}
 	learns := p
-	learns.Name, learns.Tier.Sizing, learns.Tier.OrderCost, learns.Tier.StrandPenalty = "learns", policy.PredictiveEOQ, 5, 6
+	learns.Name, learns.Leasing.Sizing, learns.Leasing.OrderCost, learns.Leasing.StrandPenalty = "learns", policy.PredictiveEOQ, 5, 6
 	c := fakecluster.Must(t, fakecluster.Config{
 		ID: "test", Policies: []policy.Policy{p, learns}, Clock: func() clock.Millis { return 1_000_000 },
 	})

@@ -22,7 +22,7 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 	const ownField = "the status has a field of its own for this"
 	fields.CheckConversion(t, newStatus, func(s *fsm.KeyStatus) any { return KeyStatusToProto("api", s, 0) }, map[string]string{
 		"Window":                       "only an element of Windows has it, where it becomes a part of the policy's name",
-		"IsTokenBudget":                "it only changes the wording of some explanations",
+		"HasOverdraft":                 "it only changes the wording of some explanations",
 		"Decision.Overflow":            "it is only counted in a metric",
 		"Decision.Delay":               "a status does not take a turn in a leaky bucket",
 		"Decision.Unenforced":          ownField,

@@ -14,17 +14,17 @@ import (
 
 // explainKey says in sentences whether the key's next request would be allowed, and otherwise why not
 // and what can be done about it. It needs all fields of s but the explanation.
-func explainKey(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
+func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 	if s.Unenforced {
 		enforced := proto.CloneOf(s)
 		for _, x := range append(enforced.Windows, enforced) {
 			x.Allowed, x.Unenforced = x.Reason == 0, false
 		}
-		return "The policy is in shadow mode, and denies nothing. If it were enforced: " + explainKey(enforced, isTokenBudget)
+		return "The policy is in shadow mode, and denies nothing. If it were enforced: " + explainKey(enforced, hasOverdraft)
 	}
-	sentences := []string{explainDecision(s, isTokenBudget)}
+	sentences := []string{explainDecision(s, hasOverdraft)}
 	if w := bindingWindow(s); w != nil {
-		sentences = []string{"The window " + w.Policy + " decides.", explainDecision(w, isTokenBudget)}
+		sentences = []string{"The window " + w.Policy + " decides.", explainDecision(w, hasOverdraft)}
 		if !w.Allowed {
 			sentences = append(sentences, "To change that window, use "+w.Policy+" as the name of the policy.")
 		}
@@ -61,12 +61,12 @@ func bindingWindow(s *tkcoordv1.KeyStatus) (binding *tkcoordv1.KeyStatus) {
 	return binding
 }
 
-func explainDecision(s *tkcoordv1.KeyStatus, isTokenBudget bool) string {
+func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 	capacity := cmp.Or(s.Burst, s.Limit) + s.ToppedUp
 	switch {
 	case s.Allowed && s.Unlimited:
 		return "Requests are allowed, because the key is unlimited."
-	case s.Allowed && isTokenBudget:
+	case s.Allowed && hasOverdraft:
 		return fmt.Sprintf("Debits are allowed: %d of %d tokens remain. The debit that crosses the budget is the last to be allowed.",
 			s.Remaining, capacity)
 	case s.Allowed:

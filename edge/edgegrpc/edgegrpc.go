@@ -83,7 +83,7 @@ func ByPeer(rule clientip.Rule) func(context.Context, string) string {
 	}
 }
 
-// ByTenant is a function for Options.Key under fairEscrow policies. It returns the tenant that an
+// ByTenant is a function for Options.Key under fair shares. It returns the tenant that an
 // earlier, authenticating interceptor stored with [tenant.With].
 func ByTenant(ctx context.Context, _ string) string { return tenant.Of(ctx) }
 

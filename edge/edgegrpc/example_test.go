@@ -20,7 +20,7 @@ import (
 func ExampleNew() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   methods: {strategy: fixedWindow, limit: 2, period: 24h}
 `)
 	defer cluster.Close()

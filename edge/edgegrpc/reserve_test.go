@@ -25,7 +25,7 @@ func (contextStream) SetHeader(metadata.MD) error { return nil }
 
 func TestReserve(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		e := servertest.NewCluster(t, "version: 2\nlimiters:\n  tokens: {tokenBudget: {budget: 1000, windowMs: 86400000}}\n").NewEdge()
+		e := servertest.NewCluster(t, "version: 2\npolicies:\n  tokens: {limit: 1000, period: 1d, overdraft: true}\n").NewEdge()
 		o := edgegrpc.DefaultReserveOptions()
 		o.Key, o.Cost = func(context.Context, string) string { return "ann" }, func(context.Context, string) int64 { return 600 }
 		o.OnError = func(_ context.Context, _ string, err error) { t.Error(err) }

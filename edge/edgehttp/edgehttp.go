@@ -72,7 +72,7 @@ func ByClientIP(rule clientip.Rule) func(*http.Request) string {
 	return func(r *http.Request) string { return rule.Key(r.RemoteAddr, r.Header.Values("X-Forwarded-For")) }
 }
 
-// ByTenant is a function for Options.Key under fairEscrow policies. It returns the tenant that the
+// ByTenant is a function for Options.Key under fair shares. It returns the tenant that the
 // authenticating middleware stored with [tenant.With].
 func ByTenant(r *http.Request) string { return tenant.Of(r.Context()) }
 

@@ -15,7 +15,7 @@ import (
 func ExampleNew() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
+policies:
   login: {strategy: fixedWindow, limit: 2, period: 24h}
 `)
 	defer cluster.Close()
@@ -41,8 +41,8 @@ limiters:
 func ExampleAdmit() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
-  workers: {concurrency: {minLimit: 8, maxLimit: 8, heartbeatMs: 5000}}
+policies:
+  workers: {concurrency: {limit: 8, heartbeat: 5s}}
   api: {strategy: fixedWindow, limit: 100, period: 24h}
 `)
 	defer cluster.Close()
@@ -71,8 +71,8 @@ limiters:
 func ExampleReserve() {
 	cluster := exampletest.NewCluster(`
 version: 2
-limiters:
-  tokens: {tokenBudget: {budget: 10000, resetCadence: calendar-month}}
+policies:
+  tokens: {limit: 10000, period: month, overdraft: true}
 `)
 	defer cluster.Close()
 

@@ -30,7 +30,7 @@ func DefaultReserveOptions() ReserveOptions {
 }
 
 // Reserve returns middleware for requests whose cost is known only when they have ended. It reserves the
-// estimate under l, which may name a token budget, and handles denials and errors as [New] does.
+// estimate under l, and handles denials and errors as [New] does.
 //
 // The handler passes its request's context and the real cost to [edge.ReportCost]. When the handler returns
 // or panics, the middleware settles with the latest reported cost, even if the client has disconnected. A

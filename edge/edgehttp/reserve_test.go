@@ -16,8 +16,8 @@ func TestReserve(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := servertest.NewCluster(t, `
 version: 2
-limiters:
-  tokens: {tokenBudget: {budget: 1000, windowMs: 86400000}}
+policies:
+  tokens: {limit: 1000, period: 1d, overdraft: true}
   requests: {strategy: fixedWindow, limit: 4, period: 24h}
 `).NewEdge()
 		o := edgehttp.DefaultReserveOptions()

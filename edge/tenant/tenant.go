@@ -1,7 +1,7 @@
 // Package tenant passes a tenant's name, in a context, from the code that authenticates a request
 // to the middleware that limits it.
 //
-// The tenants of a fairEscrow policy share one budget, and every name that makes requests gets a
+// The tenants of a fair share divide one budget, and every name that makes requests gets a
 // share of it. Never take the name from input that the client controls, such as a header or a path
 // segment: a client could then claim many shares by using many names.
 package tenant

@@ -13,8 +13,8 @@ import (
 
 const policies = `
 version: 2
-limiters:
-  login: {strategy: fixedWindow, limit: 3, period: 1m}
+policies:
+  login: {limit: 3, period: 1m}
 `
 
 // loginHandler is the code under test.

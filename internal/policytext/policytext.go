@@ -15,14 +15,12 @@ func Limit(p *policy.Policy) string {
 	r := p.Rate
 	switch {
 	case p.Kind == policy.Domain:
-		return formatRules(len(p.Rules.All()))
+		return formatRules(len(p.Rules))
 	case p.Limit > 0:
 		return strconv.FormatInt(int64(p.Limit), 10)
-	case r.Name == policy.TokenBucket:
-		return formatNumber(r.Capacity)
 	case r.Name == policy.LeakyBucket:
-		return formatNumber(r.RefillPerSec) + ", queue " + formatPeriod(r.Period)
-	case r.Name == policy.GCRA && r.Burst != r.Limit:
+		return formatNumber(r.Limit) + ", delay " + formatPeriod(r.MaxDelay)
+	case r.HasBurst() && r.Burst != r.Limit:
 		return formatNumber(r.Limit) + ", burst " + formatNumber(r.Burst)
 	case r.Name != "":
 		return formatNumber(r.Limit)
@@ -30,8 +28,7 @@ func Limit(p *policy.Policy) string {
 	return slotsText(p)
 }
 
-// Window formats the period of a policy's limit, or the refill rate of a token bucket. It
-// returns "" for a policy that limits only concurrency.
+// Window formats the period of a policy's limit. It returns "" for a policy that limits only concurrency.
 func Window(p *policy.Policy) string {
 	r := p.Rate
 	switch {
@@ -41,12 +38,6 @@ func Window(p *policy.Policy) string {
 		return p.Cadence.Kind.String() + " (" + p.Cadence.Zone.Name() + ")"
 	case p.Limit > 0:
 		return p.Cadence.Kind.String()
-	case r.Name == policy.TokenBucket:
-		return formatNumber(r.RefillPerSec) + "/s"
-	case r.Name == policy.LeakyBucket:
-		return formatDuration(1000)
-	case r.Rolling:
-		return "rolling " + formatPeriod(r.Period)
 	case r.Name != "":
 		return formatPeriod(r.Period)
 	}
@@ -81,34 +72,32 @@ func Describe(p *policy.Policy) string {
 		b.WriteString(Limit(p) + " for descriptors of Envoy")
 	case p.IsOverride():
 		b.WriteString("the limit per " + Window(p) + " that its request brings")
-	case p.Kind == policy.Meter:
-		fmt.Fprintf(&b, "%d tokens per %s", p.Limit, Window(p))
-	case p.Rate.Name == policy.TokenBucket:
-		fmt.Fprintf(&b, "tokenBucket %s, refilled at %s", Limit(p), Window(p))
 	case p.Rate.Name == policy.LeakyBucket:
-		fmt.Fprintf(&b, "leakyBucket %s/s, with a wait of up to %s", formatNumber(p.Rate.RefillPerSec), formatPeriod(p.Rate.Period))
-	case p.Rate.Name == policy.GCRA:
-		fmt.Fprintf(&b, "gcra %s per %s, burst %s", formatNumber(p.Rate.Limit), Window(p), formatNumber(p.Rate.Burst))
+		fmt.Fprintf(&b, "leakyBucket %s per %s, with a wait of up to %s", formatNumber(p.Rate.Limit), Window(p), formatPeriod(p.Rate.MaxDelay))
+	case p.Rate.HasBurst():
+		fmt.Fprintf(&b, "%s %s per %s, burst %s", p.Strategy, formatNumber(p.Rate.Limit), Window(p), formatNumber(p.Rate.Burst))
 	case p.Strategy != "":
 		fmt.Fprintf(&b, "%s %s per %s", p.Strategy, Limit(p), Window(p))
 	}
+	if p.Overdraft {
+		b.WriteString(", with overdraft")
+	}
+	if p.Leasing.ByNodes {
+		b.WriteString(", leased by nodes")
+	}
+	if p.Leasing.Sizing != policy.FixedSizes {
+		fmt.Fprintf(&b, ", sized by %s", p.Leasing.Sizing)
+	}
 	switch p.Kind {
-	case policy.TwoTier:
-		fmt.Fprintf(&b, ", %s", p.Tier.Mode)
-		if p.Tier.Sizing != policy.FixedSizes {
-			fmt.Fprintf(&b, ", sized by %s", p.Tier.Sizing)
-		}
-	case policy.Federated:
-		b.WriteString(", federated")
-	case policy.Fair:
+	case policy.FairShare:
 		b.WriteString(", shared by tenants")
-	case policy.Guarded:
+	case policy.Concurrency:
 		if p.Strategy != "" {
 			b.WriteString(", ")
 		}
 		b.WriteString(slotsText(p))
 	}
-	for _, w := range p.Windows.All() {
+	for _, w := range p.Windows {
 		b.WriteString(", and " + Describe(&w))
 	}
 	if p.BlockFor > 0 {

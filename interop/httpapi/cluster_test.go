@@ -28,17 +28,17 @@ const startTimeout = 2 * time.Minute
 
 // The limits of api, reports and login recover so slowly that no test sees it.
 const policies = `version: 2
-limiters:
+policies:
   api:    { strategy: gcra, limit: 5, period: 240h, plans: { pro: { limit: 20 } } }
   reports: { strategy: gcra, limit: 5, period: 240h, plans: { pro: { limit: 20 } } }
   login:  { strategy: gcra, limit: 5, period: 240h }
   hourly: { strategy: fixedWindow, limit: 100, period: 1h }
-  tokens: { tokenBudget: { budget: 100000, windowMs: 3600000 } }
-  deploy: { concurrency: { minLimit: 1000, maxLimit: 1000 } }
+  tokens: { limit: 100000, period: 1h, overdraft: true }
+  deploy: { concurrency: { limit: 1000 } }
   llm-requests: { strategy: gcra, limit: 100, period: 2400h }
-  llm-user: { tokenBudget: { budget: 100000, resetCadence: calendar-month } }
-  llm-team: { tokenBudget: { budget: 500000, resetCadence: calendar-month } }
-  llm-org:  { tokenBudget: { budget: 900000, resetCadence: calendar-month } }
+  llm-user: { limit: 100000, period: month, overdraft: true }
+  llm-team: { limit: 500000, period: month, overdraft: true }
+  llm-org:  { limit: 900000, period: month, overdraft: true }
 `
 
 const (

@@ -26,12 +26,12 @@ const (
 	keysPerBatch = 100
 )
 
-var checkPolicies = fmt.Sprintf(`  %s: { strategy: gcra, limit: %d, period: %d, leasing: never }
+var checkPolicies = fmt.Sprintf(`  %s: { strategy: gcra, limit: %d, period: %dms, leasing: never }
   %s:
     strategy: fixedWindow
     limit: 9007199254740991
-    period: 3600000
-    twoTier: { batch: 10000, windowCoupled: true }
+    period: 1h
+    leasing: { batch: 10000 }
 `, strictPolicy, strictLimit, strictPeriod.Milliseconds(), leasedPolicy)
 
 // A checkLoad is a set of closed-loop callers that send checks. The callers are spread over all

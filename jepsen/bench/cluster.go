@@ -19,7 +19,7 @@ const startTimeout = 30 * time.Second
 // startCluster starts a cluster with the policies of all measurements. Every node gets the flags.
 func startCluster(ctx context.Context, c *Config, name string, flags ...string) (*cluster, error) {
 	policies := filepath.Join(c.Dir, "policies.yaml")
-	text := fmt.Sprintf("version: 1\nlimiters:\n  %s: { strategy: fixedWindow, limit: 9007199254740991, period: %d }\n%s",
+	text := fmt.Sprintf("version: 2\npolicies:\n  %s: { strategy: fixedWindow, limit: 9007199254740991, period: %dms }\n%s",
 		benchPolicy, measuredWindow.Milliseconds(), checkPolicies+guardPolicies+refillPolicies)
 	if err := os.WriteFile(policies, []byte(text), 0o600); err != nil {
 		return nil, err

@@ -16,9 +16,9 @@ import (
 // Many edges share a large concurrency limit, and few a small one.
 const (
 	guardPolicies = `  large:
-    concurrency: { minLimit: 10000, maxLimit: 10000 }
+    concurrency: { limit: 10000 }
   small:
-    concurrency: { minLimit: 200, maxLimit: 200 }
+    concurrency: { limit: 200 }
 `
 	largeEdges, largeLimit, largeWork = 1000, 10_000, 500 * time.Millisecond
 	smallEdges, smallLimit, smallWork = 10, 200, 20 * time.Millisecond

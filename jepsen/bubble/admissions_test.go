@@ -42,8 +42,8 @@ type requester func(ctx context.Context) (budget string)
 // Every node decides checks locally from credits that it leases.
 func TestTwoTierChecks(t *testing.T) {
 	const policies = `version: 2
-limiters:
-  api: {strategy: fixedWindow, limit: 20, period: 2s, twoTier: {batch: 3}}`
+policies:
+  api: {strategy: fixedWindow, limit: 20, period: 2s, leasing: {batch: 3}}`
 	countAdmissions(t, policies, func(c *cluster) ([]*cluster, []requester) {
 		return []*cluster{c}, c.requesters(grpcPort, checkRequester)
 	})
@@ -52,7 +52,7 @@ limiters:
 // A root and a region share one limit. Each has checks and an SDK client.
 func TestRegions(t *testing.T) {
 	const policies = `version: 2
-limiters:
+policies:
   api: {strategy: fixedWindow, limit: 20, period: 2s}`
 	countAdmissions(t, policies, func(root *cluster) ([]*cluster, []requester) {
 		clusters := []*cluster{root, root.startRegion("eu")}

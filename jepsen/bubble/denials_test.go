@@ -33,10 +33,10 @@ func TestNoFalseDenials(t *testing.T) {
 // runHealthy sends a known demand through the nodes and through edges, without faults.
 func (c *cluster) runHealthy() {
 	file, err := policy.Parse("policies", []byte(`version: 2
-limiters:
+policies:
   users: {strategy: fixedWindow, limit: 6, period: 365d}
   busy: {strategy: fixedWindow, limit: 600, period: 365d}
-  batched: {strategy: fixedWindow, limit: 100, period: 365d, twoTier: {batch: 20}}`))
+  batched: {strategy: fixedWindow, limit: 100, period: 365d, leasing: {batch: 20}}`))
 	if err != nil {
 		panic(err) // The text is constant.
 	}

@@ -54,10 +54,10 @@ func TestKeyChangesAreExact(t *testing.T) {
 // runKeyChanges runs the same changes for a key under a ledger, under a bucket and under a token budget.
 func (c *cluster) runKeyChanges() {
 	file, err := policy.Parse("policies", []byte(`version: 2
-limiters:
-  leased: {strategy: fixedWindow, limit: 40, period: 365d, twoTier: {batch: 8}}
+policies:
+  leased: {strategy: fixedWindow, limit: 40, period: 365d, leasing: {batch: 8}}
   bucket: {strategy: gcra, limit: 40, period: 365d}
-  tokens: {tokenBudget: {budget: 40, windowMs: 31536000000}}`))
+  tokens: {limit: 40, period: 365d, overdraft: true}`))
 	if err != nil {
 		panic(err) // The text is constant.
 	}

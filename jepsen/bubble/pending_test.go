@@ -30,9 +30,9 @@ func TestPendingUnits(t *testing.T) {
 // runPending is run with other policies and traffic.
 func (c *cluster) runPending() {
 	file, err := policy.Parse("policies", []byte(`version: 2
-limiters:
+policies:
   gcra: {strategy: gcra, limit: 300, period: 2s, burst: 600}
-  bucket: {strategy: tokenBucket, capacity: 600, refillPerSec: 150}
+  bucket: {strategy: tokenBucket, burst: 600, limit: 150, period: 1s}
   sliding: {strategy: slidingWindow, limit: 600, period: 4s, buckets: 20}
   log: {strategy: slidingWindowLog, limit: 600, period: 4s}`))
 	if err != nil {

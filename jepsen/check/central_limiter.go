@@ -159,8 +159,8 @@ func firstDenied(rate strategy.Params, list []placedAdmission) *placedAdmission 
 		interval, rounding := perUnit(rate.Period, rate.Limit), perUnit(1, 1<<12)
 		return exceedsBucket(list, new(big.Rat).Sub(interval, rounding), new(big.Rat).Mul(interval, exact(rate.Burst)))
 	case strategy.TokenBucket:
-		interval := perUnit(1000, rate.RefillPerSec)
-		return exceedsBucket(list, interval, new(big.Rat).Mul(interval, exact(rate.Capacity)))
+		interval := perUnit(rate.Period, rate.Limit)
+		return exceedsBucket(list, interval, new(big.Rat).Mul(interval, exact(rate.Burst)))
 	case strategy.SlidingWindowLog:
 		return exceedsWindow(list, int64(rate.Limit), int64(rate.Period*clock.NanosPerMilli))
 	case strategy.SlidingWindow:

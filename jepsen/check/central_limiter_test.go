@@ -39,10 +39,10 @@ func TestFirstDenied(t *testing.T) {
 			}
 		}
 		for rate, want := range map[strategy.Params]bool{
-			{Name: strategy.GCRA, Limit: limit, Period: period, Burst: limit}:                  overBucket,
-			{Name: strategy.TokenBucket, Capacity: limit, RefillPerSec: limit * 1000 / period}: overBucket,
-			{Name: strategy.SlidingWindowLog, Limit: limit, Period: period}:                    overLog,
-			{Name: strategy.SlidingWindow, Limit: limit, Period: 2 * period, Buckets: 2}:       overLog,
+			{Name: strategy.GCRA, Limit: limit, Period: period, Burst: limit}:                      overBucket,
+			{Name: strategy.TokenBucket, Burst: limit, Limit: limit * 1000 / period, Period: 1000}: overBucket,
+			{Name: strategy.SlidingWindowLog, Limit: limit, Period: period}:                        overLog,
+			{Name: strategy.SlidingWindow, Limit: limit, Period: 2 * period, Buckets: 2}:           overLog,
 		} {
 			if got := firstDenied(rate, list) != nil; got != want {
 				t.Errorf("%s is exceeded by %+v: %t, want %t", rate.Name, list, got, want)
@@ -52,7 +52,7 @@ func TestFirstDenied(t *testing.T) {
 }
 
 func TestPendingUnits(t *testing.T) {
-	f, err := policy.Parse("test", []byte("version: 2\nlimiters:\n  paced: { strategy: gcra, limit: 100, period: 1s }"))
+	f, err := policy.Parse("test", []byte("version: 2\npolicies:\n  paced: { strategy: gcra, limit: 100, period: 1s }"))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -103,11 +103,11 @@ func mayDeny(p *policy.Policy, reason strategy.Reason, recovered, inRegion bool)
 	case strategy.ReasonLimit, strategy.ReasonTooLarge, strategy.ReasonBlocked: // The oracle checks these.
 		return true
 	case strategy.ReasonLeasedElsewhere:
-		return p.Serves(policy.Lease) || p.Pool != "" // Another policy of the pool may be leased.
+		return p.Serves(policy.Lease) || p.Counter != "" // Another policy of the pool may be leased.
 	case strategy.ReasonReserved: // Workloads reserve only under these policies.
 		return refills(*p)
 	case strategy.ReasonFairShare:
-		return p.Kind == policy.Fair
+		return p.Kind == policy.FairShare
 	case strategy.ReasonRecovering:
 		return recovered
 	case strategy.ReasonUnavailable: // A request that cannot wait until the root has begun the next window.

@@ -241,7 +241,7 @@ func (b *oracle) checkResponse(w *Window, ans *fsm.LeaseResponse, out, need escr
 	if out := w.Outstanding() - w.Debt; out > w.Peak {
 		b.conserve.add(at, "%d credits are out in window %d, its limit was never above %d", out, w.Start, w.Peak)
 	}
-	waits := ans.Left == 0 && b.policy[w.Policy].Kind == policy.Fair // a tenant may have to, for others
+	waits := ans.Left == 0 && b.policy[w.Policy].Kind == policy.FairShare // a tenant may have to, for others
 	if left := max(0, capacity-out); (ans.Left > left || ans.Left < left-b.regionMinimums(w.Policy)) && !waits && !blocked {
 		b.conserve.add(at, "the answer says that %d are left; %d of %d are out", ans.Left, out, capacity)
 	}

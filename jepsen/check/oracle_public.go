@@ -19,10 +19,10 @@ func (b *oracle) applyPublic(e *publicEffect, at Problem) {
 	case *loggedCheck:
 		p, known := b.policy[c.Policy]
 		switch {
-		case known && p.Kind == policy.Fair:
+		case known && p.Kind == policy.FairShare:
 			b.applyTenantCheck(&p, c, e, at)
 			return
-		case !known || !p.UsesLedger():
+		case !known || !p.HasFixedWindows():
 			b.checkRefillHold(&p, e, at)
 			return // porcupine checks it
 		}
@@ -106,7 +106,7 @@ func (b *oracle) applyStrictCheck(
 	budget, count := history.Budget{Policy: p.Name, Key: key}, countOf(p, key)
 	at.Budget = count.String()
 	request, need, wrong := "check", cost, &b.conserve
-	if p.Kind == policy.Meter {
+	if p.Overdraft {
 		request, need, wrong = "debit", 1, &b.debited
 	}
 	if b.isOnHold(count, e.now) {

@@ -47,12 +47,12 @@ func (b *oracle) sharedOutstanding(p *policy.Policy, now clock.Millis) (out escr
 
 // isShared reports whether w is a part of a budget that tenants share now.
 func (b *oracle) isShared(w *Window, now clock.Millis) bool {
-	return b.policy[w.Policy].Kind == policy.Fair && !b.leftBehind(w, now)
+	return b.policy[w.Policy].Kind == policy.FairShare && !b.leftBehind(w, now)
 }
 
 // leftBehind reports whether a step of the clock began another window of a budget that tenants share. Of
 // the one before nothing is leased any more, and it ends when nobody can spend what was.
 func (b *oracle) leftBehind(w *Window, now clock.Millis) bool {
 	p := b.policy[w.Policy]
-	return p.Kind == policy.Fair && p.Cadence.At(w.Start).End != p.Cadence.At(now).End
+	return p.Kind == policy.FairShare && p.Cadence.At(w.Start).End != p.Cadence.At(now).End
 }

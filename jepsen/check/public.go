@@ -63,7 +63,7 @@ func (n *replayer) applyPublic(e *publicEffect, at Problem) {
 	}
 	name := commandSignature(e.cmd).policy
 	_, policies := n.machine.Policies()
-	e.viaTier = slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.LeasedByNodes() })
+	e.viaTier = slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.Leasing.ByNodes })
 	n.Public = append(n.Public, e)
 	if !n.machine.Inherits(name) {
 		n.oracle.applyPublic(e, at)
@@ -103,7 +103,7 @@ type loggedCheck struct {
 	Cost   int64
 }
 
-// A loggedDebit is a charge that serves the contract's Debit.
+// A loggedDebit is a charge with one part, which may cross the limit.
 type loggedDebit struct {
 	Policy, Key string
 	Tokens      int64
@@ -119,10 +119,11 @@ func publicCommandOf(c fsm.Command) any {
 		return nil
 	}
 	first := &charge.Parts[0]
-	switch charge.Operation {
-	case policy.Debit:
+	isPlain := *first == fsm.Part{Policy: first.Policy, Key: first.Key, Cost: first.Cost, Requested: first.Requested}
+	switch {
+	case charge.IsDebit():
 		return &loggedDebit{first.Policy, first.Key, first.Cost}
-	case policy.Check:
+	case charge.Operation == policy.Check, isPlain && charge.Mode == fsm.ModeAll && charge.Reservation == nil:
 		check := &loggedCheck{Policy: first.Policy, Cost: first.Cost}
 		for i := range charge.Parts {
 			check.Keys = append(check.Keys, charge.Parts[i].Key)
@@ -394,7 +395,7 @@ func (x *Case) shared() (n int) {
 // local reports whether nodes may decide checks of a policy.
 func (x *Case) local(name string) bool {
 	p := x.Replayed.Policies[name]
-	return p.LeasedByNodes()
+	return p.Leasing.ByNodes
 }
 
 // nodeAdmissions sums what nodes admitted from leases, by window.
@@ -565,10 +566,8 @@ func (x *Case) span(b history.Budget, rate strategy.Params, list []allowedCheck,
 	var over float64
 	var at allowedCheck
 	switch rate.Name {
-	case strategy.GCRA:
+	case strategy.GCRA, strategy.TokenBucket:
 		over, at = overBucket(list, rate.Burst, rate.Limit/rate.Period)
-	case strategy.TokenBucket:
-		over, at = overBucket(list, rate.Capacity, rate.RefillPerSec/1000)
 	case strategy.SlidingWindowLog:
 		over, at = overLog(list, rate.Limit, clock.Millis(rate.Period))
 	default:
@@ -632,7 +631,7 @@ func publicDebits(x *Case, p *problems) {
 	// What edges debited from blocks that they leased.
 	blocks, peak, leased := make(map[meter]int64), make(map[meter]int64), int64(0)
 	for id, s := range x.admissions() {
-		if of, w := x.Replayed.Policies[id.Policy], x.Replayed.Windows[id]; of.Kind == policy.Meter && w != nil && !w.draining {
+		if of, w := x.Replayed.Policies[id.Policy], x.Replayed.Windows[id]; of.Overdraft && w != nil && !w.draining {
 			m := meter{countOf(&of, id.Key), int64(w.End)}
 			blocks[m] += int64(s.units)
 			peak[m] = max(peak[m], int64(w.Peak))

@@ -116,7 +116,7 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 	}
 	shared := make(map[string]bool) // with others than checks, or with other keys
 	for name, p := range x.Replayed.Policies {
-		shared[name] = p.Kind == policy.Fair || x.Replayed.oracle.changed[name] || x.Replayed.reserved[name]
+		shared[name] = p.Kind == policy.FairShare || x.Replayed.oracle.changed[name] || x.Replayed.reserved[name]
 	}
 	for _, all := range x.Replayed.Effects {
 		for _, e := range all {

@@ -17,14 +17,14 @@ import (
 )
 
 const publicPolicies = `version: 2
-limiters:
+policies:
   even: { strategy: gcra, limit: 10, period: 1s, burst: 3 }
-  fed: { strategy: fixedWindow, limit: 50, period: 1s, federated: { batch: 10 } }
-  meter: { fleetBudget: { budget: 100, windowMs: 60000 } }
-  other: { fleetBudget: { budget: 100, windowMs: 60000 } }
-  part: { fleetBudget: { budget: 50, windowMs: 60000, prefix: meter } }
-  leased: { strategy: fixedWindow, limit: 20, period: 1s, twoTier: { batch: 8 } }
-  narrow: { concurrency: { initialLimit: 2, minLimit: 2, maxLimit: 2 } }
+  fed: { strategy: fixedWindow, limit: 50, period: 1s, leasing: { batch: 10 }, fleetLeases: true, failOpen: false }
+  meter: { limit: 100, period: 1m, overdraft: true }
+  other: { limit: 100, period: 1m, overdraft: true }
+  part: { limit: 50, period: 1m, overdraft: true, counter: meter }
+  leased: { strategy: fixedWindow, limit: 20, period: 1s, leasing: { batch: 8 } }
+  narrow: { concurrency: { limit: 2 } }
 `
 
 func commandOf(c *history.Public) fsm.Command {
@@ -410,7 +410,7 @@ func TestStepEndsWhatNobodyHolds(t *testing.T) {
 
 // TestSlotOracle gives the slot oracle the results of a faulty state machine.
 func TestSlotOracle(t *testing.T) {
-	p := &policy.Policy{Name: "p", Kind: policy.Guarded}
+	p := &policy.Policy{Name: "p", Kind: policy.Concurrency}
 	p.Guard.MinLimit, p.Guard.MaxLimit = 1, 1
 	given := func(now clock.Millis, fence uint64, id string) fsm.Admission {
 		return fsm.Admission{
@@ -560,7 +560,7 @@ func TestLeasedTokensOracle(t *testing.T) {
 	} {
 		b := newOracle()
 		b.maxLeaseTTL = 1000
-		p := policy.Policy{Name: "p", Kind: policy.Meter, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}}
+		p := policy.Policy{Name: "p", Strategy: policy.FixedWindow, Overdraft: true, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}}
 		b.applyPolicyChange(&fsm.Policies{Put: []policy.Policy{p}}, 0)
 		addLeased := func(holder escrow.HolderID, granted, left escrow.Credits) {
 			e := &effect{now: 100, cmd: &fsm.Exchange{EdgeID: "e"}, result: fsm.Result{Session: holder}}
@@ -592,7 +592,7 @@ func TestLeasedTokensOracle(t *testing.T) {
 
 // TestDebitOracle checks that the oracle lets exactly one debit cross a token budget in each window.
 func TestDebitOracle(t *testing.T) {
-	p := &policy.Policy{Name: "p", Kind: policy.Meter, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}}
+	p := &policy.Policy{Name: "p", Strategy: policy.FixedWindow, Overdraft: true, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}}
 	type line struct {
 		now       clock.Millis
 		tokens    int64

@@ -178,18 +178,18 @@ func (b *oracle) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 // recovery at an instant.
 func (b *oracle) holdUntil(p *policy.Policy, at clock.Millis) clock.Millis {
 	until := at
-	if p.UsesLedger() || p.Kind == policy.Meter {
+	if p.HasFixedWindows() {
 		until = p.Cadence.At(at).End
 	}
 	// Another policy of a pool may have been leased. See oracle.refillsAt for the strategies that refill.
-	if p.Serves(policy.Lease) && !refills(*p) || p.Pool != "" {
+	if p.Serves(policy.Lease) && !refills(*p) || p.Counter != "" {
 		longest := p.Cadence.MaxLeaseTTL(b.maxLeaseTTL)
 		if p.Cadence.Kind == escrow.Fixed {
 			longest = min(longest, p.Cadence.Period)
 		}
 		until = max(until, at+longest+clock.Resolution)
 	}
-	if p.Kind == policy.Guarded {
+	if p.Kind == policy.Concurrency {
 		longest := fsm.SlotTTL
 		if p.Serves(policy.Acquire) {
 			longest = fsm.MaxTicketTTL

@@ -79,7 +79,7 @@ func regionLimits(x *Case, p *problems) {
 	sums := make(map[WindowID]*sum)
 	for _, c := range x.clusters {
 		for _, u := range c.allAdmissions() {
-			if x.Replayed.Policies[u.Policy].Kind == policy.Fair {
+			if x.Replayed.Policies[u.Policy].Kind == policy.FairShare {
 				u.Key = "" // tenants have one limit
 			}
 			if sums[u.WindowID] == nil {

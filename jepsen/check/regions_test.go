@@ -29,8 +29,8 @@ func TestRegionVerdicts(t *testing.T) {
 		{"never again", "0", 1, 30, 0, 0, "F3"},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
-			f, err := policy.Parse("test", []byte("version: 2\nlimiters: {hot: {strategy: fixedWindow, limit: 100, period: 1s, "+
-				"federated: {regionMinimum: "+tt.reserve+"}}}"))
+			f, err := policy.Parse("test", []byte("version: 2\npolicies: {hot: {strategy: fixedWindow, limit: 100, period: 1s, "+
+				"leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: "+tt.reserve+"}}"))
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -47,7 +47,7 @@ func publicShares(x *Case, p *problems) {
 	count, full, denied := 0, 0, 0
 	for _, e := range x.Replayed.Public { // in the order of the log
 		c, ok := e.cmd.(*loggedCheck)
-		if !ok || x.Replayed.Policies[c.Policy].Kind != policy.Fair || e.result.Wait != nil {
+		if !ok || x.Replayed.Policies[c.Policy].Kind != policy.FairShare || e.result.Wait != nil {
 			continue
 		}
 		of := x.Replayed.Policies[c.Policy]
@@ -104,7 +104,7 @@ func (x *Case) checkLeasedShares(admitted map[sharedID]int64, p *problems) {
 	all := x.admissions()
 	for _, id := range sortedWindows(all) {
 		of := x.Replayed.Policies[id.Policy]
-		if of.Kind != policy.Fair {
+		if of.Kind != policy.FairShare {
 			continue
 		}
 		window, n := sharedID{id.Policy, int64(of.Cadence.At(id.Start).End)}, int64(all[id].units)

@@ -16,9 +16,9 @@ import (
 func newSharedPlay(t *testing.T) *publicPlay {
 	p := newPublicPlay(t)
 	f, err := policy.Parse("test", []byte(`version: 2
-limiters:
-  team: { fairEscrow: { limit: 20, windowMs: 1000 } }
-  mixed: { fairEscrow: { limit: 20, windowMs: 1000 } }
+policies:
+  team: { limit: 20, period: 1s, fairShare: true }
+  mixed: { limit: 20, period: 1s, fairShare: true }
 `))
 	if err != nil {
 		t.Fatal(err)

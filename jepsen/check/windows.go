@@ -1,8 +1,6 @@
 package check
 
 import (
-	"cmp"
-
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -13,7 +11,7 @@ import (
 // countName returns the name under which the windows of a policy are kept: its prefix if it has one, and
 // otherwise its own name. The oracle requires that the policies of one prefix have the same period, and that
 // the one whose name is the prefix outlasts the others. All workloads meet these conditions.
-func countName(p *policy.Policy) string { return cmp.Or(p.Pool, p.Name) }
+func countName(p *policy.Policy) string { return p.CounterName() }
 
 // countOf returns the budget in whose windows the requests for a key of a policy are counted.
 func countOf(p *policy.Policy, key string) history.Budget {

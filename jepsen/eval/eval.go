@@ -29,7 +29,7 @@ type Case struct {
 	WarmUp, Windows int
 	RoundTrip       time.Duration // RoundTrip is the mean time from an edge to its cluster and back.
 	// Regions is the number of regions, to which the edges are assigned in round-robin order. If it is 0,
-	// the edges use the root. Otherwise the policy is federated.
+	// the edges use the root. Otherwise the policy has a leasing block.
 	Regions       int
 	RootRoundTrip time.Duration // RootRoundTrip is the time from a region to the root and back.
 	Seed          uint64

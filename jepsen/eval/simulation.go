@@ -82,13 +82,13 @@ func newSimulation(c Case, r Rule) (*simulation, error) {
 		t.policy = policy.Policy{Name: onePolicy, Strategy: c.Strategy, Rate: c.rate(), MaxKeys: t.policy.MaxKeys}
 	}
 	if r.Sizing != policy.FixedSizes {
-		t.policy.Kind, t.policy.Tier = policy.TwoTier, policy.Tier{
-			Mode: policy.Leased, Batch: c.learnedBatch(), Sizing: r.Sizing, OrderCost: policy.DefaultOrderCost,
+		t.policy.Leasing = policy.Leasing{
+			ByNodes: true, Batch: c.learnedBatch(), Sizing: r.Sizing, OrderCost: policy.DefaultOrderCost,
 			StrandPenalty: policy.DefaultStrandPenalty,
 		}
 	}
 	if c.Regions > 0 {
-		t.policy.Kind, t.policy.Batch = policy.Federated, policy.DefaultFederatedBatch
+		t.policy.Leasing.ByNodes = true
 	}
 	var err error
 	t.root, err = t.newCluster("root", 0, t.policy)

@@ -19,10 +19,10 @@ const (
 )
 
 var policies = fmt.Appendf(nil, `version: 2
-limiters:
-  batch8: { strategy: fixedWindow, limit: %d, period: %v, federated: { batch: 8 } }
-  batch16: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, federated: { batch: 16 } }
-  reserved: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, federated: { batch: 8, regionMinimum: %v } }
+policies:
+  batch8: { strategy: fixedWindow, limit: %d, period: %v, leasing: { batch: 8 }, fleetLeases: true, failOpen: false }
+  batch16: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, leasing: {}, fleetLeases: true, failOpen: false }
+  reserved: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, leasing: { batch: 8 }, fleetLeases: true, failOpen: false, regionMinimum: %v }
   large: { strategy: fixedWindow, limit: %d, period: %[2]v }
 `, limit, window, regionMinimum, largeLimit)
 

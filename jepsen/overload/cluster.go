@@ -35,13 +35,13 @@ const (
 // policy are short, so that an edge needs new credits during every flood.
 func policyFile(revision int) []byte {
 	return fmt.Appendf(nil, `version: 2
-limiters:
+policies:
   %s: { strategy: gcra, limit: 100000000, period: 1s }
   %s: { strategy: gcra, limit: %d, period: 365d }
   %s: { strategy: gcra, limit: 1000, period: 1s }
   %s: { strategy: fixedWindow, limit: 100000, period: 5s }
-  %s: { concurrency: { minLimit: 8, maxLimit: 8, perKey: true } }
-  %s: { concurrency: { minLimit: 1, maxLimit: 1, perKey: true } }
+  %s: { concurrency: { limit: 8, perKey: true } }
+  %s: { concurrency: { limit: 1, perKey: true } }
   revised: { strategy: gcra, limit: %d, period: 1s }
 `, floodPolicy, scarcePolicy, scarceLimit, lightPolicy, leasePolicy, sharePolicy, lockPolicy, 100+revision)
 }

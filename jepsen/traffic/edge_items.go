@@ -119,7 +119,7 @@ func (e *edgeItems) recordRequest(req *tkcoordv1.DecideRequest, target string) {
 		if e.open[id] == nil {
 			p := item.Charge.Parts[0]
 			call := &history.Public{Method: history.Check, Policy: p.Policy, Keys: []string{p.Key}, Amount: p.Cost}
-			if item.Charge.Operation == tkcoordv1.ChargeOperation_CHARGE_OPERATION_DEBIT {
+			if item.Charge.Parts[0].Crossing {
 				call.Method = history.Debit
 			}
 			// To the checker, an item is a call with an idempotency key: it may take effect only once.

@@ -18,7 +18,7 @@ func TestItemThatIsSentAfterItsDecision(t *testing.T) {
 		t.Fatal(err)
 	}
 	items := &edgeItems{record: w, open: make(map[itemID]*openItem), decided: make(map[itemID]bool)}
-	debit := &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{{}}, Operation: tkcoordv1.ChargeOperation_CHARGE_OPERATION_DEBIT}
+	debit := &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{{Crossing: true}}}
 	request := &tkcoordv1.DecideRequest{Header: &tkcoordv1.BatchHeader{Nonce: 7}, Items: []*tkcoordv1.BatchItem{{Charge: debit}}}
 	allowed := &tkcoordv1.ChargeResponse{Decision: &throttlekitv1.Decision{Allowed: true}}
 	response := &tkcoordv1.DecideResponse{

@@ -36,11 +36,11 @@ func guards() Workload {
 		Name: "guards", Description: "edges have shares of a fixed concurrency limit, beside holders of slots, and of adaptive ones; " +
 			"under a lock they write to a resource that checks fencing tokens",
 		Policies: append(parsed(`version: 2
-limiters:
-  pool: { concurrency: { minLimit: 14, maxLimit: 14, heartbeatMs: 250 } }
-  adaptive: { concurrency: { minLimit: 5, maxLimit: 10, tolerance: 20, heartbeatMs: 250 } }
-  estimated: { distributedConcurrency: { minLimit: 6, maxLimit: 10, tolerance: 20, heartbeatMs: 250 } }
-  lock: { concurrency: { minLimit: 1, maxLimit: 1, heartbeatMs: 250 } }
+policies:
+  pool: { concurrency: { limit: 14, heartbeat: 250ms } }
+  adaptive: { concurrency: { limit: 10, adaptive: { min: 5, tolerance: 20 }, heartbeat: 250ms } }
+  estimated: { concurrency: { limit: 10, adaptive: { min: 6, by: median, tolerance: 20 }, heartbeat: 250ms } }
+  lock: { concurrency: { limit: 1, heartbeat: 250ms } }
 `), window("aside", 600, 1000)),
 		Edge: edges, Resource: true,
 		Public:       &PublicLoad{Holders: 6, Keys: 1, Guards: []string{"pool"}},

@@ -42,9 +42,9 @@ func strict() Workload {
 		Name: "strict", Description: "strict checks, of one key and of many, and peeks of every strategy, on a few keys at their limits; " +
 			"stacks with a part in shadow mode beside them",
 		Policies: append(parsed(`version: 2
-limiters:
+policies:
   even: { strategy: gcra, limit: 20, period: 1s, burst: 6 }
-  bucket: { strategy: tokenBucket, capacity: 8, refillPerSec: 20 }
+  bucket: { strategy: tokenBucket, burst: 8, limit: 20, period: 1s }
   fixed: { strategy: fixedWindow, limit: 12, period: 500ms }
   sliding: { strategy: slidingWindow, limit: 20, period: 1s, buckets: 10 }
   log: { strategy: slidingWindowLog, limit: 20, period: 1s }
@@ -67,10 +67,10 @@ limiters:
 
 func debits() Workload {
 	policies := parsed(`version: 2
-limiters:
-  fleet: { fleetBudget: { budget: 150, windowMs: 700, prefix: fleet } }
-  part: { fleetBudget: { budget: 100, windowMs: 700, prefix: fleet } }
-  tokens: { tokenBudget: { budget: 100, windowMs: 1000 } }
+policies:
+  fleet: { limit: 150, period: 700ms, overdraft: true, counter: fleet }
+  part: { limit: 100, period: 700ms, overdraft: true, counter: fleet }
+  tokens: { limit: 100, period: 1s, overdraft: true }
 `)
 	edges := aside()
 	edges.Meters, edges.Block, edges.Debits, edges.Tokens = []string{"fleet", "tokens"}, 12, 40, 5 // Only fleet can lease the shared count.
@@ -92,12 +92,12 @@ func slots() Workload {
 		Name: "slots", Description: "holders take, keep, release and abandon slots: of a fixed concurrency limit, of one that adapts, " +
 			"and of one with a rate beside it; others queue for permits",
 		Policies: append(parsed(`version: 2
-limiters:
-  narrow: { concurrency: { initialLimit: 3, minLimit: 3, maxLimit: 3 } }
-  adaptive: { concurrency: { initialLimit: 5, minLimit: 2, maxLimit: 9 } }
-  both: { strategy: gcra, limit: 10, period: 1s, burst: 2, concurrency: { initialLimit: 4, minLimit: 4, maxLimit: 4 } }
-  lock: { concurrency: { minLimit: 1, maxLimit: 1 } }
-  few: { concurrency: { minLimit: 2, maxLimit: 2 } }
+policies:
+  narrow: { concurrency: { limit: 3 } }
+  adaptive: { concurrency: { limit: 9, adaptive: { min: 2, initial: 5 } } }
+  both: { strategy: gcra, limit: 10, period: 1s, burst: 2, concurrency: { limit: 4 } }
+  lock: { concurrency: { limit: 1 } }
+  few: { concurrency: { limit: 2 } }
 `), window("aside", 600, 1000)),
 		Edge: aside(),
 		Public: &PublicLoad{
@@ -117,12 +117,12 @@ func shares() Workload {
 		Name: "shares", Description: "tenants check for more than there is of budgets that they share; " +
 			"one of them wants all before the others come, and edges lease for them and return much",
 		Policies: append(parsed(`version: 2
-limiters:
-  tenants: { fairEscrow: { limit: 80, windowMs: 1000 } }
-  weighted: { fairEscrow: { limit: 60, windowMs: 700, weights: { ka00: 3 } }, patterns: { "k*": { weight: 0.5 } } }
-  short: { fairEscrow: { limit: 60, windowMs: 500 } }
-  leased: { fairEscrow: { limit: 600, windowMs: 1000 } }
-  late: { fairEscrow: { limit: 300, windowMs: 4000 } }
+policies:
+  tenants: { limit: 80, period: 1s, fairShare: true }
+  weighted: { limit: 60, period: 700ms, fairShare: true, patterns: { ka00: { weight: 3 }, "k*": { weight: 0.5 } } }
+  short: { limit: 60, period: 500ms, fairShare: true }
+  leased: { limit: 600, period: 1s, fairShare: true }
+  late: { limit: 300, period: 4s, fairShare: true }
 `), window("aside", 600, 1000)),
 		Edge: EdgeLoad{
 			Policies:  []string{"leased", "aside"},
@@ -148,15 +148,15 @@ func mixed() Workload {
 		Name: "mixed", Description: "edges, strict checks, nodes with leases of their own and reservations spend from the same budgets, " +
 			"with and without windows; debits and slots beside them",
 		Policies: parsed(`version: 2
-limiters:
+policies:
   shared: { strategy: fixedWindow, limit: 500, period: 1s }
-  fleet: { strategy: fixedWindow, limit: 200, period: 800ms, federated: { batch: 10 } }
-  leased: { strategy: fixedWindow, limit: 200, period: 1s, twoTier: { batch: 8 } }
+  fleet: { strategy: fixedWindow, limit: 200, period: 800ms, leasing: { batch: 10 }, fleetLeases: true, failOpen: false }
+  leased: { strategy: fixedWindow, limit: 200, period: 1s, leasing: { batch: 8 } }
   paced: { strategy: gcra, limit: 40, period: 1s, burst: 20 }
   refill: { strategy: gcra, limit: 250, period: 1s, burst: 400 }
-  meter: { fleetBudget: { budget: 150, windowMs: 1000 } }
-  part: { fleetBudget: { budget: 100, windowMs: 1000, prefix: meter } }
-  narrow: { concurrency: { initialLimit: 3, minLimit: 3, maxLimit: 3 } }
+  meter: { limit: 150, period: 1s, overdraft: true }
+  part: { limit: 100, period: 1s, overdraft: true, counter: meter }
+  narrow: { concurrency: { limit: 3 } }
 `),
 		Edge: EdgeLoad{
 			Policies:  []string{"shared", "fleet", "leased", "refill"},

@@ -23,14 +23,14 @@ func regions() Workload {
 		Regions: []string{"us", "eu"},
 		// Credits of ample are left when its windows end. A window of long outlasts the restore of a region.
 		Policies: parsed(`version: 2
-limiters:
+policies:
   ample: { strategy: fixedWindow, limit: 5000, period: 1s }
   long: { strategy: fixedWindow, limit: 1500, period: 12s }
-  closed: { strategy: fixedWindow, limit: 120, period: 1s, federated: { batch: 4 } }
-  reserved: { strategy: fixedWindow, limit: 120, period: 1s, federated: { batch: 4, regionMinimum: 0.2 } }
-  tenants: { federatedFairEscrow: { limit: 300, windowMs: 1000, weights: { ka00: 3 } } }
-  refill: { strategy: tokenBucket, capacity: 500, refillPerSec: 250 }
-  tokens: { fleetBudget: { budget: 250, windowMs: 1000 } }
+  closed: { strategy: fixedWindow, limit: 120, period: 1s, leasing: { batch: 4 }, fleetLeases: true, failOpen: false }
+  reserved: { strategy: fixedWindow, limit: 120, period: 1s, leasing: { batch: 4 }, fleetLeases: true, failOpen: false, regionMinimum: 0.2 }
+  tenants: { limit: 300, period: 1s, fairShare: true, patterns: { ka00: { weight: 3 } } }
+  refill: { strategy: tokenBucket, burst: 500, limit: 250, period: 1s }
+  tokens: { limit: 250, period: 1s, overdraft: true }
 `),
 		Edge: EdgeLoad{
 			Policies: []string{"ample", "long", "closed", "reserved", "tenants", "refill"}, Keys: 2, Rate: 600, Units: 1, Checks: 0.02,
@@ -64,12 +64,12 @@ func regionsGuards() Workload {
 			"slots and permits are forwarded to the root",
 		Regions: []string{"us", "eu"},
 		Policies: append(parsed(`version: 2
-limiters:
-  pool: { concurrency: { minLimit: 24, maxLimit: 24, heartbeatMs: 400 } }
-  estimated: { distributedConcurrency: { minLimit: 15, maxLimit: 20, tolerance: 20, heartbeatMs: 400 } }
-  narrow: { concurrency: { minLimit: 3, maxLimit: 3 } }
-  lock: { concurrency: { minLimit: 1, maxLimit: 1, heartbeatMs: 400 } }
-  few: { concurrency: { minLimit: 2, maxLimit: 2 } }
+policies:
+  pool: { concurrency: { limit: 24, heartbeat: 400ms } }
+  estimated: { concurrency: { limit: 20, adaptive: { min: 15, by: median, tolerance: 20 }, heartbeat: 400ms } }
+  narrow: { concurrency: { limit: 3 } }
+  lock: { concurrency: { limit: 1, heartbeat: 400ms } }
+  few: { concurrency: { limit: 2 } }
   even: { strategy: gcra, limit: 20, period: 1s, burst: 6 }
   fixed: { strategy: fixedWindow, limit: 12, period: 500ms }
 `),

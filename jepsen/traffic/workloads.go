@@ -152,7 +152,7 @@ func boundaries() Workload {
 		// Only ample has leased credits when a window ends, because those of short are recalled.
 		// The leases of sliding expire and are renewed under the same faults of clocks and networks.
 		Policies: append(parsed(`version: 2
-limiters:
+policies:
   sliding: { strategy: slidingWindowLog, limit: 1000, period: 1s }
 `), window("short", 160, 200), window("ample", 2000, 200)),
 		Edge: EdgeLoad{

@@ -23,7 +23,7 @@ const (
 )
 
 // policies is a window that no run outlives.
-var policies = fmt.Appendf(nil, "version: 2\nlimiters:\n  %s: { strategy: fixedWindow, limit: %d, period: 365d }\n", policyName, limit)
+var policies = fmt.Appendf(nil, "version: 2\npolicies:\n  %s: { strategy: fixedWindow, limit: %d, period: 365d }\n", policyName, limit)
 
 // A load is edges that admit requests, and how many they admitted of each key.
 type load struct {

@@ -159,12 +159,12 @@ func envoyClient(c *servertest.Cluster, node int) client {
 // policyFile returns a policy file with outerPolicy, the given policies, and envoyDomain. specs maps
 // each name to the policy's keys in YAML's flow style.
 func policyFile(specs map[string]string) string {
-	text, rules := "version: 2\nlimiters:\n  "+outerPolicy+": {strategy: fixedWindow, limit: 100000000, period: 1h}\n", ""
+	text, rules := "version: 2\npolicies:\n  "+outerPolicy+": {strategy: fixedWindow, limit: 100000000, period: 1h}\n", ""
 	for name, spec := range specs {
 		text += fmt.Sprintf("  %s: {%s}\n", name, spec)
 		rules += fmt.Sprintf("      %s: {policy: %[1]s, prepaid: true}\n", name)
 	}
-	return text + "  " + envoyDomain + "/:\n    descriptors:\n" + rules
+	return text + "domains:\n  " + envoyDomain + ":\n" + rules
 }
 
 // A request is one request of an open-loop workload.

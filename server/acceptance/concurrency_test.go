@@ -15,9 +15,9 @@ import (
 func TestConcurrencyLimitOfOneKey(t *testing.T) {
 	const policies = `
 version: 2
-limiters:
-  guarded: {concurrency: {minLimit: 2, maxLimit: 2, perKey: true, heartbeatMs: 5000}}
-  queued: {concurrency: {minLimit: 2, maxLimit: 2, perKey: true}}
+policies:
+  guarded: {concurrency: {limit: 2, perKey: true, heartbeat: 5s}}
+  queued: {concurrency: {limit: 2, perKey: true}}
 `
 	const soon = 300 * time.Millisecond
 	synctest.Test(t, func(t *testing.T) {

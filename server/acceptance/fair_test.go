@@ -6,6 +6,7 @@ import (
 	"maps"
 	"math"
 	"math/rand/v2"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -171,7 +172,8 @@ func fairPaths() []fairPath {
 }
 
 func (s fairScene) policyFile(weights string) string {
-	spec := fmt.Sprintf("fairEscrow: {limit: %d, windowMs: %d, weights: {%s}}", s.limit, fairWindow.Milliseconds(), weights)
+	patterns := regexp.MustCompile(`: ([\d.]+)`).ReplaceAllString(weights, ": {weight: $1}")
+	spec := fmt.Sprintf("limit: %d, period: %dms, fairShare: true, patterns: {%s}", s.limit, fairWindow.Milliseconds(), patterns)
 	specs := map[string]string{}
 	for _, path := range fairPaths() {
 		specs[path.policy] = spec

@@ -116,9 +116,9 @@ func runKeySteps(t *testing.T, keys *edge.Keys, clients []client, policy, key st
 
 var keyPolicies = policyFile(map[string]string{
 	"small":  "strategy: fixedWindow, limit: 10, period: 1h",
-	"tokens": "tokenBudget: {budget: 10, windowMs: 3600000}",
+	"tokens": "limit: 10, period: 1h, overdraft: true",
 	"hot":    "strategy: fixedWindow, limit: 1000, period: 1h",
-	"tiered": "strategy: fixedWindow, limit: 1000, period: 1h, federated: {}",
+	"tiered": "strategy: fixedWindow, limit: 1000, period: 1h, leasing: {}, fleetLeases: true, failOpen: false",
 })
 
 // No time passes between a change and the next request at a node, so no cached denial has expired, and

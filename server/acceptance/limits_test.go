@@ -220,11 +220,11 @@ func scenePolicy(scene, clients int) string { return fmt.Sprint("scene-", scene,
 // spec returns a policy with fixed windows that the API can use.
 func (a api) spec(limit int64, window time.Duration) string {
 	if a.debits {
-		return fmt.Sprintf("tokenBudget: {budget: %d, windowMs: %d}", limit, window.Milliseconds())
+		return fmt.Sprintf("limit: %d, period: %dms, overdraft: true", limit, window.Milliseconds())
 	}
 	spec := fmt.Sprintf("strategy: fixedWindow, limit: %d, period: %dms", limit, window.Milliseconds())
 	if a.federated {
-		spec += ", federated: {}"
+		spec += ", leasing: {}, fleetLeases: true, failOpen: false"
 	}
 	return spec
 }
@@ -266,8 +266,8 @@ func (a api) judge(limit int64, responses []response) error {
 // with each request. The next request is denied until the end of the period.
 func TestRemainingCountsDown(t *testing.T) {
 	specs := map[string]string{
-		"daily":   "strategy: quota, limit: 100, resetCadence: calendar-day",
-		"monthly": "strategy: quota, limit: 100, resetCadence: calendar-month",
+		"daily":   "limit: 100, period: day",
+		"monthly": "limit: 100, period: month",
 	}
 	runOnCluster(t, policyFile(specs), func(t *testing.T, c *servertest.Cluster) {
 		for _, a := range []api{sdk, contractCheck, envoyRLS} {
@@ -317,7 +317,7 @@ func TestWindowBoundaries(t *testing.T) {
 // every policy.
 func TestMoreVisitorsThanMaxKeys(t *testing.T) {
 	specs := map[string]string{
-		"daily":  "strategy: quota, limit: 1000, resetCadence: calendar-day",
+		"daily":  "limit: 1000, period: day",
 		"brief":  "strategy: fixedWindow, limit: 3, period: 1h",
 		"smooth": "strategy: gcra, limit: 3, period: 1h",
 	}

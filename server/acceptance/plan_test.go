@@ -26,12 +26,12 @@ import (
 
 var planPolicies = policyFile(map[string]string{
 	"plain":  "strategy: fixedWindow, limit: 2, period: 1h, plans: {pro: {limit: 5}}",
-	"tiered": "strategy: fixedWindow, limit: 2, period: 1h, federated: {}, plans: {pro: {limit: 5}}",
+	"tiered": "strategy: fixedWindow, limit: 2, period: 1h, leasing: {}, fleetLeases: true, failOpen: false, plans: {pro: {limit: 5}}",
 	"log":    "strategy: slidingWindowLog, limit: 2, period: 1h, plans: {pro: {limit: 5}}",
 	"windows": "strategy: fixedWindow, limit: 2, period: 1h, plans: {pro: {limit: 5}}, " +
 		"windows: {day: {strategy: fixedWindow, limit: 9, period: 24h}}",
-	"tokens": "tokenBudget: {budget: 2, windowMs: 3600000}, plans: {pro: {limit: 5}}",
-	"hot":    "strategy: fixedWindow, limit: 1000, period: 1h, federated: {}, plans: {trial: {limit: 5}}",
+	"tokens": "limit: 2, period: 1h, overdraft: true, plans: {pro: {limit: 5}}",
+	"hot":    "strategy: fixedWindow, limit: 1000, period: 1h, leasing: {}, fleetLeases: true, failOpen: false, plans: {trial: {limit: 5}}",
 })
 
 // planClients returns a client for each way in which a request can name plan, at the edge e or through stub.

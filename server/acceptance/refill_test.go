@@ -25,7 +25,7 @@ func TestStrategiesThatRefill(t *testing.T) {
 		{sdk, "gcra", ""},
 		{sdkStack, "slidingWindowLog", ""},
 		{envoyRLS, "gcra", ""},
-		{twoTier, "gcra", ", twoTier: {mode: leased, batch: 20}"},
+		{twoTier, "gcra", ", leasing: {batch: 20}"},
 	} {
 		spec := func(period time.Duration) string {
 			return fmt.Sprintf("strategy: %s, limit: %d, period: %dms%s", tt.strategy, burst, period.Milliseconds(), tt.block)

@@ -20,12 +20,12 @@ import (
 var waitSpecs = map[string]string{
 	"fixed":   "strategy: fixedWindow, limit: 2, period: 1s",
 	"gcra":    "strategy: gcra, limit: 2, period: 1s, burst: 1",
-	"bucket":  "strategy: tokenBucket, capacity: 2, refillPerSec: 2",
+	"bucket":  "strategy: tokenBucket, burst: 2, limit: 2, period: 1s",
 	"log":     "strategy: slidingWindowLog, limit: 2, period: 1s",
 	"sliding": "strategy: slidingWindow, limit: 2, period: 1s",
-	"leaky":   "strategy: leakyBucket, ratePerSec: 2, maxQueueMs: 60000",
-	"fair":    "fairEscrow: {limit: 2, windowMs: 1000}",
-	"tiered":  "strategy: fixedWindow, limit: 2, period: 1s, federated: {}",
+	"leaky":   "strategy: leakyBucket, limit: 2, period: 1s, maxDelay: 1m",
+	"fair":    "limit: 2, period: 1s, fairShare: true",
+	"tiered":  "strategy: fixedWindow, limit: 2, period: 1s, leasing: {}, fleetLeases: true, failOpen: false",
 }
 
 // runOnNode runs test in parallel with other tests, on virtual time, with one node.

@@ -11,7 +11,7 @@ import (
 )
 
 const waitingPolicies = `version: 2
-limiters:
+policies:
   api: {strategy: fixedWindow, limit: 10, period: 24h}
 `
 

@@ -21,17 +21,17 @@ import (
 )
 
 const policies = `version: 2
-limiters:
+policies:
   api:     { strategy: fixedWindow, limit: 10, period: 1h, plans: { pro: { limit: 20 } } }
   hourly:  { strategy: fixedWindow, limit: 1000, period: 1h, windows: { second: { strategy: gcra, limit: 900, period: 1s } } }
   monthly: { strategy: fixedWindow, limit: 10, period: 8760h }
-  leased:  { strategy: fixedWindow, limit: 1000, period: 1h, federated: { regionMinimum: 0.1 } }
+  leased:  { strategy: fixedWindow, limit: 1000, period: 1h, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.1 }
   smooth:  { strategy: gcra, limit: 100, period: 100h }
   trial:   { strategy: fixedWindow, limit: 1, period: 1h, shadow: true }
-  tenants: { fairEscrow: { limit: 100, windowMs: 3600000 } }
-  tokens:  { tokenBudget: { budget: 100, windowMs: 3600000 } }
-  db:      { concurrency: { minLimit: 4, maxLimit: 4 } }
-  jobs:    { concurrency: { minLimit: 2, maxLimit: 2, perKey: true } }
+  tenants: { limit: 100, period: 1h, fairShare: true }
+  tokens:  { limit: 100, period: 1h, overdraft: true }
+  db:      { concurrency: { limit: 4 } }
+  jobs:    { concurrency: { limit: 2, perKey: true } }
   "../<b>'&": { strategy: fixedWindow, limit: 2, period: 1h }
 `
 

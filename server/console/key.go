@@ -69,7 +69,7 @@ func (v *visit) successNotice() string {
 
 // limitOf returns the window of d with the given full name, or else d's own policy.
 func limitOf(d definition, name string) *policy.Policy {
-	for _, w := range d.Windows.All() {
+	for _, w := range d.Windows {
 		if d.Name+policy.WindowSeparator+w.Name == name {
 			return &w
 		}

@@ -35,7 +35,7 @@ func (s sample) precedes(p *policy.Policy, now *tkcoordv1.KeyStatus) bool {
 }
 
 func hasFixedWindows(p *policy.Policy) bool {
-	return p.UsesLedger() || p.Kind == policy.Meter || p.Kind == policy.Fair
+	return p.HasFixedWindows()
 }
 
 // nextSample returns the sample for the next update of the page.

@@ -91,7 +91,7 @@ func TestEdgesAndRegions(t *testing.T) {
 func TestManyPolicies(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		file := []string{"version: 2", "limiters:"}
+		file := []string{"version: 2", "policies:"}
 		for i := range 10_000 {
 			file = append(file, fmt.Sprintf("  p%04d: { strategy: gcra, limit: 5, period: 1m }", i))
 		}

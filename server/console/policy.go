@@ -152,11 +152,11 @@ func showPolicy(v *visit) {
 	if d.GrantsLeases() {
 		page.Leases = partOf(v.readLeases(d, page.Traffic))
 	}
-	if d.Kind == policy.Fair {
+	if d.Kind == policy.FairShare {
 		req := &tkcoordv1.GetSharesRequest{Policy: d.Name, MaxResults: maxRows}
 		page.Shares = partOf(callLeader[tkcoordv1.GetSharesResponse](v, tkcoordv1.Admin_GetShares_FullMethodName, req))
 	}
-	if d.Kind == policy.Guarded && !d.Guard.PerKey {
+	if d.Kind == policy.Concurrency && !d.Guard.PerKey {
 		page.Occupancy = v.readOccupancy(d.Name, "")
 	}
 	if d.CountsKeys() && !d.Inherited && !v.isUpdate() { // The leader scans all keys for this list, so it is not live.

@@ -18,7 +18,7 @@ func (d *Decider) mayUseCredits(q *request) bool {
 func (q *request) isLeasable(i int) bool {
 	p := q.policies[i]
 	return q.Parts[i].Cost > 0 && !q.isIncurred(i) && !q.namesLimit(i) && p.GrantsLeases() &&
-		(p.LeasedByNodes() || q.Credits == EarnedCredits && p.Kind == policy.Plain)
+		(p.Leasing.ByNodes || q.Credits == EarnedCredits && p.Kind == policy.Limit && !p.Overdraft)
 }
 
 // leasedPart returns the part with the index i in the form that Credits takes.

@@ -57,9 +57,9 @@ func (s *script) Find(name string) Policy {
 	}
 	switch {
 	case strings.Contains(name, "federated"):
-		p.Kind = policy.Federated
+		p.Leasing.ByNodes, p.NeverFailsOpen = true, true
 	case strings.Contains(name, "leased"):
-		p.Kind, p.Tier.Mode = policy.TwoTier, policy.Leased
+		p.Leasing.ByNodes = true
 	}
 	return Policy{Policy: p, ReportedLimit: 10, IsInherited: strings.Contains(name, "root")}
 }

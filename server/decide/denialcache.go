@@ -245,10 +245,10 @@ func (q *request) hash(key cacheKey) (hash uint64, cost int64) {
 	h.SetSeed(denialSeed)
 	maphash.WriteComparable(&h, [3]uint64{q.policyVersion, key.keyVersion, uint64(q.MaxDelay)})
 	for i, part := range q.Parts {
-		if q.Operation == policy.Debit { // An exhausted token budget denies every debit, however small.
+		if q.IsDebit() { // An exhausted limit denies every debit, however small.
 			part.Cost = 0
 		}
-		if p := q.policies[i]; len(q.Parts) == 1 && p.Limit > 0 && p.Kind != policy.Fair {
+		if p := q.policies[i]; len(q.Parts) == 1 && p.Limit > 0 && p.Kind != policy.FairShare {
 			cost, part.Cost = part.Cost, 0
 		}
 		maphash.WriteComparable(&h, part)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -86,7 +85,7 @@ func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) 
 		}
 		// The cost may have taken exactly the last credit, or may be the one that crosses the
 		// limit.
-		crosses := q.Parts[i].Crossing || q.policies[i].Kind == policy.Meter
+		crosses := q.Parts[i].Crossing || q.policies[i].Overdraft
 		if cost > 0 && (net == 0 || crosses && net+cost > 0) {
 			decision.Allowed, decision.Reason, decision.RetryAfter = true, strategy.ReasonNone, 0
 		}

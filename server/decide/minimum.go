@@ -114,7 +114,7 @@ func leavesMinimum(p *policy.Policy, x *strategy.Decision) bool {
 	case strategy.ReasonUnavailable, strategy.ReasonRecovering, strategy.ReasonLeasedElsewhere:
 		return x.WouldDeny()
 	case strategy.ReasonLimit, strategy.ReasonFairShare: // The tenants' budget at the root excludes the minimums.
-		return x.WouldDeny() && p.Kind == policy.Fair
+		return x.WouldDeny() && p.Kind == policy.FairShare
 	default:
 		return false
 	}

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -48,9 +47,9 @@ func (d *Decider) recordPart(ctx context.Context, q *request, res *Result, i int
 	case res.IsFallback && (decision.Reason.Undecided() || decision.Reason == strategy.ReasonBlocked):
 		d.recorder.Outcome(ctx, p, "", decision)
 	case decision.Reason.Undecided() && !decision.Unenforced: // Another part has denied the request.
-	case q.Operation == policy.Debit:
+	case q.IsDebit():
 		d.recorder.Outcome(ctx, p, part.Key, decision)
 	case part.Cost > 0 || decision.WouldDeny():
-		d.recorder.Decision(ctx, p.Name, p.Strategy, part.Key, part.Cost, decision, took)
+		d.recorder.Decision(ctx, p.Name, p.ContractStrategy(), part.Key, part.Cost, decision, took)
 	}
 }

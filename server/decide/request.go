@@ -80,7 +80,7 @@ const (
 	// NoCredits leaves the request to the cluster.
 	NoCredits CreditUse = iota
 	// ConfiguredCredits applies to the policies that ask for it, unless the request has
-	// alternatives; see policy.Policy.LeasedByNodes.
+	// alternatives; see policy.Leasing.ByNodes.
 	ConfiguredCredits
 	// EarnedCredits also applies to alternatives, and to plain policies, whose busy keys earn their
 	// leases.
@@ -192,12 +192,8 @@ func (q *request) namesLimit(i int) bool {
 
 // namesUnknownPlan reports whether the part names a plan that its policy does not have. q.isKnown must be true.
 func (q *request) namesUnknownPlan(i int) bool {
-	for name := range q.policies[i].Plans.All() {
-		if name == q.Parts[i].Requested.Plan {
-			return false
-		}
-	}
-	return q.Parts[i].Requested.Plan != ""
+	plan := q.Parts[i].Requested.Plan
+	return plan != "" && !q.policies[i].Plans.Has(plan)
 }
 
 // some reports whether test is true for the index of any part.

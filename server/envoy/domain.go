@@ -61,7 +61,7 @@ func (d *domain) newRule(r policy.Rule) rule {
 	if p := built.Counter; p == nil {
 		built.limit = wireLimit(r.Name, 0, r.Deny)
 	} else {
-		limit := cmp.Or(r.Limit, int64(p.Limit), int64(p.Rate.Limit), int64(p.Rate.Capacity))
+		limit := cmp.Or(r.Limit, int64(p.Limit), int64(p.Rate.Limit))
 		built.limit = wireLimit(r.Name, limit, descriptor.Period(p.Policy))
 	}
 	if r.Metadata != "" {
@@ -76,11 +76,11 @@ func (d *domain) newRule(r policy.Rule) rule {
 
 // reportedLimit returns the limit that a response reports with d, which is a decision for key.
 func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
-	if r.Counter == nil || r.Counter.Kind == policy.Fair || d.Limit == 0 { // A fair policy's decisions have the tenant's share.
+	if r.Counter == nil || r.Counter.Kind == policy.FairShare || d.Limit == 0 { // A fair policy's decisions have the tenant's share.
 		return r.limit
 	}
 	n, rate := d.Limit, &r.Counter.Rate
-	if rate.Name == policy.GCRA || r.Counter.MoreWindows != nil {
+	if rate.HasBurst() || rate.Name == policy.LeakyBucket || r.Counter.MoreWindows != nil {
 		// A decision says neither which window it describes, nor the rate that goes with its burst.
 		// So look for the window that has its limit. If there is none, the key has a record, whose
 		// burst is scaled with its limit.
@@ -88,8 +88,8 @@ func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
 			n = perPeriod
 		} else if limit := r.windowLimit(key, d); limit != nil {
 			return limit
-		} else if rate.Name == policy.GCRA {
-			n = int64(min(float64(n)*rate.Limit/rate.Burst, math.MaxUint32))
+		} else if rate.Name != "" {
+			n = int64(min(float64(n)*rate.Limit/rate.AtOnce(), math.MaxUint32))
 		}
 	}
 	if clamp32(n) == r.limit.RequestsPerUnit {

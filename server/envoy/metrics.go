@@ -48,7 +48,7 @@ func (c *counts) recordCall(res *envoyv1.RateLimitResponse, err error) {
 	case res.GetOverallCode() == envoyv1.Code_CODE_OK:
 		c.ok.Add(1)
 	case res.GetDynamicMetadata().GetFields()[reasonKey].GetStringValue() == strategy.ReasonUnavailable.String():
-		c.unavailable.Add(1) // A federated policy fails closed, so the response has the code OVER_LIMIT.
+		c.unavailable.Add(1) // The policy has failOpen: false, so the response has the code OVER_LIMIT.
 	case err == nil:
 		c.over.Add(1)
 	case status.Code(err) == codes.Unavailable:

@@ -435,18 +435,18 @@ func TestRulesForValuesAreLeased(t *testing.T) {
 func TestRulesWithPlans(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		startNode(t, fakecluster.FromFile(t, `version: 2
-limiters:
+policies:
   api: {strategy: fixedWindow, limit: 2, period: 1m, plans: {pro: {limit: 5}, staff: {unlimited: true}}, patterns: {"t:*": {limit: 1}}}
   smooth: {strategy: gcra, limit: 60, period: 1m, burst: 2, plans: {pro: {limit: 120, burst: 4}}}
-  d/:
-    descriptors:
-      user: {policy: api}
-      user=ann: {policy: api, plan: pro}
-      "tier=pro,user": {policy: api, plan: pro}
-      "tier=staff,user": {policy: api, plan: staff}
-      "tier=ten,user": {policy: api, limit: 10}
-      smooth: {policy: smooth}
-      smooth=ann: {policy: smooth, plan: pro}
+domains:
+  d:
+    user: {policy: api}
+    user=ann: {policy: api, plan: pro}
+    "tier=pro,user": {policy: api, plan: pro}
+    "tier=staff,user": {policy: api, plan: staff}
+    "tier=ten,user": {policy: api, limit: 10}
+    smooth: {policy: smooth}
+    smooth=ann: {policy: smooth, plan: pro}
 `), "n").play(`
 			user=ann → OK 4/5
 			tier=pro,user=ann → OK 3/5
@@ -529,15 +529,15 @@ func TestRulesChange(t *testing.T) {
 		n := startNode(t, c, "n")
 		n.play("user=ann +2 → OK 0/2\nuser=ann → OVER_LIMIT 0/2!")
 		c.ApplyFile(t, strings.Replace(rules, "2, name", "7, name", 1))
-		c.ApplyFile(t, "limiters: {}", "d/team")
+		c.ApplyFile(t, "policies: {}", "d/team")
 		n.play("10ms\nuser=ann → OK 4/7\nteam=t → FailedPrecondition")
 	})
 }
 
 func TestLeakyBucketDelays(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := startNode(t, fakecluster.FromFile(t, "version: 2\nlimiters:\n  d/: {descriptors: {a: {policy: p}}}\n  p: {strategy: "+
-			"leakyBucket, ratePerSec: 10, maxQueueMs: 5000}"), "n")
+		n := startNode(t, fakecluster.FromFile(t, "version: 2\ndomains: {d: {a: {policy: p}}}\npolicies:\n  p: {strategy: "+
+			"leakyBucket, limit: 10, period: 1s, maxDelay: 5s}"), "n")
 		begin := time.Now()
 		got := n.ask("a")[:2] + n.ask("a +5")[:2] + n.ask("a")[:2]
 		if took := time.Since(begin); got != "OKOKOV" || took.Round(50*time.Millisecond) != 100*time.Millisecond {
@@ -548,8 +548,8 @@ func TestLeakyBucketDelays(t *testing.T) {
 
 func TestLeakyBucketDelayIsNotWork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := startNode(t, fakecluster.FromFile(t, "version: 2\nlimiters:\n  d/: {descriptors: {a: {policy: p}}}\n  p: {strategy: "+
-			"leakyBucket, ratePerSec: 1, maxQueueMs: 5000}"), "n")
+		n := startNode(t, fakecluster.FromFile(t, "version: 2\ndomains: {d: {a: {policy: p}}}\npolicies:\n  p: {strategy: "+
+			"leakyBucket, limit: 1, period: 1s, maxDelay: 5s}"), "n")
 		n.ask("a")
 		call := n.cfg.Gate.NewCall(t.Context(), "envoy", admission.Normal)
 		defer call.Finish()

@@ -139,7 +139,7 @@ func TestReportBesideMissingPolicy(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := fakecluster.FromFile(t, tokenRules)
 		n := startNode(t, c, "n")
-		c.ApplyFile(t, "limiters: {}", "d/user")
+		c.ApplyFile(t, "policies: {}", "d/user")
 		n.play(`
 			10ms
 			user=u +300 org=o +300 trial=o +300 upload=u +5 → FailedPrecondition
@@ -245,22 +245,22 @@ func TestReportedCostsUnderEveryPolicy(t *testing.T) {
 		later  int // requests served after 10 minutes, in which a rate refills 166 tokens
 	}{
 		"fixed window":   {window, 0},
-		"quota":          {"strategy: quota, limit: 1000, resetCadence: calendar-month", 0},
+		"quota":          {"limit: 1000, period: month", 0},
 		"gcra":           {"strategy: gcra, limit: 1000, period: 1h", 0},
 		"faster gcra":    {"strategy: gcra, limit: 1000, period: 30m", 1},
-		"token bucket":   {"strategy: tokenBucket, capacity: 1000, refillPerSec: 0.277", 0},
-		"leaky bucket":   {"strategy: leakyBucket, ratePerSec: 0.277, maxQueueMs: 3600000", 0},
+		"token bucket":   {"strategy: tokenBucket, burst: 1000, limit: 0.277, period: 1s", 0},
+		"leaky bucket":   {"strategy: leakyBucket, limit: 0.277, period: 1s, maxDelay: 1h", 0},
 		"sliding window": {"strategy: slidingWindow, limit: 1000, period: 1h", 0},
 		"sliding log":    {"strategy: slidingWindowLog, limit: 1000, period: 1h", 0},
-		"two tiers":      {window + ", twoTier: {mode: leased, batch: 50}", 0},
-		"cached deny":    {"strategy: gcra, limit: 1000, period: 1h, twoTier: {mode: cached-deny}", 0},
-		"federated":      {window + ", federated: {}", 0},
-		"fair":           {"fairEscrow: {limit: 1000, windowMs: 3600000}", 0},
-		"token budget":   {"tokenBudget: {budget: 1000, windowMs: 3600000}", 0},
+		"two tiers":      {window + ", leasing: {batch: 50}", 0},
+		"cached deny":    {"strategy: gcra, limit: 1000, period: 1h, cacheDenials: true", 0},
+		"federated":      {window + ", leasing: {}, fleetLeases: true, failOpen: false", 0},
+		"fair":           {"limit: 1000, period: 1h, fairShare: true", 0},
+		"token budget":   {"limit: 1000, period: 1h, overdraft: true", 0},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				file := "version: 2\nlimiters:\n  d/: {descriptors: {k: {policy: p}}}\n  p: {" + c.policy + "}"
+				file := "version: 2\ndomains: {d: {k: {policy: p}}}\npolicies:\n  p: {" + c.policy + "}"
 				b := startBalancer(t, fakecluster.FromFile(t, file))
 				first := b.serve(10, "k=u +0", "k=u +600")
 				time.Sleep(10 * time.Minute)
@@ -275,9 +275,9 @@ func TestReportedCostsUnderEveryPolicy(t *testing.T) {
 func TestTokenBudgetWithoutACost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		startBalancer(t, fakecluster.FromFile(t, `version: 2
-limiters:
-  d/: {descriptors: {tokens: {policy: tokens}, calls: {policy: calls}}}
-  tokens: {tokenBudget: {budget: 2, windowMs: 60000}}
+domains: {d: {tokens: {policy: tokens}, calls: {policy: calls}}}
+policies:
+  tokens: {limit: 2, period: 1m, overdraft: true}
   calls: {strategy: gcra, limit: 1, period: 1h}`)).play(`
 			tokens=o calls=a → OK 1/2 0/1
 			tokens=o calls=a → OVER_LIMIT 1/2 0/1!

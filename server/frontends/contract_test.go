@@ -39,7 +39,7 @@ func grpcError(err error) error {
 func (contractClient) serves(q request) bool {
 	if first := q.parts[0]; q.mode == eachOf {
 		differs := func(p part) bool { return p.policy != first.policy || p.plan != first.plan || p.cost != first.cost }
-		return !first.policy.isTokenBudget() && !slices.ContainsFunc(q.parts, differs)
+		return !slices.ContainsFunc(q.parts, differs)
 	}
 	return q.mode == allOf || q.mode == anyOf
 }

@@ -60,12 +60,17 @@ func check(cost int64, subjects ...subject) request {
 	return q
 }
 
+// debit returns a request that debits cost.
+func debit(cost int64, s subject) request {
+	return request{mode: allOf, parts: []part{{subject: s, cost: cost, crossing: true}}}
+}
+
 // through returns a plain call through the first front end with the given API at the root.
 func (w *world) through(name api) call { return call{via: w.at(name)} }
 
 // reserveOne reserves an estimate over HTTP.
 func (w *world) reserveOne(s subject, estimate int64) *receipt {
-	_, r := w.charge(w.through(httpAPI), request{mode: reserve, parts: []part{{s, estimate, true}}, ttl: time.Hour})
+	_, r := w.charge(w.through(httpAPI), request{mode: reserve, parts: []part{{subject: s, cost: estimate, estimate: true}}, ttl: time.Hour})
 	return r
 }
 
@@ -127,9 +132,9 @@ var directedCases = map[string]directedCase{
 	"a debit begins a block after a peek has found the budget used up": {
 		[]*policySpec{newPolicy("api", tokenBudget, 2).withBlockFor(time.Minute).withCachedDenials()},
 		func(w *world, keys ...subject) {
-			w.charge(w.through(httpAPI), check(2, keys...))
+			w.charge(w.through(httpAPI), debit(2, keys[0]))
 			w.viewEverywhere(keys[0])
-			w.charge(w.through(httpAPI), check(1, keys...))
+			w.charge(w.through(httpAPI), debit(1, keys[0]))
 			w.viewEverywhere(keys[0])
 		},
 	},

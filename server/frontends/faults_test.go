@@ -35,7 +35,7 @@ func (g *generator) restartFromSnapshots() {
 	for _, p := range g.policies {
 		s := subject{keyID{p, pick(g.rnd, keyNames...)}, pick(g.rnd, append(p.plans(), proPlan)...)}
 		g.sendChange(keyChange{action: unsetAction, subject: subject{keyID: s.keyID}}) // A record would override the plan.
-		g.sendRequest(request{mode: reserve, parts: []part{{s, 1, !p.isLeaky()}}, ttl: time.Hour})
+		g.sendRequest(request{mode: reserve, parts: []part{{subject: s, cost: 1, estimate: !p.isLeaky()}}, ttl: time.Hour})
 		g.sendRequest(request{mode: allOf, parts: []part{{s, pick[int64](g.rnd, 1, 3, 9), false}}})
 	}
 	g.logf("restart all nodes from snapshots")
@@ -81,7 +81,7 @@ func (g *generator) loseQuorum() {
 		if via != nil && q.mode != incurred && q.mode != eachOf && !q.has(isLocal) && !mayBeUnblocked {
 			for i, p := range q.parts {
 				// After the outage, the SDK charges the debits that it has admitted, and tokens may be leased for the waiting demand.
-				if p.policy.isTokenBudget() && (via.api == sdkAPI || !p.policy.neverLeased) {
+				if p.crossing && via.api == sdkAPI || p.policy.hasOverdraft() && !p.policy.neverLeased {
 					q.parts[i].key = "unwatched-" + p.key
 				}
 			}

@@ -143,6 +143,9 @@ func (g *generator) drawRequest() request {
 		p.estimate = q.mode == reserve && !p.policy.isLeaky() && !oneIn(g.rnd, 4)
 		q.parts = append(q.parts, p)
 	}
+	if first := &q.parts[0]; q.mode == allOf && n == 1 {
+		first.crossing = oneIn(g.rnd, 4) || first.policy.hasOverdraft() && oneIn(g.rnd, 2)
+	}
 	switch {
 	case q.mode != reserve:
 	case q.has(isLocal): // The reference lets reservations expire only on the root's clock.

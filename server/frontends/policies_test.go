@@ -20,6 +20,8 @@ type policySpec struct {
 	local        bool
 	neverLeased  bool
 	cacheDenials bool
+	// overdraft gives an overdraft to a policy of any kind. One of the kind tokenBudget has it in any case.
+	overdraft bool
 }
 
 // A limitSpec describes a policy's own limit, or one of its further windows.
@@ -27,11 +29,10 @@ type limitSpec struct {
 	// window is the name of a further window, and is empty for the policy's own limit.
 	window string
 	kind   limitKind
-	// limit is the number of units in each period. For the two buckets it is the capacity, and period
-	// is the time in which the whole capacity comes back. A calendar quota has no period.
+	// limit is the number of units in each period. A calendar quota has no period.
 	limit  int64
 	period time.Duration
-	burst  int64 // only for gcra
+	burst  int64 // only for gcra and tokenBucket
 	// trial is true if only this further window is in shadow mode.
 	trial bool
 	// planLimit is the limit under proPlan, and patternLimit is that of the keys that begin with vipPrefix.
@@ -52,14 +53,13 @@ const (
 	tokenBucket      limitKind = "tokenBucket"
 	slidingWindow    limitKind = "slidingWindow"
 	slidingWindowLog limitKind = "slidingWindowLog"
-	rollingQuota     limitKind = "rolling quota"
 	leakyBucket      limitKind = "leakyBucket"
 )
 
 // allKinds ends with the one kind that cannot be a further window.
 var allKinds = []limitKind{
 	fixedWindow, anchoredQuota, dailyQuota, monthlyQuota, tokenBudget,
-	gcra, tokenBucket, slidingWindow, slidingWindowLog, rollingQuota, leakyBucket,
+	gcra, tokenBucket, slidingWindow, slidingWindowLog, leakyBucket,
 }
 
 // Every policy has the plan proPlan and a pattern for vipPrefix. The policies that are never leased
@@ -80,8 +80,8 @@ const (
 	slidingBuckets = 4
 )
 
-func (p *policySpec) isTokenBudget() bool { return p.limits[0].kind == tokenBudget }
-func (p *policySpec) isLeaky() bool       { return p.limits[0].kind == leakyBucket }
+func (p *policySpec) hasOverdraft() bool { return p.overdraft || p.limits[0].kind == tokenBudget }
+func (p *policySpec) isLeaky() bool      { return p.limits[0].kind == leakyBucket }
 
 // plans returns the names of the policy's plans.
 func (p *policySpec) plans() []string {
@@ -129,9 +129,9 @@ func (l *limitSpec) params() strategy.Params {
 	case gcra:
 		return strategy.Params{Name: strategy.GCRA, Limit: limit, Period: ms, Burst: float64(l.burst)}
 	case tokenBucket:
-		return strategy.Params{Name: strategy.TokenBucket, Capacity: limit, RefillPerSec: limit / l.period.Seconds()}
+		return strategy.Params{Name: strategy.TokenBucket, Limit: limit, Period: ms, Burst: float64(l.burst)}
 	case leakyBucket: // The last unit that an empty queue accepts waits for all others.
-		return strategy.Params{Name: strategy.Leaky, RefillPerSec: limit / l.period.Seconds(), Period: ms - ms/limit}
+		return strategy.Params{Name: strategy.Leaky, Limit: limit, Period: ms, MaxDelay: ms - ms/limit}
 	case slidingWindowLog:
 		return strategy.Params{Name: strategy.SlidingWindowLog, Limit: limit, Period: ms}
 	}
@@ -159,17 +159,10 @@ func drawPolicies(rnd *rand.Rand, kinds []limitKind) []*policySpec {
 func drawPolicy(rnd *rand.Rand, name string, kind limitKind) *policySpec {
 	p := &policySpec{
 		name: name, limits: []*limitSpec{drawLimit(rnd, kind)},
-		shadow: oneIn(rnd, 4), neverLeased: oneIn(rnd, 2), cacheDenials: oneIn(rnd, 2),
+		shadow: oneIn(rnd, 4), neverLeased: oneIn(rnd, 2), cacheDenials: oneIn(rnd, 2), overdraft: oneIn(rnd, 5),
 	}
 	for i := range pick(rnd, 0, 0, 0, 1, 1, 2) {
-		windowKind := kind
-		for kind != tokenBudget {
-			windowKind = pick(rnd, allKinds...)
-			if windowKind != tokenBudget && windowKind != leakyBucket {
-				break
-			}
-		}
-		w := drawLimit(rnd, windowKind)
+		w := drawLimit(rnd, pick(rnd, allKinds[:len(allKinds)-1]...))
 		w.window, w.trial = fmt.Sprint("w", i+1), !p.shadow && oneIn(rnd, 3)
 		p.limits = append(p.limits, w)
 	}
@@ -216,26 +209,22 @@ func ruleName(policy, plan string, mode ruleMode) string {
 // function of this package knows the format of the file.
 func policyFile(policies []*policySpec, local bool) string {
 	describeLimit := func(l *limitSpec) string {
-		ms, offset := l.period.Milliseconds(), calendarOffset.Minutes()
+		ms, zone := l.period.Milliseconds(), fmt.Sprintf("'-00:%02.0f'", -calendarOffset.Minutes())
 		switch l.kind {
 		case tokenBudget:
-			return fmt.Sprintf("tokenBudget: {budget: %d, windowMs: %d}", l.limit, ms)
+			return fmt.Sprintf("limit: %d, period: %dms", l.limit, ms)
 		case anchoredQuota:
-			return fmt.Sprintf("strategy: quota, limit: %d, resetCadence: fixed, period: %dms, anchor: %d", l.limit, ms, quotaAnchor)
+			return fmt.Sprintf("limit: %d, period: %dms, anchor: %d", l.limit, ms, quotaAnchor)
 		case dailyQuota:
-			return fmt.Sprintf("strategy: quota, limit: %d, resetCadence: calendar-day, offsetMinutes: %v", l.limit, offset)
+			return fmt.Sprintf("limit: %d, period: day, timezone: %s", l.limit, zone)
 		case monthlyQuota:
-			return fmt.Sprintf("strategy: quota, limit: %d, resetCadence: calendar-month, offsetMinutes: %v", l.limit, offset)
-		case rollingQuota:
-			return fmt.Sprintf("strategy: quota, limit: %d, resetCadence: rolling, period: %dms, buckets: %d", l.limit, ms, slidingBuckets)
+			return fmt.Sprintf("limit: %d, period: month, timezone: %s", l.limit, zone)
 		case slidingWindow:
 			return fmt.Sprintf("strategy: slidingWindow, limit: %d, period: %dms, buckets: %d", l.limit, ms, slidingBuckets)
-		case gcra:
-			return fmt.Sprintf("strategy: gcra, limit: %d, period: %dms, burst: %d", l.limit, ms, l.burst)
-		case tokenBucket:
-			return fmt.Sprintf("strategy: tokenBucket, capacity: %d, refillPerSec: %v", l.limit, l.params().RefillPerSec)
+		case gcra, tokenBucket:
+			return fmt.Sprintf("strategy: %s, limit: %d, period: %dms, burst: %d", l.kind, l.limit, ms, l.burst)
 		case leakyBucket:
-			return fmt.Sprintf("strategy: leakyBucket, ratePerSec: %v, maxQueueMs: %v", l.params().RefillPerSec, l.params().Period)
+			return fmt.Sprintf("strategy: leakyBucket, limit: %d, period: %dms, maxDelay: %vms", l.limit, ms, l.params().MaxDelay)
 		}
 		return fmt.Sprintf("strategy: %s, limit: %d, period: %dms", l.kind, l.limit, ms)
 	}
@@ -257,13 +246,16 @@ func policyFile(policies []*policySpec, local bool) string {
 	}
 
 	var text, rules strings.Builder
-	text.WriteString("version: 2\nlimiters:\n")
+	text.WriteString("version: 2\npolicies:\n")
 	for _, p := range policies {
 		if p.local != local {
 			continue
 		}
 		plans := proPlan + ": " + describeSize(p, func(l *limitSpec) int64 { return l.planLimit })
 		keys := []string{describeLimit(p.limits[0]), fmt.Sprint("shadow: ", p.shadow), fmt.Sprint("cacheDenials: ", p.cacheDenials)}
+		if p.hasOverdraft() {
+			keys = append(keys, "overdraft: true")
+		}
 		if p.neverLeased {
 			keys, plans = append(keys, "leasing: never"), plans+", "+unlimitedPlan+": {unlimited: true}"
 		}
@@ -293,7 +285,7 @@ func policyFile(policies []*policySpec, local bool) string {
 	}
 	if !local {
 		fmt.Fprintf(&text, "  %s: {strategy: fixedWindow, limit: 1000000, period: 1s, leasing: never}\n", probePolicy)
-		fmt.Fprintf(&text, "  %s/:\n    descriptors:\n%s", envoyDomain, rules.String())
+		fmt.Fprintf(&text, "domains:\n  %s:\n%s", envoyDomain, rules.String())
 		fmt.Fprintf(&text, "      %s: {policy: %s, prepaid: true}\n", ruleName(probePolicy, "", prepaidRule), probePolicy)
 	}
 	return text.String()

@@ -221,7 +221,7 @@ type keyStatus struct {
 
 // status describes a key for the requests that name the subject's plan.
 func (r *reference) status(s subject) keyStatus {
-	k, t := r.key(s.keyID), r.test(s, 1, 0)
+	k, t := r.key(s.keyID), r.test(s, 1, 0, false)
 	var all []keyStatus
 	for i, c := range k.counts {
 		limit, source := r.limitOf(s, c.spec)

@@ -73,9 +73,14 @@ type part struct {
 	cost int64
 	// estimate is true if a settlement will give the real cost.
 	estimate bool
+	// crossing is true for the only part of a debit, which may cross the limit under any policy.
+	crossing bool
 }
 
 func (p part) String() string {
+	if p.crossing {
+		return fmt.Sprintf("%v debits %d", p.subject, p.cost)
+	}
 	if p.estimate {
 		return fmt.Sprintf("%v about %d", p.subject, p.cost)
 	}
@@ -232,10 +237,10 @@ type trial struct {
 }
 
 // test decides a cost for one key, of which estimate awaits a settlement. It charges nothing.
-func (r *reference) test(s subject, cost, estimate int64) *trial {
+func (r *reference) test(s subject, cost, estimate int64, isCrossing bool) *trial {
 	t := &trial{subject: s, cost: cost, estimate: estimate, needed: cost, fits: true}
-	if s.policy.isTokenBudget() && estimate == 0 {
-		t.needed = 1 // A debit may cross the budget.
+	if (isCrossing || s.policy.hasOverdraft()) && estimate == 0 {
+		t.needed = 1
 	}
 	for _, c := range r.key(s.keyID).counts {
 		limit, _ := r.limitOf(s, c.spec)
@@ -356,7 +361,7 @@ func combine(m mode, all []decision) decision {
 
 // peek returns the decision for a cost of 1, and changes nothing.
 func (r *reference) peek(s subject) decision {
-	d := r.conclude(r.test(s, 1, 0), false)
+	d := r.conclude(r.test(s, 1, 0, false), false)
 	d.DelayMs = 0
 	return d
 }
@@ -420,7 +425,7 @@ func (r *reference) testTogether(parts []part) (trials []*trial) {
 				estimate += p.cost
 			}
 		}
-		trials = append(trials, r.test(first.subject, cost, estimate))
+		trials = append(trials, r.test(first.subject, cost, estimate, first.crossing))
 	}
 	return trials
 }
@@ -429,7 +434,7 @@ func (r *reference) testTogether(parts []part) (trials []*trial) {
 func (r *reference) decideSeparately(q request) decision {
 	var parts []decision
 	for _, p := range q.parts {
-		t := r.test(p.subject, p.cost, 0)
+		t := r.test(p.subject, p.cost, 0, false)
 		if t.fits || q.mode == incurred {
 			r.charge(t, q.mode == incurred)
 		}

@@ -139,7 +139,7 @@ func (c sdkClient) settle(ctx context.Context, id string, costs []int64) (fields
 
 func (c sdkClient) peek(ctx context.Context, s subject) (fields, error) {
 	peek := c.edge.Limiter(s.policy.name).WithPlan(s.plan).Peek
-	if s.policy.isTokenBudget() {
+	if s.policy.hasOverdraft() {
 		peek = c.edge.Meter(s.policy.name).WithPlan(s.plan).Peek
 	}
 	d, err := peek(ctx, s.key)

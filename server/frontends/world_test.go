@@ -91,9 +91,9 @@ func (f *frontEnd) takesIdempotencyKeys() bool { return f.api == httpAPI || f.ap
 func isLocal(p *policySpec) bool     { return p.local }
 func isInherited(p *policySpec) bool { return !p.local }
 
-// isDebit reports whether the request is for one token budget alone, which has an operation of its own.
+// isDebit reports whether the request is sent with the operation for debits.
 func (q request) isDebit() bool {
-	return q.mode == allOf && len(q.parts) == 1 && q.parts[0].policy.isTokenBudget()
+	return q.parts[0].crossing
 }
 
 // isMixed reports whether the request has policies both of the root and of the region.
@@ -273,9 +273,9 @@ func (w *world) compare(o observation, got fields, err error, want fields) {
 // canSend reports whether a front end can take a request, and no exception rules that out.
 func (w *world) canSend(via *frontEnd, q request) bool {
 	c, ok := via.client.(charger)
-	return ok && c.serves(q) && (via.inRegion || !q.has(isLocal)) && !w.isAvoided(func(e *exception) bool {
-		return e.avoids != nil && e.avoids(w, via, q)
-	})
+	hasDebits := via.api == httpAPI || via.api == contractAPI || via.api == sdkAPI
+	return ok && c.serves(q) && (hasDebits || !q.isDebit()) && (via.inRegion || !q.has(isLocal)) &&
+		!w.isAvoided(func(e *exception) bool { return e.avoids != nil && e.avoids(w, via, q) })
 }
 
 func (w *world) isAvoided(by func(*exception) bool) bool {

@@ -63,7 +63,7 @@ func (s *Server) addChecks(api huma.API) {
 	}, s.peek)
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/debit", id: "debit", tag: "Decisions", rpc: throttlekitv1.RateLimiter_Debit_FullMethodName,
-		summary:     "Charge tokens that have already been used to a token budget",
+		summary:     "Charge tokens that have already been used",
 		description: "A debit is allowed while any budget is left, and the debit that crosses the limit is charged in full.",
 	}, s.debit)
 }
@@ -89,8 +89,8 @@ func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.Stac
 	r := &decide.Request{
 		Charge: fsm.Charge{Parts: parts, MaxDelay: pacing.MaxDelayMs}, Credits: decide.ConfiguredCredits, Fallback: decide.UseFailMode,
 	}
-	if len(parts) == 1 { // A token budget may only be a part of a stack.
-		r.Operation, r.Parts[0].Alternative = policy.Check, false
+	if len(parts) == 1 {
+		r.Parts[0].Alternative = false
 	}
 	res, err := requestIn(ctx).Charge(ctx, throttlekitv1.RateLimiter_Check_FullMethodName, r, !pacing.SelfPaced)
 	if err != nil {
@@ -108,7 +108,8 @@ func (s *Server) peek(ctx context.Context, in *request[PlannedSubject]) (*respon
 }
 
 func (s *Server) debit(ctx context.Context, in *change[DebitRequest]) (*response[jsonv1.Decision], error) {
-	charge := fsm.Charge{Parts: []fsm.Part{in.Body.toPart(in.Body.Tokens)}, Operation: policy.Debit}
+	charge := fsm.Charge{Parts: []fsm.Part{in.Body.toPart(in.Body.Tokens)}}
+	charge.Parts[0].Crossing = true
 	return s.decideOne(ctx, throttlekitv1.RateLimiter_Debit_FullMethodName, charge)
 }
 

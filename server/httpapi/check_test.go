@@ -100,7 +100,7 @@ func TestBadRequestsChangeNothing(t *testing.T) {
 
 func TestPoliciesThatForgetUsage(t *testing.T) {
 	run(t, func(c client) {
-		const file = "version: 2\nlimiters:\n  daily: { strategy: fixedWindow, limit: 3, period: 1d }\n"
+		const file = "version: 2\npolicies:\n  daily: { strategy: fixedWindow, limit: 3, period: 1d }\n"
 		c.post("/v1/policies", file).want(200)
 		c.post("/v1/check", `{"policy": "daily", "key": "ann"}`).want(200, "remaining=2")
 		c.do("DELETE", "/v1/policies?name=daily&dry_run=true", "").
@@ -124,16 +124,16 @@ func TestPolicies(t *testing.T) {
 		c.get("/v1/policies?name=none").want(404)
 		version := c.get("/v1/policies").want(200, `policies.0.name="a/b% .c"`).field("version")
 
-		const file = "version: 2\nlimiters:\n  '1': { strategy: fixedWindow, limit: 3, period: 1m }\n"
+		const file = "version: 2\npolicies:\n  '1': { strategy: fixedWindow, limit: 3, period: 1m }\n"
 		c.post("/v1/policies?dry_run=true", file).want(200, "applied=false", `changes.0.kind="add"`, "version="+version)
 		c.post("/v1/policies?expect_version=99", file).want(409, `reason="POLICY_VERSION"`)
-		c.post("/v1/policies", strings.Replace(file, "3", "-3", 1)).want(422, `errors.0.location="body:3 config.limiters[1].limit"`)
+		c.post("/v1/policies", strings.Replace(file, "3", "-3", 1)).want(422, `errors.0.location="body:3 policies.1.limit"`)
 		c.post("/v1/check", `{"policy": "1", "key": "ann"}`).want(404)
 		c.with("Content-Type: application/yaml").post("/v1/policies?expect_version="+version, file).want(200, "applied=true")
 
 		// A definition can be applied as it was read.
 		definition := c.get("/v1/policies?name=1").field("policies.0.definition")
-		c.post("/v1/policies", `{"version": 2, "limiters": {"1": `+definition+`}}`).want(200, "applied=false", "changes=[]")
+		c.post("/v1/policies", `{"version": 2, "policies": {"1": `+definition+`}}`).want(200, "applied=false", "changes=[]")
 		c.do("DELETE", "/v1/policies?name=a%2Fb%25+.c", "").want(200, "applied=true", `changes.0.name="a/b% .c"`)
 		c.do("DELETE", "/v1/policies?name=a%2Fb%25+.c", "").want(404)
 		c.post("/v1/policies?prune=true", file).want(200, "applied=true")

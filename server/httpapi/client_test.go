@@ -16,14 +16,14 @@ import (
 )
 
 const testPolicies = `version: 2
-limiters:
+policies:
   api:       { strategy: fixedWindow, limit: 10, period: 1h, plans: { pro: { limit: 20 } } }
   "a/b% .c": { strategy: fixedWindow, limit: 2, period: 1h }
   double:    { strategy: fixedWindow, limit: 9, period: 1h, windows: { minute: { strategy: fixedWindow, limit: 2, period: 1m } } }
   smooth:    { strategy: gcra, limit: 2, period: 10s }
-  tokens:    { tokenBudget: { budget: 100, windowMs: 3600000 } }
-  jobs:      { concurrency: { minLimit: 1, maxLimit: 1, perKey: true } }
-  deploy:    { concurrency: { minLimit: 1, maxLimit: 1 } }
+  tokens:    { limit: 100, period: 1h, overdraft: true }
+  jobs:      { concurrency: { limit: 1, perKey: true } }
+  deploy:    { concurrency: { limit: 1 } }
 `
 
 const checkAnn = `{"policy": "api", "key": "ann"}`

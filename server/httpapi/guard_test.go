@@ -36,7 +36,7 @@ func TestWebPagesChangeNothing(t *testing.T) {
 		} {
 			page := c.with(headers...)
 			page.post("/v1/check", checkAnn).want(403).wantHeader("Access-Control-Allow-Origin", "")
-			page.post("/v1/policies?prune=true", "version: 2\nlimiters: {}").want(403)
+			page.post("/v1/policies?prune=true", "version: 2\npolicies: {}").want(403)
 			page.get("/v1/policies").want(403)
 		}
 		c.with("Host: evil.example").get("/v1/policies").want(403)
@@ -169,7 +169,7 @@ func TestAdmissionControl(t *testing.T) {
 			t.Errorf("a chunked request got %s", line)
 		}
 
-		c.cluster.ApplyPolicies("version: 2\nlimiters:\n  paced: { strategy: leakyBucket, ratePerSec: 1, maxQueueMs: 60000 }\n")
+		c.cluster.ApplyPolicies("version: 2\npolicies:\n  paced: { strategy: leakyBucket, limit: 1, period: 1s, maxDelay: 1m }\n")
 		replies := make(chan reply)
 		for range 30 {
 			go func() { replies <- c.post("/v1/check", `{"policy": "paced", "key": "ann"}`) }()

@@ -94,7 +94,7 @@ func TestLocks(t *testing.T) {
 // A node that shuts down finishes the requests in flight, and sends away those that wait for permits.
 func TestShutdown(t *testing.T) {
 	run(t, func(c client) {
-		c.cluster.ApplyPolicies("version: 2\nlimiters:\n  paced: { strategy: leakyBucket, ratePerSec: 0.5, maxQueueMs: 5000 }\n")
+		c.cluster.ApplyPolicies("version: 2\npolicies:\n  paced: { strategy: leakyBucket, limit: 0.5, period: 1s, maxDelay: 5s }\n")
 		c.acquire(tryLock).want(200, "acquired=true")
 		waiting := c.acquireLater(waitLock)
 		const paced = `{"policy": "paced", "key": "ann"}`

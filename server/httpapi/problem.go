@@ -105,7 +105,7 @@ func (op *operation) problemOf(err error) *Problem {
 	}
 	p.Reason = cmp.Or(reason.Of(err), p.Reason)
 	if s.Code() == codes.Unimplemented && strings.Contains(p.Detail, " does not support ") {
-		p.Detail += ": use /v1/check for a rate limit or a quota, /v1/debit for a token budget, /v1/permits/acquire for " +
+		p.Detail += ": use /v1/check for a rate limit or a quota, /v1/permits/acquire for " +
 			"a concurrency limit, and /v1/key to read the usage of a key"
 	}
 	if op.forwardAuth {

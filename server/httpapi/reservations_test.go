@@ -56,7 +56,7 @@ func TestReservations(t *testing.T) {
 
 func TestReservationWaitsForItsTurn(t *testing.T) {
 	run(t, func(c client) {
-		c.cluster.ApplyPolicies("version: 2\nlimiters:\n  paced: {strategy: leakyBucket, ratePerSec: 1, maxQueueMs: 5000}\n")
+		c.cluster.ApplyPolicies("version: 2\npolicies:\n  paced: {strategy: leakyBucket, limit: 1, period: 1s, maxDelay: 5s}\n")
 		const paced = `{"policy": "paced", "key": "k", "final": true`
 		for i, rest := range []string{`}`, `}`, `, "self_paced": true}`} {
 			begin := time.Now()

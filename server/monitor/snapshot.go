@@ -124,15 +124,15 @@ type Guard struct {
 	LastRTT Number `json:"lastRtt"`
 }
 
-// A Stat holds additional data for policies that have more to show than counts. For a fairEscrow
-// policy, Kind is "wfe" and Value is a TenantUsage.
+// A Stat holds additional data for policies that have more to show than counts. For a fair share,
+// Kind is "wfe" and Value is a TenantUsage.
 type Stat struct {
 	Name  string `json:"name"`
 	Kind  string `json:"kind"`
 	Value any    `json:"value"`
 }
 
-// TenantUsage describes how the tenants of a fairEscrow policy share its budget in the current
+// TenantUsage describes how the tenants of a fair share divide its budget in the current
 // window. The fields heldBack and expected, and a tenant's fields other than its name, weight and
 // usage, are extensions of the ThrottleKit contract.
 type TenantUsage struct {

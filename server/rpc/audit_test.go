@@ -24,7 +24,7 @@ func summarizeRecord(r *tkcoordv1.AuditRecord) string {
 // different leaders. A reader at another node sees every record exactly once.
 func TestAuditSurvivesALeader(t *testing.T) {
 	t.Parallel()
-	c := startNodes(t, 3, `{"version": 2, "limiters": {"a": {"strategy": "gcra", "limit": 1, "period": "1s"}}}`, nil)
+	c := startNodes(t, 3, `{"version": 2, "policies": {"a": {"strategy": "gcra", "limit": 1, "period": "1s"}}}`, nil)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute) // The timeout only ends a test that hangs.
 	defer cancel()
 	lead := slices.IndexFunc(c.nodes, func(n *testNode) bool { return n.node.Status().Leading })

@@ -81,7 +81,7 @@ func (s *Server) refuse(c *Caller, method, denial string) error {
 // checkServiceSecret applies the ThrottleKit contract's access rules for the Fleet and Monitor
 // services, and returns nil for other services. If the service has a secret, the caller must
 // present it. Otherwise the caller must be on this machine or have a role. Fleet is refused to
-// everyone while no policy is federated.
+// everyone while no policy has fleetLeases.
 func (s *Server) checkServiceSecret(ctx context.Context, c *Caller, method string) error {
 	var gate *secretGate
 	switch service, _, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/"); service {

@@ -20,12 +20,12 @@ import (
 )
 
 const boundPolicies = `version: 2
-limiters:
+policies:
   shop-api: { strategy: fixedWindow, limit: 1000, period: 1h }
   bank-api: { strategy: fixedWindow, limit: 1000, period: 1h }
-  shop-db: { concurrency: { minLimit: 100, maxLimit: 100 } }
-  bank-db: { concurrency: { minLimit: 100, maxLimit: 100 } }
-  lock: { concurrency: { minLimit: 1, maxLimit: 1 } }
+  shop-db: { concurrency: { limit: 100 } }
+  bank-db: { concurrency: { limit: 100 } }
+  lock: { concurrency: { limit: 1 } }
 `
 
 // expectReached checks that err is the refusal of a caller at a bound, and that a node has logged it.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -104,7 +105,7 @@ func newCatalogSnapshot(version uint64, all []fsm.PolicyStatus) *catalogSnapshot
 		e := &catalogEntry{Policy: all[i].Policy, reportedLimit: reportedLimit(&all[i].Policy), inherited: all[i].Inherited}
 		e.traits = wire.PolicyTraits(&e.Policy)
 		p.all, p.byName[e.Name] = append(p.all, e), e
-		for _, w := range e.Windows.All() {
+		for _, w := range e.Windows {
 			p.byWindow[e.Name+policy.WindowSeparator+w.Name] = e
 		}
 		if e.Shadow {
@@ -219,10 +220,10 @@ const maxListedBytes = 2048
 func (p *catalogSnapshot) listNames(operations ...policy.Operation) string {
 	var b strings.Builder
 	more := 0
-	for _, op := range operations {
+	for i, op := range operations {
 		for _, e := range p.all {
 			switch {
-			case !e.Serves(op):
+			case !e.Serves(op) || slices.ContainsFunc(operations[:i], e.Serves):
 			case more > 0 || b.Len()+len(e.Name) > maxListedBytes:
 				more++
 			case b.Len() > 0:

@@ -129,7 +129,7 @@ func (r *RateLimiter) answerInvalid(ctx context.Context, method, name string, ch
 	}
 	var res decide.Result
 	for _, p := range charge.Parts {
-		r.recorder.Decision(ctx, e.Name, e.Strategy, p.Key, p.Cost, denial, time.Since(begin))
+		r.recorder.Decision(ctx, e.Name, e.ContractStrategy(), p.Key, p.Cost, denial, time.Since(begin))
 		res.Decisions = append(res.Decisions, denial)
 	}
 	return res, nil

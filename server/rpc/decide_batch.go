@@ -19,7 +19,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
@@ -169,7 +168,7 @@ func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.
 	x.Charge, x.Err = wire.ChargeFromProto(item.Charge)
 	// An item is counted and traced like the unary call that does the same.
 	x.Caller = decide.Caller{Method: throttlekitv1.RateLimiter_Check_FullMethodName, Owner: b.owner}
-	if x.Operation == policy.Debit {
+	if x.IsDebit() {
 		x.Caller.Method = throttlekitv1.RateLimiter_Debit_FullMethodName
 	}
 	x.Once = decide.Once{Batch: b.req.Header, Position: item.Position, IsRetry: b.req.Retry}
@@ -245,7 +244,7 @@ func (b *itemBatch) finishFailed(ctx context.Context, x *batchItem, took time.Du
 		return public
 	}
 	b.server.observeCall(x.Caller.Method, status.Code(public), took)
-	if x.Operation != policy.Debit && status.Code(public) == codes.Unavailable {
+	if !x.IsDebit() && status.Code(public) == codes.Unavailable {
 		b.server.route.Diagnose(ctx, b.begin, 1, x.Err) // This counts the check as undecided. The edge applies its own fail mode.
 	}
 	return public

@@ -33,10 +33,10 @@ import (
 )
 
 const decidePolicies = `version: 2
-limiters:
+policies:
   mine: {strategy: gcra, limit: 100, period: 24h}
   theirs: {strategy: gcra, limit: 100, period: 24h}
-  tokens: {tokenBudget: {budget: 100, windowMs: 86400000}}
+  tokens: {limit: 100, period: 1d, overdraft: true}
 `
 
 // A batchSender sends batches on a Decide stream. All senders use the same sequence ID.
@@ -67,15 +67,12 @@ func newBatchSender(t *testing.T, conn *grpc.ClientConn) *batchSender {
 
 func checkItem(policy, key string, cost int64, also ...*tkcoordv1.ChargePart) *tkcoordv1.BatchItem {
 	charge := &tkcoordv1.ChargeRequest{Parts: append([]*tkcoordv1.ChargePart{{Policy: policy, Key: key, Cost: cost}}, also...)}
-	if len(also) == 0 {
-		charge.Operation = tkcoordv1.ChargeOperation_CHARGE_OPERATION_CHECK
-	}
 	return &tkcoordv1.BatchItem{Charge: charge}
 }
 
 func debitItem(policy string, tokens int64) *tkcoordv1.BatchItem {
 	item := checkItem(policy, "", tokens)
-	item.Charge.Operation = tkcoordv1.ChargeOperation_CHARGE_OPERATION_DEBIT
+	item.Charge.Parts[0].Crossing = true
 	return item
 }
 
@@ -313,7 +310,7 @@ func TestDecideIsTraced(t *testing.T) {
 // In BenchmarkDecide, one iteration is a strict check by one of 64 callers of one edge, over 10,000 keys.
 // The allocations include those of the edge and of three nodes.
 func BenchmarkDecide(b *testing.B) {
-	leader := startNodes(b, 3, "version: 2\nlimiters: {p: {strategy: gcra, limit: 1000000, period: 1s}}", nil).leader()
+	leader := startNodes(b, 3, "version: 2\npolicies: {p: {strategy: gcra, limit: 1000000, period: 1s}}", nil).leader()
 	l, keys := leader.openEdge().Limiter("p"), make([]string, 10_000)
 	for i := range keys {
 		keys[i] = strconv.Itoa(i)

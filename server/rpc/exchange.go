@@ -43,7 +43,7 @@ func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 			continue
 		}
 		counts := monitor.Traffic{
-			Policy: p.Name, Strategy: string(p.Strategy), Key: escrow.KeyOf(t.Key), Admitted: t.Admitted, Limit: p.reportedLimit,
+			Policy: p.Name, Strategy: string(p.ContractStrategy()), Key: escrow.KeyOf(t.Key), Admitted: t.Admitted, Limit: p.reportedLimit,
 		}
 		copy(counts.Refused[:], t.DeniedByReason)
 		copy(counts.Shadowed[:], t.ShadowedByReason)

@@ -51,5 +51,5 @@ func reserveResponse(_ *dispatcher, _ *throttlekitv1.ReserveRequest, a *transpor
 	return wire.ReserveResponse(wireApplied(a)), nil
 }
 
-// errNoFleet is returned while no policy is federated. The Fleet service then appears not to exist.
+// errNoFleet is returned while no policy has fleetLeases. The Fleet service then appears not to exist.
 var errNoFleet = status.Error(codes.Unimplemented, "unknown service "+throttlekitv1.Fleet_ServiceDesc.ServiceName)

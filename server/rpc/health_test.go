@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-const withoutFederated = `version: 1
-limiters:
+const withoutFederated = `version: 2
+policies:
   window: { strategy: fixedWindow, limit: 5, period: 10s }
 `
 
@@ -59,13 +59,15 @@ func TestHealth(t *testing.T) {
 		t.Errorf("the first message about a service that is not served: %v", s)
 	}
 	version, err := n.adminClient().ApplyPolicies(t.Context(),
-		&tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{policyproto.ToProto(parseOne(t, `version: 1
-limiters:
+		&tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{policyproto.ToProto(parseOne(t, `version: 2
+policies:
   later:
     strategy: fixedWindow
     limit: 5
     period: 10s
-    federated: { batch: 1 }
+    leasing: { batch: 1 }
+    fleetLeases: true
+    failOpen: false
 `))}})
 	if err != nil {
 		t.Fatal(err)

@@ -14,7 +14,7 @@ import (
 // those. A later read never reports an earlier index.
 func TestIndexHeaders(t *testing.T) {
 	t.Parallel() // The test mostly waits.
-	nodes := startNodes(t, 3, "version: 1\nlimiters:\n  p: { strategy: gcra, limit: 10, period: 1s }\n", nil)
+	nodes := startNodes(t, 3, "version: 2\npolicies:\n  p: { strategy: gcra, limit: 10, period: 1s }\n", nil)
 	var last uint64
 	for _, n := range nodes.nodes {
 		c := throttlekitv1.NewRateLimiterClient(n.conn)

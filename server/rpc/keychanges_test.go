@@ -12,7 +12,7 @@ func TestKeyNoticesStayWithinTheCallersPolicies(t *testing.T) {
 	t.Parallel()
 	certs := newCertificates(t)
 	n := startSecure(t, certs, 1, `version: 2
-limiters:
+policies:
   bank: {strategy: fixedWindow, limit: 1, period: 1h}
   shop: {strategy: fixedWindow, limit: 1, period: 1h}
 `, nil).leader()

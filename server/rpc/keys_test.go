@@ -20,7 +20,7 @@ func TestKeysAndRoles(t *testing.T) {
 	t.Parallel()
 	certs := newCertificates(t)
 	n := startSecure(t, certs, 1, `version: 2
-limiters:
+policies:
   api: {strategy: fixedWindow, limit: 10, period: 1h, windows: {second: {strategy: gcra, limit: 5, period: 1s}}}
   api@other: {strategy: fixedWindow, limit: 10, period: 1h}
   other: {strategy: fixedWindow, limit: 10, period: 1h}

@@ -94,7 +94,7 @@ type monitorConfig struct {
 	// policies.
 	policies []monitor.ConfiguredPolicy
 	guards   []monitor.Guard
-	// hasFair is true if at least one policy is of kind policy.Fair.
+	// hasFair is true if at least one policy is of kind policy.FairShare.
 	hasFair bool
 }
 
@@ -138,12 +138,12 @@ func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 	r.Query(func(m *fsm.Machine) { _, all = m.Policies() })
 	for i := range all {
 		p := &all[i]
-		c.hasFair = c.hasFair || p.Kind == policy.Fair
-		configured := monitor.ConfiguredPolicy{Name: p.Name, Strategy: string(p.Strategy), Kind: monitor.Limiter, Shadow: p.Shadow}
-		switch p.Kind {
-		case policy.Plain, policy.TwoTier, policy.Federated:
+		c.hasFair = c.hasFair || p.Kind == policy.FairShare
+		configured := monitor.ConfiguredPolicy{Name: p.Name, Strategy: string(p.ContractStrategy()), Kind: monitor.Limiter, Shadow: p.Shadow}
+		switch {
+		case p.Kind == policy.Limit && p.Serves(policy.Check):
 			c.policies = append(c.policies, configured)
-		case policy.Guarded:
+		case p.Kind == policy.Concurrency:
 			configured.Kind = monitor.Admitter
 			c.policies = append(c.policies, configured)
 			g := monitor.Guard{

@@ -25,8 +25,8 @@ type FailMode string
 const (
 	// FailClosed denies such checks, so that no limit is ever exceeded.
 	FailClosed FailMode = "closed"
-	// FailOpen allows such checks, so limits are not enforced during an outage. Checks of federated
-	// policies, and of keys that this node knows to be blocked, are still denied.
+	// FailOpen allows such checks, so limits are not enforced during an outage. Checks of policies
+	// with failOpen: false, and of keys that this node knows to be blocked, are still denied.
 	FailOpen FailMode = "open"
 )
 

@@ -48,7 +48,7 @@ func NewRecorder(hub *monitor.Hub, m metric.Meter) (*Recorder, error) {
 	}
 	for _, s := range []strategy.Name{
 		strategy.GCRA, strategy.TokenBucket, strategy.FixedWindow, strategy.SlidingWindow, strategy.SlidingWindowLog,
-		strategy.Quota, strategy.Leaky,
+		strategy.Leaky, "quota", // The last is a result of policy.Policy.ContractStrategy.
 	} {
 		r.byStrategy[string(s)] = newStrategyAttributes(string(s))
 	}
@@ -118,7 +118,7 @@ func (r *Recorder) Outcome(ctx context.Context, p *policy.Policy, key string, d 
 		r.hub.RecordShadowed(p.Name, key, d.Reason, 1)
 	}
 	if span := trace.SpanFromContext(ctx); span.IsRecording() {
-		describeSpan(span, string(p.Strategy), d, "")
+		describeSpan(span, string(p.ContractStrategy()), d, "")
 	}
 }
 

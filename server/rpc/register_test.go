@@ -142,7 +142,7 @@ func TestLargestRequestsAreWithinTheLimits(t *testing.T) {
 		tkcoordv1.Region_Exchange_FullMethodName: {&tkcoordv1.RegionExchangeRequest{Exchange: exchange}},
 		tkcoordv1.Relay_Run_FullMethodName:       {batch},
 		tkcoordv1.Admin_ApplyPolicies_FullMethodName: {
-			apply(&tkcoordv1.Policy{Name: key[:150], Rate: &tkcoordv1.Rate{}, Tier: &tkcoordv1.Tier{}}, policy.MaxPolicies),
+			apply(&tkcoordv1.Policy{Name: key[:150], Rate: &tkcoordv1.Rate{}, Leasing: &tkcoordv1.Leasing{}}, policy.MaxPolicies),
 			apply(&tkcoordv1.Policy{Patterns: patterns}, 100),
 			apply(&tkcoordv1.Policy{Rules: slices.Repeat([]*tkcoordv1.Rule{{Entries: "a=1", Policy: "p"}}, 1000)}, 100),
 		},

@@ -15,12 +15,12 @@ import (
 )
 
 const scopePolicies = `version: 2
-limiters:
+policies:
   orders: { strategy: fixedWindow, limit: 100, period: 1h }
   logins: { strategy: fixedWindow, limit: 200, period: 1h }
-  shop-db: { concurrency: { minLimit: 4, maxLimit: 4 } }
-  bank-db: { concurrency: { minLimit: 1, maxLimit: 1 } }
-  lock: { concurrency: { minLimit: 1, maxLimit: 1 } }
+  shop-db: { concurrency: { limit: 4 } }
+  bank-db: { concurrency: { limit: 1 } }
+  lock: { concurrency: { limit: 1 } }
 `
 
 // Callers cannot reach each other's cached responses, tickets, slots and reservations, whether they

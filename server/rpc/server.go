@@ -349,8 +349,8 @@ func (s *Server) servedServices() []string {
 	return all
 }
 
-// fleetDisabled reports whether the Fleet service is unavailable because no policy is federated. It
-// returns false if the node is not ready, because the replica may then be behind, and the leader
+// fleetDisabled reports whether the Fleet service is unavailable because no policy has fleetLeases.
+// It returns false if the node is not ready, because the replica may then be behind, and the leader
 // must decide.
 func (s *Server) fleetDisabled() bool {
 	if s.catalog.current.Load().servesFleet || s.node.Ready() != nil {

@@ -14,7 +14,7 @@ import (
 // does not affect the other reports in the exchange.
 func TestSharesArePushed(t *testing.T) {
 	t.Parallel() // The test mostly waits.
-	n := startNodes(t, 3, "version: 2\nlimiters:\n  db: { concurrency: { minLimit: 10, maxLimit: 10 } }\n", nil).follower()
+	n := startNodes(t, 3, "version: 2\npolicies:\n  db: { concurrency: { limit: 10 } }\n", nil).follower()
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 	defer cancel()
 	client := tkcoordv1.NewEdgeClient(n.conn)

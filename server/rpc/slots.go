@@ -21,7 +21,7 @@ func (r *RateLimiter) Admit(ctx context.Context, req *throttlekitv1.AdmitRequest
 	res, err := dispatchPublic[*throttlekitv1.AdmitResponse](ctx, r.dispatcher, req)
 	if e := r.dispatcher.catalog.find(req.GetPolicy()); e != nil && err == nil {
 		r.recorder.Admission(ctx, monitor.Admission{
-			Policy: e.Name, Strategy: string(e.Strategy), Key: req.GetKey(), Cost: 1,
+			Policy: e.Name, Strategy: string(e.ContractStrategy()), Key: req.GetKey(), Cost: 1,
 			Decision: wire.DecisionFromProto(res.Decision), Lane: monitor.LaneOf(res.BindingAxis), Took: time.Since(begin),
 		})
 	}

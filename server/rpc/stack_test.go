@@ -15,11 +15,11 @@ import (
 )
 
 const stackedPolicies = `version: 2
-limiters:
+policies:
   user: { strategy: gcra, limit: 2, period: 1d, cacheDenials: false }
-  team: { strategy: tokenBucket, capacity: 3, refillPerSec: 0.000001 }
-  plan: { strategy: quota, limit: 4, resetCadence: fixed, period: 3000d }
-  slow: { strategy: leakyBucket, ratePerSec: 0.001, maxQueueMs: 3000000 }
+  team: { strategy: tokenBucket, burst: 3, limit: 0.000001, period: 1s }
+  plan: { limit: 4, period: 3000d }
+  slow: { strategy: leakyBucket, limit: 0.001, period: 1s, maxDelay: 50m }
 `
 
 func TestStackedCheck(t *testing.T) {

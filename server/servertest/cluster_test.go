@@ -20,7 +20,7 @@ import (
 // withLimit returns a policy file that defines the policy "api". Its windows last a year, so that
 // a test on real time does not straddle two of them.
 func withLimit(limit int) string {
-	return fmt.Sprintf("version: 2\nlimiters:\n  api: {strategy: fixedWindow, limit: %d, period: 8760h}\n", limit)
+	return fmt.Sprintf("version: 2\npolicies:\n  api: {strategy: fixedWindow, limit: %d, period: 8760h}\n", limit)
 }
 
 // wantAllowed makes n checks of key under the policy "api", and compares how many are allowed.

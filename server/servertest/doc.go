@@ -8,8 +8,8 @@
 //	func TestCheckout(t *testing.T) {
 //		cluster := servertest.NewCluster(t, `
 //	version: 2
-//	limiters:
-//	  checkout: {strategy: fixedWindow, limit: 3, period: 1m}
+//	policies:
+//	  checkout: {limit: 3, period: 1m}
 //	`)
 //		handler := NewCheckoutHandler(cluster.NewEdge().Limiter("checkout"))
 //		...

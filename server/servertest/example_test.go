@@ -24,7 +24,7 @@ func Example() {
 	synctest.Test(t, func(t *testing.T) {
 		cluster := servertest.NewCluster(t, `
 version: 2
-limiters:
+policies:
   login: {strategy: fixedWindow, limit: 3, period: 1m}
 `)
 		login := cluster.NewEdge().Limiter("login")
@@ -50,7 +50,7 @@ func ExampleCluster_Partition() {
 	synctest.Test(t, func(t *testing.T) {
 		cluster := servertest.NewCluster(t, `
 version: 2
-limiters:
+policies:
   search: {strategy: fixedWindow, limit: 1, period: 1h}
 `)
 		cfg := cluster.EdgeConfig()
@@ -75,7 +75,7 @@ func ExampleNode_Kill() {
 	synctest.Test(t, func(t *testing.T) {
 		cluster := servertest.NewCluster(t, `
 version: 2
-limiters:
+policies:
   export: {strategy: fixedWindow, limit: 1, period: 1h}
 `, servertest.WithNodes(3))
 		if !cluster.NewEdge().Limiter("export").Allow(t.Context(), "alice", 1) {

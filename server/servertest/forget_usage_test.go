@@ -17,9 +17,9 @@ import (
 // and added again. Each of the two changes lets the key spend one further limit, and no more.
 func TestForgetUsageInRegions(t *testing.T) {
 	const (
-		month = "version: 2\nlimiters: {api: {strategy: quota, limit: 1000, resetCadence: calendar-month}}"
-		week  = "version: 2\nlimiters: {api: {strategy: quota, limit: 1000, resetCadence: calendar-week}}"
-		day   = "version: 2\nlimiters: {api: {strategy: quota, limit: 1000, resetCadence: calendar-day}}"
+		month = "version: 2\npolicies: {api: {limit: 1000, period: month}}"
+		week  = "version: 2\npolicies: {api: {limit: 1000, period: week}}"
+		day   = "version: 2\npolicies: {api: {limit: 1000, period: day}}"
 	)
 	synctest.Test(t, func(t *testing.T) {
 		root := servertest.NewCluster(t, month, servertest.WithNodes(3))

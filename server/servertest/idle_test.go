@@ -13,11 +13,11 @@ import (
 
 const idlePolicies = `
 version: 2
-limiters:
+policies:
   daily: {strategy: fixedWindow, limit: 1000000, period: 24h}
   short: {strategy: fixedWindow, limit: 10, period: 10s}
   smooth: {strategy: gcra, limit: 1000000, period: 1s}
-  lock: {concurrency: {minLimit: 1, maxLimit: 1}}
+  lock: {concurrency: {limit: 1}}
 `
 
 // runOnThreeNodes runs test on virtual time, with a cluster of three nodes that has come to rest.

@@ -20,8 +20,8 @@ import (
 
 const guardPolicy = `
 version: 2
-limiters:
-  db: {concurrency: {minLimit: 40, maxLimit: 40}}
+policies:
+  db: {concurrency: {limit: 40}}
 `
 
 // TestGuardsAtHalfLoad sends Poisson traffic through the middleware of 20 processes, at half of their

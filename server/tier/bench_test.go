@@ -13,7 +13,7 @@ import (
 
 // BenchmarkCheck measures one check from credits that the node already holds.
 func BenchmarkCheck(b *testing.B) {
-	p := leased(escrow.MaxCredits, time.Hour, policy.Tier{Batch: 1e9})
+	p := leased(escrow.MaxCredits, time.Hour, policy.Leasing{Batch: 1e9})
 	c := fakecluster.Must(b, fakecluster.Config{ID: "test", Policies: []policy.Policy{p}})
 	cfg := DefaultConfig()
 	cfg.Exchange, cfg.WatchRecalls, cfg.Clock = c.Exchange, c.WatchRecalls, fakecluster.WallClock

@@ -137,16 +137,16 @@ func windows(limit escrow.Credits, length time.Duration) policy.Policy {
 }
 
 // leased returns a fixed-window policy whose credits nodes lease.
-func leased(limit escrow.Credits, length time.Duration, tier policy.Tier) policy.Policy {
+func leased(limit escrow.Credits, length time.Duration, leasing policy.Leasing) policy.Policy {
 	p := windows(limit, length)
-	p.Kind, p.Tier = policy.TwoTier, tier
-	p.Tier.Mode = policy.Leased
+	p.Leasing = leasing
+	p.Leasing.ByNodes = true
 	return p
 }
 
 func federated(limit escrow.Credits, length time.Duration, batch int) policy.Policy {
 	p := windows(limit, length)
-	p.Kind, p.Batch = policy.Federated, batch
+	p.Leasing, p.FleetLeases, p.NeverFailsOpen = policy.Leasing{ByNodes: true, Batch: batch}, true, true
 	return p
 }
 

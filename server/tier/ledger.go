@@ -59,19 +59,18 @@ func (t *Tier) newLimiter(p *policy.Policy) (*edge.Limiter, error) {
 	}
 	l := e.Limiter(p.Name)
 	private.Edge.SetRefillTime(l, p.RefillTime())
-	switch {
-	case p.Kind == policy.Federated && p.Batch != policy.DefaultFederatedBatch:
-		return l, l.SetBatch(edge.Batch{Size: int64(p.Batch)})
-	case p.Kind != policy.TwoTier:
+	if p.Leasing.Batch == 0 {
 		private.Edge.ClearBatch(l) // Keys earn their leases.
 		return l, nil
 	}
 	b := edge.Batch{
-		Size: int64(p.Tier.Batch), LowWater: int64(min(p.Tier.LowWater, strategy.MaxCost)),
-		ReturnIdle: time.Duration(p.Tier.ReturnIdleAfter) * time.Millisecond,
+		Size: int64(p.Leasing.Batch), LowWater: int64(min(p.Leasing.LowWater, strategy.MaxCost)),
+		ReturnIdle: time.Duration(p.Leasing.ReturnIdleAfter) * time.Millisecond,
 	}
-	if p.Tier.Sizing != policy.FixedSizes {
-		b.EOQ = edge.EOQ{OrderCost: p.Tier.OrderCost, StrandPenalty: p.Tier.StrandPenalty, Predicted: p.Tier.Sizing == policy.PredictiveEOQ}
+	if p.Leasing.Sizing != policy.FixedSizes {
+		b.EOQ = edge.EOQ{
+			OrderCost: p.Leasing.OrderCost, StrandPenalty: p.Leasing.StrandPenalty, Predicted: p.Leasing.Sizing == policy.PredictiveEOQ,
+		}
 	}
 	return l, l.SetBatch(b)
 }

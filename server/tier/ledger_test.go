@@ -26,9 +26,9 @@ func TestExactlyTheLimit(t *testing.T) {
 	}{
 		"a rule of Envoy":                  {windows(100, time.Hour), true},
 		"a busy rule of Envoy":             {windows(1000, time.Hour), false},
-		"federated with the default batch": {federated(100, time.Hour, policy.DefaultFederatedBatch), true},
+		"federated with the default batch": {federated(100, time.Hour, 0), true},
 		"federated with a batch":           {federated(100, time.Hour, 30), false},
-		"two-tier":                         {leased(100, time.Hour, policy.Tier{Batch: 30}), false},
+		"two-tier":                         {leased(100, time.Hour, policy.Leasing{Batch: 30}), false},
 	} {
 		p, limit := tt.policy, int64(tt.policy.Limit)
 		inCluster(t, func(t *testing.T, c *cluster) {
@@ -60,7 +60,7 @@ func TestExactlyTheLimit(t *testing.T) {
 // A stack is decided locally only if the node has credits for all of its parts. Otherwise it goes through
 // the log as a whole.
 func TestCheckAll(t *testing.T) {
-	team, user := leased(100, time.Minute, policy.Tier{Batch: 10}), windows(3, time.Minute)
+	team, user := leased(100, time.Minute, policy.Leasing{Batch: 10}), windows(3, time.Minute)
 	user.Name = "user"
 	inCluster(t, func(t *testing.T, c *cluster) {
 		node := c.tier("n1")
@@ -90,7 +90,7 @@ func TestCheckAll(t *testing.T) {
 // for a log entry of its own, so that a check of a thousand new keys timed out although they had
 // been charged.
 func TestNewKeysShareOneCommand(t *testing.T) {
-	p := leased(100, time.Hour, policy.Tier{Batch: 10})
+	p := leased(100, time.Hour, policy.Leasing{Batch: 10})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		n := c.tier("n1")
 		c.decide(n, p, "leased", 2)
@@ -111,9 +111,9 @@ func TestNewKeysShareOneCommand(t *testing.T) {
 
 // A two-tier policy without windows is strict, and so is every policy after Close.
 func TestStrictPolicies(t *testing.T) {
-	p := leased(100, time.Hour, policy.Tier{Batch: 30})
+	p := leased(100, time.Hour, policy.Leasing{Batch: 30})
 	rate := strategy.Params{Name: strategy.GCRA, Limit: 100, Period: 1e6, Burst: 100}
-	gcra := policy.Policy{Name: "gcra", Kind: policy.TwoTier, Strategy: rate.Name, Rate: rate, MaxKeys: 10, Tier: p.Tier}
+	gcra := policy.Policy{Name: "gcra", Strategy: rate.Name, Rate: rate, MaxKeys: 10, Leasing: p.Leasing}
 	inCluster(t, func(t *testing.T, c *cluster) {
 		tier := c.tier("n1")
 		c.decide(tier, p, "k", 5)
@@ -136,7 +136,7 @@ func TestStrictPolicies(t *testing.T) {
 // While the cluster is unreachable, the node spends its credits. After that, a federated policy denies
 // requests with the reason UNAVAILABLE, and other policies return errors.
 func TestClusterUnreachable(t *testing.T) {
-	fed, two := federated(100, time.Minute, 3), leased(100, time.Minute, policy.Tier{Batch: 3})
+	fed, two := federated(100, time.Minute, 3), leased(100, time.Minute, policy.Leasing{Batch: 3})
 	two.Name = "two"
 	inCluster(t, func(t *testing.T, c *cluster) {
 		tier := c.tier("n1")
@@ -164,7 +164,7 @@ func TestClusterUnreachable(t *testing.T) {
 // A new batch size takes effect at the next lease request, and a new mode at once. A check under a deleted
 // policy fails.
 func TestPolicyChanges(t *testing.T) {
-	p := leased(100, time.Hour, policy.Tier{Batch: 3})
+	p := leased(100, time.Hour, policy.Leasing{Batch: 3})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		tier := c.tier("n1")
 		expectOut := func(want ...escrow.Credits) {
@@ -177,9 +177,9 @@ func TestPolicyChanges(t *testing.T) {
 			}
 		}
 		expectOut(4, 4)
-		p.Tier.Batch = 5
+		p.Leasing.Batch = 5
 		expectOut(4, 9, 9)
-		p.Tier = policy.Tier{Mode: policy.Strict}
+		p.Leasing = policy.Leasing{}
 		expectOut(10, 11)
 		c.apply(fsm.Policies{Delete: []string{"p"}})
 		if d, err := tier.checkOne(t.Context(), &p, "other", 1); reason.Of(err) != reason.UnknownPolicy || d.Allowed {
@@ -191,7 +191,7 @@ func TestPolicyChanges(t *testing.T) {
 // Leased and strict checks together never exceed the limit in a window, and they reach the limit if
 // there is enough demand.
 func TestNodesShareOneLimit(t *testing.T) {
-	p := leased(100, time.Second, policy.Tier{Batch: 7, LowWater: 3, ReturnIdleAfter: 50})
+	p := leased(100, time.Second, policy.Leasing{Batch: 7, LowWater: 3, ReturnIdleAfter: 50})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		c.SetLatency(time.Millisecond)
 		nodes := []*node{c.tier("n1"), c.tier("n2"), c.tier("n3")}
@@ -251,7 +251,7 @@ func TestNodesShareOneLimit(t *testing.T) {
 
 // Leased checks need only one log entry for each batch.
 func TestLeasedCostsFewEntries(t *testing.T) {
-	p := leased(10_000, time.Hour, policy.Tier{Batch: 100})
+	p := leased(10_000, time.Hour, policy.Leasing{Batch: 100})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		tier := c.tier("n1")
 		for range 1000 {
@@ -266,7 +266,7 @@ func TestLeasedCostsFewEntries(t *testing.T) {
 // In the last moments of a window, credits arrive too late to be spent. Checks then go through the
 // log and are not denied.
 func TestEndOfWindow(t *testing.T) {
-	p := leased(100, time.Second, policy.Tier{Batch: 10})
+	p := leased(100, time.Second, policy.Leasing{Batch: 10})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		tier := c.tier("n1")
 		for i := range 200 {
@@ -280,7 +280,7 @@ func TestEndOfWindow(t *testing.T) {
 
 // Abandon returns no credits.
 func TestAbandon(t *testing.T) {
-	p := leased(100, time.Hour, policy.Tier{Batch: 30})
+	p := leased(100, time.Hour, policy.Leasing{Batch: 30})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		tier := c.tier("n1")
 		c.decide(tier, p, "k", 5)
@@ -296,7 +296,7 @@ func TestAbandon(t *testing.T) {
 // With the sizing eoq, a node requests the batch sizes that the contract's learner computes.
 func TestLedgerLearnsSizes(t *testing.T) {
 	const length = 10 * time.Second
-	p := leased(1e6, length, policy.Tier{Batch: 1, Sizing: policy.EOQ, OrderCost: 20, StrandPenalty: 1})
+	p := leased(1e6, length, policy.Leasing{Batch: 1, Sizing: policy.EOQ, OrderCost: 20, StrandPenalty: 1})
 	inCluster(t, func(t *testing.T, c *cluster) {
 		tier := c.tier("n1")
 		time.Sleep(time.Second)

@@ -60,7 +60,7 @@ func (g *cacheEntry[B]) matches(p *policy.Policy) bool {
 	if g.lastEqual.Load() == p {
 		return true
 	}
-	if g.policy != *p {
+	if !g.policy.Equal(*p) {
 		return false
 	}
 	g.lastEqual.Store(p)

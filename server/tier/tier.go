@@ -1,11 +1,11 @@
 // Package tier lets a node admit the checks of busy keys without a Raft log entry for each check.
-// It serves twoTier policies in the mode leased, federated policies, and the rules of Envoy's rate
+// It serves policies with a leasing block, and the rules of Envoy's rate
 // limit service, under every strategy but the leaky bucket.
 //
 // The node acts as an edge of its own cluster, and follows the rules of package edge: a check for which
 // it holds no credits goes through the log, a lease is earned unless the policy prescribes a batch, and
-// the cluster can recall the credits. The credits expire with their window, regardless of windowCoupled,
-// or are pending units if the strategy has no fixed windows. The limit is never exceeded.
+// the cluster can recall the credits. The credits expire with their window, or are pending units if the
+// strategy has no fixed windows. The limit is never exceeded.
 //
 // This package is not a stable API.
 package tier

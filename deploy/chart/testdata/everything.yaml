@@ -25,8 +25,8 @@ policies:
   files:
     api.yaml: |
       version: 2
-      limiters:
-        api: {strategy: fixedWindow, limit: 1000000, period: 1m}
+      policies:
+        api: {limit: 1000000, period: 1m}
   existingConfigMap: team-policies
   prune: true
   forgetUsage: [api, "a,b"]

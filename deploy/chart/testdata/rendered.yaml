@@ -35,8 +35,8 @@ metadata:
 data:
   limits.yaml: |
     version: 2
-    limiters:
-      monthly: {strategy: quota, limit: 3, resetCadence: fixed, period: 365d}
+    policies:
+      monthly: {limit: 3, period: 365d}
 ---
 # Source: tkcoord/templates/service.yaml
 # This service gives each pod a DNS name. It also publishes pods that are not ready,

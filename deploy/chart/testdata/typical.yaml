@@ -6,6 +6,6 @@ policies:
   files:
     limits.yaml: |
       version: 2
-      limiters:
-        monthly: {strategy: quota, limit: 3, resetCadence: fixed, period: 365d}
+      policies:
+        monthly: {limit: 3, period: 365d}
 backup: {enabled: true, volume: {persistentVolumeClaim: {claimName: tkcoord-backups}}}

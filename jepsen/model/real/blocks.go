@@ -42,7 +42,7 @@ type blocks struct {
 
 func (r *blocks) policy(limit int, length clock.Millis) policy.Policy {
 	p := window(limit, length)
-	p.Kind, p.Meter = policy.Meter, policy.TokenBudget
+	p.Overdraft = true
 	return p
 }
 

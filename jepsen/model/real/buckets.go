@@ -53,10 +53,8 @@ func ratePolicy(name strategy.Name, limit int, period clock.Millis) policy.Polic
 	n := float64(limit)
 	rate := strategy.Params{Name: name, Limit: n, Period: float64(period)}
 	switch rate.Name {
-	case strategy.GCRA:
+	case strategy.GCRA, strategy.TokenBucket:
 		rate.Burst = n
-	case strategy.TokenBucket:
-		rate = strategy.Params{Name: rate.Name, Capacity: n, RefillPerSec: n * 1000 / rate.Period}
 	case strategy.SlidingWindow:
 		rate.Buckets = 2
 	}

@@ -244,7 +244,7 @@ func (s *state) amend(c change) fsm.Command {
 // window is a policy of as many units in each window.
 func window(limit int, length clock.Millis) policy.Policy {
 	return policy.Policy{
-		Name: policyName, Limit: escrow.Credits(limit), MaxKeys: 10,
+		Name: policyName, Strategy: policy.FixedWindow, Limit: escrow.Credits(limit), MaxKeys: 10,
 		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: length},
 	}
 }

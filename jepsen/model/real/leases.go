@@ -79,9 +79,8 @@ func (r *leases) begin() {
 
 func (r *leases) policy(limit int, length clock.Millis) policy.Policy {
 	p := window(limit, length)
-	p.Strategy = policy.FixedWindow
 	if r.w.BillingDays {
-		p.Strategy, p.Cadence = policy.Quota, escrow.Cadence{Kind: escrow.CalendarMonth, BillingDays: true}
+		p.Cadence = escrow.Cadence{Kind: escrow.CalendarMonth, BillingDays: true}
 	}
 	return p
 }

@@ -143,14 +143,14 @@ func (r *pools) begin() {
 
 func (r *pools) policy(limit int, length clock.Millis) policy.Policy {
 	p := window(limit, length)
-	p.Kind, p.Meter, p.Pool = policy.Meter, policy.FleetBudget, prefixes[0]
+	p.Overdraft = true
 	return p
 }
 
 // besideOf returns the policy of client i with a prefix.
 func (r *pools) besideOf(i, prefix int) policy.Policy {
 	p := r.policy(r.w.Limit, r.w.Length)
-	p.Name, p.Pool = besideNames[i], prefixes[prefix-1]
+	p.Name, p.Counter = besideNames[i], prefixes[prefix-1]
 	return p
 }
 
@@ -324,7 +324,7 @@ func (r *pools) take(img *fsm.Image) error {
 	r.state.policy.since, r.state.policy.forgotten = 0, 0
 	for k := range r.members {
 		p, q := &r.members[k], &img.Policies[k]
-		*p = poolMember{exists: q.Exists, deleted: q.Deleted, prefix: 1 + slices.Index(prefixes[:], q.Pool)}
+		*p = poolMember{exists: q.Exists, deleted: q.Deleted, prefix: 1 + slices.Index(prefixes[:], q.CounterName())}
 		if i := slices.IndexFunc(img.Budgets, func(b fsm.BudgetImage) bool { return b.PolicyID == q.ID }); i >= 0 {
 			p.count = newDebitCount(&img.Budgets[i])
 		}

@@ -49,7 +49,7 @@ func (r *shares) begin() {}
 
 func (r *shares) policy(limit int, length clock.Millis) policy.Policy {
 	p := window(limit, length)
-	p.Kind, p.Strategy = policy.Fair, policy.FixedWindow
+	p.Kind, p.Strategy = policy.FairShare, policy.FixedWindow
 	return p
 }
 

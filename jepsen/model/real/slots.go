@@ -85,7 +85,7 @@ func (r *slots) begin() { r.most = r.w.Limit }
 func (r *slots) policy(limit int, _ clock.Millis) policy.Policy {
 	c := concurrency.DefaultConfig() // of a limit that does not adapt
 	c.MinLimit, c.MaxLimit, c.InitialLimit, c.RTTWindow = limit, limit, limit, 1
-	return policy.Policy{Name: policyName, Kind: policy.Guarded, MaxKeys: 10, Guard: c}
+	return policy.Policy{Name: policyName, Kind: policy.Concurrency, MaxKeys: 10, Guard: c}
 }
 
 func (r *slots) changes(c change) bool { return c.delete || r.plain.changes(c) }

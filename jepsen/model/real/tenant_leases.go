@@ -64,7 +64,7 @@ func (r *tenantLeases) begin() {}
 
 func (r *tenantLeases) policy(limit int, length clock.Millis) policy.Policy {
 	p := window(limit, length)
-	p.Kind, p.Strategy = policy.Fair, policy.FixedWindow
+	p.Kind, p.Strategy = policy.FairShare, policy.FixedWindow
 	return p
 }
 

@@ -90,7 +90,7 @@ func (r *tokens) begin() {}
 
 func (r *tokens) policy(limit int, length clock.Millis) policy.Policy {
 	p := window(limit, length)
-	p.Kind, p.Meter = policy.Meter, policy.TokenBudget
+	p.Overdraft = true
 	return p
 }
 

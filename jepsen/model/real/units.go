@@ -68,7 +68,7 @@ func (r *units) begin() {
 
 func (r *units) policy(limit int, length clock.Millis) policy.Policy {
 	p := window(limit, length)
-	p.Kind, p.Strategy, p.Batch = policy.Federated, policy.FixedWindow, 1
+	p.Leasing, p.FleetLeases = policy.Leasing{ByNodes: true, Batch: 1}, true
 	return p
 }
 

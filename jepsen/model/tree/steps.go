@@ -113,11 +113,12 @@ func (s *State) bootstrap() {
 		s.lease(i, false, 0)
 	}
 	p := policy.Policy{
-		Name: thePolicy, Kind: policy.Federated, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 1, Batch: 1,
+		Name: thePolicy, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 1,
+		Leasing: policy.Leasing{ByNodes: true, Batch: 1}, FleetLeases: true,
 		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(w.Window) * tick}, RegionMinimum: w.fraction(w.Minimum),
 	}
 	if w.Plan > 0 {
-		p.Plans = policy.SizesOf(map[string]policy.Size{thePlan: {Limit: int64(w.Plan)}})
+		p.Plans = policy.Sizes{thePlan: {Limit: int64(w.Plan)}}
 	}
 	must(s.commit(root, fsm.Policies{Put: []policy.Policy{p}}).Err)
 	if w.Plan > 0 {

@@ -74,21 +74,6 @@ limiters:
     concurrency: { minLimit: "8" }
   guard-6:
     concurrency: 8
-  sizes-1:
-    strategy: gcra
-    limit: 5
-    period: 1m
-    twoTier: { sizing: eoq }
-  sizes-2:
-    strategy: fixedWindow
-    limit: 5
-    period: 1m
-    twoTier: { sizing: EOQ }
-  sizes-3:
-    strategy: fixedWindow
-    limit: 5
-    period: 1m
-    twoTier: { sizing: eoq, orderCost: 0, strandPenalty: 1e10 }
   leaky-tier:
     strategy: leakyBucket
     ratePerSec: 5

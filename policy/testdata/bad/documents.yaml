@@ -1,4 +1,4 @@
 version: 2
-limiters: {}
+policies: {}
 ---
-limiters: {}
+policies: {}

@@ -1,6 +1,5 @@
-limiters:
+policies:
   sizes:
-    strategy: fixedWindow
     limit: 10
     period: 1m
     plans:
@@ -17,15 +16,17 @@ limiters:
       window: { windows: { second: { limit: 1 } } }
       "": { limit: 5 }
     patterns: [a, b]
-  twice:
-    tokenBudget: { budget: 10, windowMs: 1000 }
-    plans: { pro: { limit: 5, budget: 6 } }
+  tenants:
+    limit: 10
+    period: 1s
+    fairShare: true
+    patterns: { gold: { limit: 5 }, tin: { weight: 0 }, iron: { weight: 1.2345 } }
   slots:
-    concurrency: { minLimit: 2, maxLimit: 2 }
+    concurrency: { limit: 2 }
     plans: { pro: { limit: 5 } }
-  blocked-slots:
-    concurrency: {}
-    blockFor: 1m
+  many-slots:
+    concurrency: { limit: 2, perKey: true }
+    plans: { pro: { limit: 1000001 } }
   only-windows:
     windows:
       second: { strategy: gcra, limit: 10, period: 1s }
@@ -36,22 +37,21 @@ limiters:
     blockFor: soon
     windows:
       a@b: { strategy: gcra, limit: 10, period: 1s }
-      leaky: { strategy: leakyBucket, ratePerSec: 1, maxQueueMs: 0 }
-      meter: { tokenBudget: { budget: 10, windowMs: 1000 } }
+      leaky: { strategy: leakyBucket, limit: 1, period: 1s, maxDelay: 0s }
+      overdraft: { limit: 10, period: 1s, overdraft: true }
       keys: { strategy: gcra, limit: 10, period: 1s, maxKeys: 5 }
       short: { limit: 10 }
+  eight-windows:
+    limit: 10
+    period: 1s
+    windows: { a: {}, b: {}, c: {}, d: {}, e: {}, f: {}, g: {}, h: {} }
   window-sizes:
     strategy: gcra
     limit: 10
     period: 1s
-    windows: { hour: { strategy: fixedWindow, limit: 100, period: 1h } }
+    windows: { hour: { limit: 100, period: 1h } }
     plans:
       typo: { windows: { huor: { limit: 1 } } }
       burst: { windows: { hour: { burst: 1 } } }
       both: { unlimited: true, windows: { hour: { limit: 1 } } }
-  federated:
-    strategy: fixedWindow
-    limit: 10
-    period: 1s
-    federated: {}
-    windows: { hour: { strategy: fixedWindow, limit: 100, period: 1h } }
+      slow: { limit: 1, burst: 1000000000 }

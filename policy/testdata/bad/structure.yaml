@@ -1,5 +1,5 @@
 version: 2
-limiters:
+policies:
   api: &api
     strategy: fixedWindow
     limit: 5
@@ -22,5 +22,5 @@ limiters:
   ? {a: b}
   : {}
   &key anchored: {}
-limiters: {}
+policies: {}
 prototype: 1

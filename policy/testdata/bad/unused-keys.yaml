@@ -17,8 +17,3 @@ limiters:
   fixed: { strategy: quota, limit: 5, resetCadence: fixed, windowMs: 5, period: 1s, offsetMinutes: 60, buckets: 3 }
   differ: { strategy: fixedWindow, limit: 5, period: 1m, windowMs: 30000 }
   differ-quota: { strategy: quota, limit: 5, resetCadence: fixed, period: 1m, periodMs: 30000 }
-  prices:
-    strategy: fixedWindow
-    limit: 5
-    period: 1m
-    twoTier: { batch: 5, orderCost: 20 }

@@ -1,7 +1,7 @@
 %YAML 1.1
 --- # what the contract's subset of YAML lacks
 version: 2
-limiters:
+policies:
     nested: {strategy: fixedWindow,
              limit: 3, period:
                30s}

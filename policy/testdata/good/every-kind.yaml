@@ -1,87 +1,97 @@
-# Every kind of policy that is served, with every key.
+# Every kind of native policy, with every key except plans, patterns and windows, which are in plans.yaml.
 version: 2
-defaults: {}
-limiters:
-  estimated:
-    distributedConcurrency: { aggregate: min, heartbeatMs: 500, onCoordinatorOutage: local-only, probeEveryMs: 60000, probeLimit: 6, probeSamples: 9 }
-  login:    { strategy: fixedWindow, limit: 5, period: 1m }
-  plain-ms: { strategy: fixedWindow, limit: 1e3, windowMs: 1500 }
-  agree:    { strategy: fixedWindow, limit: 7.0, period: "1.5 s", windowMs: 1500 }
+policies:
+  login:    { limit: 5, period: 1m, blockFor: 15m, description: "Failed logins: five a minute" }
+  plain-ms: { strategy: fixedWindow, limit: 1e3, period: 1500ms }
+  spaced:   { limit: 7.0, period: "1.5 s", shadow: true }
   monthly:
-    strategy: quota
     limit: 9007199254740991
-    resetCadence: calendar-month
-    offsetMinutes: 60   # Berlin in winter
+    period: month
+    timezone: "+01:00"   # Berlin in winter
     maxKeys: 5000
-  weekly:  { strategy: quota, limit: 10, resetCadence: calendar-week }
-  sundays: { strategy: quota, limit: 10, resetCadence: calendar-week, weekStartsOn: 0, offsetMinutes: -300 }
-  daily:   { strategy: quota, limit: 10, resetCadence: calendar-day, offsetMinutes: 840 }
+    onMaxKeys: deny
+  billed:    { limit: 10, period: month, timezone: Europe/Paris, billingDays: true }
+  weekly:    { limit: 10, period: week }
+  sundays:   { limit: 10, period: week, weekStartsOn: sunday, timezone: "-05:00" }
+  daily:     { limit: 10, period: day, timezone: "+14:00" }
+  quarterly: { limit: 10, period: quarter }
+  yearly:    { limit: 10, period: year, throttlekit: { strategy: quota } }
   fixed:
-    strategy: quota
     limit: 10
-    resetCadence: fixed
     period: 7s
     anchor: 1700000000500
-  before-1970: { strategy: quota, limit: 10, resetCadence: fixed, periodMs: 7000, anchor: -1 }
-  rolling:  { strategy: quota, limit: 0.5, resetCadence: rolling, periodMs: 1500.5, buckets: 6 }
+  before-1970: { limit: 10, period: 7000ms, anchor: -1 }
+  rolling:  { strategy: slidingWindow, limit: 0.5, period: 1500.5ms, buckets: 6 }
   "quoted: name": { strategy: 'fixedWindow', limit: 1, period: 0.25d }
   api:      { strategy: gcra, limit: 100, period: 1m, burst: 20 }
-  slow:     { strategy: gcra, limit: 0.5, periodMs: 1000, burst: 1 }
-  even:     { strategy: gcra, limit: 7, windowMs: 333.25 }
+  slow:     { strategy: gcra, limit: 0.5, period: 1h30m, burst: 1 }
+  even:     { strategy: gcra, limit: 7, period: 333.25ms }
   tenth:    { strategy: gcra, limit: 7, period: 1.005s }
-  bucket:   { strategy: tokenBucket, capacity: 10, refillPerSec: 0.1 }
-  tiny:     { strategy: tokenBucket, capacity: 1e-9, refillPerSec: 1e-8 }
-  leaky:    { strategy: leakyBucket, ratePerSec: 2.5, maxQueueMs: 1500 }
-  sliding:  { strategy: slidingWindow, limit: 8, windowMs: 60000, buckets: 6 }
+  bucket:   { strategy: tokenBucket, limit: 0.1, period: 1s, burst: 10 }
+  tiny:     { strategy: tokenBucket, limit: 1e-8, period: 1s, burst: 1e-9 }
+  leaky:    { strategy: leakyBucket, limit: 2.5, period: 1s, maxDelay: 1.5s }
+  sliding:  { strategy: slidingWindow, limit: 8, period: 1m, buckets: 6 }
   tens:     { strategy: slidingWindow, limit: 8.5, period: 1m }
   log:      { strategy: slidingWindowLog, limit: 4, period: 10s }
-  strict:   { strategy: gcra, limit: 5, period: 1s, twoTier: { mode: strict } }
-  cached:   { strategy: fixedWindow, limit: 5, period: 1s, twoTier: { mode: cached-deny } }
-  leased:   { strategy: fixedWindow, limit: 500, period: 10s, twoTier: { batch: 25 } }
+  strict:   { strategy: gcra, limit: 5, period: 1s, cacheDenials: false, leasing: never }
+  cached:   { limit: 5, period: 1s, cacheDenials: true, leasing: auto }
+  leased:   { limit: 500, period: 10s, leasing: { batch: 25 } }
   leased-2:
     strategy: tokenBucket
-    capacity: 100
-    refillPerSec: 10
+    limit: 10
+    period: 1s
+    burst: 100
     maxKeys: 7
-    twoTier:
-      mode: leased
+    leasing:
       batch: 25
       lowWater: 2.5
-      windowCoupled: true
-      returnIdleAfterMs: 30000
-  learned:  { strategy: fixedWindow, limit: 500, period: 10s, twoTier: { sizing: eoq } }
+      returnIdleAfter: 30s
+  learned:  { limit: 500, period: 10s, leasing: { sizing: eoq } }
   learned-2:
-    strategy: quota
     limit: 500
-    resetCadence: calendar-day
-    twoTier:
+    period: day
+    leasing:
       batch: 25
       sizing: eoq-predicted
       orderCost: 0.5
       strandPenalty: 10
-  global:   { strategy: fixedWindow, limit: 10000, period: 1m, federated: {} }
-  global-2: { strategy: slidingWindow, limit: 10000, windowMs: 60000, federated: { region: eu, batch: 64, prefix: "tk:fed:global" } }
-  global-3: { strategy: quota, limit: 10000, resetCadence: fixed, periodMs: 60000, federated: { batch: 1, regionMinimum: 0.25 } }
-  tokens:   { tokenBudget: { budget: 100000, windowMs: 60000 } }
-  fleet:    { fleetBudget: { budget: 100000, windowMs: 60000, maxKeys: 100, prefix: x } }
-  slots:    { concurrency: {} }
-  slots-2:  { concurrency: { minLimit: 8, maxLimit: 8 } }
+  global:   { limit: 10000, period: 1m, leasing: {}, failOpen: false, fleetLeases: true }
+  global-2:
+    limit: 10000
+    period: 1m
+    leasing: { batch: 64 }
+    failOpen: false
+    fleetLeases: true
+    throttlekit: { strategy: slidingWindow, block: federated }
+  global-3: { limit: 10000, period: 1m, leasing: { batch: 1 }, regionMinimum: 0.25 }
+  tokens:   { limit: 100000, period: 1m, overdraft: true }
+  fleet:    { limit: 100000, period: 1m, overdraft: true, maxKeys: 100, counter: x }
+  shares:   { limit: 1000, period: 1m, fairShare: true }
+  slots:    { concurrency: { limit: 512, adaptive: { min: 4 } } }
+  slots-2:  { concurrency: { limit: 8 } }
+  estimated:
+    concurrency:
+      limit: 512
+      heartbeat: 500ms
+      onOutage: local
+      adaptive: { min: 4, by: min, probeEvery: 1m, probeLimit: 6, probeSamples: 9 }
   checkout:
     strategy: gcra
     limit: 50
     period: 1s
     concurrency:
-      minLimit: 2
-      maxLimit: 1000
-      initialLimit: 10
-      algorithm: aimd
-      rttWindow: 20
-      smoothing: 0.35
-      tolerance: 1.5
-      backoffRatio: 0.75
-  shop/:
-    descriptors:
-      user: { policy: api, name: each, shadow: true }
-      user=monitor: { unlimited: true, replaces: "each, other" }
-      "path=/a%2Cb/*": { shared: true }
-      "path=/a%2Cb/*,user": { deny: 1h }
+      limit: 1000
+      adaptive:
+        min: 2
+        initial: 10
+        algorithm: aimd
+        rttWindow: 20
+        smoothing: 0.35
+        tolerance: 1.5
+        backoffRatio: 0.75
+domains:
+  shop:
+    user: { policy: api, name: each, shadow: true }
+    user=monitor: { unlimited: true, replaces: "each, other" }
+    "path=/a%2Cb/*": { shared: true }
+    "path=/a%2Cb/*,user": { deny: 1h }

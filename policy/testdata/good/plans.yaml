@@ -1,13 +1,11 @@
-# Plans, patterns and windows are full YAML even in a file of version 1.
-limiters:
+# Plans, patterns and windows, under every kind of policy that has them.
+policies:
   api:
-    strategy: quota
     limit: 1000
-    resetCadence: calendar-month
+    period: month
     plans: { pro: { limit: 100000 }, enterprise: { limit: 5000000 } }
-    patterns: { "trial:*": { limit: 100 } }
+    patterns: { "trial:*": { limit: 100 }, "10.0.0.0/8": { unlimited: true }, "2001:db8::/32": { limit: 10 } }
   search:
-    strategy: fixedWindow
     patterns:
       # A comment and an empty line.
 
@@ -26,31 +24,36 @@ limiters:
       pro: { limit: 5000, windows: { second: { limit: 50, burst: 100 }, hour: { limit: 1000 } } }
     limit: 1000
     period: 1d
-    blockFor: 900000
+    blockFor: 15m
   bucket:
     strategy: tokenBucket
-    capacity: 10
-    refillPerSec: 1
-    plans: { big: { capacity: 100 } }
+    limit: 1
+    period: 1s
+    burst: 10
+    plans: { big: { burst: 100 } }
   tokens:
-    tokenBudget: { budget: 1000, windowMs: 60000 }
-    windows: { day: { tokenBudget: { budget: 50000, windowMs: 86400000 } } }
-    plans: { pro: { budget: 2000, windows: { day: { budget: 90000 } } } }
+    limit: 1000
+    period: 1m
+    overdraft: true
+    windows: { day: { limit: 50000, period: 1d } }
+    plans: { pro: { limit: 2000, windows: { day: { limit: 90000 } } } }
   tenants:
-    fairEscrow: { limit: 1000, windowMs: 60000 }
+    limit: 1000
+    period: 1m
+    fairShare: true
     plans: { gold: { weight: 2.5 } }
   jobs:
-    concurrency: { minLimit: 2, maxLimit: 2, perKey: true }
-    plans: { pro: { maxLimit: 8 } }
+    concurrency: { limit: 2, perKey: true }
+    plans: { pro: { limit: 8 } }
   global:
-    strategy: fixedWindow
     limit: 1000
     period: 1m
-    federated: {}
+    leasing: {}
+    failOpen: false
+    fleetLeases: true
     plans: { pro: { limit: 2000 } }
   tiered:
-    strategy: fixedWindow
     limit: 1000
     period: 1m
-    twoTier: { batch: 10 }
+    leasing: { batch: 10 }
     plans: { pro: { limit: 2000 } }

@@ -24,7 +24,7 @@ func newCounter(p *policy.Policy) *Counter {
 }
 
 // LimitsOf returns the limit per period that a key without a record has, and the limit that its
-// decisions report. The two differ under gcra, whose decisions report the burst.
+// decisions report. The two differ under gcra and the buckets, whose decisions report what is admitted at once.
 func (c *Counter) LimitsOf(key string, requested policy.Requested) (perPeriod, decided int64) {
 	size := policy.Size{Limit: requested.Limit}
 	if named := cmp.Or(c.plans.Named(requested.Plan), c.patterns.Match([]byte(key))); named != nil && size.Limit == 0 {
@@ -35,8 +35,7 @@ func (c *Counter) LimitsOf(key string, requested policy.Requested) (perPeriod, d
 		return n, n
 	}
 	rate := c.Rate.Resized(size.Limit, size.Burst)
-	perPeriod = int64(cmp.Or(rate.Limit, rate.Capacity))
-	return perPeriod, cmp.Or(int64(rate.Burst), perPeriod)
+	return int64(rate.Limit), int64(rate.AtOnce())
 }
 
 // Counters holds the policies of a cluster that can count requests, by name.

@@ -55,7 +55,7 @@ type node struct {
 // and must have the Domain policy of the domain. The caller must not modify them afterwards.
 func NewTable(domain string, policies map[string]*policy.Policy) *Table {
 	name := policy.DomainName(domain)
-	t := &Table{domain: domain, root: node{rule: -1}, rules: policies[name].Rules.All(), policies: policies, generated: map[window]string{}}
+	t := &Table{domain: domain, root: node{rule: -1}, rules: policies[name].Rules, policies: policies, generated: map[window]string{}}
 	for i, r := range t.rules {
 		s := &t.root
 		for _, e := range r.Descriptor {
@@ -159,7 +159,7 @@ func (t *Table) find(d policy.Descriptor, share bool) (rule int, key string) {
 // have one for that period. Otherwise the policy is that of policy.OverrideName, which may not exist.
 func (t *Table) FindOverride(d policy.Descriptor, period escrow.Millis) (name, key string) {
 	if i, key := t.find(d, false); i >= 0 {
-		if p := t.policies[t.rules[i].Policy]; p != nil && p.Kind != policy.Fair && Period(p) == period {
+		if p := t.policies[t.rules[i].Policy]; p != nil && p.Kind != policy.FairShare && Period(p) == period {
 			return p.Name, key
 		}
 	}
@@ -174,16 +174,17 @@ func (t *Table) FindOverride(d policy.Descriptor, period escrow.Millis) (name, k
 	return name, keyOf(strings.Join(values, ","))
 }
 
-// calendarUnits maps each calendar cadence to the name of Envoy's unit.
-var calendarUnits = map[escrow.Kind]string{escrow.CalendarDay: "day", escrow.CalendarWeek: "week", escrow.CalendarMonth: "month"}
-
 // Period returns the period of p's limit as Envoy sees it, or 0 if the limit has none. A calendar
 // month is Envoy's month.
 func Period(p *policy.Policy) escrow.Millis {
 	if p.Rate.Period > 0 {
 		return escrow.Millis(p.Rate.Period)
 	}
-	if u, ok := policy.UnitNamed(calendarUnits[p.Cadence.Kind]); ok {
+	if p.Cadence.Kind == escrow.CalendarQuarter {
+		month, _ := policy.UnitNamed(escrow.CalendarMonth.String())
+		return 3 * month.Period
+	}
+	if u, ok := policy.UnitNamed(p.Cadence.Kind.String()); ok {
 		return u.Period
 	}
 	return p.Cadence.Period

@@ -44,8 +44,8 @@ func checkAssignable(p *policy.Policy) error {
 	switch {
 	case p == nil:
 		return errors.New(`the "policy" entry of the bucket ID does not name an existing policy`)
-	case !p.UsesLedger() || !p.Serves(policy.Lease):
-		return errors.New("the policy has no credits to lease: use a fixedWindow or quota policy, or use RLS")
+	case !p.HasFixedWindows() || !p.Serves(policy.Lease):
+		return errors.New("the policy has no credits to lease: use the strategy fixedWindow without a shared counter, or use RLS")
 	case !p.GrantsLeases():
 		return errors.New("the policy says leasing: never, or has windows or blockFor: use RLS")
 	case windowLength(p) < 2*time.Second:
@@ -139,7 +139,7 @@ func (s *Service) outlook(b *bucket, now instant) outlook {
 	if isUnlimited {
 		// Assigned tokens count as used if the key gets a limit again, so they must follow the demand.
 		o.limit = max(o.limit, unlimitedHeadroom*(o.localDemand+o.otherDemand))
-	} else if grant.Limit > 0 && (b.resolved.Kind == policy.Fair || b.resolved.Limit == g.policyLimit) {
+	} else if grant.Limit > 0 && (b.resolved.Kind == policy.FairShare || b.resolved.Limit == g.policyLimit) {
 		o.limit = float64(grant.Limit) // This is the key's own limit, or the tenant's share.
 	}
 	switch ends := instant(grant.Ends); {

@@ -76,7 +76,7 @@ func TestPoliciesChange(t *testing.T) {
 		between(t, "under a limit below what is used", w.run(3*time.Second), 0, 3)
 		w.change(fileOf(100_000, time.Minute))
 		between(t, "under the higher one again", w.run(3*time.Second), 240, 360)
-		w.change("limiters: {}", "p")
+		w.change("policies: {}", "p")
 		between(t, "without the policy", w.run(50*time.Second), 0, 3)
 		w.change(fileOf(100_000, time.Minute))
 		between(t, "with it again", w.run(3*time.Second), 240, 360)
@@ -105,7 +105,7 @@ func TestKeyChanges(t *testing.T) {
 
 func TestUnassignablePolicies(t *testing.T) {
 	inWorld(t, 100, time.Second, func(t *testing.T, w *world) {
-		w.change("limiters:\n  smooth: { strategy: gcra, limit: 9, period: 1m }\n  forbidden: { strategy: fixedWindow, limit: 9, " +
+		w.change("policies:\n  smooth: { strategy: gcra, limit: 9, period: 1m }\n  forbidden: { strategy: fixedWindow, limit: 9, " +
 			"period: 1m }")
 		entries := w.cluster.Index()
 		for _, name := range []string{"p", "smooth", "forbidden", "unknown", ""} {
@@ -276,7 +276,7 @@ func TestKeysWithTheirOwnLimit(t *testing.T) {
 	for size, want := range map[string]int{"{limit: 5000}": 5000, "{unlimited: true}": 11_000} {
 		inWorld(t, 20, time.Minute, func(t *testing.T, w *world) {
 			w.limit = 100_000
-			w.change("version: 2\nlimiters: {p: {strategy: fixedWindow, limit: 20, period: 1m, patterns: {'*': " + size + "}}}")
+			w.change("version: 2\npolicies: {p: {strategy: fixedWindow, limit: 20, period: 1m, patterns: {'*': " + size + "}}}")
 			w.envoy(100)
 			w.envoy(100)
 			w.run(time.Minute)

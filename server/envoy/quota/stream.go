@@ -309,7 +309,7 @@ func (st *stream) resolvePolicy(b *bucket) {
 		st.warnUnassigned(b.policy, err)
 		p = nil
 	}
-	same := p == b.resolved || p != nil && b.resolved != nil && *p == *b.resolved
+	same := p == b.resolved || p != nil && b.resolved != nil && p.Equal(*b.resolved)
 	b.resolved = p
 	if changes := b.shared.changes.Load(); changes != b.seenChanges {
 		same, b.seenChanges, b.recallEnd = false, changes, st.now()+time.Duration(escrow.RecallTimeout)*time.Millisecond

@@ -47,7 +47,7 @@ type node struct {
 }
 
 func fileOf(limit int, length time.Duration) string {
-	return fmt.Sprintf("limiters:\n  p: { strategy: fixedWindow, limit: %d, period: %d }\n", limit, length.Milliseconds())
+	return fmt.Sprintf("policies:\n  p: { strategy: fixedWindow, limit: %d, period: %dms }\n", limit, length.Milliseconds())
 }
 
 // inWorld runs f, and then checks G7.

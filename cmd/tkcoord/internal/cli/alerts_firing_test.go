@@ -33,13 +33,13 @@ import (
 )
 
 const watchedPolicies = `version: 2
-limiters:
-  api: {strategy: quota, limit: 100000000, resetCadence: fixed, period: 365d}
+policies:
+  api: {limit: 100000000, period: 365d}
   tight: {strategy: gcra, limit: 1, period: 1h}
-  few: {strategy: quota, limit: 100, resetCadence: fixed, period: 365d, maxKeys: 4}
+  few: {limit: 100, period: 365d, maxKeys: 4}
   trial: {strategy: gcra, limit: 1, period: 1h, shadow: true}
-  tenants: {fairEscrow: {limit: 100, windowMs: 60000}}
-  jobs: {concurrency: {minLimit: 4, maxLimit: 4}}
+  tenants: {limit: 100, period: 1m, fairShare: true}
+  jobs: {concurrency: {limit: 4}}
 `
 
 // A real Prometheus scrapes a cluster whose nodes are restarted one by one. No alert may fire.

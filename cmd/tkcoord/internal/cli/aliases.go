@@ -81,9 +81,9 @@ func (o *devOptions) applyContractFlags(flags *pflag.FlagSet) string {
 	return ""
 }
 
-// policyFilePattern matches the key "limiters", which every policy file has and no settings file
-// has.
-var policyFilePattern = regexp.MustCompile(`\blimiters["']?\s*:`)
+// policyFilePattern matches the key that a policy file has, in the native format or in ThrottleKit's. No
+// settings file has either.
+var policyFilePattern = regexp.MustCompile(`(?m)(?:^|[\s{,])["']?(?:policies|limiters)["']?\s*:`)
 
 // errPoliciesAsSettings returns the error for a policy file that was passed to tkcoord serve
 // --config, which is how the ThrottleKit server takes its policies.

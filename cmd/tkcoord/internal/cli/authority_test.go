@@ -29,7 +29,7 @@ func TestChangeOfAuthority(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts processes")
 	}
-	c := startChildren(t, []string{"a", "b", "c"}, "version: 2\nlimiters:\n  p: {strategy: fixedWindow, limit: 1000000000, period: 1h}\n")
+	c := startChildren(t, []string{"a", "b", "c"}, "version: 2\npolicies:\n  p: {strategy: fixedWindow, limit: 1000000000, period: 1h}\n")
 	old, next := t.TempDir(), t.TempDir()
 	before := pki.Files{Cert: filepath.Join(old, "c.pem"), Key: filepath.Join(old, "k.pem"), CA: filepath.Join(old, "ca.pem")}
 	replaceFile(t, before.Cert, c.tls.Cert)

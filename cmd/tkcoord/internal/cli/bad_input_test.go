@@ -21,8 +21,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-const badInputPolicies = `version: 1
-limiters:
+const badInputPolicies = `version: 2
+policies:
   api: {strategy: fixedWindow, limit: 100, period: 7d}
   few: {strategy: fixedWindow, limit: 100, period: 7d, maxKeys: 1}
 `

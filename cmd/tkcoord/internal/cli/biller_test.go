@@ -22,7 +22,7 @@ type biller struct {
 const (
 	billLanes  = 24 // each has its own key, because a meter sends one request at a time per key
 	billBudget = 1_000_000_000
-	billPolicy = "  bill:\n    tokenBudget: {budget: 1000000000, windowMs: 31536000000}\n"
+	billPolicy = "  bill:\n    limit: 1000000000\n    period: 365d\n    overdraft: true\n"
 )
 
 func newBiller(t testing.TB, c *children, count *admissions) *biller {

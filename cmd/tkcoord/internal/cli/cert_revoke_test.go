@@ -55,7 +55,7 @@ func TestRevokedNodeLeavesTheCluster(t *testing.T) {
 	if testing.Short() {
 		t.Skip("starts processes")
 	}
-	c := startChildren(t, []string{"a", "b", "c"}, "version: 2\nlimiters:\n  p: {strategy: fixedWindow, limit: 1000, period: 1h}\n")
+	c := startChildren(t, []string{"a", "b", "c"}, "version: 2\npolicies:\n  p: {strategy: fixedWindow, limit: 1000, period: 1h}\n")
 	revoked := c.named(t, newAdmins(t, c).leader(t))
 	other := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != revoked })]
 	ask := func(args ...string) result {

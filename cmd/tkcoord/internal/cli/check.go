@@ -35,8 +35,8 @@ counts against the limit.
 
 With several policies, the request is charged to all of them or to none. BOUND
 BY names the policy that denied the request, or else the one with the least
-capacity left. A token budget can be one of several policies: it allows the
-request if any tokens are left, and counts the whole cost.
+capacity left. A policy with overdraft allows the request if any of its limit is
+left, and counts the whole cost.
 
 With --local, the command acts as an edge of the SDK: the cluster decides the
 first requests, and the command then leases credits if the key is busy and its

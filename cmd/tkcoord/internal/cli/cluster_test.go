@@ -22,7 +22,7 @@ import (
 const noon clock.Millis = 1_785_585_600_000
 
 const onePolicy = `version: 2
-limiters:
+policies:
   api:
     strategy: fixedWindow
     limit: 100
@@ -30,15 +30,14 @@ limiters:
 `
 
 const twoPolicies = `version: 2
-limiters:
+policies:
   api:
     strategy: fixedWindow
     limit: 200
     period: 1m
   exports:
-    strategy: quota
     limit: 10
-    resetCadence: calendar-day
+    period: day
 `
 
 // A testCluster is a set of loopback nodes that share one fake cluster, so that the output of

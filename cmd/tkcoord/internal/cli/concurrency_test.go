@@ -22,7 +22,7 @@ func (n *testNode) GetOccupancy(_ context.Context, req *tkcoordv1.GetOccupancyRe
 }
 
 func TestConcurrency(t *testing.T) {
-	c := startCluster(t, 2).withPolicies("version: 2\nlimiters:\n  db: { concurrency: { minLimit: 40, maxLimit: 40 } }\n")
+	c := startCluster(t, 2).withPolicies("version: 2\npolicies:\n  db: { concurrency: { limit: 40 } }\n")
 	report := func(edge string, seq uint64, u share.Report) {
 		c.must(&fsm.Exchange{
 			EdgeID: edge, Incarnation: 1, Seq: seq, ConcurrencyReports: []fsm.ConcurrencyReport{{Policy: "db", Report: u}},

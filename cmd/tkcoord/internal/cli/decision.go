@@ -236,12 +236,12 @@ least one more unit becomes available, and when the full limit is available.`,
 
 func newDebitCommand(a *cli) *cobra.Command {
 	n, plan := int64(1), ""
-	cmd := newPolicyKeyCommand(a, "debit POLICY KEY", "Charge used tokens to a token budget",
-		`Charge tokens that were already used to the budget of a tokenBudget or
-fleetBudget policy. A debit is allowed as long as any budget is left, and the
-debit that crosses the limit is counted in full.
+	cmd := newPolicyKeyCommand(a, "debit POLICY KEY", "Charge tokens that were already used",
+		`Charge tokens that were already used to a limit. A debit is allowed as long as
+any of the limit is left, and the debit that crosses the limit is counted in
+full.
 
-The exit code is 0 if the debit was counted, and 3 if the budget was already
+The exit code is 0 if the debit was counted, and 3 if the limit was already
 exhausted.`,
 		`  tkcoord debit tokens tenant-3 -n 1500
   tkcoord debit tokens tenant-3 -n 1500 >/dev/null || echo "budget is used up"`,

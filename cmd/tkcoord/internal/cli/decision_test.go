@@ -11,19 +11,23 @@ import (
 )
 
 // tryPolicies has a policy of each kind that the commands can query.
-const tryPolicies = `version: 1
-limiters:
+const tryPolicies = `version: 2
+policies:
   api: { strategy: fixedWindow, limit: 3, period: 1h }
-  bucket: { strategy: tokenBucket, capacity: 4, refillPerSec: 0.001 }
+  bucket: { strategy: tokenBucket, burst: 4, limit: 0.001, period: 1s }
   tokens:
-    tokenBudget: { budget: 100, windowMs: 3600000 }
+    limit: 100
+    period: 1h
+    overdraft: true
   slots:
-    concurrency: { minLimit: 1, maxLimit: 1 }
+    concurrency: { limit: 1 }
   global:
     strategy: fixedWindow
     limit: 10
     period: 1h
-    federated: { batch: 1 }
+    leasing: { batch: 1 }
+    fleetLeases: true
+    failOpen: false
 `
 
 // on runs a command line against all nodes of the cluster.

@@ -122,7 +122,7 @@ func runDemo(ctx context.Context, o *demoOptions, c *devCluster, policies []poli
 // credits edges can lease in fixed windows. The demo compares the admissions of each window with the limit.
 func demoPolicy(name string, policies []policy.Policy) (policy.Policy, error) {
 	for _, p := range policies {
-		requests := p.GrantsLeases() && p.Rate.Name == "" && p.Kind != policy.Meter
+		requests := p.GrantsLeases() && p.HasFixedWindows() && !p.Overdraft
 		switch {
 		case p.Name == name && !requests:
 			return policy.Policy{}, fmt.Errorf("--demo-policy: %q is %s, want a policy whose credits edges can lease in fixed windows",

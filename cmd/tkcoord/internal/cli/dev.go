@@ -21,7 +21,7 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-//go:embed samples.throttlekit.yaml
+//go:embed samples.yaml
 var samplePolicies []byte
 
 // devOptions are the settings of a development cluster.
@@ -178,7 +178,7 @@ func (o *devOptions) initialPolicies(ctx context.Context, a *cli) ([]policy.Poli
 	if len(o.regions.names) > 0 {
 		samples = regionSamples
 	}
-	f, err := policy.Parse("samples.throttlekit.yaml", samples)
+	f, err := policy.Parse("samples.yaml", samples)
 	if err != nil {
 		return nil, fmt.Errorf("sample policies: %w", err)
 	}
@@ -234,15 +234,15 @@ func suggestions(policies []policy.Policy, program, addr string) string {
 	}
 	var b strings.Builder
 	for _, s := range []struct {
-		text string
-		op   policy.Operation
+		text  string
+		suits func(*policy.Policy) bool
 	}{
-		{"check %s ann", policy.Check},
-		{"debit %s ann -n 1500", policy.Debit},
-		{"admit %s ann --hold 5s", policy.Admit},
+		{"check %s ann", func(p *policy.Policy) bool { return p.Serves(policy.Check) && !p.Overdraft }},
+		{"debit %s ann -n 1500", func(p *policy.Policy) bool { return p.Serves(policy.Debit) && p.Overdraft }},
+		{"admit %s ann --hold 5s", func(p *policy.Policy) bool { return p.Serves(policy.Admit) }},
 	} {
 		for i := range policies {
-			if policies[i].Serves(s.op) {
+			if s.suits(&policies[i]) {
 				fmt.Fprintf(&b, "  %s "+s.text+"%s\n", program, policies[i].Name, where)
 				break
 			}
@@ -268,7 +268,7 @@ func (c *devCluster) consoleLines() string {
 // policy that supports checks, or gets the status if there is no such policy.
 func curlSuggestion(policies []policy.Policy, url string) string {
 	for i := range policies {
-		if policies[i].Serves(policy.Check) {
+		if policies[i].Serves(policy.Charge) {
 			name, _ := json.Marshal(policies[i].Name) // Every string can be encoded.
 			quoted := strings.ReplaceAll(string(name), "'", `\u0027`)
 			return fmt.Sprintf("  curl %s/v1/check -d '{\"policy\": %s, \"key\": \"ann\"}'\n", url, quoted)

@@ -18,7 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-//go:embed regions.throttlekit.yaml
+//go:embed regions.yaml
 var regionSamples []byte
 
 // devRegionOptions are the settings of the regions below a development cluster.

@@ -154,7 +154,7 @@ func (b *block) checkPolicies() error {
 	var errs []error
 	for _, p := range f.Policies {
 		for _, s := range samples.Policies {
-			if s.Name == p.Name && s != p {
+			if s.Name == p.Name && !s.Equal(p) {
 				errs = append(errs,
 					fmt.Errorf("%s: policy %s is %s, and among the samples of dev %s",
 						b, p.Name, policytext.Describe(&p), policytext.Describe(&s)))
@@ -182,8 +182,8 @@ func TestMistakesInDocuments(t *testing.T) {
 		"an output":      r.compare(&block{text: "tkcoord: policy plan: --flie ...\n"}),
 		"a program":      (&block{text: "package main\n", directives: directives{source: "examples/web/main.go"}}).sameAsProgram(),
 		"an excerpt":     (&block{text: "e.Close()\n", directives: directives{source: "part of examples/web/main.go"}}).sameAsProgram(),
-		"a policy":       (&block{text: "version: 2\nlimiters:\n  x: { strategy: fixedWidnow, limit: 1, period: 1s }\n"}).checkPolicies(),
-		"another sample": (&block{text: "version: 2\nlimiters:\n  api: { strategy: fixedWindow, limit: 1, period: 1s }\n"}).checkPolicies(),
+		"a policy":       (&block{text: "version: 2\npolicies:\n  x: { strategy: fixedWidnow, limit: 1, period: 1s }\n"}).checkPolicies(),
+		"another sample": (&block{text: "version: 2\npolicies:\n  api: { strategy: fixedWindow, limit: 1, period: 1s }\n"}).checkPolicies(),
 	} {
 		if err == nil {
 			t.Errorf("%s is wrong and was not found", what)

@@ -34,10 +34,10 @@ import (
 const tightLimit = 60
 
 func failoverPolicies() string {
-	return fmt.Sprintf(`version: 1
-limiters:
+	return fmt.Sprintf(`version: 2
+policies:
   tight: {strategy: fixedWindow, limit: %d, period: 500ms}
-  long: {strategy: quota, limit: 100000000, resetCadence: fixed, period: 1d, anchor: %d}
+  long: {limit: 100000000, period: 1d, anchor: %d}
 %s`, tightLimit, time.Now().Add(-time.Hour).UnixMilli()%86_400_000, billPolicy)
 }
 

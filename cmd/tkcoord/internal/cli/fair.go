@@ -16,8 +16,8 @@ func newFairCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "fair POLICY",
 		GroupID: groupPolicies,
-		Short:   "Show how tenants share the budget of a fairEscrow policy",
-		Long: `Show how the tenants of a fairEscrow policy share its budget in the current
+		Short:   "Show how tenants divide the budget of a fair share",
+		Long: `Show how the tenants of a policy with fairShare divide its budget in the current
 window.
 
   GUARANTEED  the tenant's share of the budget, according to its weight

@@ -23,8 +23,8 @@ func (n *testNode) GetShares(_ context.Context, req *tkcoordv1.GetSharesRequest)
 
 func TestFair(t *testing.T) {
 	c := startCluster(t, 2).withPolicies(`version: 2
-limiters:
-  tenants: { fairEscrow: { limit: 90, windowMs: 60000, weights: { gold: 3 } }, patterns: { "trial-*": { weight: 0.5 } } }
+policies:
+  tenants: { limit: 90, period: 1m, fairShare: true, patterns: { gold: { weight: 3 }, "trial-*": { weight: 0.5 } } }
 `)
 	check := func(cost int64, tenants ...string) { c.must(fsm.NewCheck("tenants", cost, tenants...)) }
 	check(2, "gold", "silver", "trial-7")

@@ -10,8 +10,8 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-const fullDiskPolicies = `version: 1
-limiters:
+const fullDiskPolicies = `version: 2
+policies:
   p: {strategy: fixedWindow, limit: 1000, period: 1h}
 `
 

@@ -14,12 +14,12 @@ import (
 func TestKeyJSONAgreesWithHTTP(t *testing.T) {
 	t.Parallel()
 	c := startAtMidday(t, 1, `version: 2
-limiters:
+policies:
   calls:
-    {strategy: quota, limit: 10, resetCadence: calendar-day, plans: {pro: {limit: 20}}, patterns: {"b*": {limit: 2}},
-     windows: {month: {strategy: quota, limit: 50, resetCadence: calendar-month}}}
+    {limit: 10, period: day, plans: {pro: {limit: 20}}, patterns: {"b*": {limit: 2}},
+     windows: {month: {limit: 50, period: month}}}
   trial: {strategy: gcra, limit: 2, period: 3000d, shadow: true}
-  slots: {concurrency: {minLimit: 2, maxLimit: 2, perKey: true}}
+  slots: {concurrency: {limit: 2, perKey: true}}
 `)
 	on := func(command string) result {
 		return tkcoord(t, append(strings.Fields(command), "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")...)

@@ -20,9 +20,9 @@ import (
 var manyRecords = flag.Int("records", 0, "run TestManyKeyRecords with this number of key records")
 
 const keyPolicies = `version: 2
-limiters:
-  reports: {strategy: quota, limit: 10, resetCadence: calendar-month, plans: {pro: {limit: 100}}}
-  copy: {strategy: quota, limit: 10, resetCadence: calendar-month, plans: {pro: {limit: 100}}}
+policies:
+  reports: {limit: 10, period: month, plans: {pro: {limit: 100}}}
+  copy: {limit: 10, period: month, plans: {pro: {limit: 100}}}
   traffic: {strategy: fixedWindow, limit: 100000000, period: 1m}
   strict: {strategy: gcra, limit: 100000000, period: 1m}
 `
@@ -228,7 +228,7 @@ func TestManyKeyRecords(t *testing.T) {
 func TestKeyGetShowsWindowsAndBlock(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, `version: 2
-limiters:
+policies:
   login: {strategy: gcra, limit: 9, period: 24h, blockFor: 15m, windows: {hour: {strategy: slidingWindowLog, limit: 1, period: 1h}}}
 `)
 	on := func(args ...string) result {

@@ -18,10 +18,10 @@ import (
 )
 
 const lockPolicies = `version: 2
-limiters:
-  deploy: { concurrency: { minLimit: 1, maxLimit: 1 } }
-  jobs:   { concurrency: { minLimit: 3, maxLimit: 3 } }
-  locks:  { concurrency: { minLimit: 1, maxLimit: 1, perKey: true } }
+policies:
+  deploy: { concurrency: { limit: 1 } }
+  jobs:   { concurrency: { limit: 3 } }
+  locks:  { concurrency: { limit: 1, perKey: true } }
   api:    { strategy: gcra, limit: 5, period: 1s }
 `
 

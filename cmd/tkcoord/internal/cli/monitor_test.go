@@ -19,15 +19,19 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-const observedPolicies = `version: 1
-limiters:
+const observedPolicies = `version: 2
+policies:
   api: {strategy: fixedWindow, limit: 4, period: 720h}
   jobs:
-    concurrency: {minLimit: 1, maxLimit: 1}
+    concurrency: {limit: 1}
   tokens:
-    tokenBudget: {budget: 1000, windowMs: 3600000}
+    limit: 1000
+    period: 1h
+    overdraft: true
   tenants:
-    fairEscrow: {limit: 10, windowMs: 3600000}
+    limit: 10
+    period: 1h
+    fairShare: true
 `
 
 func (c *realCluster) rateLimiter(i int) throttlekitv1.RateLimiterClient {

@@ -24,6 +24,7 @@ func newPolicyCommand(a *cli) *cobra.Command {
 		newPolicyEnforceCommand(a),
 		newPolicyReopenCommand(a),
 		newPolicyMatchCommand(a),
+		newPolicyConvertCommand(a),
 	)
 	cmd.GroupID = groupPolicies
 	cmd.Example = `  tkcoord policy get > limits.yaml

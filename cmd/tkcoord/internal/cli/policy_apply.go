@@ -30,8 +30,8 @@ Policies that are not in the file are kept unless --prune is given.
 
 ` + localHelp + `
 
-Keys in the file that are unknown or have no effect cause warnings. In files of
-version 2, or with --strict, they are errors, and nothing is applied.`,
+A key that is unknown or has no effect is an error. In a file of ThrottleKit, it
+causes only a warning, unless --strict is given.`,
 		Example: `  tkcoord policy apply -f limits.yaml
   tkcoord policy apply -f limits.yaml --prune --yes
   tkcoord policy apply -f limits.yaml -f policies.d

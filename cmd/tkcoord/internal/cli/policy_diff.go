@@ -89,7 +89,7 @@ func selectPolicies(names []string, before, after []policy.Policy) (selected fun
 			continue
 		}
 		found[p.Name] = true
-		for _, r := range p.Rules.All() {
+		for _, r := range p.Rules {
 			if r.HasGeneratedPolicy(p.Name) {
 				found[r.Policy] = true
 			}

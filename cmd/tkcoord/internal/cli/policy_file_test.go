@@ -10,12 +10,14 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/policy"
+
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // limiterFile returns a policy file that defines the named policies, the first in line 3.
 func limiterFile(names ...string) string {
 	var b strings.Builder
-	b.WriteString("version: 2\nlimiters:\n")
+	b.WriteString("version: 2\npolicies:\n")
 	for _, name := range names {
 		fmt.Fprintf(&b, "  %s: {strategy: gcra, limit: 5, period: 1s}\n", name)
 	}
@@ -50,7 +52,7 @@ func TestReadPolicyFiles(t *testing.T) {
 		"a.yaml": limiterFile("a"), "b,c.yaml": limiterFile("b"), "again.yaml": limiterFile("z", "a"), "many.yaml": limiterFile(many...),
 		"shop.yaml": shopDomain, "shop2.yaml": "# A comment.\n" + shopDomain, "rule.yaml": limiterFile("shop/user"),
 		"bad/1.yaml": limiterFile("x") + "  y: 1\n", "bad/2.yaml": shopDomain + "typo: 1\n",
-		"dir/1.yml": limiterFile("one"), "dir/2.json": `{"limiters": {"two": {"strategy": "gcra", "limit": 5, "period": "1s"}}}`,
+		"dir/1.yml": limiterFile("one"), "dir/2.json": `{"policies": {"two": {"strategy": "gcra", "limit": 5, "period": "1s"}}}`,
 		"dir/.throttlekit.yaml": limiterFile("dot"), "dir/.#1.yml": "-> nowhere",
 		"mixed/1.yaml": limiterFile("one"), "mixed/2.yaml.bak": "", "mixed/sub/3.yaml": limiterFile("three"),
 		"mount/..2026_01_01/a.yaml": limiterFile("old"), "mount/..2026_01_02/a.yaml": limiterFile("new"),
@@ -108,7 +110,8 @@ func TestPolicyApplySeveralFiles(t *testing.T) {
 	c.on("policy", "apply", "-f", "a.yaml", "-f", "dir", "--prune", "--yes").wants(t, exitDone, "")
 	c.on("policy", "plan", "-f", "a.yaml", "-f", "dir", "--prune", "--detailed-exitcode").wants(t, exitDone, "")
 	got := parse(t, c.on("policy", "get").stdout)
-	if version := c.fake.Machine().PolicyVersion(); version != 2 || !slices.Equal(got, parse(t, limiterFile("a", "b", "c"))) {
+	if version := c.fake.Machine().PolicyVersion(); version != 2 ||
+		!slices.EqualFunc(got, parse(t, limiterFile("a", "b", "c")), policy.Policy.Equal) {
 		t.Errorf("got version %d with %v, want a, b and c after one change", version, got)
 	}
 }

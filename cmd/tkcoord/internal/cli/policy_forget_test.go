@@ -20,7 +20,7 @@ func TestForgetUsage(t *testing.T) {
 	t.Parallel()
 	const right = "api: {strategy: fixedWindow, limit: 10, period: 3650d}"
 	const mistaken = "api: {strategy: fixedWindow, limit: 10, period: 3600d}"
-	c := startReal(t, 1, "version: 2\nlimiters: {"+right+"}")
+	c := startReal(t, 1, "version: 2\npolicies: {"+right+"}")
 	c.on("check", "api", "ann", "--cost", "7").wants(t, exitDone, "")
 	c.on("check", "api", "bob").wants(t, exitDone, "")
 	c.on("key", "block", "api", "mallory").wants(t, exitDone, "")
@@ -50,7 +50,7 @@ func TestForgetUsageNamesPolicies(t *testing.T) {
 	const window = "strategy: fixedWindow, limit: 10, period: 3650d"
 	const before = "api: {" + window + ", windows: {long: {" + window + "}}}, api2: {" + window + "}, 'a,b': {" + window + "}"
 	after := strings.ReplaceAll(before, "3650d", "3600d")
-	c := startReal(t, 1, "version: 2\nlimiters: {"+before+"}")
+	c := startReal(t, 1, "version: 2\npolicies: {"+before+"}")
 	spendAll := func(want int) {
 		t.Helper()
 		for _, name := range []string{"api", "api2", "a,b"} {

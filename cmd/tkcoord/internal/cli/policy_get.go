@@ -21,13 +21,14 @@ func newPolicyGetCommand(a *cli) *cobra.Command {
 		Short: "Print policies as a file, or with their counters",
 		Long: `Print the named policies, or all policies.
 
-By default the output is a YAML policy file, which 'tkcoord policy apply'
-accepts. With --counters it is a table of each policy's counters. KEYS, OUT
+By default the output is a YAML policy file in tkcoord's own format, which
+'tkcoord policy apply' accepts.
+
+With --counters the output is a table of each policy's counters. KEYS, OUT
 (outstanding credits) and USED are sums over the policy's live windows. USED
 TOTAL and REFUSED count from the policy's creation. WORST is the highest usage
-of any window minus its limit, and never exceeds 0. For a tokenBucket, LIMIT and
-WINDOW show the capacity and the refill rate. For a policy that limits only
-concurrency, LIMIT shows the slots. -o json has more counters.
+of any window minus its limit, and never exceeds 0. For a policy that limits
+only concurrency, LIMIT shows the slots. -o json has more counters.
 
 In a region, a comment at the top names the policies that belong to the root.
 

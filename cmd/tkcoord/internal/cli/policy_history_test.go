@@ -32,7 +32,7 @@ func gcraLimit(name string, limit int) string {
 
 func TestPolicyHistoryAndRollback(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 1, "version: 2\nlimiters: {"+gcraLimit("a", 5)+gcraLimit("b", 5)+"}")
+	c := startReal(t, 1, "version: 2\npolicies: {"+gcraLimit("a", 5)+gcraLimit("b", 5)+"}")
 	first := c.must("policy", "get")
 	c.applyText(t, gcraLimit("a", 6)+gcraLimit("c", 5), "--prune", "--yes", "-m", "raise a").wants(t, exitDone, "")
 	second := c.must("policy", "get")
@@ -96,7 +96,7 @@ func TestRollbackOfADomain(t *testing.T) {
 
 func TestHistoryInARegion(t *testing.T) {
 	t.Parallel()
-	root := startReal(t, 1, "version: 2\nlimiters: {"+gcraLimit("global", 5)+"}")
+	root := startReal(t, 1, "version: 2\npolicies: {"+gcraLimit("global", 5)+"}")
 	eu := root.withRegions("eu")[0]
 	eu.awaitOutput(t, "copied from the root + add global", "policy", "history")
 	eu.applyText(t, gcraLimit("own", 5), "--local").wants(t, exitDone, "")
@@ -109,13 +109,13 @@ func TestHistoryInARegion(t *testing.T) {
 	eu.on("policy", "diff", "2").wantsOutput(t, exitNo,
 		"~ update global\n    limit: 5 -> 7\nfrom version 2 to version 5: 0 added, 1 updated, 0 deleted\n")
 	// The root's policies are no drift in a region.
-	eu.must("policy", "diff", "-f", fileOf(t, "eu.yaml", "version: 2\nlimiters: {"+gcraLimit("own", 5)+"}"))
+	eu.must("policy", "diff", "-f", fileOf(t, "eu.yaml", "version: 2\npolicies: {"+gcraLimit("own", 5)+"}"))
 }
 
 func TestDirectoryAsTheWholeTruth(t *testing.T) {
 	c := startCluster(t, 1).withPolicies(limiterFile("a", "manual"))
 	chdirToTree(t, map[string]string{
-		"dir/a.yaml": limiterFile("a"), "dir/team/b.yaml": limiterFile("b"), "none/a.yaml": "version: 2\nlimiters: {}\n",
+		"dir/a.yaml": limiterFile("a"), "dir/team/b.yaml": limiterFile("b"), "none/a.yaml": "version: 2\npolicies: {}\n",
 		"truncated/a.yaml": limiterFile("a"), "truncated/b.yaml": "",
 	})
 	c.on("policy", "diff", "-f", "dir").wants(t, exitNo, "")

@@ -32,7 +32,7 @@ func (f *planFlags) register(cmd *cobra.Command) {
 
 // registerStrict defines the flag that turns warnings about a policy file into errors.
 func registerStrict(f *pflag.FlagSet, name string, strict *bool) {
-	f.BoolVar(strict, name, false, "reject keys in the policy file that are unknown or have no effect, as in files of version 2")
+	f.BoolVar(strict, name, false, "in files of ThrottleKit too, reject keys that are unknown or have no effect")
 }
 
 func newPolicyPlanCommand(a *cli) *cobra.Command {
@@ -48,8 +48,8 @@ func newPolicyPlanCommand(a *cli) *cobra.Command {
 
 ` + localHelp + `
 
-Keys in the file that are unknown or have no effect cause warnings. In files of
-version 2, or with --strict, they are errors, and the file is rejected.
+A key that is unknown or has no effect is an error. In a file of ThrottleKit, it
+causes only a warning, unless --strict is given.
 
 With --detailed-exitcode, the exit code is 3 if the plan has changes and 0 if it
 has none. Without that flag, it is 0 in both cases.

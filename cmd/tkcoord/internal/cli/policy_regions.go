@@ -129,7 +129,7 @@ func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 			c.Notes = append(c.Notes,
 				fmt.Sprintf("warning: the guaranteed minimums of %d regions exceed the limit: the last regions get less", len(regions)))
 		}
-		if !q.ServedFromEscrow(policy.Check) && !q.ServedFromEscrow(policy.Debit) {
+		if !q.ServedFromEscrow(policy.Charge) {
 			continue
 		}
 		if length := int64(q.Cadence.Period); length > 0 && length < minWindowRoundTrips*far.RoundTripMs {

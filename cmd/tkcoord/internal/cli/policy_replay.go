@@ -157,7 +157,7 @@ func checkMappedPolicies(m *trafficlog.Mapping, changes []policy.Change) error {
 			p = &changes[i].New
 		}
 		if !p.Serves(policy.Charge) {
-			return fmt.Errorf("--replay-policy: %q cannot be replayed, because it is not a rate limit, a quota or a token budget", p.Name)
+			return fmt.Errorf("--replay-policy: %q cannot be replayed, because it is not a limit or a fair share", p.Name)
 		}
 	}
 	return nil

@@ -43,7 +43,7 @@ func newReplayResult(report *replay.Report, cfg replay.Config, f *replayFlags) *
 		}
 	}
 	hasPatterns := slices.ContainsFunc(cfg.Changes, func(c policy.Change) bool {
-		return c.Old.Patterns != "" || c.New.Patterns != ""
+		return len(c.Old.Patterns) > 0 || len(c.New.Patterns) > 0
 	})
 	note(true, "both runs start from empty counts, so a limit whose period is longer than the log denies more in reality")
 	note(len(f.against) > 0, "key records are not applied, because --against reads no cluster")

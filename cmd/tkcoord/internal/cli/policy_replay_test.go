@@ -11,7 +11,7 @@ import (
 )
 
 func hourlyLimit(n int) string {
-	return fmt.Sprintf("version: 2\nlimiters:\n  api: {strategy: fixedWindow, limit: %d, period: 1h}\n", n)
+	return fmt.Sprintf("version: 2\npolicies:\n  api: {strategy: fixedWindow, limit: %d, period: 1h}\n", n)
 }
 
 // accessLines returns n lines of nginx's log for a user.

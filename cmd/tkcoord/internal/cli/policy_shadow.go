@@ -79,7 +79,7 @@ func setShadow(all []policy.Policy, name string, shadow bool) error {
 	}
 	for i := range all {
 		p := &all[i]
-		windows := p.Windows.All()
+		windows := slices.Clone(p.Windows)
 		window, ok := strings.CutPrefix(name, p.Name+policy.WindowSeparator)
 		n := slices.IndexFunc(windows, func(w policy.Policy) bool { return w.Name == window })
 		switch {
@@ -89,7 +89,7 @@ func setShadow(all []policy.Policy, name string, shadow bool) error {
 			return fmt.Errorf("the window %q cannot be enforced while its policy %q is in shadow mode", name, p.Name)
 		}
 		windows[n].Shadow = shadow
-		p.Windows = policy.WindowsOf(windows)
+		p.Windows = windows
 		return nil
 	}
 	return hint(fmt.Errorf("no policy or window is named %q", name), "tkcoord policy get --counters lists the policies")

@@ -10,9 +10,9 @@ func TestPolicyShadowAndEnforce(t *testing.T) {
 	t.Parallel()
 	c := startReal(t, 1, `
 version: 2
-limiters:
+policies:
   api: {strategy: gcra, limit: 1, period: 100h, windows: {trial: {strategy: gcra, limit: 1, period: 100h}}}
-  shop/: {descriptors: {user: {policy: api}}}
+domains: {shop: {user: {policy: api}}}
 `)
 	run := func(exit int, want, args string) {
 		t.Helper()

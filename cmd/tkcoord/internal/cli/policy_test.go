@@ -71,7 +71,7 @@ func TestPolicyPlan(t *testing.T) {
 	})
 	t.Run("a file of the contract", func(t *testing.T) {
 		file := fileOf(t, "contract.yaml",
-			strings.ReplaceAll(onePolicy, "version: 2", "version: 1\ncapture: {enabled: true}")+"    brust: 5\n")
+			"version: 1\ncapture: {enabled: true}\nlimiters:\n  api:\n    strategy: gcra\n    limit: 5\n    period: 1s\n    brust: 5\n")
 		r := c.on("policy", "plan", "-f", file)
 		r.wants(t, exitDone, `warning: /.*/contract.yaml:2: config.capture: has no effect here: see tkcoord policy plan --replay\n`+
 			`warning: /.*/contract.yaml:8: config.limiters\[api\].brust: got an unknown key: did you mean burst\?\n`)

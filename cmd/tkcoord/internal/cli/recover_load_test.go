@@ -17,11 +17,11 @@ import (
 const scarceLimit = 600
 
 func recoveredPolicies() string {
-	return fmt.Sprintf(`version: 1
-limiters:
+	return fmt.Sprintf(`version: 2
+policies:
   tight: {strategy: fixedWindow, limit: %d, period: 500ms}
-  scarce: {strategy: quota, limit: %d, resetCadence: fixed, period: 1d, anchor: %[3]d}
-  ample: {strategy: quota, limit: 1000000, resetCadence: fixed, period: 1d, anchor: %[3]d}
+  scarce: {limit: %d, period: 1d, anchor: %[3]d}
+  ample: {limit: 1000000, period: 1d, anchor: %[3]d}
 `, tightLimit, scarceLimit, time.Now().Add(-time.Hour).UnixMilli()%86_400_000)
 }
 

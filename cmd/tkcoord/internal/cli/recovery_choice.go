@@ -69,11 +69,11 @@ func newPlannedHold(h jsonv1.RecoveryHold, p *policy.Policy) plannedHold {
 		x.MaxExcess = int64(s.Limit())
 	}
 	switch {
-	case len(p.Windows.All()) > 0:
+	case len(p.Windows) > 0:
 		x.excessText = "each limit again"
 	case x.MaxExcess == 0:
 		x.excessText = "none: stays held"
-	case p.Kind == policy.Fair:
+	case p.Kind == policy.FairShare:
 		x.excessText = fmt.Sprintf("%d in all", x.MaxExcess)
 	default:
 		x.excessText = fmt.Sprintf("%d per key", x.MaxExcess)

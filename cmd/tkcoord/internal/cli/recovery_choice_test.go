@@ -16,10 +16,10 @@ import (
 
 // The window of the yearly quota has just begun, so its hold is long on any date.
 var heldPolicies = `version: 2
-limiters:
+policies:
   api: {strategy: fixedWindow, limit: 5, period: 1s}
   bucket: {strategy: gcra, limit: 50, period: 100d}
-  yearly: {strategy: quota, limit: 1000, resetCadence: fixed, period: 365d, anchor: ` + anHourAgo() + "}\n"
+  yearly: {limit: 1000, period: 365d, anchor: ` + anHourAgo() + "}\n"
 
 func wantInOutput(t *testing.T, output string, parts ...string) {
 	t.Helper()
@@ -82,7 +82,7 @@ func TestPolicyReopen(t *testing.T) {
 	wantInOutput(t, run(exitDone, "", "policy", "get", "bucket"), held)
 	wantInOutput(t, run(exitDone, "", "key", "get", "bucket", "ann"), "tkcoord policy reopen")
 	wantInOutput(t, run(exitNo, "", "check", "bucket", "ann"), "recovering")
-	added := fileOf(t, "new.yaml", "version: 2\nlimiters:\n  new: {strategy: slidingWindow, limit: 1, period: 30d}\n")
+	added := fileOf(t, "new.yaml", "version: 2\npolicies:\n  new: {strategy: slidingWindow, limit: 1, period: 30d}\n")
 	wantInOutput(t, run(exitDone, "", "policy", "apply", "-f", added), "policy new will be on hold", "tkcoord policy reopen new")
 
 	run(exitUsage, `(?s).*--all.*`, "policy", "reopen")

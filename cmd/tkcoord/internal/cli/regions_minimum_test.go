@@ -10,7 +10,7 @@ import (
 
 func TestPlanNamesTheRegionsThatDelayAChange(t *testing.T) {
 	parse := func(limit string) []policy.Policy {
-		f, err := policy.Parse("test", []byte("version: 2\nlimiters: {api: {strategy: fixedWindow, period: 1m, limit: "+limit+"}}"))
+		f, err := policy.Parse("test", []byte("version: 2\npolicies: {api: {strategy: fixedWindow, period: 1m, limit: "+limit+"}}"))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -23,12 +23,12 @@ import (
 
 // The windows are ten years long, so that no test crosses a window boundary.
 const rootPolicies = `version: 2
-limiters:
-  api:    { strategy: fixedWindow, limit: 100, period: 3650d, federated: { batch: 10 } }
+policies:
+  api:    { strategy: fixedWindow, limit: 100, period: 3650d, leasing: { batch: 10 }, fleetLeases: true, failOpen: false }
   login:  { strategy: gcra, limit: 2, period: 1h }
-  tokens: { fleetBudget: { budget: 1000, windowMs: 315360000000 } }
-  db:     { concurrency: { minLimit: 20, maxLimit: 20 } }
-  one:    { concurrency: { minLimit: 1, maxLimit: 1 } }
+  tokens: { limit: 1000, period: 3650d, overdraft: true }
+  db:     { concurrency: { limit: 20 } }
+  one:    { concurrency: { limit: 1 } }
 `
 
 // withRegions starts regions below a cluster.
@@ -147,7 +147,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	dir := t.TempDir()
 	limits, domain := filepath.Join(dir, "limits.yaml"), filepath.Join(dir, "domain.yaml")
 	if err := errors.Join(
-		os.WriteFile(limits, []byte("version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 20, period: 1d}}"), 0o600),
+		os.WriteFile(limits, []byte("version: 2\npolicies: {day: {strategy: fixedWindow, limit: 20, period: 1d}}"), 0o600),
 		os.WriteFile(domain, []byte("domain: web\ndescriptors: [{key: user, rate_limit: {unit: day, requests_per_unit: 20}}]"), 0o600),
 	); err != nil {
 		t.Fatal(err)
@@ -157,7 +157,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	tkcoord(t, append(bootstrap, "--policies", limits, "--local")...).wants(t, exitDone, "")
 
 	refusedEverywhere := func(when string) {
-		wire := policyproto.ToProto(parse(t, "version: 2\nlimiters: {day: {strategy: fixedWindow, limit: 21, period: 1d}}")[0])
+		wire := policyproto.ToProto(parse(t, "version: 2\npolicies: {day: {strategy: fixedWindow, limit: 21, period: 1d}}")[0])
 		for _, addr := range eu.devCluster.addresses() {
 			for _, command := range []string{"plan", "apply"} {
 				wantRefusal(t, command+" "+when, tkcoord(t, "policy", command, "-f", domain, "--addr", addr), "--local")
@@ -209,7 +209,7 @@ func TestClusterWithPoliciesBecomesRegion(t *testing.T) {
 		}
 	}
 	restart(nil)
-	if err := eu.bootstrap(t.Context(), parse(t, "version: 2\nlimiters: {"+own+"}")); err != nil {
+	if err := eu.bootstrap(t.Context(), parse(t, "version: 2\npolicies: {"+own+"}")); err != nil {
 		t.Fatal(err)
 	}
 	root.on("region", "add", "eu").wants(t, exitDone, "")
@@ -227,7 +227,7 @@ func TestClusterWithPoliciesBecomesRegion(t *testing.T) {
 func TestDestroyedRegionReturns(t *testing.T) {
 	t.Parallel() // it mostly waits
 	root := startReal(t, 1,
-		"version: 2\nlimiters: {api: {strategy: fixedWindow, limit: 20, period: 10s, federated: {regionMinimum: 0.25}}}")
+		"version: 2\npolicies: {api: {strategy: fixedWindow, limit: 20, period: 10s, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.25}}")
 	eu := root.withRegions("eu")[0]
 	eu.link.Cut(true)
 	destroy := []string{"region", "remove", "eu", "--destroyed", "--addr", root.addresses()}
@@ -277,7 +277,7 @@ func (c *realCluster) openEdge(t *testing.T, fail edge.Fail) *edge.Edge {
 }
 
 func (c *realCluster) applyText(t *testing.T, limiters string, flags ...string) result {
-	return tkcoordStdin(t, strings.NewReader("version: 2\nlimiters: {"+limiters+"}"),
+	return tkcoordStdin(t, strings.NewReader("version: 2\npolicies: {"+limiters+"}"),
 		append([]string{"policy", "apply", "-f", "-", "--addr", c.addresses()}, flags...)...)
 }
 
@@ -296,10 +296,10 @@ func TestRegions(t *testing.T) {
 		}
 	})
 	t.Run("policies", func(t *testing.T) {
-		const local = "own: {concurrency: {}}, rate: {strategy: gcra, limit: 9, period: 1h}"
+		const local = "own: {concurrency: {limit: 512, adaptive: {min: 4}}}, rate: {strategy: gcra, limit: 9, period: 1h}"
 		paris.applyText(t, local, "--prune", "--local", "--yes", "--forget-usage", "*").wants(t, exitDone, "")
-		paris.applyText(t, "login: {concurrency: {}}").wants(t, exitFailed, `(?s).*"login" belongs to the root.*`)
-		if r := root.applyText(t, "short: {strategy: fixedWindow, limit: 9, period: 50ms, federated: {}}"); !strings.Contains(r.stdout,
+		paris.applyText(t, "login: {concurrency: {limit: 512, adaptive: {min: 4}}}").wants(t, exitFailed, `(?s).*"login" belongs to the root.*`)
+		if r := root.applyText(t, "short: {strategy: fixedWindow, limit: 9, period: 50ms, leasing: {}, fleetLeases: true, failOpen: false}"); !strings.Contains(r.stdout,
 			"warning: region eu has no credits for") {
 			t.Errorf("no warning of short windows:\n%s%s", r.stdout, r.stderr)
 		}

@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-const onePerHour = `version: 1
-limiters:
+const onePerHour = `version: 2
+policies:
   p: {strategy: fixedWindow, limit: 1000, period: 1h}
 `
 

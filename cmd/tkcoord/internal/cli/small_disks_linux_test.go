@@ -26,11 +26,11 @@ import (
 // mounts enables the tests that mount file systems. Only .ci/nightly sets it.
 var mounts = flag.Bool("mounts", false, "also run nodes on small file systems; needs root")
 
-const smallDiskPolicies = `version: 1
-limiters:
+const smallDiskPolicies = `version: 2
+policies:
   p: {strategy: gcra, limit: 1000000000, period: 1s}
   slots:
-    concurrency: {minLimit: 1, maxLimit: 1}
+    concurrency: {limit: 1}
 `
 
 // Three nodes have disks of 128 MiB and the default settings. No node stops, neither when clients

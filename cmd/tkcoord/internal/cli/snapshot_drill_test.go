@@ -11,7 +11,7 @@ import (
 // A drill works while the original cluster runs, and makes a cluster with another ID.
 func TestDrillMakesAnotherCluster(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := startReal(t, 1, "version: 2\nlimiters:\n  api: {strategy: fixedWindow, limit: 5, period: 1m}\n")
+	c := startReal(t, 1, "version: 2\npolicies:\n  api: {strategy: fixedWindow, limit: 5, period: 1m}\n")
 	var original string
 	c.members[0].server.Node().Replica().Query(func(m *fsm.Machine) { original = m.ClusterID() })
 	file, data := filepath.Join(t.TempDir(), "backup.snap"), filepath.Join(t.TempDir(), "data")

@@ -14,29 +14,28 @@ import (
 )
 
 const tiers = `version: 2
-limiters:
+policies:
   leased:
-    strategy: quota
     limit: 300
-    resetCadence: calendar-month
-    twoTier: {batch: 20}
+    period: month
+    leasing: {batch: 20}
   paced:
     strategy: gcra
     limit: 1
     period: 1h
     burst: 100
-    twoTier: {batch: 10}
+    leasing: {batch: 10}
   shared:
-    strategy: quota
     limit: 100
-    resetCadence: fixed
     period: 365d
-    federated: {batch: 16}
+    leasing: {}
+    fleetLeases: true
+    failOpen: false
   slow:
     strategy: tokenBucket
-    capacity: 5
-    refillPerSec: 0.001
-    twoTier: {mode: cached-deny}
+    limit: 0.001
+    period: 1s
+    burst: 5
 `
 
 // With three real nodes, the node that receives a two-tier or federated check decides it from its
@@ -215,7 +214,7 @@ func TestNodesDecideThroughFailover(t *testing.T) {
 // even one that is killed meanwhile. So do requests under a policy that cannot be leased.
 func TestMeterOverNodes(t *testing.T) {
 	t.Parallel()
-	c := startAtMidday(t, 3, "version: 2\nlimiters:\n  tokens:\n    tokenBudget: {budget: 1000, windowMs: 31536000000}\n  smooth: "+
+	c := startAtMidday(t, 3, "version: 2\npolicies:\n  tokens:\n    limit: 1000\n    period: 365d\n    overdraft: true\n  smooth: "+
 		"{strategy: gcra, limit: 1, period: 24h, burst: 500}\n")
 	var admitted, passed atomic.Int64
 	var work sync.WaitGroup

@@ -128,10 +128,10 @@ func TestTop(t *testing.T) {
 // The screen of the demo fits into 80x24, too.
 func TestDemoScreenFits(t *testing.T) {
 	t.Parallel() // it mostly waits
-	c := startReal(t, 3, "version: 2\nlimiters:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")
+	c := startReal(t, 3, "version: 2\npolicies:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")
 	d := demo{
 		opts: &demoOptions{}, cluster: c.devCluster,
-		policy: parse(t, "version: 2\nlimiters:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")[0],
+		policy: parse(t, "version: 2\npolicies:\n  a-policy: { strategy: fixedWindow, limit: 1000, period: 10s }\n")[0],
 	}
 	d.tally.init(1000)
 	for i := range 20 {

@@ -40,22 +40,56 @@ func TestContractTexts(t *testing.T) {
 	}
 }
 
-// TestLedger checks which policies use a ledger, and with which parameters.
-func TestLedger(t *testing.T) {
-	hour := escrow.Cadence{Kind: escrow.Fixed, Period: 3_600_000}
+// TestThrottleKitBlocks checks which operations a converted policy serves, and which strategy the contract's services report.
+func TestThrottleKitBlocks(t *testing.T) {
+	const window = "strategy: fixedWindow, limit: 5, period: 1m"
+	for _, tc := range []struct {
+		spec, serves string
+		strategy     Strategy
+	}{
+		{window, "charge check peek forecast lease", FixedWindow},
+		{"strategy: quota, limit: 5, resetCadence: calendar-day", "charge check peek forecast lease", quota},
+		{"strategy: quota, limit: 5, resetCadence: rolling, period: 1h", "charge check peek forecast lease", quota},
+		{"tokenBudget: {budget: 5, windowMs: 1000}", "charge peek forecast debit lease", ""},
+		{"fleetBudget: {budget: 5, windowMs: 1000}", "charge peek forecast debit lease", ""},
+		{"fleetBudget: {budget: 5, windowMs: 1000, prefix: team}", "charge peek forecast debit", ""},
+		{window + ", twoTier: {batch: 2}", "charge check lease", FixedWindow},
+		{window + ", twoTier: {mode: cached-deny}", "charge check lease", FixedWindow},
+		{window + ", twoTier: {mode: strict}", "charge check peek forecast lease", FixedWindow},
+		{"strategy: slidingWindow, limit: 5, period: 1m, federated: {}", "charge check lease reserve", SlidingWindow},
+		{"fairEscrow: {limit: 5, windowMs: 1000}", "charge check lease", FixedWindow},
+		{"federatedFairEscrow: {limit: 5, windowMs: 1000}", "charge check lease", FixedWindow},
+		{window + ", concurrency: {}", "admit", FixedWindow},
+		{"concurrency: {}", "admit acquire", ""},
+		{"distributedConcurrency: {}", "admit acquire", ""},
+	} {
+		p := &mustParse(t, throttleKitFile(tc.spec))[0]
+		if got := servedOperations(p); got != tc.serves {
+			t.Errorf("%s serves %q, want %q", tc.spec, got, tc.serves)
+		}
+		if got := p.ContractStrategy(); got != tc.strategy {
+			t.Errorf("%s: ContractStrategy() = %q, want %q", tc.spec, got, tc.strategy)
+		}
+	}
+}
+
+// TestThrottleKitParams checks which converted policies have fixed windows, and the parameters of their strategies.
+func TestThrottleKitParams(t *testing.T) {
+	anchored := escrow.Cadence{Kind: escrow.Fixed, Period: 3_600_000, Anchor: 7}
 	day := escrow.Cadence{Kind: escrow.CalendarDay}
 	windows := strategy.Params{Name: FixedWindow, Limit: 5, Period: 3_600_000}
 	for _, tc := range []struct {
 		name, spec string
-		ledger     bool
+		isFixed    bool
 		want       strategy.Params
 	}{
 		{"fixedWindow", "strategy: fixedWindow, limit: 5, period: 1h", true, windows},
-		{"quota", "strategy: quota, limit: 5, resetCadence: calendar-day", true, strategy.Params{Name: Quota, Limit: 5, Cadence: day}},
-		{"fixed quota", "strategy: quota, limit: 5, resetCadence: fixed, period: 1h", true,
-			strategy.Params{Name: Quota, Limit: 5, Cadence: hour}},
+		{"quota", "strategy: quota, limit: 5, resetCadence: calendar-day", true, strategy.Params{Name: FixedWindow, Limit: 5, Cadence: day}},
+		{"fixed quota", "strategy: quota, limit: 5, resetCadence: fixed, period: 1h", true, windows},
+		{"anchored quota", "strategy: quota, limit: 5, resetCadence: fixed, period: 1h, anchor: 7", true,
+			strategy.Params{Name: FixedWindow, Limit: 5, Cadence: anchored}},
 		{"rolling quota", "strategy: quota, limit: 5, resetCadence: rolling, period: 1h", false,
-			strategy.Params{Name: Quota, Rolling: true, Limit: 5, Period: 3_600_000, Buckets: 10}},
+			strategy.Params{Name: SlidingWindow, Limit: 5, Period: 3_600_000, Buckets: 10}},
 		{"sliding window", "strategy: slidingWindow, limit: 5, period: 1h", false, strategy.Params{
 			Name: SlidingWindow, Limit: 5, Period: 3_600_000, Buckets: 10,
 		}},
@@ -63,16 +97,11 @@ func TestLedger(t *testing.T) {
 		{"federated quota", "strategy: quota, limit: 5, resetCadence: fixed, period: 1h, federated: {}", true, windows},
 		{"guarded window", "strategy: fixedWindow, limit: 5, period: 1h, concurrency: {}", true, windows},
 		{"slots alone", "concurrency: {}", false, strategy.Params{}},
-		{"meter", "tokenBudget: {budget: 5, windowMs: 3600000}", false, strategy.Params{}},
+		{"token budget", "tokenBudget: {budget: 5, windowMs: 3600000}", true, windows},
 	} {
-		f, err := Parse("f", []byte("version: 2\nlimiters: {a: {"+tc.spec+"}}\n"))
-		if err != nil {
-			t.Errorf("%s: %v", tc.name, err)
-			continue
-		}
-		p := &f.Policies[0]
-		if p.UsesLedger() != tc.ledger || p.Params() != tc.want {
-			t.Errorf("%s: ledger %v, params %+v, want %v, %+v", tc.name, p.UsesLedger(), p.Params(), tc.ledger, tc.want)
+		p := &mustParse(t, throttleKitFile(tc.spec))[0]
+		if p.HasFixedWindows() != tc.isFixed || p.Params() != tc.want {
+			t.Errorf("%s: fixed windows %v, params %+v, want %v, %+v", tc.name, p.HasFixedWindows(), p.Params(), tc.isFixed, tc.want)
 		}
 		if tc.want != (strategy.Params{}) && tc.want.Validate() != nil {
 			t.Errorf("%s: %v", tc.name, tc.want.Validate())

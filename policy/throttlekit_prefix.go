@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"crypto/sha256"
 	"fmt"
 	"strings"
 )
@@ -15,7 +16,7 @@ type keySpace struct {
 	at   *path
 }
 
-// setPools sets the Pool of each fleetBudget policy, and warns about other policies that would
+// setCounters sets the Counter of each fleetBudget policy, and warns about other policies that would
 // share counters in the ThrottleKit contract.
 //
 // In the contract, a policy stores its counters under prefix:key. The prefix is the policy's own,
@@ -26,7 +27,7 @@ type keySpace struct {
 //
 // policies must correspond to the fields of limiters, in the same order. defaultPrefix is the
 // prefix key of the file's defaults, or nil.
-func (t *fileParser) setPools(policies []Policy, limiters *node, defaultPrefix *field) {
+func (t *fileParser) setCounters(policies []Policy, limiters *node, defaultPrefix *field) {
 	spaces := map[string]*keySpace{}
 	var inOrder []*keySpace
 	firstOfPool := map[string]*Policy{} // the first fleetBudget of each pool
@@ -34,7 +35,7 @@ func (t *fileParser) setPools(policies []Policy, limiters *node, defaultPrefix *
 		e, p := &limiters.fields[i], &policies[i]
 		prefix, written, at := e.key, (*node)(nil), (*path)(nil)
 		own, place := e.node.find("prefix"), config.to("limiters").to(e.key)
-		fleet := e.node.find(string(FleetBudget))
+		fleet := e.node.find(fleetBudget)
 		if fleet != nil { // a fleetBudget's prefix is inside its block
 			own, place = fleet.node.find("prefix"), place.to(fleet.key)
 		}
@@ -48,7 +49,7 @@ func (t *fileParser) setPools(policies []Policy, limiters *node, defaultPrefix *
 			prefix, written, at = defaultPrefix.node.value, &defaultPrefix.node, config.to("defaults").to("prefix")
 		}
 		if fleet != nil {
-			t.setPool(p, prefix, written, at, firstOfPool)
+			t.setCounter(p, prefix, written, at, firstOfPool)
 			continue
 		}
 		s := spaces[prefix]
@@ -62,6 +63,7 @@ func (t *fileParser) setPools(policies []Policy, limiters *node, defaultPrefix *
 			s.node, s.at = written, at
 		}
 	}
+	separateCounters(policies)
 	for _, s := range inOrder {
 		if len(s.policies) > 1 {
 			// Policy names are unique, so a shared prefix is written in the file and s.node is set.
@@ -71,11 +73,11 @@ func (t *fileParser) setPools(policies []Policy, limiters *node, defaultPrefix *
 	}
 }
 
-// setPool sets the Pool of a fleetBudget policy. written is the prefix as it appears in the file,
+// setCounter sets the Counter of a fleetBudget policy. written is the prefix as it appears in the file,
 // or nil if the prefix is the policy's name. firstOfPool maps each pool to its first policy, and
-// setPool adds to it.
-func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, firstOfPool map[string]*Policy) {
-	if p.Kind != Meter || p.Meter != FleetBudget {
+// setCounter adds to it.
+func (t *fileParser) setCounter(p *Policy, prefix string, written *node, at *path, firstOfPool map[string]*Policy) {
+	if p.ThrottleKit.Block != fleetBudget {
 		return // the policy declares two blocks, which was already reported
 	}
 	if prefix == "" || len(prefix) > MaxNameLen {
@@ -86,7 +88,9 @@ func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, 
 			len(prefix), MaxNameLen)
 		prefix = p.Name
 	}
-	p.Pool = prefix
+	if prefix != p.Name {
+		p.Counter = prefix
+	}
 	o := firstOfPool[prefix]
 	if o == nil {
 		firstOfPool[prefix] = p
@@ -102,6 +106,30 @@ func (t *fileParser) setPool(p *Policy, prefix string, written *node, at *path, 
 			"got %v, the prefix of %s too, whose windows have another length: in the ThrottleKit contract they reset each other's budget; "+
 				"here they share none", written, summarizeNames([]string{o.Name}))
 	}
+}
+
+// separateCounters renames the counters that have the name of a policy other than a fleetBudget, which would
+// otherwise share its count with them.
+func separateCounters(policies []Policy) {
+	isTaken := map[string]bool{}
+	for i := range policies {
+		isTaken[policies[i].Name] = policies[i].ThrottleKit.Block != fleetBudget
+	}
+	for i := range policies {
+		if p := &policies[i]; isTaken[p.Counter] && p.Counter != "" {
+			p.Counter = fmt.Sprintf("%s:%x", fleetBudget, sha256.Sum256([]byte(p.Counter)))
+		}
+	}
+}
+
+// prefix returns the field of the prefix key, or nil if it is absent or not a string.
+func (m section) prefix() *field {
+	e := m.find("prefix")
+	if e != nil && e.node.kind != text {
+		m.warnOrReject(e.node.line, m.at.to("prefix"), "got %v: must be a string", &e.node)
+		return nil
+	}
+	return e
 }
 
 // summarizeNames lists the first three names, and says how many more there are.

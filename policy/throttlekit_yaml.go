@@ -3,8 +3,6 @@ package policy
 import (
 	"encoding/json"
 	"strings"
-
-	"go.yaml.in/yaml/v3"
 )
 
 // parseSubset parses the YAML subset of the ThrottleKit contract, which lacks some features of YAML
@@ -19,7 +17,7 @@ import (
 //     quote stands for one. Any other text is also a string.
 //
 // The subset has no lists, anchors, tags, multi-line strings or multiple documents. Text that looks
-// like one of these is an error or a string. The values of plans, patterns and windows are full YAML.
+// like one of these is an error or a string.
 func (t *fileParser) parseSubset(data []byte) (node, bool) {
 	s := subsetReader{fileParser: t}
 	number := 0
@@ -94,8 +92,11 @@ func (s *subsetReader) block(indent, depth, line int, at *path) node {
 		}
 		value := node{kind: null, line: l.number}
 		switch {
-		case isExtension(at, key):
-			value = s.fullYAML(l, text, depth+1, at.to(key))
+		case at.up != nil && at.up.up == config && at.up.key == "limiters" && isNativeOnly("", key):
+			// The value may need more than the subset. Skip it, so that the error is about the key.
+			for len(s.lines) > 0 && s.lines[0].indent > indent {
+				s.lines = s.lines[1:]
+			}
 		case text != "":
 			value = s.value(text, depth+1, l.number, at.to(key))
 		case len(s.lines) > 0 && s.lines[0].indent > indent:
@@ -104,41 +105,6 @@ func (s *subsetReader) block(indent, depth, line int, at *path) node {
 		s.put(&n, seen, key, l.number, value, at)
 	}
 	return n
-}
-
-// isExtension reports whether key, in the map at the given path, is a key of a policy that the ThrottleKit
-// contract does not have and whose value needs more than the subset.
-func isExtension(at *path, key string) bool {
-	inPolicy := at.up != nil && at.up.up == config && at.up.key == "limiters"
-	return inPolicy && (key == plansKey.name || key == patternsKey.name || key == "windows")
-}
-
-// fullYAML parses the value of the key on line first as in a file of version 2. The value consists of
-// text, which follows the key's colon, and of the lines that are indented more than the key.
-func (s *subsetReader) fullYAML(first subsetLine, text string, depth int, at *path) node {
-	var b strings.Builder
-	b.WriteString("value: " + text)
-	for last := first.number; len(s.lines) > 0 && s.lines[0].indent > first.indent; s.lines = s.lines[1:] {
-		l := s.lines[0]
-		b.WriteString(strings.Repeat("\n", l.number-last) + strings.Repeat(" ", l.indent) + l.text)
-		last = l.number
-	}
-	var doc yaml.Node
-	if err := yaml.Unmarshal([]byte(b.String()), &doc); err != nil {
-		s.fail(first.number, "the value of %s is not YAML: %s", at.key, yamlError.ReplaceAllString(err.Error(), "$2"))
-		return node{}
-	}
-	value := doc.Content[0].Content[1]
-	shiftLines(value, first.number-1)
-	return s.fromYAML(value, depth, at)
-}
-
-// shiftLines adds n to the line numbers of y and of all nodes in it.
-func shiftLines(y *yaml.Node, n int) {
-	y.Line += n
-	for _, child := range y.Content {
-		shiftLines(child, n)
-	}
 }
 
 // tooDeep reports whether depth exceeds maxDepth, and if so stops the parser with an error.
@@ -190,7 +156,7 @@ func (s *subsetReader) flow(text string, depth, line int, at *path) node {
 			break
 		}
 		if strings.HasPrefix(text, "{") {
-			s.fail(line, "nested flow maps are not supported: write the inner one on lines of its own, or say version: 2 at the top")
+			s.fail(line, "nested flow maps are not supported: write the inner one on lines of its own")
 			break
 		}
 		s.put(&n, seen, key, line, s.scalar(text, line), at)

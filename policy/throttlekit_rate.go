@@ -8,42 +8,44 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
+// These are ThrottleKit's names for a strategy, and for the resetCadence of a quota that is a sliding window.
+const quota, rolling = "quota", "rolling"
+
 var (
-	strategies = []string{
-		string(GCRA), string(TokenBucket), string(FixedWindow), string(SlidingWindow), string(SlidingWindowLog), string(Quota),
-		string(LeakyBucket),
+	throttleKitStrategies = []string{
+		string(GCRA), string(TokenBucket), string(FixedWindow), string(SlidingWindow), string(SlidingWindowLog), quota, string(LeakyBucket),
 	}
-	cadences = []string{
-		escrow.CalendarMonth.String(), escrow.CalendarWeek.String(), escrow.CalendarDay.String(), escrow.Fixed.String(), rolling,
-	}
+	cadences = []string{"calendar-month", "calendar-week", "calendar-day", escrow.Fixed.String(), rolling}
 )
 
-// rolling is the resetCadence of a quota that uses a sliding window instead of resetting.
-const rolling = "rolling"
+// perSecond is the period of the rates that ThrottleKit gives in units a second. Dividing by it is the
+// contract's own first step, so decisions stay the same to the last bit.
+const perSecond = 1000
 
-// strategy returns the value of the strategy key, or "" if it is missing or unknown.
-func (m section) strategy() Strategy {
-	name, _ := m.choice("strategy", "", "unknown strategy", strategies)
-	return Strategy(name)
+// readOriginalStrategy reads the key strategy into p.ThrottleKit and returns it, or "" if it is missing or unknown.
+func (m section) readOriginalStrategy(p *Policy) string {
+	p.ThrottleKit.Strategy, _ = m.choice("strategy", "", "unknown strategy", throttleKitStrategies)
+	return p.ThrottleKit.Strategy
 }
 
 // readRate reads the strategy and its parameters into p. It returns a description of the strategy
 // for use in error messages, or "" if the strategy is missing or unknown.
 func (m section) readRate(p *Policy) string {
-	p.Strategy = m.strategy()
-	what := "strategy " + string(p.Strategy)
+	name, problems := m.readOriginalStrategy(p), m.problems.count()
+	what := "strategy " + name
+	p.Strategy = Strategy(name)
 	switch p.Strategy {
 	case "":
 		return ""
-	case Quota:
+	case quota:
 		what = m.readQuota(p)
 	case FixedWindow:
 		p.Limit = m.credits("limit")
 		p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: m.wholePeriod("windowMs")}
 	case TokenBucket:
-		p.Rate = strategy.Params{Capacity: m.required("capacity", aboveZero), RefillPerSec: m.required("refillPerSec", aboveZero)}
+		p.Rate = strategy.Params{Burst: m.required("capacity", aboveZero), Limit: m.required("refillPerSec", aboveZero), Period: perSecond}
 	case LeakyBucket:
-		p.Rate = strategy.Params{RefillPerSec: m.required("ratePerSec", aboveZero), Period: m.required("maxQueueMs", countRange)}
+		p.Rate = strategy.Params{Limit: m.required("ratePerSec", aboveZero), Period: perSecond, MaxDelay: m.required("maxQueueMs", queueRange)}
 	case GCRA:
 		p.Rate = strategy.Params{Limit: m.required("limit", aboveZero), Period: m.periodMs("periodMs", "windowMs")}
 		p.Rate.Burst = m.burst(p.Rate.Limit)
@@ -52,54 +54,39 @@ func (m section) readRate(p *Policy) string {
 	case SlidingWindowLog:
 		p.Rate = strategy.Params{Limit: m.required("limit", aboveZero), Period: m.periodMs("windowMs")}
 	}
-	if p.Rate != (strategy.Params{}) {
-		p.Rate.Name = p.Strategy
-		m.checkParams(p.Rate)
+	if p.Rate == (strategy.Params{}) {
+		return what
+	}
+	p.Rate.Name = p.Strategy
+	if err := checkRate(p.Rate); err != nil && m.problems.count() == problems { // The parameters are valid, but not together.
+		m.reject(m.line, m.at, "%v", err)
 	}
 	return what
 }
 
-// checkParams reports parameters that are valid individually but not in combination. It does
-// nothing if a parameter is missing or invalid, because that was already reported.
-func (m section) checkParams(p strategy.Params) {
-	complete := p.Name == TokenBucket && p.Capacity > 0 && p.RefillPerSec > 0 || p.Name == LeakyBucket && p.RefillPerSec > 0 ||
-		p.Name != TokenBucket && p.Limit > 0 && p.Period > 0 && (p.Name != GCRA || p.Burst >= 1)
-	if !complete {
-		return
-	}
-	if err := p.Validate(); err != nil {
-		m.reject(m.line, m.at, "%v", err)
-	}
-}
-
-// burst reads the burst of a gcra policy, which defaults to limit.
-func (m section) burst(limit float64) float64 {
-	burst := m.number("burst", oneOrMore, limit)
-	if burst > 0 && burst < 1 {
-		m.reportMissing("burst", "a number of at least 1, since limit, its default, is "+formatNumber(limit))
-	}
-	return burst
-}
-
-func (m section) buckets() int {
-	return int(m.whole("buckets", 1, strategy.MaxBuckets, defaultBuckets))
-}
+var queueRange = numberRule{"a number from 0 to 3600000", func(x float64) bool { return x >= 0 && x <= strategy.MaxQueue }}
 
 // readQuota reads a quota's cadence and limit into p. Its result is like that of readRate.
 func (m section) readQuota(p *Policy) string {
 	name := m.cadence()
 	what := "resetCadence " + name
+	p.Strategy = FixedWindow
 	switch name {
 	case "":
 		return ""
 	case rolling:
-		p.Rate = strategy.Params{Limit: m.required("limit", aboveZero), Period: m.periodMs("periodMs"), Buckets: m.buckets(), Rolling: true}
+		p.Strategy = SlidingWindow
+		p.Rate = strategy.Params{Limit: m.required("limit", aboveZero), Period: m.periodMs("periodMs"), Buckets: m.buckets()}
 		return what
 	case escrow.Fixed.String():
 		p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: m.wholePeriod("periodMs")}
 		p.Cadence.Anchor = m.anchor(p.Cadence.Period)
 	default:
-		p.Cadence = m.readCalendar(calendarKinds[name])
+		p.Cadence.Kind, _ = escrow.ParseKind(strings.TrimPrefix(name, "calendar-"))
+		p.Cadence.OffsetMinutes = int32(m.whole("offsetMinutes", -maxOffsetMinutes, maxOffsetMinutes, 0))
+		if p.Cadence.Kind == escrow.CalendarWeek {
+			p.Cadence.WeekStart = int32(m.whole("weekStartsOn", 0, 6, monday))
+		}
 	}
 	p.Limit = m.credits("limit")
 	return what
@@ -115,32 +102,21 @@ func (m section) cadence() string {
 	return name
 }
 
-// anchor reads the instant to which fixed windows are aligned. Any window start is an equivalent
-// anchor, so anchor returns the one in [0, period), as Policy requires.
-func (m section) anchor(period escrow.Millis) escrow.Millis {
-	a := escrow.Millis(m.whole("anchor", -int64(escrow.MaxCredits), int64(escrow.MaxCredits), 0))
-	if period == 0 {
-		return 0
-	}
-	return (a%period + period) % period
-}
-
 // readFederatedRate is like readRate, for a federated policy. Such a policy counts in fixed,
 // epoch-aligned windows, whichever strategy it names.
 func (m section) readFederatedRate(p *Policy) string {
-	p.Strategy = m.strategy()
-	periodKey, refused := "windowMs", string(p.Strategy)
+	periodKey, refused := "windowMs", m.readOriginalStrategy(p)
 	what := "strategy " + refused + " with federated"
-	switch p.Strategy {
+	switch Strategy(refused) {
 	case "":
 		return ""
-	case Quota:
+	case quota:
 		name := m.cadence()
 		if name == "" {
 			return ""
 		}
 		periodKey, what = "periodMs", "resetCadence "+name+" with federated"
-		refused = string(Quota) + " " + name
+		refused = quota + " " + name
 		if name == rolling || name == escrow.Fixed.String() {
 			refused = ""
 		}
@@ -153,7 +129,7 @@ func (m section) readFederatedRate(p *Policy) string {
 				"%q cannot be federated, since it has no window of one length", refused)
 		return ""
 	}
-	p.Limit = m.credits("limit")
+	p.Strategy, p.Limit = FixedWindow, m.credits("limit")
 	p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: m.wholePeriod(periodKey)}
 	return what
 }
@@ -197,8 +173,8 @@ func (m section) wholePeriod(others ...string) escrow.Millis {
 func (m section) periodField(others []string) (e *field, ms float64, ok bool) {
 	e = m.find("period")
 	if e != nil {
-		m.checkUnit(e)
-		ms, ok = duration(&e.node)
+		m.warnOfMissingUnit(e)
+		ms, ok = contractDuration(&e.node)
 		if !ok {
 			m.reject(e.node.line, m.at.to("period"), "cannot parse %v (use e.g. \"30s\", \"1m\", \"1h\", or a number of ms)", &e.node)
 		}
@@ -226,9 +202,9 @@ func (m section) periodField(others []string) (e *field, ms float64, ok bool) {
 	return e, ms, ok
 }
 
-// duration converts a number or a duration string to ms, using the ThrottleKit contract's
+// contractDuration converts a number or a duration string to ms, using the ThrottleKit contract's
 // floating-point arithmetic.
-func duration(n *node) (float64, bool) {
+func contractDuration(n *node) (float64, bool) {
 	if n.kind == number {
 		return plainNumber(n.value)
 	}
@@ -241,4 +217,14 @@ func duration(n *node) (float64, bool) {
 	}
 	x, ok := plainNumber(decimal)
 	return x * float64(unit), ok
+}
+
+// warnOfMissingUnit reports a period that has no unit, and is therefore read as ms, although it was probably meant as
+// seconds: it is short or a whole number of hours in seconds, and it is no whole number of seconds in ms.
+func (m section) warnOfMissingUnit(e *field) {
+	text := strings.TrimSpace(e.node.value)
+	n, isBare := plainNumber(text)
+	if isBare && n > 0 && math.Mod(n, 1000) != 0 && (n < 100 || math.Mod(n, 60) == 0 && n < 3600 || math.Mod(n, 3600) == 0) {
+		m.warnOrReject(e.node.line, m.at.to(e.key), "got %v: read as %s ms: did you mean %ss?", &e.node, text, text)
+	}
 }

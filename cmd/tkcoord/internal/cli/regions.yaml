@@ -1,0 +1,11 @@
+# Sample policies of `tkcoord dev --regions`, see docs/guides/regions.md. Each limit is shared by all
+# regions.
+version: 2
+policies:
+  # Regions decide locally. A region that is cut off keeps a tenth of the limit.
+  api:     { limit: 1000, period: 5s, leasing: {}, regionMinimum: 0.1, failOpen: false }
+  # The root decides each check.
+  login:   { strategy: gcra, limit: 5, period: 1m }
+  tokens:  { limit: 100000, period: 1h, overdraft: true }
+  tenants: { limit: 1000, period: 10s, fairShare: true }
+  db:      { concurrency: { limit: 20 } }

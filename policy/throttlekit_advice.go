@@ -1,0 +1,237 @@
+package policy
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// This file has the errors for a key of ThrottleKit in a native file, and for the reverse.
+
+// A speller returns the "key: value" pairs that say in a native file what the field e says in a file of ThrottleKit.
+// There are none if the field has to go. isForeign is false if e is not a key that only ThrottleKit has.
+type speller func(e *field) (pairs []string, isForeign bool)
+
+// rejectThrottleKitKeys records a problem with the native spelling for each of ThrottleKit's keys in the section, and
+// reports whether there is any. The caller must then read no further, because its other messages would contradict these.
+func (m section) rejectThrottleKitKeys(spell speller) (found bool) {
+	for i := range m.node.fields {
+		e := &m.node.fields[i]
+		pairs, isForeign := spell(e)
+		if !isForeign {
+			continue
+		}
+		found = true
+		subject := e.key
+		if e.key == "strategy" {
+			subject += ": " + e.node.value
+		}
+		m.rejectSpelling(e.line, m.at.to(e.key), subject, pairs)
+	}
+	return found
+}
+
+// rejectSpelling records that subject is ThrottleKit's, and must be replaced by pairs.
+func (m section) rejectSpelling(line int, at *path, subject string, pairs []string) {
+	if len(pairs) == 0 {
+		m.reject(line, at, "`%s` is ThrottleKit's; remove it", subject)
+		return
+	}
+	m.reject(line, at, "`%s` is ThrottleKit's; write `%s`", subject, strings.Join(pairs, "` and `"))
+}
+
+// fileSpelling is the speller for the top level of a file.
+func fileSpelling(e *field) ([]string, bool) {
+	if e.key == "limiters" {
+		return []string{"policies"}, true
+	}
+	return nil, e.key == "defaults" || e.key == "capture" || e.key == "replay"
+}
+
+// policySpelling is the speller for a policy.
+func policySpelling(e *field) ([]string, bool) {
+	if e.key != localConcurrency && slices.Contains(throttleKitBlocks, e.key) {
+		return convertBlock(e), true
+	}
+	return limitSpelling(e)
+}
+
+// windowSpelling is the speller for one of a policy's windows, which has the policy's overdraft.
+func windowSpelling(e *field) ([]string, bool) {
+	if e.key == tokenBudget {
+		return convertBlock(e)[:2], true // the limit and the period
+	}
+	return limitSpelling(e)
+}
+
+// limitSpelling is the speller for the keys that describe a limit.
+func limitSpelling(e *field) ([]string, bool) {
+	switch e.key {
+	case "strategy":
+		return nil, e.node.value == quota
+	case "prefix":
+		return nil, true
+	case "windowMs", "periodMs":
+		return []string{"period: " + durationLike(e, "1m")}, true
+	case "maxQueueMs":
+		return []string{"maxDelay: " + durationLike(e, "2s")}, true
+	case "refillPerSec", "ratePerSec":
+		return []string{"limit: " + numberLike(e), "period: 1s"}, true
+	case "offsetMinutes":
+		minutes, _ := plainNumber(e.node.value)
+		return []string{"timezone: " + formatOffset(int32(min(max(minutes, -maxOffsetMinutes), maxOffsetMinutes)))}, true
+	case "resetCadence":
+		return cadenceSpelling(e.node.value), true
+	}
+	return sizeSpelling(e)
+}
+
+// cadenceSpelling returns the pairs that replace the given value of resetCadence.
+func cadenceSpelling(cadence string) []string {
+	period := node{value: strings.TrimPrefix(cadence, "calendar-")}
+	switch _, isCalendar := calendarKindOf(&period); {
+	case isCalendar:
+		return []string{"period: " + period.value}
+	case cadence == rolling:
+		return []string{"strategy: " + string(SlidingWindow)}
+	case cadence == "fixed":
+		return nil
+	}
+	return []string{"period: month"}
+}
+
+// sizeSpelling is the speller for a plan or a pattern.
+func sizeSpelling(e *field) ([]string, bool) {
+	switch e.key {
+	case "budget", "maxLimit":
+		return []string{"limit: " + numberLike(e)}, true
+	case "capacity":
+		return []string{"burst: " + numberLike(e)}, true
+	}
+	return nil, false
+}
+
+// leasingSpelling is the speller for the value of leasing.
+func leasingSpelling(e *field) ([]string, bool) {
+	if e.key == "returnIdleAfterMs" {
+		return []string{"returnIdleAfter: " + durationLike(e, "30s")}, true
+	}
+	return nil, e.key == "mode" || e.key == "windowCoupled"
+}
+
+// concurrencySpelling is the speller for a concurrency block that has none of the keys of an adaptive limit. Whoever writes
+// only maxLimit means a fixed limit.
+func concurrencySpelling(e *field) ([]string, bool) {
+	switch {
+	case e.key == "heartbeatMs":
+		return []string{"heartbeat: " + durationLike(e, "1s")}, true
+	case e.key == "onCoordinatorOutage" && e.node.value == "local-only":
+		return []string{"onOutage: " + localInOutage}, true
+	case e.key == "maxLimit":
+		return sizeSpelling(e)
+	}
+	return nil, e.key == "onCoordinatorOutage"
+}
+
+// rejectThrottleKitConcurrency is like rejectThrottleKitKeys, for the value of concurrency. The keys of an adaptive limit move
+// into a map of their own, so the advice for them replaces the whole block.
+func (m section) rejectThrottleKitConcurrency() bool {
+	for i := range m.node.fields {
+		e := &m.node.fields[i]
+		tunesEstimator := slices.Contains(estimatorKeys, e.key) && m.node.find("limit") == nil
+		if e.key != "minLimit" && e.key != "initialLimit" && e.key != "aggregate" && !tunesEstimator {
+			continue
+		}
+		block := field{key: localConcurrency, node: *m.node}
+		block.node.fields = slices.Clone(m.node.fields)
+		if limit := block.node.find("limit"); limit != nil { // The advice must keep a limit that already has its native name.
+			limit.key = "maxLimit"
+		}
+		if m.node.find("aggregate") != nil || m.node.find("onCoordinatorOutage") != nil {
+			block.key = distributedConcurrency
+		}
+		m.rejectSpelling(e.line, m.at, e.key, convertBlock(&block))
+		return true
+	}
+	return m.rejectThrottleKitKeys(concurrencySpelling)
+}
+
+// blockExamples has a native spelling for each block, for the case that its own keys cannot be converted.
+var blockExamples = map[string][]string{
+	tokenBudget:            {"limit: 100000", "period: 1h", "overdraft: true"},
+	fleetBudget:            {"limit: 100000", "period: 1h", "overdraft: true"},
+	fairEscrow:             {"limit: 1000", "period: 1m", "fairShare: true"},
+	federatedFairEscrow:    {"limit: 1000", "period: 1m", "fairShare: true"},
+	localConcurrency:       {"concurrency: {limit: 512, adaptive: {min: 4}}"},
+	distributedConcurrency: {"concurrency: {limit: 512, adaptive: {min: 4, by: median}}"},
+	twoTier:                {"leasing: {batch: 100}"},
+	federated:              {"failOpen: false", "leasing: {}", "fleetLeases: true"},
+}
+
+// convertBlock returns the pairs that one of ThrottleKit's blocks adds to a policy.
+func convertBlock(e *field) []string {
+	t := &fileParser{pools: map[[2]string]string{}}
+	b, p := newSection(t, &e.node, config, e.line), Policy{MaxKeys: DefaultMaxKeys}
+	perKey := e.node.find("perKey") // It is not ThrottleKit's, but users combine it with minLimit.
+	switch e.key {
+	case tokenBudget, fleetBudget:
+		b.readBudget(&p, e.key)
+		if prefix := b.prefix(); prefix != nil && e.key == fleetBudget {
+			p.Counter = prefix.node.value
+		}
+	case fairEscrow, federatedFairEscrow:
+		b.readFairEscrow(&p, e.key)
+	case twoTier:
+		b.readTwoTier(&p)
+	case federated:
+		b.readFederated(&p)
+	default:
+		b.find("perKey")
+		p.Kind, p.Guard = Concurrency, b.readGuard(e.key)
+		p.Guard.PerKey = perKey != nil && perKey.node.value == "true" && !p.Guard.Adaptive()
+	}
+	if t.problems.count() > 0 || e.node.kind != mapping {
+		return blockExamples[e.key]
+	}
+	return (&writer{settings(p)}).pairs()
+}
+
+// durationLike returns the value of e, a number of ms or a duration, as a duration. It returns example for any other value.
+func durationLike(e *field, example string) string {
+	if _, ok := parseDuration(e.node.value); ok {
+		return strings.TrimSpace(e.node.value)
+	}
+	if ms, ok := plainNumber(e.node.value); ok && ms >= 0 && ms <= float64(escrow.MaxPeriod) {
+		return formatPeriod(ms)
+	}
+	return example
+}
+
+// numberLike returns the value of e if it is a number, and otherwise an example.
+func numberLike(e *field) string {
+	if e.node.kind == number {
+		return clip(e.node.value)
+	}
+	return "100"
+}
+
+// nativeKeyProblem is the format of the error for a key for which isNativeOnly is true.
+const nativeKeyProblem = "`%s` needs tkcoord's own format: remove it, convert the file with tkcoord policy convert, and add it there"
+
+// nativeOnlyKeys lists the keys that change how a native policy limits requests, and that ThrottleKit does not have at
+// the same place. ThrottleKit ignores unknown keys, but whoever writes one of these relies on it.
+var nativeOnlyKeys = []string{
+	"maxDelay", "timezone", "billingDays", "overdraft", "fairShare", "counter", "plans", "patterns", "windows", "blockFor", "shadow",
+	"maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", "regionMinimum", "perKey", "adaptive", "heartbeat",
+	"onOutage", "returnIdleAfter", "sizing", "orderCost", "strandPenalty", "policies", "domains",
+}
+
+// isNativeOnly reports whether key, which the map with the name parent does not have in ThrottleKit, belongs to the
+// native format.
+func isNativeOnly(parent, key string) bool {
+	if parent == twoTier && key == "adaptive" { // ThrottleKit accepts this key, and native leasing has none of that name.
+		return false
+	}
+	return slices.Contains(nativeOnlyKeys, key) || key == "limit" && (parent == localConcurrency || parent == distributedConcurrency)
+}
