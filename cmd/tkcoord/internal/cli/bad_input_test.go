@@ -323,18 +323,21 @@ func TestBadAdminCalls(t *testing.T) {
 		{"no name", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Name = "" })}, codes.InvalidArgument,
 			"put[1]", "a name must have 1 to 256 bytes"},
 		{"no limit", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Limit = 0 })}, codes.InvalidArgument,
-			"put[1]", "limit 0 is outside [1,"},
+			"put[1]", "limit: 0 is outside [1,"},
 		{"negative limit", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Limit = -1 })},
-			codes.InvalidArgument, "put[1]", "limit -1"},
+			codes.InvalidArgument, "put[1]", "limit: -1"},
 		{"absurd limit", &tkcoordv1.ApplyPoliciesRequest{
 			Put: good(func(p *tkcoordv1.Policy) { p.Limit = math.MaxInt64 }),
-		}, codes.InvalidArgument, "put[1]", "limit 9223372036854775807"},
+		}, codes.InvalidArgument, "put[1]", "limit: 9223372036854775807"},
 		{"absurd keys", &tkcoordv1.ApplyPoliciesRequest{
 			Put: good(func(p *tkcoordv1.Policy) { p.MaxKeys = math.MaxInt64 }),
-		}, codes.InvalidArgument, "put[1]", "maxKeys 9223372036854775807"},
+		}, codes.InvalidArgument, "put[1]", "maxKeys: 9223372036854775807"},
 		{"unknown strategy", &tkcoordv1.ApplyPoliciesRequest{
+			Put: good(func(p *tkcoordv1.Policy) { p.Strategy = "quota" }),
+		}, codes.InvalidArgument, "put[1]", `strategy: "quota" is none of`},
+		{"parameters of another strategy", &tkcoordv1.ApplyPoliciesRequest{
 			Put: good(func(p *tkcoordv1.Policy) { p.Strategy = "gcra" }),
-		}, codes.InvalidArgument, "put[1]", `strategy "gcra"`},
+		}, codes.InvalidArgument, "put[1]", "must have the parameters of gcra"},
 		{"unknown cadence", &tkcoordv1.ApplyPoliciesRequest{
 			Put: good(func(p *tkcoordv1.Policy) { p.Cadence.Kind = "moon" }),
 		}, codes.InvalidArgument, "put[1]", "moon"},

@@ -170,7 +170,7 @@ func TestSixNodes(t *testing.T) {
 		&tkcoordv1.ApplyPoliciesRequest{
 			Put: []*tkcoordv1.Policy{
 				{
-					Name: "p", Strategy: "quota", Limit: 1000, MaxKeys: 10,
+					Name: "p", Strategy: "fixedWindow", Limit: 1000, MaxKeys: 10,
 					Cadence: &tkcoordv1.Cadence{Kind: "fixed", PeriodMs: week, AnchorMs: time.Now().Add(-time.Hour).UnixMilli() % week},
 				},
 			},

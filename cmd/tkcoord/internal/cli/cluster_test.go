@@ -32,7 +32,6 @@ policies:
 const twoPolicies = `version: 2
 policies:
   api:
-    strategy: fixedWindow
     limit: 200
     period: 1m
   exports:

@@ -91,7 +91,8 @@ func TestTry(t *testing.T) {
 		c.on("check", "none", "a").wants(t, exitFailed,
 			`tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "slots" `+
 				`\(tkcoord policy get .*\)\n`)
-		c.on("check", "tokens", "a").wants(t, exitFailed, `tkcoord: check: policy "tokens" does not support check\n`)
+		c.on("check", "tokens", "checked").wants(t, exitDone, "")
+		c.on("check", "slots", "a").wants(t, exitFailed, `tkcoord: check: policy "slots" does not support check\n`)
 		c.on("check", "api", strings.Repeat("k", 1025)).wants(t, exitDone, "") // counted by its hash
 		c.on("check", "api", "a", "-n", "0").wants(t, exitUsage, `tkcoord: check: -n: got 0, want 1 to 9007199254740991 \(.*\)\n`)
 		c.on("check", "api").wants(t, exitUsage, `tkcoord: check: want POLICY and KEY, got "api" \(.*\)\n`)
@@ -115,7 +116,8 @@ func TestTry(t *testing.T) {
 		if f.SpendableNow != 0 || f.FullAtMs < c.wall() {
 			t.Errorf("got %+v", f)
 		}
-		c.on("forecast", "global", "b").wants(t, exitFailed, `tkcoord: forecast: policy "global" does not support forecast\n`)
+		c.on("forecast", "global", "b").wants(t, exitDone, "")
+		c.on("forecast", "slots", "b").wants(t, exitFailed, `tkcoord: forecast: policy "slots" does not support forecast\n`)
 	})
 	t.Run("token budget in a stack", func(t *testing.T) {
 		var before, after decisionReport
@@ -154,7 +156,8 @@ func TestTry(t *testing.T) {
 			t.Errorf("got %+v", d)
 		}
 		c.on("debit", "tokens", "a").wants(t, exitNo, "")
-		c.on("debit", "api", "a").wants(t, exitFailed, `tkcoord: debit: policy "api" does not support debit\n`)
+		c.on("debit", "api", "debited").wants(t, exitDone, "")
+		c.on("debit", "slots", "a").wants(t, exitFailed, `tkcoord: debit: policy "slots" does not support debit\n`)
 	})
 }
 

@@ -19,7 +19,7 @@ func TestInit(t *testing.T) {
 	for _, n := range nodes {
 		at = append(at, n.cfg.GRPCAddress)
 	}
-	limits := fileOf(t, "limits.yaml", "policies:\n  api: {strategy: gcra, limit: 5, period: 1s, brust: 5}\n")
+	limits := fileOf(t, "limits.yaml", "limiters:\n  api: {strategy: gcra, limit: 5, period: 1s, brust: 5}\n")
 	tkcoord(t, "init", at[0], at[1], at[0]).wants(t, exitUsage, `.*`+at[0]+` is named twice: name each node once.*\n`)
 	if r := tkcoord(t, "status", "--addr", at[0]); !strings.Contains(r.stdout,
 		"! node a is not a member: it is in no cluster yet: bootstrap one, once, with: tkcoord init ") {

@@ -19,19 +19,16 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-const observedPolicies = `version: 2
-policies:
+// observedPolicies is a file of ThrottleKit, because its contract says which blocks Monitor lists.
+const observedPolicies = `version: 1
+limiters:
   api: {strategy: fixedWindow, limit: 4, period: 720h}
   jobs:
-    concurrency: {limit: 1}
+    concurrency: {minLimit: 1, maxLimit: 1}
   tokens:
-    limit: 1000
-    period: 1h
-    overdraft: true
+    tokenBudget: {budget: 1000, windowMs: 3600000}
   tenants:
-    limit: 10
-    period: 1h
-    fairShare: true
+    fairEscrow: {limit: 10, windowMs: 3600000}
 `
 
 func (c *realCluster) rateLimiter(i int) throttlekitv1.RateLimiterClient {

@@ -10,8 +10,6 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/policy"
-
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // limiterFile returns a policy file that defines the named policies, the first in line 3.

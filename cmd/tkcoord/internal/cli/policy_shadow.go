@@ -59,7 +59,7 @@ func (a *cli) completeShadowSwitch(shadow bool, cmd *cobra.Command) *cobra.Comma
 			}
 			return policy.Plan(current, wanted, false)
 		})
-		if err := cmp.Or(err, invalid); err != nil {
+		if err := cmp.Or(invalid, err); err != nil { // The cluster also refuses to plan an invalid change.
 			return err
 		}
 		return a.applyPlan(cmd.Context(), c, p, consent)
@@ -71,6 +71,10 @@ func (a *cli) completeShadowSwitch(shadow bool, cmd *cobra.Command) *cobra.Comma
 // setShadow sets the field Shadow of the policy or window with the given name in all.
 func setShadow(all []policy.Policy, name string, shadow bool) error {
 	if i := slices.IndexFunc(all, func(p policy.Policy) bool { return p.Name == name }); i >= 0 {
+		if shadow && all[i].Kind == policy.Domain {
+			return hint(fmt.Errorf("policy %q: shadow mode does not apply to a domain", name),
+				"set it in a rule, or in the policy that the rule names")
+		}
 		all[i].Shadow = shadow
 		if err := all[i].Validate(); err != nil {
 			return fmt.Errorf("policy %q: %w", name, err)

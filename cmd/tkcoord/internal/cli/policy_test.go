@@ -67,7 +67,7 @@ func TestPolicyPlan(t *testing.T) {
 	t.Run("bad file", func(t *testing.T) {
 		file := fileOf(t, "bad.yaml", strings.ReplaceAll(twoPolicies, "limit:", "limt:"))
 		c.on("policy", "plan", "-f", file).wants(t, exitFailed,
-			`(?:/.*/bad.yaml:\d+: config\.limiters\[.*\n){2,}tkcoord: policy plan: /.*/bad.yaml has \d+ problems\n`)
+			`(?:/.*/bad.yaml:\d+: policies\.(?:api|exports)\.lim.*\n){2,}tkcoord: policy plan: /.*/bad.yaml has \d+ problems\n`)
 	})
 	t.Run("a file of the contract", func(t *testing.T) {
 		file := fileOf(t, "contract.yaml",

@@ -227,7 +227,7 @@ func TestClusterWithPoliciesBecomesRegion(t *testing.T) {
 func TestDestroyedRegionReturns(t *testing.T) {
 	t.Parallel() // it mostly waits
 	root := startReal(t, 1,
-		"version: 2\npolicies: {api: {strategy: fixedWindow, limit: 20, period: 10s, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.25}}")
+		"version: 2\npolicies: {api: {limit: 20, period: 10s, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: 0.25}}")
 	eu := root.withRegions("eu")[0]
 	eu.link.Cut(true)
 	destroy := []string{"region", "remove", "eu", "--destroyed", "--addr", root.addresses()}
@@ -298,9 +298,10 @@ func TestRegions(t *testing.T) {
 	t.Run("policies", func(t *testing.T) {
 		const local = "own: {concurrency: {limit: 512, adaptive: {min: 4}}}, rate: {strategy: gcra, limit: 9, period: 1h}"
 		paris.applyText(t, local, "--prune", "--local", "--yes", "--forget-usage", "*").wants(t, exitDone, "")
-		paris.applyText(t, "login: {concurrency: {limit: 512, adaptive: {min: 4}}}").wants(t, exitFailed, `(?s).*"login" belongs to the root.*`)
-		if r := root.applyText(t, "short: {strategy: fixedWindow, limit: 9, period: 50ms, leasing: {}, fleetLeases: true, failOpen: false}"); !strings.Contains(r.stdout,
-			"warning: region eu has no credits for") {
+		paris.applyText(t, "login: {concurrency: {limit: 512, adaptive: {min: 4}}}").wants(t, exitFailed,
+			`(?s).*"login" belongs to the root.*`)
+		short := "short: {limit: 9, period: 50ms, leasing: {}, fleetLeases: true, failOpen: false}"
+		if r := root.applyText(t, short); !strings.Contains(r.stdout, "warning: region eu has no credits for") {
 			t.Errorf("no warning of short windows:\n%s%s", r.stdout, r.stderr)
 		}
 		within(t, "the new policy is two levels down", func() bool { return paris.checkSyncedWithParent() == nil })
