@@ -181,7 +181,7 @@ func (e *regionEngine) changeRegion(c ChangeRegion) Result {
 	}
 	i, known := e.findRegion(c.Name)
 	if !known {
-		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; run tkcoord regions to list its regions", ErrRegion, c.Name)}
+		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; tkcoord region status lists its regions", ErrRegion, c.Name)}
 	}
 	r := e.regions[i]
 	switch c.Action {

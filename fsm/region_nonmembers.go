@@ -153,7 +153,7 @@ func (e *regionEngine) updateReturnedAlarm() {
 	const maxNamed = 16 // keeps the text within maxDetailLen
 	e.m.applyAlarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
 		"region %s was declared destroyed and has returned, so limits with a guaranteed minimum may have been exceeded; "+
-			"run tkcoord regions for the next steps", strings.Join(names[:min(len(names), maxNamed)], ", "))})
+			"run tkcoord region status for the next steps", strings.Join(names[:min(len(names), maxNamed)], ", "))})
 }
 
 // appendBounded returns a new slice with the last limit-1 elements of all, followed by r.

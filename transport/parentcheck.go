@@ -210,9 +210,9 @@ func (n *Node) UsesParent() bool {
 // These errors are the reasons why a node of a region should not be sent traffic.
 var (
 	errDraining      = errors.New("its region is drained: tkcoord region drain --undo at the parent ends that")
-	errRegionRemoved = errors.New("the parent has removed its region: tkcoord regions has the details")
+	errRegionRemoved = errors.New("the parent has removed its region: tkcoord region status has the details")
 	errNotAccepted   = errors.New("its region was restored or recovered: run tkcoord region replace at the parent, unless this is a drill")
-	errNotJoined     = errors.New("its region has not received the root's policies yet: tkcoord regions has the reason")
+	errNotJoined     = errors.New("its region has not received the root's policies yet: tkcoord region status has the reason")
 )
 
 // CheckTraffic returns the reason why this node should not be sent traffic because of its cluster's place

@@ -341,7 +341,7 @@ tests:
       - eval_time: 3m
         alertname: TkcoordRegionSilent
         exp_alerts:
-          - {exp_labels: {severity: warning, job: root, region: eu}, exp_annotations: {summary: "The region eu has stopped contacting its parent: see tkcoord regions", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordregionsilent'}}
+          - {exp_labels: {severity: warning, job: root, region: eu}, exp_annotations: {summary: "The region eu has stopped contacting its parent: see tkcoord region status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordregionsilent'}}
   - name: TkcoordEnvoyNotLimited
     interval: 15s
     input_series:

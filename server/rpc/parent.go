@@ -105,7 +105,7 @@ func (d *dispatcher) explainUnknownPolicy(err error) error {
 	if err == nil || !d.inRegion() || reason.Of(err) != reason.UnknownPolicy || d.parentState().Owner != "" {
 		return err
 	}
-	text := status.Convert(err).Message() + "; this cluster has not joined its parent: run tkcoord regions for the reason"
+	text := status.Convert(err).Message() + "; this cluster has not joined its parent: run tkcoord region status for the reason"
 	return wire.Error(codes.NotFound, text, reason.UnknownPolicy, nil)
 }
 

@@ -129,7 +129,7 @@ var (
 		checkNodes, severityFail, "See the node's log. " + doctorNodeAdvice + " If its disk is lost, see docs/guides/recovery.md.",
 	}
 	parentProblem = problemKind{
-		checkParents, severityFail, "See tkcoord regions here and tkcoord refused at the parent, and docs/guides/regions.md.",
+		checkParents, severityFail, "See tkcoord region status here and tkcoord refused at the parent, and docs/guides/regions.md.",
 	}
 	holdProblem = problemKind{
 		checkHolds, severityFail,

@@ -61,7 +61,7 @@ func (p *plan) excludeInherited() error {
 	for _, c := range p.Changes {
 		if p.current[c.Name].GetInherited() && c.Kind == policy.Update {
 			return hint(fmt.Errorf("policy %q belongs to the root, and this cluster is a region", c.Name),
-				"apply the file at the root; tkcoord regions shows the parent")
+				"apply the file at the root; tkcoord region status shows the parent")
 		}
 	}
 	p.Changes = slices.DeleteFunc(p.Changes, func(c policy.Change) bool { return p.current[c.Name].GetInherited() })

@@ -82,7 +82,7 @@ func (a *cli) planRollback(ctx context.Context, c *client, version uint64, flags
 	for _, name := range flags.names {
 		if wasInherited[name] || isInherited[name] {
 			return nil, hint(fmt.Errorf("policy %q belongs to the root, or did so at version %d", name, version),
-				"roll it back at the root; tkcoord regions shows the parent")
+				"roll it back at the root; tkcoord region status shows the parent")
 		}
 	}
 	if len(wasInherited)+len(isInherited) > 0 && len(flags.names) == 0 {

@@ -17,10 +17,11 @@ import (
 )
 
 func newRegionCommand(a *cli) *cobra.Command {
-	cmd := newGroupCommand("region", "Add, drain, replace or remove a region, or leave a parent",
-		newRegionAddCommand(a), newRegionDrainCommand(a), newRegionRemoveCommand(a), newRegionReplaceCommand(a),
-		newRegionClearAlarmCommand(a), newRegionLeaveCommand(a))
-	cmd.Example = `  tkcoord region add eu
+	cmd := newGroupCommand("region", "Show, add, drain, replace or remove regions",
+		newRegionStatusCommand(a), newRegionAddCommand(a), newRegionDrainCommand(a), newRegionRemoveCommand(a),
+		newRegionReplaceCommand(a), newRegionClearAlarmCommand(a), newRegionLeaveCommand(a))
+	cmd.Example = `  tkcoord region status
+  tkcoord region add eu
   tkcoord region drain eu --wait 10m
   tkcoord region remove eu`
 	cmd.GroupID = groupCluster
@@ -34,9 +35,9 @@ func newRegionAddCommand(a *cli) *cobra.Command {
 		Short: "Let a cluster join as a region",
 		Long: `Allow the cluster with this name to join as a region. Run the command at the
 parent, before or after that cluster is started with --parent. Until it is
-added, the cluster gets nothing from the parent, and 'tkcoord regions' at the
-parent lists it as waiting. Once added, it joins within about a second, and can
-then lease credits from all budgets of the root.
+added, the cluster gets nothing from the parent, and 'tkcoord region status' at
+the parent lists it as waiting. Once added, it joins within about a second, and
+can then lease credits from all budgets of the root.
 
 The command also readmits a region that was removed, or that was declared
 destroyed and has since returned.`,
@@ -142,7 +143,7 @@ func (a *cli) confirmDestroyed(name string, yes bool) regionPreflight {
 		}
 		region := findRegion(now.Regions, name)
 		if region == nil {
-			return hint(fmt.Errorf("cluster %s has no region %q", now.Cluster, name), "tkcoord regions lists its regions")
+			return hint(fmt.Errorf("cluster %s has no region %q", now.Cluster, name), "tkcoord region status lists its regions")
 		}
 		res, err := getPolicies(ctx, c)
 		if err != nil {
@@ -268,7 +269,7 @@ func sendRegionChange(ctx context.Context, c *client, req *tkcoordv1.RegionsChan
 			return tkcoordv1.NewRegionsClient(conn).Change(ctx, req)
 		})
 	if errors.Is(err, errUnknownOutcome) {
-		return hint(err, "tkcoord regions shows whether it was done")
+		return hint(err, "tkcoord region status shows whether it was done")
 	}
 	return err
 }
@@ -285,7 +286,7 @@ func (a *cli) awaitRegion(
 		}
 		r := findRegion(res.Regions, name)
 		if r == nil {
-			return nil, hint(fmt.Errorf("cluster %s has no region %q", res.Cluster, name), "tkcoord regions lists its regions")
+			return nil, hint(fmt.Errorf("cluster %s has no region %q", res.Cluster, name), "tkcoord region status lists its regions")
 		}
 		text := pending(r)
 		if text == "" || !time.Now().Before(deadline) {

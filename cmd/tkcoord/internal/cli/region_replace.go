@@ -44,7 +44,8 @@ back to the former region.`,
 			return a.changeRegion(cmd, req, "region "+args[0]+" is replaced", a.confirmReplacement(req, wait, yes))
 		},
 	}
-	cmd.Flags().Uint64Var(&generation, "generation", 0, "`number` of the copy, which tkcoord regions lists; needed if several are running")
+	cmd.Flags().Uint64Var(&generation, "generation", 0,
+		"`number` of the copy, which tkcoord region status lists; needed if several are running")
 	cmd.Flags().DurationVar(&wait, "wait", 30*time.Second, "how long to wait for the copy to appear and for the region to fall silent")
 	registerYes(cmd, &yes)
 	return cmd
@@ -68,7 +69,7 @@ func (a *cli) confirmReplacement(req *tkcoordv1.RegionsChangeRequest, wait time.
 		copies := runningCopies(r, req.Generation)
 		if len(copies) > 1 {
 			return hint(fmt.Errorf("%d copies of region %s are running", len(copies), r.Name),
-				"choose one with --generation; tkcoord regions lists them")
+				"choose one with --generation; tkcoord region status lists them")
 		}
 		req.Generation = copies[0].Generation
 		question := wrapText("", fmt.Sprintf("Generation %s takes the name %s, and generation %s is refused from now on. If that one is "+

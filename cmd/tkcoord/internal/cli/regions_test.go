@@ -91,7 +91,7 @@ func TestRegionDrainAndReplaceCommands(t *testing.T) {
 	root.on("region", "replace", "eu", "--yes", "--wait", "0s").wants(t, exitFailed, `(?s).*no such copy of region eu.*`)
 
 	root.awaitOutput(t, "region eu is drained", "region", "drain", "eu", "--wait", "1m")
-	root.awaitOutput(t, "eu drained", "regions")
+	root.awaitOutput(t, "eu drained", "region", "status")
 	eu.awaitOutput(t, "its region is drained", "status")
 	if n := eu.gauge(t, "tkcoord_node_ready", ""); n != 0 {
 		t.Errorf("tkcoord_node_ready is %v in a drained region", n)
@@ -111,7 +111,7 @@ func TestRegionMustBeAdded(t *testing.T) {
 	}
 	for _, c := range []*realCluster{eu, root} {
 		c.awaitOutput(t, "tkcoord region add eu", "status")
-		c.awaitOutput(t, "tkcoord region add eu", "regions")
+		c.awaitOutput(t, "tkcoord region add eu", "region", "status")
 	}
 	within(t, "the log names the command", func() bool { return contains(root.log.String(), "tkcoord region add eu") })
 	eu.awaitOutput(t, "has not joined its parent", "check", "api", "k")
@@ -174,7 +174,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 		}
 	}
 	refusedEverywhere("before the region has joined")
-	root.awaitOutput(t, "tkcoord region add eu", "regions")
+	root.awaitOutput(t, "tkcoord region add eu", "region", "status")
 	root.awaitOutput(t, `has policies of its own, such as "day"`, "region", "add", "eu")
 	within(t, "the region has joined", func() bool { return eu.checkSyncedWithParent() == nil })
 	refusedEverywhere("after the region has joined")
@@ -184,7 +184,7 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	}
 
 	wantRefusal(t, "--local at the root", root.on("policy", "plan", "-f", limits, "--local"), "cannot be local")
-	root.awaitOutput(t, "eu day", "regions")
+	root.awaitOutput(t, "eu day", "region", "status")
 	for _, file := range []string{limits, domain} {
 		root.awaitOutput(t, "replaces the local policy of the same name in region eu", "policy", "plan", "-f", file)
 	}
@@ -251,8 +251,8 @@ func TestDestroyedRegionReturns(t *testing.T) {
 	alarms := map[*realCluster]string{root: fsm.AlarmReturned, eu: fsm.AlarmDestroyed}
 	for c, kind := range alarms {
 		c.awaitOutput(t, "ALARM "+kind, "status")
-		c.awaitOutput(t, "ALARM", "regions")
-		c.awaitOutput(t, "tkcoord region add eu", "regions")
+		c.awaitOutput(t, "ALARM", "region", "status")
+		c.awaitOutput(t, "tkcoord region add eu", "region", "status")
 		if n := c.gauge(t, "tkcoord_alarms", kind); n != 1 {
 			t.Errorf("tkcoord_alarms of kind %s is %v, want 1", kind, n)
 		}
@@ -320,11 +320,11 @@ func TestRegions(t *testing.T) {
 		root.on("region", "leave", "--yes").wants(t, exitFailed, `(?s).*not a region.*`)
 		root.on("region", "remove", "eu", "--yes").wants(t, exitDone, "")
 		var r regionsReport
-		root.on("regions", "-o", "json").json(t, &r)
+		root.on("region", "status", "-o", "json").json(t, &r)
 		if r.Parent != nil || !r.Regions[0].Removed || len(r.Regions[0].Holdings) == 0 {
 			t.Errorf("the root says %+v", r)
 		}
-		for line := range strings.Lines(eu.on("regions").stdout) {
+		for line := range strings.Lines(eu.on("region", "status").stdout) {
 			if len(line) > 81 {
 				t.Errorf("too wide: %s", line)
 			}
@@ -385,8 +385,8 @@ func cutOff(t *testing.T, eu, paris *realCluster) {
 	if err := serves(); err == nil || strings.Count(err.Error(), "parent") != 2 {
 		t.Errorf("an edge that fails closed: %v", err)
 	}
-	if r := eu.on("regions"); !strings.Contains(r.stdout, "the parent is unreachable") {
-		t.Errorf("regions says:\n%s", r.stdout)
+	if r := eu.on("region", "status"); !strings.Contains(r.stdout, "the parent is unreachable") {
+		t.Errorf("region status says:\n%s", r.stdout)
 	}
 	if r := eu.on("status"); !strings.Contains(r.stdout, "cut off from its parent") {
 		t.Errorf("status says:\n%s", r.stdout)

@@ -58,7 +58,7 @@ func commands(a *cli) []*cobra.Command {
 		newStatusCommand(a),
 		newDoctorCommand(a),
 		newTopCommand(a),
-		newMemberCommand(a), newRegionsCommand(a), newRegionCommand(a),
+		newMemberCommand(a), newRegionCommand(a),
 		newDigestCommand(a),
 		newRefusedCommand(a),
 		newClockCommand(a),

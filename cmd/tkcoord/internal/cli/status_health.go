@@ -37,7 +37,7 @@ func (r *statusReport) findProblems(results []statusResult) {
 		r.reporter(leaderProblem)("no leader is known: no credits are granted, and this status may be stale")
 	}
 	if slices.ContainsFunc(results, func(a statusResult) bool { return a.res.GetParentUnreachable() && !a.res.Stale && r.isMember(a) }) {
-		r.reporter(parentProblem)("this region is cut off from its parent: tkcoord regions says why")
+		r.reporter(parentProblem)("this region is cut off from its parent: tkcoord region status says why")
 	}
 	if s := freshestStatus(results); !s.Stale {
 		if s.ParentJoinProblem != "" {

@@ -21,6 +21,6 @@ func (r *statusReport) findRegionProblems(results []statusResult, problem func(s
 		problem("node %s is not ready: %s", s.NodeId, s.NoTrafficReason)
 	}
 	for _, name := range s.ClaimedRegions {
-		problem("a second copy of region %s is running and is refused: tkcoord regions says what to do", name)
+		problem("a second copy of region %s is running and is refused: tkcoord region status says what to do", name)
 	}
 }

@@ -57,7 +57,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "The region {{ $labels.region }} has stopped contacting its parent: see tkcoord regions"
+          summary: "The region {{ $labels.region }} has stopped contacting its parent: see tkcoord region status"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordregionsilent
       - alert: TkcoordEnvoyNotLimited
         expr: >-

@@ -11,12 +11,11 @@ import (
 	"google.golang.org/grpc"
 )
 
-func newRegionsCommand(a *cli) *cobra.Command {
+func newRegionStatusCommand(a *cli) *cobra.Command {
 	watch := false
 	cmd := &cobra.Command{
-		Use:     "regions",
-		GroupID: groupCluster,
-		Short:   "Show the parent and the regions, and the credits they hold",
+		Use:   "status",
+		Short: "Show the parent and the regions, and the credits they hold",
 		Long: `Show the parent and the regions of a cluster, and what they hold.
 
 In a region, HELD is the number of credits that the region holds of the root's
@@ -29,8 +28,8 @@ At a parent, HELD is what each region holds in the current windows, USED is the
 usage that it last reported, and MINIMUM is its guaranteed minimum for each key.
 Clusters that are waiting for 'tkcoord region add', destroyed regions that have
 returned, and restored copies of regions are listed at the end.`,
-		Example: `  tkcoord regions
-  tkcoord regions --watch --addr eu-1:7700`,
+		Example: `  tkcoord region status
+  tkcoord region status --watch --addr eu-1:7700`,
 		Args: wantArgs(0, 0, ""),
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			c, err := a.connect(cmd)
@@ -223,7 +222,7 @@ func regionState(r *tkcoordv1.RegionStatus) string {
 	return "ok"
 }
 
-// A regionsReport is the JSON output of tkcoord regions.
+// A regionsReport is the JSON output of tkcoord region status.
 type regionsReport struct {
 	Cluster    string            `json:"cluster"`
 	Parent     *parentReport     `json:"parent"`
