@@ -28,7 +28,7 @@ func startCluster(ctx context.Context, binary, dir string) (*local.Cluster, erro
 	if err != nil {
 		return nil, err
 	}
-	if err := c.Run(ctx, "member", "transfer", guardedName); err != nil {
+	if err := c.Run(ctx, "operator", "member", "transfer", guardedName); err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
 	return c, nil

@@ -155,7 +155,7 @@ func TestClockJumpIsAccepted(t *testing.T) {
 		var audited []string
 		c.cluster.Leader().Server().Node().Replica().Query(func(m *fsm.Machine) {
 			m.Audits(0, func(r *fsm.AuditRecord) bool {
-				if r.What == "clock accept" {
+				if r.What == "accept-clock" {
 					audited = append(audited, r.Before[:10], r.After[:10])
 				}
 				return true

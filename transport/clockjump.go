@@ -125,8 +125,9 @@ func (n *Node) updateClockJumpAlarm(ctx context.Context, jumped bool, lag clock.
 	if jumped {
 		wall := formatInstant(n.clock.Now() + lag)
 		a.Detail = fmt.Sprintf("the voters' wall clocks have jumped to %s, and the cluster clock does not follow them. "+
-			"If they are wrong, correct them. If they are right, run: tkcoord clock accept", wall)
-		n.log.Error("wall clocks have jumped ahead: correct them, or run tkcoord clock accept", "wall", wall, "ahead_ms", int64(lag))
+			"If they are wrong, correct them. If they are right, run: tkcoord operator accept-clock", wall)
+		n.log.Error("wall clocks have jumped ahead: correct them, or run tkcoord operator accept-clock",
+			"wall", wall, "ahead_ms", int64(lag))
 	} else {
 		n.log.Info("cluster clock follows the wall clocks again")
 	}

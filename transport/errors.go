@@ -18,7 +18,7 @@ var (
 
 	// ErrClusterVersion means that the command needs a higher cluster version. The command succeeds
 	// once all nodes are upgraded and the cluster version is raised.
-	ErrClusterVersion = errors.New("the cluster version is too low for this: upgrade all nodes, then see `tkcoord cluster-version`")
+	ErrClusterVersion = errors.New("the cluster version is too low for this: upgrade all nodes, then run `tkcoord operator raise-version`")
 
 	// ErrNoSpace means that the leader, or so many voters that no majority remains, are short of
 	// disk space. The command succeeds once they have room again.

@@ -238,8 +238,8 @@ tests:
       - eval_time: 5m
         alertname: TkcoordEnvoyRefused
         exp_alerts:
-          - {exp_labels: {severity: critical, job: prod, instance: n1}, exp_annotations: {summary: "n1 refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoyrefused'}}
-          - {exp_labels: {severity: critical, job: prod, instance: n2}, exp_annotations: {summary: "n2 refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoyrefused'}}
+          - {exp_labels: {severity: critical, job: prod, instance: n1}, exp_annotations: {summary: "n1 refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord doctor refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoyrefused'}}
+          - {exp_labels: {severity: critical, job: prod, instance: n2}, exp_annotations: {summary: "n2 refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord doctor refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoyrefused'}}
   - name: TkcoordHandshakesFailing
     interval: 15s
     input_series:
@@ -250,7 +250,7 @@ tests:
       - {eval_time: 6m, alertname: TkcoordHandshakesFailing, exp_alerts: []}
       - eval_time: 9m
         alertname: TkcoordHandshakesFailing
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1, listener: raft, cause: expired}, exp_annotations: {summary: "Handshakes on the raft listener of n1 keep failing (expired): see tkcoord refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordhandshakesfailing'}}]
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, listener: raft, cause: expired}, exp_annotations: {summary: "Handshakes on the raft listener of n1 keep failing (expired): see tkcoord doctor refused", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordhandshakesfailing'}}]
   - name: TkcoordKeysNearlyFull
     interval: 15s
     input_series:

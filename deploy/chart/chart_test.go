@@ -65,7 +65,7 @@ func testRendered(t *testing.T) {
 	if render(t, typical, "--is-upgrade") != installed {
 		t.Error("an upgrade differs from an install, so GitOps tools would get other resources than Helm")
 	}
-	for _, args := range []string{"{recover,--choose=service,--yes}", "{snapshot,restore,/backups,--choose=service,--yes}"} {
+	for _, args := range []string{"{operator,recover,--choose=service,--yes}", "{snapshot,restore,/backups,--choose=service,--yes}"} {
 		installed += render(t, typical, "--show-only=templates/maintenance.yaml", "--set=maintenance.enabled=true,maintenance.args="+args)
 	}
 	if *update {

@@ -48,7 +48,7 @@ func awaitClock(ctx context.Context, c *host.Cluster, date time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, followTime)
 	defer cancel()
 	for {
-		_, _ = c.RunCLI(ctx, "clock", "accept", "--yes") // It fails until the alarm is raised.
+		_, _ = c.RunCLI(ctx, "operator", "accept-clock", "--yes") // It fails until the alarm is raised.
 		for _, n := range c.Nodes() {
 			if s, err := n.Status(ctx); err == nil && s.ClockMs >= date.UnixMilli() {
 				return nil

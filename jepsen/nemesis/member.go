@@ -44,7 +44,7 @@ func removeMember(ctx context.Context, c *host.Cluster, rng *rand.Rand, who node
 		return Fault{}, err
 	}
 	n := nodes[0]
-	if _, err := c.RunCLI(ctx, "member", "remove", n.Name(), "--yes"); err != nil {
+	if _, err := c.RunCLI(ctx, "operator", "member", "remove", n.Name(), "--yes"); err != nil {
 		return Fault{}, err
 	}
 	return Fault{

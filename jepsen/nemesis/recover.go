@@ -63,7 +63,7 @@ func newestLog(ctx context.Context, c *host.Cluster) (*host.Node, error) {
 	var all []found
 	for _, n := range c.Nodes() {
 		f := found{node: n}
-		out, err := n.RunCLI(ctx, "recover", "--data", n.DataDir, "--dry-run", "--output", "json")
+		out, err := n.RunCLI(ctx, "operator", "recover", "--data", n.DataDir, "--dry-run", "--output", "json")
 		if err != nil {
 			return nil, err
 		}
@@ -81,7 +81,7 @@ func recoverFrom(ctx context.Context, c *host.Cluster, n *host.Node) error {
 		return err
 	}
 	// NB: with --force, since relays of the harness answer at the addresses of dead nodes.
-	return beginGeneration(ctx, c, n, "recover", "--data", n.DataDir, "--choose", "safety", "--yes", "--force")
+	return beginGeneration(ctx, c, n, "operator", "recover", "--data", n.DataDir, "--choose", "safety", "--yes", "--force")
 }
 
 // beginGeneration makes a cluster of one node by a command, starts it, and has the others join

@@ -47,8 +47,8 @@ type Change struct {
 const (
 	changePolicies       = "policy apply"
 	changeRollback       = "policy rollback"
-	changeClusterVersion = "cluster-version raise"
-	changeClock          = "clock accept"
+	changeClusterVersion = "raise-version"
+	changeClock          = "accept-clock"
 	changeReopen         = "policy reopen"
 	changeBounds         = "bounds set"
 	changeBootstrap      = "init"

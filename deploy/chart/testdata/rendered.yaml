@@ -629,7 +629,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: tkcoord-maintenance-a61ebf2e
+  name: tkcoord-maintenance-7238e534
   namespace: "default"
   labels:
     app.kubernetes.io/component: maintenance
@@ -668,6 +668,7 @@ spec:
               - ALL
             readOnlyRootFilesystem: true
           args:
+            - operator
             - recover
             - --choose=service
             - --yes

@@ -113,7 +113,7 @@ maintenance:
   enabled: false
   # The number of the pod whose volume the command uses.
   pod: 0
-  # The arguments of a tkcoord command, such as [recover, --dry-run]. A job runs it with the pod's
+  # The arguments of a tkcoord command, such as [operator, recover, --dry-run]. A job runs it with the pod's
   # volume as the data directory. The snapshot commands also have backup.volume at /backups.
   args: []
 

@@ -51,6 +51,8 @@ func run(command string, args []string) error {
 	switch command {
 	case "serve":
 		return serve(args)
+	case "operator":
+		return run(args[0], args[1:])
 	case "recover": // the log of each node has one entry, and is kept
 		fmt.Println(`{"last_index": 1, "last_term": 1}`)
 		o, err := parse(args)

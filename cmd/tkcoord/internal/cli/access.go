@@ -32,7 +32,7 @@ const (
 
 func (o *accessOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.roles, "roles", o.roles, "`mode` for calls that the caller's role does not permit: "+
-		"enforce rejects them, and warn only records them; see tkcoord refused")
+		"enforce rejects them, and warn only records them; see tkcoord doctor refused")
 	f.StringVar(&o.callersFile, "callers", "",
 		"`file` that assigns roles to tokens, and to certificates without a role; see docs/guides/security.md")
 	f.BoolVar(&o.plainGRPC, "tls-terminated-by-proxy", false,

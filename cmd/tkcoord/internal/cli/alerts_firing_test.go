@@ -138,7 +138,7 @@ func TestWatched(t *testing.T) {
 	dead.args = append(dead.args, "--disk-reserve", "1000TiB") // more than its disk has
 	// NB: the node may take longer to become ready than the shortened alerts wait.
 	dead.start()
-	tkcoord(t, "member", "remove", dead.name, "--yes", "--addr", strings.Join(c.addresses(), ","),
+	tkcoord(t, "operator", "member", "remove", dead.name, "--yes", "--addr", strings.Join(c.addresses(), ","),
 		"--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key).wants(t, exitDone, "")
 	killed := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead })] // Two nodes were left.
 	killed.kill()
@@ -147,7 +147,8 @@ func TestWatched(t *testing.T) {
 		"TkcoordDiskSpaceLow", "TkcoordParentUnreachable")
 	last := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead && n != killed })]
 	last.kill()
-	tkcoord(t, "recover", "--data", filepath.Join(c.dir, last.name), "--choose", "safety", "--force", "--yes").wants(t, exitDone, "(?s).*")
+	tkcoord(t, "operator", "recover", "--data", filepath.Join(c.dir, last.name), "--choose", "safety", "--force",
+		"--yes").wants(t, exitDone, "(?s).*")
 	last.start()
 	w.expect("TkcoordRecoveryHold")
 	for _, a := range readAlerts(t) {

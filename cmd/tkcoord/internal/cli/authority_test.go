@@ -116,7 +116,7 @@ func TestChangeOfAuthority(t *testing.T) {
 	})
 	step("only the new authority", func() { replaceFile(t, c.tls.CA, filepath.Join(next, "ca.pem")) })
 
-	r := tkcoord(t, "member", "transfer", "--addr", strings.Join(c.addresses(), ","), "--tls-ca", c.tls.CA, "--tls-cert",
+	r := tkcoord(t, "operator", "member", "transfer", "--addr", strings.Join(c.addresses(), ","), "--tls-ca", c.tls.CA, "--tls-cert",
 		c.tls.Cert, "--tls-key", c.tls.Key, "--timeout", testTimeout.String())
 	r.wants(t, exitDone, "")
 	before.CA = c.tls.CA // so that the client trusts the nodes

@@ -85,18 +85,17 @@ func validateLimit(name bound.Name, value int64) error {
 
 func newBoundsCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:     "bounds",
-		GroupID: groupCluster,
-		Short:   "Show who uses sessions, streams and other bounded resources",
+		Use:   "bounds",
+		Short: "Show who uses sessions, streams and other bounded resources",
 		Long: `Show the limit and the use of each bound of the cluster and of the node that
 responds, with the caller or policy that uses the most. One caller alone can
 take 80 % of a bound, so that the others are not affected when it reaches its
 part.
 
-'tkcoord bounds set' changes the bounds of the cluster. The bounds of a node
-are flags of 'tkcoord serve'.`,
-		Example: `  tkcoord bounds
-  tkcoord bounds set --max-sessions 500000`,
+'tkcoord operator bounds set' changes the bounds of the cluster. The bounds of a
+node are flags of 'tkcoord serve'.`,
+		Example: `  tkcoord operator bounds
+  tkcoord operator bounds set --max-sessions 500000`,
 		Args:              unknownCommand,
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -119,7 +118,7 @@ are flags of 'tkcoord serve'.`,
 	return cmd
 }
 
-// A boundReport is one element of the JSON output of tkcoord bounds.
+// A boundReport is one element of the JSON output of tkcoord operator bounds.
 type boundReport struct {
 	Name string `json:"name"`
 	// NodeID is empty for a bound of the cluster.
@@ -164,7 +163,7 @@ func newBoundsSetCommand(a *cli) *cobra.Command {
 		Long: `Change bounds of the cluster. The change takes effect at once on all nodes, each
 of which needs the memory for a full bound. A limit below the current use ends
 nothing: new sessions, tickets and so on are refused until enough have ended.`,
-		Example:           `  tkcoord bounds set --max-sessions 500000 --max-tickets 250000`,
+		Example:           `  tkcoord operator bounds set --max-sessions 500000 --max-tickets 250000`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {

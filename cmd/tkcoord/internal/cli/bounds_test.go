@@ -16,7 +16,7 @@ func TestBounds(t *testing.T) {
 	at := n.cfg.GRPCAddress
 	expectRow := func(row string) {
 		t.Helper()
-		r := tkcoord(t, "bounds", "--addr", at)
+		r := tkcoord(t, "operator", "bounds", "--addr", at)
 		if !regexp.MustCompile(`(?m)^` + strings.ReplaceAll(row, " ", " +")).MatchString(r.stdout) {
 			t.Errorf("want the row %q in\n%s%s", row, r.stdout, r.stderr)
 		}
@@ -26,8 +26,8 @@ func TestBounds(t *testing.T) {
 	expectRow("sessions cluster 0 10 --max-sessions -")
 	expectRow(`connections a \d+ 50000 --max-connections address 127.0.0.1 \(\d+\)`)
 
-	tkcoord(t, "bounds", "set", "--addr", at).wants(t, exitUsage, `(?s).*no bound is given.*`)
-	tkcoord(t, "bounds", "set", "--max-tickets", "77", "--addr", at).wants(t, exitDone, "")
+	tkcoord(t, "operator", "bounds", "set", "--addr", at).wants(t, exitUsage, `(?s).*no bound is given.*`)
+	tkcoord(t, "operator", "bounds", "set", "--max-tickets", "77", "--addr", at).wants(t, exitDone, "")
 	expectRow("tickets cluster 0 77 --max-tickets -")
 	expectRow("sessions cluster 0 10 --max-sessions -")
 	if r := tkcoord(t, "audit", "--addr", at); !strings.Contains(r.stdout, "bounds set") || !strings.Contains(r.stdout, "tickets=77") {
@@ -39,8 +39,8 @@ func TestBounds(t *testing.T) {
 
 	// The flag that errors and logs name exists, for each bound that a node reports.
 	var report struct{ Bounds []boundReport }
-	tkcoord(t, "bounds", "--addr", at, "-o", "json").json(t, &report)
-	help := map[string]string{"": tkcoord(t, "bounds", "set", "--help").stdout, "a": tkcoord(t, "serve", "--help").stdout}
+	tkcoord(t, "operator", "bounds", "--addr", at, "-o", "json").json(t, &report)
+	help := map[string]string{"": tkcoord(t, "operator", "bounds", "set", "--help").stdout, "a": tkcoord(t, "serve", "--help").stdout}
 	for _, b := range report.Bounds {
 		if !regexp.MustCompile(b.Flag + ` \w+ +\w`).MatchString(help[b.NodeID]) {
 			t.Errorf("the bound %s has no flag %s with a help text", b.Name, b.Flag)

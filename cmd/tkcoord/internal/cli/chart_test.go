@@ -305,7 +305,7 @@ func TestChart(t *testing.T) {
 	kubectlExec(exitNo, " limit ", "check", "monthly", "ann")
 
 	c.loseVolumes(nodes, 1, 2)
-	c.runJob("recover", exitDone, "")
+	c.runJob("operator recover", exitDone, "")
 	nodes = c.startNodes()
 	kubectlExec(exitNo, " limit ", "check", "monthly", "ann")
 	kubectlExec(exitDone, "", "check", "monthly", "bob")

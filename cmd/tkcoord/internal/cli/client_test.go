@@ -38,7 +38,9 @@ func TestUnreachable(t *testing.T) {
 	var commands sync.WaitGroup // They wait for the silent address at the same time.
 	defer commands.Wait()
 	for _, tt := range tests {
-		for _, args := range []string{"status", "policy get", "policy delete x", "digest", "check a b", "member transfer"} {
+		for _, args := range []string{
+			"status", "policy get", "policy delete x", "operator digest", "check a b", "operator member transfer",
+		} {
 			test := func(t *testing.T) {
 				command, _, _ := strings.Cut(args, " a b")
 				command = strings.TrimSuffix(command, " x")

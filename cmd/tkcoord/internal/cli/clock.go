@@ -14,11 +14,11 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
-func newClockCommand(a *cli) *cobra.Command {
+func newAcceptClockCommand(a *cli) *cobra.Command {
 	var yes bool
-	accept := &cobra.Command{
-		Use:   "accept",
-		Short: "Let the cluster clock follow wall clocks that have jumped ahead",
+	cmd := &cobra.Command{
+		Use:   "accept-clock",
+		Short: "Let the cluster clock follow wall clocks that jumped ahead",
 		Long: `Step the cluster clock to the voters' wall clocks, and clear the alarm
 clock-jump. Use this only if the wall clocks are right, for example after all
 machines were suspended. If they are wrong, correct them instead: the alarm then
@@ -26,7 +26,7 @@ clears by itself.
 
 The step cannot be undone. Windows and quotas whose period lies before the new
 time end. The command is recorded in the audit log.`,
-		Example:           "  tkcoord clock accept\n  tkcoord clock accept --yes",
+		Example:           "  tkcoord operator accept-clock\n  tkcoord operator accept-clock --yes",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -38,9 +38,7 @@ time end. The command is recorded in the audit log.`,
 			return a.acceptClock(cmd.Context(), c, yes)
 		},
 	}
-	registerYes(accept, &yes)
-	cmd := newGroupCommand("clock", "Accept a jump of the wall clocks", accept)
-	cmd.GroupID, cmd.Example = groupCluster, "  tkcoord clock accept"
+	registerYes(cmd, &yes)
 	return cmd
 }
 

@@ -10,39 +10,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-func newClusterVersionCommand(a *cli) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:     "cluster-version",
-		GroupID: groupCluster,
-		Short:   "Show the cluster version, and raise it after an upgrade",
-		Long: `Show the cluster version, which is the newest log format that the cluster may
-write. New features that change the log format work only after the cluster
-version is raised. Until then, nodes can be rolled back to the previous release.`,
-		Example: `  tkcoord cluster-version
-  tkcoord cluster-version raise`,
-		Args:              unknownCommand,
-		ValidArgsFunction: cobra.NoFileCompletions,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			c, err := a.connect(cmd)
-			if err != nil {
-				return err
-			}
-			defer c.Close()
-			res, err := callCluster(cmd.Context(), c, retrySafe,
-				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetClusterVersionResponse, error) {
-					return tkcoordv1.NewAdminClient(conn).GetClusterVersion(ctx, &tkcoordv1.GetClusterVersionRequest{})
-				})
-			if err != nil {
-				return err
-			}
-			return a.showClusterVersion(res)
-		},
-	}
-	cmd.AddCommand(newClusterVersionRaiseCommand(a))
-	return cmd
-}
-
-// A clusterVersionReport is the JSON output of tkcoord cluster-version.
+// A clusterVersionReport is the JSON output of tkcoord operator raise-version --dry-run.
 type clusterVersionReport struct {
 	ClusterVersion uint32 `json:"cluster_version"`
 	// MaxClusterVersion is the highest version that all voters support, or 0 if a voter is unreachable.
@@ -56,7 +24,15 @@ type voterFormat struct {
 	Error        string `json:"error"`
 }
 
-func (a *cli) showClusterVersion(res *tkcoordv1.GetClusterVersionResponse) error {
+// showClusterVersion prints the cluster version and the newest log format of each voter.
+func (a *cli) showClusterVersion(ctx context.Context, c *client) error {
+	res, err := callCluster(ctx, c, retrySafe,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetClusterVersionResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).GetClusterVersion(ctx, &tkcoordv1.GetClusterVersionRequest{})
+		})
+	if err != nil {
+		return err
+	}
 	r := clusterVersionReport{ClusterVersion: res.ClusterVersion, MaxClusterVersion: res.MaxClusterVersion, Voters: []voterFormat{}}
 	var t table
 	t.row("VOTER", "READS UP TO")
@@ -79,23 +55,28 @@ func raiseAdvice(res *tkcoordv1.GetClusterVersionResponse) string {
 	case res.MaxClusterVersion == 0:
 		return "it cannot be raised while a voter is unreachable"
 	case res.MaxClusterVersion > res.ClusterVersion:
-		return fmt.Sprintf("to raise it to %d, run: tkcoord cluster-version raise", res.MaxClusterVersion)
+		return fmt.Sprintf("to raise it to %d, run: tkcoord operator raise-version", res.MaxClusterVersion)
 	}
 	return "the newest that all voters support"
 }
 
-func newClusterVersionRaiseCommand(a *cli) *cobra.Command {
+func newRaiseVersionCommand(a *cli) *cobra.Command {
 	var to uint32
-	var yes bool
+	var yes, dryRun bool
 	cmd := &cobra.Command{
-		Use:   "raise",
+		Use:   "raise-version",
 		Short: "Raise the cluster version after every voter is upgraded",
 		Long: `Raise the cluster version to the newest log format that every voter can read, or
 to the version given with --to. This cannot be undone. Afterwards, nodes that
 cannot read that format can no longer be members of the cluster. The command
-asks for confirmation unless --yes is given.`,
-		Example: `  tkcoord cluster-version raise
-  tkcoord cluster-version raise --to 3 --yes`,
+asks for confirmation unless --yes is given.
+
+The cluster version is the newest log format that the cluster may write. New
+features that change the log format work only after it is raised. Until then,
+nodes can be rolled back to the previous release.`,
+		Example: `  tkcoord operator raise-version --dry-run
+  tkcoord operator raise-version
+  tkcoord operator raise-version --to 3 --yes`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -104,6 +85,9 @@ asks for confirmation unless --yes is given.`,
 				return err
 			}
 			defer c.Close()
+			if dryRun {
+				return a.showClusterVersion(cmd.Context(), c)
+			}
 			if err := a.confirm(cmd.Context(), yes, "Raise the cluster version? This cannot be undone."); err != nil {
 				return err
 			}
@@ -123,6 +107,8 @@ asks for confirmation unless --yes is given.`,
 		},
 	}
 	cmd.Flags().Uint32Var(&to, "to", 0, "cluster `version` to raise to; 0 means the newest that every voter supports")
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the newest log format that each voter can read, and change nothing")
+	cmd.MarkFlagsMutuallyExclusive("dry-run", "to")
 	registerYes(cmd, &yes)
 	return cmd
 }

@@ -7,13 +7,13 @@ import (
 
 func TestClusterVersion(t *testing.T) {
 	c := startCluster(t, 2)
-	c.golden(c.on("cluster-version"), "cluster-version")
-	c.golden(c.on("cluster-version", "-o", "json"), "cluster-version.json")
-	if r := c.on("cluster-version", "raise", "--yes"); r.stdout != "cluster version 3\n" {
+	c.golden(c.on("operator", "raise-version", "--dry-run"), "raise-version")
+	c.golden(c.on("operator", "raise-version", "--dry-run", "-o", "json"), "raise-version.json")
+	if r := c.on("operator", "raise-version", "--yes"); r.stdout != "cluster version 3\n" {
 		t.Errorf("raise: %q, %q", r.stdout, r.stderr)
 	}
-	c.on("cluster-version", "raise", "--yes", "--to", "4").wants(t, exitFailed,
-		`tkcoord: cluster-version raise: .*the cluster version was not raised: n1 reads log formats up to 3: upgrade it\n`)
+	c.on("operator", "raise-version", "--yes", "--to", "4").wants(t, exitFailed,
+		`tkcoord: operator raise-version: .*the cluster version was not raised: n1 reads log formats up to 3: upgrade it\n`)
 }
 
 func TestVersion(t *testing.T) {

@@ -16,9 +16,9 @@ func TestComplete(t *testing.T) {
 		{"policy delete api", "exports"},
 		{"check", "api exports"},
 		{"check api", ""},
-		{"member remove", "n1 n2"},
-		{"member transfer", "n1 n2"},
-		{"member safe n1", ""},
+		{"operator member remove", "n1 n2"},
+		{"operator member transfer", "n1 n2"},
+		{"operator member safe n1", ""},
 	} {
 		for at, want := range map[string]string{c.nodes[1].addr: tt.want, refusing(t): ""} {
 			args := append([]string{"__complete"}, strings.Fields(tt.line)...)

@@ -11,19 +11,18 @@ import (
 	"google.golang.org/grpc"
 )
 
-// digestTimeout is the default timeout of tkcoord digest. It is long because nodes throttle the
-// hashing of a large state.
+// digestTimeout is the default timeout of tkcoord operator digest. It is long because nodes
+// throttle the hashing of a large state.
 const digestTimeout = 4 * time.Minute
 
 func newDigestCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
-		Use:     "digest",
-		GroupID: groupCluster,
-		Short:   "Compare the state of all replicas at one index",
+		Use:   "digest",
+		Short: "Compare the state of all replicas at one index",
 		Long: `Compare the state of all replicas at one index. The command fails if they
 differ. A replica that differs from the majority then stops serving, with an
 alarm.`,
-		Example:           "  tkcoord digest",
+		Example:           "  tkcoord operator digest",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -53,7 +52,7 @@ alarm.`,
 	}
 }
 
-// A digestReport is the JSON output of tkcoord digest.
+// A digestReport is the JSON output of tkcoord operator digest.
 type digestReport struct {
 	Index uint64       `json:"index"`
 	Equal bool         `json:"equal"`

@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/cobra"
 )
 
-// doctorFlags are the flags of tkcoord doctor and its subcommand.
+// doctorFlags are the flags of tkcoord doctor and its subcommands.
 type doctorFlags struct{ json, strict bool }
 
 func newDoctorCommand(a *cli) *cobra.Command {
@@ -38,7 +38,7 @@ reached. With --strict, a warning counts as a failure.`,
 	}
 	cmd.PersistentFlags().BoolVar(&f.json, "json", false, "the same as --output json")
 	cmd.PersistentFlags().BoolVar(&f.strict, "strict", false, "exit with 3 also if there is only a warning")
-	cmd.AddCommand(newDoctorNodeCommand(a, &f))
+	cmd.AddCommand(newDoctorNodeCommand(a, &f), newDoctorRefusedCommand(a, &f))
 	return cmd
 }
 

@@ -129,7 +129,7 @@ var (
 		checkNodes, severityFail, "See the node's log. " + doctorNodeAdvice + " If its disk is lost, see docs/guides/recovery.md.",
 	}
 	parentProblem = problemKind{
-		checkParents, severityFail, "See tkcoord region status here and tkcoord refused at the parent, and docs/guides/regions.md.",
+		checkParents, severityFail, "See tkcoord region status here and tkcoord doctor refused at the parent, and docs/guides/regions.md.",
 	}
 	holdProblem = problemKind{
 		checkHolds, severityFail,
@@ -182,7 +182,7 @@ func (d *diagnosis) examineQuorum(r *statusReport) {
 		d.warn(checkQuorum, "", "there is only one voter, so the cluster stops when that node does", "Run three nodes in production.")
 	case voters%2 == 0:
 		d.warn(checkQuorum, "", fmt.Sprintf("%d voters survive no more failures than %d would", voters, voters-1),
-			"Add a node, or remove one with tkcoord member remove.")
+			"Add a node, or remove one with tkcoord operator member remove.")
 	}
 	d.pass(checkQuorum, fmt.Sprintf("%s leads %d voters", r.Leader.NodeID, voters))
 }
@@ -206,7 +206,7 @@ func (d *diagnosis) examineVersions(r *statusReport) {
 			"Finish the upgrade one node at a time; see Upgrading in docs/guides/operations.md.")
 	case r.ClusterVersion > 0 && slices.Min(formats) > r.ClusterVersion:
 		d.warn(checkVersions, "", fmt.Sprintf("the cluster version is %d, and all nodes support %d", r.ClusterVersion, slices.Min(formats)),
-			"Once you will not roll back, run tkcoord cluster-version raise.")
+			"Once you will not roll back, run tkcoord operator raise-version.")
 	default:
 		d.pass(checkVersions, releases[0])
 	}
@@ -311,7 +311,8 @@ func (d *diagnosis) examineAccess(nodes []*nodeFacts, r *statusReport) {
 		case len(n.Certificates) == 0:
 			d.warn(checkAccess, n.NodeId, noTLS, noTLSAdvice)
 		case !n.RolesEnforced:
-			d.warn(checkAccess, n.NodeId, "roles are not enforced", "Once tkcoord refused lists nobody, restart it without --roles warn.")
+			d.warn(checkAccess, n.NodeId, "roles are not enforced",
+				"Once tkcoord doctor refused lists nobody, restart it without --roles warn.")
 		}
 	}
 	d.pass(checkAccess, "all nodes use TLS and enforce roles")
@@ -382,7 +383,7 @@ func (d *diagnosis) examineBackups(nodes []*nodeFacts, r *statusReport) {
 func (d *diagnosis) examineRefusals(ctx context.Context, c *client, results []statusResult) {
 	r, err := refusedOfAll(ctx, c, results)
 	if err != nil {
-		d.addError(checkRefused, "", err, "Run tkcoord refused.")
+		d.addError(checkRefused, "", err, "Run tkcoord doctor refused.")
 		return
 	}
 	wall := make(map[string]int64)
@@ -414,7 +415,7 @@ func (d *diagnosis) addRefusals(refusals []refusedCall) {
 		}
 		shown[f.Severity]++
 		if shown[f.Severity] > maxRefusalFindings {
-			f.Summary, f.Advice = "more callers were refused", "Run tkcoord refused to see all of them."
+			f.Summary, f.Advice = "more callers were refused", "Run tkcoord doctor refused to see all of them."
 		}
 		d.add(f)
 	}

@@ -312,7 +312,7 @@ func (d *diagnosis) examineParent(ctx context.Context, o *serveOptions, timeout 
 			if hinted, ok := errors.AsType[hintedError](err); ok {
 				err = hinted.error // The hint names the flags of a client.
 			}
-			d.fail(checkParents, address, err.Error(), "Check --parent and --parent-ca, and run tkcoord refused at the parent.")
+			d.fail(checkParents, address, err.Error(), "Check --parent and --parent-ca, and run tkcoord doctor refused at the parent.")
 		}
 	}
 	if len(o.parent.addresses) > 0 {

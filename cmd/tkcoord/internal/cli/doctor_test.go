@@ -104,6 +104,13 @@ func TestDoctorCluster(t *testing.T) {
 		}
 	}
 	awaitFinding(t, operator, severityWarn, checkRefused, "on --grpc", "unknown authority")
+	var listed refusedReport
+	refusals := tkcoord(t, append([]string{"doctor", "refused", "--json"}, operator...)...)
+	refusals.wants(t, exitNo, "")
+	refusals.json(t, &listed)
+	if !slices.ContainsFunc(listed.Refused, func(x refusedCall) bool { return x.Listener == "grpc" }) {
+		t.Errorf("doctor refused does not list the failed handshake:\n%s", refusals.stdout)
+	}
 
 	a, b := c.nodes[0], c.nodes[1]
 	node := slices.Concat([]string{"node", "--node-id", "b"}, dropOverridden(b.args))
@@ -230,7 +237,7 @@ func TestDoctorComparesNodes(t *testing.T) {
 	d.wants(t, severityOK, checkGossip)
 	d.wants(t, severityOK, checkClocks)
 	d.wants(t, severityWarn, checkAccess, "a: callers are not authenticated")
-	d.wants(t, severityWarn, checkVersions, "cluster-version raise")
+	d.wants(t, severityWarn, checkVersions, "raise-version")
 
 	a, b, c := node("a", 0, "old"), node("b", 0, "old"), node("c", time.Minute, "new", "old")
 	a.LastBackupMs, b.DiskAvailableBytes, c.Version = now.Add(-72*time.Hour).UnixMilli(), 1<<26, "v2"
@@ -297,15 +304,15 @@ func TestClockAccept(t *testing.T) {
 	}
 	within(t, "the node has a reference time", func() bool { return m.server.Node().Status().Reference != 0 })
 	addr := []string{"--addr", m.addresses().GRPC}
-	accept := slices.Concat([]string{"clock", "accept", "--timeout", testTimeout.String()}, addr)
-	tkcoord(t, accept...).wants(t, exitFailed, `tkcoord: clock accept: there is nothing to accept.*\n`)
+	accept := slices.Concat([]string{"operator", "accept-clock", "--timeout", testTimeout.String()}, addr)
+	tkcoord(t, accept...).wants(t, exitFailed, `tkcoord: operator accept-clock: there is nothing to accept.*\n`)
 
 	offset.Store((240 * time.Hour).Milliseconds())
-	awaitFinding(t, addr, severityFail, checkAlarms, "clock-jump", "tkcoord clock accept")
+	awaitFinding(t, addr, severityFail, checkAlarms, "clock-jump", "tkcoord operator accept-clock")
 	tkcoord(t, accept...).wants(t, exitFailed, `(?s).*10 days later.*add --yes\)\n`)
 	tkcoord(t, append(accept, "--yes")...).wants(t, exitDone, "")
 	awaitFinding(t, addr, severityOK, checkAlarms)
-	if r := tkcoord(t, append([]string{"audit"}, addr...)...); !strings.Contains(r.stdout, "clock accept") {
+	if r := tkcoord(t, append([]string{"audit"}, addr...)...); !strings.Contains(r.stdout, "accept-clock") {
 		t.Errorf("the audit log is %+v", r)
 	}
 }

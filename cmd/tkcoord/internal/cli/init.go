@@ -97,7 +97,7 @@ command only checks that the cluster exists, so that it cannot replace a cluster
 that has lost its data with an empty one.
 
 The settings below apply to the whole cluster. Only the bounds can be changed
-later, with 'tkcoord bounds set'. This command ignores --addr.`,
+later, with 'tkcoord operator bounds set'. This command ignores --addr.`,
 		Example: `  tkcoord init 192.0.2.1:7700 192.0.2.2:7700 192.0.2.3:7700 \
       --policies limits.yaml --tls-dir tls
   tkcoord init 127.0.0.1`,

@@ -96,10 +96,10 @@ func TestKeyImportAndExport(t *testing.T) {
 	wantOutput(on(lines, "key", "import", "reports", "--dry-run"), "checked 1500 records, and imported none\n")
 	wantOutput(on("", "key", "export", "reports"), "")
 
-	on("", "bounds", "set", "--max-key-records", "1500").wants(t, exitDone, "")
+	on("", "operator", "bounds", "set", "--max-key-records", "1500").wants(t, exitDone, "")
 	on(lines, "key", "import", "reports").wants(t, exitFailed,
 		`.*--max-key-records.*; lines 1 to 1000 were imported, and no later line was.*\n`)
-	on("", "bounds", "set", "--max-key-records", "10000").wants(t, exitDone, "")
+	on("", "operator", "bounds", "set", "--max-key-records", "10000").wants(t, exitDone, "")
 	wantOutput(on(lines, "key", "import", "reports"), "imported 1500 records, 500 changed\n")
 	wantOutput(on("", "key", "export", "reports"), lines)
 	if n := c.series(`tkcoord_bound_used{bound="key_records"}`); n != 1500 {
@@ -221,7 +221,7 @@ func TestManyKeyRecords(t *testing.T) {
 	if exported, err := os.ReadFile(file); err != nil || string(exported) != lines {
 		t.Errorf("the export of %d bytes differs from the import of %d bytes: %v", len(exported), len(lines), err)
 	}
-	timed("digest", "-o", "json")
+	timed("operator", "digest", "-o", "json")
 }
 
 // key get shows every window of a policy, and the block that the policy has imposed.

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -14,47 +13,21 @@ import (
 )
 
 func newMemberCommand(a *cli) *cobra.Command {
-	cmd := newGroupCommand("member", "List or remove nodes, or transfer leadership",
-		newMemberListCommand(a),
+	cmd := newGroupCommand("member", "Check or remove a node, or transfer leadership",
 		newMemberSafeCommand(a),
 		newMemberTransferCommand(a),
 		newMemberRemoveCommand(a),
 	)
-	cmd.GroupID = groupCluster
-	cmd.Example = `  tkcoord member list
-  tkcoord member safe n2
-  tkcoord member transfer n2
-  tkcoord member remove n3`
-	return cmd
-}
-
-func newMemberListCommand(a *cli) *cobra.Command {
-	return &cobra.Command{
-		Use:   "list",
-		Short: "List the nodes of a cluster with their addresses",
-		Long: `List the nodes of a cluster with their addresses, as seen by the first node that
-responds and is in a cluster. -o json shows more details. To query every node,
-use 'tkcoord status'.
+	cmd.Long = `Check or remove a node, or transfer leadership. 'tkcoord status' lists the
+nodes. A new node joins with 'tkcoord serve --join'.
 
 A node that lost its disk rejoins as a new Raft server. Until the new server is
-a voter, both servers are listed, with different server IDs. Other commands
-accept a server ID in place of a node name.`,
-		Example:           "  tkcoord member list -o json",
-		Args:              wantArgs(0, 0, ""),
-		ValidArgsFunction: cobra.NoFileCompletions,
-		RunE: func(cmd *cobra.Command, _ []string) error {
-			c, err := a.connect(cmd)
-			if err != nil {
-				return err
-			}
-			defer c.Close()
-			s, err := getStatus(cmd.Context(), c)
-			if err != nil {
-				return err
-			}
-			return writeMembers(a.stdout, a.opts.output, s.Members)
-		},
-	}
+a voter, 'tkcoord status' lists both servers by their server IDs. These commands
+accept a server ID in place of a node name.`
+	cmd.Example = `  tkcoord operator member safe n2
+  tkcoord operator member transfer n2
+  tkcoord operator member remove n3`
+	return cmd
 }
 
 // getStatus returns the status from the first node that responds and is in a cluster.
@@ -73,24 +46,6 @@ func getStatus(ctx context.Context, c *client) (*tkcoordv1.StatusResponse, error
 	return nil, errNoCluster
 }
 
-// A membersReport is the JSON output of tkcoord member list.
-type membersReport struct {
-	Members []jsonv1.Member `json:"members"`
-}
-
-func writeMembers(w io.Writer, format string, members []*tkcoordv1.Member) error {
-	r := membersReport{jsonv1.MembersOf(members)}
-	var t table
-	t.row("NODE", "SERVER", "ROLE", "GRPC", "RAFT", "HTTP") // fits into 80 columns
-	for _, m := range r.Members {
-		t.row(m.NodeID, m.ServerID, m.Role, m.GRPCAddress, m.RaftAddress, m.HTTPAddress)
-	}
-	if format == formatJSON {
-		return writeJSON(w, r)
-	}
-	return t.write(w)
-}
-
 func newMemberRemoveCommand(a *cli) *cobra.Command {
 	var yes bool
 	cmd := &cobra.Command{
@@ -101,8 +56,8 @@ current data directory. The command asks for confirmation unless --yes is given.
 
 If you do not know whether a removal succeeded, run the command again. Removing
 a node that was already removed is not an error.`,
-		Example: `  tkcoord member remove n3
-  tkcoord member remove n3 --yes`,
+		Example: `  tkcoord operator member remove n3
+  tkcoord operator member remove n3 --yes`,
 		Args:              wantArgs(1, 1, "one NODE"),
 		ValidArgsFunction: a.completeNode(),
 		RunE: func(cmd *cobra.Command, args []string) error {

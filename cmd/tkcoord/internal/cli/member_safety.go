@@ -20,8 +20,8 @@ is waiting to become a voter.
 
 The exit code is 0 if it is safe. Otherwise the exit code is %d, and the reason
 is printed. Each node serves the same check for itself at /safez.`, exitNo),
-		Example: `  tkcoord member safe n2
-  until tkcoord member safe n2; do sleep 1; done`,
+		Example: `  tkcoord operator member safe n2
+  until tkcoord operator member safe n2; do sleep 1; done`,
 		Args:              wantArgs(1, 1, "one NODE"),
 		ValidArgsFunction: a.completeNode(),
 		RunE: func(cmd *cobra.Command, args []string) error {

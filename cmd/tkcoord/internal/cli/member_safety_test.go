@@ -20,7 +20,8 @@ func TestSafeToStop(t *testing.T) {
 	safe := func(want bool) func() bool {
 		return func() bool {
 			status, _ := httpGet(t, nodes[1].cfg.HTTPAddress, "/safez")
-			return (status == http.StatusOK) == want && (tkcoord(t, "member", "safe", "n2", "--addr", at).code == exitDone) == want
+			return (status == http.StatusOK) == want &&
+				(tkcoord(t, "operator", "member", "safe", "n2", "--addr", at).code == exitDone) == want
 		}
 	}
 	within(t, "n2 may be taken down", safe(true))

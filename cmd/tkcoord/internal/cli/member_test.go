@@ -5,23 +5,17 @@ import (
 	"testing"
 )
 
-func TestMemberList(t *testing.T) {
-	c := startCluster(t, 4)
-	c.golden(c.on("member", "list"), "member-list")
-	c.golden(c.on("member", "list", "-o", "json"), "member-list.json")
-}
-
 func TestMemberTransfer(t *testing.T) {
 	c := startCluster(t, 3)
-	if r := c.on("member", "transfer"); r.stdout != "leader: n2 at "+c.nodes[1].addr+", term 4\n" {
+	if r := c.on("operator", "member", "transfer"); r.stdout != "leader: n2 at "+c.nodes[1].addr+", term 4\n" {
 		t.Errorf("got %q, %q", r.stdout, r.stderr)
 	}
-	c.golden(c.on("member", "transfer", "n3", "-o", "json"), "member-transfer.json")
+	c.golden(c.on("operator", "member", "transfer", "n3", "-o", "json"), "member-transfer.json")
 	c.nodes[2].omitsNewLeader = true
-	if r := c.on("member", "transfer"); r.stdout != "leader: n1 at "+c.nodes[0].addr+", term 3\n" {
+	if r := c.on("operator", "member", "transfer"); r.stdout != "leader: n1 at "+c.nodes[0].addr+", term 3\n" {
 		t.Errorf("got %q, %q", r.stdout, r.stderr)
 	}
-	c.on("member", "transfer", "n9").wants(t, exitFailed, `tkcoord: member transfer: node "n9": no such member\n`)
+	c.on("operator", "member", "transfer", "n9").wants(t, exitFailed, `tkcoord: operator member transfer: node "n9": no such member\n`)
 }
 
 func TestMemberRemove(t *testing.T) {
@@ -33,17 +27,17 @@ func TestMemberRemove(t *testing.T) {
 		code              int
 		stderr            string
 	}{
-		{"unknown", "y\n", "n9", exitFailed, `tkcoord: member remove: node "n9": no such member\n`},
+		{"unknown", "y\n", "n9", exitFailed, `tkcoord: operator member remove: node "n9": no such member\n`},
 		{"not confirmed", "no\n", "n3", exitFailed,
-			prompt + `tkcoord: member remove: not confirmed: nothing was changed\n`},
-		{"nobody there", "", "n3", exitFailed, prompt + `\ntkcoord: member remove: not confirmed: .*\n`},
+			prompt + `tkcoord: operator member remove: not confirmed: nothing was changed\n`},
+		{"nobody there", "", "n3", exitFailed, prompt + `\ntkcoord: operator member remove: not confirmed: .*\n`},
 		{"no vote", "y\n", "n4", exitDone, `n4 is not a voter. Remove it\? \[y/N\] `},
 		{"confirmed", "y\n", "n3", exitDone, prompt},
 		{"without asking", "", "n2 --yes", exitDone, ""},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
-			args := append(strings.Fields("member remove --addr "+addr), strings.Fields(tt.args)...)
+			args := append(strings.Fields("operator member remove --addr "+addr), strings.Fields(tt.args)...)
 			r := tkcoordStdin(t, terminal{strings.NewReader(tt.stdin)}, args...)
 			r.wants(t, tt.code, tt.stderr)
 			if node := strings.Fields(tt.args)[0]; tt.code == exitDone && r.stdout != "removed "+node+"\n" {
@@ -56,30 +50,31 @@ func TestMemberRemove(t *testing.T) {
 // While a node's disk is being replaced, two servers have that node's name.
 func TestMemberAmbiguous(t *testing.T) {
 	c := startCluster(t, 3)
-	c.on("member", "safe", "n2").wants(t, exitDone, "")
+	c.on("operator", "member", "safe", "n2").wants(t, exitDone, "")
 	c.set(func() { c.twice = "n3" })
-	r := c.on("member", "safe", "n2")
+	r := c.on("operator", "member", "safe", "n2")
 	r.wants(t, exitNo, "")
 	if want := "not now: n3 does not vote yet\n"; r.stdout != want {
 		t.Errorf("got %q, want %q", r.stdout, want)
 	}
-	c.golden(c.on("member", "list"), "member-list-twice")
+	c.golden(c.on("status"), "status-replaced")
 	remove := func(name string) result {
-		return tkcoordStdin(t, terminal{strings.NewReader("y\n")}, "member", "remove", "--addr", c.nodes[0].addr, name)
+		return tkcoordStdin(t, terminal{strings.NewReader("y\n")}, "operator", "member", "remove", "--addr", c.nodes[0].addr, name)
 	}
 	remove("n3").wants(t, exitFailed,
-		`tkcoord: member remove: several servers are named "n3": n3/3 \(voter\), n3/0 \(replaced\) \(name one of them by its id\)\n`)
+		`tkcoord: operator member remove: several servers are named "n3": n3/3 \(voter\), n3/0 \(replaced\) `+
+			`\(name one of them by its id\)\n`)
 	remove("n3/0").wants(t, exitFailed,
 		`n3/0 was replaced, and is removed automatically when the new server becomes a voter. Remove it\? \[y/N\] .*no such member\n`)
 }
 
 func TestDigest(t *testing.T) {
 	c := startCluster(t, 3)
-	r := c.on("digest")
+	r := c.on("operator", "digest")
 	r.wants(t, exitDone, "")
 	c.golden(r, "digest")
 	c.set(func() { c.odd = 1 })
-	r = c.on("digest", "-o", "json")
-	r.wants(t, exitFailed, `tkcoord: digest: the replicas differ at index 1 \(tkcoord status shows the alarm\)\n`)
+	r = c.on("operator", "digest", "-o", "json")
+	r.wants(t, exitFailed, `tkcoord: operator digest: the replicas differ at index 1 \(tkcoord status shows the alarm\)\n`)
 	c.golden(r, "digest-odd.json")
 }

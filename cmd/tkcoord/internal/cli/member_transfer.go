@@ -14,8 +14,8 @@ func newMemberTransferCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:   "transfer [NODE]",
 		Short: "Transfer leadership to a given voter, or to any that is up to date",
-		Example: `  tkcoord member transfer
-  tkcoord member transfer n2`,
+		Example: `  tkcoord operator member transfer
+  tkcoord operator member transfer n2`,
 		Args:              wantArgs(0, 1, "at most one NODE"),
 		ValidArgsFunction: a.completeNode(),
 		RunE: func(cmd *cobra.Command, args []string) error {

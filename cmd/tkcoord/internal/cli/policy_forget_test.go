@@ -83,8 +83,8 @@ func TestDestructiveCommandsNeedYes(t *testing.T) {
 		"policy delete api" + addr,
 		"policy apply --prune -f " + fileOf(t, "one.yaml", onePolicy) + addr,
 		"key reset api ann" + addr,
-		"member remove n3" + addr,
-		"cluster-version raise" + addr,
+		"operator member remove n3" + addr,
+		"operator raise-version" + addr,
 		"cert revoke --name n3 --deny-list " + filepath.Join(t.TempDir(), "deny.txt"),
 	} {
 		tkcoordStdin(t, strings.NewReader("y\n"), strings.Fields(args)...).wants(t, exitFailed,

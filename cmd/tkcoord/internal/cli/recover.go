@@ -17,9 +17,8 @@ func newRecoverCommand(a *cli) *cobra.Command {
 	var dryRun bool
 	var stopBefore uint64
 	cmd := &cobra.Command{
-		Use:     "recover",
-		Short:   "Rebuild a cluster from one node after losing the majority",
-		GroupID: groupCluster,
+		Use:   "recover",
+		Short: "Rebuild a cluster from one node after losing the majority",
 		Long: `Rebuild a cluster from a surviving node after the majority is permanently lost.
 Run the command on that node's machine while the node is stopped. If several
 nodes survive, choose the one with the newest log. --dry-run shows a node's log
@@ -40,10 +39,10 @@ The command refuses to run if the node is running, if other nodes have a leader
 or could form a majority with it, or if another node has a newer log. It queries
 the members that this node knew, and any nodes given with --addr. If the nodes
 use TLS, give it a certificate with --tls-cert, --tls-key and --tls-ca.`,
-		Example: `  tkcoord recover --data tkcoord-data --dry-run
-  tkcoord recover --data tkcoord-data
-  tkcoord recover --data tkcoord-data --choose service --yes
-  tkcoord recover --data tkcoord-data --stop-before 48213`,
+		Example: `  tkcoord operator recover --data tkcoord-data --dry-run
+  tkcoord operator recover --data tkcoord-data
+  tkcoord operator recover --data tkcoord-data --choose service --yes
+  tkcoord operator recover --data tkcoord-data --stop-before 48213`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -174,7 +173,7 @@ func (a *cli) showRecovery(offline *transport.OfflineStore, r *recoveryPlan, gen
 	return a.print("%s\n", r.regionsText())
 }
 
-// A recoverReport is the JSON output of tkcoord recover.
+// A recoverReport is the JSON output of tkcoord operator recover.
 type recoverReport struct {
 	Node       string         `json:"server_id"`
 	ClusterID  string         `json:"cluster_id"`

@@ -55,7 +55,7 @@ func TestRecoveredUnderLoad(t *testing.T) {
 		if choice == "service" {
 			count.check(t)
 		}
-		r := tkcoord(t, "recover", "--data", filepath.Join(c.dir, survivor.name), "--choose", choice, "--yes")
+		r := tkcoord(t, "operator", "recover", "--data", filepath.Join(c.dir, survivor.name), "--choose", choice, "--yes")
 		r.wants(t, exitDone, "")
 		if !strings.Contains(r.stdout, "scarce  denies for") {
 			t.Errorf("recover says\n%s", r.stdout)

@@ -97,7 +97,7 @@ func TestRecoverBeforeAHaltingEntry(t *testing.T) {
 	}
 
 	recoverNode := func(args ...string) result {
-		return tkcoord(t, append([]string{"recover", "--data", dirs[halted], "--choose", "safety", "--yes"}, args...)...)
+		return tkcoord(t, append([]string{"operator", "recover", "--data", dirs[halted], "--choose", "safety", "--yes"}, args...)...)
 	}
 	recoverNode().wants(t, exitFailed, fmt.Sprintf(`.*entry %d: .*--stop-before %[1]d .*\n`, index))
 	recoverNode("--stop-before", "0").wants(t, exitUsage, `(?s).*--stop-before: got 0.*`)

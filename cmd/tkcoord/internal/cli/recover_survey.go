@@ -131,7 +131,8 @@ func checkOldClusterStopped(ctx context.Context, c *client, clusterID string, me
 	switch {
 	case len(running) > 0:
 		return hint(fmt.Errorf("nodes of the old cluster are running: %s", strings.Join(running, ", ")),
-			"nothing was changed. They have newer data: see tkcoord recover. To restore this snapshot, stop them first. %s", forcing)
+			"nothing was changed. They have newer data: see tkcoord operator recover. To restore this snapshot, stop them first. %s",
+			forcing)
 	case len(unreadable) > 0:
 		return hint(fmt.Errorf("a process runs at the address of %s, but its status cannot be read", strings.Join(unreadable, " and ")),
 			"nothing was changed: %s. %s", unreadableAdvice, forcing)

@@ -14,7 +14,7 @@ import (
 )
 
 // A recoveryPlan holds the flags and the computed result of starting a new generation of a cluster
-// from an old state. tkcoord recover and tkcoord snapshot restore share it.
+// from an old state. tkcoord operator recover and tkcoord snapshot restore share it.
 type recoveryPlan struct {
 	data       string
 	force, yes bool

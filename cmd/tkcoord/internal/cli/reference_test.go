@@ -62,10 +62,7 @@ func commandLink(cmd *cobra.Command) string {
 }
 
 func commandSection(cmd *cobra.Command) string {
-	level := "##"
-	if cmd.Parent().HasParent() {
-		level = "###"
-	}
+	level := strings.Repeat("#", len(strings.Fields(cmd.CommandPath())))
 	text := level + " " + cmd.CommandPath() + "\n\n"
 	if cmd.Long == "" {
 		text += docpage.Prose(cmd.Short + ".")

@@ -10,18 +10,18 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-func newRefusedCommand(a *cli) *cobra.Command {
+func newDoctorRefusedCommand(a *cli, f *doctorFlags) *cobra.Command {
 	return &cobra.Command{
-		Use:     "refused",
-		GroupID: groupCluster,
-		Short:   "Show refused callers and failed handshakes",
+		Use:   "refused",
+		Short: "Show refused callers and failed handshakes",
 		Long: `Show the callers whose role did not permit a call, the peers whose
 handshake failed on any listener, and what to change.
 
-Each node remembers them since it started. A node with --roles warn records
-forbidden calls but still serves them. Switch to --roles enforce once no
-legitimate caller is listed. The exit code is 3 if anything is listed.`,
-		Example:           "  tkcoord refused\n  tkcoord refused -o json | jq -r '.refused[].name'",
+Each node remembers them since it started, whereas 'tkcoord doctor' reports only
+those of the last 10 minutes. A node with --roles warn records forbidden calls
+but still serves them. Switch to --roles enforce once no legitimate caller is
+listed. The exit code is 3 if anything is listed.`,
+		Example:           "  tkcoord doctor refused\n  tkcoord doctor refused -o json | jq -r '.refused[].name'",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -30,12 +30,15 @@ legitimate caller is listed. The exit code is 3 if anything is listed.`,
 				return err
 			}
 			defer c.Close()
+			if f.json {
+				a.opts.output = formatJSON
+			}
 			return a.refused(cmd.Context(), c)
 		},
 	}
 }
 
-// A refusedReport is the JSON output of tkcoord refused.
+// A refusedReport is the JSON output of tkcoord doctor refused.
 type refusedReport struct {
 	Refused []refusedCall `json:"refused"` // newest first
 	Missing []string      `json:"missing"` // addresses of unreachable nodes

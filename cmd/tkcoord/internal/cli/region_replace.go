@@ -24,10 +24,10 @@ func newRegionReplaceCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "replace NAME",
 		Short: "Give a region's name to its restored or recovered copy",
-		Long: `Give a region's name to the cluster that 'tkcoord recover' or 'tkcoord snapshot
-restore' has made of it. Run the command at the parent, after you have started
-that cluster with --parent. Until then the parent refuses the copy, because it
-may be a drill. Afterwards the parent refuses the former region.
+		Long: `Give a region's name to the cluster that 'tkcoord operator recover' or 'tkcoord
+snapshot restore' has made of it. Run the command at the parent, after you have
+started that cluster with --parent. Until then the parent refuses the copy,
+because it may be a drill. Afterwards the parent refuses the former region.
 
 The former region must have been silent for 10 seconds. The parent cannot tell
 whether it is lost or only cut off. If it is cut off, it keeps spending its

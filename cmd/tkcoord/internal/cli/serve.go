@@ -334,7 +334,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		log.Warn("gossip has no key: anyone who reaches its port can read it and forge the health of nodes", "setting", "--gossip-key-file")
 	}
 	if o.access.roles == rolesWarn {
-		log.Warn("roles are not enforced: calls that a role does not permit are served, and listed by tkcoord refused",
+		log.Warn("roles are not enforced: calls that a role does not permit are served, and listed by tkcoord doctor refused",
 			"setting", "--roles warn")
 	}
 	at := s.Node().Addresses()

@@ -20,7 +20,7 @@ func TestDrillMakesAnotherCluster(t *testing.T) {
 	tkcoord(t, append(restore, "--yes")...).wants(t, exitFailed, `(?s).*running.*`)
 	tkcoord(t, append(restore, "--drill")...).wants(t, exitDone, "")
 
-	r := tkcoord(t, "recover", "--data", data, "--dry-run", "--output", "json")
+	r := tkcoord(t, "operator", "recover", "--data", data, "--dry-run", "--output", "json")
 	var stored struct {
 		ClusterID string `json:"cluster_id"`
 	}

@@ -32,8 +32,8 @@ give it a certificate with --tls-cert, --tls-key and --tls-ca.
 
 ` + choiceHelp + `
 
-If any node survives, use 'tkcoord recover' instead, because the node has newer
-data than the snapshot.`,
+If any node survives, use 'tkcoord operator recover' instead, because the node
+has newer data than the snapshot.`,
 		Example: `  tkcoord snapshot restore backup.snap --data tkcoord-data --node-id a`,
 		Args:    wantArgs(1, 1, "one FILE or DIRECTORY"),
 		RunE: func(cmd *cobra.Command, args []string) error {
@@ -68,7 +68,7 @@ data than the snapshot.`,
 
 func (a *cli) restore(ctx context.Context, c *client, path, node string, r *recoveryPlan) error {
 	if err := transport.CheckVacant(r.data); errors.Is(err, transport.ErrInUse) {
-		return hint(err, "if a node is left, see tkcoord recover; if not, clear the directory")
+		return hint(err, "if a node is left, see tkcoord operator recover; if not, clear the directory")
 	} else if errors.Is(err, transport.ErrNodeRunning) {
 		return hint(err, "stop it first")
 	} else if err != nil {

@@ -72,8 +72,8 @@ func TestSnapshotFile(t *testing.T) {
 		t.Errorf("restore says\n%s", r.stdout)
 	}
 	tkcoord(t, append(restore, "--yes")...).wants(t, exitFailed, `.*it is not empty.*\n`)
-	tkcoord(t, "recover", "--data", data, "--dry-run").wants(t, exitDone, "")
-	tkcoord(t, "recover", "--data", dir).wants(t, exitFailed, `.*no node has its data there.*\n`)
+	tkcoord(t, "operator", "recover", "--data", data, "--dry-run").wants(t, exitDone, "")
+	tkcoord(t, "operator", "recover", "--data", dir).wants(t, exitFailed, `.*no node has its data there.*\n`)
 }
 
 // The newest snapshots of a cluster are kept, and other clusters' snapshots are not touched.

@@ -191,10 +191,10 @@ func (r *statusReport) checkLeader() error {
 	switch spare := voters - (voters/2 + 1); {
 	case len(emptied) > spare:
 		return hint(fmt.Errorf("no leader: the majority is lost, because the data of %s is gone", strings.Join(emptied, " and ")),
-			"no leader will be elected: run tkcoord recover on node %s, see docs/guides/recovery.md", r.NodeID)
+			"no leader will be elected: run tkcoord operator recover on node %s, see docs/guides/recovery.md", r.NodeID)
 	case len(emptied)+len(silent) > spare:
 		return hint(fmt.Errorf("no leader: too few voters answer, and %s must run", strings.Join(silent, " or ")),
-			"start or reconnect the nodes; if their disks are permanently lost, run tkcoord recover, see docs/guides/recovery.md")
+			"start or reconnect the nodes; if their disks are permanently lost, run tkcoord operator recover, see docs/guides/recovery.md")
 	}
 	return hint(errors.New("no leader, although a majority of the voters answers"),
 		"an election takes seconds; if this lasts, check the nodes' logs and the connections between their Raft ports")

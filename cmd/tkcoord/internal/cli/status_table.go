@@ -5,7 +5,10 @@ import (
 	"fmt"
 	"io"
 	"regexp"
+	"slices"
 	"time"
+
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 )
 
 // write prints the report as text, with alarms and problems first.
@@ -90,7 +93,14 @@ func (r *statusReport) membersTable() *table {
 		if m.Node != nil && r.ClusterID != "" && r.ClockMs != 0 { // otherwise there is no clock to compare with
 			wall = formatDuration(m.WallOffsetMs)
 		}
-		t.row(m.NodeID, m.Role, m.state(), m.GRPCAddress, applied, formatLag(m.Lag), wall, m.Site, shortVersion(m.Version))
+		if m.Role == jsonv1.RoleReplaced { // m.Node describes the new server.
+			applied, wall = "", ""
+		}
+		name := m.NodeID
+		if slices.ContainsFunc(r.Members, func(o memberReport) bool { return o.NodeID == m.NodeID && o.ServerID != m.ServerID }) {
+			name = m.ServerID // The node has lost its disk, and its new server is not a voter yet.
+		}
+		t.row(name, m.Role, m.state(), m.GRPCAddress, applied, formatLag(m.Lag), wall, m.Site, shortVersion(m.Version))
 	}
 	return &t
 }

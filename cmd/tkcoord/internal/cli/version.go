@@ -14,8 +14,8 @@ func newVersionCommand(a *cli) *cobra.Command {
 		GroupID: groupNodes,
 		Short:   "Show the version of this program and its log formats",
 		Long: `Show the version of this program, the commit that it was built from, and the log
-formats that it can read. The cluster version, which 'tkcoord cluster-version'
-shows, must be one of these formats.`,
+formats that it can read. The cluster version, which 'tkcoord status' shows,
+must be one of these formats.`,
 		Example:           "  tkcoord version -o json",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,

@@ -43,7 +43,7 @@ groups:
         for: 3m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord refused"
+          summary: "{{ $labels.instance }} refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord doctor refused"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoyrefused
       - alert: TkcoordParentMismatch
         expr: tkcoord_parent_mismatch > 0
@@ -170,7 +170,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Handshakes on the {{ $labels.listener }} listener of {{ $labels.instance }} keep failing ({{ $labels.cause }}): see tkcoord refused"
+          summary: "Handshakes on the {{ $labels.listener }} listener of {{ $labels.instance }} keep failing ({{ $labels.cause }}): see tkcoord doctor refused"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordhandshakesfailing
       - alert: TkcoordKeysNearlyFull
         expr: tkcoord_policy_keys > 0.9 * tkcoord_policy_max_keys
