@@ -14,6 +14,7 @@ import (
 func newPolicyCommand(a *cli) *cobra.Command {
 	cmd := newGroupCommand("policy", "Show and change the limits that a cluster enforces",
 		newPolicyGetCommand(a),
+		newPolicyStatusCommand(a),
 		newPolicyPlanCommand(a),
 		newPolicyApplyCommand(a),
 		newPolicyDeleteCommand(a),

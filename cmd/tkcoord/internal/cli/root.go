@@ -64,8 +64,6 @@ func commands(a *cli) []*cobra.Command {
 		newAuditCommand(a),
 		newPolicyCommand(a),
 		newKeyCommand(a),
-		newFairCommand(a),
-		newConcurrencyCommand(a),
 		newCheckCommand(a),
 		newPeekCommand(a),
 		newForecastCommand(a),

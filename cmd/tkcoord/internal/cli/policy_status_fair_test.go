@@ -32,8 +32,9 @@ policies:
 	check(20, "silver", "silver", "gold")
 	c.set(func() { c.now += 54_000 })
 	check(10, "silver", "silver", "silver", "gold", "gold")
-	c.golden(c.on("fair", "tenants"), "fair")
-	c.golden(c.on("fair", "tenants", "-o", "json"), "fair.json")
-	c.on("fair", "other").wants(t, exitFailed, `tkcoord: fair: .*"other".*\n`)
-	c.on("fair", "tenants", "--max-results", "0").wants(t, exitUsage, `tkcoord: fair: --max-results: got 0, want 1 to 10000 .*\n`)
+	c.golden(c.on("policy", "status", "tenants"), "fair")
+	c.golden(c.on("policy", "status", "tenants", "-o", "json"), "fair.json")
+	c.on("policy", "status", "other").wants(t, exitFailed, `tkcoord: policy status: .*"other".*\n`)
+	c.on("policy", "status", "tenants", "--max-results", "0").wants(t, exitUsage,
+		`tkcoord: policy status: --max-results: got 0, want 1 to 10000 .*\n`)
 }

@@ -5,55 +5,21 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"google.golang.org/grpc"
 )
 
-func newConcurrencyCommand(a *cli) *cobra.Command {
-	req := tkcoordv1.GetOccupancyRequest{MaxResults: 15}
-	watch := false
-	cmd := &cobra.Command{
-		Use:     "concurrency POLICY [KEY]",
-		GroupID: groupPolicies,
-		Short:   "Show how a concurrency limit is divided among its holders",
-		Long: `Show how a concurrency limit is divided. KEY is needed for policies with perKey.
-
-Callers of Admit hold slots, and users of semaphores queue for permits. Each
-edge has a SHARE, and counts its own requests against it. IN USE, WANTS and
-WAITING come from the edge's last report. RECALLED is the part of its share that
-the edge still has to return. An edge that stops reporting is fenced: it stops
-admitting requests by itself, and its share then goes to other edges.`,
-		Example: `  tkcoord concurrency db
-  tkcoord concurrency db --watch
-  tkcoord concurrency db --max-results 1000 -o json | jq '.shares[].in_use'`,
-		Args:              wantArgs(1, 2, "POLICY [KEY]"),
-		ValidArgsFunction: cobra.NoFileCompletions,
-		RunE: func(cmd *cobra.Command, args []string) error {
-			if req.MaxResults < 1 || req.MaxResults > 10_000 {
-				return usagef("--max-results: got %d, want 1 to 10000", req.MaxResults)
-			}
-			c, err := a.connect(cmd)
-			if err != nil {
-				return err
-			}
-			defer c.Close()
-			req.Policy, req.Key = args[0], strings.Join(args[1:], "")
-			return a.showEachSecond(cmd.Context(), watch, func() (string, any, error) {
-				res, err := callCluster(cmd.Context(), c, retrySafe,
-					func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetOccupancyResponse, error) {
-						return tkcoordv1.NewAdminClient(conn).GetOccupancy(ctx, &req)
-					})
-				if err != nil {
-					return "", nil, err
-				}
-				return concurrencyText(req.Key, res), newConcurrencyUsageReport(&req, res), nil
-			})
-		},
+// fetchOccupancy returns the text and the JSON output of tkcoord policy status for a concurrency
+// limit.
+func fetchOccupancy(ctx context.Context, c *client, req *tkcoordv1.GetOccupancyRequest) (string, any, error) {
+	res, err := callCluster(ctx, c, retrySafe,
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetOccupancyResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).GetOccupancy(ctx, req)
+		})
+	if err != nil {
+		return "", nil, err
 	}
-	cmd.Flags().Int32Var(&req.MaxResults, "max-results", req.MaxResults, "`number` of edges to show, largest shares first; at most 10000")
-	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
-	return cmd
+	return concurrencyText(req.Key, res), newConcurrencyUsageReport(req, res), nil
 }
 
 func concurrencyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
@@ -123,7 +89,7 @@ func shortName(name string) string {
 	return name
 }
 
-// A concurrencyUsageReport is the JSON output of tkcoord concurrency.
+// A concurrencyUsageReport is the JSON output of tkcoord policy status for a concurrency limit.
 type concurrencyUsageReport struct {
 	Policy   string            `json:"policy"`
 	Key      string            `json:"key"`

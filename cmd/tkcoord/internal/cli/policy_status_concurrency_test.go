@@ -38,7 +38,7 @@ func TestConcurrency(t *testing.T) {
 	c.must(&fsm.Admit{Policy: "db"})
 	report("joiner", 1, share.Report{Want: 25, Waiting: 25})
 	c.must(fsm.Acquire{Policy: "db", Ticket: fsm.TicketID{2}, N: 5, TTL: 9000, Wait: true, Holder: "report"})
-	c.golden(c.on("concurrency", "db"), "concurrency")
-	c.golden(c.on("concurrency", "db", "--max-results", "1", "-o", "json"), "concurrency.json")
-	c.on("concurrency", "other").wants(t, exitFailed, `tkcoord: concurrency: .*"other".*\n`)
+	c.golden(c.on("policy", "status", "db"), "concurrency")
+	c.golden(c.on("policy", "status", "db", "--max-results", "1", "-o", "json"), "concurrency.json")
+	c.on("policy", "status", "other").wants(t, exitFailed, `tkcoord: policy status: .*"other".*\n`)
 }
