@@ -18,8 +18,8 @@ import (
 	"google.golang.org/grpc"
 )
 
-// This file has peek, forecast and debit, and the code that they share with check, admit and
-// reserve. All of these commands call the public services, as an application would.
+// This file has debit, and the code that it shares with check and reserve. All
+// of these commands call the public services, as an application would.
 
 // A decisionReport is a decision of the cluster, whose JSON form is that of the HTTP API, or one of check --local,
 // which has two more fields.
@@ -155,83 +155,6 @@ func validateAmount(flag string, n int64) error {
 		return usagef("%s: got %d, want 1 to %d", flag, n, escrow.MaxCredits)
 	}
 	return nil
-}
-
-func newPeekCommand(a *cli) *cobra.Command {
-	plan := ""
-	cmd := newPolicyKeyCommand(a, "peek POLICY KEY", "Show the remaining limit of a key without consuming any",
-		`Show whether a request for one unit would be allowed now, and how many units are
-left, without taking any.
-
-The exit code is 0 if it would be allowed and 3 if not.`,
-		`  tkcoord peek api user-17
-  tkcoord peek api user-17 -o json`,
-		func(ctx context.Context, c *client, policy, key string) error {
-			res, err := callLimiter(ctx, c, retrySafe,
-				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.PeekResponse, error) {
-					return l.Peek(ctx, &throttlekitv1.PeekRequest{Policy: policy, Key: key, Plan: plan})
-				})
-			if err != nil {
-				return err
-			}
-			d, err := newDecisionReport(res.Decision)
-			if err != nil {
-				return err
-			}
-			return a.showDecision(d)
-		})
-	addPlanFlag(cmd, &plan)
-	return cmd
-}
-
-// A forecastReport is the JSON output of tkcoord forecast.
-type forecastReport struct {
-	Policy            string `json:"policy"`
-	Key               string `json:"key"`
-	N                 int64  `json:"n"`
-	SpendableNow      int64  `json:"spendable_now"`
-	NextReplenishAtMs int64  `json:"next_replenish_at_ms"`
-	FullAtMs          int64  `json:"full_at_ms"`
-}
-
-func newForecastCommand(a *cli) *cobra.Command {
-	n, plan := int64(1), ""
-	cmd := newPolicyKeyCommand(a, "forecast POLICY KEY", "Show when the limit of a key replenishes",
-		`Show how many consecutive requests of a given cost would be allowed now, when at
-least one more unit becomes available, and when the full limit is available.`,
-		`  tkcoord forecast api user-17
-  tkcoord forecast api user-17 -n 5`,
-		func(ctx context.Context, c *client, policy, key string) error {
-			if err := validateAmount("-n", n); err != nil {
-				return err
-			}
-			res, err := callLimiter(ctx, c, retrySafe,
-				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.ForecastResponse, error) {
-					return l.Forecast(ctx, &throttlekitv1.ForecastRequest{Policy: policy, Key: key, Cost: n, Plan: plan})
-				})
-			if err != nil {
-				return err
-			}
-			f := res.GetForecast()
-			r := forecastReport{
-				Policy:            policy,
-				Key:               key,
-				N:                 n,
-				SpendableNow:      f.GetSpendableNow(),
-				NextReplenishAtMs: f.GetNextReplenishAt(),
-				FullAtMs:          f.GetFullAt(),
-			}
-			if a.opts.output == formatJSON {
-				return writeJSON(a.stdout, r)
-			}
-			var t table
-			t.row("SPENDABLE NOW", "MORE AT", "FULL AT")
-			t.row(r.SpendableNow, formatMillis(r.NextReplenishAtMs), formatMillis(r.FullAtMs))
-			return t.write(a.stdout)
-		})
-	cmd.Flags().Int64VarP(&n, "cost", "n", n, "units that a request costs")
-	addPlanFlag(cmd, &plan)
-	return cmd
 }
 
 func newDebitCommand(a *cli) *cobra.Command {

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -99,31 +98,29 @@ func TestTry(t *testing.T) {
 		c.on("check", "--local", "bucket", "a").wants(t, exitDone, "") // a node decides
 		c.on("check", "--local", "bucket", "a", "-n", "5").wants(t, exitNo, "")
 	})
-	t.Run("peek and forecast", func(t *testing.T) {
-		c.on("peek", "api", "b").wants(t, exitNo, "")
-		var d decisionReport
-		c.on("peek", "api", "new", "-o", "json").json(t, &d)
-		if !d.Allowed || d.Remaining != 3 {
-			t.Errorf("got %+v", d)
+	t.Run("key get", func(t *testing.T) {
+		c.on("key", "get", "api", "b").wants(t, exitDone, "")
+		var s jsonv1.KeyStatus
+		r := c.on("key", "get", "api", "b", "--detailed-exitcode", "-o", "json")
+		r.wants(t, exitNo, "")
+		r.json(t, &s)
+		if s.Remaining != 0 || s.RetryAfterMs <= 0 || s.ResetAtMs < c.wall() {
+			t.Errorf("got %+v", s)
 		}
-		r := c.on("forecast", "api", "new", "-n", "2")
-		r.wants(t, exitDone, "")
-		if l := r.lines(); len(l) != 2 || l[1][0] != "1" {
-			t.Errorf("got %s", r.stdout)
+		for policy, remaining := range map[string]int64{"api": 3, "bucket": 4, "global": 10} {
+			r = c.on("key", "get", policy, "new", "--detailed-exitcode", "-o", "json")
+			r.wants(t, exitDone, "")
+			r.json(t, &s)
+			if !s.Allowed || s.Remaining != remaining {
+				t.Errorf("%s: got %+v, want %d remaining", policy, s, remaining)
+			}
 		}
-		var f forecastReport
-		c.on("forecast", "api", "b", "-o", "json").json(t, &f)
-		if f.SpendableNow != 0 || f.FullAtMs < c.wall() {
-			t.Errorf("got %+v", f)
-		}
-		c.on("forecast", "global", "b").wants(t, exitDone, "")
-		c.on("forecast", "slots", "b").wants(t, exitFailed, `tkcoord: forecast: policy "slots" does not support forecast\n`)
 	})
-	t.Run("token budget in a stack", func(t *testing.T) {
-		var before, after decisionReport
-		c.on("peek", "tokens", "stacked", "-o", "json").json(t, &before)
+	t.Run("overdraft in a stack", func(t *testing.T) {
+		var before, after jsonv1.KeyStatus
+		c.on("key", "get", "tokens", "stacked", "-o", "json").json(t, &before)
 		c.on("check", "api", "stacked", "tokens", "stacked", "-n", "1,2").wants(t, exitDone, "")
-		c.on("peek", "tokens", "stacked", "-o", "json").json(t, &after)
+		c.on("key", "get", "tokens", "stacked", "-o", "json").json(t, &after)
 		if after.Remaining != before.Remaining-2 {
 			t.Errorf("%d tokens remain of %d, after a cost of 2", after.Remaining, before.Remaining)
 		}
@@ -161,38 +158,6 @@ func TestTry(t *testing.T) {
 	})
 }
 
-// Heartbeats keep a slot beyond its TTL, and the slot is released when the command exits.
-func TestAdmit(t *testing.T) {
-	t.Parallel()
-	c := startReal(t, 1, tryPolicies)
-	// An attempt fails if a probe takes the slot first, or if the machine stalls until the slot has expired.
-	within(t, "a slot is held with heartbeats, and is denied to others meanwhile", func() bool {
-		held := make(chan result, 1)
-		go func() { held <- c.on("admit", "slots", "--hold", "3s", "-o", "json") }()
-		denied := false
-		for !denied && len(held) == 0 {
-			time.Sleep(50 * time.Millisecond)
-			var a admitReport
-			r := c.on("admit", "slots", "-o", "json")
-			r.json(t, &a)
-			denied = r.code == exitNo && a.BindingAxis == "concurrency" && a.LeaseID == "" && a.RetryAfterMs > 0
-		}
-		var a admitReport
-		r := <-held
-		r.json(t, &a)
-		t.Logf("another request was denied: %v; the holder's result: %+v", denied, r)
-		return denied && r.code == exitDone && r.stderr == "" && a.LeaseID != "" && a.Heartbeats >= 2 && a.Released
-	})
-	r := c.on("admit", "slots", "k", "--dropped")
-	r.wants(t, exitDone, "")
-	if l := r.lines(); len(l) != 3 || l[0][0] != "ADMITTED" || l[1][0] != "yes" || l[2][0] != "released" {
-		t.Errorf("got %s", r.stdout)
-	}
-	c.on("admit", "api").wants(t, exitFailed, `tkcoord: admit: policy "api" does not support admit\n`)
-	c.on("admit", "slots", "--hold", "-1s").wants(t, exitUsage, `tkcoord: admit: --hold: got -1s, .*\n`)
-	c.on("admit").wants(t, exitUsage, `tkcoord: admit: want POLICY and an optional KEY, .*\n`)
-}
-
 // A command fails if the cluster could not decide, regardless of the node's fail mode.
 func TestTryLeaderless(t *testing.T) {
 	t.Parallel()
@@ -225,8 +190,8 @@ func TestTryLeaderless(t *testing.T) {
 	checked.wants(t, exitFailed,
 		`tkcoord: check: the cluster could not decide because it is unavailable; in that case the node denies `+
 			`\(tkcoord status shows whether there is a leader\)\n`)
-	tkcoordConnected(t, "peek", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
-		`tkcoord: peek: .*(no leader is known|no answer in 1s).*\n`)
+	tkcoordConnected(t, "key", "get", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
+		`tkcoord: key get: .*(no leader is known|no answer in 1s).*\n`)
 	tkcoordConnected(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: debit: .*(no leader is known|the outcome is not known|no answer in 1s).*\n`)
 	lost := refusing(t)

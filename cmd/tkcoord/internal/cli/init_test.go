@@ -25,8 +25,8 @@ func TestInit(t *testing.T) {
 		"! node a is not a member: it is in no cluster yet: bootstrap one, once, with: tkcoord init ") {
 		t.Errorf("before init, status says\n%s", r.stdout)
 	}
-	tkcoord(t, "peek", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
-		`tkcoord: peek: .*(it is in no cluster yet: bootstrap one|no answer in 3s).*\n`)
+	tkcoord(t, "key", "get", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
+		`tkcoord: key get: .*(it is in no cluster yet: bootstrap one|no answer in 3s).*\n`)
 	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed,
 		`(?s).*did you mean burst\?.*`)
 	// The failed attempt created no cluster, so the same nodes can still be bootstrapped. They did

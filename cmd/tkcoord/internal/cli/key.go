@@ -123,19 +123,23 @@ func addPlanFlag(cmd *cobra.Command, plan *string) {
 
 func newKeyGetCommand(a *cli) *cobra.Command {
 	var plan string
+	var detailed bool
 	cmd := &cobra.Command{
 		Use:   "get POLICY KEY",
 		Short: "Show the limit and the usage of a key, and why it is denied",
-		Long: `Show the limit of a key and where the limit comes from, what the key has used,
-which edges and regions have leased a part of it, and whether a request would be
-allowed now. If not, the command says why, and what can be done about it.
+		Long: `Show the limit of a key and where the limit comes from, what the key has used
+and has left, when its limit resets, which edges and regions have leased a part
+of it, and whether a request would be allowed now. If not, the command says why,
+when the next request is allowed, and what can be done about it.
 
-The command charges nothing. Its exit code is 0 for a denied key too; use
-'tkcoord peek' for an exit code that tells the two apart.`,
+The command charges nothing. Its exit code is 0 for a denied key too. With
+--detailed-exitcode, it is 3 if a request with a cost of 1 would be denied.`,
 		Example: `  tkcoord key get api ann
-  tkcoord key get api ann -o json`,
+  tkcoord key get api ann -o json
+  tkcoord key get api ann --detailed-exitcode >/dev/null && echo allowed`,
 		Args: wantArgs(2, 2, "POLICY and KEY"),
 	}
+	cmd.Flags().BoolVar(&detailed, "detailed-exitcode", false, "exit with 3 if a request would be denied")
 	addPlanFlag(cmd, &plan)
 	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
 		req := &tkcoordv1.GetKeyRequest{Policy: s.policy, Key: s.storedKey(args[0]), Plan: plan}
@@ -145,9 +149,14 @@ The command charges nothing. Its exit code is 0 for a denied key too; use
 		}
 		report := jsonv1.KeyStatusOf(res.Status)
 		if a.opts.output == formatJSON {
-			return writeJSON(a.stdout, report)
+			err = writeJSON(a.stdout, report)
+		} else {
+			err = (*keyText)(&report).write(a.stdout)
 		}
-		return (*keyText)(&report).write(a.stdout)
+		if err == nil && detailed && !report.Allowed {
+			return errNo
+		}
+		return err
 	})
 }
 

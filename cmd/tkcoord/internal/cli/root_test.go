@@ -30,7 +30,7 @@ func TestCommandLines(t *testing.T) {
 		{"no arguments wanted", "status n1", exitUsage, `tkcoord: status: got "n1", want no arguments`},
 		{"file without its flag", "policy apply limits.yaml", exitUsage,
 			`tkcoord: policy apply: got "limits.yaml", want the file as -f limits.yaml`},
-		{"too few arguments", "forecast api", exitUsage, `tkcoord: forecast: want POLICY and KEY, got "api"`},
+		{"too few arguments", "debit api", exitUsage, `tkcoord: debit: want POLICY and KEY, got "api"`},
 		{"no argument", "operator member remove", exitUsage, `tkcoord: operator member remove: want one NODE, got no arguments`},
 		{"all options at once", "status -o xml --timeout 0s --addr a:b:c,h:99999,:1 --tls-ca x", exitUsage,
 			`tkcoord: status: --output: got "xml", want table or json; --timeout: got 0s, want 1ms to 1h; ` +
