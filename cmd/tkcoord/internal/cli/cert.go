@@ -40,7 +40,7 @@ func newCertCommand(a *cli) *cobra.Command {
 		newCertRoleCommand(a, f, access.Edge, "Issue a certificate for a program that uses the Go SDK"),
 		newCertRoleCommand(a, f, access.Support, "Issue a certificate for staff who manage customers' keys"),
 		newCertRevokeCommand(a, f), newCertConnectedCommand(a))
-	cmd.GroupID = groupNodes
+	cmd.GroupID = groupCluster
 	cmd.Long = `Create certificates for trying out TLS, or for a cluster that has no other
 certificate authority. The authority's key is stored unencrypted in the
 directory. If that is not acceptable, issue the certificates with your own

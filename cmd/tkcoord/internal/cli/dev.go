@@ -45,7 +45,7 @@ func newDevCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "dev",
 		Short:   "Run a whole cluster in one process, with sample policies",
-		GroupID: groupNodes,
+		GroupID: groupCluster,
 		Args:    wantArgs(0, 0, ""),
 		Long: `Run a cluster of one, three or five nodes in this process until Ctrl-C. The
 nodes use real gRPC, gossip and HTTP listeners, logs on disk, and Raft over

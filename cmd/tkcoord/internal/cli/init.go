@@ -82,7 +82,7 @@ func newInitCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "init HOST:PORT...",
 		Short:   "Bootstrap a new cluster",
-		GroupID: groupNodes,
+		GroupID: groupCluster,
 		Long: `Bootstrap a cluster from the nodes at these gRPC addresses. The nodes must be
 running and have empty data directories. Three nodes is the usual number, and
 tolerates one failure. Run this once for each cluster. Nodes that are started

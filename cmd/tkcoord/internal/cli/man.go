@@ -10,7 +10,7 @@ import (
 func newManCommand() *cobra.Command {
 	return &cobra.Command{
 		Use:               "man DIR",
-		GroupID:           groupNodes,
+		GroupID:           groupOther,
 		Hidden:            true,
 		Short:             "Write the man pages to a directory",
 		Example:           "  tkcoord man /usr/local/share/man/man1",

@@ -46,8 +46,18 @@ func (a *cli) execute(ctx context.Context) int {
 const (
 	groupCluster  = "cluster"
 	groupPolicies = "policies"
-	groupNodes    = "nodes"
+	groupOther    = "other"
 )
+
+// rootHelpTemplate is the output of tkcoord --help, which must fit on one screen. It leaves the
+// global flags to the help of each command, and the root's description to the man page.
+const rootHelpTemplate = `Usage: tkcoord COMMAND [flags]. For the details, run tkcoord COMMAND --help.
+{{range $group := .Groups}}{{if eq .ID "` + groupOther + `"}}{{.Title}}
+{{- range $.Commands}}{{if and (eq .GroupID $group.ID) .IsAvailableCommand}} {{.Name}}{{end}}{{end}}
+{{else}}
+{{.Title}}
+{{range $.Commands}}{{if and (eq .GroupID $group.ID) .IsAvailableCommand}}  {{rpad .Name 9}} {{.Short}}
+{{end}}{{end}}{{end}}{{end}}`
 
 // commands returns all top-level commands.
 func commands(a *cli) []*cobra.Command {
@@ -107,14 +117,17 @@ bound. tkcoord lock exits with the code of the command that it runs.`,
 	root.SetOut(a.stdout)
 	root.SetErr(a.stderr)
 	root.SetVersionTemplate("tkcoord {{.Version}}\n")
-	fit := strings.NewReplacer(".FlagUsages", ".FlagUsagesWrapped 80", "for more information about", "for help on")
+	fit := strings.NewReplacer(".FlagUsages", ".FlagUsagesWrapped 80", "for more information about", "for help on",
+		"Global Flags:", "Global Flags (or variables, such as TKCOORD_TLS_DIR for --tls-dir):")
+	root.SetHelpTemplate("{{if .HasParent}}" + root.HelpTemplate() + "{{else}}" + rootHelpTemplate + "{{end}}")
 	root.SetUsageTemplate(fit.Replace(root.UsageTemplate()))
 	root.SetFlagErrorFunc(explainFlagError)
 	root.AddGroup(
-		&cobra.Group{ID: groupNodes, Title: "Run nodes:"},
-		&cobra.Group{ID: groupCluster, Title: "Manage a cluster:"},
 		&cobra.Group{ID: groupPolicies, Title: "Set limits and try them:"},
+		&cobra.Group{ID: groupCluster, Title: "Run a cluster:"},
+		&cobra.Group{ID: groupOther, Title: "Other commands:"},
 	)
+	root.SetCompletionCommandGroupID(groupOther)
 	a.opts.register(root)
 	root.AddCommand(commands(a)...)
 	return root

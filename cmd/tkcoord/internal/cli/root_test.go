@@ -154,7 +154,7 @@ func TestHelp(t *testing.T) {
 	for _, cmd := range root.Commands() {
 		visit(cmd)
 	}
-	if r := tkcoord(t); r.code != exitDone || !strings.Contains(r.stdout, "Manage a cluster:") {
+	if r := tkcoord(t); r.code != exitDone || !strings.Contains(r.stdout, "Run a cluster:") {
 		t.Errorf("without arguments: %d, %s", r.code, r.stdout)
 	}
 	if r := tkcoord(t, "--version"); !strings.HasPrefix(r.stdout, "tkcoord ") {
@@ -162,6 +162,25 @@ func TestHelp(t *testing.T) {
 	}
 	if r := tkcoord(t, "completion", "bash"); r.code != exitDone || !strings.Contains(r.stdout, "tkcoord") {
 		t.Errorf("completion bash: %d", r.code)
+	}
+}
+
+// The help of the program fits a terminal of 24 lines and 80 columns, and names every command.
+func TestHelpFitsOneScreen(t *testing.T) {
+	help := tkcoord(t, "--help").stdout
+	if clip(help, screenSize{24, 80}) != help {
+		t.Errorf("the help does not fit:\n%s", help)
+	}
+	names := []string{"completion"}
+	for _, cmd := range commands(&cli{}) {
+		if !cmd.Hidden {
+			names = append(names, cmd.Name())
+		}
+	}
+	for _, name := range names {
+		if !regexp.MustCompile(`(?m)^(  |Other commands:.* )` + name + `\b`).MatchString(help) {
+			t.Errorf("the help does not list %s:\n%s", name, help)
+		}
 	}
 }
 

@@ -244,7 +244,7 @@ func newServeCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "serve",
 		Short:   "Run one node",
-		GroupID: groupNodes,
+		GroupID: groupCluster,
 		Args:    wantArgs(0, 0, ""),
 		Long: `Run one node. On Ctrl-C or SIGTERM, the node transfers leadership and stops.
 

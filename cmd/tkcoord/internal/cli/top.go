@@ -32,7 +32,7 @@ func newTopCommand(a *cli) *cobra.Command {
 	o := topOptions{every: time.Second}
 	cmd := &cobra.Command{
 		Use:     "top",
-		GroupID: groupCluster,
+		GroupID: groupPolicies,
 		Short:   "Show what is admitted and denied, and the most denied keys",
 		Long: `Show what a cluster has admitted and denied in the current minute, the most
 frequently denied keys, the concurrency guards, and the latest denials. The

@@ -11,7 +11,7 @@ import (
 func newVersionCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
 		Use:     "version",
-		GroupID: groupNodes,
+		GroupID: groupOther,
 		Short:   "Show the version of this program and its log formats",
 		Long: `Show the version of this program, the commit that it was built from, and the log
 formats that it can read. The cluster version, which 'tkcoord status' shows,
