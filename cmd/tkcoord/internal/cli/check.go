@@ -13,7 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/headers"
@@ -141,21 +141,15 @@ func parseParts(args []string, costs []int64, plans []string) ([]partReport, err
 // checkAtCluster sends repeat checks to the cluster, one after the other, and adds the decisions to
 // r. It stops at the first error.
 func (r *checkReport) checkAtCluster(ctx context.Context, c *client, repeat int) error {
+	req := &tkcoordv1.ChargeRequest{}
+	for _, p := range append([]partReport{{r.Policy, r.Key, r.N, r.Plan}}, r.Also...) {
+		req.Parts = append(req.Parts, &tkcoordv1.ChargePart{
+			Policy: p.Policy, Key: p.Key, Cost: p.N, Plan: p.Plan, Alternative: r.Any && len(r.Also) > 0,
+		})
+	}
 	for range repeat {
-		req := &throttlekitv1.CheckRequest{
-			Policy: r.Policy, Key: r.Key, Cost: r.N, Plan: r.Plan, AnyOf: r.Any, IdempotencyKey: rand.Text(), SelfPaced: true,
-		}
-		for _, p := range r.Also {
-			req.Also = append(req.Also, &throttlekitv1.Part{Policy: p.Policy, Key: p.Key, Cost: p.N, Plan: p.Plan})
-		}
-		res, err := callLimiter(ctx, c, retryDeduplicated,
-			func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.CheckResponse, error) {
-				return l.Check(ctx, req)
-			})
+		res, err := c.charge(ctx, req)
 		if err != nil {
-			return err
-		}
-		if err := checkDecided(res.Decision); err != nil {
 			return err
 		}
 		v := wire.StackDecisionFromProto(res)
@@ -246,7 +240,7 @@ func (r *checkReport) checkAtEdge(ctx context.Context, e *edge.Edge, timeout tim
 		case errors.Is(err, context.DeadlineExceeded), errors.Is(err, edge.ErrUnavailable) && !errors.Is(err, edge.ErrOtherCluster):
 			// The edge's own timeout and the context's deadline expire together, so either error
 			// can occur.
-			return hint(fmt.Errorf("no answer in %v", timeout), "tkcoord status shows whether there is a leader")
+			return hint(fmt.Errorf("no answer in %v", timeout), leaderHint)
 		case err != nil:
 			return err
 		}

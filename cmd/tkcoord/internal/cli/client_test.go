@@ -16,7 +16,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"google.golang.org/grpc"
@@ -151,7 +151,7 @@ func TestOutcomes(t *testing.T) {
 
 func TestUnansweredDecisionPointsToStatus(t *testing.T) {
 	c := newTestClient(t, testTimeout, startCluster(t, 1).addrs()...)
-	_, err := callLimiter(t.Context(), c, retryDeduplicated, func(context.Context, throttlekitv1.RateLimiterClient) (int, error) {
+	_, err := callCharges(t.Context(), c, func(context.Context, tkcoordv1.ChargesClient) (int, error) {
 		return 0, status.Error(codes.DeadlineExceeded, "x")
 	})
 	if !errors.Is(err, errUnknownOutcome) || !strings.Contains(err.Error(), "tkcoord status") {

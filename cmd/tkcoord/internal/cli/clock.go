@@ -24,8 +24,8 @@ clock-jump. Use this only if the wall clocks are right, for example after all
 machines were suspended. If they are wrong, correct them instead: the alarm then
 clears by itself.
 
-The step cannot be undone. Windows and quotas whose period lies before the new
-time end. The command is recorded in the audit log.`,
+The step cannot be undone. Windows whose period lies before the new time end.
+The command is recorded in the audit log.`,
 		Example:           "  tkcoord operator accept-clock\n  tkcoord operator accept-clock --yes",
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,

@@ -7,19 +7,17 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"time"
 
-	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc"
 )
 
-// This file has debit, and the code that it shares with check and reserve. All
-// of these commands call the public services, as an application would.
+// This file has the code that check, debit and reserve share. They call the service Charges, as an
+// application would.
 
 // A decisionReport is a decision of the cluster, whose JSON form is that of the HTTP API, or one of check --local,
 // which has two more fields.
@@ -36,25 +34,15 @@ type decisionReport struct {
 // fromCluster is the source of decisions that the cluster made, in the text output.
 const fromCluster = "cluster"
 
-// newDecisionReport converts a decision of the RateLimiter service. It returns the error of checkDecided.
-func newDecisionReport(res *throttlekitv1.Decision) (decisionReport, error) {
-	d := jsonv1.DecisionOf(wire.DecisionFromProto(res), time.Now().UnixMilli())
-	return decisionReport{CheckResponse: jsonv1.CheckResponse{Decision: d}}, checkDecided(res)
-}
-
-// checkDecided returns errUndecided if the cluster could not decide, so that the node applied its --fail mode.
-func checkDecided(d *throttlekitv1.Decision) error {
-	why := strategy.Reason(d.GetReason())
-	if !why.Undecided() {
+// checkDecided returns errUndecided if d says that the cluster could not decide.
+func checkDecided(d strategy.Decision) error {
+	if !d.Reason.Undecided() {
 		return nil
 	}
-	verb := "denies"
-	if d.GetAllowed() {
-		verb = "allows"
-	}
-	err := fmt.Errorf("%w because it is %s; in that case the node %s", errUndecided, reasonText(why.String()), verb)
-	return hint(err, "tkcoord status shows whether there is a leader")
+	return hint(fmt.Errorf("%w because it is %s", errUndecided, reasonText(d.Reason.String())), leaderHint)
 }
+
+const leaderHint = "tkcoord status shows whether there is a leader"
 
 var errUndecided = errors.New("the cluster could not decide")
 
@@ -117,36 +105,29 @@ func (a *cli) showDecision(d decisionReport) error {
 	return err
 }
 
-// callLimiter is callCluster for an RPC of the RateLimiter service.
-func callLimiter[R any](
-	ctx context.Context, c *client, e retrySafety, f func(context.Context, throttlekitv1.RateLimiterClient) (R, error),
-) (R, error) {
-	res, err := callCluster(ctx, c, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
-		return f(ctx, throttlekitv1.NewRateLimiterClient(conn))
+// charge has the cluster decide a request. It sets the request's idempotency key, so that retries
+// are charged only once. A request that the cluster could not decide is an error.
+func (c *client) charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tkcoordv1.ChargeResponse, error) {
+	req.IdempotencyKey = rand.Text()
+	res, err := callCharges(ctx, c, func(ctx context.Context, charges tkcoordv1.ChargesClient) (*tkcoordv1.ChargeResponse, error) {
+		return charges.Charge(ctx, req)
 	})
-	if errors.Is(err, errUnknownOutcome) && ctx.Err() == nil {
-		err = hint(err, "tkcoord status shows whether there is a leader")
+	if err != nil {
+		return nil, err
 	}
-	return res, err
+	return res, checkDecided(wire.DecisionFromProto(res.Decision))
 }
 
-// newPolicyKeyCommand returns a command whose arguments are one policy and one key.
-func newPolicyKeyCommand(
-	a *cli, use, short, long, example string, run func(ctx context.Context, c *client, policy, key string) error,
-) *cobra.Command {
-	return &cobra.Command{
-		Use: use, GroupID: groupPolicies, Short: short, Long: long, Example: example,
-		Args:              wantArgs(2, 2, "POLICY and KEY"),
-		ValidArgsFunction: a.completePolicies(1),
-		RunE: func(cmd *cobra.Command, args []string) error {
-			c, err := a.connect(cmd)
-			if err != nil {
-				return err
-			}
-			defer c.Close()
-			return run(cmd.Context(), c, args[0], args[1])
-		},
+// callCharges is callCluster for an RPC of the service Charges, which the cluster deduplicates.
+func callCharges[R any](ctx context.Context, c *client, f func(context.Context, tkcoordv1.ChargesClient) (R, error)) (R, error) {
+	res, err := callCluster(ctx, c, retryDeduplicated, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
+		return f(ctx, tkcoordv1.NewChargesClient(conn))
+	})
+	unavailable, ok := errors.AsType[*unavailableError](err)
+	if (ok && unavailable.nodeResponded || errors.Is(err, errUnknownOutcome)) && ctx.Err() == nil {
+		err = hint(err, leaderHint)
 	}
+	return res, err
 }
 
 // validateAmount returns a usage error unless the value n of a flag is a valid number of credits.
@@ -155,38 +136,4 @@ func validateAmount(flag string, n int64) error {
 		return usagef("%s: got %d, want 1 to %d", flag, n, escrow.MaxCredits)
 	}
 	return nil
-}
-
-func newDebitCommand(a *cli) *cobra.Command {
-	n, plan := int64(1), ""
-	cmd := newPolicyKeyCommand(a, "debit POLICY KEY", "Charge tokens that were already used",
-		`Charge tokens that were already used to a limit. A debit is allowed as long as
-any of the limit is left, and the debit that crosses the limit is counted in
-full.
-
-The exit code is 0 if the debit was counted, and 3 if the limit was already
-exhausted.`,
-		`  tkcoord debit tokens tenant-3 -n 1500
-  tkcoord debit tokens tenant-3 -n 1500 >/dev/null || echo "budget is used up"`,
-		func(ctx context.Context, c *client, policy, key string) error {
-			if err := validateAmount("-n", n); err != nil {
-				return err
-			}
-			req := &throttlekitv1.DebitRequest{Policy: policy, Key: key, Tokens: n, Plan: plan, IdempotencyKey: rand.Text()}
-			res, err := callLimiter(ctx, c, retryDeduplicated,
-				func(ctx context.Context, l throttlekitv1.RateLimiterClient) (*throttlekitv1.DebitResponse, error) {
-					return l.Debit(ctx, req)
-				})
-			if err != nil {
-				return err
-			}
-			d, err := newDecisionReport(res.Decision)
-			if err != nil {
-				return err
-			}
-			return a.showDecision(d)
-		})
-	cmd.Flags().Int64VarP(&n, "tokens", "n", n, "tokens that were used")
-	addPlanFlag(cmd, &plan)
-	return cmd
 }

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"encoding/json"
+	"fmt"
 	"strings"
 	"testing"
 
@@ -91,7 +92,7 @@ func TestTry(t *testing.T) {
 			`tkcoord: check: unknown policy "none"; configured policies: "api", "bucket", "global", "tokens", "slots" `+
 				`\(tkcoord policy get .*\)\n`)
 		c.on("check", "tokens", "checked").wants(t, exitDone, "")
-		c.on("check", "slots", "a").wants(t, exitFailed, `tkcoord: check: policy "slots" does not support check\n`)
+		c.on("check", "slots", "a").wants(t, exitFailed, `tkcoord: check: policy "slots" does not support charge\n`)
 		c.on("check", "api", strings.Repeat("k", 1025)).wants(t, exitDone, "") // counted by its hash
 		c.on("check", "api", "a", "-n", "0").wants(t, exitUsage, `tkcoord: check: -n: got 0, want 1 to 9007199254740991 \(.*\)\n`)
 		c.on("check", "api").wants(t, exitUsage, `tkcoord: check: want POLICY and KEY, got "api" \(.*\)\n`)
@@ -147,15 +148,48 @@ func TestTry(t *testing.T) {
 		c.on("reserve", "tokens", "r", "--final", "api").wants(t, exitUsage, `tkcoord: reserve: --final: .*\n`)
 	})
 	t.Run("debit", func(t *testing.T) {
-		var d decisionReport
-		c.on("debit", "tokens", "a", "-n", "150", "-o", "json").json(t, &d)
-		if !d.Allowed || d.Remaining != 0 || d.Limit != 100 {
-			t.Errorf("got %+v", d)
+		for policy, limit := range map[string]int64{"api": 3, "bucket": 4, "global": 10} {
+			var d decisionReport
+			r := c.on("debit", policy, "debited", "--cost", fmt.Sprint(limit-1), "-o", "json")
+			r.wants(t, exitDone, "")
+			r.json(t, &d)
+			if !d.Allowed || d.Remaining != 1 || d.Limit != limit {
+				t.Errorf("%s: got %+v", policy, d)
+			}
+			// The first cost crosses the limit, and nothing is left for the second. Both count.
+			c.on("debit", policy, "debited", "-n", "2").wants(t, exitNo, "")
+			c.on("debit", policy, "debited").wants(t, exitNo, "")
+			var s jsonv1.KeyStatus
+			c.on("key", "get", policy, "debited", "-o", "json").json(t, &s)
+			if s.Used != limit+2 {
+				t.Errorf("%s: %d units are used, want %d", policy, s.Used, limit+2)
+			}
 		}
-		c.on("debit", "tokens", "a").wants(t, exitNo, "")
-		c.on("debit", "api", "debited").wants(t, exitDone, "")
-		c.on("debit", "slots", "a").wants(t, exitFailed, `tkcoord: debit: policy "slots" does not support debit\n`)
+		c.on("debit", "tokens", "debited", "-n", "100").wants(t, exitDone, "")
+		c.on("debit", "tokens", "debited", "-n", "50").wants(t, exitNo, "")
+		var s jsonv1.KeyStatus
+		c.on("key", "get", "tokens", "debited", "-o", "json").json(t, &s)
+		if s.Used != 150 {
+			t.Errorf("%d units are used under overdraft, want 150", s.Used)
+		}
+		c.on("debit", "slots", "a").wants(t, exitFailed, `tkcoord: debit: policy "slots" does not support charge\n`)
+		c.on("debit", "api", "a", "--cost", "0").wants(t, exitUsage, `tkcoord: debit: --cost: got 0, .*\n`)
 	})
+}
+
+// The commands serve converted policies for which throttlekit.v1 refuses Check or Debit.
+func TestTryConvertedPolicies(t *testing.T) {
+	t.Parallel()
+	c := startAtMidday(t, 1, observedPolicies)
+	for _, policy := range []string{"api", "tokens", "tenants"} {
+		c.on("check", policy, "ann").wants(t, exitDone, "")
+		c.on("debit", policy, "ann").wants(t, exitDone, "")
+		var s jsonv1.KeyStatus
+		c.on("key", "get", policy, "ann", "-o", "json").json(t, &s)
+		if s.Used != 2 {
+			t.Errorf("%s: %d units are used, want 2", policy, s.Used)
+		}
+	}
 }
 
 // A command fails if the cluster could not decide, regardless of the node's fail mode.
@@ -188,8 +222,7 @@ func TestTryLeaderless(t *testing.T) {
 		return !strings.Contains(checked.stderr, "no answer in")
 	})
 	checked.wants(t, exitFailed,
-		`tkcoord: check: the cluster could not decide because it is unavailable; in that case the node denies `+
-			`\(tkcoord status shows whether there is a leader\)\n`)
+		`tkcoord: check: .*no leader is known \(tkcoord status shows whether there is a leader\)\n`)
 	tkcoordConnected(t, "key", "get", "api", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,
 		`tkcoord: key get: .*(no leader is known|no answer in 1s).*\n`)
 	tkcoordConnected(t, "debit", "tokens", "a", "--addr", at, "--timeout", "1s").wants(t, exitFailed,

@@ -52,7 +52,7 @@ The other parts of the record change only if their flag is given.`,
 	f.Int64Var(&o.limit, "limit", 0, "`units` that the key may use, instead of the policy's limit")
 	f.Int64Var(&o.burst, "burst", 0, "`units` that the key may use at once, under a strategy with a burst")
 	f.Float64Var(&o.weight, "weight", 0, "`weight` of the key under a fair share")
-	f.Int32Var(&o.billingDay, "billing-day", 0, "`day` of the month, 1 to 31, on which the key's monthly quota resets")
+	f.Int32Var(&o.billingDay, "billing-day", 0, "`day` of the month, 1 to 31, on which the key's monthly limit resets")
 	f.StringVar(&o.expires, "expires", "", "`when` the plan or the limit ends: a duration such as 72h or 30d, a time in RFC 3339, or never")
 	f.StringVar(&o.note, "note", "", "`text` to keep in the record")
 	_ = cmd.RegisterFlagCompletionFunc("plan", a.completePlans)

@@ -47,7 +47,7 @@ serving for more than ten minutes, you must choose, at a prompt or with
 --choose. --yes does not choose.
 
   safety   No limit is exceeded. Each policy denies requests until its window
-           ends: a monthly quota until the end of the month. 'tkcoord policy
+           ends: a monthly limit until the end of the month. 'tkcoord policy
            reopen' can end that hold later.
   service  All policies serve at once, from the usage in the recovered state.
            What a key used after that state is forgotten, so it may exceed its

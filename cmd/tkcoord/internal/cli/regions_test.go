@@ -292,7 +292,7 @@ func TestRegions(t *testing.T) {
 		eu.on("check", "api", "k", "-n", "60").wants(t, exitNo, "")
 		for c, want := range []int{exitDone, exitDone, exitNo} {
 			regions[c%2].on("check", "login", "k").wants(t, want, "")
-			regions[c%2].on("debit", "tokens", "k", "-n", "600").wants(t, want, "")
+			regions[c%2].on("debit", "tokens", "k", "-n", "500").wants(t, want, "")
 		}
 	})
 	t.Run("policies", func(t *testing.T) {

@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"crypto/rand"
 	"fmt"
 	"strconv"
 	"strings"
@@ -55,10 +54,7 @@ The exit code is 0 if the request was allowed, and 3 if it was denied.`,
 				return err
 			}
 			defer c.Close()
-			res, err := callCluster(cmd.Context(), c, retryDeduplicated,
-				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ChargeResponse, error) {
-					return tkcoordv1.NewChargesClient(conn).Charge(ctx, req)
-				})
+			res, err := c.charge(cmd.Context(), req)
 			if err != nil {
 				return err
 			}
@@ -82,7 +78,7 @@ func (f *reserveFlags) request(args []string) (*tkcoordv1.ChargeRequest, error) 
 	if f.ttl < time.Millisecond || f.ttl > edge.MaxReservationTTL {
 		return nil, usagef("--ttl: got %v, want 1ms to %v", f.ttl, edge.MaxReservationTTL)
 	}
-	req := &tkcoordv1.ChargeRequest{Reservation: &tkcoordv1.ReservationTerms{TtlMs: f.ttl.Milliseconds()}, IdempotencyKey: rand.Text()}
+	req := &tkcoordv1.ChargeRequest{Reservation: &tkcoordv1.ReservationTerms{TtlMs: f.ttl.Milliseconds()}}
 	for _, p := range parts {
 		req.Parts = append(req.Parts, &tkcoordv1.ChargePart{Policy: p.Policy, Key: p.Key, Cost: p.N, Plan: p.Plan, Estimate: true})
 	}
@@ -101,11 +97,7 @@ func (f *reserveFlags) request(args []string) (*tkcoordv1.ChargeRequest, error) 
 }
 
 // showReservation prints the response to req, and returns errNo if it is a denial.
-func (a *cli) showReservation(req *tkcoordv1.ChargeRequest, res *tkcoordv1.ChargeResponse, quiet bool) error {
-	err := checkDecided(res.Decision)
-	if err != nil {
-		return err
-	}
+func (a *cli) showReservation(req *tkcoordv1.ChargeRequest, res *tkcoordv1.ChargeResponse, quiet bool) (err error) {
 	var subjects []jsonv1.Subject
 	for _, p := range req.Parts {
 		subjects = append(subjects, jsonv1.Subject{Policy: p.Policy, Key: p.Key})
