@@ -24,6 +24,7 @@ const (
 	Admin_GetPolicies_FullMethodName         = "/tkcoord.v1.Admin/GetPolicies"
 	Admin_ListPolicies_FullMethodName        = "/tkcoord.v1.Admin/ListPolicies"
 	Admin_GetTraffic_FullMethodName          = "/tkcoord.v1.Admin/GetTraffic"
+	Admin_GetActivity_FullMethodName         = "/tkcoord.v1.Admin/GetActivity"
 	Admin_ApplyPolicies_FullMethodName       = "/tkcoord.v1.Admin/ApplyPolicies"
 	Admin_PlanPolicies_FullMethodName        = "/tkcoord.v1.Admin/PlanPolicies"
 	Admin_GetPolicyHistory_FullMethodName    = "/tkcoord.v1.Admin/GetPolicyHistory"
@@ -66,6 +67,11 @@ type AdminClient interface {
 	// GetTraffic returns the requests that all nodes and their edges have decided in the last five
 	// minutes. It works without a leader.
 	GetTraffic(ctx context.Context, in *GetTrafficRequest, opts ...grpc.CallOption) (*GetTrafficResponse, error)
+	// GetActivity returns what `tkcoord top` shows: the decisions of all nodes in the current minute,
+	// the most denied keys and the latest denials. It works without a leader. The response contains
+	// keys, so it has the access rules of throttlekit.v1.Monitor, and fails with FAILED_PRECONDITION
+	// if that service is disabled.
+	GetActivity(ctx context.Context, in *GetActivityRequest, opts ...grpc.CallOption) (*GetActivityResponse, error)
 	// ApplyPolicies atomically adds, replaces and deletes policies. It fails with FAILED_PRECONDITION
 	// if the policies are not at the version that the request expects. A request of more than 2 MiB
 	// must be sent with Upload.CallInChunks.
@@ -176,6 +182,16 @@ func (c *adminClient) GetTraffic(ctx context.Context, in *GetTrafficRequest, opt
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetTrafficResponse)
 	err := c.cc.Invoke(ctx, Admin_GetTraffic_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) GetActivity(ctx context.Context, in *GetActivityRequest, opts ...grpc.CallOption) (*GetActivityResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetActivityResponse)
+	err := c.cc.Invoke(ctx, Admin_GetActivity_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -384,6 +400,11 @@ type AdminServer interface {
 	// GetTraffic returns the requests that all nodes and their edges have decided in the last five
 	// minutes. It works without a leader.
 	GetTraffic(context.Context, *GetTrafficRequest) (*GetTrafficResponse, error)
+	// GetActivity returns what `tkcoord top` shows: the decisions of all nodes in the current minute,
+	// the most denied keys and the latest denials. It works without a leader. The response contains
+	// keys, so it has the access rules of throttlekit.v1.Monitor, and fails with FAILED_PRECONDITION
+	// if that service is disabled.
+	GetActivity(context.Context, *GetActivityRequest) (*GetActivityResponse, error)
 	// ApplyPolicies atomically adds, replaces and deletes policies. It fails with FAILED_PRECONDITION
 	// if the policies are not at the version that the request expects. A request of more than 2 MiB
 	// must be sent with Upload.CallInChunks.
@@ -464,6 +485,9 @@ func (UnimplementedAdminServer) ListPolicies(context.Context, *ListPoliciesReque
 }
 func (UnimplementedAdminServer) GetTraffic(context.Context, *GetTrafficRequest) (*GetTrafficResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetTraffic not implemented")
+}
+func (UnimplementedAdminServer) GetActivity(context.Context, *GetActivityRequest) (*GetActivityResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetActivity not implemented")
 }
 func (UnimplementedAdminServer) ApplyPolicies(context.Context, *ApplyPoliciesRequest) (*ApplyPoliciesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ApplyPolicies not implemented")
@@ -623,6 +647,24 @@ func _Admin_GetTraffic_Handler(srv interface{}, ctx context.Context, dec func(in
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServer).GetTraffic(ctx, req.(*GetTrafficRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Admin_GetActivity_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetActivityRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).GetActivity(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_GetActivity_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).GetActivity(ctx, req.(*GetActivityRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -952,6 +994,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetTraffic",
 			Handler:    _Admin_GetTraffic_Handler,
+		},
+		{
+			MethodName: "GetActivity",
+			Handler:    _Admin_GetActivity_Handler,
 		},
 		{
 			MethodName: "ApplyPolicies",

@@ -33,6 +33,8 @@ type Admin struct {
 	audit    *Auditor
 	catalog  *catalog
 	traffic  trafficReader
+	// monitor is nil if the Monitor service is disabled.
+	monitor *Monitor
 	// drain is closed when the node begins to shut down.
 	drain <-chan struct{}
 	log   *slog.Logger

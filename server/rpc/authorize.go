@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc/codes"
@@ -79,18 +80,18 @@ func (s *Server) refuse(c *Caller, method, denial string) error {
 }
 
 // checkServiceSecret applies the ThrottleKit contract's access rules for the Fleet and Monitor
-// services, and returns nil for other services. If the service has a secret, the caller must
-// present it. Otherwise the caller must be on this machine or have a role. Fleet is refused to
-// everyone while no policy has fleetLeases.
+// services, and returns nil for other services. Admin.GetActivity counts as a method of Monitor. If
+// the service has a secret, the caller must present it. Otherwise the caller must be on this
+// machine or have a role. Fleet is refused to everyone while no policy has fleetLeases.
 func (s *Server) checkServiceSecret(ctx context.Context, c *Caller, method string) error {
 	var gate *secretGate
-	switch service, _, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/"); service {
-	case throttlekitv1.Fleet_ServiceDesc.ServiceName:
+	switch service, _, _ := strings.Cut(strings.TrimPrefix(method, "/"), "/"); {
+	case service == throttlekitv1.Fleet_ServiceDesc.ServiceName:
 		if s.fleetDisabled() {
 			return errNoFleet
 		}
 		gate = &s.fleetGate
-	case throttlekitv1.Monitor_ServiceDesc.ServiceName:
+	case service == throttlekitv1.Monitor_ServiceDesc.ServiceName, method == tkcoordv1.Admin_GetActivity_FullMethodName:
 		gate = &s.monitorGate
 	default:
 		return nil

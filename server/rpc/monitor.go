@@ -44,20 +44,30 @@ type Monitor struct {
 // GetSnapshot returns the decisions of all nodes in the current monitoring window. Nodes that do
 // not respond within reportTimeout are listed in raw_json and in reason.MissingNodesHeader.
 func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotRequest) (*throttlekitv1.GetSnapshotResponse, error) {
+	out, err := m.collectSnapshot(ctx, m.view)
+	if err != nil {
+		return nil, err
+	}
+	return &throttlekitv1.GetSnapshotResponse{Snapshot: out}, nil
+}
+
+// collectSnapshot collects the reports of all nodes, and then adds the result of view. The error is
+// a status error.
+func (m *Monitor) collectSnapshot(ctx context.Context, view func() monitor.View) (*throttlekitv1.Snapshot, error) {
 	reports, missing := m.peers.collect(ctx)
 	reports = append(reports, m.hub.Report(m.node.ID()))
 	for _, x := range missing {
 		// If this fails, raw_json still lists the node.
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.MissingNodesHeader, x.Node))
 	}
-	v := m.view()
+	v := view()
 	v.Missing = missing
 	s := monitor.NewSnapshot(v, reports)
 	out, err := wireSnapshot(&s)
 	if err != nil {
 		return nil, toStatus(fmt.Errorf("snapshot: %w", err), "", m.log)
 	}
-	return &throttlekitv1.GetSnapshotResponse{Snapshot: out}, nil
+	return out, nil
 }
 
 // view returns the parts of a snapshot that come from this node's replica and not from the nodes'

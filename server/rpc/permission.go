@@ -80,6 +80,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Admin_ReopenPolicies_FullMethodName:      operatorRoles,
 	tkcoordv1.Admin_ListPolicies_FullMethodName:        {access.Reader, access.Support, access.Operator},
 	tkcoordv1.Admin_GetTraffic_FullMethodName:          readRoles,
+	tkcoordv1.Admin_GetActivity_FullMethodName:         readRoles,
 	tkcoordv1.Admin_GetAudit_FullMethodName:            readRoles,
 	tkcoordv1.Admin_GetBounds_FullMethodName:           readRoles,
 	tkcoordv1.Admin_SetBounds_FullMethodName:           operatorRoles,

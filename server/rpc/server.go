@@ -129,9 +129,11 @@ type Server struct {
 	edges *Edge
 
 	fleetGate, monitorGate secretGate
-	refusals               *refusals
-	connections            connectionSet
-	pools                  pools
+	// monitor is nil unless Config.Monitor is true.
+	monitor     *Monitor
+	refusals    *refusals
+	connections connectionSet
+	pools       pools
 }
 
 // NewServer returns a server for node with all services registered. Call Run to start serving.
@@ -186,7 +188,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	admin := &Admin{
 		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,
 		planning: make(chan struct{}, 1),
-		waiters:  s.pools.waiters, log: cfg.Log, catalog: s.catalog,
+		waiters:  s.pools.waiters, log: cfg.Log, catalog: s.catalog, monitor: s.monitor,
 		traffic: trafficReader{hub: cfg.Hub, peers: peers, authorizeKeys: s.authorizeTrafficKeys},
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
@@ -237,10 +239,11 @@ func (s *Server) registerPublic(peers *clusterObserver) {
 	if !s.cfg.Monitor {
 		return
 	}
-	throttlekitv1.RegisterMonitorServer(s.grpc, &Monitor{
+	s.monitor = &Monitor{
 		node: s.node, hub: s.cfg.Hub, streams: s.pools.monitorStreams, failMode: string(fail), log: s.cfg.Log, drain: s.drain,
 		peers: peers,
-	})
+	}
+	throttlekitv1.RegisterMonitorServer(s.grpc, s.monitor)
 }
 
 // Decider returns the node's Decider. A caller that is not a client's handler makes requests with

@@ -207,6 +207,21 @@ func TestProductImportsNoTestHelper(t *testing.T) {
 	}
 }
 
+// TestCommandLineUsesOwnAPI checks that the command line does not call the services of
+// throttlekit.v1, which refuse some requests for compatibility.
+func TestCommandLineUsesOwnAPI(t *testing.T) {
+	for _, file := range sourceFiles(t) {
+		if !inTree(file.path, "cmd") || strings.HasSuffix(file.path, "_test.go") {
+			continue
+		}
+		for _, spec := range file.Imports {
+			if name, _ := strconv.Unquote(spec.Path.Value); name == module+"/api/throttlekitv1" {
+				t.Errorf("%s imports %s, but the command line must use the services of tkcoord.v1", file.path, name)
+			}
+		}
+	}
+}
+
 // inTree reports whether dir is the directory root or lies below it.
 func inTree(dir, root string) bool { return dir == root || strings.HasPrefix(dir, root+"/") }
 

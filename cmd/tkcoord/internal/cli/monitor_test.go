@@ -226,6 +226,10 @@ func TestKeysRequireTheSecret(t *testing.T) {
 			s, err := throttlekitv1.NewMonitorClient(conn).Watch(ctx, &throttlekitv1.WatchRequest{})
 			return opened(s, err)
 		},
+		"GetActivity": func(ctx context.Context) error {
+			_, err := tkcoordv1.NewAdminClient(conn).GetActivity(ctx, &tkcoordv1.GetActivityRequest{})
+			return err
+		},
 		"Report": func(ctx context.Context) error {
 			_, err := tkcoordv1.NewObserveClient(conn).Report(ctx, &tkcoordv1.ReportRequest{})
 			return err

@@ -13,7 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/reason"
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/strategy"
 	"golang.org/x/term"
@@ -74,7 +74,7 @@ func (a *cli) top(cmd *cobra.Command, o *topOptions) error {
 	if err != nil {
 		return err
 	}
-	raw, err := getMonitorSnapshot(cmd.Context(), c, secret)
+	raw, err := getActivity(cmd.Context(), c, secret)
 	if err != nil {
 		return err
 	}
@@ -106,7 +106,7 @@ func (a *cli) top(cmd *cobra.Command, o *topOptions) error {
 			return nil
 		case <-t.C:
 		}
-		raw, err = getMonitorSnapshot(cmd.Context(), c, secret)
+		raw, err = getActivity(cmd.Context(), c, secret)
 		if err == nil {
 			v, err = newTopView(raw, terminalSize(a.stdout))
 		}
@@ -118,17 +118,16 @@ func (a *cli) top(cmd *cobra.Command, o *topOptions) error {
 	}
 }
 
-// getMonitorSnapshot returns the raw_json field of a Monitor snapshot from the first node that
-// responds.
-func getMonitorSnapshot(ctx context.Context, c *client, secret string) (string, error) {
+// getActivity returns a monitor.Snapshot in JSON from the first node that responds.
+func getActivity(ctx context.Context, c *client, secret string) (string, error) {
 	if secret != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, reason.MonitorSecretHeader, secret)
 	}
 	res, err := callCluster(ctx, c, retrySafe,
-		func(ctx context.Context, conn grpc.ClientConnInterface) (*throttlekitv1.GetSnapshotResponse, error) {
-			return throttlekitv1.NewMonitorClient(conn).GetSnapshot(ctx, &throttlekitv1.GetSnapshotRequest{})
+		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetActivityResponse, error) {
+			return tkcoordv1.NewAdminClient(conn).GetActivity(ctx, &tkcoordv1.GetActivityRequest{})
 		})
-	return res.GetSnapshot().GetRawJson(), err
+	return res.GetJson(), err
 }
 
 // A screenSize is the space that is available to a view.
@@ -168,7 +167,7 @@ var topMaxRows = [...]int{20, 10, 10, 8, 10, 10}
 func newTopView(raw string, size screenSize) (string, error) {
 	var s monitor.Snapshot
 	if err := json.Unmarshal([]byte(raw), &s); err != nil {
-		return "", fmt.Errorf("read raw_json: %w", err)
+		return "", fmt.Errorf("read the response: %w", err)
 	}
 	var window int64
 	for _, p := range s.Policies {

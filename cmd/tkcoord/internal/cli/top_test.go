@@ -125,6 +125,25 @@ func TestTop(t *testing.T) {
 	tkcoord(t, "top", "--addr", at, "--every", "1ms").wants(t, exitUsage, `.*--every: got 1ms, want at least 200ms.*\n`)
 }
 
+// top shows the strategy that a converted policy has, and not the one that its file named.
+func TestTopShowsNativeStrategies(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, "limiters:\n  daily: {strategy: quota, limit: 5, resetCadence: calendar-day}\n")
+	r := c.on("top")
+	r.wants(t, exitDone, "")
+	if !strings.Contains(r.stdout, "fixedWindow") || strings.Contains(r.stdout, "quota") {
+		t.Errorf("got\n%swant the strategy fixedWindow", r.stdout)
+	}
+}
+
+func TestTopWithoutMonitor(t *testing.T) {
+	t.Parallel()
+	n := newNode(t, "a", "c")
+	n.cfg.Monitor = false
+	n.start()
+	tkcoord(t, "top", "--addr", n.Node().Addresses().GRPC).wants(t, exitFailed, `tkcoord: top: .*--monitor off\n`)
+}
+
 // The screen of the demo fits into 80x24, too.
 func TestDemoScreenFits(t *testing.T) {
 	t.Parallel() // it mostly waits
