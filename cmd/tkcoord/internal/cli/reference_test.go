@@ -3,6 +3,9 @@ package cli
 import (
 	"fmt"
 	"net"
+	"os"
+	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -134,6 +137,27 @@ func TestHelpWidth(t *testing.T) {
 		for line := range strings.SplitSeq(cmd.Short+"\n"+cmd.Long+"\n"+cmd.UsageString(), "\n") {
 			if n := utf8.RuneCountInString(line); n > 80 {
 				t.Errorf("%s --help has a line of %d columns: %s", cmd.CommandPath(), n, line)
+			}
+		}
+	}
+}
+
+// quotedCommand matches a command line in the prose of a page, and captures its leading words.
+var quotedCommand = regexp.MustCompile("`tkcoord((?:\\s+[a-z][a-z-]*)+)")
+
+// The commands that the pages name in their prose exist. TestDocuments runs only the code blocks.
+func TestPagesNameRealCommands(t *testing.T) {
+	root := newRootCommand(&cli{opts: defaultOptions()})
+	root.InitDefaultCompletionCmd()
+	for _, page := range append(pages(t), findPages(t, "docs/decisions/*.md")...) {
+		text, err := os.ReadFile(filepath.Join("../../../..", page))
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, match := range quotedCommand.FindAllStringSubmatch(string(text), -1) {
+			cmd, rest, err := root.Find(strings.Fields(match[1]))
+			if err != nil || cmd.HasSubCommands() && len(rest) > 0 {
+				t.Errorf("%s: there is no command %q", page, strings.Fields(match[1]))
 			}
 		}
 	}
