@@ -132,8 +132,8 @@ func (c Config) Validate() error {
 		"%s or %s", Median, Minimum)
 	require(!c.LocalOnly || c.Aggregate != "", "onOutage", "local", "deny unless each edge makes its own estimate")
 	if r := c.Recalibration; r != (Recalibration{}) {
-		require(r.Every >= 1 && r.Every <= MaxProbeEvery && c.Adaptive(), "probeEvery", r.Every, "1 to %d ms, and a limit that is not fixed",
-			MaxProbeEvery)
+		require(r.Every >= 1 && r.Every <= MaxProbeEvery && c.Adaptive(), "probeEvery", r.Every,
+			"1 to %d ms, and a limit that is not fixed", MaxProbeEvery)
 		require(r.Limit >= c.MinLimit && r.Limit <= c.MaxLimit, "probeLimit", r.Limit, "adaptive.min (%d) to limit (%d)",
 			c.MinLimit, c.MaxLimit)
 		require(r.Samples >= 1 && r.Samples <= MaxRTTWindow, "probeSamples", r.Samples, "1 to %d", MaxRTTWindow)

@@ -128,7 +128,7 @@ func (m *Meter) decideDebit(ctx context.Context, key, plan string, n int64, at c
 	if err := m.flush(ctx, key); err != nil {
 		return m.fail(key, plan, n, nil, err)
 	}
-	call := m.submitDebit(ctx, key, plan, n)
+	call := m.submitDebit(ctx, key, plan, n, stack{{Part: Part{Limiter: l}}}.maxDelay(ctx))
 	res, err := m.edge.decider.wait(ctx, call)
 	if err != nil {
 		return m.fail(key, plan, n, call, err)
@@ -137,7 +137,12 @@ func (m *Meter) decideDebit(ctx context.Context, key, plan string, n int64, at c
 	if s[0].wouldDeny() {
 		s[0].Cost = 1
 	}
-	s.recordDecisions(earliestDecisionAt(res, at), !res.NoCache && s[0].Reason != ReasonTooLarge)
+	// Under a leaky bucket, a caller with a later deadline might be admitted.
+	s.recordDecisions(earliestDecisionAt(res, at), !res.NoCache && s[0].Reason != ReasonTooLarge && !l.paces.Load())
+	if !m.edge.awaitTurn(ctx, delayOf(res)) { // The tokens were counted, so they must not become pending.
+		err := cmp.Or(ctx.Err(), ErrClosed)
+		return l.errorDecision(key, err), fmt.Errorf("debit under policy %q: %w", abbreviate(l.policy), err)
+	}
 	return s[0].Decision, nil
 }
 
@@ -154,9 +159,10 @@ func (m *Meter) validateDebit(n int64) error {
 	return m.edge.knownError()
 }
 
-// submitDebit submits a call that debits n tokens.
-func (m *Meter) submitDebit(ctx context.Context, key, plan string, n int64) *item {
+// submitDebit submits a call that debits n tokens. maxDelay is a result of stack.maxDelay.
+func (m *Meter) submitDebit(ctx context.Context, key, plan string, n, maxDelay int64) *item {
 	call := &item{streak: &m.limiter.failures, outlivesCaller: true}
+	call.charge.MaxDelayMs = maxDelay
 	call.charge.Parts = []*tkcoordv1.ChargePart{{Policy: m.limiter.policy, Key: key, Cost: n, Plan: plan, Crossing: true}}
 	m.edge.decider.submit(ctx, call)
 	return call
@@ -282,7 +288,7 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 		unsent -= call.charge.Parts[0].Cost
 	}
 	if unsent > 0 {
-		calls = append(calls, m.submitDebit(ctx, name, plan, unsent))
+		calls = append(calls, m.submitDebit(ctx, name, plan, unsent, 0))
 	}
 	var counted int64
 	var failure error

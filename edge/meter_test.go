@@ -17,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
@@ -202,6 +203,7 @@ func TestMeterOvershoot(t *testing.T) {
 
 // TestMeterErrors checks the error for each kind of failure, and what happens to the tokens.
 func TestMeterErrors(t *testing.T) {
+	slots := policy.Policy{Name: "slots", Kind: policy.Concurrency, Guard: concurrency.DefaultConfig(), MaxKeys: policy.DefaultMaxKeys}
 	unknownOutcome := wire.Error(codes.Unavailable, "", reason.OutcomeUnknown, nil)
 	for _, tt := range []struct {
 		name   string
@@ -218,7 +220,7 @@ func TestMeterErrors(t *testing.T) {
 		{"no leader", "p", "k", 1, errDown, ErrUnavailable, true, true},
 		{"it may have been counted", "p", "k", 1, unknownOutcome, ErrUnavailable, true, true},
 		{"unknown policy", "q", "k", 1, nil, ErrUnknownPolicy, false, false},
-		{"no meter", "window", "k", 1, nil, ErrUnsupported, false, false},
+		{"a concurrency limit", "slots", "k", 1, nil, ErrUnsupported, false, false},
 		{"too many tokens", "p", "k", 1 << 60, nil, ErrInvalid, false, false},
 		{"another refusal", "p", "k", 1, status.Error(codes.Internal, "broken"), ErrRefused, false, false},
 		{"a bound", "p", "k", 1, status.Error(codes.ResourceExhausted, "full"), ErrExhausted, false, false},
@@ -249,7 +251,7 @@ func TestMeterErrors(t *testing.T) {
 					if d := b.take(m, tt.key, 1); !d.Allowed || d.Remaining != want {
 						t.Errorf("afterwards: %+v, want %d remaining", d, want)
 					}
-				}, metering("p", 10, time.Hour), perWindow("window", 1, time.Hour))
+				}, metering("p", 10, time.Hour), slots)
 			})
 		}
 	}

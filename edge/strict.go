@@ -34,12 +34,17 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 		res.NoCache = true // A caller with a later deadline might be admitted.
 	}
 	s.applyResult(res, err, sentAt)
-	delay := time.Duration(min(res.GetResponse().GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
+	delay := delayOf(res)
 	s[0].delayed = delay > 0
 	if !e.awaitTurn(ctx, delay) {
 		// The request was charged, but has stopped waiting for its turn in a leaky bucket.
 		s[min(longestDelay(res.Response.Parts), len(s)-1)].fail(cmp.Or(ctx.Err(), ErrClosed))
 	}
+}
+
+// delayOf returns how long the request with the result res, which may be nil, must wait for its turn in a leaky bucket.
+func delayOf(res *tkcoordv1.BatchResult) time.Duration {
+	return time.Duration(min(res.GetResponse().GetDecision().GetDelayMs(), int64(escrow.MaxPeriod))) * time.Millisecond
 }
 
 // maxDelay returns the longest delay, in ms, with which a leaky bucket may admit the request, or 0

@@ -17,7 +17,8 @@ import (
 const minute, hour clock.Millis = 60_000, 3_600_000
 
 func federated(limit int, period string, minimum float64) string {
-	return fmt.Sprintf("api: {strategy: fixedWindow, limit: %d, period: %s, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: %v}", limit, period, minimum)
+	const format = "api: {limit: %d, period: %s, leasing: {}, fleetLeases: true, failOpen: false, regionMinimum: %v}"
+	return fmt.Sprintf(format, limit, period, minimum)
 }
 
 func TestOneLimit(t *testing.T) {
@@ -315,7 +316,7 @@ func TestTenantsOverRegions(t *testing.T) {
 
 // The root decides the requests of a key for which it has no record.
 func TestKeysThatTheRootRefuses(t *testing.T) {
-	us := newRoot(t, "api: {strategy: fixedWindow, limit: 90, period: 1m, maxKeys: 1, leasing: {}, fleetLeases: true, failOpen: false}").region("us")
+	us := newRoot(t, "api: {limit: 90, period: 1m, maxKeys: 1, leasing: {}, fleetLeases: true, failOpen: false}").region("us")
 	us.call(check("api", 1, "first"))
 	us.want("admitted", us.drain("api"), 90)
 	us.want("forwarded", us.forwarded, 92)

@@ -24,7 +24,7 @@ func requestMachine(b testing.TB) *Machine {
 	both := rated("both", strategy.Params{Name: strategy.GCRA, Limit: 1e9, Period: 1000, Burst: 1e9})
 	both.Kind, both.Guard = policy.Concurrency, guard.Guard
 	// rate states expire late
-	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e6, Burst: 1e9})
+	gcra := rated("gcra", strategy.Params{Name: strategy.GCRA, Limit: 1, Period: 1e4, Burst: 3e7})
 	shares := fixed("shares", escrow.MaxCredits, 3_600_000)
 	shares.Kind = policy.FairShare
 	refuseNone(b, apply(b, m, 0, Bootstrap{ClusterID: "c", Settings: DefaultSettings()},

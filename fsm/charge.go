@@ -91,7 +91,7 @@ type Part struct {
 	// fit in full. A leaky bucket refuses an estimate with ErrUnsupported.
 	Estimate bool
 	// Crossing is true if the part fits as long as one unit is left, and is then counted in full. Under a policy
-	// with an overdraft, every part but an estimate is crossing.
+	// with an overdraft, every part is crossing unless it is an estimate or incurred.
 	Crossing bool
 	// Shadow decides the part as if its policy were in shadow mode, except that it begins no block; see charge_shadow.go.
 	Shadow bool

@@ -130,8 +130,7 @@ type part struct {
 	isCounted  bool
 }
 
-// setNeed sets x.need. A part needs its whole cost, unless it is crossing. Under a policy with an overdraft that is every part
-// without an estimate.
+// setNeed sets x.need. A part needs its whole cost, unless it is crossing.
 func (x *part) setNeed() {
 	own := max(1, x.cost)
 	if x.crosses() {
@@ -236,4 +235,6 @@ func allocFromSlab[T any](slab *[]T, n, minSlab int) []T {
 }
 
 // crosses reports whether the part fits as long as one unit is left.
-func (x *part) crosses() bool { return x.estimated == 0 && (x.isCrossing || x.policy.Overdraft) }
+func (x *part) crosses() bool {
+	return x.estimated == 0 && (x.isCrossing || x.policy.Overdraft && !x.isIncurred)
+}

@@ -88,7 +88,8 @@ func TestConsumeChargesOtherPartsIfOneHasNoRoom(t *testing.T) {
 // A cost that a tenant has spent counts against all tenants now, and against that tenant
 // in the next window.
 func TestConsumeBeyondAFairShare(t *testing.T) {
-	j := newJournal(t, DefaultSettings(), policiesOfFile(t, "  p: {limit: 100, period: 1s, fairShare: true, patterns: {a: {weight: 1}, b: {weight: 1}}}")...)
+	policies := policiesOfFile(t, "  p: {limit: 100, period: 1s, fairShare: true, patterns: {a: {weight: 1}, b: {weight: 1}}}")
+	j := newJournal(t, DefaultSettings(), policies...)
 	allowed := func(tenant string, cost int64) bool {
 		return j.apply(incurred([]Part{{Policy: "p", Key: tenant, Cost: cost}})).Results[0].Decisions[0].Allowed
 	}

@@ -87,6 +87,8 @@ func (r *KeyRecord) validate() error {
 	switch err := r.Size.Validate(); {
 	case err != nil:
 		return fieldError("record", r.Size, "a valid size: %v", err)
+	case r.Size.ZeroLimit:
+		return fieldError("limit", 0, "at least 1; to deny all requests, block the key")
 	case len(r.Plan) > policy.MaxPlanNameLen || !utf8.ValidString(r.Plan):
 		return fieldError("plan", abbreviate(r.Plan), "the name of a plan, at most %d bytes", policy.MaxPlanNameLen)
 	case r.Plan != "" && r.Size != policy.Size{}:

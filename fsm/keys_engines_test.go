@@ -20,7 +20,8 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 	var kinds [][]policy.Policy
 	for _, spec := range []string{
 		"strategy: gcra, limit: 7, period: 100ms" + sizes, "strategy: gcra, limit: 20, period: 1s, burst: 2" + sizes,
-		"strategy: tokenBucket, burst: 4.5, limit: 3, period: 1s" + sizes, "strategy: leakyBucket, limit: 2, period: 1s, maxDelay: 900ms" + sizes,
+		"strategy: tokenBucket, burst: 4.5, limit: 3, period: 1s" + sizes,
+		"strategy: leakyBucket, limit: 2, period: 1s, maxDelay: 900ms" + sizes,
 		"strategy: slidingWindow, limit: 6, period: 1s" + sizes, "strategy: slidingWindow, limit: 6, period: 700ms, buckets: 3" + sizes,
 		"strategy: slidingWindowLog, limit: 6, period: 1s" + sizes, "concurrency: {limit: 2, perKey: true}" + sizes,
 		"limit: 500, period: 1s, fairShare: true" + weights, "limit: 20, period: 1s, fairShare: true" + weights,

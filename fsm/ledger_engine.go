@@ -203,8 +203,8 @@ func (e *ledgerEngine) all(s *state) iter.Seq2[string, *budget] {
 
 // checkWindows returns an error if the policy's limit or cadence is invalid.
 func (p *policyState) checkWindows() error {
-	if p.Limit < 1 {
-		return fmt.Errorf("limit %d is below 1", p.Limit)
+	if p.Limit < 0 || p.Limit == 0 && p.Kind == policy.FairShare {
+		return fmt.Errorf("limit %d is too low", p.Limit)
 	}
 	return p.Cadence.Validate()
 }

@@ -123,14 +123,16 @@ func TestPoolIsLeasedUnderItsName(t *testing.T) {
 // A plan asks for consent if a policy gives up a count, but not if a deleted policy can get it back.
 func TestPlanOfAPool(t *testing.T) {
 	const other = "\n  q: {limit: 1000, period: 1d, overdraft: true, counter: p}"
+	const elsewhere = perDay + ", counter: elsewhere"
 	for _, tt := range []struct {
 		before, after string
 		hasOther      bool
 		forgets       bool
 	}{
 		{poolPerDay, deletion, true, false},
-		{poolPerDay, perDay, true, true},
-		{perDay, poolPerDay, true, true},
+		{poolPerDay, perDay, true, false},
+		{poolPerDay, elsewhere, true, true},
+		{elsewhere, poolPerDay, true, true},
 		{poolPerDay, perDay, false, false},
 		{perDay, poolPerDay, false, false},
 	} {
@@ -258,7 +260,7 @@ func TestPoolCountsBothPartsInTheSketch(t *testing.T) {
 // A holder's totals from before its policy joined a pool belong to an earlier window. If they were refused as
 // impossible, the holder would give up its session, and with it the leases of all policies.
 func TestHolderFollowsItsPolicyIntoAPool(t *testing.T) {
-	j := newJournal(t, DefaultSettings(), tokens("p", 10), fleet("q", "p", 10))
+	j := newJournal(t, DefaultSettings(), fixed("p", 10, 50), fleet("q", "p", 10))
 	j.now = 110
 	lease := j.leaseFor("e", "p", 0, 0, 0, 8)
 	j.now++

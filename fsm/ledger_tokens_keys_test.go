@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"errors"
 	"slices"
 	"testing"
 
@@ -215,8 +214,8 @@ func TestTokenBudgetInAStack(t *testing.T) {
 	if res := stack("eve", "a", 1); !res.Decisions[1].Allowed || res.Decisions[1].Remaining != 6 {
 		t.Errorf("after the recall: %+v", res)
 	}
-	if err := j.apply(NewCheck("own", 1, "k")).Results[0].Err; !errors.Is(err, ErrUnsupported) {
-		t.Errorf("a check of a token budget alone: %v", err)
+	if res := j.must(NewCheck("own", 11, "other")); !res.Decisions[0].Allowed || remaining("own", "other") != 0 {
+		t.Errorf("a check that crosses the limit alone: %+v", res)
 	}
 }
 

@@ -146,7 +146,7 @@ func TestLeasedTokensAreCounted(t *testing.T) {
 func TestLeasedTokensAndChanges(t *testing.T) {
 	for name, change := range map[string][]Command{
 		"pool":    {Policies{Put: []policy.Policy{fleet("p", "y", 10)}}},
-		"kind":    {Policies{Put: []policy.Policy{fixed("p", 10, 100)}}, Policies{Put: []policy.Policy{fleet("p", "p", 10)}}},
+		"period":  {Policies{Put: []policy.Policy{fixed("p", 10, 50)}}, Policies{Put: []policy.Policy{fleet("p", "p", 10)}}},
 		"deleted": {Policies{Delete: []string{"p"}}, Policies{Put: []policy.Policy{fleet("p", "p", 10)}}},
 	} {
 		t.Run(name, func(t *testing.T) {

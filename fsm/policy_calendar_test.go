@@ -103,12 +103,18 @@ func TestNewZoneTakesEffectWhenTheWindowEnds(t *testing.T) {
 	forMonthlyKinds(t, "timezone: Europe/Paris", func(t *testing.T, j calendarJournal) {
 		inParis, inNewYork := in2027(1, 31, 23), in2027(3, 1, 5)
 		j.expect(j.now, "used", 9, inParis)
-		lease := j.leaseFor("e", "p", 0, 0, 0, 2)
+		isLeased := j.format != monthlyKinds["counter"] // Only a policy whose counter is its own name is leased.
+		var lease LeaseResponse
+		if isLeased {
+			lease = j.leaseFor("e", "p", 0, 0, 0, 2)
+		}
 		j.put("timezone: America/New_York")
 		j.reload()
-		again := j.leaseFor("e", "p", lease.Window.Start, 1, 0, 3)
-		if again.Window != lease.Window || again.Granted != 3 || again.TTL == 0 {
-			t.Errorf("the lease %+v became %+v", lease, again)
+		if isLeased {
+			again := j.leaseFor("e", "p", lease.Window.Start, 1, 0, 3)
+			if again.Window != lease.Window || again.Granted != 3 || again.TTL == 0 {
+				t.Errorf("the lease %+v became %+v", lease, again)
+			}
 		}
 		j.expect(j.now+1, "used", 8, inParis)
 		j.expect(j.now, "new", 9, inParis)

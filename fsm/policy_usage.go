@@ -31,7 +31,12 @@ type UsageEffect struct {
 	KeyRecords int
 	// Sketch is true if the usage in the policy's sketch is forgotten too.
 	Sketch bool
-	// NeedsConsent is true if the change forgets key records, or usage under a period of a minute or more.
+	// PlanRecords is the number of key records that name a plan which the change removes.
+	PlanRecords int
+	// DeniedKeys is the number of keys in use that have room for a request now, and would have none after the change.
+	// It leaves out the keys in the sketch, and assumes that no request names a plan.
+	DeniedKeys int
+	// NeedsConsent is true if the change forgets key records or their plans, or usage under a period of a minute or more.
 	NeedsConsent bool
 	// RecordsKeptUntil is the time, on the cluster clock, until which a policy that is added under the name
 	// of a deleted one gets its key records. It is 0 if the change drops the records at once.
@@ -41,12 +46,25 @@ type UsageEffect struct {
 }
 
 // PlanPolicies returns the policy version, and the effects that c would have as of View.Now on the policies
-// that lose or regain something. It does not check whether c would be accepted. If c restarts any counts,
-// PlanPolicies visits all keys of the view.
+// that lose or regain something. It does not check whether c would be accepted. If c restarts any counts or changes
+// any limit, PlanPolicies visits all keys of the view.
 func (v *View) PlanPolicies(c Policies) (version uint64, effects []UsageEffect) {
+	return v.planPolicies(c, true)
+}
+
+// PlanConsent is like PlanPolicies, but leaves UsageEffect.DeniedKeys 0. It therefore visits no keys if c only changes limits.
+func (v *View) PlanConsent(c Policies) (version uint64, effects []UsageEffect) {
+	return v.planPolicies(c, false)
+}
+
+func (v *View) planPolicies(c Policies, countsDenials bool) (version uint64, effects []UsageEffect) {
 	m := v.readOnlyMachine()
 	changes := m.listChanges(m.withWindows(c))
+	for i := range changes {
+		changes[i].countsDenials = countsDenials && changes[i].mayDenyKeys()
+	}
 	m.listKeysInUse(changes)
+	m.keys.countPlanRecords(changes)
 	m.sketches.recountPages()
 	m.penalties.recount()
 	pacer := keyPacer{pause: v.Pause}
@@ -70,8 +88,12 @@ type plannedChange struct {
 	after *policy.Policy
 	// forgetsUsage is true if the usage of the policy's keys stops counting, or stops counting sooner.
 	forgetsUsage bool
-	// keys lists the keys that may have usage, if forgetsUsage is true.
+	// countsDenials is true if UsageEffect.DeniedKeys is wanted, and may be above 0.
+	countsDenials bool
+	// keys lists the keys that may have usage, if forgetsUsage or countsDenials is true.
 	keys []string
+	// planRecords is UsageEffect.PlanRecords.
+	planRecords int
 }
 
 // listChanges returns the parts of c, which must include its windows, that concern an existing or recently
@@ -108,7 +130,7 @@ func (m *Machine) listChanges(c Policies) (all []plannedChange) {
 // sooner, if the policy is replaced by after. after is nil for a deletion.
 func (p *policyState) losesUsage(after *policy.Policy) bool {
 	switch {
-	case p.deleted || p.Limit == 0 && p.rate == nil:
+	case p.deleted || p.Strategy == "":
 		return false
 	case after == nil:
 		return true
@@ -118,12 +140,12 @@ func (p *policyState) losesUsage(after *policy.Policy) bool {
 	return revokesWindows(&p.Policy, after)
 }
 
-// listKeysInUse sets the keys of each change that forgets usage. It visits each table once, however many
+// listKeysInUse sets the keys of each change that needs them. It visits each table once, however many
 // changes there are.
 func (m *Machine) listKeysInUse(changes []plannedChange) {
 	keys := make(keyLists)
 	for _, c := range changes {
-		if c.forgetsUsage {
+		if c.forgetsUsage || c.countsDenials {
 			keys[c.before.id], keys[c.before.statesID] = nil, nil
 		}
 	}
@@ -135,7 +157,7 @@ func (m *Machine) listKeysInUse(changes []plannedChange) {
 	m.fair.collectKeys(keys)
 	for i := range changes {
 		c := &changes[i]
-		if !c.forgetsUsage {
+		if !c.forgetsUsage && !c.countsDenials {
 			continue
 		}
 		c.keys = slices.Concat(keys[c.before.id], keys[c.before.statesID])
@@ -158,6 +180,12 @@ func (m *Machine) effectOf(c *plannedChange, pacer *keyPacer) (effect UsageEffec
 		keepsSketch := p.rate != nil && c.after != nil && c.after.Rate.Name == p.Rate.Name
 		effect.Sketch = m.sketches.bytes(p.sketchID()) > 0 && !keepsSketch
 		effect.NeedsConsent = (effect.Keys > 0 || effect.Sketch) && p.usageLifetime(m.now) >= minConsentPeriod
+	}
+	if c.countsDenials {
+		effect.DeniedKeys = m.countDeniedKeys(c, pacer)
+	}
+	if c.planRecords > 0 {
+		effect.PlanRecords, effect.NeedsConsent = c.planRecords, true
 	}
 	records := p.keyRecords + m.penalties.count(p)
 	switch keepsRecords := c.after != nil && c.after.CountsKeys(); {

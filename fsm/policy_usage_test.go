@@ -312,3 +312,60 @@ func TestPolicyChangeLeavesKeysAlone(t *testing.T) {
 		}
 	}
 }
+
+// The plan's figure must equal the number of keys that are admitted before the change and denied after it.
+func TestPlanCountsDeniedKeys(t *testing.T) {
+	for _, strategy := range []string{"fixedWindow", "slidingWindow", "slidingWindowLog", "gcra", "tokenBucket"} {
+		for _, tt := range []struct {
+			before, after string
+			want          int
+		}{
+			{"limit: 100", "limit: 50", 2},
+			{"limit: 100", "limit: 200", 0},
+			{"limit: 100", "limit: 50, shadow: true", 0},
+			{"limit: 100, shadow: true", "limit: 100", 1},
+			{"limit: 100", `limit: 100, patterns: {"1*": {limit: 0}, "9*": {limit: 90}}`, 2},
+			{`limit: 20, patterns: {"*": {limit: 100}}`, "limit: 20", 3},
+		} {
+			common := "strategy: " + strategy + ", period: 1d, "
+			j, keys := newChangeJournal(t, common+tt.before), []int64{10, 40, 50, 90, 100}
+			countAdmitted := func() (n int) {
+				for _, key := range keys {
+					if d, _ := j.m.Peek("p", fmt.Sprint(key), policy.Requested{}, j.now); d.Allowed {
+						n++
+					}
+				}
+				return n
+			}
+			for _, used := range keys {
+				j.spend(fmt.Sprint(used), used)
+			}
+			planned, admitted := 0, countAdmitted()
+			for _, e := range j.plan(common + tt.after) {
+				planned += e.DeniedKeys
+			}
+			j.change(common + tt.after)
+			if denied := max(0, admitted-countAdmitted()); planned != tt.want || denied != tt.want {
+				t.Errorf("%s, %+v: the plan announced %d denied keys, and %d were denied", strategy, tt, planned, denied)
+			}
+		}
+	}
+}
+
+func TestRemovingAPlanNeedsConsent(t *testing.T) {
+	j := newChangeJournal(t, "limit: 10, period: 1d, plans: {pro: {limit: 1000}, team: {limit: 100}, unused: {}}")
+	for key, r := range map[string]KeyRecord{
+		"ann": {Plan: "pro"}, "bob": {Plan: "pro"}, "cy": {Plan: "team"}, "expired": {Plan: "pro", ExpiresAt: j.now + 1},
+	} {
+		j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldLimit | FieldExpiry, Record: r}}})
+	}
+	j.spend("ann", 50)
+	j.now++
+	want := []UsageEffect{{Policy: "p", PlanRecords: 2, DeniedKeys: 1, NeedsConsent: true}}
+	if got := j.plan("limit: 10, period: 1d, plans: {premium: {limit: 1000}, team: {limit: 100}}"); !slices.Equal(got, want) {
+		t.Errorf("renaming a plan: got %+v, want %+v", got, want)
+	}
+	if got := j.plan("limit: 10, period: 1d, plans: {pro: {limit: 1000}, team: {limit: 100}}"); got != nil {
+		t.Errorf("removing a plan that no record names: %+v", got)
+	}
+}

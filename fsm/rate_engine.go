@@ -130,7 +130,7 @@ func (e *rateEngine) test(x *part, now clock.Millis) {
 	}
 	s, c := e.stateForTest(x, r, now)
 	x.needsRecord, x.neverOverflows = c == nil, r.unlimited
-	if x.isContractPeek || r.unlimited {
+	if x.isContractPeek || r.unlimited || r.admitsNothing {
 		x.Decision = r.peek(s, int64(now))
 	} else {
 		x.Decision = r.test(s, int64(now), x.need, x.maxDelay)
@@ -225,11 +225,11 @@ func (e *rateEngine) addCost(x *part, r keyRate, s *strategy.State) {
 		r.counter.Consume(s, now, strategy.Cost(x.cost))
 		d = r.pending.Test(r.counter, s, now, x.cost)
 	}
-	if d.Allowed == x.Allowed {
+	if d.Allowed == x.Allowed && !r.admitsNothing {
 		x.Decision = d
 		return
 	}
-	// The part is crossing, or was tested on top of another one.
+	// The part is crossing, was tested on top of another one, or has a limit of 0.
 	after := r.peek(s, now)
 	x.Remaining, x.Contract.Remaining, x.ResetAt = after.Remaining, after.Contract.Remaining, after.ResetAt
 }
@@ -252,7 +252,7 @@ func (e *rateEngine) forecast(p *policyState, k *resolvedKey, cost int64, now cl
 	}
 	s, _ := e.stateOf(p, k, r, now)
 	f := r.counter.Forecast(&s, int64(now), strategy.Cost(cost))
-	if r.pending.Reserved > 0 {
+	if r.pending.Reserved > 0 || r.admitsNothing {
 		f.SpendableNow = r.peek(&s, int64(now)).Remaining / cost
 	}
 	return f

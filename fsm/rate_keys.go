@@ -20,7 +20,7 @@ func (e *rateEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) K
 		Used:      escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, &s, int64(now)))),
 		Remaining: escrow.Credits(r.peek(&s, int64(now)).Remaining),
 	}
-	if r.unlimited {
+	if r.unlimited || r.admitsNothing {
 		return u
 	}
 	u.ResetAt = clock.Millis(r.counter.Forecast(&s, int64(now), 1).FullAt)

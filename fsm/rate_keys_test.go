@@ -87,11 +87,10 @@ func limitRecord(limit int64) KeyRecord { return KeyRecord{Size: policy.Size{Lim
 func forEachRate(t *testing.T, more string, test func(t *testing.T, j keyJournal)) {
 	for name, spec := range map[string]string{
 		"gcra":    "strategy: gcra, limit: 10, period: 1h",
-		"token":   "strategy: tokenBucket, burst: 10, limit: 0.002777, period: 1s",
-		"leaky":   "strategy: leakyBucket, limit: 0.002777, period: 1s, maxDelay: 3400s",
+		"token":   "strategy: tokenBucket, limit: 10, period: 1h",
+		"leaky":   "strategy: leakyBucket, limit: 10, period: 1h, maxDelay: 3590s",
 		"sliding": "strategy: slidingWindow, limit: 10, period: 1h",
 		"log":     "strategy: slidingWindowLog, limit: 10, period: 1h",
-		"rolling": "strategy: slidingWindow, limit: 10, period: 1h",
 	} {
 		t.Run(name, func(t *testing.T) {
 			test(t, newKeyJournal(t, spec+`, plans: {pro: {limit: 15}, vip: {unlimited: true}}, patterns: {"trial:*": {limit: 2}}`+more))
@@ -193,6 +192,9 @@ func TestSizesOfKeysInTheSketch(t *testing.T) {
 
 		j.now += 3_500_000 / 4 // The policy's own rate has given back two units, and the pattern's none.
 		j.expect("first", "pro", 1, 1)
+		if j.m.policies.Get([]byte("p")).Strategy == policy.LeakyBucket { // The wait for the next turn is below maxDelay again.
+			j.expect("trial:bob", "", 1, 1)
+		}
 		j.expect("trial:bob", "", 99, 0)
 	})
 	forEachRate(t, ", maxKeys: 1, onMaxKeys: deny", func(_ *testing.T, j keyJournal) {

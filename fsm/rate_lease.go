@@ -29,6 +29,9 @@ func (e *rateEngine) freeUnits(p *policyState, k *resolvedKey) escrow.Credits {
 	if r.unlimited {
 		return escrow.MaxCredits - escrow.Credits(r.pending.Total())
 	}
+	if r.admitsNothing {
+		return 0
+	}
 	s, _ := e.stateOf(p, k, r, e.m.now)
 	return escrow.Credits(r.pending.Free(r.counter, &s, int64(e.m.now)))
 }

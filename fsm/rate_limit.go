@@ -13,6 +13,8 @@ type keyRate struct {
 	// counter reads and writes the key's state. For an unlimited key it is the policy's strategy.
 	counter   strategy.Strategy
 	unlimited bool
+	// admitsNothing is true if the key's limit is 0. Its incurred costs are counted by the policy's strategy.
+	admitsNothing bool
 	// ignoresPlans is true if the key's record sets the limit, so that no request can choose
 	// another one.
 	ignoresPlans bool
@@ -23,7 +25,9 @@ type keyRate struct {
 // rateOf returns the keyRate for a limit. It is valid until b is used again. If b is nil, rateOf
 // allocates when the limit is not the policy's, and may run concurrently with itself.
 func (p *policyState) rateOf(l *keyLimit, b *strategy.Builder) keyRate {
-	return keyRate{counter: p.resizedRate(l.Size, b), unlimited: l.Unlimited, ignoresPlans: l.source == FromRecord}
+	return keyRate{
+		counter: p.resizedRate(l.Size, b), unlimited: l.Unlimited, admitsNothing: l.ZeroLimit, ignoresPlans: l.source == FromRecord,
+	}
 }
 
 // resizedRate returns the policy's strategy with another size. b may be nil; see rateOf.
@@ -88,6 +92,11 @@ func (r keyRate) test(s *strategy.State, now, cost, maxDelay int64) strategy.Dec
 func (r keyRate) peek(s *strategy.State, now int64) strategy.Decision {
 	if r.unlimited {
 		return unlimitedDecision(now)
+	}
+	if r.admitsNothing {
+		d := strategy.Decision{ResetAt: now + blockedRetry, RetryAfter: blockedRetry}
+		d.MarkTooLarge()
+		return d
 	}
 	return r.pending.Peek(r.counter, s, now)
 }

@@ -212,7 +212,7 @@ func TestFleetWindowStaysOnHold(t *testing.T) {
 	j.must(&FleetLease{Policy: "p", Key: "k", Wants: 5})
 	j.recoverAt(j.now+1000, false)
 	j.now += 1000
-	j.must(Policies{Put: policiesOfFile(t, "  p: {strategy: fixedWindow, limit: 20, period: 50d, leasing: {}, fleetLeases: true, failOpen: false}")})
+	j.must(Policies{Put: policiesOfFile(t, "  p: {limit: 20, period: 50d, leasing: {}, fleetLeases: true, failOpen: false}")})
 	j.reload()
 	j.expectLeft("k", 0, strategy.ReasonRecovering)
 }

@@ -384,7 +384,7 @@ func TestSketchFollowsPolicyChanges(t *testing.T) {
 // The client of a Fleet lease may spend it until the end that it was told, so no change of the
 // policy or the clock gives its key a new window earlier.
 func TestFleetLeaseInTheSketchKeepsItsWindow(t *testing.T) {
-	p := policiesOfFile(t, "  p: {strategy: fixedWindow, limit: 20, period: 10s, maxKeys: 1, leasing: {}, fleetLeases: true, failOpen: false}")[0]
+	p := policiesOfFile(t, "  p: {limit: 20, period: 10s, maxKeys: 1, leasing: {}, fleetLeases: true, failOpen: false}")[0]
 	shorter := p
 	shorter.Cadence.Period = 1000
 	for name, changes := range map[string][]Command{

@@ -58,7 +58,8 @@ var defects = []struct {
 	{
 		name: "the same time refills a bucket twice", page: "It never runs back",
 		params: params{
-			strategy.Params{Name: strategy.TokenBucket, Burst: 2, Limit: 1, Period: 1000}, map[string]float64{"capacity": 2, "refillPerSec": 1},
+			strategy.Params{Name: strategy.TokenBucket, Burst: 2, Limit: 1, Period: 1000},
+			map[string]float64{"capacity": 2, "refillPerSec": 1},
 		},
 		asks: []ask{{Cost: 1}, {After: -1000, Cost: 1}, {After: 1000, Cost: 1}}, theirs: 3, ours: 2,
 	},

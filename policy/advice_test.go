@@ -166,7 +166,10 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 		{"|tokenBudget: {budget: 7, windowMs: 60000}", budget + " and `overdraft: true`"},
 		{"|fleetBudget: {budget: 7, windowMs: 60000, prefix: team, maxKeys: 9}",
 			budget + " and `overdraft: true` and `counter: team` and `maxKeys: 9`"},
-		{"|fairEscrow: {limit: 7, windowMs: 60000, weights: {gold: 3}}", budget + " and `fairShare: true` and `patterns: {gold: {weight: 3}}`"},
+		{
+			"|fairEscrow: {limit: 7, windowMs: 60000, weights: {gold: 3}}",
+			budget + " and `fairShare: true` and `patterns: {gold: {weight: 3}}`",
+		},
 		{"|federatedFairEscrow: {limit: 7, windowMs: 60000, region: eu}", budget + " and `fairShare: true`"},
 		{"|distributedConcurrency: {maxLimit: 64}", "write `concurrency: {limit: 64, adaptive: {min: 4, by: median}}`"},
 		{hourly + "|twoTier: {batch: 5, returnIdleAfterMs: 2000}", "write `leasing: {batch: 5, returnIdleAfter: 2s}`"},
@@ -308,7 +311,10 @@ func TestOtherAdvice(t *testing.T) {
 		{"limt: 5, peroid: 1h", hourly},
 		{hourly + ", windows: {second: {limit: 1, priod: 1s}}", hourly + second},
 		{hourly + ", plans: {pro: {Limit: 9}}", hourly + ", plans: {pro: {limit: 9}}"},
-		{hourly + second + ", plans: {pro: {windows: {secnod: {limit: 2}}}}", hourly + second + ", plans: {pro: {windows: {second: {limit: 2}}}}"},
+		{
+			hourly + second + ", plans: {pro: {windows: {secnod: {limit: 2}}}}",
+			hourly + second + ", plans: {pro: {windows: {second: {limit: 2}}}}",
+		},
 		{hourly + ", leasing: {bacth: 2}", hourly + ", leasing: {batch: 2}"},
 		{hourly + ", throttlekit: {blok: twoTier}", hourly + ", throttlekit: {block: twoTier}"},
 		{"concurency: {limit: 8}", slots},

@@ -66,7 +66,8 @@ func (b section) readAdaptive(c *concurrency.Config) {
 	lowest := b.whole("min", 1, highest, 1)
 	c.MinLimit, c.InitialLimit = int(lowest), int(b.whole("initial", lowest, highest, lowest))
 	c.Aggregate = ""
-	if by, _ := b.choice("by", byCluster, "got", []string{byCluster, string(concurrency.Median), string(concurrency.Minimum)}); by != byCluster {
+	choices := []string{byCluster, string(concurrency.Median), string(concurrency.Minimum)}
+	if by, _ := b.choice("by", byCluster, "got", choices); by != byCluster {
 		c.Aggregate = concurrency.Aggregate(by)
 	}
 	b.readEstimator(c)

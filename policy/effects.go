@@ -22,14 +22,14 @@ const (
 	noteCounter = "every key continues with its count under the counter %q; " +
 		"its usage under the counter %q no longer counts for this policy"
 	noteCounts        = "the new parameters apply immediately, and usage so far still counts"
-	noteLeasing       = "nodes follow the new leasing from their next request on; credits that they hold may be spent until their leases end"
+	noteLeasing       = "nodes follow the new leasing from their next request on; their credits may be spent until their leases end"
 	noteOverdraft     = "a request is admitted from now on as long as one unit is left, so a key may exceed its limit by less than one cost"
 	noteNoOverdraft   = "a request is admitted from now on only if its whole cost fits"
 	noteFailOpen      = "during an outage, the node's --fail decides checks"
 	noteNoFailOpen    = "during an outage, nodes deny checks even with --fail open"
 	noteFleetLeases   = "clients of the Fleet service can lease credits, which cannot be recalled"
 	noteNoFleetLeases = "the Fleet service refuses the policy; credits that its clients hold may be spent until their window ends"
-	noteOrigin        = "only the services of throttlekit.v1 are affected, which refuse some RPCs and report a strategy by the key throttlekit"
+	noteOrigin        = "only throttlekit.v1 is affected, whose services refuse some RPCs and report a strategy by the key throttlekit"
 	noteDescription   = "only the description changes, which has no effect on requests"
 	noteRegionMinimum = "each region uses the new guaranteed minimum when it receives the update; " +
 		"the root withholds the larger of the old and new minimum until that window ends"
@@ -103,12 +103,16 @@ const minLeasedLimit = escrow.FloorRequests + 4
 func leasingNote(p *Policy) string {
 	// Under fixed windows, the batches of a node are exempt from the floor.
 	hasBatches := p.Leasing.Batch > 0 && p.HasFixedWindows()
-	switch size, noun := p.unitsAtOnce(Size{}); {
+	noun := "limit"
+	if p.Rate.HasBurst() {
+		noun = "burst"
+	}
+	switch {
 	case !p.Serves(Charge) || p.WindowOf != "":
 		return ""
 	case !p.GrantsLeases():
 		return noteStrict + p.whyNotLeased()
-	case size >= minLeasedLimit || hasBatches:
+	case p.UnitsAtOnce(Size{}) >= minLeasedLimit || hasBatches:
 		return noteLease + maxLeaseTTLText(p)
 	case p.hasLeasableSize():
 		return fmt.Sprintf("only keys whose plan or pattern has a %s of %d or more can be leased", noun, minLeasedLimit)
@@ -117,24 +121,19 @@ func leasingNote(p *Policy) string {
 	}
 }
 
-// unitsAtOnce returns how many units a key of the size s can be admitted at once, and the name of that
-// quantity.
-func (p *Policy) unitsAtOnce(s Size) (units escrow.Credits, noun string) {
-	units, noun = s.CreditsOr(p.Limit), "limit"
-	if p.Rate.HasBurst() {
-		noun = "burst"
+// UnitsAtOnce returns how many whole units an idle key of the size s is admitted at once.
+func (p *Policy) UnitsAtOnce(s Size) escrow.Credits {
+	if p.Rate.Name == "" || s.Unlimited || s.ZeroLimit {
+		return s.CreditsOr(p.Limit)
 	}
-	if p.Rate.Name != "" && !s.Unlimited {
-		units = escrow.Credits(p.Rate.Resized(s.Limit, s.Burst).AtOnce())
-	}
-	return units, noun
+	return escrow.Credits(p.Rate.Resized(s.Limit, s.Burst).AtOnce())
 }
 
 // hasLeasableSize reports whether a plan or a pattern of p is large enough for a lease.
 func (p *Policy) hasLeasableSize() bool {
 	for _, sizes := range []Sizes{p.Plans, p.Patterns} {
 		for _, s := range sizes.All() {
-			if units, _ := p.unitsAtOnce(s); units >= minLeasedLimit {
+			if p.UnitsAtOnce(s) >= minLeasedLimit {
 				return true
 			}
 		}

@@ -92,7 +92,9 @@ func drawChargeOptions(t *rapid.T, p *Policy) {
 
 // drawSizes draws the plans and the patterns of a policy and of its windows.
 func drawSizes(t *rapid.T, p *Policy) {
-	size := rapid.SampledFrom([]Size{{}, {Unlimited: true}, {Limit: 7}, {Burst: 3}, {Limit: 70, Burst: 30}, {Weight: 2500}})
+	size := rapid.SampledFrom([]Size{
+		{}, {Unlimited: true}, {ZeroLimit: true}, {Limit: 7}, {Burst: 3}, {Limit: 70, Burst: 30}, {Weight: 2500},
+	})
 	for _, k := range []sizesKey{plansKey, patternsKey} {
 		draw := func(of *Policy, names *rapid.Generator[string]) Sizes {
 			by := rapid.MapOfN(names, size, 0, 2).Draw(t, k.name)
@@ -149,6 +151,9 @@ func drawStrategy(t *rapid.T, p *Policy) {
 func drawFixedWindows(t *rapid.T, p *Policy) {
 	p.Strategy = FixedWindow
 	p.Limit = escrow.Credits(rapid.Int64Range(1, int64(escrow.MaxCredits)).Draw(t, "limit"))
+	if p.Kind != FairShare && rapid.IntRange(0, 9).Draw(t, "zero") == 9 {
+		p.Limit = 0
+	}
 	if p.Kind != FairShare && rapid.Bool().Draw(t, "calendar") {
 		p.Cadence = drawCalendar(t)
 		return
@@ -211,7 +216,8 @@ func drawGuard(t *rapid.T) concurrency.Config {
 	if rapid.Bool().Draw(t, "defaults") {
 		return c
 	}
-	c.Heartbeat = concurrency.Millis(rapid.Int64Range(int64(concurrency.MinHeartbeat), int64(concurrency.MaxHeartbeat)).Draw(t, "heartbeat"))
+	heartbeats := rapid.Int64Range(int64(concurrency.MinHeartbeat), int64(concurrency.MaxHeartbeat))
+	c.Heartbeat = concurrency.Millis(heartbeats.Draw(t, "heartbeat"))
 	c.Algorithm = rapid.SampledFrom([]concurrency.Algorithm{concurrency.Gradient2, concurrency.AIMD}).Draw(t, "algorithm")
 	c.RTTWindow = rapid.IntRange(1, concurrency.MaxRTTWindow).Draw(t, "window")
 	c.Smoothing = rapid.Float64Range(1e-300, 1).Draw(t, "smoothing")

@@ -79,6 +79,11 @@ func minimumWarnings(p *Policy) (warnings []string) {
 		if name, ok := strings.CutPrefix(q.Name, p.Name+WindowSeparator); ok {
 			what += fmt.Sprintf(" in the window %q", name)
 		}
+		if smallest == 0 {
+			warnings = append(warnings, fmt.Sprintf("warning: regionMinimum is a fraction of the smallest limit, which is %s, "+
+				"so a region that is cut off admits nothing for any key: raise that limit, or remove regionMinimum", what))
+			continue
+		}
 		least := Fraction((escrow.Credits(Whole) + smallest - 1) / smallest)
 		warnings = append(warnings, fmt.Sprintf("warning: regionMinimum %v of %s rounds to zero, so a region that is cut off admits "+
 			"nothing for any key: raise that limit, or set regionMinimum to at least %v", p.RegionMinimum, what, least))

@@ -144,11 +144,14 @@ func (m section) readLimit(p *Policy) (what string) {
 	}
 	p.Strategy = Strategy(name)
 	if p.HasFixedWindows() {
-		p.Limit = m.credits("limit")
+		if m.find("limit") == nil {
+			m.reportMissing("limit", "the number of units in each period, such as 1000")
+		}
+		p.Limit = escrow.Credits(m.whole("limit", 0, int64(escrow.MaxCredits), 0))
 		p.Cadence, what = m.readCadence()
 		return what
 	}
-	r := strategy.Params{Name: p.Strategy, Limit: m.required("limit", aboveZero), Period: m.readRatePeriod()}
+	r := strategy.Params{Name: p.Strategy, Limit: m.readRateLimit(), Period: m.readRatePeriod()}
 	switch p.Strategy {
 	case GCRA:
 		r.Burst = m.burst(r.Limit)
@@ -164,6 +167,18 @@ func (m section) readLimit(p *Policy) (what string) {
 	}
 	p.Rate = r
 	return "the strategy " + name
+}
+
+// readRateLimit returns the limit of a strategy without fixed windows, or 0 if it is missing or invalid.
+func (m section) readRateLimit() float64 {
+	if e := m.find("limit"); e != nil {
+		if limit, ok := m.numberOf(e); ok && limit == 0 {
+			m.reject(e.node.line, m.at.to(e.key), "got 0: this strategy needs a rate: use the strategy fixedWindow, "+
+				`or keep a limit above 0 and give the pattern "*" a limit of 0`)
+			return 0
+		}
+	}
+	return m.required("limit", aboveZero)
 }
 
 // readRatePeriod returns the period of a strategy without fixed windows in ms, or 0 if it is missing or invalid.

@@ -78,7 +78,8 @@ func TestPlanLeadsToWanted(t *testing.T) {
 				kind = Update
 			}
 			explained := kind != Update || len(c.Notes) > 0
-			hasKeys := before.Kind != Domain && after.Kind != Domain || len(before.Rules)+len(after.Rules) > 0 // A domain without rules has no keys.
+			// A domain without rules has no keys.
+			hasKeys := before.Kind != Domain && after.Kind != Domain || len(before.Rules)+len(after.Rules) > 0
 			if c.Kind != kind || (len(c.Fields) > 0) != (kind != Unchanged && hasKeys) || !explained {
 				t.Fatalf("%+v: want kind %s with its fields and notes", c, kind)
 			}

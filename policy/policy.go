@@ -93,8 +93,8 @@ type Policy struct {
 	Kind        Kind
 	// Strategy is empty for a Domain, and for a policy that limits only concurrency.
 	Strategy Strategy
-	// Limit is the number of credits in each window of Cadence, in [1, escrow.MaxCredits]. Both are set
-	// only under the strategy FixedWindow.
+	// Limit is the number of credits in each window of Cadence, in [0, escrow.MaxCredits]. Both are set
+	// only under the strategy FixedWindow. A limit of 0 admits only what is topped up.
 	Limit   escrow.Credits
 	Cadence escrow.Cadence
 	// Rate holds the limit, the period and the further parameters of the other strategies, which keep a

@@ -35,7 +35,8 @@ func isRatelimit(data []byte) bool {
 	}
 	// The word may also be part of a comment, a value or metadata.
 	var top struct{ Domain, Policies, Domains, Limiters yaml.Node }
-	return yaml.Unmarshal(data, &top) == nil && !top.Domain.IsZero() && top.Policies.IsZero() && top.Domains.IsZero() && top.Limiters.IsZero()
+	return yaml.Unmarshal(data, &top) == nil && !top.Domain.IsZero() &&
+		top.Policies.IsZero() && top.Domains.IsZero() && top.Limiters.IsZero()
 }
 
 // These are the keys of an envoyproxy/ratelimit configuration. strategy, burst, prepaid and

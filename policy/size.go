@@ -27,6 +27,9 @@ const (
 type Size struct {
 	// Limit is in [0, escrow.MaxCredits].
 	Limit int64
+	// ZeroLimit is true if the key's limit is 0, so that it is admitted only what is topped up. It excludes the
+	// other fields.
+	ZeroLimit bool
 	// Burst is in [0, escrow.MaxCredits], and applies to strategies that have a burst.
 	Burst int64
 	// Weight is in [0, fair.MaxWeight], and applies to the tenants of a FairShare.
@@ -46,6 +49,8 @@ func (s Size) Validate() error {
 		return fmt.Errorf("the weight is outside [0.001, %d]", fair.MaxWeight/fair.One)
 	case s.Unlimited && s != Size{Unlimited: true}:
 		return errors.New("unlimited excludes a limit, a burst and a weight")
+	case s.ZeroLimit && s != Size{ZeroLimit: true}:
+		return errors.New("a limit of 0 excludes a burst and a weight")
 	}
 	return nil
 }
@@ -56,7 +61,7 @@ func (s Size) String() string {
 	if s.Unlimited {
 		fields = append(fields, "unlimited")
 	}
-	if s.Limit != 0 {
+	if s.Limit != 0 || s.ZeroLimit {
 		fields = append(fields, fmt.Sprintf("limit %d", s.Limit))
 	}
 	if s.Burst != 0 {
@@ -74,7 +79,7 @@ func (s Size) CreditsOr(limit escrow.Credits) escrow.Credits {
 	switch {
 	case s.Unlimited:
 		return escrow.MaxCredits
-	case s.Limit > 0:
+	case s.Limit > 0 || s.ZeroLimit:
 		return escrow.Credits(s.Limit)
 	}
 	return limit
@@ -95,7 +100,7 @@ func (p *Policy) CheckSize(s Size) error {
 		return errors.New("the tenants of a fair share have one limit together: give a tenant a weight instead")
 	case s.Burst != 0 && !p.Rate.HasBurst():
 		return errors.New("only the strategies gcra and tokenBucket have a burst")
-	case p.Kind == Concurrency && p.Strategy == "" && s.Limit > concurrency.MaxMaxLimit:
+	case p.Kind == Concurrency && p.Strategy == "" && (s.ZeroLimit || s.Limit > concurrency.MaxMaxLimit):
 		return fmt.Errorf("limit %d is outside [1, %d], the range of a concurrency limit", s.Limit, concurrency.MaxMaxLimit)
 	case p.Rate.Name == "" || checkRate(p.Rate) != nil:
 		return nil
@@ -237,9 +242,10 @@ func (t *SizeTable) Named(name string) *NamedSize {
 	return t.exact[name]
 }
 
-// Match returns the pattern without a wildcard that equals key, or else the smallest network that contains the IP address
-// key, or else the longest pattern with a wildcard that matches key, or else nil. A * matches any text, and does not count towards the length. Of patterns that are equally
-// long, the last in byte order wins. key must be in the form that escrow.KeyOf returns. The caller must
+// Match returns the pattern without a wildcard that equals key, or else the smallest network that contains the IP
+// address key, or else the longest pattern with a wildcard that matches key, or else nil. A * matches any text, and
+// does not count towards the length. Of patterns that are equally long, the last in byte order wins.
+// key must be in the form that escrow.KeyOf returns. The caller must
 // not modify the result.
 func (t *SizeTable) Match(key []byte) *NamedSize {
 	if t == nil {

@@ -140,9 +140,10 @@ func (m section) readSize(p *Policy) Size {
 	problems := m.problems.count()
 	s := Size{
 		Unlimited: m.boolean("unlimited"),
-		Limit:     m.whole("limit", 1, int64(escrow.MaxCredits), 0),
+		Limit:     m.whole("limit", 0, int64(escrow.MaxCredits), 0),
 		Burst:     m.whole("burst", 1, int64(escrow.MaxCredits), 0),
 	}
+	s.ZeroLimit = s.Limit == 0 && m.find("limit") != nil
 	if e := m.find("weight"); e != nil {
 		s.Weight = m.readWeight(e)
 	}
@@ -210,7 +211,7 @@ func sizePairs(s Size) (pairs []string) {
 	if s.Unlimited {
 		pairs = append(pairs, "unlimited: true")
 	}
-	if s.Limit != 0 {
+	if s.Limit != 0 || s.ZeroLimit {
 		pairs = append(pairs, "limit: "+strconv.FormatInt(s.Limit, 10))
 	}
 	if s.Burst != 0 {

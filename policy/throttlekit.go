@@ -161,7 +161,8 @@ func (m section) readLimiter(name string) Policy {
 	p.ThrottleKit.Block = block
 	what := m.readBlock(&p, block)
 	if block != "" && p.Strategy == LeakyBucket {
-		m.reject(m.line, m.at.to(block), "not with strategy leakyBucket: only a plain check can return the delay for which a request must wait")
+		m.reject(m.line, m.at.to(block),
+			"not with strategy leakyBucket: only a plain check can return the delay for which a request must wait")
 	}
 	m.reportUnread(what, slices.Concat(limiterKeys, throttleKitBlocks))
 	return p

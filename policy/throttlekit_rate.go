@@ -45,7 +45,8 @@ func (m section) readRate(p *Policy) string {
 	case TokenBucket:
 		p.Rate = strategy.Params{Burst: m.required("capacity", aboveZero), Limit: m.required("refillPerSec", aboveZero), Period: perSecond}
 	case LeakyBucket:
-		p.Rate = strategy.Params{Limit: m.required("ratePerSec", aboveZero), Period: perSecond, MaxDelay: m.required("maxQueueMs", queueRange)}
+		p.Rate = strategy.Params{Limit: m.required("ratePerSec", leakRange), Period: perSecond}
+		p.Rate.MaxDelay = m.required("maxQueueMs", queueRange)
 	case GCRA:
 		p.Rate = strategy.Params{Limit: m.required("limit", aboveZero), Period: m.periodMs("periodMs", "windowMs")}
 		p.Rate.Burst = m.burst(p.Rate.Limit)
@@ -58,10 +59,19 @@ func (m section) readRate(p *Policy) string {
 		return what
 	}
 	p.Rate.Name = p.Strategy
-	if err := checkRate(p.Rate); err != nil && m.problems.count() == problems { // The parameters are valid, but not together.
+	switch err := checkRate(p.Rate); {
+	case err == nil || m.problems.count() > problems:
+	case p.Strategy == TokenBucket: // The error has the native names of the parameters.
+		m.reject(m.line, m.at, "a capacity of %s would take longer to refill than %s, the longest window: "+
+			"lower capacity, or raise refillPerSec", formatNumber(p.Rate.Burst), formatDuration(escrow.MaxPeriod))
+	default: // The parameters are valid, but not together.
 		m.reject(m.line, m.at, "%v", err)
 	}
 	return what
+}
+
+var leakRange = numberRule{
+	"a number from 0.000001 to 1000000", func(x float64) bool { return x >= strategy.MinLeakRate && x <= strategy.MaxLeakRate },
 }
 
 var queueRange = numberRule{"a number from 0 to 3600000", func(x float64) bool { return x >= 0 && x <= strategy.MaxQueue }}

@@ -84,7 +84,10 @@ func TestThrottleKitParams(t *testing.T) {
 		want       strategy.Params
 	}{
 		{"fixedWindow", "strategy: fixedWindow, limit: 5, period: 1h", true, windows},
-		{"quota", "strategy: quota, limit: 5, resetCadence: calendar-day", true, strategy.Params{Name: FixedWindow, Limit: 5, Cadence: day}},
+		{
+			"quota", "strategy: quota, limit: 5, resetCadence: calendar-day", true,
+			strategy.Params{Name: FixedWindow, Limit: 5, Cadence: day},
+		},
 		{"fixed quota", "strategy: quota, limit: 5, resetCadence: fixed, period: 1h", true, windows},
 		{"anchored quota", "strategy: quota, limit: 5, resetCadence: fixed, period: 1h, anchor: 7", true,
 			strategy.Params{Name: FixedWindow, Limit: 5, Cadence: anchored}},

@@ -104,8 +104,8 @@ func (p *Policy) checkLimit(c *checker) {
 	case p.HasFixedWindows() && hasRate, !p.HasFixedWindows() && (hasCredits || p.Rate.Name != p.Strategy):
 		c.refuse("strategy", "the policy must have the parameters of %s, and no others", p.Strategy)
 	case p.HasFixedWindows():
-		if p.Limit < 1 || p.Limit > escrow.MaxCredits {
-			c.refuse("limit", "%d is outside [1, %d]", p.Limit, escrow.MaxCredits)
+		if p.Limit < 0 || p.Limit > escrow.MaxCredits {
+			c.refuse("limit", "%d is outside [0, %d]", p.Limit, escrow.MaxCredits)
 		}
 		c.refuseFor("period", checkCadence(p.Cadence))
 	default:
@@ -158,6 +158,8 @@ func (p *Policy) checkKind(c *checker) {
 	case Limit:
 		return
 	case FairShare:
+		c.refuseIf(p.HasFixedWindows() && p.Limit == 0, "limit",
+			"is 0, which leaves a fair share nothing to divide: write `limit: 1` or more")
 		c.refuseIf(p.Cadence.Kind != escrow.Fixed || p.Cadence.Anchor != 0, "fairShare",
 			"needs the strategy fixedWindow with a duration as its period, such as 1d, and without an anchor")
 	case Concurrency:

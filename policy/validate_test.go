@@ -23,12 +23,15 @@ func TestValidate(t *testing.T) {
 		{"everything", func(p *Policy) { *p = Policy{} }, `a name must have 1 to 256 bytes, this one has 0
 strategy: "" is none of ` + known + `
 maxKeys: 0 is outside [1, 100000000]`},
-		{"limit", func(p *Policy) { p.Limit = escrow.MaxCredits + 1 }, "limit: 9007199254740992 is outside [1, 9007199254740991]"},
+		{"limit", func(p *Policy) { p.Limit = escrow.MaxCredits + 1 }, "limit: 9007199254740992 is outside [0, 9007199254740991]"},
 		{"description", func(p *Policy) { p.Description = "\xff" }, "description: must have at most 1024 bytes of UTF-8"},
 		{"control", func(p *Policy) { p.Name = "a\x00" }, `name "a\x00" has a control character`},
 		{"encoding", func(p *Policy) { p.Name = "\xff" }, `name "\xff" is not valid UTF-8`},
 		{"reserved", func(p *Policy) { p.Name = "__proto__" }, `name "__proto__" is reserved in the ThrottleKit contract`},
-		{"anchor", func(p *Policy) { p.Cadence.Anchor = 1000 }, "period: anchor 1000 ms is outside [0, 1000): add or subtract whole periods"},
+		{
+			"anchor", func(p *Policy) { p.Cadence.Anchor = 1000 },
+			"period: anchor 1000 ms is outside [0, 1000): add or subtract whole periods",
+		},
 		{"offset of fixed", func(p *Policy) { p.Cadence.OffsetMinutes, p.Cadence.WeekStart = 5, 6 },
 			"period: a fixed cadence has no offset (5 minutes)\na fixed cadence has no first day of the week (6)"},
 		{"period of a calendar", func(p *Policy) { p.Cadence.Kind = escrow.CalendarDay },

@@ -69,7 +69,8 @@ func TestKinds(t *testing.T) {
 		"strategy: gcra, limit: %d, period: 1m", "strategy: tokenBucket, burst: %d, limit: 1, period: 1s",
 		"strategy: fixedWindow, limit: %d, period: 1m", "strategy: slidingWindow, limit: %d, period: 1m",
 		"strategy: slidingWindowLog, limit: %d, period: 1m", "limit: %d, period: month",
-		"strategy: leakyBucket, limit: %d, period: 1s, maxDelay: 900ms", "strategy: fixedWindow, limit: %d, period: 1m, leasing: {}, fleetLeases: true, failOpen: false",
+		"strategy: leakyBucket, limit: %d, period: 1s, maxDelay: 900ms",
+		"limit: %d, period: 1m, leasing: {}, fleetLeases: true, failOpen: false",
 		"limit: %d, period: 1m, overdraft: true", "limit: %d, period: 1m, fairShare: true",
 		"strategy: fixedWindow, limit: 100, period: 1h, windows: {second: {strategy: gcra, limit: %d, period: 1s}}",
 		"strategy: fixedWindow, limit: 100, period: 1h, patterns: {'a*': {limit: %d}}",
@@ -162,7 +163,7 @@ func TestKeyRecords(t *testing.T) {
 func TestSkipped(t *testing.T) {
 	const guard = "c: {concurrency: {limit: 1}},"
 	r := run(t, configOf(t, guard+hourly("p", 1, "")+hourly("q", 1, ""), guard+hourly("p", 1, "")+hourly("q", 2, "")),
-		burst(1, `"policy":"c","key":""`)+burst(2, `"policy":"typo","key":""`)+"{\n"+burst(1, ann+`,"op":"debit"`)+
+		burst(1, `"policy":"c","key":""`)+burst(2, `"policy":"typo","key":""`)+"{\n"+burst(1, ann+`,"plan":"typo"`)+
 			`{"op":"dropped","count":7}`+"\n"+burst(2, ann+`,"allowed":true`))
 	got := map[SkipReason]int64{}
 	for _, s := range r.Skipped {

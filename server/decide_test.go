@@ -31,6 +31,7 @@ policies:
   one: {strategy: gcra, limit: 1, period: 24h}
   paced: {strategy: leakyBucket, limit: 2, period: 1s, maxDelay: 5s}
   tokens: {limit: 1000, period: 1d, overdraft: true}
+  slots: {concurrency: {limit: 1}}
 `
 
 // A trap lets a test act at the moment when a response arrives, and then loses that response.
@@ -330,7 +331,7 @@ func TestOddRequestsSpoilNoBatch(t *testing.T) {
 			{e.Meter("tokens").Debit, "\xff", 1, nil},
 			{e.Meter("tokens").Debit, "k", 1 << 62, edge.ErrInvalid},
 			{e.Meter("missing").Debit, "k", 1, edge.ErrUnknownPolicy},
-			{e.Meter("team").Debit, "k", 1, edge.ErrUnsupported},
+			{e.Meter("slots").Debit, "k", 1, edge.ErrUnsupported},
 			{e.Limiter("user").Check, "k", 1, nil},
 		} {
 			callers.Go(func() {

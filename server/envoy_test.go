@@ -7,6 +7,7 @@ import (
 	"testing/synctest"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/servertest"
 	"google.golang.org/grpc"
 )
@@ -17,7 +18,9 @@ func TestEveryNodeReturnsLargeRules(t *testing.T) {
 		cluster := servertest.NewCluster(t, "", servertest.WithNodes(3))
 		for i := range 3 {
 			rule := &tkcoordv1.Rule{Entries: "a", Name: strings.Repeat("n", 1500<<10)}
-			domain := &tkcoordv1.Policy{Name: fmt.Sprint(i, "/"), Kind: "domain", MaxKeys: 1, Rules: []*tkcoordv1.Rule{rule}}
+			domain := &tkcoordv1.Policy{
+				Name: fmt.Sprint(i, "/"), Kind: "domain", MaxKeys: policy.DefaultMaxKeys, Rules: []*tkcoordv1.Rule{rule},
+			}
 			req := &tkcoordv1.ApplyPoliciesRequest{Put: []*tkcoordv1.Policy{domain}}
 			if _, err := tkcoordv1.NewAdminClient(cluster.Nodes[i].Conn()).ApplyPolicies(t.Context(), req); err != nil {
 				t.Fatal(err)

@@ -21,9 +21,7 @@ import (
 const minimumKinds = `
 version: 2
 policies:
-  leasing: {}
-  fleetLeases: true
-  failOpen: false
+  federated: {limit: 20, period: 1d, leasing: {}, fleetLeases: true, failOpen: false, MINIMUM}
   monthly: {limit: 20, period: month, timezone: Asia/Tokyo, plans: {pro: {limit: 40}}, MINIMUM}
   windows: {limit: 200, period: month, MINIMUM,
     windows: {day: {strategy: fixedWindow, limit: 20, period: 1d}}}

@@ -59,8 +59,8 @@ func TestTokenStacksAcrossMidnight(t *testing.T) {
 				midnight = midnight.Add(24 * time.Hour)
 			}
 		}
-		if _, err := client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "tokens"}); status.Code(err) != codes.Unimplemented {
-			t.Errorf("a check of a token budget alone: %v", err)
+		if res, err := client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "tokens"}); !res.GetDecision().GetAllowed() {
+			t.Errorf("a check under the policy with an overdraft alone: %v, %v", res, err)
 		}
 
 		// The token budget is the only part of this stack that belongs to the root.

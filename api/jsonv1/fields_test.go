@@ -68,11 +68,15 @@ func TestDefinitionsAreAPolicyFile(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		definitions := map[string]any{}
-		for _, p := range list.Policies {
-			definitions[p.Name] = p.Definition
+		definitions, domains := map[string]any{}, map[string]any{}
+		for i, p := range list.Policies {
+			if q := &file.Policies[i]; q.Kind == policy.Domain {
+				domains[q.EnvoyDomain()] = p.Definition
+			} else {
+				definitions[p.Name] = p.Definition
+			}
 		}
-		data, err = json.Marshal(map[string]any{"version": 2, "policies": definitions})
+		data, err = json.Marshal(map[string]any{"version": 2, "policies": definitions, "domains": domains})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -27,7 +27,7 @@ type Staleness struct {
 // A PolicyStatus describes one policy.
 type PolicyStatus struct {
 	Name       string          `json:"name" doc:"The name of the policy."`
-	Definition json.RawMessage `json:"definition" doc:"An object with the policy as in a policy file, without the defaults. For a domain, it has the rules."`
+	Definition json.RawMessage `json:"definition" doc:"The policy or the domain as in a policy file, without the defaults."`
 	Inherited  bool            `json:"inherited" doc:"True if this cluster is a region and the policy belongs to the root."`
 	Local      bool            `json:"local,omitempty" doc:"True if the policy was declared to count only the requests of this region."`
 	Counters   PolicyCounters  `json:"counters" doc:"The policy's counters in this cluster."`
@@ -82,6 +82,8 @@ type UsageEffect struct {
 	NeedsConsent       bool   `json:"needs_forget_usage" doc:"True if the change needs the policy's name in forget_usage."`
 	RecordsKeptUntil   int64  `json:"records_kept_until_ms,omitempty" doc:"Until when a deleted policy keeps its key records, in Unix ms."`
 	RestoredKeyRecords int64  `json:"restored_key_records,omitempty" doc:"The number of key records that apply again."`
+	PlanRecords        int64  `json:"plan_records,omitempty" doc:"The number of key records that name a plan which is removed."`
+	DeniedKeys         int64  `json:"denied_keys,omitempty" doc:"The number of keys that have room now, and would be denied at once."`
 }
 
 // NewPolicyPlan returns a plan that has not been applied, with changes to the given version of the policies.
@@ -103,6 +105,7 @@ func PlanEffectsOf(res *tkcoordv1.PlanPoliciesResponse) PlanEffects {
 		out.UsageEffects = append(out.UsageEffects, UsageEffect{
 			Policy: e.Policy, Window: e.Window, Keys: e.Keys, Units: e.Units, KeyRecords: e.KeyRecords, Sketch: e.Sketch,
 			NeedsConsent: e.NeedsConsent, RecordsKeptUntil: e.RecordsKeptUntilMs, RestoredKeyRecords: e.RestoredKeyRecords,
+			PlanRecords: e.PlanRecords, DeniedKeys: e.DeniedKeys,
 		})
 	}
 	return out

@@ -146,7 +146,10 @@ func sizesToProto(sizes policy.Sizes) map[string]*tkcoordv1.LimitSize {
 	}
 	by := map[string]*tkcoordv1.LimitSize{}
 	for name, s := range sizes.All() {
-		by[name] = &tkcoordv1.LimitSize{Unlimited: s.Unlimited, Limit: s.Limit, Burst: s.Burst, Weight: uint32(s.Weight)}
+		by[name] = &tkcoordv1.LimitSize{Unlimited: s.Unlimited, Burst: s.Burst, Weight: uint32(s.Weight)}
+		if s.Limit != 0 || s.ZeroLimit {
+			by[name].Limit = &s.Limit
+		}
 	}
 	return by
 }
@@ -155,6 +158,7 @@ func sizesFromProto(field string, messages map[string]*tkcoordv1.LimitSize) (siz
 	for _, name := range slices.Sorted(maps.Keys(messages)) {
 		s := messages[name]
 		size := policy.Size{Unlimited: s.GetUnlimited(), Limit: s.GetLimit(), Burst: s.GetBurst(), Weight: fair.Weight(s.GetWeight())}
+		size.ZeroLimit = s != nil && s.Limit != nil && size.Limit == 0
 		if err := size.Validate(); err != nil {
 			return nil, fmt.Errorf("%s[%.40q]: %w", field, name, err)
 		}

@@ -2674,9 +2674,10 @@ func (x *PolicyOrigin) GetBlock() string {
 type LimitSize struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If true, the keys are never denied for their usage. It excludes the other fields.
-	Unlimited bool  `protobuf:"varint,1,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
-	Limit     int64 `protobuf:"varint,2,opt,name=limit,proto3" json:"limit,omitempty"`
-	Burst     int64 `protobuf:"varint,3,opt,name=burst,proto3" json:"burst,omitempty"`
+	Unlimited bool `protobuf:"varint,1,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
+	// If it is absent, the keys have the policy's limit. A limit of 0 admits only what is topped up.
+	Limit *int64 `protobuf:"varint,2,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
+	Burst int64  `protobuf:"varint,3,opt,name=burst,proto3" json:"burst,omitempty"`
 	// The weight under a fair policy, in thousandths.
 	Weight        uint32 `protobuf:"varint,4,opt,name=weight,proto3" json:"weight,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2721,8 +2722,8 @@ func (x *LimitSize) GetUnlimited() bool {
 }
 
 func (x *LimitSize) GetLimit() int64 {
-	if x != nil {
-		return x.Limit
+	if x != nil && x.Limit != nil {
+		return *x.Limit
 	}
 	return 0
 }
@@ -4683,8 +4684,13 @@ type UsageEffect struct {
 	RecordsKeptUntilMs int64 `protobuf:"varint,8,opt,name=records_kept_until_ms,json=recordsKeptUntilMs,proto3" json:"records_kept_until_ms,omitempty"`
 	// The number of key records and blocks of a deleted policy that apply again after the change.
 	RestoredKeyRecords int64 `protobuf:"varint,9,opt,name=restored_key_records,json=restoredKeyRecords,proto3" json:"restored_key_records,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// The number of key records that name a plan which the change removes. It needs consent.
+	PlanRecords int64 `protobuf:"varint,10,opt,name=plan_records,json=planRecords,proto3" json:"plan_records,omitempty"`
+	// The number of keys in use that have room for a request now, and would have none after the change. It
+	// leaves out the keys beyond maxKeys, and assumes that no request names a plan.
+	DeniedKeys    int64 `protobuf:"varint,11,opt,name=denied_keys,json=deniedKeys,proto3" json:"denied_keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UsageEffect) Reset() {
@@ -4776,6 +4782,20 @@ func (x *UsageEffect) GetRecordsKeptUntilMs() int64 {
 func (x *UsageEffect) GetRestoredKeyRecords() int64 {
 	if x != nil {
 		return x.RestoredKeyRecords
+	}
+	return 0
+}
+
+func (x *UsageEffect) GetPlanRecords() int64 {
+	if x != nil {
+		return x.PlanRecords
+	}
+	return 0
+}
+
+func (x *UsageEffect) GetDeniedKeys() int64 {
+	if x != nil {
+		return x.DeniedKeys
 	}
 	return 0
 }
@@ -7144,12 +7164,13 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x15.tkcoord.v1.LimitSizeR\x05value:\x028\x01\"@\n" +
 	"\fPolicyOrigin\x12\x1a\n" +
 	"\bstrategy\x18\x01 \x01(\tR\bstrategy\x12\x14\n" +
-	"\x05block\x18\x02 \x01(\tR\x05block\"m\n" +
+	"\x05block\x18\x02 \x01(\tR\x05block\"|\n" +
 	"\tLimitSize\x12\x1c\n" +
-	"\tunlimited\x18\x01 \x01(\bR\tunlimited\x12\x14\n" +
-	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x14\n" +
+	"\tunlimited\x18\x01 \x01(\bR\tunlimited\x12\x19\n" +
+	"\x05limit\x18\x02 \x01(\x03H\x00R\x05limit\x88\x01\x01\x12\x14\n" +
 	"\x05burst\x18\x03 \x01(\x03R\x05burst\x12\x16\n" +
-	"\x06weight\x18\x04 \x01(\rR\x06weight\"\xe8\x02\n" +
+	"\x06weight\x18\x04 \x01(\rR\x06weightB\b\n" +
+	"\x06_limit\"\xe8\x02\n" +
 	"\x04Rule\x12\x18\n" +
 	"\aentries\x18\x01 \x01(\tR\aentries\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x17\n" +
@@ -7315,7 +7336,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x14PlanPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x121\n" +
 	"\aeffects\x18\x02 \x03(\v2\x17.tkcoord.v1.UsageEffectR\aeffects\x12.\n" +
-	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\xaa\x02\n" +
+	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\xee\x02\n" +
 	"\vUsageEffect\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06window\x18\x02 \x01(\tR\x06window\x12\x12\n" +
@@ -7326,7 +7347,11 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06sketch\x18\x06 \x01(\bR\x06sketch\x12#\n" +
 	"\rneeds_consent\x18\a \x01(\bR\fneedsConsent\x121\n" +
 	"\x15records_kept_until_ms\x18\b \x01(\x03R\x12recordsKeptUntilMs\x120\n" +
-	"\x14restored_key_records\x18\t \x01(\x03R\x12restoredKeyRecords\"\x9c\x01\n" +
+	"\x14restored_key_records\x18\t \x01(\x03R\x12restoredKeyRecords\x12!\n" +
+	"\fplan_records\x18\n" +
+	" \x01(\x03R\vplanRecords\x12\x1f\n" +
+	"\vdenied_keys\x18\v \x01(\x03R\n" +
+	"deniedKeys\"\x9c\x01\n" +
 	"\fRecoveryHold\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x19\n" +
 	"\buntil_ms\x18\x02 \x01(\x03R\auntilMs\x12!\n" +
@@ -7749,6 +7774,7 @@ func file_tkcoord_v1_admin_proto_init() {
 	file_tkcoord_v1_edge_proto_init()
 	file_tkcoord_v1_traffic_proto_init()
 	file_tkcoord_v1_admin_proto_msgTypes[17].OneofWrappers = []any{}
+	file_tkcoord_v1_admin_proto_msgTypes[30].OneofWrappers = []any{}
 	file_tkcoord_v1_admin_proto_msgTypes[48].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -16,7 +16,7 @@ func Limit(p *policy.Policy) string {
 	switch {
 	case p.Kind == policy.Domain:
 		return formatRules(len(p.Rules))
-	case p.Limit > 0:
+	case p.HasFixedWindows():
 		return strconv.FormatInt(int64(p.Limit), 10)
 	case r.Name == policy.LeakyBucket:
 		return formatNumber(r.Limit) + ", delay " + formatPeriod(r.MaxDelay)
@@ -36,7 +36,7 @@ func Window(p *policy.Policy) string {
 		return formatDuration(int64(p.Cadence.Period))
 	case p.Cadence.Zone != "":
 		return p.Cadence.Kind.String() + " (" + p.Cadence.Zone.Name() + ")"
-	case p.Limit > 0:
+	case p.HasFixedWindows():
 		return p.Cadence.Kind.String()
 	case r.Name != "":
 		return formatPeriod(r.Period)
@@ -73,7 +73,8 @@ func Describe(p *policy.Policy) string {
 	case p.IsOverride():
 		b.WriteString("the limit per " + Window(p) + " that its request brings")
 	case p.Rate.Name == policy.LeakyBucket:
-		fmt.Fprintf(&b, "leakyBucket %s per %s, with a wait of up to %s", formatNumber(p.Rate.Limit), Window(p), formatPeriod(p.Rate.MaxDelay))
+		fmt.Fprintf(&b, "leakyBucket %s per %s, with a wait of up to %s",
+			formatNumber(p.Rate.Limit), Window(p), formatPeriod(p.Rate.MaxDelay))
 	case p.Rate.HasBurst():
 		fmt.Fprintf(&b, "%s %s per %s, burst %s", p.Strategy, formatNumber(p.Rate.Limit), Window(p), formatNumber(p.Rate.Burst))
 	case p.Strategy != "":

@@ -560,7 +560,9 @@ func TestLeasedTokensOracle(t *testing.T) {
 	} {
 		b := newOracle()
 		b.maxLeaseTTL = 1000
-		p := policy.Policy{Name: "p", Strategy: policy.FixedWindow, Overdraft: true, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}}
+		p := policy.Policy{
+			Name: "p", Strategy: policy.FixedWindow, Overdraft: true, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000},
+		}
 		b.applyPolicyChange(&fsm.Policies{Put: []policy.Policy{p}}, 0)
 		addLeased := func(holder escrow.HolderID, granted, left escrow.Credits) {
 			e := &effect{now: 100, cmd: &fsm.Exchange{EdgeID: "e"}, result: fsm.Result{Session: holder}}
@@ -592,7 +594,9 @@ func TestLeasedTokensOracle(t *testing.T) {
 
 // TestDebitOracle checks that the oracle lets exactly one debit cross a token budget in each window.
 func TestDebitOracle(t *testing.T) {
-	p := &policy.Policy{Name: "p", Strategy: policy.FixedWindow, Overdraft: true, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000}}
+	p := &policy.Policy{
+		Name: "p", Strategy: policy.FixedWindow, Overdraft: true, Limit: 10, Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: 1000},
+	}
 	type line struct {
 		now       clock.Millis
 		tokens    int64

@@ -22,7 +22,7 @@ var policies = fmt.Appendf(nil, `version: 2
 policies:
   batch8: { strategy: fixedWindow, limit: %d, period: %v, leasing: { batch: 8 }, fleetLeases: true, failOpen: false }
   batch16: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, leasing: {}, fleetLeases: true, failOpen: false }
-  reserved: { strategy: fixedWindow, limit: %[1]d, period: %[2]v, leasing: { batch: 8 }, fleetLeases: true, failOpen: false, regionMinimum: %v }
+  reserved: { limit: %[1]d, period: %[2]v, leasing: { batch: 8 }, fleetLeases: true, failOpen: false, regionMinimum: %v }
   large: { strategy: fixedWindow, limit: %d, period: %[2]v }
 `, limit, window, regionMinimum, largeLimit)
 

@@ -213,3 +213,41 @@ func TestNodesCarryRequestedLimits(t *testing.T) {
 		}
 	})
 }
+
+// A limit of 0 admits nothing but top-ups and plans, through every API, at the root and in a region.
+func TestLimitOfZero(t *testing.T) {
+	const plans = ", period: 1d, plans: {pro: {limit: 5}}"
+	specs := map[string]string{
+		"plain":     "limit: 0" + plans,
+		"leased":    "limit: 0, leasing: {batch: 10}" + plans,
+		"overdraft": "limit: 0, overdraft: true" + plans,
+		"pattern":   `limit: 1000, leasing: {batch: 10}, patterns: {"*": {limit: 0}}` + plans,
+		"gcra":      `strategy: gcra, limit: 1000, leasing: {batch: 10}, patterns: {"*": {limit: 0}}` + plans,
+	}
+	runOnCluster(t, policyFile(specs), func(t *testing.T, root *servertest.Cluster) {
+		keys := root.NewEdge().Keys()
+		for place, c := range map[string]*servertest.Cluster{"root": root, "region": root.NewRegion("eu")} {
+			var clients []client
+			for _, a := range allAPIs {
+				clients = append(clients, a.newClient(c, 0))
+			}
+			for policy := range specs {
+				expect := func(when string, want int) {
+					if admitted, denial := drain(t, clients, policy, place); admitted != want {
+						t.Errorf("%s at the %s, %s: %d admitted, want %d; %+v", policy, place, when, admitted, want, denial)
+					}
+					time.Sleep(2 * time.Second) // Cached denials expire.
+				}
+				expect("at first", 0)
+				must(t, keys.Set(t.Context(), policy, place, edge.KeyRecord{Plan: "pro"}))
+				expect("with a plan", 5)
+				if policy == "gcra" { // Only fixed windows have top-ups.
+					continue
+				}
+				must(t, keys.Set(t.Context(), policy, place, edge.KeyRecord{}))
+				must(t, keys.TopUp(t.Context(), policy, place, 205))
+				expect("after a top-up", 200)
+			}
+		}
+	})
+}

@@ -9,11 +9,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/server/servertest"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 // Each of these policies admits 2 requests a second.
@@ -224,10 +221,6 @@ func TestPeekTakesNothing(t *testing.T) {
 			if _, err := e.Limiter("nothing").Peek(t.Context(), "k"); !errors.Is(err, edge.ErrUnknownPolicy) {
 				t.Errorf("an unknown policy: %v", err)
 			}
-		}
-		_, err := throttlekitv1.NewRateLimiterClient(c.Conn()).Peek(t.Context(), &throttlekitv1.PeekRequest{Policy: "tiered"})
-		if status.Code(err) != codes.Unimplemented {
-			t.Errorf("the contract's Peek of a federated policy: %v", err)
 		}
 	})
 }

@@ -42,7 +42,7 @@ func TestPolicyPages(t *testing.T) {
 	run(t, 1, func(b browser) {
 		b.api(3, "/v1/check", `{"policy": "trial", "key": "tom"}`)
 		b.api(7, "/v1/check", `{"policy": "tenants", "key": "acme"}`)
-		b.api(2, "/v1/debit", `{"policy": "tokens", "key": "ann", "tokens": 30}`)
+		b.api(2, "/v1/debit", `{"policy": "tokens", "key": "ann", "cost": 30}`)
 		b.api(3, "/v1/permits/acquire", `{"policy": "db"}`)
 		b.api(1, "/v1/permits/acquire", `{"policy": "jobs", "key": "ann"}`)
 		ops := b.as("operator")

@@ -248,7 +248,7 @@ func (q *request) hash(key cacheKey) (hash uint64, cost int64) {
 		if q.IsDebit() { // An exhausted limit denies every debit, however small.
 			part.Cost = 0
 		}
-		if p := q.policies[i]; len(q.Parts) == 1 && p.Limit > 0 && p.Kind != policy.FairShare {
+		if p := q.policies[i]; len(q.Parts) == 1 && p.HasFixedWindows() && p.Kind != policy.FairShare {
 			cost, part.Cost = part.Cost, 0
 		}
 		maphash.WriteComparable(&h, part)

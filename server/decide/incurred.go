@@ -85,8 +85,7 @@ func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) 
 		}
 		// The cost may have taken exactly the last credit, or may be the one that crosses the
 		// limit.
-		crosses := q.Parts[i].Crossing || q.policies[i].Overdraft
-		if cost > 0 && (net == 0 || crosses && net+cost > 0) {
+		if cost > 0 && (net == 0 || q.Parts[i].Crossing && net+cost > 0) {
 			decision.Allowed, decision.Reason, decision.RetryAfter = true, strategy.ReasonNone, 0
 		}
 		res.Decisions[i], res.Balances[i] = decision, after.Balances[n]

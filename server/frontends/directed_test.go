@@ -70,7 +70,8 @@ func (w *world) through(name api) call { return call{via: w.at(name)} }
 
 // reserveOne reserves an estimate over HTTP.
 func (w *world) reserveOne(s subject, estimate int64) *receipt {
-	_, r := w.charge(w.through(httpAPI), request{mode: reserve, parts: []part{{subject: s, cost: estimate, estimate: true}}, ttl: time.Hour})
+	q := request{mode: reserve, parts: []part{{subject: s, cost: estimate, estimate: true}}, ttl: time.Hour}
+	_, r := w.charge(w.through(httpAPI), q)
 	return r
 }
 
@@ -132,9 +133,9 @@ var directedCases = map[string]directedCase{
 	"a debit begins a block after a peek has found the budget used up": {
 		[]*policySpec{newPolicy("api", tokenBudget, 2).withBlockFor(time.Minute).withCachedDenials()},
 		func(w *world, keys ...subject) {
-			w.charge(w.through(httpAPI), debit(2, keys[0]))
+			w.charge(w.through(contractAPI), debit(2, keys[0]))
 			w.viewEverywhere(keys[0])
-			w.charge(w.through(httpAPI), debit(1, keys[0]))
+			w.charge(w.through(contractAPI), debit(1, keys[0]))
 			w.viewEverywhere(keys[0])
 		},
 	},

@@ -55,7 +55,7 @@ var documentedDifferences = []*exception{
 		name: "docs/reference/denials.md#where-to-find-the-reason",
 		excuses: func(m *mismatch) bool {
 			q := m.request
-			hasNoFailMode := m.via.api == envoyAPI || m.via.api != sdkAPI && (q.isDebit() || q.mode == reserve)
+			hasNoFailMode := m.via.api == envoyAPI || m.via.api != sdkAPI && (q.isDebit() || q.mode == reserve || q.mode == incurred)
 			return m.operation == "outage" && m.got == false && hasNoFailMode && !m.isAdmittedByShadowMode()
 		},
 	},

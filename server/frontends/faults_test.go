@@ -36,7 +36,7 @@ func (g *generator) restartFromSnapshots() {
 		s := subject{keyID{p, pick(g.rnd, keyNames...)}, pick(g.rnd, append(p.plans(), proPlan)...)}
 		g.sendChange(keyChange{action: unsetAction, subject: subject{keyID: s.keyID}}) // A record would override the plan.
 		g.sendRequest(request{mode: reserve, parts: []part{{subject: s, cost: 1, estimate: !p.isLeaky()}}, ttl: time.Hour})
-		g.sendRequest(request{mode: allOf, parts: []part{{s, pick[int64](g.rnd, 1, 3, 9), false}}})
+		g.sendRequest(request{mode: allOf, parts: []part{{subject: s, cost: pick[int64](g.rnd, 1, 3, 9)}}})
 	}
 	g.logf("restart all nodes from snapshots")
 	for _, n := range g.root.Nodes {

@@ -91,7 +91,7 @@ func partJSON(p part, m mode) object {
 }
 
 func (httpClient) serves(q request) bool {
-	return q.mode == allOf || q.mode == anyOf || q.mode == reserve
+	return q.mode == allOf || q.mode == anyOf || q.mode == reserve || q.mode == incurred && len(q.parts) == 1
 }
 
 func (c httpClient) charge(ctx context.Context, q request, idempotencyKey string) (fields, error) {
@@ -107,9 +107,8 @@ func (c httpClient) charge(ctx context.Context, q request, idempotencyKey string
 	switch {
 	case q.mode == reserve:
 		path, body["ttl_ms"] = "/v1/reservations", q.ttl.Milliseconds()
-	case q.isDebit():
-		path, body = "/v1/debit", subjectJSON(q.parts[0].subject)
-		body["tokens"] = q.parts[0].cost
+	case q.mode == incurred:
+		path, body = "/v1/debit", partJSON(q.parts[0], q.mode)
 	}
 	var res struct {
 		decision

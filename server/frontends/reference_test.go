@@ -239,7 +239,7 @@ type trial struct {
 // test decides a cost for one key, of which estimate awaits a settlement. It charges nothing.
 func (r *reference) test(s subject, cost, estimate int64, isCrossing bool) *trial {
 	t := &trial{subject: s, cost: cost, estimate: estimate, needed: cost, fits: true}
-	if (isCrossing || s.policy.hasOverdraft()) && estimate == 0 {
+	if isCrossing && estimate == 0 {
 		t.needed = 1
 	}
 	for _, c := range r.key(s.keyID).counts {
@@ -425,7 +425,7 @@ func (r *reference) testTogether(parts []part) (trials []*trial) {
 				estimate += p.cost
 			}
 		}
-		trials = append(trials, r.test(first.subject, cost, estimate, first.crossing))
+		trials = append(trials, r.test(first.subject, cost, estimate, first.crossing || first.policy.hasOverdraft()))
 	}
 	return trials
 }
@@ -434,7 +434,7 @@ func (r *reference) testTogether(parts []part) (trials []*trial) {
 func (r *reference) decideSeparately(q request) decision {
 	var parts []decision
 	for _, p := range q.parts {
-		t := r.test(p.subject, p.cost, 0, false)
+		t := r.test(p.subject, p.cost, 0, p.policy.hasOverdraft() && q.mode != incurred)
 		if t.fits || q.mode == incurred {
 			r.charge(t, q.mode == incurred)
 		}

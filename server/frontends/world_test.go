@@ -273,7 +273,7 @@ func (w *world) compare(o observation, got fields, err error, want fields) {
 // canSend reports whether a front end can take a request, and no exception rules that out.
 func (w *world) canSend(via *frontEnd, q request) bool {
 	c, ok := via.client.(charger)
-	hasDebits := via.api == httpAPI || via.api == contractAPI || via.api == sdkAPI
+	hasDebits := via.api == contractAPI || via.api == sdkAPI
 	return ok && c.serves(q) && (hasDebits || !q.isDebit()) && (via.inRegion || !q.has(isLocal)) &&
 		!w.isAvoided(func(e *exception) bool { return e.avoids != nil && e.avoids(w, via, q) })
 }

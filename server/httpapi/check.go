@@ -48,7 +48,7 @@ func (s *PlannedSubject) toPart(cost int64) fsm.Part {
 // A DebitRequest is the body of a debit.
 type DebitRequest struct {
 	PlannedSubject
-	Tokens int64 `json:"tokens" minimum:"1" maximum:"9007199254740991" example:"1500" doc:"The tokens that have been used."`
+	Cost int64 `json:"cost" minimum:"1" maximum:"9007199254740991" example:"1500" doc:"The units that have been used."`
 }
 
 func (s *Server) addChecks(api huma.API) {
@@ -62,9 +62,9 @@ func (s *Server) addChecks(api huma.API) {
 		summary: "Get the decision for a cost of 1 without charging it",
 	}, s.peek)
 	register(api, operation{
-		method: http.MethodPost, path: "/v1/debit", id: "debit", tag: "Decisions", rpc: throttlekitv1.RateLimiter_Debit_FullMethodName,
-		summary:     "Charge tokens that have already been used",
-		description: "A debit is allowed while any budget is left, and the debit that crosses the limit is charged in full.",
+		method: http.MethodPost, path: "/v1/debit", id: "debit", tag: "Decisions", rpc: tkcoordv1.Charges_Charge_FullMethodName,
+		summary:     "Report a cost that has already been incurred",
+		description: "The cost is always counted, even beyond the limit. The response is allowed if the cost fitted.",
 	}, s.debit)
 }
 
@@ -108,9 +108,9 @@ func (s *Server) peek(ctx context.Context, in *request[PlannedSubject]) (*respon
 }
 
 func (s *Server) debit(ctx context.Context, in *change[DebitRequest]) (*response[jsonv1.Decision], error) {
-	charge := fsm.Charge{Parts: []fsm.Part{in.Body.toPart(in.Body.Tokens)}}
-	charge.Parts[0].Crossing = true
-	return s.decideOne(ctx, throttlekitv1.RateLimiter_Debit_FullMethodName, charge)
+	charge := fsm.Charge{Parts: []fsm.Part{in.Body.toPart(in.Body.Cost)}}
+	charge.Parts[0].Incurred = true
+	return s.decideOne(ctx, tkcoordv1.Charges_Charge_FullMethodName, charge)
 }
 
 // decideOne has the cluster decide a charge with one part, as a call of method.

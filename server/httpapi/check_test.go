@@ -36,9 +36,12 @@ func TestDecisions(t *testing.T) {
 		c.post("/v1/check", stack).want(200, "allowed=false", `binding_policy="smooth"`, "parts.1.allowed=false")
 		c.wantRemaining("eve", 9)
 
-		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "tokens": 70}`).want(200, "allowed=true", "remaining=30")
-		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "tokens": 70}`).want(200, "allowed=true", "remaining=0")
-		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "tokens": 1}`).want(200, "allowed=false")
+		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "cost": 70}`).want(200, "allowed=true", "remaining=30")
+		for range 2 { // An incurred cost counts although it does not fit.
+			c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "cost": 70}`).want(200, "allowed=false", "remaining=0")
+		}
+		c.post("/v1/keys/topup", `{"policy": "tokens", "key": "ann", "amount": 200}`).want(200)
+		c.post("/v1/peek", `{"policy": "tokens", "key": "ann"}`).want(200, "remaining=90")
 
 		// A retry counts once, at whichever node it arrives.
 		for _, n := range c.cluster.Nodes {
@@ -85,7 +88,7 @@ func TestBadRequestsChangeNothing(t *testing.T) {
 		c.post("/v1/check?cost=5", checkAnn).want(422)
 		c.post("/v1/check", `{"policy": "none", "key": "ann"}`).want(404, `reason="UNKNOWN_POLICY"`)
 		c.post("/v1/check", `{"policy": "deploy", "key": "ann"}`).want(422, `reason="UNSUPPORTED"`)
-		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "tokens": 0}`).want(422)
+		c.post("/v1/debit", `{"policy": "tokens", "key": "ann", "cost": 0}`).want(422)
 		c.with("Idempotency-Key: ").post("/v1/check", checkAnn).want(422)
 		c.with("Idempotency-Key: a", "Idempotency-Key: b").post("/v1/check", checkAnn).want(422)
 		c.with("Content-Type: text/plain").post("/v1/check", checkAnn).want(415)

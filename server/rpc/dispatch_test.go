@@ -30,7 +30,7 @@ policies:
   wide: { strategy: fixedWindow, limit: 10000000, period: 1h }
   narrow: { strategy: fixedWindow, limit: 300, period: 1h }
   once: { strategy: fixedWindow, limit: 10000000, period: 1h }
-  smooth: { strategy: gcra, limit: 10000000, period: 10000000h }
+  smooth: { strategy: gcra, limit: 10000000, period: 3660d }
 `
 )
 
@@ -373,7 +373,8 @@ func distinct(n int) (all []string) {
 func TestListIsBounded(t *testing.T) {
 	var all []fsm.PolicyStatus
 	for i := range 200 {
-		all = append(all, fsm.PolicyStatus{Policy: policy.Policy{Name: fmt.Sprintf("policy-%04d", i), Strategy: policy.FixedWindow, Overdraft: true, Limit: 1}})
+		p := policy.Policy{Name: fmt.Sprintf("policy-%04d", i), Strategy: policy.FixedWindow, Overdraft: true, Limit: 1}
+		all = append(all, fsm.PolicyStatus{Policy: p})
 	}
 	text := newCatalogSnapshot(1, all).checkNames()
 	if len(text) > maxListedBytes+100 || !strings.HasPrefix(text, `"policy-0000", "policy-0001", `) || !strings.HasSuffix(text, " more") {

@@ -149,7 +149,9 @@ func readMonitorConfig(r *transport.Replica) (c monitorConfig) {
 	for i := range all {
 		p := &all[i]
 		c.hasFair = c.hasFair || p.Kind == policy.FairShare
-		configured := monitor.ConfiguredPolicy{Name: p.Name, Strategy: string(p.ContractStrategy()), Kind: monitor.Limiter, Shadow: p.Shadow}
+		configured := monitor.ConfiguredPolicy{
+			Name: p.Name, Strategy: string(p.ContractStrategy()), Kind: monitor.Limiter, Shadow: p.Shadow,
+		}
 		switch {
 		case p.Kind == policy.Limit && p.Serves(policy.Check):
 			c.policies = append(c.policies, configured)

@@ -11,15 +11,15 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// PlanPolicies reports the usage that a change of policies would forget, and the key records that it would
-// forget or restore.
+// PlanPolicies reports the usage that a change of policies would forget, the key records that it would
+// forget or restore, and the keys that it would deny at once.
 func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.PlanPolicies, func() (*tkcoordv1.PlanPoliciesResponse, error) {
 		cmd, err := wire.ApplyPoliciesCommand(&tkcoordv1.ApplyPoliciesRequest{Put: req.Put, Delete: req.Delete})
 		if err != nil {
 			return nil, err
 		}
-		version, effects, err := a.planUsage(ctx, cmd)
+		version, effects, err := a.planUsage(ctx, cmd, (*fsm.View).PlanPolicies)
 		if err != nil {
 			return nil, err
 		}
@@ -29,9 +29,12 @@ func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesReq
 	})
 }
 
+// A planner is fsm.View.PlanPolicies or fsm.View.PlanConsent.
+type planner func(*fsm.View, fsm.Policies) (version uint64, effects []fsm.UsageEffect)
+
 // planUsage computes the effects of a change from a frozen view, so that the log is applied meanwhile. It
 // fails with transport.ErrNotLeader on a follower.
-func (a *Admin) planUsage(ctx context.Context, cmd fsm.Policies) (version uint64, effects []fsm.UsageEffect, err error) {
+func (a *Admin) planUsage(ctx context.Context, cmd fsm.Policies, plan planner) (version uint64, effects []fsm.UsageEffect, err error) {
 	if err := cmd.Validate(); err != nil {
 		return 0, nil, err
 	}
@@ -46,7 +49,7 @@ func (a *Admin) planUsage(ctx context.Context, cmd fsm.Policies) (version uint64
 	}
 	view := a.node.CurrentView()
 	defer a.node.Replica().Release(view)
-	version, effects = view.PlanPolicies(cmd)
+	version, effects = plan(view, cmd)
 	return version, effects, nil
 }
 
@@ -62,7 +65,7 @@ func (a *Admin) checkConsent(ctx context.Context, cmd fsm.Policies, consent poli
 	if len(uncovered) == 0 {
 		return nil // The plan, which visits the keys, could not refuse the change.
 	}
-	version, effects, err := a.planUsage(ctx, cmd)
+	version, effects, err := a.planUsage(ctx, cmd, (*fsm.View).PlanConsent)
 	effects = slices.DeleteFunc(effects, func(e fsm.UsageEffect) bool {
 		_, isUncovered := slices.BinarySearch(uncovered, e.Policy)
 		return !e.NeedsConsent || !isUncovered
@@ -91,5 +94,5 @@ func forgetsUsageError(effects []fsm.UsageEffect) error {
 		others = fmt.Sprintf(", and %d more policies or windows", len(effects)-1)
 	}
 	return fmt.Errorf("%w: policy %q (keys: %d, units: %d, key records: %d)%s; to accept that, add %q to forget_usage",
-		fsm.ErrForgetsUsage, e.Policy, e.Keys, e.Units, e.KeyRecords, others, policy.ConsentFor(names))
+		fsm.ErrForgetsUsage, e.Policy, e.Keys, e.Units, e.KeyRecords+e.PlanRecords, others, policy.ConsentFor(names))
 }

@@ -77,7 +77,7 @@ func TestStackedCheck(t *testing.T) {
 		says string
 	}{
 		{[]*throttlekitv1.Part{{Policy: "typo"}}, codes.NotFound, `"typo"; configured policies`},
-		{[]*throttlekitv1.Part{{Policy: "team", Limit: 1}}, codes.InvalidArgument, "not a plain fixedWindow"},
+		{[]*throttlekitv1.Part{{Policy: "team", Limit: 1}}, codes.InvalidArgument, "not a limit with fixed windows"},
 		{[]*throttlekitv1.Part{{Policy: "plan", Limit: -1}}, codes.InvalidArgument, "limit"},
 		{slices.Repeat(also, 32), codes.InvalidArgument, "at most 63"},
 		{[]*throttlekitv1.Part{{Policy: "team", Cost: 1 << 53}}, codes.InvalidArgument, "cost"},

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -21,8 +22,18 @@ import (
 
 var update = flag.Bool("update", false, "rewrite the golden files")
 
-// contractPolicies has a policy of each kind that these tests use.
-const contractPolicies = `version: 1
+// contractPolicies has the policies of contractFile in the native format, and one whose maxKeys ThrottleKit's files
+// cannot express.
+var contractPolicies = func() string {
+	file, err := policy.Parse("contract.yaml", []byte(contractFile))
+	if err != nil {
+		panic(err)
+	}
+	return string(policy.Format(file.Policies)) + "  few: {limit: 5, period: 10s, maxKeys: 2, throttlekit: {strategy: fixedWindow}}\n"
+}()
+
+// contractFile has a policy of each kind that these tests use.
+const contractFile = `version: 1
 limiters:
   bucket: { strategy: tokenBucket, capacity: 4, refillPerSec: 2 }
   spaced: { strategy: gcra, limit: 10, period: 10s, burst: 3 }
@@ -56,7 +67,6 @@ limiters:
     tokenBudget: { budget: 100, windowMs: 60000 }
   fleet:
     fleetBudget: { budget: 1000, windowMs: 60000 }
-  few: { strategy: fixedWindow, limit: 5, period: 10s, maxKeys: 2 }
   slots:
     concurrency: { minLimit: 2, maxLimit: 2 }
   both:

@@ -3,7 +3,7 @@ policies:
     limit: 10
     period: 1m
     plans:
-      zero: { limit: 0 }
+      zero: { limit: 0, weight: 2 }
       negative: { limit: -1 }
       huge: { limit: 1e30 }
       fraction: { limit: 1.5 }

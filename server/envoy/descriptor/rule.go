@@ -30,7 +30,7 @@ func (c *Counter) LimitsOf(key string, requested policy.Requested) (perPeriod, d
 	if named := cmp.Or(c.plans.Named(requested.Plan), c.patterns.Match([]byte(key))); named != nil && size.Limit == 0 {
 		size = named.Size
 	}
-	if size.Unlimited || c.Limit > 0 {
+	if size.Unlimited || size.ZeroLimit || c.HasFixedWindows() {
 		n := int64(size.CreditsOr(c.Limit))
 		return n, n
 	}
