@@ -28,7 +28,7 @@ func (k *Key) Check(ctx context.Context, n int64) (Decision, error) {
 		k.emitCheck(at, n, d)
 		return d, nil
 	}
-	return k.limiter.check(ctx, k.name, n)
+	return k.limiter.check(ctx, k.callersName(), n)
 }
 
 // check decides a request for which the fast path has found no credits, as a stack of one part.

@@ -71,9 +71,9 @@ func (e *Edge) emit(ev Event, start, checkedAt clock.Nanos) {
 	e.onDecision(ev)
 }
 
-// singleEvent returns the event for a request under one policy.
+// singleEvent returns the event for a request under one policy. p.Key is a result of keyName.
 func singleEvent(op Operation, p EventPart, d Decision, err error) Event {
-	p.Key, p.Cost = keyName(p.Key), max(p.Cost, 1)
+	p.Cost = max(p.Cost, 1)
 	return Event{Operation: op, Parts: []EventPart{p}, Decision: d, Err: err}
 }
 
@@ -97,7 +97,7 @@ func (s stack) event(op Operation) Event {
 func (g *Guard) emitAcquire(start clock.Nanos, key string, n int64, s Slot, err error) {
 	d := g.decision(key, s, err)
 	d.Shadow = err == nil && s.cell == nil
-	g.edge.emit(singleEvent(OpAcquire, EventPart{Policy: g.policy, Key: key, Cost: n}, d, err), start, start)
+	g.edge.emit(singleEvent(OpAcquire, EventPart{Policy: g.policy, Key: keyName(key), Cost: n}, d, err), start, start)
 }
 
 // emitSettle reports a settlement that was requested at start.

@@ -67,6 +67,8 @@ type coldState struct {
 	// parentUnreachable is true if the latest lease request failed because the cluster is a region that
 	// is cut off from its parent.
 	parentUnreachable atomic.Bool
+	// wholeName is the name that Limiter.Key was given, if Key.name is its shortened form. It is otherwise nil.
+	wholeName atomic.Pointer[string]
 
 	loopState // guarded by Edge.mu
 	traffic
@@ -101,6 +103,14 @@ const (
 	stateEvicted
 )
 
+// callersName returns the name by which a caller has got the key.
+func (k *Key) callersName() string {
+	if name := k.wholeName.Load(); name != nil {
+		return *name
+	}
+	return k.name
+}
+
 // Allow reports whether a request for n units (1 if n <= 0) is admitted. It takes nanoseconds if
 // the edge holds enough credits. Otherwise it waits for the cluster as [Key.Check] does. Use Check
 // to find out why a request was denied.
@@ -112,7 +122,7 @@ func (k *Key) Allow(ctx context.Context, n int64) bool {
 		return true
 	}
 	// If check fails, d already reflects the fail policy, and the statistics include the request.
-	d, _ := k.limiter.check(ctx, k.name, n)
+	d, _ := k.limiter.check(ctx, k.callersName(), n)
 	return d.Allowed
 }
 

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // Keys reads and changes the limits and the counts of single keys. Get one from [Edge.Keys] or
@@ -30,6 +31,8 @@ type Keys struct {
 	// edge is nil if OpenKeys has returned the value.
 	edge *Edge
 	plan string
+	// takesStoredNames is set by WithStoredNames.
+	takesStoredNames bool
 }
 
 // Keys returns the key operations over the edge's connections. A change that is made through them
@@ -68,9 +71,27 @@ func (k *Keys) WithPlan(plan string) *Keys {
 	return &with
 }
 
+// WithStoredNames returns the operations for keys that are named as in [KeyStatus.Key] or in an [Event], where a long key is
+// shortened. Without it, a shortened name is an ordinary key that differs from the long one. Never pass a name that one of your
+// users can choose to the result.
+func (k *Keys) WithStoredNames() *Keys {
+	with := *k
+	with.takesStoredNames = true
+	return &with
+}
+
+// sentKey returns the fields key and shortened of a request for the named key.
+func (k *Keys) sentKey(name string) (key string, shortened bool) {
+	if k.takesStoredNames {
+		return validName(name), true
+	}
+	return sentKey(name)
+}
+
 // Get describes a key, which need not have been used. It charges nothing.
 func (k *Keys) Get(ctx context.Context, policy, key string) (KeyStatus, error) {
-	req := &tkcoordv1.GetKeyRequest{Policy: policy, Key: keyName(key), Plan: k.plan}
+	req := &tkcoordv1.GetKeyRequest{Policy: policy, Plan: k.plan}
+	req.Key, req.Shortened = k.sentKey(key)
 	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.GetKey)
 	return keyStatusFromProto(res.GetStatus()), err
 }
@@ -129,15 +150,20 @@ func (k *Keys) Block(ctx context.Context, policy, key string, d time.Duration) e
 	if d%time.Millisecond != 0 {
 		ms++
 	}
-	return k.setKeys(ctx, policy, &tkcoordv1.KeyChange{Key: keyName(key), Record: &tkcoordv1.KeyRecord{Blocked: true}, BlockForMs: ms})
+	return k.setKeys(ctx, policy, &tkcoordv1.KeyChange{Key: key, Record: &tkcoordv1.KeyRecord{Blocked: true}, BlockForMs: ms})
 }
 
 // Unblock lifts the block in a key's record, and a block that the policy has imposed with blockFor.
 func (k *Keys) Unblock(ctx context.Context, policy, key string) error {
-	return k.setKeys(ctx, policy, &tkcoordv1.KeyChange{Key: keyName(key), UpdateMask: fieldMask("blocked")})
+	return k.setKeys(ctx, policy, &tkcoordv1.KeyChange{Key: key, UpdateMask: fieldMask("blocked")})
 }
 
+// setKeys makes changes, whose keys are those that the caller has named.
 func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1.KeyChange) error {
+	for _, c := range changes { // A record does not depend on patterns, and 1,000 whole keys could exceed the size of a request.
+		c.Key = escrow.StoredKey(k.sentKey(c.Key))
+		c.Shortened = escrow.IsShortened(c.Key)
+	}
 	req := &tkcoordv1.SetKeysRequest{Policy: policy, Changes: changes, IdempotencyKey: rand.Text()}
 	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.SetKeys)
 	for _, c := range changes {
@@ -149,26 +175,29 @@ func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1
 // TopUp gives a key n more units in its current window. n must be at least 1. A strategy without fixed
 // windows fails with [ErrUnsupported].
 func (k *Keys) TopUp(ctx context.Context, policy, key string, n int64) error {
-	req := &tkcoordv1.TopUpKeyRequest{Policy: policy, Key: keyName(key), Amount: n, Plan: k.plan, IdempotencyKey: rand.Text()}
+	req := &tkcoordv1.TopUpKeyRequest{Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text()}
+	req.Key, req.Shortened = k.sentKey(key)
 	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.TopUpKey)
-	k.noteChange(policy, req.Key)
+	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))
 	return err
 }
 
 // Reset gives a key its whole limit again, for example after a successful login.
 func (k *Keys) Reset(ctx context.Context, policy, key string) error {
-	req := &tkcoordv1.ResetKeyRequest{Policy: policy, Key: keyName(key), Plan: k.plan, IdempotencyKey: rand.Text()}
+	req := &tkcoordv1.ResetKeyRequest{Policy: policy, Plan: k.plan, IdempotencyKey: rand.Text()}
+	req.Key, req.Shortened = k.sentKey(key)
 	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ResetKey)
-	k.noteChange(policy, req.Key)
+	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))
 	return err
 }
 
 // Refund gives n units back to a key, but no more than the key has used. It returns the number of units
 // that it has given back. n must be at least 1.
 func (k *Keys) Refund(ctx context.Context, policy, key string, n int64) (int64, error) {
-	req := &tkcoordv1.RefundKeyRequest{Policy: policy, Key: keyName(key), Amount: n, Plan: k.plan, IdempotencyKey: rand.Text()}
+	req := &tkcoordv1.RefundKeyRequest{Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text()}
+	req.Key, req.Shortened = k.sentKey(key)
 	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.RefundKey)
-	k.noteChange(policy, req.Key)
+	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))
 	return res.GetAmount(), err
 }
 

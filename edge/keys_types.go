@@ -63,7 +63,7 @@ const (
 
 // A KeyStatus describes one key at one moment.
 type KeyStatus struct {
-	// Key is the name under which the cluster stores the key; see [Limiter.Key].
+	// Key is the name under which the cluster stores the key; see [Limiter.Key] and [Keys.WithStoredNames].
 	Key string
 	// Record is zero if the key has no record.
 	Record KeyRecord
@@ -136,7 +136,7 @@ func fieldMask(path string) *fieldmaskpb.FieldMask {
 
 func (c *KeyChange) toProto() *tkcoordv1.KeyChange {
 	r := &c.Record
-	w := &tkcoordv1.KeyChange{Key: keyName(c.Key), Record: &tkcoordv1.KeyRecord{
+	w := &tkcoordv1.KeyChange{Key: c.Key, Record: &tkcoordv1.KeyRecord{
 		Plan: r.Plan, Unlimited: r.Unlimited, Limit: unlessZero(r.Limit), Burst: unlessZero(r.Burst), Weight: unlessZero(r.Weight),
 		Blocked: r.Blocked, BlockedUntilMs: unixMillis(r.BlockedUntil), ExpiresAtMs: unixMillis(r.ExpiresAt),
 		Note:       strings.ToValidUTF8(r.Note, "\uFFFD"),

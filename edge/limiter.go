@@ -3,6 +3,7 @@ package edge
 import (
 	"context"
 	"strconv"
+	"strings"
 	"sync/atomic"
 	"unicode/utf8"
 
@@ -69,8 +70,7 @@ const (
 // Allow reports whether a request for n units of the named key is admitted. It waits for the
 // cluster if the edge has no credits. See [Key.Allow].
 func (l *Limiter) Allow(ctx context.Context, key string, n int64) bool {
-	key = escrow.KeyOf(key)
-	if k := l.keys.find(key); k != nil {
+	if k := l.findWhole(key); k != nil {
 		return k.Allow(ctx, n)
 	}
 	d, _ := l.check(ctx, key, n)
@@ -83,11 +83,19 @@ func (l *Limiter) TryAllow(key string, n int64) bool { return l.key(key).TryAllo
 
 // Check is like Allow but returns the full decision and any error. See [Key.Check].
 func (l *Limiter) Check(ctx context.Context, key string, n int64) (Decision, error) {
-	key = escrow.KeyOf(key)
-	if k := l.keys.find(key); k != nil {
+	if k := l.findWhole(key); k != nil {
 		return k.Check(ctx, n)
 	}
 	return l.check(ctx, key, n)
+}
+
+// findWhole returns the named key, or nil if the edge does not have it or its name is shortened. A strict check of
+// a long key needs the whole name, which a Key need not have.
+func (l *Limiter) findWhole(name string) *Key {
+	if len(name) > escrow.MaxWholeKeyLen {
+		return nil
+	}
+	return l.keys.find(name)
 }
 
 // Policy returns the policy's name.
@@ -100,7 +108,11 @@ func (l *Limiter) Key(name string) (*Key, error) {
 	if l.err != nil {
 		return nil, l.err
 	}
-	return l.key(name), nil
+	k := l.key(name)
+	if escrow.IsShortened(k.name) {
+		k.wholeName.Store(new(strings.Clone(name)))
+	}
+	return k, nil
 }
 
 // key returns the key with the given name, and creates it if necessary.
@@ -111,12 +123,27 @@ func (l *Limiter) key(name string) *Key {
 	return l.edge.addKey(l, keyName(name))
 }
 
-// keyName returns the name under which the cluster knows a key. Protocol buffers carry only UTF-8, so
-// any other name is sent in quoted form. keyName is idempotent.
-func keyName(name string) string {
-	name = escrow.KeyOf(name)
+// keyName returns the name under which the cluster stores the key that a caller has named. It must not be applied to its
+// own result; see escrow.KeyOf.
+func keyName(name string) string { return escrow.KeyOf(validName(name)) }
+
+// validName returns name, in quoted form unless it is UTF-8, because protocol buffers carry nothing else.
+func validName(name string) string {
 	if utf8.ValidString(name) {
 		return name
 	}
-	return escrow.KeyOf(strconv.Quote(name))
+	return strconv.Quote(name)
+}
+
+// maxSentKeyLen is the length in bytes of the longest key that a request carries in full.
+const maxSentKeyLen = 4096
+
+// sentKey returns the fields key and shortened of a request for the key that a caller has named. The node needs a long key in
+// full to match it against some patterns.
+func sentKey(name string) (key string, shortened bool) {
+	name = validName(name)
+	if len(name) > maxSentKeyLen {
+		return escrow.KeyOf(name), true
+	}
+	return name, false
 }

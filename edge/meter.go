@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
@@ -44,8 +45,8 @@ type meterKey struct {
 	// pending is the number of tokens that the fail policy or shadow mode admitted after an error, and
 	// that the cluster is not known to have counted. It includes those of unconfirmed.
 	pending int64
-	// plan is the plan of the latest debit that added pending tokens.
-	plan string
+	// callersKey and plan are those that the latest debit which added pending tokens has named.
+	callersKey, plan string
 	// unconfirmed has the failed calls with pending tokens that the cluster may have executed. The edge
 	// goes on retrying them, so that their tokens are not counted twice.
 	unconfirmed []*item
@@ -101,17 +102,17 @@ func (m *Meter) debit(ctx context.Context, key, plan string, n int64) (Decision,
 		return m.decideDebit(ctx, key, plan, n, at)
 	}
 	d, err := m.decideDebit(ctx, key, plan, n, at)
-	m.edge.emit(singleEvent(OpDebit, EventPart{Policy: m.limiter.policy, Key: key, Plan: plan, Cost: n}, d, err), at, at)
+	m.edge.emit(singleEvent(OpDebit, EventPart{Policy: m.limiter.policy, Key: keyName(key), Plan: plan, Cost: n}, d, err), at, at)
 	return d, err
 }
 
 // decideDebit decides a debit that was requested at the time at on the edge's clock.
-func (m *Meter) decideDebit(ctx context.Context, key, plan string, n int64, at clock.Nanos) (Decision, error) {
+func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int64, at clock.Nanos) (Decision, error) {
 	l := m.limiter
-	n, key = max(n, 1), escrow.KeyOf(key)
+	n, key := max(n, 1), escrow.KeyOf(callersKey)
 	k := l.keys.find(key)
-	if k == nil {
-		key = keyName(key)
+	if k == nil && !utf8.ValidString(callersKey) {
+		key = keyName(callersKey)
 		k = l.keys.find(key)
 	}
 	if k != nil && plan == "" && k.spend(at, n) {
@@ -122,16 +123,16 @@ func (m *Meter) decideDebit(ctx context.Context, key, plan string, n int64, at c
 		return k.repeatDenial(denial, at), nil
 	}
 	if err := cmp.Or(checkPlanName(plan), m.validateDebit(n)); err != nil {
-		return m.fail(key, plan, n, nil, err)
+		return m.fail(callersKey, plan, n, nil, err)
 	}
 	// The cluster must count the pending tokens first, because they may use the budget up.
 	if err := m.flush(ctx, key); err != nil {
-		return m.fail(key, plan, n, nil, err)
+		return m.fail(callersKey, plan, n, nil, err)
 	}
-	call := m.submitDebit(ctx, key, plan, n, stack{{Part: Part{Limiter: l}}}.maxDelay(ctx))
+	call := m.submitDebit(ctx, callersKey, plan, n, stack{{Part: Part{Limiter: l}}}.maxDelay(ctx))
 	res, err := m.edge.decider.wait(ctx, call)
 	if err != nil {
-		return m.fail(key, plan, n, call, err)
+		return m.fail(callersKey, plan, n, call, err)
 	}
 	s := stack{{Part: Part{Limiter: l, Key: key, Cost: n, Plan: plan}, Decision: m.recordResult(key, res)}}
 	if s[0].wouldDeny() {
@@ -160,10 +161,12 @@ func (m *Meter) validateDebit(n int64) error {
 }
 
 // submitDebit submits a call that debits n tokens. maxDelay is a result of stack.maxDelay.
-func (m *Meter) submitDebit(ctx context.Context, key, plan string, n, maxDelay int64) *item {
+func (m *Meter) submitDebit(ctx context.Context, callersKey, plan string, n, maxDelay int64) *item {
 	call := &item{streak: &m.limiter.failures, outlivesCaller: true}
 	call.charge.MaxDelayMs = maxDelay
-	call.charge.Parts = []*tkcoordv1.ChargePart{{Policy: m.limiter.policy, Key: key, Cost: n, Plan: plan, Crossing: true}}
+	part := &tkcoordv1.ChargePart{Policy: m.limiter.policy, Cost: n, Plan: plan, Crossing: true}
+	part.Key, part.Shortened = sentKey(callersKey)
+	call.charge.Parts = []*tkcoordv1.ChargePart{part}
 	m.edge.decider.submit(ctx, call)
 	return call
 }
@@ -180,14 +183,15 @@ func (m *Meter) recordResult(key string, res *tkcoordv1.BatchResult) Decision {
 
 // fail returns the Decision and the error for a debit of n tokens that failed with err. call is nil if the
 // debit was not sent. If the fail policy or shadow mode admits the tokens, they become pending.
-func (m *Meter) fail(key, plan string, n int64, call *item, err error) (Decision, error) {
+func (m *Meter) fail(callersKey, plan string, n int64, call *item, err error) (Decision, error) {
+	key := keyName(callersKey)
 	d := m.limiter.errorDecision(key, err)
 	unconfirmed := call != nil && m.edge.decider.retain(call, d.Allowed)
 	if d.Allowed && !errors.Is(err, ErrInvalid) && !errors.Is(err, ErrUnknownPlan) {
 		m.mu.Lock()
 		defer m.mu.Unlock()
 		k := m.key(key)
-		k.pending, k.plan = min(k.pending+n, int64(escrow.MaxCredits)), plan
+		k.pending, k.callersKey, k.plan = min(k.pending+n, int64(escrow.MaxCredits)), callersKey, plan
 		if unconfirmed {
 			k.unconfirmed = append(k.unconfirmed, call)
 		}
@@ -279,7 +283,7 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 			return ctx.Err()
 		}
 	}
-	calls, unsent, plan := k.unconfirmed, k.pending, k.plan
+	calls, unsent, callersKey, plan := k.unconfirmed, k.pending, k.callersKey, k.plan
 	k.unconfirmed, k.flushing = nil, make(chan struct{})
 	m.mu.Unlock()
 
@@ -288,7 +292,7 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 		unsent -= call.charge.Parts[0].Cost
 	}
 	if unsent > 0 {
-		calls = append(calls, m.submitDebit(ctx, name, plan, unsent, 0))
+		calls = append(calls, m.submitDebit(ctx, callersKey, plan, unsent, 0))
 	}
 	var counted int64
 	var failure error

@@ -28,7 +28,8 @@ func (m *Meter) Peek(ctx context.Context, key string) (Decision, error) {
 // peek implements Peek for a request that names plan, which may be empty.
 func (l *Limiter) peek(ctx context.Context, key, plan string) (Decision, error) {
 	e := l.edge
-	part := &tkcoordv1.ChargePart{Policy: l.policy, Key: keyName(key), Cost: 1, Plan: plan}
+	part := &tkcoordv1.ChargePart{Policy: l.policy, Cost: 1, Plan: plan}
+	part.Key, part.Shortened = sentKey(key)
 	req := &tkcoordv1.ChargeRequest{
 		Parts: []*tkcoordv1.ChargePart{part}, Mode: tkcoordv1.ChargeMode_CHARGE_MODE_TEST, ClusterId: e.clusterID(),
 	}
@@ -43,7 +44,7 @@ func (l *Limiter) peek(ctx context.Context, key, plan string) (Decision, error) 
 		return Decision{}, fmt.Errorf("peek %q under policy %q: %w", abbreviate(key), abbreviate(l.policy), err)
 	}
 	d := l.decodeDecision(res, 0, res.Decision)
-	if k := l.keys.find(part.Key); k != nil {
+	if k := l.keys.find(keyName(key)); k != nil {
 		k.includeLease(&d, plan == "")
 	}
 	return d, nil

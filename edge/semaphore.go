@@ -145,7 +145,7 @@ func (s *Semaphore) newTicket(key string, n int64, wait bool) *ticket {
 	id := make([]byte, 16)
 	_, _ = crand.Read(id) // never fails
 	t := &ticket{s: s, removed: make(chan struct{}), lastPosition: Queue{Ahead: -1}, req: &tkcoordv1.AcquireRequest{
-		Policy: s.policy, Key: key, Ticket: id, N: n, TtlMs: s.opts.TTL.Milliseconds(), Wait: wait,
+		Policy: s.policy, Key: key, Shortened: escrow.IsShortened(key), Ticket: id, N: n, TtlMs: s.opts.TTL.Milliseconds(), Wait: wait,
 		ClusterId: e.clusterID(), EdgeId: e.cfg.EdgeID,
 		// A random first sequence number keeps a response for another ticket from being accepted
 		// for this one.

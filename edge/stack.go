@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/maphash"
+	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -90,6 +91,8 @@ type charge struct {
 	Part
 	Decision
 	err error
+	// callersKey is the key that the caller has named. lookUpKeys sets it, and replaces Part.Key by its stored form.
+	callersKey string
 	// key is the part's entry in the table, or nil.
 	key *Key
 	// lease is the lease in which the part's cost is on hold, or nil.
@@ -173,10 +176,10 @@ func (s stack) lookUpKeys(e *Edge) (valid bool) {
 	valid = true
 	for i := range s {
 		c := &s[i]
-		c.Cost, c.Key, c.Allowed = max(c.Cost, 1), escrow.KeyOf(c.Key), true
+		c.Cost, c.callersKey, c.Key, c.Allowed = max(c.Cost, 1), c.Key, escrow.KeyOf(c.Key), true
 		c.key = c.Limiter.keys.find(c.Key)
-		if c.key == nil {
-			c.Key = keyName(c.Key)
+		if c.key == nil && !utf8.ValidString(c.callersKey) {
+			c.Key = keyName(c.callersKey)
 			c.key = c.Limiter.keys.find(c.Key)
 		}
 		switch err := cmp.Or(c.Limiter.err, checkPlanName(c.Plan)); {

@@ -94,7 +94,8 @@ func (e *Edge) awaitTurn(ctx context.Context, delay time.Duration) bool {
 func (s stack) toProto() []*tkcoordv1.ChargePart {
 	parts := make([]*tkcoordv1.ChargePart, len(s))
 	for i := range s {
-		parts[i] = &tkcoordv1.ChargePart{Policy: s[i].Limiter.policy, Key: s[i].Key, Cost: s[i].Cost, Plan: s[i].Plan}
+		parts[i] = &tkcoordv1.ChargePart{Policy: s[i].Limiter.policy, Cost: s[i].Cost, Plan: s[i].Plan}
+		parts[i].Key, parts[i].Shortened = sentKey(s[i].callersKey)
 	}
 	return parts
 }

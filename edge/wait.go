@@ -46,7 +46,7 @@ func wait(ctx context.Context, p Part) error {
 	last := lastCheck{at: start}
 	err := waitForAdmission(ctx, p, &last)
 	last.Allowed = err == nil
-	part := EventPart{Policy: p.Limiter.policy, Key: p.Key, Plan: p.Plan, Cost: p.Cost}
+	part := EventPart{Policy: p.Limiter.policy, Key: keyName(p.Key), Plan: p.Plan, Cost: p.Cost}
 	e.emit(singleEvent(OpCheck, part, last.Decision, err), start, last.at)
 	return err
 }
@@ -64,6 +64,7 @@ func waitForAdmission(ctx context.Context, p Part, last *lastCheck) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+	callersKey := p.Key
 	p.Key, p.Cost = keyName(p.Key), max(p.Cost, 1)
 	if k := l.keys.find(p.Key); k != nil && p.Plan == "" && l.waits.count.Load() == 0 && k.spend(e.now(), p.Cost) {
 		if last != nil {
@@ -71,7 +72,7 @@ func waitForAdmission(ctx context.Context, p Part, last *lastCheck) error {
 		}
 		return nil
 	}
-	w := &waiter{cost: min(p.Cost, int64(escrow.MaxCredits)+1), deadline: never, turn: make(chan error, 1)}
+	w := &waiter{callersKey: callersKey, cost: min(p.Cost, int64(escrow.MaxCredits)+1), deadline: never, turn: make(chan error, 1)}
 	if deadline, ok := ctx.Deadline(); ok {
 		w.deadline = e.now() + clock.Nanos(min(time.Until(deadline), maxDuration))
 	}
@@ -98,6 +99,7 @@ func (w *waiter) await(ctx context.Context, p Part, last *lastCheck) (remaining 
 		}
 		at := e.now()
 		s := stack{{Part: p, maxDelay: w.maxDelay(denials, at)}}
+		s[0].Key = w.callersKey
 		s.attempt(ctx)
 		c := &s[0]
 		if last != nil {

@@ -48,7 +48,9 @@ type waitQueue struct {
 
 // A waiter is one call of Wait.
 type waiter struct {
-	cost int64
+	// callersKey is the key that the caller has named.
+	callersKey string
+	cost       int64
 	// deadline is that of the caller's context on the edge's clock, or never.
 	deadline clock.Nanos
 	// turn receives nil when the waiter should check its request, or the error with which it must fail.

@@ -46,7 +46,7 @@ const (
 	// ModeAll admits the request if its parts fit, and then charges all of them. Parts with the same policy and key
 	// are merged into one, which has the sum of their costs and the lowest of their limits. If they differ in Incurred, Shadow or
 	// Alternative, they are not merged, but tested on top of each other: an incurred part first, then an enforced one before one
-	// in shadow mode, and then an ordinary one before an alternative. The parts may name only one tenant of each Fair policy.
+	// in shadow mode, and then an ordinary one before an alternative. The parts may name only one tenant of each fair share.
 	ModeAll Mode = iota
 	// ModeEach decides each part by itself, from the first to the last, so a key that is listed twice is charged
 	// twice. If a part must wait for a recall, no part is charged.
@@ -76,13 +76,16 @@ type Part struct {
 	// policy, and sets the capacity of the key's ledger. A plan that the policy does not have refuses the
 	// whole command with ErrUnknownPlan.
 	Requested policy.Requested
+	// WholeKey is the key that the client has sent, if Key is its shortened form, and otherwise "". It is not in the log: the
+	// node that has received the request passes it to Machine.MatchPattern, and clears it.
+	WholeKey string
 
 	// Alternative is true if the request needs only one of the parts with this attribute to fit. Those that fit are
 	// charged. ModeEach has no alternatives.
 	Alternative bool
 	// Incurred is true if the cost was already spent. It is counted even if the request is denied, and even beyond the
 	// limit, unless a recovery hold or onMaxKeys forbids it. The part is allowed if the cost fitted. The debt may be
-	// capped: for example, a window of a Fair policy counts at most twice its limit.
+	// capped: for example, a window of a fair share counts at most twice its limit.
 	//
 	// A Charge with an incurred cost above 0 never has a Result.Wait, although it starts recalls. Its caller can wait
 	// for those with a second Charge whose costs are 0.
@@ -117,7 +120,7 @@ type Consumed struct {
 // A Balance describes the ledger of an incurred part after it was charged. Net is the key's limit, or Part.Limit
 // if that is lower, plus its adjustments, minus the regions' guaranteed minimums and everything that was charged or
 // leased, and is negative if the key is in debt. Leased is the number of credits that holders have leased and not
-// yet reported as used or returned; it excludes Fleet leases. Both are 0 for a Fair policy and a strategy without a
+// yet reported as used or returned; it excludes Fleet leases. Both are 0 for a fair share and a strategy without a
 // ledger, during a recovery hold, and for a key that onMaxKeys denies. Under a policy that a region has inherited,
 // Leased is 0 and Net is the negated cost that the root must still count.
 type Balance struct{ Net, Leased escrow.Credits }
@@ -134,6 +137,13 @@ func NewCheck(policyName string, cost int64, keys ...string) *Charge {
 // NewDebit returns the charge for a debit, which counts all of the tokens unless the limit is used up.
 func NewDebit(policyName, key string, tokens int64) *Charge {
 	return &Charge{Operation: policy.Debit, Parts: []Part{{Policy: policyName, Key: key, Cost: tokens, Crossing: true}}}
+}
+
+// ShortenKey replaces Key, which is the key that a client has sent, by its stored form, and sets WholeKey.
+func (p *Part) ShortenKey() {
+	if len(p.Key) > escrow.MaxWholeKeyLen {
+		p.Key, p.WholeKey = escrow.KeyOf(p.Key), p.Key
+	}
 }
 
 // IsDebit reports whether c has only one part, which is crossing. Metrics do not count such a charge as a check.

@@ -39,6 +39,8 @@ const (
 	tagPartEstimate
 	tagPartCrossing
 	tagPartShadow
+	tagPartIsMatched
+	tagPartPattern
 )
 
 var chargeCommand = chargeCaller(allowIdempotent(commandSpec{
@@ -63,11 +65,11 @@ func runLength(parts []Part) int {
 func (c *Charge) checkSize() error {
 	const (
 		maxBytes    = MaxEntryBytes - 4096 // leaves room for the other fields, and for the commands that wrap this one
-		bytesPerRun = 48                   // bounds the numbers, tags and lengths of a run
+		bytesPerRun = 56                   // bounds the numbers, tags and lengths of a run
 	)
 	size := 0
 	for rest := c.Parts; len(rest) > 0; rest = rest[runLength(rest):] {
-		size += len(rest[0].Policy) + len(rest[0].Requested.Plan) + bytesPerRun
+		size += len(rest[0].Policy) + len(rest[0].Requested.Plan) + len(rest[0].Requested.Pattern) + bytesPerRun
 	}
 	for i := range c.Parts {
 		size += 1 + len(c.Parts[i].Key)
@@ -110,6 +112,8 @@ func appendRun(b []byte, run []Part) []byte {
 	b = appendFlagField(b, tagPartEstimate, p.Estimate)
 	b = appendFlagField(b, tagPartCrossing, p.Crossing)
 	b = appendFlagField(b, tagPartShadow, p.Shadow)
+	b = appendFlagField(b, tagPartIsMatched, p.Requested.IsMatched)
+	b = appendStringField(b, tagPartPattern, p.Requested.Pattern)
 	b = appendNumbers(appendEndOfFields(b), len(run))
 	for i := range run {
 		b = appendString(b, run[i].Key)
@@ -157,6 +161,8 @@ func (r *reader) runHead(q *requestedPart) {
 	q.isEstimate = r.hasField(tagPartEstimate)
 	q.isCrossing = r.hasField(tagPartCrossing)
 	q.isShadow = r.hasField(tagPartShadow)
+	q.requested.IsMatched = r.hasField(tagPartIsMatched)
+	q.requested.Pattern = string(r.bytesField(tagPartPattern, policy.MaxPatternLen))
 	r.endOfFields()
 	if q.isEstimate && q.cost == 0 {
 		r.fail("an estimate is 0")

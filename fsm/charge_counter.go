@@ -86,7 +86,7 @@ type part struct {
 	// incurredAhead is how much of ahead was incurred. sharesCount is true if another part has the same policy and key.
 	incurredAhead int64
 	sharesCount   bool
-	// aheadInBudget is the cost of the earlier parts of other tenants, under a Fair policy in ModeEach.
+	// aheadInBudget is the cost of the earlier parts of other tenants, under a fair share in ModeEach.
 	aheadInBudget int64
 	ownLimit      int64 // Part.Limit
 	maxDelay      int64 // Charge.MaxDelay

@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -28,7 +27,9 @@ func (c *charging) addWindows() {
 // resolveForWindow returns the key k as w, a window of its policy, sees it at now. A plan holds for all windows, but the
 // limit in a request replaces only the policy's own.
 func (m *Machine) resolveForWindow(w *policyState, k *resolvedKey, now clock.Millis) resolvedKey {
-	return m.resolveKey(w, k.key, policy.Requested{Plan: k.requested.Plan}, now)
+	requested := k.requested
+	requested.Limit = 0
+	return m.resolveKey(w, k.key, requested, now)
 }
 
 // joinWindows merges the decision of each window into that of the part that owns it. If countsRefusals is true, the denial

@@ -62,7 +62,7 @@ func checkListAgreesWithDescribe(t *rapid.T, m *Machine, name string) {
 	}
 }
 
-// A test under a Fair policy must not make the tenant active, which would lower the shares of the others.
+// A test under a fair share must not make the tenant active, which would lower the shares of the others.
 func TestTestLeavesFairSharesAlone(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), parsePolicyFile(t, "version: 2\npolicies: {p: {limit: 100, period: 1s, fairShare: true}}")...)
 	j.must(&Charge{Mode: ModeTest, Parts: []Part{{Policy: "p", Key: "bob", Cost: 1}}})

@@ -171,6 +171,9 @@ func (r *reader) admit() admitView {
 // a cost of 1 to the key. It does both or neither.
 func (e *concurrencyEngine) admit(c admitView) Result {
 	p, err := e.m.localPolicy(c.policy, policy.Admit)
+	if err == nil {
+		err = p.checkShortenedKey(c.key)
+	}
 	if err != nil {
 		return Result{Err: err}
 	}

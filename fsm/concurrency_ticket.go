@@ -133,12 +133,15 @@ func (e *concurrencyEngine) checkAcquire(p *policyState, c *Acquire) error {
 }
 
 // checkConcurrencyKey returns an error if key is not empty and the policy has a single concurrency
-// limit for all keys.
+// limit for all keys, or if the limit of the key is unknown.
 func (p *policyState) checkConcurrencyKey(key string) error {
 	if key != "" && !p.Guard.PerKey {
 		return fieldError("key", abbreviate(key), "none: the policy has one limit for all keys, unless it says perKey: true")
 	}
-	return nil
+	if p.Strategy != "" { // The patterns apply to the strategy.
+		return nil
+	}
+	return p.checkShortenedKey([]byte(key))
 }
 
 // acquire executes an Acquire command. A command with a token only renews permits; see

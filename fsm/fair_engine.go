@@ -16,7 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// fairEngine divides the budget of each Fair policy among its tenants, in proportion to their
+// fairEngine divides the budget of each fair share among its tenants, in proportion to their
 // weights. Package escrow/fair has the rules. Tenants spend credits through requests that the
 // cluster decides directly, or through leases to edges (fair_lease.go).
 type fairEngine struct {
@@ -41,7 +41,7 @@ func newFairEngine(m *Machine) fairEngine {
 	return fairEngine{m: m, allocators: make(map[uint32]*fair.Allocator), leasing: make(map[uint32]leasingTenants)}
 }
 
-// An account records one tenant's use of the budget of a Fair policy.
+// An account records one tenant's use of the budget of a fair share.
 type account struct {
 	fair.Account
 	// policy is the policyState.statesID of the account's policy.
@@ -51,7 +51,7 @@ type account struct {
 	expiresAt clock.Millis
 }
 
-// accountTable describes the table of the tenants' accounts under Fair policies.
+// accountTable describes the table of the tenants' accounts under fair shares.
 var accountTable = keyStateTable(tableSpec[account]{
 	name: "account", record: recordAccount, shards: budgetShards,
 	table: func(s *state) **cow.Table[account] { return &s.fair.accounts },
@@ -95,7 +95,7 @@ var accountTable = keyStateTable(tableSpec[account]{
 	compatible: func(before, after *policy.Policy) bool { return !restartsWindows(before, after) },
 }, func(a *account) clock.Millis { return a.expiresAt })
 
-// preparePolicy returns an error if the windows of a Fair policy are not valid.
+// preparePolicy returns an error if the windows of a fair share are not valid.
 func (*fairEngine) preparePolicy(p *policyState) error {
 	if p.Kind != policy.FairShare {
 		return nil
@@ -124,7 +124,7 @@ func (e *fairEngine) locate(p *policyState, key []byte) cow.Location {
 // prefetcher implements counter.
 func (e *fairEngine) prefetcher() prefetcher { return e.accounts }
 
-// allocatorOf returns the allocator of a Fair policy, and creates it if necessary.
+// allocatorOf returns the allocator of a fair share, and creates it if necessary.
 func (e *fairEngine) allocatorOf(p *policyState) *fair.Allocator {
 	x := e.allocators[p.statesID]
 	if x == nil {
@@ -326,7 +326,7 @@ func (e *fairEngine) openAccount(p *policyState, k *resolvedKey) *account {
 // expectNamedTenants opens an account for each tenant that the policy lists by name, as if the
 // tenant had been active in the previous window. The allocator then holds back the tenant's share
 // before its first request. It skips wildcards, tenants that already have an account, and tenants
-// beyond the maximum number of keys. It does nothing unless p is a Fair policy of this cluster that
+// beyond the maximum number of keys. It does nothing unless p is a fair share of this cluster that
 // is not deleted.
 func (e *fairEngine) expectNamedTenants(p *policyState) {
 	if p.Kind != policy.FairShare || p.deleted || p.inherited {

@@ -9,7 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A tenantLease is the working state for one lease request of an edge under a Fair policy.
+// A tenantLease is the working state for one lease request of an edge under a fair share.
 //
 // The capacity of the tenant's ledger is the credits that the ledger has already leased plus the
 // credits that the allocator still allows the tenant. The ledger counts only leases to edges. The
@@ -117,7 +117,7 @@ func (t *tenantLease) fillResponse(resp *LeaseResponse, unspent escrow.Credits) 
 	resp.Remaining = resp.Headroom + unspent
 }
 
-// windowIsStale reports whether b is the ledger of a tenant under a Fair policy, and the allocator
+// windowIsStale reports whether b is the ledger of a tenant under a fair share, and the allocator
 // does not track its window. That happens if a clock step extended the window beyond its regular
 // end and that end has passed, or if the window dates from before the policy became Fair. Only a
 // window with Fleet leases survives that change, and it has them as untracked credits or as a debt.

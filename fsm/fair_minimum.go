@@ -2,7 +2,7 @@ package fsm
 
 import "github.com/tkcoord/tkcoord/escrow"
 
-// takeOfMinimum divides a region's minimum under a Fair policy among its tenants, as the root divides the
+// takeOfMinimum divides a region's minimum under a fair share among its tenants, as the root divides the
 // rest. It reports whether the tenant may have cost credits, and counts them unless dryRun is true. Its
 // windows are on the region's own clock, so the limit must not depend on it.
 func (e *fairEngine) takeOfMinimum(p *policyState, tenant []byte, cost, minimum escrow.Credits, dryRun bool) bool {
@@ -17,7 +17,7 @@ func (e *fairEngine) takeOfMinimum(p *policyState, tenant []byte, cost, minimum 
 	return x.Take(&a.Account, &q).Allowed
 }
 
-// canWithhold reports whether the tenants of a Fair policy have left n credits of the current window.
+// canWithhold reports whether the tenants of a fair share have left n credits of the current window.
 func (e *fairEngine) canWithhold(p *policyState, n escrow.Credits) bool {
 	return e.missingCredits(p, n, e.m.now) <= 0
 }

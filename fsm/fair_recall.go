@@ -15,7 +15,7 @@ import (
 // seem to have had its share, and the leases of all tenants can make the budget seem exhausted.
 // This file recalls such leases before a request is denied.
 
-// leasingTenants lists the tenants of one Fair policy that have had unspent leased credits in one
+// leasingTenants lists the tenants of one fair share that have had unspent leased credits in one
 // window. It is derived from the ledgers. A replica that has restored a snapshot lists fewer
 // tenants than the others, so listing a tenant without unspent credits must have no effect.
 type leasingTenants struct {
@@ -88,7 +88,7 @@ func (e *fairEngine) tenantsWithLeases(p *policyState) []string {
 	return slices.Sorted(maps.Keys(names))
 }
 
-// scarceBelow returns the number of credits at which the common budget of a Fair policy counts as
+// scarceBelow returns the number of credits at which the common budget of a fair share counts as
 // nearly exhausted. The tenants have no common typical cost from which to compute a floor, so the
 // result also grows with the limit.
 func (p *policyState) scarceBelow() escrow.Credits { return max(escrow.FloorRequests, p.Limit/64) }

@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// TenantUsage describes how the tenants of a Fair policy share its budget in the current window.
+// TenantUsage describes how the tenants of a fair share share its budget in the current window.
 type TenantUsage struct {
 	Policy string
 	Window escrow.Window
@@ -36,7 +36,7 @@ type TenantUsage struct {
 	sum fair.WeightSum
 }
 
-// A TenantShare describes one tenant's part of the budget of a Fair policy.
+// A TenantShare describes one tenant's part of the budget of a fair share.
 type TenantShare struct {
 	Tenant string
 	// Account is the tenant's account for the current window. Its Share is the number of credits
@@ -47,7 +47,7 @@ type TenantShare struct {
 	Expected bool
 }
 
-// TenantUsageOf returns the usage of the named Fair policy, listing at most maxTenants tenants. It
+// TenantUsageOf returns the usage of the named fair share, listing at most maxTenants tenants. It
 // fails with ErrUnknownPolicy, or with ErrUnsupported if the policy is of another kind. The
 // accounts of an inherited policy are kept by the root, so a region does not see them.
 func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) {
@@ -63,7 +63,7 @@ func (v *View) TenantUsageOf(name string, maxTenants int) (*TenantUsage, error) 
 	return s, nil
 }
 
-// AllTenantUsage returns the result of TenantUsageOf for every Fair policy, sorted by policy name.
+// AllTenantUsage returns the result of TenantUsageOf for every fair share, sorted by policy name.
 func (v *View) AllTenantUsage(maxTenants int) []*TenantUsage {
 	byID, all := map[uint32]*TenantUsage{}, []*TenantUsage(nil)
 	for _, p := range v.policies.Sorted() {
@@ -144,7 +144,7 @@ func topTenants(list []TenantShare, maxTenants int) []TenantShare {
 	return list[:min(len(list), maxTenants)]
 }
 
-// fillStatus fills in the status of a Fair policy, reporting the credits of all tenants as one
+// fillStatus fills in the status of a fair share, reporting the credits of all tenants as one
 // budget.
 func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c := &s.Counters
@@ -157,7 +157,7 @@ func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	c.LiveUsed = max(0, c.LiveOutstanding-unspent)
 }
 
-// A TenantState is the stored account of one tenant of a Fair policy.
+// A TenantState is the stored account of one tenant of a fair share.
 type TenantState struct {
 	// Policy and Tenant identify the account. Policy is "" if the account is an orphan that the
 	// sweep has not removed yet, because its policy was deleted or changed in a way that discards

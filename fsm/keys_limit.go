@@ -58,7 +58,7 @@ func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Request
 		l.Limit, l.source = requested.Limit, FromRequest
 	} else if plan := p.plans.Named(requested.Plan); plan != nil {
 		l.Size, l.name, l.source = plan.Size, plan.Name, FromRequest
-	} else if pattern := p.patterns.Match(key); pattern != nil {
+	} else if pattern := p.patterns.Select(key, requested); pattern != nil {
 		l.Size, l.name, l.source = pattern.Size, pattern.Name, FromPattern
 	}
 	return l
@@ -103,6 +103,35 @@ func markBlocked(d *strategy.Decision, until, now clock.Millis) {
 	*d = strategy.Decision{Reason: strategy.ReasonBlocked, Limit: d.Limit, ResetAt: int64(now) + retry, RetryAfter: retry}
 }
 
+// MatchPattern completes requested for a request under the named policy. key is the stored form of wholeKey, which is "" if
+// the client has sent only that form. If the request's limit depends on a part of the key that the stored form lacks,
+// MatchPattern adds the key's pattern to requested, or fails with a FieldError if it has no whole key. It only reads.
+func (m *Machine) MatchPattern(policyName, key, wholeKey string, requested *policy.Requested) error {
+	p := m.policies.Get([]byte(policyName))
+	if p == nil || *requested != (policy.Requested{}) || !p.patterns.NeedsWholeKey([]byte(key)) {
+		return nil
+	}
+	if wholeKey == "" {
+		return p.checkShortenedKey([]byte(key))
+	}
+	requested.IsMatched = true
+	if pattern := p.patterns.MatchWhole(wholeKey); pattern != nil {
+		requested.Pattern = pattern.Name
+	}
+	return nil
+}
+
+// checkShortenedKey returns a FieldError if the policy's patterns cannot be matched against key, because it is shortened. Leases,
+// slots and permits outlast their requests and store only that form, so they are refused for such a key.
+func (p *policyState) checkShortenedKey(key []byte) error {
+	if !p.patterns.NeedsWholeKey(key) {
+		return nil
+	}
+	const want = "at most %d bytes for this operation, because a pattern of policy %q has a text between two *, " +
+		"more than %d bytes before its *, or more than %d after it"
+	return fieldError("key", abbreviate(string(key)), want, escrow.MaxWholeKeyLen, p.Name, escrow.KeyPrefixLen, escrow.KeySuffixLen)
+}
+
 // checkRequested returns an error if a request names a plan that the policy does not have, or a limit
 // that the policy cannot take.
 func (p *policyState) checkRequested(requested policy.Requested) error {
@@ -143,14 +172,20 @@ func validateRequested(requested policy.Requested) error {
 		return fieldError("limit", requested.Limit, "0 to %d", int64(strategy.MaxCost))
 	case requested.Plan != "" && requested.Limit != 0:
 		return fieldError("plan", requested.Plan, "either a plan or a limit, not both")
+	case len(requested.Pattern) > policy.MaxPatternLen || requested.Pattern != "" && !requested.IsMatched:
+		return fieldError("pattern", abbreviate(requested.Pattern), "the result of matching a key, at most %d bytes", policy.MaxPatternLen)
 	}
 	return nil
 }
 
 func appendRequested(b []byte, requested policy.Requested) []byte {
-	return binary.AppendUvarint(appendString(b, requested.Plan), uint64(requested.Limit))
+	b = binary.AppendUvarint(appendString(b, requested.Plan), uint64(requested.Limit))
+	return appendString(appendBool(b, requested.IsMatched), requested.Pattern)
 }
 
 func (r *reader) requested() policy.Requested {
-	return policy.Requested{Plan: r.string(policy.MaxPlanNameLen), Limit: int64(r.count(strategy.MaxCost))}
+	return policy.Requested{
+		Plan: r.string(policy.MaxPlanNameLen), Limit: int64(r.count(strategy.MaxCost)),
+		IsMatched: r.bool(), Pattern: r.string(policy.MaxPatternLen),
+	}
 }

@@ -58,6 +58,9 @@ var fleetGrantReply = replyCodec{
 // grantFleetLease executes a FleetLease. The key gets credits if a charge of one unit would fit.
 func (m *Machine) grantFleetLease(v amountView) Result {
 	p, err := m.localPolicy(v.policy, policy.FleetLease)
+	if err == nil {
+		err = p.checkShortenedKey(v.key)
+	}
 	if err != nil {
 		return Result{Err: err}
 	}

@@ -231,7 +231,7 @@ type supply struct {
 	// live is true if the key's ledger is already open for this window.
 	live bool
 	// draining is true if the window must grant no more leases: it was revoked, it is a stale
-	// window of a Fair policy (see windowIsStale), or it belongs to a region's escrow whose lease
+	// window of a fair share (see windowIsStale), or it belongs to a region's escrow whose lease
 	// TTL is 0.
 	draining bool
 	// onHold is true during a recovery hold, when nothing is granted or admitted.

@@ -26,7 +26,7 @@ type Recall struct {
 }
 
 // A BudgetID identifies a budget for which requests can wait: one key of a policy, one key of a
-// pool of token budgets, or the common budget of all tenants of a Fair policy.
+// pool of token budgets, or the common budget of all tenants of a fair share.
 type BudgetID string
 
 // A Wait describes the recall that may reverse the denial of a command.

@@ -147,9 +147,9 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	}
 	a.have, a.known = escrow.Allotment{}, false
 	src := e.m.sourceOf(p)
-	if !p.GrantsLeases() {
+	if err := p.checkLeasable(a.key); err != nil {
 		a.need, a.want = 0, 0
-		defer refuseLease(a, resp)
+		defer refuseLease(a, resp, err)
 	}
 	if e.m.keys.blockedUntil(p, a.key, e.m.now) != 0 && !mutant.Active(mutant.LeaseIgnoresBlock) {
 		// The holder may report and return credits, but gets no more, and must stop spending.
@@ -195,12 +195,20 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 	src.grant(a, b, resp)
 }
 
-// refuseLease changes the response to a lease request under a policy that grants no leases. A holder
-// that still has credits from before that setting is told to return them, and any other is refused.
-func refuseLease(a *locatedRequest, resp *LeaseResponse) {
+// checkLeasable returns an error if holders get no new credits of a key.
+func (p *policyState) checkLeasable(key []byte) error {
+	if !p.GrantsLeases() {
+		return fmt.Errorf("policy: %q grants no leases: %w", p.Name, ErrUnsupported)
+	}
+	return p.checkShortenedKey(key)
+}
+
+// refuseLease changes the response to a lease request for which checkLeasable has returned err. A holder
+// that still has credits from an earlier version of the policy is told to return them, and any other is refused.
+func refuseLease(a *locatedRequest, resp *LeaseResponse, err error) {
 	resp.TTL = 0
 	if a.have.Unspent() <= 0 {
-		*resp = LeaseResponse{Err: fmt.Errorf("policy: %q grants no leases: %w", a.state.Name, ErrUnsupported)}
+		*resp = LeaseResponse{Err: err}
 	}
 }
 

@@ -22,22 +22,19 @@ import (
 // all members. A policy that is alone with a counter of its own name needs none of this, and has no members.
 
 // A poolKey identifies the count that several policies share.
-type poolKey struct {
-	name string
-	unit escrow.Cadence
-}
+type poolKey policy.CountID
 
 // poolOf returns the pool of a policy. The result is zero if p is nil or cannot share its count.
 func poolOf(p *policy.Policy) poolKey {
-	if p == nil || p.Kind != policy.Limit || !p.HasFixedWindows() || p.WindowOf != "" {
+	if p == nil {
 		return poolKey{}
 	}
-	return poolKey{p.CounterName(), p.Cadence.Unit()}
+	return poolKey(p.CountID())
 }
 
 // isShared reports whether a pool with the given members has one other than the policy that has the pool's name.
 func (k poolKey) isShared(members []string) bool {
-	return slices.ContainsFunc(members, func(name string) bool { return name != k.name })
+	return slices.ContainsFunc(members, func(name string) bool { return name != k.Counter })
 }
 
 // involvesCounters reports whether a policy names a counter, before or after c. Otherwise no pool is shared.
@@ -269,8 +266,8 @@ func (e *ledgerEngine) joinPools(changes []poolChange) {
 			continue
 		}
 		ownerName := c.members[0]
-		if _, isMember := slices.BinarySearch(c.members, c.pool.name); isMember {
-			ownerName = c.pool.name
+		if _, isMember := slices.BinarySearch(c.members, c.pool.Counter); isMember {
+			ownerName = c.pool.Counter
 		}
 		owner := e.m.policies.Edit([]byte(ownerName))
 		if c.owner == nil {

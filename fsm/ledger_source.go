@@ -89,7 +89,7 @@ func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseRes
 }
 
 // settleRevoked processes a lease request for a draining window, which was revoked or is a stale
-// window of a Fair policy. It records the totals, and grants no credits of that window. If no
+// window of a fair share. It records the totals, and grants no credits of that window. If no
 // holder or Fleet client can have unspent credits any more, it ends the window and settles the
 // request in the next one, which may grant credits.
 func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseResponse) {

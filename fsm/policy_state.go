@@ -77,7 +77,7 @@ type policyState struct {
 	// The remaining fields are not in snapshots. Machine.preparePolicy derives them from Policy and
 	// the cluster's recovery.
 
-	// hasLedgers is true if each key counts against a ledger of its own. It is false for Fair policies,
+	// hasLedgers is true if each key counts against a ledger of its own. It is false for fair shares,
 	// although they record their leases in ledgers.
 	hasLedgers bool
 	// servesLeases is true if holders can lease the policy's credits. It caches
@@ -234,7 +234,7 @@ func unknownPolicy(name []byte) error {
 
 // unsupportedError returns the error for an operation that the policy does not serve.
 func (p *policyState) unsupportedError(op policy.Operation) error {
-	return fmt.Errorf("policy: %q is of kind %v: %v is %w", p.Name, p.Kind, op, ErrUnsupported)
+	return fmt.Errorf("policy: %q: %v is %w", p.Name, op, ErrUnsupported)
 }
 
 // The optional fields of a policy's record.

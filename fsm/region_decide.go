@@ -61,7 +61,7 @@ func (c *charging) decideOwnParts(res *Result) error {
 }
 
 // isServedFromEscrows reports whether the region's escrows may pay for a charge whose policies are all inherited. They
-// cannot if it makes a reservation, changes a limit, or needs two tenants of one Fair policy together.
+// cannot if it makes a reservation, changes a limit, or needs two tenants of one fair share together.
 func (c *charging) isServedFromEscrows() bool {
 	for i := range c.requested {
 		q := &c.requested[i]

@@ -29,7 +29,7 @@ func (p *policyState) withheldUntil(end, now clock.Millis) escrow.Credits {
 	return p.minimums.Until(end, p.Cadence, p.handover.HasBillingDays(p.Cadence, now))
 }
 
-// sharedLimit returns the budget that the root divides among the tenants of a Fair policy at now.
+// sharedLimit returns the budget that the root divides among the tenants of a fair share at now.
 func (p *policyState) sharedLimit(now clock.Millis) escrow.Credits {
 	if len(p.minimums) == 0 {
 		return p.Limit

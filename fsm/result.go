@@ -99,7 +99,7 @@ type LeaseResponse struct {
 	// Limit is the key's limit, without its adjustments.
 	Limit escrow.Credits
 	// Left is how many credits of the window can still be granted, to all holders together. For a
-	// Fair policy it covers all tenants, but is 0 if this tenant may get no more now. For a budget
+	// fair share it covers all tenants, but is 0 if this tenant may get no more now. For a budget
 	// of the root, a region only estimates it, from its own available credits and its parent's most
 	// recent reply.
 	Left escrow.Credits

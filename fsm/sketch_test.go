@@ -415,7 +415,7 @@ func TestFleetLeaseInTheSketchKeepsItsWindow(t *testing.T) {
 	}
 }
 
-// A window that has a Fleet lease in the sketch outlasts a change to a fair policy, whose allocator
+// A window that has a Fleet lease in the sketch outlasts a change to a fair share, whose allocator
 // has not granted the window's credits. The allocator once took them back all the same when an edge
 // returned them, and then admitted that many more than the limit.
 func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
@@ -431,8 +431,8 @@ func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
 		}
 		return n
 	}
-	// start leases 12 credits to a Fleet client and 8 to an edge, and then changes to the fair policy.
-	start := func(t *testing.T) (j *journal, federated, fair policy.Policy, returnLease func()) {
+	// start leases 12 credits to a Fleet client and 8 to an edge, and then changes to the fair share.
+	start := func(t *testing.T) (j *journal, federated, fair share.Policy, returnLease func()) {
 		federated, fair = fixed("p", 20, 5000), fixed("p", 20, 5000)
 		federated.Leasing.ByNodes, federated.FleetLeases, federated.MaxKeys, fair.Kind = true, true, 1, policy.FairShare
 		j = newJournal(t, DefaultSettings(), federated)
@@ -462,7 +462,7 @@ func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
 		j, federated, fair, returnLease := start(t)
 		returnLease()
 		if n := admitted(j, fair, 40); n != 20 {
-			t.Errorf("the fair policy admitted %d requests, want 20", n)
+			t.Errorf("the fair share admitted %d requests, want 20", n)
 		}
 		put(j, federated)
 		if n := admitted(j, federated, 40); n > 8 {
@@ -474,7 +474,7 @@ func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
 		admitted(j, fair, 20)
 		j.apply(&AdjustKey{Policy: "p", Key: "k", Kind: Reset, NoWait: true})
 		if n := admitted(j, fair, 40); n != 20 {
-			t.Errorf("the fair policy admitted %d requests after the reset, want 20", n)
+			t.Errorf("the fair share admitted %d requests after the reset, want 20", n)
 		}
 	})
 }

@@ -81,7 +81,7 @@ type PolicyStatus struct {
 	policy.Policy
 	Counters Counters
 	Guard    GuardStatus // zero unless the policy is Guarded
-	// HeldBack is the number of credits that a Fair policy holds back for tenants that are expected
+	// HeldBack is the number of credits that a fair share holds back for tenants that are expected
 	// later in the window. It is 0 if Inherited is true.
 	HeldBack escrow.Credits
 	// SketchBytes is the memory that the policy's sketch takes. Policies with the same pool share one

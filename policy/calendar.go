@@ -125,12 +125,22 @@ func (w *writer) cadence(c escrow.Cadence) {
 		return
 	}
 	w.word("period", c.Kind.String(), "")
-	w.wordIf(c.Zone != "", "timezone", strconv.Quote(c.Zone.Name()))
-	w.wordIf(c.OffsetMinutes != 0, "timezone", formatOffset(c.OffsetMinutes))
+	w.word("timezone", zoneText(c), "")
 	if c.Kind == escrow.CalendarWeek {
 		w.word("weekStartsOn", weekdays[c.WeekStart], weekdays[monday])
 	}
 	w.flag("billingDays", c.BillingDays)
+}
+
+// zoneText returns the value of the key timezone for c, or "" if c has the default.
+func zoneText(c escrow.Cadence) string {
+	switch {
+	case c.Zone != "":
+		return strconv.Quote(c.Zone.Name())
+	case c.OffsetMinutes != 0:
+		return formatOffset(c.OffsetMinutes)
+	}
+	return ""
 }
 
 // These notes explain the changes of a cadence that do not restart the windows.

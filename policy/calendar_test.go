@@ -72,3 +72,18 @@ func TestPlanExplainsNewZone(t *testing.T) {
 		}
 	}
 }
+
+// A window that silently began its days in UTC would surprise whoever has given the policy a time zone.
+func TestWindowOfAPolicyWithAZoneNeedsItsOwn(t *testing.T) {
+	const file = "policies: {p: {limit: 9, period: month, timezone: Asia/Tokyo, windows: {w: {limit: 3, period: day%s}}}}"
+	const advice = `timezone: "Asia/Tokyo"`
+	if _, err := Parse("", fmt.Appendf(nil, file, "")); err == nil || !strings.Contains(err.Error(), "write `"+advice+"`") {
+		t.Errorf("got %v, want the advice %s", err, advice)
+	}
+	for _, zone := range []string{advice, `timezone: "+00:00"`} {
+		policies := mustParse(t, fmt.Sprintf(file, ", "+zone))
+		if again := mustParse(t, string(Format(policies))); !equalPolicies(again, policies) {
+			t.Errorf("%s: the formatted file has other policies:\n%s", zone, Format(policies))
+		}
+	}
+}

@@ -4,16 +4,14 @@ import (
 	"fmt"
 	"net/netip"
 	"strings"
-
-	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // A pattern in CIDR notation matches the keys that are addresses in that network, or smaller networks.
 // Another pattern without a * is exactly one key. In any other pattern, * stands for any text, \* for an asterisk,
 // and \\ for a backslash. Any other backslash stands for itself.
 
-// maxPatternLen bounds the length of a pattern, in bytes.
-const maxPatternLen = 1024
+// MaxPatternLen bounds the length of a pattern, in bytes.
+const MaxPatternLen = 1024
 
 // splitPattern returns the literal texts before, between and after the wildcards of a pattern.
 func splitPattern(pattern string) [][]byte {
@@ -57,11 +55,8 @@ func exactPattern(key string) string {
 
 // checkPattern returns an error if name is neither a key nor a valid pattern.
 func checkPattern(name string) error {
-	if !isPrintable(name, maxPatternLen) || isReservedKey(name) {
-		return fmt.Errorf("a pattern has 1 to %d bytes of UTF-8 without control characters", maxPatternLen)
-	}
-	if pieces := splitPattern(name); len(pieces) > 1 && len(pieces[0]) > escrow.KeyPrefixLen {
-		return fmt.Errorf("a pattern has at most %d bytes before its *, because the rest of a long key is hashed", escrow.KeyPrefixLen)
+	if !isPrintable(name, MaxPatternLen) || isReservedKey(name) {
+		return fmt.Errorf("a pattern has 1 to %d bytes of UTF-8 without control characters", MaxPatternLen)
 	}
 	return nil
 }

@@ -84,12 +84,13 @@ func planByName(old, want map[string]Policy, prune bool) []Change {
 			changes = append(changes, Change{Kind: Unchanged, Name: name, Old: o, New: o, Notes: []string{noteKept}})
 		}
 	}
+	slices.SortFunc(changes, func(a, b Change) int { return strings.Compare(a.Name, b.Name) })
+	counts := listCounts(changes)
 	for i := range changes {
 		if c := &changes[i]; c.Kind == Add || c.Kind == Update {
-			c.Notes = append(c.Notes, minimumWarnings(&c.New)...)
+			c.Notes = slices.Concat(c.Notes, counts.notesOn(c), minimumWarnings(&c.New))
 		}
 	}
-	slices.SortFunc(changes, func(a, b Change) int { return strings.Compare(a.Name, b.Name) })
 	return changes
 }
 

@@ -205,3 +205,17 @@ func TestLeasingNote(t *testing.T) {
 		}
 	}
 }
+
+func TestPlanSaysWhoSharesACount(t *testing.T) {
+	for batch, want := range map[string]string{
+		"period: day, counter: team": "these policies share the count of each key: batch, team",
+		"period: day, counter: taem": `warning: shares its count with no policy, because no other has the counter "taem"`,
+		"period: 1d, counter: team":  `warning: shares its count with no policy, because no other has the counter "team"`,
+	} {
+		current := mustParse(t, "policies: {team: {limit: 20, period: day}}")
+		change := Plan(current, mustParse(t, "policies: {batch: {limit: 15, "+batch+"}}"), false)[0]
+		if !strings.Contains(change.String(), want) {
+			t.Errorf("%s: got\n%vwant the note %q", batch, change, want)
+		}
+	}
+}

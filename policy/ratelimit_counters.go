@@ -159,10 +159,7 @@ func (d Descriptor) keyPattern() string {
 		values[i] = cmp.Or(Escape(e.Value, ","), "*")
 	}
 	pattern := strings.Join(values, ",")
-	switch star := strings.IndexByte(pattern, '*'); {
-	case star < 0:
-		return escrow.KeyOf(pattern)
-	case star > escrow.KeyPrefixLen: // The rest of a long key is hashed.
+	if strings.IndexByte(pattern, '*') > escrow.KeyPrefixLen { // A longer prefix would keep long keys from being leased.
 		return strings.ToValidUTF8(pattern[:escrow.KeyPrefixLen], "") + "*"
 	}
 	return pattern

@@ -127,13 +127,17 @@ func (p *Policy) SmallestLimit() escrow.Credits {
 }
 
 // Requested is the size that a request asks for. It replaces the size of a pattern or of the policy,
-// but not that of a key record. At most one field is set.
+// but not that of a key record. At most one of Plan, Limit and IsMatched is set.
 type Requested struct {
 	// Plan is the name of one of the policy's plans.
 	Plan string
 	// Limit is the limit in an Envoy descriptor, in [0, escrow.MaxCredits]. It can exceed the policy's
 	// limit, so it must not come from any other client.
 	Limit int64
+	// IsMatched is true if a node has matched the whole key against the policy's patterns, because its shortened form
+	// is not enough; see SizeTable.NeedsWholeKey. Pattern is then the pattern that has won, or "" if none matches.
+	IsMatched bool
+	Pattern   string
 }
 
 // Sizes maps the names of plans, or patterns, to their sizes.
@@ -181,6 +185,8 @@ type SizeTable struct {
 	// ascending order.
 	networks      map[netip.Prefix]*NamedSize
 	prefixLengths []int
+	// deep holds those patterns with a wildcard that look at a part of a long key which its shortened form lacks.
+	deep map[string]*NamedSize
 }
 
 // A wildcard is a pattern with at least one * that is not escaped.
@@ -188,6 +194,7 @@ type wildcard struct {
 	NamedSize
 	inner   [][]byte // the texts between the stars
 	literal int      // the number of bytes in the texts around the stars
+	isDeep  bool     // see SizeTable.deep
 }
 
 // An affixIndex maps the prefixes or the suffixes of keys to values.
@@ -215,7 +222,7 @@ func (s Sizes) Table() *SizeTable {
 	if len(s) == 0 {
 		return nil
 	}
-	t := &SizeTable{exact: map[string]*NamedSize{}, networks: map[netip.Prefix]*NamedSize{}}
+	t := &SizeTable{exact: map[string]*NamedSize{}, networks: map[netip.Prefix]*NamedSize{}, deep: map[string]*NamedSize{}}
 	for name, size := range s.All() {
 		if network, ok := parseNetwork(name); ok {
 			t.networks[network], t.prefixLengths = &NamedSize{name, size}, append(t.prefixLengths, network.Bits())
@@ -226,12 +233,31 @@ func (s Sizes) Table() *SizeTable {
 			t.exact[escrow.KeyOf(string(pieces[0]))] = &NamedSize{name, size}
 			continue
 		}
+		isDeep := len(slices.Concat(pieces[1:last]...)) > 0 ||
+			len(pieces[0]) > escrow.KeyPrefixLen || len(pieces[last]) > escrow.KeySuffixLen
+		if isDeep {
+			t.deep[name] = &NamedSize{name, size}
+		}
 		list := t.wildcards.add(string(pieces[0])).add(string(pieces[last]))
-		*list = append(*list, wildcard{NamedSize{name, size}, pieces[1:last], len(slices.Concat(pieces...))})
+		*list = append(*list, wildcard{NamedSize{name, size}, pieces[1:last], len(slices.Concat(pieces...)), isDeep})
 	}
 	slices.Sort(t.prefixLengths)
 	t.prefixLengths = slices.Compact(t.prefixLengths)
 	return t
+}
+
+// NeedsWholeKey reports whether only MatchWhole can tell the pattern of key, which is a result of escrow.KeyOf. That is so if the
+// key is shortened, and a pattern has a text between two wildcards, or a longer prefix or suffix than escrow.KeyOf keeps.
+func (t *SizeTable) NeedsWholeKey(key []byte) bool {
+	return escrow.IsShortened(key) && t != nil && len(t.deep) > 0 && t.exact[string(key)] == nil
+}
+
+// Select returns the pattern of a request for key, which is a result of escrow.KeyOf, or nil. The caller must not modify it.
+func (t *SizeTable) Select(key []byte, requested Requested) *NamedSize {
+	if t != nil && requested.IsMatched && t.deep[requested.Pattern] != nil {
+		return t.deep[requested.Pattern]
+	}
+	return t.Match(key) // Of the other patterns, the same one wins for the shortened key as for the whole one.
 }
 
 // Named returns the plan with the given name, or nil. The caller must not modify it.
@@ -242,11 +268,22 @@ func (t *SizeTable) Named(name string) *NamedSize {
 	return t.exact[name]
 }
 
-// Match returns the pattern without a wildcard that equals key, or else the smallest network that contains the IP
+// MatchWhole returns the pattern without a wildcard that equals key, or else the smallest network that contains the IP
 // address key, or else the longest pattern with a wildcard that matches key, or else nil. A * matches any text, and
-// does not count towards the length. Of patterns that are equally long, the last in byte order wins.
-// key must be in the form that escrow.KeyOf returns. The caller must
-// not modify the result.
+// does not count towards the length. Of patterns that are equally long, the last in byte order wins. key is not
+// shortened. The caller must not modify the result.
+func (t *SizeTable) MatchWhole(key string) *NamedSize {
+	if t == nil {
+		return nil
+	}
+	if s := t.exact[escrow.KeyOf(key)]; s != nil {
+		return s
+	}
+	return t.matchInexactly([]byte(key), false)
+}
+
+// Match is like MatchWhole for a result of escrow.KeyOf. If NeedsWholeKey is true for key, Match ignores the patterns
+// that are the reason.
 func (t *SizeTable) Match(key []byte) *NamedSize {
 	if t == nil {
 		return nil
@@ -254,6 +291,11 @@ func (t *SizeTable) Match(key []byte) *NamedSize {
 	if s := t.exact[string(key)]; s != nil {
 		return s
 	}
+	return t.matchInexactly(key, escrow.IsShortened(key))
+}
+
+// matchInexactly returns the network or the pattern with a wildcard that wins for key, or nil.
+func (t *SizeTable) matchInexactly(key []byte, isShortened bool) *NamedSize {
 	if s := t.matchNetwork(key); s != nil {
 		return s
 	}
@@ -263,7 +305,7 @@ func (t *SizeTable) Match(key []byte) *NamedSize {
 			continue
 		}
 		if suffixes := t.wildcards.values[string(key[:n])]; suffixes != nil {
-			best = longestMatch(suffixes, key[n:], best)
+			best = longestMatch(suffixes, key[n:], isShortened, best)
 		}
 	}
 	if best == nil {
@@ -274,7 +316,7 @@ func (t *SizeTable) Match(key []byte) *NamedSize {
 
 // matchNetwork returns the smallest network that contains key, which is an IP address or a network, or nil.
 func (t *SizeTable) matchNetwork(key []byte) *NamedSize {
-	if len(t.networks) == 0 {
+	if len(t.networks) == 0 || escrow.IsShortened(key) {
 		return nil
 	}
 	subject, ok := parseAddressKey(string(key))
@@ -294,7 +336,7 @@ func (t *SizeTable) matchNetwork(key []byte) *NamedSize {
 
 // longestMatch returns the winner among best, which may be nil, and those patterns in suffixes that match
 // rest, which is a key without their common prefix.
-func longestMatch(suffixes *affixIndex[[]wildcard], rest []byte, best *wildcard) *wildcard {
+func longestMatch(suffixes *affixIndex[[]wildcard], rest []byte, isShortened bool, best *wildcard) *wildcard {
 	for _, n := range suffixes.lengths {
 		end := len(rest) - n
 		if end < 0 {
@@ -304,7 +346,7 @@ func longestMatch(suffixes *affixIndex[[]wildcard], rest []byte, best *wildcard)
 		for i := 0; list != nil && i < len(*list); i++ {
 			w := &(*list)[i]
 			wins := best == nil || w.literal > best.literal || w.literal == best.literal && w.Name > best.Name
-			if wins && containsInOrder(rest[:end], w.inner) {
+			if wins && !(w.isDeep && isShortened) && containsInOrder(rest[:end], w.inner) {
 				best = w
 			}
 		}

@@ -3,6 +3,7 @@ package replay
 import (
 	"slices"
 
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/replay/trafficlog"
 	"github.com/tkcoord/tkcoord/server/envoy/descriptor"
@@ -55,6 +56,6 @@ func (m *machine) decideMatches(req *trafficlog.Request) {
 
 // denyByRule records the verdict of a rule whose limit is 0. Such a rule has no policy but its domain.
 func (m *machine) denyByRule(req *trafficlog.Request, x *descriptor.Match, v verdict) {
-	part := partOutcome{policyKey{policy.DomainName(req.Domain), x.Key}, v, strategy.ReasonTooLarge.String()}
+	part := partOutcome{policyKey{policy.DomainName(req.Domain), escrow.KeyOf(x.Key)}, v, strategy.ReasonTooLarge.String()}
 	m.outcome.parts, m.outcome.verdict = append(m.outcome.parts, part), max(m.outcome.verdict, v)
 }

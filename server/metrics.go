@@ -336,7 +336,7 @@ func watchPolicies(meter metric.Meter, n *transport.Node) error {
 	excess := r.counter("tkcoord.policy.excess", "{credit}",
 		"Credits by which settled costs have exceeded their estimates. They are charged even beyond the limit.")
 	heldBack := r.gauge("tkcoord.policy.held_back", "{credit}",
-		"Credits of a fair policy that are held back for tenants that were active in recent windows and may return.")
+		"Credits of a fair share that are held back for tenants that were active in recent windows and may return.")
 	others := r.counter("tkcoord.policy.refused_for_others", "",
 		"Requests of tenants that were denied to protect the shares of other tenants, and not because the budget was exhausted.")
 	slots := r.gauge("tkcoord.guard.limit", "{slot}", "Concurrency limit, by policy.")

@@ -8,8 +8,6 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/server/servertest"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 )
 
 const calendarPolicies = `

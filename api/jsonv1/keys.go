@@ -4,6 +4,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -24,6 +25,7 @@ type KeyRecord struct {
 // A KeyStatus describes one key at one moment.
 type KeyStatus struct {
 	Subject
+	Shortened      bool        `json:"shortened,omitempty" doc:"True if key is the shortened form of a long key."`
 	Record         *KeyRecord  `json:"record,omitempty" doc:"Absent if the key has no record."`
 	Limit          int64       `json:"limit" doc:"The limit in force, without top-ups. It is 0 if unlimited is true."`
 	Unlimited      bool        `json:"unlimited" doc:"True if the key is never denied for its usage."`
@@ -83,7 +85,8 @@ type KeyAdjusted struct {
 // KeyStatusOf converts s, which must not be nil.
 func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 	out := KeyStatus{
-		Subject: Subject{Policy: s.Policy, Key: s.Key}, Limit: s.Limit, Unlimited: s.Unlimited, Burst: s.Burst, Weight: s.Weight,
+		Subject: Subject{Policy: s.Policy, Key: s.Key}, Shortened: escrow.IsShortened(s.Key),
+		Limit: s.Limit, Unlimited: s.Unlimited, Burst: s.Burst, Weight: s.Weight,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")), Plan: s.Plan, Pattern: s.Pattern,
 		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
 		Allowed: s.Allowed, Reason: strategy.Reason(s.Reason).String(), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,

@@ -2678,7 +2678,7 @@ type LimitSize struct {
 	// If it is absent, the keys have the policy's limit. A limit of 0 admits only what is topped up.
 	Limit *int64 `protobuf:"varint,2,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
 	Burst int64  `protobuf:"varint,3,opt,name=burst,proto3" json:"burst,omitempty"`
-	// The weight under a fair policy, in thousandths.
+	// The weight under a fair share, in thousandths.
 	Weight        uint32 `protobuf:"varint,4,opt,name=weight,proto3" json:"weight,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3639,7 +3639,9 @@ type GetOccupancyRequest struct {
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The maximum number of edges, and of tickets, to list. 0 means 100, and the upper bound is
 	// 10,000.
-	MaxResults    int32 `protobuf:"varint,3,opt,name=max_results,json=maxResults,proto3" json:"max_results,omitempty"`
+	MaxResults int32 `protobuf:"varint,3,opt,name=max_results,json=maxResults,proto3" json:"max_results,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,4,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3693,6 +3695,13 @@ func (x *GetOccupancyRequest) GetMaxResults() int32 {
 		return x.MaxResults
 	}
 	return 0
+}
+
+func (x *GetOccupancyRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
 }
 
 // GetOccupancyResponse describes one concurrency limit. Amounts are numbers of requests in flight.
@@ -4089,7 +4098,7 @@ func (x *GetSharesRequest) GetMaxResults() int32 {
 	return 0
 }
 
-// GetSharesResponse describes the current window of a fair policy. Amounts are in credits, and
+// GetSharesResponse describes the current window of a fair share. Amounts are in credits, and
 // times are Unix milliseconds on the cluster clock.
 type GetSharesResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -4203,7 +4212,7 @@ func (x *GetSharesResponse) GetShares() []*TenantShare {
 	return nil
 }
 
-// TenantShare describes one tenant of a fair policy in the current window. Amounts are in credits.
+// TenantShare describes one tenant of a fair share in the current window. Amounts are in credits.
 type TenantShare struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Tenant string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
@@ -7254,12 +7263,13 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\tStaleness\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x19\n" +
-	"\bclock_ms\x18\x03 \x01(\x03R\aclockMs\"`\n" +
+	"\bclock_ms\x18\x03 \x01(\x03R\aclockMs\"~\n" +
 	"\x13GetOccupancyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1f\n" +
 	"\vmax_results\x18\x03 \x01(\x05R\n" +
-	"maxResults\"\xa9\x03\n" +
+	"maxResults\x12\x1c\n" +
+	"\tshortened\x18\x04 \x01(\bR\tshortened\"\xa9\x03\n" +
 	"\x14GetOccupancyResponse\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\x03R\x05limit\x12,\n" +
 	"\x05terms\x18\x02 \x01(\v2\x16.tkcoord.v1.ShareTermsR\x05terms\x12\x17\n" +

@@ -262,7 +262,9 @@ type ChargePart struct {
 	// budget, that holds for every part but an estimate.
 	Crossing bool `protobuf:"varint,9,opt,name=crossing,proto3" json:"crossing,omitempty"`
 	// True if the part is decided as if its policy were in shadow mode.
-	Shadow        bool `protobuf:"varint,10,opt,name=shadow,proto3" json:"shadow,omitempty"`
+	Shadow bool `protobuf:"varint,10,opt,name=shadow,proto3" json:"shadow,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,11,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -363,6 +365,13 @@ func (x *ChargePart) GetCrossing() bool {
 func (x *ChargePart) GetShadow() bool {
 	if x != nil {
 		return x.Shadow
+	}
+	return false
+}
+
+func (x *ChargePart) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
 	}
 	return false
 }
@@ -726,7 +735,7 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\vreservation\x18\x05 \x01(\v2\x1c.tkcoord.v1.ReservationTermsR\vreservation\x12'\n" +
 	"\x0fidempotency_key\x18\x06 \x01(\tR\x0eidempotencyKey\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\a \x01(\tR\tclusterId\"\x8d\x02\n" +
+	"cluster_id\x18\a \x01(\tR\tclusterId\"\xab\x02\n" +
 	"\n" +
 	"ChargePart\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
@@ -740,7 +749,8 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\bestimate\x18\b \x01(\bR\bestimate\x12\x1a\n" +
 	"\bcrossing\x18\t \x01(\bR\bcrossing\x12\x16\n" +
 	"\x06shadow\x18\n" +
-	" \x01(\bR\x06shadow\")\n" +
+	" \x01(\bR\x06shadow\x12\x1c\n" +
+	"\tshortened\x18\v \x01(\bR\tshortened\")\n" +
 	"\x10ReservationTerms\x12\x15\n" +
 	"\x06ttl_ms\x18\x01 \x01(\x03R\x05ttlMs\"\xb5\x02\n" +
 	"\x0eChargeResponse\x124\n" +

@@ -130,7 +130,9 @@ type AcquireRequest struct {
 	EdgeId string `protobuf:"bytes,10,opt,name=edge_id,json=edgeId,proto3" json:"edge_id,omitempty"`
 	// A sequence number that the response echoes. Start at a random number for each ticket, because
 	// nothing else distinguishes its responses from those for other tickets.
-	Seq           uint64 `protobuf:"varint,11,opt,name=seq,proto3" json:"seq,omitempty"`
+	Seq uint64 `protobuf:"varint,11,opt,name=seq,proto3" json:"seq,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,12,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -240,6 +242,13 @@ func (x *AcquireRequest) GetSeq() uint64 {
 		return x.Seq
 	}
 	return 0
+}
+
+func (x *AcquireRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
 }
 
 type AcquireResponse struct {
@@ -615,8 +624,8 @@ func (x *ExchangeRequest) GetShadowVersion() uint64 {
 type ConcurrencyReport struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// A key of more than 80 bytes is shortened with a hash, and pushes name it in that form. It must
-	// be empty unless the policy has a limit for each key (perKey).
+	// The key as the cluster stores it, so the sender must shorten a long key. It must be empty unless
+	// the policy has a limit for each key (perKey).
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The latest Share.generation that the edge had applied before it read in_use, or 0 if there is
 	// none.
@@ -1227,7 +1236,7 @@ func (x *Traffic) GetShadowedByReason() []int64 {
 type LeaseRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Policy string                 `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// A key of more than 80 bytes is shortened with a hash. It may be empty.
+	// The key as the cluster stores it, so the sender must shorten a long key. It may be empty.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The start of the window to which the totals belong, from an earlier response. If the edge knows
 	// no window, this field and all totals are 0. If the window has ended, used and returned are not
@@ -1617,7 +1626,7 @@ type LeaseResponse struct {
 	// Set if the policy prescribes how edges size their batches. Otherwise each edge decides how many
 	// credits to request.
 	Batch *Batch `protobuf:"bytes,13,opt,name=batch,proto3" json:"batch,omitempty"`
-	// For a tenant of a fair policy, its share by weight, or the credits that it already has if those
+	// For a tenant of a fair share, its share by weight, or the credits that it already has if those
 	// are more. It is the limit to show to the tenant. It is 0 for other policies.
 	TenantShare int64 `protobuf:"varint,14,opt,name=tenant_share,json=tenantShare,proto3" json:"tenant_share,omitempty"`
 	// The part of tenant_share that can still be granted.
@@ -2330,7 +2339,7 @@ var File_tkcoord_v1_edge_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\n" +
 	"\x15tkcoord/v1/edge.proto\x12\n" +
-	"tkcoord.v1\x1a\x17tkcoord/v1/decide.proto\"\x84\x02\n" +
+	"tkcoord.v1\x1a\x17tkcoord/v1/decide.proto\"\xa2\x02\n" +
 	"\x0eAcquireRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
@@ -2344,7 +2353,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"cluster_id\x18\t \x01(\tR\tclusterId\x12\x17\n" +
 	"\aedge_id\x18\n" +
 	" \x01(\tR\x06edgeId\x12\x10\n" +
-	"\x03seq\x18\v \x01(\x04R\x03seq\"\x8c\x02\n" +
+	"\x03seq\x18\v \x01(\x04R\x03seq\x12\x1c\n" +
+	"\tshortened\x18\f \x01(\bR\tshortened\"\x8c\x02\n" +
 	"\x0fAcquireResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\x04R\x05token\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x03R\x05ttlMs\x12\x1b\n" +

@@ -287,7 +287,9 @@ type KeyChange struct {
 	// record.expires_at_ms.
 	ExpiresInMs int64 `protobuf:"varint,5,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
 	// True to remove the record. It excludes all other fields but key.
-	Unset         bool `protobuf:"varint,6,opt,name=unset,proto3" json:"unset,omitempty"`
+	Unset bool `protobuf:"varint,6,opt,name=unset,proto3" json:"unset,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,7,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -360,6 +362,13 @@ func (x *KeyChange) GetExpiresInMs() int64 {
 func (x *KeyChange) GetUnset() bool {
 	if x != nil {
 		return x.Unset
+	}
+	return false
+}
+
+func (x *KeyChange) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
 	}
 	return false
 }
@@ -754,7 +763,9 @@ type GetKeyRequest struct {
 	// The key, such as a customer's ID.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// The plan that the key's requests name, if they name one.
-	Plan          string `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
+	Plan string `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,4,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -808,6 +819,13 @@ func (x *GetKeyRequest) GetPlan() string {
 		return x.Plan
 	}
 	return ""
+}
+
+func (x *GetKeyRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
 }
 
 type GetKeyResponse struct {
@@ -1135,8 +1153,10 @@ type TopUpKeyRequest struct {
 	Plan string `protobuf:"bytes,4,opt,name=plan,proto3" json:"plan,omitempty"`
 	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TopUpKeyRequest) Reset() {
@@ -1204,6 +1224,13 @@ func (x *TopUpKeyRequest) GetIdempotencyKey() string {
 	return ""
 }
 
+func (x *TopUpKeyRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
+}
+
 type ResetKeyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
@@ -1216,7 +1243,9 @@ type ResetKeyRequest struct {
 	IdempotencyKey string `protobuf:"bytes,4,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// True asks for an audit record even though the caller is an application, which means that it has
 	// the role client or edge, or is not authenticated. Other callers always get a record.
-	Audit         bool `protobuf:"varint,5,opt,name=audit,proto3" json:"audit,omitempty"`
+	Audit bool `protobuf:"varint,5,opt,name=audit,proto3" json:"audit,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1286,6 +1315,13 @@ func (x *ResetKeyRequest) GetAudit() bool {
 	return false
 }
 
+func (x *ResetKeyRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
+}
+
 type RefundKeyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
@@ -1299,7 +1335,9 @@ type RefundKeyRequest struct {
 	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// As in ResetKeyRequest.
-	Audit         bool `protobuf:"varint,6,opt,name=audit,proto3" json:"audit,omitempty"`
+	Audit bool `protobuf:"varint,6,opt,name=audit,proto3" json:"audit,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,7,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1372,6 +1410,13 @@ func (x *RefundKeyRequest) GetIdempotencyKey() string {
 func (x *RefundKeyRequest) GetAudit() bool {
 	if x != nil {
 		return x.Audit
+	}
+	return false
+}
+
+func (x *RefundKeyRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
 	}
 	return false
 }
@@ -1560,7 +1605,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06_limitB\b\n" +
 	"\x06_burstB\t\n" +
 	"\a_weightB\x0e\n" +
-	"\f_billing_day\"\xe5\x01\n" +
+	"\f_billing_day\"\x83\x02\n" +
 	"\tKeyChange\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12-\n" +
 	"\x06record\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyRecordR\x06record\x12;\n" +
@@ -1569,7 +1614,8 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\fblock_for_ms\x18\x04 \x01(\x03R\n" +
 	"blockForMs\x12\"\n" +
 	"\rexpires_in_ms\x18\x05 \x01(\x03R\vexpiresInMs\x12\x14\n" +
-	"\x05unset\x18\x06 \x01(\bR\x05unset\"\xb5\a\n" +
+	"\x05unset\x18\x06 \x01(\bR\x05unset\x12\x1c\n" +
+	"\tshortened\x18\a \x01(\bR\tshortened\"\xb5\a\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -1608,11 +1654,12 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\bR\x06region\x12\x12\n" +
 	"\x04used\x18\x03 \x01(\x03R\x04used\x12\x16\n" +
-	"\x06leased\x18\x04 \x01(\x03R\x06leased\"M\n" +
+	"\x06leased\x18\x04 \x01(\x03R\x06leased\"k\n" +
 	"\rGetKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
-	"\x04plan\x18\x03 \x01(\tR\x04plan\"?\n" +
+	"\x04plan\x18\x03 \x01(\tR\x04plan\x12\x1c\n" +
+	"\tshortened\x18\x04 \x01(\bR\tshortened\"?\n" +
 	"\x0eGetKeyResponse\x12-\n" +
 	"\x06status\x18\x01 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"\xd4\x01\n" +
 	"\x0fListKeysRequest\x12\x16\n" +
@@ -1634,26 +1681,29 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"Z\n" +
 	"\x0fSetKeysResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x03R\achanged\x12-\n" +
-	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"\x90\x01\n" +
+	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"\xae\x01\n" +
 	"\x0fTopUpKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
 	"\x06amount\x18\x03 \x01(\x03R\x06amount\x12\x12\n" +
 	"\x04plan\x18\x04 \x01(\tR\x04plan\x12'\n" +
-	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\"\x8e\x01\n" +
+	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
+	"\tshortened\x18\x06 \x01(\bR\tshortened\"\xac\x01\n" +
 	"\x0fResetKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
 	"\x04plan\x18\x03 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x04 \x01(\tR\x0eidempotencyKey\x12\x14\n" +
-	"\x05audit\x18\x05 \x01(\bR\x05audit\"\xa7\x01\n" +
+	"\x05audit\x18\x05 \x01(\bR\x05audit\x12\x1c\n" +
+	"\tshortened\x18\x06 \x01(\bR\tshortened\"\xc5\x01\n" +
 	"\x10RefundKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
 	"\x06amount\x18\x03 \x01(\x03R\x06amount\x12\x12\n" +
 	"\x04plan\x18\x04 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x14\n" +
-	"\x05audit\x18\x06 \x01(\bR\x05audit\"Y\n" +
+	"\x05audit\x18\x06 \x01(\bR\x05audit\x12\x1c\n" +
+	"\tshortened\x18\a \x01(\bR\tshortened\"Y\n" +
 	"\x10TopUpKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"Y\n" +

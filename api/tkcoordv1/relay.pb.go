@@ -435,7 +435,10 @@ type PartLimits struct {
 	// The limit in an Envoy's descriptor or rule, which replaces that of the policy.
 	Requested int64 `protobuf:"varint,1,opt,name=requested,proto3" json:"requested,omitempty"`
 	// The value of throttlekit.v1.Part.limit, which only lowers the limit.
-	Lowered       int64 `protobuf:"varint,2,opt,name=lowered,proto3" json:"lowered,omitempty"`
+	Lowered int64 `protobuf:"varint,2,opt,name=lowered,proto3" json:"lowered,omitempty"`
+	// If it is present, the sender has matched the part's whole key against the policy's patterns. It is
+	// the pattern that has won, or empty if none matches.
+	Pattern       *string `protobuf:"bytes,3,opt,name=pattern,proto3,oneof" json:"pattern,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -482,6 +485,13 @@ func (x *PartLimits) GetLowered() int64 {
 		return x.Lowered
 	}
 	return 0
+}
+
+func (x *PartLimits) GetPattern() string {
+	if x != nil && x.Pattern != nil {
+		return *x.Pattern
+	}
+	return ""
 }
 
 type RunResponse struct {
@@ -806,11 +816,14 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x06limits\x18\x12 \x03(\v2\x16.tkcoord.v1.PartLimitsR\x06limits\x12!\n" +
 	"\ffrom_minimum\x18\x13 \x01(\bR\vfromMinimum\x12+\n" +
 	"\x11reservation_owner\x18\x15 \x01(\fR\x10reservationOwner\x12\x17\n" +
-	"\adry_run\x18\x16 \x01(\bR\x06dryRun\"D\n" +
+	"\adry_run\x18\x16 \x01(\bR\x06dryRun\"o\n" +
 	"\n" +
 	"PartLimits\x12\x1c\n" +
 	"\trequested\x18\x01 \x01(\x03R\trequested\x12\x18\n" +
-	"\alowered\x18\x02 \x01(\x03R\alowered\"J\n" +
+	"\alowered\x18\x02 \x01(\x03R\alowered\x12\x1d\n" +
+	"\apattern\x18\x03 \x01(\tH\x00R\apattern\x88\x01\x01B\n" +
+	"\n" +
+	"\b_pattern\"J\n" +
 	"\vRunResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12+\n" +
 	"\areplies\x18\x03 \x03(\v2\x11.tkcoord.v1.ReplyR\areplies\"\xc3\x01\n" +
@@ -884,6 +897,7 @@ func file_tkcoord_v1_relay_proto_init() {
 	}
 	file_tkcoord_v1_admin_proto_init()
 	file_tkcoord_v1_decide_proto_init()
+	file_tkcoord_v1_relay_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -42,7 +42,7 @@ func GetSharesResponse(v *fsm.View, req *tkcoordv1.GetSharesRequest) (*tkcoordv1
 
 // GetOccupancyResponse builds the response to Admin.GetOccupancy from a view of the state machine.
 func GetOccupancyResponse(v *fsm.View, req *tkcoordv1.GetOccupancyRequest) (*tkcoordv1.GetOccupancyResponse, error) {
-	o, err := v.OccupancyOf(req.Policy, escrow.KeyOf(req.Key))
+	o, err := v.OccupancyOf(req.Policy, escrow.StoredKey(req.Key, req.Shortened))
 	if err != nil {
 		return nil, err
 	}

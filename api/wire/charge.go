@@ -56,9 +56,12 @@ func ChargeFromProto(req *tkcoordv1.ChargeRequest) (fsm.Charge, error) {
 			name, plan = p.GetPolicy(), p.GetPlan()
 		}
 		c.Parts[i] = fsm.Part{
-			Policy: name, Key: escrow.KeyOf(p.GetKey()), Cost: p.GetCost(), Requested: policy.Requested{Plan: plan},
+			Policy: name, Key: p.GetKey(), Cost: p.GetCost(), Requested: policy.Requested{Plan: plan},
 			Alternative: p.GetAlternative(), Incurred: p.GetIncurred(), Estimate: p.GetEstimate(), Crossing: p.GetCrossing(),
 			Shadow: p.GetShadow(),
+		}
+		if !p.GetShortened() {
+			c.Parts[i].ShortenKey()
 		}
 	}
 	return c, nil
@@ -77,7 +80,7 @@ func ChargeToProto(c *fsm.Charge) *tkcoordv1.ChargeRequest {
 	slab := make([]tkcoordv1.ChargePart, len(c.Parts)) // One allocation serves all messages.
 	for i := range c.Parts {
 		p, w := &c.Parts[i], &slab[i]
-		w.Key, w.Cost = p.Key, p.Cost
+		w.Key, w.Shortened, w.Cost = p.Key, escrow.IsShortened(p.Key), p.Cost
 		w.Alternative, w.Incurred, w.Estimate, w.Crossing, w.Shadow = p.Alternative, p.Incurred, p.Estimate, p.Crossing, p.Shadow
 		w.SamePolicy = i > 0 && p.Policy == c.Parts[i-1].Policy && p.Requested.Plan == c.Parts[i-1].Requested.Plan
 		if !w.SamePolicy {
@@ -90,12 +93,15 @@ func ChargeToProto(c *fsm.Charge) *tkcoordv1.ChargeRequest {
 
 // LimitsToProto returns the value of Call.limits for the parts of a charge.
 func LimitsToProto(parts []fsm.Part) []*tkcoordv1.PartLimits {
-	if !slices.ContainsFunc(parts, func(p fsm.Part) bool { return p.Limit != 0 || p.Requested.Limit != 0 }) {
+	if !slices.ContainsFunc(parts, func(p fsm.Part) bool { return p.Limit != 0 || p.Requested.Limit != 0 || p.Requested.IsMatched }) {
 		return nil
 	}
 	limits := make([]*tkcoordv1.PartLimits, len(parts))
 	for i := range parts {
 		limits[i] = &tkcoordv1.PartLimits{Requested: parts[i].Requested.Limit, Lowered: parts[i].Limit}
+		if parts[i].Requested.IsMatched {
+			limits[i].Pattern = new(parts[i].Requested.Pattern)
+		}
 	}
 	return limits
 }
@@ -104,6 +110,7 @@ func LimitsToProto(parts []fsm.Part) []*tkcoordv1.PartLimits {
 func SetLimits(parts []fsm.Part, limits []*tkcoordv1.PartLimits) {
 	for i := range min(len(parts), len(limits)) {
 		parts[i].Requested.Limit, parts[i].Limit = limits[i].GetRequested(), limits[i].GetLowered()
+		parts[i].Requested.IsMatched, parts[i].Requested.Pattern = limits[i] != nil && limits[i].Pattern != nil, limits[i].GetPattern()
 	}
 }
 

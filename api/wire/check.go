@@ -4,7 +4,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -23,7 +22,9 @@ func isStack(req *throttlekitv1.CheckRequest) bool { return len(req.Also) > 0 ||
 
 // contractPart returns a part of a request of throttlekit.v1, with a long key shortened.
 func contractPart(name, key string, cost int64, plan string) fsm.Part {
-	return fsm.Part{Policy: name, Key: escrow.KeyOf(key), Cost: Cost(cost), Requested: policy.Requested{Plan: plan}}
+	part := fsm.Part{Policy: name, Key: key, Cost: Cost(cost), Requested: policy.Requested{Plan: plan}}
+	part.ShortenKey()
+	return part
 }
 
 // CheckCommand converts a request of RateLimiter.Check. Like the results of the next three

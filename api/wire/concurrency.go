@@ -5,7 +5,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -21,7 +20,7 @@ func validConcurrencyReports(reports []*tkcoordv1.ConcurrencyReport) (valid []fs
 }
 
 func concurrencyReportFromProto(u *tkcoordv1.ConcurrencyReport) fsm.ConcurrencyReport {
-	return fsm.ConcurrencyReport{Policy: u.GetPolicy(), Key: escrow.KeyOf(u.GetKey()), RTT: clock.Millis(u.GetRttMs()),
+	return fsm.ConcurrencyReport{Policy: u.GetPolicy(), Key: u.GetKey(), RTT: clock.Millis(u.GetRttMs()),
 		Dropped: u.GetDropped(),
 		Report: share.Report{
 			Applied: share.Generation(u.GetApplied()), InUse: u.GetInUse(), Want: u.GetWant(), Waiting: u.GetWaiting(),

@@ -42,7 +42,7 @@ func ExchangeCommand(req *tkcoordv1.ExchangeRequest, c Cluster) (*fsm.Exchange, 
 
 func leaseRequestFromProto(a *tkcoordv1.LeaseRequest) fsm.LeaseRequest {
 	return fsm.LeaseRequest{
-		Policy: a.GetPolicy(), Key: escrow.KeyOf(a.GetKey()), Window: clock.Millis(a.GetWindowStartMs()),
+		Policy: a.GetPolicy(), Key: a.GetKey(), Window: clock.Millis(a.GetWindowStartMs()),
 		Used: escrow.Credits(a.GetUsed()), Returned: escrow.Credits(a.GetReturned()),
 		Need: escrow.Credits(a.GetNeed()), Want: escrow.Credits(a.GetWant()),
 		Leave: a.GetLeave(), Irrevocable: a.GetIrrevocable(),

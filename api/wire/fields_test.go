@@ -38,6 +38,8 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 func TestChargeSurvivesForwarding(t *testing.T) {
 	newPart := func() *fsm.Part { return new(fsm.Part) }
 	fields.CheckConversion(t, newPart, func(p *fsm.Part) any {
+		p.Requested.IsMatched = p.Requested.IsMatched || p.Requested.Pattern != "" // A valid part has a pattern only then.
+		p.WholeKey = ""
 		c := fsm.Charge{Parts: []fsm.Part{{Policy: p.Policy, Requested: policy.Requested{Plan: "other"}}, *p, *p}}
 		got, err := ChargeFromProto(ChargeToProto(&c))
 		SetLimits(got.Parts, LimitsToProto(c.Parts))
@@ -45,7 +47,7 @@ func TestChargeSurvivesForwarding(t *testing.T) {
 			t.Errorf("got %+v, %v, want %+v", got.Parts, err, c.Parts)
 		}
 		return got.Parts
-	}, nil)
+	}, map[string]string{"WholeKey": "the node that has received the request replaces it by Requested.Pattern"})
 	for _, c := range []fsm.Charge{
 		{Mode: fsm.ModeEach, Operation: policy.Check, MaxDelay: 5},
 		{Mode: fsm.ModeTest, Operation: policy.Peek},

@@ -17,7 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// SetKeysCommand converts a request whose keys have been shortened with escrow.KeyOf. It rejects the
+// SetKeysCommand converts a request, and shortens its long keys. It rejects the
 // values that the command cannot represent, such as a limit of 0. The command validates the others.
 func SetKeysCommand(req *tkcoordv1.SetKeysRequest) (*fsm.SetKeys, error) {
 	if len(req.Changes) > fsm.MaxKeyChanges {
@@ -25,7 +25,7 @@ func SetKeysCommand(req *tkcoordv1.SetKeysRequest) (*fsm.SetKeys, error) {
 	}
 	cmd := &fsm.SetKeys{Policy: req.Policy, Changes: make([]fsm.KeyChange, len(req.Changes))}
 	for i, w := range req.Changes {
-		cmd.Changes[i].Key = w.GetKey()
+		cmd.Changes[i].Key = escrow.StoredKey(w.GetKey(), w.GetShortened())
 		if err := readKeyChange(w, &cmd.Changes[i]); err != nil {
 			return nil, cmd.ErrorAt(i, err)
 		}

@@ -16,7 +16,7 @@ func AcquireCommand(req *tkcoordv1.AcquireRequest, c Cluster) (fsm.Acquire, erro
 		return fsm.Acquire{}, err
 	}
 	cmd := fsm.Acquire{
-		Policy: req.Policy, Key: escrow.KeyOf(req.Key), Ticket: id, N: req.N, Token: req.Token,
+		Policy: req.Policy, Key: escrow.StoredKey(req.Key, req.Shortened), Ticket: id, N: req.N, Token: req.Token,
 		TTL: clock.Millis(req.TtlMs), Wait: req.Wait, Holder: req.EdgeId,
 	}
 	return cmd, cmd.Validate()

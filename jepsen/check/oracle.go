@@ -21,7 +21,7 @@ type oracle struct {
 	policy      map[string]policy.Policy  // all that there were
 	changed     map[string]bool           // policies that were changed or deleted after their creation
 	slots       *slotOracle
-	tenantUsage map[string]tenantUsage // by Fair policy
+	tenantUsage map[string]tenantUsage // by fair share
 	hasGap      bool                   // part of the log is missing: slots are not known
 	maxLeaseTTL clock.Millis           // max_lease_ttl
 	regions     int                    // that have asked

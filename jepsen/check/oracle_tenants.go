@@ -6,14 +6,14 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A tenantUsage is the amount that checks took from the budget of a Fair policy in the window that
+// A tenantUsage is the amount that checks took from the budget of a fair share in the window that
 // ends at end. The credits that edges hold for tenants are counted in the oracle's windows instead.
 type tenantUsage struct {
 	end   clock.Millis
 	units escrow.Credits
 }
 
-// applyTenantCheck enters a check that tenants of a Fair policy made.
+// applyTenantCheck enters a check that tenants of a fair share made.
 func (b *oracle) applyTenantCheck(p *policy.Policy, c *loggedCheck, e *publicEffect, at Problem) {
 	for i := range c.Keys {
 		if e.result.Decisions[i].Overflow || !e.result.Decisions[i].Allowed {
@@ -31,7 +31,7 @@ func (b *oracle) applyTenantCheck(p *policy.Policy, c *loggedCheck, e *publicEff
 	}
 }
 
-// sharedOutstanding returns what is out of the budget of a Fair policy in the window that runs at now.
+// sharedOutstanding returns what is out of the budget of a fair share in the window that runs at now.
 func (b *oracle) sharedOutstanding(p *policy.Policy, now clock.Millis) (out escrow.Credits) {
 	end := p.Cadence.At(now).End
 	if t := b.tenantUsage[p.Name]; t.end == end {

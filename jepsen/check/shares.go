@@ -6,7 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// A sharedWindow is a window of a Fair policy, reconstructed from the responses to checks.
+// A sharedWindow is a window of a fair share, reconstructed from the responses to checks.
 type sharedWindow struct {
 	end      int64
 	admitted int64
@@ -91,7 +91,7 @@ func publicShares(x *Case, p *problems) {
 	}
 }
 
-// A sharedID names a window of a Fair policy by its end.
+// A sharedID names a window of a fair share by its end.
 type sharedID struct {
 	policy string
 	end    int64

@@ -214,11 +214,11 @@ func parseCost(text string) (int64, error) {
 	return int64(n), nil
 }
 
-// clusterKey returns a copy of the name under which the cluster would know a key from the SDK.
+// clusterKey returns a copy of the name under which the cluster would know a key from the SDK. The SDK's own
+// logs have such names already.
 func clusterKey(key string) string {
-	key = escrow.KeyOf(key)
 	if !utf8.ValidString(key) {
 		return escrow.KeyOf(strconv.Quote(key))
 	}
-	return strings.Clone(key)
+	return strings.Clone(escrow.StoredKey(key, escrow.LooksShortened(key)))
 }

@@ -3,8 +3,11 @@ package acceptance
 import (
 	"context"
 	"errors"
+	"fmt"
+	"maps"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -244,10 +247,86 @@ func TestLimitOfZero(t *testing.T) {
 				if policy == "gcra" { // Only fixed windows have top-ups.
 					continue
 				}
-				must(t, keys.Set(t.Context(), policy, place, edge.KeyRecord{}))
+				must(t, keys.Unset(t.Context(), policy, place))
 				must(t, keys.TopUp(t.Context(), policy, place, 205))
 				expect("after a top-up", 200)
 			}
+		}
+	})
+}
+
+// Patterns see the whole of a long key, through every API, at the root and in a region.
+func TestPatternsOfLongKeys(t *testing.T) {
+	padding := strings.Repeat("x", 100)
+	keys := map[string]string{
+		"*:free": padding + ":free", "*:free:*": padding + ":free:" + padding, padding + "*": padding + "y", "*" + padding: "y" + padding,
+		"*#*": "#" + padding, // Every shortened key has this character.
+	}
+	specs, patterns := map[string]string{}, slices.Sorted(maps.Keys(keys))
+	for i, pattern := range patterns {
+		sizes := fmt.Sprintf(", period: 1d, patterns: {%q: {limit: 2}}", pattern)
+		specs[fmt.Sprint("leased", i)] = "limit: 300, leasing: {batch: 10}" + sizes
+		specs[fmt.Sprint("gcra", i)] = "strategy: gcra, limit: 300" + sizes
+		specs[fmt.Sprint("windows", i)] = fmt.Sprintf(
+			"limit: 999, period: 1d, windows: {w: {limit: 300, period: 2d}}, patterns: {%q: {windows: {w: {limit: 2}}}}", pattern)
+	}
+	runOnCluster(t, policyFile(specs), func(t *testing.T, root *servertest.Cluster) {
+		operations := root.NewEdge().Keys()
+		for place, c := range map[string]*servertest.Cluster{"root": root, "region": root.NewRegion("eu")} {
+			var clients []client
+			for _, a := range allAPIs {
+				clients = append(clients, a.newClient(c, 0))
+			}
+			for policy := range specs {
+				key := keys[patterns[policy[len(policy)-1]-'0']]
+				// TryAllow asks for a lease, which must not have the policy's own limit.
+				limiter, admitted := c.NewEdge().Limiter(policy), 0
+				for range 10 {
+					if limiter.TryAllow(key, 1) {
+						admitted++
+					}
+					time.Sleep(100 * time.Millisecond)
+				}
+				if n, _ := drain(t, clients, policy, key); admitted+n != 2 {
+					t.Errorf("%s at the %s: %d requests of the matching key were admitted, want 2", specs[policy], place, admitted+n)
+				}
+				if s, err := operations.Get(t.Context(), policy, key); err != nil || s.Pattern == "" {
+					t.Errorf("%s: the key's status is %+v, %v", specs[policy], s, err)
+				}
+				must(t, operations.Reset(t.Context(), policy, key))
+				other := place + strings.Repeat("z", 200)
+				if n, _ := drain(t, clients, policy, other); n != 300 {
+					t.Errorf("%s at the %s: %d requests of another long key were admitted, want 300", specs[policy], place, n)
+				}
+			}
+		}
+	})
+}
+
+// An end user who picks the shortened form of another key as a name can neither use nor reset the other key's count.
+func TestShortenedFormIsAnotherKey(t *testing.T) {
+	runOnCluster(t, policyFile(map[string]string{"login": "limit: 5, period: 1d"}), func(t *testing.T, c *servertest.Cluster) {
+		var clients []client
+		for _, a := range allAPIs {
+			clients = append(clients, a.newClient(c, 0))
+		}
+		keys := c.NewEdge().Keys()
+		for _, victim := range []string{strings.Repeat("v", 81), strings.Repeat("v", 10_000)} {
+			expect := func(when, key string, want int) {
+				t.Helper()
+				time.Sleep(2 * time.Second) // Cached denials expire.
+				if admitted, _ := drain(t, clients, "login", key); admitted != want {
+					t.Errorf("%s: %d requests were admitted, want %d", when, admitted, want)
+				}
+			}
+			expect("the victim", victim, 5)
+			status, err := keys.Get(t.Context(), "login", victim)
+			must(t, err)
+			expect("the attacker", status.Key, 5)
+			must(t, keys.Reset(t.Context(), "login", status.Key))
+			expect("the victim after the attacker's reset", victim, 0)
+			must(t, keys.WithStoredNames().Reset(t.Context(), "login", status.Key))
+			expect("the victim after an operator's reset", victim, 5)
 		}
 	})
 }

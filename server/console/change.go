@@ -43,7 +43,7 @@ type change struct {
 }
 
 func (v *visit) parseChange() (change, *failure) {
-	c := change{Kind: v.param("kind"), Policy: v.param("policy"), Key: v.param("key"), Plan: v.param("plan")}
+	c := change{Kind: v.param("kind"), Policy: v.param("policy"), Key: v.storedKey(), Plan: v.param("plan")}
 	c.changeKind, c.Amount = changeKinds[c.Kind], int64(v.numberParam("amount", 63))
 	switch {
 	case c.method == "":
@@ -63,12 +63,13 @@ func (c change) URL() string {
 func (c change) request(idempotencyKey string) proto.Message {
 	switch c.Kind {
 	case "topup":
-		return &tkcoordv1.TopUpKeyRequest{Policy: c.Policy, Key: c.Key, Amount: c.Amount, IdempotencyKey: idempotencyKey}
+		return &tkcoordv1.TopUpKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, Amount: c.Amount, IdempotencyKey: idempotencyKey}
 	case "reset":
-		return &tkcoordv1.ResetKeyRequest{Policy: c.Policy, Key: c.Key, IdempotencyKey: idempotencyKey, Audit: true}
+		return &tkcoordv1.ResetKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, IdempotencyKey: idempotencyKey, Audit: true}
 	}
 	return &tkcoordv1.SetKeysRequest{Policy: c.Policy, IdempotencyKey: idempotencyKey, Changes: []*tkcoordv1.KeyChange{{
-		Key: c.Key, Record: &tkcoordv1.KeyRecord{Plan: c.Plan}, UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"plan"}},
+		Key: c.Key, Shortened: true,
+		Record: &tkcoordv1.KeyRecord{Plan: c.Plan}, UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"plan"}},
 	}}}
 }
 

@@ -12,6 +12,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -49,12 +50,16 @@ func visible(s string) string {
 }
 
 // link returns the URL of a page. pairs has the names and values of its parameters. Empty values are omitted.
+// The parameter "key" must be a stored key; see visit.storedKey.
 func link(page string, pairs ...any) string {
 	query := url.Values{}
 	for i := 0; i < len(pairs); i += 2 {
 		if value := fmt.Sprint(pairs[i+1]); value != "" {
 			query.Set(fmt.Sprint(pairs[i]), value)
 		}
+	}
+	if escrow.IsShortened(query.Get("key")) {
+		query.Set("shortened", "true")
 	}
 	return (&url.URL{Path: "/console/" + page, RawQuery: query.Encode()}).String()
 }

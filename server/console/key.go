@@ -5,6 +5,7 @@ import (
 	"net/url"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -30,13 +31,18 @@ type keyPage struct {
 type plan struct{ Name, Size string }
 
 func (v *visit) readKey(name, key string) (*tkcoordv1.KeyStatus, *failure) {
-	req := &tkcoordv1.GetKeyRequest{Policy: name, Key: key}
+	req := &tkcoordv1.GetKeyRequest{Policy: name, Key: key, Shortened: true}
 	res, f := callLeader[tkcoordv1.GetKeyResponse](v, tkcoordv1.Keys_GetKey_FullMethodName, req)
 	return res.GetStatus(), f
 }
 
+// storedKey returns the parameter "key" in the form that the cluster stores. Links have that form, and a search has a whole key.
+func (v *visit) storedKey() string {
+	return escrow.StoredKey(v.param("key"), v.param("shortened") != "")
+}
+
 func showKey(v *visit) {
-	name, key := v.param("policy"), v.param("key")
+	name, key := v.param("policy"), v.storedKey()
 	d, f := v.findPolicy(name)
 	if f != nil {
 		v.showFailure(f)

@@ -194,7 +194,7 @@ func (p *policyPage) addKeyLists() {
 }
 
 func (v *visit) readOccupancy(name, key string) *part[*tkcoordv1.GetOccupancyResponse] {
-	req := &tkcoordv1.GetOccupancyRequest{Policy: name, Key: key, MaxResults: maxRows}
+	req := &tkcoordv1.GetOccupancyRequest{Policy: name, Key: key, Shortened: true, MaxResults: maxRows}
 	return partOf(callLeader[tkcoordv1.GetOccupancyResponse](v, tkcoordv1.Admin_GetOccupancy_FullMethodName, req))
 }
 

@@ -40,6 +40,7 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 		if x.Err != nil {
 			continue
 		}
+		x.Parts = x.q.Parts // They have the patterns of long keys, which Cluster.ExecuteOnce needs.
 		if !x.q.beginsInOwnLog() || x.q.some(x.q.isIncurred) {
 			x.IsPending = true
 			continue

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
@@ -64,7 +65,26 @@ func (d *Decider) accept(r *Request) (*request, error) {
 		return nil, err
 	}
 	d.resolve(q)
-	return q, nil
+	if !slices.ContainsFunc(q.Parts, func(p fsm.Part) bool { return escrow.IsShortened(p.Key) }) {
+		return q, nil
+	}
+	if err := d.matchPatterns(q); err != nil {
+		return nil, err
+	}
+	return q, q.Validate() // The names of the patterns take room in the log entry.
+}
+
+// matchPatterns finds the patterns of the long keys of q, and forgets the whole keys; see fsm.Machine.MatchPattern.
+func (d *Decider) matchPatterns(q *request) (err error) {
+	q.Parts = slices.Clone(q.Parts) // They belong to the caller.
+	d.replica.Query(func(m *fsm.Machine) {
+		for i := 0; i < len(q.Parts) && err == nil; i++ {
+			p := &q.Parts[i]
+			err = m.MatchPattern(p.Policy, p.Key, p.WholeKey, &p.Requested)
+			p.WholeKey = ""
+		}
+	})
+	return err
 }
 
 // complete decides and records a request that has arrived at begin.

@@ -14,7 +14,7 @@ import (
 )
 
 // A Request is a charge together with its caller, and with what its front end permits. Its keys
-// must have been shortened with escrow.KeyOf, and its caller must have been authorized for all of
+// must have been shortened with fsm.Part.ShortenKey, and its caller must have been authorized for all of
 // its policies.
 type Request struct {
 	fsm.Charge
@@ -184,8 +184,8 @@ func (q *request) isInShadow(i int) bool {
 	return q.Parts[i].Shadow || q.policies[i].Policy != nil && q.policies[i].Shadow
 }
 
-// namesLimit reports whether the part names a plan or a limit. Only the log of the policy's owner
-// can decide such a part.
+// namesLimit reports whether the part names a plan, a limit or the pattern of a long key. Only the log of the
+// policy's owner can decide such a part.
 func (q *request) namesLimit(i int) bool {
 	return q.Parts[i].Limit != 0 || q.Parts[i].Requested != policy.Requested{}
 }

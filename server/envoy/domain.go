@@ -76,7 +76,7 @@ func (d *domain) newRule(r policy.Rule) rule {
 
 // reportedLimit returns the limit that a response reports with d, which is a decision for key.
 func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
-	if r.Counter == nil || r.Counter.Kind == policy.FairShare || d.Limit == 0 { // A fair policy's decisions have the tenant's share.
+	if r.Counter == nil || r.Counter.Kind == policy.FairShare || d.Limit == 0 { // A fair share's decisions have the tenant's share.
 		return r.limit
 	}
 	n, rate := d.Limit, &r.Counter.Rate

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"google.golang.org/protobuf/types/known/structpb"
 )
 
@@ -111,7 +112,7 @@ func describeRequest(fields valueMap, req *envoyv1.RateLimitRequest) {
 func describeDenial(fields valueMap, it *item) {
 	fields[reasonKey] = structpb.NewStringValue(it.Reason.String())
 	if it.rule.Policy != "" {
-		fields["policy"], fields["key"] = structpb.NewStringValue(it.rule.Policy), structpb.NewStringValue(it.Key)
+		fields["policy"], fields["key"] = structpb.NewStringValue(it.rule.Policy), structpb.NewStringValue(escrow.KeyOf(it.Key))
 	}
 	if !it.isDeniedForever() {
 		fields["retry_after_ms"] = structpb.NewNumberValue(float64(it.RetryAfter))

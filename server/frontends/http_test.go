@@ -115,6 +115,9 @@ func (c httpClient) charge(ctx context.Context, q request, idempotencyKey string
 		ID string `json:"id"`
 	}
 	err := c.call(ctx, path, body, idempotencyKey, &res)
+	if q.mode == incurred { // A debit has only one part, which the response does not list.
+		return fieldsOf(res.decision).without("parts"), err
+	}
 	return fieldsOf(res.decision).with(idField, res.ID), err
 }
 

@@ -274,7 +274,10 @@ func (r *reference) charge(t *trial, isIncurred bool) {
 		limit, _ := r.limitOf(t.subject, c.spec)
 		c.add(r.now(t.policy), limit, t.cost-t.estimate)
 		c.reserved += t.estimate
-		t.byLimit[i].Remaining, t.charged = c.remaining(r.now(t.policy), limit), append(t.charged, c)
+		t.charged = append(t.charged, c)
+		if t.byLimit[i].Reason != reasonBlocked { // A blocked key has nothing left.
+			t.byLimit[i].Remaining = c.remaining(r.now(t.policy), limit)
+		}
 		if t.byLimit[i].Reason == reasonLimit { // A retry must also wait for the debt.
 			t.byLimit[i].RetryAfterMs = c.test(r.now(t.policy), limit, t.needed).RetryAfterMs
 		}

@@ -13,6 +13,28 @@ import (
 // Policies and keys are in the query or the body, never in the path, because clients and proxies
 // rewrite paths that contain "/", "." or "..", and a key may be any string.
 
+// A KeyForm says in which form an operation on keys names its key.
+type KeyForm struct {
+	Shortened bool `json:"shortened,omitempty" doc:"True if key is the shortened form of a long key, as lists show it."`
+}
+
+// A KeyRequest names one key.
+type KeyRequest struct {
+	jsonv1.Subject
+	KeyForm
+}
+
+// A ResetKeyRequest names one key, and the plan of its requests.
+type ResetKeyRequest struct {
+	PlannedSubject
+	KeyForm
+}
+
+// change returns the change of the key to the given settings.
+func (r *KeyRequest) change(to KeySettings) KeyChange {
+	return KeyChange{Key: r.Key, KeyForm: r.KeyForm, KeySettings: to}
+}
+
 // KeySettings are the changes to the record of one key.
 type KeySettings struct {
 	jsonv1.KeyRecord
@@ -23,13 +45,13 @@ type KeySettings struct {
 
 // A SetKeyRequest changes the record of one key.
 type SetKeyRequest struct {
-	jsonv1.Subject
+	KeyRequest
 	KeySettings
 }
 
 // A BlockKeyRequest blocks one key.
 type BlockKeyRequest struct {
-	jsonv1.Subject
+	KeyRequest
 	ForMs int64   `json:"for_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Without it, the block lasts until it is lifted."`
 	Note  *string `json:"note,omitempty" doc:"Replaces the note of the key's record."`
 }
@@ -37,8 +59,9 @@ type BlockKeyRequest struct {
 // A KeyChange is one change of a batch.
 type KeyChange struct {
 	Key string `json:"key" example:"ann" doc:"The key, such as a customer's ID."`
+	KeyForm
 	KeySettings
-	Unset bool `json:"unset,omitempty" doc:"Remove the record. It excludes all other fields but key."`
+	Unset bool `json:"unset,omitempty" doc:"Remove the record. It excludes all other fields but key and shortened."`
 }
 
 // A KeyBatch changes the records of many keys.
@@ -51,13 +74,15 @@ type KeyBatch struct {
 // An AmountRequest changes the count of one key by an amount.
 type AmountRequest struct {
 	PlannedSubject
+	KeyForm
 	Amount int64 `json:"amount" minimum:"1" maximum:"9007199254740991" example:"3" doc:"The number of units."`
 }
 
 type getKeyInput struct {
-	Policy string `query:"policy" required:"true" minLength:"1" example:"api" doc:"The name of the policy."`
-	Key    string `query:"key" example:"ann" doc:"The key, such as a customer's ID."`
-	Plan   string `query:"plan" doc:"The plan, if the application sends one with the key's requests."`
+	Policy    string `query:"policy" required:"true" minLength:"1" example:"api" doc:"The name of the policy."`
+	Key       string `query:"key" example:"ann" doc:"The key, such as a customer's ID."`
+	Plan      string `query:"plan" doc:"The plan, if the application sends one with the key's requests."`
+	Shortened bool   `query:"shortened" doc:"True if key is the shortened form of a long key, as lists show it."`
 }
 
 // Resolve implements huma.Resolver. huma's own check for a required parameter would refuse the empty key.
@@ -101,21 +126,21 @@ func addKeys(api huma.API) {
 	}
 	register(api, post("set", set, "Set the limit, the plan or other fields of a key's record, and keep its count"),
 		func(ctx context.Context, in *change[SetKeyRequest]) (*response[jsonv1.KeysChanged], error) {
-			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: in.Body.KeySettings})
+			return setKey(ctx, in.Body.Policy, in.Body.change(in.Body.KeySettings))
 		})
 	register(api, post("unset", set, "Remove a key's record, and keep its count"),
-		func(ctx context.Context, in *change[jsonv1.Subject]) (*response[jsonv1.KeysChanged], error) {
-			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, Unset: true})
+		func(ctx context.Context, in *change[KeyRequest]) (*response[jsonv1.KeysChanged], error) {
+			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeyForm: in.Body.KeyForm, Unset: true})
 		})
 	register(api, post("block", set, "Deny all requests of a key"),
 		func(ctx context.Context, in *change[BlockKeyRequest]) (*response[jsonv1.KeysChanged], error) {
 			block := KeySettings{KeyRecord: jsonv1.KeyRecord{Blocked: new(true), Note: in.Body.Note}, BlockForMs: in.Body.ForMs}
-			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: block})
+			return setKey(ctx, in.Body.Policy, in.Body.change(block))
 		})
 	register(api, post("unblock", set, "Lift a key's block, also one that its policy has imposed"),
-		func(ctx context.Context, in *change[jsonv1.Subject]) (*response[jsonv1.KeysChanged], error) {
+		func(ctx context.Context, in *change[KeyRequest]) (*response[jsonv1.KeysChanged], error) {
 			unblock := KeySettings{KeyRecord: jsonv1.KeyRecord{Blocked: new(false)}}
-			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeySettings: unblock})
+			return setKey(ctx, in.Body.Policy, in.Body.change(unblock))
 		})
 	batch := post("batch", set, "Change the records of up to 1,000 keys, all of them or none")
 	batch.id, batch.largeBody = "set-keys", true
@@ -126,24 +151,28 @@ func addKeys(api huma.API) {
 	const reset, topUp = tkcoordv1.Keys_ResetKey_FullMethodName, tkcoordv1.Keys_TopUpKey_FullMethodName
 	const refund = tkcoordv1.Keys_RefundKey_FullMethodName
 	register(api, post("reset", reset, "Give a key its whole limit again"),
-		func(ctx context.Context, in *change[PlannedSubject]) (*response[jsonv1.KeyAdjusted], error) {
-			req := &tkcoordv1.ResetKeyRequest{Policy: in.Body.Policy, Key: in.Body.Key, Plan: in.Body.Plan}
+		func(ctx context.Context, in *change[ResetKeyRequest]) (*response[jsonv1.KeyAdjusted], error) {
+			req := &tkcoordv1.ResetKeyRequest{Policy: in.Body.Policy, Key: in.Body.Key, Shortened: in.Body.Shortened, Plan: in.Body.Plan}
 			return adjusted(call[tkcoordv1.ResetKeyResponse](ctx, reset, req))
 		})
 	register(api, post("topup", topUp, "Give a key more units in its current window"),
 		func(ctx context.Context, in *change[AmountRequest]) (*response[jsonv1.KeyAdjusted], error) {
-			req := &tkcoordv1.TopUpKeyRequest{Policy: in.Body.Policy, Key: in.Body.Key, Plan: in.Body.Plan, Amount: in.Body.Amount}
+			req := &tkcoordv1.TopUpKeyRequest{
+				Policy: in.Body.Policy, Key: in.Body.Key, Shortened: in.Body.Shortened, Plan: in.Body.Plan, Amount: in.Body.Amount,
+			}
 			return adjusted(call[tkcoordv1.TopUpKeyResponse](ctx, topUp, req))
 		})
 	register(api, post("refund", refund, "Give units back to a key, at most as many as it has used"),
 		func(ctx context.Context, in *change[AmountRequest]) (*response[jsonv1.KeyAdjusted], error) {
-			req := &tkcoordv1.RefundKeyRequest{Policy: in.Body.Policy, Key: in.Body.Key, Plan: in.Body.Plan, Amount: in.Body.Amount}
+			req := &tkcoordv1.RefundKeyRequest{
+				Policy: in.Body.Policy, Key: in.Body.Key, Shortened: in.Body.Shortened, Plan: in.Body.Plan, Amount: in.Body.Amount,
+			}
 			return adjusted(call[tkcoordv1.RefundKeyResponse](ctx, refund, req))
 		})
 }
 
 func getKey(ctx context.Context, in *getKeyInput) (*response[jsonv1.KeyStatus], error) {
-	req := &tkcoordv1.GetKeyRequest{Policy: in.Policy, Key: in.Key, Plan: in.Plan}
+	req := &tkcoordv1.GetKeyRequest{Policy: in.Policy, Key: in.Key, Shortened: in.Shortened, Plan: in.Plan}
 	res, err := call[tkcoordv1.GetKeyResponse](ctx, tkcoordv1.Keys_GetKey_FullMethodName, req)
 	if err != nil {
 		return nil, err
@@ -205,7 +234,7 @@ func (c KeyChange) toProto() *tkcoordv1.KeyChange {
 	if c.Replace {
 		mask = []string{"*"}
 	}
-	out := &tkcoordv1.KeyChange{Key: c.Key, BlockForMs: c.BlockForMs, ExpiresInMs: c.ExpiresInMs, Unset: c.Unset}
+	out := &tkcoordv1.KeyChange{Key: c.Key, Shortened: c.Shortened, BlockForMs: c.BlockForMs, ExpiresInMs: c.ExpiresInMs, Unset: c.Unset}
 	if len(mask) > 0 {
 		out.Record, out.UpdateMask = record, &fieldmaskpb.FieldMask{Paths: mask}
 	}

@@ -156,8 +156,9 @@ func permitOf(req *tkcoordv1.AcquireRequest, res *tkcoordv1.AcquireResponse) (Pe
 	if res.Token == 0 {
 		return Permit{Holder: res.Holder, Ahead: res.Ahead, Blocked: res.Blocked}, nil
 	}
+	key := escrow.StoredKey(req.Key, req.Shortened)
 	id, err := proto.Marshal(&tkcoordv1.AcquireRequest{
-		Policy: req.Policy, Key: escrow.KeyOf(req.Key), Ticket: req.Ticket, N: req.N, Token: res.Token, TtlMs: req.TtlMs,
+		Policy: req.Policy, Key: key, Shortened: escrow.IsShortened(key), Ticket: req.Ticket, N: req.N, Token: res.Token, TtlMs: req.TtlMs,
 	})
 	rates := clock.Rates{Drift: clock.PPM(res.DriftPpm), Slew: clock.PPM(res.SlewPpm)}
 	return Permit{

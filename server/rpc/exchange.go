@@ -39,11 +39,12 @@ func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 	for _, t := range traffic[:min(len(traffic), fsm.MaxLeaseRequests)] {
 		p := d.catalog.find(t.GetPolicy())
 		isInvalid := func(n int64) bool { return n < 0 || n > int64(escrow.MaxCredits) }
-		if p == nil || isInvalid(t.Admitted) || slices.ContainsFunc(slices.Concat(t.DeniedByReason, t.ShadowedByReason), isInvalid) {
+		if p == nil || len(t.Key) > escrow.MaxKeyLen || isInvalid(t.Admitted) ||
+			slices.ContainsFunc(slices.Concat(t.DeniedByReason, t.ShadowedByReason), isInvalid) {
 			continue
 		}
 		counts := monitor.Traffic{
-			Policy: p.Name, Strategy: string(p.ContractStrategy()), Key: escrow.KeyOf(t.Key), Admitted: t.Admitted, Limit: p.reportedLimit,
+			Policy: p.Name, Strategy: string(p.ContractStrategy()), Key: t.Key, Admitted: t.Admitted, Limit: p.reportedLimit,
 		}
 		copy(counts.Refused[:], t.DeniedByReason)
 		copy(counts.Shadowed[:], t.ShadowedByReason)

@@ -15,7 +15,6 @@ import (
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/wire"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -257,7 +256,8 @@ func (r *HTTPRequest) Charge(ctx context.Context, method string, req *decide.Req
 			if !utf8.ValidString(p.Policy) || !utf8.ValidString(p.Key) || !utf8.ValidString(p.Requested.Plan) {
 				return errInvalidUTF8
 			}
-			bytes, p.Key = bytes+len(p.Policy)+len(p.Key)+len(p.Requested.Plan), escrow.KeyOf(p.Key)
+			bytes += len(p.Policy) + len(p.Key) + len(p.Requested.Plan)
+			p.ShortenKey()
 		}
 		gated := r.server.gate.NewCall(ctx, callerIn(ctx).gateName(), priorityOf(method))
 		defer gated.Finish()

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -40,17 +41,11 @@ const (
 
 // GetKey describes a key, from the leader's state after a read barrier.
 func (k *Keys) GetKey(ctx context.Context, req *tkcoordv1.GetKeyRequest) (*tkcoordv1.GetKeyResponse, error) {
-	req.Key = escrow.KeyOf(req.Key)
 	return dispatchPublic[*tkcoordv1.GetKeyResponse](ctx, k.dispatcher, req)
 }
 
 // SetKeys changes the records of keys atomically.
 func (k *Keys) SetKeys(ctx context.Context, req *tkcoordv1.SetKeysRequest) (*tkcoordv1.SetKeysResponse, error) {
-	for _, c := range req.Changes {
-		if c != nil {
-			c.Key = escrow.KeyOf(c.Key)
-		}
-	}
 	if req.ValidateOnly {
 		return dispatchPublic[*tkcoordv1.SetKeysResponse](ctx, k.dispatcher, req)
 	}
@@ -63,20 +58,17 @@ func (k *Keys) SetKeys(ctx context.Context, req *tkcoordv1.SetKeysRequest) (*tkc
 
 // TopUpKey adds units to the current window of a key.
 func (k *Keys) TopUpKey(ctx context.Context, req *tkcoordv1.TopUpKeyRequest) (*tkcoordv1.TopUpKeyResponse, error) {
-	req.Key = escrow.KeyOf(req.Key)
-	change := Change{Action: changeKeyTopUp, Target: keyTarget(req.Policy, req.Key), After: fmt.Sprint("amount=", req.Amount)}
+	change := Change{Action: changeKeyTopUp, Target: targetOf(req), After: fmt.Sprint("amount=", req.Amount)}
 	return changeKeys[*tkcoordv1.TopUpKeyResponse](ctx, k, req, true, change)
 }
 
 // ResetKey gives a key its whole limit again.
 func (k *Keys) ResetKey(ctx context.Context, req *tkcoordv1.ResetKeyRequest) (*tkcoordv1.ResetKeyResponse, error) {
-	req.Key = escrow.KeyOf(req.Key)
 	return changeKeys[*tkcoordv1.ResetKeyResponse](ctx, k, req, req.Audit || !isApplication(ctx), describeReset(req))
 }
 
 // RefundKey gives used units back to a key.
 func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (*tkcoordv1.RefundKeyResponse, error) {
-	req.Key = escrow.KeyOf(req.Key)
 	return changeKeys[*tkcoordv1.RefundKeyResponse](ctx, k, req, req.Audit || !isApplication(ctx), describeRefund(req))
 }
 
@@ -85,7 +77,8 @@ func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (
 func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
 	d, ctx := s.limiter.dispatcher, withCaller(ctx, nil)
 	c, err := newCall(context.Background(), &tkcoordv1.RefundKeyRequest{
-		Policy: part.Policy, Key: part.Key, Amount: part.Cost, Plan: part.Requested.Plan, IdempotencyKey: rand.Text(),
+		Policy: part.Policy, Key: cmp.Or(part.WholeKey, part.Key), Shortened: part.WholeKey == "", Amount: part.Cost,
+		Plan: part.Requested.Plan, IdempotencyKey: rand.Text(),
 	})
 	if err != nil {
 		return err
@@ -125,6 +118,11 @@ func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.
 
 // keyTarget returns the Change.Target of a change to one key.
 func keyTarget(policy, key string) string { return policy + " " + key }
+
+// targetOf returns the keyTarget of a request, with the stored form of its key.
+func targetOf(req keyRequest) string {
+	return keyTarget(req.GetPolicy(), escrow.StoredKey(req.GetKey(), req.GetShortened()))
+}
 
 // adjustDespiteRecall completes a reset or a refund that has waited in vain for a recall. The key then
 // gets back only the usage that the holders have reported.
@@ -198,9 +196,9 @@ func (c *call) acceptKeyCallFromRegion(region string) error {
 }
 
 func describeReset(req *tkcoordv1.ResetKeyRequest) Change {
-	return Change{Action: changeKeyReset, Target: keyTarget(req.Policy, req.Key)}
+	return Change{Action: changeKeyReset, Target: targetOf(req)}
 }
 
 func describeRefund(req *tkcoordv1.RefundKeyRequest) Change {
-	return Change{Action: changeKeyRefund, Target: keyTarget(req.Policy, req.Key), After: fmt.Sprint("amount=", req.Amount)}
+	return Change{Action: changeKeyRefund, Target: targetOf(req), After: fmt.Sprint("amount=", req.Amount)}
 }

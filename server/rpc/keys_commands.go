@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
@@ -23,11 +24,23 @@ import (
 type keyRequest interface {
 	GetPolicy() string
 	GetKey() string
+	GetShortened() bool
 	GetPlan() string
 }
 
+// resolveKey returns the stored form of a request's key, and the plan or the pattern that gives the key its limit. If the
+// request has only a shortened key, the patterns that need the whole key are ignored.
+func resolveKey(m *fsm.Machine, req keyRequest) (key string, requested policy.Requested) {
+	key, requested = escrow.StoredKey(req.GetKey(), req.GetShortened()), policy.Requested{Plan: req.GetPlan()}
+	if !req.GetShortened() {
+		_ = m.MatchPattern(req.GetPolicy(), key, req.GetKey(), &requested) // It fails only without the whole key.
+	}
+	return key, requested
+}
+
 func describeKey(m *fsm.Machine, req keyRequest, now clock.Millis) (*tkcoordv1.KeyStatus, error) {
-	s, err := m.Keys().Describe(req.GetPolicy(), req.GetKey(), policy.Requested{Plan: req.GetPlan()}, now)
+	key, requested := resolveKey(m, req)
+	s, err := m.Keys().Describe(req.GetPolicy(), key, requested, now)
 	if err != nil {
 		return nil, err
 	}
@@ -81,15 +94,16 @@ func setKeysResponse(d *dispatcher, req *tkcoordv1.SetKeysRequest, a *transport.
 		d.countKeyChange("set", a.Audit != 0)
 	}
 	if len(req.Changes) == 1 {
-		res.Status = d.statusAfterChange(&tkcoordv1.GetKeyRequest{Policy: req.Policy, Key: req.Changes[0].GetKey()})
+		c := req.Changes[0]
+		res.Status = d.statusAfterChange(&tkcoordv1.GetKeyRequest{Policy: req.Policy, Key: c.GetKey(), Shortened: c.GetShortened()})
 	}
 	return res, nil
 }
 
-func adjustCommand(req keyRequest, kind fsm.AdjustKind, amount int64) (fsm.Command, error) {
-	return &fsm.AdjustKey{
-		Policy: req.GetPolicy(), Key: req.GetKey(), Kind: kind, Amount: amount, Requested: policy.Requested{Plan: req.GetPlan()},
-	}, nil
+func (d *dispatcher) adjustCommand(req keyRequest, kind fsm.AdjustKind, amount int64) (fsm.Command, error) {
+	cmd := &fsm.AdjustKey{Policy: req.GetPolicy(), Kind: kind, Amount: amount}
+	d.node.Replica().Query(func(m *fsm.Machine) { cmd.Key, cmd.Requested = resolveKey(m, req) })
+	return cmd, nil
 }
 
 // finishAdjustment counts an applied AdjustKey, and returns the fields of its response. They are zero if
@@ -104,8 +118,8 @@ func (d *dispatcher) finishAdjustment(action string, req keyRequest, a *transpor
 	return int64(a.Adjusted.Amount), d.statusAfterChange(req)
 }
 
-func topUpCommand(_ *dispatcher, req *tkcoordv1.TopUpKeyRequest) (fsm.Command, error) {
-	return adjustCommand(req, fsm.TopUp, req.Amount)
+func topUpCommand(d *dispatcher, req *tkcoordv1.TopUpKeyRequest) (fsm.Command, error) {
+	return d.adjustCommand(req, fsm.TopUp, req.Amount)
 }
 
 func topUpResponse(d *dispatcher, req *tkcoordv1.TopUpKeyRequest, a *transport.Applied) (*tkcoordv1.TopUpKeyResponse, error) {
@@ -113,8 +127,8 @@ func topUpResponse(d *dispatcher, req *tkcoordv1.TopUpKeyRequest, a *transport.A
 	return &tkcoordv1.TopUpKeyResponse{Amount: amount, Status: status}, nil
 }
 
-func resetCommand(_ *dispatcher, req *tkcoordv1.ResetKeyRequest) (fsm.Command, error) {
-	return adjustCommand(req, fsm.Reset, 0)
+func resetCommand(d *dispatcher, req *tkcoordv1.ResetKeyRequest) (fsm.Command, error) {
+	return d.adjustCommand(req, fsm.Reset, 0)
 }
 
 func resetResponse(d *dispatcher, req *tkcoordv1.ResetKeyRequest, a *transport.Applied) (*tkcoordv1.ResetKeyResponse, error) {
@@ -122,8 +136,8 @@ func resetResponse(d *dispatcher, req *tkcoordv1.ResetKeyRequest, a *transport.A
 	return &tkcoordv1.ResetKeyResponse{Amount: amount, Status: status}, nil
 }
 
-func refundCommand(_ *dispatcher, req *tkcoordv1.RefundKeyRequest) (fsm.Command, error) {
-	return adjustCommand(req, fsm.Refund, req.Amount)
+func refundCommand(d *dispatcher, req *tkcoordv1.RefundKeyRequest) (fsm.Command, error) {
+	return d.adjustCommand(req, fsm.Refund, req.Amount)
 }
 
 func refundResponse(d *dispatcher, req *tkcoordv1.RefundKeyRequest, a *transport.Applied) (*tkcoordv1.RefundKeyResponse, error) {

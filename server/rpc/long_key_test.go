@@ -8,8 +8,8 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A key of any length has its own budget, which is the same for all methods. The shortened
-// form of a long key, which the SDK sends and reports show, names the same budget.
+// A key of any length has its own budget, which is the same for all methods. A request
+// for the shortened form of a long key, which reports show, has another budget.
 func TestLongKeys(t *testing.T) {
 	t.Parallel() // The test mostly waits.
 	n := startNodes(t, 1, contractPolicies, nil).nodes[0]
@@ -77,8 +77,8 @@ func TestLongKeys(t *testing.T) {
 		if !tt.use(long) || tt.left(long) {
 			t.Errorf("%s: a long key was refused, or does not find what it used", tt.name)
 		}
-		if !tt.left(long+"k") || tt.left(escrow.KeyOf(long)) {
-			t.Errorf("%s: another key has the budget of a long one, or its shortened form does not", tt.name)
+		if !tt.left(long+"k") || !tt.left(escrow.KeyOf(long)) {
+			t.Errorf("%s: another key, or its own shortened form, has the budget of a long key", tt.name)
 		}
 	}
 }

@@ -100,7 +100,7 @@ func (m *Monitor) forecast(name, key string, now clock.Millis) (f strategy.Forec
 
 // A monitorConfig describes the current policies in the form that Monitor shows.
 type monitorConfig struct {
-	// policies omits meters, fair policies and Envoy domains, which Monitor does not list as
+	// policies omits meters, fair shares and Envoy domains, which Monitor does not list as
 	// policies.
 	policies []monitor.ConfiguredPolicy
 	guards   []monitor.Guard
@@ -108,14 +108,14 @@ type monitorConfig struct {
 	hasFair bool
 }
 
-// These constants bound the statistics that Monitor shows for fair policies.
+// These constants bound the statistics that Monitor shows for fair shares.
 const (
 	maxStatPolicies = 20
 	// maxStatTenants applies to each policy, as in the ThrottleKit contract.
 	maxStatTenants = 12
 )
 
-// fairStats returns, for each of the first maxStatPolicies fair policies, how its budget is divided
+// fairStats returns, for each of the first maxStatPolicies fair shares, how its budget is divided
 // among its tenants.
 func (c *monitorConfig) fairStats(n *transport.Node) (all []monitor.Stat) {
 	if !c.hasFair {

@@ -12,12 +12,11 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -68,7 +67,6 @@ func publicStatus(err error, log *slog.Logger) error {
 
 // Forecast returns how much a key could spend now, and when more becomes available.
 func (r *RateLimiter) Forecast(ctx context.Context, req *throttlekitv1.ForecastRequest) (*throttlekitv1.ForecastResponse, error) {
-	req.Key = escrow.KeyOf(req.Key)
 	return dispatchPublic[*throttlekitv1.ForecastResponse](ctx, r.dispatcher, req)
 }
 
@@ -77,6 +75,7 @@ func readForecast(m *fsm.Machine, req *throttlekitv1.ForecastRequest, now clock.
 	if cost > strategy.MaxCost {
 		return nil, &fsm.FieldError{Field: "cost", Value: fmt.Sprint(cost), Want: fmt.Sprintf("1 to %d", int64(strategy.MaxCost))}
 	}
-	f, err := m.Forecast(req.GetPolicy(), req.GetKey(), cost, policy.Requested{Plan: req.GetPlan()}, now)
+	key, requested := resolveKey(m, &tkcoordv1.GetKeyRequest{Policy: req.GetPolicy(), Key: req.GetKey(), Plan: req.GetPlan()})
+	f, err := m.Forecast(req.GetPolicy(), key, cost, requested, now)
 	return &throttlekitv1.ForecastResponse{Forecast: wire.ForecastToProto(f)}, err
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 )
 
-// GetShares returns how the budget of a fair policy is divided among its tenants. The read is
+// GetShares returns how the budget of a fair share is divided among its tenants. The read is
 // linearizable.
 func (a *Admin) GetShares(ctx context.Context, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetShares, func() (*tkcoordv1.GetSharesResponse, error) {

@@ -36,7 +36,7 @@ var mayImport = map[string]string{
 
 	// The contract.
 	"api":             "",
-	"api/jsonv1":      "policy strategy api/throttlekitv1 api/tkcoordv1",
+	"api/jsonv1":      "escrow policy strategy api/throttlekitv1 api/tkcoordv1",
 	"api/policyproto": domain + " api/tkcoordv1",
 	"api/wire":        domain + " api fsm internal/timezone",
 

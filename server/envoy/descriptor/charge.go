@@ -29,7 +29,9 @@ func (m *Match) IsEnforced() bool { return m.Rule != nil && !m.Rule.Unlimited &&
 // ToPart returns the part that charges cost to the match's key, without the attributes that depend
 // on other matches. The rule must name a policy.
 func (m *Match) ToPart(cost int64) fsm.Part {
-	return fsm.Part{Policy: m.Rule.Policy, Key: m.Key, Cost: cost, Requested: m.Rule.RequestFor(m.Key), Shadow: m.Rule.Shadow}
+	part := fsm.Part{Policy: m.Rule.Policy, Key: m.Key, Cost: cost, Requested: m.Rule.RequestFor(m.Key), Shadow: m.Rule.Shadow}
+	part.ShortenKey()
+	return part
 }
 
 // Resolve applies the rules by which the matches of one request affect each other. It removes the
@@ -126,8 +128,8 @@ func requestLowestLimits(matches []*Match, parts []fsm.Part) {
 			if own.Requested == other.Requested || own.Policy != other.Policy || own.Key != other.Key || own.Shadow != other.Shadow {
 				continue
 			}
-			ownLimit, _ := m.Rule.Counter.LimitsOf(own.Key, own.Requested)
-			if otherLimit, _ := m.Rule.Counter.LimitsOf(own.Key, other.Requested); otherLimit <= ownLimit {
+			ownLimit, _ := m.Rule.Counter.LimitsOf(m.Key, own.Requested)
+			if otherLimit, _ := m.Rule.Counter.LimitsOf(m.Key, other.Requested); otherLimit <= ownLimit {
 				own.Requested = other.Requested
 			}
 		}

@@ -27,7 +27,7 @@ func newCounter(p *policy.Policy) *Counter {
 // decisions report. The two differ under gcra and the buckets, whose decisions report what is admitted at once.
 func (c *Counter) LimitsOf(key string, requested policy.Requested) (perPeriod, decided int64) {
 	size := policy.Size{Limit: requested.Limit}
-	if named := cmp.Or(c.plans.Named(requested.Plan), c.patterns.Match([]byte(key))); named != nil && size.Limit == 0 {
+	if named := cmp.Or(c.plans.Named(requested.Plan), c.patterns.MatchWhole(key)); named != nil && size.Limit == 0 {
 		size = named.Size
 	}
 	if size.Unlimited || size.ZeroLimit || c.HasFixedWindows() {

@@ -197,7 +197,7 @@ func keyOf(s string) string {
 	if s == "" {
 		return NoKey
 	}
-	return escrow.KeyOf(s)
+	return s
 }
 
 // match returns the child of s that matches the entry e, or nil if there is none.

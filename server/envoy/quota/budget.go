@@ -35,7 +35,8 @@ func budgetOf(id *envoyv1.BucketId) budgetID {
 		// RLS derives the same key from this value.
 		return budgetID{name, escrow.KeyOf(policy.Escape(string(key), ","))}
 	}
-	return budgetID{name, descriptor.Key(slices.DeleteFunc(entriesOf(id), func(e policy.Entry) bool { return e.Key == "policy" }))}
+	others := slices.DeleteFunc(entriesOf(id), func(e policy.Entry) bool { return e.Key == "policy" })
+	return budgetID{name, escrow.KeyOf(descriptor.Key(others))}
 }
 
 // checkAssignable returns an error that explains why credits of p cannot be assigned to Envoys, or

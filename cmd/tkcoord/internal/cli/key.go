@@ -46,22 +46,26 @@ type keySession struct {
 	client *client
 	// secret is nil unless --pseudonym-secret-file is given.
 	secret []byte
+	// shortened is the value of --shortened.
+	shortened bool
 }
 
 // withKeySession completes a subcommand of tkcoord key whose first argument is a policy. run receives
 // the other arguments. If takesKeys is true, the command gets the flag for pseudonyms.
 func (a *cli) withKeySession(cmd *cobra.Command, takesKeys bool, run func(s *keySession, args []string) error) *cobra.Command {
 	var secretFile string
+	var shortened bool
 	if takesKeys {
 		cmd.Flags().StringVar(&secretFile, "pseudonym-secret-file", "",
 			"`file` with the secret that the application gives to edge.Pseudonym; only the pseudonyms of the keys are sent")
 		_ = cmd.MarkFlagFilename("pseudonym-secret-file")
+		cmd.Flags().BoolVar(&shortened, "shortened", false, "the keys are the shortened forms of long keys, as lists show them")
 	}
 	if cmd.ValidArgsFunction == nil {
 		cmd.ValidArgsFunction = a.completePolicies(1)
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		s := &keySession{cli: a, cmd: cmd, policy: args[0]}
+		s := &keySession{cli: a, cmd: cmd, policy: args[0], shortened: shortened}
 		for _, arg := range args {
 			if !utf8.ValidString(arg) {
 				return usagef("got %q, want valid UTF-8", arg)
@@ -99,12 +103,12 @@ func readPseudonymSecret(path string) ([]byte, error) {
 	return secret, nil
 }
 
-// storedKey returns the name under which the cluster stores a key that the user has given.
-func (s *keySession) storedKey(key string) string {
+// sentKey returns the name that a request has for a key that the user has given.
+func (s *keySession) sentKey(key string) string {
 	if s.secret != nil {
 		return edge.Pseudonym(s.secret, key)
 	}
-	return escrow.KeyOf(key)
+	return key
 }
 
 // callKeys makes one call of the Keys service with callCluster.
@@ -142,7 +146,7 @@ The command charges nothing. Its exit code is 0 for a denied key too. With
 	cmd.Flags().BoolVar(&detailed, "detailed-exitcode", false, "exit with 3 if a request would be denied")
 	addPlanFlag(cmd, &plan)
 	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
-		req := &tkcoordv1.GetKeyRequest{Policy: s.policy, Key: s.storedKey(args[0]), Plan: plan}
+		req := &tkcoordv1.GetKeyRequest{Policy: s.policy, Key: s.sentKey(args[0]), Shortened: s.shortened, Plan: plan}
 		res, err := callKeys(s, retrySafe, req, tkcoordv1.KeysClient.GetKey)
 		if err != nil {
 			return err
@@ -178,7 +182,9 @@ The command asks for confirmation unless --yes is given.`,
 		if err := a.confirm(cmd.Context(), yes, "Forget the usage of key %q under policy %q?", args[0], s.policy); err != nil {
 			return err
 		}
-		req := &tkcoordv1.ResetKeyRequest{Policy: s.policy, Key: s.storedKey(args[0]), Plan: plan, IdempotencyKey: rand.Text(), Audit: true}
+		req := &tkcoordv1.ResetKeyRequest{
+			Policy: s.policy, Key: s.sentKey(args[0]), Shortened: s.shortened, Plan: plan, IdempotencyKey: rand.Text(), Audit: true,
+		}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.ResetKey)
 		if err != nil {
 			return err
@@ -196,7 +202,9 @@ the window. A strategy without fixed windows, such as gcra, has no top-ups.`,
 		Example: `  tkcoord key topup api ann 3`,
 	}
 	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
-		req := &tkcoordv1.TopUpKeyRequest{Policy: s.policy, Key: key, Amount: amount, Plan: plan, IdempotencyKey: rand.Text()}
+		req := &tkcoordv1.TopUpKeyRequest{
+			Policy: s.policy, Key: key, Shortened: s.shortened, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(),
+		}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.TopUpKey)
 		if err != nil {
 			return err
@@ -214,7 +222,9 @@ key gets at most as many units as it has used in its current window.`,
 		Example: `  tkcoord key refund api ann 2`,
 	}
 	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
-		req := &tkcoordv1.RefundKeyRequest{Policy: s.policy, Key: key, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(), Audit: true}
+		req := &tkcoordv1.RefundKeyRequest{
+			Policy: s.policy, Key: key, Shortened: s.shortened, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(), Audit: true,
+		}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.RefundKey)
 		if err != nil {
 			return err
@@ -245,7 +255,7 @@ func (a *cli) withAmount(cmd *cobra.Command, run func(s *keySession, key, plan s
 		if err != nil || amount < 1 || amount > int64(escrow.MaxCredits) {
 			return badAmount(args[1])
 		}
-		return run(s, s.storedKey(args[0]), plan, amount)
+		return run(s, s.sentKey(args[0]), plan, amount)
 	})
 }
 

@@ -25,12 +25,15 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
 // A keyLine is one line of an export or an import.
 type keyLine struct {
 	Key *string `json:"key"`
+	// Shortened is true if Key is the shortened form of a long key.
+	Shortened bool `json:"shortened,omitempty"`
 	recordReport
 	// Unset removes the key's record. An export never has it.
 	Unset bool `json:"unset,omitempty"`
@@ -168,7 +171,8 @@ func (s *keySession) readBatches(in io.Reader) ([]importBatch, error) {
 		if err != nil {
 			return nil, fmt.Errorf("line %d: %w", number, err)
 		}
-		change.Key = s.storedKey(change.Key)
+		change.Key = escrow.StoredKey(s.sentKey(change.Key), change.Shortened || s.shortened)
+		change.Shortened = escrow.IsShortened(change.Key)
 		if earlier, ok := lineOf[change.Key]; ok {
 			return nil, fmt.Errorf("line %d: the key %q is also in line %d", number, change.Key, earlier)
 		}
@@ -214,7 +218,7 @@ func parseKeyLine(text []byte) (*tkcoordv1.KeyChange, error) {
 	case l.Key == nil:
 		return nil, errors.New("the field key is missing")
 	case l.Unset && l.recordReport == recordReport{}:
-		return &tkcoordv1.KeyChange{Key: *l.Key, Unset: true}, nil
+		return &tkcoordv1.KeyChange{Key: *l.Key, Shortened: l.Shortened, Unset: true}, nil
 	case l.Unset || l.recordReport == recordReport{}:
 		return nil, errors.New(`want either fields of a record, such as limit or plan, or "unset": true`)
 	}
@@ -225,7 +229,7 @@ func parseKeyLine(text []byte) (*tkcoordv1.KeyChange, error) {
 	var untilErr, expiresErr error
 	r.BlockedUntilMs, untilErr = parseLineTime("blocked_until", l.BlockedUntil)
 	r.ExpiresAtMs, expiresErr = parseLineTime("expires_at", l.ExpiresAt)
-	return &tkcoordv1.KeyChange{Key: *l.Key, Record: r, UpdateMask: wholeRecord}, errors.Join(untilErr, expiresErr)
+	return &tkcoordv1.KeyChange{Key: *l.Key, Shortened: l.Shortened, Record: r, UpdateMask: wholeRecord}, errors.Join(untilErr, expiresErr)
 }
 
 // parseLineTime converts a time of an import to Unix ms, and "" to 0.
@@ -395,7 +399,8 @@ func (s *keySession) export(w io.Writer, prefix string) (records int64, err erro
 	req := &tkcoordv1.ListKeysRequest{Policy: s.policy, Prefix: prefix, OmitUsage: true}
 	err = s.eachPage(req, 0, func(page []*tkcoordv1.KeyStatus) error {
 		for _, k := range page {
-			if err := encoder.Encode(keyLine{Key: &k.Key, recordReport: newRecordReport(k.Record)}); err != nil {
+			line := keyLine{Key: &k.Key, Shortened: escrow.IsShortened(k.Key), recordReport: newRecordReport(k.Record)}
+			if err := encoder.Encode(line); err != nil {
 				return fmt.Errorf("write the output: %w", err)
 			}
 		}

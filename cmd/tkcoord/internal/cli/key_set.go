@@ -82,7 +82,7 @@ func (s *keySession) lostPlanWarnings(keys []string, change *tkcoordv1.KeyChange
 	}
 	var b strings.Builder
 	for _, key := range keys {
-		req := &tkcoordv1.GetKeyRequest{Policy: s.policy, Key: s.storedKey(key)}
+		req := &tkcoordv1.GetKeyRequest{Policy: s.policy, Key: s.sentKey(key), Shortened: s.shortened}
 		res, err := callKeys(s, retrySafe, req, tkcoordv1.KeysClient.GetKey)
 		if err != nil {
 			break
@@ -274,7 +274,7 @@ func (s *keySession) setKeys(keys []string, change *tkcoordv1.KeyChange) error {
 	req := &tkcoordv1.SetKeysRequest{Policy: s.policy, IdempotencyKey: rand.Text()}
 	for _, key := range keys {
 		c := proto.CloneOf(change)
-		c.Key = s.storedKey(key)
+		c.Key, c.Shortened = s.sentKey(key), s.shortened
 		req.Changes = append(req.Changes, c)
 	}
 	res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.SetKeys)

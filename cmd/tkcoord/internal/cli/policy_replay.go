@@ -131,7 +131,7 @@ func (s *keySession) readRecords() (records []fsm.KeyChange, _ error) {
 				return err
 			}
 			record.Note = "" // It affects no decision.
-			records = append(records, fsm.KeyChange{Key: s.storedKey(status.Key), Fields: fsm.AllKeyFields, Record: record})
+			records = append(records, fsm.KeyChange{Key: s.sentKey(status.Key), Fields: fsm.AllKeyFields, Record: record})
 		}
 		return nil
 	})
