@@ -101,10 +101,11 @@ func (d delegator) RequestGrants(ctx context.Context, requests []edgehook.GrantR
 // queueGrantRequest adds a waiter for r to its key, and queues the key for the next exchange. e.mu
 // must be held.
 func (e *Edge) queueGrantRequest(r *edgehook.GrantRequest) (*grantWaiter, error) {
-	k, err := e.Limiter(r.Policy).Key(r.Key)
-	if err != nil {
-		return nil, err
+	l := e.Limiter(r.Policy)
+	if l.err != nil {
+		return nil, l.err
 	}
+	k := e.addKey(l, r.Key) // A long key is shortened already.
 	if !k.enqueue() {
 		return nil, fmt.Errorf("%d keys are in use: %w", e.cfg.MaxKeys, ErrExhausted)
 	}

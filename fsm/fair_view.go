@@ -10,7 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// TenantUsage describes how the tenants of a fair share share its budget in the current window.
+// TenantUsage describes how the tenants of a fair share divide its budget in the current window.
 type TenantUsage struct {
 	Policy string
 	Window escrow.Window

@@ -108,7 +108,7 @@ func markBlocked(d *strategy.Decision, until, now clock.Millis) {
 // MatchPattern adds the key's pattern to requested, or fails with a FieldError if it has no whole key. It only reads.
 func (m *Machine) MatchPattern(policyName, key, wholeKey string, requested *policy.Requested) error {
 	p := m.policies.Get([]byte(policyName))
-	if p == nil || *requested != (policy.Requested{}) || !p.patterns.NeedsWholeKey([]byte(key)) {
+	if p == nil || requested.Plan != "" || requested.IsMatched || !p.patterns.NeedsWholeKey([]byte(key)) {
 		return nil
 	}
 	if wholeKey == "" {

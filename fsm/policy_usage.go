@@ -64,10 +64,10 @@ func (v *View) planPolicies(c Policies, countsDenials bool) (version uint64, eff
 		changes[i].countsDenials = countsDenials && changes[i].mayDenyKeys()
 	}
 	m.listKeysInUse(changes)
-	m.keys.countPlanRecords(changes)
 	m.sketches.recountPages()
 	m.penalties.recount()
 	pacer := keyPacer{pause: v.Pause}
+	m.keys.countPlanRecords(changes, &pacer)
 	for i := range changes {
 		if effect := m.effectOf(&changes[i], &pacer); effect != (UsageEffect{}) {
 			p := changes[i].before

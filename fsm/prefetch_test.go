@@ -60,7 +60,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "7f953b67d432d0d5a495bece2e058ce1cdf99a7ca0f7123baa1cb65f2449cfc3"
+	const want = "6fab4bcda6cb8f4ebabe8c72aaa782efbd6318250f0f27b231cc59f205a00422"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.sessions.count(), m.idempotency.count())

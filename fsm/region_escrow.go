@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 	"slices"
@@ -137,6 +138,8 @@ func (e *regionEngine) regionPolicy(p *policyState) region.Policy {
 // Only the root has key records, so that is the limit in the parent's latest reply, or else the one
 // in the policy. s is the key's escrow, or nil.
 func (p *policyState) inheritedLimit(key []byte, s *regionEscrow) escrow.Credits {
+	// With a limit of 0, the region would never ask its parent, where the key may have a record or a top-up.
+	const insteadOfZero = escrow.FloorRequests
 	if s != nil && s.Limit > 0 {
 		return s.Limit
 	}
@@ -144,9 +147,9 @@ func (p *policyState) inheritedLimit(key []byte, s *regionEscrow) escrow.Credits
 		return escrow.Credits(p.defaultRate(key).Limit())
 	}
 	if pattern := p.patterns.Match(key); pattern != nil && p.Kind != policy.FairShare {
-		return pattern.CreditsOr(p.Limit)
+		return cmp.Or(pattern.CreditsOr(p.Limit), insteadOfZero)
 	}
-	return p.Limit
+	return cmp.Or(p.Limit, insteadOfZero)
 }
 
 // regionInputs collects the state that the methods of region.Escrow need during the current command, for

@@ -432,7 +432,7 @@ func TestFleetLeaseInTheSketchUnderAFairPolicy(t *testing.T) {
 		return n
 	}
 	// start leases 12 credits to a Fleet client and 8 to an edge, and then changes to the fair share.
-	start := func(t *testing.T) (j *journal, federated, fair share.Policy, returnLease func()) {
+	start := func(t *testing.T) (j *journal, federated, fair policy.Policy, returnLease func()) {
 		federated, fair = fixed("p", 20, 5000), fixed("p", 20, 5000)
 		federated.Leasing.ByNodes, federated.FleetLeases, federated.MaxKeys, fair.Kind = true, true, 1, policy.FairShare
 		j = newJournal(t, DefaultSettings(), federated)

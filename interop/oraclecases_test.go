@@ -163,7 +163,7 @@ type ask struct {
 
 // asks draws requests that come close to the limit and to the ends of windows.
 func (w *oracleCase) asks(t *rapid.T) []ask {
-	limit := int64(max(w.params.Burst, w.params.Capacity))
+	limit := int64(w.params.Burst)
 	if limit == 0 {
 		limit = int64(w.params.Limit)
 	}

@@ -157,6 +157,7 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 		{"limit: 5, period: day, |offsetMinutes: 330", "write `timezone: \"+05:30\"`"},
 		{"limit: 5, period: day, |offsetMinutes: -30", "write `timezone: \"-00:30\"`"},
 		{"strategy: tokenBucket, " + hourly + "|capacity: 20", "write `burst: 20`"},
+		{"burst: 5, |refillPerSec: 2", "write `limit: 2` and `period: 1s` and `strategy: tokenBucket`"},
 		{"strategy: tokenBucket, burst: 20, |refillPerSec: 0.5", "write `limit: 0.5` and `period: 1s`"},
 		{"strategy: leakyBucket, maxDelay: 1s, |ratePerSec: 5", "write `limit: 5` and `period: 1s`"},
 		{"strategy: leakyBucket, " + hourly + "|maxQueueMs: 3000", "write `maxDelay: 3s`"},

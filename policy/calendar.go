@@ -125,7 +125,7 @@ func (w *writer) cadence(c escrow.Cadence) {
 		return
 	}
 	w.word("period", c.Kind.String(), "")
-	w.word("timezone", zoneText(c), "")
+	w.wordIf(zoneText(c) != "", "timezone", zoneText(c))
 	if c.Kind == escrow.CalendarWeek {
 		w.word("weekStartsOn", weekdays[c.WeekStart], weekdays[monday])
 	}

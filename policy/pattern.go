@@ -1,8 +1,10 @@
 package policy
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
+	"regexp"
 	"strings"
 )
 
@@ -53,10 +55,33 @@ func exactPattern(key string) string {
 	return strings.NewReplacer(`\`, `\\`, `*`, `\*`).Replace(key)
 }
 
+// networkLike matches the patterns that are meant as networks. A mistake in one of them would otherwise make it a key that
+// no request has.
+var networkLike = regexp.MustCompile(`^(\d+(\.\d+){2,}|[[:xdigit:]]*(:[[:xdigit:].]*){2,})/[\d.]+$`)
+
 // checkPattern returns an error if name is neither a key nor a valid pattern.
 func checkPattern(name string) error {
 	if !isPrintable(name, MaxPatternLen) || isReservedKey(name) {
 		return fmt.Errorf("a pattern has 1 to %d bytes of UTF-8 without control characters", MaxPatternLen)
+	}
+	if _, ok := parseNetwork(name); !ok && networkLike.MatchString(name) {
+		return errors.New("is not a valid network: write an address and the length of its prefix, as in 10.0.0.0/8 or 2001:db8::/32")
+	}
+	return nil
+}
+
+// checkNetworks returns an error if two patterns are the same network, of which only one could apply.
+func checkNetworks(patterns Sizes) error {
+	names := make(map[netip.Prefix]string)
+	for name := range patterns.All() {
+		network, ok := parseNetwork(name)
+		if !ok {
+			continue
+		}
+		if other, isTaken := names[network]; isTaken {
+			return fmt.Errorf("%q and %q are the same network: remove one of them", other, name)
+		}
+		names[network] = name
 	}
 	return nil
 }

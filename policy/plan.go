@@ -88,10 +88,20 @@ func planByName(old, want map[string]Policy, prune bool) []Change {
 	counts := listCounts(changes)
 	for i := range changes {
 		if c := &changes[i]; c.Kind == Add || c.Kind == Update {
-			c.Notes = slices.Concat(c.Notes, counts.notesOn(c), minimumWarnings(&c.New))
+			c.Notes = slices.Concat(c.Notes, counts.notesOn(c), fractionWarnings(&c.New), minimumWarnings(&c.New))
 		}
 	}
 	return changes
+}
+
+// fractionWarnings returns a warning if a fraction keeps p, or one of its windows, from ever having room for one unit.
+func fractionWarnings(p *Policy) []string {
+	for _, q := range append([]Policy{*p}, p.Windows...) {
+		if q.Rate.Name != "" && q.Rate.AtOnce() < 1 {
+			return []string{"warning: admits nothing, because less than one unit fits at once: lengthen the period, and raise the limit"}
+		}
+	}
+	return nil
 }
 
 func byName(policies []Policy) map[string]Policy {

@@ -219,3 +219,12 @@ func TestPlanSaysWhoSharesACount(t *testing.T) {
 		}
 	}
 }
+
+func TestPlanWarnsOfALimitBelowOneUnit(t *testing.T) {
+	for spec, warns := range map[string]bool{"tokenBucket": true, "slidingWindow": true, "tokenBucket, burst: 1": false} {
+		change := Plan(nil, mustParse(t, "policies: {p: {limit: 0.5, period: 1s, strategy: "+spec+"}}"), false)[0]
+		if strings.Contains(change.String(), "warning: admits nothing") != warns {
+			t.Errorf("%s: got\n%v", spec, change)
+		}
+	}
+}

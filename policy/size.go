@@ -127,7 +127,7 @@ func (p *Policy) SmallestLimit() escrow.Credits {
 }
 
 // Requested is the size that a request asks for. It replaces the size of a pattern or of the policy,
-// but not that of a key record. At most one of Plan, Limit and IsMatched is set.
+// but not that of a key record. Plan excludes the other fields.
 type Requested struct {
 	// Plan is the name of one of the policy's plans.
 	Plan string
@@ -185,16 +185,16 @@ type SizeTable struct {
 	// ascending order.
 	networks      map[netip.Prefix]*NamedSize
 	prefixLengths []int
-	// deep holds those patterns with a wildcard that look at a part of a long key which its shortened form lacks.
-	deep map[string]*NamedSize
+	// ofWholeKeys holds those patterns with a wildcard that look at a part of a long key which its shortened form lacks.
+	ofWholeKeys map[string]*NamedSize
 }
 
 // A wildcard is a pattern with at least one * that is not escaped.
 type wildcard struct {
 	NamedSize
-	inner   [][]byte // the texts between the stars
-	literal int      // the number of bytes in the texts around the stars
-	isDeep  bool     // see SizeTable.deep
+	inner         [][]byte // the texts between the stars
+	literal       int      // the number of bytes in the texts around the stars
+	needsWholeKey bool     // see SizeTable.ofWholeKeys
 }
 
 // An affixIndex maps the prefixes or the suffixes of keys to values.
@@ -222,9 +222,10 @@ func (s Sizes) Table() *SizeTable {
 	if len(s) == 0 {
 		return nil
 	}
-	t := &SizeTable{exact: map[string]*NamedSize{}, networks: map[netip.Prefix]*NamedSize{}, deep: map[string]*NamedSize{}}
+	t := &SizeTable{exact: map[string]*NamedSize{}, networks: map[netip.Prefix]*NamedSize{}, ofWholeKeys: map[string]*NamedSize{}}
 	for name, size := range s.All() {
-		if network, ok := parseNetwork(name); ok {
+		if network, ok := parseAddressKey(name); ok { // A single address has several spellings too.
+			network = network.Masked()
 			t.networks[network], t.prefixLengths = &NamedSize{name, size}, append(t.prefixLengths, network.Bits())
 		}
 		pieces := splitPattern(name)
@@ -233,13 +234,13 @@ func (s Sizes) Table() *SizeTable {
 			t.exact[escrow.KeyOf(string(pieces[0]))] = &NamedSize{name, size}
 			continue
 		}
-		isDeep := len(slices.Concat(pieces[1:last]...)) > 0 ||
+		needsWholeKey := len(slices.Concat(pieces[1:last]...)) > 0 ||
 			len(pieces[0]) > escrow.KeyPrefixLen || len(pieces[last]) > escrow.KeySuffixLen
-		if isDeep {
-			t.deep[name] = &NamedSize{name, size}
+		if needsWholeKey {
+			t.ofWholeKeys[name] = &NamedSize{name, size}
 		}
 		list := t.wildcards.add(string(pieces[0])).add(string(pieces[last]))
-		*list = append(*list, wildcard{NamedSize{name, size}, pieces[1:last], len(slices.Concat(pieces...)), isDeep})
+		*list = append(*list, wildcard{NamedSize{name, size}, pieces[1:last], len(slices.Concat(pieces...)), needsWholeKey})
 	}
 	slices.Sort(t.prefixLengths)
 	t.prefixLengths = slices.Compact(t.prefixLengths)
@@ -247,17 +248,18 @@ func (s Sizes) Table() *SizeTable {
 }
 
 // NeedsWholeKey reports whether only MatchWhole can tell the pattern of key, which is a result of escrow.KeyOf. That is so if the
-// key is shortened, and a pattern has a text between two wildcards, or a longer prefix or suffix than escrow.KeyOf keeps.
+// key is shortened, and a pattern has a text between two *, as "*:eu:*" does, or a longer prefix or suffix than
+// escrow.KeyOf keeps.
 func (t *SizeTable) NeedsWholeKey(key []byte) bool {
-	return escrow.IsShortened(key) && t != nil && len(t.deep) > 0 && t.exact[string(key)] == nil
+	return escrow.IsShortened(key) && t != nil && len(t.ofWholeKeys) > 0 && t.exact[string(key)] == nil
 }
 
 // Select returns the pattern of a request for key, which is a result of escrow.KeyOf, or nil. The caller must not modify it.
 func (t *SizeTable) Select(key []byte, requested Requested) *NamedSize {
-	if t != nil && requested.IsMatched && t.deep[requested.Pattern] != nil {
-		return t.deep[requested.Pattern]
+	if t != nil && requested.IsMatched && t.ofWholeKeys[requested.Pattern] != nil {
+		return t.ofWholeKeys[requested.Pattern]
 	}
-	return t.Match(key) // Of the other patterns, the same one wins for the shortened key as for the whole one.
+	return t.Match(key) // The winner does not need the whole key, so the shortened key finds it too.
 }
 
 // Named returns the plan with the given name, or nil. The caller must not modify it.
@@ -346,7 +348,7 @@ func longestMatch(suffixes *affixIndex[[]wildcard], rest []byte, isShortened boo
 		for i := 0; list != nil && i < len(*list); i++ {
 			w := &(*list)[i]
 			wins := best == nil || w.literal > best.literal || w.literal == best.literal && w.Name > best.Name
-			if wins && !(w.isDeep && isShortened) && containsInOrder(rest[:end], w.inner) {
+			if wins && !(w.needsWholeKey && isShortened) && containsInOrder(rest[:end], w.inner) {
 				best = w
 			}
 		}

@@ -23,6 +23,9 @@ func (m section) rejectThrottleKitKeys(spell speller) (found bool) {
 			continue
 		}
 		found = true
+		if m.node.find("strategy") == nil { // The default strategy has no use for the keys that accompany these rates.
+			pairs = append(pairs, strategyOfRate[e.key]...)
+		}
 		subject := e.key
 		if e.key == "strategy" {
 			subject += ": " + e.node.value
@@ -31,6 +34,9 @@ func (m section) rejectThrottleKitKeys(spell speller) (found bool) {
 	}
 	return found
 }
+
+// strategyOfRate has the pair that selects the only strategy which has the given key in a file of ThrottleKit.
+var strategyOfRate = map[string][]string{"refillPerSec": {"strategy: tokenBucket"}, "ratePerSec": {"strategy: leakyBucket"}}
 
 // rejectSpelling records that subject is ThrottleKit's, and must be replaced by pairs.
 func (m section) rejectSpelling(line int, at *path, subject string, pairs []string) {

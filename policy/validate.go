@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"strings"
@@ -77,7 +78,7 @@ func (p *Policy) check() (c checker) {
 	p.checkCounter(&c)
 	p.checkLeasing(&c)
 	c.refuseFor(plansKey.name, plansKey.check(p))
-	c.refuseFor(patternsKey.name, patternsKey.check(p))
+	c.refuseFor(patternsKey.name, cmp.Or(patternsKey.check(p), checkNetworks(p.Patterns)))
 	p.checkWindows(&c)
 	p.checkRegionMinimum(&c)
 	c.refuseFor("throttlekit", p.ThrottleKit.validate())

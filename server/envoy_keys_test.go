@@ -234,6 +234,7 @@ domains: {d: {user: {policy: api}}}
 // A change of a key replaces its RLQS assignment at once, not when the assignment ends.
 func TestEnvoyQuotasFollowKeyRecords(t *testing.T) {
 	t.Parallel()
+	ann := strings.Repeat("ann", 50) // The key is long enough to be shortened.
 	synctest.Test(t, func(t *testing.T) {
 		cluster := servertest.NewCluster(t, "version: 2\npolicies: {api: {strategy: fixedWindow, limit: 100000, period: 1d}}")
 		keys := cluster.NewEdge().Keys()
@@ -243,7 +244,7 @@ func TestEnvoyQuotasFollowKeyRecords(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		id := &envoyv1.BucketId{Bucket: map[string][]byte{"policy": []byte("api"), "key": []byte("ann")}}
+		id := &envoyv1.BucketId{Bucket: map[string][]byte{"policy": []byte("api"), "key": []byte(ann)}}
 		for _, step := range []struct {
 			name      string
 			do        func() error
@@ -252,11 +253,11 @@ func TestEnvoyQuotasFollowKeyRecords(t *testing.T) {
 			{"first report", func() error {
 				return stream.SendMsg(&envoyv1.UsageReports{BucketQuotaUsages: []*envoyv1.Usage{{BucketId: id, NumRequestsDenied: 1}}})
 			}, true},
-			{"higher limit", func() error { return keys.Set(ctx, "api", "ann", edge.KeyRecord{Limit: 200_000}) }, true},
-			{"block", func() error { return keys.Block(ctx, "api", "ann", time.Hour) }, false},
-			{"unblock", func() error { return keys.Unblock(ctx, "api", "ann") }, true},
-			{"lower limit", func() error { return keys.Set(ctx, "api", "ann", edge.KeyRecord{Limit: 1}) }, false},
-			{"top-up", func() error { return keys.TopUp(ctx, "api", "ann", 1000) }, true},
+			{"higher limit", func() error { return keys.Set(ctx, "api", ann, edge.KeyRecord{Limit: 200_000}) }, true},
+			{"block", func() error { return keys.Block(ctx, "api", ann, time.Hour) }, false},
+			{"unblock", func() error { return keys.Unblock(ctx, "api", ann) }, true},
+			{"lower limit", func() error { return keys.Set(ctx, "api", ann, edge.KeyRecord{Limit: 1}) }, false},
+			{"top-up", func() error { return keys.TopUp(ctx, "api", ann, 1000) }, true},
 		} {
 			begin, err := time.Now(), step.do()
 			for replaced := false; err == nil && !replaced; {
@@ -270,5 +271,24 @@ func TestEnvoyQuotasFollowKeyRecords(t *testing.T) {
 				t.Fatalf("%s: got %v after %v", step.name, err, took)
 			}
 		}
+	})
+}
+
+// A response reports the limit that a pattern gives to the key. The rule's own limit does not hide the pattern from a window.
+func TestEnvoyPatterns(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		g := newGateway(t, servertest.NewCluster(t, `
+policies:
+  fixed: {limit: 10, period: 1d, patterns: {"bad*": {limit: 0}}}
+  smooth: {strategy: gcra, limit: 10, period: 1d, patterns: {"bad*": {limit: 0}}}
+  both: {limit: 10, period: 1d, windows: {w: {limit: 9, period: 1h}}, patterns: {"*free*": {windows: {w: {limit: 2}}}}}
+domains:
+  d: {fixed: {policy: fixed}, smooth: {policy: smooth}, both: {policy: both, limit: 20}}
+`))
+		g.exhaust("fixed=bad", 0, "0 more of 0 per DAY, TOO_LARGE")
+		g.exhaust("smooth=bad", 0, "0 more of 0 per DAY, TOO_LARGE")
+		padding := strings.Repeat("x", 100)
+		g.exhaust("both="+padding+"free"+padding, 0, "2 more of 2 per HOUR, LIMIT")
 	})
 }

@@ -280,7 +280,9 @@ func testKeyLists(t *keysAPITest) {
 			t.Errorf("%v: got %q, want %q", selection, got, want)
 		}
 	}
-	t.must(t.set(limitChange(hashed, 3))) // The shortened key is another name of the same key.
+	change := limitChange(hashed, 3)
+	change.Shortened = true
+	t.must(t.set(change))
 	t.wantAdmitted("api", longKey, 2)
 }
 

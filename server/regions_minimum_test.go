@@ -25,7 +25,7 @@ policies:
   monthly: {limit: 20, period: month, timezone: Asia/Tokyo, plans: {pro: {limit: 40}}, MINIMUM}
   windows: {limit: 200, period: month, MINIMUM,
     windows: {day: {strategy: fixedWindow, limit: 20, period: 1d}}}
-  tiered: {strategy: fixedWindow, limit: 20, period: 1d, leasing: {batch: 1}, MINIMUM}
+  tiered: {strategy: fixedWindow, limit: 20, period: 1d, leasing: {batch: 1, returnIdleAfter: 1s}, MINIMUM}
   fair: {limit: 20, period: 1d, fairShare: true, MINIMUM}
   tokens: {limit: 20, period: 1d, overdraft: true, MINIMUM}
 `

@@ -88,7 +88,7 @@ type AdminClient interface {
 	// nothing, and fails with NOT_FOUND if a policy does not exist, or with FAILED_PRECONDITION and
 	// the reason REGION if a region is asked for a policy of the root.
 	ReopenPolicies(ctx context.Context, in *ReopenPoliciesRequest, opts ...grpc.CallOption) (*ReopenPoliciesResponse, error)
-	// GetShares reports how the tenants of a fair share share its budget. The read is linearizable.
+	// GetShares reports how the tenants of a fair share divide its budget. The read is linearizable.
 	// It fails with NOT_FOUND if there is no such policy.
 	GetShares(ctx context.Context, in *GetSharesRequest, opts ...grpc.CallOption) (*GetSharesResponse, error)
 	// GetOccupancy reports how a concurrency limit is divided among slots, permits and the shares of
@@ -421,7 +421,7 @@ type AdminServer interface {
 	// nothing, and fails with NOT_FOUND if a policy does not exist, or with FAILED_PRECONDITION and
 	// the reason REGION if a region is asked for a policy of the root.
 	ReopenPolicies(context.Context, *ReopenPoliciesRequest) (*ReopenPoliciesResponse, error)
-	// GetShares reports how the tenants of a fair share share its budget. The read is linearizable.
+	// GetShares reports how the tenants of a fair share divide its budget. The read is linearizable.
 	// It fails with NOT_FOUND if there is no such policy.
 	GetShares(context.Context, *GetSharesRequest) (*GetSharesResponse, error)
 	// GetOccupancy reports how a concurrency limit is divided among slots, permits and the shares of

@@ -286,7 +286,7 @@ type KeyChange struct {
 	// If positive, the plan or the limit ends this many milliseconds from now. It excludes
 	// record.expires_at_ms.
 	ExpiresInMs int64 `protobuf:"varint,5,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
-	// True to remove the record. It excludes all other fields but key.
+	// True to remove the record. It excludes all other fields but key and shortened.
 	Unset bool `protobuf:"varint,6,opt,name=unset,proto3" json:"unset,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
 	Shortened     bool `protobuf:"varint,7,opt,name=shortened,proto3" json:"shortened,omitempty"`

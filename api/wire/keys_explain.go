@@ -92,6 +92,9 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		return fmt.Sprintf(denied+"the key has used %d of its %d units, and its limit comes from %s.%s "+
 			"To allow requests sooner, raise the key's limit (tkcoord key set), or reset its count (tkcoord key reset).",
 			s.Used, capacity, describeSource(s), retry)
+	case strategy.ReasonTooLarge:
+		return denied + fmt.Sprintf("the key's limit of %d, which comes from %s, has no room for one unit. ", s.Limit, describeSource(s)) +
+			"Give the key a plan or a limit of its own (tkcoord key set)."
 	case strategy.ReasonBlocked:
 		return denied + explainBlock(s.Record, retry)
 	case strategy.ReasonLeasedElsewhere:

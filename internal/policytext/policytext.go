@@ -97,6 +97,9 @@ func Describe(p *policy.Policy) string {
 			b.WriteString(", ")
 		}
 		b.WriteString(slotsText(p))
+		if !p.Guard.PerKey {
+			b.WriteString(", shared by all keys")
+		}
 	}
 	for _, w := range p.Windows {
 		b.WriteString(", and " + Describe(&w))

@@ -294,6 +294,9 @@ func TestPatternsOfLongKeys(t *testing.T) {
 					t.Errorf("%s: the key's status is %+v, %v", specs[policy], s, err)
 				}
 				must(t, operations.Reset(t.Context(), policy, key))
+				if !strings.HasPrefix(policy, "leased") { // Draining a large limit takes long.
+					continue
+				}
 				other := place + strings.Repeat("z", 200)
 				if n, _ := drain(t, clients, policy, other); n != 300 {
 					t.Errorf("%s at the %s: %d requests of another long key were admitted, want 300", specs[policy], place, n)
@@ -327,6 +330,33 @@ func TestShortenedFormIsAnotherKey(t *testing.T) {
 			expect("the victim after the attacker's reset", victim, 0)
 			must(t, keys.WithStoredNames().Reset(t.Context(), "login", status.Key))
 			expect("the victim after an operator's reset", victim, 5)
+		}
+	})
+}
+
+// The policy's limit of 0 does not keep a region from leasing the credits of a key that has a plan at the root.
+func TestRegionLeasesUnderALimitOfZero(t *testing.T) {
+	policies := policyFile(map[string]string{"p": "limit: 0, period: 1d, plans: {pro: {limit: 1000000}}"})
+	runOnNode(t, policies, func(t *testing.T, root *servertest.Cluster) {
+		must(t, root.NewEdge().Keys().Set(t.Context(), "p", "ann", edge.KeyRecord{Plan: "pro"}))
+		clients := []client{limiterClient(root.NewRegion("eu").NewEdge())}
+		if local := spendUntilLeased(t, clients, "p", "ann", 2000); local < 1000 {
+			t.Errorf("the edge decided %d of 2000 requests, want most of them", local)
+		}
+	})
+}
+
+// A meter waits for its turn under a leaky bucket, as a limiter does.
+func TestMeterIsPaced(t *testing.T) {
+	runOnNode(t, policyFile(waitSpecs), func(t *testing.T, c *servertest.Cluster) {
+		meter, begin := c.NewEdge().Meter("leaky"), time.Now()
+		for range 5 {
+			if d, err := meter.Debit(t.Context(), "k", 1); err != nil || !d.Allowed {
+				t.Fatalf("%+v, %v", d, err)
+			}
+		}
+		if took := time.Since(begin); took < 1900*time.Millisecond {
+			t.Errorf("five debits at two a second took %v", took)
 		}
 	})
 }

@@ -76,7 +76,8 @@ func (d *domain) newRule(r policy.Rule) rule {
 
 // reportedLimit returns the limit that a response reports with d, which is a decision for key.
 func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
-	if r.Counter == nil || r.Counter.Kind == policy.FairShare || d.Limit == 0 { // A fair share's decisions have the tenant's share.
+	hasNoLimit := d.Limit == 0 && d.Reason != strategy.ReasonTooLarge         // Otherwise a limit of 0 is the key's own.
+	if r.Counter == nil || r.Counter.Kind == policy.FairShare || hasNoLimit { // A fair share's decisions have the tenant's share.
 		return r.limit
 	}
 	n, rate := d.Limit, &r.Counter.Rate

@@ -174,7 +174,9 @@ func parsePermitID(id string) (*tkcoordv1.AcquireRequest, error) {
 	if err != nil || proto.Unmarshal(encoded, &r) != nil || r.Token == 0 || len(r.Ticket) != ticketLen {
 		return nil, invalidf("id: got %.32q, want the id from a response of /v1/permits/acquire", id)
 	}
-	return &tkcoordv1.AcquireRequest{Policy: r.Policy, Key: r.Key, Ticket: r.Ticket, N: r.N, Token: r.Token, TtlMs: r.TtlMs}, nil
+	return &tkcoordv1.AcquireRequest{
+		Policy: r.Policy, Key: r.Key, Shortened: r.Shortened, Ticket: r.Ticket, N: r.N, Token: r.Token, TtlMs: r.TtlMs,
+	}, nil
 }
 
 func renew(ctx context.Context, in *request[RenewRequest]) (*response[Permit], error) {

@@ -105,8 +105,8 @@ func (op *operation) problemOf(err error) *Problem {
 	}
 	p.Reason = cmp.Or(reason.Of(err), p.Reason)
 	if s.Code() == codes.Unimplemented && strings.Contains(p.Detail, " does not support ") {
-		p.Detail += ": use /v1/check for a rate limit or a quota, /v1/permits/acquire for " +
-			"a concurrency limit, and /v1/key to read the usage of a key"
+		p.Detail += ": use /v1/check for a policy without concurrency, /v1/permits/acquire for " +
+			"a concurrency limit without a rate, and /v1/key to read the usage of a key"
 	}
 	if op.forwardAuth {
 		p.Detail = "the rate limit could not be checked"

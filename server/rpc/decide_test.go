@@ -37,6 +37,7 @@ policies:
   mine: {strategy: gcra, limit: 100, period: 24h}
   theirs: {strategy: gcra, limit: 100, period: 24h}
   tokens: {limit: 100, period: 1d, overdraft: true}
+  tokens-in-flight: {concurrency: {limit: 1}}
 `
 
 // A batchSender sends batches on a Decide stream. All senders use the same sequence ID.
@@ -124,7 +125,7 @@ func TestDecide(t *testing.T) {
 	c := startSecure(t, certs, 2, decidePolicies, nil)
 	for _, n := range c.nodes { // One node is the leader, and the other forwards.
 		t.Run("errors at "+n.cfg.ID, func(t *testing.T) {
-			testItemErrors(t, newBatchSender(t, n.as(certs.of("shop-"+n.cfg.ID, access.Edge, "mine", "tokens", "missing"))))
+			testItemErrors(t, newBatchSender(t, n.as(certs.of("shop-"+n.cfg.ID, access.Edge, "mine", "tokens*", "missing"))))
 		})
 	}
 	t.Run("malformed", func(t *testing.T) {
@@ -173,7 +174,7 @@ func testItemErrors(t *testing.T, s *batchSender) {
 		{checkItem("mine", "k", 1, &tkcoordv1.ChargePart{Policy: "theirs"}), codes.PermissionDenied},
 		{debitItem("theirs", 1), codes.PermissionDenied},
 		{checkItem("missing", "k", 1), codes.NotFound},
-		{checkItem("tokens", "k", 1), codes.Unimplemented},
+		{checkItem("tokens-in-flight", "k", 1), codes.Unimplemented},
 		{debitItem("tokens", 1<<62), codes.InvalidArgument},
 		{checkItem("mine", "k", 1, &tkcoordv1.ChargePart{Policy: "mine", Cost: 1 << 62}), codes.InvalidArgument},
 		{checkItem("mine", strings.Repeat("long", 200_000), 1), codes.OK},

@@ -20,7 +20,7 @@ policies:
     limit: 10
     period: 1s
     fairShare: true
-    patterns: { gold: { limit: 5 }, tin: { weight: 0 }, iron: { weight: 1.2345 } }
+    patterns: { gold: { limit: 5 }, tin: { weight: 0 }, iron: { weight: 1.2345 }, 10.0.0.0/33: { weight: 2 } }
   slots:
     concurrency: { limit: 2 }
     plans: { pro: { limit: 5 } }

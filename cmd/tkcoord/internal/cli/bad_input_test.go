@@ -322,8 +322,6 @@ func TestBadAdminCalls(t *testing.T) {
 	}{
 		{"no name", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Name = "" })}, codes.InvalidArgument,
 			"put[1]", "a name must have 1 to 256 bytes"},
-		{"no limit", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Limit = 0 })}, codes.InvalidArgument,
-			"put[1]", "limit: 0 is outside [1,"},
 		{"negative limit", &tkcoordv1.ApplyPoliciesRequest{Put: good(func(p *tkcoordv1.Policy) { p.Limit = -1 })},
 			codes.InvalidArgument, "put[1]", "limit: -1"},
 		{"absurd limit", &tkcoordv1.ApplyPoliciesRequest{

@@ -148,7 +148,7 @@ func TestTry(t *testing.T) {
 		c.on("reserve", "tokens", "r", "--final", "api").wants(t, exitUsage, `tkcoord: reserve: --final: .*\n`)
 	})
 	t.Run("debit", func(t *testing.T) {
-		for policy, limit := range map[string]int64{"api": 3, "bucket": 4, "global": 10} {
+		for policy, limit := range map[string]int64{"api": 3, "bucket": 4, "global": 10, "tokens": 100} {
 			var d decisionReport
 			r := c.on("debit", policy, "debited", "--cost", fmt.Sprint(limit-1), "-o", "json")
 			r.wants(t, exitDone, "")
@@ -164,13 +164,6 @@ func TestTry(t *testing.T) {
 			if s.Used != limit+2 {
 				t.Errorf("%s: %d units are used, want %d", policy, s.Used, limit+2)
 			}
-		}
-		c.on("debit", "tokens", "debited", "-n", "100").wants(t, exitDone, "")
-		c.on("debit", "tokens", "debited", "-n", "50").wants(t, exitNo, "")
-		var s jsonv1.KeyStatus
-		c.on("key", "get", "tokens", "debited", "-o", "json").json(t, &s)
-		if s.Used != 150 {
-			t.Errorf("%d units are used under overdraft, want 150", s.Used)
 		}
 		c.on("debit", "slots", "a").wants(t, exitFailed, `tkcoord: debit: policy "slots" does not support charge\n`)
 		c.on("debit", "api", "a", "--cost", "0").wants(t, exitUsage, `tkcoord: debit: --cost: got 0, .*\n`)

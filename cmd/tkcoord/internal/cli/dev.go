@@ -210,7 +210,7 @@ func (c *devCluster) printOverview(w io.Writer, policies []policy.Policy) {
 	_ = list.write(w)
 	try := suggestions(policies, programName(), c.addresses()[0])
 	if len(c.regions) > 0 {
-		try = suggestions(policies, programName(), c.regions[0].addresses()[0]) + fmt.Sprintf("  %s regions --addr %s\n",
+		try = suggestions(policies, programName(), c.regions[0].addresses()[0]) + fmt.Sprintf("  %s region status --addr %s\n",
 			programName(), c.addresses()[0])
 	}
 	try += curlSuggestion(policies, c.apiURL())
@@ -237,9 +237,9 @@ func suggestions(policies []policy.Policy, program, addr string) string {
 		text  string
 		suits func(*policy.Policy) bool
 	}{
-		{"check %s ann", func(p *policy.Policy) bool { return p.Serves(policy.Check) && !p.Overdraft }},
-		{"debit %s ann -n 1500", func(p *policy.Policy) bool { return p.Serves(policy.Debit) && p.Overdraft }},
-		{"admit %s ann --hold 5s", func(p *policy.Policy) bool { return p.Serves(policy.Admit) }},
+		{"check %s ann", func(p *policy.Policy) bool { return p.Serves(policy.Charge) && !p.Overdraft }},
+		{"debit %s ann -n 1500", func(p *policy.Policy) bool { return p.Serves(policy.Charge) && p.Overdraft }},
+		{"policy status %s", func(p *policy.Policy) bool { return p.Serves(policy.Acquire) }},
 	} {
 		for i := range policies {
 			if s.suits(&policies[i]) {

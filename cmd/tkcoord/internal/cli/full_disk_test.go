@@ -23,7 +23,7 @@ func fill(t testing.TB, c tkcoordv1.EdgeClient, seq *uint64) bool {
 		*seq++
 		req := &tkcoordv1.ExchangeRequest{EdgeId: "filler", Incarnation: 1, Seq: *seq}
 		for i := range 256 {
-			key := fmt.Sprintf("%01000d", i)
+			key := fmt.Sprintf("%080d", i)
 			req.LeaseRequests = append(req.LeaseRequests, &tkcoordv1.LeaseRequest{Policy: "p", Key: key, Want: 1})
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)

@@ -103,7 +103,7 @@ func usageNotes(e *jsonv1.UsageEffect) (notes []string) {
 	note(e.KeyRecords > 0 && keptUntil == "", records+" for good")
 	note(e.KeyRecords > 0 && keptUntil != "", records+", unless a policy of this name is added before "+keptUntil)
 	note(e.RestoredKeyRecords > 0, "restores "+pluralize(e.RestoredKeyRecords, "key record")+" of the deleted policy")
-	note(e.PlanRecords > 0, "forgets the plan of "+pluralize(e.PlanRecords, "key")+", whose record names a removed plan")
+	note(e.PlanRecords > 0, "forgets the plan of "+pluralize(e.PlanRecords, "key")+": their records name a plan that is removed")
 	note(e.DeniedKeys > 0, "denies "+pluralize(e.DeniedKeys, "key")+" at once, whose usage has reached the new limit")
 	return notes
 }

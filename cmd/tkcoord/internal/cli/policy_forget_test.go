@@ -1,10 +1,13 @@
 package cli
 
 import (
+	"os"
 	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // wantOutput checks stdout against a regular expression, regardless of where its lines wrap.
@@ -93,4 +96,37 @@ func TestDestructiveCommandsNeedYes(t *testing.T) {
 	if v := c.fake.Machine().PolicyVersion(); v != 1 {
 		t.Errorf("the policies are at version %d, want 1", v)
 	}
+}
+
+func TestPlanCountsDowngradedKeys(t *testing.T) {
+	t.Parallel()
+	const before = "api: {limit: 10, period: 3650d, plans: {pro: {limit: 1000}}}"
+	c := startReal(t, 1, "policies: {"+before+"}")
+	c.on("key", "set", "api", "ann", "bob", "--plan", "pro").wants(t, exitDone, "")
+	c.on("check", "api", "ann", "--cost", "50").wants(t, exitDone, "")
+
+	renamed := strings.Replace(before, "pro", "premium", 1)
+	r := c.applyText(t, renamed, "--yes")
+	r.wants(t, exitFailed, `.*nothing was applied: the change forgets the plan of 2 keys \(add --forget-usage api if .*\n`)
+	r.wantOutput(t, `forgets the plan of 2 keys: .* denies 1 key at once`)
+	c.on("check", "api", "ann").wants(t, exitDone, "")
+	c.applyText(t, renamed, "--forget-usage", "api", "--yes").wants(t, exitDone, "")
+	c.on("check", "api", "ann").wants(t, exitNo, "")
+}
+
+// An export has the shortened form of a long key, and marks it, so that an import finds the same key.
+func TestExportOfALongKey(t *testing.T) {
+	t.Parallel()
+	c, long := startReal(t, 1, "policies: {api: {limit: 10, period: 3650d}}"), strings.Repeat("k", 200)
+	c.on("key", "block", "api", long).wants(t, exitDone, "")
+	file := filepath.Join(t.TempDir(), "keys.jsonl")
+	if err := os.WriteFile(file, []byte(c.on("key", "export", "api").stdout), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	c.on("key", "unblock", "api", escrow.KeyOf(long)).wants(t, exitDone, "")
+	c.on("check", "api", long).wants(t, exitNo, "")
+	c.on("key", "unblock", "api", escrow.KeyOf(long), "--shortened").wants(t, exitDone, "")
+	c.on("check", "api", long).wants(t, exitDone, "")
+	c.on("key", "import", "api", file).wants(t, exitDone, "")
+	c.on("check", "api", long).wants(t, exitNo, "")
 }

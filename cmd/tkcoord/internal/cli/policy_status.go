@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -16,6 +17,7 @@ const maxStatusResults = 10_000
 
 func newPolicyStatusCommand(a *cli) *cobra.Command {
 	maxResults, watch := int32(15), false
+	var shortened bool
 	cmd := &cobra.Command{
 		Use:   "status NAME [KEY]",
 		Short: "Show how much of a policy's limit is in use, and by whom",
@@ -58,17 +60,18 @@ goes to other edges.`,
 			}
 			defer c.Close()
 			return a.showEachSecond(cmd.Context(), watch, func() (string, any, error) {
-				return fetchPolicyStatus(cmd.Context(), c, args[0], strings.Join(args[1:], ""), maxResults)
+				return fetchPolicyStatus(cmd.Context(), c, args[0], escrow.StoredKey(strings.Join(args[1:], ""), shortened), maxResults)
 			})
 		},
 	}
 	cmd.Flags().Int32Var(&maxResults, "max-results", maxResults, "`number` of tenants or holders to show, largest first; at most 10000")
 	cmd.Flags().BoolVar(&watch, "watch", false, watchUsage)
+	cmd.Flags().BoolVar(&shortened, "shortened", false, "KEY is the shortened form of a long key, as lists show it")
 	return cmd
 }
 
 // fetchPolicyStatus returns the text and the JSON output of tkcoord policy status, which depend on
-// the kind of the named policy. key is empty if the user has given none.
+// the kind of the named policy. key is a stored key, and is empty if the user has given none.
 func fetchPolicyStatus(ctx context.Context, c *client, name, key string, maxResults int32) (string, any, error) {
 	res, err := getPolicies(ctx, c, name)
 	if err != nil {
@@ -81,7 +84,7 @@ func fetchPolicyStatus(ctx context.Context, c *client, name, key string, maxResu
 	case len(all) != 1:
 		return "", nil, fmt.Errorf("the cluster returned %d policies named %q, want one", len(all), name)
 	case all[0].Kind == policy.Concurrency:
-		return fetchOccupancy(ctx, c, &tkcoordv1.GetOccupancyRequest{Policy: name, Key: key, MaxResults: maxResults})
+		return fetchOccupancy(ctx, c, &tkcoordv1.GetOccupancyRequest{Policy: name, Key: key, Shortened: true, MaxResults: maxResults})
 	case key != "":
 		return "", nil, hint(fmt.Errorf("policy %q does not limit concurrency, so it takes no KEY", name), "tkcoord key get shows one key")
 	case all[0].Kind == policy.FairShare:

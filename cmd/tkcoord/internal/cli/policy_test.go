@@ -201,6 +201,12 @@ func TestSamplePolicies(t *testing.T) {
 	if got := strings.Count(suggestions(all, "tkcoord", "here"), "\n"); got != 4 {
 		t.Errorf("suggestions:\n%s", suggestions(all, "tkcoord", "here"))
 	}
+	for line := range strings.Lines(suggestions(all, "tkcoord", "here")) {
+		root := newRootCommand(new(cli))
+		if cmd, args, err := root.Find(strings.Fields(line)[1:]); err != nil || cmd.HasSubCommands() || cmd.ParseFlags(args) != nil {
+			t.Errorf("the suggestion %q is not a command", line)
+		}
+	}
 	for _, tc := range []struct{ name, want, problem string }{
 		{"", "api", ""},
 		{"leased", "leased", ""},

@@ -148,6 +148,11 @@ func unknownCommand(cmd *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return nil
 	}
+	for _, group := range cmd.Commands() {
+		if sub, _, err := group.Find(args[:1]); err == nil && sub != group && group.Name() == "operator" {
+			return usagef("unknown command %q: did you mean %s %s?", args[0], group.Name(), sub.Name())
+		}
+	}
 	cmd.SuggestionsMinimumDistance = 2
 	if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
 		return usagef("unknown command %q: did you mean %s?", args[0], strings.Join(near, " or "))

@@ -15,7 +15,7 @@ func (c *plannedChange) keepsKeys() bool {
 }
 
 // countPlanRecords sets planRecords in each change. It visits the key records once, and only if a change removes a plan.
-func (e *keyEngine) countPlanRecords(changes []plannedChange) {
+func (e *keyEngine) countPlanRecords(changes []plannedChange, pacer *keyPacer) {
 	byRecordsID := make(map[uint32]*plannedChange)
 	for i := range changes {
 		c := &changes[i]
@@ -32,6 +32,7 @@ func (e *keyEngine) countPlanRecords(changes []plannedChange) {
 		return
 	}
 	for _, r := range e.records.All() { // any order: the counts do not depend on it
+		pacer.countKey()
 		c := byRecordsID[r.policy]
 		if c == nil || e.policyOf(r) == nil {
 			continue
@@ -63,7 +64,8 @@ func (m *Machine) countDeniedKeys(c *plannedChange, pacer *keyPacer) (denied int
 		k := m.plainKey(before, []byte(key))
 		u := m.keyCounterOf(before).usageOf(before, k, m.now)
 		usedByAll = min(usedByAll+u.Used, escrow.MaxCredits)
-		if !before.Shadow && (u.Remaining < 1 || k.limit.blockedUntil != 0) {
+		hasRoom := u.Remaining > 0 || before.Kind == policy.FairShare // A tenant can borrow beyond its share.
+		if u.Used == 0 || !before.Shadow && (!hasRoom || k.limit.blockedUntil != 0) {
 			continue
 		}
 		admitted++
@@ -71,8 +73,11 @@ func (m *Machine) countDeniedKeys(c *plannedChange, pacer *keyPacer) (denied int
 			denied++
 		}
 	}
-	if after.Kind == policy.FairShare && usedByAll >= after.Limit { // All tenants draw on one budget.
-		return admitted
+	if after.Kind != policy.FairShare {
+		return denied
 	}
-	return denied
+	if usedByAll < after.Limit || usedByAll >= before.Limit && !before.Shadow { // All tenants draw on one budget.
+		return 0
+	}
+	return admitted
 }
