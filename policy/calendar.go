@@ -132,6 +132,11 @@ func (w *writer) cadence(c escrow.Cadence) {
 	w.flag("billingDays", c.BillingDays)
 }
 
+// followsCalendar reports whether the policy has a calendar period.
+func (p *Policy) followsCalendar() bool {
+	return p.Cadence != escrow.Cadence{} && p.Cadence.Kind != escrow.Fixed
+}
+
 // zoneText returns the value of the key timezone for c, or "" if c has the default.
 func zoneText(c escrow.Cadence) string {
 	switch {

@@ -77,7 +77,8 @@ func TestPlanExplainsNewZone(t *testing.T) {
 
 // A window that silently began its days in UTC would surprise whoever has given the policy a time zone.
 func TestWindowOfAPolicyWithAZoneNeedsItsOwn(t *testing.T) {
-	const file = "policies: {p: {limit: 9, period: month, timezone: Asia/Tokyo, windows: {w: {limit: 3, period: day%s}}}}"
+	const file = "policies: {p: {limit: 9, period: month, timezone: Asia/Tokyo, " +
+		"windows: {w: {limit: 3, period: day%s}, smooth: {strategy: gcra, limit: 1, period: 1s}}}}"
 	const advice = `timezone: "Asia/Tokyo"`
 	if _, err := Parse("", fmt.Appendf(nil, file, "")); err == nil || !strings.Contains(err.Error(), "write `"+advice+"`") {
 		t.Errorf("got %v, want the advice %s", err, advice)

@@ -6,8 +6,6 @@ import (
 	"maps"
 	"regexp"
 	"slices"
-
-	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // MaxWindows is the number of windows that a policy may have in addition to its own limit.
@@ -127,7 +125,7 @@ func (m section) readWindow(p *Policy, name string) Policy {
 	}
 	what := m.readLimit(&w)
 	w.Shadow = m.boolean("shadow")
-	if zone := zoneText(p.Cadence); zone != "" && w.Cadence.Kind != escrow.Fixed && m.find("timezone") == nil {
+	if zone := zoneText(p.Cadence); zone != "" && w.followsCalendar() && m.find("timezone") == nil {
 		m.reject(m.line, m.at.to("timezone"), "required, because the policy has a time zone, which its windows do not inherit: "+
 			"write `timezone: %s`", zone)
 	}
@@ -152,7 +150,7 @@ func formatWindows(p *Policy) (list []setting) {
 		var w writer
 		window := &p.Windows[i]
 		w.limit(window)
-		isInUTC := window.Cadence.Kind != escrow.Fixed && zoneText(window.Cadence) == ""
+		isInUTC := window.followsCalendar() && zoneText(window.Cadence) == ""
 		w.wordIf(isInUTC && zoneText(p.Cadence) != "", "timezone", formatOffset(0))
 		w.flag("shadow", window.Shadow)
 		list = append(list, setting{block: "windows", key: window.Name, value: w.flowMap()})
