@@ -31,7 +31,8 @@ type counter interface {
 	// sets x.Decision to the denial for a request that cannot wait. Otherwise it returns nil.
 	recall(x *part) *Wait
 	// count adds x.cost to the count of a tested part, even beyond its limit, and updates x.Decision and x.balance.
-	// It creates a record only if x.getsRecord is true, and counts a key that overflows in the sketch if the policy has one.
+	// It creates a record only if x.getsRecord is true, and counts a key that overflows in the sketch if
+	// policyState.sketchesOverflow is true.
 	count(x *part)
 	// noteDenial is called for a part that test has denied, once that denial is final, unless the part is counted.
 	noteDenial(x *part)
@@ -141,10 +142,8 @@ func (x *part) setNeed() {
 
 func (x *part) isBlocked() bool { return x.limit.blockedUntil != 0 }
 
-// isCountable reports whether the key's count can take a cost at all.
-func (x *part) isCountable() bool {
-	return x.cost > 0 && !x.isOnHold && (!x.overflows || x.policy.Overflow() != policy.Deny)
-}
+// owesCost reports whether the part has an incurred cost, which is counted whatever the decision is.
+func (x *part) owesCost() bool { return x.isIncurred && x.cost > 0 && !x.isTest }
 
 // testPart tests a part at now in its counter, and applies recovery holds and blocks.
 func (m *Machine) testPart(x *part, now clock.Millis) {
@@ -154,8 +153,7 @@ func (m *Machine) testPart(x *part, now clock.Millis) {
 		x.at = m.counterOf(p).locate(p, x.key)
 	}
 	x.isOnHold = m.isKeyOnHold(p, x.key, now)
-	if x.isOnHold {
-		x.denyOnHold(now)
+	if x.isOnHold && !x.owesCost() {
 		return
 	}
 	if p.Kind != policy.FairShare && !m.sketches.isEmpty() {
@@ -165,7 +163,7 @@ func (m *Machine) testPart(x *part, now clock.Millis) {
 	}
 	x.knowsSketched = true
 	m.counterOf(p).test(x, now)
-	x.fits = x.Allowed && !x.isBlocked()
+	x.fits = x.Allowed && !x.isBlocked() && !x.isOnHold
 }
 
 // isKeyOnHold reports whether a recovery hold denies the requests of a key at now. A strategy without fixed windows has
@@ -185,12 +183,13 @@ func (x *part) denyOnHold(now clock.Millis) {
 	limit, end := int64(x.limit.credits(x.policy)), x.policy.notBefore
 	limit = min(limit, cmp.Or(x.ownLimit, limit))
 	x.Decision = strategy.Decision{Reason: strategy.ReasonRecovering, Limit: limit, ResetAt: int64(end), RetryAfter: int64(end - now)}
+	x.balance = Balance{}
 	if x.need-x.ahead > limit && !x.isIncurred {
 		x.MarkTooLarge()
 	}
 }
 
-// countPart counts the cost of a tested part, for which isCountable must be true.
+// countPart counts the cost of a tested part, which must be above 0.
 func (m *Machine) countPart(x *part) {
 	if len(x.policy.members) > 1 || x.sharesCount { // An earlier part may have counted the same key in the sketch.
 		x.knowsSketched = false
@@ -200,16 +199,12 @@ func (m *Machine) countPart(x *part) {
 	x.isCounted = true
 }
 
-// countIncurred counts a cost that was already spent under one limit, without a decision. It reports whether the
-// key's count could take the cost.
-func (m *Machine) countIncurred(p *policyState, k *resolvedKey, cost escrow.Credits) bool {
+// countIncurred counts a cost that was already spent under one limit, without a decision. The cost must be above 0.
+func (m *Machine) countIncurred(p *policyState, k *resolvedKey, cost escrow.Credits) {
 	parts := []part{{policy: p, resolvedKey: *k, cost: int64(cost), isIncurred: true}}
 	m.testPart(&parts[0], m.now)
 	m.applyMaxKeys(parts)
-	if parts[0].isCountable() {
-		m.countPart(&parts[0])
-	}
-	return parts[0].isCounted
+	m.countPart(&parts[0])
 }
 
 // A prefetcher is a cow.Table of any value type, whose records can be prefetched.

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"bytes"
+	"fmt"
 	"reflect"
 	"strings"
 	"testing"
@@ -152,4 +153,62 @@ func outcomesOf(r Result) (all []incurredOutcome) {
 		all = append(all, incurredOutcome{d, r.Consumed.Balances[i]})
 	}
 	return all
+}
+
+// A key without a record owes its incurred costs once it gets one, although its policy denies such keys.
+func TestIncurredCostCountsWithoutRoom(t *testing.T) {
+	for _, kind := range []string{"quota", "tokens", "gcra", "bucket", "sliding", "log"} {
+		t.Run(kind, func(t *testing.T) {
+			j := newHoldJournal(t, strings.Replace(slowPolicies[kind], "{", "{maxKeys: 1, onMaxKeys: deny, ", 1))
+			j.spend(&j.p, "first", 1)
+			d := j.must(incurred([]Part{{Policy: "p", Key: "k", Cost: 8}})).Decisions[0]
+			if d.Allowed || d.Reason != strategy.ReasonTooManyKeys {
+				t.Errorf("the decision is %+v, want a denial with TOO_MANY_KEYS", d)
+			}
+			j.p.MaxKeys = 2
+			j.must(Policies{Put: []policy.Policy{j.p}})
+			j.reload()
+			if d := j.spend(&j.p, "k", 1); !d.Allowed || d.Remaining != 11 {
+				t.Errorf("the next decision is %+v, want 11 units remaining", d)
+			}
+		})
+	}
+}
+
+// The costs that are reported during a recovery hold still count when an operator ends the hold.
+func TestIncurredCostCountsDuringAHold(t *testing.T) {
+	for kind, text := range slowPolicies {
+		for _, usedBefore := range []int64{0, 3} {
+			t.Run(fmt.Sprint(kind, "/", usedBefore), func(t *testing.T) {
+				j := newHoldJournal(t, text)
+				if usedBefore > 0 {
+					j.spend(&j.p, "k", usedBefore)
+				}
+				j.recoverAt(j.now+1000, false)
+				j.now += 60_000
+				for range 2 {
+					d := j.must(incurred([]Part{{Policy: "p", Key: "k", Cost: 4}})).Decisions[0]
+					if d.Allowed || d.Reason != strategy.ReasonRecovering {
+						t.Errorf("the decision is %+v, want a denial with RECOVERING", d)
+					}
+				}
+				j.reload()
+				j.expectLeft("k", 0, strategy.ReasonRecovering)
+				j.must(Reopen{Policies: []string{"p"}})
+				j.expectLeft("k", 12-int(usedBefore), strategy.ReasonLimit)
+			})
+		}
+	}
+}
+
+// The window that a reported cost opens during a hold is not exempt from a later, longer hold.
+func TestIncurredCostDoesNotEndAHold(t *testing.T) {
+	j := newHoldJournal(t, slowPolicies["quota"])
+	j.recoverAt(j.now+1000, false)
+	j.now += 1000
+	j.must(incurred([]Part{{Policy: "p", Key: "k", Cost: 4}}))
+	j.now += 1000
+	j.p.Cadence.BillingDays = true
+	j.must(Policies{Put: []policy.Policy{j.p}})
+	j.expectLeft("k", 0, strategy.ReasonRecovering)
 }

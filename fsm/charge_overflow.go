@@ -68,6 +68,10 @@ func countNewRecords(earlier []part, x *part) (ofPolicy, inTotal int) {
 	return ofPolicy, inTotal
 }
 
+// sketchesOverflow reports whether the costs of keys that overflow are counted in the sketch. Under policy.Deny, only
+// incurred costs are counted at all. Under policy.Allow nothing is, because the sketch's estimates could deny other keys.
+func (p *policyState) sketchesOverflow() bool { return p.Overflow() != policy.Allow }
+
 // markOverflow marks d as the decision for a key that overflows at now, on the cluster clock. If the
 // policy denies such keys, d becomes a denial until the time at which a record would have been reset,
 // because other records probably expire within the same time.

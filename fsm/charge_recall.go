@@ -14,7 +14,7 @@ import (
 // mayRecall reports whether a recall could make a tested part fit. An incurred cost cannot wait for that.
 func (c *charging) mayRecall(x *part) bool {
 	lacksOnlyRoom := !x.Allowed && !x.isOnHold && !x.isBlocked() && (!x.overflows || x.policy.Overflow() != policy.Deny)
-	if !lacksOnlyRoom || x.isIncurred && x.cost > 0 && !x.isTest {
+	if !lacksOnlyRoom || x.owesCost() {
 		return false
 	}
 	return x.policy.mayRecallLeases() && c.m.counterOf(x.policy).mayRecall(x, c.now)

@@ -362,7 +362,7 @@ func (c *charging) countCosts() {
 		switch {
 		case x.cost == 0:
 			continue
-		case isCharged && x.isCountable():
+		case isCharged:
 			c.m.countPart(x)
 		case !x.Allowed && !x.isOnHold && !x.isBlocked():
 			c.m.counterOf(x.policy).noteDenial(x)
@@ -376,12 +376,14 @@ func (c *charging) countCosts() {
 	}
 }
 
-// completeDecisions adds to the decision of each counter what the counter does not know: onMaxKeys, the end of a
+// completeDecisions adds to the decision of each counter what the counter does not know: a recovery hold, onMaxKeys, the end of a
 // temporary limit, and the key's block.
 func (c *charging) completeDecisions() {
 	for i := range c.parts {
 		x := &c.parts[i]
-		if x.overflows {
+		if x.isOnHold {
+			x.denyOnHold(c.now)
+		} else if x.overflows {
 			x.policy.markOverflow(&x.Decision, c.now)
 		}
 		if x.overflows && x.policy.Overflow() == policy.Deny {

@@ -91,7 +91,7 @@ func (e *ledgerEngine) grantUntracked(x *part, wants escrow.Credits) *FleetGrant
 	switch {
 	case b != nil:
 		e.sumsOf(p).outstanding.add(b.GrantUntracked(granted))
-	case p.Overflow() == policy.Sketch:
+	case p.sketchesOverflow():
 		e.addToSketch(p, x.key, &from, granted).leased = true
 	}
 	return res
@@ -138,7 +138,7 @@ func (e *ledgerEngine) count(x *part) {
 		x.Reason, x.RetryAfter, x.Contract = strategy.ReasonLimit, int64(from.End-e.m.now), strategy.Deviation{}
 	}
 	if b == nil {
-		if p.Overflow() == policy.Sketch {
+		if p.sketchesOverflow() {
 			e.addToSketch(p, x.key, &from, cost)
 		}
 		return
@@ -167,6 +167,9 @@ func (e *ledgerEngine) openBudget(x *part) (*budget, supply) {
 	key := e.m.tableKey(p.id, x.key)
 	b := e.editBudgetAt(p, x.at, key)
 	from := e.supplyOf(p, &x.resolvedKey, b, e.m.now)
+	if from.onHold {
+		from = e.supplyBehindHold(p, &x.resolvedKey, b)
+	}
 	switch {
 	case b == nil && x.overflows:
 	case !from.live:
@@ -177,6 +180,17 @@ func (e *ledgerEngine) openBudget(x *part) (*budget, supply) {
 		e.sumsOf(p).add(&b.Ledger)
 	}
 	return b, from
+}
+
+// supplyBehindHold returns the supply that a key on hold would have if its policy were reopened. An incurred cost is
+// counted in it, so that the cost is not forgotten if an operator ends the hold. b is the key's budget, or nil.
+func (e *ledgerEngine) supplyBehindHold(p *policyState, k *resolvedKey, b *budget) supply {
+	from := e.supplyOf(p.withoutHold(e.m.now), k, b, e.m.now)
+	if b == nil && e.m.now < p.latestWindowEnd(p.recoveredAt) {
+		// The lost cluster may have granted credits in this window, so no later hold may exempt it; see isOnHold.
+		from.Start = p.recoveredAt
+	}
+	return from
 }
 
 // addToSketch counts n more credits of a key that overflows in the window of its supply, and returns

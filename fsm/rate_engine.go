@@ -193,7 +193,7 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 		c := &rateState{State: e.initial, policy: p.statesID}
 		e.states.PutAt(x.at, e.m.tableKey(p.statesID, x.key), c, c.removableAt())
 		p.Counters.states++
-	case x.overflows && p.Overflow() == policy.Sketch:
+	case x.overflows && p.sketchesOverflow():
 		usage = p.sketchScale(x.key, r).Add(usage, r.counter, &e.initial, now, strategy.Cost(x.cost))
 		e.m.sketches.record(p, p.sketchID(), x.key, usage)
 	}

@@ -108,7 +108,8 @@ func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, a
 		e.m.keyCounterOf(p).(windowCounter).giveBack(p, k, estimate-cost)
 		return cost
 	}
-	if cost > estimate && !p.inherited && p.Serves(policy.Charge) && e.m.countIncurred(p, k, cost-estimate) {
+	if cost > estimate && !p.inherited && p.Serves(policy.Charge) {
+		e.m.countIncurred(p, k, cost-estimate)
 		return cost
 	}
 	return estimate

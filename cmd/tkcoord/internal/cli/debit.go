@@ -19,9 +19,8 @@ func newDebitCommand(a *cli) *cobra.Command {
 response. The cost is always counted, even beyond the limit. Every policy with a
 limit accepts debits, unless it limits concurrency.
 
-A key without fixed windows remembers a debt of at most one further limit. A
-cost is lost if it is denied with the reason RECOVERING, or with TOO_MANY_KEYS
-under onMaxKeys: deny, because the cluster then keeps no count for the key.
+Under gcra, tokenBucket and leakyBucket, a debt blocks its key for at most one
+hour or one period, whichever is longer.
 
 The exit code is 0 if the cost fitted into the limit, and 3 if it did not. Do
 not repeat the command after exit code 3, because the cost would count twice.`,
