@@ -227,6 +227,57 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 	}
 }
 
+// Whatever keys and values a policy has, it is accepted once the user has followed the advice of all its errors.
+func TestAdviceIsNeverRefused(t *testing.T) {
+	numbers := rapid.SampledFrom([]string{"0", "0.5", "1", "7", "100", "60000", "7200000", "1e18", "-3", "x"})
+	drawPairs := func(t *rapid.T, keys ...string) (pairs []string) {
+		for _, key := range rapid.SliceOfNDistinct(rapid.SampledFrom(keys), 0, 2, rapid.ID).Draw(t, "keys") {
+			pairs = append(pairs, strings.ReplaceAll(key, "#", numbers.Draw(t, key)))
+		}
+		return pairs
+	}
+	property.Check(t, func(t *rapid.T) {
+		pairs := drawPairs(t, "windowMs: #", "periodMs: #", "maxQueueMs: #", "refillPerSec: #", "ratePerSec: #", "offsetMinutes: #",
+			"resetCadence: calendar-month", "capacity: #", "budget: #", "maxLimit: #", "tokenBudget: {budget: #, windowMs: #}",
+			"fairEscrow: {limit: #, windowMs: 1000}", "twoTier: {mode: leased, batch: #}", "federated: {batch: #}",
+			"distributedConcurrency: {maxLimit: #}", "leasing: {batch: 2, returnIdleAfterMs: #}", "plans: {pro: {budget: #, capacity: #}}",
+			"concurrency: {maxLimit: #, heartbeatMs: #}", "windows: {w: {limit: 3, windowMs: #}}")
+		pairs = append(pairs, rapid.SampledFrom([]string{
+			"limit: 5", "period: 1d", "limit: 5, period: 1d", "limit: 5, period: month", "strategy: gcra, limit: 5",
+			"strategy: leakyBucket, limit: 5, period: 1s", "strategy: tokenBucket", "strategy: slidingWindow, limit: 5, period: 1m",
+		}).Draw(t, "native keys"))
+		file := nativeFile(strings.Join(pairs, ", "))
+		advised := problemsOf(file)
+		if slices.ContainsFunc(advised, func(p Problem) bool { return !strings.Contains(p.Message, "is ThrottleKit's; ") }) {
+			return // The file has a mistake besides its spelling.
+		}
+		if problems := problemsOf(followAdvice(t, file, advised)); problems != nil {
+			t.Fatalf("%s\n%v\nleads to\n%v", file, advised, problems)
+		}
+	})
+}
+
+func problemsOf(file string) []Problem {
+	_, err := Parse("f", []byte(file))
+	if problems, ok := errors.AsType[*Problems](err); ok {
+		return problems.List
+	}
+	return nil
+}
+
+func TestAdviceExplainsARefusedEquivalent(t *testing.T) {
+	for spec, want := range map[string]string{
+		"concurrency: {limit: 2, heartbeatMs: 100}":             "`heartbeat: 100ms` is not valid here: got \"100ms\": must be",
+		"strategy: gcra, limit: 5, resetCadence: calendar-week": "`period: week` is not valid here: got \"week\": only the strategy fixedWindow",
+		"limit: 5, period: 1d, offsetMinutes: 60":               "is not valid here: got \"+01:00\"",
+		"limit: 5, period: 1d, windowMs: 60":                    "`windowMs` is ThrottleKit's; remove it",
+	} {
+		if got := problemsOf(nativeFile(spec)); len(got) != 1 || !strings.Contains(got[0].Message, want) {
+			t.Errorf("%s: got %v, want one problem with %s", spec, got, want)
+		}
+	}
+}
+
 func TestAdviceForTopLevelKeys(t *testing.T) {
 	checkSpellingAdvice(t, "version: 2\n\nlimiters: {p: {limit: 5, period: 1m}}\n", "limiters", "write `policies`")
 	for _, key := range []string{"defaults", "capture", "replay"} {

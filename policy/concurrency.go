@@ -39,6 +39,7 @@ func (b section) readConcurrency() concurrency.Config {
 	if b.rejectThrottleKitConcurrency() {
 		return c
 	}
+	b.respell(concurrencySpelling)
 	if b.find("limit") == nil {
 		b.reportMissing("limit", "the number of requests that may be in flight")
 	}

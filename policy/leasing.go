@@ -65,9 +65,7 @@ func (m section) readLeasing() Leasing {
 		return Leasing{Never: word == "never"}
 	}
 	b, l := m.child(e), Leasing{ByNodes: true}
-	if b.rejectThrottleKitKeys(leasingSpelling) {
-		return l
-	}
+	b.respell(leasingSpelling)
 	what := "a block without batch or sizing"
 	sizing, ok := b.choice("sizing", fixedSizes, "got", []string{fixedSizes, string(EOQ), string(PredictiveEOQ)})
 	if ok && sizing != fixedSizes {

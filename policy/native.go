@@ -32,9 +32,10 @@ const defaultBuckets = 10
 // readNativeFile reads the top-level map of a native file.
 func (t *fileParser) readNativeFile(n *node) (f File) {
 	m := newSection(t, n, nil, n.line)
-	if m.rejectThrottleKitKeys(fileSpelling) {
+	if m.rejectThrottleKitFile() {
 		return f
 	}
+	defer t.reportRespellings()
 	if e := m.find("version"); e != nil && !isVersion(&e.node, 2) {
 		m.reject(e.node.line, m.at.to(e.key), "got %v: write `version: 2`", &e.node)
 	}
@@ -72,9 +73,10 @@ func isVersion(n *node, version float64) bool {
 // readPolicy reads the policy with the given name. The result is valid if no problem was recorded.
 func (m section) readPolicy(name string) Policy {
 	p, problems := Policy{Name: name}, m.problems.count()
-	if !m.isMap("expected a map, such as {limit: 1000, period: 1m}") || m.rejectThrottleKitKeys(policySpelling) {
+	if !m.isMap("expected a map, such as {limit: 1000, period: 1m}") {
 		return p
 	}
+	m.respell(policySpelling)
 	what := "a policy without a limit and a period"
 	if m.find("concurrency") == nil || m.find("limit") != nil || m.find("period") != nil || m.find("strategy") != nil {
 		what = m.readLimit(&p)

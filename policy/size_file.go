@@ -134,9 +134,7 @@ var sizeKeys = []string{"limit", "burst", "weight", "unlimited", "windows"}
 
 // readSize reads the size that a plan or a pattern gives to p, which is a policy or a window.
 func (m section) readSize(p *Policy) Size {
-	if m.rejectThrottleKitKeys(sizeSpelling) {
-		return Size{}
-	}
+	m.respell(sizeSpelling)
 	problems := m.problems.count()
 	s := Size{
 		Unlimited: m.boolean("unlimited"),

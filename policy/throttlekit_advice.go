@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"fmt"
 	"slices"
 	"strings"
 
@@ -13,46 +14,112 @@ import (
 // There are none if the field has to go. isForeign is false if e is not a key that only ThrottleKit has.
 type speller func(e *field) (pairs []string, isForeign bool)
 
-// rejectThrottleKitKeys records a problem with the native spelling for each of ThrottleKit's keys in the section, and
-// reports whether there is any. The caller must then read no further, because its other messages would contradict these.
-func (m section) rejectThrottleKitKeys(spell speller) (found bool) {
+// A respelling is one of ThrottleKit's keys in a native file, with the fields that say the same in the native format.
+type respelling struct {
+	parent  *path // the path of the map that has the key
+	key     string
+	line    int
+	subject string   // the key, with its value if only that is ThrottleKit's
+	pairs   []string // the fields, as "key: value"
+	fields  []field
+}
+
+// respell replaces each of ThrottleKit's keys in the section by its native spelling. The rest of the parser then checks the file
+// as it would be if the user had followed the advice, and reportRespellings rejects the file in the end.
+func (m section) respell(spell speller) {
+	var native []field
+	first := len(m.respellings)
 	for i := range m.node.fields {
 		e := &m.node.fields[i]
 		pairs, isForeign := spell(e)
 		if !isForeign {
+			native = append(native, *e)
 			continue
 		}
-		found = true
 		if m.node.find("strategy") == nil { // The default strategy has no use for the keys that accompany these rates.
 			pairs = append(pairs, strategyOfRate[e.key]...)
 		}
-		subject := e.key
+		r := respelling{parent: m.at, key: e.key, line: e.line, subject: e.key, pairs: pairs}
 		if e.key == "strategy" {
-			subject += ": " + e.node.value
+			r.subject += ": " + e.node.value
 		}
-		m.rejectSpelling(e.line, m.at.to(e.key), subject, pairs)
+		m.respellings = append(m.respellings, r)
 	}
-	return found
+	m.node.fields = native
+	for i := first; i < len(m.respellings); i++ {
+		m.respellings[i].addTo(m.node)
+	}
+}
+
+// addTo adds the fields of r to the map n. It drops the pairs whose keys n already has, which would be duplicates.
+func (r *respelling) addTo(n *node) {
+	var kept []string
+	for _, pair := range r.pairs {
+		// The parser reports the line of each value, so the pair must seem to be on the line of the key that it replaces.
+		parsed, _ := (&fileParser{isNative: true}).parseYAML([]byte(pair))
+		parsed.moveToLine(r.line)
+		for _, e := range parsed.fields {
+			if n.find(e.key) == nil {
+				kept, r.fields, n.fields = append(kept, pair), append(r.fields, e), append(n.fields, e)
+			}
+		}
+	}
+	r.pairs = kept
+}
+
+// moveToLine sets the line of n and of everything in it.
+func (n *node) moveToLine(line int) {
+	n.line = line
+	for i := range n.fields {
+		n.fields[i].line = line
+		n.fields[i].node.moveToLine(line)
+	}
+}
+
+// reportRespellings records a problem for each key that respell has replaced. If the parser has refused the native spelling, the
+// problem gives that refusal instead of advice that would fail.
+func (t *fileParser) reportRespellings() {
+	for _, r := range t.respellings {
+		isRefused := false
+		for i, e := range r.fields {
+			at := r.parent.to(e.key).String()
+			for j := range t.problems.List {
+				if p := &t.problems.List[j]; p.Key == at || strings.HasPrefix(p.Key, at+".") {
+					p.Message = fmt.Sprintf("`%s` is ThrottleKit's, and its equivalent `%s` is not valid here: %s", r.subject, r.pairs[i], p.Message)
+					p.Key, p.Line, isRefused = r.parent.to(r.key).String(), r.line, true
+				}
+			}
+		}
+		if !isRefused {
+			t.rejectSpelling(r.line, r.parent.to(r.key), r.subject, r.pairs)
+		}
+	}
 }
 
 // strategyOfRate has the pair that selects the only strategy which has the given key in a file of ThrottleKit.
 var strategyOfRate = map[string][]string{"refillPerSec": {"strategy: tokenBucket"}, "ratePerSec": {"strategy: leakyBucket"}}
 
 // rejectSpelling records that subject is ThrottleKit's, and must be replaced by pairs.
-func (m section) rejectSpelling(line int, at *path, subject string, pairs []string) {
+func (t *fileParser) rejectSpelling(line int, at *path, subject string, pairs []string) {
 	if len(pairs) == 0 {
-		m.reject(line, at, "`%s` is ThrottleKit's; remove it", subject)
+		t.reject(line, at, "`%s` is ThrottleKit's; remove it", subject)
 		return
 	}
-	m.reject(line, at, "`%s` is ThrottleKit's; write `%s`", subject, strings.Join(pairs, "` and `"))
+	t.reject(line, at, "`%s` is ThrottleKit's; write `%s`", subject, strings.Join(pairs, "` and `"))
 }
 
-// fileSpelling is the speller for the top level of a file.
-func fileSpelling(e *field) ([]string, bool) {
-	if e.key == "limiters" {
-		return []string{"policies"}, true
+// rejectThrottleKitFile records a problem for each of ThrottleKit's keys at the top level of a file, and reports whether there is any.
+func (m section) rejectThrottleKitFile() bool {
+	problems := m.problems.count()
+	for _, e := range m.node.fields {
+		switch e.key {
+		case "limiters":
+			m.rejectSpelling(e.line, m.at.to(e.key), e.key, []string{"policies"})
+		case "defaults", "capture", "replay":
+			m.rejectSpelling(e.line, m.at.to(e.key), e.key, nil)
+		}
 	}
-	return nil, e.key == "defaults" || e.key == "capture" || e.key == "replay"
+	return m.problems.count() > problems
 }
 
 // policySpelling is the speller for a policy.
@@ -140,8 +207,8 @@ func concurrencySpelling(e *field) ([]string, bool) {
 	return nil, e.key == "onCoordinatorOutage"
 }
 
-// rejectThrottleKitConcurrency is like rejectThrottleKitKeys, for the value of concurrency. The keys of an adaptive limit move
-// into a map of their own, so the advice for them replaces the whole block.
+// rejectThrottleKitConcurrency records a problem if the value of concurrency has ThrottleKit's keys of an adaptive limit, and
+// reports whether it does. Those keys move into a map of their own, so the advice for them replaces the whole block.
 func (m section) rejectThrottleKitConcurrency() bool {
 	for i := range m.node.fields {
 		e := &m.node.fields[i]
@@ -160,7 +227,7 @@ func (m section) rejectThrottleKitConcurrency() bool {
 		m.rejectSpelling(e.line, m.at, e.key, convertBlock(&block))
 		return true
 	}
-	return m.rejectThrottleKitKeys(concurrencySpelling)
+	return false
 }
 
 // blockExamples has a native spelling for each block, for the case that its own keys cannot be converted.

@@ -134,6 +134,8 @@ type fileParser struct {
 	// strictProblems are errors if the file is parsed strictly, and warnings otherwise.
 	strictProblems Problems
 	warnings       Problems
+	// respellings lists ThrottleKit's keys in a native file, which become problems once the whole file is read.
+	respellings []respelling
 
 	lines    map[string]int    // the line at which each policy is defined
 	domainOf map[string]string // for each policy that is derived from a ratelimit domain, the name of the Domain policy

@@ -120,9 +120,10 @@ func (m section) readWindows(p *Policy) {
 // readWindow reads the window of p that has the given name.
 func (m section) readWindow(p *Policy, name string) Policy {
 	w, problems := Policy{Name: name}, m.problems.count()
-	if !m.isMap("expected a map, such as {limit: 10, period: 1s}") || m.rejectThrottleKitKeys(windowSpelling) {
+	if !m.isMap("expected a map, such as {limit: 10, period: 1s}") {
 		return w
 	}
+	m.respell(windowSpelling)
 	what := m.readLimit(&w)
 	w.Shadow = m.boolean("shadow")
 	if zone := zoneText(p.Cadence); zone != "" && w.followsCalendar() && m.find("timezone") == nil {
