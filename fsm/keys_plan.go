@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"maps"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
@@ -43,41 +44,103 @@ func (e *keyEngine) countPlanRecords(changes []plannedChange, pacer *keyPacer) {
 	}
 }
 
-// mayDenyKeys reports whether the change keeps the usage of the policy's keys, and may enforce a lower limit on it.
-func (c *plannedChange) mayDenyKeys() bool {
-	p, q := c.before, c.after
-	if !c.keepsKeys() || !p.hasCounter() || p.Strategy != q.Strategy || q.Shadow || c.forgetsUsage && p.rate == nil {
-		return false
-	}
-	return p.Shadow || q.Limit < p.Limit || q.Rate != p.Rate || !maps.Equal(p.Plans, q.Plans) || !maps.Equal(p.Patterns, q.Patterns)
+// A plannedLimit is the limit of a policy or of one of its windows, before or after a change.
+type plannedLimit struct {
+	// sizes gives the keys their limits.
+	sizes *policyState
+	// usage has the counts that are compared with those limits. It is nil if all keys start without usage.
+	usage *policyState
+	// usedByAll is the usage of all keys together, which decides under a fair share.
+	usedByAll escrow.Credits
 }
 
-// countDeniedKeys returns UsageEffect.DeniedKeys for a change for which mayDenyKeys is true.
-func (m *Machine) countDeniedKeys(c *plannedChange, pacer *keyPacer) (denied int) {
-	before, after := c.before, new(*c.before)
-	after.Policy = *c.after
-	after.plans, after.patterns = after.Plans.Table(), after.Patterns.Table()
-	var admitted int
-	var usedByAll escrow.Credits
-	for _, key := range c.keys {
-		pacer.countKey()
-		k := m.plainKey(before, []byte(key))
-		u := m.keyCounterOf(before).usageOf(before, k, m.now)
-		usedByAll = min(usedByAll+u.Used, escrow.MaxCredits)
-		hasRoom := u.Remaining > 0 || before.Kind == policy.FairShare // A tenant can borrow beyond its share.
-		if u.Used == 0 || !before.Shadow && (!hasRoom || k.limit.blockedUntil != 0) {
+// planLimits sets limitsBefore and limitsAfter in each change of a policy that may enforce a lower limit. The changes of
+// windows get neither, so that a key is counted once.
+func (m *Machine) planLimits(changes []plannedChange) {
+	byName := make(map[string]*plannedChange, len(changes))
+	for i := range changes {
+		byName[changes[i].before.Name] = &changes[i]
+	}
+	for i := range changes {
+		c := &changes[i]
+		if !c.keepsKeys() || c.before.WindowOf != "" || c.after.Shadow {
 			continue
 		}
-		admitted++
-		if limit := m.plainKey(after, k.key).limit; u.Used >= after.UnitsAtOnce(limit.Size)+u.ToppedUp {
+		var after []plannedLimit
+		mayDeny := false
+		for _, q := range append(c.after.WindowPolicies(), *c.after) {
+			if l, mayBeLower := planLimit(byName[q.Name], q); q.Strategy != "" && !q.Shadow {
+				after, mayDeny = append(after, l), mayDeny || mayBeLower
+			}
+		}
+		if !mayDeny {
+			continue
+		}
+		c.limitsAfter = after
+		for _, p := range append(slices.Clone(c.before.windowsOf(m.policies.Get)), c.before) {
+			if p.hasCounter() {
+				c.limitsBefore = append(c.limitsBefore, plannedLimit{sizes: p, usage: p})
+			}
+		}
+	}
+}
+
+// planLimit returns the limit of q, a policy or a window, after the change c, which is nil if q is new. mayBeLower is false
+// if every key has at least as much room under the limit as before.
+func planLimit(c *plannedChange, q policy.Policy) (l plannedLimit, mayBeLower bool) {
+	l.sizes, mayBeLower = &policyState{}, true
+	if c != nil && !c.before.deleted {
+		p := c.before
+		*l.sizes = *p
+		switch {
+		case c.joins != nil:
+			l.usage = c.joins
+		case p.Strategy == q.Strategy && (!c.forgetsUsage || p.rate != nil):
+			l.usage = p
+			mayBeLower = p.Shadow || q.Limit < p.Limit || q.Rate != p.Rate || !maps.Equal(p.Plans, q.Plans) || !maps.Equal(p.Patterns, q.Patterns)
+		}
+	}
+	l.sizes.Policy, l.sizes.plans, l.sizes.patterns = q, q.Plans.Table(), q.Patterns.Table()
+	return l, mayBeLower
+}
+
+// usageUnder returns the usage of a key that l counts.
+func (m *Machine) usageUnder(l *plannedLimit, key string) KeyUsage {
+	if l.usage == nil {
+		return KeyUsage{}
+	}
+	return m.keyCounterOf(l.usage).usageOf(l.usage, m.plainKey(l.usage, []byte(key)), m.now)
+}
+
+// countDeniedKeys returns UsageEffect.DeniedKeys for a change whose keys are listed.
+func (m *Machine) countDeniedKeys(c *plannedChange, pacer *keyPacer) (denied int) {
+	all := slices.Concat(c.limitsBefore, c.limitsAfter)
+	for i := range all {
+		for j := 0; all[i].sizes.Kind == policy.FairShare && j < len(c.keys); j++ {
+			pacer.countKey()
+			all[i].usedByAll = min(all[i].usedByAll+m.usageUnder(&all[i], c.keys[j]).Used, escrow.MaxCredits)
+		}
+	}
+	for _, key := range c.keys {
+		pacer.countKey()
+		isInUse, isDeniedBefore, isDeniedAfter := false, false, false
+		for i := range all {
+			l := &all[i]
+			u, limit := m.usageUnder(l, key), m.plainKey(l.sizes, []byte(key)).limit
+			isInUse = isInUse || u.Used > 0
+			isFull := u.Used >= l.sizes.UnitsAtOnce(limit.Size)+u.ToppedUp
+			if l.sizes.Kind == policy.FairShare { // A tenant can borrow beyond its share, and all tenants draw on one budget.
+				isFull = l.usedByAll >= l.sizes.Limit
+			}
+			if i < len(c.limitsBefore) {
+				isDeniedBefore = isDeniedBefore || !l.sizes.Shadow && (isFull || limit.blockedUntil != 0)
+			} else {
+				isDeniedAfter = isDeniedAfter || isFull
+			}
+		}
+		if isInUse && !isDeniedBefore && isDeniedAfter {
 			denied++
 		}
 	}
-	if after.Kind != policy.FairShare {
-		return denied
-	}
-	if usedByAll < after.Limit || usedByAll >= before.Limit && !before.Shadow { // All tenants draw on one budget.
-		return 0
-	}
-	return admitted
+	return denied
 }

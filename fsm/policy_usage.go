@@ -34,7 +34,8 @@ type UsageEffect struct {
 	// PlanRecords is the number of key records that name a plan which the change removes.
 	PlanRecords int
 	// DeniedKeys is the number of keys in use that have room for a request now, and would have none after the change.
-	// It leaves out the keys in the sketch, and assumes that no request names a plan.
+	// It covers all windows of the policy, and is 0 in their own effects. It leaves out the keys in the sketch,
+	// and assumes that no request names a plan.
 	DeniedKeys int
 	// NeedsConsent is true if the change forgets key records or their plans, or usage under a period of a minute or more.
 	NeedsConsent bool
@@ -60,8 +61,8 @@ func (v *View) PlanConsent(c Policies) (version uint64, effects []UsageEffect) {
 func (v *View) planPolicies(c Policies, countsDenials bool) (version uint64, effects []UsageEffect) {
 	m := v.readOnlyMachine()
 	changes := m.listChanges(m.withWindows(c))
-	for i := range changes {
-		changes[i].countsDenials = countsDenials && changes[i].mayDenyKeys()
+	if countsDenials {
+		m.planLimits(changes)
 	}
 	m.listKeysInUse(changes)
 	m.sketches.recountPages()
@@ -88,9 +89,11 @@ type plannedChange struct {
 	after *policy.Policy
 	// forgetsUsage is true if the usage of the policy's keys stops counting, or stops counting sooner.
 	forgetsUsage bool
-	// countsDenials is true if UsageEffect.DeniedKeys is wanted, and may be above 0.
-	countsDenials bool
-	// keys lists the keys that may have usage, if forgetsUsage or countsDenials is true.
+	// joins is a policy whose count this one shares from now on, instead of its own, or nil.
+	joins *policyState
+	// limitsBefore and limitsAfter are empty unless UsageEffect.DeniedKeys is wanted, and may be above 0.
+	limitsBefore, limitsAfter []plannedLimit
+	// keys lists the keys that may have usage under the policies that plannedChange.counts returns.
 	keys []string
 	// planRecords is UsageEffect.PlanRecords.
 	planRecords int
@@ -114,6 +117,9 @@ func (m *Machine) listChanges(c Policies) (all []plannedChange) {
 			change.forgetsUsage = after != nil
 		case len(poolsBefore[to]) > 0: // The policy gives up its own count for that of the pool.
 			change.forgetsUsage = p.losesUsage(nil)
+		}
+		if to := poolOf(after); to != p.pool() && to != (poolKey{}) && len(poolsBefore[to]) > 0 {
+			change.joins = m.policies.Get([]byte(poolsBefore[to][0]))
 		}
 		all = append(all, change)
 	}
@@ -140,13 +146,26 @@ func (p *policyState) losesUsage(after *policy.Policy) bool {
 	return revokesWindows(&p.Policy, after)
 }
 
+// counts returns the policies whose keys must be visited to find the effect of the change.
+func (c *plannedChange) counts() (all []*policyState) {
+	if c.forgetsUsage {
+		all = append(all, c.before)
+	}
+	for _, l := range slices.Concat(c.limitsBefore, c.limitsAfter) {
+		if l.usage != nil && !slices.Contains(all, l.usage) {
+			all = append(all, l.usage)
+		}
+	}
+	return all
+}
+
 // listKeysInUse sets the keys of each change that needs them. It visits each table once, however many
 // changes there are.
 func (m *Machine) listKeysInUse(changes []plannedChange) {
 	keys := make(keyLists)
 	for _, c := range changes {
-		if c.forgetsUsage || c.countsDenials {
-			keys[c.before.id], keys[c.before.statesID] = nil, nil
+		for _, p := range c.counts() {
+			keys[p.id], keys[p.statesID] = nil, nil
 		}
 	}
 	if len(keys) == 0 {
@@ -157,10 +176,9 @@ func (m *Machine) listKeysInUse(changes []plannedChange) {
 	m.fair.collectKeys(keys)
 	for i := range changes {
 		c := &changes[i]
-		if !c.forgetsUsage && !c.countsDenials {
-			continue
+		for _, p := range c.counts() {
+			c.keys = append(append(c.keys, keys[p.id]...), keys[p.statesID]...)
 		}
-		c.keys = slices.Concat(keys[c.before.id], keys[c.before.statesID])
 		slices.Sort(c.keys)
 		c.keys = slices.Compact(c.keys)
 	}
@@ -181,7 +199,7 @@ func (m *Machine) effectOf(c *plannedChange, pacer *keyPacer) (effect UsageEffec
 		effect.Sketch = m.sketches.bytes(p.sketchID()) > 0 && !keepsSketch
 		effect.NeedsConsent = (effect.Keys > 0 || effect.Sketch) && p.usageLifetime(m.now) >= minConsentPeriod
 	}
-	if c.countsDenials {
+	if len(c.limitsAfter) > 0 {
 		effect.DeniedKeys = m.countDeniedKeys(c, pacer)
 	}
 	if c.planRecords > 0 {

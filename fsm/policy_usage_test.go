@@ -322,6 +322,11 @@ func TestPlanCountsDeniedKeys(t *testing.T) {
 		}{
 			{"limit: 100", "limit: 50", 2},
 			{"limit: 100", "limit: 200", 0},
+			{"limit: 100", "limit: 100, windows: {w: {limit: 0, period: 1h}}", 4},
+			{"limit: 100", "limit: 100, windows: {w: {limit: 0, period: 1h, shadow: true}}", 0},
+			{"limit: 100", "limit: 100, windows: {w: {limit: 1, period: 1h}}", 0},
+			{"limit: 100, windows: {w: {limit: 100, period: 2d}}", "limit: 50, windows: {w: {limit: 40, period: 2d}}", 3},
+			{"limit: 200, windows: {w: {limit: 100, period: 2d}}", "limit: 50, windows: {w: {limit: 100, period: 2d}}", 2},
 			{"limit: 100", "limit: 50, shadow: true", 0},
 			{"limit: 100, shadow: true", "limit: 100", 1},
 			{"limit: 100", `limit: 100, patterns: {"1*": {limit: 0}, "9*": {limit: 90}}`, 2},
@@ -349,6 +354,18 @@ func TestPlanCountsDeniedKeys(t *testing.T) {
 				t.Errorf("%s, %+v: the plan announced %d denied keys, and %d were denied", strategy, tt, planned, denied)
 			}
 		}
+	}
+}
+
+func TestPlanCountsKeysThatAJoinedCounterDenies(t *testing.T) {
+	j := newChangeJournal(t, "limit: 10, period: 1d")
+	other := policiesOfFile(t, "  other: {limit: 100, period: 1d}")
+	j.must(Policies{Put: other})
+	j.journal.spend(&other[0], "ann", 50)
+	j.journal.spend(&other[0], "bob", 9)
+	want := []UsageEffect{{Policy: "p", DeniedKeys: 1}}
+	if got := j.plan("limit: 10, period: 1d, counter: other"); !slices.Equal(got, want) {
+		t.Errorf("got %+v, want %+v", got, want)
 	}
 }
 
