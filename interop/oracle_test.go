@@ -107,7 +107,7 @@ func (r *reference) compare(t *rapid.T, w oracleCase) (asked, admitted int) {
 		if states[a.Key] == nil {
 			states[a.Key] = &strategy.State{}
 		}
-		ours := st.Check(states[a.Key], now, float64(a.Cost))
+		ours := asContract(st.Check(states[a.Key], now, float64(a.Cost)))
 		theirs, err := r.decide(t, &w, a.Key, now, a.Cost)
 		if err != nil {
 			t.Fatal(err)
@@ -122,6 +122,13 @@ func (r *reference) compare(t *rapid.T, w oracleCase) (asked, admitted int) {
 		}
 	}
 	return asked, admitted
+}
+
+// asContract returns the fields of d that the contract defines, with the values that its clients get.
+func asContract(d strategy.Decision) strategy.Decision {
+	return strategy.Decision{
+		Allowed: d.Allowed, Limit: d.Limit, Remaining: d.ContractRemaining(), ResetAt: d.ResetAt, RetryAfter: d.ContractRetryAfter(),
+	}
 }
 
 // saturated returns a decision of a script with the largest number in place of those that
