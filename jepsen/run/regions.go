@@ -33,11 +33,11 @@ func (r *runner) addRegions() {
 	}
 }
 
-// recoveryTime returns how long the traffic continues after the faults. Three clusters of five nodes
-// saturate a small machine, so that an exchange takes much of a window of one second. They get more
-// windows in which to show that they serve again.
+// recoveryTime returns how long the traffic continues after the faults. Three clusters
+// can saturate a small machine, so that the exchanges from an edge through its region to the root take
+// most of a window of one second. They get more windows in which to show that they serve again.
 func (r *runner) recoveryTime() time.Duration {
-	if len(r.workload.Regions) > 0 && r.s.Nodes > 3 {
+	if len(r.workload.Regions) > 0 {
 		return 4 * calmTime
 	}
 	return calmTime
