@@ -97,7 +97,8 @@ func planLimit(c *plannedChange, q policy.Policy) (l plannedLimit, mayBeLower bo
 			l.usage = c.joins
 		case p.Strategy == q.Strategy && (!c.forgetsUsage || p.rate != nil):
 			l.usage = p
-			mayBeLower = p.Shadow || q.Limit < p.Limit || q.Rate != p.Rate || !maps.Equal(p.Plans, q.Plans) || !maps.Equal(p.Patterns, q.Patterns)
+			keepsSizes := maps.Equal(p.Plans, q.Plans) && maps.Equal(p.Patterns, q.Patterns)
+			mayBeLower = p.Shadow || q.Limit < p.Limit || q.Rate != p.Rate || !keepsSizes
 		}
 	}
 	l.sizes.Policy, l.sizes.plans, l.sizes.patterns = q, q.Plans.Table(), q.Patterns.Table()

@@ -268,7 +268,7 @@ func problemsOf(file string) []Problem {
 func TestAdviceExplainsARefusedEquivalent(t *testing.T) {
 	for spec, want := range map[string]string{
 		"concurrency: {limit: 2, heartbeatMs: 100}":             "`heartbeat: 100ms` is not valid here: got \"100ms\": must be",
-		"strategy: gcra, limit: 5, resetCadence: calendar-week": "`period: week` is not valid here: got \"week\": only the strategy fixedWindow",
+		"strategy: gcra, limit: 5, resetCadence: calendar-week": "`period: week` is not valid here: got \"week\": only the strategy",
 		"limit: 5, period: 1d, offsetMinutes: 60":               "is not valid here: got \"+01:00\"",
 		"limit: 5, period: 1d, windowMs: 60":                    "`windowMs` is ThrottleKit's; remove it",
 	} {

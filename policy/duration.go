@@ -14,7 +14,7 @@ var (
 	durationTerm   = regexp.MustCompile(`\d+(?:\.\d+)?\s*(?:ms|s|m|h|d)`)
 )
 
-// maxDurationLen bounds the length of a duration, in bytes. Every result of formatPeriod is shorter.
+// maxDurationLen bounds the length of a duration, in bytes. Every result of FormatPeriod is shorter.
 const maxDurationLen = 400
 
 // durationsByName has the durations that a user may try to write as words.
@@ -44,7 +44,7 @@ func (m section) durationOf(e *field) (ms *big.Rat, ok bool) {
 	line, at := e.node.line, m.at.to(e.key)
 	switch n, isBare := plainNumber(text); {
 	case isBare && n >= 1000 && math.Mod(n, 1000) == 0 && n <= float64(escrow.MaxPeriod):
-		m.reject(line, at, "got %v: needs a unit: write %s if you mean ms, or %ss", &e.node, formatPeriod(n), formatNumber(n))
+		m.reject(line, at, "got %v: needs a unit: write %s if you mean ms, or %ss", &e.node, FormatPeriod(n), formatNumber(n))
 	case isBare && n >= 0:
 		m.reject(line, at, "got %v: needs a unit: did you mean %ss? For milliseconds, write %[2]sms", &e.node, formatNumber(n))
 	case durationsByName[text] != "":
@@ -68,7 +68,7 @@ func (m section) duration(key string, longest float64) float64 {
 	}
 	ms, _ := exact.Float64()
 	if ms > longest {
-		m.reject(e.node.line, m.at.to(key), "got %v: must be at most %s", &e.node, formatPeriod(longest))
+		m.reject(e.node.line, m.at.to(key), "got %v: must be at most %s", &e.node, FormatPeriod(longest))
 		return 0
 	}
 	return ms

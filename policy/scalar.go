@@ -78,8 +78,8 @@ func formatDuration(ms escrow.Millis) string {
 	return "" // unreachable: 1 divides everything
 }
 
-// formatPeriod formats a duration in ms so that parsing it gives the same float64.
-func formatPeriod(ms float64) string {
+// FormatPeriod formats a duration in ms as a policy file has it, such as 1m or 0.5ms. Parsing the result gives the same float64.
+func FormatPeriod(ms float64) string {
 	if ms == math.Floor(ms) && ms >= 0 && ms <= float64(escrow.MaxCredits) {
 		return formatDuration(escrow.Millis(ms))
 	}

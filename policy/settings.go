@@ -125,13 +125,13 @@ func (w *writer) limit(p *Policy) {
 	}
 	r := p.Rate
 	w.number("limit", r.Limit)
-	w.word("period", formatPeriod(r.Period), "")
+	w.word("period", FormatPeriod(r.Period), "")
 	switch {
 	case r.HasBurst():
 		w.numberOr("burst", r.Burst, r.Limit)
 	case r.Name == SlidingWindow:
 		w.intOr("buckets", int64(r.Buckets), defaultBuckets)
 	case r.Name == LeakyBucket:
-		w.word("maxDelay", formatPeriod(r.MaxDelay), "")
+		w.word("maxDelay", FormatPeriod(r.MaxDelay), "")
 	}
 }

@@ -85,7 +85,8 @@ func (t *fileParser) reportRespellings() {
 			at := r.parent.to(e.key).String()
 			for j := range t.problems.List {
 				if p := &t.problems.List[j]; p.Key == at || strings.HasPrefix(p.Key, at+".") {
-					p.Message = fmt.Sprintf("`%s` is ThrottleKit's, and its equivalent `%s` is not valid here: %s", r.subject, r.pairs[i], p.Message)
+					p.Message = fmt.Sprintf("`%s` is ThrottleKit's, and its equivalent `%s` is not valid here: %s",
+						r.subject, r.pairs[i], p.Message)
 					p.Key, p.Line, isRefused = r.parent.to(r.key).String(), r.line, true
 				}
 			}
@@ -276,7 +277,7 @@ func durationLike(e *field, example string) string {
 		return strings.TrimSpace(e.node.value)
 	}
 	if ms, ok := plainNumber(e.node.value); ok && ms >= 0 && ms <= float64(escrow.MaxPeriod) {
-		return formatPeriod(ms)
+		return FormatPeriod(ms)
 	}
 	return example
 }

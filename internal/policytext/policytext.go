@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -15,11 +14,11 @@ func Limit(p *policy.Policy) string {
 	r := p.Rate
 	switch {
 	case p.Kind == policy.Domain:
-		return formatRules(len(p.Rules))
+		return formatCount(int64(len(p.Rules)), "rule")
 	case p.HasFixedWindows():
 		return strconv.FormatInt(int64(p.Limit), 10)
 	case r.Name == policy.LeakyBucket:
-		return formatNumber(r.Limit) + ", delay " + formatPeriod(r.MaxDelay)
+		return formatNumber(r.Limit) + ", delay " + policy.FormatPeriod(r.MaxDelay)
 	case r.HasBurst() && r.Burst != r.Limit:
 		return formatNumber(r.Limit) + ", burst " + formatNumber(r.Burst)
 	case r.Name != "":
@@ -33,38 +32,30 @@ func Window(p *policy.Policy) string {
 	r := p.Rate
 	switch {
 	case p.Cadence.Period > 0:
-		return formatDuration(int64(p.Cadence.Period))
+		return policy.FormatPeriod(float64(p.Cadence.Period))
 	case p.Cadence.Zone != "":
 		return p.Cadence.Kind.String() + " (" + p.Cadence.Zone.Name() + ")"
 	case p.HasFixedWindows():
 		return p.Cadence.Kind.String()
 	case r.Name != "":
-		return formatPeriod(r.Period)
+		return policy.FormatPeriod(r.Period)
 	}
 	return ""
-}
-
-// formatPeriod formats a duration in ms that may have a fractional part.
-func formatPeriod(ms float64) string {
-	if ms == float64(int64(ms)) {
-		return formatDuration(int64(ms))
-	}
-	return formatNumber(ms) + "ms"
 }
 
 // slotsText formats a policy's concurrency limit.
 func slotsText(p *policy.Policy) string {
 	g := p.Guard
 	if g.PerKey {
-		return fmt.Sprintf("%d slots per key", g.MaxLimit)
+		return formatCount(int64(g.MaxLimit), "slot") + " per key"
 	}
 	if g.MinLimit == g.MaxLimit {
-		return fmt.Sprintf("%d slots", g.MaxLimit)
+		return formatCount(int64(g.MaxLimit), "slot")
 	}
 	return fmt.Sprintf("%d-%d slots", g.MinLimit, g.MaxLimit)
 }
 
-// Describe summarizes a policy in a few words: "gcra 100 per 1m0s, burst 20".
+// Describe summarizes a policy in a few words: "gcra 100 per 1m, burst 20".
 func Describe(p *policy.Policy) string {
 	var b strings.Builder
 	switch {
@@ -74,7 +65,7 @@ func Describe(p *policy.Policy) string {
 		b.WriteString("the limit per " + Window(p) + " that its request brings")
 	case p.Rate.Name == policy.LeakyBucket:
 		fmt.Fprintf(&b, "leakyBucket %s per %s, with a wait of up to %s",
-			formatNumber(p.Rate.Limit), Window(p), formatPeriod(p.Rate.MaxDelay))
+			formatNumber(p.Rate.Limit), Window(p), policy.FormatPeriod(p.Rate.MaxDelay))
 	case p.Rate.HasBurst():
 		fmt.Fprintf(&b, "%s %s per %s, burst %s", p.Strategy, formatNumber(p.Rate.Limit), Window(p), formatNumber(p.Rate.Burst))
 	case p.Strategy != "":
@@ -105,18 +96,17 @@ func Describe(p *policy.Policy) string {
 		b.WriteString(", and " + Describe(&w))
 	}
 	if p.BlockFor > 0 {
-		b.WriteString(", then blocked for " + formatDuration(int64(p.BlockFor)))
+		b.WriteString(", then blocked for " + policy.FormatPeriod(float64(p.BlockFor)))
 	}
 	return b.String()
 }
 
 func formatNumber(x float64) string { return strconv.FormatFloat(x, 'g', -1, 64) }
 
-func formatDuration(ms int64) string { return (time.Duration(ms) * time.Millisecond).String() }
-
-func formatRules(n int) string {
+// formatCount returns n with a noun, which gets its plural unless n is 1.
+func formatCount(n int64, noun string) string {
 	if n == 1 {
-		return "1 rule"
+		return "1 " + noun
 	}
-	return strconv.Itoa(n) + " rules"
+	return fmt.Sprintf("%d %ss", n, noun)
 }

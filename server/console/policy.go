@@ -36,11 +36,8 @@ func definitionOf(s *tkcoordv1.PolicyStatus) (definition, *failure) {
 	return definition{&p, s.Inherited}, nil
 }
 
-// shortDurations drops the zeros of durations such as 1h0m0s.
-var shortDurations = strings.NewReplacer("h0m0s", "h", "m0s", "m")
-
 // Summary describes the limit in a few words.
-func (d definition) Summary() string { return shortDurations.Replace(policytext.Describe(d.Policy)) }
+func (d definition) Summary() string { return policytext.Describe(d.Policy) }
 
 // File returns the lines of the policy in a policy file.
 func (d definition) File() []string {
