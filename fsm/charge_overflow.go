@@ -94,7 +94,7 @@ func (p *policyState) markOverflow(d *strategy.Decision, now clock.Millis) {
 }
 
 // estimateOf returns the sketch's estimate for a key without a record, under a policy with a strategy
-// that is not Fair. It may run concurrently with itself.
+// that is not a fair share. It may run concurrently with itself.
 func (m *Machine) estimateOf(p *policyState, k *resolvedKey, now clock.Millis) strategy.Summary {
 	if k.knowsSketched {
 		return k.sketched

@@ -119,7 +119,7 @@ func (t *tenantLease) fillResponse(resp *LeaseResponse, unspent escrow.Credits) 
 
 // windowIsStale reports whether b is the ledger of a tenant under a fair share, and the allocator
 // does not track its window. That happens if a clock step extended the window beyond its regular
-// end and that end has passed, or if the window dates from before the policy became Fair. Only a
+// end and that end has passed, or if the window dates from before the policy became a fair share. Only a
 // window with Fleet leases survives that change, and it has them as untracked credits or as a debt.
 // Credits that were granted in a stale window stay valid, but no more are granted.
 func (p *policyState) windowIsStale(b *budget, now clock.Millis) bool {

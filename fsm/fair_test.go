@@ -228,7 +228,7 @@ func TestLoweredLimitEndsTenantLeases(t *testing.T) {
 	}
 }
 
-// If a policy becomes Fair while it has Fleet leases, their window keeps its end, and no credits of
+// If a policy becomes a fair share while it has Fleet leases, their window keeps its end, and no credits of
 // the shared budget are leased in that window.
 func TestSharingBeginsAfterFleetLeases(t *testing.T) {
 	p := fixed("p", 10, 200)

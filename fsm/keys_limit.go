@@ -64,8 +64,8 @@ func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Request
 	return l
 }
 
-// credits returns the key's number of credits in each window of a policy that has a Limit. For a Fair
-// policy, that is the budget of all tenants together.
+// credits returns the key's number of credits in each window of a policy that has a Limit. Under a fair
+// share, that is the budget of all tenants together.
 func (l *keyLimit) credits(p *policyState) escrow.Credits {
 	if p.Kind == policy.FairShare {
 		return p.Limit

@@ -87,8 +87,8 @@ type corrections struct {
 	// most escrow.MaxCredits; see budget.count. It also includes supply.prior of the time when the window was
 	// opened. It lowers the capacity, so returned credits pay it off first.
 	debt escrow.Credits
-	// Adjustments are the top-ups, resets and refunds in this window. They are zero under a Fair
-	// policy, whose engine keeps the key's count.
+	// Adjustments are the top-ups, resets and refunds in this window. They are zero under a fair
+	// share, whose engine keeps the key's count.
 	escrow.Adjustments
 }
 

@@ -126,7 +126,7 @@ type LeaseResponse struct {
 	Leasing *policy.Leasing
 	// TenantShare is the tenant's weighted share of the budget, or the credits that the tenant
 	// already has if that is more. Headroom is how much of TenantShare can still be granted. Both
-	// are 0 unless the policy is Fair.
+	// are 0 unless the policy is a fair share.
 	TenantShare, Headroom escrow.Credits
 
 	// RootClock is set only by a region, for a budget that the root owns. Window is then on the root's

@@ -115,8 +115,8 @@ const (
 	maxStatTenants = 12
 )
 
-// fairStats returns, for each of the first maxStatPolicies fair shares, how its budget is divided
-// among its tenants.
+// fairStats returns, for at most maxStatPolicies policies that are fair shares, how the budget of
+// each is divided among its tenants.
 func (c *monitorConfig) fairStats(n *transport.Node) (all []monitor.Stat) {
 	if !c.hasFair {
 		return nil

@@ -28,7 +28,7 @@ func TestExactlyTheLimit(t *testing.T) {
 		"a busy rule of Envoy":             {windows(1000, time.Hour), false},
 		"federated with the default batch": {federated(100, time.Hour, 0), true},
 		"federated with a batch":           {federated(100, time.Hour, 30), false},
-		"two-tier":                         {leased(100, time.Hour, policy.Leasing{Batch: 30}), false},
+		"batches":                          {leased(100, time.Hour, policy.Leasing{Batch: 30}), false},
 	} {
 		p, limit := tt.policy, int64(tt.policy.Limit)
 		inCluster(t, func(t *testing.T, c *cluster) {
@@ -109,7 +109,7 @@ func TestNewKeysShareOneCommand(t *testing.T) {
 	}, p)
 }
 
-// A two-tier policy without windows is strict, and so is every policy after Close.
+// A leased policy without windows is strict, and so is every policy after Close.
 func TestStrictPolicies(t *testing.T) {
 	p := leased(100, time.Hour, policy.Leasing{Batch: 30})
 	rate := strategy.Params{Name: strategy.GCRA, Limit: 100, Period: 1e6, Burst: 100}
@@ -152,7 +152,7 @@ func TestClusterUnreachable(t *testing.T) {
 			t.Errorf("federated, cut off: %+v", d)
 		}
 		if d, err := tier.checkOne(t.Context(), &two, "k", 1); err == nil {
-			t.Errorf("two-tier, cut off: %+v, want an error", d)
+			t.Errorf("leased, cut off: %+v, want an error", d)
 		}
 		c.SetFailure(nil)
 		if d := c.decide(tier, fed, "k", 1); !d.Allowed {

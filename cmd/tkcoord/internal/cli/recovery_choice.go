@@ -57,7 +57,7 @@ serving for more than ten minutes, you must choose, at a prompt or with
 type plannedHold struct {
 	jsonv1.RecoveryHold
 	// MaxExcess is the most units by which a key with the policy's own limit may exceed it if the
-	// policy is reopened. Under a fair policy it applies to all tenants together.
+	// policy is reopened. Under a fair share it applies to all tenants together.
 	MaxExcess  int64 `json:"may_be_exceeded_by"`
 	excessText string
 }

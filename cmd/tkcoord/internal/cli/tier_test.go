@@ -38,7 +38,7 @@ policies:
     burst: 5
 `
 
-// With three real nodes, the node that receives a two-tier or federated check decides it from its
+// With three real nodes, the node that receives a check under leasing decides it from its
 // own credits if it has any, and the nodes together admit exactly the limit.
 func TestNodesDecide(t *testing.T) {
 	t.Parallel() // it mostly waits
