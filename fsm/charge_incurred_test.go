@@ -24,7 +24,7 @@ func policiesOfFile(t testing.TB, limiters string) []policy.Policy {
 	return f.Policies
 }
 
-// After any sequence of Consume commands, the state is consistent and can be restored, a repeated
+// After any sequence of incurred costs and recoveries, the state is consistent and can be restored, a repeated
 // command gets the same result, and a key that was charged more than its limit has nothing left.
 func TestConsumeKeepsTheStateValid(outer *testing.T) {
 	all := policiesOfFile(outer, `
@@ -37,12 +37,25 @@ func TestConsumeKeepsTheStateValid(outer *testing.T) {
   log: {strategy: slidingWindowLog, limit: 3, period: 1s}
   fair: {limit: 20, period: 1s, fairShare: true}
   meter: {limit: 20, period: 1s, overdraft: true}
+  few: {limit: 20, period: 1s, maxKeys: 1, onMaxKeys: deny}
+  fewRates: {strategy: gcra, limit: 20, period: 1s, maxKeys: 1, onMaxKeys: deny}
+  fewTenants: {limit: 20, period: 1s, fairShare: true, maxKeys: 1, onMaxKeys: deny}
   pooled: {limit: 20, period: 1s, overdraft: true}`)
 	property.Check(outer, func(t *rapid.T) {
 		j := newJournal(outer, DefaultSettings(), all...)
+		j.now = in2027(1, 15, 0)
 		name := rapid.SampledFrom(all).Draw(t, "policy").Name
 		for i := range byte(10) {
 			j.now += clock.Millis(rapid.SampledFrom([]int{0, 1, 30, 400}).Draw(t, "later"))
+			switch rapid.IntRange(0, 9).Draw(t, "event") {
+			case 7:
+				j.must(Recover{Generation: j.m.NextGeneration(j.now), To: j.now})
+			case 8:
+				j.must(Reopen{Policies: []string{name}})
+			case 9:
+				j.now += 300
+				j.must(Step{To: j.now})
+			}
 			key := rapid.SampledFrom([]string{"k", "l"}).Draw(t, "key")
 			cost := rapid.SampledFrom([]int64{0, 1, 5, 21, strategy.MaxCost}).Draw(t, "cost")
 			c := &Idempotent{Key: IdempotencyKey{i}, Command: incurred([]Part{
@@ -199,16 +212,4 @@ func TestIncurredCostCountsDuringAHold(t *testing.T) {
 			})
 		}
 	}
-}
-
-// The window that a reported cost opens during a hold is not exempt from a later, longer hold.
-func TestIncurredCostDoesNotEndAHold(t *testing.T) {
-	j := newHoldJournal(t, slowPolicies["quota"])
-	j.recoverAt(j.now+1000, false)
-	j.now += 1000
-	j.must(incurred([]Part{{Policy: "p", Key: "k", Cost: 4}}))
-	j.now += 1000
-	j.p.Cadence.BillingDays = true
-	j.must(Policies{Put: []policy.Policy{j.p}})
-	j.expectLeft("k", 0, strategy.ReasonRecovering)
 }

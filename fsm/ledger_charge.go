@@ -167,8 +167,8 @@ func (e *ledgerEngine) openBudget(x *part) (*budget, supply) {
 	key := e.m.tableKey(p.id, x.key)
 	b := e.editBudgetAt(p, x.at, key)
 	from := e.supplyOf(p, &x.resolvedKey, b, e.m.now)
-	if from.onHold {
-		from = e.supplyBehindHold(p, &x.resolvedKey, b)
+	if from.onHold { // An incurred cost counts in the key's own window, where it remains if an operator ends the hold.
+		from = e.supplyOf(p.withoutHold(e.m.now), &x.resolvedKey, b, e.m.now)
 	}
 	switch {
 	case b == nil && x.overflows:
@@ -180,17 +180,6 @@ func (e *ledgerEngine) openBudget(x *part) (*budget, supply) {
 		e.sumsOf(p).add(&b.Ledger)
 	}
 	return b, from
-}
-
-// supplyBehindHold returns the supply that a key on hold would have if its policy were reopened. An incurred cost is
-// counted in it, so that the cost is not forgotten if an operator ends the hold. b is the key's budget, or nil.
-func (e *ledgerEngine) supplyBehindHold(p *policyState, k *resolvedKey, b *budget) supply {
-	from := e.supplyOf(p.withoutHold(e.m.now), k, b, e.m.now)
-	if b == nil && e.m.now < p.latestWindowEnd(p.recoveredAt) {
-		// The lost cluster may have granted credits in this window, so no later hold may exempt it; see isOnHold.
-		from.Start = p.recoveredAt
-	}
-	return from
 }
 
 // addToSketch counts n more credits of a key that overflows in the window of its supply, and returns

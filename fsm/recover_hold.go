@@ -23,8 +23,8 @@ import (
 //   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and
 //     refills from then on; see setUsageAfterRecovery.
 //
-// A policy on hold denies requests with strategy.ReasonRecovering. An operator can end the hold
-// early; see recover_reopen.go.
+// A policy on hold denies requests with strategy.ReasonRecovering, and counts only incurred costs.
+// An operator can end the hold early; see recover_reopen.go.
 
 // isOnHold reports whether a recovery hold blocks a key at now. b is the key's budget, or nil if it
 // has none. A key is exempt while it has a current window that began before the hold and after
@@ -33,7 +33,7 @@ func (p *policyState) isOnHold(b *budget, now clock.Millis) bool {
 	return now < p.notBefore && (b == nil || now >= b.Window().End || b.Window().Start >= p.heldAt || b.Window().Start == p.recoveredAt)
 }
 
-// withoutHold returns the policy as it would be at now if it were reopened, for reading the counts of its keys.
+// withoutHold returns the policy as it would be at now if it were reopened, for finding the counts of its keys.
 func (p *policyState) withoutHold(now clock.Millis) *policyState {
 	if now >= p.notBefore {
 		return p
