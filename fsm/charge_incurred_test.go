@@ -213,3 +213,37 @@ func TestIncurredCostCountsDuringAHold(t *testing.T) {
 		}
 	}
 }
+
+// The usage that a hold assumes can reach the bound on a key's debt, which must not swallow the reported costs.
+func TestIncurredCostCountsBeyondTheAssumedUsage(t *testing.T) {
+	for _, text := range []string{
+		"{strategy: gcra, limit: 20, period: 10d, plans: {pro: {limit: 200}}}",
+		"{strategy: tokenBucket, limit: 20, period: 10d, plans: {pro: {limit: 200}}}",
+		"{strategy: leakyBucket, limit: 20, period: 1h, maxDelay: 57m}",
+	} {
+		for cost, left := range map[int64]int{8: 9, 30: 0} {
+			j := newHoldJournal(t, text)
+			j.spend(&j.p, "k", 3)
+			j.recoverAt(j.now, false)
+			j.must(incurred([]Part{{Policy: "p", Key: "k", Cost: cost}}))
+			j.reload()
+			j.must(Reopen{Policies: []string{"p"}})
+			j.expectLeft("k", left, strategy.ReasonLimit)
+		}
+	}
+}
+
+// A key that gets a record during a hold keeps the usage that it has in the sketch.
+func TestReopenKeepsTheSketchOfAKeyWithACost(t *testing.T) {
+	for _, kind := range []string{"quota", "gcra", "bucket", "sliding", "log"} {
+		j := newHoldJournal(t, strings.Replace(slowPolicies[kind], "{", "{maxKeys: 1, ", 1))
+		j.spend(&j.p, "first", 1)
+		j.spend(&j.p, "k", 8)
+		j.recoverAt(j.now, false)
+		j.must(incurred([]Part{{Policy: "p", Key: "k", Cost: 1}}))
+		j.must(Reopen{Policies: []string{"p"}})
+		if d, _ := j.m.Peek("p", "k", policy.Requested{}, j.now); d.Remaining != 11 {
+			t.Errorf("%s: the decision is %+v, want 11 units remaining", kind, d)
+		}
+	}
+}

@@ -159,6 +159,9 @@ func (e *rateEngine) count(x *part) {
 		e.reservePart(x)
 		return
 	}
+	if x.isIncurred && p.exhaustedAt != 0 {
+		defer e.setAsideUncounted(x, e.unitsSinceRecovery(x))
+	}
 	r := e.rateFor(p, &x.resolvedKey)
 	if c := e.states.EditAt(x.at, e.m.tableKey(p.statesID, x.key)); c != nil {
 		e.addCost(x, r, &c.State)

@@ -16,7 +16,8 @@ import (
 // assumed usage if the policy is reopened.
 
 // recoveredRateTable describes the table of the rate states that a recovery has set aside. No
-// decision reads them, and they count against no bound, because only a recovery adds records.
+// decision reads them, and they count against no bound, because only a recovery adds records for keys
+// that have no rate state.
 var recoveredRateTable = tableSpec[rateState]{
 	name: "recovered rate state", record: recordRecoveredRate, shards: budgetShards, clone: rateTable.clone,
 	table:  func(s *state) **cow.Table[rateState] { return &s.rates.recovered },
@@ -120,6 +121,40 @@ func (e *rateEngine) incurredUnits(p *policyState, key []byte, c *rateState, now
 	return strategy.RoundUp(max(0, strategy.Used(r.counter, &c.State, at)-strategy.Used(r.counter, &assumed, at))), true
 }
 
+// unitsSinceRecovery returns the result of incurredUnits for the key of a part.
+func (e *rateEngine) unitsSinceRecovery(x *part) int64 {
+	units, _ := e.incurredUnits(x.policy, x.key, e.states.Get(newTableKey(x.policy.statesID, x.key)), e.m.now)
+	return units
+}
+
+// setAsideUncounted adds to the recovered state of a key on hold the share of an incurred cost that its rate state has not
+// taken. The usage that the hold assumes may by itself reach the bound on a key's debt. before is the result of
+// unitsSinceRecovery from before the part was counted.
+func (e *rateEngine) setAsideUncounted(x *part, before int64) {
+	p, tableKey := x.policy, newTableKey(x.policy.statesID, x.key)
+	state := e.states.Get(tableKey)
+	after, isHeld := e.incurredUnits(p, x.key, state, e.m.now)
+	if state == nil || !isHeld || after-before >= x.cost {
+		return
+	}
+	c := e.stateFromSketch(p, string(tableKey))
+	if kept := e.recovered.Get(tableKey); kept != nil {
+		c = rateState{kept.Clone(), kept.policy, kept.keptUntil}
+	}
+	addUnits(e.rateOfState(p, string(tableKey)).counter, &c.State, e.m.now, x.cost-max(0, after-before))
+	if c.removableAt() > e.m.now {
+		e.recovered.Put(tableKey, &c)
+	}
+}
+
+// stateFromSketch returns the rate state with which a key that has none would start if its policy were not on hold.
+func (e *rateEngine) stateFromSketch(p *policyState, tableKey string) rateState {
+	reopened := *p
+	reopened.usageAfterRecovery, reopened.exhaustedAt = strategy.Summary{}, 0
+	s, _ := e.stateOfNewKey(&reopened, e.m.plainKey(p, []byte(tableKey[4:])), e.rateOfState(p, tableKey), e.m.now)
+	return rateState{State: s, policy: p.statesID}
+}
+
 // withoutAssumedUsage returns what a key has really used, given the usage in its state. During a recovery
 // hold, that is the usage that the recovery has set aside, plus the units that the key has used since. It
 // may run on a View.
@@ -182,7 +217,7 @@ func (e *rateEngine) restoreUsage(match func(*policyState) bool) {
 			addUnits(by, &c.State, e.m.now, u.units)
 			continue
 		}
-		c := rateState{policy: p.statesID}
+		c := e.stateFromSketch(p, u.tableKey)
 		addUnits(by, &c.State, e.m.now, u.units)
 		e.storeState(p, u.tableKey, c)
 	}
