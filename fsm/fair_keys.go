@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // The policy.Size of a tenant sets only its weight. The budget belongs to all tenants, so a tenant
@@ -136,17 +137,26 @@ func (e *fairEngine) giveBack(p *policyState, k *resolvedKey, n escrow.Credits) 
 // collectKeys appends the tenants that have an account to the lists of their policies.
 func (e *fairEngine) collectKeys(into keyLists) { collectKeys(e.accounts, into) }
 
-// indexView builds the allocator of p and its list of leasing tenants, in a machine that has only the tables of a View. An
-// allocator writes to its accounts, so the engine first replaces the table by a private copy of p's accounts.
-func (e *fairEngine) indexView(p *policyState) {
-	frozen, allocator := e.accounts, e.allocatorOf(p)
+// indexView builds the allocators and the lists of leasing tenants of the fair shares among policies, in a machine that has only
+// the tables of a View. An allocator writes to its accounts, so the engine first replaces the table by a private copy of those.
+func (e *fairEngine) indexView(policies []*policyState) {
+	allocators, hasLeases := make(map[uint32]*fair.Allocator), false
+	for _, p := range policies {
+		if p.Kind == policy.FairShare {
+			allocators[p.statesID], hasLeases = e.allocatorOf(p), hasLeases || p.hasUnspentLeases()
+		}
+	}
+	if len(allocators) == 0 {
+		return
+	}
+	frozen := e.accounts
 	accountTable.open(&e.m.state)
-	for key, a := range frozen.All() { // any order: the allocator keeps the tenants sorted
-		if a.policy == p.statesID {
+	for key, a := range frozen.All() { // any order: an allocator keeps its tenants sorted
+		if allocator := allocators[a.policy]; allocator != nil {
 			allocator.Load(&e.accounts.Put([]byte(key), new(*a)).Account)
 		}
 	}
-	if p.hasUnspentLeases() {
+	if hasLeases {
 		e.rebuildLeasing()
 	}
 }

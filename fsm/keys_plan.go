@@ -4,7 +4,6 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -44,14 +43,12 @@ func (e *keyEngine) countPlanRecords(changes []plannedChange, pacer *keyPacer) {
 	}
 }
 
-// A plannedLimit is the limit of a policy or of one of its windows, before or after a change.
+// A plannedLimit is the limit of a policy or of one of its windows after a change.
 type plannedLimit struct {
-	// sizes gives the keys their limits.
-	sizes *policyState
-	// usage has the counts that are compared with those limits. It is nil if all keys start without usage.
-	usage *policyState
-	// usedByAll is the usage of all keys together, which decides under a fair share.
-	usedByAll escrow.Credits
+	// policy is a copy of the policy's state with the new definition. It is only good for reading keys.
+	policy *policyState
+	// keepsUsage is false if all keys start without usage, although policy may still refer to their counts.
+	keepsUsage bool
 }
 
 // planLimits sets limitsBefore and limitsAfter in each change of a policy that may enforce a lower limit. The changes of
@@ -69,77 +66,58 @@ func (m *Machine) planLimits(changes []plannedChange) {
 		var after []plannedLimit
 		mayDeny := false
 		for _, q := range append(c.after.WindowPolicies(), *c.after) {
-			if l, mayBeLower := planLimit(byName[q.Name], q); q.Strategy != "" && !q.Shadow {
+			if q.Strategy != "" && !q.Shadow {
+				l, mayBeLower := m.planLimit(byName[q.Name], q)
 				after, mayDeny = append(after, l), mayDeny || mayBeLower
 			}
 		}
-		if !mayDeny {
-			continue
-		}
-		c.limitsAfter = after
-		for _, p := range append(slices.Clone(c.before.windowsOf(m.policies.Get)), c.before) {
-			if p.hasCounter() {
-				c.limitsBefore = append(c.limitsBefore, plannedLimit{sizes: p, usage: p})
-			}
+		if mayDeny {
+			before := append(slices.Clone(c.before.windowsOf(m.policies.Get)), c.before)
+			c.limitsBefore, c.limitsAfter = slices.DeleteFunc(before, func(p *policyState) bool { return !p.hasCounter() }), after
 		}
 	}
 }
 
 // planLimit returns the limit of q, a policy or a window, after the change c, which is nil if q is new. mayBeLower is false
 // if every key has at least as much room under the limit as before.
-func planLimit(c *plannedChange, q policy.Policy) (l plannedLimit, mayBeLower bool) {
-	l.sizes, mayBeLower = &policyState{}, true
+func (m *Machine) planLimit(c *plannedChange, q policy.Policy) (l plannedLimit, mayBeLower bool) {
+	l.policy, mayBeLower = &policyState{}, true
 	if c != nil && !c.before.deleted {
 		p := c.before
-		*l.sizes = *p
+		*l.policy = *p
 		switch {
-		case c.joins != nil:
-			l.usage = c.joins
+		case c.joins != nil && p.hasLedgers:
+			l.policy.id, l.keepsUsage = c.joins.id, true
 		case p.Strategy == q.Strategy && (!c.forgetsUsage || p.rate != nil):
-			l.usage = p
 			keepsSizes := maps.Equal(p.Plans, q.Plans) && maps.Equal(p.Patterns, q.Patterns)
-			mayBeLower = p.Shadow || q.Limit < p.Limit || q.Rate != p.Rate || !keepsSizes
+			l.keepsUsage, mayBeLower = true, p.Shadow || q.Limit < p.Limit || q.Rate != p.Rate || !keepsSizes
 		}
 	}
-	l.sizes.Policy, l.sizes.plans, l.sizes.patterns = q, q.Plans.Table(), q.Patterns.Table()
-	return l, mayBeLower
-}
-
-// usageUnder returns the usage of a key that l counts.
-func (m *Machine) usageUnder(l *plannedLimit, key string) KeyUsage {
-	if l.usage == nil {
-		return KeyUsage{}
+	l.policy.Policy, l.policy.plans, l.policy.patterns = q, q.Plans.Table(), q.Patterns.Table()
+	if l.keepsUsage && m.rates.preparePolicy(l.policy) != nil { // The cluster will refuse the change.
+		return plannedLimit{policy: l.policy}, false
 	}
-	return m.keyCounterOf(l.usage).usageOf(l.usage, m.plainKey(l.usage, []byte(key)), m.now)
+	return l, mayBeLower
 }
 
 // countDeniedKeys returns UsageEffect.DeniedKeys for a change whose keys are listed.
 func (m *Machine) countDeniedKeys(c *plannedChange, pacer *keyPacer) (denied int) {
-	all := slices.Concat(c.limitsBefore, c.limitsAfter)
-	for i := range all {
-		for j := 0; all[i].sizes.Kind == policy.FairShare && j < len(c.keys); j++ {
-			pacer.countKey()
-			all[i].usedByAll = min(all[i].usedByAll+m.usageUnder(&all[i], c.keys[j]).Used, escrow.MaxCredits)
+	var key []byte
+	hasUsage := func(p *policyState) bool { return m.keyCounterOf(p).usageOf(p, m.plainKey(p, key), m.now).Used > 0 }
+	denies := func(p *policyState) bool { return !p.Shadow && !m.peekLimit(p, key, policy.Requested{}, m.now).Allowed }
+	willDeny := func(l plannedLimit) bool {
+		if l.keepsUsage {
+			return denies(l.policy)
 		}
+		limit := m.plainKey(l.policy, key).limit
+		return limit.blockedUntil != 0 || l.policy.UnitsAtOnce(limit.Size) == 0
 	}
-	for _, key := range c.keys {
+	counts := c.counts()
+	for _, name := range c.keys {
 		pacer.countKey()
-		isInUse, isDeniedBefore, isDeniedAfter := false, false, false
-		for i := range all {
-			l := &all[i]
-			u, limit := m.usageUnder(l, key), m.plainKey(l.sizes, []byte(key)).limit
-			isInUse = isInUse || u.Used > 0
-			isFull := u.Used >= l.sizes.UnitsAtOnce(limit.Size)+u.ToppedUp
-			if l.sizes.Kind == policy.FairShare { // A tenant can borrow beyond its share, and all tenants draw on one budget.
-				isFull = l.usedByAll >= l.sizes.Limit
-			}
-			if i < len(c.limitsBefore) {
-				isDeniedBefore = isDeniedBefore || !l.sizes.Shadow && (isFull || limit.blockedUntil != 0)
-			} else {
-				isDeniedAfter = isDeniedAfter || isFull
-			}
-		}
-		if isInUse && !isDeniedBefore && isDeniedAfter {
+		key = []byte(name)
+		isNewlyDenied := slices.ContainsFunc(c.limitsAfter, willDeny) && !slices.ContainsFunc(c.limitsBefore, denies)
+		if isNewlyDenied && slices.ContainsFunc(counts, hasUsage) {
 			denied++
 		}
 	}

@@ -64,8 +64,14 @@ func (v *View) planPolicies(c Policies, countsDenials bool) (version uint64, eff
 	if countsDenials {
 		m.planLimits(changes)
 	}
-	m.listKeysInUse(changes)
-	m.sketches.recountPages()
+	var read []*policyState
+	for i := range changes {
+		read = append(read, changes[i].counts()...)
+	}
+	if len(read) > 0 {
+		m.listKeysInUse(changes, read)
+		m.indexForStatus(read...)
+	}
 	m.penalties.recount()
 	pacer := keyPacer{pause: v.Pause}
 	m.keys.countPlanRecords(changes, &pacer)
@@ -92,7 +98,8 @@ type plannedChange struct {
 	// joins is a policy whose count this one shares from now on, instead of its own, or nil.
 	joins *policyState
 	// limitsBefore and limitsAfter are empty unless UsageEffect.DeniedKeys is wanted, and may be above 0.
-	limitsBefore, limitsAfter []plannedLimit
+	limitsBefore []*policyState
+	limitsAfter  []plannedLimit
 	// keys lists the keys that may have usage under the policies that plannedChange.counts returns.
 	keys []string
 	// planRecords is UsageEffect.PlanRecords.
@@ -151,25 +158,21 @@ func (c *plannedChange) counts() (all []*policyState) {
 	if c.forgetsUsage {
 		all = append(all, c.before)
 	}
-	for _, l := range slices.Concat(c.limitsBefore, c.limitsAfter) {
-		if l.usage != nil && !slices.Contains(all, l.usage) {
-			all = append(all, l.usage)
+	all = append(all, c.limitsBefore...)
+	for _, l := range c.limitsAfter {
+		if l.keepsUsage {
+			all = append(all, l.policy)
 		}
 	}
 	return all
 }
 
 // listKeysInUse sets the keys of each change that needs them. It visits each table once, however many
-// changes there are.
-func (m *Machine) listKeysInUse(changes []plannedChange) {
+// changes there are. read has the counts of all changes.
+func (m *Machine) listKeysInUse(changes []plannedChange, read []*policyState) {
 	keys := make(keyLists)
-	for _, c := range changes {
-		for _, p := range c.counts() {
-			keys[p.id], keys[p.statesID] = nil, nil
-		}
-	}
-	if len(keys) == 0 {
-		return
+	for _, p := range read {
+		keys[p.id], keys[p.statesID] = nil, nil
 	}
 	m.ledgers.collectKeys(keys)
 	m.rates.collectKeys(keys)

@@ -357,6 +357,32 @@ func TestPlanCountsDeniedKeys(t *testing.T) {
 	}
 }
 
+// The figure also covers the denials that do not follow from comparing a key's present usage with its new limit.
+func TestPlanCountsKeysThatAreDeniedForOtherReasons(t *testing.T) {
+	for _, tt := range []struct {
+		before, after string
+		want          int
+	}{
+		{"strategy: gcra, limit: 30, period: 10s", "strategy: gcra, limit: 15, period: 1h", 1},
+		{"strategy: gcra, limit: 30, period: 1h", "strategy: gcra, limit: 15, period: 2s", 0},
+		{"limit: 100, period: 1d, fairShare: true", "limit: 30, period: 1d, fairShare: true", 1},
+		{"limit: 15, period: 1d, blockFor: 1h, shadow: true", "limit: 15, period: 1d, blockFor: 1h", 1},
+	} {
+		j := newChangeJournal(t, tt.before)
+		j.must(NewCheck("p", 1, "ann"))
+		j.spend("bob", 20)
+		j.now += 4000
+		planned := 0
+		for _, e := range j.plan(tt.after) {
+			planned += e.DeniedKeys
+		}
+		j.change(tt.after)
+		if d, _ := j.m.Peek("p", "bob", policy.Requested{}, j.now); planned != tt.want || d.Allowed != (tt.want == 0) {
+			t.Errorf("%+v: the plan announced %d denied keys, and the decision is %+v", tt, planned, d)
+		}
+	}
+}
+
 func TestPlanCountsKeysThatAJoinedCounterDenies(t *testing.T) {
 	j := newChangeJournal(t, "limit: 10, period: 1d")
 	other := policiesOfFile(t, "  other: {limit: 100, period: 1d}")

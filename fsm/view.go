@@ -54,18 +54,17 @@ func (v *View) readOnlyMachine() *Machine {
 	return m
 }
 
-// indexForStatus rebuilds the derived state that Keys.statusOf needs for the keys of p, in a machine from readOnlyMachine.
-func (m *Machine) indexForStatus(p *policyState) {
+// indexForStatus rebuilds the derived state that Keys.statusOf needs for the keys of the given policies, in a machine
+// from readOnlyMachine. The tenants of other fair shares may not be read afterwards.
+func (m *Machine) indexForStatus(policies ...*policyState) {
 	m.tables = tables[:]
 	m.listKeyedTables() // This must precede fairEngine.indexView, which replaces a table.
-	if p.hasUnspentLeases() {
+	if slices.ContainsFunc(policies, (*policyState).hasUnspentLeases) {
 		m.sessions.rebuildEdgeIDs()
 	}
 	m.reservations.rebuild()
 	m.sketches.recountPages()
-	if p.Kind == policy.FairShare {
-		m.fair.indexView(p)
-	}
+	m.fair.indexView(policies)
 }
 
 // AdvanceClock makes the view describe its records as of now, on the cluster clock, if that is later
