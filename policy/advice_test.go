@@ -136,14 +136,14 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 		hourly  = "limit: 5, period: 1h, "
 		remove  = "remove it"
 		budget  = "write `limit: 7` and `period: 1m`"
-		example = "write `limit: 100000` and `period: 1h` and `overdraft: true`"
+		own     = "with your own values, "
+		example = own + "write `limit: 100000` and `period: 1h` and `overdraft: true`"
 	)
 	// A | stands for the line break before the key that is ThrottleKit's.
 	for _, tc := range []struct{ spec, advice string }{
 		// The keys of a policy.
 		{"limit: 5, |windowMs: 60000", "write `period: 1m`"},
 		{"limit: 5, |windowMs: 90s", "write `period: 90s`"},
-		{"limit: 5, |windowMs: soon", "write `period: 1m`"},
 		{"strategy: gcra, limit: 5, |periodMs: 1500", "write `period: 1500ms`"},
 		{"strategy: gcra, limit: 5, |periodMs: 333.25", "write `period: 333.25ms`"},
 		{hourly + "|strategy: quota", remove},
@@ -151,7 +151,6 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 		{"limit: 5, |resetCadence: calendar-day", "write `period: day`"},
 		{"limit: 5, |resetCadence: calendar-week, weekStartsOn: 0", "write `period: week`"},
 		{"limit: 5, |resetCadence: calendar-month", "write `period: month`"},
-		{"limit: 5, |resetCadence: monthly", "write `period: month`"},
 		{hourly + "|resetCadence: rolling", "write `strategy: slidingWindow`"},
 		{hourly + "|resetCadence: fixed", remove},
 		{"limit: 5, period: day, |offsetMinutes: 330", "write `timezone: \"+05:30\"`"},
@@ -181,12 +180,12 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 		// Blocks that cannot be converted get an example.
 		{"|tokenBudget: {budget: 7}", example},
 		{"|fleetBudget: 7", example},
-		{"|fairEscrow: {}", "write `limit: 1000` and `period: 1m` and `fairShare: true`"},
-		{"|federatedFairEscrow: null", "write `limit: 1000` and `period: 1m` and `fairShare: true`"},
-		{"|distributedConcurrency: true", "write `concurrency: {limit: 512, adaptive: {min: 4, by: median}}`"},
-		{"concurrency: {|minLimit: 0}", "write `concurrency: {limit: 512, adaptive: {min: 4}}`"},
-		{hourly + "|twoTier: {}", "write `leasing: {batch: 100}`"},
-		{hourly + "|federated: true", "write `failOpen: false` and `leasing: {}` and `fleetLeases: true`"},
+		{"|fairEscrow: {}", own + "write `limit: 1000` and `period: 1m` and `fairShare: true`"},
+		{"|federatedFairEscrow: null", own + "write `limit: 1000` and `period: 1m` and `fairShare: true`"},
+		{"|distributedConcurrency: true", own + "write `concurrency: {limit: 512, adaptive: {min: 4, by: median}}`"},
+		{"concurrency: {|minLimit: 0}", own + "write `concurrency: {limit: 512, adaptive: {min: 4}}`"},
+		{hourly + "|twoTier: {}", own + "write `leasing: {batch: 100}`"},
+		{hourly + "|federated: true", own + "write `failOpen: false` and `leasing: {}` and `fleetLeases: true`"},
 
 		// The keys of a window, a plan and a pattern.
 		{hourly + "windows: {w: {limit: 1, |windowMs: 1000}}", "write `period: 1s`"},
@@ -204,6 +203,8 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 		{hourly + "leasing: {batch: 2, |returnIdleAfterMs: 5000}", "write `returnIdleAfter: 5s`"},
 
 		// The keys of concurrency.
+		{"concurrency: {limit: 20, adaptive: {|minLimit: 2}}", "write `min: 2`"},
+		{"concurrency: {limit: 20, adaptive: {|aggregate: min}}", "write `by: min`"},
 		{"concurrency: {|maxLimit: 20}", "write `limit: 20`"},
 		{"concurrency: {limit: 20, |heartbeatMs: 500}", "write `heartbeat: 500ms`"},
 		{"concurrency: {limit: 20, |onCoordinatorOutage: local-only}", "write `onOutage: local`"},
@@ -270,10 +271,26 @@ func TestAdviceExplainsARefusedEquivalent(t *testing.T) {
 		"concurrency: {limit: 2, heartbeatMs: 100}":             "`heartbeat: 100ms` is not valid here: got \"100ms\": must be",
 		"strategy: gcra, limit: 5, resetCadence: calendar-week": "`period: week` is not valid here: got \"week\": only the strategy",
 		"limit: 5, period: 1d, offsetMinutes: 60":               "is not valid here: got \"+01:00\"",
-		"limit: 5, period: 1d, windowMs: 60":                    "`windowMs` is ThrottleKit's; remove it",
+		"limit: 5, period: 1d, windowMs: 60":                    "`period: 60ms` conflicts with the key `period`",
+		"limit: 5, windowMs: soon":                              "`period: soon` is not valid here: got \"soon\"",
+		"limit: 5, resetCadence: monthly":                       "is not valid here: got \"monthly\"",
+		`period: 1m, budget: "7"`:                               "is not valid here: got \"7\"",
+		"strategy: tokenBucket, period: 1m, refillPerSec: 2":    "`period: 1s` conflicts with the key `period`",
 	} {
 		if got := problemsOf(nativeFile(spec)); len(got) != 1 || !strings.Contains(got[0].Message, want) {
 			t.Errorf("%s: got %v, want one problem with %s", spec, got, want)
+		}
+	}
+}
+
+func TestAdviceForSeveralProblems(t *testing.T) {
+	for spec, want := range map[string][]string{
+		"strategy: quota, limit: 5, resetCadence: rolling, periodMs: 1000": {"; remove", "; write `strategy", "; write `period"},
+		"limit: 5, period: 1m, plans: {a: {unlimited: true, budget: 7}}":   {"unlimited", "was read as `limit: 7`"},
+	} {
+		got := problemsOf(nativeFile(spec))
+		if !slices.EqualFunc(got, want, func(p Problem, part string) bool { return strings.Contains(p.Message, part) }) {
+			t.Errorf("%s: got %v, want problems with %q", spec, got, want)
 		}
 	}
 }

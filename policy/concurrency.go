@@ -63,6 +63,7 @@ func (b section) readConcurrency() concurrency.Config {
 
 // readAdaptive reads the value of the key adaptive into c, whose MaxLimit is set.
 func (b section) readAdaptive(c *concurrency.Config) {
+	b.respell(adaptiveSpelling)
 	highest := int64(c.MaxLimit)
 	lowest := b.whole("min", 1, highest, 1)
 	c.MinLimit, c.InitialLimit = int(lowest), int(b.whole("initial", lowest, highest, lowest))

@@ -3,6 +3,7 @@ package policy
 import (
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/escrow"
@@ -22,6 +23,10 @@ type respelling struct {
 	subject string   // the key, with its value if only that is ThrottleKit's
 	pairs   []string // the fields, as "key: value"
 	fields  []field
+	// isExample is true if the key is a block whose values could not be converted.
+	isExample bool
+	// conflict describes a pair whose key the map already has with another value, or is empty.
+	conflict string
 }
 
 // respell replaces each of ThrottleKit's keys in the section by its native spelling. The rest of the parser then checks the file
@@ -43,6 +48,9 @@ func (m section) respell(spell speller) {
 		if e.key == "strategy" {
 			r.subject += ": " + e.node.value
 		}
+		if slices.Contains(throttleKitBlocks, e.key) {
+			_, r.isExample = convertBlock(e)
+		}
 		m.respellings = append(m.respellings, r)
 	}
 	m.node.fields = native
@@ -51,7 +59,7 @@ func (m section) respell(spell speller) {
 	}
 }
 
-// addTo adds the fields of r to the map n. It drops the pairs whose keys n already has, which would be duplicates.
+// addTo adds the fields of r to the map n. It leaves out a pair whose key n already has, and notes if the values differ.
 func (r *respelling) addTo(n *node) {
 	var kept []string
 	for _, pair := range r.pairs {
@@ -59,8 +67,11 @@ func (r *respelling) addTo(n *node) {
 		parsed, _ := (&fileParser{isNative: true}).parseYAML([]byte(pair))
 		parsed.moveToLine(r.line)
 		for _, e := range parsed.fields {
-			if n.find(e.key) == nil {
+			switch existing := n.find(e.key); {
+			case existing == nil:
 				kept, r.fields, n.fields = append(kept, pair), append(r.fields, e), append(n.fields, e)
+			case existing.node.kind == mapping || existing.node.value != e.node.value:
+				r.conflict = fmt.Sprintf("its equivalent `%s` conflicts with the key `%s`: remove one of the two", pair, e.key)
 			}
 		}
 	}
@@ -79,34 +90,49 @@ func (n *node) moveToLine(line int) {
 // reportRespellings records a problem for each key that respell has replaced. If the parser has refused the native spelling, the
 // problem gives that refusal instead of advice that would fail.
 func (t *fileParser) reportRespellings() {
+	found := slices.Clone(t.problems.List)
 	for _, r := range t.respellings {
-		isRefused := false
+		at, isRefused := r.parent.to(r.key), false
 		for i, e := range r.fields {
-			at := r.parent.to(e.key).String()
-			for j := range t.problems.List {
-				if p := &t.problems.List[j]; p.Key == at || strings.HasPrefix(p.Key, at+".") {
-					p.Message = fmt.Sprintf("`%s` is ThrottleKit's, and its equivalent `%s` is not valid here: %s",
+			native := r.parent.to(e.key).String()
+			for j, p := range found {
+				if isWithin(p.Key, native) {
+					message := fmt.Sprintf("`%s` is ThrottleKit's, and its equivalent `%s` is not valid here: %s",
 						r.subject, r.pairs[i], p.Message)
-					p.Key, p.Line, isRefused = r.parent.to(r.key).String(), r.line, true
+					t.problems.List[j], isRefused = Problem{File: p.File, Line: r.line, Key: at.String(), Message: message}, true
 				}
 			}
 		}
-		if !isRefused {
-			t.rejectSpelling(r.line, r.parent.to(r.key), r.subject, r.pairs)
+		parent := r.parent.String()
+		switch isParentRefused := slices.ContainsFunc(found, func(p Problem) bool { return isWithin(parent, p.Key) }); {
+		case isRefused:
+		case r.conflict != "":
+			t.reject(r.line, at, "`%s` is ThrottleKit's, and %s", r.subject, r.conflict)
+		case isParentRefused && len(r.pairs) > 0:
+			t.reject(r.line, at, "`%s` is ThrottleKit's, and was read as `%s`", r.subject, strings.Join(r.pairs, "` and `"))
+		default:
+			t.rejectSpelling(r.line, at, r.subject, r.pairs, r.isExample)
 		}
 	}
 }
 
+// isWithin reports whether the formatted path key equals parent, or names a value inside it.
+func isWithin(key, parent string) bool { return key == parent || strings.HasPrefix(key, parent+".") }
+
 // strategyOfRate has the pair that selects the only strategy which has the given key in a file of ThrottleKit.
 var strategyOfRate = map[string][]string{"refillPerSec": {"strategy: tokenBucket"}, "ratePerSec": {"strategy: leakyBucket"}}
 
-// rejectSpelling records that subject is ThrottleKit's, and must be replaced by pairs.
-func (t *fileParser) rejectSpelling(line int, at *path, subject string, pairs []string) {
-	if len(pairs) == 0 {
-		t.reject(line, at, "`%s` is ThrottleKit's; remove it", subject)
-		return
+// rejectSpelling records that subject is ThrottleKit's, and must be replaced by pairs. If isExample is true, their values
+// are not the user's.
+func (t *fileParser) rejectSpelling(line int, at *path, subject string, pairs []string, isExample bool) {
+	advice := "write `" + strings.Join(pairs, "` and `") + "`"
+	switch {
+	case len(pairs) == 0:
+		advice = "remove it"
+	case isExample:
+		advice = "with your own values, " + advice
 	}
-	t.reject(line, at, "`%s` is ThrottleKit's; write `%s`", subject, strings.Join(pairs, "` and `"))
+	t.reject(line, at, "`%s` is ThrottleKit's; %s", subject, advice)
 }
 
 // rejectThrottleKitFile records a problem for each of ThrottleKit's keys at the top level of a file, and reports whether there is any.
@@ -115,9 +141,9 @@ func (m section) rejectThrottleKitFile() bool {
 	for _, e := range m.node.fields {
 		switch e.key {
 		case "limiters":
-			m.rejectSpelling(e.line, m.at.to(e.key), e.key, []string{"policies"})
+			m.rejectSpelling(e.line, m.at.to(e.key), e.key, []string{"policies"}, false)
 		case "defaults", "capture", "replay":
-			m.rejectSpelling(e.line, m.at.to(e.key), e.key, nil)
+			m.rejectSpelling(e.line, m.at.to(e.key), e.key, nil, false)
 		}
 	}
 	return m.problems.count() > problems
@@ -126,15 +152,17 @@ func (m section) rejectThrottleKitFile() bool {
 // policySpelling is the speller for a policy.
 func policySpelling(e *field) ([]string, bool) {
 	if e.key != localConcurrency && slices.Contains(throttleKitBlocks, e.key) {
-		return convertBlock(e), true
+		pairs, _ := convertBlock(e)
+		return pairs, true
 	}
 	return limitSpelling(e)
 }
 
 // windowSpelling is the speller for one of a policy's windows, which has the policy's overdraft.
 func windowSpelling(e *field) ([]string, bool) {
-	if e.key == tokenBudget {
-		return convertBlock(e)[:2], true // the limit and the period
+	if e.key == tokenBudget || e.key == fleetBudget {
+		pairs, _ := convertBlock(e)
+		return pairs[:2], true // the limit and the period
 	}
 	return limitSpelling(e)
 }
@@ -147,11 +175,11 @@ func limitSpelling(e *field) ([]string, bool) {
 	case "prefix":
 		return nil, true
 	case "windowMs", "periodMs":
-		return []string{"period: " + durationLike(e, "1m")}, true
+		return []string{"period: " + formatAsDuration(e)}, true
 	case "maxQueueMs":
-		return []string{"maxDelay: " + durationLike(e, "2s")}, true
+		return []string{"maxDelay: " + formatAsDuration(e)}, true
 	case "refillPerSec", "ratePerSec":
-		return []string{"limit: " + numberLike(e), "period: 1s"}, true
+		return []string{"limit: " + formatValue(e), "period: 1s"}, true
 	case "offsetMinutes":
 		minutes, _ := plainNumber(e.node.value)
 		return []string{"timezone: " + formatOffset(int32(min(max(minutes, -maxOffsetMinutes), maxOffsetMinutes)))}, true
@@ -172,16 +200,16 @@ func cadenceSpelling(cadence string) []string {
 	case cadence == "fixed":
 		return nil
 	}
-	return []string{"period: month"}
+	return []string{"period: " + strconv.Quote(clip(cadence))}
 }
 
 // sizeSpelling is the speller for a plan or a pattern.
 func sizeSpelling(e *field) ([]string, bool) {
 	switch e.key {
 	case "budget", "maxLimit":
-		return []string{"limit: " + numberLike(e)}, true
+		return []string{"limit: " + formatValue(e)}, true
 	case "capacity":
-		return []string{"burst: " + numberLike(e)}, true
+		return []string{"burst: " + formatValue(e)}, true
 	}
 	return nil, false
 }
@@ -189,7 +217,7 @@ func sizeSpelling(e *field) ([]string, bool) {
 // leasingSpelling is the speller for the value of leasing.
 func leasingSpelling(e *field) ([]string, bool) {
 	if e.key == "returnIdleAfterMs" {
-		return []string{"returnIdleAfter: " + durationLike(e, "30s")}, true
+		return []string{"returnIdleAfter: " + formatAsDuration(e)}, true
 	}
 	return nil, e.key == "mode" || e.key == "windowCoupled"
 }
@@ -199,13 +227,19 @@ func leasingSpelling(e *field) ([]string, bool) {
 func concurrencySpelling(e *field) ([]string, bool) {
 	switch {
 	case e.key == "heartbeatMs":
-		return []string{"heartbeat: " + durationLike(e, "1s")}, true
+		return []string{"heartbeat: " + formatAsDuration(e)}, true
 	case e.key == "onCoordinatorOutage" && e.node.value == "local-only":
 		return []string{"onOutage: " + localInOutage}, true
 	case e.key == "maxLimit":
 		return sizeSpelling(e)
 	}
 	return nil, e.key == "onCoordinatorOutage"
+}
+
+// adaptiveSpelling is the speller for the value of adaptive.
+func adaptiveSpelling(e *field) ([]string, bool) {
+	native, isForeign := map[string]string{"minLimit": "min", "initialLimit": "initial", "aggregate": "by"}[e.key]
+	return []string{native + ": " + formatValue(e)}, isForeign
 }
 
 // rejectThrottleKitConcurrency records a problem if the value of concurrency has ThrottleKit's keys of an adaptive limit, and
@@ -225,7 +259,8 @@ func (m section) rejectThrottleKitConcurrency() bool {
 		if m.node.find("aggregate") != nil || m.node.find("onCoordinatorOutage") != nil {
 			block.key = distributedConcurrency
 		}
-		m.rejectSpelling(e.line, m.at, e.key, convertBlock(&block))
+		pairs, isExample := convertBlock(&block)
+		m.rejectSpelling(e.line, m.at, e.key, pairs, isExample)
 		return true
 	}
 	return false
@@ -243,8 +278,8 @@ var blockExamples = map[string][]string{
 	federated:              {"failOpen: false", "leasing: {}", "fleetLeases: true"},
 }
 
-// convertBlock returns the pairs that one of ThrottleKit's blocks adds to a policy.
-func convertBlock(e *field) []string {
+// convertBlock returns the pairs that one of ThrottleKit's blocks adds to a policy, or an example if the block is invalid.
+func convertBlock(e *field) (pairs []string, isExample bool) {
 	t := &fileParser{pools: map[[2]string]string{}}
 	b, p := newSection(t, &e.node, config, e.line), Policy{MaxKeys: DefaultMaxKeys}
 	perKey := e.node.find("perKey") // It is not ThrottleKit's, but users combine it with minLimit.
@@ -266,28 +301,26 @@ func convertBlock(e *field) []string {
 		p.Guard.PerKey = perKey != nil && perKey.node.value == "true" && !p.Guard.Adaptive()
 	}
 	if t.problems.count() > 0 || e.node.kind != mapping {
-		return blockExamples[e.key]
+		return blockExamples[e.key], true
 	}
-	return (&writer{settings(p)}).pairs()
+	return (&writer{settings(p)}).pairs(), false
 }
 
-// durationLike returns the value of e, a number of ms or a duration, as a duration. It returns example for any other value.
-func durationLike(e *field, example string) string {
-	if _, ok := parseDuration(e.node.value); ok {
-		return strings.TrimSpace(e.node.value)
-	}
+// formatAsDuration returns the value of e, which may be a number of ms, as a duration. The parser refuses the result if the
+// value is neither that nor a duration.
+func formatAsDuration(e *field) string {
 	if ms, ok := plainNumber(e.node.value); ok && ms >= 0 && ms <= float64(escrow.MaxPeriod) {
 		return FormatPeriod(ms)
 	}
-	return example
+	return formatValue(e)
 }
 
-// numberLike returns the value of e if it is a number, and otherwise an example.
-func numberLike(e *field) string {
-	if e.node.kind == number {
+// formatValue returns the value of e in YAML. A value that is not a scalar becomes an empty string, which the parser refuses too.
+func formatValue(e *field) string {
+	if e.node.kind == number || plainKey.MatchString(e.node.value) && plainKind(e.node.value) == text {
 		return clip(e.node.value)
 	}
-	return "100"
+	return strconv.QuoteToASCII(clip(e.node.value))
 }
 
 // nativeKeyProblem is the format of the error for a key for which isNativeOnly is true.
