@@ -31,7 +31,8 @@ func (s *Server) openEnvoy() (err error) {
 		s.hub.RecordShadowed(p.Name, key, strategy.ReasonLimit, n)
 	}
 	cfg := envoy.Config{
-		Ready:          s.node.ReadyForTraffic,
+		HasRules:       func() bool { return s.node.CheckJoined() == nil && s.node.CheckTraffic() == nil },
+		IsReady:        func() bool { return s.rpc.ServiceHealth().IsReady() },
 		Credentials:    s.rpc.InsecureCredentials(),
 		Gate:           s.rpc.Gate(),
 		GateName:       s.rpc.GateName,

@@ -21,3 +21,6 @@ func NewMeterProvider(reg *prometheus.Registry) (*sdkmetric.MeterProvider, error
 func CreateInstruments(meter metric.Meter) error {
 	return errors.Join(new(metrics).createInstruments(meter), new(Server).registerObservers(meter, meter))
 }
+
+// WatchCertificates registers the metrics of a node's certificates with meter.
+var WatchCertificates = watchCertificates

@@ -14,6 +14,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/common/expfmt"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -27,7 +28,7 @@ import (
 //
 // Unknown paths and methods other than GET and HEAD get the responses that the ThrottleKit contract
 // specifies.
-func httpHandler(n *transport.Node, metrics http.Handler, profiles bool) http.Handler {
+func httpHandler(n *transport.Node, serviceHealth func() health.Report, metrics http.Handler, profiles bool) http.Handler {
 	mux := http.NewServeMux()
 	if profiles {
 		mux.HandleFunc("GET /debug/pprof/", pprof.Index)
@@ -38,7 +39,13 @@ func httpHandler(n *transport.Node, metrics http.Handler, profiles bool) http.Ha
 	mux.Handle("GET /metrics", metrics)
 	mux.HandleFunc("GET /healthz", alive)
 	mux.HandleFunc("GET /health", alive)
-	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) { respondProbe(w, n.ReadyForTraffic()) })
+	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
+		if report := serviceHealth(); !report.IsReady() {
+			plainText(w, http.StatusServiceUnavailable, report.Explain())
+			return
+		}
+		respondProbe(w, nil)
+	})
 	mux.HandleFunc("GET /safez", func(w http.ResponseWriter, r *http.Request) { respondProbe(w, n.CheckSafeToStop(r.Context(), "")) })
 	mux.HandleFunc("/", func(w http.ResponseWriter, req *http.Request) {
 		if req.Method != http.MethodGet && req.Method != http.MethodHead {

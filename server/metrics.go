@@ -179,6 +179,7 @@ func (m *metrics) labels(k1, v1, k2, v2 string) metric.MeasurementOption {
 func (s *Server) registerObservers(own, contract metric.Meter) error {
 	return errors.Join(
 		watchNode(own, s.node),
+		watchHealth(own, s.rpc.Health),
 		watchGuards(contract, s.node),
 		watchHub(own, s.hub),
 		watchAdmission(own, s.rpc),
@@ -186,7 +187,7 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 		watchDenialCache(own, s.rpc),
 		watchRegions(own, s.node),
 		watchParent(own, s.node, s.parent),
-		watchCertificates(own, s.cfg.Node.TLS),
+		watchCertificates(own, s.cfg.Node.TLS, s.rpc.ExpiringCallers),
 		s.watchHandshakes(own),
 	)
 }
@@ -209,9 +210,6 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 	term := r.gauge("tkcoord.raft.term", "", "Current Raft term.")
 	leads := r.gauge("tkcoord.raft.leading", "", "1 if this node is the leader, otherwise 0.")
 	elections := r.counter("tkcoord.raft.leader_changes", "", "Leader changes that this node has observed.")
-	serving := r.gauge("tkcoord.node.ready", "", "1 while the node is ready for traffic, as reported by /readyz.")
-	deciding := r.gauge("tkcoord.node.deciding", "", "1 while the node can get requests decided, because "+
-		"it knows a leader and has caught up with it. 0 during elections and without a quorum.")
 	missing := r.gauge("tkcoord.voters.missing", "",
 		"Voters that are unreachable, lagging, or waiting for their replacement to become a voter. Only the leader reports it.")
 	behind := r.gauge("tkcoord.clock.lag", "ms",
@@ -244,8 +242,6 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 		o.ObserveInt64(leads, boolToInt(s.Leading))
 		o.ObserveInt64(elections, int64(s.Elections))
 		o.ObserveInt64(unrestorable, int64(s.Unrestorable))
-		o.ObserveInt64(serving, boolToInt(n.ReadyForTraffic() == nil))
-		o.ObserveInt64(deciding, boolToInt(s.NotServing == nil))
 		o.ObserveInt64(logSize, s.LogBytes)
 		if s.Disk.Size > 0 {
 			o.ObserveInt64(diskSize, s.Disk.Size)

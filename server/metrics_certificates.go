@@ -7,15 +7,18 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// watchCertificates registers how long a node's certificates are still valid, and the state of its
-// deny list. Without TLS these metrics have no values.
-func watchCertificates(meter metric.Meter, t *pki.TLS) error {
+// watchCertificates registers how long the certificates of a node and of its callers are still valid,
+// and the state of its deny list. Without TLS these metrics have no values.
+func watchCertificates(meter metric.Meter, t *pki.TLS, expiringCallers func() []*tkcoordv1.ExpiringCaller) error {
 	r := registrar{meter: meter}
 	left := r.gauge("tkcoord.certificate.expires_in", "s",
 		"Time until this node's certificate, or that of its issuing authority, expires. Negative after the expiry.")
+	callerLeft := r.gauge("tkcoord.caller_certificate.expires_in", "s", "Time until the certificate of a caller expires. "+
+		"Present only for recently connected callers whose certificates have less than 30 days and a quarter of their lifetime left.")
 	invalid := r.gauge("tkcoord.deny_list.invalid", "", "1 while the deny list is malformed, unreadable or missing, otherwise 0.")
 	if r.err != nil {
 		return r.err
@@ -28,6 +31,10 @@ func watchCertificates(meter metric.Meter, t *pki.TLS) error {
 			o.ObserveInt64(invalid, 1)
 		} else {
 			o.ObserveInt64(invalid, 0)
+		}
+		for _, c := range expiringCallers() {
+			o.ObserveInt64(callerLeft, int64(time.Until(time.UnixMilli(c.ExpiresMs)).Seconds()),
+				metric.WithAttributes(attribute.String("caller", c.Name), attribute.String("role", c.Role)))
 		}
 		for _, e := range t.Expiries() {
 			o.ObserveInt64(left, int64(time.Until(e.At).Seconds()), metric.WithAttributes(attribute.String("certificate", e.Certificate)))

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -89,6 +90,7 @@ func TestMetricsPage(t *testing.T) {
 	certifiedEdge(t, authority, edges)
 	ofRegion := labelsOf(t, c.NewRegion("eu").Nodes[0].Server().Gatherer())
 	seen, seenByEdges := labelsOf(t, c.Nodes[0].Server().Gatherer()), labelsOf(t, reg)
+	maps.Copy(ofRegion, labelsOfExpiringCaller(t, authority))
 	for name, s := range ofRegion {
 		if _, has := seen[name]; !has {
 			seen[name] = s
@@ -170,6 +172,22 @@ func nodeTLS(t testing.TB, authority, id, cluster string) *pki.TLS {
 		t.Fatal(err)
 	}
 	return tls
+}
+
+// labelsOfExpiringCaller returns the labels of the certificate metrics of a node that has a caller whose
+// certificate ends soon. The callers of the test's cluster have no certificates.
+func labelsOfExpiringCaller(t *testing.T, authority string) map[string]shown {
+	reg := prometheus.NewRegistry()
+	meters, err := server.NewMeterProvider(reg)
+	if err == nil {
+		err = server.WatchCertificates(meters.Meter("node"), nodeTLS(t, authority, "other", "test"), func() []*tkcoordv1.ExpiringCaller {
+			return []*tkcoordv1.ExpiringCaller{{Name: "shop", Role: "client"}}
+		})
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return labelsOf(t, reg)
 }
 
 // certifiedEdge opens an edge with a certificate, so that the edge's certificate metrics have

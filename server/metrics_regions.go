@@ -44,8 +44,6 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 	r := registrar{meter: meter}
 	unreachable := r.gauge("tkcoord.parent.unreachable", "",
 		"1 while this region's parent is unreachable, has never responded, or has removed the region.")
-	mismatch := r.gauge("tkcoord.parent.mismatch", "",
-		"1 while this node's --parent differs from its cluster's: it is missing, is superfluous, or does not lead to the parent.")
 	draining := r.gauge("tkcoord.parent.draining", "", "1 while an operator is draining this region.")
 	age := r.gauge("tkcoord.parent.clock_sample_age", "ms",
 		"Age of the latest clock sample from the parent. The region needs a recent sample to grant leases.")
@@ -65,7 +63,6 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 		return r.err
 	}
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
-		o.ObserveInt64(mismatch, boolToInt(n.ParentMismatch() != ""))
 		usesParent := n.UsesParent()
 		n.Replica().Query(func(m *fsm.Machine) {
 			p := m.Parent()

@@ -16,6 +16,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/servertest"
@@ -72,7 +73,8 @@ func wantHealthy(t *testing.T, node *servertest.Node, want bool) {
 func wantMismatch(t *testing.T, node *servertest.Node, text string) {
 	t.Helper()
 	res, err := tkcoordv1.NewAdminClient(node.Conn()).Status(t.Context(), &tkcoordv1.StatusRequest{})
-	if got := res.GetParentMismatch(); err != nil || !strings.Contains(got, text) || text == "" && got != "" {
+	got := health.Report(res.GetConditions()).Find(health.ParentMismatch).GetSummary()
+	if err != nil || !strings.Contains(got, text) || text == "" && got != "" {
 		t.Errorf("mismatch of %s: %q, %v, want %q", node.Name, got, err, text)
 	}
 }

@@ -203,7 +203,7 @@ func (s *Server) Run(ctx context.Context) error {
 		metrics := &metricsHandler{contract: s.rpc.WriteMetrics, rest: s.metrics.registry, log: s.log}
 		g.Go(func() error {
 			listener := s.node.Handshakes().WatchHTTP(handshake.HTTP, s.listeners.http)
-			return serveHTTP(running, listener, httpHandler(s.node, metrics, s.cfg.Profiles))
+			return serveHTTP(running, listener, httpHandler(s.node, s.rpc.ServiceHealth, metrics, s.cfg.Profiles))
 		})
 	}
 	select {
@@ -273,12 +273,12 @@ func (s *Server) closeMetrics() {
 	}
 }
 
-// WaitReady blocks until the node is ready for traffic. It returns the error of ctx if ctx ends
-// first.
+// WaitReady blocks until the node has become a working member of its cluster. It returns the error of
+// ctx if ctx ends first.
 func (s *Server) WaitReady(ctx context.Context) error {
 	t := time.NewTicker(10 * time.Millisecond)
 	defer t.Stop()
-	for s.node.Ready() != nil {
+	for s.node.CheckJoined() != nil {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()

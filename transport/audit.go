@@ -22,6 +22,9 @@ const (
 	AuditTransfer = "member transfer"
 )
 
+// AuditRestore is the operation in the audit record with which a restored cluster begins.
+const AuditRestore = "snapshot restore"
+
 // finishOpenAudits writes the closing audit record for each removal or transfer that an earlier
 // leader began and did not close.
 func (n *Node) finishOpenAudits(ctx context.Context) error {

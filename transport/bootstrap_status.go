@@ -2,14 +2,17 @@ package transport
 
 import (
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
+
+// errBlank means that this node has no data, and knows of no node that has.
+var errBlank = fmt.Errorf("%w; %s", errNotInitialized, health.NoClusterAdvice)
 
 // CheckInitialized returns nil once this node has applied the cluster's fsm.Bootstrap command.
 // Until then, it returns an error that explains what the node is waiting for and what an operator
@@ -33,7 +36,7 @@ func (n *Node) notInitializedError() error {
 		return fmt.Errorf("%w: its cluster is not initialized: a majority of %s must run",
 			errNotInitialized, strings.Join(n.namesOf(n.members.Configuration()), ", "))
 	}
-	empty, all := []string{n.cfg.GRPCAddress}, n.gossip.Load().Members()
+	all := n.gossip.Load().Members()
 	for _, p := range all {
 		if self, _ := n.gossip.Load().Peer(string(n.id)); p.DuplicatesNameOf(self) {
 			return fmt.Errorf("%w: another node named %s runs at %s: start this one with another --node-id",
@@ -49,23 +52,13 @@ func (n *Node) notInitializedError() error {
 				errNotInitialized, name)
 		case inCluster:
 			absent = name
-		case !p.Present():
-		default:
-			if info, ok := n.directory.lookup(raft.ServerID(p.ID)); ok {
-				// Suggest only authenticated addresses, because the operator will send a token to them.
-				empty = append(empty, info.GRPCAddress)
-			}
 		}
 	}
 	if absent != "" { // NB: a bootstrap would grant every budget again.
 		return fmt.Errorf("%w: waiting for the cluster of node %s, which is not running: start or recover it, see docs/guides/recovery.md",
 			errNotInitialized, absent)
 	}
-	slices.Sort(empty)
-	empty = slices.Compact(empty) // a node that lost its disk appears twice for a while
-	return fmt.Errorf("%w: bootstrap one, once, with: tkcoord init %s; "+
-		"or start this node with --join and the gossip address of a node of the cluster to join; "+
-		"if these nodes have lost a cluster, restore it instead: see docs/guides/recovery.md", errNotInitialized, strings.Join(empty, " "))
+	return errBlank
 }
 
 func (n *Node) namesOf(conf raft.Configuration) (names []string) {

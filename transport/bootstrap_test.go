@@ -143,7 +143,7 @@ func TestDuplicateNodeNamesAreRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	eventually(t, "the second one says what to change", func() bool {
-		err := c.nodes[1].Ready()
+		err := c.nodes[1].CheckJoined()
 		return err != nil && strings.Contains(err.Error(), "another node named web runs at")
 	})
 	if n := len(c.nodes[0].Members()); n != 1 {

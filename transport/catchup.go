@@ -8,17 +8,19 @@ import (
 // catchUpRetryInterval is the delay before a follower asks an unresponsive leader again.
 const catchUpRetryInterval = 500 * time.Millisecond
 
-// trackCatchUp maintains n.caughtUp until ctx ends. After each change of leader, it clears the
-// flag, and sets it again once the replica has caught up with the new leader. Raft's commit index
-// cannot show that, because a follower that has just started or was partitioned does not know the
-// latest commit index.
+// trackCatchUp maintains n.caughtUp and n.leaderlessSince until ctx ends. After each change of
+// leader, it clears the flag, and sets it again once the replica has caught up with the new leader.
+// Raft's commit index cannot show that, because a follower that has just started or was partitioned
+// does not know the latest commit index.
 func (n *Node) trackCatchUp(ctx context.Context) error {
 	for ctx.Err() == nil {
 		changed := n.LeaderChanged()
+		n.leaderlessSince.CompareAndSwap(nil, new(time.Now()))
 		n.caughtUp.Store(false)
 		pause := catchUpRetryInterval
 		if n.awaitCatchUp(ctx, changed) {
 			n.caughtUp.Store(true)
+			n.leaderlessSince.Store(nil)
 			pause = time.Hour
 		}
 		again := time.NewTimer(pause)
@@ -38,7 +40,7 @@ func (n *Node) trackCatchUp(ctx context.Context) error {
 // first.
 func (n *Node) awaitCatchUp(ctx context.Context, changed <-chan struct{}) bool {
 	if n.leading.Load() {
-		return true
+		return n.AwaitClock(ctx) == nil && n.leading.Load()
 	}
 	l, ok := n.Leader()
 	if !ok || l.Address == "" || l.ID == n.cfg.ID {

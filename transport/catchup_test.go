@@ -20,9 +20,9 @@ func TestNodeReadyOnceCurrent(t *testing.T) {
 	}
 	held := l.replica.applied.Load()
 	n.start()
-	for end := time.Now().Add(time.Minute); n.Ready() != nil; time.Sleep(100 * time.Microsecond) {
+	for end := time.Now().Add(time.Minute); n.CheckJoined() != nil; time.Sleep(100 * time.Microsecond) {
 		if time.Now().After(end) {
-			t.Fatalf("not ready: %v", n.Ready())
+			t.Fatalf("not ready: %v", n.CheckJoined())
 		}
 	}
 	if got := n.replica.applied.Load(); got < held {

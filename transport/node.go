@@ -168,7 +168,7 @@ type Node struct {
 
 	leading            atomic.Bool   // this node leads, has applied its barrier, and accepts proposals
 	caughtUp           atomic.Bool   // the replica has caught up with the current leader
-	wasReady           atomic.Bool   // Ready has succeeded, and the node was not removed since
+	hasJoined          atomic.Bool   // CheckJoined has succeeded, and the node was not removed since
 	configIndex        atomic.Uint64 // log index that must be committed before the node is ready; see isConfigCommitted
 	inboundClosed      chan struct{} // signaled when an inbound Raft connection has closed
 	elections          atomic.Uint64 // leader changes seen
@@ -177,6 +177,8 @@ type Node struct {
 	closed             atomic.Bool
 	outvoted           atomic.Bool                   // the cluster is no region, and at least half of its live nodes have no --parent
 	unreachedSince     atomic.Pointer[time.Time]     // since when other nodes reach the parent and this one does not, or nil
+	leaderlessSince    atomic.Pointer[time.Time]     // since when caughtUp has been false, or nil
+	clockCatchUp       atomic.Pointer[clockCatchUp]  // nil unless IsClockBehind
 	unsupportedVersion atomic.Uint32                 // the cluster version, if this release cannot read it; otherwise 0
 	supersededBy       atomic.Pointer[string]        // identity of the recovered cluster that excludes this node, or nil
 	voterDisks         atomic.Pointer[voterDisks]    // as last seen as leader; nil before that
@@ -208,6 +210,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 			err = errors.Join(err, n.Close())
 		}
 	}()
+	n.leaderlessSince.Store(new(time.Now()))
 	ownID := rand.Uint64() | 1
 	n.clock = NewClusterClock(cfg.Clocks)
 	n.replica = NewReplica(n.log, n.clock, ownID, cfg.Fatal)
@@ -432,6 +435,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 		return err
 	}
 	n.clock.BecomeLeader()
+	n.beginClockCatchUp()
 	n.reads.Established(term)
 	n.log.Info("leading", "term", term, "clock", int64(n.clock.Now()))
 	ctx, cancel := context.WithCancel(ctx)
@@ -442,6 +446,7 @@ func (n *Node) lead(ctx context.Context, term uint64) error {
 	defer func() {
 		n.leading.Store(false)
 		n.notifyLeaderChanged()
+		n.finishClockCatchUp()
 		cancel()
 		work.Wait()
 		n.mu.Lock()
@@ -493,7 +498,13 @@ func (n *Node) watchServing(ctx context.Context) error {
 // snapshots.
 func (n *Node) steerClock(ctx context.Context) error {
 	return n.clock.steer(ctx, n.cfg.steerEvery,
-		func() (clock.Millis, bool) { return n.measureLag(ctx) },
+		func() (clock.Millis, bool) {
+			lag, ok := n.measureLag(ctx)
+			if ok && lag <= stepThreshold {
+				n.finishClockCatchUp()
+			}
+			return lag, ok
+		},
 		func() (idle bool) {
 			n.replica.Query(func(m *fsm.Machine) { idle = m.Idle() })
 			return idle
@@ -504,7 +515,10 @@ func (n *Node) steerClock(ctx context.Context) error {
 				level = slog.LevelInfo
 			}
 			n.log.Log(ctx, level, "cluster clock steps forward", "from", int64(now), "to", int64(to))
-			if _, err := n.Propose(ctx, fsm.Step{To: to}); err != nil && ctx.Err() == nil {
+			if _, err := n.Propose(ctx, fsm.Step{To: to}); err == nil {
+				n.lag.Add(int64(now - to))
+				n.finishClockCatchUp()
+			} else if ctx.Err() == nil {
 				n.log.Warn("clock not stepped, will try again", "err", err)
 			}
 		},

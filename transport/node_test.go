@@ -180,8 +180,8 @@ func TestNodeDivergedReplicaStopsServing(t *testing.T) {
 			t.Errorf("%s does not serve either: %v", n.cfg.ID, err)
 		}
 	}
-	if !errors.Is(odd.Ready(), errDiverged) {
-		t.Errorf("Ready = %v, want errOddReplica", odd.Ready())
+	if !errors.Is(odd.CheckJoined(), errDiverged) {
+		t.Errorf("CheckJoined = %v, want errOddReplica", odd.CheckJoined())
 	}
 	odd.rewrite(func(c fsm.Command) fsm.Command { return c })
 	if r := c.compare(); !r.Equal {
@@ -205,7 +205,7 @@ func TestNodeDivergedReplicaIsReplaced(t *testing.T) {
 	odd.halt()
 	odd.cfg.DataDir = t.TempDir()
 	odd.start()
-	eventually(t, "the new one is ready", func() bool { return odd.Ready() == nil })
+	eventually(t, "the new one is ready", func() bool { return odd.CheckJoined() == nil })
 	c.compare()
 	if left := c.leader().replica.Notice().Alarms; len(left) > 0 {
 		t.Errorf("alarms that are left: %+v", left)
@@ -390,7 +390,7 @@ func TestNodeAloneAfterRestart(t *testing.T) {
 	c.ready()
 	c.stop()
 	c.nodes[0].start()
-	if err := c.nodes[0].Ready(); !errors.Is(err, errNoLeader) || !strings.Contains(err.Error(), "n0, n1, n2 must run") {
+	if err := c.nodes[0].CheckJoined(); !errors.Is(err, errNoLeader) || !strings.Contains(err.Error(), "n0, n1, n2 must run") {
 		t.Errorf("Ready() = %v, want that no leader is known and who must run", err)
 	}
 }

@@ -209,7 +209,7 @@ func (n *Node) UsesParent() bool {
 
 // These errors are the reasons why a node of a region should not be sent traffic.
 var (
-	errDraining      = errors.New("its region is drained: tkcoord region drain --undo at the parent ends that")
+	errDraining      = errors.New("its region is drained")
 	errRegionRemoved = errors.New("the parent has removed its region: tkcoord region status has the details")
 	errNotAccepted   = errors.New("its region was restored or recovered: run tkcoord region replace at the parent, unless this is a drill")
 	errNotJoined     = errors.New("its region has not received the root's policies yet: tkcoord region status has the reason")
@@ -243,12 +243,4 @@ func (n *Node) CheckTraffic() error {
 		return nil
 	}
 	return errNotJoined
-}
-
-// ReadyForTraffic returns the error of Ready, or else of CheckTraffic. Health checks report it.
-func (n *Node) ReadyForTraffic() error {
-	if err := n.Ready(); err != nil {
-		return err
-	}
-	return n.CheckTraffic()
 }

@@ -16,6 +16,7 @@ var (
 	errNoLeader        = errors.New("no leader is known")
 	errNoLeaderAddress = errors.New("the leader's address is not known")
 	errBehind          = errors.New("it is behind the leader")
+	errClockBehind     = errors.New("the cluster clock has not caught up with the wall clocks yet")
 	errNotVoter        = errors.New("it does not vote yet")
 )
 
@@ -57,6 +58,9 @@ func (n *Node) CheckAvailable() error {
 	} else if l.Address == "" { // requests could not be forwarded to the leader
 		return errNoLeaderAddress
 	}
+	if !n.caughtUp.Load() && n.IsClockBehind() {
+		return errClockBehind
+	}
 	if !n.caughtUp.Load() {
 		return errBehind
 	}
@@ -66,24 +70,20 @@ func (n *Node) CheckAvailable() error {
 	return nil
 }
 
-// Ready returns nil if this node is a working member of its cluster, and otherwise the reason why not.
-// Through ReadyForTraffic, it is meant for load balancers and rolling restarts:
+// CheckJoined returns nil if this process has become a working member of its cluster, and otherwise
+// the reason why not. A process has joined once CheckAvailable has succeeded and, if the node is due to
+// become a voter, it is one. A rolling restart must not stop the next node before then.
 //
-//   - A new process becomes ready once CheckAvailable succeeds and, if the node is due to become a
-//     voter, it is one. A rolling restart must not stop the next node before then.
-//   - After that, the node stays ready as long as it is serving, even without a leader. During an
-//     election no node has a leader, and a load balancer must not remove them all. Requests are
-//     then served from the credits that the node holds, or wait for the next leader.
-//
-// After a node was removed from the cluster, the first rule applies again.
-func (n *Node) Ready() error {
+// From then on, CheckJoined succeeds as long as the node is serving, even without a leader. A node that
+// was removed from the cluster has to join again.
+func (n *Node) CheckJoined() error {
 	if err := n.Serving(); err != nil {
 		if errors.Is(err, errRemoved) {
-			n.wasReady.Store(false)
+			n.hasJoined.Store(false)
 		}
 		return err
 	}
-	if n.wasReady.Load() {
+	if n.hasJoined.Load() {
 		return nil
 	}
 	if err := n.CheckAvailable(); err != nil {
@@ -96,7 +96,7 @@ func (n *Node) Ready() error {
 	if !n.isConfigCommitted() {
 		return errNotVoter
 	}
-	n.wasReady.Store(true)
+	n.hasJoined.Store(true)
 	return nil
 }
 

@@ -57,7 +57,7 @@ func TestRecoverFromOneNode(t *testing.T) {
 	c.stop()
 	recoverNow(t, n.cfg.DataDir)
 	n.start()
-	eventually(t, "the survivor serves alone", func() bool { return n.Ready() == nil })
+	eventually(t, "the survivor serves alone", func() bool { return n.CheckJoined() == nil })
 	n.replica.Query(func(m *fsm.Machine) {
 		if _, all := m.Policies(); len(all) != 1 || m.Generation() < 2 {
 			t.Errorf("%d policies in generation %d, want 1 in a later one", len(all), m.Generation())

@@ -1,7 +1,6 @@
 package transport
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"math"
@@ -149,7 +148,6 @@ type NodeStatus struct {
 	Unrestorable uint64 // snapshots that were discarded since the start because they could not be restored
 	Disk         DiskStatus
 	LogBytes     int64 // size of the entries in the log
-	NotServing   error // the error of Ready, or else of CheckAvailable
 }
 
 // Status describes this node.
@@ -169,7 +167,6 @@ func (n *Node) Status() NodeStatus {
 		Reference:    n.clock.reference(),
 		NameConflict: n.gossip.Load().NameConflict(),
 		Leading:      n.leading.Load(), Elections: n.elections.Load(), LastBackup: clock.Millis(n.lastBackup.Load()),
-		NotServing:   cmp.Or(n.Ready(), n.CheckAvailable()),
 		Unrestorable: n.snapshots.failures.Load(),
 		Disk:         n.disk.status(), LogBytes: n.stores.Sizes.Between(0, math.MaxUint64),
 	}

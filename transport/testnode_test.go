@@ -189,7 +189,7 @@ func (c *testNodes) stop() {
 func (c *testNodes) ready() *testNode {
 	c.t.Helper()
 	eventually(c.t, "all nodes serve", func() bool {
-		return !slices.ContainsFunc(c.nodes, func(n *testNode) bool { return n.Ready() != nil })
+		return !slices.ContainsFunc(c.nodes, func(n *testNode) bool { return n.CheckJoined() != nil })
 	})
 	return c.leader()
 }

@@ -1,10 +1,6 @@
 package jsonv1
 
-import (
-	"strings"
-
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-)
+import "github.com/tkcoord/tkcoord/api/tkcoordv1"
 
 // Status describes a node, and the cluster as that node sees it.
 type Status struct {
@@ -18,15 +14,10 @@ type Status struct {
 	Edges       int64    `json:"edges" doc:"The number of sessions of edges."`
 	Budgets     int64    `json:"budgets" doc:"The number of budgets in the state machine."`
 	Members     []Member `json:"members" doc:"The nodes of the cluster."`
-	Alarms      []Alarm  `json:"alarms" doc:"The conditions that need an operator's attention."`
+	Alarms      []Alarm  `json:"alarms" doc:"The alarms that the cluster has raised. Each is also among the conditions."`
 
 	HeldPolicies int64          `json:"held_policies,omitempty" doc:"The number of policies that are on hold after a recovery."`
 	Holds        []RecoveryHold `json:"holds,omitempty" doc:"The ten recovery holds that last longest."`
-
-	ParentUnreachable bool     `json:"parent_unreachable,omitempty" doc:"True if the cluster is a region that cannot reach its parent."`
-	ParentJoinProblem string   `json:"parent_join_problem,omitempty" doc:"At the leader, why the cluster has not joined its parent."`
-	RegionApplicants  []string `json:"region_applicants,omitempty" doc:"The clusters that ask to become regions of this one."`
-	ClaimedRegions    []string `json:"claimed_regions,omitempty" doc:"The regions that a restored or recovered copy asks to replace."`
 }
 
 // A NodeStatus is a node's own view of its state.
@@ -45,13 +36,11 @@ type NodeStatus struct {
 	WallMs        int64   `json:"wall_ms" doc:"The node's wall clock."`
 	PolicyVersion uint64  `json:"policy_version" doc:"The version of the cluster's set of policies."`
 	Elections     uint64  `json:"elections" doc:"The number of leader changes that the node has seen since it started."`
-	Serving       bool    `json:"serving" doc:"True if the node serves requests."`
 
-	NotServingReason string      `json:"not_serving_reason,omitempty" doc:"Why serving is false."`
-	NoTrafficReason  string      `json:"no_traffic_reason,omitempty" doc:"Why /readyz fails although the node serves."`
-	LowDisk          *DiskStatus `json:"low_disk,omitempty" doc:"Present only while the node is short of disk space."`
-	ParentAddresses  []string    `json:"parent_addresses,omitempty" doc:"The addresses that the node was given with --parent."`
-	ParentMismatch   string      `json:"parent_mismatch,omitempty" doc:"How the node's --parent differs from that of its cluster."`
+	Ready           bool        `json:"ready" doc:"True if the node should be sent traffic, as /readyz reports it."`
+	Deciding        bool        `json:"deciding" doc:"True if the node can get requests decided."`
+	Conditions      []Condition `json:"conditions" doc:"What needs attention at the node, and in the cluster as the node sees it."`
+	ParentAddresses []string    `json:"parent_addresses,omitempty" doc:"The addresses that the node was given with --parent."`
 }
 
 // A Leader identifies the leader of a cluster.
@@ -61,12 +50,13 @@ type Leader struct {
 	Term    uint64 `json:"term" doc:"The Raft term in which the node leads."`
 }
 
-// A DiskStatus describes the disk of a node's data directory.
-type DiskStatus struct {
-	Level          string `json:"level" doc:"low, or full if the node has also used up three quarters of its reserve."`
-	SizeBytes      int64  `json:"size_bytes" doc:"The size of the disk."`
-	AvailableBytes int64  `json:"available_bytes" doc:"The free space, including the node's reserve file."`
-	NeededBytes    int64  `json:"needed_bytes" doc:"The space for the reserve, the log's next writes and the next snapshot."`
+// A Condition is one reason why a node or its cluster needs attention.
+type Condition struct {
+	Cause   string `json:"cause" example:"no-leader" doc:"The kind of condition, for programs."`
+	NodeID  string `json:"node_id" doc:"The node that the condition is about. Empty if it is about the cluster."`
+	Summary string `json:"summary" doc:"What is wrong, for people. Its wording may change."`
+	Advice  string `json:"advice" doc:"What to do, for people. It may be empty."`
+	Warning bool   `json:"warning" doc:"True if the condition does not affect the service, or is expected to end by itself."`
 }
 
 // A Member is one node of the cluster.
@@ -108,8 +98,7 @@ func StatusOf(s *tkcoordv1.StatusResponse) Status {
 	out := Status{
 		Cluster: s.Cluster, ClusterID: s.ClusterId, Generation: s.Generation, ClusterVersion: s.ClusterVersion, Stale: s.Stale,
 		NodeStatus: NodeStatusOf(s), Edges: s.Edges, Budgets: s.Budgets, Members: MembersOf(s.Members), Alarms: []Alarm{},
-		HeldPolicies: s.HeldPolicies, Holds: RecoveryHoldsOf(s.Holds), ParentUnreachable: s.ParentUnreachable,
-		ParentJoinProblem: s.ParentJoinProblem, RegionApplicants: s.RegionApplicants, ClaimedRegions: s.ClaimedRegions,
+		HeldPolicies: s.HeldPolicies, Holds: RecoveryHoldsOf(s.Holds),
 	}
 	if s.Leader != nil && s.Leader.NodeId == s.NodeId {
 		out.MedianLagMs = new(s.MedianLagMs)
@@ -122,20 +111,21 @@ func StatusOf(s *tkcoordv1.StatusResponse) Status {
 
 // NodeStatusOf converts the part of s that describes the responding node itself. s must not be nil.
 func NodeStatusOf(s *tkcoordv1.StatusResponse) NodeStatus {
-	out := NodeStatus{
+	return NodeStatus{
 		NodeID: s.NodeId, Site: s.Site, Version: s.Version, Leader: OptionalLeader(s.Leader), Term: s.Term, RaftState: s.RaftState,
 		LastIndex: s.LastIndex, LastTerm: s.LastTerm, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
-		ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Elections: s.Elections, Serving: s.Serving,
-		NotServingReason: s.NotServingReason, NoTrafficReason: s.NoTrafficReason,
-		ParentAddresses: s.ParentAddresses, ParentMismatch: s.ParentMismatch,
+		ClockMs: s.ClockMs, WallMs: s.WallMs, PolicyVersion: s.PolicyVersion, Elections: s.Elections,
+		Ready: s.Ready, Deciding: s.Deciding, Conditions: ConditionsOf(s.Conditions), ParentAddresses: s.ParentAddresses,
 	}
-	if d := s.LowDisk; d != nil {
-		out.LowDisk = &DiskStatus{
-			Level:     strings.ToLower(strings.TrimPrefix(d.Level.String(), "DISK_LEVEL_")),
-			SizeBytes: d.SizeBytes, AvailableBytes: d.AvailableBytes, NeededBytes: d.NeededBytes,
-		}
+}
+
+// ConditionsOf converts conditions. The result is never nil.
+func ConditionsOf(conditions []*tkcoordv1.Condition) []Condition {
+	all := make([]Condition, len(conditions))
+	for i, c := range conditions {
+		all[i] = Condition{Cause: c.Cause, NodeID: c.NodeId, Summary: c.Summary, Advice: c.Advice, Warning: c.Warning}
 	}
-	return out
+	return all
 }
 
 // OptionalLeader converts l, and returns nil if l is nil.

@@ -604,10 +604,13 @@ type DiagnosticsResponse struct {
 	DiskAvailableBytes int64 `protobuf:"varint,7,opt,name=disk_available_bytes,json=diskAvailableBytes,proto3" json:"disk_available_bytes,omitempty"`
 	DiskNeededBytes    int64 `protobuf:"varint,8,opt,name=disk_needed_bytes,json=diskNeededBytes,proto3" json:"disk_needed_bytes,omitempty"`
 	// When the newest backup was saved, in Unix milliseconds. It is 0 if the audit log has no backup,
-	// and this node has sent none since it started.
-	LastBackupMs  int64 `protobuf:"varint,9,opt,name=last_backup_ms,json=lastBackupMs,proto3" json:"last_backup_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// and this node has sent none since it started. A restore counts as a backup of that time.
+	LastBackupMs int64 `protobuf:"varint,9,opt,name=last_backup_ms,json=lastBackupMs,proto3" json:"last_backup_ms,omitempty"`
+	// The callers whose certificates end soon, at most 1,000. It has those that are connected, and
+	// those that have connected within the last day and have not shown a newer certificate since.
+	ExpiringCallers []*ExpiringCaller `protobuf:"bytes,10,rep,name=expiring_callers,json=expiringCallers,proto3" json:"expiring_callers,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *DiagnosticsResponse) Reset() {
@@ -703,6 +706,93 @@ func (x *DiagnosticsResponse) GetLastBackupMs() int64 {
 	return 0
 }
 
+func (x *DiagnosticsResponse) GetExpiringCallers() []*ExpiringCaller {
+	if x != nil {
+		return x.ExpiringCallers
+	}
+	return nil
+}
+
+// An ExpiringCaller is a caller whose certificate ends soon.
+type ExpiringCaller struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name and the role in the certificate. The role is empty if the certificate has none.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Role string `protobuf:"bytes,2,opt,name=role,proto3" json:"role,omitempty"`
+	// An address from which the caller has connected.
+	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	// The expiry, and the time from which the node warns of it, in Unix milliseconds.
+	ExpiresMs     int64 `protobuf:"varint,4,opt,name=expires_ms,json=expiresMs,proto3" json:"expires_ms,omitempty"`
+	WarnMs        int64 `protobuf:"varint,5,opt,name=warn_ms,json=warnMs,proto3" json:"warn_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExpiringCaller) Reset() {
+	*x = ExpiringCaller{}
+	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExpiringCaller) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExpiringCaller) ProtoMessage() {}
+
+func (x *ExpiringCaller) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExpiringCaller.ProtoReflect.Descriptor instead.
+func (*ExpiringCaller) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ExpiringCaller) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ExpiringCaller) GetRole() string {
+	if x != nil {
+		return x.Role
+	}
+	return ""
+}
+
+func (x *ExpiringCaller) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *ExpiringCaller) GetExpiresMs() int64 {
+	if x != nil {
+		return x.ExpiresMs
+	}
+	return 0
+}
+
+func (x *ExpiringCaller) GetWarnMs() int64 {
+	if x != nil {
+		return x.WarnMs
+	}
+	return 0
+}
+
 // CertificateExpiry says when a certificate expires.
 type CertificateExpiry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -717,7 +807,7 @@ type CertificateExpiry struct {
 
 func (x *CertificateExpiry) Reset() {
 	*x = CertificateExpiry{}
-	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -729,7 +819,7 @@ func (x *CertificateExpiry) String() string {
 func (*CertificateExpiry) ProtoMessage() {}
 
 func (x *CertificateExpiry) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_access_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -742,7 +832,7 @@ func (x *CertificateExpiry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CertificateExpiry.ProtoReflect.Descriptor instead.
 func (*CertificateExpiry) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CertificateExpiry) GetCertificate() string {
@@ -813,7 +903,7 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"expires_ms\x18\x05 \x01(\x03R\texpiresMs\x12 \n" +
 	"\vconnections\x18\x06 \x01(\x03R\vconnections\x12\x18\n" +
 	"\aaddress\x18\a \x01(\tR\aaddress\"\x14\n" +
-	"\x12DiagnosticsRequest\"\x9e\x03\n" +
+	"\x12DiagnosticsRequest\"\xe5\x03\n" +
 	"\x13DiagnosticsResponse\x12A\n" +
 	"\fcertificates\x18\x01 \x03(\v2\x1d.tkcoord.v1.CertificateExpiryR\fcertificates\x12*\n" +
 	"\x11tls_file_problems\x18\x02 \x03(\tR\x0ftlsFileProblems\x12$\n" +
@@ -824,7 +914,16 @@ const file_tkcoord_v1_access_proto_rawDesc = "" +
 	"\x0fdisk_size_bytes\x18\x06 \x01(\x03R\rdiskSizeBytes\x120\n" +
 	"\x14disk_available_bytes\x18\a \x01(\x03R\x12diskAvailableBytes\x12*\n" +
 	"\x11disk_needed_bytes\x18\b \x01(\x03R\x0fdiskNeededBytes\x12$\n" +
-	"\x0elast_backup_ms\x18\t \x01(\x03R\flastBackupMs\"m\n" +
+	"\x0elast_backup_ms\x18\t \x01(\x03R\flastBackupMs\x12E\n" +
+	"\x10expiring_callers\x18\n" +
+	" \x03(\v2\x1a.tkcoord.v1.ExpiringCallerR\x0fexpiringCallers\"\x8a\x01\n" +
+	"\x0eExpiringCaller\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04role\x18\x02 \x01(\tR\x04role\x12\x18\n" +
+	"\aaddress\x18\x03 \x01(\tR\aaddress\x12\x1d\n" +
+	"\n" +
+	"expires_ms\x18\x04 \x01(\x03R\texpiresMs\x12\x17\n" +
+	"\awarn_ms\x18\x05 \x01(\x03R\x06warnMs\"m\n" +
 	"\x11CertificateExpiry\x12 \n" +
 	"\vcertificate\x18\x01 \x01(\tR\vcertificate\x12\x1d\n" +
 	"\n" +
@@ -847,7 +946,7 @@ func file_tkcoord_v1_access_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_access_proto_rawDescData
 }
 
-var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_tkcoord_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_tkcoord_v1_access_proto_goTypes = []any{
 	(*RefusedRequest)(nil),       // 0: tkcoord.v1.RefusedRequest
 	(*RefusedResponse)(nil),      // 1: tkcoord.v1.RefusedResponse
@@ -858,24 +957,26 @@ var file_tkcoord_v1_access_proto_goTypes = []any{
 	(*ConnectedCertificate)(nil), // 6: tkcoord.v1.ConnectedCertificate
 	(*DiagnosticsRequest)(nil),   // 7: tkcoord.v1.DiagnosticsRequest
 	(*DiagnosticsResponse)(nil),  // 8: tkcoord.v1.DiagnosticsResponse
-	(*CertificateExpiry)(nil),    // 9: tkcoord.v1.CertificateExpiry
+	(*ExpiringCaller)(nil),       // 9: tkcoord.v1.ExpiringCaller
+	(*CertificateExpiry)(nil),    // 10: tkcoord.v1.CertificateExpiry
 }
 var file_tkcoord_v1_access_proto_depIdxs = []int32{
-	3, // 0: tkcoord.v1.RefusedResponse.refusals:type_name -> tkcoord.v1.Refusal
-	2, // 1: tkcoord.v1.RefusedResponse.handshakes:type_name -> tkcoord.v1.FailedHandshake
-	6, // 2: tkcoord.v1.CertificatesResponse.certificates:type_name -> tkcoord.v1.ConnectedCertificate
-	9, // 3: tkcoord.v1.DiagnosticsResponse.certificates:type_name -> tkcoord.v1.CertificateExpiry
-	0, // 4: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
-	4, // 5: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
-	7, // 6: tkcoord.v1.Access.Diagnostics:input_type -> tkcoord.v1.DiagnosticsRequest
-	1, // 7: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
-	5, // 8: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
-	8, // 9: tkcoord.v1.Access.Diagnostics:output_type -> tkcoord.v1.DiagnosticsResponse
-	7, // [7:10] is the sub-list for method output_type
-	4, // [4:7] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	3,  // 0: tkcoord.v1.RefusedResponse.refusals:type_name -> tkcoord.v1.Refusal
+	2,  // 1: tkcoord.v1.RefusedResponse.handshakes:type_name -> tkcoord.v1.FailedHandshake
+	6,  // 2: tkcoord.v1.CertificatesResponse.certificates:type_name -> tkcoord.v1.ConnectedCertificate
+	10, // 3: tkcoord.v1.DiagnosticsResponse.certificates:type_name -> tkcoord.v1.CertificateExpiry
+	9,  // 4: tkcoord.v1.DiagnosticsResponse.expiring_callers:type_name -> tkcoord.v1.ExpiringCaller
+	0,  // 5: tkcoord.v1.Access.Refused:input_type -> tkcoord.v1.RefusedRequest
+	4,  // 6: tkcoord.v1.Access.Certificates:input_type -> tkcoord.v1.CertificatesRequest
+	7,  // 7: tkcoord.v1.Access.Diagnostics:input_type -> tkcoord.v1.DiagnosticsRequest
+	1,  // 8: tkcoord.v1.Access.Refused:output_type -> tkcoord.v1.RefusedResponse
+	5,  // 9: tkcoord.v1.Access.Certificates:output_type -> tkcoord.v1.CertificatesResponse
+	8,  // 10: tkcoord.v1.Access.Diagnostics:output_type -> tkcoord.v1.DiagnosticsResponse
+	8,  // [8:11] is the sub-list for method output_type
+	5,  // [5:8] is the sub-list for method input_type
+	5,  // [5:5] is the sub-list for extension type_name
+	5,  // [5:5] is the sub-list for extension extendee
+	0,  // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_access_proto_init() }
@@ -889,7 +990,7 @@ func file_tkcoord_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_access_proto_rawDesc), len(file_tkcoord_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

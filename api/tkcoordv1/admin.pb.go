@@ -988,7 +988,7 @@ type StatusResponse struct {
 	MedianLagMs int64 `protobuf:"varint,14,opt,name=median_lag_ms,json=medianLagMs,proto3" json:"median_lag_ms,omitempty"`
 	// The nodes of the cluster.
 	Members []*Member `protobuf:"bytes,15,rep,name=members,proto3" json:"members,omitempty"`
-	// The conditions that need an operator's attention.
+	// The alarms that the cluster has raised. Each is also among the conditions.
 	Alarms []*Alarm `protobuf:"bytes,16,rep,name=alarms,proto3" json:"alarms,omitempty"`
 	// The version of the cluster's set of policies.
 	PolicyVersion uint64 `protobuf:"varint,17,opt,name=policy_version,json=policyVersion,proto3" json:"policy_version,omitempty"`
@@ -998,9 +998,10 @@ type StatusResponse struct {
 	Edges int64 `protobuf:"varint,19,opt,name=edges,proto3" json:"edges,omitempty"`
 	// The number of budgets in the state machine.
 	Budgets int64 `protobuf:"varint,20,opt,name=budgets,proto3" json:"budgets,omitempty"`
-	// True if the node serves requests. If not, not_serving_reason says why.
-	Serving          bool   `protobuf:"varint,21,opt,name=serving,proto3" json:"serving,omitempty"`
-	NotServingReason string `protobuf:"bytes,22,opt,name=not_serving_reason,json=notServingReason,proto3" json:"not_serving_reason,omitempty"`
+	// True if the node should be sent traffic, as /readyz reports it. If not, conditions says why.
+	Ready bool `protobuf:"varint,21,opt,name=ready,proto3" json:"ready,omitempty"`
+	// True if the node can get requests decided. If not, conditions says why.
+	Deciding bool `protobuf:"varint,22,opt,name=deciding,proto3" json:"deciding,omitempty"`
 	// The cluster version as far as this node knows it, or 0 before the bootstrap.
 	ClusterVersion uint32 `protobuf:"varint,23,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
 	// The term of the log entry at last_index.
@@ -1009,26 +1010,10 @@ type StatusResponse struct {
 	Generation uint64 `protobuf:"varint,25,opt,name=generation,proto3" json:"generation,omitempty"`
 	// True if the node knows no leader, so that its view of the cluster may be out of date.
 	Stale bool `protobuf:"varint,26,opt,name=stale,proto3" json:"stale,omitempty"`
-	// True if the cluster is a region, and its parent does not respond or has removed it.
-	ParentUnreachable bool `protobuf:"varint,27,opt,name=parent_unreachable,json=parentUnreachable,proto3" json:"parent_unreachable,omitempty"`
-	// The reason why this cluster has not joined the parent that --parent names. Only the leader sets
-	// it.
-	ParentJoinProblem string `protobuf:"bytes,28,opt,name=parent_join_problem,json=parentJoinProblem,proto3" json:"parent_join_problem,omitempty"`
-	// The names of the clusters that have asked to become regions of this cluster and have not been
-	// added.
-	RegionApplicants []string `protobuf:"bytes,29,rep,name=region_applicants,json=regionApplicants,proto3" json:"region_applicants,omitempty"`
-	// The disk of this node. It is set only while the node is short of space.
-	LowDisk *DiskStatus `protobuf:"bytes,30,opt,name=low_disk,json=lowDisk,proto3" json:"low_disk,omitempty"`
+	// What needs attention at this node, and in the cluster as this node sees it.
+	Conditions []*Condition `protobuf:"bytes,27,rep,name=conditions,proto3" json:"conditions,omitempty"`
 	// The addresses that this node was given with --parent.
 	ParentAddresses []string `protobuf:"bytes,90,rep,name=parent_addresses,json=parentAddresses,proto3" json:"parent_addresses,omitempty"`
-	// How this node's --parent differs from its cluster's, and what to do about it. It is empty if
-	// they agree. Different addresses of the same parent agree.
-	ParentMismatch string `protobuf:"bytes,91,opt,name=parent_mismatch,json=parentMismatch,proto3" json:"parent_mismatch,omitempty"`
-	// The reason why /readyz fails although the node serves, such as a drained region. It is empty if
-	// there is none.
-	NoTrafficReason string `protobuf:"bytes,92,opt,name=no_traffic_reason,json=noTrafficReason,proto3" json:"no_traffic_reason,omitempty"`
-	// The regions for which a restored or recovered copy is asking; see tkcoord region replace.
-	ClaimedRegions []string `protobuf:"bytes,93,rep,name=claimed_regions,json=claimedRegions,proto3" json:"claimed_regions,omitempty"`
 	// The number of policies that are on hold after a recovery.
 	HeldPolicies int64 `protobuf:"varint,75,opt,name=held_policies,json=heldPolicies,proto3" json:"held_policies,omitempty"`
 	// The ten recovery holds that last longest. GetPolicies returns all of them.
@@ -1207,18 +1192,18 @@ func (x *StatusResponse) GetBudgets() int64 {
 	return 0
 }
 
-func (x *StatusResponse) GetServing() bool {
+func (x *StatusResponse) GetReady() bool {
 	if x != nil {
-		return x.Serving
+		return x.Ready
 	}
 	return false
 }
 
-func (x *StatusResponse) GetNotServingReason() string {
+func (x *StatusResponse) GetDeciding() bool {
 	if x != nil {
-		return x.NotServingReason
+		return x.Deciding
 	}
-	return ""
+	return false
 }
 
 func (x *StatusResponse) GetClusterVersion() uint32 {
@@ -1249,30 +1234,9 @@ func (x *StatusResponse) GetStale() bool {
 	return false
 }
 
-func (x *StatusResponse) GetParentUnreachable() bool {
+func (x *StatusResponse) GetConditions() []*Condition {
 	if x != nil {
-		return x.ParentUnreachable
-	}
-	return false
-}
-
-func (x *StatusResponse) GetParentJoinProblem() string {
-	if x != nil {
-		return x.ParentJoinProblem
-	}
-	return ""
-}
-
-func (x *StatusResponse) GetRegionApplicants() []string {
-	if x != nil {
-		return x.RegionApplicants
-	}
-	return nil
-}
-
-func (x *StatusResponse) GetLowDisk() *DiskStatus {
-	if x != nil {
-		return x.LowDisk
+		return x.Conditions
 	}
 	return nil
 }
@@ -1280,27 +1244,6 @@ func (x *StatusResponse) GetLowDisk() *DiskStatus {
 func (x *StatusResponse) GetParentAddresses() []string {
 	if x != nil {
 		return x.ParentAddresses
-	}
-	return nil
-}
-
-func (x *StatusResponse) GetParentMismatch() string {
-	if x != nil {
-		return x.ParentMismatch
-	}
-	return ""
-}
-
-func (x *StatusResponse) GetNoTrafficReason() string {
-	if x != nil {
-		return x.NoTrafficReason
-	}
-	return ""
-}
-
-func (x *StatusResponse) GetClaimedRegions() []string {
-	if x != nil {
-		return x.ClaimedRegions
 	}
 	return nil
 }
@@ -1317,6 +1260,88 @@ func (x *StatusResponse) GetHolds() []*RecoveryHold {
 		return x.Holds
 	}
 	return nil
+}
+
+// A Condition is one reason why a node or its cluster needs attention.
+type Condition struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The kind of condition, for programs, such as no-leader or disks-full.
+	Cause string `protobuf:"bytes,1,opt,name=cause,proto3" json:"cause,omitempty"`
+	// The name of the node that the condition is about. It is empty if it is about the cluster.
+	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// What is wrong, for people. Its wording may change.
+	Summary string `protobuf:"bytes,3,opt,name=summary,proto3" json:"summary,omitempty"`
+	// What to do, for people. It may be empty.
+	Advice string `protobuf:"bytes,4,opt,name=advice,proto3" json:"advice,omitempty"`
+	// True if the condition does not affect the service, or is expected to end by itself.
+	Warning       bool `protobuf:"varint,5,opt,name=warning,proto3" json:"warning,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Condition) Reset() {
+	*x = Condition{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Condition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Condition) ProtoMessage() {}
+
+func (x *Condition) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Condition.ProtoReflect.Descriptor instead.
+func (*Condition) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Condition) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *Condition) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *Condition) GetSummary() string {
+	if x != nil {
+		return x.Summary
+	}
+	return ""
+}
+
+func (x *Condition) GetAdvice() string {
+	if x != nil {
+		return x.Advice
+	}
+	return ""
+}
+
+func (x *Condition) GetWarning() bool {
+	if x != nil {
+		return x.Warning
+	}
+	return false
 }
 
 // Member describes one node of the cluster.
@@ -1354,7 +1379,7 @@ type Member struct {
 
 func (x *Member) Reset() {
 	*x = Member{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1366,7 +1391,7 @@ func (x *Member) String() string {
 func (*Member) ProtoMessage() {}
 
 func (x *Member) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1379,7 +1404,7 @@ func (x *Member) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Member.ProtoReflect.Descriptor instead.
 func (*Member) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Member) GetNodeId() string {
@@ -1504,7 +1529,7 @@ type Alarm struct {
 
 func (x *Alarm) Reset() {
 	*x = Alarm{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1516,7 +1541,7 @@ func (x *Alarm) String() string {
 func (*Alarm) ProtoMessage() {}
 
 func (x *Alarm) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1529,7 +1554,7 @@ func (x *Alarm) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Alarm.ProtoReflect.Descriptor instead.
 func (*Alarm) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Alarm) GetKind() string {
@@ -1576,7 +1601,7 @@ type GetPoliciesRequest struct {
 
 func (x *GetPoliciesRequest) Reset() {
 	*x = GetPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1588,7 +1613,7 @@ func (x *GetPoliciesRequest) String() string {
 func (*GetPoliciesRequest) ProtoMessage() {}
 
 func (x *GetPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1601,7 +1626,7 @@ func (x *GetPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*GetPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *GetPoliciesRequest) GetNames() []string {
@@ -1641,7 +1666,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1653,7 +1678,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1666,7 +1691,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListPoliciesRequest) GetSearch() string {
@@ -1709,7 +1734,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1721,7 +1746,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1734,7 +1759,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*PolicyStatus {
@@ -1760,7 +1785,7 @@ type GetTrafficRequest struct {
 
 func (x *GetTrafficRequest) Reset() {
 	*x = GetTrafficRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1772,7 +1797,7 @@ func (x *GetTrafficRequest) String() string {
 func (*GetTrafficRequest) ProtoMessage() {}
 
 func (x *GetTrafficRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1785,7 +1810,7 @@ func (x *GetTrafficRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTrafficRequest.ProtoReflect.Descriptor instead.
 func (*GetTrafficRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *GetTrafficRequest) GetQuery() *TrafficQuery {
@@ -1815,7 +1840,7 @@ type GetTrafficResponse struct {
 
 func (x *GetTrafficResponse) Reset() {
 	*x = GetTrafficResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1827,7 +1852,7 @@ func (x *GetTrafficResponse) String() string {
 func (*GetTrafficResponse) ProtoMessage() {}
 
 func (x *GetTrafficResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1840,7 +1865,7 @@ func (x *GetTrafficResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTrafficResponse.ProtoReflect.Descriptor instead.
 func (*GetTrafficResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *GetTrafficResponse) GetTraffic() *RecentTraffic {
@@ -1893,7 +1918,7 @@ type GetActivityRequest struct {
 
 func (x *GetActivityRequest) Reset() {
 	*x = GetActivityRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1905,7 +1930,7 @@ func (x *GetActivityRequest) String() string {
 func (*GetActivityRequest) ProtoMessage() {}
 
 func (x *GetActivityRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1918,7 +1943,7 @@ func (x *GetActivityRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetActivityRequest.ProtoReflect.Descriptor instead.
 func (*GetActivityRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 type GetActivityResponse struct {
@@ -1932,7 +1957,7 @@ type GetActivityResponse struct {
 
 func (x *GetActivityResponse) Reset() {
 	*x = GetActivityResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1944,7 +1969,7 @@ func (x *GetActivityResponse) String() string {
 func (*GetActivityResponse) ProtoMessage() {}
 
 func (x *GetActivityResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1957,7 +1982,7 @@ func (x *GetActivityResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetActivityResponse.ProtoReflect.Descriptor instead.
 func (*GetActivityResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetActivityResponse) GetJson() string {
@@ -1981,7 +2006,7 @@ type GetPolicyHistoryRequest struct {
 
 func (x *GetPolicyHistoryRequest) Reset() {
 	*x = GetPolicyHistoryRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1993,7 +2018,7 @@ func (x *GetPolicyHistoryRequest) String() string {
 func (*GetPolicyHistoryRequest) ProtoMessage() {}
 
 func (x *GetPolicyHistoryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2031,7 @@ func (x *GetPolicyHistoryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyHistoryRequest.ProtoReflect.Descriptor instead.
 func (*GetPolicyHistoryRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetPolicyHistoryRequest) GetName() string {
@@ -2045,7 +2070,7 @@ type GetPolicyHistoryResponse struct {
 
 func (x *GetPolicyHistoryResponse) Reset() {
 	*x = GetPolicyHistoryResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2057,7 +2082,7 @@ func (x *GetPolicyHistoryResponse) String() string {
 func (*GetPolicyHistoryResponse) ProtoMessage() {}
 
 func (x *GetPolicyHistoryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2070,7 +2095,7 @@ func (x *GetPolicyHistoryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPolicyHistoryResponse.ProtoReflect.Descriptor instead.
 func (*GetPolicyHistoryResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *GetPolicyHistoryResponse) GetVersions() []*PolicyVersion {
@@ -2134,7 +2159,7 @@ type PolicyVersion struct {
 
 func (x *PolicyVersion) Reset() {
 	*x = PolicyVersion{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2146,7 +2171,7 @@ func (x *PolicyVersion) String() string {
 func (*PolicyVersion) ProtoMessage() {}
 
 func (x *PolicyVersion) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2159,7 +2184,7 @@ func (x *PolicyVersion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyVersion.ProtoReflect.Descriptor instead.
 func (*PolicyVersion) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *PolicyVersion) GetVersion() uint64 {
@@ -2287,7 +2312,7 @@ type GetPoliciesResponse struct {
 
 func (x *GetPoliciesResponse) Reset() {
 	*x = GetPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2299,7 +2324,7 @@ func (x *GetPoliciesResponse) String() string {
 func (*GetPoliciesResponse) ProtoMessage() {}
 
 func (x *GetPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,7 +2337,7 @@ func (x *GetPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*GetPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetPoliciesResponse) GetVersion() uint64 {
@@ -2418,7 +2443,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2455,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2468,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Policy) GetName() string {
@@ -2628,7 +2653,7 @@ type PolicyOrigin struct {
 
 func (x *PolicyOrigin) Reset() {
 	*x = PolicyOrigin{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2640,7 +2665,7 @@ func (x *PolicyOrigin) String() string {
 func (*PolicyOrigin) ProtoMessage() {}
 
 func (x *PolicyOrigin) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2653,7 +2678,7 @@ func (x *PolicyOrigin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyOrigin.ProtoReflect.Descriptor instead.
 func (*PolicyOrigin) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *PolicyOrigin) GetStrategy() string {
@@ -2686,7 +2711,7 @@ type LimitSize struct {
 
 func (x *LimitSize) Reset() {
 	*x = LimitSize{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2698,7 +2723,7 @@ func (x *LimitSize) String() string {
 func (*LimitSize) ProtoMessage() {}
 
 func (x *LimitSize) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2711,7 +2736,7 @@ func (x *LimitSize) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitSize.ProtoReflect.Descriptor instead.
 func (*LimitSize) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *LimitSize) GetUnlimited() bool {
@@ -2783,7 +2808,7 @@ type Rule struct {
 
 func (x *Rule) Reset() {
 	*x = Rule{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2795,7 +2820,7 @@ func (x *Rule) String() string {
 func (*Rule) ProtoMessage() {}
 
 func (x *Rule) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[31]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2808,7 +2833,7 @@ func (x *Rule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rule.ProtoReflect.Descriptor instead.
 func (*Rule) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Rule) GetEntries() string {
@@ -2927,7 +2952,7 @@ type Rate struct {
 
 func (x *Rate) Reset() {
 	*x = Rate{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2939,7 +2964,7 @@ func (x *Rate) String() string {
 func (*Rate) ProtoMessage() {}
 
 func (x *Rate) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[32]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2952,7 +2977,7 @@ func (x *Rate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rate.ProtoReflect.Descriptor instead.
 func (*Rate) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Rate) GetLimit() float64 {
@@ -3018,7 +3043,7 @@ type Leasing struct {
 
 func (x *Leasing) Reset() {
 	*x = Leasing{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3030,7 +3055,7 @@ func (x *Leasing) String() string {
 func (*Leasing) ProtoMessage() {}
 
 func (x *Leasing) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[33]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3043,7 +3068,7 @@ func (x *Leasing) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leasing.ProtoReflect.Descriptor instead.
 func (*Leasing) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Leasing) GetNever() bool {
@@ -3134,7 +3159,7 @@ type Guard struct {
 
 func (x *Guard) Reset() {
 	*x = Guard{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3146,7 +3171,7 @@ func (x *Guard) String() string {
 func (*Guard) ProtoMessage() {}
 
 func (x *Guard) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[34]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3159,7 +3184,7 @@ func (x *Guard) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Guard.ProtoReflect.Descriptor instead.
 func (*Guard) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Guard) GetMinLimit() int64 {
@@ -3294,7 +3319,7 @@ type Cadence struct {
 
 func (x *Cadence) Reset() {
 	*x = Cadence{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3306,7 +3331,7 @@ func (x *Cadence) String() string {
 func (*Cadence) ProtoMessage() {}
 
 func (x *Cadence) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[35]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3319,7 +3344,7 @@ func (x *Cadence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cadence.ProtoReflect.Descriptor instead.
 func (*Cadence) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Cadence) GetKind() string {
@@ -3393,7 +3418,7 @@ type PolicyStatus struct {
 
 func (x *PolicyStatus) Reset() {
 	*x = PolicyStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3405,7 +3430,7 @@ func (x *PolicyStatus) String() string {
 func (*PolicyStatus) ProtoMessage() {}
 
 func (x *PolicyStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[36]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3418,7 +3443,7 @@ func (x *PolicyStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyStatus.ProtoReflect.Descriptor instead.
 func (*PolicyStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *PolicyStatus) GetPolicy() *Policy {
@@ -3476,7 +3501,7 @@ type PolicyCounters struct {
 
 func (x *PolicyCounters) Reset() {
 	*x = PolicyCounters{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3488,7 +3513,7 @@ func (x *PolicyCounters) String() string {
 func (*PolicyCounters) ProtoMessage() {}
 
 func (x *PolicyCounters) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[37]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3501,7 +3526,7 @@ func (x *PolicyCounters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyCounters.ProtoReflect.Descriptor instead.
 func (*PolicyCounters) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PolicyCounters) GetLiveKeys() int64 {
@@ -3582,7 +3607,7 @@ type Staleness struct {
 
 func (x *Staleness) Reset() {
 	*x = Staleness{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3594,7 +3619,7 @@ func (x *Staleness) String() string {
 func (*Staleness) ProtoMessage() {}
 
 func (x *Staleness) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[38]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3607,7 +3632,7 @@ func (x *Staleness) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Staleness.ProtoReflect.Descriptor instead.
 func (*Staleness) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Staleness) GetNodeId() string {
@@ -3648,7 +3673,7 @@ type GetOccupancyRequest struct {
 
 func (x *GetOccupancyRequest) Reset() {
 	*x = GetOccupancyRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3660,7 +3685,7 @@ func (x *GetOccupancyRequest) String() string {
 func (*GetOccupancyRequest) ProtoMessage() {}
 
 func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[39]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3673,7 +3698,7 @@ func (x *GetOccupancyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOccupancyRequest.ProtoReflect.Descriptor instead.
 func (*GetOccupancyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *GetOccupancyRequest) GetPolicy() string {
@@ -3740,7 +3765,7 @@ type GetOccupancyResponse struct {
 
 func (x *GetOccupancyResponse) Reset() {
 	*x = GetOccupancyResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3752,7 +3777,7 @@ func (x *GetOccupancyResponse) String() string {
 func (*GetOccupancyResponse) ProtoMessage() {}
 
 func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[40]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3765,7 +3790,7 @@ func (x *GetOccupancyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOccupancyResponse.ProtoReflect.Descriptor instead.
 func (*GetOccupancyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *GetOccupancyResponse) GetLimit() int64 {
@@ -3888,7 +3913,7 @@ type EdgeShare struct {
 
 func (x *EdgeShare) Reset() {
 	*x = EdgeShare{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3900,7 +3925,7 @@ func (x *EdgeShare) String() string {
 func (*EdgeShare) ProtoMessage() {}
 
 func (x *EdgeShare) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[41]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3913,7 +3938,7 @@ func (x *EdgeShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EdgeShare.ProtoReflect.Descriptor instead.
 func (*EdgeShare) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *EdgeShare) GetEdge() string {
@@ -3994,7 +4019,7 @@ type Ticket struct {
 
 func (x *Ticket) Reset() {
 	*x = Ticket{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4006,7 +4031,7 @@ func (x *Ticket) String() string {
 func (*Ticket) ProtoMessage() {}
 
 func (x *Ticket) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[42]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4019,7 +4044,7 @@ func (x *Ticket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ticket.ProtoReflect.Descriptor instead.
 func (*Ticket) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Ticket) GetHolder() string {
@@ -4056,7 +4081,7 @@ type GetSharesRequest struct {
 
 func (x *GetSharesRequest) Reset() {
 	*x = GetSharesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4068,7 +4093,7 @@ func (x *GetSharesRequest) String() string {
 func (*GetSharesRequest) ProtoMessage() {}
 
 func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[43]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4081,7 +4106,7 @@ func (x *GetSharesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSharesRequest.ProtoReflect.Descriptor instead.
 func (*GetSharesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *GetSharesRequest) GetPolicy() string {
@@ -4121,7 +4146,7 @@ type GetSharesResponse struct {
 
 func (x *GetSharesResponse) Reset() {
 	*x = GetSharesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4133,7 +4158,7 @@ func (x *GetSharesResponse) String() string {
 func (*GetSharesResponse) ProtoMessage() {}
 
 func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[44]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4146,7 +4171,7 @@ func (x *GetSharesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetSharesResponse.ProtoReflect.Descriptor instead.
 func (*GetSharesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *GetSharesResponse) GetClockMs() int64 {
@@ -4237,7 +4262,7 @@ type TenantShare struct {
 
 func (x *TenantShare) Reset() {
 	*x = TenantShare{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4249,7 +4274,7 @@ func (x *TenantShare) String() string {
 func (*TenantShare) ProtoMessage() {}
 
 func (x *TenantShare) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[45]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4262,7 +4287,7 @@ func (x *TenantShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantShare.ProtoReflect.Descriptor instead.
 func (*TenantShare) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *TenantShare) GetTenant() string {
@@ -4329,7 +4354,7 @@ type SaveSnapshotRequest struct {
 
 func (x *SaveSnapshotRequest) Reset() {
 	*x = SaveSnapshotRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4341,7 +4366,7 @@ func (x *SaveSnapshotRequest) String() string {
 func (*SaveSnapshotRequest) ProtoMessage() {}
 
 func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[46]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4354,7 +4379,7 @@ func (x *SaveSnapshotRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotRequest.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 type SaveSnapshotResponse struct {
@@ -4367,7 +4392,7 @@ type SaveSnapshotResponse struct {
 
 func (x *SaveSnapshotResponse) Reset() {
 	*x = SaveSnapshotResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4379,7 +4404,7 @@ func (x *SaveSnapshotResponse) String() string {
 func (*SaveSnapshotResponse) ProtoMessage() {}
 
 func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[47]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4392,7 +4417,7 @@ func (x *SaveSnapshotResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SaveSnapshotResponse.ProtoReflect.Descriptor instead.
 func (*SaveSnapshotResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SaveSnapshotResponse) GetData() []byte {
@@ -4430,7 +4455,7 @@ type ApplyPoliciesRequest struct {
 
 func (x *ApplyPoliciesRequest) Reset() {
 	*x = ApplyPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4442,7 +4467,7 @@ func (x *ApplyPoliciesRequest) String() string {
 func (*ApplyPoliciesRequest) ProtoMessage() {}
 
 func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[48]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4455,7 +4480,7 @@ func (x *ApplyPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ApplyPoliciesRequest) GetPut() []*Policy {
@@ -4517,7 +4542,7 @@ type ApplyPoliciesResponse struct {
 
 func (x *ApplyPoliciesResponse) Reset() {
 	*x = ApplyPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4529,7 +4554,7 @@ func (x *ApplyPoliciesResponse) String() string {
 func (*ApplyPoliciesResponse) ProtoMessage() {}
 
 func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[49]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4542,7 +4567,7 @@ func (x *ApplyPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ApplyPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *ApplyPoliciesResponse) GetVersion() uint64 {
@@ -4564,7 +4589,7 @@ type PlanPoliciesRequest struct {
 
 func (x *PlanPoliciesRequest) Reset() {
 	*x = PlanPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4576,7 +4601,7 @@ func (x *PlanPoliciesRequest) String() string {
 func (*PlanPoliciesRequest) ProtoMessage() {}
 
 func (x *PlanPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[50]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4589,7 +4614,7 @@ func (x *PlanPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*PlanPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PlanPoliciesRequest) GetPut() []*Policy {
@@ -4621,7 +4646,7 @@ type PlanPoliciesResponse struct {
 
 func (x *PlanPoliciesResponse) Reset() {
 	*x = PlanPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4633,7 +4658,7 @@ func (x *PlanPoliciesResponse) String() string {
 func (*PlanPoliciesResponse) ProtoMessage() {}
 
 func (x *PlanPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[51]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4646,7 +4671,7 @@ func (x *PlanPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*PlanPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PlanPoliciesResponse) GetVersion() uint64 {
@@ -4704,7 +4729,7 @@ type UsageEffect struct {
 
 func (x *UsageEffect) Reset() {
 	*x = UsageEffect{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4716,7 +4741,7 @@ func (x *UsageEffect) String() string {
 func (*UsageEffect) ProtoMessage() {}
 
 func (x *UsageEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[52]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4729,7 +4754,7 @@ func (x *UsageEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UsageEffect.ProtoReflect.Descriptor instead.
 func (*UsageEffect) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *UsageEffect) GetPolicy() string {
@@ -4830,7 +4855,7 @@ type RecoveryHold struct {
 
 func (x *RecoveryHold) Reset() {
 	*x = RecoveryHold{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4842,7 +4867,7 @@ func (x *RecoveryHold) String() string {
 func (*RecoveryHold) ProtoMessage() {}
 
 func (x *RecoveryHold) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[53]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4855,7 +4880,7 @@ func (x *RecoveryHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecoveryHold.ProtoReflect.Descriptor instead.
 func (*RecoveryHold) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *RecoveryHold) GetPolicy() string {
@@ -4905,7 +4930,7 @@ type ReopenPoliciesRequest struct {
 
 func (x *ReopenPoliciesRequest) Reset() {
 	*x = ReopenPoliciesRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4917,7 +4942,7 @@ func (x *ReopenPoliciesRequest) String() string {
 func (*ReopenPoliciesRequest) ProtoMessage() {}
 
 func (x *ReopenPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[54]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4930,7 +4955,7 @@ func (x *ReopenPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReopenPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ReopenPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ReopenPoliciesRequest) GetNames() []string {
@@ -4958,7 +4983,7 @@ type ReopenPoliciesResponse struct {
 
 func (x *ReopenPoliciesResponse) Reset() {
 	*x = ReopenPoliciesResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4970,7 +4995,7 @@ func (x *ReopenPoliciesResponse) String() string {
 func (*ReopenPoliciesResponse) ProtoMessage() {}
 
 func (x *ReopenPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[55]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4983,7 +5008,7 @@ func (x *ReopenPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReopenPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ReopenPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ReopenPoliciesResponse) GetHolds() []*RecoveryHold {
@@ -5002,7 +5027,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5014,7 +5039,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[56]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5027,7 +5052,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *TransferLeadershipRequest) GetNodeId() string {
@@ -5046,7 +5071,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5058,7 +5083,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[57]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5071,7 +5096,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() *Leader {
@@ -5090,7 +5115,7 @@ type RemoveMemberRequest struct {
 
 func (x *RemoveMemberRequest) Reset() {
 	*x = RemoveMemberRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5102,7 +5127,7 @@ func (x *RemoveMemberRequest) String() string {
 func (*RemoveMemberRequest) ProtoMessage() {}
 
 func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[58]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5115,7 +5140,7 @@ func (x *RemoveMemberRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberRequest.ProtoReflect.Descriptor instead.
 func (*RemoveMemberRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RemoveMemberRequest) GetNodeId() string {
@@ -5133,7 +5158,7 @@ type RemoveMemberResponse struct {
 
 func (x *RemoveMemberResponse) Reset() {
 	*x = RemoveMemberResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5145,7 +5170,7 @@ func (x *RemoveMemberResponse) String() string {
 func (*RemoveMemberResponse) ProtoMessage() {}
 
 func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[59]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5158,7 +5183,7 @@ func (x *RemoveMemberResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveMemberResponse.ProtoReflect.Descriptor instead.
 func (*RemoveMemberResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 type GetClusterVersionRequest struct {
@@ -5169,7 +5194,7 @@ type GetClusterVersionRequest struct {
 
 func (x *GetClusterVersionRequest) Reset() {
 	*x = GetClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5181,7 +5206,7 @@ func (x *GetClusterVersionRequest) String() string {
 func (*GetClusterVersionRequest) ProtoMessage() {}
 
 func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[60]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5194,7 +5219,7 @@ func (x *GetClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 type GetClusterVersionResponse struct {
@@ -5209,7 +5234,7 @@ type GetClusterVersionResponse struct {
 
 func (x *GetClusterVersionResponse) Reset() {
 	*x = GetClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5221,7 +5246,7 @@ func (x *GetClusterVersionResponse) String() string {
 func (*GetClusterVersionResponse) ProtoMessage() {}
 
 func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[61]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5234,7 +5259,7 @@ func (x *GetClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *GetClusterVersionResponse) GetClusterVersion() uint32 {
@@ -5273,7 +5298,7 @@ type VoterFormat struct {
 
 func (x *VoterFormat) Reset() {
 	*x = VoterFormat{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5285,7 +5310,7 @@ func (x *VoterFormat) String() string {
 func (*VoterFormat) ProtoMessage() {}
 
 func (x *VoterFormat) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[62]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5298,7 +5323,7 @@ func (x *VoterFormat) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VoterFormat.ProtoReflect.Descriptor instead.
 func (*VoterFormat) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *VoterFormat) GetNodeId() string {
@@ -5333,7 +5358,7 @@ type AcceptClockRequest struct {
 
 func (x *AcceptClockRequest) Reset() {
 	*x = AcceptClockRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5345,7 +5370,7 @@ func (x *AcceptClockRequest) String() string {
 func (*AcceptClockRequest) ProtoMessage() {}
 
 func (x *AcceptClockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[63]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5358,7 +5383,7 @@ func (x *AcceptClockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptClockRequest.ProtoReflect.Descriptor instead.
 func (*AcceptClockRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *AcceptClockRequest) GetLagMs() int64 {
@@ -5379,7 +5404,7 @@ type AcceptClockResponse struct {
 
 func (x *AcceptClockResponse) Reset() {
 	*x = AcceptClockResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5391,7 +5416,7 @@ func (x *AcceptClockResponse) String() string {
 func (*AcceptClockResponse) ProtoMessage() {}
 
 func (x *AcceptClockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[64]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5404,7 +5429,7 @@ func (x *AcceptClockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptClockResponse.ProtoReflect.Descriptor instead.
 func (*AcceptClockResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *AcceptClockResponse) GetFromMs() int64 {
@@ -5431,7 +5456,7 @@ type RaiseClusterVersionRequest struct {
 
 func (x *RaiseClusterVersionRequest) Reset() {
 	*x = RaiseClusterVersionRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5443,7 +5468,7 @@ func (x *RaiseClusterVersionRequest) String() string {
 func (*RaiseClusterVersionRequest) ProtoMessage() {}
 
 func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[65]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5456,7 +5481,7 @@ func (x *RaiseClusterVersionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionRequest.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *RaiseClusterVersionRequest) GetTo() uint32 {
@@ -5475,7 +5500,7 @@ type RaiseClusterVersionResponse struct {
 
 func (x *RaiseClusterVersionResponse) Reset() {
 	*x = RaiseClusterVersionResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5487,7 +5512,7 @@ func (x *RaiseClusterVersionResponse) String() string {
 func (*RaiseClusterVersionResponse) ProtoMessage() {}
 
 func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[66]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5500,7 +5525,7 @@ func (x *RaiseClusterVersionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseClusterVersionResponse.ProtoReflect.Descriptor instead.
 func (*RaiseClusterVersionResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *RaiseClusterVersionResponse) GetClusterVersion() uint32 {
@@ -5518,7 +5543,7 @@ type DigestRequest struct {
 
 func (x *DigestRequest) Reset() {
 	*x = DigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5530,7 +5555,7 @@ func (x *DigestRequest) String() string {
 func (*DigestRequest) ProtoMessage() {}
 
 func (x *DigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[67]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5543,7 +5568,7 @@ func (x *DigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestRequest.ProtoReflect.Descriptor instead.
 func (*DigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 type DigestResponse struct {
@@ -5558,7 +5583,7 @@ type DigestResponse struct {
 
 func (x *DigestResponse) Reset() {
 	*x = DigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5570,7 +5595,7 @@ func (x *DigestResponse) String() string {
 func (*DigestResponse) ProtoMessage() {}
 
 func (x *DigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[68]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5583,7 +5608,7 @@ func (x *DigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DigestResponse.ProtoReflect.Descriptor instead.
 func (*DigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *DigestResponse) GetIndex() uint64 {
@@ -5620,7 +5645,7 @@ type NodeDigest struct {
 
 func (x *NodeDigest) Reset() {
 	*x = NodeDigest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5632,7 +5657,7 @@ func (x *NodeDigest) String() string {
 func (*NodeDigest) ProtoMessage() {}
 
 func (x *NodeDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[69]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5645,7 +5670,7 @@ func (x *NodeDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeDigest.ProtoReflect.Descriptor instead.
 func (*NodeDigest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{69}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *NodeDigest) GetNodeId() string {
@@ -5677,7 +5702,7 @@ type StatsRequest struct {
 
 func (x *StatsRequest) Reset() {
 	*x = StatsRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5689,7 +5714,7 @@ func (x *StatsRequest) String() string {
 func (*StatsRequest) ProtoMessage() {}
 
 func (x *StatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[70]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5702,7 +5727,7 @@ func (x *StatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsRequest.ProtoReflect.Descriptor instead.
 func (*StatsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{70}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{71}
 }
 
 type StatsResponse struct {
@@ -5730,7 +5755,7 @@ type StatsResponse struct {
 
 func (x *StatsResponse) Reset() {
 	*x = StatsResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5742,7 +5767,7 @@ func (x *StatsResponse) String() string {
 func (*StatsResponse) ProtoMessage() {}
 
 func (x *StatsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[71]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5755,7 +5780,7 @@ func (x *StatsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatsResponse.ProtoReflect.Descriptor instead.
 func (*StatsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{71}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
 }
 
 func (x *StatsResponse) GetNodeId() string {
@@ -5844,7 +5869,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5856,7 +5881,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[72]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5869,7 +5894,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{72}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
 }
 
 func (x *DiskStatus) GetLevel() DiskLevel {
@@ -5909,7 +5934,7 @@ type AwaitAppliedRequest struct {
 
 func (x *AwaitAppliedRequest) Reset() {
 	*x = AwaitAppliedRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5921,7 +5946,7 @@ func (x *AwaitAppliedRequest) String() string {
 func (*AwaitAppliedRequest) ProtoMessage() {}
 
 func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[73]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5934,7 +5959,7 @@ func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{73}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
 }
 
 func (x *AwaitAppliedRequest) GetIndex() uint64 {
@@ -5952,7 +5977,7 @@ type AwaitAppliedResponse struct {
 
 func (x *AwaitAppliedResponse) Reset() {
 	*x = AwaitAppliedResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5964,7 +5989,7 @@ func (x *AwaitAppliedResponse) String() string {
 func (*AwaitAppliedResponse) ProtoMessage() {}
 
 func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[74]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5977,7 +6002,7 @@ func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{74}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
 }
 
 type TickRequest struct {
@@ -5988,7 +6013,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6000,7 +6025,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6013,7 +6038,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 type TickResponse struct {
@@ -6026,7 +6051,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6038,7 +6063,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6051,7 +6076,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -6070,7 +6095,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6082,7 +6107,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6095,7 +6120,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -6114,7 +6139,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6126,7 +6151,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6139,7 +6164,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -6159,7 +6184,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6171,7 +6196,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6184,7 +6209,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -6206,7 +6231,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6218,7 +6243,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6231,7 +6256,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -6265,7 +6290,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6277,7 +6302,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6290,7 +6315,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -6341,7 +6366,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6353,7 +6378,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6366,7 +6391,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -6403,7 +6428,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6415,7 +6440,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6428,7 +6453,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -6489,7 +6514,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6501,7 +6526,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6514,7 +6539,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -6616,7 +6641,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6628,7 +6653,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6641,7 +6666,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -6803,7 +6828,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6815,7 +6840,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6828,7 +6853,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -6855,7 +6880,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6867,7 +6892,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6880,7 +6905,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -6900,7 +6925,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6912,7 +6937,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6925,7 +6950,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -7011,7 +7036,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x15StageBootstrapRequest\x12\x14\n" +
 	"\x05entry\x18\x01 \x01(\fR\x05entry\"\x18\n" +
 	"\x16StageBootstrapResponse\"\x0f\n" +
-	"\rStatusRequest\"\xfd\t\n" +
+	"\rStatusRequest\"\xe1\a\n" +
 	"\x0eStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\acluster\x18\x02 \x01(\tR\acluster\x12\x1d\n" +
@@ -7036,25 +7061,27 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x0epolicy_version\x18\x11 \x01(\x04R\rpolicyVersion\x12\x1c\n" +
 	"\telections\x18\x12 \x01(\x04R\telections\x12\x14\n" +
 	"\x05edges\x18\x13 \x01(\x03R\x05edges\x12\x18\n" +
-	"\abudgets\x18\x14 \x01(\x03R\abudgets\x12\x18\n" +
-	"\aserving\x18\x15 \x01(\bR\aserving\x12,\n" +
-	"\x12not_serving_reason\x18\x16 \x01(\tR\x10notServingReason\x12'\n" +
+	"\abudgets\x18\x14 \x01(\x03R\abudgets\x12\x14\n" +
+	"\x05ready\x18\x15 \x01(\bR\x05ready\x12\x1a\n" +
+	"\bdeciding\x18\x16 \x01(\bR\bdeciding\x12'\n" +
 	"\x0fcluster_version\x18\x17 \x01(\rR\x0eclusterVersion\x12\x1b\n" +
 	"\tlast_term\x18\x18 \x01(\x04R\blastTerm\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x19 \x01(\x04R\n" +
 	"generation\x12\x14\n" +
-	"\x05stale\x18\x1a \x01(\bR\x05stale\x12-\n" +
-	"\x12parent_unreachable\x18\x1b \x01(\bR\x11parentUnreachable\x12.\n" +
-	"\x13parent_join_problem\x18\x1c \x01(\tR\x11parentJoinProblem\x12+\n" +
-	"\x11region_applicants\x18\x1d \x03(\tR\x10regionApplicants\x121\n" +
-	"\blow_disk\x18\x1e \x01(\v2\x16.tkcoord.v1.DiskStatusR\alowDisk\x12)\n" +
-	"\x10parent_addresses\x18Z \x03(\tR\x0fparentAddresses\x12'\n" +
-	"\x0fparent_mismatch\x18[ \x01(\tR\x0eparentMismatch\x12*\n" +
-	"\x11no_traffic_reason\x18\\ \x01(\tR\x0fnoTrafficReason\x12'\n" +
-	"\x0fclaimed_regions\x18] \x03(\tR\x0eclaimedRegions\x12#\n" +
+	"\x05stale\x18\x1a \x01(\bR\x05stale\x125\n" +
+	"\n" +
+	"conditions\x18\x1b \x03(\v2\x15.tkcoord.v1.ConditionR\n" +
+	"conditions\x12)\n" +
+	"\x10parent_addresses\x18Z \x03(\tR\x0fparentAddresses\x12#\n" +
 	"\rheld_policies\x18K \x01(\x03R\fheldPolicies\x12.\n" +
-	"\x05holds\x18L \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\xaa\x03\n" +
+	"\x05holds\x18L \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\x86\x01\n" +
+	"\tCondition\x12\x14\n" +
+	"\x05cause\x18\x01 \x01(\tR\x05cause\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x18\n" +
+	"\asummary\x18\x03 \x01(\tR\asummary\x12\x16\n" +
+	"\x06advice\x18\x04 \x01(\tR\x06advice\x12\x18\n" +
+	"\awarning\x18\x05 \x01(\bR\awarning\"\xaa\x03\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04site\x18\x02 \x01(\tR\x04site\x12!\n" +
@@ -7553,7 +7580,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 93)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 94)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(DiskLevel)(0),                      // 0: tkcoord.v1.DiskLevel
 	(*BootstrapRequest)(nil),            // 1: tkcoord.v1.BootstrapRequest
@@ -7571,204 +7598,205 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*StageBootstrapResponse)(nil),      // 13: tkcoord.v1.StageBootstrapResponse
 	(*StatusRequest)(nil),               // 14: tkcoord.v1.StatusRequest
 	(*StatusResponse)(nil),              // 15: tkcoord.v1.StatusResponse
-	(*Member)(nil),                      // 16: tkcoord.v1.Member
-	(*Alarm)(nil),                       // 17: tkcoord.v1.Alarm
-	(*GetPoliciesRequest)(nil),          // 18: tkcoord.v1.GetPoliciesRequest
-	(*ListPoliciesRequest)(nil),         // 19: tkcoord.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),        // 20: tkcoord.v1.ListPoliciesResponse
-	(*GetTrafficRequest)(nil),           // 21: tkcoord.v1.GetTrafficRequest
-	(*GetTrafficResponse)(nil),          // 22: tkcoord.v1.GetTrafficResponse
-	(*GetActivityRequest)(nil),          // 23: tkcoord.v1.GetActivityRequest
-	(*GetActivityResponse)(nil),         // 24: tkcoord.v1.GetActivityResponse
-	(*GetPolicyHistoryRequest)(nil),     // 25: tkcoord.v1.GetPolicyHistoryRequest
-	(*GetPolicyHistoryResponse)(nil),    // 26: tkcoord.v1.GetPolicyHistoryResponse
-	(*PolicyVersion)(nil),               // 27: tkcoord.v1.PolicyVersion
-	(*GetPoliciesResponse)(nil),         // 28: tkcoord.v1.GetPoliciesResponse
-	(*Policy)(nil),                      // 29: tkcoord.v1.Policy
-	(*PolicyOrigin)(nil),                // 30: tkcoord.v1.PolicyOrigin
-	(*LimitSize)(nil),                   // 31: tkcoord.v1.LimitSize
-	(*Rule)(nil),                        // 32: tkcoord.v1.Rule
-	(*Rate)(nil),                        // 33: tkcoord.v1.Rate
-	(*Leasing)(nil),                     // 34: tkcoord.v1.Leasing
-	(*Guard)(nil),                       // 35: tkcoord.v1.Guard
-	(*Cadence)(nil),                     // 36: tkcoord.v1.Cadence
-	(*PolicyStatus)(nil),                // 37: tkcoord.v1.PolicyStatus
-	(*PolicyCounters)(nil),              // 38: tkcoord.v1.PolicyCounters
-	(*Staleness)(nil),                   // 39: tkcoord.v1.Staleness
-	(*GetOccupancyRequest)(nil),         // 40: tkcoord.v1.GetOccupancyRequest
-	(*GetOccupancyResponse)(nil),        // 41: tkcoord.v1.GetOccupancyResponse
-	(*EdgeShare)(nil),                   // 42: tkcoord.v1.EdgeShare
-	(*Ticket)(nil),                      // 43: tkcoord.v1.Ticket
-	(*GetSharesRequest)(nil),            // 44: tkcoord.v1.GetSharesRequest
-	(*GetSharesResponse)(nil),           // 45: tkcoord.v1.GetSharesResponse
-	(*TenantShare)(nil),                 // 46: tkcoord.v1.TenantShare
-	(*SaveSnapshotRequest)(nil),         // 47: tkcoord.v1.SaveSnapshotRequest
-	(*SaveSnapshotResponse)(nil),        // 48: tkcoord.v1.SaveSnapshotResponse
-	(*ApplyPoliciesRequest)(nil),        // 49: tkcoord.v1.ApplyPoliciesRequest
-	(*ApplyPoliciesResponse)(nil),       // 50: tkcoord.v1.ApplyPoliciesResponse
-	(*PlanPoliciesRequest)(nil),         // 51: tkcoord.v1.PlanPoliciesRequest
-	(*PlanPoliciesResponse)(nil),        // 52: tkcoord.v1.PlanPoliciesResponse
-	(*UsageEffect)(nil),                 // 53: tkcoord.v1.UsageEffect
-	(*RecoveryHold)(nil),                // 54: tkcoord.v1.RecoveryHold
-	(*ReopenPoliciesRequest)(nil),       // 55: tkcoord.v1.ReopenPoliciesRequest
-	(*ReopenPoliciesResponse)(nil),      // 56: tkcoord.v1.ReopenPoliciesResponse
-	(*TransferLeadershipRequest)(nil),   // 57: tkcoord.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 58: tkcoord.v1.TransferLeadershipResponse
-	(*RemoveMemberRequest)(nil),         // 59: tkcoord.v1.RemoveMemberRequest
-	(*RemoveMemberResponse)(nil),        // 60: tkcoord.v1.RemoveMemberResponse
-	(*GetClusterVersionRequest)(nil),    // 61: tkcoord.v1.GetClusterVersionRequest
-	(*GetClusterVersionResponse)(nil),   // 62: tkcoord.v1.GetClusterVersionResponse
-	(*VoterFormat)(nil),                 // 63: tkcoord.v1.VoterFormat
-	(*AcceptClockRequest)(nil),          // 64: tkcoord.v1.AcceptClockRequest
-	(*AcceptClockResponse)(nil),         // 65: tkcoord.v1.AcceptClockResponse
-	(*RaiseClusterVersionRequest)(nil),  // 66: tkcoord.v1.RaiseClusterVersionRequest
-	(*RaiseClusterVersionResponse)(nil), // 67: tkcoord.v1.RaiseClusterVersionResponse
-	(*DigestRequest)(nil),               // 68: tkcoord.v1.DigestRequest
-	(*DigestResponse)(nil),              // 69: tkcoord.v1.DigestResponse
-	(*NodeDigest)(nil),                  // 70: tkcoord.v1.NodeDigest
-	(*StatsRequest)(nil),                // 71: tkcoord.v1.StatsRequest
-	(*StatsResponse)(nil),               // 72: tkcoord.v1.StatsResponse
-	(*DiskStatus)(nil),                  // 73: tkcoord.v1.DiskStatus
-	(*AwaitAppliedRequest)(nil),         // 74: tkcoord.v1.AwaitAppliedRequest
-	(*AwaitAppliedResponse)(nil),        // 75: tkcoord.v1.AwaitAppliedResponse
-	(*TickRequest)(nil),                 // 76: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 77: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 78: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 79: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 80: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 81: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 82: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 83: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 84: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 85: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 86: tkcoord.v1.AuditRecord
-	(*PolicyChange)(nil),                // 87: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 88: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 89: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 90: tkcoord.v1.ClusterSettings.BoundsEntry
-	nil,                                 // 91: tkcoord.v1.SetBoundsRequest.LimitsEntry
-	nil,                                 // 92: tkcoord.v1.Policy.PlansEntry
-	nil,                                 // 93: tkcoord.v1.Policy.PatternsEntry
-	(*Leader)(nil),                      // 94: tkcoord.v1.Leader
-	(*TrafficQuery)(nil),                // 95: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),               // 96: tkcoord.v1.RecentTraffic
-	(*ShareTerms)(nil),                  // 97: tkcoord.v1.ShareTerms
+	(*Condition)(nil),                   // 16: tkcoord.v1.Condition
+	(*Member)(nil),                      // 17: tkcoord.v1.Member
+	(*Alarm)(nil),                       // 18: tkcoord.v1.Alarm
+	(*GetPoliciesRequest)(nil),          // 19: tkcoord.v1.GetPoliciesRequest
+	(*ListPoliciesRequest)(nil),         // 20: tkcoord.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),        // 21: tkcoord.v1.ListPoliciesResponse
+	(*GetTrafficRequest)(nil),           // 22: tkcoord.v1.GetTrafficRequest
+	(*GetTrafficResponse)(nil),          // 23: tkcoord.v1.GetTrafficResponse
+	(*GetActivityRequest)(nil),          // 24: tkcoord.v1.GetActivityRequest
+	(*GetActivityResponse)(nil),         // 25: tkcoord.v1.GetActivityResponse
+	(*GetPolicyHistoryRequest)(nil),     // 26: tkcoord.v1.GetPolicyHistoryRequest
+	(*GetPolicyHistoryResponse)(nil),    // 27: tkcoord.v1.GetPolicyHistoryResponse
+	(*PolicyVersion)(nil),               // 28: tkcoord.v1.PolicyVersion
+	(*GetPoliciesResponse)(nil),         // 29: tkcoord.v1.GetPoliciesResponse
+	(*Policy)(nil),                      // 30: tkcoord.v1.Policy
+	(*PolicyOrigin)(nil),                // 31: tkcoord.v1.PolicyOrigin
+	(*LimitSize)(nil),                   // 32: tkcoord.v1.LimitSize
+	(*Rule)(nil),                        // 33: tkcoord.v1.Rule
+	(*Rate)(nil),                        // 34: tkcoord.v1.Rate
+	(*Leasing)(nil),                     // 35: tkcoord.v1.Leasing
+	(*Guard)(nil),                       // 36: tkcoord.v1.Guard
+	(*Cadence)(nil),                     // 37: tkcoord.v1.Cadence
+	(*PolicyStatus)(nil),                // 38: tkcoord.v1.PolicyStatus
+	(*PolicyCounters)(nil),              // 39: tkcoord.v1.PolicyCounters
+	(*Staleness)(nil),                   // 40: tkcoord.v1.Staleness
+	(*GetOccupancyRequest)(nil),         // 41: tkcoord.v1.GetOccupancyRequest
+	(*GetOccupancyResponse)(nil),        // 42: tkcoord.v1.GetOccupancyResponse
+	(*EdgeShare)(nil),                   // 43: tkcoord.v1.EdgeShare
+	(*Ticket)(nil),                      // 44: tkcoord.v1.Ticket
+	(*GetSharesRequest)(nil),            // 45: tkcoord.v1.GetSharesRequest
+	(*GetSharesResponse)(nil),           // 46: tkcoord.v1.GetSharesResponse
+	(*TenantShare)(nil),                 // 47: tkcoord.v1.TenantShare
+	(*SaveSnapshotRequest)(nil),         // 48: tkcoord.v1.SaveSnapshotRequest
+	(*SaveSnapshotResponse)(nil),        // 49: tkcoord.v1.SaveSnapshotResponse
+	(*ApplyPoliciesRequest)(nil),        // 50: tkcoord.v1.ApplyPoliciesRequest
+	(*ApplyPoliciesResponse)(nil),       // 51: tkcoord.v1.ApplyPoliciesResponse
+	(*PlanPoliciesRequest)(nil),         // 52: tkcoord.v1.PlanPoliciesRequest
+	(*PlanPoliciesResponse)(nil),        // 53: tkcoord.v1.PlanPoliciesResponse
+	(*UsageEffect)(nil),                 // 54: tkcoord.v1.UsageEffect
+	(*RecoveryHold)(nil),                // 55: tkcoord.v1.RecoveryHold
+	(*ReopenPoliciesRequest)(nil),       // 56: tkcoord.v1.ReopenPoliciesRequest
+	(*ReopenPoliciesResponse)(nil),      // 57: tkcoord.v1.ReopenPoliciesResponse
+	(*TransferLeadershipRequest)(nil),   // 58: tkcoord.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 59: tkcoord.v1.TransferLeadershipResponse
+	(*RemoveMemberRequest)(nil),         // 60: tkcoord.v1.RemoveMemberRequest
+	(*RemoveMemberResponse)(nil),        // 61: tkcoord.v1.RemoveMemberResponse
+	(*GetClusterVersionRequest)(nil),    // 62: tkcoord.v1.GetClusterVersionRequest
+	(*GetClusterVersionResponse)(nil),   // 63: tkcoord.v1.GetClusterVersionResponse
+	(*VoterFormat)(nil),                 // 64: tkcoord.v1.VoterFormat
+	(*AcceptClockRequest)(nil),          // 65: tkcoord.v1.AcceptClockRequest
+	(*AcceptClockResponse)(nil),         // 66: tkcoord.v1.AcceptClockResponse
+	(*RaiseClusterVersionRequest)(nil),  // 67: tkcoord.v1.RaiseClusterVersionRequest
+	(*RaiseClusterVersionResponse)(nil), // 68: tkcoord.v1.RaiseClusterVersionResponse
+	(*DigestRequest)(nil),               // 69: tkcoord.v1.DigestRequest
+	(*DigestResponse)(nil),              // 70: tkcoord.v1.DigestResponse
+	(*NodeDigest)(nil),                  // 71: tkcoord.v1.NodeDigest
+	(*StatsRequest)(nil),                // 72: tkcoord.v1.StatsRequest
+	(*StatsResponse)(nil),               // 73: tkcoord.v1.StatsResponse
+	(*DiskStatus)(nil),                  // 74: tkcoord.v1.DiskStatus
+	(*AwaitAppliedRequest)(nil),         // 75: tkcoord.v1.AwaitAppliedRequest
+	(*AwaitAppliedResponse)(nil),        // 76: tkcoord.v1.AwaitAppliedResponse
+	(*TickRequest)(nil),                 // 77: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 78: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 79: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 80: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 81: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 82: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 83: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 84: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 85: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 86: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 87: tkcoord.v1.AuditRecord
+	(*PolicyChange)(nil),                // 88: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 89: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 90: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 91: tkcoord.v1.ClusterSettings.BoundsEntry
+	nil,                                 // 92: tkcoord.v1.SetBoundsRequest.LimitsEntry
+	nil,                                 // 93: tkcoord.v1.Policy.PlansEntry
+	nil,                                 // 94: tkcoord.v1.Policy.PatternsEntry
+	(*Leader)(nil),                      // 95: tkcoord.v1.Leader
+	(*TrafficQuery)(nil),                // 96: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),               // 97: tkcoord.v1.RecentTraffic
+	(*ShareTerms)(nil),                  // 98: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	2,  // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
-	29, // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
-	90, // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
+	30, // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
+	91, // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
 	5,  // 3: tkcoord.v1.GetBoundsResponse.cluster_bounds:type_name -> tkcoord.v1.Bound
 	5,  // 4: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
-	91, // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
+	92, // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
 	11, // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	94, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
-	16, // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
-	17, // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
-	73, // 10: tkcoord.v1.StatusResponse.low_disk:type_name -> tkcoord.v1.DiskStatus
-	54, // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	37, // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	95, // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
-	96, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
-	27, // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
-	87, // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
-	37, // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	39, // 18: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
-	54, // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	36, // 20: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
-	33, // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
-	35, // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
-	32, // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	92, // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
-	93, // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
-	29, // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
-	34, // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
-	30, // 28: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
-	29, // 29: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
-	38, // 30: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	97, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
-	42, // 32: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
-	43, // 33: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
-	46, // 34: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
-	29, // 35: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	29, // 36: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
-	53, // 37: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
-	54, // 38: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	54, // 39: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	94, // 40: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
-	63, // 41: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
-	70, // 42: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	73, // 43: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	95, // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	17, // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
+	18, // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
+	16, // 10: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
+	55, // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	38, // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	96, // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
+	97, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	28, // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
+	88, // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
+	38, // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
+	40, // 18: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
+	55, // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	37, // 20: tkcoord.v1.Policy.cadence:type_name -> tkcoord.v1.Cadence
+	34, // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
+	36, // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
+	33, // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
+	93, // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
+	94, // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
+	30, // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
+	35, // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
+	31, // 28: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
+	30, // 29: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
+	39, // 30: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
+	98, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	43, // 32: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
+	44, // 33: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
+	47, // 34: tkcoord.v1.GetSharesResponse.shares:type_name -> tkcoord.v1.TenantShare
+	30, // 35: tkcoord.v1.ApplyPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	30, // 36: tkcoord.v1.PlanPoliciesRequest.put:type_name -> tkcoord.v1.Policy
+	54, // 37: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
+	55, // 38: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	55, // 39: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	95, // 40: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	64, // 41: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
+	71, // 42: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
+	74, // 43: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
 	0,  // 44: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	86, // 45: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	87, // 46: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	29, // 47: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	29, // 48: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	86, // 49: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	31, // 50: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	31, // 51: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	87, // 45: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	88, // 46: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	30, // 47: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	30, // 48: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	87, // 49: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	32, // 50: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	32, // 51: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
 	14, // 52: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
 	1,  // 53: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	18, // 54: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	19, // 55: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	21, // 56: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	23, // 57: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	49, // 58: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	51, // 59: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
-	25, // 60: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	55, // 61: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	44, // 62: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	40, // 63: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	47, // 64: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	57, // 65: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	59, // 66: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	80, // 67: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	61, // 68: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	66, // 69: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	64, // 70: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	19, // 54: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	20, // 55: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	22, // 56: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	24, // 57: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	50, // 58: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	52, // 59: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
+	26, // 60: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	56, // 61: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	45, // 62: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	41, // 63: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	48, // 64: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	58, // 65: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	60, // 66: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	81, // 67: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	62, // 68: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	67, // 69: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	65, // 70: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
 	3,  // 71: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
 	6,  // 72: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	84, // 73: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	68, // 74: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	71, // 75: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	76, // 76: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	74, // 77: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	78, // 78: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	82, // 79: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	85, // 73: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	69, // 74: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	72, // 75: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	77, // 76: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	75, // 77: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	79, // 78: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	83, // 79: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
 	9,  // 80: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
 	12, // 81: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	88, // 82: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	89, // 82: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
 	15, // 83: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
 	8,  // 84: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	28, // 85: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	20, // 86: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	22, // 87: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	24, // 88: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	50, // 89: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	52, // 90: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
-	26, // 91: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	56, // 92: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	45, // 93: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	41, // 94: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	48, // 95: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	58, // 96: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	60, // 97: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	81, // 98: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	62, // 99: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	67, // 100: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	65, // 101: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	29, // 85: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	21, // 86: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	23, // 87: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	25, // 88: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	51, // 89: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	53, // 90: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	27, // 91: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	57, // 92: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	46, // 93: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	42, // 94: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	49, // 95: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	59, // 96: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	61, // 97: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	82, // 98: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	63, // 99: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	68, // 100: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	66, // 101: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
 	4,  // 102: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
 	7,  // 103: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	85, // 104: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	69, // 105: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	72, // 106: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	77, // 107: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	75, // 108: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	79, // 109: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	83, // 110: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	86, // 104: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	70, // 105: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	73, // 106: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	78, // 107: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	76, // 108: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	80, // 109: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	84, // 110: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
 	10, // 111: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
 	13, // 112: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	89, // 113: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	90, // 113: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
 	83, // [83:114] is the sub-list for method output_type
 	52, // [52:83] is the sub-list for method input_type
 	52, // [52:52] is the sub-list for extension type_name
@@ -7783,16 +7811,16 @@ func file_tkcoord_v1_admin_proto_init() {
 	}
 	file_tkcoord_v1_edge_proto_init()
 	file_tkcoord_v1_traffic_proto_init()
-	file_tkcoord_v1_admin_proto_msgTypes[17].OneofWrappers = []any{}
-	file_tkcoord_v1_admin_proto_msgTypes[30].OneofWrappers = []any{}
-	file_tkcoord_v1_admin_proto_msgTypes[48].OneofWrappers = []any{}
+	file_tkcoord_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
+	file_tkcoord_v1_admin_proto_msgTypes[31].OneofWrappers = []any{}
+	file_tkcoord_v1_admin_proto_msgTypes[49].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   93,
+			NumMessages:   94,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

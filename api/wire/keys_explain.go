@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -42,6 +43,21 @@ func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 			fmt.Sprintf("Regions keep %d units as their guaranteed minimums, which only their own requests can use.", s.Withheld))
 	}
 	return strings.Join(sentences, " ")
+}
+
+// ExplainUndecidedKey changes the status of a key to say that the cluster does not decide its requests, for
+// the reason why. A block and shadow mode need no decision, so it leaves the status of such a key alone.
+func ExplainUndecidedKey(s *tkcoordv1.KeyStatus, why string) {
+	if s.Unenforced || strategy.Reason(s.Reason) == strategy.ReasonBlocked {
+		return
+	}
+	const undecided = "Requests are not decided at present, and the fail mode applies to them: "
+	if !s.Allowed {
+		s.Explanation = undecided + why + ". Apart from that: " + s.Explanation
+		return
+	}
+	s.Allowed, s.Reason = false, throttlekitv1.Reason(strategy.ReasonUnavailable)
+	s.Explanation = undecided + why + ". The key itself is within its limit."
 }
 
 // bindingWindow returns the status of the window that determines the decision in s, or nil if the policy's

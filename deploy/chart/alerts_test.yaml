@@ -6,87 +6,182 @@ tests:
   - name: TkcoordLimitExceeded
     interval: 15s
     input_series:
+      # Without any node that decides, TkcoordClusterDown would silence the alerts of the other tests.
+      - &deciding {series: 'tkcoord_node_deciding{instance="n1"}', values: '1x100'}
       - {series: 'tkcoord_policy_worst_overshoot{instance="n1", policy="api"}', values: '0x3 1x4'}
     alert_rule_test:
       - {eval_time: 45s, alertname: TkcoordLimitExceeded, exp_alerts: []}
       - eval_time: 1m
         alertname: TkcoordLimitExceeded
         exp_alerts: [{exp_labels: {severity: critical, instance: n1, policy: api}, exp_annotations: {summary: "Policy api admitted more than its limit, which violates the guarantee", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordlimitexceeded'}}]
-  - name: TkcoordNoLeader
+  - name: a lost majority fires one alert
     interval: 15s
     input_series:
-      - {series: 'tkcoord_raft_leading{instance="n1"}', values: '1x3 0x2 1x3 0x20'}
-      - {series: 'tkcoord_raft_leading{instance="n2"}', values: '0x40'}
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n1"}', values: '1x2 0x1 1x3 0x70'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="no-leader", stops_service="true"}', values: '0x8 1x70'}
+      - {series: 'tkcoord_node_deciding{job="eu", instance="n2"}', values: '1x80'}
+      - {series: 'tkcoord_edge_cluster_unreachable_ratio{job="shop", instance="e1"}', values: '0x8 1x70'}
+      - {series: 'tkcoord_envoy_rls_total{job="prod", code="unavailable"}', values: '0x8 0+1x70'}
+      - {series: 'tkcoord_region_silence_milliseconds{job="prod", instance="n1", region="eu"}', values: '0x8 0+15000x70'}
     alert_rule_test:
-      - {eval_time: 2m, alertname: TkcoordNoLeader, exp_alerts: []}
-      - {eval_time: 3m, alertname: TkcoordNoLeader, exp_alerts: []}
+      - {eval_time: 2m30s, alertname: TkcoordClusterDown, exp_alerts: []}
       - eval_time: 4m
-        alertname: TkcoordNoLeader
-        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: {summary: "The cluster has no leader and grants nothing, or no node is being scraped", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnoleader'}}]
+        alertname: TkcoordClusterDown
+        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "No node of the cluster gets requests decided, or none is being scraped. Cause: no-leader.", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordclusterdown'}}]
+    promql_expr_test:
+      - expr: count by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="TkcoordClusterDown"}', value: 1}]
+  - name: full disks fire one alert
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n1"}', values: '1x8 0x70'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="disks-full", stops_service="true"}', values: '0x8 1x70'}
+      - {series: 'tkcoord_alarms{job="prod", instance="n1", kind="disk-space"}', values: '0x8 1x70'}
+      - {series: 'tkcoord_disk_available_bytes{job="prod", instance="n1"}', values: '900x8 1x70'}
+      - {series: 'tkcoord_disk_needed_bytes{job="prod", instance="n1"}', values: '100x80'}
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n2"}', values: '1x8 0x70'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n2", cause="disks-full", stops_service="true"}', values: '0x8 1x70'}
+      - {series: 'tkcoord_alarms{job="prod", instance="n2", kind="disk-space"}', values: '0x8 1x70'}
+      - {series: 'tkcoord_disk_available_bytes{job="prod", instance="n2"}', values: '900x8 1x70'}
+      - {series: 'tkcoord_disk_needed_bytes{job="prod", instance="n2"}', values: '100x80'}
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: TkcoordClusterDown
+        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "No node of the cluster gets requests decided, or none is being scraped. Cause: disks-full.", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordclusterdown'}}]
+    promql_expr_test:
+      - expr: count by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="TkcoordClusterDown"}', value: 1}]
+  - name: expired certificates fire one alert
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n1"}', values: '0x80'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="certificate-expired", stops_service="true"}', values: '1x80'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="no-leader", stops_service="true"}', values: '1x80'}
+      - {series: 'tkcoord_certificate_expires_in_seconds{job="prod", instance="n1", certificate="own"}', values: '-1-15x80'}
+      - {series: 'tkcoord_handshake_failures_total{job="prod", instance="n1", listener="raft"}', values: '0+1x80'}
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n2"}', values: '0x80'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n2", cause="certificate-expired", stops_service="true"}', values: '1x80'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n2", cause="no-leader", stops_service="true"}', values: '1x80'}
+      - {series: 'tkcoord_certificate_expires_in_seconds{job="prod", instance="n2", certificate="own"}', values: '-1-15x80'}
+      - {series: 'tkcoord_handshake_failures_total{job="prod", instance="n2", listener="raft"}', values: '0+1x80'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TkcoordClusterDown
+        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "No node of the cluster gets requests decided, or none is being scraped. Cause: certificate-expired. Cause: no-leader.", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordclusterdown'}}]
+    promql_expr_test:
+      - expr: count by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="TkcoordClusterDown"}', value: 1}]
+  - name: the loss of all nodes of one of two clusters fires one alert
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n1"}', values: '1x8 stale'}
+      - {series: 'tkcoord_node_deciding{job="eu", instance="n2"}', values: '1x80'}
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: TkcoordClusterDown
+        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "No node of the cluster gets requests decided, or none is being scraped.", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordclusterdown'}}]
+    promql_expr_test:
+      - expr: count by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="TkcoordClusterDown"}', value: 1}]
+  - name: TkcoordClusterDown without any scrape
+    interval: 15s
+    input_series:
+      - {series: 'up{job="prod"}', values: '0x40'}
+    alert_rule_test:
+      - {eval_time: 30s, alertname: TkcoordClusterDown, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TkcoordClusterDown
+        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: {summary: "No node of the cluster gets requests decided, or none is being scraped.", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordclusterdown'}}]
+  - name: a node that is cut off fires one alert
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n1"}', values: '1x80'}
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n2"}', values: '1x8 0x70'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n2", cause="no-leader", stops_service="true"}', values: '0x8 1x70'}
+      - {series: 'tkcoord_voters_missing{job="prod", instance="n1"}', values: '0x8 1x70'}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: TkcoordNodeUnhealthy, exp_alerts: []}
+      - eval_time: 4m
+        alertname: TkcoordNodeUnhealthy
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "Some nodes are not ready, or get no requests decided. n2: no-leader.", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnodeunhealthy'}}]
+    promql_expr_test:
+      - expr: count by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="TkcoordNodeUnhealthy"}', value: 1}]
+  - name: TkcoordNodeUnhealthy in a drained region
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n1"}', values: '1x80'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="drained", stops_service="true"}', values: '1x80'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: TkcoordNodeUnhealthy, exp_alerts: []}
+  - name: TkcoordCallerCertificateExpiring
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_caller_certificate_expires_in_seconds{job="prod", instance="n1", caller="shop", role="client"}', values: '1209630-15x6'}
+      - {series: 'tkcoord_caller_certificate_expires_in_seconds{job="prod", instance="n2", caller="shop", role="client"}', values: '1209630-15x6'}
+    alert_rule_test:
+      - {eval_time: 30s, alertname: TkcoordCallerCertificateExpiring, exp_alerts: []}
+      - eval_time: 45s
+        alertname: TkcoordCallerCertificateExpiring
+        exp_alerts: [{exp_labels: {severity: warning, job: prod, caller: shop, role: client}, exp_annotations: {summary: "The certificate of the caller shop expires soon: see tkcoord doctor", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordcallercertificateexpiring'}}]
   - name: TkcoordAlarm
     interval: 15s
     input_series:
-      - {series: 'tkcoord_alarms{instance="n1", kind="digest"}', values: '0x3 1x4'}
+      - *deciding
+      - {series: 'tkcoord_alarms{instance="n1", kind="digest"}', values: '0x3 1x12'}
       - {series: 'tkcoord_alarms{instance="n1", kind="clock"}', values: '0x8'}
     alert_rule_test:
-      - {eval_time: 45s, alertname: TkcoordAlarm, exp_alerts: []}
-      - eval_time: 1m
+      - {eval_time: 1m45s, alertname: TkcoordAlarm, exp_alerts: []}
+      - eval_time: 2m
         alertname: TkcoordAlarm
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: digest}, exp_annotations: {summary: "The cluster has raised an alarm (digest): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm'}}]
+        exp_alerts: [{exp_labels: {severity: critical, kind: digest}, exp_annotations: {summary: "The cluster has raised an alarm (digest): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm'}}]
   - name: TkcoordAlarm for a destroyed region that returns
     interval: 15s
     input_series:
-      - {series: 'tkcoord_alarms{instance="n1", kind="region-returned"}', values: '0x3 1x4'}
+      - *deciding
+      - {series: 'tkcoord_alarms{instance="n1", kind="region-returned"}', values: '0x3 1x12'}
     alert_rule_test:
-      - eval_time: 1m
+      - eval_time: 2m
         alertname: TkcoordAlarm
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: region-returned}, exp_annotations: {summary: "The cluster has raised an alarm (region-returned): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm'}}]
+        exp_alerts: [{exp_labels: {severity: critical, kind: region-returned}, exp_annotations: {summary: "The cluster has raised an alarm (region-returned): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm'}}]
   - name: TkcoordAlarm for wall clocks that have jumped
     interval: 15s
     input_series:
-      - {series: 'tkcoord_alarms{instance="n1", kind="clock-jump"}', values: '0x3 1x4'}
+      - *deciding
+      - {series: 'tkcoord_alarms{instance="n1", kind="clock-jump"}', values: '0x3 1x12'}
     alert_rule_test:
-      - eval_time: 1m
+      - eval_time: 2m
         alertname: TkcoordAlarm
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1, kind: clock-jump}, exp_annotations: {summary: "The cluster has raised an alarm (clock-jump): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm'}}]
-  - name: TkcoordUndecided
-    interval: 15s
-    input_series:
-      - {series: 'tkcoord_undecided_total{instance="n1"}', values: '0x4 7x60'}
-      - {series: 'tkcoord_undecided_total{instance="n2"}', values: '0x4 0+10x60'}
-    alert_rule_test:
-      - {eval_time: 6m, alertname: TkcoordUndecided, exp_alerts: []}
-      - eval_time: 9m
-        alertname: TkcoordUndecided
-        exp_alerts: [{exp_labels: {severity: critical, instance: n2}, exp_annotations: {summary: "n2 is answering checks according to --fail, because the cluster cannot decide them", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordundecided'}}]
+        exp_alerts: [{exp_labels: {severity: critical, kind: clock-jump}, exp_annotations: {summary: "The cluster has raised an alarm (clock-jump): see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm'}}]
   - name: TkcoordParentUnreachable
     interval: 15s
     input_series:
+      - *deciding
       - {series: 'tkcoord_parent_unreachable{instance="n1"}', values: '0x1 1x1 0x3 1x8'}
     alert_rule_test:
       - {eval_time: 2m30s, alertname: TkcoordParentUnreachable, exp_alerts: []}
       - eval_time: 3m
         alertname: TkcoordParentUnreachable
-        exp_alerts: [{exp_labels: {severity: critical, instance: n1}, exp_annotations: {summary: "The region of n1 cannot reach its parent, and has only its guaranteed minimums", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentunreachable'}}]
+        exp_alerts: [{exp_labels: {severity: critical}, exp_annotations: {summary: "The region cannot reach its parent, and has only its guaranteed minimums", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentunreachable'}}]
   - name: TkcoordParentMismatch
     interval: 1m
     input_series:
-      - {series: 'tkcoord_parent_mismatch{instance="n1"}', values: '0 1 1 0 1x6'}
+      - *deciding
+      - {series: 'tkcoord_health_condition{instance="n1", cause="parent-mismatch"}', values: '0 1 1 0 1x6'}
     alert_rule_test:
       - {eval_time: 8m, alertname: TkcoordParentMismatch, exp_alerts: []}
       - eval_time: 9m
         alertname: TkcoordParentMismatch
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "The --parent of n1 differs from its cluster's: tkcoord status says how", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentmismatch'}}]
-  - name: TkcoordNotReady in a drained region
-    interval: 1m
-    input_series:
-      - {series: 'tkcoord_node_ready{instance="n1"}', values: '0x5'}
-      - {series: 'tkcoord_parent_draining{instance="n1"}', values: '1x5'}
-    alert_rule_test:
-      - {eval_time: 5m, alertname: TkcoordNotReady, exp_alerts: []}
+        exp_alerts: [{exp_labels: {severity: warning, instance: n1, cause: parent-mismatch}, exp_annotations: {summary: "The --parent of n1 differs from its cluster's: tkcoord status says how", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentmismatch'}}]
   - name: TkcoordOverloaded
     interval: 15s
     input_series:
+      - *deciding
       - {series: 'tkcoord_admission_shed_total{instance="n1", priority="normal"}', values: '0x4 7x60'}
       - {series: 'tkcoord_admission_shed_total{instance="n2", priority="normal"}', values: '0x4 0+10x60'}
     alert_rule_test:
@@ -105,27 +200,10 @@ tests:
       - eval_time: 5m
         alertname: TkcoordVoterMissing
         exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "1 voters are unreachable or lagging: losing another one may stop the cluster", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordvotermissing'}}]
-  - name: TkcoordNotReady
-    interval: 15s
-    input_series:
-      - {series: 'tkcoord_node_ready{instance="n1"}', values: '1x3 0x2 1x3 0x20'}
-    alert_rule_test:
-      - {eval_time: 1m30s, alertname: TkcoordNotReady, exp_alerts: []}
-      - eval_time: 4m
-        alertname: TkcoordNotReady
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 is not ready for traffic: /readyz gives the reason", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnotready'}}]
-  - name: TkcoordNotDeciding
-    interval: 15s
-    input_series:
-      - {series: 'tkcoord_node_deciding{instance="n1"}', values: '1x3 0x2 1x3 0x20'}
-    alert_rule_test:
-      - {eval_time: 1m30s, alertname: TkcoordNotDeciding, exp_alerts: []}
-      - eval_time: 4m
-        alertname: TkcoordNotDeciding
-        exp_alerts: [{exp_labels: {severity: warning, instance: n1}, exp_annotations: {summary: "n1 cannot get requests decided: if all nodes report this, the quorum is lost", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnotdeciding'}}]
   - name: TkcoordLeaderChanges
     interval: 15s
     input_series:
+      - *deciding
       - {series: 'tkcoord_raft_leader_changes_total{instance="n1"}', values: '1x4 1+1x10 11x60'}
       - {series: 'tkcoord_raft_leader_changes_total{instance="n2"}', values: '1x4 5x20 0 2x60'}
     alert_rule_test:
@@ -149,6 +227,7 @@ tests:
   - name: TkcoordDiskSpaceLow
     interval: 15s
     input_series:
+      - *deciding
       - {series: 'tkcoord_disk_available_bytes{instance="n1"}', values: '700000000+0x20'}
       - {series: 'tkcoord_disk_needed_bytes{instance="n1"}', values: '200000000+0x20'}
       - {series: 'tkcoord_disk_available_bytes{instance="n2"}', values: '700000000+0x20'}
@@ -243,6 +322,7 @@ tests:
   - name: TkcoordHandshakesFailing
     interval: 15s
     input_series:
+      - *deciding
       - {series: 'tkcoord_handshake_failures_total{instance="n1", listener="raft", cause="expired"}', values: '0x4 0+1x60'}
       - {series: 'tkcoord_handshake_failures_total{instance="n1", listener="grpc", cause="plaintext"}', values: '0x4 3x60'}
       - {series: 'tkcoord_handshake_failures_total{instance="n1", listener="envoy", cause="plaintext"}', values: '0x4 0+1x60'}
@@ -289,6 +369,7 @@ tests:
   - name: TkcoordEdgeDisconnected
     interval: 15s
     input_series:
+      - *deciding
       - {series: 'tkcoord_edge_cluster_unreachable_ratio{instance="e1"}', values: '0x3 1x2 0x3 1x20'}
     alert_rule_test:
       - {eval_time: 1m30s, alertname: TkcoordEdgeDisconnected, exp_alerts: []}
@@ -309,27 +390,6 @@ tests:
         alertname: TkcoordNearlySpent
         exp_alerts:
           - {exp_labels: {severity: info, job: prod, policy: api}, exp_annotations: {summary: "The active keys of api together have used more than 95 % of their limits", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnearlyspent'}}
-  - name: TkcoordNoLeader in one of two clusters
-    interval: 15s
-    input_series:
-      - {series: 'tkcoord_raft_leading{job="root", instance="n1"}', values: '1x40'}
-      - {series: 'tkcoord_raft_leading{job="eu", instance="n2"}', values: '1x4 0x36'}
-    alert_rule_test:
-      - {eval_time: 2m, alertname: TkcoordNoLeader, exp_alerts: []}
-      - eval_time: 3m
-        alertname: TkcoordNoLeader
-        exp_alerts:
-          - {exp_labels: {severity: critical, job: eu}, exp_annotations: {summary: "The cluster has no leader and grants nothing, or no node is being scraped", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnoleader'}}
-  - name: TkcoordNoLeader without any scrape
-    interval: 15s
-    input_series:
-      - {series: 'up{job="prod"}', values: '0x40'}
-    alert_rule_test:
-      - {eval_time: 30s, alertname: TkcoordNoLeader, exp_alerts: []}
-      - eval_time: 2m
-        alertname: TkcoordNoLeader
-        exp_alerts:
-          - {exp_labels: {severity: critical}, exp_annotations: {summary: "The cluster has no leader and grants nothing, or no node is being scraped", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnoleader'}}
   - name: TkcoordRegionSilent
     interval: 15s
     input_series:

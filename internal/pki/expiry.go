@@ -56,6 +56,9 @@ func (id *identity) findExpiries(now time.Time) []Expiry {
 	return all
 }
 
+// Expiry returns when the peer's own certificate expires.
+func (p *Peer) Expiry() Expiry { return expiryOf("own", p.Certificate()) }
+
 func expiryOf(what string, c *x509.Certificate) Expiry {
 	return Expiry{what, c.NotAfter, c.NotAfter.Add(-min(expiryWarningLead, c.NotAfter.Sub(c.NotBefore)/4))}
 }

@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -57,6 +58,8 @@ type cluster struct {
 	api []string
 	// tlsDir has ca.pem and the client certificate proxy.pem. It is empty if the cluster uses tokens.
 	tlsDir string
+	// binary is the path of the program.
+	binary string
 }
 
 func needLong(t *testing.T) {
@@ -71,7 +74,7 @@ func startCluster(t *testing.T, withTLS bool) *cluster {
 		binary = filepath.Join(dir, "tkcoord")
 		check(t, host.Build(t.Context(), host.BuildOptions{Package: host.Program, NoFaults: true, Out: binary}))
 	}
-	c := &cluster{}
+	c := &cluster{binary: binary}
 	cfg := local.Config{Binary: binary, Dir: dir, Name: "http", Nodes: 3, Policies: write(t, dir, "policies.yaml", policies)}
 	cfg.ClientFlags = []string{"--token-file=" + write(t, dir, "token", operatorToken)}
 	security := func(string) []string { return []string{"--callers=" + write(t, dir, "callers.yaml", callers)} }
@@ -108,6 +111,20 @@ func startCluster(t *testing.T, withTLS bool) *cluster {
 		check(t, c.Close())
 	})
 	return c
+}
+
+// withLeaderlessNode returns c with a node that has no leader in the place of the node with the index i. c
+// must use tokens.
+func (c *cluster) withLeaderlessNode(t *testing.T, i int) *cluster {
+	dir, changed := t.TempDir(), *c
+	changed.api = slices.Clone(c.api)
+	changed.api[i] = freeAddress(t)
+	argv := []string{c.binary, "serve", "--data=data", "--callers=" + write(t, dir, "callers.yaml", callers), "--api=" + changed.api[i]}
+	for _, listener := range []string{"grpc", "raft", "gossip", "http"} {
+		argv = append(argv, "--"+listener+"=127.0.0.1:0")
+	}
+	serve(t, dir, changed.api[i], nil, argv...)
+	return &changed
 }
 
 // serve starts a program, and waits until it listens at address. Its log is shown if the test fails.

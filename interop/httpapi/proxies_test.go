@@ -22,6 +22,8 @@ type proxy struct {
 	command func(t *testing.T, dir, config, address string) []string
 	// allowedHeaders is true if the response to an allowed request has the RateLimit headers.
 	allowedHeaders bool
+	// triesOtherNodes is true if the configuration has the addresses of all nodes.
+	triesOtherNodes bool
 }
 
 var proxies = map[string]proxy{
@@ -31,16 +33,16 @@ var proxies = map[string]proxy{
 			head += module + "_temp_path " + module + ";\n"
 		}
 		return []string{fromDebian(t, "nginx", "usr/sbin"), "-e", "stderr", "-p", dir, "-c", write(t, dir, "nginx.conf", head+config+"}\n")}
-	}, true},
+	}, true, true},
 	"caddy": {"Caddyfile", func(t *testing.T, dir, config, _ string) []string {
 		return []string{fromDebian(t, "caddy", "usr/bin"), "run", "--config", write(t, dir, "Caddyfile", "{\nadmin off\n}\n"+config)}
-	}, true},
+	}, true, true},
 	"traefik": {"traefik.yaml", func(t *testing.T, dir, config, address string) []string {
 		return []string{
 			findTraefik(t), "--entrypoints.web.address=" + address, "--providers.file.filename=" + write(t, dir, "dynamic.yaml", config),
 			"--global.checknewversion=false",
 		}
-	}, false},
+	}, false, false},
 }
 
 func fromDebian(t *testing.T, name, directory string) string {
@@ -139,6 +141,15 @@ func TestProxies(t *testing.T) {
 			c := startCluster(t, withTLS)
 			for name, p := range proxies {
 				t.Run(name+" by address", func(t *testing.T) { p.testByAddress(t, p.start(t, c, "ip"), newAddress) })
+				if !withTLS && p.triesOtherNodes {
+					t.Run(name+" with a node that cannot decide", func(t *testing.T) {
+						url, user := p.start(t, c.withLeaderlessNode(t, 0), "ip"), newAddress()
+						for range 5 {
+							send(t, user, url, "").want(t, http.StatusOK)
+						}
+						send(t, user, url, "").want(t, http.StatusTooManyRequests)
+					})
+				}
 				if !withTLS {
 					t.Run(name+" by header", func(t *testing.T) { testByHeader(t, p.start(t, c, "header=X-Api-Key,cost=2"), name) })
 				}

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/jepsen/host/local"
 )
 
@@ -47,8 +48,8 @@ func (cl *cluster) awaitServing(ctx context.Context) error {
 			switch {
 			case err != nil:
 				waiting = err.Error()
-			case !s.Serving:
-				waiting = n.Name() + ": " + s.NotServingReason
+			case !s.Deciding:
+				waiting = n.Name() + ": " + health.Report(s.Conditions).Explain()
 			}
 		}
 		if waiting == "" {

@@ -334,7 +334,7 @@ func (c *cluster) unwell(since time.Time, clients []*client) string {
 		if p == nil {
 			return m.id + " is down"
 		}
-		if err := p.node.Ready(); err != nil {
+		if err := p.node.CheckJoined(); err != nil {
 			return fmt.Sprintf("%s is not ready: %v", m.id, err)
 		}
 		s := p.node.Status()

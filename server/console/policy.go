@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/policytext"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -171,7 +172,7 @@ func (p *policyPage) addCounters(v *visit) {
 		p.Counters = s.Counters
 	}
 	for _, h := range res.GetHolds() {
-		p.Notices = append(p.Notices, holdNotice(h))
+		p.Notices = append(p.Notices, noticeOf(health.OfHold(h)))
 	}
 }
 

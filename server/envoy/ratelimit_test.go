@@ -75,7 +75,8 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	})
 	n.Server, err = NewServer(Config{
 		Gate: gate, GateName: func(context.Context) string { return "envoy" },
-		Ready:    func() error { return map[bool]error{true: errNotReady}[n.behind.Load()] },
+		HasRules: func() bool { return !n.behind.Load() },
+		IsReady:  func() bool { return true },
 		Policies: c.Policies, Clock: fakecluster.WallClock, Meter: noop.Meter{}, Log: log,
 		Quota:   quota.Config{Exchange: c.Exchange, Edge: cfg.Edge},
 		Decider: node.Decider, RefreshCredits: credits.Refresh, Refund: c.Refund,

@@ -57,9 +57,11 @@ type Config struct {
 	Gate     *admission.Gate
 	GateName func(context.Context) string
 
-	// Ready returns nil once the node has the cluster's policies, and keeps doing so during later
-	// elections.
-	Ready func() error
+	// HasRules reports whether the node has the cluster's policies, which stays so while it has no leader.
+	// Without them it serves no rules, because it would allow all requests of a domain that it does not know yet.
+	HasRules func() bool
+	// IsReady reports whether the node should be sent traffic, for the health service.
+	IsReady func() bool
 	// WatchKeys calls changed with each key whose record is changed or whose count is adjusted,
 	// until ctx ends. It may be nil.
 	WatchKeys func(ctx context.Context, changed func(policy, key string))
@@ -292,15 +294,22 @@ func (s *Server) Drain() {
 	s.finishReports()
 }
 
-// watchPolicies keeps the rules and the health status up to date until ctx ends. A node that is not
-// ready serves no rules, because it may not know a domain yet and would allow all of that domain's
-// requests.
+// A readiness has the results of Config.HasRules and Config.IsReady.
+type readiness struct{ hasRules, isReady bool }
+
+func (s *Server) readiness() readiness {
+	hasRules := s.cfg.HasRules()
+	return readiness{hasRules, hasRules && s.cfg.IsReady()}
+}
+
+// watchPolicies keeps the rules and the health status up to date until ctx ends. A node that has only lost
+// its leader keeps its rules, because it can still answer from its credits.
 func (s *Server) watchPolicies(ctx context.Context) {
 	var applied []*policy.Policy
 	for {
 		var changed <-chan struct{}
-		ready := s.cfg.Ready() == nil
-		if ready {
+		current := s.readiness()
+		if current.hasRules {
 			var all []*policy.Policy
 			all, changed = s.cfg.Policies()
 			// The channel also signals other events, and a domain with many rules takes long to build.
@@ -308,13 +317,16 @@ func (s *Server) watchPolicies(ctx context.Context) {
 				s.applyPolicies(all)
 			}
 			applied = all
-			s.setHealth(grpc_health_v1.HealthCheckResponse_SERVING)
 		} else {
 			s.domains.Store(nil)
 			s.quotas.SetPolicies(nil)
+		}
+		if current.isReady {
+			s.setHealth(grpc_health_v1.HealthCheckResponse_SERVING)
+		} else {
 			s.setHealth(grpc_health_v1.HealthCheckResponse_NOT_SERVING)
 		}
-		if !s.awaitChange(ctx, ready, changed) {
+		if !s.awaitChange(ctx, current, changed) {
 			return
 		}
 	}
@@ -322,13 +334,13 @@ func (s *Server) watchPolicies(ctx context.Context) {
 
 // awaitChange waits until the policies or the node's readiness change. It returns false if ctx ends
 // first.
-func (s *Server) awaitChange(ctx context.Context, ready bool, changed <-chan struct{}) bool {
+func (s *Server) awaitChange(ctx context.Context, current readiness, changed <-chan struct{}) bool {
 	t := time.NewTicker(10 * time.Millisecond)
 	defer t.Stop()
-	if ready {
+	if current.hasRules {
 		t.Reset(200 * time.Millisecond)
 	}
-	for ready == (s.cfg.Ready() == nil) {
+	for current == s.readiness() {
 		select {
 		case <-ctx.Done():
 			return false

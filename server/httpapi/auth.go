@@ -149,7 +149,8 @@ func (s *Server) addForwardAuth(api huma.API) {
 	register(api, operation{
 		method: http.MethodGet, path: path, id: "forward-auth", tag: "Proxies", rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
 		forwardAuth: true, summary: "Charge a request on behalf of nginx, Caddy or Traefik",
-		description: "An allowed request gets 200 and a denied one 429, both with RateLimit headers. The query is ignored.",
+		description: "An allowed request gets 200 and a denied one 429, both with RateLimit headers. If the cluster cannot decide " +
+			"the request, and the node does not fail open, the status is 503. The query is ignored.",
 	}, s.forwardAuth)
 	api.OpenAPI().Paths[path].Get.Responses["200"].Description = "The request is allowed. The response has no body."
 }

@@ -54,8 +54,9 @@ type DebitRequest struct {
 func (s *Server) addChecks(api huma.API) {
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/check", id: "check", tag: "Decisions", rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
-		summary:     "Charge a cost to a key, or to a stack of limits",
-		description: "A denied request is charged nothing, and also has the status 200.",
+		summary: "Charge a cost to a key, or to a stack of limits",
+		description: "A denied request is charged nothing, and also has the status 200. If the cluster cannot decide the request, " +
+			"and the node does not fail open, the status is 503.",
 	}, s.check)
 	register(api, operation{
 		method: http.MethodPost, path: "/v1/peek", id: "peek", tag: "Decisions", rpc: tkcoordv1.Charges_Charge_FullMethodName,
@@ -84,7 +85,7 @@ func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*response
 }
 
 // check decides a check, which may be paid from the node's credits. If the node's fail mode has
-// answered it, the result has only one part.
+// answered it, the result has only one part. A check that is neither decided nor admitted fails.
 func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.StackDecision, error) {
 	r := &decide.Request{
 		Charge: fsm.Charge{Parts: parts, MaxDelay: pacing.MaxDelayMs}, Credits: decide.ConfiguredCredits, Fallback: decide.UseFailMode,
@@ -97,6 +98,9 @@ func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.Stac
 		return strategy.StackDecision{}, err
 	}
 	v := r.Join(res.Decisions)
+	if d := v.Decision(); !d.Allowed && d.Reason.Undecided() {
+		return strategy.StackDecision{}, undecided(d.Reason)
+	}
 	if res.IsFallback {
 		v = strategy.StackDecision{Parts: []strategy.Decision{v.Decision()}}
 	}

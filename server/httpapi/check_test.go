@@ -52,17 +52,17 @@ func TestDecisions(t *testing.T) {
 		}
 		c.wantRemaining("kim", 7)
 
-		c.get("/v1/status").want(200, "serving=true", `leader.node_id="`+c.cluster.Leader().Name+`"`,
+		c.get("/v1/status").want(200, "ready=true", "deciding=true", "conditions=[]", `leader.node_id="`+c.cluster.Leader().Name+`"`,
 			`members.2.gossip="alive"`, "alarms=[]")
 
-		// Without a quorum, a check gets the fail mode's denial, and other requests get 503.
+		// Without a quorum, all requests get 503.
 		for _, n := range c.cluster.Nodes {
 			if n.APIURL() != c.url {
 				n.Kill()
 			}
 		}
 		time.Sleep(3 * time.Second)
-		c.post("/v1/check", `{"policy": "api", "key": "kim"}`).want(200, "allowed=false", `reason="UNAVAILABLE"`, "retry_after_ms=1000")
+		c.post("/v1/check", `{"policy": "api", "key": "kim"}`).want(503, `reason="UNAVAILABLE"`).wantHeader("Retry-After", "1")
 		c.post("/v1/peek", checkAnn).want(503).wantHeader("Retry-After", "1")
 		c.post("/v1/permits/acquire", `{"policy": "deploy"}`).want(503)
 	}, servertest.WithNodes(3))

@@ -12,6 +12,8 @@ import (
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/strategy"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
@@ -43,8 +45,7 @@ type Violation struct {
 var defaultReasons = map[int]string{
 	http.StatusUnauthorized: reason.Forbidden, http.StatusForbidden: reason.Forbidden,
 	http.StatusRequestEntityTooLarge: reason.TooLarge, http.StatusTooManyRequests: reason.Exhausted,
-	http.StatusServiceUnavailable: reason.NotServing,
-	http.StatusGatewayTimeout:     reason.OutcomeUnknown, http.StatusInternalServerError: reason.OutcomeUnknown,
+	http.StatusServiceUnavailable: reason.NotServing, http.StatusInternalServerError: reason.OutcomeUnknown,
 }
 
 func newProblem(code int, detail string) *Problem {
@@ -57,6 +58,15 @@ func newProblem(code int, detail string) *Problem {
 // invalidf returns the problem with a request that is well formed, but has a wrong value.
 func invalidf(format string, args ...any) *Problem {
 	return newProblem(http.StatusUnprocessableEntity, fmt.Sprintf(format, args...))
+}
+
+// undecided returns the problem with a check that the cluster has not decided, for the reason why. It is no
+// denial, because another node may well allow the request.
+func undecided(why strategy.Reason) *Problem {
+	p := newProblem(http.StatusServiceUnavailable, "the cluster has not decided the request: try again, if possible at another node")
+	p.Reason = why.String()
+	p.headers.Set("Retry-After", strconv.Itoa(int(decide.UnavailableRetryDelay/time.Second)))
+	return p
 }
 
 // Error implements error.
@@ -87,7 +97,7 @@ var httpStatuses = map[codes.Code]int{
 	codes.Unimplemented: http.StatusUnprocessableEntity, codes.NotFound: http.StatusNotFound,
 	codes.Unauthenticated: http.StatusUnauthorized, codes.PermissionDenied: http.StatusForbidden,
 	codes.FailedPrecondition: http.StatusConflict, codes.Aborted: http.StatusConflict, codes.AlreadyExists: http.StatusConflict,
-	codes.ResourceExhausted: http.StatusTooManyRequests, codes.DeadlineExceeded: http.StatusGatewayTimeout,
+	codes.ResourceExhausted: http.StatusTooManyRequests, codes.DeadlineExceeded: http.StatusServiceUnavailable,
 	codes.Unavailable: http.StatusServiceUnavailable, codes.Unknown: http.StatusServiceUnavailable,
 	codes.Canceled: http.StatusServiceUnavailable,
 }
@@ -100,7 +110,7 @@ func (op *operation) problemOf(err error) *Problem {
 	}
 	s := status.Convert(err)
 	p := newProblem(cmp.Or(httpStatuses[s.Code()], http.StatusInternalServerError), s.Message())
-	if s.Code() == codes.Canceled || s.Code() == codes.Unknown {
+	if s.Code() == codes.Canceled || s.Code() == codes.Unknown || s.Code() == codes.DeadlineExceeded {
 		p.Reason = reason.OutcomeUnknown
 	}
 	p.Reason = cmp.Or(reason.Of(err), p.Reason)

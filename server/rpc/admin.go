@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/capacity"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -33,6 +34,8 @@ type Admin struct {
 	audit    *Auditor
 	catalog  *catalog
 	traffic  trafficReader
+	// deriveHealth is Server.Health.
+	deriveHealth func() health.Report
 	// monitor is nil if the Monitor service is disabled.
 	monitor *Monitor
 	// drain is closed when the node begins to shut down.
@@ -81,23 +84,17 @@ func serveAtLeaderVia[C, Q, R any](
 
 // Status returns the state of this node and its view of the cluster.
 func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.StatusResponse, error) {
-	s := a.node.Status()
+	s, report := a.node.Status(), a.deriveHealth()
 	res := &tkcoordv1.StatusResponse{
 		NodeId: s.ID, Cluster: s.Cluster, Site: s.Site, Version: s.Version,
 		Leader: wireLeader(a.node), Term: s.Term, RaftState: s.RaftState,
 		LastIndex: s.LastIndex, CommitIndex: s.CommitIndex, AppliedIndex: s.AppliedIndex,
 		ClockMs: int64(s.Clock), WallMs: int64(s.Wall), MedianLagMs: int64(s.MedianLag),
-		Elections: s.Elections, Serving: s.NotServing == nil, ClusterVersion: uint32(a.node.Replica().ClusterVersion()),
-		LastTerm: s.LastTerm,
-	}
-	if s.Disk.Level != transport.DiskOK {
-		res.LowDisk = diskToProto(s.Disk)
+		Elections: s.Elections, ClusterVersion: uint32(a.node.Replica().ClusterVersion()), LastTerm: s.LastTerm,
+		Ready: report.IsReady(), Deciding: report.IsDeciding(), Conditions: report,
 	}
 	res.Stale = res.Leader == nil
-	a.addHoldsToStatus(res)
-	if s.NotServing != nil {
-		res.NotServingReason = s.NotServing.Error()
-	}
+	res.Holds, res.HeldPolicies = longestHolds(a.node)
 	a.node.Replica().Query(func(m *fsm.Machine) {
 		res.ClusterId, res.Generation, res.PolicyVersion = cmp.Or(m.ClusterID(), s.ClusterID), m.Generation(), m.PolicyVersion()
 		budgets, edges := m.Sizes()
@@ -106,7 +103,11 @@ func (a *Admin) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1.St
 			res.Alarms = append(res.Alarms, wire.AlarmToProto(al))
 		}
 	})
-	a.describeRegions(res, s.Leading)
+	if a.parent != nil {
+		var p tkcoordv1.ParentStatus
+		a.parent.Describe(&p)
+		res.ParentAddresses = p.Addresses
+	}
 	for _, m := range a.node.Members() {
 		res.Members = append(res.Members, &tkcoordv1.Member{
 			NodeId: m.ID, Site: m.Site, RaftAddress: m.RaftAddress, GrpcAddress: m.GRPCAddress, HttpAddress: m.HTTPAddress,

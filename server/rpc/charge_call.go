@@ -4,7 +4,6 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
-	"sync/atomic"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
@@ -24,9 +23,6 @@ type chargeRoute struct {
 	// countUndecided is called with the number of decisions in a request that the cluster could not
 	// decide.
 	countUndecided func(decisions int)
-	// leaderUnreachable is true if the latest probe of watchLeader failed. It is always false under
-	// FailClosed.
-	leaderUnreachable atomic.Bool
 }
 
 // newDecider returns a Decider whose requests take this route. recorder may be nil.

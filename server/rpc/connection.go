@@ -56,8 +56,10 @@ type connection struct {
 
 // A connectionSet holds the open TLS connections of a server. It is safe for concurrent use.
 type connectionSet struct {
-	mu  sync.Mutex // guards all
+	mu  sync.Mutex // guards the fields below
 	all map[*connection]struct{}
+	// expiring has the callers that have connected with a certificate that ends soon; see noteExpiry.
+	expiring map[callerName]callerExpiry
 }
 
 // add starts to watch a connection whose handshake is complete. raw is the connection below TLS.
@@ -69,9 +71,10 @@ func (s *connectionSet) add(conn, raw net.Conn, goAway func(), p *pki.Peer, call
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.all == nil {
-		s.all = make(map[*connection]struct{})
+		s.all, s.expiring = make(map[*connection]struct{}), make(map[callerName]callerExpiry)
 	}
 	s.all[c] = struct{}{}
+	s.noteExpiry(c)
 	go c.watch(raw, log) // The goroutine ends with the connection.
 	return c
 }

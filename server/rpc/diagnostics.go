@@ -6,6 +6,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // AcceptClock makes the cluster clock follow wall clocks that have jumped ahead.
@@ -36,6 +37,7 @@ func (a accessService) Diagnostics(context.Context, *tkcoordv1.DiagnosticsReques
 			Certificate: e.Certificate, ExpiresMs: e.At.UnixMilli(), WarnMs: e.WarnAt.UnixMilli(),
 		})
 	}
+	res.ExpiringCallers = s.ExpiringCallers()
 	for _, err := range t.FileProblems() {
 		res.TlsFileProblems = append(res.TlsFileProblems, validUTF8(err.Error()))
 	}
@@ -43,11 +45,12 @@ func (a accessService) Diagnostics(context.Context, *tkcoordv1.DiagnosticsReques
 }
 
 // lastAuditedBackup returns the wall clock time of the newest backup in the audit log, or 0. Unlike
-// NodeStatus.LastBackup, it covers all nodes and survives restarts.
+// NodeStatus.LastBackup, it covers all nodes and survives restarts. A backup cannot contain its own record, so
+// a restore stands in for the backup that it has read.
 func (s *Server) lastAuditedBackup() (last clock.Millis) {
 	s.node.Replica().Query(func(m *fsm.Machine) {
 		m.Audits(0, func(r *fsm.AuditRecord) bool {
-			if r.What == changeSnapshot && r.Outcome == fsm.AuditDone {
+			if (r.What == changeSnapshot || r.What == transport.AuditRestore) && r.Outcome == fsm.AuditDone {
 				last = r.Wall
 			}
 			return true

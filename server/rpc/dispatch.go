@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"strconv"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc"
@@ -15,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/capacity"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -45,16 +47,17 @@ type dispatcher struct {
 	countKeyChange func(action string, audited bool)
 	// lenient is Config.Lenient.
 	lenient bool
+
+	// health is the latest result of deriveServiceHealth, or nil before the first one.
+	health atomic.Pointer[health.Report]
+	// leaderUnreachedSince is when the first of the probes began that have failed since, or nil.
+	leaderUnreachedSince atomic.Pointer[time.Time]
+	// callFailed is signaled by suspectLeader.
+	callFailed chan struct{}
 }
 
 // errLeaderless means that this node is not the leader and knows of no leader.
 var errLeaderless = fmt.Errorf("%w, and no leader is known", transport.ErrNotLeader)
-
-// A notInitializedError takes the place of errLeaderless, which it wraps, on a node that does not
-// belong to a cluster yet. Its message says what the node is waiting for.
-type notInitializedError struct{ error }
-
-func (notInitializedError) Unwrap() error { return errLeaderless }
 
 // dispatch executes c wherever it must be executed, and stores the response in c.res. While there
 // is no leader, dispatch waits for one, within the limits of withDispatchTimeout. The errors fall
@@ -104,15 +107,24 @@ func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
 }
 
 // dispatchUntilDecided retries dispatchOnce for as long as a retry is safe and time remains.
-func (d *dispatcher) dispatchUntilDecided(ctx context.Context, c *call) error {
+func (d *dispatcher) dispatchUntilDecided(ctx context.Context, c *call) (err error) {
+	_, hasDeadline := ctx.Deadline()
 	ctx, cancel, retryUntil := withDispatchTimeout(ctx)
 	defer cancel()
+	if !hasDeadline && d.isCutOff() { // No election is about to end, and a proxy can try another node at once.
+		retryUntil = time.Now()
+	}
+	defer func() {
+		if err != nil && decide.IsUndecided(err) {
+			d.suspectLeader()
+		}
+	}()
 	// outcomeUnknown is true if an earlier attempt may have taken effect.
 	outcomeUnknown := false
 	for {
 		// NB: Take the channel before looking up the leader, so that no change is missed.
 		leaderChanged := d.node.LeaderChanged()
-		err := d.dispatchOnce(ctx, c, leaderChanged)
+		err = d.dispatchOnce(ctx, c, leaderChanged)
 		if outcomeUnknown {
 			err = keepOutcomeUnknown(err)
 		}
@@ -162,10 +174,7 @@ func (d *dispatcher) dispatchOnce(ctx context.Context, c *call, leaderChanged <-
 	case ok && l.Address != "":
 		return d.forwardToLeader(ctx, l.Address, c, leaderChanged)
 	}
-	if why := d.node.CheckInitialized(); why != nil {
-		return notInitializedError{why}
-	}
-	return errLeaderless
+	return d.explainLeaderless()
 }
 
 // dispatchAllOnce is like dispatchOnce for independent, repeatable calls, which usually share one log

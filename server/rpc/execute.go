@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -20,9 +21,9 @@ import (
 // the result in each call; the errors are those of dispatch. linger is how long the commands may
 // wait to share a log entry with others.
 func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, calls ...*call) {
-	if err := d.node.Serving(); err != nil {
+	if err := d.awaitService(ctx); err != nil {
 		for _, c := range calls {
-			c.err = fmt.Errorf("%w: it does not serve: %w", transport.ErrNotLeader, err)
+			c.err = err
 		}
 		return
 	}
@@ -35,6 +36,10 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 			// NB: An unknown policy is also handled as a read, because only a leader that has
 			// passed a read barrier can be sure that the policy does not exist.
 			reads = append(reads, c)
+			continue
+		}
+		if c.isKeyCall() && d.node.IsClockBehind() {
+			c.err = errClockBehind
 			continue
 		}
 		cmd, err := d.buildCommand(c)
@@ -77,6 +82,26 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 		}
 	}
 	reading.Wait()
+}
+
+// errClockBehind is the error of an adjustment that could go into a window that has already ended. Like
+// every ErrNotLeader, it makes dispatch try again.
+var errClockBehind = fmt.Errorf("%w: the cluster clock has not caught up after an outage yet", transport.ErrNotLeader)
+
+// awaitService returns nil if this node may execute calls as the leader. After an outage it first waits for
+// the cluster clock; see transport.Node.AwaitClock. After an error, the calls have had no effect.
+func (d *dispatcher) awaitService(ctx context.Context) error {
+	if err := d.node.Serving(); err != nil {
+		return fmt.Errorf("%w: it does not serve: %w", transport.ErrNotLeader, err)
+	}
+	if !d.node.IsClockBehind() {
+		return nil
+	}
+	admission.Yield(ctx)
+	if err := d.node.AwaitClock(ctx); err != nil {
+		return fmt.Errorf("%w, because the cluster clock is catching up after an outage: %w", transport.ErrNotProposed, err)
+	}
+	return nil
 }
 
 // buildCommand returns the state machine command for a write whose policy exists. If the call needs
@@ -168,6 +193,9 @@ func (d *dispatcher) readReplica(c *call) error {
 			c.res, err = c.read(m, c.req, c.clock)
 		}
 	})
+	if res, ok := c.res.(*tkcoordv1.GetKeyResponse); ok && err == nil {
+		d.explainOutage(res.Status)
+	}
 	return d.toContractError(c, err)
 }
 

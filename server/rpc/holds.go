@@ -38,11 +38,11 @@ func currentHolds(node *transport.Node, names []string) []*tkcoordv1.RecoveryHol
 	return wire.HoldsToProto(holds, now)
 }
 
-// addHoldsToStatus sets the fields of res that describe recovery holds.
-func (a *Admin) addHoldsToStatus(res *tkcoordv1.StatusResponse) {
-	holds := currentHolds(a.node, nil)
+// longestHolds returns the maxListedHolds recovery holds that last longest, and the number of all holds.
+func longestHolds(node *transport.Node) (_ []*tkcoordv1.RecoveryHold, count int64) {
+	holds := currentHolds(node, nil)
 	slices.SortStableFunc(holds, func(a, b *tkcoordv1.RecoveryHold) int { return cmp.Compare(b.UntilMs, a.UntilMs) })
-	res.HeldPolicies, res.Holds = int64(len(holds)), holds[:min(len(holds), maxListedHolds)]
+	return holds[:min(len(holds), maxListedHolds)], int64(len(holds))
 }
 
 // addHoldsToPolicies sets the fields of res that describe recovery holds. res may be nil. An

@@ -17,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/health"
 )
 
 // Keys serves tkcoord.v1.Keys. All of its calls but ListKeys pass through the dispatcher, like checks.
@@ -42,6 +43,13 @@ const (
 // GetKey describes a key, from the leader's state after a read barrier.
 func (k *Keys) GetKey(ctx context.Context, req *tkcoordv1.GetKeyRequest) (*tkcoordv1.GetKeyResponse, error) {
 	return dispatchPublic[*tkcoordv1.GetKeyResponse](ctx, k.dispatcher, req)
+}
+
+// explainOutage corrects the status of a key if this leader can read its state, but decides no requests.
+func (d *dispatcher) explainOutage(s *tkcoordv1.KeyStatus) {
+	if outage := d.recentHealth().Find(health.DisksFull); outage != nil && s != nil {
+		wire.ExplainUndecidedKey(s, health.Describe(outage))
+	}
 }
 
 // SetKeys changes the records of keys atomically.

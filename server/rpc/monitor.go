@@ -73,7 +73,7 @@ func (m *Monitor) collectSnapshot(ctx context.Context, view func() monitor.View)
 // view returns the parts of a snapshot that come from this node's replica and not from the nodes'
 // reports.
 func (m *Monitor) view() monitor.View {
-	reachable := m.node.Ready() == nil
+	reachable := m.node.CheckJoined() == nil
 	now := m.node.ClusterTime()
 	c := readMonitorConfig(m.node.Replica())
 	var slots int64

@@ -37,17 +37,17 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		ReferenceMs:  int64(s.Reference),
 		NewestFormat: uint32(fsm.NewestFormat),
 		NameConflict: s.NameConflict,
-		Disk:         diskToProto(s.Disk),
+		Disk:         s.Disk.Proto(),
 	}, nil
 }
 
-// Tick makes the leader write a log entry, for a follower that is catching up.
-func (n *Node) Tick(context.Context, *tkcoordv1.TickRequest) (*tkcoordv1.TickResponse, error) {
+// Tick makes the leader write a log entry, for a follower that is catching up. The follower should not
+// be ready before the leader decides requests, so Tick waits for the cluster clock as they do.
+func (n *Node) Tick(ctx context.Context, _ *tkcoordv1.TickRequest) (*tkcoordv1.TickResponse, error) {
+	if err := n.node.AwaitClock(ctx); err != nil {
+		return nil, status.FromContextError(err).Err()
+	}
 	return &tkcoordv1.TickResponse{LastIndex: n.node.Tick()}, nil
-}
-
-func diskToProto(d transport.DiskStatus) *tkcoordv1.DiskStatus {
-	return &tkcoordv1.DiskStatus{Level: tkcoordv1.DiskLevel(d.Level), SizeBytes: d.Size, AvailableBytes: d.Available, NeededBytes: d.Needed}
 }
 
 func diskFromProto(d *tkcoordv1.DiskStatus) transport.DiskStatus {

@@ -157,7 +157,8 @@ func startNodes(t testing.TB, n int, policies string, setup func(*Config)) *test
 	})
 	within(t, "all nodes serve, with all policies", func() bool {
 		return !slices.ContainsFunc(c.nodes, func(n *testNode) bool {
-			return n.node.Ready() != nil || slices.ContainsFunc(f.Policies, func(p policy.Policy) bool { return !n.HasPolicy(p.Name) })
+			return n.node.CheckJoined() != nil ||
+				slices.ContainsFunc(f.Policies, func(p policy.Policy) bool { return !n.HasPolicy(p.Name) })
 		})
 	})
 	return c

@@ -83,34 +83,14 @@ func (r *chargeRoute) isOutage(ctx context.Context, begin time.Time, err error) 
 		return false
 	}
 	parentUnreachable := errors.Is(err, region.ErrParentUnreachable) && !timedOut
-	return !hasShortDeadline(ctx, begin) || r.leaderUnreachable.Load() || parentUnreachable || errors.Is(err, transport.ErrNoSpace)
+	leaderUnreachable := r.leaderUnreachedSince.Load() != nil
+	return !hasShortDeadline(ctx, begin) || leaderUnreachable || parentUnreachable || errors.Is(err, transport.ErrNoSpace)
 }
 
 // isOverload reports whether a check has failed with err because the cluster is too busy.
 func (r *chargeRoute) isOverload(err error) bool {
 	timedOut := errors.Is(err, context.DeadlineExceeded)
 	return errors.Is(err, transport.ErrOverloaded) || timedOut && r.gate.Overloaded() && r.knowsLeader()
-}
-
-// watchLeader keeps leaderUnreachable up to date until ctx ends. During an outage a probe is nearly always in flight, so the end of
-// the outage is noticed at once.
-func (r *chargeRoute) watchLeader(ctx context.Context) {
-	for {
-		reachable := r.probeLeader(ctx)
-		if ctx.Err() != nil {
-			return
-		}
-		r.leaderUnreachable.Store(!reachable)
-		wait := probeInterval
-		if !reachable {
-			wait = retryDelay
-		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(wait):
-		}
-	}
 }
 
 // probeLeader reports whether a leader that still has its quorum responds within probeTimeout. The probe is a Peek without a policy.

@@ -145,35 +145,6 @@ func (r *Regions) checkReplacement(ctx context.Context, cmd fsm.ChangeRegion) (e
 	return err
 }
 
-// describeRegions fills in the fields of a node's status that concern its parent and its regions.
-func (a *Admin) describeRegions(res *tkcoordv1.StatusResponse, leading bool) {
-	accepted, now := false, a.node.ClusterTime()
-	a.node.Replica().Query(func(m *fsm.Machine) {
-		res.ParentUnreachable, accepted = m.Parent().Unreachable, m.Position().AcceptedBy != 0
-		for _, r := range m.Applicants() {
-			res.RegionApplicants = append(res.RegionApplicants, r.Name)
-		}
-		for _, r := range m.Regions() {
-			if len(r.LiveClaims(now)) > 0 {
-				res.ClaimedRegions = append(res.ClaimedRegions, r.Name)
-			}
-		}
-	})
-	res.ParentMismatch = a.node.ParentMismatch()
-	if err := a.node.CheckTraffic(); err != nil {
-		res.NoTrafficReason = err.Error()
-	}
-	if a.parent == nil {
-		return
-	}
-	var p tkcoordv1.ParentStatus
-	a.parent.Describe(&p)
-	res.ParentAddresses = p.Addresses
-	if !accepted && leading { // Only the leader makes exchanges with the parent.
-		res.ParentJoinProblem = p.Problem
-	}
-}
-
 // parseAuthorities parses PEM-encoded CA certificates. It rejects any other PEM block, so that a
 // private key cannot end up in the Raft log.
 func parseAuthorities(text string) (all []*x509.Certificate, err error) {

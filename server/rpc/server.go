@@ -187,8 +187,8 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
 		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,
-		planning: make(chan struct{}, 1),
-		waiters:  s.pools.waiters, log: cfg.Log, catalog: s.catalog, monitor: s.monitor,
+		planning: make(chan struct{}, 1), deriveHealth: s.Health,
+		waiters: s.pools.waiters, log: cfg.Log, catalog: s.catalog, monitor: s.monitor,
 		traffic: trafficReader{hub: cfg.Hub, peers: peers, authorizeKeys: s.authorizeTrafficKeys},
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
@@ -217,6 +217,8 @@ func (s *Server) registerPublic(peers *clusterObserver) {
 		hub:     s.cfg.Hub,
 		traces:  s.traces,
 		log:     s.cfg.Log,
+
+		callFailed: make(chan struct{}, 1),
 	}
 	d.lenient, d.countKeyChange, d.forwarder = s.cfg.Lenient, s.cfg.KeyChanged, s.forwarder
 	fail := s.cfg.Fail
@@ -278,9 +280,7 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	tasks.Go(func() { s.reportHealth(background) })
 	tasks.Go(func() { s.catalog.run(background) })
 	tasks.Go(func() { logHolds(background, s.audit.node, s.audit.logger) })
-	if s.cfg.Fail == FailOpen {
-		tasks.Go(func() { s.route.watchLeader(background) })
-	}
+	tasks.Go(func() { s.route.watchLeader(background, s.cfg.Fail == FailOpen) })
 	tasks.Go(func() { s.audit.logRecords(background) })
 	tasks.Go(func() { s.audit.watchRoles(background, s.cfg.Callers, s.roles) })
 	err := <-failed
@@ -311,15 +311,18 @@ func (s *Server) stop(grace time.Duration) {
 	s.grpc.GracefulStop()
 }
 
-// reportHealth keeps the health service up to date until ctx ends. A node is healthy while
-// transport.Node.ReadyForTraffic returns nil, so a node that has once been ready stays healthy
-// during an election.
+// healthInterval is how often a node derives its health for the health service and for its requests.
+const healthInterval = 200 * time.Millisecond
+
+// reportHealth keeps the health service and dispatcher.health up to date until ctx ends.
 func (s *Server) reportHealth(ctx context.Context) {
-	t := time.NewTicker(200 * time.Millisecond)
+	t := time.NewTicker(healthInterval)
 	defer t.Stop()
 	for {
+		report := s.ServiceHealth()
+		s.route.health.Store(&report)
 		st := grpc_health_v1.HealthCheckResponse_SERVING
-		if s.node.ReadyForTraffic() != nil {
+		if !report.IsReady() {
 			st = grpc_health_v1.HealthCheckResponse_NOT_SERVING
 		}
 		for _, name := range s.servedServices() {
@@ -356,7 +359,7 @@ func (s *Server) servedServices() []string {
 // It returns false if the node is not ready, because the replica may then be behind, and the leader
 // must decide.
 func (s *Server) fleetDisabled() bool {
-	if s.catalog.current.Load().servesFleet || s.node.Ready() != nil {
+	if s.catalog.current.Load().servesFleet || s.node.CheckJoined() != nil {
 		return false
 	}
 	s.catalog.refresh() // The catalog may lag behind the replica.

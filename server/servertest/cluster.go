@@ -139,7 +139,7 @@ func (c *Cluster) AddNode() *Node {
 	c.Nodes = append(c.Nodes, n)
 	c.t.Cleanup(n.Kill)
 	n.start()
-	c.await("wait for node "+n.Name, n.server.Node().Ready)
+	c.await("wait for node "+n.Name, n.server.Node().CheckJoined)
 	return n
 }
 
@@ -246,7 +246,7 @@ func (c *Cluster) awaitPolicies() {
 			if got := n.policyVersion(); got < want {
 				return fmt.Errorf("its policies are at version %d, want %d", got, want)
 			}
-			return n.server.Node().Ready()
+			return n.server.Node().CheckJoined()
 		})
 		n.server.RPC().Policies() // Reading the policies refreshes the gRPC server's cache of them.
 	}

@@ -94,7 +94,7 @@ func (n *Node) Start() {
 	n.start()
 	if running := c.running(); len(running) > len(c.Nodes)/2 {
 		for _, other := range running {
-			c.await("wait for node "+other.Name, other.server.Node().Ready)
+			c.await("wait for node "+other.Name, other.server.Node().CheckJoined)
 		}
 	}
 }
@@ -184,6 +184,17 @@ func (n *Node) close() {
 	n.cancel()
 	n.host.Kill()
 	n.server = nil
+}
+
+// Isolate cuts the node off from the other nodes of its cluster until Cluster.Heal is called. Clients
+// still reach it.
+func (n *Node) Isolate() {
+	for _, other := range n.cluster.Nodes {
+		if other != n {
+			n.cluster.network.SetCut(n.ip, other.ip, true)
+			n.cluster.network.SetCut(other.ip, n.ip, true)
+		}
+	}
 }
 
 // Server returns the node's server, or nil while the node is down. Unlike the rest of this package,

@@ -272,7 +272,7 @@ func (s *Layer) handleInbound(raw net.Conn) {
 		return
 	}
 	if err != nil {
-		s.recordFailure(watched, err)
+		s.recordFailure(watched, theirs, err)
 		return
 	}
 	select {
@@ -284,11 +284,13 @@ func (s *Layer) handleInbound(raw net.Conn) {
 
 // recordFailure records an inbound connection that was refused or failed its handshake. Other errors
 // only mean that the peer has gone.
-func (s *Layer) recordFailure(conn *handshake.Conn, err error) {
+func (s *Layer) recordFailure(conn *handshake.Conn, theirs hello, err error) {
 	_, duringTLS := errors.AsType[tlsError](err)
 	switch {
 	case duringTLS:
 		conn.Fail(err)
+	case s.wantsPredecessor(theirs): // That is expected until the leader has replaced the old server.
+		s.refusalLog.Do(func() { s.cfg.Log.Info("a node has dialed the server that this node has replaced", "err", err) })
 	case errors.Is(err, ErrRefused):
 		conn.FailWith(handshake.WrongCluster, err)
 	case errors.Is(err, errNotPeer) && s.cfg.ServerTLS == nil && conn.BeganTLS():
@@ -296,6 +298,12 @@ func (s *Layer) recordFailure(conn *handshake.Conn, err error) {
 	case errors.Is(err, errNotPeer):
 		conn.FailWith(handshake.WrongProtocol, err)
 	}
+}
+
+// wantsPredecessor reports whether a node of this cluster has dialed the server that this node was before it
+// lost its disk.
+func (s *Layer) wantsPredecessor(theirs hello) bool {
+	return theirs.cluster == s.cfg.Cluster && theirs.to != s.cfg.ID && ident.NodeName(theirs.to) == ident.NodeName(s.cfg.ID)
 }
 
 // add registers a connection so that CloseStreams and Close can close it. It returns the cluster

@@ -155,6 +155,9 @@ func TestStreamHandshake(t *testing.T) {
 				t.Errorf("Dial = %v, want %q", err, tt.dialler)
 			}
 			rafttest.PollUntil(t, "the acceptor logs the reason", func() bool { return strings.Contains(to.log.String(), tt.acceptor) })
+			if strings.Contains(t.Name(), "incarnation_before") && len(to.cfg.Handshakes.Entries()) > 0 {
+				t.Error("the replacement of a disk counts as a failed handshake")
+			}
 			if len(to.accepted) > 0 {
 				t.Error("the connection was accepted")
 			}

@@ -46,7 +46,8 @@ var mayImport = map[string]string{
 	"edge/internal": "clock concurrency api/tkcoordv1 edge internal/private server server/servertest",
 
 	// The Raft node.
-	"transport":            "clock escrow policy access fsm transport internal/capacity internal/handshake internal/loglimit internal/pki",
+	"transport": "clock escrow policy access api/tkcoordv1 fsm transport " +
+		"internal/capacity internal/handshake internal/health internal/loglimit internal/pki",
 	"transport/internal":   "internal/loglimit",
 	"transport/store":      "fsm transport/internal",
 	"transport/gossip":     "transport/internal internal/handshake internal/loglimit",
@@ -57,23 +58,23 @@ var mayImport = map[string]string{
 	"access":           "internal/secretfile",
 	"federation":       domain + " api forecast fsm transport internal/deadline",
 	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
-	"server/console":   domain + " access api server/monitor server/rpc internal/policytext",
+	"server/console":   domain + " access api server/monitor server/rpc internal/health internal/policytext",
 	"server/httpapi":   domain + " api edge fsm server/console server/decide server/rpc",
 	"server/decide":    domain + " api/reason api/tkcoordv1 fsm transport server/admission",
 	"server/monitor":   "strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
 	"server/rpc": domain +
 		" access api fsm transport server/admission server/decide server/monitor " +
-		"internal/capacity internal/handshake internal/pki internal/rpclimit",
+		"internal/capacity internal/handshake internal/health internal/pki internal/rpclimit",
 	"server/envoy": domain + " access api/envoyv1 edge fsm server/admission server/decide " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 	"server": domain +
-		" access federation fsm transport server/admission server/envoy server/httpapi server/monitor server/rpc " +
-		"server/console server/tier internal/handshake internal/pki",
+		" access api/tkcoordv1 federation fsm transport server/admission server/envoy server/httpapi server/monitor server/rpc " +
+		"server/console server/tier internal/handshake internal/health internal/pki",
 	"replay":            domain + " edge/clientip fsm server/envoy/descriptor",
 	"server/servertest": domain + " api edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm replay server transport internal/ca internal/faulthook " +
-		"internal/pki internal/policytext internal/ports internal/secretfile internal/spelling internal/wan",
+		"internal/health internal/pki internal/policytext internal/ports internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
 	"internal/capacity":                     "internal/loglimit",
@@ -82,6 +83,7 @@ var mayImport = map[string]string{
 	"internal/testing/fakecluster/fakenode": domain + " api fsm transport server/decide internal/testing/fakecluster",
 	"internal/faulthook":                    "clock",
 	"internal/handshake":                    "internal/pki",
+	"internal/health":                       "api/tkcoordv1",
 	"internal/policytext":                   "policy",
 	"internal/timezone":                     "escrow",
 	"internal/private":                      "api/tkcoordv1 clock edge internal/edgehook",

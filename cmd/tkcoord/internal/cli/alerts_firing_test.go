@@ -94,7 +94,7 @@ func TestWatched(t *testing.T) {
 	w.expect("TkcoordWallClock", "TkcoordAlarm", "TkcoordSlowDisk", "TkcoordCertificateExpiring", "TkcoordLimitExceeded",
 		"TkcoordBackupOld", "TkcoordAccessRefused", "TkcoordNearlySpent", "TkcoordKeysNearlyFull",
 		"TkcoordDenyListInvalid", "TkcoordBoundNearlyFull", "TkcoordBoundReached", "TkcoordEnvoyRefused", "TkcoordHandshakesFailing",
-		"TkcoordEnvoyNotLimited", "TkcoordUnexpectedDenials", "TkcoordShadowDenials")
+		"TkcoordEnvoyNotLimited", "TkcoordUnexpectedDenials", "TkcoordShadowDenials", "TkcoordCallerCertificateExpiring")
 	stopPlaintext()
 	stopMistakes()
 	replaceFile(t, denyList) // empty, so that nodes can start again
@@ -140,17 +140,19 @@ func TestWatched(t *testing.T) {
 	dead.start()
 	tkcoord(t, "operator", "member", "remove", dead.name, "--yes", "--addr", strings.Join(c.addresses(), ","),
 		"--tls-ca", c.tls.CA, "--tls-cert", c.tls.Cert, "--tls-key", c.tls.Key).wants(t, exitDone, "")
+	w.expect("TkcoordNodeUnhealthy", "TkcoordDiskSpaceLow")
 	killed := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead })] // Two nodes were left.
 	killed.kill()
 	region.start() // Its parent has no quorum now.
-	w.expect("TkcoordNotReady", "TkcoordNotDeciding", "TkcoordNoLeader", "TkcoordUndecided", "TkcoordEdgeDisconnected",
-		"TkcoordDiskSpaceLow", "TkcoordParentUnreachable")
+	w.expect("TkcoordClusterDown", "TkcoordParentUnreachable")
 	last := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead && n != killed })]
 	last.kill()
 	tkcoord(t, "operator", "recover", "--data", filepath.Join(c.dir, last.name), "--choose", "safety", "--force",
 		"--yes").wants(t, exitDone, "(?s).*")
+	denied := []string{"name edge"} // The edge must stay away from a cluster that works.
+	replaceFile(t, denyList, fileOf(t, "edge", denied[0]+"\n"))
 	last.start()
-	w.expect("TkcoordRecoveryHold")
+	w.expect("TkcoordRecoveryHold", "TkcoordEdgeDisconnected")
 	for _, a := range readAlerts(t) {
 		if !slices.Contains(w.fired(), a.Alert) {
 			t.Errorf("no fault makes %s fire", a.Alert)

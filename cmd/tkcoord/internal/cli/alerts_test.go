@@ -58,20 +58,25 @@ func scrapeOf(t testing.TB, address string) (all []sample) {
 }
 
 var comparison = regexp.MustCompile(
-	`^(?:abs\(|m(?:ax|in) by \([\w, ]+\) \()?(tkcoord_\w+)\)? (>|<|==) (?:([\d.]+)|([\d.]+) \* (tkcoord_\w+))$`)
+	`^(?:abs\(|m(?:ax|in) by \([\w, ]+\) \()?(tkcoord_\w+)(?:\{.*\})?\)? (>|<|==) (?:([\d.]+)|([\d.]+) \* (tkcoord_\w+))$`)
 
 // aggregatedComparison matches a comparison inside an aggregation, which holds if the comparison does.
 var aggregatedComparison = regexp.MustCompile(`^max by \([\w, ]+\) \((.* > .*)\)$`)
+
+var labelMatcher = regexp.MustCompile(`(\w+)(!?)=("[^"]*")`)
+
+// matches reports whether the sample satisfies all label matchers in expr.
+func (s sample) matches(expr string) bool {
+	return !slices.ContainsFunc(labelMatcher.FindAllStringSubmatch(expr, -1), func(m []string) bool {
+		return strings.Contains(s.labels, m[1]+"="+m[3]) == (m[2] == "!")
+	})
+}
 
 // firing returns the samples for which the rule's comparison of gauges holds, as PromQL would.
 // Rules over a time range need history, so they cannot fire at startup.
 func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
 	t.Helper()
-	expr, exception, _ := strings.Cut(a.Expr, " unless ")
-	if comparison.MatchString(exception) && len((&alert{Alert: a.Alert, Expr: exception}).firing(t, all)) > 0 {
-		return nil
-	}
-	expr, _, _ = strings.Cut(expr, " or absent(") // The node has been scraped.
+	expr, _, _ := strings.Cut(a.Expr, " unless ") // An exception could only hide a false alert.
 	m := comparison.FindStringSubmatch(aggregatedComparison.ReplaceAllString(expr, "$1"))
 	if m == nil {
 		if !strings.Contains(a.Expr, "[") {
@@ -80,7 +85,7 @@ func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
 		return nil
 	}
 	for _, s := range all {
-		if s.name != m[1] {
+		if s.name != m[1] || !s.matches(expr) {
 			continue
 		}
 		v, bound := s.value, 0.0
@@ -108,7 +113,7 @@ func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
 func TestNoFalseAlerts(t *testing.T) {
 	t.Parallel()
 	alerts := readAlerts(t)
-	without := []string{"TkcoordNoLeader", "TkcoordNotReady", "TkcoordNotDeciding"}
+	without := []string{"TkcoordNodeUnhealthy"}
 	// The condition of an alert that waits a minute may hold for a few seconds: a starting node is
 	// not ready, and a cluster that was down takes time to step its clock.
 	firing := func(at string) (names []string) {

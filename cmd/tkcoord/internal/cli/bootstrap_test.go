@@ -147,7 +147,7 @@ func TestSixNodes(t *testing.T) {
 	ready := func() {
 		t.Helper()
 		for _, n := range nodes {
-			within(t, "all are ready", func() bool { return n.Node().Ready() == nil })
+			within(t, "all are ready", func() bool { return n.Node().CheckJoined() == nil })
 		}
 	}
 	bootstrapNodes(t, nil, nodes...)
@@ -243,7 +243,7 @@ func TestForeignNodesStayOut(t *testing.T) {
 	t.Parallel()
 	ours := newNode(t, "n1", "ours").start()
 	bootstrapNodes(t, nil, ours)
-	within(t, "it is ready", func() bool { return ours.Node().Ready() == nil })
+	within(t, "it is ready", func() bool { return ours.Node().CheckJoined() == nil })
 	t.Run("name", func(t *testing.T) {
 		theirs := newNode(t, "n2", "theirs", ours).start()
 		within(t, "it says why", func() bool {
@@ -256,7 +256,7 @@ func TestForeignNodesStayOut(t *testing.T) {
 	t.Run("identity", func(t *testing.T) {
 		theirs := newNode(t, "n3", "ours").start() // a cluster of the same name
 		bootstrapNodes(t, nil, theirs)
-		within(t, "it is ready", func() bool { return theirs.Node().Ready() == nil })
+		within(t, "it is ready", func() bool { return theirs.Node().CheckJoined() == nil })
 		theirs.stop()
 		theirs.cfg.Node.Gossip.Join = []string{ours.Node().Addresses().Gossip}
 		theirs.start()
@@ -264,7 +264,7 @@ func TestForeignNodesStayOut(t *testing.T) {
 			within(t, n.cfg.Node.ID+" says why", func() bool {
 				return strings.Contains(n.log.String(), "another cluster of the same name")
 			})
-			within(t, n.cfg.Node.ID+" goes on alone", func() bool { return n.Node().Ready() == nil && len(n.status().Members) == 1 })
+			within(t, n.cfg.Node.ID+" goes on alone", func() bool { return n.Node().CheckJoined() == nil && len(n.status().Members) == 1 })
 		}
 	})
 	if v, o := votersOf(ours.status()); v != "n1" || o != "" {

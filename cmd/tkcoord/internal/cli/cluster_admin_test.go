@@ -2,13 +2,16 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc"
@@ -27,7 +30,7 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 		LastIndex: state.Index(), CommitIndex: state.Index(), AppliedIndex: state.Index(),
 		ClockMs: int64(state.Now()), WallMs: int64(c.now) + 12,
 		PolicyVersion: state.PolicyVersion(), Elections: 1, Edges: int64(edges), Budgets: int64(budgets),
-		Serving: true, ClusterVersion: uint32(state.ClusterVersion()),
+		ClusterVersion: uint32(state.ClusterVersion()),
 	}
 	res.Generation, res.Stale = state.Generation(), c.leader < 0
 	if c.leader >= 0 {
@@ -39,6 +42,12 @@ func (n *testNode) Status(context.Context, *tkcoordv1.StatusRequest) (*tkcoordv1
 	for _, a := range state.Alarms() {
 		res.Alarms = append(res.Alarms, wire.AlarmToProto(a))
 	}
+	facts := health.Facts{Node: n.id, Alarms: res.Alarms, IsBlank: state.ClusterID() == ""}
+	if c.leader < 0 {
+		facts.Unavailable, facts.LeaderlessFor = errors.New("no leader is known"), time.Minute
+	}
+	report := health.Derive(&facts)
+	res.Ready, res.Deciding, res.Conditions = report.IsReady(), report.IsDeciding(), report
 	for i, m := range c.nodes {
 		lag := int64(-1)
 		if c.leader == n.at {

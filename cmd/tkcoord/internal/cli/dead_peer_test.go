@@ -21,7 +21,7 @@ func TestDeadPeerIsLoggedOnce(t *testing.T) {
 	bootstrapNodes(t, nil, nodes...)
 	ready := func() {
 		for _, n := range nodes {
-			within(t, "all are ready", func() bool { return n.Node().Ready() == nil })
+			within(t, "all are ready", func() bool { return n.Node().CheckJoined() == nil })
 		}
 	}
 	ready()

@@ -201,7 +201,7 @@ func (m *devMember) addresses() transport.Addresses {
 func (m *devMember) ready() error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return m.server.Node().Ready()
+	return m.server.Node().CheckJoined()
 }
 
 // leader returns the member that is the leader, or nil.

@@ -13,8 +13,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/pki"
-	"github.com/tkcoord/tkcoord/transport"
 )
 
 const (
@@ -44,7 +44,11 @@ func (d *diagnosis) examineCluster(ctx context.Context, c *client) bool {
 	results, err := statusOfAll(ctx, c)
 	if failed, ok := errors.AsType[*unavailableError](err); ok {
 		for i, err := range failed.errors {
-			d.addError(checkConnection, failed.addrs[i], err, "Check --addr and the network. "+doctorNodeAdvice)
+			if c := health.OfFailedConnection(failed.addrs[i], err.Error()); health.IsExpiry(err.Error()) {
+				d.addCondition(c)
+			} else {
+				d.addError(checkConnection, c.NodeId, err, sentence(c.Advice))
+			}
 		}
 		return false
 	}
@@ -115,60 +119,53 @@ func factsOf(ctx context.Context, c *client, addr string) (*nodeFacts, error) {
 	return &nodeFacts{s.res, diagnostics, time.Until(wall), wall.Sub(sent)}, nil
 }
 
-// doctorNodeAdvice is the advice for a node that does not answer.
-const doctorNodeAdvice = "If the node does not start, run tkcoord doctor node on its machine."
+// checksByCause has the check under which the conditions with a cause are reported, unless that is
+// checkNodes.
+var checksByCause = map[health.Cause]string{
+	health.NoQuorum: checkQuorum, health.Alarm: checkAlarms, health.RecoveryHold: checkHolds, health.CertificateExpired: checkCertificates,
+	health.DisksFull: checkDisk, health.DiskLow: checkDisk, health.ClockCatchingUp: checkClocks, health.ClockLag: checkClocks,
+	health.Drained: checkParents, health.RegionNotReady: checkParents, health.ParentMismatch: checkParents,
+	health.ParentUnreachable: checkParents, health.ParentNotJoined: checkParents, health.RegionApplicant: checkParents,
+	health.RegionCopy: checkParents,
+}
 
-// A problemKind says under which check tkcoord doctor reports a problem that tkcoord status has found,
-// how serious the problem is, and what to do.
-type problemKind struct{ check, severity, advice string }
+// defaultAdvice has the advice of each check for a condition that has none of its own.
+var defaultAdvice = map[string]string{
+	checkNodes:   "see the node's log, and docs/guides/troubleshooting.md",
+	checkAlarms:  "see Alarms in docs/guides/operations.md",
+	checkClocks:  "wait a few seconds; if this lasts, check that the leader reaches the gRPC ports of the other nodes",
+	checkParents: "see tkcoord region status here and tkcoord doctor refused at the parent, and docs/guides/regions.md",
+}
 
-// These are the kinds of problems. The advice for leaderProblem comes from statusReport.checkLeader.
-var (
-	leaderProblem = problemKind{check: checkQuorum}
-	nodeProblem   = problemKind{
-		checkNodes, severityFail, "See the node's log. " + doctorNodeAdvice + " If its disk is lost, see docs/guides/recovery.md.",
+func (d *diagnosis) addCondition(c *health.Condition) {
+	check := cmp.Or(checksByCause[health.Cause(c.Cause)], checkNodes)
+	f := finding{Check: check, Severity: severityFail, Node: c.NodeId, Summary: c.Summary}
+	f.Advice = sentence(cmp.Or(c.Advice, defaultAdvice[check], defaultAdvice[checkNodes]))
+	if c.Warning {
+		f.Severity = severityWarn
 	}
-	parentProblem = problemKind{
-		checkParents, severityFail, "See tkcoord region status here and tkcoord doctor refused at the parent, and docs/guides/regions.md.",
-	}
-	holdProblem = problemKind{
-		checkHolds, severityFail,
-		"Wait for the end of the hold, or end it with tkcoord policy reopen; docs/guides/recovery.md has the cost.",
-	}
-	applicantProblem = problemKind{checkParents, severityWarn, "If it should not be a region, remove --parent from its nodes."}
-	diskProblem      = problemKind{checkDisk, severityFail, diskAdvice}
-	clockProblem     = problemKind{checkClocks, severityWarn, "Check NTP on the voters."}
-)
+	d.add(f)
+}
 
-const diskAdvice = "Free some space on the file system of the data directory, or enlarge it."
-
-// examineStatus turns the problems and the alarms that tkcoord status shows into findings.
+// examineStatus turns the conditions that tkcoord status shows into findings.
 func (d *diagnosis) examineStatus(r *statusReport) {
 	d.examineQuorum(r)
-	for _, problem := range r.Problems {
-		if kind := cmp.Or(r.problemKinds[problem], nodeProblem); kind != leaderProblem {
-			d.add(finding{Check: kind.check, Severity: kind.severity, Summary: problem, Advice: kind.advice})
-		}
-	}
-	for _, a := range r.Alarms {
-		advice := "See Alarms in docs/guides/operations.md."
-		if a.Kind == transport.AlarmClock || a.Kind == transport.AlarmClockJump {
-			advice = "Compare the nodes' clocks with one that you trust, and see docs/guides/recovery.md."
-		}
-		d.fail(checkAlarms, a.NodeID, a.Kind+": "+a.Detail, advice)
+	for _, c := range r.health {
+		d.addCondition(c)
 	}
 	if r.ClusterID == "" {
 		return
 	}
-	d.pass(checkNodes, "all members answer and serve")
+	if r.Leader != nil {
+		d.pass(checkNodes, "all members answer and serve")
+	}
 	d.pass(checkAlarms, "none is raised")
 	d.pass(checkHolds, "no policy is on a recovery hold")
 	d.pass(checkParents, "no problem with a parent or a region")
 }
 
 func (d *diagnosis) examineQuorum(r *statusReport) {
-	if err := r.checkLeader(); err != nil {
-		d.addError(checkQuorum, "", err, "See docs/guides/recovery.md.")
+	if r.Leader == nil {
 		return
 	}
 	voters := 0
@@ -218,13 +215,13 @@ func (d *diagnosis) examineClocks(nodes []*nodeFacts) {
 	sorted := slices.SortedFunc(slices.Values(nodes), func(a, b *nodeFacts) int { return cmp.Compare(a.minOffset, b.minOffset) })
 	median := sorted[(len(sorted)-1)/2]
 	for _, n := range nodes {
-		if lag := certainLag(n, median); lag.Abs() > maxClockLag {
-			d.warn(checkClocks, n.NodeId, "its wall clock is "+lagText(lag)+" that of "+median.NodeId,
+		if lag := certainLag(n, median); lag.Abs() > health.MaxClockLag {
+			d.warn(checkClocks, n.NodeId, "its wall clock is "+health.DescribeLag(lag)+" that of "+median.NodeId,
 				"Repair NTP on the machine that is wrong; chronyc tracking shows its state. No restart is needed.")
 		}
 	}
-	if lag := certainLag(median, &nodeFacts{}); lag.Abs() > 5*maxClockLag {
-		d.warn(checkClocks, "", "the nodes' wall clocks are "+lagText(lag)+" this machine's", "Check NTP here and on the nodes.")
+	if lag := certainLag(median, &nodeFacts{}); lag.Abs() > 5*health.MaxClockLag {
+		d.warn(checkClocks, "", "the nodes' wall clocks are "+health.DescribeLag(lag)+" this machine's", "Check NTP here and on the nodes.")
 	}
 	d.pass(checkClocks, "the wall clocks agree")
 }
@@ -241,14 +238,34 @@ func (d *diagnosis) examineCertificates(nodes []*nodeFacts) {
 		for _, c := range n.Certificates {
 			ends = append(ends, c.ExpiresMs)
 			expiry := pki.Expiry{Certificate: c.Certificate, At: time.UnixMilli(c.ExpiresMs), WarnAt: time.UnixMilli(c.WarnMs)}
-			d.examineExpiry(n.NodeId, expiry, renewalAdvice(n.NodeId))
+			if !health.Report(n.Conditions).Has(health.CertificateExpired) {
+				d.examineExpiry(n.NodeId, expiry, renewalAdvice(n.NodeId))
+			}
 		}
 		for _, problem := range n.TlsFileProblems {
 			d.fail(checkCertificates, n.NodeId, problem, "Correct the file on the node's machine. No restart is needed.")
 		}
 	}
+	d.examineCallerCertificates(nodes)
 	if len(ends) > 0 {
-		d.pass(checkCertificates, "the first one expires at "+formatSeconds(slices.Min(ends)))
+		d.pass(checkCertificates, "no caller's ends soon, and the first of the nodes' expires at "+formatSeconds(slices.Min(ends)))
+	}
+}
+
+// examineCallerCertificates reports each caller whose certificate ends soon, once for all nodes.
+func (d *diagnosis) examineCallerCertificates(nodes []*nodeFacts) {
+	first := make(map[string]*tkcoordv1.ExpiringCaller)
+	for _, n := range nodes {
+		for _, c := range n.ExpiringCallers {
+			if who := cmp.Or(c.Role, "caller") + " " + c.Name; first[who] == nil || c.ExpiresMs < first[who].ExpiresMs {
+				first[who] = c
+			}
+		}
+	}
+	for _, who := range slices.Sorted(maps.Keys(first)) {
+		c := first[who]
+		d.examineExpiry(who, pki.Expiry{Certificate: "own", At: time.UnixMilli(c.ExpiresMs), WarnAt: time.UnixMilli(c.WarnMs)},
+			"Issue a new one with tkcoord cert, and replace the files of the caller, which has connected from "+c.Address+".")
 	}
 }
 
@@ -350,8 +367,9 @@ func (d *diagnosis) examineDisks(nodes []*nodeFacts) {
 			continue
 		}
 		free = append(free, n.DiskAvailableBytes)
-		if n.LowDisk == nil && n.DiskAvailableBytes < diskWarningFactor*n.DiskNeededBytes { // The status reports a low disk.
-			d.warn(checkDisk, n.NodeId, diskText(n.DiskAvailableBytes, n.DiskNeededBytes), diskAdvice)
+		isReported := health.Report(n.Conditions).Has(health.DiskLow)
+		if !isReported && n.DiskAvailableBytes < diskWarningFactor*n.DiskNeededBytes {
+			d.warn(checkDisk, n.NodeId, diskText(n.DiskAvailableBytes, n.DiskNeededBytes), sentence(health.DiskAdvice))
 		}
 	}
 	if len(free) > 0 {

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"github.com/tkcoord/tkcoord/transport"
@@ -199,13 +200,24 @@ func (d *diagnosis) examinePorts(ctx context.Context, o *serveOptions, timeout t
 	}
 	if len(inUse) == 0 {
 		d.pass(checkPorts, "all are free: the node is not running")
-	} else if err := o.checkRunning(ctx, timeout); err != nil {
+	} else if err := o.checkRunning(ctx, timeout); isCertificateProblem(err) {
+		d.warn(checkPorts, "", fmt.Sprintf("a process listens on %s, and could not be asked whether it is node %s: %v",
+			strings.Join(inUse, ", "), o.nodeID, err), "Repair the certificates first.")
+	} else if err != nil {
 		d.fail(checkPorts, "",
 			fmt.Sprintf("a process listens on %s, and node %s does not answer: %v", strings.Join(inUse, ", "), o.nodeID, err),
 			"If ss -ltnp shows another program, stop it or choose other ports. Otherwise, see the node's log.")
 	}
 	d.pass(checkPorts, "the node is running: tkcoord doctor checks its cluster")
 	return listening
+}
+
+// errUnusableCertificate means that a node could not be asked, because its certificate files are not valid.
+var errUnusableCertificate = errors.New("its certificate files cannot be used to ask it")
+
+// isCertificateProblem reports whether err, a result of checkRunning, says nothing about who listens.
+func isCertificateProblem(err error) bool {
+	return errors.Is(err, errUnusableCertificate) || err != nil && health.IsExpiry(err.Error())
 }
 
 // probeTCP connects to address and closes the connection, which a node does not count as a failed handshake.
@@ -229,7 +241,7 @@ func (o *serveOptions) checkRunning(ctx context.Context, timeout time.Duration) 
 	if o.tls != (pki.Files{}) && !o.access.plainGRPC {
 		t, err := o.tls.Open(nil)
 		if err != nil {
-			return errors.New("its certificate files cannot be used to ask it")
+			return errUnusableCertificate
 		}
 		c.creds = t.Credentials()
 	} else if callers, err := access.OpenCallers(o.access.callersFile, slog.New(slog.DiscardHandler)); err == nil {
@@ -248,9 +260,9 @@ func (d *diagnosis) examineData(o *serveOptions, running bool) {
 	if available, needed, ok := transport.MeasureDisk(o.data, o.tuning.DiskReserve); ok {
 		switch text := diskText(available, needed); {
 		case available < needed:
-			d.fail(checkDisk, "", text, diskAdvice)
+			d.fail(checkDisk, "", text, sentence(health.DiskAdvice))
 		case available < diskWarningFactor*needed:
-			d.warn(checkDisk, "", text, diskAdvice)
+			d.warn(checkDisk, "", text, sentence(health.DiskAdvice))
 		default:
 			d.pass(checkDisk, fmt.Sprintf("%d MiB are available", available>>20))
 		}
@@ -264,11 +276,11 @@ func (d *diagnosis) examineData(o *serveOptions, running bool) {
 	case running:
 		d.pass(checkData, o.data+" is in use, so its log was not read")
 	case report.LastIndex == 0:
-		d.pass(checkData, o.data+" has no log: the node waits until it is added, or for tkcoord init")
+		d.pass(checkData, o.data+" has no log: the node waits for a cluster")
 	default:
 		d.pass(checkData, fmt.Sprintf("the log in %s is intact up to entry %d", o.data, report.LastIndex))
 	}
-	if lag := time.Until(time.UnixMilli(int64(report.Clock))); lag > 5*maxClockLag {
+	if lag := time.Until(time.UnixMilli(int64(report.Clock))); lag > 5*health.MaxClockLag {
 		d.warn(checkClocks, "", "this machine's clock is "+approximately(lag)+" behind the newest entry of the log",
 			"Check NTP. If this clock is right, see The cluster clock ran ahead in docs/guides/recovery.md.")
 	} else if report.Clock > 0 {

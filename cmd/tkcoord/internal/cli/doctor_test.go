@@ -15,10 +15,12 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/ports"
 )
 
@@ -63,6 +65,31 @@ func awaitFinding(t *testing.T, args []string, severity, check string, texts ...
 	return d, code
 }
 
+// testDoctorNamesExpiringCaller connects briefly with a certificate that is about to end, and then with its
+// successor. Doctor and the metrics must name the caller in between.
+func testDoctorNamesExpiringCaller(t *testing.T, c *children, operator []string) {
+	connect := func(validity time.Duration) {
+		files, err := ca.IssueClient(ca.Request{Dir: c.dir, Cluster: "e2e", Name: "backup", Role: access.Reader, Validity: validity})
+		if err != nil {
+			t.Fatal(err)
+		}
+		conn := dialTLS(t, c.nodes[0].at["grpc"], clientTLS(t, files))
+		defer conn.Close()
+		if _, err := tkcoordv1.NewAdminClient(conn).Status(t.Context(), &tkcoordv1.StatusRequest{}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	connect(3 * time.Hour) // With the day by which it is backdated, that is less than a quarter of its lifetime.
+	awaitFinding(t, operator, severityWarn, checkCertificates, "reader backup: its certificate expires soon", "127.0.0.1")
+	const series = `tkcoord_caller_certificate_expires_in_seconds{caller="backup",role="reader"}`
+	within(t, "the metrics name the caller", func() bool {
+		_, body := httpGet(t, c.nodes[0].at["http"], "/metrics")
+		return strings.Contains(body, series)
+	})
+	connect(validity)
+	awaitFinding(t, operator, severityOK, checkCertificates)
+}
+
 func TestDoctorCluster(t *testing.T) {
 	t.Parallel()
 	c := startChildren(t, []string{"a", "b"}, onePolicy)
@@ -88,6 +115,7 @@ func TestDoctorCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	testDoctorNamesExpiringCaller(t, c, operator)
 	foreign := foreignCertificate(t)
 	for _, tt := range []struct {
 		text string
@@ -122,7 +150,7 @@ func TestDoctorCluster(t *testing.T) {
 
 	b.kill()
 	d, code := awaitFinding(t, operator, severityFail, checkQuorum, "b must run", "docs/guides/recovery.md")
-	d.wants(t, severityFail, checkNodes, "node b did not answer", "tkcoord doctor node")
+	d.wants(t, severityFail, checkNodes, "b: it did not answer", "tkcoord doctor node")
 	d.wants(t, severityOK, checkCertificates)
 	if code != exitNo || a.gone() {
 		t.Errorf("the exit code is %d", code)
@@ -274,19 +302,21 @@ func TestDoctorShowsDistinctRefusalsFirst(t *testing.T) {
 // Each problem that tkcoord status finds appears under its own check.
 func TestDoctorSortsProblemsOfStatus(t *testing.T) {
 	s := &tkcoordv1.StatusResponse{
-		NodeId: "a", ClusterId: "id", Serving: true, Leader: &tkcoordv1.Leader{NodeId: "a"}, MedianLagMs: 5000,
-		Members:        []*tkcoordv1.Member{{NodeId: "a", Leader: true, Healthy: true}},
-		ParentMismatch: "it has no --parent", RegionApplicants: []string{"eu"}, LowDisk: &tkcoordv1.DiskStatus{},
-		HeldPolicies: 1, Holds: []*tkcoordv1.RecoveryHold{{Policy: "monthly"}},
+		NodeId: "a", ClusterId: "id", Leader: &tkcoordv1.Leader{NodeId: "a"},
+		Members: []*tkcoordv1.Member{{NodeId: "a", Leader: true, Healthy: true}},
+		Conditions: health.Derive(&health.Facts{
+			Node: "a", ClockLag: 5 * time.Second, ParentMismatch: "it has no --parent", Applicants: []string{"eu"},
+			LowDisk: &tkcoordv1.DiskStatus{}, Holds: []*tkcoordv1.RecoveryHold{{Policy: "monthly"}},
+		}),
 	}
 	var d diagnosis
 	d.examineStatus(newStatusReport([]statusResult{{addr: "192.0.2.1:7700", res: s}}))
 	d.wants(t, severityOK, checkNodes)
 	d.wants(t, severityWarn, checkQuorum, "only one voter")
-	d.wants(t, severityFail, checkParents, "node a: it has no --parent")
+	d.wants(t, severityFail, checkParents, "a: it has no --parent")
 	d.wants(t, severityWarn, checkParents, "tkcoord region add eu")
 	d.wants(t, severityFail, checkHolds, "monthly", "tkcoord policy reopen")
-	d.wants(t, severityFail, checkDisk, "a is short of disk space")
+	d.wants(t, severityFail, checkDisk, "a: it is short of disk space")
 	d.wants(t, severityWarn, checkClocks, "5s behind")
 }
 

@@ -220,7 +220,7 @@ func awaitServing(ctx context.Context, c *client) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	for ctx.Err() == nil {
-		if !slices.ContainsFunc(statusOfEach(ctx, c, c.addrs), func(s statusResult) bool { return !s.res.GetServing() }) {
+		if !slices.ContainsFunc(statusOfEach(ctx, c, c.addrs), func(s statusResult) bool { return !s.res.GetDeciding() }) {
 			return
 		}
 		select {

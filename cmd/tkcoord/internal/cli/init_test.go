@@ -22,11 +22,11 @@ func TestInit(t *testing.T) {
 	limits := fileOf(t, "limits.yaml", "limiters:\n  api: {strategy: gcra, limit: 5, period: 1s, brust: 5}\n")
 	tkcoord(t, "init", at[0], at[1], at[0]).wants(t, exitUsage, `.*`+at[0]+` is named twice: name each node once.*\n`)
 	if r := tkcoord(t, "status", "--addr", at[0]); !strings.Contains(r.stdout,
-		"! node a is not a member: it is in no cluster yet: bootstrap one, once, with: tkcoord init ") {
+		"! node a: it is in no cluster yet; if these nodes have had a cluster, restore its backup") {
 		t.Errorf("before init, status says\n%s", r.stdout)
 	}
 	tkcoord(t, "key", "get", "api", "k", "--addr", at[0], "--timeout", "3s").wants(t, exitFailed,
-		`tkcoord: key get: .*(it is in no cluster yet: bootstrap one|no answer in 3s).*\n`)
+		`tkcoord: key get: .*(it is in no cluster yet; if these nodes|no answer in 3s).*\n`)
 	tkcoord(t, append([]string{"init", "--policies", limits, "--strict-policies"}, at...)...).wants(t, exitFailed,
 		`(?s).*did you mean burst\?.*`)
 	// The failed attempt created no cluster, so the same nodes can still be bootstrapped. They did
@@ -61,7 +61,7 @@ func TestInit(t *testing.T) {
 	// A new, empty node does not lead to a second cluster, whichever node receives the command.
 	d := newNode(t, "d", "e2e", nodes[0]).start()
 	nodes = append(nodes, d)
-	within(t, "the new node is added", func() bool { return d.Node().Ready() == nil })
+	within(t, "the new node is added", func() bool { return d.Node().CheckJoined() == nil })
 	alone := newNode(t, "e", "e2e").start()
 	nodes = append(nodes, alone)
 	tkcoord(t, "init", alone.cfg.GRPCAddress, at[0]).wants(t, exitFailed,

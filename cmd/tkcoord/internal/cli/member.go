@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"google.golang.org/grpc"
 )
 
@@ -43,7 +44,7 @@ func getStatus(ctx context.Context, c *client) (*tkcoordv1.StatusResponse, error
 			return other.res, nil
 		}
 	}
-	return nil, errNoCluster
+	return nil, conditionError(health.OfMissingCluster())
 }
 
 func newMemberRemoveCommand(a *cli) *cobra.Command {

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection/grpc_reflection_v1"
 )
@@ -68,7 +69,7 @@ func TestHealth(t *testing.T) {
 		t.Errorf("/healthz: %d, %q", code, body)
 	}
 	if code, body := httpGet(t, alone, "/readyz"); code != http.StatusServiceUnavailable ||
-		!strings.Contains(body, "tkcoord init 127.0.0.1:") {
+		!strings.Contains(body, health.NoClusterAdvice) {
 		t.Errorf("/readyz: %d, %q", code, body)
 	}
 	c := startReal(t, 1, onePerHour)

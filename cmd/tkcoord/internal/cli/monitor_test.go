@@ -215,7 +215,7 @@ func TestKeysRequireTheSecret(t *testing.T) {
 	n.cfg.MonitorSecrets = func() []string { return []string{"s3cret"} }
 	n.start()
 	bootstrapNodes(t, nil, n)
-	within(t, "the node is ready", func() bool { return n.Node().Ready() == nil })
+	within(t, "the node is ready", func() bool { return n.Node().CheckJoined() == nil })
 	conn := dialPlain(t, n.Node().Addresses().GRPC)
 	calls := map[string]func(context.Context) error{
 		"GetSnapshot": func(ctx context.Context) error {

@@ -91,7 +91,7 @@ func writePolicies(w io.Writer, format string, res *tkcoordv1.GetPoliciesRespons
 		comments = fmt.Sprintf("# Stale: the copy of node %s, as of %s on the cluster clock.\n", s.NodeId, formatMillis(s.ClockMs))
 	}
 	comments += inheritedComment(res)
-	comments += holdComments(jsonv1.RecoveryHoldsOf(res.Holds))
+	comments += holdComments(res.Holds)
 	if format == formatTable {
 		if _, err := io.WriteString(w, comments); err != nil {
 			return fmt.Errorf("write the output: %w", err)

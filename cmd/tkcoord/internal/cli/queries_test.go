@@ -86,7 +86,7 @@ func unknownIn(known map[string][]string, query, text string) (unknown []string)
 	}
 	used := []string{}
 	for _, g := range groupingIn.FindAllStringSubmatch(query, -1) {
-		used = append(used, strings.Split(g[1], ", ")...)
+		used = append(used, strings.FieldsFunc(g[1], func(r rune) bool { return r == ',' || r == ' ' })...)
 	}
 	for _, v := range valueIn.FindAllStringSubmatch(text, -1) {
 		used = append(used, v[1]+v[2])

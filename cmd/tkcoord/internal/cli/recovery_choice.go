@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
@@ -114,11 +115,11 @@ func writeHoldCosts(w io.Writer, holds []plannedHold, ifHeld, ifReopened string)
 		if h.Refills {
 			effect = "refills in "
 		}
-		t.row(h.Policy, effect+formatHoldLength(h.RemainingMs), formatSeconds(h.UntilMs+999), h.excessText)
+		t.row(h.Policy, effect+health.FormatHoldLength(h.RemainingMs), formatSeconds(h.UntilMs+999), h.excessText)
 	}
 	text := ""
 	if rest := holds[min(len(holds), maxHoldRows):]; len(rest) > 0 {
-		text = fmt.Sprintf("and %d more, held for up to %s (-o json lists all)\n", len(rest), formatHoldLength(rest[0].RemainingMs))
+		text = fmt.Sprintf("and %d more, held for up to %s (-o json lists all)\n", len(rest), health.FormatHoldLength(rest[0].RemainingMs))
 	}
 	text += wrapText("", "The excess occurs once, and only for usage that the recovered state lacks. "+
 		"For a key with a plan or a limit of its own, it is at most that limit.")
@@ -169,14 +170,15 @@ func (a *cli) askChoice(ctx context.Context, r *recoveryPlan) error {
 	if !a.isInteractive() {
 		return usagef("nothing was changed, because policy %s would be on hold for %s: add --choose safety to accept that, "+
 			"or --choose service to serve at once and let keys exceed their limits once",
-			longest.Policy, formatHoldLength(longest.RemainingMs))
+			longest.Policy, health.FormatHoldLength(longest.RemainingMs))
 	}
 	if a.opts.output == formatJSON {
 		if err := r.writeCosts(a.stderr); err != nil {
 			return err
 		}
 	}
-	fmt.Fprintf(a.stderr, "safety:  no limit is exceeded, and policies are on hold for up to %s.\n", formatHoldLength(longest.RemainingMs))
+	fmt.Fprintf(a.stderr, "safety:  no limit is exceeded, and policies are on hold for up to %s.\n",
+		health.FormatHoldLength(longest.RemainingMs))
 	fmt.Fprint(a.stderr, "service: policies serve at once, and a key may exceed its limit once.\nType safety or service: ")
 	answer, err := runInterruptible(ctx, func() (answer string, _ error) {
 		_, _ = fmt.Fscanln(a.stdin, &answer) // Without an answer, nothing is chosen.

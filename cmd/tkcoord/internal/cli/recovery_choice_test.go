@@ -108,21 +108,3 @@ func TestHoldCostsAreBounded(t *testing.T) {
 	}
 	wantInOutput(t, out.String(), "and 9980 more, held for up to 30d0h")
 }
-
-// Without a leader, the advice depends on which voters answer and still have their data.
-func TestAdviceWithoutLeader(t *testing.T) {
-	states := map[rune]*jsonv1.NodeStatus{'d': {LastIndex: 9}, 'e': {}, '-': nil} // has its data, is empty, does not answer
-	for voters, want := range map[string]string{
-		"": "no node that answers is in a cluster", "dee": "the majority is lost", "de-": "c must run", "d--": "b or c must run",
-		"dde": "a majority of the voters answers", "ddee-": "e must run", "ddeee": "the majority is lost",
-	} {
-		var r statusReport
-		for i, state := range voters {
-			member := jsonv1.Member{NodeID: string(rune('a' + i)), Role: jsonv1.RoleVoter}
-			r.Members = append(r.Members, memberReport{Member: member, Node: states[state]})
-		}
-		if err := r.checkLeader(); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("%q: %v, want %q", voters, err, want)
-		}
-	}
-}

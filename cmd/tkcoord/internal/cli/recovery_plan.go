@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -83,7 +84,7 @@ func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) err
 func (r *recoveryPlan) clockText() string {
 	text := formatMillis(int64(r.clockBefore))
 	ahead := time.Duration(r.clockBefore-r.wall) * time.Millisecond
-	if ahead > maxClockLag {
+	if ahead > health.MaxClockLag {
 		text += fmt.Sprintf(", which is %v ahead of this machine. It goes back to %s: is that the right time?",
 			ahead.Round(time.Millisecond), formatMillis(int64(r.wall)))
 	}

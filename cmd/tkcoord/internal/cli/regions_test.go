@@ -92,7 +92,7 @@ func TestRegionDrainAndReplaceCommands(t *testing.T) {
 
 	root.awaitOutput(t, "region eu is drained", "region", "drain", "eu", "--wait", "1m")
 	root.awaitOutput(t, "eu drained", "region", "status")
-	eu.awaitOutput(t, "its region is drained", "status")
+	eu.awaitOutput(t, "this region is drained", "status")
 	if n := eu.gauge(t, "tkcoord_node_ready", ""); n != 0 {
 		t.Errorf("tkcoord_node_ready is %v in a drained region", n)
 	}

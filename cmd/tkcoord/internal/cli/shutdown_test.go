@@ -34,7 +34,7 @@ func TestGracefulStop(t *testing.T) {
 	t.Cleanup(func() { stopAll(nodes) })
 	bootstrapNodes(t, policies, nodes...)
 	for _, n := range nodes {
-		within(t, "all are ready", func() bool { return n.Node().Ready() == nil })
+		within(t, "all are ready", func() bool { return n.Node().CheckJoined() == nil })
 	}
 	i := awaitLeaderIndex(t, nodes)
 	lead, others := nodes[i], slices.Delete(slices.Clone(nodes), i, i+1)

@@ -21,6 +21,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/health"
 )
 
 // mounts enables the tests that mount file systems. Only .ci/nightly sets it.
@@ -181,7 +182,8 @@ func (c *smallDisks) keepFull(what string, nodes []*child, done func(*tkcoordv1.
 	within(c.t, what, func() bool {
 		c.checkRunning()
 		for _, n := range nodes {
-			if s, err := c.admin.clients[n.name].Status(c.t.Context(), &tkcoordv1.StatusRequest{}); err == nil && s.LowDisk == nil {
+			s, err := c.admin.clients[n.name].Status(c.t.Context(), &tkcoordv1.StatusRequest{})
+			if err == nil && !health.Report(s.Conditions).Has(health.DiskLow) {
 				c.fill(n)
 			}
 		}

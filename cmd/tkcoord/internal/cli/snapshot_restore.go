@@ -83,7 +83,7 @@ func (a *cli) restore(ctx context.Context, c *client, path, node string, r *reco
 		head.ClusterID, r.force, r.yes = m.ClusterID(), true, true
 		r.choice = cmp.Or(r.choice, chooseService)
 	}
-	if err := r.apply(m, head.Index, "snapshot restore", node); err != nil {
+	if err := r.apply(m, head.Index, transport.AuditRestore, node); err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
 	if a.opts.output != formatJSON {

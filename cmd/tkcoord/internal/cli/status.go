@@ -22,13 +22,13 @@ func newStatusCommand(a *cli) *cobra.Command {
 
 The command queries all addresses, and then all members that the first response
 lists. Problems, such as unreachable nodes and policies that are on hold after a
-recovery, are listed at the top, or under "problems" in JSON output.
+recovery, are listed at the top, or under "conditions" in JSON output.
 
-The exit code is 1 if no node responds, or if the cluster has no leader. The
-error then says what to do.`,
+The exit code is 1 if no node responds, or if the cluster decides no requests,
+because it has no leader or its disks are full. The error then says what to do.`,
 		Example: `  tkcoord status
   tkcoord status --addr 192.0.2.1,192.0.2.2 --timeout 2s
-  tkcoord status -o json | jq .problems`,
+  tkcoord status -o json | jq .conditions`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE:              func(cmd *cobra.Command, _ []string) error { return a.status(cmd) },
@@ -47,9 +47,9 @@ func (a *cli) status(cmd *cobra.Command) error {
 	}
 	r := newStatusReport(results)
 	if a.opts.output == formatJSON {
-		return cmp.Or(writeJSON(a.stdout, r), r.checkLeader())
+		return cmp.Or(writeJSON(a.stdout, r), r.checkDeciding())
 	}
-	return cmp.Or(r.write(a.stdout), r.checkLeader())
+	return cmp.Or(r.write(a.stdout), r.checkDeciding())
 }
 
 // A statusResult is the result of a status request to one address.

@@ -1,21 +1,21 @@
 package cli
 
 import (
-	"fmt"
-	"slices"
+	"errors"
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
+	"github.com/tkcoord/tkcoord/internal/health"
 )
 
 // A statusReport is the output of tkcoord status. It is the status of the node with the most recent
-// view, as the HTTP API returns it, together with the responses of the other members and the problems
+// view, as the HTTP API returns it, together with the responses of the other members and the conditions
 // that follow from them.
 type statusReport struct {
 	jsonv1.Status
-	Members  []memberReport `json:"members"` // takes the place of Status.Members
-	Problems []string       `json:"problems"`
-	// problemKinds has the kind of each element of Problems, for tkcoord doctor.
-	problemKinds map[string]problemKind
+	Members    []memberReport     `json:"members"`    // takes the place of Status.Members
+	Conditions []jsonv1.Condition `json:"conditions"` // takes the place of Status.Conditions
+	// health is the source of Conditions.
+	health health.Report
 }
 
 // A memberReport is a member with its own response to a status request.
@@ -28,29 +28,39 @@ type memberReport struct {
 // newStatusReport combines the results of status requests. At least one result must have a
 // response.
 func newStatusReport(results []statusResult) *statusReport {
-	r := &statusReport{Status: jsonv1.StatusOf(freshestStatus(results)), Members: []memberReport{}, Problems: []string{}}
-	for _, m := range r.Status.Members {
-		r.Members = append(r.Members, newMemberReport(m, results))
+	responses := make([]health.Response, len(results))
+	for i, s := range results {
+		responses[i] = health.Response{Address: s.addr, Status: s.res, Err: s.err}
 	}
-	r.findProblems(results)
+	view := freshestStatus(results)
+	r := &statusReport{Status: jsonv1.StatusOf(view), Members: []memberReport{}, health: health.Combine(view, responses)}
+	r.Conditions = jsonv1.ConditionsOf(r.health)
+	for i, m := range view.Members {
+		member := memberReport{Member: r.Status.Members[i]}
+		if s, failure := health.FindMember(m, responses); s != nil {
+			member.Node = new(jsonv1.NodeStatusOf(s))
+		} else {
+			member.Error = failure
+		}
+		r.Members = append(r.Members, member)
+	}
 	return r
 }
 
-func newMemberReport(m jsonv1.Member, results []statusResult) memberReport {
-	r := memberReport{Member: m}
-	if i := slices.IndexFunc(results, func(a statusResult) bool { return a.res != nil && a.res.NodeId == m.NodeID }); i >= 0 {
-		r.Node = new(jsonv1.NodeStatusOf(results[i].res))
-		return r
-	}
-	r.Error = "its address is not known"
-	for _, a := range results {
-		switch {
-		case a.addr != m.GRPCAddress:
-		case a.res != nil:
-			r.Error = fmt.Sprintf("node %s answers at its address", a.res.NodeId)
-		default:
-			r.Error = a.err.Error()
+// isForeign reports whether a response came from a node of another cluster.
+func (r *statusReport) isForeign(a statusResult) bool {
+	return a.res != nil && a.res.ClusterId != r.ClusterID && a.res.ClusterId != ""
+}
+
+// checkDeciding returns nil if the cluster decides requests, and otherwise an error that says what to do.
+func (r *statusReport) checkDeciding() error {
+	for _, cause := range []health.Cause{health.NoQuorum, health.DisksFull} {
+		if c := r.health.Find(cause); c != nil {
+			return conditionError(c)
 		}
 	}
-	return r
+	return nil
 }
+
+// conditionError returns the error that reports a condition with advice.
+func conditionError(c *health.Condition) error { return hint(errors.New(c.Summary), "%s", c.Advice) }

@@ -6,23 +6,18 @@ import (
 	"io"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
+	"github.com/tkcoord/tkcoord/internal/health"
 )
 
-// write prints the report as text, with alarms and problems first.
+// write prints the report as text, with the conditions first.
 func (r *statusReport) write(w io.Writer) error {
 	var top table
-	for _, al := range r.Alarms {
-		about := ""
-		if al.NodeID != "" {
-			about = "node " + al.NodeID + ": "
-		}
-		top.row(fmt.Sprintf("!!! ALARM %s: %s%s (since %s)", al.Kind, about, al.Detail, formatMillis(al.RaisedAtMs)))
-	}
-	for _, p := range r.Problems {
-		top.row("! " + p)
+	for _, c := range r.health {
+		top.row(conditionLine(c))
 	}
 	if len(top.rows) > 0 {
 		top.rows = append(top.rows, nil)
@@ -39,6 +34,21 @@ func (r *statusReport) write(w io.Writer) error {
 	return members.write(w)
 }
 
+// conditionLine describes a condition at the top of the status.
+func conditionLine(c *health.Condition) string {
+	switch cause := health.Cause(c.Cause); {
+	case cause == health.Alarm:
+		return "!!! ALARM " + c.Summary
+	case cause == health.NoQuorum: // The error of the command has the advice.
+		return "! " + c.Summary + "; this status may be stale"
+	case strings.Contains(c.NodeId, ","):
+		return "! each of the nodes " + c.NodeId + ": " + health.Describe(c)
+	case c.NodeId != "":
+		return "! node " + c.NodeId + ": " + health.Describe(c)
+	}
+	return "! " + health.Describe(c)
+}
+
 func (r *statusReport) summaryTable() *table {
 	t := table{minWidth: labelWidth}
 	t.row("cluster", fmt.Sprintf("%s (%s)", r.Cluster, cmp.Or(r.ClusterID, "not formed yet")))
@@ -51,7 +61,7 @@ func (r *statusReport) summaryTable() *table {
 		r.LastIndex, r.CommitIndex, r.AppliedIndex, r.ifKnown(fmt.Sprint(r.ClusterVersion))))
 	t.row("clock", r.clockText())
 	if r.ClusterID != "" && r.MedianLagMs != nil {
-		t.row("median", lagText(time.Duration(*r.MedianLagMs)*time.Millisecond)+" the voters' median wall clock")
+		t.row("median", health.DescribeLag(time.Duration(*r.MedianLagMs)*time.Millisecond)+" the voters' median wall clock")
 	}
 	t.row("policies", r.ifKnown(fmt.Sprintf("version %d", r.PolicyVersion)))
 	t.row("in use", r.ifKnown(fmt.Sprintf("%s, %s", pluralize(r.Edges, "edge"), pluralize(r.Budgets, "budget"))))
@@ -77,10 +87,10 @@ func (r *statusReport) clockText() string {
 		return "unknown"
 	}
 	behind := time.Duration(r.WallMs-r.ClockMs) * time.Millisecond
-	return fmt.Sprintf("%s, %s the wall clock of %s", formatMillis(r.ClockMs), lagText(behind), r.NodeID)
+	return fmt.Sprintf("%s, %s the wall clock of %s", formatMillis(r.ClockMs), health.DescribeLag(behind), r.NodeID)
 }
 
-// membersTable returns the table of members. To fit into 80 columns it omits details: problems are
+// membersTable returns the table of members. To fit into 80 columns it omits details: conditions are
 // printed in full above the table, and -o json has every number.
 func (r *statusReport) membersTable() *table {
 	var t table
@@ -122,10 +132,14 @@ func (m *memberReport) state() string {
 	switch {
 	case m.Node == nil:
 		return "NO ANSWER"
-	case !m.Node.Serving:
-		return "NOT SERVING"
+	case !m.Node.Deciding:
+		return "NOT DECIDING"
+	case !m.Node.Ready:
+		return "NOT READY"
 	case !m.Healthy:
 		return "NOT HEALTHY"
+	case slices.ContainsFunc(m.Node.Conditions, func(c jsonv1.Condition) bool { return health.Cause(c.Cause) == health.DiskLow }):
+		return "DISK LOW"
 	case m.Gossip != "alive":
 		return "gossip: " + cmp.Or(m.Gossip, "none")
 	}

@@ -2,11 +2,13 @@ package cli
 
 import (
 	"encoding/json"
+	"fmt"
 	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/health"
 )
 
 func TestStatus(t *testing.T) {
@@ -60,15 +62,15 @@ func TestStatusInTrouble(t *testing.T) {
 		lost := refusing(t)
 		r := tkcoord(t, "status", "-o", "json", "--addr", strings.Join([]string{lost, c.nodes[0].addr, other.nodes[0].addr}, ","))
 		r.wants(t, exitDone, "")
-		var got struct{ Problems []string }
+		var got struct{ Conditions []struct{ Summary string } }
 		if err := json.Unmarshal([]byte(r.stdout), &got); err != nil {
 			t.Fatal(err)
 		}
 		for _, want := range []string{
 			lost + " did not answer: connection refused", other.nodes[0].addr + " answers for another cluster, demo (other)",
 		} {
-			if !strings.Contains(strings.Join(got.Problems, "\n"), want) {
-				t.Errorf("problems: %q, want among them %q", got.Problems, want)
+			if !strings.Contains(fmt.Sprint(got.Conditions), want) {
+				t.Errorf("conditions: %q, want among them %q", got.Conditions, want)
 			}
 		}
 	})
@@ -77,16 +79,17 @@ func TestStatusInTrouble(t *testing.T) {
 // An alarm without a node and a nonmember without a reason are printed without empty placeholders.
 func TestStatusWithoutNodes(t *testing.T) {
 	r := newStatusReport([]statusResult{
-		{addr: "a", res: &tkcoordv1.StatusResponse{NodeId: "a", ClusterId: "c0ffee", Leader: &tkcoordv1.Leader{NodeId: "a"}, Serving: true,
-			Members: []*tkcoordv1.Member{{NodeId: "a", Healthy: true}},
-			Alarms:  []*tkcoordv1.Alarm{{Kind: "name-conflict", Detail: "another cluster"}}}},
+		{addr: "a", res: &tkcoordv1.StatusResponse{NodeId: "a", ClusterId: "c0ffee", Leader: &tkcoordv1.Leader{NodeId: "a"},
+			Members:    []*tkcoordv1.Member{{NodeId: "a", Healthy: true}},
+			Conditions: health.Derive(&health.Facts{Alarms: []*tkcoordv1.Alarm{{Kind: "name-conflict", Detail: "another cluster"}}})}},
 		{addr: "c", res: &tkcoordv1.StatusResponse{NodeId: "c", ClusterId: "c0ffee"}},
 	})
 	var out output
 	if err := r.write(&out); err != nil {
 		t.Fatal(err)
 	}
-	want := "!!! ALARM name-conflict: another cluster (since )\n! node c is not a member: it was removed, or is about to join\n\n"
+	want := "!!! ALARM name-conflict: another cluster (since 1970-01-01T00:00:00Z)\n" +
+		"! node c: it is not a member: it was removed, or is about to join\n\n"
 	if !strings.HasPrefix(out.String(), want) {
 		t.Errorf("got\n%swant it to begin with\n%s", &out, want)
 	}

@@ -1,5 +1,8 @@
 # Prometheus alerts. docs/reference/alerts.md explains what each one means and what to do.
 # Severities: critical needs action now, warning needs action today, and info needs none.
+#
+# One outage fires one alert. The rules for its symptoms exclude the series ALERTS of TkcoordClusterDown
+# and TkcoordNodeUnhealthy, which exists from the moment when those alerts begin to wait.
 groups:
   - name: tkcoord
     rules:
@@ -9,51 +12,73 @@ groups:
         annotations:
           summary: "Policy {{ $labels.policy }} admitted more than its limit, which violates the guarantee"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordlimitexceeded
-      - alert: TkcoordNoLeader
-        expr: max by (job) (tkcoord_raft_leading) == 0 or absent(tkcoord_raft_leading)
+      - alert: TkcoordClusterDown
+        expr: >-
+          (max by (job) (max_over_time(tkcoord_node_deciding[1d])) unless on (job) tkcoord_node_deciding == 1)
+          or absent_over_time(tkcoord_node_deciding[1d])
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The cluster has no leader and grants nothing, or no node is being scraped"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnoleader
+          summary: >-
+            No node of the cluster gets requests decided, or none is being scraped.
+            {{- range printf `max by (cause) (tkcoord_health_condition{job=%q, stops_service="true"}) > 0` $labels.job | query | sortByLabel "cause" }}
+            Cause: {{ .Labels.cause }}.{{ end }}
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordclusterdown
+      - alert: TkcoordNodeUnhealthy
+        expr: >-
+          max by (job) (tkcoord_health_condition{stops_service="true", cause!="drained"}) > 0
+          unless on (job) ALERTS{alertname="TkcoordClusterDown"}
+          unless on (job) tkcoord_alarms{kind="digest"} > 0
+          unless on (job) tkcoord_parent_unreachable > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            Some nodes are not ready, or get no requests decided.
+            {{- range printf `tkcoord_health_condition{job=%q, stops_service="true"} > 0` $labels.job | query | sortByLabel "instance" }}
+            {{ .Labels.instance }}: {{ .Labels.cause }}.{{ end }}
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnodeunhealthy
       - alert: TkcoordAlarm
-        expr: tkcoord_alarms > 0
+        expr: >-
+          max by (job, kind) (tkcoord_alarms) > 0
+          unless on (job) ALERTS{alertname="TkcoordClusterDown"}
+        for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The cluster has raised an alarm ({{ $labels.kind }}): see tkcoord status"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordalarm
-      - alert: TkcoordUndecided
-        expr: rate(tkcoord_undecided_total[2m]) > 0
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: "{{ $labels.instance }} is answering checks according to --fail, because the cluster cannot decide them"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordundecided
       - alert: TkcoordParentUnreachable
-        expr: tkcoord_parent_unreachable > 0
+        expr: >-
+          max by (job) (tkcoord_parent_unreachable) > 0
+          unless on (job) ALERTS{alertname="TkcoordClusterDown"}
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The region of {{ $labels.instance }} cannot reach its parent, and has only its guaranteed minimums"
+          summary: "The region cannot reach its parent, and has only its guaranteed minimums"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentunreachable
       - alert: TkcoordEnvoyRefused
         expr: >-
-          sum by (job, instance) (rate(tkcoord_handshake_failures_total{listener="envoy"}[2m])) > 0
-          or sum by (job, instance) (rate(tkcoord_envoy_refused_total[2m])) > 0
+          (sum by (job, instance) (rate(tkcoord_handshake_failures_total{listener="envoy"}[2m])) > 0
+          or sum by (job, instance) (rate(tkcoord_envoy_refused_total[2m])) > 0)
+          unless on (job) ALERTS{alertname=~"TkcoordClusterDown|TkcoordNodeUnhealthy"}
         for: 3m
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} refuses an Envoy, which then limits nothing unless it has failure_mode_deny: see tkcoord doctor refused"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoyrefused
       - alert: TkcoordParentMismatch
-        expr: tkcoord_parent_mismatch > 0
+        expr: >-
+          tkcoord_health_condition{cause="parent-mismatch"} > 0
+          unless on (job) ALERTS{alertname=~"TkcoordClusterDown|TkcoordNodeUnhealthy"}
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The --parent of {{ $labels.instance }} differs from its cluster's: tkcoord status says how"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordparentmismatch
       - alert: TkcoordRegionSilent
-        expr: min by (job, region) (tkcoord_region_silence_milliseconds) > 60000
+        expr: >-
+          min by (job, region) (tkcoord_region_silence_milliseconds) > 60000
+          unless on (job) ALERTS{alertname="TkcoordClusterDown"}
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -61,50 +86,46 @@ groups:
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordregionsilent
       - alert: TkcoordEnvoyNotLimited
         expr: >-
-          sum by (job) (rate(tkcoord_envoy_rls_passed_total{reason="unknown_domain"}[2m])) > 0
-          or sum by (job) (rate(tkcoord_envoy_rls_total{code=~"invalid|unavailable"}[2m])) > 0
+          (sum by (job) (rate(tkcoord_envoy_rls_passed_total{reason="unknown_domain"}[2m])) > 0
+          or sum by (job) (rate(tkcoord_envoy_rls_total{code=~"invalid|unavailable"}[2m])) > 0)
+          unless on (job) ALERTS{alertname=~"TkcoordClusterDown|TkcoordNodeUnhealthy"}
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Calls of Envoy name an unknown domain or fail, so their requests may not be limited"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordenvoynotlimited
       - alert: TkcoordUnexpectedDenials
-        expr: sum by (job, policy, reason) (rate(tkcoord_refusals_total{reason=~"TOO_LARGE|TOO_MANY_KEYS|LEASED_ELSEWHERE"}[2m])) > 0
+        expr: >-
+          sum by (job, policy, reason) (rate(tkcoord_refusals_total{reason=~"TOO_LARGE|TOO_MANY_KEYS|LEASED_ELSEWHERE"}[2m])) > 0
+          unless on (job) ALERTS{alertname="TkcoordClusterDown"}
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.policy }} keeps denying requests with the reason {{ $labels.reason }}, although their keys may have budget left"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordunexpecteddenials
       - alert: TkcoordOverloaded
-        expr: rate(tkcoord_admission_shed_total[2m]) > 0
+        expr: >-
+          rate(tkcoord_admission_shed_total[2m]) > 0
+          unless on (job) ALERTS{alertname="TkcoordClusterDown"}
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is shedding calls of {{ $labels.priority }} priority: its log names the callers"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordoverloaded
       - alert: TkcoordVoterMissing
-        expr: max by (job) (tkcoord_voters_missing) > 0 # only the current leader reports this metric
+        # Only the current leader reports this metric.
+        expr: >-
+          max by (job) (tkcoord_voters_missing) > 0
+          unless on (job) ALERTS{alertname=~"TkcoordClusterDown|TkcoordNodeUnhealthy"}
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} voters are unreachable or lagging: losing another one may stop the cluster"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordvotermissing
-      - alert: TkcoordNotReady
-        expr: tkcoord_node_ready == 0 unless tkcoord_parent_draining > 0
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} is not ready for traffic: /readyz gives the reason"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnotready
-      - alert: TkcoordNotDeciding
-        expr: tkcoord_node_deciding == 0
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} cannot get requests decided: if all nodes report this, the quorum is lost"
-          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnotdeciding
       - alert: TkcoordLeaderChanges
-        expr: increase(tkcoord_raft_leader_changes_total[1h]) > 8
+        expr: >-
+          increase(tkcoord_raft_leader_changes_total[1h]) > 8
+          unless on (job) ALERTS{alertname="TkcoordClusterDown"}
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has seen frequent leader changes: a disk, a CPU or the network is too slow"
@@ -117,7 +138,10 @@ groups:
           summary: "Writes to the log of {{ $labels.instance }} are slow: latencies close to --heartbeat cause elections"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordslowdisk
       - alert: TkcoordDiskSpaceLow
-        expr: tkcoord_disk_available_bytes < 4 * tkcoord_disk_needed_bytes
+        expr: >-
+          tkcoord_disk_available_bytes < 4 * tkcoord_disk_needed_bytes
+          unless on (job) ALERTS{alertname="TkcoordClusterDown"}
+          unless on (job) tkcoord_alarms{kind="disk-space"} > 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -131,11 +155,20 @@ groups:
           summary: "The wall clock of {{ $labels.instance }} differs from the cluster clock: check its NTP setup"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordwallclock
       - alert: TkcoordCertificateExpiring
-        expr: tkcoord_certificate_expires_in_seconds < 1209600 # 14 days; lower this for short-lived certificates
+        # 14 days; lower this for short-lived certificates.
+        expr: >-
+          tkcoord_certificate_expires_in_seconds < 1209600
+          unless on (job, instance) tkcoord_health_condition{cause="certificate-expired"} > 0
         labels: {severity: warning}
         annotations:
           summary: "A certificate of {{ $labels.instance }} ({{ $labels.certificate }}) expires soon: replace its file"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordcertificateexpiring
+      - alert: TkcoordCallerCertificateExpiring
+        expr: min by (job, caller, role) (tkcoord_caller_certificate_expires_in_seconds) < 1209600 # 14 days
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of the caller {{ $labels.caller }} expires soon: see tkcoord doctor"
+          runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordcallercertificateexpiring
       - alert: TkcoordDenyListInvalid
         expr: tkcoord_deny_list_invalid > 0
         labels: {severity: warning}
@@ -166,7 +199,9 @@ groups:
           summary: "{{ $labels.instance }} keeps receiving calls that the caller's role does not allow (enforced: {{ $labels.enforced }})"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordaccessrefused
       - alert: TkcoordHandshakesFailing
-        expr: rate(tkcoord_handshake_failures_total{listener!="envoy"}[2m]) > 0
+        expr: >-
+          rate(tkcoord_handshake_failures_total{listener!="envoy"}[2m]) > 0
+          unless on (job) ALERTS{alertname=~"TkcoordClusterDown|TkcoordNodeUnhealthy"}
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -193,7 +228,9 @@ groups:
           summary: "{{ $labels.instance }} refuses a caller that has reached its part of the bound {{ $labels.bound }}"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordboundreached
       - alert: TkcoordEdgeDisconnected
-        expr: tkcoord_edge_cluster_unreachable_ratio == 1
+        expr: >-
+          tkcoord_edge_cluster_unreachable_ratio == 1
+          unless on () ALERTS{alertname="TkcoordClusterDown"}
         for: 1m
         labels: {severity: warning}
         annotations:

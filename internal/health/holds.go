@@ -1,0 +1,40 @@
+package health
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+)
+
+// OfHold returns the condition of a policy that is on hold after a recovery.
+func OfHold(h *tkcoordv1.RecoveryHold) *Condition {
+	of, where := "", ""
+	if h.Inherited {
+		of, where = " of the root", " at the root"
+	}
+	return newCondition(RecoveryHold, "", fmt.Sprintf("policy %s is on hold after a recovery%s: %s", h.Policy, of, DescribeHoldEffect(h)),
+		fmt.Sprintf("to end the hold, run%s: tkcoord policy reopen %s", where, h.Policy))
+}
+
+// DescribeHoldEffect says what a hold does to requests, and until when.
+func DescribeHoldEffect(h *tkcoordv1.RecoveryHold) string {
+	until := fmt.Sprintf("until %s (%s)", formatTime(time.UnixMilli(h.UntilMs+999)), FormatHoldLength(h.RemainingMs))
+	if h.Refills {
+		return "its keys refill from empty " + until
+	}
+	return "it denies requests " + until
+}
+
+// FormatHoldLength formats a duration in ms in its two largest units, such as 5d8h or 2m30s.
+func FormatHoldLength(ms int64) string {
+	const hour = int64(time.Hour / time.Second)
+	switch s := max(1, (ms+500)/1000); {
+	case s >= 24*hour:
+		return fmt.Sprintf("%dd%dh", s/hour/24, s/hour%24)
+	case s >= hour:
+		return fmt.Sprintf("%dh%dm", s/hour, s%hour/60)
+	default:
+		return (time.Duration(s) * time.Second).String()
+	}
+}

@@ -1,0 +1,221 @@
+package server_test
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/rpc"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+const healthPolicies = `version: 2
+policies:
+  daily: {limit: 3, period: day}
+  trial: {limit: 3, period: day, shadow: true}
+  leased: {limit: 1000000, period: day, leasing: {batch: 1000}}
+`
+
+// metricsPort is the port at which withProbes makes the nodes serve /readyz.
+const metricsPort = "7703"
+
+func withProbes() servertest.Option {
+	return servertest.WithServerConfig(func(cfg *server.Config) {
+		cfg.HTTPAddress = strings.Replace(cfg.GRPCAddress, "7700", metricsPort, 1)
+	})
+}
+
+// askHTTP sends a request with a JSON body, or a GET if body is empty, and returns the response with its text.
+func askHTTP(t *testing.T, c *servertest.Cluster, url, body string) (*http.Response, string) {
+	t.Helper()
+	method := map[bool]string{true: http.MethodGet, false: http.MethodPost}[body == ""]
+	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
+	if err != nil {
+		t.Fatal(err)
+	}
+	req.Header.Set("X-Forwarded-For", "203.0.113.1")
+	res, err := c.HTTPClient().Do(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer res.Body.Close()
+	text, err := io.ReadAll(res.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return res, string(text)
+}
+
+// isReady returns whether a node is ready, and the text of /readyz. It fails the test unless the gRPC
+// health service and the status say the same.
+func isReady(t *testing.T, c *servertest.Cluster, n *servertest.Node) (bool, string) {
+	t.Helper()
+	res, text := askHTTP(t, c, strings.Replace(n.APIURL(), "7705", metricsPort, 1)+"/readyz", "")
+	ready := res.StatusCode == http.StatusOK
+	conn := n.Conn()
+	probed, err := grpc_health_v1.NewHealthClient(conn).Check(t.Context(), &grpc_health_v1.HealthCheckRequest{})
+	if err != nil || (probed.Status == grpc_health_v1.HealthCheckResponse_SERVING) != ready {
+		t.Errorf("%s: /readyz says %q, and gRPC %v, %v", n.Name, text, probed, err)
+	}
+	s, err := tkcoordv1.NewAdminClient(conn).Status(t.Context(), &tkcoordv1.StatusRequest{})
+	if err != nil || s.Ready != ready {
+		t.Errorf("%s: /readyz says %q, and the status %v, %v", n.Name, text, s, err)
+	}
+	return ready, text
+}
+
+// wantAlwaysReady checks for ten seconds that the nodes are ready.
+func wantAlwaysReady(t *testing.T, nodes ...*servertest.Node) {
+	t.Helper()
+	for range 200 {
+		for _, n := range nodes {
+			if report := n.Server().RPC().ServiceHealth(); !report.IsReady() {
+				t.Fatalf("%s is not ready: %s", n.Name, report.Explain())
+			}
+		}
+		time.Sleep(50 * time.Millisecond)
+	}
+}
+
+func TestNodeThatIsCutOffIsNotReady(t *testing.T) {
+	t.Parallel()
+	roles := map[string]func(*servertest.Cluster) *servertest.Node{"leader": (*servertest.Cluster).Leader, "follower": followerOf}
+	for role, pick := range roles {
+		t.Run(role, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3), withProbes())
+				n := pick(c)
+				n.Isolate()
+				// The others may have to elect a leader, which must not make them unready.
+				wantAlwaysReady(t, slices.DeleteFunc(slices.Clone(c.Nodes), func(other *servertest.Node) bool { return other == n })...)
+				if ready, text := isReady(t, c, n); ready || !strings.Contains(text, "it has had no leader for") {
+					t.Errorf("after ten seconds, /readyz says %q", text)
+				}
+				envoy, err := grpc_health_v1.NewHealthClient(n.EnvoyConn()).Check(t.Context(), &grpc_health_v1.HealthCheckRequest{})
+				if err != nil || envoy.Status != grpc_health_v1.HealthCheckResponse_NOT_SERVING {
+					t.Errorf("the health service for Envoy says %v, %v", envoy, err)
+				}
+				c.Heal()
+				time.Sleep(20 * time.Second)
+				if ready, text := isReady(t, c, n); !ready {
+					t.Errorf("after the partition, /readyz says %q", text)
+				}
+			})
+		})
+	}
+}
+
+func TestRegionWithoutRootStaysReady(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(1))
+		region := root.NewRegion("eu", servertest.WithNodes(3))
+		root.Partition()
+		askHTTP(t, region, region.Nodes[0].APIURL()+"/v1/check", `{"policy": "daily", "key": "k"}`)
+		for range 3 {
+			wantAlwaysReady(t, region.Nodes...)
+		}
+		if report := region.Leader().Server().RPC().Health(); !report.Has(health.ParentUnreachable) {
+			t.Errorf("the region reports %v", report)
+		}
+	})
+}
+
+// A node without a leader says at once that it cannot decide, but still uses its credits and shadow mode.
+func TestUndecidedRequestIsNoDenial(t *testing.T) {
+	t.Parallel()
+	for _, mode := range []rpc.FailMode{rpc.FailClosed, rpc.FailOpen} {
+		t.Run(string(mode), func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3),
+					servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = mode }))
+				n := followerOf(c)
+				for range 5 {
+					askHTTP(t, c, n.APIURL()+"/v1/check", `{"policy": "leased", "key": "k"}`)
+					time.Sleep(100 * time.Millisecond)
+				}
+				n.Isolate()
+				undecided := map[rpc.FailMode]int{rpc.FailClosed: http.StatusServiceUnavailable, rpc.FailOpen: http.StatusOK}[mode]
+				patience := 4 * time.Second
+				want := func(path, body string, status int) {
+					t.Helper()
+					begin := time.Now()
+					res, text := askHTTP(t, c, n.APIURL()+path, body)
+					if res.StatusCode != status || (res.Header.Get("Retry-After") == "1") != (status != http.StatusOK) ||
+						strings.Contains(text, `"allowed":false`) {
+						t.Errorf("%s %s: got %d %v %s, want %d", path, body, res.StatusCode, res.Header, text, status)
+					}
+					if took := time.Since(begin); took > patience {
+						t.Errorf("%s %s: the response took %v", path, body, took)
+					}
+				}
+				want("/v1/check", `{"policy": "daily", "key": "k"}`, undecided)
+				time.Sleep(6 * time.Second)
+				patience = 200 * time.Millisecond
+				want("/v1/check", `{"policy": "daily", "key": "k"}`, undecided)
+				want("/v1/check", `{"policy": "daily", "key": "k", "also": [{"policy": "trial", "key": "k"}]}`, undecided)
+				want("/v1/auth/daily/ip,deny=403", "", undecided)
+				want("/v1/debit", `{"policy": "daily", "key": "k", "cost": 1}`, http.StatusServiceUnavailable)
+				want("/v1/check", `{"policy": "trial", "key": "k"}`, http.StatusOK)
+				want("/v1/check", `{"policy": "leased", "key": "k"}`, http.StatusOK)
+				res, err := throttlekitv1.NewRateLimiterClient(n.Conn()).Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "daily"})
+				if err != nil || res.Decision.Allowed != (mode == rpc.FailOpen) {
+					t.Errorf("throttlekit.v1 says %v, %v; want the decision of the fail mode", res, err)
+				}
+			})
+		})
+	}
+}
+
+// All nodes are down across midnight. The first requests afterwards must count in the new day.
+func TestRequestsWaitForClockAfterOutage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3))
+		for range 3 {
+			askHTTP(t, c, c.Nodes[0].APIURL()+"/v1/check", `{"policy": "daily", "key": "spent"}`)
+		}
+		for _, n := range c.Nodes {
+			n.Kill()
+		}
+		time.Sleep(25 * time.Hour)
+		c.Nodes[0].Start()
+		conn := c.Nodes[0].Conn()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		var calls sync.WaitGroup
+		calls.Go(func() {
+			res, err := throttlekitv1.NewRateLimiterClient(conn).Check(ctx, &throttlekitv1.CheckRequest{Policy: "daily", Key: "spent"})
+			if err != nil || !res.Decision.Allowed {
+				t.Errorf("a key that was exhausted yesterday gets %v, %v", res, err)
+			}
+		})
+		keys := tkcoordv1.NewKeysClient(conn)
+		calls.Go(func() {
+			if _, err := keys.TopUpKey(ctx, &tkcoordv1.TopUpKeyRequest{Policy: "daily", Key: "paid", Amount: 500}); err != nil {
+				t.Error(err)
+			}
+		})
+		c.Nodes[1].Start()
+		if lag := time.Since(c.Now()); lag > 2*time.Second {
+			t.Errorf("the nodes are ready with a clock that lags by %v", lag)
+		}
+		calls.Wait()
+		time.Sleep(10 * time.Second)
+		if res, err := keys.GetKey(ctx, &tkcoordv1.GetKeyRequest{Policy: "daily", Key: "paid"}); err != nil || res.Status.Remaining != 503 {
+			t.Errorf("after the top-up, the key has %v, %v", res, err)
+		}
+	})
+}
