@@ -162,7 +162,8 @@ func TestUndecidedRequestIsNoDenial(t *testing.T) {
 					}
 				}
 				want("/v1/check", `{"policy": "daily", "key": "k"}`, undecided)
-				time.Sleep(6 * time.Second)
+				// Raft notices the loss of the leader after up to three heartbeat timeouts, and the node's patience begins then.
+				time.Sleep(9 * time.Second)
 				patience = 200 * time.Millisecond
 				want("/v1/check", `{"policy": "daily", "key": "k"}`, undecided)
 				want("/v1/check", `{"policy": "daily", "key": "k", "also": [{"policy": "trial", "key": "k"}]}`, undecided)

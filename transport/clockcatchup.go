@@ -4,6 +4,8 @@ import (
 	"context"
 	"sync"
 	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
 )
 
 // A node that restarts continues the cluster clock from the stamp of its newest entry. If it becomes
@@ -24,10 +26,14 @@ type clockCatchUp struct {
 	finish func()
 }
 
-// beginClockCatchUp makes requests wait if this new leader cannot be sure that its cluster clock has
-// run all the time. After an ordinary election it can, because the clock agrees with the reference time.
+// beginClockCatchUp makes requests wait if the cluster clock of this new leader may lack an outage. That is
+// so if the process has no reference time, or if the clock is far behind it.
+//
+// Requests must not wait after an ordinary election, although the clock then lacks the time since the last
+// entry, which is up to NodeConfig.Tick on an idle log, and the duration of the election.
 func (n *Node) beginClockCatchUp() {
-	if reference := n.clock.reference(); reference != 0 && reference-n.clock.Now() <= stepThreshold {
+	ordinaryLag := clock.Millis((n.cfg.Tick + MaxClockWait).Milliseconds())
+	if reference := n.clock.reference(); reference != 0 && reference-n.clock.Now() <= ordinaryLag {
 		return
 	}
 	done := make(chan struct{})

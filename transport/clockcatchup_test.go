@@ -25,7 +25,7 @@ func TestWaitForClock(t *testing.T) {
 		}
 		n.finishClockCatchUp()
 
-		n.clock.raiseReference(n.clock.Now())
+		n.clock.raiseReference(n.clock.Now() + clock.Millis(3000))
 		n.beginClockCatchUp()
 		if n.IsClockBehind() {
 			t.Error("requests wait after an ordinary election")

@@ -202,6 +202,8 @@ func (c proxyClient) charge(ctx context.Context, q request, _ string) (fields, e
 		return fields{"allowed": true, "shadow": shadow != "", "reason": shadow, "delay_ms": time.Since(start).Milliseconds()}, nil
 	case http.StatusTooManyRequests:
 		return fields{"allowed": false, "reason": res.Header.Get("RateLimit-Reason")}, nil
+	case http.StatusServiceUnavailable:
+		return nil, fmt.Errorf("%w: %s", errUnavailable, text)
 	}
 	return nil, fmt.Errorf("%s: %s", res.Status, text)
 }
