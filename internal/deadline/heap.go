@@ -11,8 +11,14 @@ import "iter"
 // Values that are added with Set or Advance can be moved and removed. Their order among equal
 // deadlines is unspecified, but depends only on the sequence of calls.
 type Heap[T ~int64, V any] struct {
+	// Compare, if not nil, orders the values that have equal deadlines, whichever way they were added. It
+	// must be set while the heap is empty.
+	Compare func(a, b V) int
+
 	entries []entry[T, V]
 	pushes  uint64
+	// shift is the sum of the arguments of Shift. The deadline of an entry is its field at plus shift.
+	shift T
 }
 
 type entry[T ~int64, V any] struct {
@@ -35,10 +41,10 @@ func (h *Handle) Queued() bool { return h.position != 0 }
 func (h *Heap[T, V]) Len() int { return len(h.entries) }
 
 // Due reports whether the heap has a value whose deadline is not after now.
-func (h *Heap[T, V]) Due(now T) bool { return len(h.entries) > 0 && h.entries[0].at <= now }
+func (h *Heap[T, V]) Due(now T) bool { return len(h.entries) > 0 && h.entries[0].at+h.shift <= now }
 
 // Peek returns the first value and its deadline. The heap must not be empty.
-func (h *Heap[T, V]) Peek() (at T, v V) { return h.entries[0].at, h.entries[0].value }
+func (h *Heap[T, V]) Peek() (at T, v V) { return h.entries[0].at + h.shift, h.entries[0].value }
 
 // Pop removes and returns the first value and its deadline. The heap must not be empty.
 func (h *Heap[T, V]) Pop() (at T, v V) {
@@ -50,12 +56,12 @@ func (h *Heap[T, V]) Pop() (at T, v V) {
 // Push adds v with the deadline at.
 func (h *Heap[T, V]) Push(at T, v V) {
 	h.pushes++
-	h.add(entry[T, V]{at: at, seq: h.pushes, value: v})
+	h.add(entry[T, V]{at: at - h.shift, seq: h.pushes, value: v})
 }
 
 // Set adds v with the deadline at, or changes the deadline if handle is already queued.
 func (h *Heap[T, V]) Set(handle *Handle, at T, v V) {
-	e := entry[T, V]{at: at, handle: handle, value: v}
+	e := entry[T, V]{at: at - h.shift, handle: handle, value: v}
 	if handle.Queued() {
 		h.sift(handle.position-1, e)
 	} else {
@@ -65,7 +71,7 @@ func (h *Heap[T, V]) Set(handle *Handle, at T, v V) {
 
 // Advance is like Set, except that it never postpones a value that is already queued.
 func (h *Heap[T, V]) Advance(handle *Handle, at T, v V) {
-	if !handle.Queued() || at < h.entries[handle.position-1].at {
+	if !handle.Queued() || at < h.entries[handle.position-1].at+h.shift {
 		h.Set(handle, at, v)
 	}
 }
@@ -76,6 +82,9 @@ func (h *Heap[T, V]) Remove(handle *Handle) {
 		h.removeAt(handle.position - 1)
 	}
 }
+
+// Shift postpones the deadlines of all values by d, in constant time.
+func (h *Heap[T, V]) Shift(d T) { h.shift += d }
 
 // Clear removes all values.
 func (h *Heap[T, V]) Clear() {
@@ -90,7 +99,7 @@ func (h *Heap[T, V]) Clear() {
 func (h *Heap[T, V]) All() iter.Seq2[T, V] {
 	return func(yield func(T, V) bool) {
 		for i := range h.entries {
-			if !yield(h.entries[i].at, h.entries[i].value) {
+			if !yield(h.entries[i].at+h.shift, h.entries[i].value) {
 				return
 			}
 		}
@@ -116,16 +125,16 @@ func (h *Heap[T, V]) removeAt(i int) {
 // sift treats index i as vacant, moves the vacancy down or up to where e belongs, and stores e there.
 func (h *Heap[T, V]) sift(i int, e entry[T, V]) {
 	for child := 2*i + 1; child < len(h.entries); child = 2*i + 1 {
-		if child+1 < len(h.entries) && h.entries[child+1].before(&h.entries[child]) {
+		if child+1 < len(h.entries) && h.before(&h.entries[child+1], &h.entries[child]) {
 			child++
 		}
-		if !h.entries[child].before(&e) {
+		if !h.before(&h.entries[child], &e) {
 			break
 		}
 		h.store(i, h.entries[child])
 		i = child
 	}
-	for parent := (i - 1) / 2; i > 0 && e.before(&h.entries[parent]); parent = (i - 1) / 2 {
+	for parent := (i - 1) / 2; i > 0 && h.before(&e, &h.entries[parent]); parent = (i - 1) / 2 {
 		h.store(i, h.entries[parent])
 		i = parent
 	}
@@ -143,6 +152,12 @@ func (e *entry[T, V]) track(position int) {
 	}
 }
 
-func (e *entry[T, V]) before(other *entry[T, V]) bool {
-	return e.at < other.at || e.at == other.at && e.seq < other.seq
+func (h *Heap[T, V]) before(a, b *entry[T, V]) bool {
+	switch {
+	case a.at != b.at:
+		return a.at < b.at
+	case h.Compare != nil:
+		return h.Compare(a.value, b.value) < 0
+	}
+	return a.seq < b.seq
 }

@@ -17,11 +17,22 @@ type copier[V any] struct {
 	views   int // the number of unreleased views
 	// clone turns a shallow copy of a value into a deep one. It is nil if copies share no memory.
 	clone func(*V)
+	// deferred holds the edits that a stale page must receive before it is written.
+	deferred deferredEdits[V]
+	// visits is the argument of Table.CountVisits, or nil.
+	visits *int
 
 	retired []*page[V] // originals that only views still refer to
 	spare   []*page[V] // unreferenced pages, ready for reuse
 	// maxKept bounds len(retired) + len(spare). Further pages are left to the garbage collector.
 	maxKept int
+}
+
+// countVisit notes that a value was read or written.
+func (c *copier[V]) countVisit() {
+	if c.visits != nil {
+		*c.visits++
+	}
 }
 
 // openView registers a new view of a table with the given number of values. Up to half of the
@@ -56,6 +67,6 @@ func (c *copier[V]) copy(p *page[V]) (own *page[V]) {
 	if len(c.retired)+len(c.spare) < c.maxKept {
 		c.retired = append(c.retired, p)
 	}
-	own.slots, own.copied = p.slots, c.sharedBelow
+	own.slots, own.copied, own.edited = p.slots, c.sharedBelow, p.edited
 	return own
 }

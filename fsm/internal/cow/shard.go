@@ -25,10 +25,12 @@ type shard[V any] struct {
 // and the sweep, which read all pages.
 const pageSlots = 8
 
-// A page is the unit in which slots are copied. copied says when it was created or copied.
+// A page is the unit in which slots are copied. copied says when it was created or copied, and edited is
+// the newest deferred edit that its values have received.
 type page[V any] struct {
 	slots  [pageSlots]slot[V]
 	copied freezeNumber
+	edited editNumber
 }
 
 // A slot holds one key and its value. The slot of a budget spans three cache lines. key is in the
@@ -40,7 +42,18 @@ type slot[V any] struct {
 	copied freezeNumber // when value was last deep-copied
 }
 
-// slot returns slot n for reading.
+// own deep-copies the slot's value if a view may share memory with it. No view may share the slot itself.
+func (w *slot[V]) own(c *copier[V]) {
+	if w.copied >= c.sharedBelow {
+		return
+	}
+	w.copied = c.sharedBelow
+	if c.clone != nil {
+		c.clone(&w.value)
+	}
+}
+
+// slot returns slot n for reading. Its value may lack deferred edits; see shard.value.
 func (s *shard[V]) slot(n int) *slot[V] { return &s.pages[uint(n)/pageSlots].slots[uint(n)%pageSlots] }
 
 // key returns the key in slot n.
@@ -84,19 +97,20 @@ func (s *shard[V]) writableSlot(n int, c *copier[V]) *slot[V] {
 		p = c.copy(p)
 		s.pages[n/pageSlots] = p
 	}
+	if p.edited != c.deferred.newest {
+		s.refreshPage(n/pageSlots, c)
+	}
 	return &p.slots[n%pageSlots]
 }
 
 // ownSlot is like writableSlot, but also deep-copies the value if a view may share memory with it.
 func (s *shard[V]) ownSlot(n int, c *copier[V]) *slot[V] {
-	if w := s.slot(n); w.copied >= c.sharedBelow {
+	c.countVisit()
+	if w := s.slot(n); w.copied >= c.sharedBelow && !s.isStale(n, c) {
 		return w
 	}
 	w := s.writableSlot(n, c)
-	w.copied = c.sharedBelow
-	if c.clone != nil {
-		c.clone(&w.value)
-	}
+	w.own(c)
 	return w
 }
 
@@ -137,7 +151,7 @@ func (s *shard[V]) grow(c *copier[V]) {
 	}
 	more := make([]page[V], n)
 	for i := range more {
-		more[i].copied = c.sharedBelow
+		more[i].copied, more[i].edited = c.sharedBelow, c.deferred.newest
 		s.pages = append(s.pages, &more[i])
 	}
 }
@@ -146,10 +160,10 @@ func (s *shard[V]) grow(c *copier[V]) {
 func (s *shard[V]) remove(n int, c *copier[V]) {
 	s.ownIndex(c)
 	s.index.remove(newBucket(s.slot(n).tag, n))
+	end := int(s.len) - 1
+	last := s.writableSlot(end, c) // This must precede the change of len, so that the value gets its deferred edits.
 	s.len--
 	s.hasRemovedKeys = true
-	end := int(s.len)
-	last := s.writableSlot(end, c)
 	if n < end {
 		s.index.renumber(newBucket(last.tag, end), n)
 		// The slot keeps its freezeNumber, so shared memory is still copied before the next write.

@@ -4,7 +4,8 @@
 // shards, and each shard stores its values in small pages. A frozen view shares all pages with the
 // table, and the first write to a shared page copies that page. Another goroutine can therefore
 // write a snapshot from the view while the table changes, and the cost of copying is spread over
-// the writes that happen before the view is released.
+// the writes that happen before the view is released. [Table.EditAllLater] spreads the cost of changing
+// all values in the same way.
 //
 // The shard of a key is the same in every process, so all replicas iterate over equal tables, and
 // expire their values, in the same order.
@@ -58,6 +59,18 @@ func New[V any](shards int, clone func(*V), touch func(*V) uint32) *Table[V] {
 // Len returns the number of values.
 func (t *Table[V]) Len() int { return t.len }
 
+// ShardLen returns the number of values in shard i.
+func (t *Table[V]) ShardLen(i int) int {
+	if t.len == 0 {
+		return 0
+	}
+	return int(t.shards[i].len)
+}
+
+// CountVisits makes the table increment *visits whenever it finds or yields a value. It is for tests that
+// bound the work of an operation. The table must not be read concurrently afterwards.
+func (t *Table[V]) CountVisits(visits *int) { t.copies.visits = visits }
+
 // A Location holds the hashes that place a key in one particular table. A caller that uses a key
 // several times computes its Location once.
 type Location struct {
@@ -71,8 +84,11 @@ func (at Location) Shard() int { return at.shard }
 // Locate returns the location of a key. Tags differ between processes, so that nobody can choose
 // keys with equal tags. Tags do not affect the contents or the order of a table.
 func (t *Table[V]) Locate(key []byte) Location {
-	return Location{int(xxhash.Sum64(key) & t.mask), uint32(maphash.Bytes(t.seed, key))}
+	return Location{ShardOf(key, int(t.mask+1)), uint32(maphash.Bytes(t.seed, key))}
 }
+
+// ShardOf returns the number of the shard that holds a key in a table with the given number of shards.
+func ShardOf(key []byte, shards int) int { return int(xxhash.Sum64(key) & uint64(shards-1)) }
 
 // Get returns the value of key, or nil. The caller must not change the value.
 func (t *Table[V]) Get(key []byte) *V {
@@ -82,7 +98,7 @@ func (t *Table[V]) Get(key []byte) *V {
 	at := t.Locate(key)
 	s := &t.shards[at.shard]
 	if n := s.find(key, at.tag); n >= 0 {
-		return &s.slot(n).value
+		return s.value(n, &t.copies)
 	}
 	return nil
 }
@@ -116,7 +132,8 @@ func (t *Table[V]) EditAt(at Location, key []byte) *V {
 	if n < 0 {
 		return nil
 	}
-	if w := s.slot(n); w.copied >= t.copies.sharedBelow {
+	if w := s.slot(n); w.copied >= t.copies.sharedBelow && !s.isStale(n, &t.copies) {
+		t.copies.countVisit()
 		return &w.value
 	}
 	return &s.ownSlot(n, &t.copies).value
@@ -176,7 +193,7 @@ func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(*V)) int {
 		t.sink += uint32(s.slot(n).key) // A value's expiry is usually in the same cache line as the key.
 	}
 	for n := before - 1; n >= 0; n-- { // Iterate backwards, because remove moves the last slot into the gap.
-		if v := &s.slot(n).value; match(v) {
+		if v := s.value(n, &t.copies); match(v) {
 			onRemove(v)
 			s.remove(n, &t.copies)
 			t.len--
@@ -275,7 +292,7 @@ func (t *Table[V]) editShard(i int, f func(*V)) {
 func (t *Table[V]) any(i int, f func(*V) bool) bool {
 	s := &t.shards[i]
 	for n := range int(s.len) {
-		if f(&s.slot(n).value) {
+		if f(s.value(n, &t.copies)) {
 			return true
 		}
 	}
@@ -292,7 +309,10 @@ func (t *Table[V]) Freeze() *Table[V] {
 	t.copies.openView(t.len)
 	shards := append(t.spare, t.shards...)
 	t.spare = nil
-	return &Table[V]{shards: shards, filled: slices.Clone(t.filled), mask: t.mask, touch: t.touch, len: t.len, seed: t.seed, origin: t}
+	return &Table[V]{
+		shards: shards, filled: slices.Clone(t.filled), mask: t.mask, touch: t.touch, len: t.len, seed: t.seed, origin: t,
+		copies: copier[V]{clone: t.copies.clone, deferred: t.copies.deferred},
+	}
 }
 
 // Release ends a frozen view, which must not be read afterwards. It modifies the table that the
@@ -313,7 +333,7 @@ func (t *Table[V]) All() iter.Seq2[string, *V] {
 		for i := range t.shards {
 			s := &t.shards[i]
 			for n := range int(s.len) {
-				if !yield(s.key(n), &s.slot(n).value) {
+				if !yield(s.key(n), s.value(n, &t.copies)) {
 					return
 				}
 			}
@@ -330,20 +350,38 @@ func (t *Table[V]) Sorted() iter.Seq2[string, *V] {
 			return
 		}
 		for i, end := t.NextShard(0, len(t.shards)), len(t.shards); i < end; i = t.NextShard(i+1, end) {
-			s := &t.shards[i]
-			order = order[:0]
-			s.touchAll(t.touch)
-			for n := range int(s.len) {
-				order = append(order, keyedSlot{s.key(n), n})
-			}
-			sortByKey(order)
-			for _, e := range order {
-				if !yield(e.key, &s.slot(e.n).value) {
-					return
-				}
+			if !t.yieldShard(i, &order, yield) {
+				return
 			}
 		}
 	}
+}
+
+// SortedShard is like Sorted, for the values of shard i.
+func (t *Table[V]) SortedShard(i int) iter.Seq2[string, *V] {
+	return func(yield func(string, *V) bool) {
+		if t.len > 0 {
+			t.yieldShard(i, new([]keyedSlot), yield)
+		}
+	}
+}
+
+// yieldShard yields the keys and values of shard i, sorted by key, and returns false if yield does. order
+// is scratch memory.
+func (t *Table[V]) yieldShard(i int, order *[]keyedSlot, yield func(string, *V) bool) bool {
+	s := &t.shards[i]
+	*order = (*order)[:0]
+	s.touchAll(t.touch)
+	for n := range int(s.len) {
+		*order = append(*order, keyedSlot{s.key(n), n})
+	}
+	sortByKey(*order)
+	for _, e := range *order {
+		if !yield(e.key, s.value(e.n, &t.copies)) {
+			return false
+		}
+	}
+	return true
 }
 
 type keyedSlot struct {
@@ -357,9 +395,11 @@ func sortByKey(all []keyedSlot) {
 	slices.SortFunc(all, func(a, b keyedSlot) int { return cmp.Compare(a.key, b.key) })
 }
 
-// Clear removes all values.
+// Clear removes all values. Its cost does not depend on their number.
 func (t *Table[V]) Clear() {
 	for i, end := t.NextShard(0, len(t.shards)), len(t.shards); i < end; i = t.NextShard(i+1, end) {
-		t.DeleteIf(i, func(*V) bool { return true }, func(*V) {})
+		t.shards[i] = shard[V]{}
 	}
+	clear(t.filled)
+	t.len = 0
 }

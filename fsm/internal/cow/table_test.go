@@ -165,6 +165,14 @@ func TestTable(t *testing.T) {
 					want[k] += 3
 				}
 			},
+			"editAllLater": func(t *rapid.T) {
+				step := clock.Millis(rapid.IntRange(2, 5).Draw(t, "step")) // Edits with different steps do not commute.
+				tab.EditAllLater(func(d *deadline) { d.delay(step - d.end%step) })
+				for k, end := range want {
+					want[k] += step - end%step
+				}
+			},
+			"catchUp": func(t *rapid.T) { tab.CatchUp(rapid.IntRange(1, 100).Draw(t, "values")) },
 			"editIf": func(t *rapid.T) {
 				tab.EditIf(func(d *deadline) bool { return d.end%16 == 0 }, func(d *deadline) { d.delay(5) })
 				for k, end := range want {
@@ -284,5 +292,29 @@ func TestKeyTextIsBounded(t *testing.T) {
 	}
 	if n := tab.shards[0].text.Cap(); n > 3*80 {
 		t.Errorf("%d bytes for keys of 80", n)
+	}
+}
+
+// TestCatchUpEnds checks that a table forgets its deferred edits although new ones keep arriving.
+func TestCatchUpEnds(t *testing.T) {
+	tab := New(4, (*deadline).part, nil)
+	for i := range 400 {
+		tab.Put(fmt.Append(nil, i), new(ends(0)))
+	}
+	for range 1000 {
+		tab.EditAllLater(func(d *deadline) { d.delay(1) })
+		tab.CatchUp(100)
+		if n := len(tab.copies.deferred.funcs); n > 12 {
+			t.Fatalf("the table remembers %d edits", n)
+		}
+	}
+	tab.CatchUp(1000)
+	if n := len(tab.copies.deferred.funcs); n > 0 {
+		t.Errorf("the table still remembers %d edits", n)
+	}
+	for key, d := range tab.All() {
+		if d.end != 1000 {
+			t.Fatalf("%q has received %d of 1000 edits", key, d.end)
+		}
 	}
 }
