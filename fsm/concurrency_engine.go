@@ -1,10 +1,12 @@
 package fsm
 
 import (
+	"bytes"
+	"cmp"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -32,16 +34,20 @@ type concurrencyEngine struct {
 
 	// The following fields are derived from the tables, and are not in snapshots.
 	// slotExpiries orders the slots by expiry time.
-	slotExpiries slotExpiryQueue
+	slotExpiries expiryQueue[uint64]
 	// keySlots counts the slots that were taken under perKey, by guard id.
 	keySlots map[uint32]keySlots
-	// queues orders the waiting tickets of each key, and all tickets by expiry time.
+	// queues orders the waiting tickets of each key.
 	queues ticketQueues
+	// ticketExpiries orders the tickets by expiry time.
+	ticketExpiries expiryQueue[TicketID]
 	// tombstoneOrder orders the tombstones of each caller by age.
 	tombstoneOrder tombstoneQueues
-	// shareExpiries orders the shared limits by the earliest time at which one of their shares may
-	// expire.
-	shareExpiries deadline.Heap[clock.Millis, sharedLimitID]
+	// shareExpiries orders the shared limits by sharedLimit.expiryCheckAt.
+	shareExpiries expiryQueue[sharedLimitID]
+
+	// waitersLeft is how many more waiting tickets the current entry may serve or drop; see serveQueue.
+	waitersLeft int
 
 	// The following fields are scratch memory, which is reused to avoid allocations.
 	// key is a buffer for building keys of the slots and sharedLimits tables.
@@ -53,7 +59,13 @@ type concurrencyEngine struct {
 }
 
 func newConcurrencyEngine(m *Machine) concurrencyEngine {
-	return concurrencyEngine{m: m, keySlots: make(map[uint32]keySlots), queues: ticketQueues{byGuard: make(map[uint32]*guardQueues)}}
+	return concurrencyEngine{
+		m: m, keySlots: make(map[uint32]keySlots), queues: ticketQueues{byGuard: make(map[uint32]*guardQueues)},
+		slotExpiries:   newExpiryQueue(cmp.Compare[uint64]),
+		ticketExpiries: newExpiryQueue(func(a, b TicketID) int { return bytes.Compare(a[:], b[:]) }),
+		shareExpiries:  newExpiryQueue(sharedLimitID.compare),
+		tombstoneOrder: newTombstoneQueues(),
+	}
 }
 
 // preparePolicy returns an error if the concurrency limit of a policy is not valid.
@@ -64,30 +76,10 @@ func (*concurrencyEngine) preparePolicy(p *policyState) error {
 	return p.Guard.Validate()
 }
 
-// expireRecords removes the slots, tickets, shares and tombstones that have expired. The capacity
-// that a slot, ticket or share frees may be granted to a waiter at once, so the order of the calls
-// affects the replicated state and must not change within a log format.
-func (e *concurrencyEngine) expireRecords() {
-	e.expireSlots()
-	e.expireTickets()
-	e.expireShares()
-	e.expireTombstones()
-}
+// beginEntry prepares the engine for a new log entry.
+func (e *concurrencyEngine) beginEntry() { e.waitersLeft = e.m.workPerEntry() }
 
-// nextExpiry returns a time before which expireRecords removes no slot, ticket or share. The queues
-// keep entries for records that were released, so they are ignored while their table is empty.
+// nextExpiry returns a time before which no slot, ticket or share expires.
 func (e *concurrencyEngine) nextExpiry() clock.Millis {
-	next := clock.MaxInstant
-	if q := &e.slotExpiries; e.slots.Len() > 0 && q.next < len(q.list) {
-		next = q.list[q.next].at
-	}
-	if e.tickets.Len() > 0 && e.queues.expiries.Len() > 0 {
-		at, _ := e.queues.expiries.Peek()
-		next = min(next, at)
-	}
-	if e.sharedLimits.Len() > 0 && e.shareExpiries.Len() > 0 {
-		at, _ := e.shareExpiries.Peek()
-		next = min(next, at)
-	}
-	return next
+	return min(e.slotExpiries.next(), e.ticketExpiries.next(), e.shareExpiries.next())
 }

@@ -53,15 +53,16 @@ func (e *concurrencyEngine) applyPolicy(p *policyState) {
 		p.guard = &guard{id: e.m.newID(p.Name), limiter: concurrency.New(p.Guard)}
 	case p.guard.retired:
 		p.guard.retired, p.guard.limiter = false, concurrency.New(p.Guard)
+		e.wakeWaiters(p)
 	default:
 		p.guard.limiter.Reconfigure(p.Guard)
-		e.serveAllQueues(p)
+		e.wakeWaiters(p)
 	}
 }
 
-// retireGuard ends the concurrency limit of a policy. Waiting tickets are dropped, and slots,
-// permits and shares can no longer be renewed. The guard is removed as soon as all of them have
-// been released or have expired, which may be at once.
+// retireGuard ends the concurrency limit of a policy. Waiting tickets are no longer served, and
+// neither they nor slots, permits and shares can be renewed. The guard is removed as soon as all of
+// them have been released or have expired, which may be at once.
 func (e *concurrencyEngine) retireGuard(p *policyState) {
 	switch {
 	case p.guard == nil:
@@ -69,7 +70,7 @@ func (e *concurrencyEngine) retireGuard(p *policyState) {
 		e.dropGuard(p)
 	default:
 		p.guard.retired, p.guard.limiter = true, concurrency.Limiter{}
-		e.dropWaiters(p.guard.id)
+		e.wakeWaiters(p)
 	}
 }
 
@@ -111,6 +112,7 @@ func (e *concurrencyEngine) releaseSlot(fence uint64, s *heldSlot, dropped bool)
 	key := s.key
 	e.countKeySlot(s, -1)
 	e.slots.Delete(e.slotKey(fence))
+	e.slotExpiries.remove(fence)
 	if g.tickets+g.sharedLimits > 0 {
 		e.serveNext(g.id, key)
 	}

@@ -79,8 +79,8 @@ func (e *concurrencyEngine) indexView() {
 	if e.tickets.Len() > 0 && len(e.queues.byGuard) == 0 {
 		e.rebuildQueues()
 	}
-	if e.slots.Len() > 0 && len(e.slotExpiries.list) == 0 {
-		e.rebuildSlotExpiry()
+	if e.slots.Len() > 0 && e.slotExpiries.heap.Len() == 0 {
+		e.slotExpiries.rebuild(e.slotDeadlines)
 		e.recountKeySlots()
 	}
 }

@@ -34,8 +34,8 @@ type sharedLimit struct {
 	// period early, which only makes the next shortage start a new one.
 	contendedSince, contendedUntil clock.Millis
 
-	// expiryCheckAt is when expireShares next examines the record, on the cluster clock, or 0 if
-	// the record is not queued in shareExpiries. It is not replicated state.
+	// expiryCheckAt is when expireShares next examines the record, on the cluster clock. No share
+	// expires before then. It is 0 only while the first share is added.
 	expiryCheckAt clock.Millis
 }
 
@@ -44,17 +44,22 @@ func (c *sharedLimit) isContended(now clock.Millis) bool { return now < c.conten
 // sharedLimitTable describes the table of the concurrency limits of which edges have shares.
 var sharedLimitTable = tableSpec[sharedLimit]{
 	name: "shared limit", record: recordSharedLimit, shards: edgeShards,
-	table:       func(s *state) **cow.Table[sharedLimit] { return &s.concurrency.sharedLimits },
-	clone:       func(c *sharedLimit) { c.Pool = c.Clone() },
-	append:      appendSharedLimit,
-	read:        (*loader).sharedLimit,
-	validate:    func(m *Machine, key string, c *sharedLimit) error { return m.concurrency.checkSharedLimit(key, c) },
-	owner:       func(c *sharedLimit) uint32 { return c.guard },
-	tally:       func(c *counters, _ *sharedLimit) { c.states++ },
-	onClockStep: func(c *sharedLimit, before, now clock.Millis) { c.Step(now - before) },
+	table:    func(s *state) **cow.Table[sharedLimit] { return &s.concurrency.sharedLimits },
+	clone:    func(c *sharedLimit) { c.Pool = c.Clone() },
+	append:   appendSharedLimit,
+	read:     (*loader).sharedLimit,
+	validate: func(m *Machine, key string, c *sharedLimit) error { return m.concurrency.checkSharedLimit(key, c) },
+	owner:    func(c *sharedLimit) uint32 { return c.guard },
+	tally:    func(c *counters, _ *sharedLimit) { c.states++ },
+	onClockStep: func(c *sharedLimit, before, now clock.Millis) {
+		c.Step(now - before)
+		c.expiryCheckAt += now - before
+	},
 	hooks: hooks{
 		keyed:   true,
-		rebuild: func(m *Machine) { m.concurrency.rebuildShareExpiry() },
+		rebuild: func(m *Machine) { m.concurrency.shareExpiries.rebuild(m.concurrency.shareDeadlines) },
+		shift:   func(m *Machine, step clock.Millis) { m.concurrency.shareExpiries.shift(step) },
+		check:   func(m *Machine) error { return m.concurrency.shareExpiries.check(m.concurrency.shareDeadlines) },
 	},
 }
 
@@ -166,6 +171,7 @@ func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 	switch {
 	case len(c.Members()) == 0:
 		e.sharedLimits.Delete(e.sharedLimitKey(id, key))
+		e.shareExpiries.remove(sharedLimitID{id, key})
 		p.guard.sharedLimits--
 		if p.guard.retired && p.guard.unused() {
 			e.dropGuard(p)
@@ -187,12 +193,12 @@ func (e *concurrencyEngine) applyMemberChange(p *policyState, c *sharedLimit) {
 // expireRegionShares marks the shares that this region has from its parent as expired. Their sizes
 // still apply, but the share of an edge cannot be renewed until the parent replies again.
 func (e *concurrencyEngine) expireRegionShares() {
-	e.sharedLimits.EditAll(func(c *sharedLimit) { c.fromParent.ttl = 0 })
+	e.sharedLimits.EditAllLater(func(c *sharedLimit) { c.fromParent.ttl = 0 })
 }
 
 // dropRegionShares forgets the shares that this region has from its parent.
 func (e *concurrencyEngine) dropRegionShares() {
-	e.sharedLimits.EditAll(func(c *sharedLimit) { c.fromParent = regionShare{} })
+	e.sharedLimits.EditAllLater(func(c *sharedLimit) { c.fromParent = regionShare{} })
 }
 
 func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
@@ -203,9 +209,9 @@ func (e *concurrencyEngine) checkSharedLimit(_ string, c *sharedLimit) error {
 		return fmt.Errorf("shared limit %q has no edges", c.key)
 	}
 	for _, x := range c.Members() {
-		if x.ExpiresAt <= e.m.now || x.ExpiresAt > e.m.now+concurrency.MaxShareTTL {
-			return fmt.Errorf("shared limit %q: the share of %q until %d has expired or lasts too long at %d",
-				c.key, x.Name, x.ExpiresAt, e.m.now)
+		if x.ExpiresAt < c.expiryCheckAt || x.ExpiresAt > e.m.now+concurrency.MaxShareTTL {
+			return fmt.Errorf("shared limit %q: the share of %q until %d ends before its check at %d, or lasts too long at %d",
+				c.key, x.Name, x.ExpiresAt, c.expiryCheckAt, e.m.now)
 		}
 	}
 	if err := c.Check(share.Generation(e.m.token)); err != nil {
@@ -220,7 +226,7 @@ const tagSharedLimitFromParent fieldTag = 1
 func appendSharedLimit(b []byte, _ string, c *sharedLimit) []byte {
 	b = appendString(appendNumbers(b, c.guard), c.key)
 	b = appendNumbers(b, c.estimate, c.Limit, c.Slots, c.RefusedSlots, c.KeptForSlots, c.Shortfall, c.Events, c.HeadSlots, c.QueuedSlots)
-	b = appendNumbers(b, c.OpensAt, c.RefusedAt, c.SlotsSince, c.HeadSince, c.contendedSince, c.contendedUntil)
+	b = appendNumbers(b, c.OpensAt, c.RefusedAt, c.SlotsSince, c.HeadSince, c.contendedSince, c.contendedUntil, c.expiryCheckAt)
 	b = appendStructs(appendNumbers(b, c.NextToLower), c.Members(), func(b []byte, x *share.Member) []byte {
 		b = appendNumbers(b, uint64(x.Holder), uint64(x.Generation), x.Seq)
 		b = appendNumbers(b, x.Share, x.High, x.InUse, x.Want, x.Estimate, x.Waiting, x.Spare)
@@ -238,7 +244,7 @@ func (l *loader) sharedLimit(r *reader) ([]byte, *sharedLimit) {
 		HeadSlots: sum(), QueuedSlots: sum(),
 		OpensAt: r.millis(), RefusedAt: r.millis(), SlotsSince: r.millis(), HeadSince: r.millis(),
 	}
-	c.contendedSince, c.contendedUntil = r.millis(), clock.Millis(sum())
+	c.contendedSince, c.contendedUntil, c.expiryCheckAt = r.millis(), clock.Millis(sum()), clock.Millis(sum())
 	s.NextToLower = escrow.HolderID(r.uvarint())
 	members := readStructs(r, maxShareHolders, func(r *reader) share.Member {
 		return share.Member{

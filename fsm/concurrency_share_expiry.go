@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"cmp"
-	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 )
@@ -13,55 +12,53 @@ type sharedLimitID struct {
 	key   string
 }
 
+func (a sharedLimitID) compare(b sharedLimitID) int {
+	return cmp.Or(cmp.Compare(a.guard, b.guard), cmp.Compare(a.key, b.key))
+}
+
 // scheduleShareExpiry ensures that expireShares examines c once the cluster clock reaches at, or
 // earlier.
 func (e *concurrencyEngine) scheduleShareExpiry(c *sharedLimit, at clock.Millis) {
 	if c.expiryCheckAt == 0 || at < c.expiryCheckAt {
 		c.expiryCheckAt = at
-		e.shareExpiries.Push(at, sharedLimitID{c.guard, c.key})
+		e.shareExpiries.set(sharedLimitID{c.guard, c.key}, at)
 	}
 }
 
-// expireShares reclaims the shares of edges that did not report in time. It runs before the
-// commands of an entry. It processes the limits in the order of guard id and key, because the order
-// of the heap may differ between replicas.
-func (e *concurrencyEngine) expireShares() {
-	var due []sharedLimitID
-	for e.shareExpiries.Due(e.m.now) {
-		at, id := e.shareExpiries.Pop()
+// expireShares reclaims the shares of edges that did not report in time. It stops after the limits that it has
+// examined have had most members.
+func (e *concurrencyEngine) expireShares(most int) {
+	for most > 0 && e.shareExpiries.isDue(e.m.now) {
+		id := e.shareExpiries.first()
 		c := e.sharedLimits.Edit(e.sharedLimitKey(id.guard, id.key))
-		if c == nil || c.expiryCheckAt != at {
-			continue
-		}
-		c.expiryCheckAt = 0
-		if end := c.NextExpiry(); end > e.m.now {
-			e.scheduleShareExpiry(c, end)
-		} else {
-			due = append(due, id)
-		}
-	}
-	slices.SortFunc(due, func(a, b sharedLimitID) int { return cmp.Or(cmp.Compare(a.guard, b.guard), cmp.Compare(a.key, b.key)) })
-	for _, id := range due {
-		p := e.m.policies.Edit([]byte(e.m.names[id.guard]))
-		c := e.editSharedLimit(p, id.key)
-		before := len(c.Members())
-		e.updateSharedLimit(c, c.Expire)
-		p.guard.reclaimed += int64(before - len(c.Members()))
-		if len(c.Members()) > 0 {
-			e.scheduleShareExpiry(c, c.NextExpiry())
-		}
-		e.applyMemberChange(p, c)
+		most -= len(c.Members())
+		e.expireSharesOf(c)
 	}
 }
 
-// rebuildShareExpiry rebuilds the heap shareExpiries from the sharedLimits table.
-func (e *concurrencyEngine) rebuildShareExpiry() {
-	e.shareExpiries.Clear()
-	if e.sharedLimits.Len() == 0 {
+// expireSharesOf reclaims the expired shares of one limit. It may delete c.
+func (e *concurrencyEngine) expireSharesOf(c *sharedLimit) {
+	c.expiryCheckAt = 0
+	if end := c.NextExpiry(); end > e.m.now {
+		e.scheduleShareExpiry(c, end)
 		return
 	}
-	e.sharedLimits.EditAll(func(c *sharedLimit) {
-		c.expiryCheckAt = 0
+	p := e.m.policies.Edit([]byte(e.m.names[c.guard]))
+	c = e.editSharedLimit(p, c.key)
+	before := len(c.Members())
+	e.updateSharedLimit(c, c.Expire)
+	p.guard.reclaimed += int64(before - len(c.Members()))
+	if len(c.Members()) > 0 {
 		e.scheduleShareExpiry(c, c.NextExpiry())
-	})
+	}
+	e.applyMemberChange(p, c)
+}
+
+// shareDeadlines yields the ID and the expiryCheckAt of each shared limit.
+func (e *concurrencyEngine) shareDeadlines(yield func(sharedLimitID, clock.Millis) bool) {
+	for _, c := range e.sharedLimits.All() {
+		if !yield(sharedLimitID{c.guard, c.key}, c.expiryCheckAt) {
+			return
+		}
+	}
 }

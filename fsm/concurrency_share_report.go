@@ -91,6 +91,11 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 	if err != nil {
 		return ShareResponse{Err: err}
 	}
+	if e.shareExpiries.isDue(e.m.now) {
+		if c := e.sharedLimits.Edit(e.sharedLimitKey(p.guard.id, u.Key)); c != nil && c.expiryCheckAt <= e.m.now {
+			e.expireSharesOf(c)
+		}
+	}
 	pushes, none := len(e.m.outcome.Pushes), ShareResponse{Share: share.Share{Holder: h}}
 	c := e.editSharedLimit(p, u.Key)
 	fresh := true

@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // SlotTTL is for how many ms, on the cluster clock, a slot is held after the Admit that took it,
@@ -92,10 +93,11 @@ var slotTable = tableSpec[heldSlot]{
 	image: images[heldSlot](func(img *Image) []SlotImage { return img.Slots }),
 	hooks: hooks{
 		rebuild: func(m *Machine) {
-			m.concurrency.rebuildSlotExpiry()
+			m.concurrency.slotExpiries.rebuild(m.concurrency.slotDeadlines)
 			m.concurrency.recountKeySlots()
 		},
-		check: func(m *Machine) error { return m.concurrency.checkSlotExpiry() },
+		shift: func(m *Machine, step clock.Millis) { m.concurrency.slotExpiries.shift(step) },
+		check: func(m *Machine) error { return m.concurrency.slotExpiries.check(m.concurrency.slotDeadlines) },
 	},
 }
 
@@ -147,7 +149,7 @@ func parseLeaseID(id []byte) (fence uint64, nonce [16]byte, ok bool) {
 }
 
 // findSlot returns the slot with the given lease id for writing, and its fencing token. The slot is
-// nil if the id is malformed or names no held slot.
+// nil if the id is malformed or names no held slot. findSlot releases a slot that is overdue.
 func (e *concurrencyEngine) findSlot(id []byte) (fence uint64, s *heldSlot) {
 	fence, nonce, ok := parseLeaseID(id)
 	if !ok {
@@ -155,6 +157,10 @@ func (e *concurrencyEngine) findSlot(id []byte) (fence uint64, s *heldSlot) {
 	}
 	s = e.slots.Edit(e.slotKey(fence))
 	if s == nil || s.nonce != nonce {
+		return 0, nil
+	}
+	if s.expiresAt <= e.m.now && !mutant.Active(mutant.SlotRevived) {
+		e.releaseSlot(fence, s, true)
 		return 0, nil
 	}
 	return fence, s
@@ -177,7 +183,7 @@ func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
 	s.caller = e.m.bounds.take(boundSlots, 1)
 	e.slots.Put(e.slotKey(fence), s)
 	e.countKeySlot(s, 1)
-	e.slotExpiries.push(slotExpiry{s.expiresAt, fence}, e.slots)
+	e.slotExpiries.set(fence, s.expiresAt)
 	return fence
 }
 
@@ -209,8 +215,8 @@ func (e *concurrencyEngine) checkSlot(key string, s *heldSlot) error {
 	switch {
 	case fence>>positionBits == 0 || fence>>positionBits > e.m.index:
 		return fmt.Errorf("slot %x was taken by an entry to come, after %d", fence, e.m.index)
-	case s.start > e.m.now || s.expiresAt <= e.m.now || s.expiresAt > e.m.now+SlotTTL:
-		return fmt.Errorf("slot %x from %d to %d has not begun, is over or lasts too long at %d", fence, s.start, s.expiresAt, e.m.now)
+	case s.start > e.m.now || s.expiresAt > e.m.now+SlotTTL:
+		return fmt.Errorf("slot %x from %d to %d has not begun or lasts too long at %d", fence, s.start, s.expiresAt, e.m.now)
 	case s.inflightAtStart < 1:
 		return fmt.Errorf("slot %x has an in-flight count of %d, want at least 1", fence, s.inflightAtStart)
 	case s.guard == 0 || s.guard >= e.m.nextPolicy:

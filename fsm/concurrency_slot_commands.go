@@ -269,7 +269,7 @@ func (e *concurrencyEngine) runHeartbeat(r *reader, res *Result) error {
 		live := s != nil && !e.guardOf(s).retired
 		if live && !mutant.Active(mutant.SlotNotKept) && s.expiresAt != e.m.now+SlotTTL {
 			s.expiresAt = e.m.now + SlotTTL
-			e.slotExpiries.push(slotExpiry{s.expiresAt, fence}, e.slots)
+			e.slotExpiries.set(fence, s.expiresAt)
 		}
 		switch {
 		case !e.m.wantResults:

@@ -68,8 +68,12 @@ var ticketTable = tableSpec[ticket]{
 	charge:      func(_ *Machine, t *ticket) charge { return charge{boundTickets, t.caller, 1} },
 	onClockStep: func(t *ticket, before, now clock.Millis) { t.expiresAt += now - before },
 	hooks: hooks{
-		rebuild: func(m *Machine) { m.concurrency.rebuildQueues() },
-		check:   func(m *Machine) error { return m.concurrency.checkQueues() },
+		rebuild: func(m *Machine) {
+			m.concurrency.rebuildQueues()
+			m.concurrency.ticketExpiries.rebuild(m.concurrency.ticketDeadlines)
+		},
+		shift: func(m *Machine, step clock.Millis) { m.concurrency.ticketExpiries.shift(step) },
+		check: func(m *Machine) error { return m.concurrency.checkQueues() },
 	},
 }
 
@@ -81,8 +85,8 @@ func (e *concurrencyEngine) checkTicket(_ string, t *ticket) error {
 		return fmt.Errorf("ticket %x was made by an entry to come, after %d", t.order, e.m.index)
 	case t.token > e.m.token:
 		return fmt.Errorf("ticket %x has the token %d, the newest is %d", t.order, t.token, e.m.token)
-	case t.expiresAt <= e.m.now || t.expiresAt > e.m.now+MaxTicketTTL:
-		return fmt.Errorf("ticket %x until %d has expired or lasts too long at %d", t.order, t.expiresAt, e.m.now)
+	case t.expiresAt > e.m.now+MaxTicketTTL:
+		return fmt.Errorf("ticket %x until %d lasts too long at %d", t.order, t.expiresAt, e.m.now)
 	}
 	return nil
 }
@@ -111,6 +115,7 @@ const maxToken = 1 << 60
 func (e *concurrencyEngine) removeTicket(id TicketID, t *ticket) {
 	p := e.m.policies.Edit([]byte(e.m.names[t.guard]))
 	e.queues.remove(id, t)
+	e.ticketExpiries.remove(id)
 	e.m.bounds.release(boundTickets, t.caller, 1)
 	e.tickets.Delete(id[:])
 	p.guard.tickets--
@@ -151,6 +156,10 @@ func (p *policyState) checkConcurrencyKey(key string) error {
 // is blocked, if the ticket has a tombstone, or if the client would have to wait and Wait is false.
 func (e *concurrencyEngine) acquire(c Acquire) Result {
 	t := e.tickets.Edit(c.Ticket[:])
+	if t != nil && t.expiresAt <= e.m.now {
+		e.endTicket(c.Ticket)
+		t = nil
+	}
 	if c.Token != 0 {
 		return e.renewPermits(&c, t)
 	}
@@ -187,11 +196,16 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 		})
 		p.guard.tickets++
 		e.queues.add(c.Ticket, t)
-		e.queues.scheduleExpiry(c.Ticket, t.order, e.m.now+c.TTL)
 	}
-	t.expiresAt = max(t.expiresAt, e.m.now+c.TTL)
+	e.extendTicket(c.Ticket, t, e.m.now+c.TTL)
 	e.serveQueue(p, c.Key)
 	return Result{ResultDetails: ResultDetails{Permit: e.describePermit(&c, p.guard.id)}}
+}
+
+// extendTicket makes a ticket last at least until the given time on the cluster clock.
+func (e *concurrencyEngine) extendTicket(id TicketID, t *ticket, until clock.Millis) {
+	t.expiresAt = max(t.expiresAt, until)
+	e.ticketExpiries.set(id, t.expiresAt)
 }
 
 // releaseTicket executes a ReleaseTicket command. It removes the ticket if it exists. In any case

@@ -142,7 +142,7 @@ func (e *concurrencyEngine) renewPermits(c *Acquire, t *ticket) Result {
 	if t != nil && t.token == c.Token && !e.m.owner(t.guard).guard.retired {
 		end := max(t.expiresAt, e.m.now+c.TTL)
 		if !mutant.Active(mutant.PermitNotKept) {
-			t.expiresAt = end
+			e.extendTicket(c.Ticket, t, end)
 		}
 		a.Token, a.TTL = t.token, end-e.m.now-clock.Resolution
 	}

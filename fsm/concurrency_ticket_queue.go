@@ -1,26 +1,19 @@
 package fsm
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency/share"
-	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
-// ticketQueues indexes the tickets by the order in which they are served and by expiry time. It is
+// ticketQueues indexes the tickets by the order in which they are served. It is
 // derived from the tickets table, and is not in snapshots.
 type ticketQueues struct {
 	// byGuard holds the queues of each guard that has tickets, by guard id.
 	byGuard map[uint32]*guardQueues
-	// expiries says when, on the cluster clock, to check whether a ticket has expired. A renewal
-	// does not move the ticket's entry, so the heap may differ between replicas that restored
-	// different snapshots. Its order must therefore have no effect on the state.
-	expiries deadline.Heap[clock.Millis, ticketRef]
 }
 
 // guardQueues holds the ticket queues of one guard, one for each key that has tickets.
@@ -156,19 +149,34 @@ func (e *concurrencyEngine) heldSlots(p *policyState, key string) int64 {
 
 // serveQueue grants permits to the waiting tickets of a key, oldest first. It stops at the first
 // ticket for which too few permits are free, because smaller requests behind that ticket could
-// otherwise starve it.
+// otherwise starve it. It removes the overdue tickets that it comes across.
+//
+// Once the entry has used up waitersLeft, each call takes only one ticket from the queue. The client
+// of each served ticket sends an Acquire to get its token, and that command continues the work.
 func (e *concurrencyEngine) serveQueue(p *policyState, key string) {
-	for l := e.queues.forKey(p.guard.id, key); l != nil && l.waiters.len > 0 && !p.guard.retired; {
+	for taken := 0; !p.guard.retired; taken++ {
+		l := e.queues.forKey(p.guard.id, key) // NB: Each round may delete the key's queue, and create a new one.
+		if l == nil || l.waiters.len == 0 {
+			break
+		}
 		next := l.waiters.first()
-		if next.permits > e.freePermits(p, key) {
+		isOverdue := e.tickets.Get(next.id[:]).expiresAt <= e.m.now
+		if !isOverdue && next.permits > e.freePermits(p, key) {
 			return
 		}
+		if taken > 0 && e.waitersLeft <= 0 {
+			e.m.outcome.TicketServed = true // See Machine.TicketStatus.
+			return
+		}
+		e.waitersLeft--
 		t := e.tickets.Edit(next.id[:])
+		if isOverdue {
+			e.removeTicket(next.id, t)
+			continue
+		}
 		e.queues.remove(next.id, t)
 		t.token = e.nextToken()
 		e.queues.add(next.id, t)
-		// NB: remove may have deleted the key's queue, and add has then created a new one.
-		l = e.queues.forKey(p.guard.id, key)
 		e.m.outcome.TicketServed = true
 	}
 	e.editSharedLimit(p, key) // As a side effect, this offers the remaining free capacity to edges.
@@ -188,76 +196,33 @@ func (e *concurrencyEngine) serveNext(guard uint32, key string) {
 	e.serveQueue(p, key)
 }
 
-// serveAllQueues serves the waiting tickets of all keys of a policy. It is called when the policy's
-// limit may have grown.
-func (e *concurrencyEngine) serveAllQueues(p *policyState) {
-	if g := e.queues.byGuard[p.guard.id]; g != nil {
-		for _, key := range slices.Sorted(maps.Keys(g.byKey)) {
-			e.serveNext(p.guard.id, key)
+// wakeWaiters is called when a change of a policy may have raised its limit or retired its guard. It does
+// not visit the queues of all keys. Machine.TicketStatus tells each waiting client whether to send an
+// Acquire, which then serves its queue or fails.
+func (e *concurrencyEngine) wakeWaiters(p *policyState) {
+	if e.queues.byGuard[p.guard.id] != nil {
+		e.m.outcome.TicketServed = true
+		e.serveNext(p.guard.id, "")
+	}
+}
+
+// expireTickets removes up to most tickets that were not renewed in time, and serves their queues.
+func (e *concurrencyEngine) expireTickets(most int) {
+	for ; most > 0 && e.ticketExpiries.isDue(e.m.now); most-- {
+		e.endTicket(e.ticketExpiries.first())
+	}
+}
+
+// ticketDeadlines yields the ID and the expiry time of each ticket.
+func (e *concurrencyEngine) ticketDeadlines(yield func(TicketID, clock.Millis) bool) {
+	for id, t := range e.tickets.All() {
+		if !yield(TicketID([]byte(id)), t.expiresAt) {
+			return
 		}
 	}
 }
 
-// dropWaiters removes all waiting tickets of a retired guard.
-func (e *concurrencyEngine) dropWaiters(guard uint32) {
-	g := e.queues.byGuard[guard]
-	if g == nil {
-		return
-	}
-	for _, key := range slices.Sorted(maps.Keys(g.byKey)) {
-		for _, w := range slices.Collect(g.byKey[key].waiters.all()) {
-			e.removeTicket(w.id, e.tickets.Get(w.id[:]))
-		}
-	}
-}
-
-// A ticketRef identifies a ticket in the expiry heap. Each ticket has one entry there. The order
-// field distinguishes the ticket from an earlier one with the same id.
-type ticketRef struct {
-	order uint64
-	id    TicketID
-}
-
-func (q *ticketQueues) scheduleExpiry(id TicketID, order uint64, at clock.Millis) {
-	q.expiries.Push(at, ticketRef{order, id})
-}
-
-// expireTickets removes the tickets that were not renewed in time. It runs before the commands of
-// an entry, so that no command can renew an expired ticket. It sorts the tickets by expiry time and
-// queue position, because the order of the heap may differ between replicas.
-func (e *concurrencyEngine) expireTickets() {
-	q := &e.queues
-	type expiry struct {
-		at   clock.Millis
-		what ticketRef
-	}
-	var due []expiry
-	for q.expiries.Due(e.m.now) {
-		_, entry := q.expiries.Pop()
-		switch t := e.tickets.Get(entry.id[:]); {
-		case t == nil || t.order != entry.order:
-		case t.expiresAt > e.m.now:
-			q.scheduleExpiry(entry.id, entry.order, t.expiresAt)
-		default:
-			due = append(due, expiry{t.expiresAt, entry})
-		}
-	}
-	slices.SortFunc(due, func(a, b expiry) int {
-		return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.what.order, b.what.order))
-	})
-	ended := make([]ticket, len(due))
-	for i, entry := range due {
-		ended[i] = *e.tickets.Get(entry.what.id[:])
-		e.removeTicket(entry.what.id, &ended[i])
-	}
-	for _, t := range ended {
-		// NB: the queues are served only after all expired tickets are removed, so that no expired
-		// ticket gets permits.
-		e.serveNext(t.guard, t.key)
-	}
-}
-
-// rebuildQueues rebuilds the ticket queues and the expiry heap from the tickets table.
+// rebuildQueues rebuilds the ticket queues from the tickets table.
 func (e *concurrencyEngine) rebuildQueues() {
 	e.queues = ticketQueues{byGuard: make(map[uint32]*guardQueues)}
 	var waiters []waiter
@@ -274,7 +239,6 @@ func (e *concurrencyEngine) rebuildQueues() {
 		if by := e.tickets.Get(before[:]); by != nil && by.token > t.token {
 			e.queues.forKey(t.guard, t.key).lastServed = before
 		}
-		e.queues.scheduleExpiry(id, t.order, t.expiresAt)
 	}
 }
 
@@ -302,8 +266,5 @@ func (e *concurrencyEngine) checkQueues() error {
 			}
 		}
 	}
-	if have.expiries.Len() < e.tickets.Len() {
-		errs = append(errs, fmt.Errorf("%d tickets have %d ends", e.tickets.Len(), have.expiries.Len()))
-	}
-	return errors.Join(errs...)
+	return errors.Join(append(errs, e.ticketExpiries.check(e.ticketDeadlines))...)
 }

@@ -10,7 +10,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 // tombstoneTTL is for how many ms after its first release, on the cluster clock, a ticket cannot be
@@ -52,6 +51,7 @@ var tombstoneTable = tableSpec[tombstone]{
 	hooks: hooks{
 		ignoredByIdle: true,
 		rebuild:       func(m *Machine) { m.concurrency.rebuildTombstoneOrder() },
+		shift:         func(m *Machine, step clock.Millis) { m.concurrency.tombstoneOrder.expiries.shift(step) },
 		check:         func(m *Machine) error { return m.concurrency.checkTombstoneOrder() },
 	},
 }
@@ -60,16 +60,17 @@ var tombstoneTable = tableSpec[tombstone]{
 type tombstoneQueues struct {
 	// byCaller lists the IDs of each caller's tombstones, oldest first. No list is empty.
 	byCaller map[bound.Owner][]TicketID
-	// expiries has one entry for each key of byCaller, at or before the expiry of its oldest tombstone.
-	expiries deadline.Heap[clock.Millis, bound.Owner]
+	// expiries has the expiry time of the oldest tombstone of each caller.
+	expiries expiryQueue[bound.Owner]
+}
+
+func newTombstoneQueues() tombstoneQueues {
+	return tombstoneQueues{byCaller: make(map[bound.Owner][]TicketID), expiries: newExpiryQueue(cmp.Compare[bound.Owner])}
 }
 
 func (q *tombstoneQueues) push(id TicketID, t *tombstone) {
-	if q.byCaller == nil {
-		q.byCaller = make(map[bound.Owner][]TicketID)
-	}
 	if _, ok := q.byCaller[t.caller]; !ok {
-		q.expiries.Push(t.expiresAt, t.caller)
+		q.expiries.set(t.caller, t.expiresAt)
 	}
 	q.byCaller[t.caller] = append(q.byCaller[t.caller], id)
 }
@@ -93,35 +94,33 @@ func (e *concurrencyEngine) addTombstone(id TicketID) {
 	}))
 }
 
-// dropOldestTombstone removes the oldest tombstone of a caller. It may leave an empty list in
-// e.tombstoneOrder, which the calling function must fill or delete.
+// dropOldestTombstone removes the oldest tombstone of a caller.
 func (e *concurrencyEngine) dropOldestTombstone(caller bound.Owner) {
-	ids := e.tombstoneOrder.byCaller[caller]
+	q := &e.tombstoneOrder
+	ids := q.byCaller[caller]
 	e.tombstones.Delete(ids[0][:])
-	e.tombstoneOrder.byCaller[caller] = ids[1:]
 	e.m.bounds.release(boundTombstones, caller, 1)
+	if len(ids) == 1 {
+		delete(q.byCaller, caller)
+		q.expiries.remove(caller)
+		return
+	}
+	q.byCaller[caller] = ids[1:]
+	q.expiries.set(caller, e.tombstones.Get(ids[1][:]).expiresAt)
 }
 
-func (e *concurrencyEngine) expireTombstones() {
-	for q := &e.tombstoneOrder; q.expiries.Due(e.m.now); {
-		_, caller := q.expiries.Pop()
-		for len(q.byCaller[caller]) > 0 {
-			if at := e.tombstones.Get(q.byCaller[caller][0][:]).expiresAt; at > e.m.now {
-				q.expiries.Push(at, caller)
-				break
-			}
-			e.dropOldestTombstone(caller)
-		}
-		if len(q.byCaller[caller]) == 0 {
-			delete(q.byCaller, caller)
-		}
+// expireTombstones removes up to most tombstones that have expired.
+func (e *concurrencyEngine) expireTombstones(most int) {
+	for q := &e.tombstoneOrder.expiries; most > 0 && q.isDue(e.m.now); most-- {
+		e.dropOldestTombstone(q.first())
 	}
 }
 
 func (e *concurrencyEngine) rebuildTombstoneOrder() { e.tombstoneOrder = e.tombstonesByAge() }
 
 // tombstonesByAge derives the queues of tombstones from the table.
-func (e *concurrencyEngine) tombstonesByAge() (q tombstoneQueues) {
+func (e *concurrencyEngine) tombstonesByAge() tombstoneQueues {
+	q := newTombstoneQueues()
 	var ids []TicketID
 	for id := range e.tombstones.Sorted() {
 		ids = append(ids, TicketID([]byte(id)))
@@ -138,16 +137,22 @@ func (e *concurrencyEngine) tombstonesByAge() (q tombstoneQueues) {
 
 func (e *concurrencyEngine) checkTombstoneOrder() error {
 	have, want := &e.tombstoneOrder, e.tombstonesByAge()
-	if !maps.EqualFunc(have.byCaller, want.byCaller, slices.Equal) || have.expiries.Len() != want.expiries.Len() {
+	if !maps.EqualFunc(have.byCaller, want.byCaller, slices.Equal) {
 		return fmt.Errorf("the queues of %d callers differ from the %d tombstones, ordered by age", len(have.byCaller), e.tombstones.Len())
 	}
-	return nil
+	return have.expiries.check(func(yield func(bound.Owner, clock.Millis) bool) {
+		for at, caller := range want.expiries.heap.All() {
+			if !yield(caller, at) {
+				return
+			}
+		}
+	})
 }
 
 func (e *concurrencyEngine) checkTombstone(id string, t *tombstone) error {
 	switch {
-	case t.expiresAt <= e.m.now || t.expiresAt > e.m.now+tombstoneTTL:
-		return fmt.Errorf("the tombstone of ticket %x, kept until %d, has expired or is kept too long at %d", id, t.expiresAt, e.m.now)
+	case t.expiresAt > e.m.now+tombstoneTTL:
+		return fmt.Errorf("the tombstone of ticket %x, kept until %d, is kept too long at %d", id, t.expiresAt, e.m.now)
 	case t.order>>positionBits > e.m.index:
 		return fmt.Errorf("the tombstone of ticket %x is from an entry after the last one, %d", id, e.m.index)
 	}

@@ -178,8 +178,8 @@ func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {
 	return m.names[s.guard], true
 }
 
-// TicketStatus reports whether a ticket exists, and whether the next Acquire would end its wait:
-// the ticket has its permits, or its key is blocked or has a limit that is too low.
+// TicketStatus reports whether a ticket exists, and whether the next Acquire would end its wait: the ticket
+// has its permits or can get them, or its policy is gone, or its key is blocked or has a limit that is too low.
 func (m *Machine) TicketStatus(id TicketID) (exists, decided bool) {
 	e := &m.concurrency
 	t := e.tickets.Get(id[:])
@@ -187,5 +187,10 @@ func (m *Machine) TicketStatus(id TicketID) (exists, decided bool) {
 		return false, false
 	}
 	p := m.owner(t.guard)
-	return true, t.token != 0 || e.isBlocked(p, t.key, nil, m.now) || e.checkAcquire(p, &Acquire{Key: t.key, N: t.permits}) != nil
+	if t.token != 0 || p.guard.retired || e.isBlocked(p, t.key, nil, m.now) || e.checkAcquire(p, &Acquire{Key: t.key, N: t.permits}) != nil {
+		return true, true
+	}
+	// If edges have shares of the limit, their reports serve the queue.
+	isNext := e.queues.forKey(t.guard, t.key).waiters.first().id == id && e.findSharedLimit(p.guard, t.key) == nil
+	return true, isNext && t.permits <= e.limitInForce(p, t.key, nil, m.now)-e.heldPermits(p, t.key)
 }

@@ -25,3 +25,9 @@ func (m *Machine) NextSweep() clock.Millis {
 	}
 	return next
 }
+
+// HasBacklog reports whether the last entry has left work to later entries, because it had reached its bound.
+// Each further entry continues that work, even if it has no commands.
+func (m *Machine) HasBacklog() bool {
+	return min(m.NextExpiry(), m.idempotency.nextExpiry()) <= min(m.now, clock.MaxInstant-1) || m.mayBeReopening
+}

@@ -8,7 +8,7 @@ import (
 )
 
 // This file lists the engines with their tables and commands, and has the functions that pass
-// record expiry and policy changes on to the engines. The package comment explains how to add an
+// policy changes on to the engines. The package comment explains how to add an
 // engine.
 
 // engines are the parts of the state machine. Each engine owns its tables, the state that it derives
@@ -77,16 +77,6 @@ var commandList = slices.Concat(
 	regionCommands,
 	[]commandSpec{onBehalfCommand, setBoundsCommand},
 )
-
-// expireRecords removes the records that expire at an exact time. Examples are slots, tickets and
-// stored responses. It runs before the commands of each entry, so that no command sees such a
-// record after its expiry. Machine.sweep removes other records lazily.
-func (m *Machine) expireRecords() {
-	m.concurrency.expireRecords()
-	m.reservations.expireReservations() // It expires the leases that end before each reservation.
-	m.rates.expireLeases(m.now)
-	m.idempotency.expireResponses()
-}
 
 // prepareEngines lets each engine derive what it needs from a policy. It returns the first reason
 // why an engine cannot enforce the policy.

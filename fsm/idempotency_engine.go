@@ -34,7 +34,10 @@ func newIdempotencyEngine(m *Machine) idempotencyEngine { return idempotencyEngi
 type storedResponse struct {
 	requestHash uint64       // detects reuse of the key for another command
 	expiresAt   clock.Millis // on the cluster clock
-	reply       string       // the Result, encoded by appendReply
+	// order consists of the log index and the position within that entry of the command. It decides
+	// which of the responses with the same expiry time are removed first.
+	order uint64
+	reply string // the Result, encoded by appendReply
 	// weight is how much the response counts against Settings.MaxResponses: the number of its
 	// decisions, but at least 1. It is derived from reply, and not written to snapshots.
 	weight uint32
@@ -49,7 +52,7 @@ var responseTable = tableSpec[storedResponse]{
 	append: func(b []byte, key string, a *storedResponse) []byte {
 		b = append(b, key...)
 		b = binary.LittleEndian.AppendUint64(b, a.requestHash)
-		b = binary.AppendUvarint(b, uint64(a.expiresAt))
+		b = appendNumbers(b, uint64(a.expiresAt), a.order)
 		return appendCaller(appendString(b, a.reply), a.caller)
 	},
 	read: func(l *loader, r *reader) ([]byte, *storedResponse) {
@@ -57,6 +60,7 @@ var responseTable = tableSpec[storedResponse]{
 		a := &storedResponse{
 			requestHash: r.u64(),
 			expiresAt:   clock.Millis(r.count(uint64(clock.MaxInstant + IdempotencyTTL))),
+			order:       r.uvarint(),
 			reply:       r.string(maxRecord),
 			caller:      r.caller(),
 		}
@@ -78,15 +82,15 @@ var responseTable = tableSpec[storedResponse]{
 func (e *idempotencyEngine) count() int { return e.responses.Len() }
 
 func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
-	a.caller = e.m.bounds.take(boundResponses, int(a.weight))
+	a.caller, a.order = e.m.bounds.take(boundResponses, int(a.weight)), e.m.index<<positionBits|uint64(e.m.position)
 	e.responses.Put(id, a)
 	e.queue.push(IdempotencyKey(id))
 }
 
-// expireResponses deletes the stored responses that have expired. It runs before the commands of an
-// entry, so that no command finds an expired response.
-func (e *idempotencyEngine) expireResponses() {
-	for n := 0; e.queue.next < len(e.queue.list); n++ {
+// expireResponses deletes up to most stored responses that have expired. An overdue response is still
+// replayed, which is only better for a client that retries late.
+func (e *idempotencyEngine) expireResponses(most int) {
+	for n := 0; n < most && e.queue.next < len(e.queue.list); n++ {
 		if rest := e.queue.list[e.queue.next:]; n%cow.PrefetchBatch == 4 {
 			// Once four responses have expired, more are likely to follow, so prefetch the next
 			// ones.
@@ -142,7 +146,8 @@ func (e *idempotencyEngine) rebuildQueue() {
 		e.queue.list = append(e.queue.list, IdempotencyKey([]byte(id)))
 	}
 	slices.SortFunc(e.queue.list, func(a, b IdempotencyKey) int {
-		return cmp.Compare(e.responses.Get(a[:]).expiresAt, e.responses.Get(b[:]).expiresAt)
+		x, y := e.responses.Get(a[:]), e.responses.Get(b[:])
+		return cmp.Or(cmp.Compare(x.expiresAt, y.expiresAt), cmp.Compare(x.order, y.order))
 	})
 }
 
@@ -172,8 +177,8 @@ func (e *idempotencyEngine) checkResponse(id string, a *storedResponse) error {
 	switch {
 	case r.err != nil || len(r.buf) > 0:
 		return fmt.Errorf("response %x cannot be read: %v, %d bytes are left", id, r.err, len(r.buf))
-	case a.expiresAt <= e.m.now || a.expiresAt > e.m.now+IdempotencyTTL:
-		return fmt.Errorf("response %x, stored until %d, has expired or is stored too long at %d", id, a.expiresAt, e.m.now)
+	case a.expiresAt > e.m.now+IdempotencyTTL:
+		return fmt.Errorf("response %x, stored until %d, is stored too long at %d", id, a.expiresAt, e.m.now)
 	case res.First.Index > e.m.index || res.First.Now > e.m.now || res.weight() != a.weight:
 		return fmt.Errorf("response %x of weight %d is from entry %+v, after %d at %d", id, a.weight, *res.First, e.m.index, e.m.now)
 	}

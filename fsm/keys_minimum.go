@@ -108,15 +108,23 @@ func checkRecordAbove(p *policy.Policy, guaranteed escrow.Credits, key string, r
 }
 
 // checkPolicyChange returns an error if c gives a policy a guaranteed minimum that one of its key records
-// contradicts. It visits the records only if the counts in e.limits suggest that there is such a record.
+// contradicts. It visits the records only if the counts in e.limits suggest that there is such a record. If
+// there are too many records to visit, the counts alone decide, although they include expired records until the sweep
+// has removed them.
 func (e *keyEngine) checkPolicyChange(c Policies) error {
 	raised, c := make(map[uint32]*policy.Policy), e.m.withWindows(c)
 	for i := range c.Put {
 		q := &c.Put[i]
 		p := e.m.policies.Get([]byte(q.Name))
-		if p != nil && q.MinimumCredits() > p.MinimumCredits() && e.limits[p.recordsID].mayContradict(q) {
-			raised[p.recordsID] = q
+		if p == nil || q.MinimumCredits() <= p.MinimumCredits() || !e.limits[p.recordsID].mayContradict(q) {
+			continue
 		}
+		if e.records.Len() > e.m.maxScan() {
+			return fmt.Errorf("put: %w: regions would spend %d credits of every key and window of policy %q without asking the root "+
+				"(regionMinimum), and a key record has or recently had a lower limit or a block: find it with tkcoord key list",
+				ErrRegion, q.MinimumCredits(), q.Name)
+		}
+		raised[p.recordsID] = q
 	}
 	if len(raised) == 0 {
 		return nil

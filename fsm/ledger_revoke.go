@@ -96,11 +96,15 @@ func (p *policyState) withRevocation(b *budget) *budget {
 // applyAllRevocations applies the pending revocations to all budgets. It must precede a clock step and a
 // recovery, after which their times would be wrong.
 func (e *ledgerEngine) applyAllRevocations() {
-	isPending := func(b *budget) bool {
-		_, isPending := e.m.owner(b.policy).pendingRevocation(b)
-		return isPending
+	revoked := make(map[uint32]*policyState)
+	for _, p := range e.m.policies.All() { // any order: the result is a map
+		if p.revocations != nil && p.countOwner == "" {
+			revoked[p.id] = &policyState{revocations: p.revocations}
+		}
 	}
-	e.budgets.EditIf(isPending, func(b *budget) { e.m.owner(b.policy).applyRevocation(b) })
+	if len(revoked) > 0 {
+		e.budgets.EditAllLater(func(b *budget) { revoked[b.policy].applyRevocation(b) })
+	}
 	e.m.policies.EditIf(func(p *policyState) bool { return p.revocations != nil }, func(p *policyState) { p.revocations = nil })
 }
 

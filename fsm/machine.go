@@ -26,12 +26,14 @@ type Machine struct {
 	// sweepsOnDemand is true for a machine from NewUnreplicated.
 	sweepsOnDemand bool
 
-	// The next two fields are derived from state.
+	// The next three fields are derived from state.
 
 	// names maps each ID that a policy owns (see policyState.ids) to the policy's name.
 	names map[uint32]string
 	// orphans counts the per-key state records whose ID no longer belongs to a policy, by ID.
 	orphans map[uint32]int
+	// mayBeReopening is false if no policy has isRestoring set.
+	mayBeReopening bool
 
 	// The remaining fields are valid only while an entry is applied.
 
@@ -189,7 +191,9 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	r.inner = m.commands.inner
 	m.outcome, m.commands = Outcome{Index: index, Routine: h.count > 0}, r
 	m.advanceClock(h.stamp)
-	m.expireRecords()
+	m.concurrency.beginEntry()
+	m.expireRecords(h.count)
+	m.continueReopening()
 	if results {
 		m.outcome.Results = make([]Result, h.count)
 	}
@@ -212,6 +216,9 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		return Outcome{}, fmt.Errorf("%w: entry %d: %d bytes follow its last command", ErrHalt, index, left)
 	}
 	m.sweep(m.sweepEffort)
+	for _, t := range tables {
+		t.catchUp(&m.state, m.workPerEntry())
+	}
 	m.outcome.Now = m.now
 	return m.outcome, nil
 }

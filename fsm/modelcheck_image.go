@@ -60,6 +60,7 @@ func (m *Machine) Save(img *Image) error {
 	img.Index, img.Now, img.Settings, img.PolicyRemovedAt = m.index, m.now, m.settings, m.policyRemovedAt
 	img.NextHolder, img.NextPolicy = m.nextHolder, m.nextPolicy
 	img.Recovery, img.Encoded = m.recovery, img.Encoded[:0]
+	m.rates.resetForImage()
 	for _, t := range tables {
 		if err := t.saveAll(m, img); err != nil {
 			return err

@@ -74,21 +74,16 @@ func (m *Machine) Unpack(p Packed) error {
 // from the others.
 func (m *Machine) SweepAll() { m.sweep(EntriesPerSweep) }
 
-// The following methods change records in place, which is safe because the model checker freezes no
-// views.
-
 func (e *sessionEngine) resetForPack() {
-	for _, s := range e.edges.Sorted() {
-		s.lastSeenAt = 0
-	}
+	e.edges.EditAll(func(s *session) { s.lastSeenAt = 0 })
 }
 
 func (e *ledgerEngine) resetForPack() {
 	e.applyAllRevocations()
-	for _, b := range e.budgets.Sorted() {
+	e.budgets.EditAll(func(b *budget) {
 		b.version = 0
 		_ = b.LoadHistory(escrow.Outlook{}) // The zero Outlook is always valid.
-	}
+	})
 }
 
 func (e *regionEngine) resetForPack() {
@@ -97,9 +92,7 @@ func (e *regionEngine) resetForPack() {
 		r := &e.regions[i]
 		r.LastSeen, r.Exchanges, r.Refused = 0, 0, 0
 	}
-	for _, s := range e.escrows.Sorted() {
-		_, s.AllHolders = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{}
-	}
+	e.escrows.EditAll(func(s *regionEscrow) { _, s.AllHolders = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{} })
 }
 
 func (e *ledgerEngine) clearForUnpack() { e.budgets.Clear() }

@@ -51,6 +51,10 @@ type policyState struct {
 	heldAt clock.Millis
 	// reopened is true if an operator has reopened the policy since the last recovery; see Reopen.
 	reopened bool
+	// isRestoring is true while the keys of a reopened policy get back their recovered rate states. That is done
+	// for the keys in the first restoredShards shards, and the others are still on hold; see Machine.restoreUsage.
+	isRestoring    bool
+	restoredShards int
 	// rootHold is the recovery hold that an inherited policy has at the root, if any.
 	rootHold Hold
 	// handover continues the windows across changes of the time zone; see policy_calendar.go.
@@ -123,7 +127,11 @@ var policyTable = tableSpec[policyState]{
 	image:    images[policyState](func(img *Image) []PolicyImage { return img.Policies }),
 	hooks: hooks{
 		ignoredByIdle: true, survivesRecovery: true,
-		rebuild: (*Machine).rebuildMembers, check: func(m *Machine) error { return errors.Join(m.checkPools(), m.checkMessages()) },
+		rebuild: func(m *Machine) {
+			m.rebuildMembers()
+			m.mayBeReopening = m.recovery.At != 0
+		},
+		check: func(m *Machine) error { return errors.Join(m.checkPools(), m.checkMessages()) },
 	},
 }
 
@@ -241,6 +249,8 @@ func (p *policyState) unsupportedError(op policy.Operation) error {
 const (
 	tagPolicyTopology fieldTag = iota + 1
 	tagPolicyPooledUntil
+	tagPolicyIsRestoring
+	tagPolicyRestoredShards
 )
 
 func appendPolicyState(b []byte, p *policyState) []byte {
@@ -257,7 +267,8 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 		b = appendHandover(b, &p.handover)
 	}
 	b = appendPolicyTopology(appendGuardState(b, p.guard), tagPolicyTopology, &p.policyTopology)
-	return appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil)
+	b = appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil)
+	return appendNumberField(appendFlagField(b, tagPolicyIsRestoring, p.isRestoring), tagPolicyRestoredShards, p.restoredShards)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -291,6 +302,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.guard = r.guardState(p.Guard)
 	p.policyTopology = r.policyTopology(tagPolicyTopology)
 	p.pooledUntil = clock.Millis(r.numberField(tagPolicyPooledUntil, uint64(clock.MaxInstant)))
+	p.isRestoring, p.restoredShards = r.hasField(tagPolicyIsRestoring), int(r.numberField(tagPolicyRestoredShards, budgetShards-1))
 	if r.err != nil {
 		return nil, nil
 	}

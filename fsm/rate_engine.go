@@ -3,11 +3,11 @@ package fsm
 import (
 	"fmt"
 	"math"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
-	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -22,7 +22,8 @@ type rateEngine struct {
 	// recovered holds the states from before a recovery, with the same keys; see rate_recovery.go.
 	recovered *cow.Table[rateState]
 
-	expiries leaseExpiries
+	// expiries orders the table keys of the keys that have terms by pendingKey.expiryCheckAt.
+	expiries expiryQueue[string]
 
 	// The following fields are scratch memory. initial is the state of a key that has no record
 	// yet. builder holds the strategy for a key's limit, and previous that for the limit before a
@@ -32,7 +33,7 @@ type rateEngine struct {
 }
 
 func newRateEngine(m *Machine) rateEngine {
-	return rateEngine{m: m, expiries: leaseExpiries{handles: make(map[string]*deadline.Handle)}}
+	return rateEngine{m: m, expiries: newExpiryQueue(strings.Compare)}
 }
 
 // A rateState is the state of one key under a strategy that does not use a ledger.

@@ -38,8 +38,13 @@ func (e *rateEngine) freeUnits(p *policyState, k *resolvedKey) escrow.Credits {
 
 // findSupply implements source. The supply's window is the holder's term.
 func (e *rateEngine) findSupply(a *locatedRequest) (*budget, error) {
+	x := e.pendingOf(a.state, a.key)
+	if x != nil && len(x.terms) > 0 && x.expiryCheckAt <= e.m.now {
+		e.expireLeasesOf(string(e.m.tableKey(x.policy, a.key)), e.m.now)
+		x = e.pendingOf(a.state, a.key)
+	}
 	var terms leaseTerms
-	if x := e.pendingOf(a.state, a.key); x != nil {
+	if x != nil {
 		terms = x.terms
 		a.have, a.known = x.AllotmentOf(a.holder)
 	}
@@ -160,7 +165,7 @@ func (e *rateEngine) updateTerm(a *locatedRequest, x *pendingKey, ttl clock.Mill
 	case hasAccount && !hasTerm:
 		x.terms = slices.Insert(x.terms, i, leaseTerm{a.holder, e.m.now, expiresAt})
 		if len(x.terms) == 1 {
-			e.expiries.set(string(e.m.tableKey(x.policy, a.key)), expiresAt)
+			e.scheduleExpiry(string(e.m.tableKey(x.policy, a.key)), x)
 		}
 	case hasTerm && ttl > 0 && totals.Granted > totals.Returned:
 		// The holder applies the TTL even if it has no unspent credits now; see escrow.Lease.Apply.

@@ -147,7 +147,7 @@ func (p *policyState) sketchScale(key []byte, r keyRate) strategy.Scale {
 // recovered: the whole of the largest limit that the key's requests can have. It may run
 // concurrently with itself.
 func (e *rateEngine) lostUsage(p *policyState, key []byte, r keyRate, now clock.Millis) (usage strategy.Summary) {
-	if p.exhaustedAt == 0 {
+	if p.exhaustedAtFor(key) == 0 {
 		return usage
 	}
 	rates := [...]strategy.Strategy{r.counter, nil, nil}
@@ -176,7 +176,7 @@ func (e *rateEngine) stateOfNewKey(p *policyState, k *resolvedKey, r keyRate, no
 		// Summary.State treats the units of a sliding window as admitted no later than the given
 		// instant. After a recovery they must count as admitted at exhaustedAt, even if a reported
 		// cost stores them in a record before then.
-		return usage.State(r.counter, max(at, int64(p.exhaustedAt))), usage
+		return usage.State(r.counter, max(at, int64(p.exhaustedAtFor(k.key)))), usage
 	}
 	// Under a rate, the sketch and the recovery count in different units, so their states are
 	// compared.

@@ -5,13 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"math"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
-	"github.com/tkcoord/tkcoord/internal/deadline"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -30,7 +30,10 @@ type pendingKey struct {
 	terms leaseTerms
 	// reserved is the sum of the estimated costs of the key's open reservations.
 	reserved escrow.Credits
-	policy   uint32 // policyState.statesID
+	// expiryCheckAt is when expireLeases next examines the key, on the cluster clock. No term expires before
+	// then. It is 0 if there are no terms.
+	expiryCheckAt clock.Millis
+	policy        uint32 // policyState.statesID
 }
 
 // ledgerWindow is the window of the ledger of every pendingKey.
@@ -118,14 +121,14 @@ func (x *pendingKey) firstExpiry() clock.Millis {
 	return slices.MinFunc(x.terms, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) }).expiresAt
 }
 
-// pendingTable describes the table of pending units. The sweep removes only its orphans.
+// pendingTable describes the table of pending units. The sweep removes only the orphans that have no terms.
 var pendingTable = tableSpec[pendingKey]{
 	name: "pending key", record: recordPendingKey, shards: edgeShards,
 	clone: func(x *pendingKey) { x.Ledger, x.terms = x.Clone(), slices.Clone(x.terms) },
 	table: func(s *state) **cow.Table[pendingKey] { return &s.rates.pending },
 	append: func(b []byte, key string, x *pendingKey) []byte {
 		b = appendNumbers(appendBudget(appendString(b, key), &budget{Ledger: x.Ledger}), x.reserved)
-		return appendLeaseTerms(b, x.terms)
+		return appendNumbers(appendLeaseTerms(b, x.terms), x.expiryCheckAt)
 	},
 	read: func(l *loader, r *reader) ([]byte, *pendingKey) {
 		key, id := l.idKey(r)
@@ -135,6 +138,7 @@ var pendingTable = tableSpec[pendingKey]{
 		}
 		x := &pendingKey{Ledger: b.Ledger, policy: id, reserved: r.credits()}
 		x.terms = r.leaseTerms(&x.Ledger)
+		x.expiryCheckAt = clock.Millis(r.count(uint64(clock.MaxInstant + 2*escrow.MaxPendingLease)))
 		return key, x
 	},
 	validate: func(m *Machine, key string, x *pendingKey) error {
@@ -153,15 +157,25 @@ var pendingTable = tableSpec[pendingKey]{
 		return charge{boundLeases, bound.Owner(m.names[x.policy]), x.Holders()}
 	},
 	expiresAt: func(m *Machine, x *pendingKey) clock.Millis {
-		if m.isOrphaned(x.policy) {
+		if m.isOrphaned(x.policy) && len(x.terms) == 0 {
 			return 0
 		}
-		return clock.MaxInstant
+		return math.MaxInt64
 	},
-	onRemove:       func(*Machine, *pendingKey) {},
-	onClockStep:    func(x *pendingKey, before, now clock.Millis) { x.terms.shift(now - before) },
+	onRemove: func(*Machine, *pendingKey) {},
+	onClockStep: func(x *pendingKey, before, now clock.Millis) {
+		if len(x.terms) > 0 {
+			x.terms.shift(now - before)
+			x.expiryCheckAt += now - before
+		}
+	},
 	encodedInImage: true,
-	hooks:          hooks{rarelyExpires: true, expiresWithPolicy: true, rebuild: func(m *Machine) { m.rates.rebuildPending() }},
+	hooks: hooks{
+		rarelyExpires: true, expiresWithPolicy: true,
+		rebuild: func(m *Machine) { m.rates.rebuildPending() },
+		shift:   func(m *Machine, step clock.Millis) { m.rates.expiries.shift(step) },
+		check:   func(m *Machine) error { return m.rates.expiries.check(m.rates.leaseDeadlines) },
+	},
 }
 
 // check returns an error if the record is empty, or if its terms do not match its ledger at now.
@@ -169,44 +183,38 @@ func (x *pendingKey) check(now clock.Millis) error {
 	if len(x.terms) == 0 && x.reserved == 0 || x.Window() != ledgerWindow {
 		return fmt.Errorf("%d terms, %d holders and %d reserved units in window %v", len(x.terms), x.Holders(), x.reserved, x.Window())
 	}
+	if len(x.terms) == 0 != (x.expiryCheckAt == 0) || len(x.terms) > 0 && x.firstExpiry() < min(x.expiryCheckAt, clock.MaxInstant) {
+		return fmt.Errorf("the terms %+v are next examined at %d", x.terms, x.expiryCheckAt)
+	}
 	return errors.Join(x.Check(), x.terms.check(&x.Ledger, now))
 }
 
-// leaseExpiries orders the keys that have leases by a lower bound on their first expiry. It is derived from
-// the table of pending units.
-type leaseExpiries struct {
-	deadline.Heap[clock.Millis, string]
-	handles map[string]*deadline.Handle // by table key
+// leaseDeadlines yields the table key and the expiryCheckAt of each key that has terms.
+func (e *rateEngine) leaseDeadlines(yield func(string, clock.Millis) bool) {
+	for key, x := range e.pending.All() {
+		if len(x.terms) > 0 && !yield(key, x.expiryCheckAt) {
+			return
+		}
+	}
 }
 
-func (q *leaseExpiries) set(tableKey string, at clock.Millis) {
-	if q.handles[tableKey] == nil {
-		q.handles[tableKey] = new(deadline.Handle)
-	}
-	q.Set(q.handles[tableKey], at, tableKey)
-}
-
-func (q *leaseExpiries) remove(tableKey string) {
-	if h := q.handles[tableKey]; h != nil {
-		q.Remove(h)
-		delete(q.handles, tableKey)
-	}
+// scheduleExpiry makes expireLeases examine x, the record with the given table key, when its first term expires.
+func (e *rateEngine) scheduleExpiry(tableKey string, x *pendingKey) {
+	x.expiryCheckAt = x.firstExpiry()
+	e.expiries.set(tableKey, x.expiryCheckAt)
 }
 
 // rebuildPending recomputes the state that is derived from the table of pending units.
 func (e *rateEngine) rebuildPending() {
-	e.expiries = leaseExpiries{handles: make(map[string]*deadline.Handle)}
+	e.expiries.rebuild(e.leaseDeadlines)
 	hasPending := func(p *policyState) bool { return p.pendingKeys != 0 }
 	e.m.policies.EditIf(hasPending, func(p *policyState) { p.pendingKeys, p.pendingLeases = 0, 0 })
-	for key, x := range e.pending.All() {
+	for _, x := range e.pending.All() {
 		if e.m.isOrphaned(x.policy) {
 			continue
 		}
 		p := e.m.policies.Edit([]byte(e.m.names[x.policy]))
 		p.pendingKeys, p.pendingLeases = p.pendingKeys+1, p.pendingLeases+x.Holders()
-		if len(x.terms) > 0 {
-			e.expiries.set(key, x.firstExpiry())
-		}
 	}
 }
 
@@ -242,6 +250,7 @@ func (e *rateEngine) releasePending(p *policyState, key []byte, x *pendingKey) {
 	}
 	tableKey := e.m.tableKey(p.statesID, key)
 	e.expiries.remove(string(tableKey))
+	x.expiryCheckAt = 0
 	if x.reserved == 0 {
 		e.pending.Delete(tableKey)
 		p.pendingKeys--
@@ -254,8 +263,8 @@ func (e *rateEngine) countLeases(p *policyState, n int) {
 	e.m.bounds.addLeases(p.Name, n)
 }
 
-// orphanPending forgets the pending units of a policy that drops its statesID. The sweep removes their
-// records later, and their holders get new terms with their next requests.
+// orphanPending forgets the pending units of a policy that drops its statesID. The sweep or expireLeases
+// removes their records later, and their holders get new terms with their next requests.
 func (e *rateEngine) orphanPending(p *policyState) {
 	e.countLeases(p, -p.pendingLeases)
 	p.pendingKeys = 0
@@ -331,44 +340,56 @@ func (e *rateEngine) reservedByKey() map[countID]escrow.Credits {
 }
 
 // nextLeaseExpiry returns a time before which no lease expires, or clock.MaxInstant if there are none.
-func (e *rateEngine) nextLeaseExpiry() clock.Millis {
-	if e.expiries.Len() == 0 {
-		return clock.MaxInstant
+func (e *rateEngine) nextLeaseExpiry() clock.Millis { return e.expiries.next() }
+
+// expireLeases ends the terms that have expired by until. It stops after the keys that it has examined have had
+// most terms, and returns the number of those terms.
+func (e *rateEngine) expireLeases(until clock.Millis, most int) (examined int) {
+	for examined < most && e.expiries.isDue(until) {
+		examined += e.expireLeasesOf(e.expiries.first(), until)
 	}
-	at, _ := e.expiries.Peek()
-	return at
+	return examined
 }
 
-// expireLeases ends the terms that have expired by until, and charges their unspent credits, which
-// the holders may have spent. Each is charged at the instant of its expiry, so that the result does
-// not depend on when the next entry is applied.
-func (e *rateEngine) expireLeases(until clock.Millis) {
-	for e.expiries.Due(until) {
-		_, tableKey := e.expiries.Peek()
-		x := e.pending.Edit([]byte(tableKey))
-		if x == nil || e.m.isOrphaned(x.policy) {
-			e.expiries.remove(tableKey)
-			continue
-		}
-		p := e.m.policies.Edit([]byte(e.m.names[x.policy]))
-		k := e.m.plainKey(p, []byte(tableKey[4:]))
-		var expired []leaseTerm
-		x.terms = slices.DeleteFunc(x.terms, func(t leaseTerm) bool {
-			if t.expiresAt <= until {
-				expired = append(expired, t)
-			}
-			return t.expiresAt <= until
-		})
-		slices.SortStableFunc(expired, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) })
-		for _, t := range expired {
-			if unspent := x.Drop(t.holder).Unspent(); !mutant.Active(mutant.ExpiredLeaseFree) {
-				e.chargeSettled(p, k, unspent, t.expiresAt)
-			}
-		}
-		e.countLeases(p, -len(expired))
-		if len(x.terms) > 0 {
-			e.expiries.set(tableKey, x.firstExpiry())
-		}
-		e.releasePending(p, k.key, x)
+// expireLeasesOf ends the terms of one key that have expired by until, and charges their unspent credits, which
+// the holders may have spent. Each is charged at the instant of its expiry, so that the result does not depend on
+// when the next entry is applied. expireLeasesOf returns how many terms the key had.
+func (e *rateEngine) expireLeasesOf(tableKey string, until clock.Millis) (terms int) {
+	x := e.pending.Edit([]byte(tableKey))
+	terms = len(x.terms)
+	if e.m.isOrphaned(x.policy) {
+		e.expiries.remove(tableKey)
+		e.pending.Delete([]byte(tableKey))
+		return terms
 	}
+	p := e.m.policies.Edit([]byte(e.m.names[x.policy]))
+	k := e.m.plainKey(p, []byte(tableKey[4:]))
+	var expired []leaseTerm
+	x.terms = slices.DeleteFunc(x.terms, func(t leaseTerm) bool {
+		if t.expiresAt <= until {
+			expired = append(expired, t)
+		}
+		return t.expiresAt <= until
+	})
+	slices.SortStableFunc(expired, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) })
+	for _, t := range expired {
+		if unspent := x.Drop(t.holder).Unspent(); !mutant.Active(mutant.ExpiredLeaseFree) {
+			e.chargeSettled(p, k, unspent, t.expiresAt)
+		}
+	}
+	e.countLeases(p, -len(expired))
+	if len(x.terms) > 0 {
+		e.scheduleExpiry(tableKey, x)
+	}
+	e.releasePending(p, k.key, x)
+	return terms
+}
+
+// resetForImage moves each expiryCheckAt to the first expiry, so that images do not differ in it alone.
+func (e *rateEngine) resetForImage() {
+	if e.pending.Len() == 0 {
+		return
+	}
+	e.pending.EditIf(func(x *pendingKey) bool { return len(x.terms) > 0 }, func(x *pendingKey) { x.expiryCheckAt = x.firstExpiry() })
+	e.expiries.rebuild(e.leaseDeadlines)
 }

@@ -3,6 +3,7 @@ package fsm
 import (
 	"encoding/binary"
 	"fmt"
+	"iter"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -171,10 +172,11 @@ func (e *rateEngine) withoutAssumedUsage(p *policyState, key []byte, used escrow
 	return min(escrow.Credits(units), escrow.MaxCredits)
 }
 
-// takeStates removes the rate states that include assumed usage at now, for the policies that
+// takeStates removes those of the given rate states that include assumed usage at now, for the policies that
 // match. It returns the rest of their usage. A state that a reset or a refund has corrected stays.
-func (e *rateEngine) takeStates(now clock.Millis, match func(*policyState) bool) (all []incurredUsage) {
-	for key, c := range e.states.Sorted() {
+func (e *rateEngine) takeStates(states iter.Seq2[string, *rateState], now clock.Millis, match func(*policyState) bool) []incurredUsage {
+	var all []incurredUsage
+	for key, c := range states {
 		p := e.policyOfState(key)
 		if p == nil || !match(p) {
 			continue
@@ -190,16 +192,28 @@ func (e *rateEngine) takeStates(now clock.Millis, match func(*policyState) bool)
 	return all
 }
 
-// restoreUsage replaces the assumed usage of the keys of the matching policies by the usage that
-// the recovered state had. The keys keep what they have used since the recovery. The caller must
-// end the policies' holds.
-func (e *rateEngine) restoreUsage(match func(*policyState) bool) {
+// restoreShards calls restoreShard for the shards in [from, to), and stops early once they have had most records.
+// It returns the shard at which to continue, and what is left of most.
+func (e *rateEngine) restoreShards(match func(*policyState) bool, from, to, most int) (next, left int) {
 	if e.m.recovery.At == 0 {
-		return
+		return to, most
 	}
-	incurred := e.takeStates(e.m.now, match)
+	for next = from; ; next++ {
+		next = e.states.NextShard(next, e.recovered.NextShard(next, to))
+		if next == to || most <= 0 {
+			return next, most
+		}
+		most -= e.states.ShardLen(next) + e.recovered.ShardLen(next)
+		e.restoreShard(match, next)
+	}
+}
+
+// restoreShard replaces the assumed usage of the keys of the matching policies in one shard by the usage that
+// the recovered state had. The keys keep what they have used since the recovery. The caller must end their holds.
+func (e *rateEngine) restoreShard(match func(*policyState) bool, shard int) {
+	incurred := e.takeStates(e.states.SortedShard(shard), e.m.now, match)
 	var restored []string
-	for key := range e.recovered.Sorted() {
+	for key := range e.recovered.SortedShard(shard) {
 		if p := e.policyOfState(key); p != nil && match(p) {
 			restored = append(restored, key)
 		}
@@ -227,10 +241,34 @@ func (e *rateEngine) restoreUsage(match func(*policyState) bool) {
 // count as exhausted. A reported cost may have stored the earlier instant in a key's state.
 // takeIncurred removes such states, and chargeIncurred creates them again after the step.
 func (e *rateEngine) takeIncurred(before clock.Millis) []incurredUsage {
-	if before > e.m.recovery.Began+e.m.settings.pendingLeaseTTL() {
+	if !e.awaitsExhaustion(before) {
 		return nil
 	}
-	return e.takeStates(before, func(p *policyState) bool { return before < p.exhaustedAt })
+	return e.takeStates(e.states.Sorted(), before, func(p *policyState) bool { return before < p.exhaustedAt })
+}
+
+// awaitsExhaustion reports whether the instant at which the keys of some policy count as exhausted is after now.
+// That is so only during the first seconds after a recovery.
+func (e *rateEngine) awaitsExhaustion(now clock.Millis) bool {
+	if e.m.recovery.At == 0 || now > e.m.recovery.Began+e.m.settings.pendingLeaseTTL() {
+		return false
+	}
+	for _, p := range e.m.policies.All() { // any order: the result is the same
+		if now < p.exhaustedAt {
+			return true
+		}
+	}
+	return false
+}
+
+// checkMayStep returns an error if takeIncurred would have to visit too many states. A step succeeds at the latest
+// when the leases of the lost cluster have expired.
+func (e *rateEngine) checkMayStep() error {
+	if e.states.Len() > e.m.maxScan() && e.awaitsExhaustion(e.m.now) {
+		return fmt.Errorf("the clock cannot step in the first %d ms after a recovery, because %d keys have a rate state: %w",
+			e.m.settings.pendingLeaseTTL(), e.states.Len(), ErrExhausted)
+	}
+	return nil
 }
 
 // chargeIncurred charges the results of takeIncurred to keys that start as exhausted.

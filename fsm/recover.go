@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -17,7 +18,8 @@ import (
 // docs/decisions/recovery.md.
 //
 // An offline tool applies the command to a restored machine, and writes the result as the new
-// cluster's first snapshot. All nodes of the lost cluster must have been stopped.
+// cluster's first snapshot. All nodes of the lost cluster must have been stopped. No replica
+// applies the command, so it is the only one whose work grows with the state.
 //
 //	m, err := fsm.Restore(backup)           // then apply the entries of a surviving log
 //	c := fsm.Recover{Generation: m.NextGeneration(wall), To: wall, Reopen: service}
@@ -163,7 +165,8 @@ func (m *Machine) applyRecover(c Recover) Result {
 	if c.Generation <= m.recovery.Generation {
 		return Result{Err: fmt.Errorf("generation: %d, this one is %d: %w", c.Generation, m.recovery.Generation, ErrGeneration)}
 	}
-	m.rates.restoreUsage(func(*policyState) bool { return true }) // An earlier recovery may have set usage aside.
+	// An earlier recovery may have set usage aside.
+	m.rates.restoreShards(func(*policyState) bool { return true }, 0, budgetShards, math.MaxInt)
 	m.ledgers.applyAllRevocations()
 	old, before := m.engines, m.now
 	m.now, m.policyRemovedAt = c.To, 0
@@ -195,7 +198,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.fair.recoverFrom(&old.fair, before)
 	m.sketches.recoverFrom(&old.sketches, before)
 	if c.Reopen {
-		m.applyReopen(Reopen{All: true})
+		m.reopen(Reopen{All: true}, math.MaxInt)
 	}
 	if c.AuditNote != (AuditNote{}) {
 		a := AuditRecord{AuditNote: c.AuditNote}

@@ -50,6 +50,7 @@ func (m *Machine) resetAfterRecovery(p *policyState) {
 	p.Counters.states = 0
 	m.concurrency.resetGuard(p)
 	p.notBefore, p.heldAt, p.reopened = m.now, m.now, false
+	p.isRestoring, p.restoredShards = false, 0
 	m.startHold(p, p.maxSpendTime(m.settings))
 	m.setUsageAfterRecovery(p)
 }
@@ -103,7 +104,7 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 // cluster may have leased its units, when the last of those leases expires.
 func (m *Machine) setUsageAfterRecovery(p *policyState) {
 	p.usageAfterRecovery, p.exhaustedAt, p.recoveredAt = strategy.Summary{}, 0, m.recovery.At
-	if p.rate == nil || m.recovery.At == 0 || p.reopened || m.recovery.Reopened {
+	if p.rate == nil || m.recovery.At == 0 || (p.reopened || m.recovery.Reopened) && !p.isRestoring {
 		return
 	}
 	p.exhaustedAt = m.recovery.At

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -14,7 +15,8 @@ import (
 // usage that the recovered state had. Usage that only the lost cluster knew is forgotten, so each
 // key may exceed its limit once, by at most that limit. The short hold of slots and permits stays,
 // because locks depend on it. A reopened policy gets no new hold when it changes. The command is
-// safe to repeat.
+// safe to repeat. If there are many rate states, the holds of their keys end in the course of the next
+// entries.
 //
 // It is refused as a whole with ErrUnknownPolicy, or with ErrRegion if it names a policy of the
 // root.
@@ -46,11 +48,11 @@ func (c Reopen) append(b []byte) []byte {
 
 var reopenCommand = allowAudited(newCommandSpec(KindReopen, func(r *reader) Reopen {
 	return Reopen{readList(r, policy.MaxPolicies, func(r *reader) string { return r.string(policy.MaxNameLen) }), r.bool()}
-}, asCommand, (*Machine).applyReopen))
+}, asCommand, func(m *Machine, c Reopen) Result { return m.reopen(c, m.workPerEntry()) }))
 
-// applyReopen executes a Reopen command. It reports the policies whose holds it ends as changed, so
-// that edges, regions and the nodes' caches of denials learn of it.
-func (m *Machine) applyReopen(c Reopen) Result {
+// reopen executes a Reopen command, and restores about most rate states. It reports the policies whose holds
+// it ends as changed, so that edges, regions and the nodes' caches of denials learn of it.
+func (m *Machine) reopen(c Reopen, most int) Result {
 	named := make(map[string]bool, len(c.Policies))
 	for _, name := range c.Policies {
 		switch p := m.policies.Get([]byte(name)); {
@@ -74,17 +76,68 @@ func (m *Machine) applyReopen(c Reopen) Result {
 			m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, cmp.Or(p.WindowOf, p.Name))
 		}
 	}
-	m.rates.restoreUsage(match)
 	m.recovery.Reopened = m.recovery.Reopened || c.All
 	m.policies.EditIf(match, func(p *policyState) {
-		p.reopened = true
+		p.reopened, p.isRestoring = true, p.isRestoring || p.exhaustedAt != 0
 		p.notBefore = min(p.notBefore, max(m.now, m.holdEnd(p, 0)))
-		m.setUsageAfterRecovery(p)
 	})
+	m.restoreUsage(most)
 	if len(m.outcome.ChangedPolicies) > changed {
 		m.history.addVersion(1, nil, false)
 	}
 	return Result{Version: m.policyVersion}
+}
+
+// continueReopening continues the work that Reopen commands have left, and reports the policies whose holds
+// that ends as changed.
+func (m *Machine) continueReopening() {
+	if !m.mayBeReopening {
+		return
+	}
+	if ended := m.restoreUsage(m.workPerEntry()); len(ended) > 0 {
+		m.outcome.ChangedPolicies = append(m.outcome.ChangedPolicies, ended...)
+		m.history.addVersion(1, nil, false)
+	}
+}
+
+// restoreUsage ends the holds of the keys of reopened policies, shard by shard, until it has visited about most rate
+// states. It returns the sorted names of the policies for which it has completed that.
+func (m *Machine) restoreUsage(most int) (ended []string) {
+	for {
+		// The policies that were reopened last catch up with the others, and then share their pass.
+		from, to := budgetShards, budgetShards
+		for _, p := range m.policies.All() { // any order: from and to become the two lowest positions
+			switch at := p.restoredShards; {
+			case p.isRestoring && at < from:
+				from, to = at, from
+			case p.isRestoring && at > from:
+				to = min(to, at)
+			}
+		}
+		m.mayBeReopening = from < budgetShards
+		if !m.mayBeReopening || most <= 0 {
+			slices.Sort(ended)
+			return slices.Compact(ended)
+		}
+		isNext := func(p *policyState) bool { return p.isRestoring && p.restoredShards == from }
+		to, most = m.rates.restoreShards(isNext, from, to, most)
+		m.policies.EditIf(isNext, func(p *policyState) {
+			p.restoredShards = to
+			if to == budgetShards {
+				p.isRestoring, p.restoredShards = false, 0
+				m.setUsageAfterRecovery(p)
+				ended = append(ended, cmp.Or(p.WindowOf, p.Name))
+			}
+		})
+	}
+}
+
+// exhaustedAtFor returns policyState.exhaustedAt, or 0 if the hold of the key has ended already.
+func (p *policyState) exhaustedAtFor(key []byte) clock.Millis {
+	if p.isRestoring && cow.ShardOf(newTableKey(p.statesID, key), budgetShards) < p.restoredShards {
+		return 0
+	}
+	return p.exhaustedAt
 }
 
 // isReopened reports whether the policy with the name of q, or the one whose window q is, was

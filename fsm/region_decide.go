@@ -225,7 +225,7 @@ func (e *regionEngine) waitFor(x *escrowPart) (denial strategy.Decision, wait *W
 
 // recallProgress implements Machine.RecallProgress for an inherited policy.
 func (e *regionEngine) recallProgress(p *policyState, key []byte) (available escrow.Credits, awaitsAnswers bool) {
-	s := e.escrows.Get(escrowKey(nil, p.Name, p.rate != nil, key))
+	s := e.findEscrow(escrowKey(nil, p.Name, p.rate != nil, key))
 	if s == nil {
 		return 0, false
 	}

@@ -26,6 +26,9 @@ type regionEscrow struct {
 	// sums points to the totals of the escrow's policy, which include this escrow. Call
 	// removeFromSums before changing the escrow, and addToSums afterwards.
 	sums *escrowSums
+	// isDropped is true if the record counts as absent, and only waits for the sweep. All fields but sums are
+	// zero then. Read escrows with findEscrow or editEscrowAt, which skip such records.
+	isDropped bool
 }
 
 // escrowSums holds the totals over all stored escrows of one policy, for status queries and for the
@@ -36,10 +39,14 @@ type escrowSums struct {
 	policy string
 	// keys is the number of escrows.
 	keys int64
+	// holders is the number of their holders.
+	holders int
 	// held, outstanding and used are sums over the escrows: the credits that the region has,
 	// whether spent or not; those that it has spent or leased; and those that are known to be
 	// spent.
 	held, outstanding, used sum128
+	// minimumLeft is the sum of region.Escrow.MinimumLeft.
+	minimumLeft sum128
 }
 
 var escrowTable = tableSpec[regionEscrow]{
@@ -49,6 +56,9 @@ var escrowTable = tableSpec[regionEscrow]{
 	append: appendEscrow,
 	read:   (*loader).regionEscrow,
 	validate: func(m *Machine, key string, s *regionEscrow) error {
+		if s.isDropped {
+			return nil
+		}
 		err := s.Check()
 		if err == nil && s.IsPending() {
 			err = s.terms.check(&s.Ledger, m.now)
@@ -61,7 +71,7 @@ var escrowTable = tableSpec[regionEscrow]{
 	charge: func(_ *Machine, s *regionEscrow) charge {
 		return charge{boundLeases, bound.Owner(s.sums.policy), s.Holders()}
 	},
-	isExpired: func(m *Machine, s *regionEscrow) bool { return s.Expired(&m.regions.parent, m.now) },
+	isExpired: func(m *Machine, s *regionEscrow) bool { return s.isDropped || s.Expired(&m.regions.parent, m.now) },
 	onRemove: func(m *Machine, s *regionEscrow) {
 		m.regions.parent.Forget(&s.Escrow)
 		s.removeFromSums()
@@ -70,7 +80,11 @@ var escrowTable = tableSpec[regionEscrow]{
 		}
 	},
 	onClockStep: (*regionEscrow).applyClockStep,
-	hooks:       hooks{keyed: true, rebuild: func(m *Machine) { m.regions.resetEmptySums() }},
+	hooks: hooks{
+		keyed:   true,
+		rebuild: func(m *Machine) { m.regions.resetEmptySums() },
+		check:   func(m *Machine) error { return m.regions.checkSums() },
+	},
 }
 
 // escrowKey appends the table key of an escrow to b: the policy name, a separator, and the key. The
@@ -97,7 +111,35 @@ func splitEscrowKey(tableKey string) (name, key string) {
 // key in e.key, where newEscrow expects it.
 func (e *regionEngine) editEscrow(name string, isPending bool, key []byte) *regionEscrow {
 	e.key = escrowKey(e.key[:0], name, isPending, key)
-	return e.escrows.Edit(e.key)
+	return e.editEscrowAt(e.key)
+}
+
+// editEscrowAt returns the escrow with the given table key for writing, or nil if there is none.
+func (e *regionEngine) editEscrowAt(tableKey []byte) *regionEscrow {
+	s := e.escrows.Edit(tableKey)
+	if s != nil && s.isDropped {
+		s.removeFromSums()
+		e.escrows.Delete(tableKey)
+		return nil
+	}
+	return s
+}
+
+// findEscrow is like editEscrowAt, for reading. It may run concurrently with itself.
+func (e *regionEngine) findEscrow(tableKey []byte) *regionEscrow {
+	if s := e.escrows.Get(tableKey); s != nil && !s.isDropped {
+		return s
+	}
+	return nil
+}
+
+// allEscrows yields the table key and the escrow of each key, for reading, in the order of the snapshot.
+func (e *regionEngine) allEscrows(yield func(string, *regionEscrow) bool) {
+	for key, s := range e.escrows.Sorted() {
+		if !s.isDropped && !yield(key, s) {
+			return
+		}
+	}
 }
 
 // returnFree gives up the granted credits that the region has neither spent nor leased, and updates
@@ -256,6 +298,8 @@ func (s *regionEscrow) addToSums() {
 // addCreditsToSums is addToSums for an escrow from a snapshot, whose leases the loader counts.
 func (s *regionEscrow) addCreditsToSums() {
 	s.sums.keys++
+	s.sums.holders += s.Holders()
+	s.sums.minimumLeft.add(s.MinimumLeft())
 	s.sums.held.add(s.Held())
 	s.sums.outstanding.add(s.Outstanding())
 	s.sums.used.add(s.Used())
@@ -264,9 +308,28 @@ func (s *regionEscrow) addCreditsToSums() {
 func (s *regionEscrow) removeFromSums() {
 	s.sums.bounds.addLeases(s.sums.policy, -s.Holders())
 	s.sums.keys--
+	s.sums.holders -= s.Holders()
+	s.sums.minimumLeft.sub(s.MinimumLeft())
 	s.sums.held.sub(s.Held())
 	s.sums.outstanding.sub(s.Outstanding())
 	s.sums.used.sub(s.Used())
+}
+
+// checkSums returns an error unless the totals of each policy match its escrows.
+func (e *regionEngine) checkSums() error {
+	want := make(map[*escrowSums]*escrowSums)
+	for _, s := range e.escrows.All() {
+		if want[s.sums] == nil {
+			want[s.sums] = &escrowSums{bounds: s.sums.bounds, policy: s.sums.policy}
+		}
+		(&regionEscrow{Escrow: s.Escrow, sums: want[s.sums]}).addCreditsToSums()
+	}
+	for have, sums := range want { // any order: it affects only which error is reported
+		if *have != *sums || e.sums[have.policy] != have {
+			return fmt.Errorf("the totals of the escrows are %+v, and the records add up to %+v", *have, *sums)
+		}
+	}
+	return nil
 }
 
 func (e *regionEngine) sumsOf(name string) *escrowSums {
@@ -322,7 +385,11 @@ func (r *reader) grant() region.Grant {
 }
 
 func appendEscrow(b []byte, key string, s *regionEscrow) []byte {
-	b = appendBudget(appendString(b, key), &budget{Ledger: s.Ledger, maxLeaseTTL: uint32(s.LeaseLength)})
+	b = appendBool(appendString(b, key), s.isDropped)
+	if s.isDropped {
+		return b
+	}
+	b = appendBudget(b, &budget{Ledger: s.Ledger, maxLeaseTTL: uint32(s.LeaseLength)})
 	b = appendNumbers(appendNumbers(b, s.Granted, s.Returned, s.Minimum, s.Forfeited, s.UsedOfGrant), s.PolicyVersion)
 	b = appendNumbers(b, s.LastReplyAt, s.Retention.GrantEnd, s.Retention.StepMargin, s.Retention.MinimumEnd)
 	b = appendUpstream(b, &s.Upstream)
@@ -334,11 +401,16 @@ func appendEscrow(b []byte, key string, s *regionEscrow) []byte {
 
 func (l *loader) regionEscrow(r *reader) ([]byte, *regionEscrow) {
 	key := r.bytes(policy.MaxNameLen + 1 + MaxKeyLen)
+	name, _ := splitEscrowKey(string(key))
+	if isDropped := r.bool(); isDropped {
+		s := &regionEscrow{sums: l.m.regions.sumsOf(name), isDropped: true}
+		s.addCreditsToSums()
+		return key, s
+	}
 	b := r.budget(0)
 	if r.err != nil {
 		return nil, nil
 	}
-	name, _ := splitEscrowKey(string(key))
 	s := &regionEscrow{sums: l.m.regions.sumsOf(name), Escrow: region.Escrow{
 		Ledger: b.Ledger, LeaseLength: clock.Millis(b.maxLeaseTTL),
 		Granted: r.credits(), Returned: r.credits(), Minimum: r.credits(), Forfeited: r.credits(), UsedOfGrant: r.credits(),

@@ -163,20 +163,13 @@ func (s Minimums) Kept() (names []string) {
 // keepMinimums is resetHolder for a region whose root was recovered. It drops all grants and shares, but
 // keeps the guaranteed minimums and what the region has spent of them.
 func (e *regionEngine) keepMinimums(as escrow.Holder) {
-	type keptEscrow struct {
-		tableKey string
-		region.Escrow
-	}
-	var kept []keptEscrow
-	for key, s := range e.escrows.Sorted() {
-		if rest, ok := s.WithoutGrants(); ok {
-			kept = append(kept, keptEscrow{key, rest})
-		}
-	}
-	e.dropEscrows()
-	for _, x := range kept {
-		name, _ := splitEscrowKey(x.tableKey)
-		e.escrows.Put([]byte(x.tableKey), &regionEscrow{Escrow: x.Escrow, sums: e.sumsOf(name)}).addToSums()
+	e.dropGrants()
+	e.escrows.EditAllLater(func(s *regionEscrow) {
+		rest, ok := s.WithoutGrants()
+		*s = regionEscrow{Escrow: rest, sums: s.sums, isDropped: !ok}
+	})
+	for _, s := range e.sums { // any order: the totals are independent
+		s.held, s.outstanding, s.used = s.minimumLeft, sum128{}, sum128{}
 	}
 	e.parent = e.parent.WithoutSession(as)
 	e.m.policies.EditAll(func(p *policyState) { p.minimum.Keep() })

@@ -220,23 +220,25 @@ func (e *regionEngine) dropClockSample() {
 // resetHolder gives the region a new identity at its parent, and drops all escrows, shares and
 // guaranteed minimums that it had under the old one.
 func (e *regionEngine) resetHolder(as escrow.Holder) {
-	e.dropEscrows()
+	e.dropGrants()
+	e.escrows.Clear()
+	e.resetEmptySums()
 	e.parent = region.ParentState{Holder: as, Root: region.RootClock{Rates: e.parent.Root.Rates}}
 	e.m.policies.EditAll(func(p *policyState) { p.minimum = region.Minimum{} })
 }
 
-// dropEscrows drops all escrows and shares of the region.
-func (e *regionEngine) dropEscrows() {
+// dropGrants ends everything that depends on the region's grants and shares. The caller must then remove
+// the grants and the holders from the escrows.
+func (e *regionEngine) dropGrants() {
 	if e.parent.Session != 0 || e.escrows.Len() > 0 {
 		// The region's own holders must start new sessions, because their totals are stored in the
 		// escrows.
 		e.m.sessions.endAll()
 	}
-	for _, s := range e.escrows.Sorted() {
-		s.removeFromSums()
+	for _, s := range e.sums { // any order: the totals are independent
+		e.m.bounds.addLeases(s.policy, -s.holders)
+		s.holders = 0
 	}
-	e.escrows.Clear()
-	e.resetEmptySums()
 	e.m.concurrency.dropRegionShares()
 }
 

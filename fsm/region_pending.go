@@ -53,5 +53,9 @@ func (s *regionEscrow) applyClockStep(before, now clock.Millis) {
 // expirePendingLeases ends the region's leases of pending units, whose deadlines are invalid if the
 // region's clock may have fallen behind.
 func (e *regionEngine) expirePendingLeases() {
-	e.escrows.EditIf(func(s *regionEscrow) bool { return s.IsPending() }, func(s *regionEscrow) { s.RaftTerm = 0 })
+	e.escrows.EditAllLater(func(s *regionEscrow) {
+		if s.IsPending() {
+			s.RaftTerm = 0
+		}
+	})
 }

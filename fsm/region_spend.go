@@ -35,7 +35,7 @@ func (s Minimums) MayCover(name, key string, now clock.Millis) bool {
 	if p == nil || p.minimum.Credits == 0 {
 		return false
 	}
-	x := s.m.regions.escrows.Get(p.minimumKey(nil, []byte(key)))
+	x := s.m.regions.findEscrow(p.minimumKey(nil, []byte(key)))
 	return x == nil || x.Free() > 0 || x.Minimum+x.Forfeited < p.minimum.Credits ||
 		s.m.regions.parent.Earliest(now) >= x.Window().End
 }
@@ -128,7 +128,7 @@ func (e *regionEngine) chargeMinimum(x *escrowPart, requested policy.Requested) 
 		}
 	}
 	// The limit in a grant of the root reflects the key's record.
-	limit := p.inheritedLimit(x.key, e.escrows.Get(escrowKey(e.key[:0], p.Name, false, x.key)))
+	limit := p.inheritedLimit(x.key, e.findEscrow(escrowKey(e.key[:0], p.Name, false, x.key)))
 	if plan := p.plans.Named(requested.Plan); plan != nil && p.Kind != policy.FairShare {
 		limit = plan.CreditsOr(p.Limit)
 	}
@@ -147,7 +147,7 @@ func (e *regionEngine) offerMinimum(p *policyState, key []byte) offer {
 	}
 	in := region.Inputs{Policy: e.regionPolicy(p), Minimum: &p.minimum, Key: key, Parent: &e.parent, Term: e.m.term, Now: e.m.now}
 	e.key = p.minimumKey(e.key[:0], key)
-	s := e.escrows.Edit(e.key)
+	s := e.editEscrowAt(e.key)
 	if s == nil {
 		if _, ok := in.MinimumWindow(); !ok || e.checkEscrowCapacity(p) != nil {
 			return offer{}

@@ -58,12 +58,12 @@ func (e *EscrowState) Report() LeaseRequest {
 func (m *Machine) Escrow(name, key string) EscrowState {
 	var buf [128]byte
 	p := m.policies.Get([]byte(name))
-	return m.escrowState(name, key, m.regions.escrows.Get(escrowKey(buf[:0], name, p != nil && p.rate != nil, key)))
+	return m.escrowState(name, key, m.regions.findEscrow(escrowKey(buf[:0], name, p != nil && p.rate != nil, key)))
 }
 
 // Escrows calls f for each escrow, in the order of the snapshot, until f returns false.
 func (v *View) Escrows(f func(EscrowState) bool) {
-	for k, s := range v.regions.escrows.Sorted() {
+	for k, s := range v.regions.allEscrows {
 		if name, key := splitEscrowKey(k); !f(v.escrowState(name, key, s)) {
 			return
 		}
@@ -171,7 +171,7 @@ func (v *View) RegionHoldings() (all []RegionHolding) {
 	for _, b := range v.ledgers.all(&v.state) {
 		ledger(names[b.policy], &b.Ledger, v.now)
 	}
-	for key, s := range v.regions.escrows.Sorted() {
+	for key, s := range v.regions.allEscrows {
 		name, _ := splitEscrowKey(key)
 		if s.IsPending() {
 			ledger(name, &s.Ledger, 0) // The window is on the parent's clock, and ends only with a later grant.

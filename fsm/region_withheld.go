@@ -122,14 +122,6 @@ type shortKeySearch struct {
 	deferred bool
 }
 
-const (
-	// maxVisitedRecords is the number of scanned records after which an exchange starts no further search.
-	maxVisitedRecords = 100_000
-	// minSearchGain is the time in ms that a window must still last to be worth scanning more than
-	// maxVisitedRecords.
-	minSearchGain clock.Millis = 60_000
-)
-
 // takeDeferred reports whether the latest search was deferred, and forgets that.
 func (s *shortKeySearch) takeDeferred() (deferred bool) {
 	deferred, s.deferred = s.deferred, false
@@ -149,9 +141,10 @@ func (s *shortKeySearch) find(p *policyState, n escrow.Credits) (keys region.Key
 		return "", false
 	case m.countKeys(p) == 0:
 		return "", true
-	case records > maxVisitedRecords && p.latestWindowEnd(m.now)-m.now < minSearchGain:
+	case records > m.maxScan():
+		// The search would delay all other requests. The minimum begins with the next window instead.
 		return "", false
-	case s.visited > maxVisitedRecords:
+	case s.visited+records > m.maxScan():
 		s.deferred = true
 		return "", false
 	}

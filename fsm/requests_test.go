@@ -443,8 +443,8 @@ func TestSlotExpiryQueueStaysShort(t *testing.T) {
 			t.Fatalf("at %d only %d slots live", j.now, len(live))
 		}
 	}
-	if n := cap(j.m.concurrency.slotExpiries.list); n > 1000 {
-		t.Errorf("the queue of 20 slots has room for %d", n)
+	if n := j.m.concurrency.slotExpiries.heap.Len(); n != 20 {
+		t.Errorf("the queue of 20 slots has %d entries", n)
 	}
 	j.now += SlotTTL
 	j.apply()

@@ -85,7 +85,7 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 	r.caller = e.m.bounds.take(boundReservations, r.weight())
 	number := e.m.index<<positionBits | uint64(e.m.position)
 	e.reservations.Put(reservationKey(number), r)
-	e.schedule(number, r.deadline)
+	e.schedule(number, r)
 	e.countHolds(r, 1)
 	return &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: r.deadline}
 }

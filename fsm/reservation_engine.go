@@ -32,30 +32,19 @@ type reservationEngine struct {
 	// The following fields are derived from reservations.
 
 	// deadlines holds the number of every reservation, by reservation.deadline.
-	deadlines deadline.Heap[clock.Millis, uint64]
-	handles   map[uint64]*deadline.Handle
+	deadlines expiryQueue[uint64]
 	// reserved is the sum of the estimates that open reservations hold in each count.
 	reserved map[countID]escrow.Credits
 	// open counts the open reservations that have an estimate under each policy.
 	open map[string]int
-	// ended lists the ended reservations of each caller, in the order of compareDue.
-	ended map[bound.Owner][]dueReservation
-}
-
-// A dueReservation is the number of a reservation with its deadline.
-type dueReservation struct {
-	at     clock.Millis
-	number uint64
-}
-
-func compareDue(a, b dueReservation) int {
-	return cmp.Or(cmp.Compare(a.at, b.at), cmp.Compare(a.number, b.number))
+	// ended holds the numbers of each caller's ended reservations, in the same order. No heap is empty.
+	ended map[bound.Owner]*deadline.Heap[clock.Millis, uint64]
 }
 
 func newReservationEngine(m *Machine) reservationEngine {
 	return reservationEngine{
-		m: m, handles: make(map[uint64]*deadline.Handle), reserved: make(map[countID]escrow.Credits), open: make(map[string]int),
-		ended: make(map[bound.Owner][]dueReservation),
+		m: m, deadlines: newExpiryQueue(cmp.Compare[uint64]), reserved: make(map[countID]escrow.Credits), open: make(map[string]int),
+		ended: make(map[bound.Owner]*deadline.Heap[clock.Millis, uint64]),
 	}
 }
 
@@ -146,7 +135,8 @@ var reservationTable = tableSpec[reservation]{
 		key := r.fixed(8)
 		x := &reservation{
 			nonce: r.nonce(), state: reservationState(r.count(uint64(reservationExpired))),
-			final: r.uvarint(), deadline: r.millis(), owner: r.string(bound.MaxOwnerLen), caller: r.caller(),
+			final: r.uvarint(), deadline: clock.Millis(r.count(uint64(clock.MaxInstant + MaxReservationTTL))),
+			owner: r.string(bound.MaxOwnerLen), caller: r.caller(),
 			estimates: readList(r, MaxParts, func(r *reader) int64 { return int64(r.credits()) }),
 		}
 		for range x.estimates {
@@ -168,41 +158,47 @@ var reservationTable = tableSpec[reservation]{
 		}
 		return nil
 	},
-	charge: func(_ *Machine, r *reservation) charge { return charge{r.boundOf(), r.caller, r.weight()} },
-	onClockStep: func(r *reservation, before, now clock.Millis) {
-		r.deadline = min(r.deadline+now-before, clock.MaxInstant)
-	},
+	charge:         func(_ *Machine, r *reservation) charge { return charge{r.boundOf(), r.caller, r.weight()} },
+	onClockStep:    func(r *reservation, before, now clock.Millis) { r.deadline += now - before },
 	encodedInImage: true,
-	hooks:          hooks{rebuild: func(m *Machine) { m.reservations.rebuild() }},
+	hooks: hooks{
+		rebuild: func(m *Machine) { m.reservations.rebuild() },
+		shift:   func(m *Machine, step clock.Millis) { m.reservations.shiftDeadlines(step) },
+	},
 }
 
 func reservationKey(number uint64) []byte { return binary.BigEndian.AppendUint64(nil, number) }
 
 // rebuild recomputes the derived state from the records.
 func (e *reservationEngine) rebuild() {
-	e.deadlines.Clear()
-	clear(e.handles)
+	e.deadlines = newExpiryQueue(cmp.Compare[uint64])
 	clear(e.reserved)
 	clear(e.open)
 	clear(e.ended)
 	for key, r := range e.reservations.All() {
-		number := binary.BigEndian.Uint64([]byte(key))
-		e.schedule(number, r.deadline)
+		e.schedule(binary.BigEndian.Uint64([]byte(key)), r)
 		e.countHolds(r, 1)
-		if r.state != reservationOpen {
-			e.ended[r.caller] = append(e.ended[r.caller], dueReservation{r.deadline, number})
-		}
-	}
-	for _, list := range e.ended { // any order: each list is sorted on its own
-		slices.SortFunc(list, compareDue)
 	}
 }
 
-func (e *reservationEngine) schedule(number uint64, at clock.Millis) {
-	if e.handles[number] == nil {
-		e.handles[number] = new(deadline.Handle)
+// schedule queues the deadline of a reservation that is new or has just ended.
+func (e *reservationEngine) schedule(number uint64, r *reservation) {
+	e.deadlines.set(number, r.deadline)
+	if r.state == reservationOpen {
+		return
 	}
-	e.deadlines.Set(e.handles[number], at, number)
+	if e.ended[r.caller] == nil {
+		e.ended[r.caller] = &deadline.Heap[clock.Millis, uint64]{Compare: cmp.Compare[uint64]}
+	}
+	e.ended[r.caller].Push(r.deadline, number)
+}
+
+// shiftDeadlines postpones all queued deadlines by the length of a clock step.
+func (e *reservationEngine) shiftDeadlines(step clock.Millis) {
+	e.deadlines.shift(step)
+	for _, ended := range e.ended { // any order: the heaps are independent
+		ended.Shift(step)
+	}
 }
 
 // countHolds adds the holds of r to the sums if sign is 1, and subtracts them if it is -1.
@@ -255,7 +251,7 @@ func (e *reservationEngine) idOf(number uint64, nonce [16]byte) string {
 
 // find returns the number and the record, for writing, of the reservation with the given ID. It fails with
 // ErrForward if this cluster is a region and the ID belongs to another cluster, and otherwise with
-// ErrUnknownReservation.
+// ErrUnknownReservation. It expires a reservation that is overdue.
 func (e *reservationEngine) find(id, owner string) (uint64, *reservation, error) {
 	unknown := func(why string) (uint64, *reservation, error) { return 0, nil, unknownReservation(id, why) }
 	tag, rest, _ := strings.Cut(id, "-")
@@ -269,8 +265,12 @@ func (e *reservationEngine) find(id, owner string) (uint64, *reservation, error)
 		return unknown("it belongs to another cluster")
 	}
 	r := e.reservations.Edit(reservationKey(number))
+	if r != nil && r.state == reservationOpen && r.deadline <= e.m.now {
+		e.expire(number, r)
+		r = e.reservations.Edit(reservationKey(number))
+	}
 	switch {
-	case r == nil || r.nonce != nonce:
+	case r == nil || r.nonce != nonce || r.deadline <= e.m.now:
 		return unknown("it was never made, has ended long ago, or was lost in a recovery")
 	case r.owner != owner:
 		return unknown("it belongs to another caller")
@@ -279,38 +279,30 @@ func (e *reservationEngine) find(id, owner string) (uint64, *reservation, error)
 }
 
 // nextExpiry returns the earliest deadline of a reservation, or clock.MaxInstant if there is none.
-func (e *reservationEngine) nextExpiry() clock.Millis {
-	if e.deadlines.Len() == 0 {
-		return clock.MaxInstant
+func (e *reservationEngine) nextExpiry() clock.Millis { return e.deadlines.next() }
+
+// expireReservations charges the reservations that nobody has settled in time, and forgets those that ended long
+// ago. It also expires the leases of pending units, because a charge after a later one would count from that later
+// instant. It stops after about most parts of reservations and most leases.
+func (e *reservationEngine) expireReservations(most int) {
+	leases := most
+	for most > 0 && e.deadlines.isDue(e.m.now) {
+		number := e.deadlines.first()
+		leases -= e.m.rates.expireLeases(e.deadlines.next(), leases)
+		r := e.reservations.Edit(reservationKey(number))
+		most -= r.weight()
+		if r.state == reservationOpen {
+			e.expire(number, r)
+		} else {
+			e.forgetOldest(r.caller)
+		}
 	}
-	at, _ := e.deadlines.Peek()
-	return at
+	e.m.rates.expireLeases(e.m.now, leases)
 }
 
-// expireReservations charges the reservations that nobody has settled in time, each at the instant of its
-// expiry, and forgets those that ended long ago.
-func (e *reservationEngine) expireReservations() {
-	for e.deadlines.Due(e.m.now) {
-		// The heap orders equal deadlines differently after a snapshot, and the order of charges
-		// can matter.
-		var due []dueReservation
-		for e.deadlines.Due(e.m.now) {
-			at, number := e.deadlines.Pop()
-			due = append(due, dueReservation{at, number})
-		}
-		slices.SortFunc(due, compareDue)
-		for _, x := range due {
-			switch r := e.reservations.Edit(reservationKey(x.number)); {
-			case r == nil: // The record was forgotten to make room for a reservation that expired before it.
-			case r.state == reservationOpen:
-				// A charge after a later one would count from that later instant.
-				e.m.rates.expireLeases(x.at)
-				e.end(x.number, r, reservationExpired, r.estimates, x.at)
-			default:
-				e.forgetOldest(r.caller)
-			}
-		}
-	}
+// expire charges the estimates of an open reservation at the instant of its expiry.
+func (e *reservationEngine) expire(number uint64, r *reservation) {
+	e.end(number, r, reservationExpired, r.estimates, r.deadline)
 }
 
 // end ends the open reservation r at the instant at, with one real cost for each part. It keeps the
@@ -336,27 +328,22 @@ func (e *reservationEngine) end(number uint64, r *reservation, state reservation
 	}
 	e.m.bounds.release(r.boundOf(), r.caller, r.weight())
 	r.state, r.estimates, r.holds, r.deadline = state, costs, nil, min(at+ReservationRetention, clock.MaxInstant)
-	caller, due := r.caller, dueReservation{r.deadline, number}
-	hasRoom := e.m.bounds.ownerHasRoom(boundEndedReservations, caller)
-	e.m.bounds.add(charge{boundEndedReservations, caller, 1})
-	e.schedule(number, due.at)
-	i, _ := slices.BinarySearchFunc(e.ended[caller], due, compareDue)
-	e.ended[caller] = slices.Insert(e.ended[caller], i, due)
+	hasRoom := e.m.bounds.ownerHasRoom(boundEndedReservations, r.caller)
+	e.m.bounds.add(charge{boundEndedReservations, r.caller, 1})
+	e.schedule(number, r)
 	if !hasRoom {
-		e.forgetOldest(caller)
+		e.forgetOldest(r.caller)
 	}
 }
 
 // forgetOldest removes the record of the caller's ended reservation with the earliest deadline.
 func (e *reservationEngine) forgetOldest(caller bound.Owner) {
-	number := e.ended[caller][0].number
-	e.ended[caller] = e.ended[caller][1:]
-	if len(e.ended[caller]) == 0 {
+	_, number := e.ended[caller].Pop()
+	if e.ended[caller].Len() == 0 {
 		delete(e.ended, caller)
 	}
 	e.m.bounds.release(boundEndedReservations, caller, 1)
-	e.deadlines.Remove(e.handles[number])
-	delete(e.handles, number)
+	e.deadlines.remove(number)
 	e.reservations.Delete(reservationKey(number))
 }
 
@@ -367,8 +354,13 @@ func (e *reservationEngine) checkDerived() error {
 	want.reservations = e.reservations
 	want.rebuild()
 	var errs []error
-	if !maps.Equal(e.reserved, want.reserved) || !maps.Equal(e.open, want.open) || !maps.EqualFunc(e.ended, want.ended, slices.Equal) ||
-		e.deadlines.Len() != want.deadlines.Len() || e.nextExpiry() != want.nextExpiry() {
+	haveSameFirst := func(a, b *deadline.Heap[clock.Millis, uint64]) bool {
+		atA, numberA := a.Peek()
+		atB, numberB := b.Peek()
+		return a.Len() == b.Len() && atA == atB && numberA == numberB
+	}
+	if !maps.Equal(e.reserved, want.reserved) || !maps.Equal(e.open, want.open) || !maps.EqualFunc(e.ended, want.ended, haveSameFirst) ||
+		e.deadlines.heap.Len() != want.deadlines.heap.Len() || e.nextExpiry() != want.nextExpiry() {
 		errs = append(errs, errors.New("the sums or deadlines of reservations do not match their records"))
 	}
 	held := make(map[countID]escrow.Credits)

@@ -202,7 +202,7 @@ func (e *sessionEngine) end(id string) {
 // ones.
 func (e *sessionEngine) endAll() {
 	e.edges.Clear()
-	clear(e.edgeIDs)
+	e.edgeIDs = make(map[escrow.HolderID]string)
 	e.m.bounds.reset(boundSessions)
 }
 

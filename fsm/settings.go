@@ -50,6 +50,9 @@ type Settings struct {
 	// records. The oldest records are dropped first, and the newest one is always kept. Records of
 	// denied requests are retained separately, up to a tenth of each bound.
 	MaxAudits, MaxAuditBytes int
+	// WorkPerEntry is about how many records of each kind one log entry expires or converts; see expiry.go. 0
+	// means 1024. Only tests set another value, so that a small state has a backlog.
+	WorkPerEntry int
 }
 
 // DefaultSettings returns the settings of a new cluster.
@@ -107,8 +110,17 @@ func (s Settings) Validate() error {
 			return fieldError(f.field, f.bound, "1 to %d", math.MaxInt32)
 		}
 	}
+	if s.WorkPerEntry < 0 || s.WorkPerEntry > maxWorkPerEntry {
+		return fieldError("work_per_entry", s.WorkPerEntry, "0 to %d", maxWorkPerEntry)
+	}
 	return nil
 }
+
+const (
+	maxWorkPerEntry = 1 << 20
+	// tagSettingsWorkPerEntry is the optional field of the settings that has Settings.WorkPerEntry.
+	tagSettingsWorkPerEntry fieldTag = 1
+)
 
 func appendSettings(b []byte, s Settings) []byte {
 	for _, n := range [...]int64{
@@ -119,7 +131,7 @@ func appendSettings(b []byte, s Settings) []byte {
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
 	}
-	return appendEndOfFields(b)
+	return appendEndOfFields(appendNumberField(b, tagSettingsWorkPerEntry, s.WorkPerEntry))
 }
 
 func (r *reader) settings() Settings {
@@ -139,6 +151,7 @@ func (r *reader) settings() Settings {
 		MaxAuditBytes:     r.int(),
 		MaxKeyRecords:     r.int(),
 		MaxReservations:   r.int(),
+		WorkPerEntry:      int(r.numberField(tagSettingsWorkPerEntry, maxWorkPerEntry)),
 	}
 	r.endOfFields()
 	return s

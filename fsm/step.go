@@ -6,11 +6,14 @@ package fsm
 // not count as idle time of an edge, because all sessions would otherwise expire.
 //
 // Other records, such as rate states, and budgets without leases, treat the step as
-// elapsed time, because no client relies on their deadlines. A step visits every record of most
-// tables, which is acceptable because steps are rare.
+// elapsed time, because no client relies on their deadlines. The records get the step when they are
+// next used, so its cost does not depend on their number.
 func (m *Machine) applyClockStep(c Step) Result {
 	if c.To <= m.now {
 		return Result{}
+	}
+	if err := m.rates.checkMayStep(); err != nil {
+		return Result{Err: err}
 	}
 	m.ledgers.applyAllRevocations()
 	before := m.now

@@ -68,8 +68,12 @@ type anyTable interface {
 	sweepShard(m *Machine, shard, end int) (visited, next int)
 	// nextSweep returns a time before which sweepShard removes no record by its expiry time.
 	nextSweep(*state) clock.Millis
-	// stepAll adjusts all records for a clock step from before to now.
+	// stepAll adjusts all records for a clock step from before to now, in constant time.
 	stepAll(m *Machine, before, now clock.Millis)
+	// catchUp applies the table's deferred edits to about n more records, which does not change the state.
+	catchUp(s *state, n int)
+	// countVisits calls cow.Table.CountVisits.
+	countVisits(s *state, visits *int)
 	// checkAll validates all records, and adds each one to the sums for its owner's ID.
 	checkAll(m *Machine, sums map[uint32]*counters) error
 	// chargeAll calls f with the charge of each record, if the table has charges.
@@ -106,8 +110,10 @@ type hooks struct {
 	survivesRecovery bool
 
 	// rebuild recomputes the state that the engine derives from the records, after they were
-	// loaded, dropped by a recovery, or changed by onClockStep. It may be nil.
+	// loaded or dropped by a recovery. It may be nil.
 	rebuild func(*Machine)
+	// shift updates the derived state for a clock step of the given length. It may be nil.
+	shift func(m *Machine, step clock.Millis)
 	// check reports violations of invariants that involve more than one record. It may be nil.
 	check func(*Machine) error
 }
@@ -164,7 +170,7 @@ type tableSpec[V any] struct {
 
 	// onClockStep is called for each record when the cluster clock steps from before to now. It
 	// postpones the deadlines that clients rely on, so that the step does not cut them short. If it
-	// is nil, the step counts as elapsed time.
+	// is nil, the step counts as elapsed time. It must meet the conditions of cow.Table.EditAllLater.
 	onClockStep func(v *V, before, now clock.Millis)
 
 	// image returns the i-th record of this table that img lists, or nil after the last one. The
@@ -191,6 +197,9 @@ func (e *tableSpec[V]) asSized(s *state) sized { return e.of(s) }
 func (e *tableSpec[V]) resetExpiry(s *state)   { e.of(s).ResetExpiry() }
 func (e *tableSpec[V]) prefetch(s *state)      { e.of(s).Prefetch() }
 func (e *tableSpec[V]) kind() byte             { return e.record }
+
+func (e *tableSpec[V]) catchUp(s *state, n int)           { e.of(s).CatchUp(n) }
+func (e *tableSpec[V]) countVisits(s *state, visits *int) { e.of(s).CountVisits(visits) }
 
 func (e *tableSpec[V]) writeAll(s *state, w *recordWriter) {
 	for key, v := range e.of(s).Sorted() {
@@ -258,9 +267,9 @@ func (e *tableSpec[V]) stepAll(m *Machine, before, now clock.Millis) {
 	if e.onClockStep == nil {
 		return
 	}
-	e.of(&m.state).EditAll(func(v *V) { e.onClockStep(v, before, now) })
-	if e.rebuild != nil {
-		e.rebuild(m)
+	e.of(&m.state).EditAllLater(func(v *V) { e.onClockStep(v, before, now) })
+	if e.shift != nil {
+		e.shift(m, now-before)
 	}
 }
 

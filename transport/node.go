@@ -515,7 +515,8 @@ func (n *Node) steerClock(ctx context.Context) error {
 				level = slog.LevelInfo
 			}
 			n.log.Log(ctx, level, "cluster clock steps forward", "from", int64(now), "to", int64(to))
-			if _, err := n.Propose(ctx, fsm.Step{To: to}); err == nil {
+			applied, err := n.Propose(ctx, fsm.Step{To: to})
+			if err := errors.Join(err, applied.Err); err == nil {
 				n.lag.Add(int64(now - to))
 				n.finishClockCatchUp()
 			} else if ctx.Err() == nil {

@@ -12,12 +12,13 @@ import (
 // disk. A leader without commands therefore proposes an entry only when one is needed:
 //
 //   - a tick, which is an empty entry, when a slot, a ticket or a share expires (Node.tickWhenDue);
+//   - one tick after another while the state machine has a backlog (Node.workOffBacklog);
 //   - a tick when a follower needs a new sample of the cluster clock (Node.Tick, Node.medianLag);
 //   - an fsm.Sweep when other records have expired;
 //   - an fsm.Sweep once per NodeConfig.Tick. This periodic entry bounds the time that the cluster
 //     clock loses if all nodes restart, and removes the records whose expiry is not scheduled.
 //
-// No guarantee depends on these entries, because every command ignores records that have expired.
+// No guarantee depends on these entries, because no command renews a record that has expired.
 
 const (
 	// minTickInterval is the minimum time between two entries of tickWhenDue. It bounds how late a
@@ -43,6 +44,7 @@ func (n *Node) tickWhenDue(ctx context.Context) error {
 	// fsm.EntriesPerSweep ordinary entries that do the same work, last completed.
 	sweptAt, sweptIndex := time.Now(), n.replica.applied.Load()
 	for sleep(ctx, min(minTickInterval, n.cfg.Tick)) {
+		n.workOffBacklog(ctx)
 		index := n.replica.applied.Load()
 		if index-sweptIndex >= fsm.EntriesPerSweep {
 			sweptAt, sweptIndex = time.Now(), index
@@ -63,6 +65,20 @@ func (n *Node) tickWhenDue(ctx context.Context) error {
 		sweptAt, sweptIndex = time.Now(), n.replica.applied.Load()
 	}
 	return nil
+}
+
+// workOffBacklog proposes ticks until the state machine has finished the work that did not fit into earlier
+// entries, or ctx ends. It waits for each tick, so a command is delayed by at most one of them.
+func (n *Node) workOffBacklog(ctx context.Context) {
+	for ctx.Err() == nil {
+		index, hasBacklog := n.replica.applied.Load(), false
+		n.replica.Query(func(m *fsm.Machine) { hasBacklog = m.HasBacklog() })
+		if !hasBacklog {
+			return
+		}
+		n.proposer.tick()
+		n.staysIdle(ctx, index, minTickInterval)
+	}
 }
 
 // untilClock returns the time until the cluster clock has passed at, or 0 if it has. The result is

@@ -211,6 +211,14 @@ func (e *Escrow) takenOfMinimum() escrow.Credits {
 	return min(e.Minimum, max(0, e.Outstanding()-e.UsedOfGrant))
 }
 
+// MinimumLeft returns the credits that the result of WithoutGrants holds.
+func (e *Escrow) MinimumLeft() escrow.Credits {
+	if e.Retention.MinimumEnd == 0 {
+		return 0
+	}
+	return e.Minimum - e.takenOfMinimum()
+}
+
 // WithoutGrants returns what remains of the escrow when the region starts a new session at a recovered
 // root: the part of the guaranteed minimum that is neither spent nor leased. ok is false if the key never
 // had a minimum, so that nothing need be kept.
