@@ -37,6 +37,9 @@ type OfflineStore struct {
 	// Machine is the state after all entries in the log before StopBefore, including entries that
 	// the node did not know to be committed.
 	Machine *fsm.Machine
+	// SupersededBy is the generation of the cluster that was recovered without this node, or 0 if the
+	// node has not met such a cluster.
+	SupersededBy uint64
 
 	dir    string
 	id     raft.ServerID
@@ -98,6 +101,9 @@ func OpenOfflineStore(dir string, stopBefore uint64, log *slog.Logger) (_ *Offli
 		return nil, fmt.Errorf("%s: %w", dir, err)
 	}
 	r.id, r.Server, r.Node = identity.server, string(identity.server), ident.NodeName(identity.server)
+	if err := checkNotRecoveredSince(s.Snapshots, stopBefore); err != nil {
+		return nil, err
+	}
 	p, err := replay(s, stopBefore)
 	if err != nil {
 		return nil, err
@@ -105,9 +111,37 @@ func OpenOfflineStore(dir string, stopBefore uint64, log *slog.Logger) (_ *Offli
 	if stopBefore > p.index {
 		return nil, fmt.Errorf("%w: the log ends at entry %d", ErrCannotStop, p.index)
 	}
+	successor, err := store.ReadValue(s.Stable, supersededKey)
+	if err != nil {
+		return nil, err
+	}
+	if ident.Supersedes(successor, clusterIdentity(p.machine)) {
+		_, r.SupersededBy = ident.SplitCluster(successor)
+	}
 	r.Endpoints = readEndpoints(dir)
 	r.Machine, r.conf, r.LastIndex, r.LastTerm, r.Members = p.machine, p.conf, p.index, p.term, backupMembers(p.conf)
 	return r, nil
+}
+
+// checkNotRecoveredSince returns ErrCannotStop if the state before the entry stopBefore belongs to an
+// earlier generation than the node's newest snapshot. A recovery leaves the older snapshots in place,
+// so a repeated recovery would otherwise start from one of them.
+func checkNotRecoveredSince(snaps raft.SnapshotStore, stopBefore uint64) error {
+	metas, err := snaps.List() // newest first
+	if err != nil || stopBefore == 0 || len(metas) == 0 || metas[0].Index < stopBefore {
+		return err
+	}
+	// A snapshot that cannot be read counts as an empty state here. If replay needs it, replay reports the error.
+	newest, _ := newestSnapshot(snaps, math.MaxUint64)
+	generation := newest.machine.Generation()
+	if generation <= 1 {
+		return nil
+	}
+	if older, _ := newestSnapshot(snaps, stopBefore); older.machine.Generation() < generation {
+		return fmt.Errorf("%w: the node has already been recovered, and has no state of its generation %d from before that entry",
+			ErrCannotStop, generation)
+	}
+	return nil
 }
 
 // open opens the stores. It fails with ErrNodeRunning if another process has them open.

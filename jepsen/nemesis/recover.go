@@ -55,24 +55,37 @@ func recoverNewest(ctx context.Context, c *host.Cluster) error {
 
 // newestLog returns the node that has the newest log. All are down.
 func newestLog(ctx context.Context, c *host.Cluster) (*host.Node, error) {
-	type found struct {
-		node *host.Node
-		Last uint64 `json:"last_index"`
-		Term uint64 `json:"last_term"`
-	}
-	var all []found
+	var all []recoveryPlan
 	for _, n := range c.Nodes() {
-		f := found{node: n}
-		out, err := n.RunCLI(ctx, "operator", "recover", "--data", n.DataDir, "--dry-run", "--output", "json")
+		plan, err := planRecovery(ctx, n)
 		if err != nil {
 			return nil, err
 		}
-		if err := json.Unmarshal(out, &f); err != nil {
-			return nil, fmt.Errorf("what recover says of %s: %w", n.Name(), err)
-		}
-		all = append(all, f)
+		all = append(all, plan)
 	}
-	return slices.MaxFunc(all, func(a, b found) int { return cmp.Or(cmp.Compare(a.Term, b.Term), cmp.Compare(a.Last, b.Last)) }).node, nil
+	byLog := func(a, b recoveryPlan) int { return cmp.Or(cmp.Compare(a.Term, b.Term), cmp.Compare(a.Last, b.Last)) }
+	return slices.MaxFunc(all, byLog).node, nil
+}
+
+// A recoveryPlan is what a dry run of a recovery reports about a node.
+type recoveryPlan struct {
+	node       *host.Node
+	Last       uint64 `json:"last_index"`
+	Term       uint64 `json:"last_term"`
+	Generation uint64 `json:"replaces_generation"`
+}
+
+// planRecovery makes a dry run of a recovery from n, which is down.
+func planRecovery(ctx context.Context, n *host.Node) (recoveryPlan, error) {
+	plan := recoveryPlan{node: n}
+	out, err := n.RunCLI(ctx, "operator", "recover", "--data", n.DataDir, "--dry-run", "--output", "json")
+	if err != nil {
+		return plan, err
+	}
+	if err := json.Unmarshal(out, &plan); err != nil {
+		return plan, fmt.Errorf("what recover says of %s: %w", n.Name(), err)
+	}
+	return plan, nil
 }
 
 // recoverFrom makes a cluster of what a node has, and has the others join. All are down.
@@ -80,8 +93,13 @@ func recoverFrom(ctx context.Context, c *host.Cluster, n *host.Node) error {
 	if err := n.PreserveLog(); err != nil {
 		return err
 	}
+	plan, err := planRecovery(ctx, n)
+	if err != nil {
+		return fmt.Errorf("%w: %w", ErrBroken, err)
+	}
 	// NB: with --force, since relays of the harness answer at the addresses of dead nodes.
-	return beginGeneration(ctx, c, n, "operator", "recover", "--data", n.DataDir, "--choose", "safety", "--yes", "--force")
+	return beginGeneration(ctx, c, n, "operator", "recover", "--data", n.DataDir, "--choose", "safety", "--yes", "--force",
+		"--replaces-generation", fmt.Sprint(plan.Generation))
 }
 
 // beginGeneration makes a cluster of one node by a command, starts it, and has the others join

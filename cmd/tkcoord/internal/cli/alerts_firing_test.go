@@ -148,7 +148,7 @@ func TestWatched(t *testing.T) {
 	last := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead && n != killed })]
 	last.kill()
 	tkcoord(t, "operator", "recover", "--data", filepath.Join(c.dir, last.name), "--choose", "safety", "--force",
-		"--yes").wants(t, exitDone, "(?s).*")
+		"--replaces-generation", "1", "--yes").wants(t, exitDone, "(?s).*")
 	denied := []string{"name edge"} // The edge must stay away from a cluster that works.
 	replaceFile(t, denyList, fileOf(t, "edge", denied[0]+"\n"))
 	last.start()

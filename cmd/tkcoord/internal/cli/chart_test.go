@@ -305,7 +305,8 @@ func TestChart(t *testing.T) {
 	kubectlExec(exitNo, " limit ", "check", "monthly", "ann")
 
 	c.loseVolumes(nodes, 1, 2)
-	c.runJob("operator recover", exitDone, "")
+	args, env = c.prepare("operator recover", "")
+	c.expect(exitDone, "", append(args, "--replaces-generation", generationOf(t, filepath.Join(c.dir, "data-tkcoord-0"))), env)
 	nodes = c.startNodes()
 	kubectlExec(exitNo, " limit ", "check", "monthly", "ann")
 	kubectlExec(exitDone, "", "check", "monthly", "bob")

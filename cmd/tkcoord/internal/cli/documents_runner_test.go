@@ -168,6 +168,8 @@ func (r *reader) replacePorts() {
 	}
 }
 
+var replacedGeneration = regexp.MustCompile(`--replaces-generation (\d+)`)
+
 // execute saves a block, runs it, or compares it with the output of the previous block.
 func (r *reader) execute(b *block) error {
 	for _, name := range b.needs {
@@ -177,6 +179,13 @@ func (r *reader) execute(b *block) error {
 		if err := r.stopProgram(b); err != nil {
 			return err
 		}
+	}
+	if b.generation != "" {
+		named := replacedGeneration.FindAllStringSubmatch(r.output, -1)
+		if named == nil {
+			return fmt.Errorf("%s: the previous block has named no generation:\n%s", b, r.output)
+		}
+		r.replace(b.generation, named[len(named)-1][1])
 	}
 	if b.saved != "" {
 		r.write(b.saved, localize(r.t, r.replacer, b.String(), b.text), 0o644)

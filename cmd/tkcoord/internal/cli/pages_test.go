@@ -39,6 +39,9 @@ type directives struct {
 	// "halted at INDEX": before the block runs, an entry halts all nodes. From then on, INDEX
 	// stands for that entry's index.
 	halted string
+	// "generation NUMBER": from this block on, NUMBER stands for the generation that the output of
+	// the previous block has named last as the value of --replaces-generation.
+	generation string
 	// "needs a cluster": before the block runs, the reader follows
 	// docs/tutorials/production-cluster.md, which starts nodes with TLS on 192.0.2.1 to 192.0.2.3.
 	needsCluster bool
@@ -131,6 +134,7 @@ func (d *directives) readDirective(word string) bool {
 	}
 	for prefix, field := range map[string]*string{
 		"saved as ": &d.saved, "says ": &d.says, "answers ": &d.answers, "is ": &d.source, "halted at ": &d.halted, "stops ": &d.stops,
+		"generation ": &d.generation,
 	} {
 		if rest, ok := strings.CutPrefix(word, prefix); ok {
 			*field = rest

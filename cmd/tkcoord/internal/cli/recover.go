@@ -12,17 +12,27 @@ import (
 	"github.com/tkcoord/tkcoord/transport"
 )
 
+// recoverOptions are the flags of tkcoord operator recover that tkcoord snapshot restore lacks.
+type recoverOptions struct {
+	dryRun     bool
+	stopBefore uint64 // 0 if no entry is discarded
+	replaces   uint64 // the generation that the operator wants to replace; 0 if it was not given
+}
+
 func newRecoverCommand(a *cli) *cobra.Command {
 	var r recoveryPlan
-	var dryRun bool
-	var stopBefore uint64
+	var o recoverOptions
 	cmd := &cobra.Command{
 		Use:   "recover",
 		Short: "Rebuild a cluster from one node after losing the majority",
 		Long: `Rebuild a cluster from a surviving node after the majority is permanently lost.
 Run the command on that node's machine while the node is stopped. If several
 nodes survive, choose the one with the newest log. --dry-run shows a node's log
-position and changes nothing.
+position and its generation, and changes nothing.
+
+--replaces-generation must name that generation. A recovery starts a new one, so
+the same command fails if a script or a deployment tool runs it again. --force
+does not override this check.
 
 The node becomes a single-node cluster with the ID and all policies of the old
 cluster. Start it, and then start the other nodes with empty data directories.
@@ -40,13 +50,13 @@ or could form a majority with it, or if another node has a newer log. It queries
 the members that this node knew, and any nodes given with --addr. If the nodes
 use TLS, give it a certificate with --tls-cert, --tls-key and --tls-ca.`,
 		Example: `  tkcoord operator recover --data tkcoord-data --dry-run
-  tkcoord operator recover --data tkcoord-data
-  tkcoord operator recover --data tkcoord-data --choose service --yes
-  tkcoord operator recover --data tkcoord-data --stop-before 48213`,
+  tkcoord operator recover --data tkcoord-data --replaces-generation 1
+  tkcoord operator recover --replaces-generation 1 --choose service --yes
+  tkcoord operator recover --replaces-generation 1 --stop-before 48213`,
 		Args:              wantArgs(0, 0, ""),
 		ValidArgsFunction: cobra.NoFileCompletions,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if cmd.Flags().Changed("stop-before") && stopBefore == 0 {
+			if cmd.Flags().Changed("stop-before") && o.stopBefore == 0 {
 				return usagef("--stop-before: got 0, want the index of a log entry")
 			}
 			c, err := a.connect(cmd)
@@ -58,12 +68,13 @@ use TLS, give it a certificate with --tls-cert, --tls-key and --tls-ca.`,
 				c.addrs = nil // the default address is this node, which is stopped
 			}
 			r.resolveDataDir(cmd)
-			return a.recover(cmd.Context(), c, &r, stopBefore, dryRun)
+			return a.recover(cmd.Context(), c, &r, o)
 		},
 	}
 	r.register(cmd.Flags())
-	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the node's state and the plan, and change nothing")
-	cmd.Flags().Uint64Var(&stopBefore, "stop-before", 0, "discard the log entry with this `index` and all later ones")
+	cmd.Flags().BoolVar(&o.dryRun, "dry-run", false, "show the node's state and the plan, and change nothing")
+	cmd.Flags().Uint64Var(&o.replaces, "replaces-generation", 0, "the node's current `generation`, which --dry-run shows; required")
+	cmd.Flags().Uint64Var(&o.stopBefore, "stop-before", 0, "discard the log entry with this `index` and all later ones")
 	registerYes(cmd, &r.yes)
 	return cmd
 }
@@ -76,19 +87,23 @@ func (r *recoveryPlan) resolveDataDir(cmd *cobra.Command) {
 	}
 }
 
-func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, stopBefore uint64, dryRun bool) (err error) {
-	offline, err := transport.OpenOfflineStore(r.data, stopBefore, slog.New(slog.DiscardHandler))
+func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, opts recoverOptions) (err error) {
+	offline, err := transport.OpenOfflineStore(r.data, opts.stopBefore, slog.New(slog.DiscardHandler))
 	if err != nil {
 		return explainRecoveryError(err)
 	}
 	defer func() { err = errors.Join(err, offline.Close()) }()
 	generation := offline.Machine.Generation()
+	if err := opts.checkGeneration(offline.Node, generation); err != nil {
+		return err
+	}
 	if err := r.apply(offline.Machine, offline.LastIndex, "recover", offline.Node); err != nil {
 		return explainRecoveryError(fmt.Errorf("%s: %w", r.data, err))
 	}
 	others := surveyPeers(ctx, c, offline)
 	objections := recoveryObjections(offline, generation, others)
-	if stopBefore > 0 && (dryRun || !r.force) { // --force skips the replay, which would hang if applying the entry never returns.
+	// --force skips the replay, which would hang if applying the entry never returns.
+	if opts.stopBefore > 0 && (opts.dryRun || !r.force) {
 		if o := objectionToStopping(offline); o != "" {
 			objections = append(objections, o)
 		}
@@ -99,16 +114,16 @@ func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, stopBefor
 		}
 	}
 	switch {
-	case dryRun:
+	case opts.dryRun:
 		if a.opts.output == formatJSON {
-			return writeJSON(a.stdout, newRecoverReport(offline, r, objections, false))
+			return writeJSON(a.stdout, newRecoverReport(offline, r, generation, objections, false))
 		}
 		for _, o := range objections {
 			if err := a.print("it would be refused: %s\n", o); err != nil {
 				return err
 			}
 		}
-		return nil
+		return a.print("to recover from this node, replace --dry-run with --replaces-generation %d\n", generation)
 	case len(objections) > 0 && !r.force:
 		return hint(errors.New(strings.Join(objections, "; ")),
 			"nothing was changed. --force proceeds anyway, but two clusters may then grant the same budgets, "+
@@ -125,9 +140,28 @@ func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, stopBefor
 		return explainStartError(err)
 	}
 	if a.opts.output == formatJSON {
-		return writeJSON(a.stdout, newRecoverReport(offline, r, objections, true))
+		return writeJSON(a.stdout, newRecoverReport(offline, r, generation, objections, true))
 	}
 	return a.print("recovered. Start node %s now; the others join it with empty data directories\n%s", offline.Node, r.outcomeText())
+}
+
+// checkGeneration returns an error unless the options name the generation that node has, which
+// keeps a stored command from recovering a cluster twice. A dry run need not name a generation.
+func (o recoverOptions) checkGeneration(node string, generation uint64) error {
+	switch {
+	case generation == 0: // The node has no cluster, which the recovery itself reports.
+	case o.replaces == 0 && !o.dryRun:
+		return usagef("nothing was changed, because a recovery must name the generation that it replaces: "+
+			"check the plan with --dry-run, and then add --replaces-generation %d", generation)
+	case o.replaces > generation:
+		return hint(fmt.Errorf("node %s has generation %s, and has never had generation %d", node, generationText(generation), o.replaces),
+			"nothing was changed. Check the number, or recover a node that has that generation")
+	case o.replaces != 0 && o.replaces < generation:
+		return hint(fmt.Errorf("generation %d has already been replaced: node %s has generation %s",
+			o.replaces, node, generationText(generation)),
+			"nothing was changed. Start the node; only if the cluster was lost again, begin anew with --dry-run")
+	}
+	return nil
 }
 
 // explainRecoveryError adds advice to an error from opening a data directory for recovery.
@@ -178,6 +212,7 @@ type recoverReport struct {
 	Node       string         `json:"server_id"`
 	ClusterID  string         `json:"cluster_id"`
 	Generation uint64         `json:"generation"` // after the recovery
+	Replaces   uint64         `json:"replaces_generation"`
 	LastIndex  uint64         `json:"last_index"`
 	LastTerm   uint64         `json:"last_term"`
 	StopBefore uint64         `json:"stop_before,omitempty"` // the first entry that is discarded
@@ -189,11 +224,11 @@ type recoverReport struct {
 	Holds      []plannedHold  `json:"holds"`  // with the choice safety
 }
 
-func newRecoverReport(offline *transport.OfflineStore, r *recoveryPlan, objections []string, done bool) recoverReport {
+func newRecoverReport(offline *transport.OfflineStore, r *recoveryPlan, replaces uint64, objections []string, done bool) recoverReport {
 	return recoverReport{
 		Node: offline.Server, ClusterID: offline.Machine.ClusterID(), Generation: r.generation, LastIndex: offline.LastIndex,
-		LastTerm: offline.LastTerm,
-		ClockMs:  int64(r.clockBefore), WallMs: int64(r.wall), Objections: append([]string{}, objections...), Done: done,
+		LastTerm: offline.LastTerm, Replaces: replaces,
+		ClockMs: int64(r.clockBefore), WallMs: int64(r.wall), Objections: append([]string{}, objections...), Done: done,
 		Choice: r.choice, Holds: r.holds,
 		StopBefore: offline.StopBefore,
 	}

@@ -55,7 +55,8 @@ func TestRecoveredUnderLoad(t *testing.T) {
 		if choice == "service" {
 			count.check(t)
 		}
-		r := tkcoord(t, "operator", "recover", "--data", filepath.Join(c.dir, survivor.name), "--choose", choice, "--yes")
+		data := filepath.Join(c.dir, survivor.name)
+		r := tkcoord(t, "operator", "recover", "--data", data, "--replaces-generation", generationOf(t, data), "--choose", choice, "--yes")
 		r.wants(t, exitDone, "")
 		if !strings.Contains(r.stdout, "scarce  denies for") {
 			t.Errorf("recover says\n%s", r.stdout)

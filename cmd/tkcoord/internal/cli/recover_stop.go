@@ -27,7 +27,7 @@ func haltingEntry(err error) (index uint64, ok bool) {
 func haltHint(index uint64) string {
 	return fmt.Sprintf("if the other nodes serve, clear the data directory: the node then joins as a new server. "+
 		"If no node gets past this entry, see \"An entry halts every node\" in docs/guides/recovery.md: "+
-		"tkcoord operator recover --stop-before %d", index)
+		"tkcoord operator recover --stop-before %d --dry-run", index)
 }
 
 // objectionToStopping returns why a recovery should not stop before the entry that --stop-before

@@ -97,7 +97,8 @@ func TestRecoverBeforeAHaltingEntry(t *testing.T) {
 	}
 
 	recoverNode := func(args ...string) result {
-		return tkcoord(t, append([]string{"operator", "recover", "--data", dirs[halted], "--choose", "safety", "--yes"}, args...)...)
+		args = append(args, "--data", dirs[halted], "--replaces-generation", "1", "--choose", "safety", "--yes")
+		return tkcoord(t, append([]string{"operator", "recover"}, args...)...)
 	}
 	recoverNode().wants(t, exitFailed, fmt.Sprintf(`.*entry %d: .*--stop-before %[1]d .*\n`, index))
 	recoverNode("--stop-before", "0").wants(t, exitUsage, `(?s).*--stop-before: got 0.*`)

@@ -148,6 +148,10 @@ func recoveryObjections(offline *transport.OfflineStore, generation uint64, othe
 	if !member {
 		object("node %s was no longer a member of the cluster when it stopped: its log may be out of date", offline.Node)
 	}
+	if offline.SupersededBy > 0 {
+		object("the cluster was recovered already, without node %s, and has generation %s: clear the node's data directory and start it",
+			offline.Node, generationText(offline.SupersededBy))
+	}
 	voters := 1
 	var running, unreadable []string
 	for _, o := range others {
@@ -164,6 +168,7 @@ func recoveryObjections(offline *transport.OfflineStore, generation uint64, othe
 		}
 		switch {
 		case !sameCluster:
+		case r.Generation > generation && offline.SupersededBy > 0: // objected to above
 		case r.Generation > generation:
 			object("the cluster was recovered already, without node %s: clear its data directory and start it, and it joins", offline.Node)
 		case r.Leader != nil:

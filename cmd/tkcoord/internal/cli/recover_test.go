@@ -1,7 +1,10 @@
 package cli
 
 import (
+	"encoding/json"
+	"fmt"
 	"net"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -25,6 +28,51 @@ func serveAdmin(t *testing.T, admin tkcoordv1.AdminServer) string {
 	return l.Addr().String()
 }
 
+// generationOf returns the generation that a recovery of a stopped node would replace.
+func generationOf(t *testing.T, data string) string {
+	t.Helper()
+	r := tkcoord(t, "operator", "recover", "--data", data, "--dry-run", "--output", "json")
+	r.wants(t, exitDone, "")
+	var report recoverReport
+	if err := json.Unmarshal([]byte(r.stdout), &report); err != nil {
+		t.Fatalf("%v: %s", err, r.stdout)
+	}
+	return fmt.Sprint(report.Replaces)
+}
+
+// A recovery names the generation that it replaces, so the same command changes nothing when it runs
+// again, before or after the recovered node has started.
+func TestRecoveryCannotRunTwice(t *testing.T) {
+	t.Parallel()
+	c := startChildren(t, []string{"a"}, onePolicy)
+	node := c.nodes[0]
+	node.kill()
+	data := filepath.Join(c.dir, node.name)
+	recoverNode := func(args ...string) result {
+		return tkcoord(t, append([]string{"operator", "recover", "--data", data, "--choose", "service", "--yes", "--force"}, args...)...)
+	}
+	wantInOutput(t, recoverNode("--dry-run").stdout, "--replaces-generation 1")
+	recoverNode().wants(t, exitUsage, `(?s).*nothing was changed.*add --replaces-generation 1\b.*`)
+	recoverNode("--replaces-generation", "2").wants(t, exitFailed, `.*has never had generation 2 .*nothing was changed.*\n`)
+	recoverNode("--replaces-generation", "1").wants(t, exitDone, "")
+	recovered := generationOf(t, data)
+	repeat := func() {
+		t.Helper()
+		recoverNode("--replaces-generation", "1").
+			wants(t, exitFailed, `.*generation 1 has already been replaced: node a has generation `+recovered+` .*nothing was changed.*\n`)
+		recoverNode("--replaces-generation", "1", "--stop-before", "3").wants(t, exitFailed, `.*has already been recovered.*\n`)
+		if got := generationOf(t, data); got != recovered {
+			t.Fatalf("the generation is %s after a repeated recovery, want %s", got, recovered)
+		}
+	}
+	repeat()
+	node.start()
+	c.waitReady(t)
+	node.kill()
+	repeat()
+	recoverNode("--replaces-generation", recovered).wants(t, exitDone, "")
+}
+
 // Node a, at entry 10 of term 3, is to be recovered. The status of the other nodes may raise an
 // objection.
 func TestObjections(t *testing.T) {
@@ -44,6 +92,7 @@ func TestObjections(t *testing.T) {
 		voters string // other than a
 		others map[string]*tkcoordv1.StatusResponse
 		runs   string // nodes that listen but report no status
+		met    uint64 // the later generation that node a has met, or 0
 		want   string // in the only objection; "" for none
 	}{
 		{name: "nobody answers", voters: "b c"},
@@ -61,6 +110,9 @@ func TestObjections(t *testing.T) {
 		{name: "it was recovered without a, by one of three", voters: "b c", want: "recovered already",
 			others: map[string]*tkcoordv1.StatusResponse{
 				"b": status(func(s *tkcoordv1.StatusResponse) { s.Generation = 2 })}},
+		{name: "a has met the recovered cluster, which is stopped", voters: "b c", met: 2, want: "recovered already"},
+		{name: "a has met the recovered cluster, which runs", voters: "b c", met: 2, want: "recovered already",
+			others: map[string]*tkcoordv1.StatusResponse{"b": status(func(s *tkcoordv1.StatusResponse) { s.Generation = 2 })}},
 		{name: "with a there is a majority", voters: "b c", want: "start it, and they elect a leader",
 			others: map[string]*tkcoordv1.StatusResponse{"b": status(func(*tkcoordv1.StatusResponse) {})}},
 		{name: "one runs, and its status cannot be read", voters: "b c", runs: "b", want: "add --tls-cert"},
@@ -69,7 +121,7 @@ func TestObjections(t *testing.T) {
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			left := &transport.OfflineStore{
-				Node: "a", Server: "a/1", LastIndex: 10, LastTerm: 3, Machine: m,
+				Node: "a", Server: "a/1", LastIndex: 10, LastTerm: 3, Machine: m, SupersededBy: tt.met,
 				Members: []transport.BackupMember{{ServerID: "a/1", Voter: true}},
 			}
 			var others []peerState

@@ -54,7 +54,8 @@ func TestRestoreNeedsAChoice(t *testing.T) {
 	if err := json.Unmarshal([]byte(r.stdout), &report); err != nil || report.Choice != "service" {
 		t.Errorf("%v: %s", err, r.stdout)
 	}
-	tkcoord(t, "operator", "recover", "--data", data, "--yes").wants(t, exitUsage, `(?s).*--choose safety.*`)
+	tkcoord(t, "operator", "recover", "--data", data, "--replaces-generation", generationOf(t, data), "--yes").
+		wants(t, exitUsage, `(?s).*--choose safety.*`)
 }
 
 // The commands show a hold, and tkcoord policy reopen ends it with the usage kept.
