@@ -47,6 +47,8 @@ type Config struct {
 	// MaxQueueDelay is how long the calls of one caller may wait for admission before the node sheds
 	// that caller's excess. Zero selects the default.
 	MaxQueueDelay time.Duration
+	// ShutdownDelay is how long the node keeps serving, although it is not ready, before it shuts down.
+	ShutdownDelay time.Duration
 	// Monitor enables the Monitor service, which reveals the keys of requests.
 	Monitor bool
 	// Profiles enables /debug/pprof/ on the HTTP listener.

@@ -2,15 +2,20 @@ package server_test
 
 import (
 	"context"
+	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
@@ -217,6 +222,153 @@ func TestRequestsWaitForClockAfterOutage(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		if res, err := keys.GetKey(ctx, &tkcoordv1.GetKeyRequest{Policy: "daily", Key: "paid"}); err != nil || res.Status.Remaining != 503 {
 			t.Errorf("after the top-up, the key has %v, %v", res, err)
+		}
+	})
+}
+
+// balancedChecks returns a function for each protocol that makes a check and reports whether it was allowed. Like
+// the clients of a load balancer that passes TCP through, they keep their connection, and each new connection
+// leads to the node that pick returns.
+func balancedChecks(t *testing.T, c *servertest.Cluster, pick func() *servertest.Node) map[string]func() bool {
+	client := c.HTTPClient()
+	transport := client.Transport.(*http.Transport)
+	dial := transport.DialContext
+	dialPort := func(ctx context.Context, port string) (net.Conn, error) {
+		return dial(ctx, "tcp", strings.Replace(strings.TrimPrefix(pick().APIURL(), "http://"), "7705", port, 1))
+	}
+	transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) { return dialPort(ctx, "7705") }
+	conn, err := grpc.NewClient("passthrough:///balancer", grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return dialPort(ctx, "7700") }))
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	var keys atomic.Int64
+	return map[string]func() bool{
+		"HTTP": func() bool {
+			body := fmt.Sprintf(`{"policy": "daily", "key": "%d"}`, keys.Add(1))
+			res, err := client.Post(c.Nodes[0].APIURL()+"/v1/check", "application/json", strings.NewReader(body))
+			if err != nil {
+				return false
+			}
+			defer res.Body.Close()
+			text, err := io.ReadAll(res.Body)
+			return err == nil && strings.Contains(string(text), `"allowed":true`)
+		},
+		"gRPC": func() bool {
+			req := &throttlekitv1.CheckRequest{Policy: "daily", Key: fmt.Sprint(keys.Add(1))}
+			res, err := throttlekitv1.NewRateLimiterClient(conn).Check(t.Context(), req)
+			return err == nil && res.Decision.Allowed
+		},
+	}
+}
+
+// Clients with open connections leave a node that is cut off. If they are sent back to it, they do not
+// reconnect for every request.
+func TestClientsLeaveUnreadyNode(t *testing.T) {
+	t.Parallel()
+	for _, protocol := range []string{"HTTP", "gRPC"} {
+		t.Run(protocol, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3))
+				var target atomic.Pointer[servertest.Node]
+				var connections atomic.Int64
+				target.Store(followerOf(c))
+				check := balancedChecks(t, c, func() *servertest.Node {
+					connections.Add(1)
+					return target.Load()
+				})[protocol]
+				checkFor := func(d time.Duration) (lastAllowed bool) {
+					for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(100 * time.Millisecond) {
+						lastAllowed = check()
+					}
+					return lastAllowed
+				}
+				if !checkFor(10*time.Second) || connections.Load() != 1 {
+					t.Fatalf("a ready node has denied a check, or has needed %d connections", connections.Load())
+				}
+				target.Load().Isolate()
+				if checkFor(20*time.Second) || connections.Load() > 5 {
+					t.Errorf("a node that is cut off has allowed a check, or has needed %d connections", connections.Load())
+				}
+				target.Store(c.Leader())
+				if !checkFor(6 * time.Second) {
+					t.Error("the client has stayed with the node that is cut off")
+				}
+			})
+		})
+	}
+}
+
+// During ShutdownDelay a node is not ready but decides, and its clients move to another node.
+func TestShutdownDelay(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3), withProbes(),
+			servertest.WithServerConfig(func(cfg *server.Config) { cfg.ShutdownDelay = 3 * time.Second }))
+		stopping, other := followerOf(c), c.Leader()
+		var target atomic.Pointer[servertest.Node]
+		var moved atomic.Int64
+		target.Store(stopping)
+		checks := balancedChecks(t, c, func() *servertest.Node {
+			n := target.Load()
+			if n == other {
+				moved.Add(1)
+			}
+			return n
+		})
+		checkTenTimes := func() {
+			for range 10 {
+				for protocol, check := range checks {
+					if !check() {
+						t.Errorf("a check through %s has failed", protocol)
+					}
+				}
+				time.Sleep(100 * time.Millisecond)
+			}
+		}
+		checkTenTimes()
+		var stop sync.WaitGroup
+		defer stop.Wait()
+		stop.Go(stopping.Stop)
+		checkTenTimes() // The load balancer has not noticed anything yet.
+		if ready, text := isReady(t, c, stopping); ready || !strings.Contains(text, "about to stop") {
+			t.Errorf("/readyz says %q", text)
+		}
+		target.Store(other)
+		checkTenTimes()
+		if moved.Load() != int64(len(checks)) {
+			t.Errorf("%d of %d clients have moved before the end of the delay", moved.Load(), len(checks))
+		}
+	})
+}
+
+// The dashboard shows the rate of this counter. The log's index would not do, because it jumps when a
+// node installs a snapshot or is restored from one.
+func TestEntriesAppliedIgnoresSnapshots(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, healthPolicies)
+		check := func(count int) {
+			for i := range count {
+				askHTTP(t, c, c.Nodes[0].APIURL()+"/v1/check", fmt.Sprintf(`{"policy": "daily", "key": "%d"}`, i))
+			}
+		}
+		check(200)
+		c.RestoreForService(c.Backup())
+		check(20)
+		families, err := c.Nodes[0].Server().Gatherer().Gather()
+		if err != nil {
+			t.Fatal(err)
+		}
+		var applied float64
+		for _, f := range families {
+			if f.GetName() == "tkcoord_raft_entries_applied_total" {
+				applied = f.Metric[0].GetCounter().GetValue()
+			}
+		}
+		if applied < 20 || applied >= 200 {
+			t.Errorf("20 checks after a restore, the node counts %v entries", applied)
 		}
 	})
 }

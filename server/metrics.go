@@ -207,6 +207,8 @@ func watchDenialCache(meter metric.Meter, s *rpc.Server) error {
 func watchNode(meter metric.Meter, n *transport.Node) error {
 	r := registrar{meter: meter}
 	index := r.gauge("tkcoord.raft.index", "", "Last, commit and applied index of this node's Raft log.")
+	applied := r.counter("tkcoord.raft.entries_applied", "",
+		"Log entries that this node has applied, without those that snapshots contain.")
 	term := r.gauge("tkcoord.raft.term", "", "Current Raft term.")
 	leads := r.gauge("tkcoord.raft.leading", "", "1 if this node is the leader, otherwise 0.")
 	elections := r.counter("tkcoord.raft.leader_changes", "", "Leader changes that this node has observed.")
@@ -238,6 +240,7 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 		for name, v := range map[string]uint64{"last": s.LastIndex, "commit": s.CommitIndex, "applied": s.AppliedIndex} {
 			o.ObserveInt64(index, int64(v), metric.WithAttributes(attribute.String("kind", name)))
 		}
+		o.ObserveInt64(applied, int64(s.EntriesApplied))
 		o.ObserveInt64(term, int64(s.Term))
 		o.ObserveInt64(leads, boolToInt(s.Leading))
 		o.ObserveInt64(elections, int64(s.Elections))

@@ -47,7 +47,10 @@ type Replica struct {
 	stateSize atomic.Int64 // uncompressed size in bytes of the snapshot that was last written or restored
 	hurry     atomic.Bool  // views do not pause, because the log is waiting for a snapshot
 
-	lastChange        atomic.Uint64         // index of the last applied entry that was not fsm.Outcome.Routine
+	lastChange atomic.Uint64 // index of the last applied entry that was not fsm.Outcome.Routine
+	// entriesApplied counts the entries that this process has applied. Unlike the applied index, it does not
+	// jump when a snapshot is installed.
+	entriesApplied    atomic.Uint64
 	lastRestoredAudit atomic.Uint64         // number of the last audit record in the snapshot restored at startup
 	agent             atomic.Pointer[Agent] // nil unless the node has a parent
 
@@ -155,6 +158,7 @@ func (r *Replica) Apply(l *raft.Log) any {
 	if a := r.agent.Load(); a != nil && isOwn && len(out.Demands) > 0 {
 		(*a).RecordDemand(out.Now, out.Demands)
 	}
+	r.entriesApplied.Add(1)
 	r.applied.Advance(l.Index)
 	return out
 }

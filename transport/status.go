@@ -144,10 +144,11 @@ type NodeStatus struct {
 	NameConflict                         string // describes another cluster with the same name; "" if none was seen
 	// LastBackup is the wall clock time at which this process last sent a complete backup, or 0 if
 	// it has sent none.
-	LastBackup   clock.Millis
-	Unrestorable uint64 // snapshots that were discarded since the start because they could not be restored
-	Disk         DiskStatus
-	LogBytes     int64 // size of the entries in the log
+	LastBackup     clock.Millis
+	EntriesApplied uint64 // log entries that were applied since the start
+	Unrestorable   uint64 // snapshots that were discarded since the start because they could not be restored
+	Disk           DiskStatus
+	LogBytes       int64 // size of the entries in the log
 }
 
 // Status describes this node.
@@ -167,8 +168,9 @@ func (n *Node) Status() NodeStatus {
 		Reference:    n.clock.reference(),
 		NameConflict: n.gossip.Load().NameConflict(),
 		Leading:      n.leading.Load(), Elections: n.elections.Load(), LastBackup: clock.Millis(n.lastBackup.Load()),
-		Unrestorable: n.snapshots.failures.Load(),
-		Disk:         n.disk.status(), LogBytes: n.stores.Sizes.Between(0, math.MaxUint64),
+		EntriesApplied: n.replica.entriesApplied.Load(),
+		Unrestorable:   n.snapshots.failures.Load(),
+		Disk:           n.disk.status(), LogBytes: n.stores.Sizes.Between(0, math.MaxUint64),
 	}
 }
 

@@ -33,6 +33,8 @@ type Facts struct {
 	IsBlank bool
 	// Starting says why the process has not been a working member yet. It may be nil.
 	Starting error
+	// IsStopping is true once the process has been asked to stop.
+	IsStopping bool
 	// Unavailable says why the node cannot pass requests to a leader at this moment. It may be nil.
 	Unavailable error
 	// LeaderlessFor is for how long the node has not been caught up with a leader, or 0 if it is.
@@ -84,6 +86,9 @@ func Derive(f *Facts) Report {
 	d := derivation{Facts: f}
 	d.addResources()
 	d.addMembership()
+	if f.IsStopping {
+		d.add(Stopping, "it is about to stop", "")
+	}
 	for _, a := range f.Alarms {
 		d.add(Alarm, describeAlarm(a), "")
 	}

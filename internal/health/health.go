@@ -25,6 +25,7 @@ const (
 	NotServing         Cause = "not-serving"
 	NoCluster          Cause = "no-cluster"
 	Starting           Cause = "starting"
+	Stopping           Cause = "stopping"
 	Election           Cause = "election"
 	NoLeader           Cause = "no-leader"
 	LeaderUnreachable  Cause = "leader-unreachable"
@@ -71,6 +72,7 @@ var causes = map[Cause]traits{
 	NotServing:         {title: "This node does not serve", unready: true, undecided: true},
 	NoCluster:          {title: "This node is in no cluster", unready: true, undecided: true},
 	Starting:           {title: "This node is starting", unready: true, undecided: true},
+	Stopping:           {title: "This node is stopping", unready: true, warning: true},
 	Election:           {title: "A leader is being elected", undecided: true, warning: true},
 	NoLeader:           {title: "This node has no leader", unready: true, undecided: true},
 	LeaderUnreachable:  {title: "This node does not reach its leader", unready: true, undecided: true},

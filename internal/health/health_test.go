@@ -24,6 +24,7 @@ func TestDerive(t *testing.T) {
 		"an election": {Facts{Unavailable: errNoLeader, LeaderlessFor: 2 * time.Second}, "election", true, false},
 		"cut off":     {Facts{Unavailable: errNoLeader, LeaderlessFor: 6 * time.Second}, "no-leader", false, false},
 		"starting":    {Facts{Starting: errNoLeader, LeaderlessFor: time.Second}, "starting", false, false},
+		"stopping":    {Facts{IsStopping: true}, "stopping", false, true},
 		"no gRPC":     {Facts{UnreachedFor: 6 * time.Second}, "leader-unreachable", false, false},
 		"no parent":   {Facts{ParentUnreachable: true}, "parent-unreachable", true, true},
 		"drained":     {Facts{IsDrained: true}, "drained", false, true},

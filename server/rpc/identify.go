@@ -8,6 +8,7 @@ import (
 	"maps"
 	"net"
 	"slices"
+	"time"
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/internal/handshake"
@@ -47,6 +48,8 @@ type peerAuthInfo struct {
 	noRoleErr error
 	// conn is nil without TLS.
 	conn *connection
+	// reconnector is nil only in the zero value.
+	reconnector *reconnector
 	// refusal is the status for all calls on a connection beyond its caller's part of Limits.Connections.
 	refusal error
 }
@@ -73,7 +76,7 @@ func (s *Server) handshake(
 		return conn, info, err
 	}
 	conn = s.node.Handshakes().ExpectHTTP(listener, conn)
-	id := peerAuthInfo{AuthInfo: info, caller: caller}
+	id := peerAuthInfo{AuthInfo: info, caller: caller, reconnector: &reconnector{conn: paced, opened: time.Now()}}
 	t, ok := info.(credentials.TLSInfo)
 	if !ok {
 		conn, id.refusal = s.pools.admitConnection(conn, paced, caller)

@@ -47,6 +47,7 @@ type serveOptions struct {
 	envoy                       envoyOptions
 	bounds                      nodeBoundOptions
 	maxQueueDelay               time.Duration
+	shutdownDelay               time.Duration
 	otlp                        string
 	tuning                      transport.NodeConfig
 	contract                    contractAddress
@@ -106,6 +107,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	o.bounds.register(f)
 	f.DurationVar(&o.maxQueueDelay, "max-queue-delay", o.maxQueueDelay,
 		"how long the calls of one caller may wait before the node sheds that caller's excess; see docs/overload.md")
+	f.DurationVar(&o.shutdownDelay, "shutdown-delay", 0,
+		"how long the node keeps serving after SIGTERM while it is not ready, so that load balancers can move its clients")
 	o.parent.register(f)
 	o.envoy.register(f, "see docs/guides/envoy.md")
 	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see checkSecretFlags
@@ -154,6 +157,7 @@ func (o *serveOptions) validate() error {
 	key, err := base64.StdEncoding.DecodeString(o.gossipKey)
 	want(err == nil && slices.Contains([]int{0, 16, 24, 32}, len(key)), "gossip-key", "a secret", "16, 24 or 32 bytes in base64")
 	want(o.maxQueueDelay >= 50*time.Millisecond && o.maxQueueDelay <= time.Minute, "max-queue-delay", o.maxQueueDelay, "50ms to 1m")
+	want(o.shutdownDelay >= 0 && o.shutdownDelay <= 5*time.Minute, "shutdown-delay", o.shutdownDelay, "0 to 5m")
 	// A smaller bound could refuse a single request of the largest size.
 	want(o.bounds.RPC.RequestBytes >= 32<<20, "max-request-bytes", o.bounds.RPC.RequestBytes, "at least 33554432")
 	t := &o.tuning
@@ -399,6 +403,7 @@ func (o *serveOptions) serverConfig(log *slog.Logger) (server.Config, error) {
 		Profiles:      o.profiles,
 		Limits:        o.bounds.Limits,
 		MaxQueueDelay: o.maxQueueDelay,
+		ShutdownDelay: o.shutdownDelay,
 		API:           o.api,
 		Envoy:         server.EnvoyConfig{Address: o.envoy.address, Insecure: o.envoy.insecure, DeliveryDelay: o.envoy.deliveryTime},
 	}
