@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -22,8 +23,12 @@ var (
 	update = flag.Bool("update", false, "rewrite testdata/rendered.yaml")
 )
 
+const kubernetesVersion = "1.34.3"
+
 // packages are the versions of the programs that the tests install from conda-forge.
-var packages = []string{"kubernetes-helm=4.2.0", "kubernetes-server=1.34.3", "kubernetes-client=1.34.3", "etcd=3.4.16"}
+var packages = []string{
+	"kubernetes-helm=4.2.0", "kubernetes-server=" + kubernetesVersion, "kubernetes-client=" + kubernetesVersion, "etcd=3.4.16",
+}
 
 const typical, everything = "--values=testdata/typical.yaml", "--values=testdata/everything.yaml"
 
@@ -41,16 +46,23 @@ func render(t *testing.T, args ...string) string {
 	return run(t, "helm", append([]string{"template", "tkcoord", "tkcoord"}, args...)...)
 }
 
-func TestChart(t *testing.T) {
-	if !*long {
-		t.Skip("only with -long: it installs Helm and Kubernetes")
-	}
+// installPrograms puts the programs of packages, and of further packages, on the PATH.
+func installPrograms(t *testing.T, further ...string) {
+	t.Helper()
 	if _, err := exec.LookPath("micromamba"); err != nil {
 		testenv.SkipMissing(t, "kubernetes", err)
 	}
 	env := filepath.Join(t.TempDir(), "env")
-	run(t, "micromamba", append([]string{"create", "--yes", "--quiet", "--prefix", env, "--channel", "conda-forge"}, packages...)...)
+	create := []string{"create", "--yes", "--quiet", "--prefix", env, "--channel", "conda-forge"}
+	run(t, "micromamba", slices.Concat(create, packages, further)...)
 	t.Setenv("PATH", filepath.Join(env, "bin")+string(os.PathListSeparator)+os.Getenv("PATH"))
+}
+
+func TestChart(t *testing.T) {
+	if !*long {
+		t.Skip("only with -long: it installs Helm and Kubernetes")
+	}
+	installPrograms(t)
 	run(t, "helm", "lint", "--strict", "tkcoord", everything)
 	t.Run("rendered", testRendered)
 	t.Run("options", testOptions)
@@ -65,9 +77,6 @@ func testRendered(t *testing.T) {
 	if render(t, typical, "--is-upgrade") != installed {
 		t.Error("an upgrade differs from an install, so GitOps tools would get other resources than Helm")
 	}
-	for _, args := range []string{"{operator,recover,--choose=service,--yes}", "{snapshot,restore,/backups,--choose=service,--yes}"} {
-		installed += render(t, typical, "--show-only=templates/maintenance.yaml", "--set=maintenance.enabled=true,maintenance.args="+args)
-	}
 	if *update {
 		if err := os.WriteFile(path, []byte(installed), 0o644); err != nil {
 			t.Fatal(err)
@@ -80,31 +89,31 @@ func testRendered(t *testing.T) {
 
 // Each option has its effect, and the dangerous ones have none by default.
 func testOptions(t *testing.T) {
-	all, plain := render(t, everything), render(t, "--set=api=false,envoy=false,tls.operatorInNodes=false")
-	const pods = 4 // the nodes, and the jobs for the bootstrap, the policies and the backups
+	all := render(t, everything)
+	plain := render(t, "--set=api=false,envoy=false,tls.operatorInNodes=false,networkPolicy.enabled=false")
+	plain = regexp.MustCompile(`(?s)# Source: tkcoord/templates/maintenance.yaml.*?\n---`).ReplaceAllString(plain, "")
+	const pods = 6 // the nodes, the jobs for the bootstrap, the policies and the backups, and two templates for maintenance
 	for text, want := range map[string]int{
 		"- name: registry\n": pods, "priorityClassName: important": pods, "serviceAccountName: limits": pods,
 		"kubernetes.io/os: linux": pods, "key: example.com/dedicated": pods, "key: example.com/disk": pods,
-		`image: "registry.example.com/tkcoord:1.0"`: pods, "example.com/pod: job": pods - 1, "example.com/note: job": pods - 1,
+		`image: "registry.example.com/tkcoord:1.0"`: pods + 1, "example.com/pod: job": pods - 1, "example.com/note: job": pods - 1,
 		"example.com/pod: node": 1, "example.com/note: node": 1, "example.com/rack": 1, "podAntiAffinity": 1, "GOMEMLIMIT": 1,
 		"--log-format=json": 1, "TKCOORD_FAIL": 1, "mountPath: /callers": 1, "secretName: callers": 1, "--max-lease-ttl=2m": 1,
 		"root.example.com:7700": 1, "/tls/parent-ca.pem": 1, "- eu.example.com": 5, "loadBalancerSourceRanges": 1,
-		"- --forget-usage=api\n": 1, `- --forget-usage="a,b"`: 1,
-		"- --prune": 1, "- --local": 1, "--file=": 2, "port: 7704": 3, "port: 7705": 3,
-		"example.com/owner: platform": strings.Count(all, "\nkind: "),
+		`"--forget-usage=api"`: 1, `"--forget-usage=\"a,b\""`: 1, `"--prune"`: 1, `"--local"`: 1, "--file=": 2,
+		"port: 7704": 5, "port: 7705": 5, "team: shop": 1, "cidr: 198.51.100.0/24": 1, "team: monitoring": 1, "namespaceSelector: {}": 0,
+		`TKCOORD_SHUTDOWN_DELAY, value: "20s"`: 1, "terminationGracePeriodSeconds: 50": 1,
+		"example.com/owner: platform": strings.Count(all, "\nkind: ") + strings.Count(all, "\n    kind: Job"),
 	} {
 		if got := strings.Count(all, text); got != want {
 			t.Errorf("with all options, the resources contain %q %d times, want %d", text, got, want)
 		}
 	}
-	if found := regexp.MustCompile(`kind: Job|7704|7705|/operator`).FindString(plain); found != "" {
+	if found := regexp.MustCompile(`kind: Job|NetworkPolicy|7704|7705|/operator`).FindString(plain); found != "" {
 		t.Errorf("without options, the resources contain %q", found)
 	}
 	if found := regexp.MustCompile(`--forget-usage|--prune`).FindString(render(t, typical)); found != "" {
 		t.Errorf("policies are applied with %s by default", found)
-	}
-	if stopped := render(t, everything, "--set=maintenance.enabled=true"); strings.Contains(stopped, "\nkind: Job") {
-		t.Error("a job needs the nodes while they are stopped for maintenance")
 	}
 }
 
@@ -115,6 +124,7 @@ func testMistakes(t *testing.T) {
 		"bootstrap.until=today":         "until",
 		"policies.files.limits=text":    "limits", // tkcoord would ignore a file with this name
 		"policies.forgetUsage=true":     "forgetUsage",
+		"networkPolicy.from.raft={}":    "raft",
 		"backup.enabled=true":           "backup.volume must name a volume",
 		"tls.certManager.enabled=true":  "issuerRef.name must name an issuer",
 		"fullnameOverride=rate.limiter": "must be a DNS label",

@@ -36,8 +36,8 @@ func startProcess(t *testing.T, name string, args ...string) {
 	})
 }
 
-// startAPIServer starts etcd and kube-apiserver, and directs kubectl and Helm to them. No pod runs,
-// because there are no controllers and no kubelet.
+// startAPIServer starts etcd and kube-apiserver, and directs kubectl and Helm to them. It starts no
+// controllers and no kubelet.
 func startAPIServer(t *testing.T) {
 	t.Helper()
 	dir := t.TempDir()
@@ -57,6 +57,7 @@ func startAPIServer(t *testing.T) {
 		"--listen-peer-urls=http://"+ports.Must(t))
 	startProcess(t, "kube-apiserver", "--etcd-servers="+etcd, "--bind-address=127.0.0.1", "--secure-port="+port, "--cert-dir="+dir,
 		"--advertise-address=192.0.2.1", "--service-cluster-ip-range=198.51.100.0/24", "--token-auth-file="+tokens,
+		"--kubelet-preferred-address-types=InternalIP",
 		"--watch-cache=false", // With this version of etcd, the cache lags and makes requests time out.
 		"--service-account-issuer=test", "--service-account-key-file="+signingKey, "--service-account-signing-key-file="+signingKey)
 	t.Setenv("KUBECONFIG", filepath.Join(dir, "config"))
@@ -105,9 +106,8 @@ func testCluster(t *testing.T) {
 	defineKind(t, "cert-manager.io", "Certificate")
 	defineKind(t, "monitoring.coreos.com", "PodMonitor")
 	defineKind(t, "monitoring.coreos.com", "PrometheusRule")
-	const restore = "--set=maintenance.enabled=true,maintenance.args={snapshot,restore,/backups}"
 	for _, values := range [][]string{
-		{}, {"--set=replicas=1"}, {typical}, {everything}, {everything, restore}, {everything, "--set=tls.certManager.csiDriver=true"},
+		{}, {"--set=replicas=1"}, {typical}, {everything}, {everything, "--set=tls.certManager.csiDriver=true"},
 	} {
 		apply(t, render(t, append(values, "--namespace=limits")...), "--dry-run=server")
 	}
@@ -131,12 +131,9 @@ func testCluster(t *testing.T) {
 	if get("jobs", "metadata.uid") != job || get("statefulsets", "spec.template") != revision {
 		t.Error("scaling repeats the bootstrap job, or restarts the nodes")
 	}
-	upgrade(restore)
-	got := get("statefulsets", "spec.replicas") + " " + get("cronjobs", "spec.suspend") + " " +
-		get("jobs", "spec.template.spec.containers[0].args[1]")
-	if got != "0 true restore" {
-		t.Errorf("in maintenance, the replicas, the suspension of backups and the jobs are %q", got)
+	for _, command := range []string{"operator", "snapshot"} {
+		template := run(t, "kubectl", "get", "configmap", "limits-maintenance", "--output=jsonpath={.data."+command+"}")
+		apply(t, strings.ReplaceAll(template, "@NODE@", "limits-0"), "--dry-run=server")
 	}
-	upgrade()
 	run(t, "helm", "uninstall", "tkcoord")
 }

@@ -20,6 +20,11 @@ externalService:
   ports: [grpc, api, envoy]
   annotations: {example.com/service: external}
   spec: {loadBalancerSourceRanges: [192.0.2.0/24]}
+networkPolicy:
+  from:
+    grpc: [{namespaceSelector: {matchLabels: {team: shop}}}, {ipBlock: {cidr: 198.51.100.0/24}}]
+    http: [{namespaceSelector: {matchLabels: {team: monitoring}}}]
+shutdownDelaySeconds: 20
 parent: {addresses: [root.example.com:7700], caSecret: root-ca}
 policies:
   files:

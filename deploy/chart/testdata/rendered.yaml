@@ -1,7 +1,56 @@
 ---
+# Source: tkcoord/templates/network.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: tkcoord
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/component: node
+      app.kubernetes.io/instance: tkcoord
+      app.kubernetes.io/name: tkcoord
+  # Egress is not restricted, because only you know the addresses of a parent or a collector.
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/component: node
+              app.kubernetes.io/instance: tkcoord
+              app.kubernetes.io/name: tkcoord
+      ports: [{port: 7701}, {port: 7702}, {port: 7702, protocol: UDP}]
+    # A recovery tries the Raft ports, to find out whether the other nodes still run.
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/component: maintenance
+              app.kubernetes.io/instance: tkcoord
+              app.kubernetes.io/name: tkcoord
+      ports: [{port: 7701}]
+    # The nodes and all jobs use gRPC.
+    - from:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/instance: tkcoord
+              app.kubernetes.io/name: tkcoord
+      ports: [{port: 7700}]
+    - ports: [{port: 7705}]
+    - ports: [{port: 7704}]
+    - ports: [{port: 7700}]
+    - ports: [{port: 7703}]
+      from:
+        - namespaceSelector: {}
+
+---
 # Source: tkcoord/templates/disruption.yaml
-# Draining machines evicts one node at a time, and the next one only when that node is
-# ready again, so that a majority keeps running.
+# Draining machines evicts a ready node only while all nodes are ready, so that a majority keeps
+# running.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -13,13 +62,170 @@ metadata:
     app.kubernetes.io/name: tkcoord
 spec:
   maxUnavailable: 1
-  # A pod that is not ready, such as one of a drained region, must not block the drain.
+  # A pod that is not ready, such as one that is cut off, must not block the drain.
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
       app.kubernetes.io/name: tkcoord
       app.kubernetes.io/instance: "tkcoord"
       app.kubernetes.io/component: node
+
+---
+# Source: tkcoord/templates/maintenance.yaml
+# The runbooks create jobs from these templates, to run offline commands such as a recovery. The jobs
+# are no part of the release, so no upgrade, rollback or GitOps tool can run such a command again.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: tkcoord-maintenance
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: maintenance
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+data:
+  # Each key is the first word of the commands that its job is for. Only the snapshot commands mount
+  # the backups, which may be in another zone than the node's volume.
+  operator: |
+    apiVersion: batch/v1
+    kind: Job
+    metadata:
+      name: tkcoord-maintenance
+      namespace: "default"
+      labels:
+        app.kubernetes.io/component: maintenance
+        app.kubernetes.io/instance: tkcoord
+        app.kubernetes.io/name: tkcoord
+    spec:
+      backoffLimit: 0
+      template:
+        metadata:
+          labels:
+            app.kubernetes.io/component: maintenance
+            app.kubernetes.io/instance: tkcoord
+            app.kubernetes.io/name: tkcoord
+        spec:
+          # Each attempt gets a new pod, so that its log is kept.
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext:
+            fsGroup: 65532
+            fsGroupChangePolicy: OnRootMismatch
+            runAsGroup: 65532
+            runAsNonRoot: true
+            runAsUser: 65532
+            seccompProfile:
+              type: RuntimeDefault
+          containers:
+            - name: tkcoord
+              image: "registry.example.com/tkcoord:0.1.0"
+              imagePullPolicy: IfNotPresent
+              terminationMessagePolicy: FallbackToLogsOnError
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+                readOnlyRootFilesystem: true
+              args: ["@ARGS@"]
+              env:
+                - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
+                - {name: TKCOORD_NODE_ID, value: "@NODE@"}
+                - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
+                - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
+                - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
+              resources:
+                requests:
+                  cpu: 100m
+                  memory: 256Mi
+              volumeMounts:
+                - {name: operator, mountPath: /operator, readOnly: true}
+                - {name: data, mountPath: /var/lib/tkcoord}
+          volumes:
+            - name: operator
+              projected:
+                defaultMode: 0440
+                sources:
+                  - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
+                  - secret:
+                      name: tkcoord-operator-tls
+                      items: [{key: tls.crt, path: client.pem}, {key: tls.key, path: client-key.pem}]
+            - name: data
+              persistentVolumeClaim:
+                claimName: data-@NODE@
+  snapshot: |
+    apiVersion: batch/v1
+    kind: Job
+    metadata:
+      name: tkcoord-maintenance
+      namespace: "default"
+      labels:
+        app.kubernetes.io/component: maintenance
+        app.kubernetes.io/instance: tkcoord
+        app.kubernetes.io/name: tkcoord
+    spec:
+      backoffLimit: 0
+      template:
+        metadata:
+          labels:
+            app.kubernetes.io/component: maintenance
+            app.kubernetes.io/instance: tkcoord
+            app.kubernetes.io/name: tkcoord
+        spec:
+          # Each attempt gets a new pod, so that its log is kept.
+          restartPolicy: Never
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext:
+            fsGroup: 65532
+            fsGroupChangePolicy: OnRootMismatch
+            runAsGroup: 65532
+            runAsNonRoot: true
+            runAsUser: 65532
+            seccompProfile:
+              type: RuntimeDefault
+          containers:
+            - name: tkcoord
+              image: "registry.example.com/tkcoord:0.1.0"
+              imagePullPolicy: IfNotPresent
+              terminationMessagePolicy: FallbackToLogsOnError
+              securityContext:
+                allowPrivilegeEscalation: false
+                capabilities:
+                  drop:
+                  - ALL
+                readOnlyRootFilesystem: true
+              args: ["@ARGS@"]
+              env:
+                - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
+                - {name: TKCOORD_NODE_ID, value: "@NODE@"}
+                - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
+                - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
+                - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
+              resources:
+                requests:
+                  cpu: 100m
+                  memory: 256Mi
+              volumeMounts:
+                - {name: operator, mountPath: /operator, readOnly: true}
+                - {name: data, mountPath: /var/lib/tkcoord}
+                - {name: backups, mountPath: /backups}
+          volumes:
+            - name: operator
+              projected:
+                defaultMode: 0440
+                sources:
+                  - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
+                  - secret:
+                      name: tkcoord-operator-tls
+                      items: [{key: tls.crt, path: client.pem}, {key: tls.key, path: client-key.pem}]
+            - name: data
+              persistentVolumeClaim:
+                claimName: data-@NODE@
+            - name: backups
+              persistentVolumeClaim:
+                claimName: tkcoord-backups
 
 ---
 # Source: tkcoord/templates/policies.yaml
@@ -67,8 +273,8 @@ spec:
     - {name: http, port: 7703}
 ---
 # Source: tkcoord/templates/service.yaml
-# Clients use this service, which leads to the nodes that are ready. The nodes terminate TLS
-# themselves, so appProtocol tells a service mesh not to parse the traffic.
+# Clients use this service, which leads to the nodes that are ready. The nodes
+# terminate TLS themselves, so appProtocol tells a service mesh not to parse the traffic.
 apiVersion: v1
 kind: Service
 metadata:
@@ -79,6 +285,29 @@ metadata:
     app.kubernetes.io/instance: tkcoord
     app.kubernetes.io/name: tkcoord
 spec:
+  selector:
+    app.kubernetes.io/name: tkcoord
+    app.kubernetes.io/instance: "tkcoord"
+    app.kubernetes.io/component: node
+  ports:
+    - {name: api, port: 7705, appProtocol: tcp}
+    - {name: envoy, port: 7704, appProtocol: tcp}
+    - {name: grpc, port: 7700, appProtocol: tcp}
+---
+# Source: tkcoord/templates/service.yaml
+# Clients use this service, which leads to all nodes, even if none is ready. The nodes
+# terminate TLS themselves, so appProtocol tells a service mesh not to parse the traffic.
+apiVersion: v1
+kind: Service
+metadata:
+  name: tkcoord-all
+  namespace: "default"
+  labels:
+    app.kubernetes.io/component: node
+    app.kubernetes.io/instance: tkcoord
+    app.kubernetes.io/name: tkcoord
+spec:
+  publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: tkcoord
     app.kubernetes.io/instance: "tkcoord"
@@ -127,7 +356,7 @@ spec:
         runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: 35
       affinity:
         # Two voters on one machine would be lost together.
         podAntiAffinity:
@@ -181,6 +410,7 @@ spec:
             - {name: TKCOORD_HTTP, value: ":7703"}
             - {name: TKCOORD_JOIN, value: "tkcoord-0.tkcoord-nodes.default.svc:7702,tkcoord-1.tkcoord-nodes.default.svc:7702,tkcoord-2.tkcoord-nodes.default.svc:7702"}
             - {name: TKCOORD_RAFT, value: ":7701"}
+            - {name: TKCOORD_SHUTDOWN_DELAY, value: "5s"}
             - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
             - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
             - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
@@ -197,9 +427,12 @@ spec:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2
             failureThreshold: 300
+          # /readyz already waits for an election to end, so the probe adds little to that.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
-            periodSeconds: 2
+            periodSeconds: 1
+            timeoutSeconds: 3
+            failureThreshold: 2
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10
@@ -266,7 +499,7 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: tkcoord-bootstrap-b0b938b1
+  name: tkcoord-bootstrap-7b8f706d
   namespace: "default"
   labels:
     app.kubernetes.io/component: bootstrap
@@ -304,12 +537,7 @@ spec:
               drop:
               - ALL
             readOnlyRootFilesystem: true
-          args:
-            - init
-            - tkcoord-0.tkcoord-nodes.default.svc
-            - tkcoord-1.tkcoord-nodes.default.svc
-            - tkcoord-2.tkcoord-nodes.default.svc
-            - --until=2020-01-01
+          args: ["init","tkcoord-0.tkcoord-nodes.default.svc","tkcoord-1.tkcoord-nodes.default.svc","tkcoord-2.tkcoord-nodes.default.svc","--until=2020-01-01"]
           env:
             - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
             - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
@@ -345,7 +573,6 @@ metadata:
 spec:
   schedule: "17 * * * *"
   timeZone: Etc/UTC
-  suspend: false
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
@@ -382,12 +609,7 @@ spec:
                   drop:
                   - ALL
                 readOnlyRootFilesystem: true
-              args:
-                - snapshot
-                - save
-                - /backups
-                - --timeout=1m
-                - --keep=48
+              args: ["snapshot","save","/backups","--timeout=1m","--keep=48"]
               env:
                 - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
                 - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
@@ -458,6 +680,10 @@ spec:
     - tkcoord.default
     - tkcoord.default.svc
     - tkcoord.default.svc.cluster.local
+    - tkcoord-all
+    - tkcoord-all.default
+    - tkcoord-all.default.svc
+    - tkcoord-all.default.svc.cluster.local
     - tkcoord-nodes
     - tkcoord-nodes.default
     - tkcoord-nodes.default.svc
@@ -493,6 +719,10 @@ spec:
     - tkcoord.default
     - tkcoord.default.svc
     - tkcoord.default.svc.cluster.local
+    - tkcoord-all
+    - tkcoord-all.default
+    - tkcoord-all.default.svc
+    - tkcoord-all.default.svc.cluster.local
     - tkcoord-nodes
     - tkcoord-nodes.default
     - tkcoord-nodes.default.svc
@@ -528,6 +758,10 @@ spec:
     - tkcoord.default
     - tkcoord.default.svc
     - tkcoord.default.svc.cluster.local
+    - tkcoord-all
+    - tkcoord-all.default
+    - tkcoord-all.default.svc
+    - tkcoord-all.default.svc.cluster.local
     - tkcoord-nodes
     - tkcoord-nodes.default
     - tkcoord-nodes.default.svc
@@ -543,8 +777,9 @@ spec:
   privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
 ---
 # Source: tkcoord/templates/policies.yaml
-# This job is a hook, so that a refused change of policies fails the upgrade. It is retried,
-# because it may start before the cluster is bootstrapped.
+# This job is a hook, so that a refused change of policies fails the upgrade, and Helm prints the
+# reason. The job may start before the cluster is bootstrapped, so an init container reads from the
+# cluster first. Only a failure of that container is retried.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -557,8 +792,13 @@ metadata:
   annotations:
     helm.sh/hook: post-install,post-upgrade,post-rollback
     helm.sh/hook-delete-policy: before-hook-creation
+    helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 4
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {containerName: tkcoord, operator: In, values: [1, 2]}
   ttlSecondsAfterFinished: 86400
   template:
     metadata:
@@ -579,6 +819,29 @@ spec:
         runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
+      initContainers:
+        - name: init
+          image: "registry.example.com/tkcoord:0.1.0"
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+          args: ["policy","history","--timeout=1m"]
+          env:
+            - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
+            - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
+            - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
+            - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
+          resources:
+            requests:
+              cpu: 100m
+              memory: 256Mi
+          volumeMounts:
+            - {name: operator, mountPath: /operator, readOnly: true}
       containers:
         - name: tkcoord
           image: "registry.example.com/tkcoord:0.1.0"
@@ -590,13 +853,7 @@ spec:
               drop:
               - ALL
             readOnlyRootFilesystem: true
-          args:
-            - policy
-            - apply
-            - --yes
-            - --timeout=1m
-            - --message=Helm release default/tkcoord
-            - --file=/policies
+          args: ["policy","apply","--yes","--timeout=1m","--message=Helm release default/tkcoord","--file=/policies"]
           env:
             - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
             - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
@@ -622,158 +879,3 @@ spec:
           configMap:
             name: tkcoord-policies
 
----
-# Source: tkcoord/templates/maintenance.yaml
-# This job runs one command on the volume of a stopped node. The name contains a hash of the pod,
-# so each new command replaces the job.
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: tkcoord-maintenance-7238e534
-  namespace: "default"
-  labels:
-    app.kubernetes.io/component: maintenance
-    app.kubernetes.io/instance: tkcoord
-    app.kubernetes.io/name: tkcoord
-spec:
-  backoffLimit: 0
-  template:
-    metadata:
-      labels:
-        app.kubernetes.io/component: maintenance
-        app.kubernetes.io/instance: tkcoord
-        app.kubernetes.io/name: tkcoord
-    spec:
-      # Each attempt gets a new pod, so that its log is kept.
-      restartPolicy: Never
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      securityContext:
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        runAsGroup: 65532
-        runAsNonRoot: true
-        runAsUser: 65532
-        seccompProfile:
-          type: RuntimeDefault
-      containers:
-        - name: tkcoord
-          image: "registry.example.com/tkcoord:0.1.0"
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities:
-              drop:
-              - ALL
-            readOnlyRootFilesystem: true
-          args:
-            - operator
-            - recover
-            - --choose=service
-            - --yes
-          env:
-            - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
-            - {name: TKCOORD_NODE_ID, value: "tkcoord-0"}
-            - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
-            - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
-            - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
-          resources:
-            requests:
-              cpu: 100m
-              memory: 256Mi
-          volumeMounts:
-            - {name: operator, mountPath: /operator, readOnly: true}
-            - {name: data, mountPath: /var/lib/tkcoord}
-      volumes:
-        - name: operator
-          projected:
-            defaultMode: 0440
-            sources:
-              - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
-              - secret:
-                  name: tkcoord-operator-tls
-                  items: [{key: tls.crt, path: client.pem}, {key: tls.key, path: client-key.pem}]
-        - name: data
-          persistentVolumeClaim:
-            claimName: data-tkcoord-0
----
-# Source: tkcoord/templates/maintenance.yaml
-# This job runs one command on the volume of a stopped node. The name contains a hash of the pod,
-# so each new command replaces the job.
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: tkcoord-maintenance-643481a9
-  namespace: "default"
-  labels:
-    app.kubernetes.io/component: maintenance
-    app.kubernetes.io/instance: tkcoord
-    app.kubernetes.io/name: tkcoord
-spec:
-  backoffLimit: 0
-  template:
-    metadata:
-      labels:
-        app.kubernetes.io/component: maintenance
-        app.kubernetes.io/instance: tkcoord
-        app.kubernetes.io/name: tkcoord
-    spec:
-      # Each attempt gets a new pod, so that its log is kept.
-      restartPolicy: Never
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      securityContext:
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        runAsGroup: 65532
-        runAsNonRoot: true
-        runAsUser: 65532
-        seccompProfile:
-          type: RuntimeDefault
-      containers:
-        - name: tkcoord
-          image: "registry.example.com/tkcoord:0.1.0"
-          imagePullPolicy: IfNotPresent
-          terminationMessagePolicy: FallbackToLogsOnError
-          securityContext:
-            allowPrivilegeEscalation: false
-            capabilities:
-              drop:
-              - ALL
-            readOnlyRootFilesystem: true
-          args:
-            - snapshot
-            - restore
-            - /backups
-            - --choose=service
-            - --yes
-          env:
-            - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
-            - {name: TKCOORD_NODE_ID, value: "tkcoord-0"}
-            - {name: TKCOORD_TLS_CA, value: "/operator/ca.pem"}
-            - {name: TKCOORD_TLS_CERT, value: "/operator/client.pem"}
-            - {name: TKCOORD_TLS_KEY, value: "/operator/client-key.pem"}
-          resources:
-            requests:
-              cpu: 100m
-              memory: 256Mi
-          volumeMounts:
-            - {name: operator, mountPath: /operator, readOnly: true}
-            - {name: data, mountPath: /var/lib/tkcoord}
-            - {name: backups, mountPath: /backups}
-      volumes:
-        - name: operator
-          projected:
-            defaultMode: 0440
-            sources:
-              - secret: {name: tkcoord-operator-tls, items: [{key: ca.crt, path: ca.pem}]}
-              - secret:
-                  name: tkcoord-operator-tls
-                  items: [{key: tls.crt, path: client.pem}, {key: tls.key, path: client-key.pem}]
-        - name: data
-          persistentVolumeClaim:
-            claimName: data-tkcoord-0
-        - name: backups
-          persistentVolumeClaim:
-            claimName: tkcoord-backups

@@ -60,9 +60,28 @@ api: true
 # Whether the nodes serve Envoy's rate limit services at the port 7704.
 envoy: true
 
-# The service NAME, for clients inside the Kubernetes cluster.
+# The services for clients inside the Kubernetes cluster. NAME leads to the nodes that are ready, and
+# NAME-all to all nodes.
 service:
   annotations: {}
+
+# A NetworkPolicy keeps everybody but the release's own pods from the ports for Raft and gossip.
+networkPolicy:
+  enabled: true
+  # Who else may reach each of the other ports, as a list of NetworkPolicyPeers, such as
+  # [{namespaceSelector: {matchLabels: {team: shop}}}, {ipBlock: {cidr: 192.0.2.0/24}}].
+  # An empty list admits everybody.
+  from:
+    # Clients and regions. These ports require a certificate.
+    grpc: []
+    api: []
+    envoy: []
+    # Metrics and health checks. This port requires no certificate, so by default only pods reach it.
+    http: [{namespaceSelector: {}}]
+
+# For how many seconds a pod keeps serving after Kubernetes has begun to remove it from the services.
+# Raise it if a load balancer needs longer to notice.
+shutdownDelaySeconds: 5
 
 # The service NAME-external, for regions and clients outside the Kubernetes cluster. Its address
 # must be in the nodes' certificates.
@@ -106,16 +125,6 @@ backup:
   # The volume for the snapshots, such as {persistentVolumeClaim: {claimName: tkcoord-backups}}.
   # The chart does not create it, so that it outlives the release.
   volume: {}
-
-# Recovery from the loss of a majority. See the runbooks in the guide.
-maintenance:
-  # WARNING: this stops all nodes.
-  enabled: false
-  # The number of the pod whose volume the command uses.
-  pod: 0
-  # The arguments of a tkcoord command, such as [operator, recover, --dry-run]. A job runs it with the pod's
-  # volume as the data directory. The snapshot commands also have backup.volume at /backups.
-  args: []
 
 storage:
   # "Disk space" in docs/guides/operations.md says how much a node needs.

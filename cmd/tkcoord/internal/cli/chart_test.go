@@ -101,6 +101,9 @@ func readChart(t *testing.T) *renderedChart {
 		case "Certificate":
 			c.files[r.Spec.SecretName] = c.issue(r.Spec.certificateSpec)
 		case "ConfigMap":
+			if r.Metadata.Name == "tkcoord-maintenance" {
+				c.addMaintenanceJobs(r.Data)
+			}
 			for name, text := range r.Data { // The quota's window must not end during the test.
 				r.Data[name] = strings.ReplaceAll(text, "period: 365d", "period: 365d, anchor: "+anHourAgo())
 			}
@@ -112,6 +115,17 @@ func readChart(t *testing.T) *renderedChart {
 		}
 	}
 	return c
+}
+
+// addMaintenanceJobs fills in the chart's templates for jobs, as the runbooks do.
+func (c *renderedChart) addMaintenanceJobs(templates map[string]string) {
+	c.t.Helper()
+	for command, args := range map[string]string{"operator": "recover", "snapshot": "restore, /backups"} {
+		filler := strings.NewReplacer("@NODE@", "tkcoord-0", `"@ARGS@"`, command+", "+args+", --choose=service, --yes")
+		var job resource
+		c.must(yaml.Unmarshal([]byte(filler.Replace(templates[command])), &job))
+		c.pods = append(c.pods, job.Spec.Template.Spec)
+	}
 }
 
 func (c *renderedChart) must(err error) {

@@ -134,7 +134,7 @@ func loopbackNetworks() []string {
 }
 
 // certificateNames matches the names that the pages only use as identities in certificates, and never resolve.
-var certificateNames = regexp.MustCompile(`--host \$pod\.[\w.,-]+|spiffe://[\w./-]+`)
+var certificateNames = regexp.MustCompile(`--host (\$pod|tkcoord-all)\.[\w.,-]+|spiffe://[\w./-]+`)
 
 // localize returns a text of the documents after the replacements. It ends the test if the result
 // still names an address beyond this machine.

@@ -73,8 +73,7 @@ securityContext: {{- toYaml .Values.podSecurityContext | nindent 2 }}
 
 {{/* The fields that all containers share. */}}
 {{- define "tkcoord.container" -}}
-name: tkcoord
-{{- with .Values.image }}
+{{- with .Values.image -}}
 image: "{{ .repository }}{{ if .digest }}@{{ .digest }}{{ else }}:{{ default $.Chart.AppVersion .tag }}{{ end }}"
 imagePullPolicy: {{ .pullPolicy }}
 {{- end }}
@@ -82,9 +81,26 @@ terminationMessagePolicy: FallbackToLogsOnError
 securityContext: {{- toYaml .Values.securityContext | nindent 2 }}
 {{- end }}
 
+{{/* A container of a job, without its name. It takes the dict of tkcoord.jobPod. */}}
+{{- define "tkcoord.jobContainer" -}}
+{{ include "tkcoord.container" .root }}
+args: {{ toJson .args }}
+env:
+  {{- range $name, $value := merge (include "tkcoord.operatorEnv" .root | fromYaml) (default dict .env) }}
+  - {name: {{ $name }}, value: {{ $value | quote }}}
+  {{- end }}
+resources: {{- toYaml .root.Values.jobs.resources | nindent 2 }}
+volumeMounts:
+  - {name: operator, mountPath: /operator, readOnly: true}
+  {{- range .volumes }}
+  - {name: {{ .name }}, mountPath: {{ .mountPath }}}
+  {{- end }}
+{{- end }}
+
 {{/*
 The pod template of a job that runs a command as the operator. It takes a dict with root, component and
-args, and optionally env and volumes. volumes is a list of dicts with name, mountPath and source.
+args, and optionally env, volumes and initArgs. volumes is a list of dicts with name, mountPath and
+source. initArgs is a command for an init container.
 */}}
 {{- define "tkcoord.jobPod" -}}
 {{- $values := .root.Values -}}
@@ -101,19 +117,14 @@ spec:
   affinity:
     nodeAffinity: {{- toYaml . | nindent 6 }}
   {{- end }}
+  {{- with .initArgs }}
+  initContainers:
+    - name: init
+      {{- include "tkcoord.jobContainer" (dict "root" $.root "args" .) | nindent 6 }}
+  {{- end }}
   containers:
-    - {{ include "tkcoord.container" .root | indent 6 | trim }}
-      args: {{- toYaml .args | nindent 8 }}
-      env:
-        {{- range $name, $value := merge (include "tkcoord.operatorEnv" .root | fromYaml) (default dict .env) }}
-        - {name: {{ $name }}, value: {{ $value | quote }}}
-        {{- end }}
-      resources: {{- toYaml $values.jobs.resources | nindent 8 }}
-      volumeMounts:
-        - {name: operator, mountPath: /operator, readOnly: true}
-        {{- range .volumes }}
-        - {name: {{ .name }}, mountPath: {{ .mountPath }}}
-        {{- end }}
+    - name: tkcoord
+      {{- include "tkcoord.jobContainer" . | nindent 6 }}
   volumes:
     - {{ include "tkcoord.operatorVolume" .root | indent 6 | trim }}
     {{- range .volumes }}

@@ -40,7 +40,8 @@ TKCOORD_TLS_KEY: /operator/client-key.pem
 {{/* The DNS names at which clients reach any node, as a JSON list. */}}
 {{- define "tkcoord.serviceNames" -}}
 {{- $names := list "localhost" }}
-{{- range list (include "tkcoord.name" .) (printf "%s-nodes" (include "tkcoord.name" .)) }}
+{{- $name := include "tkcoord.name" . }}
+{{- range list $name (printf "%s-all" $name) (printf "%s-nodes" $name) }}
 {{- $qualified := printf "%s.%s" . $.Release.Namespace }}
 {{- $names = concat $names (list . $qualified (printf "%s.svc" $qualified) (printf "%s.svc.cluster.local" $qualified)) }}
 {{- end }}

@@ -10,7 +10,6 @@ metadata: {{- include "tkcoord.metadata" (dict "root" . "component" "backup" "su
 spec:
   schedule: {{ .Values.backup.schedule | quote }}
   timeZone: Etc/UTC
-  suspend: {{ .Values.maintenance.enabled }}
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:

@@ -1,4 +1,4 @@
-{{- if and .Values.bootstrap.until (not .Values.maintenance.enabled) }}
+{{- if .Values.bootstrap.until }}
 {{- $args := concat (list "init") (include "tkcoord.seeds" . | fromJsonArray) (list (printf "--until=%s" .Values.bootstrap.until)) }}
 {{- $pod := include "tkcoord.jobPod" (dict "root" . "component" "bootstrap" "args" (concat $args .Values.bootstrap.extraArgs)) -}}
 # This job bootstraps the cluster. It is not a Helm hook, because hooks wait until the nodes are

@@ -1,22 +1,27 @@
-{{- if and .Values.maintenance.enabled .Values.maintenance.args }}
-{{- $node := printf "%s-%d" (include "tkcoord.name" .) (int .Values.maintenance.pod) }}
-{{- $claim := dict "persistentVolumeClaim" (dict "claimName" (printf "data-%s" $node)) }}
-{{- $volumes := list (dict "name" "data" "mountPath" "/var/lib/tkcoord" "source" $claim) }}
-{{- /* Other commands do not mount the backups, which may be in another zone than the node's volume. */}}
-{{- if eq (first .Values.maintenance.args) "snapshot" }}
-{{- if not .Values.backup.volume }}
-{{- fail "backup.volume must name the volume with the snapshots" }}
-{{- end }}
-{{- $volumes = append $volumes (dict "name" "backups" "mountPath" "/backups" "source" .Values.backup.volume) }}
-{{- end }}
-{{- $job := dict "root" . "component" "maintenance" "args" .Values.maintenance.args "volumes" $volumes "env" (dict "TKCOORD_NODE_ID" $node) }}
-{{- $pod := include "tkcoord.jobPod" $job -}}
-# This job runs one command on the volume of a stopped node. The name contains a hash of the pod,
-# so each new command replaces the job.
+{{/* A job that runs the command @ARGS@ on the volume of the node @NODE@. It takes a dict with root and further volumes. */}}
+{{- define "tkcoord.maintenanceJob" -}}
+{{- $data := dict "name" "data" "mountPath" "/var/lib/tkcoord" "source" (dict "persistentVolumeClaim" (dict "claimName" "data-@NODE@")) }}
+{{- $job := dict "root" .root "component" "maintenance" "suffix" "maintenance" "volumes" (prepend .volumes $data) }}
+{{- $job = merge $job (dict "args" (list "@ARGS@") "env" (dict "TKCOORD_NODE_ID" "@NODE@")) -}}
 apiVersion: batch/v1
 kind: Job
-metadata: {{- include "tkcoord.metadata" (set $job "suffix" (printf "maintenance-%.8s" (sha256sum $pod))) | nindent 2 }}
+metadata: {{- include "tkcoord.metadata" $job | nindent 2 }}
 spec:
   backoffLimit: 0
-  template: {{- $pod | nindent 4 }}
-{{- end }}
+  template: {{- include "tkcoord.jobPod" $job | nindent 4 }}
+{{- end -}}
+
+# The runbooks create jobs from these templates, to run offline commands such as a recovery. The jobs
+# are no part of the release, so no upgrade, rollback or GitOps tool can run such a command again.
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "tkcoord.metadata" (dict "root" . "component" "maintenance" "suffix" "maintenance") | nindent 2 }}
+data:
+  # Each key is the first word of the commands that its job is for. Only the snapshot commands mount
+  # the backups, which may be in another zone than the node's volume.
+  operator: |
+    {{- include "tkcoord.maintenanceJob" (dict "root" . "volumes" list) | nindent 4 }}
+  {{- with .Values.backup.volume }}
+  snapshot: |
+    {{- include "tkcoord.maintenanceJob" (dict "root" $ "volumes" (list (dict "name" "backups" "mountPath" "/backups" "source" .))) | nindent 4 }}
+  {{- end }}

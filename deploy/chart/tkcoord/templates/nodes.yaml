@@ -9,6 +9,7 @@ TKCOORD_HTTP: ":7703"
 {{- range $name, $port := include "tkcoord.clientPorts" . | fromYaml }}
 TKCOORD_{{ upper $name }}: ":{{ $port }}"
 {{- end }}
+TKCOORD_SHUTDOWN_DELAY: {{ int .Values.shutdownDelaySeconds }}s
 TKCOORD_GOSSIP_KEY_FILE: /tls/gossip.key
 {{- with .Values.parent.addresses }}
 TKCOORD_PARENT: {{ join "," . | quote }}
@@ -28,7 +29,7 @@ kind: StatefulSet
 metadata: {{- include "tkcoord.metadata" (dict "root" .) | nindent 2 }}
 spec:
   serviceName: {{ include "tkcoord.name" . }}-nodes
-  replicas: {{ ternary 0 .Values.replicas .Values.maintenance.enabled }}
+  replicas: {{ .Values.replicas }}
   # All pods start at once, because none is ready before the cluster is bootstrapped.
   # Upgrades still replace one pod at a time, and wait for its /readyz.
   podManagementPolicy: Parallel
@@ -42,7 +43,7 @@ spec:
       {{- end }}
     spec:
       {{- include "tkcoord.pod" . | nindent 6 }}
-      terminationGracePeriodSeconds: 30
+      terminationGracePeriodSeconds: {{ add 30 .Values.shutdownDelaySeconds }}
       affinity:
         {{- with .Values.affinity }}
         {{- toYaml . | nindent 8 }}
@@ -66,7 +67,8 @@ spec:
             matchLabels: {{- toYaml $selector | nindent 14 }}
         {{- end }}
       containers:
-        - {{ include "tkcoord.container" . | indent 10 | trim }}
+        - name: tkcoord
+          {{- include "tkcoord.container" . | nindent 10 }}
           # The node's certificate is given by flags, because the environment names the operator's
           # certificate for commands under kubectl exec.
           args:
@@ -101,9 +103,12 @@ spec:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 2
             failureThreshold: 300
+          # /readyz already waits for an election to end, so the probe adds little to that.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
-            periodSeconds: 2
+            periodSeconds: 1
+            timeoutSeconds: 3
+            failureThreshold: 2
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             periodSeconds: 10

@@ -11,7 +11,7 @@ data: {{- toYaml $policies.files | nindent 2 }}
 {{- with $policies.existingConfigMap }}
 {{- $volumes = append $volumes (dict "name" "more-policies" "mountPath" "/more-policies" "source" (dict "configMap" (dict "name" .))) }}
 {{- end }}
-{{- if and $volumes (not .Values.maintenance.enabled) }}
+{{- if $volumes }}
 {{- $args := list "policy" "apply" "--yes" "--timeout=1m" (printf "--message=Helm release %s/%s" .Release.Namespace .Release.Name) }}
 {{- range $volumes }}
 {{- $args = append $args (printf "--file=%s" .mountPath) }}
@@ -27,14 +27,21 @@ data: {{- toYaml $policies.files | nindent 2 }}
 {{- end }}
 {{- end }}
 {{- $hook := dict "helm.sh/hook" "post-install,post-upgrade,post-rollback" "helm.sh/hook-delete-policy" "before-hook-creation" }}
+{{- $_ := set $hook "helm.sh/hook-output-log-policy" "hook-failed" }}
+{{- $job := dict "root" . "component" "policies" "args" $args "volumes" $volumes "initArgs" (list "policy" "history" "--timeout=1m") }}
 ---
-# This job is a hook, so that a refused change of policies fails the upgrade. It is retried,
-# because it may start before the cluster is bootstrapped.
+# This job is a hook, so that a refused change of policies fails the upgrade, and Helm prints the
+# reason. The job may start before the cluster is bootstrapped, so an init container reads from the
+# cluster first. Only a failure of that container is retried.
 apiVersion: batch/v1
 kind: Job
 metadata: {{- include "tkcoord.metadata" (dict "root" . "component" "policies" "suffix" "policies" "annotations" $hook) | nindent 2 }}
 spec:
   backoffLimit: 4
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {containerName: tkcoord, operator: In, values: [1, 2]}
   ttlSecondsAfterFinished: 86400
-  template: {{- include "tkcoord.jobPod" (dict "root" . "component" "policies" "args" $args "volumes" $volumes) | nindent 4 }}
+  template: {{- include "tkcoord.jobPod" $job | nindent 4 }}
 {{- end }}

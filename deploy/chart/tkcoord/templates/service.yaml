@@ -16,18 +16,24 @@ spec:
     - {name: gossip, port: 7702, appProtocol: tcp}
     - {name: gossip-udp, port: 7702, protocol: UDP}
     - {name: http, port: 7703}
+{{- /* Kubernetes has no service that prefers ready pods and falls back to the others, so there are two. */}}
+{{- range $suffix := list "" "all" }}
 ---
-# Clients use this service, which leads to the nodes that are ready. The nodes terminate TLS
-# themselves, so appProtocol tells a service mesh not to parse the traffic.
+# Clients use this service, which leads to {{ if $suffix }}all nodes, even if none is ready{{ else }}the nodes that are ready{{ end }}. The nodes
+# terminate TLS themselves, so appProtocol tells a service mesh not to parse the traffic.
 apiVersion: v1
 kind: Service
-metadata: {{- include "tkcoord.metadata" (dict "root" . "annotations" .Values.service.annotations) | nindent 2 }}
+metadata: {{- include "tkcoord.metadata" (dict "root" $ "suffix" $suffix "annotations" $.Values.service.annotations) | nindent 2 }}
 spec:
-  selector: {{- include "tkcoord.selector" . | nindent 4 }}
+  {{- if $suffix }}
+  publishNotReadyAddresses: true
+  {{- end }}
+  selector: {{- include "tkcoord.selector" $ | nindent 4 }}
   ports:
     {{- range $name, $port := $ports }}
     - {name: {{ $name }}, port: {{ $port }}, appProtocol: tcp}
     {{- end }}
+{{- end }}
 {{- with .Values.externalService }}
 {{- if .enabled }}
 ---
