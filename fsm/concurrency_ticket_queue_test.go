@@ -76,7 +76,10 @@ func ticketCosts(t *testing.T, keys int) map[string]time.Duration {
 	measure("deleting the policy", func() { j.apply(Policies{Delete: []string{"p"}}) })
 	restore()
 	j.now += MaxTicketTTL
-	measure("expiring", func() { j.apply() })
+	measure("expiring", func() {
+		j.apply()
+		j.finishBacklog()
+	})
 	if j.m.concurrency.tickets.Len() != 0 {
 		t.Fatalf("%d tickets have not expired", j.m.concurrency.tickets.Len())
 	}

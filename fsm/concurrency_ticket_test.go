@@ -233,7 +233,7 @@ func TestRecoveryKeepsPermitsApart(t *testing.T) {
 	}
 }
 
-// Raising a limit serves waiting tickets. Deleting the policy drops them, and ends the renewal of
+// Raising a limit serves waiting tickets. Deleting the policy ends their wait, and the renewal of
 // held permits.
 func TestTicketsFollowTheirPolicy(t *testing.T) {
 	j := newJournal(t, DefaultSettings(), lockPolicy("p", 1, false))
@@ -254,8 +254,11 @@ func TestTicketsFollowTheirPolicy(t *testing.T) {
 	if p := renewed(); *p != (Permit{}) {
 		t.Errorf("permits of a deleted policy were renewed: %+v", p)
 	}
-	if j.m.concurrency.tickets.Len() != 2 {
-		t.Errorf("%d tickets are left, want the 2 that hold permits", j.m.concurrency.tickets.Len())
+	if _, isDecided := j.m.TicketStatus(TicketID{3}); !isDecided {
+		t.Error("a ticket still waits for a deleted policy")
+	}
+	if err := j.apply(Acquire{Policy: "p", Ticket: TicketID{3}, N: 1, TTL: 1000, Wait: true}).Results[0].Err; !errors.Is(err, ErrUnknownPolicy) {
+		t.Errorf("the waiting ticket of a deleted policy gets the error %v", err)
 	}
 	// The recreated policy counts the permits that are still held.
 	j.apply(Policies{Put: []policy.Policy{lockPolicy("p", 2, false)}})

@@ -124,7 +124,7 @@ func TestEncodings(t *testing.T) {
 	_, _ = m.Freeze().WriteTo(&snapshot) // writing to a buffer cannot fail
 	show("snapshot of a region", snapshot.Bytes())
 
-	const path = "testdata/format5.golden"
+	const path = "testdata/format6.golden"
 	if *update {
 		if err := os.WriteFile(path, out.Bytes(), 0o644); err != nil {
 			t.Fatal(err)

@@ -249,8 +249,6 @@ func (p *policyState) unsupportedError(op policy.Operation) error {
 const (
 	tagPolicyTopology fieldTag = iota + 1
 	tagPolicyPooledUntil
-	tagPolicyIsRestoring
-	tagPolicyRestoredShards
 )
 
 func appendPolicyState(b []byte, p *policyState) []byte {
@@ -263,12 +261,12 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendNumbers(appendNumbers(appendString(b, p.countOwner), p.leasableFrom), p.recordsID)
 	b = appendNumbers(appendNumbers(appendBool(b, p.deleted), p.recordsKeptUntil), p.recordsFrom, p.penaltiesFrom)
 	b = appendCounters(appendStructs(b, p.revocations, appendRevocation), &p.Counters)
+	b = appendNumbers(appendBool(b, p.isRestoring), p.restoredShards)
 	if p.Cadence.Kind > escrow.Fixed {
 		b = appendHandover(b, &p.handover)
 	}
 	b = appendPolicyTopology(appendGuardState(b, p.guard), tagPolicyTopology, &p.policyTopology)
-	b = appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil)
-	return appendNumberField(appendFlagField(b, tagPolicyIsRestoring, p.isRestoring), tagPolicyRestoredShards, p.restoredShards)
+	return appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -292,6 +290,8 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		penaltiesFrom:    r.versionStamp(),
 		revocations:      readStructs(r, maxRevocations, (*reader).revocation),
 		Counters:         r.counters(),
+		isRestoring:      r.bool(),
+		restoredShards:   int(r.count(budgetShards - 1)),
 	}
 	if p.Cadence.Kind > escrow.Fixed {
 		p.handover = r.handover()
@@ -302,7 +302,6 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.guard = r.guardState(p.Guard)
 	p.policyTopology = r.policyTopology(tagPolicyTopology)
 	p.pooledUntil = clock.Millis(r.numberField(tagPolicyPooledUntil, uint64(clock.MaxInstant)))
-	p.isRestoring, p.restoredShards = r.hasField(tagPolicyIsRestoring), int(r.numberField(tagPolicyRestoredShards, budgetShards-1))
 	if r.err != nil {
 		return nil, nil
 	}

@@ -31,8 +31,12 @@ type holdJournal struct {
 }
 
 func newHoldJournal(t *testing.T, text string) holdJournal {
+	return newHoldJournalWith(t, text, DefaultSettings())
+}
+
+func newHoldJournalWith(t *testing.T, text string, s Settings) holdJournal {
 	p := policiesOfFile(t, "  p: "+text)[0]
-	j := holdJournal{newJournal(t, DefaultSettings()), p}
+	j := holdJournal{newJournal(t, s), p}
 	j.now = in2027(1, 15, 0)
 	j.must(Policies{Put: []policy.Policy{p}})
 	return j

@@ -81,7 +81,7 @@ func bytesOf(t testing.TB, v *View) []byte {
 // results, and after a restore at any point.
 func TestReplicasAreByteEqual(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
-		log, m := drawLog(rt, 25, tightSettings())
+		log, m := drawLog(rt, 25, drawSettings(rt))
 		want := bytesOf(t, m.Freeze())
 
 		silent := New()
@@ -118,7 +118,7 @@ func TestReplicasAreByteEqual(t *testing.T) {
 // must show the state at the time when it was frozen.
 func TestViewsAreImmutable(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
-		log, _ := drawLog(rt, 40, tightSettings())
+		log, _ := drawLog(rt, 40, drawSettings(rt))
 		m := New()
 		var writers sync.WaitGroup
 		var views []*View
@@ -235,7 +235,7 @@ func TestRepeatsChangeNothing(t *testing.T) {
 // for duplicated and reordered exchanges therefore cover it.
 func TestDuplicateLeaseRequestIsHarmless(t *testing.T) {
 	property.Check(t, func(rt *rapid.T) {
-		_, m := drawLog(rt, 10, tightSettings())
+		_, m := drawLog(rt, 10, drawSettings(rt))
 		s := newGenerator(rt, m)
 		s.now = m.now
 		x := s.exchange()

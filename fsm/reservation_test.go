@@ -301,7 +301,7 @@ func TestReservationsSurviveChanges(t *testing.T) {
 		m := New()
 		s := newGenerator(t, m)
 		s.wide = true
-		one(t, m, s.now, Bootstrap{ClusterID: "c", Settings: tightSettings()})
+		one(t, m, s.now, Bootstrap{ClusterID: "c", Settings: drawSettings(t)})
 		one(t, m, s.now, s.initialPolicies())
 		for range 60 {
 			var c Command

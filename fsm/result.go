@@ -162,8 +162,8 @@ type Outcome struct {
 	AlarmsChanged bool
 	// Audited is true if the entry added an audit record.
 	Audited bool
-	// TicketServed is true if a queued ticket received its permits, or may have been denied; see
-	// Machine.TicketStatus.
+	// TicketServed is true if a queued ticket received its permits, or if the next Acquire of one may end its wait
+	// otherwise; see Machine.TicketStatus.
 	TicketServed bool
 	// Pushes lists the concurrency shares that changed, oldest first.
 	Pushes []SharePush

@@ -122,7 +122,6 @@ func TestRestoreChecksContent(t *testing.T) {
 				Account: fair.Account{Window: 1, Weight: 1}, policy: p.statesID,
 			})
 		}, "account \"x\" belongs to policy \"rate\""},
-		{"a slot that has ended", func(m *Machine) { slotOf(m).expiresAt = m.now }, "is over"},
 		{"a slot that lasts too long", func(m *Machine) { slotOf(m).expiresAt = m.now + SlotTTL + 1 }, "lasts too long"},
 		{"a slot of the future", func(m *Machine) { slotOf(m).start = m.now + 1 }, "has not begun"},
 		{"a slot of an entry to come", func(m *Machine) {
@@ -131,7 +130,6 @@ func TestRestoreChecksContent(t *testing.T) {
 		}, "entry to come"},
 		{"a slot of no guard", func(m *Machine) { slotOf(m).guard = policyOf(m, "rate").id }, "is not that of a guard"},
 		{"a slot out of none", func(m *Machine) { slotOf(m).inflightAtStart = 0 }, "in-flight count of 0"},
-		{"an expired response", func(m *Machine) { m.idempotency.responses.Edit(answer).expiresAt = m.now }, "has expired"},
 		{"a response stored too long", func(m *Machine) {
 			m.idempotency.responses.Edit(answer).expiresAt = m.now + IdempotencyTTL + 1
 		}, "is stored too long"},

@@ -71,7 +71,7 @@ func describeOutcome(stamp clock.Millis, cmds []Command, out Outcome) []string {
 		news = append(news, "a digest is due")
 	}
 	if out.TicketServed {
-		news = append(news, "a ticket received its permits")
+		news = append(news, "the waiting clients are woken")
 	}
 	if out.AlarmsChanged {
 		news = append(news, "alarms changed")

@@ -1,8 +1,10 @@
 package deadline_test
 
 import (
+	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/internal/deadline"
@@ -78,4 +80,43 @@ func TestHandles(t *testing.T) {
 			}
 		}
 	})
+}
+
+func TestCompareOrdersEqualDeadlines(t *testing.T) {
+	h := deadline.Heap[int64, string]{Compare: strings.Compare}
+	h.Push(5, "d")
+	h.Set(new(deadline.Handle), 5, "c")
+	h.Push(5, "b")
+	h.Push(4, "z")
+	got := ""
+	for h.Len() > 0 {
+		_, v := h.Pop()
+		got += v
+	}
+	if got != "zbcd" {
+		t.Errorf("the values left in the order %q, want zbcd", got)
+	}
+}
+
+func TestShiftPostponesOnlyThePresentValues(t *testing.T) {
+	var (
+		h     deadline.Heap[int64, string]
+		moved deadline.Handle
+	)
+	h.Push(10, "a")
+	h.Set(&moved, 20, "b")
+	h.Shift(100)
+	h.Push(105, "c")
+	h.Advance(&moved, 115, "b")
+	if h.Due(104) || !h.Due(105) {
+		t.Error("the first value is not due at 105")
+	}
+	got := ""
+	for h.Len() > 0 {
+		at, v := h.Pop()
+		got += fmt.Sprint(v, at, " ")
+	}
+	if want := "c105 a110 b115 "; got != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
 }
