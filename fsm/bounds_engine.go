@@ -208,6 +208,11 @@ func (e *boundEngine) addLeases(policy string, n int) {
 	}
 }
 
+// leasesOf returns the number of the holders of all ledgers of a policy.
+func (e *boundEngine) leasesOf(p *policyState) int {
+	return e.usage[boundLeases].Held(bound.Owner(p.Name))
+}
+
 // Bounds returns the use of each bound of the replicated state, or nil before Bootstrap. It takes time
 // in proportion to the number of policies and callers.
 func (m *Machine) Bounds() []bound.Status { return m.bounds.describe() }

@@ -192,3 +192,13 @@ func (s sum128) credits() escrow.Credits {
 	}
 	return escrow.Credits(s.lo)
 }
+
+// unspent returns outstanding − used, or math.MaxInt64 if that is larger.
+func (c *counters) unspent() escrow.Credits {
+	lo, borrow := bits.Sub64(c.outstanding.lo, c.used.lo, 0)
+	hi, isNegative := bits.Sub64(c.outstanding.hi, c.used.hi, borrow)
+	if isNegative != 0 {
+		return 0
+	}
+	return sum128{hi, lo}.credits()
+}

@@ -13,7 +13,8 @@
 // its stamp. For each entry, Machine.Apply
 //
 //  1. advances the cluster clock to the stamp, unless the clock is already later;
-//  2. removes the records with an exact expiry time, such as slots and tickets, that are due;
+//  2. removes the records with an exact expiry time, such as slots and tickets, that are due,
+//     but only a bounded number of them; see expiry.go;
 //  3. executes each command in the engine that owns it, and fills in a [Result];
 //  4. sweeps a few shards of the tables for records that no longer have an effect.
 //
@@ -63,16 +64,16 @@
 //     change between releases.
 //  3. policy_state.go and policy_change.go hold the policies. policy_keys.go ties records to them.
 //  4. The life of a lease is in ledger_exchange.go (the request of an edge), session_engine.go (its
-//     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go and
-//     ledger_revoke.go. ledger_shared.go lets several policies share one count.
+//     session), ledger_settle.go and ledger_source.go (the grant), ledger_recall.go,
+//     ledger_visits.go and ledger_revoke.go. ledger_shared.go lets several policies share one count.
 //  5. charge.go defines the one command that decides a request directly, without a lease, and
 //     charge_stages.go decides it. charge_counter.go has the interface of the three engines that
 //     count. keys_limit.go says which limit a key has, and keys_view.go describes a key.
 //     idempotency_reply.go stores a decision for a repeated request.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
 //     engine last, because it builds on ledgers and concurrency shares.
-//  7. sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go work on the
-//     whole state.
+//  7. expiry.go, sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go
+//     work on the whole state.
 //
 // The files modelcheck_*.go serve only the model checker, and nextformat*.go only the upgrade tests.
 // The transcripts in testdata show commands with their results, and are a good way to see an engine

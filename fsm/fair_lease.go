@@ -79,6 +79,8 @@ func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	t.allocator.Adjust(&t.Account, moved)
 	if b.Unspent() > 0 {
 		e.noteLeasing(a.state, a.key, b)
+	} else {
+		delete(e.leasing[a.state.statesID].names, string(a.key))
 	}
 	o := b.Outlook()
 	t.allocator.SetDemand(&t.Account, fair.Demand{Expect: o.Demand, Edges: int32(o.Holders)})

@@ -63,11 +63,26 @@ func (e *fairEngine) leasingBudgetAt(p *policyState, tenant []byte, now clock.Mi
 	return b
 }
 
+// leasingNames returns a superset of the tenants for which leasingBudgetAt returns a ledger.
+func (e *fairEngine) leasingNames(p *policyState, now clock.Millis) map[string]struct{} {
+	if all := e.leasing[p.statesID]; all.window >= p.windowNumber(p.Cadence.At(now).End) {
+		return all.names
+	}
+	return nil
+}
+
+// mayVisitTenants is like Machine.mayVisitHolders, for the holders of all tenants of a fair share. Each tenant has a record of its
+// own, so it never allows more of them than maxScan.
+func (e *fairEngine) mayVisitTenants(p *policyState) bool {
+	n := e.m.bounds.leasesOf(p)
+	return n <= e.m.maxScan() && e.m.mayVisitHolders(p, n)
+}
+
 // leasingBudgets yields the name and the ledger of each tenant for which leasingBudgetAt returns one, in any order. It may
 // run concurrently with itself.
 func (e *fairEngine) leasingBudgets(p *policyState, now clock.Millis) iter.Seq2[string, *budget] {
 	return func(yield func(string, *budget) bool) {
-		for name := range e.leasing[p.statesID].names { // any order: the callers compute sums or sort the names
+		for name := range e.leasingNames(p, now) { // any order: the callers compute sums or sort the names
 			if b := e.leasingBudgetAt(p, []byte(name), now); b != nil && !yield(name, b) {
 				return
 			}
@@ -83,7 +98,7 @@ func (e *fairEngine) hasLeases(p *policyState, tenant []byte) bool {
 // tenantsWithLeases returns the sorted names of the tenants for which leasingBudget returns a
 // ledger.
 func (e *fairEngine) tenantsWithLeases(p *policyState) []string {
-	names := e.leasing[p.statesID].names
+	names := e.leasingNames(p, e.m.now)
 	maps.DeleteFunc(names, func(name string, _ struct{}) bool { return e.leasingBudget(p, []byte(name)) == nil })
 	return slices.Sorted(maps.Keys(names))
 }
@@ -120,17 +135,17 @@ func (e *fairEngine) tenantsToRecall(x *part, now clock.Millis) (names []string)
 		return nil
 	}
 	var recallable escrow.Credits
-	add := func(name string, b *budget) {
-		if n := b.Leased(now, e.m.sessions.isCurrent).Recallable; n > 0 {
-			names, recallable = append(names, name), recallable+n
+	add := func(name string, leased escrow.Leased) {
+		if leased.Recallable > 0 {
+			names, recallable = append(names, name), recallable+leased.Recallable
 		}
 	}
-	if p.mayRecallOthers(need, missing, e.restOfShare(x, now)) {
+	if p.mayRecallOthers(need, missing, e.restOfShare(x, now)) && e.mayVisitTenants(p) {
 		for name, b := range e.leasingBudgets(p, now) {
-			add(name, b)
+			add(name, b.Leased(now, e.m.sessions.isCurrent))
 		}
 	} else if b := e.leasingBudgetAt(p, x.key, now); b != nil {
-		add(string(x.key), b)
+		add(string(x.key), e.m.leased(p, &b.Ledger, now))
 	}
 	if recallable < max(1, missing) {
 		return nil
@@ -167,7 +182,7 @@ func (e *fairEngine) recallEarly(p *policyState, cost escrow.Credits) {
 	}
 	left := -e.missingCredits(p, 0, e.m.now)
 	crossed := func(mark escrow.Credits) bool { return left <= mark && left+cost > mark }
-	if !crossed(p.scarceBelow()) && !crossed(escrow.FloorRequests) {
+	if !crossed(p.scarceBelow()) && !crossed(escrow.FloorRequests) || !e.mayVisitTenants(p) {
 		return
 	}
 	for _, name := range e.tenantsWithLeases(p) {
@@ -195,10 +210,14 @@ func (e *fairEngine) explainDenial(x *part, now clock.Millis) {
 		x.Reason = strategy.ReasonLimit
 	case !p.mayRecallOthers(need, missing, e.restOfShare(x, now)):
 		x.Reason, x.RetryAfter = strategy.ReasonFairShare, min(x.RetryAfter, int64(minLeasedRetry))
+	case !e.mayVisitTenants(p):
+		most := p.Counters.unspent()
+		all := leasedCredits{Leased: escrow.Leased{Delayed: most}, total: most}
+		all.explainShortfall(&x.Decision, missing, now)
 	default:
 		var all leasedCredits
 		for _, b := range e.leasingBudgets(p, now) {
-			all.add(e.m, &b.Ledger)
+			all.add(&b.Ledger, b.Leased(e.m.now, e.m.sessions.isCurrent), e.m.now)
 		}
 		all.explainShortfall(&x.Decision, missing, now)
 	}

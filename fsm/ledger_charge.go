@@ -105,7 +105,7 @@ func (e *ledgerEngine) test(x *part, now clock.Millis) {
 	if x.isIncurred {
 		x.balance = from.balance(b, escrow.Credits(x.ownLimit))
 	}
-	x.Decision, x.needsRecord = e.decide(b, &from, escrow.Credits(x.need), escrow.Credits(x.ownLimit), now), b == nil
+	x.Decision, x.needsRecord = e.decide(x.policy, b, &from, escrow.Credits(x.need), escrow.Credits(x.ownLimit), now), b == nil
 }
 
 // balance returns the balance of a key with the supply s and the budget b, which may be nil. ownLimit is Part.Limit.
@@ -145,15 +145,15 @@ func (e *ledgerEngine) count(x *part) {
 	}
 	b.count(e.sumsOf(p), &from, cost)
 	p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
-	if x.Allowed && b.NeedsEarlyRecall(b.Left()) || !x.Allowed && e.needsRecallAfterDenial(b, x.balance) {
+	if x.Allowed && b.NeedsEarlyRecall(b.Left()) || !x.Allowed && e.needsRecallAfterDenial(p, b, x.balance) {
 		e.recallReturns(p, x.key)
 	}
 }
 
 // needsRecallAfterDenial reports whether an incurred cost that did not fit must recall the leases of its budget. A key in
 // debt loses its leases even if they cannot pay the debt, so that holders stop admitting requests.
-func (e *ledgerEngine) needsRecallAfterDenial(b *budget, after Balance) bool {
-	recallable := b.Leased(e.m.now, e.m.sessions.isCurrent).Recallable
+func (e *ledgerEngine) needsRecallAfterDenial(p *policyState, b *budget, after Balance) bool {
+	recallable := e.m.leased(p, &b.Ledger, e.m.now).Recallable
 	return recallable > 0 && (recallable >= -after.Net || b.debt() > 0)
 }
 

@@ -115,7 +115,7 @@ func (e *ledgerEngine) recall(x *part) *Wait {
 	if x.awaitsOwnCost() {
 		deadline = e.recallReturns(p, x.key)
 	} else {
-		deadline = b.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
+		deadline = e.m.recallFor(p, x.key, &b.Ledger, needed)
 	}
 	return p.newWait(x.key, needed, min(deadline, b.Window().End), b.AwaitsAnswers(e.m.now))
 }
@@ -134,7 +134,7 @@ func (e *ledgerEngine) recallableNeed(x *part, now clock.Millis) escrow.Credits 
 	if x.awaitsOwnCost() {
 		mustReturn = max(1, missing-1)
 	}
-	if missing <= 0 || mustReturn > b.Unspent() || mustReturn > b.Leased(now, e.m.sessions.isCurrent).Recallable {
+	if missing <= 0 || mustReturn > b.Unspent() || mustReturn > e.m.leased(x.policy, &b.Ledger, now).Recallable {
 		return 0
 	}
 	return min(b.Left()+missing, escrow.MaxCredits)
@@ -162,9 +162,7 @@ func (e *ledgerEngine) budgetAt(p *policyState, key []byte, now clock.Millis) *b
 // recallReturns recalls the unspent credits of a key, whose ledger must exist. It returns the end
 // of the recall.
 func (e *ledgerEngine) recallReturns(p *policyState, key []byte) (deadline clock.Millis) {
-	b := e.editBudget(p, key)
-	b.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
-	return b.LatestRecall().End
+	return e.m.startRecall(p, key, &e.editBudget(p, key).Ledger, escrow.RecallReturns)
 }
 
 // notifier returns a function that adds the notice for one holder of a key to the entry's outcome.
@@ -187,7 +185,7 @@ func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
 	}
 	if a.newest {
 		l.RecordAnswer(a.holder, a.isIrrevocable, m.now)
-		if l.Recalling(m.now) == escrow.RecallReports {
+		if l.Recalling(m.now) == escrow.RecallReports && !l.AwaitsAnswers(m.now) && m.mayStartRecall(a.state, l) {
 			l.ContinueRecall(m.now, m.sessions.isCurrent, m.notifier(a.state, a.key))
 		}
 		if a.leaves {
@@ -216,12 +214,10 @@ func unreturnableCredits(b *budget, from *supply) leasedCredits {
 	return c
 }
 
-// add adds the unspent credits of a ledger, and reports whether any of them are recallable.
-func (c *leasedCredits) add(m *Machine, l *escrow.Ledger) (recallable bool) {
-	more := l.Leased(m.now, m.sessions.isCurrent)
+// add adds the unspent credits of a ledger, which more classifies at now.
+func (c *leasedCredits) add(l *escrow.Ledger, more escrow.Leased, now clock.Millis) {
 	c.Recallable, c.Delayed, c.total = c.Recallable+more.Recallable, c.Delayed+more.Delayed, c.total+l.Unspent()
-	c.silentSince = max(c.silentSince, l.SilentSince(m.now))
-	return more.Recallable > 0
+	c.silentSince = max(c.silentSince, l.SilentSince(now))
 }
 
 // explainShortfall sets the reason and the retry time of d, a denial. missing is the request's cost
@@ -242,7 +238,7 @@ func (c *leasedCredits) explainShortfall(d *strategy.Decision, missing escrow.Cr
 // decide returns the decision for a request of the given cost from a key's supply, with the
 // Remaining from before the charge. b is the key's budget or nil, and ownLimit is Part.Limit. It
 // changes nothing except that it lowers the supply, and starts no recall.
-func (e *ledgerEngine) decide(b *budget, from *supply, cost, ownLimit escrow.Credits, now clock.Millis) strategy.Decision {
+func (e *ledgerEngine) decide(p *policyState, b *budget, from *supply, cost, ownLimit escrow.Credits, now clock.Millis) strategy.Decision {
 	limit := from.lowerLimit(ownLimit)
 	d := strategy.Decision{
 		Allowed: cost <= from.left(b), Limit: int64(limit), Remaining: int64(from.remaining(b)), ResetAt: int64(from.End),
@@ -262,7 +258,7 @@ func (e *ledgerEngine) decide(b *budget, from *supply, cost, ownLimit escrow.Cre
 	case !from.live:
 		leased.explainShortfall(&d, missing, now)
 	case missing <= leased.total+b.Unspent():
-		leased.add(e.m, &b.Ledger)
+		leased.add(&b.Ledger, e.m.leased(p, &b.Ledger, e.m.now), e.m.now)
 		leased.explainShortfall(&d, missing, now)
 	}
 	return d

@@ -37,6 +37,10 @@ type Machine struct {
 
 	// The remaining fields are valid only while an entry is applied.
 
+	// isApplying is false between entries.
+	isApplying bool
+	// visitedHolders counts the entry's visits of holders by policy ID; see mayVisitHolders.
+	visitedHolders map[uint32]int
 	// format is the entry's log format, which selects the rules for its commands.
 	format Format
 	// term is the Raft term of the leader that proposed the entry, from Batch.Term. It is 0 if the
@@ -183,6 +187,9 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		return Outcome{}, fmt.Errorf("%w: entry %d: %w", ErrHalt, index, err)
 	}
 	m.index, m.format, m.term, m.wantResults, m.newKeys = index, h.format, h.term, results, 0
+	m.isApplying = true
+	defer func() { m.isApplying = false }()
+	m.visitedHolders = nil
 	m.sweepEffort = 1
 	if m.sweepsOnDemand {
 		m.sweepEffort = 0

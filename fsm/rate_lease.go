@@ -183,7 +183,7 @@ func (e *rateEngine) mayRecall(x *part, _ clock.Millis) bool {
 		return false
 	}
 	missing := escrow.Credits(x.need) - e.freeUnits(x.policy, &x.resolvedKey)
-	return missing > 0 && missing <= pending.Leased(e.m.now, e.m.sessions.isCurrent).Recallable
+	return missing > 0 && missing <= e.m.leased(x.policy, &pending.Ledger, e.m.now).Recallable
 }
 
 // recall implements counter.
@@ -196,7 +196,7 @@ func (e *rateEngine) recall(x *part) *Wait {
 	pending, missing := e.editPending(p, x.key), escrow.Credits(x.need)-e.freeUnits(p, &x.resolvedKey)
 	pending.setFree(e.freeUnits(p, e.m.plainKey(p, x.key)))
 	needed := min(pending.Left()+missing, escrow.MaxCredits)
-	end := pending.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
+	end := e.m.recallFor(p, x.key, &pending.Ledger, needed)
 	// The refill may make room before the holders answer.
 	end = min(end, e.m.now+max(escrow.MinReportDelay, clock.Millis(x.RetryAfter)))
 	return p.newWait(x.key, needed, end, pending.AwaitsAnswers(e.m.now))
@@ -231,7 +231,7 @@ func (e *rateEngine) recallLeases(p *policyState, key []byte) *Wait {
 		return nil
 	}
 	x := e.editPending(p, key)
-	x.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
+	e.m.startRecall(p, key, &x.Ledger, escrow.RecallReturns)
 	if !x.AwaitsAnswers(e.m.now) {
 		return nil
 	}

@@ -184,18 +184,18 @@ func (e *regionEngine) mustWait(x *escrowPart, o *offer, err error) bool {
 	}
 	// The rest of the minimum can pay a part of the cost, if the parent grants the other part.
 	needsGrant := o.Outstanding() < o.Minimum && o.TTL > 0 && !e.parent.Unreachable && x.cost-o.Available <= o.ParentLeft
-	return needsGrant || e.canRecallFor(o, x.cost)
+	return needsGrant || e.canRecallFor(x.policy, o, x.cost)
 }
 
 // canRecallFor reports whether a request that the available credits do not cover should wait for the
 // region's own holders. The root cannot spend the guaranteed minimum, so the region recalls that
 // itself. Granted credits are left to the root's recall, unless the parent is unreachable.
-func (e *regionEngine) canRecallFor(o *offer, cost escrow.Credits) bool {
+func (e *regionEngine) canRecallFor(p *policyState, o *offer, cost escrow.Credits) bool {
 	missing := cost - o.Available
 	if missing > o.Unspent() || cost > o.Minimum-o.Used() && (!e.parent.Unreachable || o.TTL == 0) {
 		return false
 	}
-	return missing <= o.Leased(e.m.now, e.m.sessions.isCurrent).Recallable
+	return missing <= e.m.leased(p, &o.Ledger, e.m.now).Recallable
 }
 
 // waitFor returns the wait for the part x, and the denial for a request that cannot wait. It starts the recall, or
@@ -206,10 +206,10 @@ func (e *regionEngine) waitFor(x *escrowPart) (denial strategy.Decision, wait *W
 	o, err := e.offerOf(p, x.key)
 	end, limit, remaining := o.Window().End, p.inheritedLimit(x.key, o.regionEscrow), o.Remaining()
 	switch {
-	case err == nil && e.canRecallFor(&o, x.cost):
-		o.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
+	case err == nil && e.canRecallFor(p, &o, x.cost):
+		recallEnd := e.m.startRecall(p, x.key, &o.Ledger, escrow.RecallReturns)
 		retry = min(retry, end-o.RootNow)
-		wait = p.newWait(x.key, x.cost, min(o.LatestRecall().End, e.m.now+retry), true)
+		wait = p.newWait(x.key, x.cost, min(recallEnd, e.m.now+retry), true)
 	case errors.Is(err, region.ErrBetweenWindows):
 		reason, retry = strategy.ReasonUnavailable, e.parent.Root.Rates.MaxElapsed(end-e.parent.Earliest(e.m.now))+clock.Resolution
 		wait = p.newWait(x.key, x.cost, e.m.now+retry, false)

@@ -156,7 +156,7 @@ func (s *regionEscrow) returnFree() {
 func (e *regionEngine) recallCredits(p *policyState, key []byte, s *regionEscrow) {
 	s.returnFree()
 	if s.Holding().Unspent() > 0 {
-		s.StartRecall(escrow.RecallReturns, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
+		e.m.startRecall(p, key, &s.Ledger, escrow.RecallReturns)
 	}
 }
 
@@ -281,7 +281,7 @@ func (e *regionEngine) returnCredits(c ReturnCredits) Result {
 			s.LeaseLength = 0
 			e.recallCredits(p, key, s)
 		case k.Recall == escrow.RecallReports:
-			s.StartRecall(escrow.RecallReports, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, key))
+			e.m.startRecall(p, key, &s.Ledger, escrow.RecallReports)
 		default:
 			s.returnFree()
 		}

@@ -1,0 +1,54 @@
+package fsm
+
+import (
+	"slices"
+	"strconv"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// TestRequestsVisitABoundedNumberOfHolders leases a whole limit to many edges, and then applies an entry with many
+// requests that need those credits.
+func TestRequestsVisitABoundedNumberOfHolders(t *testing.T) {
+	const edges, requests = 600, 200
+	for name, tt := range map[string]struct {
+		definition string
+		keyOf      func(edge int) string
+	}{
+		"window":       {"limit: 600, period: 1h", func(int) string { return "k" }},
+		"rate":         {"strategy: gcra, limit: 600, period: 1h", func(int) string { return "k" }},
+		"one tenant":   {"limit: 600, period: 1h, fairShare: true", func(int) string { return "k" }},
+		"many tenants": {"limit: 600, period: 1h, fairShare: true", strconv.Itoa},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := DefaultSettings()
+			s.WorkPerEntry = 8
+			j := newJournal(t, s, policiesOfFile(t, "  p: {"+tt.definition+"}")...)
+			j.now = in2027(1, 15, 0)
+			var leased int
+			for i := range edges {
+				ask := LeaseRequest{Policy: "p", Key: tt.keyOf(i), Need: 1, Want: 1}
+				leased += int(j.must(&Exchange{EdgeID: strconv.Itoa(i), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{ask}}).Leases[0].Granted)
+			}
+			check := NewCheck("p", int64(edges-leased+1), tt.keyOf(0))
+			if all, err := j.m.Test(check, j.now); err != nil || all[0].Reason == strategy.ReasonLimit {
+				t.Errorf("a test of the request has the result %+v, %v", all, err)
+			}
+
+			out := j.apply(slices.Repeat([]Command{check}, requests)...)
+			visits := j.m.visitedHolders[j.m.policies.Get([]byte("p")).id]
+			if visits < edges || visits > passesPerRequest*edges {
+				t.Errorf("the entry has visited %d holders, want %d to %d", visits, edges, passesPerRequest*edges)
+			}
+			if len(out.Recalls) != leased || out.Results[0].Wait == nil {
+				t.Errorf("%d of %d leases were recalled, and the first request has the result %+v", len(out.Recalls), leased, out.Results[0])
+			}
+			for _, res := range out.Results {
+				if d := res.Decisions[0]; d.Allowed || d.Reason != strategy.ReasonLeasedElsewhere {
+					t.Fatalf("a request has the decision %+v", d)
+				}
+			}
+		})
+	}
+}
