@@ -18,12 +18,16 @@ const (
 	minPatience          = 5 * time.Second
 )
 
+func (n *Node) patience() time.Duration {
+	return max(minPatience, patienceInHeartbeats*n.cfg.Heartbeat)
+}
+
 // HealthFacts returns what the Raft node contributes to the node's health. It contacts no other
 // node, and its cost does not depend on the size of the state.
 func (n *Node) HealthFacts() health.Facts {
 	f := health.Facts{
 		Node: n.cfg.ID, NotServing: n.Serving(), Starting: n.CheckJoined(), Unavailable: n.CheckAvailable(),
-		Patience: max(minPatience, patienceInHeartbeats*n.cfg.Heartbeat),
+		Patience: n.patience(), IsSuperseded: n.supersededBy.Load() != nil,
 	}
 	f.IsBlank = errors.Is(f.Unavailable, errBlank)
 	if since := n.leaderlessSince.Load(); since != nil {

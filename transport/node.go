@@ -171,6 +171,7 @@ type Node struct {
 	hasJoined          atomic.Bool   // CheckJoined has succeeded, and the node was not removed since
 	configIndex        atomic.Uint64 // log index that must be committed before the node is ready; see isConfigCommitted
 	inboundClosed      chan struct{} // signaled when an inbound Raft connection has closed
+	superseded         chan struct{} // signaled when supersededBy has been set
 	elections          atomic.Uint64 // leader changes seen
 	lastBackup         atomic.Int64  // wall clock in Unix ms when the last backup was sent; 0 if none was
 	lag                atomic.Int64  // ms of cluster clock lag behind the voters' median, as last measured as leader
@@ -203,6 +204,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 		handshakes:    handshake.NewRecorder(cfg.Log),
 		leaderChanged: make(chan struct{}),
 		inboundClosed: make(chan struct{}, 1),
+		superseded:    make(chan struct{}, 1),
 		initiating:    make(chan struct{}, 1),
 	}
 	defer func() {
@@ -396,6 +398,34 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	n.peers = peers
 	n.running.Store(true)
 	g, gctx := errgroup.WithContext(ctx)
+	g.Go(func() error {
+		if err := n.runMember(gctx); !errors.Is(err, errSuperseded) {
+			return err
+		}
+		if err := n.retire(); err != nil {
+			return err
+		}
+		<-gctx.Done()
+		return nil
+	})
+	if n.cfg.TLS != nil {
+		// After a renewal, streams are opened again so that peers see the new certificate before the old one expires.
+		g.Go(func() error { return n.cfg.TLS.Watch(gctx, n.trans.CloseStreams) })
+	}
+	err := g.Wait()
+	if errors.Is(err, context.Canceled) {
+		err = nil
+	}
+	return err
+}
+
+// runMember does the work of a member of the cluster until ctx ends or the node is superseded.
+func (n *Node) runMember(ctx context.Context) error {
+	if n.supersededBy.Load() != nil {
+		return errSuperseded
+	}
+	g, gctx := errgroup.WithContext(ctx)
+	g.Go(func() error { return n.awaitSuperseded(gctx) })
 	g.Go(func() error { return n.gossip.Load().Run(gctx) })
 	g.Go(func() error { return n.directory.Run(gctx, n.members.Configuration) })
 	g.Go(func() error { return n.persistSeeds(gctx) })
@@ -409,15 +439,7 @@ func (n *Node) Run(ctx context.Context, peers Peers) error {
 	g.Go(func() error { return n.watchLeaderProcess(gctx) })
 	g.Go(func() error { return n.watchLeaderSilence(gctx) })
 	g.Go(func() error { return n.watchParentFlag(gctx) })
-	if n.cfg.TLS != nil {
-		// After a renewal, streams are opened again so that peers see the new certificate before the old one expires.
-		g.Go(func() error { return n.cfg.TLS.Watch(gctx, n.trans.CloseStreams) })
-	}
-	err := g.Wait()
-	if errors.Is(err, context.Canceled) {
-		err = nil
-	}
-	return err
+	return g.Wait()
 }
 
 // barrierTimeout bounds the wait for Raft to accept the barrier, not the wait for the commit.
@@ -561,20 +583,7 @@ func (n *Node) Close() error {
 	if g := n.gossip.Load(); g != nil {
 		errs = append(errs, g.Close())
 	}
-	var stopped raft.Future
-	if n.raft != nil {
-		stopped = n.raft.Shutdown()
-	}
-	// NB: Raft stops only when its requests to other nodes have ended. Closing the transport ends them, so
-	// that Close does not wait for a peer that is unreachable or is stopping too.
-	if n.trans != nil {
-		errs = append(errs, n.trans.Close())
-	}
-	if stopped != nil {
-		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
-		defer cancel()
-		errs = append(errs, hraft.Await(ctx, stopped))
-	}
+	errs = append(errs, n.stopRaft())
 	if n.stores != nil {
 		errs = append(errs, n.stores.Close())
 	}
@@ -584,5 +593,25 @@ func (n *Node) Close() error {
 	return errors.Join(errs...)
 }
 
-// closeTimeout bounds how long Close waits for Raft to shut down.
+// stopRaft shuts Raft down and closes its connections and its listener. It may be called more than once.
+func (n *Node) stopRaft() error {
+	var errs []error
+	var stopped raft.Future
+	if n.raft != nil {
+		stopped = n.raft.Shutdown()
+	}
+	// NB: Raft stops only when its requests to other nodes have ended. Closing the transport ends them, so
+	// that stopRaft does not wait for a peer that is unreachable or is stopping too.
+	if n.trans != nil {
+		errs = append(errs, n.trans.Close())
+	}
+	if stopped != nil {
+		ctx, cancel := context.WithTimeout(context.Background(), closeTimeout)
+		defer cancel()
+		errs = append(errs, hraft.Await(ctx, stopped))
+	}
+	return errors.Join(errs...)
+}
+
+// closeTimeout bounds how long stopRaft waits for Raft to shut down.
 const closeTimeout = 5 * time.Second

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"log/slog"
+	"net"
 	"os"
 	"path/filepath"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport/store"
@@ -45,7 +47,8 @@ func recoverNow(t *testing.T, dir string) {
 
 // Two of three nodes are lost, and the third is recovered with all its state. The two then return
 // with their old disks, as a majority of the old cluster. They must detect the recovery, tell the
-// operator what to do, and serve no requests. With empty disks they can join.
+// operator what to do, serve no requests, and hold no elections, also after a restart.
+// With empty disks they can join.
 func TestRecoverFromOneNode(t *testing.T) {
 	t.Parallel()
 	c := newTestNodes(t, 3, nil, weekly)
@@ -73,6 +76,17 @@ func TestRecoverFromOneNode(t *testing.T) {
 			err := o.Serving()
 			return err != nil && strings.Contains(err.Error(), "clear its data directory")
 		})
+		wantRetired(t, o)
+		o.halt()
+		offline, err := OpenOfflineStore(o.cfg.DataDir, 0, quiet)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := offline.Close(); err != nil || offline.SupersededBy < 2 {
+			t.Errorf("offline, %s is superseded by generation %d, %v; want a later one", o.cfg.ID, offline.SupersededBy, err)
+		}
+		o.start()
+		wantRetired(t, o)
 	}
 	if members := n.members.Configuration().Servers; len(members) != 1 {
 		t.Errorf("members %v, want the survivor alone", members)
@@ -87,6 +101,24 @@ func TestRecoverFromOneNode(t *testing.T) {
 	c.ready()
 	if r := c.compare(); !r.Equal || len(r.Nodes) != 3 {
 		t.Errorf("digests %+v, want three equal ones", r)
+	}
+}
+
+// wantRetired waits until a superseded node has shut Raft down and closed its ports, and checks its health.
+func wantRetired(t *testing.T, n *testNode) {
+	t.Helper()
+	eventually(t, n.cfg.ID+" has shut Raft down", func() bool { return n.raft.State() == raft.Shutdown && len(n.conns.open()) == 0 })
+	for _, address := range []string{n.cfg.RaftAddress, n.cfg.Gossip.Bind} {
+		eventually(t, n.cfg.ID+" has closed "+address, func() bool {
+			conn, err := net.Dial("tcp", address)
+			if err == nil {
+				conn.Close()
+			}
+			return err != nil
+		})
+	}
+	if report := health.Derive(new(n.HealthFacts())); !report.Has(health.Superseded) {
+		t.Errorf("%s reports %v, want the cause %s", n.cfg.ID, report, health.Superseded)
 	}
 }
 

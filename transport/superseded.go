@@ -1,6 +1,10 @@
 package transport
 
 import (
+	"context"
+	"errors"
+	"fmt"
+
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 	"github.com/tkcoord/tkcoord/transport/store"
@@ -14,11 +18,15 @@ func clusterIdentity(m *fsm.Machine) string { return ident.Cluster(m.ClusterID()
 var supersededKey = []byte("tkcoord/superseded")
 
 // markSuperseded records that this node's cluster was recovered without this node, and now has the
-// given identity. The node stops serving, even after a restart.
+// given identity. The node stops serving and retires, even after a restart.
 func (n *Node) markSuperseded(identity string) {
 	if before := n.supersededBy.Swap(&identity); before == nil || *before != identity {
 		n.log.Error("this node no longer belongs to the cluster", "why", ident.SupersededMessage(n.id, identity))
 		_ = n.stores.Stable.Set(supersededKey, []byte(identity)) // NB: a failed write stops the node
+		select {
+		case n.superseded <- struct{}{}:
+		default:
+		}
 	}
 }
 
@@ -29,4 +37,30 @@ func (n *Node) loadSuperseded() error {
 		n.supersededBy.Store(&identity)
 	}
 	return err
+}
+
+// errSuperseded ends the work of a member whose cluster was recovered without it.
+var errSuperseded = errors.New("superseded")
+
+// awaitSuperseded returns errSuperseded as soon as this node is superseded, or nil when ctx ends.
+func (n *Node) awaitSuperseded(ctx context.Context) error {
+	select {
+	case <-n.superseded:
+		return errSuperseded
+	case <-ctx.Done():
+		return nil
+	}
+}
+
+// retire stops Raft and gossip, and closes their ports. Superseded nodes may be a majority of their old
+// cluster, and would otherwise keep electing each other and dialing the recovered cluster, although only
+// an operator can end their state. The process keeps running to report that state.
+func (n *Node) retire() error {
+	n.log.Warn("stopping Raft and gossip, because the cluster was recovered without this node")
+	n.caughtUp.Store(false)
+	defer n.notifyLeaderChanged()
+	if err := errors.Join(n.gossip.Load().Close(), n.stopRaft()); err != nil {
+		return fmt.Errorf("retire a superseded node: %w", err)
+	}
+	return nil
 }

@@ -187,6 +187,9 @@ func (c *combination) explainMissingLeader() *Condition {
 	slices.Sort(silent)
 	spare := voters - (voters/2 + 1)
 	switch cause := cmp.Or(c.report.Find(CertificateExpired), c.report.Find(DisksFull), c.report.Find(DiskLow)); {
+	case Report(c.view.Conditions).Has(Superseded): // NB: The members of the view are those of the lost cluster.
+		return newCondition(NoQuorum, "", "no leader: the cluster was recovered, and none of its new members answers",
+			"start the recovered node, or add its address to --addr")
 	case len(emptied) > spare:
 		return newCondition(NoQuorum, "", "no leader: the majority is lost, because the data of "+strings.Join(emptied, " and ")+" is gone",
 			"no leader will be elected: run tkcoord operator recover on node "+c.view.NodeId+", see docs/guides/recovery.md")

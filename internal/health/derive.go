@@ -29,6 +29,8 @@ type Facts struct {
 
 	// NotServing says why the node refuses all requests, such as a halted replica. It may be nil.
 	NotServing error
+	// IsSuperseded is true if the cluster was recovered without this node.
+	IsSuperseded bool
 	// IsBlank is true if the node has no data, and knows of no node that has.
 	IsBlank bool
 	// Starting says why the process has not been a working member yet. It may be nil.
@@ -139,6 +141,9 @@ func (d *derivation) addMembership() {
 	const quorumAdvice = "tkcoord status with the addresses of all nodes shows whether the others have a quorum"
 	isOverdue := d.LeaderlessFor > d.Patience
 	switch {
+	case d.IsSuperseded:
+		d.add(Superseded, "the cluster was recovered without it, so it has stopped Raft and gossip",
+			"stop the node, clear its data directory and start it again, and it joins as a new server")
 	case d.NotServing != nil:
 		d.add(NotServing, d.NotServing.Error(), "")
 	case d.IsBlank:

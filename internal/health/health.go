@@ -23,6 +23,7 @@ const (
 	DisksFull          Cause = "disks-full"
 	DiskLow            Cause = "disk-low"
 	NotServing         Cause = "not-serving"
+	Superseded         Cause = "superseded"
 	NoCluster          Cause = "no-cluster"
 	Starting           Cause = "starting"
 	Stopping           Cause = "stopping"
@@ -70,6 +71,7 @@ var causes = map[Cause]traits{
 	DisksFull:          {title: "The disks are full", ofCluster: true, undecided: true},
 	DiskLow:            {title: "A node is short of disk space"},
 	NotServing:         {title: "This node does not serve", unready: true, undecided: true},
+	Superseded:         {title: "The cluster was recovered without this node", unready: true, undecided: true},
 	NoCluster:          {title: "This node is in no cluster", unready: true, undecided: true},
 	Starting:           {title: "This node is starting", unready: true, undecided: true},
 	Stopping:           {title: "This node is stopping", unready: true, warning: true},

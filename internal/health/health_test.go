@@ -25,6 +25,7 @@ func TestDerive(t *testing.T) {
 		"cut off":     {Facts{Unavailable: errNoLeader, LeaderlessFor: 6 * time.Second}, "no-leader", false, false},
 		"starting":    {Facts{Starting: errNoLeader, LeaderlessFor: time.Second}, "starting", false, false},
 		"stopping":    {Facts{IsStopping: true}, "stopping", false, true},
+		"superseded":  {Facts{IsSuperseded: true, NotServing: errNoLeader}, "superseded", false, false},
 		"no gRPC":     {Facts{UnreachedFor: 6 * time.Second}, "leader-unreachable", false, false},
 		"no parent":   {Facts{ParentUnreachable: true}, "parent-unreachable", true, true},
 		"drained":     {Facts{IsDrained: true}, "drained", false, true},
@@ -51,7 +52,8 @@ func TestDerive(t *testing.T) {
 }
 
 // combineVoters combines the responses of voters without a leader. Each letter of states describes one:
-// d has its data, f also has a full disk, e is empty, x has an expired certificate, and - does not answer.
+// d has its data, f also has a full disk, e is empty, x has an expired certificate, s is superseded,
+// and - does not answer.
 func combineVoters(states string) Report {
 	view := &tkcoordv1.StatusResponse{}
 	var responses []Response
@@ -67,6 +69,10 @@ func combineVoters(states string) Report {
 		case 'e':
 			facts.IsBlank = true
 			r.Status = &tkcoordv1.StatusResponse{NodeId: name, Conditions: Derive(&facts)}
+		case 's':
+			facts.IsSuperseded = true
+			r.Status = &tkcoordv1.StatusResponse{NodeId: name, ClusterId: "id", LastIndex: 9, Conditions: Derive(&facts)}
+			view.Conditions = r.Status.Conditions
 		case 'f':
 			facts.LowDisk = &tkcoordv1.DiskStatus{}
 			fallthrough
@@ -83,7 +89,7 @@ func TestAdviceWithoutLeader(t *testing.T) {
 	for states, want := range map[string]string{
 		"": "no node that answers is in a cluster", "dee": "the majority is lost", "de-": "c must run", "d--": "b or c must run",
 		"dde": "a majority of the voters answers", "ddee-": "e must run", "ddeee": "the majority is lost",
-		"fff": "disks are short of space", "dxx": "certificates have expired",
+		"fff": "disks are short of space", "dxx": "certificates have expired", "-ss": "the cluster was recovered",
 	} {
 		report := combineVoters(states)
 		if got := report.Find(NoQuorum).GetSummary(); !strings.Contains(got, want) {

@@ -73,6 +73,15 @@ func TestRecoveryCannotRunTwice(t *testing.T) {
 	recoverNode("--replaces-generation", recovered).wants(t, exitDone, "")
 }
 
+// The status of the cluster is that of its newest generation, whatever the terms of the superseded nodes are.
+func TestStatusPrefersTheNewestGeneration(t *testing.T) {
+	recovered := &tkcoordv1.StatusResponse{NodeId: "a", Generation: 2, Term: 3}
+	superseded := &tkcoordv1.StatusResponse{NodeId: "b", Generation: 1, Term: 9}
+	if got := freshestStatus([]statusResult{{res: superseded}, {res: recovered}, {res: superseded}}); got != recovered {
+		t.Errorf("got the status of node %s, want that of a", got.NodeId)
+	}
+}
+
 // Node a, at entry 10 of term 3, is to be recovered. The status of the other nodes may raise an
 // objection.
 func TestObjections(t *testing.T) {

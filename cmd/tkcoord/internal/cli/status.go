@@ -145,6 +145,9 @@ func freshestStatus(results []statusResult) *tkcoordv1.StatusResponse {
 }
 
 func isFresher(a, b *tkcoordv1.StatusResponse) bool {
+	if a.Generation != b.Generation { // The nodes that a recovery has left out may have higher terms.
+		return a.Generation > b.Generation
+	}
 	if claimsLeadership(a) != claimsLeadership(b) {
 		return claimsLeadership(a)
 	}
