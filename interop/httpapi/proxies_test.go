@@ -7,6 +7,8 @@ import (
 	"net/http/httptest"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -84,6 +86,16 @@ func TestConfigurationsAreLocal(t *testing.T) {
 	for _, p := range proxies {
 		blockOf(t, p.file)
 		blockOf(t, p.file+".tls")
+	}
+}
+
+// TestProxies shows that nginx avoids a node that cannot decide if it has the guide's settings. The example,
+// which is also the tutorial's configuration, must have the same ones.
+func TestNginxExampleTriesOtherNodes(t *testing.T) {
+	failover := regexp.MustCompile(`(?m)\b(server 127|proxy_next_upstream|proxy_\w+_timeout).*$`)
+	got, want := failover.FindAllString(read(t, "examples/nginx/nginx.conf"), -1), failover.FindAllString(blockOf(t, "nginx.conf"), -1)
+	if len(want) == 0 || !slices.Equal(got, want) {
+		t.Errorf("the example has the settings %q, and the guide %q", got, want)
 	}
 }
 
