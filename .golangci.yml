@@ -2,8 +2,9 @@
 version: "2"
 
 run:
-  # The fault hooks are compiled only with this tag. `go build` checks the files that it excludes.
-  build-tags: [faults]
+  # The fault hooks and the test with a kubelet are compiled only with these tags. `go build` checks
+  # the files that they exclude.
+  build-tags: [faults, kubelet]
 
 linters:
   # The standard set is errcheck, govet, ineffassign, staticcheck and unused.

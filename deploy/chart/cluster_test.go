@@ -13,6 +13,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -28,8 +29,14 @@ func startProcess(t *testing.T, name string, args ...string) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+	var running sync.WaitGroup
+	running.Go(func() {
+		if err := cmd.Wait(); t.Context().Err() == nil { // The end of the test's context kills the process.
+			t.Errorf("%s has ended early: %v", name, err)
+		}
+	})
 	t.Cleanup(func() {
-		_ = cmd.Wait() // The end of the test's context has killed the process.
+		running.Wait()
 		if t.Failed() {
 			t.Logf("the end of the log of %s:\n%s", name, out.Bytes()[max(0, out.Len()-2000):])
 		}

@@ -18,11 +18,13 @@ import (
 // security update. Shared libraries are not pinned.
 var pinned = map[string]string{
 	"caddy":        "2.6.2",
+	"containerd":   "1.6.20",
 	"libfaketime":  "0.9.10",
 	"nginx":        "1.22.1",
 	"prometheus":   "2.42.0",
 	"redis-server": "5:7.0.15",
 	"redis-tools":  "5:7.0.15",
+	"runc":         "1.1.5",
 	"wrk":          "4.1.0",
 }
 
