@@ -36,6 +36,7 @@ func (s *Server) openEnvoy() (err error) {
 		Credentials:    s.rpc.InsecureCredentials(),
 		Gate:           s.rpc.Gate(),
 		GateName:       s.rpc.GateName,
+		Tap:            s.rpc.Tap,
 		Policies:       s.rpc.Policies,
 		WatchKeys:      s.rpc.WatchKeys,
 		Clock:          s.node.ClusterTime,

@@ -1,20 +1,17 @@
 package server
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"log/slog"
 	"net"
 	"net/http"
 	"net/http/pprof"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/common/expfmt"
+	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -31,12 +28,12 @@ import (
 func httpHandler(n *transport.Node, serviceHealth func() health.Report, metrics http.Handler, profiles bool) http.Handler {
 	mux := http.NewServeMux()
 	if profiles {
-		mux.HandleFunc("GET /debug/pprof/", pprof.Index)
-		mux.HandleFunc("GET /debug/pprof/profile", pprof.Profile)
-		mux.HandleFunc("GET /debug/pprof/trace", pprof.Trace)
+		mux.HandleFunc("GET /debug/pprof/", throttled(pprof.Index))
+		mux.HandleFunc("GET /debug/pprof/profile", throttled(pprof.Profile))
+		mux.HandleFunc("GET /debug/pprof/trace", throttled(pprof.Trace))
 	}
 	alive := func(w http.ResponseWriter, _ *http.Request) { respondProbe(w, n.Replica().Halted()) }
-	mux.Handle("GET /metrics", metrics)
+	mux.HandleFunc("GET /metrics", throttled(metrics.ServeHTTP))
 	mux.HandleFunc("GET /healthz", alive)
 	mux.HandleFunc("GET /health", alive)
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
@@ -46,7 +43,9 @@ func httpHandler(n *transport.Node, serviceHealth func() health.Report, metrics 
 		}
 		respondProbe(w, nil)
 	})
-	mux.HandleFunc("GET /safez", func(w http.ResponseWriter, r *http.Request) { respondProbe(w, n.CheckSafeToStop(r.Context(), "")) })
+	mux.HandleFunc("GET /safez", throttled(func(w http.ResponseWriter, r *http.Request) {
+		respondProbe(w, n.CheckSafeToStop(r.Context(), "")) // This calls all other voters, and an old result would be unsafe.
+	}))
 	mux.HandleFunc("/", func(w http.ResponseWriter, req *http.Request) {
 		if req.Method != http.MethodGet && req.Method != http.MethodHead {
 			plainText(w, http.StatusMethodNotAllowed, "method not allowed")
@@ -63,47 +62,6 @@ func plainText(w http.ResponseWriter, code int, text string) {
 	fmt.Fprintln(w, text)
 }
 
-// A metricsHandler serves a node's metrics to Prometheus.
-type metricsHandler struct {
-	// contract writes the series of the ThrottleKit contract, which come first. It may be nil.
-	contract func(io.Writer) error
-	// rest gathers all other series.
-	rest prometheus.Gatherer
-	log  *slog.Logger
-}
-
-// ServeHTTP implements http.Handler. It always uses version 0.0.4 of the text format, regardless of
-// the Accept header.
-func (s *metricsHandler) ServeHTTP(w http.ResponseWriter, _ *http.Request) {
-	var b bytes.Buffer // Buffer the output, so that a failure can still set the status code.
-	if err := s.write(&b); err != nil {
-		s.log.Error("failed to gather metrics", "err", err)
-		plainText(w, http.StatusInternalServerError, "internal error, see the node's log")
-		return
-	}
-	w.Header().Set("Content-Type", "text/plain; version=0.0.4; charset=utf-8")
-	_, _ = b.WriteTo(w) // The write fails only if the client has disconnected.
-}
-
-func (s *metricsHandler) write(w io.Writer) error {
-	if s.contract != nil {
-		if err := s.contract(w); err != nil {
-			return err
-		}
-	}
-	families, err := s.rest.Gather()
-	if err != nil {
-		return err
-	}
-	enc := expfmt.NewEncoder(w, expfmt.NewFormat(expfmt.TypeTextPlain))
-	for _, f := range families {
-		if err := enc.Encode(f); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
 // respondProbe responds with 200 if err is nil, and otherwise with 503 and the error's message.
 func respondProbe(w http.ResponseWriter, err error) {
 	if err != nil {
@@ -113,9 +71,71 @@ func respondProbe(w http.ResponseWriter, err error) {
 	plainText(w, http.StatusOK, "ok")
 }
 
+// costlyInterval is the average time between two requests to an endpoint whose work is costly.
+const costlyInterval = 50 * time.Millisecond
+
+// throttled returns a handler that passes one request per costlyInterval to h. Addresses take turns.
+func throttled(h http.HandlerFunc) http.HandlerFunc {
+	throttle := preauth.NewThrottle(1, costlyInterval)
+	return func(w http.ResponseWriter, r *http.Request) {
+		if err := throttle.Wait(r.Context(), r.RemoteAddr); err != nil {
+			plainText(w, http.StatusTooManyRequests, err.Error())
+			return
+		}
+		h(w, r)
+	}
+}
+
+// These limits apply to each request to the operational endpoints, whose clients never authenticate.
+const (
+	maxHeaderBytes = 16 << 10
+	readTimeout    = 5 * time.Second
+	// writeTimeout also bounds how long a client can keep old metrics in memory. Package pprof extends it for profiles.
+	writeTimeout = 15 * time.Second
+)
+
+// A guardedListener puts its connections under a guard, and records those that speak the wrong protocol.
+type guardedListener struct {
+	net.Listener
+	guard      *preauth.Guard
+	handshakes *handshake.Recorder
+}
+
+// A guardedConn is a connection of a guardedListener.
+type guardedConn struct {
+	net.Conn
+	guarded *preauth.Conn
+}
+
+// connKey is the context key of a request's guardedConn.
+type connKey struct{}
+
+// Accept implements net.Listener.
+func (l guardedListener) Accept() (net.Conn, error) {
+	raw, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	guarded := l.guard.Admit(handshake.HTTP, raw)
+	return guardedConn{l.handshakes.ExpectHTTP(handshake.HTTP, guarded), guarded}, nil
+}
+
 // serveHTTP serves until ctx ends, and then waits up to two seconds for the requests in flight.
-func serveHTTP(ctx context.Context, l net.Listener, h http.Handler) error {
-	s := &http.Server{Handler: h, ReadHeaderTimeout: 5 * time.Second, MaxHeaderBytes: 64 << 10}
+func serveHTTP(ctx context.Context, l net.Listener, h http.Handler, handshakes *handshake.Recorder) error {
+	l = guardedListener{l, preauth.NewGuard(preauth.PeerSlots, 1, handshakes), handshakes}
+	s := &http.Server{
+		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: preauth.IdleTimeout, MaxHeaderBytes: maxHeaderBytes,
+		ConnContext: func(ctx context.Context, c net.Conn) context.Context { return context.WithValue(ctx, connKey{}, c) },
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			conn := r.Context().Value(connKey{}).(guardedConn).guarded
+			defer conn.BeginRequest(0)()
+			if err := conn.WaitToServe(r.Context()); err != nil {
+				plainText(w, http.StatusTooManyRequests, err.Error())
+				return
+			}
+			h.ServeHTTP(w, r)
+		}),
+	}
 	ended := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		defer close(ended)

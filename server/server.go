@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/federation"
-	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/server/console"
 	"github.com/tkcoord/tkcoord/server/envoy"
 	"github.com/tkcoord/tkcoord/server/httpapi"
@@ -200,11 +199,9 @@ func (s *Server) Run(ctx context.Context) error {
 		g.Go(func() error { return s.envoy.Run(running, s.listeners.envoy) })
 	}
 	if s.listeners.http != nil {
-		metrics := &metricsHandler{contract: s.rpc.WriteMetrics, rest: s.metrics.registry, log: s.log}
-		g.Go(func() error {
-			listener := s.node.Handshakes().WatchHTTP(handshake.HTTP, s.listeners.http)
-			return serveHTTP(running, listener, httpHandler(s.node, s.rpc.ServiceHealth, metrics, s.cfg.Profiles))
-		})
+		metrics := newMetricsHandler(s.rpc.WriteMetrics, s.metrics.registry, s.log)
+		handler := httpHandler(s.node, s.rpc.ServiceHealth, metrics, s.cfg.Profiles)
+		g.Go(func() error { return serveHTTP(running, s.listeners.http, handler, s.node.Handshakes()) })
 	}
 	select {
 	case <-running.Done():

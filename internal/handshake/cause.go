@@ -28,6 +28,7 @@ const (
 	WrongProtocol      Cause = "wrong_protocol"
 	WrongKey           Cause = "wrong_key"
 	WrongCluster       Cause = "wrong_cluster"
+	OverLimit          Cause = "over_limit"
 	Other              Cause = "other"
 )
 
@@ -48,7 +49,9 @@ var advice = map[Cause]string{
 		"Envoy needs http2_protocol_options and, with TLS, alpn_protocols: [h2]",
 	WrongKey:     "the peer has another gossip key, or only one side has a key: give all nodes the same --gossip-key-file",
 	WrongCluster: "the peer belongs to another cluster or expects another node here: check its --cluster, --join and --data",
-	Other:        "the handshake failed",
+	OverLimit: "the node closed the connection before the peer had authenticated, because a bound on such connections was reached: " +
+		"block the address if it is not one of your callers, and otherwise make the caller reuse its connections",
+	Other: "the handshake failed",
 }
 
 // causesByText recognizes the errors for which crypto/tls and gRPC have no type.

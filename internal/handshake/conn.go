@@ -86,23 +86,3 @@ func (c *Conn) FailWith(cause Cause, err error) {
 	}
 	c.recorder.Record(f)
 }
-
-// WatchHTTP returns a listener that passes each connection of inner through ExpectHTTP.
-func (r *Recorder) WatchHTTP(l Listener, inner net.Listener) net.Listener {
-	return httpListener{inner, r, l}
-}
-
-type httpListener struct {
-	net.Listener
-	recorder *Recorder
-	name     Listener
-}
-
-// Accept implements net.Listener.
-func (l httpListener) Accept() (net.Conn, error) {
-	conn, err := l.Listener.Accept()
-	if err != nil {
-		return nil, err
-	}
-	return l.recorder.ExpectHTTP(l.name, conn), nil
-}

@@ -33,13 +33,13 @@ const (
 func (l Listener) Causes() []Cause {
 	switch l {
 	case Gossip:
-		return []Cause{WrongKey, WrongCluster}
+		return []Cause{WrongKey, WrongCluster, OverLimit}
 	case HTTP:
-		return []Cause{UnexpectedTLS, WrongProtocol}
+		return []Cause{UnexpectedTLS, WrongProtocol, OverLimit}
 	}
 	all := []Cause{
 		Plaintext, UnexpectedTLS, TLSVersion, NoCertificate, UnknownAuthority, Expired, Revoked, InvalidCertificate,
-		RejectedByPeer, WrongProtocol, Other,
+		RejectedByPeer, WrongProtocol, OverLimit, Other,
 	}
 	if l == Raft {
 		all = append(all, WrongCluster)

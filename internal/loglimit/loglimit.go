@@ -12,8 +12,8 @@ import (
 const (
 	// interval is the shortest time between two messages with the same key.
 	interval = time.Minute
-	// maxKeys bounds the keys that a Logger remembers. When it is reached, the Logger forgets all
-	// keys, so some messages are repeated early.
+	// maxKeys bounds the keys that a Logger remembers. It thereby also bounds the messages of one
+	// interval, because a peer can choose a part of some keys. Messages beyond it are dropped.
 	maxKeys = 256
 )
 
@@ -21,8 +21,10 @@ const (
 type Logger struct {
 	log *slog.Logger
 
-	mu   sync.Mutex // guards last
+	mu   sync.Mutex // guards the fields below
 	last map[string]time.Time
+	// order has the keys of last, oldest first.
+	order []string
 }
 
 // New returns a Logger that writes to log.
@@ -43,12 +45,14 @@ func (l *Logger) Allow(key string) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	now := time.Now()
-	if t, ok := l.last[key]; ok && now.Sub(t) < interval {
+	for len(l.order) > 0 && now.Sub(l.last[l.order[0]]) >= interval {
+		delete(l.last, l.order[0])
+		l.order = l.order[1:]
+	}
+	if _, logged := l.last[key]; logged || len(l.last) >= maxKeys {
 		return false
 	}
-	if len(l.last) >= maxKeys {
-		clear(l.last)
-	}
+	l.order = append(l.order, key)
 	l.last[key] = now
 	return true
 }

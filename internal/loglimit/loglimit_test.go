@@ -21,11 +21,17 @@ func TestLogger(t *testing.T) {
 		if one, two := strings.Count(out.String(), "one"), strings.Count(out.String(), "two"); one != 2 || two != 2 {
 			t.Errorf("logged %d and %d times in a minute, want 2", one, two)
 		}
-		for i := range 2 * maxKeys {
-			c.Allow(fmt.Sprint(i))
-		}
-		if len(c.last) > maxKeys {
-			t.Errorf("remembers %d keys", len(c.last))
+		for minute := range 2 {
+			time.Sleep(interval)
+			allowed := 0
+			for i := range 10 * maxKeys {
+				if c.Allow(fmt.Sprint(minute, i)) {
+					allowed++
+				}
+			}
+			if allowed != maxKeys || len(c.last) > maxKeys {
+				t.Errorf("allowed %d messages with new keys and remembers %d keys, want %d", allowed, len(c.last), maxKeys)
+			}
 		}
 	})
 }

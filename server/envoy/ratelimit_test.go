@@ -15,6 +15,7 @@ import (
 
 	"go.opentelemetry.io/otel/metric/noop"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/types/known/structpb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
@@ -73,8 +74,9 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 		Progress: func() uint64 { return 0 }, Backlogged: func(admission.Priority) bool { return false },
 		Observe: func(admission.Priority, time.Duration) {}, Log: log,
 	})
+	gateName := func(context.Context) string { return "envoy" }
 	n.Server, err = NewServer(Config{
-		Gate: gate, GateName: func(context.Context) string { return "envoy" },
+		Gate: gate, GateName: gateName, Tap: func(c admission.Classifier) tap.ServerInHandle { return gate.Tap(c, gateName) },
 		HasRules: func() bool { return !n.behind.Load() },
 		IsReady:  func() bool { return true },
 		Policies: c.Policies, Clock: fakecluster.WallClock, Meter: noop.Meter{}, Log: log,

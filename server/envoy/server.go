@@ -37,6 +37,7 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
+	"google.golang.org/grpc/tap"
 )
 
 // Config connects a Server to its node. Most of the functions are methods of rpc.Server. Only
@@ -56,6 +57,8 @@ type Config struct {
 	// Gate admits the node's calls, and GateName returns the name under which a call enters it.
 	Gate     *admission.Gate
 	GateName func(context.Context) string
+	// Tap returns the handle that sees each call as soon as its headers have arrived.
+	Tap func(admission.Classifier) tap.ServerInHandle
 
 	// HasRules reports whether the node has the cluster's policies, which stays so while it has no leader.
 	// Without them it serves no rules, because it would allow all requests of a domain that it does not know yet.
@@ -131,7 +134,7 @@ func NewServer(cfg Config) (*Server, error) {
 	s.reports.SetLimit(maxPendingReports)
 	s.reporting, s.stopReporting = context.WithCancel(context.Background())
 	s.grpc = grpc.NewServer(append(rpclimit.ServerOptions(maxMessage),
-		grpc.Creds(cfg.Credentials), grpc.MaxConcurrentStreams(4096), grpc.InTapHandle(cfg.Gate.Tap(classify, cfg.GateName)),
+		grpc.Creds(cfg.Credentials), grpc.MaxConcurrentStreams(4096), grpc.InTapHandle(cfg.Tap(classify)),
 		// The window sizes and the number of workers are the same as in rpc.NewServer, which gives
 		// the reasons.
 		grpc.StaticStreamWindowSize(1<<20), grpc.StaticConnWindowSize(4<<20), grpc.NumStreamWorkers(128),

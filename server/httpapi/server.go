@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/server/console"
 	"github.com/tkcoord/tkcoord/server/rpc"
 )
@@ -26,9 +27,8 @@ const (
 	headerTimeout = 5 * time.Second
 	// readTimeout covers the whole request, including its body.
 	readTimeout = 15 * time.Second
-	// idleTimeout is longer than those of nginx, Caddy and Traefik, so that the client closes an idle
-	// connection, and no request is lost because the node closes the connection at the same moment.
-	idleTimeout    = 150 * time.Second
+	// idleTimeout is the same for clients with and without a role.
+	idleTimeout    = preauth.IdleTimeout
 	maxHeaderBytes = 64 << 10
 )
 
@@ -125,8 +125,15 @@ func (s *Server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	h := w.Header()
 	h.Set("Cache-Control", "no-store")
 	h.Set("X-Content-Type-Options", "nosniff")
-	if r.Context().Value(connKey{}).(*rpc.HTTPConn).Draining() {
+	conn := r.Context().Value(connKey{}).(*rpc.HTTPConn)
+	if conn.Draining() {
 		h.Set("Connection", "close")
+	}
+	end, err := s.cfg.RPC.AcceptHTTP(r.Context(), conn, r.Header.Get("Authorization"))
+	defer end()
+	if err != nil {
+		new(operation).problemOf(err).write(w)
+		return
 	}
 	if p := r.URL.EscapedPath(); p != path.Clean(p) || !strings.HasPrefix(p, "/") { // The router would redirect the request.
 		notFound().write(w)

@@ -123,7 +123,7 @@ func startConnectionTest(t *testing.T, node *transport.Node) *connectionTest {
 	c.server = NewServer(cfg, node)
 	c.server.grpc.Stop()
 	options := append(rpclimit.ServerOptions(MaxMessage), grpc.Creds(identifyingCredentials{
-		cfg.TLS.Credentials(), c.server, handshake.GRPC,
+		cfg.TLS.Credentials(), c.server, handshake.GRPC, false,
 	}))
 	server := guardedServer{grpc.NewServer(options...), c.server, c.server.grpc.gated}
 	tkcoordv1.RegisterEdgeServer(server, slowEdge{})

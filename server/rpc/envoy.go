@@ -21,7 +21,7 @@ func (s *Server) Credentials() credentials.TransportCredentials {
 
 // InsecureCredentials is like Credentials, for a listener without TLS whose requests are not authorized.
 func (s *Server) InsecureCredentials() credentials.TransportCredentials {
-	return identifyingCredentials{insecure.NewCredentials(), s, handshake.Envoy}
+	return identifyingCredentials{insecure.NewCredentials(), s, handshake.Envoy, true}
 }
 
 // Authorize authenticates and authorizes a request on a listener that uses Credentials. It returns
@@ -31,7 +31,7 @@ func (s *Server) Authorize(ctx context.Context, method, policy string) (*access.
 	if s.authDisabled() {
 		return &anonymous, nil
 	}
-	ctx, confined, err := s.authorize(ctx, method)
+	ctx, confined, err := s.authorizeInTurn(ctx, method)
 	if err == nil && confined && policy != "" {
 		err = s.checkPermission(callerIn(ctx), nil, method, namedPolicy(policy))
 	}

@@ -26,6 +26,9 @@ type drainableConn struct {
 	net.Conn
 	// incomplete follows the frames in the other direction. It may be nil.
 	incomplete *incompleteRequests
+	// onPreface is called once the client's preface has arrived, of which prefaceLeft bytes are missing. Only Read uses them.
+	onPreface   func()
+	prefaceLeft int
 
 	// mu serializes writes and guards the fields below.
 	mu sync.Mutex
@@ -48,6 +51,12 @@ type drainableConn struct {
 // requests take too much memory. A single call cannot be refused in that state.
 func (c *drainableConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
+	if c.prefaceLeft > 0 {
+		c.prefaceLeft -= n
+		if c.prefaceLeft <= 0 {
+			c.onPreface()
+		}
+	}
 	if c.incomplete == nil {
 		return n, err
 	}

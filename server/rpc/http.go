@@ -53,11 +53,12 @@ type HTTPConn struct {
 
 // NewHTTPConn wraps a connection that the listener of the HTTP API has accepted.
 func (s *Server) NewHTTPConn(raw net.Conn) *HTTPConn {
-	paced := s.gate.NewConn(raw)
+	guarded := s.guard.Admit(handshake.API, raw)
+	paced := s.gate.NewConn(guarded)
 	c := &HTTPConn{Conn: paced}
 	paced.Drain = func() { c.draining.Store(true) }
 	c.handshake = sync.OnceValues(func() (net.Conn, error) {
-		conn, info, err := s.handshake(handshake.API, paced, s.secureHTTP,
+		conn, info, err := s.handshake(handshake.API, guarded, paced, s.secureHTTP,
 			func(conn net.Conn, _ *admission.Conn, _ *Caller) net.Conn { return conn })
 		c.peer = peer.Peer{Addr: paced.RemoteAddr(), LocalAddr: paced.LocalAddr(), AuthInfo: info}
 		return conn, err
@@ -142,6 +143,29 @@ type HTTPHeaders struct {
 	Traceparent     string
 }
 
+// newContext returns a child of ctx that looks like that of a gRPC call on c with the headers h.
+func (c *HTTPConn) newContext(ctx context.Context, h HTTPHeaders) context.Context {
+	md := metadata.MD{}
+	if h.Authorization != "" {
+		md["authorization"] = []string{h.Authorization}
+	}
+	if len(h.IdempotencyKeys) > 0 {
+		md[reason.IdempotencyHeader] = h.IdempotencyKeys
+	}
+	return metadata.NewIncomingContext(peer.NewContext(ctx, &c.peer), md)
+}
+
+// AcceptHTTP must precede all work for a request on conn, whatever its path. It delays the request of a client
+// without a role. The error is a status error. Call end when the request has ended, also after an error.
+func (s *Server) AcceptHTTP(ctx context.Context, conn *HTTPConn, authorization string) (end func(), err error) {
+	if info, _ := conn.peer.AuthInfo.(peerAuthInfo); !info.guarded.IsAuthenticated() {
+		if end := s.beginRequest(conn.newContext(ctx, HTTPHeaders{Authorization: authorization}), nil); end != nil {
+			return end, info.waitToServe(ctx)
+		}
+	}
+	return func() {}, nil
+}
+
 // An HTTPRequest is a request to the HTTP API whose caller has been authorized. It must not be used
 // concurrently.
 type HTTPRequest struct {
@@ -161,14 +185,10 @@ type HTTPRequest struct {
 // there is none, the caller must call End.
 func (s *Server) BeginHTTP(ctx context.Context, conn *HTTPConn, h HTTPHeaders, method string) (*HTTPRequest, error) {
 	start := time.Now()
-	md := metadata.MD{}
-	if h.Authorization != "" {
-		md["authorization"] = []string{h.Authorization}
+	ctx = conn.newContext(ctx, h)
+	if end := s.beginRequest(ctx, nil); end != nil { // The console may have found a token that AcceptHTTP has not seen.
+		end()
 	}
-	if len(h.IdempotencyKeys) > 0 {
-		md[reason.IdempotencyHeader] = h.IdempotencyKeys
-	}
-	ctx = metadata.NewIncomingContext(peer.NewContext(ctx, &conn.peer), md)
 	if _, err := s.tap(ctx, &tap.Info{FullMethodName: method}); err != nil {
 		return nil, err
 	}

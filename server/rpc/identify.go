@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/internal/handshake"
+	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
@@ -25,17 +26,19 @@ type identifyingCredentials struct {
 	credentials.TransportCredentials
 	server   *Server
 	listener handshake.Listener
+	// open is true if the listener serves every client, even if the server's own listener does not.
+	open bool
 }
 
 // credentials returns the transport credentials of a listener that serves gRPC.
 func (s *Server) credentials(l handshake.Listener) identifyingCredentials {
 	if s.cfg.TLS == nil {
-		return identifyingCredentials{insecure.NewCredentials(), s, l}
+		return identifyingCredentials{insecure.NewCredentials(), s, l, false}
 	}
 	regionCAs := func() []*x509.Certificate {
 		return slices.Concat(slices.Collect(maps.Values(s.regionAuthorities()))...)
 	}
-	return identifyingCredentials{s.cfg.TLS.CredentialsWith(regionCAs), s, l}
+	return identifyingCredentials{s.cfg.TLS.CredentialsWith(regionCAs), s, l, false}
 }
 
 // A peerAuthInfo is what identifyingCredentials learned about the client of a connection.
@@ -52,18 +55,35 @@ type peerAuthInfo struct {
 	reconnector *reconnector
 	// refusal is the status for all calls on a connection beyond its caller's part of Limits.Connections.
 	refusal error
+	// guarded is the connection below TLS and pacing.
+	guarded *preauth.Conn
 }
 
 // ServerHandshake implements credentials.TransportCredentials.
 func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return k.server.handshake(k.listener, k.server.gate.NewConn(raw), k.TransportCredentials.ServerHandshake, k.server.watchFrames)
+	// NB: The listener must not wrap the connection, because gRPC sets TCP_USER_TIMEOUT only on a *net.TCPConn.
+	s, guarded := k.server, k.server.guard.Admit(k.listener, raw)
+	watch := func(conn net.Conn, paced *admission.Conn, caller *Caller) net.Conn {
+		c := &drainableConn{Conn: conn, incomplete: newIncompleteRequests(s.gate.IncompleteAccount(caller.gateName()))}
+		paced.Drain, c.prefaceLeft, c.onPreface = c.goAway, clientPrefaceLen, guarded.Authenticate
+		if !k.open && !s.isTrusted(caller) {
+			c.onPreface = func() { guarded.BeginRequest(0)() } // A client may connect long before its first call.
+		}
+		return c
+	}
+	conn, info, err := s.handshake(k.listener, guarded, s.gate.NewConn(guarded), k.TransportCredentials.ServerHandshake, watch)
+	if err != nil {
+		_ = guarded.Close() // gRPC closes only raw.
+	}
+	return conn, info, err
 }
 
 // handshake secures a new connection, identifies its client and charges the connection to that client.
-// secure performs the TLS handshake, if any. watch wraps the secured connection for its protocol, and must
-// set paced.Drain. The returned AuthInfo is a peerAuthInfo unless there is an error.
+// paced wraps guarded. secure performs the TLS handshake, if any. watch wraps the secured connection for its
+// protocol, and must set paced.Drain. The returned AuthInfo is a peerAuthInfo unless there is an error.
 func (s *Server) handshake(
 	listener handshake.Listener,
+	guarded *preauth.Conn,
 	paced *admission.Conn,
 	secure func(net.Conn) (net.Conn, credentials.AuthInfo, error),
 	watch func(conn net.Conn, paced *admission.Conn, caller *Caller) net.Conn,
@@ -76,7 +96,7 @@ func (s *Server) handshake(
 		return conn, info, err
 	}
 	conn = s.node.Handshakes().ExpectHTTP(listener, conn)
-	id := peerAuthInfo{AuthInfo: info, caller: caller, reconnector: &reconnector{conn: paced, opened: time.Now()}}
+	id := peerAuthInfo{AuthInfo: info, caller: caller, guarded: guarded, reconnector: &reconnector{conn: paced, opened: time.Now()}}
 	t, ok := info.(credentials.TLSInfo)
 	if !ok {
 		conn, id.refusal = s.pools.admitConnection(conn, paced, caller)
@@ -96,21 +116,18 @@ func (s *Server) handshake(
 		return nil, nil, errors.Join(err, conn.Close())
 	}
 	conn, id.refusal = s.pools.admitConnection(conn, paced, caller)
+	if s.isTrusted(caller) {
+		guarded.Authenticate()
+	}
 	conn = watch(conn, paced, caller)
 	id.conn = s.connections.add(conn, paced, paced.Drain, p, caller, s.cfg.Log)
 	return id.conn, id, nil
 }
 
-// watchFrames wraps a connection whose handshake is complete. paced is the same connection below TLS.
-func (s *Server) watchFrames(conn net.Conn, paced *admission.Conn, caller *Caller) net.Conn {
-	c := &drainableConn{Conn: conn, incomplete: newIncompleteRequests(s.gate.IncompleteAccount(caller.gateName()))}
-	paced.Drain = c.goAway
-	return c
-}
-
 // Clone implements credentials.TransportCredentials.
 func (k identifyingCredentials) Clone() credentials.TransportCredentials {
-	return identifyingCredentials{k.TransportCredentials.Clone(), k.server, k.listener}
+	k.TransportCredentials = k.TransportCredentials.Clone()
+	return k
 }
 
 // authDisabled reports whether the node has neither TLS nor tokens. Every client that can reach

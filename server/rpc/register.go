@@ -86,7 +86,7 @@ func (s *Server) guardUnary(method string, serve unaryHandler) grpc.MethodHandle
 	return func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (res any, err error) {
 		start := time.Now()
 		defer func() { s.observeCall(method, status.Code(err), time.Since(start)) }()
-		ctx, confined, err := s.authorize(ctx, method)
+		ctx, confined, err := s.authorizeInTurn(ctx, method)
 		if err != nil {
 			return nil, err
 		}
@@ -131,5 +131,8 @@ type boundedStream struct {
 
 // RecvMsg implements grpc.ServerStream.
 func (s boundedStream) RecvMsg(m any) error {
-	return rpclimit.Receive(s.ServerStream.RecvMsg, m, s.limit)
+	if err := rpclimit.Receive(s.ServerStream.RecvMsg, m, s.limit); err != nil {
+		return err
+	}
+	return authInfoOf(s.Context()).waitToServe(s.Context()) // Everybody may send requests on a stream of reflection.
 }

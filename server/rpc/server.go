@@ -15,6 +15,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/decide"
@@ -109,6 +110,7 @@ type Server struct {
 	health    *health.Server
 	forwarder *Forwarder
 	relays    *relays
+	guard     *preauth.Guard
 	gate      *admission.Gate
 	catalog   *catalog
 	node      *transport.Node
@@ -117,7 +119,7 @@ type Server struct {
 	traces *tracing
 	// unary has the handler of each unary method, which gRPC and the HTTP API share.
 	unary map[string]unaryHandler
-	// tap refuses the calls of a caller that is being shed, as soon as their headers have arrived.
+	// tap refuses the HTTP requests of a caller that is being shed, as soon as their headers have arrived.
 	tap tap.ServerInHandle
 
 	limiter *RateLimiter
@@ -166,12 +168,12 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		s.roles = cfg.Callers.Snapshot()
 	}
 	s.relays = newRelays(s.forwarder, cfg.Log)
-	s.gate = s.newGate()
+	s.guard, s.gate = newGuard(node.Handshakes()), s.newGate()
 	s.unary, s.tap = make(map[string]unaryHandler), s.gate.Tap(s.classify, s.GateName)
 	s.grpc.owner, s.grpc.gated = s, make(map[string]admission.Priority)
 	s.grpc.Server = grpc.NewServer(append(slices.Concat(s.traces.serverOptions(), rpclimit.ServerOptions(MaxMessage)),
 		grpc.Creds(s.credentials(handshake.GRPC)),
-		grpc.InTapHandle(s.tap),
+		grpc.InTapHandle(s.Tap(s.classify)),
 		grpc.MaxConcurrentStreams(4096),
 		// With dynamic windows, gRPC would send a ping to estimate the bandwidth after nearly every
 		// request of an edge.

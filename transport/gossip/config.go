@@ -12,6 +12,7 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/tkcoord/tkcoord/internal/handshake"
+	"github.com/tkcoord/tkcoord/internal/loglimit"
 )
 
 // Config holds a node's identity and gossip settings. Start from DefaultConfig.
@@ -103,7 +104,8 @@ func (c Config) NodeInfo() NodeInfo {
 	}
 }
 
-// listConfig returns the configuration for memberlist, and sets g.ring.
+// listConfig returns the configuration for memberlist, and sets g.ring. The caller must shut
+// down the configuration's transport.
 func (g *Gossip) listConfig() (*memberlist.Config, error) {
 	mc := g.cfg.Timing()
 	var err error
@@ -129,7 +131,15 @@ func (g *Gossip) listConfig() (*memberlist.Config, error) {
 	mc.DeadNodeReclaimTime = mc.ProbeInterval
 	d := delegate{g}
 	mc.Delegate, mc.Events, mc.Conflict, mc.Merge, mc.Alive, mc.Ping = d, d, d, d, d, d
-	mc.LogOutput, mc.Logger = nil, log.New(logWriter{g.log, g.limitedLog, g.cfg.Handshakes}, "", 0)
+	// Strangers can cause lines of memberlist, which must not use up the limit of this package's own lines.
+	mc.LogOutput, mc.Logger = nil, log.New(logWriter{g.log, loglimit.New(g.log), g.cfg.Handshakes}, "", 0)
+	if mc.Transport == nil {
+		mc.Transport, err = listen(mc)
+		if err != nil {
+			return nil, fmt.Errorf("listen for gossip on %s: %w", g.cfg.Bind, err)
+		}
+	}
+	mc.Transport = guardTransport(mc.Transport, g.cfg.Handshakes)
 	return mc, nil
 }
 

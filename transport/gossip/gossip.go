@@ -122,7 +122,7 @@ func Open(cfg Config, log *slog.Logger) (*Gossip, error) {
 	g.probeInterval = mc.ProbeInterval
 	g.list, err = memberlist.Create(mc)
 	if err != nil {
-		return nil, fmt.Errorf("listen for gossip on %s: %w", cfg.Bind, err)
+		return nil, fmt.Errorf("listen for gossip on %s: %w", cfg.Bind, errors.Join(err, mc.Transport.Shutdown()))
 	}
 	g.address = g.list.LocalNode().Address()
 	return g, nil

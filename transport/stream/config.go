@@ -71,10 +71,10 @@ type Config struct {
 
 	// HandshakeTimeout bounds the TLS handshake and the exchange of hellos together.
 	HandshakeTimeout time.Duration
-	// MaxHandshakes bounds the accepted connections whose handshake is in progress, and MaxStreams
-	// bounds all open connections. When either is reached, new inbound connections are closed
-	// immediately, and the peers retry. Each peer keeps about six connections open.
-	MaxHandshakes, MaxStreams int
+	// MaxStreams bounds the established connections that peers have opened. Beyond it, a connection
+	// is refused, and the peer retries. Each peer keeps about six connections open. Package preauth
+	// bounds the connections whose handshake is in progress.
+	MaxStreams int
 
 	Log *slog.Logger
 }
@@ -85,7 +85,6 @@ func DefaultConfig() Config {
 		Dial:             DialTCP,
 		ClusterVersion:   func() fsm.Format { return 0 },
 		HandshakeTimeout: 5 * time.Second,
-		MaxHandshakes:    64,
 		MaxStreams:       1024,
 		Log:              slog.New(slog.DiscardHandler),
 	}
@@ -104,7 +103,7 @@ func (c Config) Validate() error {
 		{len(c.ID) > maxHelloText || strings.Contains(string(c.ID), "@"), "a server id must not contain @, nor be longer than 255 bytes"},
 		{len(c.ClusterID) > maxHelloText, "the cluster id is longer than 255 bytes"},
 		{(c.ServerTLS == nil) != (c.ClientTLS == nil), "TLS for one end only"},
-		{c.HandshakeTimeout <= 0 || c.MaxHandshakes < 1 || c.MaxStreams < 1, "the bounds of handshakes and streams must be positive"},
+		{c.HandshakeTimeout <= 0 || c.MaxStreams < 1, "the bounds of handshakes and streams must be positive"},
 		{c.Log == nil, "no logger"},
 	} {
 		if p.wrong {

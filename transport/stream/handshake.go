@@ -73,7 +73,13 @@ func (s *Layer) handshake(raw net.Conn, want raft.ServerID, why purpose) (_ net.
 			s.cfg.OnSuperseded(theirs.clusterID)
 		}
 	}()
-	theirs, err = negotiate(c.Conn, mine, func(theirs hello) string { return refusalReason(mine, theirs, cert) })
+	theirs, err = negotiate(c.Conn, mine, func(theirs hello) string {
+		reason := refusalReason(mine, theirs, cert)
+		if reason == "" && c.accepted && !s.hasRoom() {
+			return fmt.Sprintf("%s has too many connections", mine.from)
+		}
+		return reason
+	})
 	if err != nil {
 		return nil, theirs, err
 	}

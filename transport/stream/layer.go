@@ -13,6 +13,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 )
 
@@ -28,13 +29,13 @@ import (
 type Layer struct {
 	cfg   Config
 	addr  net.Addr
-	slots chan struct{} // one token for each inbound handshake in progress
+	guard *preauth.Guard // bounds the inbound connections until they are established
 
 	ready      chan net.Conn // established connections, for Accept
 	failed     chan error    // errors of the listener, for Accept
 	done       chan struct{} // closed by Close
 	work       sync.WaitGroup
-	refusalLog rate.Sometimes // limits the log messages about connections beyond the bounds
+	refusalLog rate.Sometimes // limits the log messages about peers that dial a replaced server
 
 	mu        sync.Mutex // guards the fields below
 	accepting bool
@@ -55,7 +56,7 @@ func NewLayer(c Config) (*Layer, error) {
 	s := &Layer{
 		cfg:        c,
 		addr:       c.Listener.Addr(),
-		slots:      make(chan struct{}, c.MaxHandshakes),
+		guard:      preauth.NewGuard(preauth.PeerSlots, 1, c.Handshakes),
 		ready:      make(chan net.Conn),
 		failed:     make(chan error),
 		done:       make(chan struct{}),
@@ -213,50 +214,43 @@ func (s *Layer) Accept() (net.Conn, error) {
 func (s *Layer) acceptLoop() {
 	for {
 		raw, err := s.cfg.Listener.Accept()
-		switch {
-		case err != nil: // for example, too many open files; Raft logs the error and backs off
-			select {
-			case s.failed <- err:
-			case <-s.done:
-				return
-			}
-		case !s.acquireSlot():
-			s.refusalLog.Do(func() {
-				s.cfg.Log.Warn("raft connection refused", "remote", raw.RemoteAddr().String(), "err", "too many connections")
-			})
-			raw.Close()
-		default:
+		if err == nil {
 			s.work.Go(func() { s.handleInbound(raw) })
+			continue
+		}
+		select {
+		case s.failed <- err: // for example, too many open files; Raft logs the error and backs off
+		case <-s.done:
+			return
 		}
 	}
 }
 
-// acquireSlot reserves a slot for an inbound handshake. It returns false if Config.MaxHandshakes or
-// Config.MaxStreams is reached.
-func (s *Layer) acquireSlot() bool {
+// hasRoom reports whether fewer than Config.MaxStreams inbound connections are established.
+func (s *Layer) hasRoom() bool {
 	s.mu.Lock()
-	full := len(s.streams) >= s.cfg.MaxStreams
-	s.mu.Unlock()
-	if full {
-		return false
+	defer s.mu.Unlock()
+	established := 0
+	for c := range s.streams {
+		if c.accepted && c.peer != nil {
+			established++
+		}
 	}
-	select {
-	case s.slots <- struct{}{}:
-		return true
-	default:
-		return false
-	}
+	return established < s.cfg.MaxStreams
 }
 
-// handleInbound performs the handshake on an accepted connection, releases its slot, and passes the
+// handleInbound performs the handshake on an accepted connection, and passes the
 // connection to Accept if it is for Raft's traffic.
 func (s *Layer) handleInbound(raw net.Conn) {
 	if tcp, ok := raw.(*net.TCPConn); ok {
 		_ = tcp.SetKeepAliveConfig(keepAlive)
 	}
-	watched := s.cfg.Handshakes.Watch(handshake.Raft, raw)
+	guarded := s.guard.Admit(handshake.Raft, raw)
+	watched := s.cfg.Handshakes.Watch(handshake.Raft, guarded)
 	c, theirs, err := s.handshake(watched, "", purposeRaft)
-	<-s.slots
+	if err == nil {
+		guarded.Authenticate()
+	}
 	if theirs.authentic && s.cfg.OnHandshake != nil {
 		// NB: call this before Raft gets the connection, so that a new leader's address is known by
 		// the time Raft reports the leader.

@@ -13,6 +13,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/tkcoord/tkcoord/internal/pki"
+	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/internal/testing/catest"
 	"github.com/tkcoord/tkcoord/transport/internal/rafttest"
 )
@@ -216,11 +217,11 @@ func TestStreamRefusedError(t *testing.T) {
 	}
 }
 
-// A peer that connects and sends nothing does not block other peers, and is disconnected after the
+// Peers that connect and send nothing do not count against MaxStreams, and are disconnected after the
 // handshake timeout.
 func TestStreamSilentPeers(t *testing.T) {
 	n1 := newTestStream(t, "n1", pki.Files{}, nil)
-	n2 := newTestStream(t, "n2", pki.Files{}, func(c *Config) { c.MaxHandshakes, c.HandshakeTimeout = 3, time.Minute })
+	n2 := newTestStream(t, "n2", pki.Files{}, func(c *Config) { c.MaxStreams = 1 })
 	silent := func(to *testStream) net.Conn {
 		c, err := net.Dial("tcp", to.Addr().String())
 		if err != nil {
@@ -229,49 +230,40 @@ func TestStreamSilentPeers(t *testing.T) {
 		t.Cleanup(func() { c.Close() })
 		return c
 	}
-	held := []net.Conn{silent(n2), silent(n2)}
+	for range 3 {
+		if _, err := readHello(silent(n2)); err != nil {
+			t.Fatal(err)
+		}
+	}
 	conn, err := n1.dial(n2, "n2")
 	if err != nil {
-		t.Fatalf("dial beside two silent peers: %v", err)
+		t.Fatalf("dial beside silent peers: %v", err)
 	}
 	echo(t, conn, <-n2.accepted)
-
-	held = append(held, silent(n2))
-	rafttest.PollUntil(t, "all slots are taken", func() bool { return len(n2.slots) == 3 })
-	if _, err := n1.dial(n2, "n2"); err == nil {
-		t.Error("a fourth handshake was begun, want at most 3")
-	}
-	held[0].Close()
-	rafttest.PollUntil(t, "a slot is free again", func() bool {
-		c, err := n1.dial(n2, "n2")
-		if err == nil {
-			c.Close()
-		}
-		return err == nil
-	})
 
 	// No handshake has to succeed at n3, so its timeout can be short.
 	n3 := newTestStream(t, "n3", pki.Files{}, func(c *Config) { c.HandshakeTimeout = 50 * time.Millisecond })
 	c := silent(n3)
-	c.SetReadDeadline(time.Now().Add(10 * time.Second))
+	c.SetReadDeadline(time.Now().Add(preauth.Timeout / 2))
 	if _, err := io.Copy(io.Discard, c); errors.Is(err, os.ErrDeadlineExceeded) { // The layer writes its hello first.
 		t.Error("a silent connection is still open")
 	}
-	rafttest.PollUntil(t, "the timeout frees the slot", func() bool { return len(n3.slots) == 0 })
 }
 
 func TestStreamLimit(t *testing.T) {
 	n1 := newTestStream(t, "n1", pki.Files{}, nil)
 	n2 := newTestStream(t, "n2", pki.Files{}, func(c *Config) { c.MaxStreams = 2 })
+	var accepted net.Conn
 	for range 2 {
 		if _, err := n1.dial(n2, "n2"); err != nil {
 			t.Fatal(err)
 		}
+		accepted = <-n2.accepted
 	}
 	if _, err := n1.dial(n2, "n2"); err == nil {
 		t.Error("a third stream was accepted, want at most 2")
 	}
-	(<-n2.accepted).Close()
+	accepted.Close()
 	rafttest.PollUntil(t, "room for another", func() bool { _, err := n1.dial(n2, "n2"); return err == nil })
 }
 
@@ -383,7 +375,9 @@ func TestStreamClose(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer silent.Close()
-	rafttest.PollUntil(t, "a handshake is under way", func() bool { return len(n2.slots) > 0 })
+	if _, err := readHello(silent); err != nil { // The handshake is under way.
+		t.Fatal(err)
+	}
 	n2.Close() // and again at the end of the test
 	if !closedBy(t, second, 5*time.Second) {
 		t.Error("Close left a stream open")

@@ -4,9 +4,11 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	"go/types"
 	"io/fs"
 	"os"
 	"path"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -50,8 +52,8 @@ var mayImport = map[string]string{
 		"internal/capacity internal/handshake internal/health internal/loglimit internal/pki",
 	"transport/internal":   "internal/loglimit",
 	"transport/store":      "fsm transport/internal",
-	"transport/gossip":     "transport/internal internal/handshake internal/loglimit",
-	"transport/stream":     "access fsm transport/internal transport/store internal/handshake internal/pki",
+	"transport/gossip":     "transport/internal internal/handshake internal/loglimit internal/preauth",
+	"transport/stream":     "access fsm transport/internal transport/store internal/handshake internal/pki internal/preauth",
 	"transport/membership": "transport/internal transport/gossip transport/stream internal/loglimit",
 
 	// The server and its command line.
@@ -59,18 +61,18 @@ var mayImport = map[string]string{
 	"federation":       domain + " api forecast fsm transport internal/deadline",
 	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
 	"server/console":   domain + " access api server/monitor server/rpc internal/health internal/policytext",
-	"server/httpapi":   domain + " api edge fsm server/console server/decide server/rpc",
+	"server/httpapi":   domain + " api edge fsm server/console server/decide server/rpc internal/preauth",
 	"server/decide":    domain + " api/reason api/tkcoordv1 fsm transport server/admission",
 	"server/monitor":   "strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
 	"server/rpc": domain +
 		" access api fsm transport server/admission server/decide server/monitor " +
-		"internal/capacity internal/handshake internal/health internal/pki internal/rpclimit",
+		"internal/capacity internal/handshake internal/health internal/pki internal/preauth internal/rpclimit",
 	"server/envoy": domain + " access api/envoyv1 edge fsm server/admission server/decide " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 	"server": domain +
 		" access api/tkcoordv1 federation fsm transport server/admission server/envoy server/httpapi server/monitor server/rpc " +
-		"server/console server/tier internal/handshake internal/health internal/pki",
+		"server/console server/tier internal/handshake internal/health internal/pki internal/preauth",
 	"replay":            domain + " edge/clientip fsm server/envoy/descriptor",
 	"server/servertest": domain + " api edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm replay server transport internal/ca internal/faulthook " +
@@ -85,6 +87,7 @@ var mayImport = map[string]string{
 	"internal/handshake":                    "internal/pki",
 	"internal/health":                       "api/tkcoordv1",
 	"internal/policytext":                   "policy",
+	"internal/preauth":                      "internal/handshake",
 	"internal/timezone":                     "escrow",
 	"internal/private":                      "api/tkcoordv1 clock edge internal/edgehook",
 
@@ -204,6 +207,26 @@ func TestProductImportsNoTestHelper(t *testing.T) {
 		for _, spec := range file.Imports {
 			if name, _ := strconv.Unquote(spec.Path.Value); inTree(name, module+"/"+helpers) {
 				t.Errorf("%s is part of the product, but imports the test helper %s", file.path, name)
+			}
+		}
+	}
+}
+
+// TestOnlyTheServerListens checks that a node opens no listener of which the tests of package server do not know.
+// They check that each listener bounds what a peer can take before it has authenticated.
+func TestOnlyTheServerListens(t *testing.T) {
+	known := []string{"server/network.go", "transport/gossip/transport.go"}
+	listens := regexp.MustCompile(`^(net\.Listen(Config|Packet|TCP|UDP|Unix)?|net\.FileListener|tls\.Listen|` +
+		`.*\.ListenAndServe\w*|memberlist\.NewNetTransport)$`)
+	for _, file := range sourceFiles(t) {
+		top, _, _ := strings.Cut(file.path, "/")
+		if !slices.Contains([]string{"server", "transport", "federation"}, top) || strings.HasSuffix(file.path, "_test.go") ||
+			slices.Contains(known, file.path) {
+			continue
+		}
+		for node := range ast.Preorder(file.File) {
+			if selector, ok := node.(*ast.SelectorExpr); ok && listens.MatchString(types.ExprString(selector)) {
+				t.Errorf("%s uses %s: open the listener in server/network.go", file.path, types.ExprString(selector))
 			}
 		}
 	}

@@ -1,0 +1,239 @@
+package preauth
+
+import (
+	"container/list"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/tkcoord/tkcoord/internal/handshake"
+)
+
+// These constants bound one unauthenticated connection.
+const (
+	// Timeout is the time from accepting a connection until it must have authenticated or sent a request.
+	Timeout = 10 * time.Second
+	// IdleTimeout is the time from one request to the next. It is longer than the idle timeouts of nginx, Caddy
+	// and Traefik, so that the client closes an idle connection, and no request is lost because the node closes
+	// the connection at the same moment.
+	IdleTimeout = 150 * time.Second
+	// MaxBytes bounds the bytes that the connection receives between two moments at which it has no open request.
+	MaxBytes = 128 << 10
+)
+
+const (
+	// maxRead bounds one read in bytes, and thereby the work of one turn.
+	maxRead = 4 << 10
+	// readInterval and requestInterval are the least that a read and a request cost; see NewThrottle. They stand for
+	// the work that no turn measures, such as system calls and handlers.
+	readInterval    = 50 * time.Microsecond
+	requestInterval = 2 * time.Millisecond
+	// handshakeReads is the number of reads in which an ordinary handshake completes.
+	handshakeReads = 8
+)
+
+var (
+	errTimeout  = errors.New("the peer has not authenticated in time")
+	errTooLarge = fmt.Errorf("the peer has sent more than %d bytes without authenticating", MaxBytes)
+)
+
+// A Conn is a connection under a Guard. Until it is authenticated, each Read waits for a turn of a
+// Throttle before it returns data. The turn lasts until the next call of a method that reads, writes or changes
+// the connection's state, and so covers the processing of that data, such as a step of a TLS handshake.
+//
+// Reads and writes of a connection that the guard has closed fail with net.ErrClosed.
+type Conn struct {
+	net.Conn
+	guard    *Guard
+	listener handshake.Listener
+	prefix   netip.Prefix
+
+	authenticated atomic.Bool
+	turn          atomic.Pointer[turn] // nil between turns
+	closed        chan struct{}
+	closing       sync.Once
+
+	// The guard's mutex guards the fields below.
+	source *source // nil once the connection has left the guard
+	// The connection has been at place in list since the time since.
+	list     *list.List
+	place    *list.Element
+	sequence uint64
+	since    time.Time
+	expiry   *time.Timer
+	// received counts bytes for MaxBytes. requestSlots is the part of slots that open requests take.
+	slots, received, requestSlots int
+	// reads counts the reads that have returned data. The first request raises it to handshakeReads.
+	reads int
+}
+
+// Authenticate releases the connection from all bounds of its guard. The server must bound it from then on.
+// Further calls do nothing.
+func (c *Conn) Authenticate() {
+	if !c.authenticated.Load() && c.leaveGuard() {
+		c.authenticated.Store(true)
+		c.endTurn()
+	}
+}
+
+// IsAuthenticated reports whether Authenticate has released the connection.
+func (c *Conn) IsAuthenticated() bool { return c.authenticated.Load() }
+
+// BeginRequest reports that the headers of a request have arrived from a peer that remains unauthenticated, such as
+// a health probe. The connection may then stay open for IdleTimeout. decompressed is the size of the headers in
+// bytes if they were compressed, and otherwise 0. BeginRequest does not block. Call end exactly once, when the
+// request has ended.
+func (c *Conn) BeginRequest(decompressed int) (end func()) {
+	c.endTurn()
+	g := c.guard
+	if !c.lockIfGuarded() {
+		return func() {}
+	}
+	slots := 1 + decompressed/bytesPerSlot
+	c.requestSlots += slots
+	c.reads = handshakeReads
+	c.expiry.Reset(IdleTimeout)
+	g.moveToBack(c, &c.source.served)
+	g.settleAndUnlock(c)
+	return func() {
+		if !c.lockIfGuarded() {
+			return
+		}
+		c.requestSlots -= slots
+		if c.requestSlots == 0 {
+			c.received = 0
+		}
+		g.settleAndUnlock(c)
+	}
+}
+
+// WaitToServe blocks until a request on the connection may be served, which is at once if the connection is
+// authenticated. Its error is that of Throttle.Wait.
+func (c *Conn) WaitToServe(ctx context.Context) error {
+	if c.authenticated.Load() {
+		return nil
+	}
+	c.endTurn()
+	return c.guard.requests.Wait(ctx, c.RemoteAddr().String())
+}
+
+// lockIfGuarded locks the guard's mutex and returns true, unless the connection has left the guard.
+func (c *Conn) lockIfGuarded() bool {
+	if c.authenticated.Load() {
+		return false
+	}
+	c.guard.mu.Lock()
+	if c.source == nil {
+		c.guard.mu.Unlock()
+		return false
+	}
+	return true
+}
+
+// Read implements net.Conn. The wait for a turn ignores the read deadline.
+func (c *Conn) Read(p []byte) (int, error) {
+	if c.authenticated.Load() {
+		return c.Conn.Read(p)
+	}
+	c.endTurn()
+	n, err := c.Conn.Read(p[:min(len(p), maxRead)])
+	if n > 0 {
+		c.awaitTurn(n)
+	}
+	if c.isClosed() {
+		return 0, net.ErrClosed
+	}
+	return n, err
+}
+
+// awaitTurn accounts for n received bytes, and blocks until they may be processed or the connection is closed.
+func (c *Conn) awaitTurn(n int) {
+	g := c.guard
+	if !c.lockIfGuarded() {
+		return
+	}
+	c.received += n
+	c.reads++
+	received, reads := c.received, c.reads
+	g.settleAndUnlock(c)
+	if received > MaxBytes {
+		c.abort(errTooLarge)
+		return
+	}
+	// A handshake that has begun goes ahead of its address's new ones, so that the work on it is not wasted.
+	t, err := g.reads.begin(c.closed, c.prefix, reads > 1 && reads <= handshakeReads)
+	if err != nil {
+		c.abort(err)
+		return
+	}
+	c.turn.Store(t)
+	if !c.lockIfGuarded() {
+		c.endTurn()
+		return
+	}
+	if c.list == &c.source.unserved {
+		g.moveToBack(c, &c.source.served)
+	}
+	g.settleAndUnlock(c)
+}
+
+func (c *Conn) endTurn() {
+	if c.turn.Load() != nil {
+		c.turn.Swap(nil).end()
+	}
+}
+
+// Write implements net.Conn.
+func (c *Conn) Write(p []byte) (int, error) {
+	c.endTurn() // The peer decides how long the write takes.
+	n, err := c.Conn.Write(p)
+	if err != nil && c.isClosed() {
+		err = net.ErrClosed
+	}
+	return n, err
+}
+
+// Close implements net.Conn.
+func (c *Conn) Close() error {
+	c.leaveGuard()
+	c.closing.Do(func() { close(c.closed) })
+	c.endTurn()
+	return c.Conn.Close()
+}
+
+func (c *Conn) isClosed() bool {
+	select {
+	case <-c.closed:
+		return true
+	default:
+		return false
+	}
+}
+
+// leaveGuard reports whether the connection was still under its guard.
+func (c *Conn) leaveGuard() bool {
+	c.guard.mu.Lock()
+	defer c.guard.mu.Unlock()
+	return c.guard.remove(c)
+}
+
+// abort closes the connection, unless it has left its guard.
+func (c *Conn) abort(why error) {
+	if c.leaveGuard() {
+		c.closeFor(why)
+	}
+}
+
+// closeFor closes a connection that has exceeded a bound. A timeout is not recorded, because TCP health probes and
+// browsers leave connections unused.
+func (c *Conn) closeFor(why error) {
+	_ = c.Close() // The server learns of it when it next uses the connection.
+	if r := c.guard.recorder; r != nil && !errors.Is(why, errTimeout) {
+		r.Record(handshake.Failure{Listener: c.listener, Cause: handshake.OverLimit, Address: c.RemoteAddr().String(), Detail: why.Error()})
+	}
+}

@@ -1,0 +1,365 @@
+package server_test
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"reflect"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/metadata"
+
+	"github.com/tkcoord/tkcoord/access"
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/internal/preauth"
+	"github.com/tkcoord/tkcoord/internal/testing/catest"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+const strangersPolicies = "version: 2\npolicies: {api: {limit: 1000000, period: 1h}}"
+
+// enableListeners returns the values of all fields of a configuration whose names end in Address, after it has filled the
+// empty ones. A new listener is therefore tested without a change of this file. The addresses in Config.Node are left out,
+// because they are only advertised. TestOnlyTheServerListens in package repotest ensures that there are no other listeners.
+func enableListeners(config reflect.Value, host string, found []string) []string {
+	for field, value := range config.Fields() {
+		if field.Type.Kind() == reflect.String && strings.HasSuffix(field.Name, "Address") {
+			value.SetString(cmp.Or(value.String(), fmt.Sprint(host, ":", 7800+len(found))))
+			found = append(found, value.String())
+		} else if field.Type.Kind() == reflect.Struct && field.IsExported() && field.Name != "Node" {
+			found = enableListeners(value, host, found)
+		}
+	}
+	return found
+}
+
+// openCallers returns the tokens of the nodes, and that of a client named shop.
+func openCallers(t *testing.T) *access.Callers {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "callers.yaml")
+	text := "- {name: nodes, role: node, token: token-of-the-nodes}\n- {name: shop, role: client, token: token-of-the-shop}\n"
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	callers, err := access.OpenCallers(path, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return callers
+}
+
+// A strangersTest is a cluster whose first node has all listeners. Strangers and callers have the same address.
+type strangersTest struct {
+	*testing.T
+	cluster *servertest.Cluster
+	// config is that of the first node, and listeners has the addresses of its listeners.
+	config    server.Config
+	listeners []string
+}
+
+// newStrangersTest starts a cluster. mode is "tls", "tokens" or "anonymous".
+func newStrangersTest(t *testing.T, mode string, nodes int) *strangersTest {
+	test, certs := &strangersTest{T: t}, t.TempDir()
+	configure := func(cfg *server.Config) {
+		host, _, _ := net.SplitHostPort(cfg.GRPCAddress)
+		listeners := enableListeners(reflect.ValueOf(cfg).Elem(), host, []string{cfg.Node.Gossip.Bind})
+		cfg.Node.Gossip.SecretKeys = func() [][]byte { return [][]byte{bytes.Repeat([]byte{1}, 16)} }
+		switch mode {
+		case "tls":
+			cfg.GRPCTLS = openTLS(t, catest.Node(t, certs, cfg.Node.ID, host))
+			cfg.Node.TLS = cfg.GRPCTLS
+		case "tokens":
+			cfg.Callers = openCallers(t)
+		}
+		if test.listeners == nil {
+			test.config, test.listeners = *cfg, listeners
+		}
+	}
+	test.cluster = servertest.NewCluster(t, strangersPolicies, servertest.WithNodes(nodes), servertest.WithServerConfig(configure))
+	time.Sleep(time.Second) // The Envoy listener opens shortly after the node is ready.
+	return test
+}
+
+// get returns the status of a request on a new connection, or 0 if the request fails.
+func (t *strangersTest) get(address, path string) int {
+	client := t.cluster.HTTPClient()
+	defer client.CloseIdleConnections()
+	res, err := client.Get("http://" + address + path)
+	if err != nil {
+		return 0
+	}
+	defer res.Body.Close()
+	return res.StatusCode
+}
+
+// check makes a strict check with the token of the shop.
+func (t *strangersTest) check(conn *grpc.ClientConn) {
+	t.Helper()
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "authorization", "Bearer token-of-the-shop")
+	res, err := throttlekitv1.NewRateLimiterClient(conn).Check(ctx, &throttlekitv1.CheckRequest{Policy: "api", Key: "k"})
+	if !res.GetDecision().GetAllowed() {
+		t.Errorf("Check = %v, %v", res, err)
+	}
+}
+
+// isOpen reports whether the node has not closed conn.
+func isOpen(conn net.Conn) bool {
+	_ = conn.SetReadDeadline(time.Now().Add(time.Microsecond))
+	_, err := io.Copy(io.Discard, conn)
+	return errors.Is(err, os.ErrDeadlineExceeded)
+}
+
+func countOpen(conns []net.Conn) (open int) {
+	for _, conn := range conns {
+		if isOpen(conn) {
+			open++
+		}
+	}
+	return open
+}
+
+// connectMany opens n connections that send the text first.
+func (t *strangersTest) connectMany(address string, n int, first string) (conns []net.Conn) {
+	t.Helper()
+	dial := t.cluster.HTTPClient().Transport.(*http.Transport).DialContext
+	for i := range n {
+		if i%100 == 0 {
+			synctest.Wait() // The node empties its backlog.
+		}
+		conn, err := dial(t.Context(), "tcp", address)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { _ = conn.Close() })
+		if first != "" {
+			_, _ = io.WriteString(conn, first) // The node may close the connection at any time.
+		}
+		conns = append(conns, conn)
+	}
+	synctest.Wait()
+	return conns
+}
+
+// Every listener bounds the number and the lifetime of silent connections, and closes the oldest first.
+func TestEveryListenerBoundsSilentConnections(t *testing.T) {
+	t.Parallel()
+	for _, mode := range []string{"tls", "tokens", "anonymous"} {
+		synctest.Test(t, func(t *testing.T) {
+			test := newStrangersTest(t, mode, 1)
+			if len(test.listeners) < len(listenerPorts) {
+				t.Fatalf("found only the listeners %v", test.listeners)
+			}
+			for _, address := range test.listeners {
+				conns := append(test.connectMany(address, 1, ""), test.connectMany(address, preauth.ClientSlots-1, "")...)
+				conns = append(conns, test.connectMany(address, 1, "")...)
+				if oldest, newest := isOpen(conns[0]), isOpen(conns[len(conns)-1]); oldest || !newest {
+					t.Errorf("%s, %s: the oldest connection is open: %v, and the newest: %v", mode, address, oldest, newest)
+				}
+				time.Sleep(preauth.Timeout)
+				if open := countOpen(conns); open > 0 {
+					t.Errorf("%s, %s: %d connections are open after the timeout", mode, address, open)
+				}
+			}
+		})
+	}
+}
+
+// Every listener bounds the bytes of one stranger and of all strangers, also if it would accept such a message from a caller.
+func TestEveryListenerBoundsBytes(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test := newStrangersTest(t, "tokens", 1)
+		const large = 2 * preauth.MaxBytes
+		emptySettings, unknownFrame := "\x00\x00\x00\x04\x00\x00\x00\x00\x00", "\x00\x00\x00\xff\x00\x00\x00\x00\x00"
+		beginnings := []string{
+			"GET /healthz HTTP/1.1\r\n" + strings.Repeat("a:\r\n", large/4),
+			http2Preface + emptySettings + strings.Repeat(unknownFrame, large/9),
+			"\xf4\x04test\x0a\x01\x00\x00\x00" + strings.Repeat("x", large),                   // gossip's label, and a message of 16 MiB
+			"tkraft\x03\x01\x01\x00\x00\x00\x00\x00\x00\xff\xff" + strings.Repeat("x", large), // Raft's hello with 64 KiB of text
+		}
+		for _, address := range test.listeners {
+			mostOpen := 0
+			for _, text := range beginnings {
+				const kib, count = 15, 2 * preauth.ClientSlots / 15
+				whole := test.connectMany(address, 1, text[:large-100])
+				time.Sleep(time.Second)
+				if isOpen(whole[0]) {
+					t.Errorf("%s has read %d bytes of %.10q", address, large, text)
+				}
+				parts := test.connectMany(address, count, text[:kib<<10])
+				time.Sleep(time.Second)
+				open := countOpen(parts)
+				if open*kib > preauth.ClientSlots {
+					t.Errorf("%s holds %d KiB of %.10q", address, open*kib, text)
+				}
+				mostOpen = max(mostOpen, open)
+				time.Sleep(preauth.IdleTimeout)
+			}
+			if mostOpen == 0 {
+				t.Errorf("%s has refused all messages at once: add the beginning of one that it accepts", address)
+			}
+		}
+	})
+}
+
+// While silent connections fill all listeners of a node, its peers reconnect, and its callers and probes are served.
+func TestSilentConnectionsKeepNobodyOut(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test := newStrangersTest(t, "tokens", 3)
+		nodes := test.cluster.Nodes
+		nodes[1].Kill()
+		nodes[2].Kill()
+		begin := time.Now()
+		for _, address := range test.listeners {
+			test.connectMany(address, preauth.ClientSlots, "")
+		}
+		nodes[2].Start() // A quorum needs connections in both directions between this node and the first.
+		test.check(nodes[0].Conn())
+		test.check(nodes[2].Conn())
+		if got := test.get(test.config.HTTPAddress, "/healthz"); got != http.StatusOK {
+			t.Errorf("/healthz has the status %d", got)
+		}
+		if took := time.Since(begin); took >= 5*time.Second {
+			t.Errorf("the cluster was back only after %v, when the silent connections had timed out", took)
+		}
+	})
+}
+
+// A connection leaves its guard with the first token, or with its first bytes if the node needs none. A
+// connection that only checks the node's health stays under the guard, but is not closed while it is in use.
+func TestWhenConnectionsLeaveTheGuard(t *testing.T) {
+	t.Parallel()
+	for _, mode := range []string{"tokens", "anonymous"} {
+		synctest.Test(t, func(t *testing.T) {
+			test := newStrangersTest(t, mode, 1)
+			caller, unused, probe := test.cluster.Conn(), test.cluster.Conn(), test.cluster.EnvoyConn()
+			test.check(caller)
+			unused.Connect()
+			const request = "GET /v1/policies HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer token-of-%s\r\n\r\n"
+			known := test.connectMany(test.config.API.Address, 1, fmt.Sprintf(request, "the-shop"))[0]
+			unknown := test.connectMany(test.config.API.Address, 1, fmt.Sprintf(request, "nobody"))[0]
+			time.Sleep(2 * preauth.Timeout)
+			isReady := func(conn *grpc.ClientConn) bool { return conn.GetState() == connectivity.Ready }
+			if !isReady(unused) || !isOpen(unknown) {
+				t.Errorf("%s: a connection that speaks the protocol was closed before the idle timeout", mode)
+			}
+			padded := metadata.AppendToOutgoingContext(t.Context(), "padding", strings.Repeat("~", preauth.MaxBytes/8))
+			for range 16 {
+				if _, err := grpc_health_v1.NewHealthClient(probe).Check(padded, nil); err != nil {
+					t.Fatalf("%s: %v", mode, err)
+				}
+			}
+			time.Sleep(2 * time.Second)
+			test.connectMany(test.config.GRPCAddress, preauth.ClientSlots, "")
+			got := []bool{isReady(caller), isOpen(known), isReady(unused), isReady(probe), isOpen(unknown)}
+			if all := mode == "anonymous"; !slices.Equal(got, []bool{true, true, all, all, all}) {
+				t.Errorf("%s: after a flood, these connections are open: %v", mode, got)
+			}
+		})
+	}
+}
+
+// The requests of a stranger are throttled on every listener that serves them.
+func TestRequestsOfStrangersAreThrottled(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test := newStrangersTest(t, "tokens", 1)
+		conn, envoy, client := test.cluster.Conn(), test.cluster.EnvoyConn(), test.cluster.HTTPClient()
+		get := func(address string) {
+			if res, err := client.Get("http://" + address + "/healthz"); err == nil {
+				_, _ = io.Copy(io.Discard, res.Body)
+				_ = res.Body.Close()
+			}
+		}
+		for name, request := range map[string]func(){
+			"grpc":  func() { _, _ = grpc_health_v1.NewHealthClient(conn).Check(t.Context(), nil) },
+			"envoy": func() { _ = envoy.Invoke(t.Context(), envoyv1.ShouldRateLimit, &envoyv1.RateLimitRequest{}, nil) },
+			"api":   func() { get(test.config.API.Address) },
+			"http":  func() { get(test.config.HTTPAddress) },
+		} {
+			time.Sleep(time.Second)
+			// Each pair of processors serves a burst of 250 requests, and then 500 a second.
+			begin := time.Now()
+			for range 500 * max(1, runtime.GOMAXPROCS(0)/2) {
+				request()
+			}
+			if took := time.Since(begin); took < 400*time.Millisecond {
+				t.Errorf("%s has served the requests in %v", name, took)
+			}
+		}
+	})
+}
+
+// A flood of scrapes causes one gathering a second, no response is older than its request, and the probes are answered.
+func TestFloodOfScrapes(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test, counter := newStrangersTest(t, "anonymous", 1), new(gatheringCounter)
+		test.cluster.Nodes[0].Server().Gatherer().(prometheus.Registerer).MustRegister(counter)
+		const seconds = 10
+		end := time.Now().Add(seconds * time.Second)
+		var flood sync.WaitGroup
+		var served atomic.Int64
+		for range 90 {
+			flood.Go(func() {
+				for time.Now().Before(end) {
+					before := counter.Load()
+					if test.get(test.config.HTTPAddress, "/metrics") == http.StatusOK {
+						served.Add(1)
+						if counter.Load() == before {
+							t.Error("a response has metrics from before its request")
+							return
+						}
+					}
+				}
+			})
+		}
+		time.Sleep(seconds / 2 * time.Second)
+		for path, want := range map[string]int{"/healthz": 200, "/readyz": 200, "/safez": 503} {
+			begin := time.Now()
+			if got := test.get(test.config.HTTPAddress, path); got != want || time.Since(begin) > 100*time.Millisecond {
+				t.Errorf("%s has the status %d after %v", path, got, time.Since(begin))
+			}
+		}
+		flood.Wait()
+		total := int64(seconds + preauth.MaxWait/time.Second + 2)
+		if counter.Load() > total || served.Load() > 20*total || served.Load() < 10*seconds {
+			t.Errorf("%d gatherings and %d responses in %d s", counter.Load(), served.Load(), total)
+		}
+
+		begin := time.Now()
+		for range 50 {
+			test.get(test.config.HTTPAddress, "/safez")
+		}
+		if took := time.Since(begin); took < time.Second {
+			t.Errorf("50 requests for /safez, each of which calls the other nodes, took only %v", took)
+		}
+	})
+}
+
+// A gatheringCounter is a prometheus.Collector that counts how often it is collected.
+type gatheringCounter struct{ atomic.Int64 }
+
+func (c *gatheringCounter) Describe(chan<- *prometheus.Desc) {}
+func (c *gatheringCounter) Collect(chan<- prometheus.Metric) { c.Add(1) }

@@ -1,0 +1,106 @@
+package gossip
+
+import (
+	"net"
+	"sync"
+	"time"
+
+	"github.com/hashicorp/memberlist"
+	"golang.org/x/time/rate"
+
+	"github.com/tkcoord/tkcoord/internal/handshake"
+	"github.com/tkcoord/tkcoord/internal/preauth"
+)
+
+// packetsPerSecond bounds the UDP packets that a node reads. A cluster needs a few dozen. The bound is not divided among
+// addresses, because the source of a packet can be forged. The kernel drops the excess, and memberlist then probes over TCP.
+const packetsPerSecond = 1000
+
+// listen opens the TCP and UDP ports of mc. If mc.BindPort is 0, it picks a port and stores it in mc.
+func listen(mc *memberlist.Config) (memberlist.Transport, error) {
+	cfg := &memberlist.NetTransportConfig{BindAddrs: []string{mc.BindAddr}, BindPort: mc.BindPort, Logger: mc.Logger}
+	t, err := memberlist.NewNetTransport(cfg)
+	// The kernel picks a free TCP port, whose number may be in use for UDP.
+	for retries := 0; err != nil && mc.BindPort == 0 && retries < 10; retries++ {
+		t, err = memberlist.NewNetTransport(cfg)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if mc.BindPort == 0 {
+		mc.BindPort, mc.AdvertisePort = t.GetAutoBindPort(), t.GetAutoBindPort()
+	}
+	return t, nil
+}
+
+// A guardedTransport bounds what arrives through another transport. memberlist buffers up to 20 MB of a connection's
+// message before it checks the key. A connection carries only one message, so it never leaves its guard.
+type guardedTransport struct {
+	memberlist.Transport
+	streams chan net.Conn
+	packets chan *memberlist.Packet
+
+	// stopping is closed when Shutdown begins. The goroutines then discard what arrives until stopped is closed,
+	// because the inner transport cannot shut down while it has something to deliver.
+	stopping, stopped chan struct{}
+	work              sync.WaitGroup
+	shutdown          func() error
+}
+
+// guardTransport wraps inner. handshakes may be nil.
+func guardTransport(inner memberlist.Transport, handshakes *handshake.Recorder) *guardedTransport {
+	t := &guardedTransport{
+		Transport: inner, streams: make(chan net.Conn), packets: make(chan *memberlist.Packet),
+		stopping: make(chan struct{}), stopped: make(chan struct{}),
+	}
+	t.shutdown = sync.OnceValue(func() error {
+		close(t.stopping)
+		defer t.work.Wait()
+		defer close(t.stopped)
+		return inner.Shutdown()
+	})
+	t.work.Go(func() { t.forwardStreams(preauth.NewGuard(preauth.PeerSlots, 1, handshakes)) })
+	t.work.Go(t.forwardPackets)
+	return t
+}
+
+func (t *guardedTransport) forwardStreams(guard *preauth.Guard) {
+	for {
+		select {
+		case <-t.stopped:
+			return
+		case raw := <-t.Transport.StreamCh():
+			conn := guard.Admit(handshake.Gossip, raw)
+			select {
+			case t.streams <- conn:
+			case <-t.stopping:
+				_ = conn.Close() // Nothing was sent.
+			}
+		}
+	}
+}
+
+func (t *guardedTransport) forwardPackets() {
+	limit := rate.NewLimiter(packetsPerSecond, packetsPerSecond)
+	for {
+		select {
+		case <-t.stopped:
+			return
+		case p := <-t.Transport.PacketCh():
+			time.Sleep(limit.Reserve().Delay())
+			select {
+			case t.packets <- p:
+			case <-t.stopping:
+			}
+		}
+	}
+}
+
+// StreamCh implements memberlist.Transport.
+func (t *guardedTransport) StreamCh() <-chan net.Conn { return t.streams }
+
+// PacketCh implements memberlist.Transport.
+func (t *guardedTransport) PacketCh() <-chan *memberlist.Packet { return t.packets }
+
+// Shutdown implements memberlist.Transport. It may be called more than once.
+func (t *guardedTransport) Shutdown() error { return t.shutdown() }
