@@ -54,8 +54,8 @@ type AuditNote struct {
 	Outcome AuditOutcome
 	// Reason explains why the action was refused, or why its outcome is unknown.
 	Reason string
-	// Denied is true if the caller was not authorized to make the request. Such records are kept in
-	// a separate ring, so that unauthorized callers cannot evict the records of operators.
+	// Denied is true if the caller was not authorized to make the request. Such records have their
+	// own retention, so that unauthorized callers cannot evict the records of operators.
 	Denied bool
 	// Skipped is set only if Denied is true. It is the number of unauthorized requests that Node
 	// left without a record since its previous such record, because they came too fast or their
@@ -224,7 +224,7 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	if r.err != nil {
 		return r.err
 	}
-	a := AuditRecord{AuditNote: c.Note}
+	a := AuditRecord{AuditNote: c.Note, changesKeys: c.ChangesKeys()}
 	if c.Command == nil && e.alreadyEnded(&a) {
 		return nil
 	}
@@ -242,7 +242,7 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	switch {
 	case err != nil:
 		return err
-	case c.ChangesKeys():
+	case a.changesKeys:
 		if res.First != nil || res.Adjusted == nil && (res.KeysChanged == nil || res.KeysChanged.Count == 0) {
 			return nil
 		}

@@ -5,29 +5,30 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
-// auditEngine keeps the audit log. Its records form two rings: one for requests of authorized
-// callers, and one for requests of unauthorized callers (AuditNote.Denied). When a new record makes
-// its ring exceed the bound on the number or size of records, the ring's oldest records are
-// dropped. The newest record of a ring is never dropped.
+// auditEngine keeps the audit log. All records are numbered in one sequence, but each auditClass has its own bounds
+// on the number and the size of its records, so that no caller can displace the records of a more privileged kind of
+// change. A class that exceeds a bound drops the oldest record of the caller that has the most in it. A flood therefore
+// displaces only the flooding caller's own records, once that caller has as many as any other. The newest record of a
+// class is never dropped.
 type auditEngine struct {
 	// m is the machine that owns the engine. It is nil in a View.
 	m *Machine
 
-	// records holds the records of both rings, by record number.
+	// records holds the records of all classes, by record number.
 	records *cow.Table[AuditRecord]
 
-	// The fields last and rings are derived from the records, and are not in snapshots. last is the
+	// The fields last and classes are derived from the records, and are not in snapshots. last is the
 	// AuditRecord.Number of the newest record, or 0 if there is none.
-	last uint64
-	// rings holds the ring for authorized requests at index 0, and the ring for denied requests at
-	// index 1.
-	rings [2]auditRing
+	last    uint64
+	classes [numAuditClasses]retainedAudits
 }
 
 func newAuditEngine(m *Machine) auditEngine { return auditEngine{m: m} }
@@ -49,8 +50,13 @@ type AuditRecord struct {
 	// OmittedChanges is the number of policy changes that did not fit into Changes.
 	OmittedChanges int
 
-	// ringSeq is the record's sequence number within its ring, starting at 1.
-	ringSeq uint64
+	// changesKeys is true for the record of a SetKeys or an AdjustKey.
+	changesKeys bool
+	// caller is the owner on whose behalf the command ran, or the region that forwarded it. Nodes name an owner only
+	// for changes to keys, so the other classes drop their records strictly by age.
+	caller bound.Owner
+	// classSeq is the record's sequence number within its class, starting at 1.
+	classSeq uint64
 	// refusal is the index in refusals of the error with which the state machine refused the
 	// command, or 0.
 	refusal uint8
@@ -58,20 +64,49 @@ type AuditRecord struct {
 	size int
 }
 
-// An auditRing lists the records that the audit log keeps of one kind of request, authorized or
-// denied.
-type auditRing struct {
-	// numbers lists the AuditRecord.Number of each record in the ring, oldest first.
-	numbers []uint64
-	// bytes is the total encoded size of the records in the ring.
-	bytes int
-	// total is the number of records that were ever added to the ring, including dropped ones.
+// An auditClass is a kind of audit record that has its own retention.
+type auditClass uint8
+
+const (
+	// auditOfCluster covers the actions that only operators and nodes may take, such as changes of policies and members.
+	auditOfCluster auditClass = iota
+	// auditOfKeys covers changes to keys, which lesser roles and regions can make in any number.
+	auditOfKeys
+	// auditOfDenied covers the requests of unauthorized callers.
+	auditOfDenied
+	numAuditClasses
+)
+
+func (a *AuditRecord) class() auditClass {
+	switch {
+	case a.Denied:
+		return auditOfDenied
+	case a.changesKeys:
+		return auditOfKeys
+	}
+	return auditOfCluster
+}
+
+// retainedAudits indexes the records that the audit log keeps of one class.
+type retainedAudits struct {
+	// byCaller has a queue for each caller that has records.
+	byCaller map[bound.Owner]auditQueue
+	// count and bytes are the number and the total encoded size of the records.
+	count, bytes int
+	// total is the number of records that the class ever had, including dropped ones.
 	total uint64
 }
 
-// deniedRingDivisor is the factor by which the bounds of the ring for denied requests are smaller
-// than those of the ring for authorized requests.
-const deniedRingDivisor = 10
+// An auditQueue lists the records of one caller in one class.
+type auditQueue struct {
+	// numbers lists the AuditRecord.Number of each record, oldest first.
+	numbers []uint64
+	// bytes is the total encoded size of the records.
+	bytes int
+}
+
+// deniedAuditDivisor is the factor by which the bounds of auditOfDenied are smaller than those of the other classes.
+const deniedAuditDivisor = 10
 
 var auditTable = tableSpec[AuditRecord]{
 	name: "audit record", record: recordAudit, shards: auditShards,
@@ -85,19 +120,26 @@ var auditTable = tableSpec[AuditRecord]{
 	hooks: hooks{
 		ignoredByIdle:    true,
 		survivesRecovery: true,
-		rebuild:          func(m *Machine) { m.audit.rebuildRings() },
-		check:            func(m *Machine) error { return m.audit.checkRings() },
+		rebuild:          func(m *Machine) { m.audit.rebuildClasses() },
+		check:            func(m *Machine) error { return m.audit.checkClasses() },
 	},
 }
 
 func numberKey(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }
 
+// These are the optional fields of an audit record.
+const (
+	tagAuditChangesKeys fieldTag = iota + 1
+	tagAuditCaller
+)
+
 func appendRecord(b []byte, a *AuditRecord) []byte {
-	for _, n := range [...]uint64{a.Number, a.Index, uint64(a.At), a.ringSeq, uint64(a.OmittedChanges)} {
+	for _, n := range [...]uint64{a.Number, a.Index, uint64(a.At), a.classSeq, uint64(a.OmittedChanges)} {
 		b = binary.AppendUvarint(b, n)
 	}
 	b = appendAuditNote(append(b, a.refusal), &a.AuditNote)
-	return appendStructs(b, a.Changes, appendChange)
+	b = appendStructs(b, a.Changes, appendChange)
+	return appendStringField(appendFlagField(b, tagAuditChangesKeys, a.changesKeys), tagAuditCaller, string(a.caller))
 }
 
 func (r *reader) auditRecord() *AuditRecord {
@@ -106,24 +148,19 @@ func (r *reader) auditRecord() *AuditRecord {
 		Number:         r.uvarint(),
 		Index:          r.uvarint(),
 		At:             r.millis(),
-		ringSeq:        r.uvarint(),
+		classSeq:       r.uvarint(),
 		OmittedChanges: r.int(),
 		refusal:        r.u8(),
 		AuditNote:      r.auditNote(),
 		Changes:        readStructs(r, maxPolicyBatch, (*reader).change),
+		changesKeys:    r.hasField(tagAuditChangesKeys),
+		caller:         bound.Owner(r.bytesField(tagAuditCaller, bound.MaxOwnerLen)),
 	}
 	a.size = size - len(r.buf)
 	if int(a.refusal) >= len(refusals) {
 		r.fail(fmt.Sprintf("refusal %d", a.refusal))
 	}
 	return a
-}
-
-func (e *auditEngine) ringOf(a *AuditRecord) *auditRing {
-	if a.Denied {
-		return &e.rings[1]
-	}
-	return &e.rings[0]
 }
 
 // alreadyEnded reports whether the record a gives the outcome of an action whose outcome is already
@@ -139,76 +176,107 @@ func (e *auditEngine) alreadyEnded(a *AuditRecord) (found bool) {
 	return found
 }
 
-// addRecord stores a record under the next sequence number, which it returns. It then drops the
-// oldest records of the same ring until the ring is within its bounds or holds only the new record.
+// addRecord stores a record under the next sequence number, which it returns. It then drops records of the same class
+// until the class is within its bounds or holds only the new record.
 func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
-	ring := e.ringOf(a)
+	class := &e.classes[a.class()]
 	e.last++
-	ring.total++
-	a.Number, a.Index, a.At, a.ringSeq = e.last, e.m.index, e.m.now, ring.total
+	a.Number, a.Index, a.At, a.classSeq = e.last, e.m.index, e.m.now, class.total+1
+	a.caller = e.m.bounds.currentCaller().Root() // A region could invent any number of members.
 	a.size = len(appendRecord(nil, a))
 	e.records.Put(numberKey(a.Number), a)
-	ring.numbers, ring.bytes = append(ring.numbers, a.Number), ring.bytes+a.size
-	maxRecords, bytes := e.m.settings.MaxAudits, e.m.settings.MaxAuditBytes
+	class.push(a)
+	maxRecords, maxBytes := e.m.settings.MaxAudits, e.m.settings.MaxAuditBytes
 	if a.Denied {
-		maxRecords, bytes = max(1, maxRecords/deniedRingDivisor), bytes/deniedRingDivisor
+		maxRecords, maxBytes = maxRecords/deniedAuditDivisor, maxBytes/deniedAuditDivisor
 	}
-	for len(ring.numbers) > 1 && (len(ring.numbers) > maxRecords || ring.bytes > bytes) {
-		key := numberKey(ring.numbers[0])
-		ring.bytes -= e.records.Get(key).size
-		e.records.Delete(key)
-		ring.numbers = ring.numbers[1:]
+	for class.count > 1 && class.count > maxRecords {
+		e.dropOfLargestCaller(class, func(q auditQueue) int { return len(q.numbers) })
+	}
+	for class.count > 1 && class.bytes > maxBytes {
+		e.dropOfLargestCaller(class, func(q auditQueue) int { return q.bytes })
 	}
 	e.m.outcome.Audited = true
 	return a.Number
 }
 
-// rebuildRings rebuilds both rings and the number of the newest record from the records table.
-func (e *auditEngine) rebuildRings() {
-	if e.records.Len() == 0 && e.last == 0 {
-		return
+// push indexes a record that is newer than all others of the class.
+func (c *retainedAudits) push(a *AuditRecord) {
+	if c.byCaller == nil {
+		c.byCaller = make(map[bound.Owner]auditQueue)
 	}
-	e.last, e.rings = 0, [2]auditRing{}
-	for _, a := range e.records.Sorted() {
-		ring := e.ringOf(a)
-		ring.numbers, ring.bytes, ring.total = append(ring.numbers, a.Number), ring.bytes+a.size, max(ring.total, a.ringSeq)
-		e.last = max(e.last, a.Number)
+	q := c.byCaller[a.caller]
+	c.byCaller[a.caller] = auditQueue{append(q.numbers, a.Number), q.bytes + a.size}
+	c.count, c.bytes, c.total = c.count+1, c.bytes+a.size, a.classSeq
+}
+
+// dropOfLargestCaller drops the oldest record of the caller whose queue is largest by the given measure, but never the
+// newest record of the log. The class must have another record.
+func (e *auditEngine) dropOfLargestCaller(c *retainedAudits, measure func(auditQueue) int) {
+	var largest auditQueue
+	for _, q := range c.byCaller { // any order: the age of the oldest record breaks every tie
+		if q.numbers[0] == e.last {
+			continue
+		}
+		if largest.numbers == nil || cmp.Or(cmp.Compare(measure(q), measure(largest)), cmp.Compare(largest.numbers[0], q.numbers[0])) > 0 {
+			largest = q
+		}
 	}
-	for i := range e.rings {
-		slices.Sort(e.rings[i].numbers)
+	key := numberKey(largest.numbers[0])
+	a := e.records.Get(key)
+	c.count, c.bytes = c.count-1, c.bytes-a.size
+	c.byCaller[a.caller] = auditQueue{largest.numbers[1:], largest.bytes - a.size}
+	if len(largest.numbers) == 1 {
+		delete(c.byCaller, a.caller)
+	}
+	e.records.Delete(key)
+}
+
+// rebuildClasses rebuilds the index of each class and the number of the newest record from the records table.
+func (e *auditEngine) rebuildClasses() {
+	if e.records.Len() > 0 || e.last != 0 {
+		e.last, e.classes = e.deriveClasses()
 	}
 }
 
+func (e *auditEngine) deriveClasses() (last uint64, classes [numAuditClasses]retainedAudits) {
+	all := make([]*AuditRecord, 0, e.records.Len())
+	for _, a := range e.records.All() {
+		all = append(all, a)
+	}
+	slices.SortFunc(all, func(a, b *AuditRecord) int { return cmp.Compare(a.Number, b.Number) })
+	for _, a := range all {
+		classes[a.class()].push(a)
+		last = a.Number
+	}
+	return last, classes
+}
+
 func (e *auditEngine) checkRecord(key string, a *AuditRecord) error {
-	if key != string(numberKey(a.Number)) || a.Number == 0 || a.ringSeq == 0 || a.ringSeq > a.Number || a.Index > e.m.index {
-		return fmt.Errorf("audit record %d (number %d in its ring, from entry %d at %d) is invalid or stored under the wrong key %x",
-			a.Number, a.ringSeq, a.Index, a.At, key)
+	if key != string(numberKey(a.Number)) || a.Number == 0 || a.classSeq == 0 || a.classSeq > a.Number || a.Index > e.m.index {
+		return fmt.Errorf("audit record %d (number %d in its class, from entry %d at %d) is invalid or stored under the wrong key %x",
+			a.Number, a.classSeq, a.Index, a.At, key)
 	}
 	return nil
 }
 
-// checkRings checks that each ring holds its newest records without a gap, and that its counts
-// match the records table.
-func (e *auditEngine) checkRings() error {
+// checkClasses checks that the index of each class matches the records table, and that the classes account for every
+// sequence number.
+func (e *auditEngine) checkClasses() error {
 	var errs []error
-	kept := 0
-	for i := range e.rings {
-		ring, bytes := &e.rings[i], 0
-		kept += len(ring.numbers)
-		for j, n := range ring.numbers {
-			a := e.records.Get(numberKey(n))
-			if a == nil || a.ringSeq != ring.total-uint64(len(ring.numbers)-1-j) || a.Denied != (i == 1) ||
-				a.size != len(appendRecord(nil, a)) {
-				return fmt.Errorf("audit record %d is not the one at place %d of ring %d", n, j, i)
-			}
-			bytes += a.size
+	last, classes := e.deriveClasses()
+	total := uint64(0)
+	for i, want := range classes {
+		have := e.classes[i]
+		sameQueue := func(a, b auditQueue) bool { return a.bytes == b.bytes && slices.Equal(a.numbers, b.numbers) }
+		if have.count != want.count || have.bytes != want.bytes || have.total != want.total || want.total < uint64(want.count) ||
+			!maps.EqualFunc(have.byCaller, want.byCaller, sameQueue) {
+			errs = append(errs, fmt.Errorf("class %d of the audit log is %+v, and its records make %+v", i, have, want))
 		}
-		if bytes != ring.bytes {
-			errs = append(errs, fmt.Errorf("audit records of %d bytes are counted as %d", bytes, ring.bytes))
-		}
+		total += want.total
 	}
-	if kept != e.records.Len() || e.last != e.rings[0].total+e.rings[1].total {
-		errs = append(errs, fmt.Errorf("%d audit records, the last is %d, and the rings have %d", e.records.Len(), e.last, kept))
+	if e.last != last || total != last {
+		errs = append(errs, fmt.Errorf("the newest audit record is %d, but the log says %d and its classes say %d", last, e.last, total))
 	}
 	return errors.Join(errs...)
 }
@@ -217,8 +285,8 @@ func (e *auditEngine) checkRings() error {
 type AuditLogStats struct {
 	// Last is the sequence number of the newest record, or 0 if no record was ever written.
 	Last uint64
-	// Dropped and DroppedDenied are how many records were ever evicted from the ring for authorized
-	// requests and from the ring for denied requests, respectively.
+	// Dropped and DroppedDenied are how many records of authorized and of denied requests, respectively,
+	// were ever evicted.
 	Dropped, DroppedDenied uint64
 	// Missed is how many evicted records had a sequence number above the call's argument after.
 	Missed uint64
@@ -230,28 +298,35 @@ func (m *Machine) Audits(after uint64, f func(*AuditRecord) bool) AuditLogStats 
 	return m.audit.listRecords(after, f)
 }
 
-// listRecords calls f for the records of both rings whose number is above after, in ascending
-// order, until f returns false.
+// listRecords implements Machine.Audits. It merges the queues of all callers and classes.
 func (e *auditEngine) listRecords(after uint64, f func(*AuditRecord) bool) AuditLogStats {
-	var left [2][]uint64
-	for i := range e.rings {
-		numbers := e.rings[i].numbers
-		from, _ := slices.BinarySearch(numbers, after+1)
-		left[i] = numbers[from:]
-	}
-	missed := e.last - min(after, e.last) - uint64(len(left[0])+len(left[1]))
-	for len(left[0])+len(left[1]) > 0 {
-		i := 0
-		if len(left[0]) == 0 || len(left[1]) > 0 && cmp.Less(left[1][0], left[0][0]) {
-			i = 1
+	stats := AuditLogStats{Last: e.last, Missed: e.last - min(after, e.last)}
+	var left [][]uint64 // the numbers that each queue has yet to yield, sorted by the first of them
+	for i, c := range e.classes {
+		if dropped := c.total - uint64(c.count); auditClass(i) == auditOfDenied {
+			stats.DroppedDenied += dropped
+		} else {
+			stats.Dropped += dropped
 		}
-		if !f(e.records.Get(numberKey(left[i][0]))) {
-			break
+		for _, q := range c.byCaller { // any order: left is sorted below
+			if from, _ := slices.BinarySearch(q.numbers, min(after, e.last)+1); from < len(q.numbers) {
+				left = append(left, q.numbers[from:])
+				stats.Missed -= uint64(len(q.numbers) - from)
+			}
 		}
-		left[i] = left[i][1:]
 	}
-	dropped := func(r *auditRing) uint64 { return r.total - uint64(len(r.numbers)) }
-	return AuditLogStats{Last: e.last, Dropped: dropped(&e.rings[0]), DroppedDenied: dropped(&e.rings[1]), Missed: missed}
+	slices.SortFunc(left, slices.Compare)
+	for len(left) > 0 && f(e.records.Get(numberKey(left[0][0]))) {
+		rest := left[0][1:]
+		if len(rest) == 0 {
+			left = left[1:]
+			continue
+		}
+		before, _ := slices.BinarySearchFunc(left[1:], rest, slices.Compare)
+		copy(left, left[1:1+before])
+		left[before] = rest
+	}
+	return stats
 }
 
 // Size returns the size of the record in a snapshot, in bytes.

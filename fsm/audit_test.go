@@ -1,11 +1,11 @@
 package fsm
 
 import (
-	"bytes"
 	"fmt"
 	"slices"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
 	"github.com/tkcoord/tkcoord/policy"
 	"pgregory.net/rapid"
@@ -70,69 +70,97 @@ func TestAuditOfManyPolicies(t *testing.T) {
 	}
 }
 
-// For any sequence of requests, each ring keeps as many of its newest records as the settings
-// allow, and denied requests never evict the records of authorized ones. A snapshot preserves all
-// records.
-func TestAuditRings(t *testing.T) {
-	property.Check(t, func(t *rapid.T) {
+// auditedReset returns a reset of a key, with the note and on behalf of the caller.
+func auditedReset(caller bound.Owner, note AuditNote) Command {
+	return OnBehalfOf(caller, &Audited{Command: &AdjustKey{Policy: "p", Key: "k", Kind: Reset}, Note: note})
+}
+
+// A flood of changes to keys displaces neither an operator's record nor the few records of another caller, whether it
+// exceeds the bound on records or that on bytes. A region gains nothing by inventing callers.
+func TestAuditLogCannotBeFlushed(t *testing.T) {
+	for name, length := range map[string]int{"small records": 0, "large records": MaxNoteLen} {
 		s := DefaultSettings()
-		s.MaxAudits, s.MaxAuditBytes = rapid.IntRange(1, 40).Draw(t, "records"), rapid.IntRange(1, 5000).Draw(t, "bytes")
-		m := New()
-		one(t, m, 0, Bootstrap{ClusterID: "c", Settings: s})
-		var granted, denied []uint64 // the numbers of all records that were ever written
-		for i := range rapid.IntRange(1, 60).Draw(t, "requests") {
-			n := AuditNote{
-				What: "member remove", On: string(make([]byte, rapid.IntRange(0, 100).Draw(t, "length"))),
-				Denied: rapid.IntRange(0, 3).Draw(t, "denied") > 0,
-			}
-			if number := one(t, m, 0, &Audited{Note: n}).Audit; number != uint64(i+1) {
-				t.Fatalf("record %d has number %d", i+1, number)
-			} else if n.Denied {
-				denied = append(denied, number)
-			} else {
-				granted = append(granted, number)
+		s.MaxAudits, s.MaxAuditBytes = 20, 4000
+		j := newJournal(t, s, fixed("p", 10, 1000), fixed("q", 10, 1000))
+		j.apply(auditedReset("helpdesk", AuditNote{What: "first"}))
+		j.apply(&Audited{Command: Policies{Delete: []string{"q"}}, Note: AuditNote{What: "second"}})
+		for range 8 {
+			j.apply(auditedReset("helpdesk", AuditNote{What: "third"}))
+		}
+		for i := range 100 {
+			flood := AuditNote{What: "flood", On: string(make([]byte, length))}
+			j.apply(auditedReset(bound.Named("region eu").Member(fmt.Sprint(i)), flood))
+			if i == 50 {
+				j.restart()
 			}
 		}
-		for range 2 {
-			var kept [2][]uint64
-			last, bytesOf := uint64(0), [2]int{}
-			stats := m.Audits(0, func(a *AuditRecord) bool {
-				ring := 0
-				if a.Denied {
-					ring = 1
+		all, stats := j.audits(0)
+		var got []string
+		for _, a := range all {
+			got = append(got, a.What)
+		}
+		if !slices.Equal(slices.Compact(got), []string{"first", "second", "third", "flood"}) || all[9].Number != 10 || stats.Dropped < 89 {
+			t.Errorf("%s: the log has %q, and %+v", name, got, stats)
+		}
+	}
+}
+
+// For any sequence of requests, each class stays within its bounds and keeps the newest records of each caller. A
+// record displaces others only from its own class, and only if that class is full. The log lists all classes in one
+// order, and a snapshot preserves it.
+func TestAuditClasses(t *testing.T) {
+	property.Check(t, func(rt *rapid.T) {
+		s := DefaultSettings()
+		s.MaxAudits, s.MaxAuditBytes = rapid.IntRange(1, 40).Draw(rt, "records"), rapid.IntRange(1, 5000).Draw(rt, "bytes")
+		j := newJournal(t, s, fixed("p", 10, 1000))
+		var before []AuditRecord
+		var want AuditLogStats
+		for range rapid.IntRange(1, 80).Draw(rt, "requests") {
+			class := auditClass(rapid.IntRange(0, int(numAuditClasses)-1).Draw(rt, "class"))
+			note := AuditNote{What: "test", On: string(make([]byte, rapid.IntRange(0, 100).Draw(rt, "length")))}
+			note.Denied = class == auditOfDenied
+			var cmd Command = &Audited{Note: note}
+			maxRecords, maxBytes, dropped := s.MaxAudits, s.MaxAuditBytes, &want.Dropped
+			switch class {
+			case auditOfKeys:
+				cmd = auditedReset(rapid.SampledFrom([]bound.Owner{"", "ann", "bob"}).Draw(rt, "caller"), note)
+			case auditOfDenied:
+				maxRecords, maxBytes, dropped = maxRecords/deniedAuditDivisor, maxBytes/deniedAuditDivisor, &want.DroppedDenied
+			}
+			j.apply(cmd)
+			if rapid.IntRange(0, 9).Draw(rt, "restart") == 0 {
+				j.restart()
+			}
+			all, stats := j.audits(0)
+			isWithinBounds := func(records []AuditRecord) bool {
+				count, bytes := 0, 0
+				for _, a := range records {
+					if a.class() == class {
+						count, bytes = count+1, bytes+a.size
+					}
 				}
-				if a.Number <= last {
-					t.Fatalf("%d comes after %d", a.Number, last)
+				return count == 1 || count <= maxRecords && bytes <= maxBytes
+			}
+			hadRoom := isWithinBounds(append(slices.Clone(before), *auditTail(all)))
+			for _, a := range before {
+				if slices.ContainsFunc(all, func(b AuditRecord) bool { return b.Number == a.Number }) {
+					continue
 				}
-				last, kept[ring], bytesOf[ring] = a.Number, append(kept[ring], a.Number), bytesOf[ring]+a.size
-				return true
-			})
-			for i, all := range [][]uint64{granted, denied} {
-				most, room := s.MaxAudits, s.MaxAuditBytes
-				if i == 1 {
-					most, room = max(1, most/deniedRingDivisor), room/deniedRingDivisor
-				}
-				n := len(kept[i])
-				if !slices.Equal(kept[i], all[len(all)-n:]) || len(all) > 0 && n == 0 || n > most || n > 1 && bytesOf[i] > room {
-					t.Fatalf("ring %d has %v in %d bytes of all %v; room for %d in %d bytes", i, kept[i], bytesOf[i], all, most, room)
+				*dropped, want.Missed = *dropped+1, want.Missed+1
+				isOlder := func(b AuditRecord) bool { return b.class() == class && b.caller == a.caller && b.Number < a.Number }
+				if a.class() != class || hadRoom || slices.ContainsFunc(all, isOlder) {
+					rt.Fatalf("a record of class %d has displaced %+v", class, a)
 				}
 			}
-			dropped := [2]uint64{uint64(len(granted) - len(kept[0])), uint64(len(denied) - len(kept[1]))}
-			if want := (AuditLogStats{uint64(len(granted) + len(denied)), dropped[0], dropped[1], dropped[0] + dropped[1]}); stats != want {
-				t.Fatalf("got %+v, want %+v", stats, want)
+			want.Last++
+			isSorted := slices.IsSortedFunc(all, func(a, b AuditRecord) int { return int(a.Number) - int(b.Number) })
+			if newest := auditTail(all); newest.Number != want.Last || newest.class() != class || !isSorted || !isWithinBounds(all) {
+				rt.Fatalf("after record %d of class %d, the log has %+v", want.Last, class, all)
 			}
-			if err := m.Check(); err != nil {
-				t.Fatal(err)
+			if stats != want {
+				rt.Fatalf("got %+v, want %+v", stats, want)
 			}
-			var file bytes.Buffer
-			if _, err := m.Freeze().WriteTo(&file); err != nil {
-				t.Fatal(err)
-			}
-			var err error
-			m, err = Restore(&file)
-			if err != nil {
-				t.Fatal(err)
-			}
+			before = all
 		}
 	})
 }

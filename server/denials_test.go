@@ -76,9 +76,9 @@ type denialTest struct {
 	spender spender
 }
 
-func runDenialTest(t *testing.T, spec string, spend spender, test func(*denialTest)) {
+func runDenialTest(t *testing.T, spec string, spend spender, test func(*denialTest), opts ...servertest.Option) {
 	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, denialPolicies(spec), servertest.WithNodes(3))
+		cluster := servertest.NewCluster(t, denialPolicies(spec), append(opts, servertest.WithNodes(3))...)
 		follower := cluster.Nodes[0]
 		if follower == cluster.Leader() {
 			follower = cluster.Nodes[1]

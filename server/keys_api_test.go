@@ -1,20 +1,27 @@
 package server_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"math"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/fieldmaskpb"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -52,6 +59,26 @@ func (t *keysAPITest) must(_ any, err error) {
 	if err != nil {
 		t.Fatal(err)
 	}
+}
+
+// withSupportTokens gives the callers helpdesk and script the role support. Callers without a token may still do everything.
+func withSupportTokens(t *testing.T) servertest.Option {
+	file := filepath.Join(t.TempDir(), "callers.yaml")
+	err := os.WriteFile(file, []byte(`
+- {name: nodes, role: node, token: the-token-of-the-nodes}
+- {name: helpdesk, role: support, token: the-token-of-helpdesk}
+- {name: script, role: support, token: the-token-of-script}
+`), 0o600)
+	callers, openErr := access.OpenCallers(file, slog.New(slog.DiscardHandler))
+	if err != nil || openErr != nil {
+		t.Fatal(err, openErr)
+	}
+	return servertest.WithServerConfig(func(cfg *server.Config) { cfg.Callers, cfg.Lenient = callers, true })
+}
+
+// asSupport returns a context for the calls of a caller of withSupportTokens.
+func (t *keysAPITest) asSupport(name string) context.Context {
+	return metadata.AppendToOutgoingContext(t.Context(), "authorization", "Bearer the-token-of-"+name)
 }
 
 // wantAdmitted sends requests until one is denied, and expects that want are admitted.
@@ -214,7 +241,7 @@ func testBadKeyRequests(t *keysAPITest) {
 	want(err, codes.InvalidArgument, "pro")
 	_, err = t.keys.GetKey(t.Context(), &tkcoordv1.GetKeyRequest{Policy: "nope", Key: "a"})
 	want(err, codes.NotFound, "nope")
-	_, err = t.keys.ResetKey(t.Context(), &tkcoordv1.ResetKeyRequest{Policy: "nope", Key: "a", Audit: true})
+	_, err = t.keys.ResetKey(t.Context(), &tkcoordv1.ResetKeyRequest{Policy: "nope", Key: "a"})
 	want(err, codes.NotFound, "nope")
 	_, err = t.keys.SetKeys(t.Context(), &tkcoordv1.SetKeysRequest{Policy: "nope", Changes: []*tkcoordv1.KeyChange{limitChange("a", 5)}})
 	want(err, codes.NotFound, "nope")
@@ -356,8 +383,8 @@ func TestResetWaitsForARecall(t *testing.T) {
 					}()
 				}
 				for range 2 {
-					req := &tkcoordv1.ResetKeyRequest{Policy: "cached", Key: "k", Audit: true, IdempotencyKey: "r"}
-					res, err := t.keys.ResetKey(t.Context(), req)
+					req := &tkcoordv1.ResetKeyRequest{Policy: "cached", Key: "k", IdempotencyKey: "r"}
+					res, err := t.keys.ResetKey(t.asSupport("helpdesk"), req)
 					if err != nil || res.Amount != want {
 						t.Fatalf("got %v, %v; want a reset of %d units", res, err, want)
 					}
@@ -365,8 +392,8 @@ func TestResetWaitsForARecall(t *testing.T) {
 				if want > 0 {
 					t.wantAdmitted("cached", "k", 10)
 				}
-				t.wantAudited("key reset cached k")
-			})
+				t.wantAudited("helpdesk key reset cached k")
+			}, withSupportTokens(t))
 		})
 	}
 }
@@ -376,13 +403,15 @@ func TestKeysAPIInARegion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {
 		root := newKeysAPITest(outer, servertest.NewCluster(outer, keysAPIPolicies))
-		t := newKeysAPITest(outer, root.cluster.NewRegion("eu"))
+		t := newKeysAPITest(outer, root.cluster.NewRegion("eu", withSupportTokens(outer)))
 		t.wantAdmitted("login", "ann", 3)
 		if s := t.get("login", "ann"); s.Allowed || s.Used != 3 {
 			t.Errorf("got %v, want 3 used units", s)
 		}
-		t.must(t.keys.ResetKey(t.Context(), &tkcoordv1.ResetKeyRequest{Policy: "login", Key: "ann", Audit: true}))
-		t.wantAdmitted("login", "ann", 3)
+		for _, ctx := range []context.Context{t.Context(), t.asSupport("helpdesk")} { // Only the second reset is audited.
+			t.must(t.keys.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: "login", Key: "ann"}))
+			t.wantAdmitted("login", "ann", 3)
+		}
 		_, setErr := t.set(limitChange("ann", 15))
 		_, topUpErr := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "ann", Amount: 1})
 		_, listErr := t.keys.ListKeys(t.Context(), &tkcoordv1.ListKeysRequest{Policy: "api"})
@@ -394,7 +423,43 @@ func TestKeysAPIInARegion(t *testing.T) {
 		t.cluster.ApplyPolicies("version: 2\npolicies:\n  own: {strategy: fixedWindow, limit: 1, period: 1h}\n")
 		t.must(t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "own", Key: "ann", Amount: 1}))
 		t.wantAdmitted("own", "ann", 2)
-		root.wantAudited("eu/ key reset login ann")
+		root.wantAudited("eu/helpdesk key reset login ann")
 		t.wantAudited("key topup own ann amount=1")
+	})
+}
+
+// A caller that changes more keys than the audit log holds displaces only its own records.
+func TestKeyChangesDoNotFlushTheAuditLog(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		t := newKeysAPITest(outer, servertest.NewCluster(outer, keysAPIPolicies, withSupportTokens(outer)))
+		reset := &tkcoordv1.ResetKeyRequest{Policy: "login", Key: "ann"}
+		t.must(t.keys.ResetKey(t.asSupport("helpdesk"), reset))
+		admin := tkcoordv1.NewAdminClient(t.cluster.Conn())
+		t.must(admin.ApplyPolicies(t.Context(), &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api"}}))
+		const senders = 50
+		var flood sync.WaitGroup
+		for range senders {
+			flood.Go(func() {
+				for range fsm.DefaultSettings().MaxAudits / senders {
+					if _, err := t.keys.ResetKey(t.asSupport("script"), reset); err != nil {
+						t.Error(err)
+						return
+					}
+				}
+			})
+		}
+		flood.Wait()
+		res, err := admin.GetAudit(t.Context(), &tkcoordv1.GetAuditRequest{})
+		t.must(res, err)
+		var got []string
+		for _, r := range res.Records {
+			got = append(got, r.Caller+" "+r.Action)
+		}
+		want := []string{"helpdesk key reset", " policy apply", "script key reset"}
+		got = slices.Compact(got)
+		if !slices.Equal(got, want) || res.Dropped != 1 {
+			t.Errorf("the log has %q and has dropped %d records, want %q and 1", got, res.Dropped, want)
+		}
 	})
 }

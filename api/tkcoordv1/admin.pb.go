@@ -160,9 +160,10 @@ type ClusterSettings struct {
 	// The largest rate at which the leader slews the cluster clock towards the voters' wall clocks,
 	// in parts per million.
 	ClockSlewPpm int64 `protobuf:"varint,4,opt,name=clock_slew_ppm,json=clockSlewPpm,proto3" json:"clock_slew_ppm,omitempty"`
-	// The maximum number of audit records that the cluster keeps. 0 selects the default.
+	// The maximum number of audit records that the cluster keeps of changes to keys, and again of all
+	// other actions. 0 selects the default.
 	AuditRecords int64 `protobuf:"varint,5,opt,name=audit_records,json=auditRecords,proto3" json:"audit_records,omitempty"`
-	// The maximum total size of the audit records that the cluster keeps, in bytes. 0 selects the
+	// The maximum total size of each of those two kinds of audit record, in bytes. 0 selects the
 	// default.
 	AuditBytes int64 `protobuf:"varint,6,opt,name=audit_bytes,json=auditBytes,proto3" json:"audit_bytes,omitempty"`
 	// The limits of the cluster's bounds, by the names that GetBounds lists. A bound that is absent

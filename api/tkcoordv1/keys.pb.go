@@ -1241,11 +1241,8 @@ type ResetKeyRequest struct {
 	Plan string `protobuf:"bytes,3,opt,name=plan,proto3" json:"plan,omitempty"`
 	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,4,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	// True asks for an audit record even though the caller is an application, which means that it has
-	// the role client or edge, or is not authenticated. Other callers always get a record.
-	Audit bool `protobuf:"varint,5,opt,name=audit,proto3" json:"audit,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
-	Shortened     bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	Shortened     bool `protobuf:"varint,5,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1308,13 +1305,6 @@ func (x *ResetKeyRequest) GetIdempotencyKey() string {
 	return ""
 }
 
-func (x *ResetKeyRequest) GetAudit() bool {
-	if x != nil {
-		return x.Audit
-	}
-	return false
-}
-
 func (x *ResetKeyRequest) GetShortened() bool {
 	if x != nil {
 		return x.Shortened
@@ -1334,10 +1324,8 @@ type RefundKeyRequest struct {
 	Plan string `protobuf:"bytes,4,opt,name=plan,proto3" json:"plan,omitempty"`
 	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
-	// As in ResetKeyRequest.
-	Audit bool `protobuf:"varint,6,opt,name=audit,proto3" json:"audit,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
-	Shortened     bool `protobuf:"varint,7,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	Shortened     bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1405,13 +1393,6 @@ func (x *RefundKeyRequest) GetIdempotencyKey() string {
 		return x.IdempotencyKey
 	}
 	return ""
-}
-
-func (x *RefundKeyRequest) GetAudit() bool {
-	if x != nil {
-		return x.Audit
-	}
-	return false
 }
 
 func (x *RefundKeyRequest) GetShortened() bool {
@@ -1688,22 +1669,20 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06amount\x18\x03 \x01(\x03R\x06amount\x12\x12\n" +
 	"\x04plan\x18\x04 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
-	"\tshortened\x18\x06 \x01(\bR\tshortened\"\xac\x01\n" +
+	"\tshortened\x18\x06 \x01(\bR\tshortened\"\x96\x01\n" +
 	"\x0fResetKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
 	"\x04plan\x18\x03 \x01(\tR\x04plan\x12'\n" +
-	"\x0fidempotency_key\x18\x04 \x01(\tR\x0eidempotencyKey\x12\x14\n" +
-	"\x05audit\x18\x05 \x01(\bR\x05audit\x12\x1c\n" +
-	"\tshortened\x18\x06 \x01(\bR\tshortened\"\xc5\x01\n" +
+	"\x0fidempotency_key\x18\x04 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
+	"\tshortened\x18\x05 \x01(\bR\tshortened\"\xaf\x01\n" +
 	"\x10RefundKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
 	"\x06amount\x18\x03 \x01(\x03R\x06amount\x12\x12\n" +
 	"\x04plan\x18\x04 \x01(\tR\x04plan\x12'\n" +
-	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x14\n" +
-	"\x05audit\x18\x06 \x01(\bR\x05audit\x12\x1c\n" +
-	"\tshortened\x18\a \x01(\bR\tshortened\"Y\n" +
+	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
+	"\tshortened\x18\x06 \x01(\bR\tshortened\"Y\n" +
 	"\x10TopUpKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"Y\n" +

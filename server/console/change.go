@@ -65,7 +65,7 @@ func (c change) request(idempotencyKey string) proto.Message {
 	case "topup":
 		return &tkcoordv1.TopUpKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, Amount: c.Amount, IdempotencyKey: idempotencyKey}
 	case "reset":
-		return &tkcoordv1.ResetKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, IdempotencyKey: idempotencyKey, Audit: true}
+		return &tkcoordv1.ResetKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, IdempotencyKey: idempotencyKey}
 	}
 	return &tkcoordv1.SetKeysRequest{Policy: c.Policy, IdempotencyKey: idempotencyKey, Changes: []*tkcoordv1.KeyChange{{
 		Key: c.Key, Shortened: true,

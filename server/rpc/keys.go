@@ -61,23 +61,23 @@ func (k *Keys) SetKeys(ctx context.Context, req *tkcoordv1.SetKeysRequest) (*tkc
 	if err != nil {
 		return nil, toStatus(err, "", k.dispatcher.log)
 	}
-	return changeKeys[*tkcoordv1.SetKeysResponse](ctx, k, req, true, describeSetKeys(cmd))
+	return changeKeys[*tkcoordv1.SetKeysResponse](ctx, k, req, describeSetKeys(cmd))
 }
 
 // TopUpKey adds units to the current window of a key.
 func (k *Keys) TopUpKey(ctx context.Context, req *tkcoordv1.TopUpKeyRequest) (*tkcoordv1.TopUpKeyResponse, error) {
 	change := Change{Action: changeKeyTopUp, Target: targetOf(req), After: fmt.Sprint("amount=", req.Amount)}
-	return changeKeys[*tkcoordv1.TopUpKeyResponse](ctx, k, req, true, change)
+	return changeKeys[*tkcoordv1.TopUpKeyResponse](ctx, k, req, change)
 }
 
 // ResetKey gives a key its whole limit again.
 func (k *Keys) ResetKey(ctx context.Context, req *tkcoordv1.ResetKeyRequest) (*tkcoordv1.ResetKeyResponse, error) {
-	return changeKeys[*tkcoordv1.ResetKeyResponse](ctx, k, req, req.Audit || !isApplication(ctx), describeReset(req))
+	return changeKeys[*tkcoordv1.ResetKeyResponse](ctx, k, req, describeReset(req))
 }
 
 // RefundKey gives used units back to a key.
 func (k *Keys) RefundKey(ctx context.Context, req *tkcoordv1.RefundKeyRequest) (*tkcoordv1.RefundKeyResponse, error) {
-	return changeKeys[*tkcoordv1.RefundKeyResponse](ctx, k, req, req.Audit || !isApplication(ctx), describeRefund(req))
+	return changeKeys[*tkcoordv1.RefundKeyResponse](ctx, k, req, describeRefund(req))
 }
 
 // Refund gives the cost of part back to its key, but no more than the key has used, and writes no audit
@@ -99,20 +99,21 @@ func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
 	return nil
 }
 
-// isApplication reports whether the caller in ctx may reset and refund keys without an audit record.
-// Applications do that for each good login, which would push all other records out of the audit log.
-func isApplication(ctx context.Context) bool {
-	c := CallerOf(ctx)
-	return c.Via == "" || c.Role == access.Client || c.Role == access.Edge
+// isAudited reports whether the change to keys c, by the given caller, leaves an audit record. Every change does, except
+// the resets and refunds of applications, which may make one for each login. A caller without an identity counts as
+// an application. All front ends share this rule, and no field of a request affects it.
+func (c *call) isAudited(by Caller) bool {
+	isApplication := by.Via == "" || by.Role == access.Client || by.Role == access.Edge
+	return !isApplication || !c.isOpenToApplications()
 }
 
-// changeKeys dispatches a request that changes keys. If audited is true, the log entry that makes the
+// changeKeys dispatches a request that changes keys. If the call is audited, the log entry that makes the
 // change also writes the audit record that change describes.
-func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.Message, audited bool, change Change) (Response, error) {
+func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.Message, change Change) (Response, error) {
 	d, begin := k.dispatcher, time.Now()
 	c, err := newCall(ctx, req)
 	if err == nil {
-		if audited {
+		if c.isAudited(CallerOf(ctx)) {
 			c.audit = new(k.admin.audit.newNote(ctx, change))
 		}
 		err = d.dispatch(ctx, c)
@@ -144,9 +145,9 @@ func (c *call) isKeyCall() bool { return isKeysMethod(c.fullMethod) }
 
 func isKeysMethod(fullMethod string) bool { return strings.HasPrefix(fullMethod, "/tkcoord.v1.Keys/") }
 
-// mayComeFromRegion reports whether a parent accepts the key call c from a region. A parent cannot
-// verify the roles of a region's callers, so a region may do only what a client may.
-func (c *call) mayComeFromRegion() bool {
+// isOpenToApplications reports whether the role client may make the key call c. A parent accepts only such
+// calls from a region, because it cannot verify the roles of the region's callers.
+func (c *call) isOpenToApplications() bool {
 	return slices.Contains(permissions[c.fullMethod], access.Client)
 }
 
@@ -158,7 +159,7 @@ func (d *dispatcher) dispatchKeyCallInRegion(ctx context.Context, c *call) error
 			return err
 		}
 	}
-	if !c.mayComeFromRegion() {
+	if !c.isOpenToApplications() {
 		return d.sendToRootError(c.policy())
 	}
 	return d.forwardToParent(ctx, c)
@@ -180,7 +181,7 @@ func (d *dispatcher) sendToRootError(policy string) error {
 // acceptKeyCallFromRegion checks a key call that a region has forwarded, and attributes its audit note
 // to that region.
 func (c *call) acceptKeyCallFromRegion(region string) error {
-	if !c.mayComeFromRegion() {
+	if !c.isOpenToApplications() {
 		return fmt.Errorf("%w: a region may not forward %s", fsm.ErrRegion, c.fullMethod)
 	}
 	c.noWait = false

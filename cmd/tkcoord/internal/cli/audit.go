@@ -29,6 +29,8 @@ func newAuditCommand(a *cli) *cobra.Command {
 requested a change and from where, what it changed, and whether it succeeded.
 
 A cluster keeps a limited number of records; see tkcoord init --audit-records.
+Changes to keys, denied requests and all other actions each have their own
+limit, so an old record of one kind can outlast newer records of another.
 Each node also writes every record to its log, with the message "audit".
 
 With --follow, the command prints new records until it is interrupted. It

@@ -40,8 +40,8 @@ func (o *clusterOptions) register(f *pflag.FlagSet) {
 	f.DurationVar(&o.sessionIdle, "session-idle", o.sessionIdle, "how long an edge may be idle before its session expires")
 	f.Int64Var(&o.drift, "clock-drift-ppm", o.drift, "maximum error in the rate of any machine's clock, in ppm")
 	f.Int64Var(&o.slew, "clock-slew-ppm", o.slew, "maximum rate at which the cluster clock slews towards the wall clocks, in ppm")
-	f.Int64Var(&o.auditRecords, "audit-records", o.auditRecords, "how many audit records the cluster keeps, see tkcoord audit")
-	f.Int64Var(&o.auditBytes, "audit-bytes", o.auditBytes, "maximum total size of the audit records, in bytes")
+	f.Int64Var(&o.auditRecords, "audit-records", o.auditRecords, "how many audit records of each kind to keep, see tkcoord audit")
+	f.Int64Var(&o.auditBytes, "audit-bytes", o.auditBytes, "maximum total size of each kind of audit record, in bytes")
 	o.bounds.register(f, true)
 }
 

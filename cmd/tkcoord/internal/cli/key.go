@@ -30,7 +30,8 @@ func newKeyCommand(a *cli) *cobra.Command {
 count under a policy. Its record can give it a plan or a limit of its own, or
 block it, and the key keeps its count when its limit changes.
 
-Each change is written to the audit log, together with its key.`
+Each change is written to the audit log, together with its key. Resets and
+refunds are written only for a caller with the role support or operator.`
 	cmd.Example = `  tkcoord key get api ann
   tkcoord key set api ann --limit 15
   tkcoord key topup api ann 3
@@ -183,7 +184,7 @@ The command asks for confirmation unless --yes is given.`,
 			return err
 		}
 		req := &tkcoordv1.ResetKeyRequest{
-			Policy: s.policy, Key: s.sentKey(args[0]), Shortened: s.shortened, Plan: plan, IdempotencyKey: rand.Text(), Audit: true,
+			Policy: s.policy, Key: s.sentKey(args[0]), Shortened: s.shortened, Plan: plan, IdempotencyKey: rand.Text(),
 		}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.ResetKey)
 		if err != nil {
@@ -223,7 +224,7 @@ key gets at most as many units as it has used in its current window.`,
 	}
 	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
 		req := &tkcoordv1.RefundKeyRequest{
-			Policy: s.policy, Key: key, Shortened: s.shortened, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(), Audit: true,
+			Policy: s.policy, Key: key, Shortened: s.shortened, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(),
 		}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.RefundKey)
 		if err != nil {

@@ -123,13 +123,15 @@ func TestKeyImportAndExport(t *testing.T) {
 	}
 
 	// With the secret, the audit log gets the pseudonym that the application uses, and never the key.
-	on("", "key", "reset", "--yes", "reports", "ann@example.com",
+	on("", "key", "topup", "reports", "ann@example.com", "1",
 		"--pseudonym-secret-file", fileOf(t, "secret", "s3cret\n")).wants(t, exitDone, "")
-	audit := on("", "audit", "--action", "key reset").stdout
+	audit := on("", "audit", "--action", "key topup").stdout
 	if !strings.Contains(audit, edge.Pseudonym([]byte("s3cret"), "ann@example.com")) || strings.Contains(audit, "ann@") {
 		t.Errorf("the audit log has:\n%s", audit)
 	}
-	if n := c.series(`tkcoord_key_changes_total{action="reset",audited="true"}`); n != 1 {
+	// The CLI is an application like any other if it has no identity.
+	on("", "key", "reset", "--yes", "reports", "ann@example.com").wants(t, exitDone, "")
+	if n := c.series(`tkcoord_key_changes_total{action="reset",audited="false"}`); n != 1 {
 		t.Errorf("the metric counts %d resets, want 1", n)
 	}
 }
