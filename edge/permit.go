@@ -106,6 +106,10 @@ func (p *Permit) renewLoop(sent clock.Nanos) {
 		ctx, cancel := context.WithTimeout(p.ticket.ctx, time.Duration(until-now))
 		res, err := p.ticket.send(ctx, 0)
 		cancel()
+		if res.GetRevoked() {
+			p.ticket.cancel(fmt.Errorf("%w: an operator has revoked them", ErrLost))
+			return
+		}
 		if permitsLost(res, err) {
 			p.ticket.cancel(fmt.Errorf("%w: the cluster no longer holds them", ErrLost))
 			return

@@ -15,7 +15,7 @@ import (
 // A change to keys gets a record only when it takes effect: not when it is refused, waits for a
 // recall, leaves all key records as they were, or repeats an earlier Idempotent.
 type Audited struct {
-	// Command is the change to execute: a Policies, ChangeRegion, SetBounds, Step or RaiseClusterVersion
+	// Command is the change to execute: a Policies, ChangeRegion, SetBounds, Revoke, Step or RaiseClusterVersion
 	// command, or a SetKeys or an AdjustKey, which may be wrapped in an Idempotent. It is nil for a
 	// record of an action that is not a command of the state machine.
 	Command Command
@@ -261,7 +261,9 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 // refusals lists, by code, the errors that an audit record can give for a refused command. Audit
 // records store the code and not the error text, because texts may differ between versions of the
 // program and replicas must agree. Codes are never reused.
-var refusals = [...]error{1: ErrVersion, 2: ErrUnknownPolicy, 3: ErrExhausted, 4: errors.New("a field is out of range"), 5: ErrRegion}
+var refusals = [...]error{
+	1: ErrVersion, 2: ErrUnknownPolicy, 3: ErrExhausted, 4: errors.New("a field is out of range"), 5: ErrRegion, 6: ErrNotHeld,
+}
 
 // refusedField is the code in refusals for a field that is out of range. It also stands for any
 // error that refusals does not list.

@@ -163,6 +163,8 @@ func drawCommand() *rapid.Generator[Command] {
 			}
 		case KindReleaseTicket:
 			return ReleaseTicket{TicketID{rapid.Byte().Draw(t, "ticket")}}
+		case KindRevoke:
+			return Revoke{Policy: text.Draw(t, "policy"), Token: rapid.Uint64().Draw(t, "token")}
 		case KindHeartbeat:
 			return &Heartbeat{LeaseIDs: some(rapid.SliceOfN(text, 0, 3).Draw(t, "leases"))}
 		case KindIdempotent:
@@ -200,7 +202,7 @@ func drawCommand() *rapid.Generator[Command] {
 		if rapid.IntRange(0, 9).Draw(t, "sequenced") == 9 {
 			return command(t, KindSequenced, KindEndSequence)
 		}
-		return command(t, KindBootstrap, KindReleaseTicket)
+		return command(t, KindBootstrap, KindRevoke)
 	})
 }
 

@@ -30,6 +30,7 @@ const (
 	KindAudited             Kind = 16
 	KindAcquire             Kind = 17
 	KindReleaseTicket       Kind = 18
+	KindRevoke              Kind = 19
 
 	KindRegionExchange Kind = 20
 	KindChangeRegion   Kind = 21

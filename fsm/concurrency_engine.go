@@ -60,7 +60,7 @@ type concurrencyEngine struct {
 
 func newConcurrencyEngine(m *Machine) concurrencyEngine {
 	return concurrencyEngine{
-		m: m, keySlots: make(map[uint32]keySlots), queues: ticketQueues{byGuard: make(map[uint32]*guardQueues)},
+		m: m, keySlots: make(map[uint32]keySlots), queues: newTicketQueues(),
 		slotExpiries:   newExpiryQueue(cmp.Compare[uint64]),
 		ticketExpiries: newExpiryQueue(func(a, b TicketID) int { return bytes.Compare(a[:], b[:]) }),
 		shareExpiries:  newExpiryQueue(sharedLimitID.compare),

@@ -38,6 +38,8 @@ type heldSlot struct {
 	// perKey is true if the slot counts against the limit of key only. Otherwise key is "".
 	perKey bool
 	key    string
+	// revoked is true if a Revoke has ended the renewals of the slot.
+	revoked bool
 }
 
 // keySlots counts the slots of one guard that have perKey set.
@@ -191,6 +193,7 @@ func (e *concurrencyEngine) addSlot(s *heldSlot) uint64 {
 const (
 	tagSlotPerKey fieldTag = iota + 1
 	tagSlotKey
+	tagSlotRevoked
 )
 
 func appendSlot(b []byte, s *heldSlot) []byte {
@@ -199,14 +202,15 @@ func appendSlot(b []byte, s *heldSlot) []byte {
 	b = binary.AppendUvarint(b, uint64(s.inflightAtStart))
 	b = binary.AppendUvarint(b, uint64(s.start))
 	b = appendCaller(binary.AppendUvarint(b, uint64(s.expiresAt)), s.caller)
-	return appendStringField(appendFlagField(b, tagSlotPerKey, s.perKey), tagSlotKey, s.key)
+	b = appendStringField(appendFlagField(b, tagSlotPerKey, s.perKey), tagSlotKey, s.key)
+	return appendFlagField(b, tagSlotRevoked, s.revoked)
 }
 
 func (r *reader) slot() *heldSlot {
 	return &heldSlot{
 		nonce: r.nonce(), guard: r.id(), inflightAtStart: int64(r.count(maxInflight)), start: r.millis(),
 		expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + SlotTTL))), caller: r.caller(),
-		perKey: r.hasField(tagSlotPerKey), key: string(r.bytesField(tagSlotKey, MaxKeyLen)),
+		perKey: r.hasField(tagSlotPerKey), key: string(r.bytesField(tagSlotKey, MaxKeyLen)), revoked: r.hasField(tagSlotRevoked),
 	}
 }
 

@@ -130,8 +130,8 @@ type HeartbeatResult struct {
 	// Live lists the lease ids of the slots that were renewed. Unless released or renewed again,
 	// those slots expire at NextDeadline, on the cluster clock.
 	Live []string
-	// Reclaimed lists the lease ids that were not renewed: the slot has expired, was released, was
-	// lost in a recovery or never existed, or its policy no longer limits concurrency.
+	// Reclaimed lists the lease ids that were not renewed: the slot has expired, was released or
+	// revoked, was lost in a recovery or never existed, or its policy no longer limits concurrency.
 	Reclaimed    []string
 	NextDeadline clock.Millis
 }
@@ -259,14 +259,14 @@ func combine(slots, rate strategy.Decision) strategy.Decision {
 }
 
 // runHeartbeat executes a Heartbeat command. It renews each named slot for SlotTTL from now, unless
-// the slot's guard is retired.
+// the slot is revoked or its guard is retired.
 func (e *concurrencyEngine) runHeartbeat(r *reader, res *Result) error {
 	n := int(r.count(MaxLeaseIDs))
 	var beat HeartbeatResult
 	for ; n > 0 && r.err == nil; n-- {
 		id := r.leaseID()
 		fence, s := e.findSlot(id)
-		live := s != nil && !e.guardOf(s).retired
+		live := s != nil && !s.revoked && !e.guardOf(s).retired
 		if live && !mutant.Active(mutant.SlotNotKept) && s.expiresAt != e.m.now+SlotTTL {
 			s.expiresAt = e.m.now + SlotTTL
 			e.slotExpiries.set(fence, s.expiresAt)

@@ -42,7 +42,12 @@ type ticket struct {
 	holder string
 	// caller is the caller against whose part of Settings.MaxTickets the ticket counts.
 	caller bound.Owner
+	// revoked is true if a Revoke has ended the renewals of the permits.
+	revoked bool
 }
+
+// tagTicketRevoked is the optional field of a ticket's record.
+const tagTicketRevoked fieldTag = 1
 
 // ticketTable describes the table of tickets, which hold or wait for permits under a policy's
 // concurrency limit. Permits count against the same limit as the policy's slots.
@@ -54,12 +59,14 @@ var ticketTable = tableSpec[ticket]{
 		b = binary.AppendUvarint(appendString(b, t.key), uint64(t.permits))
 		b = binary.AppendUvarint(b, t.order)
 		b = binary.AppendUvarint(b, t.token)
-		return appendCaller(appendString(binary.AppendUvarint(b, uint64(t.expiresAt)), t.holder), t.caller)
+		b = appendCaller(appendString(binary.AppendUvarint(b, uint64(t.expiresAt)), t.holder), t.caller)
+		return appendFlagField(b, tagTicketRevoked, t.revoked)
 	},
 	read: func(_ *loader, r *reader) ([]byte, *ticket) {
 		return r.fixed(len(TicketID{})), &ticket{
 			guard: r.id(), key: r.string(MaxKeyLen), permits: r.permits(), order: r.uvarint(), token: r.uvarint(),
 			expiresAt: clock.Millis(r.count(uint64(clock.MaxInstant + MaxTicketTTL))), holder: r.string(MaxEdgeIDLen), caller: r.caller(),
+			revoked: r.hasField(tagTicketRevoked),
 		}
 	},
 	validate:    func(m *Machine, key string, t *ticket) error { return m.concurrency.checkTicket(key, t) },
@@ -85,6 +92,8 @@ func (e *concurrencyEngine) checkTicket(_ string, t *ticket) error {
 		return fmt.Errorf("ticket %x was made by an entry to come, after %d", t.order, e.m.index)
 	case t.token > e.m.token:
 		return fmt.Errorf("ticket %x has the token %d, the newest is %d", t.order, t.token, e.m.token)
+	case t.revoked && t.token == 0:
+		return fmt.Errorf("ticket %x is revoked although it holds no permits", t.order)
 	case t.expiresAt > e.m.now+MaxTicketTTL:
 		return fmt.Errorf("ticket %x until %d lasts too long at %d", t.order, t.expiresAt, e.m.now)
 	}
@@ -149,8 +158,8 @@ func (p *policyState) checkConcurrencyKey(key string) error {
 	return p.checkShortenedKey([]byte(key))
 }
 
-// acquire executes an Acquire command. A command with a token only renews permits; see
-// renewPermits. Otherwise acquire renews the ticket if it exists, or creates it at the end of the
+// acquire executes an Acquire command. It has no effect on a revoked ticket. A command with a token only renews permits;
+// see renewPermits. Otherwise acquire renews the ticket if it exists, or creates it at the end of the
 // queue. It then serves the queue, so a new ticket gets its permits at once if they are free and no
 // other ticket waits. No ticket is created if the command is refused with an error, if the key
 // is blocked, if the ticket has a tombstone, or if the client would have to wait and Wait is false.
@@ -159,6 +168,9 @@ func (e *concurrencyEngine) acquire(c Acquire) Result {
 	if t != nil && t.expiresAt <= e.m.now {
 		e.endTicket(c.Ticket)
 		t = nil
+	}
+	if t != nil && t.revoked {
+		return Result{ResultDetails: ResultDetails{Permit: &Permit{Revoked: true}}}
 	}
 	if c.Token != 0 {
 		return e.renewPermits(&c, t)

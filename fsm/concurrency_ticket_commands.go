@@ -113,6 +113,9 @@ type Permit struct {
 	// Blocked is true if the request was denied because the key is blocked. The other fields are
 	// zero then.
 	Blocked bool
+	// Revoked is true if a Revoke has named the ticket's permits, and they have not expired yet. The other fields are
+	// zero then.
+	Revoked bool
 }
 
 // describePermit returns the result of the Acquire c from the current state of its ticket. The

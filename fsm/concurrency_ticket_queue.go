@@ -3,6 +3,7 @@ package fsm
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -14,6 +15,12 @@ import (
 type ticketQueues struct {
 	// byGuard holds the queues of each guard that has tickets, by guard id.
 	byGuard map[uint32]*guardQueues
+	// byToken has the ID of each ticket that holds permits, by fencing token.
+	byToken map[uint64]TicketID
+}
+
+func newTicketQueues() ticketQueues {
+	return ticketQueues{byGuard: make(map[uint32]*guardQueues), byToken: make(map[uint64]TicketID)}
 }
 
 // guardQueues holds the ticket queues of one guard, one for each key that has tickets.
@@ -79,6 +86,7 @@ func (q *ticketQueues) add(id TicketID, t *ticket) {
 	}
 	if t.token != 0 {
 		g.held, l.held, l.lastServed = g.held+t.permits, l.held+t.permits, id
+		q.byToken[t.token] = id
 		return
 	}
 	l.waiters.push(t.waiter(id))
@@ -93,6 +101,7 @@ func (q *ticketQueues) remove(id TicketID, t *ticket) {
 	l := g.byKey[t.key]
 	if t.token != 0 {
 		g.held, l.held = g.held-t.permits, l.held-t.permits
+		delete(q.byToken, t.token)
 	} else {
 		l.waiters.remove(t.waiter(id))
 		l.wanted -= t.permits
@@ -224,7 +233,7 @@ func (e *concurrencyEngine) ticketDeadlines(yield func(TicketID, clock.Millis) b
 
 // rebuildQueues rebuilds the ticket queues from the tickets table.
 func (e *concurrencyEngine) rebuildQueues() {
-	e.queues = ticketQueues{byGuard: make(map[uint32]*guardQueues)}
+	e.queues = newTicketQueues()
 	var waiters []waiter
 	for key, t := range e.tickets.Sorted() {
 		waiters = append(waiters, t.waiter(TicketID([]byte(key))))
@@ -251,6 +260,9 @@ func (e *concurrencyEngine) checkQueues() error {
 	var errs []error
 	if len(have.byGuard) != len(e.queues.byGuard) {
 		errs = append(errs, fmt.Errorf("%d guards have tickets, %d have queues", len(e.queues.byGuard), len(have.byGuard)))
+	}
+	if !maps.Equal(have.byToken, e.queues.byToken) {
+		errs = append(errs, fmt.Errorf("the index of %d fencing tokens differs from the tickets", len(have.byToken)))
 	}
 	for id, g := range e.queues.byGuard { // any order: every mismatch is reported
 		h := have.byGuard[id]

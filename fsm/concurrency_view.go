@@ -31,12 +31,21 @@ type Occupancy struct {
 	// Tickets lists the tickets in the order of their creation, so those that hold permits come
 	// before those that wait.
 	Tickets []TicketState
+	// SlotHolders describes each of the Slots, oldest first.
+	SlotHolders []TicketState
 }
 
-// A TicketState describes one ticket: a client that holds N permits or waits for them.
+// A TicketState describes one ticket: a client that holds N permits or waits for them. It also describes a slot,
+// whose N is 1 and whose Holder is the caller that took it.
 type TicketState struct {
 	Holder string
-	N      int64
+	// Key is "" unless the policy has a limit per key.
+	Key string
+	N   int64
+	// ExpiresAt is when the ticket expires unless it is renewed, on the cluster clock.
+	ExpiresAt clock.Millis
+	// Revoked is true if a Revoke has ended the renewals.
+	Revoked bool
 	// Token is the fencing token of the permits. It is 0 while the ticket waits.
 	Token uint64
 	// order is the sort key of Occupancy.Tickets. It is lower for a ticket that was created
@@ -44,8 +53,18 @@ type TicketState struct {
 	order uint64
 }
 
+func (t *ticket) describe() TicketState {
+	return TicketState{
+		Holder: t.holder, Key: t.key, N: t.permits, ExpiresAt: t.expiresAt, Revoked: t.revoked, Token: t.token, order: t.order,
+	}
+}
+
+func (s *heldSlot) describe(fence uint64) TicketState {
+	return TicketState{Holder: s.caller.String(), Key: s.key, N: 1, ExpiresAt: s.expiresAt, Revoked: s.revoked, Token: fence, order: fence}
+}
+
 // OccupancyOf describes the concurrency limit of a key. The key must be "" unless the policy has a
-// limit per key. OccupancyOf scans the tickets of all policies. It fails with ErrUnknownPolicy or a
+// limit per key. OccupancyOf scans the tickets and slots of all policies. It fails with ErrUnknownPolicy or a
 // FieldError.
 func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	p := v.policies.Get([]byte(name))
@@ -60,11 +79,7 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	}
 	c := v.concurrency.findSharedLimit(p.guard, key)
 	e := &v.readOnlyMachine().concurrency
-	e.recountKeySlots()
-	o := Occupancy{
-		Config: e.configOf(p, key, c, v.now), Limit: e.limitInForce(p, key, c, v.now), Slots: e.heldSlots(p, key),
-		Reclaimed: p.guard.reclaimed,
-	}
+	o := Occupancy{Config: e.configOf(p, key, c, v.now), Limit: e.limitInForce(p, key, c, v.now), Reclaimed: p.guard.reclaimed}
 	if c != nil {
 		o.Shares = slices.Clone(c.Members())
 		slices.SortFunc(o.Shares, func(a, b share.Member) int {
@@ -73,10 +88,18 @@ func (v *View) OccupancyOf(name, key string) (Occupancy, error) {
 	}
 	for _, t := range v.concurrency.tickets.Sorted() {
 		if t.guard == p.guard.id && t.key == key {
-			o.Tickets = append(o.Tickets, TicketState{t.holder, t.permits, t.token, t.order})
+			o.Tickets = append(o.Tickets, t.describe())
 		}
 	}
-	slices.SortFunc(o.Tickets, func(a, b TicketState) int { return cmp.Compare(a.order, b.order) })
+	for fence, s := range v.concurrency.slots.All() {
+		if s.guard == p.guard.id && (!p.Guard.PerKey || !s.perKey || s.key == key) { // See heldSlots.
+			o.SlotHolders = append(o.SlotHolders, s.describe(binary.BigEndian.Uint64([]byte(fence))))
+		}
+	}
+	o.Slots = int64(len(o.SlotHolders))
+	byAge := func(a, b TicketState) int { return cmp.Compare(a.order, b.order) }
+	slices.SortFunc(o.Tickets, byAge)
+	slices.SortFunc(o.SlotHolders, byAge)
 	return o, nil
 }
 

@@ -242,9 +242,12 @@ func (j workJournal) runRootCommands() {
 	}
 	j.run(j.workPolicy("fleet", "limit: 1000, period: 1h, fleetLeases: true"))
 	j.run(&FleetLease{Policy: "fleet", Key: "0", Wants: 1})
-	slot := j.run(&Admit{Policy: "slots", Key: "0"}).Admission.LeaseID
-	j.run(&Heartbeat{LeaseIDs: []string{slot}})
-	j.run(&Release{LeaseID: slot})
+	slot := j.run(&Admit{Policy: "slots", Key: "0"}).Admission
+	j.run(&Heartbeat{LeaseIDs: []string{slot.LeaseID}})
+	j.run(Revoke{Policy: "slots", Token: slot.Fence})
+	j.run(&Release{LeaseID: slot.LeaseID})
+	permit := j.run(Acquire{Policy: "locks", Key: "new", Ticket: TicketID{0: 2}, N: 1, TTL: MinTicketTTL}).Permit
+	j.run(Revoke{Policy: "locks", Token: permit.Token})
 	j.run(Acquire{Policy: "queue", Ticket: TicketID{0: 1}, N: 1, TTL: MinTicketTTL, Wait: true})
 	j.run(ReleaseTicket{TicketID{0: 1}})
 	j.run(&Settle{ID: j.run(estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})).Reservation.ID, Costs: []int64{2}})

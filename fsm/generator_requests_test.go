@@ -118,6 +118,10 @@ func (s *generator) request() Command {
 	case 3:
 		return &Admit{Policy: name, Key: key(), Nonce: [16]byte{byte(s.one("nonce", 200))}}
 	case 4:
+		if s.one("revoke", 3) == 2 {
+			fence, _, _ := parseLeaseID([]byte(s.lease()))
+			return Revoke{Policy: name, Token: max(1, fence)}
+		}
 		return &Release{LeaseID: s.lease(), Dropped: s.one("dropped", 3) == 2}
 	case 5:
 		c := &Heartbeat{}
@@ -135,7 +139,11 @@ func (s *generator) request() Command {
 		}
 		return c
 	case 7:
-		return ReleaseTicket{TicketID{byte(s.one("ticket", 9))}}
+		id := TicketID{byte(s.one("ticket", 9))}
+		if t := s.m.concurrency.tickets.Get(id[:]); t != nil && t.token != 0 && s.one("revoke", 2) == 1 {
+			return Revoke{Policy: s.m.names[t.guard], Token: t.token}
+		}
+		return ReleaseTicket{id}
 	}
 }
 

@@ -37,7 +37,7 @@ func TestEncodings(t *testing.T) {
 		&Idempotent{Key: IdempotencyKey{1}, Command: NewDebit("p", "k", 2)}, RaiseClusterVersion{},
 		Recover{Generation: 1 << 40, To: 3000, Reopen: true},
 		Acquire{Policy: "p", Key: "k", Ticket: TicketID{15: 2}, N: 3, Token: 1 << 40, TTL: 10_000, Wait: true, Holder: "e"},
-		ReleaseTicket{TicketID{2}},
+		ReleaseTicket{TicketID{2}}, Revoke{Policy: "p", Token: 1 << 40},
 		&Sequenced{
 			Batch:    BatchHeader{Sequence: SequenceID{3}, Epoch: 1 << 20, Number: 300, Nonce: 1 << 60, Unacknowledged: []uint64{7, 299}},
 			Position: 200, Command: NewDebit("p", "k", 2),

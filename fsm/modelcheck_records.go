@@ -304,6 +304,8 @@ type SlotImage struct {
 	// PerKey is true if the slot counts against the limit of Key only.
 	PerKey bool
 	Key    string
+	// Revoked is true if the slot can no longer be renewed.
+	Revoked bool
 }
 
 // LeaseID returns the lease id of the slot.
@@ -314,7 +316,7 @@ func (s *SlotImage) key(m *Machine) []byte { return m.concurrency.slotKey(s.Fenc
 func (s *SlotImage) exists() bool { return s.Exists }
 
 func (s *SlotImage) load(m *Machine, v *heldSlot) error {
-	*v = heldSlot{s.Nonce, s.Guard, s.AtAcquire, s.Start, s.End, "", s.PerKey, s.Key}
+	*v = heldSlot{s.Nonce, s.Guard, s.AtAcquire, s.Start, s.End, "", s.PerKey, s.Key, s.Revoked}
 	if p := m.owner(s.Guard); p == nil || p.guard == nil || p.guard.id != s.Guard {
 		return fmt.Errorf("id %d is not that of a guard", s.Guard)
 	}
@@ -325,7 +327,7 @@ func (s *SlotImage) load(m *Machine, v *heldSlot) error {
 func (s *SlotImage) save(_ *Machine, v *heldSlot) error {
 	*s = SlotImage{Fence: s.Fence}
 	if v != nil {
-		*s = SlotImage{s.Fence, true, v.nonce, v.guard, v.inflightAtStart, v.start, v.expiresAt, v.perKey, v.key}
+		*s = SlotImage{s.Fence, true, v.nonce, v.guard, v.inflightAtStart, v.start, v.expiresAt, v.perKey, v.key, v.revoked}
 	}
 	return nil
 }

@@ -25,6 +25,8 @@ var (
 	ErrUnknownReservation = errors.New("unknown reservation")
 	// ErrSettled means that a reservation was already settled with other costs.
 	ErrSettled = errors.New("the reservation was already settled with other costs")
+	// ErrNotHeld means that the fencing token in a Revoke is not that of permits or a slot of the policy.
+	ErrNotHeld = errors.New("no permits and no slot are held under this token")
 	// ErrVersion means that Policies.ExpectVersion is not the current policy version.
 	ErrVersion = errors.New("the policies changed since the plan was made")
 	// ErrExhausted means that the state has reached a bound on its size, such as one of the

@@ -76,6 +76,8 @@ func parseEntry(t testing.TB, term uint64, stamp clock.Millis, lines []string) (
 			cmds = append(cmds, p.request(word))
 		case "acquire":
 			cmds = append(cmds, p.acquire())
+		case "revoke":
+			cmds = append(cmds, Revoke{Policy: p.next(), Token: uint64(p.number())})
 		case "release-ticket":
 			cmds = append(cmds, ReleaseTicket{Ticket: p.ticket()})
 		case "region":

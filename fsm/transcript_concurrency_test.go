@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -12,6 +13,7 @@ import (
 //
 //	acquire POLICY/KEY TICKET permits N ttl MS [token T] [wait]
 //	release-ticket TICKET
+//	revoke POLICY TOKEN
 //
 // TICKET is a short name, which is both the id of the ticket and the name of its holder. In place
 // of a LEASE_REQUEST, an exchange may contain a concurrency report:
@@ -52,6 +54,9 @@ func describePermit(p *Permit) string {
 		return fmt.Sprintf("held with token %d, ttl %d", p.Token, p.TTL)
 	}
 	s := "not acquired"
+	if p.Revoked {
+		s = "revoked"
+	}
 	if p.TTL > 0 {
 		s = fmt.Sprintf("queued, ttl %d", p.TTL)
 	}
@@ -108,6 +113,11 @@ func describeOccupancy(m *Machine, target string) []string {
 			lines = append(lines, fmt.Sprintf("%s: waits for %d", x.Holder, x.N))
 		} else {
 			lines = append(lines, fmt.Sprintf("%s: holds %d with token %d", x.Holder, x.N, x.Token))
+		}
+	}
+	for _, x := range slices.Concat(o.Tickets, o.SlotHolders) {
+		if x.Revoked {
+			lines = append(lines, fmt.Sprintf("token %d is revoked, and expires at %d", x.Token, x.ExpiresAt))
 		}
 	}
 	if x, ok := m.RegionShare(name, key); ok {

@@ -31,6 +31,7 @@ const (
 	Admin_ReopenPolicies_FullMethodName      = "/tkcoord.v1.Admin/ReopenPolicies"
 	Admin_GetShares_FullMethodName           = "/tkcoord.v1.Admin/GetShares"
 	Admin_GetOccupancy_FullMethodName        = "/tkcoord.v1.Admin/GetOccupancy"
+	Admin_RevokeHolder_FullMethodName        = "/tkcoord.v1.Admin/RevokeHolder"
 	Admin_SaveSnapshot_FullMethodName        = "/tkcoord.v1.Admin/SaveSnapshot"
 	Admin_TransferLeadership_FullMethodName  = "/tkcoord.v1.Admin/TransferLeadership"
 	Admin_RemoveMember_FullMethodName        = "/tkcoord.v1.Admin/RemoveMember"
@@ -94,6 +95,12 @@ type AdminClient interface {
 	// GetOccupancy reports how a concurrency limit is divided among slots, permits and the shares of
 	// edges. The read is linearizable. It fails with NOT_FOUND if there is no such policy.
 	GetOccupancy(ctx context.Context, in *GetOccupancyRequest, opts ...grpc.CallOption) (*GetOccupancyResponse, error)
+	// RevokeHolder ends the renewals of the permits or the slot that have a fencing token, which
+	// GetOccupancy lists. They stay held until they expire or their holder releases them. The call is
+	// audited, and may be repeated. It fails with NOT_FOUND if nothing is held under the token, and in
+	// a region with FAILED_PRECONDITION for a policy of the root. The shares of edges have no token,
+	// and cannot be revoked.
+	RevokeHolder(ctx context.Context, in *RevokeHolderRequest, opts ...grpc.CallOption) (*RevokeHolderResponse, error)
 	// SaveSnapshot streams the whole replicated state in the file format that `tkcoord snapshot`
 	// reads. The last 32 bytes are the SHA-256 hash of all preceding bytes. The snapshot includes
 	// every change that was acknowledged before the call.
@@ -252,6 +259,16 @@ func (c *adminClient) GetOccupancy(ctx context.Context, in *GetOccupancyRequest,
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetOccupancyResponse)
 	err := c.cc.Invoke(ctx, Admin_GetOccupancy_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminClient) RevokeHolder(ctx context.Context, in *RevokeHolderRequest, opts ...grpc.CallOption) (*RevokeHolderResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RevokeHolderResponse)
+	err := c.cc.Invoke(ctx, Admin_RevokeHolder_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -427,6 +444,12 @@ type AdminServer interface {
 	// GetOccupancy reports how a concurrency limit is divided among slots, permits and the shares of
 	// edges. The read is linearizable. It fails with NOT_FOUND if there is no such policy.
 	GetOccupancy(context.Context, *GetOccupancyRequest) (*GetOccupancyResponse, error)
+	// RevokeHolder ends the renewals of the permits or the slot that have a fencing token, which
+	// GetOccupancy lists. They stay held until they expire or their holder releases them. The call is
+	// audited, and may be repeated. It fails with NOT_FOUND if nothing is held under the token, and in
+	// a region with FAILED_PRECONDITION for a policy of the root. The shares of edges have no token,
+	// and cannot be revoked.
+	RevokeHolder(context.Context, *RevokeHolderRequest) (*RevokeHolderResponse, error)
 	// SaveSnapshot streams the whole replicated state in the file format that `tkcoord snapshot`
 	// reads. The last 32 bytes are the SHA-256 hash of all preceding bytes. The snapshot includes
 	// every change that was acknowledged before the call.
@@ -506,6 +529,9 @@ func (UnimplementedAdminServer) GetShares(context.Context, *GetSharesRequest) (*
 }
 func (UnimplementedAdminServer) GetOccupancy(context.Context, *GetOccupancyRequest) (*GetOccupancyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetOccupancy not implemented")
+}
+func (UnimplementedAdminServer) RevokeHolder(context.Context, *RevokeHolderRequest) (*RevokeHolderResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RevokeHolder not implemented")
 }
 func (UnimplementedAdminServer) SaveSnapshot(*SaveSnapshotRequest, grpc.ServerStreamingServer[SaveSnapshotResponse]) error {
 	return status.Error(codes.Unimplemented, "method SaveSnapshot not implemented")
@@ -777,6 +803,24 @@ func _Admin_GetOccupancy_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Admin_RevokeHolder_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RevokeHolderRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServer).RevokeHolder(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Admin_RevokeHolder_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServer).RevokeHolder(ctx, req.(*RevokeHolderRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Admin_SaveSnapshot_Handler(srv interface{}, stream grpc.ServerStream) error {
 	m := new(SaveSnapshotRequest)
 	if err := stream.RecvMsg(m); err != nil {
@@ -1022,6 +1066,10 @@ var Admin_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetOccupancy",
 			Handler:    _Admin_GetOccupancy_Handler,
+		},
+		{
+			MethodName: "RevokeHolder",
+			Handler:    _Admin_RevokeHolder_Handler,
 		},
 		{
 			MethodName: "TransferLeadership",

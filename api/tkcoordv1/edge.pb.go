@@ -276,7 +276,10 @@ type AcquireResponse struct {
 	SlewPpm  uint32 `protobuf:"varint,9,opt,name=slew_ppm,json=slewPpm,proto3" json:"slew_ppm,omitempty"`
 	// True if the request was denied because the key is blocked. The ticket does not exist then.
 	// Permits that were granted before the block stay valid, and can be renewed.
-	Blocked       bool `protobuf:"varint,10,opt,name=blocked,proto3" json:"blocked,omitempty"`
+	Blocked bool `protobuf:"varint,10,opt,name=blocked,proto3" json:"blocked,omitempty"`
+	// True if an operator has revoked the ticket's permits. token and ttl_ms are 0 then. The caller
+	// must stop its work before the TTL of the last renewal ends, and should then release the ticket.
+	Revoked       bool `protobuf:"varint,11,opt,name=revoked,proto3" json:"revoked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -377,6 +380,13 @@ func (x *AcquireResponse) GetSlewPpm() uint32 {
 func (x *AcquireResponse) GetBlocked() bool {
 	if x != nil {
 		return x.Blocked
+	}
+	return false
+}
+
+func (x *AcquireResponse) GetRevoked() bool {
+	if x != nil {
+		return x.Revoked
 	}
 	return false
 }
@@ -2354,7 +2364,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\aedge_id\x18\n" +
 	" \x01(\tR\x06edgeId\x12\x10\n" +
 	"\x03seq\x18\v \x01(\x04R\x03seq\x12\x1c\n" +
-	"\tshortened\x18\f \x01(\bR\tshortened\"\x8c\x02\n" +
+	"\tshortened\x18\f \x01(\bR\tshortened\"\xa6\x02\n" +
 	"\x0fAcquireResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\x04R\x05token\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x03R\x05ttlMs\x12\x1b\n" +
@@ -2367,7 +2377,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\tdrift_ppm\x18\b \x01(\rR\bdriftPpm\x12\x19\n" +
 	"\bslew_ppm\x18\t \x01(\rR\aslewPpm\x12\x18\n" +
 	"\ablocked\x18\n" +
-	" \x01(\bR\ablocked\"M\n" +
+	" \x01(\bR\ablocked\x12\x18\n" +
+	"\arevoked\x18\v \x01(\bR\arevoked\"M\n" +
 	"\x14ReleaseTicketRequest\x12\x16\n" +
 	"\x06ticket\x18\x01 \x01(\fR\x06ticket\x12\x1d\n" +
 	"\n" +

@@ -68,10 +68,18 @@ func GetOccupancyResponse(v *fsm.View, req *tkcoordv1.GetOccupancyRequest) (*tkc
 			res.Waiting += t.N
 		}
 		if i < limit {
-			res.Queue = append(res.Queue, &tkcoordv1.Ticket{Holder: t.Holder, N: t.N, Token: t.Token})
+			res.Queue = append(res.Queue, TicketToProto(&t, v.Now()))
 		}
 	}
+	for _, s := range o.SlotHolders[:min(len(o.SlotHolders), max(0, limit))] {
+		res.SlotHolders = append(res.SlotHolders, TicketToProto(&s, v.Now()))
+	}
 	return res, nil
+}
+
+// TicketToProto converts the description of a ticket or a slot. now is the current time on the cluster clock.
+func TicketToProto(t *fsm.TicketState, now clock.Millis) *tkcoordv1.Ticket {
+	return &tkcoordv1.Ticket{Holder: t.Holder, N: t.N, Token: t.Token, ExpiresInMs: int64(max(0, t.ExpiresAt-now)), Revoked: t.Revoked}
 }
 
 // holderName returns the display name of a holder: the ID of an edge, or "region NAME" for a

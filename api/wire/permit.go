@@ -26,7 +26,7 @@ func AcquireCommand(req *tkcoordv1.AcquireRequest, c Cluster) (fsm.Acquire, erro
 func AcquireResponse(req *tkcoordv1.AcquireRequest, r *fsm.Result, c Cluster) *tkcoordv1.AcquireResponse {
 	return &tkcoordv1.AcquireResponse{
 		Token: r.Permit.Token, TtlMs: int64(r.Permit.TTL), Ahead: r.Permit.Ahead, Holder: r.Permit.Holder, Blocked: r.Permit.Blocked,
-		ClusterId: c.ID, Seq: req.Seq, DriftPpm: uint32(c.Rates.Drift), SlewPpm: uint32(c.Rates.Slew),
+		Revoked: r.Permit.Revoked, ClusterId: c.ID, Seq: req.Seq, DriftPpm: uint32(c.Rates.Drift), SlewPpm: uint32(c.Rates.Slew),
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -80,6 +81,18 @@ func TestLocks(t *testing.T) {
 		third := retry.acquire(waitLock).want(200, "acquired=true")
 		time.Sleep(20 * time.Second)
 		retry.acquire(waitLock).want(200, "acquired=true", "id="+third.field("id"))
+
+		// Neither a renewal nor a retry extends permits that an operator has revoked.
+		revoke := &tkcoordv1.RevokeHolderRequest{Policy: "deploy", Token: uint64(number(third, "fencing_token"))}
+		if _, err := tkcoordv1.NewAdminClient(c.cluster.Conn()).RevokeHolder(c.ctx, revoke); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(20 * time.Second)
+		c.renew(third).want(200, "acquired=false")
+		retry.acquire(waitLock).want(200, "acquired=false")
+		c.acquire(tryLock).want(200, "acquired=false")
+		time.Sleep(11 * time.Second)
+		c.acquire(tryLock).want(200, "acquired=true")
 
 		c.post("/v1/keys/block", `{"policy": "jobs", "key": "ann"}`).want(200)
 		c.acquire(`{"policy": "jobs", "key": "ann", "wait_ms": 60000}`).want(200, "acquired=false", "blocked=true")

@@ -50,6 +50,7 @@ const (
 	changeClusterVersion = "raise-version"
 	changeClock          = "accept-clock"
 	changeReopen         = "policy reopen"
+	changeRevoke         = "policy revoke"
 	changeBounds         = "bounds set"
 	changeBootstrap      = "init"
 	changeSnapshot       = "snapshot save"
@@ -153,6 +154,7 @@ func (e auditedError) Unwrap() error { return e.error }
 var auditedMethods = map[string]string{
 	tkcoordv1.Admin_ApplyPolicies_FullMethodName:       changePolicies,
 	tkcoordv1.Admin_ReopenPolicies_FullMethodName:      changeReopen,
+	tkcoordv1.Admin_RevokeHolder_FullMethodName:        changeRevoke,
 	tkcoordv1.Admin_RemoveMember_FullMethodName:        transport.AuditRemove,
 	tkcoordv1.Admin_TransferLeadership_FullMethodName:  transport.AuditTransfer,
 	tkcoordv1.Admin_RaiseClusterVersion_FullMethodName: changeClusterVersion,

@@ -78,6 +78,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Upload_CallInChunks_FullMethodName:       readOrNodeRoles, // The method that it calls is authorized too.
 	tkcoordv1.Admin_GetPolicyHistory_FullMethodName:    readRoles,
 	tkcoordv1.Admin_ReopenPolicies_FullMethodName:      operatorRoles,
+	tkcoordv1.Admin_RevokeHolder_FullMethodName:        operatorRoles,
 	tkcoordv1.Admin_ListPolicies_FullMethodName:        {access.Reader, access.Support, access.Operator},
 	tkcoordv1.Admin_GetTraffic_FullMethodName:          readRoles,
 	tkcoordv1.Admin_GetActivity_FullMethodName:         readRoles,

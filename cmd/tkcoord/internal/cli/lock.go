@@ -53,10 +53,11 @@ tokens that are smaller than the largest one it has seen.
 The permit is held until COMMAND and all processes that it started have exited.
 Processes that COMMAND leaves behind get SIGTERM, and SIGKILL after
 --kill-after. SIGTERM to tkcoord lock ends all of them in the same way. SIGINT,
-SIGHUP and SIGQUIT are passed on to all of them. If the permit is lost because
-no node answered in time, or tkcoord lock is killed, SIGKILL follows SIGTERM
-after a sixteenth of --ttl. A job that is suspended with Ctrl-Z keeps its
-permit. On macOS, a process that detaches from COMMAND quickly can be missed.
+SIGHUP and SIGQUIT are passed on to all of them. If the permit is revoked, or
+lost because no node answered in time, or tkcoord lock is killed, SIGKILL
+follows SIGTERM after a sixteenth of --ttl. A job that is suspended with Ctrl-Z
+keeps its permit. On macOS, a process that detaches from COMMAND quickly can be
+missed.
 
 The exit code is that of COMMAND, or 128 plus the number of the signal that
 terminated it, or one of these:

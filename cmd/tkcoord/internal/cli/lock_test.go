@@ -306,3 +306,26 @@ func TestQueueOutlivesLeader(t *testing.T) {
 		}
 	}
 }
+
+// An operator finds the token of a stuck holder and revokes it. The holder's command ends, and the waiter gets the lock.
+func TestRevokeALock(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, lockPolicies)
+	stuck := startLock(t, c, "locks", "--key", "ann", "--", "sh", "-c", "echo token=$"+lockTokenVariable+"; sleep 600")
+	token := fmt.Sprint(stuck.number(t, "token"))
+	waiter := startLock(t, c, "locks", "--key", "ann", "--", "true")
+	waiter.says(t, "waiting for locks/ann")
+	if status := c.on("policy", "status", "locks", "ann").stdout; !strings.Contains(status, "holds, token "+token) {
+		t.Errorf("the status lacks the token %s:\n%s", token, status)
+	}
+	c.on("policy", "revoke", "locks", "web-1", "--yes").wants(t, exitUsage, `(?s).*shares and waiters cannot be revoked.*`)
+	c.on("policy", "revoke", "deploy", token, "--yes").wants(t, exitFailed, `(?s).*no permits and no slot are held under this token.*`)
+	c.on("policy", "revoke", "locks", token, "--yes").wants(t, exitDone, "")
+	stuck.exits(t, exitLockLost)
+	stuck.says(t, "an operator has revoked them")
+	waiter.exits(t, exitDone)
+	audit := c.on("audit", "--action", "locks ann").stdout
+	if !strings.Contains(audit, "policy revoke") || !strings.Contains(audit, token) {
+		t.Errorf("the audit log has:\n%s", audit)
+	}
+}

@@ -24,6 +24,7 @@ func newPolicyCommand(a *cli) *cobra.Command {
 		newPolicyShadowCommand(a),
 		newPolicyEnforceCommand(a),
 		newPolicyReopenCommand(a),
+		newPolicyRevokeCommand(a),
 		newPolicyMatchCommand(a),
 		newPolicyConvertCommand(a),
 	)

@@ -44,7 +44,8 @@ queue for permits. Each edge has a SHARE, and counts its own requests against
 it. IN USE, WANTS and WAITING come from the edge's last report. RECALLED is the
 part of its share that the edge still has to return. An edge that stops
 reporting is fenced: it stops admitting requests by itself, and its share then
-goes to other edges.`,
+goes to other edges. The token of permits or a slot is what 'tkcoord policy
+revoke' needs.`,
 		Example: `  tkcoord policy status db --watch
   tkcoord policy status exports customer-17
   tkcoord policy status tenants -o json | jq '.shares[] | select(.refused > 0)'`,

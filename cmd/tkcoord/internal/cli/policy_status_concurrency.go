@@ -37,7 +37,7 @@ func concurrencyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 			fmt.Fprintf(&b, "and %d more, see --max-results\n", more)
 		}
 	}
-	var shares, queue table
+	var shares, queue, slots table
 	shares.row("EDGE", "SHARE", "IN USE", "WANTS", "RECALLED", "WAITING", "STATE")
 	for _, s := range res.Shares {
 		shares.row(shortName(s.Edge), s.Share, s.InUse, s.Want, s.Recalled, s.Waiting, shareState(s, res.Terms))
@@ -45,14 +45,25 @@ func concurrencyText(key string, res *tkcoordv1.GetOccupancyResponse) string {
 	write(&shares, len(res.Shares), res.Edges)
 	queue.row("CALLER", "PERMITS", "STATE")
 	for _, t := range res.Queue {
-		state := "waits"
-		if t.Token != 0 {
-			state = fmt.Sprint("holds, token ", t.Token)
-		}
-		queue.row(shortName(t.Holder), t.N, state)
+		queue.row(shortName(t.Holder), t.N, ticketState(t))
 	}
 	write(&queue, len(res.Queue), res.Tickets)
+	slots.row("CALLER", "SLOTS", "STATE")
+	for _, t := range res.SlotHolders {
+		slots.row(shortName(t.Holder), t.N, ticketState(t))
+	}
+	write(&slots, len(res.SlotHolders), res.Slots)
 	return b.String()
+}
+
+func ticketState(t *tkcoordv1.Ticket) string {
+	switch {
+	case t.Token == 0:
+		return "waits"
+	case t.Revoked:
+		return fmt.Sprintf("revoked, token %d, free in %.1fs", t.Token, float64(t.ExpiresInMs)/1000)
+	}
+	return fmt.Sprint("holds, token ", t.Token)
 }
 
 func limitKindText(key string, res *tkcoordv1.GetOccupancyResponse) string {
@@ -104,6 +115,8 @@ type concurrencyUsageReport struct {
 	Edges    int64             `json:"edges"`
 	Shares   []edgeShareReport `json:"shares"`
 	Queue    []ticketReport    `json:"queue"`
+	// SlotHolders lists the oldest of the Slots.
+	SlotHolders []ticketReport `json:"slot_holders"`
 }
 
 type edgeShareReport struct {
@@ -119,9 +132,15 @@ type edgeShareReport struct {
 }
 
 type ticketReport struct {
-	Holder string `json:"holder"`
-	N      int64  `json:"n"`
-	Token  uint64 `json:"token"`
+	Holder      string `json:"holder"`
+	N           int64  `json:"n"`
+	Token       uint64 `json:"token"`
+	ExpiresInMs int64  `json:"expires_in_ms"`
+	Revoked     bool   `json:"revoked"`
+}
+
+func newTicketReport(t *tkcoordv1.Ticket) ticketReport {
+	return ticketReport{t.GetHolder(), t.GetN(), t.GetToken(), t.GetExpiresInMs(), t.GetRevoked()}
 }
 
 func newConcurrencyUsageReport(req *tkcoordv1.GetOccupancyRequest, res *tkcoordv1.GetOccupancyResponse) concurrencyUsageReport {
@@ -129,7 +148,7 @@ func newConcurrencyUsageReport(req *tkcoordv1.GetOccupancyRequest, res *tkcoordv
 		Policy: req.Policy, Key: req.Key, Limit: res.Limit, Slots: res.Slots, Permits: res.Permits, Shared: res.Shared,
 		InUse:    res.InUse,
 		Recalled: res.Recalled, Waiting: res.Waiting, Fenced: res.Fenced, Edges: res.Edges, Shares: []edgeShareReport{},
-		Queue: []ticketReport{},
+		Queue: []ticketReport{}, SlotHolders: []ticketReport{},
 	}
 	for _, s := range res.Shares {
 		r.Shares = append(r.Shares, edgeShareReport{
@@ -137,7 +156,10 @@ func newConcurrencyUsageReport(req *tkcoordv1.GetOccupancyRequest, res *tkcoordv
 		})
 	}
 	for _, t := range res.Queue {
-		r.Queue = append(r.Queue, ticketReport{t.Holder, t.N, t.Token})
+		r.Queue = append(r.Queue, newTicketReport(t))
+	}
+	for _, t := range res.SlotHolders {
+		r.SlotHolders = append(r.SlotHolders, newTicketReport(t))
 	}
 	return r
 }
