@@ -137,7 +137,7 @@ func (e *concurrencyEngine) describe(p *policyState, k *resolvedKey, now clock.M
 	}
 }
 
-// holdersOf implements keyCounter. It visits the tickets of all policies.
+// holdersOf implements keyCounter.
 func (e *concurrencyEngine) holdersOf(p *policyState, k []byte, _ clock.Millis) (all []KeyHolder) {
 	key := string(k)
 	if c := e.findSharedLimit(p.guard, key); c != nil {
@@ -147,8 +147,9 @@ func (e *concurrencyEngine) holdersOf(p *policyState, k []byte, _ clock.Millis) 
 			}
 		}
 	}
-	for _, t := range e.tickets.All() {
-		if t.guard == p.guard.id && t.key == key && t.token != 0 {
+	if l := e.queues.forKey(p.guard.id, key); l != nil {
+		for id := range l.holders { // any order: the caller sorts the holders
+			t := e.tickets.Get(id[:])
 			all = append(all, KeyHolder{Name: t.holder, Used: escrow.Credits(t.permits)})
 		}
 	}

@@ -34,6 +34,8 @@ type guardQueues struct {
 type keyQueue struct {
 	// held is the number of permits that are held.
 	held int64
+	// holders has the tickets that hold them.
+	holders map[TicketID]struct{}
 	// lastServed is the ticket of this key that most recently got permits, and may no longer exist.
 	// rebuildQueues considers only the tickets that still exist.
 	lastServed TicketID
@@ -81,12 +83,12 @@ func (q *ticketQueues) add(id TicketID, t *ticket) {
 	}
 	l := g.byKey[t.key]
 	if l == nil {
-		l = &keyQueue{}
+		l = &keyQueue{holders: make(map[TicketID]struct{})}
 		g.byKey[t.key] = l
 	}
 	if t.token != 0 {
 		g.held, l.held, l.lastServed = g.held+t.permits, l.held+t.permits, id
-		q.byToken[t.token] = id
+		q.byToken[t.token], l.holders[id] = id, struct{}{}
 		return
 	}
 	l.waiters.push(t.waiter(id))
@@ -102,6 +104,7 @@ func (q *ticketQueues) remove(id TicketID, t *ticket) {
 	if t.token != 0 {
 		g.held, l.held = g.held-t.permits, l.held-t.permits
 		delete(q.byToken, t.token)
+		delete(l.holders, id)
 	} else {
 		l.waiters.remove(t.waiter(id))
 		l.wanted -= t.permits
@@ -272,7 +275,7 @@ func (e *concurrencyEngine) checkQueues() error {
 		}
 		for key, l := range g.byKey { // any order: every mismatch is reported
 			x := h.byKey[key]
-			if x == nil || x.held != l.held || x.wanted != l.wanted ||
+			if x == nil || x.held != l.held || x.wanted != l.wanted || !maps.Equal(x.holders, l.holders) ||
 				!slices.Equal(slices.Collect(x.waiters.all()), slices.Collect(l.waiters.all())) {
 				errs = append(errs, fmt.Errorf("the queue of %q is %+v, its tickets make %+v", key, x, l))
 			}

@@ -105,8 +105,8 @@ func (j workJournal) attempt(cmds ...Command) []Result {
 	visits, most := make([]int, len(tables)), mostVisits
 	for i, table := range tables {
 		j.largest[table] = max(j.largest[table], table.len(&j.m.state))
-		table.countVisits(&j.m.state, &visits[i])
-		defer table.countVisits(&j.m.state, nil)
+		table.onVisit(&j.m.state, func() { visits[i]++ })
+		defer table.onVisit(&j.m.state, nil)
 	}
 	if slices.Contains(cmds, Command(Sweep{})) {
 		most += 2 * EntriesPerSweep * sweepRecords

@@ -15,7 +15,7 @@ func (c *plannedChange) keepsKeys() bool {
 }
 
 // countPlanRecords sets planRecords in each change. It visits the key records once, and only if a change removes a plan.
-func (e *keyEngine) countPlanRecords(changes []plannedChange, pacer *keyPacer) {
+func (e *keyEngine) countPlanRecords(changes []plannedChange) {
 	byRecordsID := make(map[uint32]*plannedChange)
 	for i := range changes {
 		c := &changes[i]
@@ -32,7 +32,6 @@ func (e *keyEngine) countPlanRecords(changes []plannedChange, pacer *keyPacer) {
 		return
 	}
 	for _, r := range e.records.All() { // any order: the counts do not depend on it
-		pacer.countKey()
 		c := byRecordsID[r.policy]
 		if c == nil || e.policyOf(r) == nil {
 			continue
@@ -101,7 +100,7 @@ func (m *Machine) planLimit(c *plannedChange, q policy.Policy) (l plannedLimit, 
 }
 
 // countDeniedKeys returns UsageEffect.DeniedKeys for a change whose keys are listed.
-func (m *Machine) countDeniedKeys(c *plannedChange, pacer *keyPacer) (denied int) {
+func (m *Machine) countDeniedKeys(c *plannedChange) (denied int) {
 	var key []byte
 	hasUsage := func(p *policyState) bool { return m.keyCounterOf(p).usageOf(p, m.plainKey(p, key), m.now).Used > 0 }
 	denies := func(p *policyState) bool { return !p.Shadow && !m.peekLimit(p, key, policy.Requested{}, m.now).Allowed }
@@ -114,7 +113,6 @@ func (m *Machine) countDeniedKeys(c *plannedChange, pacer *keyPacer) (denied int
 	}
 	counts := c.counts()
 	for _, name := range c.keys {
-		pacer.countKey()
 		key = []byte(name)
 		isNewlyDenied := slices.ContainsFunc(c.limitsAfter, willDeny) && !slices.ContainsFunc(c.limitsBefore, denies)
 		if isNewlyDenied && slices.ContainsFunc(counts, hasUsage) {

@@ -230,40 +230,21 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 		return nil, false, fieldError("page_size", q.MaxKeys, "1 to %d", MaxListedKeys)
 	}
 	m.indexForStatus(p)
-	keys := m.Keys().selectKeys(p, &q, v.Pause)
+	keys := m.Keys().selectKeys(p, &q)
 	if len(keys) > q.MaxKeys {
 		keys, more = keys[:q.MaxKeys], true
 	}
 	page = make([]KeyStatus, len(keys))
-	pacer := keyPacer{pause: v.Pause}
 	for i, k := range keys {
-		pacer.countKey()
 		page[i] = m.Keys().statusOf(p, []byte(k.key), policy.Requested{}, m.now)
 	}
 	return page, more, nil
 }
 
-// A keyPacer calls View.Pause, which may be nil, at regular intervals while keys are visited.
-type keyPacer struct {
-	pause   func()
-	visited int
-}
-
-// countKey notes that one more key is visited.
-func (p *keyPacer) countKey() {
-	const keysPerPause = 4096
-	p.visited++
-	if p.visited%keysPerPause == 0 && p.pause != nil {
-		p.pause()
-	}
-}
-
-// selectKeys returns the first q.MaxKeys + 1 keys that q selects, in order. pause may be nil.
-func (ops Keys) selectKeys(p *policyState, q *KeyQuery, pause func()) []rankedKey {
+// selectKeys returns the first q.MaxKeys + 1 keys that q selects, in order.
+func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 	first, now := firstKeys{size: q.MaxKeys + 1}, ops.m.now
-	pacer := keyPacer{pause: pause}
 	matches := func(key string) bool {
-		pacer.countKey()
 		return key >= q.From && strings.HasPrefix(key, q.Prefix) && (q.Selection == KeysNearestLimit || first.accepts(rankedKey{key: key}))
 	}
 	if q.Selection != KeysNearestLimit {

@@ -73,10 +73,9 @@ func (v *View) planPolicies(c Policies, countsDenials bool) (version uint64, eff
 		m.indexForStatus(read...)
 	}
 	m.penalties.recount()
-	pacer := keyPacer{pause: v.Pause}
-	m.keys.countPlanRecords(changes, &pacer)
+	m.keys.countPlanRecords(changes)
 	for i := range changes {
-		if effect := m.effectOf(&changes[i], &pacer); effect != (UsageEffect{}) {
+		if effect := m.effectOf(&changes[i]); effect != (UsageEffect{}) {
 			p := changes[i].before
 			effect.Policy = p.Name
 			if p.WindowOf != "" {
@@ -188,11 +187,10 @@ func (m *Machine) listKeysInUse(changes []plannedChange, read []*policyState) {
 }
 
 // effectOf returns the effect of a change without the name of its policy.
-func (m *Machine) effectOf(c *plannedChange, pacer *keyPacer) (effect UsageEffect) {
+func (m *Machine) effectOf(c *plannedChange) (effect UsageEffect) {
 	p := c.before
 	if c.forgetsUsage {
 		for _, key := range c.keys {
-			pacer.countKey()
 			if units := m.forgettableUnits(p, []byte(key)); units > 0 {
 				effect.Keys++
 				effect.Units = min(effect.Units+units, escrow.MaxCredits)
@@ -203,7 +201,7 @@ func (m *Machine) effectOf(c *plannedChange, pacer *keyPacer) (effect UsageEffec
 		effect.NeedsConsent = (effect.Keys > 0 || effect.Sketch) && p.usageLifetime(m.now) >= minConsentPeriod
 	}
 	if len(c.limitsAfter) > 0 {
-		effect.DeniedKeys = m.countDeniedKeys(c, pacer)
+		effect.DeniedKeys = m.countDeniedKeys(c)
 	}
 	if c.planRecords > 0 {
 		effect.PlanRecords, effect.NeedsConsent = c.planRecords, true

@@ -231,7 +231,7 @@ func TestKeysShowUsageDuringAHold(t *testing.T) {
 		if err != nil || s.Used != 8 || s.Remaining != 0 || s.Decision.Reason != strategy.ReasonRecovering {
 			t.Errorf("%s: Describe() = %+v, %v", kind, s, err)
 		}
-		keys := j.m.Keys().selectKeys(j.m.policies.Get([]byte("p")), &KeyQuery{Selection: AllKeys, MaxKeys: 10}, nil)
+		keys := j.m.Keys().selectKeys(j.m.policies.Get([]byte("p")), &KeyQuery{Selection: AllKeys, MaxKeys: 10})
 		if len(keys) != 1 {
 			t.Errorf("%s: the keys in use are %+v", kind, keys)
 		}

@@ -72,8 +72,8 @@ type anyTable interface {
 	stepAll(m *Machine, before, now clock.Millis)
 	// catchUp applies the table's deferred edits to about n more records, which does not change the state.
 	catchUp(s *state, n int)
-	// countVisits calls cow.Table.CountVisits.
-	countVisits(s *state, visits *int)
+	// onVisit calls cow.Table.OnVisit.
+	onVisit(s *state, f func())
 	// checkAll validates all records, and adds each one to the sums for its owner's ID.
 	checkAll(m *Machine, sums map[uint32]*counters) error
 	// chargeAll calls f with the charge of each record, if the table has charges.
@@ -198,11 +198,14 @@ func (e *tableSpec[V]) resetExpiry(s *state)   { e.of(s).ResetExpiry() }
 func (e *tableSpec[V]) prefetch(s *state)      { e.of(s).Prefetch() }
 func (e *tableSpec[V]) kind() byte             { return e.record }
 
-func (e *tableSpec[V]) catchUp(s *state, n int)           { e.of(s).CatchUp(n) }
-func (e *tableSpec[V]) countVisits(s *state, visits *int) { e.of(s).CountVisits(visits) }
+func (e *tableSpec[V]) catchUp(s *state, n int)    { e.of(s).CatchUp(n) }
+func (e *tableSpec[V]) onVisit(s *state, f func()) { e.of(s).OnVisit(f) }
 
 func (e *tableSpec[V]) writeAll(s *state, w *recordWriter) {
 	for key, v := range e.of(s).Sorted() {
+		if w.err != nil {
+			return
+		}
 		w.record(e.record, e.append(w.body[:0], key, v))
 	}
 }

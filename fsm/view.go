@@ -43,6 +43,47 @@ func (v *View) Release() {
 	v.policies, v.engines = nil, engines{} // Make later reads panic, instead of seeing an empty state.
 }
 
+// visitsPerCheckpoint is the number of records that Scan lets its caller visit between two checkpoints.
+const visitsPerCheckpoint = 512
+
+// A scanAbort carries the error of a checkpoint up the stack to Scan.
+type scanAbort struct{ err error }
+
+// Scan calls read, which may use any methods of the view, and calls checkpoint whenever those methods have visited
+// another few hundred records. If checkpoint returns an error, Scan abandons read at once and returns that error.
+// Otherwise it returns the result of read.
+//
+// The tables themselves count the visits, so no method of a view needs code to pause or to stop. Scan abandons read
+// with a panic that it recovers, which is safe because nothing writes to a view.
+func (v *View) Scan(checkpoint, read func() error) (err error) {
+	watch := func(f func()) {
+		for _, t := range tables {
+			t.onVisit(&v.state, f)
+		}
+	}
+	visits := 0
+	watch(func() {
+		visits++
+		if visits%visitsPerCheckpoint != 0 {
+			return
+		}
+		if err := checkpoint(); err != nil {
+			panic(scanAbort{err})
+		}
+	})
+	defer func() {
+		watch(nil)
+		switch p := recover().(type) {
+		case nil:
+		case scanAbort:
+			err = p.err
+		default:
+			panic(p)
+		}
+	}()
+	return read()
+}
+
 // readOnlyMachine returns a machine on the tables of the view. Its engines have no derived state, so a
 // caller must rebuild the derived state that it needs, and must not write to the tables.
 func (v *View) readOnlyMachine() *Machine {

@@ -461,5 +461,8 @@ func TestKeyChangesDoNotFlushTheAuditLog(t *testing.T) {
 		if !slices.Equal(got, want) || res.Dropped != 1 {
 			t.Errorf("the log has %q and has dropped %d records, want %q and 1", got, res.Dropped, want)
 		}
+		if n := uint64(len(res.Records)); n < 1000 || n != res.NextAfter-res.Dropped {
+			t.Errorf("the first page has %d records, and ends at number %d", n, res.NextAfter)
+		}
 	})
 }

@@ -24,13 +24,13 @@ func (a *Admin) GetActivity(ctx context.Context, _ *tkcoordv1.GetActivityRequest
 
 // nativeView is Monitor.view with the strategies that the policies have, instead of those that
 // their files of ThrottleKit named.
-func (a *Admin) nativeView() monitor.View {
-	v := a.monitor.view()
+func (a *Admin) nativeView(ctx context.Context) (monitor.View, error) {
+	v, err := a.monitor.view(ctx)
 	a.catalog.refresh()
 	for i, p := range v.Policies {
 		if e := a.catalog.find(p.Name); e != nil {
 			v.Policies[i].Strategy = string(e.Strategy)
 		}
 	}
-	return v
+	return v, err
 }

@@ -28,12 +28,11 @@ type Admin struct {
 	parent    Parent
 	forwarder *Forwarder
 	// saving is a semaphore that lets SaveSnapshot stream one snapshot at a time.
-	saving chan struct{}
-	// planning is a semaphore that lets planUsage scan one view at a time.
-	planning chan struct{}
-	audit    *Auditor
-	catalog  *catalog
-	traffic  trafficReader
+	saving  chan struct{}
+	scans   *scanner
+	audit   *Auditor
+	catalog *catalog
+	traffic trafficReader
 	// deriveHealth is Server.Health.
 	deriveHealth func() health.Report
 	// monitor is nil if the Monitor service is disabled.
@@ -58,6 +57,25 @@ func serveAtLeader[Q, R any](
 	local func() (R, error),
 ) (R, error) {
 	return serveAtLeaderVia(ctx, a, req, tkcoordv1.NewAdminClient, remote, local)
+}
+
+// scanAtLeader is like serveAtLeader for a request that read answers from a view of the leader's state.
+func scanAtLeader[Q, R any](
+	ctx context.Context,
+	a *Admin,
+	lane *scanLane,
+	req Q,
+	remote func(tkcoordv1.AdminClient, context.Context, Q, ...grpc.CallOption) (R, error),
+	read func(*fsm.View, Q) (R, error),
+) (res R, _ error) {
+	release, err := a.scans.admit(ctx, lane)
+	if err != nil {
+		return res, err
+	}
+	defer release()
+	return serveAtLeader(ctx, a, req, remote, func() (R, error) {
+		return scanLinearizably(ctx, a.scans, lane, func(v *fsm.View) (R, error) { return read(v, req) })
+	})
 }
 
 // serveAtLeaderVia is like serveAtLeader, but works for any service. client creates the service's
@@ -273,8 +291,13 @@ func (a *Admin) CheckSafeToStop(ctx context.Context, req *tkcoordv1.CheckSafeToS
 
 // Digest compares the state digests of all replicas at the same log index.
 func (a *Admin) Digest(ctx context.Context, req *tkcoordv1.DigestRequest) (*tkcoordv1.DigestResponse, error) {
+	release, err := a.scans.admit(ctx, a.scans.reads)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
 	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.Digest, func() (*tkcoordv1.DigestResponse, error) {
-		report, err := a.node.CompareDigests(ctx)
+		report, err := a.compareDigests(ctx)
 		if err != nil {
 			return nil, err
 		}
@@ -288,4 +311,23 @@ func (a *Admin) Digest(ctx context.Context, req *tkcoordv1.DigestRequest) (*tkco
 		}
 		return res, nil
 	})
+}
+
+// compareDigests calls transport.Node.CompareDigests as a scan. Every replica goes on hashing its state if the caller
+// leaves, so the scan stays open until they have finished. A caller could otherwise start any number of them.
+func (a *Admin) compareDigests(ctx context.Context) (report transport.DigestReport, err error) {
+	err = a.scans.reads.withOpenScan(ctx, func() (err error) {
+		ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
+		defer cancel()
+		go func() {
+			select {
+			case <-a.drain:
+				cancel()
+			case <-ctx.Done():
+			}
+		}()
+		report, err = a.node.CompareDigests(ctx)
+		return err
+	})
+	return report, err
 }

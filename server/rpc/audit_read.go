@@ -19,6 +19,8 @@ const (
 	// auditPageBytes limits the size of the records in one response. The last record may take the
 	// total beyond the limit.
 	auditPageBytes = 1 << 20
+	// auditRecordsPerQuery bounds the records that are read while log entries wait.
+	auditRecordsPerQuery = 256
 )
 
 // GetAudit returns the audit records that match the request. If the request has no wait time, the
@@ -63,29 +65,42 @@ func (a *Admin) GetAudit(ctx context.Context, req *tkcoordv1.GetAuditRequest) (*
 // read returns one page of matching audit records from this node's replica.
 func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditResponse {
 	res := &tkcoordv1.GetAuditResponse{NextAfter: req.After}
-	// NB: The records are converted after the query, because a query delays the application of log
-	// entries.
-	var found []fsm.AuditRecord
-	a.node.Replica().Query(func(m *fsm.Machine) {
-		all := true
-		size := 0
-		s := m.Audits(req.After, func(r *fsm.AuditRecord) bool {
-			if matchesAuditFilter(req, r) {
-				found = append(found, *r)
-				size += r.Size()
-			}
-			res.NextAfter, all = r.Number, size < auditPageBytes
-			return all
-		})
-		if all {
-			res.NextAfter = max(req.After, s.Last)
+	size := 0
+	stats := a.forEachRecord(req.After, func(r *fsm.AuditRecord) bool {
+		if matchesAuditFilter(req, r) {
+			res.Records = append(res.Records, wire.AuditRecordToProto(r))
+			size += r.Size()
 		}
-		res.ClusterId, res.Last, res.Dropped, res.DroppedDenied, res.Missed = m.ClusterID(), s.Last, s.Dropped, s.DroppedDenied, s.Missed
+		res.NextAfter = r.Number
+		return size < auditPageBytes
 	})
-	for i := range found {
-		res.Records = append(res.Records, wire.AuditRecordToProto(&found[i]))
-	}
+	a.node.Replica().Query(func(m *fsm.Machine) { res.ClusterId = m.ClusterID() })
+	res.Last, res.Dropped, res.DroppedDenied, res.Missed = stats.Last, stats.Dropped, stats.DroppedDenied, stats.Missed
 	return res
+}
+
+// forEachRecord is like fsm.Machine.Audits on this node's replica. A query delays the application of log entries, so
+// forEachRecord copies only a few records in each query, and calls f between the queries.
+func (a *Auditor) forEachRecord(after uint64, f func(*fsm.AuditRecord) bool) (stats fsm.AuditLogStats) {
+	var records []fsm.AuditRecord
+	for next := after; ; next = records[len(records)-1].Number {
+		records = records[:0]
+		a.node.Replica().Query(func(m *fsm.Machine) {
+			stats = m.Audits(after, func(*fsm.AuditRecord) bool { return false })
+			m.Audits(next, func(r *fsm.AuditRecord) bool {
+				records = append(records, *r)
+				return len(records) < auditRecordsPerQuery
+			})
+		})
+		for i := range records {
+			if !f(&records[i]) {
+				return stats
+			}
+		}
+		if len(records) < auditRecordsPerQuery {
+			return stats
+		}
+	}
 }
 
 // matchesAuditFilter reports whether r passes the filters of req. req.Action matches a prefix of

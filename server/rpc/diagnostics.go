@@ -48,13 +48,11 @@ func (a accessService) Diagnostics(context.Context, *tkcoordv1.DiagnosticsReques
 // NodeStatus.LastBackup, it covers all nodes and survives restarts. A backup cannot contain its own record, so
 // a restore stands in for the backup that it has read.
 func (s *Server) lastAuditedBackup() (last clock.Millis) {
-	s.node.Replica().Query(func(m *fsm.Machine) {
-		m.Audits(0, func(r *fsm.AuditRecord) bool {
-			if (r.What == changeSnapshot || r.What == transport.AuditRestore) && r.Outcome == fsm.AuditDone {
-				last = r.Wall
-			}
-			return true
-		})
+	s.audit.forEachRecord(0, func(r *fsm.AuditRecord) bool {
+		if (r.What == changeSnapshot || r.What == transport.AuditRestore) && r.Outcome == fsm.AuditDone {
+			last = r.Wall
+		}
+		return true
 	})
 	return last
 }

@@ -25,8 +25,6 @@ type Keys struct {
 	tkcoordv1.UnimplementedKeysServer
 	dispatcher *dispatcher
 	admin      *Admin
-	// scans holds a token for each ListKeys call that is scanning a view.
-	scans chan struct{}
 }
 
 // These are the values of Change.Action for the changes to keys.

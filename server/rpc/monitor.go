@@ -32,6 +32,7 @@ type Monitor struct {
 	// streams bounds the streams of Watch.
 	streams *capacity.Pool
 	node    *transport.Node
+	scans   *scanner
 	hub     *monitor.Hub
 	peers   *clusterObserver
 	// failMode is the node's FailMode: "open" or "closed".
@@ -53,14 +54,20 @@ func (m *Monitor) GetSnapshot(ctx context.Context, _ *throttlekitv1.GetSnapshotR
 
 // collectSnapshot collects the reports of all nodes, and then adds the result of view. The error is
 // a status error.
-func (m *Monitor) collectSnapshot(ctx context.Context, view func() monitor.View) (*throttlekitv1.Snapshot, error) {
+func (m *Monitor) collectSnapshot(
+	ctx context.Context,
+	view func(context.Context) (monitor.View, error),
+) (*throttlekitv1.Snapshot, error) {
 	reports, missing := m.peers.collect(ctx)
 	reports = append(reports, m.hub.Report(m.node.ID()))
 	for _, x := range missing {
 		// If this fails, raw_json still lists the node.
 		_ = grpc.SetHeader(ctx, metadata.Pairs(reason.MissingNodesHeader, x.Node))
 	}
-	v := view()
+	v, err := view(ctx)
+	if err != nil {
+		return nil, err
+	}
 	v.Missing = missing
 	s := monitor.NewSnapshot(v, reports)
 	out, err := wireSnapshot(&s)
@@ -71,20 +78,35 @@ func (m *Monitor) collectSnapshot(ctx context.Context, view func() monitor.View)
 }
 
 // view returns the parts of a snapshot that come from this node's replica and not from the nodes'
-// reports.
-func (m *Monitor) view() monitor.View {
+// reports. The error is a status error.
+func (m *Monitor) view(ctx context.Context) (monitor.View, error) {
+	c := readMonitorConfig(m.node.Replica())
+	var stats []monitor.Stat
+	if c.hasFair {
+		release, err := m.scans.admit(ctx, m.scans.reads)
+		if err != nil {
+			return monitor.View{}, err
+		}
+		defer release()
+		err = m.scans.scan(ctx, m.scans.reads, func(v *fsm.View) error {
+			stats = fairStats(v)
+			return nil
+		})
+		if err != nil {
+			return monitor.View{}, toStatus(err, "", m.log)
+		}
+	}
 	reachable := m.node.CheckJoined() == nil
 	now := m.node.ClusterTime()
-	c := readMonitorConfig(m.node.Replica())
 	var slots int64
 	for _, g := range c.guards {
 		slots += g.Inflight
 	}
 	return monitor.View{
-		At: int64(now), Node: m.node.ID(), Policies: c.policies, Guards: c.guards, Stats: c.fairStats(m.node),
+		At: int64(now), Node: m.node.ID(), Policies: c.policies, Guards: c.guards, Stats: stats,
 		Health:   &monitor.Health{Backend: "raft", FailMode: m.failMode, Reachable: &reachable, LeaseTableSize: &slots},
 		Forecast: func(policy, key string) (strategy.Forecast, bool) { return m.forecast(policy, key, now) },
-	}
+	}, nil
 }
 
 // forecast returns the forecast for a key from this node's replica, which may lag behind the
@@ -117,12 +139,7 @@ const (
 
 // fairStats returns, for at most maxStatPolicies policies that are fair shares, how the budget of
 // each is divided among its tenants.
-func (c *monitorConfig) fairStats(n *transport.Node) (all []monitor.Stat) {
-	if !c.hasFair {
-		return nil
-	}
-	view := n.CurrentView()
-	defer n.Replica().Release(view)
+func fairStats(view *fsm.View) (all []monitor.Stat) {
 	shares := view.AllTenantUsage(maxStatTenants)
 	for _, s := range shares[:min(len(shares), maxStatPolicies)] {
 		v := monitor.TenantUsage{

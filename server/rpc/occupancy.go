@@ -13,14 +13,7 @@ import (
 // GetOccupancy returns how a concurrency limit is divided among its holders. The read is
 // linearizable.
 func (a *Admin) GetOccupancy(ctx context.Context, req *tkcoordv1.GetOccupancyRequest) (*tkcoordv1.GetOccupancyResponse, error) {
-	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetOccupancy, func() (*tkcoordv1.GetOccupancyResponse, error) {
-		if err := a.node.ReadBarrier(ctx); err != nil {
-			return nil, err
-		}
-		view := a.node.CurrentView()
-		defer a.node.Replica().Release(view)
-		return wire.GetOccupancyResponse(view, req)
-	})
+	return scanAtLeader(ctx, a, a.scans.reads, req, tkcoordv1.AdminClient.GetOccupancy, wire.GetOccupancyResponse)
 }
 
 // RevokeHolder ends the renewals of permits or a slot, and writes an audit record.

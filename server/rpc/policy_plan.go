@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -14,43 +15,25 @@ import (
 // PlanPolicies reports the usage that a change of policies would forget, the key records that it would
 // forget or restore, and the keys that it would deny at once.
 func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
-	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.PlanPolicies, func() (*tkcoordv1.PlanPoliciesResponse, error) {
-		cmd, err := wire.ApplyPoliciesCommand(&tkcoordv1.ApplyPoliciesRequest{Put: req.Put, Delete: req.Delete})
-		if err != nil {
-			return nil, err
-		}
-		version, effects, err := a.planUsage(ctx, cmd, (*fsm.View).PlanPolicies)
-		if err != nil {
-			return nil, err
-		}
-		res := wire.PlanPoliciesResponse(version, effects)
-		res.Holds = a.planHolds(cmd.Put)
-		return res, nil
-	})
+	// The CLI plans each change before it applies it. Without authentication, every caller may apply.
+	lane := a.scans.reads
+	if c := CallerOf(ctx); c.Role == access.Operator || c.Via == "" {
+		lane = a.scans.changes
+	}
+	return scanAtLeader(ctx, a, lane, req, tkcoordv1.AdminClient.PlanPolicies, a.planPolicies)
 }
 
-// A planner is fsm.View.PlanPolicies or fsm.View.PlanConsent.
-type planner func(*fsm.View, fsm.Policies) (version uint64, effects []fsm.UsageEffect)
-
-// planUsage computes the effects of a change from a frozen view, so that the log is applied meanwhile. It
-// fails with transport.ErrNotLeader on a follower.
-func (a *Admin) planUsage(ctx context.Context, cmd fsm.Policies, plan planner) (version uint64, effects []fsm.UsageEffect, err error) {
+func (a *Admin) planPolicies(view *fsm.View, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
+	cmd, err := wire.ApplyPoliciesCommand(&tkcoordv1.ApplyPoliciesRequest{Put: req.Put, Delete: req.Delete})
+	if err != nil {
+		return nil, err
+	}
 	if err := cmd.Validate(); err != nil {
-		return 0, nil, err
+		return nil, err
 	}
-	if err := a.node.ReadBarrier(ctx); err != nil {
-		return 0, nil, err
-	}
-	select {
-	case a.planning <- struct{}{}:
-		defer func() { <-a.planning }()
-	case <-ctx.Done():
-		return 0, nil, ctx.Err()
-	}
-	view := a.node.CurrentView()
-	defer a.node.Replica().Release(view)
-	version, effects = plan(view, cmd)
-	return version, effects, nil
+	res := wire.PlanPoliciesResponse(view.PlanPolicies(cmd))
+	res.Holds = a.planHolds(cmd.Put)
+	return res, nil
 }
 
 // checkConsent returns an error that wraps fsm.ErrForgetsUsage if a change needs consent for a policy that
@@ -65,7 +48,14 @@ func (a *Admin) checkConsent(ctx context.Context, cmd fsm.Policies, consent poli
 	if len(uncovered) == 0 {
 		return nil // The plan, which visits the keys, could not refuse the change.
 	}
-	version, effects, err := a.planUsage(ctx, cmd, (*fsm.View).PlanConsent)
+	if err := cmd.Validate(); err != nil {
+		return err
+	}
+	var version uint64
+	effects, err := scanLinearizably(ctx, a.scans, a.scans.changes, func(v *fsm.View) (effects []fsm.UsageEffect, _ error) {
+		version, effects = v.PlanConsent(cmd)
+		return effects, nil
+	})
 	effects = slices.DeleteFunc(effects, func(e fsm.UsageEffect) bool {
 		_, isUncovered := slices.BinarySearch(uncovered, e.Policy)
 		return !e.NeedsConsent || !isUncovered

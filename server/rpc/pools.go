@@ -33,18 +33,23 @@ type Limits struct {
 	// Waiters bounds the calls whose response is being delayed until a ticket is served, leased
 	// credits are recalled, or an audit record is written.
 	Waiters int
+	// Scans bounds the calls that scan the state or wait to do so, such as plans and lists of keys. The plans of
+	// operators do not count. It must stay far below the 4096 calls that a follower can forward to the leader at a time.
+	Scans int
 	// RequestBytes bounds the memory of the calls that are arriving, waiting for admission or in progress.
 	RequestBytes int
 }
 
 // DefaultLimits returns the limits of a node.
 func DefaultLimits() Limits {
-	return Limits{Connections: 50_000, Streams: 50_000, MonitorStreams: 256, Waiters: 50_000, RequestBytes: admission.DefaultMaxBytes}
+	return Limits{
+		Connections: 50_000, Streams: 50_000, MonitorStreams: 256, Waiters: 50_000, Scans: 256, RequestBytes: admission.DefaultMaxBytes,
+	}
 }
 
 // pools has one pool for each field of Limits.
 type pools struct {
-	connections, streams, monitorStreams, waiters, requestBytes *capacity.Pool
+	connections, streams, monitorStreams, waiters, scans, requestBytes *capacity.Pool
 }
 
 func newPools(m *capacity.Monitor, l Limits) pools {
@@ -54,6 +59,7 @@ func newPools(m *capacity.Monitor, l Limits) pools {
 		streams:        m.NewPool("streams", cmp.Or(l.Streams, d.Streams)),
 		monitorStreams: m.NewPool("monitor_streams", cmp.Or(l.MonitorStreams, d.MonitorStreams)),
 		waiters:        m.NewPool("waiters", cmp.Or(l.Waiters, d.Waiters)),
+		scans:          m.NewPool("scans", cmp.Or(l.Scans, d.Scans)),
 		requestBytes:   m.NewPool("request_bytes", cmp.Or(l.RequestBytes, d.RequestBytes)),
 	}
 }

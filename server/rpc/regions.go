@@ -22,6 +22,14 @@ type Regions struct {
 
 // Get describes the parent and the regions of this cluster.
 func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*tkcoordv1.RegionsGetResponse, error) {
+	scans := r.admin.scans
+	if req.Holdings {
+		release, err := scans.admit(ctx, scans.reads)
+		if err != nil {
+			return nil, err
+		}
+		defer release()
+	}
 	return serveAtLeaderVia(ctx, r.admin, req, tkcoordv1.NewRegionsClient, tkcoordv1.RegionsClient.Get,
 		func() (*tkcoordv1.RegionsGetResponse, error) {
 			node := r.admin.node
@@ -33,9 +41,13 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 			node.Replica().Query(func(m *fsm.Machine) { regions = m.Regions() })
 			var holdings []fsm.RegionHolding
 			if req.Holdings && len(regions) > 0 {
-				view := node.CurrentView()
-				defer node.Replica().Release(view)
-				holdings = view.RegionHoldings()
+				err := scans.scan(ctx, scans.reads, func(v *fsm.View) error {
+					holdings = v.RegionHoldings()
+					return nil
+				})
+				if err != nil {
+					return nil, err
+				}
 			}
 			now := node.ClusterTime()
 			node.Replica().Query(func(m *fsm.Machine) {

@@ -126,6 +126,7 @@ type Server struct {
 	charges *Charges
 	route   *chargeRoute
 	audit   *Auditor
+	scans   *scanner
 	// roles is the snapshot of Config.Callers that NewServer took.
 	roles access.Snapshot
 	edges *Edge
@@ -157,6 +158,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		monitorGate: secretGate{name: "monitor", header: reason.MonitorSecretHeader, secrets: secretsOf(cfg.MonitorSecrets)},
 	}
 	s.pools = newPools(node.Bounds(), cfg.Limits)
+	s.scans = newScanner(node, s.pools.scans)
 	s.refusals = &refusals{observe: cfg.Refused, log: cfg.Log, all: make(map[refusedCaller]*tkcoordv1.Refusal)}
 	if cfg.TLS == nil && cfg.Callers != nil {
 		s.forwarder.token = nodeToken{cfg.Callers}
@@ -189,12 +191,12 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
 		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,
-		planning: make(chan struct{}, 1), deriveHealth: s.Health,
+		scans: s.scans, deriveHealth: s.Health,
 		waiters: s.pools.waiters, log: cfg.Log, catalog: s.catalog, monitor: s.monitor,
 		traffic: trafficReader{hub: cfg.Hub, peers: peers, authorizeKeys: s.authorizeTrafficKeys},
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
-	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin, scans: make(chan struct{}, maxScans)})
+	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin})
 	tkcoordv1.RegisterChargesServer(s.grpc, s.charges)
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
 	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin})
@@ -245,6 +247,7 @@ func (s *Server) registerPublic(peers *clusterObserver) {
 	}
 	s.monitor = &Monitor{
 		node: s.node, hub: s.cfg.Hub, streams: s.pools.monitorStreams, failMode: string(fail), log: s.cfg.Log, drain: s.drain,
+		scans: s.scans,
 		peers: peers,
 	}
 	throttlekitv1.RegisterMonitorServer(s.grpc, s.monitor)

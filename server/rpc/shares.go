@@ -10,12 +10,5 @@ import (
 // GetShares returns how the budget of a fair share is divided among its tenants. The read is
 // linearizable.
 func (a *Admin) GetShares(ctx context.Context, req *tkcoordv1.GetSharesRequest) (*tkcoordv1.GetSharesResponse, error) {
-	return serveAtLeader(ctx, a, req, tkcoordv1.AdminClient.GetShares, func() (*tkcoordv1.GetSharesResponse, error) {
-		if err := a.node.ReadBarrier(ctx); err != nil {
-			return nil, err
-		}
-		view := a.node.CurrentView()
-		defer a.node.Replica().Release(view)
-		return wire.GetSharesResponse(view, req)
-	})
+	return scanAtLeader(ctx, a, a.scans.reads, req, tkcoordv1.AdminClient.GetShares, wire.GetSharesResponse)
 }

@@ -19,8 +19,8 @@ type copier[V any] struct {
 	clone func(*V)
 	// deferred holds the edits that a stale page must receive before it is written.
 	deferred deferredEdits[V]
-	// visits is the argument of Table.CountVisits, or nil.
-	visits *int
+	// onVisit is the argument of Table.OnVisit, or nil.
+	onVisit func()
 
 	retired []*page[V] // originals that only views still refer to
 	spare   []*page[V] // unreferenced pages, ready for reuse
@@ -30,8 +30,8 @@ type copier[V any] struct {
 
 // countVisit notes that a value was read or written.
 func (c *copier[V]) countVisit() {
-	if c.visits != nil {
-		*c.visits++
+	if c.onVisit != nil {
+		c.onVisit()
 	}
 }
 

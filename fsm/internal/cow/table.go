@@ -67,9 +67,9 @@ func (t *Table[V]) ShardLen(i int) int {
 	return int(t.shards[i].len)
 }
 
-// CountVisits makes the table increment *visits whenever it finds or yields a value. It is for tests that
-// bound the work of an operation. The table must not be read concurrently afterwards.
-func (t *Table[V]) CountVisits(visits *int) { t.copies.visits = visits }
+// OnVisit makes the table call f whenever it finds or yields a value. f may be nil. Views that are frozen
+// later do not inherit f.
+func (t *Table[V]) OnVisit(f func()) { t.copies.onVisit = f }
 
 // A Location holds the hashes that place a key in one particular table. A caller that uses a key
 // several times computes its Location once.

@@ -24,6 +24,7 @@ func (o *nodeBoundOptions) list() []nodeBound {
 		{"streams", &o.RPC.Streams, "maximum number of open streams of clients"},
 		{"monitor_streams", &o.RPC.MonitorStreams, "maximum number of streams that watch denials"},
 		{"waiters", &o.RPC.Waiters, "maximum number of calls that wait for a permit, a recall or an audit record"},
+		{"scans", &o.RPC.Scans, "maximum number of plans, lists of keys and other scans that run or wait"},
 		{"request_bytes", &o.RPC.RequestBytes, "maximum memory for the calls that are arriving, waiting or in progress"},
 		{"quota_streams", &o.Quota.Streams, "maximum number of Envoy's RLQS streams"},
 		{"quota_buckets", &o.Quota.Buckets, "maximum number of buckets of all RLQS streams"},
