@@ -322,6 +322,9 @@ func TestReservationsSurviveChanges(t *testing.T) {
 		}
 		m = restoredCopy(t, m)
 		one(t, m, m.now+MaxReservationTTL+ReservationRetention, Sweep{})
+		for m.HasBacklog() {
+			one(t, m, m.now, nil)
+		}
 		if e := &m.reservations; e.reservations.Len()+len(e.reserved)+len(e.open)+len(e.ended)+m.rates.pending.Len() > 0 {
 			t.Fatalf("%d reservations and %d pending keys are left", e.reservations.Len(), m.rates.pending.Len())
 		}
