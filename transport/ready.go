@@ -1,8 +1,10 @@
 package transport
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
@@ -97,6 +99,32 @@ func (n *Node) CheckJoined() error {
 		return errNotVoter
 	}
 	n.hasJoined.Store(true)
+	return nil
+}
+
+// startupPollInterval is how often AwaitStartup looks at the node.
+const startupPollInterval = 20 * time.Millisecond
+
+// AwaitStartup returns nil when the node has come as far as it can without the help of an operator,
+// or ctx's error if ctx ends first. That is the case when
+//
+//   - the node has joined, see CheckJoined, so that a rolling restart may stop the next node, or
+//   - the node does not serve, or
+//   - the node has known no leader for longer than an election takes. Its cluster may not be bootstrapped
+//     yet, or may lack a quorum until further nodes are started.
+//
+// As long as the node has a leader, AwaitStartup waits, however long the node takes to catch up.
+func (n *Node) AwaitStartup(ctx context.Context) error {
+	for leaderSeen := time.Now(); n.Serving() == nil && n.CheckJoined() != nil; {
+		if _, leader := n.raft.LeaderWithID(); leader != "" {
+			leaderSeen = time.Now()
+		} else if time.Since(leaderSeen) > n.patience() {
+			break
+		}
+		if !sleep(ctx, startupPollInterval) {
+			return ctx.Err()
+		}
+	}
 	return nil
 }
 

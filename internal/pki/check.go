@@ -20,10 +20,10 @@ func (id *identity) checkNode(f Files, name string, now time.Time) error {
 		return fmt.Errorf("certificate %s is for %s, and this node needs one for %s: name the file of this node, or issue one",
 			f.Cert, names(leaf), name)
 	case now.After(leaf.NotAfter):
-		return fmt.Errorf("certificate %s expired at %s: issue a new one", f.Cert, formatTime(leaf.NotAfter))
+		return ValidityError{fmt.Errorf("certificate %s expired at %s: issue a new one", f.Cert, formatTime(leaf.NotAfter))}
 	case now.Before(leaf.NotBefore):
-		return fmt.Errorf("certificate %s is not valid until %s, and this machine's clock shows %s: set the clock, "+
-			"or issue one that is valid now", f.Cert, formatTime(leaf.NotBefore), formatTime(now))
+		return ValidityError{fmt.Errorf("certificate %s is not valid until %s, and this machine's clock shows %s: set the clock, "+
+			"or issue one that is valid now", f.Cert, formatTime(leaf.NotBefore), formatTime(now))}
 	}
 	if _, err := id.chains(now, x509.ExtKeyUsageAny); err != nil {
 		return fmt.Errorf("certificate %s was not issued by an authority in %s: put that authority there, "+

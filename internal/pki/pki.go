@@ -33,6 +33,9 @@ func (f Files) ValidateNode(name string) error {
 	return id.checkNode(f, name, time.Now())
 }
 
+// A ValidityError means that a node's certificate has expired or is not valid yet.
+type ValidityError struct{ error }
+
 // Open loads the files. Configurations and credentials created from the result pick up later
 // changes to the files.
 func (f Files) Open(log *slog.Logger) (*TLS, error) { return f.open("", log) }

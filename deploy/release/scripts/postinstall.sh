@@ -18,7 +18,7 @@ if [ -d /run/systemd/system ]; then
 	systemctl daemon-reload || true
 	if $upgrade && systemctl is-active --quiet tkcoord.service; then
 		echo "tkcoord was not restarted, and still runs the previous version. Restart one"
-		echo "node at a time with 'systemctl restart tkcoord', and wait for its /readyz."
+		echo "node at a time with 'systemctl restart tkcoord', when its /safez returns 200."
 	fi
 fi
 if ! $upgrade; then

@@ -21,13 +21,15 @@ func handleDaemonSignals() (hangups <-chan os.Signal, stop func()) {
 }
 
 // reloadOnHangup reloads the certificates at each SIGHUP until ctx is done.
-func reloadOnHangup(ctx context.Context, hangups <-chan os.Signal, t *pki.TLS, log *slog.Logger) {
+func reloadOnHangup(ctx context.Context, hangups <-chan os.Signal, t *pki.TLS, manager *serviceManager, log *slog.Logger) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-hangups:
-			log.Info("reload: SIGHUP reads certificates again; other settings need a restart", "certificates", reloadTLS(t, log))
+			manager.reportReload(func() {
+				log.Info("reload: SIGHUP reads certificates again; other settings need a restart", "certificates", reloadTLS(t, log))
+			})
 		}
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
 	"net"
 	"os"
@@ -259,7 +260,9 @@ precedence over the variable, and the variable over the file.
 A node with an empty --data directory waits until 'tkcoord init' bootstraps a
 cluster that includes it, or until a cluster that it finds through --join adds
 it. A node that is already a member rejoins its cluster from its --data
-directory, regardless of the flags.`,
+directory, regardless of the flags.
+
+Under systemd, the node reports its start, reloads and stop for Type=notify.`,
 		Example: `  tkcoord serve --node-id a
   tkcoord serve --config /etc/tkcoord/node.yaml
   tkcoord serve --node-id a --join 192.0.2.2:7702,192.0.2.3:7702 \
@@ -269,7 +272,7 @@ directory, regardless of the flags.`,
       --gossip-key-file gossip.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := o.resolve(cmd.LocalFlags(), file, os.Getenv, os.Environ()); err != nil {
-				return usageError{err}
+				return o.classifyError(err)
 			}
 			return serve(cmd.Context(), &o, a.stdout, a.stderr)
 		},
@@ -278,6 +281,20 @@ directory, regardless of the flags.`,
 	cmd.Flags().StringVarP(&file, "config", "c", "", "YAML `file` with settings")
 	registerFaults(cmd.Flags(), &o)
 	return cmd
+}
+
+// classifyError makes an error of resolve a usage error, after which a service manager should not start
+// the node again, unless the error may pass while the settings stay the same: a certificate may yet be
+// delivered or renewed, or the clock may be set.
+func (o *serveOptions) classifyError(err error) error {
+	_, isOutOfDate := errors.AsType[pki.ValidityError](err)
+	file, ok := errors.AsType[*fs.PathError](err)
+	isMissing := ok && errors.Is(file, fs.ErrNotExist) && file.Path != "" &&
+		slices.Contains([]string{o.tls.Cert, o.tls.Key, o.tls.CA}, file.Path)
+	if isOutOfDate || isMissing {
+		return err
+	}
+	return usageError{err}
 }
 
 // resolve completes o from the settings file and the environment, and validates the result. flags are
@@ -355,7 +372,9 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 			fmt.Fprintln(stdout, "ready", where)
 		}
 	})
-	background.Go(func() { reloadOnHangup(running, hangups, c.Node.TLS, log) })
+	manager := &serviceManager{log: log}
+	background.Go(func() { manager.followNode(running, s) })
+	background.Go(func() { reloadOnHangup(running, hangups, c.Node.TLS, manager, log) })
 	err = s.Run(ctx)
 	ended()
 	background.Wait()

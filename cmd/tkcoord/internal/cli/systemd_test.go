@@ -2,15 +2,21 @@ package cli
 
 import (
 	"context"
+	"crypto/rand"
+	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"runtime"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/internal/ca"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server"
 )
@@ -92,4 +98,102 @@ func TestSystemdEnvironment(t *testing.T) {
 	if _, err := os.Stat(dir + "/data"); err != nil {
 		t.Error("the data directory is another:", err)
 	}
+}
+
+// notifications collects what a node sends to the socket of systemd.
+type notifications struct {
+	t *testing.T
+	output
+}
+
+// listenAsSystemd makes a node send its notifications to the result from its next start on.
+func listenAsSystemd(t *testing.T, node *child) *notifications {
+	if runtime.GOOS != "linux" {
+		t.Skip("only Linux has systemd")
+	}
+	address := &net.UnixAddr{Net: "unixgram", Name: "@tkcoord-test-" + rand.Text()}
+	conn, err := net.ListenUnixgram(address.Net, address)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	node.env = append(node.env, "NOTIFY_SOCKET="+address.Name)
+	n := &notifications{t: t}
+	go func() {
+		for message := make([]byte, 4096); ; {
+			size, err := conn.Read(message)
+			if err != nil {
+				return
+			}
+			fmt.Fprintf(n, "%s\n", message[:size])
+		}
+	}()
+	return n
+}
+
+// await waits until the notifications match a regular expression.
+func (n *notifications) await(pattern string) {
+	n.t.Helper()
+	within(n.t, "the notifications match "+pattern, func() bool { return regexp.MustCompile(pattern).MatchString(n.String()) })
+}
+
+// A node that finds a leader reports the end of its startup only when it serves. It also reports a
+// reload and its stop.
+func TestNotifiesSystemd(t *testing.T) {
+	t.Parallel()
+	c := startChildren(t, []string{"a", "b", "c"}, onePolicy)
+	node := c.nodes[0]
+	node.kill()
+	// With this setting, the node waits for a leader for longer than the test does, even on a slow machine.
+	node.args = append(node.args, "--heartbeat", "30s")
+	systemd := listenAsSystemd(t, node)
+	node.start()
+	systemd.await(`READY=1\n.+\n`)
+	if !regexp.MustCompile(`READY=1\nSTATUS=(serving|the leader is changing)`).MatchString(systemd.String()) {
+		t.Errorf("the startup has ended before the node served:\n%s", systemd)
+	}
+	if err := node.cmd.Process.Signal(syscall.SIGHUP); err != nil {
+		t.Fatal(err)
+	}
+	systemd.await(`(?s)RELOADING=1\nMONOTONIC_USEC=\d+\n.*READY=1\n`)
+	if err := node.cmd.Process.Signal(syscall.SIGTERM); err != nil {
+		t.Fatal(err)
+	}
+	systemd.await(`STOPPING=1\n`)
+}
+
+// The startup of a node without a leader ends too, because the operator may be waiting for it to
+// start the next node or to bootstrap the cluster. A reload does not end it early.
+func TestNotifiesSystemdWithoutLeader(t *testing.T) {
+	t.Parallel()
+	node := &child{t: t, name: "a", args: []string{"--node-id", "a", "--data", t.TempDir()}}
+	systemd := listenAsSystemd(t, node)
+	node.start()
+	defer node.kill()
+	if err := node.cmd.Process.Signal(syscall.SIGHUP); err != nil {
+		t.Fatal(err)
+	}
+	systemd.await(`READY=1\n.+\n`)
+	before, after, _ := strings.Cut(systemd.String(), "READY=1\n")
+	if strings.Contains(before, "RELOADING") || !strings.HasPrefix(after, "STATUS=it is in no cluster yet") {
+		t.Errorf("the startup has not ended with the node's condition:\n%s", systemd)
+	}
+}
+
+// The unit does not restart a node that has exited with the code of a usage error. So that code must be
+// reserved for errors that only other settings correct.
+func TestExitCodesOfSettings(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	tkcoord(t, "cert", "ca", "--dir", dir).wants(t, exitDone, "")
+	serveWith := func(args ...string) result {
+		return tkcoord(t, append([]string{"serve", "--node-id", "a", "--data", dir + "/data",
+			"--tls-cert", dir + "/node-a.pem", "--tls-key", dir + "/node-a-key.pem", "--tls-ca", dir + "/ca.pem"}, args...)...)
+	}
+	serveWith().wants(t, exitFailed, `.*node-a.pem: no such file.*\n`)
+	if _, err := ca.IssueNode(ca.Request{Dir: dir, Cluster: "tkcoord", Name: "a", Validity: time.Nanosecond}); err != nil {
+		t.Fatal(err)
+	}
+	serveWith().wants(t, exitFailed, `.*node-a.pem expired at .*\n`)
+	serveWith("--cluster", "other").wants(t, exitUsage, `.*this node needs one for .*\n`)
 }

@@ -1,0 +1,85 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"log/slog"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/coreos/go-systemd/v22/daemon"
+
+	"github.com/tkcoord/tkcoord/server"
+)
+
+// A serviceManager sends the state of a node to systemd, as sd_notify(3) describes. It sends nothing
+// unless systemd has started the process with Type=notify.
+type serviceManager struct {
+	log *slog.Logger
+
+	mu sync.Mutex // guards isActive, and orders the messages that depend on it
+	// isActive is true from the end of the node's startup until the node begins to stop.
+	isActive bool
+}
+
+// statusInterval is how often the status line of the service is compared with the node's conditions.
+const statusInterval = time.Second
+
+// followNode reports the end of the node's startup and each change of its conditions, until ctx ends.
+// It then reports that the node is stopping.
+func (m *serviceManager) followNode(ctx context.Context, s *server.Server) {
+	if os.Getenv("NOTIFY_SOCKET") == "" {
+		return
+	}
+	defer m.setActive(false, daemon.SdNotifyStopping+"\nSTATUS=stopping")
+	var awaiting sync.WaitGroup
+	defer awaiting.Wait()
+	started := make(chan error, 1)
+	awaiting.Go(func() { started <- s.Node().AwaitStartup(ctx) })
+	ticker := time.NewTicker(statusInterval)
+	defer ticker.Stop()
+	status := func() string { return "STATUS=" + oneLine(cmp.Or(s.RPC().ServiceHealth().Explain(), "serving")) }
+	for sent := ""; ; {
+		select {
+		case <-ctx.Done():
+			return
+		case err := <-started:
+			if err != nil {
+				return
+			}
+			sent = status()
+			m.setActive(true, daemon.SdNotifyReady+"\n"+sent)
+		case <-ticker.C:
+			if now := status(); now != sent {
+				sent = now
+				m.send(sent)
+			}
+		}
+	}
+}
+
+func (m *serviceManager) setActive(active bool, message string) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.isActive = active
+	m.send(message)
+}
+
+// reportReload calls reload, and reports its beginning and its end. It reports nothing while the node
+// starts or stops, because systemd would take the end of the reload for the end of the startup.
+func (m *serviceManager) reportReload(reload func()) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if m.isActive {
+		m.send(daemon.SdNotifyReloading + "\n" + daemon.SdNotifyMonotonicUsec())
+		defer m.send(daemon.SdNotifyReady)
+	}
+	reload()
+}
+
+func (m *serviceManager) send(message string) {
+	if _, err := daemon.SdNotify(false, message); err != nil {
+		m.log.Warn("systemd was not notified", "message", message, "err", err)
+	}
+}
