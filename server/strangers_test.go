@@ -3,6 +3,7 @@ package server_test
 import (
 	"bytes"
 	"cmp"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"io"
@@ -23,16 +24,21 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/internal/ca"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/internal/testing/catest"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -75,18 +81,20 @@ type strangersTest struct {
 	// config is that of the first node, and listeners has the addresses of its listeners.
 	config    server.Config
 	listeners []string
+	// certs is the directory of the certificate authority.
+	certs string
 }
 
 // newStrangersTest starts a cluster. mode is "tls", "tokens" or "anonymous".
 func newStrangersTest(t *testing.T, mode string, nodes int) *strangersTest {
-	test, certs := &strangersTest{T: t}, t.TempDir()
+	test := &strangersTest{T: t, certs: t.TempDir()}
 	configure := func(cfg *server.Config) {
 		host, _, _ := net.SplitHostPort(cfg.GRPCAddress)
 		listeners := enableListeners(reflect.ValueOf(cfg).Elem(), host, []string{cfg.Node.Gossip.Bind})
 		cfg.Node.Gossip.SecretKeys = func() [][]byte { return [][]byte{bytes.Repeat([]byte{1}, 16)} }
 		switch mode {
 		case "tls":
-			cfg.GRPCTLS = openTLS(t, catest.Node(t, certs, cfg.Node.ID, host))
+			cfg.GRPCTLS = openTLS(t, catest.Node(t, test.certs, cfg.Node.ID, host))
 			cfg.Node.TLS = cfg.GRPCTLS
 		case "tokens":
 			cfg.Callers = openCallers(t)
@@ -278,6 +286,75 @@ func TestWhenConnectionsLeaveTheGuard(t *testing.T) {
 			}
 		})
 	}
+}
+
+// A certificate releases a connection only if it has a role, and the console renders nothing for any other.
+func TestCertificateWithoutRoleIsAStranger(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test := newStrangersTest(t, "tls", 1)
+		reader, err := ca.IssueClient(ca.Request{Dir: test.certs, Cluster: "test", Name: "board", Role: access.Reader, Validity: time.Hour})
+		if err != nil {
+			t.Fatal(err)
+		}
+		for files, hasRole := range map[pki.Files]bool{reader: true, catest.Client(t, test.certs, "other"): false} {
+			cfg := openTLS(t, files).ClientConfig()
+			cfg.ServerName, cfg.NextProtos = "n1.test.tkcoord", []string{"h2"}
+			idle := tls.Client(test.connectMany(test.config.GRPCAddress, 1, "")[0], cfg)
+			if err := idle.Handshake(); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(preauth.Timeout + time.Second)
+			if isOpen(idle) != hasRole {
+				t.Errorf("%s: the connection is open after the timeout: %v", files.Cert, !hasRole)
+			}
+
+			cfg.NextProtos = nil
+			browser := tls.Client(test.connectMany(test.config.API.Address, 1, "")[0], cfg)
+			send("GET / HTTP/1.0\r\n\r\n")(browser)
+			page, _ := io.ReadAll(browser) // The node closes the connection without a TLS alert.
+			if bytes.Contains(page, []byte("<html")) != hasRole || bytes.HasPrefix(page, []byte("HTTP/1.0 403")) == hasRole {
+				t.Errorf("%s got the page %.1000q", files.Cert, page)
+			}
+		}
+	})
+}
+
+// Requests whose bodies do not arrive are no work in progress. They count against their caller's memory, and end by themselves.
+func TestSlowBodies(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		small := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 1 << 20 })
+		test := &strangersTest{T: t, cluster: servertest.NewCluster(t, strangersPolicies, small)}
+		node := test.cluster.Nodes[0]
+		for method, conn := range map[string]*grpc.ClientConn{
+			throttlekitv1.RateLimiter_Check_FullMethodName: node.Conn(), envoyv1.ShouldRateLimit: node.EnvoyConn(),
+		} {
+			const calls = 200
+			ended := make(chan codes.Code, calls)
+			for range calls {
+				stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true}, method)
+				if err != nil {
+					t.Fatal(err)
+				}
+				go func() { ended <- status.Code(stream.RecvMsg(new(throttlekitv1.CheckResponse))) }()
+			}
+			posts := test.connectMany(node.Server().APIAddr().String(), calls,
+				"POST /v1/check HTTP/1.1\r\nHost: localhost\r\nContent-Length: 100\r\n\r\n{")
+			time.Sleep(time.Second)
+			if refused := len(ended); refused == 0 || refused == calls || <-ended != codes.ResourceExhausted {
+				t.Fatalf("%s: %d of %d calls have ended, want those refused that exceed the memory", method, refused, calls)
+			}
+			if stats := node.Server().RPC().Gate().Stats(admission.Normal); stats.InProgress+stats.Waiting > 0 {
+				t.Errorf("%s: the gate has %+v", method, stats)
+			}
+			test.check(node.Conn())
+			time.Sleep(admission.ArrivalTimeout)
+			if len(ended) != calls-1 || countOpen(posts) > 0 {
+				t.Errorf("%s: %d calls and %d HTTP requests are open after the timeout", method, calls-1-len(ended), countOpen(posts))
+			}
+		}
+	})
 }
 
 // The requests of a stranger are throttled on every listener that serves them.

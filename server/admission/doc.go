@@ -14,7 +14,7 @@
 //  2. lane.go shares a lane among callers, and flow.go, which has the state of one caller in one
 //     lane, decides when to shed that caller.
 //  3. control.go adapts the bounds to the scheduling delay.
-//  4. grpc.go connects the gate to a gRPC server.
+//  4. grpc.go connects the gate to a gRPC server, and arrival.go bounds the calls whose request is late.
 //  5. pace.go and conn.go slow down shed callers while the process runs out of processor time.
 //
 // This package is not a stable API.

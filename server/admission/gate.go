@@ -71,9 +71,11 @@ type Request struct {
 	Relayed bool
 }
 
-// memory estimates the bytes that a call occupies: its goroutine and gRPC stream, its encoded and
-// decoded request, and its response.
-func (r *Request) memory() int { return 8<<10 + 2*r.Bytes + 64*r.Weight }
+// callMemory is the memory of a call's goroutine and gRPC stream, in bytes.
+const callMemory = 8 << 10
+
+// memory estimates the bytes that a call occupies, with its encoded and decoded request and its response.
+func (r *Request) memory() int { return callMemory + 2*r.Bytes + 64*r.Weight }
 
 // A Gate admits the calls of one node. It is safe for concurrent use.
 type Gate struct {
@@ -295,7 +297,7 @@ func (g *Gate) Overloaded() bool {
 // IncompleteAccount returns a function that charges n bytes of requests that are still arriving to
 // the caller's part of Config.Bytes, or releases them if n is negative.
 func (g *Gate) IncompleteAccount(caller string) func(n int) error {
-	owner := bound.Named(caller).Member("incomplete")
+	owner := incompleteOwner(caller)
 	return func(n int) error {
 		if n < 0 {
 			g.cfg.Bytes.Release(owner, -n)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/bound"
 )
 
 // RetryDelay is the retry hint of a shed call. It is about twice the time in which the queue of a
@@ -42,17 +43,12 @@ type Classifier func(ctx context.Context, method string) (p Priority, gated bool
 // name under which a call will enter the gate, and is called only while the gate is congested.
 func (g *Gate) Tap(classify Classifier, identify func(context.Context) string) tap.ServerInHandle {
 	return func(ctx context.Context, info *tap.Info) (context.Context, error) {
-		if !g.congested.Load() {
-			return ctx, nil
+		if g.congested.Load() {
+			if p, ok := classify(ctx, info.FullMethodName); ok && g.screen(identify(ctx), p, connOf(ctx)) {
+				return ctx, overloadedStatus
+			}
 		}
-		p, ok := classify(ctx, info.FullMethodName)
-		if !ok {
-			return ctx, nil
-		}
-		if g.screen(identify(ctx), p, connOf(ctx)) {
-			return ctx, overloadedStatus
-		}
-		return ctx, nil
+		return withCancel(ctx), nil
 	}
 }
 
@@ -63,6 +59,9 @@ type Call struct {
 	gate   *Gate
 	req    Request
 	ticket *Ticket
+	// awaiting is the owner that AwaitRequest has charged, or "", and arrival is the timer that it has started, or nil.
+	awaiting bound.Owner
+	arrival  *time.Timer
 }
 
 // NewCall returns a child of ctx for a call that has not been admitted yet. Call Finish when the call ends.
@@ -76,13 +75,17 @@ func (c *Call) Admit(encoded []byte) error { return c.AdmitWeight(Weigh(encoded)
 
 // AdmitWeight is like Admit, for a request of a known weight and encoded size.
 func (c *Call) AdmitWeight(weight, bytes int) (err error) {
+	c.endArrival()
 	c.req.Weight, c.req.Bytes = weight, bytes
 	c.ticket, err = c.gate.Enter(c.Context, c.req)
 	return Status(err)
 }
 
 // Finish ends the call.
-func (c *Call) Finish() { c.ticket.Done() }
+func (c *Call) Finish() {
+	c.endArrival()
+	c.ticket.Done()
+}
 
 // Within returns the same call with another context, for one of several parts of a request that have
 // their own deadlines. The call must have been admitted.

@@ -97,6 +97,10 @@ func (c *Console) serve(w http.ResponseWriter, r *http.Request, conn *rpc.HTTPCo
 	h.Set("Cross-Origin-Opener-Policy", "same-origin")
 	h.Set("Cross-Origin-Resource-Policy", "same-origin")
 	h.Set("Referrer-Policy", "same-origin") // URLs contain keys.
+	if conn.LacksRole() {
+		http.Error(w, "The console needs a certificate with the role reader, support or operator.", http.StatusForbidden)
+		return
+	}
 	ctx, cancel := context.WithTimeout(r.Context(), pageTimeout)
 	defer cancel()
 	r = r.WithContext(ctx)

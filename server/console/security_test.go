@@ -7,6 +7,10 @@ import (
 	"net/url"
 	"strings"
 	"testing"
+	"testing/synctest"
+
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
 func TestSessions(t *testing.T) {
@@ -86,5 +90,20 @@ func TestHostileNames(t *testing.T) {
 		ops.get("/console/key?policy=api&key=%FF").want(422, `\xff`, "not valid UTF-8")
 		ops.get("/console/policy?name=%FF").want(422)
 		ops.get("/console/policies?search=%zz").want(400)
+	})
+}
+
+// Each page passes admission control, also one that needs no call. Here the gate has too little memory for any page.
+func TestPagesAreAdmitted(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		small := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = 32 << 10 })
+		b := newBrowser(t, servertest.NewCluster(t, policies, small))
+		b.api(1, "/v1/check", checkAnn)
+		for _, path := range []string{"/console/nothing", "/", annsPage} {
+			if p := b.get(path); p.StatusCode != http.StatusTooManyRequests || strings.Contains(p.source, "<html") {
+				t.Errorf("%s has the status %d and the body %.100q", path, p.StatusCode, p.source)
+			}
+		}
 	})
 }

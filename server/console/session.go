@@ -32,10 +32,8 @@ func signedIn(page func(*visit)) func(*visit) {
 		if token := v.sessionToken(); token != "" {
 			authorization, v.hasSession = "Bearer "+token, true
 		}
-		// Every caller may call this method, so it only identifies the caller.
-		req, err := v.begin(authorization, grpc_health_v1.Health_Check_FullMethodName)
-		if err != nil {
-			v.showFailure(failureOf(err))
+		req := v.identify(authorization)
+		if req == nil {
 			return
 		}
 		defer req.End()
@@ -47,6 +45,16 @@ func signedIn(page func(*visit)) func(*visit) {
 		v.req = req
 		page(v)
 	}
+}
+
+// identify returns a request that names the caller, who need not have a role. If the caller is being shed or its
+// connection is no longer valid, identify answers and returns nil.
+func (v *visit) identify(authorization string) *rpc.HTTPRequest {
+	req, err := v.begin(authorization, grpc_health_v1.Health_Check_FullMethodName) // Every caller may call this method.
+	if err != nil {
+		v.refuse(err)
+	}
+	return req
 }
 
 func (v *visit) begin(authorization, method string) (*rpc.HTTPRequest, error) {

@@ -139,16 +139,33 @@ func (v *visit) showFailure(f *failure) {
 
 func (v *visit) showError(code int, title, text string) { v.showFailure(&failure{code, title, text}) }
 
-// render sends the named template inside the frame.
+// pageWeight is the work of rendering a page, in the unit of package admission. It equals that of 32 checks.
+const pageWeight = 512
+
+// render sends the named template inside the frame, and charges that work to the caller.
 func (v *visit) render(code int, name string, f frame, data any) {
-	if v.req != nil {
-		f.Node, f.Caller, f.HasSession = v.node, new(v.req.Caller()), v.hasSession
+	req := v.req
+	if req != nil {
+		f.Node, f.Caller, f.HasSession = v.node, new(req.Caller()), v.hasSession
+	} else {
+		req = v.identify(v.r.Header.Get("Authorization"))
+		if req == nil {
+			return
+		}
+		defer req.End()
 	}
 	var content, page bytes.Buffer
-	all := templates()
-	err := all.ExecuteTemplate(&content, name+".html", data)
-	f.Content = template.HTML(content.String()) // The template has escaped it.
-	if err := cmp.Or(err, all.ExecuteTemplate(&page, "frame.html", f)); err != nil {
+	var err error
+	shed := req.Compute(pageWeight, func() {
+		err = templates().ExecuteTemplate(&content, name+".html", data)
+		f.Content = template.HTML(content.String()) // The template has escaped it.
+		err = cmp.Or(err, templates().ExecuteTemplate(&page, "frame.html", f))
+	})
+	if shed != nil {
+		v.refuse(shed)
+		return
+	}
+	if err != nil {
 		v.console.cfg.Log.Error("failed to render a page of the console", "page", name, "err", err)
 		http.Error(v.w, "internal error, see the node's log", http.StatusInternalServerError)
 		return
@@ -156,4 +173,10 @@ func (v *visit) render(code int, name string, f frame, data any) {
 	v.w.Header().Set("Content-Type", "text/html; charset=utf-8")
 	v.w.WriteHeader(code)
 	_, _ = page.WriteTo(v.w) // The write fails only if the client has disconnected.
+}
+
+// refuse answers with a status error in plain text, for a caller on whom no work may be spent.
+func (v *visit) refuse(err error) {
+	f := failureOf(err)
+	http.Error(v.w, f.Text, f.Status)
 }

@@ -173,6 +173,9 @@ func (s *Server) handleCall(_ any, ctx context.Context, read func(any) error, _ 
 	}
 	call := s.cfg.Gate.NewCall(ctx, s.cfg.GateName(ctx), admission.Normal)
 	defer call.Finish()
+	if err := call.AwaitRequest(); err != nil {
+		return nil, err
+	}
 	req := new(envoyv1.RateLimitRequest)
 	if err := rpclimit.ReceiveAdmitted(read, req, requestLimit, call); err != nil {
 		return nil, err

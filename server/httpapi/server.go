@@ -17,6 +17,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/preauth"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/console"
 	"github.com/tkcoord/tkcoord/server/rpc"
 )
@@ -26,7 +27,7 @@ const (
 	// headerTimeout covers the TLS handshake and the headers of a request.
 	headerTimeout = 5 * time.Second
 	// readTimeout covers the whole request, including its body.
-	readTimeout = 15 * time.Second
+	readTimeout = admission.ArrivalTimeout
 	// idleTimeout is the same for clients with and without a role.
 	idleTimeout    = preauth.IdleTimeout
 	maxHeaderBytes = 64 << 10

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"net"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -166,6 +167,13 @@ func (s *Server) AcceptHTTP(ctx context.Context, conn *HTTPConn, authorization s
 	return func() {}, nil
 }
 
+// LacksRole reports whether the client has a certificate that gives it no role, and so may call nothing but the
+// public methods. AcceptHTTP must have been called.
+func (c *HTTPConn) LacksRole() bool {
+	info, _ := c.peer.AuthInfo.(peerAuthInfo)
+	return info.caller.Via == ByCertificate && !info.guarded.IsAuthenticated()
+}
+
 // An HTTPRequest is a request to the HTTP API whose caller has been authorized. It must not be used
 // concurrently.
 type HTTPRequest struct {
@@ -222,6 +230,26 @@ func (r *HTTPRequest) Reserve(bytes int) error {
 		return exhaustedStatus(err)
 	}
 	r.reserved += bytes
+	return nil
+}
+
+// Compute runs work, which must not block, as a call of normal priority with a weight. If the caller is being shed,
+// Compute returns a status error instead.
+func (r *HTTPRequest) Compute(weight int, work func()) error {
+	s := r.server
+	classify := func(context.Context, string) (admission.Priority, bool) { return admission.Normal, true }
+	if _, err := s.gate.Tap(classify, s.GateName)(r.ctx, &tap.Info{}); err != nil {
+		return err
+	}
+	gated := s.gate.NewCall(r.ctx, callerIn(r.ctx).gateName(), admission.Normal)
+	defer gated.Finish()
+	if err := gated.AdmitWeight(weight, 0); err != nil {
+		return err
+	}
+	// Work that never blocks would leave the gate before the next request arrives there, and the backlog would
+	// form in the scheduler instead.
+	runtime.Gosched()
+	work()
 	return nil
 }
 

@@ -104,6 +104,9 @@ func (s *Server) admitUnary(method string, impl any, next grpc.MethodHandler) un
 		if gated {
 			call := s.gate.NewCall(ctx, callerIn(ctx).gateName(), priority)
 			defer call.Finish()
+			if err := call.AwaitRequest(); err != nil {
+				return nil, err
+			}
 			ctx, admitter = call, call
 		}
 		return next(impl, ctx, func(req any) error {

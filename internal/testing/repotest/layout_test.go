@@ -61,7 +61,7 @@ var mayImport = map[string]string{
 	"federation":       domain + " api forecast fsm transport internal/deadline",
 	"server/admission": "api/reason api/wire transport internal/bound internal/capacity internal/loglimit",
 	"server/console":   domain + " access api server/monitor server/rpc internal/health internal/policytext",
-	"server/httpapi":   domain + " api edge fsm server/console server/decide server/rpc internal/preauth",
+	"server/httpapi":   domain + " api edge fsm server/admission server/console server/decide server/rpc internal/preauth",
 	"server/decide":    domain + " api/reason api/tkcoordv1 fsm transport server/admission",
 	"server/monitor":   "strategy",
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
