@@ -4,7 +4,7 @@ version: "2"
 run:
   # The fault hooks and the test with a kubelet are compiled only with these tags. `go build` checks
   # the files that they exclude.
-  build-tags: [faults, kubelet]
+  build-tags: [faults, kubelet, systemd]
 
 linters:
   # The standard set is errcheck, govet, ineffassign, staticcheck and unused.

@@ -8,7 +8,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -32,6 +31,10 @@ type reader struct {
 	base     int      // first port of `tkcoord dev`
 	running  []program
 	output   string // the output of the last block
+	// isIsolated is true if the test has a network namespace of its own, in which the example addresses may be used.
+	isIsolated bool
+	dataDirs   string // a pattern that matches the data directories of all machines
+	logCommand string // prints the node's log on a machine
 }
 
 func newReader(t *testing.T) *reader {
@@ -42,7 +45,7 @@ func newReader(t *testing.T) *reader {
 	}
 	avoidMidnight()
 	r := &reader{t: t, dir: t.TempDir()}
-	r.base = freePorts(t)
+	r.base, r.dataDirs, r.logCommand = freePorts(t), filepath.Join(r.dir, "127.*", "tkcoord-data"), "cat log"
 	r.replace(loopbackNetworks()...)
 	r.replace(
 		"/var/lib/tkcoord", "tkcoord-data", "/etc/tkcoord", "tkcoord-etc",
@@ -145,6 +148,15 @@ func localize(t *testing.T, replacer *strings.Replacer, source, text string) str
 	return text
 }
 
+// localize is like the function localize, but lets an isolated reader keep the example addresses.
+func (r *reader) localize(b *block, text string) string {
+	r.t.Helper()
+	if r.isIsolated {
+		return r.replacer.Replace(text)
+	}
+	return localize(r.t, r.replacer, b.String(), text)
+}
+
 // replace adds pairs of a text in the page and the text that takes its place.
 func (r *reader) replace(pairs ...string) {
 	r.pairs = append(r.pairs, pairs...)
@@ -188,7 +200,7 @@ func (r *reader) execute(b *block) error {
 		r.replace(b.generation, named[len(named)-1][1])
 	}
 	if b.saved != "" {
-		r.write(b.saved, localize(r.t, r.replacer, b.String(), b.text), 0o644)
+		r.write(b.saved, r.localize(b, b.text), 0o644)
 	}
 	switch {
 	case b.lang == "sh":
@@ -226,23 +238,21 @@ func (r *reader) emptyNodes(b *block) error {
 // haltNodes appends an entry that cannot be applied to the logs of the page's nodes, and waits
 // until one of them has halted at it.
 func (r *reader) haltNodes(b *block) error {
-	systemctl := func(verb string) error {
-		return r.shell(b, "for i in 1 2 3; do ssh 192.0.2.$i systemctl "+verb+" tkcoord; done\n", r.dir)
+	onEach := func(command string) error {
+		return r.shell(b, "for i in 1 2 3; do ssh 192.0.2.$i '"+command+"'; done\n", r.dir)
 	}
-	if err := systemctl("stop"); err != nil {
+	if err := onEach("systemctl stop tkcoord"); err != nil {
 		return err
 	}
-	dirs, _ := filepath.Glob(filepath.Join(r.dir, "127.*", "tkcoord-data")) // the pattern is valid
+	dirs, _ := filepath.Glob(r.dataDirs) // the pattern is valid
 	index := fmt.Sprint(appendHaltingEntry(r.t, dirs))
 	r.replace(b.halted, index)
-	if err := systemctl("start"); err != nil {
+	// The test may have created files that the node's user cannot write. A node may halt before its start has ended.
+	if err := onEach("chown -R --reference /var/lib/tkcoord /var/lib/tkcoord; systemctl start tkcoord || true"); err != nil {
 		return err
 	}
 	within(r.t, "a node halts at entry "+index, func() bool {
-		return slices.ContainsFunc(dirs, func(dir string) bool {
-			log, _ := os.ReadFile(filepath.Join(dir, "..", "log")) // it may not exist yet
-			return strings.Contains(string(log), "--stop-before "+index)
-		})
+		return onEach(r.logCommand) == nil && strings.Contains(r.output, "--stop-before "+index)
 	})
 	return nil
 }
@@ -307,7 +317,7 @@ func (r *reader) run(b *block) error {
 const blockTimeout = 5 * time.Minute
 
 func (r *reader) shell(b *block, text, dir string) error {
-	text = localize(r.t, r.replacer, b.String(), text)
+	text = r.localize(b, text)
 	text = exitCode.ReplaceAllString(text, "code=0; { $1; } || code=$$?; [ $$code = $2 ]")
 	keep := "\nexport -p >'" + r.dir + "/environment'\n"
 	stays := b.says != "" || b.answers != ""
