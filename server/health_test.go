@@ -64,7 +64,7 @@ func askHTTP(t *testing.T, c *servertest.Cluster, url, body string) (*http.Respo
 }
 
 // isReady returns whether a node is ready, and the text of /readyz. It fails the test unless the gRPC
-// health service and the status say the same.
+// health service, the status and the metric behind the dashboard's "Ready nodes" say the same.
 func isReady(t *testing.T, c *servertest.Cluster, n *servertest.Node) (bool, string) {
 	t.Helper()
 	res, text := askHTTP(t, c, strings.Replace(n.APIURL(), "7705", metricsPort, 1)+"/readyz", "")
@@ -78,7 +78,23 @@ func isReady(t *testing.T, c *servertest.Cluster, n *servertest.Node) (bool, str
 	if err != nil || s.Ready != ready {
 		t.Errorf("%s: /readyz says %q, and the status %v, %v", n.Name, text, s, err)
 	}
+	if gauge := metricOf(t, n, "tkcoord_node_ready"); (gauge == 1) != ready {
+		t.Errorf("%s: /readyz says %q, and the metric %v", n.Name, text, gauge)
+	}
 	return ready, text
+}
+
+// metricOf returns the value of a node's gauge or counter that has no labels.
+func metricOf(t *testing.T, n *servertest.Node, name string) float64 {
+	t.Helper()
+	families, err := n.Server().Gatherer().Gather()
+	for _, f := range families {
+		if f.GetName() == name {
+			return f.Metric[0].GetGauge().GetValue() + f.Metric[0].GetCounter().GetValue()
+		}
+	}
+	t.Fatalf("%s has no metric %s: %v", n.Name, name, err)
+	return 0
 }
 
 // wantAlwaysReady checks for ten seconds that the nodes are ready.
@@ -357,16 +373,7 @@ func TestEntriesAppliedIgnoresSnapshots(t *testing.T) {
 		check(200)
 		c.RestoreForService(c.Backup())
 		check(20)
-		families, err := c.Nodes[0].Server().Gatherer().Gather()
-		if err != nil {
-			t.Fatal(err)
-		}
-		var applied float64
-		for _, f := range families {
-			if f.GetName() == "tkcoord_raft_entries_applied_total" {
-				applied = f.Metric[0].GetCounter().GetValue()
-			}
-		}
+		applied := metricOf(t, c.Nodes[0], "tkcoord_raft_entries_applied_total")
 		if applied < 20 || applied >= 200 {
 			t.Errorf("20 checks after a restore, the node counts %v entries", applied)
 		}
