@@ -42,6 +42,8 @@ const (
 	UnknownReservation = "UNKNOWN_RESERVATION"
 	// AlreadySettled means that the reservation was already settled with other costs.
 	AlreadySettled = "ALREADY_SETTLED"
+	// NotHeld means that a revocation names a fencing token under which no permits and no slot are held.
+	NotHeld = "NOT_HELD"
 	// OtherCluster means that the request is addressed to a different cluster. See ClusterIDKey.
 	OtherCluster = "OTHER_CLUSTER"
 	// Forbidden means that the caller's role does not allow the request.

@@ -41,7 +41,7 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrUnknownVersion, Code: codes.NotFound, Reason: reason.UnknownVersion},
 	{Err: fsm.ErrUnknownPlan, Code: codes.InvalidArgument, Reason: reason.UnknownPlan},
 	{Err: fsm.ErrUnknownReservation, Code: codes.NotFound, Reason: reason.UnknownReservation},
-	{Err: fsm.ErrNotHeld, Code: codes.NotFound},
+	{Err: fsm.ErrNotHeld, Code: codes.NotFound, Reason: reason.NotHeld},
 	{Err: fsm.ErrSettled, Code: codes.FailedPrecondition, Reason: reason.AlreadySettled},
 	{Err: fsm.ErrOnHold, Code: codes.FailedPrecondition, Reason: reason.OnHold},
 	{Err: fsm.ErrUnsupported, Code: codes.Unimplemented, Reason: reason.Unsupported},
