@@ -117,7 +117,8 @@ func startWithoutCertificate(w *workstation) {
 // An upgrade of the package restarts no node. The guide's loop then restarts all of them, while a
 // client's requests are all admitted.
 func upgradePackages(w *workstation) {
-	w.do("sed -i '/^Version:/s/$/.1/' package/DEBIAN/control; mkdir next; dpkg-deb -Znone --build package next/tkcoord-next-linux-amd64.deb")
+	w.do("sed -i '/^Version:/s/$/.1/' package/DEBIAN/control")
+	w.do("mkdir next; dpkg-deb -Znone --build package next/tkcoord-next-linux-amd64.deb")
 	pids := map[machine]string{}
 	for _, m := range allMachines {
 		pids[m] = w.property(m, "MainPID")
