@@ -257,7 +257,8 @@ func TestTicketsFollowTheirPolicy(t *testing.T) {
 	if _, isDecided := j.m.TicketStatus(TicketID{3}); !isDecided {
 		t.Error("a ticket still waits for a deleted policy")
 	}
-	if err := j.apply(Acquire{Policy: "p", Ticket: TicketID{3}, N: 1, TTL: 1000, Wait: true}).Results[0].Err; !errors.Is(err, ErrUnknownPolicy) {
+	waiting := Acquire{Policy: "p", Ticket: TicketID{3}, N: 1, TTL: 1000, Wait: true}
+	if err := j.apply(waiting).Results[0].Err; !errors.Is(err, ErrUnknownPolicy) {
 		t.Errorf("the waiting ticket of a deleted policy gets the error %v", err)
 	}
 	// The recreated policy counts the permits that are still held.

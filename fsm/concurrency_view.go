@@ -210,7 +210,8 @@ func (m *Machine) TicketStatus(id TicketID) (exists, decided bool) {
 		return false, false
 	}
 	p := m.owner(t.guard)
-	if t.token != 0 || p.guard.retired || e.isBlocked(p, t.key, nil, m.now) || e.checkAcquire(p, &Acquire{Key: t.key, N: t.permits}) != nil {
+	if t.token != 0 || p.guard.retired || e.isBlocked(p, t.key, nil, m.now) ||
+		e.checkAcquire(p, &Acquire{Key: t.key, N: t.permits}) != nil {
 		return true, true
 	}
 	// If edges have shares of the limit, their reports serve the queue.

@@ -29,7 +29,8 @@ func TestRequestsVisitABoundedNumberOfHolders(t *testing.T) {
 			var leased int
 			for i := range edges {
 				ask := LeaseRequest{Policy: "p", Key: tt.keyOf(i), Need: 1, Want: 1}
-				leased += int(j.must(&Exchange{EdgeID: strconv.Itoa(i), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{ask}}).Leases[0].Granted)
+				res := j.must(&Exchange{EdgeID: strconv.Itoa(i), Incarnation: 1, Seq: 1, Leases: []LeaseRequest{ask}})
+				leased += int(res.Leases[0].Granted)
 			}
 			check := NewCheck("p", int64(edges-leased+1), tt.keyOf(0))
 			if all, err := j.m.Test(check, j.now); err != nil || all[0].Reason == strategy.ReasonLimit {
@@ -42,7 +43,7 @@ func TestRequestsVisitABoundedNumberOfHolders(t *testing.T) {
 				t.Errorf("the entry has visited %d holders, want %d to %d", visits, edges, passesPerRequest*edges)
 			}
 			if len(out.Recalls) != leased || out.Results[0].Wait == nil {
-				t.Errorf("%d of %d leases were recalled, and the first request has the result %+v", len(out.Recalls), leased, out.Results[0])
+				t.Errorf("%d of %d leases were recalled, and the first result is %+v", len(out.Recalls), leased, out.Results[0])
 			}
 			for _, res := range out.Results {
 				if d := res.Decisions[0]; d.Allowed || d.Reason != strategy.ReasonLeasedElsewhere {

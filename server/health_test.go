@@ -15,15 +15,20 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 const healthPolicies = `version: 2
@@ -38,7 +43,7 @@ const metricsPort = "7703"
 
 func withProbes() servertest.Option {
 	return servertest.WithServerConfig(func(cfg *server.Config) {
-		cfg.HTTPAddress = strings.Replace(cfg.GRPCAddress, "7700", metricsPort, 1)
+		cfg.HTTPAddress = strings.Replace(cfg.GRPCAddress, grpcPort, metricsPort, 1)
 	})
 }
 
@@ -238,6 +243,160 @@ func TestRequestsWaitForClockAfterOutage(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		if res, err := keys.GetKey(ctx, &tkcoordv1.GetKeyRequest{Policy: "daily", Key: "paid"}); err != nil || res.Status.Remaining != 503 {
 			t.Errorf("after the top-up, the key has %v, %v", res, err)
+		}
+	})
+}
+
+// grpcPort is the port to which the nodes of package servertest forward requests.
+const grpcPort = "7700"
+
+// hostOf restarts a node, and returns its place in the simulated network.
+func hostOf(n *servertest.Node) (host *memnet.Host) {
+	n.Restart(func(cfg *server.Config) { host = cfg.Network.(*memnet.Host) })
+	return host
+}
+
+// A follower whose Raft port works, but that cannot forward requests, must not attract them.
+func TestNodeThatCannotForwardIsNotReady(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3), withProbes())
+		n := followerOf(c)
+		hostOf(n).BlockPort(grpcPort)
+		askHTTP(t, c, n.APIURL()+"/v1/check", `{"policy": "daily", "key": "k"}`)
+		time.Sleep(10 * time.Second)
+		if ready, text := isReady(t, c, n); ready || !strings.Contains(text, "its calls to the leader have failed") {
+			t.Errorf("/readyz says %q", text)
+		}
+		c.Heal()
+		time.Sleep(20 * time.Second)
+		if ready, text := isReady(t, c, n); !ready {
+			t.Errorf("after the repair, /readyz says %q", text)
+		}
+	})
+}
+
+// After an outage, a leader that cannot read the others' wall clocks decides requests after ten seconds, but holds
+// back an adjustment, which the step of the clock would erase.
+func TestOnlyAdjustmentsWaitLongForClock(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3))
+		var hosts []*memnet.Host
+		for _, n := range c.Nodes {
+			hosts = append(hosts, hostOf(n))
+		}
+		for i, n := range c.Nodes {
+			n.Kill()
+			hosts[i].BlockPort(grpcPort)
+		}
+		time.Sleep(25 * time.Hour)
+		conns := []*grpc.ClientConn{c.Nodes[0].Conn(), c.Nodes[1].Conn()}
+		topUp := func(conn *grpc.ClientConn) error {
+			_, err := tkcoordv1.NewKeysClient(conn).TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "daily", Key: "k", Amount: 5})
+			return err
+		}
+		var admitted atomic.Int32
+		var calls sync.WaitGroup
+		for _, conn := range conns { // Only the leader can answer.
+			calls.Go(func() {
+				time.Sleep(20 * time.Second)
+				check := &throttlekitv1.CheckRequest{Policy: "daily", Key: "k"}
+				if res, err := throttlekitv1.NewRateLimiterClient(conn).Check(t.Context(), check); err == nil && res.Decision.Allowed {
+					admitted.Add(1)
+				}
+				if err := topUp(conn); status.Code(err) != codes.Unavailable {
+					t.Errorf("a top-up gets the error %v, want UNAVAILABLE", err)
+				}
+			})
+		}
+		go func() {
+			calls.Wait()
+			c.Heal()
+		}()
+		c.Nodes[0].Start()
+		c.Nodes[1].Start()
+		calls.Wait()
+		if admitted.Load() != 1 {
+			t.Errorf("%d nodes have admitted a check, want the leader", admitted.Load())
+		}
+		time.Sleep(20 * time.Second)
+		if err := topUp(conns[0]); err != nil {
+			t.Errorf("after the clock has caught up: %v", err)
+		}
+	})
+}
+
+// With full disks the leader can still read a key, whose status must not promise an admission.
+func TestFullDisksAreNamedAsTheCause(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var free atomic.Int64
+		free.Store(1 << 40)
+		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) {
+			open := cfg.Node.OpenDisk
+			cfg.Node.OpenDisk = func(c store.Config) (store.Disk, error) {
+				disk, err := open(c)
+				disk.Usage = func() (store.Usage, error) { return store.Usage{Free: free.Load(), Size: 1 << 40}, nil }
+				return disk, err
+			}
+		}))
+		free.Store(24 << 20) // That is less than a node needs, but enough to keep the cluster together.
+		time.Sleep(time.Minute)
+		for _, n := range c.Nodes {
+			res, err := tkcoordv1.NewKeysClient(n.Conn()).GetKey(t.Context(), &tkcoordv1.GetKeyRequest{Policy: "daily", Key: "k"})
+			if err != nil || res.Status.Allowed || !strings.Contains(res.Status.Explanation, "too little disk space") {
+				t.Errorf("%s: the key has the status %v, %v", n.Name, res, err)
+			}
+			if report := n.Server().RPC().Health(); !report.Has(health.DisksFull) {
+				t.Errorf("%s reports %v", n.Name, report)
+			}
+		}
+	})
+}
+
+// A restored cluster has the backup from which it was made.
+func TestRestoreCountsAsBackup(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, healthPolicies)
+		c.Restore(c.Backup())
+		res, err := tkcoordv1.NewAccessClient(c.Conn()).Diagnostics(t.Context(), &tkcoordv1.DiagnosticsRequest{})
+		if err != nil || res.LastBackupMs == 0 {
+			t.Errorf("the diagnostics are %v, %v", res, err)
+		}
+	})
+}
+
+// An idle leader continues the work that one entry has left, without waiting for its periodic entries.
+func TestIdleLeaderFinishesBacklog(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, "version: 2\npolicies:\n  p: {strategy: gcra, limit: 2, period: 1d}\n")
+		keys := make([]string, 4000)
+		check := func(round int) *throttlekitv1.CheckManyResponse {
+			for i := range keys {
+				keys[i] = fmt.Sprint(round, "-", i)
+			}
+			req := &throttlekitv1.CheckManyRequest{Policy: "p", Keys: keys}
+			res, err := throttlekitv1.NewRateLimiterClient(c.Conn()).CheckMany(t.Context(), req)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return res
+		}
+		for round := range 5 {
+			check(round)
+		}
+		c.Restore(c.Backup())
+		if _, err := c.Leader().Server().Node().Propose(t.Context(), fsm.Reopen{All: true}); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		for i, d := range check(0).Decisions {
+			if !d.Allowed {
+				t.Fatalf("key %d is still on hold: %v", i, d)
+			}
 		}
 	})
 }

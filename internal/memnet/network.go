@@ -11,6 +11,7 @@ import (
 	"net"
 	"os"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -114,6 +115,17 @@ func (n *Network) SetCut(from, to string, cut bool) {
 	}
 	n.mu.Unlock()
 	n.wakeAll()
+}
+
+// BlockPort resets the connections from the host's IP address to the given port of any host, and refuses new ones
+// until Network.Heal, as a firewall would.
+func (h *Host) BlockPort(port string) {
+	h.net.SetCut(h.ip, ":"+port, true)
+	for _, c := range h.net.allConns() {
+		if c.out.from == h.ip && strings.HasSuffix(c.remote.String(), ":"+port) {
+			c.reset()
+		}
+	}
 }
 
 // SetDistance adds half of roundTrip to the delay of each message between two IP addresses.
@@ -254,7 +266,7 @@ func (h *Host) Dial(ctx context.Context, to string) (net.Conn, error) {
 		other = h.net.hostAt(ip)
 	}
 	l := other.listener(port)
-	if l == nil {
+	if l == nil || h.net.isCut(h.ip, ":"+port) {
 		return fail(syscall.ECONNREFUSED)
 	}
 	forward, back := newPipes(h.net, h.ip, ip)

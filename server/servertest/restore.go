@@ -48,7 +48,8 @@ func (c *Cluster) restore(backup []byte, reopen bool) {
 	m, err := fsm.Restore(bytes.NewReader(backup))
 	if err == nil {
 		now := clock.Millis(time.Now().UnixMilli())
-		err = transport.ApplyRecovery(m, m.Index(), fsm.Recover{Generation: m.NextGeneration(now), To: now, Reopen: reopen})
+		note := fsm.AuditNote{Who: "servertest", Wall: now, What: transport.AuditRestore}
+		err = transport.ApplyRecovery(m, m.Index(), fsm.Recover{Generation: m.NextGeneration(now), To: now, Reopen: reopen, AuditNote: note})
 	}
 	if err == nil {
 		err = transport.RestoreBackup(n.config.Node.DataDir, n.Name, m, n.config.Node.Log)

@@ -1,11 +1,15 @@
 package cli
 
 import (
+	"crypto/tls"
 	"encoding/json"
 	"fmt"
+	"io"
 	"io/fs"
+	"log"
 	"maps"
 	"net"
+	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"runtime"
@@ -184,6 +188,38 @@ func testDoctorOnStoppedNode(t *testing.T, node []string, dir string) {
 	}
 	d, _ = runDoctor(t, node...)
 	d.wants(t, severityFail, checkData, dir)
+}
+
+// Doctor must blame a node's expired certificate, and neither --addr nor the network.
+func TestDoctorNamesExpiredNodeCertificate(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	if err := ca.Create(dir, validity); err != nil {
+		t.Fatal(err)
+	}
+	node, err := ca.IssueNode(ca.Request{Dir: dir, Cluster: "dev", Name: "a", Validity: -time.Hour})
+	if err != nil {
+		t.Fatal(err)
+	}
+	client, err := ca.IssueClient(ca.Request{Dir: dir, Cluster: "dev", Name: "ops", Role: access.Operator, Validity: validity})
+	if err != nil {
+		t.Fatal(err)
+	}
+	expired, err := tls.LoadX509KeyPair(node.Cert, node.Key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	peer := httptest.NewUnstartedServer(nil)
+	peer.EnableHTTP2, peer.TLS = true, &tls.Config{Certificates: []tls.Certificate{expired}}
+	peer.Config.ErrorLog = log.New(io.Discard, "", 0)
+	peer.StartTLS()
+	defer peer.Close()
+
+	args := []string{"--addr", peer.Listener.Addr().String(), "--tls-ca", client.CA, "--tls-cert", client.Cert, "--tls-key", client.Key}
+	d, _ := awaitFinding(t, args, severityFail, checkCertificates, "has expired", "tkcoord cert node")
+	if d.has(severityFail, checkConnection) {
+		t.Errorf("doctor also blames the connection: %+v", d.Findings)
+	}
 }
 
 func TestDoctorNodeSettings(t *testing.T) {
