@@ -18,7 +18,7 @@ import (
 // Whatever onMaxKeys says, a key without a record starts from its estimate, and so does the record
 // that the key gets once there is room. Otherwise the key could use its limit a second time.
 
-// Secret is the key of the hash function that assigns keys to the cells of sketches. It is chosen at
+// Secret is the key of the hash functions that assign keys to shards and to the cells of sketches. It is chosen at
 // random when a cluster is bootstrapped, and is stored only in the log and in snapshots.
 type Secret [32]byte
 

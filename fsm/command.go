@@ -196,7 +196,8 @@ func (m *Machine) applyBootstrap(c Bootstrap) Result {
 		return Result{Err: err}
 	}
 	m.clusterID, m.settings, m.clusterVersion = c.ClusterID, c.Settings, m.format
-	m.secret, m.recovery.Generation = c.Secret, 1
+	m.setSecret(c.Secret)
+	m.recovery.Generation = 1
 	m.advanceClock(c.At)
 	a := AuditRecord{AuditNote: c.AuditNote}
 	if c.AuditNote != (AuditNote{}) {

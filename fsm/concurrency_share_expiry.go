@@ -25,13 +25,13 @@ func (e *concurrencyEngine) scheduleShareExpiry(c *sharedLimit, at clock.Millis)
 	}
 }
 
-// expireShares reclaims the shares of edges that did not report in time. It stops after the limits that it has
-// examined have had most members.
-func (e *concurrencyEngine) expireShares(most int) {
-	for most > 0 && e.shareExpiries.isDue(e.m.now) {
+// expireShares reclaims the shares of edges that did not report in time. It stops once it has examined
+// about maxRecords shares.
+func (e *concurrencyEngine) expireShares(maxRecords int) {
+	for maxRecords > 0 && e.shareExpiries.isDue(e.m.now) {
 		id := e.shareExpiries.first()
 		c := e.sharedLimits.Edit(e.sharedLimitKey(id.guard, id.key))
-		most -= len(c.Members())
+		maxRecords -= len(c.Members())
 		e.expireSharesOf(c)
 	}
 }

@@ -146,7 +146,11 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 // needs first exceed the limit, checkFull only tells those edges that the limit is contended, and gives
 // them refreshTime to report again.
 func (e *concurrencyEngine) checkFull(p *policyState, c *sharedLimit) bool {
-	now, needed := e.m.now, c.Needed(e.m.now)
+	now := e.m.now
+	if !e.m.mayVisitHolders(p, len(c.Members())) { // Repeat what the earlier reports were told.
+		return !p.inherited && c.isContended(now) && now-c.contendedSince >= refreshTime
+	}
+	needed := c.Needed(now)
 	if needed <= c.Limit {
 		return false
 	}

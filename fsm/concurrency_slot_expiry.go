@@ -7,10 +7,10 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// expireSlots releases up to most slots that were not renewed in time, and reports their requests to the
+// expireSlots releases up to maxRecords slots that were not renewed in time, and reports their requests to the
 // limiter as failed.
-func (e *concurrencyEngine) expireSlots(most int) {
-	for ; most > 0 && e.slotExpiries.isDue(e.m.now); most-- {
+func (e *concurrencyEngine) expireSlots(maxRecords int) {
+	for ; maxRecords > 0 && e.slotExpiries.isDue(e.m.now); maxRecords-- {
 		fence := e.slotExpiries.first()
 		s := e.slots.Edit(e.slotKey(fence))
 		if mutant.Active(mutant.SlotRevived) {

@@ -218,9 +218,9 @@ func (e *concurrencyEngine) wakeWaiters(p *policyState) {
 	}
 }
 
-// expireTickets removes up to most tickets that were not renewed in time, and serves their queues.
-func (e *concurrencyEngine) expireTickets(most int) {
-	for ; most > 0 && e.ticketExpiries.isDue(e.m.now); most-- {
+// expireTickets removes up to maxRecords tickets that were not renewed in time, and serves their queues.
+func (e *concurrencyEngine) expireTickets(maxRecords int) {
+	for ; maxRecords > 0 && e.ticketExpiries.isDue(e.m.now); maxRecords-- {
 		e.endTicket(e.ticketExpiries.first())
 	}
 }

@@ -109,9 +109,9 @@ func (e *concurrencyEngine) dropOldestTombstone(caller bound.Owner) {
 	q.expiries.set(caller, e.tombstones.Get(ids[1][:]).expiresAt)
 }
 
-// expireTombstones removes up to most tombstones that have expired.
-func (e *concurrencyEngine) expireTombstones(most int) {
-	for q := &e.tombstoneOrder.expiries; most > 0 && q.isDue(e.m.now); most-- {
+// expireTombstones removes up to maxRecords tombstones that have expired.
+func (e *concurrencyEngine) expireTombstones(maxRecords int) {
+	for q := &e.tombstoneOrder.expiries; maxRecords > 0 && q.isDue(e.m.now); maxRecords-- {
 		e.dropOldestTombstone(q.first())
 	}
 }

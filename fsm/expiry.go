@@ -39,13 +39,13 @@ func (s *state) maxScan() int { return 100 * s.workPerEntry() }
 // The capacity that a slot, ticket or share frees may be granted to a waiter at once, so the order of the calls
 // affects the replicated state and must not change within a log format.
 func (m *Machine) expireRecords(commands int) {
-	most := m.workPerEntry() + commands
-	m.concurrency.expireSlots(most)
-	m.concurrency.expireTickets(most)
-	m.concurrency.expireShares(most)
-	m.concurrency.expireTombstones(most)
-	m.reservations.expireReservations(most)
-	m.idempotency.expireResponses(most)
+	maxRecords := m.workPerEntry() + commands
+	m.concurrency.expireSlots(maxRecords)
+	m.concurrency.expireTickets(maxRecords)
+	m.concurrency.expireShares(maxRecords)
+	m.concurrency.expireTombstones(maxRecords)
+	m.reservations.expireReservations(maxRecords)
+	m.idempotency.expireResponses(maxRecords)
 }
 
 // An expiryQueue orders the IDs of the records of one table by their deadlines on the cluster clock, and those

@@ -109,7 +109,7 @@ func (j workJournal) attempt(cmds ...Command) []Result {
 		defer table.onVisit(&j.m.state, nil)
 	}
 	if slices.Contains(cmds, Command(Sweep{})) {
-		most += 2 * EntriesPerSweep * sweepRecords
+		most += 3 * EntriesPerSweep * sweepRecords // The sweep also reads the policy of each record.
 	}
 	results := j.apply(cmds...).Results
 	j.now = j.m.now

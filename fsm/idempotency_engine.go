@@ -87,10 +87,10 @@ func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
 	e.queue.push(IdempotencyKey(id))
 }
 
-// expireResponses deletes up to most stored responses that have expired. An overdue response is still
+// expireResponses deletes up to maxRecords stored responses that have expired. An overdue response is still
 // replayed, which is only better for a client that retries late.
-func (e *idempotencyEngine) expireResponses(most int) {
-	for n := 0; n < most && e.queue.next < len(e.queue.list); n++ {
+func (e *idempotencyEngine) expireResponses(maxRecords int) {
+	for n := 0; n < maxRecords && e.queue.next < len(e.queue.list); n++ {
 		if rest := e.queue.list[e.queue.next:]; n%cow.PrefetchBatch == 4 {
 			// Once four responses have expired, more are likely to follow, so prefetch the next
 			// ones.

@@ -153,7 +153,7 @@ func (e *ledgerEngine) count(x *part) {
 // needsRecallAfterDenial reports whether an incurred cost that did not fit must recall the leases of its budget. A key in
 // debt loses its leases even if they cannot pay the debt, so that holders stop admitting requests.
 func (e *ledgerEngine) needsRecallAfterDenial(p *policyState, b *budget, after Balance) bool {
-	recallable := e.m.leased(p, &b.Ledger, e.m.now).Recallable
+	recallable := e.m.recallableAtMost(p, &b.Ledger)
 	return recallable > 0 && (recallable >= -after.Net || b.debt() > 0)
 }
 

@@ -203,7 +203,7 @@ func (e *ledgerEngine) recallLeases(p *policyState, key []byte) {
 // answered or have had the time to. It returns nil if no holder can tell more than the ledger knows.
 func (e *ledgerEngine) recallForAdjustment(p *policyState, key []byte) *Wait {
 	b := e.liveBudget(p, key)
-	if b == nil || e.m.leased(p, &b.Ledger, e.m.now).Recallable == 0 {
+	if b == nil || e.m.recallableAtMost(p, &b.Ledger) == 0 {
 		return nil
 	}
 	end := b.Window().End

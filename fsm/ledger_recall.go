@@ -115,7 +115,7 @@ func (e *ledgerEngine) recall(x *part) *Wait {
 	if x.awaitsOwnCost() {
 		deadline = e.recallReturns(p, x.key)
 	} else {
-		deadline = e.m.recallFor(p, x.key, &b.Ledger, needed)
+		deadline = b.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
 	}
 	return p.newWait(x.key, needed, min(deadline, b.Window().End), b.AwaitsAnswers(e.m.now))
 }
@@ -185,7 +185,7 @@ func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
 	}
 	if a.newest {
 		l.RecordAnswer(a.holder, a.isIrrevocable, m.now)
-		if l.Recalling(m.now) == escrow.RecallReports && !l.AwaitsAnswers(m.now) && m.mayStartRecall(a.state, l) {
+		if l.Recalling(m.now) == escrow.RecallReports && !l.AwaitsAnswers(m.now) && m.mayVisitHolders(a.state, l.Holders()) {
 			l.ContinueRecall(m.now, m.sessions.isCurrent, m.notifier(a.state, a.key))
 		}
 		if a.leaves {

@@ -8,9 +8,9 @@ import (
 // A request that leased credits might cover visits all holders of its ledger, and under a fair share those of all
 // tenants. An entry can have thousands of such requests, and a ledger very many holders. This file bounds those visits
 // for each policy and entry. A request beyond the bound starts no recall. It waits for the recall that is running, or
-// is denied with the reason LEASED_ELSEWHERE.
+// is denied with the reason LEASED_ELSEWHERE. The recalls after a block, an adjustment or a debt always start.
 
-// passesPerRequest is how often a request passes over the holders until it has started its recall.
+// passesPerRequest is how often a request passes over the holders before it starts its recall.
 const passesPerRequest = 6
 
 // fewHolders returns the number of holders that may always be visited.
@@ -47,25 +47,17 @@ func (m *Machine) leased(p *policyState, l *escrow.Ledger, now clock.Millis) esc
 	return escrow.Leased{Delayed: l.Unspent()}
 }
 
-// mayStartRecall reports whether the methods of l that start a recall may be called.
-func (m *Machine) mayStartRecall(p *policyState, l *escrow.Ledger) bool {
-	return l.Recalling(m.now) == escrow.RecallReturns || m.mayVisitHolders(p, l.Holders())
+// recallableAtMost is like leased(...).Recallable, for a caller that gets no second chance. Its estimate is an upper bound.
+func (m *Machine) recallableAtMost(p *policyState, l *escrow.Ledger) escrow.Credits {
+	if !m.mayVisitHolders(p, l.Holders()) {
+		return l.Unspent()
+	}
+	return l.Leased(m.now, m.sessions.isCurrent).Recallable
 }
 
-// startRecall calls escrow.Ledger.StartRecall for the ledger of a key, if the holders may be visited. It returns when a
-// request that waits for the recall should be decided again.
-func (m *Machine) startRecall(p *policyState, key []byte, l *escrow.Ledger, kind escrow.RecallKind) (deadline clock.Millis) {
-	if !m.mayStartRecall(p, l) {
-		return m.now + escrow.RecallGrace
-	}
+// startRecall calls escrow.Ledger.StartRecall for the ledger of a key, and returns the end of the recall. Its visits
+// need no bound, because a recall that is running is not started again.
+func (m *Machine) startRecall(p *policyState, key []byte, l *escrow.Ledger, kind escrow.RecallKind) (end clock.Millis) {
 	l.StartRecall(kind, m.now, m.sessions.isCurrent, m.notifier(p, key))
 	return l.LatestRecall().End
-}
-
-// recallFor is like startRecall, for escrow.Ledger.RecallFor.
-func (m *Machine) recallFor(p *policyState, key []byte, l *escrow.Ledger, needed escrow.Credits) (deadline clock.Millis) {
-	if !m.mayStartRecall(p, l) {
-		return m.now + escrow.RecallGrace
-	}
-	return l.RecallFor(needed, m.now, m.sessions.isCurrent, m.notifier(p, key))
 }

@@ -53,3 +53,21 @@ func TestRequestsVisitABoundedNumberOfHolders(t *testing.T) {
 		})
 	}
 }
+
+// The requests of one key must not keep the holders of another key from learning of its block or its reset.
+func TestChangeOfKeyRecallsBeyondTheBound(t *testing.T) {
+	for _, change := range []Command{
+		&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "victim", Fields: FieldBlock, Record: KeyRecord{BlockedUntil: Forever}}}},
+		&AdjustKey{Policy: "p", Key: "victim", Kind: Reset},
+	} {
+		j := newJournal(t, slowSettings(DefaultSettings()), fixed("p", 10, oneHour))
+		for i := range 10 {
+			asks := []LeaseRequest{{Policy: "p", Key: "k", Need: 1, Want: 1}, {Policy: "p", Key: "victim", Need: 1, Want: 1}}
+			j.must(&Exchange{EdgeID: strconv.Itoa(i), Incarnation: 1, Seq: 1, Leases: asks})
+		}
+		out := j.apply(append(slices.Repeat([]Command{NewCheck("p", 1, "k")}, 20), change)...)
+		if notices := slices.DeleteFunc(out.Recalls, func(r Recall) bool { return r.Key != "victim" }); len(notices) != 10 {
+			t.Errorf("%T has recalled %d of 10 leases", change, len(notices))
+		}
+	}
+}

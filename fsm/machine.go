@@ -35,6 +35,9 @@ type Machine struct {
 	// mayBeReopening is false if no policy has isRestoring set.
 	mayBeReopening bool
 
+	// hasDeferredEdits is true if a table has edits that it has not applied to all records. Replicas may differ in it.
+	hasDeferredEdits bool
+
 	// The remaining fields are valid only while an entry is applied.
 
 	// isApplying is false between entries.
@@ -198,6 +201,9 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	r.inner = m.commands.inner
 	m.outcome, m.commands = Outcome{Index: index, Routine: h.count > 0}, r
 	m.advanceClock(h.stamp)
+	for _, t := range tables {
+		t.beginEntry(&m.state)
+	}
 	m.concurrency.beginEntry()
 	m.expireRecords(h.count)
 	m.continueReopening()
@@ -223,8 +229,9 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 		return Outcome{}, fmt.Errorf("%w: entry %d: %d bytes follow its last command", ErrHalt, index, left)
 	}
 	m.sweep(m.sweepEffort)
+	m.hasDeferredEdits = false
 	for _, t := range tables {
-		t.catchUp(&m.state, m.workPerEntry())
+		m.hasDeferredEdits = t.endEntry(&m.state, m.workPerEntry()) || m.hasDeferredEdits
 	}
 	m.outcome.Now = m.now
 	return m.outcome, nil

@@ -55,6 +55,8 @@ type policyState struct {
 	// for the keys in the first restoredShards shards, and the others are still on hold; see Machine.restoreUsage.
 	isRestoring    bool
 	restoredShards int
+	// shardKey is state.shardKey. It is set together with exhaustedAt.
+	shardKey cow.ShardKey
 	// rootHold is the recovery hold that an inherited policy has at the root, if any.
 	rootHold Hold
 	// handover continues the windows across changes of the time zone; see policy_calendar.go.

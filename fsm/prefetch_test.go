@@ -60,7 +60,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "be3afaf23d2bc819cc2380a157e16d5c9550f5e6fe24bb67ca774988bad83f2e"
+	const want = "589a129caa6884c03574107fcc4b6d0748b7799bd9e2aa6e148921299ab39826"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.sessions.count(), m.idempotency.count())

@@ -196,7 +196,7 @@ func (e *rateEngine) recall(x *part) *Wait {
 	pending, missing := e.editPending(p, x.key), escrow.Credits(x.need)-e.freeUnits(p, &x.resolvedKey)
 	pending.setFree(e.freeUnits(p, e.m.plainKey(p, x.key)))
 	needed := min(pending.Left()+missing, escrow.MaxCredits)
-	end := e.m.recallFor(p, x.key, &pending.Ledger, needed)
+	end := pending.RecallFor(needed, e.m.now, e.m.sessions.isCurrent, e.m.notifier(p, x.key))
 	// The refill may make room before the holders answer.
 	end = min(end, e.m.now+max(escrow.MinReportDelay, clock.Millis(x.RetryAfter)))
 	return p.newWait(x.key, needed, end, pending.AwaitsAnswers(e.m.now))

@@ -342,10 +342,10 @@ func (e *rateEngine) reservedByKey() map[countID]escrow.Credits {
 // nextLeaseExpiry returns a time before which no lease expires, or clock.MaxInstant if there are none.
 func (e *rateEngine) nextLeaseExpiry() clock.Millis { return e.expiries.next() }
 
-// expireLeases ends the terms that have expired by until. It stops after the keys that it has examined have had
-// most terms, and returns the number of those terms.
-func (e *rateEngine) expireLeases(until clock.Millis, most int) (examined int) {
-	for examined < most && e.expiries.isDue(until) {
+// expireLeases ends the terms that have expired by until. It stops once it has examined about
+// maxRecords terms, and returns their number.
+func (e *rateEngine) expireLeases(until clock.Millis, maxRecords int) (examined int) {
+	for examined < maxRecords && e.expiries.isDue(until) {
 		examined += e.expireLeasesOf(e.expiries.first(), until)
 	}
 	return examined

@@ -192,18 +192,18 @@ func (e *rateEngine) takeStates(states iter.Seq2[string, *rateState], now clock.
 	return all
 }
 
-// restoreShards calls restoreShard for the shards in [from, to), and stops early once they have had most records.
-// It returns the shard at which to continue, and what is left of most.
-func (e *rateEngine) restoreShards(match func(*policyState) bool, from, to, most int) (next, left int) {
+// restoreShards calls restoreShard for the shards in [from, to), and stops early once it has visited maxRecords records.
+// It returns the shard at which to continue, and what is left of maxRecords.
+func (e *rateEngine) restoreShards(match func(*policyState) bool, from, to, maxRecords int) (next, left int) {
 	if e.m.recovery.At == 0 {
-		return to, most
+		return to, maxRecords
 	}
 	for next = from; ; next++ {
 		next = e.states.NextShard(next, e.recovered.NextShard(next, to))
-		if next == to || most <= 0 {
-			return next, most
+		if next == to || maxRecords <= 0 {
+			return next, maxRecords
 		}
-		most -= e.states.ShardLen(next) + e.recovered.ShardLen(next)
+		maxRecords -= e.states.ShardLen(next) + e.recovered.ShardLen(next)
 		e.restoreShard(match, next)
 	}
 }

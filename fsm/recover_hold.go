@@ -107,7 +107,7 @@ func (m *Machine) setUsageAfterRecovery(p *policyState) {
 	if p.rate == nil || m.recovery.At == 0 || (p.reopened || m.recovery.Reopened) && !p.isRestoring {
 		return
 	}
-	p.exhaustedAt = m.recovery.At
+	p.exhaustedAt, p.shardKey = m.recovery.At, m.shardKey()
 	if p.servesLeases {
 		p.exhaustedAt = min(m.recovery.Began+m.settings.pendingLeaseTTL()+clock.Resolution, clock.MaxInstant)
 	}

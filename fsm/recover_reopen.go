@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -50,9 +49,9 @@ var reopenCommand = allowAudited(newCommandSpec(KindReopen, func(r *reader) Reop
 	return Reopen{readList(r, policy.MaxPolicies, func(r *reader) string { return r.string(policy.MaxNameLen) }), r.bool()}
 }, asCommand, func(m *Machine, c Reopen) Result { return m.reopen(c, m.workPerEntry()) }))
 
-// reopen executes a Reopen command, and restores about most rate states. It reports the policies whose holds
+// reopen executes a Reopen command, and restores about maxRecords rate states. It reports the policies whose holds
 // it ends as changed, so that edges, regions and the nodes' caches of denials learn of it.
-func (m *Machine) reopen(c Reopen, most int) Result {
+func (m *Machine) reopen(c Reopen, maxRecords int) Result {
 	named := make(map[string]bool, len(c.Policies))
 	for _, name := range c.Policies {
 		switch p := m.policies.Get([]byte(name)); {
@@ -81,7 +80,7 @@ func (m *Machine) reopen(c Reopen, most int) Result {
 		p.reopened, p.isRestoring = true, p.isRestoring || p.exhaustedAt != 0
 		p.notBefore = min(p.notBefore, max(m.now, m.holdEnd(p, 0)))
 	})
-	m.restoreUsage(most)
+	m.restoreUsage(maxRecords)
 	if len(m.outcome.ChangedPolicies) > changed {
 		m.history.addVersion(1, nil, false)
 	}
@@ -100,9 +99,9 @@ func (m *Machine) continueReopening() {
 	}
 }
 
-// restoreUsage ends the holds of the keys of reopened policies, shard by shard, until it has visited about most rate
+// restoreUsage ends the holds of the keys of reopened policies, shard by shard, until it has visited about maxRecords rate
 // states. It returns the sorted names of the policies for which it has completed that.
-func (m *Machine) restoreUsage(most int) (ended []string) {
+func (m *Machine) restoreUsage(maxRecords int) (ended []string) {
 	for {
 		// The policies that were reopened last catch up with the others, and then share their pass.
 		from, to := budgetShards, budgetShards
@@ -115,12 +114,12 @@ func (m *Machine) restoreUsage(most int) (ended []string) {
 			}
 		}
 		m.mayBeReopening = from < budgetShards
-		if !m.mayBeReopening || most <= 0 {
+		if !m.mayBeReopening || maxRecords <= 0 {
 			slices.Sort(ended)
 			return slices.Compact(ended)
 		}
 		isNext := func(p *policyState) bool { return p.isRestoring && p.restoredShards == from }
-		to, most = m.rates.restoreShards(isNext, from, to, most)
+		to, maxRecords = m.rates.restoreShards(isNext, from, to, maxRecords)
 		m.policies.EditIf(isNext, func(p *policyState) {
 			p.restoredShards = to
 			if to == budgetShards {
@@ -134,7 +133,7 @@ func (m *Machine) restoreUsage(most int) (ended []string) {
 
 // exhaustedAtFor returns policyState.exhaustedAt, or 0 if the hold of the key has ended already.
 func (p *policyState) exhaustedAtFor(key []byte) clock.Millis {
-	if p.isRestoring && cow.ShardOf(newTableKey(p.statesID, key), budgetShards) < p.restoredShards {
+	if p.isRestoring && p.shardKey.ShardOf(newTableKey(p.statesID, key), budgetShards) < p.restoredShards {
 		return 0
 	}
 	return p.exhaustedAt

@@ -23,6 +23,9 @@ type regionEscrow struct {
 	// terms has the terms of the region's holders if the credits are pending units, and is
 	// otherwise nil.
 	terms leaseTerms
+	// termsLastUntil is a time before which no term expires, so that most requests need not visit the terms. It is
+	// not replicated, and 0 is always correct.
+	termsLastUntil clock.Millis
 	// sums points to the totals of the escrow's policy, which include this escrow. Call
 	// removeFromSums before changing the escrow, and addToSums afterwards.
 	sums *escrowSums

@@ -18,11 +18,17 @@ import (
 // No timer is needed: while a holder has unspent credits, the region keeps renewing its own lease,
 // and each reply of the parent calls expireTerms.
 func (s *regionEscrow) expireTerms(now clock.Millis) {
+	if now < s.termsLastUntil {
+		return
+	}
+	s.termsLastUntil = clock.MaxInstant
 	s.terms = slices.DeleteFunc(s.terms, func(t leaseTerm) bool {
 		if t.expiresAt <= now {
 			s.ChargeExpired(t.holder)
+			return true
 		}
-		return t.expiresAt <= now
+		s.termsLastUntil = min(s.termsLastUntil, t.expiresAt)
+		return false
 	})
 }
 
@@ -36,6 +42,7 @@ func (s *regionEscrow) updateTerm(h escrow.HolderID, now, ttl clock.Millis) {
 		s.terms = slices.Delete(s.terms, i, i+1)
 	case hasAccount && !hasTerm:
 		s.terms = slices.Insert(s.terms, i, leaseTerm{h, now, expiresAt})
+		s.termsLastUntil = min(s.termsLastUntil, expiresAt)
 	case hasTerm:
 		s.terms[i].expiresAt = max(s.terms[i].expiresAt, expiresAt)
 	}

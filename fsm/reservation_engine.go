@@ -283,14 +283,14 @@ func (e *reservationEngine) nextExpiry() clock.Millis { return e.deadlines.next(
 
 // expireReservations charges the reservations that nobody has settled in time, and forgets those that ended long
 // ago. It also expires the leases of pending units, because a charge after a later one would count from that later
-// instant. It stops after about most parts of reservations and most leases.
-func (e *reservationEngine) expireReservations(most int) {
-	leases := most
-	for most > 0 && e.deadlines.isDue(e.m.now) {
+// instant. It stops after about maxRecords parts of reservations and maxRecords leases.
+func (e *reservationEngine) expireReservations(maxRecords int) {
+	leases := maxRecords
+	for maxRecords > 0 && e.deadlines.isDue(e.m.now) {
 		number := e.deadlines.first()
 		leases -= e.m.rates.expireLeases(e.deadlines.next(), leases)
 		r := e.reservations.Edit(reservationKey(number))
-		most -= r.weight()
+		maxRecords -= r.weight()
 		if r.state == reservationOpen {
 			e.expire(number, r)
 		} else {

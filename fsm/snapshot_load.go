@@ -91,7 +91,7 @@ func (m *Machine) loadHead(r *reader) {
 	m.index = r.uvarint()
 	m.now = r.millis()
 	m.clusterID = r.string(maxClusterID)
-	m.secret = r.secret()
+	m.setSecret(r.secret())
 	m.recovery = r.recovery()
 	m.settings = r.settings()
 	m.nextHolder = escrow.HolderID(r.uvarint())

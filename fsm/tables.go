@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 
@@ -70,8 +71,11 @@ type anyTable interface {
 	nextSweep(*state) clock.Millis
 	// stepAll adjusts all records for a clock step from before to now, in constant time.
 	stepAll(m *Machine, before, now clock.Millis)
-	// catchUp applies the table's deferred edits to about n more records, which does not change the state.
-	catchUp(s *state, n int)
+	// beginEntry is called before an entry is applied. Until endEntry, nothing reads the table concurrently.
+	beginEntry(s *state)
+	// endEntry applies the table's deferred edits to about n more records, which does not change the state. It reports
+	// whether such work is left.
+	endEntry(s *state, n int) (hasDeferredEdits bool)
 	// onVisit calls cow.Table.OnVisit.
 	onVisit(s *state, f func())
 	// checkAll validates all records, and adds each one to the sums for its owner's ID.
@@ -184,7 +188,10 @@ type tableSpec[V any] struct {
 
 func (e *tableSpec[V]) of(s *state) *cow.Table[V] { return *e.table(s) }
 
-func (e *tableSpec[V]) open(s *state) { *e.table(s) = cow.New(e.shards, e.clone, e.touch) }
+func (e *tableSpec[V]) open(s *state) {
+	*e.table(s) = cow.New(e.shards, e.clone, e.touch)
+	e.of(s).SetShardKey(s.shardKey())
+}
 
 func (e *tableSpec[V]) freeze(view, live *state) { *e.table(view) = e.of(live).Freeze() }
 
@@ -198,7 +205,15 @@ func (e *tableSpec[V]) resetExpiry(s *state)   { e.of(s).ResetExpiry() }
 func (e *tableSpec[V]) prefetch(s *state)      { e.of(s).Prefetch() }
 func (e *tableSpec[V]) kind() byte             { return e.record }
 
-func (e *tableSpec[V]) catchUp(s *state, n int)    { e.of(s).CatchUp(n) }
+func (e *tableSpec[V]) beginEntry(s *state) { e.of(s).RefreshOnRead(true) }
+
+func (e *tableSpec[V]) endEntry(s *state, n int) bool {
+	t := e.of(s)
+	t.RefreshOnRead(false)
+	t.CatchUp(n)
+	return t.HasDeferredEdits()
+}
+
 func (e *tableSpec[V]) onVisit(s *state, f func()) { e.of(s).OnVisit(f) }
 
 func (e *tableSpec[V]) writeAll(s *state, w *recordWriter) {
@@ -299,4 +314,18 @@ func (e *tableSpec[V]) checkAll(m *Machine, sums map[uint32]*counters) error {
 		errs = append(errs, e.check(m))
 	}
 	return errors.Join(errs...)
+}
+
+// shardKey returns the key that assigns records to shards. Callers do not know it, so they cannot fill one shard.
+func (s *state) shardKey() cow.ShardKey {
+	return cow.ShardKey{binary.LittleEndian.Uint64(s.secret[:]), binary.LittleEndian.Uint64(s.secret[8:])}
+}
+
+// setSecret sets the cluster's secret. All tables must be empty.
+func (m *Machine) setSecret(secret Secret) {
+	m.secret = secret
+	for _, t := range m.tables {
+		t.open(&m.state)
+	}
+	m.listKeyedTables()
 }

@@ -6,6 +6,8 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -337,7 +339,13 @@ func TestFullDisksAreNamedAsTheCause(t *testing.T) {
 			open := cfg.Node.OpenDisk
 			cfg.Node.OpenDisk = func(c store.Config) (store.Disk, error) {
 				disk, err := open(c)
-				disk.Usage = func() (store.Usage, error) { return store.Usage{Free: free.Load(), Size: 1 << 40}, nil }
+				disk.Usage = func() (store.Usage, error) {
+					usage := store.Usage{Free: free.Load(), Size: 1 << 40}
+					if reserve, err := os.Stat(filepath.Join(c.Dir, store.ReserveFileName)); err == nil {
+						usage.Free = max(0, usage.Free-reserve.Size())
+					}
+					return usage, nil
+				}
 				return disk, err
 			}
 		}))

@@ -139,7 +139,7 @@ func (d *derivation) addResources() {
 // addMembership adds the one condition, if any, that describes the node's relation to its leader.
 func (d *derivation) addMembership() {
 	const quorumAdvice = "tkcoord status with the addresses of all nodes shows whether the others have a quorum"
-	isOverdue := d.LeaderlessFor > d.Patience
+	isOverdue := d.LeaderlessFor > d.Patience && !d.ClockIsBehind // A leader that waits for its clock is no outage.
 	switch {
 	case d.IsSuperseded:
 		d.add(Superseded, "the cluster was recovered without it, so it has stopped Raft and gossip",

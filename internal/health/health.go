@@ -66,6 +66,7 @@ type traits struct {
 
 // causes has the traits of each cause. A node stays ready if other nodes would fare no better, as
 // during an election, with full disks in the whole cluster, or in a region that has lost its parent.
+// A node that has a leader and is only behind it also stays ready, because overload makes all followers fall behind.
 var causes = map[Cause]traits{
 	CertificateExpired: {title: "A certificate has expired", unready: true, undecided: true},
 	DisksFull:          {title: "The disks are full", ofCluster: true, undecided: true},

@@ -62,6 +62,13 @@ func (t *Table[V]) CatchUp(n int) {
 	}
 }
 
+// HasDeferredEdits reports whether CatchUp has work left.
+func (t *Table[V]) HasDeferredEdits() bool { return len(t.copies.deferred.funcs) > 0 }
+
+// RefreshOnRead sets whether Get applies the deferred edits to the page that it reads, so that repeated reads of a large
+// value do not copy it each time. While that is on, Get must not run concurrently with itself.
+func (t *Table[V]) RefreshOnRead(on bool) { t.refreshesOnRead = on }
+
 // isStale reports whether the page of slot n lacks a deferred edit.
 func (s *shard[V]) isStale(n int, c *copier[V]) bool {
 	return len(c.deferred.funcs) > 0 && s.pages[uint(n)/pageSlots].edited != c.deferred.newest

@@ -7,7 +7,7 @@
 // the writes that happen before the view is released. [Table.EditAllLater] spreads the cost of changing
 // all values in the same way.
 //
-// The shard of a key is the same in every process, so all replicas iterate over equal tables, and
+// The shard of a key depends only on the key and the table's [ShardKey], so all replicas iterate over equal tables, and
 // expire their values, in the same order.
 package cow
 
@@ -17,7 +17,7 @@ import (
 	"iter"
 	"slices"
 
-	"github.com/cespare/xxhash/v2"
+	"github.com/dchest/siphash"
 	"github.com/tkcoord/tkcoord/clock"
 )
 
@@ -26,10 +26,11 @@ import (
 type Table[V any] struct {
 	// shards is nil until the first value is stored, because most tables stay empty in most
 	// clusters.
-	shards []shard[V]
-	mask   uint64 // the number of shards minus one
-	filled bitSet // the shards that are not empty
-	len    int
+	shards   []shard[V]
+	mask     uint64 // the number of shards minus one
+	shardKey ShardKey
+	filled   bitSet // the shards that are not empty
+	len      int
 	// sink accumulates the values that are read for prefetching, so that the compiler cannot remove
 	// the reads.
 	sink uint32
@@ -42,6 +43,8 @@ type Table[V any] struct {
 	spare  []shard[V]
 	seed   maphash.Seed
 	copies copier[V]
+	// refreshesOnRead is the argument of RefreshOnRead.
+	refreshesOnRead bool
 	// origin is the table from which this view was frozen. It is nil for a live table, and for a
 	// view that is empty or released.
 	origin *Table[V]
@@ -84,11 +87,20 @@ func (at Location) Shard() int { return at.shard }
 // Locate returns the location of a key. Tags differ between processes, so that nobody can choose
 // keys with equal tags. Tags do not affect the contents or the order of a table.
 func (t *Table[V]) Locate(key []byte) Location {
-	return Location{ShardOf(key, int(t.mask+1)), uint32(maphash.Bytes(t.seed, key))}
+	return Location{t.shardKey.ShardOf(key, int(t.mask+1)), uint32(maphash.Bytes(t.seed, key))}
 }
 
-// ShardOf returns the number of the shard that holds a key in a table with the given number of shards.
-func ShardOf(key []byte, shards int) int { return int(xxhash.Sum64(key) & uint64(shards-1)) }
+// A ShardKey is the key of the SipHash function that assigns keys to shards. Some operations visit a whole shard, so
+// whoever chooses the keys of a table must not know it.
+type ShardKey [2]uint64
+
+// SetShardKey replaces the ShardKey, which is zero at first. The table must be empty.
+func (t *Table[V]) SetShardKey(k ShardKey) { t.shardKey = k }
+
+// ShardOf returns the number of the shard for a key in a table with the given number of shards.
+func (k ShardKey) ShardOf(key []byte, shards int) int {
+	return int(siphash.Hash(k[0], k[1], key) & uint64(shards-1))
+}
 
 // Get returns the value of key, or nil. The caller must not change the value.
 func (t *Table[V]) Get(key []byte) *V {
@@ -97,10 +109,14 @@ func (t *Table[V]) Get(key []byte) *V {
 	}
 	at := t.Locate(key)
 	s := &t.shards[at.shard]
-	if n := s.find(key, at.tag); n >= 0 {
-		return s.value(n, &t.copies)
+	n := s.find(key, at.tag)
+	if n < 0 {
+		return nil
 	}
-	return nil
+	if t.refreshesOnRead && s.isStale(n, &t.copies) {
+		s.writableSlot(n, &t.copies)
+	}
+	return s.value(n, &t.copies)
 }
 
 // Edit returns the value of key for writing, or nil. The pointer is valid until the next call that
@@ -310,7 +326,8 @@ func (t *Table[V]) Freeze() *Table[V] {
 	shards := append(t.spare, t.shards...)
 	t.spare = nil
 	return &Table[V]{
-		shards: shards, filled: slices.Clone(t.filled), mask: t.mask, touch: t.touch, len: t.len, seed: t.seed, origin: t,
+		shards: shards, filled: slices.Clone(t.filled), mask: t.mask, shardKey: t.shardKey, seed: t.seed,
+		touch: t.touch, len: t.len, origin: t,
 		copies: copier[V]{clone: t.copies.clone, deferred: t.copies.deferred},
 	}
 }

@@ -318,3 +318,20 @@ func TestCatchUpEnds(t *testing.T) {
 		}
 	}
 }
+
+func TestRefreshOnReadCopiesOnce(t *testing.T) {
+	copies, key := 0, []byte("k")
+	tab := New(1, func(*int) { copies++ }, nil)
+	tab.Put(key, new(1))
+	tab.EditAllLater(func(v *int) { *v++ })
+	view := tab.Freeze()
+	tab.RefreshOnRead(true)
+	for range 10 {
+		if got := *tab.Get(key); got != 2 {
+			t.Fatalf("got %d, want 2", got)
+		}
+	}
+	if copies != 1 || *view.Get(key) != 2 {
+		t.Errorf("ten reads have made %d copies, and the view has %d", copies, *view.Get(key))
+	}
+}
