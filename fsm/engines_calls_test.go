@@ -38,7 +38,7 @@ var allowedCalls = map[string][]string{
 	"ledgerEngine": {"keyEngine", "sketchEngine", "sessionEngine", "boundEngine"},
 	"keyEngine":    {"penaltyEngine", "sketchEngine", "boundEngine"},
 
-	"auditEngine":       {"historyEngine"},
+	"auditEngine":       {"historyEngine", "boundEngine"},
 	"sequenceEngine":    {"idempotencyEngine", "boundEngine"},
 	"idempotencyEngine": {"boundEngine"},
 	"sessionEngine":     {"boundEngine"},
