@@ -15,7 +15,7 @@ type cancelKey struct{}
 
 // withCancel returns a context for a tap handle, through which AwaitRequest can end the call's read.
 func withCancel(ctx context.Context) context.Context {
-	ctx, cancel := context.WithCancel(ctx) //nolint:govet // gRPC cancels the parent when the call ends.
+	ctx, cancel := context.WithCancel(ctx) // gRPC cancels the parent when the call ends.
 	return context.WithValue(ctx, cancelKey{}, cancel)
 }
 
