@@ -33,6 +33,8 @@ type Admin struct {
 	audit   *Auditor
 	catalog *catalog
 	traffic trafficReader
+	// isAuthDisabled is true if every caller may make every call.
+	isAuthDisabled bool
 	// deriveHealth is Server.Health.
 	deriveHealth func() health.Report
 	// monitor is nil if the Monitor service is disabled.
@@ -317,6 +319,7 @@ func (a *Admin) Digest(ctx context.Context, req *tkcoordv1.DigestRequest) (*tkco
 // leaves, so the scan stays open until they have finished. A caller could otherwise start any number of them.
 func (a *Admin) compareDigests(ctx context.Context) (report transport.DigestReport, err error) {
 	err = a.scans.reads.withOpenScan(ctx, func() (err error) {
+		a.scans.changes.awaitIdle(ctx) // The replicas cannot pause their hashing for a change.
 		ctx, cancel := context.WithCancel(context.WithoutCancel(ctx))
 		defer cancel()
 		go func() {

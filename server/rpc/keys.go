@@ -99,7 +99,8 @@ func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
 
 // isAudited reports whether the change to keys c, by the given caller, leaves an audit record. Every change does, except
 // the resets and refunds of applications, which may make one for each login. A caller without an identity counts as
-// an application. All front ends share this rule, and no field of a request affects it.
+// an application. All front ends share this rule, and no field of a request affects it. A region applies it
+// to its own callers, and its parent relies on that.
 func (c *call) isAudited(by Caller) bool {
 	isApplication := by.Via == "" || by.Role == access.Client || by.Role == access.Edge
 	return !isApplication || !c.isOpenToApplications()

@@ -10,6 +10,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 )
 
 // PlanPolicies reports the usage that a change of policies would forget, the key records that it would
@@ -17,7 +18,7 @@ import (
 func (a *Admin) PlanPolicies(ctx context.Context, req *tkcoordv1.PlanPoliciesRequest) (*tkcoordv1.PlanPoliciesResponse, error) {
 	// The CLI plans each change before it applies it. Without authentication, every caller may apply.
 	lane := a.scans.reads
-	if c := CallerOf(ctx); c.Role == access.Operator || c.Via == "" {
+	if CallerOf(ctx).Role == access.Operator || a.isAuthDisabled {
 		lane = a.scans.changes
 	}
 	return scanAtLeader(ctx, a, lane, req, tkcoordv1.AdminClient.PlanPolicies, a.planPolicies)
@@ -51,6 +52,7 @@ func (a *Admin) checkConsent(ctx context.Context, cmd fsm.Policies, consent poli
 	if err := cmd.Validate(); err != nil {
 		return err
 	}
+	admission.Yield(ctx)
 	var version uint64
 	effects, err := scanLinearizably(ctx, a.scans, a.scans.changes, func(v *fsm.View) (effects []fsm.UsageEffect, _ error) {
 		version, effects = v.PlanConsent(cmd)

@@ -191,7 +191,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
 		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,
-		scans: s.scans, deriveHealth: s.Health,
+		scans: s.scans, deriveHealth: s.Health, isAuthDisabled: s.authDisabled(),
 		waiters: s.pools.waiters, log: cfg.Log, catalog: s.catalog, monitor: s.monitor,
 		traffic: trafficReader{hub: cfg.Hub, peers: peers, authorizeKeys: s.authorizeTrafficKeys},
 	}

@@ -3,6 +3,7 @@ package rpc
 import (
 	"errors"
 	"io"
+	"time"
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -36,7 +37,7 @@ type uploadStream = grpc.ClientStreamingServer[tkcoordv1.CallInChunksRequest, tk
 
 // CallInChunks receives a request in chunks and passes it to the handler of its method.
 func (u uploadService) CallInChunks(stream uploadStream) error {
-	first, err := stream.Recv()
+	first, err := receiveWithin(uploadPatience, stream.Recv)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
@@ -50,6 +51,13 @@ func (u uploadService) CallInChunks(stream uploadStream) error {
 	if err := wire.CheckUploadSize(int(first.Size)); err != nil {
 		return err
 	}
+	if CallerOf(ctx).Role == access.Reader { // An upload that waits keeps its first chunk.
+		release, err := occupy(ctx, u.server.pools.scans)
+		if err != nil {
+			return err
+		}
+		defer release()
+	}
 	active := u.active[CallerOf(ctx).Role]
 	select {
 	case active <- struct{}{}:
@@ -57,7 +65,8 @@ func (u uploadService) CallInChunks(stream uploadStream) error {
 	case <-ctx.Done():
 		return status.FromContextError(ctx.Err()).Err()
 	}
-	encoded, err := receiveChunks(stream, first)
+	timeout := uploadPatience + time.Duration(first.Size/minUploadRate)*time.Second
+	encoded, err := receiveWithin(timeout, func() ([]byte, error) { return receiveChunks(stream, first) })
 	if err != nil {
 		return err
 	}
@@ -70,6 +79,32 @@ func (u uploadService) CallInChunks(stream uploadStream) error {
 		return status.Errorf(codes.Internal, "encode the response: %v", err)
 	}
 	return stream.SendAndClose(&tkcoordv1.CallInChunksResponse{Data: data})
+}
+
+// An upload that stalls would keep the others of its role waiting. It must therefore arrive within uploadPatience, plus
+// the time that its size takes at minUploadRate bytes a second.
+const (
+	uploadPatience = 20 * time.Second
+	minUploadRate  = 256 << 10
+)
+
+// receiveWithin returns the result of receive, or DEADLINE_EXCEEDED after timeout. In that case the handler must
+// return, which ends the stream and with it receive.
+func receiveWithin[T any](timeout time.Duration, receive func() (T, error)) (T, error) {
+	var value T
+	done := make(chan error, 1)
+	go func() {
+		var err error
+		value, err = receive()
+		done <- err
+	}()
+	select {
+	case err := <-done:
+		return value, err
+	case <-time.After(timeout):
+		var none T
+		return none, status.Errorf(codes.DeadlineExceeded, "the upload has not arrived within %v", timeout)
+	}
 }
 
 // receiveChunks returns the request that begins with the chunk first. It insists on the announced size,
