@@ -3,6 +3,7 @@ package cli
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"log/slog"
 	"os"
 	"sync"
@@ -23,16 +24,20 @@ type serviceManager struct {
 	isActive bool
 }
 
+// stopTimeout is how long a node may take to stop after its shutdown delay.
+const stopTimeout = 30 * time.Second
+
 // statusInterval is how often the status line of the service is compared with the node's conditions.
 const statusInterval = time.Second
 
 // followNode reports the end of the node's startup and each change of its conditions, until ctx ends.
-// It then reports that the node is stopping.
-func (m *serviceManager) followNode(ctx context.Context, s *server.Server) {
+// It then reports that the node is stopping, and asks for the time that this takes with the given shutdown delay.
+func (m *serviceManager) followNode(ctx context.Context, s *server.Server, shutdownDelay time.Duration) {
 	if os.Getenv("NOTIFY_SOCKET") == "" {
 		return
 	}
-	defer m.setActive(false, daemon.SdNotifyStopping+"\nSTATUS=stopping")
+	needed := (shutdownDelay + stopTimeout).Microseconds()
+	defer m.setActive(false, fmt.Sprintf("%s\nEXTEND_TIMEOUT_USEC=%d\nSTATUS=stopping", daemon.SdNotifyStopping, needed))
 	var awaiting sync.WaitGroup
 	defer awaiting.Wait()
 	started := make(chan error, 1)

@@ -272,7 +272,7 @@ Under systemd, the node reports its start, reloads and stop for Type=notify.`,
       --gossip-key-file gossip.key`,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			if err := o.resolve(cmd.LocalFlags(), file, os.Getenv, os.Environ()); err != nil {
-				return o.classifyError(err)
+				return classifySettingsError(err, file)
 			}
 			return serve(cmd.Context(), &o, a.stdout, a.stderr)
 		},
@@ -283,14 +283,13 @@ Under systemd, the node reports its start, reloads and stop for Type=notify.`,
 	return cmd
 }
 
-// classifyError makes an error of resolve a usage error, after which a service manager should not start
-// the node again, unless the error may pass while the settings stay the same: a certificate may yet be
-// delivered or renewed, or the clock may be set.
-func (o *serveOptions) classifyError(err error) error {
+// classifySettingsError makes an error of resolve a usage error, after which a service manager should not start
+// the node again, unless the error may pass while the settings stay the same: a certificate or another
+// secret may yet be delivered or renewed, or the clock may be set.
+func classifySettingsError(err error, settingsFile string) error {
 	_, isOutOfDate := errors.AsType[pki.ValidityError](err)
 	file, ok := errors.AsType[*fs.PathError](err)
-	isMissing := ok && errors.Is(file, fs.ErrNotExist) && file.Path != "" &&
-		slices.Contains([]string{o.tls.Cert, o.tls.Key, o.tls.CA}, file.Path)
+	isMissing := ok && errors.Is(err, fs.ErrNotExist) && file.Path != "" && file.Path != settingsFile
 	if isOutOfDate || isMissing {
 		return err
 	}
@@ -373,7 +372,7 @@ func serve(ctx context.Context, o *serveOptions, stdout, stderr io.Writer) error
 		}
 	})
 	manager := &serviceManager{log: log}
-	background.Go(func() { manager.followNode(running, s) })
+	background.Go(func() { manager.followNode(running, s, o.shutdownDelay) })
 	background.Go(func() { reloadOnHangup(running, hangups, c.Node.TLS, manager, log) })
 	err = s.Run(ctx)
 	ended()

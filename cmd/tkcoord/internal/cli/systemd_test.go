@@ -159,7 +159,7 @@ func TestNotifiesSystemd(t *testing.T) {
 	if err := node.cmd.Process.Signal(syscall.SIGTERM); err != nil {
 		t.Fatal(err)
 	}
-	systemd.await(`STOPPING=1\n`)
+	systemd.await(`STOPPING=1\nEXTEND_TIMEOUT_USEC=30000000\n`)
 }
 
 // The startup of a node without a leader ends too, because the operator may be waiting for it to
@@ -191,6 +191,7 @@ func TestExitCodesOfSettings(t *testing.T) {
 			"--tls-cert", dir + "/node-a.pem", "--tls-key", dir + "/node-a-key.pem", "--tls-ca", dir + "/ca.pem"}, args...)...)
 	}
 	serveWith().wants(t, exitFailed, `.*node-a.pem: no such file.*\n`)
+	serveWith("--gossip-key-file", dir+"/gossip.key").wants(t, exitFailed, `(?s).*gossip.key: no such file.*`)
 	if _, err := ca.IssueNode(ca.Request{Dir: dir, Cluster: "tkcoord", Name: "a", Validity: time.Nanosecond}); err != nil {
 		t.Fatal(err)
 	}
