@@ -301,17 +301,25 @@ func (r *reader) testCutOff(t *testing.T) {
 	callers := append(r.connectedCallers(t, "tkcoord"), r.httpCaller(t, "tkcoord", false))
 	ofAll := r.connectedCallers(t, "tkcoord-all")
 	var heal func()
+	var result *tally
 	resultOfAll := checkDuring(ofAll, func() {
-		t.Log("service tkcoord:", checkDuring(callers, func() {
+		result = checkDuring(callers, func() {
 			heal = cutOff(t, "tkcoord-1")
 			awaitReadyPods(t, "tkcoord-0", "tkcoord-2")
 			awaitAllServed(t, callers)
-		}))
+		})
 		awaitAllServed(t, ofAll)
 	})
 	defer heal()
-	t.Log("service tkcoord-all:", resultOfAll)
-	result := checkDuring(callers, func() {
+	t.Logf("service tkcoord: %v; service tkcoord-all: %v", result, resultOfAll)
+	if result.lastFailure > time.Minute { // It takes about a quarter of that.
+		t.Error("the callers of the service tkcoord have kept using the node that is cut off")
+	}
+	out, err := r.tryShell(t, r.text(t, "Upgrading", "helm upgrade"))
+	if err == nil || !strings.Contains(out, "tkcoord-1 does not answer") {
+		t.Fatalf("the guide's upgrade has ended with %v, want a refusal:\n%s", err, out)
+	}
+	result = checkDuring(callers, func() {
 		if err := drain(t, "tkcoord-2", "--timeout=8s"); err == nil || !strings.Contains(err.Error(), "disruption budget") {
 			t.Fatalf("the drain of a healthy pod has ended with %v, want a refusal", err)
 		}
@@ -403,7 +411,7 @@ func (r *reader) testRecovery(t *testing.T) {
 	loseVolumes(t, "tkcoord-1", "tkcoord-2")
 	plan := r.maintain(t, r.text(t, recoverySection, "--dry-run"))
 	generation := regexp.MustCompile(`--replaces-generation \d+`)
-	commands := generation.ReplaceAllString(r.text(t, recoverySection, "--choose"), generation.FindString(plan))
+	commands := "survivor=tkcoord-0\n" + generation.ReplaceAllString(r.text(t, recoverySection, "--choose"), generation.FindString(plan))
 	wantText(t, r.maintain(t, commands), "recovered.")
 	r.awaitHealthy(t)
 

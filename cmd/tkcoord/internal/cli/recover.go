@@ -123,6 +123,9 @@ func (a *cli) recover(ctx context.Context, c *client, r *recoveryPlan, opts reco
 				return err
 			}
 		}
+		if len(objections) > 0 {
+			return a.print("when that is resolved, replace --dry-run with --replaces-generation %d\n", generation)
+		}
 		return a.print("to recover from this node, replace --dry-run with --replaces-generation %d\n", generation)
 	case len(objections) > 0 && !r.force:
 		return hint(errors.New(strings.Join(objections, "; ")),

@@ -132,8 +132,8 @@ func firstStatus(results []statusResult) *tkcoordv1.StatusResponse {
 }
 
 // freshestStatus returns the most recent view of the cluster that firstStatus belongs to. It
-// prefers a leader, then the highest term, then the highest applied index. At least one result must
-// have a response.
+// prefers the newest generation, then a leader, then the highest term, then the highest applied index. At
+// least one result must have a response.
 func freshestStatus(results []statusResult) *tkcoordv1.StatusResponse {
 	b := firstStatus(results)
 	for _, s := range results {

@@ -13,7 +13,7 @@ hierarchies() { awk -F: '$1 != 0 { print $2, $3 }' /proc/self/cgroup; }
 outside() {
 	local controllers path parent
 	groups=()
-	trap 'find "${groups[@]}" -depth -type d -delete' EXIT
+	trap '[ ${#groups[@]} -eq 0 ] || find "${groups[@]}" -depth -type d -delete' EXIT
 	while read -r controllers path; do
 		parent=/sys/fs/cgroup/${controllers#name=}$path
 		mkdir "$parent/tkcoord-lab-$$"
