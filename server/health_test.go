@@ -518,6 +518,9 @@ func TestShutdownDelay(t *testing.T) {
 		if ready, text := isReady(t, c, stopping); ready || !strings.Contains(text, "about to stop") {
 			t.Errorf("/readyz says %q", text)
 		}
+		if err := other.Server().Node().CheckSafeToStop(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "is stopping") {
+			t.Errorf("the check whether a second node may stop has the result %v", err)
+		}
 		target.Store(other)
 		checkTenTimes()
 		if moved.Load() != int64(len(checks)) {

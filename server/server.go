@@ -215,7 +215,7 @@ func (s *Server) Run(ctx context.Context) error {
 
 // prepareShutdown moves the work of this node to the other nodes while it can still reach them.
 func (s *Server) prepareShutdown() {
-	s.rpc.AnnounceStop()
+	s.node.AnnounceStop()
 	select {
 	case <-time.After(s.cfg.ShutdownDelay):
 	case <-s.killed.Done():

@@ -22,12 +22,19 @@ func (n *Node) patience() time.Duration {
 	return max(minPatience, patienceInHeartbeats*n.cfg.Heartbeat)
 }
 
+// AnnounceStop makes the node unready, so that load balancers and clients move to other nodes, and keeps
+// CheckSafeToStop from counting on it. The node keeps serving all calls.
+func (n *Node) AnnounceStop() { n.isStopping.Store(true) }
+
+// IsStopping reports whether AnnounceStop has been called.
+func (n *Node) IsStopping() bool { return n.isStopping.Load() }
+
 // HealthFacts returns what the Raft node contributes to the node's health. It contacts no other
 // node, and its cost does not depend on the size of the state.
 func (n *Node) HealthFacts() health.Facts {
 	f := health.Facts{
 		Node: n.cfg.ID, NotServing: n.Serving(), Starting: n.CheckJoined(), Unavailable: n.CheckAvailable(),
-		Patience: n.patience(), IsSuperseded: n.supersededBy.Load() != nil,
+		Patience: n.patience(), IsSuperseded: n.supersededBy.Load() != nil, IsStopping: n.IsStopping(),
 	}
 	f.IsBlank = errors.Is(f.Unavailable, errBlank)
 	if since := n.leaderlessSince.Load(); since != nil {

@@ -168,6 +168,7 @@ type Node struct {
 
 	leading            atomic.Bool   // this node leads, has applied its barrier, and accepts proposals
 	caughtUp           atomic.Bool   // the replica has caught up with the current leader
+	isStopping         atomic.Bool   // see AnnounceStop
 	hasJoined          atomic.Bool   // CheckJoined has succeeded, and the node was not removed since
 	configIndex        atomic.Uint64 // log index that must be committed before the node is ready; see isConfigCommitted
 	inboundClosed      chan struct{} // signaled when an inbound Raft connection has closed

@@ -43,6 +43,7 @@ type PeerStats struct {
 	NameConflict string       // describes another cluster with the same name; "" if none was seen
 	Newest       fsm.Format   // newest log format that the node can read
 	Disk         DiskStatus
+	IsStopping   bool // see Node.AnnounceStop
 }
 
 // peerTimeout bounds one request to another node, or one round of concurrent requests.

@@ -18,7 +18,7 @@ var errUnsafeToStop = errors.New("not now")
 // CheckSafeToStop returns nil if a server can be stopped now without losing the quorum, for example
 // for a restart or to replace its disk. Otherwise it returns the reason. A server can be stopped if
 //
-//   - the other voters that respond and have caught up are a majority of all voters, and
+//   - the other voters that respond, have caught up and are not stopping are a majority of all voters, and
 //   - no membership change is in progress, and no server is waiting to become a voter.
 //
 // name is a node name or a server id, or "" for this node. Any node can check any server. The
@@ -73,19 +73,22 @@ func (n *Node) checkQuorumWithout(ctx context.Context, conf raft.Configuration, 
 		s, err := n.peers.Stats(ctx, m.GRPCAddress)
 		return answer{m.ServerID, s}, err
 	})
-	answers = append(answers, answer{string(n.id), PeerStats{LastIndex: n.raft.LastIndex(), AppliedIndex: n.raft.AppliedIndex()}})
+	own := PeerStats{LastIndex: n.raft.LastIndex(), AppliedIndex: n.raft.AppliedIndex(), IsStopping: n.IsStopping()}
+	answers = append(answers, answer{string(n.id), own})
 	newest := uint64(0)
 	for _, a := range answers {
 		newest = max(newest, a.LastIndex)
 	}
-	isCaughtUp := map[string]bool{}
+	isCaughtUp, isStopping := map[string]bool{}, map[string]bool{}
 	for _, a := range answers {
-		isCaughtUp[a.id] = a.AppliedIndex+n.members.MaxLag() >= newest
+		isCaughtUp[a.id], isStopping[a.id] = a.AppliedIndex+n.members.MaxLag() >= newest, a.IsStopping
 	}
 	remaining, lacking := 0, []string(nil)
 	for _, s := range hraft.Voters(conf) {
 		switch caughtUp, answered := isCaughtUp[string(s.ID)]; {
 		case s.ID == without:
+		case isStopping[string(s.ID)]:
+			lacking = append(lacking, ident.NodeName(s.ID)+" is stopping")
 		case caughtUp:
 			remaining++
 		case answered:

@@ -5875,7 +5875,9 @@ type StatsResponse struct {
 	Disk    *DiskStatus `protobuf:"bytes,9,opt,name=disk,proto3" json:"disk,omitempty"`
 	// The time that the node's monotonic clock confirms, in Unix milliseconds, or 0 if the node has
 	// none yet. The leader does not follow wall clocks that are far ahead of it.
-	ReferenceMs   int64 `protobuf:"varint,80,opt,name=reference_ms,json=referenceMs,proto3" json:"reference_ms,omitempty"`
+	ReferenceMs int64 `protobuf:"varint,80,opt,name=reference_ms,json=referenceMs,proto3" json:"reference_ms,omitempty"`
+	// True if the node has been asked to stop.
+	Stopping      bool `protobuf:"varint,10,opt,name=stopping,proto3" json:"stopping,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5978,6 +5980,13 @@ func (x *StatsResponse) GetReferenceMs() int64 {
 		return x.ReferenceMs
 	}
 	return 0
+}
+
+func (x *StatsResponse) GetStopping() bool {
+	if x != nil {
+		return x.Stopping
+	}
+	return false
 }
 
 // DiskStatus describes the file system of a node's data directory. All fields are zero if the node
@@ -7570,7 +7579,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xcd\x02\n" +
+	"\fStatsRequest\"\xe9\x02\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -7582,7 +7591,9 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\rname_conflict\x18\a \x01(\tR\fnameConflict\x12\x19\n" +
 	"\bclock_ms\x18\b \x01(\x03R\aclockMs\x12*\n" +
 	"\x04disk\x18\t \x01(\v2\x16.tkcoord.v1.DiskStatusR\x04disk\x12!\n" +
-	"\freference_ms\x18P \x01(\x03R\vreferenceMs\"\xa4\x01\n" +
+	"\freference_ms\x18P \x01(\x03R\vreferenceMs\x12\x1a\n" +
+	"\bstopping\x18\n" +
+	" \x01(\bR\bstopping\"\xa4\x01\n" +
 	"\n" +
 	"DiskStatus\x12+\n" +
 	"\x05level\x18\x01 \x01(\x0e2\x15.tkcoord.v1.DiskLevelR\x05level\x12\x1d\n" +

@@ -52,8 +52,6 @@ type dispatcher struct {
 	health atomic.Pointer[health.Report]
 	// leaderUnreachedSince is when the first of the probes began that have failed since, or nil.
 	leaderUnreachedSince atomic.Pointer[time.Time]
-	// isStopping is set by Server.AnnounceStop.
-	isStopping atomic.Bool
 	// callFailed is signaled by suspectLeader.
 	callFailed chan struct{}
 }

@@ -16,7 +16,6 @@ import (
 // collect.
 func (d *dispatcher) serviceFacts() health.Facts {
 	f := d.node.HealthFacts()
-	f.IsStopping = d.isStopping.Load()
 	if since := d.leaderUnreachedSince.Load(); since != nil {
 		f.UnreachedFor = time.Since(*since)
 	}

@@ -38,6 +38,7 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		NewestFormat: uint32(fsm.NewestFormat),
 		NameConflict: s.NameConflict,
 		Disk:         s.Disk.Proto(),
+		Stopping:     n.node.IsStopping(),
 	}, nil
 }
 
@@ -121,6 +122,7 @@ func (p Peers) Stats(ctx context.Context, address string) (transport.PeerStats, 
 	}
 	return transport.PeerStats{
 		ID:           s.NodeId,
+		IsStopping:   s.Stopping,
 		LastTerm:     s.Term,
 		LastIndex:    s.LastIndex,
 		AppliedIndex: s.AppliedIndex,

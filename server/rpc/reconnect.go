@@ -30,11 +30,7 @@ func (s *Server) reconnectIfUnready(r *reconnector, method string) {
 	if r == nil || priorityOf(method) != admission.Normal {
 		return
 	}
-	if s.route.isStopping.Load() || !s.route.recentHealth().IsReady() && time.Since(r.opened) >= reconnectInterval {
+	if s.node.IsStopping() || !s.route.recentHealth().IsReady() && time.Since(r.opened) >= reconnectInterval {
 		r.once.Do(func() { go r.conn.Drain() }) // Drain may block, at most until the connection ends.
 	}
 }
-
-// AnnounceStop makes the node unready, so that load balancers and clients move to other nodes. The node
-// keeps serving all calls.
-func (s *Server) AnnounceStop() { s.route.isStopping.Store(true) }

@@ -49,7 +49,8 @@ func (c *Cluster) restore(backup []byte, reopen bool) {
 	if err == nil {
 		now := clock.Millis(time.Now().UnixMilli())
 		note := fsm.AuditNote{Who: "servertest", Wall: now, What: transport.AuditRestore}
-		err = transport.ApplyRecovery(m, m.Index(), fsm.Recover{Generation: m.NextGeneration(now), To: now, Reopen: reopen, AuditNote: note})
+		recovery := fsm.Recover{Generation: m.NextGeneration(now), To: now, Reopen: reopen, AuditNote: note}
+		err = transport.ApplyRecovery(m, m.Index(), recovery)
 	}
 	if err == nil {
 		err = transport.RestoreBackup(n.config.Node.DataDir, n.Name, m, n.config.Node.Log)
