@@ -64,13 +64,15 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 	}
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
 		usesParent := n.UsesParent()
+		// Only the leader asks the parent to accept the cluster. A node with a mistaken --parent is no region.
+		seeksParent := n.Status().Leading && n.ParentMismatch() == ""
 		n.Replica().Query(func(m *fsm.Machine) {
 			p := m.Parent()
 			if p.Owner == "" && !usesParent {
 				return
 			}
 			o.ObserveInt64(draining, boolToInt(m.Position().Draining))
-			o.ObserveInt64(unreachable, boolToInt(p.Unreachable || m.Position().AcceptedBy == 0))
+			o.ObserveInt64(unreachable, boolToInt(p.Unreachable || seeksParent && m.Position().AcceptedBy == 0))
 			if p.SentAt != 0 {
 				o.ObserveInt64(age, int64(max(m.Now(), n.ClusterTime())-p.SentAt))
 			}

@@ -119,6 +119,18 @@ tests:
       - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="drained", stops_service="true"}', values: '1x80'}
     alert_rule_test:
       - {eval_time: 5m, alertname: TkcoordNodeUnhealthy, exp_alerts: []}
+  - name: TkcoordNodeUnhealthy in a region without its parent
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n1"}', values: '1x80'}
+      - {series: 'tkcoord_parent_unreachable{job="prod", instance="n1"}', values: '1x80'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="region-not-ready", stops_service="true"}', values: '1x20 0x60'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n2", cause="no-leader", stops_service="true"}', values: '0x24 1x56'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: TkcoordNodeUnhealthy, exp_alerts: []}
+      - eval_time: 10m
+        alertname: TkcoordNodeUnhealthy
+        exp_alerts: [{exp_labels: {severity: warning, job: prod}, exp_annotations: {summary: "Some nodes are not ready, or get no requests decided. n2: no-leader.", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordnodeunhealthy'}}]
   - name: TkcoordCallerCertificateExpiring
     interval: 15s
     input_series:

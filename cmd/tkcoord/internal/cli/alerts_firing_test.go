@@ -100,7 +100,7 @@ func TestWatched(t *testing.T) {
 	replaceFile(t, denyList) // empty, so that nodes can start again
 	region := addRegion(t, c, w)
 	region.kill()
-	w.expect("TkcoordRegionSilent")
+	w.expect("TkcoordRegionSilent", "TkcoordClusterDown") // The first is the root's alert, and the second the region's.
 	for _, f := range faults {
 		change(t, f, func(f *faulthook.Faults) { f.StoreDelayMS = 150 })
 	}
@@ -144,7 +144,10 @@ func TestWatched(t *testing.T) {
 	killed := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead })] // Two nodes were left.
 	killed.kill()
 	region.start() // Its parent has no quorum now.
-	w.expect("TkcoordClusterDown", "TkcoordParentUnreachable")
+	w.expect("TkcoordParentUnreachable")
+	within(t, "the root is reported as down", func() bool {
+		return len(w.query(`ALERTS{alertname="TkcoordClusterDown", job="tkcoord", alertstate="firing"}`)) > 0
+	})
 	last := c.nodes[slices.IndexFunc(c.nodes, func(n *child) bool { return n != dead && n != killed })]
 	last.kill()
 	tkcoord(t, "operator", "recover", "--data", filepath.Join(c.dir, last.name), "--choose", "safety", "--force",

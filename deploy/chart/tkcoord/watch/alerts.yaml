@@ -26,10 +26,12 @@ groups:
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordclusterdown
       - alert: TkcoordNodeUnhealthy
         expr: >-
-          max by (job) (tkcoord_health_condition{stops_service="true", cause!="drained"}) > 0
+          max by (job) (
+            tkcoord_health_condition{stops_service="true", cause!~"drained|region-not-ready"}
+            or (tkcoord_health_condition{cause="region-not-ready"} unless on (job) tkcoord_parent_unreachable > 0)
+          ) > 0
           unless on (job) ALERTS{alertname="TkcoordClusterDown"}
           unless on (job) tkcoord_alarms{kind="digest"} > 0
-          unless on (job) tkcoord_parent_unreachable > 0
         for: 1m
         labels: {severity: warning}
         annotations:
