@@ -62,6 +62,7 @@ func (m *Machine) LocalReport() *LocalReport {
 			add(LocalPolicy{Name: p.Name})
 		}
 	}
+	slices.SortFunc(report.Policies, func(a, b LocalPolicy) int { return cmp.Compare(a.Name, b.Name) })
 	for _, r := range m.regions.regions {
 		for _, p := range r.Local.Policies {
 			add(LocalPolicy{cmp.Or(p.Region, r.Name), p.Name})

@@ -190,7 +190,9 @@ func (e *tableSpec[V]) of(s *state) *cow.Table[V] { return *e.table(s) }
 
 func (e *tableSpec[V]) open(s *state) {
 	*e.table(s) = cow.New(e.shards, e.clone, e.touch)
-	e.of(s).SetShardKey(s.shardKey())
+	if e.record != recordPolicy { // Only operators name policies, and their order should be the same in all clusters.
+		e.of(s).SetShardKey(s.shardKey())
+	}
 }
 
 func (e *tableSpec[V]) freeze(view, live *state) { *e.table(view) = e.of(live).Freeze() }
