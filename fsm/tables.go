@@ -325,6 +325,9 @@ func (s *state) shardKey() cow.ShardKey {
 
 // setSecret sets the cluster's secret. All tables must be empty.
 func (m *Machine) setSecret(secret Secret) {
+	if secret == m.secret {
+		return
+	}
 	m.secret = secret
 	for _, t := range m.tables {
 		t.open(&m.state)

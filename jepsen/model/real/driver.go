@@ -12,9 +12,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// Names in the state machine. Their shards are not among the first, which an
-// entry sweeps that is applied to a machine just loaded: a sweep is an action of
-// its own, see sweepAll.
+// Names in the state machine. An entry that creates keys sweeps a few of the first shards, so no name may
+// lie in those: a sweep is an action of its own, see sweepAll.
 const (
 	policyName = "requests"
 	budgetKey  = "key"
@@ -42,7 +41,7 @@ type driver struct {
 func (s *state) driver() *driver {
 	d := s.drivers[s.traffic]
 	if d == nil {
-		d = &driver{machine: fsm.New(), checked: make(map[string]bool), restored: make(map[string]bool)}
+		d = &driver{machine: fsm.NewUnreplicated(), checked: make(map[string]bool), restored: make(map[string]bool)}
 		d.img.Settings = fsm.Settings{
 			Rates: s.w.rates(), MaxLeaseTTL: s.w.MaxLeaseTTL, SessionIdle: s.w.Idle,
 			MaxBudgets: 13, MaxSessions: 13, MaxHolders: 100, MaxResponses: 13, MaxTickets: 100, MaxSlots: 100, MaxLeases: 10_000,
@@ -176,23 +175,16 @@ func (s *state) isNew(memory map[string]bool) bool {
 	return true
 }
 
-// entriesPerSweep is how many entries it takes to sweep a machine with few
-// records.
-const entriesPerSweep = 64
-
-// sweepAll applies empty entries, which are old news but for the sweep that
-// follows each of them, until it has passed all shards.
+// sweepAll applies a Sweep command, which passes all shards of a machine with few records.
 func (s *state) sweepAll() error {
 	d, err := s.load()
 	if err != nil {
 		return err
 	}
 	d.batch.Reset()
-	nothing := d.batch.Finish(0, 1)
-	for range entriesPerSweep {
-		if _, err := d.machine.Apply(d.machine.Index()+1, nothing, false); err != nil {
-			return err
-		}
+	d.batch.Add(fsm.Sweep{})
+	if _, err := d.machine.Apply(d.machine.Index()+1, d.batch.Finish(0, 1), false); err != nil {
+		return err
 	}
 	return s.take(d.machine)
 }
