@@ -125,11 +125,12 @@ func serveHTTP(ctx context.Context, l net.Listener, h http.Handler, handshakes *
 	l = guardedListener{l, preauth.NewGuard(preauth.PeerSlots, 1, handshakes), handshakes}
 	s := &http.Server{
 		ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: preauth.IdleTimeout, MaxHeaderBytes: maxHeaderBytes,
-		ConnContext: func(ctx context.Context, c net.Conn) context.Context { return context.WithValue(ctx, connKey{}, c) },
+		ConnContext:                  func(ctx context.Context, c net.Conn) context.Context { return context.WithValue(ctx, connKey{}, c) },
+		DisableGeneralOptionsHandler: true, // It would bypass the throttle for requests.
 		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			conn := r.Context().Value(connKey{}).(guardedConn).guarded
-			defer conn.BeginRequest(0)()
-			if err := conn.WaitToServe(r.Context()); err != nil {
+			defer conn.BeginRequest()()
+			if err := conn.WaitToServe(); err != nil {
 				plainText(w, http.StatusTooManyRequests, err.Error())
 				return
 			}

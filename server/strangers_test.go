@@ -1,6 +1,7 @@
 package server_test
 
 import (
+	"bufio"
 	"bytes"
 	"cmp"
 	"crypto/tls"
@@ -198,10 +199,11 @@ func TestEveryListenerBoundsBytes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		test := newStrangersTest(t, "tokens", 1)
 		const large = 2 * preauth.MaxBytes
-		emptySettings, unknownFrame := "\x00\x00\x00\x04\x00\x00\x00\x00\x00", "\x00\x00\x00\xff\x00\x00\x00\x00\x00"
+		incompleteCall := callHeaders(1, grpc_health_v1.Health_Check_FullMethodName) + frame(dataFrame, 0, 1, "\x00\x00\x10\x00\x00") +
+			strings.Repeat(frame(dataFrame, 0, 1, strings.Repeat("x", 1000)), large/1000)
 		beginnings := []string{
 			"GET /healthz HTTP/1.1\r\n" + strings.Repeat("a:\r\n", large/4),
-			http2Preface + emptySettings + strings.Repeat(unknownFrame, large/9),
+			http2Preface + frame(settingsFrame, 0, 0, "") + incompleteCall,
 			"\xf4\x04test\x0a\x01\x00\x00\x00" + strings.Repeat("x", large),                   // gossip's label, and a message of 16 MiB
 			"tkraft\x03\x01\x01\x00\x00\x00\x00\x00\x00\xff\xff" + strings.Repeat("x", large), // Raft's hello with 64 KiB of text
 		}
@@ -215,7 +217,7 @@ func TestEveryListenerBoundsBytes(t *testing.T) {
 					t.Errorf("%s has read %d bytes of %.10q", address, large, text)
 				}
 				parts := test.connectMany(address, count, text[:kib<<10])
-				time.Sleep(time.Second)
+				time.Sleep(4500 * time.Millisecond) // The node reads the bytes in turns. The shortest timeout of a listener is 5 s.
 				open := countOpen(parts)
 				if open*kib > preauth.ClientSlots {
 					t.Errorf("%s holds %d KiB of %.10q", address, open*kib, text)
@@ -272,8 +274,8 @@ func TestWhenConnectionsLeaveTheGuard(t *testing.T) {
 			if !isReady(unused) || !isOpen(unknown) {
 				t.Errorf("%s: a connection that speaks the protocol was closed before the idle timeout", mode)
 			}
-			padded := metadata.AppendToOutgoingContext(t.Context(), "padding", strings.Repeat("~", preauth.MaxBytes/8))
-			for range 16 {
+			padded := metadata.AppendToOutgoingContext(t.Context(), "padding", strings.Repeat("~", preauth.MaxBytes/32))
+			for range 64 {
 				if _, err := grpc_health_v1.NewHealthClient(probe).Check(padded, nil); err != nil {
 					t.Fatalf("%s: %v", mode, err)
 				}
@@ -431,6 +433,48 @@ func TestFloodOfScrapes(t *testing.T) {
 		}
 		if took := time.Since(begin); took < time.Second {
 			t.Errorf("50 requests for /safez, each of which calls the other nodes, took only %v", took)
+		}
+	})
+}
+
+// net/http reads one byte while a handler runs. Strangers who send that byte do not delay a probe.
+func TestByteDuringRequestDelaysNobody(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test := newStrangersTest(t, "tokens", 1)
+		test.get(test.config.HTTPAddress, "/metrics") // The next scrapes wait for a second.
+		conns := test.connectMany(test.config.HTTPAddress, 8, "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
+		time.Sleep(10 * time.Millisecond)
+		for _, conn := range conns {
+			send("G")(conn)
+		}
+		time.Sleep(10 * time.Millisecond)
+		begin := time.Now()
+		if got := test.get(test.config.HTTPAddress, "/healthz"); got != http.StatusOK || time.Since(begin) > 50*time.Millisecond {
+			t.Errorf("/healthz has the status %d after %v", got, time.Since(begin))
+		}
+	})
+}
+
+// net/http would answer OPTIONS * by itself, and so without a turn.
+func TestOptionsRequestsAreThrottled(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test := newStrangersTest(t, "tokens", 1)
+		for _, address := range []string{test.config.API.Address, test.config.HTTPAddress} {
+			conn, begin := test.connectMany(address, 1, "")[0], time.Now()
+			responses, closed := bufio.NewReader(conn), false
+			for i := 0; i < 500*max(1, runtime.GOMAXPROCS(0)/2) && !closed; i++ {
+				send("OPTIONS * HTTP/1.1\r\nHost: localhost\r\n\r\n")(conn)
+				res, err := http.ReadResponse(responses, nil)
+				if err != nil {
+					t.Fatal(err)
+				}
+				_, closed = res.Body.Close(), res.Close
+			}
+			if took := time.Since(begin); took < 400*time.Millisecond && !closed {
+				t.Errorf("%s has served the requests in %v", address, took)
+			}
 		}
 	})
 }

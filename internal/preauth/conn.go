@@ -2,7 +2,6 @@ package preauth
 
 import (
 	"container/list"
-	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -18,21 +17,25 @@ import (
 const (
 	// Timeout is the time from accepting a connection until it must have authenticated or sent a request.
 	Timeout = 10 * time.Second
-	// IdleTimeout is the time from one request to the next. It is longer than the idle timeouts of nginx, Caddy
+	// IdleTimeout is how long it may then have no open request. It is longer than the idle timeouts of nginx, Caddy
 	// and Traefik, so that the client closes an idle connection, and no request is lost because the node closes
 	// the connection at the same moment.
 	IdleTimeout = 150 * time.Second
-	// MaxBytes bounds the bytes that the connection receives between two moments at which it has no open request.
+	// MaxBytes bounds the bytes that the connection receives between two moments at which it has no open request;
+	// see also Conn.Recount.
 	MaxBytes = 128 << 10
 )
 
 const (
 	// maxRead bounds one read in bytes, and thereby the work of one turn.
-	maxRead = 4 << 10
+	maxRead = 2 << 10
 	// readInterval and requestInterval are the least that a read and a request cost; see NewThrottle. They stand for
 	// the work that no turn measures, such as system calls and handlers.
 	readInterval    = 50 * time.Microsecond
 	requestInterval = 2 * time.Millisecond
+	// byteInterval is what a byte costs once the connection has made a request. It is about twice the time that the
+	// costliest input takes, which is tiny headers or frames.
+	byteInterval = 500 * time.Nanosecond
 	// handshakeReads is the number of reads in which an ordinary handshake completes.
 	handshakeReads = 8
 )
@@ -43,8 +46,12 @@ var (
 )
 
 // A Conn is a connection under a Guard. Until it is authenticated, each Read waits for a turn of a
-// Throttle before it returns data. The turn lasts until the next call of a method that reads, writes or changes
-// the connection's state, and so covers the processing of that data, such as a step of a TLS handshake.
+// Throttle before it returns data.
+//
+// Until the first request, one goroutine serves the connection. The turn then lasts until the next call of a method that
+// reads, writes or changes the connection's state, and so measures the processing of that data, such as a step of a TLS
+// handshake. Afterwards, servers work in several goroutines and stop reading when they like, so the time between two calls
+// means nothing. A turn then ends at once, and its cost follows from the number of bytes.
 //
 // Reads and writes of a connection that the guard has closed fail with net.ErrClosed.
 type Conn struct {
@@ -66,10 +73,10 @@ type Conn struct {
 	sequence uint64
 	since    time.Time
 	expiry   *time.Timer
-	// received counts bytes for MaxBytes. requestSlots is the part of slots that open requests take.
-	slots, received, requestSlots int
-	// reads counts the reads that have returned data. The first request raises it to handshakeReads.
-	reads int
+	// received counts bytes for MaxBytes, requests the open requests, and reads the reads that have returned data.
+	slots, received, requests, reads int
+	// hasRequested is true from the first request on.
+	hasRequested bool
 }
 
 // Authenticate releases the connection from all bounds of its guard. The server must bound it from then on.
@@ -84,42 +91,54 @@ func (c *Conn) Authenticate() {
 // IsAuthenticated reports whether Authenticate has released the connection.
 func (c *Conn) IsAuthenticated() bool { return c.authenticated.Load() }
 
-// BeginRequest reports that the headers of a request have arrived from a peer that remains unauthenticated, such as
-// a health probe. The connection may then stay open for IdleTimeout. decompressed is the size of the headers in
-// bytes if they were compressed, and otherwise 0. BeginRequest does not block. Call end exactly once, when the
-// request has ended.
-func (c *Conn) BeginRequest(decompressed int) (end func()) {
-	c.endTurn()
+// BeginRequest reports that a request has begun to arrive from a peer that has not authenticated, such as a health
+// probe. The connection has no timeout while a request is open. BeginRequest does not block. Call end exactly once,
+// when the server holds nothing for the request any more.
+func (c *Conn) BeginRequest() (end func()) {
 	g := c.guard
 	if !c.lockIfGuarded() {
 		return func() {}
 	}
-	slots := 1 + decompressed/bytesPerSlot
-	c.requestSlots += slots
-	c.reads = handshakeReads
-	c.expiry.Reset(IdleTimeout)
+	c.requests++
+	c.hasRequested = true
+	c.expiry.Stop()
 	g.moveToBack(c, &c.source.served)
 	g.settleAndUnlock(c)
+	c.endTurn() // NB: This must follow the change of hasRequested, which a concurrent Read checks after it has stored its turn.
 	return func() {
 		if !c.lockIfGuarded() {
 			return
 		}
-		c.requestSlots -= slots
-		if c.requestSlots == 0 {
+		c.requests--
+		if c.requests == 0 {
 			c.received = 0
+			c.expiry.Reset(IdleTimeout)
 		}
 		g.settleAndUnlock(c)
 	}
 }
 
+// Recount reports that the server still holds only this many of the bytes that it has received. It is for protocols
+// whose connections may always have an open request.
+func (c *Conn) Recount(retained int) {
+	if c.lockIfGuarded() {
+		c.received = retained
+		c.guard.settleAndUnlock(c)
+	}
+}
+
 // WaitToServe blocks until a request on the connection may be served, which is at once if the connection is
-// authenticated. Its error is that of Throttle.Wait.
-func (c *Conn) WaitToServe(ctx context.Context) error {
+// authenticated. It returns ErrBusy after MaxWait, and net.ErrClosed if the connection is closed.
+func (c *Conn) WaitToServe() error {
 	if c.authenticated.Load() {
 		return nil
 	}
-	c.endTurn()
-	return c.guard.requests.Wait(ctx, c.RemoteAddr().String())
+	t, err := c.guard.requests.begin(c.closed, c.prefix, 0, false)
+	t.end()
+	if c.isClosed() {
+		return net.ErrClosed
+	}
+	return err
 }
 
 // lockIfGuarded locks the guard's mutex and returns true, unless the connection has left the guard.
@@ -157,18 +176,16 @@ func (c *Conn) awaitTurn(n int) {
 	if !c.lockIfGuarded() {
 		return
 	}
-	c.received += n
 	c.reads++
-	received, reads := c.received, c.reads
-	g.settleAndUnlock(c)
-	if received > MaxBytes {
-		c.abort(errTooLarge)
-		return
-	}
 	// A handshake that has begun goes ahead of its address's new ones, so that the work on it is not wasted.
-	t, err := g.reads.begin(c.closed, c.prefix, reads > 1 && reads <= handshakeReads)
+	first, cost := c.reads > 1 && c.reads <= handshakeReads, time.Duration(0)
+	if c.hasRequested {
+		first, cost = false, time.Duration(n)*byteInterval
+	}
+	g.mu.Unlock()
+	t, err := g.reads.begin(c.closed, c.prefix, cost, first)
 	if err != nil {
-		c.abort(err)
+		c.Abort(err)
 		return
 	}
 	c.turn.Store(t)
@@ -179,7 +196,14 @@ func (c *Conn) awaitTurn(n int) {
 	if c.list == &c.source.unserved {
 		g.moveToBack(c, &c.source.served)
 	}
+	c.received += n // NB: A call of Recount during the wait would have dropped these bytes.
+	received, hasRequested := c.received, c.hasRequested
 	g.settleAndUnlock(c)
+	if received > MaxBytes {
+		c.Abort(errTooLarge)
+	} else if hasRequested {
+		c.endTurn()
+	}
 }
 
 func (c *Conn) endTurn() {
@@ -222,8 +246,8 @@ func (c *Conn) leaveGuard() bool {
 	return c.guard.remove(c)
 }
 
-// abort closes the connection, unless it has left its guard.
-func (c *Conn) abort(why error) {
+// Abort closes the connection because it has exceeded a bound, unless it has left its guard.
+func (c *Conn) Abort(why error) {
 	if c.leaveGuard() {
 		c.closeFor(why)
 	}

@@ -18,8 +18,9 @@ import (
 // can take 20 times as much memory as its input has bytes.
 const (
 	bytesPerSlot = 1 << 10
-	// usualSlots is the most that an ordinary handshake takes.
-	usualSlots = 16
+	// An address with at most one of this many shares of the slots is small. A share has room for a few handshakes. Small
+	// addresses count as equal, because a handshake would otherwise be evicted before the silent connections of many addresses.
+	shares = 64
 
 	// ClientSlots is the bound of the listeners for clients, of which thousands may reconnect at once.
 	ClientSlots = 4096
@@ -67,7 +68,7 @@ func (g *Guard) Admit(listener handshake.Listener, raw net.Conn) *Conn {
 	}
 	c.source = s
 	g.moveToBack(c, &s.unserved)
-	c.expiry = time.AfterFunc(Timeout, func() { c.abort(errTimeout) })
+	c.expiry = time.AfterFunc(Timeout, func() { c.Abort(errTimeout) })
 	g.settleAndUnlock(c)
 	return c
 }
@@ -95,7 +96,7 @@ var errEvicted = errors.New("too many unauthenticated connections")
 // settleAndUnlock brings the slots of c up to date, and evicts connections until the guard is within its bound.
 // The caller must hold g.mu, which settleAndUnlock releases before it closes them.
 func (g *Guard) settleAndUnlock(c *Conn) {
-	g.setSlots(c, 1+c.received/bytesPerSlot+c.requestSlots)
+	g.setSlots(c, 1+c.received/bytesPerSlot+c.requests)
 	var evicted []*Conn
 	for g.slots > g.limit {
 		victim := g.largest[0].pickVictim()
@@ -113,7 +114,7 @@ func (g *Guard) setSlots(c *Conn, slots int) {
 	s := c.source
 	g.slots += slots - c.slots
 	s.slots += slots - c.slots
-	c.slots = slots
+	c.slots, s.size = slots, max(s.slots, g.limit/shares)
 	switch {
 	case s.slots == 0:
 		heap.Remove(&g.largest, s.index)
@@ -143,12 +144,10 @@ type source struct {
 	// others. Each list is ordered by Conn.sequence.
 	unserved, served list.List
 	slots            int
-	index            int // in Guard.largest, or -1
+	// size is the number of slots, but at least one share.
+	size  int
+	index int // in Guard.largest, or -1
 }
-
-// size is the number of connections, unless they are unusually large. If slots alone counted, a peer in the
-// middle of its handshake would be evicted before the silent connections of many addresses.
-func (s *source) size() int { return max(s.unserved.Len()+s.served.Len(), s.slots/usualSlots) }
 
 func (s *source) oldest() *Conn {
 	unserved, served := s.unserved.Front(), s.served.Front()
@@ -173,7 +172,7 @@ type sourceHeap []*source
 func (h sourceHeap) Len() int { return len(h) }
 
 func (h sourceHeap) Less(i, j int) bool {
-	return cmp.Or(cmp.Compare(h[j].size(), h[i].size()), cmp.Compare(h[i].oldest().sequence, h[j].oldest().sequence)) < 0
+	return cmp.Or(cmp.Compare(h[j].size, h[i].size), cmp.Compare(h[i].oldest().sequence, h[j].oldest().sequence)) < 0
 }
 
 func (h sourceHeap) Swap(i, j int) {

@@ -104,25 +104,33 @@ func TestGracePeriod(t *testing.T) {
 
 func TestBytesAndRequestsTakeSlots(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		g := NewGuard(4*usualSlots, 1, nil)
+		g := NewGuard(PeerSlots, 1, nil)
 		handshaking := connect(g, "10.0.0.1")
 		if err := handshaking.receive(4 * bytesPerSlot); err != nil {
 			t.Fatal(err)
 		}
-		if err := connect(g, "10.0.0.2").receive(4 * usualSlots * bytesPerSlot); !errors.Is(err, net.ErrClosed) {
-			t.Errorf("a connection with more bytes than the guard has room for: %v", err)
+		var large []peer
+		for range 2 * PeerSlots * bytesPerSlot / MaxBytes {
+			large = append(large, connect(g, "10.0.0.2"))
+			if err := large[len(large)-1].receive(MaxBytes); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if closed := len(closedOf(large)); closed <= len(large)/2 {
+			t.Errorf("closed %d of %d connections, which have twice the bytes that the guard has room for", closed, len(large))
 		}
 		calling := connect(g, "10.0.0.3")
-		calling.BeginRequest(2 * usualSlots * bytesPerSlot)
-		calling.BeginRequest(2 * usualSlots * bytesPerSlot)
+		for range PeerSlots {
+			calling.BeginRequest()
+		}
 		if got := closedOf([]peer{handshaking, calling}); !slices.Equal(got, []int{1}) {
-			t.Errorf("closed %v, want only the connection with large requests", got)
+			t.Errorf("closed %v, want only the connection with many requests", got)
 		}
 
 		// A handshake is larger than a silent connection, but is not evicted before older ones.
 		handshaking.Close()
-		for i := range 4 * usualSlots {
-			connect(g, fmt.Sprint("10.0.1.", i))
+		for i := range PeerSlots {
+			connect(g, fmt.Sprint("10.1.", i/256, ".", i%256))
 		}
 		if err := connect(g, "10.0.0.1").receive(4 * bytesPerSlot); err != nil {
 			t.Errorf("a handshake beside the silent connections of many addresses: %v", err)
@@ -130,19 +138,44 @@ func TestBytesAndRequestsTakeSlots(t *testing.T) {
 	})
 }
 
+// Addresses with one large connection each do not displace the connections of a peer, whatever their size.
+func TestLargeConnectionsAreEvictedBeforeSeveralSmallOnes(t *testing.T) {
+	for _, kib := range []int{7, 15, 30, 100} {
+		synctest.Test(t, func(t *testing.T) {
+			g := NewGuard(PeerSlots, 1, nil)
+			attack := func(network string, addresses int) {
+				for i := range addresses {
+					p := connect(g, fmt.Sprint(network, i))
+					_ = p.receive(kib << 10) // The guard may close the connection.
+					p.endTurn()
+				}
+			}
+			attack("10.0.1.", PeerSlots/kib)
+			peers := []peer{connect(g, "10.0.0.1"), connect(g, "10.0.0.1"), connect(g, "10.0.0.1")}
+			for _, p := range peers {
+				_ = p.receive(4 << 10) // The test checks below whether the connection is open.
+			}
+			attack("10.0.2.", 3)
+			if closed := closedOf(peers); len(closed) > 0 {
+				t.Errorf("beside connections of %d KiB, the peer has lost the connections %v", kib, closed)
+			}
+		})
+	}
+}
+
 func TestBoundsOfOneConnection(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		g := NewGuard(ClientSlots, 1, nil)
 		large, probe, watch, caller := connect(g, "10.0.0.1"), connect(g, "10.0.0.1"), connect(g, "10.0.0.1"), connect(g, "10.0.0.1")
 		caller.Authenticate()
-		watch.BeginRequest(0)
+		watch.BeginRequest()
 		for _, p := range []peer{large, probe, watch, caller} {
 			if err := p.receive(MaxBytes); err != nil {
 				t.Fatal(err)
 			}
 		}
-		probe.BeginRequest(0)()
-		watch.BeginRequest(0)()
+		probe.BeginRequest()()
+		watch.BeginRequest()()
 		for i, p := range []peer{large, watch, probe, caller} {
 			if err := p.receive(1); errors.Is(err, net.ErrClosed) != (i < 2) {
 				t.Errorf("connection %d reads beyond MaxBytes: %v", i, err)
@@ -205,8 +238,42 @@ func TestFloodOfHandshakes(t *testing.T) {
 		if useful := time.Duration(completed.Load()) * 2 * handshakeStep; useful != work {
 			t.Errorf("only %v of %v went into handshakes that completed", useful, work)
 		}
+		time.Sleep(time.Second) // The throttle forgets an address when its last turn has been paid for.
+		synctest.Wait()
 		if len(g.reads.queues) != 0 || g.reads.running != 0 {
 			t.Errorf("%d queues and %d turns are left", len(g.reads.queues), g.reads.running)
+		}
+	})
+}
+
+// Addresses get equal time, not equally many turns.
+func TestCostlyTurnsAreChargedToTheirAddress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const length, attackers = 20 * time.Second, 5
+		g, begin := NewGuard(ClientSlots, 1, nil), time.Now()
+		var all sync.WaitGroup
+		var crowd atomic.Int64
+		for i := range attackers {
+			all.Go(func() {
+				for time.Since(begin) < length {
+					p := connect(g, fmt.Sprint("10.0.1.", i))
+					if p.receive(1) == nil {
+						time.Sleep(maxTurn)
+					}
+					p.Close()
+				}
+			})
+		}
+		for range 10 {
+			all.Go(func() {
+				for time.Since(begin) < length {
+					_ = shakeHands(g, "10.0.0.1", &crowd) // The time spent shows failures.
+				}
+			})
+		}
+		all.Wait()
+		if got, share := time.Duration(crowd.Load()), length/2/(attackers+1); got < share*9/10 {
+			t.Errorf("the address with cheap turns got %v, want %v", got, share)
 		}
 	})
 }
@@ -221,11 +288,28 @@ func TestBlockedTurnEnds(t *testing.T) {
 	})
 }
 
+// After the first request, a read holds no turn, and its cost follows from its size.
+func TestBytesAreThrottledAfterFirstRequest(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p, begin := connect(NewGuard(ClientSlots, 1, nil), "10.0.0.1"), time.Now()
+		const rounds = 32
+		for range rounds {
+			p.BeginRequest()()
+			if err := p.receive(MaxBytes); err != nil || p.turn.Load() != nil {
+				t.Fatalf("the connection has the turn %v: %v", p.turn.Load(), err)
+			}
+		}
+		if got, want := time.Since(begin), (rounds*MaxBytes-maxRead)*byteInterval-burst; got != want {
+			t.Errorf("the reads took %v, want %v", got, want)
+		}
+	})
+}
+
 func TestRequestsAreThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p, served := connect(NewGuard(ClientSlots, 1, nil), "10.0.0.1"), 0
 		for begin := time.Now(); time.Since(begin) < time.Second && served < 10_000; served++ {
-			if err := p.WaitToServe(t.Context()); err != nil {
+			if err := p.WaitToServe(); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -1,6 +1,7 @@
 package preauth
 
 import (
+	"container/heap"
 	"container/list"
 	"context"
 	"errors"
@@ -22,7 +23,8 @@ const (
 // ErrBusy means that a turn did not come within MaxWait, or that the waiter has left.
 var ErrBusy = errors.New("too much work for unauthenticated peers is waiting")
 
-// A Throttle divides processor time among addresses, which take turns. It is safe for concurrent use.
+// A Throttle divides processor time among addresses. The next turn belongs to the address whose turns have cost the
+// least (self-clocked fair queueing). A Throttle is safe for concurrent use.
 //
 // A turn costs twice the time that it has taken, so turns fill at most half of the time. That time is measured on
 // the wall clock, and so includes the periods for which a CPU quota has stopped the process. The bound therefore
@@ -35,9 +37,11 @@ type Throttle struct {
 	running int
 	// paidAt is when the costs of all ended turns will have been paid. No turn begins earlier.
 	paidAt time.Time
-	// queues has an entry for each address with waiting turns, and rotation has those entries in the order of service.
-	queues   map[netip.Prefix]*queue
-	rotation list.List
+	// queues has an entry for each address that has waiting turns or is ahead of virtualNow. order has the same entries.
+	queues map[netip.Prefix]*queue
+	order  queueHeap
+	// virtualNow is the highest value of queue.due at which a turn has begun.
+	virtualNow time.Duration
 	// wakeup calls dispatch at paidAt. It is nil until the first turn has had to wait for that.
 	wakeup *time.Timer
 }
@@ -46,7 +50,9 @@ type Throttle struct {
 type queue struct {
 	prefix  netip.Prefix
 	waiting list.List
-	place   *list.Element // in Throttle.rotation
+	// due is the virtual time of the address's next turn. Each turn advances it by its cost.
+	due   time.Duration
+	index int // in Throttle.order
 }
 
 // NewThrottle returns a throttle that lets a number of workers have turns at the same time. A turn costs at least
@@ -58,7 +64,7 @@ func NewThrottle(workers int, interval time.Duration) *Throttle {
 // Wait blocks until it is the turn of the peer at hostport, for work that costs the throttle's interval. It
 // returns ErrBusy after MaxWait, or when ctx ends.
 func (t *Throttle) Wait(ctx context.Context, hostport string) error {
-	granted, err := t.begin(ctx.Done(), prefixOf(hostport), false)
+	granted, err := t.begin(ctx.Done(), prefixOf(hostport), 0, false)
 	granted.end()
 	return err
 }
@@ -66,6 +72,8 @@ func (t *Throttle) Wait(ctx context.Context, hostport string) error {
 // A turn is the permission to use a processor.
 type turn struct {
 	throttle *Throttle
+	prefix   netip.Prefix
+	minCost  time.Duration
 	ready    chan struct{} // closed when the turn begins
 
 	// The throttle's mutex guards the fields below.
@@ -74,15 +82,12 @@ type turn struct {
 	limit *time.Timer
 }
 
-// begin blocks until a turn of the address begins. If first is true, the turn goes ahead of the address's others.
-func (t *Throttle) begin(cancel <-chan struct{}, prefix netip.Prefix, first bool) (*turn, error) {
-	n := &turn{throttle: t, ready: make(chan struct{})}
+// begin blocks until a turn of the address begins, which costs at least minCost and the throttle's interval. If first is
+// true, the turn goes ahead of the address's others.
+func (t *Throttle) begin(cancel <-chan struct{}, prefix netip.Prefix, minCost time.Duration, first bool) (*turn, error) {
+	n := &turn{throttle: t, prefix: prefix, minCost: max(minCost, t.interval), ready: make(chan struct{})}
 	t.mu.Lock()
-	q := t.queues[prefix]
-	if q == nil {
-		q = &queue{prefix: prefix}
-		t.queues[prefix], q.place = q, t.rotation.PushBack(q)
-	}
+	q := t.queueOf(prefix)
 	place := q.waiting.PushBack(n)
 	if first {
 		q.waiting.MoveToFront(place)
@@ -101,31 +106,45 @@ func (t *Throttle) begin(cancel <-chan struct{}, prefix netip.Prefix, first bool
 	if !n.began.IsZero() {
 		return n, nil
 	}
-	t.dequeue(q, place)
+	q.waiting.Remove(place)
 	return nil, ErrBusy
 }
 
-// dequeue removes a waiting turn. The caller must hold t.mu.
-func (t *Throttle) dequeue(q *queue, place *list.Element) *turn {
-	n := q.waiting.Remove(place).(*turn)
-	if q.waiting.Len() == 0 {
-		t.rotation.Remove(q.place)
-		delete(t.queues, q.prefix)
+// queueOf returns the queue of an address. The caller must hold t.mu.
+func (t *Throttle) queueOf(prefix netip.Prefix) *queue {
+	q := t.queues[prefix]
+	if q == nil {
+		// Adding the interval keeps a succession of new addresses from stopping the virtual time.
+		q = &queue{prefix: prefix, due: t.virtualNow + t.interval}
+		t.queues[prefix] = q
+		heap.Push(&t.order, q)
 	}
-	return n
+	return q
+}
+
+// charge postpones the further turns of an address. The caller must hold t.mu.
+func (t *Throttle) charge(q *queue, cost time.Duration) {
+	q.due += cost
+	heap.Fix(&t.order, q.index)
 }
 
 // dispatch begins as many turns as the bounds allow. The caller must hold t.mu.
 func (t *Throttle) dispatch() {
-	for t.running < t.workers && t.rotation.Len() > 0 {
+	for t.running < t.workers && len(t.order) > 0 {
 		now := time.Now()
 		if now.Before(t.paidAt) {
 			t.dispatchAfter(t.paidAt.Sub(now))
 			return
 		}
-		q := t.rotation.Front().Value.(*queue)
-		t.rotation.MoveToBack(q.place)
-		n := t.dequeue(q, q.waiting.Front())
+		q := t.order[0]
+		if q.waiting.Len() == 0 {
+			heap.Pop(&t.order)
+			delete(t.queues, q.prefix)
+			continue
+		}
+		n := q.waiting.Remove(q.waiting.Front()).(*turn)
+		t.virtualNow = max(t.virtualNow, q.due)
+		t.charge(q, n.minCost)
 		t.running++
 		n.began, n.limit = now, time.AfterFunc(maxTurn, n.end)
 		close(n.ready)
@@ -163,7 +182,31 @@ func (n *turn) end() {
 	if earliest := now.Add(-burst); t.paidAt.Before(earliest) {
 		t.paidAt = earliest
 	}
-	cost := max(t.interval, 2*min(now.Sub(n.began), maxTurn))
+	cost := max(n.minCost, 2*min(now.Sub(n.began), maxTurn))
+	t.charge(t.queueOf(n.prefix), cost-n.minCost)
 	t.paidAt = t.paidAt.Add(cost / time.Duration(t.workers))
 	t.dispatch()
+}
+
+// A queueHeap implements heap.Interface. Its first queue is due first.
+type queueHeap []*queue
+
+func (h queueHeap) Len() int           { return len(h) }
+func (h queueHeap) Less(i, j int) bool { return h[i].due < h[j].due }
+
+func (h queueHeap) Swap(i, j int) {
+	h[i], h[j] = h[j], h[i]
+	h[i].index, h[j].index = i, j
+}
+
+func (h *queueHeap) Push(q any) {
+	q.(*queue).index = len(*h)
+	*h = append(*h, q.(*queue))
+}
+
+func (h *queueHeap) Pop() any {
+	last := len(*h) - 1
+	q := (*h)[last]
+	(*h)[last], *h = nil, (*h)[:last]
+	return q
 }

@@ -19,7 +19,7 @@ const reauthorizeInterval = time.Second
 // a status that names the reason. GuardStream refuses a stream beyond the caller's part of
 // Limits.Streams.
 func (s *Server) GuardStream(stream grpc.ServerStream, method string, handler func(grpc.ServerStream) error) error {
-	ctx, _, err := s.authorizeInTurn(stream.Context(), method)
+	ctx, _, err := s.authorize(stream.Context(), method)
 	if err != nil {
 		return err
 	}

@@ -32,7 +32,7 @@ func (s *Server) Authorize(ctx context.Context, method, policy string) (*access.
 		s.reconnectIfUnready(authInfoOf(ctx).reconnector, method)
 		return &anonymous, nil
 	}
-	ctx, confined, err := s.authorizeInTurn(ctx, method)
+	ctx, confined, err := s.authorize(ctx, method)
 	if err == nil && confined && policy != "" {
 		err = s.checkPermission(callerIn(ctx), nil, method, namedPolicy(policy))
 	}

@@ -5,15 +5,6 @@ import (
 	"sync"
 )
 
-// The parts of HTTP/2 framing (RFC 9113, sections 4.1 and 6) that a drainableConn needs.
-const (
-	frameHeaderLen    = 9
-	frameHeaders      = 0x1
-	frameGoAway       = 0x7
-	frameContinuation = 0x9
-	flagEndHeaders    = 0x4
-)
-
 // gracefulGoAway is a GOAWAY frame with the highest stream id and the code NO_ERROR. It tells a client
 // to finish its calls on this connection and to open another connection for new calls.
 var gracefulGoAway = []byte{0, 0, 8, frameGoAway, 0, 0, 0, 0, 0, 0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0}
@@ -26,18 +17,11 @@ type drainableConn struct {
 	net.Conn
 	// incomplete follows the frames in the other direction. It may be nil.
 	incomplete *incompleteRequests
-	// onPreface is called once the client's preface has arrived, of which prefaceLeft bytes are missing. Only Read uses them.
-	onPreface   func()
-	prefaceLeft int
 
 	// mu serializes writes and guards the fields below.
 	mu sync.Mutex
-	// header collects the header of the next frame, which may span several writes.
-	header [frameHeaderLen]byte
-	// headerLen is how many bytes of the next frame's header have been written.
-	headerLen int
-	// payloadLeft is how many bytes of the current frame remain to be written.
-	payloadLeft int
+	// written follows the frames that gRPC writes.
+	written frameScanner
 	// mayFollow is true if a GOAWAY frame may follow the current frame: the preface has been sent
 	// and no header block is open.
 	mayFollow bool
@@ -51,12 +35,6 @@ type drainableConn struct {
 // requests take too much memory. A single call cannot be refused in that state.
 func (c *drainableConn) Read(p []byte) (int, error) {
 	n, err := c.Conn.Read(p)
-	if c.prefaceLeft > 0 {
-		c.prefaceLeft -= n
-		if c.prefaceLeft <= 0 {
-			c.onPreface()
-		}
-	}
 	if c.incomplete == nil {
 		return n, err
 	}
@@ -98,7 +76,7 @@ func (c *drainableConn) goAway() {
 // flushGoAway writes the GOAWAY frame if it is wanted and the connection is between two frames. The
 // caller must hold c.mu.
 func (c *drainableConn) flushGoAway() {
-	if c.wanted && !c.sent && c.mayFollow && c.headerLen == 0 && c.payloadLeft == 0 {
+	if c.wanted && !c.sent && c.mayFollow && c.written.isBetweenFrames() {
 		c.sent = true
 		_, _ = c.Conn.Write(gracefulGoAway) // If this write fails, gRPC's next read or write fails too.
 	}
@@ -107,22 +85,15 @@ func (c *drainableConn) flushGoAway() {
 // advance updates the position in the stream of frames after p was written.
 func (c *drainableConn) advance(p []byte) {
 	for len(p) > 0 {
-		if c.payloadLeft > 0 {
-			n := min(c.payloadLeft, len(p))
-			c.payloadLeft, p = c.payloadLeft-n, p[n:]
+		f, rest, _ := c.written.scan(p)
+		p = rest
+		if !f.first {
 			continue
 		}
-		n := copy(c.header[c.headerLen:], p)
-		c.headerLen, p = c.headerLen+n, p[n:]
-		if c.headerLen < frameHeaderLen {
-			return
-		}
-		kind, flags := c.header[3], c.header[4]
-		c.headerLen, c.payloadLeft = 0, int(c.header[0])<<16|int(c.header[1])<<8|int(c.header[2])
-		c.mayFollow = kind != frameHeaders && kind != frameContinuation || flags&flagEndHeaders != 0
-		c.sent = c.sent || kind == frameGoAway
-		if kind == frameResetStream && c.incomplete != nil {
-			c.incomplete.reset(streamIDOf(&c.header))
+		c.mayFollow = !f.hasHeaders() || f.flags&flagEndHeaders != 0
+		c.sent = c.sent || f.kind == frameGoAway
+		if f.kind == frameResetStream && c.incomplete != nil {
+			c.incomplete.reset(f.stream)
 		}
 	}
 }

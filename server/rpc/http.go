@@ -159,12 +159,15 @@ func (c *HTTPConn) newContext(ctx context.Context, h HTTPHeaders) context.Contex
 // AcceptHTTP must precede all work for a request on conn, whatever its path. It delays the request of a client
 // without a role. The error is a status error. Call end when the request has ended, also after an error.
 func (s *Server) AcceptHTTP(ctx context.Context, conn *HTTPConn, authorization string) (end func(), err error) {
-	if info, _ := conn.peer.AuthInfo.(peerAuthInfo); !info.guarded.IsAuthenticated() {
-		if end := s.beginRequest(conn.newContext(ctx, HTTPHeaders{Authorization: authorization}), nil); end != nil {
-			return end, info.waitToServe(ctx)
-		}
+	guarded := conn.peer.AuthInfo.(peerAuthInfo).guarded
+	if guarded.IsAuthenticated() || s.authenticate(conn.newContext(ctx, HTTPHeaders{Authorization: authorization})) == nil {
+		return func() {}, nil
 	}
-	return func() {}, nil
+	end = guarded.BeginRequest()
+	if guarded.WaitToServe() != nil {
+		return end, admission.Status(admission.ErrOverloaded)
+	}
+	return end, nil
 }
 
 // LacksRole reports whether the client has a certificate that gives it no role, and so may call nothing but the
@@ -194,9 +197,7 @@ type HTTPRequest struct {
 func (s *Server) BeginHTTP(ctx context.Context, conn *HTTPConn, h HTTPHeaders, method string) (*HTTPRequest, error) {
 	start := time.Now()
 	ctx = conn.newContext(ctx, h)
-	if end := s.beginRequest(ctx, nil); end != nil { // The console may have found a token that AcceptHTTP has not seen.
-		end()
-	}
+	s.authenticate(ctx) // The console may have found a token that AcceptHTTP has not seen.
 	if _, err := s.tap(ctx, &tap.Info{FullMethodName: method}); err != nil {
 		return nil, err
 	}

@@ -64,11 +64,11 @@ func (k identifyingCredentials) ServerHandshake(raw net.Conn) (net.Conn, credent
 	// NB: The listener must not wrap the connection, because gRPC sets TCP_USER_TIMEOUT only on a *net.TCPConn.
 	s, guarded := k.server, k.server.guard.Admit(k.listener, raw)
 	watch := func(conn net.Conn, paced *admission.Conn, caller *Caller) net.Conn {
-		c := &drainableConn{Conn: conn, incomplete: newIncompleteRequests(s.gate.IncompleteAccount(caller.gateName()))}
-		paced.Drain, c.prefaceLeft, c.onPreface = c.goAway, clientPrefaceLen, guarded.Authenticate
-		if !k.open && !s.isTrusted(caller) {
-			c.onPreface = func() { guarded.BeginRequest(0)() } // A client may connect long before its first call.
+		if !guarded.IsAuthenticated() {
+			conn = newGuardedHTTP2Conn(conn, guarded, k.open || s.isTrusted(caller))
 		}
+		c := &drainableConn{Conn: conn, incomplete: newIncompleteRequests(s.gate.IncompleteAccount(caller.gateName()))}
+		paced.Drain = c.goAway
 		return c
 	}
 	conn, info, err := s.handshake(k.listener, guarded, s.gate.NewConn(guarded), k.TransportCredentials.ServerHandshake, watch)

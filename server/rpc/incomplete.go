@@ -5,16 +5,8 @@ import (
 	"sync"
 )
 
-// The parts of HTTP/2 (RFC 9113) and of gRPC's framing that incompleteRequests needs.
-const (
-	clientPrefaceLen = 24
-	frameData        = 0x0
-	frameResetStream = 0x3
-	flagEndStream    = 0x1
-	flagPadded       = 0x8
-	// messagePrefixLen is the length of the flag and the size that precede each gRPC message.
-	messagePrefixLen = 5
-)
+// messagePrefixLen is the length of the flag and the size that precede each gRPC message.
+const messagePrefixLen = 5
 
 // chargeUnit is the granularity in bytes with which incomplete requests are charged. Connections whose
 // requests are small therefore never touch the shared pool.
@@ -34,10 +26,7 @@ type incompleteRequests struct {
 	streams map[uint32]incompleteMessage
 	// bytes is the sum of the streams' received fields, and charged is what charge has accepted for it.
 	bytes, charged int
-
-	// header holds headerLen bytes of the current frame's header, and payloadLeft bytes follow it.
-	header                 [frameHeaderLen]byte
-	headerLen, payloadLeft int
+	frames         frameScanner
 }
 
 // An incompleteMessage is the position of a stream within its current message.
@@ -48,13 +37,12 @@ type incompleteMessage struct {
 	// opaque is true once the stream has used padding, which no gRPC client does. All its further
 	// data then counts as incomplete.
 	opaque bool
+	// compressed is true once a message of the stream was compressed.
+	compressed bool
 }
 
 func newIncompleteRequests(charge func(n int) error) *incompleteRequests {
-	r := &incompleteRequests{charge: charge, streams: make(map[uint32]incompleteMessage)}
-	// The preface is skipped like the payload of a frame that belongs to no stream.
-	r.headerLen, r.payloadLeft = frameHeaderLen, clientPrefaceLen
-	return r
+	return &incompleteRequests{charge: charge, streams: make(map[uint32]incompleteMessage), frames: newClientScanner()}
 }
 
 // advance follows the bytes that were read from the connection. It fails if the connection's
@@ -63,48 +51,35 @@ func (r *incompleteRequests) advance(p []byte) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for len(p) > 0 && r.streams != nil {
-		if r.headerLen < frameHeaderLen {
-			n := copy(r.header[r.headerLen:], p)
-			r.headerLen, p = r.headerLen+n, p[n:]
-			if r.headerLen < frameHeaderLen {
-				break
-			}
-			r.payloadLeft = int(r.header[0])<<16 | int(r.header[1])<<8 | int(r.header[2])
+		f, rest, ok := r.frames.scan(p)
+		if ok {
+			r.applyFrame(f)
 		}
-		n := min(r.payloadLeft, len(p))
-		r.payloadLeft -= n
-		r.applyFrame(p[:n])
-		p = p[n:]
-		if r.payloadLeft == 0 {
-			r.headerLen = 0
-		}
+		p = rest
 	}
 	return r.settle()
 }
 
-// applyFrame processes a piece of the current frame's payload.
-func (r *incompleteRequests) applyFrame(payload []byte) {
-	kind, flags, id := r.header[3], r.header[4], streamIDOf(&r.header)
-	m, open := r.streams[id]
+// applyFrame processes a piece of one of the client's frames.
+func (r *incompleteRequests) applyFrame(f framePiece) {
+	m, open := r.streams[f.stream]
 	switch {
-	case kind == frameResetStream, kind <= frameHeaders && flags&flagEndStream != 0 && r.payloadLeft == 0:
-		r.remove(id)
-	case kind == frameHeaders && !open:
-		r.streams[id] = incompleteMessage{}
-	case kind == frameData && open:
+	case f.endsStream():
+		r.remove(f.stream)
+	case f.kind == frameHeaders && !open:
+		r.streams[f.stream] = incompleteMessage{}
+	case f.kind == frameData && open:
 		r.bytes -= m.received
-		m.opaque = m.opaque || flags&flagPadded != 0
-		m.advance(payload)
+		m.advance(f)
 		r.bytes += m.received
-		r.streams[id] = m
+		r.streams[f.stream] = m
 	}
 }
 
-func streamIDOf(header *[frameHeaderLen]byte) uint32 {
-	return binary.BigEndian.Uint32(header[5:]) &^ (1 << 31)
-}
-
-func (m *incompleteMessage) advance(data []byte) {
+// advance follows a piece of one of the stream's DATA frames.
+func (m *incompleteMessage) advance(f framePiece) {
+	m.opaque = m.opaque || f.flags&flagPadded != 0
+	data := f.payload
 	for len(data) > 0 && !m.opaque {
 		if m.received < messagePrefixLen {
 			n := copy(m.prefix[m.received:], data)
@@ -113,6 +88,7 @@ func (m *incompleteMessage) advance(data []byte) {
 				return
 			}
 		}
+		m.compressed = m.compressed || m.prefix[0] != 0
 		missing := messagePrefixLen + int64(binary.BigEndian.Uint32(m.prefix[1:])) - int64(m.received)
 		if int64(len(data)) < missing {
 			break

@@ -118,8 +118,8 @@ var permissions = map[string][]access.Role{
 	grpc_health_v1.Health_Check_FullMethodName:                       anyRole,
 	grpc_health_v1.Health_Watch_FullMethodName:                       anyRole,
 	grpc_health_v1.Health_List_FullMethodName:                        anyRole,
-	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      anyRole,
-	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": anyRole,
+	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      access.Roles,
+	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": access.Roles,
 }
 
 // denialReason explains why c may not call method, or returns "" if the call is allowed. If req is

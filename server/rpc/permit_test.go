@@ -30,8 +30,8 @@ func TestNodeOfAnotherCluster(t *testing.T) {
 	certs := newCertificates(t)
 	n := startNodes(t, 1, failoverPolicies, func(c *Config) { c.TLS = certs.of("n1", access.Node) }).nodes[0]
 	conn := n.as(certs.issue(ca.IssueNode, ca.Request{Cluster: "other", Name: "n1"}))
-	for method, roles := range permissions {
-		if slices.Contains(roles, access.None) || strings.HasPrefix(method, "/tkcoord.v1.Region/") || strings.HasPrefix(method, "/envoy.") {
+	for method := range permissions {
+		if strings.HasPrefix(method, "/grpc.") || strings.HasPrefix(method, "/tkcoord.v1.Region/") || strings.HasPrefix(method, "/envoy.") {
 			continue
 		}
 		if err := callEmpty(t, conn, method); status.Code(err) != codes.PermissionDenied {

@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"fmt"
 	"runtime"
 
 	"github.com/tkcoord/tkcoord/access"
@@ -27,9 +28,9 @@ func (s *Server) isTrusted(c *Caller) bool {
 	return c.Role != access.None || s.ServesAnonymous() || s.cfg.Lenient && c.Via == ByCertificate
 }
 
-// beginRequest tells the guard about a request whose headers are in ctx, and releases the connection if they identify
-// a caller. It returns nil if the connection has left the guard, and otherwise the result of preauth.Conn.BeginRequest.
-func (s *Server) beginRequest(ctx context.Context, compressed metadata.MD) (end func()) {
+// authenticate releases the connection of a request if the headers in ctx identify a caller. It returns the
+// connection if that is still under the guard, and otherwise nil.
+func (s *Server) authenticate(ctx context.Context) (stranger *preauth.Conn) {
 	guarded := authInfoOf(ctx).guarded
 	if guarded == nil || guarded.IsAuthenticated() {
 		return nil
@@ -38,44 +39,36 @@ func (s *Server) beginRequest(ctx context.Context, compressed metadata.MD) (end 
 		guarded.Authenticate()
 		return nil
 	}
-	const fieldOverhead = 32 // in bytes, as RFC 7541 counts it
-	size := 0
-	for name, values := range compressed {
+	return guarded
+}
+
+// maxStrangerHeaders bounds the decompressed headers of a gRPC call under the guard, in bytes, so that they fit into
+// the call's slot.
+const maxStrangerHeaders = 8 << 10
+
+var errLargeHeaders = fmt.Errorf("the peer has sent more than %d bytes of headers without authenticating", maxStrangerHeaders)
+
+// headerSize returns the size of headers in bytes, as RFC 7541 counts it.
+func headerSize(headers metadata.MD) (size int) {
+	const fieldOverhead = 32
+	for name, values := range headers {
 		for _, value := range values {
 			size += len(name) + len(value) + fieldOverhead
 		}
 	}
-	return guarded.BeginRequest(size)
+	return size
 }
 
-// Tap returns the tap handle for a gRPC server that has the credentials of s. It reports each call to the guard, and
-// refuses the calls of a caller that is being shed, as soon as their headers have arrived.
+// Tap returns the tap handle for a gRPC server that has the credentials of s. It releases the connections of callers from
+// the guard, and refuses the calls of a caller that is being shed, as soon as their headers have arrived.
 func (s *Server) Tap(classify admission.Classifier) tap.ServerInHandle {
 	screen := s.gate.Tap(classify, s.GateName)
 	return func(ctx context.Context, info *tap.Info) (context.Context, error) {
-		end := s.beginRequest(ctx, info.Header)
-		ctx, err := screen(ctx, info)
-		if end != nil && err != nil {
-			end() // gRPC never cancels the context of a refused call.
-		} else if end != nil {
-			context.AfterFunc(ctx, end)
+		if stranger := s.authenticate(ctx); stranger != nil && headerSize(info.Header) > maxStrangerHeaders {
+			// NB: Do not refuse the call instead. gRPC never cancels the context of a refused call, whose timer would then
+			// stay in memory for as long as the stranger has chosen.
+			stranger.Abort(errLargeHeaders)
 		}
-		return ctx, err
+		return screen(ctx, info)
 	}
-}
-
-// waitToServe delays a request or a message on a connection that is under the guard. The error is a status error.
-func (k peerAuthInfo) waitToServe(ctx context.Context) error {
-	if k.guarded == nil || k.guarded.WaitToServe(ctx) == nil {
-		return nil
-	}
-	return admission.Status(admission.ErrOverloaded)
-}
-
-// authorizeInTurn is like authorize for a gRPC call that has just arrived.
-func (s *Server) authorizeInTurn(ctx context.Context, method string) (_ context.Context, confined bool, _ error) {
-	if err := authInfoOf(ctx).waitToServe(ctx); err != nil {
-		return nil, false, err
-	}
-	return s.authorize(ctx, method)
 }

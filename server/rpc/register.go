@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/tkcoord/tkcoord/access"
@@ -29,7 +30,9 @@ const (
 // answers one request with a stream.
 func decodeLimit(method string, serverStream bool) rpclimit.Limit {
 	switch {
-	case isPublic(method), serverStream: // A stream keeps its request in memory for as long as it is open.
+	case strings.HasPrefix(method, "/grpc."): // Health and reflection take only names.
+		return rpclimit.Small
+	case serverStream: // A stream keeps its request in memory for as long as it is open.
 		return rpclimit.Small
 	case wire.CarriesPolicies(method):
 		return func(encoded int) int {
@@ -86,7 +89,7 @@ func (s *Server) guardUnary(method string, serve unaryHandler) grpc.MethodHandle
 	return func(_ any, ctx context.Context, decode func(any) error, _ grpc.UnaryServerInterceptor) (res any, err error) {
 		start := time.Now()
 		defer func() { s.observeCall(method, status.Code(err), time.Since(start)) }()
-		ctx, confined, err := s.authorizeInTurn(ctx, method)
+		ctx, confined, err := s.authorize(ctx, method)
 		if err != nil {
 			return nil, err
 		}
@@ -134,8 +137,5 @@ type boundedStream struct {
 
 // RecvMsg implements grpc.ServerStream.
 func (s boundedStream) RecvMsg(m any) error {
-	if err := rpclimit.Receive(s.ServerStream.RecvMsg, m, s.limit); err != nil {
-		return err
-	}
-	return authInfoOf(s.Context()).waitToServe(s.Context()) // Everybody may send requests on a stream of reflection.
+	return rpclimit.Receive(s.ServerStream.RecvMsg, m, s.limit)
 }
