@@ -432,6 +432,12 @@ func (r *reader) testRecovery(t *testing.T) {
 func (r *reader) testRestore(t *testing.T) {
 	r.follow(t, "Backups", "kubectl create job")
 	loseVolumes(t, "tkcoord-0", "tkcoord-1", "tkcoord-2")
+	await(t, "the status says that the cluster is gone", func() error { // The new pods may not be in DNS yet.
+		if out, _ := r.tryShell(t, "kubectl exec tkcoord-0 -- tkcoord status"); !strings.Contains(out, "is in a cluster") {
+			return errors.New(out)
+		}
+		return nil
+	})
 	r.maintain(t, r.text(t, "Restoring a backup", "snapshot inspect"))
 	r.maintain(t, r.text(t, "Restoring a backup", "snapshot restore"))
 }
