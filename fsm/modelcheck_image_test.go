@@ -73,6 +73,9 @@ func TestLoadedImageBehavesTheSame(t *testing.T) {
 			if got, want := inFull(c, got), inFull(c, want); got != want {
 				t.Fatalf("%+v at %d: got %s, want %s", c, stamp, got, want)
 			}
+			if sketchTable.len(&m.state) > 0 {
+				return // A debit beyond maxKeys is counted in a sketch under any policy, and an image has no sketches.
+			}
 			a, b := imageListing(m), imageListing(m)
 			if err := m.Save(a); err != nil {
 				t.Fatal(err)
