@@ -97,7 +97,7 @@ func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
 	return nil
 }
 
-// isAudited reports whether the change to keys c, by the given caller, leaves an audit record. Every change does, except
+// isAudited reports whether c, a change to keys by the given caller, gets an audit record. Every change does, except
 // the resets and refunds of applications, which may make one for each login. A caller without an identity counts as
 // an application. All front ends share this rule, and no field of a request affects it. A region applies it
 // to its own callers, and its parent relies on that.

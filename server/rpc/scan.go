@@ -81,7 +81,7 @@ func scanLinearizably[R any](ctx context.Context, s *scanner, lane *scanLane, re
 type scanLane struct {
 	// open has a token for each open scan, and turn has one for the scan that is running.
 	open, turn *semaphore.Weighted
-	// yieldsTo is the lane for whose scans this lane's scans wait after each slice, or nil.
+	// yieldsTo is a lane with a higher priority, or nil. After each slice, a scan waits until that lane is idle.
 	yieldsTo *scanLane
 
 	// mu guards the following fields.
