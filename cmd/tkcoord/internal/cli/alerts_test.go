@@ -61,7 +61,8 @@ var comparison = regexp.MustCompile(
 	`^(?:abs\(|m(?:ax|in) by \([\w, ]+\) \()?(tkcoord_\w+)(?:\{.*\})?\)? (>|<|==) (?:([\d.]+)|([\d.]+) \* (tkcoord_\w+))$`)
 
 // aggregatedComparison matches a comparison inside an aggregation, which holds if the comparison does.
-var aggregatedComparison = regexp.MustCompile(`^max by \([\w, ]+\) \((.* > .*)\)$`)
+// The closing parenthesis is missing if the aggregation has been cut off at an exception.
+var aggregatedComparison = regexp.MustCompile(`^max by \([\w, ]+\) \( ?([^()]* > [^()]*)\)?$`)
 
 var labelMatcher = regexp.MustCompile(`(\w+)(!?)=("[^"]*")`)
 
@@ -76,7 +77,8 @@ func (s sample) matches(expr string) bool {
 // Rules over a time range need history, so they cannot fire at startup.
 func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
 	t.Helper()
-	expr, _, _ := strings.Cut(a.Expr, " unless ") // An exception could only hide a false alert.
+	expr := strings.Join(strings.Fields(a.Expr), " ")
+	expr, _, _ = strings.Cut(expr, " unless ") // An exception could only hide a false alert.
 	m := comparison.FindStringSubmatch(aggregatedComparison.ReplaceAllString(expr, "$1"))
 	if m == nil {
 		if !strings.Contains(a.Expr, "[") {

@@ -27,9 +27,9 @@ groups:
       - alert: TkcoordNodeUnhealthy
         expr: >-
           max by (job) (
-            tkcoord_health_condition{stops_service="true", cause!~"drained|region-not-ready"}
-            or (tkcoord_health_condition{cause="region-not-ready"} unless on (job) tkcoord_parent_unreachable > 0)
-          ) > 0
+            tkcoord_health_condition{stops_service="true", cause!="drained"} > 0
+            unless (tkcoord_health_condition{cause="region-not-ready"} and on (job) tkcoord_parent_unreachable > 0)
+          )
           unless on (job) ALERTS{alertname="TkcoordClusterDown"}
           unless on (job) tkcoord_alarms{kind="digest"} > 0
         for: 1m
