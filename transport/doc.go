@@ -26,7 +26,8 @@
 //
 // These files are the core:
 //
-//	node.go        how a node is opened, run and closed; Node.lead lists the leader's work
+//	node.go        how a node is opened, run and closed
+//	leader.go      the leader's work
 //	proposal.go    a command from the caller's side
 //	proposer.go    batching
 //	queue.go       which commands go into the next entry

@@ -19,7 +19,6 @@ import (
 	"github.com/hashicorp/raft"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/capacity"
 	"github.com/tkcoord/tkcoord/internal/handshake"
@@ -441,116 +440,6 @@ func (n *Node) runMember(ctx context.Context) error {
 	g.Go(func() error { return n.watchLeaderSilence(gctx) })
 	g.Go(func() error { return n.watchParentFlag(gctx) })
 	return g.Wait()
-}
-
-// barrierTimeout bounds the wait for Raft to accept the barrier, not the wait for the commit.
-const barrierTimeout = 10 * time.Second
-
-// lead does the leader's work for one term, until ctx is cancelled by the loss of leadership. If
-// lead returns an error, the node gives up leadership.
-func (n *Node) lead(ctx context.Context, term uint64) error {
-	// NB: only after the barrier has this node applied every stamp that earlier leaders committed.
-	// Lemma 1 in docs/guarantees.md requires that the clock continues from the newest of them.
-	if err := hraft.Await(ctx, n.raft.Barrier(barrierTimeout)); err != nil {
-		return fmt.Errorf("barrier of term %d: %w", term, err)
-	}
-	if err := n.dropOwnClockSample(ctx, term); err != nil {
-		return err
-	}
-	n.clock.BecomeLeader()
-	n.beginClockCatchUp()
-	n.reads.Established(term)
-	n.log.Info("leading", "term", term, "clock", int64(n.clock.Now()))
-	ctx, cancel := context.WithCancel(ctx)
-	var work sync.WaitGroup
-	n.proposer.term = term
-	n.proposer.setAccepting(true)
-	work.Go(func() { n.proposer.lead(ctx) })
-	defer func() {
-		n.leading.Store(false)
-		n.notifyLeaderChanged()
-		n.finishClockCatchUp()
-		cancel()
-		work.Wait()
-		n.mu.Lock()
-		n.voterStats = nil
-		n.mu.Unlock()
-		n.clock.BecomeFollower()
-		n.log.Info("no longer leading", "term", term)
-	}()
-	if err := n.proposeBootstrap(ctx); err != nil {
-		return fmt.Errorf("initialize the cluster: %w", err)
-	}
-	n.leading.Store(true)
-	n.notifyLeaderChanged()
-	g, gctx := errgroup.WithContext(ctx)
-	g.Go(func() error { return n.members.Lead(gctx) })
-	g.Go(func() error { return n.steerClock(gctx) })
-	g.Go(func() error { return n.tickWhenDue(gctx) })
-	g.Go(func() error { return n.runAgent(gctx, term) })
-	g.Go(func() error { return n.compareDigestsPeriodically(gctx) })
-	g.Go(func() error { return n.autoRaiseVersion(gctx) })
-	g.Go(func() error { return n.finishOpenAudits(gctx) })
-	g.Go(func() error { return n.watchServing(gctx) })
-	g.Go(func() error { return n.watchVoterDisks(gctx) })
-	if err := g.Wait(); err != nil && ctx.Err() == nil {
-		return err
-	}
-	return nil
-}
-
-// watchServing returns the error of Serving as soon as there is one, which makes this node give up
-// leadership. A leader that does not serve would also keep the other nodes from serving, because
-// they forward requests to it.
-func (n *Node) watchServing(ctx context.Context) error {
-	for {
-		changed := n.replica.Changed()
-		if err := n.Serving(); err != nil {
-			return err
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-changed:
-		}
-	}
-}
-
-// steerClock makes the cluster clock follow the voters' median wall clock until ctx ends. After
-// each successful measurement it also updates the alarms about the clock, name conflicts and
-// snapshots.
-func (n *Node) steerClock(ctx context.Context) error {
-	return n.clock.steer(ctx, n.cfg.steerEvery,
-		func() (clock.Millis, bool) {
-			lag, ok := n.measureLag(ctx)
-			if ok && lag <= stepThreshold {
-				n.finishClockCatchUp()
-			}
-			return lag, ok
-		},
-		func() (idle bool) {
-			n.replica.Query(func(m *fsm.Machine) { idle = m.Idle() })
-			return idle
-		},
-		func(ctx context.Context, to clock.Millis) {
-			level, now := slog.LevelWarn, n.clock.Now()
-			if to-now <= stepThreshold {
-				level = slog.LevelInfo
-			}
-			n.log.Log(ctx, level, "cluster clock steps forward", "from", int64(now), "to", int64(to))
-			applied, err := n.Propose(ctx, fsm.Step{To: to})
-			if err := errors.Join(err, applied.Err); err == nil {
-				n.lag.Add(int64(now - to))
-				n.finishClockCatchUp()
-			} else if ctx.Err() == nil {
-				n.log.Warn("clock not stepped, will try again", "err", err)
-			}
-		},
-		func(ahead clock.Millis) {
-			n.updateClockAlarm(ctx, ahead)
-			n.updateNameConflictAlarm(ctx)
-			n.updateSnapshotAlarm(ctx)
-		})
 }
 
 // Propose commits a command to the log and returns its result; see Proposer.Propose. It fails
