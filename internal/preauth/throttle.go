@@ -1,13 +1,14 @@
 package preauth
 
 import (
-	"container/heap"
 	"container/list"
 	"context"
 	"errors"
 	"net/netip"
 	"sync"
 	"time"
+
+	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 const (
@@ -37,9 +38,10 @@ type Throttle struct {
 	running int
 	// paidAt is when the costs of all ended turns will have been paid. No turn begins earlier.
 	paidAt time.Time
-	// queues has an entry for each address that has waiting turns or is ahead of virtualNow. order has the same entries.
+	// queues has an entry for each address that has waiting turns or is ahead of virtualNow. order has the same entries,
+	// ordered by queue.due.
 	queues map[netip.Prefix]*queue
-	order  queueHeap
+	order  deadline.Heap[time.Duration, *queue]
 	// virtualNow is the highest value of queue.due at which a turn has begun.
 	virtualNow time.Duration
 	// wakeup calls dispatch at paidAt. It is nil until the first turn has had to wait for that.
@@ -52,7 +54,7 @@ type queue struct {
 	waiting list.List
 	// due is the virtual time of the address's next turn. Each turn advances it by its cost.
 	due   time.Duration
-	index int // in Throttle.order
+	place deadline.Handle // in Throttle.order
 }
 
 // NewThrottle returns a throttle that lets a number of workers have turns at the same time. A turn costs at least
@@ -117,7 +119,7 @@ func (t *Throttle) queueOf(prefix netip.Prefix) *queue {
 		// Adding the interval keeps a succession of new addresses from stopping the virtual time.
 		q = &queue{prefix: prefix, due: t.virtualNow + t.interval}
 		t.queues[prefix] = q
-		heap.Push(&t.order, q)
+		t.order.Set(&q.place, q.due, q)
 	}
 	return q
 }
@@ -125,20 +127,20 @@ func (t *Throttle) queueOf(prefix netip.Prefix) *queue {
 // charge postpones the further turns of an address. The caller must hold t.mu.
 func (t *Throttle) charge(q *queue, cost time.Duration) {
 	q.due += cost
-	heap.Fix(&t.order, q.index)
+	t.order.Set(&q.place, q.due, q)
 }
 
 // dispatch begins as many turns as the bounds allow. The caller must hold t.mu.
 func (t *Throttle) dispatch() {
-	for t.running < t.workers && len(t.order) > 0 {
+	for t.running < t.workers && t.order.Len() > 0 {
 		now := time.Now()
 		if now.Before(t.paidAt) {
 			t.dispatchAfter(t.paidAt.Sub(now))
 			return
 		}
-		q := t.order[0]
+		_, q := t.order.Peek()
 		if q.waiting.Len() == 0 {
-			heap.Pop(&t.order)
+			t.order.Pop()
 			delete(t.queues, q.prefix)
 			continue
 		}
@@ -186,27 +188,4 @@ func (n *turn) end() {
 	t.charge(t.queueOf(n.prefix), cost-n.minCost)
 	t.paidAt = t.paidAt.Add(cost / time.Duration(t.workers))
 	t.dispatch()
-}
-
-// A queueHeap implements heap.Interface. Its first queue is due first.
-type queueHeap []*queue
-
-func (h queueHeap) Len() int           { return len(h) }
-func (h queueHeap) Less(i, j int) bool { return h[i].due < h[j].due }
-
-func (h queueHeap) Swap(i, j int) {
-	h[i], h[j] = h[j], h[i]
-	h[i].index, h[j].index = i, j
-}
-
-func (h *queueHeap) Push(q any) {
-	q.(*queue).index = len(*h)
-	*h = append(*h, q.(*queue))
-}
-
-func (h *queueHeap) Pop() any {
-	last := len(*h) - 1
-	q := (*h)[last]
-	(*h)[last], *h = nil, (*h)[:last]
-	return q
 }
