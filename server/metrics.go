@@ -186,7 +186,7 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 		watchBounds(own, s.node),
 		watchDenialCache(own, s.rpc),
 		watchRegions(own, s.node),
-		watchParent(own, s.node, s.parent),
+		watchParent(own, s.node, s.parent, s.rpc.Health),
 		watchCertificates(own, s.cfg.Node.TLS, s.rpc.ExpiringCallers),
 		s.watchHandshakes(own),
 	)

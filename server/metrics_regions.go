@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/transport"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
@@ -40,7 +41,7 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 
 // watchParent registers the metrics that a region has for the link to its parent. agent is nil if
 // the node was started without --parent.
-func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent) error {
+func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent, deriveHealth func() health.Report) error {
 	r := registrar{meter: meter}
 	unreachable := r.gauge("tkcoord.parent.unreachable", "",
 		"1 while this region's parent is unreachable, has never responded, or has removed the region.")
@@ -63,16 +64,14 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent)
 		return r.err
 	}
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
-		usesParent := n.UsesParent()
-		// Only the leader asks the parent to accept the cluster. A node with a mistaken --parent is no region.
-		seeksParent := n.Status().Leading && n.ParentMismatch() == ""
+		usesParent, report := n.UsesParent(), deriveHealth()
 		n.Replica().Query(func(m *fsm.Machine) {
 			p := m.Parent()
 			if p.Owner == "" && !usesParent {
 				return
 			}
 			o.ObserveInt64(draining, boolToInt(m.Position().Draining))
-			o.ObserveInt64(unreachable, boolToInt(p.Unreachable || seeksParent && m.Position().AcceptedBy == 0))
+			o.ObserveInt64(unreachable, boolToInt(report.Has(health.ParentUnreachable) || report.Has(health.ParentNotJoined)))
 			if p.SentAt != 0 {
 				o.ObserveInt64(age, int64(max(m.Now(), n.ClusterTime())-p.SentAt))
 			}

@@ -178,7 +178,7 @@ func (d *derivation) addRegions() {
 		d.add(ParentUnreachable, "this region is cut off from its parent, and can use only its escrow and its guaranteed minimums",
 			"tkcoord region status says why")
 	}
-	if d.ParentJoinProblem != "" {
+	if d.ParentJoinProblem != "" && d.ParentMismatch == "" { // A node with a mistaken --parent does not make its cluster a region.
 		d.add(ParentNotJoined, "this cluster has not joined its parent: "+d.ParentJoinProblem, "")
 	}
 	if d.IsDrained {

@@ -118,12 +118,18 @@ func TestRegionMustBeAdded(t *testing.T) {
 	if n := eu.gauge(t, "tkcoord_node_ready", ""); n != 0 {
 		t.Errorf("tkcoord_node_ready is %v before the region has joined", n)
 	}
+	if n := eu.gauge(t, "tkcoord_parent_unreachable", ""); n != 1 {
+		t.Errorf("tkcoord_parent_unreachable is %v before the region has joined", n)
+	}
 	if n := root.gauge(t, "tkcoord_region_applicants", ""); n != 1 {
 		t.Errorf("tkcoord_region_applicants is %v, want 1", n)
 	}
 	root.awaitOutput(t, "no cluster named ue has asked to join yet, but cluster eu has", "region", "add", "ue")
 	root.on("region", "add", "eu").wants(t, exitDone, "")
 	within(t, "the region joins by itself", func() bool { return eu.on("check", "api", "k").code == exitDone })
+	if n := eu.gauge(t, "tkcoord_parent_unreachable", ""); n != 0 {
+		t.Errorf("tkcoord_parent_unreachable is %v after the region has joined", n)
+	}
 	for _, c := range []*realCluster{eu, root} {
 		if r := c.on("status"); contains(r.stdout, "region add") {
 			t.Errorf("status after the region has joined:\n%s", r.stdout)
