@@ -27,7 +27,7 @@ func (p Pending) Total() int64 { return p.Leased + p.Reserved }
 
 // Check is like Strategy.Check.
 func (p Pending) Check(by Strategy, s *State, now, cost int64) Decision {
-	if p == (Pending{}) || mutant.Active(mutant.StrictIgnoresPending) {
+	if p == (Pending{}) {
 		return by.Check(s, now, Cost(cost))
 	}
 	d := p.Test(by, s, now, cost)
@@ -39,6 +39,9 @@ func (p Pending) Check(by Strategy, s *State, now, cost int64) Decision {
 
 // Test is like Strategy.Test.
 func (p Pending) Test(by Strategy, s *State, now, cost int64) Decision {
+	if mutant.Active(mutant.StrictIgnoresPending) {
+		p = Pending{}
+	}
 	return p.correct(by.Test(s, now, Cost(cost)), by, s, now, cost)
 }
 
