@@ -103,6 +103,7 @@ tests:
       - {series: 'tkcoord_node_deciding{job="prod", instance="n2"}', values: '1x8 0x70'}
       - {series: 'tkcoord_health_condition{job="prod", instance="n2", cause="no-leader", stops_service="true"}', values: '0x8 1x70'}
       - {series: 'tkcoord_voters_missing{job="prod", instance="n1"}', values: '0x8 1x70'}
+      - {series: 'tkcoord_envoy_rls_total{job="prod", instance="n2", code="unavailable"}', values: '0x8 0+1x70'}
     alert_rule_test:
       - {eval_time: 3m, alertname: TkcoordNodeUnhealthy, exp_alerts: []}
       - eval_time: 4m
@@ -112,6 +113,20 @@ tests:
       - expr: count by (alertname) (max_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 15m
         exp_samples: [{labels: '{alertname="TkcoordNodeUnhealthy"}', value: 1}]
+  - name: an unhealthy node does not hide the Envoys of other nodes
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_node_deciding{job="prod", instance="n1"}', values: '1x80'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n2", cause="no-leader", stops_service="true"}', values: '1x80'}
+      - {series: 'tkcoord_envoy_refused_total{job="prod", instance="n1"}', values: '0+1x80'}
+      - {series: 'tkcoord_envoy_rls_total{job="prod", instance="n1", code="invalid"}', values: '0+1x80'}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - {labels: '{alertname="TkcoordNodeUnhealthy"}', value: 1}
+          - {labels: '{alertname="TkcoordEnvoyRefused"}', value: 1}
+          - {labels: '{alertname="TkcoordEnvoyNotLimited"}', value: 1}
   - name: TkcoordNodeUnhealthy in a drained region
     interval: 15s
     input_series:

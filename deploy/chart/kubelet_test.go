@@ -28,7 +28,7 @@ func TestKubelet(t *testing.T) {
 	}
 	startKubernetes(t)
 	r := newReader(t)
-	t.Cleanup(func() { describeFailure(t) })
+	defer describeFailure(t) // The API server stops with the context of the test, before any cleanup.
 	r.install(t)
 	ran := 0
 	cases := []struct {
@@ -312,12 +312,16 @@ func (r *reader) testCutOff(t *testing.T) {
 	})
 	defer heal()
 	t.Logf("service tkcoord: %v; service tkcoord-all: %v", result, resultOfAll)
-	if result.lastFailure > time.Minute { // It takes about a quarter of that.
+	if result.lastFailure > 30*time.Second { // It takes about half of that.
 		t.Error("the callers of the service tkcoord have kept using the node that is cut off")
 	}
 	out, err := r.tryShell(t, r.text(t, "Upgrading", "helm upgrade"))
 	if err == nil || !strings.Contains(out, "tkcoord-1 does not answer") {
 		t.Fatalf("the guide's upgrade has ended with %v, want a refusal:\n%s", err, out)
+	}
+	stopForRecovery := strings.Replace(r.text(t, recoverySection, "--dry-run"), "survivor=tkcoord-0", "survivor=tkcoord-1", 1)
+	if out, err := r.tryShell(t, stopForRecovery); err == nil || strings.Contains(out, "deleted") {
+		t.Fatalf("the guide's recovery has ended with %v, and must not stop a cluster that has a leader:\n%s", err, out)
 	}
 	result = checkDuring(callers, func() {
 		if err := drain(t, "tkcoord-2", "--timeout=8s"); err == nil || !strings.Contains(err.Error(), "disruption budget") {
@@ -409,6 +413,8 @@ func (r *reader) maintain(t *testing.T, commands string) string {
 // After a recovery, a rollback stops no node and recovers nothing. Nor can the job be repeated.
 func (r *reader) testRecovery(t *testing.T) {
 	loseVolumes(t, "tkcoord-1", "tkcoord-2")
+	awaitReadyPods(t)
+	run(t, "kubectl", "wait", "statefulset/tkcoord", "--for=jsonpath={.status.availableReplicas}=0")
 	plan := r.maintain(t, r.text(t, recoverySection, "--dry-run"))
 	generation := regexp.MustCompile(`--replaces-generation \d+`)
 	commands := "survivor=tkcoord-0\n" + generation.ReplaceAllString(r.text(t, recoverySection, "--choose"), generation.FindString(plan))

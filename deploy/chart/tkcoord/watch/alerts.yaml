@@ -2,7 +2,8 @@
 # Severities: critical needs action now, warning needs action today, and info needs none.
 #
 # One outage fires one alert. The rules for its symptoms exclude the series ALERTS of TkcoordClusterDown
-# and TkcoordNodeUnhealthy, which exists from the moment when those alerts begin to wait.
+# and TkcoordNodeUnhealthy, which exists from the moment when those alerts begin to wait. The rules
+# for Envoy exclude only the unhealthy node itself, because an Envoy that other nodes refuse limits nothing.
 groups:
   - name: tkcoord
     rules:
@@ -62,7 +63,8 @@ groups:
         expr: >-
           (sum by (job, instance) (rate(tkcoord_handshake_failures_total{listener="envoy"}[2m])) > 0
           or sum by (job, instance) (rate(tkcoord_envoy_refused_total[2m])) > 0)
-          unless on (job) ALERTS{alertname=~"TkcoordClusterDown|TkcoordNodeUnhealthy"}
+          unless on (job) ALERTS{alertname="TkcoordClusterDown"}
+          unless on (job, instance) tkcoord_health_condition{stops_service="true"} > 0
         for: 3m
         labels: {severity: critical}
         annotations:
@@ -89,8 +91,11 @@ groups:
       - alert: TkcoordEnvoyNotLimited
         expr: >-
           (sum by (job) (rate(tkcoord_envoy_rls_passed_total{reason="unknown_domain"}[2m])) > 0
-          or sum by (job) (rate(tkcoord_envoy_rls_total{code=~"invalid|unavailable"}[2m])) > 0)
-          unless on (job) ALERTS{alertname=~"TkcoordClusterDown|TkcoordNodeUnhealthy"}
+          or sum by (job) (
+            rate(tkcoord_envoy_rls_total{code=~"invalid|unavailable"}[2m])
+            unless on (job, instance) tkcoord_health_condition{stops_service="true"} > 0
+          ) > 0)
+          unless on (job) ALERTS{alertname="TkcoordClusterDown"}
         for: 5m
         labels: {severity: warning}
         annotations:
