@@ -52,8 +52,8 @@ type AuditRecord struct {
 
 	// changesKeys is true for the record of a SetKeys or an AdjustKey.
 	changesKeys bool
-	// caller is the owner on whose behalf the command ran, or the region that forwarded it. Nodes name an owner only
-	// for changes to keys, so the other classes drop their records strictly by age.
+	// caller is the owner on whose behalf the command ran, or the region that forwarded it. It is set only for
+	// changes to keys. In each other class all records therefore share one queue, and the oldest is dropped first.
 	caller bound.Owner
 	// classSeq is the record's sequence number within its class, starting at 1.
 	classSeq uint64
@@ -182,7 +182,7 @@ func (e *auditEngine) addRecord(a *AuditRecord) uint64 {
 	class := &e.classes[a.class()]
 	e.last++
 	a.Number, a.Index, a.At, a.classSeq = e.last, e.m.index, e.m.now, class.total+1
-	a.caller = e.m.bounds.currentCaller().Root() // A region could invent any number of members.
+	a.caller = e.m.bounds.currentCaller().Root() // A region counts as one caller, because it could invent names to displace records.
 	a.size = len(appendRecord(nil, a))
 	e.records.Put(numberKey(a.Number), a)
 	class.push(a)

@@ -36,8 +36,9 @@ type Occupancy struct {
 }
 
 // A TicketState describes one ticket: a client that holds N permits or waits for them. It also describes a slot,
-// whose N is 1 and whose Holder is the caller that took it.
+// whose N is 1.
 type TicketState struct {
+	// Holder is the name that the client has given, or else that of the caller.
 	Holder string
 	// Key is "" unless the policy has a limit per key.
 	Key string
@@ -55,7 +56,8 @@ type TicketState struct {
 
 func (t *ticket) describe() TicketState {
 	return TicketState{
-		Holder: t.holder, Key: t.key, N: t.permits, ExpiresAt: t.expiresAt, Revoked: t.revoked, Token: t.token, order: t.order,
+		Holder: cmp.Or(t.holder, t.caller.String()), Key: t.key, N: t.permits, ExpiresAt: t.expiresAt, Revoked: t.revoked,
+		Token: t.token, order: t.order,
 	}
 }
 

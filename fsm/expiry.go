@@ -16,7 +16,7 @@ import (
 //   - An overdue record keeps the capacity or the units that it holds, so it causes no admission.
 //   - A command that would renew, serve or settle an overdue record expires it first.
 
-// defaultWorkPerEntry is the value for which a Settings.WorkPerEntry of 0 stands. Expiring that many records of
+// defaultWorkPerEntry is used if Settings.WorkPerEntry is 0. Expiring that many records of
 // the most expensive kind, reservations, takes a few milliseconds.
 const defaultWorkPerEntry = 1024
 
@@ -28,7 +28,8 @@ func (s *state) workPerEntry() int {
 	return s.settings.WorkPerEntry
 }
 
-// maxScan returns the number of records up to which a rare command may read a whole table.
+// maxScan returns the size of the largest table that one entry may read completely, as a new guaranteed minimum or a clock
+// step after a recovery must. With a larger table, the command is postponed or refused.
 func (s *state) maxScan() int { return 100 * s.workPerEntry() }
 
 // expireRecords expires the records that have an exact expiry time, before the commands of an entry. commands is

@@ -54,6 +54,7 @@ func TestEveryEntryDoesBoundedWork(t *testing.T) {
 		s := DefaultSettings()
 		s.WorkPerEntry = 4
 		s.MaxSessions, s.MaxResponses, s.MaxSlots, s.MaxReservations = 2*fullTable, 2*fullTable, 2*fullTable, 3*fullTable
+		s.MaxAudits = fullTable - 1
 		j := workJournal{newJournal(t, s), executed, largest}
 		j.now = in2027(1, 15, 0)
 		return j
@@ -64,6 +65,14 @@ func TestEveryEntryDoesBoundedWork(t *testing.T) {
 			j.fillRoot()
 			j.now += pause
 			j.runRootCommands()
+			j.finishBacklog()
+		})
+		t.Run("root at its bounds with records that are "+name, func(t *testing.T) {
+			j := start(t)
+			j.fillRoot()
+			j.lowerBoundsToUse()
+			j.now += pause
+			j.attemptNewRecords()
 			j.finishBacklog()
 		})
 		t.Run("recovered root with records that are "+name, func(t *testing.T) {
@@ -285,6 +294,42 @@ func (j workJournal) runRootCommands() {
 	}
 	j.putWorkPolicies()
 	j.run(Sweep{})
+}
+
+// lowerBoundsToUse makes every bound of the state equal to its use.
+func (j workJournal) lowerBoundsToUse() {
+	var c SetBounds
+	for _, b := range j.m.Bounds() {
+		if limit := (Limit{b.Bound, b.Used}); (SetBounds{Limits: []Limit{limit}}).Validate() == nil { // Some bounds follow from others.
+			c.Limits = append(c.Limits, limit)
+		}
+	}
+	j.run(c)
+}
+
+// attemptNewRecords runs each command that adds a record to a table with a bound, which refuses it or evicts another record.
+func (j workJournal) attemptNewRecords() {
+	j.t.Helper()
+	block := &SetKeys{Policy: "window", Changes: []KeyChange{{Key: "new", Fields: FieldBlock, Record: KeyRecord{BlockedUntil: Forever}}}}
+	refused := 0
+	for _, c := range []Command{
+		leaseAndShare("new"),
+		&Admit{Policy: "slots", Key: "new"},
+		Acquire{Policy: "locks", Key: "new", Ticket: TicketID{0: 2}, N: 1, TTL: MinTicketTTL},
+		ReleaseTicket{TicketID{0: 3}},
+		estimated(1000, Part{Policy: "gcra", Key: "new", Cost: 1}),
+		&Idempotent{Key: IdempotencyKey{0: 1}, Command: NewCheck("window", 1, "new")},
+		&Sequenced{Batch: BatchHeader{Sequence: SequenceID{0: 1}, Number: 1}, Command: NewCheck("window", 1, "new")},
+		&Audited{Command: block, Note: AuditNote{Who: "ann", Role: "operator", What: "key"}},
+		NewCheck("sketch", 1, "new"),
+	} {
+		if errors.Is(j.attempt(c)[0].Err, ErrExhausted) {
+			refused++
+		}
+	}
+	if refused == 0 && !j.m.HasBacklog() {
+		j.t.Error("no bound has refused a command")
+	}
 }
 
 func (j workJournal) fillRecovered() {

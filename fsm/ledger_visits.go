@@ -5,19 +5,21 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A request that leased credits might cover visits all holders of its ledger, and under a fair share those of all
-// tenants. An entry can have thousands of such requests, and a ledger very many holders. This file bounds those visits
-// for each policy and entry. A request beyond the bound starts no recall. It waits for the recall that is running, or
-// is denied with the reason LEASED_ELSEWHERE. The recalls after a block, an adjustment or a debt always start.
+// If a request can be admitted only by recalling leased credits, deciding it visits every holder of the key's ledger, and
+// under a fair share the holders of all tenants. An entry can have thousands of such requests, and a ledger very many
+// holders. This file bounds those visits for each policy and entry. A request beyond the bound starts no recall. It waits
+// for the recall that is running, or is denied with the reason LEASED_ELSEWHERE. The recalls after a block, an adjustment
+// or a debt always start.
 
-// passesPerRequest is how often a request passes over the holders before it starts its recall.
+// passesPerRequest is the largest number of loops over a ledger's holders that one request makes before it starts a recall.
 const passesPerRequest = 6
 
-// fewHolders returns the number of holders that may always be visited.
+// fewHolders returns the number of holders up to which a visit is always allowed, and is not counted.
 func (s *state) fewHolders() int { return s.workPerEntry() / 8 }
 
-// mayVisitHolders reports whether n more holders of a policy may be visited, and if so counts them. During an entry, n and
-// the sequence of calls must be the same on every replica. Between entries it allows only few holders, and may run
+// mayVisitHolders reports whether the current entry may visit n more holders of p, and if so counts them. The limit for each
+// policy is 512 times fewHolders, which is 65,536 by default, or the visits of one request if those are more. All replicas
+// must make the same calls in the same order. Outside of Apply, it changes nothing, allows at most fewHolders, and may run
 // concurrently with itself.
 func (m *Machine) mayVisitHolders(p *policyState, n int) bool {
 	if n <= m.fewHolders() {
@@ -33,8 +35,8 @@ func (m *Machine) mayVisitHolders(p *policyState, n int) bool {
 	return true
 }
 
-// leased is like escrow.Ledger.Leased, for a ledger of p. It returns an estimate if the holders may not be visited. Between
-// entries, where requests are only tested, the estimate is that all holders would answer.
+// leased is like escrow.Ledger.Leased, for a ledger of p. If mayVisitHolders refuses, all unspent credits count as Recallable
+// outside of Apply or while a recall for returns awaits answers, and otherwise as Delayed.
 func (m *Machine) leased(p *policyState, l *escrow.Ledger, now clock.Millis) escrow.Leased {
 	switch {
 	case l.Unspent() == 0 && l.Holders() > m.fewHolders():
@@ -47,7 +49,8 @@ func (m *Machine) leased(p *policyState, l *escrow.Ledger, now clock.Millis) esc
 	return escrow.Leased{Delayed: l.Unspent()}
 }
 
-// recallableAtMost is like leased(...).Recallable, for a caller that gets no second chance. Its estimate is an upper bound.
+// recallableAtMost returns the recallable credits of l, or all its unspent credits if mayVisitHolders refuses. Debts and
+// adjustments use this upper bound, because they must not skip a recall.
 func (m *Machine) recallableAtMost(p *policyState, l *escrow.Ledger) escrow.Credits {
 	if !m.mayVisitHolders(p, l.Holders()) {
 		return l.Unspent()

@@ -24,7 +24,7 @@ import (
 // reservations.
 type pendingKey struct {
 	// Ledger has the holders' totals, and the state of recalls. Its window is always ledgerWindow. Its
-	// capacity means nothing between commands, because it depends on the time; see pendingKey.setFree.
+	// capacity depends on the time, so it is valid only after the current command has called pendingKey.setFree.
 	escrow.Ledger
 	// terms has one element for each holder in Ledger, sorted by holder.
 	terms leaseTerms
@@ -121,7 +121,8 @@ func (x *pendingKey) firstExpiry() clock.Millis {
 	return slices.MinFunc(x.terms, func(a, b leaseTerm) int { return cmp.Compare(a.expiresAt, b.expiresAt) }).expiresAt
 }
 
-// pendingTable describes the table of pending units. The sweep removes only the orphans that have no terms.
+// pendingTable describes the table of pending units. The sweep removes a record only if its policy has dropped
+// its statesID and the record has no leases. expireLeases removes such records that still have leases.
 var pendingTable = tableSpec[pendingKey]{
 	name: "pending key", record: recordPendingKey, shards: edgeShards,
 	clone: func(x *pendingKey) { x.Ledger, x.terms = x.Clone(), slices.Clone(x.terms) },
@@ -385,7 +386,8 @@ func (e *rateEngine) expireLeasesOf(tableKey string, until clock.Millis) (terms 
 	return terms
 }
 
-// resetForImage moves each expiryCheckAt to the first expiry, so that images do not differ in it alone.
+// resetForImage moves each expiryCheckAt to the first expiry, so that the model checker does not distinguish
+// states that differ only in that field.
 func (e *rateEngine) resetForImage() {
 	if e.pending.Len() == 0 {
 		return

@@ -87,6 +87,10 @@ func (m *Machine) reopen(c Reopen, maxRecords int) Result {
 	return Result{Version: m.policyVersion}
 }
 
+// IsReopening reports whether a Reopen command may have left work to later entries. The entry that completes that work
+// changes the policy version.
+func (m *Machine) IsReopening() bool { return m.mayBeReopening }
+
 // continueReopening continues the work that Reopen commands have left, and reports the policies whose holds
 // that ends as changed.
 func (m *Machine) continueReopening() {

@@ -14,7 +14,7 @@ type editNumber uint32
 type deferredEdits[V any] struct {
 	// funcs lists the edits, oldest first. Views share the array, so its elements are never overwritten.
 	funcs []func(*V)
-	// newest is the number of the last element of funcs, even after it was dropped.
+	// newest is the number of the latest edit. It stays valid after CatchUp has removed that edit from funcs.
 	newest editNumber
 
 	// Table.CatchUp makes passes over all pages. nextShard and nextSlot are its position, and passFor is
@@ -29,9 +29,9 @@ func (d *deferredEdits[V]) missingFrom(p *page[V]) []func(*V) {
 }
 
 // EditAllLater has the effect of EditAll, but takes constant time. f runs at any later time, possibly several
-// times on copies of one value, and on the goroutines that read the table or its views. It must therefore
-// depend on nothing but the value and constants, and change nothing but the value. It must not make the value
-// expire earlier than DeleteExpired assumes.
+// times on copies of one value, and on the goroutines that read the table or its views. It must therefore read
+// only its argument and captured values that never change, and write only its argument. It must not move the value's
+// expiry to an earlier time, because DeleteExpired would not notice that.
 func (t *Table[V]) EditAllLater(f func(*V)) {
 	if t.len == 0 {
 		return

@@ -25,8 +25,8 @@ type shard[V any] struct {
 // and the sweep, which read all pages.
 const pageSlots = 8
 
-// A page is the unit in which slots are copied. copied says when it was created or copied, and edited is
-// the newest deferred edit that its values have received.
+// A page is the unit in which slots are copied. copied says when it was created or copied. edited is the number
+// of the latest call of Table.EditAllLater whose function has been applied to the page's values.
 type page[V any] struct {
 	slots  [pageSlots]slot[V]
 	copied freezeNumber
@@ -161,7 +161,7 @@ func (s *shard[V]) remove(n int, c *copier[V]) {
 	s.ownIndex(c)
 	s.index.remove(newBucket(s.slot(n).tag, n))
 	end := int(s.len) - 1
-	last := s.writableSlot(end, c) // This must precede the change of len, so that the value gets its deferred edits.
+	last := s.writableSlot(end, c) // NB: This must precede the change of len, because refreshPage edits only the slots below len.
 	s.len--
 	s.hasRemovedKeys = true
 	if n < end {

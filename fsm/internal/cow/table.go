@@ -91,7 +91,7 @@ func (t *Table[V]) Locate(key []byte) Location {
 }
 
 // A ShardKey is the key of the SipHash function that assigns keys to shards. Some operations visit a whole shard, so
-// whoever chooses the keys of a table must not know it.
+// the ShardKey must be secret. A client that knew it could put all its keys into one shard.
 type ShardKey [2]uint64
 
 // SetShardKey replaces the ShardKey, which is zero at first. The table must be empty.
