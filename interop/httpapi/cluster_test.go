@@ -6,11 +6,14 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -124,6 +127,28 @@ func (c *cluster) withLeaderlessNode(t *testing.T, i int) *cluster {
 		argv = append(argv, "--"+listener+"=127.0.0.1:0")
 	}
 	serve(t, dir, changed.api[i], nil, argv...)
+	return &changed
+}
+
+// withOutage returns a copy of c whose nodes all respond with 503 while isFailing is true.
+func (c *cluster) withOutage(t *testing.T, isFailing *atomic.Bool) *cluster {
+	changed := *c
+	changed.api = nil
+	for _, address := range c.api {
+		node := &httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) {
+			r.Out.URL.Scheme, r.Out.URL.Host = "http", address
+			r.Out.Header["X-Forwarded-For"] = r.In.Header["X-Forwarded-For"]
+		}}
+		front := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if isFailing.Load() {
+				w.WriteHeader(http.StatusServiceUnavailable)
+				return
+			}
+			node.ServeHTTP(w, r)
+		}))
+		t.Cleanup(front.Close)
+		changed.api = append(changed.api, front.Listener.Addr().String())
+	}
 	return &changed
 }
 

@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/internal/testing/debs"
@@ -160,6 +161,16 @@ func TestProxies(t *testing.T) {
 							send(t, user, url, "").want(t, http.StatusOK)
 						}
 						send(t, user, url, "").want(t, http.StatusTooManyRequests)
+					})
+					t.Run(name+" after all nodes have failed", func(t *testing.T) {
+						var isFailing atomic.Bool
+						url, user := p.start(t, c.withOutage(t, &isFailing), "ip"), newAddress()
+						isFailing.Store(true)
+						if res := send(t, user, url, ""); res.status < http.StatusInternalServerError {
+							t.Errorf("got the status %d while no node decides", res.status)
+						}
+						isFailing.Store(false)
+						send(t, user, url, "").want(t, http.StatusOK)
 					})
 				}
 				if !withTLS {
