@@ -22,9 +22,9 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 
+	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/internal/memnet"
 	"github.com/tkcoord/tkcoord/server"
@@ -38,6 +38,7 @@ policies:
   daily: {limit: 3, period: day}
   trial: {limit: 3, period: day, shadow: true}
   leased: {limit: 1000000, period: day, leasing: {batch: 1000}}
+domains: {shop: {daily: {policy: daily}}}
 `
 
 // metricsPort is the port at which withProbes makes the nodes serve /readyz.
@@ -208,6 +209,27 @@ func TestUndecidedRequestIsNoDenial(t *testing.T) {
 	}
 }
 
+// A check that fails after it was proposed may be charged later, and the response must say so. Other errors name the cause.
+func TestErrorsOfNodeThatIsCutOff(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3))
+		leader := c.Leader()
+		leader.Isolate()
+		for _, want := range []string{`"reason":"OUTCOME_UNKNOWN"`, "has had no leader"} {
+			res, text := askHTTP(t, c, leader.APIURL()+"/v1/check", `{"policy": "daily", "key": "k"}`)
+			if res.StatusCode != http.StatusServiceUnavailable || !strings.Contains(text, want) {
+				t.Errorf("got %d %s, want 503 with %s", res.StatusCode, text, want)
+			}
+			time.Sleep(10 * time.Second)
+		}
+		_, err := tkcoordv1.NewKeysClient(leader.Conn()).ListKeys(t.Context(), &tkcoordv1.ListKeysRequest{Policy: "daily"})
+		if !strings.Contains(status.Convert(err).Message(), "has had no leader") {
+			t.Errorf("ListKeys has failed with %v, want the cause", err)
+		}
+	})
+}
+
 // All nodes are down across midnight. The first requests afterwards must count in the new day.
 func TestRequestsWaitForClockAfterOutage(t *testing.T) {
 	t.Parallel()
@@ -235,6 +257,16 @@ func TestRequestsWaitForClockAfterOutage(t *testing.T) {
 		calls.Go(func() {
 			if _, err := keys.TopUpKey(ctx, &tkcoordv1.TopUpKeyRequest{Policy: "daily", Key: "paid", Amount: 500}); err != nil {
 				t.Error(err)
+			}
+		})
+		calls.Go(func() { // A follower may ask the new leader for an entry before that leader has looked at its clock.
+			first := c.Nodes[0].Server().Node()
+			for first.Status().RaftState != "Leader" && first.CheckJoined() != nil {
+				time.Sleep(50 * time.Microsecond)
+			}
+			first.AwaitLeading(ctx)
+			if err := first.AwaitClock(ctx); err != nil || time.Since(time.UnixMilli(int64(first.ClusterTime()))) > 2*time.Second {
+				t.Errorf("AwaitClock has returned %v while the clock lags", err)
 			}
 		})
 		c.Nodes[1].Start()
@@ -397,10 +429,11 @@ func TestIdleLeaderFinishesBacklog(t *testing.T) {
 			check(round)
 		}
 		c.Restore(c.Backup())
-		if _, err := c.Leader().Server().Node().Propose(t.Context(), fsm.Reopen{All: true}); err != nil {
-			t.Fatal(err)
+		begin := time.Now()
+		res, err := tkcoordv1.NewAdminClient(c.Conn()).ReopenPolicies(t.Context(), &tkcoordv1.ReopenPoliciesRequest{All: true})
+		if took := time.Since(begin); err != nil || len(res.Holds) > 0 || took > time.Second {
+			t.Fatalf("ReopenPolicies has returned %v, %v after %v", res, err, took)
 		}
-		time.Sleep(time.Second)
 		for i, d := range check(0).Decisions {
 			if !d.Allowed {
 				t.Fatalf("key %d is still on hold: %v", i, d)
@@ -413,6 +446,7 @@ func TestIdleLeaderFinishesBacklog(t *testing.T) {
 // the clients of a load balancer that passes TCP through, they keep their connection, and each new connection
 // leads to the node that pick returns.
 func balancedChecks(t *testing.T, c *servertest.Cluster, pick func() *servertest.Node) map[string]func() bool {
+	time.Sleep(time.Second) // The Envoy listener opens shortly after the node is ready.
 	client := c.HTTPClient()
 	transport := client.Transport.(*http.Transport)
 	dial := transport.DialContext
@@ -420,12 +454,16 @@ func balancedChecks(t *testing.T, c *servertest.Cluster, pick func() *servertest
 		return dial(ctx, "tcp", strings.Replace(strings.TrimPrefix(pick().APIURL(), "http://"), "7705", port, 1))
 	}
 	transport.DialContext = func(ctx context.Context, _, _ string) (net.Conn, error) { return dialPort(ctx, "7705") }
-	conn, err := grpc.NewClient("passthrough:///balancer", grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return dialPort(ctx, "7700") }))
-	if err != nil {
-		t.Fatal(err)
+	connect := func(port string) *grpc.ClientConn {
+		conn, err := grpc.NewClient("passthrough:///balancer", grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return dialPort(ctx, port) }))
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { conn.Close() })
+		return conn
 	}
-	t.Cleanup(func() { conn.Close() })
+	conn, envoyConn := connect("7700"), connect("7704")
 	var keys atomic.Int64
 	return map[string]func() bool{
 		"HTTP": func() bool {
@@ -437,6 +475,12 @@ func balancedChecks(t *testing.T, c *servertest.Cluster, pick func() *servertest
 			defer res.Body.Close()
 			text, err := io.ReadAll(res.Body)
 			return err == nil && strings.Contains(string(text), `"allowed":true`)
+		},
+		"Envoy": func() bool {
+			entries := []*envoyv1.Entry{{Key: "daily", Value: fmt.Append(nil, keys.Add(1))}}
+			req := &envoyv1.RateLimitRequest{Domain: "shop", Descriptors: []*envoyv1.Descriptor{{Entries: entries}}}
+			var res envoyv1.RateLimitResponse
+			return envoyConn.Invoke(t.Context(), envoyv1.ShouldRateLimit, req, &res) == nil && res.OverallCode == envoyv1.Code_CODE_OK
 		},
 		"gRPC": func() bool {
 			req := &throttlekitv1.CheckRequest{Policy: "daily", Key: fmt.Sprint(keys.Add(1))}
@@ -450,10 +494,11 @@ func balancedChecks(t *testing.T, c *servertest.Cluster, pick func() *servertest
 // reconnect for every request.
 func TestClientsLeaveUnreadyNode(t *testing.T) {
 	t.Parallel()
-	for _, protocol := range []string{"HTTP", "gRPC"} {
+	for _, protocol := range []string{"HTTP", "gRPC", "Envoy"} {
 		t.Run(protocol, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3))
+				insecureEnvoy := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Envoy.Insecure = true })
+				c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3), insecureEnvoy)
 				var target atomic.Pointer[servertest.Node]
 				var connections atomic.Int64
 				target.Store(followerOf(c))

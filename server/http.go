@@ -38,7 +38,7 @@ func httpHandler(n *transport.Node, serviceHealth func() health.Report, metrics 
 	mux.HandleFunc("GET /health", alive)
 	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
 		if report := serviceHealth(); !report.IsReady() {
-			plainText(w, http.StatusServiceUnavailable, report.Explain())
+			plainText(w, http.StatusServiceUnavailable, "node "+n.ID()+" is not ready: "+report.Explain())
 			return
 		}
 		respondProbe(w, nil)

@@ -12,18 +12,21 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/reflection/grpc_reflection_v1"
 	"google.golang.org/grpc/status"
 
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/internal/preauth"
+	"github.com/tkcoord/tkcoord/server/admission"
 )
 
 // These are the frame types and flags of HTTP/2 that the tests send.
 const (
-	dataFrame, headersFrame, resetFrame, settingsFrame, pingFrame = 0, 1, 3, 4, 6
-	endStream, padded, endHeaders                                 = 1, 8, 4
+	dataFrame, headersFrame, resetFrame, settingsFrame, pingFrame, continuationFrame = 0, 1, 3, 4, 6, 9
+	endStream, padded, endHeaders                                                    = 1, 8, 4
 )
 
 const emptyMessage = "\x00\x00\x00\x00\x00"
@@ -92,6 +95,58 @@ func TestUnreadResponsesTakeSlots(t *testing.T) {
 					t.Errorf("%s: a connection with the window %q is open: %v", address, window, !wantOpen)
 				}
 			}
+		}
+	})
+}
+
+// A unary call with two messages leaves nothing behind in the gate.
+func TestSurplusMessageIsNotAdmitted(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test := newStrangersTest(t, "tokens", 1)
+		test.sendAndPing(test.config.GRPCAddress, healthCheck(1, 0, emptyMessage+emptyMessage))
+		time.Sleep(time.Second)
+		if stats := test.cluster.Nodes[0].Server().RPC().Gate().Stats(admission.High); stats.InProgress > 0 {
+			t.Errorf("the gate has %+v", stats)
+		}
+	})
+}
+
+// gRPC keeps the buffers for a connection's largest headers, so they take slots after their request has ended.
+func TestLargeHeadersKeepTheirSlots(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test := newStrangersTest(t, "tokens", 1)
+		const frames, frameSize = 4, 15 << 10
+		// This is a literal content-type of frames*frameSize bytes, which gRPC refuses without calling the server.
+		field := "\x00\x0ccontent-type\x7f" + string(binary.AppendUvarint(nil, frames*frameSize-0x7f))
+		part := frame(continuationFrame, 0, 1, strings.Repeat("x", frameSize))
+		request := frame(headersFrame, endStream, 1, field) + strings.Repeat(part, frames) + frame(continuationFrame, endHeaders, 1, "")
+		const fit = preauth.ClientSlots << 10 / (frames * frameSize)
+		var conns []net.Conn
+		for range 2 * fit {
+			conns = append(conns, test.connectMany(test.config.GRPCAddress, 1, http2Preface+frame(settingsFrame, 0, 0, "")+request)...)
+			time.Sleep(100 * time.Millisecond)
+		}
+		if open := countOpen(conns); open < fit/2 || open > fit {
+			t.Errorf("%d connections are open, want about %d", open, fit)
+		}
+	})
+}
+
+// A client with a wrong token learns that, although the node closes its connection because of a compressed message.
+func TestWrongTokenIsNoOutage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cluster := newStrangersTest(t, "tokens", 1).cluster
+		ctx := metadata.AppendToOutgoingContext(t.Context(), "authorization", "Bearer token-of-nobody")
+		for range 20 {
+			req := &throttlekitv1.CheckRequest{Policy: "api", Key: "k"}
+			_, err := throttlekitv1.NewRateLimiterClient(cluster.Conn()).Check(ctx, req, grpc.UseCompressor(gzip.Name))
+			if status.Code(err) != codes.Unauthenticated {
+				t.Fatal(err)
+			}
+			time.Sleep(5 * time.Second)
 		}
 	})
 }

@@ -27,6 +27,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
+	"google.golang.org/grpc/encoding/gzip"
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -334,10 +335,13 @@ func TestSlowBodies(t *testing.T) {
 		} {
 			const calls = 200
 			ended := make(chan codes.Code, calls)
-			for range calls {
+			for i := range calls {
 				stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true}, method)
 				if err != nil {
 					t.Fatal(err)
+				}
+				if i%2 == 0 { // The request arrives, but its stream does not end.
+					_ = stream.SendMsg(new(throttlekitv1.CheckRequest)) // RecvMsg returns the status.
 				}
 				go func() { ended <- status.Code(stream.RecvMsg(new(throttlekitv1.CheckResponse))) }()
 			}
@@ -356,6 +360,40 @@ func TestSlowBodies(t *testing.T) {
 				t.Errorf("%s: %d calls and %d HTTP requests are open after the timeout", method, calls-1-len(ended), countOpen(posts))
 			}
 		}
+	})
+}
+
+// A complete request counts against its caller's memory while the client does not end its stream.
+func TestRequestsOfOpenStreamsTakeMemory(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const memory, size, calls = 4 << 20, 200 << 10, 40
+		small := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Limits.RPC.RequestBytes = memory })
+		test := &strangersTest{T: t, cluster: servertest.NewCluster(t, strangersPolicies, small)}
+		conn := test.cluster.Conn()
+		var refused atomic.Int64
+		for range calls {
+			// The compression keeps the request from being charged while it arrives.
+			stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true},
+				throttlekitv1.RateLimiter_Check_FullMethodName, grpc.UseCompressor(gzip.Name))
+			if err != nil {
+				t.Fatal(err)
+			}
+			_ = stream.SendMsg(&throttlekitv1.CheckRequest{Policy: "api", Key: strings.Repeat("k", size)}) // RecvMsg returns the status.
+			synctest.Wait()
+			go func() {
+				time.Sleep(time.Second)
+				_ = stream.CloseSend() // It never fails.
+				if status.Code(stream.RecvMsg(new(throttlekitv1.CheckResponse))) == codes.ResourceExhausted {
+					refused.Add(1)
+				}
+			}()
+		}
+		time.Sleep(2 * time.Second)
+		if kept := calls - refused.Load(); kept == 0 || kept*size > memory {
+			t.Errorf("the node has kept %d requests of %d bytes, and has %d bytes for requests", kept, size, memory)
+		}
+		test.check(conn)
 	})
 }
 

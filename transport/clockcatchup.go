@@ -5,6 +5,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/clock"
 )
 
@@ -44,6 +46,21 @@ func (n *Node) beginClockCatchUp() {
 func (n *Node) finishClockCatchUp() {
 	if c := n.clockCatchUp.Swap(nil); c != nil {
 		c.finish()
+	}
+}
+
+// IsLeading reports whether this node is the leader and accepts proposals. A node that has just been elected does
+// not know yet whether its clock is behind, so call IsClockBehind and AwaitClock only after IsLeading has returned true.
+func (n *Node) IsLeading() bool { return n.leading.Load() }
+
+// AwaitLeading returns when IsLeading is true, when Raft does not make this node the leader, or when ctx ends.
+func (n *Node) AwaitLeading(ctx context.Context) {
+	for changed := n.LeaderChanged(); !n.IsLeading() && n.raft.State() == raft.Leader; changed = n.LeaderChanged() {
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return
+		}
 	}
 }
 

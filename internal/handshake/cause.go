@@ -43,8 +43,8 @@ var advice = map[Cause]string{
 	Expired:            "the peer's certificate has expired or is not valid yet: renew it, or correct this node's clock",
 	Revoked:            "the peer's certificate is on the deny list: issue a new one if the peer is legitimate",
 	InvalidCertificate: "the peer's certificate is not valid for client authentication: issue one with tkcoord cert",
-	RejectedByPeer: "the peer broke off the handshake, usually because it rejects this node's certificate: " +
-		"check that it trusts the authority and dials a name in the certificate",
+	RejectedByPeer: "the peer broke off the handshake, because this node was too slow or because it rejects this node's certificate: " +
+		"if this goes on, check that it trusts the authority and dials a name in the certificate",
 	WrongProtocol: "the peer speaks another protocol: check the port that it dials; " +
 		"Envoy needs http2_protocol_options and, with TLS, alpn_protocols: [h2]",
 	WrongKey:     "the peer has another gossip key, or only one side has a key: give all nodes the same --gossip-key-file",

@@ -94,6 +94,9 @@ func (c *combination) addOwnConditions(s *tkcoordv1.StatusResponse) (found bool)
 		case cause == NoCluster && c.view.ClusterId != "": // NB: The node's own advice mentions a bootstrap.
 			c.add(newCondition(NoCluster, x.NodeId, "it has no data, and has not found the other nodes", "check its --join"))
 		case (cause == NoLeader || cause == Election) && c.view.Leader == nil && s.LastIndex > 0: // explainMissingLeader covers it.
+		case cause == NoLeader && c.view.Leader != nil && s.Leader == nil:
+			c.add(newCondition(NoLeader, x.NodeId, x.Summary, "the other nodes have the leader "+c.view.Leader.NodeId+
+				", so check the network path between their Raft ports and this node's"))
 		case cause == RegionNotReady && c.report.Has(ParentNotJoined):
 		default:
 			c.add(x)
@@ -148,12 +151,15 @@ func (c *combination) addNonmember(r Response) {
 // authority, has expired. gRPC keeps only the text of such an error.
 func IsExpiry(failure string) bool { return strings.Contains(failure, "x509: certificate has expired") }
 
+// ExpiryAdvice is the advice for an error for which IsExpiry is true.
+const ExpiryAdvice = "compare this machine's clock, then run tkcoord cert node NAME and replace the node's files, which needs no restart"
+
 // OfFailedConnection returns the condition of a node to which no connection can be made. node is its
 // name or its address, and failure is the text of the error.
 func OfFailedConnection(node, failure string) *Condition {
 	if IsExpiry(failure) {
-		return newCondition(CertificateExpired, node, "its certificate, or the authority, has expired or is not valid yet: "+failure,
-			"compare this machine's clock, then run tkcoord cert node NAME and replace the node's files, which needs no restart")
+		return newCondition(CertificateExpired, node, "its certificate, or the authority, has expired or is not valid yet: "+
+			strings.TrimSuffix(failure, " ("+ExpiryAdvice+")"), ExpiryAdvice)
 	}
 	return newCondition(Member, node, failure,
 		"check --addr and the network; if the node does not start, run tkcoord doctor node on its machine")

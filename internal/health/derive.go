@@ -138,7 +138,7 @@ func (d *derivation) addResources() {
 
 // addMembership adds the one condition, if any, that describes the node's relation to its leader.
 func (d *derivation) addMembership() {
-	const quorumAdvice = "tkcoord status with the addresses of all nodes shows whether the others have a quorum"
+	const quorumAdvice = "run tkcoord status with the addresses of all nodes, to see whether the others have a quorum"
 	isOverdue := d.LeaderlessFor > d.Patience && !d.ClockIsBehind // A leader that waits for its clock is no outage.
 	switch {
 	case d.IsSuperseded:
@@ -176,13 +176,13 @@ func (d *derivation) addClock() {
 func (d *derivation) addRegions() {
 	if d.ParentUnreachable {
 		d.add(ParentUnreachable, "this region is cut off from its parent, and can use only its escrow and its guaranteed minimums",
-			"tkcoord region status says why")
+			"run tkcoord region status to see why")
 	}
 	if d.ParentJoinProblem != "" && d.ParentMismatch == "" { // A node with a mistaken --parent does not make its cluster a region.
 		d.add(ParentNotJoined, "this cluster has not joined its parent: "+d.ParentJoinProblem, "")
 	}
 	if d.IsDrained {
-		d.add(Drained, "this region is drained, so its nodes are not ready", "tkcoord region drain --undo at the parent ends that")
+		d.add(Drained, "this region is drained, so its nodes are not ready", "to end that, run tkcoord region drain --undo at the parent")
 	}
 	if d.ParentMismatch != "" {
 		d.add(ParentMismatch, d.ParentMismatch, "")
@@ -198,7 +198,7 @@ func (d *derivation) addRegions() {
 		d.add(RegionApplicant, "cluster "+name+" asks to be a region of this one", "to accept it, run: tkcoord region add "+name)
 	}
 	for _, name := range d.ClaimedRegions {
-		d.add(RegionCopy, "a second copy of region "+name+" is running and is refused", "tkcoord region status says what to do")
+		d.add(RegionCopy, "a second copy of region "+name+" is running and is refused", "run tkcoord region status to see what to do")
 	}
 }
 

@@ -32,7 +32,7 @@ func TestDerive(t *testing.T) {
 		"no gRPC":             {Facts{UnreachedFor: 6 * time.Second}, "leader-unreachable", false, false},
 		"no parent":           {Facts{ParentUnreachable: true}, "parent-unreachable", true, true},
 		"not joined":          {Facts{ParentJoinProblem: "refused"}, "parent-not-joined", true, true},
-		"a mistaken --parent": {Facts{ParentJoinProblem: "refused", ParentMismatch: "only this node has it"}, "parent-mismatch", true, true},
+		"a mistaken --parent": {Facts{ParentJoinProblem: "refused", ParentMismatch: "superfluous"}, "parent-mismatch", true, true},
 		"drained":             {Facts{IsDrained: true}, "drained", false, true},
 		"one disk":            {Facts{LowDisk: lowDisk}, "disk-low", true, true},
 		"all disks":           {Facts{LowDisk: lowDisk, FullVoters: []string{"a", "b"}}, "disks-full disk-low", true, false},

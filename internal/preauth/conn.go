@@ -21,21 +21,21 @@ const (
 	// and Traefik, so that the client closes an idle connection, and no request is lost because the node closes
 	// the connection at the same moment.
 	IdleTimeout = 150 * time.Second
-	// MaxBytes bounds the bytes that the connection receives between two moments at which it has no open request;
-	// see also Conn.Recount.
+	// MaxBytes bounds the received bytes that count against the connection. The count is reset when its last open
+	// request ends, and by Conn.SetRetainedBytes.
 	MaxBytes = 128 << 10
 )
 
 const (
 	// maxRead bounds one read in bytes, and thereby the work of one turn.
 	maxRead = 2 << 10
-	// readInterval and requestInterval are the least that a read and a request cost; see NewThrottle. They stand for
+	// minReadCost and minRequestCost are the least that a read and a request cost; see NewThrottle. They stand for
 	// the work that no turn measures, such as system calls and handlers.
-	readInterval    = 50 * time.Microsecond
-	requestInterval = 2 * time.Millisecond
-	// byteInterval is what a byte costs once the connection has made a request. It is about twice the time that the
+	minReadCost    = 50 * time.Microsecond
+	minRequestCost = 2 * time.Millisecond
+	// byteCost is what a byte costs once the connection has made a request. It is about twice the time that the
 	// costliest input takes, which is tiny headers or frames.
-	byteInterval = 500 * time.Nanosecond
+	byteCost = 500 * time.Nanosecond
 	// handshakeReads is the number of reads in which an ordinary handshake completes.
 	handshakeReads = 8
 )
@@ -67,7 +67,7 @@ type Conn struct {
 
 	// The guard's mutex guards the fields below.
 	source *source // nil once the connection has left the guard
-	// The connection has been at place in list since the time since.
+	// list is the source's list that holds the connection, place is its element there, and since is when it was last moved.
 	list     *list.List
 	place    *list.Element
 	sequence uint64
@@ -118,9 +118,9 @@ func (c *Conn) BeginRequest() (end func()) {
 	}
 }
 
-// Recount reports that the server still holds only this many of the bytes that it has received. It is for protocols
+// SetRetainedBytes reports that the server still holds only this many of the bytes that it has received. It is for protocols
 // whose connections may always have an open request.
-func (c *Conn) Recount(retained int) {
+func (c *Conn) SetRetainedBytes(retained int) {
 	if c.lockIfGuarded() {
 		c.received = retained
 		c.guard.settleAndUnlock(c)
@@ -180,7 +180,7 @@ func (c *Conn) awaitTurn(n int) {
 	// A handshake that has begun goes ahead of its address's new ones, so that the work on it is not wasted.
 	first, cost := c.reads > 1 && c.reads <= handshakeReads, time.Duration(0)
 	if c.hasRequested {
-		first, cost = false, time.Duration(n)*byteInterval
+		first, cost = false, time.Duration(n)*byteCost
 	}
 	g.mu.Unlock()
 	t, err := g.reads.begin(c.closed, c.prefix, cost, first)
@@ -196,7 +196,7 @@ func (c *Conn) awaitTurn(n int) {
 	if c.list == &c.source.unserved {
 		g.moveToBack(c, &c.source.served)
 	}
-	c.received += n // NB: A call of Recount during the wait would have dropped these bytes.
+	c.received += n // NB: A call of SetRetainedBytes during the wait would have dropped these bytes.
 	received, hasRequested := c.received, c.hasRequested
 	g.settleAndUnlock(c)
 	if received > MaxBytes {

@@ -1,4 +1,5 @@
 // Package preauth bounds what a node spends on connections whose peer has not authenticated yet.
+// Such a peer is called a stranger.
 // Every listener of a node passes its new connections through a [Guard], which bounds their number,
 // their bytes, their lifetime and their processor time, and divides each bound among the peers'
 // addresses. A connection leaves its guard when the server calls [Conn.Authenticate].

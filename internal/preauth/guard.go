@@ -14,22 +14,22 @@ import (
 )
 
 // A guard measures memory in slots. A connection takes one slot, one more for each open request, and one
-// more for each bytesPerSlot bytes that it has received. A slot stands for about 25 KB, because a parser
-// can take 20 times as much memory as its input has bytes.
+// more for each bytesPerSlot bytes that it has received. A slot stands for some tens of KB, which is what
+// the buffers of a connection take, and what a parser can make of bytesPerSlot bytes.
 const (
 	bytesPerSlot = 1 << 10
-	// An address with at most one of this many shares of the slots is small. A share has room for a few handshakes. Small
-	// addresses count as equal, because a handshake would otherwise be evicted before the silent connections of many addresses.
+	// Addresses that hold at most 1/shares of the slots rank equally for eviction. Otherwise a handshake, which takes
+	// several slots, would be evicted before the silent connections of many addresses.
 	shares = 64
 
-	// ClientSlots is the bound of the listeners for clients, of which thousands may reconnect at once.
+	// ClientSlots is the bound of the listeners for clients, about a thousand of which can have a TLS handshake in progress.
 	ClientSlots = 4096
 	// PeerSlots is the bound of a listener that only other nodes, probes and monitoring use.
 	PeerSlots = 1024
 )
 
-// gracePeriod is how long a connection on which the node has begun to work is closed only if its address
-// has no other. Without it, a crowd of clients behind one address would displace each other's handshakes.
+// gracePeriod is for how long after its first read or its latest request a connection is evicted only if its address
+// has no unserved connection. Without it, a crowd of clients behind one address would displace each other's handshakes.
 const gracePeriod = time.Second
 
 // A Guard bounds the unauthenticated connections of one or more listeners. It is safe for concurrent use.
@@ -52,7 +52,7 @@ type Guard struct {
 func NewGuard(slots, processors int, recorder *handshake.Recorder) *Guard {
 	return &Guard{
 		limit: slots, recorder: recorder, sources: make(map[netip.Prefix]*source),
-		reads: NewThrottle(processors, readInterval), requests: NewThrottle(processors, requestInterval),
+		reads: NewThrottle(processors, minReadCost), requests: NewThrottle(processors, minRequestCost),
 	}
 }
 

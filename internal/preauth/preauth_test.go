@@ -299,7 +299,7 @@ func TestBytesAreThrottledAfterFirstRequest(t *testing.T) {
 				t.Fatalf("the connection has the turn %v: %v", p.turn.Load(), err)
 			}
 		}
-		if got, want := time.Since(begin), (rounds*MaxBytes-maxRead)*byteInterval-burst; got != want {
+		if got, want := time.Since(begin), (rounds*MaxBytes-maxRead)*byteCost-burst; got != want {
 			t.Errorf("the reads took %v, want %v", got, want)
 		}
 	})
@@ -313,7 +313,7 @@ func TestRequestsAreThrottled(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if want := int((time.Second + burst) / requestInterval); served < want || served > want+2 {
+		if want := int((time.Second + burst) / minRequestCost); served < want || served > want+2 {
 			t.Errorf("served %d requests in the first second, want %d", served, want)
 		}
 	})

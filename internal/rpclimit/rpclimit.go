@@ -52,25 +52,34 @@ func ServerOptions(maxMessage int) []grpc.ServerOption {
 
 // Receive reads the next message of a call into m, which must be a proto.Message. recv is the
 // stream's RecvMsg or the decoding function of a unary handler. Receive returns the status
-// INVALID_ARGUMENT if the message exceeds the limit, and otherwise the error of recv.
+// INVALID_ARGUMENT if the message exceeds the limit, INTERNAL if it is malformed, and otherwise the error of recv.
 func Receive(recv func(any) error, m any, limit Limit) error {
 	return ReceiveAdmitted(recv, m, limit, nil)
 }
 
-// An Admitter decides whether a message that has arrived is decoded.
+// An Admitter decides whether a message that has arrived is kept and decoded. Its errors are status errors.
 type Admitter interface {
-	// Admit may block, and must not keep encoded. Its error is a status error.
+	// Retain is called with the encoded size of the message when the message has arrived. The last message
+	// of a call is then kept until the client has ended the call's stream, which a client can delay.
+	Retain(bytes int) error
+	// Admit is called once before the message is decoded. It may block, and must not keep encoded.
 	Admit(encoded []byte) error
 }
 
 // ReceiveAdmitted is like Receive, but asks admitter before it decodes the message, and returns the
 // admitter's error. admitter may be nil.
 func ReceiveAdmitted(recv func(any) error, m any, limit Limit, admitter Admitter) error {
-	r := &request{message: m, limit: limit, admitter: admitter}
+	// NB: The codec only keeps the message. For a unary call, recv then waits for the end of the stream, and runs the
+	// codec again if another message comes instead. The call must not be admitted during that wait, nor twice.
+	r := &request{limit: limit, admitter: admitter}
+	defer r.free()
 	if err := recv(r); err != nil {
 		return err
 	}
-	return r.refusal
+	if r.refusal != nil {
+		return r.refusal
+	}
+	return r.decode(m)
 }
 
 // Encoded returns a function for Receive that yields a message which did not arrive through gRPC.
@@ -78,50 +87,75 @@ func Encoded(message []byte) (recv func(any) error) {
 	return func(v any) error { return codec{}.Unmarshal(mem.BufferSlice{mem.SliceBuffer(message)}, v) }
 }
 
-// A request carries a limit into the codec and the verdict out of it. The codec cannot return the
-// verdict as an error, because gRPC would end the call with the status INTERNAL.
+// A request carries a limit into the codec, and the encoded message or its refusal out of it. The codec cannot
+// return the refusal as an error, because gRPC would end the call with the status INTERNAL.
 type request struct {
-	message  any
 	limit    Limit
 	admitter Admitter
-	refusal  error
+	// encoded is nil until the message has arrived, and if it was refused.
+	encoded mem.Buffer
+	refusal error
 }
 
 type codec struct{ encoding.CodecV2 }
 
 // Unmarshal implements encoding.CodecV2.
-func (codec) Unmarshal(data mem.BufferSlice, v any) error {
+func (c codec) Unmarshal(data mem.BufferSlice, v any) error {
 	r, ok := v.(*request)
 	if !ok {
-		return (&request{message: v, limit: Small}).unmarshal(data)
+		return Receive(func(r any) error { return c.Unmarshal(data, r) }, v, Small)
 	}
-	err := r.unmarshal(data)
-	if tooLarge, ok := errors.AsType[*TooLargeError](err); ok {
-		r.refusal = status.Error(codes.InvalidArgument, tooLarge.Error())
-		return nil
+	if r.encoded == nil && r.refusal == nil { // gRPC fails a call that has a message too many.
+		r.refusal = r.keep(data)
 	}
-	return err
+	return nil
 }
 
-func (r *request) unmarshal(data mem.BufferSlice) error {
-	m, ok := r.message.(proto.Message)
-	if !ok {
-		return fmt.Errorf("%T is not a protobuf message", r.message)
-	}
+// keep stores a message in r, or returns the status error that refuses it.
+func (r *request) keep(data mem.BufferSlice) error {
 	size := data.Len()
-	allowed := r.limit(size)
-	if size > allowed { // do not even copy the message
-		return &TooLargeError{Limit: allowed}
+	if allowed := r.limit(size); size > allowed {
+		return decodingStatus(&TooLargeError{Limit: allowed})
 	}
-	buf := data.MaterializeToBuffer(mem.DefaultBufferPool())
-	defer buf.Free()
 	if r.admitter != nil {
-		r.refusal = r.admitter.Admit(buf.ReadOnlyData())
+		if err := r.admitter.Retain(size); err != nil {
+			return err
+		}
 	}
-	if r.refusal != nil {
+	r.encoded = data.MaterializeToBuffer(mem.DefaultBufferPool())
+	return nil
+}
+
+// decode waits for the admission of the message that r keeps, and decodes it into v. The error is a status error.
+func (r *request) decode(v any) error {
+	m, ok := v.(proto.Message)
+	if !ok {
+		return decodingStatus(fmt.Errorf("%T is not a protobuf message", v))
+	}
+	encoded := r.encoded.ReadOnlyData()
+	if r.admitter != nil {
+		if err := r.admitter.Admit(encoded); err != nil {
+			return err
+		}
+	}
+	return decodingStatus(Unmarshal(encoded, m, r.limit(len(encoded))))
+}
+
+func (r *request) free() {
+	if r.encoded != nil {
+		r.encoded.Free()
+	}
+}
+
+// decodingStatus converts an error of Unmarshal to a status error, and returns nil for nil.
+func decodingStatus(err error) error {
+	if err == nil {
 		return nil
 	}
-	return Unmarshal(buf.ReadOnlyData(), m, allowed)
+	if tooLarge, ok := errors.AsType[*TooLargeError](err); ok {
+		return status.Error(codes.InvalidArgument, tooLarge.Error())
+	}
+	return status.Errorf(codes.Internal, "the request cannot be decoded: %v", err) // gRPC's own codec has this code.
 }
 
 // A decompressor inflates gzip messages, and the large ones one at a time. gRPC inflates a message

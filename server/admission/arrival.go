@@ -10,36 +10,61 @@ import (
 // ArrivalTimeout is how long the request of a unary gRPC call, or a whole HTTP request, may take to arrive.
 const ArrivalTimeout = 15 * time.Second
 
-// cancelKey is the context key of the function that cancels a gRPC call.
-type cancelKey struct{}
+// tappedKey is the context key of the tapped of a gRPC call.
+type tappedKey struct{}
 
-// withCancel returns a context for a tap handle, through which AwaitRequest can end the call's read.
-func withCancel(ctx context.Context) context.Context {
+// tapped is what the tap handle passes on to the handler of a gRPC call.
+type tapped struct {
+	// cancel ends the call's read.
+	cancel context.CancelFunc
+	// isShed is true if the handler must refuse the call.
+	isShed bool
+}
+
+// withTapped returns the context that a tap handle gives to a call.
+func withTapped(ctx context.Context, isShed bool) context.Context {
 	ctx, cancel := context.WithCancel(ctx) // gRPC cancels the parent when the call ends.
-	return context.WithValue(ctx, cancelKey{}, cancel)
+	return context.WithValue(ctx, tappedKey{}, tapped{cancel, isShed})
 }
 
 // AwaitRequest bounds a unary gRPC call of which only the headers have arrived. Until Admit or Finish, the call counts
 // against its caller's memory but not as work in progress, and it is cancelled after ArrivalTimeout. The
 // error is a status error.
 func (c *Call) AwaitRequest() error {
+	t, isTapped := c.Context.Value(tappedKey{}).(tapped)
 	owner := incompleteOwner(c.req.Caller)
-	if c.gate.cfg.Bytes.Acquire(owner, callMemory) != nil {
+	if t.isShed || c.gate.cfg.Bytes.Acquire(owner, callMemory) != nil {
 		return overloadedStatus
 	}
-	c.awaiting = owner
-	if cancel, ok := c.Context.Value(cancelKey{}).(context.CancelFunc); ok {
-		c.arrival = time.AfterFunc(ArrivalTimeout, cancel)
+	c.awaiting, c.awaitingBytes = owner, callMemory
+	if isTapped {
+		c.arrival = time.AfterFunc(ArrivalTimeout, t.cancel)
 	}
 	return nil
 }
 
-// endArrival undoes AwaitRequest, if that is in effect.
+// smallRequest is the size in bytes up to which callMemory includes an encoded request.
+const smallRequest = 1 << 10
+
+// Retain counts a request of the given encoded size against its caller's memory, for as long as AwaitRequest
+// is in effect. The error is a status error.
+func (c *Call) Retain(bytes int) error {
+	if c.awaiting == "" || bytes <= smallRequest {
+		return nil
+	}
+	if c.gate.cfg.Bytes.Acquire(c.awaiting, bytes) != nil {
+		return overloadedStatus
+	}
+	c.awaitingBytes += bytes
+	return nil
+}
+
+// endArrival undoes AwaitRequest and Retain, if they are in effect.
 func (c *Call) endArrival() {
 	if c.awaiting == "" {
 		return
 	}
-	c.gate.cfg.Bytes.Release(c.awaiting, callMemory)
+	c.gate.cfg.Bytes.Release(c.awaiting, c.awaitingBytes)
 	c.awaiting = ""
 	if c.arrival != nil {
 		c.arrival.Stop()

@@ -38,17 +38,35 @@ func Status(err error) error {
 // A Classifier returns the priority of a call, or false if the call does not enter the gate as a whole.
 type Classifier func(ctx context.Context, method string) (p Priority, gated bool)
 
-// Tap returns a gRPC tap handle that refuses the calls that Enter would shed, as soon as their headers
-// have arrived. Such a call gets no goroutine, and its request is not buffered. identify returns the
-// name under which a call will enter the gate, and is called only while the gate is congested.
+// Screen returns a status error if Enter would shed the call whose headers are in ctx. identify returns the name under
+// which the call will enter the gate. classify and identify are called only while the gate is congested.
+func (g *Gate) Screen(ctx context.Context, method string, classify Classifier, identify func(context.Context) string) error {
+	if !g.congested.Load() {
+		return nil
+	}
+	if p, ok := classify(ctx, method); ok && g.screen(identify(ctx), p, connOf(ctx)) {
+		return overloadedStatus
+	}
+	return nil
+}
+
+// maxTapTimeout is the longest timeout of a call that a tap handle refuses by itself. gRPC never cancels the context
+// of such a call, so its timer stays in memory until the deadline, which the caller has chosen.
+const maxTapTimeout = 5 * time.Second
+
+// Tap returns a gRPC tap handle that calls Screen as soon as the headers of a call have arrived. The request of a
+// refused call is not buffered. The call also gets no goroutine, unless its timeout exceeds maxTapTimeout, in which case
+// Call.AwaitRequest refuses it.
 func (g *Gate) Tap(classify Classifier, identify func(context.Context) string) tap.ServerInHandle {
 	return func(ctx context.Context, info *tap.Info) (context.Context, error) {
-		if g.congested.Load() {
-			if p, ok := classify(ctx, info.FullMethodName); ok && g.screen(identify(ctx), p, connOf(ctx)) {
-				return ctx, overloadedStatus
-			}
+		err := g.Screen(ctx, info.FullMethodName, classify, identify)
+		if err == nil {
+			return withTapped(ctx, false), nil
 		}
-		return withCancel(ctx), nil
+		if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) > maxTapTimeout {
+			return withTapped(ctx, true), nil
+		}
+		return ctx, err
 	}
 }
 
@@ -59,9 +77,11 @@ type Call struct {
 	gate   *Gate
 	req    Request
 	ticket *Ticket
-	// awaiting is the owner that AwaitRequest has charged, or "", and arrival is the timer that it has started, or nil.
-	awaiting bound.Owner
-	arrival  *time.Timer
+	// awaiting is the owner to which AwaitRequest and Retain have charged awaitingBytes, or "".
+	awaiting      bound.Owner
+	awaitingBytes int
+	// arrival is the timer that AwaitRequest has started, or nil.
+	arrival *time.Timer
 }
 
 // NewCall returns a child of ctx for a call that has not been admitted yet. Call Finish when the call ends.

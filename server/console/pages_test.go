@@ -31,7 +31,7 @@ func TestClusterOfThree(t *testing.T) {
 			n.Kill()
 		}
 		time.Sleep(10 * time.Second)
-		reader.get("/").want(200, "The cluster has no leader", "did not respond", "Admitted 2")
+		reader.get("/").want(200, "The cluster has no leader", "It has had no leader for", "did not respond", "Admitted 2")
 		reader.get("/console/policies").want(200, "The cluster has no leader", "hourly")
 		reader.get("/console/audit").want(200, "The audit log has no records")
 		reader.get(annsPage).want(503, "This needs the cluster's leader")

@@ -124,6 +124,8 @@ type Result struct {
 	CacheAge time.Duration
 	// IsFallback is true if nobody has decided the request, and Request.Fallback has answered it.
 	IsFallback bool
+	// Failure is the error for which Request.Fallback has answered, or nil. It says whether the request may have been charged.
+	Failure error
 }
 
 // ResultOf converts the result of an fsm.Charge that the entry with the given index has executed at

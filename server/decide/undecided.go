@@ -66,7 +66,7 @@ func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Ti
 	if cause == Refusal {
 		return Result{}, err
 	}
-	res := Result{Decisions: d.undecidedParts(q, cause), IsFallback: true}
+	res := Result{Decisions: d.undecidedParts(q, cause), IsFallback: true, Failure: err}
 	for i := range q.Parts {
 		if q.Mode == fsm.ModeEach && isDecided(i) {
 			res.Decisions[i] = partial.Decisions[i]

@@ -1,6 +1,7 @@
 package httpapi
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 
@@ -99,7 +100,7 @@ func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.Stac
 	}
 	v := r.Join(res.Decisions)
 	if d := v.Decision(); !d.Allowed && d.Reason.Undecided() {
-		return strategy.StackDecision{}, undecided(d.Reason)
+		return strategy.StackDecision{}, cmp.Or(res.Failure, error(undecided(d.Reason)))
 	}
 	if res.IsFallback {
 		v = strategy.StackDecision{Parts: []strategy.Decision{v.Decision()}}

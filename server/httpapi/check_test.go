@@ -62,7 +62,7 @@ func TestDecisions(t *testing.T) {
 			}
 		}
 		time.Sleep(3 * time.Second)
-		c.post("/v1/check", `{"policy": "api", "key": "kim"}`).want(503, `reason="UNAVAILABLE"`).wantHeader("Retry-After", "1")
+		c.post("/v1/check", `{"policy": "api", "key": "kim"}`).want(503, `reason="NOT_LEADER"`).wantHeader("Retry-After", "1")
 		c.post("/v1/peek", checkAnn).want(503).wantHeader("Retry-After", "1")
 		c.post("/v1/permits/acquire", `{"policy": "deploy"}`).want(503)
 	}, servertest.WithNodes(3))

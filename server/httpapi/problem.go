@@ -60,7 +60,7 @@ func invalidf(format string, args ...any) *Problem {
 	return newProblem(http.StatusUnprocessableEntity, fmt.Sprintf(format, args...))
 }
 
-// undecided returns the problem with a check that the cluster has not decided, for the reason why. It is no
+// undecided returns the problem with a check that was charged nothing and is not decided, for the reason why. It is no
 // denial, because another node may well allow the request.
 func undecided(why strategy.Reason) *Problem {
 	p := newProblem(http.StatusServiceUnavailable, "the cluster has not decided the request: try again, if possible at another node")

@@ -37,6 +37,8 @@ type Admin struct {
 	isAuthDisabled bool
 	// deriveHealth is Server.Health.
 	deriveHealth func() health.Report
+	// explainLeaderless is dispatcher.explainLeaderless.
+	explainLeaderless func() error
 	// monitor is nil if the Monitor service is disabled.
 	monitor *Monitor
 	// drain is closed when the node begins to shut down.
@@ -96,6 +98,9 @@ func serveAtLeaderVia[C, Q, R any](
 	}
 	fctx, conn, ferr := a.forwarder.LeaderConn(ctx)
 	if ferr != nil {
+		if _, knowsLeader := a.node.Leader(); !knowsLeader {
+			err = a.explainLeaderless()
+		}
 		return res, toStatus(err, leaderAddress(a.node), a.log)
 	}
 	res, err = remote(client(conn), fctx, req, grpc.MaxCallRecvMsgSize(maxLeaderResponseBytes))

@@ -25,7 +25,6 @@ func (s *Server) authorize(ctx context.Context, method string) (_ context.Contex
 	if err := cmp.Or(handshake.refusal, handshake.conn.check()); err != nil {
 		return nil, false, err
 	}
-	s.reconnectIfUnready(handshake.reconnector, method)
 	c, forwardedByNode, why := s.identify(ctx)
 	// NB: A lenient node skips the check for a forwarded request, because the forwarding node has
 	// already counted any violation.

@@ -29,7 +29,6 @@ func (s *Server) InsecureCredentials() credentials.TransportCredentials {
 // the request uses, or "" if that is not known yet.
 func (s *Server) Authorize(ctx context.Context, method, policy string) (*access.Identity, error) {
 	if s.authDisabled() {
-		s.reconnectIfUnready(authInfoOf(ctx).reconnector, method)
 		return &anonymous, nil
 	}
 	ctx, confined, err := s.authorize(ctx, method)

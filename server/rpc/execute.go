@@ -94,6 +94,9 @@ func (d *dispatcher) awaitService(ctx context.Context) error {
 	if err := d.node.Serving(); err != nil {
 		return fmt.Errorf("%w: it does not serve: %w", transport.ErrNotLeader, err)
 	}
+	if !d.node.IsLeading() {
+		return transport.ErrNotLeader
+	}
 	if !d.node.IsClockBehind() {
 		return nil
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -70,11 +71,32 @@ func (a *Admin) ReopenPolicies(ctx context.Context, req *tkcoordv1.ReopenPolicie
 			change.Target = fmt.Sprintf("%d policies: %s and %d more", len(req.Names), change.Target, more)
 		}
 		applied, err := a.node.Propose(ctx, &fsm.Audited{Command: cmd, Note: a.audit.newNote(ctx, change)})
-		if err != nil {
+		if err := cmp.Or(err, applied.Err); err != nil {
 			return nil, err
 		}
-		return &tkcoordv1.ReopenPoliciesResponse{Holds: currentHolds(a.node, req.Names)}, applied.Err
+		if err := a.awaitReopened(ctx); err != nil {
+			return nil, err
+		}
+		return &tkcoordv1.ReopenPoliciesResponse{Holds: currentHolds(a.node, req.Names)}, nil
 	})
+}
+
+// awaitReopened waits until the holds of all keys of the reopened policies have ended, which takes many entries if
+// there are many keys. It returns the error of ctx if ctx ends first.
+func (a *Admin) awaitReopened(ctx context.Context) error {
+	admission.Yield(ctx)
+	for {
+		changed, isReopening := a.node.Replica().Changed(), false
+		a.node.Replica().Query(func(m *fsm.Machine) { isReopening = m.IsReopening() })
+		if !isReopening {
+			return nil
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
 }
 
 // planHolds returns the recovery holds that valid policies would have if they were applied now.

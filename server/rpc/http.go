@@ -26,7 +26,6 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
-	"google.golang.org/grpc/tap"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -198,7 +197,8 @@ func (s *Server) BeginHTTP(ctx context.Context, conn *HTTPConn, h HTTPHeaders, m
 	start := time.Now()
 	ctx = conn.newContext(ctx, h)
 	s.authenticate(ctx) // The console may have found a token that AcceptHTTP has not seen.
-	if _, err := s.tap(ctx, &tap.Info{FullMethodName: method}); err != nil {
+	s.reconnectIfUnready(ctx, method)
+	if err := s.gate.Screen(ctx, method, s.classify, s.GateName); err != nil {
 		return nil, err
 	}
 	ctx, confined, err := s.authorize(ctx, method)
@@ -239,7 +239,7 @@ func (r *HTTPRequest) Reserve(bytes int) error {
 func (r *HTTPRequest) Compute(weight int, work func()) error {
 	s := r.server
 	classify := func(context.Context, string) (admission.Priority, bool) { return admission.Normal, true }
-	if _, err := s.gate.Tap(classify, s.GateName)(r.ctx, &tap.Info{}); err != nil {
+	if err := s.gate.Screen(r.ctx, "", classify, s.GateName); err != nil {
 		return err
 	}
 	gated := s.gate.NewCall(r.ctx, callerIn(r.ctx).gateName(), admission.Normal)
@@ -314,6 +314,9 @@ func (r *HTTPRequest) Charge(ctx context.Context, method string, req *decide.Req
 			return err
 		}
 		res, err = r.server.charges.serve(gated, method, req, pacingOf(!holds))
+		if res.Failure != nil {
+			res.Failure = publicStatus(res.Failure, r.server.cfg.Log)
+		}
 		return err
 	})
 	return res, err

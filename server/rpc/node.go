@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -45,7 +46,8 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 // Tick makes the leader write a log entry, for a follower that is catching up. The follower should not
 // be ready before the leader decides requests, so Tick waits for the cluster clock as they do.
 func (n *Node) Tick(ctx context.Context, _ *tkcoordv1.TickRequest) (*tkcoordv1.TickResponse, error) {
-	if err := n.node.AwaitClock(ctx); err != nil {
+	n.node.AwaitLeading(ctx)
+	if err := cmp.Or(ctx.Err(), n.node.AwaitClock(ctx)); err != nil {
 		return nil, status.FromContextError(err).Err()
 	}
 	return &tkcoordv1.TickResponse{LastIndex: n.node.Tick()}, nil

@@ -62,7 +62,7 @@ func (r *chargeRoute) Diagnose(ctx context.Context, begin time.Time, decisions i
 		return decide.Refusal
 	}
 	isOutage := r.isOutage(ctx, begin, err)
-	if isOutage || !r.knowsLeader() { // A caller's deadline alone must not raise the alert for undecided checks.
+	if isOutage || !r.knowsLeader() { // A caller's deadline alone must not count a check as undecided.
 		r.countUndecided(decisions)
 	}
 	r.log.Debug("the cluster has not decided a check", "outage", isOutage, "err", err)

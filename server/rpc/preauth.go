@@ -59,16 +59,16 @@ func headerSize(headers metadata.MD) (size int) {
 	return size
 }
 
-// Tap returns the tap handle for a gRPC server that has the credentials of s. It releases the connections of callers from
-// the guard, and refuses the calls of a caller that is being shed, as soon as their headers have arrived.
+// Tap returns the tap handle for a gRPC server that has the credentials of s. As soon as the headers of a call have
+// arrived, it releases the connection of a caller from the guard, asks the client of an unready node to reconnect, and
+// refuses the call if its caller is being shed.
 func (s *Server) Tap(classify admission.Classifier) tap.ServerInHandle {
 	screen := s.gate.Tap(classify, s.GateName)
 	return func(ctx context.Context, info *tap.Info) (context.Context, error) {
 		if stranger := s.authenticate(ctx); stranger != nil && headerSize(info.Header) > maxStrangerHeaders {
-			// NB: Do not refuse the call instead. gRPC never cancels the context of a refused call, whose timer would then
-			// stay in memory for as long as the stranger has chosen.
-			stranger.Abort(errLargeHeaders)
+			stranger.Abort(errLargeHeaders) // NB: Refusing only the call would leak its timer; see admission.Gate.Tap.
 		}
+		s.reconnectIfUnready(ctx, info.FullMethodName)
 		return screen(ctx, info)
 	}
 }

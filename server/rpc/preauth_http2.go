@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"net"
+	"time"
 
 	"github.com/tkcoord/tkcoord/internal/preauth"
 )
@@ -18,14 +19,15 @@ var (
 // unknown methods by itself, and ends a call while its response still waits for flow control.
 //
 // gRPC gets the headers of one request at a time, and has passed them to Server.Tap before it reads again. A request
-// that has not authenticated the connection waits for its turn in that next Read, so a caller never waits.
+// that has not authenticated the connection waits for its turn in that next Read. A request with a valid token therefore
+// waits only for earlier requests without one on the same connection.
 type guardedHTTP2Conn struct {
 	net.Conn
 	guarded *preauth.Conn
 	// trusted is true if the client's preface authenticates the connection.
 	trusted bool
-	// owesTurn is true if the last Read has ended with the headers of a request. Only Read uses it.
-	owesTurn bool
+	// mustWaitForTurn is true if the last Read has ended with the headers of a request. Only Read uses it.
+	mustWaitForTurn bool
 
 	// lock has a capacity of one, and guards the fields below. Only Read changes unread, and so may read it without
 	// the lock. Write holds the lock while it blocks, so a client that does not read cannot queue more responses.
@@ -39,6 +41,9 @@ type guardedHTTP2Conn struct {
 	lastStream uint32
 	// retained is the sum of the requests' bytes.
 	retained int
+	// largestHeaders is the size of the largest header block on the wire. gRPC's decoder keeps a buffer of that size, and
+	// so does its encoder after it has quoted a malformed header in an error.
+	largestHeaders int
 }
 
 // A guardedRequest is an open stream of a guardedHTTP2Conn.
@@ -57,8 +62,8 @@ func newGuardedHTTP2Conn(conn net.Conn, guarded *preauth.Conn, trusted bool) *gu
 
 // Read implements net.Conn.
 func (c *guardedHTTP2Conn) Read(p []byte) (n int, err error) {
-	if c.owesTurn {
-		c.owesTurn = false
+	if c.mustWaitForTurn {
+		c.mustWaitForTurn = false
 		if err := c.guarded.WaitToServe(); err != nil {
 			c.guarded.Abort(err)
 			return 0, err
@@ -72,15 +77,25 @@ func (c *guardedHTTP2Conn) Read(p []byte) (n int, err error) {
 			return n, err
 		}
 	}
-
-	c.lock <- struct{}{}
-	defer func() { <-c.lock }()
-	rest, refusal := c.scanRequests(p[:n])
+	n, refusal := c.takeNextRequest(p[:n])
 	if refusal != nil {
+		time.Sleep(closeGrace) // A client with a wrong token must first get the status of its call, or it would suspect an outage.
 		c.guarded.Abort(refusal)
 		return 0, refusal
 	}
-	n -= len(rest)
+	return n, err
+}
+
+// takeNextRequest returns how many bytes of p Read may pass to gRPC, and leaves the others in c.unread. p is the
+// beginning of c.unread unless that is empty. After an error, the connection must be closed.
+func (c *guardedHTTP2Conn) takeNextRequest(p []byte) (n int, _ error) {
+	c.lock <- struct{}{}
+	defer func() { <-c.lock }()
+	rest, err := c.scanRequests(p)
+	if err != nil {
+		return 0, err
+	}
+	n = len(p) - len(rest)
 	if len(c.unread) > 0 {
 		c.unread = c.unread[n:]
 	} else {
@@ -89,7 +104,7 @@ func (c *guardedHTTP2Conn) Read(p []byte) (n int, err error) {
 	if len(c.unread) == 0 {
 		c.unread = nil
 	}
-	return n, err
+	return n, nil
 }
 
 // scanRequests follows the client's frames up to the end of the next request's headers, and returns the remaining bytes.
@@ -104,7 +119,7 @@ func (c *guardedHTTP2Conn) scanRequests(p []byte) (rest []byte, _ error) {
 			return nil, err
 		}
 		if f.last && f.hasHeaders() && f.flags&flagEndHeaders != 0 {
-			c.owesTurn = true
+			c.mustWaitForTurn = true
 			return rest, nil
 		}
 		p = rest
@@ -135,6 +150,9 @@ func (c *guardedHTTP2Conn) applyClientFrame(f framePiece) error {
 	}
 	r.bytes += len(f.payload)
 	c.retained += len(f.payload)
+	if f.hasHeaders() {
+		c.largestHeaders = max(c.largestHeaders, r.bytes)
+	}
 	if f.kind == frameData {
 		r.message.advance(f)
 		if r.message.compressed || r.message.opaque {
@@ -150,7 +168,13 @@ func (c *guardedHTTP2Conn) endRequest(stream uint32) {
 		delete(c.requests, stream)
 		c.retained -= r.bytes
 		r.end()
+		c.reportRetained()
 	}
+}
+
+// reportRetained tells the guard how many of the received bytes still take memory. The caller must hold c.lock.
+func (c *guardedHTTP2Conn) reportRetained() {
+	c.guarded.SetRetainedBytes(max(c.retained, c.largestHeaders) + len(c.unread))
 }
 
 // Write implements net.Conn.
@@ -168,7 +192,6 @@ func (c *guardedHTTP2Conn) Write(p []byte) (int, error) {
 		}
 		p = rest
 	}
-	// Otherwise the pings and other calls beside a long stream would add up to preauth.MaxBytes.
-	c.guarded.Recount(c.retained + len(c.unread))
+	c.reportRetained() // Otherwise the pings and other calls beside a long stream would add up to preauth.MaxBytes.
 	return n, err
 }

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"context"
 	"sync"
 	"time"
 
@@ -23,14 +24,14 @@ type reconnector struct {
 	once   sync.Once
 }
 
-// reconnectIfUnready asks the client of a call to reconnect if this node is not ready. It does so only for
-// the calls of applications, because nodes, regions and operators choose their node themselves. r is nil
-// for a call without a connection.
-func (s *Server) reconnectIfUnready(r *reconnector, method string) {
-	if r == nil || priorityOf(method) != admission.Normal {
+// reconnectIfUnready asks the client of the call in ctx to reconnect if this node is not ready. It does so only for
+// the calls of applications, because nodes, regions and operators choose their node themselves.
+func (s *Server) reconnectIfUnready(ctx context.Context, method string) {
+	isStopping := s.node.IsStopping()
+	if !isStopping && s.route.recentHealth().IsReady() || priorityOf(method) != admission.Normal {
 		return
 	}
-	if s.node.IsStopping() || !s.route.recentHealth().IsReady() && time.Since(r.opened) >= reconnectInterval {
+	if r := authInfoOf(ctx).reconnector; r != nil && (isStopping || time.Since(r.opened) >= reconnectInterval) {
 		r.once.Do(func() { go r.conn.Drain() }) // Drain may block, at most until the connection ends.
 	}
 }

@@ -30,7 +30,6 @@ import (
 	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/reflection"
-	"google.golang.org/grpc/tap"
 )
 
 // MaxMessage is the maximum size of an encoded request in bytes. It is much larger than a log
@@ -119,8 +118,6 @@ type Server struct {
 	traces *tracing
 	// unary has the handler of each unary method, which gRPC and the HTTP API share.
 	unary map[string]unaryHandler
-	// tap refuses the HTTP requests of a caller that is being shed, as soon as their headers have arrived.
-	tap tap.ServerInHandle
 
 	limiter *RateLimiter
 	charges *Charges
@@ -171,7 +168,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	}
 	s.relays = newRelays(s.forwarder, cfg.Log)
 	s.guard, s.gate = newGuard(node.Handshakes()), s.newGate()
-	s.unary, s.tap = make(map[string]unaryHandler), s.gate.Tap(s.classify, s.GateName)
+	s.unary = make(map[string]unaryHandler)
 	s.grpc.owner, s.grpc.gated = s, make(map[string]admission.Priority)
 	s.grpc.Server = grpc.NewServer(append(slices.Concat(s.traces.serverOptions(), rpclimit.ServerOptions(MaxMessage)),
 		grpc.Creds(s.credentials(handshake.GRPC)),
@@ -191,7 +188,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	tkcoordv1.RegisterEdgeServer(s.grpc, s.edges)
 	admin := &Admin{
 		node: node, parent: cfg.Parent, forwarder: s.forwarder, saving: make(chan struct{}, 1), audit: s.audit, drain: s.drain,
-		scans: s.scans, deriveHealth: s.Health, isAuthDisabled: s.authDisabled(),
+		scans: s.scans, deriveHealth: s.Health, explainLeaderless: s.route.explainLeaderless, isAuthDisabled: s.authDisabled(),
 		waiters: s.pools.waiters, log: cfg.Log, catalog: s.catalog, monitor: s.monitor,
 		traffic: trafficReader{hub: cfg.Hub, peers: peers, authorizeKeys: s.authorizeTrafficKeys},
 	}

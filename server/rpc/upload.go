@@ -37,7 +37,7 @@ type uploadStream = grpc.ClientStreamingServer[tkcoordv1.CallInChunksRequest, tk
 
 // CallInChunks receives a request in chunks and passes it to the handler of its method.
 func (u uploadService) CallInChunks(stream uploadStream) error {
-	first, err := receiveWithin(uploadPatience, stream.Recv)
+	first, err := receiveWithin(uploadBaseTimeout, stream.Recv)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return err
 	}
@@ -65,7 +65,7 @@ func (u uploadService) CallInChunks(stream uploadStream) error {
 	case <-ctx.Done():
 		return status.FromContextError(ctx.Err()).Err()
 	}
-	timeout := uploadPatience + time.Duration(first.Size/minUploadRate)*time.Second
+	timeout := uploadBaseTimeout + time.Duration(first.Size/minUploadRate)*time.Second
 	encoded, err := receiveWithin(timeout, func() ([]byte, error) { return receiveChunks(stream, first) })
 	if err != nil {
 		return err
@@ -81,11 +81,11 @@ func (u uploadService) CallInChunks(stream uploadStream) error {
 	return stream.SendAndClose(&tkcoordv1.CallInChunksResponse{Data: data})
 }
 
-// An upload that stalls would keep the others of its role waiting. It must therefore arrive within uploadPatience, plus
+// An upload that stalls would keep the others of its role waiting. It must therefore arrive within uploadBaseTimeout, plus
 // the time that its size takes at minUploadRate bytes a second.
 const (
-	uploadPatience = 20 * time.Second
-	minUploadRate  = 256 << 10
+	uploadBaseTimeout = 20 * time.Second
+	minUploadRate     = 256 << 10
 )
 
 // receiveWithin returns the result of receive, or DEADLINE_EXCEEDED after timeout. In that case the handler must

@@ -87,7 +87,7 @@ var mayImport = map[string]string{
 	"internal/handshake":                    "internal/pki",
 	"internal/health":                       "api/tkcoordv1",
 	"internal/policytext":                   "policy",
-	"internal/preauth":                      "internal/handshake",
+	"internal/preauth":                      "internal/deadline internal/handshake",
 	"internal/timezone":                     "escrow",
 	"internal/private":                      "api/tkcoordv1 clock edge internal/edgehook",
 
