@@ -21,8 +21,10 @@ import (
 type client struct {
 	addrs   []string
 	timeout time.Duration
-	creds   credentials.TransportCredentials
-	token   credentials.PerRPCCredentials // nil if there is no token
+	// hasDefaultTimeout is true if the user has not chosen the timeout.
+	hasDefaultTimeout bool
+	creds             credentials.TransportCredentials
+	token             credentials.PerRPCCredentials // nil if there is no token
 
 	mu    sync.Mutex // guards conns
 	conns map[string]*nodeConn
@@ -42,7 +44,10 @@ func (a *cli) connect(cmd *cobra.Command, formats ...string) (*client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &client{addrs: a.opts.addrs, timeout: a.opts.timeout, creds: creds, token: token, conns: make(map[string]*nodeConn)}, nil
+	return &client{
+		addrs: a.opts.addrs, timeout: a.opts.timeout, hasDefaultTimeout: !cmd.Flags().Changed("timeout"),
+		creds: creds, token: token, conns: make(map[string]*nodeConn),
+	}, nil
 }
 
 // Close closes all connections.
@@ -55,18 +60,6 @@ func (c *client) Close() error {
 		delete(c.conns, addr)
 	}
 	return errors.Join(errs...)
-}
-
-// timePerPolicy is how much time a call gets for each policy in its plan. It is about ten times
-// what an idle cluster needs.
-const timePerPolicy = 2 * time.Millisecond
-
-// allowTimeFor raises the default timeout to what a request for a plan of so many policies may need. It
-// must not be called concurrently with an RPC.
-func (c *client) allowTimeFor(policies int) {
-	if c.timeout == defaultOptions().timeout {
-		c.timeout += (time.Duration(policies) * timePerPolicy).Truncate(time.Second)
-	}
 }
 
 // connectTimeout returns the time allowed for connecting to one address. It is at most two seconds,
@@ -126,12 +119,36 @@ const retryInterval = 100 * time.Millisecond
 func callCluster[R any](
 	ctx context.Context, c *client, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error),
 ) (R, error) {
-	ctx, cancel := context.WithTimeout(ctx, c.timeout)
+	return callClusterWithin(ctx, c, c.timeout, e, f)
+}
+
+// scanTimeout is the default timeout of an RPC whose duration grows with the cluster's state. It is long because
+// nodes throttle such work.
+const scanTimeout = 4 * time.Minute
+
+// scanCluster is like callCluster, for an RPC that may visit all keys. Unless the user has chosen a timeout, a node
+// gets scanTimeout to respond. The search for a node that can serve still ends after the client's timeout.
+func scanCluster[R any](
+	ctx context.Context, c *client, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error),
+) (R, error) {
+	if c.hasDefaultTimeout {
+		return callClusterWithin(ctx, c, max(c.timeout, scanTimeout), e, f)
+	}
+	return callCluster(ctx, c, e, f)
+}
+
+// callClusterWithin implements callCluster with a timeout that is at least the client's.
+func callClusterWithin[R any](
+	ctx context.Context, c *client, timeout time.Duration, e retrySafety, f func(context.Context, grpc.ClientConnInterface) (R, error),
+) (R, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+	retrying, stopRetrying := context.WithTimeout(ctx, c.timeout)
+	defer stopRetrying()
 	var lastRoundErr error // the error of the last complete round
 	maybeApplied := false  // an earlier round may have taken effect
 	for {
-		res, err := tryEachNode(ctx, c, e, maybeApplied, f)
+		res, err := tryEachNode(ctx, c, timeout, e, maybeApplied, f)
 		failed, unavailable := errors.AsType[*unavailableError](err)
 		if err != nil && (unavailable || e == retrySafe) && ctx.Err() != nil && lastRoundErr != nil {
 			return res, lastRoundErr // more informative than a timeout
@@ -141,7 +158,7 @@ func callCluster[R any](
 		}
 		lastRoundErr, maybeApplied = err, failed.maybeApplied
 		select {
-		case <-ctx.Done():
+		case <-retrying.Done():
 			if errors.Is(context.Cause(ctx), context.Canceled) {
 				err = errInterrupted
 			}
@@ -152,21 +169,29 @@ func callCluster[R any](
 }
 
 // tryEachNode makes one round of attempts, one for each address. It returns an *unavailableError if
-// no node served the RPC. maybeApplied is true if an earlier round may have taken effect.
+// no node served the RPC. timeout is that of ctx, and maybeApplied is true if an earlier round may have taken effect.
+//
+// Nodes that are not ready are tried last. Such a node may be cut off, and would then use up the timeout in waiting for
+// a leader, or answer from a state that is out of date.
 func tryEachNode[R any](
-	ctx context.Context, c *client, e retrySafety, maybeApplied bool, f func(context.Context, grpc.ClientConnInterface) (R, error),
+	ctx context.Context, c *client, timeout time.Duration, e retrySafety, maybeApplied bool,
+	f func(context.Context, grpc.ClientConnInterface) (R, error),
 ) (R, error) {
 	var zero R
 	failed := unavailableError{maybeApplied: maybeApplied}
-	var tried []string
+	var tried, postponed []string
 	for queue := slices.Clone(c.addrs); len(queue) > 0; {
 		addr := queue[0]
 		queue = queue[1:]
 		if slices.Contains(tried, addr) {
 			continue
 		}
-		tried = append(tried, addr)
 		l, err := c.connection(ctx, addr)
+		if err == nil && len(queue) > 0 && !slices.Contains(postponed, addr) && l.isUnready(ctx, c.connectTimeout()) {
+			queue, postponed = append(queue, addr), append(postponed, addr)
+			continue
+		}
+		tried = append(tried, addr)
 		if errors.Is(err, errInterrupted) {
 			return zero, err
 		}
@@ -183,7 +208,7 @@ func tryEachNode[R any](
 		code := status.Code(err)
 		retryable := code == codes.Unavailable && why != reason.NoSpace || code == codes.Unknown
 		if !retryable || outcomeUnknown && e == retryUnsafe {
-			return zero, explainRPCError(ctx, addr, c.timeout, e, err)
+			return zero, explainRPCError(ctx, addr, timeout, e, err)
 		}
 		failed.nodeResponded = failed.nodeResponded || why != ""
 		failed.maybeApplied = failed.maybeApplied || outcomeUnknown && e == retryDeduplicated

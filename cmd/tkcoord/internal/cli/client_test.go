@@ -9,8 +9,10 @@ import (
 	"net"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
@@ -21,6 +23,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/ca"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
 )
 
@@ -90,6 +93,46 @@ func TestFailOver(t *testing.T) {
 		code := run(ctx, []string{"policy", "get", "--addr", silent(t)}, nil, &stdout, &stderr)
 		result{code, stdout.String(), stderr.String()}.wants(t, exitFailed, "tkcoord: policy get: interrupted\n")
 	})
+}
+
+// A node that is not ready is asked only if no other node serves the call.
+func TestUnreadyNodesAreTriedLast(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 2)
+	c.nodes[0].health.SetServingStatus("", grpc_health_v1.HealthCheckResponse_NOT_SERVING)
+	notServing := wire.Error(codes.Unavailable, "this node does not serve", reason.NotServing, nil)
+	var asked []string
+	_, err := callCluster(t.Context(), newTestClient(t, testTimeout, c.addrs()...), retrySafe,
+		func(_ context.Context, conn grpc.ClientConnInterface) (int, error) {
+			asked = append(asked, strings.TrimPrefix(conn.(*grpc.ClientConn).Target(), "passthrough:///"))
+			if len(asked) == 1 {
+				return 0, notServing
+			}
+			return 0, nil
+		})
+	if want := []string{c.nodes[1].addr, c.nodes[0].addr}; err != nil || !slices.Equal(asked, want) {
+		t.Errorf("the nodes %v were asked, with the result %v; want %v", asked, err, want)
+	}
+}
+
+// The time of a plan grows with the number of keys, which callers choose. It must not keep an operator from changing a policy.
+func TestPlansGetMoreTimeByDefault(t *testing.T) {
+	t.Parallel()
+	var timeLeft atomic.Int64
+	measure := grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		if _, isPlan := req.(*tkcoordv1.PlanPoliciesRequest); isPlan {
+			deadline, _ := ctx.Deadline()
+			timeLeft.Store(int64(time.Until(deadline)))
+		}
+		return next(ctx, req)
+	})
+	c := startCluster(t, 1, measure).withPolicies(onePolicy)
+	for flags, isLong := range map[string]bool{"": true, "--timeout 30s": false} {
+		tkcoord(t, strings.Fields("policy delete api --addr "+c.nodes[0].addr+" "+flags)...) // It stops after the plan.
+		if left := time.Duration(timeLeft.Swap(0)); left == 0 || (left > time.Minute) != isLong {
+			t.Errorf("with the flags %q, the plan had %v", flags, left)
+		}
+	}
 }
 
 // A node's error for a change determines whether the client retries the change at another node.

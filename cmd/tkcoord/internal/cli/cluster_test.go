@@ -16,6 +16,8 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	grpchealth "google.golang.org/grpc/health"
+	"google.golang.org/grpc/health/grpc_health_v1"
 )
 
 // noon is the time on the clocks of a test cluster: 2026-08-01T12:00:00Z.
@@ -59,6 +61,7 @@ type testNode struct {
 	tkcoordv1.UnimplementedEdgeServer
 	cluster *testCluster
 	server  *grpc.Server
+	health  *grpchealth.Server
 	id      string
 	at      int
 	addr    string
@@ -80,6 +83,8 @@ func startCluster(t testing.TB, n int, opts ...grpc.ServerOption) *testCluster {
 			t.Fatal(err)
 		}
 		node := &testNode{cluster: c, id: fmt.Sprintf("n%d", i+1), at: i, addr: l.Addr().String(), server: grpc.NewServer(opts...)}
+		node.health = grpchealth.NewServer()
+		grpc_health_v1.RegisterHealthServer(node.server, node.health)
 		tkcoordv1.RegisterAdminServer(node.server, node)
 		tkcoordv1.RegisterEdgeServer(node.server, node)
 		c.nodes = append(c.nodes, node)

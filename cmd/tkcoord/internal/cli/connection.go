@@ -10,14 +10,17 @@ import (
 	"net"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
 )
 
@@ -31,6 +34,8 @@ type nodeConn struct {
 	addr   string
 	secure bool
 	conn   *grpc.ClientConn
+	// readyAt is when isUnready has last asked the node and returned false, or nil.
+	readyAt atomic.Pointer[time.Time]
 
 	mu      sync.Mutex // guards lastErr
 	lastErr error      // the latest dial, handshake or read error
@@ -85,6 +90,24 @@ func (l *nodeConn) waitReady(ctx context.Context, d time.Duration) error {
 	}
 }
 
+// readinessLifetime is for how long a node that has said that it is ready is not asked again.
+const readinessLifetime = time.Second
+
+// isUnready reports whether the node says within d that it is not ready.
+func (l *nodeConn) isUnready(ctx context.Context, d time.Duration) bool {
+	if at := l.readyAt.Load(); at != nil && time.Since(*at) < readinessLifetime {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(ctx, d)
+	defer cancel()
+	res, err := grpc_health_v1.NewHealthClient(l.conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
+	if err == nil && res.Status != grpc_health_v1.HealthCheckResponse_SERVING {
+		return true
+	}
+	l.readyAt.Store(new(time.Now())) // After an error, the actual request will get a more useful one.
+	return false
+}
+
 // wrongPortHint is the advice for a user who may have dialed a port other than the node's gRPC
 // port.
 const wrongPortHint = "use the port of the node's --grpc, usually 7700"
@@ -98,6 +121,9 @@ func (l *nodeConn) connectError() error {
 	}
 	if _, ok := errors.AsType[x509.HostnameError](l.lastErr); ok {
 		return hint(rootCause(l.lastErr), "the node's certificate has to list the address, see tkcoord cert node --host")
+	}
+	if l.lastErr != nil && health.IsExpiry(l.lastErr.Error()) {
+		return hint(rootCause(l.lastErr), "%s", health.ExpiryAdvice)
 	}
 	if _, ok := errors.AsType[x509.UnknownAuthorityError](l.lastErr); ok {
 		return hint(errors.New("its certificate was issued by an authority that is not in --tls-ca"), "use the ca.pem of this cluster")

@@ -4,16 +4,11 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"google.golang.org/grpc"
 )
-
-// digestTimeout is the default timeout of tkcoord operator digest. It is long because nodes
-// throttle the hashing of a large state.
-const digestTimeout = 4 * time.Minute
 
 func newDigestCommand(a *cli) *cobra.Command {
 	return &cobra.Command{
@@ -31,10 +26,7 @@ alarm.`,
 				return err
 			}
 			defer c.Close()
-			if !cmd.Flags().Changed("timeout") {
-				c.timeout = digestTimeout
-			}
-			res, err := callCluster(cmd.Context(), c, retrySafe,
+			res, err := scanCluster(cmd.Context(), c, retrySafe,
 				func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.DigestResponse, error) {
 					return tkcoordv1.NewAdminClient(conn).Digest(ctx, &tkcoordv1.DigestRequest{})
 				})

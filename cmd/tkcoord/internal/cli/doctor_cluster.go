@@ -248,7 +248,7 @@ func (d *diagnosis) examineCertificates(nodes []*nodeFacts) {
 	}
 	d.examineCallerCertificates(nodes)
 	if len(ends) > 0 {
-		d.pass(checkCertificates, "no caller's ends soon, and the first of the nodes' expires at "+formatSeconds(slices.Min(ends)))
+		d.pass(checkCertificates, "the first one expires at "+formatSeconds(slices.Min(ends))+", and no caller's expires soon")
 	}
 }
 

@@ -127,7 +127,7 @@ later, with 'tkcoord operator bounds set'. This command ignores --addr.`,
 				}
 			}
 			c.addrs = req.Nodes
-			if !cmd.Flags().Changed("timeout") {
+			if c.hasDefaultTimeout {
 				c.timeout = bootstrapTimeout
 			}
 			if cmd.Flags().Changed("until") {

@@ -116,7 +116,11 @@ func (s *keySession) sentKey(key string) string {
 func callKeys[Q, R any](
 	s *keySession, e retrySafety, req Q, method func(tkcoordv1.KeysClient, context.Context, Q, ...grpc.CallOption) (R, error),
 ) (R, error) {
-	return callCluster(s.cmd.Context(), s.client, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
+	call := callCluster[R]
+	if _, isList := any(req).(*tkcoordv1.ListKeysRequest); isList {
+		call = scanCluster[R]
+	}
+	return call(s.cmd.Context(), s.client, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
 		return method(tkcoordv1.NewKeysClient(conn), ctx, req)
 	})
 }

@@ -50,7 +50,7 @@ func (o *options) register(root *cobra.Command) {
 	f := root.PersistentFlags()
 	f.StringSliceVar(&o.addrs, "addr", o.addrs, "gRPC `addresses` of nodes, tried in this order; the port may be left out")
 	f.StringVarP(&o.output, "output", "o", o.output, "output `format`: table or json")
-	f.DurationVar(&o.timeout, "timeout", o.timeout, "timeout of each request to the cluster")
+	f.DurationVar(&o.timeout, "timeout", o.timeout, "timeout of each request to the cluster; by default, one that visits all keys gets 4m")
 	f.StringVar(&o.tls.dir, "tls-dir", "", "use TLS with the ca.pem, client.pem and client-key.pem of this `directory`")
 	f.StringVar(&o.tls.ca, "tls-ca", "", "use TLS; `file` with the CA certificates for verifying nodes")
 	f.StringVar(&o.tls.cert, "tls-cert", "", "use TLS; `file` with the client certificate")

@@ -102,7 +102,7 @@ func (a *cli) applyPlan(ctx context.Context, c *client, p *plan, consent consent
 // send asks the cluster to apply the plan, provided that the policies are still at p.Version.
 func (p *plan) send(ctx context.Context, c *client) error {
 	req := p.request()
-	res, err := callCluster(ctx, c, retryUnsafe,
+	res, err := scanCluster(ctx, c, retryUnsafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ApplyPoliciesResponse, error) {
 			return tkcoordv1.NewAdminClient(conn).ApplyPolicies(ctx, req)
 		})

@@ -68,7 +68,7 @@ func (p *plan) addUsageEffects(ctx context.Context, c *client) error {
 		return nil
 	}
 	change := p.request()
-	res, err := callCluster(ctx, c, retrySafe,
+	res, err := scanCluster(ctx, c, retrySafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.PlanPoliciesResponse, error) {
 			return tkcoordv1.NewAdminClient(conn).PlanPolicies(ctx, &tkcoordv1.PlanPoliciesRequest{Put: change.Put, Delete: change.Delete})
 		})
@@ -147,11 +147,14 @@ func (p *plan) forgottenText(names []string) string {
 	return strings.Join(parts, " and ")
 }
 
-// forgetWarning returns the last lines of a plan that needs --forget-usage, and otherwise "".
+// forgetWarning returns the last lines of a plan that forgets usage, and otherwise "".
 func (p *plan) forgetWarning() string {
 	names := p.policiesNeedingConsent()
-	if len(names) == 0 {
+	switch {
+	case len(names) == 0:
 		return ""
+	case len(p.forgetUsage.Uncovered(names)) == 0:
+		return wrapText("", "warning: this change forgets "+p.forgottenText(names))
 	}
 	return wrapText("", "warning: this change forgets "+p.forgottenText(names)+", so applying it needs") + "    " + forgetFlag(names) + "\n"
 }

@@ -183,7 +183,6 @@ func newPlan(ctx context.Context, c *client, changes func(current []policy.Polic
 
 // newPlan returns a plan that makes the changes to s, the cluster's current policies. Every plan is made here.
 func (s policySet) newPlan(ctx context.Context, c *client, changes []policy.Change) (*plan, error) {
-	c.allowTimeFor(len(changes))
 	p := &plan{Version: s.Version, Changes: append([]policy.Change{}, changes...)}
 	p.inRegion, p.current = s.InRegion, make(map[string]*tkcoordv1.PolicyStatus, len(s.Policies))
 	for _, status := range s.Policies {

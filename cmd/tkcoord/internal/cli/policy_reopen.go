@@ -71,7 +71,7 @@ func (a *cli) reopen(ctx context.Context, c *client, req *tkcoordv1.ReopenPolici
 	if err := a.confirmReopen(ctx, r.Reopened, req.All, yes); err != nil {
 		return err
 	}
-	res, err := callCluster(ctx, c, retrySafe,
+	res, err := scanCluster(ctx, c, retrySafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.ReopenPoliciesResponse, error) {
 			return tkcoordv1.NewAdminClient(conn).ReopenPolicies(ctx, req)
 		})

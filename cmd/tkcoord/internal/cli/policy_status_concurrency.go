@@ -12,7 +12,7 @@ import (
 // fetchOccupancy returns the text and the JSON output of tkcoord policy status for a concurrency
 // limit.
 func fetchOccupancy(ctx context.Context, c *client, req *tkcoordv1.GetOccupancyRequest) (string, any, error) {
-	res, err := callCluster(ctx, c, retrySafe,
+	res, err := scanCluster(ctx, c, retrySafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetOccupancyResponse, error) {
 			return tkcoordv1.NewAdminClient(conn).GetOccupancy(ctx, req)
 		})

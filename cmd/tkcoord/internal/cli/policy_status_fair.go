@@ -11,7 +11,7 @@ import (
 
 // fetchTenantUsage returns the text and the JSON output of tkcoord policy status for a fair share.
 func fetchTenantUsage(ctx context.Context, c *client, req *tkcoordv1.GetSharesRequest) (string, any, error) {
-	res, err := callCluster(ctx, c, retrySafe,
+	res, err := scanCluster(ctx, c, retrySafe,
 		func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.GetSharesResponse, error) {
 			return tkcoordv1.NewAdminClient(conn).GetShares(ctx, req)
 		})

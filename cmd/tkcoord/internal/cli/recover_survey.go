@@ -181,7 +181,7 @@ func recoveryObjections(offline *transport.OfflineStore, generation uint64, othe
 		object("a process runs at the address of %s, but its status cannot be read, so it may still have the cluster's data: %s",
 			strings.Join(unreadable, " and "), unreadableAdvice)
 	}
-	if len(running) > 0 && len(running)+1 > voters/2 {
+	if len(running) > 0 && len(running)+1 > voters/2 && offline.SupersededBy == 0 { // Superseded nodes elect no leader.
 		object("with %s, which answers, this node is a majority of the %d voters: start it, and they elect a leader",
 			strings.Join(running, " and "), voters)
 	}

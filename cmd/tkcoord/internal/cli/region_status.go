@@ -51,7 +51,7 @@ returned, and restored copies of regions are listed at the end.`,
 }
 
 func getRegions(ctx context.Context, c *client, req *tkcoordv1.RegionsGetRequest) (*tkcoordv1.RegionsGetResponse, error) {
-	return callCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsGetResponse, error) {
+	return scanCluster(ctx, c, retrySafe, func(ctx context.Context, conn grpc.ClientConnInterface) (*tkcoordv1.RegionsGetResponse, error) {
 		return tkcoordv1.NewRegionsClient(conn).Get(ctx, req)
 	})
 }
