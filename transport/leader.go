@@ -90,7 +90,7 @@ func (n *Node) watchServing(ctx context.Context) error {
 
 // steerClock makes the cluster clock follow the voters' median wall clock until ctx ends. After
 // each successful measurement it also updates the alarms about the clock, name conflicts and
-// snapshots.
+// snapshots, and looks for a later generation of the cluster.
 func (n *Node) steerClock(ctx context.Context) error {
 	return n.clock.steer(ctx, n.cfg.steerEvery,
 		func() (clock.Millis, bool) {
@@ -122,5 +122,6 @@ func (n *Node) steerClock(ctx context.Context) error {
 			n.updateClockAlarm(ctx, ahead)
 			n.updateNameConflictAlarm(ctx)
 			n.updateSnapshotAlarm(ctx)
+			n.probeSuccessor(ctx)
 		})
 }

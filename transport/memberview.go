@@ -41,6 +41,14 @@ type MemberStatus struct {
 	LogVersion uint32
 }
 
+// isHealthy computes Healthy from the other fields. A node that has just responded to the leader counts as alive even if
+// gossip suspects it, which any stranger can bring about with a flood of packets.
+func (m *MemberStatus) isHealthy() bool {
+	hasResponded := m.Lag >= 0
+	isAlive := m.Gossip == gossip.Alive.String() || m.Gossip == gossip.Suspect.String() && hasResponded
+	return isAlive && m.GRPCAddress != "" && m.Lag <= readyLag
+}
+
 // Members returns the servers in this node's latest Raft configuration.
 func (n *Node) Members() []MemberStatus {
 	_, leader := n.raft.LeaderWithID()
@@ -56,16 +64,16 @@ func (n *Node) Members() []MemberStatus {
 			m.RaftAddress, m.GRPCAddress, m.HTTPAddress = info.RaftAddress, info.GRPCAddress, info.HTTPAddress
 		}
 		if p, ok := n.gossip.Load().Peer(string(s.ID)); ok {
-			m.Gossip, m.Healthy = p.State.String(), p.State == gossip.Alive && m.GRPCAddress != ""
+			m.Gossip = p.State.String()
 		}
 		_, m.Replaced = ident.Replacement(s)
 		if m.Replaced { // NB: the addresses now belong to the server's replacement
-			m.RaftAddress, m.GRPCAddress, m.HTTPAddress, m.Healthy = "", "", "", false
+			m.RaftAddress, m.GRPCAddress, m.HTTPAddress = "", "", ""
 		}
 		if st, ok := stats[string(s.ID)]; ok {
 			m.Lag, m.WallOffset = max(0, int64(n.raft.AppliedIndex())-int64(st.AppliedIndex)), int64(st.offset)
-			m.Healthy = m.Healthy && m.Lag <= readyLag
 		}
+		m.Healthy = m.isHealthy()
 		if s.ID == n.id {
 			m.WallOffset = int64(n.clock.WallOffset())
 			if n.leading.Load() {

@@ -407,3 +407,15 @@ func TestCloseWithARequestInFlight(t *testing.T) {
 	c.must(leaseExchange("e", 1))
 	leader.halt() // This fails the test if Close fails.
 }
+
+func TestMemberHealth(t *testing.T) {
+	for m, want := range map[MemberStatus]bool{
+		{Gossip: "alive", Lag: -1}: true, {Gossip: "alive", Lag: readyLag + 1}: false,
+		{Gossip: "suspect", Lag: 0}: true, {Gossip: "suspect", Lag: -1}: false, {Gossip: "dead", Lag: 0}: false,
+	} {
+		m.GRPCAddress = "b:7700"
+		if m.isHealthy() != want {
+			t.Errorf("%+v is healthy: %v", m, !want)
+		}
+	}
+}

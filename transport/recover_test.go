@@ -104,6 +104,23 @@ func TestRecoverFromOneNode(t *testing.T) {
 	}
 }
 
+// An operator runs the same recovery on two stopped nodes. Only the one that was recovered last may go on serving.
+func TestRecoverTwoNodes(t *testing.T) {
+	t.Parallel()
+	c := newTestNodes(t, 3, nil, weekly)
+	c.ready()
+	c.stop()
+	first, last := c.nodes[0], c.nodes[1]
+	recoverNow(t, first.cfg.DataDir)
+	time.Sleep(2 * time.Millisecond) // A generation is a time in ms.
+	recoverNow(t, last.cfg.DataDir)
+	first.start()
+	eventually(t, "the first node serves alone", func() bool { return first.CheckJoined() == nil })
+	last.start()
+	wantRetired(t, first)
+	eventually(t, "the last node serves alone", func() bool { return last.CheckJoined() == nil })
+}
+
 // wantRetired waits until a superseded node has shut Raft down and closed its ports, and checks its health.
 func wantRetired(t *testing.T, n *testNode) {
 	t.Helper()

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/transport/internal/ident"
 	"github.com/tkcoord/tkcoord/transport/store"
@@ -37,6 +39,23 @@ func (n *Node) loadSuperseded() error {
 		n.supersededBy.Store(&identity)
 	}
 	return err
+}
+
+// probeSuccessor ends the conflict that arises if two nodes are recovered from the same cluster while both are
+// stopped. Neither has the other in its Raft configuration, so they meet only in gossip. The node with the earlier
+// generation therefore makes a handshake with the other, which calls markSuperseded if that node is authentic.
+//
+// Only a recovered node that is still alone does so. A backup that is restored for a drill must not stop a working cluster.
+func (n *Node) probeSuccessor(ctx context.Context) {
+	successor := n.gossip.Load().TakeSuccessor()
+	if successor == nil || len(n.members.Configuration().Servers) > 1 {
+		return
+	}
+	isRecovered := false
+	n.replica.Query(func(m *fsm.Machine) { isRecovered = m.Generation() > 1 })
+	if isRecovered {
+		_, _ = n.stream.Probe(ctx, raft.ServerID(successor.ID), successor.RaftAddress) // After a failure, gossip names the node again.
+	}
 }
 
 // errSuperseded ends the work of a member whose cluster was recovered without it.

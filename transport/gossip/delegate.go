@@ -1,6 +1,7 @@
 package gossip
 
 import (
+	"errors"
 	"fmt"
 	"log/slog"
 	"time"
@@ -52,6 +53,9 @@ func (d delegate) checkNode(n *memberlist.Node) (NodeInfo, error) {
 	defer d.mu.Unlock()
 	err = d.info.CheckPeer(info)
 	d.suspectNameConflict(err, foreignNode{n.Name, info.ClusterID, n.Address()})
+	if errors.Is(err, errNewerGeneration) {
+		d.successor = &Peer{ID: n.Name, Address: n.Address(), NodeInfo: info}
+	}
 	return info, err
 }
 

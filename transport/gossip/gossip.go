@@ -86,6 +86,8 @@ type Gossip struct {
 
 	// foreignAddress is the address of the latest foreignNode, whether or not it has responded.
 	foreignAddress string
+	// successor is the latest node that has claimed a later generation of this cluster, until TakeSuccessor returns it.
+	successor *Peer
 }
 
 // A peerRecord is what this node knows about another node.

@@ -92,3 +92,13 @@ func (g *Gossip) NameConflict() string {
 	}
 	return fmt.Sprintf("%s at %s", g.nameConflict.clusterID, g.nameConflict.address)
 }
+
+// TakeSuccessor returns a node that has claimed since the previous call to belong to a later generation of this
+// cluster, or nil. The claim is not authenticated.
+func (g *Gossip) TakeSuccessor() *Peer {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	p := g.successor
+	g.successor = nil
+	return p
+}
