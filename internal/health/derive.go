@@ -158,7 +158,7 @@ func (d *derivation) addMembership() {
 		d.add(Election, "the leader is changing: "+d.Unavailable.Error(), "")
 	case d.UnreachedFor > d.Patience:
 		d.add(LeaderUnreachable, fmt.Sprintf("its calls to the leader have failed for %v", d.UnreachedFor.Round(time.Second)),
-			"check the leader's log, and the network path to the leader's gRPC port")
+			"check the leader's log and the network path to its gRPC port; if no other node reaches the leader either, restart it")
 	case d.Unavailable != nil:
 		d.add(Behind, d.Unavailable.Error(), "")
 	}

@@ -25,7 +25,8 @@ lists. Problems, such as unreachable nodes and policies that are on hold after a
 recovery, are listed at the top, or under "conditions" in JSON output.
 
 The exit code is 1 if no node responds, or if the cluster decides no requests,
-because it has no leader or its disks are full. The error then says what to do.`,
+because it has no reachable leader or its disks are full. The error then says
+what to do.`,
 		Example: `  tkcoord status
   tkcoord status --addr 192.0.2.1,192.0.2.2 --timeout 2s
   tkcoord status -o json | jq .conditions`,

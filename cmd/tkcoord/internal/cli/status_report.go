@@ -2,6 +2,7 @@ package cli
 
 import (
 	"errors"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/internal/health"
@@ -58,6 +59,10 @@ func (r *statusReport) checkDeciding() error {
 		if c := r.health.Find(cause); c != nil {
 			return conditionError(c)
 		}
+	}
+	isDeciding := func(m memberReport) bool { return m.Node != nil && m.Node.Deciding }
+	if c := r.health.Find(health.LeaderUnreachable); c != nil && !slices.ContainsFunc(r.Members, isDeciding) {
+		return hint(errors.New("no node that answers reaches the leader"), "%s", c.Advice)
 	}
 	return nil
 }

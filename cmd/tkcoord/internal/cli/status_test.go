@@ -2,9 +2,11 @@ package cli
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -77,6 +79,19 @@ func TestStatusInTrouble(t *testing.T) {
 }
 
 // An alarm without a node and a nonmember without a reason are printed without empty placeholders.
+// The followers know a leader, but neither they nor the command reach its gRPC port.
+func TestStatusWithUnreachableLeader(t *testing.T) {
+	members := []*tkcoordv1.Member{{NodeId: "a", GrpcAddress: "a:7700"}, {NodeId: "b", GrpcAddress: "b:7700"}}
+	follower := &tkcoordv1.StatusResponse{
+		NodeId: "b", ClusterId: "c0ffee", Leader: &tkcoordv1.Leader{NodeId: "a"}, Members: members,
+		Conditions: health.Derive(&health.Facts{Node: "b", UnreachedFor: time.Minute}),
+	}
+	report := newStatusReport([]statusResult{{addr: "b:7700", res: follower}, {addr: "a:7700", err: errors.New("no answer")}})
+	if err := report.checkDeciding(); err == nil || !contains(err.Error(), "restart it") {
+		t.Errorf("the status has the error %v, want the advice to restart the leader", err)
+	}
+}
+
 func TestStatusWithoutNodes(t *testing.T) {
 	r := newStatusReport([]statusResult{
 		{addr: "a", res: &tkcoordv1.StatusResponse{NodeId: "a", ClusterId: "c0ffee", Leader: &tkcoordv1.Leader{NodeId: "a"},
