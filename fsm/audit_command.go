@@ -236,6 +236,9 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	if isPolicies {
 		a.Changes, a.OmittedChanges = e.describeChanges(change)
 	}
+	if set, isSet := withoutIdempotent(c.Command).(*SetKeys); isSet && len(set.Changes) > 1 {
+		a.batch = string(appendKeyChanges(nil, set.Changes))
+	}
 	version := e.m.policyVersion
 	inner.bool() // The command is present.
 	err := inner.command().run(e.m, &inner, res)

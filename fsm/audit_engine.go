@@ -52,6 +52,8 @@ type AuditRecord struct {
 
 	// changesKeys is true for the record of a SetKeys or an AdjustKey.
 	changesKeys bool
+	// batch is the encoded result of Batch. It is not decoded here, so that the record takes no more memory than its size.
+	batch string
 	// caller is the owner on whose behalf the command ran, or the region that forwarded it. It is set only for
 	// changes to keys. In each other class all records therefore share one queue, and the oldest is dropped first.
 	caller bound.Owner
@@ -131,6 +133,7 @@ func numberKey(n uint64) []byte { return binary.BigEndian.AppendUint64(nil, n) }
 const (
 	tagAuditChangesKeys fieldTag = iota + 1
 	tagAuditCaller
+	tagAuditBatch
 )
 
 func appendRecord(b []byte, a *AuditRecord) []byte {
@@ -139,7 +142,8 @@ func appendRecord(b []byte, a *AuditRecord) []byte {
 	}
 	b = appendAuditNote(append(b, a.refusal), &a.AuditNote)
 	b = appendStructs(b, a.Changes, appendChange)
-	return appendStringField(appendFlagField(b, tagAuditChangesKeys, a.changesKeys), tagAuditCaller, string(a.caller))
+	b = appendStringField(appendFlagField(b, tagAuditChangesKeys, a.changesKeys), tagAuditCaller, string(a.caller))
+	return appendStringField(b, tagAuditBatch, a.batch)
 }
 
 func (r *reader) auditRecord() *AuditRecord {
@@ -155,6 +159,7 @@ func (r *reader) auditRecord() *AuditRecord {
 		Changes:        readStructs(r, maxPolicyBatch, (*reader).change),
 		changesKeys:    r.hasField(tagAuditChangesKeys),
 		caller:         bound.Owner(r.bytesField(tagAuditCaller, bound.MaxOwnerLen)),
+		batch:          string(r.bytesField(tagAuditBatch, maxRecord)),
 	}
 	a.size = size - len(r.buf)
 	if int(a.refusal) >= len(refusals) {
@@ -327,6 +332,16 @@ func (e *auditEngine) listRecords(after uint64, f func(*AuditRecord) bool) Audit
 		left[before] = rest
 	}
 	return stats
+}
+
+// Batch returns all changes of a SetKeys that had more than one, and otherwise nil. AuditNote.On is then the name of the
+// policy. The note itself has room for only a few changes, so a caller could hide a change behind others.
+func (a *AuditRecord) Batch() []KeyChange {
+	if a.batch == "" {
+		return nil
+	}
+	r := reader{buf: []byte(a.batch)}
+	return r.keyChanges()
 }
 
 // Size returns the size of the record in a snapshot, in bytes.

@@ -96,18 +96,24 @@ func (c *KeyChange) validate() error {
 }
 
 func (c *SetKeys) append(b []byte) []byte {
-	return appendStructs(appendString(b, c.Policy), c.Changes, func(b []byte, x *KeyChange) []byte {
+	return appendKeyChanges(appendString(b, c.Policy), c.Changes)
+}
+
+func appendKeyChanges(b []byte, changes []KeyChange) []byte {
+	return appendStructs(b, changes, func(b []byte, x *KeyChange) []byte {
 		b = append(appendString(b, x.Key), byte(x.Fields))
 		return appendNumbers(appendKeyRecord(b, &x.Record), x.BlockFor, x.ExpiresIn)
 	})
 }
 
-func (r *reader) setKeys() *SetKeys {
-	return &SetKeys{Policy: r.policyName(), Changes: readStructs(r, MaxKeyChanges, func(r *reader) KeyChange {
+func (r *reader) setKeys() *SetKeys { return &SetKeys{Policy: r.policyName(), Changes: r.keyChanges()} }
+
+func (r *reader) keyChanges() []KeyChange {
+	return readStructs(r, MaxKeyChanges, func(r *reader) KeyChange {
 		return KeyChange{
 			Key: string(r.key()), Fields: KeyFields(r.u8()), Record: r.keyRecord(), BlockFor: r.millis(), ExpiresIn: r.millis(),
 		}
-	})}
+	})
 }
 
 var setKeysCommand = allowAudited(allowIdempotent(newCommandSpec(KindSetKeys, (*reader).setKeys, asCommand,

@@ -276,7 +276,25 @@ func testPartialKeyUpdates(t *keysAPITest) {
 	t.must(t.set(&tkcoordv1.KeyChange{Key: "ann", Unset: true})) // A change without an effect leaves no audit record.
 	t.must(t.set(limitChange("a", 1), limitChange("b", 2)))
 	t.wantAudited(`key set api ann limit=15 note="n"`, "key set api ann plan=pro", "key block api ann blocked=forever",
-		"key unblock api ann", "key set api ann unlimited=true", "key unset api ann", "key set api 2 keys: a limit=1; b limit=2")
+		"key unblock api ann", "key set api ann unlimited=true", "key unset api ann", "key set api 2 keys")
+
+	// No change can be hidden behind others.
+	var batch []*tkcoordv1.KeyChange
+	for i := range fsm.MaxKeyChanges {
+		batch = append(batch, limitChange(fmt.Sprint("key", i), int64(1+i)))
+	}
+	t.must(t.set(batch...))
+	admin := tkcoordv1.NewAdminClient(t.cluster.Conn())
+	for filter, want := range map[string]int{"key set": fsm.MaxKeyChanges, "api key999": 1} {
+		res, err := admin.GetAudit(t.Context(), &tkcoordv1.GetAuditRequest{Action: filter})
+		if err != nil || len(res.Records) == 0 {
+			t.Fatalf("the filter %q selects %v, %v", filter, res, err)
+		}
+		changes := res.Records[len(res.Records)-1].KeyChanges
+		if len(changes) != want || changes[want-1].Key != "key999" || changes[want-1].After != "limit=1000" {
+			t.Errorf("the filter %q selects the changes %v", filter, changes)
+		}
+	}
 }
 
 func testKeyLists(t *keysAPITest) {

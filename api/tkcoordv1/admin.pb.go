@@ -6548,8 +6548,9 @@ type GetAuditRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Selects only the records with a larger number.
 	After uint64 `protobuf:"varint,1,opt,name=after,proto3" json:"after,omitempty"`
-	// Selects only the records whose action or target begins with this prefix. An empty string
-	// selects all.
+	// Selects only the records whose action begins with this prefix, or whose target equals it. An
+	// empty string selects all. A policy and a key with a space between them also select the batches
+	// with that key, whose key_changes then leave out the other keys.
 	Action string `protobuf:"bytes,2,opt,name=action,proto3" json:"action,omitempty"`
 	// Selects only the records of the caller with this name. An empty string selects all.
 	Caller string `protobuf:"bytes,3,opt,name=caller,proto3" json:"caller,omitempty"`
@@ -6770,7 +6771,9 @@ type AuditRecord struct {
 	// The number of further policy changes that are not listed in changes.
 	OmittedChanges int64 `protobuf:"varint,20,opt,name=omitted_changes,json=omittedChanges,proto3" json:"omitted_changes,omitempty"`
 	// The caller's explanation of the action. It may be empty.
-	Message       string `protobuf:"bytes,65,opt,name=message,proto3" json:"message,omitempty"`
+	Message string `protobuf:"bytes,65,opt,name=message,proto3" json:"message,omitempty"`
+	// The changes of a batch of keys, whose policy is the target. It is empty for other actions.
+	KeyChanges    []*AuditedKeyChange `protobuf:"bytes,66,rep,name=key_changes,json=keyChanges,proto3" json:"key_changes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -6952,6 +6955,68 @@ func (x *AuditRecord) GetMessage() string {
 	return ""
 }
 
+func (x *AuditRecord) GetKeyChanges() []*AuditedKeyChange {
+	if x != nil {
+		return x.KeyChanges
+	}
+	return nil
+}
+
+// One change in a batch of keys.
+type AuditedKeyChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, in the form in which it is stored.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The values that the change has set, such as "limit=15".
+	After         string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AuditedKeyChange) Reset() {
+	*x = AuditedKeyChange{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AuditedKeyChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AuditedKeyChange) ProtoMessage() {}
+
+func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AuditedKeyChange.ProtoReflect.Descriptor instead.
+func (*AuditedKeyChange) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
+}
+
+func (x *AuditedKeyChange) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *AuditedKeyChange) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
 type PolicyChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Absent if the policy was created.
@@ -6964,7 +7029,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6976,7 +7041,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6989,7 +7054,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -7016,7 +7081,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7028,7 +7093,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7041,7 +7106,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -7061,7 +7126,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7073,7 +7138,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7086,7 +7151,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -7642,7 +7707,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x0edropped_denied\x18\x05 \x01(\x04R\rdroppedDenied\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x06 \x01(\tR\tclusterId\x12\x16\n" +
-	"\x06missed\x18\a \x01(\x04R\x06missed\"\xad\x04\n" +
+	"\x06missed\x18\a \x01(\x04R\x06missed\"\xec\x04\n" +
 	"\vAuditRecord\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x04R\x05index\x12\x13\n" +
@@ -7665,7 +7730,12 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\fbegin_number\x18\x12 \x01(\x04R\vbeginNumber\x122\n" +
 	"\achanges\x18\x13 \x03(\v2\x18.tkcoord.v1.PolicyChangeR\achanges\x12'\n" +
 	"\x0fomitted_changes\x18\x14 \x01(\x03R\x0eomittedChanges\x12\x18\n" +
-	"\amessage\x18A \x01(\tR\amessage\"d\n" +
+	"\amessage\x18A \x01(\tR\amessage\x12=\n" +
+	"\vkey_changes\x18B \x03(\v2\x1c.tkcoord.v1.AuditedKeyChangeR\n" +
+	"keyChanges\":\n" +
+	"\x10AuditedKeyChange\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05after\x18\x02 \x01(\tR\x05after\"d\n" +
 	"\fPolicyChange\x12*\n" +
 	"\x06before\x18\x01 \x01(\v2\x12.tkcoord.v1.PolicyR\x06before\x12(\n" +
 	"\x05after\x18\x02 \x01(\v2\x12.tkcoord.v1.PolicyR\x05after\"E\n" +
@@ -7727,7 +7797,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 96)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 97)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(DiskLevel)(0),                      // 0: tkcoord.v1.DiskLevel
 	(*BootstrapRequest)(nil),            // 1: tkcoord.v1.BootstrapRequest
@@ -7819,36 +7889,37 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*GetAuditRequest)(nil),             // 87: tkcoord.v1.GetAuditRequest
 	(*GetAuditResponse)(nil),            // 88: tkcoord.v1.GetAuditResponse
 	(*AuditRecord)(nil),                 // 89: tkcoord.v1.AuditRecord
-	(*PolicyChange)(nil),                // 90: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 91: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 92: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 93: tkcoord.v1.ClusterSettings.BoundsEntry
-	nil,                                 // 94: tkcoord.v1.SetBoundsRequest.LimitsEntry
-	nil,                                 // 95: tkcoord.v1.Policy.PlansEntry
-	nil,                                 // 96: tkcoord.v1.Policy.PatternsEntry
-	(*Leader)(nil),                      // 97: tkcoord.v1.Leader
-	(*TrafficQuery)(nil),                // 98: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),               // 99: tkcoord.v1.RecentTraffic
-	(*ShareTerms)(nil),                  // 100: tkcoord.v1.ShareTerms
+	(*AuditedKeyChange)(nil),            // 90: tkcoord.v1.AuditedKeyChange
+	(*PolicyChange)(nil),                // 91: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 92: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 93: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 94: tkcoord.v1.ClusterSettings.BoundsEntry
+	nil,                                 // 95: tkcoord.v1.SetBoundsRequest.LimitsEntry
+	nil,                                 // 96: tkcoord.v1.Policy.PlansEntry
+	nil,                                 // 97: tkcoord.v1.Policy.PatternsEntry
+	(*Leader)(nil),                      // 98: tkcoord.v1.Leader
+	(*TrafficQuery)(nil),                // 99: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),               // 100: tkcoord.v1.RecentTraffic
+	(*ShareTerms)(nil),                  // 101: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	2,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
 	30,  // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
-	93,  // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
+	94,  // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
 	5,   // 3: tkcoord.v1.GetBoundsResponse.cluster_bounds:type_name -> tkcoord.v1.Bound
 	5,   // 4: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
-	94,  // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
+	95,  // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
 	11,  // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	97,  // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	98,  // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
 	17,  // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
 	18,  // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
 	16,  // 10: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
 	57,  // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	38,  // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	98,  // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
-	99,  // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	99,  // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
+	100, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
 	28,  // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
-	90,  // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
+	91,  // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
 	38,  // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
 	40,  // 18: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
 	57,  // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
@@ -7856,14 +7927,14 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	34,  // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
 	36,  // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
 	33,  // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	95,  // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
-	96,  // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
+	96,  // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
+	97,  // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
 	30,  // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
 	35,  // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
 	31,  // 28: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
 	30,  // 29: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
 	39,  // 30: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	100, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	101, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
 	45,  // 32: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
 	46,  // 33: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
 	46,  // 34: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
@@ -7874,87 +7945,88 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	56,  // 39: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
 	57,  // 40: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	57,  // 41: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	97,  // 42: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	98,  // 42: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
 	66,  // 43: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
 	73,  // 44: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
 	76,  // 45: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
 	0,   // 46: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
 	89,  // 47: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	90,  // 48: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	30,  // 49: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	30,  // 50: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	89,  // 51: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	32,  // 52: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	32,  // 53: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	14,  // 54: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	1,   // 55: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	19,  // 56: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	20,  // 57: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	22,  // 58: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	24,  // 59: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	52,  // 60: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	54,  // 61: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
-	26,  // 62: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	58,  // 63: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	47,  // 64: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	41,  // 65: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	43,  // 66: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
-	50,  // 67: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	60,  // 68: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	62,  // 69: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	83,  // 70: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	64,  // 71: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	69,  // 72: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	67,  // 73: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
-	3,   // 74: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	6,   // 75: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	87,  // 76: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	71,  // 77: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	74,  // 78: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	79,  // 79: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	77,  // 80: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	81,  // 81: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	85,  // 82: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	9,   // 83: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	12,  // 84: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	91,  // 85: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	15,  // 86: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	8,   // 87: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	29,  // 88: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	21,  // 89: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	23,  // 90: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	25,  // 91: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	53,  // 92: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	55,  // 93: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
-	27,  // 94: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	59,  // 95: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	48,  // 96: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	42,  // 97: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	44,  // 98: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
-	51,  // 99: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	61,  // 100: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	63,  // 101: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	84,  // 102: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	65,  // 103: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	70,  // 104: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	68,  // 105: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
-	4,   // 106: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	7,   // 107: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	88,  // 108: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	72,  // 109: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	75,  // 110: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	80,  // 111: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	78,  // 112: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	82,  // 113: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	86,  // 114: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	10,  // 115: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	13,  // 116: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	92,  // 117: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	86,  // [86:118] is the sub-list for method output_type
-	54,  // [54:86] is the sub-list for method input_type
-	54,  // [54:54] is the sub-list for extension type_name
-	54,  // [54:54] is the sub-list for extension extendee
-	0,   // [0:54] is the sub-list for field type_name
+	91,  // 48: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	90,  // 49: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
+	30,  // 50: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	30,  // 51: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	89,  // 52: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	32,  // 53: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	32,  // 54: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	14,  // 55: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	1,   // 56: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	19,  // 57: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	20,  // 58: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	22,  // 59: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	24,  // 60: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	52,  // 61: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	54,  // 62: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
+	26,  // 63: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	58,  // 64: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	47,  // 65: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	41,  // 66: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	43,  // 67: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
+	50,  // 68: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	60,  // 69: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	62,  // 70: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	83,  // 71: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	64,  // 72: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	69,  // 73: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	67,  // 74: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	3,   // 75: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	6,   // 76: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	87,  // 77: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	71,  // 78: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	74,  // 79: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	79,  // 80: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	77,  // 81: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	81,  // 82: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	85,  // 83: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	9,   // 84: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	12,  // 85: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	92,  // 86: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	15,  // 87: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	8,   // 88: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	29,  // 89: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	21,  // 90: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	23,  // 91: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	25,  // 92: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	53,  // 93: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	55,  // 94: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	27,  // 95: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	59,  // 96: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	48,  // 97: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	42,  // 98: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	44,  // 99: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
+	51,  // 100: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	61,  // 101: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	63,  // 102: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	84,  // 103: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	65,  // 104: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	70,  // 105: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	68,  // 106: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	4,   // 107: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	7,   // 108: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	88,  // 109: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	72,  // 110: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	75,  // 111: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	80,  // 112: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	78,  // 113: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	82,  // 114: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	86,  // 115: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	10,  // 116: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	13,  // 117: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	93,  // 118: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	87,  // [87:119] is the sub-list for method output_type
+	55,  // [55:87] is the sub-list for method input_type
+	55,  // [55:55] is the sub-list for extension type_name
+	55,  // [55:55] is the sub-list for extension extendee
+	0,   // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -7973,7 +8045,7 @@ func file_tkcoord_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   96,
+			NumMessages:   97,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

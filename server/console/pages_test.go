@@ -138,8 +138,9 @@ func TestSupportChangesAKey(t *testing.T) {
 		b.api(1, "/v1/check", checkAnn)
 		reset.confirm().want(200, "Usage 1 of")
 
+		b.api(1, "/v1/keys/batch", `{"policy": "api", "changes": [{"key": "bob", "limit": 7}, {"key": "eve", "limit": 8}]}`)
 		reader := b.as("reader")
-		reader.get("/console/audit").want(200, "helpdesk support key topup", "key reset", "!needs the role")
+		reader.get("/console/audit").want(200, "helpdesk support key topup", "key reset", "eve limit=8", "!needs the role")
 		reader.get(annsPage).want(200, "This needs the role support or operator", "!Reset usage")
 		forbidden := key.submit("reset", nil)
 		forbidden.browser = reader

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
 )
 
 const (
@@ -67,9 +68,9 @@ func (a *Auditor) read(req *tkcoordv1.GetAuditRequest) *tkcoordv1.GetAuditRespon
 	res := &tkcoordv1.GetAuditResponse{NextAfter: req.After}
 	size := 0
 	stats := a.forEachRecord(req.After, func(r *fsm.AuditRecord) bool {
-		if matchesAuditFilter(req, r) {
-			res.Records = append(res.Records, wire.AuditRecordToProto(r))
-			size += r.Size()
+		if w := selectAuditRecord(req, r); w != nil {
+			res.Records = append(res.Records, w)
+			size += max(r.Size(), proto.Size(w))
 		}
 		res.NextAfter = r.Number
 		return size < auditPageBytes
@@ -103,11 +104,25 @@ func (a *Auditor) forEachRecord(after uint64, f func(*fsm.AuditRecord) bool) (st
 	}
 }
 
-// matchesAuditFilter reports whether r passes the filters of req. req.Action matches a prefix of
-// the record's action, or its whole target.
-func matchesAuditFilter(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) bool {
-	return (strings.HasPrefix(r.What, req.Action) || r.On == req.Action) && (req.Caller == "" || r.Who == req.Caller) &&
-		r.At >= clock.Millis(req.SinceMs)
+// selectAuditRecord converts r, or returns nil unless r passes the filters of req. req.Action matches a prefix of
+// the record's action, its whole target, or the target of one change in its batch.
+func selectAuditRecord(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
+	if req.Caller != "" && r.Who != req.Caller || r.At < clock.Millis(req.SinceMs) {
+		return nil
+	}
+	matchesAll := strings.HasPrefix(r.What, req.Action) || r.On == req.Action
+	var changes []*tkcoordv1.AuditedKeyChange
+	for _, c := range r.Batch() {
+		if matchesAll || keyTarget(r.On, c.Key) == req.Action {
+			changes = append(changes, &tkcoordv1.AuditedKeyChange{Key: validUTF8(c.Key), After: validUTF8(describeKeyChange(&c))})
+		}
+	}
+	if !matchesAll && changes == nil {
+		return nil
+	}
+	w := wire.AuditRecordToProto(r)
+	w.KeyChanges = changes
+	return w
 }
 
 // logRecords writes each new audit record to this node's logger until ctx ends. After a restart it
@@ -140,13 +155,13 @@ func (a *Auditor) logRecords(ctx context.Context) {
 	}
 }
 
-// changesText returns the policy changes of a record as JSON, for programs that parse the node's
+// changesText returns the changes of policies or of a batch of keys as JSON, for programs that parse the node's
 // log output.
 func changesText(r *tkcoordv1.AuditRecord) string {
-	if len(r.Changes) == 0 {
+	if len(r.Changes)+len(r.KeyChanges) == 0 {
 		return ""
 	}
-	text, err := protojson.Marshal(&tkcoordv1.AuditRecord{Changes: r.Changes, OmittedChanges: r.OmittedChanges})
+	text, err := protojson.Marshal(&tkcoordv1.AuditRecord{Changes: r.Changes, OmittedChanges: r.OmittedChanges, KeyChanges: r.KeyChanges})
 	if err != nil {
 		return err.Error()
 	}

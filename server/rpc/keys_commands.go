@@ -145,8 +145,8 @@ func refundResponse(d *dispatcher, req *tkcoordv1.RefundKeyRequest, a *transport
 	return &tkcoordv1.RefundKeyResponse{Amount: amount, Status: status}, nil
 }
 
-// describeSetKeys returns the Change for a command. For a batch it lists as many changes as an audit
-// note has room for.
+// describeSetKeys returns the Change for a command. For a batch it only counts the changes, which the
+// state machine copies into the audit record.
 func describeSetKeys(cmd *fsm.SetKeys) Change {
 	change := Change{Action: changeKeySet, Target: cmd.Policy}
 	for i := range cmd.Changes {
@@ -164,11 +164,7 @@ func describeSetKeys(cmd *fsm.SetKeys) Change {
 		}
 		return change
 	}
-	change.After = fmt.Sprintf("%d keys:", len(cmd.Changes))
-	for i := 0; i < len(cmd.Changes) && len(change.After) <= fsm.MaxNoteLen; i++ {
-		change.After += " " + cmd.Changes[i].Key + " " + describeKeyChange(&cmd.Changes[i]) + ";"
-	}
-	change.After = strings.TrimSuffix(change.After, ";")
+	change.After = fmt.Sprintf("%d keys", len(cmd.Changes))
 	return change
 }
 

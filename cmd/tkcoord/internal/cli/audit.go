@@ -111,6 +111,8 @@ type auditRecord struct {
 	BeginNumber    uint64          `json:"begin_number"`
 	Changes        []policy.Change `json:"changes"`
 	OmittedChanges int64           `json:"omitted_changes"`
+	// KeyChanges lists the changes of a batch of keys.
+	KeyChanges []auditedKeyChange `json:"key_changes,omitempty"`
 
 	atMs int64 // At, in Unix ms
 }
@@ -223,6 +225,9 @@ func auditRecordFromProto(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 		Denied: w.Denied, Skipped: w.Skipped, BeginNumber: w.BeginNumber, Message: w.Message, OmittedChanges: w.OmittedChanges,
 		atMs: w.AtMs,
 	}
+	for _, c := range w.KeyChanges {
+		r.KeyChanges = append(r.KeyChanges, auditedKeyChange{c.Key, c.After})
+	}
 	var err error
 	r.Changes, err = changesFromProto(w.Changes)
 	if err != nil {
@@ -230,6 +235,14 @@ func auditRecordFromProto(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 	}
 	return r, nil
 }
+
+type auditedKeyChange struct {
+	Key   string `json:"key"`
+	After string `json:"after"`
+}
+
+// maxKeyChangeRows bounds the changes of a batch that are printed as text.
+const maxKeyChangeRows = 10
 
 // showAudit prints one record: the operation, its caller, and the changes that it made.
 func (a *cli) showAudit(r *auditRecord) error {
@@ -274,6 +287,12 @@ func (a *cli) showAudit(r *auditRecord) error {
 	}
 	if r.OmittedChanges > 0 {
 		fmt.Fprintf(&b, "    and %d more policies\n", r.OmittedChanges)
+	}
+	for _, c := range r.KeyChanges[:min(len(r.KeyChanges), maxKeyChangeRows)] {
+		b.WriteString(wrapText("    ", oneLine(c.Key+" "+c.After)))
+	}
+	if more := len(r.KeyChanges) - maxKeyChangeRows; more > 0 {
+		fmt.Fprintf(&b, "    and %s, which -o json lists\n", pluralize(more, "other key"))
 	}
 	return a.print("%s", b.String())
 }

@@ -71,6 +71,26 @@ func TestAudit(t *testing.T) {
 }
 
 // A node fails during audit --follow. Each record is printed once, and Ctrl-C exits successfully.
+func TestAuditOfBatch(t *testing.T) {
+	w := &tkcoordv1.AuditRecord{Action: "key set", Target: "api", After: "12 keys"}
+	for i := range 12 {
+		w.KeyChanges = append(w.KeyChanges, &tkcoordv1.AuditedKeyChange{Key: fmt.Sprint("key", i), After: "limit=5"})
+	}
+	r, err := auditRecordFromProto(w)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for format, want := range map[string]string{
+		formatTable: "    key9 limit=5\n    and 2 other keys", formatJSON: `{"key":"key11","after":"limit=5"}`,
+	} {
+		var out strings.Builder
+		a := &cli{stdout: &out, opts: options{output: format}}
+		if err := a.showAudit(&r); err != nil || !strings.Contains(out.String(), want) {
+			t.Errorf("the %s is %q, %v; want %q", format, out.String(), err, want)
+		}
+	}
+}
+
 func TestAuditFollow(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 2)
