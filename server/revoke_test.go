@@ -61,6 +61,19 @@ func TestRevokePermits(t *testing.T) {
 }
 
 // The slot of a ThrottleKit client is listed with a token. After its revocation, a heartbeat reports it as reclaimed.
+// An operator must be able to tell whose permits a token stands for, even if the client has given no name.
+func TestUnnamedHolderIsShownAsItsCaller(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, "version: 2\npolicies:\n  deploy: {concurrency: {limit: 1}}\n")
+		askHTTP(t, c, c.Nodes[0].APIURL()+"/v1/permits/acquire", `{"policy": "deploy"}`)
+		res, err := tkcoordv1.NewAdminClient(c.Conn()).GetOccupancy(t.Context(), &tkcoordv1.GetOccupancyRequest{Policy: "deploy"})
+		if err != nil || len(res.Queue) != 1 || res.Queue[0].Holder != "anonymous" {
+			t.Errorf("the occupancy is %v, %v", res, err)
+		}
+	})
+}
+
 func TestRevokeSlot(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
