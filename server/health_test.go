@@ -235,6 +235,8 @@ func TestRequestsWaitForClockAfterOutage(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := servertest.NewCluster(t, healthPolicies, servertest.WithNodes(3))
+		c.Nodes[1].Kill() // It misses the next entries, so the first node will be the leader after the outage.
+		time.Sleep(10 * time.Second)
 		for range 3 {
 			askHTTP(t, c, c.Nodes[0].APIURL()+"/v1/check", `{"policy": "daily", "key": "spent"}`)
 		}
@@ -261,8 +263,8 @@ func TestRequestsWaitForClockAfterOutage(t *testing.T) {
 		})
 		calls.Go(func() { // A follower may ask the new leader for an entry before that leader has looked at its clock.
 			first := c.Nodes[0].Server().Node()
-			for first.Status().RaftState != "Leader" && first.CheckJoined() != nil {
-				time.Sleep(50 * time.Microsecond)
+			for changed := first.LeaderChanged(); first.Status().RaftState != "Leader"; changed = first.LeaderChanged() {
+				<-changed
 			}
 			first.AwaitLeading(ctx)
 			if err := first.AwaitClock(ctx); err != nil || time.Since(time.UnixMilli(int64(first.ClusterTime()))) > 2*time.Second {

@@ -60,7 +60,6 @@ func TestRevokePermits(t *testing.T) {
 	})
 }
 
-// The slot of a ThrottleKit client is listed with a token. After its revocation, a heartbeat reports it as reclaimed.
 // An operator must be able to tell whose permits a token stands for, even if the client has given no name.
 func TestUnnamedHolderIsShownAsItsCaller(t *testing.T) {
 	t.Parallel()
@@ -74,6 +73,7 @@ func TestUnnamedHolderIsShownAsItsCaller(t *testing.T) {
 	})
 }
 
+// The slot of a ThrottleKit client is listed with a token. After its revocation, a heartbeat reports it as reclaimed.
 func TestRevokeSlot(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

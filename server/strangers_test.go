@@ -372,7 +372,7 @@ func TestRequestsOfOpenStreamsTakeMemory(t *testing.T) {
 		test := &strangersTest{T: t, cluster: servertest.NewCluster(t, strangersPolicies, small)}
 		conn := test.cluster.Conn()
 		var refused atomic.Int64
-		for range calls {
+		for i := range calls {
 			// The compression keeps the request from being charged while it arrives.
 			stream, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true},
 				throttlekitv1.RateLimiter_Check_FullMethodName, grpc.UseCompressor(gzip.Name))
@@ -382,8 +382,8 @@ func TestRequestsOfOpenStreamsTakeMemory(t *testing.T) {
 			_ = stream.SendMsg(&throttlekitv1.CheckRequest{Policy: "api", Key: strings.Repeat("k", size)}) // RecvMsg returns the status.
 			synctest.Wait()
 			go func() {
-				time.Sleep(time.Second)
-				_ = stream.CloseSend() // It never fails.
+				time.Sleep(time.Second + time.Duration(i)*20*time.Millisecond) // The gate has room for one request at a time.
+				_ = stream.CloseSend()                                         // It never fails.
 				if status.Code(stream.RecvMsg(new(throttlekitv1.CheckResponse))) == codes.ResourceExhausted {
 					refused.Add(1)
 				}
