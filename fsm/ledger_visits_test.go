@@ -5,6 +5,7 @@ import (
 	"strconv"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -51,6 +52,24 @@ func TestRequestsVisitABoundedNumberOfHolders(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// Many edges report that they need more than their shares of a concurrency limit.
+func TestReportsVisitABoundedNumberOfHolders(t *testing.T) {
+	const edges = 300
+	s := DefaultSettings()
+	s.WorkPerEntry = 8
+	j := newJournal(t, s, policiesOfFile(t, "  p: {concurrency: {limit: 10}}")...)
+	j.now = in2027(1, 15, 0)
+	var reports []Command
+	for i := range edges {
+		needs := []ConcurrencyReport{{Policy: "p", Report: share.Report{Want: 5, Waiting: 5}}}
+		reports = append(reports, &Exchange{EdgeID: strconv.Itoa(i), Incarnation: 1, Seq: 1, ConcurrencyReports: needs})
+	}
+	j.apply(reports...)
+	if visits := j.m.visitedHolders[j.m.policies.Get([]byte("p")).id]; visits < edges || visits > passesPerRequest*edges {
+		t.Errorf("the entry has visited %d holders, want %d to %d", visits, edges, passesPerRequest*edges)
 	}
 }
 

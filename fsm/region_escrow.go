@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -64,7 +65,7 @@ var escrowTable = tableSpec[regionEscrow]{
 		}
 		err := s.Check()
 		if err == nil && s.IsPending() {
-			err = s.terms.check(&s.Ledger, m.now)
+			err = errors.Join(s.terms.check(&s.Ledger, m.now), s.checkTermsLastUntil())
 		}
 		if err != nil {
 			return fmt.Errorf("escrow %q %w", key, err)

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"fmt"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -30,6 +31,14 @@ func (s *regionEscrow) expireTerms(now clock.Millis) {
 		s.termsLastUntil = min(s.termsLastUntil, t.expiresAt)
 		return false
 	})
+}
+
+// checkTermsLastUntil returns an error if expireTerms would skip a term that has expired.
+func (s *regionEscrow) checkTermsLastUntil() error {
+	if slices.ContainsFunc(s.terms, func(t leaseTerm) bool { return t.expiresAt < s.termsLastUntil }) {
+		return fmt.Errorf("the terms %+v are next examined at %d", s.terms, s.termsLastUntil)
+	}
+	return nil
 }
 
 // updateTerm begins, extends or removes the term of a holder that gets a response with the given
