@@ -52,7 +52,7 @@ type AuditRecord struct {
 
 	// changesKeys is true for the record of a SetKeys or an AdjustKey.
 	changesKeys bool
-	// batch is the encoded result of Batch. It is not decoded here, so that the record takes no more memory than its size.
+	// batch has the changes that Batch returns. They stay encoded, so that the record takes no more memory than its size.
 	batch string
 	// caller is the owner on whose behalf the command ran, or the region that forwarded it. It is set only for
 	// changes to keys. In each other class all records therefore share one queue, and the oldest is dropped first.
@@ -74,6 +74,8 @@ const (
 	auditOfCluster auditClass = iota
 	// auditOfKeys covers changes to keys, which lesser roles and regions can make in any number.
 	auditOfKeys
+	// auditOfBatches covers batches of such changes. A few of their records are as large as thousands of others.
+	auditOfBatches
 	// auditOfDenied covers the requests of unauthorized callers.
 	auditOfDenied
 	numAuditClasses
@@ -83,6 +85,8 @@ func (a *AuditRecord) class() auditClass {
 	switch {
 	case a.Denied:
 		return auditOfDenied
+	case a.batch != "":
+		return auditOfBatches
 	case a.changesKeys:
 		return auditOfKeys
 	}

@@ -124,6 +124,10 @@ func TestAuditClasses(t *testing.T) {
 			switch class {
 			case auditOfKeys:
 				cmd = auditedReset(rapid.SampledFrom([]bound.Owner{"", "ann", "bob"}).Draw(rt, "caller"), note)
+			case auditOfBatches:
+				change := KeyChange{Key: "a", Fields: FieldNote, Record: KeyRecord{Note: fmt.Sprint(want.Last)}}
+				batch := &Audited{Command: &SetKeys{Policy: "p", Changes: []KeyChange{change, change}}, Note: note}
+				cmd = OnBehalfOf(rapid.SampledFrom([]bound.Owner{"", "ann", "bob"}).Draw(rt, "caller"), batch)
 			case auditOfDenied:
 				maxRecords, maxBytes, dropped = maxRecords/deniedAuditDivisor, maxBytes/deniedAuditDivisor, &want.DroppedDenied
 			}
@@ -179,5 +183,28 @@ func TestAuditedRaise(t *testing.T) {
 	b.Add(&Audited{Command: RaiseClusterVersion{}, Note: ann})
 	if out, err := m.Apply(2, b.Finish(0, 1), true); err != nil || out.Results[0].Audit != 2 || m.ClusterVersion() != OldestFormat {
 		t.Errorf("got %+v, %v, cluster version %d", out, err, m.ClusterVersion())
+	}
+}
+
+// An import has large records, which must not displace those of single changes.
+func TestBatchesHaveTheirOwnRetention(t *testing.T) {
+	s := DefaultSettings()
+	s.MaxAuditBytes = 16 << 10
+	j := newJournal(t, s, policiesOfFile(t, "  p: {limit: 10, period: 1h}")...)
+	for round, keys := range []int{1, 500, 500, 500, 500} {
+		set := &SetKeys{Policy: "p"}
+		for i := range keys {
+			record := KeyRecord{Size: policy.Size{Limit: 20}}
+			set.Changes = append(set.Changes, KeyChange{Key: fmt.Sprint("key-", round, "-", i), Fields: FieldLimit, Record: record})
+		}
+		j.must(&Audited{Command: set, Note: AuditNote{What: fmt.Sprint("round ", round)}})
+	}
+	var kept []string
+	j.m.Audits(0, func(r *AuditRecord) bool {
+		kept = append(kept, r.What)
+		return true
+	})
+	if !slices.Contains(kept, "round 0") || slices.Contains(kept, "round 1") || !slices.Contains(kept, "round 4") {
+		t.Errorf("the audit log has %q, want the single change and only the newest batches", kept)
 	}
 }

@@ -47,8 +47,8 @@ type Settings struct {
 	// of them can spend the whole budget anyway.
 	MaxHolders int
 	// MaxAudits and MaxAuditBytes bound the number and the total size of the retained audit
-	// records of changes to keys, and separately those of all other actions. Records of denied
-	// requests may take another tenth of each bound. See auditEngine.
+	// records of changes to keys, and separately those of batches and of all other actions. Records of
+	// denied requests may take another tenth of each bound. See auditEngine.
 	MaxAudits, MaxAuditBytes int
 	// WorkPerEntry is about how many records of each kind one log entry expires or converts; see expiry.go. 0
 	// means 1024. Only tests set another value, so that a small state has a backlog.

@@ -484,3 +484,34 @@ func TestKeyChangesDoNotFlushTheAuditLog(t *testing.T) {
 		}
 	})
 }
+
+// The log of a node keeps audit records for longer than the cluster does, so it must have every change of a batch.
+func TestBatchIsLoggedInShortLines(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		path := filepath.Join(t.TempDir(), "log")
+		file, err := os.Create(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { file.Close() })
+		c := servertest.NewCluster(t, strangersPolicies, servertest.WithLogger(slog.New(slog.NewTextHandler(file, nil))))
+		req := &tkcoordv1.SetKeysRequest{Policy: "api"}
+		for i := range fsm.MaxKeyChanges {
+			req.Changes = append(req.Changes, limitChange(fmt.Sprint("batched-", i), 5))
+		}
+		if _, err := tkcoordv1.NewKeysClient(c.Conn()).SetKeys(t.Context(), req); err != nil {
+			t.Fatal(err)
+		}
+		time.Sleep(time.Second)
+		text, err := os.ReadFile(path)
+		if n := strings.Count(string(text), "batched-"); err != nil || n != fsm.MaxKeyChanges {
+			t.Errorf("the log names %d keys, %v", n, err)
+		}
+		for line := range strings.Lines(string(text)) {
+			if len(line) > 16<<10 {
+				t.Errorf("a line has %d bytes", len(line))
+			}
+		}
+	})
+}

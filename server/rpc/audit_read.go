@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"slices"
 	"strings"
 	"time"
 
@@ -142,6 +143,7 @@ func (a *Auditor) logRecords(ctx context.Context) {
 				r.Before, "after", r.After,
 				"outcome", r.Outcome, "reason", r.Reason, "denied", r.Denied, "skipped", r.Skipped, "begin_number", r.BeginNumber,
 				"message", r.Message, "changes", changesText(r))
+			a.logBatch(r)
 		}
 		seen = res.NextAfter
 		if seen < res.Last {
@@ -155,13 +157,24 @@ func (a *Auditor) logRecords(ctx context.Context) {
 	}
 }
 
-// changesText returns the changes of policies or of a batch of keys as JSON, for programs that parse the node's
+// keyChangesPerLine keeps a line of the log below 16 KB, at which container runtimes split it.
+const keyChangesPerLine = 20
+
+// logBatch writes the changes of a batch of keys to the logger, in lines that have the number of the batch's record.
+func (a *Auditor) logBatch(r *tkcoordv1.AuditRecord) {
+	for chunk := range slices.Chunk(r.KeyChanges, keyChangesPerLine) {
+		text, _ := protojson.Marshal(&tkcoordv1.AuditRecord{KeyChanges: chunk}) // The strings are valid UTF-8.
+		a.logger.Info("audit batch", "number", r.Number, "changes", string(text))
+	}
+}
+
+// changesText returns the policy changes of a record as JSON, for programs that parse the node's
 // log output.
 func changesText(r *tkcoordv1.AuditRecord) string {
-	if len(r.Changes)+len(r.KeyChanges) == 0 {
+	if len(r.Changes) == 0 {
 		return ""
 	}
-	text, err := protojson.Marshal(&tkcoordv1.AuditRecord{Changes: r.Changes, OmittedChanges: r.OmittedChanges, KeyChanges: r.KeyChanges})
+	text, err := protojson.Marshal(&tkcoordv1.AuditRecord{Changes: r.Changes, OmittedChanges: r.OmittedChanges})
 	if err != nil {
 		return err.Error()
 	}
