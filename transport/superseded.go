@@ -41,19 +41,23 @@ func (n *Node) loadSuperseded() error {
 	return err
 }
 
+// successorWatch is for how long after its recovery a node looks for a later generation, in ms on the cluster clock.
+const successorWatch = 60 * 60 * 1000
+
 // probeSuccessor ends the conflict that arises if two nodes are recovered from the same cluster while both are
 // stopped. Neither has the other in its Raft configuration, so they meet only in gossip. The node with the earlier
 // generation therefore makes a handshake with the other, which calls markSuperseded if that node is authentic.
 //
-// Only a recovered node that is still alone does so. A backup that is restored for a drill must not stop a working cluster.
+// A node does so only while it is alone, and for successorWatch after its own recovery. A backup that is restored for a
+// drill must not stop a working cluster.
 func (n *Node) probeSuccessor(ctx context.Context) {
 	successor := n.gossip.Load().TakeSuccessor()
 	if successor == nil || len(n.members.Configuration().Servers) > 1 {
 		return
 	}
-	isRecovered := false
-	n.replica.Query(func(m *fsm.Machine) { isRecovered = m.Generation() > 1 })
-	if isRecovered {
+	isJustRecovered := false
+	n.replica.Query(func(m *fsm.Machine) { isJustRecovered = m.Generation() > 1 && m.Now()-m.Recovery().At < successorWatch })
+	if isJustRecovered {
 		_, _ = n.stream.Probe(ctx, raft.ServerID(successor.ID), successor.RaftAddress) // After a failure, gossip names the node again.
 	}
 }
