@@ -4116,7 +4116,7 @@ func (x *EdgeShare) GetSilentMs() int64 {
 // Ticket describes a caller that holds permits or waits for them, or that holds a slot.
 type Ticket struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The edge ID that the caller has sent. For a slot, it is the name of the authenticated caller.
+	// The edge ID that the caller has sent, or else the name of the authenticated caller.
 	Holder string `protobuf:"bytes,1,opt,name=holder,proto3" json:"holder,omitempty"`
 	// The number of permits.
 	N int64 `protobuf:"varint,2,opt,name=n,proto3" json:"n,omitempty"`

@@ -87,7 +87,8 @@ type AdminClient interface {
 	// ReopenPolicies ends the recovery holds of policies. Their keys continue from the usage that the
 	// recovered state had, so each key may exceed its limit once. It is safe to retry. It changes
 	// nothing, and fails with NOT_FOUND if a policy does not exist, or with FAILED_PRECONDITION and
-	// the reason REGION if a region is asked for a policy of the root.
+	// the reason REGION if a region is asked for a policy of the root. With many keys it takes some
+	// seconds, because it responds only when the holds of all keys have ended.
 	ReopenPolicies(ctx context.Context, in *ReopenPoliciesRequest, opts ...grpc.CallOption) (*ReopenPoliciesResponse, error)
 	// GetShares reports how the tenants of a fair share divide its budget. The read is linearizable.
 	// It fails with NOT_FOUND if there is no such policy.
@@ -436,7 +437,8 @@ type AdminServer interface {
 	// ReopenPolicies ends the recovery holds of policies. Their keys continue from the usage that the
 	// recovered state had, so each key may exceed its limit once. It is safe to retry. It changes
 	// nothing, and fails with NOT_FOUND if a policy does not exist, or with FAILED_PRECONDITION and
-	// the reason REGION if a region is asked for a policy of the root.
+	// the reason REGION if a region is asked for a policy of the root. With many keys it takes some
+	// seconds, because it responds only when the holds of all keys have ended.
 	ReopenPolicies(context.Context, *ReopenPoliciesRequest) (*ReopenPoliciesResponse, error)
 	// GetShares reports how the tenants of a fair share divide its budget. The read is linearizable.
 	// It fails with NOT_FOUND if there is no such policy.

@@ -10,28 +10,28 @@ import (
 // ArrivalTimeout is how long the request of a unary gRPC call, or a whole HTTP request, may take to arrive.
 const ArrivalTimeout = 15 * time.Second
 
-// tappedKey is the context key of the tapped of a gRPC call.
-type tappedKey struct{}
+// tapResultKey is the context key of the tapResult of a gRPC call.
+type tapResultKey struct{}
 
-// tapped is what the tap handle passes on to the handler of a gRPC call.
-type tapped struct {
+// A tapResult is what the tap handle passes on to the handler of a gRPC call.
+type tapResult struct {
 	// cancel ends the call's read.
 	cancel context.CancelFunc
 	// isShed is true if the handler must refuse the call.
 	isShed bool
 }
 
-// withTapped returns the context that a tap handle gives to a call.
-func withTapped(ctx context.Context, isShed bool) context.Context {
+// withTapResult returns the context that a tap handle gives to a call.
+func withTapResult(ctx context.Context, isShed bool) context.Context {
 	ctx, cancel := context.WithCancel(ctx) // gRPC cancels the parent when the call ends.
-	return context.WithValue(ctx, tappedKey{}, tapped{cancel, isShed})
+	return context.WithValue(ctx, tapResultKey{}, tapResult{cancel, isShed})
 }
 
 // AwaitRequest bounds a unary gRPC call of which only the headers have arrived. Until Admit or Finish, the call counts
 // against its caller's memory but not as work in progress, and it is cancelled after ArrivalTimeout. The
 // error is a status error.
 func (c *Call) AwaitRequest() error {
-	t, isTapped := c.Context.Value(tappedKey{}).(tapped)
+	t, isTapped := c.Context.Value(tapResultKey{}).(tapResult)
 	owner := incompleteOwner(c.req.Caller)
 	if t.isShed || c.gate.cfg.Bytes.Acquire(owner, callMemory) != nil {
 		return overloadedStatus

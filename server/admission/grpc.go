@@ -54,17 +54,17 @@ func (g *Gate) Screen(ctx context.Context, method string, classify Classifier, i
 // of such a call, so its timer stays in memory until the deadline, which the caller has chosen.
 const maxTapTimeout = 5 * time.Second
 
-// Tap returns a gRPC tap handle that calls Screen as soon as the headers of a call have arrived. The request of a
-// refused call is not buffered. The call also gets no goroutine, unless its timeout exceeds maxTapTimeout, in which case
-// Call.AwaitRequest refuses it.
+// Tap returns a gRPC tap handle that calls Screen as soon as the headers of a call have arrived. A refused call gets no
+// goroutine, and its request is not buffered. A call whose timeout exceeds maxTapTimeout is instead refused by
+// Call.AwaitRequest, before its handler reads the request.
 func (g *Gate) Tap(classify Classifier, identify func(context.Context) string) tap.ServerInHandle {
 	return func(ctx context.Context, info *tap.Info) (context.Context, error) {
 		err := g.Screen(ctx, info.FullMethodName, classify, identify)
 		if err == nil {
-			return withTapped(ctx, false), nil
+			return withTapResult(ctx, false), nil
 		}
 		if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) > maxTapTimeout {
-			return withTapped(ctx, true), nil
+			return withTapResult(ctx, true), nil
 		}
 		return ctx, err
 	}

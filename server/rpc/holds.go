@@ -82,9 +82,10 @@ func (a *Admin) ReopenPolicies(ctx context.Context, req *tkcoordv1.ReopenPolicie
 }
 
 // awaitReopened waits until the holds of all keys of the reopened policies have ended, which takes many entries if
-// there are many keys. It returns the error of ctx if ctx ends first.
+// there are many keys. It returns errStillReopening if ctx ends, the leader changes or the node stops first.
 func (a *Admin) awaitReopened(ctx context.Context) error {
 	admission.Yield(ctx)
+	leaderChanged := a.node.LeaderChanged()
 	for {
 		changed, isReopening := a.node.Replica().Changed(), false
 		a.node.Replica().Query(func(m *fsm.Machine) { isReopening = m.IsReopening() })
@@ -93,11 +94,17 @@ func (a *Admin) awaitReopened(ctx context.Context) error {
 		}
 		select {
 		case <-changed:
+			continue
+		case <-leaderChanged:
+		case <-a.drain:
 		case <-ctx.Done():
-			return ctx.Err()
 		}
+		return errStillReopening
 	}
 }
+
+// errStillReopening means that a Reopen has committed, but was not seen to reach all keys. A retry waits for that.
+var errStillReopening = fmt.Errorf("%w: the policies are being reopened, and some keys may still be on hold", transport.ErrOutcomeUnknown)
 
 // planHolds returns the recovery holds that valid policies would have if they were applied now.
 func (a *Admin) planHolds(policies []policy.Policy) []*tkcoordv1.RecoveryHold {

@@ -70,7 +70,6 @@ func TestAudit(t *testing.T) {
 	c.on("audit", "--since", "yesterday").wants(t, exitUsage, `tkcoord: audit: --since: got "yesterday", .*\n`)
 }
 
-// A node fails during audit --follow. Each record is printed once, and Ctrl-C exits successfully.
 func TestAuditOfBatch(t *testing.T) {
 	w := &tkcoordv1.AuditRecord{Action: "key set", Target: "api", After: "12 keys"}
 	for i := range 12 {
@@ -91,6 +90,7 @@ func TestAuditOfBatch(t *testing.T) {
 	}
 }
 
+// A node fails during audit --follow. Each record is printed once, and Ctrl-C exits successfully.
 func TestAuditFollow(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 2)

@@ -34,7 +34,7 @@ type nodeConn struct {
 	addr   string
 	secure bool
 	conn   *grpc.ClientConn
-	// readyAt is when isUnready has last asked the node and returned false, or nil.
+	// readyAt is when the node was last found ready, or nil.
 	readyAt atomic.Pointer[time.Time]
 
 	mu      sync.Mutex // guards lastErr
@@ -93,7 +93,7 @@ func (l *nodeConn) waitReady(ctx context.Context, d time.Duration) error {
 // readinessLifetime is for how long a node that has said that it is ready is not asked again.
 const readinessLifetime = time.Second
 
-// isUnready reports whether the node says within d that it is not ready.
+// isUnready reports whether the node says that it is not ready, or does not respond within d.
 func (l *nodeConn) isUnready(ctx context.Context, d time.Duration) bool {
 	if at := l.readyAt.Load(); at != nil && time.Since(*at) < readinessLifetime {
 		return false
@@ -101,10 +101,10 @@ func (l *nodeConn) isUnready(ctx context.Context, d time.Duration) bool {
 	ctx, cancel := context.WithTimeout(ctx, d)
 	defer cancel()
 	res, err := grpc_health_v1.NewHealthClient(l.conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{})
-	if err == nil && res.Status != grpc_health_v1.HealthCheckResponse_SERVING {
+	if ctx.Err() != nil || err == nil && res.Status != grpc_health_v1.HealthCheckResponse_SERVING {
 		return true
 	}
-	l.readyAt.Store(new(time.Now())) // After an error, the actual request will get a more useful one.
+	l.readyAt.Store(new(time.Now())) // After another error, the actual request will get a more useful one.
 	return false
 }
 

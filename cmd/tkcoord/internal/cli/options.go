@@ -48,7 +48,8 @@ var globalFlags = []string{"addr", "output", "timeout", "tls-dir", "tls-ca", "tl
 // register defines the global flags, with the current values of o as their defaults.
 func (o *options) register(root *cobra.Command) {
 	f := root.PersistentFlags()
-	f.StringSliceVar(&o.addrs, "addr", o.addrs, "gRPC `addresses` of nodes, tried in this order; the port may be left out")
+	f.StringSliceVar(&o.addrs, "addr", o.addrs,
+		"gRPC `addresses` of nodes, tried in this order, those that are not ready last; the port may be left out")
 	f.StringVarP(&o.output, "output", "o", o.output, "output `format`: table or json")
 	f.DurationVar(&o.timeout, "timeout", o.timeout, "timeout of each request to the cluster; by default, one that visits all keys gets 4m")
 	f.StringVar(&o.tls.dir, "tls-dir", "", "use TLS with the ca.pem, client.pem and client-key.pem of this `directory`")

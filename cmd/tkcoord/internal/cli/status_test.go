@@ -78,7 +78,6 @@ func TestStatusInTrouble(t *testing.T) {
 	})
 }
 
-// An alarm without a node and a nonmember without a reason are printed without empty placeholders.
 // The followers know a leader, but neither they nor the command reach its gRPC port.
 func TestStatusWithUnreachableLeader(t *testing.T) {
 	members := []*tkcoordv1.Member{{NodeId: "a", GrpcAddress: "a:7700"}, {NodeId: "b", GrpcAddress: "b:7700"}}
@@ -92,6 +91,7 @@ func TestStatusWithUnreachableLeader(t *testing.T) {
 	}
 }
 
+// An alarm without a node and a nonmember without a reason are printed without empty placeholders.
 func TestStatusWithoutNodes(t *testing.T) {
 	r := newStatusReport([]statusResult{
 		{addr: "a", res: &tkcoordv1.StatusResponse{NodeId: "a", ClusterId: "c0ffee", Leader: &tkcoordv1.Leader{NodeId: "a"},
