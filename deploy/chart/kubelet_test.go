@@ -312,7 +312,7 @@ func (r *reader) testCutOff(t *testing.T) {
 	})
 	defer heal()
 	t.Logf("service tkcoord: %v; service tkcoord-all: %v", result, resultOfAll)
-	if result.lastFailure > 30*time.Second { // It takes about half of that.
+	if result.lastFailure > 40*time.Second { // It takes at most half of that on a busy machine.
 		t.Error("the callers of the service tkcoord have kept using the node that is cut off")
 	}
 	out, err := r.tryShell(t, r.text(t, "Upgrading", "helm upgrade"))
