@@ -1,6 +1,8 @@
 package edge
 
 import (
+	"cmp"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -86,13 +88,19 @@ func (k *Key) earned(now clock.Nanos) escrow.Credits {
 
 // canLease reports whether the cluster might grant a lease for a key whose request for n units got
 // the decision d. The cluster does not lease the credits for the last escrow.FloorRequests requests
-// of a budget, except to a limiter with an explicit Batch under fixed windows.
+// of a budget, except to a limiter with an explicit Batch under fixed windows. Without a Batch, it also
+// leases nothing in a long window whose limit is too small for the smallest lease.
 func (l *Limiter) canLease(d *Decision, n int64) bool {
 	if l.strict.Load() {
 		return false
 	}
 	if l.batch.Load() != nil && l.refillMillis.Load() == 0 {
 		return d.Remaining > 0
+	}
+	limit := escrow.Credits(max(d.Limit, d.Remaining)) // After a top-up, Remaining can exceed Limit.
+	length := clock.Millis(cmp.Or(l.refillMillis.Load(), l.windowMillis.Load()))
+	if l.batch.Load() == nil && escrow.IsLong(length) && int64(escrow.MaxLongLease(limit, 0))/n < minLeaseRequests {
+		return false
 	}
 	return d.Remaining/n > int64(escrow.FloorRequests)
 }

@@ -133,9 +133,10 @@ func (k *Key) Allow(ctx context.Context, n int64) bool {
 //
 // Unlike Allow, TryAllow therefore denies requests that are within the limit, and guarantee G8 does not
 // cover it. It denies the first request for a key, some requests while the key's demand grows, and the
-// requests during one round trip at the start of each window. It denies every request under a policy
-// whose credits cannot be leased, such as a leaky bucket, with Config.NoLeases, and for a key that finds
-// no room within Config.MaxKeys.
+// requests during one round trip at the start of each window. In a window of an hour or more, an edge
+// that gets no lease by the rules for Allow admits one request for each round trip. TryAllow denies
+// every request under a policy whose credits cannot be leased, such as a leaky bucket, with
+// Config.NoLeases, and for a key that finds no room within Config.MaxKeys.
 func (k *Key) TryAllow(n int64) bool {
 	n = max(n, 1)
 	if !k.nonBlocking.Load() {

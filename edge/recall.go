@@ -49,7 +49,7 @@ func (e *Edge) markRecalled(k *Key, now clock.Nanos) {
 	if !k.nonBlocking.Load() { // Without credits, TryAllow would deny every request.
 		k.leaseBackoff = maxLeaseBackoff
 	}
-	e.backOffLeases(k, now)
+	e.backOffLeases(k, now, maxLeaseBackoff)
 }
 
 // reportNow makes k send its totals in an exchange that neither the edge nor the leader delays.

@@ -22,7 +22,7 @@ func refilling(t *testing.T, settings string) policy.Policy {
 const (
 	gcraPerSecond = "strategy: gcra, limit: 1000, period: 1s, burst: 1000"
 	// Nothing refills under gcraPerYear while a test runs.
-	gcraPerYear = "strategy: gcra, limit: 1000, period: 365d, burst: 1000"
+	gcraPerYear = "strategy: gcra, limit: 20000, period: 365d, burst: 20000"
 )
 
 // steady makes a request for the key k every interval for the given time, and counts the admissions by source.
@@ -125,7 +125,7 @@ func TestUnspentCreditsAreReturnedBeforeTheyAreCharged(t *testing.T) {
 				}
 				spent := 100 + stop(b, all[0])
 				time.Sleep(5 * time.Minute)
-				if rest := b.drain(all[1]); spent+rest != 1000 {
+				if rest := b.drain(all[1]); spent+rest != 20_000 {
 					t.Errorf("%d were spent or lost, and %d were left", spent, rest)
 				}
 			}, refilling(t, gcraPerYear))
@@ -157,10 +157,10 @@ func TestSpentCreditsAreReportedInTime(t *testing.T) {
 func TestBurstIsRecalled(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		all, local := b.limiters(4), 0
-		for i := range 1010 {
+		for i := range 20_010 {
 			l := all[i/150%len(all)]
 			d, err := CheckAll(t.Context(), Part{Limiter: l, Key: "k"}, Part{Limiter: l.edge.Limiter("window"), Key: "k"})
-			if err != nil || d.Allowed != (i < 1000) || !d.Allowed && d.Reason != ReasonLimit {
+			if err != nil || d.Allowed != (i < 20_000) || !d.Allowed && d.Reason != ReasonLimit {
 				t.Fatalf("request %d: %+v, %v", i+1, d, err)
 			}
 			if d.Source == FromCredits {
@@ -168,7 +168,7 @@ func TestBurstIsRecalled(t *testing.T) {
 			}
 			time.Sleep(time.Millisecond)
 		}
-		if local < 500 {
+		if local < 10_000 {
 			t.Errorf("%d local admissions", local)
 		}
 	}, refilling(t, gcraPerYear), perWindow("window", 100_000, time.Hour))

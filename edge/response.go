@@ -113,8 +113,11 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	case granted:
 		k.leaseBackoff = 0
 		k.denial.Store(nil)
+	case k.wantsInFlight && k.hasLongWindow() && !k.nonBlocking.Load() && wire.ClockMs == 0:
+		// A region, which sets ClockMs, takes repeated requests as the demand for an escrow.
+		e.backOffLeases(k, now, maxLongLeaseBackoff)
 	case k.wantsInFlight:
-		e.backOffLeases(k, now)
+		e.backOffLeases(k, now, maxLeaseBackoff)
 	}
 	floor := escrow.FloorRequests * k.typicalCost()
 	e.setRefillMarks(k, l.Left(), res.Left > 0 && (batch != nil && !k.refills || k.nonBlocking.Load()) || k.ceiling-l.Taken() > floor)
@@ -214,7 +217,7 @@ func (e *Edge) applyProblem(k *Key, p *tkcoordv1.Problem, now clock.Nanos) (disa
 		k.leaseBackoff = maxLeaseBackoff
 	}
 	k.outcomeUnknown, k.left = false, e.closing
-	e.backOffLeases(k, now)
+	e.backOffLeases(k, now, maxLeaseBackoff)
 	e.setRefillMarks(k, 0, false)
 	e.completeResponse(k, p, p.Reason == tkcoordv1.Reason_REASON_NO_ESCROW, now)
 	return nil

@@ -36,7 +36,7 @@ func TestSessionEnds(t *testing.T) {
 		if s := e.Stats(); s.SessionsEnded != 1 || s.Failures != 0 {
 			t.Errorf("%+v, want one session ended", s)
 		}
-		if s := b.budget("p", "k"); len(s.Holders) != 2 || s.Outstanding < 4 {
+		if s := b.budget("p", "k"); len(s.Holders) != 1 || s.Taken < 3 {
 			t.Errorf("%+v, want the old holder's credits still counted", s)
 		}
 	}, perWindow("p", 10, time.Hour))

@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -17,7 +18,8 @@ const (
 	// minLeaseRequests is the size of the smallest lease that the cluster grants, in typical requests.
 	minLeaseRequests = 2
 	// A key that serves TryAllow declares up to nonBlockingRequests typical requests as needed, so that
-	// it also gets credits of a budget that is otherwise too small to be leased.
+	// it also gets credits of a budget that is otherwise too small to be leased. In a long window it
+	// declares only one, because needed credits are exempt from the bound on unreported credits.
 	nonBlockingRequests = 16
 	// failoverTime is how long a cluster with default timeouts needs to replace a silent leader. In a
 	// window of at least longWindow, a key refills while its credits can still outlast that time,
@@ -32,6 +34,9 @@ const (
 	// minLeaseBackoff to maxLeaseBackoff. Its requests are strict checks meanwhile.
 	minLeaseBackoff = 5 * clock.NanosPerMilli
 	maxLeaseBackoff = clock.Nanos(time.Second)
+	// In a long window, the backoff doubles up to maxLongLeaseBackoff, because other holders may occupy
+	// the bound on unreported credits for minutes.
+	maxLongLeaseBackoff = 8 * maxLeaseBackoff
 )
 
 // horizon returns how far the forecast of k looks back and ahead: Config.Horizon, or the window
@@ -63,6 +68,8 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 		switch size := max(escrow.Credits(b.Size), missed); {
 		case size < cost || int64(held) > max(b.LowWater, int64(max(cost, missed))-1):
 			return 0, 0
+		case k.refills && k.hasLongWindow() && k.ceiling-k.lease.Load().Taken()-held-size > escrow.FloorRequests*cost:
+			return held + size, held + size // A batch is exempt from the bound on unreported credits.
 		case k.refills && !k.nonBlocking.Load(): // The caps apply, so that a small burst stays strict.
 			return 0, held + max(size, minLeaseRequests*cost)
 		default:
@@ -80,6 +87,9 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 			stock = max(stock, cost) // Otherwise a key with one request in each window would never admit any.
 		}
 		need, want = missed+min(stock, nonBlockingRequests*cost), missed+stock
+		if k.hasLongWindow() {
+			need = min(need, max(missed, cost))
+		}
 		if want <= held {
 			return 0, 0
 		}
@@ -99,9 +109,16 @@ func (e *Edge) requestsToEarnLease() int64 {
 	return minEarnedRequests * int64(e.cfg.MaxKeys) / int64(max(1, e.cfg.MaxKeys-e.pinnedKeys))
 }
 
-// backOffLeases makes k request no credits for a while, but not beyond the end of its window.
-func (e *Edge) backOffLeases(k *Key, now clock.Nanos) {
-	k.leaseBackoff = min(max(2*k.leaseBackoff, minLeaseBackoff, e.rtt), maxLeaseBackoff)
+// hasLongWindow reports whether the latest lease response for k was about a window in which the cluster
+// bounds the unreported credits.
+func (k *Key) hasLongWindow() bool {
+	s := k.status.Load()
+	return k.lease.Load() != nil && escrow.IsLong(cmp.Or(s.refillTime, s.windowLen))
+}
+
+// backOffLeases makes k request no credits for a while, but for at most longest, and not beyond the end of its window.
+func (e *Edge) backOffLeases(k *Key, now, longest clock.Nanos) {
+	k.leaseBackoff = min(max(2*k.leaseBackoff, minLeaseBackoff, e.rtt), longest)
 	until := now + k.leaseBackoff/2 + clock.Nanos(e.randN(int64(k.leaseBackoff/2)))
 	if now < k.earnings.endAt {
 		until = min(until, k.earnings.endAt)

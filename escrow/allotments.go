@@ -1,8 +1,11 @@
 package escrow
 
 import (
+	"encoding/binary"
 	"maps"
 	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
 )
 
 // allotments holds the accounts of a ledger's holders other than the first. A lookup takes
@@ -23,7 +26,25 @@ type account struct {
 	Allotment
 	// expected is the holder's expected demand for the window; see Ledger.SetExpected.
 	expected Credits
+	// leaseEnd is the result of Ledger.LeaseEnd.
+	leaseEnd packedInstant
 	status   HolderStatus
+}
+
+// A packedInstant is a time in [0, clock.MaxInstant]. It has seven bytes, so that it fits into the padding of an account.
+type packedInstant [7]byte
+
+func (p *packedInstant) get() Millis {
+	var all [8]byte
+	copy(all[:], p[:])
+	return Millis(binary.LittleEndian.Uint64(all[:]))
+}
+
+// set stores t, or clock.MaxInstant if t is later.
+func (p *packedInstant) set(t Millis) {
+	var all [8]byte
+	binary.LittleEndian.PutUint64(all[:], uint64(min(t, clock.MaxInstant)))
+	copy(p[:], all[:])
 }
 
 // minIndexedLen is the list length from which a map lookup is faster than a linear search.

@@ -107,6 +107,9 @@ type Claim struct {
 	// Withheld is the part of Left that does not count towards the holder's part. It is for a region,
 	// whose ledger has no capacity of its own.
 	Withheld Credits
+	// LongLimit is the argument limit of MaxLongLease, or 0 if that rule does not apply to the holder. InRegions
+	// are the unspent credits of regions, which it does not count.
+	LongLimit, InRegions Credits
 }
 
 // Target returns the total to which the grant of h may be raised at now. While h must return its
@@ -116,7 +119,8 @@ type Claim struct {
 //	part = ⌈ (Left + unspent − floor)/2 · expected/demand ⌉,  floor = FloorRequests · c.TypicalCost
 //
 // unspent is what h holds already, and demand is the expected demand of all holders. Without an
-// estimate, h gets an equal part. A lease that would cover fewer than two typical requests is not made.
+// estimate, h gets an equal part. In a long window, the part is also at most MaxLongLease. A lease that
+// would cover fewer than two typical requests is not made.
 //
 // The state machine applies this rule, because only it knows the total demand at the time of the grant.
 func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
@@ -139,6 +143,9 @@ func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
 	}
 	consumed := have.Used + have.Returned
 	target := min(c.Want, consumed+partOf(max(0, spare/2), share, all))
+	if c.LongLimit > 0 {
+		target = min(target, consumed+MaxLongLease(c.LongLimit, max(0, l.Unspent()-have.Unspent()-c.InRegions)))
+	}
 	if target-consumed < 2*cost {
 		target = 0
 	}

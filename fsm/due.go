@@ -15,8 +15,9 @@ func (m *Machine) NextExpiry() clock.Millis {
 }
 
 // NextSweep returns the earliest time on the cluster clock at which a Sweep may remove a record
-// that nobody waits for, such as the budget of an ended window. It returns clock.MaxInstant if there
-// are none. It ignores tombstones, escrows and deleted policies. The cost grows with the number of
+// that nobody waits for, such as the budget of an ended window, or write off credits. It returns
+// clock.MaxInstant if there are none.
+// It ignores tombstones, escrows and deleted policies. The cost grows with the number of
 // shards, not with the number of records.
 func (m *Machine) NextSweep() clock.Millis {
 	next := m.idempotency.nextExpiry()

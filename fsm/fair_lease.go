@@ -71,7 +71,7 @@ func (e *fairEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	b = e.m.ledgers.currentBudget(a, b)
 	before := b.Outstanding()
 	a.supply.capacity = min(before+max(0, t.available), escrow.MaxCredits)
-	granted, retry := e.m.ledgers.raiseGrant(a, b), clock.Millis(0)
+	granted, retry := e.m.ledgers.raiseGrant(a, b, t.Share), clock.Millis(0)
 	moved := b.Outstanding() - before
 	if mutant.Active(mutant.ReturnTwice) {
 		moved = max(moved-max(0, a.returned-a.have.Returned), -t.Credits)

@@ -140,7 +140,10 @@ var budgetTable = tableSpec[budget]{
 		return 0 // The budget is an orphan; see ledgerEngine.releaseCount.
 	},
 	onRemove: func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
+	dueAt:    func(m *Machine, b *budget) clock.Millis { return m.ledgers.nextWriteOff(b) },
+	onDue:    func(m *Machine, b *budget) { m.ledgers.writeOff(b) },
 	onClockStep: func(b *budget, before, now clock.Millis) {
+		b.ShiftLeases(before, now)
 		if (b.HasLeased() || b.debtHasFleetLeases) && !mutant.Active(mutant.NoStretch) {
 			b.stretch(before, now)
 		}
@@ -431,10 +434,13 @@ func appendBudget(b []byte, x *budget) []byte {
 		b = binary.AppendUvarint(b, uint64(a.Used))
 		b = binary.AppendUvarint(b, uint64(x.Expected(h)))
 		b = binary.AppendUvarint(b, uint64(x.StatusOf(h)))
-		b = appendEndOfFields(b)
+		b = appendEndOfFields(appendNumberField(b, tagHolderLeaseEnd, x.LeaseEnd(h)))
 	})
 	return b
 }
+
+// tagHolderLeaseEnd is the optional field of a holder's account that has escrow.Ledger.LeaseEnd.
+const tagHolderLeaseEnd fieldTag = 1
 
 // These are the optional fields of a budget's record. Most budgets have none of them.
 const (
@@ -490,10 +496,12 @@ func (r *reader) budget(id uint32) *budget {
 		h := escrow.HolderID(r.uvarint())
 		a, expect := escrow.Allotment{Granted: r.credits(), Returned: r.credits(), Used: r.credits()}, r.credits()
 		status := escrow.HolderStatus(r.count(math.MaxUint8))
+		leaseEnd := clock.Millis(r.numberField(tagHolderLeaseEnd, uint64(clock.MaxInstant)))
 		r.endOfFields()
 		if r.err == nil {
 			r.failOn(b.Load(h, a))
 			r.failOn(b.LoadStatus(h, status))
+			b.LoadLeaseEnd(h, leaseEnd)
 			b.SetExpected(h, expect)
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -277,8 +278,9 @@ func (e *ledgerEngine) checkFinalReport(h escrow.HolderID, a *locatedRequest) {
 }
 
 // raiseGrant records the totals of a request that has passed checkTotals, and grants the caller
-// more credits if it wants them. It returns the caller's total grant in the window.
-func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
+// more credits if it wants them. It returns the caller's total grant in the window. limit is the
+// key's limit without its top-ups, or a tenant's share.
+func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget, limit escrow.Credits) escrow.Credits {
 	c, h, have, capacity := &a.state.Counters, a.holder, a.have, a.supply.capacity
 	c.capacity.addSigned(capacity - b.Capacity())
 	b.SetCapacity(capacity)
@@ -289,7 +291,8 @@ func (e *ledgerEngine) raiseGrant(a *locatedRequest, b *budget) escrow.Credits {
 	}
 	e.m.recordAnswer(a, &b.Ledger)
 	if a.newest && !a.leaves {
-		after.Granted = b.Lease(h, a.claim(), e.m.now)
+		claim := e.claim(a, &b.Ledger, limit+b.adjustments().ToppedUp, a.state.FixedWindowLength(), 0)
+		after.Granted = b.Lease(h, claim, e.m.now)
 		if !a.known && a.isIrrevocable { // recordAnswer has found no account.
 			b.RecordAnswer(h, true, e.m.now)
 		}
@@ -309,10 +312,18 @@ func mustReport(l *escrow.Ledger, a *locatedRequest) {
 	}
 }
 
-// claim returns the request's claim to credits. A source that may grant nothing clears only a.want,
-// so that the unmet need still counts as a refusal.
-func (a *locatedRequest) claim() escrow.Claim {
-	return escrow.Claim{Need: min(a.need, a.want), Want: a.want, Expected: a.expect, TypicalCost: a.typicalCost, NoFloor: a.isRegion}
+// claim returns the request's claim to credits of l, which counts for a key with the given limit. length is the argument of
+// escrow.IsLong, and inherited that of sessionEngine.unreportedDivisor. A source that may grant nothing clears only a.want, so
+// that the unmet need still counts as a refusal.
+func (e *ledgerEngine) claim(
+	a *locatedRequest, l *escrow.Ledger, limit escrow.Credits, length clock.Millis, inherited uint32,
+) escrow.Claim {
+	c := escrow.Claim{Need: min(a.need, a.want), Want: a.want, Expected: a.expect, TypicalCost: a.typicalCost, NoFloor: a.isRegion}
+	if escrow.IsLong(length) && !a.isRegion { // A region is replicated. It applies the bound to its own edges.
+		c.LongLimit = max(1, limit/escrow.Credits(e.m.sessions.unreportedDivisor(inherited)))
+		c.InRegions = e.m.sessions.unspentInRegions(l)
+	}
+	return c
 }
 
 // respondWithoutGrant fills in the response to a lease request that is granted nothing. left is the

@@ -61,7 +61,7 @@ func (a *locatedRequest) hasUnspentCreditsOf(b *budget) bool {
 func (e *ledgerEngine) grant(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	if e.prepareGrant(a, b, resp) {
 		b = e.currentBudget(a, b)
-		e.respondWithGrant(a, b, e.raiseGrant(a, b), a.supply.End-e.m.now, resp)
+		e.respondWithGrant(a, b, e.raiseGrant(a, b, a.supply.limit), a.supply.End-e.m.now, resp)
 	}
 }
 
@@ -95,7 +95,7 @@ func (e *ledgerEngine) prepareGrant(a *locatedRequest, b *budget, resp *LeaseRes
 func (e *ledgerEngine) settleRevoked(a *locatedRequest, b *budget, resp *LeaseResponse) {
 	want := a.want
 	a.want = 0
-	granted := e.raiseGrant(a, b)
+	granted := e.raiseGrant(a, b, a.supply.limit)
 	// A window lasts at least 1 ms, so one that has just begun cannot end yet.
 	if b.HasUnspent() || b.mayHaveFleetLeases() || a.supply.Start >= e.m.now {
 		e.respondWithGrant(a, b, granted, a.supply.End-e.m.now, resp)
@@ -131,6 +131,7 @@ func (e *ledgerEngine) respondWithGrant(a *locatedRequest, b *budget, granted es
 	if b.MustReturn(a.holder, e.m.now) {
 		resp.TTL = 0
 	}
+	a.recordLease(&b.Ledger, e.m.now, resp.TTL)
 	if granted < a.need {
 		a.state.Counters.refused++
 		if b.Recalling(e.m.now) == escrow.RecallReturns || b.MustReturn(a.holder, e.m.now) {

@@ -40,6 +40,8 @@ type HolderState struct {
 	// estimate. The estimate was capped at the budget's capacity when it was recorded.
 	Expect escrow.Credits
 	Status escrow.HolderStatus
+	// LeaseEnd is the value of escrow.Ledger.LeaseEnd.
+	LeaseEnd clock.Millis
 }
 
 func (s *BudgetState) fill(policy string, b *budget) {
@@ -49,7 +51,7 @@ func (s *BudgetState) fill(policy string, b *budget) {
 	s.History, s.Debt, s.Adjustments = b.History(), b.debt(), b.adjustments()
 	s.Recall, s.LeaseCost = b.LatestRecall(), b.LeaseCost()
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
-		s.Holders = append(s.Holders, HolderState{h, a, b.Expected(h), b.StatusOf(h)})
+		s.Holders = append(s.Holders, HolderState{h, a, b.Expected(h), b.StatusOf(h), b.LeaseEnd(h)})
 	})
 }
 

@@ -22,7 +22,7 @@ type Packed struct {
 
 // Pack returns the state of m. It first resets the fields of m that have no effect on grants, so
 // that equivalent states compare equal: the log index, the sweep position, most statistics, the
-// history of demand, and the times at which holders were last seen.
+// history of demand, and the times at which holders were last seen and their leases end.
 func (m *Machine) Pack() Packed {
 	m.index, m.sweepCursor = 0, 0
 	m.sessions.resetForPack()
@@ -83,7 +83,12 @@ func (e *ledgerEngine) resetForPack() {
 	e.budgets.EditAll(func(b *budget) {
 		b.version = 0
 		_ = b.LoadHistory(escrow.Outlook{}) // The zero Outlook is always valid.
+		forgetLeaseEnds(&b.Ledger)
 	})
+}
+
+func forgetLeaseEnds(l *escrow.Ledger) {
+	l.Each(func(h escrow.HolderID, _ escrow.Allotment) { l.LoadLeaseEnd(h, 0) })
 }
 
 func (e *regionEngine) resetForPack() {
@@ -92,7 +97,10 @@ func (e *regionEngine) resetForPack() {
 		r := &e.regions[i]
 		r.LastSeen, r.Exchanges, r.Refused = 0, 0, 0
 	}
-	e.escrows.EditAll(func(s *regionEscrow) { _, s.AllHolders = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{} })
+	e.escrows.EditAll(func(s *regionEscrow) {
+		_, s.AllHolders = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{}
+		forgetLeaseEnds(&s.Ledger)
+	})
 }
 
 func (e *ledgerEngine) clearForUnpack() { e.budgets.Clear() }

@@ -178,6 +178,7 @@ func (img *BudgetImage) load(m *Machine, b *budget) error {
 			return err
 		}
 		b.SetExpected(h.Holder, h.Expect)
+		b.LoadLeaseEnd(h.Holder, h.LeaseEnd)
 	}
 	// NB: the capacity is set after the holders are loaded, because their expected demand may
 	// exceed a capacity that was lowered.

@@ -117,7 +117,7 @@ func (w *witness) check(m *Machine) error {
 			return fmt.Errorf("%s: window %v after %v", name, b.Window, old)
 		}
 		w.windows[name], w.revoked[name] = b.Window, b.MaxLeaseTTL == 0
-		var out escrow.Credits
+		out := b.Taken // Only a write-off takes credits in this test.
 		for _, h := range b.Holders {
 			out += h.Granted - h.Returned
 			id := fmt.Sprintf("%s in %d of %d", name, b.Window.Start, h.Holder)

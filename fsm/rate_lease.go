@@ -80,7 +80,12 @@ func (e *rateEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) {
 	x.setFree(free)
 	e.m.recordAnswer(a, &x.Ledger)
 	if a.newest && !a.leaves {
-		after.Granted = x.Lease(a.holder, a.claim(), e.m.now)
+		r := e.rateFor(p, k)
+		limit := escrow.Credits(r.counter.Limit())
+		if r.unlimited {
+			limit = escrow.MaxCredits
+		}
+		after.Granted = x.Lease(a.holder, e.m.ledgers.claim(a, &x.Ledger, limit, refillTimeOf(r.counter), 0), e.m.now)
 		if !a.known && a.isIrrevocable { // recordAnswer has found no account.
 			x.RecordAnswer(a.holder, true, e.m.now)
 		}

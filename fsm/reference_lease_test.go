@@ -70,6 +70,7 @@ func (r *reference) settle(
 		l = &refLedger{
 			window: w, maxLeaseTTL: p.Cadence.MaxLeaseTTL(r.settings.MaxLeaseTTL),
 			holders: map[escrow.HolderID]*escrow.Allotment{}, expect: map[escrow.HolderID]escrow.Credits{},
+			leaseEnds: map[escrow.HolderID]clock.Millis{},
 		}
 		if before != nil && before.window.End == w.Start &&
 			m.ledgers.budgets.Get(m.tableKey(m.policies.Get([]byte(a.Policy)).id, []byte(a.Key))) != nil {
@@ -118,13 +119,13 @@ func (r *reference) grant(p *refPolicy, l *refLedger, h escrow.HolderID, q Lease
 	}
 	a.Used, a.Returned = max(a.Used, q.Used), max(a.Returned, q.Returned)
 	if q.Want > a.Granted {
-		a.Granted += max(0, min(l.target(h, a, q)-a.Granted, l.left()))
+		a.Granted += max(0, min(l.target(p, h, a, q)-a.Granted, l.left()))
 	}
 	if a.Granted > 0 && !overtaken {
 		l.holders[h], l.expect[h] = a, min(q.Expect, l.capacity)
 	}
 	resp := r.answer(p, l.window, a.Granted, l.left(), need)
-	resp.Remaining = l.capacity
+	resp.Remaining = max(0, l.capacity-l.writtenOff)
 	for _, other := range l.holders {
 		resp.Remaining = max(0, resp.Remaining-other.Used)
 	}
@@ -135,6 +136,7 @@ func (r *reference) grant(p *refPolicy, l *refLedger, h escrow.HolderID, q Lease
 		resp.TTL = 0
 	}
 	resp.TTL = min(resp.TTL, l.maxLeaseTTL)
+	l.leaseEnds[h] = max(l.leaseEnds[h], r.now+resp.TTL+1)
 	return resp
 }
 
@@ -147,8 +149,9 @@ func (l *refLedger) expected() (sum escrow.Credits) {
 }
 
 // target computes the size of a grant with exact fractions. Beyond its need, a holder may hold its
-// part, by expected demand, of half of the credits above the floor, if that covers two requests.
-func (l *refLedger) target(h escrow.HolderID, a *escrow.Allotment, q LeaseRequest) escrow.Credits {
+// part, by expected demand, of half of the credits above the floor, if that covers two requests. In a long
+// window it may hold at most half of what the other holders leave of 1 % of the limit.
+func (l *refLedger) target(p *refPolicy, h escrow.HolderID, a *escrow.Allotment, q LeaseRequest) escrow.Credits {
 	expect, cost := min(q.Expect, l.capacity), min(max(1, q.TypicalCost), math.MaxUint32)
 	holders := int64(len(l.holders))
 	if l.holders[h] == nil {
@@ -161,6 +164,13 @@ func (l *refLedger) target(h escrow.HolderID, a *escrow.Allotment, q LeaseReques
 	part.Mul(part, big.NewRat(int64(max(0, l.left()+a.Unspent()-128*cost)/2), 1))
 	up := new(big.Int).Add(part.Num(), new(big.Int).Sub(part.Denom(), big.NewInt(1)))
 	held := min(q.Want-a.Used-a.Returned, escrow.Credits(up.Div(up, part.Denom()).Int64()))
+	if p.Cadence.Kind != escrow.Fixed || p.Cadence.Period >= 3_600_000 {
+		var all escrow.Credits
+		for _, other := range l.holders {
+			all += other.Unspent()
+		}
+		held = min(held, (p.Limit/100-max(0, all-a.Unspent()))/2)
+	}
 	if held < 2*cost {
 		return q.Need
 	}

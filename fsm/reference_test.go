@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -11,8 +12,9 @@ import (
 // A reference is a simple, slow implementation of the state machine. Its maps only grow, it
 // recomputes every sum, and it never removes a record.
 //
-// It cannot know which records the sweep has removed so far. That is visible in three ways: which
-// sessions have ended, how many keys are counted, and where windows may start. For those it
+// It cannot know which records the sweep has removed so far. That is visible in four ways: which
+// sessions have ended, which holders are written off,
+// how many keys are counted, and where windows may start. For those it
 // consults the machine under test, and checks that some sweep could have led to that state.
 type reference struct {
 	now      clock.Millis
@@ -46,6 +48,9 @@ type refLedger struct {
 	holders        map[escrow.HolderID]*escrow.Allotment
 	expect         map[escrow.HolderID]escrow.Credits
 	past           escrow.Outlook // the previous window's outlook
+	leaseEnds      map[escrow.HolderID]clock.Millis
+	// writtenOff is what the holders had been granted and had not returned when they were written off.
+	writtenOff escrow.Credits
 }
 
 func newReference(s Settings) *reference {
@@ -59,7 +64,7 @@ func (l *refLedger) out() (sum escrow.Credits) {
 	for _, a := range l.holders {
 		sum += a.Granted - a.Returned
 	}
-	return sum
+	return sum + l.writtenOff
 }
 
 // spendable reports whether any holder may still spend credits.
@@ -91,6 +96,9 @@ func (l *refLedger) left() escrow.Credits { return max(0, l.capacity-l.out()) }
 
 // apply executes one command. m is the machine under test, before it executes the command.
 func (r *reference) apply(m *Machine, stamp clock.Millis, c Command) (Result, error) {
+	if err := r.followWriteOffs(m); err != nil {
+		return Result{}, err
+	}
 	r.now = max(r.now, stamp)
 	switch c := c.(type) {
 	case Step:
@@ -103,12 +111,39 @@ func (r *reference) apply(m *Machine, stamp clock.Millis, c Command) (Result, er
 	return Result{}, nil
 }
 
+// followWriteOffs removes the holders that the machine's sweep has written off, and checks that it was entitled to.
+func (r *reference) followWriteOffs(m *Machine) error {
+	for b := range m.Freeze().Budgets {
+		l := r.ledgers[b.Policy+"/"+b.Key]
+		if l == nil || l.window.Start != b.Window.Start {
+			continue
+		}
+		for h, a := range l.holders {
+			if slices.ContainsFunc(b.Holders, func(x HolderState) bool { return x.Holder == h }) {
+				continue
+			}
+			if m.sessions.isCurrent(h) || m.now < l.leaseEnds[h] || a.Unspent() <= 0 {
+				return fmt.Errorf("holder %d with %+v and a lease until %d is written off at %d", h, *a, l.leaseEnds[h], m.now)
+			}
+			l.writtenOff += a.Granted - a.Returned
+			delete(l.holders, h)
+			delete(l.expect, h)
+		}
+	}
+	return nil
+}
+
 func (r *reference) step(to clock.Millis) {
 	if to <= r.now {
 		return
 	}
 	for name, l := range r.ledgers {
-		if l.out() > 0 && r.now < l.window.End {
+		for h, end := range l.leaseEnds {
+			if end > r.now {
+				l.leaseEnds[h] += to - r.now
+			}
+		}
+		if l.out() > l.writtenOff && r.now < l.window.End {
 			left := l.window.End - r.now
 			if l.maxLeaseTTL > 0 {
 				left = min(left, l.maxLeaseTTL)

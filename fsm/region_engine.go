@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -163,7 +164,7 @@ func (f *topology) appendTopology(b []byte, tag fieldTag) []byte {
 	}
 	b = appendFlagField(b, tag, true)
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
-	b = appendNumbers(b, p.Term, p.MirroredVersion, f.minimumGeneration)
+	b = appendNumbers(b, p.Term, p.MirroredVersion, f.minimumGeneration, uint64(p.UnreportedDivisor))
 	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt)
 	b = appendStructs(appendBool(appendBool(appendBool(b, p.Unreachable), p.ParentCutOff), p.Removed), f.regions, appendRegion)
 	b = appendMembership(b, &f.membership)
@@ -180,6 +181,7 @@ func (r *reader) topology(tag fieldTag) (f topology) {
 	p := &f.parent
 	p.Holder, p.Root = r.holder(), r.rootClock()
 	p.Term, p.MirroredVersion, f.minimumGeneration = r.uvarint(), r.uvarint(), r.uvarint()
+	p.UnreportedDivisor = uint32(r.count(math.MaxUint32))
 	p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt = r.millis(), r.millis(), r.millis(), r.millis(), r.millis()
 	p.Unreachable, p.ParentCutOff, p.Removed = r.bool(), r.bool(), r.bool()
 	f.regions = readStructs(r, MaxRegions, (*reader).region)

@@ -83,6 +83,8 @@ var escrowTable = tableSpec[regionEscrow]{
 			delete(m.regions.sums, s.sums.policy)
 		}
 	},
+	dueAt:       func(m *Machine, s *regionEscrow) clock.Millis { return m.regions.nextWriteOff(s) },
+	onDue:       func(m *Machine, s *regionEscrow) { m.regions.writeOff(s) },
 	onClockStep: (*regionEscrow).applyClockStep,
 	hooks: hooks{
 		keyed:   true,
@@ -151,6 +153,21 @@ func (e *regionEngine) allEscrows(yield func(string, *regionEscrow) bool) {
 func (s *regionEscrow) returnFree() {
 	s.removeFromSums()
 	s.Return()
+	s.addToSums()
+}
+
+// nextWriteOff returns when the sweep must call writeOff for an escrow, or clock.MaxInstant.
+func (e *regionEngine) nextWriteOff(s *regionEscrow) clock.Millis {
+	if s.IsPending() {
+		return clock.MaxInstant
+	}
+	return s.NextWriteOff(e.m.sessions.isCurrent)
+}
+
+// writeOff calls escrow.Ledger.WriteOff for an escrow. The region's next report tells its parent.
+func (e *regionEngine) writeOff(s *regionEscrow) {
+	s.removeFromSums()
+	s.WriteOff(e.m.now, e.m.sessions.isCurrent)
 	s.addToSums()
 }
 

@@ -61,6 +61,8 @@ type ParentStatus struct {
 	// Overtaken is true if a later exchange of the region was executed first. This one has then granted
 	// nothing and answered no recall. A ParentReply does not encode the field.
 	Overtaken bool
+	// UnreportedDivisor is the value for the region's region.ParentState.UnreportedDivisor.
+	UnreportedDivisor uint32
 	// MinimumUpdates lists the changes of guaranteed minimums that the region has not acknowledged
 	// yet, at most MaxMinimumUpdates of them.
 	MinimumUpdates []region.MinimumUpdate
@@ -137,7 +139,7 @@ func (e *regionEngine) runExchange(x *RegionExchange) Result {
 		return res
 	}
 	session, _ := e.m.sessions.lookUp(x.EdgeID)
-	status.Overtaken = session.seq > x.Seq
+	status.Overtaken, status.UnreportedDivisor = session.seq > x.Seq, e.m.sessions.unreportedDivisor(e.parent.UnreportedDivisor)
 	r.LastSeen, r.RoundTrip = e.m.now, x.RoundTrip
 	r.Exchanges++
 	if status.Draining {

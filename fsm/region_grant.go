@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/escrow"
@@ -139,6 +140,8 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	if o.IsPending() {
 		o.updateTerm(a.holder, e.m.now, resp.TTL)
 		resp.Length, resp.ResetAfter, resp.ReportWithin = o.RefillTime, o.ResetAfter, o.HolderReportDelay()
+	} else {
+		a.recordLease(&o.Ledger, e.m.now, resp.TTL)
 	}
 	if o.TenantShare > 0 {
 		resp.TenantShare, resp.Headroom = o.TenantShare, min(o.Headroom+o.Free(), o.TenantShare)
@@ -174,7 +177,9 @@ func (e *regionEngine) raiseGrant(o *offer, a *locatedRequest) (escrow.Credits, 
 		o.Available = o.Free()
 	}
 	if a.newest && !a.leaves {
-		claim := a.claim()
+		// The region does not know the key's top-ups, but what remains is at most the limit plus those.
+		limit, length := cmp.Or(o.TenantShare, max(a.supply.limit, o.Remaining())), cmp.Or(o.RefillTime, p.FixedWindowLength())
+		claim := e.m.ledgers.claim(a, &o.Ledger, limit, length, e.parent.UnreportedDivisor)
 		claim.Expected = min(claim.Expected, a.supply.limit)
 		after.Granted = o.Offer.Lease(h, claim, e.m.now)
 		if !a.known && a.isIrrevocable { // recordAnswer has found no account.

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"fmt"
+	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -47,7 +48,7 @@ func (c *ParentReply) Validate() error { return validateByDecoding(c, (*reader).
 func (c *ParentReply) append(b []byte) []byte {
 	b = appendRootClock(appendHolder(appendNumbers(b, c.Term, uint64(c.SentAt)), &c.To), &c.Root)
 	b = appendBool(appendBool(appendBool(appendNumbers(b, c.PolicyVersion), c.Removed), c.Draining), c.Unreachable)
-	b = appendStructs(b, c.MinimumUpdates, appendMinimumUpdate)
+	b = appendStructs(appendNumbers(b, uint64(c.UnreportedDivisor)), c.MinimumUpdates, appendMinimumUpdate)
 	return appendStructs(appendStructs(b, c.Grants, appendGrant), c.Shares, appendShareGrant)
 }
 
@@ -55,12 +56,13 @@ func (r *reader) parentReply() *ParentReply {
 	return &ParentReply{
 		Term: r.uvarint(), SentAt: r.millis(), To: r.holder(),
 		ParentStatus: ParentStatus{
-			Root:           r.rootClock(),
-			PolicyVersion:  r.uvarint(),
-			Removed:        r.bool(),
-			Draining:       r.bool(),
-			Unreachable:    r.bool(),
-			MinimumUpdates: readStructs(r, MaxMinimumUpdates, (*reader).minimumUpdate),
+			Root:              r.rootClock(),
+			PolicyVersion:     r.uvarint(),
+			Removed:           r.bool(),
+			Draining:          r.bool(),
+			Unreachable:       r.bool(),
+			UnreportedDivisor: uint32(r.count(math.MaxUint32)),
+			MinimumUpdates:    readStructs(r, MaxMinimumUpdates, (*reader).minimumUpdate),
 		},
 		Grants: readStructs(r, MaxLeaseRequests, (*reader).grant), Shares: readStructs(r, MaxConcurrencyReports, (*reader).shareGrant),
 	}
@@ -105,7 +107,7 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	}
 	newSession := p.Session == 0
 	p.Holder, p.Unreachable, p.Removed = h, c.Unreachable || c.Removed, c.Removed
-	p.ParentCutOff = c.Unreachable && !c.Removed
+	p.ParentCutOff, p.UnreportedDivisor = c.Unreachable && !c.Removed, c.UnreportedDivisor
 	e.seeksParent, e.draining, e.acceptedBy = false, c.Draining, h.Generation
 	if newSession && c.PolicyVersion == 0 {
 		// The parent has never had a policy, so no Mirror command will follow to update the alarm.

@@ -57,9 +57,10 @@ func (s *regionEscrow) updateTerm(h escrow.HolderID, now, ttl clock.Millis) {
 	}
 }
 
-// applyClockStep moves the expiries of the terms after the region's clock has jumped from before to
+// applyClockStep moves the ends of the holders' leases after the region's clock has jumped from before to
 // now. The region's own lease counts the step as elapsed time, which only ends it early.
 func (s *regionEscrow) applyClockStep(before, now clock.Millis) {
+	s.ShiftLeases(before, now)
 	if s.IsPending() {
 		s.terms.shift(now - before)
 		s.LastReplyAt = min(s.LastReplyAt+now-before, clock.MaxInstant)

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"math"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -21,6 +22,10 @@ type sessionEngine struct {
 
 	// edgeIDs maps the holder of each current session to its edge ID. It is derived from edges.
 	edgeIDs map[escrow.HolderID]string
+	// regions lists those holders that are regions, in any order. It is derived too.
+	regions []escrow.HolderID
+	// hasEnded is true if a session has ended since the last call of takeEnded.
+	hasEnded bool
 }
 
 func newSessionEngine(m *Machine) sessionEngine {
@@ -114,7 +119,7 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 			isRegion:    bytes.HasPrefix(id, []byte(regionIDPrefix)),
 			caller:      e.m.bounds.take(boundSessions, 1),
 		})
-		e.edgeIDs[s.holder] = string(id)
+		e.addHolder(s, string(id))
 	}
 	if s.incarnation != incarnation {
 		for _, old := range s.replaced {
@@ -130,8 +135,8 @@ func (e *sessionEngine) openSession(id []byte, incarnation uint64, claimed escro
 		copy(s.replaced[1:], s.replaced[:])
 		s.replaced[0], s.previous = s.incarnation, s.holder
 		s.incarnation, s.holder, s.seq = incarnation, e.newHolder(), 0
-		delete(e.edgeIDs, s.previous)
-		e.edgeIDs[s.holder] = string(id)
+		e.forgetHolder(s.previous)
+		e.addHolder(s, string(id))
 	}
 	if claimed != 0 && claimed != s.holder {
 		return caller{}, fmt.Errorf("session: %d, edge_id %q has %d now: %w", claimed, id, s.holder, ErrSession)
@@ -164,15 +169,53 @@ func (e *sessionEngine) edgeIDOf(h escrow.HolderID) string { return e.edgeIDs[h]
 
 func (e *sessionEngine) rebuildEdgeIDs() {
 	clear(e.edgeIDs)
+	e.regions = nil
 	for id, s := range e.edges.Sorted() {
-		e.edgeIDs[s.holder] = id
+		e.addHolder(s, id)
 	}
 }
 
 // release updates the derived state for a session that is being deleted.
 func (e *sessionEngine) release(s *session) {
 	e.m.bounds.release(boundSessions, s.caller, 1)
-	delete(e.edgeIDs, s.holder)
+	e.forgetHolder(s.holder)
+}
+
+// addHolder updates the derived state for a session that has a new holder.
+func (e *sessionEngine) addHolder(s *session, id string) {
+	e.edgeIDs[s.holder] = id
+	if s.isRegion {
+		e.regions = append(e.regions, s.holder)
+	}
+}
+
+// unreportedDivisor returns into how many parts a key's bound on unreported credits is divided for this cluster's own edges, and
+// for each of its regions, which get equal parts. inherited is the divisor for all of them together, and 0 counts as 1.
+func (e *sessionEngine) unreportedDivisor(inherited uint32) uint32 {
+	return uint32(min(uint64(max(1, inherited))*uint64(1+len(e.regions)), math.MaxUint32))
+}
+
+// unspentInRegions returns the unspent credits that regions hold of a ledger.
+func (e *sessionEngine) unspentInRegions(l *escrow.Ledger) (sum escrow.Credits) {
+	for _, h := range e.regions {
+		a, _ := l.AllotmentOf(h)
+		sum += a.Unspent()
+	}
+	return sum
+}
+
+// forgetHolder records that the session of h has ended.
+func (e *sessionEngine) forgetHolder(h escrow.HolderID) {
+	delete(e.edgeIDs, h)
+	e.regions = slices.DeleteFunc(e.regions, func(region escrow.HolderID) bool { return region == h })
+	e.hasEnded = true
+}
+
+// takeEnded reports whether a session has ended since the previous call.
+func (e *sessionEngine) takeEnded() bool {
+	hasEnded := e.hasEnded
+	e.hasEnded = false
+	return hasEnded
 }
 
 // count returns the number of sessions.
@@ -202,8 +245,9 @@ func (e *sessionEngine) end(id string) {
 // ones.
 func (e *sessionEngine) endAll() {
 	e.edges.Clear()
-	e.edgeIDs = make(map[escrow.HolderID]string)
+	e.edgeIDs, e.regions = make(map[escrow.HolderID]string), nil
 	e.m.bounds.reset(boundSessions)
+	e.hasEnded = true
 }
 
 func appendSession(b []byte, s *session) []byte {

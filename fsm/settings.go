@@ -21,8 +21,8 @@ type Settings struct {
 	// without the cluster.
 	MaxLeaseTTL clock.Millis
 	// SessionIdle is how many ms an edge may go without an exchange before the sweep may remove its
-	// session. The sessions of regions never expire. A removed session's credits stay outstanding
-	// until their windows end.
+	// session. The sessions of regions never expire. A removed session's unreported credits count as
+	// used once their leases have ended.
 	SessionIdle clock.Millis
 	// The next nine fields bound the size of the state. Each bound is divided among callers or
 	// policies (see boundEngine), of which one alone can take 80 %. A command, key or lease request

@@ -8,6 +8,9 @@ package fsm
 const (
 	sweepRecords = 512
 	sweepShards  = 64
+	// The sweep may read all holders of the records that it visits. For every holdersPerRecord leases that the average
+	// record has, a record therefore counts once more towards sweepRecords.
+	holdersPerRecord = 16
 )
 
 // EntriesPerSweep is the number of entries after which the sweep has done as much work as in one
@@ -31,20 +34,23 @@ var sweepCommand = newCommandSpec(KindSweep, func(*reader) Sweep { return Sweep{
 
 // sweep removes records that no longer have any effect: budgets and accounts whose window
 // has ended, expired rate states, escrows and sketch pages, orphans (see policy_keys.go), idle sessions, and
-// deleted policies (see canRemovePolicy). It visits a few shards after each entry, the same ones on
-// every replica. effort multiplies the bounds sweepRecords and sweepShards.
+// deleted policies (see canRemovePolicy). It also writes off the credits of ended sessions; see ledger_writeoff.go.
+// It visits a few shards after each entry, the same ones on every replica.
+// effort multiplies the bounds sweepRecords and sweepShards.
 //
 // The removal is safe, because credits of an ended window cannot be spent, later windows start
 // after that window, and an edge whose session was removed gets ErrSession.
 func (m *Machine) sweep(effort int) {
+	m.ledgers.noticeEndedSessions()
 	var list [len(tables)]anyTable
-	nonEmpty := list[:0]
+	nonEmpty, records := list[:0], 0
 	for _, t := range tables { // most tables are usually empty
-		if t.len(&m.state) > 0 {
-			nonEmpty = append(nonEmpty, t)
+		if n := t.len(&m.state); n > 0 {
+			nonEmpty, records = append(nonEmpty, t), records+n
 		}
 	}
-	visited, maxVisits := 0, effort*sweepRecords+2*m.newKeys
+	weight := 1 + m.bounds.used(boundLeases)/(holdersPerRecord*max(1, records))
+	visited, maxVisits := 0, max(1, effort*sweepRecords/weight)+2*m.newKeys
 	// left is the number of shards that the sweep may still pass. The outer loop repeats when the
 	// cursor wraps around.
 	for left := min(effort*sweepShards+2*m.newKeys, budgetShards); left > 0 && visited < maxVisits; {
@@ -56,6 +62,7 @@ func (m *Machine) sweep(effort int) {
 				if due[k] <= i {
 					n, at := t.sweepShard(m, i, end)
 					visited, due[k] = visited+n, at
+					m.ledgers.noticeEndedSessions()
 				}
 				next = min(next, due[k])
 			}

@@ -171,6 +171,11 @@ type tableSpec[V any] struct {
 	// isExpired replaces expiresAt for records whose expiry is not a time on the cluster clock. It
 	// needs onRemove too.
 	isExpired func(*Machine, *V) bool
+	// dueAt returns the time on the cluster clock from which the sweep calls onDue to change a record, or
+	// clock.MaxInstant. Both may be nil. If that time becomes earlier, the engine must call
+	// cow.Table.ResetExpiry.
+	dueAt func(*Machine, *V) clock.Millis
+	onDue func(*Machine, *V)
 
 	// onClockStep is called for each record when the cluster clock steps from before to now. It
 	// postpones the deadlines that clients rely on, so that the step does not cut them short. If it
@@ -262,13 +267,18 @@ func (e *tableSpec[V]) chargeAll(m *Machine, f func(charge)) {
 
 func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int) {
 	t := e.of(&m.state)
-	switch {
-	case e.expiresAt == nil && e.isExpired == nil || shard >= e.shards || t.Len() == 0:
+	if e.expiresAt == nil && e.isExpired == nil || shard >= e.shards || t.Len() == 0 {
 		return 0, end
-	case e.isExpired != nil:
+	}
+	due := clock.MaxInstant
+	if e.dueAt != nil {
+		due = t.EditDue(shard, m.now, func(v *V) clock.Millis { return e.dueAt(m, v) }, func(v *V) { e.onDue(m, v) })
+	}
+	if e.isExpired != nil {
 		visited = t.DeleteIf(shard, func(v *V) bool { return e.isExpired(m, v) }, func(v *V) { e.onRemove(m, v) })
-	default:
+	} else {
 		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, func(v *V) { e.onRemove(m, v) })
+		t.NoteShardExpiry(shard, due)
 	}
 	if e.rarelyExpires {
 		visited = 0

@@ -1258,9 +1258,9 @@ type LeaseRequest struct {
 	Used     int64 `protobuf:"varint,4,opt,name=used,proto3" json:"used,omitempty"`
 	Returned int64 `protobuf:"varint,5,opt,name=returned,proto3" json:"returned,omitempty"`
 	// want is the total grant that the edge would like. The cluster caps it, so that credits stay
-	// unleased for other requests. need is the part of want that is exempt from those caps, such as a
-	// batch whose size a policy prescribes, and is normally 0. If both are 0, the edge only reports
-	// its totals and renews its lease.
+	// unleased for other requests, and a crash loses few credits of a long window. need is the part of
+	// want that is exempt from those caps, such as a batch whose size a policy prescribes, and is
+	// normally 0. If both are 0, the edge only reports its totals and renews its lease.
 	Need int64 `protobuf:"varint,6,opt,name=need,proto3" json:"need,omitempty"`
 	Want int64 `protobuf:"varint,7,opt,name=want,proto3" json:"want,omitempty"`
 	// The credits that the edge expects to need in a whole window, including those that it has spent,

@@ -318,6 +318,9 @@ type RegionExchangeResponse struct {
 	// True if a later exchange of the region was executed first. This one has then granted nothing and
 	// answered no recall.
 	Overtaken bool `protobuf:"varint,6,opt,name=overtaken,proto3" json:"overtaken,omitempty"`
+	// In a long window, the edges of the region and of its own regions together may have 1/unreported_divisor of
+	// the unreported credits that a key may have. 0 counts as 1.
+	UnreportedDivisor uint32 `protobuf:"varint,7,opt,name=unreported_divisor,json=unreportedDivisor,proto3" json:"unreported_divisor,omitempty"`
 	// True if an operator is draining the region.
 	Draining      bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -394,6 +397,13 @@ func (x *RegionExchangeResponse) GetOvertaken() bool {
 		return x.Overtaken
 	}
 	return false
+}
+
+func (x *RegionExchangeResponse) GetUnreportedDivisor() uint32 {
+	if x != nil {
+		return x.UnreportedDivisor
+	}
+	return 0
 }
 
 func (x *RegionExchangeResponse) GetDraining() bool {
@@ -2054,14 +2064,15 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aomitted\x18\x02 \x01(\x04R\aomitted\"9\n" +
 	"\vLocalPolicy\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xc4\x02\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xf3\x02\n" +
 	"\x16RegionExchangeResponse\x128\n" +
 	"\bexchange\x18\x01 \x01(\v2\x1c.tkcoord.v1.ExchangeResponseR\bexchange\x12)\n" +
 	"\x04root\x18\x02 \x01(\v2\x15.tkcoord.v1.RootClockR\x04root\x12\x18\n" +
 	"\aremoved\x18\x03 \x01(\bR\aremoved\x12-\n" +
 	"\x12parent_unreachable\x18\x04 \x01(\bR\x11parentUnreachable\x12B\n" +
 	"\x0fminimum_updates\x18\x05 \x03(\v2\x19.tkcoord.v1.MinimumUpdateR\x0eminimumUpdates\x12\x1c\n" +
-	"\tovertaken\x18\x06 \x01(\bR\tovertaken\x12\x1a\n" +
+	"\tovertaken\x18\x06 \x01(\bR\tovertaken\x12-\n" +
+	"\x12unreported_divisor\x18\a \x01(\rR\x11unreportedDivisor\x12\x1a\n" +
 	"\bdraining\x18Z \x01(\bR\bdraining\"\xb6\x01\n" +
 	"\tRootClock\x12\x1d\n" +
 	"\n" +

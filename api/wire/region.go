@@ -107,7 +107,7 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 	n, root := a.ParentStatus, &a.ParentStatus.Root
 	res := &tkcoordv1.RegionExchangeResponse{
 		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, ParentUnreachable: n.Unreachable, Overtaken: n.Overtaken,
-		Draining: n.Draining,
+		Draining: n.Draining, UnreportedDivisor: n.UnreportedDivisor,
 		Root: &tkcoordv1.RootClock{
 			ClusterId:     root.ID,
 			RootStampMs:   int64(root.RootStamp),
@@ -138,6 +138,7 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 	x, root := res.GetExchange(), res.GetRoot()
 	r := &fsm.Result{ResultDetails: fsm.ResultDetails{ParentStatus: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(),
 		Removed: res.GetRemoved(), Unreachable: res.GetParentUnreachable(), Overtaken: res.GetOvertaken(), Draining: res.GetDraining(),
+		UnreportedDivisor: res.GetUnreportedDivisor(),
 		Root: region.RootClock{
 			ID: root.GetClusterId(), RootStamp: clock.Millis(root.GetRootStampMs()), Latest: clock.Millis(root.GetLatestMs()),
 			SteppedAt:     clock.Millis(root.GetSteppedAtMs()),

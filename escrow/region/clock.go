@@ -52,6 +52,9 @@ type ParentState struct {
 	// MirroredVersion is the version of the parent's policies that the region has copied
 	// completely, or 0.
 	MirroredVersion uint64
+	// UnreportedDivisor says which part of a key's bound on unreported credits belongs to the edges of this
+	// region and of its own regions. 0 counts as 1. See escrow.MaxLongLease.
+	UnreportedDivisor uint32
 	// Unreachable is true while the parent does not reply, or replies that it grants nothing.
 	Unreachable bool
 	// ParentCutOff is true if Unreachable is set although the parent replies, because the parent gets no

@@ -173,6 +173,7 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	}
 	if after != (escrow.Allotment{}) || want > 0 {
 		w.Holders[h] = after
+		w.recordLease(h, e.now, ans.TTL)
 	}
 	if a.Leave && !e.overtaken && after.Unspent() == 0 {
 		w.recordLeave(h)

@@ -1,6 +1,7 @@
 package check
 
 import (
+	"slices"
 	"strings"
 	"time"
 
@@ -62,6 +63,40 @@ func (r *recallOracle) hasSession(h escrow.HolderID, now clock.Millis) bool {
 	return false
 }
 
+// recordLease notes that h was given a TTL at now.
+func (w *Window) recordLease(h escrow.HolderID, now, ttl clock.Millis) {
+	if w.leaseEnds == nil {
+		w.leaseEnds = make(map[escrow.HolderID]clock.Millis)
+	}
+	w.leaseEnds[h] = max(w.leaseEnds[h], now+ttl+clock.Resolution)
+}
+
+// followWriteOffs enters the write-offs of an entry's sweep. Only the machine knows when the sweep reaches a key, but the oracle
+// follows it only for holders whose sessions and leases may have ended. Any other write-off makes later responses wrong.
+func (b *oracle) followWriteOffs(m *fsm.Machine) {
+	due := make(map[history.Budget][]escrow.HolderID)
+	for budget, w := range b.open {
+		for h, a := range w.Holders {
+			if a.Unspent() > 0 && m.Now() >= w.leaseEnds[h] && !w.left[h] && !b.recalls.hasSession(h, m.Now()) {
+				due[budget] = append(due[budget], h)
+			}
+		}
+	}
+	if len(due) == 0 {
+		return
+	}
+	view := m.Freeze()
+	defer view.Release()
+	for s := range view.Budgets {
+		budget := history.Budget{Policy: s.Policy, Key: s.Key}
+		for _, h := range due[budget] {
+			if !slices.ContainsFunc(s.Holders, func(x fsm.HolderState) bool { return x.Holder == h }) {
+				b.open[budget].recordLeave(h)
+			}
+		}
+	}
+}
+
 // recordNotices enters the notices of an entry whose commands have been applied, and checks that no
 // command of the entry waits for holders that were never told.
 func (b *oracle) recordNotices(recalls []fsm.Recall, now clock.Millis, at Problem) {
@@ -114,7 +149,7 @@ func (b *oracle) applyAnswer(w *Window, e *effect, reported escrow.Allotment, gr
 func (b *oracle) unspent(w *Window, now clock.Millis) (all, stuck escrow.Credits) {
 	all, stuck = w.Given, w.Given
 	for h, a := range w.Holders {
-		if a.Unspent() <= 0 {
+		if a.Unspent() <= 0 || w.left[h] {
 			continue
 		}
 		all += a.Unspent()

@@ -147,6 +147,7 @@ func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 			n.replica.add(at, "after entry %d %s has digest %.16s, the replay %.16s", e.Index, seen.Node, seen.Digest, d)
 		}
 	}
+	n.oracle.followWriteOffs(n.machine)
 	n.checkState(out.Stepped || len(out.ChangedPolicies) > 0, at)
 	n.oracle.guards.applied(n.machine, &out, at)
 	n.replayPeeks(e.Index)

@@ -62,9 +62,12 @@ type Window struct {
 	owed map[escrow.HolderID]*notice
 	// left has the holders that have left the ledger. They stay in Holders.
 	left map[escrow.HolderID]bool
+	// leaseEnds has the time at which each holder's lease ends at the earliest. A holder that has left with
+	// unspent credits was written off.
+	leaseEnds map[escrow.HolderID]clock.Millis
 }
 
-// recordLeave notes that a holder without unspent credits has left the ledger.
+// recordLeave notes that a holder has left the ledger, or was written off.
 func (w *Window) recordLeave(h escrow.HolderID) {
 	if w.left == nil {
 		w.left = make(map[escrow.HolderID]bool)
@@ -92,8 +95,11 @@ func (w *Window) adjustments() escrow.Credits { return w.ToppedUp + w.Forgiven }
 // spent returns the credits of the window that are known to be used, or that can never come back.
 func (w *Window) spent() escrow.Credits {
 	n := w.Taken + w.Given
-	for _, a := range w.Holders {
+	for h, a := range w.Holders {
 		n += a.Used
+		if w.left[h] {
+			n += a.Unspent()
+		}
 	}
 	return n
 }
@@ -109,8 +115,8 @@ func (w *Window) leased() (out escrow.Credits) {
 
 // spendable reports whether somebody has credits that he did not spend.
 func (w *Window) spendable() bool {
-	for _, a := range w.Holders {
-		if a.Unspent() > 0 {
+	for h, a := range w.Holders {
+		if a.Unspent() > 0 && !w.left[h] {
 			return true
 		}
 	}

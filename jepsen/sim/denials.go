@@ -30,10 +30,12 @@ type holding struct {
 	escrow.Allotment
 	// incarnation is that of the edge when it was granted the credits.
 	incarnation uint64
+	// seenAt is the cluster time of the holder's latest request for the window, and leaseEnd is when its lease ends at the earliest.
+	seenAt, leaseEnd millis
 }
 
 // recordTotals enters the totals of a lease request that the owner has accepted, and its grant.
-func (o *window) recordTotals(c *call, i int, holder escrow.HolderID, a *fsm.LeaseResponse) {
+func (o *window) recordTotals(c *call, i int, holder escrow.HolderID, a *fsm.LeaseResponse, now millis) {
 	k := slices.IndexFunc(o.holders, func(h holding) bool { return h.holder == holder })
 	if k < 0 && a.Granted == 0 {
 		return
@@ -42,10 +44,17 @@ func (o *window) recordTotals(c *call, i int, holder escrow.HolderID, a *fsm.Lea
 		k, o.holders = len(o.holders), append(o.holders, holding{edge: c.edge, holder: holder, incarnation: c.request.Incarnation})
 	}
 	h := &o.holders[k]
-	h.Granted = max(h.Granted, a.Granted)
+	h.Granted, h.seenAt, h.leaseEnd = max(h.Granted, a.Granted), now, max(h.leaseEnd, now+a.TTL+1)
 	if q := c.request.LeaseRequests[i]; millis(q.WindowStartMs) == o.start {
 		h.Used, h.Returned = max(h.Used, escrow.Credits(q.Used)), max(h.Returned, escrow.Credits(q.Returned))
 	}
+}
+
+// mayBeWrittenOff reports whether the holder's session and lease may both have ended at the cluster time now.
+func (h *holding) mayBeWrittenOff(now millis) bool {
+	e := h.edge
+	isReplaced := e.steps.Holder().Incarnation != h.incarnation || e.replacedUntil > 0
+	return now >= h.leaseEnd && (isReplaced || now-h.seenAt > e.w.cfg.SessionIdle)
 }
 
 // couldNotAnswer reports whether anything may have kept a holder from answering a recall lately.
@@ -70,12 +79,16 @@ func (b *oracle) recordDecision(c *strictCheck, res *fsm.Result, now millis, e *
 	}
 	w.res.Denials++
 	w.record("deny", id, int64(d.Reason), int64(c.cost), d.ResetAt)
-	var admitted, stuck escrow.Credits
+	var admitted, stuck, ended escrow.Credits
 	if o := b.open[id]; o != nil && o.end == b.finalEnd(id, millis(d.ResetAt)) {
 		admitted = o.admitted
 		for i := range o.holders {
-			if h := &o.holders[i]; h.couldNotAnswer() {
+			h := &o.holders[i]
+			if h.couldNotAnswer() {
 				stuck += h.Unspent()
+			}
+			if h.mayBeWrittenOff(now) {
+				ended += h.Unspent()
 			}
 		}
 	}
@@ -84,7 +97,7 @@ func (b *oracle) recordDecision(c *strictCheck, res *fsm.Result, now millis, e *
 	switch {
 	case d.Reason == strategy.ReasonTooLarge && c.cost > limit:
 	case d.Reason == strategy.ReasonRecovering && now < opens:
-	case d.Reason == strategy.ReasonLimit && admitted+c.cost > limit:
+	case d.Reason == strategy.ReasonLimit && admitted+ended+c.cost > limit:
 	case d.Reason == strategy.ReasonLeasedElsewhere && stuck > 0 && admitted+stuck+c.cost > limit:
 	case (d.Reason == strategy.ReasonLimit || d.Reason == strategy.ReasonLeasedElsewhere) && continuesLost:
 		// The window continues one of the lost cluster, and also counts what that cluster had granted.

@@ -101,7 +101,7 @@ func (b *oracle) recordResults(n *node, e *entry, out fsm.Outcome) {
 			if a.Err != nil || a.Granted == 0 && a.Window.Start == b.at {
 				continue // The policy is unknown, or on hold, or as good as that.
 			}
-			b.observeWindow(c.budgets[j], a.Window, a.Granted, a.Limit, e).recordTotals(c, j, out.Results[i].Session, a)
+			b.observeWindow(c.budgets[j], a.Window, a.Granted, a.Limit, e).recordTotals(c, j, out.Results[i].Session, a, out.Now)
 		}
 	}
 	if out.Stepped {

@@ -242,6 +242,27 @@ func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Mil
 	return before
 }
 
+// EditDue calls edit, for writing and in any order, with each value of shard i for which due returns a time up to now,
+// other than clock.MaxInstant. It returns the earliest time that due returns afterwards. Like DeleteExpired, it skips
+// a shard until the earliest expiry that it knows of, so the caller must pass the result to NoteShardExpiry after
+// DeleteExpired. The table must not be empty.
+func (t *Table[V]) EditDue(i int, now clock.Millis, due func(*V) clock.Millis, edit func(*V)) clock.Millis {
+	s, next := &t.shards[i], clock.MaxInstant
+	if now < s.minExpiry {
+		return next
+	}
+	for n := range int(s.len) {
+		at := due(s.value(n, &t.copies))
+		if at <= now && at != clock.MaxInstant {
+			v := &s.ownSlot(n, &t.copies).value
+			edit(v)
+			at = due(v)
+		}
+		next = min(next, at)
+	}
+	return next
+}
+
 // NextExpiry returns a time before which DeleteExpired deletes no value, or clock.MaxInstant if the
 // table is empty.
 func (t *Table[V]) NextExpiry() clock.Millis {
@@ -267,8 +288,11 @@ func (t *Table[V]) ResetExpiry() {
 
 // NoteExpiry tells DeleteExpired when the value at a location expires. Call it after changing the
 // value.
-func (t *Table[V]) NoteExpiry(at Location, end clock.Millis) {
-	s := &t.shards[at.shard]
+func (t *Table[V]) NoteExpiry(at Location, end clock.Millis) { t.NoteShardExpiry(at.shard, end) }
+
+// NoteShardExpiry is like NoteExpiry, for any value of shard i.
+func (t *Table[V]) NoteShardExpiry(i int, end clock.Millis) {
+	s := &t.shards[i]
 	s.minExpiry = min(s.minExpiry, end)
 }
 

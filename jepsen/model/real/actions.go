@@ -242,6 +242,9 @@ func (s *state) do(kind uint8, c choice) error {
 		}
 		return s.finishBatch(entry{what: aChange, change: c.place}, c)
 	case sweep:
+		if r, ok := s.room.(interface{ sweepWith(func() error) error }); ok {
+			return r.sweepWith(s.sweepAll)
+		}
 		return s.sweepAll()
 	case restore:
 		s.left.spend(&s.left.Restores)

@@ -22,6 +22,7 @@ type edge struct {
 	record    record
 	allotment escrow.Allotment    // of the record's holder in the newest window
 	status    escrow.HolderStatus // of that holder
+	leaseEnd  clock.Millis        // of that holder; kept only if sessions can end
 	known     bool                // the ledger has one for that holder
 
 	link[request, responseMessage] // requests by incarnation and number, responses in order of their fields

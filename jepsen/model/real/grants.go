@@ -242,7 +242,7 @@ func (r *leases) take(img *fsm.Image) error {
 		case slices.ContainsFunc(img.Edges, func(e fsm.EdgeImage) bool { return e.Exists && e.Holder == x.Holder }):
 			found++
 		default:
-			r.lost = append(r.lost, lostHolder{x.Allotment, x.Status})
+			r.lost = append(r.lost, lostHolder{x.Allotment, x.Status, r.keptEnd(x.LeaseEnd)})
 		}
 	}
 	if found+len(r.lost) != len(b.Holders) {
@@ -251,10 +251,22 @@ func (r *leases) take(img *fsm.Image) error {
 	return nil
 }
 
+// keptEnd returns the end of a lease as the state keeps it: 0 if sessions cannot end, and the same for all that have passed.
+func (r *leases) keptEnd(end clock.Millis) clock.Millis {
+	switch {
+	case r.w.Idle == 0:
+		return 0
+	case end <= r.now:
+		return r.now
+	}
+	return end
+}
+
 func (r *leases) takeEdge(i int, img *fsm.EdgeImage, b *fsm.BudgetImage) {
 	e := &r.edges[i]
 	before := e.record
 	e.record, e.allotment, e.status, e.known = record{}, escrow.Allotment{}, escrow.Responsive, false
+	e.leaseEnd = 0
 	if !img.Exists {
 		return
 	}
@@ -273,7 +285,7 @@ func (r *leases) takeEdge(i int, img *fsm.EdgeImage, b *fsm.BudgetImage) {
 	e.record = x
 	for _, h := range b.Holders {
 		if h.Holder == img.Holder {
-			e.allotment, e.status, e.known = h.Allotment, h.Status, true
+			e.allotment, e.status, e.leaseEnd, e.known = h.Allotment, h.Status, r.keptEnd(h.LeaseEnd), true
 		}
 	}
 }

@@ -51,7 +51,7 @@ func (r *keys) do(kind uint8, c choice) error {
 	case a.verb == refund:
 		r.forgive(a.amount, r.unreportable(false))
 	case a.verb == reset || a.verb == resetNow:
-		r.forgive(r.admitted, r.unreportable(a.verb == resetNow))
+		r.forgive(r.admitted+r.writtenOff, r.unreportable(a.verb == resetNow))
 	case r.keyLimit() < before || r.operator.asked.blocked && !wasBlocked:
 		r.due = r.now + r.w.MaxLeaseTTL + clock.Resolution
 		return r.checkRecalled()
@@ -78,7 +78,7 @@ func (r *keys) unreportable(noWait bool) (n escrow.Credits) {
 // the owner cannot know of. The owner must give back the others, and may give back all.
 func (r *keys) forgive(n, unknown escrow.Credits) {
 	r.forgivenAtLeast = max(r.forgivenAtLeast, min(r.forgivenAtLeast+n, r.admitted-unknown))
-	r.forgivenAtMost = min(r.forgivenAtMost+n, r.admitted)
+	r.forgivenAtMost = min(r.forgivenAtMost+n, r.admitted+r.writtenOff)
 }
 
 // checkRecalled checks, after a block or a lower limit, that all holders were asked to return their

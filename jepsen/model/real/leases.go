@@ -2,6 +2,7 @@ package real
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -46,12 +47,23 @@ type leases struct {
 // A lostHolder is the account of a holder whose session has ended.
 type lostHolder struct {
 	escrow.Allotment
-	status escrow.HolderStatus
+	status   escrow.HolderStatus
+	leaseEnd clock.Millis // kept only if sessions can end
 }
 
 func (h *lostHolder) serialize(f *codec) {
 	allotment(&h.Allotment, f)
 	num(f, &h.status)
+	f.leaseEnd(&h.leaseEnd)
+}
+
+// leaseEnd writes or reads the end of a lease at the owner, which matters only if sessions can end.
+func (f *codec) leaseEnd(t *clock.Millis) {
+	if f.w.Idle > 0 {
+		f.instant(t)
+	} else if f.reading {
+		*t = 0
+	}
 }
 
 // A pendingRequest ask is in an entry that is not committed.
@@ -98,7 +110,11 @@ func (r *leases) serialize(f *codec) {
 		nums(f, &r.taken, &r.leaseCost, &r.recall.Needed)
 		num(f, &r.recall.Kind)
 		f.instant(&r.recall.End)
+		if f.w.Idle > 0 {
+			num(f, &r.writtenOff)
+		}
 	} else if f.reading {
+		r.writtenOff = 0
 		r.lost, r.taken, r.leaseCost, r.recall = r.lost[:0], 0, 0, escrow.Recall{}
 	}
 }
@@ -111,7 +127,7 @@ func (r *leases) serializeStored(f *codec, i int) {
 	replaced := x.replaced != [4]uint64{}
 	f.bits(&x.exists, &e.known, &replaced)
 	if f.reading {
-		*x, e.allotment, e.status = record{exists: x.exists}, escrow.Allotment{}, escrow.Responsive
+		*x, e.allotment, e.status, e.leaseEnd = record{exists: x.exists}, escrow.Allotment{}, escrow.Responsive, 0
 	}
 	if x.exists {
 		nums(f, &x.incarnation, &x.seq)
@@ -126,6 +142,7 @@ func (r *leases) serializeStored(f *codec, i int) {
 	if e.known {
 		allotment(&e.allotment, f)
 		num(f, &e.status)
+		f.leaseEnd(&e.leaseEnd)
 	}
 }
 
@@ -311,8 +328,8 @@ func (r *leases) describeClient(b *strings.Builder, i int) {
 	}
 }
 
-// sweepable: a window that is over, a deleted policy without one, and sessions that
-// were silent for too long.
+// sweepable: a window that is over, a deleted policy without one, sessions that
+// were silent for too long, and credits that can be written off.
 func (r *leases) sweepable() bool {
 	p := &r.state.policy
 	if r.open && r.now >= r.window.End || p.exists && p.deleted && !r.open {
@@ -323,7 +340,45 @@ func (r *leases) sweepable() bool {
 			return true
 		}
 	}
-	return false
+	isDue := func(a lostHolder) bool { return a.Unspent() > 0 && r.shownEnd(a.leaseEnd) <= r.now }
+	return r.w.Idle > 0 && slices.ContainsFunc(r.lost, isDue)
+}
+
+// shownEnd returns the end of a lease as the state machine gets to see it.
+func (r *leases) shownEnd(end clock.Millis) clock.Millis {
+	if r.w.Rule == EarlyWriteOff {
+		return 1
+	}
+	return end
+}
+
+// unreported returns the credits of the newest window that holders have reported neither as used nor as returned.
+func (r *leases) unreported() (n escrow.Credits) {
+	for _, a := range r.lost {
+		n += a.Unspent()
+	}
+	for i := range r.edges {
+		n += r.edges[i].allotment.Unspent()
+	}
+	return n
+}
+
+// sweepWith calls sweep, and records what it writes off. It reports an edge that can still spend such credits.
+func (r *leases) sweepWith(sweep func() error) error {
+	before := r.unreported()
+	if err := sweep(); err != nil || !r.open || r.unreported() == before {
+		return err
+	}
+	r.writtenOff += before - r.unreported()
+	if slices.ContainsFunc(r.lost, func(a lostHolder) bool { return a.Unspent() > 0 }) {
+		return nil // An edge without a session may have one of the accounts that remain.
+	}
+	for i := range r.edges {
+		if e := &r.edges[i]; e.Session != e.record.holder && e.lease.Window.Start == r.window.Start && r.canSpend(i) {
+			return fmt.Errorf("G1: credits are written off that edge %c can still spend", 'a'+i)
+		}
+	}
+	return nil
 }
 
 // show shows the sessions of edges, and the ledger with their allotments.
@@ -340,12 +395,16 @@ func (r *leases) show(img *fsm.Image) {
 		}
 		e.Exists, e.Incarnation, e.Replaced, e.Holder = true, x.incarnation, x.replaced, holder(i, x.holder)
 		e.Seq, e.LastSeenAt = x.seq, x.seen
-		if r.edges[i].known {
-			b.Holders = append(b.Holders, fsm.HolderState{Holder: e.Holder, Allotment: r.edges[i].allotment, Status: r.edges[i].status})
+		if a := &r.edges[i]; a.known {
+			b.Holders = append(b.Holders, fsm.HolderState{
+				Holder: e.Holder, Allotment: a.allotment, Status: a.status, LeaseEnd: r.shownEnd(a.leaseEnd),
+			})
 		}
 	}
 	for i, a := range r.lost {
-		b.Holders = append(b.Holders, fsm.HolderState{Holder: firstLost + escrow.HolderID(i), Allotment: a.Allotment, Status: a.status})
+		b.Holders = append(b.Holders, fsm.HolderState{
+			Holder: firstLost + escrow.HolderID(i), Allotment: a.Allotment, Status: a.status, LeaseEnd: r.shownEnd(a.leaseEnd),
+		})
 	}
 }
 
@@ -353,6 +412,8 @@ func (r *leases) show(img *fsm.Image) {
 const (
 	// LateReading: a holder counts the ttl from the arrival of the response.
 	LateReading Rule = "late-reading"
+	// EarlyWriteOff: the owner writes off the credits of an ended session although their lease still lasts.
+	EarlyWriteOff Rule = "early-write-off"
 	// NoStretch: a step leaves the ends of windows where they are.
 	NoStretch Rule = "no-stretch"
 	// KeptDeadline: a holder that returned everything keeps its deadline for what
@@ -387,6 +448,7 @@ func leasingRules() []Refutation {
 	}
 	return []Refutation{
 		in(NoMargin, 6, "G1: admitted in", func(w *World) {}),
+		in(EarlyWriteOff, 7, "G1: credits are written off", func(w *World) { w.Idle = 1 }),
 		in(LateReading, 6, "G1: admitted in", func(w *World) {}),
 		in(EarlyStamp, 7, "G1: admitted in", func(w *World) {}),
 		in(WallClock, 6, "G1: admitted in", func(w *World) { w.Leaders, w.Elections = 2, 1 }),

@@ -130,7 +130,7 @@ func (r *leases) rankSeqs(i int, incarnation uint64) {
 func compareLostHolders(a, b lostHolder) int {
 	return cmp.Or(
 		cmp.Compare(a.Granted, b.Granted), cmp.Compare(a.Returned, b.Returned), cmp.Compare(a.Used, b.Used),
-		cmp.Compare(a.status, b.status),
+		cmp.Compare(a.status, b.status), cmp.Compare(a.leaseEnd, b.leaseEnd),
 	)
 }
 

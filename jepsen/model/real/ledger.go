@@ -26,6 +26,8 @@ type ledger struct {
 	// toppedUp sums the operator's top-ups. Resets and refunds have given back between forgivenAtLeast
 	// and forgivenAtMost admissions. The two differ if the owner could not know of all admissions.
 	toppedUp, forgivenAtLeast, forgivenAtMost escrow.Credits
+	// writtenOff is the sum of the unreported credits that the owner has counted as used.
+	writtenOff escrow.Credits
 	// The limit was lowered: when the clock reaches due, all leases of before have
 	// ended, and no more is admitted than by then, or than the limit. 0 for never.
 	due clock.Millis
@@ -70,7 +72,7 @@ func (l *ledger) allowance(s *state) (least, most escrow.Credits) {
 // clearAccount begins the account of a new window.
 func (l *ledger) clearAccount() {
 	l.admitted, l.most, l.overshoot, l.due = 0, 0, 0, 0
-	l.toppedUp, l.forgivenAtLeast, l.forgivenAtMost = 0, 0, 0
+	l.toppedUp, l.forgivenAtLeast, l.forgivenAtMost, l.writtenOff = 0, 0, 0, 0
 }
 
 // normalise: the account of a window that is over cannot be added to, admit

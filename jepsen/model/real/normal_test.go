@@ -47,7 +47,9 @@ func busy() map[string]World {
 	idle, slewed := worlds["leases"], worlds["leases"]
 	idle.Idle, idle.Restores, idle.Forgeries = 6, 9, 9
 	slewed.Slew, slewed.Pipeline = 250_000, 2
-	worlds["idle"], worlds["slewed"] = idle, slewed
+	writeOffs := worlds["keys"]
+	writeOffs.Idle = 1
+	worlds["idle"], worlds["slewed"], worlds["write-offs"] = idle, slewed, writeOffs
 	return worlds
 }
 

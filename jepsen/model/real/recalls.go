@@ -234,7 +234,7 @@ func (r *recalls) checkDenial(cost escrow.Credits, reason strategy.Reason) error
 	// not answered in time.
 	var admitted, ended, silent escrow.Credits
 	if r.isLive(r.state) {
-		admitted = r.admitted
+		admitted = r.admitted + r.writtenOff
 		for _, a := range r.lost {
 			ended += a.Unspent()
 		}
@@ -304,7 +304,7 @@ func (r *recalls) show(img *fsm.Image) {
 	}
 }
 
-// check adds that the owner never counts more credits as used than were admitted. G8 rests on that.
+// check adds that the owner never counts more credits as used than were admitted or written off. G8 rests on that.
 func (r *recalls) check() error {
 	if !r.open || r.now >= r.window.End {
 		return r.leases.check()
@@ -316,7 +316,7 @@ func (r *recalls) check() error {
 	for i := range r.edges {
 		used += r.edges[i].allotment.Used
 	}
-	if used > r.admitted {
+	if used > r.admitted+r.writtenOff {
 		return fmt.Errorf("G8: the owner counts %d used, and %d were admitted", used, r.admitted)
 	}
 	return r.leases.check()

@@ -42,7 +42,13 @@ func ledgerStateOf(r *transport.Replica) (b ledgerState) {
 		_, b.Edges = m.Sizes()
 		b.Alarms = m.Alarms()
 	})
-	r.Freeze().Budgets(func(s fsm.BudgetState) bool { b.Budgets = append(b.Budgets, s); return true })
+	r.Freeze().Budgets(func(s fsm.BudgetState) bool {
+		for i := range s.Holders {
+			s.Holders[i].LeaseEnd = 0 // Each valid request renews the lease.
+		}
+		b.Budgets = append(b.Budgets, s)
+		return true
+	})
 	return b
 }
 

@@ -1,0 +1,49 @@
+package fsm
+
+import (
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// The unreported credits of a holder count as used once its session and its lease have ended; see
+// escrow.Ledger.WriteOff. A session does not know its leases, and may have very many. The sweep therefore finds
+// them, in the budgets and in a region's escrows. Until it has, the credits count as leased. Pending units need
+// none of this, because they are charged when their term expires.
+
+// nextWriteOff returns when the sweep must call writeOff for a budget, or clock.MaxInstant.
+func (e *ledgerEngine) nextWriteOff(b *budget) clock.Millis {
+	if e.m.now >= b.Window().End {
+		return clock.MaxInstant
+	}
+	return b.NextWriteOff(e.m.sessions.isCurrent)
+}
+
+// writeOff calls escrow.Ledger.WriteOff for a budget, and updates the sums of its policy.
+func (e *ledgerEngine) writeOff(b *budget) {
+	holders, sums := b.Holders(), new(counters) // An orphan is in no sums.
+	if !e.m.isOrphaned(b.policy) {
+		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
+		p.applyRevocation(b)
+		sums = e.sumsOf(p)
+	}
+	used := b.Used()
+	b.WriteOff(e.m.now, e.m.sessions.isCurrent)
+	sums.used.add(b.Used() - used)
+	e.countHolders(b, b.Holders()-holders)
+}
+
+// noticeEndedSessions makes the sweep look at all budgets again if a session has ended. It must be called before the sweep
+// visits another shard of budgets. The sweep looks at all escrows anyway.
+func (e *ledgerEngine) noticeEndedSessions() {
+	if e.m.sessions.takeEnded() && len(e.holders) > 0 {
+		e.budgets.ResetExpiry()
+	}
+}
+
+// recordLease records in l that the request's holder was given a TTL at now. A region's lease has no known end,
+// because any reply of its parent renews it.
+func (a *locatedRequest) recordLease(l *escrow.Ledger, now, ttl clock.Millis) {
+	if !a.isRegion {
+		l.RecordLease(a.holder, now, ttl)
+	}
+}
