@@ -1,9 +1,9 @@
-// Package concurrency implements the adaptive concurrency limit of the ThrottleKit contract. It
-// estimates how many concurrent requests a service can handle from the round-trip times (RTTs) of
-// completed requests.
+// Package concurrency implements adaptive concurrency limits. It estimates how many concurrent
+// requests a service can handle from the round-trip times (RTTs) of completed requests.
 //
 // The package is pure: it reads no clock, starts no goroutine and does no I/O. Its arithmetic uses
-// IEEE doubles in the order that the contract specifies, so replicas agree bit for bit.
+// IEEE doubles in a fixed order, so replicas agree bit for bit. For the algorithms of the
+// ThrottleKit contract, that order is the one that the contract specifies.
 //
 // This package is not a stable API.
 package concurrency
@@ -17,7 +17,13 @@ import (
 // Algorithm names the rule by which the estimate changes.
 type Algorithm string
 
+// Probing is the algorithm for a limit that many processes share. Gradient2 and AIMD are the
+// algorithms of the ThrottleKit contract. They change the estimate with each sample, and forget the
+// minimum RTT after RTTWindow samples.
 const (
+	// Probing keeps the mean latency at Tolerance times that of the service without load, which it
+	// measures by lowering the limit briefly. It changes the estimate once in each round of time.
+	Probing Algorithm = "probing"
 	// Gradient2 moves the estimate towards gradient·estimate + √estimate. The gradient is 1 while
 	// RTTs are at most Tolerance times their minimum, and falls to 0.5 as they rise further or when
 	// a request is dropped.
@@ -30,6 +36,10 @@ const (
 // MaxRTTWindow bounds Config.RTTWindow. In the worst case a limiter stores every sample in the
 // window, at 16 bytes each.
 const MaxRTTWindow = 10_000
+
+// MinProbingTolerance and MaxProbingTolerance bound Config.Tolerance under Probing. With a lower
+// tolerance, a probe could not tell queueing from noise.
+const MinProbingTolerance, MaxProbingTolerance = 1.3, 100
 
 // MaxMaxLimit bounds Config.MaxLimit.
 const MaxMaxLimit = 1_000_000
@@ -49,25 +59,23 @@ type Config struct {
 	RTTWindow int
 	// Smoothing is the weight of the newest estimate in gradient2, in (0, 1].
 	Smoothing float64
-	// Tolerance is the multiple of the minimum RTT above which a request counts as slow. It is at
+	// Tolerance is the multiple of the RTT without load above which requests count as slow. It is at
 	// least 1. With 2, RTTs may double before the estimate shrinks.
 	Tolerance float64
 	// BackoffRatio is the factor by which AIMD lowers the estimate, in [0.5, 1).
 	BackoffRatio float64
 	// PerKey gives each key its own limit. It requires a fixed limit: MinLimit must equal MaxLimit.
 	PerKey bool
-	// Recalibration configures periodic probes that measure the minimum RTT again. The zero value
-	// disables them.
-	Recalibration Recalibration
 
 	// Heartbeat is the interval, in ms, at which an edge with a share of the limit reports to the
 	// cluster, in [MinHeartbeat, MaxHeartbeat]. See ShareTTL and ForEdges.
 	Heartbeat Millis
 	// Aggregate is empty if the cluster estimates the limit from the RTTs of all requests.
 	// Otherwise each edge makes its own estimate, and Aggregate combines those into the limit.
+	// It must be empty under Probing.
 	Aggregate Aggregate
-	// LocalOnly lets an edge use its own estimate as its limit while the cluster is unreachable.
-	// The shared limit is not enforced during that time. LocalOnly requires an Aggregate.
+	// LocalOnly lets an edge admit requests while the cluster is unreachable, up to its own estimate
+	// or else the latest limit that it knows. The shared limit is not enforced during that time.
 	LocalOnly bool
 }
 
@@ -106,6 +114,15 @@ func DefaultConfig() Config {
 	}
 }
 
+// WithProbing returns c with the algorithm Probing and its default tolerance. The options that only
+// the other algorithms use get the values of DefaultConfig.
+func (c Config) WithProbing() Config {
+	d := DefaultConfig()
+	c.Algorithm, c.Tolerance, c.Aggregate = Probing, 1.75, ""
+	c.RTTWindow, c.Smoothing, c.BackoffRatio = d.RTTWindow, d.Smoothing, d.BackoffRatio
+	return c
+}
+
 // Validate returns an error that lists every field that is out of range, under the field's name in
 // a policy file.
 func (c Config) Validate() error {
@@ -119,8 +136,8 @@ func (c Config) Validate() error {
 	require(c.MaxLimit >= c.MinLimit && c.MaxLimit <= MaxMaxLimit, "limit", c.MaxLimit, "adaptive.min (%d) to %d", c.MinLimit, MaxMaxLimit)
 	require(c.InitialLimit >= c.MinLimit && c.InitialLimit <= c.MaxLimit, "adaptive.initial", c.InitialLimit,
 		"adaptive.min (%d) to limit (%d)", c.MinLimit, c.MaxLimit)
-	require(c.Algorithm == Gradient2 || c.Algorithm == AIMD, "algorithm", fmt.Sprintf("%.40q", string(c.Algorithm)), "%s or %s",
-		Gradient2, AIMD)
+	require(c.Algorithm == Probing || c.Algorithm == Gradient2 || c.Algorithm == AIMD, "algorithm",
+		fmt.Sprintf("%.40q", string(c.Algorithm)), "%s, %s or %s", Probing, Gradient2, AIMD)
 	require(c.RTTWindow >= 1 && c.RTTWindow <= MaxRTTWindow, "rttWindow", c.RTTWindow, "1 to %d samples", MaxRTTWindow)
 	require(c.Smoothing > 0 && c.Smoothing <= 1, "smoothing", c.Smoothing, "above 0, at most 1")
 	require(c.Tolerance >= 1 && !math.IsInf(c.Tolerance, 1), "tolerance", c.Tolerance, "at least 1 and finite")
@@ -130,13 +147,12 @@ func (c Config) Validate() error {
 	require(c.Heartbeat >= MinHeartbeat && c.Heartbeat <= MaxHeartbeat, "heartbeat", c.Heartbeat, "%d to %d ms", MinHeartbeat, MaxHeartbeat)
 	require(c.Aggregate == "" || c.Aggregate == Median || c.Aggregate == Minimum, "adaptive.by", fmt.Sprintf("%.40q", string(c.Aggregate)),
 		"%s or %s", Median, Minimum)
-	require(!c.LocalOnly || c.Aggregate != "", "onOutage", "local", "deny unless each edge makes its own estimate")
-	if r := c.Recalibration; r != (Recalibration{}) {
-		require(r.Every >= 1 && r.Every <= MaxProbeEvery && c.Adaptive(), "probeEvery", r.Every,
-			"1 to %d ms, and a limit that is not fixed", MaxProbeEvery)
-		require(r.Limit >= c.MinLimit && r.Limit <= c.MaxLimit, "probeLimit", r.Limit, "adaptive.min (%d) to limit (%d)",
-			c.MinLimit, c.MaxLimit)
-		require(r.Samples >= 1 && r.Samples <= MaxRTTWindow, "probeSamples", r.Samples, "1 to %d", MaxRTTWindow)
+	if c.Algorithm == Probing {
+		plain := c.WithProbing()
+		plain.Tolerance = c.Tolerance
+		require(c.Tolerance >= MinProbingTolerance && c.Tolerance <= MaxProbingTolerance, "tolerance", c.Tolerance, "%v to %v",
+			MinProbingTolerance, MaxProbingTolerance)
+		require(c == plain, "algorithm", Probing, "%s or %s with by, rttWindow, smoothing or backoffRatio", Gradient2, AIMD)
 	}
 	return errors.Join(errs...)
 }

@@ -16,8 +16,8 @@ import (
 // publishes.
 func TestPublishedVector(t *testing.T) {
 	l := New(DefaultConfig())
-	if l.Limit() != 4 || l.LastRTT() != 0 {
-		t.Fatalf("a new limiter has limit %d, last rtt %d; want 4, 0", l.Limit(), l.LastRTT())
+	if l.Limit(1) != 4 || l.LastRTT() != 0 {
+		t.Fatalf("a new limiter has limit %d, last rtt %d; want 4, 0", l.Limit(1), l.LastRTT())
 	}
 	for i, s := range []struct {
 		rtt       Millis
@@ -73,8 +73,8 @@ func TestLaws(t *testing.T) {
 			l := New(c)
 			l.minRTT.push(10, c.RTTWindow)
 			l.Observe(1, tc.rtt, tc.atAcquire, tc.dropped)
-			if l.estimate != tc.want || l.Limit() != int64(tc.want) {
-				t.Errorf("estimate %v, limit %d; want %v", l.estimate, l.Limit(), tc.want)
+			if l.estimate != tc.want || l.Limit(1) != int64(tc.want) {
+				t.Errorf("estimate %v, limit %d; want %v", l.estimate, l.Limit(1), tc.want)
 			}
 		})
 	}
@@ -150,7 +150,7 @@ func TestLimiter(t *testing.T) {
 		t.Repeat(map[string]func(*rapid.T){
 			"observe": func(t *rapid.T) {
 				rtt := Millis(rapid.IntRange(0, 30).Draw(t, "rtt"))
-				at := rapid.Int64Range(1, 2*l.Limit()).Draw(t, "atAcquire")
+				at := rapid.Int64Range(1, 2*l.Limit(1)).Draw(t, "atAcquire")
 				dropped := rapid.IntRange(0, 4).Draw(t, "dropped") == 0
 				l.Observe(1, rtt, at, dropped)
 				d.observe(rtt, at, dropped)
@@ -181,7 +181,7 @@ func TestLimiter(t *testing.T) {
 				l = back
 			},
 			"": func(t *rapid.T) {
-				if math.Float64bits(l.estimate) != math.Float64bits(d.est) || l.Limit() != int64(math.Floor(d.est)) {
+				if math.Float64bits(l.estimate) != math.Float64bits(d.est) || l.Limit(1) != int64(math.Floor(d.est)) {
 					t.Fatalf("estimate %v, want %v", l.estimate, d.est)
 				}
 			},
@@ -197,6 +197,9 @@ func TestConfigValidate(t *testing.T) {
 		{"", func(*Config) {}},
 		{"", func(c *Config) { c.MinLimit, c.InitialLimit, c.MaxLimit = 1, 1, 1 }},
 		{"", func(c *Config) { c.Algorithm, c.Smoothing, c.Tolerance, c.BackoffRatio = AIMD, 1, 1, 0.5 }},
+		{"", func(c *Config) { *c = c.WithProbing() }},
+		{"tolerance", func(c *Config) { c.Algorithm, c.Tolerance = Probing, 1.2 }},
+		{"algorithm", func(c *Config) { c.Algorithm, c.Aggregate = Probing, Median }},
 		{"adaptive.min", func(c *Config) { c.MinLimit = 0 }},
 		{"limit", func(c *Config) { c.MaxLimit = 3 }},
 		{"limit", func(c *Config) { c.MaxLimit = MaxMaxLimit + 1 }},
@@ -254,14 +257,17 @@ func TestDecodeRefuses(t *testing.T) {
 
 // Decode either rejects its input or returns a limiter that keeps working.
 func FuzzDecode(f *testing.F) {
-	l := New(DefaultConfig())
-	f.Add(l.Append(nil))
-	for _, rtt := range []Millis{9, 3, 4, 5, 300, 301} {
-		l.Observe(1, rtt, 4, rtt == 5)
-		f.Add(l.Append(nil))
+	configs := map[bool]Config{false: DefaultConfig(), true: DefaultConfig().WithProbing()}
+	for probes, cfg := range configs {
+		l := New(cfg)
+		f.Add(l.Append(nil), probes)
+		for i, rtt := range []Millis{9, 3, 4, 5, 300, 301} {
+			l.Observe(Millis(1+4000*i), rtt, 4, rtt == 5)
+			f.Add(l.Append(nil), probes)
+		}
 	}
-	f.Fuzz(func(t *testing.T, b []byte) {
-		l, rest, err := Decode(DefaultConfig(), b)
+	f.Fuzz(func(t *testing.T, b []byte, probes bool) {
+		l, rest, err := Decode(configs[probes], b)
 		if err != nil {
 			return
 		}
@@ -269,9 +275,9 @@ func FuzzDecode(f *testing.F) {
 			t.Fatalf("%x is written as %x", b, again)
 		}
 		for i := range 10 {
-			l.Observe(1, Millis(i), int64(i), i%3 == 0)
+			l.Observe(Millis(1+4000*i), Millis(i), int64(i), i%3 == 0)
 		}
-		if c := l.Limit(); c < 4 || c > 512 {
+		if c := l.Limit(40_000); c < 4 || c > 512 {
 			t.Errorf("limit %d", c)
 		}
 	})
@@ -290,7 +296,7 @@ func BenchmarkObserve(b *testing.B) {
 			b.ReportAllocs()
 			i := Millis(0)
 			for b.Loop() {
-				l.Observe(1, i%97+3, l.Limit(), i%31 == 0)
+				l.Observe(1, i%97+3, l.Limit(1), i%31 == 0)
 				i++
 			}
 		})

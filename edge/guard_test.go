@@ -218,6 +218,9 @@ func TestGuardAfterAPause(t *testing.T) {
 func TestGuardWhileUnreachable(t *testing.T) {
 	local := adaptive(6, 6, concurrency.Median)
 	local.Guard.LocalOnly = true
+	fixed, probing := semaphore("db", 6), adaptive(2, 100, "")
+	probing.Guard = probing.Guard.WithProbing()
+	fixed.Guard.LocalOnly, probing.Guard.LocalOnly, probing.Guard.InitialLimit = true, true, 9
 	for _, tt := range []struct {
 		name   string
 		policy policy.Policy
@@ -229,6 +232,8 @@ func TestGuardWhileUnreachable(t *testing.T) {
 		{"a local limit", semaphore("db", 6), GuardOptions{LocalLimit: 3}, FailClosed, 3},
 		{"a local limit, few permits", semaphore("db", 2), GuardOptions{LocalLimit: 3}, FailClosed, 3},
 		{"the policy says local-only", local, GuardOptions{}, FailClosed, 6},
+		{"local-only with a fixed limit", fixed, GuardOptions{}, FailClosed, 6},
+		{"local-only with the cluster's estimate", probing, GuardOptions{}, FailClosed, 9},
 		{"open", semaphore("db", 6), GuardOptions{}, FailOpen, 21},
 	} {
 		inGuardWorld(t, tt.policy, func(t *testing.T, w *guardWorld) {

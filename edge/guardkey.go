@@ -319,8 +319,12 @@ func (o *guardKey) localLimit() int64 {
 	switch {
 	case o.guard.opts.LocalLimit > 0:
 		return o.guard.opts.LocalLimit
-	case o.config.LocalOnly:
+	case o.config.LocalOnly && o.config.Aggregate != "":
 		return o.localEstimate.Load()
+	case o.config.LocalOnly && o.config.Adaptive():
+		return max(o.lastShare.Load().Limit, int64(o.config.MinLimit))
+	case o.config.LocalOnly:
+		return int64(o.config.MaxLimit)
 	case o.edge.cfg.Fail == FailOpen, o.guard.isInShadow():
 		return share.MaxShare
 	}

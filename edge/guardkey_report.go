@@ -121,7 +121,7 @@ func (o *guardKey) urgentAt(now clock.Nanos) clock.Nanos {
 	case o.full && need <= h.Word.Share() && last.Need() > h.Word.Share():
 		// Withdraw the unmet need, unless more calls are about to be rejected.
 		return max(paced, o.refusedAt+o.reportInterval())
-	case want > h.Word.Share() && o.samples.fresh.Load():
+	case (want > h.Word.Share() || want >= o.lastShare.Load().Limit) && o.samples.fresh.Load():
 		return o.sentAt + clock.Nanos(holders)*sampleReportInterval
 	}
 	return never
@@ -184,7 +184,7 @@ func (o *guardKey) buildReport(holder *escrow.Holder, now clock.Nanos) (u *tkcoo
 		min(o.wanted, share.MaxShare)
 	u.Spare = max(0, report.Want-max(o.need(want), report.InUse))
 	h.LastReport.Spare = u.Spare
-	o.samples.fillReport(u)
+	o.samples.fillReport(u, now)
 	o.full = o.full && h.LastReport.Need() > h.Word.Share()
 	// Heartbeats and acknowledgements are never delayed, so bound the debt that they can run up.
 	o.pacedUntil = min(max(o.pacedUntil, now)+o.reportInterval(), now+reportBurst*o.reportInterval())
@@ -292,15 +292,11 @@ func configOf(t *tkcoordv1.ShareTerms) concurrency.Config {
 	c := concurrency.DefaultConfig()
 	c.Heartbeat, c.MinLimit, c.InitialLimit, c.MaxLimit = clock.Millis(t.GetHeartbeatMs()), int(t.GetMinLimit()),
 		int(t.GetMinLimit()), int(t.GetMaxLimit())
+	c.LocalOnly = t.GetLocalOnly()
 	if x := t.GetEstimator(); x != nil {
 		c.InitialLimit, c.Algorithm, c.RTTWindow = int(x.InitialLimit), concurrency.Algorithm(x.Algorithm), int(x.RttWindow)
 		c.Smoothing, c.Tolerance, c.BackoffRatio = x.Smoothing, x.Tolerance, x.BackoffRatio
-		c.Recalibration = concurrency.Recalibration{
-			Every:   clock.Millis(x.ProbeEveryMs),
-			Limit:   int(x.ProbeLimit),
-			Samples: int(x.ProbeSamples),
-		}
-		c.Aggregate, c.LocalOnly = concurrency.Aggregate(x.Aggregate), x.LocalOnly
+		c.Aggregate = concurrency.Aggregate(x.Aggregate)
 	}
 	return c
 }

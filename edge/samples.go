@@ -2,7 +2,6 @@ package edge
 
 import (
 	"math"
-	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -17,23 +16,19 @@ import (
 type samples struct {
 	// fresh is true if a sample has been added since the last report.
 	fresh atomic.Bool
+	// skipped is the number of samples that add has discarded since the last report.
+	skipped atomic.Int64
 
 	// mu guards the remaining fields, and writes to guardKey.localEstimate.
 	mu sync.Mutex
 	// limiter is this edge's own estimator. It is nil if the cluster runs the estimator, or the
 	// limit is fixed.
 	limiter *concurrency.Limiter
-	// rtts is a ring buffer of the latest request latencies. It is used only if limiter is nil.
-	rtts []clock.Millis
-	// n is the number of latencies that were added to rtts since the last report.
-	n uint
-	// dropped is true if a request was dropped since the last report. It is used only if limiter is
-	// nil.
-	dropped bool
+	// summary has the requests since the last report, and since is when the first of them finished,
+	// on the edge's clock. They are used only if limiter is nil.
+	summary concurrency.Samples
+	since   clock.Nanos
 }
-
-// maxSamples is the number of most recent latencies whose median a report carries.
-const maxSamples = 32
 
 // configure applies new concurrency settings of the policy. It creates, reconfigures or removes the
 // local estimator.
@@ -49,10 +44,7 @@ func (s *samples) configure(o *guardKey, cfg concurrency.Config) {
 		fallthrough
 	default:
 		s.limiter.Reconfigure(cfg)
-		estimate = s.limiter.Limit()
-	}
-	if cfg.Adaptive() && s.rtts == nil {
-		s.rtts = make([]clock.Millis, maxSamples)
+		estimate = s.limiter.Estimate()
 	}
 	o.localEstimate.Store(estimate)
 	o.adaptive.Store(cfg.Adaptive())
@@ -64,43 +56,46 @@ func (s *samples) add(now clock.Nanos, c *cell, dropped bool) {
 	if dropped {
 		s.mu.Lock()
 	} else if !s.mu.TryLock() {
+		s.skipped.Add(1)
 		return
 	}
 	defer s.mu.Unlock()
 	setFlag(&s.fresh, true)
+	if s.limiter == nil {
+		if s.summary.IsEmpty() {
+			s.since = now
+		}
+		s.summary.Add(float64(max(0, now-c.start))/float64(clock.NanosPerMilli), c.n, dropped)
+		return
+	}
 	// Round up to at least 1 ms. Compared with a minimum latency of 0, every other request would
 	// look slow.
 	rtt := clock.Millis(min(max(1, (now-c.start+clock.NanosPerMilli-1)/clock.NanosPerMilli), math.MaxInt32))
-	if s.limiter == nil {
-		s.rtts[s.n%maxSamples] = rtt
-		s.n, s.dropped = s.n+1, s.dropped || dropped
-		return
-	}
 	// The estimate is for the whole service, so include the requests of the other edges. Otherwise,
-	// with three or more edges, the service would never appear busy. The exception is a probe, in
-	// which the estimator lowers its limit to measure the latency without load: it can throttle
-	// only this edge's requests.
-	inFlight := c.inUse
-	if !s.limiter.Probing() {
-		inFlight += c.key.lastShare.Load().Others
-	}
-	s.limiter.Observe(1+clock.Millis(now/clock.NanosPerMilli), rtt, inFlight, dropped)
-	if estimate := s.limiter.Limit(); estimate != c.key.localEstimate.Load() {
+	// with three or more edges, the service would never appear busy.
+	s.limiter.Observe(1+clock.Millis(now/clock.NanosPerMilli), rtt, c.inUse+c.key.lastShare.Load().Others, dropped)
+	if estimate := s.limiter.Estimate(); estimate != c.key.localEstimate.Load() {
 		c.key.localEstimate.Store(estimate)
 	}
 }
 
-// fillReport adds the local estimate, or the median latency and the drop flag, to the report u. It
-// then starts a new sampling interval.
-func (s *samples) fillReport(u *tkcoordv1.ConcurrencyReport) {
+// fillReport adds the local estimate, or the summary of the samples, to the report u. It then starts
+// a new sampling interval.
+func (s *samples) fillReport(u *tkcoordv1.ConcurrencyReport, now clock.Nanos) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	skipped := float64(s.skipped.Swap(0))
 	if s.limiter != nil {
 		u.Estimate = s.limiter.Estimate()
-	} else if kept := s.rtts[:min(s.n, maxSamples)]; len(kept) > 0 {
-		slices.Sort(kept)
-		u.RttMs, u.Dropped = int64(kept[(len(kept)-1)/2]), s.dropped
+	} else if x := &s.summary; !x.IsEmpty() {
+		// The estimator computes the load from the sums, so the recorded requests stand in for the
+		// skipped ones.
+		scale := 1 + skipped/max(1, x.Count)
+		u.Samples = &tkcoordv1.Samples{
+			Count: math.Round(scale * x.Count), SumMs: scale * x.Sum, SumOfSquares: scale * x.Squares, WorkMs: scale * x.Work,
+			Dropped: x.Dropped, AgeMs: int32(min(max(0, now-s.since)/clock.NanosPerMilli, math.MaxInt32)),
+		}
 	}
-	s.n, s.dropped = 0, false
+	s.summary = concurrency.Samples{}
 	s.fresh.Store(false)
 }

@@ -131,7 +131,7 @@ func NewLeader(name string, term uint64, log Log, newIncarnation func() uint64) 
 func (l *Leader) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 	for i := range demands {
 		if d := &demands[i]; d.Report != nil {
-			l.recordConcurrencyReport(d)
+			l.recordConcurrencyReport(d, now)
 		} else {
 			l.recordBudgetDemand(now, d)
 		}

@@ -2,9 +2,11 @@ package federation
 
 import (
 	"cmp"
+	"math"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/fsm"
 )
@@ -20,12 +22,10 @@ type sharedLimit struct {
 	// due is when to check whether the report has changed. renewAt is when to send it even if it
 	// has not.
 	due, renewAt clock.Millis
-	// rttSum is the sum, in ms, of the latencies that edges have reported since sentAt, and
-	// rttCount is the number of those reports.
-	rttSum, rttCount clock.Millis
-	// dropped is true if an edge has reported since sentAt that a request failed in a way that
-	// indicates overload.
-	dropped bool
+	// samples has the requests that edges have reported since sentAt, and samplesSince is when the
+	// first of those requests finished.
+	samples      concurrency.Samples
+	samplesSince clock.Millis
 }
 
 const (
@@ -38,15 +38,18 @@ const (
 )
 
 // recordConcurrencyReport records the concurrency report of an edge.
-func (l *Leader) recordConcurrencyReport(d *fsm.Demand) {
+func (l *Leader) recordConcurrencyReport(d *fsm.Demand, now clock.Millis) {
 	x := limitID{d.Policy, d.Key}
 	c := l.sharedLimits[x]
 	if c == nil {
 		c = &sharedLimit{limitID: x} // The state machine bounds the number of limits.
 		l.sharedLimits[x] = c
 	}
-	if u := d.Report; u.RTT > 0 {
-		c.rttSum, c.rttCount, c.dropped = c.rttSum+u.RTT, c.rttCount+1, c.dropped || u.Dropped
+	if s := d.Report.Samples; !s.IsEmpty() {
+		if c.samples.IsEmpty() || now-s.Age < c.samplesSince {
+			c.samplesSince = now - s.Age
+		}
+		c.samples.Merge(s)
 	}
 	l.markDue(c)
 }
@@ -103,7 +106,10 @@ func (l *Leader) addConcurrencyReports(m *fsm.Machine, q *Request) {
 // for, the region needs a larger share, or the share is due for renewal.
 func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Millis) (u fsm.ConcurrencyReport, ok bool) {
 	x, held := m.RegionShare(c.policy, c.key)
-	u = fsm.ConcurrencyReport{Policy: c.policy, Key: c.key, Report: x.Report, RTT: c.rttSum / max(1, c.rttCount), Dropped: c.dropped}
+	u = fsm.ConcurrencyReport{Policy: c.policy, Key: c.key, Report: x.Report, Samples: c.samples}
+	if !u.Samples.IsEmpty() {
+		u.Samples.Age = min(max(0, now-c.samplesSince), math.MaxInt32)
+	}
 	u.Leave = !held
 	if u.Leave {
 		delete(l.sharedLimits, c.limitID) // If this report is lost, the share expires at the parent.
@@ -111,7 +117,7 @@ func (l *Leader) concurrencyReport(m *fsm.Machine, c *sharedLimit, now clock.Mil
 	}
 	parentWaits := u.Applied != c.lastReport.Applied || u.InUse < c.lastReport.InUse && c.lastReport.InUse > x.Share ||
 		u.UsesSlots != c.lastReport.UsesSlots
-	needsMore := u.Want > x.Share && (u.Want > c.lastReport.Want || c.rttCount > 0) || u.Need() > max(x.Share, c.lastReport.Need())
+	needsMore := u.Want > x.Share && (u.Want > c.lastReport.Want || !c.samples.IsEmpty()) || u.Need() > max(x.Share, c.lastReport.Need())
 	ok = now >= c.renewAt || parentWaits || needsMore
 	if ok {
 		every := max(x.Heartbeat, reportPause)

@@ -124,7 +124,7 @@ func (e *concurrencyEngine) limitInForce(p *policyState, key string, c *sharedLi
 	case c != nil && c.estimate > 0 && p.Guard.Aggregate != "":
 		return min(max(c.estimate, int64(p.Guard.MinLimit)), int64(p.Guard.MaxLimit))
 	}
-	return g.limiter.Limit()
+	return g.limiter.Limit(now)
 }
 
 // updateSharedLimit calls change, which may call the share.Pool methods of c, and adds each share

@@ -31,13 +31,9 @@ const (
 type ConcurrencyReport struct {
 	Policy, Key string
 	share.Report
-	// RTT is the median latency, in ms, of a sample of the requests that the edge has completed
-	// since its previous report. It is 0 if the edge reports no latency, for example because no
-	// request completed or the limit is fixed.
-	RTT clock.Millis
-	// Dropped is true if a request that the edge has completed since its previous report failed in
-	// a way that indicates overload.
-	Dropped bool
+	// Samples describes the requests that have finished since the previous report. It is empty unless
+	// the cluster computes an adaptive limit from them.
+	Samples concurrency.Samples
 }
 
 // Validate returns an error for the first field that is out of range.
@@ -47,11 +43,13 @@ func (u *ConcurrencyReport) Validate() error {
 		n    int64
 	}{
 		{"in_use", u.InUse}, {"want", u.Want}, {"spare", u.Spare}, {"waiting", u.Waiting}, {"estimate", u.Estimate},
-		{"rtt_ms", int64(u.RTT)},
 	} {
 		if f.n < 0 || f.n > share.MaxShare {
 			return fieldError(f.name, f.n, "0 to %d", int64(share.MaxShare))
 		}
+	}
+	if !u.Samples.IsValid() {
+		return fieldError("samples", u.Samples, "numbers from 0 to 1e30")
 	}
 	return validateRequest(u.Policy, u.Key, "cost", 1)
 }
@@ -120,8 +118,8 @@ func (e *concurrencyEngine) applyReport(h escrow.HolderID, u *ConcurrencyReport)
 	e.scheduleShareExpiry(c, e.m.now+ttl)
 	if p.inherited {
 		e.m.regions.reportDemand(p, []byte(u.Key), Demand{Holder: h, Report: u})
-	} else if fresh && u.RTT > 0 && p.Guard.Aggregate == "" {
-		p.guard.limiter.Observe(e.m.now, u.RTT, c.Busy(), u.Dropped)
+	} else if fresh && p.Guard.Aggregate == "" {
+		p.guard.limiter.ObserveSamples(e.m.now, u.Samples, c.Busy())
 	}
 	e.applyMemberChange(p, c)
 	if u.Leave {
@@ -206,8 +204,8 @@ func appendConcurrencyReports(b []byte, tag fieldTag, reports []ConcurrencyRepor
 	}
 	return appendStructs(appendFlagField(b, tag, true), reports, func(b []byte, u *ConcurrencyReport) []byte {
 		b = appendNumbers(appendString(appendString(b, u.Policy), u.Key), u.Applied)
-		b = appendNumbers(b, u.InUse, u.Want, u.Waiting, u.Estimate, int64(u.RTT), u.Spare)
-		return appendBool(appendBool(appendBool(b, u.UsesSlots), u.Leave), u.Dropped)
+		b = appendNumbers(b, u.InUse, u.Want, u.Waiting, u.Estimate, u.Spare)
+		return u.Samples.Append(appendBool(appendBool(b, u.UsesSlots), u.Leave))
 	})
 }
 
@@ -218,14 +216,25 @@ func (r *reader) concurrencyReports(tag fieldTag) []ConcurrencyReport {
 	all := readStructs(r, MaxConcurrencyReports, func(r *reader) ConcurrencyReport {
 		u := ConcurrencyReport{Policy: r.string(policy.MaxNameLen), Key: r.string(MaxKeyLen)}
 		u.Applied = share.Generation(r.uvarint())
-		u.InUse, u.Want, u.Waiting, u.Estimate, u.RTT = r.requestCount(), r.requestCount(), r.requestCount(), r.requestCount(),
-			clock.Millis(r.requestCount())
+		u.InUse, u.Want, u.Waiting, u.Estimate = r.requestCount(), r.requestCount(), r.requestCount(), r.requestCount()
 		u.Spare = r.requestCount()
-		u.UsesSlots, u.Leave, u.Dropped = r.bool(), r.bool(), r.bool()
+		u.UsesSlots, u.Leave, u.Samples = r.bool(), r.bool(), r.samples()
 		return u
 	})
 	if len(all) == 0 {
 		r.fail("an exchange that should carry concurrency reports has none")
 	}
 	return all
+}
+
+func (r *reader) samples() concurrency.Samples {
+	if r.err != nil {
+		return concurrency.Samples{}
+	}
+	s, rest, err := concurrency.DecodeSamples(r.buf)
+	r.buf = rest
+	if err != nil {
+		r.fail(err.Error())
+	}
+	return s
 }

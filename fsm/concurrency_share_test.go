@@ -24,7 +24,9 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 			p.Guard.Heartbeat = []clock.Millis{1000, 200}[n(2)]
 			if !p.Guard.PerKey && n(3) == 2 {
 				p.Guard.MaxLimit, p.Guard.Aggregate = 12, []concurrency.Aggregate{"", concurrency.Median}[n(2)]
-				p.Guard.Recalibration = concurrency.Recalibration{Every: 900, Limit: p.Guard.MinLimit, Samples: 2}
+				if n(2) == 0 {
+					p.Guard = p.Guard.WithProbing()
+				}
 			}
 			return []policy.Policy{p}
 		}
@@ -38,8 +40,10 @@ func TestSharesBesideSlotsAndPermits(t *testing.T) {
 			case i == 0:
 				c = Bootstrap{ClusterID: "c", Settings: DefaultSettings(), Policies: draw()}
 			case kind < 7:
+				var samples concurrency.Samples
+				samples.Add(float64(n(900)), 1, n(5) == 4)
 				c = &Exchange{EdgeID: fmt.Sprint("e", n(3)), Incarnation: 1, Seq: uint64(i + n(3)),
-					ConcurrencyReports: []ConcurrencyReport{{Policy: "p", Key: key, RTT: clock.Millis(n(9)), Report: share.Report{
+					ConcurrencyReports: []ConcurrencyReport{{Policy: "p", Key: key, Samples: samples, Report: share.Report{
 						Applied: share.Generation(n(2) << 62), InUse: int64(n(3)), Want: int64(n(12)), Estimate: int64(n(20)),
 						Leave: n(9) == 8, UsesSlots: n(9) == 8,
 					}}}}

@@ -187,7 +187,7 @@ func (e *concurrencyEngine) admit(c admitView) Result {
 // takeSlot implements admit for a policy of this cluster, as if the policy were enforced.
 func (e *concurrencyEngine) takeSlot(p *policyState, c admitView) Result {
 	g := p.guard
-	key, limit, inShares := "", g.limiter.Limit(), int64(0)
+	key, limit, inShares := "", g.limiter.Limit(e.m.now), int64(0)
 	if p.Guard.PerKey {
 		key = string(c.key)
 		limit = e.perKeyLimit(p, key, e.m.now)

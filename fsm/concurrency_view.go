@@ -123,7 +123,7 @@ func (e *concurrencyEngine) allSharedLimits() iter.Seq2[string, *sharedLimit] {
 func (e *concurrencyEngine) guardStatus(p *policyState) GuardStatus {
 	g := p.guard
 	s := GuardStatus{
-		Limit: g.limiter.Limit(), InFlight: g.inflight + e.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed,
+		Limit: g.limiter.Limit(e.m.now), InFlight: g.inflight + e.queues.held(g.id), LastRTT: g.limiter.LastRTT(), Reclaimed: g.reclaimed,
 	}
 	s.LowestRTT, s.Sampled = g.limiter.LowestRTT()
 	_, s.Waiting = e.queues.forKey(g.id, "").waiting()

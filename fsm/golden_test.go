@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/concurrency/share"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
@@ -46,7 +47,9 @@ func TestEncodings(t *testing.T) {
 		&Exchange{
 			EdgeID: "e", Incarnation: 1, Seq: 2, ConcurrencyReports: []ConcurrencyReport{
 				{
-					Policy: "p", Key: "k", RTT: 6, Dropped: true, Report: share.Report{
+					Policy: "p", Key: "k", Samples: concurrency.Samples{
+						Latencies: concurrency.Latencies{Count: 2, Sum: 6, Squares: 20}, Work: 8, Dropped: 1, Age: 9,
+					}, Report: share.Report{
 						Applied: 1, InUse: 2, Want: 3, Waiting: 4, Estimate: 5, Spare: 7, UsesSlots: true,
 					},
 				},

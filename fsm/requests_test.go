@@ -324,7 +324,7 @@ func TestSlots(outer *testing.T) {
 		t.Repeat(map[string]func(*rapid.T){
 			"admit": func(t *rapid.T) {
 				a := apply(&Admit{Policy: "p", Key: "ignored", Nonce: [16]byte{rapid.Byte().Draw(t, "nonce")}}).Admission
-				limit, held := g.limiter.Limit(), int64(len(g.slots))
+				limit, held := g.limiter.Limit(now), int64(len(g.slots))
 				if held >= limit {
 					want := strategy.Decision{Limit: limit, ResetAt: int64(now), RetryAfter: max(1, int64(g.limiter.LastRTT()))}
 					want.Reason = strategy.ReasonLimit
@@ -398,8 +398,8 @@ func TestSlots(outer *testing.T) {
 				}
 				_, all := m.Policies()
 				s := all[0].Guard
-				if m.now == now && (s.Limit != g.limiter.Limit() || s.InFlight != int64(len(g.slots)) || s.LastRTT != g.limiter.LastRTT()) {
-					t.Fatalf("at %d: %+v, want %d of %d slots held", now, s, len(g.slots), g.limiter.Limit())
+				if m.now == now && (s.Limit != g.limiter.Limit(now) || s.InFlight != int64(len(g.slots)) || s.LastRTT != g.limiter.LastRTT()) {
+					t.Fatalf("at %d: %+v, want %d of %d slots held", now, s, len(g.slots), g.limiter.Limit(now))
 				}
 			},
 		})

@@ -180,7 +180,7 @@ func (s *extremeGenerator) stretch(p policy.Policy) policy.Policy {
 		case 1:
 			g.Aggregate = concurrency.Median
 		case 2:
-			g.Recalibration = concurrency.Recalibration{Every: 10, Limit: g.MinLimit, Samples: pick(s.generator, "samples", 1, 1000)}
+			*g = g.WithProbing()
 		case 3:
 			g.MinLimit, g.InitialLimit, g.PerKey = g.MaxLimit, g.MaxLimit, true
 		}
@@ -194,7 +194,9 @@ func (s *extremeGenerator) credits(label string) escrow.Credits {
 
 func (s *extremeGenerator) use(name string) ConcurrencyReport {
 	requests := func(label string) int64 { return pick[int64](s.generator, label, 1, 0, share.MaxShare) }
-	return ConcurrencyReport{Policy: name, RTT: clock.Millis(requests("rtt")), Dropped: s.one("dropped", 2) == 1, Report: share.Report{
+	var samples concurrency.Samples
+	samples.Add(float64(requests("rtt")), requests("units"), s.one("dropped", 2) == 1)
+	return ConcurrencyReport{Policy: name, Samples: samples, Report: share.Report{
 		Applied: pick[share.Generation](s.generator, "applied", 0, math.MaxUint64), UsesSlots: s.one("queues", 2) == 1,
 		InUse: requests("inUse"), Want: requests("want"), Waiting: requests("waiting"), Estimate: requests("estimate"),
 		Spare: requests("spare"),

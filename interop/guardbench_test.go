@@ -34,7 +34,7 @@ func BenchmarkGuard(b *testing.B) {
 		{"clock", func() { _ = time.Since(base) }},
 		{"fixed", guarded(b, "concurrency: { limit: 1000 }")},
 		{"adaptive", guarded(b, "concurrency: { limit: 2000, adaptive: { min: 1000 } }")},
-		{"distributed", guarded(b, "concurrency: { limit: 2000, adaptive: { min: 1000, by: median } }")},
+		{"distributed", guarded(b, "concurrency: { limit: 2000, adaptive: { min: 1000, algorithm: gradient2, by: median } }")},
 		{"semaphore", func() { _ = sem.Acquire(ctx, 1); sem.Release(1) }},
 		{"concurrency-limits", func() { l, _ := netflix.Acquire(ctx); l.OnSuccess() }},
 	} {

@@ -171,7 +171,7 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 			budget + " and `fairShare: true` and `patterns: {gold: {weight: 3}}`",
 		},
 		{"|federatedFairEscrow: {limit: 7, windowMs: 60000, region: eu}", budget + " and `fairShare: true`"},
-		{"|distributedConcurrency: {maxLimit: 64}", "write `concurrency: {limit: 64, adaptive: {min: 4, by: median}}`"},
+		{"|distributedConcurrency: {maxLimit: 64}", "write `concurrency: {limit: 64, adaptive: {min: 4}}`"},
 		{hourly + "|twoTier: {batch: 5, returnIdleAfterMs: 2000}", "write `leasing: {batch: 5, returnIdleAfter: 2s}`"},
 		{hourly + "|twoTier: {mode: strict}", "write `cacheDenials: false`"},
 		{hourly + "|twoTier: {mode: cached-deny}", remove},
@@ -182,7 +182,7 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 		{"|fleetBudget: 7", example},
 		{"|fairEscrow: {}", own + "write `limit: 1000` and `period: 1m` and `fairShare: true`"},
 		{"|federatedFairEscrow: null", own + "write `limit: 1000` and `period: 1m` and `fairShare: true`"},
-		{"|distributedConcurrency: true", own + "write `concurrency: {limit: 512, adaptive: {min: 4, by: median}}`"},
+		{"|distributedConcurrency: true", own + "write `concurrency: {limit: 512, adaptive: {min: 4}}`"},
 		{"concurrency: {|minLimit: 0}", own + "write `concurrency: {limit: 512, adaptive: {min: 4}}`"},
 		{hourly + "|twoTier: {}", own + "write `leasing: {batch: 100}`"},
 		{hourly + "|federated: true", own + "write `failOpen: false` and `leasing: {}` and `fleetLeases: true`"},
@@ -204,7 +204,7 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 
 		// The keys of concurrency.
 		{"concurrency: {limit: 20, adaptive: {|minLimit: 2}}", "write `min: 2`"},
-		{"concurrency: {limit: 20, adaptive: {|aggregate: min}}", "write `by: min`"},
+		{"concurrency: {limit: 20, adaptive: {algorithm: aimd, |aggregate: min}}", "write `by: min`"},
 		{"concurrency: {|maxLimit: 20}", "write `limit: 20`"},
 		{"concurrency: {limit: 20, |heartbeatMs: 500}", "write `heartbeat: 500ms`"},
 		{"concurrency: {limit: 20, |onCoordinatorOutage: local-only}", "write `onOutage: local`"},
@@ -213,9 +213,9 @@ func TestAdviceForThrottleKitKeys(t *testing.T) {
 		{"concurrency: {limit: 20, |minLimit: 2}", "write `concurrency: {limit: 20, adaptive: {min: 2}}`"},
 		{"concurrency: {|minLimit: 2, maxLimit: 2, perKey: true}", "write `concurrency: {limit: 2, perKey: true}`"},
 		{"concurrency: {|initialLimit: 8}", "write `concurrency: {limit: 512, adaptive: {min: 4, initial: 8}}`"},
-		{"concurrency: {|aggregate: min}", "write `concurrency: {limit: 512, adaptive: {min: 4, by: min}}`"},
+		{"concurrency: {|aggregate: min}", "write `concurrency: {limit: 512, adaptive: {min: 4, algorithm: gradient2, by: min}}`"},
 		{"concurrency: {maxLimit: 20, |algorithm: aimd}", "write `concurrency: {limit: 20, adaptive: {min: 4, algorithm: aimd}}`"},
-		{"concurrency: {|rttWindow: 20}", "write `concurrency: {limit: 512, adaptive: {min: 4, rttWindow: 20}}`"},
+		{"concurrency: {|rttWindow: 20}", "write `concurrency: {limit: 512, adaptive: {min: 4, algorithm: gradient2, rttWindow: 20}}`"},
 	} {
 		t.Run(tc.spec, func(t *testing.T) {
 			before, after, _ := strings.Cut(tc.spec, "|")
@@ -347,7 +347,6 @@ func TestOtherAdvice(t *testing.T) {
 		{"strategy: gcra, limit: 5, period: year, timezone: UTC", "strategy: gcra, limit: 5, period: 365d"},
 
 		// The message says what to add.
-		{"concurrency: {limit: 8, onOutage: local, adaptive: {}}", "concurrency: {limit: 8, onOutage: local, adaptive: {by: median}}"},
 		{slots + ", plans: {pro: {limit: 9}}", "concurrency: {limit: 8, perKey: true}, plans: {pro: {limit: 9}}"},
 		{slots + ", patterns: {ann: {limit: 9}}", "concurrency: {limit: 8, perKey: true}, patterns: {ann: {limit: 9}}"},
 
@@ -361,8 +360,7 @@ func TestOtherAdvice(t *testing.T) {
 		{hourly + ", windows: {second: {limit: 1, period: 1s, burst: 2}}", hourly + second},
 		{hourly + ", leasing: {lowWater: 1, returnIdleAfter: 1s}", hourly + ", leasing: {}"},
 		{hourly + ", leasing: {batch: 2, orderCost: 5, strandPenalty: 5}", hourly + ", leasing: {batch: 2}"},
-		{adaptive("probeLimit: 2, probeSamples: 2"), adaptive("")},
-		{adaptive("min: 8, probeEvery: 1m"), slots},
+		{adaptive("by: min, rttWindow: 5"), adaptive("")},
 		{"concurrency: {limit: 8, perKey: true, adaptive: {}}", "concurrency: {limit: 8, perKey: true}"},
 		{gcra + ", fleetLeases: true, counter: team, regionMinimum: 0.5", gcra},
 		{hourly + ", blockFor: 1m, leasing: {}, fleetLeases: true, regionMinimum: 0.5", hourly + ", blockFor: 1m"},

@@ -2,6 +2,7 @@ package policy
 
 import (
 	"cmp"
+	"fmt"
 
 	"github.com/tkcoord/tkcoord/concurrency"
 )
@@ -11,15 +12,20 @@ const (
 	byCluster = "cluster"
 	// These are the values of onOutage.
 	denyInOutage, localInOutage = "deny", "local"
-
-	defaultProbeSamples = 5
 )
 
 var (
 	concurrencyKeys = []string{"limit", "perKey", "adaptive", "heartbeat", "onOutage"}
 	// estimatorKeys lists the keys that tune the estimator of an adaptive limit in all formats.
 	estimatorKeys = []string{"algorithm", "rttWindow", "smoothing", "tolerance", "backoffRatio"}
-	adaptiveKeys  = append([]string{"min", "initial", "by", "probeEvery", "probeLimit", "probeSamples"}, estimatorKeys...)
+	adaptiveKeys  = append([]string{"min", "initial", "by"}, estimatorKeys...)
+
+	probingTolerances = numberRule{
+		fmt.Sprintf("a number from %v to %v", concurrency.MinProbingTolerance, concurrency.MaxProbingTolerance),
+		func(x float64) bool {
+			return x >= concurrency.MinProbingTolerance && x <= concurrency.MaxProbingTolerance
+		},
+	}
 )
 
 // fixedConcurrency returns c as a fixed limit of c.MaxLimit, without the settings that only an adaptive limit uses.
@@ -27,9 +33,6 @@ func fixedConcurrency(c concurrency.Config) concurrency.Config {
 	fixed := concurrency.DefaultConfig()
 	fixed.MinLimit, fixed.InitialLimit, fixed.MaxLimit = c.MaxLimit, c.MaxLimit, c.MaxLimit
 	fixed.PerKey, fixed.Heartbeat, fixed.LocalOnly = c.PerKey, c.Heartbeat, c.LocalOnly
-	if c.LocalOnly { // An edge falls back to its own estimate, which is the fixed limit.
-		fixed.Aggregate = concurrency.Median
-	}
 	return fixed
 }
 
@@ -50,11 +53,8 @@ func (b section) readConcurrency() concurrency.Config {
 	c = fixedConcurrency(c)
 	if adaptive, ok := b.optionalMap("adaptive", "a map with the estimator's options, such as {} or {min: 4}"); ok {
 		adaptive.readAdaptive(&c)
-		switch {
-		case c.PerKey && c.Adaptive():
+		if c.PerKey && c.Adaptive() {
 			b.reject(adaptive.line, adaptive.at, "excludes perKey, because the limit of a key is fixed: remove one of the two")
-		case c.LocalOnly && c.Aggregate == "":
-			b.reject(adaptive.line, adaptive.at, "with onOutage: local, each edge needs its own estimate: add `by: median`")
 		}
 	}
 	b.reportUnread("", concurrencyKeys)
@@ -67,29 +67,25 @@ func (b section) readAdaptive(c *concurrency.Config) {
 	highest := int64(c.MaxLimit)
 	lowest := b.whole("min", 1, highest, 1)
 	c.MinLimit, c.InitialLimit = int(lowest), int(b.whole("initial", lowest, highest, lowest))
-	c.Aggregate = ""
+	algorithms := []string{string(concurrency.Probing), string(concurrency.Gradient2), string(concurrency.AIMD)}
+	algorithm, ok := b.choice("algorithm", string(concurrency.Probing), "got", algorithms)
+	c.Algorithm = concurrency.Algorithm(algorithm)
+	if ok && c.Algorithm == concurrency.Probing {
+		*c = c.WithProbing()
+		c.Tolerance = b.number("tolerance", probingTolerances, c.Tolerance)
+		b.reportUnread("the algorithm probing", adaptiveKeys)
+		return
+	}
 	choices := []string{byCluster, string(concurrency.Median), string(concurrency.Minimum)}
 	if by, _ := b.choice("by", byCluster, "got", choices); by != byCluster {
 		c.Aggregate = concurrency.Aggregate(by)
 	}
 	b.readEstimator(c)
-	what := "a limit without probeEvery"
-	if !c.Adaptive() {
-		what = "a limit whose min equals its limit"
-	} else if every := b.millis("probeEvery", 1, concurrency.MaxProbeEvery, 0); b.find("probeEvery") != nil {
-		c.Recalibration = concurrency.Recalibration{
-			Every:   every,
-			Limit:   int(b.whole("probeLimit", lowest, highest, lowest)),
-			Samples: int(b.whole("probeSamples", 1, concurrency.MaxRTTWindow, defaultProbeSamples)),
-		}
-	}
-	b.reportUnread(what, adaptiveKeys)
+	b.reportUnread("", adaptiveKeys)
 }
 
-// readEstimator reads the estimatorKeys into c.
+// readEstimator reads the options of the algorithms of the ThrottleKit contract into c.
 func (b section) readEstimator(c *concurrency.Config) {
-	algorithm, _ := b.choice("algorithm", string(c.Algorithm), "got", []string{string(concurrency.Gradient2), string(concurrency.AIMD)})
-	c.Algorithm = concurrency.Algorithm(algorithm)
 	c.RTTWindow = int(b.floor("rttWindow", 1, concurrency.MaxRTTWindow, int64(c.RTTWindow)))
 	c.Smoothing = b.number("smoothing", aboveZeroToOne, c.Smoothing)
 	c.Tolerance = b.number("tolerance", oneOrMore, c.Tolerance)
@@ -115,18 +111,16 @@ func formatConcurrency(c concurrency.Config) string {
 func formatAdaptive(c concurrency.Config) string {
 	var w writer
 	d := concurrency.DefaultConfig()
+	if c.Algorithm == concurrency.Probing {
+		d = d.WithProbing()
+	}
 	w.intOr("min", int64(c.MinLimit), 1)
 	w.intOr("initial", int64(c.InitialLimit), int64(c.MinLimit))
+	w.word("algorithm", string(c.Algorithm), string(concurrency.Probing))
 	w.word("by", cmp.Or(string(c.Aggregate), byCluster), byCluster)
-	w.word("algorithm", string(c.Algorithm), string(d.Algorithm))
 	w.intOr("rttWindow", int64(c.RTTWindow), int64(d.RTTWindow))
 	w.numberOr("smoothing", c.Smoothing, d.Smoothing)
 	w.numberOr("tolerance", c.Tolerance, d.Tolerance)
 	w.numberOr("backoffRatio", c.BackoffRatio, d.BackoffRatio)
-	if r := c.Recalibration; r.Every > 0 {
-		w.durationOr("probeEvery", r.Every, 0)
-		w.intOr("probeLimit", int64(r.Limit), int64(c.MinLimit))
-		w.intOr("probeSamples", int64(r.Samples), defaultProbeSamples)
-	}
 	return w.flowMap()
 }

@@ -212,7 +212,7 @@ func drawGuard(t *rapid.T) concurrency.Config {
 	c.InitialLimit = within.Draw(t, "initial")
 	c.PerKey = !c.Adaptive() && rapid.Bool().Draw(t, "perKey")
 	c.Aggregate = rapid.SampledFrom([]concurrency.Aggregate{"", concurrency.Median, concurrency.Minimum}).Draw(t, "aggregate")
-	c.LocalOnly = c.Aggregate != "" && rapid.Bool().Draw(t, "localOnly")
+	c.LocalOnly = rapid.Bool().Draw(t, "localOnly")
 	if rapid.Bool().Draw(t, "defaults") {
 		return c
 	}
@@ -223,12 +223,9 @@ func drawGuard(t *rapid.T) concurrency.Config {
 	c.Smoothing = rapid.Float64Range(1e-300, 1).Draw(t, "smoothing")
 	c.Tolerance = rapid.Float64Range(1, 1e300).Draw(t, "tolerance")
 	c.BackoffRatio = rapid.Float64Range(0.5, 0.999).Draw(t, "backoff")
-	if c.Adaptive() && rapid.Bool().Draw(t, "probes") {
-		c.Recalibration = concurrency.Recalibration{
-			Every:   concurrency.Millis(rapid.Int64Range(1, int64(concurrency.MaxProbeEvery)).Draw(t, "probeEvery")),
-			Limit:   within.Draw(t, "probeLimit"),
-			Samples: rapid.IntRange(1, concurrency.MaxRTTWindow).Draw(t, "probeSamples"),
-		}
+	if rapid.Bool().Draw(t, "probing") {
+		c = c.WithProbing()
+		c.Tolerance = rapid.OneOf(rapid.Just(c.Tolerance), rapid.Float64Range(concurrency.MinProbingTolerance, 100)).Draw(t, "tolerance")
 	}
 	return c
 }

@@ -157,7 +157,8 @@ func TestSchemaRejectsMistakes(t *testing.T) {
 		"concurrency: {limit: 5}, limit: 5",
 		"concurrency: {limit: 5}, perKey: true",
 		"concurrency: {limit: 5, adaptive: true}",
-		"concurrency: {limit: 5, adaptive: {probeLimit: 2}}",
+		"concurrency: {limit: 5, adaptive: {rttWindow: 2}}",
+		"concurrency: {limit: 5, adaptive: {tolerance: 1.2}}",
 	} {
 		files = append(files, "policies: {p: {"+p+"}}")
 	}
@@ -237,7 +238,7 @@ var probedFiles = map[string][]string{
 	),
 	"concurrency": policyFiles("concurrency: {%s}", "concurrency: {limit: 5, %s}"),
 	"adaptive": policyFiles(
-		"concurrency: {limit: 1000000, adaptive: {%s}}", "concurrency: {limit: 1000000, adaptive: {probeEvery: 1m, %s}}",
+		"concurrency: {limit: 1000000, adaptive: {%s}}", "concurrency: {limit: 1000000, adaptive: {algorithm: gradient2, %s}}",
 	),
 	"rule": {"domains: {d: {user: {policy: p, %s}}}", "domains: {d: {user: {%s}}}"},
 }

@@ -273,7 +273,7 @@ var blockExamples = map[string][]string{
 	fairEscrow:             {"limit: 1000", "period: 1m", "fairShare: true"},
 	federatedFairEscrow:    {"limit: 1000", "period: 1m", "fairShare: true"},
 	localConcurrency:       {"concurrency: {limit: 512, adaptive: {min: 4}}"},
-	distributedConcurrency: {"concurrency: {limit: 512, adaptive: {min: 4, by: median}}"},
+	distributedConcurrency: {"concurrency: {limit: 512, adaptive: {min: 4}}"},
 	twoTier:                {"leasing: {batch: 100}"},
 	federated:              {"failOpen: false", "leasing: {}", "fleetLeases: true"},
 }
@@ -299,6 +299,10 @@ func convertBlock(e *field) (pairs []string, isExample bool) {
 		b.find("perKey")
 		p.Kind, p.Guard = Concurrency, b.readGuard(e.key)
 		p.Guard.PerKey = perKey != nil && perKey.node.value == "true" && !p.Guard.Adaptive()
+		isTuned := e.node.find("aggregate") != nil || slices.ContainsFunc(estimatorKeys, func(key string) bool { return e.node.find(key) != nil })
+		if p.Guard.Adaptive() && !isTuned { // The author has not asked for ThrottleKit's estimator.
+			p.Guard = p.Guard.WithProbing()
+		}
 	}
 	if t.problems.count() > 0 || e.node.kind != mapping {
 		return blockExamples[e.key], true

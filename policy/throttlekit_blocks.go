@@ -141,6 +141,8 @@ func (b section) readGuard(name string) concurrency.Config {
 	c.MinLimit = int(b.floor("minLimit", 1, concurrency.MaxMaxLimit, int64(c.MinLimit)))
 	c.MaxLimit = int(b.floor("maxLimit", 1, concurrency.MaxMaxLimit, int64(c.MaxLimit)))
 	c.InitialLimit = int(b.floor("initialLimit", 1, concurrency.MaxMaxLimit, int64(c.MinLimit)))
+	algorithm, _ := b.choice("algorithm", string(c.Algorithm), "got", []string{string(concurrency.Gradient2), string(concurrency.AIMD)})
+	c.Algorithm = concurrency.Algorithm(algorithm)
 	b.readEstimator(&c)
 	c.Heartbeat = b.heartbeatMs(c.Heartbeat)
 	switch {

@@ -62,8 +62,6 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 			MinLimit: int64(g.MinLimit), MaxLimit: int64(g.MaxLimit), InitialLimit: int64(g.InitialLimit), Algorithm: string(g.Algorithm),
 			RttWindow: int64(g.RTTWindow), Smoothing: g.Smoothing, Tolerance: g.Tolerance, BackoffRatio: g.BackoffRatio, PerKey: g.PerKey,
 			HeartbeatMs: int64(g.Heartbeat), Aggregate: string(g.Aggregate), LocalOnly: g.LocalOnly,
-			ProbeEveryMs: int64(g.Recalibration.Every), ProbeLimit: int64(g.Recalibration.Limit),
-			ProbeSamples: int64(g.Recalibration.Samples),
 		}
 	}
 	for _, r := range p.Rules {
@@ -125,11 +123,7 @@ func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error)
 			Smoothing: g.GetSmoothing(), Tolerance: g.GetTolerance(), BackoffRatio: g.GetBackoffRatio(), PerKey: g.GetPerKey(),
 			Heartbeat: concurrency.Millis(g.GetHeartbeatMs()), Aggregate: concurrency.Aggregate(g.GetAggregate()),
 			LocalOnly: g.GetLocalOnly(),
-			Recalibration: concurrency.Recalibration{
-				Every:   concurrency.Millis(g.GetProbeEveryMs()),
-				Limit:   int(g.GetProbeLimit()),
-				Samples: int(g.GetProbeSamples()),
-			},
+
 		}
 	}
 	q.Rules = rulesFromProto(p.GetRules())

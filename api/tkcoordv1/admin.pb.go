@@ -3134,7 +3134,7 @@ type Guard struct {
 	MinLimit     int64                  `protobuf:"varint,1,opt,name=min_limit,json=minLimit,proto3" json:"min_limit,omitempty"`
 	MaxLimit     int64                  `protobuf:"varint,2,opt,name=max_limit,json=maxLimit,proto3" json:"max_limit,omitempty"`
 	InitialLimit int64                  `protobuf:"varint,3,opt,name=initial_limit,json=initialLimit,proto3" json:"initial_limit,omitempty"`
-	// The algorithm that adapts the limit: gradient2 or aimd.
+	// The algorithm that adapts the limit: probing, gradient2 or aimd.
 	Algorithm string `protobuf:"bytes,4,opt,name=algorithm,proto3" json:"algorithm,omitempty"`
 	// The length of the window of round-trip times, in samples.
 	RttWindow    int64   `protobuf:"varint,5,opt,name=rtt_window,json=rttWindow,proto3" json:"rtt_window,omitempty"`
@@ -3144,16 +3144,11 @@ type Guard struct {
 	// If true, each key has its own concurrency limit.
 	PerKey      bool  `protobuf:"varint,9,opt,name=per_key,json=perKey,proto3" json:"per_key,omitempty"`
 	HeartbeatMs int64 `protobuf:"varint,10,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
-	// The interval between probes of the no-load round-trip time. 0 disables probes, and then
-	// probe_limit and probe_samples are 0 too.
-	ProbeEveryMs int64 `protobuf:"varint,11,opt,name=probe_every_ms,json=probeEveryMs,proto3" json:"probe_every_ms,omitempty"`
-	ProbeLimit   int64 `protobuf:"varint,12,opt,name=probe_limit,json=probeLimit,proto3" json:"probe_limit,omitempty"`
-	ProbeSamples int64 `protobuf:"varint,13,opt,name=probe_samples,json=probeSamples,proto3" json:"probe_samples,omitempty"`
 	// How the edges' own estimates of the limit are combined: median or min. It is empty if the
 	// cluster estimates the limit.
-	Aggregate string `protobuf:"bytes,14,opt,name=aggregate,proto3" json:"aggregate,omitempty"`
+	Aggregate string `protobuf:"bytes,11,opt,name=aggregate,proto3" json:"aggregate,omitempty"`
 	// True if the policy says onOutage: local.
-	LocalOnly     bool `protobuf:"varint,15,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
+	LocalOnly     bool `protobuf:"varint,12,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3254,27 +3249,6 @@ func (x *Guard) GetPerKey() bool {
 func (x *Guard) GetHeartbeatMs() int64 {
 	if x != nil {
 		return x.HeartbeatMs
-	}
-	return 0
-}
-
-func (x *Guard) GetProbeEveryMs() int64 {
-	if x != nil {
-		return x.ProbeEveryMs
-	}
-	return 0
-}
-
-func (x *Guard) GetProbeLimit() int64 {
-	if x != nil {
-		return x.ProbeLimit
-	}
-	return 0
-}
-
-func (x *Guard) GetProbeSamples() int64 {
-	if x != nil {
-		return x.ProbeSamples
 	}
 	return 0
 }
@@ -7441,7 +7415,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x06sizing\x18\x06 \x01(\tR\x06sizing\x12\x1d\n" +
 	"\n" +
 	"order_cost\x18\a \x01(\x01R\torderCost\x12%\n" +
-	"\x0estrand_penalty\x18\b \x01(\x01R\rstrandPenalty\"\xe9\x03\n" +
+	"\x0estrand_penalty\x18\b \x01(\x01R\rstrandPenalty\"\xfd\x02\n" +
 	"\x05Guard\x12\x1b\n" +
 	"\tmin_limit\x18\x01 \x01(\x03R\bminLimit\x12\x1b\n" +
 	"\tmax_limit\x18\x02 \x01(\x03R\bmaxLimit\x12#\n" +
@@ -7454,14 +7428,10 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\rbackoff_ratio\x18\b \x01(\x01R\fbackoffRatio\x12\x17\n" +
 	"\aper_key\x18\t \x01(\bR\x06perKey\x12!\n" +
 	"\fheartbeat_ms\x18\n" +
-	" \x01(\x03R\vheartbeatMs\x12$\n" +
-	"\x0eprobe_every_ms\x18\v \x01(\x03R\fprobeEveryMs\x12\x1f\n" +
-	"\vprobe_limit\x18\f \x01(\x03R\n" +
-	"probeLimit\x12#\n" +
-	"\rprobe_samples\x18\r \x01(\x03R\fprobeSamples\x12\x1c\n" +
-	"\taggregate\x18\x0e \x01(\tR\taggregate\x12\x1d\n" +
+	" \x01(\x03R\vheartbeatMs\x12\x1c\n" +
+	"\taggregate\x18\v \x01(\tR\taggregate\x12\x1d\n" +
 	"\n" +
-	"local_only\x18\x0f \x01(\bR\tlocalOnly\"\x89\x02\n" +
+	"local_only\x18\f \x01(\bR\tlocalOnly\"\x89\x02\n" +
 	"\aCadence\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x1b\n" +
 	"\tperiod_ms\x18\x02 \x01(\x03R\bperiodMs\x12\x1b\n" +

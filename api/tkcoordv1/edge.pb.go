@@ -652,14 +652,12 @@ type ConcurrencyReport struct {
 	UsesPermits bool `protobuf:"varint,8,opt,name=uses_permits,json=usesPermits,proto3" json:"uses_permits,omitempty"`
 	// The edge's own estimate of the limit, or 0 if it has none; see ShareTerms.estimator.
 	Estimate int64 `protobuf:"varint,9,opt,name=estimate,proto3" json:"estimate,omitempty"`
-	// The median duration of the requests that have finished since the last report, rounded up, or 0
-	// if there were none. An adaptive limit is computed from it.
-	RttMs int64 `protobuf:"varint,10,opt,name=rtt_ms,json=rttMs,proto3" json:"rtt_ms,omitempty"`
-	// True if a request has failed since the last report in a way that indicates overload.
-	Dropped bool `protobuf:"varint,11,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// The requests that have finished since the last report. It is set only if the cluster computes
+	// an adaptive limit from them.
+	Samples *Samples `protobuf:"bytes,10,opt,name=samples,proto3" json:"samples,omitempty"`
 	// The part of want that no request in flight or waiting needs now. It is granted only while the
 	// limit covers what all edges want.
-	Spare         int64 `protobuf:"varint,12,opt,name=spare,proto3" json:"spare,omitempty"`
+	Spare         int64 `protobuf:"varint,11,opt,name=spare,proto3" json:"spare,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -757,23 +755,106 @@ func (x *ConcurrencyReport) GetEstimate() int64 {
 	return 0
 }
 
-func (x *ConcurrencyReport) GetRttMs() int64 {
+func (x *ConcurrencyReport) GetSamples() *Samples {
 	if x != nil {
-		return x.RttMs
+		return x.Samples
 	}
-	return 0
-}
-
-func (x *ConcurrencyReport) GetDropped() bool {
-	if x != nil {
-		return x.Dropped
-	}
-	return false
+	return nil
 }
 
 func (x *ConcurrencyReport) GetSpare() int64 {
 	if x != nil {
 		return x.Spare
+	}
+	return 0
+}
+
+// Samples summarizes finished requests. All numbers are from 0 to 1e30.
+type Samples struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of requests that were not dropped, the sum of their latencies in ms, and the sum of
+	// the squares of those latencies.
+	Count        float64 `protobuf:"fixed64,1,opt,name=count,proto3" json:"count,omitempty"`
+	SumMs        float64 `protobuf:"fixed64,2,opt,name=sum_ms,json=sumMs,proto3" json:"sum_ms,omitempty"`
+	SumOfSquares float64 `protobuf:"fixed64,3,opt,name=sum_of_squares,json=sumOfSquares,proto3" json:"sum_of_squares,omitempty"`
+	// The sum of those latencies, each multiplied by the units of the limit that its request took.
+	WorkMs float64 `protobuf:"fixed64,4,opt,name=work_ms,json=workMs,proto3" json:"work_ms,omitempty"`
+	// The number of requests that have failed in a way that indicates overload.
+	Dropped float64 `protobuf:"fixed64,5,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	// How long ago the first of the requests finished.
+	AgeMs         int32 `protobuf:"varint,6,opt,name=age_ms,json=ageMs,proto3" json:"age_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Samples) Reset() {
+	*x = Samples{}
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Samples) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Samples) ProtoMessage() {}
+
+func (x *Samples) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Samples.ProtoReflect.Descriptor instead.
+func (*Samples) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Samples) GetCount() float64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *Samples) GetSumMs() float64 {
+	if x != nil {
+		return x.SumMs
+	}
+	return 0
+}
+
+func (x *Samples) GetSumOfSquares() float64 {
+	if x != nil {
+		return x.SumOfSquares
+	}
+	return 0
+}
+
+func (x *Samples) GetWorkMs() float64 {
+	if x != nil {
+		return x.WorkMs
+	}
+	return 0
+}
+
+func (x *Samples) GetDropped() float64 {
+	if x != nil {
+		return x.Dropped
+	}
+	return 0
+}
+
+func (x *Samples) GetAgeMs() int32 {
+	if x != nil {
+		return x.AgeMs
 	}
 	return 0
 }
@@ -826,7 +907,7 @@ type Share struct {
 
 func (x *Share) Reset() {
 	*x = Share{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -838,7 +919,7 @@ func (x *Share) String() string {
 func (*Share) ProtoMessage() {}
 
 func (x *Share) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -851,7 +932,7 @@ func (x *Share) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Share.ProtoReflect.Descriptor instead.
 func (*Share) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Share) GetProblem() *Problem {
@@ -968,14 +1049,16 @@ type ShareTerms struct {
 	MinLimit int64 `protobuf:"varint,2,opt,name=min_limit,json=minLimit,proto3" json:"min_limit,omitempty"`
 	MaxLimit int64 `protobuf:"varint,3,opt,name=max_limit,json=maxLimit,proto3" json:"max_limit,omitempty"`
 	// Set if each edge estimates the limit by itself (adaptive.by is median or min).
-	Estimator     *Estimator `protobuf:"bytes,4,opt,name=estimator,proto3" json:"estimator,omitempty"`
+	Estimator *Estimator `protobuf:"bytes,4,opt,name=estimator,proto3" json:"estimator,omitempty"`
+	// True if the policy says onOutage: local.
+	LocalOnly     bool `protobuf:"varint,5,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ShareTerms) Reset() {
 	*x = ShareTerms{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -987,7 +1070,7 @@ func (x *ShareTerms) String() string {
 func (*ShareTerms) ProtoMessage() {}
 
 func (x *ShareTerms) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1000,7 +1083,7 @@ func (x *ShareTerms) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareTerms.ProtoReflect.Descriptor instead.
 func (*ShareTerms) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ShareTerms) GetHeartbeatMs() int64 {
@@ -1031,29 +1114,31 @@ func (x *ShareTerms) GetEstimator() *Estimator {
 	return nil
 }
 
+func (x *ShareTerms) GetLocalOnly() bool {
+	if x != nil {
+		return x.LocalOnly
+	}
+	return false
+}
+
 // Estimator configures an edge's own estimate of a concurrency limit. Its fields correspond to the
 // keys of a policy's concurrency block.
 type Estimator struct {
-	state        protoimpl.MessageState `protogen:"open.v1"`
-	InitialLimit int64                  `protobuf:"varint,1,opt,name=initial_limit,json=initialLimit,proto3" json:"initial_limit,omitempty"`
-	Algorithm    string                 `protobuf:"bytes,2,opt,name=algorithm,proto3" json:"algorithm,omitempty"`
-	RttWindow    int64                  `protobuf:"varint,3,opt,name=rtt_window,json=rttWindow,proto3" json:"rtt_window,omitempty"`
-	Smoothing    float64                `protobuf:"fixed64,4,opt,name=smoothing,proto3" json:"smoothing,omitempty"`
-	Tolerance    float64                `protobuf:"fixed64,5,opt,name=tolerance,proto3" json:"tolerance,omitempty"`
-	BackoffRatio float64                `protobuf:"fixed64,6,opt,name=backoff_ratio,json=backoffRatio,proto3" json:"backoff_ratio,omitempty"`
-	ProbeEveryMs int64                  `protobuf:"varint,7,opt,name=probe_every_ms,json=probeEveryMs,proto3" json:"probe_every_ms,omitempty"`
-	ProbeLimit   int64                  `protobuf:"varint,8,opt,name=probe_limit,json=probeLimit,proto3" json:"probe_limit,omitempty"`
-	ProbeSamples int64                  `protobuf:"varint,9,opt,name=probe_samples,json=probeSamples,proto3" json:"probe_samples,omitempty"`
-	Aggregate    string                 `protobuf:"bytes,10,opt,name=aggregate,proto3" json:"aggregate,omitempty"`
-	// True if the policy says onOutage: local.
-	LocalOnly     bool `protobuf:"varint,11,opt,name=local_only,json=localOnly,proto3" json:"local_only,omitempty"`
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	InitialLimit  int64                  `protobuf:"varint,1,opt,name=initial_limit,json=initialLimit,proto3" json:"initial_limit,omitempty"`
+	Algorithm     string                 `protobuf:"bytes,2,opt,name=algorithm,proto3" json:"algorithm,omitempty"`
+	RttWindow     int64                  `protobuf:"varint,3,opt,name=rtt_window,json=rttWindow,proto3" json:"rtt_window,omitempty"`
+	Smoothing     float64                `protobuf:"fixed64,4,opt,name=smoothing,proto3" json:"smoothing,omitempty"`
+	Tolerance     float64                `protobuf:"fixed64,5,opt,name=tolerance,proto3" json:"tolerance,omitempty"`
+	BackoffRatio  float64                `protobuf:"fixed64,6,opt,name=backoff_ratio,json=backoffRatio,proto3" json:"backoff_ratio,omitempty"`
+	Aggregate     string                 `protobuf:"bytes,7,opt,name=aggregate,proto3" json:"aggregate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Estimator) Reset() {
 	*x = Estimator{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1065,7 +1150,7 @@ func (x *Estimator) String() string {
 func (*Estimator) ProtoMessage() {}
 
 func (x *Estimator) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1078,7 +1163,7 @@ func (x *Estimator) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Estimator.ProtoReflect.Descriptor instead.
 func (*Estimator) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Estimator) GetInitialLimit() int64 {
@@ -1123,39 +1208,11 @@ func (x *Estimator) GetBackoffRatio() float64 {
 	return 0
 }
 
-func (x *Estimator) GetProbeEveryMs() int64 {
-	if x != nil {
-		return x.ProbeEveryMs
-	}
-	return 0
-}
-
-func (x *Estimator) GetProbeLimit() int64 {
-	if x != nil {
-		return x.ProbeLimit
-	}
-	return 0
-}
-
-func (x *Estimator) GetProbeSamples() int64 {
-	if x != nil {
-		return x.ProbeSamples
-	}
-	return 0
-}
-
 func (x *Estimator) GetAggregate() string {
 	if x != nil {
 		return x.Aggregate
 	}
 	return ""
-}
-
-func (x *Estimator) GetLocalOnly() bool {
-	if x != nil {
-		return x.LocalOnly
-	}
-	return false
 }
 
 // Traffic counts the decisions that an edge has made locally for one key since its last report. The
@@ -1178,7 +1235,7 @@ type Traffic struct {
 
 func (x *Traffic) Reset() {
 	*x = Traffic{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1190,7 +1247,7 @@ func (x *Traffic) String() string {
 func (*Traffic) ProtoMessage() {}
 
 func (x *Traffic) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1203,7 +1260,7 @@ func (x *Traffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Traffic.ProtoReflect.Descriptor instead.
 func (*Traffic) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Traffic) GetPolicy() string {
@@ -1282,7 +1339,7 @@ type LeaseRequest struct {
 
 func (x *LeaseRequest) Reset() {
 	*x = LeaseRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1294,7 +1351,7 @@ func (x *LeaseRequest) String() string {
 func (*LeaseRequest) ProtoMessage() {}
 
 func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1307,7 +1364,7 @@ func (x *LeaseRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseRequest.ProtoReflect.Descriptor instead.
 func (*LeaseRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LeaseRequest) GetPolicy() string {
@@ -1424,7 +1481,7 @@ type ExchangeResponse struct {
 
 func (x *ExchangeResponse) Reset() {
 	*x = ExchangeResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1436,7 +1493,7 @@ func (x *ExchangeResponse) String() string {
 func (*ExchangeResponse) ProtoMessage() {}
 
 func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1449,7 +1506,7 @@ func (x *ExchangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExchangeResponse.ProtoReflect.Descriptor instead.
 func (*ExchangeResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ExchangeResponse) GetSession() uint64 {
@@ -1564,7 +1621,7 @@ type ShadowPolicies struct {
 
 func (x *ShadowPolicies) Reset() {
 	*x = ShadowPolicies{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1633,7 @@ func (x *ShadowPolicies) String() string {
 func (*ShadowPolicies) ProtoMessage() {}
 
 func (x *ShadowPolicies) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +1646,7 @@ func (x *ShadowPolicies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShadowPolicies.ProtoReflect.Descriptor instead.
 func (*ShadowPolicies) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ShadowPolicies) GetPolicyVersion() uint64 {
@@ -1661,7 +1718,7 @@ type LeaseResponse struct {
 
 func (x *LeaseResponse) Reset() {
 	*x = LeaseResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1673,7 +1730,7 @@ func (x *LeaseResponse) String() string {
 func (*LeaseResponse) ProtoMessage() {}
 
 func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1686,7 +1743,7 @@ func (x *LeaseResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaseResponse.ProtoReflect.Descriptor instead.
 func (*LeaseResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *LeaseResponse) GetProblem() *Problem {
@@ -1837,7 +1894,7 @@ type Batch struct {
 
 func (x *Batch) Reset() {
 	*x = Batch{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1849,7 +1906,7 @@ func (x *Batch) String() string {
 func (*Batch) ProtoMessage() {}
 
 func (x *Batch) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1862,7 +1919,7 @@ func (x *Batch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batch.ProtoReflect.Descriptor instead.
 func (*Batch) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Batch) GetSize() int64 {
@@ -1920,7 +1977,7 @@ type Problem struct {
 
 func (x *Problem) Reset() {
 	*x = Problem{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1932,7 +1989,7 @@ func (x *Problem) String() string {
 func (*Problem) ProtoMessage() {}
 
 func (x *Problem) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1945,7 +2002,7 @@ func (x *Problem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Problem.ProtoReflect.Descriptor instead.
 func (*Problem) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Problem) GetReason() Reason {
@@ -1980,7 +2037,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1992,7 +2049,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2005,7 +2062,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *WatchRequest) GetEdgeId() string {
@@ -2056,7 +2113,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2068,7 +2125,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2081,7 +2138,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WatchResponse) GetLeader() *Leader {
@@ -2168,7 +2225,7 @@ type KeyNotice struct {
 
 func (x *KeyNotice) Reset() {
 	*x = KeyNotice{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2180,7 +2237,7 @@ func (x *KeyNotice) String() string {
 func (*KeyNotice) ProtoMessage() {}
 
 func (x *KeyNotice) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2193,7 +2250,7 @@ func (x *KeyNotice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyNotice.ProtoReflect.Descriptor instead.
 func (*KeyNotice) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *KeyNotice) GetPolicy() string {
@@ -2232,7 +2289,7 @@ type RecallNotice struct {
 
 func (x *RecallNotice) Reset() {
 	*x = RecallNotice{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2244,7 +2301,7 @@ func (x *RecallNotice) String() string {
 func (*RecallNotice) ProtoMessage() {}
 
 func (x *RecallNotice) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2257,7 +2314,7 @@ func (x *RecallNotice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecallNotice.ProtoReflect.Descriptor instead.
 func (*RecallNotice) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RecallNotice) GetPolicy() string {
@@ -2295,7 +2352,7 @@ type Leader struct {
 
 func (x *Leader) Reset() {
 	*x = Leader{}
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2307,7 +2364,7 @@ func (x *Leader) String() string {
 func (*Leader) ProtoMessage() {}
 
 func (x *Leader) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_edge_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_edge_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2320,7 +2377,7 @@ func (x *Leader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Leader.ProtoReflect.Descriptor instead.
 func (*Leader) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_edge_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Leader) GetNodeId() string {
@@ -2399,7 +2456,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\tlinger_ms\x18\t \x01(\rR\blingerMs\x12N\n" +
 	"\x13concurrency_reports\x18\n" +
 	" \x03(\v2\x1d.tkcoord.v1.ConcurrencyReportR\x12concurrencyReports\x12%\n" +
-	"\x0eshadow_version\x18F \x01(\x04R\rshadowVersion\"\xb8\x02\n" +
+	"\x0eshadow_version\x18F \x01(\x04R\rshadowVersion\"\xb6\x02\n" +
 	"\x11ConcurrencyReport\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +
@@ -2409,11 +2466,17 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\awaiting\x18\x06 \x01(\x03R\awaiting\x12\x14\n" +
 	"\x05leave\x18\a \x01(\bR\x05leave\x12!\n" +
 	"\fuses_permits\x18\b \x01(\bR\vusesPermits\x12\x1a\n" +
-	"\bestimate\x18\t \x01(\x03R\bestimate\x12\x15\n" +
-	"\x06rtt_ms\x18\n" +
-	" \x01(\x03R\x05rttMs\x12\x18\n" +
-	"\adropped\x18\v \x01(\bR\adropped\x12\x14\n" +
-	"\x05spare\x18\f \x01(\x03R\x05spare\"\xaf\x03\n" +
+	"\bestimate\x18\t \x01(\x03R\bestimate\x12-\n" +
+	"\asamples\x18\n" +
+	" \x01(\v2\x13.tkcoord.v1.SamplesR\asamples\x12\x14\n" +
+	"\x05spare\x18\v \x01(\x03R\x05spare\"\xa6\x01\n" +
+	"\aSamples\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\x01R\x05count\x12\x15\n" +
+	"\x06sum_ms\x18\x02 \x01(\x01R\x05sumMs\x12$\n" +
+	"\x0esum_of_squares\x18\x03 \x01(\x01R\fsumOfSquares\x12\x17\n" +
+	"\awork_ms\x18\x04 \x01(\x01R\x06workMs\x12\x18\n" +
+	"\adropped\x18\x05 \x01(\x01R\adropped\x12\x15\n" +
+	"\x06age_ms\x18\x06 \x01(\x05R\x05ageMs\"\xaf\x03\n" +
 	"\x05Share\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
@@ -2432,13 +2495,15 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x05terms\x18\f \x01(\v2\x16.tkcoord.v1.ShareTermsR\x05terms\x12\x1c\n" +
 	"\tcontended\x18\r \x01(\bR\tcontended\x12\x12\n" +
 	"\x04full\x18\x0e \x01(\bR\x04full\x12\x18\n" +
-	"\ablocked\x18\x0f \x01(\bR\ablocked\"\x9e\x01\n" +
+	"\ablocked\x18\x0f \x01(\bR\ablocked\"\xbd\x01\n" +
 	"\n" +
 	"ShareTerms\x12!\n" +
 	"\fheartbeat_ms\x18\x01 \x01(\x03R\vheartbeatMs\x12\x1b\n" +
 	"\tmin_limit\x18\x02 \x01(\x03R\bminLimit\x12\x1b\n" +
 	"\tmax_limit\x18\x03 \x01(\x03R\bmaxLimit\x123\n" +
-	"\testimator\x18\x04 \x01(\v2\x15.tkcoord.v1.EstimatorR\testimator\"\xf7\x02\n" +
+	"\testimator\x18\x04 \x01(\v2\x15.tkcoord.v1.EstimatorR\testimator\x12\x1d\n" +
+	"\n" +
+	"local_only\x18\x05 \x01(\bR\tlocalOnly\"\xec\x01\n" +
 	"\tEstimator\x12#\n" +
 	"\rinitial_limit\x18\x01 \x01(\x03R\finitialLimit\x12\x1c\n" +
 	"\talgorithm\x18\x02 \x01(\tR\talgorithm\x12\x1d\n" +
@@ -2446,15 +2511,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"rtt_window\x18\x03 \x01(\x03R\trttWindow\x12\x1c\n" +
 	"\tsmoothing\x18\x04 \x01(\x01R\tsmoothing\x12\x1c\n" +
 	"\ttolerance\x18\x05 \x01(\x01R\ttolerance\x12#\n" +
-	"\rbackoff_ratio\x18\x06 \x01(\x01R\fbackoffRatio\x12$\n" +
-	"\x0eprobe_every_ms\x18\a \x01(\x03R\fprobeEveryMs\x12\x1f\n" +
-	"\vprobe_limit\x18\b \x01(\x03R\n" +
-	"probeLimit\x12#\n" +
-	"\rprobe_samples\x18\t \x01(\x03R\fprobeSamples\x12\x1c\n" +
-	"\taggregate\x18\n" +
-	" \x01(\tR\taggregate\x12\x1d\n" +
-	"\n" +
-	"local_only\x18\v \x01(\bR\tlocalOnly\"\xa7\x01\n" +
+	"\rbackoff_ratio\x18\x06 \x01(\x01R\fbackoffRatio\x12\x1c\n" +
+	"\taggregate\x18\a \x01(\tR\taggregate\"\xa7\x01\n" +
 	"\aTraffic\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
@@ -2589,7 +2647,7 @@ func file_tkcoord_v1_edge_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_edge_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_tkcoord_v1_edge_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(Reason)(0),                   // 0: tkcoord.v1.Reason
 	(*AcquireRequest)(nil),        // 1: tkcoord.v1.AcquireRequest
@@ -2598,61 +2656,63 @@ var file_tkcoord_v1_edge_proto_goTypes = []any{
 	(*ReleaseTicketResponse)(nil), // 4: tkcoord.v1.ReleaseTicketResponse
 	(*ExchangeRequest)(nil),       // 5: tkcoord.v1.ExchangeRequest
 	(*ConcurrencyReport)(nil),     // 6: tkcoord.v1.ConcurrencyReport
-	(*Share)(nil),                 // 7: tkcoord.v1.Share
-	(*ShareTerms)(nil),            // 8: tkcoord.v1.ShareTerms
-	(*Estimator)(nil),             // 9: tkcoord.v1.Estimator
-	(*Traffic)(nil),               // 10: tkcoord.v1.Traffic
-	(*LeaseRequest)(nil),          // 11: tkcoord.v1.LeaseRequest
-	(*ExchangeResponse)(nil),      // 12: tkcoord.v1.ExchangeResponse
-	(*ShadowPolicies)(nil),        // 13: tkcoord.v1.ShadowPolicies
-	(*LeaseResponse)(nil),         // 14: tkcoord.v1.LeaseResponse
-	(*Batch)(nil),                 // 15: tkcoord.v1.Batch
-	(*Problem)(nil),               // 16: tkcoord.v1.Problem
-	(*WatchRequest)(nil),          // 17: tkcoord.v1.WatchRequest
-	(*WatchResponse)(nil),         // 18: tkcoord.v1.WatchResponse
-	(*KeyNotice)(nil),             // 19: tkcoord.v1.KeyNotice
-	(*RecallNotice)(nil),          // 20: tkcoord.v1.RecallNotice
-	(*Leader)(nil),                // 21: tkcoord.v1.Leader
-	(*DecideRequest)(nil),         // 22: tkcoord.v1.DecideRequest
-	(*EndSequenceRequest)(nil),    // 23: tkcoord.v1.EndSequenceRequest
-	(*DecideResponse)(nil),        // 24: tkcoord.v1.DecideResponse
-	(*EndSequenceResponse)(nil),   // 25: tkcoord.v1.EndSequenceResponse
+	(*Samples)(nil),               // 7: tkcoord.v1.Samples
+	(*Share)(nil),                 // 8: tkcoord.v1.Share
+	(*ShareTerms)(nil),            // 9: tkcoord.v1.ShareTerms
+	(*Estimator)(nil),             // 10: tkcoord.v1.Estimator
+	(*Traffic)(nil),               // 11: tkcoord.v1.Traffic
+	(*LeaseRequest)(nil),          // 12: tkcoord.v1.LeaseRequest
+	(*ExchangeResponse)(nil),      // 13: tkcoord.v1.ExchangeResponse
+	(*ShadowPolicies)(nil),        // 14: tkcoord.v1.ShadowPolicies
+	(*LeaseResponse)(nil),         // 15: tkcoord.v1.LeaseResponse
+	(*Batch)(nil),                 // 16: tkcoord.v1.Batch
+	(*Problem)(nil),               // 17: tkcoord.v1.Problem
+	(*WatchRequest)(nil),          // 18: tkcoord.v1.WatchRequest
+	(*WatchResponse)(nil),         // 19: tkcoord.v1.WatchResponse
+	(*KeyNotice)(nil),             // 20: tkcoord.v1.KeyNotice
+	(*RecallNotice)(nil),          // 21: tkcoord.v1.RecallNotice
+	(*Leader)(nil),                // 22: tkcoord.v1.Leader
+	(*DecideRequest)(nil),         // 23: tkcoord.v1.DecideRequest
+	(*EndSequenceRequest)(nil),    // 24: tkcoord.v1.EndSequenceRequest
+	(*DecideResponse)(nil),        // 25: tkcoord.v1.DecideResponse
+	(*EndSequenceResponse)(nil),   // 26: tkcoord.v1.EndSequenceResponse
 }
 var file_tkcoord_v1_edge_proto_depIdxs = []int32{
-	11, // 0: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
-	10, // 1: tkcoord.v1.ExchangeRequest.traffic:type_name -> tkcoord.v1.Traffic
+	12, // 0: tkcoord.v1.ExchangeRequest.lease_requests:type_name -> tkcoord.v1.LeaseRequest
+	11, // 1: tkcoord.v1.ExchangeRequest.traffic:type_name -> tkcoord.v1.Traffic
 	6,  // 2: tkcoord.v1.ExchangeRequest.concurrency_reports:type_name -> tkcoord.v1.ConcurrencyReport
-	16, // 3: tkcoord.v1.Share.problem:type_name -> tkcoord.v1.Problem
-	8,  // 4: tkcoord.v1.Share.terms:type_name -> tkcoord.v1.ShareTerms
-	9,  // 5: tkcoord.v1.ShareTerms.estimator:type_name -> tkcoord.v1.Estimator
-	14, // 6: tkcoord.v1.ExchangeResponse.lease_responses:type_name -> tkcoord.v1.LeaseResponse
-	7,  // 7: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
-	13, // 8: tkcoord.v1.ExchangeResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
-	16, // 9: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
-	15, // 10: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
-	0,  // 11: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
-	21, // 12: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
-	7,  // 13: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
-	20, // 14: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
-	19, // 15: tkcoord.v1.WatchResponse.key_notices:type_name -> tkcoord.v1.KeyNotice
-	13, // 16: tkcoord.v1.WatchResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
-	5,  // 17: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
-	17, // 18: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
-	1,  // 19: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
-	3,  // 20: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
-	22, // 21: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
-	23, // 22: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
-	12, // 23: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
-	18, // 24: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
-	2,  // 25: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
-	4,  // 26: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
-	24, // 27: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
-	25, // 28: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
-	23, // [23:29] is the sub-list for method output_type
-	17, // [17:23] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	7,  // 3: tkcoord.v1.ConcurrencyReport.samples:type_name -> tkcoord.v1.Samples
+	17, // 4: tkcoord.v1.Share.problem:type_name -> tkcoord.v1.Problem
+	9,  // 5: tkcoord.v1.Share.terms:type_name -> tkcoord.v1.ShareTerms
+	10, // 6: tkcoord.v1.ShareTerms.estimator:type_name -> tkcoord.v1.Estimator
+	15, // 7: tkcoord.v1.ExchangeResponse.lease_responses:type_name -> tkcoord.v1.LeaseResponse
+	8,  // 8: tkcoord.v1.ExchangeResponse.shares:type_name -> tkcoord.v1.Share
+	14, // 9: tkcoord.v1.ExchangeResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
+	17, // 10: tkcoord.v1.LeaseResponse.problem:type_name -> tkcoord.v1.Problem
+	16, // 11: tkcoord.v1.LeaseResponse.batch:type_name -> tkcoord.v1.Batch
+	0,  // 12: tkcoord.v1.Problem.reason:type_name -> tkcoord.v1.Reason
+	22, // 13: tkcoord.v1.WatchResponse.leader:type_name -> tkcoord.v1.Leader
+	8,  // 14: tkcoord.v1.WatchResponse.shares:type_name -> tkcoord.v1.Share
+	21, // 15: tkcoord.v1.WatchResponse.recalls:type_name -> tkcoord.v1.RecallNotice
+	20, // 16: tkcoord.v1.WatchResponse.key_notices:type_name -> tkcoord.v1.KeyNotice
+	14, // 17: tkcoord.v1.WatchResponse.shadow_policies:type_name -> tkcoord.v1.ShadowPolicies
+	5,  // 18: tkcoord.v1.Edge.Exchange:input_type -> tkcoord.v1.ExchangeRequest
+	18, // 19: tkcoord.v1.Edge.Watch:input_type -> tkcoord.v1.WatchRequest
+	1,  // 20: tkcoord.v1.Edge.Acquire:input_type -> tkcoord.v1.AcquireRequest
+	3,  // 21: tkcoord.v1.Edge.ReleaseTicket:input_type -> tkcoord.v1.ReleaseTicketRequest
+	23, // 22: tkcoord.v1.Edge.Decide:input_type -> tkcoord.v1.DecideRequest
+	24, // 23: tkcoord.v1.Edge.EndSequence:input_type -> tkcoord.v1.EndSequenceRequest
+	13, // 24: tkcoord.v1.Edge.Exchange:output_type -> tkcoord.v1.ExchangeResponse
+	19, // 25: tkcoord.v1.Edge.Watch:output_type -> tkcoord.v1.WatchResponse
+	2,  // 26: tkcoord.v1.Edge.Acquire:output_type -> tkcoord.v1.AcquireResponse
+	4,  // 27: tkcoord.v1.Edge.ReleaseTicket:output_type -> tkcoord.v1.ReleaseTicketResponse
+	25, // 28: tkcoord.v1.Edge.Decide:output_type -> tkcoord.v1.DecideResponse
+	26, // 29: tkcoord.v1.Edge.EndSequence:output_type -> tkcoord.v1.EndSequenceResponse
+	24, // [24:30] is the sub-list for method output_type
+	18, // [18:24] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_edge_proto_init() }
@@ -2667,7 +2727,7 @@ func file_tkcoord_v1_edge_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_edge_proto_rawDesc), len(file_tkcoord_v1_edge_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   21,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

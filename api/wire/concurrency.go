@@ -20,12 +20,27 @@ func validConcurrencyReports(reports []*tkcoordv1.ConcurrencyReport) (valid []fs
 }
 
 func concurrencyReportFromProto(u *tkcoordv1.ConcurrencyReport) fsm.ConcurrencyReport {
-	return fsm.ConcurrencyReport{Policy: u.GetPolicy(), Key: u.GetKey(), RTT: clock.Millis(u.GetRttMs()),
-		Dropped: u.GetDropped(),
+	return fsm.ConcurrencyReport{Policy: u.GetPolicy(), Key: u.GetKey(), Samples: samplesFromProto(u.GetSamples()),
 		Report: share.Report{
 			Applied: share.Generation(u.GetApplied()), InUse: u.GetInUse(), Want: u.GetWant(), Waiting: u.GetWaiting(),
 			Leave: u.GetLeave(), UsesSlots: u.GetUsesPermits(), Estimate: u.GetEstimate(), Spare: u.GetSpare(),
 		}}
+}
+
+func samplesFromProto(s *tkcoordv1.Samples) concurrency.Samples {
+	return concurrency.Samples{
+		Latencies: concurrency.Latencies{Count: s.GetCount(), Sum: s.GetSumMs(), Squares: s.GetSumOfSquares()},
+		Work:      s.GetWorkMs(), Dropped: s.GetDropped(), Age: clock.Millis(s.GetAgeMs()),
+	}
+}
+
+func samplesToProto(s concurrency.Samples) *tkcoordv1.Samples {
+	if s.IsEmpty() {
+		return nil
+	}
+	return &tkcoordv1.Samples{
+		Count: s.Count, SumMs: s.Sum, SumOfSquares: s.Squares, WorkMs: s.Work, Dropped: s.Dropped, AgeMs: int32(s.Age),
+	}
 }
 
 // sharesFor returns one share for each report, in order. results holds the state machine's results
@@ -67,13 +82,11 @@ func shareToProto(s *share.Share) *tkcoordv1.Share {
 }
 
 func termsToProto(c *concurrency.Config) *tkcoordv1.ShareTerms {
-	t := &tkcoordv1.ShareTerms{HeartbeatMs: int64(c.Heartbeat), MinLimit: int64(c.MinLimit), MaxLimit: int64(c.MaxLimit)}
-	if r := c.Recalibration; c.Aggregate != "" {
+	t := &tkcoordv1.ShareTerms{HeartbeatMs: int64(c.Heartbeat), MinLimit: int64(c.MinLimit), MaxLimit: int64(c.MaxLimit), LocalOnly: c.LocalOnly}
+	if c.Aggregate != "" {
 		t.Estimator = &tkcoordv1.Estimator{
 			InitialLimit: int64(c.InitialLimit), Algorithm: string(c.Algorithm), RttWindow: int64(c.RTTWindow),
-			Smoothing: c.Smoothing, Tolerance: c.Tolerance, BackoffRatio: c.BackoffRatio,
-			ProbeEveryMs: int64(r.Every), ProbeLimit: int64(r.Limit), ProbeSamples: int64(r.Samples),
-			Aggregate: string(c.Aggregate), LocalOnly: c.LocalOnly,
+			Smoothing: c.Smoothing, Tolerance: c.Tolerance, BackoffRatio: c.BackoffRatio, Aggregate: string(c.Aggregate),
 		}
 	}
 	return t

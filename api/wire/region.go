@@ -31,7 +31,7 @@ func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.Regi
 	for _, u := range x.ConcurrencyReports {
 		w.ConcurrencyReports = append(w.ConcurrencyReports, &tkcoordv1.ConcurrencyReport{
 			Policy: u.Policy, Key: u.Key, Applied: uint64(u.Applied), InUse: u.InUse, Want: u.Want, Waiting: u.Waiting,
-			Leave: u.Leave, UsesPermits: u.UsesSlots, Estimate: u.Estimate, Spare: u.Spare, RttMs: int64(u.RTT), Dropped: u.Dropped,
+			Leave: u.Leave, UsesPermits: u.UsesSlots, Estimate: u.Estimate, Spare: u.Spare, Samples: samplesToProto(u.Samples),
 		})
 	}
 	req := &tkcoordv1.RegionExchangeRequest{

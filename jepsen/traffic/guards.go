@@ -39,7 +39,7 @@ func guards() Workload {
 policies:
   pool: { concurrency: { limit: 14, heartbeat: 250ms } }
   adaptive: { concurrency: { limit: 10, adaptive: { min: 5, tolerance: 20 }, heartbeat: 250ms } }
-  estimated: { concurrency: { limit: 10, adaptive: { min: 6, by: median, tolerance: 20 }, heartbeat: 250ms } }
+  estimated: { concurrency: { limit: 10, adaptive: { min: 6, algorithm: gradient2, by: median, tolerance: 20 }, heartbeat: 250ms } }
   lock: { concurrency: { limit: 1, heartbeat: 250ms } }
 `), window("aside", 600, 1000)),
 		Edge: edges, Resource: true,

@@ -66,7 +66,7 @@ func regionsGuards() Workload {
 		Policies: append(parsed(`version: 2
 policies:
   pool: { concurrency: { limit: 24, heartbeat: 400ms } }
-  estimated: { concurrency: { limit: 20, adaptive: { min: 15, by: median, tolerance: 20 }, heartbeat: 400ms } }
+  estimated: { concurrency: { limit: 20, adaptive: { min: 15, algorithm: gradient2, by: median, tolerance: 20 }, heartbeat: 400ms } }
   narrow: { concurrency: { limit: 3 } }
   lock: { concurrency: { limit: 1, heartbeat: 400ms } }
   few: { concurrency: { limit: 2 } }

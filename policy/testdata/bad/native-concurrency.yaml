@@ -2,15 +2,13 @@ policies:
   number:   { concurrency: 8 }
   no-limit: { concurrency: {} }
   values:   { concurrency: { limit: 1000001, perKey: 1, heartbeat: 100ms, onOutage: open, adaptive: true } }
-  bounds:   { concurrency: { limit: 8, adaptive: { min: 9, initial: 9, by: mean } } }
+  bounds:   { concurrency: { limit: 8, adaptive: { min: 9, initial: 9, algorithm: aimd, by: mean } } }
   tuning:
     concurrency:
       limit: 8
       adaptive: { algorithm: vegas, rttWindow: 0.5, smoothing: 0, tolerance: 0.99, backoffRatio: 1 }
-  probes:    { concurrency: { limit: 8, adaptive: { probeEvery: 2d, probeLimit: 9, probeSamples: 0 } } }
-  no-probes: { concurrency: { limit: 8, adaptive: { probeLimit: 2 } } }
+  probing:   { concurrency: { limit: 8, adaptive: { tolerance: 1.2, by: min, rttWindow: 5 } } }
   per-key:   { concurrency: { limit: 8, perKey: true, adaptive: {} } }
-  local:     { concurrency: { limit: 8, onOutage: local, adaptive: {} } }
   misplaced: { concurrency: { limit: 8, algorithm: aimd } }
   half-rate: { limit: 5, concurrency: { limit: 8 } }
   leaky:     { strategy: leakyBucket, limit: 5, period: 1s, maxDelay: 1s, concurrency: { limit: 8 } }

@@ -74,7 +74,7 @@ policies:
       limit: 512
       heartbeat: 500ms
       onOutage: local
-      adaptive: { min: 4, by: min, probeEvery: 1m, probeLimit: 6, probeSamples: 9 }
+      adaptive: { min: 4, algorithm: gradient2, by: min }
   checkout:
     strategy: gcra
     limit: 50
