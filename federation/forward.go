@@ -26,7 +26,7 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 	if !highPriority { // A request for a lock may wait at the root by design.
 		defer a.backlog.remove(a.backlog.add())
 	}
-	batch := c.Batch
+	batch, maySkipLog := c.Batch, c.MaySkipLog
 	for last, pause := region.ErrParentUnreachable, retryPause; ; pause = min(2*pause, 8*retryPause) {
 		var parent region.ParentState
 		var hasMinimum bool
@@ -37,9 +37,9 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 		}
 		if to, ready := a.peers.pick(); ready {
 			roundTrip := time.Duration(parent.RoundTrip()) * time.Millisecond
-			attempt := &forwardedCall{policy: policy, call: c, batch: batch, roundTrip: roundTrip}
-			reply, err := a.forwardOnce(ctx, to, attempt, highPriority)
 			mayHaveRun := errors.Is(last, transport.ErrOutcomeUnknown)
+			attempt := &forwardedCall{policy: policy, call: c, batch: batch, maySkipLog: maySkipLog && !mayHaveRun, roundTrip: roundTrip}
+			reply, err := a.forwardOnce(ctx, to, attempt, highPriority)
 			switch {
 			case mayHaveRun && (errors.Is(err, transport.ErrOverloaded) || codeOf(reply) == codes.ResourceExhausted):
 				return nil, last // The refusal would tell the client that nothing was charged.

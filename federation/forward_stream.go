@@ -54,6 +54,8 @@ type forwardedCall struct {
 	call   *tkcoordv1.Call
 	// batch is the original value of call.Batch, which nextRequest may abbreviate.
 	batch *tkcoordv1.BatchHeader
+	// maySkipLog is the value of call.MaySkipLog for this attempt.
+	maySkipLog bool
 	// roundTrip is the round-trip time to the parent. It is subtracted from the caller's timeout,
 	// so that the reply arrives in time.
 	roundTrip          time.Duration
@@ -237,7 +239,7 @@ func (s *callStream) nextRequest() *tkcoordv1.RegionForwardRequest {
 		c.id = rand.Uint64()
 		s.inFlight[c.id] = c
 		s.inFlightOf[policy]++
-		c.call.Batch = headers.abbreviate(c.batch)
+		c.call.Batch, c.call.MaySkipLog = headers.abbreviate(c.batch), c.maySkipLog
 		// The margin of half a round trip is for a link or a node that has become slower.
 		timeout := max(left-c.roundTrip*3/2, min(left, minParentTimeout))
 		req.Calls = append(req.Calls, &tkcoordv1.ForwardedCall{Id: c.id, Call: c.call, TimeoutMs: timeout.Milliseconds()})

@@ -267,7 +267,10 @@ type Call struct {
 	// is empty in every cluster of a tree if the caller is not authenticated.
 	ReservationOwner []byte `protobuf:"bytes,21,opt,name=reservation_owner,json=reservationOwner,proto3" json:"reservation_owner,omitempty"`
 	// For Settle, true if the call must be checked but must change nothing.
-	DryRun        bool `protobuf:"varint,22,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	DryRun bool `protobuf:"varint,22,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// For a charge, true if the leader may deny it without a log entry. It must be false if an earlier
+	// attempt may have been charged, because only the log knows the result of that attempt.
+	MaySkipLog    bool `protobuf:"varint,23,opt,name=may_skip_log,json=maySkipLog,proto3" json:"may_skip_log,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -424,6 +427,13 @@ func (x *Call) GetReservationOwner() []byte {
 func (x *Call) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
+	}
+	return false
+}
+
+func (x *Call) GetMaySkipLog() bool {
+	if x != nil {
+		return x.MaySkipLog
 	}
 	return false
 }
@@ -795,7 +805,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xcf\x04\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xf1\x04\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -816,7 +826,9 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x06limits\x18\x12 \x03(\v2\x16.tkcoord.v1.PartLimitsR\x06limits\x12!\n" +
 	"\ffrom_minimum\x18\x13 \x01(\bR\vfromMinimum\x12+\n" +
 	"\x11reservation_owner\x18\x15 \x01(\fR\x10reservationOwner\x12\x17\n" +
-	"\adry_run\x18\x16 \x01(\bR\x06dryRun\"o\n" +
+	"\adry_run\x18\x16 \x01(\bR\x06dryRun\x12 \n" +
+	"\fmay_skip_log\x18\x17 \x01(\bR\n" +
+	"maySkipLog\"o\n" +
 	"\n" +
 	"PartLimits\x12\x1c\n" +
 	"\trequested\x18\x01 \x01(\x03R\trequested\x12\x18\n" +

@@ -59,10 +59,9 @@ func (q *request) isCacheable() bool {
 		q.every(func(i int) bool { return q.policies[i].CachesDenials() })
 }
 
-// cacheKeyOf returns the cacheKey of a request that is about to be sent. A request that may repeat
-// an admitted one needs the log.
+// cacheKeyOf returns the cacheKey of a request that is about to be sent.
 func (d *Decider) cacheKeyOf(q *request) (key cacheKey) {
-	if q.SkipsCache || q.Once.Key != "" || q.Once.IsRetry || !q.isCacheable() {
+	if !q.MaySkipLog() || !q.isCacheable() {
 		return cacheKey{}
 	}
 	for i := range q.Parts {

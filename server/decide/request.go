@@ -25,7 +25,7 @@ type Request struct {
 	Credits CreditUse
 	// Fallback says how the request is answered if the cluster cannot decide it.
 	Fallback Fallback
-	// SkipsCache is true if a denial must not be repeated from the node's cache.
+	// SkipsCache is true if a denial must come from the log, and not from the node's cache or the leader's state.
 	SkipsCache bool
 	// MaxWait bounds how long the request may wait for recalls. If it is 0, only its deadline does.
 	MaxWait time.Duration
@@ -36,6 +36,10 @@ type Request struct {
 	// cost, to its owner. If ctx ends first, it may return ctx.Err() and let send continue.
 	Outlast func(ctx context.Context, c *fsm.Charge, send func(context.Context) (Result, error)) (Result, error)
 }
+
+// MaySkipLog reports whether r may be denied without a log entry, if its policies allow that. A request that may repeat
+// an admitted one needs the log.
+func (r *Request) MaySkipLog() bool { return !r.SkipsCache && r.Once.Key == "" && !r.Once.IsRetry }
 
 // A Caller says on whose behalf a request is made.
 type Caller struct {

@@ -56,6 +56,8 @@ type call struct {
 	audit *fsm.AuditNote
 	// noWait is true for a reset or a refund that must take effect without waiting for a recall.
 	noWait bool
+	// maySkipLog is the field of tkcoordv1.Call with that name.
+	maySkipLog bool
 	// wire caches the result of toWire for retries. It is never modified once it is set.
 	wire *tkcoordv1.Call
 
@@ -179,7 +181,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	w := &tkcoordv1.Call{
 		Operation: c.number, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
 		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position,
-		GateName: c.gateName, NoWait: c.noWait, ReservationOwner: c.reservationOwner, DryRun: c.dryRun,
+		GateName: c.gateName, NoWait: c.noWait, ReservationOwner: c.reservationOwner, DryRun: c.dryRun, MaySkipLog: c.maySkipLog,
 	}
 	req := c.req
 	if c.charge != nil {
@@ -206,7 +208,7 @@ func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
 	c.scope, c.policies, c.owner = w.GetScope(), w.GetPolicies(), bound.Owner(w.GetOwner())
 	c.batch, c.position, c.noWait = w.GetBatch(), w.GetPosition(), w.GetNoWait()
-	c.reservationOwner, c.dryRun = w.GetReservationOwner(), w.GetDryRun()
+	c.reservationOwner, c.dryRun, c.maySkipLog = w.GetReservationOwner(), w.GetDryRun(), w.GetMaySkipLog()
 	if w.GetAudit() != nil {
 		c.audit = new(wire.NoteFromProto(w.Audit))
 	}

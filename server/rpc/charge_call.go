@@ -93,6 +93,7 @@ func newChargeCall(r *decide.Request) *call {
 	c := &call{
 		operation: operations[n], number: n, charge: &r.Charge, scope: r.Caller.Scope, owner: r.Caller.Owner,
 		idempotencyKey: r.Once.Key, batch: r.Once.Batch, position: r.Once.Position, maxPark: r.MaxWait,
+		maySkipLog: r.MaySkipLog(),
 	}
 	if r.Reservation != nil {
 		c.reservationOwner = []byte(r.Reservation.Owner)
@@ -104,8 +105,8 @@ func newChargeCall(r *decide.Request) *call {
 func (c *call) chargeRequest() *decide.Request {
 	r := &decide.Request{
 		Charge: *c.charge, Caller: decide.Caller{Method: c.fullMethod, Scope: c.scope, Owner: c.owner}, MaxWait: c.maxPark,
-		// The region does not say whether it has sent an item before.
-		Once: decide.Once{Key: c.idempotencyKey, Batch: c.batch, Position: c.position, IsRetry: c.batch != nil},
+		SkipsCache: !c.maySkipLog,
+		Once:       decide.Once{Key: c.idempotencyKey, Batch: c.batch, Position: c.position, IsRetry: c.batch != nil && !c.maySkipLog},
 	}
 	if r.Reservation != nil {
 		r.Reservation.Owner = string(c.reservationOwner)

@@ -48,6 +48,9 @@ type dispatcher struct {
 	// lenient is Config.Lenient.
 	lenient bool
 
+	// floods is used while this node is the leader.
+	floods floodTable
+
 	// health is the latest result of deriveServiceHealth, or nil before the first one.
 	health atomic.Pointer[health.Report]
 	// leaderUnreachedSince is when the first of the probes began that have failed since, or nil.
@@ -136,6 +139,9 @@ func (d *dispatcher) dispatchUntilDecided(ctx context.Context, c *call) (err err
 			return err
 		}
 		outcomeUnknown = errors.Is(err, transport.ErrOutcomeUnknown)
+		if outcomeUnknown && c.maySkipLog {
+			c.maySkipLog, c.wire = false, nil
+		}
 	}
 }
 

@@ -28,20 +28,33 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 		return
 	}
 	policies := d.catalog.current.Load()
-	// callOf[i] is the call of requests[i].
-	requests, callOf := make([]transport.Request, 0, len(calls)), make([]*call, 0, len(calls))
+	writes := make([]*call, 0, len(calls))
 	var reads []*call
 	for _, c := range calls {
-		if c.isRead() || policies.require(c) != nil {
+		switch {
+		case c.isRead() || policies.require(c) != nil:
 			// NB: An unknown policy is also handled as a read, because only a leader that has
 			// passed a read barrier can be sure that the policy does not exist.
 			reads = append(reads, c)
-			continue
-		}
-		if c.isKeyCall() && d.node.IsClockBehind() {
+		case c.isKeyCall() && d.node.IsClockBehind():
 			c.err = errClockBehind
-			continue
+		default:
+			writes = append(writes, c)
 		}
+	}
+	var reading sync.WaitGroup
+	if len(reads) > 0 {
+		reading.Go(func() { d.readAfterBarrier(ctx, reads) })
+	}
+	d.executeWrites(ctx, linger, policies, writes)
+	reading.Wait()
+}
+
+// propose proposes the commands of the calls together, and stores the result in each call.
+func (d *dispatcher) propose(ctx context.Context, linger time.Duration, calls []*call) {
+	// callOf[i] is the call of requests[i].
+	requests, callOf := make([]transport.Request, 0, len(calls)), make([]*call, 0, len(calls))
+	for _, c := range calls {
 		cmd, err := d.buildCommand(c)
 		c.err = err
 		if cmd != nil {
@@ -51,10 +64,6 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 	}
 	if !slices.ContainsFunc(requests, func(r transport.Request) bool { return r.HighPriority }) {
 		linger = max(linger, d.gate.Linger())
-	}
-	var reading sync.WaitGroup
-	if len(reads) > 0 {
-		reading.Go(func() { d.readAfterBarrier(ctx, reads) })
 	}
 	begun := time.Now()
 	for i, r := range d.node.ProposeAll(ctx, requests, linger) {
@@ -81,7 +90,6 @@ func (d *dispatcher) executeAsLeader(ctx context.Context, linger time.Duration, 
 			c.res, c.err = c.toResponse(d, c.req, a)
 		}
 	}
-	reading.Wait()
 }
 
 // errClockBehind is the error of an adjustment that could go into a window that has already ended. Like
@@ -155,14 +163,21 @@ func (d *dispatcher) traceContext(ctx context.Context, c *call) context.Context 
 	return d.traces.withRemoteSpan(ctx, c.trace)
 }
 
-// readAfterBarrier confirms that this node is still the leader, and then serves the calls. Each
-// call is either a read, or a write whose policy, according to the catalog, did not exist or did
-// not support the operation.
-func (d *dispatcher) readAfterBarrier(ctx context.Context, calls []*call) {
+// awaitReadBarrier confirms that this node is still the leader, and waits until its replica has every acknowledged command.
+// Its errors say that the call has had no effect.
+func (d *dispatcher) awaitReadBarrier(ctx context.Context) error {
 	err := d.node.ReadBarrier(ctx)
 	if err != nil && ctx.Err() != nil {
 		err = fmt.Errorf("%w: %w", transport.ErrNotProposed, err)
 	}
+	return err
+}
+
+// readAfterBarrier confirms that this node is still the leader, and then serves the calls. Each
+// call is either a read, or a write whose policy, according to the catalog, did not exist or did
+// not support the operation.
+func (d *dispatcher) readAfterBarrier(ctx context.Context, calls []*call) {
+	err := d.awaitReadBarrier(ctx)
 	d.catalog.refresh()
 	policies := d.catalog.current.Load()
 	for _, c := range calls {

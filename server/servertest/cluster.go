@@ -47,10 +47,10 @@ const clientIP = "127.0.0.1"
 type Option func(*options)
 
 type options struct {
-	nodes     int
-	roundTrip time.Duration
-	logger    *slog.Logger
-	configure []func(*server.Config)
+	nodes                    int
+	roundTrip, nodeRoundTrip time.Duration
+	logger                   *slog.Logger
+	configure                []func(*server.Config)
 }
 
 // WithNodes sets the number of nodes. The default is 1. A cluster needs 3 nodes to survive the
@@ -63,6 +63,12 @@ func WithNodes(n int) Option {
 // effect on a root.
 func WithRoundTrip(d time.Duration) Option {
 	return func(o *options) { o.roundTrip = d }
+}
+
+// WithNodeRoundTrip sets the round-trip time between the nodes of the cluster, which is how long a
+// commit takes. The default is 0.
+func WithNodeRoundTrip(d time.Duration) Option {
+	return func(o *options) { o.nodeRoundTrip = d }
 }
 
 // WithLogger sets the logger of the nodes and of the SDK clients. By default they log nothing.

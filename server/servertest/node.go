@@ -69,6 +69,11 @@ func (c *Cluster) newNode() *Node {
 	cfg.Node.Gossip.Join = c.addresses(gossipPort)
 	cfg.Node.Log = c.options.logger.With("cluster", c.name, "node", n.Name)
 	cfg.Node.Fatal = func(err error) { c.t.Errorf("servertest: node %s failed: %v", n.Name, err) }
+	if c.options.nodeRoundTrip > 0 {
+		for _, peer := range c.Nodes {
+			c.network.SetDistance(n.ip, peer.ip, c.options.nodeRoundTrip)
+		}
+	}
 	if c.parent != nil {
 		for _, far := range c.parent.Nodes {
 			c.network.SetDistance(n.ip, far.ip, c.options.roundTrip)

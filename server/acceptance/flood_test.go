@@ -1,0 +1,139 @@
+package acceptance
+
+import (
+	"fmt"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+// runWithSlowCommits is like runOnCluster for the policies in specs, but requests arrive while others are being committed.
+func runWithSlowCommits(t *testing.T, specs map[string]string, test func(*testing.T, *servertest.Cluster)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		test(t, servertest.NewCluster(t, policyFile(specs), servertest.WithNodes(3), servertest.WithNodeRoundTrip(2*time.Millisecond)))
+	})
+}
+
+// countedInLog returns what the cluster's log has counted under the policy p.
+func countedInLog(c *servertest.Cluster) (n fsm.Counters) {
+	c.Leader().Server().Node().Replica().Query(func(m *fsm.Machine) {
+		_, policies := m.Policies()
+		for i := range policies {
+			if policies[i].Name == "p" {
+				n = policies[i].Counters
+			}
+		}
+	})
+	return n
+}
+
+// A flood over a limit that refills gets the whole rate, and its denials take few commands in the owner's log.
+func TestFloodStaysOutOfTheLog(t *testing.T) {
+	t.Parallel()
+	inRegions := sdk
+	inRegions.name, inRegions.inRegions = "regions", true
+	for _, tt := range []struct {
+		api
+		strategy string
+		// limit and flood are in requests per second.
+		limit, flood, seconds int
+	}{
+		{sdk, "gcra", 1000, 2000, 3},
+		{sdk, "gcra", 1000, 10_000, 1},
+		{sdk, "gcra", 10, 300, 10},
+		{sdkStack, "tokenBucket", 1000, 3000, 2},
+		{contractCheck, "gcra", 1000, 2000, 3},
+		{contractCheck, "gcra", 1000, 10_000, 1},
+		{contractCheck, "gcra", 10, 300, 10},
+		{contractCheck, "slidingWindow", 500, 2000, 3},
+		{envoyRLS, "slidingWindowLog", 500, 2000, 3},
+		{inRegions, "gcra", 10, 300, 10},
+	} {
+		t.Run(fmt.Sprintf("%s, %s, %d of %d", tt.name, tt.strategy, tt.limit, tt.flood), func(t *testing.T) {
+			// The burst is small, so that most of the test is an overload.
+			period := max(100*time.Millisecond, 10*time.Second/time.Duration(tt.limit))
+			burst := int(time.Duration(tt.limit) * period / time.Second)
+			spec := fmt.Sprintf("strategy: %s, limit: %d, period: %dms", tt.strategy, burst, period.Milliseconds())
+			runWithSlowCommits(t, map[string]string{"p": spec}, func(t *testing.T, c *servertest.Cluster) {
+				clients := tt.newClients(c, 6)
+				send(t, clients, outerPolicy, roundRobin(len(clients), 1, time.Second)(nil)) // The clients connect.
+				entries := logEntries(c)
+				responses := send(t, clients, "p", atRandom(tt.flood*tt.seconds, time.Duration(tt.seconds)*time.Second)(testenv.Rand(0)))
+				admitted, denied := countAdmitted(responses), int(countedInLog(c).Refused)
+				t.Logf("%d requests: %d admitted, %d denied in the log, %d entries", len(responses), admitted, denied, logEntries(c)-entries)
+				for _, r := range responses {
+					if !r.Allowed && (r.Reason != edge.ReasonLimit || r.RetryAfter <= 0 || r.RetryAfter > 2*period) {
+						t.Fatalf("wrong denial: %+v", r)
+					}
+				}
+				if refill := tt.limit * tt.seconds; admitted < refill*95/100 || admitted > refill+burst+tt.limit/5 {
+					t.Errorf("%d requests were admitted, with a burst of %d and a refill of %d", admitted, burst, refill)
+				}
+				if denied > admitted/2 {
+					t.Errorf("the log has %d denials for %d admissions", denied, admitted)
+				}
+			})
+		})
+	}
+}
+
+// The log still decides the requests of a flooded key if only the log knows their result, or if their denial has an effect.
+func TestFloodedKeyStillNeedsTheLog(t *testing.T) {
+	specs := map[string]string{"p": "strategy: gcra, limit: 10, period: 1h", "login": "limit: 1, period: 1h, blockFor: 2h"}
+	runWithSlowCommits(t, specs, func(t *testing.T, c *servertest.Cluster) {
+		leader := c.Leader()
+		stub := throttlekitv1.NewRateLimiterClient(leader.Conn())
+		want := func(what string, reason edge.Reason, req *throttlekitv1.CheckRequest) {
+			t.Helper()
+			req.Key = "k"
+			res, err := stub.Check(t.Context(), req)
+			if got := convertDecision(res.GetDecision()); err != nil || got.Reason != reason {
+				t.Errorf("%s: %+v, %v; want the reason %v", what, got, err, reason)
+			}
+		}
+		want("the first login", edge.ReasonNone, &throttlekitv1.CheckRequest{Policy: "login"})
+		want("the whole limit", edge.ReasonNone, &throttlekitv1.CheckRequest{Policy: "p", Cost: 10, IdempotencyKey: "a"})
+		// The costs differ, so that the node's cache does not answer.
+		want("the first denial", edge.ReasonLimit, &throttlekitv1.CheckRequest{Policy: "p", Cost: 1})
+		want("the second denial", edge.ReasonLimit, &throttlekitv1.CheckRequest{Policy: "p", Cost: 2})
+		if n := countedInLog(c).Refused; n != 1 {
+			t.Errorf("the log has %d denials, want only the first", n)
+		}
+		want("a retry", edge.ReasonNone, &throttlekitv1.CheckRequest{Policy: "p", Cost: 10, IdempotencyKey: "a"})
+		login := []*throttlekitv1.Part{{Policy: "login", Key: "k"}}
+		want("a stack that begins a block", edge.ReasonBlocked, &throttlekitv1.CheckRequest{Policy: "p", Cost: 3, Also: login})
+		leader.Isolate() // Another leader may reset the key.
+		want("a deposed leader", edge.ReasonUnavailable, &throttlekitv1.CheckRequest{Policy: "p", Cost: 4})
+	})
+}
+
+// The responses to some admissions are lost during a flood. Their retries are never denied, so the clients are admitted exactly
+// what the log has charged (G3).
+func TestFloodWithLostResponses(t *testing.T) {
+	specs := map[string]string{"p": "strategy: gcra, limit: 200, period: 1s, burst: 2"}
+	runWithSlowCommits(t, specs, func(t *testing.T, c *servertest.Cluster) {
+		region := c.NewRegion("eu", servertest.WithRoundTrip(100*time.Millisecond))
+		clients := []client{limiterClient(c.NewEdge()), limiterClient(region.NewEdge()), limiterClient(region.NewEdge())}
+		send(t, clients, outerPolicy, roundRobin(len(clients), 1, time.Second)(nil))
+		responses := make(chan []response)
+		go func() { responses <- send(t, clients, "p", atRandom(6000, 6*time.Second)(testenv.Rand(0))) }()
+		for _, n := range c.Nodes {
+			if n != c.Leader() {
+				time.Sleep(time.Second)
+				n.Kill()
+				time.Sleep(time.Second)
+				n.Start()
+			}
+		}
+		if admitted, charged := countAdmitted(<-responses), int(countedInLog(c).Used); admitted != charged {
+			t.Errorf("%d requests were admitted, and %d were charged", admitted, charged)
+		}
+	})
+}

@@ -1,0 +1,240 @@
+package rpc
+
+import (
+	"context"
+	"hash/maphash"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// Under a strategy that refills, a denial often ends sooner than a cache could repeat it. The leader therefore keeps the
+// requests of a flooded key out of the log if they would be denied there; see docs/decisions/denial-cache.md.
+//
+// It proposes a request if the key has room for it on top of the requests that are on their way through the log. It holds
+// any other request until those are applied and a read barrier has passed, and then tests it. If the test denies the request,
+// that is the response. Only the log admits, so no limit depends on this file. The test is a linearizable read at a time
+// between the request and its response, so its denial is as true as one of the log.
+
+const (
+	// floodMemory is for how many ms after its latest denial a key counts as flooded.
+	floodMemory clock.Millis = 1000
+	// floodSlots bounds the flooded keys. If two have the same slot, the requests of the later one go through the log.
+	floodSlots = 4096
+	// maxHolds is how often a request can be held before the log decides it. Each time takes about as long as a commit.
+	maxHolds = 3
+)
+
+// A floodTable has the keys that the leader has recently denied. It is safe for concurrent use, and the zero value is empty.
+type floodTable [floodSlots]atomic.Pointer[flood]
+
+// A flood is the leader's record of one flooded key.
+type flood struct {
+	hash uint64
+	// until is when the record expires, on the cluster clock.
+	until atomic.Int64
+
+	mu sync.Mutex // guards the fields below
+	// inFlight is the total cost of the key's proposals that have no result yet.
+	inFlight int64
+	// applied is closed when the latest of those proposals has its result. It is nil before the first one.
+	applied <-chan struct{}
+}
+
+var floodSeed = maphash.MakeSeed()
+
+// slotOf returns the hash of the key of p, and its slot.
+func (t *floodTable) slotOf(p *fsm.Part) (uint64, *atomic.Pointer[flood]) {
+	hash := maphash.Comparable(floodSeed, [2]string{p.Policy, p.Key})
+	return hash, &t[hash%floodSlots]
+}
+
+// find returns the record of the first key of c that is flooded at now, and the index of its part. f is nil if there is none.
+func (t *floodTable) find(c *fsm.Charge, now clock.Millis) (f *flood, part int) {
+	for i := range c.Parts {
+		hash, slot := t.slotOf(&c.Parts[i])
+		if f := slot.Load(); f != nil && f.hash == hash && int64(now) < f.until.Load() {
+			return f, i
+		}
+	}
+	return nil, 0
+}
+
+// noteDenials marks the keys as flooded for which the result of c says that they have reached a limit that refills.
+func (t *floodTable) noteDenials(c *call, policies *catalogSnapshot) {
+	if c.err != nil || c.charge == nil || len(c.charged.Decisions) != len(c.charge.Parts) {
+		return
+	}
+	for i := range c.charged.Decisions {
+		d, part := &c.charged.Decisions[i], &c.charge.Parts[i]
+		if d.Allowed || d.Reason != strategy.ReasonLimit {
+			continue
+		}
+		if p := policies.byName[part.Policy]; p == nil || p.HasFixedWindows() {
+			continue
+		}
+		hash, slot := t.slotOf(part)
+		f := slot.Load()
+		if f == nil || f.hash != hash && f.until.Load() <= int64(c.clock) {
+			f = &flood{hash: hash}
+			slot.Store(f)
+		}
+		if f.hash == hash {
+			f.until.Store(int64(c.clock + floodMemory))
+		}
+	}
+}
+
+// isDeniedWithoutEffect reports whether a denial of c would change nothing that matters, and may be left out of the log.
+func (c *call) isDeniedWithoutEffect(policies *catalogSnapshot) bool {
+	needsLog := func(part fsm.Part) bool {
+		p := policies.byName[part.Policy]
+		// A denial can begin a block, and a fair share counts it as demand.
+		return part.Incurred || p == nil || !p.CachesDenials() || p.BlockFor > 0 || p.Kind == policy.FairShare
+	}
+	x := c.charge
+	return x.Mode == fsm.ModeAll && x.Reservation == nil && !x.FromMinimum && !slices.ContainsFunc(x.Parts, needsLog)
+}
+
+// testForDenial tests c at now, on the cluster clock, or at the time of the replica if that is later. isDenied is true if a
+// limit denies c, whatever a recall or a settlement may bring.
+func (d *dispatcher) testForDenial(c *fsm.Charge, now clock.Millis) (res decide.Result, isDenied bool) {
+	var err error
+	d.node.Replica().Query(func(m *fsm.Machine) {
+		res.Clock = max(now, m.Now())
+		res.Decisions, err = m.Test(c, res.Clock)
+	})
+	hasOtherReason := func(x strategy.Decision) bool {
+		return !x.Allowed && x.Reason != strategy.ReasonLimit && x.Reason != strategy.ReasonTooLarge
+	}
+	return res, err == nil && !decide.Admits(c, res.Decisions) && !slices.ContainsFunc(res.Decisions, hasOtherReason)
+}
+
+// A screening divides some writes into those that are proposed now, and those that are held.
+type screening struct {
+	proposed, held []*call
+	// awaited has the channels of the proposals for which the held calls wait.
+	awaited []<-chan struct{}
+	// costs has what the proposed calls have added to flood.inFlight, and applied is their value for flood.applied.
+	costs   map[*flood]int64
+	applied chan struct{}
+}
+
+// screen decides which of the writes to propose at now, on the cluster clock. It reuses their slice. holds is how
+// often they have been held. The caller must call finish as soon as the proposals have their results.
+func (d *dispatcher) screen(writes []*call, policies *catalogSnapshot, now clock.Millis, holds int) (s screening) {
+	s.proposed = writes[:0]
+	for _, c := range writes {
+		var f *flood
+		var part int
+		if c.charge != nil {
+			f, part = d.floods.find(c.charge, now)
+		}
+		if f == nil {
+			s.proposed = append(s.proposed, c)
+			continue
+		}
+		onTop := *c.charge
+		onTop.Parts = slices.Clone(onTop.Parts)
+		cost, isDenied := onTop.Parts[part].Cost, false
+
+		f.mu.Lock()
+		if holds < maxHolds && c.maySkipLog && c.isDeniedWithoutEffect(policies) {
+			// A call comes back if the limit has refilled while the proposals waited for their entry. Each round therefore
+			// proposes twice as much for the same room, so that the entry leaves none.
+			onTop.Parts[part].Cost = min(cost+f.inFlight>>holds, strategy.MaxCost)
+			_, isDenied = d.testForDenial(&onTop, now)
+		}
+		if isDenied {
+			s.hold(c, f)
+		} else {
+			s.propose(c, f, cost)
+		}
+		f.mu.Unlock()
+	}
+	return s
+}
+
+// hold makes c wait for the proposals of f. f.mu must be held.
+func (s *screening) hold(c *call, f *flood) {
+	s.held = append(s.held, c)
+	if f.inFlight > 0 && !slices.Contains(s.awaited, f.applied) {
+		s.awaited = append(s.awaited, f.applied)
+	}
+}
+
+// propose counts c, which has the given cost, as a proposal of f. f.mu must be held.
+func (s *screening) propose(c *call, f *flood, cost int64) {
+	if s.applied == nil {
+		s.costs, s.applied = make(map[*flood]int64), make(chan struct{})
+	}
+	cost = min(cost, strategy.MaxCost-f.inFlight)
+	s.proposed, f.applied = append(s.proposed, c), s.applied
+	s.costs[f] += cost
+	f.inFlight += cost
+}
+
+// finish records that the proposed calls have their results.
+func (s *screening) finish() {
+	for f, cost := range s.costs {
+		f.mu.Lock()
+		f.inFlight -= cost
+		f.mu.Unlock()
+	}
+	if s.applied != nil {
+		close(s.applied)
+	}
+}
+
+// executeWrites executes calls that need a log entry, unless they belong to a flood and can be denied without one. It stores the
+// result in each call, and reuses the slice.
+func (d *dispatcher) executeWrites(ctx context.Context, linger time.Duration, policies *catalogSnapshot, writes []*call) {
+	arrivedAt := d.node.ClusterTime()
+	for holds, now := 0, arrivedAt; ; holds, now = holds+1, d.node.ClusterTime() {
+		s := d.screen(writes, policies, now, holds)
+		var barrier chan error
+		if len(s.held) > 0 && holds == 0 {
+			barrier = make(chan error, 1)
+			go func() { barrier <- d.awaitReadBarrier(ctx) }() // The goroutine ends with ctx, and its result is awaited below.
+		}
+		d.propose(ctx, linger, s.proposed)
+		s.finish()
+		for _, c := range s.proposed {
+			d.floods.noteDenials(c, policies)
+		}
+		if barrier != nil {
+			if err := <-barrier; err != nil {
+				for _, c := range s.held {
+					c.err = err
+				}
+				return
+			}
+		}
+		for _, applied := range s.awaited {
+			select {
+			case <-applied:
+			case <-ctx.Done():
+			}
+		}
+		// NB: The test is for the time of the arrival. By the present time, a fast limit has always refilled some more.
+		writes = slices.DeleteFunc(s.held, func(c *call) bool {
+			res, isDenied := d.testForDenial(c.charge, arrivedAt)
+			if isDenied {
+				c.err = nil
+				c.setChargeResult(res)
+				d.floods.noteDenials(c, policies)
+			}
+			return isDenied
+		})
+		if len(writes) == 0 {
+			return
+		}
+	}
+}
