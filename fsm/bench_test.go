@@ -152,7 +152,7 @@ func BenchmarkFreeze(b *testing.B) {
 	}
 }
 
-// BenchmarkSnapshot: one iteration writes, digests or restores a machine with
+// BenchmarkSnapshot: one iteration writes, digests, verifies or restores a machine with
 // 100 000 budgets.
 func BenchmarkSnapshot(b *testing.B) {
 	const budgets = 100_000
@@ -172,6 +172,7 @@ func BenchmarkSnapshot(b *testing.B) {
 	}
 	run("write", func() error { _, err := v.WriteTo(io.Discard); return err })
 	run("digest", func() error { v.Digest(); return nil })
+	run("verify", func() error { return Verify(bytes.NewReader(whole)) })
 	run("restore", func() error { _, err := Restore(bytes.NewReader(whole)); return err })
 }
 

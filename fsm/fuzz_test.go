@@ -171,6 +171,9 @@ func FuzzRestore(f *testing.F) {
 			if !errors.Is(err, ErrSnapshot) {
 				t.Errorf("Restore: %v, want ErrSnapshot", err)
 			}
+			if Verify(bytes.NewReader(b)) == nil {
+				t.Errorf("Verify accepts what Restore refuses with %v", err)
+			}
 			return
 		}
 		again := bytesOf(t, m.Freeze())

@@ -153,6 +153,7 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 		key, id := l.idKey(r)
 		return key, &storedKeyRecord{KeyRecord: r.keyRecord(), sketchedUntil: r.millis(), policy: id, version: r.versionStamp()}
 	},
+	verifiesAlone: true,
 	validate: func(m *Machine, key string, r *storedKeyRecord) error {
 		if p := m.owner(r.policy); p != nil && p.recordsID != r.policy || r.policy >= m.nextPolicy || r.KeyRecord == (KeyRecord{}) {
 			return fmt.Errorf("key record %q is empty, or %d is not the ID of a policy", key[4:], r.policy)

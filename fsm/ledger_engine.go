@@ -117,10 +117,10 @@ func (b *budget) adjustments() escrow.Adjustments { return b.corrections().Adjus
 // checks and Fleet leases take from the current window of one key.
 var budgetTable = tableSpec[budget]{
 	name: "budget", record: recordBudget, shards: budgetShards, clone: func(b *budget) { b.Ledger = b.Clone() },
-	table:    func(s *state) **cow.Table[budget] { return &s.ledgers.budgets },
-	append:   appendBudgetRecord,
-	touch:    func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
-	read:     (*loader).budget,
+	table:  func(s *state) **cow.Table[budget] { return &s.ledgers.budgets },
+	append: appendBudgetRecord,
+	touch:  func(b *budget) uint32 { return uint32(b.Used()) + uint32(b.History().Holders) },
+	read:   (*loader).budget, verifiesAlone: true,
 	validate: func(m *Machine, key string, b *budget) error { return m.ledgers.checkBudget(key, b) },
 	owner:    func(b *budget) uint32 { return b.policy },
 	tally:    func(c *counters, b *budget) { c.add(&b.Ledger) },
@@ -461,7 +461,8 @@ func appendBudgetRecord(b []byte, key string, x *budget) []byte {
 // budget decodes a budget's record in a snapshot, and returns its table key and its value.
 func (l *loader) budget(r *reader) ([]byte, *budget) {
 	key, id := l.idKey(r)
-	b := r.budget(id)
+	b := &l.scratch.budget
+	*b = r.budget(id)
 	if r.err != nil {
 		return nil, nil
 	}
@@ -476,7 +477,7 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 }
 
 // budget decodes what appendBudget encodes. id is the ID of the budget's policy.
-func (r *reader) budget(id uint32) *budget {
+func (r *reader) budget(id uint32) budget {
 	w := escrow.Window{Start: clock.Millis(r.varint()), End: clock.Millis(r.varint())}
 	capacity, peak := r.credits(), r.credits()
 	maxTTL := uint32(r.count(math.MaxUint32))
@@ -487,9 +488,9 @@ func (r *reader) budget(id uint32) *budget {
 		recall.End, recall.SilentSince, recall.Needed = clock.Millis(r.count(math.MaxInt64)), r.millis(), r.credits()
 	}
 	if r.err != nil {
-		return nil
+		return budget{}
 	}
-	b := &budget{Ledger: escrow.Open(w, peak), policy: id, maxLeaseTTL: maxTTL}
+	b := budget{Ledger: escrow.Open(w, peak), policy: id, maxLeaseTTL: maxTTL}
 	r.failOn(b.LoadHistory(past))
 	r.failOn(b.LoadRecall(recall, leaseCost))
 	for n := r.count(1 << 32); n > 0 && r.err == nil; n-- {

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"bytes"
 	"fmt"
 	"io"
 	"runtime"
@@ -93,6 +94,31 @@ func checkMemory(t *testing.T, policy string, most uint64) {
 		t.Errorf("%d keys of %s take %d bytes each, want at most %d", keys, policy, got, most)
 	}
 	runtime.KeepAlive(m)
+}
+
+// Verifying a snapshot allocates a small part of the state's memory, and restoring it little more than
+// that memory. A node verifies each snapshot beside its own state.
+func TestSnapshotsAllocateLittle(t *testing.T) {
+	const keys = 200_000
+	rates := requestMachine(t)
+	warm(t, rates, "gcra", keys)
+	allocated := func(f func()) uint64 {
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		f()
+		runtime.ReadMemStats(&after)
+		return (after.TotalAlloc - before.TotalAlloc) / keys
+	}
+	for name, m := range map[string]*Machine{"budget": fill(t, keys), "rate state": rates} {
+		snapshot := bytesOf(t, m.Freeze())
+		var verifyErr, restoreErr error
+		verifying := allocated(func() { verifyErr = Verify(bytes.NewReader(snapshot)) })
+		restoring := allocated(func() { _, restoreErr = Restore(bytes.NewReader(snapshot)) })
+		t.Logf("for each %s, Verify allocates %d bytes and Restore %d", name, verifying, restoring)
+		if verifyErr != nil || restoreErr != nil || verifying > 40 || restoring > bytesPerBudget*3/2 {
+			t.Errorf("%s: too many bytes, or an error: %v, %v", name, verifyErr, restoreErr)
+		}
+	}
 }
 
 // BenchmarkMemory measures the memory of a million budgets, and the time to create them.

@@ -45,6 +45,7 @@ var penaltyTable = tableSpec[penalty]{
 		key, id := l.idKey(r)
 		return key, &penalty{id, r.versionStamp(), r.millis(), r.millis()}
 	},
+	verifiesAlone: true,
 	validate: func(m *Machine, key string, x *penalty) error {
 		if p := m.penalties.policyOf(x); p != nil && (p.recordsID != x.policy || p.BlockFor == 0) || x.retryAt < x.until {
 			return fmt.Errorf("penalty %q is %+v, and needs a policy that blocks keys and a retry time after the block", key[4:], *x)

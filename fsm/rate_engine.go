@@ -67,8 +67,8 @@ func (c *rateState) append(b []byte) []byte {
 }
 
 // rateState decodes what rateState.append has written.
-func (r *reader) rateState(statesID uint32) *rateState {
-	c := &rateState{policy: statesID}
+func (r *reader) rateState(statesID uint32) rateState {
+	c := rateState{policy: statesID}
 	var err error
 	c.State, r.buf, err = strategy.Decode(r.buf)
 	r.failOn(err)
@@ -86,8 +86,10 @@ var rateTable = keyStateTable(tableSpec[rateState]{
 		if r.err != nil {
 			return nil, nil
 		}
-		return key, r.rateState(id)
+		l.scratch.rateState = r.rateState(id)
+		return key, &l.scratch.rateState
 	},
+	verifiesAlone: true,
 	validate: func(_ *Machine, key string, c *rateState) error {
 		if c.removableAt() == 0 {
 			return fmt.Errorf("rate state %q is empty", key[4:])

@@ -55,10 +55,11 @@ type escrowSums struct {
 
 var escrowTable = tableSpec[regionEscrow]{
 	name: "escrow", record: recordEscrow, shards: budgetShards,
-	clone:  func(s *regionEscrow) { s.Ledger, s.terms = s.Clone(), slices.Clone(s.terms) },
-	table:  func(s *state) **cow.Table[regionEscrow] { return &s.regions.escrows },
-	append: appendEscrow,
-	read:   (*loader).regionEscrow,
+	clone:         func(s *regionEscrow) { s.Ledger, s.terms = s.Clone(), slices.Clone(s.terms) },
+	table:         func(s *state) **cow.Table[regionEscrow] { return &s.regions.escrows },
+	append:        appendEscrow,
+	read:          (*loader).regionEscrow,
+	verifiesAlone: true,
 	validate: func(m *Machine, key string, s *regionEscrow) error {
 		if s.isDropped {
 			return nil

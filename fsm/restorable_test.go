@@ -101,6 +101,9 @@ func (s *extremeGenerator) mustRestore() {
 	if err != nil {
 		s.t.Fatalf("cluster %s: %v", s.m.clusterID, err)
 	}
+	if err := Verify(bytes.NewReader(written.Bytes())); err != nil {
+		s.t.Fatalf("cluster %s: %v", s.m.clusterID, err)
+	}
 	if _, err := restored.Freeze().WriteTo(&again); err != nil || !bytes.Equal(again.Bytes(), written.Bytes()) {
 		s.t.Fatalf("cluster %s: the restored state differs: %v", s.m.clusterID, err)
 	}

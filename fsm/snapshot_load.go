@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"bytes"
+	"cmp"
 	"fmt"
 	"math"
 
@@ -17,6 +19,29 @@ type loader struct {
 	reader  reader           // reads the current record
 	kind    byte             // the kind of the previous record, or 0 before the first
 	records map[uint32]int64 // the number of loaded records for each policy-owned ID
+
+	// onlyVerifies is true if the records of tables with tableSpec.verifiesAlone are not kept.
+	// previous then identifies the latest of them.
+	onlyVerifies bool
+	previous     struct {
+		kind  byte
+		shard int
+		key   []byte
+	}
+	// scratch holds the current record of the largest tables, so that loading allocates no value for it.
+	scratch struct {
+		budget    budget
+		rateState rateState
+	}
+}
+
+// advance reports whether a record comes after the previous one in the order of cow.Table.Sorted,
+// which proves that its key is new without a table of all keys.
+func (l *loader) advance(shard int, key []byte) bool {
+	p := &l.previous
+	isAfter := p.kind != l.kind || cmp.Or(cmp.Compare(shard, p.shard), bytes.Compare(key, p.key)) > 0
+	p.kind, p.shard, p.key = l.kind, shard, append(p.key[:0], key...)
+	return isAfter
 }
 
 // load decodes and validates one record, and adds it to the machine. It fails if the record is

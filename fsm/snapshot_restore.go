@@ -20,13 +20,24 @@ import (
 // Besides the checksum, Restore validates the contents, for example that the policy of each budget
 // exists. It does not validate the sums that are only shown to operators, because a wrong statistic
 // must not stop a cluster.
-func Restore(r io.Reader) (*Machine, error) {
+func Restore(r io.Reader) (*Machine, error) { return readSnapshot(r, false) }
+
+// Verify reads a snapshot that View.WriteTo has written, and returns an error if Restore would. It
+// decodes and validates every record as Restore does, but needs far less memory, because it does not
+// keep the records of the tables that grow with the number of keys.
+func Verify(r io.Reader) error {
+	_, err := readSnapshot(r, true)
+	return err
+}
+
+// readSnapshot implements Restore and Verify. If onlyVerifies is true, the machine is incomplete.
+func readSnapshot(r io.Reader, onlyVerifies bool) (*Machine, error) {
 	in := &recordReader{r: bufio.NewReaderSize(r, 64<<10), sum: sha256.New()}
 	format, err := in.preamble()
 	if err != nil {
 		return nil, err
 	}
-	l := loader{m: New(), format: format, records: make(map[uint32]int64)}
+	l := loader{m: New(), format: format, records: make(map[uint32]int64), onlyVerifies: onlyVerifies}
 	for {
 		kind, body, err := in.next()
 		if err != nil {

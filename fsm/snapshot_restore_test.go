@@ -2,7 +2,9 @@ package fsm
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"errors"
+	"fmt"
 	"io"
 	"strings"
 	"testing"
@@ -147,8 +149,11 @@ func TestRestoreChecksContent(t *testing.T) {
 			for _, p := range m.policies.Sorted() {
 				p.message = mustMarshal(&p.Policy)
 			}
-			_, err := Restore(bytes.NewReader(bytesOf(t, m.Freeze())))
-			switch {
+			snapshot := bytesOf(t, m.Freeze())
+			_, err := Restore(bytes.NewReader(snapshot))
+			switch verifyErr := Verify(bytes.NewReader(snapshot)); {
+			case fmt.Sprint(verifyErr) != fmt.Sprint(err):
+				t.Errorf("Verify: %v; Restore: %v", verifyErr, err)
 			case tc.want == "" && err != nil:
 				t.Error(err)
 			case tc.want != "" && (!errors.Is(err, ErrSnapshot) || !strings.Contains(err.Error(), tc.want)):
@@ -158,5 +163,20 @@ func TestRestoreChecksContent(t *testing.T) {
 				t.Error("Check has nothing to report")
 			}
 		})
+	}
+}
+
+// Verify finds a repeated record although it does not keep the earlier ones.
+func TestVerifyRefusesARepeatedRecord(t *testing.T) {
+	m := fill(t, 2)
+	var records [][]byte
+	for key, b := range m.ledgers.budgets.Sorted() {
+		records = append(records, appendFramedRecord(nil, recordBudget, appendBudgetRecord(nil, key, b)))
+	}
+	whole := bytesOf(t, m.Freeze())
+	b := bytes.Replace(whole[:len(whole)-sha256.Size], records[1], records[0], 1)
+	sum := sha256.Sum256(b)
+	if err := Verify(bytes.NewReader(append(b, sum[:]...))); err == nil || !strings.Contains(err.Error(), "appears twice") {
+		t.Errorf("Verify = %v", err)
 	}
 }

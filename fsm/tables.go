@@ -147,12 +147,15 @@ type tableSpec[V any] struct {
 	touch func(*V) uint32
 
 	// append encodes a record for a snapshot, starting with its key, and read decodes it. Both may
-	// end with optional fields; see codec_fields.go.
+	// end with optional fields; see codec_fields.go. The results of read are valid until its next call.
 	append func(b []byte, key string, v *V) []byte
 	read   func(*loader, *reader) (key []byte, v *V)
 	// validate returns an error if a record is invalid. Restore and Machine.CheckConsistency call
 	// it for each record.
 	validate func(m *Machine, key string, v *V) error
+	// verifiesAlone is true if no table's read or validate looks up the records of this table. Verify
+	// then does not keep them.
+	verifiesAlone bool
 
 	// owner returns the policy-owned ID to which a record belongs (see policyState.ids), and tally
 	// adds the record to the sums for that ID. Both are nil if the records have no such ID.
@@ -238,10 +241,16 @@ func (e *tableSpec[V]) readOne(l *loader, r *reader) error {
 		return r.err
 	}
 	t := e.of(&l.m.state)
-	before := t.Len()
-	t.Put(key, v)
-	if t.Len() == before {
-		return fmt.Errorf("%s %q appears twice", e.name, key)
+	if l.onlyVerifies && e.verifiesAlone {
+		if !l.advance(t.Locate(key).Shard(), key) {
+			return fmt.Errorf("%s %q appears twice or out of order", e.name, key)
+		}
+	} else {
+		before := t.Len()
+		t.Put(key, v)
+		if t.Len() == before {
+			return fmt.Errorf("%s %q appears twice", e.name, key)
+		}
 	}
 	if e.owner != nil {
 		id := e.owner(v)

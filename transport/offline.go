@@ -238,15 +238,24 @@ func newestSnapshot(snaps raft.SnapshotStore, before uint64) (*replayResult, err
 }
 
 // readState reads the state from a snapshot.
-func readState(in io.Reader) (*fsm.Machine, error) {
-	m, _, err := readStatePaced(in, nil)
+func readState(in io.Reader) (m *fsm.Machine, err error) {
+	m, _, err = readStateAndSize(in)
 	return m, err
 }
 
-// readStatePaced is like readState, but calls pause, if it is not nil, between pieces of the work.
-// It also returns the uncompressed size of the state in bytes.
-// A panic is returned as an error, so that verifying a snapshot never crashes a healthy process.
-func readStatePaced(in io.Reader, pause func()) (_ *fsm.Machine, size int64, err error) {
+// readStateAndSize is like readState, and also returns the uncompressed size of the state in bytes.
+func readStateAndSize(in io.Reader) (m *fsm.Machine, size int64, err error) {
+	counted := &countingWriter{w: io.Discard}
+	err = decompressState(in, func(state io.Reader) (err error) {
+		m, err = fsm.Restore(io.TeeReader(state, counted))
+		return err
+	})
+	return m, counted.n, err
+}
+
+// decompressState calls read with the uncompressed state in a snapshot. It turns a panic of read into
+// an error.
+func decompressState(in io.Reader, read func(io.Reader) error) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			err = fmt.Errorf("%w: panic: %v", fsm.ErrSnapshot, p)
@@ -254,16 +263,10 @@ func readStatePaced(in io.Reader, pause func()) (_ *fsm.Machine, size int64, err
 	}()
 	z, err := zstd.NewReader(in)
 	if err != nil {
-		return nil, 0, err
+		return err
 	}
 	defer z.Close()
-	counted := &countingWriter{w: io.Discard}
-	state := io.TeeReader(z, counted)
-	if pause != nil {
-		state = pacedReader{state, pause}
-	}
-	m, err := fsm.Restore(state)
-	return m, counted.n, err
+	return read(z)
 }
 
 func backupMembers(conf raft.Configuration) (all []BackupMember) {

@@ -352,7 +352,7 @@ func (r *Replica) Snapshot() (raft.FSMSnapshot, error) {
 // could be read and its checksum is right.
 func (r *Replica) Restore(in io.ReadCloser) (err error) {
 	defer func() { err = errors.Join(err, in.Close()) }()
-	m, size, err := readStatePaced(in, nil)
+	m, size, err := readStateAndSize(in)
 	if err != nil {
 		return fmt.Errorf("restore: %w", err)
 	}

@@ -9,14 +9,16 @@ import (
 	"sync/atomic"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// verifiedSnapshots is a snapshot store that completes a snapshot only after the state in it has
-// been restored. Completing a snapshot deletes older snapshots and log entries, so one that cannot
+// verifiedSnapshots is a snapshot store that completes a snapshot only after fsm.Verify has
+// accepted it. Completing a snapshot deletes older snapshots and log entries, so one that cannot
 // be restored would leave the node without any usable state. This holds for the node's own
 // snapshots, for those from the leader, and for that of a recovery.
 //
-// Verifying needs memory for a second copy of the state and for the compressed snapshot.
+// Verifying needs memory for the compressed snapshot, but not for a second copy of the keys.
 type verifiedSnapshots struct {
 	raft.SnapshotStore
 	log *slog.Logger
@@ -67,7 +69,12 @@ func (s *verifiedSink) Close() error {
 		return s.err
 	}
 	s.closed = true
-	_, _, err := readStatePaced(&s.written, s.pause)
+	err := decompressState(&s.written, func(state io.Reader) error {
+		if s.pause != nil {
+			state = pacedReader{state, s.pause}
+		}
+		return fsm.Verify(state)
+	})
 	s.written = bytes.Buffer{}
 	s.store.newest.Store(&err)
 	if err == nil {
@@ -86,7 +93,7 @@ type pacedReader struct {
 	pause func()
 }
 
-// pacedPiece is about a millisecond of work for fsm.Restore.
+// pacedPiece is about a millisecond of work for fsm.Verify.
 const pacedPiece = 64 << 10
 
 func (r pacedReader) Read(b []byte) (int, error) {
