@@ -213,3 +213,23 @@ func TestEdgeReturnsAfterItsSession(t *testing.T) {
 		}
 	})
 }
+
+// An explicit batch is exempt from the bound. Without one, an edge does not ask for a lease that the bound rules out.
+func TestLeasesOfSmallLongLimits(t *testing.T) {
+	specs := map[string]string{"window": "limit: 399, period: month", "gcra": "strategy: gcra, limit: 399, period: 720h"}
+	runOnCluster(t, policyFile(specs), func(t *testing.T, c *servertest.Cluster) {
+		for policy := range specs {
+			plain, batched := c.NewEdge(), c.NewEdge()
+			send(t, []client{limiterClient(plain)}, policy, roundRobin(50, 1, time.Second)(nil))
+			if n := plain.Stats().Exchanges; n > 1 {
+				t.Errorf("%s: %d exchanges, want only the one that opens the session", policy, n)
+			}
+			if err := batched.Limiter(policy).SetBatch(edge.Batch{Size: 50}); err != nil {
+				t.Fatal(err)
+			}
+			if n := countLocal(send(t, []client{limiterClient(batched)}, policy, roundRobin(100, 1, 2*time.Second)(nil))); n < 90 {
+				t.Errorf("%s: %d of 100 requests were admitted from batches", policy, n)
+			}
+		}
+	})
+}
