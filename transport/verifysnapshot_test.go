@@ -1,11 +1,14 @@
 package transport
 
 import (
+	"runtime"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // A snapshot that cannot be restored costs neither older snapshots nor log entries, and the node
@@ -67,4 +70,36 @@ func TestUnrestorableSnapshotIsDiscarded(t *testing.T) {
 		t.Errorf("the log begins at %d and the snapshot ends at %d, want more than %d and %d", f, s, first, covered)
 	}
 	eventually(t, "the alarm is cleared", func() bool { return !n.hasAlarm(AlarmSnapshot, "") })
+}
+
+// Taking and verifying a snapshot allocates far less than a second copy of the keys would.
+func TestSnapshotDoesNotCopyTheKeys(t *testing.T) {
+	const keys = 100_000
+	file, err := policy.Parse("", []byte("policies: {p: {limit: 100000, period: year, leasing: {batch: 2}}}"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	c := newTestNodes(t, 1, func(*NodeConfig) {}, file.Policies...)
+	n := c.ready()
+	// allocatedWith adds keys, and returns the bytes that the next snapshot allocates.
+	allocatedWith := func(prefix string) int64 {
+		for first := 0; first < keys; first += 1000 {
+			x := &fsm.Exchange{EdgeID: prefix, Incarnation: 1, Seq: uint64(1 + first)}
+			for i := range 1000 {
+				x.Leases = append(x.Leases, fsm.LeaseRequest{Policy: "p", Key: prefix + strconv.Itoa(first+i), Need: 1, Want: 1})
+			}
+			c.must(x)
+		}
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		if err := n.raft.Snapshot().Error(); err != nil {
+			t.Fatal(err)
+		}
+		runtime.ReadMemStats(&after)
+		return int64(after.TotalAlloc - before.TotalAlloc)
+	}
+	first, second := allocatedWith("a"), allocatedWith("b") // The difference excludes the compressor's buffers.
+	if perKey := (second - first) / keys; perKey > 200 {
+		t.Errorf("a snapshot allocates %d bytes for each key", perKey)
+	}
 }
