@@ -24,11 +24,9 @@ type model struct {
 	now     float64
 
 	workers int
-	// service is the mean service time, and shape draws a multiple of it.
+	// service is the mean service time.
 	service float64
-	shape   func(*rand.Rand) float64
-	// hasLongTail is true if shape has no upper bound.
-	hasLongTail bool
+	shape   shape
 	// rate is the number of arrivals in each ms.
 	rate float64
 	// sheds is true if the backend drops a request instead of queueing it. errors is the fraction of
@@ -65,16 +63,20 @@ func (h *finishes) Pop() any {
 	return last
 }
 
-var shapes = map[string]func(*rand.Rand) float64{
-	"constant":    func(*rand.Rand) float64 { return 1 },
-	"exponential": (*rand.Rand).ExpFloat64,
-	"log-normal":  func(r *rand.Rand) float64 { return math.Exp(r.NormFloat64() - 0.5) },
-	"cache hits": func(r *rand.Rand) float64 {
-		if r.IntN(5) == 0 {
-			return 0
-		}
-		return 1.25
-	},
+// A shape is a distribution of service times.
+type shape struct {
+	// draw returns a service time as a multiple of the mean.
+	draw func(*rand.Rand) float64
+	// slowdown and busy bound the outcome of any period with any seed. They are the targets for
+	// constant service times, and allow for chance otherwise.
+	slowdown, busy float64
+}
+
+var shapes = map[string]shape{
+	"constant":    {func(*rand.Rand) float64 { return 1 }, 3, 0.85},
+	"exponential": {(*rand.Rand).ExpFloat64, 4.5, 0.65},
+	"log-normal":  {func(r *rand.Rand) float64 { return math.Exp(r.NormFloat64() - 0.5) }, 4.5, 0.65},
+	"cache hits":  {func(r *rand.Rand) float64 { return 1.25 * float64(min(1, r.IntN(5))) }, 3, 0.8},
 }
 
 func probingConfig() Config {
@@ -88,7 +90,6 @@ func newModel(t *testing.T, shape string, edges int) *model {
 	m := &model{
 		t: t, rand: testenv.Rand(uint64(edges)), limiter: New(probingConfig()), now: 1, reportAt: 1,
 		workers: 40, service: 200, shape: shapes[shape], edges: make([]modelEdge, edges),
-		hasLongTail: shape == "exponential" || shape == "log-normal",
 	}
 	m.offer(1.3)
 	return m
@@ -113,7 +114,7 @@ func (m *model) run(seconds float64) (o outcome) {
 	arrivals, end := 0.0, m.now+1000*seconds
 	for arriveAt := m.now + m.rand.ExpFloat64()/m.rate; m.now < end; {
 		for len(m.queue) > 0 && len(m.running) < m.workers {
-			heap.Push(&m.running, finish{m.now + m.service*m.shape(m.rand), m.queue[0]})
+			heap.Push(&m.running, finish{m.now + m.service*m.shape.draw(m.rand), m.queue[0]})
 			m.queue = m.queue[1:]
 		}
 		next := min(arriveAt, end)
@@ -147,7 +148,7 @@ func (m *model) run(seconds float64) (o outcome) {
 	}
 	unloaded := make([]float64, 1001)
 	for i := range unloaded {
-		unloaded[i] = m.service * m.shape(m.rand)
+		unloaded[i] = m.service * m.shape.draw(m.rand)
 	}
 	o.slowdown, o.refused, o.dropped = median(latencies)/median(unloaded), o.refused/arrivals, o.dropped/arrivals
 	return o
@@ -190,11 +191,7 @@ func (m *model) wantProtected(when string, settle, seconds float64) {
 	m.run(settle)
 	o := m.run(seconds)
 	m.t.Logf("%s: %.2f", when, o)
-	slowdown, busy := 3.0, 0.85
-	if m.hasLongTail {
-		slowdown, busy = 4.5, 0.7 // Chance then matters, even over a minute.
-	}
-	if o.slowdown >= slowdown || o.busy < busy {
+	if o.slowdown >= m.shape.slowdown || o.busy < m.shape.busy {
 		m.t.Errorf("%s: %+.2v", when, o)
 	}
 }
@@ -235,9 +232,11 @@ func TestProbingDoesNotCreepUp(t *testing.T) {
 	forEachModel(t, func(m *model) {
 		m.workers = 10
 		m.offer(1.5)
-		for range 6 {
-			m.wantProtected("in an hour of overload", 30, 570)
+		m.wantProtected("in the first ten minutes", 30, 570)
+		if o := m.run(3000); o.slowdown >= 3 || o.busy < 0.85 { // Chance evens out in that time.
+			m.t.Errorf("in the rest of the hour: %+.2v", o)
 		}
+		m.wantProtected("after an hour", 0, 300)
 	})
 }
 

@@ -398,7 +398,8 @@ func TestSlots(outer *testing.T) {
 				}
 				_, all := m.Policies()
 				s := all[0].Guard
-				if m.now == now && (s.Limit != g.limiter.Limit(now) || s.InFlight != int64(len(g.slots)) || s.LastRTT != g.limiter.LastRTT()) {
+				if m.now == now && (s.Limit != g.limiter.Limit(now) || s.InFlight != int64(len(g.slots)) ||
+					s.LastRTT != g.limiter.LastRTT()) {
 					t.Fatalf("at %d: %+v, want %d of %d slots held", now, s, len(g.slots), g.limiter.Limit(now))
 				}
 			},

@@ -299,7 +299,8 @@ func convertBlock(e *field) (pairs []string, isExample bool) {
 		b.find("perKey")
 		p.Kind, p.Guard = Concurrency, b.readGuard(e.key)
 		p.Guard.PerKey = perKey != nil && perKey.node.value == "true" && !p.Guard.Adaptive()
-		isTuned := e.node.find("aggregate") != nil || slices.ContainsFunc(estimatorKeys, func(key string) bool { return e.node.find(key) != nil })
+		has := func(key string) bool { return e.node.find(key) != nil }
+		isTuned := has("aggregate") || slices.ContainsFunc(estimatorKeys, has)
 		if p.Guard.Adaptive() && !isTuned { // The author has not asked for ThrottleKit's estimator.
 			p.Guard = p.Guard.WithProbing()
 		}

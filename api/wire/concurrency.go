@@ -82,7 +82,9 @@ func shareToProto(s *share.Share) *tkcoordv1.Share {
 }
 
 func termsToProto(c *concurrency.Config) *tkcoordv1.ShareTerms {
-	t := &tkcoordv1.ShareTerms{HeartbeatMs: int64(c.Heartbeat), MinLimit: int64(c.MinLimit), MaxLimit: int64(c.MaxLimit), LocalOnly: c.LocalOnly}
+	t := &tkcoordv1.ShareTerms{
+		HeartbeatMs: int64(c.Heartbeat), MinLimit: int64(c.MinLimit), MaxLimit: int64(c.MaxLimit), LocalOnly: c.LocalOnly,
+	}
 	if c.Aggregate != "" {
 		t.Estimator = &tkcoordv1.Estimator{
 			InitialLimit: int64(c.InitialLimit), Algorithm: string(c.Algorithm), RttWindow: int64(c.RTTWindow),

@@ -55,7 +55,8 @@ func (b *backend) measure(d time.Duration) (slowdown, busy float64) {
 	b.update(func() { b.latencies, b.work = nil, 0 })
 	time.Sleep(d)
 	b.update(func() {
-		if slices.Sort(b.latencies); len(b.latencies) > 0 {
+		slices.Sort(b.latencies)
+		if len(b.latencies) > 0 {
 			slowdown, busy = float64(b.latencies[len(b.latencies)/2])/float64(b.service), float64(b.work)/float64(d)/float64(b.workers)
 		}
 	})
@@ -150,7 +151,8 @@ func TestAdaptiveLimitProtectsItsBackend(t *testing.T) {
 					phase.change()
 					time.Sleep(20 * time.Second)
 					slowdown, busy := b.measure(20 * time.Second)
-					t.Logf("%s: the median latency is %.2f times the service time, and the backend is %.0f %% busy", phase.name, slowdown, 100*busy)
+					t.Logf("%s: the median latency is %.2f times the service time, and the backend is %.0f %% busy",
+						phase.name, slowdown, 100*busy)
 					if slowdown >= 3 || busy < 0.85 {
 						t.Fail()
 					}
