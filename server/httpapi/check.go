@@ -71,7 +71,7 @@ func (s *Server) addChecks(api huma.API) {
 }
 
 func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*response[jsonv1.CheckResponse], error) {
-	b := &in.Body
+	b := &in.body
 	parts := append([]Part{b.Part}, b.Also...)
 	v, err := check(ctx, b.Pacing, convertAll(parts, func(p Part) fsm.Part {
 		part := p.toPart(p.Cost)
@@ -109,11 +109,11 @@ func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.Stac
 }
 
 func (s *Server) peek(ctx context.Context, in *request[PlannedSubject]) (*response[jsonv1.Decision], error) {
-	return s.decideOne(ctx, tkcoordv1.Charges_Charge_FullMethodName, fsm.Charge{Parts: []fsm.Part{in.Body.toPart(1)}, Mode: fsm.ModeTest})
+	return s.decideOne(ctx, tkcoordv1.Charges_Charge_FullMethodName, fsm.Charge{Parts: []fsm.Part{in.body.toPart(1)}, Mode: fsm.ModeTest})
 }
 
 func (s *Server) debit(ctx context.Context, in *change[DebitRequest]) (*response[jsonv1.Decision], error) {
-	charge := fsm.Charge{Parts: []fsm.Part{in.Body.toPart(in.Body.Cost)}}
+	charge := fsm.Charge{Parts: []fsm.Part{in.body.toPart(in.body.Cost)}}
 	charge.Parts[0].Incurred = true
 	return s.decideOne(ctx, tkcoordv1.Charges_Charge_FullMethodName, charge)
 }

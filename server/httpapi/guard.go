@@ -1,7 +1,6 @@
 package httpapi
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -39,13 +38,14 @@ func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
 		return
 	}
 	defer req.End()
+	g := &guarded{HTTPRequest: req}
 	if r.Method == http.MethodPost {
-		if p := readBody(w, r, op, req); p != nil {
+		if p := g.readBody(w, r, op); p != nil {
 			p.write(w)
 			return
 		}
 	}
-	next(huma.WithValue(huma.WithContext(ctx, req.Context()), requestKey{}, req))
+	next(huma.WithValue(huma.WithContext(ctx, req.Context()), guardedKey{}, g))
 }
 
 // screen checks what can be checked without knowing the caller, and returns the headers that may reach the
@@ -86,8 +86,8 @@ func checkQuery(query string) *Problem {
 	return nil
 }
 
-// readBody reads the body of r into memory, and prepares r for huma.
-func readBody(w http.ResponseWriter, r *http.Request, op *operation, req *rpc.HTTPRequest) *Problem {
+// readBody reads the body of r into g.body.
+func (g *guarded) readBody(w http.ResponseWriter, r *http.Request, op *operation) *Problem {
 	if p := checkMediaType(r, op); p != nil {
 		return p
 	}
@@ -101,7 +101,7 @@ func readBody(w http.ResponseWriter, r *http.Request, op *operation, req *rpc.HT
 	if r.ContentLength > limit {
 		return tooLarge()
 	}
-	charged := &chargedReader{body: http.MaxBytesReader(w, r.Body, limit), req: req, credit: unchargedBody}
+	charged := &chargedReader{body: http.MaxBytesReader(w, r.Body, limit), req: g.HTTPRequest, credit: unchargedBody}
 	body, err := io.ReadAll(charged)
 	_, exceeded := errors.AsType[*http.MaxBytesError](err)
 	switch {
@@ -113,9 +113,10 @@ func readBody(w http.ResponseWriter, r *http.Request, op *operation, req *rpc.HT
 		return newProblem(http.StatusRequestTimeout, fmt.Sprintf("the request did not arrive within %v", readTimeout))
 	case err != nil:
 		return newProblem(http.StatusBadRequest, "cannot read the body: "+err.Error())
+	case len(body) == 0:
+		return newProblem(http.StatusBadRequest, "the request needs a body")
 	}
-	r.Body = io.NopCloser(bytes.NewReader(body))
-	r.Header.Set("Content-Type", "application/json")
+	g.body = body
 	return nil
 }
 

@@ -1,44 +1,82 @@
 package httpapi
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http"
+	"reflect"
 	"strings"
 	"unicode/utf8"
+
+	"github.com/danielgtaylor/huma/v2"
 )
 
 // maxValues bounds the fields and elements of a body. Each takes far more memory than text, above all if it
 // causes a validation error. The largest batch of keys has less than half as many.
 const maxValues = 30_000
 
-// unmarshalStrictly is json.Unmarshal for request bodies. huma calls it twice: first with a *any,
-// whose value it validates, and then with the body's type. The first call refuses all texts for
-// which the two values could differ, such as {"cost": 1, "Cost": -1}, and those that json.Unmarshal
-// would silently alter.
-func unmarshalStrictly(data []byte, v any) error {
-	fields, values := countFields(data)
-	if values > maxValues {
-		return fmt.Errorf("the body has more than %d values", maxValues)
+// A bodyDecoder decodes the JSON bodies of one type. huma would parse each text twice, once to validate it and once to
+// fill in the type. A bodyDecoder parses it once, lets huma validate the result, and copies that into the type.
+type bodyDecoder struct {
+	registry huma.Registry
+	schema   *huma.Schema
+}
+
+// newBodyDecoder adds the schema of a struct type to registry, and returns a decoder for that type.
+func newBodyDecoder(registry huma.Registry, t reflect.Type) *bodyDecoder {
+	return &bodyDecoder{registry, registry.Schema(t, true, "")}
+}
+
+// decode stores the body data in target, which must be the zero value of the decoder's type.
+func (d *bodyDecoder) decode(data []byte, target reflect.Value) *Problem {
+	const location = "body"
+	value, err := parseStrictly(data)
+	if err != nil {
+		return problemWith(http.StatusBadRequest, Violation{location, err.Error()})
 	}
-	generic, ok := v.(*any)
-	err := json.Unmarshal(data, v)
-	if wrong, isType := errors.AsType[*json.UnmarshalTypeError](err); isType && wrong.Field != "" {
-		return fmt.Errorf("%s: got the %s, want an integer without a decimal point or an exponent", wrong.Field, wrong.Value)
+	var result huma.ValidateResult
+	path := huma.NewPathBuffer(make([]byte, 0, 32), 0)
+	path.Push(location)
+	huma.Validate(d.registry, d.schema, path, huma.ModeWriteToServer, value, &result)
+	if len(result.Errors) > 0 {
+		return problemWith(http.StatusUnprocessableEntity, convertAll(result.Errors, func(err error) Violation {
+			detail, _ := errors.AsType[*huma.ErrorDetail](err) // Validate reports no other errors.
+			return violationOf(detail)
+		})...)
 	}
-	if err != nil || !ok {
-		return err
-	}
-	if !utf8.Valid(data) {
-		return errors.New("the body is not valid UTF-8")
-	}
-	if err := checkFields(*generic, &fields); err != nil {
-		return err
-	}
-	if fields != 0 {
-		return errors.New("an object has the same field twice")
+	if v := bind(target, value); v != nil {
+		return problemWith(http.StatusUnprocessableEntity, *v.within(location))
 	}
 	return nil
+}
+
+// parseStrictly parses a JSON text, with numbers as json.Number. It refuses the texts that encoding/json would silently
+// alter, such as {"cost": 1, "cost": -1}.
+func parseStrictly(data []byte) (value any, _ error) {
+	fields, values := countFields(data)
+	if values > maxValues {
+		return nil, fmt.Errorf("the body has more than %d values", maxValues)
+	}
+	decoder := json.NewDecoder(bytes.NewReader(data))
+	decoder.UseNumber()
+	if err := decoder.Decode(&value); err != nil {
+		return nil, fmt.Errorf("the body is not valid JSON: %w", err)
+	}
+	if len(bytes.Trim(data[decoder.InputOffset():], " \t\r\n")) > 0 {
+		return nil, errors.New("the body has text after its JSON value")
+	}
+	if !utf8.Valid(data) {
+		return nil, errors.New("the body is not valid UTF-8")
+	}
+	if err := checkFields(value, &fields); err != nil {
+		return nil, err
+	}
+	if fields != 0 {
+		return nil, errors.New("an object has the same field twice")
+	}
+	return value, nil
 }
 
 // countFields returns the number of fields in all objects of a JSON text, and about the number of
@@ -60,10 +98,15 @@ func countFields(data []byte) (fields, values int) {
 	return fields, values
 }
 
-// checkFields subtracts the number of fields in v from fields. It refuses names that json.Unmarshal might
-// match with a field of another spelling, and null, which is what JavaScript makes of a cost of NaN.
+// checkFields subtracts the number of fields in v from fields. It refuses names that the validation would
+// match with a field of another spelling, numbers beyond the range of a float64, and null, which is what JavaScript
+// makes of a cost of NaN.
 func checkFields(v any, fields *int) error {
 	switch v := v.(type) {
+	case json.Number:
+		if _, err := v.Float64(); err != nil {
+			return fmt.Errorf("the number %.64s is out of range", v)
+		}
 	case []any:
 		for _, element := range v {
 			if err := checkFields(element, fields); err != nil {

@@ -126,46 +126,46 @@ func addKeys(api huma.API) {
 	}
 	register(api, post("set", set, "Set the limit, the plan or other fields of a key's record, and keep its count"),
 		func(ctx context.Context, in *change[SetKeyRequest]) (*response[jsonv1.KeysChanged], error) {
-			return setKey(ctx, in.Body.Policy, in.Body.change(in.Body.KeySettings))
+			return setKey(ctx, in.body.Policy, in.body.change(in.body.KeySettings))
 		})
 	register(api, post("unset", set, "Remove a key's record, and keep its count"),
 		func(ctx context.Context, in *change[KeyRequest]) (*response[jsonv1.KeysChanged], error) {
-			return setKey(ctx, in.Body.Policy, KeyChange{Key: in.Body.Key, KeyForm: in.Body.KeyForm, Unset: true})
+			return setKey(ctx, in.body.Policy, KeyChange{Key: in.body.Key, KeyForm: in.body.KeyForm, Unset: true})
 		})
 	register(api, post("block", set, "Deny all requests of a key"),
 		func(ctx context.Context, in *change[BlockKeyRequest]) (*response[jsonv1.KeysChanged], error) {
-			block := KeySettings{KeyRecord: jsonv1.KeyRecord{Blocked: new(true), Note: in.Body.Note}, BlockForMs: in.Body.ForMs}
-			return setKey(ctx, in.Body.Policy, in.Body.change(block))
+			block := KeySettings{KeyRecord: jsonv1.KeyRecord{Blocked: new(true), Note: in.body.Note}, BlockForMs: in.body.ForMs}
+			return setKey(ctx, in.body.Policy, in.body.change(block))
 		})
 	register(api, post("unblock", set, "Lift a key's block, also one that its policy has imposed"),
 		func(ctx context.Context, in *change[KeyRequest]) (*response[jsonv1.KeysChanged], error) {
 			unblock := KeySettings{KeyRecord: jsonv1.KeyRecord{Blocked: new(false)}}
-			return setKey(ctx, in.Body.Policy, in.Body.change(unblock))
+			return setKey(ctx, in.body.Policy, in.body.change(unblock))
 		})
 	batch := post("batch", set, "Change the records of up to 1,000 keys, all of them or none")
 	batch.id, batch.largeBody = "set-keys", true
 	register(api, batch, func(ctx context.Context, in *change[KeyBatch]) (*response[jsonv1.KeysChanged], error) {
-		return setKeys(ctx, &in.Body)
+		return setKeys(ctx, &in.body)
 	})
 
 	const reset, topUp = tkcoordv1.Keys_ResetKey_FullMethodName, tkcoordv1.Keys_TopUpKey_FullMethodName
 	const refund = tkcoordv1.Keys_RefundKey_FullMethodName
 	register(api, post("reset", reset, "Give a key its whole limit again"),
 		func(ctx context.Context, in *change[ResetKeyRequest]) (*response[jsonv1.KeyAdjusted], error) {
-			req := &tkcoordv1.ResetKeyRequest{Policy: in.Body.Policy, Key: in.Body.Key, Shortened: in.Body.Shortened, Plan: in.Body.Plan}
+			req := &tkcoordv1.ResetKeyRequest{Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan}
 			return adjusted(call[tkcoordv1.ResetKeyResponse](ctx, reset, req))
 		})
 	register(api, post("topup", topUp, "Give a key more units in its current window"),
 		func(ctx context.Context, in *change[AmountRequest]) (*response[jsonv1.KeyAdjusted], error) {
 			req := &tkcoordv1.TopUpKeyRequest{
-				Policy: in.Body.Policy, Key: in.Body.Key, Shortened: in.Body.Shortened, Plan: in.Body.Plan, Amount: in.Body.Amount,
+				Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Amount: in.body.Amount,
 			}
 			return adjusted(call[tkcoordv1.TopUpKeyResponse](ctx, topUp, req))
 		})
 	register(api, post("refund", refund, "Give units back to a key, at most as many as it has used"),
 		func(ctx context.Context, in *change[AmountRequest]) (*response[jsonv1.KeyAdjusted], error) {
 			req := &tkcoordv1.RefundKeyRequest{
-				Policy: in.Body.Policy, Key: in.Body.Key, Shortened: in.Body.Shortened, Plan: in.Body.Plan, Amount: in.Body.Amount,
+				Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Amount: in.body.Amount,
 			}
 			return adjusted(call[tkcoordv1.RefundKeyResponse](ctx, refund, req))
 		})

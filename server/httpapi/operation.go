@@ -27,7 +27,7 @@ type operation struct {
 	rpc string
 	// largeBody selects maxLargeBody instead of maxBody.
 	largeBody bool
-	// fileBody is true if the body is a policy file, and not a JSON object that huma decodes.
+	// fileBody is true if the body is a policy file, and not a JSON object.
 	fileBody bool
 	// forwardAuth is true if the headers and the query come from the end user of a proxy.
 	forwardAuth bool
@@ -40,19 +40,26 @@ const operationKey = "operation"
 type response[T any] struct{ Body T }
 
 // A request has a JSON body, and changes nothing or can be repeated without harm.
-type request[T any] struct{ Body T }
+type request[T any] struct{ body T }
+
+// A jsonInput is the input of an operation that has a JSON body. huma does not see the body; see bodyDecoder.
+type jsonInput interface {
+	// target returns the variable that receives the body.
+	target() reflect.Value
+}
+
+func (r *request[T]) target() reflect.Value { return reflect.ValueOf(&r.body).Elem() }
 
 // A change is a request that honors an idempotency key. Server.guard passes the header to the gRPC handler,
 // so the field only documents the header.
 type change[T any] struct {
 	IdempotencyKey string `header:"Idempotency-Key" pattern:"^[ -~]+$" minLength:"1" maxLength:"64" doc:"Retries with this key count once."`
-	Body           T
+	request[T]
 }
 
 // newAPI returns an API without operations that adds its routes to mux. It has no documentation page, since
 // those of huma load scripts from other sites.
 func newAPI(mux *http.ServeMux) huma.API {
-	format := huma.Format{Marshal: huma.DefaultJSONFormat.Marshal, Unmarshal: unmarshalStrictly}
 	return humago.New(mux, huma.Config{
 		OpenAPI: &huma.OpenAPI{
 			OpenAPI: "3.1.0",
@@ -67,29 +74,43 @@ func newAPI(mux *http.ServeMux) huma.API {
 			}},
 			Security: []map[string][]string{{}, {"token": {}}, {"certificate": {}}},
 		},
-		Formats:      map[string]huma.Format{"application/json": format, "json": format},
+		Formats:      map[string]huma.Format{"application/json": huma.DefaultJSONFormat, "json": huma.DefaultJSONFormat},
 		Transformers: []huma.Transformer{convertValidationError},
 	})
 }
 
 // register adds an operation. The errors of handler must be gRPC status errors or a *Problem.
 func register[I, O any](api huma.API, op operation, handler func(context.Context, *I) (*O, error)) {
-	problem := api.OpenAPI().Components.Schemas.Schema(reflect.TypeFor[Problem](), true, "")
+	registry := api.OpenAPI().Components.Schemas
+	problem := registry.Schema(reflect.TypeFor[Problem](), true, "")
+	var decoder *bodyDecoder
+	if in, ok := any(new(I)).(jsonInput); ok {
+		decoder = newBodyDecoder(registry, in.target().Type())
+	}
 	huma.Register(api, huma.Operation{
 		Method: op.method, Path: op.path, OperationID: op.id, Tags: []string{op.tag}, Summary: op.summary, Description: op.description,
 		Metadata: map[string]any{operationKey: &op}, Extensions: map[string]any{"x-grpc-method": op.rpc},
 		Responses: map[string]*huma.Response{"default": {
 			Description: "An error (RFC 9457).", Content: map[string]*huma.MediaType{problemType: {Schema: problem}},
 		}},
-		MaxBodyBytes: -1, BodyReadTimeout: -1, // Server.guard has read the body.
 		RejectUnknownQueryParameters: !op.forwardAuth,
 	}, func(ctx context.Context, in *I) (*O, error) {
+		if decoder != nil {
+			if p := decoder.decode(bodyIn(ctx), any(in).(jsonInput).target()); p != nil {
+				return nil, p
+			}
+		}
 		out, err := handler(ctx, in)
 		if err != nil {
 			return nil, op.problemOf(err)
 		}
 		return out, nil
 	})
+	if decoder != nil {
+		api.OpenAPI().Paths[op.path].Post.RequestBody = &huma.RequestBody{
+			Required: true, Content: map[string]*huma.MediaType{"application/json": {Schema: decoder.schema}},
+		}
+	}
 }
 
 // finishDocument removes the error schemas and nullable types that huma adds to the OpenAPI
@@ -105,12 +126,20 @@ func finishDocument(doc *huma.OpenAPI) {
 	}
 }
 
-// requestKey is the context key of the *rpc.HTTPRequest.
-type requestKey struct{}
+// A guarded is a request that has passed Server.guard.
+type guarded struct {
+	*rpc.HTTPRequest
+	body []byte
+}
+
+// guardedKey is the context key of the *guarded.
+type guardedKey struct{}
 
 func requestIn(ctx context.Context) *rpc.HTTPRequest {
-	return ctx.Value(requestKey{}).(*rpc.HTTPRequest)
+	return ctx.Value(guardedKey{}).(*guarded).HTTPRequest
 }
+
+func bodyIn(ctx context.Context) []byte { return ctx.Value(guardedKey{}).(*guarded).body }
 
 // call passes req to the handler of a gRPC method, on behalf of the caller of the operation that
 // ctx belongs to. R is the type of the method's response.

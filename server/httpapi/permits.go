@@ -91,7 +91,7 @@ func (s *Server) acquire(ctx context.Context, in *change[AcquireRequest]) (*resp
 	if err != nil {
 		return nil, err
 	}
-	b := &in.Body
+	b := &in.body
 	req := &tkcoordv1.AcquireRequest{
 		Policy: b.Policy, Key: b.Key, N: b.Permits, TtlMs: b.TTLMs, Wait: b.WaitMs > 0, EdgeId: b.Holder,
 		Ticket: newTicket(b.Policy, idempotencyKey),
@@ -180,12 +180,12 @@ func parsePermitID(id string) (*tkcoordv1.AcquireRequest, error) {
 }
 
 func renew(ctx context.Context, in *request[RenewRequest]) (*response[Permit], error) {
-	req, err := parsePermitID(in.Body.ID)
+	req, err := parsePermitID(in.body.ID)
 	if err != nil {
 		return nil, err
 	}
-	if in.Body.TTLMs != 0 {
-		req.TtlMs = in.Body.TTLMs
+	if in.body.TTLMs != 0 {
+		req.TtlMs = in.body.TTLMs
 	}
 	res, err := callForTicket[tkcoordv1.AcquireResponse](ctx, tkcoordv1.Edge_Acquire_FullMethodName, req, 0)
 	if err != nil {
@@ -193,13 +193,13 @@ func renew(ctx context.Context, in *request[RenewRequest]) (*response[Permit], e
 	}
 	permit, err := permitOf(req, res)
 	if permit.Acquired {
-		permit.ID = in.Body.ID
+		permit.ID = in.body.ID
 	}
 	return &response[Permit]{permit}, err
 }
 
 func release(ctx context.Context, in *request[ReleaseRequest]) (*response[Released], error) {
-	req, err := parsePermitID(in.Body.ID)
+	req, err := parsePermitID(in.body.ID)
 	if err != nil {
 		return nil, err
 	}

@@ -41,9 +41,8 @@ type listPoliciesInput struct {
 
 type applyPoliciesInput struct {
 	PlanOptions
-	Prune   bool   `query:"prune" doc:"Delete the policies that are not in the file."`
-	Local   bool   `query:"local" doc:"In a region, declares that the policies count only the requests of that region."`
-	RawBody []byte `contentType:"application/yaml"`
+	Prune bool `query:"prune" doc:"Delete the policies that are not in the file."`
+	Local bool `query:"local" doc:"In a region, declares that the policies count only the requests of that region."`
 }
 
 type deletePolicyInput struct {
@@ -62,10 +61,10 @@ func addPolicies(api huma.API) {
 		summary:     "Apply a policy file, as one atomic change",
 		description: "The body is a policy file in YAML or JSON. Applying the same file again changes nothing.",
 	}, applyPolicies)
-	api.OpenAPI().Paths[path].Post.RequestBody.Content = map[string]*huma.MediaType{
+	api.OpenAPI().Paths[path].Post.RequestBody = &huma.RequestBody{Required: true, Content: map[string]*huma.MediaType{
 		yamlType:           {Schema: &huma.Schema{Type: huma.TypeObject}},
 		"application/json": {Schema: &huma.Schema{Type: huma.TypeObject}},
-	}
+	}}
 	register(api, operation{
 		method: http.MethodDelete, path: path, id: "delete-policy", tag: tag, rpc: apply, summary: "Delete a policy with all of its counts",
 	}, deletePolicy)
@@ -102,7 +101,7 @@ func listPolicies(ctx context.Context, in *listPoliciesInput) (*response[jsonv1.
 }
 
 func applyPolicies(ctx context.Context, in *applyPoliciesInput) (*planResponse, error) {
-	file, err := policy.Parse("body", in.RawBody)
+	file, err := policy.Parse("body", bodyIn(ctx))
 	if err != nil {
 		return nil, fileProblem(err)
 	}

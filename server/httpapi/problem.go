@@ -137,12 +137,20 @@ func convertValidationError(_ huma.Context, _ string, v any) (any, error) {
 	if !ok {
 		return v, nil
 	}
-	p := newProblem(e.Status, e.Detail)
-	var texts []string
-	for _, d := range e.Errors[:min(len(e.Errors), maxViolations)] {
-		one := Violation{Location: fmt.Sprintf("%.200s", d.Location), Message: d.Message}
-		p.Errors, texts = append(p.Errors, one), append(texts, one.Location+": "+one.Message)
+	if len(e.Errors) == 0 {
+		return newProblem(e.Status, e.Detail), nil
 	}
-	p.Detail = cmp.Or(strings.Join(texts, "; "), p.Detail)
-	return p, nil
+	return problemWith(e.Status, convertAll(e.Errors, violationOf)...), nil
+}
+
+func violationOf(d *huma.ErrorDetail) Violation {
+	return Violation{Location: fmt.Sprintf("%.200s", d.Location), Message: d.Message}
+}
+
+// problemWith returns the problem with a request that has at least one violation.
+func problemWith(code int, violations ...Violation) *Problem {
+	violations = violations[:min(len(violations), maxViolations)]
+	p := newProblem(code, strings.Join(convertAll(violations, func(v Violation) string { return v.Location + ": " + v.Message }), "; "))
+	p.Errors = violations
+	return p
 }

@@ -37,8 +37,8 @@ type SettleRequest struct {
 }
 
 type settleInput struct {
-	ID   string `path:"id" minLength:"1" doc:"The id from the response that made the reservation."`
-	Body SettleRequest
+	ID string `path:"id" minLength:"1" doc:"The id from the response that made the reservation."`
+	request[SettleRequest]
 }
 
 func (s *Server) addReservations(api huma.API) {
@@ -56,7 +56,7 @@ func (s *Server) addReservations(api huma.API) {
 }
 
 func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*response[jsonv1.ReserveResponse], error) {
-	b := &in.Body
+	b := &in.body
 	if b.AnyOf {
 		return nil, invalidf("any_of: got true, but a reservation needs all of its parts")
 	}
@@ -105,12 +105,12 @@ func (s *Server) awaitTurn(ctx context.Context, out *jsonv1.CheckResponse) error
 }
 
 func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement], error) {
-	req := &tkcoordv1.SettleRequest{Id: strings.ToValidUTF8(in.ID, "?"), Costs: in.Body.Costs}
-	if (in.Body.Cost == nil) == (in.Body.Costs == nil) {
+	req := &tkcoordv1.SettleRequest{Id: strings.ToValidUTF8(in.ID, "?"), Costs: in.body.Costs}
+	if (in.body.Cost == nil) == (in.body.Costs == nil) {
 		return nil, invalidf("the body must have either cost, or costs with one element for each part")
 	}
-	if in.Body.Cost != nil {
-		req.Costs = []int64{*in.Body.Cost}
+	if in.body.Cost != nil {
+		req.Costs = []int64{*in.body.Cost}
 	}
 	res, err := call[tkcoordv1.SettleResponse](ctx, tkcoordv1.Charges_Settle_FullMethodName, req)
 	if err != nil {

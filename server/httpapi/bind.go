@@ -1,0 +1,106 @@
+package httpapi
+
+import (
+	"encoding/json"
+	"fmt"
+	"reflect"
+	"strconv"
+	"strings"
+	"sync"
+)
+
+// A boundField is a field of a request's type, which may belong to an embedded struct.
+type boundField struct {
+	name  string
+	index []int
+	// fallback is the number in the field's tag "default", or nil.
+	fallback any
+}
+
+// boundFields caches the result of fieldsOf for each type.
+var boundFields sync.Map
+
+// fieldsOf returns the fields of a struct type that have a JSON name.
+func fieldsOf(t reflect.Type) []boundField {
+	if fields, ok := boundFields.Load(t); ok {
+		return fields.([]boundField)
+	}
+	var fields []boundField
+	for _, f := range reflect.VisibleFields(t) {
+		name, _, _ := strings.Cut(f.Tag.Get("json"), ",")
+		if name == "" {
+			continue
+		}
+		field := boundField{name: name, index: f.Index}
+		if text := f.Tag.Get("default"); text != "" {
+			field.fallback = json.Number(text)
+		}
+		fields = append(fields, field)
+	}
+	boundFields.Store(t, fields)
+	return fields
+}
+
+// bind stores a result of parseStrictly in target, and gives absent fields their defaults. The value must be valid under the
+// schema of target's type. bind then fails only for a number that JSON Schema counts as an integer although it is not
+// written as one, because such a number may have been rounded.
+func bind(target reflect.Value, value any) *Violation {
+	if target.Kind() == reflect.Pointer {
+		target.Set(reflect.New(target.Type().Elem()))
+		target = target.Elem()
+	}
+	switch value := value.(type) {
+	case map[string]any:
+		return bindObject(target, value)
+	case []any:
+		target.Set(reflect.MakeSlice(target.Type(), len(value), len(value)))
+		for i, element := range value {
+			if v := bind(target.Index(i), element); v != nil {
+				return v.within(fmt.Sprintf("[%d]", i))
+			}
+		}
+	case json.Number:
+		return bindNumber(target, value)
+	case string:
+		target.SetString(value)
+	case bool:
+		target.SetBool(value)
+	}
+	return nil
+}
+
+func bindObject(target reflect.Value, object map[string]any) *Violation {
+	for _, f := range fieldsOf(target.Type()) {
+		value, isPresent := object[f.name]
+		if !isPresent {
+			value = f.fallback
+		}
+		if value == nil {
+			continue
+		}
+		if v := bind(target.FieldByIndex(f.index), value); v != nil {
+			return v.within("." + f.name)
+		}
+	}
+	return nil
+}
+
+func bindNumber(target reflect.Value, number json.Number) *Violation {
+	if target.CanFloat() {
+		x, _ := number.Float64() // The validation has parsed the number.
+		target.SetFloat(x)
+		return nil
+	}
+	n, err := strconv.ParseInt(string(number), 10, target.Type().Bits())
+	if err != nil {
+		return &Violation{Message: "expected an integer without a decimal point or an exponent"}
+	}
+	target.SetInt(n)
+	return nil
+}
+
+// within prepends a step to the location of v, and returns v.
+func (v *Violation) within(step string) *Violation {
+	v.Location = step + v.Location
+	return v
+}

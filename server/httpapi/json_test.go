@@ -1,0 +1,63 @@
+package httpapi
+
+import (
+	"encoding/json"
+	"net/http"
+	"reflect"
+	"testing"
+)
+
+// FuzzDecodeBody checks, for the type of every body, that decoding never panics, and that a body that is accepted gets the
+// values that encoding/json would give it.
+func FuzzDecodeBody(f *testing.F) {
+	for _, text := range []string{
+		`{"policy": "p", "key": "k"}`,
+		`{"policy": "p", "key": "\u00e9\"", "cost": 3, "plan": "pro", "any_of": true, "also": [{"policy": "q", "key": ""}]}`,
+		`{"policy": "p", "key": "k", "ttl_ms": 1000, "also": [{"policy": "q", "key": "k", "cost": 9007199254740991, "final": true}]}`,
+		`{"policy": "p", "changes": [{"key": "k", "weight": 2.5, "billing_day": 31, "blocked": false, "note": ""}]}`,
+		`{"policy": "p", "key": "k", "limit": 5, "expires_at_ms": 0}`, `{"policy": "p", "key": "k", "amount": 1e2}`,
+		`{"costs": [0, 1]}`, `{"cost": 0}`, `{"costs": [null]}`, `{"id": "x"}`, `{"policy": "p", "key": "k", "also": [null]}`, `null`, `[]`,
+	} {
+		f.Add([]byte(text))
+	}
+	registry := newAPI(http.NewServeMux()).OpenAPI().Components.Schemas
+	bodies := []any{
+		CheckRequest{}, PlannedSubject{}, DebitRequest{}, ReserveRequest{}, SettleRequest{}, AcquireRequest{}, RenewRequest{},
+		ReleaseRequest{}, KeyRequest{}, ResetKeyRequest{}, SetKeyRequest{}, BlockKeyRequest{}, KeyBatch{}, AmountRequest{},
+	}
+	f.Fuzz(func(t *testing.T, data []byte) {
+		for _, body := range bodies {
+			typ := reflect.TypeOf(body)
+			got, want := reflect.New(typ), reflect.New(typ)
+			if newBodyDecoder(registry, typ).decode(data, got.Elem()) != nil {
+				continue
+			}
+			if err := json.Unmarshal(data, want.Interface()); err != nil {
+				t.Fatalf("%v has accepted %q, which encoding/json refuses: %v", typ, data, err)
+			}
+			setDefaults(t, want.Elem())
+			if !reflect.DeepEqual(got.Interface(), want.Interface()) {
+				t.Fatalf("decoding %q: got %+v, want %+v", data, got.Elem(), want.Elem())
+			}
+		}
+	})
+}
+
+// setDefaults gives each field within v that is zero the value of its tag "default".
+func setDefaults(t *testing.T, v reflect.Value) {
+	switch v.Kind() {
+	case reflect.Slice:
+		for i := range v.Len() {
+			setDefaults(t, v.Index(i))
+		}
+	case reflect.Struct:
+		for i := range v.NumField() {
+			setDefaults(t, v.Field(i))
+			if text := v.Type().Field(i).Tag.Get("default"); text != "" && v.Field(i).IsZero() {
+				if err := json.Unmarshal([]byte(text), v.Field(i).Addr().Interface()); err != nil {
+					t.Fatal(err)
+				}
+			}
+		}
+	}
+}
