@@ -40,20 +40,23 @@ func (l *Lease) PutBack(n Credits) {
 }
 
 // Used returns the number of credits that were spent and can no longer be put back. The result is
-// exact unless a hold begins or ends during the call. In that case it may be too low, but it is
-// never lower than an earlier result. l must not be nil. Only the goroutine that exchanges with the
-// owner may call Used.
+// exact unless a hold begins or ends, or credits are granted or returned, during the call. In that
+// case it may be too low, but it is never lower than an earlier result. l must not be nil.
 func (l *Lease) Used() Credits {
-	used := l.Taken()
+	used := int64(l.Taken())
 	if h := l.holds.Load(); h != nil {
 		// NB: ended is read before Taken and begun after it, so begun − ended includes every hold
 		// that is active while Taken runs.
 		ended := h.ended.Load()
-		used = l.Taken()
-		used -= Credits(min(h.begun.Load()-ended, uint64(used)))
+		used = max(0, int64(l.Taken()))
+		used -= int64(min(h.begun.Load()-ended, uint64(used)))
 	}
-	l.used = max(l.used, used)
-	return l.used
+	for {
+		highest := l.used.Load()
+		if used <= highest || l.used.CompareAndSwap(highest, used) {
+			return Credits(max(used, highest))
+		}
+	}
 }
 
 // Taken returns the number of credits that are used or on hold. It returns 0 if l is nil.
@@ -61,7 +64,10 @@ func (l *Lease) Taken() Credits {
 	if l == nil {
 		return 0
 	}
-	return l.granted - l.returned - l.Left()
+	// NB: In this order of reads, a concurrent call of Apply or Return can only make the result too low.
+	granted := l.granted.Load()
+	left := l.left.Load()
+	return Credits(granted - left - l.returned.Load())
 }
 
 // Stop returns all remaining credits, like Return. It also expires the lease, so that credits on

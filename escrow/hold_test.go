@@ -4,6 +4,8 @@ import (
 	"runtime"
 	"sync/atomic"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
 )
 
 func TestHold(t *testing.T) {
@@ -59,5 +61,23 @@ func TestHoldsAreNotReported(t *testing.T) {
 	}
 	if used := l.Holding().Used; used != 300_000 {
 		t.Errorf("%d used at the end, want 300000", used)
+	}
+}
+
+// Requests read Used while the exchange loop adds and returns credits. Those credits must never count as used.
+func TestUsedDuringGrantsAndReturns(t *testing.T) {
+	l := NewLease(Holding{Allotment: Allotment{Granted: 1, Used: 1}}, 1)
+	var done atomic.Bool
+	go func() {
+		defer done.Store(true)
+		for i := range Credits(300_000) {
+			l.Apply(LeaseResponse{Granted: 1 + 10*(i+1)}, 0, clock.Rates{})
+			l.Return(10)
+		}
+	}()
+	for !done.Load() {
+		if used := l.Used(); used != 1 {
+			t.Fatalf("%d used, want 1", used)
+		}
 	}
 }

@@ -15,7 +15,7 @@ type Nanos = clock.Nanos
 // nothing is spent at or after the deadline, and credits become unspendable before they count as
 // returned.
 //
-// Take, Spend, Hold, Commit, PutBack, Left, Expired, Deadline and Window may be called concurrently
+// Take, Spend, Hold, Commit, PutBack, Left, Used, Expired, Deadline and Window may be called concurrently
 // with any method. Only the goroutine that exchanges with the owner may call the other methods.
 //
 // Invariant: left = granted − returned − used − held >= 0.
@@ -25,9 +25,9 @@ type Lease struct {
 	deadline atomic.Int64 // Nanos on the holder's monotonic clock
 	left     atomic.Int64 // credits that can be spent now
 	// granted and returned are the holder's totals for the window.
-	granted  Credits
-	returned Credits
-	used     Credits               // the latest result of Used
+	granted  atomic.Int64
+	returned atomic.Int64
+	used     atomic.Int64          // the highest result of Used
 	holds    atomic.Pointer[holds] // nil before the first Hold
 }
 
@@ -38,7 +38,10 @@ const expiredDeadline = math.MinInt64
 // NewLease returns a lease with the totals of h. Its credits can be spent while the holder's
 // monotonic clock is before deadline.
 func NewLease(h Holding, deadline Nanos) *Lease {
-	l := &Lease{window: h.Window, granted: h.Granted, returned: h.Returned, used: h.Used}
+	l := &Lease{window: h.Window}
+	l.granted.Store(int64(h.Granted))
+	l.returned.Store(int64(h.Returned))
+	l.used.Store(int64(h.Used))
 	l.deadline.Store(int64(deadline))
 	l.left.Store(int64(h.Unspent()))
 	return l
@@ -67,7 +70,7 @@ func (l *Lease) Totals() Allotment {
 	if l == nil {
 		return Allotment{}
 	}
-	return Allotment{Granted: l.granted, Returned: l.returned, Used: l.Used()}
+	return Allotment{Granted: Credits(l.granted.Load()), Returned: Credits(l.returned.Load()), Used: l.Used()}
 }
 
 // Spend spends n > 0 credits, all or none, and reports whether it did. at is a reading of the
@@ -121,11 +124,11 @@ func (l *Lease) Apply(resp LeaseResponse, sentAt Nanos, rates clock.Rates) *Leas
 		}
 		l = NewLease(Holding{Window: h.Window}, expiredDeadline)
 	}
-	if more := resp.Granted - l.granted; more > 0 {
-		l.granted = resp.Granted
-		l.left.Add(int64(more))
+	if more := int64(resp.Granted) - l.granted.Load(); more > 0 {
+		l.left.Add(more) // NB: This comes first, so that Used never counts the new credits as used.
+		l.granted.Add(more)
 	}
-	if resp.Granted <= l.returned {
+	if int64(resp.Granted) <= l.returned.Load() {
 		// NB: When the cluster clock steps, the owner does not extend a window that has no
 		// outstanding credits, so this response's deadline could lie beyond the end of the window.
 		// If the response grants more than has been returned, credits have been outstanding ever
@@ -147,12 +150,13 @@ func (l *Lease) Return(n Credits) Credits {
 		if take <= 0 {
 			return 0
 		}
+		returned := l.returned.Add(take) // NB: This comes first, so that Used never counts the credits as used.
 		if l.left.CompareAndSwap(left, left-take) {
-			l.returned += Credits(take)
-			if l.returned == l.granted {
+			if returned == l.granted.Load() {
 				l.deadline.Store(expiredDeadline) // see the NB in Apply
 			}
 			return Credits(take)
 		}
+		l.returned.Add(-take)
 	}
 }
