@@ -28,6 +28,9 @@ type Request struct {
 	// HighPriority lets the command overtake the commands that do not have it. All commands of
 	// Propose have it.
 	HighPriority bool
+	// Single is true for a small command that a client has sent by itself, and not in a batch of its own. While many
+	// such clients are active, the command may wait a few milliseconds for theirs; see package gather.
+	Single bool
 }
 
 // A Reply is the result and the error of one command of ProposeAll, as Propose would return them.
@@ -48,6 +51,7 @@ type call struct {
 	encoded      []byte
 	keys         int
 	highPriority bool
+	isSingle     bool
 	format       fsm.Format // log format of encoded, which also determines the command's semantics
 	first        bool       // the command must be the first of its entry; see startsEntry
 	necessity    necessity
@@ -119,7 +123,7 @@ func (p *Proposer) proposeAll(ctx context.Context, f fsm.Format, requests []Requ
 	valid := make([]*call, 0, len(requests))
 	for i, r := range requests {
 		c, cmd := &all.calls[i], r.Command
-		c.keys, c.highPriority = r.Keys, r.HighPriority
+		c.keys, c.highPriority, c.isSingle = r.Keys, r.HighPriority, r.Single
 		c.proposal, c.format, c.first = all, f, startsEntry(cmd)
 		c.necessity = necessityOf(cmd)
 		var err error
@@ -172,29 +176,32 @@ func (p *Proposer) encode(f fsm.Format, cmd fsm.Command) ([]byte, error) {
 
 // enqueue appends calls to the queue. It completes them with ErrNotLeader if the queue is closed.
 func (p *Proposer) enqueue(calls []*call, linger time.Duration) {
-	var now int64
-	if p.times != nil {
-		now = time.Now().UnixNano()
-	}
-	var lingerSince, due time.Time
-	if linger > 0 {
-		lingerSince = time.Now()
-		due = lingerSince.Add(linger)
-	}
+	now := time.Now()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if !p.accepting {
 		p.refuse(calls)
 		return
 	}
+	wasDue := p.batchDue()
 	for _, c := range calls {
-		c.queued, c.lingerSince = now, lingerSince
-		if p.queue.isEmpty() || due.Before(p.flushAt) {
-			p.flushAt = due
+		if p.times != nil {
+			c.queued = now.UnixNano()
 		}
+		if linger > 0 {
+			c.lingerSince = now
+		}
+		due := &p.otherDue
+		if c.isSingle {
+			due = &p.singleDue
+			p.singles.Arrive()
+		}
+		*due = earlier(*due, now.Add(linger))
 		p.queue.push(c)
 	}
-	p.signal()
+	if !p.batchDue().Equal(wasDue) {
+		p.signal()
+	}
 }
 
 // result returns the call's reply. If there is none because ctx ended first, result abandons a call

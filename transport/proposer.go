@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/gather"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
@@ -34,8 +36,12 @@ type ProposerConfig struct {
 	// of its own.
 	MaxPolicyBytes int
 	// MaxKeys bounds the time that an entry takes to apply, and so the time for which it delays the
-	// next entry. A batch takes no more commands of one priority once they have MaxKeys keys.
+	// next entry. A batch takes no more commands of one priority once they have MaxKeys keys, apart
+	// from a few single commands.
 	MaxKeys int
+	// MaxGather is the longest time after an entry for which the next entry waits for the callers of single commands;
+	// see Request.Single. With 0, it never waits.
+	MaxGather time.Duration
 	// InFlight is the maximum number of entries that have been submitted to Raft and not yet
 	// applied. While the maximum is reached, new commands accumulate for the next entry, so a value
 	// of 1 gives few, large entries. A higher value helps only if batches are full and processors
@@ -48,10 +54,11 @@ type ProposerConfig struct {
 // DefaultProposerConfig returns bounds that suit a disk that syncs in about a millisecond.
 func DefaultProposerConfig() ProposerConfig {
 	return ProposerConfig{
-		MaxCommands:    1024,
+		MaxCommands:    fsm.MaxBatchCmds,
 		MaxBytes:       fsm.MaxEntryBytes,
 		MaxPolicyBytes: fsm.MaxPolicyCommandBytes,
 		MaxKeys:        4096,
+		MaxGather:      5 * time.Millisecond,
 		InFlight:       1,
 		EnqueueTimeout: 2 * time.Second,
 	}
@@ -59,8 +66,8 @@ func DefaultProposerConfig() ProposerConfig {
 
 // A Proposer submits commands to Raft in batches. While one entry is being written, the Proposer
 // queues the commands that arrive, and then proposes them together as the next entry. Entries
-// therefore grow with the load, and a command never waits for a batch to fill unless its caller
-// allows it to linger; see ProposeAll.
+// therefore grow with the load. A command waits for further commands only if its caller allows it to
+// linger (see ProposeAll), or if it is a Request.Single and other such callers are expected.
 //
 // The queue holds only commands whose callers are waiting, and has no bound of its own. The node's
 // admission control bounds the callers, with the help of Node.Backlogged.
@@ -81,12 +88,19 @@ type Proposer struct {
 	mu        sync.Mutex // guards the fields below
 	accepting bool
 	queue     commandQueue
-	flushAt   time.Time     // earliest linger deadline in the queue; zero to flush immediately
-	wakeup    chan struct{} // signaled when the queue may be non-empty
-	ticks     chan struct{} // signaled when an entry is wanted even without commands
-	paused    bool          // no batch is taken from the queue
-	inFlight  int           // number of batches that were taken and have not completed
-	drained   chan struct{} // closed when inFlight reaches 0; nil unless pause is waiting
+	// singleDue and otherDue are the earliest times at which a queued call stops lingering, for the calls that
+	// are a Request.Single and for the others. Each is zero if there is no such call.
+	singleDue, otherDue time.Time
+	// singles counts the callers of single commands that are expected back.
+	singles gather.Forecast
+	// submitted has the times at which the entries in flight were submitted, oldest first.
+	submitted []time.Time
+
+	wakeup   chan struct{} // signaled when the queue may be non-empty
+	ticks    chan struct{} // signaled when an entry is wanted even without commands
+	paused   bool          // no batch is taken from the queue
+	inFlight int           // number of batches that were taken and have not completed
+	drained  chan struct{} // closed when inFlight reaches 0; nil unless pause is waiting
 }
 
 // NewProposer returns a Proposer that does not accept commands yet. id must be non-zero and must
@@ -159,10 +173,8 @@ func (p *Proposer) lead(ctx context.Context) {
 		if mutant.Active(mutant.AckEarly) {
 			calls = p.ackEarly(entry, calls)
 		}
-		submitted := submission{commands: len(calls), bytes: len(entry)}
-		if p.times != nil {
-			submitted.at = time.Now()
-		}
+		submitted := submission{commands: len(calls), bytes: len(entry), at: time.Now()}
+		p.beginEntry(submitted.at)
 		future := p.apply(entry, p.cfg.EnqueueTimeout)
 		inFlight.Go(func() {
 			p.completeCalls(ctx, future, calls, submitted)
@@ -218,36 +230,84 @@ func (p *Proposer) refuse(calls []*call) bool {
 func (p *Proposer) setAccepting(accepting bool) {
 	p.mu.Lock()
 	refused := p.queue.takeAll()
-	p.accepting = accepting
+	p.accepting, p.singleDue, p.otherDue = accepting, time.Time{}, time.Time{}
 	p.mu.Unlock()
 	p.refuse(refused)
 }
 
 // takeBatch removes the next batch from the queue.
 //
-// If all queued commands may still linger and force is false, takeBatch returns no calls, and rest
-// is the time until the earliest linger deadline.
+// If all queued commands may still wait and force is false, takeBatch returns no calls, and rest
+// is the time until the batch is due.
 func (p *Proposer) takeBatch(force bool) (calls []*call, rest time.Duration) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.paused || p.queue.isEmpty() {
 		return nil, 0
 	}
-	if !p.flushAt.IsZero() && !force {
-		rest = time.Until(p.flushAt)
-		if rest > 0 {
-			return nil, rest
-		}
+	if rest := time.Until(p.batchDue()); rest > 0 && !force {
+		return nil, rest
 	}
 	calls = p.queue.takeBatch(&p.cfg)
+	p.singleDue, p.otherDue = time.Time{}, time.Time{}
 	if !p.queue.isEmpty() {
-		p.flushAt = time.Time{}
+		p.otherDue = time.Now()
 		p.signal()
 	}
 	if len(calls) > 0 {
 		p.inFlight++
 	}
 	return calls, 0
+}
+
+// batchDue returns when the next batch must be taken, or the zero time if the queue is empty. p.mu must be held.
+func (p *Proposer) batchDue() time.Time {
+	due, queued := p.singleDue, len(p.queue.normal.calls)
+	if gathered := p.singles.Deadline(queued); !due.IsZero() && gathered.After(due) && queued < p.cfg.MaxCommands {
+		due = gathered
+	}
+	return earlier(due, p.otherDue)
+}
+
+// earlier returns the earlier of two times, where the zero time means never.
+func earlier(a, b time.Time) time.Time {
+	if a.IsZero() || !b.IsZero() && b.Before(a) {
+		return b
+	}
+	return a
+}
+
+// beginEntry records that an entry is submitted to Raft at the given time.
+func (p *Proposer) beginEntry(at time.Time) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.submitted = append(p.submitted, at)
+}
+
+// commitDelay returns for how long the oldest entry in flight has waited for its outcome, or 0 if there is none.
+func (p *Proposer) commitDelay() time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.submitted) == 0 {
+		return 0
+	}
+	return time.Since(p.submitted[0])
+}
+
+// endEntry records that the oldest entry in flight has its outcome, and that its calls are about to complete. Raft
+// resolves entries in order.
+func (p *Proposer) endEntry(calls []*call, submittedAt time.Time) {
+	singles, now := 0, time.Now()
+	for _, c := range calls {
+		if c.isSingle {
+			singles++
+		}
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.submitted = slices.Delete(p.submitted, 0, 1)
+	// Most callers come back through a follower, which takes about as long again in each direction.
+	p.singles.Answer(singles, now, min(3*now.Sub(submittedAt), p.cfg.MaxGather))
 }
 
 // completeCalls waits for the outcome of one entry and completes its calls. Raft may never resolve
@@ -258,6 +318,7 @@ func (p *Proposer) completeCalls(ctx context.Context, future raft.ApplyFuture, c
 	if err == nil && len(out.Results) != len(calls) {
 		panic(fmt.Sprintf("transport: entry %d has %d results for %d commands", out.Index, len(out.Results), len(calls)))
 	}
+	p.endEntry(calls, submitted.at)
 	var times applyTimes
 	if p.times != nil && err == nil {
 		times = p.times(out.Index)

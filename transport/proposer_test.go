@@ -544,6 +544,63 @@ func TestStepBeginsItsEntry(t *testing.T) {
 	})
 }
 
+// An entry waits for the callers that the previous one has answered, but only if they are many, and never for long.
+func TestGather(t *testing.T) {
+	const entryTime, many = 2 * time.Millisecond, 10
+	cfg := DefaultProposerConfig()
+	single, batch, renewal := Request{Single: true}, Request{}, Request{HighPriority: true}
+	for name, c := range map[string]struct {
+		answered []Request
+		// The callers of next arrive a microsecond apart, and the last of them must wait for wait.
+		next []Request
+		wait time.Duration
+	}{
+		"a lone caller":          {[]Request{single}, []Request{single}, 0},
+		"a few callers":          {slices.Repeat([]Request{single}, 3), []Request{single}, 0},
+		"all callers are back":   {slices.Repeat([]Request{single}, many), slices.Repeat([]Request{single}, many), 0},
+		"callers have left":      {slices.Repeat([]Request{single}, many), []Request{single}, cfg.MaxGather},
+		"a complete batch":       {slices.Repeat([]Request{single}, many), []Request{single, batch}, 0},
+		"a renewal":              {slices.Repeat([]Request{single}, many), []Request{single, renewal}, 0},
+		"after a batch":          {slices.Repeat([]Request{batch}, many), []Request{single}, 0},
+		"an entry that is large": {slices.Repeat([]Request{single}, 1000), slices.Repeat([]Request{single}, 256), 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			queueing(t, cfg, fixedStamp, func(t *testing.T, p *Proposer, h *heldRaft) {
+				var callers sync.WaitGroup
+				propose := func(requests []Request, gap time.Duration) {
+					for i, r := range requests {
+						time.Sleep(min(time.Duration(i), 1) * gap)
+						r.Command = session(fmt.Sprint("e", i))
+						callers.Go(func() { p.ProposeAll(t.Context(), []Request{r}, 0) })
+						synctest.Wait()
+					}
+				}
+				propose(c.answered, 0)
+				h.release(0)
+				time.Sleep(entryTime)
+				if got := p.commitDelay(); got != entryTime {
+					t.Errorf("commitDelay = %v, want %v", got, entryTime)
+				}
+				h.release(1)
+				callers.Wait()
+				propose(c.next, time.Microsecond)
+				if c.wait > 0 {
+					time.Sleep(c.wait - time.Microsecond)
+					if len(h.seen()) != 2 || p.commitDelay() != 0 {
+						t.Fatalf("the entry did not wait for %v", c.wait)
+					}
+					time.Sleep(time.Microsecond)
+					synctest.Wait()
+				}
+				if entries := h.seen(); len(entries) != 3 || len(entries[2].Commands) != len(c.next) {
+					t.Fatalf("%d entries, the last with %d commands; want a third one with %d",
+						len(entries), len(entries[len(entries)-1].Commands), len(c.next))
+				}
+			})
+		})
+	}
+}
+
 // Commands that may linger are proposed together with a command that may not, or when the earliest
 // linger deadline passes, or at the next tick.
 func TestLinger(t *testing.T) {

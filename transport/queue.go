@@ -6,7 +6,8 @@ import (
 )
 
 // A commandQueue holds the calls that wait for a log entry. Calls of high priority overtake the
-// others, and calls of the same priority stay in order. The Proposer's mutex guards it.
+// others. Calls of the same priority stay in order, except that single calls overtake those that an entry has no room
+// for. The Proposer's mutex guards it.
 type commandQueue struct {
 	high, normal callList
 	// normalSkipped is true if the last batch had no room for any of the waiting normal calls.
@@ -57,6 +58,7 @@ func (q *commandQueue) takeBatch(cfg *ProposerConfig) []*call {
 	b.takeFrom(&q.high, cfg.MaxCommands-min(len(q.normal.calls), cfg.MaxCommands/2))
 	b.takeFrom(&q.normal, cfg.MaxCommands)
 	q.normalSkipped = len(q.normal.calls) > 0 && b.keys[0] == 0
+	b.takeSingles(&q.normal)
 	return b.calls
 }
 
@@ -75,16 +77,39 @@ func (b *batchBuilder) takeFrom(l *callList, maxCommands int) {
 	for len(l.calls) > 0 && len(b.calls) < maxCommands && b.fits(l.calls[0]) {
 		c := l.calls[0]
 		l.calls[0], l.calls = nil, l.calls[1:]
-		if !c.state.CompareAndSwap(callQueued, callTaken) {
-			continue
-		}
-		b.calls, b.bytes = append(b.calls, c), b.bytes+len(c.encoded)
-		*b.keysLike(c) += max(1, c.keys)
-		if !c.lingerSince.IsZero() {
-			c.waited = time.Since(c.lingerSince)
-		}
+		b.take(c)
 	}
 	l.overflowed = len(l.calls) > 0
+}
+
+// extraKeysDivisor is the ratio of ProposerConfig.MaxKeys to the further keys that a full batch takes from single calls.
+const extraKeysDivisor = 16
+
+// takeSingles moves a few single calls from l into the batch, although it has no room for the calls ahead of them. They would
+// otherwise wait for one entry for each large call in the queue.
+func (b *batchBuilder) takeSingles(l *callList) {
+	room := b.cfg.MaxKeys / extraKeysDivisor
+	l.calls = slices.DeleteFunc(l.calls, func(c *call) bool {
+		keys := max(1, c.keys)
+		if !c.isSingle || keys > room || len(b.calls) >= b.cfg.MaxCommands || !b.canHold(c) {
+			return false
+		}
+		room -= keys
+		b.take(c)
+		return true
+	})
+}
+
+// take adds a call to the batch, unless it has been abandoned.
+func (b *batchBuilder) take(c *call) {
+	if !c.state.CompareAndSwap(callQueued, callTaken) {
+		return
+	}
+	b.calls, b.bytes = append(b.calls, c), b.bytes+len(c.encoded)
+	*b.keysLike(c) += max(1, c.keys)
+	if !c.lingerSince.IsZero() {
+		c.waited = time.Since(c.lingerSince)
+	}
 }
 
 // keysLike returns the counter for the keys of the calls with the priority of c.
@@ -95,13 +120,13 @@ func (b *batchBuilder) keysLike(c *call) *int {
 	return &b.keys[0]
 }
 
-// fits reports whether c may be the next call of the batch. All commands of a batch have the same
-// log format, because an entry has only one.
-func (b *batchBuilder) fits(c *call) bool {
-	if len(b.calls) == 0 {
-		return true
-	}
-	return !c.first && c.format == b.calls[0].format && b.bytes+len(c.encoded) <= b.cfg.MaxBytes && *b.keysLike(c) < b.cfg.MaxKeys
+// fits reports whether c may be the next call of the batch.
+func (b *batchBuilder) fits(c *call) bool { return b.canHold(c) && *b.keysLike(c) < b.cfg.MaxKeys }
+
+// canHold is like fits, but ignores the bound on keys. All commands of a batch have the same log format, because an entry
+// has only one.
+func (b *batchBuilder) canHold(c *call) bool {
+	return len(b.calls) == 0 || !c.first && c.format == b.calls[0].format && b.bytes+len(c.encoded) <= b.cfg.MaxBytes
 }
 
 // Backlogged reports whether the last log entry had no room for all waiting commands of a priority.
@@ -114,6 +139,13 @@ func (n *Node) Backlogged(highPriority bool) bool {
 	defer n.proposer.mu.Unlock()
 	return n.proposer.queue.list(highPriority).overflowed
 }
+
+// CommitDelay returns for how long the oldest entry that this node has proposed has been waiting to be committed and
+// applied. It is 0 if there is no such entry, as on a follower.
+func (n *Node) CommitDelay() time.Duration { return n.proposer.commitDelay() }
+
+// MaxGather returns ProposerConfig.MaxGather.
+func (n *Node) MaxGather() time.Duration { return n.proposer.cfg.MaxGather }
 
 // AppliedIndex returns the index of the last entry that Raft has handed to the replica. It does not block.
 func (n *Node) AppliedIndex() uint64 { return n.raft.AppliedIndex() }

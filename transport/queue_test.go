@@ -6,15 +6,16 @@ import (
 )
 
 // Each letter of a queue is a call. Upper case has high priority, k has MaxKeys keys, b has nearly
-// MaxBytes bytes, and a is abandoned.
+// MaxBytes bytes, s is single, and a is abandoned.
 func TestCommandQueueBatches(t *testing.T) {
-	cfg := &ProposerConfig{MaxCommands: 4, MaxBytes: 100, MaxKeys: 10}
+	cfg := &ProposerConfig{MaxCommands: 4, MaxBytes: 100, MaxKeys: 2 * extraKeysDivisor}
 	for _, c := range []struct{ name, queue, want string }{
 		{"high priority overtakes", "ccccccR", "Rccc ccc"},
 		{"high priority leaves half of an entry", "RRRRRRcccc", "RRcc RRcc RR"},
 		{"keys bound an entry", "kkcR", "Rk k c"},
 		{"each priority has its own keys", "KKcc", "Kcc K"},
 		{"a large normal call is not starved", "bRRRRRRR", "RRR b RRRR"},
+		{"a few single calls overtake large ones", "kkcsss", "kss ks c"},
 		{"abandoned calls take no room", "aaaaacccc", "cccc"},
 	} {
 		var q commandQueue
@@ -26,6 +27,8 @@ func TestCommandQueueBatches(t *testing.T) {
 				x.keys = cfg.MaxKeys
 			case "b":
 				x.encoded = []byte(strings.Repeat("b", cfg.MaxBytes))
+			case "s":
+				x.isSingle = true
 			case "a":
 				x.state.Store(callAbandoned)
 			}

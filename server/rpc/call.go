@@ -20,6 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -105,6 +106,12 @@ func newCall(ctx context.Context, req proto.Message) (c *call, err error) {
 		c.secretDigest = presentedDigest(ctx, reason.FleetSecretHeader)
 	}
 	return c, err
+}
+
+// isSingle reports whether the call may wait for those of other callers; see transport.Request.Single. The first item of a
+// batch of the SDK counts as single, because the second one follows at once and ends the wait.
+func (c *call) isSingle() bool {
+	return c.priority == admission.Normal && c.position == 0 && (c.charge == nil || c.charge.Mode != fsm.ModeEach) && !c.isKeyCall()
 }
 
 // isRead reports whether the leader answers the call from its state, without a log entry.

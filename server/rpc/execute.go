@@ -58,7 +58,9 @@ func (d *dispatcher) propose(ctx context.Context, linger time.Duration, calls []
 		cmd, err := d.buildCommand(c)
 		c.err = err
 		if cmd != nil {
-			requests = append(requests, transport.Request{Command: cmd, Keys: c.countKeys(), HighPriority: c.priority == admission.High})
+			requests = append(requests, transport.Request{
+				Command: cmd, Keys: c.countKeys(), HighPriority: c.priority == admission.High, Single: c.isSingle(),
+			})
 			callOf = append(callOf, c)
 		}
 	}

@@ -18,6 +18,7 @@ import (
 type relay struct {
 	forwarder *Forwarder
 	priority  admission.Priority
+	maxGather time.Duration
 	log       interface{ Debug(string, ...any) }
 
 	mu sync.Mutex // guards the fields below
@@ -32,24 +33,30 @@ type relay struct {
 // relays holds a node's relays. The leader replies to a batch as a whole, so calls that must not wait
 // for each other need different relays.
 type relays struct {
-	// excess is for the callers who are being shed, and regular for all others. Both are indexed by priority.
+	// excess is for large calls and for the callers who are being shed, and regular for all others. Both are indexed by
+	// priority.
 	regular, excess [len(admission.Priorities)]*relay
 }
 
-func newRelays(f *Forwarder, log interface{ Debug(string, ...any) }) *relays {
+// newRelays returns the relays of a node. maxGather is transport.ProposerConfig.MaxGather.
+func newRelays(f *Forwarder, maxGather time.Duration, log interface{ Debug(string, ...any) }) *relays {
 	all := new(relays)
+	maxGather = maxGather * 2 / 3 // A batch must reach the leader while the leader still waits for it.
 	for _, p := range admission.Priorities {
-		all.regular[p], all.excess[p] = newRelay(f, p, log), newRelay(f, p, log)
+		all.regular[p], all.excess[p] = newRelay(f, p, maxGather, log), newRelay(f, p, maxGather, log)
 	}
 	return all
 }
 
-// pick returns the relay for the call of ctx.
-func (all *relays) pick(ctx context.Context, p admission.Priority) *relay {
-	if admission.IsExcess(ctx) {
-		return all.excess[p]
+// largeCallKeys is the number of keys from which a call delays the other calls of its batch noticeably.
+const largeCallKeys = maxBatchKeys / 4
+
+// pick returns the relay for c, whose context is ctx.
+func (all *relays) pick(ctx context.Context, c *call) *relay {
+	if admission.IsExcess(ctx) || c.priority == admission.Normal && c.countKeys() >= largeCallKeys {
+		return all.excess[c.priority]
 	}
-	return all.regular[p]
+	return all.regular[c.priority]
 }
 
 func (all *relays) isBacklogged(p admission.Priority) bool {
@@ -64,8 +71,8 @@ func (all *relays) close() {
 }
 
 // newRelay returns a relay that opens its streams on demand.
-func newRelay(f *Forwarder, p admission.Priority, log interface{ Debug(string, ...any) }) *relay {
-	r := &relay{forwarder: f, priority: p, log: log, streams: make(map[string]*relayStream)}
+func newRelay(f *Forwarder, p admission.Priority, maxGather time.Duration, log interface{ Debug(string, ...any) }) *relay {
+	r := &relay{forwarder: f, priority: p, maxGather: maxGather, log: log, streams: make(map[string]*relayStream)}
 	r.ctx, r.stop = context.WithCancel(context.Background())
 	return r
 }
@@ -80,9 +87,9 @@ func (r *relay) close() {
 }
 
 // send queues c for the node at address, on behalf of the caller in ctx. After an error, the call has
-// no effect.
-func (r *relay) send(ctx context.Context, address string, c *tkcoordv1.Call) (*pendingCall, error) {
-	w := &pendingCall{call: c, caller: callerIn(ctx), done: make(chan relayResult, 1)}
+// no effect. isSingle is the result of call.isSingle.
+func (r *relay) send(ctx context.Context, address string, c *tkcoordv1.Call, isSingle bool) (*pendingCall, error) {
+	w := &pendingCall{call: c, isSingle: isSingle, caller: callerIn(ctx), done: make(chan relayResult, 1)}
 	var ok bool
 	w.deadline, ok = ctx.Deadline()
 	if !ok {
@@ -149,7 +156,7 @@ func (r *relay) streamTo(address string) (*relayStream, error) {
 	if err != nil {
 		return nil, err
 	}
-	stream := newRelayStream(r.priority)
+	stream := newRelayStream(r.priority, r.maxGather)
 	r.streams[address] = stream
 	r.running.Go(func() {
 		err := stream.run(r.ctx, tkcoordv1.NewRelayClient(conn))

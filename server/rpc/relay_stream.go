@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/gather"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -23,6 +24,8 @@ type pendingCall struct {
 	call *tkcoordv1.Call
 	// caller is nil for this node's own calls.
 	caller *Caller
+	// isSingle is true if the call may wait for those of other callers.
+	isSingle bool
 	// deadline is when the caller stops waiting.
 	deadline time.Time
 	// claimed is set by whichever comes first: the stream, to send the call, or the caller, to
@@ -63,6 +66,8 @@ const (
 // call. The queue has no bound of its own, because the gate bounds the calls that can reach it.
 type relayStream struct {
 	priority admission.Priority
+	// maxGather is the longest time after a reply for which the next batch waits for the callers of single calls.
+	maxGather time.Duration
 	// queued is signaled when the queue may have become non-empty.
 	queued chan struct{}
 	// overflowed is true if the last batch left calls in the queue.
@@ -72,18 +77,28 @@ type relayStream struct {
 
 	mu    sync.Mutex // guards the fields below
 	queue []*pendingCall
+	// isUrgent is true if the queue must not wait for the callers that singles expects.
+	isUrgent bool
+	singles  gather.Forecast
 	// inFlight maps batch IDs to the batches that may have been sent and have no reply yet.
-	inFlight map[uint64][]*pendingCall
+	inFlight map[uint64]sentBatch
 	// ended is true once failPending has run. No call can be queued after that.
 	ended bool
 }
 
-func newRelayStream(p admission.Priority) *relayStream {
+// A sentBatch is a batch that awaits its replies.
+type sentBatch struct {
+	calls  []*pendingCall
+	sentAt time.Time
+}
+
+func newRelayStream(p admission.Priority, maxGather time.Duration) *relayStream {
 	return &relayStream{
-		priority: p,
-		queued:   make(chan struct{}, 1),
-		slots:    make(chan struct{}, maxBatchesInFlight),
-		inFlight: make(map[uint64][]*pendingCall),
+		priority:  p,
+		maxGather: maxGather,
+		queued:    make(chan struct{}, 1),
+		slots:     make(chan struct{}, maxBatchesInFlight),
+		inFlight:  make(map[uint64]sentBatch),
 	}
 }
 
@@ -100,11 +115,27 @@ func (s *relayStream) enqueue(w *pendingCall) bool {
 		s.queue = slices.Grow(s.queue, len(s.queue))
 	}
 	s.queue = append(s.queue, w)
+	if w.isSingle {
+		s.singles.Arrive()
+	} else {
+		s.isUrgent = true
+	}
+	if len(s.queue) > 1 && !s.gatherDeadline().IsZero() {
+		return true // The first call has woken the sender, which now has a timer.
+	}
 	select {
 	case s.queued <- struct{}{}:
 	default:
 	}
 	return true
+}
+
+// gatherDeadline returns the time until which the queued calls wait for further ones, or the zero time. s.mu must be held.
+func (s *relayStream) gatherDeadline() time.Time {
+	if s.isUrgent {
+		return time.Time{}
+	}
+	return s.singles.Deadline(len(s.queue))
 }
 
 // run opens the gRPC stream and uses it until the stream or ctx ends. It returns nil if the other
@@ -140,7 +171,7 @@ func (s *relayStream) sendBatches(ctx context.Context, stream tkcoordv1.Relay_Ru
 			return
 		}
 		s.mu.Lock()
-		s.inFlight[id] = batch
+		s.inFlight[id] = sentBatch{batch, time.Now()}
 		s.mu.Unlock()
 		req := batchRequest(id, batch)
 		req.HighPriority = s.priority == admission.High
@@ -154,21 +185,31 @@ func (s *relayStream) sendBatches(ctx context.Context, stream tkcoordv1.Relay_Ru
 // returns nil if ctx ends first.
 func (s *relayStream) nextBatch(ctx context.Context) []*pendingCall {
 	for {
-		if batch := s.takeBatch(); len(batch) > 0 {
+		batch, rest := s.takeBatch()
+		if len(batch) > 0 {
 			return batch
+		}
+		var due <-chan time.Time
+		if rest > 0 {
+			due = time.After(rest)
 		}
 		select {
 		case <-s.queued:
+		case <-due:
 		case <-ctx.Done():
 			return nil
 		}
 	}
 }
 
-// takeBatch is like nextBatch, but does not wait.
-func (s *relayStream) takeBatch() (batch []*pendingCall) {
+// takeBatch is like nextBatch, but does not wait. If the queued calls should wait for further ones, it returns no
+// calls, and rest is for how long.
+func (s *relayStream) takeBatch() (batch []*pendingCall, rest time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if rest := time.Until(s.gatherDeadline()); rest > 0 && len(s.queue) > 0 {
+		return nil, rest
+	}
 	for size, keys := 0, 0; len(s.queue) > 0 && len(batch) < maxBatchCalls && size < maxBatchBytes && keys < maxBatchKeys; {
 		w := s.queue[0]
 		s.queue[0], s.queue = nil, s.queue[1:]
@@ -182,8 +223,9 @@ func (s *relayStream) takeBatch() (batch []*pendingCall) {
 			size += len(p) + 3
 		}
 	}
-	s.overflowed.Store(len(s.queue) > 0)
-	return batch
+	s.isUrgent = len(s.queue) > 0
+	s.overflowed.Store(s.isUrgent)
+	return batch, 0
 }
 
 // batchRequest builds the message for a batch. Its timeout lasts until the latest deadline of any
@@ -223,10 +265,7 @@ func (s *relayStream) receiveReplies(stream tkcoordv1.Relay_RunClient) error {
 		if err != nil {
 			return err
 		}
-		s.mu.Lock()
-		batch := s.inFlight[res.Id]
-		delete(s.inFlight, res.Id)
-		s.mu.Unlock()
+		batch := s.endBatch(res.Id)
 		if len(res.Replies) != len(batch) {
 			err = fmt.Errorf("%w: got %d replies for %d calls", transport.ErrOutcomeUnknown, len(res.Replies), len(batch))
 			failCalls(batch, err)
@@ -237,6 +276,21 @@ func (s *relayStream) receiveReplies(stream tkcoordv1.Relay_RunClient) error {
 		}
 		<-s.slots
 	}
+}
+
+// endBatch removes a batch whose replies have arrived, and returns its calls. It returns nil for an unknown ID.
+func (s *relayStream) endBatch(id uint64) []*pendingCall {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	batch, singles, now := s.inFlight[id], 0, time.Now()
+	delete(s.inFlight, id)
+	for _, w := range batch.calls {
+		if w.isSingle {
+			singles++
+		}
+	}
+	s.singles.Answer(singles, now, min(now.Sub(batch.sentAt), s.maxGather))
+	return batch.calls
 }
 
 // failPending fails all remaining calls after the stream has ended with err, the result of run.
@@ -253,7 +307,7 @@ func (s *relayStream) failPending(err error) {
 		why = fmt.Errorf("%w: connection to the leader: %w", transport.ErrOutcomeUnknown, err)
 	}
 	for _, batch := range s.inFlight {
-		failCalls(batch, why)
+		failCalls(batch.calls, why)
 	}
 }
 

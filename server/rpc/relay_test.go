@@ -82,7 +82,7 @@ func relayTo(t *testing.T) (f *fakeLeader, r *relay, address string) {
 	tkcoordv1.RegisterRelayServer(s, f)
 	go s.Serve(l)
 	forward := NewForwarder(nil, insecure.NewCredentials(), nil)
-	r = newRelay(forward, admission.Normal, slog.New(slog.DiscardHandler))
+	r = newRelay(forward, admission.Normal, 0, slog.New(slog.DiscardHandler))
 	t.Cleanup(func() {
 		r.close()
 		forward.Close()
@@ -91,12 +91,23 @@ func relayTo(t *testing.T) (f *fakeLeader, r *relay, address string) {
 	return f, r, l.Addr().String()
 }
 
+func TestLargeCallsHaveTheirOwnRelay(t *testing.T) {
+	all := newRelays(nil, 0, nil)
+	defer all.close()
+	for keys, want := range map[int]*relay{fsm.MaxParts: all.regular[admission.Normal], maxBatchKeys: all.excess[admission.Normal]} {
+		c := &call{operation: &operation{priority: admission.Normal}, charge: &fsm.Charge{Parts: make([]fsm.Part, keys)}}
+		if all.pick(t.Context(), c) != want {
+			t.Errorf("a call with %d keys takes the wrong relay", keys)
+		}
+	}
+}
+
 // startCall relays a call in the background, and returns the channel that receives its result.
 func (r *relay) startCall(ctx context.Context, address, request string, repeatable bool, leaderChanged <-chan struct{}) <-chan relayResult {
 	done := make(chan relayResult, 1)
 	go func() {
 		var reply *tkcoordv1.Reply
-		pending, err := r.send(ctx, address, &tkcoordv1.Call{Request: []byte(request)})
+		pending, err := r.send(ctx, address, &tkcoordv1.Call{Request: []byte(request)}, false)
 		if err == nil {
 			reply, err = pending.await(ctx, repeatable, leaderChanged)
 		}
@@ -359,7 +370,7 @@ func TestRelayStreamBoundsBatches(t *testing.T) {
 		{"the last goes beyond", 2, maxBatchBytes - 1, 2, 1},
 		{"the largest", maxBatchCalls - 1, maxBatchBytes / maxBatchCalls, maxBatchCalls - 1, 1},
 	} {
-		l := newRelayStream(admission.Normal)
+		l := newRelayStream(admission.Normal, 0)
 		for range c.many {
 			l.enqueue(&pendingCall{call: &tkcoordv1.Call{
 				Operation: 9, Request: make([]byte, c.bytes),

@@ -166,7 +166,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	if cfg.Callers != nil {
 		s.roles = cfg.Callers.Snapshot()
 	}
-	s.relays = newRelays(s.forwarder, cfg.Log)
+	s.relays = newRelays(s.forwarder, s.node.MaxGather(), cfg.Log)
 	s.guard, s.gate = newGuard(node.Handshakes()), s.newGate()
 	s.unary = make(map[string]unaryHandler)
 	s.grpc.owner, s.grpc.gated = s, make(map[string]admission.Priority)

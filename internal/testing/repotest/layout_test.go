@@ -49,7 +49,7 @@ var mayImport = map[string]string{
 
 	// The Raft node.
 	"transport": "clock escrow policy access api/tkcoordv1 fsm transport " +
-		"internal/capacity internal/handshake internal/health internal/loglimit internal/pki",
+		"internal/capacity internal/gather internal/handshake internal/health internal/loglimit internal/pki",
 	"transport/internal":   "internal/loglimit",
 	"transport/store":      "fsm transport/internal",
 	"transport/gossip":     "transport/internal internal/handshake internal/loglimit internal/preauth",
@@ -67,7 +67,7 @@ var mayImport = map[string]string{
 	"server/tier":      domain + " api/tkcoordv1 edge internal/edgehook internal/private",
 	"server/rpc": domain +
 		" access api fsm transport server/admission server/decide server/monitor " +
-		"internal/capacity internal/handshake internal/health internal/pki internal/preauth internal/rpclimit",
+		"internal/capacity internal/gather internal/handshake internal/health internal/pki internal/preauth internal/rpclimit",
 	"server/envoy": domain + " access api/envoyv1 edge fsm server/admission server/decide " +
 		"internal/capacity internal/deadline internal/edgehook internal/private internal/rpclimit",
 	"server": domain +

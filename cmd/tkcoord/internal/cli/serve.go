@@ -140,6 +140,8 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.IntVar(&o.tuning.Proposer.InFlight, "proposals-in-flight", o.tuning.Proposer.InFlight,
 		"maximum number of uncommitted log entries in flight")
 	f.IntVar(&o.tuning.Proposer.MaxCommands, "batch-commands", o.tuning.Proposer.MaxCommands, "maximum number of commands in one log entry")
+	f.DurationVar(&o.tuning.Proposer.MaxGather, "batch-wait", o.tuning.Proposer.MaxGather,
+		"longest time for which a log entry waits for more checks while many callers are active; 0 never waits")
 }
 
 // validate reports every setting that is out of range.
@@ -173,6 +175,7 @@ func (o *serveOptions) validate() error {
 	want(t.DeadAfter >= time.Second, "dead-after", t.DeadAfter, "at least 1s")
 	want(t.Proposer.InFlight >= 1 && t.Proposer.InFlight <= 64, "proposals-in-flight", t.Proposer.InFlight, "1 to 64")
 	want(t.Proposer.MaxCommands >= 1 && t.Proposer.MaxCommands <= 4096, "batch-commands", t.Proposer.MaxCommands, "1 to 4096")
+	want(t.Proposer.MaxGather >= 0 && t.Proposer.MaxGather <= 100*time.Millisecond, "batch-wait", t.Proposer.MaxGather, "0 to 100ms")
 	want(slices.Contains([]string{"text", "json"}, o.logFormat), "log-format", o.logFormat, "text or json")
 	var level slog.Level
 	want(level.UnmarshalText([]byte(o.logLevel)) == nil, "log-level", o.logLevel, "debug, info, warn or error")
