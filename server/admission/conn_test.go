@@ -67,9 +67,10 @@ func (r *floodedReader) run(g *Gate, d time.Duration) {
 	}
 }
 
-func TestFloodingConnectionIsPacedAndClosedWhileTheProcessStalls(t *testing.T) {
+func TestFloodingConnectionIsPacedAndClosedWhileRaftIsLate(t *testing.T) {
 	runNode(t, func(t *testing.T, n *testNode) {
 		n.stall.Store(int64(2 * maxSchedulingDelay))
+		n.commitDelay.Store(int64(2 * maxLateness))
 		var r floodedReader
 		n.running.Go(func() { r.run(n.Gate, time.Minute) })
 		time.Sleep(DefaultMaxDelay + 500*time.Millisecond)
@@ -98,6 +99,7 @@ func TestFloodingConnectionIsPacedAndClosedWhileTheProcessStalls(t *testing.T) {
 func TestCallsWithLongTimeoutsAreShedByTheirHandlers(t *testing.T) {
 	runNode(t, func(t *testing.T, n *testNode) {
 		n.stall.Store(int64(2 * maxSchedulingDelay))
+		n.commitDelay.Store(int64(2 * maxLateness))
 		r := floodedReader{timeout: time.Hour}
 		r.run(n.Gate, time.Minute)
 		if r.refusal != nil || reason.Of(r.handlerRefusal) != reason.Overloaded {
@@ -106,46 +108,77 @@ func TestCallsWithLongTimeoutsAreShedByTheirHandlers(t *testing.T) {
 	})
 }
 
-func TestConnectionIsNotPacedWithoutStalls(t *testing.T) {
-	runNode(t, func(t *testing.T, n *testNode) {
-		var r floodedReader
-		r.run(n.Gate, 5*time.Second)
-		if r.reads.Load() != 5000 || r.err != nil || r.drained.Load() || n.Linger() != 0 {
-			t.Errorf("%d reads that ended with %v, want 5000 without any interference", r.reads.Load(), r.err)
-		}
-	})
+// The pacer acts only if the process stalls, and that makes renewals or Raft late. It lets go when they are punctual again,
+// although the flood and the stalls go on.
+func TestPacerActsOnlyWhileRenewalsOrRaftAreLate(t *testing.T) {
+	const shortStall = 3 * maxSchedulingDelay
+	for name, c := range map[string]struct {
+		stall, commitDelay, renewalTime time.Duration
+		paces                           bool
+	}{
+		"a flood alone":            {},
+		"short stalls":             {stall: shortStall, commitDelay: maxLateness / 2, renewalTime: maxLateness / 2},
+		"a slow disk":              {commitDelay: 3 * maxLateness, renewalTime: 3 * maxLateness},
+		"stalls and late entries":  {stall: shortStall, commitDelay: 2 * maxLateness, paces: true},
+		"stalls and late renewals": {stall: shortStall, renewalTime: 3 * maxLateness, paces: true},
+		"long stalls":              {stall: maxLateness, paces: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runNode(t, func(t *testing.T, n *testNode) {
+				const duration = 3 * time.Second
+				n.stall.Store(int64(c.stall))
+				n.commitDelay.Store(int64(c.commitDelay))
+				var r floodedReader
+				n.running.Go(func() { r.run(n.Gate, 2*duration) })
+				for begin := time.Now(); time.Since(begin) < duration-c.renewalTime; time.Sleep(100 * time.Millisecond) {
+					ticket, err := n.Enter(t.Context(), renewal("search"))
+					if err != nil {
+						t.Fatal(err)
+					}
+					time.AfterFunc(c.renewalTime, ticket.Done)
+				}
+				time.Sleep(c.renewalTime)
+				if reads, all := r.reads.Load(), duration.Milliseconds(); (n.Linger() > 0) != c.paces || (reads < all-1) != c.paces {
+					t.Errorf("%d of %d reads, and Linger is %v; want pacing: %v", reads, all, n.Linger(), c.paces)
+				}
+				n.stall.Store(int64(min(c.stall, shortStall)))
+				n.commitDelay.Store(0)
+				time.Sleep(c.stall + pacingMemory + 2*shortStall) // The timer that is running has the old stall.
+				before := r.reads.Load()
+				time.Sleep(time.Second)
+				if reads := r.reads.Load() - before; reads < 999 || n.Linger() != 0 {
+					t.Errorf("after the delays have ended: %d of 1000 reads, and Linger is %v", reads, n.Linger())
+				}
+			})
+		})
+	}
 }
 
-// The pacer finds the rate at which a process with a ration of processor time stalls for the target
-// part of the time, from above and from below.
+// Under a lasting flood, the pacer keeps a process with a ration of processor time from stalling for long, and lets it use
+// most of the ration. It finds that rate from above and from below.
 func TestPacerConverges(t *testing.T) {
 	const ration = 50_000.0 // in weight per second
-	for _, usage := range []float64{ration / 10, ration * 10} {
-		p, now := pacer{usage: usage}, time.Unix(0, 0)
-		var overdraft, spent float64
-		var stalledInAll time.Duration
-		for begin := now; now.Sub(begin) < 40*time.Second; {
-			// The process stalls until its ration has paid for the work above it.
-			stalled := time.Duration(max(0, overdraft) / ration * float64(time.Second))
-			if now.Equal(begin) {
-				stalled = tickInterval
-			}
+	const settled, end = 10 * time.Second, 40 * time.Second
+	for _, usage := range []float64{ration / 2, ration * 10} {
+		p, begin := pacer{usage: usage}, time.Unix(0, 0)
+		stalled, longestStall, spent := maxLateness, time.Duration(0), 0.0
+		for now := begin; now.Sub(begin) < end; {
 			now = now.Add(tickInterval + stalled)
-			p.lastStall = now
-			overdraft = min(0, overdraft)
-			if p.tick(now, tickInterval+stalled, stalled, true) && p.admitCredit > 0 {
-				overdraft = p.admitCredit - ration*pulseInterval.Seconds()/2
-				if now.Sub(begin) > 30*time.Second {
-					spent += p.admitCredit
-				}
-				p.chargeAdmission(p.admitCredit, true)
+			work := 0.0
+			if p.tick(now, tickInterval+stalled, stalled, 0, true) {
+				work = max(0, p.admitCredit)
+			} else if !p.active {
+				work = ration * (tickInterval + maxLateness).Seconds()
 			}
-			if now.Sub(begin) > 30*time.Second {
-				stalledInAll += stalled
+			p.chargeAdmission(work, p.active)
+			// The process stalls until its ration has paid for the work.
+			stalled = max(0, time.Duration(work/ration*float64(time.Second))-2*tickInterval)
+			if now.Sub(begin) > settled {
+				longestStall, spent = max(longestStall, stalled), spent+work
 			}
 		}
-		if part := stalledInAll.Seconds() / 10; part < targetStall-0.1 || part > targetStall+0.1 || spent < 10*ration/2 {
-			t.Errorf("from %.0f/s: stalled for %.2f of the time, and did %.2f of the ration", usage, part, spent/10/ration)
+		if used := spent / ration / (end - settled).Seconds(); longestStall > maxLateness/2 || used < 0.6 {
+			t.Errorf("from %.0f/s: stalled for up to %v, and used %.2f of the ration", usage, longestStall, used)
 		}
 	}
 }

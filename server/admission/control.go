@@ -41,6 +41,8 @@ type control struct {
 	// lastTick is when the previous tick ran, and lastStep is how far it advanced queueClock.
 	lastTick time.Time
 	lastStep time.Duration
+	// timerDue is when the timer should run next. Readers may tick in its place, so lastTick does not show how late it is.
+	timerDue time.Time
 	// lastBusy is when a tick last had something to do.
 	lastBusy time.Time
 
@@ -66,6 +68,12 @@ func (g *Gate) startControl() {
 	now := time.Now()
 	g.ticking, g.lastTick, g.lastStep, g.lastBusy, g.progressAt = true, now, 0, now, now
 	g.pacer = pacer{}
+	g.setTimer()
+}
+
+// setTimer schedules the next call of onTimer. The caller must hold g.mu.
+func (g *Gate) setTimer() {
+	g.timerDue = time.Now().Add(tickInterval)
 	g.afterFunc(tickInterval, g.onTimer)
 }
 
@@ -77,7 +85,7 @@ func (g *Gate) onTimer() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.congested.Load() || time.Since(g.lastBusy) < calmTime {
-		g.afterFunc(tickInterval, g.onTimer)
+		g.setTimer()
 		return
 	}
 	g.ticking = false
@@ -105,7 +113,7 @@ type shedReport struct {
 
 // tick adapts the limits and sheds overdue calls.
 func (g *Gate) tick() {
-	s := sample{progress: g.cfg.Progress()}
+	s := sample{progress: g.cfg.Progress(), commitDelay: g.cfg.CommitDelay()}
 	for _, p := range Priorities {
 		s.backlogged[p] = g.cfg.Backlogged(p)
 	}
@@ -121,9 +129,10 @@ func (g *Gate) tick() {
 
 // A sample holds the inputs of one tick.
 type sample struct {
-	now        time.Time
-	progress   uint64
-	backlogged [len(Priorities)]bool
+	now         time.Time
+	progress    uint64
+	commitDelay time.Duration
+	backlogged  [len(Priorities)]bool
 }
 
 // applySample is the body of tick. It returns the flows of which calls were shed. The caller must hold g.mu.
@@ -149,7 +158,10 @@ func (g *Gate) applySample(s sample) (reports []shedReport) {
 			l.forgetIfIdle(f)
 		}
 	}
-	if g.pacer.tick(s.now, elapsed, stalled, shedding[Normal] || shedding[High]) {
+	if timerDelay := s.now.Sub(g.timerDue); timerDelay > maxSchedulingDelay {
+		stalled = max(stalled, timerDelay)
+	}
+	if g.pacer.tick(s.now, elapsed, stalled, s.commitDelay, shedding[Normal] || shedding[High]) {
 		g.admitPulse()
 	}
 	for _, p := range Priorities {

@@ -54,6 +54,8 @@ type Config struct {
 	// Backlogged reports whether admitted calls of a priority already fill more than the next log
 	// entry, so that admitting more of them would only move the queue.
 	Backlogged func(Priority) bool
+	// CommitDelay returns for how long the oldest log entry that this node has proposed has been in flight, or 0.
+	CommitDelay func() time.Duration
 	// Observe is called with the time that a call has waited, for each call that had to wait.
 	Observe func(p Priority, waited time.Duration)
 	Log     *slog.Logger
@@ -121,6 +123,10 @@ type Ticket struct {
 	flow  *flow
 	place *list.Element // the ticket's place in its flow's queue while it is waiting
 	since time.Duration // when the ticket began to wait, on the queue clock
+	// admittedAt is set only for a call of high priority.
+	admittedAt time.Time
+	// isBeyondLimit is true if the call counts in lane.beyondLimit.
+	isBeyondLimit bool
 }
 
 type ticketState int

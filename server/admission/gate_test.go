@@ -3,6 +3,7 @@ package admission
 import (
 	"context"
 	"errors"
+	"fmt"
 	"log/slog"
 	"strings"
 	"sync"
@@ -23,8 +24,10 @@ type testNode struct {
 	logged   strings.Builder
 	progress atomic.Uint64
 	// stall is added to each interval of the gate's timer, in nanoseconds.
-	stall   atomic.Int64
-	running sync.WaitGroup
+	stall atomic.Int64
+	// commitDelay is the result of Config.CommitDelay, in nanoseconds.
+	commitDelay atomic.Int64
+	running     sync.WaitGroup
 
 	mu sync.Mutex // guards busyUntil
 	// busyUntil is when each worker will have finished the calls that it has.
@@ -41,7 +44,8 @@ func runNode(t *testing.T, test func(*testing.T, *testNode)) {
 		bounds := capacity.NewMonitor(log)
 		n.Gate = NewGate(Config{
 			MaxDelay: DefaultMaxDelay, Bytes: bounds.NewPool("request_bytes", DefaultMaxBytes), Progress: n.progress.Load,
-			Backlogged: n.isBacklogged, Observe: func(Priority, time.Duration) {}, Log: log,
+			CommitDelay: func() time.Duration { return time.Duration(n.commitDelay.Load()) },
+			Backlogged:  n.isBacklogged, Observe: func(Priority, time.Duration) {}, Log: log,
 		})
 		n.afterFunc = func(d time.Duration, f func()) *time.Timer { return time.AfterFunc(d+time.Duration(n.stall.Load()), f) }
 		test(t, n)
@@ -269,6 +273,32 @@ func fill(t *testing.T, n *testNode, caller string) (admitted []*Ticket, queued 
 		}
 		admitted = append(admitted, ticket)
 	}
+}
+
+// A large call has the lane of a stalling node to itself, apart from the few calls of light callers.
+func TestLightCallersPassLargeCalls(t *testing.T) {
+	runNode(t, func(t *testing.T, n *testNode) {
+		n.stall.Store(int64(2 * maxSchedulingDelay))
+		enqueue := func(req Request) (isQueued bool) {
+			ticket, err := n.Enqueue(t.Context(), req)
+			if err != nil {
+				t.Fatal(err)
+			}
+			time.AfterFunc(time.Second/2, ticket.Done)
+			return ticket.Queued()
+		}
+		large := Request{Caller: "shop", Weight: 4096}
+		if enqueue(large) || !enqueue(large) {
+			t.Error("want the first large call admitted, and the second one queued")
+		}
+		admitted := 0
+		for !enqueue(check(fmt.Sprint("caller", admitted))) {
+			admitted++
+		}
+		if want := minLimit / CallWeight; admitted != want {
+			t.Errorf("%d light callers were admitted, want %d", admitted, want)
+		}
+	})
 }
 
 func TestCallerWhoLeftIsNotAdmitted(t *testing.T) {

@@ -22,6 +22,8 @@ type lane struct {
 
 	// limit, inProgress and waiting are weights. control.go adapts limit.
 	limit, inProgress, waiting int
+	// beyondLimit is the weight of the calls in progress that were admitted although the lane was full.
+	beyondLimit int
 	// heldUntil is the earliest time at which limit may grow again.
 	heldUntil time.Time
 	// paced is true while the lane has a shed caller and the pacer is active. The calls of shed
@@ -33,11 +35,12 @@ type lane struct {
 }
 
 // smallWeight is the weight in progress up to which a caller may exceed the limit; see admitsAtOnce.
-const smallWeight = 8 * CallWeight
+const smallWeight = 16 * CallWeight
 
 // occupancy returns the weight with which a call counts against the limit. It is capped, so that one
-// large call does not close the lane. The caller's tag grows by the full weight nevertheless.
-func occupancy(weight int) int { return min(weight, minLimit/2) }
+// large call closes the lane only until the limit has grown for two ticks. That does not happen if the call uses up the
+// node's processor time, and a second one would then keep Raft from running. The caller's tag grows by the full weight.
+func occupancy(weight int) int { return min(weight, 2*minLimit) }
 
 func (l *lane) flowOf(caller string) *flow {
 	f := l.flows[caller]
@@ -67,7 +70,7 @@ func (l *lane) admitsAtOnce(f *flow, req *Request) bool {
 	case f.waiting > 0:
 		return false
 	case f.inProgress+req.Weight <= smallWeight && !f.isShed():
-		return l.inProgress < 2*l.limit
+		return l.inProgress < l.limit || l.beyondLimit < l.limit
 	}
 	return l.inProgress < l.limit
 }
@@ -76,6 +79,13 @@ func (l *lane) admitsAtOnce(f *flow, req *Request) bool {
 func (l *lane) admit(t *Ticket) {
 	f, weight := t.flow, t.req.Weight
 	t.state = admitted
+	if t.req.Priority == High {
+		t.admittedAt = time.Now()
+	}
+	t.isBeyondLimit = l.inProgress >= l.limit
+	if t.isBeyondLimit {
+		l.beyondLimit += weight
+	}
 	l.inProgress += occupancy(weight)
 	f.inProgress += weight
 	f.served += float64(weight)
@@ -87,6 +97,12 @@ func (l *lane) admit(t *Ticket) {
 
 // release stops counting a call as in progress.
 func (l *lane) release(t *Ticket) {
+	if t.req.Priority == High {
+		l.pacer.slowestRenewal = max(l.pacer.slowestRenewal, time.Since(t.admittedAt))
+	}
+	if t.isBeyondLimit {
+		l.beyondLimit -= t.req.Weight
+	}
 	l.inProgress -= occupancy(t.req.Weight)
 	t.flow.inProgress -= t.req.Weight
 	l.dispatch()

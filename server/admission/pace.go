@@ -8,9 +8,12 @@ import (
 // Shedding alone does not protect a node whose processor time is rationed, for example by a cgroup.
 // Refusals cost time too, and even a few calls in progress keep the node busy writing small log
 // entries. Once the ration is spent, the whole process stalls, Raft and renewals included. While a
-// caller is shed and the process stalls, the pacer therefore meters all work for shed callers, both
+// caller is shed and those are late, the pacer therefore meters all work for shed callers, both
 // reading their connections and admitting their calls. It does that work in pulses, so that the calls
 // share system calls and log entries.
+//
+// Pacing leaves the processor partly idle, so it costs most of the node's throughput. A stall alone is
+// therefore no reason for it. Nor is a late entry alone, because pacing does not help a slow disk.
 
 const (
 	// pulseInterval is the time from one pulse to the next.
@@ -18,11 +21,11 @@ const (
 	// pacedLinger is the result of Gate.Linger while the pacer is active. It lets the pulses of all
 	// nodes share a log entry.
 	pacedLinger = 60 * time.Millisecond
-	// targetStall is the part of the time for which the pacer lets the process stall.
-	targetStall = 0.3
-	// gain is how fast the rate follows the stalls: by a factor of e for each 1/gain seconds of
-	// stalls above or below the target.
-	gain = 1.5
+	// backoff is how fast the rate falls while renewals or Raft are delayed: by a factor of e in 1/backoff seconds.
+	backoff = 2.5
+	// growth and acceleration apply while they are punctual. The rate rises by a factor of e in 1/growth seconds at
+	// first, and ever faster. It has grown about fourfold when pacingMemory has passed.
+	growth, acceleration = 0.45, 4
 	// startPart is the initial rate as a part of the usage before pacing, which has saturated the node.
 	startPart = 0.4
 	// minRate is the lowest rate in weight per second. It keeps a shed caller from starving.
@@ -36,15 +39,28 @@ const (
 	maxReadShare = 0.75
 	// usageWindow is the time over which the pacer averages the work that was done.
 	usageWindow = 500 * time.Millisecond
-	// pacingMemory is how long pacing continues after the last stall.
-	pacingMemory = 3 * time.Second
+)
+
+// These constants bound the lateness, which is by how much stalls delay a log entry.
+const (
+	// maxLateness starts the pacer. It exceeds the stalls that the default period of a cgroup's quota causes by itself, and is
+	// well below the default timeouts of Raft's heartbeats and of renewals.
+	maxLateness = 300 * time.Millisecond
+	// targetLateness is the lateness up to which an active pacer lets its rate grow.
+	targetLateness = maxLateness / 2
+	// pacingMemory is how long pacing continues while the lateness stays within targetLateness. Without it, a lasting flood
+	// would stall the process again at once.
+	pacingMemory = time.Second
 )
 
 // A pacer meters the work for shed callers. A pulse takes two ticks: connections are read after the
 // first, and calls are admitted at the second. The gate's mutex guards a pacer.
 type pacer struct {
-	active    bool
-	lastStall time.Time
+	active bool
+	// lastStall is when the process last stalled, and lastDelay is when that last made the lateness exceed targetLateness.
+	lastStall, lastDelay time.Time
+	// slowestRenewal is the longest time in progress of the calls of high priority that have ended since the last tick.
+	slowestRenewal time.Duration
 	// rate is the permitted work, and usage is the recent work, in weight per second.
 	rate, usage float64
 	// spent is the work since the last tick, and readSpent is the work of reading since the last pulse.
@@ -60,23 +76,33 @@ type pacer struct {
 	resumed chan struct{}
 }
 
-// tick advances the pacer by elapsed, of which the process was stalled for stalled. shedding is true
-// if any caller is being shed. tick reports whether paced lanes should admit calls now.
-func (p *pacer) tick(now time.Time, elapsed, stalled time.Duration, shedding bool) (admit bool) {
+// tick advances the pacer by elapsed, of which the process was stalled for stalled. commitDelay is the
+// result of Config.CommitDelay, and shedding is true if any caller is being shed. tick reports whether paced lanes
+// should admit calls now.
+func (p *pacer) tick(now time.Time, elapsed, stalled, commitDelay time.Duration, shedding bool) (admit bool) {
 	keep := math.Exp(-float64(elapsed) / float64(usageWindow))
 	p.usage, p.spent = p.usage*keep+p.spent/usageWindow.Seconds(), 0
-	if stalled > 0 {
-		p.lastStall = now
+	lateness := p.measureLateness(now, stalled, commitDelay)
+	if lateness > targetLateness {
+		p.lastDelay = now
 	}
-	if !shedding || now.Sub(p.lastStall) > pacingMemory {
+	punctualFor := now.Sub(p.lastDelay)
+	if !shedding || punctualFor >= pacingMemory || !p.active && lateness <= maxLateness {
 		p.active = false
+		p.rate *= keep
 		p.resumeReads()
 		return false
 	}
 	if !p.active {
-		*p = pacer{active: true, lastStall: p.lastStall, usage: p.usage, rate: p.usage * startPart, lastPulse: now}
+		// If pacing has only just ended, the usage understates what the node can do, and the previous rate is the better start.
+		rate := max(p.usage*startPart, p.rate)
+		*p = pacer{active: true, lastStall: p.lastStall, lastDelay: now, usage: p.usage, rate: rate, lastPulse: now}
 	}
-	p.rate *= math.Exp(gain * (targetStall*elapsed.Seconds() - stalled.Seconds()))
+	if lateness > targetLateness {
+		p.rate *= math.Exp(-backoff * elapsed.Seconds())
+	} else {
+		p.rate *= math.Exp(growth * (1 + acceleration*punctualFor.Seconds()) * elapsed.Seconds())
+	}
 	// A rate far above the usage would take too long to come down when it is needed.
 	p.rate = max(minRate, min(p.rate, 4*p.usage))
 	switch {
@@ -91,6 +117,21 @@ func (p *pacer) tick(now time.Time, elapsed, stalled time.Duration, shedding boo
 		p.resumeReads()
 	}
 	return false
+}
+
+// measureLateness returns by how much stalls of the process delay a log entry, given the measurements of one tick. It is 0
+// if the process has not stalled recently.
+func (p *pacer) measureLateness(now time.Time, stalled, commitDelay time.Duration) time.Duration {
+	if stalled > 0 {
+		p.lastStall = now
+	}
+	// A renewal waits for two entries. A follower may have no renewals, but each entry can meet two of its stalls.
+	lateness := max(commitDelay, p.slowestRenewal/2, 2*stalled)
+	p.slowestRenewal = 0
+	if now.Sub(p.lastStall) > maxLateness {
+		return 0
+	}
+	return lateness
 }
 
 // chargeAdmission accounts for an admitted call. metered is true if the call needs credit.

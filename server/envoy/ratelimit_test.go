@@ -72,7 +72,7 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	gate := admission.NewGate(admission.Config{
 		MaxDelay: admission.DefaultMaxDelay, Bytes: capacity.NewMonitor(log).NewPool("request_bytes", admission.DefaultMaxBytes),
 		Progress: func() uint64 { return 0 }, Backlogged: func(admission.Priority) bool { return false },
-		Observe: func(admission.Priority, time.Duration) {}, Log: log,
+		CommitDelay: func() time.Duration { return 0 }, Observe: func(admission.Priority, time.Duration) {}, Log: log,
 	})
 	gateName := func(context.Context) string { return "envoy" }
 	n.Server, err = NewServer(Config{

@@ -42,9 +42,10 @@ func (s *Server) newGate() *admission.Gate {
 		observe = func(admission.Priority, time.Duration) {}
 	}
 	return admission.NewGate(admission.Config{
-		MaxDelay: cmp.Or(s.cfg.MaxQueueDelay, admission.DefaultMaxDelay),
-		Bytes:    s.pools.requestBytes,
-		Progress: s.node.AppliedIndex,
+		MaxDelay:    cmp.Or(s.cfg.MaxQueueDelay, admission.DefaultMaxDelay),
+		Bytes:       s.pools.requestBytes,
+		Progress:    s.node.AppliedIndex,
+		CommitDelay: s.node.CommitDelay,
 		Backlogged: func(p admission.Priority) bool {
 			return s.node.Backlogged(p == admission.High) || s.relays.isBacklogged(p)
 		},
