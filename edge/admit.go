@@ -141,6 +141,7 @@ const fullRetryAfter = 100 * time.Millisecond
 // latest share. Remaining estimates the free capacity over all processes, and is 0 for a denial.
 func (g *Guard) decision(key string, s Slot, err error) Decision {
 	d := Decision{Allowed: err == nil, Source: FromCredits, ResetAt: time.Now(), Unenforced: g.edge.isInShadow(g.policy)}
+	d.RemainingIsEstimate = true
 	onHold, blocked := false, errors.Is(err, ErrBlocked)
 	if o := g.find(keyName(key)); o != nil {
 		f := o.lastShare.Load()

@@ -94,7 +94,7 @@ func (l *Limiter) errorDecision(key string, err error) Decision {
 	if block := k.findBlock(now); block != nil {
 		return k.repeatDenial(block, now)
 	}
-	d := Decision{Source: FromFail, Reason: ReasonUnavailable, Unenforced: l.isInShadow()}
+	d := Decision{Source: FromFail, Reason: ReasonUnavailable, Unenforced: l.isInShadow(), RemainingIsEstimate: true}
 	if errors.Is(err, ErrOverloaded) {
 		d.Reason = ReasonOverloaded
 	}

@@ -122,7 +122,7 @@ func (e *Edge) stopLeases() int {
 		k.missed.Store(0)
 		l := k.lease.Load()
 		if l != nil {
-			k.stopLease(l)
+			l.Stop()
 			e.tally(k)
 		}
 		k.state.Store(stateHeld)

@@ -1,8 +1,6 @@
 package edge
 
 import (
-	"math"
-	"runtime"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -22,10 +20,8 @@ type Decision struct {
 	// tenant's share. In the decision of a guard, it is the concurrency limit. It is 0 if the edge does not
 	// know the limit yet, and in a decision that comes with an error from a limiter or meter.
 	Limit int64
-	// Remaining is how many more units can be admitted. It is exact while no edge holds a lease of the
-	// key. For a leased key it is too high by what other edges have admitted and this edge has not
-	// learned of yet; see docs/decisions/lease-sizes.md. In the decision of a guard, it estimates how
-	// many more requests can be in flight. After a top-up, Remaining can exceed Limit.
+	// Remaining is how many more units can be admitted. After a top-up, it can exceed Limit. In the decision
+	// of a guard, it is how many more requests can be in flight.
 	Remaining int64
 	// Held is the number of unspent credits that this edge holds.
 	Held int64
@@ -45,6 +41,10 @@ type Decision struct {
 	Window time.Duration
 	// Source says how the edge reached the decision.
 	Source Source
+	// RemainingIsEstimate is false if Remaining is exact, which it is if the cluster has made the decision while
+	// nobody held credits of the key. An estimate is too high by what others have admitted and this edge has not
+	// learned of yet. Within a fixed window, the estimates of one edge do not rise unless the key is adjusted.
+	RemainingIsEstimate bool
 	// Shadow is true if the request is allowed only because of shadow mode: that of a policy, of one of its
 	// windows, or of the whole edge (Config.Shadow).
 	Shadow bool
@@ -157,67 +157,4 @@ func (k *Key) held(at clock.Nanos) escrow.Credits {
 		return l.Left()
 	}
 	return 0
-}
-
-// offsetChanging is the value of Key.remainingOffset while a goroutine that holds Edge.mu changes the
-// key's lease.
-const offsetChanging = math.MinInt64
-
-// localDecision returns the Decision for a request that was admitted from the key's lease at time at on
-// the edge's clock.
-func (k *Key) localDecision(at clock.Nanos) (d Decision) {
-	d.Allowed, d.Source, d.Unenforced = true, FromCredits, k.limiter.isInShadow()
-	for {
-		offset, l, status := k.remainingOffset.Load(), k.lease.Load(), k.status.Load()
-		if offset == offsetChanging {
-			runtime.Gosched()
-			continue
-		}
-		if l == nil { // The edge has just started over.
-			return d
-		}
-		d.Held = int64(l.Left())
-		if k.remainingOffset.Load() != offset {
-			continue
-		}
-		d.Limit, d.Remaining = int64(status.limit), max(0, offset+d.Held)
-		end, resetAfter := status.end, status.windowEndAt-at
-		if refill := status.timeToRefill(d.Limit - d.Remaining); refill > max(0, resetAfter) { // Credits were spent since the response.
-			end, resetAfter = end+clock.Millis((refill-resetAfter)/clock.NanosPerMilli), refill
-		}
-		d.ResetAt, d.ResetAfter = time.UnixMilli(int64(end)), time.Duration(max(0, resetAfter))
-		d.Window = time.Duration(status.windowLen) * time.Millisecond
-		return d
-	}
-}
-
-// publishRemaining ends a change of the key's lease l, during which remainingOffset was offsetChanging.
-// Edge.mu must be held, as for the methods below.
-func (k *Key) publishRemaining(l *escrow.Lease) {
-	h := l.Totals()
-	k.remainingOffset.Store(int64(k.ceiling - h.Granted + h.Returned))
-}
-
-// returnCredits removes up to n credits from the key's lease l, so that its next lease request returns
-// them. It returns how many it removed.
-func (k *Key) returnCredits(l *escrow.Lease, n escrow.Credits) escrow.Credits {
-	k.remainingOffset.Store(offsetChanging)
-	defer k.publishRemaining(l)
-	return l.Return(n)
-}
-
-// stopLease removes all credits from the key's lease l, and expires it.
-func (k *Key) stopLease(l *escrow.Lease) {
-	k.remainingOffset.Store(offsetChanging)
-	defer k.publishRemaining(l)
-	l.Stop()
-}
-
-// lowerRemaining merges the Remaining of a strict decision in the window of l into the key's estimate,
-// and returns the new estimate. The cluster may have decided before or after it got the latest report.
-func (k *Key) lowerRemaining(l *escrow.Lease, remaining int64) int64 {
-	k.ceiling = min(k.ceiling, escrow.Credits(remaining)+k.reportInFlight.In(l.Window()).Used)
-	k.loweredInFlight = true
-	k.publishRemaining(l)
-	return int64(max(0, k.ceiling-l.Used()))
 }

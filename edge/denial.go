@@ -89,5 +89,25 @@ func (k *Key) findBlock(at clock.Nanos) *cachedDenial {
 func (k *Key) repeatDenial(c *cachedDenial, at clock.Nanos) Decision {
 	d, age := c.Decision, time.Duration(max(0, at-c.receivedAt))
 	d.Source, d.RetryAfter, d.ResetAfter = FromRefusal, max(0, d.RetryAfter-age), max(0, d.ResetAfter-age)
+	if d.Remaining > 0 { // Cheaper requests may have been admitted since the denial.
+		d.RemainingIsEstimate = true
+		if local := k.localDecision(at); c.plan == "" && local.ResetAt.Equal(d.ResetAt) {
+			d.Remaining = min(d.Remaining, local.Remaining)
+		}
+	}
 	return k.refuse(d)
+}
+
+// updateDenial takes note that the cluster has admitted c. That ends the cached denial of the key, unless it is for a
+// higher cost.
+func (k *Key) updateDenial(c *charge) {
+	switch denial := k.denial.Load(); {
+	case denial == nil:
+	case denial.cost <= c.Cost:
+		k.denial.CompareAndSwap(denial, nil)
+	case denial.plan == c.Plan && denial.Remaining > c.Remaining:
+		updated := *denial
+		updated.Remaining = c.Remaining
+		k.denial.CompareAndSwap(denial, &updated)
+	}
 }

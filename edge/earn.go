@@ -107,8 +107,6 @@ func (l *Limiter) canLease(d *Decision, n int64) bool {
 
 // recordAdmission records that the cluster has admitted c. If earns is true, the admission counts
 // towards the key's first lease, and the key requests credits once it has had enough admissions.
-// For a key with a lease, recordAdmission also corrects c.Remaining by the admissions that the
-// cluster does not know of yet.
 func (l *Limiter) recordAdmission(c *charge, earns bool) {
 	e := l.edge
 	l.admitted.Add(c.Cost)
@@ -119,21 +117,13 @@ func (l *Limiter) recordAdmission(c *charge, earns bool) {
 	if k == nil {
 		k = e.addKey(l, c.Key)
 	}
-	if denial := k.denial.Load(); denial != nil && denial.cost <= c.Cost {
-		k.denial.CompareAndSwap(denial, nil)
-	}
+	k.updateDenial(c)
 	if c.Plan != "" { // The decision is for another limit than that of the key's leases.
 		return
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	now, end := e.now(), clock.Millis(c.ResetAt.UnixMilli())
-	if lease := k.lease.Load(); lease != nil && k.leaseCountsIn(&c.Decision, now) {
-		if k.refills || l.changedSince(k.name, k.status.Load().sentAt) { // The estimate may be from before a refill or a top-up.
-			k.ceiling = escrow.MaxCredits
-		}
-		c.Remaining, c.Held = k.lowerRemaining(lease, c.Remaining), int64(k.held(now))
-	}
 	refillTime := clock.Nanos(l.refillMillis.Load()) * clock.NanosPerMilli
 	if c.Window > 0 {
 		k.windowLen = clock.Nanos(c.Window)

@@ -1,6 +1,8 @@
 package edge
 
 import (
+	"time"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/edgehook"
@@ -69,10 +71,12 @@ func (hooks) RecordAdmission(parts []Part, decisions []Decision) {
 	for i, p := range parts {
 		s = append(s, charge{Part: p, Decision: decisions[i]})
 	}
-	s.recordDecisions(0, false)
-	for i := range s {
-		decisions[i] = s[i].Decision
-	}
+	s.countDecisions(0, false)
+}
+
+func (hooks) CorrectRemaining(p Part, d Decision, age time.Duration) int64 {
+	p.Limiter.correctRemaining(p.Key, &d, p.Limiter.edge.now()-clock.Nanos(age))
+	return d.Remaining
 }
 
 func (hooks) NewDelegator(cfg Config) (edgehook.Delegator, error) { return newDelegator(cfg) }

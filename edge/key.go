@@ -43,9 +43,8 @@ type Key struct {
 	// nonBlocking is true once TryAllow has been called. Such callers cannot wait for credits, so
 	// the key requests credits even if the budget is small.
 	nonBlocking atomic.Bool
-	// remainingOffset is Decision.Remaining minus the credits that are left in the lease, or
-	// offsetChanging.
-	remainingOffset atomic.Int64
+	// ceiling is Decision.Remaining plus the credits that were spent from the lease, or ceilingChanging.
+	ceiling atomic.Int64
 	// status summarizes the cluster's latest lease response. It is not nil if lease is not.
 	status  atomic.Pointer[keyStatus]
 	limiter *Limiter
@@ -219,7 +218,7 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
 	if reason == ReasonUnavailable && (e.unreachable.Load() || k.parentUnreachable.Load()) {
 		return l.errorDecision(k.name, ErrUnavailable)
 	}
-	return k.refuse(Decision{Reason: reason, Source: FromCredits, Unenforced: l.isInShadow()})
+	return k.refuse(Decision{Reason: reason, Source: FromCredits, Unenforced: l.isInShadow(), RemainingIsEstimate: true})
 }
 
 // recordMiss records that a request for n units found too few credits, so that the next lease

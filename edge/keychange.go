@@ -90,7 +90,7 @@ func (e *Edge) reviewLeaseNow(k *Key, now clock.Nanos) {
 		return
 	}
 	if !k.nonBlocking.Load() {
-		k.returnCredits(lease, lease.Left())
+		lease.Return(lease.Left())
 	}
 	e.reportNow(k)
 }

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
 )
 
 // Peek returns the decision that a request for one unit of the named key would get now, and charges
@@ -31,9 +32,10 @@ func (l *Limiter) peek(ctx context.Context, key, plan string) (Decision, error) 
 	part := &tkcoordv1.ChargePart{Policy: l.policy, Cost: 1, Plan: plan}
 	part.Key, part.Shortened = sentKey(key)
 	req := &tkcoordv1.ChargeRequest{
-		Parts: []*tkcoordv1.ChargePart{part}, Mode: tkcoordv1.ChargeMode_CHARGE_MODE_TEST, ClusterId: e.clusterID(),
+		Parts: []*tkcoordv1.ChargePart{part}, Mode: tkcoordv1.ChargeMode_CHARGE_MODE_TEST, ClusterId: e.clusterID(), Strict: true,
 	}
 	var res *tkcoordv1.ChargeResponse
+	sentAt := e.now()
 	err := cmp.Or(l.err, checkPlanName(plan), e.knownError())
 	if err == nil {
 		res, err = retryCall(ctx, &e.cfg, e.cfg.AttemptTimeout, func(ctx context.Context) (*tkcoordv1.ChargeResponse, error) {
@@ -45,26 +47,33 @@ func (l *Limiter) peek(ctx context.Context, key, plan string) (Decision, error) 
 	}
 	d := l.decodeDecision(res, 0, res.Decision)
 	if k := l.keys.find(keyName(key)); k != nil {
-		k.includeLease(&d, plan == "")
+		k.includeLease(&d, plan, sentAt)
 	}
 	return d, nil
 }
 
-// includeLease corrects d, the cluster's response to a peek, by what only this edge knows: the
-// admissions that it has not reported yet and, if mayUseCredits is true, the credits that it holds.
-func (k *Key) includeLease(d *Decision, mayUseCredits bool) {
+// includeLease corrects d, the cluster's response to a peek with the given plan, by what only this edge knows: the
+// admissions that it has not reported yet and, without a plan, the credits that it holds. The peek was sent at
+// sentAt on the edge's clock.
+func (k *Key) includeLease(d *Decision, plan string, sentAt clock.Nanos) {
+	atCluster := d.Remaining
+	if plan == "" {
+		k.limiter.correctRemaining(k.name, d, sentAt)
+	}
 	k.edge.mu.Lock()
 	defer k.edge.mu.Unlock()
 	lease := k.lease.Load()
 	if lease == nil || !k.leaseCountsIn(d, k.edge.now()) || d.wouldDeny() && d.Reason != ReasonLeasedElsewhere {
 		return
 	}
-	unreported := lease.Used() - k.reportInFlight.In(lease.Window()).Used
-	d.Remaining, d.Held = max(0, d.Remaining-int64(unreported)), int64(k.held(k.edge.now()))
+	if plan != "" { // The key's estimate is for another limit.
+		unreported := lease.Used() - k.reportInFlight.In(lease.Window()).Used
+		d.Remaining, d.Held = max(0, d.Remaining-int64(unreported)), int64(k.held(k.edge.now()))
+	}
 	switch {
-	case d.Held > 0 && mayUseCredits:
+	case d.Held > 0 && plan == "":
 		d.Allowed, d.Reason, d.RetryAfter, d.Remaining = true, ReasonNone, 0, max(d.Remaining, d.Held)
-	case d.Remaining == 0 && unreported > 0:
+	case d.Remaining == 0 && atCluster > 0:
 		d.Allowed, d.Reason, d.RetryAfter = false, ReasonLimit, cmp.Or(time.Duration(k.status.Load().timeToRefill(1)), d.ResetAfter)
 	}
 	if d.Unenforced {

@@ -29,10 +29,10 @@ type loopState struct {
 	recalled bool
 	// left is true once the cluster has acknowledged that this holder leaves the budget.
 	left bool
-	// ceiling is the key's Remaining plus the credits that were taken from its lease. loweredInFlight is
-	// true if a strict decision has lowered it since the latest lease request was built.
-	ceiling         escrow.Credits
-	loweredInFlight bool
+	// lowest is the reading from which the key's remaining units are estimated. readingsLag is true if the
+	// latest lease response has come from a region, which may also decide the key's strict checks.
+	lowest      reading
+	readingsLag bool
 	schedule
 }
 
@@ -180,7 +180,7 @@ func (e *Edge) addLeaseRequests(b *exchangeBatch, keys []*Key, now clock.Nanos) 
 func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseRequest) bool {
 	l := k.lease.Load()
 	if k.recalled && l != nil {
-		k.returnCredits(l, escrow.MaxCredits)
+		l.Return(escrow.MaxCredits)
 	}
 	var q escrow.LeaseRequest
 	if e.isDelegator {
@@ -200,7 +200,7 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 		return false
 	}
 	k.reportInFlight, k.wantsInFlight = q.Report, q.Want > 0
-	k.mustReport, k.recalled, k.loweredInFlight = false, false, false
+	k.mustReport, k.recalled = false, false
 	req.Policy, req.Key, req.WindowStartMs = k.limiter.policy, k.name, int64(q.Window)
 	req.Used, req.Returned, req.Need, req.Want = int64(q.Used), int64(q.Returned), int64(q.Need), int64(q.Want)
 	req.Leave = e.closing && !k.outcomeUnknown && q.Used+q.Returned == l.Totals().Granted

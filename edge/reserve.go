@@ -170,6 +170,7 @@ func (r *Reservation) reserveAtCluster(ctx context.Context, s stack, ttl time.Du
 			c.Limiter.admitted.Add(c.Cost)
 		}
 	}
+	s.correctRemaining(sentAt)
 }
 
 // sendReserve sends req, and waits for the response until ctx ends. The call outlasts ctx, because the

@@ -80,7 +80,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 	}
 	l := e.updateLease(k, res, wire, sent, now)
 	if mutant.Active(mutant.ReturnEarly) && k.acked.Window == l.Window().Start {
-		k.returnCredits(l, k.acked.Returned-l.Holding().Returned)
+		l.Return(k.acked.Returned - l.Holding().Returned)
 	}
 	if x := k.delegation; x != nil {
 		x.available, x.others, x.holders = int64(res.Left), max(0, wire.Demand-min(x.sentExpect, wire.Limit)), wire.Holders
@@ -102,12 +102,12 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 		if l.Left() > 0 || l.Holding().HasUnreported(k.acked) || !e.isDelegator && l.Taken() > l.Used() {
 			e.reportNow(k)
 		}
-		k.stopLease(l)
+		l.Stop()
 		e.markRecalled(k, now)
 		k.recalled = k.mustReport
 	case granted && res.Granted < k.acked.In(res.Window).Used+k.acked.In(res.Window).Returned+k.missedInFlight:
 		// The grant cannot serve the call of TryAllow for which it was requested.
-		if k.returnCredits(l, l.Left()-k.earned(now)) > 0 {
+		if l.Return(l.Left()-k.earned(now)) > 0 {
 			e.reportNow(k)
 		}
 	case granted:
@@ -120,7 +120,8 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 		e.backOffLeases(k, now, maxLeaseBackoff)
 	}
 	floor := escrow.FloorRequests * k.typicalCost()
-	e.setRefillMarks(k, l.Left(), res.Left > 0 && (batch != nil && !k.refills || k.nonBlocking.Load()) || k.ceiling-l.Taken() > floor)
+	ignoresFloor := batch != nil && !k.refills || k.nonBlocking.Load()
+	e.setRefillMarks(k, l.Left(), res.Left > 0 && ignoresFloor || k.estimateRemaining(l) > int64(floor))
 	e.scheduleReview(k, l, now)
 	// Only a region sets ClockMs. The credits that it reports as left include those of its parent.
 	awaitsEscrow := wire.ClockMs != 0 && res.Left > 0 && res.TTL > 0 && k.delegation != nil && l.Left() < k.delegation.requested
@@ -131,7 +132,7 @@ func (e *Edge) applyLeaseResponse(k *Key, res *escrow.LeaseResponse, wire *tkcoo
 // lease. res must not be for an earlier window than the lease.
 func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.LeaseResponse, sent, now clock.Nanos) *escrow.Lease {
 	e.tally(k)
-	k.remainingOffset.Store(offsetChanging)
+	k.ceiling.Store(ceilingChanging)
 	old := k.lease.Load()
 	l := old.Apply(*res, sent, e.rates)
 	// This estimate of the window's end is too late by the response's transit time.
@@ -162,12 +163,11 @@ func (e *Edge) updateLease(k *Key, res *escrow.LeaseResponse, wire *tkcoordv1.Le
 	if wire.TenantShare > 0 {
 		remaining = min(remaining, limit)
 	}
-	ceiling := remaining + k.acked.In(res.Window).Used
-	if l == old && k.loweredInFlight && !k.refills { // The strict decision may be newer than this response.
-		ceiling = min(ceiling, k.ceiling)
+	r := reading{ceiling: remaining + k.acked.In(res.Window).Used, sentAt: sent, receivedAt: now}
+	if !k.refills {
+		r.end = res.Window.End
 	}
-	k.ceiling = ceiling
-	k.publishRemaining(l)
+	k.applyLeaseReading(l, r, clock.Nanos(min(max(0, clock.Millis(wire.RemainingAgeMs)), escrow.MaxPeriod))*clock.NanosPerMilli)
 	return l
 }
 

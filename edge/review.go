@@ -164,7 +164,7 @@ func (e *Edge) returnSurplus(k *Key, l *escrow.Lease, now clock.Nanos) {
 		e.forceExchange = true // Send an exchange to find out whether the cluster is reachable.
 		return
 	}
-	k.returnCredits(l, k.idleSurplus(l))
+	l.Return(k.idleSurplus(l))
 	k.queueReport()
 }
 

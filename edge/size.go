@@ -68,7 +68,7 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 		switch size := max(escrow.Credits(b.Size), missed); {
 		case size < cost || int64(held) > max(b.LowWater, int64(max(cost, missed))-1):
 			return 0, 0
-		case k.refills && k.hasLongWindow() && k.ceiling-k.lease.Load().Taken()-held-size > escrow.FloorRequests*cost:
+		case k.refills && k.hasLongWindow() && k.estimateRemaining(k.lease.Load()) > int64(held+size+escrow.FloorRequests*cost):
 			return held + size, held + size // A batch is exempt from the bound on unreported credits.
 		case k.refills && !k.nonBlocking.Load(): // The caps apply, so that a small burst stays strict.
 			return 0, held + max(size, minLeaseRequests*cost)

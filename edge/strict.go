@@ -149,6 +149,7 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *thrott
 		Allowed: d.GetAllowed(), Reason: Reason(d.GetReason()), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
 		ResetAt: time.UnixMilli(d.GetResetAt()), ResetAfter: duration(d.GetResetAt() - now), RetryAfter: duration(d.TrueRetryAfterMs()),
 		Window: duration(l.windowMillis.Load()), Source: FromExchange, Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
+		RemainingIsEstimate: d.GetRemainingIsEstimate(),
 	}
 }
 
@@ -156,10 +157,16 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *thrott
 // overflow.
 const maxDuration = 100 * 365 * 24 * time.Hour
 
-// recordDecisions counts the cluster's decisions, which are in the parts of the stack, and records
-// each as an admission or a denial of its key. The decisions were made at or after sentAt, on the
-// edge's clock. Denials are cached only if cache is true.
+// recordDecisions takes note of the cluster's decisions, which are in the parts of the stack, and corrects
+// their Remaining. The decisions were made at or after sentAt, on the edge's clock. Denials are cached only
+// if cache is true.
 func (s stack) recordDecisions(sentAt clock.Nanos, cache bool) {
+	s.countDecisions(sentAt, cache)
+	s.correctRemaining(sentAt)
+}
+
+// countDecisions is the part of recordDecisions that counts each decision as an admission or a denial of its key.
+func (s stack) countDecisions(sentAt clock.Nanos, cache bool) {
 	binding := s.binding()
 	admitted := s[binding].Allowed
 	// A lease for one part is useless if another part needs the cluster anyway.
@@ -178,6 +185,16 @@ func (s stack) recordDecisions(sentAt clock.Nanos, cache bool) {
 			c.Decision = c.Limiter.recordDenial(c.Decision)
 		case admitted:
 			c.Limiter.recordAdmission(c, earns)
+		}
+	}
+}
+
+// correctRemaining calls Limiter.correctRemaining for the parts of the stack. A plan selects another limit than that
+// of the key's leases.
+func (s stack) correctRemaining(sentAt clock.Nanos) {
+	for i := range s {
+		if c := &s[i]; c.Plan == "" {
+			c.Limiter.correctRemaining(c.Key, &c.Decision, sentAt)
 		}
 	}
 }

@@ -21,8 +21,8 @@ type counter interface {
 	prefetcher() prefetcher
 
 	// test sets x.Decision to whether x.need units fit at now, with the Remaining from before the charge. It also sets
-	// x.needsRecord, and x.balance if the part is incurred. If x.isTest is true, test changes nothing, and may run
-	// concurrently with itself.
+	// x.needsRecord, x.hasLeases, and x.balance if the part is incurred. If x.isTest is true, test changes nothing, and may
+	// run concurrently with itself.
 	test(x *part, now clock.Millis)
 	// mayRecall reports whether a recall of leases could make room for a part that test has denied. It changes
 	// nothing, and may run concurrently with itself if x.isTest is true.
@@ -108,6 +108,8 @@ type part struct {
 	// needsRecord is true if the key has no record. If neverOverflows is true, the part is admitted without being counted
 	// if there is no room for one.
 	needsRecord, neverOverflows bool
+	// hasLeases is true if holders or regions may have spent credits that the part's Remaining does not reflect.
+	hasLeases bool
 	// isPending is true if the estimate was counted as pending units.
 	isPending bool
 

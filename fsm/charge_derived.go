@@ -70,6 +70,8 @@ func joinDecisions(a, b strategy.Decision) strategy.Decision {
 	if least := min(a.Remaining, b.Remaining); least < d.Remaining {
 		d.Remaining, d.Contract.Remaining = least, 0
 	}
+	// The limit with the estimate may have fewer units left than the other one.
+	d.RemainingIsEstimate = d.RemainingIsEstimate || d.Remaining > 0 && (a.RemainingIsEstimate || b.RemainingIsEstimate)
 	if !d.Allowed {
 		d.Delay = 0
 	}

@@ -381,6 +381,7 @@ func (c *charging) countCosts() {
 func (c *charging) completeDecisions() {
 	for i := range c.parts {
 		x := &c.parts[i]
+		x.RemainingIsEstimate = x.hasLeases || x.overflows
 		if x.isOnHold {
 			x.denyOnHold(c.now)
 		} else if x.overflows {
@@ -440,8 +441,11 @@ func (c *charging) report(res *Result, i int, d strategy.Decision, balance Balan
 		return
 	}
 	q := &c.requested[i]
-	if q.isShadow && d != (strategy.Decision{}) { // A region leaves a part with the zero decision to the root.
-		d.AdmitInShadow()
+	if d != (strategy.Decision{}) { // A region leaves a part with the zero decision to the root.
+		d.RemainingIsEstimate = d.RemainingIsEstimate || q.policy.inherited
+		if q.isShadow {
+			d.AdmitInShadow()
+		}
 	}
 	res.Decisions[i] = d
 	if q.isIncurred && res.Consumed != nil {

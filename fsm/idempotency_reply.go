@@ -65,6 +65,7 @@ const (
 	tagDecisionUnenforced
 	tagDecisionDelay
 	tagDecisionContract
+	tagDecisionRemainingIsEstimate
 )
 
 func appendReply(b []byte, f FirstExecution, r *Result) []byte {
@@ -89,6 +90,7 @@ func appendDecision(b []byte, d *strategy.Decision) []byte {
 		b = appendFlagField(b, tagDecisionContract, true)
 		b = binary.AppendVarint(binary.AppendVarint(b, d.Contract.Remaining), d.Contract.RetryAfter)
 	}
+	b = appendFlagField(b, tagDecisionRemainingIsEstimate, d.RemainingIsEstimate)
 	return appendEndOfFields(b)
 }
 
@@ -134,6 +136,7 @@ func (r *reader) decision() (d strategy.Decision) {
 	if r.hasField(tagDecisionContract) {
 		d.Contract = strategy.Deviation{Remaining: r.varint(), RetryAfter: r.varint()}
 	}
+	d.RemainingIsEstimate = r.hasField(tagDecisionRemainingIsEstimate)
 	r.endOfFields()
 	return d
 }

@@ -102,6 +102,7 @@ func (e *ledgerEngine) grantUntracked(x *part, wants escrow.Credits) *FleetGrant
 func (e *ledgerEngine) test(x *part, now clock.Millis) {
 	b := e.budgetOf(x.policy, x.key)
 	from := e.supplyOf(x.policy, &x.resolvedKey, b, now)
+	x.hasLeases = from.unspent(b) > 0 || from.withheld > 0
 	if x.isIncurred {
 		x.balance = from.balance(b, escrow.Credits(x.ownLimit))
 	}

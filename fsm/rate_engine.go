@@ -128,6 +128,7 @@ func (e *rateEngine) prefetcher() prefetcher { return e.states }
 // test implements counter. A part that charges nothing ignores leased units, because a recall would probably make room.
 func (e *rateEngine) test(x *part, now clock.Millis) {
 	p, r := x.policy, e.rateOfPart(x)
+	x.hasLeases = r.pending.Leased > 0
 	if x.isTest || x.cost == 0 {
 		r.pending.Leased = 0
 	}

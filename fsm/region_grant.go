@@ -128,6 +128,7 @@ func (e *regionEngine) grant(a *locatedRequest, _ *budget, resp *LeaseResponse) 
 	}
 	*resp = LeaseResponse{
 		RootClock: o.RootNow, Granted: granted, TTL: o.TTL, Remaining: o.Remaining(), Outlook: o.TreeOutlook(),
+		RemainingAge: max(1, e.m.now-o.LastReplyAt+e.parent.RoundTrip()),
 	}
 	left := o.Free()
 	if !e.parent.Unreachable {

@@ -108,6 +108,9 @@ type LeaseResponse struct {
 	// Remaining is the limit minus the credits that are known to be used or cannot come back. Unlike
 	// Left, it includes the credits that holders may not have spent yet.
 	Remaining escrow.Credits
+	// RemainingAge is 0 at the owner. In a region, it is about how many ms ago the parent computed the number from which
+	// Remaining is derived, and at least 1.
+	RemainingAge clock.Millis
 	// Length is the policy's window length in ms, or 0 for calendar windows. Without fixed windows, it is
 	// the time in which the strategy gives back a whole limit.
 	Length clock.Millis

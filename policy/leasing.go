@@ -7,12 +7,13 @@ import (
 )
 
 // Leasing says who leases the credits of a policy. The zero value is leasing: auto, under which edges,
-// regions and the nodes' service for Envoy lease the credits of busy keys.
+// regions and nodes lease the credits of busy keys.
 type Leasing struct {
 	// Never is true if the root's log decides every request. The policy still serves Lease, because holders
 	// may have credits from before the setting to return. Never excludes the other fields.
 	Never bool
-	// ByNodes is true if nodes also decide checks from leased credits. The remaining fields require it.
+	// ByNodes is true if nodes also decide the checks of throttlekit.v1 from leased credits, and a region decides
+	// checks from its escrow. The remaining fields require it.
 	ByNodes bool
 	// Batch is how many credits a node requests at once, in [0, escrow.MaxCredits]. With a learned Sizing,
 	// it is each key's initial size. With 0, keys earn their leases by being busy, and the remaining fields

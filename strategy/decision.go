@@ -27,6 +27,9 @@ type Decision struct {
 	Overflow bool
 	// Unenforced is true if the decision describes a limit that is in shadow mode; see AdmitInShadow.
 	Unenforced bool
+	// RemainingIsEstimate is true if Remaining is not exact, usually because it includes leased credits that their
+	// holders may have spent. A Strategy never sets it.
+	RemainingIsEstimate bool
 	// Delay is how many ms an admitted request must wait before it proceeds. It is 0 except under
 	// Leaky.
 	Delay int32

@@ -142,9 +142,12 @@ type Decision struct {
 	Shadow bool `protobuf:"varint,110,opt,name=shadow,proto3" json:"shadow,omitempty"`
 	// True if the numbers describe a limit that is in shadow mode. Do not pass them on to end users, and
 	// do not slow down because of them. exact_retry_after_ms has the wait that enforcement would impose.
-	Unenforced    bool `protobuf:"varint,111,opt,name=unenforced,proto3" json:"unenforced,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Unenforced bool `protobuf:"varint,111,opt,name=unenforced,proto3" json:"unenforced,omitempty"`
+	// True if remaining and exact_remaining are estimates, usually because nodes or edges hold leased
+	// credits of the key, which they may have spent. The limit holds either way.
+	RemainingIsEstimate bool `protobuf:"varint,112,opt,name=remaining_is_estimate,json=remainingIsEstimate,proto3" json:"remaining_is_estimate,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *Decision) Reset() {
@@ -250,6 +253,13 @@ func (x *Decision) GetShadow() bool {
 func (x *Decision) GetUnenforced() bool {
 	if x != nil {
 		return x.Unenforced
+	}
+	return false
+}
+
+func (x *Decision) GetRemainingIsEstimate() bool {
+	if x != nil {
+		return x.RemainingIsEstimate
 	}
 	return false
 }
@@ -1479,7 +1489,7 @@ var File_throttlekit_v1_rate_limiter_proto protoreflect.FileDescriptor
 
 const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\n" +
-	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xb3\x03\n" +
+	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xe7\x03\n" +
 	"\bDecision\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x1c\n" +
@@ -1493,7 +1503,8 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x06shadow\x18n \x01(\bR\x06shadow\x12\x1e\n" +
 	"\n" +
 	"unenforced\x18o \x01(\bR\n" +
-	"unenforcedB\x17\n" +
+	"unenforced\x122\n" +
+	"\x15remaining_is_estimate\x18p \x01(\bR\x13remainingIsEstimateB\x17\n" +
 	"\x15_exact_retry_after_msB\x12\n" +
 	"\x10_exact_remainingJ\x04\b\x06\x10\x10\"\xa1\x02\n" +
 	"\fCheckRequest\x12\x16\n" +

@@ -3022,7 +3022,8 @@ type Leasing struct {
 	// If true, no credits are leased, so the root's log decides every request. It excludes the other
 	// fields.
 	Never bool `protobuf:"varint,1,opt,name=never,proto3" json:"never,omitempty"`
-	// If true, nodes also decide checks from leased credits. The remaining fields require it.
+	// If true, nodes also decide the checks of throttlekit.v1 from leased credits. The remaining fields
+	// require it.
 	ByNodes bool `protobuf:"varint,4,opt,name=by_nodes,json=byNodes,proto3" json:"by_nodes,omitempty"`
 	// The number of credits that a node leases at a time. With 0, keys earn their leases by being busy,
 	// and the remaining fields must be 0.

@@ -151,7 +151,9 @@ type ChargeRequest struct {
 	// repeated request with the same key gets the same response and is not charged again.
 	IdempotencyKey string `protobuf:"bytes,6,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// If it is not empty, a node of any other cluster refuses the request.
-	ClusterId     string `protobuf:"bytes,7,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	ClusterId string `protobuf:"bytes,7,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
+	// If true, the cluster decides the request even if the node has leased credits for its keys.
+	Strict        bool `protobuf:"varint,8,opt,name=strict,proto3" json:"strict,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -233,6 +235,13 @@ func (x *ChargeRequest) GetClusterId() string {
 		return x.ClusterId
 	}
 	return ""
+}
+
+func (x *ChargeRequest) GetStrict() bool {
+	if x != nil {
+		return x.Strict
+	}
+	return false
 }
 
 // ChargePart is the cost of a request under one policy.
@@ -725,7 +734,7 @@ var File_tkcoord_v1_charge_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\n" +
 	"\x17tkcoord/v1/charge.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xce\x02\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\"\xe6\x02\n" +
 	"\rChargeRequest\x12,\n" +
 	"\x05parts\x18\x01 \x03(\v2\x16.tkcoord.v1.ChargePartR\x05parts\x12*\n" +
 	"\x04mode\x18\x02 \x01(\x0e2\x16.tkcoord.v1.ChargeModeR\x04mode\x129\n" +
@@ -735,7 +744,8 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\vreservation\x18\x05 \x01(\v2\x1c.tkcoord.v1.ReservationTermsR\vreservation\x12'\n" +
 	"\x0fidempotency_key\x18\x06 \x01(\tR\x0eidempotencyKey\x12\x1d\n" +
 	"\n" +
-	"cluster_id\x18\a \x01(\tR\tclusterId\"\xab\x02\n" +
+	"cluster_id\x18\a \x01(\tR\tclusterId\x12\x16\n" +
+	"\x06strict\x18\b \x01(\bR\x06strict\"\xab\x02\n" +
 	"\n" +
 	"ChargePart\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +

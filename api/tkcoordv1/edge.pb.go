@@ -1711,9 +1711,12 @@ type LeaseResponse struct {
 	// when its lease expires are charged.
 	ReportWithinMs int64 `protobuf:"varint,19,opt,name=report_within_ms,json=reportWithinMs,proto3" json:"report_within_ms,omitempty"`
 	// In how many milliseconds the key would have its whole limit again. It is set with report_within_ms.
-	ResetAfterMs  int64 `protobuf:"varint,20,opt,name=reset_after_ms,json=resetAfterMs,proto3" json:"reset_after_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	ResetAfterMs int64 `protobuf:"varint,20,opt,name=reset_after_ms,json=resetAfterMs,proto3" json:"reset_after_ms,omitempty"`
+	// If a region responds about a budget of the root, this is about how long ago its parent computed
+	// the number from which remaining is derived, and at least 1. Otherwise it is 0.
+	RemainingAgeMs int64 `protobuf:"varint,21,opt,name=remaining_age_ms,json=remainingAgeMs,proto3" json:"remaining_age_ms,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *LeaseResponse) Reset() {
@@ -1868,6 +1871,13 @@ func (x *LeaseResponse) GetReportWithinMs() int64 {
 func (x *LeaseResponse) GetResetAfterMs() int64 {
 	if x != nil {
 		return x.ResetAfterMs
+	}
+	return 0
+}
+
+func (x *LeaseResponse) GetRemainingAgeMs() int64 {
+	if x != nil {
+		return x.RemainingAgeMs
 	}
 	return 0
 }
@@ -2553,7 +2563,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x0fshadow_policies\x18F \x01(\v2\x1a.tkcoord.v1.ShadowPoliciesR\x0eshadowPolicies\"M\n" +
 	"\x0eShadowPolicies\x12%\n" +
 	"\x0epolicy_version\x18\x01 \x01(\x04R\rpolicyVersion\x12\x14\n" +
-	"\x05names\x18\x02 \x03(\tR\x05names\"\xe4\x04\n" +
+	"\x05names\x18\x02 \x03(\tR\x05names\"\x8e\x05\n" +
 	"\rLeaseResponse\x12-\n" +
 	"\aproblem\x18\x01 \x01(\v2\x13.tkcoord.v1.ProblemR\aproblem\x12&\n" +
 	"\x0fwindow_start_ms\x18\x02 \x01(\x03R\rwindowStartMs\x12\"\n" +
@@ -2573,7 +2583,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\bclock_ms\x18\x10 \x01(\x03R\aclockMs\x12\x1c\n" +
 	"\tremaining\x18\x12 \x01(\x03R\tremaining\x12(\n" +
 	"\x10report_within_ms\x18\x13 \x01(\x03R\x0ereportWithinMs\x12$\n" +
-	"\x0ereset_after_ms\x18\x14 \x01(\x03R\fresetAfterMs\"\xc2\x01\n" +
+	"\x0ereset_after_ms\x18\x14 \x01(\x03R\fresetAfterMs\x12(\n" +
+	"\x10remaining_age_ms\x18\x15 \x01(\x03R\x0eremainingAgeMs\"\xc2\x01\n" +
 	"\x05Batch\x12\x12\n" +
 	"\x04size\x18\x01 \x01(\x03R\x04size\x12\x1b\n" +
 	"\tlow_water\x18\x02 \x01(\x03R\blowWater\x12$\n" +

@@ -89,6 +89,7 @@ func leaseResponseToProto(a *fsm.LeaseResponse) *tkcoordv1.LeaseResponse {
 		Demand: int64(a.Outlook.Demand), Holders: a.Outlook.Holders, Batch: batchToProto(a.Leasing),
 		TenantShare: int64(a.TenantShare), TenantAvailable: int64(a.Headroom), ClockMs: int64(a.RootClock),
 		Remaining: int64(a.Remaining), ReportWithinMs: int64(a.ReportWithin), ResetAfterMs: int64(a.ResetAfter),
+		RemainingAgeMs: int64(a.RemainingAge),
 	}
 }
 

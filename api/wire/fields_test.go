@@ -26,6 +26,7 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 		"Decision.Overflow":            "it is only counted in a metric",
 		"Decision.Delay":               "a status does not take a turn in a leaky bucket",
 		"Decision.Unenforced":          ownField,
+		"Decision.RemainingIsEstimate": "a status has the leased credits instead",
 		"Decision.Limit":               ownField,
 		"Decision.Remaining":           ownField,
 		"Decision.ResetAt":             ownField,

@@ -3,6 +3,8 @@
 package private
 
 import (
+	"time"
+
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/edge"
@@ -52,8 +54,12 @@ type EdgeHooks interface {
 	SpendAll(parts []edge.Part) []edge.Decision
 
 	// RecordAdmission tells the edge that the cluster has admitted parts in a strict check, which earns
-	// their keys leases. For a key that has a lease, it corrects Remaining in decisions.
+	// their keys leases.
 	RecordAdmission(parts []edge.Part, decisions []edge.Decision)
+
+	// CorrectRemaining tells the edge of d, a decision that the cluster has made on the key of p at most age ago.
+	// It returns d.Remaining, or the edge's own estimate if the key has a lease and d is not exact.
+	CorrectRemaining(p edge.Part, d edge.Decision, age time.Duration) int64
 
 	// NewDelegator starts a Delegator, which sends nothing before its first request. cfg must come
 	// from WithExchange.

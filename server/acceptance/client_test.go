@@ -2,15 +2,22 @@ package acceptance
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
+	"net/http"
+	"strconv"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
@@ -32,7 +39,7 @@ func runOnCluster(t *testing.T, policies string, test func(*testing.T, *serverte
 }
 
 // A client makes requests through one edge or at one node. The responses of every API are converted to
-// the fields Allowed, Reason, Remaining and RetryAfter.
+// the fields Allowed, Reason, Remaining, RemainingIsEstimate and RetryAfter.
 type client func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error)
 
 // An api is a way to reach the cluster.
@@ -91,7 +98,20 @@ var (
 
 	envoyRLS = api{name: "RLS", atNodes: true, newClient: envoyClient}
 
-	allAPIs = []api{sdk, sdkStack, sdkMeter, contractCheck, contractStack, contractDebit, envoyRLS}
+	httpCheck = api{name: "HTTP", atNodes: true, newClient: func(c *servertest.Cluster, i int) client {
+		web, url := c.HTTPClient(), c.Nodes[i].APIURL()+"/v1/check"
+		return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+			return postJSON(ctx, web, url, fmt.Sprintf(`{"policy": %q, "key": %q, "cost": %d}`, policy, key, cost))
+		}
+	}}
+
+	forwardAuth = api{name: "forward authentication", atNodes: true, newClient: proxyClient}
+
+	grpcCharge = api{name: "Charge", atNodes: true, newClient: func(c *servertest.Cluster, i int) client {
+		return chargeClient(c, i, false)
+	}}
+
+	allAPIs = []api{sdk, sdkStack, sdkMeter, contractCheck, contractStack, contractDebit, envoyRLS, httpCheck, grpcCharge}
 )
 
 // newClients returns n clients, or one for each node if the API is served by nodes.
@@ -133,7 +153,66 @@ func checkClient(c *servertest.Cluster, node int, also ...*throttlekitv1.Part) c
 func convertDecision(d *throttlekitv1.Decision) edge.Decision {
 	return edge.Decision{
 		Allowed: d.GetAllowed(), Reason: edge.Reason(d.GetReason()), Remaining: d.TrueRemaining(),
-		RetryAfter: time.Duration(d.TrueRetryAfterMs()) * time.Millisecond,
+		RetryAfter: time.Duration(d.TrueRetryAfterMs()) * time.Millisecond, RemainingIsEstimate: d.GetRemainingIsEstimate(),
+	}
+}
+
+func chargeClient(c *servertest.Cluster, node int, strict bool) client {
+	stub := tkcoordv1.NewChargesClient(c.Nodes[node].Conn())
+	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+		part := &tkcoordv1.ChargePart{Policy: policy, Key: key, Cost: cost}
+		res, err := stub.Charge(ctx, &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{part}, Strict: strict})
+		return convertDecision(res.GetDecision()), err
+	}
+}
+
+// reasonNamed returns the reason with a name such as LIMIT, or ReasonNone.
+func reasonNamed(name string) edge.Reason {
+	return edge.Reason(throttlekitv1.Reason_value["REASON_"+name])
+}
+
+// postJSON sends a body to an operation of a node's HTTP API that responds with a decision.
+func postJSON(ctx context.Context, web *http.Client, url, body string) (edge.Decision, error) {
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(body))
+	if err != nil {
+		return edge.Decision{}, err
+	}
+	res, err := web.Do(req)
+	if err != nil {
+		return edge.Decision{}, err
+	}
+	defer res.Body.Close()
+	if res.StatusCode != http.StatusOK {
+		return edge.Decision{}, errors.New(res.Status)
+	}
+	var d jsonv1.Decision
+	err = json.NewDecoder(res.Body).Decode(&d)
+	return edge.Decision{
+		Allowed: d.Allowed, Reason: reasonNamed(d.Reason), Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate,
+		RetryAfter: time.Duration(d.RetryAfterMs) * time.Millisecond,
+	}, err
+}
+
+// proxyClient asks a node as a reverse proxy does. Its decisions have no retry time.
+func proxyClient(c *servertest.Cluster, node int) client {
+	web := c.HTTPClient()
+	return func(ctx context.Context, policy, key string, cost int64) (edge.Decision, error) {
+		url := fmt.Sprintf("%s/v1/auth/%s/key=%s,cost=%d", c.Nodes[node].APIURL(), policy, key, cost)
+		req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+		if err != nil {
+			return edge.Decision{}, err
+		}
+		req.Header.Set("X-Forwarded-For", "127.0.0.1")
+		res, err := web.Do(req)
+		if err != nil {
+			return edge.Decision{}, err
+		}
+		defer res.Body.Close()
+		remaining, err := strconv.ParseInt(res.Header.Get("RateLimit-Remaining"), 10, 64)
+		return edge.Decision{
+			Allowed: res.StatusCode == http.StatusOK, Reason: reasonNamed(res.Header.Get("RateLimit-Reason")), Remaining: remaining,
+			RemainingIsEstimate: res.Header.Get("RateLimit-Remaining-Is-Estimate") == "true",
+		}, err
 	}
 }
 
@@ -150,7 +229,7 @@ func envoyClient(c *servertest.Cluster, node int) client {
 		}
 		d := edge.Decision{Allowed: res.OverallCode == envoyv1.Code_CODE_OK, Remaining: int64(res.Statuses[0].LimitRemaining)}
 		metadata := res.DynamicMetadata.GetFields()
-		d.Reason = edge.Reason(throttlekitv1.Reason_value["REASON_"+metadata["reason"].GetStringValue()])
+		d.Reason = reasonNamed(metadata["reason"].GetStringValue())
 		d.RetryAfter = time.Duration(metadata["retry_after_ms"].GetNumberValue()) * time.Millisecond
 		return d, nil
 	}

@@ -159,7 +159,7 @@ func TestSlowKeys(t *testing.T) {
 
 func TestBusyKeys(t *testing.T) {
 	t.Parallel()
-	for _, a := range ifLong(allAPIs, []api{sdk, sdkStack, sdkMeter, envoyRLS}) {
+	for _, a := range ifLong(allAPIs, []api{sdk, sdkStack, sdkMeter, envoyRLS, httpCheck}) {
 		playScenes(t, a, busyScenes(), ifLong([]int{3, 10, 50}, []int{10}))
 	}
 }

@@ -123,7 +123,8 @@ type Credits interface {
 	// false if it is not covered.
 	Preview(part policy.Part) (d strategy.Decision, ok bool)
 	// RecordAdmission notes that the cluster has admitted the parts, which earns their keys leases.
-	// It lowers Remaining in decisions by the admissions that the node has not reported to the
-	// cluster yet.
 	RecordAdmission(parts []policy.Part, decisions []strategy.Decision)
+	// CorrectRemaining takes note of d, a decision that the cluster has made on the part's key at most age ago. If
+	// the node has a lease of the key, it lowers d.Remaining to its own estimate. The part may have any cost.
+	CorrectRemaining(part policy.Part, d *strategy.Decision, age time.Duration)
 }

@@ -1,6 +1,8 @@
 package decide
 
 import (
+	"time"
+
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -29,7 +31,7 @@ func (q *request) leasedPart(i int) policy.Part {
 // spendCredits admits q if the node's credits cover all of its parts. Otherwise it spends nothing,
 // and returns nil.
 func (d *Decider) spendCredits(q *request) (decisions []strategy.Decision) {
-	if !d.mayUseCredits(q) || !q.every(q.isLeasable) {
+	if !d.mayUseCredits(q) || !q.every(q.isLeasable) || q.Mode == fsm.ModeTest && !q.TestsLocally {
 		return nil
 	}
 	parts := make([]policy.Part, len(q.Parts))
@@ -92,7 +94,18 @@ func (d *Decider) earnCredits(q *request, res *Result) {
 		parts[n], decisions[n] = q.leasedPart(i), res.Decisions[i]
 	}
 	d.credits.RecordAdmission(parts, decisions)
-	for n, i := range indexes {
-		res.Decisions[i] = decisions[n]
+}
+
+// correctRemaining lets the node's credits correct the owner's numbers in res, so that all estimates that the node reports
+// for a key agree. The response to a request that may be repeated must stay as the log has stored it.
+func (d *Decider) correctRemaining(q *request, res *Result) {
+	if d.credits == nil || q.Credits == NoCredits || !q.isKnown || q.Once != (Once{}) {
+		return
+	}
+	age := time.Since(q.arrivedAt) + res.CacheAge
+	for i := range q.Parts {
+		if !q.namesLimit(i) && q.policies[i].GrantsLeases() {
+			d.credits.CorrectRemaining(q.leasedPart(i), &res.Decisions[i], age)
+		}
 	}
 }

@@ -89,6 +89,7 @@ func (d *Decider) matchPatterns(q *request) (err error) {
 
 // complete decides and records a request that has arrived at begin.
 func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Result, error) {
+	q.arrivedAt = begin
 	res, err := d.decide(ctx, q)
 	if !q.isKnown { // The policies may have arrived in the meantime.
 		d.resolve(q)
@@ -191,6 +192,7 @@ func (d *Decider) sendToOwner(ctx context.Context, q *request) (Result, error) {
 func (d *Decider) learn(q *request, key cacheKey, res *Result) {
 	d.updateCache(q, key, res)
 	d.earnCredits(q, res)
+	d.correctRemaining(q, res)
 }
 
 // ofPart returns the result of one part of a request in fsm.ModeEach. It shares the decision with

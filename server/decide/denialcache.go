@@ -76,7 +76,11 @@ func (d *Decider) repeatDenial(q *request, key cacheKey) (Result, bool) {
 	if key.sent.IsZero() {
 		return Result{}, false
 	}
-	return d.denials.lookup(q, key)
+	denial, ok := d.denials.lookup(q, key)
+	if ok {
+		d.correctRemaining(q, &denial)
+	}
+	return denial, ok
 }
 
 // updateCache records the owner's result for q.
@@ -146,7 +150,9 @@ func (c *denialCache) lookup(q *request, key cacheKey) (Result, bool) {
 func (d *cachedDenial) repeatAt(now time.Time) Result {
 	res := Result{Decisions: slices.Clone(d.decisions), CacheAge: now.Sub(d.sent)}
 	for i := range res.Decisions {
-		switch p, age := &res.Decisions[i], now.Sub(d.received).Milliseconds(); {
+		p := &res.Decisions[i]
+		p.RemainingIsEstimate = p.RemainingIsEstimate || p.Remaining > 0 // Other nodes may have admitted cheaper requests.
+		switch age := now.Sub(d.received).Milliseconds(); {
 		case p.Wait() == math.MaxInt64: // Only the contract's retry time counts down.
 			p.Contract.RetryAfter -= age
 		case p.WouldDeny():

@@ -23,6 +23,9 @@ type Request struct {
 
 	// Credits says under which policies the node may pay from its own leased credits.
 	Credits CreditUse
+	// TestsLocally is true if those credits may also answer a request in fsm.ModeTest. Otherwise the owner does, whose
+	// numbers are more recent.
+	TestsLocally bool
 	// Fallback says how the request is answered if the cluster cannot decide it.
 	Fallback Fallback
 	// SkipsCache is true if a denial must come from the log, and not from the node's cache or the leader's state.
@@ -81,7 +84,7 @@ func (o *Once) mayRepeat() bool { return o.Key != "" && !o.IsOptional || o.IsRet
 type CreditUse uint8
 
 const (
-	// NoCredits leaves the request to the cluster.
+	// NoCredits leaves the request to the cluster, and passes on its numbers unchanged.
 	NoCredits CreditUse = iota
 	// ConfiguredCredits applies to the policies that ask for it, unless the request has
 	// alternatives; see policy.Leasing.ByNodes.
@@ -156,6 +159,8 @@ type request struct {
 	// firstAttempt, if it is not nil, has the outcome of the request's first attempt in this
 	// cluster's log.
 	firstAttempt *Item
+	// arrivedAt is when the node began to decide the request. It is zero for the first attempt of an Item.
+	arrivedAt time.Time
 }
 
 // resolve looks up the policies of q. If one is missing, it refreshes the catalog, which may be

@@ -113,7 +113,9 @@ func (q *request) separateParts() {
 func (q *request) notAsked() Result {
 	res := Result{Decisions: make([]strategy.Decision, len(q.Parts))}
 	for i, p := range q.policies {
-		res.Decisions[i] = strategy.Decision{Allowed: true, Unenforced: q.isInShadow(i), Limit: p.ReportedLimit, Remaining: p.ReportedLimit}
+		res.Decisions[i] = strategy.Decision{
+			Allowed: true, Unenforced: q.isInShadow(i), Limit: p.ReportedLimit, Remaining: p.ReportedLimit, RemainingIsEstimate: true,
+		}
 	}
 	return res
 }

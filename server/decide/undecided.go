@@ -29,7 +29,7 @@ func IsUndecided(err error) bool {
 // UndecidedInShadow returns the decision of a limit in shadow mode on a request that nobody has
 // decided.
 func UndecidedInShadow(limit int64, why strategy.Reason) strategy.Decision {
-	d := strategy.Decision{Reason: why, Limit: limit, Remaining: limit}
+	d := strategy.Decision{Reason: why, Limit: limit, Remaining: limit, RemainingIsEstimate: true}
 	d.AdmitInShadow()
 	return d
 }
@@ -85,7 +85,7 @@ func (d *Decider) undecidedParts(q *request, cause Cause) []strategy.Decision {
 	}
 	decisions := make([]strategy.Decision, len(q.Parts))
 	for i, p := range q.policies {
-		x := strategy.Decision{Reason: why, Limit: p.ReportedLimit}
+		x := strategy.Decision{Reason: why, Limit: p.ReportedLimit, RemainingIsEstimate: true}
 		switch {
 		case q.isInShadow(i):
 			x = UndecidedInShadow(p.ReportedLimit, why)

@@ -89,7 +89,7 @@ func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*response
 // answered it, the result has only one part. A check that is neither decided nor admitted fails.
 func check(ctx context.Context, pacing Pacing, parts ...fsm.Part) (strategy.StackDecision, error) {
 	r := &decide.Request{
-		Charge: fsm.Charge{Parts: parts, MaxDelay: pacing.MaxDelayMs}, Credits: decide.ConfiguredCredits, Fallback: decide.UseFailMode,
+		Charge: fsm.Charge{Parts: parts, MaxDelay: pacing.MaxDelayMs}, Credits: decide.EarnedCredits, Fallback: decide.UseFailMode,
 	}
 	if len(parts) == 1 {
 		r.Parts[0].Alternative = false
@@ -120,7 +120,7 @@ func (s *Server) debit(ctx context.Context, in *change[DebitRequest]) (*response
 
 // decideOne has the cluster decide a charge with one part, as a call of method.
 func (s *Server) decideOne(ctx context.Context, method string, charge fsm.Charge) (*response[jsonv1.Decision], error) {
-	res, err := requestIn(ctx).Charge(ctx, method, &decide.Request{Charge: charge}, false)
+	res, err := requestIn(ctx).Charge(ctx, method, &decide.Request{Charge: charge, Credits: decide.EarnedCredits}, false)
 	if err != nil {
 		return nil, err
 	}

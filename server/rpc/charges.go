@@ -35,6 +35,9 @@ func (s *Charges) Charge(ctx context.Context, req *tkcoordv1.ChargeRequest) (*tk
 		return nil, publicStatus(err, s.dispatcher.log)
 	}
 	r := &decide.Request{Charge: charge, Once: decide.Once{Key: req.IdempotencyKey}}
+	if !req.Strict {
+		r.Credits = decide.EarnedCredits
+	}
 	res, err := s.serve(ctx, tkcoordv1.Charges_Charge_FullMethodName, r, selfPaced)
 	if err != nil {
 		return nil, err

@@ -89,7 +89,11 @@ func (r *RateLimiter) decideOne(ctx context.Context, method string, charge fsm.C
 	if err != nil {
 		res, err = r.answerInvalid(ctx, method, charge.Parts[0].Policy, &charge, err)
 	} else {
-		res, err = r.charges.serve(ctx, method, &decide.Request{Charge: charge, Once: decide.Once{Key: key}}, selfPaced)
+		req := &decide.Request{Charge: charge, Once: decide.Once{Key: key}}
+		if charge.Mode == fsm.ModeTest {
+			req.Credits = decide.ConfiguredCredits
+		}
+		res, err = r.charges.serve(ctx, method, req, selfPaced)
 	}
 	if err != nil {
 		return nil, err

@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/private"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -24,30 +25,57 @@ func (t *Tier) edgeParts(buffer []edge.Part, parts []policy.Part) []edge.Part {
 	return buffer
 }
 
-// fromEdge converts the edge's admission of a part.
-func fromEdge(d *edge.Decision) strategy.Decision {
-	return strategy.Decision{Allowed: true, Limit: d.Limit, Remaining: d.Remaining, ResetAt: d.ResetAt.UnixMilli()}
+// hasLimiter reports whether a key of the part's policy has ever been able to earn a lease. The parts of other
+// policies bypass the node's edge.
+func (t *Tier) hasLimiter(p policy.Part) bool { return t.limiters.has(p.Policy.Name) }
+
+// canEarnLease reports whether the owner might lease credits for a part that it has admitted with the decision d.
+func canEarnLease(p policy.Part, d *strategy.Decision) bool {
+	return p.Policy.Leasing.Batch > 0 || d.Remaining/p.Cost > int64(escrow.FloorRequests)
 }
 
-// RecordAdmission tells the node's edge that the log has admitted parts, which earns their keys
-// leases. For a key that has a lease, it lowers Remaining in decisions by the admissions that the
-// node has not reported yet.
+// fromEdge converts the edge's admission of a part.
+func fromEdge(d *edge.Decision) strategy.Decision {
+	return strategy.Decision{
+		Allowed: true, Limit: d.Limit, Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate, ResetAt: d.ResetAt.UnixMilli(),
+	}
+}
+
+// toEdge converts the cluster's decision on a part.
+func (t *Tier) toEdge(p policy.Part, d *strategy.Decision) edge.Decision {
+	return edge.Decision{
+		Allowed: d.Allowed, Reason: d.Reason, Limit: d.Limit, Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate,
+		ResetAt: time.UnixMilli(d.ResetAt), ResetAfter: time.Duration(max(0, d.ResetAt-int64(t.cfg.Clock()))) * time.Millisecond,
+		Window: time.Duration(p.Policy.FixedWindowLength()) * time.Millisecond,
+	}
+}
+
+// RecordAdmission tells the node's edge that the log has admitted parts, which earns their keys leases.
 func (t *Tier) RecordAdmission(parts []policy.Part, decisions []strategy.Decision) {
+	for i, p := range parts {
+		if !canEarnLease(p, &decisions[i]) && !t.hasLimiter(p) {
+			return
+		}
+	}
 	leased := t.edgeParts(nil, parts)
 	if leased == nil {
 		return
 	}
-	now, admissions := int64(t.cfg.Clock()), make([]edge.Decision, len(parts))
-	for i, d := range decisions {
-		admissions[i] = edge.Decision{
-			Allowed: true, Limit: d.Limit, Remaining: d.Remaining, ResetAt: time.UnixMilli(d.ResetAt),
-			ResetAfter: time.Duration(max(0, d.ResetAt-now)) * time.Millisecond,
-			Window:     time.Duration(parts[i].Policy.FixedWindowLength()) * time.Millisecond,
-		}
+	admissions := make([]edge.Decision, len(parts))
+	for i, p := range parts {
+		admissions[i] = t.toEdge(p, &decisions[i])
 	}
 	private.Edge.RecordAdmission(leased, admissions)
-	for i := range decisions {
-		decisions[i].Remaining = admissions[i].Remaining
+}
+
+// CorrectRemaining takes note of d, a decision that the cluster has made on the key of p at most age ago. If the
+// node has a lease of the key, it lowers d.Remaining to its own estimate.
+func (t *Tier) CorrectRemaining(p policy.Part, d *strategy.Decision, age time.Duration) {
+	if !t.hasLimiter(p) {
+		return
+	}
+	if leased := t.edgeParts(make([]edge.Part, 0, 1), []policy.Part{p}); leased != nil {
+		d.Remaining = private.Edge.CorrectRemaining(leased[0], t.toEdge(p, d), age)
 	}
 }
 

@@ -57,6 +57,28 @@ func TestExactlyTheLimit(t *testing.T) {
 	}
 }
 
+// The checks of a key that cannot be leased cost the node no session, no table entry and no allocation in its edge.
+func TestUnleasableKeysBypassTheEdge(t *testing.T) {
+	p := windows(100, time.Minute)
+	inCluster(t, func(t *testing.T, c *cluster) {
+		n := c.tier("n1")
+		for range 100 {
+			if d, err := n.check(t.Context(), decide.EarnedCredits, fsm.Part{Policy: p.Name, Key: "k", Cost: 1}); err != nil || !d.Allowed {
+				t.Fatalf("got %+v, %v", d, err)
+			}
+		}
+		parts, decisions := []policy.Part{{Policy: &p, Key: "k", Cost: 1}}, []strategy.Decision{{Allowed: true, Remaining: 99}}
+		allocations := testing.AllocsPerRun(100, func() {
+			n.Spend(parts)
+			n.RecordAdmission(parts, decisions)
+			n.CorrectRemaining(parts[0], &decisions[0], 0)
+		})
+		if n.edge.Load() != nil || allocations != 0 {
+			t.Errorf("the node has opened its edge: %v; a check makes %v allocations", n.edge.Load() != nil, allocations)
+		}
+	}, p)
+}
+
 // A stack is decided locally only if the node has credits for all of its parts. Otherwise it goes through
 // the log as a whole.
 func TestCheckAll(t *testing.T) {

@@ -54,6 +54,13 @@ func (b *policyCache[B]) get(p *policy.Policy, open func(p *policy.Policy) (B, e
 	return g.value, nil
 }
 
+// has reports whether the cache has a value for any version of the named policy.
+func (b *policyCache[B]) has(name string) bool {
+	b.mu.RLock()
+	defer b.mu.RUnlock()
+	return b.byName[name] != nil
+}
+
 // matches reports whether the entry was created for a policy equal to p. Callers usually pass the
 // same pointer again, so the pointer is compared first.
 func (g *cacheEntry[B]) matches(p *policy.Policy) bool {

@@ -1,6 +1,5 @@
 // Package tier lets a node admit the checks of busy keys without a Raft log entry for each check.
-// It serves policies with a leasing block, and the rules of Envoy's rate
-// limit service, under every strategy but the leaky bucket.
+// It serves every strategy but the leaky bucket. decide.CreditUse says which requests may use it.
 //
 // The node acts as an edge of its own cluster, and follows the rules of package edge: a check for which
 // it holds no credits goes through the log, a lease is earned unless the policy prescribes a batch, and
@@ -14,6 +13,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -71,7 +71,7 @@ type Tier struct {
 	stop     context.CancelFunc
 	watching sync.WaitGroup
 
-	// edge is nil until the first check that may use leased credits.
+	// edge is nil until the first admission that can earn a lease.
 	edge atomic.Pointer[edge.Edge]
 	// edgeMu serializes opening the edge with closing the Tier.
 	edgeMu   sync.Mutex
@@ -92,17 +92,23 @@ func New(cfg Config) (*Tier, error) {
 // Spend pays for 1 to edge.MaxParts parts from the node's credits, and returns their decisions. It
 // pays for none and returns nil if the credits do not cover all of them.
 func (t *Tier) Spend(parts []policy.Part) []strategy.Decision {
+	for _, p := range parts {
+		if !t.hasLimiter(p) {
+			return nil
+		}
+	}
 	leased := t.edgeParts(make([]edge.Part, 0, 4), parts)
 	if len(leased) == 1 {
 		if d, ok := private.Edge.Spend(leased[0]); ok {
 			return []strategy.Decision{fromEdge(&d)}
 		}
+		return nil
 	}
 	if leased == nil {
 		return nil
 	}
 	var decisions []strategy.Decision
-	for _, d := range private.Edge.SpendAll(leased) {
+	for _, d := range private.Edge.SpendAll(slices.Clone(leased)) { // The copy keeps the buffer on the stack.
 		decisions = append(decisions, fromEdge(&d))
 	}
 	return decisions

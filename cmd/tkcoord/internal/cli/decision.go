@@ -73,6 +73,8 @@ func (d *decisionReport) row() []any {
 	var limit, remaining any = d.Limit, d.Remaining
 	if d.Limit == int64(escrow.MaxCredits) && d.Allowed {
 		limit, remaining = "unlimited", "unlimited"
+	} else if d.RemainingIsEstimate && d.Remaining > 0 {
+		remaining = fmt.Sprintf("~%d", d.Remaining)
 	}
 	return []any{
 		d.verdict(), limit, remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry,

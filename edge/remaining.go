@@ -1,0 +1,124 @@
+package edge
+
+import (
+	"math"
+	"runtime"
+	"time"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// This file estimates Decision.Remaining for a key with a lease. The estimate is the key's ceiling minus the credits that the
+// edge has spent from the lease. Every lease response and every decision of the cluster is a reading of that ceiling.
+//
+// Within a fixed window, the owner's readings only fall unless the key is adjusted. But they can arrive out of order, and those
+// of a region are older than they seem. A reading therefore raises the ceiling only if it is known to be newer than the ceiling.
+
+// A reading is what one response of the cluster says about the remaining units of a key.
+type reading struct {
+	// end is the end of the window on the cluster clock. It is 0 under a strategy without fixed windows.
+	end clock.Millis
+	// ceiling is the remaining units plus the spent credits that the edge had reported.
+	ceiling escrow.Credits
+	// sentAt and receivedAt are the times of the request and the response, on the edge's clock.
+	sentAt, receivedAt clock.Nanos
+}
+
+// unknownAge is the age of a reading that must not raise the ceiling.
+const unknownAge = clock.Nanos(math.MaxInt64)
+
+// ceilingChanging is the value of Key.ceiling while a goroutine that holds Edge.mu replaces the key's lease.
+const ceilingChanging = math.MinInt64
+
+// mergeReading updates k.lowest with r, whose numbers are at most age older than its request. Edge.mu must be held.
+func (k *Key) mergeReading(r reading, age clock.Nanos) {
+	old := &k.lowest
+	sincePrevious := r.sentAt - old.receivedAt
+	isLower := r.end == old.end && r.ceiling < old.ceiling
+	isNewer := sincePrevious >= age || sincePrevious >= 0 && (r.end != old.end || k.limiter.changedSince(k.name, old.sentAt))
+	if r.end == 0 || r.end > old.end || isLower || isNewer {
+		*old = r
+	}
+}
+
+// applyLeaseReading merges the reading of a lease response, and publishes the ceiling for the key's lease l. Edge.mu must be
+// held.
+func (k *Key) applyLeaseReading(l *escrow.Lease, r reading, age clock.Nanos) {
+	k.readingsLag = age > 0
+	k.mergeReading(r, age)
+	if k.lowest.end != r.end || k.lowest.ceiling < l.Used()+l.Left() { // The key holds more credits than the ceiling allows.
+		k.lowest = r
+	}
+	k.ceiling.Store(int64(k.lowest.ceiling))
+}
+
+// correctRemaining merges d, a decision of the cluster on the named key, into the key's estimate. If the key has a lease and
+// d.Remaining is not exact, it replaces d.Remaining by that estimate, which includes the admissions that the edge has not
+// reported yet. The cluster has made the decision after sentAt, on the edge's clock, and for the key's own limit.
+func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) {
+	k := l.keys.find(key)
+	if k == nil || d.Reason == ReasonBlocked || d.Reason.Undecided() {
+		return
+	}
+	l.edge.mu.Lock()
+	defer l.edge.mu.Unlock()
+	lease, now := k.lease.Load(), l.edge.now()
+	r := reading{ceiling: escrow.Credits(d.Remaining), sentAt: sentAt, receivedAt: now}
+	if !k.refills {
+		r.end = clock.Millis(d.ResetAt.UnixMilli())
+	}
+	if lease == nil || !k.leaseCountsIn(d, now) {
+		k.mergeReading(r, 0) // The response to a lease request that is in flight may be older.
+		return
+	}
+	// If an exchange has overlapped with the decision, the cluster may not have had its report, and the reading may be too high.
+	reported := k.reportInFlight.In(lease.Window()).Used
+	overlaps := reported != k.acked.In(lease.Window()).Used || k.status.Load().receivedAt > sentAt
+	age := clock.Nanos(0)
+	if overlaps || k.readingsLag && d.RemainingIsEstimate {
+		age = unknownAge
+	}
+	r.ceiling += reported
+	k.mergeReading(r, age)
+	if k.lowest.end == r.end {
+		k.ceiling.Store(int64(k.lowest.ceiling))
+	}
+	d.Held = int64(k.held(now))
+	if d.RemainingIsEstimate {
+		d.Remaining = k.estimateRemaining(lease)
+	}
+}
+
+// estimateRemaining returns the estimate of the key's remaining units, given its lease. Edge.mu must be held.
+func (k *Key) estimateRemaining(l *escrow.Lease) int64 {
+	return max(0, k.ceiling.Load()-int64(l.Used()))
+}
+
+// localDecision returns the Decision for a request that was admitted from the key's lease at time at on
+// the edge's clock.
+func (k *Key) localDecision(at clock.Nanos) (d Decision) {
+	d.Allowed, d.Source, d.Unenforced, d.RemainingIsEstimate = true, FromCredits, k.limiter.isInShadow(), true
+	for {
+		ceiling, l, status := k.ceiling.Load(), k.lease.Load(), k.status.Load()
+		if ceiling == ceilingChanging {
+			runtime.Gosched()
+			continue
+		}
+		if l == nil { // The edge has just started over.
+			return d
+		}
+		used := l.Used()
+		if k.ceiling.Load() != ceiling {
+			continue
+		}
+		d.Limit, d.Remaining, d.Held = int64(status.limit), max(0, ceiling-int64(used)), int64(l.Left())
+		end, resetAfter := status.end, status.windowEndAt-at
+		if refill := status.timeToRefill(d.Limit - d.Remaining); refill > max(0, resetAfter) { // Credits were spent since the response.
+			end, resetAfter = end+clock.Millis((refill-resetAfter)/clock.NanosPerMilli), refill
+		}
+		d.ResetAt, d.ResetAfter = time.UnixMilli(int64(end)), time.Duration(max(0, resetAfter))
+		d.Window = time.Duration(status.windowLen) * time.Millisecond
+		return d
+	}
+}

@@ -1,0 +1,41 @@
+package edge
+
+import (
+	"hash/maphash"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+func TestMergeReading(t *testing.T) {
+	first := reading{end: 1000, ceiling: 500, sentAt: 100, receivedAt: 200}
+	for _, tt := range []struct {
+		name    string
+		next    reading
+		age     clock.Nanos
+		noticed bool
+		want    escrow.Credits
+	}{
+		{"a lower one", reading{end: 1000, ceiling: 400, sentAt: 50}, unknownAge, false, 400},
+		{"a higher one that overlaps", reading{end: 1000, ceiling: 600, sentAt: 150}, 0, false, 500},
+		{"a higher one that is newer", reading{end: 1000, ceiling: 600, sentAt: 250}, 0, false, 600},
+		{"a region's old number", reading{end: 1000, ceiling: 600, sentAt: 250}, 80, false, 500},
+		{"a region's new number", reading{end: 1000, ceiling: 600, sentAt: 300}, 80, false, 600},
+		{"a higher one after a notice", reading{end: 1000, ceiling: 600, sentAt: 250}, unknownAge, true, 600},
+		{"the next window", reading{end: 2000, ceiling: 900, sentAt: 150}, unknownAge, false, 900},
+		{"a late response for the previous window", reading{end: 500, ceiling: 3, sentAt: 150}, 0, false, 500},
+		{"a window that ends earlier after a policy change", reading{end: 500, ceiling: 3, sentAt: 250}, unknownAge, false, 3},
+		{"a strategy that refills", reading{ceiling: 600, sentAt: 150}, unknownAge, false, 600},
+	} {
+		k := &Key{limiter: &Limiter{edge: &Edge{seed: maphash.MakeSeed()}}, coldState: new(coldState)}
+		if tt.noticed {
+			k.limiter.allChangedAt.Store(220)
+		}
+		k.mergeReading(first, 0)
+		k.mergeReading(tt.next, tt.age)
+		if k.lowest.ceiling != tt.want {
+			t.Errorf("%s: the ceiling is %d, want %d", tt.name, k.lowest.ceiling, tt.want)
+		}
+	}
+}
