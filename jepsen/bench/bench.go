@@ -2,8 +2,8 @@
 // exchanges and ThrottleKit checks, the admissions of edges, concurrency limits, the cost of many
 // lease holders, the latency during snapshots and digests of a large state, failover times,
 // spurious elections on a busy machine, the processor time of an idle cluster, and the rate of
-// decisions under overload. If etcd, Gubernator or Redis is installed, it measures them too, for
-// comparison.
+// decisions under overload. If etcd, Gubernator, Redis or envoyproxy/ratelimit is installed, it
+// measures them too, for comparison.
 //
 // Systems that are compared take turns within one run, because machines differ and the speed of a
 // shared machine changes from minute to minute.
@@ -35,8 +35,10 @@ type Config struct {
 	// Gubernator is the path of that program, "" leaves it out.
 	Gubernator string
 	// Redis is the path of redis-server or valkey-server, "" leaves it out.
-	Redis    string
-	Progress io.Writer
+	Redis string
+	// Ratelimit is the path of the server of envoyproxy/ratelimit, "" leaves it out. It needs Redis.
+	Ratelimit string
+	Progress  io.Writer
 }
 
 // A Row is one line of the report.
@@ -146,6 +148,7 @@ const (
 const (
 	noEtcd       = "etcd: no etcd program found (Debian's package is etcd-server)"
 	noGubernator = "Gubernator: no gubernator program found"
+	noRatelimit  = "envoyproxy/ratelimit: it needs --ratelimit, and Redis"
 	noRedis      = "Redis: no redis-server or valkey-server program found (Debian's package is redis-server)"
 )
 

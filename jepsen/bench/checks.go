@@ -15,15 +15,17 @@ import (
 // The policies of the checks, and their callers. The limits are never reached, so that no check is
 // answered from a cache of denials. A measurement fails if a check is denied.
 const (
-	strictPolicy = "strict"
-	strictLimit  = 10_000_000
-	strictPeriod = 365 * 24 * time.Hour // so long that a key's state outlives the gap between its checks
-	strictKeys   = 10_000
-	leasedPolicy = "leased"
-	leasedKeys   = 200
-	checkCallers = 64
-	batchCallers = 16
-	keysPerBatch = 100
+	strictPolicy  = "strict"
+	strictLimit   = 10_000_000
+	strictPeriod  = 365 * 24 * time.Hour // so long that a key's state outlives the gap between its checks
+	strictKeys    = 10_000
+	leasedPolicy  = "leased"
+	leasedKeys    = 200
+	defaultPolicy = "default"
+	busyKeys      = 200
+	checkCallers  = 64
+	batchCallers  = 16
+	keysPerBatch  = 100
 )
 
 var checkPolicies = fmt.Sprintf(`  %s: { strategy: gcra, limit: %d, period: %dms, leasing: never }
@@ -32,7 +34,8 @@ var checkPolicies = fmt.Sprintf(`  %s: { strategy: gcra, limit: %d, period: %dms
     limit: 9007199254740991
     period: 1h
     leasing: { batch: 10000 }
-`, strictPolicy, strictLimit, strictPeriod.Milliseconds(), leasedPolicy)
+  %[5]s: { strategy: fixedWindow, limit: %[2]d, period: 1h }
+`, strictPolicy, strictLimit, strictPeriod.Milliseconds(), leasedPolicy, defaultPolicy)
 
 // A checkLoad is a set of closed-loop callers that send checks. The callers are spread over all
 // nodes, and each uses one node. Every check is allowed.

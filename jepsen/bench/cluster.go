@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/tkcoord/tkcoord/internal/health"
@@ -21,7 +22,7 @@ const startTimeout = 30 * time.Second
 func startCluster(ctx context.Context, c *Config, name string, flags ...string) (*cluster, error) {
 	policies := filepath.Join(c.Dir, "policies.yaml")
 	text := fmt.Sprintf("version: 2\npolicies:\n  %s: { strategy: fixedWindow, limit: 9007199254740991, period: %dms }\n%s",
-		benchPolicy, measuredWindow.Milliseconds(), checkPolicies+guardPolicies+refillPolicies)
+		benchPolicy, measuredWindow.Milliseconds(), checkPolicies+guardPolicies+refillPolicies+domainPolicies)
 	if err := os.WriteFile(policies, []byte(text), 0o600); err != nil {
 		return nil, err
 	}
@@ -35,6 +36,20 @@ func startCluster(ctx context.Context, c *Config, name string, flags ...string) 
 		return nil, err
 	}
 	return &cluster{started}, nil
+}
+
+// listeners returns the address of each node's listener with the given name, such as "api".
+func (cl *cluster) listeners(ctx context.Context, name string) (addresses []string, _ error) {
+	for _, n := range cl.Nodes {
+		line, err := n.AwaitReady(ctx)
+		if err != nil {
+			return nil, err
+		}
+		_, rest, _ := strings.Cut(strings.TrimSpace(line), " "+name+"=")
+		address, _, _ := strings.Cut(rest, " ")
+		addresses = append(addresses, address)
+	}
+	return addresses, nil
 }
 
 // awaitServing returns once every node reports that it serves.

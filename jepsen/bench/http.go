@@ -12,26 +12,25 @@ import (
 // enterHTTP adds the contenders that send checks over HTTP to all nodes of a cluster. Each caller
 // has its own connection.
 func (t *contest) enterHTTP(ctx context.Context, cl *cluster) error {
-	var urls []string
-	for _, n := range cl.Nodes {
-		line, err := n.AwaitReady(ctx)
-		if err != nil {
-			return err
-		}
-		_, address, _ := strings.Cut(line, " api=")
-		urls = append(urls, "http://"+strings.TrimSpace(address)+"/v1/check")
+	addresses, err := cl.listeners(ctx, "api")
+	if err != nil {
+		return err
 	}
 	client := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: checkCallers}}
 	t.onClose(client.CloseIdleConnections)
-	t.addTwice(httpChecks, cl.cpu, func(ctx context.Context, route int, key string) error {
-		return checkOverHTTP(ctx, client, urls[route%len(urls)], key)
-	})
+	checkUnder := func(policy string) checkFunc {
+		return func(ctx context.Context, route int, key string) error {
+			return checkOverHTTP(ctx, client, "http://"+addresses[route%len(addresses)]+"/v1/check", policy, key)
+		}
+	}
+	t.addTwice(httpChecks, cl.cpu, checkUnder(strictPolicy))
+	t.add(busyHTTPChecks, checkCallers, cl.cpu, checkUnder(defaultPolicy)).traffic = demand{keys: busyKeys}
 	return nil
 }
 
 // checkOverHTTP sends one check, which must be allowed.
-func checkOverHTTP(ctx context.Context, client *http.Client, url, key string) error {
-	body := fmt.Sprintf(`{"policy": %q, "key": %q, "cost": 1}`, strictPolicy, key)
+func checkOverHTTP(ctx context.Context, client *http.Client, url, policy, key string) error {
+	body := fmt.Sprintf(`{"policy": %q, "key": %q, "cost": 1}`, policy, key)
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, url, strings.NewReader(body))
 	if err != nil {
 		return err

@@ -19,8 +19,8 @@ var (
 	loadLayout = layout{"| | per second | p50 | p99 | server CPU for each |\n|---|--:|--:|--:|--:|", func(r Row) string {
 		return fmt.Sprintf("%s | %s ms | %s ms | %s µs", rounded(r.Value), rounded(r.P50), rounded(r.P99), rounded(r.CPU))
 	}}
-	latencyLayout = layout{"| | p50 | p99 |\n|---|--:|--:|", func(r Row) string {
-		return fmt.Sprintf("%s ms | %s ms", rounded(r.P50), rounded(r.P99))
+	latencyLayout = layout{"| | p50 | p99 | server CPU for each |\n|---|--:|--:|--:|", func(r Row) string {
+		return fmt.Sprintf("%s ms | %s ms | %s µs", rounded(r.P50), rounded(r.P99), rounded(r.CPU))
 	}}
 	localLayout = layout{"| | time of a decision |\n|---|--:|", func(r Row) string {
 		return rounded(r.Value) + " ns"
@@ -39,14 +39,17 @@ var pageTables = []struct {
 	layout layout
 	rows   []string
 }{
-	{"checks", loadLayout, []string{sdkChecks, unaryChecks, httpChecks, durableRedis, memoryRedis, gubernatorChecks}},
-	{"one-caller", latencyLayout, []string{
-		sdkChecks + oneCaller, unaryChecks + oneCaller, httpChecks + oneCaller,
-		durableRedis + oneCaller, memoryRedis + oneCaller, gubernatorChecks + oneCaller,
+	{"checks", loadLayout, []string{
+		sdkChecks, unaryChecks, httpChecks, envoyChecks, durableRedis, memoryRedis, gubernatorChecks, ratelimitChecks,
 	}},
+	{"one-caller", latencyLayout, []string{
+		sdkChecks + oneCaller, unaryChecks + oneCaller, httpChecks + oneCaller, envoyChecks + oneCaller,
+		durableRedis + oneCaller, memoryRedis + oneCaller, gubernatorChecks + oneCaller, ratelimitChecks + oneCaller,
+	}},
+	{"low-rates", loadLayout, []string{atRate(lowRates[0]), atRate(lowRates[1])}},
 	{"reservations", loadLayout, []string{settledReservations}},
 	{"local", localLayout, []string{allowOneKey, allowManyKeys, guardSlot, localLimiter}},
-	{"node-leases", loadLayout, []string{nodeLeasedChecks}},
+	{"node-leases", loadLayout, []string{busyHTTPChecks, nodeLeasedChecks}},
 	{"batches", loadLayout, []string{singleGrants, etcdPuts, batchedGrants, batchedChecks, etcdTransactions}},
 	{"failover", outageLayout, []string{afterKill, afterHang, etcdAfterHang}},
 	{"idle", idleLayout, []string{idleCluster, idleEtcd}},
@@ -83,7 +86,7 @@ func (r *Report) pageParts() (map[string]string, error) {
 		"run": fmt.Sprintf("- Date and commit: %s, %s\n- Machine: %s\n- Programs: %s, %s\n- Rounds: %d of %s each, with %d nodes\n",
 			r.When.Format(time.DateOnly), r.Commit, r.Machine, r.Go, strings.Join(r.Others, ", "), r.Rounds, r.Duration, r.Nodes),
 	}
-	ratios := []string{"| checks per second | median | range of the rounds |\n|---|--:|--:|\n"}
+	ratios := []string{"| ratio | median | range of the rounds |\n|---|--:|--:|\n"}
 	for _, ratio := range r.Ratios {
 		ratios = append(ratios, fmt.Sprintf("| %s | %.2f | %.2f to %.2f |\n", ratio.Name, ratio.Value, ratio.Min, ratio.Max))
 	}

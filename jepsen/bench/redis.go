@@ -40,10 +40,10 @@ type redisGroup struct {
 
 // startRedis starts one process that writes nothing to disk or, if durable is true, as many
 // processes as there are nodes, which all sync their append-only file after each write.
-func startRedis(ctx context.Context, c *Config, durable bool) (_ *redisGroup, err error) {
-	g, processes := &redisGroup{baseline: baseline{name: "redis"}}, 1
+func startRedis(ctx context.Context, c *Config, name string, durable bool) (_ *redisGroup, err error) {
+	g, processes := &redisGroup{baseline: baseline{name: name}}, 1
 	if durable {
-		g.name, g.acks, processes = "durable-redis", c.Nodes/2, c.Nodes
+		g.name, g.acks, processes = "durable-"+name, c.Nodes/2, c.Nodes
 	}
 	defer func() {
 		if err != nil {

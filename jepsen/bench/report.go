@@ -40,6 +40,9 @@ func newReport(ctx context.Context, c *Config) *Report {
 	if info, err := buildinfo.ReadFile(c.Gubernator); err == nil {
 		r.Others = append(r.Others, "Gubernator "+versionNumber.FindString(info.Main.Version))
 	}
+	if info, err := buildinfo.ReadFile(c.Ratelimit); err == nil {
+		r.Others = append(r.Others, "envoyproxy/ratelimit "+info.Main.Version[strings.LastIndex(info.Main.Version, "-")+1:])
+	}
 	if c.Etcd != "" {
 		r.Others = append(r.Others, "etcd "+versionNumber.FindString(outputOf(ctx, c.Etcd, "--version")))
 	}

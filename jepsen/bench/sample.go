@@ -3,6 +3,7 @@ package bench
 import (
 	"cmp"
 	"context"
+	"math/rand/v2"
 	"slices"
 	"time"
 
@@ -23,12 +24,29 @@ type sample struct {
 func closedLoop(
 	ctx context.Context, callers int, d time.Duration, cpu func() time.Duration, call func(ctx context.Context, caller, n int) error,
 ) (sample, error) {
+	return pacedLoop(ctx, callers, 0, d, cpu, call)
+}
+
+// pacedLoop is like closedLoop, but the calls of each caller are due at random times, with the mean gap meanGap. A call that
+// is due before the previous one has returned waits for that.
+func pacedLoop(
+	ctx context.Context, callers int, meanGap, d time.Duration, cpu func() time.Duration,
+	call func(ctx context.Context, caller, n int) error,
+) (sample, error) {
 	latencies := make([][]time.Duration, callers)
 	begin, cpuBefore := time.Now(), cpu()
 	g, ctx := errgroup.WithContext(ctx)
 	for caller := range callers {
 		g.Go(func() error {
-			for sent, n := time.Now(), 0; n == 0 || sent.Sub(begin) < d; n++ {
+			for due, sent, n := begin, time.Now(), 0; n == 0 || sent.Sub(begin) < d; n++ {
+				if meanGap > 0 {
+					due = due.Add(time.Duration(rand.ExpFloat64() * float64(meanGap)))
+					if due.Sub(begin) >= d {
+						break
+					}
+					time.Sleep(time.Until(due))
+					sent = time.Now()
+				}
 				if err := call(ctx, caller, n); err != nil {
 					return err
 				}

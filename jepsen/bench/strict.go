@@ -19,6 +19,9 @@ const (
 	sdkChecks           = "tkcoord, Go SDK"
 	unaryChecks         = "tkcoord, gRPC"
 	httpChecks          = "tkcoord, HTTP"
+	envoyChecks         = "tkcoord, Envoy's service"
+	busyHTTPChecks      = "tkcoord, HTTP, busy keys"
+	ratelimitChecks     = "envoyproxy/ratelimit"
 	gubernatorChecks    = "Gubernator"
 	memoryRedis         = "Redis in memory"
 	durableRedis        = "Redis, durable"
@@ -35,6 +38,9 @@ var strictRatios = []struct{ ours, theirs string }{
 	{unaryChecks, durableRedis},
 	{unaryChecks, memoryRedis},
 	{unaryChecks, gubernatorChecks},
+	{httpChecks, durableRedis},
+	{envoyChecks, ratelimitChecks},
+	{busyHTTPChecks, ratelimitChecks},
 }
 
 // A checkFunc has one request for a key decided, and fails unless it is allowed. Consecutive
@@ -45,6 +51,8 @@ type checkFunc func(ctx context.Context, route int, key string) error
 type contender struct {
 	name    string
 	callers int
+	// traffic selects the keys. If its rate is not 0, the callers together send that many checks a second.
+	traffic demand
 	cpu     func() time.Duration
 	check   checkFunc
 	samples []sample
@@ -56,8 +64,11 @@ type contest struct {
 	cleanups   []func()
 }
 
-func (t *contest) add(name string, callers int, cpu func() time.Duration, check checkFunc) {
-	t.contenders = append(t.contenders, &contender{name: name, callers: callers, cpu: cpu, check: check})
+// add adds a contender whose keys are drawn by Zipf's law, and returns it.
+func (t *contest) add(name string, callers int, cpu func() time.Duration, check checkFunc) *contender {
+	x := &contender{name: name, callers: callers, traffic: demand{keys: strictKeys, zipf: true}, cpu: cpu, check: check}
+	t.contenders = append(t.contenders, x)
+	return x
 }
 
 // addTwice adds one contender with many callers, and one with a single caller.
@@ -74,13 +85,13 @@ func (t *contest) close() {
 	}
 }
 
-// strictChecks compares strict checks with those of other programs. All contenders get the same
-// keys, which are drawn by Zipf's law, and take turns in a new order in each round.
+// strictChecks compares checks with those of other programs. The contenders take turns in a new order in
+// each round.
 func (c *Config) strictChecks(ctx context.Context, r *Report) error {
 	var t contest
 	defer t.close()
 	for _, enter := range []func(context.Context, *Config, *Report) error{
-		t.enterTkcoord, t.enterGubernator, t.enterRedis,
+		t.enterTkcoord, t.enterGubernator, t.enterRedis, t.enterRatelimit,
 	} {
 		if err := enter(ctx, c, r); err != nil {
 			return err
@@ -109,12 +120,15 @@ func (t *contest) run(ctx context.Context, c *Config, r *Report) error {
 }
 
 func (x *contender) measure(ctx context.Context, round int, d time.Duration) (sample, error) {
-	traffic := demand{keys: strictKeys, zipf: true}
-	keys, draw := traffic.names(), make([]func() int, x.callers)
+	keys, draw := x.traffic.names(), make([]func() int, x.callers)
 	for caller := range draw {
-		draw[caller] = traffic.draws(uint64(round*x.callers + caller))
+		draw[caller] = x.traffic.draws(uint64(round*x.callers + caller))
 	}
-	return closedLoop(ctx, x.callers, d, x.cpu, func(ctx context.Context, caller, n int) error {
+	meanGap := time.Duration(0)
+	if x.traffic.rate > 0 {
+		meanGap = time.Duration(x.callers) * time.Second / time.Duration(x.traffic.rate)
+	}
+	return pacedLoop(ctx, x.callers, meanGap, d, x.cpu, func(ctx context.Context, caller, n int) error {
 		route := caller
 		if x.callers == 1 {
 			route = n
@@ -138,6 +152,7 @@ func (t *contest) report(r *Report) {
 			r.Ratios = append(r.Ratios, newRatio(ratio.ours+" ÷ "+ratio.theirs, rounds...))
 		}
 	}
+	r.Ratios = append(r.Ratios, sizingRatios(samples)...)
 }
 
 // enterUnary adds the contenders that send Check to all nodes of a cluster.
@@ -147,14 +162,18 @@ func (t *contest) enterUnary(cl *cluster) error {
 		return err
 	}
 	t.onClose(closeAll)
-	t.addTwice(unaryChecks, cl.cpu, func(ctx context.Context, route int, key string) error {
+	check := func(ctx context.Context, route int, key string) error {
 		return checkKey(ctx, clients[route%len(clients)], strictPolicy, key)
-	})
+	}
+	t.addTwice(unaryChecks, cl.cpu, check)
+	for _, rate := range lowRates {
+		t.add(atRate(rate), checkCallers, cl.cpu, check).traffic.rate = rate
+	}
 	return nil
 }
 
 func (t *contest) enterTkcoord(ctx context.Context, c *Config, _ *Report) error {
-	cl, err := startCluster(ctx, c, "checks", "--api=127.0.0.1:0")
+	cl, err := startCluster(ctx, c, "checks", "--api=127.0.0.1:0", "--envoy=127.0.0.1:0")
 	if err != nil {
 		return err
 	}
@@ -175,7 +194,11 @@ func (t *contest) enterTkcoord(ctx context.Context, c *Config, _ *Report) error 
 		return err
 	}
 	t.addTwice(sdkChecks, cl.cpu, check)
-	return errors.Join(t.enterUnary(cl), t.enterHTTP(ctx, cl), t.enterReservations(cl))
+	envoy, err := cl.listeners(ctx, "envoy")
+	if err != nil {
+		return err
+	}
+	return errors.Join(t.enterUnary(cl), t.enterHTTP(ctx, cl), t.enterEnvoyService(envoyChecks, cl.cpu, envoy), t.enterReservations(cl))
 }
 
 func (t *contest) enterGubernator(ctx context.Context, c *Config, r *Report) error {
@@ -209,7 +232,7 @@ func (t *contest) enterRedis(ctx context.Context, c *Config, r *Report) error {
 		return nil
 	}
 	for _, name := range []string{memoryRedis, durableRedis} {
-		g, err := startRedis(ctx, c, name == durableRedis)
+		g, err := startRedis(ctx, c, "redis", name == durableRedis)
 		if err != nil {
 			return err
 		}

@@ -25,11 +25,12 @@ type runOptions struct {
 	etcd       string
 	gubernator string
 	redis      string
+	ratelimit  string
 }
 
 func newRunCommand() *cobra.Command {
 	o := runOptions{
-		etcd: "auto", gubernator: "auto", redis: "auto",
+		etcd: "auto", gubernator: "auto", redis: "auto", ratelimit: "off",
 		cfg: bench.Config{Nodes: 3, Duration: time.Second, Rounds: 5, Kills: 9, Holders: 100_000},
 	}
 	cmd := &cobra.Command{
@@ -40,8 +41,8 @@ func newRunCommand() *cobra.Command {
 directory, puts load on them and prints a table. By default it makes the
 measurements of docs/performance.md, which take about four minutes:
 
-  checks      strict checks through the SDK, gRPC and HTTP, and reservations,
-              beside Gubernator and beside Redis in memory and durable
+  checks      strict checks through every API, reservations and busy keys over
+              HTTP, beside Gubernator, Redis and envoyproxy/ratelimit
   local       decisions that the SDK makes in its process, beside x/time/rate
   throughput  grants of leases, batches of checks and checks that nodes answer
               from their leases, beside etcd
@@ -64,7 +65,7 @@ Compare the ratios: machines differ.
 
 Every grant is replicated and synced. No other machine is involved.`,
 		Example: `  tkbench run
-  tkbench run --out docs --gubernator ~/go/bin/gubernator
+  tkbench run --out docs --gubernator ~/go/bin/gubernator --ratelimit ~/go/bin/service_cmd
   tkbench run --only throughput --duration 10s --json bench.json
   tkbench run --only edges,freeze --duration 5s --rounds 3
   tkbench run --only failover --kills 50
@@ -85,7 +86,8 @@ Every grant is replicated and synced. No other machine is involved.`,
 	f.StringVar(&o.etcd, "etcd", o.etcd, "`path` of the etcd program; auto looks for it, off leaves it out")
 	f.StringVar(&o.gubernator, "gubernator", o.gubernator, "`path` of the gubernator program; auto looks for it, off leaves it out")
 	f.StringVar(&o.redis, "redis", o.redis, "`path` of redis-server or valkey-server; auto looks for them, off leaves them out")
-	f.StringVar(&o.out, "out", "", "`directory` with performance.md, whose tables are replaced; needs etcd, Gubernator and Redis")
+	f.StringVar(&o.ratelimit, "ratelimit", o.ratelimit, "`path` of the server of envoyproxy/ratelimit; off leaves it out")
+	f.StringVar(&o.out, "out", "", "`directory` with performance.md, whose tables are replaced; needs all of the other programs")
 	f.StringVar(&o.json, "json", "", "`file` to write the report to as JSON")
 	cmd.MarkFlagsMutuallyExclusive("out", "only")
 	return cmd
@@ -124,8 +126,12 @@ func (o *runOptions) findOthers() (err error) {
 	if err != nil {
 		return err
 	}
-	if o.out != "" && slices.Contains([]string{o.cfg.Etcd, o.cfg.Gubernator, o.cfg.Redis}, "") {
-		return errors.New("--out needs etcd, gubernator and redis-server; docs/performance.md says how to install them")
+	o.cfg.Ratelimit, err = findProgram("ratelimit", o.ratelimit, "ratelimit")
+	if err != nil {
+		return err
+	}
+	if o.out != "" && slices.Contains([]string{o.cfg.Etcd, o.cfg.Gubernator, o.cfg.Redis, o.cfg.Ratelimit}, "") {
+		return errors.New("--out needs etcd, gubernator, redis-server and --ratelimit; docs/performance.md says how to install them")
 	}
 	return nil
 }
