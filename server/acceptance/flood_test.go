@@ -67,7 +67,7 @@ func TestFloodStaysOutOfTheLog(t *testing.T) {
 				entries := logEntries(c)
 				responses := send(t, clients, "p", atRandom(tt.flood*tt.seconds, time.Duration(tt.seconds)*time.Second)(testenv.Rand(0)))
 				admitted, denied := countAdmitted(responses), int(countedInLog(c).Refused)
-				t.Logf("%d requests: %d admitted, %d denied in the log, %d entries", len(responses), admitted, denied, logEntries(c)-entries)
+				t.Logf("%d requests: %d admitted, %d denied in log, %d entries", len(responses), admitted, denied, logEntries(c)-entries)
 				for _, r := range responses {
 					if !r.Allowed && (r.Reason != edge.ReasonLimit || r.RetryAfter <= 0 || r.RetryAfter > 2*period) {
 						t.Fatalf("wrong denial: %+v", r)
