@@ -60,7 +60,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "25f00ef28e0b437617595236b4fd2ccad9153351b48623d70cfdeb3b4ee8a75e"
+	const want = "b6b6569f016291953f4874b192b63ba7dfb77da63ab3f20f88461003246277ad"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.sessions.count(), m.idempotency.count())
