@@ -24,13 +24,10 @@ func (hooks) DivideKeys(cfg Config) Config {
 	return cfg
 }
 
-func (hooks) Refresh(e *Edge) { e.probeCluster() }
-
-func (hooks) ApplyRecalls(e *Edge, m *tkcoordv1.WatchResponse) {
+func (hooks) ApplyNotices(e *Edge, m *tkcoordv1.WatchResponse) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	e.applyKeyNotices(m)
-	e.applyRecalls(m)
+	e.applyLeaseNotices(m)
 }
 
 func (hooks) ClearBatch(l *Limiter) { l.batch.Store(nil) }

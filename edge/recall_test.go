@@ -147,7 +147,7 @@ func TestMissedRecall(t *testing.T) {
 		deaf := connect(t, quietConfig(), b.exchange)
 		serveBatches(deaf, b.decide)
 		b.prime(b.batched(deaf, Batch{Size: 9}), "k")
-		time.AfterFunc(300*time.Millisecond, func() { hooks{}.ApplyRecalls(deaf, &tkcoordv1.WatchResponse{RecallsMissed: true}) })
+		time.AfterFunc(300*time.Millisecond, func() { hooks{}.ApplyNotices(deaf, &tkcoordv1.WatchResponse{RecallsMissed: true}) })
 		if d := b.check(b.edge(withID("other")).Limiter("p"), "k", 9); !d.Allowed {
 			t.Errorf("%+v, want the 9 credits of the other edge", d)
 		}

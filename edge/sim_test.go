@@ -309,7 +309,7 @@ func TestEdgesNeverExceedTheLimit(t *testing.T) {
 			},
 			"recall": func(t *rapid.T) { // A notice can arrive at any time.
 				notice := &tkcoordv1.RecallNotice{Policy: simPolicy, Key: rapid.SampledFrom(simKeys).Draw(t, "key"), ReturnCredits: true}
-				hooks{}.ApplyRecalls(w.pick("edge").Edge, &tkcoordv1.WatchResponse{Recalls: []*tkcoordv1.RecallNotice{notice}})
+				hooks{}.ApplyNotices(w.pick("edge").Edge, &tkcoordv1.WatchResponse{Recalls: []*tkcoordv1.RecallNotice{notice}})
 			},
 			"exchange": func(t *rapid.T) { // Run an exchange without faults.
 				s := w.pick("edge")

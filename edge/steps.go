@@ -59,7 +59,7 @@ func (s *steps) Check(policy, key string, n int64, decided func(allowed bool, re
 	return check
 }
 
-func (s *steps) Notify(m *tkcoordv1.WatchResponse) { hooks{}.ApplyRecalls(s.edge, m) }
+func (s *steps) Notify(m *tkcoordv1.WatchResponse) { hooks{}.ApplyNotices(s.edge, m) }
 
 // Next and Complete together are one iteration of Edge.run.
 func (s *steps) Next() (req *tkcoordv1.ExchangeRequest, idle time.Duration) {

@@ -79,6 +79,13 @@ func (e *Edge) applyWatchEvent(m *tkcoordv1.WatchResponse) error {
 	}
 	e.applyShadowPolicies(m.GetShadowPolicies())
 	e.applyPushedShares(m.GetShares())
+	e.applyLeaseNotices(m)
+	return nil
+}
+
+// applyLeaseNotices applies the parts of a message of the Watch stream that concern leases: the changed keys, the recalls
+// and the changed policies. e.mu must be held.
+func (e *Edge) applyLeaseNotices(m *tkcoordv1.WatchResponse) {
 	e.applyKeyNotices(m)
 	e.applyRecalls(m)
 	if version := m.GetPolicyVersion(); version != e.watchedVersion {
@@ -90,5 +97,4 @@ func (e *Edge) applyWatchEvent(m *tkcoordv1.WatchResponse) error {
 		}
 		e.watchedVersion = version
 	}
-	return nil
 }

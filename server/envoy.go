@@ -31,21 +31,20 @@ func (s *Server) openEnvoy() (err error) {
 		s.hub.RecordShadowed(p.Name, key, strategy.ReasonLimit, n)
 	}
 	cfg := envoy.Config{
-		HasRules:       func() bool { return s.node.CheckJoined() == nil && s.node.CheckTraffic() == nil },
-		IsReady:        func() bool { return s.rpc.ServiceHealth().IsReady() },
-		Credentials:    s.rpc.InsecureCredentials(),
-		Gate:           s.rpc.Gate(),
-		GateName:       s.rpc.GateName,
-		Tap:            s.rpc.Tap,
-		Policies:       s.rpc.Policies,
-		WatchKeys:      s.rpc.WatchKeys,
-		Clock:          s.node.ClusterTime,
-		Decider:        s.rpc.Decider(),
-		RefreshCredits: s.tier.Refresh,
-		Refund:         s.rpc.Refund,
-		Quota:          quotas,
-		Meter:          s.metrics.meter(),
-		Log:            s.log,
+		HasRules:    func() bool { return s.node.CheckJoined() == nil && s.node.CheckTraffic() == nil },
+		IsReady:     func() bool { return s.rpc.ServiceHealth().IsReady() },
+		Credentials: s.rpc.InsecureCredentials(),
+		Gate:        s.rpc.Gate(),
+		GateName:    s.rpc.GateName,
+		Tap:         s.rpc.Tap,
+		Policies:    s.rpc.Policies,
+		WatchKeys:   s.rpc.WatchKeys,
+		Clock:       s.node.ClusterTime,
+		Decider:     s.rpc.Decider(),
+		Refund:      s.rpc.Refund,
+		Quota:       quotas,
+		Meter:       s.metrics.meter(),
+		Log:         s.log,
 	}
 	if !s.cfg.Envoy.Insecure {
 		cfg.Credentials, cfg.Authorize, cfg.GuardStream = s.rpc.Credentials(), s.rpc.Authorize, s.rpc.GuardStream

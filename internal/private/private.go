@@ -20,7 +20,7 @@ type EdgeHooks interface {
 	// WithExchange returns a copy of cfg for an edge that calls exchange instead of connecting to
 	// cfg.Addresses, which must be empty. Such an edge differs from a connected one:
 	//
-	//   - It learns only from its responses that policies changed. See Refresh.
+	//   - It has no Watch stream. See ApplyNotices.
 	//   - It does not report its traffic.
 	//   - It has no meters or semaphores, and makes no strict checks. Use Spend and RecordAdmission
 	//     instead of Allow and Check.
@@ -31,11 +31,9 @@ type EdgeHooks interface {
 	// rule of package bound, because those policies serve different callers.
 	DivideKeys(cfg edge.Config) edge.Config
 
-	// Refresh makes e start an exchange soon, whose response shows whether policies have changed.
-	Refresh(e *edge.Edge)
-
-	// ApplyRecalls makes e answer the recall notices in m, as if its Watch stream had delivered them.
-	ApplyRecalls(e *edge.Edge, m *tkcoordv1.WatchResponse)
+	// ApplyNotices makes e act on the recalls and on the changes of keys and policies in m, as if its Watch stream had
+	// delivered them.
+	ApplyNotices(e *edge.Edge, m *tkcoordv1.WatchResponse)
 
 	// ClearBatch undoes l.SetBatch.
 	ClearBatch(l *edge.Limiter)

@@ -6,10 +6,12 @@ import (
 	"math/rand/v2"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -212,5 +214,25 @@ func TestEstimatesRiseAfterAdjustments(t *testing.T) {
 		}
 		left += 30_000
 		expectEstimates("after the top-up")
+	})
+}
+
+// A node stops spending its credits when the limit of their policy is lowered, also if it has no listener for Envoy.
+func TestLowerLimitReachesTheNodes(t *testing.T) {
+	t.Parallel()
+	policies := func(limit int) string {
+		return policyFile(map[string]string{"p": fmt.Sprintf("strategy: fixedWindow, limit: %d, period: 10m", limit)})
+	}
+	synctest.Test(t, func(t *testing.T) {
+		withoutEnvoy := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Envoy.Address = "" })
+		c := servertest.NewCluster(t, policies(1_000_000), servertest.WithNodes(3), withoutEnvoy)
+		clients := httpCheck.newClients(c, 3)
+		sleepUntilMultiple(10 * time.Minute)
+		send(t, clients, "p", roundRobin(900, 1, 3*time.Second)(nil))
+		c.ApplyPolicies(policies(100))
+		time.Sleep(50 * time.Millisecond)
+		if n := countAdmitted(send(t, clients, "p", roundRobin(30, 1, 100*time.Millisecond)(nil))); n != 0 {
+			t.Errorf("%d requests were admitted after the limit was lowered", n)
+		}
 	})
 }

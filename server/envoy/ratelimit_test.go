@@ -81,7 +81,7 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 		IsReady:  func() bool { return true },
 		Policies: c.Policies, Clock: fakecluster.WallClock, Meter: noop.Meter{}, Log: log,
 		Quota:   quota.Config{Exchange: c.Exchange, Edge: cfg.Edge},
-		Decider: node.Decider, RefreshCredits: credits.Refresh, Refund: c.Refund,
+		Decider: node.Decider, Refund: c.Refund,
 	})
 	if err != nil {
 		t.Fatal(err)

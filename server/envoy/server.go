@@ -74,8 +74,6 @@ type Config struct {
 	Clock func() clock.Millis
 	// Decider decides the charges of RLS calls.
 	Decider *decide.Decider
-	// RefreshCredits is called when the policies have changed; see tier.Tier.Refresh.
-	RefreshCredits func()
 	// Refund gives the cost of part back to its key, but no more than the key has used.
 	Refund func(ctx context.Context, part fsm.Part) error
 	Quota  quota.Config
@@ -365,7 +363,6 @@ func (s *Server) applyPolicies(all []*policy.Policy) {
 	}
 	s.quotas.SetPolicies(byName)
 	s.domains.Store(newDomains(byName))
-	s.cfg.RefreshCredits()
 }
 
 func (s *Server) setHealth(to grpc_health_v1.HealthCheckResponse_ServingStatus) {

@@ -30,8 +30,8 @@ import (
 type Config struct {
 	// Exchange sends the exchanges of the node's edge to the cluster.
 	Exchange edgehook.ExchangeFunc
-	// WatchRecalls passes the recalls for an edge, and the notices of changed keys, to deliver,
-	// until ctx ends.
+	// WatchRecalls passes the recalls for an edge, and the notices of changed keys and policies, to
+	// deliver, until ctx ends.
 	WatchRecalls func(ctx context.Context, edgeID string, deliver func(*tkcoordv1.WatchResponse))
 	// Edge configures the edge through which the node leases credits from its cluster. Set EdgeID,
 	// Logger and Monotonic.
@@ -108,7 +108,7 @@ func (t *Tier) Spend(parts []policy.Part) []strategy.Decision {
 		return nil
 	}
 	var decisions []strategy.Decision
-	for _, d := range private.Edge.SpendAll(slices.Clone(leased)) { // The copy keeps the buffer on the stack.
+	for _, d := range private.Edge.SpendAll(slices.Clone(leased)) { // The argument escapes, and leased should not.
 		decisions = append(decisions, fromEdge(&d))
 	}
 	return decisions
@@ -123,14 +123,6 @@ func (t *Tier) Preview(p policy.Part) (d strategy.Decision, ok bool) {
 		}
 	}
 	return strategy.Decision{}, false
-}
-
-// Refresh makes the node's edge exchange with the cluster now, so that it learns of changed
-// policies before it next needs credits.
-func (t *Tier) Refresh() {
-	if e := t.edge.Load(); e != nil {
-		private.Edge.Refresh(e)
-	}
 }
 
 // Close returns the node's leased credits to the cluster and stops the Tier's goroutines. It takes

@@ -55,13 +55,13 @@ func (c *Cluster) awaitProgress(ctx context.Context, a wire.Applied) bool {
 	}
 }
 
-// WatchRecalls calls deliver with the recall notices for an edge and the notices of changed keys, until ctx
-// ends. Like any message, a notice is subject to the latency, and is lost during an injected failure.
+// WatchRecalls calls deliver with the recall notices for an edge and the notices of changed keys and policies,
+// until ctx ends. Like any message, a notice is subject to the latency, and is lost during an injected failure.
 func (c *Cluster) WatchRecalls(ctx context.Context, edgeID string, deliver func(*tkcoordv1.WatchResponse)) {
 	notices := make(chan *tkcoordv1.WatchResponse, 1024)
-	notices <- &tkcoordv1.WatchResponse{RecallsMissed: true}
+	notices <- &tkcoordv1.WatchResponse{RecallsMissed: true, PolicyVersion: c.state().PolicyVersion}
 	c.Subscribe(func(_ []byte, out *fsm.Outcome) {
-		m := new(tkcoordv1.WatchResponse)
+		m := &tkcoordv1.WatchResponse{PolicyVersion: c.state().PolicyVersion, ChangedPolicies: out.ChangedPolicies}
 		for _, r := range out.Recalls {
 			if r.EdgeID == edgeID {
 				m.Recalls = append(m.Recalls, &tkcoordv1.RecallNotice{Policy: r.Policy, Key: r.Key, ReturnCredits: r.Return})
@@ -70,7 +70,7 @@ func (c *Cluster) WatchRecalls(ctx context.Context, edgeID string, deliver func(
 		for _, k := range out.ChangedKeys {
 			m.KeyNotices = append(m.KeyNotices, &tkcoordv1.KeyNotice{Policy: k.Policy, Key: k.Key})
 		}
-		if len(m.Recalls)+len(m.KeyNotices) > 0 {
+		if len(m.Recalls)+len(m.KeyNotices)+len(m.ChangedPolicies) > 0 {
 			select {
 			case notices <- m:
 			default: // The watcher has stopped.
