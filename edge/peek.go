@@ -66,15 +66,18 @@ func (k *Key) includeLease(d *Decision, plan string, sentAt clock.Nanos) {
 	if lease == nil || !k.leaseCountsIn(d, k.edge.now()) || d.wouldDeny() && d.Reason != ReasonLeasedElsewhere {
 		return
 	}
+	unreported := int64(lease.Used() - k.reportInFlight.In(lease.Window()).Used)
 	if plan != "" { // The key's estimate is for another limit.
-		unreported := lease.Used() - k.reportInFlight.In(lease.Window()).Used
-		d.Remaining, d.Held = max(0, d.Remaining-int64(unreported)), int64(k.held(k.edge.now()))
+		d.Remaining, d.Held = max(0, d.Remaining-unreported), int64(k.held(k.edge.now()))
 	}
 	switch {
 	case d.Held > 0 && plan == "":
 		d.Allowed, d.Reason, d.RetryAfter, d.Remaining = true, ReasonNone, 0, max(d.Remaining, d.Held)
-	case d.Remaining == 0 && atCluster > 0:
+	case unreported > 0 && unreported >= atCluster:
+		d.Remaining = 0
 		d.Allowed, d.Reason, d.RetryAfter = false, ReasonLimit, cmp.Or(time.Duration(k.status.Load().timeToRefill(1)), d.ResetAfter)
+	case !d.wouldDeny():
+		d.Remaining = max(d.Remaining, 1)
 	}
 	if d.Unenforced {
 		d.Allowed, d.Shadow = true, d.Reason != ReasonNone

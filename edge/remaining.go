@@ -10,7 +10,8 @@ import (
 )
 
 // This file estimates Decision.Remaining for a key with a lease. The estimate is the key's ceiling minus the credits that the
-// edge has spent from the lease. Every lease response and every decision of the cluster is a reading of that ceiling.
+// edge has spent from the lease. Every lease response and every decision of the cluster implies a value of the ceiling,
+// which this file calls a reading.
 //
 // Within a fixed window, the owner's readings only fall unless the key is adjusted. But they can arrive out of order, and those
 // of a region are older than they seem. A reading therefore raises the ceiling only if it is known to be newer than the ceiling.
@@ -31,13 +32,24 @@ const unknownAge = clock.Nanos(math.MaxInt64)
 // ceilingChanging is the value of Key.ceiling while a goroutine that holds Edge.mu replaces the key's lease.
 const ceilingChanging = math.MinInt64
 
-// mergeReading updates k.lowest with r, whose numbers are at most age older than its request. Edge.mu must be held.
+// mergeReading makes r the key's basis, unless that could show stale numbers. r's numbers are at most age older than its
+// request. Edge.mu must be held.
 func (k *Key) mergeReading(r reading, age clock.Nanos) {
-	old := &k.lowest
+	old := &k.basis
 	sincePrevious := r.sentAt - old.receivedAt
-	isLower := r.end == old.end && r.ceiling < old.ceiling
-	isNewer := sincePrevious >= age || sincePrevious >= 0 && (r.end != old.end || k.limiter.changedSince(k.name, old.sentAt))
-	if r.end == 0 || r.end > old.end || isLower || isNewer {
+	isOldChanged, isChanged := k.limiter.changedSince(k.name, old.sentAt), k.limiter.changedSince(k.name, r.sentAt)
+	accept := false
+	switch {
+	case r.end == 0 || r.end > old.end: // The limit refills, or a new window has begun.
+		accept = true
+	case r.end < old.end: // Only a policy change can make the window end earlier.
+		accept = sincePrevious >= 0
+	case r.ceiling < old.ceiling: // A late response must not undo a top-up.
+		accept = isOldChanged || !isChanged
+	default:
+		accept = sincePrevious >= age || sincePrevious >= 0 && isOldChanged
+	}
+	if accept {
 		*old = r
 	}
 }
@@ -47,10 +59,10 @@ func (k *Key) mergeReading(r reading, age clock.Nanos) {
 func (k *Key) applyLeaseReading(l *escrow.Lease, r reading, age clock.Nanos) {
 	k.readingsLag = age > 0
 	k.mergeReading(r, age)
-	if k.lowest.end != r.end || k.lowest.ceiling < l.Used()+l.Left() { // The key holds more credits than the ceiling allows.
-		k.lowest = r
+	if k.basis.end != r.end || k.basis.ceiling < l.Used()+l.Left() { // The key holds more credits than the ceiling allows.
+		k.basis = r
 	}
-	k.ceiling.Store(int64(k.lowest.ceiling))
+	k.ceiling.Store(int64(k.basis.ceiling))
 }
 
 // correctRemaining merges d, a decision of the cluster on the named key, into the key's estimate. If the key has a lease and
@@ -58,7 +70,8 @@ func (k *Key) applyLeaseReading(l *escrow.Lease, r reading, age clock.Nanos) {
 // reported yet. The cluster has made the decision after sentAt, on the edge's clock, and for the key's own limit.
 func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) {
 	k := l.keys.find(key)
-	if k == nil || d.Reason == ReasonBlocked || d.Reason.Undecided() {
+	hasCount := d.Reason != ReasonBlocked && !d.Reason.Undecided() && d.ResetAt.UnixMilli() != 0
+	if k == nil || !hasCount {
 		return
 	}
 	l.edge.mu.Lock()
@@ -69,7 +82,9 @@ func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) 
 		r.end = clock.Millis(d.ResetAt.UnixMilli())
 	}
 	if lease == nil || !k.leaseCountsIn(d, now) {
-		k.mergeReading(r, 0) // The response to a lease request that is in flight may be older.
+		// The reading is kept because the response to a lease request that is in flight may be older. Its age does not
+		// matter, because no estimate has been derived from the previous one.
+		k.mergeReading(r, 0)
 		return
 	}
 	// If an exchange has overlapped with the decision, the cluster may not have had its report, and the reading may be too high.
@@ -81,8 +96,8 @@ func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) 
 	}
 	r.ceiling += reported
 	k.mergeReading(r, age)
-	if k.lowest.end == r.end {
-		k.ceiling.Store(int64(k.lowest.ceiling))
+	if k.basis.end == r.end {
+		k.ceiling.Store(int64(k.basis.ceiling))
 	}
 	d.Held = int64(k.held(now))
 	if d.RemainingIsEstimate {

@@ -23,6 +23,7 @@ func TestMergeReading(t *testing.T) {
 		{"a region's old number", reading{end: 1000, ceiling: 600, sentAt: 250}, 80, false, 500},
 		{"a region's new number", reading{end: 1000, ceiling: 600, sentAt: 300}, 80, false, 600},
 		{"a higher one after a notice", reading{end: 1000, ceiling: 600, sentAt: 250}, unknownAge, true, 600},
+		{"a lower one after a notice", reading{end: 1000, ceiling: 400, sentAt: 150}, 0, true, 400},
 		{"the next window", reading{end: 2000, ceiling: 900, sentAt: 150}, unknownAge, false, 900},
 		{"a late response for the previous window", reading{end: 500, ceiling: 3, sentAt: 150}, 0, false, 500},
 		{"a window that ends earlier after a policy change", reading{end: 500, ceiling: 3, sentAt: 250}, unknownAge, false, 3},
@@ -34,8 +35,18 @@ func TestMergeReading(t *testing.T) {
 		}
 		k.mergeReading(first, 0)
 		k.mergeReading(tt.next, tt.age)
-		if k.lowest.ceiling != tt.want {
-			t.Errorf("%s: the ceiling is %d, want %d", tt.name, k.lowest.ceiling, tt.want)
+		if k.basis.ceiling != tt.want {
+			t.Errorf("%s: the ceiling is %d, want %d", tt.name, k.basis.ceiling, tt.want)
 		}
+	}
+}
+
+func TestLateResponseDoesNotUndoATopUp(t *testing.T) {
+	k := &Key{limiter: &Limiter{edge: &Edge{seed: maphash.MakeSeed()}}, coldState: new(coldState)}
+	k.limiter.allChangedAt.Store(200)
+	k.mergeReading(reading{end: 1000, ceiling: 5000, sentAt: 210, receivedAt: 220}, 0)
+	k.mergeReading(reading{end: 1000, ceiling: 0, sentAt: 190, receivedAt: 230}, 0)
+	if k.basis.ceiling != 5000 {
+		t.Errorf("the ceiling is %d, want 5000", k.basis.ceiling)
 	}
 }

@@ -29,9 +29,9 @@ type loopState struct {
 	recalled bool
 	// left is true once the cluster has acknowledged that this holder leaves the budget.
 	left bool
-	// lowest is the reading from which the key's remaining units are estimated. readingsLag is true if the
+	// basis is the reading from which the key's remaining units are estimated. readingsLag is true if the
 	// latest lease response has come from a region, which may also decide the key's strict checks.
-	lowest      reading
+	basis       reading
 	readingsLag bool
 	schedule
 }

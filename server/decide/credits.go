@@ -104,8 +104,15 @@ func (d *Decider) correctRemaining(q *request, res *Result) {
 	}
 	age := time.Since(q.arrivedAt) + res.CacheAge
 	for i := range q.Parts {
-		if !q.namesLimit(i) && q.policies[i].GrantsLeases() {
-			d.credits.CorrectRemaining(q.leasedPart(i), &res.Decisions[i], age)
+		if q.namesLimit(i) || !q.policies[i].GrantsLeases() {
+			continue
 		}
+		x := &res.Decisions[i]
+		least := int64(0)
+		if q.Mode == fsm.ModeTest && !x.WouldDeny() { // The numbers must not contradict the owner's answer.
+			least = min(x.Remaining, q.Parts[i].Cost)
+		}
+		d.credits.CorrectRemaining(q.leasedPart(i), x, age)
+		x.Remaining = max(x.Remaining, least)
 	}
 }
