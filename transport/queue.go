@@ -57,8 +57,10 @@ func (q *commandQueue) takeBatch(cfg *ProposerConfig) []*call {
 	}
 	b.takeFrom(&q.high, cfg.MaxCommands-min(len(q.normal.calls), cfg.MaxCommands/2))
 	b.takeFrom(&q.normal, cfg.MaxCommands)
-	q.normalSkipped = len(q.normal.calls) > 0 && b.keys[0] == 0
+	isSkipped := b.keys[0] == 0
 	b.takeSingles(&q.normal)
+	q.normal.overflowed = len(q.normal.calls) > 0
+	q.normalSkipped = isSkipped && q.normal.overflowed
 	return b.calls
 }
 

@@ -16,6 +16,7 @@ func TestCommandQueueBatches(t *testing.T) {
 		{"each priority has its own keys", "KKcc", "Kcc K"},
 		{"a large normal call is not starved", "bRRRRRRR", "RRR b RRRR"},
 		{"a few single calls overtake large ones", "kkcsss", "kss ks c"},
+		{"single calls empty the queue", "ks", "ks"},
 		{"abandoned calls take no room", "aaaaacccc", "cccc"},
 	} {
 		var q commandQueue

@@ -32,6 +32,9 @@ type Forecast struct {
 // patience should be of the order of the time that their batch took. A caller that needs much longer loses less by taking the
 // next batch than all others lose by waiting.
 func (f *Forecast) Answer(n int, now time.Time, patience time.Duration) {
+	if n == 0 {
+		return
+	}
 	if !now.Before(f.until) || f.returned >= f.answered {
 		*f = Forecast{}
 	}

@@ -2,6 +2,8 @@ package acceptance
 
 import (
 	"fmt"
+	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -134,6 +136,34 @@ func TestFloodWithLostResponses(t *testing.T) {
 		}
 		if admitted, charged := countAdmitted(<-responses), int(countedInLog(c).Used); admitted != charged {
 			t.Errorf("%d requests were admitted, and %d were charged", admitted, charged)
+		}
+	})
+}
+
+// The checks of another key at the same follower take about as long during a flood as without it.
+func TestFloodDoesNotDelayOtherKeys(t *testing.T) {
+	specs := map[string]string{"p": "strategy: gcra, limit: 100, period: 100ms"}
+	runWithSlowCommits(t, specs, func(t *testing.T, c *servertest.Cluster) {
+		follower := slices.IndexFunc(c.Nodes, func(n *servertest.Node) bool { return n != c.Leader() })
+		flooder, other := checkClient(c, follower), checkClient(c, follower)
+		// meanLatency measures the other key beside 5,000 requests a second under the given policy.
+		meanLatency := func(policy string) time.Duration {
+			var flooding sync.WaitGroup
+			defer flooding.Wait()
+			flooding.Go(func() { send(t, []client{flooder}, policy, atRandom(5000, time.Second)(testenv.Rand(0))) })
+			time.Sleep(100 * time.Millisecond)
+			begin, checks := time.Now(), 0
+			for ; time.Since(begin) < 800*time.Millisecond; checks++ {
+				if d, err := other(t.Context(), outerPolicy, "other", 1); err != nil || !d.Allowed {
+					t.Fatalf("got %+v, %v", d, err)
+				}
+			}
+			return time.Since(begin) / time.Duration(checks)
+		}
+		usual, flooded := meanLatency(outerPolicy), meanLatency("p")
+		t.Logf("%v beside admissions, and %v beside a flood", usual, flooded)
+		if flooded > usual*11/10 {
+			t.Error("the flood has delayed the other key")
 		}
 	})
 }

@@ -291,6 +291,12 @@ func TestLightCallersPassLargeCalls(t *testing.T) {
 		if enqueue(large) || !enqueue(large) {
 			t.Error("want the first large call admitted, and the second one queued")
 		}
+		large.Priority = High
+		for range 2 {
+			if enqueue(large) {
+				t.Error("a large renewal has closed its lane")
+			}
+		}
 		admitted := 0
 		for !enqueue(check(fmt.Sprint("caller", admitted))) {
 			admitted++

@@ -37,10 +37,18 @@ type lane struct {
 // smallWeight is the weight in progress up to which a caller may exceed the limit; see admitsAtOnce.
 const smallWeight = 16 * CallWeight
 
-// occupancy returns the weight with which a call counts against the limit. It is capped, so that one
-// large call closes the lane only until the limit has grown for two ticks. That does not happen if the call uses up the
-// node's processor time, and a second one would then keep Raft from running. The caller's tag grows by the full weight.
-func occupancy(weight int) int { return min(weight, 2*minLimit) }
+// occupancy returns the weight with which a call counts against the limit. The caller's tag grows by the full weight
+// nevertheless.
+//
+// A large renewal must not close its lane. A large call of normal priority closes its lane until the limit has grown, which
+// takes two ticks. The limit does not grow while ticks are late, so a node that is short of processor time runs one such
+// call at a time, and Raft's goroutines need not wait for a second one.
+func (r *Request) occupancy() int {
+	if r.Priority == High {
+		return min(r.Weight, minLimit/2)
+	}
+	return min(r.Weight, 2*minLimit)
+}
 
 func (l *lane) flowOf(caller string) *flow {
 	f := l.flows[caller]
@@ -86,7 +94,7 @@ func (l *lane) admit(t *Ticket) {
 	if t.isBeyondLimit {
 		l.beyondLimit += weight
 	}
-	l.inProgress += occupancy(weight)
+	l.inProgress += t.req.occupancy()
 	f.inProgress += weight
 	f.served += float64(weight)
 	l.pacer.chargeAdmission(float64(weight), l.paced && f.isShed())
@@ -103,7 +111,7 @@ func (l *lane) release(t *Ticket) {
 	if t.isBeyondLimit {
 		l.beyondLimit -= t.req.Weight
 	}
-	l.inProgress -= occupancy(t.req.Weight)
+	l.inProgress -= t.req.occupancy()
 	t.flow.inProgress -= t.req.Weight
 	l.dispatch()
 	l.forgetIfIdle(t.flow)

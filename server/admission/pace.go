@@ -8,12 +8,12 @@ import (
 // Shedding alone does not protect a node whose processor time is rationed, for example by a cgroup.
 // Refusals cost time too, and even a few calls in progress keep the node busy writing small log
 // entries. Once the ration is spent, the whole process stalls, Raft and renewals included. While a
-// caller is shed and those are late, the pacer therefore meters all work for shed callers, both
+// caller is shed and stalls delay Raft or renewals, the pacer therefore meters all work for shed callers, both
 // reading their connections and admitting their calls. It does that work in pulses, so that the calls
 // share system calls and log entries.
 //
-// Pacing leaves the processor partly idle, so it costs most of the node's throughput. A stall alone is
-// therefore no reason for it. Nor is a late entry alone, because pacing does not help a slow disk.
+// Pacing leaves the processor partly idle, so it costs most of the node's throughput. A short stall is
+// therefore no reason for it. Nor is a late entry without any stall, because pacing does not help a slow disk.
 
 const (
 	// pulseInterval is the time from one pulse to the next.
@@ -23,7 +23,7 @@ const (
 	pacedLinger = 60 * time.Millisecond
 	// backoff is how fast the rate falls while renewals or Raft are delayed: by a factor of e in 1/backoff seconds.
 	backoff = 2.5
-	// growth and acceleration apply while they are punctual. The rate rises by a factor of e in 1/growth seconds at
+	// growth and acceleration apply while renewals and Raft are punctual. The rate rises by a factor of e in 1/growth seconds at
 	// first, and ever faster. It has grown about fourfold when pacingMemory has passed.
 	growth, acceleration = 0.45, 4
 	// startPart is the initial rate as a part of the usage before pacing, which has saturated the node.
@@ -57,7 +57,7 @@ const (
 // first, and calls are admitted at the second. The gate's mutex guards a pacer.
 type pacer struct {
 	active bool
-	// lastStall is when the process last stalled, and lastDelay is when that last made the lateness exceed targetLateness.
+	// lastStall is when the process last stalled, and lastDelay is when the lateness last exceeded targetLateness.
 	lastStall, lastDelay time.Time
 	// slowestRenewal is the longest time in progress of the calls of high priority that have ended since the last tick.
 	slowestRenewal time.Duration
@@ -125,7 +125,8 @@ func (p *pacer) measureLateness(now time.Time, stalled, commitDelay time.Duratio
 	if stalled > 0 {
 		p.lastStall = now
 	}
-	// A renewal waits for two entries. A follower may have no renewals, but each entry can meet two of its stalls.
+	// A renewal waits for the entry in flight, and then for its own. A follower proposes no entries, so only its stalls
+	// show how late it makes them: one can come before it writes an entry, and another before it responds.
 	lateness := max(commitDelay, p.slowestRenewal/2, 2*stalled)
 	p.slowestRenewal = 0
 	if now.Sub(p.lastStall) > maxLateness {

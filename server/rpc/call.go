@@ -57,7 +57,7 @@ type call struct {
 	audit *fsm.AuditNote
 	// noWait is true for a reset or a refund that must take effect without waiting for a recall.
 	noWait bool
-	// maySkipLog is the field of tkcoordv1.Call with that name.
+	// maySkipLog is true if the leader may deny the charge by a read, because no earlier attempt can have been admitted.
 	maySkipLog bool
 	// wire caches the result of toWire for retries. It is never modified once it is set.
 	wire *tkcoordv1.Call

@@ -48,7 +48,7 @@ type dispatcher struct {
 	// lenient is Config.Lenient.
 	lenient bool
 
-	// floods is used while this node is the leader.
+	// floods has the keys that this node has recently seen denied.
 	floods floodTable
 
 	// health is the latest result of deriveServiceHealth, or nil before the first one.
@@ -202,7 +202,7 @@ func (d *dispatcher) dispatchAllOnce(ctx context.Context, calls []*call) {
 	}
 	for i, c := range calls {
 		if c.err == nil {
-			c.err = c.awaitReply(ctx, pending[i], leaderChanged)
+			c.err = d.awaitReply(ctx, c, pending[i], leaderChanged)
 		}
 	}
 }
@@ -213,7 +213,7 @@ func (d *dispatcher) forwardToLeader(ctx context.Context, address string, c *cal
 	if err != nil {
 		return err
 	}
-	return c.awaitReply(ctx, pending, leaderChanged)
+	return d.awaitReply(ctx, c, pending, leaderChanged)
 }
 
 // sendToLeader queues c in the relay to the leader at address. trace is the call's encoded span, or nil.
@@ -236,16 +236,20 @@ func (d *dispatcher) sendToLeader(ctx context.Context, address string, c *call, 
 		return nil, fmt.Errorf("request of %d bytes, at most %d can be forwarded to the leader: %w",
 			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
-	return d.relays.pick(ctx, c).send(ctx, address, w, c.isSingle())
+	return d.relays.pick(ctx, c, d.isFlooded(c)).send(ctx, address, w, c.isSingle())
 }
 
 // awaitReply waits for the leader's reply to c, which sendToLeader has queued, and stores it in c.
-func (c *call) awaitReply(ctx context.Context, pending *pendingCall, leaderChanged <-chan struct{}) error {
+func (d *dispatcher) awaitReply(ctx context.Context, c *call, pending *pendingCall, leaderChanged <-chan struct{}) error {
 	r, err := pending.await(ctx, c.isRepeatable(), leaderChanged)
 	if err != nil {
 		return err
 	}
-	return c.decodeReply(r)
+	if err := c.decodeReply(r); err != nil {
+		return err
+	}
+	d.floods.noteDenials(c, d.catalog.current.Load())
+	return nil
 }
 
 // forwardTwice is the deliberate bug mutant.CheckTwice. It forwards a call again if the leader does

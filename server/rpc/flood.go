@@ -32,7 +32,9 @@ const (
 	maxHolds = 3
 )
 
-// A floodTable has the keys that the leader has recently denied. It is safe for concurrent use, and the zero value is empty.
+// A floodTable has the keys that the leader has recently denied, which count as flooded. A follower keeps one too, because
+// the leader replies to a batch as a whole, so a request that it holds would delay the others in its batch.
+// It is safe for concurrent use, and the zero value is empty.
 type floodTable [floodSlots]atomic.Pointer[flood]
 
 // A flood is the leader's record of one flooded key.
@@ -67,9 +69,18 @@ func (t *floodTable) find(c *fsm.Charge, now clock.Millis) (f *flood, part int) 
 	return nil, 0
 }
 
+// isFlooded reports whether c is a charge with a flooded key.
+func (d *dispatcher) isFlooded(c *call) bool {
+	if c.charge == nil || !c.maySkipLog {
+		return false
+	}
+	f, _ := d.floods.find(c.charge, d.node.ClusterTime())
+	return f != nil
+}
+
 // noteDenials marks the keys as flooded for which the result of c says that they have reached a limit that refills.
 func (t *floodTable) noteDenials(c *call, policies *catalogSnapshot) {
-	if c.err != nil || c.charge == nil || len(c.charged.Decisions) != len(c.charge.Parts) {
+	if c.charge == nil || len(c.charged.Decisions) != len(c.charge.Parts) {
 		return
 	}
 	for i := range c.charged.Decisions {
@@ -100,7 +111,8 @@ func (c *call) isDeniedWithoutEffect(policies *catalogSnapshot) bool {
 		return part.Incurred || p == nil || !p.CachesDenials() || p.BlockFor > 0 || p.Kind == policy.FairShare
 	}
 	x := c.charge
-	return x.Mode == fsm.ModeAll && x.Reservation == nil && !x.FromMinimum && !slices.ContainsFunc(x.Parts, needsLog)
+	isOneRequest := x.Mode == fsm.ModeAll || x.Mode == fsm.ModeEach && len(x.Parts) == 1
+	return isOneRequest && x.Reservation == nil && !x.FromMinimum && !slices.ContainsFunc(x.Parts, needsLog)
 }
 
 // testForDenial tests c at now, on the cluster clock, or at the time of the replica if that is later. isDenied is true if a
@@ -147,9 +159,9 @@ func (d *dispatcher) screen(writes []*call, policies *catalogSnapshot, now clock
 
 		f.mu.Lock()
 		if holds < maxHolds && c.maySkipLog && c.isDeniedWithoutEffect(policies) {
-			// A call comes back if the limit has refilled while the proposals waited for their entry. Each round therefore
-			// proposes twice as much for the same room, so that the entry leaves none.
-			onTop.Parts[part].Cost = min(cost+f.inFlight>>holds, strategy.MaxCost)
+			// A held call gets here again if the proposals have left room, because the limit has refilled meanwhile. Each
+			// hold therefore halves the cost in flight that is counted, so that the next proposals use all of the room.
+			onTop.Parts[part].Cost = min(cost+(f.inFlight>>holds), strategy.MaxCost)
 			_, isDenied = d.testForDenial(&onTop, now)
 		}
 		if isDenied {
@@ -207,7 +219,9 @@ func (d *dispatcher) executeWrites(ctx context.Context, linger time.Duration, po
 		d.propose(ctx, linger, s.proposed)
 		s.finish()
 		for _, c := range s.proposed {
-			d.floods.noteDenials(c, policies)
+			if c.err == nil {
+				d.floods.noteDenials(c, policies)
+			}
 		}
 		if barrier != nil {
 			if err := <-barrier; err != nil {

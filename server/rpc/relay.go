@@ -33,9 +33,9 @@ type relay struct {
 // relays holds a node's relays. The leader replies to a batch as a whole, so calls that must not wait
 // for each other need different relays.
 type relays struct {
-	// excess is for large calls and for the callers who are being shed, and regular for all others. Both are indexed by
-	// priority.
-	regular, excess [len(admission.Priorities)]*relay
+	// slow is for the calls that the leader is likely to take longer over: large calls, the requests of flooded keys, and the
+	// calls of callers who are being shed. regular is for all others. Both are indexed by priority.
+	regular, slow [len(admission.Priorities)]*relay
 }
 
 // newRelays returns the relays of a node. maxGather is transport.ProposerConfig.MaxGather.
@@ -43,7 +43,7 @@ func newRelays(f *Forwarder, maxGather time.Duration, log interface{ Debug(strin
 	all := new(relays)
 	maxGather = maxGather * 2 / 3 // A batch must reach the leader while the leader still waits for it.
 	for _, p := range admission.Priorities {
-		all.regular[p], all.excess[p] = newRelay(f, p, maxGather, log), newRelay(f, p, maxGather, log)
+		all.regular[p], all.slow[p] = newRelay(f, p, maxGather, log), newRelay(f, p, maxGather, log)
 	}
 	return all
 }
@@ -51,22 +51,22 @@ func newRelays(f *Forwarder, maxGather time.Duration, log interface{ Debug(strin
 // largeCallKeys is the number of keys from which a call delays the other calls of its batch noticeably.
 const largeCallKeys = maxBatchKeys / 4
 
-// pick returns the relay for c, whose context is ctx.
-func (all *relays) pick(ctx context.Context, c *call) *relay {
-	if admission.IsExcess(ctx) || c.priority == admission.Normal && c.countKeys() >= largeCallKeys {
-		return all.excess[c.priority]
+// pick returns the relay for c, whose context is ctx. isFlooded is true if a key of c is flooded.
+func (all *relays) pick(ctx context.Context, c *call, isFlooded bool) *relay {
+	if isFlooded || admission.IsExcess(ctx) || c.priority == admission.Normal && c.countKeys() >= largeCallKeys {
+		return all.slow[c.priority]
 	}
 	return all.regular[c.priority]
 }
 
 func (all *relays) isBacklogged(p admission.Priority) bool {
-	return all.regular[p].isBacklogged() || all.excess[p].isBacklogged()
+	return all.regular[p].isBacklogged() || all.slow[p].isBacklogged()
 }
 
 func (all *relays) close() {
 	for _, p := range admission.Priorities {
 		all.regular[p].close()
-		all.excess[p].close()
+		all.slow[p].close()
 	}
 }
 

@@ -94,9 +94,9 @@ func relayTo(t *testing.T) (f *fakeLeader, r *relay, address string) {
 func TestLargeCallsHaveTheirOwnRelay(t *testing.T) {
 	all := newRelays(nil, 0, nil)
 	defer all.close()
-	for keys, want := range map[int]*relay{fsm.MaxParts: all.regular[admission.Normal], maxBatchKeys: all.excess[admission.Normal]} {
+	for keys, want := range map[int]*relay{fsm.MaxParts: all.regular[admission.Normal], maxBatchKeys: all.slow[admission.Normal]} {
 		c := &call{operation: &operation{priority: admission.Normal}, charge: &fsm.Charge{Parts: make([]fsm.Part, keys)}}
-		if all.pick(t.Context(), c) != want {
+		if all.pick(t.Context(), c, false) != want {
 			t.Errorf("a call with %d keys takes the wrong relay", keys)
 		}
 	}
