@@ -70,7 +70,7 @@ type prober struct {
 	// confirmed is the estimate after the latest probe, or 0 if no probe has confirmed the baseline.
 	confirmed float64
 	// before has the mean latency, in ms, of the round before the latest series of probes, and the
-	// highest number of requests in each ms since the start of that round.
+	// highest throughput, in requests per ms, since the start of that round.
 	before struct{ latency, throughput float64 }
 }
 
@@ -115,6 +115,10 @@ func (l *Limiter) observeRound(now Millis, s Samples, inFlight int64) {
 		p.probeAt = min(p.probeAt, now+probeInterval)
 	}
 	isOverdue := now > l.roundDeadline()
+	if now-s.Age > l.roundDeadline() {
+		// The traffic has paused, so the round's load is far too low to derive the limit of a probe from.
+		p.decline = 1
+	}
 	if p.probeLimit > 0 && !l.isProbing(now) {
 		l.endProbe(now)
 		return
@@ -298,7 +302,8 @@ func (l *Limiter) endProbe(now Millis) {
 	}
 	change := p.latency / p.baseline.mean()
 	isExpected := max(change, 1/change) <= l.noise()
-	hasRecovered := isExpected && throughput*unsaturated > p.before.throughput // A stall has ended.
+	// The usual latency at a higher throughput shows that the service was stalled before the probe, and not saturated.
+	hasRecovered := isExpected && throughput*unsaturated > p.before.throughput
 	if throughput > unsaturated*p.before.throughput && !hasRecovered && p.probeLimit > int64(l.cfg.MinLimit) {
 		p.before.throughput = min(max(p.before.throughput, throughput), maxSum)
 		l.startProbe(now, float64(p.probeLimit/2))

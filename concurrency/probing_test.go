@@ -313,6 +313,26 @@ func TestProbingBacksOffFromDrops(t *testing.T) {
 
 // A probe that keeps every request from starting, for example because permits fill the lower limit,
 // ends by itself.
+// Overloads end at any point of a falling limit. After a long pause, the next burst must not meet a probe at the lowest limit.
+func TestProbingAfterPauses(t *testing.T) {
+	for tenths := 5; tenths < 50; tenths++ {
+		m := newModel(t, "constant", 0)
+		m.run(40)
+		m.workers /= 2
+		m.run(float64(tenths) / 10)
+		m.offer(1e-9)
+		m.run(600)
+		before := m.limiter.Estimate()
+		m.offer(0.5)
+		for range 30 {
+			m.run(0.1)
+			if limit := m.limiter.Limit(Millis(m.now)); limit < int64(m.workers)/4 {
+				t.Fatalf("after an overload of %d ms and a pause, the limit has fallen from %d to %d", 100*tenths, before, limit)
+			}
+		}
+	}
+}
+
 func TestProbeEndsWithoutSamples(t *testing.T) {
 	m := newModel(t, "constant", 1)
 	for m.limiter.Limit(Millis(m.now)) == m.limiter.Estimate() {

@@ -80,5 +80,5 @@ func (a Latencies) atMost(n float64) Latencies {
 	if a.Count <= n {
 		return a
 	}
-	return Latencies{n, a.Sum / a.Count * n, a.Squares / a.Count * n}
+	return Latencies{n, float64(a.Sum / a.Count * n), float64(a.Squares / a.Count * n)}
 }
