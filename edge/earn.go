@@ -1,8 +1,6 @@
 package edge
 
 import (
-	"cmp"
-
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -98,8 +96,7 @@ func (l *Limiter) canLease(d *Decision, n int64) bool {
 		return d.Remaining > 0
 	}
 	limit := escrow.Credits(max(d.Limit, d.Remaining)) // After a top-up, Remaining can exceed Limit.
-	length := clock.Millis(cmp.Or(l.refillMillis.Load(), l.windowMillis.Load()))
-	if l.batch.Load() == nil && escrow.IsLong(length) && int64(escrow.MaxLongLease(limit, 0))/n < minLeaseRequests {
+	if l.batch.Load() == nil && l.hasLongWindow() && int64(escrow.MaxLongLease(limit, 0))/n < minLeaseRequests {
 		return false
 	}
 	return d.Remaining/n > int64(escrow.FloorRequests)

@@ -68,7 +68,8 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 		switch size := max(escrow.Credits(b.Size), missed); {
 		case size < cost || int64(held) > max(b.LowWater, int64(max(cost, missed))-1):
 			return 0, 0
-		case k.refills && k.hasLongWindow() && k.estimateRemaining(k.lease.Load()) > int64(held+size+escrow.FloorRequests*cost):
+		case k.refills && k.hasLongWindow() && k.lease.Load() != nil &&
+			k.estimateRemaining(k.lease.Load()) > int64(held+size+escrow.FloorRequests*cost):
 			return held + size, held + size // A batch is exempt from the bound on unreported credits.
 		case k.refills && !k.nonBlocking.Load(): // The caps apply, so that a small burst stays strict.
 			return 0, held + max(size, minLeaseRequests*cost)
@@ -109,11 +110,19 @@ func (e *Edge) requestsToEarnLease() int64 {
 	return minEarnedRequests * int64(e.cfg.MaxKeys) / int64(max(1, e.cfg.MaxKeys-e.pinnedKeys))
 }
 
-// hasLongWindow reports whether the latest lease response for k was about a window in which the cluster
-// bounds the unreported credits.
+// hasLongWindow reports whether the cluster bounds the unreported credits of k. It is false before the
+// key's first response.
 func (k *Key) hasLongWindow() bool {
+	if k.lease.Load() == nil {
+		return k.totalAdmitted > 0 && k.limiter.hasLongWindow()
+	}
 	s := k.status.Load()
-	return k.lease.Load() != nil && escrow.IsLong(cmp.Or(s.refillTime, s.windowLen))
+	return escrow.IsLong(cmp.Or(s.refillTime, s.windowLen))
+}
+
+// hasLongWindow is like Key.hasLongWindow, by what the limiter's strict checks have shown. There must have been one.
+func (l *Limiter) hasLongWindow() bool {
+	return escrow.IsLong(clock.Millis(cmp.Or(l.refillMillis.Load(), l.windowMillis.Load())))
 }
 
 // backOffLeases makes k request no credits for a while, but for at most longest, and not beyond the end of its window.

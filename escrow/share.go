@@ -107,8 +107,9 @@ type Claim struct {
 	// Withheld is the part of Left that does not count towards the holder's part. It is for a region,
 	// whose ledger has no capacity of its own.
 	Withheld Credits
-	// LongLimit is the argument limit of MaxLongLease, or 0 if that rule does not apply to the holder. InRegions
-	// are the unspent credits of regions, which it does not count.
+	// LongLimit is the part of the key's limit from which the bound on this cluster's unreported credits is computed, or
+	// 0 if the holder has no such bound; see MaxLongLease. InRegions are the unspent credits of regions, which do not
+	// count towards the bound.
 	LongLimit, InRegions Credits
 }
 

@@ -312,8 +312,9 @@ func mustReport(l *escrow.Ledger, a *locatedRequest) {
 	}
 }
 
-// claim returns the request's claim to credits of l, which counts for a key with the given limit. length is the argument of
-// escrow.IsLong, and inherited that of sessionEngine.unreportedDivisor. A source that may grant nothing clears only a.want, so
+// claim returns the request's claim to credits of l, which counts for a key with the given limit. length is the length
+// of the key's window or its refill time, in ms, and 0 for a calendar window. inherited is the divisor of the bound on unreported
+// credits that a region's parent has assigned to it, and 0 at the root. A source that may grant nothing clears only a.want, so
 // that the unmet need still counts as a refusal.
 func (e *ledgerEngine) claim(
 	a *locatedRequest, l *escrow.Ledger, limit escrow.Credits, length clock.Millis, inherited uint32,

@@ -24,7 +24,8 @@ func Restore(r io.Reader) (*Machine, error) { return readSnapshot(r, false) }
 
 // Verify reads a snapshot that View.WriteTo has written, and returns an error if Restore would. It
 // decodes and validates every record as Restore does, but needs far less memory, because it does not
-// keep the records of the tables that grow with the number of keys.
+// keep the records of the tables that grow with the number of keys. So it does not rebuild the indexes of
+// those tables either, and it requires their records to be in the order in which WriteTo writes them.
 func Verify(r io.Reader) error {
 	_, err := readSnapshot(r, true)
 	return err

@@ -8,8 +8,8 @@ package fsm
 const (
 	sweepRecords = 512
 	sweepShards  = 64
-	// The sweep may read all holders of the records that it visits. For every holdersPerRecord leases that the average
-	// record has, a record therefore counts once more towards sweepRecords.
+	// The sweep may read all holders of the records that it visits. It therefore divides sweepRecords
+	// by 1 + (leases per record) / holdersPerRecord.
 	holdersPerRecord = 16
 )
 
