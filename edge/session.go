@@ -148,7 +148,7 @@ func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 		k.denial.Store(nil)
 		k.leaseAfter.Store(0)
 		if l := k.lease.Load(); refreshLeases && l != nil && l.Left() > 0 {
-			k.queueReport()
+			e.reportNow(k)
 		}
 	})
 	for _, l := range changed {
