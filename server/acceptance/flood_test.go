@@ -140,17 +140,13 @@ func TestFloodWithLostResponses(t *testing.T) {
 	})
 }
 
-// The checks of another key at the same follower take about as long during a flood as without it.
+// During a flood, a check of another key at the same follower waits for about one entry besides its own.
 func TestFloodDoesNotDelayOtherKeys(t *testing.T) {
 	specs := map[string]string{"p": "strategy: gcra, limit: 100, period: 100ms"}
 	runWithSlowCommits(t, specs, func(t *testing.T, c *servertest.Cluster) {
 		follower := slices.IndexFunc(c.Nodes, func(n *servertest.Node) bool { return n != c.Leader() })
 		flooder, other := checkClient(c, follower), checkClient(c, follower)
-		// meanLatency measures the other key beside 5,000 requests a second under the given policy.
-		meanLatency := func(policy string) time.Duration {
-			var flooding sync.WaitGroup
-			defer flooding.Wait()
-			flooding.Go(func() { send(t, []client{flooder}, policy, atRandom(5000, time.Second)(testenv.Rand(0))) })
+		meanLatency := func() time.Duration {
 			time.Sleep(100 * time.Millisecond)
 			begin, checks := time.Now(), 0
 			for ; time.Since(begin) < 800*time.Millisecond; checks++ {
@@ -160,10 +156,12 @@ func TestFloodDoesNotDelayOtherKeys(t *testing.T) {
 			}
 			return time.Since(begin) / time.Duration(checks)
 		}
-		usual, flooded := meanLatency(outerPolicy), meanLatency("p")
-		t.Logf("%v beside admissions, and %v beside a flood", usual, flooded)
-		if flooded > usual*11/10 {
-			t.Error("the flood has delayed the other key")
+		alone := meanLatency()
+		var flooding sync.WaitGroup
+		defer flooding.Wait()
+		flooding.Go(func() { send(t, []client{flooder}, "p", atRandom(5000, time.Second)(testenv.Rand(0))) })
+		if flooded := meanLatency(); flooded > alone*23/10 {
+			t.Errorf("a check takes %v alone, and %v beside a flood", alone, flooded)
 		}
 	})
 }

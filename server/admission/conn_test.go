@@ -116,12 +116,13 @@ func TestPacerActsOnlyWhileRenewalsOrRaftAreLate(t *testing.T) {
 		stall, commitDelay, renewalTime time.Duration
 		paces                           bool
 	}{
-		"a flood alone":            {},
-		"short stalls":             {stall: shortStall, commitDelay: maxLateness / 2, renewalTime: maxLateness / 2},
-		"a slow disk":              {commitDelay: 3 * maxLateness, renewalTime: 3 * maxLateness},
-		"stalls and late entries":  {stall: shortStall, commitDelay: 2 * maxLateness, paces: true},
-		"stalls and late renewals": {stall: shortStall, renewalTime: 3 * maxLateness, paces: true},
-		"long stalls":              {stall: maxLateness, paces: true},
+		"a flood alone":                  {},
+		"short stalls":                   {stall: shortStall, commitDelay: maxLateness / 2, renewalTime: maxLateness / 2},
+		"entries that are a little late": {stall: shortStall, commitDelay: maxLateness},
+		"a slow disk":                    {commitDelay: 3 * maxLateness, renewalTime: 3 * maxLateness},
+		"stalls and late entries":        {stall: shortStall, commitDelay: 2 * maxLateness, paces: true},
+		"stalls and late renewals":       {stall: shortStall, renewalTime: 3 * maxLateness, paces: true},
+		"long stalls":                    {stall: maxLateness, paces: true},
 	} {
 		t.Run(name, func(t *testing.T) {
 			runNode(t, func(t *testing.T, n *testNode) {
