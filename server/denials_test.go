@@ -123,6 +123,8 @@ func testRepeatedDenials(t *denialTest) {
 	// Remaining has changed in between, and larger costs, whose RetryAfter may be longer.
 	for i, cost := range []int64{7, 5, 5, 1, 5, 6, 5, 2, 1, 1, 3, 1, 3} {
 		got, want := t.spend("cached", cost), t.spend("uncached", cost)
+		// The third request repeats a denial, and later ones may. Other nodes could have lowered its Remaining since.
+		want.RemainingIsEstimate = (i == 2 || i > 2 && got.RemainingIsEstimate) && !want.Allowed && want.Remaining > 0
 		if !proto.Equal(got, want) {
 			t.Fatalf("request %d with the cost %d: got %v, and without the cache %v", i, cost, got, want)
 		}

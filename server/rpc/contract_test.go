@@ -85,6 +85,7 @@ var additions = []string{
 	"message PolicySummary: 111 top_shadowed repeated KeyCount",
 	"message Decision: 110 shadow bool",
 	"message Decision: 111 unenforced bool",
+	"message Decision: 112 remaining_is_estimate bool",
 	"message Lease: 100 shadow_capacity int64",
 	"message DenialEvent: 100 reason Reason",
 	"message CheckRequest: 104 self_paced bool",

@@ -157,7 +157,7 @@ func testFailMode(t *testing.T) {
 	for _, fail := range []FailMode{FailClosed, FailOpen} {
 		r := alone.newLimiter(d, fail, func(n int) { undecided.Add(int64(n)) })
 		for policy, limit := range limit {
-			want := &throttlekitv1.Decision{Limit: limit, Reason: throttlekitv1.Reason_REASON_UNAVAILABLE}
+			want := &throttlekitv1.Decision{Limit: limit, Reason: throttlekitv1.Reason_REASON_UNAVAILABLE, RemainingIsEstimate: true}
 			want.ExactRetryAfterMs = new(decide.UnavailableRetryDelay.Milliseconds())
 			if fail == FailOpen && policy != "global" { // A federated policy never fails open.
 				want.Allowed, want.Remaining, want.ExactRetryAfterMs = true, limit, nil

@@ -59,7 +59,7 @@ func (g *Guard) exchange(_ context.Context, req *tkcoordv1.ExchangeRequest) (*tk
 	g.env.Now = clock.Millis(time.Now().UnixMilli())
 	res := &tkcoordv1.ExchangeResponse{ClusterId: "test", Session: 1, Incarnation: req.Incarnation, Seq: req.Seq}
 	for _, u := range req.ConcurrencyReports {
-		g.dropped.CompareAndSwap(false, u.Dropped)
+		g.dropped.CompareAndSwap(false, u.GetSamples().GetDropped() > 0)
 		s := g.pool.ApplyReport(&g.env, 1, share.Report{
 			Seq:     req.Seq,
 			Applied: share.Generation(u.Applied),
