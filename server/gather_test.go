@@ -16,7 +16,7 @@ import (
 // Callers at all nodes, which each send one check at a time, share their log entries. A lone caller and the batches of one SDK
 // process take no longer than they do if entries never wait.
 func TestCallersShareEntries(t *testing.T) {
-	const callers = 48
+	const callers = 64
 	var gathering, eager gatherResult
 	synctest.Test(t, func(t *testing.T) { gathering = measureGathering(t, callers, func(*server.Config) {}) })
 	synctest.Test(t, func(t *testing.T) {

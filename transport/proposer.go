@@ -103,6 +103,9 @@ type Proposer struct {
 	drained  chan struct{} // closed when inFlight reaches 0; nil unless pause is waiting
 }
 
+// MinGatheredCallers is how many single commands an entry must have had for the next entry to wait for their callers.
+const MinGatheredCallers = 18
+
 // NewProposer returns a Proposer that does not accept commands yet. id must be non-zero and must
 // differ from the ids of all other processes. apply submits an entry to Raft, and stamp returns the
 // time on the cluster clock for an entry.
@@ -110,7 +113,7 @@ func NewProposer(cfg ProposerConfig, id uint64, apply func([]byte, time.Duration
 	oldest := func() fsm.Format { return fsm.OldestFormat }
 	return &Proposer{
 		cfg: cfg, id: id, apply: apply, stamp: stamp, clusterVersion: oldest,
-		wakeup: make(chan struct{}, 1), ticks: make(chan struct{}, 1),
+		wakeup: make(chan struct{}, 1), ticks: make(chan struct{}, 1), singles: gather.Forecast{MinCallers: MinGatheredCallers},
 	}
 }
 

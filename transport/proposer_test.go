@@ -546,7 +546,7 @@ func TestStepBeginsItsEntry(t *testing.T) {
 
 // An entry waits for the callers that the previous one has answered, but only if they are many, and never for long.
 func TestGather(t *testing.T) {
-	const entryTime, many = 2 * time.Millisecond, 10
+	const entryTime, many = 2 * time.Millisecond, MinGatheredCallers
 	cfg := DefaultProposerConfig()
 	single, batch, renewal := Request{Single: true}, Request{}, Request{HighPriority: true}
 	for name, c := range map[string]struct {
@@ -556,7 +556,7 @@ func TestGather(t *testing.T) {
 		wait time.Duration
 	}{
 		"a lone caller":          {[]Request{single}, []Request{single}, 0},
-		"a few callers":          {slices.Repeat([]Request{single}, 3), []Request{single}, 0},
+		"a few callers":          {slices.Repeat([]Request{single}, many-1), []Request{single}, 0},
 		"all callers are back":   {slices.Repeat([]Request{single}, many), slices.Repeat([]Request{single}, many), 0},
 		"callers have left":      {slices.Repeat([]Request{single}, many), []Request{single}, cfg.MaxGather},
 		"a complete batch":       {slices.Repeat([]Request{single}, many), []Request{single, batch}, 0},

@@ -10,17 +10,16 @@ package gather
 
 import "time"
 
-const (
-	// minCallers is the number of answered callers below which nobody waits for them. The calls of a few callers overlap only by
-	// chance, and cost little in any case.
-	minCallers = 8
-	// enoughCalls is the size of a batch whose fixed cost no longer matters.
-	enoughCalls = 256
-)
+// enoughCalls is the size of a batch whose fixed cost no longer matters.
+const enoughCalls = 256
 
-// A Forecast counts the callers that have been answered and are expected to call again. The zero Forecast expects nobody.
-// It is not safe for concurrent use.
+// A Forecast counts the callers that have been answered and are expected to call again. It is not safe for
+// concurrent use.
 type Forecast struct {
+	// MinCallers is the number of answered callers below which nobody waits for them. Fewer calls cost little in any case,
+	// and probably arrive at random times, so waiting would only delay them.
+	MinCallers int
+
 	// answered callers have got a response, and returned calls have arrived since the first of those responses.
 	answered, returned int
 	// until is when the callers that have not returned are no longer expected.
@@ -36,7 +35,7 @@ func (f *Forecast) Answer(n int, now time.Time, patience time.Duration) {
 		return
 	}
 	if !now.Before(f.until) || f.returned >= f.answered {
-		*f = Forecast{}
+		f.answered, f.returned = 0, 0
 	}
 	f.answered += n
 	f.until = now.Add(patience)
@@ -48,7 +47,7 @@ func (f *Forecast) Arrive() { f.returned++ }
 // Deadline returns the time until which a batch that has the given number of calls should wait for more. It returns the zero
 // time if the batch should not wait.
 func (f *Forecast) Deadline(calls int) time.Time {
-	if f.answered < minCallers || f.returned >= f.answered || calls >= enoughCalls {
+	if f.answered < f.MinCallers || f.returned >= f.answered || calls >= enoughCalls {
 		return time.Time{}
 	}
 	return f.until

@@ -9,7 +9,8 @@ import (
 func TestOverlappingBatches(t *testing.T) {
 	at := func(ms int64) time.Time { return time.UnixMilli(ms) }
 	const patience = 5 * time.Millisecond
-	var f Forecast
+	const minCallers = 8
+	f := Forecast{MinCallers: minCallers}
 	want := func(when string, deadline time.Time) {
 		t.Helper()
 		if got := f.Deadline(1); !got.Equal(deadline) {

@@ -23,6 +23,7 @@ const (
 	leasedKeys    = 200
 	defaultPolicy = "default"
 	busyKeys      = 200
+	busyWarmUp    = 3 * time.Second // The keys have been idle since the previous round, and must get their leases back.
 	checkCallers  = 64
 	batchCallers  = 16
 	keysPerBatch  = 100

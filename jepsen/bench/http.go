@@ -24,7 +24,7 @@ func (t *contest) enterHTTP(ctx context.Context, cl *cluster) error {
 		}
 	}
 	t.addTwice(httpChecks, cl.cpu, checkUnder(strictPolicy))
-	t.add(busyHTTPChecks, checkCallers, cl.cpu, checkUnder(defaultPolicy)).traffic = demand{keys: busyKeys}
+	t.add(busyHTTPChecks, checkCallers, cl.cpu, checkUnder(defaultPolicy)).traffic = demand{keys: busyKeys, after: busyWarmUp}
 	return nil
 }
 

@@ -106,7 +106,14 @@ func (t *contest) run(ctx context.Context, c *Config, r *Report) error {
 		c.logf("strict checks: round %d of %d", round, c.Rounds)
 		for _, i := range rand.Perm(len(t.contenders)) {
 			x := t.contenders[i]
-			s, err := x.measure(ctx, round, c.Duration)
+			var s sample
+			var err error
+			if x.traffic.after > 0 {
+				_, err = x.measure(ctx, round, min(x.traffic.after, 3*c.Duration))
+			}
+			if err == nil {
+				s, err = x.measure(ctx, round, c.Duration)
+			}
 			if err != nil {
 				return fmt.Errorf("%s: %w", x.name, err)
 			}

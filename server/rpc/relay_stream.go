@@ -99,6 +99,7 @@ func newRelayStream(p admission.Priority, maxGather time.Duration) *relayStream 
 		queued:    make(chan struct{}, 1),
 		slots:     make(chan struct{}, maxBatchesInFlight),
 		inFlight:  make(map[uint64]sentBatch),
+		singles:   gather.Forecast{MinCallers: transport.MinGatheredCallers / 2}, // A follower has only a part of the callers.
 	}
 }
 
