@@ -24,6 +24,8 @@ func (hooks) DivideKeys(cfg Config) Config {
 	return cfg
 }
 
+func (hooks) Refresh(e *Edge) { e.probeCluster() }
+
 func (hooks) ApplyNotices(e *Edge, m *tkcoordv1.WatchResponse) {
 	e.mu.Lock()
 	defer e.mu.Unlock()

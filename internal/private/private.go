@@ -31,6 +31,9 @@ type EdgeHooks interface {
 	// rule of package bound, because those policies serve different callers.
 	DivideKeys(cfg edge.Config) edge.Config
 
+	// Refresh makes e start an exchange soon, even if it needs no credits.
+	Refresh(e *edge.Edge)
+
 	// ApplyNotices makes e act on the recalls and on the changes of keys and policies in m, as if its Watch stream had
 	// delivered them.
 	ApplyNotices(e *edge.Edge, m *tkcoordv1.WatchResponse)
