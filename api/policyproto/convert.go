@@ -123,7 +123,6 @@ func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error)
 			Smoothing: g.GetSmoothing(), Tolerance: g.GetTolerance(), BackoffRatio: g.GetBackoffRatio(), PerKey: g.GetPerKey(),
 			Heartbeat: concurrency.Millis(g.GetHeartbeatMs()), Aggregate: concurrency.Aggregate(g.GetAggregate()),
 			LocalOnly: g.GetLocalOnly(),
-
 		}
 	}
 	q.Rules = rulesFromProto(p.GetRules())
