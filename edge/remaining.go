@@ -66,7 +66,7 @@ func (k *Key) applyLeaseReading(l *escrow.Lease, r reading, age clock.Nanos) {
 }
 
 // correctRemaining merges d, a decision of the cluster on the named key, into the key's estimate. If the key has a lease and
-// d.Remaining is not exact, it replaces d.Remaining by that estimate, which includes the admissions that the edge has not
+// d.Remaining is not exact, it lowers d.Remaining to that estimate, which includes the admissions that the edge has not
 // reported yet. The cluster has made the decision after sentAt, on the edge's clock, and for the key's own limit.
 func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) {
 	k := l.keys.find(key)
@@ -101,7 +101,7 @@ func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) 
 	}
 	d.Held = int64(k.held(now))
 	if d.RemainingIsEstimate {
-		d.Remaining = k.estimateRemaining(lease)
+		d.Remaining = min(d.Remaining, k.estimateRemaining(lease))
 	}
 }
 
