@@ -3,6 +3,7 @@ package edge
 import (
 	"hash/maphash"
 	"testing"
+	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -48,5 +49,24 @@ func TestLateResponseDoesNotUndoATopUp(t *testing.T) {
 	k.mergeReading(reading{end: 1000, ceiling: 0, sentAt: 190, receivedAt: 230}, 0)
 	if k.basis.ceiling != 5000 {
 		t.Errorf("the ceiling is %d, want 5000", k.basis.ceiling)
+	}
+}
+
+// A notice makes the edge ignore a low reading, but the decision still keeps the cluster's number.
+func TestCorrectionNeverRaisesRemaining(t *testing.T) {
+	e := &Edge{seed: maphash.MakeSeed()}
+	e.cfg.Monotonic = func() clock.Nanos { return 230 }
+	l := &Limiter{edge: e, keys: newTable(e.seed)}
+	k := &Key{name: "k", edge: e, limiter: l, coldState: new(coldState)}
+	l.keys.add(k)
+	l.allChangedAt.Store(200)
+	lease := escrow.NewLease(escrow.Holding{}, 0)
+	k.lease.Store(lease)
+	k.status.Store(&keyStatus{end: 1000})
+	k.applyLeaseReading(lease, reading{end: 1000, ceiling: 98, sentAt: 210, receivedAt: 220}, 0)
+	d := Decision{Allowed: true, Remaining: 87, RemainingIsEstimate: true, ResetAt: time.UnixMilli(1000)}
+	l.correctRemaining("k", &d, 190)
+	if d.Remaining != 87 {
+		t.Errorf("Remaining is %d, want the cluster's 87", d.Remaining)
 	}
 }
