@@ -57,6 +57,29 @@ func keyStatus(t *testing.T, c *servertest.Cluster) edge.KeyStatus {
 	return s
 }
 
+// wantLimitAfter checks that exactly n requests were admitted, and that the others were denied because the limit is used up.
+func wantLimitAfter(t *testing.T, responses []response, n int) {
+	t.Helper()
+	if admitted := countAdmitted(responses); admitted != n {
+		t.Errorf("of the remaining %d, %d were admitted", n, admitted)
+	}
+	isWrong := func(r response) bool { return !r.Allowed && (r.Reason != edge.ReasonLimit || r.Remaining != 0) }
+	if i := slices.IndexFunc(responses, isWrong); i >= 0 {
+		t.Errorf("wrong denial: %+v", responses[i])
+	}
+}
+
+// wantFullLimitAfterReset resets the key, and checks that all of its limit remains.
+func wantFullLimitAfterReset(t *testing.T, c *servertest.Cluster, limit int64) {
+	t.Helper()
+	if err := c.NewEdge().Keys().Reset(t.Context(), "p", "k"); err != nil {
+		t.Fatal(err)
+	}
+	if s := keyStatus(t, c); s.Used != 0 || s.Remaining != limit {
+		t.Errorf("after a reset: %+v", s)
+	}
+}
+
 // All processes of a service are killed in the middle of a customer's batch. The customer loses at most 1 % of its limit.
 // Once the sessions have ended, the lost credits count as used, and a reset gives them back.
 func TestDeployCostsOnePercent(t *testing.T) {
@@ -104,22 +127,46 @@ func TestDeployCostsOnePercent(t *testing.T) {
 				}
 				next := newFleet(tt.edges, clusters, tt.newClient)
 				rest := run(next, left+20)
-				if countAdmitted(rest) != left || countLocal(rest) < left/2 {
-					t.Errorf("of the remaining %d, %d were admitted and %d were local", left, countAdmitted(rest), countLocal(rest))
+				wantLimitAfter(t, rest, left)
+				if countLocal(rest) < left/2 {
+					t.Errorf("of the remaining %d, %d were local", left, countLocal(rest))
 				}
-				isWrong := func(r response) bool { return !r.Allowed && (r.Reason != edge.ReasonLimit || r.Remaining != 0) }
-				if i := slices.IndexFunc(rest, isWrong); i >= 0 {
-					t.Errorf("wrong denial: %+v", rest[i])
-				}
-				if err := c.NewEdge().Keys().Reset(t.Context(), "p", "k"); err != nil {
-					t.Fatal(err)
-				}
-				if s := keyStatus(t, c); s.Used != 0 || s.Remaining != requests*tt.cost {
-					t.Errorf("after a reset: %+v", s)
-				}
+				wantFullLimitAfterReset(t, c, requests*tt.cost)
 			})
 		})
 	}
+}
+
+// Nodes lease a busy key for their HTTP clients, and are killed and restarted one after the other. The customer loses at most 1 % of
+// its limit. The lost credits count as used once their leases have ended, and a reset gives them back.
+func TestKilledNodesCostOnePercent(t *testing.T) {
+	const limit = 10_000
+	runOnCluster(t, policyFile(map[string]string{"p": monthlyQuota}), func(t *testing.T, c *servertest.Cluster) {
+		run := func(n int) []response {
+			return send(t, httpCheck.newClients(c, 3), "p", roundRobin(n, 1, time.Duration(n)*time.Millisecond)(nil))
+		}
+		admitted := 0
+		for _, n := range c.Nodes {
+			admitted += countAdmitted(run(1000))
+			if s := keyStatus(t, c); s.Leased == 0 || s.Leased > limit/100 {
+				t.Fatalf("the nodes must have unreported credits, and at most 1 %% of the limit: %+v", s)
+			}
+			n.Kill()
+			n.Start()
+		}
+		if admitted != 3000 {
+			t.Errorf("%d of 3000 requests were admitted", admitted)
+		}
+		time.Sleep(untilSessionsEnd)
+
+		s := keyStatus(t, c)
+		left := int(s.Remaining)
+		if lost := limit - admitted - left; s.Leased != 0 || lost <= 0 || lost > limit/100 {
+			t.Fatalf("%d requests are lost: %+v", lost, s)
+		}
+		wantLimitAfter(t, run(left+20), left)
+		wantFullLimitAfterReset(t, c, limit)
+	})
 }
 
 // The successors of killed edges admit everything but the lost credits at once. While those take up the 1 %, requests are

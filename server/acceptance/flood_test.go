@@ -8,19 +8,55 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/servertest"
+	"github.com/tkcoord/tkcoord/transport/store"
 )
 
 // runWithSlowCommits is like runOnCluster for the policies in specs, but requests arrive while others are being committed.
-func runWithSlowCommits(t *testing.T, specs map[string]string, test func(*testing.T, *servertest.Cluster)) {
+func runWithSlowCommits(t *testing.T, specs map[string]string, test func(*testing.T, *servertest.Cluster), opts ...servertest.Option) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		test(t, servertest.NewCluster(t, policyFile(specs), servertest.WithNodes(3), servertest.WithNodeRoundTrip(2*time.Millisecond)))
-	})
+	opts = append(opts, servertest.WithNodes(3), servertest.WithNodeRoundTrip(2*time.Millisecond))
+	synctest.Test(t, func(t *testing.T) { test(t, servertest.NewCluster(t, policyFile(specs), opts...)) })
+}
+
+// raftLogs has the Raft log of each node, by the node's name.
+type raftLogs map[string]raft.LogStore
+
+// capture is an argument for servertest.WithServerConfig that adds the node's log to logs.
+func (logs raftLogs) capture(cfg *server.Config) {
+	name, open := cfg.Node.ID, cfg.Node.OpenDisk
+	cfg.Node.OpenDisk = func(c store.Config) (store.Disk, error) {
+		disk, err := open(c)
+		logs[name] = disk.Log
+		return disk, err
+	}
+}
+
+// countCommands returns the number of commands of all kinds that the leader has applied after the given index.
+func (logs raftLogs) countCommands(t *testing.T, c *servertest.Cluster, after int) (n int) {
+	log := logs[c.Leader().Name]
+	for index := logEntries(c); index > after; index-- {
+		var entry raft.Log
+		if err := log.GetLog(uint64(index), &entry); err != nil {
+			t.Fatal(err)
+		}
+		if entry.Type != raft.LogCommand {
+			continue
+		}
+		parts, err := fsm.Decode(entry.Data)
+		if err != nil {
+			t.Fatal(err)
+		}
+		n += len(parts.Commands)
+	}
+	return n
 }
 
 // countedInLog returns what the cluster's log has counted under the policy p.
@@ -83,6 +119,47 @@ func TestFloodStaysOutOfTheLog(t *testing.T) {
 				}
 			})
 		})
+	}
+}
+
+// A key that is leased at half load is then flooded. It gets its burst and the whole rate, and each admission costs the log about
+// one command, including the exchanges of the holders.
+func TestFloodOfLeasedKey(t *testing.T) {
+	t.Parallel()
+	const limit = 1000 // limit is the rate per second, and also the burst.
+	specs := map[string]string{"p": fmt.Sprintf("strategy: gcra, limit: %d, period: 1s", limit)}
+	test := func(t *testing.T, c *servertest.Cluster, logs raftLogs, clients []client, flood int) {
+		random := testenv.Rand(0)
+		run := func(rate int) (admitted, commands int) {
+			first := logEntries(c)
+			admitted = countAdmitted(send(t, clients, "p", atRandom(rate*3/2, 1500*time.Millisecond)(random)))
+			commands = logs.countCommands(t, c, first)
+			t.Logf("%d requests a second: %d admitted, %d commands", rate, admitted, commands)
+			return admitted, commands
+		}
+		if admitted, commands := run(limit / 2); admitted != limit*3/4 || commands > admitted/2 {
+			t.Fatalf("the key is not leased at half load: %d admissions cost %d commands", admitted, commands)
+		}
+		begin, total := time.Now(), 0
+		for range 2 { // The first run uses up the burst.
+			admitted, commands := run(flood)
+			if commands > admitted*5/4 {
+				t.Errorf("%d admissions cost %d commands", admitted, commands)
+			}
+			total += admitted
+		}
+		if most := limit + int(limit*time.Since(begin).Seconds()) + 1; total > most || total < most*95/100 {
+			t.Errorf("%d requests were admitted, and the burst and the refill allow %d", total, most)
+		}
+	}
+	for _, api := range []api{sdk, httpCheck, grpcCharge, envoyRLS} {
+		for _, flood := range ifLong([]int{2000, 8000}, []int{2000}) {
+			t.Run(fmt.Sprintf("%s, %d a second", api.name, flood), func(t *testing.T) {
+				logs := make(raftLogs)
+				runWithSlowCommits(t, specs, func(t *testing.T, c *servertest.Cluster) { test(t, c, logs, api.newClients(c, 6), flood) },
+					servertest.WithServerConfig(logs.capture))
+			})
+		}
 	}
 }
 
