@@ -1,7 +1,6 @@
 package server_test
 
 import (
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -9,6 +8,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
@@ -63,8 +63,9 @@ func measureGathering(t *testing.T, callers int, configure func(*server.Config))
 		var total atomic.Int64
 		for i := range callers {
 			running.Go(func() {
+				pauses := testenv.Rand(uint64(i)) // The runs that are compared have the same pauses.
 				for range rounds {
-					time.Sleep(rand.N(time.Millisecond))
+					time.Sleep(time.Duration(pauses.Int64N(int64(time.Millisecond))))
 					begin := time.Now()
 					if err := check(i); err != nil {
 						t.Error(err)
