@@ -14,7 +14,11 @@ func keyWorlds() map[string]World {
 	days.KeyChanges, days.KeyActions = 1, []string{"day=2"}
 	tokens := small(1, 1, "limit=2", "topup=1", "block", "reset-now")
 	tokens.Traffic, tokens.Returns = []string{"blocks"}, 1
+	writtenOff := small(1, 1, "reset", "refund=1")
+	// A session ends after one tick, its lease after two, and the window after three.
+	writtenOff.Idle, writtenOff.MaxLeaseTTL, writtenOff.Length = 1, 1900, 3000
 	worlds := map[string]World{
+		"written off":  writtenOff,
 		"raised":       small(1, 1, "limit=2", "topup=1"),
 		"lowered":      small(2, 1, "limit=1"),
 		"blocked":      restored,

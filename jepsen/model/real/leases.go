@@ -329,7 +329,7 @@ func (r *leases) describeClient(b *strings.Builder, i int) {
 }
 
 // sweepable: a window that is over, a deleted policy without one, sessions that
-// were silent for too long, and credits that can be written off.
+// were silent for too long, and credits of ended sessions, whether or not their leases have ended.
 func (r *leases) sweepable() bool {
 	p := &r.state.policy
 	if r.open && r.now >= r.window.End || p.exists && p.deleted && !r.open {
@@ -340,8 +340,7 @@ func (r *leases) sweepable() bool {
 			return true
 		}
 	}
-	isDue := func(a lostHolder) bool { return a.Unspent() > 0 && r.shownEnd(a.leaseEnd) <= r.now }
-	return r.w.Idle > 0 && slices.ContainsFunc(r.lost, isDue)
+	return r.w.Idle > 0 && slices.ContainsFunc(r.lost, func(a lostHolder) bool { return a.Unspent() > 0 })
 }
 
 // shownEnd returns the end of a lease as the state machine gets to see it.
@@ -363,22 +362,78 @@ func (r *leases) unreported() (n escrow.Credits) {
 	return n
 }
 
-// sweepWith calls sweep, and records what it writes off. It reports an edge that can still spend such credits.
-func (r *leases) sweepWith(sweep func() error) error {
-	before := r.unreported()
-	if err := sweep(); err != nil || !r.open || r.unreported() == before {
-		return err
-	}
-	r.writtenOff += before - r.unreported()
-	if slices.ContainsFunc(r.lost, func(a lostHolder) bool { return a.Unspent() > 0 }) {
-		return nil // An edge without a session may have one of the accounts that remain.
+// used returns the credits of the newest window that the owner counts as used.
+func (r *leases) used() escrow.Credits {
+	n := r.taken
+	for _, a := range r.lost {
+		n += a.Used
 	}
 	for i := range r.edges {
-		if e := &r.edges[i]; e.Session != e.record.holder && e.lease.Window.Start == r.window.Start && r.canSpend(i) {
+		n += r.edges[i].allotment.Used
+	}
+	return n
+}
+
+// maxSpentUnreported returns how many of the unreported credits their holders may have spent. It is exact for the edges
+// that still have their sessions.
+func (r *leases) maxSpentUnreported() escrow.Credits {
+	n := r.unreported()
+	for i := range r.edges {
+		if e := &r.edges[i]; e.known && e.Session == e.record.holder && e.lease.Window.Start == r.window.Start {
+			n -= e.allotment.Granted - e.allotment.Returned - e.lease.Used
+		}
+	}
+	return n
+}
+
+// sweepWith calls sweep, and records what it writes off. It reports a write-off from a current session, and one of credits that
+// an edge can still spend.
+func (r *leases) sweepWith(sweep func() error) error {
+	var before [maxProcesses]escrow.Allotment
+	for i := range r.edges {
+		before[i] = r.edges[i].allotment
+	}
+	unreported, used := r.unreported(), r.used()
+	if err := sweep(); err != nil || !r.open {
+		return err
+	}
+	writtenOff := unreported - r.unreported()
+	if writtenOff == 0 {
+		return nil
+	}
+	// Credits that a holder has spent without reporting them are written off too, but r.admitted already has those.
+	r.writtenOff = min(r.writtenOff+writtenOff, used+writtenOff+r.maxSpentUnreported()-r.admitted)
+
+	var spenders []int // These edges have lost their sessions, and can still spend.
+	for i := range r.edges {
+		e := &r.edges[i]
+		if e.record.exists && e.allotment.Unspent() < before[i].Unspent() {
+			return fmt.Errorf("G8: credits of edge %c are written off, although it has a session", 'a'+i)
+		}
+		if e.Session == e.record.holder || e.lease.Window.Start != r.window.Start || !r.canSpend(i) {
+			continue
+		}
+		spenders = append(spenders, i)
+		if !r.haveAccounts(spenders, r.lost) {
 			return fmt.Errorf("G1: credits are written off that edge %c can still spend", 'a'+i)
 		}
 	}
 	return nil
+}
+
+// haveAccounts reports whether each of the edges has an account of its own among accounts that covers its lease.
+func (r *leases) haveAccounts(edges []int, accounts []lostHolder) bool {
+	if len(edges) == 0 {
+		return true
+	}
+	l := &r.edges[edges[0]].lease
+	for k, a := range accounts {
+		covers := a.Granted >= l.Granted && a.Used <= l.Used && a.Returned <= l.Returned
+		if covers && r.haveAccounts(edges[1:], slices.Concat(accounts[:k], accounts[k+1:])) {
+			return true
+		}
+	}
+	return false
 }
 
 // show shows the sessions of edges, and the ledger with their allotments.

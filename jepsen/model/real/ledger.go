@@ -26,7 +26,8 @@ type ledger struct {
 	// toppedUp sums the operator's top-ups. Resets and refunds have given back between forgivenAtLeast
 	// and forgivenAtMost admissions. The two differ if the owner could not know of all admissions.
 	toppedUp, forgivenAtLeast, forgivenAtMost escrow.Credits
-	// writtenOff is the sum of the unreported credits that the owner has counted as used.
+	// writtenOff is the sum of the credits that the owner has written off although nobody has spent them. It is an upper
+	// bound if the account of another crashed holder remained at the time of a write-off.
 	writtenOff escrow.Credits
 	// The limit was lowered: when the clock reaches due, all leases of before have
 	// ended, and no more is admitted than by then, or than the limit. 0 for never.

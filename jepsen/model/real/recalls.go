@@ -309,14 +309,7 @@ func (r *recalls) check() error {
 	if !r.open || r.now >= r.window.End {
 		return r.leases.check()
 	}
-	used := r.taken
-	for _, a := range r.lost {
-		used += a.Used
-	}
-	for i := range r.edges {
-		used += r.edges[i].allotment.Used
-	}
-	if used > r.admitted+r.writtenOff {
+	if used := r.used(); used > r.admitted+r.writtenOff {
 		return fmt.Errorf("G8: the owner counts %d used, and %d were admitted", used, r.admitted)
 	}
 	return r.leases.check()
