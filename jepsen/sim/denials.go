@@ -30,11 +30,20 @@ type holding struct {
 	escrow.Allotment
 	// incarnation is that of the edge when it was granted the credits.
 	incarnation uint64
-	// seenAt is the cluster time of the holder's latest request for the window, and leaseEnd is when its lease ends at the earliest.
-	seenAt, leaseEnd millis
+	// spent is what the holder has really admitted, whether or not it has reported that.
+	spent escrow.Credits
+	// leaseEnd is when the holder's lease ends, on the cluster clock without its steps.
+	leaseEnd millis
 }
 
-// recordTotals enters the totals of a lease request that the owner has accepted, and its grant.
+// A session is the oracle's record of the latest exchange of an edge that the owner has accepted.
+type session struct {
+	holder escrow.HolderID
+	// seenAt is the time of the exchange, on the cluster clock without its steps.
+	seenAt millis
+}
+
+// recordTotals enters the totals of a lease request that the owner has accepted, and its grant. now excludes the clock's steps.
 func (o *window) recordTotals(c *call, i int, holder escrow.HolderID, a *fsm.LeaseResponse, now millis) {
 	k := slices.IndexFunc(o.holders, func(h holding) bool { return h.holder == holder })
 	if k < 0 && a.Granted == 0 {
@@ -44,17 +53,17 @@ func (o *window) recordTotals(c *call, i int, holder escrow.HolderID, a *fsm.Lea
 		k, o.holders = len(o.holders), append(o.holders, holding{edge: c.edge, holder: holder, incarnation: c.request.Incarnation})
 	}
 	h := &o.holders[k]
-	h.Granted, h.seenAt, h.leaseEnd = max(h.Granted, a.Granted), now, max(h.leaseEnd, now+a.TTL+1)
+	h.Granted, h.leaseEnd = max(h.Granted, a.Granted), max(h.leaseEnd, now+a.TTL+1)
 	if q := c.request.LeaseRequests[i]; millis(q.WindowStartMs) == o.start {
 		h.Used, h.Returned = max(h.Used, escrow.Credits(q.Used)), max(h.Returned, escrow.Credits(q.Returned))
 	}
 }
 
 // mayBeWrittenOff reports whether the holder's session and lease may both have ended at the cluster time now.
-func (h *holding) mayBeWrittenOff(now millis) bool {
-	e := h.edge
-	isReplaced := e.steps.Holder().Incarnation != h.incarnation || e.replacedUntil > 0
-	return now >= h.leaseEnd && (isReplaced || now-h.seenAt > e.w.cfg.SessionIdle)
+func (b *oracle) mayBeWrittenOff(h *holding, now millis) bool {
+	now -= b.stepped // A step postpones the ends of leases and sessions.
+	s := b.sessions[h.edge]
+	return now >= h.leaseEnd && (s.holder != h.holder || now-s.seenAt > b.w.cfg.SessionIdle)
 }
 
 // couldNotAnswer reports whether anything may have kept a holder from answering a recall lately.
@@ -87,8 +96,8 @@ func (b *oracle) recordDecision(c *strictCheck, res *fsm.Result, now millis, e *
 			if h.couldNotAnswer() {
 				stuck += h.Unspent()
 			}
-			if h.mayBeWrittenOff(now) {
-				ended += h.Unspent()
+			if b.mayBeWrittenOff(h, now) {
+				ended += h.Granted - h.Returned - h.spent // admitted already has the rest of the write-off.
 			}
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"slices"
 )
 
 // admit counts an admission at this instant. G1: no more than the highest limit
@@ -19,6 +20,9 @@ func (b *oracle) admit(e *edge, a *account, in escrow.Window, n escrow.Credits) 
 	}
 	o.last = w.now
 	b.count(o, n)
+	if k := slices.IndexFunc(o.holders, func(h holding) bool { return h.holder == e.steps.Holder().Session }); k >= 0 {
+		o.holders[k].spent += n
+	}
 	if o.closed {
 		w.fail("budget %d: edge %d admitted %d in window [%d, %d), %v after the stamp that ended it (Lemma 2)",
 			a.id, e.id, n, o.start, o.end, w.now-o.closedAt)

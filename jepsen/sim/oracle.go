@@ -27,6 +27,7 @@ type oracle struct {
 	// entries that were never committed.
 	newestClock millis
 	generation  uint64
+	sessions    map[*edge]session
 	// betweenSteps is true while the results between two clock steps of one entry are recorded.
 	betweenSteps bool
 	recovery
@@ -52,7 +53,10 @@ type window struct {
 const forever = clock.MaxInstant + 1
 
 func newOracle(w *world) oracle {
-	return oracle{w: w, first: 1, open: make([]*window, len(w.cfg.keys)), soonest: forever, digests: make(map[uint64]string)}
+	return oracle{
+		w: w, first: 1, open: make([]*window, len(w.cfg.keys)), soonest: forever, digests: make(map[uint64]string),
+		sessions: make(map[*edge]session),
+	}
 }
 
 // recordCommit compares an entry with the one that others applied at its index. It
@@ -96,12 +100,15 @@ func (b *oracle) recordResults(n *node, e *entry, out fsm.Outcome) {
 		if c.check != nil {
 			b.recordDecision(c.check, &out.Results[i], now, e)
 		}
+		if res := &out.Results[i]; c.request != nil && res.Err == nil {
+			b.sessions[c.edge] = session{res.Session, now - b.stepped}
+		}
 		for j := range out.Results[i].Leases {
 			a := &out.Results[i].Leases[j]
 			if a.Err != nil || a.Granted == 0 && a.Window.Start == b.at {
 				continue // The policy is unknown, or on hold, or as good as that.
 			}
-			b.observeWindow(c.budgets[j], a.Window, a.Granted, a.Limit, e).recordTotals(c, j, out.Results[i].Session, a, out.Now)
+			b.observeWindow(c.budgets[j], a.Window, a.Granted, a.Limit, e).recordTotals(c, j, out.Results[i].Session, a, now-b.stepped)
 		}
 	}
 	if out.Stepped {
