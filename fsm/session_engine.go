@@ -303,13 +303,15 @@ type SessionState struct {
 	Edge   string
 	Holder escrow.HolderID
 	Seq    uint64 // the highest sequence number received
+	// LastSeenAt is the time of the latest accepted exchange, on the cluster clock. A clock step moves it forward.
+	LastSeenAt clock.Millis
 }
 
 // Sessions calls f for each session, in the order of the snapshot, until f returns
 // false.
 func (v *View) Sessions(f func(SessionState) bool) {
 	for id, s := range v.sessions.edges.Sorted() {
-		if !f(SessionState{id, s.holder, s.seq}) {
+		if !f(SessionState{id, s.holder, s.seq, s.lastSeenAt}) {
 			return
 		}
 	}

@@ -64,6 +64,37 @@ func TestRecallOracle(t *testing.T) {
 	}
 }
 
+// In each case, a holder leases 8 credits for 5 s at 100 ms, and a session lasts for 1 s. The oracle must accept their write-off from
+// the time due, and no earlier.
+func TestWriteOffsAreDue(t *testing.T) {
+	const end = 10 * escrow.MaxLease
+	replace := func(b *oracle, edge string) { b.recalls.sessions[edge] = sessionRecord{2, 200} }
+	for _, tt := range []struct {
+		name, edge string
+		play       func(*oracle)
+		due        clock.Millis
+	}{
+		{"an idle edge", "a", func(*oracle) {}, 5101},
+		{"a session that outlasts the lease", "a", func(b *oracle) { b.recalls.sessions["a"] = sessionRecord{1, 7000} }, 8001},
+		{"a step during the lease", "a", func(b *oracle) { b.stepLeases(2000, 9000) }, 12_101},
+		{"a step during the session", "a", func(b *oracle) { b.recalls.sessions["a"] = sessionRecord{1, 7000}; b.stepLeases(7500, 9500) }, 10_001},
+		{"a silent region", regionEdge + "eu", func(b *oracle) { b.dueWriteOffs(20_000); replace(b, regionEdge+"eu"); b.dueWriteOffs(30_000) },
+			30_001 + escrow.MaxLease},
+	} {
+		b := newOracle()
+		b.maxLeaseTTL, b.recalls.sessionIdle = 5000, 1000
+		b.applyPolicyChange(&fsm.Policies{Put: []policy.Policy{limitPolicy("p", 10, end)}}, 0)
+		b.recalls.sessions[tt.edge] = sessionRecord{1, 100}
+		b.applyExchange(&effect{now: 100, cmd: &fsm.Exchange{EdgeID: tt.edge}, result: fsm.Result{Session: 1}},
+			&fsm.LeaseRequest{Policy: "p", Key: "k", Want: 8},
+			&fsm.LeaseResponse{Window: escrow.Window{End: end}, Granted: 8, Limit: 10, TTL: 5000}, false)
+		tt.play(b)
+		if early, due := b.dueWriteOffs(tt.due-1), b.dueWriteOffs(tt.due); len(early) != 0 || len(due) != 1 {
+			t.Errorf("%s: %v are due before %d, and %v at that time", tt.name, early, tt.due, due)
+		}
+	}
+}
+
 // An edge may repeat the log's denial of a cost of 3 for a second.
 func TestRepeatedDenials(t *testing.T) {
 	for _, tt := range []struct {

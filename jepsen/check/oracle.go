@@ -2,6 +2,7 @@ package check
 
 import (
 	"maps"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -173,7 +174,9 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	}
 	if after != (escrow.Allotment{}) || want > 0 {
 		w.Holders[h] = after
-		w.recordLease(h, e.now, ans.TTL)
+		if !strings.HasPrefix(e.cmd.EdgeID, regionEdge) { // Any later response renews the lease of a region.
+			w.extendLease(h, e.now+ans.TTL+clock.Resolution)
+		}
 	}
 	if a.Leave && !e.overtaken && after.Unspent() == 0 {
 		w.recordLeave(h)

@@ -63,25 +63,60 @@ func (r *recallOracle) hasSession(h escrow.HolderID, now clock.Millis) bool {
 	return false
 }
 
-// recordLease notes that h was given a TTL at now.
-func (w *Window) recordLease(h escrow.HolderID, now, ttl clock.Millis) {
+// isRegion reports whether h is the current holder of a region. The session of a region never expires.
+func (r *recallOracle) isRegion(h escrow.HolderID) bool {
+	for edge, s := range r.sessions {
+		if s.holder == h {
+			return strings.HasPrefix(edge, regionEdge)
+		}
+	}
+	return false
+}
+
+// extendLease notes that the lease of h lasts at least until end.
+func (w *Window) extendLease(h escrow.HolderID, end clock.Millis) {
 	if w.leaseEnds == nil {
 		w.leaseEnds = make(map[escrow.HolderID]clock.Millis)
 	}
-	w.leaseEnds[h] = max(w.leaseEnds[h], now+ttl+clock.Resolution)
+	w.leaseEnds[h] = max(w.leaseEnds[h], end)
+}
+
+// stepLeases postpones the ends of sessions, and of the leases that have not ended, when the clock steps from before to after.
+func (b *oracle) stepLeases(before, after clock.Millis) {
+	for edge, s := range b.recalls.sessions {
+		b.recalls.sessions[edge] = sessionRecord{s.holder, s.seenAt + after - before}
+	}
+	for _, w := range b.open {
+		for h, end := range w.leaseEnds {
+			if end > before {
+				w.leaseEnds[h] = end + after - before
+			}
+		}
+	}
+}
+
+// dueWriteOffs returns the holders with unspent credits whose sessions and leases may have ended at now. It must be called after
+// every entry, because the lease of a region lasts for escrow.MaxLease from the end of its session.
+func (b *oracle) dueWriteOffs(now clock.Millis) map[history.Budget][]escrow.HolderID {
+	due := make(map[history.Budget][]escrow.HolderID)
+	for budget, w := range b.open {
+		for h, a := range w.Holders {
+			switch {
+			case a.Unspent() <= 0 || w.left[h] || b.recalls.hasSession(h, now) || b.recalls.isRegion(h):
+			case w.leaseEnds[h] == 0:
+				w.extendLease(h, now+escrow.MaxLease+clock.Resolution)
+			case w.leaseEnds[h] <= now:
+				due[budget] = append(due[budget], h)
+			}
+		}
+	}
+	return due
 }
 
 // followWriteOffs enters the write-offs of an entry's sweep. Only the machine knows when the sweep reaches a key, but the oracle
 // follows it only for holders whose sessions and leases may have ended. Any other write-off makes later responses wrong.
 func (b *oracle) followWriteOffs(m *fsm.Machine) {
-	due := make(map[history.Budget][]escrow.HolderID)
-	for budget, w := range b.open {
-		for h, a := range w.Holders {
-			if a.Unspent() > 0 && m.Now() >= w.leaseEnds[h] && !w.left[h] && !b.recalls.hasSession(h, m.Now()) {
-				due[budget] = append(due[budget], h)
-			}
-		}
-	}
+	due := b.dueWriteOffs(m.Now())
 	if len(due) == 0 {
 		return
 	}

@@ -91,7 +91,7 @@ func (n *replayer) restoreSnapshot(gap raftlog.Gap, s raftlog.Snapshot) bool {
 	n.oracle.recordHolds(m)
 	m.Freeze().Sessions(func(s fsm.SessionState) bool {
 		n.seqs[s.Holder] = s.Seq // exchanges in the gap overtook those that come after it
-		n.oracle.recalls.sessions[shortEdgeID(s.Edge)] = sessionRecord{holder: s.Holder}
+		n.oracle.recalls.sessions[shortEdgeID(s.Edge)] = sessionRecord{s.Holder, s.LastSeenAt}
 		return true
 	})
 	n.Bridged = append(n.Bridged, raftlog.Gap{From: gap.From, To: s.Index})

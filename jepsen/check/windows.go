@@ -62,8 +62,8 @@ type Window struct {
 	owed map[escrow.HolderID]*notice
 	// left has the holders that have left the ledger. They stay in Holders.
 	left map[escrow.HolderID]bool
-	// leaseEnds has the time at which each holder's lease ends at the earliest. A holder that has left with
-	// unspent credits was written off.
+	// leaseEnds has the time at which each holder's lease ends at the earliest, or 0 while that is unknown.
+	// A holder that has left with unspent credits was written off.
 	leaseEnds map[escrow.HolderID]clock.Millis
 }
 
@@ -178,6 +178,7 @@ func (b *oracle) applyClockStep(before, to clock.Millis, v *fsm.View, at Problem
 		b.lost[i].until += to - before
 	}
 	b.stepTerms(before, to)
+	b.stepLeases(before, to)
 	want := make(map[history.Budget]clock.Millis)
 	for budget, w := range b.open {
 		left := w.End - before
@@ -237,6 +238,7 @@ func (b *oracle) load(m *fsm.Machine) {
 		}
 		for _, h := range s.Holders {
 			w.Holders[h.Holder] = h.Allotment
+			w.extendLease(h.Holder, h.LeaseEnd)
 		}
 		if old := before[w.Budget]; old != nil && old.Start == w.Start {
 			delete(before, w.Budget)
