@@ -50,6 +50,7 @@ func regionsGuards() Workload {
 	edges.Guards = []GuardLoad{
 		{Policy: "pool", Callers: 6, MaxDuration: 500 * time.Millisecond},
 		{Policy: "estimated", Callers: 6, MaxDuration: 200 * time.Millisecond},
+		{Policy: "probed", Callers: 6, MaxDuration: 200 * time.Millisecond},
 	}
 	edges.Guards = append(edges.Guards, GuardLoad{
 		Policy:      "lock",
@@ -67,6 +68,7 @@ func regionsGuards() Workload {
 policies:
   pool: { concurrency: { limit: 24, heartbeat: 400ms } }
   estimated: { concurrency: { limit: 20, adaptive: { min: 15, algorithm: gradient2, by: median, tolerance: 20 }, heartbeat: 400ms } }
+  probed: { concurrency: { limit: 20, adaptive: { min: 15, algorithm: probing, tolerance: 20 }, heartbeat: 400ms } }
   narrow: { concurrency: { limit: 3 } }
   lock: { concurrency: { limit: 1, heartbeat: 400ms } }
   few: { concurrency: { limit: 2 } }
