@@ -17,7 +17,11 @@ func keyWorlds() map[string]World {
 	writtenOff := small(1, 1, "reset", "refund=1")
 	// A session ends after one tick, its lease after two, and the window after three.
 	writtenOff.Idle, writtenOff.MaxLeaseTTL, writtenOff.Length = 1, 1900, 3000
+	// A process dies, and the session of its successor outlasts the leases of both.
+	replaced := small(2, 0, "reset")
+	replaced.Idle, replaced.Faults = 1000, Faults{Deaths: 1, Any: 1}
 	worlds := map[string]World{
+		"replaced":     replaced,
 		"written off":  writtenOff,
 		"raised":       small(1, 1, "limit=2", "topup=1"),
 		"lowered":      small(2, 1, "limit=1"),
