@@ -68,7 +68,6 @@ func TestRecallOracle(t *testing.T) {
 // the time due, and no earlier.
 func TestWriteOffsAreDue(t *testing.T) {
 	const end = 10 * escrow.MaxLease
-	replace := func(b *oracle, edge string) { b.recalls.sessions[edge] = sessionRecord{2, 200} }
 	for _, tt := range []struct {
 		name, edge string
 		play       func(*oracle)
@@ -77,9 +76,15 @@ func TestWriteOffsAreDue(t *testing.T) {
 		{"an idle edge", "a", func(*oracle) {}, 5101},
 		{"a session that outlasts the lease", "a", func(b *oracle) { b.recalls.sessions["a"] = sessionRecord{1, 7000} }, 8001},
 		{"a step during the lease", "a", func(b *oracle) { b.stepLeases(2000, 9000) }, 12_101},
-		{"a step during the session", "a", func(b *oracle) { b.recalls.sessions["a"] = sessionRecord{1, 7000}; b.stepLeases(7500, 9500) }, 10_001},
-		{"a silent region", regionEdge + "eu", func(b *oracle) { b.dueWriteOffs(20_000); replace(b, regionEdge+"eu"); b.dueWriteOffs(30_000) },
-			30_001 + escrow.MaxLease},
+		{"a step during the session", "a", func(b *oracle) {
+			b.recalls.sessions["a"] = sessionRecord{1, 7000}
+			b.stepLeases(7500, 9500)
+		}, 10_001},
+		{"a silent region that is replaced", regionEdge + "eu", func(b *oracle) {
+			b.dueWriteOffs(20_000)
+			b.recalls.sessions[regionEdge+"eu"] = sessionRecord{2, 30_000}
+			b.dueWriteOffs(30_000)
+		}, 30_001 + escrow.MaxLease},
 	} {
 		b := newOracle()
 		b.maxLeaseTTL, b.recalls.sessionIdle = 5000, 1000
