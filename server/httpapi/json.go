@@ -98,9 +98,10 @@ func countFields(data []byte) (fields, values int) {
 	return fields, values
 }
 
-// checkFields subtracts the number of fields in v from fields. It refuses names that the validation would
-// match with a field of another spelling, numbers beyond the range of a float64, and null, which is what JavaScript
-// makes of a cost of NaN.
+// checkFields subtracts the number of fields in v from fields, which lets the caller detect duplicates. It returns an error for:
+//   - a name that is not in snake_case, because the validation would match it with a field of another spelling;
+//   - a number beyond the range of a float64;
+//   - a field that is null, because JavaScript encodes a cost of NaN as null.
 func checkFields(v any, fields *int) error {
 	switch v := v.(type) {
 	case json.Number:
