@@ -140,7 +140,7 @@ func (b *bubble) connect(cfg Config, exchange exchangeFunc) *Edge {
 	b.t.Helper()
 	e := connect(b.t, cfg, exchange)
 	serveBatches(e, b.decide)
-	go b.WatchRecalls(b.t.Context(), cfg.EdgeID, func(m *tkcoordv1.WatchResponse) { hooks{}.ApplyNotices(e, m) })
+	go b.WatchNotices(b.t.Context(), cfg.EdgeID, func(m *tkcoordv1.WatchResponse) { hooks{}.ApplyNotices(e, m) })
 	return e
 }
 

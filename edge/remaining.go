@@ -65,9 +65,11 @@ func (k *Key) applyLeaseReading(l *escrow.Lease, r reading, age clock.Nanos) {
 	k.ceiling.Store(int64(k.basis.ceiling))
 }
 
-// correctRemaining merges d, a decision of the cluster on the named key, into the key's estimate. If the key has a lease and
-// d.Remaining is not exact, it lowers d.Remaining to that estimate, which includes the admissions that the edge has not
-// reported yet. The cluster has made the decision after sentAt, on the edge's clock, and for the key's own limit.
+// correctRemaining merges d, a decision of the cluster on the named key, into the key's estimate. The cluster must have made
+// the decision after sentAt, on the edge's clock, and for the key's own limit.
+//
+// The cluster does not know the admissions that the edge has not reported yet, but the estimate includes them. If the key has
+// a lease and d.Remaining is not exact, correctRemaining therefore lowers d.Remaining to the estimate.
 func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) {
 	k := l.keys.find(key)
 	hasCount := d.Reason != ReasonBlocked && !d.Reason.Undecided() && d.ResetAt.UnixMilli() != 0

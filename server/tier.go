@@ -11,7 +11,7 @@ const nodeEdgePrefix = "node:"
 // forward to the leader if necessary.
 func (s *Server) openTier() (err error) {
 	cfg := tier.DefaultConfig()
-	cfg.WatchRecalls = s.rpc.WatchRecalls
+	cfg.WatchNotices = s.rpc.WatchNotices
 	cfg.Clock = s.node.ClusterTime
 	cfg.Edge.EdgeID = nodeEdgePrefix + s.node.ID()
 	cfg.Exchange = s.rpc.Exchange

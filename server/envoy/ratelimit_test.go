@@ -61,7 +61,7 @@ func startNode(t testing.TB, c *fakecluster.Cluster, name string) *testNode {
 	n, log := &testNode{t: t}, slog.New(slog.DiscardHandler)
 	cfg := tier.DefaultConfig()
 	cfg.Clock, cfg.Exchange, cfg.Edge.EdgeID, cfg.Edge.Logger = fakecluster.WallClock, c.Exchange, name, log
-	cfg.WatchRecalls = c.WatchRecalls
+	cfg.WatchNotices = c.WatchNotices
 	credits, err := tier.New(cfg)
 	if err != nil {
 		t.Fatal(err)

@@ -13,9 +13,9 @@ func (s *Server) Exchange(ctx context.Context, req *tkcoordv1.ExchangeRequest) (
 	return s.edges.Exchange(ctx, req)
 }
 
-// WatchRecalls calls deliver with the messages of Edge.Watch for a holder inside this node, until ctx
+// WatchNotices calls deliver with the messages of Edge.Watch for a holder inside this node, until ctx
 // ends or the node shuts down. id is the edge ID with which the holder calls Exchange.
-func (s *Server) WatchRecalls(ctx context.Context, id string, deliver func(*tkcoordv1.WatchResponse)) {
+func (s *Server) WatchNotices(ctx context.Context, id string, deliver func(*tkcoordv1.WatchResponse)) {
 	caller := CallerOf(ctx)
 	// The only error says that the node is shutting down.
 	_ = s.edges.watch(ctx, edgeID(&caller, id), caller.MayUse, func(m *tkcoordv1.WatchResponse) error {

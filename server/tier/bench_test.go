@@ -16,7 +16,7 @@ func BenchmarkCheck(b *testing.B) {
 	p := leased(escrow.MaxCredits, time.Hour, policy.Leasing{Batch: 1e9})
 	c := fakecluster.Must(b, fakecluster.Config{ID: "test", Policies: []policy.Policy{p}})
 	cfg := DefaultConfig()
-	cfg.Exchange, cfg.WatchRecalls, cfg.Clock = c.Exchange, c.WatchRecalls, fakecluster.WallClock
+	cfg.Exchange, cfg.WatchNotices, cfg.Clock = c.Exchange, c.WatchNotices, fakecluster.WallClock
 	cfg.Edge.Logger = slog.New(slog.DiscardHandler)
 	tier, err := New(cfg)
 	if err != nil {

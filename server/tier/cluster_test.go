@@ -100,7 +100,7 @@ func (n *node) checkOne(ctx context.Context, p *policy.Policy, key string, cost 
 func (c *cluster) tier(name string) *node {
 	c.t.Helper()
 	cfg := DefaultConfig()
-	cfg.WatchRecalls, cfg.Exchange, cfg.Edge.EdgeID = c.WatchRecalls, c.exchange, name
+	cfg.WatchNotices, cfg.Exchange, cfg.Edge.EdgeID = c.WatchNotices, c.exchange, name
 	cfg.Edge.Logger = slog.New(slog.DiscardHandler)
 	cfg.Clock = fakecluster.WallClock
 	t, err := New(cfg)

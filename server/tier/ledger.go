@@ -121,7 +121,7 @@ func (t *Tier) openEdge() (*edge.Edge, error) {
 	}
 	t.edge.Store(e)
 	t.watching.Go(func() {
-		t.cfg.WatchRecalls(t.ctx, t.cfg.Edge.EdgeID, func(m *tkcoordv1.WatchResponse) { private.Edge.ApplyNotices(e, m) })
+		t.cfg.WatchNotices(t.ctx, t.cfg.Edge.EdgeID, func(m *tkcoordv1.WatchResponse) { private.Edge.ApplyNotices(e, m) })
 	})
 	return e, nil
 }

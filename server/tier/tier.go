@@ -30,9 +30,9 @@ import (
 type Config struct {
 	// Exchange sends the exchanges of the node's edge to the cluster.
 	Exchange edgehook.ExchangeFunc
-	// WatchRecalls passes the recalls for an edge, and the notices of changed keys and policies, to
+	// WatchNotices passes the recalls for an edge, and the notices of changed keys and policies, to
 	// deliver, until ctx ends.
-	WatchRecalls func(ctx context.Context, edgeID string, deliver func(*tkcoordv1.WatchResponse))
+	WatchNotices func(ctx context.Context, edgeID string, deliver func(*tkcoordv1.WatchResponse))
 	// Edge configures the edge through which the node leases credits from its cluster. Set EdgeID,
 	// Logger and Monotonic.
 	Edge edge.Config
@@ -55,8 +55,8 @@ func (c *Config) Validate() error {
 	if err := edgeConfig.Validate(); err != nil {
 		errs = append(errs, fmt.Errorf("Edge: %w", err))
 	}
-	if c.Exchange == nil || c.WatchRecalls == nil || c.Clock == nil {
-		errs = append(errs, errors.New("Exchange, WatchRecalls and Clock: all must be set"))
+	if c.Exchange == nil || c.WatchNotices == nil || c.Clock == nil {
+		errs = append(errs, errors.New("Exchange, WatchNotices and Clock: all must be set"))
 	}
 	return errors.Join(errs...)
 }

@@ -55,9 +55,9 @@ func (c *Cluster) awaitProgress(ctx context.Context, a wire.Applied) bool {
 	}
 }
 
-// WatchRecalls calls deliver with the recall notices for an edge and the notices of changed keys and policies,
+// WatchNotices calls deliver with the recall notices for an edge and the notices of changed keys and policies,
 // until ctx ends. Like any message, a notice is subject to the latency, and is lost during an injected failure.
-func (c *Cluster) WatchRecalls(ctx context.Context, edgeID string, deliver func(*tkcoordv1.WatchResponse)) {
+func (c *Cluster) WatchNotices(ctx context.Context, edgeID string, deliver func(*tkcoordv1.WatchResponse)) {
 	notices := make(chan *tkcoordv1.WatchResponse, 1024)
 	notices <- &tkcoordv1.WatchResponse{RecallsMissed: true, PolicyVersion: c.state().PolicyVersion}
 	c.Subscribe(func(_ []byte, out *fsm.Outcome) {
