@@ -85,21 +85,17 @@ func (k *Key) earned(now clock.Nanos) escrow.Credits {
 }
 
 // canLease reports whether the cluster might grant a lease for a key whose request for n units got
-// the decision d. The cluster does not lease the credits for the last escrow.FloorRequests requests
-// of a budget, except to a limiter with an explicit Batch under fixed windows. Without a Batch, it also
-// leases nothing in a long window whose limit is too small for the smallest lease.
+// the decision d. An explicit Batch is exempt from the bound on unreported credits and, under fixed windows, from the floor.
 func (l *Limiter) canLease(d *Decision, n int64) bool {
-	if l.strict.Load() {
+	switch {
+	case l.strict.Load():
 		return false
-	}
-	if l.batch.Load() != nil && l.refillMillis.Load() == 0 {
+	case l.batch.Load() == nil:
+		return escrow.CanLease(d.Limit, d.Remaining, n, l.period())
+	case l.refillMillis.Load() == 0:
 		return d.Remaining > 0
 	}
-	limit := escrow.Credits(max(d.Limit, d.Remaining)) // After a top-up, Remaining can exceed Limit.
-	if l.batch.Load() == nil && l.hasLongWindow() && int64(escrow.MaxLongLease(limit, 0))/n < minLeaseRequests {
-		return false
-	}
-	return d.Remaining/n > int64(escrow.FloorRequests)
+	return escrow.ExceedsFloor(d.Remaining, n)
 }
 
 // recordAdmission records that the cluster has admitted c. If earns is true, the admission counts

@@ -34,7 +34,10 @@ func (hooks) ApplyNotices(e *Edge, m *tkcoordv1.WatchResponse) {
 
 func (hooks) ClearBatch(l *Limiter) { l.batch.Store(nil) }
 
-func (hooks) SetRefillTime(l *Limiter, t clock.Millis) { l.refillMillis.Store(int64(t)) }
+func (hooks) SetPeriod(l *Limiter, window, refillTime clock.Millis) {
+	l.windowMillis.Store(int64(window))
+	l.refillMillis.Store(int64(refillTime))
+}
 
 func (hooks) Preview(p Part) (Decision, bool) {
 	if k, at := p.Limiter.keys.find(p.Key), p.Limiter.edge.now(); k != nil && int64(k.held(at)) >= p.Cost {

@@ -15,8 +15,6 @@ const (
 	// A key requests its first lease of a window once it has earned minEarnedRequests typical requests.
 	// A shorter burst, such as one page load, costs fewer messages as strict checks.
 	minEarnedRequests = 8
-	// minLeaseRequests is the size of the smallest lease that the cluster grants, in typical requests.
-	minLeaseRequests = 2
 	// A key that serves TryAllow declares up to nonBlockingRequests typical requests as needed, so that
 	// it also gets credits of a budget that is otherwise too small to be leased. In a long window it
 	// declares only one, because needed credits are exempt from the bound on unreported credits.
@@ -72,7 +70,7 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 			k.estimateRemaining(k.lease.Load()) > int64(held+size+escrow.FloorRequests*cost):
 			return held + size, held + size // A batch is exempt from the bound on unreported credits.
 		case k.refills && !k.nonBlocking.Load(): // The caps apply, so that a small burst stays strict.
-			return 0, held + max(size, minLeaseRequests*cost)
+			return 0, held + max(size, escrow.MinLeaseRequests*cost)
 		default:
 			return held + size, held + size
 		}
@@ -97,7 +95,7 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 		return need, want
 	}
 	want = min(k.forecast.Stock(k.safetyFactor, k.windowLeft(now), e.horizon(k)), earned)
-	if want-held < minLeaseRequests*cost || !k.pinned && int64(earned/cost) < e.requestsToEarnLease() {
+	if want-held < escrow.MinLeaseRequests*cost || !k.pinned && int64(earned/cost) < e.requestsToEarnLease() {
 		return 0, 0
 	}
 	return 0, want
@@ -110,19 +108,20 @@ func (e *Edge) requestsToEarnLease() int64 {
 	return minEarnedRequests * int64(e.cfg.MaxKeys) / int64(max(1, e.cfg.MaxKeys-e.pinnedKeys))
 }
 
-// hasLongWindow reports whether the cluster bounds the unreported credits of k. It is false before the
-// key's first response.
+// hasLongWindow reports whether the cluster bounds the unreported credits of k. It assumes so while the
+// length of the window is unknown.
 func (k *Key) hasLongWindow() bool {
 	if k.lease.Load() == nil {
-		return k.totalAdmitted > 0 && k.limiter.hasLongWindow()
+		return escrow.IsLong(k.limiter.period())
 	}
 	s := k.status.Load()
 	return escrow.IsLong(cmp.Or(s.refillTime, s.windowLen))
 }
 
-// hasLongWindow is like Key.hasLongWindow, by what the limiter's strict checks have shown. There must have been one.
-func (l *Limiter) hasLongWindow() bool {
-	return escrow.IsLong(clock.Millis(cmp.Or(l.refillMillis.Load(), l.windowMillis.Load())))
+// period returns the refill time of the limiter's policy, or the length of its fixed windows. It is 0 for calendar
+// windows, and before the limiter's first strict check.
+func (l *Limiter) period() clock.Millis {
+	return clock.Millis(cmp.Or(l.refillMillis.Load(), l.windowMillis.Load()))
 }
 
 // backOffLeases makes k request no credits for a while, but for at most longest, and not beyond the end of its window.

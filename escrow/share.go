@@ -17,6 +17,24 @@ import (
 // are exact and need no recall.
 const FloorRequests = 128
 
+// MinLeaseRequests is the size of the smallest lease that the owner grants, in typical requests.
+const MinLeaseRequests = 2
+
+// ExceedsFloor reports whether the remaining units of a budget cover more than FloorRequests requests of
+// the given cost, which must be positive.
+func ExceedsFloor(remaining, cost int64) bool { return remaining/cost > FloorRequests }
+
+// CanLease reports whether the owner might grant a lease that it sizes itself, for requests of the given positive cost. limit
+// and remaining are from a recent decision on the key, and length is as for IsLong. The remaining units must exceed the
+// floor. In a long window, the bound on unreported credits must also have room for the smallest lease.
+func CanLease(limit, remaining, cost int64, length Millis) bool {
+	limit = max(limit, remaining) // After a top-up, the remaining units can exceed the limit.
+	if IsLong(length) && int64(MaxLongLease(Credits(limit), 0))/cost < MinLeaseRequests {
+		return false
+	}
+	return ExceedsFloor(remaining, cost)
+}
+
 // floorOf returns the floor in credits for requests of a typical cost. A cost of 0 counts as 1.
 func floorOf(cost uint32) Credits { return FloorRequests * Credits(max(1, cost)) }
 
@@ -147,7 +165,7 @@ func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
 	if c.LongLimit > 0 {
 		target = min(target, consumed+MaxLongLease(c.LongLimit, max(0, l.Unspent()-have.Unspent()-c.InRegions)))
 	}
-	if target-consumed < 2*cost {
+	if target-consumed < MinLeaseRequests*cost {
 		target = 0
 	}
 	return max(have.Granted, min(max(c.Need, target), MaxCredits))

@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -31,7 +32,8 @@ func (t *Tier) hasLimiter(p policy.Part) bool { return t.limiters.has(p.Policy.N
 
 // canEarnLease reports whether the owner might lease credits for a part that it has admitted with the decision d.
 func canEarnLease(p policy.Part, d *strategy.Decision) bool {
-	return p.Policy.Leasing.Batch > 0 || d.Remaining/p.Cost > int64(escrow.FloorRequests)
+	period := cmp.Or(p.Policy.RefillTime(), p.Policy.FixedWindowLength())
+	return p.Policy.Leasing.Batch > 0 || escrow.CanLease(d.Limit, d.Remaining, p.Cost, period)
 }
 
 // fromEdge converts the edge's admission of a part.
@@ -86,7 +88,7 @@ func (t *Tier) newLimiter(p *policy.Policy) (*edge.Limiter, error) {
 		return nil, err
 	}
 	l := e.Limiter(p.Name)
-	private.Edge.SetRefillTime(l, p.RefillTime())
+	private.Edge.SetPeriod(l, p.FixedWindowLength(), p.RefillTime())
 	if p.Leasing.Batch == 0 {
 		private.Edge.ClearBatch(l) // Keys earn their leases.
 		return l, nil

@@ -59,22 +59,41 @@ func TestExactlyTheLimit(t *testing.T) {
 
 // The checks of a key that cannot be leased cost the node no session, no table entry and no allocation in its edge.
 func TestUnleasableKeysBypassTheEdge(t *testing.T) {
-	p := windows(100, time.Minute)
+	for _, p := range []policy.Policy{windows(100, time.Minute), windows(300, time.Hour)} {
+		inCluster(t, func(t *testing.T, c *cluster) {
+			n, limit := c.tier("n1"), int64(p.Limit)
+			for range 100 {
+				if d, err := n.check(t.Context(), decide.EarnedCredits, fsm.Part{Policy: p.Name, Key: "k", Cost: 1}); err != nil || !d.Allowed {
+					t.Fatalf("got %+v, %v", d, err)
+				}
+			}
+			parts := []policy.Part{{Policy: &p, Key: "k", Cost: 1}}
+			decisions := []strategy.Decision{{Allowed: true, Limit: limit, Remaining: limit - 1}}
+			allocations := testing.AllocsPerRun(100, func() {
+				n.Spend(parts)
+				n.RecordAdmission(parts, decisions)
+				n.CorrectRemaining(parts[0], &decisions[0], 0)
+			})
+			if opened := n.edge.Load() != nil; opened || allocations != 0 {
+				t.Errorf("limit %d: the node has opened its edge: %v; a check makes %v allocations", limit, opened, allocations)
+			}
+		}, p)
+	}
+}
+
+// A limit that is too small to be leased in a long window is leased in a short one.
+func TestSmallLimitOfAShortWindowIsLeased(t *testing.T) {
+	p := windows(390, time.Second)
 	inCluster(t, func(t *testing.T, c *cluster) {
 		n := c.tier("n1")
-		for range 100 {
+		for range 1000 {
 			if d, err := n.check(t.Context(), decide.EarnedCredits, fsm.Part{Policy: p.Name, Key: "k", Cost: 1}); err != nil || !d.Allowed {
 				t.Fatalf("got %+v, %v", d, err)
 			}
+			time.Sleep(5 * time.Millisecond)
 		}
-		parts, decisions := []policy.Part{{Policy: &p, Key: "k", Cost: 1}}, []strategy.Decision{{Allowed: true, Remaining: 99}}
-		allocations := testing.AllocsPerRun(100, func() {
-			n.Spend(parts)
-			n.RecordAdmission(parts, decisions)
-			n.CorrectRemaining(parts[0], &decisions[0], 0)
-		})
-		if n.edge.Load() != nil || allocations != 0 {
-			t.Errorf("the node has opened its edge: %v; a check makes %v allocations", n.edge.Load() != nil, allocations)
+		if _, strict := c.counts(); strict > 250 {
+			t.Errorf("%d of 1000 requests were strict checks, want at most 250", strict)
 		}
 	}, p)
 }
