@@ -35,6 +35,9 @@ const (
 	// busyLoad is the average load, as a fraction of the limit, from which the limit is assumed to
 	// refuse or delay requests.
 	busyLoad = 2.0 / 3
+	// pausedLoad is the lowest load, as a fraction of a round's peak, from which the limit of a probe is derived. A lower
+	// average means that the traffic has paused, and says nothing about the load that has caused the latency.
+	pausedLoad = 0.5
 	// idleTolerance multiplies the tolerance while the load is below busyLoad.
 	idleTolerance = 1.3
 	// toleratedDrops is the fraction of requests that may be dropped without lowering the limit.
@@ -115,10 +118,6 @@ func (l *Limiter) observeRound(now Millis, s Samples, inFlight int64) {
 		p.probeAt = min(p.probeAt, now+probeInterval)
 	}
 	isOverdue := now > l.roundDeadline()
-	if now-s.Age > l.roundDeadline() {
-		// The traffic has paused, so the round's load is far too low to derive the limit of a probe from.
-		p.decline = 1
-	}
 	if p.probeLimit > 0 && !l.isProbing(now) {
 		l.endProbe(now)
 		return
@@ -255,7 +254,7 @@ func (l *Limiter) endRound(now Millis, factor float64) {
 	isProbeDue := l.estimate > unconfirmedGrowth*p.confirmed || now >= p.probeAt && p.latency*significantChange > l.target()
 	switch {
 	case isFalling, isBusy && isSteady && isProbeDue:
-		load := min(r.load(now), l.estimate)
+		load := min(max(r.load(now), pausedLoad*float64(r.peak)), l.estimate)
 		p.before.latency, p.before.throughput = p.latency, load/p.latency
 		l.estimate = l.clamp(min(l.estimate, max(float64(r.peak), load/busyLoad)))
 		l.startProbe(now, load*probeLoad/l.cfg.Tolerance)

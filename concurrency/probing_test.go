@@ -311,28 +311,52 @@ func TestProbingBacksOffFromDrops(t *testing.T) {
 	})
 }
 
-// A probe that keeps every request from starting, for example because permits fill the lower limit,
-// ends by itself.
-// Overloads end at any point of a falling limit. After a long pause, the next burst must not meet a probe at the lowest limit.
+// Overloads end at any point of a falling limit. After a pause of any length, the next burst must not meet a probe at the
+// lowest limit.
 func TestProbingAfterPauses(t *testing.T) {
-	for tenths := 5; tenths < 50; tenths++ {
-		m := newModel(t, "constant", 0)
-		m.run(40)
-		m.workers /= 2
-		m.run(float64(tenths) / 10)
-		m.offer(1e-9)
-		m.run(600)
-		before := m.limiter.Estimate()
-		m.offer(0.5)
-		for range 30 {
-			m.run(0.1)
-			if limit := m.limiter.Limit(Millis(m.now)); limit < int64(m.workers)/4 {
-				t.Fatalf("after an overload of %d ms and a pause, the limit has fallen from %d to %d", 100*tenths, before, limit)
+	for _, pause := range []float64{1, 2, 3, 4, 5, 6, 8, 12, 20, 600} {
+		for tenths := 5; tenths < 50; tenths++ {
+			m := newModel(t, "constant", 0)
+			m.run(40)
+			m.workers /= 2
+			m.run(float64(tenths) / 10)
+			m.offer(1e-9)
+			m.run(pause)
+			before := m.limiter.Estimate()
+			m.offer(0.5)
+			for range 30 {
+				m.run(0.1)
+				if limit := m.limiter.Limit(Millis(m.now)); limit < int64(m.workers)/4 {
+					t.Fatalf("after an overload of %d ms and a pause of %v s, the limit has fallen from %d to %d",
+						100*tenths, pause, before, limit)
+				}
 			}
 		}
 	}
 }
 
+// A service that has become slower needs a probe, also if its traffic comes in short bursts.
+func TestProbingFindsASlowerServiceBetweenPauses(t *testing.T) {
+	m := newModel(t, "constant", 1)
+	m.offer(0.6)
+	m.run(60)
+	m.service *= 3
+	refused := 0.0
+	for burst := range 100 {
+		m.offer(0.6)
+		if o := m.run(0.5); burst >= 50 {
+			refused += o.refused / 50
+		}
+		m.offer(1e-9)
+		m.run(2)
+	}
+	if refused > 0.2 {
+		t.Errorf("%.0f %% of the requests were refused at 60 %% of the capacity", 100*refused)
+	}
+}
+
+// A probe that keeps every request from starting, for example because permits fill the lower limit,
+// ends by itself.
 func TestProbeEndsWithoutSamples(t *testing.T) {
 	m := newModel(t, "constant", 1)
 	for m.limiter.Limit(Millis(m.now)) == m.limiter.Estimate() {
