@@ -11,7 +11,9 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 // limiters opens n edges, and returns their limiters of policy p.
@@ -267,4 +269,40 @@ func TestElectionDeniesNothing(t *testing.T) {
 			t.Errorf("a key without a lease: %+v", d)
 		}
 	}, perWindow("p", 1_000_000, time.Hour))
+}
+
+// The notice of a lower limit can overtake the response to a lease request that the cluster has granted under the old limit.
+func TestPolicyNoticeOvertakesAGrant(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		b.rtt = 100 * time.Millisecond // Notices are not delayed.
+		l := b.edge().Limiter("p")
+		b.settle()
+		if err := l.SetBatch(Batch{Size: 500}); err != nil {
+			t.Fatal(err)
+		}
+		b.check(l, "k", 1)
+		for b.budget("p", "k").Outstanding < 500 {
+			time.Sleep(time.Millisecond)
+		}
+		b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", 1, time.Minute)}})
+		b.settle()
+		if d := b.check(l, "k", 1); d.Allowed {
+			t.Errorf("five round trips after the limit was lowered: %+v", d)
+		}
+	}, perWindow("p", 1000, time.Minute))
+}
+
+// The edge reports only the leases of the policy that has changed.
+func TestPolicyChangeLeavesOtherLeasesAlone(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e := b.edge()
+		b.earn(e.Limiter("p"), "k", 200)
+		b.earn(e.Limiter("other"), "k", 200)
+		before := e.Stats().LeaseRequests
+		b.apply(t, fsm.Policies{Put: []policy.Policy{perWindow("p", 200_000, time.Minute)}})
+		b.settle()
+		if n := e.Stats().LeaseRequests - before; n != 1 {
+			t.Errorf("the change has caused %d lease requests, want 1", n)
+		}
+	}, perWindow("p", 100_000, time.Minute), perWindow("other", 100_000, time.Minute))
 }

@@ -114,21 +114,21 @@ func (e *Edge) visitKeys(limiters []*Limiter, f func(*Key)) {
 }
 
 // applyPolicyVersion records the policy version in an exchange response. If the version has
-// changed, it clears the cached denials and errors of all limiters. An edge without a Watch
-// stream also refreshes all its leases and shares. Other edges leave that to the stream, which
-// names the policies that changed. e.mu must be held.
+// changed, it clears the cached denials and errors of all limiters. An edge that has had no notices of
+// policies also refreshes all its leases and shares. Other edges leave that to the notices, which
+// name the policies that changed. e.mu must be held.
 func (e *Edge) applyPolicyVersion(version uint64) {
 	known := e.policyVersion
 	e.policyVersion = version
 	if known != 0 && known != version {
-		e.applyPolicyChange(nil, e.nodes == nil)
+		e.applyPolicyChange(nil, e.watchedVersion == 0)
 	}
 }
 
 // applyPolicyChange handles a change of the named policies, or of all policies if names is empty.
 // It clears their cached denials and errors. If refreshLeases is true, it also queues a
-// report for each of their guard keys, and for each of their keys that holds credits, because the
-// cluster may want to recall shares or credits. e.mu must be held.
+// report for each of their guard keys, and for each of their keys that holds credits or may be about to
+// receive some, because the cluster may want to recall shares or credits. e.mu must be held.
 func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 	if refreshLeases {
 		e.renewShares(names)
@@ -147,7 +147,9 @@ func (e *Edge) applyPolicyChange(names []string, refreshLeases bool) {
 	e.visitKeys(changed, func(k *Key) {
 		k.denial.Store(nil)
 		k.leaseAfter.Store(0)
-		if l := k.lease.Load(); refreshLeases && l != nil && l.Left() > 0 {
+		l, state := k.lease.Load(), k.state.Load()
+		isInFlight := state == stateInFlight || state == stateRequeue // A notice can overtake a grant.
+		if refreshLeases && (l != nil && l.Left() > 0 || isInFlight) {
 			e.reportNow(k)
 		}
 	})
