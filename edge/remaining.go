@@ -32,22 +32,21 @@ const unknownAge = clock.Nanos(math.MaxInt64)
 // ceilingChanging is the value of Key.ceiling while a goroutine that holds Edge.mu replaces the key's lease.
 const ceilingChanging = math.MinInt64
 
-// mergeReading makes r the key's basis, unless that could show stale numbers. r's numbers are at most age older than its
-// request. Edge.mu must be held.
+// mergeReading makes r the key's basis, unless r would raise the ceiling within a window and may be older than the basis.
+// The numbers in r are at most age older than its request. Edge.mu must be held.
 func (k *Key) mergeReading(r reading, age clock.Nanos) {
 	old := &k.basis
 	sincePrevious := r.sentAt - old.receivedAt
-	isOldChanged, isChanged := k.limiter.changedSince(k.name, old.sentAt), k.limiter.changedSince(k.name, r.sentAt)
 	accept := false
 	switch {
 	case r.end == 0 || r.end > old.end: // The limit refills, or a new window has begun.
 		accept = true
 	case r.end < old.end: // Only a policy change can make the window end earlier.
 		accept = sincePrevious >= 0
-	case r.ceiling < old.ceiling: // A late response must not undo a top-up.
-		accept = isOldChanged || !isChanged
+	case r.ceiling < old.ceiling:
+		accept = true
 	default:
-		accept = sincePrevious >= age || sincePrevious >= 0 && isOldChanged
+		accept = sincePrevious >= age || sincePrevious >= 0 && k.limiter.changedSince(k.name, old.sentAt)
 	}
 	if accept {
 		*old = r
@@ -97,7 +96,11 @@ func (l *Limiter) correctRemaining(key string, d *Decision, sentAt clock.Nanos) 
 		age = unknownAge
 	}
 	r.ceiling += reported
+	mayUndoTopUp := r.ceiling < k.basis.ceiling && l.changedSince(key, sentAt)
 	k.mergeReading(r, age)
+	if mayUndoTopUp { // The response to the report restores the ceiling in that case.
+		l.edge.reportNow(k)
+	}
 	if k.basis.end == r.end {
 		k.ceiling.Store(int64(k.basis.ceiling))
 	}

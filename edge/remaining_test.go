@@ -42,31 +42,50 @@ func TestMergeReading(t *testing.T) {
 	}
 }
 
-func TestLateResponseDoesNotUndoATopUp(t *testing.T) {
-	k := &Key{limiter: &Limiter{edge: &Edge{seed: maphash.MakeSeed()}}, coldState: new(coldState)}
-	k.limiter.allChangedAt.Store(200)
-	k.mergeReading(reading{end: 1000, ceiling: 5000, sentAt: 210, receivedAt: 220}, 0)
-	k.mergeReading(reading{end: 1000, ceiling: 0, sentAt: 190, receivedAt: 230}, 0)
-	if k.basis.ceiling != 5000 {
-		t.Errorf("the ceiling is %d, want 5000", k.basis.ceiling)
-	}
+// A notice can be for another key with the same hash, so a low decision from before it lowers the estimate like any other.
+// If the key was really topped up, the report that the edge sends at once restores the estimate.
+func TestLowDecisionFromBeforeANotice(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e := b.edge()
+		l := e.Limiter("p")
+		b.earn(l, "k", 200)
+		k, sentAt, before := l.keys.find("k"), e.now(), b.check(l, "k", 1)
+		time.Sleep(time.Millisecond)
+		e.mu.Lock()
+		e.keyChangeTime("k").Store(int64(e.now()))
+		e.mu.Unlock()
+		time.Sleep(time.Millisecond)
+		e.mu.Lock()
+		e.reportNow(k) // The response to this report overtakes the decision.
+		e.mu.Unlock()
+		b.settle()
+
+		late := before
+		late.Remaining = before.Remaining / 2
+		l.correctRemaining("k", &late, sentAt)
+		if d := k.localDecision(e.now()); late.Remaining != before.Remaining/2 || d.Remaining > late.Remaining {
+			t.Errorf("the late decision has %d remaining and the next one %d, want %d", late.Remaining, d.Remaining, before.Remaining/2)
+		}
+		b.settle()
+		if d := k.localDecision(e.now()); d.Remaining != before.Remaining {
+			t.Errorf("%d remaining after a round trip, want the cluster's %d", d.Remaining, before.Remaining)
+		}
+	}, perWindow("p", 100_000, time.Minute))
 }
 
-// A notice makes the edge ignore a low reading, but the decision still keeps the cluster's number.
+// The edge may know of admissions that the cluster has not counted yet, but never of free units that the cluster lacks.
 func TestCorrectionNeverRaisesRemaining(t *testing.T) {
-	e := &Edge{seed: maphash.MakeSeed()}
-	e.cfg.Monotonic = func() clock.Nanos { return 230 }
-	l := &Limiter{edge: e, keys: newTable(e.seed)}
-	k := &Key{name: "k", edge: e, limiter: l, coldState: new(coldState)}
-	l.keys.add(k)
-	l.allChangedAt.Store(200)
-	lease := escrow.NewLease(escrow.Holding{}, 0)
-	k.lease.Store(lease)
-	k.status.Store(&keyStatus{end: 1000})
-	k.applyLeaseReading(lease, reading{end: 1000, ceiling: 98, sentAt: 210, receivedAt: 220}, 0)
-	d := Decision{Allowed: true, Remaining: 87, RemainingIsEstimate: true, ResetAt: time.UnixMilli(1000)}
-	l.correctRemaining("k", &d, 190)
-	if d.Remaining != 87 {
-		t.Errorf("Remaining is %d, want the cluster's 87", d.Remaining)
-	}
+	inBubble(t, func(t *testing.T, b *bubble) {
+		e := b.edge()
+		l := e.Limiter("p")
+		b.earn(l, "k", 200)
+		d := b.check(l, "k", 1)
+		for _, atCluster := range []int64{d.Remaining, d.Remaining - 1, 0} {
+			d.Remaining = atCluster
+			l.correctRemaining("k", &d, 0)
+			if d.Remaining > atCluster {
+				t.Errorf("Remaining is %d, want at most the cluster's %d", d.Remaining, atCluster)
+			}
+		}
+	}, perWindow("p", 100_000, time.Minute))
 }
