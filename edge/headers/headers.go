@@ -16,6 +16,7 @@ type Style uint8
 const (
 	// Draft sends the headers of Structured, and those of the early drafts, which many clients still
 	// read: RateLimit-Limit, RateLimit-Remaining and RateLimit-Reset, which is a number of seconds.
+	// It adds "RateLimit-Remaining-Is-Estimate: true" if edge.Decision.RemainingIsEstimate is true.
 	Draft Style = iota
 	// Structured sends only RateLimit and RateLimit-Policy, as draft-ietf-httpapi-ratelimit-headers-12
 	// defines them. RateLimit repeats its parameters a and w under their earlier names, r and t.
@@ -72,7 +73,11 @@ func (s Style) limitFields(d edge.Decision, policy, reset string) []Field {
 	if s == Structured {
 		return fields
 	}
-	return append(fields, Field{"RateLimit-Limit", limit}, Field{"RateLimit-Remaining", remaining}, Field{"RateLimit-Reset", reset})
+	fields = append(fields, Field{"RateLimit-Limit", limit}, Field{"RateLimit-Remaining", remaining}, Field{"RateLimit-Reset", reset})
+	if d.RemainingIsEstimate {
+		fields = append(fields, Field{"RateLimit-Remaining-Is-Estimate", "true"})
+	}
+	return fields
 }
 
 // integer formats n as a structured field integer that is not negative. Those have at most 15 digits.

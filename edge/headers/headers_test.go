@@ -8,6 +8,17 @@ import (
 	"github.com/tkcoord/tkcoord/edge"
 )
 
+func TestEstimateIsMarked(t *testing.T) {
+	for _, style := range []Style{Draft, Structured, Legacy} {
+		for _, isEstimate := range []bool{false, true} {
+			fields := style.Of(edge.Decision{Allowed: true, Limit: 100, Remaining: 42, RemainingIsEstimate: isEstimate}, "p")
+			if got := slices.Contains(fields, Field{"RateLimit-Remaining-Is-Estimate", "true"}); got != (isEstimate && style == Draft) {
+				t.Errorf("style %d, estimate %v: got %v", style, isEstimate, fields)
+			}
+		}
+	}
+}
+
 func TestFields(t *testing.T) {
 	reset := time.UnixMilli(1_700_000_040_001)
 	allowed := edge.Decision{

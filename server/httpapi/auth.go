@@ -33,9 +33,6 @@ const reasonHeader = "RateLimit-Reason"
 // shadowHeader carries the reason with which a limit in shadow mode would have denied an allowed request.
 const shadowHeader = "RateLimit-Shadow"
 
-// estimateHeader is present if RateLimit-Remaining is an estimate.
-const estimateHeader = "RateLimit-Remaining-Is-Estimate"
-
 // An authRule says how to charge the requests of one route of a proxy.
 type authRule struct {
 	// The key is the value of header if that is set, or else key if that is set, or else the
@@ -174,15 +171,12 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 	d := jsonv1.DecisionOf(v.Decision(), int64(s.cfg.Clock()))
 	fields := headers.Draft.Of(edge.Decision{
 		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, Window: s.cfg.RPC.WindowOf(in.Policy),
-		ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs),
+		ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs), RemainingIsEstimate: d.RemainingIsEstimate,
 	}, in.Policy)
 	return &huma.StreamResponse{Body: func(ctx huma.Context) {
 		_, w := humago.Unwrap(ctx)
 		for _, f := range fields {
 			w.Header()[f.Name] = []string{f.Value} // Set would change the customary capitalization.
-		}
-		if d.RemainingIsEstimate && len(fields) > 0 {
-			w.Header()[estimateHeader] = []string{"true"}
 		}
 		if d.Shadow {
 			w.Header()[shadowHeader] = []string{d.Reason}
