@@ -90,7 +90,8 @@ func (r *RateLimiter) decideOne(ctx context.Context, method string, charge fsm.C
 		res, err = r.answerInvalid(ctx, method, charge.Parts[0].Policy, &charge, err)
 	} else {
 		req := &decide.Request{Charge: charge, Once: decide.Once{Key: key}}
-		if charge.Mode == fsm.ModeTest { // The node's credits only correct the remaining units of a test.
+		if charge.Mode == fsm.ModeTest {
+			// The owner still answers the test. The node only subtracts what it has admitted and not yet reported.
 			req.Credits = decide.ConfiguredCredits
 		}
 		res, err = r.charges.serve(ctx, method, req, selfPaced)

@@ -236,7 +236,7 @@ func (d *dispatcher) sendToLeader(ctx context.Context, address string, c *call, 
 		return nil, fmt.Errorf("request of %d bytes, at most %d can be forwarded to the leader: %w",
 			len(w.Request), maxForwardedBytes, transport.ErrTooLarge)
 	}
-	return d.relays.pick(ctx, c, d.isFlooded(c)).send(ctx, address, w, c.isSingle())
+	return d.relays.pick(ctx, c, d.mayBeHeld(c)).send(ctx, address, w, c.isSingle())
 }
 
 // awaitReply waits for the leader's reply to c, which sendToLeader has queued, and stores it in c.

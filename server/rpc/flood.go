@@ -69,13 +69,13 @@ func (t *floodTable) find(c *fsm.Charge, now clock.Millis) (f *flood, part int) 
 	return nil, 0
 }
 
-// isFlooded reports whether c is a charge with a flooded key.
-func (d *dispatcher) isFlooded(c *call) bool {
-	if c.charge == nil || !c.maySkipLog {
+// mayBeHeld reports whether c is a charge with a flooded key that the leader may hold.
+func (d *dispatcher) mayBeHeld(c *call) bool {
+	if c.charge == nil {
 		return false
 	}
 	f, _ := d.floods.find(c.charge, d.node.ClusterTime())
-	return f != nil
+	return f != nil && c.isDeniedWithoutEffect(d.catalog.current.Load())
 }
 
 // noteDenials marks the keys as flooded for which the result of c says that they have reached a limit that refills.
@@ -112,7 +112,7 @@ func (c *call) isDeniedWithoutEffect(policies *catalogSnapshot) bool {
 	}
 	x := c.charge
 	isOneRequest := x.Mode == fsm.ModeAll || x.Mode == fsm.ModeEach && len(x.Parts) == 1
-	return isOneRequest && x.Reservation == nil && !x.FromMinimum && !slices.ContainsFunc(x.Parts, needsLog)
+	return c.maySkipLog && isOneRequest && x.Reservation == nil && !x.FromMinimum && !slices.ContainsFunc(x.Parts, needsLog)
 }
 
 // testForDenial tests c at now, on the cluster clock, or at the time of the replica if that is later. isDenied is true if a
@@ -158,7 +158,7 @@ func (d *dispatcher) screen(writes []*call, policies *catalogSnapshot, now clock
 		cost, isDenied := onTop.Parts[part].Cost, false
 
 		f.mu.Lock()
-		if holds < maxHolds && c.maySkipLog && c.isDeniedWithoutEffect(policies) {
+		if holds < maxHolds && c.isDeniedWithoutEffect(policies) {
 			// A held call gets here again if the proposals have left room, because the limit has refilled meanwhile. Each
 			// hold therefore halves the cost in flight that is counted, so that the next proposals use all of the room.
 			onTop.Parts[part].Cost = min(cost+(f.inFlight>>holds), strategy.MaxCost)

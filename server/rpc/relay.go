@@ -51,9 +51,9 @@ func newRelays(f *Forwarder, maxGather time.Duration, log interface{ Debug(strin
 // largeCallKeys is the number of keys from which a call delays the other calls of its batch noticeably.
 const largeCallKeys = maxBatchKeys / 4
 
-// pick returns the relay for c, whose context is ctx. isFlooded is true if a key of c is flooded.
-func (all *relays) pick(ctx context.Context, c *call, isFlooded bool) *relay {
-	if isFlooded || admission.IsExcess(ctx) || c.priority == admission.Normal && c.countKeys() >= largeCallKeys {
+// pick returns the relay for c, whose context is ctx. mayBeHeld is true if the leader may hold c as part of a flood.
+func (all *relays) pick(ctx context.Context, c *call, mayBeHeld bool) *relay {
+	if mayBeHeld || admission.IsExcess(ctx) || c.priority == admission.Normal && c.countKeys() >= largeCallKeys {
 		return all.slow[c.priority]
 	}
 	return all.regular[c.priority]
