@@ -73,7 +73,7 @@ func (b section) readAdaptive(c *concurrency.Config) {
 	if ok && c.Algorithm == concurrency.Probing {
 		*c = c.WithProbing()
 		c.Tolerance = b.number("tolerance", probingTolerances, c.Tolerance)
-		b.reportUnread("the algorithm probing", adaptiveKeys)
+		b.reportUnread("the default algorithm, probing,", adaptiveKeys)
 		return
 	}
 	choices := []string{byCluster, string(concurrency.Median), string(concurrency.Minimum)}
