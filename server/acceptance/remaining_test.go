@@ -229,6 +229,9 @@ func TestLowerLimitReachesTheNodes(t *testing.T) {
 		clients := httpCheck.newClients(c, 3)
 		sleepUntilMultiple(10 * time.Minute)
 		send(t, clients, "p", roundRobin(900, 1, 3*time.Second)(nil))
+		if n := countedInLog(c); n.LiveOutstanding <= 900 {
+			t.Fatalf("the nodes hold no unspent credits: %+v", n)
+		}
 		c.ApplyPolicies(policies(100))
 		time.Sleep(50 * time.Millisecond)
 		if n := countAdmitted(send(t, clients, "p", roundRobin(30, 1, 100*time.Millisecond)(nil))); n != 0 {

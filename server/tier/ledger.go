@@ -1,7 +1,6 @@
 package tier
 
 import (
-	"cmp"
 	"context"
 	"time"
 
@@ -32,8 +31,15 @@ func (t *Tier) hasLimiter(p policy.Part) bool { return t.limiters.has(p.Policy.N
 
 // canEarnLease reports whether the owner might lease credits for a part that it has admitted with the decision d.
 func canEarnLease(p policy.Part, d *strategy.Decision) bool {
-	period := cmp.Or(p.Policy.RefillTime(), p.Policy.FixedWindowLength())
-	return p.Policy.Leasing.Batch > 0 || escrow.CanLease(d.Limit, d.Remaining, p.Cost, period)
+	switch {
+	case p.Policy.Leasing.Batch > 0:
+		return true
+	case !escrow.ExceedsFloor(d.Remaining, p.Cost): // Most keys end here, before RefillTime allocates.
+		return false
+	case p.Policy.HasFixedWindows():
+		return escrow.CanLease(d.Limit, d.Remaining, p.Cost, p.Policy.FixedWindowLength())
+	}
+	return escrow.CanLease(d.Limit, d.Remaining, p.Cost, p.Policy.RefillTime())
 }
 
 // fromEdge converts the edge's admission of a part.
@@ -55,7 +61,7 @@ func (t *Tier) toEdge(p policy.Part, d *strategy.Decision) edge.Decision {
 // RecordAdmission tells the node's edge that the log has admitted parts, which earns their keys leases.
 func (t *Tier) RecordAdmission(parts []policy.Part, decisions []strategy.Decision) {
 	for i, p := range parts {
-		if !canEarnLease(p, &decisions[i]) && !t.hasLimiter(p) {
+		if !t.hasLimiter(p) && !canEarnLease(p, &decisions[i]) {
 			return
 		}
 	}

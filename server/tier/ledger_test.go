@@ -63,7 +63,8 @@ func TestUnleasableKeysBypassTheEdge(t *testing.T) {
 		inCluster(t, func(t *testing.T, c *cluster) {
 			n, limit := c.tier("n1"), int64(p.Limit)
 			for range 100 {
-				if d, err := n.check(t.Context(), decide.EarnedCredits, fsm.Part{Policy: p.Name, Key: "k", Cost: 1}); err != nil || !d.Allowed {
+				d, err := n.check(t.Context(), decide.EarnedCredits, fsm.Part{Policy: p.Name, Key: "k", Cost: 1})
+				if err != nil || !d.Allowed {
 					t.Fatalf("got %+v, %v", d, err)
 				}
 			}
