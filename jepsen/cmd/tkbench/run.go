@@ -39,7 +39,7 @@ func newRunCommand() *cobra.Command {
 		Args:  cobra.NoArgs,
 		Long: `Starts clusters of node processes on loopback with data in a temporary
 directory, puts load on them and prints a table. By default it makes the
-measurements of docs/performance.md, which take about five minutes:
+measurements of docs/performance.md, which take about six minutes:
 
   checks      strict checks through every API, reservations and busy keys over
               HTTP, beside Gubernator, Redis and envoyproxy/ratelimit
