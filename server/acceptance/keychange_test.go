@@ -202,8 +202,10 @@ func TestLeasedDecisionsShowTheKeysLimit(t *testing.T) {
 			must(t, step.change(t.Context(), keys, "hot", step.key))
 			time.Sleep(2 * time.Second)
 			local := spendUntilLeased(t, edges, "hot", step.key, 200)
+			// The estimate includes a strict check that has overlapped with an exchange only once that exchange has ended.
+			time.Sleep(100 * time.Millisecond)
 			d, err := edges[0](t.Context(), "hot", step.key, 1)
-			if err != nil || local == 0 || d.Limit != step.limit || d.Remaining != step.remaining {
+			if err != nil || local == 0 || d.Source != edge.FromCredits || d.Limit != step.limit || d.Remaining != step.remaining {
 				t.Errorf("%s: %+v, %v after %d local admissions, want %d of %d", step.key, d, err, local, step.remaining, step.limit)
 			}
 		}
