@@ -101,19 +101,27 @@ func TestMinimumOfEveryKind(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		root, us, eu := newTree(t, withMinimum(minimumKinds, 0.2))
+		total := make(map[string]int)
 		for _, policy := range minimumPolicies[1:] {
-			us.want(policy, "old", 6, 6)
+			total[policy] = 6
+			if policy == "tiered" { // This policy spends its minimum first, so 3 of the 4 credits are left.
+				total[policy] = 1
+			}
+			us.want(policy, "old", total[policy], total[policy])
 		}
 		root.Partition()
 		time.Sleep(settleTime)
-		total := make(map[string]int)
 		for _, policy := range minimumPolicies[1:] {
 			n := us.admitted(policy, "old", 8)
-			if n < 4 || n > 4 && policy != "tiered" { // A node may also have leased credits of the root.
-				t.Errorf("%s: %d requests of an old key were admitted, want the minimum of 4", policy, n)
+			isRestOfMinimum := n == 4
+			if policy == "tiered" {
+				isRestOfMinimum = n >= 3 // The region may also hold credits of the root.
+			}
+			if !isRestOfMinimum {
+				t.Errorf("%s: %d requests of an old key were admitted, want the rest of the minimum of 4", policy, n)
 			}
 			eu.want(policy, "old", 1, 1)
-			total[policy] = 6 + n + 1
+			total[policy] += n + 1
 			if policy != "fair" { // The tenants of a fair share have one minimum together.
 				us.want(policy, "new", 6, 4)
 			}
