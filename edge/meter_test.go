@@ -333,13 +333,16 @@ func TestMeterRemembersAnUnknownOutcome(t *testing.T) {
 	}, metering("p", 100, time.Hour))
 }
 
-// TestMeterNoticesLargerBudget checks that a raised budget is noticed within a second.
+// TestMeterNoticesLargerBudget checks that a raised budget is noticed within a second, even if the notice is lost.
 func TestMeterNoticesLargerBudget(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		m := b.meter(0)
 		b.take(m, "k", 10)
 		b.take(m, "k", 1)
+		b.SetFailure(errDown)
 		b.apply(t, fsm.Policies{Put: []policy.Policy{metering("p", 20, time.Hour)}})
+		synctest.Wait()
+		b.SetFailure(nil)
 		if d := b.take(m, "k", 1); d.Allowed || d.Source != FromRefusal {
 			t.Errorf("at once: %+v", d)
 		}
