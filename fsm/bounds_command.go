@@ -15,12 +15,13 @@ type OnBehalf struct {
 }
 
 // OnBehalfOf returns the command that executes c for a caller. That is c itself if the caller is
-// anonymous, or if c creates no records that are charged to callers.
+// anonymous, or if c creates no records that are charged to callers. A charge that a region has forwarded
+// always keeps its caller; see RegionOwner.
 func OnBehalfOf(caller bound.Owner, c Command) Command {
 	if caller == "" || !commands[c.kind()].chargesCaller {
 		return c
 	}
-	if charge, ok := c.(*Charge); ok && charge.Reservation == nil {
+	if charge, ok := c.(*Charge); ok && charge.Reservation == nil && !isRegionOwner(caller) {
 		return c
 	}
 	return &OnBehalf{Caller: caller, Command: c}

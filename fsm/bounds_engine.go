@@ -10,7 +10,7 @@ import (
 // boundEngine divides the bounds of the replicated state by the rule of package bound. Sessions,
 // stored responses, sequences, tickets, tombstones, slots and reservations are charged to the
 // caller whose command created them (see OnBehalf), and each such record names its caller. The
-// counts of keys, key records and leases are charged to their policy, because all callers of the
+// counts of keys, key records, leases and delegations are charged to their policy, because all callers of the
 // policy share them.
 //
 // A bound is checked only when a record is created, so a caller that has reached its part can still
@@ -42,6 +42,7 @@ const (
 	boundLeases
 	boundKeyRecords
 	boundReservations
+	boundDelegations
 	// Tombstones and ended reservations come last because operators do not see them: they have no
 	// setting of their own, and no request is refused for lack of one.
 	boundTombstones
@@ -63,6 +64,7 @@ var boundSpecs = [numBounds]struct {
 	boundLeases:            {"leases", func(s *Settings) *int { return &s.MaxLeases }},
 	boundKeyRecords:        {"key_records", func(s *Settings) *int { return &s.MaxKeyRecords }},
 	boundReservations:      {"reservations", func(s *Settings) *int { return &s.MaxReservations }},
+	boundDelegations:       {"delegations", func(s *Settings) *int { return &s.MaxDelegations }},
 	boundEndedReservations: {"ended_reservations", func(s *Settings) *int { return &s.MaxReservations }},
 	boundTombstones:        {"tombstones", func(s *Settings) *int { return &s.MaxTickets }},
 }
@@ -89,7 +91,17 @@ func (e *boundEngine) hasRoom(id boundID, n int) bool {
 
 // ownerHasRoom reports whether an owner may take one more unit of a bound.
 func (e *boundEngine) ownerHasRoom(id boundID, owner bound.Owner) bool {
-	return e.usage[id].Room(e.limit(id), owner) > 0
+	return e.roomOf(id, owner) > 0
+}
+
+// roomOf returns how many more units of a bound an owner may take.
+func (e *boundEngine) roomOf(id boundID, owner bound.Owner) int {
+	return e.usage[id].Room(e.limit(id), owner)
+}
+
+// delegationsOf returns how many records of delegated keys the named policy has, at a root or at a home.
+func (e *boundEngine) delegationsOf(policy string) int {
+	return e.usage[boundDelegations].Held(bound.Owner(policy))
 }
 
 // check returns an error that wraps ErrExhausted unless the current caller may take n more units of
@@ -225,7 +237,7 @@ func (e *boundEngine) describe() []bound.Status {
 	for id := range boundTombstones {
 		all[id] = e.usage[id].Status(boundSpecs[id].name, e.limit(id))
 	}
-	for _, id := range [...]boundID{boundLeases, boundKeyRecords} {
+	for _, id := range [...]boundID{boundLeases, boundKeyRecords, boundDelegations} {
 		all[id].Largest = policyOwner(string(all[id].Largest))
 	}
 	budgets := &all[boundBudgets]

@@ -17,7 +17,7 @@ import (
 // Its Result has one decision for each part; see Join. If the Result has an error or a Wait, nothing was charged.
 // The errors are ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported, ErrExhausted at the caller's part of
 // Settings.MaxReservations, and a FieldError. Under the policies of the root, a region admits the charge from its
-// escrows or leaves it to the root, with Result.ForwardToRoot or ErrForward; see region_decide.go.
+// delegated keys and escrows, or leaves it to the root, with Result.ForwardToRoot or ErrForward; see region_decide.go.
 type Charge struct {
 	// Parts has 1 to MaxParts elements, or 0 to MaxCheckKeys in ModeEach. That many always fit into a log entry if they
 	// differ only in their keys. Otherwise long names may make them too large.
@@ -37,6 +37,9 @@ type Charge struct {
 	// that its key has reached the limit. The minimums ignore Part.Limit, and pay for the parts in
 	// shadow mode last. See region_spend.go.
 	FromMinimum bool
+	// SkipsRenewal makes a region leave the charge to the root, instead of setting Result.Wait for a key that is about to be
+	// delegated to it again. An Idempotent ignores it when it compares requests, and so does a charge with a Reservation.
+	SkipsRenewal bool
 }
 
 // A Mode says how the parts of a Charge belong together.
@@ -87,7 +90,7 @@ type Part struct {
 	// limit, unless a recovery hold or onMaxKeys forbids it. The part is allowed if the cost fitted. The debt may be
 	// capped: for example, a window of a fair share counts at most twice its limit.
 	//
-	// A Charge with an incurred cost above 0 never has a Result.Wait, although it starts recalls. Its caller can wait
+	// A Charge with an incurred cost above 0 never waits for a recall, although it starts recalls. Its caller can wait
 	// for those with a second Charge whose costs are 0.
 	Incurred bool
 	// Estimate is true if a Settle will give the real cost. It needs Charge.Reservation and a Cost above 0, and must
@@ -205,10 +208,11 @@ func (c *Charge) Join(decisions []strategy.Decision) strategy.StackDecision {
 
 // chargeTerms are the fields of a Charge other than its parts, with a summary of the parts.
 type chargeTerms struct {
-	mode        Mode
-	operation   policy.Operation
-	maxDelay    int64
-	fromMinimum bool
+	mode         Mode
+	operation    policy.Operation
+	maxDelay     int64
+	fromMinimum  bool
+	skipsRenewal bool
 	// reservation is zero unless the charge makes a reservation.
 	reservation ReservationTerms
 
@@ -218,7 +222,7 @@ type chargeTerms struct {
 
 // terms returns the terms of c, without the summary of its parts.
 func (c *Charge) terms() chargeTerms {
-	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay, fromMinimum: c.FromMinimum}
+	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay, fromMinimum: c.FromMinimum, skipsRenewal: c.SkipsRenewal}
 	if c.Reservation != nil {
 		t.reservation = *c.Reservation
 	}
@@ -281,6 +285,8 @@ type requestedPart struct {
 	// charging.parts that decides this part.
 	policy *policyState
 	merged int
+	// held is the key's record if this region decides the part as the key's home; see charging.findHeldKeys.
+	held *heldKey
 }
 
 // toPart is the inverse of Part.terms.

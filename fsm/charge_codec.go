@@ -27,6 +27,7 @@ const (
 	tagChargeMaxDelay
 	tagChargeFromMinimum
 	tagChargeReservation
+	tagChargeSkipsRenewal
 )
 
 // The optional fields of a run of parts.
@@ -98,7 +99,7 @@ func (c *Charge) append(b []byte) []byte {
 		b = appendFlagField(b, tagChargeReservation, true)
 		b = append(appendString(appendNumbers(b, x.TTL), x.Owner), x.Nonce[:]...)
 	}
-	return b
+	return appendFlagField(b, tagChargeSkipsRenewal, c.SkipsRenewal && c.Reservation == nil)
 }
 
 func appendRun(b []byte, run []Part) []byte {
@@ -144,6 +145,7 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 			r.fail("the TTL of a reservation is 0")
 		}
 	}
+	t.skipsRenewal = !t.isReservation() && r.hasPerAttemptField(tagChargeSkipsRenewal)
 	if err := t.validate(parts); err != nil {
 		r.fail(err.Error())
 	}
@@ -172,7 +174,7 @@ func (r *reader) runHead(q *requestedPart) {
 func (r *reader) decodeCharge() Command {
 	c := new(Charge)
 	t := r.charge(func(q *requestedPart) { c.Parts = append(c.Parts, q.toPart()) })
-	c.Mode, c.Operation, c.MaxDelay, c.FromMinimum = t.mode, t.operation, t.maxDelay, t.fromMinimum
+	c.Mode, c.Operation, c.MaxDelay, c.FromMinimum, c.SkipsRenewal = t.mode, t.operation, t.maxDelay, t.fromMinimum, t.skipsRenewal
 	if t.isReservation() {
 		c.Reservation = &t.reservation
 	}

@@ -61,12 +61,19 @@ type resolvedKey struct {
 	// sketched is the key's usage according to the sketch, if knowsSketched is true; see Machine.testPart.
 	sketched      strategy.Summary
 	knowsSketched bool
+	// held is the key's record if this region is its home. The home engine then takes the place of the key's counter.
+	held *heldKey
 }
 
 // resolveKey returns a key with its limit at now, for a request that asks for requested. It may run concurrently with
 // itself.
 func (m *Machine) resolveKey(p *policyState, key []byte, requested policy.Requested, now clock.Millis) resolvedKey {
 	return resolvedKey{key: key, requested: requested, limit: m.keys.limitOf(p, key, requested, now)}
+}
+
+// resolveHeldKey is like Machine.resolveKey at the key's home. now is on the root's clock.
+func resolveHeldKey(h *heldKey, p *policyState, key []byte, requested policy.Requested, now clock.Millis) resolvedKey {
+	return resolvedKey{key: key, requested: requested, limit: h.resolveLimit(p, key, requested, now), held: h}
 }
 
 // plainKey is like resolveKey at the time of the cluster clock, for a request that names no plan, such as a lease request.
@@ -121,6 +128,12 @@ type part struct {
 	getsRecord bool
 	// fits is true if the part has room, and neither a hold, a block nor onMaxKeys denies it.
 	fits bool
+	// delegation is the root's record of the key if the key is at a home, except in ModeTest. returnWait is not nil if the part
+	// should wait for the key's return.
+	delegation *delegation
+	returnWait *Wait
+	// needsRoot is true if the key's home may not count the part, and the root is expected to answer.
+	needsRoot bool
 	// isRecallable is true if the part does not fit, but a recall may change that.
 	isRecallable bool
 	// passes is true if the part and all of its enforced windows fit, and mayPass if they would after a recall.
@@ -151,6 +164,11 @@ func (x *part) owesCost() bool { return x.isIncurred && x.cost > 0 && !x.isTest 
 func (m *Machine) testPart(x *part, now clock.Millis) {
 	p := x.policy
 	x.setNeed()
+	if x.held != nil {
+		m.homes.test(x, now)
+		x.fits = x.Allowed && !x.isBlocked()
+		return
+	}
 	if !x.isTest {
 		x.at = m.counterOf(p).locate(p, x.key)
 	}
@@ -196,7 +214,14 @@ func (m *Machine) countPart(x *part) {
 	if len(x.policy.members) > 1 || x.sharesCount { // An earlier part may have counted the same key in the sketch.
 		x.knowsSketched = false
 	}
-	m.counterOf(x.policy).count(x)
+	if x.held != nil {
+		m.homes.count(x, m.HomeTime(m.now))
+	} else {
+		m.counterOf(x.policy).count(x)
+	}
+	if x.delegation != nil {
+		m.delegations.chargeHalf(x)
+	}
 	x.policy.Counters.addWithoutHolder(escrow.Credits(x.cost), 0)
 	x.isCounted = true
 }

@@ -6,8 +6,7 @@ import (
 )
 
 // A part under a policy with several windows is decided together with one part for each derived policy (see
-// policy_derived.go), and gets one decision. Such a policy grants no leases, so no request waits for a recall under a
-// derived policy.
+// policy_derived.go), and gets one decision. Such a policy grants no leases.
 
 // addWindows appends one part for each further window of each part.
 func (c *charging) addWindows() {
@@ -17,7 +16,7 @@ func (c *charging) addWindows() {
 		}
 		for _, w := range c.parts[i].policy.windowsOf(c.lookUpPolicy) {
 			x := c.parts[i]
-			x.policy, x.resolvedKey, x.isShadow = w, c.m.resolveForWindow(w, &x.resolvedKey, c.now), x.isShadow || w.Shadow
+			x.policy, x.resolvedKey, x.isShadow = w, c.m.resolveForWindow(w, &x.resolvedKey, c.timeOf(&x)), x.isShadow || w.Shadow
 			x.ownLimit, x.maxDelay = 0, 0
 			c.parts = append(c.parts, x)
 		}
@@ -29,6 +28,9 @@ func (c *charging) addWindows() {
 func (m *Machine) resolveForWindow(w *policyState, k *resolvedKey, now clock.Millis) resolvedKey {
 	requested := k.requested
 	requested.Limit = 0
+	if k.held != nil {
+		return resolveHeldKey(k.held, w, k.key, requested, now)
+	}
 	return m.resolveKey(w, k.key, requested, now)
 }
 

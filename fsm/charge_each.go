@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// decideEach decides each requested part as a request of its own. A part under an inherited policy must be incurred.
+// decideEach decides each requested part as a request of its own. A region gives the zero decision to each part that it
+// leaves to the root.
 func (c *charging) decideEach(res *Result) {
 	if c.canWait && c.hasCost && len(c.requested) > 1 {
 		// A later part could not wait after an earlier one was charged, so all recalls must come first.
@@ -24,14 +26,17 @@ func (c *charging) decideEach(res *Result) {
 			c.prefetchRecords(c.requested[i:min(i+cow.PrefetchBatch, len(c.requested))])
 		}
 		q := &c.requested[i]
-		if q.policy.inherited {
-			d, balance := c.m.regions.payIncurred(q)
-			c.report(res, i, d, balance)
+		if q.isRemote() {
+			c.decideRemotePart(res, i)
 			continue
 		}
 		c.dropParts()
 		c.addPart(q)
 		res.Wait = cmp.Or(res.Wait, c.decideParts())
+		if c.exceedsHalf {
+			c.report(res, i, strategy.Decision{}, Balance{Net: -escrow.Credits(q.cost)})
+			continue
+		}
 		c.report(res, i, c.parts[0].Decision, c.parts[0].balance)
 	}
 }
@@ -52,7 +57,10 @@ func (c *charging) prefetchRecords(parts []requestedPart) {
 // wait, recallForEach returns the first wait, and reports its denial for all parts. A part in shadow mode makes the
 // charge wait only if all parts are in shadow mode.
 func (c *charging) recallForEach(res *Result) (wait *Wait) {
-	if !slices.ContainsFunc(c.requested, func(q requestedPart) bool { return q.policy.mayRecallLeases() }) {
+	mayWait := func(q requestedPart) bool {
+		return !q.policy.inherited && (q.policy.mayRecallLeases() || c.m.delegations.isDelegated(q.policy, q.key))
+	}
+	if !slices.ContainsFunc(c.requested, mayWait) {
 		return nil
 	}
 	var denial strategy.Decision
@@ -65,21 +73,34 @@ func (c *charging) recallForEach(res *Result) (wait *Wait) {
 		x := c.addPart(q)
 		x.ahead, x.aheadInBudget = ofKey[id], ofPolicy[p]-ofKey[id]
 		ofKey[id], ofPolicy[p] = min(ofKey[id]+q.cost, strategy.MaxCost), min(ofPolicy[p]+q.cost, strategy.MaxCost)
-		if !p.mayRecallLeases() || wait != nil && wait.Policy == p.Name && p.Kind == policy.FairShare { // All tenants draw on one budget.
+		if !mayWait(*q) || wait != nil && wait.Policy == p.Name && p.Kind == policy.FairShare { // All tenants draw on one budget.
 			continue
 		}
-		c.m.testPart(x, c.now)
-		if x.isOnHold || x.isBlocked() {
-			continue
-		}
-		if w := c.m.counterOf(p).recall(x); w != nil && wait == nil && (isAllInShadow || !x.isShadow) {
-			wait, denial = w, x.Decision
+		if w, d := c.recallForPart(); w != nil && wait == nil && (isAllInShadow || !q.isShadow) {
+			wait, denial = w, d
 		}
 	}
 	for i := 0; wait != nil && i < len(c.requested); i++ {
 		c.report(res, i, denial, Balance{})
 	}
 	return wait
+}
+
+// recallForPart tests the only part in c.parts under each of its windows, and starts the recalls that it needs. It returns the first
+// wait, with the denial for a request that cannot wait.
+func (c *charging) recallForPart() (*Wait, strategy.Decision) {
+	c.addWindows()
+	for i := range c.parts {
+		x := &c.parts[i]
+		c.testPart(x)
+		if x.isOnHold || x.isBlocked() {
+			break
+		}
+		if wait := cmp.Or(x.returnWait, c.m.counterOf(x.policy).recall(x)); wait != nil {
+			return wait, x.Decision
+		}
+	}
+	return nil, strategy.Decision{}
 }
 
 // A keyOfPolicy identifies one key of one policy in a map.

@@ -100,7 +100,8 @@ func (m *Machine) estimateOf(p *policyState, k *resolvedKey, now clock.Millis) s
 		return k.sketched
 	}
 	// The other policies of a pool may count the key in the sketch although it has a record under this one.
-	if m.sketches.isEmpty() || p.members == nil && now >= p.pooledUntil && m.keys.bypassesSketch(p, k.key, now) {
+	if m.sketches.isEmpty() || p.members == nil && now >= p.pooledUntil && m.keys.bypassesSketch(p, k.key, now) ||
+		m.delegations.isDelegated(p, k.key) {
 		return strategy.Summary{}
 	}
 	return m.sketches.estimate(p.sketchID(), k.key, p.rate, now)

@@ -10,7 +10,7 @@ import (
 
 // Test decides a charge in ModeTest, whatever its Mode is, and returns the decision of each part. It evaluates the keys at
 // now, in Unix ms, or at the time of the cluster clock if that is later. It ignores Charge.Reservation and
-// Charge.FromMinimum. It fails as the command does, and with ErrForward if this region has inherited one of the policies.
+// Charge.FromMinimum. It fails as the command does, and with ErrForward if this region has inherited one of the policies, and is not the home of its key.
 //
 // Test and Forecast may be called concurrently with each other, but not with Apply.
 func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error) {
@@ -38,7 +38,7 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	switch inherited, err := test.findPolicies(); {
 	case err != nil:
 		return nil, err
-	case inherited > 0:
+	case inherited > 0 && (!test.mayUseHomes() || test.findHeldKeys() < inherited):
 		return nil, test.forwardError()
 	}
 	res := Result{Decisions: make([]strategy.Decision, len(c.Parts))}
@@ -66,10 +66,11 @@ func (m *Machine) Peek(name, key string, requested policy.Requested, now clock.M
 	return all[0], nil
 }
 
-// newKeyTest returns a charging that tests one unit of a key at now, under a policy of this cluster.
+// newKeyTest returns a charging that tests one unit of a key at now. The policy must belong to this cluster, or
+// the key must be at home here. now is the time of the key; see Machine.timeOfKey.
 func (m *Machine) newKeyTest(p *policyState, key []byte, requested policy.Requested, now clock.Millis) *charging {
-	c := &charging{m: m, now: now, chargeTerms: chargeTerms{mode: ModeTest}}
-	c.addPart(&requestedPart{policy: p, key: key, partTerms: partTerms{cost: 1, requested: requested}})
+	c := &charging{m: m, now: now, homeNow: now, chargeTerms: chargeTerms{mode: ModeTest}}
+	c.addPart(&requestedPart{policy: p, key: key, partTerms: partTerms{cost: 1, requested: requested}, held: m.homes.findUsable(p, key)})
 	return c
 }
 
@@ -92,13 +93,14 @@ func (m *Machine) Forecast(name, key string, cost int64, requested policy.Reques
 	if err := checkServes(p, []byte(name), policy.Forecast); err != nil {
 		return strategy.Forecast{}, err
 	}
-	if p.inherited {
+	now, isDecidedHere := m.timeOfKey(p, []byte(key), now)
+	if !isDecidedHere {
 		return strategy.Forecast{}, p.forwardError()
 	}
 	if err := cmp.Or(checkAmount("cost", cost), p.checkRequested(requested)); err != nil {
 		return strategy.Forecast{}, err
 	}
-	k := m.resolveKey(p, []byte(key), requested, now)
+	k := m.newKeyTest(p, []byte(key), requested, now).parts[0].resolvedKey
 	f := m.forecastLimit(p, &k, cost, now)
 	for _, w := range p.windowsOf(m.policies.Get) {
 		if !p.isTrial(w) {
@@ -112,6 +114,9 @@ func (m *Machine) Forecast(name, key string, cost int64, requested policy.Reques
 func (m *Machine) forecastLimit(p *policyState, k *resolvedKey, cost int64, now clock.Millis) strategy.Forecast {
 	d := m.peekLimit(p, k.key, k.requested, now)
 	if p.rate != nil && d.Reason != strategy.ReasonBlocked && (!d.Overflow || p.Overflow() != policy.Deny) {
+		if k.held != nil {
+			return m.homes.forecast(p, k, cost, now)
+		}
 		return m.rates.forecast(p, k, cost, now)
 	}
 	x := part{policy: p, cost: cost}

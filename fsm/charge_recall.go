@@ -14,10 +14,10 @@ import (
 // mayRecall reports whether a recall could make a tested part fit. An incurred cost cannot wait for that.
 func (c *charging) mayRecall(x *part) bool {
 	lacksOnlyRoom := !x.Allowed && !x.isOnHold && !x.isBlocked() && (!x.overflows || x.policy.Overflow() != policy.Deny)
-	if !lacksOnlyRoom || x.owesCost() {
+	if !lacksOnlyRoom || x.owesCost() || x.held != nil {
 		return false
 	}
-	return x.policy.mayRecallLeases() && c.m.counterOf(x.policy).mayRecall(x, c.now)
+	return x.returnWait != nil || x.policy.mayRecallLeases() && c.m.counterOf(x.policy).mayRecall(x, c.now)
 }
 
 // mayRecallLeases reports in constant time whether a recall may bring back credits of any key of the policy.
@@ -40,7 +40,7 @@ func (c *charging) recallLeases() (wait *Wait) {
 		switch {
 		case !x.isRecallable || !c.needsRoomFor(x):
 		case c.admits(func(y *part) bool { return y.mayPass || y.isShadow }):
-			wait = cmp.Or(wait, c.m.counterOf(x.policy).recall(x))
+			wait = cmp.Or(wait, x.returnWait, c.m.counterOf(x.policy).recall(x))
 		case x.Reason == strategy.ReasonLeasedElsewhere && x.Remaining >= x.need:
 			// The request is denied in any case, so the other parts must determine the reason and the retry time.
 			x.assumeRecall()

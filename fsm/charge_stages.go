@@ -13,10 +13,11 @@ import (
 // A charging decides one Charge. Every request that the state machine decides directly passes through its stages, in
 // this order, and each rule is applied in one of them:
 //
-//  1. findPolicies looks up the policies. If they belong to the root, the region engine takes over.
+//  1. findPolicies looks up the policies. If they belong to the root, decideInRegion finds out which parts the region can decide.
 //  2. mergeParts merges the parts that have the same count, and resolves the limit of each key.
 //  3. addWindows adds a part for each further window of a policy.
 //  4. Machine.testPart applies recovery holds, asks the counter whether the part has room, and applies blocks.
+//     If the key is delegated, applyHalf then tests the part against the half that this cluster may admit.
 //  5. Machine.applyMaxKeys finds the keys for which there is no room.
 //  6. recallLeases recalls leased credits if they could change the outcome. The charge may then have to wait.
 //  7. explainDenials finds the denials that a settlement could reverse, and those that may begin a block.
@@ -32,6 +33,8 @@ type charging struct {
 	m *Machine
 	// now is the cluster clock, or a later time in Machine.Test.
 	now clock.Millis
+	// homeNow is the same instant for the keys that are at home in this region; see Machine.HomeTime.
+	homeNow clock.Millis
 	chargeTerms
 	requested []requestedPart
 
@@ -42,6 +45,12 @@ type charging struct {
 	// needsRoot is true if the request has further parts, which only the root can decide. If the parts here admit the
 	// request, they are then not charged yet.
 	needsRoot bool
+	// usesHomes is true if keys that are delegated to this region may pay for the charge.
+	usesHomes bool
+	// exceedsHalf is true if the request needs more of a key than its home may admit. Nothing is decided or charged then.
+	exceedsHalf bool
+	// grantsLease is true if the charging only tests the key of a Fleet lease.
+	grantsLease bool
 	// isAdmitted is true if the parts admit the request.
 	isAdmitted bool
 }
@@ -135,7 +144,7 @@ func (p *policyState) checkPartLimit(limit int64) error {
 	return nil
 }
 
-// decideAll decides the requested parts together, in ModeAll or ModeTest. It skips those with inherited policies.
+// decideAll decides the requested parts together, in ModeAll or ModeTest. It skips those that are remote.
 func (c *charging) decideAll(res *Result) error {
 	if err := c.mergeParts(); err != nil {
 		return err
@@ -147,7 +156,7 @@ func (c *charging) decideAll(res *Result) error {
 	}
 	res.Wait = c.decideParts()
 	for i := range c.requested {
-		if q := &c.requested[i]; !q.policy.inherited {
+		if q := &c.requested[i]; !q.isRemote() {
 			c.report(res, i, c.parts[q.merged].Decision, c.parts[q.merged].balance)
 		}
 	}
@@ -161,11 +170,24 @@ func (c *charging) decideAll(res *Result) error {
 func (c *charging) addPart(q *requestedPart) *part {
 	c.parts = append(c.parts, part{})
 	x := &c.parts[len(c.parts)-1]
-	x.policy, x.owner, x.resolvedKey = q.policy, len(c.parts)-1, c.m.resolveKey(q.policy, q.key, q.requested, c.now)
+	x.policy, x.owner = q.policy, len(c.parts)-1
+	if q.held != nil {
+		x.resolvedKey = resolveHeldKey(q.held, q.policy, q.key, q.requested, c.homeNow)
+	} else {
+		x.resolvedKey = c.m.resolveKey(q.policy, q.key, q.requested, c.now)
+	}
 	x.cost, x.estimated, x.ownLimit, x.maxDelay = q.cost, q.estimatedCost(), q.ownLimit, c.maxDelay
 	x.isAlternative, x.isIncurred, x.isCrossing, x.isShadow = q.isAlternative, q.isIncurred, q.isCrossing, q.isShadow
 	x.isTest, x.isContractPeek = c.mode == ModeTest, c.mode == ModeTest && c.operation == policy.Peek
 	return x
+}
+
+// timeOf returns the time at which a part is decided.
+func (c *charging) timeOf(x *part) clock.Millis {
+	if x.held != nil {
+		return c.homeNow
+	}
+	return c.now
 }
 
 // estimatedCost returns how much of the part's cost awaits a settlement.
@@ -181,7 +203,7 @@ func (t *partTerms) estimatedCost() int64 {
 func (c *charging) mergeParts() error {
 	for i := range c.requested {
 		q := &c.requested[i]
-		if q.policy.inherited {
+		if q.isRemote() {
 			continue
 		}
 		q.merged = len(c.parts)
@@ -270,6 +292,10 @@ func (c *charging) decideParts() *Wait {
 	c.addWindows()
 	c.testParts()
 	isTest := c.mode == ModeTest
+	c.exceedsHalf = !isTest && !c.useHeldKeys()
+	if c.exceedsHalf {
+		return nil
+	}
 	var wait *Wait
 	if !isTest {
 		wait = c.recallLeases()
@@ -291,7 +317,7 @@ func (c *charging) decideParts() *Wait {
 // testParts finds out which parts fit, and whether they admit the request.
 func (c *charging) testParts() {
 	for i := range c.parts {
-		c.m.testPart(&c.parts[i], c.now)
+		c.testPart(&c.parts[i])
 	}
 	c.m.applyMaxKeys(c.parts)
 	for i := range c.parts {
@@ -306,6 +332,16 @@ func (c *charging) testParts() {
 		}
 	}
 	c.isAdmitted = c.admits(func(x *part) bool { return x.passes || x.isShadow })
+}
+
+// testPart tests a part against its limit and, if its key is delegated, against this cluster's half.
+func (c *charging) testPart(x *part) {
+	c.m.testPart(x, c.timeOf(x))
+	if x.held != nil {
+		c.m.homes.applyHalf(x, c.homeNow)
+	} else {
+		c.m.delegations.applyHalf(x, c.isReservation() || c.grantsLease)
+	}
 }
 
 // admits reports whether the request is admitted if the parts for which passes is true allow it.
@@ -332,7 +368,7 @@ func (c *charging) explainDenials() {
 		}
 		if x.incurredAhead > 0 && x.Reason == strategy.ReasonTooLarge && x.need-x.incurredAhead <= x.Limit {
 			// A retry will not repeat the incurred cost.
-			x.Reason, x.RetryAfter, x.Contract.RetryAfter = strategy.ReasonLimit, max(1, x.ResetAt-int64(c.now)), 0
+			x.Reason, x.RetryAfter, x.Contract.RetryAfter = strategy.ReasonLimit, max(1, x.ResetAt-int64(c.timeOf(x))), 0
 		}
 		c.m.reservations.markReserved(x, c.now)
 		x.exceeded, x.isTooLarge = c.hasExceededLimit(x), x.Reason == strategy.ReasonTooLarge
@@ -348,7 +384,7 @@ func (c *charging) hasExceededLimit(x *part) bool {
 	case x.isShadow && !p.Shadow: // The block would deny the requests for which the policy is enforced.
 		return false
 	case p.hasLedgers:
-		return c.m.ledgers.budgetAt(p, x.key, c.now) != nil
+		return x.held != nil || c.m.ledgers.budgetAt(p, x.key, c.now) != nil
 	}
 	return x.policy.Rate.Name != policy.LeakyBucket || x.Remaining == 0
 }
@@ -364,7 +400,7 @@ func (c *charging) countCosts() {
 			continue
 		case isCharged:
 			c.m.countPart(x)
-		case !x.Allowed && !x.isOnHold && !x.isBlocked():
+		case !x.Allowed && !x.isOnHold && !x.isBlocked() && x.held == nil:
 			c.m.counterOf(x.policy).noteDenial(x)
 		}
 		if !x.fits {
@@ -394,7 +430,7 @@ func (c *charging) completeDecisions() {
 			c.shortenRetry(x)
 		}
 		if x.isBlocked() {
-			markBlocked(&x.Decision, x.limit.blockedUntil, c.now)
+			markBlocked(&x.Decision, x.limit.blockedUntil, c.timeOf(x))
 		}
 	}
 }
@@ -402,12 +438,12 @@ func (c *charging) completeDecisions() {
 // shortenRetry corrects the retry time of a denied part, if the key's own limit expires earlier and the limit after it
 // admits the part.
 func (c *charging) shortenRetry(x *part) {
-	end := x.limit.expiresAt
-	if x.ownLimit > 0 || x.policy.Kind == policy.FairShare || int64(end-c.now) >= x.RetryAfter {
+	end, now := x.limit.expiresAt, c.timeOf(x)
+	if x.ownLimit > 0 || x.policy.Kind == policy.FairShare || int64(end-now) >= x.RetryAfter {
 		return
 	}
 	if then := c.m.peekLimit(x.policy, x.key, x.requested, end); then.Allowed && then.Remaining >= x.need-x.ahead {
-		x.RetryAfter, x.Contract.RetryAfter = int64(end-c.now), 0
+		x.RetryAfter, x.Contract.RetryAfter = int64(end-now), 0
 	}
 }
 
@@ -423,11 +459,16 @@ func (c *charging) beginBlocks() {
 		if c.isAdmitted && (!x.isShadow || c.admits(func(y *part) bool { return y.passes })) {
 			continue
 		}
-		until := c.m.penalties.blockKey(p, x.key, clock.Millis(x.RetryAfter))
+		var until clock.Millis
+		if x.held != nil {
+			until = x.held.blockKey(p, clock.Millis(x.RetryAfter), c.homeNow)
+		} else {
+			until = c.m.penalties.blockKey(p, x.key, clock.Millis(x.RetryAfter))
+		}
 		if until == 0 {
 			continue
 		}
-		markBlocked(&x.Decision, until, c.now)
+		markBlocked(&x.Decision, until, c.timeOf(x))
 		if p.hasUnspentLeases() { // Holders may have credits from before the policy said blockFor.
 			c.m.keyCounterOf(p).limitChanged(p, x.key, &c.m.plainKey(p, x.key).limit)
 		}

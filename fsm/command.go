@@ -38,6 +38,7 @@ const (
 	KindParentLost     Kind = 23
 	KindMirror         Kind = 30
 	KindReturnCredits  Kind = 31
+	KindReturnKeys     Kind = 32
 
 	KindSequenced   Kind = 25
 	KindEndSequence Kind = 26

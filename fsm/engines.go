@@ -31,6 +31,8 @@ type engines struct {
 	audit        auditEngine
 	history      historyEngine
 	regions      regionEngine
+	delegations  delegationEngine
+	homes        homeEngine
 	bounds       boundEngine
 }
 
@@ -51,6 +53,8 @@ func newEngines(m *Machine) engines {
 		audit:        newAuditEngine(m),
 		history:      newHistoryEngine(m),
 		regions:      newRegionEngine(m),
+		delegations:  newDelegationEngine(m),
+		homes:        newHomeEngine(m),
 		bounds:       newBoundEngine(m),
 	}
 }
@@ -60,7 +64,7 @@ var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &slotTable, &responseTable, &auditTable,
 	&accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
-	&historyTable, &recoveredRateTable,
+	&historyTable, &recoveredRateTable, &delegationTable, &heldKeyTable,
 }
 
 // commandList lists all commands.
@@ -75,6 +79,7 @@ var commandList = slices.Concat(
 	[]commandSpec{setKeysCommand, adjustKeyCommand},
 	[]commandSpec{settleCommand},
 	regionCommands,
+	[]commandSpec{returnKeysCommand},
 	[]commandSpec{onBehalfCommand, setBoundsCommand},
 )
 
@@ -95,6 +100,7 @@ func (m *Machine) prepareEngines(p *policyState) error {
 func (m *Machine) applyPolicyToEngines(p *policyState, before *policy.Policy) {
 	m.updateKeyStates(p, before)
 	m.updateKeyRecords(p)
+	m.outdateDelegations(p, before)
 	if p.deleted || revokesWindows(before, &p.Policy) {
 		m.sketches.drop(p.id)
 		m.ledgers.revokeWindows(p)

@@ -16,10 +16,10 @@ import (
 // reset lifts the block of policy.Policy.BlockFor.
 //
 // A reset or a refund must know what the key has used. If holders have credits that they may have spent
-// without reporting it yet, the command recalls them, changes no count, and sets Result.Wait.
+// without reporting it yet, the command recalls them, changes no count, and sets Result.Wait. So it does for a delegated key.
 //
 // It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy has no such count,
-// ErrOnHold, ErrExhausted if there is no room for the key's count, ErrForward in a region that has
+// ErrOnHold, ErrHomeUnreachable, ErrExhausted if there is no room for the key's count, ErrForward in a region that has
 // inherited the policy, or a FieldError.
 type AdjustKey struct {
 	Policy, Key string
@@ -98,9 +98,16 @@ func (ops Keys) adjustKey(c *AdjustKey) Result {
 	if err := p.checkRequested(c.Requested); err != nil {
 		return Result{Err: err}
 	}
-	amount, wait, err := ops.adjustAllWindows(p, new(ops.m.resolveKey(p, []byte(c.Key), c.Requested, ops.m.now)), c)
+	if wait, err := ops.m.delegations.recallForAdjustment(p, c); wait != nil || err != nil {
+		return Result{Wait: wait, Err: err}
+	}
+	k := new(ops.m.resolveKey(p, []byte(c.Key), c.Requested, ops.m.now))
+	amount, wait, err := ops.adjustAllWindows(p, k, c)
 	if wait != nil || err != nil {
 		return Result{Wait: wait, Err: err}
+	}
+	if c.Kind == TopUp {
+		ops.m.delegations.topUpHalf(p, k, amount)
 	}
 	unblocked := c.Kind == Reset && ops.m.penalties.liftBlock(p, []byte(c.Key))
 	if amount > 0 || unblocked {

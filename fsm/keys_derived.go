@@ -13,13 +13,9 @@ import (
 
 // This file extends the operations on a key to the windows of its policy; see policy_derived.go.
 
-// inheritRecord returns r, the record of a key under p. If p is a window, it adds what the key's record
-// under the window's policy says for all windows: the plan, unlimited and the billing day.
-func (e *keyEngine) inheritRecord(p *policyState, key []byte, r KeyRecord, now clock.Millis) KeyRecord {
-	if p.WindowOf == "" {
-		return r
-	}
-	from := e.recordOf(e.m.policies.Get([]byte(p.WindowOf)), key, now)
+// inheritRecord returns r, the record of a key under the window p, with what from, the key's record under the window's
+// policy, says for all windows: the plan, unlimited and the billing day.
+func (p *policyState) inheritRecord(r, from KeyRecord) KeyRecord {
 	if r.Size == (policy.Size{}) && p.plans.Named(r.Plan) == nil {
 		r.Size.Unlimited, r.Plan, r.ExpiresAt = from.Size.Unlimited, from.Plan, from.ExpiresAt
 	}
@@ -28,9 +24,10 @@ func (e *keyEngine) inheritRecord(p *policyState, key []byte, r KeyRecord, now c
 }
 
 // guaranteesRoom reports whether a key always has room for its count under p, because it has a record under p
-// or under the policy of which p is a window.
+// or under the policy of which p is a window, or because it is delegated.
 func (e *keyEngine) guaranteesRoom(p *policyState, key []byte, now clock.Millis) bool {
-	return e.hasRecord(p, key, now) || p.WindowOf != "" && e.hasRecord(e.m.policies.Get([]byte(p.WindowOf)), key, now)
+	return e.hasRecord(p, key, now) || p.WindowOf != "" && e.hasRecord(e.m.policies.Get([]byte(p.WindowOf)), key, now) ||
+		e.m.delegations.isDelegated(p, key)
 }
 
 // reportChange adds a key to Outcome.ChangedKeys, under the policy that its requests name, and under the

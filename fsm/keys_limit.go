@@ -42,15 +42,27 @@ type keyLimit struct {
 
 // limitOf returns the limit of a key at now, on the cluster clock. It ignores a plan that the policy
 // does not have. It may run concurrently with itself.
-func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) (l keyLimit) {
-	if p.keyRecords > 0 || p.WindowOf != "" || p.BlockFor > 0 {
-		r := e.inheritRecord(p, key, e.recordOf(p, key, now), now)
-		l.blockedUntil, l.billingDay = e.endOfBlock(p, key, &r, now), r.BillingDay
+func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) keyLimit {
+	if p.keyRecords == 0 && p.WindowOf == "" && p.BlockFor == 0 {
+		return p.limitWithRecord(key, nil, requested)
+	}
+	r := e.recordOf(p, key, now)
+	if p.WindowOf != "" {
+		r = p.inheritRecord(r, e.recordOf(e.m.policies.Get([]byte(p.WindowOf)), key, now))
+	}
+	r.BlockedUntil = e.endOfBlock(p, key, &r, now)
+	return p.limitWithRecord(key, &r, requested)
+}
+
+// limitWithRecord returns the limit of a key with the record r, which may be nil. r.BlockedUntil must include the key's penalty.
+func (p *policyState) limitWithRecord(key []byte, r *KeyRecord, requested policy.Requested) (l keyLimit) {
+	if r != nil {
+		l.Size, l.blockedUntil, l.billingDay = r.Size, r.BlockedUntil, r.BillingDay
 		if plan := p.plans.Named(r.Plan); plan != nil {
-			r.Size, l.name = plan.Size, plan.Name
+			l.Size, l.name = plan.Size, plan.Name
 		}
-		if l.name != "" || r.Size != (policy.Size{}) {
-			l.Size, l.source, l.expiresAt = r.Size, FromRecord, r.ExpiresAt
+		if l.name != "" || l.Size != (policy.Size{}) {
+			l.source, l.expiresAt = FromRecord, r.ExpiresAt
 			return l
 		}
 	}

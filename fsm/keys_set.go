@@ -173,7 +173,11 @@ func (ops Keys) setKeys(c *SetKeys) Result {
 	changed := new(KeysChanged)
 	for _, u := range updates {
 		key := []byte(u.key)
-		unblocked := u.setsBlock && u.after.BlockedUntil == 0 && ops.m.penalties.liftBlock(p, key)
+		liftsPenalty := u.setsBlock && u.after.BlockedUntil == 0 && p.BlockFor > 0
+		if u.after != u.before || liftsPenalty { // Only its home knows whether a delegated key has a penalty.
+			ops.m.delegations.recallForChange(p, key, liftsPenalty)
+		}
+		unblocked := liftsPenalty && ops.m.penalties.liftBlock(p, key)
 		if u.after == u.before && !unblocked {
 			continue
 		}

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"cmp"
+	"errors"
 	"math/bits"
 	"slices"
 	"strings"
@@ -75,6 +76,8 @@ type KeyStatus struct {
 	// View.ListKeys leaves them out.
 	Holders        []KeyHolder
 	OmittedHolders int
+	// Home is zero unless the key is delegated.
+	Home KeyHome
 }
 
 // A KeyHolder is an edge or a region that holds a part of a key's limit.
@@ -104,16 +107,22 @@ func (m *Machine) Keys() Keys { return Keys{m} }
 // Describe returns the status of a key at now, in Unix ms, or at the time of the cluster clock if that is
 // later. requested is what the key's requests ask for. Describe fails with ErrUnknownPolicy,
 // ErrUnknownPlan, ErrUnsupported if the policy does not count keys, or ErrForward in a region that has
-// inherited the policy.
+// inherited the policy and is not the key's home.
 func (ops Keys) Describe(policyName, key string, requested policy.Requested, now clock.Millis) (KeyStatus, error) {
 	p := ops.m.policies.Get([]byte(policyName))
-	if err := cmp.Or(checkCountsKeys(p, policyName), checkKey("key", key)); err != nil {
+	err := cmp.Or(checkCountsKeys(p, policyName), checkKey("key", key))
+	now = max(now, ops.m.now)
+	if errors.Is(err, ErrForward) && p.checkRequested(requested) == nil {
+		if at, isHeld := ops.m.timeOfKey(p, []byte(key), now); isHeld {
+			return ops.statusOf(p, []byte(key), requested, at), nil
+		}
+	}
+	if err != nil {
 		return KeyStatus{}, err
 	}
 	if err := p.checkRequested(requested); err != nil {
 		return KeyStatus{}, err
 	}
-	now = max(now, ops.m.now)
 	s := ops.statusOf(p, []byte(key), requested, now)
 	ops.addHolders(p, &s, now)
 	for i, w := range p.windowsOf(ops.m.policies.Get) {
@@ -142,16 +151,22 @@ func (ops Keys) statusOf(p *policyState, key []byte, requested policy.Requested,
 func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 	p, k, counter := x.policy, &x.resolvedKey, ops.m.keyCounterOf(x.policy)
 	s := KeyStatus{
-		Key: string(k.key), Record: ops.m.keys.recordOf(p, k.key, now), Source: k.limit.source, Unlimited: k.limit.Unlimited,
-		InShadow: p.Shadow, BlockedUntil: k.limit.blockedUntil, KeyUsage: counter.usageOf(p, k, now),
+		Key: string(k.key), Source: k.limit.source, Unlimited: k.limit.Unlimited,
+		InShadow: p.Shadow, BlockedUntil: k.limit.blockedUntil,
 		Reserved: ops.m.reservations.reservedUnits(p, k.key, now), Decision: x.Decision,
+	}
+	if k.held != nil {
+		s.Record, s.KeyUsage = k.held.limitUnder(p).recordAt(now), ops.m.homes.usageOf(p, k, now)
+		s.Home = KeyHome{IsHere: true, ReportedAt: now}
+	} else {
+		s.Record, s.KeyUsage, s.Home = ops.m.keys.recordOf(p, k.key, now), counter.usageOf(p, k, now), ops.m.delegations.homeOf(p, k.key)
+		ops.showRecovered(p, k, now, &s.KeyUsage)
 	}
 	if s.Source == FromPattern {
 		s.Pattern = k.limit.name
 	} else {
 		s.Plan = k.limit.name
 	}
-	ops.showRecovered(p, k, now, &s.KeyUsage)
 	counter.describe(p, k, now, &s)
 	p.applyShadow(&s.Decision)
 	if p.rate == nil {
@@ -257,7 +272,7 @@ func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 	if q.Selection == KeysWithRecords {
 		return first.sorted()
 	}
-	limits := append([]*policyState{p}, p.windowsOf(ops.m.policies.Get)...)
+	limits := p.limitsOf(ops.m.policies.Get)
 	for i, limit := range limits {
 		for key := range ops.m.keyCounterOf(limit).keysInUse(limit) {
 			if !matches(key) || q.Selection == AllKeys && ops.m.keys.hasRecord(p, []byte(key), now) {

@@ -66,15 +66,16 @@ func (m *Machine) grantFleetLease(v amountView) Result {
 	}
 	c := m.newCharging()
 	x := c.addPart(&requestedPart{policy: p, key: v.key, partTerms: partTerms{cost: 1}})
+	c.grantsLease = true
 	c.testParts()
-	c.recallLeases() // A Fleet client does not wait, but its next request may find the recalled credits.
-	if !x.fits {
+	c.recallLeases() // A Fleet client does not wait for holders, but its next request may find the recalled credits.
+	if !x.fits && x.returnWait == nil {
 		p.Counters.refused++
 	}
 	if x.overflows {
 		p.Counters.countOverflow(x.fits)
 	}
-	return Result{ResultDetails: ResultDetails{FleetGrant: m.ledgers.grantUntracked(x, escrow.Credits(v.n))}}
+	return Result{Wait: x.returnWait, ResultDetails: ResultDetails{FleetGrant: m.ledgers.grantUntracked(x, escrow.Credits(v.n))}}
 }
 
 // grantUntracked grants up to wants credits of a tested part's key as a Fleet lease, or none if the part does not fit.
@@ -101,12 +102,17 @@ func (e *ledgerEngine) grantUntracked(x *part, wants escrow.Credits) *FleetGrant
 // minimums, the decisions equal those of the strategy fixedWindow.
 func (e *ledgerEngine) test(x *part, now clock.Millis) {
 	b := e.budgetOf(x.policy, x.key)
-	from := e.supplyOf(x.policy, &x.resolvedKey, b, now)
+	e.testSupply(x, b, e.supplyOf(x.policy, &x.resolvedKey, b, now), now)
+	x.needsRecord = b == nil
+}
+
+// testSupply tests a part against the supply of its key. b is the key's budget, or nil.
+func (e *ledgerEngine) testSupply(x *part, b *budget, from supply, now clock.Millis) {
 	x.hasLeases = from.unspent(b) > 0 || from.withheld > 0
 	if x.isIncurred {
 		x.balance = from.balance(b, escrow.Credits(x.ownLimit))
 	}
-	x.Decision, x.needsRecord = e.decide(x.policy, b, &from, escrow.Credits(x.need), escrow.Credits(x.ownLimit), now), b == nil
+	x.Decision = e.decide(x.policy, b, &from, escrow.Credits(x.need), escrow.Credits(x.ownLimit), now)
 }
 
 // balance returns the balance of a key with the supply s and the budget b, which may be nil. ownLimit is Part.Limit.
@@ -126,18 +132,7 @@ func (s *supply) balance(b *budget, ownLimit escrow.Credits) Balance {
 func (e *ledgerEngine) count(x *part) {
 	p, cost := x.policy, escrow.Credits(x.cost)
 	b, from := e.openBudget(x)
-	lowered := from
-	lowered.lowerLimit(escrow.Credits(x.ownLimit))
-	x.Remaining = int64(max(0, lowered.remaining(b)-cost))
-	if x.isIncurred {
-		x.balance = from.balance(b, escrow.Credits(x.ownLimit))
-		if !from.unlimited || x.ownLimit > 0 {
-			x.balance.Net -= cost
-		}
-	}
-	if x.Reason == strategy.ReasonTooLarge { // The cost counts all the same, and its debt ends with the window.
-		x.Reason, x.RetryAfter, x.Contract = strategy.ReasonLimit, int64(from.End-e.m.now), strategy.Deviation{}
-	}
+	x.describeCounted(b, from, e.m.now)
 	if b == nil {
 		if p.sketchesOverflow() {
 			e.addToSketch(p, x.key, &from, cost)
@@ -148,6 +143,23 @@ func (e *ledgerEngine) count(x *part) {
 	p.Counters.overshoot = max(p.Counters.overshoot, b.Used()-b.Peak())
 	if x.Allowed && b.NeedsEarlyRecall(b.Left()) || !x.Allowed && e.needsRecallAfterDenial(p, b, x.balance) {
 		e.recallReturns(p, x.key)
+	}
+}
+
+// describeCounted updates the decision and the balance of a part that is about to be counted at now. b is the key's budget, or nil.
+func (x *part) describeCounted(b *budget, from supply, now clock.Millis) {
+	cost := escrow.Credits(x.cost)
+	lowered := from
+	lowered.lowerLimit(escrow.Credits(x.ownLimit))
+	x.Remaining = int64(max(0, lowered.remaining(b)-cost))
+	if x.isIncurred {
+		x.balance = from.balance(b, escrow.Credits(x.ownLimit))
+		if !from.unlimited || x.ownLimit > 0 {
+			x.balance.Net -= cost
+		}
+	}
+	if x.Reason == strategy.ReasonTooLarge { // The cost counts all the same, and its debt ends with the window.
+		x.Reason, x.RetryAfter, x.Contract = strategy.ReasonLimit, int64(from.End-now), strategy.Deviation{}
 	}
 }
 

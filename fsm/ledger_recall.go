@@ -23,6 +23,10 @@ type Recall struct {
 	// Return is true if the holder should return its unspent credits, and not only report its
 	// totals.
 	Return bool
+	// Delegation is not 0 if the notice asks a region for a delegated key instead. It is DelegationID.Index, and Renews is
+	// DelegationRecall.Renews.
+	Delegation uint64
+	Renews     bool
 }
 
 // A BudgetID identifies a budget for which requests can wait: one key of a policy, one key of a
@@ -50,6 +54,8 @@ func (m *Machine) RecallProgress(w *Wait) (available escrow.Credits, awaitsAnswe
 	switch {
 	case p == nil || p.deleted:
 		return 0, false
+	case m.delegations.isReturning(p, key), m.homes.isRenewing(p, key):
+		return 0, true
 	case p.inherited:
 		return m.regions.recallProgress(p, key)
 	case p.Kind == policy.FairShare:

@@ -96,6 +96,9 @@ type state struct {
 	policyRemovedAt clock.Millis
 	// sweepCursor is the shard that the sweep visits next.
 	sweepCursor uint32
+	review      review
+	// holdsExtendedAt is when Machine.extendHoldsForHomes has last extended the recovery holds, on the cluster clock, or 0.
+	holdsExtendedAt clock.Millis
 	// token is at least the highest number that was issued as a permit's fencing token or as a
 	// concurrency share's generation. Both come from this one counter, which a recovery advances.
 	token uint64
@@ -207,6 +210,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	m.concurrency.beginEntry()
 	m.expireRecords(h.count)
 	m.continueReopening()
+	m.continueHoldsForHomes()
 	if results {
 		m.outcome.Results = make([]Result, h.count)
 	}
@@ -228,6 +232,7 @@ func (m *Machine) Apply(index uint64, entry []byte, results bool) (Outcome, erro
 	if left := len(m.commands.buf); left > 0 {
 		return Outcome{}, fmt.Errorf("%w: entry %d: %d bytes follow its last command", ErrHalt, index, left)
 	}
+	m.reviewDelegations()
 	m.sweep(m.sweepEffort)
 	m.hasDeferredEdits = false
 	for _, t := range tables {

@@ -27,6 +27,11 @@ func newPenaltyEngine(m *Machine) penaltyEngine { return penaltyEngine{m: m, cou
 type penalty struct {
 	policy  uint32 // policyState.recordsID
 	version versionStamp
+	block
+}
+
+// A block has the times of a penalty.
+type block struct {
 	// until is the end of the block.
 	until clock.Millis
 	// retryAt is the retry time of the request that began the block. It is later than until if the limit
@@ -43,7 +48,7 @@ var penaltyTable = tableSpec[penalty]{
 	},
 	read: func(l *loader, r *reader) ([]byte, *penalty) {
 		key, id := l.idKey(r)
-		return key, &penalty{id, r.versionStamp(), r.millis(), r.millis()}
+		return key, &penalty{id, r.versionStamp(), block{r.millis(), r.millis()}}
 	},
 	verifiesAlone: true,
 	validate: func(m *Machine, key string, x *penalty) error {
@@ -126,24 +131,46 @@ func (e *penaltyEngine) blockedUntil(p *policyState, key []byte, now clock.Milli
 // blockKey begins the block of a key that has exceeded its limit, and returns the end of the block. retryAfter is in how
 // many ms the limit admits the request. blockKey returns 0 if it is too early for another block, or if there is no room.
 func (e *penaltyEngine) blockKey(p *policyState, key []byte, retryAfter clock.Millis) (until clock.Millis) {
-	now := e.m.now
+	if b := p.newBlock(retryAfter, e.m.now); e.m.now >= e.blockOf(p, key).retryAt && e.store(p, key, b) {
+		return b.until
+	}
+	return 0
+}
+
+// newBlock returns the block that a request begins at now, if the limit admits that request after retryAfter ms.
+func (p *policyState) newBlock(retryAfter, now clock.Millis) block {
+	until := min(now+p.BlockFor, clock.MaxInstant)
+	return block{until, max(until, now+min(retryAfter, clock.MaxInstant-now))}
+}
+
+// blockOf returns the times of the key's penalty, which may have ended, or zero.
+func (e *penaltyEngine) blockOf(p *policyState, key []byte) block {
+	if x := e.stored(p, key); x != nil {
+		return x.block
+	}
+	return block{}
+}
+
+// extendBlock gives a key the block that its home has begun, unless the key has a later one or there is no room.
+func (e *penaltyEngine) extendBlock(p *policyState, key []byte, b block) {
+	if e.m.now < b.retryAt && e.blockOf(p, key).until < b.until {
+		e.store(p, key, b)
+	}
+}
+
+// store sets the penalty of a key, and reports whether there was room for it.
+func (e *penaltyEngine) store(p *policyState, key []byte, b block) bool {
 	e.m.ensureRecordsID(p)
-	switch old := e.stored(p, key); {
-	case old != nil && now < old.retryAt:
-		return 0
-	case old != nil:
-	case e.counts[p.recordsID] >= p.MaxKeys || bound.Room(e.counts[p.recordsID], e.m.settings.MaxBudgets-e.table.Len()) <= 0:
+	if e.stored(p, key) == nil {
 		e.m.newKeys++ // makes the sweep free more records
-		return 0
-	default:
-		e.m.newKeys++
+		if e.counts[p.recordsID] >= p.MaxKeys || bound.Room(e.counts[p.recordsID], e.m.settings.MaxBudgets-e.table.Len()) <= 0 {
+			return false
+		}
 		e.counts[p.recordsID]++
 	}
-	x := penalty{policy: p.recordsID, version: e.m.currentVersion(), until: min(now+p.BlockFor, clock.MaxInstant)}
-	x.retryAt = max(x.until, now+min(retryAfter, clock.MaxInstant-now))
 	tableKey := e.m.tableKey(p.recordsID, key)
-	e.table.PutAt(e.table.Locate(tableKey), tableKey, &x, x.retryAt)
-	return x.until
+	e.table.PutAt(e.table.Locate(tableKey), tableKey, &penalty{p.recordsID, e.m.currentVersion(), b}, b.retryAt)
+	return true
 }
 
 // liftBlock removes the key's penalty, and reports whether the key was blocked.

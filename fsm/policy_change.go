@@ -90,6 +90,7 @@ func (m *Machine) applyPolicies(c Policies) Result {
 	m.applyAlarm(Alarm{Kind: AlarmPolicy, Clear: true})
 	res := m.changePolicies(c, false)
 	m.regions.updatePolicyAlarms()
+	m.extendHoldsForHomes()
 	return res
 }
 

@@ -79,6 +79,7 @@ type policyState struct {
 	guard    *guard
 	Counters counters
 	policyTopology
+	policyDelegation
 
 	// The remaining fields are not in snapshots. Machine.preparePolicy derives them from Policy and
 	// the cluster's recovery.
@@ -251,6 +252,7 @@ func (p *policyState) unsupportedError(op policy.Operation) error {
 const (
 	tagPolicyTopology fieldTag = iota + 1
 	tagPolicyPooledUntil
+	tagPolicyDelegation
 )
 
 func appendPolicyState(b []byte, p *policyState) []byte {
@@ -268,7 +270,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 		b = appendHandover(b, &p.handover)
 	}
 	b = appendPolicyTopology(appendGuardState(b, p.guard), tagPolicyTopology, &p.policyTopology)
-	return appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil)
+	return appendPolicyDelegation(appendNumberField(b, tagPolicyPooledUntil, p.pooledUntil), tagPolicyDelegation, &p.policyDelegation)
 }
 
 func (l *loader) policy(r *reader) ([]byte, *policyState) {
@@ -304,9 +306,11 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	p.guard = r.guardState(p.Guard)
 	p.policyTopology = r.policyTopology(tagPolicyTopology)
 	p.pooledUntil = clock.Millis(r.numberField(tagPolicyPooledUntil, uint64(clock.MaxInstant)))
+	p.policyDelegation = r.policyDelegation(tagPolicyDelegation)
 	if r.err != nil {
 		return nil, nil
 	}
+	l.m.setUsageAfterRecovery(p) // It depends on lostHomesAt.
 	for _, id := range p.ids() {
 		if l.m.names[id] != "" {
 			r.fail(fmt.Sprintf("policy %q: id %d appears twice", p.Name, id))

@@ -134,12 +134,17 @@ func (e *rateEngine) test(x *part, now clock.Millis) {
 	}
 	s, c := e.stateForTest(x, r, now)
 	x.needsRecord, x.neverOverflows = c == nil, r.unlimited
+	r.testPart(x, s, now)
+	p.explainDenial(&x.Decision, c, c == nil && int64(now) < s.Expires(), now)
+}
+
+// testPart sets the decision of a part whose key has the state s.
+func (r keyRate) testPart(x *part, s *strategy.State, now clock.Millis) {
 	if x.isContractPeek || r.unlimited || r.admitsNothing {
 		x.Decision = r.peek(s, int64(now))
 	} else {
 		x.Decision = r.test(s, int64(now), x.need, x.maxDelay)
 	}
-	p.explainDenial(&x.Decision, c, c == nil && int64(now) < s.Expires(), now)
 }
 
 // stateForTest is like stateOf for the key of a part. Outside ModeTest it does not allocate, and the state is valid until
@@ -168,7 +173,7 @@ func (e *rateEngine) count(x *part) {
 	}
 	r := e.rateFor(p, &x.resolvedKey)
 	if c := e.states.EditAt(x.at, e.m.tableKey(p.statesID, x.key)); c != nil {
-		e.addCost(x, r, &c.State)
+		r.addCost(x, &c.State, e.m.now)
 		p.explainDenial(&x.Decision, c, false, e.m.now)
 		e.states.NoteExpiry(x.at, c.removableAt())
 	} else {
@@ -193,7 +198,7 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 	var usage strategy.Summary
 	e.initial, usage = e.stateOfNewKey(p, &x.resolvedKey, r, e.m.now)
 	isEstimated := now < e.initial.Expires()
-	e.addCost(x, r, &e.initial)
+	r.addCost(x, &e.initial, e.m.now)
 	p.explainDenial(&x.Decision, nil, isEstimated, e.m.now)
 	switch {
 	case x.getsRecord:
@@ -222,8 +227,8 @@ func (p *policyState) explainDenial(d *strategy.Decision, c *rateState, estimate
 
 // addCost adds the cost of a tested part to s, the state of its key, and updates the part's decision. If the strategy denies the
 // cost, the key goes into debt, and a part that did not fit gets the denial that the same cost would get afterwards.
-func (e *rateEngine) addCost(x *part, r keyRate, s *strategy.State) {
-	now := int64(e.m.now)
+func (r keyRate) addCost(x *part, s *strategy.State, at clock.Millis) {
+	now := int64(at)
 	d := r.check(s, now, x.cost, x.maxDelay)
 	if !d.Allowed {
 		if x.Allowed && x.policy.Strategy == policy.LeakyBucket { // A crossing part waits for the turn of its first unit.
@@ -254,13 +259,18 @@ func (e *rateEngine) stateOf(p *policyState, k *resolvedKey, r keyRate, now cloc
 // forecast implements Machine.Forecast. It may run concurrently with itself.
 func (e *rateEngine) forecast(p *policyState, k *resolvedKey, cost int64, now clock.Millis) strategy.Forecast {
 	r := e.rateForRead(p, k)
+	s, _ := e.stateOf(p, k, r, now)
+	return r.forecast(&s, cost, now)
+}
+
+// forecast returns the forecast for a key with the state s.
+func (r keyRate) forecast(s *strategy.State, cost int64, now clock.Millis) strategy.Forecast {
 	if r.unlimited {
 		return strategy.Forecast{SpendableNow: int64(escrow.MaxCredits) / cost, NextReplenishAt: int64(now), FullAt: int64(now)}
 	}
-	s, _ := e.stateOf(p, k, r, now)
-	f := r.counter.Forecast(&s, int64(now), strategy.Cost(cost))
+	f := r.counter.Forecast(s, int64(now), strategy.Cost(cost))
 	if r.pending.Reserved > 0 || r.admitsNothing {
-		f.SpendableNow = r.peek(&s, int64(now)).Remaining / cost
+		f.SpendableNow = r.peek(s, int64(now)).Remaining / cost
 	}
 	return f
 }

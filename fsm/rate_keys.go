@@ -14,16 +14,21 @@ import (
 func (e *rateEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage {
 	r := e.rateForRead(p, k)
 	s, _ := e.stateOf(p, k, r, now)
+	return r.usageOf(p, &k.limit, &s, now)
+}
+
+// usageOf returns the usage of a key with the limit l and the state s.
+func (r keyRate) usageOf(p *policyState, l *keyLimit, s *strategy.State, now clock.Millis) KeyUsage {
 	u := KeyUsage{
 		Leased:    escrow.Credits(r.pending.Leased),
-		Limit:     k.limit.CreditsOr(escrow.Credits(p.Rate.Limit)),
-		Used:      escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, &s, int64(now)))),
-		Remaining: escrow.Credits(r.peek(&s, int64(now)).Remaining),
+		Limit:     l.CreditsOr(escrow.Credits(p.Rate.Limit)),
+		Used:      escrow.Credits(strategy.RoundUp(strategy.Used(r.counter, s, int64(now)))),
+		Remaining: escrow.Credits(r.peek(s, int64(now)).Remaining),
 	}
 	if r.unlimited || r.admitsNothing {
 		return u
 	}
-	u.ResetAt = clock.Millis(r.counter.Forecast(&s, int64(now), 1).FullAt)
+	u.ResetAt = clock.Millis(r.counter.Forecast(s, int64(now), 1).FullAt)
 	if p.Rate.HasBurst() {
 		u.Burst = escrow.Credits(r.counter.Limit())
 	}

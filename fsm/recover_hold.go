@@ -23,6 +23,8 @@ import (
 //   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and
 //     refills from then on; see setUsageAfterRecovery.
 //
+// At a root, the holds count from when the last region has returned its keys; see delegation_recovery.go.
+//
 // A policy on hold denies requests with strategy.ReasonRecovering, and counts only incurred costs.
 // An operator can end the hold early; see recover_reopen.go.
 
@@ -85,6 +87,9 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	// it granted to the lost region.
 	if (p.hasLedgers || p.Kind == policy.FairShare) && !p.inherited && !p.reopened && !r.Reopened {
 		until = p.latestWindowEnd(r.At)
+		if p.lostHomesAt != 0 {
+			until = max(until, p.latestWindowEnd(p.lostHomesAt), p.lostHomesAt+holdExtension)
+		}
 		if p.servesLeases || p.Counter != "" { // Another policy of the pool may have been leased.
 			until = max(until, r.Began+maxTTL+clock.Resolution)
 		}
@@ -110,6 +115,9 @@ func (m *Machine) setUsageAfterRecovery(p *policyState) {
 	p.exhaustedAt, p.shardKey = m.recovery.At, m.shardKey()
 	if p.servesLeases {
 		p.exhaustedAt = min(m.recovery.Began+m.settings.pendingLeaseTTL()+clock.Resolution, clock.MaxInstant)
+	}
+	if p.lostHomesAt != 0 {
+		p.exhaustedAt = min(max(p.exhaustedAt, p.lostHomesAt+holdExtension), clock.MaxInstant)
 	}
 	p.usageAfterRecovery = strategy.Exhausted(p.rate, int64(p.exhaustedAt))
 }

@@ -9,29 +9,150 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// Under a policy of the root, a region denies only a request that cannot wait, because it cannot know that the
-// limit is used up. It admits the request if its escrows cover all of it, and otherwise leaves it to the root.
+// Under a policy of the root, a region decides the keys that are at home there. All other keys are remote. A region cannot know that
+// the limit of a remote key is used up, so it admits a request if its escrows cover it, and otherwise leaves it to the root.
 
 // decideInRegion decides a charge of which the given number of parts have inherited policies.
 func (c *charging) decideInRegion(inherited int, res *Result) error {
 	isOrdinary := func(q requestedPart) bool { return !q.isIncurred }
-	isAllIncurred := !slices.ContainsFunc(c.requested, isOrdinary)
-	switch {
-	case c.mode == ModeTest || c.hasIncurred && !isAllIncurred:
+	isAllIncurred, isMixed := !slices.ContainsFunc(c.requested, isOrdinary), inherited < len(c.requested)
+	if c.mode == ModeTest || !isAllIncurred && (c.hasIncurred || isMixed && (c.mode == ModeEach || c.hasAlternative)) {
 		return c.forwardError()
-	case isAllIncurred:
+	}
+	held := 0
+	c.usesHomes = c.mayUseHomes()
+	if c.usesHomes {
+		held = c.findHeldKeys()
+		if c.awaitRenewal(res) {
+			return nil
+		}
+	}
+	switch {
+	case isAllIncurred, held > 0 && c.mode == ModeEach && len(c.requested) > 1:
 		c.decideEach(res)
 		return nil
-	case inherited < len(c.requested) && c.mode == ModeAll && !c.hasAlternative:
-		return c.decideOwnParts(res)
-	case inherited == len(c.requested) && c.isServedFromEscrows():
-		return c.payFromEscrows(res)
+	case held > 0 && (held == inherited || c.areRemotePartsCovered()):
+		return c.decideAtHome(res)
 	}
-	return c.forwardError()
+	for i := range c.requested { // The root must see all of its parts together.
+		c.requested[i].held = nil
+	}
+	switch {
+	case isMixed:
+		return c.decideOwnParts(res)
+	case held == 0 && c.isServedFromEscrows():
+		return c.payFromEscrows(res)
+	case !c.usesHomes:
+		return c.forwardError()
+	case held == 0 && c.mode == ModeAll:
+		c.reportEscrowDemand()
+	}
+	return c.leaveToRoot(res)
+}
+
+// leaveToRoot makes res say that the root must decide the charge, and counts the charge towards a home for its keys. Unlike
+// ErrForward, that result is stored, so a retry goes to the root too, even if the region could decide it by then.
+func (c *charging) leaveToRoot(res *Result) error {
+	if c.m.Parent().Unreachable {
+		return fmt.Errorf("policy: %q: %w", c.requested[0].policy.Name, region.ErrParentUnreachable)
+	}
+	switch {
+	case !c.usesHomes:
+	case c.mode == ModeEach:
+		for i := range c.requested {
+			c.m.regions.reportAsk(c.requested[i : i+1])
+		}
+	default:
+		c.m.regions.reportAsk(c.requested)
+	}
+	if mutant.Active(mutant.ForwardUnlogged) {
+		return c.forwardError()
+	}
+	*res = Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
+	return nil
+}
+
+// escrowParts returns the remote parts of the charge for which an escrow may pay.
+func (c *charging) escrowParts() (parts []escrowPart) {
+	for i := range c.requested {
+		if q := &c.requested[i]; q.isRemote() && q.isServedFromEscrow() {
+			parts = append(parts, q.inEscrowOf(q.policy))
+		}
+	}
+	return parts
+}
+
+// areRemotePartsCovered reports whether the escrows can pay for all remote parts now.
+func (c *charging) areRemotePartsCovered() bool {
+	if c.hasAlternative || !c.isServedFromEscrows() {
+		return false
+	}
+	waiting, forward, err := c.m.regions.test(c.escrowParts(), false)
+	return waiting == nil && !forward && err == nil
+}
+
+// reportEscrowDemand lets the shared limits of a stack earn their escrows, without which its other keys get no home.
+func (c *charging) reportEscrowDemand() {
+	if parts := c.escrowParts(); len(parts) > 0 && !c.hasAlternative {
+		_, _, _ = c.m.regions.test(parts, false) // The root decides the stack in any case.
+	}
+}
+
+// decideAtHome decides a charge in which each part is at home here, has a policy of the region, or is covered by an escrow.
+func (c *charging) decideAtHome(res *Result) error {
+	if err := c.decideAll(res); err != nil {
+		return err
+	}
+	switch {
+	case c.exceedsHalf:
+		return c.leaveToRoot(res)
+	case c.isAdmitted && res.Wait == nil:
+		c.chargeEscrows(res)
+	default:
+		c.reportNotAsked(res)
+	}
+	return nil
+}
+
+// decideRemotePart decides the remote part with the index i by itself, or leaves it to the root.
+func (c *charging) decideRemotePart(res *Result, i int) {
+	e, q := &c.m.regions, &c.requested[i]
+	var d strategy.Decision
+	var balance Balance
+	if q.isIncurred {
+		d, balance = e.payIncurred(q)
+	} else if q.isServedFromEscrow() {
+		if waiting, forward, err := e.test([]escrowPart{q.inEscrowOf(q.policy)}, false); waiting == nil && !forward && err == nil {
+			d = e.chargeCovered(q)
+		}
+	}
+	if c.usesHomes && !d.Allowed {
+		e.reportAsk(c.requested[i : i+1])
+	}
+	c.report(res, i, d, balance)
+}
+
+// chargeEscrows pays for the remote parts, which the escrows must cover.
+func (c *charging) chargeEscrows(res *Result) {
+	for i := range c.requested {
+		if q := &c.requested[i]; q.isRemote() {
+			c.report(res, i, c.m.regions.chargeCovered(q), Balance{})
+		}
+	}
+}
+
+// chargeCovered pays for a part that regionEngine.test has found to be covered.
+func (e *regionEngine) chargeCovered(q *requestedPart) strategy.Decision {
+	o, err := e.offerOf(q.policy, q.key)
+	if err != nil { // The test has ruled that out.
+		return strategy.Decision{}
+	}
+	return e.charge(q.policy, q.key, &o, escrow.Credits(q.cost))
 }
 
 // forwardError returns the error for a charge that only the root can decide. A part must have an inherited policy.
@@ -51,21 +172,34 @@ func (c *charging) decideOwnParts(res *Result) error {
 		*res = Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
 		return nil
 	}
+	c.reportNotAsked(res)
+	return nil
+}
+
+// reportNotAsked lets the remote parts of a denied charge count as allowed.
+func (c *charging) reportNotAsked(res *Result) {
 	for i := range c.requested {
-		if q := &c.requested[i]; q.policy.inherited {
+		if q := &c.requested[i]; q.isRemote() {
 			limit := int64(q.policy.inheritedLimit(q.key, nil))
 			c.report(res, i, strategy.Decision{Allowed: true, Limit: limit, Remaining: limit}, Balance{})
 		}
 	}
-	return nil
 }
 
-// isServedFromEscrows reports whether the region's escrows may pay for a charge whose policies are all inherited. They
-// cannot if it makes a reservation, changes a limit, or needs two tenants of one fair share together.
+// isServedFromEscrow reports whether an escrow may pay for the part. It cannot if the part changes its limit.
+func (q *requestedPart) isServedFromEscrow() bool {
+	return q.policy.ServedFromEscrow(policy.Charge) && q.ownLimit == 0 && q.requested == (policy.Requested{})
+}
+
+// isServedFromEscrows reports whether the region's escrows may pay for all remote parts of a charge. They
+// cannot if it makes a reservation, or needs two tenants of one fair share together.
 func (c *charging) isServedFromEscrows() bool {
 	for i := range c.requested {
 		q := &c.requested[i]
-		if !q.policy.ServedFromEscrow(policy.Charge) || q.ownLimit > 0 || q.requested != (policy.Requested{}) {
+		if !q.isRemote() {
+			continue
+		}
+		if !q.isServedFromEscrow() {
 			return false
 		}
 		isOtherTenant := func(y requestedPart) bool { return y.policy == q.policy && !bytes.Equal(y.key, q.key) }
@@ -76,7 +210,7 @@ func (c *charging) isServedFromEscrows() bool {
 	return !c.isReservation()
 }
 
-// payFromEscrows decides a charge for which isServedFromEscrows is true, in any mode. The result is one of these, and only
+// payFromEscrows decides a charge whose parts are all remote and served from escrows, in any mode. The result is one of these, and only
 // the first charges anything:
 //
 //   - Each part is allowed. A crossing part must be covered in full too, because only the root can pick the one that
@@ -86,17 +220,13 @@ func (c *charging) isServedFromEscrows() bool {
 //   - ForwardToRoot is set.
 //   - The error wraps region.ErrParentUnreachable.
 func (c *charging) payFromEscrows(res *Result) error {
-	e := &c.m.regions
-	parts := make([]escrowPart, len(c.requested))
-	for i := range c.requested {
-		parts[i] = c.requested[i].inEscrowOf(c.requested[i].policy)
-	}
+	e, parts := &c.m.regions, c.escrowParts()
 	waiting, forward, err := e.test(parts, areInShadow(c.requested))
 	switch {
 	case err != nil:
 		return err
 	case forward:
-		*res = Result{ResultDetails: ResultDetails{ForwardToRoot: true}}
+		return c.leaveToRoot(res)
 	case waiting != nil:
 		var denial strategy.Decision
 		denial, res.Wait = e.waitFor(waiting)
@@ -104,11 +234,7 @@ func (c *charging) payFromEscrows(res *Result) error {
 			c.report(res, i, denial, Balance{})
 		}
 	default:
-		for i, x := range parts {
-			if o, err := e.offerOf(x.policy, x.key); err == nil { // The test has ruled out an error.
-				c.report(res, i, e.charge(x.policy, x.key, &o, x.cost), Balance{})
-			}
-		}
+		c.chargeEscrows(res)
 	}
 	return nil
 }

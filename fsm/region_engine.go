@@ -41,6 +41,7 @@ import (
 // Both sides:
 //
 //	region_minimum.go     guaranteed minimums
+//	region_home.go        regions as the homes of keys; see delegationEngine
 //	region_local.go       policies that belong to one region
 //	region_view.go        queries
 type regionEngine struct {
@@ -108,8 +109,7 @@ var (
 
 // regionCommands are the commands about parents and regions.
 var regionCommands = []commandSpec{
-	chargeCaller(newCommandSpec(KindRegionExchange, (*reader).regionExchange, asCommand,
-		func(m *Machine, c *RegionExchange) Result { return m.regions.runExchange(c) })),
+	chargeCaller(newCommandSpec(KindRegionExchange, (*reader).regionExchange, asCommand, (*Machine).runRegionExchange)),
 	allowAudited(newCommandSpec(KindChangeRegion, (*reader).changeRegion, asCommand,
 		func(m *Machine, c ChangeRegion) Result { return m.regions.changeRegion(c) })),
 	newCommandSpec(KindParentReply, (*reader).parentReply, asCommand,
@@ -165,7 +165,7 @@ func (f *topology) appendTopology(b []byte, tag fieldTag) []byte {
 	b = appendFlagField(b, tag, true)
 	b = appendRootClock(appendHolder(b, &p.Holder), &p.Root)
 	b = appendNumbers(b, p.Term, p.MirroredVersion, f.minimumGeneration, uint64(p.UnreportedDivisor))
-	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt)
+	b = appendNumbers(b, p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt, p.HomeTimeAtReply)
 	b = appendStructs(appendBool(appendBool(appendBool(b, p.Unreachable), p.ParentCutOff), p.Removed), f.regions, appendRegion)
 	b = appendMembership(b, &f.membership)
 	return appendStructs(appendStructs(b, f.applicants, appendRegion), f.destroyed, appendRegion)
@@ -183,6 +183,7 @@ func (r *reader) topology(tag fieldTag) (f topology) {
 	p.Term, p.MirroredVersion, f.minimumGeneration = r.uvarint(), r.uvarint(), r.uvarint()
 	p.UnreportedDivisor = uint32(r.count(math.MaxUint32))
 	p.SentAt, p.LastReplyAt, p.EarliestAtReply, p.ForgottenStart, f.steppedAt = r.millis(), r.millis(), r.millis(), r.millis(), r.millis()
+	p.HomeTimeAtReply = r.millis()
 	p.Unreachable, p.ParentCutOff, p.Removed = r.bool(), r.bool(), r.bool()
 	f.regions = readStructs(r, MaxRegions, (*reader).region)
 	f.membership = r.membership()

@@ -42,6 +42,8 @@ type RegionExchange struct {
 	// Local lists the region's local policies. It is nil if the list has not changed since the last
 	// exchange to which the parent replied.
 	Local *LocalReport
+	// Homes concerns the keys of which the region is, or wants to be, the home. Only the root reads it.
+	Homes HomeRequest
 }
 
 // ParentStatus is the part of a parent's reply to a region that is not a response to a lease
@@ -66,6 +68,8 @@ type ParentStatus struct {
 	// MinimumUpdates lists the changes of guaranteed minimums that the region has not acknowledged
 	// yet, at most MaxMinimumUpdates of them.
 	MinimumUpdates []region.MinimumUpdate
+	// Homes is the response to RegionExchange.Homes.
+	Homes HomeReply
 }
 
 func (*RegionExchange) kind() Kind { return KindRegionExchange }
@@ -78,8 +82,11 @@ func (x *RegionExchange) Validate() error {
 	return cmp.Or(checkRegionName(x.EdgeID), x.Exchange.Validate(), validateByDecoding(x, (*reader).regionExchange))
 }
 
-// tagRegionExchangeLocal is the optional field of a RegionExchange that has its LocalReport.
-const tagRegionExchangeLocal fieldTag = 1
+// These are the optional fields of a RegionExchange.
+const (
+	tagRegionExchangeLocal fieldTag = iota + 1
+	tagRegionExchangeHomes
+)
 
 func (x *RegionExchange) append(b []byte) []byte {
 	b = appendEndOfFields(x.Exchange.append(b))
@@ -89,7 +96,7 @@ func (x *RegionExchange) append(b []byte) []byte {
 	if x.Local != nil {
 		b = appendLocalReport(b, x.Local)
 	}
-	return b
+	return append(appendFlagField(b, tagRegionExchangeHomes, !x.Homes.IsEmpty()), x.Homes.Encode()...)
 }
 
 func (r *reader) regionExchange() *RegionExchange {
@@ -106,6 +113,9 @@ func (r *reader) regionExchange() *RegionExchange {
 	}
 	if r.hasField(tagRegionExchangeLocal) {
 		x.Local = new(r.localReport())
+	}
+	if r.hasField(tagRegionExchangeHomes) {
+		x.Homes = r.homeRequest()
 	}
 	r.failOn(checkRegionName(x.EdgeID))
 	return x

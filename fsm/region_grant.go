@@ -27,13 +27,16 @@ type Demand struct {
 	// Report is the holder's report if the demand is for a concurrency limit, and nil if it is for
 	// a budget.
 	Report *ConcurrencyReport
+	// Ask is not nil if the region has left a request to the root that it could decide as the home of these keys. All other
+	// fields are then zero.
+	Ask Ask
 }
 
 // reportDemand adds d, for the given policy and key, to the outcome of the entry. It does nothing
 // unless the command's results are being built. Only the leader that proposed the entry acts on the
-// demand.
+// demand. A key that is at home here has no demand for an escrow, unless it is busy or a holder cannot do without credits.
 func (e *regionEngine) reportDemand(p *policyState, key []byte, d Demand) {
-	if e.m.wantResults {
+	if e.m.wantResults && (d.Need > 0 || !e.m.homes.keepsFromEscrow(p, key)) {
 		d.Policy, d.Key = p.Name, string(key)
 		e.m.outcome.Demands = append(e.m.outcome.Demands, d)
 	}

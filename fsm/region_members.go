@@ -56,6 +56,11 @@ type RegionState struct {
 	// localSeq is the sequence number of the exchange that carried Local. It keeps a delayed
 	// exchange from replacing Local with an older report.
 	localSeq uint64
+	// MayHoldLostKeys is true from a recovery of this root until the region has returned the keys that the lost root had
+	// delegated to it. The recovery holds last at least that long.
+	MayHoldLostKeys bool
+	// trustedUntil is the index of the latest ChangeRegion with TrustsReports, or 0.
+	trustedUntil uint64
 }
 
 // A DrainState is the progress of a DrainRegion command, as the parent knows it.
@@ -108,6 +113,9 @@ type ChangeRegion struct {
 	Authority string
 	// Generation is the generation of the region's cluster to which ReplaceRegion gives the name.
 	Generation uint64
+	// TrustsReports chooses service over safety for DestroyRegion and ReplaceRegion. The keys that were at home in the lost
+	// cluster then continue from its latest reports. Otherwise each counts as if that cluster had spent its whole half.
+	TrustsReports bool
 }
 
 // A RegionChange is the operation that a ChangeRegion command performs.
@@ -155,11 +163,14 @@ func (c ChangeRegion) Validate() error {
 }
 
 func (c ChangeRegion) append(b []byte) []byte {
-	return appendNumbers(appendString(appendString(append(b, byte(c.Action)), c.Name), c.Authority), c.Generation)
+	b = appendNumbers(appendString(appendString(append(b, byte(c.Action)), c.Name), c.Authority), c.Generation)
+	return appendBool(b, c.TrustsReports)
 }
 
 func (r *reader) changeRegion() ChangeRegion {
-	return ChangeRegion{RegionChange(r.count(uint64(BecomeRoot))), r.string(maxRegionName), r.string(maxAuthority), r.count(MaxGeneration)}
+	return ChangeRegion{
+		RegionChange(r.count(uint64(BecomeRoot))), r.string(maxRegionName), r.string(maxAuthority), r.count(MaxGeneration), r.bool(),
+	}
 }
 
 // livenessTimeout is for how many ms of the parent's cluster clock a region must have been silent
@@ -184,9 +195,13 @@ func (e *regionEngine) changeRegion(c ChangeRegion) Result {
 		return Result{Err: fmt.Errorf("%w: this cluster has no region %q; tkcoord region status lists its regions", ErrRegion, c.Name)}
 	}
 	r := e.regions[i]
+	if c.TrustsReports && (c.Action == DestroyRegion || c.Action == ReplaceRegion) {
+		r.trustedUntil = e.m.index
+	}
+	e.m.review.begin() // The region may have to give up its delegated keys.
 	switch c.Action {
 	case DestroyRegion:
-		return e.destroyRegion(i)
+		return e.destroyRegion(i, r)
 	case DrainRegion:
 		r.Drain = max(r.Drain, DrainRequested)
 	case UndrainRegion:
@@ -220,8 +235,7 @@ func (e *regionEngine) addRegion(name, authority string) Result {
 	return Result{}
 }
 
-func (e *regionEngine) destroyRegion(i int) Result {
-	r := e.regions[i]
+func (e *regionEngine) destroyRegion(i int, r RegionState) Result {
 	if r.LastSeen != 0 && e.m.now-r.LastSeen < livenessTimeout {
 		return Result{Err: r.stillRunningError(e.m.now)}
 	}
@@ -243,8 +257,8 @@ func appendRegion(b []byte, r *RegionState) []byte {
 	b = appendString(appendString(appendString(b, r.Name), r.ClusterID), r.Authority)
 	b = appendNumbers(b, r.Generation, r.Exchanges, r.Refused)
 	b = appendBool(appendNumbers(b, r.LastSeen, r.RoundTrip), r.Removed)
-	b = appendNumbers(appendLocalReport(b, &r.Local), r.localSeq, uint64(r.Drain))
-	return appendStructs(b, r.Claims, appendRegionClaim)
+	b = appendNumbers(appendLocalReport(b, &r.Local), r.localSeq, r.trustedUntil, uint64(r.Drain))
+	return appendBool(appendStructs(b, r.Claims, appendRegionClaim), r.MayHoldLostKeys)
 }
 
 func (r *reader) region() RegionState {
@@ -252,7 +266,8 @@ func (r *reader) region() RegionState {
 		Name: r.string(maxRegionName), ClusterID: r.string(maxClusterID), Authority: r.string(maxAuthority),
 		Generation: r.uvarint(), Exchanges: r.uvarint(), Refused: r.uvarint(), LastSeen: r.millis(), RoundTrip: r.millis(),
 		Removed: r.bool(),
-		Local:   r.localReport(), localSeq: r.uvarint(),
+		Local:   r.localReport(), localSeq: r.uvarint(), trustedUntil: r.uvarint(),
 		Drain: DrainState(r.count(uint64(DrainAcknowledged))), Claims: readStructs(r, maxClaims, (*reader).regionClaim),
+		MayHoldLostKeys: r.bool(),
 	}
 }

@@ -63,7 +63,8 @@ func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.
 	search, exceptionBytes := shortKeySearch{m: e.m}, 0
 	for _, name := range e.policiesWithMinimums() {
 		p := e.m.policies.Get([]byte(name))
-		if p == nil || p.deleted {
+		// The halves of a delegated key leave no room for a minimum, which therefore begins when all keys have returned.
+		if p == nil || p.deleted || p.RegionMinimum > 0 && e.m.bounds.delegationsOf(p.delegatedName()) > 0 {
 			continue
 		}
 		if _, known := p.minimums.Of(req.Region); !known && len(p.minimums) >= MaxRegions {

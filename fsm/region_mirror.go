@@ -138,7 +138,7 @@ func (m *Machine) Inherits(name string) bool {
 }
 
 // leaveParent turns this region into a cluster without a parent. It drops the region's escrows,
-// shares and guaranteed minimums, and deletes all inherited policies.
+// shares, delegated keys and guaranteed minimums, and deletes all inherited policies.
 func (e *regionEngine) leaveParent() Result {
 	if e.parent.Owner == "" {
 		return Result{Err: fmt.Errorf("%w: this cluster is not a region", ErrRegion)}
@@ -150,6 +150,7 @@ func (e *regionEngine) leaveParent() Result {
 		}
 	}
 	e.resetHolder(escrow.Holder{})
+	e.m.homes.dropAll()
 	e.parent, e.membership = region.ParentState{}, membership{seeksParent: true}
 	e.m.applyAlarm(Alarm{Kind: AlarmDestroyed, Clear: true})
 	e.updateUndeclaredAlarm()

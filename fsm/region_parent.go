@@ -7,6 +7,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // Parent returns what this cluster knows about its parent. The Owner field of the result is the
@@ -49,11 +50,15 @@ func (c *ParentReply) append(b []byte) []byte {
 	b = appendRootClock(appendHolder(appendNumbers(b, c.Term, uint64(c.SentAt)), &c.To), &c.Root)
 	b = appendBool(appendBool(appendBool(appendNumbers(b, c.PolicyVersion), c.Removed), c.Draining), c.Unreachable)
 	b = appendStructs(appendNumbers(b, uint64(c.UnreportedDivisor)), c.MinimumUpdates, appendMinimumUpdate)
-	return appendStructs(appendStructs(b, c.Grants, appendGrant), c.Shares, appendShareGrant)
+	b = appendStructs(appendStructs(b, c.Grants, appendGrant), c.Shares, appendShareGrant)
+	return append(appendFlagField(b, tagParentReplyHomes, !c.Homes.IsEmpty()), c.Homes.Encode()...)
 }
 
+// tagParentReplyHomes is the optional field of a ParentReply that has its HomeReply.
+const tagParentReplyHomes fieldTag = 1
+
 func (r *reader) parentReply() *ParentReply {
-	return &ParentReply{
+	c := &ParentReply{
 		Term: r.uvarint(), SentAt: r.millis(), To: r.holder(),
 		ParentStatus: ParentStatus{
 			Root:              r.rootClock(),
@@ -66,6 +71,10 @@ func (r *reader) parentReply() *ParentReply {
 		},
 		Grants: readStructs(r, MaxLeaseRequests, (*reader).grant), Shares: readStructs(r, MaxConcurrencyReports, (*reader).shareGrant),
 	}
+	if r.hasField(tagParentReplyHomes) {
+		c.Homes = r.homeReply()
+	}
+	return c
 }
 
 func appendRootClock(b []byte, c *region.RootClock) []byte {
@@ -86,7 +95,7 @@ func (r *reader) rootClock() region.RootClock {
 // minimum updates only if the region has copied the parent's current policies.
 func (e *regionEngine) applyReply(c *ParentReply) Result {
 	p := &e.parent
-	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) {
+	if c.Term != e.m.term || p.Incarnation == 0 || p.IsStale(c.To.Seq, &c.Root) && !mutant.Active(mutant.LateDelegation) {
 		return Result{Err: fmt.Errorf("%w: the reply is to request %d of term %d", escrow.ErrUnexpectedResponse, c.To.Seq, c.Term)}
 	}
 	if p.Owner == "" && e.hasDependents() {
@@ -131,6 +140,7 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 	case c.Removed:
 		e.dropClockSample()
 	}
+	e.m.homes.applyReply(&c.Homes, c.PolicyVersion == p.MirroredVersion)
 	e.expirePolicyAlarm()
 	e.m.applyAlarm(Alarm{Kind: AlarmDestroyed, Clear: true})
 	if c.PolicyVersion == p.MirroredVersion {
@@ -144,14 +154,14 @@ func (e *regionEngine) applyReply(c *ParentReply) Result {
 }
 
 // hasDependents reports whether this cluster is the root of other regions, or any region may still use
-// a guaranteed minimum from it.
+// a guaranteed minimum or a key from it.
 func (e *regionEngine) hasDependents() bool {
 	for _, name := range e.policiesWithMinimums() {
 		if p := e.m.policies.Get([]byte(name)); p != nil && p.checkNoActiveMinimum() != nil {
 			return true
 		}
 	}
-	return e.isRootOfRegions()
+	return e.isRootOfRegions() || !e.m.delegations.isEmpty()
 }
 
 // ParentLost is the command that records that a region has lost contact with its parent, its clock
@@ -201,6 +211,7 @@ func (e *regionEngine) applyParentLost(c ParentLost) Result {
 	case LostClockSample:
 		e.dropClockSample()
 	case LostSession:
+		e.m.review.begin() // The region returns its delegated keys.
 		as := escrow.Holder{Owner: p.Owner, Generation: max(p.Generation, c.Generation), Incarnation: c.Incarnation}
 		if c.Generation != 0 {
 			e.keepMinimums(as)

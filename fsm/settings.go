@@ -42,6 +42,9 @@ type Settings struct {
 	// MaxReservations bounds the open reservations, which count once, and take about 400 bytes, for each
 	// part. As many ended ones are remembered.
 	MaxReservations int
+	// MaxDelegations bounds the keys that a root has delegated to its regions, or that a region holds as their home. Other keys
+	// are decided at the root.
+	MaxDelegations int
 	// MaxHolders bounds the holders of one budget in one window, and so the time that an operation on
 	// one ledger can take. It is not divided, because it affects only the callers of that key, and each
 	// of them can spend the whole budget anyway.
@@ -65,6 +68,7 @@ func DefaultSettings() Settings {
 		MaxLeases:         25_000_000,
 		MaxKeyRecords:     5_000_000,
 		MaxReservations:   1_000_000,
+		MaxDelegations:    5_000_000,
 		MaxTickets:        125_000,
 		MaxSlots:          1_250_000,
 		MaxBatchResponses: 8_000_000,
@@ -101,6 +105,7 @@ func (s Settings) Validate() error {
 		{"max_leases", s.MaxLeases},
 		{"max_key_records", s.MaxKeyRecords},
 		{"max_reservations", s.MaxReservations},
+		{"max_delegations", s.MaxDelegations},
 		{"max_holders", s.MaxHolders},
 		{"max_responses", s.MaxResponses},
 		{"audit_records", s.MaxAudits},
@@ -127,7 +132,7 @@ func appendSettings(b []byte, s Settings) []byte {
 		int64(s.Rates.Drift), int64(s.Rates.Slew), int64(s.MaxLeaseTTL), int64(s.SessionIdle),
 		int64(s.MaxBudgets), int64(s.MaxSessions), int64(s.MaxHolders), int64(s.MaxResponses),
 		int64(s.MaxTickets), int64(s.MaxSlots), int64(s.MaxLeases), int64(s.MaxBatchResponses),
-		int64(s.MaxAudits), int64(s.MaxAuditBytes), int64(s.MaxKeyRecords), int64(s.MaxReservations),
+		int64(s.MaxAudits), int64(s.MaxAuditBytes), int64(s.MaxKeyRecords), int64(s.MaxReservations), int64(s.MaxDelegations),
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
 	}
@@ -151,6 +156,7 @@ func (r *reader) settings() Settings {
 		MaxAuditBytes:     r.int(),
 		MaxKeyRecords:     r.int(),
 		MaxReservations:   r.int(),
+		MaxDelegations:    r.int(),
 		WorkPerEntry:      int(r.numberField(tagSettingsWorkPerEntry, maxWorkPerEntry)),
 	}
 	r.endOfFields()

@@ -128,7 +128,9 @@ func (s *state) write(w *recordWriter) {
 
 // These are the optional fields of the head record.
 const (
-	tagHeadTopology fieldTag = 1
+	tagHeadTopology        fieldTag = 1
+	tagHeadReview          fieldTag = 2
+	tagHeadHoldsExtendedAt fieldTag = 3
 	// tagHeadUpgradeProbes exists only in nextFormat, and leaves the lower tags to real fields.
 	tagHeadUpgradeProbes fieldTag = 255
 )
@@ -150,5 +152,6 @@ func (s *state) appendHead(b []byte) []byte {
 		return appendNumbers(appendString(appendString(appendString(b, a.Kind), a.Node), a.Detail), a.At)
 	})
 	b = s.regions.appendTopology(b, tagHeadTopology)
+	b = appendNumberField(appendReview(b, tagHeadReview, &s.review), tagHeadHoldsExtendedAt, s.holdsExtendedAt)
 	return appendNumberField(b, tagHeadUpgradeProbes, s.upgradeProbes)
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
@@ -129,6 +130,8 @@ func (m *Machine) loadHead(r *reader) {
 		return RaisedAlarm{Kind: r.string(maxAlarmKind), Node: r.string(maxNodeIDLen), Detail: r.string(maxDetailLen), At: r.millis()}
 	})
 	m.regions.loadTopology(r, tagHeadTopology)
+	m.review = r.review(tagHeadReview)
+	m.holdsExtendedAt = clock.Millis(r.numberField(tagHeadHoldsExtendedAt, uint64(clock.MaxInstant)))
 	if r.format >= nextFormat {
 		m.upgradeProbes = r.numberField(tagHeadUpgradeProbes, math.MaxUint64)
 	}

@@ -22,6 +22,7 @@ func (m *Machine) applyClockStep(c Step) Result {
 		t.stepAll(m, before, m.now)
 	}
 	m.extendHolds(before, m.now)
+	m.extendHoldsForHomes()
 	m.regions.applyClockStep(before)
 	m.outcome.Stepped = true
 	return Result{}

@@ -36,6 +36,9 @@ const (
 
 	recordPolicyVersion = 42
 	recordRecoveredRate = 46
+
+	recordDelegation = 50
+	recordHeldKey    = 51
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the

@@ -5,6 +5,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -88,6 +89,16 @@ func (p *Policy) whyNotLeased() string {
 		return "the policy has leasing: never"
 	}
 	return ""
+}
+
+// Delegates reports whether the root may delegate a key of the policy to a home region, provided that no other policy shares the
+// policy's counter. A leaky bucket cannot be divided into halves, because its test ignores the cost of a request.
+func (p *Policy) Delegates() bool {
+	isLeaky := p.Strategy == LeakyBucket
+	for i := range p.Windows {
+		isLeaky = isLeaky || p.Windows[i].Strategy == LeakyBucket
+	}
+	return p.Kind == Limit && (!isLeaky || mutant.Active(mutant.LeakyDelegated)) && p.Counter == "" && p.RegionMinimum == 0 && !p.Leasing.Never
 }
 
 // FixedWindowLength returns the length of the windows in which the policy's credits are counted. It is 0

@@ -50,6 +50,14 @@ func (s *State) writtenAt() int64 { return int64(s.atHigh)<<32 | int64(s.atLow) 
 // same effect as a cold one. It is 0 if the state is cold.
 func (s *State) Expires() int64 { return s.expiresAt }
 
+// Entries returns the number of buckets or instants that a sliding window has stored, or 0 for other strategies.
+func (s *State) Entries() int {
+	if s.history == nil {
+		return 0
+	}
+	return len(s.history.items())
+}
+
 // isLive reports whether the state is of kind k and has not expired at now.
 func (s *State) isLive(k kind, now int64) bool { return s.kind == k && now < s.expiresAt }
 

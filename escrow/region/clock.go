@@ -3,6 +3,7 @@ package region
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
 // A RootClock is the part of a parent's reply that describes the root's clock. All its instants
@@ -42,6 +43,8 @@ type ParentState struct {
 	LastReplyAt clock.Millis
 	// EarliestAtReply is the value that Earliest had at LastReplyAt.
 	EarliestAtReply clock.Millis
+	// HomeTimeAtReply is the value that HomeTime had at LastReplyAt, or 0 before the first sample of the session.
+	HomeTimeAtReply clock.Millis
 
 	// ForgottenStart is the latest start, on the parent's clock, of a term whose pending units the
 	// region has forgotten, or 0. No timestamp proves that a term is over, because a request whose
@@ -85,6 +88,19 @@ func (p *ParentState) Earliest(now clock.Millis) clock.Millis {
 	return min(p.EarliestAtReply+p.Root.Rates.MinElapsed(now-p.LastReplyAt), clock.MaxInstant)
 }
 
+// HomeTime returns the time, on the root's clock, at which the region decides its delegated keys when its own clock shows now. It is
+// never before the stamp of a delegation. It is like Earliest, but begins anew with each session, because no key is used in two
+// sessions, and the clock of a recovered root may be behind that of the lost one.
+func (p *ParentState) HomeTime(now clock.Millis) clock.Millis {
+	if mutant.Active(mutant.HomeOwnClock) {
+		return now
+	}
+	if p.HomeTimeAtReply == 0 {
+		return 0
+	}
+	return min(p.HomeTimeAtReply+p.Root.Rates.MinElapsed(now-p.LastReplyAt), clock.MaxInstant)
+}
+
 // RoundTrip returns the duration of the latest exchange with the parent in ms, but at most a second.
 // The cap matters after a step of the region's clock, which inflates the duration.
 func (p *ParentState) RoundTrip() clock.Millis { return min(p.LastReplyAt-p.SentAt, 1000) }
@@ -105,6 +121,7 @@ func (p *ParentState) IsStale(seq uint64, root *RootClock) bool {
 // stepped in between, and credits granted after a step must not be leased by a sample from before.
 func (p *ParentState) ApplySample(root RootClock, term uint64, sentAt, now clock.Millis) {
 	p.EarliestAtReply = max(p.Earliest(now), root.RootStamp)
+	p.HomeTimeAtReply = max(p.HomeTime(now), root.RootStamp)
 	p.LastReplyAt = now
 	p.Root, p.Term, p.SentAt = root, term, min(sentAt, now)
 }

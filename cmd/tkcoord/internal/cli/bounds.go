@@ -25,6 +25,7 @@ var boundUsage = map[bound.Name]string{
 	"tickets":         "maximum number of tickets that hold or wait for permits",
 	"slots":           "maximum number of slots taken with Admit",
 	"budgets":         "maximum number of keys of all policies",
+	"delegations":     "maximum number of keys that have a home region",
 	"key_records":     "maximum number of key records of all policies",
 	"reservations":    "maximum number of open reservations",
 	"leases":          "maximum number of leases, counting one for each key and edge",

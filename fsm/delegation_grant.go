@@ -1,0 +1,207 @@
+package fsm
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bound"
+)
+
+// A delegator moves keys between the root's counters and their homes. It has no state of its own.
+type delegator struct{ m *Machine }
+
+const (
+	// MinDelegatedRequests is for how many requests a key must have room to be delegated. A half of a smaller limit, such as
+	// that of a login, would be used up at once.
+	MinDelegatedRequests = 16
+	// lostReplyAfter is after how many ms a region that asks for its own key is taken to have missed the delegation.
+	lostReplyAfter clock.Millis = 2000
+)
+
+// A homeExchange is the root's working state while it answers one HomeRequest.
+type homeExchange struct {
+	region  *RegionState
+	session escrow.HolderID
+	reply   HomeReply
+	room    byteBudget
+}
+
+// runRegionExchange executes a RegionExchange, including its HomeRequest.
+func (m *Machine) runRegionExchange(x *RegionExchange) Result {
+	name := x.EdgeID
+	res := m.regions.runExchange(x)
+	if res.Err == nil && !res.ParentStatus.Overtaken && !m.regions.hasParent() {
+		if x.Session == 0 { // The region no longer uses the keys of its earlier session.
+			m.review.begin()
+		}
+		res.ParentStatus.Homes = delegator{m}.answer(m.regionNamed(name), res.Session, &x.Homes)
+	}
+	return res
+}
+
+// answer executes the HomeRequest of a region.
+func (ops delegator) answer(region *RegionState, session escrow.HolderID, q *HomeRequest) HomeReply {
+	x := &homeExchange{region: region, session: session, room: maxHomeBytes}
+	acknowledge := func(list *[]DelegationID, k *DelegatedKey) {
+		x.room.take(appendDelegationID(nil, &k.DelegationID)) // There is room, because the request had it for the whole key.
+		*list = append(*list, k.DelegationID)
+	}
+	for i := range q.Returns {
+		if k := &q.Returns[i]; ops.acceptReturn(x, k) {
+			acknowledge(&x.reply.Ended, k)
+		}
+	}
+	for i := range q.Reports {
+		if k := &q.Reports[i]; ops.acceptReport(x, k) {
+			acknowledge(&x.reply.Reported, k)
+		} else {
+			acknowledge(&x.reply.Ended, k)
+		}
+	}
+	if region.MayHoldLostKeys && !q.HoldsEarlierKeys {
+		ops.m.extendHoldsForHomes()
+		ops.m.regions.clearLostKeys(region.Name)
+	}
+	if region.mayBeHome() && !ops.m.awaitsHomes() {
+		for _, ask := range q.Asks {
+			ops.answerAsk(x, ask)
+		}
+	}
+	if ops.m.wantResults {
+		ops.listRecalls(x)
+	}
+	return x.reply
+}
+
+// answerAsk delegates the keys of an Ask, if each of them can be delegated or is at the asking region already.
+func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
+	var keys []DelegatedKey
+	room, isPossible := x.room, true
+	for _, a := range ask {
+		p := ops.m.policies.Get([]byte(a.Policy))
+		if !p.mayDelegate() {
+			return
+		}
+		d := ops.noteAsk(x, p, []byte(a.Key))
+		isRepeated := slices.ContainsFunc(keys, func(k DelegatedKey) bool { return k.Policy == a.Policy && k.Key == a.Key })
+		switch {
+		case d != nil && ops.m.now < d.keptUntil, d.isActive() && d.home != x.region.Name:
+			isPossible = false
+		case !d.isActive() && !isRepeated:
+			k, ok := ops.exportKey(p, &a)
+			isPossible = isPossible && ok && room.take(appendDelegatedKey(nil, &k)) && (d != nil || ops.hasRoom(x, p, len(keys)+1))
+			keys = append(keys, k)
+		}
+	}
+	if !isPossible || len(x.reply.Delegations)+len(keys) > MaxHomeItems {
+		return
+	}
+	for i := range keys {
+		ops.recordDelegation(x, &keys[i])
+	}
+	x.reply.Delegations, x.room = append(x.reply.Delegations, keys...), room
+}
+
+// noteAsk counts an ask as a use of the key, because the region forwards no request that cannot be answered in time. It returns
+// the key's record, or nil.
+func (ops delegator) noteAsk(x *homeExchange, p *policyState, key []byte) *delegation {
+	d := ops.m.delegations.edit(p, key)
+	if d == nil {
+		return nil
+	}
+	d.noteSite(x.region.Name, ops.m.now)
+	if d.isActive() && (d.home != x.region.Name || ops.m.now >= d.reportedAt+lostReplyAfter) {
+		ops.m.delegations.recall(d, key)
+	}
+	return d
+}
+
+// hasRoom reports whether a policy may have n more delegations. Otherwise it asks the region to make room.
+func (ops delegator) hasRoom(x *homeExchange, p *policyState, n int) bool {
+	if n <= ops.m.bounds.roomOf(boundDelegations, bound.Owner(p.Name)) {
+		return true
+	}
+	if !slices.Contains(x.reply.Crowded, p.Name) && x.room.take(appendString(nil, p.Name)) {
+		x.reply.Crowded = append(x.reply.Crowded, p.Name)
+	}
+	return false
+}
+
+// exportKey returns the delegation of a key that has none. ok is false if the key cannot be delegated now.
+func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, ok bool) {
+	m, key := ops.m, []byte(a.Key)
+	if cmp.Or(validateRequested(a.Requested), p.checkRequested(a.Requested)) != nil {
+		return DelegatedKey{}, false
+	}
+	s := keyState{
+		generation: m.recovery.Generation, chargedAt: m.now, cost: a.Cost, requested: a.Requested, penalty: m.penalties.blockOf(p, key),
+	}
+	// NB: The test finds what the counters do not know, which is a recovery hold, and whether the key has room for a record.
+	test := m.newKeyTest(p, key, a.Requested, m.now)
+	test.addWindows()
+	test.testParts()
+	for i := range test.parts {
+		l, ok := ops.exportLimit(&test.parts[i], max(1, a.Cost))
+		if !ok || l.exact.rate.Entries() > maxHistory/len(test.parts)/2 {
+			return DelegatedKey{}, false
+		}
+		s.limits = append(s.limits, l)
+	}
+	return DelegatedKey{DelegationID{p.Name, a.Key, m.index}, s}, true
+}
+
+// exportLimit returns the state of a tested part's key under the part's limit. ok is false if the root does not know the key's
+// usage exactly, or if there is too little room for requests of the given cost.
+func (ops delegator) exportLimit(x *part, cost int64) (l homeLimit, ok bool) {
+	m, p := ops.m, x.policy
+	isSketched := x.overflows || x.needsRecord && x.sketched.Expires() > int64(m.now)
+	if isSketched || x.hasLeases || m.now < p.ownHold().Until || m.reservations.reservedUnits(p, x.key, m.now) != 0 ||
+		p.checkNoActiveMinimum() != nil {
+		return l, false
+	}
+	l.policy, l.ceiling = p.Name, x.unitsAtOnce()
+	if r := m.keys.recordOf(p, x.key, m.now); r != (KeyRecord{}) {
+		l.record = &r
+	}
+	var room escrow.Credits
+	if p.rate == nil {
+		room = m.ledgers.exportUsage(p, &x.resolvedKey, &l)
+	} else {
+		room = m.rates.exportUsage(p, &x.resolvedKey, &l)
+	}
+	l.doubled = l.exact.clone()
+	return l, int64(room)/cost >= MinDelegatedRequests
+}
+
+// recordDelegation stores the root's record of a key that it delegates.
+func (ops delegator) recordDelegation(x *homeExchange, k *DelegatedKey) {
+	m := ops.m
+	d := &delegation{
+		policy: k.Policy, lastSite: x.region.Name, lastUseAt: m.now, home: x.region.Name, session: x.session, index: k.Index,
+		reportedAt: m.now, version: m.currentVersion(), halves: make([]rootHalf, len(k.limits)),
+	}
+	for i := range k.limits {
+		d.halves[i] = rootHalf{half: k.limits[i].half, version: d.version}
+		d.halves[i].doubled = k.limits[i].doubled.clone()
+	}
+	m.delegations.replace(string(delegationKey(nil, k.Policy, k.Key)), d)
+}
+
+// listRecalls adds as many of the region's recalls to the reply as fit. Their choice does not affect the root's state.
+func (ops delegator) listRecalls(x *homeExchange) {
+	e := &ops.m.delegations
+	for tableKey := range e.recalled[x.region.Name] { // any order: later replies have the others
+		d := e.table.Get([]byte(tableKey))
+		name, key := splitDelegationKey(tableKey)
+		r := DelegationRecall{DelegationID{name, key, d.index}, d.renews(ops.m.now) && x.region.mayBeHome()}
+		if len(x.reply.Recalls) == MaxHomeItems || !x.room.take(appendDelegationRecall(nil, &r)) {
+			break
+		}
+		x.reply.Recalls = append(x.reply.Recalls, r)
+	}
+	slices.SortFunc(x.reply.Recalls, func(a, b DelegationRecall) int {
+		return cmp.Or(cmp.Compare(a.Policy, b.Policy), cmp.Compare(a.Key, b.Key))
+	})
+}

@@ -1,0 +1,185 @@
+package fsm
+
+import (
+	"math"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// waitersGrace is for how many ms a returned key stays at the root, so that the requests that waited for it can be decided.
+const waitersGrace clock.Millis = 500
+
+// delegationOf returns the root's record of k for writing, or nil if k is not the present delegation of its key to the region.
+func (ops delegator) delegationOf(x *homeExchange, k *DelegatedKey) (tableKey string, d *delegation) {
+	tableKey = string(delegationKey(nil, k.Policy, k.Key))
+	d = ops.m.delegations.table.Edit([]byte(tableKey))
+	if d == nil || d.home != x.region.Name || d.index != k.Index && !mutant.Active(mutant.EarlierReturn) {
+		return tableKey, nil
+	}
+	return tableKey, d
+}
+
+// isAhead reports whether the home has charged a key at a time that the root's clock has not reached. That is possible after the
+// root has lost time in an election or an outage. The root must not merge such a state, because the key's time would go backwards.
+func (ops delegator) isAhead(k *DelegatedKey) bool {
+	return k.chargedAt > ops.m.now && !mutant.Active(mutant.ReturnFromFuture)
+}
+
+// acceptReturn takes a key back from a region. It reports false if the region must repeat the return later.
+func (ops delegator) acceptReturn(x *homeExchange, k *DelegatedKey) bool {
+	switch tableKey, d := ops.delegationOf(x, k); {
+	case d == nil:
+		if x.region.MayHoldLostKeys && k.generation != ops.m.recovery.Generation {
+			ops.mergeLostKey(k)
+		}
+	case len(k.limits) == 0 && d.session != x.session && !mutant.Active(mutant.LostHomeTrusted):
+		// The region does not have the key, but may have had it before it was recovered or replaced.
+		ops.writeOff(tableKey, d)
+	case ops.isAhead(k):
+		return false
+	default:
+		ops.merge(d, k)
+		if d.lastSite != d.home {
+			d.keepUntil(k.chargedAt + quietPeriod)
+		}
+		ops.endDelegation(tableKey, d)
+	}
+	return true
+}
+
+// acceptReport brings the root's count of a key up to date. It reports false if the key is not delegated to the region.
+func (ops delegator) acceptReport(x *homeExchange, k *DelegatedKey) bool {
+	_, d := ops.delegationOf(x, k)
+	if d != nil && d.recalledAt == 0 && !ops.isAhead(k) { // The return of a recalled key will follow.
+		ops.merge(d, k)
+		d.reportedAt = ops.m.now
+	}
+	return d != nil
+}
+
+// limitsThatCount returns, for writing, those limits of a delegation's policy under which its usage still counts.
+func (ops delegator) limitsThatCount(d *delegation) (limits []*policyState) {
+	if p := ops.m.policies.Edit([]byte(d.policy)); p != nil && p.isListed() {
+		for _, q := range p.limitsOf(ops.m.policies.Edit) {
+			if q.hasHalves() && d.version >= q.countsFrom {
+				limits = append(limits, q)
+			}
+		}
+	}
+	return limits
+}
+
+// merge sets the root's counts of a key to the home's usage plus the root's own. The root keeps its top-ups and its record of
+// the key. merge modifies k.
+func (ops delegator) merge(d *delegation, k *DelegatedKey) {
+	m, key := ops.m, []byte(k.Key)
+	for _, p := range ops.limitsThatCount(d) {
+		home, root := k.limitUnder(p), d.halfUnder(p)
+		if home == nil {
+			continue
+		}
+		atHome, atRoot := k.resolveLimit(p, key, k.requested, m.now), ops.resolveAtRoot(p, k)
+		home.advance(p, atHome.billingDay, m.now)
+		root.advance(p, atRoot.limit.billingDay, m.now)
+		if extra := rootUnits(p, &atHome, home, root, m.now); extra > 0 {
+			home.exact.add(p, &atHome, extra, m.now)
+		}
+		if p.rate != nil {
+			m.rates.importUsage(p, atRoot, &atHome, &home.exact)
+		} else {
+			m.ledgers.adoptWindow(p, atRoot, home.window, home.exact.units > 0)
+			ops.raiseUsage(p, atRoot, home.exact.units)
+		}
+		if p.BlockFor > 0 && !d.liftsPenalty {
+			m.penalties.extendBlock(p, key, k.penalty)
+		}
+	}
+}
+
+// resolveAtRoot returns the key of k with the limit that its latest request would have at the root.
+func (ops delegator) resolveAtRoot(p *policyState, k *DelegatedKey) *resolvedKey {
+	if p.WindowOf != "" {
+		return new(ops.m.resolveForWindow(p, &resolvedKey{key: []byte(k.Key), requested: k.requested}, ops.m.now))
+	}
+	return new(ops.m.resolveKey(p, []byte(k.Key), k.requested, ops.m.now))
+}
+
+// rootUnits returns how many units must be added to the home's exact usage at now, so that it covers the root's charges too:
+//
+//	min(⌈(H + R) / 2⌉ − E, C)
+//
+// H, R and E are the units in use under the home's half, the root's half and the exact usage, and C is what the root has charged.
+// The real usage is at most (H + R) / 2, because it is convex in the costs, and it is at most E + C.
+func rootUnits(p *policyState, l *keyLimit, home *homeLimit, root *rootHalf, now clock.Millis) int64 {
+	units := int64((home.doubled.units+root.doubled.units+1)/2 - home.exact.units)
+	if p.rate != nil {
+		units = strategy.RoundUp((home.doubled.inUse(p, l, now)+root.doubled.inUse(p, l, now))/2 - home.exact.inUse(p, l, now))
+	}
+	switch {
+	case mutant.Active(mutant.MergeForgetsRoot):
+		return 0
+	case mutant.Active(mutant.MergeUncapped):
+		return units
+	}
+	return min(units, int64(root.charged))
+}
+
+// raiseUsage counts as many units as the key lacks to have the given number in use.
+func (ops delegator) raiseUsage(p *policyState, k *resolvedKey, units escrow.Credits) {
+	m := ops.m
+	used := m.counterOf(p).usageOf(p.withoutHold(m.now), k, m.now).Used
+	if p.rate != nil {
+		used = m.rates.withoutAssumedUsage(p, k.key, used)
+	}
+	if units > used {
+		m.countIncurred(p, k, min(units-used, escrow.MaxCredits))
+	}
+}
+
+// writeOff ends a delegation whose home has lost the key. Unless the operator has chosen to go on from the home's latest report,
+// the root assumes that the home has spent its whole half.
+func (ops delegator) writeOff(tableKey string, d *delegation) {
+	m := ops.m
+	_, key := splitDelegationKey(tableKey)
+	for _, p := range ops.limitsThatCount(d) {
+		h, k := d.halfUnder(p), m.plainKey(p, []byte(key))
+		if h.ceiling == escrow.MaxCredits || m.regions.trustsReports(d.home, d.index) {
+			continue
+		}
+		h.advance(p, k.limit.billingDay, m.now)
+		units := (h.ceiling + h.toppedUp + h.doubled.units) / 2
+		if p.rate != nil {
+			units = escrow.Credits(math.Ceil((float64(h.ceiling) + h.doubled.inUse(p, &k.limit, m.now)) / 2))
+			if p.UnitsAtOnce(k.limit.Size) < h.ceiling { // The policy's own limit would cap the usage of a larger plan.
+				k.limit.Size = policy.Size{Burst: int64(h.ceiling)}
+			}
+		} else {
+			m.ledgers.adoptWindow(p, k, h.window, true)
+		}
+		ops.raiseUsage(p, k, units)
+	}
+	ops.endDelegation(tableKey, d)
+}
+
+// endDelegation removes the root's half of a key that has returned, and wakes the requests that wait for the key.
+func (ops delegator) endDelegation(tableKey string, d *delegation) {
+	m := ops.m
+	if d.isAwaited {
+		d.keepUntil(m.now + waitersGrace)
+	}
+	m.outcome.Wakeups = append(m.outcome.Wakeups, BudgetID(tableKey))
+	if d.isChanged { // The home's nodes and edges may have cached denials since the first notice.
+		name, key := splitDelegationKey(tableKey)
+		m.outcome.ChangedKeys = append(m.outcome.ChangedKeys, ChangedKey{name, key})
+	}
+	var rest *delegation
+	if !d.renews(m.now) {
+		rest = &delegation{policy: d.policy, lastSite: d.lastSite, lastUseAt: d.lastUseAt, keptUntil: d.keptUntil}
+		rest.lastUseAt = max(rest.lastUseAt, m.now-quietPeriod) // The review must not remove the record at once.
+	}
+	m.delegations.replace(tableKey, rest)
+}

@@ -1,0 +1,317 @@
+package fsm
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// The messages about delegations travel in a region's exchanges. The root ignores them in an exchange that a later one has
+// overtaken, and the region applies no reply after a later one. Both sides therefore see the messages in the same order,
+// although some may be missing, and a home never gets a late copy of a delegation.
+
+// These constants bound the messages about delegations in one exchange, so that they fit into a log entry beside its leases.
+const (
+	// MaxHomeItems bounds each list in a HomeRequest or a HomeReply.
+	MaxHomeItems = 1024
+	// maxHomeBytes bounds the encoding of a HomeRequest or a HomeReply, apart from a few bytes for the lengths of its lists.
+	maxHomeBytes = 80 << 10
+	// maxHistory bounds the entries that the sliding windows of a delegated key have together, so that its state fits into
+	// maxHomeBytes.
+	maxHistory = 1536
+)
+
+// A DelegationID identifies one delegation of one key.
+type DelegationID struct {
+	Policy, Key string
+	// Index is the index of the root's log entry that has made the delegation.
+	Index uint64
+}
+
+// A HomeRequest is the part of a RegionExchange that concerns delegations.
+type HomeRequest struct {
+	// Returns gives keys back to the root. Reports tells the root the usage of keys that the region keeps.
+	Returns, Reports []DelegatedKey
+	// Asks lists the keys that the region wants. The root considers them after the returns.
+	Asks []Ask
+	// HoldsEarlierKeys is true if the region has keys from an earlier session at the root, apart from those in Returns.
+	HoldsEarlierKeys bool
+}
+
+// An Ask names the keys of one request that a region has forwarded, at most MaxParts. The root delegates all of them or
+// none, because the region needs all of them to decide such a request.
+type Ask []AskedKey
+
+// An AskedKey is one key of an Ask, with the cost and the plan of its latest request.
+type AskedKey struct {
+	Policy, Key string
+	Cost        int64 // in [0, strategy.MaxCost]
+	Requested   policy.Requested
+}
+
+// A HomeReply is the root's response to a HomeRequest.
+type HomeReply struct {
+	// Ended lists the returned or reported delegations that the root no longer has. Reported lists the other reports.
+	Ended, Reported []DelegationID
+	Delegations     []DelegatedKey
+	// Recalls lists delegations that the root wants back. Each reply repeats them until they are returned.
+	Recalls []DelegationRecall
+	// Crowded names the policies for which the root had no room for another delegation.
+	Crowded []string
+}
+
+// A DelegationRecall asks a home to return a key.
+type DelegationRecall struct {
+	DelegationID
+	// Renews is true if the root expects to delegate the key to the same region again at once.
+	Renews bool
+}
+
+// A DelegatedKey is the state of a key on its way to its home or back.
+type DelegatedKey struct {
+	DelegationID
+	// keyState has no limits in the return of a delegation that the region has never installed.
+	keyState
+}
+
+// A keyState is all that a home needs to decide the requests of a key. Its instants are on the root's clock.
+type keyState struct {
+	// limits has one element for the policy, followed by one for each of its further windows.
+	limits []homeLimit
+	// generation is the generation of the root that has delegated the key.
+	generation uint64
+	// chargedAt is the time of the home's latest charge, or else of the delegation.
+	chargedAt clock.Millis
+	// cost and requested are those of the key's latest request.
+	cost      int64
+	requested policy.Requested
+	penalty   block
+}
+
+// A homeLimit is the home's state of a key under one limit.
+type homeLimit struct {
+	half
+	// exact is the usage at the delegation plus the home's real costs. It supplies the numbers of each decision.
+	exact usage
+	// forgiven is what resets and refunds had given back in the window before the delegation. It is only for display.
+	forgiven escrow.Credits
+	// record is the key's record, or nil. It is never modified.
+	record *KeyRecord
+}
+
+// advance moves the limit to the window that contains now.
+func (l *homeLimit) advance(p *policyState, billingDay int, now clock.Millis) {
+	if l.half.advance(p, billingDay, now) {
+		l.exact, l.forgiven = usage{}, 0
+	}
+}
+
+// recordAt returns the key's record as it is at now.
+func (l *homeLimit) recordAt(now clock.Millis) KeyRecord {
+	if l.record == nil {
+		return KeyRecord{}
+	}
+	return l.record.At(now)
+}
+
+// limitUnder returns the state under the policy or window p, or nil.
+func (s *keyState) limitUnder(p *policyState) *homeLimit {
+	for i := range s.limits {
+		if s.limits[i].policy == p.Name {
+			return &s.limits[i]
+		}
+	}
+	return nil
+}
+
+// resolveLimit is like keyEngine.limitOf, with the records and the penalty of s. s must have a limit under p.
+func (s *keyState) resolveLimit(p *policyState, key []byte, requested policy.Requested, now clock.Millis) keyLimit {
+	r := s.limitUnder(p).recordAt(now)
+	if p.WindowOf != "" {
+		requested.Limit = 0
+		r = p.inheritRecord(r, s.limits[0].recordAt(now))
+	}
+	if p.BlockFor > 0 && now < s.penalty.until {
+		r.BlockedUntil = max(r.BlockedUntil, s.penalty.until)
+	}
+	return p.limitWithRecord(key, &r, requested)
+}
+
+// clone turns a shallow copy of a keyState into a deep one.
+func (s *keyState) clone() {
+	s.limits = slices.Clone(s.limits)
+	for i := range s.limits {
+		l := &s.limits[i]
+		l.exact, l.doubled = l.exact.clone(), l.doubled.clone()
+	}
+}
+
+// A byteBudget is the room that is left in a message.
+type byteBudget int
+
+// take subtracts the length of an encoded item and its terminator from the budget, and reports whether there was room for it.
+func (b *byteBudget) take(encoded []byte) bool {
+	if len(encoded) >= int(*b) {
+		return false
+	}
+	*b -= byteBudget(len(encoded) + 1)
+	return true
+}
+
+// IsEmpty reports whether q is the zero HomeRequest.
+func (q *HomeRequest) IsEmpty() bool {
+	return len(q.Returns)+len(q.Reports)+len(q.Asks) == 0 && !q.HoldsEarlierKeys
+}
+
+// IsEmpty reports whether a is the zero HomeReply.
+func (a *HomeReply) IsEmpty() bool {
+	return len(a.Ended)+len(a.Reported)+len(a.Delegations)+len(a.Recalls)+len(a.Crowded) == 0
+}
+
+// Encode returns q as both clusters store it in their logs, or nil if q is empty.
+func (q *HomeRequest) Encode() []byte {
+	if q.IsEmpty() {
+		return nil
+	}
+	return appendHomeRequest(nil, q)
+}
+
+// Encode returns a as both clusters store it in their logs, or nil if a is empty.
+func (a *HomeReply) Encode() []byte {
+	if a.IsEmpty() {
+		return nil
+	}
+	return appendHomeReply(nil, a)
+}
+
+// DecodeHomeRequest is the inverse of HomeRequest.Encode. It fails with a FieldError.
+func DecodeHomeRequest(b []byte) (HomeRequest, error) {
+	return decodeHomeMessage(b, (*reader).homeRequest)
+}
+
+// DecodeHomeReply is the inverse of HomeReply.Encode. It fails with a FieldError.
+func DecodeHomeReply(b []byte) (HomeReply, error) { return decodeHomeMessage(b, (*reader).homeReply) }
+
+func decodeHomeMessage[M any](b []byte, read func(*reader) M) (none M, _ error) {
+	if len(b) == 0 {
+		return none, nil
+	}
+	r := reader{buf: b, format: OldestFormat}
+	message := read(&r)
+	if len(r.buf) > 0 {
+		r.fail("bytes follow its end")
+	}
+	if r.err != nil {
+		return none, fieldError("delegations", fmt.Sprintf("%d bytes", len(b)), "a valid message: %v", r.err)
+	}
+	return message, nil
+}
+
+func appendHomeRequest(b []byte, q *HomeRequest) []byte {
+	b = appendStructs(appendStructs(b, q.Returns, appendDelegatedKey), q.Reports, appendDelegatedKey)
+	return appendEndOfFields(appendBool(appendList(b, q.Asks, appendAsk), q.HoldsEarlierKeys))
+}
+
+func (r *reader) homeRequest() HomeRequest {
+	q := HomeRequest{
+		Returns: readStructs(r, MaxHomeItems, (*reader).delegatedKey), Reports: readStructs(r, MaxHomeItems, (*reader).delegatedKey),
+		Asks: readList(r, MaxHomeItems, (*reader).ask), HoldsEarlierKeys: r.bool(),
+	}
+	r.endOfFields()
+	return q
+}
+
+func appendHomeReply(b []byte, a *HomeReply) []byte {
+	b = appendList(appendList(b, a.Ended, appendDelegationID), a.Reported, appendDelegationID)
+	b = appendStructs(appendStructs(b, a.Delegations, appendDelegatedKey), a.Recalls, appendDelegationRecall)
+	return appendEndOfFields(appendStrings(b, a.Crowded))
+}
+
+func (r *reader) homeReply() HomeReply {
+	a := HomeReply{
+		Ended: readList(r, 2*MaxHomeItems, (*reader).delegationID), Reported: readList(r, MaxHomeItems, (*reader).delegationID),
+		Delegations: readStructs(r, MaxHomeItems, (*reader).delegatedKey), Recalls: readStructs(r, MaxHomeItems, (*reader).delegationRecall),
+		Crowded: readList(r, MaxHomeItems, (*reader).policyName),
+	}
+	r.endOfFields()
+	return a
+}
+
+func appendAsk(b []byte, ask *Ask) []byte {
+	return appendStructs(b, *ask, func(b []byte, k *AskedKey) []byte {
+		return appendRequested(appendAmount(b, k.Policy, k.Key, k.Cost), k.Requested)
+	})
+}
+
+func (r *reader) ask() Ask {
+	return readStructs(r, MaxParts, func(r *reader) AskedKey {
+		k := AskedKey{Policy: r.policyName(), Key: string(r.key()), Cost: int64(r.credits()), Requested: r.requested()}
+		r.failOn(checkKey("key", k.Key))
+		return k
+	})
+}
+
+func appendDelegationID(b []byte, id *DelegationID) []byte {
+	return appendNumbers(appendString(appendString(b, id.Policy), id.Key), id.Index)
+}
+
+func (r *reader) delegationID() DelegationID {
+	id := DelegationID{Policy: r.policyName(), Key: string(r.key()), Index: r.uvarint()}
+	if name, _ := splitDelegationKey(id.Policy); name != id.Policy || id.Index == 0 {
+		r.fail("a delegation has an invalid policy name or no index")
+	}
+	r.failOn(checkKey("key", id.Key))
+	return id
+}
+
+func appendDelegationRecall(b []byte, x *DelegationRecall) []byte {
+	return appendBool(appendDelegationID(b, &x.DelegationID), x.Renews)
+}
+
+func (r *reader) delegationRecall() DelegationRecall {
+	return DelegationRecall{r.delegationID(), r.bool()}
+}
+
+func appendDelegatedKey(b []byte, k *DelegatedKey) []byte {
+	return appendKeyState(appendDelegationID(b, &k.DelegationID), &k.keyState)
+}
+
+func (r *reader) delegatedKey() DelegatedKey { return DelegatedKey{r.delegationID(), r.keyState()} }
+
+// tagLimitRecord is the optional field of a homeLimit that has the key's record.
+const tagLimitRecord fieldTag = 1
+
+func appendKeyState(b []byte, s *keyState) []byte {
+	b = appendStructs(b, s.limits, func(b []byte, l *homeLimit) []byte {
+		b = appendFlagField(appendNumbers(appendUsage(appendHalf(b, &l.half), &l.exact), l.forgiven), tagLimitRecord, l.record != nil)
+		if l.record != nil {
+			b = appendKeyRecord(b, l.record)
+		}
+		return b
+	})
+	b = appendRequested(appendNumbers(b, s.generation, uint64(s.chargedAt), uint64(s.cost)), s.requested)
+	return appendEndOfFields(appendNumbers(b, s.penalty.until, s.penalty.retryAt))
+}
+
+func (r *reader) keyState() keyState {
+	s := keyState{
+		limits: readStructs(r, 1+policy.MaxWindows, func(r *reader) homeLimit {
+			l := homeLimit{half: r.half(), exact: r.usage(), forgiven: r.credits()}
+			if r.hasField(tagLimitRecord) {
+				l.record = new(r.keyRecord())
+				r.failOn(l.record.validate())
+			}
+			return l
+		}),
+		generation: r.count(MaxGeneration), chargedAt: r.millis(), cost: int64(r.credits()), requested: r.requested(),
+		penalty: block{r.millis(), r.millis()},
+	}
+	r.endOfFields()
+	if s.penalty.retryAt < s.penalty.until {
+		r.fail("the retry time of a block precedes its end")
+	}
+	return s
+}

@@ -1,0 +1,83 @@
+package fsm
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/mutant"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A new limit, plan or pattern leaves the keys of a policy at their homes, which apply it when they have copied it. Any
+// change of how the keys are counted makes their delegations outdated. A home stops using such a delegation as soon as it
+// learns of the change, and the root recalls it. The root keeps to its half until the return, because a home that is cut
+// off goes on under the old definition.
+
+// policyDelegation is the part of a policy's state that concerns delegated keys.
+type policyDelegation struct {
+	// countsFrom is the lowest version of the delegations whose usage still counts, and calendarFrom is that of the
+	// delegations whose windows follow the policy's calendar. Both change only while the policy has delegations.
+	countsFrom, calendarFrom versionStamp
+	// crowdedUntil is the time, on the cluster clock, until which a region returns idle keys early to make room.
+	crowdedUntil clock.Millis
+	// lostHomesAt is the latest time, on the cluster clock, at which this recovered root has found that homes may still
+	// decide keys that the lost root had delegated, or 0. See delegation_recovery.go.
+	lostHomesAt clock.Millis
+}
+
+// mayDelegate reports whether keys of the policy p, which may be nil, can be at a home.
+func (p *policyState) mayDelegate() bool {
+	return p != nil && p.isListed() && p.Delegates() && len(p.members) <= 1
+}
+
+// hasHalves reports whether a half can bound the requests of the policy or window. If a policy becomes one for which that is
+// false, it forgets its usage and ignores its delegations.
+func (p *policyState) hasHalves() bool {
+	return !p.deleted && (p.hasLedgers || p.rate != nil && (p.Strategy != policy.LeakyBucket || mutant.Active(mutant.LeakyDelegated)))
+}
+
+// limitsOf returns the policy followed by its further windows. lookUp is the Get or the Edit method of the table of policies.
+func (p *policyState) limitsOf(lookUp func(name []byte) *policyState) []*policyState {
+	return append([]*policyState{p}, p.windowsOf(lookUp)...)
+}
+
+// outdateDelegations records a change of the policy p, if it has delegations.
+func (m *Machine) outdateDelegations(p *policyState, before *policy.Policy) {
+	if m.bounds.delegationsOf(cmp.Or(p.WindowOf, p.Name)) == 0 {
+		return
+	}
+	if p.deleted || revokesWindows(before, &p.Policy) || before.Rate.Name != p.Rate.Name {
+		p.countsFrom = m.nextVersion()
+	}
+	if before.Cadence != p.Cadence {
+		p.calendarFrom = m.nextVersion()
+	}
+	m.review.begin()
+}
+
+// isCurrentDelegation reports whether the policy p, which may be nil, still counts as it did at the given version, when it had
+// the given number of limits. It may run concurrently with itself.
+func (m *Machine) isCurrentDelegation(p *policyState, version versionStamp, limits int) bool {
+	isOutdated := func(q *policyState) bool { return version < max(q.countsFrom, q.calendarFrom) }
+	if !p.mayDelegate() || isOutdated(p) {
+		return false
+	}
+	windows := p.windowsOf(m.policies.Get)
+	return limits == 1+len(windows) && !slices.ContainsFunc(windows, isOutdated)
+}
+
+// appendPolicyDelegation appends d as an optional field.
+func appendPolicyDelegation(b []byte, tag fieldTag, d *policyDelegation) []byte {
+	if *d == (policyDelegation{}) {
+		return b
+	}
+	return appendNumbers(appendNumbers(appendFlagField(b, tag, true), d.countsFrom, d.calendarFrom), d.crowdedUntil, d.lostHomesAt)
+}
+
+func (r *reader) policyDelegation(tag fieldTag) policyDelegation {
+	if !r.hasField(tag) {
+		return policyDelegation{}
+	}
+	return policyDelegation{r.versionStamp(), r.versionStamp(), r.millis(), r.millis()}
+}

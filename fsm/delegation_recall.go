@@ -1,0 +1,191 @@
+package fsm
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/bound"
+	"github.com/tkcoord/tkcoord/internal/mutant"
+)
+
+// Whatever uses a delegated key at the root recalls it. A request is admitted from the root's half if it fits, and otherwise
+// waits for the return. Leases, reservations, resets and refunds need the whole key.
+
+// ErrHomeUnreachable refuses a reset or a refund of a key whose home has not returned it in time.
+var ErrHomeUnreachable = errors.New("only the key's home region knows its usage, and that region does not answer")
+
+// quietPeriod is for how many ms no other site must have used a key before the root delegates it again.
+const quietPeriod clock.Millis = 60_000
+
+// regionOwnerPrefix begins the name of a region as the caller of a command.
+const regionOwnerPrefix = "region "
+
+// RegionOwner returns the caller for the commands that the named region forwards; see OnBehalf. The root tells by it which
+// site uses a key.
+func RegionOwner(name string) bound.Owner { return bound.Named(regionOwnerPrefix + name) }
+
+func isRegionOwner(o bound.Owner) bool { return strings.HasPrefix(string(o), regionOwnerPrefix) }
+
+// currentSite returns the name of the region that has forwarded the current command, or "".
+func (e *delegationEngine) currentSite() string {
+	name, isRegion := strings.CutPrefix(string(e.m.bounds.currentCaller().Root()), regionOwnerPrefix)
+	if r := e.m.regionNamed(name); isRegion && r != nil {
+		return r.Name
+	}
+	return ""
+}
+
+// noteSite records that a site, which is a region or "", uses the key at now.
+func (d *delegation) noteSite(site string, now clock.Millis) {
+	if site != d.lastSite {
+		d.keepUntil(d.lastUseAt + quietPeriod)
+	}
+	d.lastSite, d.lastUseAt = site, now
+}
+
+func (d *delegation) keepUntil(t clock.Millis) {
+	d.keptUntil = min(max(d.keptUntil, t), clock.MaxInstant)
+}
+
+// renews reports whether the root would delegate the key to its home again, if the key returned at now.
+func (d *delegation) renews(now clock.Millis) bool {
+	return d.lastSite == d.home && now >= d.keptUntil && !d.isAwaited
+}
+
+// markRecalled recalls a delegation that is not recalled yet, in the next replies to its home.
+func (e *delegationEngine) markRecalled(tableKey string, d *delegation) {
+	d.recalledAt, d.waitUntil = max(1, e.m.now), e.m.now
+	if home := e.m.regionNamed(d.home); home != nil && !e.m.isSilent(home) {
+		// The return takes two round trips if the notice is lost or overtakes the delegation.
+		d.waitUntil = e.m.after(escrow.RecallTimeout + min(2*home.RoundTrip, escrow.RecallTimeout))
+	}
+	e.indexRecall(tableKey, d)
+}
+
+// recall calls markRecalled and sends the home a notice, unless the delegation is recalled already.
+func (e *delegationEngine) recall(d *delegation, key []byte) {
+	if d.recalledAt != 0 {
+		return
+	}
+	e.markRecalled(string(delegationKey(nil, d.policy, key)), d)
+	e.m.outcome.Recalls = append(e.m.outcome.Recalls, Recall{
+		Policy: d.policy, Key: string(key), EdgeID: RegionEdgeID(d.home), Delegation: d.index, Renews: d.renews(e.m.now),
+	})
+}
+
+// awaitReturn recalls a delegation, and returns the wait for it. It returns nil if the home has had enough time to answer.
+func (e *delegationEngine) awaitReturn(d *delegation, key []byte) *Wait {
+	if d.recalledAt == 0 || e.m.now < d.waitUntil {
+		d.isAwaited = true
+	}
+	e.recall(d, key)
+	if e.m.now >= d.waitUntil {
+		return nil
+	}
+	return newKeyWait(d.policy, key, d.waitUntil)
+}
+
+// newKeyWait returns the Wait for a key that is on its way between its home and the root.
+func newKeyWait(policyName string, key []byte, deadline clock.Millis) *Wait {
+	return &Wait{
+		Budget: BudgetID(delegationKey(nil, policyName, key)), Policy: policyName, Key: string(key), Cost: 1, Deadline: deadline,
+	}
+}
+
+// isReturning reports whether a key has been recalled from its home.
+func (e *delegationEngine) isReturning(p *policyState, key []byte) bool {
+	d := e.find(p, key)
+	return d.isActive() && d.recalledAt != 0
+}
+
+// applyHalf is the stage of a charging that follows Machine.testPart at the root. If the part's key is delegated, it denies the
+// part unless that fits the root's half, and recalls the key. needsWholeKey is true if no half may pay for the part.
+func (e *delegationEngine) applyHalf(x *part, needsWholeKey bool) {
+	if x.isTest { // A return would probably make room.
+		x.hasLeases = x.hasLeases || e.isDelegated(x.policy, x.key)
+		return
+	}
+	d, now := e.edit(x.policy, x.key), e.m.now
+	if d == nil {
+		return
+	}
+	d.noteSite(e.currentSite(), now)
+	if needsWholeKey {
+		d.keepUntil(now + quietPeriod)
+	}
+	if !d.isActive() {
+		return
+	}
+	x.delegation, x.hasLeases = d, true
+	h := d.halfUnder(e.m.countOwnerOf(x.policy))
+	fits, retry := h.test(x, x.unitsAtOnce(), now)
+	fits = fits && !needsWholeKey
+	// The home may have used more than half of a lower limit, or may have blocked the key. A reachable home can tell.
+	isInDoubt := x.unitsAtOnce() < h.ceiling || x.policy.BlockFor > 0 && d.lastSite != d.home
+	if x.fits && (!fits || isInDoubt && !x.owesCost()) || x.awaitsOwnCost() && d.isAwaited {
+		x.returnWait = e.awaitReturn(d, x.key)
+	}
+	e.recall(d, x.key)
+	if x.fits && (!fits || x.returnWait != nil) {
+		x.denyForOtherHalf(retry, now-d.recalledAt)
+	}
+}
+
+// chargeHalf charges the cost of a counted part to the root's half.
+func (e *delegationEngine) chargeHalf(x *part) {
+	h := x.delegation.halfUnder(e.m.countOwnerOf(x.policy))
+	h.charge(x, e.m.now)
+	h.charged = min(h.charged+escrow.Credits(x.cost), escrow.MaxCredits)
+	if x.returnWait != nil { // The caller of an incurred part then asks again, and waits for the return.
+		x.balance = Balance{Net: -escrow.Credits(x.cost), Leased: escrow.Credits(x.cost)}
+	}
+}
+
+// recallForLease notes that a holder wants credits of a key, and reports whether it must wait because the key is delegated.
+// A silent holder could spend its credits after the halves were renewed, so a delegated key is never leased.
+func (e *delegationEngine) recallForLease(p *policyState, key []byte) bool {
+	d := e.edit(p, key)
+	if d == nil || mutant.Active(mutant.DelegatedLeased) {
+		return false
+	}
+	d.lastUseAt = e.m.now
+	d.keepUntil(e.m.now + quietPeriod)
+	if d.isActive() {
+		e.recall(d, key)
+	}
+	return d.isActive()
+}
+
+// recallForChange recalls a key whose record an operator has changed, so that its home gets the new one.
+func (e *delegationEngine) recallForChange(p *policyState, key []byte, liftsPenalty bool) {
+	if d := e.edit(p, key); d.isActive() {
+		d.isChanged, d.liftsPenalty = true, d.liftsPenalty || liftsPenalty
+		e.recall(d, key)
+	}
+}
+
+// topUpHalf gives the root's half all n credits of a top-up, and recalls the key.
+func (e *delegationEngine) topUpHalf(p *policyState, k *resolvedKey, n escrow.Credits) {
+	if d := e.edit(p, k.key); d.isActive() {
+		h := d.halfUnder(e.m.countOwnerOf(p))
+		h.advance(p, k.limit.billingDay, e.m.now)
+		h.ownTopUps = min(h.ownTopUps+n, escrow.MaxCredits)
+		e.recallForChange(p, k.key, false)
+	}
+}
+
+// recallForAdjustment returns the wait for the key of a reset or a refund, if the key is delegated. It fails with
+// ErrHomeUnreachable if the command cannot wait any longer.
+func (e *delegationEngine) recallForAdjustment(p *policyState, c *AdjustKey) (*Wait, error) {
+	d := e.edit(p, []byte(c.Key))
+	if !d.isActive() || c.Kind == TopUp {
+		return nil, nil
+	}
+	if wait := e.awaitReturn(d, []byte(c.Key)); wait != nil && !c.NoWait {
+		return wait, nil
+	}
+	return nil, fmt.Errorf("region %q: %w; nothing has changed, so try again when it is back, or raise the key's limit", d.home, ErrHomeUnreachable)
+}

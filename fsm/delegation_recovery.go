@@ -1,0 +1,88 @@
+package fsm
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A recovered root does not know which keys the lost root has delegated, and no delegation expires. A home stops deciding its
+// keys when it meets the new generation, and returns them. Until every region has done so or was declared destroyed, the root
+// delegates nothing, and its recovery holds begin anew at least every holdExtension.
+
+// holdExtension is the least time, in ms, for which a hold lasts after policyDelegation.lostHomesAt.
+const holdExtension clock.Millis = 1000
+
+// awaitsHomes reports whether a region may still decide keys that a lost generation of this cluster has delegated.
+func (s *state) awaitsHomes() bool {
+	return s.recovery.At != 0 && slices.ContainsFunc(s.Regions(), func(r RegionState) bool { return r.MayHoldLostKeys })
+}
+
+// markLostHomes prepares the recovery of a root whose clock will start at the given time. It needs the delegations of the state
+// that is being recovered.
+func (m *Machine) markLostHomes(at clock.Millis) {
+	m.review, m.holdsExtendedAt = review{}, 0
+	hasHomes := m.regions.markLostKeys(m.DelegatedKeys)
+	m.policies.EditAll(func(p *policyState) {
+		hadHomes := p.lostHomesAt != 0 || m.bounds.delegationsOf(cmp.Or(p.WindowOf, p.Name)) > 0
+		p.policyDelegation = policyDelegation{}
+		if hasHomes && hadHomes { // The policy may no longer be one that delegates.
+			p.lostHomesAt = at
+		}
+	})
+}
+
+// continueHoldsForHomes extends the holds before they can end.
+func (m *Machine) continueHoldsForHomes() {
+	if m.now >= m.holdsExtendedAt+holdExtension {
+		m.extendHoldsForHomes()
+	}
+}
+
+// extendHoldsForHomes makes the hold of each policy that may have lost delegations count from now, if the root still waits for
+// a region.
+func (m *Machine) extendHoldsForHomes() {
+	if !m.awaitsHomes() || mutant.Active(mutant.HoldIgnoresHomes) {
+		return
+	}
+	m.holdsExtendedAt = m.now
+	var held []string
+	for name, p := range m.policies.Sorted() {
+		owner := m.policies.Get([]byte(p.delegatedName()))
+		if p.hasHalves() && !p.reopened && !m.recovery.Reopened && (p.lostHomesAt != 0 || owner != nil && owner.Delegates()) {
+			held = append(held, name)
+		}
+	}
+	// The state of a key with incurred costs includes the usage that the hold has assumed so far, and must follow the hold.
+	incurred := m.rates.takeStatesOf(held)
+	for _, name := range held {
+		p := m.policies.Edit([]byte(name))
+		p.lostHomesAt = m.now
+		p.notBefore = max(p.notBefore, m.holdEnd(p, 0))
+		m.setUsageAfterRecovery(p)
+	}
+	m.rates.chargeIncurred(incurred)
+}
+
+// mergeLostKey takes back a key that the lost root has delegated. The key gets the higher of the home's usage and the recovered
+// one, from which it continues if its policy is reopened.
+func (ops delegator) mergeLostKey(k *DelegatedKey) {
+	m, owner := ops.m, ops.m.policies.Edit([]byte(k.Policy))
+	if owner == nil || !owner.isListed() {
+		return
+	}
+	at := max(m.now, k.chargedAt) // The recovery may have set the clock back.
+	for _, p := range owner.limitsOf(m.policies.Edit) {
+		home := k.limitUnder(p)
+		if home == nil || !p.hasHalves() {
+			continue
+		}
+		limit := k.resolveLimit(p, []byte(k.Key), k.requested, at)
+		home.advance(p, limit.billingDay, at)
+		ops.raiseUsage(p, ops.resolveAtRoot(p, k), escrow.Credits(strategy.RoundUp(home.exact.inUse(p, &limit, at))))
+	}
+}

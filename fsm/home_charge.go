@@ -1,0 +1,112 @@
+package fsm
+
+import (
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A request for a key that is at home passes through the same stages as at the root. Only the key's usage, record and penalty
+// come from its heldKey, and its time is region.ParentState.HomeTime.
+
+// limitAt returns the state of a held key under the limit p, in the window that contains now. The result shares the states of the
+// strategy with the record, and is only for reading.
+func (k *resolvedKey) limitAt(p *policyState, now clock.Millis) homeLimit {
+	l := *k.held.limitUnder(p)
+	l.advance(p, k.limit.billingDay, now)
+	return l
+}
+
+// supply returns the supply of a key with fixed windows. It is that of a key without a ledger whose earlier usage is known.
+func (l *homeLimit) supply(p *policyState, limit *keyLimit) supply {
+	s := supply{Window: l.window, limit: limit.credits(p), unlimited: limit.Unlimited, prior: l.exact.units - l.toppedUp}
+	s.capacity = escrow.Adjustments{ToppedUp: l.toppedUp}.Capacity(s.limit)
+	s.subtractDebt(l.exact.units)
+	return s
+}
+
+// test is like counter.test for a part whose key is held. The decision comes from the exact usage.
+func (e *homeEngine) test(x *part, now clock.Millis) {
+	l := x.limitAt(x.policy, now)
+	if x.policy.rate != nil {
+		x.policy.rateOf(&x.limit, nil).testPart(x, &l.exact.rate, now)
+		return
+	}
+	e.m.ledgers.testSupply(x, nil, l.supply(x.policy, &x.limit), now)
+}
+
+// applyHalf is the stage of a charging that follows Machine.testPart at a home. If the part does not fit the home's half, applyHalf
+// sets x.needsRoot or, while the root is unreachable, denies the part.
+func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
+	p, l, parent := x.policy, x.limitAt(x.policy, now), e.m.Parent()
+	fits, retry := l.test(x, min(x.unitsAtOnce(), l.ceiling), now)
+	history := min(float64(l.exact.rate.Entries()), l.exact.inUse(p, &x.limit, now))
+	// If the window is used up, then so is the root's half, and the root need not learn of more costs.
+	isExhausted := p.rate == nil && l.exact.units >= max(x.unitsAtOnce(), l.ceiling)+l.toppedUp
+	switch {
+	case int(history) >= maxHistory/len(x.held.limits):
+		x.needsRoot = true
+	case fits || isExhausted && !x.Allowed:
+	case !parent.Unreachable:
+		x.needsRoot = true
+	case x.fits:
+		x.denyForOtherHalf(retry, e.m.now-parent.LastReplyAt)
+	}
+	if !x.isTest && (x.unitsAtOnce() > l.ceiling || x.owesCost() && !fits && !isExhausted) {
+		x.held.needsRenewal = true
+	}
+}
+
+// count is like counter.count for a part whose key is held.
+func (e *homeEngine) count(x *part, now clock.Millis) {
+	p, h := x.policy, x.held
+	l := h.limitUnder(p)
+	l.advance(p, x.limit.billingDay, now)
+	if p.rate != nil {
+		p.rateOf(&x.limit, nil).addCost(x, &l.exact.rate, now)
+	} else {
+		x.describeCounted(nil, l.supply(p, &x.limit), now)
+		l.exact.add(p, &x.limit, x.cost, now)
+	}
+	l.charge(x, now)
+	if p.WindowOf == "" {
+		h.chargedAt, h.cost, h.requested, h.hasNews = now, x.cost, x.requested, true
+		h.countCharge(e.m.now)
+	}
+}
+
+// blockKey is like penaltyEngine.blockKey for a held key.
+func (h *heldKey) blockKey(p *policyState, retryAfter, now clock.Millis) (until clock.Millis) {
+	if now < h.penalty.retryAt {
+		return 0
+	}
+	h.penalty, h.hasNews = p.newBlock(retryAfter, now), true
+	return h.penalty.until
+}
+
+// usageOf is like keyCounter.usageOf for a held key.
+func (*homeEngine) usageOf(p *policyState, k *resolvedKey, now clock.Millis) KeyUsage {
+	l := k.limitAt(p, now)
+	if p.rate != nil {
+		return p.rateOf(&k.limit, nil).usageOf(p, &k.limit, &l.exact.rate, now)
+	}
+	from := l.supply(p, &k.limit)
+	return KeyUsage{
+		Limit: from.limit, Used: l.exact.units, Adjustments: escrow.Adjustments{ToppedUp: l.toppedUp, Forgiven: l.forgiven},
+		Remaining: from.remaining(nil), ResetAt: from.End,
+	}
+}
+
+// forecast is like rateEngine.forecast for a held key.
+func (*homeEngine) forecast(p *policyState, k *resolvedKey, cost int64, now clock.Millis) strategy.Forecast {
+	return p.rateOf(&k.limit, nil).forecast(&k.held.limitUnder(p).exact.rate, cost, now)
+}
+
+// timeOfKey returns the time at which a key is evaluated when the cluster clock shows now. ok is false if the policy is inherited
+// and the key is not at home here. timeOfKey may run concurrently with itself.
+func (m *Machine) timeOfKey(p *policyState, key []byte, now clock.Millis) (at clock.Millis, ok bool) {
+	if !p.inherited {
+		return now, true
+	}
+	return m.HomeTime(now), m.homes.findUsable(p, key) != nil
+}

@@ -1,0 +1,40 @@
+package fsm
+
+import (
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/internal/mutant"
+)
+
+// exportUsage stores the window and the usage of a key in l, for a delegation. It returns the credits that the key has in the
+// window, used or not, or 0 if the window is revoked or has Fleet leases.
+func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit) (capacity escrow.Credits) {
+	b := e.budgetOf(p, k.key)
+	from := e.supplyOf(p, k, b, e.m.now)
+	if from.draining || from.live && b.mayHaveFleetLeases() {
+		return 0
+	}
+	u := e.usageOf(p, k, e.m.now)
+	l.window, l.secondEnd = from.Window, p.nextWindow(k.limit.billingDay, from.End, from.End).End
+	l.exact.units, l.toppedUp, l.forgiven = u.Used, u.ToppedUp, u.Forgiven
+	return from.limit + u.ToppedUp
+}
+
+// adoptWindow prepares the ledger of a delegated key for the usage that its home has counted in the current window w. If the key
+// has no ledger yet and isUsed is true, it opens one that ends with w, because a new billing day or time zone takes effect only then.
+func (e *ledgerEngine) adoptWindow(p *policyState, k *resolvedKey, w escrow.Window, isUsed bool) {
+	at := e.locate(p, k.key)
+	b := e.editBudgetAt(p, at, e.m.tableKey(p.id, k.key))
+	if b != nil && b.HasLeased() && !b.HasUnspent() && b.Window().Start < w.Start {
+		// A clock step may have extended the previous window for the leases that the key once had. The home has not followed.
+		b.Shorten(e.m.now)
+		e.budgets.NoteExpiry(at, e.m.now)
+	}
+	switch from := e.supplyOf(p, k, b, e.m.now); {
+	case from.live && mutant.Active(mutant.TopUpReplaced):
+		b.setCorrections(corrections{b.debt(), escrow.Adjustments{Forgiven: b.adjustments().Forgiven}})
+	case !from.live && !from.onHold && isUsed:
+		from.End = min(w.End, e.m.now+escrow.MaxPeriod)
+		e.m.newKeys++
+		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
+	}
+}

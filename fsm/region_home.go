@@ -1,0 +1,176 @@
+package fsm
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+)
+
+// MayBeHome reports whether this cluster is a region whose parent is the root, as far as it knows.
+func (s *state) MayBeHome() bool {
+	p := &s.regions.parent
+	return p.Owner != "" && (p.Root.ID == "" || p.Root.ID == p.Owner)
+}
+
+// ParentMayDecide reports whether it is of use to forward a request under the named policy. A parent that is cut off from the root
+// still admits requests from its guaranteed minimum, and as the home of their keys.
+func (m *Machine) ParentMayDecide(policyName string) bool {
+	p := &m.regions.parent
+	return !p.Unreachable || p.ParentCutOff && (m.Minimums().Has(policyName) || m.policies.Get([]byte(policyName)).mayDelegate())
+}
+
+// HomeTime returns the time at which this region decides its delegated keys when its cluster clock shows now; see
+// region.ParentState.HomeTime.
+func (s *state) HomeTime(now clock.Millis) clock.Millis {
+	return s.regions.parent.HomeTime(max(now, s.now))
+}
+
+// regionNamed returns the named region of this cluster for reading, or nil.
+func (s *state) regionNamed(name string) *RegionState {
+	if i, known := s.regions.findRegion(name); known {
+		return &s.regions.regions[i]
+	}
+	return nil
+}
+
+// isSilent reports whether a region has sent no exchange for livenessTimeout. Requests do not wait for such a region.
+func (s *state) isSilent(r *RegionState) bool {
+	return s.now-max(r.LastSeen, s.regions.steppedAt) >= livenessTimeout
+}
+
+// mayBeHome reports whether the root may delegate keys to the region.
+func (r *RegionState) mayBeHome() bool { return !r.Removed && r.Drain == NotDraining }
+
+// trustsReports reports whether the operator has chosen service over safety for the delegation with the given index, which a lost
+// region with that name had.
+func (e *regionEngine) trustsReports(name string, index uint64) bool {
+	trusts := func(r RegionState) bool { return r.Name == name && index <= r.trustedUntil }
+	return slices.ContainsFunc(e.regions, trusts) || slices.ContainsFunc(e.destroyed, trusts)
+}
+
+// markLostKeys sets RegionState.MayHoldLostKeys for a recovery, and reports whether it is true for any region. delegated returns
+// how many keys a region has in the state that is being recovered.
+func (e *regionEngine) markLostKeys(delegated func(region string) int) (hasHomes bool) {
+	e.regions = slices.Clone(e.regions)
+	for i := range e.regions {
+		r := &e.regions[i]
+		r.MayHoldLostKeys = r.MayHoldLostKeys || !e.hasParent() && r.ClusterID != "" && (!r.Removed || delegated(r.Name) > 0)
+		hasHomes = hasHomes || r.MayHoldLostKeys
+	}
+	return hasHomes
+}
+
+// clearLostKeys records that a region has returned all keys of a lost generation of this cluster.
+func (e *regionEngine) clearLostKeys(name string) {
+	r := *e.m.regionNamed(name)
+	r.MayHoldLostKeys = false
+	e.putRegion(r)
+}
+
+// isRemote reports whether the part has a policy of the root, and its key is not at home here.
+func (q *requestedPart) isRemote() bool { return q.policy.inherited && q.held == nil }
+
+// mayUseHomes reports whether delegated keys could pay for the charge. Only the root makes reservations, and only the root can tell
+// whether a plan that this region does not know is an error.
+func (c *charging) mayUseHomes() bool {
+	may := false
+	for i := range c.requested {
+		q := &c.requested[i]
+		if cmp.Or(q.policy.checkPartLimit(q.ownLimit), q.policy.checkRequested(q.requested)) != nil {
+			return false
+		}
+		may = may || q.policy.inherited && q.policy.Delegates()
+	}
+	return may && !c.isReservation() && c.m.MayBeHome()
+}
+
+// findHeldKeys sets the held key of each requested part that is at home here, and returns the number of those parts.
+func (c *charging) findHeldKeys() (held int) {
+	find := c.m.homes.editUsable
+	if c.mode == ModeTest {
+		find = c.m.homes.findUsable
+	}
+	c.homeNow = c.m.HomeTime(c.now)
+	for i := range c.requested {
+		q := &c.requested[i]
+		if q.policy.inherited {
+			q.held = find(q.policy, q.key)
+		}
+		if q.held != nil {
+			held++
+		}
+	}
+	return held
+}
+
+// useHeldKeys reports whether the home may decide the tested parts, and if so records that their keys are in use. It may always
+// deny a request, but an incurred cost must be counted somewhere.
+func (c *charging) useHeldKeys() bool {
+	for i := range c.parts {
+		if x := &c.parts[i]; x.needsRoot && (x.owesCost() || c.isAdmitted && x.fits && c.parts[x.owner].passes) {
+			return false
+		}
+	}
+	for i := range c.parts {
+		if h := c.parts[i].held; h != nil {
+			h.usedAt = c.now
+		}
+	}
+	return true
+}
+
+// awaitRenewal makes the charge wait if one of its keys is about to be delegated to this region again, and reports whether it has.
+// A forwarded request would arrive after that delegation and recall it, so a key with frequent requests would never stay at home.
+func (c *charging) awaitRenewal(res *Result) bool {
+	if c.skipsRenewal || c.m.Parent().Unreachable {
+		return false
+	}
+	var renewing *requestedPart
+	for i := range c.requested {
+		switch q := &c.requested[i]; {
+		case !q.isRemote():
+		case c.m.homes.isRenewing(q.policy, q.key):
+			renewing = q
+		case c.mode == ModeAll && !c.m.regions.hasEscrowFor(q): // The root must decide in any case.
+			return false
+		}
+	}
+	if renewing == nil {
+		return false
+	}
+	res.Wait = newKeyWait(renewing.policy.Name, renewing.key, c.m.homes.find(renewing.policy, renewing.key).awaitedUntil)
+	for i := range c.requested {
+		x := part{}
+		x.Limit, x.ResetAt = int64(c.requested[i].policy.inheritedLimit(c.requested[i].key, nil)), int64(c.homeNow+minLeasedRetry)
+		x.denyWhileWaiting(c.homeNow)
+		c.report(res, i, x.Decision, Balance{})
+	}
+	return true
+}
+
+// hasEscrowFor reports whether the region has an escrow that could pay for a part.
+func (e *regionEngine) hasEscrowFor(q *requestedPart) bool {
+	var buf [128]byte
+	return q.isServedFromEscrow() && e.findEscrow(escrowKey(buf[:0], q.policy.Name, false, q.key)) != nil
+}
+
+// reportAsk tells the leader which keys the region lacks to decide a request with the given parts, if it could get all of them.
+func (e *regionEngine) reportAsk(parts []requestedPart) {
+	if !e.m.wantResults || e.draining || e.parent.Unreachable {
+		return
+	}
+	var ask Ask
+	for i := range parts {
+		switch q := &parts[i]; {
+		case !q.policy.inherited || e.m.homes.find(q.policy, q.key) != nil || len(parts) > 1 && e.hasEscrowFor(q):
+		case !q.policy.mayDelegate():
+			return
+		default:
+			ask = append(ask, AskedKey{q.policy.Name, string(q.key), q.cost, q.requested})
+		}
+	}
+	if len(ask) > 0 {
+		e.m.outcome.Demands = append(e.m.outcome.Demands, Demand{Ask: ask})
+	}
+}
