@@ -143,6 +143,9 @@ func (l *Leader) trackIfBusy(now clock.Millis, d *fsm.Demand) *budget {
 	if d.Holder != 0 && d.Shortfall == 0 || l.budgetsOf[d.Policy] >= maxBudgets-len(l.budgets) {
 		return nil
 	}
+	if d.Need == 0 && l.homes.expectsHome(d.Policy, d.Key, now) {
+		return nil
+	}
 	earlier, busy := l.slow.count(now, d)
 	// A holder asks for no more than it has admitted, so a large request shows that the key is busy.
 	if !busy && d.Need == 0 && d.Shortfall/max(1, d.Cost) < busyRequests {

@@ -28,7 +28,7 @@
 //
 //   - The leader reads its clock before it sends a request ([Leader.Next]).
 //   - The leader reports only totals that are in the region's log. In particular, it commits a
-//     return of credits before it reports the return.
+//     return of credits or of a key before it reports the return.
 //   - The leader commits a reply only if it matches the request and its numbers are possible
 //     ([Request.ValidateReply]).
 //
@@ -43,6 +43,7 @@
 //
 //	request.go   one request, and the validation of its reply
 //	leader.go    Leader: when to send a request, and what follows a reply or a failure
+//	home.go      which keys the region asks for as their home, and when it returns them
 //	busy.go      which keys are busy enough for an escrow
 //	budget.go    the demand for each of them, and the schedule on which they are reviewed
 //	size.go      how many credits to ask for

@@ -29,10 +29,9 @@ func (a *Agent) Forward(ctx context.Context, policy string, c *tkcoordv1.Call, r
 	batch, maySkipLog := c.Batch, c.MaySkipLog
 	for last, pause := region.ErrParentUnreachable, retryPause; ; pause = min(2*pause, 8*retryPause) {
 		var parent region.ParentState
-		var hasMinimum bool
-		a.node.Replica().Query(func(m *fsm.Machine) { parent, hasMinimum = m.Parent(), m.Minimums().Has(policy) })
-		// A parent that is cut off from the root still admits requests from its guaranteed minimum.
-		if parent.Unreachable && !(parent.ParentCutOff && hasMinimum) {
+		var mayDecide bool
+		a.node.Replica().Query(func(m *fsm.Machine) { parent, mayDecide = m.Parent(), m.ParentMayDecide(policy) })
+		if !mayDecide {
 			return nil, last
 		}
 		if to, ready := a.peers.pick(); ready {

@@ -86,6 +86,7 @@ type Leader struct {
 	keptListed bool
 
 	local localReporter
+	homes homeTracker
 
 	// inFlight holds the requests that have no outcome yet, oldest first.
 	inFlight []*Request
@@ -121,7 +122,7 @@ type Leader struct {
 // return random numbers other than 0.
 func NewLeader(name string, term uint64, log Log, newIncarnation func() uint64) *Leader {
 	return &Leader{
-		name: name, term: term, log: log, newIncarnation: newIncarnation, heartbeat: maxHeartbeat, slow: newSlowKeys(),
+		name: name, term: term, log: log, newIncarnation: newIncarnation, heartbeat: maxHeartbeat, slow: newSlowKeys(), homes: newHomeTracker(),
 		budgets: make(map[limitID]*budget), budgetsOf: make(map[string]int), sharedLimits: make(map[limitID]*sharedLimit),
 	}
 }
@@ -130,9 +131,12 @@ func NewLeader(name string, term uint64, log Log, newIncarnation func() uint64) 
 // affected budgets and concurrency limits for review.
 func (l *Leader) RecordDemand(now clock.Millis, demands []fsm.Demand) {
 	for i := range demands {
-		if d := &demands[i]; d.Report != nil {
+		switch d := &demands[i]; {
+		case d.Report != nil:
 			l.recordConcurrencyReport(d, now)
-		} else {
+		case d.Ask != nil:
+			l.recordAsk(d.Ask, now)
+		default:
 			l.recordBudgetDemand(now, d)
 		}
 	}
@@ -148,7 +152,7 @@ func (l *Leader) ForceHeartbeat() { l.heartbeatAt = 0 }
 func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
 	var p region.ParentState
 	l.log.Query(func(m *fsm.Machine) { p = m.Parent() })
-	err = l.commitRecalls()
+	err = errors.Join(l.commitRecalls(), l.commitKeyRecalls())
 	now := l.log.Now()
 	l.queueDueBudgets(now)
 	defer l.publishBacklog()
@@ -177,11 +181,14 @@ func (l *Leader) Next() (q *Request, due clock.Millis, err error) {
 			q.Local = l.local.pending(m, now)
 		}
 		l.addAcks(m, q)
+		l.addHomeRequest(m, q)
 	})
-	if len(q.Leases)+len(q.ConcurrencyReports) == 0 && q.Local == nil && (now < l.heartbeatAt || len(l.inFlight) > 0) {
+	isEmpty := len(q.Leases)+len(q.ConcurrencyReports) == 0 && q.Local == nil && !l.homes.needsExchange(&q.Homes)
+	if isEmpty && (now < l.heartbeatAt || len(l.inFlight) > 0) {
 		return nil, l.nextDue(now, mayReport), err
 	}
 	l.seq, q.RoundTrip, l.inFlight = q.Seq, l.avgRTT, append(l.inFlight, q)
+	l.homes.noteSent(&q.Homes)
 	return q, now, nil
 }
 
@@ -219,6 +226,7 @@ func (l *Leader) nextDue(now clock.Millis, mayReport bool) clock.Millis {
 	if mayReport {
 		due = min(due, l.reportsDue)
 	}
+	due = min(due, l.homes.nextDue(now))
 	if l.schedule.Len() > 0 {
 		at, _ := l.schedule.Peek()
 		due = min(due, at)
@@ -270,6 +278,7 @@ func (l *Leader) HandleReply(q *Request, to escrow.Holder, r *fsm.Result) error 
 	l.inFlight, l.repliedSeq = slices.DeleteFunc(l.inFlight, func(other *Request) bool { return other.Seq <= q.Seq }), q.Seq
 	l.recordRoundTrip(now - q.SentAt)
 	l.local.acknowledge(q.Local)
+	l.homes.noteReply(&q.Homes, &reply.Homes, now)
 	l.lastReplyAt, l.failingSince, l.parentVersion, l.acks = now, 0, reply.PolicyVersion, nil
 	if reply.Root.Latest == 0 { // the parent grants nothing at present
 		l.notBefore = now + minHeartbeat
@@ -354,6 +363,7 @@ func (l *Leader) HandleFailure(q *Request, cause error) error {
 func (l *Leader) abandonRequests(n int, now clock.Millis) {
 	for _, q := range l.inFlight[:n] {
 		l.repliedSeq = q.Seq
+		l.homes.noteAbandoned(&q.Homes, now)
 		for _, a := range q.Leases {
 			b := l.budgetOf(limitID{a.Policy, a.Key}, now)
 			b.reportAt = now

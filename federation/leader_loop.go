@@ -267,8 +267,8 @@ func (l *leaderLoop) handleFailure(to *peer, q *Request, err error) error {
 		}
 	} else if since := l.leader.failingSince; since != 0 && l.Now()-since >= unreachableAfter && !l.warnedUnreachable {
 		l.warnedUnreachable = true
-		l.cfg.Log.Warn("the parent is unreachable: this region serves from the credits that it holds, "+
-			"and then only from its guaranteed minimums", "err", problem)
+		l.cfg.Log.Warn("the parent is unreachable: this region serves only from its half of the keys that are at home here, "+
+			"from the credits that it holds, and from its guaranteed minimums", "err", problem)
 	}
 	return l.leader.HandleFailure(q, err)
 }
@@ -368,7 +368,10 @@ func (l *leaderLoop) handleUpdate(update *tkcoordv1.WatchResponse) {
 		l.leader.HandleMissedRecalls()
 	}
 	for _, r := range update.GetRecalls() {
-		if a := (fsm.LeaseRequest{Policy: r.Policy, Key: r.Key}); a.Validate() == nil {
+		if r.Delegation != 0 {
+			id := fsm.DelegationID{Policy: r.Policy, Key: r.Key, Index: r.Delegation}
+			l.leader.HandleKeyRecall(fsm.DelegationRecall{DelegationID: id, Renews: r.Renews})
+		} else if a := (fsm.LeaseRequest{Policy: r.Policy, Key: r.Key}); a.Validate() == nil {
 			l.recalled.Add(1)
 			l.leader.HandleRecall(r.Policy, r.Key, r.ReturnCredits)
 		}

@@ -49,6 +49,7 @@ func (l *Leader) HandleRecall(policy, key string, returnCredits bool) {
 // HandleMissedRecalls makes the region report each key for which it has requested credits. The
 // parent's responses repeat the recalls whose notices were lost.
 func (l *Leader) HandleMissedRecalls() {
+	l.homes.awaitsRecalls = true
 	now := l.log.Now()
 	for _, b := range l.budgets {
 		if b.askedSeq != 0 {

@@ -58,6 +58,9 @@ func (q *Request) ValidateReply(to escrow.Holder, r *fsm.Result) (*fsm.ParentRep
 	if err := asked.Apply(to); err != nil {
 		return nil, err
 	}
+	if r.Err != nil {
+		return nil, fmt.Errorf("%w: %w", escrow.ErrUnexpectedResponse, r.Err)
+	}
 	root := &r.ParentStatus.Root
 	if len(r.Leases) != len(q.Leases) || len(r.Shares) != len(q.ConcurrencyReports) ||
 		root.Latest != 0 && (root.Latest < root.RootStamp || root.SteppedAt > root.RootStamp || root.ID == "") {

@@ -2293,6 +2293,10 @@ type RecallNotice struct {
 	// If true, the holder should first give up its unspent credits. Otherwise it only reports its
 	// totals.
 	ReturnCredits bool `protobuf:"varint,3,opt,name=return_credits,json=returnCredits,proto3" json:"return_credits,omitempty"`
+	// If it is not 0, the notice asks a region to return the key's delegation with this ID instead.
+	Delegation uint64 `protobuf:"varint,4,opt,name=delegation,proto3" json:"delegation,omitempty"`
+	// For a delegation, true if the root expects to delegate the key to the region again at once.
+	Renews        bool `protobuf:"varint,5,opt,name=renews,proto3" json:"renews,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2344,6 +2348,20 @@ func (x *RecallNotice) GetKey() string {
 func (x *RecallNotice) GetReturnCredits() bool {
 	if x != nil {
 		return x.ReturnCredits
+	}
+	return false
+}
+
+func (x *RecallNotice) GetDelegation() uint64 {
+	if x != nil {
+		return x.Delegation
+	}
+	return 0
+}
+
+func (x *RecallNotice) GetRenews() bool {
+	if x != nil {
+		return x.Renews
 	}
 	return false
 }
@@ -2617,11 +2635,15 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\tKeyNotice\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x19\n" +
-	"\ball_keys\x18\x03 \x01(\bR\aallKeys\"_\n" +
+	"\ball_keys\x18\x03 \x01(\bR\aallKeys\"\x97\x01\n" +
 	"\fRecallNotice\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12%\n" +
-	"\x0ereturn_credits\x18\x03 \x01(\bR\rreturnCredits\"O\n" +
+	"\x0ereturn_credits\x18\x03 \x01(\bR\rreturnCredits\x12\x1e\n" +
+	"\n" +
+	"delegation\x18\x04 \x01(\x04R\n" +
+	"delegation\x12\x16\n" +
+	"\x06renews\x18\x05 \x01(\bR\x06renews\"O\n" +
 	"\x06Leader\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +

@@ -106,6 +106,10 @@ type RegionExchangeRequest struct {
 	// The region's local policies. The field is absent if they have not changed since the last
 	// successful exchange.
 	LocalPolicies *LocalPolicies `protobuf:"bytes,5,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
+	// The keys that the region returns, reports or asks for as their home. They carry the states of
+	// strategies, so they are encoded as in the log, in its oldest supported format. The field is
+	// empty if there are none.
+	Delegations []byte `protobuf:"bytes,6,opt,name=delegations,proto3" json:"delegations,omitempty"`
 	// True if the region has learned that it is being drained.
 	Draining bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
 	// The generation of the parent that last accepted this generation of the region, or 0 if none has.
@@ -175,6 +179,13 @@ func (x *RegionExchangeRequest) GetRoundTripMs() int64 {
 func (x *RegionExchangeRequest) GetLocalPolicies() *LocalPolicies {
 	if x != nil {
 		return x.LocalPolicies
+	}
+	return nil
+}
+
+func (x *RegionExchangeRequest) GetDelegations() []byte {
+	if x != nil {
+		return x.Delegations
 	}
 	return nil
 }
@@ -321,6 +332,9 @@ type RegionExchangeResponse struct {
 	// In a long window, the edges of the region and of its own regions together may have 1/unreported_divisor of
 	// the unreported credits that a key may have. 0 counts as 1.
 	UnreportedDivisor uint32 `protobuf:"varint,7,opt,name=unreported_divisor,json=unreportedDivisor,proto3" json:"unreported_divisor,omitempty"`
+	// The keys that the root delegates to the region, recalls or has taken back, encoded as in the
+	// request.
+	Delegations []byte `protobuf:"bytes,8,opt,name=delegations,proto3" json:"delegations,omitempty"`
 	// True if an operator is draining the region.
 	Draining      bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -404,6 +418,13 @@ func (x *RegionExchangeResponse) GetUnreportedDivisor() uint32 {
 		return x.UnreportedDivisor
 	}
 	return 0
+}
+
+func (x *RegionExchangeResponse) GetDelegations() []byte {
+	if x != nil {
+		return x.Delegations
+	}
+	return nil
 }
 
 func (x *RegionExchangeResponse) GetDraining() bool {
@@ -2049,13 +2070,14 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
-	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\xd7\x02\n" +
+	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\xf9\x02\n" +
 	"\x15RegionExchangeRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x127\n" +
 	"\bexchange\x18\x02 \x01(\v2\x1b.tkcoord.v1.ExchangeRequestR\bexchange\x12*\n" +
 	"\x04acks\x18\x03 \x03(\v2\x16.tkcoord.v1.MinimumAckR\x04acks\x12\"\n" +
 	"\rround_trip_ms\x18\x04 \x01(\x03R\vroundTripMs\x12@\n" +
-	"\x0elocal_policies\x18\x05 \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12\x1a\n" +
+	"\x0elocal_policies\x18\x05 \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12 \n" +
+	"\vdelegations\x18\x06 \x01(\fR\vdelegations\x12\x1a\n" +
 	"\bdraining\x18Z \x01(\bR\bdraining\x12\x1f\n" +
 	"\vaccepted_by\x18[ \x01(\x04R\n" +
 	"acceptedBy\"^\n" +
@@ -2064,7 +2086,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aomitted\x18\x02 \x01(\x04R\aomitted\"9\n" +
 	"\vLocalPolicy\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\xf3\x02\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\x95\x03\n" +
 	"\x16RegionExchangeResponse\x128\n" +
 	"\bexchange\x18\x01 \x01(\v2\x1c.tkcoord.v1.ExchangeResponseR\bexchange\x12)\n" +
 	"\x04root\x18\x02 \x01(\v2\x15.tkcoord.v1.RootClockR\x04root\x12\x18\n" +
@@ -2072,7 +2094,8 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x12parent_unreachable\x18\x04 \x01(\bR\x11parentUnreachable\x12B\n" +
 	"\x0fminimum_updates\x18\x05 \x03(\v2\x19.tkcoord.v1.MinimumUpdateR\x0eminimumUpdates\x12\x1c\n" +
 	"\tovertaken\x18\x06 \x01(\bR\tovertaken\x12-\n" +
-	"\x12unreported_divisor\x18\a \x01(\rR\x11unreportedDivisor\x12\x1a\n" +
+	"\x12unreported_divisor\x18\a \x01(\rR\x11unreportedDivisor\x12 \n" +
+	"\vdelegations\x18\b \x01(\fR\vdelegations\x12\x1a\n" +
 	"\bdraining\x18Z \x01(\bR\bdraining\"\xb6\x01\n" +
 	"\tRootClock\x12\x1d\n" +
 	"\n" +

@@ -255,6 +255,7 @@ type Call struct {
 	// For a change to keys that is audited, the note of the node that received the call.
 	Audit *AuditRecord `protobuf:"bytes,16,opt,name=audit,proto3" json:"audit,omitempty"`
 	// For ResetKey and RefundKey, true if the call must take effect without waiting for a recall.
+	// For a charge in a region, true if it must not wait for the renewal of a delegated key.
 	NoWait bool `protobuf:"varint,17,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
 	// For a charge, the limits that its parts name by a number. The list is empty, or has an element
 	// for each part. For a refund that a node makes for an Envoy, it has at most one. A requested

@@ -43,6 +43,7 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrUnknownReservation, Code: codes.NotFound, Reason: reason.UnknownReservation},
 	{Err: fsm.ErrNotHeld, Code: codes.NotFound, Reason: reason.NotHeld},
 	{Err: fsm.ErrSettled, Code: codes.FailedPrecondition, Reason: reason.AlreadySettled},
+	{Err: fsm.ErrHomeUnreachable, Code: codes.FailedPrecondition, Reason: reason.HomeUnreachable},
 	{Err: fsm.ErrOnHold, Code: codes.FailedPrecondition, Reason: reason.OnHold},
 	{Err: fsm.ErrUnsupported, Code: codes.Unimplemented, Reason: reason.Unsupported},
 	{Err: region.ErrParentUnreachable, Code: codes.Unavailable, Reason: reason.ParentUnreachable},

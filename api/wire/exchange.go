@@ -96,7 +96,9 @@ func leaseResponseToProto(a *fsm.LeaseResponse) *tkcoordv1.LeaseResponse {
 // RecallsToProto converts the recalls for one holder to the notices of its Watch stream.
 func RecallsToProto(recalls []fsm.Recall) (notices []*tkcoordv1.RecallNotice) {
 	for _, r := range recalls {
-		notices = append(notices, &tkcoordv1.RecallNotice{Policy: r.Policy, Key: r.Key, ReturnCredits: r.Return})
+		notices = append(notices, &tkcoordv1.RecallNotice{
+			Policy: r.Policy, Key: r.Key, ReturnCredits: r.Return, Delegation: r.Delegation, Renews: r.Renews,
+		})
 	}
 	return notices
 }

@@ -36,7 +36,7 @@ func RegionExchangeRequest(x *fsm.RegionExchange, parent string) *tkcoordv1.Regi
 	}
 	req := &tkcoordv1.RegionExchangeRequest{
 		Identity: &tkcoordv1.RegionIdentity{Region: x.EdgeID, ClusterId: x.ClusterID, Generation: x.OwnGeneration, ParentId: parent},
-		Exchange: w, RoundTripMs: int64(x.RoundTrip), Draining: x.Draining, AcceptedBy: x.AcceptedBy,
+		Exchange: w, RoundTripMs: int64(x.RoundTrip), Draining: x.Draining, AcceptedBy: x.AcceptedBy, Delegations: x.Homes.Encode(),
 	}
 	req.LocalPolicies = LocalReportToProto(x.Local)
 	for _, a := range x.Acks {
@@ -65,6 +65,10 @@ func RegionExchangeCommand(req *tkcoordv1.RegionExchangeRequest, c Cluster) (*fs
 		RoundTrip:     clock.Millis(req.RoundTripMs),
 		AcceptedBy:    req.AcceptedBy,
 		Draining:      req.Draining,
+	}
+	cmd.Homes, err = fsm.DecodeHomeRequest(req.Delegations)
+	if err != nil {
+		return nil, err
 	}
 	cmd.EdgeID, cmd.Local = req.Identity.GetRegion(), localReportFromProto(req.LocalPolicies)
 	for _, a := range req.Acks {
@@ -107,7 +111,7 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 	n, root := a.ParentStatus, &a.ParentStatus.Root
 	res := &tkcoordv1.RegionExchangeResponse{
 		Exchange: ExchangeResponse(req.Exchange, a, c), Removed: n.Removed, ParentUnreachable: n.Unreachable, Overtaken: n.Overtaken,
-		Draining: n.Draining, UnreportedDivisor: n.UnreportedDivisor,
+		Draining: n.Draining, UnreportedDivisor: n.UnreportedDivisor, Delegations: n.Homes.Encode(),
 		Root: &tkcoordv1.RootClock{
 			ClusterId:     root.ID,
 			RootStampMs:   int64(root.RootStamp),
@@ -133,7 +137,7 @@ func RegionExchangeResponse(req *tkcoordv1.RegionExchangeRequest, a Applied, c C
 
 // RegionExchangeResult is the reverse of RegionExchangeResponse. It returns the holder to which the
 // response is addressed, and the parts of the parent's result that a region needs. It does not
-// validate them.
+// validate them, but sets Result.Err if the delegations cannot be decoded.
 func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder, *fsm.Result) {
 	x, root := res.GetExchange(), res.GetRoot()
 	r := &fsm.Result{ResultDetails: fsm.ResultDetails{ParentStatus: &fsm.ParentStatus{PolicyVersion: x.GetPolicyVersion(),
@@ -144,6 +148,7 @@ func RegionExchangeResult(res *tkcoordv1.RegionExchangeResponse) (escrow.Holder,
 			SteppedAt:     clock.Millis(root.GetSteppedAtMs()),
 			PolicyVersion: root.GetPolicyVersion(), Rates: clock.Rates{Drift: clock.PPM(x.GetDriftPpm()), Slew: clock.PPM(x.GetSlewPpm())},
 		}}}}
+	r.ParentStatus.Homes, r.Err = fsm.DecodeHomeReply(res.GetDelegations())
 	for _, h := range res.GetMinimumUpdates() {
 		r.ParentStatus.MinimumUpdates = append(r.ParentStatus.MinimumUpdates, region.MinimumUpdate{
 			Policy: h.Policy,

@@ -1,0 +1,209 @@
+package federation
+
+import (
+	"hash/maphash"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// The region's state machine knows which delegated keys it must return or report. The leader only chooses the keys to ask for, and
+// avoids sending the same thing twice at a time.
+
+const (
+	// The region asks for the keys of a request when it forwards such a request for the second time within askWithin ms.
+	askWithin clock.Millis = 600_000
+	// askDelay is how many ms an ask waits. Otherwise it could overtake the forwarded request, which would recall the key again.
+	askDelay clock.Millis = 20
+	// The pause between two asks for the same keys doubles from minAskPause to maxAskPause ms.
+	minAskPause, maxAskPause clock.Millis = 1000, 16_000
+	// maxCandidates bounds each of the two generations of remembered requests, at about 60 bytes each.
+	maxCandidates = 1 << 19
+	// maxQueuedAsks bounds the asks that wait for an exchange. A further ask is dropped, and the next request repeats it.
+	maxQueuedAsks = 1 << 14
+	// fullReports is the number of reports that is worth an exchange. Fewer wait for the next heartbeat.
+	fullReports = 64
+)
+
+// A homeTracker is the leader's state for delegated keys. Its instants are on the region's clock.
+type homeTracker struct {
+	seed maphash.Seed
+	// recent and older remember forwarded requests by the hash of their keys. recent has been filled since rotatedAt.
+	recent, older map[uint64]candidate
+	rotatedAt     clock.Millis
+	// asks is the queue of asks, and askTimes says from when each may be sent.
+	asks     []fsm.Ask
+	askTimes []clock.Millis
+	// recalls holds the root's notices that are not in the log yet.
+	recalls []fsm.DelegationRecall
+	// awaitsRecalls is true if the root may have recalls that only its next reply can tell.
+	awaitsRecalls bool
+	// inFlight has the delegations that a request in flight returns or reports.
+	inFlight map[fsm.DelegationID]bool
+	// postponed has the returns that the root has not accepted yet. They are sent again from retryAt on.
+	postponed map[fsm.DelegationID]bool
+	retryAt   clock.Millis
+}
+
+// A candidate is what the leader remembers about the keys of a forwarded request.
+type candidate struct {
+	forwardedAt clock.Millis
+	// The latest ask was queued at askedAt, and the next one may be pause ms later. Both are 0 before the first.
+	askedAt, pause clock.Millis
+}
+
+func newHomeTracker() homeTracker {
+	return homeTracker{
+		seed: maphash.MakeSeed(), recent: make(map[uint64]candidate),
+		inFlight: make(map[fsm.DelegationID]bool), postponed: make(map[fsm.DelegationID]bool),
+	}
+}
+
+// hashKey returns the hash of one key. That of several keys is the sum of theirs.
+func (t *homeTracker) hashKey(policy, key string) uint64 {
+	return maphash.Comparable(t.seed, limitID{policy, key})
+}
+
+func (t *homeTracker) find(hash uint64) (c candidate, known bool) {
+	c, known = t.recent[hash]
+	if !known {
+		c, known = t.older[hash]
+	}
+	return c, known
+}
+
+func (t *homeTracker) remember(hash uint64, c candidate, now clock.Millis) {
+	if len(t.recent) >= maxCandidates || now-t.rotatedAt >= askWithin {
+		t.recent, t.older, t.rotatedAt = make(map[uint64]candidate), t.recent, now
+	}
+	t.recent[hash] = c
+}
+
+// recordAsk counts a request that the region has left to the root, and queues its ask if that is due.
+func (l *Leader) recordAsk(ask fsm.Ask, now clock.Millis) {
+	t, hash := &l.homes, uint64(0)
+	for _, k := range ask {
+		if l.budgets[limitID{k.Policy, k.Key}] != nil { // The key is served from an escrow.
+			return
+		}
+		hash += t.hashKey(k.Policy, k.Key)
+	}
+	c, known := t.find(hash)
+	switch {
+	case !known || now-c.forwardedAt > askWithin:
+		c = candidate{}
+	case now >= c.askedAt+c.pause && len(t.asks) < maxQueuedAsks:
+		c.askedAt, c.pause = now, min(max(minAskPause, 2*c.pause), maxAskPause)
+		t.asks, t.askTimes = append(t.asks, ask), append(t.askTimes, now+askDelay)
+	}
+	c.forwardedAt = now
+	t.remember(hash, c, now)
+}
+
+// expectsHome reports whether the region's first ask for a key has no answer yet. One burst of requests must not earn an escrow
+// meanwhile, which would keep the key from its home.
+func (t *homeTracker) expectsHome(policy, key string, now clock.Millis) bool {
+	c, _ := t.find(t.hashKey(policy, key))
+	return c.pause == minAskPause && now < c.askedAt+minAskPause/2
+}
+
+// HandleKeyRecall handles the root's notice that it wants a delegated key back.
+func (l *Leader) HandleKeyRecall(r fsm.DelegationRecall) {
+	if (fsm.ReturnKeys{Recalls: []fsm.DelegationRecall{r}}).Validate() == nil {
+		// If the notice has overtaken the delegation, the reply to the next exchange repeats it.
+		l.homes.recalls, l.homes.awaitsRecalls = append(l.homes.recalls, r), true
+	}
+}
+
+// commitKeyRecalls commits the notices that HandleKeyRecall has received. It drops them if that fails, because the root's replies
+// repeat them.
+func (l *Leader) commitKeyRecalls() error {
+	recalls := l.homes.recalls
+	l.homes.recalls = nil
+	for some := range slices.Chunk(recalls, fsm.MaxHomeItems) {
+		if err := l.log.Commit(fsm.ReturnKeys{Recalls: some}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addHomeRequest adds the returns, asks and reports that are due to q. q must be sent if it gets any asks.
+func (l *Leader) addHomeRequest(m *fsm.Machine, q *Request) {
+	t := &l.homes
+	if q.SentAt >= t.retryAt {
+		clear(t.postponed)
+	}
+	due := 0
+	for due < len(t.asks) && t.askTimes[due] <= q.SentAt {
+		due++
+	}
+	var taken int
+	q.Homes, taken = m.NewHomeRequest(t.asks[:due], func(id fsm.DelegationID) bool { return t.inFlight[id] || t.postponed[id] })
+	t.asks, t.askTimes = slices.Delete(t.asks, 0, taken), slices.Delete(t.askTimes, 0, taken)
+}
+
+// needsExchange reports whether q is a reason to send a request before the next heartbeat.
+func (t *homeTracker) needsExchange(q *fsm.HomeRequest) bool {
+	return len(q.Returns)+len(q.Asks) > 0 || len(q.Reports) >= fullReports || t.awaitsRecalls
+}
+
+// nextDue returns when an ask or a postponed return becomes due, after none was at now.
+func (t *homeTracker) nextDue(now clock.Millis) clock.Millis {
+	due := clock.MaxInstant
+	if len(t.asks) > 0 {
+		due = t.askTimes[0]
+	}
+	if len(t.postponed) > 0 {
+		due = min(due, t.retryAt)
+	}
+	return max(due, now+clock.Resolution)
+}
+
+// noteSent records that q is in flight.
+func (t *homeTracker) noteSent(q *fsm.HomeRequest) {
+	t.awaitsRecalls = false
+	for _, keys := range [...][]fsm.DelegatedKey{q.Returns, q.Reports} {
+		for i := range keys {
+			t.inFlight[keys[i].DelegationID] = true
+		}
+	}
+}
+
+// noteOutcome records that q is no longer in flight.
+func (t *homeTracker) noteOutcome(q *fsm.HomeRequest) {
+	for _, keys := range [...][]fsm.DelegatedKey{q.Returns, q.Reports} {
+		for i := range keys {
+			delete(t.inFlight, keys[i].DelegationID)
+		}
+	}
+}
+
+// noteAbandoned makes later requests repeat q, which has got no usable reply.
+func (t *homeTracker) noteAbandoned(q *fsm.HomeRequest, now clock.Millis) {
+	t.noteOutcome(q)
+	// The renewals are sent again with their returns.
+	for _, ask := range q.Asks {
+		isRenewal := slices.ContainsFunc(q.Returns, func(k fsm.DelegatedKey) bool { return k.Key == ask[0].Key && k.Policy == ask[0].Policy })
+		if !isRenewal && len(t.asks) < maxQueuedAsks {
+			t.asks, t.askTimes = append(t.asks, ask), append(t.askTimes, now)
+		}
+	}
+}
+
+// noteReply records the committed reply a to q.
+func (t *homeTracker) noteReply(q *fsm.HomeRequest, a *fsm.HomeReply, now clock.Millis) {
+	t.noteOutcome(q)
+	if len(t.postponed) == 0 {
+		t.retryAt = now + minHeartbeat
+	}
+	for i := range q.Returns {
+		t.postponed[q.Returns[i].DelegationID] = true
+	}
+	for _, id := range a.Ended {
+		delete(t.postponed, id)
+		// If the key does not come back at once, its next request asks for it.
+		t.remember(t.hashKey(id.Policy, id.Key), candidate{forwardedAt: now}, now)
+	}
+}
