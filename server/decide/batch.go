@@ -78,7 +78,7 @@ func (d *Decider) needsMore(ctx context.Context, x *Item) bool {
 	if x.Err == nil {
 		return x.Result.Wait != nil
 	}
-	goesOn := x.needsRetry() || errors.Is(x.Err, fsm.ErrForward) || d.mayNeedMinimum(x.q, x.Err)
+	goesOn := x.needsRetry() || d.continuesAtParent(x.q, x.Err)
 	return goesOn && ctx.Err() == nil || x.q.some(x.q.mayCause(x.Err))
 }
 

@@ -7,48 +7,42 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// askRootForIncurred is like askRoot for a request whose parts are all incurred. The root cannot
-// spend a region's guaranteed minimum. So under a policy that spends its minimum first, the
-// region's log pays what it can, and only the rest of the cost is forwarded.
+// askRootForIncurred is like askRoot for a request whose parts are all incurred. The region's log first counts the costs of the keys
+// that are at home there. It also pays what it can under a policy that spends its minimum first, because the root cannot spend that.
+// Only the rest is forwarded.
 func (d *Decider) askRootForIncurred(ctx context.Context, q *request) (Result, error) {
-	paidFirst, _ := q.partition(func(i int) bool {
+	spendsMinimum := func(i int) bool {
 		return q.isKnown && q.policies[i].RegionMinimum > 0 && q.policies[i].SpendsMinimumFirst() && !q.namesLimit(i)
-	})
-	if len(paidFirst) == 0 {
+	}
+	paidFirst, _ := q.partition(func(i int) bool { return spendsMinimum(i) || q.mayBeAtHome(i) })
+	if len(paidFirst) == 0 || q.some(q.namesUnknownPlan) {
 		return d.askRoot(ctx, q)
 	}
-	first := group{name: "minimum first", parts: paidFirst}
+	first := group{name: "region first", parts: paidFirst}
 	inRegion := q.subset(first)
 	inRegion.separateParts()
 	paid, err := d.askLog(ctx, inRegion)
 	if err != nil {
 		return Result{}, err
 	}
-	res := Result{Decisions: make([]strategy.Decision, len(q.Parts))}
+	res := Result{Decisions: make([]strategy.Decision, len(q.Parts)), Index: paid.Index}
 	res.merge(first, &paid)
-	// The region's log leaves the decision of a part that it has not covered empty.
-	uncovered, _ := q.partition(func(i int) bool { return res.Decisions[i].ResetAt == 0 })
-	if len(uncovered) == 0 {
-		return res, nil
-	}
-	rest := group{name: "rest", parts: uncovered}
-	atRoot := q.subset(rest)
-	for n, i := range uncovered {
-		if slices.Contains(paidFirst, i) {
-			atRoot.Parts[n].Cost = -int64(res.Balances[i].Net)
+	unpaid := *q
+	unpaid.Parts = slices.Clone(q.Parts)
+	for _, i := range paidFirst {
+		if isLeftToRoot(&res.Decisions[i]) {
+			unpaid.Parts[i].Cost = -int64(res.Balances[i].Net)
 		}
 	}
-	decided, err := d.askRoot(ctx, atRoot)
-	if err != nil {
-		return Result{}, err
-	}
-	res.merge(rest, &decided)
-	for _, i := range paidFirst {
+	res, err = d.askRootForRest(ctx, &unpaid, res)
+	for i := range res.Balances {
 		// This keeps recheckIncurred from asking again. The region would answer from its minimum,
 		// which says nothing about the debt at the root.
-		res.Balances[i].Leased = 0
+		if spendsMinimum(i) {
+			res.Balances[i].Leased = 0
+		}
 	}
-	return res, nil
+	return res, err
 }
 
 // recheckIncurred updates the decisions of the incurred parts that were denied while credits of
@@ -80,6 +74,10 @@ func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) 
 	}
 	for n, i := range waiting {
 		decision, net, cost := after.Decisions[n], int64(after.Balances[n].Net), q.Parts[i].Cost
+		if !q.policies[i].HasFixedWindows() { // The key was delegated. If a unit is left after its return, the cost has fitted.
+			res.Decisions[i], res.Balances[i] = decision, after.Balances[n]
+			continue
+		}
 		if cost > 0 && decision.ResetAt != res.Decisions[i].ResetAt {
 			continue // There is no new result for the window that was charged.
 		}

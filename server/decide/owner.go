@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
@@ -16,10 +17,13 @@ func (d *Decider) askOwner(ctx context.Context, q *request) (Result, error) {
 		return d.askLog(ctx, q)
 	}
 	res, err := Result{}, fsm.ErrForward
-	if q.beginsInOwnLog() {
+	if q.beginsInOwnLog() || d.testsHeldKeys(q) {
 		res, err = d.askLog(ctx, q)
 	}
-	if !errors.Is(err, fsm.ErrForward) && !d.mayNeedMinimum(q, err) {
+	if err == nil && q.Mode == fsm.ModeEach {
+		return d.askRootForRest(ctx, q, res)
+	}
+	if !d.continuesAtParent(q, err) {
 		return res, err
 	}
 	if !q.isKnown { // The leader knows policies that this node did not.
@@ -34,11 +38,22 @@ func (d *Decider) askOwner(ctx context.Context, q *request) (Result, error) {
 	return d.askRoot(ctx, q)
 }
 
+// continuesAtParent reports whether q must be forwarded, after the region's log has failed it with err.
+func (d *Decider) continuesAtParent(q *request, err error) (continues bool) {
+	if errors.Is(err, region.ErrParentUnreachable) && d.cluster.InRegion() && q.some(q.isDelegable) && !q.isInHomeRegion {
+		d.replica.Query(func(m *fsm.Machine) { continues = m.ParentMayDecide(q.Parts[0].Policy) })
+	}
+	return continues || errors.Is(err, fsm.ErrForward) || d.mayNeedMinimum(q, err)
+}
+
 // isMixed reports whether q has policies both of a region and of the root.
 func (q *request) isMixed() bool { return q.some(q.isInherited) && q.some(q.isOwn) }
 
 // beginsInOwnLog reports whether this cluster's log has anything to say about q. A region's log
-// decides what its escrows cover, and tests the region's own parts of a mixed request.
+// decides what its delegated keys and its escrows cover, and tests the region's own parts of a mixed request.
+//
+// NB: A request passes through the log even if its key is not at home yet. Otherwise the root could charge the request, and the new
+// home its retry.
 func (q *request) beginsInOwnLog() bool {
 	switch {
 	case !q.isKnown || !q.some(q.isInherited):
@@ -47,8 +62,12 @@ func (q *request) beginsInOwnLog() bool {
 		return false
 	case q.isMixed():
 		return q.Mode == fsm.ModeAll && !q.some(q.isAlternative)
+	case q.Mode == fsm.ModeEach && q.some(q.mayBeAtHome):
+		return true
 	}
-	return q.Reservation == nil && q.every(func(i int) bool { return !q.namesLimit(i) && q.policies[i].ServedFromEscrow(q.Operation) })
+	return q.Reservation == nil && q.every(func(i int) bool {
+		return q.mayBeAtHome(i) || !q.namesLimit(i) && q.policies[i].ServedFromEscrow(q.Operation)
+	})
 }
 
 // askLog has this cluster's log decide q, and waits for a recall that may reverse a denial.
@@ -59,7 +78,7 @@ func (d *Decider) askLog(ctx context.Context, q *request) (res Result, err error
 		res, err = q.send(ctx, d.cluster.Execute)
 	}
 	if err == nil && res.Wait != nil {
-		res, err = d.cluster.AwaitRecall(ctx, &q.Request, res)
+		res, err = d.await(ctx, q, res)
 	}
 	if err == nil && res.Wait != nil && q.Mode == fsm.ModeEach && q.Once == (Once{}) {
 		return d.askLogForOtherKeys(ctx, q, res)
@@ -83,7 +102,11 @@ func (d *Decider) askLogForOtherKeys(ctx context.Context, q *request, res Result
 // askRoot forwards q to the parent, and pays from the region's guaranteed minimums for what the
 // root does not admit.
 func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
+	atHome := d.peekAtHome(q)
 	res, err := q.send(ctx, d.cluster.Forward)
+	if err == nil {
+		q.addUsageAtHome(res.Decisions, atHome)
+	}
 	return d.spendMinimum(ctx, q, res, err)
 }
 

@@ -156,6 +156,8 @@ type request struct {
 	// knows. Otherwise only the leader can say what is wrong, and an element of policies may be
 	// zero.
 	isKnown bool
+	// isInHomeRegion is true if a policy delegates its keys, and this cluster is a region that can be their home.
+	isInHomeRegion bool
 	// firstAttempt, if it is not nil, has the outcome of the request's first attempt in this
 	// cluster's log.
 	firstAttempt *Item
@@ -171,6 +173,9 @@ func (d *Decider) resolve(q *request) {
 	if !q.isKnown {
 		d.catalog.Refresh()
 		d.findPolicies(q)
+	}
+	if q.isKnown && q.some(q.isDelegable) {
+		d.replica.Query(func(m *fsm.Machine) { q.isInHomeRegion = m.MayBeHome() })
 	}
 }
 

@@ -53,10 +53,19 @@ func (d *Decider) split(
 			failure = cmp.Or(failure, err)
 		}
 	}
-	if hasCharged && (IsUndecided(failure) || errors.Is(failure, transport.ErrOverloaded)) {
-		failure = fmt.Errorf("%w: some parts were charged, and the others have failed: %w", transport.ErrOutcomeUnknown, failure)
+	if hasCharged {
+		failure = afterPartialCharge(failure)
 	}
 	return res, failure
+}
+
+// afterPartialCharge returns the error of a request of which some parts were charged, and the others have had the error err, which
+// may be nil.
+func afterPartialCharge(err error) error {
+	if IsUndecided(err) || errors.Is(err, transport.ErrOverloaded) {
+		return fmt.Errorf("%w: some parts were charged, and the others have failed: %w", transport.ErrOutcomeUnknown, err)
+	}
+	return err
 }
 
 // decideGroup passes sub, the request for the group g, to decide. An optional group gets only three quarters of the time that is

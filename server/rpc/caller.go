@@ -7,6 +7,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
@@ -52,12 +53,10 @@ func (c *Caller) Owner() bound.Owner {
 	case c.Via == "":
 		return ""
 	case c.Role == access.Region:
-		return regionOwner(c.Name)
+		return fsm.RegionOwner(c.Name)
 	}
 	return bound.Named(c.Principal())
 }
-
-func regionOwner(region string) bound.Owner { return bound.Named("region " + region) }
 
 // ownerKey is the context key of the owner of a call that a region has forwarded.
 type ownerKey struct{}

@@ -16,6 +16,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -90,13 +91,26 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	}
 	err := fsm.ErrForward
 	// The catalog may be behind the leader, which then finds that the policy is the root's.
-	if e := d.catalog.find(c.policy()); e == nil || !e.inherited || !e.Serves(c.needs) {
+	if e := d.catalog.find(c.policy()); e == nil || !e.inherited || !e.Serves(c.needs) || d.readsHeldKey(c) {
 		err = d.dispatchInCluster(ctx, c)
 	}
 	if errors.Is(err, fsm.ErrForward) {
 		return d.forwardToParent(ctx, c)
 	}
 	return d.explainUnknownPolicy(err)
+}
+
+// readsHeldKey reports whether c only reads one key that, as far as this node knows, is at home in this region.
+func (d *dispatcher) readsHeldKey(c *call) (isHeld bool) {
+	req, ok := c.req.(interface{ GetKey() string })
+	if !ok || !c.isRead() {
+		return false
+	}
+	d.node.Replica().Query(func(m *fsm.Machine) {
+		// The key may be in its stored form already.
+		isHeld = m.IsHomeOf(c.policy(), req.GetKey()) || m.IsHomeOf(c.policy(), escrow.KeyOf(req.GetKey()))
+	})
+	return isHeld
 }
 
 // explainUnknownPolicy adds a hint to the error for an unknown policy if this cluster is a region

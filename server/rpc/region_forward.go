@@ -256,7 +256,7 @@ func (r *Region) serveForwarded(ctx context.Context, region string, c *call) (er
 			return err
 		}
 	}
-	c.scope, c.owner = regionScope(region, c.scope), regionOwner(region).Member(c.owner.String())
+	c.scope, c.owner = regionScope(region, c.scope), fsm.RegionOwner(region).Member(c.owner.String())
 	if len(c.reservationOwner) > 0 {
 		c.reservationOwner = regionScope(region, c.reservationOwner)
 	}

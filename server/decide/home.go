@@ -1,0 +1,111 @@
+package decide
+
+import (
+	"context"
+
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A region's log decides the keys that the root has delegated to the region; see docs/decisions/home-regions.md. This file has the few
+// steps that such a key needs outside the log.
+
+// isDelegable reports whether the part with the index i has a policy of the root whose keys can have a home.
+func (q *request) isDelegable(i int) bool { return q.isInherited(i) && q.policies[i].Delegates() }
+
+// mayBeAtHome reports whether this region may be, or become, the home of the key of the part with the index i.
+func (q *request) mayBeAtHome(i int) bool { return q.isInHomeRegion && q.isDelegable(i) }
+
+// testsHeldKeys reports whether q is a test whose keys are all at home here, as far as this node knows.
+func (d *Decider) testsHeldKeys(q *request) (areHeld bool) {
+	if q.Mode == fsm.ModeTest && q.every(q.mayBeAtHome) {
+		d.replica.Query(func(m *fsm.Machine) {
+			areHeld = q.every(func(i int) bool { return m.IsHomeOf(q.Parts[i].Policy, q.Parts[i].Key) })
+		})
+	}
+	return areHeld
+}
+
+// await is like Cluster.AwaitRecall. A request waits at most once for the renewal of a delegated key, and then goes to the root.
+func (d *Decider) await(ctx context.Context, q *request, waiting Result) (Result, error) {
+	if !q.isKnown {
+		d.resolve(q)
+	}
+	if !q.some(q.mayBeAtHome) {
+		return d.cluster.AwaitRecall(ctx, &q.Request, waiting)
+	}
+	q.SkipsRenewal = true
+	defer func() { q.SkipsRenewal = false }()
+	res, err := d.cluster.AwaitRecall(ctx, &q.Request, waiting)
+	if err == nil && res.Wait == waiting.Wait { // The request could not wait, and was not executed again.
+		return q.send(ctx, d.cluster.Execute)
+	}
+	return res, err
+}
+
+// isLeftToRoot reports whether x is the empty decision that a region's log gives to a part which it has not decided.
+func isLeftToRoot(x *strategy.Decision) bool {
+	return x.ResetAt == 0 && !x.Allowed && x.Reason == strategy.ReasonNone
+}
+
+// askRootForRest completes res, the result of the region's log for independent parts, with the root's decisions for those parts that
+// the log has left to the root.
+func (d *Decider) askRootForRest(ctx context.Context, q *request, res Result) (Result, error) {
+	open, decided := q.partition(func(i int) bool { return isLeftToRoot(&res.Decisions[i]) })
+	if len(open) == 0 {
+		return res, nil
+	}
+	rest := group{name: "rest", parts: open}
+	atRoot := q.subset(rest)
+	answer, err := d.askRoot(ctx, atRoot)
+	if len(decided) == 0 {
+		return answer, err
+	}
+	res.merge(rest, d.partialResult(atRoot, answer))
+	res.Index = 0
+	return res, afterPartialCharge(err)
+}
+
+// peekAtHome returns this node's view of each key of q that is at home here, and the zero decision for the others. It returns nil if
+// there is no such key.
+func (d *Decider) peekAtHome(q *request) (atHome []strategy.Decision) {
+	if !q.isInHomeRegion {
+		return nil
+	}
+	now := d.replica.Now()
+	d.replica.Query(func(m *fsm.Machine) {
+		for i, p := range q.Parts {
+			if !m.IsHomeOf(p.Policy, p.Key) {
+				continue
+			}
+			peek := fsm.Charge{Parts: []fsm.Part{{Policy: p.Policy, Key: p.Key, Limit: p.Limit, Requested: p.Requested}}}
+			if tested, err := m.Test(&peek, now); err == nil {
+				atHome = append(atHome, make([]strategy.Decision, i-len(atHome))...)
+				atHome = append(atHome, tested[0])
+			}
+		}
+	})
+	return atHome
+}
+
+// addUsageAtHome corrects the root's decisions for q by the result of peekAtHome. If the root has decided from its half, its Remaining
+// lacks what the home has admitted, and the caller would see it rise.
+func (q *request) addUsageAtHome(decisions, atHome []strategy.Decision) {
+	if len(atHome) == 0 {
+		return
+	}
+	isAdmitted := q.Mode == fsm.ModeEach || q.Mode == fsm.ModeAll && q.admits(decisions)
+	for i := range atHome {
+		x, left := &decisions[i], atHome[i].Remaining
+		if !x.RemainingIsEstimate || isLeftToRoot(&atHome[i]) || left == int64(escrow.MaxCredits) {
+			continue
+		}
+		if q.isIncurred(i) || isAdmitted && !x.WouldDeny() {
+			left = max(0, left-q.Parts[i].Cost)
+		}
+		if left < x.Remaining {
+			x.Remaining, x.Contract.Remaining, x.ResetAt = left, 0, max(x.ResetAt, atHome[i].ResetAt)
+		}
+	}
+}
