@@ -13,9 +13,12 @@ import (
 type delegator struct{ m *Machine }
 
 const (
-	// MinDelegatedRequests is for how many requests a key must have room to be delegated. A half of a smaller limit, such as
-	// that of a login, would be used up at once.
+	// MinDelegatedRequests is how many requests the limit of a key must cover for the key to be delegated. A half of a smaller
+	// limit, such as that of a login, would be used up at once.
 	MinDelegatedRequests = 16
+	// minFreeRequests is for how many requests a key without fixed windows must also have room now. A key that stays at such a
+	// limit needs the root for each unit that it gets back.
+	minFreeRequests = 4
 	// lostReplyAfter is after how many ms a region that asks for its own key is taken to have missed the delegation.
 	lostReplyAfter clock.Millis = 2000
 )
@@ -165,14 +168,13 @@ func (ops delegator) exportLimit(x *part, cost int64) (l homeLimit, ok bool) {
 	if r := m.keys.recordOf(p, x.key, m.now); r != (KeyRecord{}) {
 		l.record = &r
 	}
-	var room escrow.Credits
 	if p.rate == nil {
-		room = m.ledgers.exportUsage(p, &x.resolvedKey, &l)
+		ok = m.ledgers.exportUsage(p, &x.resolvedKey, &l)
 	} else {
-		room = m.rates.exportUsage(p, &x.resolvedKey, &l)
+		ok = int64(m.rates.exportUsage(p, &x.resolvedKey, &l))/cost >= minFreeRequests
 	}
 	l.doubled = l.exact.clone()
-	return l, int64(room)/cost >= MinDelegatedRequests
+	return l, ok && int64(l.ceiling+l.toppedUp)/cost >= MinDelegatedRequests
 }
 
 // recordDelegation stores the root's record of a key that it delegates.

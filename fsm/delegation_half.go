@@ -30,15 +30,16 @@ func (u *usage) inUse(p *policyState, l *keyLimit, now clock.Millis) float64 {
 	return strategy.Used(p.resizedRate(l.Size, nil), &u.rate, int64(now))
 }
 
-// add counts a cost in [1, strategy.MaxCost] at now, even beyond the limit l of the policy p.
-func (u *usage) add(p *policyState, l *keyLimit, cost int64, now clock.Millis) {
+// add counts a cost in (0, strategy.MaxCost] at now, even beyond the limit l of the policy p. The cost must be whole, unless the
+// strategy refills at a rate.
+func (u *usage) add(p *policyState, l *keyLimit, cost float64, now clock.Millis) {
 	switch {
 	case p.rate == nil:
 		u.units = min(u.units+escrow.Credits(cost), maxUsage)
 	case l.Unlimited:
-		strategy.CountUnlimited(p.rate, &u.rate, int64(now), strategy.Cost(cost))
+		strategy.CountUnlimited(p.rate, &u.rate, int64(now), cost)
 	default:
-		p.resizedRate(l.Size, nil).Consume(&u.rate, int64(now), strategy.Cost(cost))
+		p.resizedRate(l.Size, nil).Consume(&u.rate, int64(now), cost)
 	}
 }
 
@@ -111,9 +112,9 @@ func (h *half) test(x *part, units escrow.Credits, now clock.Millis) (fits bool,
 
 // charge counts the cost of a part twice. The half must have been advanced to now.
 func (h *half) charge(x *part, now clock.Millis) {
-	h.doubled.add(x.policy, &x.limit, x.cost, now)
+	h.doubled.add(x.policy, &x.limit, strategy.Cost(x.cost), now)
 	if !mutant.Active(mutant.NotDoubled) {
-		h.doubled.add(x.policy, &x.limit, x.cost, now)
+		h.doubled.add(x.policy, &x.limit, strategy.Cost(x.cost), now)
 	}
 }
 

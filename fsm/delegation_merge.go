@@ -110,14 +110,15 @@ func (ops delegator) resolveAtRoot(p *policyState, k *DelegatedKey) *resolvedKey
 
 // rootUnits returns how many units must be added to the home's exact usage at now, so that it covers the root's charges too:
 //
-//	min(⌈(H + R) / 2⌉ − E, C)
+//	min((H + R) / 2 − E, C)
 //
 // H, R and E are the units in use under the home's half, the root's half and the exact usage, and C is what the root has charged.
 // The real usage is at most (H + R) / 2, because it is convex in the costs, and it is at most E + C.
-func rootUnits(p *policyState, l *keyLimit, home *homeLimit, root *rootHalf, now clock.Millis) int64 {
-	units := int64((home.doubled.units+root.doubled.units+1)/2 - home.exact.units)
-	if p.rate != nil {
-		units = strategy.RoundUp((home.doubled.inUse(p, l, now)+root.doubled.inUse(p, l, now))/2 - home.exact.inUse(p, l, now))
+func rootUnits(p *policyState, l *keyLimit, home *homeLimit, root *rootHalf, now clock.Millis) float64 {
+	units := float64((home.doubled.inUse(p, l, now)+root.doubled.inUse(p, l, now))/2) - home.exact.inUse(p, l, now)
+	if strategy.Rate(p.rate) == 0 { // Windows count whole units.
+		const roundingError = 1e-9
+		units = math.Ceil(units - roundingError)
 	}
 	switch {
 	case mutant.Active(mutant.MergeForgetsRoot):
@@ -125,7 +126,7 @@ func rootUnits(p *policyState, l *keyLimit, home *homeLimit, root *rootHalf, now
 	case mutant.Active(mutant.MergeUncapped):
 		return units
 	}
-	return min(units, int64(root.charged))
+	return min(units, float64(root.charged))
 }
 
 // raiseUsage counts as many units as the key lacks to have the given number in use.

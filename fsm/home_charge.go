@@ -66,7 +66,7 @@ func (e *homeEngine) count(x *part, now clock.Millis) {
 		p.rateOf(&x.limit, nil).addCost(x, &l.exact.rate, now)
 	} else {
 		x.describeCounted(nil, l.supply(p, &x.limit), now)
-		l.exact.add(p, &x.limit, x.cost, now)
+		l.exact.add(p, &x.limit, strategy.Cost(x.cost), now)
 	}
 	l.charge(x, now)
 	if p.WindowOf == "" {

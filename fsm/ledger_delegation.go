@@ -5,18 +5,18 @@ import (
 	"github.com/tkcoord/tkcoord/internal/mutant"
 )
 
-// exportUsage stores the window and the usage of a key in l, for a delegation. It returns the credits that the key has in the
-// window, used or not, or 0 if the window is revoked or has Fleet leases.
-func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit) (capacity escrow.Credits) {
+// exportUsage stores the window and the usage of a key in l, for a delegation. It reports false if the window is revoked
+// or has Fleet leases.
+func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit) bool {
 	b := e.budgetOf(p, k.key)
 	from := e.supplyOf(p, k, b, e.m.now)
 	if from.draining || from.live && b.mayHaveFleetLeases() {
-		return 0
+		return false
 	}
 	u := e.usageOf(p, k, e.m.now)
 	l.window, l.secondEnd = from.Window, p.nextWindow(k.limit.billingDay, from.End, from.End).End
 	l.exact.units, l.toppedUp, l.forgiven = u.Used, u.ToppedUp, u.Forgiven
-	return from.limit + u.ToppedUp
+	return true
 }
 
 // adoptWindow prepares the ledger of a delegated key for the usage that its home has counted in the current window w. If the key
