@@ -43,16 +43,19 @@ func TestOneLimit(t *testing.T) {
 // never counts it locally.
 func TestWhatIsForwarded(t *testing.T) {
 	root := newRoot(t, federated(9, "1m", 0)+
-		`, plain: {strategy: fixedWindow, limit: 9, period: 1m}, rate: {strategy: gcra, limit: 9, period: 1m},
+		`, plain: {strategy: fixedWindow, limit: 9, period: 1m, leasing: never},
+  rate: {strategy: gcra, limit: 9, period: 1m, leasing: never},
   db: {concurrency: {limit: 512, adaptive: {min: 4}}}`)
 	us := root.region("us")
 	for _, cmd := range []fsm.Command{
 		check("plain", 1, "k"), check("rate", 1, "k"), &fsm.Admit{Policy: "db"},
 		&fsm.FleetLease{Policy: "api", Wants: 1},
-		fsm.Acquire{Policy: "db", N: 1, TTL: 1000}, &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Cost: 1}, {Policy: "rate", Cost: 1}}},
+		fsm.Acquire{Policy: "db", N: 1, TTL: 1000}, &fsm.Charge{Parts: []fsm.Part{{Policy: "plain", Cost: 1}, {Policy: "rate", Cost: 1}}},
 	} {
 		root.want(fmt.Sprintf("%T %[1]v", cmd), us.Commit(cmd), fsm.ErrForward)
 	}
+	stack := &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Cost: 1}, {Policy: "rate", Cost: 1}}}
+	root.want("whether a stack with an escrow is left to the root", us.do(stack).ForwardToRoot, true)
 	_, err := us.Machine().Peek("plain", "k", policy.Requested{}, 0)
 	root.want("peek", err, fsm.ErrForward)
 }

@@ -162,7 +162,12 @@ func (c *cluster) onEntry(entry []byte, out *fsm.Outcome) {
 	for _, notice := range out.Recalls {
 		c.notices = append(c.notices, notice)
 		for _, r := range c.all {
-			if r.parent == c && notice.EdgeID == fsm.RegionEdgeID(r.name) && !r.repliesLost {
+			switch {
+			case r.parent != c || notice.EdgeID != fsm.RegionEdgeID(r.name) || r.repliesLost:
+			case notice.Delegation != 0:
+				id := fsm.DelegationID{Policy: notice.Policy, Key: notice.Key, Index: notice.Delegation}
+				r.leader.HandleKeyRecall(fsm.DelegationRecall{DelegationID: id, Renews: notice.Renews})
+			default:
 				r.leader.HandleRecall(notice.Policy, notice.Key, notice.Return)
 			}
 		}
@@ -285,7 +290,10 @@ func (c *cluster) try(cmd fsm.Command) fsm.Result {
 		return fsm.Result{Err: region.ErrParentUnreachable}
 	}
 	c.forwarded++
-	return c.parent.try(cmd)
+	if wrapped, ok := cmd.(*fsm.OnBehalf); ok {
+		cmd = wrapped.Command
+	}
+	return c.parent.try(fsm.OnBehalfOf(fsm.RegionOwner(c.name), cmd))
 }
 
 // call runs a command as the server does, which also waits for recalls. The region's leader gets its
@@ -301,10 +309,14 @@ func (c *cluster) call(cmd fsm.Command) fsm.Result {
 	return fsm.Result{}
 }
 
-// warm makes the key "k" busy in a region, at the cost of busyRequests credits.
+// warm makes the key "k" busy in a region, at the cost of busyRequests credits. The key gets no home, like one that
+// several sites use.
 func (c *cluster) warm(name string) {
 	for range busyRequests {
 		c.must(c.call(check(name, 1, "k")).Err)
+		for _, r := range c.all {
+			r.leader.homes = newHomeTracker()
+		}
 	}
 	c.want("whether "+c.name+" holds credits", c.Machine().Escrow(name, "k").Free > 0, true)
 }

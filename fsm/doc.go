@@ -43,10 +43,13 @@
 //	audit_*         the audit log
 //	history_*       the recent versions of the policies
 //	region_*        this cluster's parent, its regions, and its escrows   escrow/region
+//	delegation_*    the keys that this root has delegated to regions
+//	home_*          the keys that are delegated to this region
 //	bounds_*        the records that each caller and policy holds         internal/bound
 //
-// Two more types have no state of their own, and combine the engines: a charging (charge_*) decides
-// one [Charge], and [Keys] has the operations on single keys.
+// Three more types have no state of their own, and combine the engines: a charging (charge_*) decides
+// one [Charge], [Keys] has the operations on single keys, and a delegator (delegation_*) moves keys
+// between the counters and their homes.
 //
 // The packages in the last column hold the arithmetic as pure functions and value types. The engines
 // store those values, decode commands, and enforce the bounds of the state.
@@ -71,7 +74,7 @@
 //     count. keys_limit.go says which limit a key has, and keys_view.go describes a key.
 //     idempotency_reply.go stores a decision for a repeated request.
 //  6. The other engines can be read in any order, each from its *_engine.go file. Read the region
-//     engine last, because it builds on ledgers and concurrency shares.
+//     engine, the delegation engine and the home engine last, because they build on the others.
 //  7. expiry.go, sweep.go, due.go, step.go, view.go, snapshot*.go, recover*.go and invariants.go
 //     work on the whole state.
 //

@@ -15,7 +15,12 @@ var allowedCalls = map[string][]string{
 	// The operations on keys combine the records with the counts.
 	"Keys": {
 		"charging", "regionEngine", "reservationEngine", "concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine",
-		"penaltyEngine", "boundEngine",
+		"penaltyEngine", "homeEngine", "delegationEngine", "boundEngine",
+	},
+	// A delegator tests a key as a charge does, and moves its usage out of the counters and back.
+	"delegator": {
+		"charging", "regionEngine", "reservationEngine", "homeEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine",
+		"concurrencyEngine", "penaltyEngine", "sketchEngine", "delegationEngine", "sessionEngine", "boundEngine",
 	},
 	// Admit charges the rate of a concurrency limit, and a region passes the reports of its holders on to the root.
 	"concurrencyEngine": {"charging", "regionEngine", "keyEngine", "sessionEngine", "boundEngine"},
@@ -23,24 +28,27 @@ var allowedCalls = map[string][]string{
 	// These parts decide a charge. Each calls only those of them that follow it.
 	"charging": {
 		"regionEngine", "reservationEngine", "concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine", "penaltyEngine",
-		"sketchEngine", "boundEngine",
+		"sketchEngine", "homeEngine", "delegationEngine", "boundEngine",
 	},
 	"reservationEngine": {
 		"regionEngine", "concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine", "sketchEngine", "boundEngine",
+		"homeEngine", "delegationEngine",
 	},
 	"regionEngine": {
 		"concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine", "penaltyEngine", "sketchEngine", "sessionEngine",
-		"historyEngine", "boundEngine",
+		"historyEngine", "homeEngine", "delegationEngine", "boundEngine",
 	},
+	"homeEngine": {"ledgerEngine", "boundEngine"},
 	// The counters read key records for leases, and to know which keys always have room. The ledger engine keeps all leases.
 	"fairEngine":   {"ledgerEngine", "keyEngine", "sessionEngine", "boundEngine"},
-	"rateEngine":   {"ledgerEngine", "keyEngine", "sketchEngine", "sessionEngine", "boundEngine"},
-	"ledgerEngine": {"keyEngine", "sketchEngine", "sessionEngine", "boundEngine"},
-	"keyEngine":    {"penaltyEngine", "sketchEngine", "boundEngine"},
+	"rateEngine":   {"ledgerEngine", "keyEngine", "sketchEngine", "delegationEngine", "sessionEngine", "boundEngine"},
+	"ledgerEngine": {"keyEngine", "sketchEngine", "delegationEngine", "sessionEngine", "boundEngine"},
+	"keyEngine":    {"penaltyEngine", "sketchEngine", "delegationEngine", "boundEngine"},
 
 	"auditEngine":       {"historyEngine", "boundEngine"},
 	"sequenceEngine":    {"idempotencyEngine", "boundEngine"},
 	"idempotencyEngine": {"boundEngine"},
+	"delegationEngine":  {"boundEngine"},
 	"sessionEngine":     {"boundEngine"},
 	"boundEngine":       {"regionEngine"}, // It only reads how many escrows a policy has.
 }
@@ -48,7 +56,7 @@ var allowedCalls = map[string][]string{
 // decidingParts are the parts that decide a charge. None of them may call itself through the others.
 var decidingParts = []string{
 	"charging", "reservationEngine", "regionEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine", "penaltyEngine",
-	"sketchEngine",
+	"sketchEngine", "homeEngine", "delegationEngine",
 }
 
 // implementations lists the engines that a call of an interface's method may reach. The interface source is missing on
@@ -126,7 +134,7 @@ func receiverName(f *types.Func) string {
 }
 
 func isPart(name string) bool {
-	return enginePrefixes[name] != "" || name == "charging" || name == "Keys"
+	return enginePrefixes[name] != "" || name == "charging" || name == "Keys" || name == "delegator"
 }
 
 // callsBetweenParts returns one chain of calls for each part and each other part that it calls.

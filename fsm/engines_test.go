@@ -29,6 +29,8 @@ var enginePrefixes = map[string]string{
 	"historyEngine":     "history_",
 	"boundEngine":       "bounds_",
 	"regionEngine":      "region_",
+	"delegationEngine":  "delegation_",
+	"homeEngine":        "home_",
 }
 
 // TestEngineBoundaries checks that only an engine's own files use its fields. The one exception is

@@ -86,6 +86,20 @@ func TestEveryEntryDoesBoundedWork(t *testing.T) {
 			j.finishBacklog()
 			j.run(Step{To: j.now + oneHour})
 		})
+		t.Run("root and home with delegations that are "+name, func(t *testing.T) {
+			root, home := start(t), start(t)
+			last := delegate(root.journal, home.journal, root.workPolicy("window", workPolicies["window"]), fullTable)
+			home.now, root.now = home.now+pause, root.now+pause+livenessTimeout
+			home.run(ReturnKeys{Recalls: []DelegationRecall{{DelegationID: last}}})
+			home.run(ParentLost{Lost: LostSession, Incarnation: 8})
+			home.finishBacklog()
+			root.run(root.workPolicy("window", "limit: 5, period: 2h"))
+			root.run(ChangeRegion{Action: DestroyRegion, Name: "eu"})
+			root.finishBacklog()
+			if n := root.m.DelegatedKeys("eu"); n != 0 {
+				t.Errorf("the destroyed region still has %d keys", n)
+			}
+		})
 		t.Run("region with records that are "+name, func(t *testing.T) {
 			j := start(t)
 			j.fillRegion()

@@ -27,6 +27,10 @@ func TestEncodings(t *testing.T) {
 	}
 	bootstrap := Bootstrap{ClusterID: "c", Settings: DefaultSettings(), At: 1000, Policies: []policy.Policy{pol}}
 	exchange := &Exchange{EdgeID: "e", Incarnation: 1 << 60, Seq: 9, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 1, Want: 4}}}
+	delegated := DelegatedKey{DelegationID{"p", "k", 9}, keyState{generation: 1, chargedAt: 1500, cost: 2, limits: []homeLimit{{
+		half:  half{policy: "p", ceiling: 7, doubled: usage{units: 5}, window: escrow.Window{Start: 1000, End: 2000}, secondEnd: 3000},
+		exact: usage{units: 3}, record: &KeyRecord{Plan: "pro"},
+	}}}}
 	batch := Batch{Format: OldestFormat, Term: 3}
 	for _, c := range []Command{
 		bootstrap, Step{To: 2000}, exchange, Policies{Put: []policy.Policy{pol}, Delete: []string{"q"}, ExpectVersion: 1}, Digest{},
@@ -114,8 +118,14 @@ func TestEncodings(t *testing.T) {
 			Parts:       []Part{{Policy: "p", Key: "k", Cost: 1, Estimate: true}},
 			Reservation: &ReservationTerms{TTL: 5, Owner: "o", Nonce: [16]byte{6}},
 		},
-		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReports}}}, ChangeRegion{AddRegion, "e", "pem", 2},
-		&RegionExchange{*exchange, "d", 1, 2, true, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local},
+		ReturnCredits{[]CreditReturn{{"p", "k", escrow.RecallReports}}}, ChangeRegion{AddRegion, "e", "pem", 2, true},
+		&RegionExchange{*exchange, "d", 1, 2, true, 80, []region.MinimumAck{{Policy: "p", Generation: 1, Until: 2}}, local, HomeRequest{
+			Returns: []DelegatedKey{delegated}, Asks: []Ask{delegated.renewal()}, HoldsEarlierKeys: true,
+		}},
+		&ParentReply{ParentStatus: ParentStatus{Homes: HomeReply{
+			Ended: []DelegationID{delegated.DelegationID}, Delegations: []DelegatedKey{delegated}, Crowded: []string{"p"},
+		}}},
+		ReturnKeys{[]DelegationRecall{{delegated.DelegationID, true}}},
 	} {
 		show(fmt.Sprintf("%T", c), Encode(c))
 		batch.Add(c)

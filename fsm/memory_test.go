@@ -80,6 +80,27 @@ func TestMemoryPerKeyRecord(t *testing.T) {
 	}
 }
 
+// bytesPerDelegation is the maximum memory for a delegated key of 15 bytes with one limit, at the root and at its home.
+const bytesPerDelegation = 600
+
+func TestMemoryPerDelegation(t *testing.T) {
+	const keys = 100_000
+	policies := Policies{Put: policiesOfFile(t, "  api: {limit: 100, period: 1m}")}
+	for i, side := range []string{"root", "home"} {
+		m, heap := heapOf(func() *Machine {
+			both := [...]*journal{newJournal(t, DefaultSettings()), newJournal(t, DefaultSettings())}
+			delegate(both[0], both[1], policies, keys)
+			both[1-i].m = New()
+			return both[i].m
+		})
+		t.Logf("%d bytes for each key at the %s", heap/keys, side)
+		if heap/keys > bytesPerDelegation {
+			t.Errorf("want at most %d bytes", bytesPerDelegation)
+		}
+		runtime.KeepAlive(m)
+	}
+}
+
 // checkMemory checks how much each key of a policy takes.
 func checkMemory(t *testing.T, policy string, most uint64) {
 	const keys = 200_000

@@ -60,7 +60,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "b6b6569f016291953f4874b192b63ba7dfb77da63ab3f20f88461003246277ad"
+	const want = "139c1851e203e258457b168ecc29d6b9c5e62934ede1203efee094918e9fd1bd"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.sessions.count(), m.idempotency.count())

@@ -166,6 +166,9 @@ func describeParentStatus(n *ParentStatus) []string {
 }
 
 func describeDemand(d Demand) string {
+	if d.Ask != nil {
+		return fmt.Sprintf("demand for the home of %s/%s%s", d.Ask[0].Policy, d.Ask[0].Key, andMore(len(d.Ask)-1))
+	}
 	s := fmt.Sprintf("demand for %s/%s: ", d.Policy, d.Key)
 	if d.Report != nil {
 		return s + fmt.Sprintf("want %d", d.Report.Want)

@@ -1,0 +1,247 @@
+package federation
+
+import (
+	"testing"
+
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+func TestChangesOfAKeyReachItsHome(t *testing.T) {
+	root, eu := newHome(t, daily)
+	eu.admits(30)
+	root.setKey(fsm.FieldBlock, fsm.KeyRecord{BlockedUntil: fsm.Forever})
+	eu.want("a blocked key", eu.do(check("api", 1, "k")).Decisions[0].Reason, strategy.ReasonBlocked)
+	root.setKey(fsm.AllKeyFields, fsm.KeyRecord{Size: policy.Size{Limit: 40}})
+	root.must(root.adjust(fsm.TopUp, 5))
+	eu.want("remaining at home", eu.status().Remaining, 13)
+	root.must(root.adjust(fsm.Refund, 10))
+	eu.want("admitted", eu.drain("api"), 23)
+	root.must(root.adjust(fsm.Reset, 0))
+	eu.want("admitted after a reset", eu.drain("api"), 45)
+}
+
+func TestChangesOfAKeyWithoutItsHome(t *testing.T) {
+	root, eu := newHome(t, daily)
+	eu.cutOff()
+	eu.admits(30)
+	root.want("a reset", root.adjust(fsm.Reset, 0), fsm.ErrHomeUnreachable)
+	root.must(root.adjust(fsm.TopUp, 10))
+	root.want("whether the status says that the home lacks it", root.status().Home.LacksChange, true)
+	root.want("admitted at the root", root.drain("api"), 59)
+	eu.heal()
+	root.want("admitted after the return", eu.drain("api"), 19)
+}
+
+func TestBlockForTravelsWithTheKey(t *testing.T) {
+	const policies = "api: {strategy: fixedWindow, limit: 100, period: 1m, blockFor: 1h}"
+	block := func() (root, eu *cluster) {
+		root, eu = newHome(t, policies)
+		eu.want("a request beyond the limit", eu.do(check("api", 99, "k")).Decisions[0].Reason, strategy.ReasonBlocked)
+		root.nextWindow(minute)
+		return root, eu
+	}
+	root, _ := block()
+	root.want("the first request at the root", root.reasonOf(check("api", 1, "k")), strategy.ReasonBlocked)
+	root, eu := block()
+	root.setKey(fsm.FieldBlock, fsm.KeyRecord{})
+	eu.admits(1)
+}
+
+func TestEveryWindowIsDivided(t *testing.T) {
+	root, eu := newHome(t, "api: {strategy: gcra, limit: 40, period: 1m, windows: {day: {limit: 100, period: day}}}")
+	eu.cutOff()
+	for _, want := range []int{20, 20, 9, 0} {
+		root.advance(2 * minute)
+		eu.want("admitted at home", eu.drain("api"), want)
+	}
+	root.admits(20)
+	eu.heal()
+	root.advance(2 * minute)
+	root.want("admitted after the return", root.drain("api"), 29)
+}
+
+func TestLeasesAndReservationsNeedTheWholeKey(t *testing.T) {
+	root, eu := newHome(t, federated(100, "24h", 0))
+	eu.admits(40)
+	eu.cutOff()
+	lease := &fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "api", Key: "k", Need: 90, Want: 90}}}
+	root.want("leased", root.do(lease).Leases[0].Granted, 0)
+	root.want("a Fleet lease", root.call(&fsm.FleetLease{Policy: "api", Key: "k", Wants: 90}).FleetGrant.Granted, 0)
+	reserve := &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1, Estimate: true}}, Reservation: &fsm.ReservationTerms{TTL: hour}}
+	root.want("a reservation", root.reasonOf(reserve), strategy.ReasonLeasedElsewhere)
+	eu.heal()
+	root.want("a reservation after the return", root.reasonOf(reserve), strategy.ReasonNone)
+	root.advance(2 * minute)
+	root.want("whether a key with a reservation gets a home", eu.settle(check("api", 1, "k")), false)
+	lease.Incarnation++
+	root.want("leased after the return", root.do(lease).Leases[0].Granted, 55)
+}
+
+func TestNewLimitLeavesTheKeyAtHome(t *testing.T) {
+	root, eu := newHome(t, daily)
+	eu.admits(40)
+	root.must(root.put("api: {strategy: fixedWindow, limit: 42, period: 24h}"))
+	root.advance(3000)
+	eu.want("the reason at home", eu.do(check("api", 1, "k")).Decisions[0].Reason, strategy.ReasonLimit)
+	root.want("admitted at the root", root.drain("api"), 0)
+}
+
+func TestHigherLimitRenewsTheHalves(t *testing.T) {
+	root, eu := newHome(t, daily)
+	root.must(root.put("api: {strategy: fixedWindow, limit: 1000, period: 24h}"))
+	root.advance(3000)
+	eu.admits(2)
+	root.advance(2 * minute)
+	eu.cutOff()
+	eu.want("admitted at home", eu.drain("api"), 498)
+}
+
+func TestRootKeepsItsHalfThroughAPolicyChange(t *testing.T) {
+	for name, change := range map[string]func(root *cluster){
+		"another period":   func(root *cluster) { root.must(root.put("api: {strategy: fixedWindow, limit: 100, period: 12h}")) },
+		"another strategy": func(root *cluster) { root.must(root.put("api: {strategy: gcra, limit: 100, period: 24h}")) },
+		"a deletion": func(root *cluster) {
+			root.must(root.Commit(fsm.Policies{Delete: []string{"api"}}))
+			root.advance(1000)
+			root.must(root.Commit(fsm.Sweep{}))
+			root.must(root.Commit(fsm.Sweep{}))
+			root.must(root.put(daily))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			root, eu := newHome(t, daily)
+			eu.cutOff()
+			change(root)
+			root.advance(1000)
+			root.want("admitted on both sides", []int{eu.drain("api"), root.drain("api")}, "[49 50]")
+			eu.heal()
+			root.want("admitted once the home's usage is forgotten", eu.drain("api"), 50)
+		})
+	}
+}
+
+func TestPolicyThatNoLongerDelegatesKeepsItsUsage(t *testing.T) {
+	for name, policies := range map[string]string{
+		"leasing: never":   "api: {strategy: fixedWindow, limit: 100, period: 24h, leasing: never}",
+		"a shared counter": daily + ", another: {strategy: fixedWindow, limit: 100, period: 24h, counter: api}",
+		"a minimum":        "api: {strategy: fixedWindow, limit: 100, period: 24h, regionMinimum: 0.1}",
+	} {
+		t.Run(name, func(t *testing.T) {
+			root, eu := newHome(t, daily)
+			us := root.region("us")
+			eu.cutOff()
+			root.must(root.put(policies))
+			root.advance(5000)
+			eu.admits(30)
+			root.want("whether a minimum has begun", us.Machine().Minimums().MayCover("api", "k", us.Now()), false)
+			root.want("admitted at the root", root.drain("another")+root.drain("api"), 49)
+			eu.heal()
+			root.want("the key after its return", []any{root.status().Used, root.status().Home.Region}, "[81 ]")
+		})
+	}
+}
+
+func TestHomeNeedsThePolicyOfItsDelegation(t *testing.T) {
+	root := newRoot(t, "api: {strategy: fixedWindow, limit: 100, period: 1s}")
+	eu := root.region("eu")
+	eu.admits(2)
+	root.must(root.put(daily))
+	root.now += 100
+	q, _, err := eu.leader.Next()
+	eu.must(err)
+	to, reply := root.reply(q)
+	eu.must(eu.leader.HandleReply(q, to, reply))
+	root.want("the home, and whether it uses the key", []any{root.status().Home.Region, eu.Machine().IsHomeOf("api", "k")}, "[eu false]")
+}
+
+func TestNewBillingDayBeginsAfterTheHomesWindow(t *testing.T) {
+	root, eu := newHome(t, "api: {limit: 100, period: month, billingDays: true}")
+	eu.cutOff()
+	root.advance(32 * 24 * hour)
+	eu.admits(10)
+	end := eu.status().ResetAt
+	root.setKey(fsm.FieldBillingDay, fsm.KeyRecord{BillingDay: 15})
+	eu.heal()
+	root.want("the usage and its end", []any{root.status().Used, root.status().ResetAt}, []any{10, end})
+}
+
+func TestRegionThatLeavesReturnsItsKeys(t *testing.T) {
+	for _, action := range []fsm.RegionChange{fsm.DrainRegion, fsm.RemoveRegion} {
+		root, eu := newHome(t, daily)
+		eu.admits(10)
+		root.must(root.change(action, "eu"))
+		root.advance(5000)
+		root.want("keys on both sides", root.Machine().DelegatedKeys("eu")+eu.Machine().HomeKeys(), 0)
+		root.want("admitted", root.drain("api"), 88)
+	}
+}
+
+func TestLostHome(t *testing.T) {
+	forEachStrategy(t, func(t *testing.T, policies string) {
+		for _, action := range []fsm.RegionChange{fsm.DestroyRegion, fsm.ReplaceRegion} {
+			for trustsReports, want := range map[bool]int{false: 44, true: 83} {
+				root, eu := newHome(t, policies)
+				backup := eu.Snapshot()
+				eu.admits(10)
+				root.advance(minute + 5000)
+				eu.cutOff()
+				eu.admits(20)
+				root.admits(5)
+				if action == fsm.ReplaceRegion {
+					eu.recoverFrom(backup)
+				}
+				generation := eu.Machine().Generation()
+				root.must(root.Commit(fsm.ChangeRegion{Action: action, Name: "eu", Generation: generation, TrustsReports: trustsReports}))
+				eu.heal()
+				root.want("keys in use on both sides", []any{root.Machine().DelegatedKeys("eu"), eu.Machine().IsHomeOf("api", "k")}, "[0 false]")
+				root.want("admitted", root.drain("api"), want)
+			}
+		}
+	})
+}
+
+// The root cannot know of a larger plan, so the write-off of a lost home would not cover it.
+func TestCutOffHomeKeepsToTheDelegatedLimit(t *testing.T) {
+	for _, name := range dividedStrategies {
+		_, eu := newHome(t, "api: {strategy: "+name+", limit: 100, period: 24h, plans: {pro: {limit: 1000}}}")
+		eu.cutOff()
+		pro := &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 40, Requested: policy.Requested{Plan: "pro"}}}}
+		eu.want(name, []any{eu.reasonOf(pro), eu.reasonOf(pro)}, []any{strategy.ReasonNone, strategy.ReasonLeasedElsewhere})
+	}
+}
+
+func TestRecoveredRootWaitsForItsHomes(t *testing.T) {
+	for _, name := range dividedStrategies {
+		t.Run(name, func(t *testing.T) {
+			root := newRoot(t, "api: {strategy: "+name+", limit: 100, period: 1h}")
+			eu, us := root.region("eu"), root.region("us")
+			backup := root.Snapshot()
+			eu.settle(check("api", 1, "k"))
+			eu.cutOff()
+			root.restore(backup)
+			root.advance(3*hour + 10*minute)
+			root.restart()
+			root.want("admitted on both sides", []int{eu.drain("api"), us.drain("api")}, "[50 0]")
+			eu.heal()
+			root.want("keys at the former home", eu.Machine().HomeKeys(), 0)
+			root.want("the reason after the return", eu.reasonOf(check("api", 1, "k")), strategy.ReasonRecovering)
+			root.must(root.Commit(fsm.Reopen{All: true}))
+			root.want("admitted after the policy is reopened", eu.drain("api"), 50)
+			root.advance(3 * hour)
+			root.want("whether keys get homes again", us.settle(check("api", 1, "other")), true)
+		})
+	}
+}
+
+func TestHoldEndsAfterTheLastHomeIsDestroyed(t *testing.T) {
+	root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 1m}")
+	eu.cutOff()
+	root.restore(root.Snapshot())
+	root.nextWindow(hour)
+	root.must(root.change(fsm.DestroyRegion, "eu"))
+	root.want("admitted in that window", root.drain("api"), 0)
+	root.nextWindow(minute)
+	root.want("admitted in the next", root.drain("api"), 100)
+}
