@@ -1,6 +1,7 @@
 package escrow
 
 import (
+	"cmp"
 	"fmt"
 	"math"
 
@@ -58,8 +59,9 @@ const (
 	// Awaited is the status of a holder that has not answered the latest recall yet. Once that
 	// recall has ended, Awaited means the same as Silent.
 	Awaited
-	// Silent is the status of a holder that did not answer a recall in time. No request waits for
-	// it again, and its lease is not renewed until it has no unspent credits.
+	// Silent is the status of a holder that did not answer a recall in time, or of a region that has
+	// only unrecoverable credits left. No request waits for it again. Its lease is not renewed until it
+	// has no unspent credits or is granted more; see Claim.Unrecoverable.
 	Silent
 	// Irrevocable is the status of a holder that cannot return credits on request.
 	Irrevocable
@@ -226,6 +228,23 @@ func (l *Ledger) RecordAnswer(h HolderID, irrevocable bool, now Millis) {
 	}
 	if waited && l.recall.awaited == 0 {
 		l.recall.End = min(l.recall.End, now+RecallGrace)
+	}
+}
+
+// RecordUnrecoverable may be called after RecordAnswer, with the Claim.Unrecoverable of the same
+// request. If h has no other unspent credits, the recall stops waiting for h, which becomes Silent.
+func (l *Ledger) RecordUnrecoverable(h HolderID, unrecoverable Credits, now Millis) {
+	if l.recall == nil {
+		return
+	}
+	a, r := l.find(h), l.recall
+	if a == nil || a.status != Awaited || a.Unspent() > unrecoverable {
+		return
+	}
+	r.SilentSince = cmp.Or(l.SilentSince(now), now)
+	l.setStatus(a, Silent)
+	if r.awaited == 0 {
+		r.End = min(r.End, now+RecallGrace)
 	}
 }
 

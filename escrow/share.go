@@ -129,11 +129,21 @@ type Claim struct {
 	// 0 if the holder has no such bound; see MaxLongLease. InRegions are the unspent credits of regions, which do not
 	// count towards the bound.
 	LongLimit, InRegions Credits
+	// Unrecoverable is how many of its unspent credits a region has recalled from its own holders without
+	// success. A Silent holder that has no other unspent credits may be granted more, and is then Responsive.
+	Unrecoverable Credits
 }
 
-// Target returns the total to which the grant of h may be raised at now. While h must return its
-// credits, that is its present grant. Otherwise the target is at least c.Need, and beyond that h may
-// hold as many unspent credits as its part, by expected demand, of half of the credits above the floor:
+// excuses reports whether a holder with the given totals has unspent credits, and all are unrecoverable.
+func (c *Claim) excuses(have Allotment) bool {
+	return 0 < have.Unspent() && have.Unspent() <= c.Unrecoverable
+}
+
+// Target returns the total to which the grant of h may be raised at now. During a recall of returns, and
+// while h owes credits that it can return, that is its present grant.
+//
+// Otherwise the target is at least c.Need, and beyond that h may hold as many unspent credits as
+// its part, by expected demand, of half of the credits above the floor:
 //
 //	part = ⌈ (Left + unspent − floor)/2 · expected/demand ⌉,  floor = FloorRequests · c.TypicalCost
 //
@@ -144,7 +154,7 @@ type Claim struct {
 // The state machine applies this rule, because only it knows the total demand at the time of the grant.
 func (l *Ledger) Target(h HolderID, c Claim, now Millis) Credits {
 	have, known := l.AllotmentOf(h)
-	if (l.Recalling(now) == RecallReturns || l.MustReturn(h, now)) && !mutant.Active(mutant.GrantInRecall) {
+	if (l.Recalling(now) == RecallReturns || l.MustReturn(h, now) && !c.excuses(have)) && !mutant.Active(mutant.GrantInRecall) {
 		return have.Granted
 	}
 	cost := min(max(1, c.TypicalCost), math.MaxUint32)
@@ -178,6 +188,9 @@ func (l *Ledger) Lease(h HolderID, c Claim, now Millis) Credits {
 	granted := have.Granted
 	if target := l.Target(h, c, now); target > granted && (known || l.Left() > 0) {
 		granted = l.Grant(h, target)
+		if granted > have.Granted && c.excuses(have) && l.StatusOf(h) == Silent {
+			l.setStatus(l.find(h), Responsive)
+		}
 		if granted > max(have.Granted, c.Need) && !c.NoFloor {
 			l.leaseCost = uint32(min(max(1, c.TypicalCost), math.MaxUint32))
 		}

@@ -11,7 +11,8 @@ import (
 // A region answers a recall of its parent in three steps. The leader commits the recall, which
 // gives up the region's free credits and recalls those of its own holders. The state machine gives
 // up each credit that a holder then returns. The leader reports each new returned total to the
-// parent, ahead of all other keys.
+// parent, ahead of all other keys. When the region no longer waits for any holder, each report names
+// the credits that have not come back as unrecoverable.
 
 // maxReportWait is how many ms a region waits for the reports of its holders before it answers a recall
 // of reports. A holder that has crashed must not make the region miss the parent's deadline.

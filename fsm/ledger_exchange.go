@@ -48,6 +48,8 @@ type LeaseRequest struct {
 	Leave bool
 	// Irrevocable is true if the holder cannot return its credits on request.
 	Irrevocable bool
+	// Unrecoverable is the value for escrow.Claim.Unrecoverable, in that window. Only regions set it.
+	Unrecoverable escrow.Credits
 }
 
 func (*Exchange) kind() Kind { return KindExchange }
@@ -96,6 +98,8 @@ func (a *LeaseRequest) Validate() error {
 		return fieldError("expected_demand", a.Expect, "0 to %d", escrow.MaxCredits)
 	case creditsOutOfRange(a.TypicalCost):
 		return fieldError("typical_cost", a.TypicalCost, "0 to %d", escrow.MaxCredits)
+	case creditsOutOfRange(a.Unrecoverable):
+		return fieldError("unrecoverable", a.Unrecoverable, "0 to %d", escrow.MaxCredits)
 	case a.Leave && a.Want > 0:
 		return fieldError("want", a.Want, "0 if leave is set")
 	case a.Window == 0 && (a.Used != 0 || a.Returned != 0):
@@ -139,6 +143,7 @@ const tagExchangeReports fieldTag = 1
 const (
 	tagLeaseLeave fieldTag = iota + 1
 	tagLeaseIrrevocable
+	tagLeaseUnrecoverable
 )
 
 func (x *Exchange) append(b []byte) []byte {
@@ -170,7 +175,8 @@ func appendLeaseRequest(b []byte, a *LeaseRequest) []byte {
 	b = binary.AppendUvarint(b, uint64(a.Want))
 	b = binary.AppendUvarint(b, uint64(a.Expect))
 	b = binary.AppendUvarint(b, uint64(a.TypicalCost))
-	return appendEndOfFields(appendFlagField(appendFlagField(b, tagLeaseLeave, a.Leave), tagLeaseIrrevocable, a.Irrevocable))
+	b = appendFlagField(appendFlagField(b, tagLeaseLeave, a.Leave), tagLeaseIrrevocable, a.Irrevocable)
+	return appendEndOfFields(appendNumberField(b, tagLeaseUnrecoverable, a.Unrecoverable))
 }
 
 // An exchangeView is the decoded header of an Exchange. edgeID points into the entry, and leases is
@@ -199,6 +205,7 @@ type leaseRequestView struct {
 	need, want            escrow.Credits
 	expect                escrow.Credits
 	typicalCost           escrow.Credits
+	unrecoverable         escrow.Credits
 	leaves, isIrrevocable bool
 }
 
@@ -217,6 +224,7 @@ func (r *reader) leaseRequestSlow(a *leaseRequestView) {
 	a.used, a.returned, a.need, a.want, a.expect = r.credits(), r.credits(), r.credits(), r.credits(), r.credits()
 	a.typicalCost = r.credits()
 	a.leaves, a.isIrrevocable = r.hasField(tagLeaseLeave), r.hasField(tagLeaseIrrevocable)
+	a.unrecoverable = escrow.Credits(r.numberField(tagLeaseUnrecoverable, uint64(escrow.MaxCredits)))
 	r.endOfFields()
 }
 
@@ -255,7 +263,7 @@ func (a *leaseRequestView) readFast(b []byte) int {
 	a.policy, a.key, a.window = b[1:key], b[key+1:numbers], clock.Millis(n[0])
 	a.used, a.returned = escrow.Credits(n[1]), escrow.Credits(n[2])
 	a.need, a.want, a.expect = escrow.Credits(n[3]), escrow.Credits(n[4]), escrow.Credits(n[5])
-	a.typicalCost, a.leaves, a.isIrrevocable = escrow.Credits(n[6]), false, false
+	a.typicalCost, a.unrecoverable, a.leaves, a.isIrrevocable = escrow.Credits(n[6]), 0, false, false
 	return at + 1
 }
 
@@ -271,6 +279,7 @@ func (r *reader) decodeExchange() *Exchange {
 		x.Leases = append(x.Leases, LeaseRequest{
 			Policy: string(a.policy), Key: string(a.key), Window: a.window, Used: a.used, Returned: a.returned,
 			Need: a.need, Want: a.want, Expect: a.expect, TypicalCost: a.typicalCost, Leave: a.leaves, Irrevocable: a.isIrrevocable,
+			Unrecoverable: a.unrecoverable,
 		})
 	}
 	x.ConcurrencyReports = r.concurrencyReports(tagExchangeReports)

@@ -191,6 +191,7 @@ func (m *Machine) recordAnswer(a *locatedRequest, l *escrow.Ledger) {
 	}
 	if a.newest {
 		l.RecordAnswer(a.holder, a.isIrrevocable, m.now)
+		l.RecordUnrecoverable(a.holder, a.unrecoverable, m.now)
 		if l.Recalling(m.now) == escrow.RecallReports && !l.AwaitsAnswers(m.now) && m.mayVisitHolders(a.state, l.Holders()) {
 			l.ContinueRecall(m.now, m.sessions.isCurrent, m.notifier(a.state, a.key))
 		}

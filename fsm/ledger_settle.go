@@ -229,7 +229,7 @@ func (a *locatedRequest) dropStale(current bool) {
 		// The totals belong to an earlier window. Keep only the request for credits beyond those
 		// that were used or returned.
 		gone := a.used + a.returned
-		a.used, a.returned, a.need, a.want = 0, 0, max(0, a.need-gone), max(0, a.want-gone)
+		a.used, a.returned, a.unrecoverable, a.need, a.want = 0, 0, 0, max(0, a.need-gone), max(0, a.want-gone)
 	}
 }
 
@@ -323,7 +323,10 @@ func mustReport(l *escrow.Ledger, a *locatedRequest) {
 func (e *ledgerEngine) claim(
 	a *locatedRequest, l *escrow.Ledger, limit escrow.Credits, length clock.Millis, inherited uint32,
 ) escrow.Claim {
-	c := escrow.Claim{Need: min(a.need, a.want), Want: a.want, Expected: a.expect, TypicalCost: a.typicalCost, NoFloor: a.isRegion}
+	c := escrow.Claim{
+		Need: min(a.need, a.want), Want: a.want, Expected: a.expect, TypicalCost: a.typicalCost, NoFloor: a.isRegion,
+		Unrecoverable: a.unrecoverable,
+	}
 	if escrow.IsLong(length) && !a.isRegion { // A region is replicated. It applies the bound to its own edges.
 		c.LongLimit = max(1, limit/escrow.Credits(e.m.sessions.unreportedDivisor(inherited)))
 		c.InRegions = e.m.sessions.unspentInRegions(l)

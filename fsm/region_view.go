@@ -50,7 +50,18 @@ func (e *EscrowState) Report() LeaseRequest {
 	if e.Granted == 0 {
 		return LeaseRequest{Policy: e.Policy, Key: e.Key}
 	}
-	return LeaseRequest{Policy: e.Policy, Key: e.Key, Window: e.Window.Start, Used: e.Used, Returned: e.Returned}
+	return LeaseRequest{
+		Policy: e.Policy, Key: e.Key, Window: e.Window.Start, Used: e.Used, Returned: e.Returned, Unrecoverable: e.Unrecoverable(),
+	}
+}
+
+// Unrecoverable returns how many credits the parent recalls that the region's holders have kept, although
+// the region no longer waits for any of those holders.
+func (e *EscrowState) Unrecoverable() escrow.Credits {
+	if !e.Recalled || e.AwaitsAnswers {
+		return 0
+	}
+	return max(0, e.Unspent()-e.Free)
 }
 
 // Escrow returns the state of this region's escrow for a policy and key. Like Test, it only reads,

@@ -36,7 +36,7 @@ import (
 //	LEASE is INDEX.POSITION/NONCE, or any other word as it is.
 //	CADENCE is 1000, 1000@250, day, week, month, month+60 or month-60.
 //	LEASE_REQUEST is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N] [expect N] [cost N]
-//	[leave] [irrevocable].
+//	[leave] [irrevocable] [unrecoverable N].
 //
 // The other files transcript_*_test.go list further commands.
 
@@ -285,6 +285,8 @@ func (p *words) ask() LeaseRequest {
 			a.TypicalCost = escrow.Credits(p.number())
 		case "leave":
 			a.Leave = true
+		case "unrecoverable":
+			a.Unrecoverable = escrow.Credits(p.number())
 		case "irrevocable":
 			a.Irrevocable = true
 		default:

@@ -1332,7 +1332,11 @@ type LeaseRequest struct {
 	Leave bool `protobuf:"varint,10,opt,name=leave,proto3" json:"leave,omitempty"`
 	// True if the holder passes its credits on to clients from which it cannot take them back. The
 	// cluster does not recall such credits.
-	Irrevocable   bool `protobuf:"varint,11,opt,name=irrevocable,proto3" json:"irrevocable,omitempty"`
+	Irrevocable bool `protobuf:"varint,11,opt,name=irrevocable,proto3" json:"irrevocable,omitempty"`
+	// Set only by a region whose credits are recalled: how many of them its own holders have failed to
+	// return. If the region has no other unspent credits, it has answered the recall, and may be
+	// granted more. The unrecoverable credits still count as leased.
+	Unrecoverable int64 `protobuf:"varint,12,opt,name=unrecoverable,proto3" json:"unrecoverable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1442,6 +1446,13 @@ func (x *LeaseRequest) GetIrrevocable() bool {
 		return x.Irrevocable
 	}
 	return false
+}
+
+func (x *LeaseRequest) GetUnrecoverable() int64 {
+	if x != nil {
+		return x.Unrecoverable
+	}
+	return 0
 }
 
 type ExchangeResponse struct {
@@ -2546,7 +2557,7 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
 	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12(\n" +
 	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\x12,\n" +
-	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\"\xbc\x02\n" +
+	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\"\xe2\x02\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -2559,7 +2570,8 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\ftypical_cost\x18\t \x01(\x03R\vtypicalCost\x12\x14\n" +
 	"\x05leave\x18\n" +
 	" \x01(\bR\x05leave\x12 \n" +
-	"\virrevocable\x18\v \x01(\bR\virrevocable\"\x80\x04\n" +
+	"\virrevocable\x18\v \x01(\bR\virrevocable\x12$\n" +
+	"\runrecoverable\x18\f \x01(\x03R\runrecoverable\"\x80\x04\n" +
 	"\x10ExchangeResponse\x12\x18\n" +
 	"\asession\x18\x01 \x01(\x04R\asession\x12B\n" +
 	"\x0flease_responses\x18\x02 \x03(\v2\x19.tkcoord.v1.LeaseResponseR\x0eleaseResponses\x12\x19\n" +
