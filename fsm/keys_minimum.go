@@ -89,7 +89,7 @@ func (e *keyEngine) smallestLimit(p *policyState) escrow.Credits {
 // checkAgainstMinimums returns an error that wraps ErrRegion if regions could admit requests from their
 // guaranteed minimums that the record r of a key forbids.
 func (ops Keys) checkAgainstMinimums(p *policyState, key string, r *KeyRecord) error {
-	return checkRecordAbove(&p.Policy, max(ops.m.regions.sumMinimums(p), p.RegionMinimum.Of(p.smallestLimit)), key, r)
+	return checkRecordAbove(&p.Policy, max(p.minimums.Sum(ops.m.regions.rootInputs(p)), p.RegionMinimum.Of(p.smallestLimit)), key, r)
 }
 
 // checkRecordAbove implements checkAgainstMinimums for minimums that add up to guaranteed credits.
@@ -112,7 +112,7 @@ func checkRecordAbove(p *policy.Policy, guaranteed escrow.Credits, key string, r
 // there are too many records to visit, the counts alone decide, although they include expired records until the sweep
 // has removed them.
 func (e *keyEngine) checkPolicyChange(c Policies) error {
-	raised, c := make(map[uint32]*policy.Policy), e.m.withWindows(c)
+	raised := make(map[uint32]*policy.Policy)
 	for i := range c.Put {
 		q := &c.Put[i]
 		p := e.m.policies.Get([]byte(q.Name))

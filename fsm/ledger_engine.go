@@ -293,7 +293,8 @@ func (e *ledgerEngine) setSupply(s *supply, p *policyState, l *keyLimit, b *budg
 	if s.live {
 		adjusted, debt = b.adjustments().Capacity(s.limit), b.debt()
 	}
-	s.withheld = min(adjusted, e.m.withheldFromCount(p, s.Window))
+	// A shared count has minimums only if regions have kept them through a recovery from an older state.
+	s.withheld = min(adjusted, e.m.countOwnerOf(p).withheldIn(s.Window))
 	s.capacity = adjusted - s.withheld
 	s.subtractDebt(debt)
 }

@@ -81,7 +81,7 @@ func (c *charging) leaveToRoot(res *Result) error {
 func (c *charging) escrowParts() (parts []escrowPart) {
 	for i := range c.requested {
 		if q := &c.requested[i]; q.isRemote() && q.isServedFromEscrow() {
-			parts = append(parts, q.inEscrowOf(q.policy))
+			parts = append(parts, q.inEscrow())
 		}
 	}
 	return parts
@@ -127,7 +127,7 @@ func (c *charging) decideRemotePart(res *Result, i int) {
 	if q.isIncurred {
 		d, balance = e.payIncurred(q)
 	} else if q.isServedFromEscrow() {
-		if waiting, forward, err := e.test([]escrowPart{q.inEscrowOf(q.policy)}, false); waiting == nil && !forward && err == nil {
+		if waiting, forward, err := e.test([]escrowPart{q.inEscrow()}, false); waiting == nil && !forward && err == nil {
 			d = e.chargeCovered(q)
 		}
 	}
@@ -247,9 +247,9 @@ type escrowPart struct {
 	isShadow bool
 }
 
-// inEscrowOf returns the cost of q under p, which is its policy or a window of that policy.
-func (q *requestedPart) inEscrowOf(p *policyState) escrowPart {
-	return escrowPart{p, q.key, escrow.Credits(q.cost), q.isShadow}
+// inEscrow returns the cost of q under its policy.
+func (q *requestedPart) inEscrow() escrowPart {
+	return escrowPart{q.policy, q.key, escrow.Credits(q.cost), q.isShadow}
 }
 
 // test finds out whether the escrows cover all parts, which may repeat a key, and reports the demand for those that they do

@@ -249,8 +249,10 @@ func (e *regionEngine) checkPolicyChange(c Policies) error {
 			return nil
 		case p.inherited:
 			return fmt.Errorf("%w: policy %q belongs to the root, and this cluster is a region: change it there", ErrRegion, name)
+		case q != nil && keepsMinimums(&p.Policy, q):
+			return nil
 		default:
-			return e.checkMayRedefine(p, q)
+			return p.checkNoActiveMinimum()
 		}
 	}
 	all := e.m.withWindows(c)
@@ -263,6 +265,9 @@ func (e *regionEngine) checkPolicyChange(c Policies) error {
 		if err := check(name, nil); err != nil {
 			return err
 		}
+	}
+	if err := e.checkSharedCounts(c); err != nil {
+		return err
 	}
 	if e.parent.Owner != "" {
 		return e.checkDeclaredLocal(c)

@@ -30,7 +30,8 @@ func (e *regionEngine) rootInputs(p *policyState) *region.RootInputs {
 // keepsMinimums reports whether the minimums that regions hold under before mean the same under after.
 func keepsMinimums(before, after *policy.Policy) bool {
 	return before.Kind == after.Kind && before.Cadence == after.Cadence && before.Overdraft == after.Overdraft &&
-		before.SpendsMinimumFirst() == after.SpendsMinimumFirst()
+		before.SpendsMinimumFirst() == after.SpendsMinimumFirst() &&
+		before.Counter == after.Counter && before.HasWindows() == after.HasWindows()
 }
 
 // redefineMinimums updates the minimums of a policy that was added or changed.
@@ -71,7 +72,7 @@ func (e *regionEngine) reconcileMinimums(req *region.Request) (pending []region.
 			continue
 		}
 		in := e.rootInputs(p)
-		in.Room = e.roomForMinimums(p)
+		in.Room = e.m.keys.smallestLimit(p)
 		in.FindShortKeys = func(n escrow.Credits) (region.KeySet, bool) { return search.find(p, n) }
 		minimum, changed := p.minimums.Reconcile(in, req, e.minimumGeneration+1)
 		if search.takeDeferred() {

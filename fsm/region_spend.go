@@ -46,24 +46,21 @@ func (s Minimums) Has(name string) bool {
 	return p != nil && (p.RegionMinimum > 0 || p.minimum.Credits > 0)
 }
 
-// payFromMinimums decides a charge with Charge.FromMinimum. A part is charged under its policy and under all enforced windows
-// of that policy. ModeAll charges nothing unless all enforced parts are covered, and then charges a part in shadow mode only
-// if it is covered too. An incurred part that is not covered uses up the rest of its minimum.
+// payFromMinimums decides a charge with Charge.FromMinimum. ModeAll charges nothing unless all enforced parts are
+// covered, and then charges a part in shadow mode only if it is covered too. An incurred part that is not covered uses up
+// the rest of its minimum.
 func (c *charging) payFromMinimums(res *Result) error {
 	e := &c.m.regions
-	limits := make([][]escrowPart, len(c.requested)) // the cost of each part under its policy and its windows
+	parts := make([]escrowPart, len(c.requested))
 	var needed []escrowPart
 	for i := range c.requested {
 		q := &c.requested[i]
 		if err := q.policy.checkPlan(q.requested.Plan); err != nil {
 			return err
 		}
-		limits[i] = []escrowPart{q.inEscrowOf(q.policy)}
-		for _, w := range slices.DeleteFunc(q.policy.windowsOf(c.lookUpPolicy), q.policy.isTrial) {
-			limits[i] = append(limits[i], q.inEscrowOf(w))
-		}
+		parts[i] = q.inEscrow()
 		if c.mode == ModeAll && !q.isShadow {
-			needed = append(needed, limits[i]...)
+			needed = append(needed, parts[i])
 		}
 	}
 	isAdmitted := e.minimumsCover(needed)
@@ -74,14 +71,11 @@ func (c *charging) payFromMinimums(res *Result) error {
 			if q.isShadow != inShadow {
 				continue
 			}
-			isCovered := isAdmitted && (c.mode == ModeAll && !q.isShadow || e.minimumsCover(limits[i]))
+			isCovered := isAdmitted && (c.mode == ModeAll && !q.isShadow || e.minimumsCover(parts[i:i+1]))
 			if !isCovered && !q.isIncurred {
 				continue
 			}
-			d := e.chargeMinimum(&limits[i][0], q.requested)
-			for _, x := range limits[i][1:] {
-				d = joinDecisions(d, e.chargeMinimum(&x, q.requested))
-			}
+			d := e.chargeMinimum(&parts[i], q.requested)
 			if isCovered {
 				c.report(res, i, d, Balance{})
 			}

@@ -115,13 +115,6 @@ func (e *regionEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	if s.RegionMinimumCredits == 0 && p.minimum.Credits > 0 {
 		s.RegionMinimumStartsIn = p.minimum.From - rootNow
 	}
-	for _, w := range p.windowsOf(e.m.policies.Get) { // A request needs a minimum in every window.
-		credits, exceptions := w.minimum.Current(w.Cadence, rootNow)
-		s.RegionMinimumExceptions = max(s.RegionMinimumExceptions, exceptions)
-		if credits == 0 {
-			s.RegionMinimumCredits, s.RegionMinimumStartsIn = 0, max(s.RegionMinimumStartsIn, w.minimum.From-rootNow)
-		}
-	}
 }
 
 // A RegionHolding is the parent's view of what one region holds under one policy.

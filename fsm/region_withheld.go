@@ -2,7 +2,7 @@ package fsm
 
 import (
 	"fmt"
-	"iter"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -15,18 +15,10 @@ import (
 
 // withheldIn returns the credits that the root withholds in the window w of a key with a ledger of its own.
 func (p *policyState) withheldIn(w escrow.Window) escrow.Credits {
-	switch {
-	case len(p.minimums) == 0 || !p.hasLedgers:
+	if !p.hasLedgers {
 		return 0
-	case p.handover.HasBillingDays(p.Cadence, w.Start):
-		return p.withheldUntil(w.End, w.Start)
 	}
 	return p.minimums.In(w.Start)
-}
-
-// withheldUntil returns the credits that the root withholds at now in a key's window that ends at end.
-func (p *policyState) withheldUntil(end, now clock.Millis) escrow.Credits {
-	return p.minimums.Until(end, p.Cadence, p.handover.HasBillingDays(p.Cadence, now))
 }
 
 // sharedLimit returns the budget that the root divides among the tenants of a fair share at now.
@@ -37,77 +29,28 @@ func (p *policyState) sharedLimit(now clock.Millis) escrow.Credits {
 	return max(0, p.Limit-p.minimums.In(p.Cadence.At(now).Start))
 }
 
-// minimumsPerWindow returns how many of a region's minimums fall into one window of a key. Regions do not
-// know billing days, so they count in calendar months, and a key's month may overlap two of those.
-func (p *policyState) minimumsPerWindow(now clock.Millis) escrow.Credits {
-	if p.handover.HasBillingDays(p.Cadence, now) {
-		return 2
-	}
-	return 1
-}
-
-// poolMates yields the other policies that share the count of p. It yields nothing in a cluster without
-// regions, and may run concurrently with itself.
-func (e *regionEngine) poolMates(p *policyState) iter.Seq[*policyState] {
-	if len(e.regions) == 0 && e.minimumGeneration == 0 {
-		return func(func(*policyState) bool) {}
-	}
-	return e.m.otherMembers(p)
-}
-
-// withheldFromCount is like policyState.withheldIn, but includes the minimums of all policies that share the
-// count of p. It may run concurrently with itself.
-func (m *Machine) withheldFromCount(p *policyState, w escrow.Window) escrow.Credits {
-	sum := p.withheldIn(w)
-	if len(p.members) > 1 {
-		sum = min(sum+m.withheldByPoolMates(p, w), escrow.MaxCredits)
-	}
-	return sum
-}
-
-// withheldByPoolMates returns the sum of policyState.withheldIn over the other policies that share the count of p.
-func (m *Machine) withheldByPoolMates(p *policyState, w escrow.Window) (sum escrow.Credits) {
-	for other := range m.otherMembers(p) {
-		sum = min(sum+other.withheldIn(w), escrow.MaxCredits)
-	}
-	return sum
-}
-
-// sumMinimums returns the most credits of one key and window that regions may spend from their guaranteed
-// minimums, in any window that has not ended. It includes the minimums of the policy's pool.
-func (e *regionEngine) sumMinimums(p *policyState) escrow.Credits {
-	sum := p.minimums.Sum(e.rootInputs(p))
-	for other := range e.poolMates(p) {
-		sum = min(sum+other.minimums.Sum(e.rootInputs(other)), escrow.MaxCredits)
-	}
-	return sum * p.minimumsPerWindow(e.m.now)
-}
-
-// roomForMinimums returns region.RootInputs.Room.
-func (e *regionEngine) roomForMinimums(p *policyState) escrow.Credits {
-	smallest, taken := e.m.keys.smallestLimit(p), escrow.Credits(0)
-	for other := range e.poolMates(p) {
-		if sum := other.minimums.Sum(e.rootInputs(other)); sum > 0 {
-			smallest, taken = min(smallest, e.m.keys.smallestLimit(other)), min(taken+sum, escrow.MaxCredits)
-		}
-	}
-	return smallest/p.minimumsPerWindow(e.m.now) - taken
-}
-
-// checkMayRedefine returns an error that wraps ErrRegion if the minimums of regions forbid replacing p by
-// q, or deleting p if q is nil.
-func (e *regionEngine) checkMayRedefine(p *policyState, q *policy.Policy) error {
-	leavesPool := q == nil || poolOf(&p.Policy) != poolOf(q) || p.Cadence.Unit() != q.Cadence.Unit()
-	if !leavesPool && keepsMinimums(&p.Policy, q) {
+// checkSharedCounts returns an error that wraps ErrRegion if c makes a policy share its count although
+// it has a guaranteed minimum, or had one in a window that has not ended. Only the policy after which a counter is named
+// can be such a policy, because policy.Policy.Validate rejects the others.
+func (e *regionEngine) checkSharedCounts(c Policies) error {
+	if !e.m.involvesCounters(c) {
 		return nil
 	}
-	if err := p.checkNoActiveMinimum(); err != nil {
-		return err
+	pools := e.m.listPoolsAfter(c, false)
+	hasMinimum := make(map[string]bool, len(c.Put))
+	for i := range c.Put {
+		hasMinimum[c.Put[i].Name] = c.Put[i].RegionMinimum > 0
 	}
-	if leavesPool && p.members != nil && !e.minimumsEnded(p) {
-		for other := range e.poolMates(p) {
-			return fmt.Errorf("%w: regions may have spent their guaranteed minimums under policy %q in the current window, and only that "+
-				"policy withholds them from %q, which shares its budget: try again in the next window", ErrRegion, p.Name, other.Name)
+	for i := range c.Put {
+		pool := poolOf(&c.Put[i])
+		if _, hasOwner := slices.BinarySearch(pools[pool], pool.Counter); !hasOwner || !pool.isShared(pools[pool]) {
+			continue
+		}
+		owner := e.m.policies.Get([]byte(pool.Counter))
+		configured, isPut := hasMinimum[pool.Counter]
+		if configured || !isPut && owner.RegionMinimum > 0 || owner != nil && owner.members == nil && !e.minimumsEnded(owner) {
+			return fmt.Errorf("%w: no other policy can have the counter %q while the policy of that name has a regionMinimum, "+
+				"or regions have had one in its current window: remove one of the two settings", ErrRegion, pool.Counter)
 		}
 	}
 	return nil
@@ -149,7 +92,7 @@ func (s *shortKeySearch) find(p *policyState, n escrow.Credits) (keys region.Key
 		return "", false
 	}
 	s.visited += records
-	return s.scan(p, n*p.minimumsPerWindow(m.now))
+	return s.scan(p, n)
 }
 
 // scan returns the keys in use that have fewer than n credits which are neither spent, leased nor withheld.

@@ -84,8 +84,8 @@ func drawChargeOptions(t *rapid.T, p *Policy) {
 		p.Leasing = drawLeasing(t, p.HasFixedWindows())
 		p.FleetLeases = p.HasFixedWindows() && rapid.Bool().Draw(t, "fleetLeases")
 	}
-	hasRate := slices.ContainsFunc(p.Windows, func(w Policy) bool { return !w.HasFixedWindows() })
-	if p.HasFixedWindows() && !hasRate && p.BlockFor == 0 && rapid.Bool().Draw(t, "guarantees") {
+	excludesMinimum := p.HasWindows() || p.Counter != "" || p.Cadence.BillingDays || p.BlockFor > 0
+	if p.HasFixedWindows() && !excludesMinimum && rapid.Bool().Draw(t, "guarantees") {
 		p.RegionMinimum = Fraction(rapid.IntRange(1, int(Whole)).Draw(t, "regionMinimum"))
 	}
 }

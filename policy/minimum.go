@@ -3,7 +3,6 @@ package policy
 import (
 	"fmt"
 	"math"
-	"strings"
 
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -56,39 +55,29 @@ func (p *Policy) checkRegionMinimum(c *checker) {
 		c.refuse(key, "needs a limit with fixed or calendar windows, and no concurrency: remove it")
 	case p.BlockFor > 0:
 		c.refuse(key, "excludes blockFor, because no cluster knows when a key has used up all minimums: remove one of the two")
-	}
-	for _, w := range p.Windows {
-		if !w.CountsInWindows() {
-			c.refuse(key, "needs fixed or calendar windows: make the window %.40q a fixedWindow", w.Name)
-		}
+	case p.Cadence.BillingDays:
+		c.refuse(key, "excludes billingDays, because a region does not know when the month of a key begins: remove one of the two")
+	case p.HasWindows():
+		c.refuse(key, "excludes windows, because a minimum is a part of a single limit: remove one of the two")
+	case p.Counter != "":
+		c.refuse(key, "excludes counter, because a minimum cannot be a part of a shared count: remove one of the two")
 	}
 }
 
-// minimumWarnings returns a warning for the policy's own limit, and for each of its windows, under which
-// RegionMinimum guarantees nothing.
-func minimumWarnings(p *Policy) (warnings []string) {
-	if p.RegionMinimum == 0 {
+// minimumWarnings returns a warning if RegionMinimum is set but guarantees nothing.
+func minimumWarnings(p *Policy) []string {
+	if p.RegionMinimum == 0 || p.MinimumCredits() > 0 {
 		return nil
 	}
-	for _, q := range append([]Policy{*p}, p.WindowPolicies()...) {
-		if q.MinimumCredits() > 0 {
-			continue
-		}
-		smallest := q.SmallestLimit()
-		what := fmt.Sprintf("the limit %d", smallest) + q.ownerOfLimit(smallest)
-		if name, ok := strings.CutPrefix(q.Name, p.Name+WindowSeparator); ok {
-			what += fmt.Sprintf(" in the window %q", name)
-		}
-		if smallest == 0 {
-			warnings = append(warnings, fmt.Sprintf("warning: regionMinimum is a fraction of the smallest limit, which is %s, "+
-				"so a region that is cut off admits nothing for any key: raise that limit, or remove regionMinimum", what))
-			continue
-		}
-		least := Fraction((escrow.Credits(Whole) + smallest - 1) / smallest)
-		warnings = append(warnings, fmt.Sprintf("warning: regionMinimum %v of %s rounds to zero, so a region that is cut off admits "+
-			"nothing for any key: raise that limit, or set regionMinimum to at least %v", p.RegionMinimum, what, least))
+	smallest := p.SmallestLimit()
+	what := fmt.Sprintf("the limit %d", smallest) + p.ownerOfLimit(smallest)
+	if smallest == 0 {
+		return []string{fmt.Sprintf("warning: regionMinimum is a fraction of the smallest limit, which is %s, "+
+			"so a region that is cut off admits nothing for any key: raise that limit, or remove regionMinimum", what)}
 	}
-	return warnings
+	least := Fraction((escrow.Credits(Whole) + smallest - 1) / smallest)
+	return []string{fmt.Sprintf("warning: regionMinimum %v of %s rounds to zero, so a region that is cut off admits "+
+		"nothing for any key: raise that limit, or set regionMinimum to at least %v", p.RegionMinimum, what, least)}
 }
 
 // ownerOfLimit returns a phrase that names a plan or a pattern with the given limit, or "" if that is the

@@ -12,7 +12,6 @@ func TestRegionMinimumSetting(t *testing.T) {
 		hourly + ", leasing: {}, failOpen: false, fleetLeases: true",
 		hourly + ", leasing: {batch: 5}",
 		hourly + ", overdraft: true",
-		hourly + ", overdraft: true, counter: team",
 		hourly + ", fairShare: true",
 		"limit: 50, period: month, regionMinimum: 0.1",
 	} {
@@ -27,7 +26,9 @@ func TestRegionMinimumSetting(t *testing.T) {
 		{hourly + ", blockFor: 1m", "excludes blockFor"},
 		{hourly + ", strategy: gcra", "fixed or calendar windows"},
 		{hourly + ", concurrency: {limit: 5}", "no concurrency"},
-		{hourly + ", windows: {s: {strategy: gcra, limit: 9, period: 1s}}", `the window "s"`},
+		{hourly + ", windows: {s: {limit: 9, period: 1s}}", "excludes windows"},
+		{hourly + ", counter: team", "excludes counter"},
+		{"limit: 50, period: month, billingDays: true, regionMinimum: 0.1", "excludes billingDays"},
 	} {
 		checkRejected(t, nativeFile(tc.spec), tc.want)
 	}
@@ -40,7 +41,6 @@ func TestPlanWarnsOfAZeroMinimum(t *testing.T) {
 		{"limit: 3", "at least 0.333334"},
 		{"limit: 50, plans: {free: {limit: 9}}", `the limit 9 of the plan "free"`},
 		{"limit: 50, patterns: {'a*': {limit: 9}}", `the limit 9 of the pattern "a*"`},
-		{"limit: 50, windows: {s: {limit: 2, period: 1s}}", `the limit 2 in the window "s"`},
 	} {
 		all := mustParse(t, nativeFile("period: 1h, regionMinimum: 0.1, "+tc.keys))
 		notes := strings.Join(Plan(nil, all, false)[0].Notes, "\n")

@@ -140,9 +140,9 @@ type Policy struct {
 	Leasing        Leasing
 	// FleetLeases is true if clients may take Fleet leases, which cannot be recalled.
 	FleetLeases bool
-	// RegionMinimum is the fraction of the limit, and of the limit of each of Windows, that is
-	// guaranteed to each region, and that the region may use while its parent is unreachable. With
-	// 0, a region that is cut off denies requests. It requires CountsInWindows.
+	// RegionMinimum is the fraction of the limit that is guaranteed to each region, and that the region
+	// may use while its parent is unreachable. It requires CountsInWindows, and excludes BlockFor,
+	// billing days, Windows and a shared count.
 	RegionMinimum Fraction
 
 	// ThrottleKit is set if the policy was converted from a file of ThrottleKit.

@@ -25,7 +25,7 @@ func (p *Policy) WindowPolicies() []Policy {
 	for i := range all {
 		w := &all[i]
 		w.Name, w.WindowOf = p.Name+WindowSeparator+w.Name, p.Name
-		w.MaxKeys, w.OnMaxKeys, w.Leasing.Never, w.RegionMinimum = p.MaxKeys, p.OnMaxKeys, true, p.RegionMinimum
+		w.MaxKeys, w.OnMaxKeys, w.Leasing.Never = p.MaxKeys, p.OnMaxKeys, true
 		w.Overdraft, w.Shadow = p.Overdraft, w.Shadow || p.Shadow
 		w.Plans, w.Patterns = completeSizes(w.Plans, p.Plans), completeSizes(w.Patterns, p.Patterns)
 	}
@@ -59,7 +59,6 @@ func (p *Policy) checkWindows(c *checker) {
 		case i > 0 && w.Name <= p.Windows[i-1].Name:
 			err = errors.New("the name appears twice, or out of order")
 		default:
-			derived.RegionMinimum = 0 // checkRegionMinimum has a better message.
 			err = errors.Join(derived.Validate(), checkWindowSizes(w.Plans, p.Plans), checkWindowSizes(w.Patterns, p.Patterns))
 		}
 		if err != nil {

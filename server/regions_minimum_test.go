@@ -23,14 +23,13 @@ version: 2
 policies:
   federated: {limit: 20, period: 1d, leasing: {}, fleetLeases: true, failOpen: false, MINIMUM}
   monthly: {limit: 20, period: month, timezone: Asia/Tokyo, plans: {pro: {limit: 40}}, MINIMUM}
-  windows: {limit: 200, period: month, MINIMUM,
-    windows: {day: {strategy: fixedWindow, limit: 20, period: 1d}}}
+  daily: {limit: 20, period: 1d, MINIMUM}
   tiered: {strategy: fixedWindow, limit: 20, period: 1d, leasing: {batch: 1, returnIdleAfter: 1s}, MINIMUM}
   fair: {limit: 20, period: 1d, fairShare: true, MINIMUM}
   tokens: {limit: 20, period: 1d, overdraft: true, MINIMUM}
 `
 
-var minimumPolicies = []string{"federated", "monthly", "windows", "tiered", "fair", "tokens"}
+var minimumPolicies = []string{"federated", "monthly", "daily", "tiered", "fair", "tokens"}
 
 func withMinimum(policies string, fraction float64) string {
 	return strings.ReplaceAll(policies, "MINIMUM", fmt.Sprint("regionMinimum: ", fraction))
@@ -151,7 +150,7 @@ func TestMinimumInEveryAPI(t *testing.T) {
 		allowed := func(d edge.Decision, err error) bool { return err == nil && d.Allowed }
 		for key, send := range map[string]func(key string) bool{
 			"sdk":       func(key string) bool { return allowed(sdk.Limiter("monthly").Check(t.Context(), key, 1)) },
-			"sdk-allow": func(key string) bool { return sdk.Limiter("windows").Allow(t.Context(), key, 1) },
+			"sdk-allow": func(key string) bool { return sdk.Limiter("daily").Allow(t.Context(), key, 1) },
 			"sdk-debit": func(key string) bool { return allowed(sdk.Meter("tokens").Debit(t.Context(), key, 1)) },
 			"sdk-fair":  func(key string) bool { return allowed(sdk.Limiter("fair").Check(t.Context(), key, 1)) },
 			"below":     func(key string) bool { return city.admitted("monthly", key, 1) == 1 },
@@ -231,23 +230,34 @@ func TestNewMinimumBeginsAtOnce(t *testing.T) {
 	})
 }
 
-func TestMinimumsOfAPool(t *testing.T) {
+// The policies in the backup have settings that exclude the minimums which the regions have kept.
+func TestMinimumThroughARestoreOfPoliciesThatExcludeIt(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		root, us, _ := newTree(t, withMinimum(`
+		const policies = `
 version: 2
 policies:
-  tokens-a: {limit: 20, period: 1d, overdraft: true, counter: pool, MINIMUM}
-  tokens-b: {limit: 20, period: 1d, overdraft: true, counter: pool}
-`, 0.2))
-		root.Partition()
+  owner: {limit: 20, period: 1d, %s}
+  member: {limit: 20, period: 1d, %s}
+  windows: {limit: 20, period: 1d, %s}
+`
+		root, us, _ := newTree(t, fmt.Sprintf(policies, "", "counter: owner", "windows: {hour: {limit: 1, period: 1h}}"))
+		backup := root.Backup()
+		root.ApplyPolicies(withMinimum(fmt.Sprintf(policies, "MINIMUM", "", "MINIMUM"), 0.2))
 		time.Sleep(settleTime)
-		us.want("tokens-a", "k", 6, 4)
-		root.Heal()
-		us.Partition()
-		if n := newCounter(t, root).admitted("tokens-b", "k", 20); n < 12 || n > 16 {
-			t.Errorf("the other policy of the pool admitted %d, want 12 to 16", n)
+		root.Nodes[0].Kill()
+		time.Sleep(settleTime)
+		us.want("windows", "k", 1, 1)
+		root.Restore(backup)
+		time.Sleep(settleTime)
+		us.want("windows", "k", 1, 0)
+		us.want("owner", "k", 5, 4)
+		_, err := tkcoordv1.NewAdminClient(root.Conn()).ReopenPolicies(t.Context(), &tkcoordv1.ReopenPoliciesRequest{All: true})
+		if err != nil {
+			t.Fatal(err)
 		}
+		time.Sleep(settleTime)
+		newCounter(t, root).want("member", "k", 20, 12)
 	})
 }
 
@@ -287,7 +297,7 @@ func TestMinimumThroughARestoreOfTheRoot(t *testing.T) {
 				}
 				root.Partition()
 				time.Sleep(settleTime)
-				for _, policy := range []string{"federated", "monthly", "windows", "tokens"} {
+				for _, policy := range []string{"federated", "monthly", "daily", "tokens"} {
 					us.want(policy, "new", 5, int(20*inBackup))
 				}
 			})

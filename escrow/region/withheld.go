@@ -72,14 +72,9 @@ func (m *WithheldMinimum) In(start clock.Millis) escrow.Credits {
 func (m *WithheldMinimum) largest() escrow.Credits { return max(m.Previous, m.Credits) }
 
 // previousEnded reports whether all windows have ended in which the region had an earlier size. A
-// step of the root's clock may extend a window by up to escrow.MaxLease, and the window of a billing day
-// reaches into the next month.
+// step of the root's clock may extend a window by up to escrow.MaxLease.
 func (m *WithheldMinimum) previousEnded(in *RootInputs) bool {
-	end := m.PreviousUntil
-	if in.Handover.HasBillingDays(in.Policy.Cadence, in.Now) {
-		end = in.Policy.windowEnd(end)
-	}
-	return m.Acknowledged() && in.Now >= end && (in.SteppedAt == 0 || in.Now > in.SteppedAt+escrow.MaxLease)
+	return m.Acknowledged() && in.Now >= m.PreviousUntil && (in.SteppedAt == 0 || in.Now > in.SteppedAt+escrow.MaxLease)
 }
 
 // ended reports whether the region has no minimum in any window that has not ended.
@@ -96,23 +91,6 @@ func (ms WithheldMinimums) In(start clock.Millis) (sum escrow.Credits) {
 	}
 	for i := range ms {
 		sum = min(sum+ms[i].In(start), escrow.MaxCredits)
-	}
-	return sum
-}
-
-// Until is like In for a window of which only the end is known. Regions count their minimums in the windows
-// of c. If the key may have a billing day, its window can overlap two of those, and the root withholds the
-// minimums of both.
-func (ms WithheldMinimums) Until(end clock.Millis, c escrow.Cadence, hasBillingDays bool) (sum escrow.Credits) {
-	last := c.At(min(end, clock.MaxInstant) - 1)
-	switch {
-	case last.End == end:
-		return ms.In(last.Start)
-	case hasBillingDays:
-		return min(ms.In(last.Start)+ms.In(c.At(max(0, last.Start-1)).Start), escrow.MaxCredits)
-	}
-	for i := range ms { // A clock step or a change of the time zone has moved the end.
-		sum = min(sum+ms[i].largest(), escrow.MaxCredits)
 	}
 	return sum
 }
@@ -214,22 +192,18 @@ func (m *WithheldMinimum) applyAck(in *RootInputs, holder escrow.HolderID, ack *
 // newSize returns a size of the given credits that applies as early as is safe. That is in the current
 // window, except for the keys that have too little left, provided that the root can list those.
 func (m *WithheldMinimum) newSize(in *RootInputs, credits escrow.Credits) MinimumSize {
-	current, notBefore := in.Policy.Cadence.At(min(in.Now, clock.MaxInstant)).Start, m.NotBefore
-	for _, b := range in.Handover.Bridges { // The region does not know the windows around a change of the time zone.
+	// The region knows neither the windows of former billing days, nor those around a change of the time zone.
+	current, notBefore := in.Policy.Cadence.At(min(in.Now, clock.MaxInstant)).Start, max(m.NotBefore, in.Handover.BillingEnd)
+	for _, b := range in.Handover.Bridges {
 		notBefore = max(notBefore, b.NextEnd)
 	}
-	// unused is the first window that no key's current window overlaps.
-	unused := in.Policy.windowEnd(in.Handover.LatestEnd(in.Policy.Cadence, min(in.Now, clock.MaxInstant)) - 1)
 	if credits > 0 && notBefore <= current && !in.OnHold {
 		// A key with nothing left may have used what the root withholds already.
 		if short, ok := in.FindShortKeys(max(1, credits-m.In(current))); ok {
-			return MinimumSize{Credits: credits, From: current, Except: short, ExceptUntil: unused}
+			return MinimumSize{Credits: credits, From: current, Except: short, ExceptUntil: in.nextWindow()}
 		}
 	}
-	if credits == 0 {
-		unused = in.nextWindow()
-	}
-	return MinimumSize{Credits: credits, From: in.Policy.windowEnd(max(unused, notBefore) - 1)}
+	return MinimumSize{Credits: credits, From: in.Policy.windowEnd(max(in.nextWindow(), notBefore) - 1)}
 }
 
 // sizeFor returns the minimum that a region should have in windows that start at from or later. The

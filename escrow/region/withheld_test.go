@@ -223,19 +223,15 @@ func TestEndOfMinimum(t *testing.T) {
 	}
 }
 
-// The month of a key with a billing day overlaps two calendar months, in each of which a region has a minimum.
-func TestMinimumsOfABillingMonth(t *testing.T) {
-	const day, february, march = 86_400_000, 31 * 86_400_000, 59 * 86_400_000
-	months := escrow.Cadence{Kind: escrow.CalendarMonth, BillingDays: true}
-	// The minimum was lowered from 20 to 5 in January.
-	ms := WithheldMinimums{{MinimumSize: size(2, 5, 0), Region: "eu", Previous: 20, PreviousUntil: february}}
-	for end, want := range map[clock.Millis]escrow.Credits{february: 20, february + 14*day: 25, march: 5, march + 14*day: 10} {
-		if got := ms.Until(end, months, true); got != want {
-			t.Errorf("a window that ends on day %d has %d withheld, want %d", end/day, got, want)
-		}
+// A policy has just lost its billing days, so some keys are in months that a region does not know.
+func TestMinimumWaitsForFormerBillingMonths(t *testing.T) {
+	const day, march = 86_400_000, 59 * 86_400_000
+	before, after := escrow.Cadence{Kind: escrow.CalendarMonth, BillingDays: true}, escrow.Cadence{Kind: escrow.CalendarMonth}
+	in := &RootInputs{
+		Policy: Policy{Cadence: after, Minimum: 5}, Room: 50, Now: 20 * day, Handover: escrow.Handover{}.Change(before, after, 20*day),
+		FindShortKeys: func(escrow.Credits) (KeySet, bool) { return "", true },
 	}
-	in := &RootInputs{Policy: Policy{Cadence: months}, Now: february + day}
-	if got := ms.Sum(in); got != 20 {
-		t.Errorf("in February the sum is %d, want the 20 of January, which billing months still overlap", got)
+	if m, _ := (WithheldMinimums{}).Reconcile(in, &Request{Region: "eu", Holder: 1}, 1); m.Credits != 5 || m.From != march {
+		t.Errorf("a minimum of %d begins on day %d, want 5 from day %d", m.Credits, m.From/day, march/day)
 	}
 }
