@@ -45,6 +45,7 @@ func (p *plan) checkRegions(ctx context.Context, c *client, wanted []policy.Poli
 	}
 	p.warnOfReplaced(res.Regions)
 	p.warnOfDelays(res.Regions)
+	p.explainMinimums(res.Regions)
 	p.warnOfUnsuitable(slices.DeleteFunc(res.Regions, (*tkcoordv1.RegionStatus).GetRemoved))
 	return nil
 }

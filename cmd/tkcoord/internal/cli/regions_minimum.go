@@ -9,6 +9,21 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
+// explainMinimums adds the costs of its regionMinimum to each policy that a root's plan adds or updates.
+func (p *plan) explainMinimums(regions []*tkcoordv1.RegionStatus) {
+	withMinimum := 0
+	for _, r := range regions {
+		if !r.Removed && !r.Draining {
+			withMinimum++
+		}
+	}
+	for i := range p.Changes {
+		if c := &p.Changes[i]; putsPolicy(*c) {
+			c.Notes = append(c.Notes, c.New.DescribeMinimumCosts(withMinimum)...)
+		}
+	}
+}
+
 // warnOfDelays adds a warning to each change in a root's plan that does not reach a region at once.
 func (p *plan) warnOfDelays(regions []*tkcoordv1.RegionStatus) {
 	for _, r := range regions {

@@ -33,3 +33,35 @@ func TestPlanNamesTheRegionsThatDelayAChange(t *testing.T) {
 		}
 	}
 }
+
+func TestPlanStatesTheCostsOfAMinimum(t *testing.T) {
+	three := []*tkcoordv1.RegionStatus{{}, {}, {}, {Removed: true}, {Draining: true}}
+	const sizes = "regionMinimum: 0.1, plans: {pro: {limit: 1000}}, patterns: {'trial-*': {limit: 50}}"
+	for _, tc := range []struct {
+		settings string
+		regions  []*tkcoordv1.RegionStatus
+		want     string
+	}{
+		{"regionMinimum: 0", three, ""},
+		{"regionMinimum: 0.001", three, "get no home region"},
+		{"regionMinimum: 0.1", nil, "withholds 10 of each key's limit for each region, even while all links are up; there is no region"},
+		{"regionMinimum: 0.1", three, "30 in all (regions: 3)"},
+		{"regionMinimum: 0.1", three, "limit 100, a key gets at most 80 in a single region, or 70 at the root"},
+		{"regionMinimum: 0.4", three, "at most 40 in a single region, or 0 at the root"},
+		{"regionMinimum: 0.1, fairShare: true", three, "all tenants together get at most 80"},
+		{sizes, three, `1000 of the plan "pro", a key gets at most 990 in a single region, or 985`},
+		{sizes, three, `50 of the pattern "trial-*", a key gets at most 40 in a single region, or 35`},
+	} {
+		f, err := policy.Parse("test", []byte("version: 2\npolicies: {api: {period: 1m, limit: 100, "+tc.settings+"}}"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		var p plan
+		p.Changes = policy.Plan(nil, f.Policies, false)
+		p.Changes[0].Notes = nil
+		p.explainMinimums(tc.regions)
+		if got := strings.Join(p.Changes[0].Notes, "\n"); !strings.Contains(got, tc.want) || tc.want == "" && got != "" {
+			t.Errorf("%s: got %q, want %q", tc.settings, got, tc.want)
+		}
+	}
+}

@@ -190,6 +190,10 @@ func TestRegionRefusesUndeclaredPolicies(t *testing.T) {
 	}
 
 	wantRefusal(t, "--local at the root", root.on("policy", "plan", "-f", limits, "--local"), "cannot be local")
+	minimum := strings.NewReader("version: 2\npolicies: {floor: {limit: 100, period: 1d, regionMinimum: 0.1}}")
+	if r := tkcoordStdin(t, minimum, "policy", "plan", "-f", "-", "--addr", root.addresses()); !strings.Contains(r.stdout, "withholds 10") {
+		t.Errorf("the plan does not state the cost of a minimum: %+v", r)
+	}
 	root.awaitOutput(t, "eu day", "region", "status")
 	for _, file := range []string{limits, domain} {
 		root.awaitOutput(t, "replaces the local policy of the same name in region eu", "policy", "plan", "-f", file)
