@@ -105,7 +105,8 @@ func (l *Leader) recordAsk(ask fsm.Ask, now clock.Millis) {
 // meanwhile, which would keep the key from its home.
 func (t *homeTracker) expectsHome(policy, key string, now clock.Millis) bool {
 	c, _ := t.find(t.hashKey(policy, key))
-	return c.pause == minAskPause && now < c.askedAt+minAskPause/2
+	isFirstAsk := c.pause == minAskPause
+	return isFirstAsk && now < c.askedAt+minAskPause/2
 }
 
 // HandleKeyRecall handles the root's notice that it wants a delegated key back.
@@ -141,6 +142,9 @@ func (l *Leader) addHomeRequest(m *fsm.Machine, q *Request) {
 	}
 	var taken int
 	q.Homes, taken = m.NewHomeRequest(t.asks[:due], func(id fsm.DelegationID) bool { return t.inFlight[id] || t.postponed[id] })
+	if l.parentVersion > m.Parent().MirroredVersion { // The region could not use a delegation, and would return it again and again.
+		q.Homes.Asks = nil
+	}
 	t.asks, t.askTimes = slices.Delete(t.asks, 0, taken), slices.Delete(t.askTimes, 0, taken)
 }
 

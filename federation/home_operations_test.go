@@ -35,7 +35,7 @@ func TestChangesOfAKeyWithoutItsHome(t *testing.T) {
 }
 
 func TestBlockForTravelsWithTheKey(t *testing.T) {
-	const policies = "api: {strategy: fixedWindow, limit: 100, period: 1m, blockFor: 1h}"
+	const policies = "api: {strategy: fixedWindow, limit: 100, period: 1m, blockFor: 1h}, login: {limit: 5, period: 1h}"
 	block := func() (root, eu *cluster) {
 		root, eu = newHome(t, policies)
 		eu.want("a request beyond the limit", eu.do(check("api", 99, "k")).Decisions[0].Reason, strategy.ReasonBlocked)
@@ -45,6 +45,7 @@ func TestBlockForTravelsWithTheKey(t *testing.T) {
 	root, _ := block()
 	root.want("the first request at the root", root.reasonOf(check("api", 1, "k")), strategy.ReasonBlocked)
 	root, eu := block()
+	eu.want("a stack that needs the root", eu.reasonOf(stackWith("login")), strategy.ReasonBlocked)
 	root.setKey(fsm.FieldBlock, fsm.KeyRecord{})
 	eu.admits(1)
 }
@@ -154,6 +155,9 @@ func TestHomeNeedsThePolicyOfItsDelegation(t *testing.T) {
 	to, reply := root.reply(q)
 	eu.must(eu.leader.HandleReply(q, to, reply))
 	root.want("the home, and whether it uses the key", []any{root.status().Home.Region, eu.Machine().IsHomeOf("api", "k")}, "[eu false]")
+	q, _, err = eu.leader.Next()
+	eu.must(err)
+	root.want("returns and asks before the policy has arrived", []int{len(q.Homes.Returns), len(q.Homes.Asks)}, "[1 0]")
 }
 
 func TestNewBillingDayBeginsAfterTheHomesWindow(t *testing.T) {
@@ -244,4 +248,17 @@ func TestHoldEndsAfterTheLastHomeIsDestroyed(t *testing.T) {
 	root.want("admitted in that window", root.drain("api"), 0)
 	root.nextWindow(minute)
 	root.want("admitted in the next", root.drain("api"), 100)
+}
+
+func TestLostHomeRefillsAtTheRateOfItsPlan(t *testing.T) {
+	root := newRoot(t, "api: {strategy: gcra, limit: 1000, period: 1h, plans: {small: {limit: 100}}}")
+	eu := root.region("eu")
+	small := func(cost int64) *fsm.Charge {
+		return &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: cost, Requested: policy.Requested{Plan: "small"}}}}
+	}
+	eu.settle(small(1))
+	eu.cutOff()
+	root.must(root.change(fsm.DestroyRegion, "eu"))
+	root.advance(10 * minute)
+	root.want("a cost above the half and its refill", root.reasonOf(small(80)), strategy.ReasonLimit)
 }

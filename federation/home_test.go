@@ -188,16 +188,42 @@ func TestSharedKeyStaysAtTheRoot(t *testing.T) {
 	root.want("admitted there", us.drain("api"), 74)
 }
 
+// stackWith returns a stack of the key "k" of the policy "api", and a key of another policy.
+func stackWith(other string) *fsm.Charge {
+	return &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1}, {Policy: other, Key: "a", Cost: 1}}}
+}
+
+// Otherwise a fail mode could admit the stack.
+func TestCutOffHomeDeniesAStackThatNeedsTheRoot(t *testing.T) {
+	_, eu := newHome(t, daily+", login: {limit: 5, period: 1h}")
+	eu.cutOff()
+	eu.want("the stack within the half", eu.call(stackWith("login")).Err, region.ErrParentUnreachable)
+	eu.admits(49)
+	eu.want("the stack beyond it", eu.reasonOf(stackWith("login")), strategy.ReasonLeasedElsewhere)
+}
+
+func TestWindowInShadowModeKeepsNoKeyFromItsHome(t *testing.T) {
+	_, eu := newHome(t, "api: {limit: 100, period: 24h, windows: {trial: {limit: 5, period: 1m, shadow: true}}}")
+	eu.cutOff()
+	eu.want("admitted", eu.drain("api"), 49)
+}
+
+func TestReturnKeepsTheDebt(t *testing.T) {
+	for _, name := range dividedStrategies {
+		root, eu := newHome(t, "api: {strategy: "+name+", limit: 1000, period: 24h}")
+		eu.admits(8)
+		root.must(root.call(&fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1800, Incurred: true}}}).Err)
+		root.want("the key under "+name, []any{root.status().Used, root.status().Home.Region}, "[1810 ]")
+	}
+}
+
 func TestStackGetsAllKeysOrNone(t *testing.T) {
 	root := newRoot(t, daily+", address: {strategy: gcra, limit: 30, period: 24h}, login: {limit: 5, period: 1h}")
 	eu := root.region("eu")
-	with := func(other string) *fsm.Charge {
-		return &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1}, {Policy: other, Key: "a", Cost: 1}}}
-	}
-	eu.want("whether a stack with a small limit gets a home", eu.settle(with("login")), false)
-	eu.want("whether another stack does", eu.settle(with("address")) && eu.decides(with("address")), true)
+	eu.want("whether a stack with a small limit gets a home", eu.settle(stackWith("login")), false)
+	eu.want("whether another stack does", eu.settle(stackWith("address")) && eu.decides(stackWith("address")), true)
 	admitted := 3
-	for eu.reasonOf(with("address")) == strategy.ReasonNone {
+	for eu.reasonOf(stackWith("address")) == strategy.ReasonNone {
 		admitted++
 	}
 	eu.want("admitted stacks", admitted, 30)

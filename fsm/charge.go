@@ -125,7 +125,8 @@ type Consumed struct {
 // leased, and is negative if the key is in debt. Leased is the number of credits that holders have leased and not
 // yet reported as used or returned; it excludes Fleet leases. Both are 0 for a fair share and a strategy without a
 // ledger, during a recovery hold, and for a key that onMaxKeys denies. Under a policy that a region has inherited,
-// Leased is 0 and Net is the negated cost that the root must still count.
+// Leased is 0 and Net is the negated cost that the root must still count. If the cost of a delegated key has exceeded the
+// root's half, all of it counts as debt and as leased, because only the key's return can show whether it has fitted.
 type Balance struct{ Net, Leased escrow.Credits }
 
 // NewCheck returns the charge for a check, which decides the same cost for each of the keys by itself.

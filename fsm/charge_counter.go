@@ -132,8 +132,8 @@ type part struct {
 	// should wait for the key's return.
 	delegation *delegation
 	returnWait *Wait
-	// needsRoot is true if the key's home may not count the part, and the root is expected to answer.
-	needsRoot bool
+	// exceedsHalf is true if the key's home must leave the part to the root, because its half or its history has no room.
+	exceedsHalf bool
 	// isRecallable is true if the part does not fit, but a recall may change that.
 	isRecallable bool
 	// passes is true if the part and all of its enforced windows fit, and mayPass if they would after a recall.

@@ -68,6 +68,8 @@ type delegation struct {
 	session escrow.HolderID
 	index   uint64 // DelegationID.Index
 	halves  []rootHalf
+	// requested is the plan or the limit for which the region has asked.
+	requested policy.Requested
 	// reportedAt is when the root last knew the home's usage: at the delegation, or at the latest report.
 	reportedAt clock.Millis
 	// recalledAt is when the root has recalled the key, or 0. Requests wait for the return until waitUntil.
@@ -151,6 +153,7 @@ func appendDelegation(b []byte, key string, d *delegation) []byte {
 	b = appendString(appendString(appendString(b, key), d.lastSite), d.home)
 	b = appendNumbers(b, d.lastUseAt, d.keptUntil, d.reportedAt, d.recalledAt, d.waitUntil)
 	b = appendNumbers(b, uint64(d.session), d.index, uint64(d.version))
+	b = appendRequested(b, d.requested)
 	b = appendBool(appendBool(appendBool(b, d.isAwaited), d.isChanged), d.liftsPenalty)
 	return appendStructs(b, d.halves, func(b []byte, h *rootHalf) []byte {
 		return appendNumbers(appendNumbers(appendHalf(b, &h.half), h.charged), h.version)
@@ -162,7 +165,7 @@ func (r *reader) delegation() ([]byte, *delegation) {
 	return key, &delegation{
 		policy: name, lastSite: r.string(maxRegionName), home: r.string(maxRegionName),
 		lastUseAt: r.millis(), keptUntil: r.millis(), reportedAt: r.millis(), recalledAt: r.millis(), waitUntil: r.millis(),
-		session: escrow.HolderID(r.uvarint()), index: r.uvarint(), version: r.versionStamp(),
+		session: escrow.HolderID(r.uvarint()), index: r.uvarint(), version: r.versionStamp(), requested: r.requested(),
 		isAwaited: r.bool(), isChanged: r.bool(), liftsPenalty: r.bool(),
 		halves: readStructs(r, policy.MaxPolicies, func(r *reader) rootHalf { return rootHalf{r.half(), r.credits(), r.versionStamp()} }),
 	}

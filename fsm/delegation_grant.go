@@ -146,7 +146,11 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, ok 
 	test.addWindows()
 	test.testParts()
 	for i := range test.parts {
-		l, ok := ops.exportLimit(&test.parts[i], max(1, a.Cost))
+		x, cost := &test.parts[i], escrow.Credits(max(1, a.Cost))
+		if p.isTrial(x.policy) { // A window in shadow mode needs no room, because it must not change what the others admit.
+			cost = 0
+		}
+		l, ok := ops.exportLimit(x, cost)
 		if !ok || l.exact.rate.Entries() > maxHistory/len(test.parts)/2 {
 			return DelegatedKey{}, false
 		}
@@ -157,7 +161,7 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, ok 
 
 // exportLimit returns the state of a tested part's key under the part's limit. ok is false if the root does not know the key's
 // usage exactly, or if there is too little room for requests of the given cost.
-func (ops delegator) exportLimit(x *part, cost int64) (l homeLimit, ok bool) {
+func (ops delegator) exportLimit(x *part, cost escrow.Credits) (l homeLimit, ok bool) {
 	m, p := ops.m, x.policy
 	isSketched := x.overflows || x.needsRecord && x.sketched.Expires() > int64(m.now)
 	if isSketched || x.hasLeases || m.now < p.ownHold().Until || m.reservations.reservedUnits(p, x.key, m.now) != 0 ||
@@ -171,10 +175,10 @@ func (ops delegator) exportLimit(x *part, cost int64) (l homeLimit, ok bool) {
 	if p.rate == nil {
 		ok = m.ledgers.exportUsage(p, &x.resolvedKey, &l)
 	} else {
-		ok = int64(m.rates.exportUsage(p, &x.resolvedKey, &l))/cost >= minFreeRequests
+		ok = max(0, m.rates.exportUsage(p, &x.resolvedKey, &l)) >= minFreeRequests*cost
 	}
 	l.doubled = l.exact.clone()
-	return l, ok && int64(l.ceiling+l.toppedUp)/cost >= MinDelegatedRequests
+	return l, ok && l.ceiling+l.toppedUp >= MinDelegatedRequests*cost
 }
 
 // recordDelegation stores the root's record of a key that it delegates.
@@ -182,7 +186,7 @@ func (ops delegator) recordDelegation(x *homeExchange, k *DelegatedKey) {
 	m := ops.m
 	d := &delegation{
 		policy: k.Policy, lastSite: x.region.Name, lastUseAt: m.now, home: x.region.Name, session: x.session, index: k.Index,
-		reportedAt: m.now, version: m.currentVersion(), halves: make([]rootHalf, len(k.limits)),
+		reportedAt: m.now, version: m.currentVersion(), halves: make([]rootHalf, len(k.limits)), requested: k.requested,
 	}
 	for i := range k.limits {
 		d.halves[i] = rootHalf{half: k.limits[i].half, version: d.version}

@@ -82,10 +82,14 @@ func (ops delegator) merge(d *delegation, k *DelegatedKey) {
 		if home == nil {
 			continue
 		}
-		atHome, atRoot := k.resolveLimit(p, key, k.requested, m.now), ops.resolveAtRoot(p, k)
+		atHome, atRoot := k.resolveLimit(p, key, k.requested, m.now), ops.resolveAtRoot(p, k.Key, k.requested)
 		home.advance(p, atHome.billingDay, m.now)
 		root.advance(p, atRoot.limit.billingDay, m.now)
-		if extra := rootUnits(p, &atHome, home, root, m.now); extra > 0 {
+		extra := rootUnits(p, &atHome, home, root, m.now)
+		if strategy.Rate(p.rate) > 0 && root.charged > 0 && !mutant.Active(mutant.MergeForgetsRoot) {
+			extra = max(extra, ops.rootDebt(p, atRoot, &atHome, home, root))
+		}
+		if extra > 0 {
 			home.exact.add(p, &atHome, extra, m.now)
 		}
 		if p.rate != nil {
@@ -100,12 +104,12 @@ func (ops delegator) merge(d *delegation, k *DelegatedKey) {
 	}
 }
 
-// resolveAtRoot returns the key of k with the limit that its latest request would have at the root.
-func (ops delegator) resolveAtRoot(p *policyState, k *DelegatedKey) *resolvedKey {
+// resolveAtRoot returns a key with the limit that a request would have at the root, under a policy or one of its windows.
+func (ops delegator) resolveAtRoot(p *policyState, key string, requested policy.Requested) *resolvedKey {
 	if p.WindowOf != "" {
-		return new(ops.m.resolveForWindow(p, &resolvedKey{key: []byte(k.Key), requested: k.requested}, ops.m.now))
+		return new(ops.m.resolveForWindow(p, &resolvedKey{key: []byte(key), requested: requested}, ops.m.now))
 	}
-	return new(ops.m.resolveKey(p, []byte(k.Key), k.requested, ops.m.now))
+	return new(ops.m.resolveKey(p, []byte(key), requested, ops.m.now))
 }
 
 // rootUnits returns how many units must be added to the home's exact usage at now, so that it covers the root's charges too:
@@ -129,14 +133,22 @@ func rootUnits(p *policyState, l *keyLimit, home *homeLimit, root *rootHalf, now
 	return min(units, float64(root.charged))
 }
 
+// rootDebt is like rootUnits, for a key with incurred costs beyond a half. A strategy that refills caps a key's debt, and a half
+// reaches that cap at half the cost, so it may understate the usage. The root's own count then bounds what the root has added.
+func (ops delegator) rootDebt(p *policyState, atRoot *resolvedKey, l *keyLimit, home *homeLimit, root *rootHalf) float64 {
+	now, units := ops.m.now, ops.m.rates.unitsInUse(p, atRoot)
+	if max(home.doubled.inUse(p, l, now), root.doubled.inUse(p, l, now)) <= float64(max(home.ceiling, p.UnitsAtOnce(atRoot.limit.Size)))+1 {
+		units -= home.exact.inUse(p, l, now) // The halves have refilled since, but the result must not be below the root's count.
+	}
+	return min(units, float64(root.charged))
+}
+
 // raiseUsage counts as many units as the key lacks to have the given number in use.
 func (ops delegator) raiseUsage(p *policyState, k *resolvedKey, units escrow.Credits) {
 	m := ops.m
-	used := m.counterOf(p).usageOf(p.withoutHold(m.now), k, m.now).Used
-	if p.rate != nil {
-		used = m.rates.withoutAssumedUsage(p, k.key, used)
-	}
-	if units > used {
+	if p.rate != nil && m.now < p.exhaustedAtFor(k.key) {
+		m.rates.raiseRecovered(p, k, units)
+	} else if used := m.counterOf(p).usageOf(p.withoutHold(m.now), k, m.now).Used; units > used {
 		m.countIncurred(p, k, min(units-used, escrow.MaxCredits))
 	}
 }
@@ -147,7 +159,7 @@ func (ops delegator) writeOff(tableKey string, d *delegation) {
 	m := ops.m
 	_, key := splitDelegationKey(tableKey)
 	for _, p := range ops.limitsThatCount(d) {
-		h, k := d.halfUnder(p), m.plainKey(p, []byte(key))
+		h, k := d.halfUnder(p), ops.resolveAtRoot(p, key, d.requested)
 		if h.ceiling == escrow.MaxCredits || m.regions.trustsReports(d.home, d.index) {
 			continue
 		}
@@ -155,8 +167,8 @@ func (ops delegator) writeOff(tableKey string, d *delegation) {
 		units := (h.ceiling + h.toppedUp + h.doubled.units) / 2
 		if p.rate != nil {
 			units = escrow.Credits(math.Ceil((float64(h.ceiling) + h.doubled.inUse(p, &k.limit, m.now)) / 2))
-			if p.UnitsAtOnce(k.limit.Size) < h.ceiling { // The policy's own limit would cap the usage of a larger plan.
-				k.limit.Size = policy.Size{Burst: int64(h.ceiling)}
+			if p.UnitsAtOnce(k.limit.Size) < h.ceiling { // A limit that was lowered would cap the usage.
+				k.limit.Burst = int64(h.ceiling)
 			}
 		} else {
 			m.ledgers.adoptWindow(p, k, h.window, true)

@@ -21,9 +21,9 @@ type policyDelegation struct {
 	countsFrom, calendarFrom versionStamp
 	// crowdedUntil is the time, on the cluster clock, until which a region returns idle keys early to make room.
 	crowdedUntil clock.Millis
-	// lostHomesAt is the latest time, on the cluster clock, at which this recovered root has found that homes may still
+	// homesAwaitedAt is the latest time, on the cluster clock, at which this recovered root has found that homes may still
 	// decide keys that the lost root had delegated, or 0. See delegation_recovery.go.
-	lostHomesAt clock.Millis
+	homesAwaitedAt clock.Millis
 }
 
 // mayDelegate reports whether keys of the policy p, which may be nil, can be at a home.
@@ -72,7 +72,7 @@ func appendPolicyDelegation(b []byte, tag fieldTag, d *policyDelegation) []byte 
 	if *d == (policyDelegation{}) {
 		return b
 	}
-	return appendNumbers(appendNumbers(appendFlagField(b, tag, true), d.countsFrom, d.calendarFrom), d.crowdedUntil, d.lostHomesAt)
+	return appendNumbers(appendNumbers(appendFlagField(b, tag, true), d.countsFrom, d.calendarFrom), d.crowdedUntil, d.homesAwaitedAt)
 }
 
 func (r *reader) policyDelegation(tag fieldTag) policyDelegation {

@@ -123,9 +123,12 @@ func (e *delegationEngine) applyHalf(x *part, needsWholeKey bool) {
 	h := d.halfUnder(e.m.countOwnerOf(x.policy))
 	fits, retry := h.test(x, x.unitsAtOnce(), now)
 	fits = fits && !needsWholeKey
-	// The home may have used more than half of a lower limit, or may have blocked the key. A reachable home can tell.
-	isInDoubt := x.unitsAtOnce() < h.ceiling || x.policy.BlockFor > 0 && d.lastSite != d.home
-	if x.fits && (!fits || isInDoubt && !x.owesCost()) || x.awaitsOwnCost() && d.isAwaited {
+	// The home may have used more than half of a lower limit, and a reachable home can tell. It can also tell whether it has blocked
+	// the key. A home that only needs new halves has tested that before it forwarded the request.
+	isInDoubt := x.unitsAtOnce() < h.ceiling || x.policy.BlockFor > 0 && !d.renews(now)
+	needsReturn := x.fits && (!fits || isInDoubt && !x.owesCost())
+	rechecksCost := x.awaitsOwnCost() && d.isAwaited
+	if needsReturn || rechecksCost {
 		x.returnWait = e.awaitReturn(d, x.key)
 	}
 	e.recall(d, x.key)

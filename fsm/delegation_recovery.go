@@ -14,7 +14,7 @@ import (
 // keys when it meets the new generation, and returns them. Until every region has done so or was declared destroyed, the root
 // delegates nothing, and its recovery holds begin anew at least every holdExtension.
 
-// holdExtension is the least time, in ms, for which a hold lasts after policyDelegation.lostHomesAt.
+// holdExtension is the least time, in ms, for which a hold lasts after policyDelegation.homesAwaitedAt.
 const holdExtension clock.Millis = 1000
 
 // awaitsHomes reports whether a region may still decide keys that a lost generation of this cluster has delegated.
@@ -22,16 +22,16 @@ func (s *state) awaitsHomes() bool {
 	return s.recovery.At != 0 && slices.ContainsFunc(s.Regions(), func(r RegionState) bool { return r.MayHoldLostKeys })
 }
 
-// markLostHomes prepares the recovery of a root whose clock will start at the given time. It needs the delegations of the state
+// beginAwaitingHomes prepares the recovery of a root whose clock will start at the given time. It needs the delegations of the state
 // that is being recovered.
-func (m *Machine) markLostHomes(at clock.Millis) {
+func (m *Machine) beginAwaitingHomes(at clock.Millis) {
 	m.review, m.holdsExtendedAt = review{}, 0
 	hasHomes := m.regions.markLostKeys(m.DelegatedKeys)
 	m.policies.EditAll(func(p *policyState) {
-		hadHomes := p.lostHomesAt != 0 || m.bounds.delegationsOf(cmp.Or(p.WindowOf, p.Name)) > 0
+		hadHomes := p.homesAwaitedAt != 0 || m.bounds.delegationsOf(cmp.Or(p.WindowOf, p.Name)) > 0
 		p.policyDelegation = policyDelegation{}
 		if hasHomes && hadHomes { // The policy may no longer be one that delegates.
-			p.lostHomesAt = at
+			p.homesAwaitedAt = at
 		}
 	})
 }
@@ -50,18 +50,18 @@ func (m *Machine) extendHoldsForHomes() {
 		return
 	}
 	m.holdsExtendedAt = m.now
-	var held []string
+	var onHold []string
 	for name, p := range m.policies.Sorted() {
 		owner := m.policies.Get([]byte(p.delegatedName()))
-		if p.hasHalves() && !p.reopened && !m.recovery.Reopened && (p.lostHomesAt != 0 || owner != nil && owner.Delegates()) {
-			held = append(held, name)
+		if p.hasHalves() && !p.reopened && !m.recovery.Reopened && (p.homesAwaitedAt != 0 || owner != nil && owner.Delegates()) {
+			onHold = append(onHold, name)
 		}
 	}
 	// The state of a key with incurred costs includes the usage that the hold has assumed so far, and must follow the hold.
-	incurred := m.rates.takeStatesOf(held)
-	for _, name := range held {
+	incurred := m.rates.takeStatesOf(onHold)
+	for _, name := range onHold {
 		p := m.policies.Edit([]byte(name))
-		p.lostHomesAt = m.now
+		p.homesAwaitedAt = m.now
 		p.notBefore = max(p.notBefore, m.holdEnd(p, 0))
 		m.setUsageAfterRecovery(p)
 	}
@@ -83,6 +83,6 @@ func (ops delegator) mergeLostKey(k *DelegatedKey) {
 		}
 		limit := k.resolveLimit(p, []byte(k.Key), k.requested, at)
 		home.advance(p, limit.billingDay, at)
-		ops.raiseUsage(p, ops.resolveAtRoot(p, k), escrow.Credits(strategy.RoundUp(home.exact.inUse(p, &limit, at))))
+		ops.raiseUsage(p, ops.resolveAtRoot(p, k.Key, k.requested), escrow.Credits(strategy.RoundUp(home.exact.inUse(p, &limit, at))))
 	}
 }

@@ -53,6 +53,10 @@ func TestLongLogFitsItsReturn(t *testing.T) {
 	for ; !home.apply(NewCheck("api", 200, id.Key)).Results[0].ForwardToRoot; admitted++ {
 		home.now += 20_000
 	}
+	home.must(ParentLost{Lost: LostContact})
+	if res := home.apply(NewCheck("api", 1, id.Key)).Results[0]; res.Err != nil || res.Decisions[0].Allowed {
+		t.Errorf("without the root, the next request gets %+v, want a denial", res)
+	}
 	root.now += home.now
 	home.must(ReturnKeys{Recalls: []DelegationRecall{{DelegationID: id}}})
 	q, _ := home.m.NewHomeRequest(nil, func(DelegationID) bool { return false })

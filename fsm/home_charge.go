@@ -36,19 +36,18 @@ func (e *homeEngine) test(x *part, now clock.Millis) {
 }
 
 // applyHalf is the stage of a charging that follows Machine.testPart at a home. If the part does not fit the home's half, applyHalf
-// sets x.needsRoot or, while the root is unreachable, denies the part.
+// sets x.exceedsHalf or, while the root is unreachable, denies the part.
 func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	p, l, parent := x.policy, x.limitAt(x.policy, now), e.m.Parent()
 	fits, retry := l.test(x, min(x.unitsAtOnce(), l.ceiling), now)
-	history := min(float64(l.exact.rate.Entries()), l.exact.inUse(p, &x.limit, now))
+	// The next charge drops the entries that have expired, and each of the others has at least one unit.
+	isFull := min(l.exact.rate.Entries(), int(l.exact.inUse(p, &x.limit, now))) >= maxHistory/len(x.held.limits)
 	// If the window is used up, then so is the root's half, and the root need not learn of more costs.
 	isExhausted := p.rate == nil && l.exact.units >= max(x.unitsAtOnce(), l.ceiling)+l.toppedUp
 	switch {
-	case int(history) >= maxHistory/len(x.held.limits):
-		x.needsRoot = true
-	case fits || isExhausted && !x.Allowed:
-	case !parent.Unreachable:
-		x.needsRoot = true
+	case fits && !isFull, isExhausted && !x.Allowed:
+	case !parent.Unreachable, isFull && x.owesCost():
+		x.exceedsHalf = true
 	case x.fits:
 		x.denyForOtherHalf(retry, e.m.now-parent.LastReplyAt)
 	}

@@ -310,7 +310,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 	if r.err != nil {
 		return nil, nil
 	}
-	l.m.setUsageAfterRecovery(p) // It depends on lostHomesAt.
+	l.m.setUsageAfterRecovery(p) // It depends on homesAwaitedAt.
 	for _, id := range p.ids() {
 		if l.m.names[id] != "" {
 			r.fail(fmt.Sprintf("policy %q: id %d appears twice", p.Name, id))

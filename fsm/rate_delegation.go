@@ -32,6 +32,26 @@ func (e *rateEngine) importUsage(p *policyState, k *resolvedKey, atHome *keyLimi
 	e.states.NoteExpiry(k.at, s.removableAt())
 }
 
+// unitsInUse returns how many units of a key the root knows to be in use.
+func (e *rateEngine) unitsInUse(p *policyState, k *resolvedKey) float64 {
+	r := e.rateFor(p, k)
+	s, _ := e.stateOf(p, k, r, e.m.now)
+	return strategy.Used(r.counter, &s, int64(e.m.now))
+}
+
+// raiseRecovered raises the usage that a recovery hold has set aside for a key to the given number of units.
+func (e *rateEngine) raiseRecovered(p *policyState, k *resolvedKey, units escrow.Credits) {
+	tableKey, c := newTableKey(p.statesID, k.key), rateState{policy: p.statesID}
+	if kept := e.recovered.Get(tableKey); kept != nil {
+		c = rateState{kept.Clone(), kept.policy, kept.keptUntil}
+	}
+	by := e.rateFor(p, k).counter
+	addUnits(by, &c.State, e.m.now, int64(units)-strategy.RoundUp(strategy.Used(by, &c.State, int64(e.m.now))))
+	if c.removableAt() > e.m.now {
+		e.recovered.Put(tableKey, &c)
+	}
+}
+
 // takeStatesOf is like takeStates, for all keys of the named policies. It takes none if the table is too large to visit.
 func (e *rateEngine) takeStatesOf(policyNames []string) []incurredUsage {
 	withStates := slices.DeleteFunc(slices.Clone(policyNames), func(name string) bool {

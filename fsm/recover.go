@@ -168,7 +168,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	// An earlier recovery may have set usage aside.
 	m.rates.restoreShards(func(*policyState) bool { return true }, 0, budgetShards, math.MaxInt)
 	m.ledgers.applyAllRevocations()
-	m.markLostHomes(c.To)
+	m.beginAwaitingHomes(c.To)
 	old, before := m.engines, m.now
 	m.now, m.policyRemovedAt = c.To, 0
 	// Skip the fencing tokens that the lost cluster may have issued after this state was taken.

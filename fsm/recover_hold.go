@@ -87,8 +87,8 @@ func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	// it granted to the lost region.
 	if (p.hasLedgers || p.Kind == policy.FairShare) && !p.inherited && !p.reopened && !r.Reopened {
 		until = p.latestWindowEnd(r.At)
-		if p.lostHomesAt != 0 {
-			until = max(until, p.latestWindowEnd(p.lostHomesAt), p.lostHomesAt+holdExtension)
+		if p.homesAwaitedAt != 0 {
+			until = max(until, p.latestWindowEnd(p.homesAwaitedAt), p.homesAwaitedAt+holdExtension)
 		}
 		if p.servesLeases || p.Counter != "" { // Another policy of the pool may have been leased.
 			until = max(until, r.Began+maxTTL+clock.Resolution)
@@ -116,8 +116,8 @@ func (m *Machine) setUsageAfterRecovery(p *policyState) {
 	if p.servesLeases {
 		p.exhaustedAt = min(m.recovery.Began+m.settings.pendingLeaseTTL()+clock.Resolution, clock.MaxInstant)
 	}
-	if p.lostHomesAt != 0 {
-		p.exhaustedAt = min(max(p.exhaustedAt, p.lostHomesAt+holdExtension), clock.MaxInstant)
+	if p.homesAwaitedAt != 0 {
+		p.exhaustedAt = min(max(p.exhaustedAt, p.homesAwaitedAt+holdExtension), clock.MaxInstant)
 	}
 	p.usageAfterRecovery = strategy.Exhausted(p.rate, int64(p.exhaustedAt))
 }

@@ -38,6 +38,10 @@ func (c *charging) decideInRegion(inherited int, res *Result) error {
 		return nil
 	case held > 0 && (held == inherited || c.areRemotePartsCovered()):
 		return c.decideAtHome(res)
+	case held > 0 && !c.hasAlternative && (c.m.Parent().Unreachable || c.hasBlockedHeldKey()):
+		// Neither the root nor a fail mode knows what the home does. Otherwise the root's denial is better, because it covers all parts.
+		c.needsRoot = true
+		return c.decideAtHome(res)
 	}
 	for i := range c.requested { // The root must see all of its parts together.
 		c.requested[i].held = nil
@@ -103,13 +107,14 @@ func (c *charging) reportEscrowDemand() {
 	}
 }
 
-// decideAtHome decides a charge in which each part is at home here, has a policy of the region, or is covered by an escrow.
+// decideAtHome decides a charge in which each part is at home here, has a policy of the region, or is covered by an escrow. If
+// c.needsRoot is true, the charge has other parts too, and can only be denied here.
 func (c *charging) decideAtHome(res *Result) error {
 	if err := c.decideAll(res); err != nil {
 		return err
 	}
 	switch {
-	case c.exceedsHalf:
+	case c.exceedsHalf, c.needsRoot && c.isAdmitted:
 		return c.leaveToRoot(res)
 	case c.isAdmitted && res.Wait == nil:
 		c.chargeEscrows(res)

@@ -104,11 +104,16 @@ func (c *charging) findHeldKeys() (held int) {
 	return held
 }
 
+// hasBlockedHeldKey reports whether this region has blocked one of the charge's keys under blockFor.
+func (c *charging) hasBlockedHeldKey() bool {
+	return slices.ContainsFunc(c.requested, func(q requestedPart) bool { return q.held != nil && c.homeNow < q.held.penalty.until })
+}
+
 // useHeldKeys reports whether the home may decide the tested parts, and if so records that their keys are in use. It may always
 // deny a request, but an incurred cost must be counted somewhere.
 func (c *charging) useHeldKeys() bool {
 	for i := range c.parts {
-		if x := &c.parts[i]; x.needsRoot && (x.owesCost() || c.isAdmitted && x.fits && c.parts[x.owner].passes) {
+		if x := &c.parts[i]; x.exceedsHalf && (x.owesCost() || c.isAdmitted && x.fits && c.parts[x.owner].passes) {
 			return false
 		}
 	}

@@ -64,7 +64,7 @@ func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) 
 	}
 	probe := q.subset(group{parts: waiting})
 	probe.separateParts()
-	probe.Once = Once{}
+	probe.Once, probe.isInHomeRegion = Once{}, false // A home does not know the cost that the root has counted.
 	for n := range probe.Parts {
 		probe.Parts[n].Cost = 0
 	}

@@ -62,12 +62,9 @@ func (q *request) beginsInOwnLog() bool {
 		return false
 	case q.isMixed():
 		return q.Mode == fsm.ModeAll && !q.some(q.isAlternative)
-	case q.Mode == fsm.ModeEach && q.some(q.mayBeAtHome):
-		return true
 	}
-	return q.Reservation == nil && q.every(func(i int) bool {
-		return q.mayBeAtHome(i) || !q.namesLimit(i) && q.policies[i].ServedFromEscrow(q.Operation)
-	})
+	return q.Reservation == nil &&
+		(q.some(q.mayBeAtHome) || q.every(func(i int) bool { return !q.namesLimit(i) && q.policies[i].ServedFromEscrow(q.Operation) }))
 }
 
 // askLog has this cluster's log decide q, and waits for a recall that may reverse a denial.
