@@ -135,7 +135,7 @@ func TestFailOpenWithShortDeadlines(t *testing.T) {
 							restore = func() { b.SetFailure(nil) }
 						case "silent":
 							restore = b.block()
-						default: // A region that is cut off from its parent still responds to exchanges.
+						default: // A region whose parent fails every call still responds to exchanges.
 							serveBatches(e, failBatches(errDown))
 							restore = func() { serveBatches(e, b.decide) }
 						}

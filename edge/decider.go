@@ -106,8 +106,8 @@ func (d *decider) enqueue(it *item) (reschedule bool) {
 }
 
 // wait returns the result of an item, after submit or resume. The error wraps ErrUnavailable only if
-// the edge's own timeouts have expired: the item's attempts have been failing for
-// Config.UnavailableAfter, including those of earlier items in its streak, or the exchange loop has
+// a region is cut off, or the edge's own timeouts have expired: the item has been failing for
+// Config.UnavailableAfter, including the failures of earlier items in its streak, or the exchange loop has
 // found the cluster to be unreachable. If ctx ends first, the error is that of ctx, and the edge goes
 // on to find out whether the cluster is unreachable, for the sake of later callers.
 func (d *decider) wait(ctx context.Context, it *item) (*tkcoordv1.BatchResult, error) {
@@ -122,7 +122,8 @@ func (d *decider) wait(ctx context.Context, it *item) (*tkcoordv1.BatchResult, e
 	if it.err == nil {
 		return it.result, nil
 	}
-	if (ctx.Err() != nil || errors.Is(it.err, ErrUnavailable)) && !d.isPaused() {
+	mayBeOutage := errors.Is(it.err, ErrUnavailable) && !errors.Is(it.err, errParentUnreachable)
+	if (ctx.Err() != nil || mayBeOutage) && !d.isPaused() {
 		d.edge.probeCluster()
 	}
 	if ctx.Err() != nil {

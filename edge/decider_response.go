@@ -172,6 +172,11 @@ func (d *decider) failItem(b *itemBatch, position int, f *failure, now clock.Nan
 	case b.header != nil && (f.why == reason.SequenceEpoch || f.why == reason.BatchReused):
 		d.updateSequence(b.header, f)
 		d.moveItem(b, position, f, now)
+	case f.why == reason.ParentUnreachable && it.outlivesCaller && it.maybeExecuted && now-it.firstSentAt < maxRetryAge:
+		// The root may have counted the debit before the partition, and would count a new item again.
+		it.streak.reset()
+		it.giveUp(f.err)
+		b.retryAt = max(b.retryAt, now+clock.Nanos(retryDelay(f.cause, maxBackoff)))
 	case !f.retryable:
 		it.streak.reset()
 		it.finish(nil, f.err)

@@ -11,7 +11,8 @@ import (
 var (
 	// ErrUnavailable means that the request needed the cluster and got no usable response: attempts
 	// have been failing or timing out for Config.UnavailableAfter, or the cluster is a region that
-	// is cut off from its parent. A rejection for a bound or a permission is not an outage; see
+	// is cut off from its parent. Such a region responds at once, and the edge does not retry the
+	// request. A rejection for a bound or a permission is not an outage; see
 	// ErrExhausted and ErrRefused. At a limiter or meter, the fail policy decided the request. A guard or
 	// semaphore that returns this error has granted nothing.
 	ErrUnavailable = errors.New("the cluster is unreachable")

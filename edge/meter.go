@@ -257,12 +257,16 @@ func (m *Meter) Flush(ctx context.Context) error {
 	m.mu.Lock()
 	names := slices.Collect(maps.Keys(m.keys))
 	m.mu.Unlock()
+	var failure error
 	for _, name := range names {
 		if err := m.flush(ctx, name); err != nil {
-			return fmt.Errorf("flush %q under policy %q: %w", abbreviate(name), m.limiter.policy, err)
+			failure = fmt.Errorf("flush %q under policy %q: %w", abbreviate(name), m.limiter.policy, err)
+			if !isCutOff(err) { // A region that is cut off may still count the tokens of other keys.
+				break
+			}
 		}
 	}
-	return nil
+	return failure
 }
 
 // flush sends the pending tokens of one key to the cluster, if it has any. If another caller is doing so,

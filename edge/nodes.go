@@ -220,7 +220,7 @@ func (hiddenDeadline) Deadline() (time.Time, bool) { return time.Time{}, false }
 func isNodeFailure(ctx context.Context, err error) bool {
 	switch status.Code(err) {
 	case codes.Unavailable:
-		return true
+		return !isCutOff(err)
 	case codes.DeadlineExceeded:
 		return ctx.Err() == nil || errors.Is(context.Cause(ctx), errAttemptTimeout)
 	}

@@ -38,6 +38,11 @@ func retryDelay(err error, jitter time.Duration) time.Duration {
 // requests for now. Neither another node nor an immediate retry helps then.
 func isBackpressure(why string) bool { return why == reason.Overloaded || why == reason.NoSpace }
 
+// isCutOff reports whether err is the response of a region that needs its parent for the request, and
+// has found the parent to be unreachable. All nodes of the region would respond alike, so the response is
+// final. It says nothing about other requests, which the region may be able to decide by itself.
+func isCutOff(err error) bool { return reason.Of(err) == reason.ParentUnreachable }
+
 // unavailableError returns the error for callers of a request that failed with err and may be retried.
 func unavailableError(err error) error {
 	if reason.Of(err) == reason.Overloaded {
@@ -57,7 +62,7 @@ func (e *Edge) probeCluster() {
 
 // A failureStreak records since when all attempts under one policy have failed. It lets callers
 // that each wait for less than Config.UnavailableAfter detect an outage that exchanges do not
-// reveal, such as a region that is cut off from its parent. The zero value has no failures.
+// reveal, such as a region whose parent fails every call. The zero value has no failures.
 // decider.mu guards it.
 type failureStreak struct {
 	// active is true if an attempt has failed since the cluster last responded.
@@ -92,6 +97,8 @@ func classifyError(err error) (final error, again bool) {
 		return err, false
 	case errors.Is(err, escrow.ErrUnexpectedResponse), errors.Is(err, ErrOtherCluster), reason.Of(err) == reason.Overloaded:
 		return unavailableError(err), true
+	case isCutOff(err):
+		return fmt.Errorf("%w: %w", errParentUnreachable, err), false
 	case reason.Of(err) == reason.UnknownPlan:
 		return fmt.Errorf("%w: %w", ErrUnknownPlan, err), false
 	case reason.Of(err) == reason.UnknownReservation:

@@ -189,13 +189,14 @@ func (t *ticket) wait(ctx context.Context) (*Permit, error) {
 		sent := e.now()
 		res, err := t.send(ctx, poll)
 		now := e.now()
-		t.mayExist = t.mayExist || err != nil || res.TtlMs > 0
+		t.mayExist = t.mayExist || err != nil && !isCutOff(err) || res.GetTtlMs() > 0
 		switch {
 		case ctx.Err() != nil:
 			return nil, context.Cause(ctx)
 		case err != nil:
 			final, again := classifyError(err)
-			if !again || now-lastReplyAt >= clock.Nanos(timeout) {
+			keepsPlace := poll > 0 && isCutOff(err) // The ticket is in the root's queue.
+			if !again && !keepsPlace || now-lastReplyAt >= clock.Nanos(timeout) {
 				return nil, final
 			}
 		default:

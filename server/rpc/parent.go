@@ -47,14 +47,18 @@ func (d *dispatcher) parentState() (p region.ParentState) {
 	return p
 }
 
+// errNoLink means that this node could not send a call to the parent, although the region has not found
+// the parent to be unreachable. Clients get the reason FORWARD, because another node may do better.
+var errNoLink = wire.WithMessage(region.ErrParentUnreachable, "this node has no connection to the parent of its region")
+
 // errorOf returns the error of an applied command. That is fsm.ErrForward if the command must be
-// forwarded to the parent, or region.ErrParentUnreachable if this node has no link to the parent.
+// forwarded to the parent, or errNoLink if this node has no link to the parent.
 func (d *dispatcher) errorOf(a *transport.Applied) error {
 	switch {
 	case !a.ForwardToRoot:
 		return a.Err
 	case d.parent == nil:
-		return region.ErrParentUnreachable
+		return errNoLink
 	}
 	return fsm.ErrForward
 }
@@ -154,6 +158,9 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	defer cancel()
 	admission.Yield(ctx)
 	reply, err := d.parent.Forward(ctx, c.policy(), w, c.isRepeatable(), c.priority == admission.High)
+	if errors.Is(err, region.ErrParentUnreachable) && ctx.Err() != nil {
+		return fmt.Errorf("%w: %w", errNoLink, ctx.Err())
+	}
 	if err == nil {
 		err = wire.FromParent(c.decodeReply(reply))
 	}

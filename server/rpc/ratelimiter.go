@@ -56,6 +56,7 @@ func publicStatus(err error, log *slog.Logger) error {
 		{transport.ErrNotLeader, reason.NotLeader},
 		{transport.ErrNotProposed, reason.NotLeader},
 		{transport.ErrNoSpace, reason.NoSpace},
+		{errNoLink, reason.Forward},
 		{region.ErrParentUnreachable, reason.ParentUnreachable},
 	} {
 		if errors.Is(err, u.err) {
