@@ -43,6 +43,8 @@ type Agent struct {
 	backlog   callBacklog
 	// reach is the result of the latest round of pings, or nil before the first.
 	reach atomic.Pointer[transport.ParentReach]
+	// pingTime is the time.Duration of the fastest ping in the latest round that has reached the parent.
+	pingTime atomic.Int64
 	// stopFollowing ends followKeyChanges and keepPinging, and following tracks their goroutines.
 	stopFollowing context.CancelFunc
 	following     sync.WaitGroup

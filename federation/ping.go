@@ -23,6 +23,9 @@ func (a *Agent) Reach() transport.ParentReach {
 	return transport.ParentReach{}
 }
 
+// PingTime implements rpc.Parent.
+func (a *Agent) PingTime() time.Duration { return time.Duration(a.pingTime.Load()) }
+
 // keepPinging checks the addresses of the parent until ctx ends. Only the leader makes exchanges, so
 // without the pings a wrong address would go unnoticed on the other nodes.
 func (a *Agent) keepPinging(ctx context.Context) {
@@ -46,8 +49,15 @@ func (a *Agent) pingAll(ctx context.Context, who *tkcoordv1.RegionIdentity) (rea
 	peers := a.peers.list()
 	responses, errs := make([]*tkcoordv1.RegionPingResponse, len(peers)), make([]error, len(peers))
 	var pings sync.WaitGroup
+	var fastest sync.Once
+	start := time.Now()
 	for i, p := range peers {
-		pings.Go(func() { responses[i], errs[i] = p.Ping(ctx, &tkcoordv1.RegionPingRequest{Identity: who}) })
+		pings.Go(func() {
+			responses[i], errs[i] = p.Ping(ctx, &tkcoordv1.RegionPingRequest{Identity: who})
+			if errs[i] == nil {
+				fastest.Do(func() { a.pingTime.Store(int64(time.Since(start))) })
+			}
+		})
 	}
 	pings.Wait()
 	for i, p := range peers {

@@ -198,7 +198,7 @@ func (d *Decider) learn(q *request, key cacheKey, res *Result) {
 // ofPart returns the result of one part of a request in fsm.ModeEach. It shares the decision with
 // r.
 func (r *Result) ofPart(i int) Result {
-	one := Result{Decisions: r.Decisions[i : i+1], Wait: r.Wait, Clock: r.Clock}
+	one := Result{Decisions: r.Decisions[i : i+1], Wait: r.Wait, Clock: r.Clock, Transit: r.Transit}
 	if len(r.Balances) > 0 {
 		one.Balances = r.Balances[i : i+1]
 	}

@@ -177,7 +177,7 @@ func (c *denialCache) record(q *request, key cacheKey, res *Result, received tim
 			lifetime = min(lifetime, p.ContractRetryAfter()-1)
 		}
 	}
-	expiry := key.sent.Add(time.Duration(lifetime) * time.Millisecond)
+	expiry := key.sent.Add(min(time.Duration(lifetime)*time.Millisecond+min(res.Transit, received.Sub(key.sent)), MaxDenialAge))
 	if !received.Before(expiry) {
 		return
 	}

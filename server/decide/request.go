@@ -127,6 +127,9 @@ type Result struct {
 	// the deciding cluster's clock, or 0 if it is unknown.
 	Index uint64
 	Clock clock.Millis
+	// Transit is the round-trip time to the parent if the parent has decided. It has already been
+	// subtracted from the retry times.
+	Transit time.Duration
 	// CacheAge is the age of a denial that the node has repeated from its cache.
 	CacheAge time.Duration
 	// IsFallback is true if nobody has decided the request, and Request.Fallback has answered it.

@@ -34,6 +34,8 @@ type Parent interface {
 	// Calls take turns by their policy, which may
 	// be "".
 	Forward(ctx context.Context, policy string, c *tkcoordv1.Call, repeatable, highPriority bool) (*tkcoordv1.Reply, error)
+	// PingTime returns how long the latest ping of the parent's nearest node has taken, or 0 before the first.
+	PingTime() time.Duration
 	// Describe fills in the parent's addresses, the round-trip time and the current problem of the
 	// link, if any.
 	Describe(*tkcoordv1.ParentStatus)
@@ -132,6 +134,8 @@ const parentSlotPrefix = "up."
 
 // forwardToParent sends c to the parent cluster, and stores the response in c.
 func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
+	parent := d.parentState()
+	transit := d.transitTime(&parent)
 	atParent := *c
 	atParent.wire = nil
 	if h := c.batch; h != nil {
@@ -147,7 +151,6 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 		return err
 	}
 	if c.maxPark > 0 { // A denial after the wait must still reach the caller in time.
-		parent := d.parentState()
 		w.MaxWaitNs = int64(max(c.maxPark-time.Duration(parent.RoundTrip())*time.Millisecond, time.Nanosecond))
 	}
 	if len(w.Request) > maxForwardedBytes {
@@ -167,6 +170,7 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	if err != nil {
 		return err
 	}
+	c.shortenRetryTimes(transit)
 	if a, ok := c.res.(*throttlekitv1.AdmitResponse); ok && a.LeaseId != "" {
 		a.LeaseId = parentSlotPrefix + a.LeaseId
 	}

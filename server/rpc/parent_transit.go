@@ -1,0 +1,30 @@
+package rpc
+
+import (
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/escrow/region"
+)
+
+// transitTime returns a low estimate of the time that a call and its reply spend between this node and
+// the parent. It takes the shorter of two measurements, so that one slow measurement has no effect.
+func (d *dispatcher) transitTime(parent *region.ParentState) time.Duration {
+	return max(0, min(d.parent.PingTime(), time.Duration(parent.RoundTrip())*time.Millisecond))
+}
+
+// shortenRetryTimes makes the retry times in the parent's reply to c true at this node. They count from
+// the decision, but the reply and the retry together spend the time transit on the link. A retry time
+// stays positive, because 0 means that waiting does not help.
+func (c *call) shortenRetryTimes(transit time.Duration) {
+	shorten := func(ms int64) int64 { return max(ms-transit.Milliseconds(), min(ms, 1)) }
+	for i := range c.charged.Decisions {
+		d := &c.charged.Decisions[i]
+		exact, contract := shorten(d.RetryAfter), shorten(d.ContractRetryAfter())
+		d.RetryAfter, d.Contract.RetryAfter = exact, contract-exact
+	}
+	c.charged.Transit = transit
+	if res, ok := c.res.(*throttlekitv1.ReserveResponse); ok && res.Lease != nil {
+		res.Lease.RetryAfterMs = shorten(res.Lease.RetryAfterMs)
+	}
+}
