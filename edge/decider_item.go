@@ -218,6 +218,9 @@ func (b *itemBatch) takeItems(patience, now clock.Nanos) []*tkcoordv1.BatchItem 
 		w := &slab[position]
 		w.Position, w.Trace, w.Charge = uint32(position), it.trace, &it.charge
 		w.WaitMs = uint32(it.recallWait(patience, now) / clock.NanosPerMilli)
+		if it.deadline != never && !it.maybeExecuted { // The result of an earlier attempt is needed in any case.
+			w.TimeLeftMs = uint32(min(max(0, it.deadline-now), maxRetryAge)/clock.NanosPerMilli + 1)
+		}
 		all, it.inFlight = append(all, w), true
 		if it.firstSentAt == 0 {
 			it.firstSentAt = now

@@ -124,6 +124,11 @@ func (d *decider) applyResults(b *itemBatch, results []*tkcoordv1.BatchResult, n
 		if !bytes.Equal(r.Status, decoded) {
 			f, decoded = decodeFailure(r.Status), r.Status
 		}
+		// If the caller has more time than the attempt, it is the attempt that has run out of time, for example in an election.
+		if f.why == reason.DeadlineTooShort && !it.maybeExecuted && it.deadline <= b.attemptedAt+clock.Nanos(d.edge.cfg.AttemptTimeout) {
+			d.failItem(b, int(r.Position), &failure{err: fmt.Errorf("%w: %w", ErrDeadlineTooSoon, f.cause)}, now)
+			continue
+		}
 		d.failItem(b, int(r.Position), f, now)
 		if f.retryable {
 			retryable = f

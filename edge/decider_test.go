@@ -15,6 +15,7 @@ import (
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -430,4 +431,19 @@ func (a *attemptTimes) expectBackoff(t *testing.T) {
 	if len(pauses) < 2 || slices.Min(pauses) < shedHint || slices.Min(pauses) == slices.Max(pauses) {
 		t.Errorf("the pauses were %v, want random ones of at least %v", pauses, shedHint)
 	}
+}
+
+// A region has used up the time of an attempt, so that the rest is too short for the root.
+func TestAttemptWithTooLittleTimeIsRetried(t *testing.T) {
+	inDeadlineBubble(t, func(t *testing.T, b *bubble, e *Edge) {
+		serveBatches(e, func(_ context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+			serveBatches(e, b.decide)
+			refusal, err := proto.Marshal(status.Convert(wire.Error(codes.Unavailable, "", reason.DeadlineTooShort, nil)).Proto())
+			results := []*tkcoordv1.BatchResult{{Status: refusal}}
+			return &tkcoordv1.DecideResponse{Number: req.Header.Number, Nonce: req.Header.Nonce, Results: results}, err
+		})
+		if d, err := e.Limiter("window").Check(t.Context(), "k", 1); !d.Allowed || err != nil {
+			t.Errorf("Check = %+v, %v, want an admission", d, err)
+		}
+	})
 }

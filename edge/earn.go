@@ -144,6 +144,36 @@ func (l *Limiter) recordAdmission(c *charge, earns bool) {
 	}
 }
 
+// A key whose requests cannot wait for the root is busy once it has had busyRequests of them within
+// maxBusyPeriod. They must span minBusyPeriod, so that one burst, such as a page load, earns no lease.
+const (
+	busyRequests                 = 32
+	minBusyPeriod, maxBusyPeriod = 1000 * clock.NanosPerMilli, 16_000 * clock.NanosPerMilli
+)
+
+// recordShortDeadline records that a region has refused a request for n units of the named key, because the
+// request could not wait for the root. Such requests are not admitted, and so earn nothing. A busy key therefore
+// requests credits as it does for TryAllow.
+func (l *Limiter) recordShortDeadline(key string, n int64) {
+	e := l.edge
+	if e.cfg.NoLeases || l.strict.Load() || e.stopErr.Load() != nil || n > int64(escrow.MaxCredits) {
+		return
+	}
+	k, now := e.addKey(l, key), e.now()
+	e.mu.Lock()
+	if k.shortDeadlines == 0 || now-k.shortDeadlinesSince > maxBusyPeriod {
+		k.shortDeadlines, k.shortDeadlinesSince = 0, now
+	}
+	k.shortDeadlines++
+	if k.shortDeadlines >= busyRequests && now-k.shortDeadlinesSince >= minBusyPeriod {
+		k.nonBlocking.Store(true)
+	}
+	e.mu.Unlock()
+	if k.nonBlocking.Load() && int64(k.held(now)) < n {
+		k.requestMissedCredits(now, n)
+	}
+}
+
 // observeCost updates the key's typical cost with a request for n units. The fast path does not
 // record costs, so the estimate comes from the requests that found no credits.
 func (k *Key) observeCost(n int64) {

@@ -85,6 +85,7 @@ var (
 	// key is blocked without an end.
 	ErrNeverAllowed = errors.New("the request can never be admitted")
 	// ErrDeadlineTooSoon means that the request cannot be admitted before the deadline of its context. It
-	// wraps context.DeadlineExceeded, although that deadline has not passed yet.
+	// wraps context.DeadlineExceeded, although that deadline has not passed yet. In a region, a
+	// check or a debit also fails with it if it needs the root and has less time than the round trip.
 	ErrDeadlineTooSoon = fmt.Errorf("%w before the request could be admitted", context.DeadlineExceeded)
 )

@@ -76,6 +76,8 @@ func (hooks) RecordAdmission(parts []Part, decisions []Decision) {
 	s.countDecisions(0, false)
 }
 
+func (hooks) RecordShortDeadline(p Part) { p.Limiter.recordShortDeadline(p.Key, p.Cost) }
+
 func (hooks) CorrectRemaining(p Part, d Decision, age time.Duration) int64 {
 	p.Limiter.correctRemaining(p.Key, &d, p.Limiter.edge.now()-clock.Nanos(age))
 	return d.Remaining

@@ -40,8 +40,8 @@ type Key struct {
 	// When the edge closes, stopLeases resets the state of every key.
 	state atomic.Uint32
 
-	// nonBlocking is true once TryAllow has been called. Such callers cannot wait for credits, so
-	// the key requests credits even if the budget is small.
+	// nonBlocking is true once TryAllow has been called, or many deadlines were too short. Such
+	// callers cannot wait for credits, so the key requests credits even if the budget is small.
 	nonBlocking atomic.Bool
 	// ceiling is Decision.Remaining plus the credits that were spent from the lease, or ceilingChanging.
 	ceiling atomic.Int64
@@ -66,6 +66,10 @@ type coldState struct {
 	// parentUnreachable is true if the latest lease request failed because the cluster is a region that
 	// is cut off from its parent.
 	parentUnreachable atomic.Bool
+	// shortDeadlines counts the requests that could not wait for the root since shortDeadlinesSince, on the
+	// edge's clock. Edge.mu guards both.
+	shortDeadlines      int32
+	shortDeadlinesSince clock.Nanos
 	// wholeName is the name that Limiter.Key was given, if Key.name is its shortened form. It is otherwise nil.
 	wholeName atomic.Pointer[string]
 
@@ -198,6 +202,16 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
 			return current.handleMiss(at, n)
 		}
 	}
+	reason := k.requestMissedCredits(at, n)
+	if reason == ReasonUnavailable && (e.unreachable.Load() || k.parentUnreachable.Load()) {
+		return l.errorDecision(k.name, ErrUnavailable)
+	}
+	return k.refuse(Decision{Reason: reason, Source: FromCredits, Unenforced: l.isInShadow(), RemainingIsEstimate: true})
+}
+
+// requestMissedCredits requests credits after a request for n units, which could not wait, has found too
+// few at the time at. It returns the reason for which that request is refused.
+func (k *Key) requestMissedCredits(at clock.Nanos, n int64) Reason {
 	reason, wanted := ReasonUnavailable, n
 	if l, status := k.lease.Load(), k.status.Load(); l != nil && at < status.windowEndAt && k.localDecision(at).Remaining < n {
 		// The request cannot be served, so it is not demand. The key only finds out from time to time
@@ -213,12 +227,9 @@ func (k *Key) handleMiss(at clock.Nanos, n int64) Decision {
 	if wanted > 0 && int64(at) >= k.leaseAfter.Load() {
 		k.recordMiss(wanted)
 		k.enqueue()
-		e.queue.flushNow()
+		k.edge.queue.flushNow()
 	}
-	if reason == ReasonUnavailable && (e.unreachable.Load() || k.parentUnreachable.Load()) {
-		return l.errorDecision(k.name, ErrUnavailable)
-	}
-	return k.refuse(Decision{Reason: reason, Source: FromCredits, Unenforced: l.isInShadow(), RemainingIsEstimate: true})
+	return reason
 }
 
 // recordMiss records that a request for n units found too few credits, so that the next lease

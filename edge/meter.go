@@ -131,6 +131,9 @@ func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int6
 	}
 	call := m.submitDebit(ctx, callersKey, plan, n, stack{{Part: Part{Limiter: l}}}.maxDelay(ctx))
 	res, err := m.edge.decider.wait(ctx, call)
+	if errors.Is(err, ErrDeadlineTooSoon) && plan == "" {
+		l.recordShortDeadline(key, n)
+	}
 	if err != nil {
 		return m.fail(callersKey, plan, n, call, err)
 	}
@@ -296,7 +299,8 @@ func (m *Meter) flush(ctx context.Context, name string) error {
 		unsent -= call.charge.Parts[0].Cost
 	}
 	if unsent > 0 {
-		calls = append(calls, m.submitDebit(ctx, callersKey, plan, unsent, 0))
+		// The tokens have been used, so a region must forward them even if the caller cannot wait.
+		calls = append(calls, m.submitDebit(hiddenDeadline{ctx}, callersKey, plan, unsent, 0))
 	}
 	var counted int64
 	var failure error

@@ -3,6 +3,7 @@ package edge
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math/bits"
 	"slices"
@@ -111,8 +112,12 @@ func (s stack) applyResult(res *tkcoordv1.BatchResult, err error, sentAt clock.N
 		if len(s) == 1 { // With several parts, the edge does not know which policy has caused the error.
 			s[0].Limiter.cachePolicyError(err, e.now())
 		}
+		earns := errors.Is(err, ErrDeadlineTooSoon) && !slices.ContainsFunc(s, func(c charge) bool { return c.Plan != "" })
 		for i := range s {
 			s[i].fail(err)
+			if earns {
+				s[i].Limiter.recordShortDeadline(s[i].Key, s[i].Cost)
+			}
 		}
 		return
 	}

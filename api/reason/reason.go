@@ -116,6 +116,9 @@ const (
 const (
 	// ParentUnreachable means that the region needs its parent to decide, and cannot reach it.
 	ParentUnreachable = "PARENT_UNREACHABLE"
+	// DeadlineTooShort means that the region needs its parent to decide, and that the parent's reply
+	// would arrive after the request's deadline. The request was not executed.
+	DeadlineTooShort = "DEADLINE_TOO_SHORT"
 	// Forward means that only the root can decide the request. A client sees it only if the node has no
 	// link to a parent.
 	Forward = "FORWARD"

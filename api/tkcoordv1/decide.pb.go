@@ -213,7 +213,10 @@ type BatchItem struct {
 	Trace []byte `protobuf:"bytes,3,opt,name=trace,proto3" json:"trace,omitempty"`
 	// How long the item may wait for a recall of leased credits, even beyond timeout_ms. After that time
 	// it is denied with the reason LEASED_ELSEWHERE. With 0 it does not wait.
-	WaitMs        uint32 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	WaitMs uint32 `protobuf:"varint,4,opt,name=wait_ms,json=waitMs,proto3" json:"wait_ms,omitempty"`
+	// The time until the deadline of the item's caller, rounded up, or 0 if there is none. A region does
+	// not forward an item whose result would arrive later, and fails it with the reason DEADLINE_TOO_SHORT.
+	TimeLeftMs    uint32 `protobuf:"varint,5,opt,name=time_left_ms,json=timeLeftMs,proto3" json:"time_left_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -272,6 +275,13 @@ func (x *BatchItem) GetTrace() []byte {
 func (x *BatchItem) GetWaitMs() uint32 {
 	if x != nil {
 		return x.WaitMs
+	}
+	return 0
+}
+
+func (x *BatchItem) GetTimeLeftMs() uint32 {
+	if x != nil {
+		return x.TimeLeftMs
 	}
 	return 0
 }
@@ -572,12 +582,14 @@ const file_tkcoord_v1_decide_proto_rawDesc = "" +
 	"\x06epochs\x18\x02 \x03(\x04R\x06epochs\x12\x16\n" +
 	"\x06number\x18\x03 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05nonce\x18\x04 \x01(\x06R\x05nonce\x12&\n" +
-	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\x89\x01\n" +
+	"\x0eunacknowledged\x18\x05 \x03(\x04R\x0eunacknowledged\"\xab\x01\n" +
 	"\tBatchItem\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\rR\bposition\x121\n" +
 	"\x06charge\x18\x02 \x01(\v2\x19.tkcoord.v1.ChargeRequestR\x06charge\x12\x14\n" +
 	"\x05trace\x18\x03 \x01(\fR\x05trace\x12\x17\n" +
-	"\await_ms\x18\x04 \x01(\rR\x06waitMs\"\xa8\x01\n" +
+	"\await_ms\x18\x04 \x01(\rR\x06waitMs\x12 \n" +
+	"\ftime_left_ms\x18\x05 \x01(\rR\n" +
+	"timeLeftMs\"\xa8\x01\n" +
 	"\x0eDecideResponse\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x14\n" +
 	"\x05nonce\x18\x02 \x01(\x06R\x05nonce\x12\x1d\n" +

@@ -249,6 +249,8 @@ type Call struct {
 	// For a call that a region forwards, how long it may wait for recalls, in nanoseconds. With 0, only
 	// its timeout bounds the wait.
 	MaxWaitNs int64 `protobuf:"varint,11,opt,name=max_wait_ns,json=maxWaitNs,proto3" json:"max_wait_ns,omitempty"`
+	// For a call that a region forwards, BatchItem.time_left_ms without the round trips so far.
+	TimeLeftMs uint32 `protobuf:"varint,12,opt,name=time_left_ms,json=timeLeftMs,proto3" json:"time_left_ms,omitempty"`
 	// The caller against whose part of the cluster's bounds the call counts. It is empty if the caller
 	// is not authenticated. A parent counts the call against the forwarding region as well.
 	Owner string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
@@ -379,6 +381,13 @@ func (x *Call) GetGateName() string {
 func (x *Call) GetMaxWaitNs() int64 {
 	if x != nil {
 		return x.MaxWaitNs
+	}
+	return 0
+}
+
+func (x *Call) GetTimeLeftMs() uint32 {
+	if x != nil {
+		return x.TimeLeftMs
 	}
 	return 0
 }
@@ -806,7 +815,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xf1\x04\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\x93\x05\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -820,7 +829,9 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\bposition\x18\t \x01(\rR\bposition\x12\x1b\n" +
 	"\tgate_name\x18\n" +
 	" \x01(\tR\bgateName\x12\x1e\n" +
-	"\vmax_wait_ns\x18\v \x01(\x03R\tmaxWaitNs\x12\x14\n" +
+	"\vmax_wait_ns\x18\v \x01(\x03R\tmaxWaitNs\x12 \n" +
+	"\ftime_left_ms\x18\f \x01(\rR\n" +
+	"timeLeftMs\x12\x14\n" +
 	"\x05owner\x18\x0f \x01(\tR\x05owner\x12-\n" +
 	"\x05audit\x18\x10 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x05audit\x12\x17\n" +
 	"\ano_wait\x18\x11 \x01(\bR\x06noWait\x12.\n" +

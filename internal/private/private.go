@@ -58,6 +58,10 @@ type EdgeHooks interface {
 	// their keys leases.
 	RecordAdmission(parts []edge.Part, decisions []edge.Decision)
 
+	// RecordShortDeadline tells the edge that a request with the part p could not wait for the root, which
+	// earns a busy key a lease.
+	RecordShortDeadline(p edge.Part)
+
 	// CorrectRemaining tells the edge of d, a decision that the cluster has made on the key of p at most age ago.
 	// It returns d.Remaining, or the edge's own estimate if the key has a lease and d is not exact.
 	CorrectRemaining(p edge.Part, d edge.Decision, age time.Duration) int64

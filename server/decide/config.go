@@ -77,7 +77,7 @@ type Cluster interface {
 	// InRegion reports whether the cluster has a parent. The next two methods are called only if it
 	// has.
 	InRegion() bool
-	// Forward has the parent decide r.
+	// Forward has the parent decide r. It fails with ErrDeadlineTooShort if r cannot wait for that.
 	Forward(ctx context.Context, r *Request) (Result, error)
 	// SettleAtParent settles a reservation that the parent has made for r. If that fails, the
 	// reservation expires.
@@ -124,6 +124,9 @@ type Credits interface {
 	Preview(part policy.Part) (d strategy.Decision, ok bool)
 	// RecordAdmission notes that the cluster has admitted the parts, which earns their keys leases.
 	RecordAdmission(parts []policy.Part, decisions []strategy.Decision)
+	// RecordShortDeadline notes that a request with the part has failed with ErrDeadlineTooShort, which
+	// earns a busy key a lease too.
+	RecordShortDeadline(part policy.Part)
 	// CorrectRemaining takes note of d, a decision that the cluster has made on the part's key at most age ago. If
 	// the node has a lease of the key, it lowers d.Remaining to its own estimate. The part may have any cost.
 	CorrectRemaining(part policy.Part, d *strategy.Decision, age time.Duration)

@@ -1,6 +1,7 @@
 package decide
 
 import (
+	"errors"
 	"time"
 
 	"github.com/tkcoord/tkcoord/fsm"
@@ -94,6 +95,20 @@ func (d *Decider) earnCredits(q *request, res *Result) {
 		parts[n], decisions[n] = q.leasedPart(i), res.Decisions[i]
 	}
 	d.credits.RecordAdmission(parts, decisions)
+}
+
+// recordShortDeadline counts q towards the leases of its keys if err says that q could not wait for the root.
+// The root admits no such request, so its keys would never earn a lease otherwise.
+func (d *Decider) recordShortDeadline(q *request, err error) {
+	if !errors.Is(err, ErrDeadlineTooShort) || q.Mode == fsm.ModeTest || !d.mayUseCredits(q) ||
+		!q.every(func(i int) bool { return q.isLeasable(i) || q.isInShadow(i) }) {
+		return
+	}
+	for i := range q.Parts {
+		if q.isLeasable(i) {
+			d.credits.RecordShortDeadline(q.leasedPart(i))
+		}
+	}
 }
 
 // correctRemaining lets the node's credits correct the owner's numbers in res, so that all estimates that the node reports

@@ -128,6 +128,7 @@ func (d *Decider) decide(ctx context.Context, q *request) (Result, error) {
 	}
 	res, err := d.sendToOwner(ctx, q)
 	if err != nil {
+		d.recordShortDeadline(q, err)
 		return d.decideWithoutShadow(ctx, q, res, err)
 	}
 	d.recheckIncurred(ctx, q, &res)
@@ -160,6 +161,7 @@ func (d *Decider) decideEach(ctx context.Context, q *request) (Result, error) {
 	rest := q.subset(open)
 	decided, err := d.sendToOwner(ctx, rest)
 	if err != nil {
+		d.recordShortDeadline(rest, err)
 		res.merge(open, d.partialResult(rest, decided))
 		return res, err
 	}

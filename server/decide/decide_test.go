@@ -143,6 +143,7 @@ func (s *script) Spend(parts []policy.Part) (decisions []strategy.Decision) {
 
 func (s *script) Preview(policy.Part) (strategy.Decision, bool)                   { return strategy.Decision{}, false }
 func (s *script) CorrectRemaining(policy.Part, *strategy.Decision, time.Duration) {}
+func (s *script) RecordShortDeadline(policy.Part)                                 {}
 func (s *script) RecordAdmission([]policy.Part, []strategy.Decision)              {}
 
 func (s *script) Decision(_ context.Context, name string, _ strategy.Name, _ string, _ int64, _ strategy.Decision, _ time.Duration) {

@@ -32,6 +32,8 @@ type Request struct {
 	SkipsCache bool
 	// MaxWait bounds how long the request may wait for recalls. If it is 0, only its deadline does.
 	MaxWait time.Duration
+	// Deadline, unless it is zero, is when the caller stops waiting although the request's context goes on.
+	Deadline time.Time
 	// MixesAlternatives is true if the alternatives may belong to both a region and the root. Such
 	// a request cannot be repeated with the same Once.Key, and is otherwise refused.
 	MixesAlternatives bool

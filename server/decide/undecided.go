@@ -3,6 +3,7 @@ package decide
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"time"
 
@@ -17,6 +18,11 @@ import (
 // UnavailableRetryDelay is the retry time of a request that is denied because the cluster cannot
 // decide. It is about the duration of an election.
 const UnavailableRetryDelay = time.Second
+
+// ErrDeadlineTooShort means that a region has not forwarded a request, because the parent's reply would
+// arrive after the request's deadline. The parent is unreachable for that request alone, which is no outage.
+var ErrDeadlineTooShort = fmt.Errorf("the deadline is shorter than a round trip, so %w in time: %w",
+	region.ErrParentUnreachable, context.DeadlineExceeded)
 
 // IsUndecided reports whether err says that no cluster could decide a request, as opposed to having
 // refused it.

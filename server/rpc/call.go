@@ -45,6 +45,8 @@ type call struct {
 	refundLimit int64
 	// maxPark bounds how long the call may wait for recalls. If it is 0, only its deadline does.
 	maxPark time.Duration
+	// deadline is decide.Request.Deadline.
+	deadline time.Time
 	// secretDigest is the digest of the secret that a Fleet caller presented. It is nil if the
 	// caller presented none, and for other services.
 	secretDigest []byte

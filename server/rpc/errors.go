@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
 	"github.com/tkcoord/tkcoord/transport/membership"
 )
@@ -30,6 +31,7 @@ var errorTable = slices.Concat(wire.ErrorTable{
 	{Err: transport.ErrNoSpace, Code: codes.Unavailable, Reason: reason.NoSpace},
 	{Err: transport.ErrTooLarge, Code: codes.InvalidArgument, Reason: reason.TooLarge},
 	// Nothing was proposed.
+	{Err: decide.ErrDeadlineTooShort, Code: codes.DeadlineExceeded, Reason: reason.DeadlineTooShort},
 	{Err: context.DeadlineExceeded, Code: codes.DeadlineExceeded},
 	{Err: context.Canceled, Code: codes.Canceled},
 	{Err: transport.ErrNotProposed, Code: codes.Unavailable, Reason: reason.NotLeader},

@@ -79,7 +79,7 @@ func (r *chargeRoute) Diagnose(ctx context.Context, begin time.Time, decisions i
 // the caller's deadline or of overload, both of which a caller can bring about.
 func (r *chargeRoute) isOutage(ctx context.Context, begin time.Time, err error) bool {
 	timedOut := errors.Is(err, context.DeadlineExceeded)
-	if r.isOverload(err) {
+	if r.isOverload(err) || errors.Is(err, decide.ErrDeadlineTooShort) {
 		return false
 	}
 	parentUnreachable := errors.Is(err, region.ErrParentUnreachable) && !timedOut

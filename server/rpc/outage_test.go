@@ -12,6 +12,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -79,6 +80,7 @@ func TestIsOutage(t *testing.T) {
 		{"shed by the leader", shortDeadline, keepOutcomeUnknown(transport.ErrOverloaded), false},
 		{"election", time.Second, errLeaderless, false},
 		{"the parent is unreachable", time.Millisecond, region.ErrParentUnreachable, true},
+		{"the parent is too far", time.Minute, decide.ErrDeadlineTooShort, false},
 		{"no time to ask the parent", time.Millisecond, fmt.Errorf("%w: %w", region.ErrParentUnreachable, context.DeadlineExceeded), false},
 	} {
 		ctx, cancel := context.WithDeadline(t.Context(), begin.Add(tt.deadline))

@@ -20,6 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/admission"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
 )
 
@@ -159,6 +160,13 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	}
 	ctx, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
+	// NB: An unreachable parent takes precedence, because the fail mode applies only to that error.
+	if !parent.Unreachable && c.needsItsCaller() && c.timeLeft(ctx) < transit {
+		return decide.ErrDeadlineTooShort
+	}
+	if !c.deadline.IsZero() {
+		w.TimeLeftMs = uint32(max(1, (time.Until(c.deadline) - transit).Milliseconds()))
+	}
 	admission.Yield(ctx)
 	reply, err := d.parent.Forward(ctx, c.policy(), w, c.isRepeatable(), c.priority == admission.High)
 	if errors.Is(err, region.ErrParentUnreachable) && ctx.Err() != nil {

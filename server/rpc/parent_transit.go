@@ -1,10 +1,13 @@
 package rpc
 
 import (
+	"context"
+	"slices"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow/region"
+	"github.com/tkcoord/tkcoord/fsm"
 )
 
 // transitTime returns a low estimate of the time that a call and its reply spend between this node and
@@ -27,4 +30,31 @@ func (c *call) shortenRetryTimes(transit time.Duration) {
 	if res, ok := c.res.(*throttlekitv1.ReserveResponse); ok && res.Lease != nil {
 		res.Lease.RetryAfterMs = shorten(res.Lease.RetryAfterMs)
 	}
+}
+
+// needsItsCaller reports whether c is useless unless its caller gets the response. A call that reports
+// a cost, or that gives something back, is not.
+func (c *call) needsItsCaller() bool {
+	switch c.req.(type) {
+	case *throttlekitv1.AdmitRequest, *throttlekitv1.ReserveRequest:
+		return true
+	}
+	return c.charge != nil && !slices.ContainsFunc(c.charge.Parts, func(p fsm.Part) bool { return p.Incurred && p.Cost > 0 })
+}
+
+// timeLeft returns for how long the caller of c still waits. ctx must have a deadline.
+func (c *call) timeLeft(ctx context.Context) time.Duration {
+	end, _ := ctx.Deadline()
+	if !c.deadline.IsZero() && c.deadline.Before(end) {
+		end = c.deadline
+	}
+	return time.Until(end)
+}
+
+// deadlineAfter converts a field time_left_ms that has arrived at begin. It returns the zero time for 0.
+func deadlineAfter(begin time.Time, ms uint32) time.Time {
+	if ms == 0 {
+		return time.Time{}
+	}
+	return begin.Add(time.Duration(ms) * time.Millisecond)
 }

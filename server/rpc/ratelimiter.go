@@ -17,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow/region"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
 )
@@ -56,6 +57,7 @@ func publicStatus(err error, log *slog.Logger) error {
 		{transport.ErrNotLeader, reason.NotLeader},
 		{transport.ErrNotProposed, reason.NotLeader},
 		{transport.ErrNoSpace, reason.NoSpace},
+		{decide.ErrDeadlineTooShort, reason.DeadlineTooShort},
 		{errNoLink, reason.Forward},
 		{region.ErrParentUnreachable, reason.ParentUnreachable},
 	} {

@@ -158,7 +158,7 @@ func (s *forwardStream) serveBatch(ctx context.Context, req *tkcoordv1.RegionFor
 		serving.Go(func() {
 			var c call
 			c.decodeCall(w.Call)
-			c.maxPark = time.Duration(w.Call.GetMaxWaitNs())
+			c.maxPark, c.deadline = time.Duration(w.Call.GetMaxWaitNs()), deadlineAfter(time.Now(), w.Call.GetTimeLeftMs())
 			if c.err == nil {
 				c.err = s.serveForwarded(withCaller(gated.Within(contexts[i]), nil), req.Identity.GetRegion(), &c)
 			}

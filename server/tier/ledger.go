@@ -76,6 +76,13 @@ func (t *Tier) RecordAdmission(parts []policy.Part, decisions []strategy.Decisio
 	private.Edge.RecordAdmission(leased, admissions)
 }
 
+// RecordShortDeadline tells the node's edge that a request with the part p could not wait for the root.
+func (t *Tier) RecordShortDeadline(p policy.Part) {
+	if leased := t.edgeParts(nil, []policy.Part{p}); leased != nil {
+		private.Edge.RecordShortDeadline(leased[0])
+	}
+}
+
 // CorrectRemaining takes note of d, a decision that the cluster has made on the key of p at most age ago. If the
 // node has a lease of the key, it lowers d.Remaining to its own estimate.
 func (t *Tier) CorrectRemaining(p policy.Part, d *strategy.Decision, age time.Duration) {
