@@ -61,6 +61,9 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 	if e.closing || idle && !k.prefetchesWhileIdle() || int64(now) < k.leaseAfter.Load() || k.limiter.strict.Load() {
 		return 0, 0
 	}
+	if int64(now) < k.contendedUntil.Load() && !k.nonBlocking.Load() {
+		return 0, 0
+	}
 	cost, missed := k.typicalCost(), escrow.Credits(k.missed.Load())
 	if b := e.batchFor(k, now); b != nil {
 		switch size := max(escrow.Credits(b.Size), missed); {

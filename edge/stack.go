@@ -103,6 +103,8 @@ type charge struct {
 	// and delayed is true if the request had to wait for its turn. Only Wait uses them.
 	maxDelay int64
 	delayed  bool
+	// waiter is nil unless the request is that of Wait.
+	waiter *waiter
 }
 
 // isDenied reports whether the part keeps the other parts from being charged. Config.Shadow does not change that,

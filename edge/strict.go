@@ -29,6 +29,9 @@ func (s stack) checkAtCluster(ctx context.Context, e *Edge) {
 	call, sentAt := new(item), e.now()
 	call.charge.Parts = s.toProto()
 	call.charge.MaxDelayMs, call.streak = cmp.Or(s[0].maxDelay, s.maxDelay(ctx)), &s[0].Limiter.failures
+	if w := s[0].waiter; w != nil {
+		call.waitQueue = w.queue.describe()
+	}
 	e.decider.submit(ctx, call)
 	res, err := e.decider.wait(ctx, call)
 	if err == nil && call.charge.MaxDelayMs > 0 && slices.ContainsFunc(res.Response.Policies, (*tkcoordv1.PolicyTraits).GetPaces) {

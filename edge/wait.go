@@ -17,7 +17,8 @@ import (
 // The callers that wait for one key at this edge are served in order of arrival. Only the first of them
 // asks the cluster, at the retry time of its denial, or earlier if the key is topped up, reset or
 // unblocked, or its limit is raised. Callers that the limit covers together may proceed in any order.
-// Allow and Check do not queue, and there is no order between edges.
+// Allow and Check do not queue, and never leave units to waiting callers. The edges that wait for one
+// key get about equal parts of its limit, however far they are from the cluster that owns it.
 //
 // Wait fails without waiting any longer:
 //
@@ -98,7 +99,7 @@ func (w *waiter) await(ctx context.Context, p Part, last *lastCheck) (remaining 
 			return 0, waitError(p, err)
 		}
 		at := e.now()
-		s := stack{{Part: p, maxDelay: w.maxDelay(denials, at)}}
+		s := stack{{Part: p, maxDelay: w.maxDelay(denials, at), waiter: w}}
 		s[0].Key = w.callersKey
 		s.attempt(ctx)
 		c := &s[0]
@@ -117,6 +118,10 @@ func (w *waiter) await(ctx context.Context, p Part, last *lastCheck) (remaining 
 			continue
 		case c.waitingNeverHelps():
 			return 0, waitError(p, fmt.Errorf("%w: %d units are denied with the reason %v", ErrNeverAllowed, p.Cost, c.Reason))
+		}
+		if c.Reason == ReasonReserved {
+			until := e.now() + clock.Nanos(c.ResetAfter) + clock.Nanos(l.period())*clock.NanosPerMilli
+			e.addKey(l, p.Key).contendedUntil.Store(int64(until))
 		}
 		estimate := newWaitEstimate(&c.Decision, l.paces.Load(), e.now())
 		if err := estimate.checkDeadline(w, 0, e.now()); err != nil {

@@ -7,7 +7,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // waitQueues holds the callers of a limiter's Wait. It is safe for concurrent use, and its zero value is
@@ -168,6 +170,16 @@ func (all *waitQueues) retryAll() {
 			q.startFirst()
 		}
 	}
+}
+
+// describe returns what the cluster needs in order to share the key's limit among the queues of all edges.
+func (q *waitQueue) describe() *tkcoordv1.WaitQueue {
+	q.edge.mu.Lock()
+	roundTrip := q.edge.rtt
+	q.edge.mu.Unlock()
+	q.all.mu.Lock()
+	defer q.all.mu.Unlock()
+	return &tkcoordv1.WaitQueue{Cost: int64(min(q.cost, float64(escrow.MaxCredits))), RoundTripMs: uint32(roundTrip / clock.NanosPerMilli)}
 }
 
 // startFirst gives the first waiter a turn, and reports whether it was not running already. waitQueues.mu

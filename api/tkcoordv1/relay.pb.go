@@ -251,6 +251,8 @@ type Call struct {
 	MaxWaitNs int64 `protobuf:"varint,11,opt,name=max_wait_ns,json=maxWaitNs,proto3" json:"max_wait_ns,omitempty"`
 	// For a call that a region forwards, BatchItem.time_left_ms without the round trips so far.
 	TimeLeftMs uint32 `protobuf:"varint,12,opt,name=time_left_ms,json=timeLeftMs,proto3" json:"time_left_ms,omitempty"`
+	// For an item of Edge.Decide, BatchItem.wait_queue.
+	WaitQueue *WaitQueue `protobuf:"bytes,13,opt,name=wait_queue,json=waitQueue,proto3" json:"wait_queue,omitempty"`
 	// The caller against whose part of the cluster's bounds the call counts. It is empty if the caller
 	// is not authenticated. A parent counts the call against the forwarding region as well.
 	Owner string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
@@ -390,6 +392,13 @@ func (x *Call) GetTimeLeftMs() uint32 {
 		return x.TimeLeftMs
 	}
 	return 0
+}
+
+func (x *Call) GetWaitQueue() *WaitQueue {
+	if x != nil {
+		return x.WaitQueue
+	}
+	return nil
 }
 
 func (x *Call) GetOwner() string {
@@ -815,7 +824,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\x93\x05\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xc9\x05\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -831,7 +840,9 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	" \x01(\tR\bgateName\x12\x1e\n" +
 	"\vmax_wait_ns\x18\v \x01(\x03R\tmaxWaitNs\x12 \n" +
 	"\ftime_left_ms\x18\f \x01(\rR\n" +
-	"timeLeftMs\x12\x14\n" +
+	"timeLeftMs\x124\n" +
+	"\n" +
+	"wait_queue\x18\r \x01(\v2\x15.tkcoord.v1.WaitQueueR\twaitQueue\x12\x14\n" +
 	"\x05owner\x18\x0f \x01(\tR\x05owner\x12-\n" +
 	"\x05audit\x18\x10 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x05audit\x12\x17\n" +
 	"\ano_wait\x18\x11 \x01(\bR\x06noWait\x12.\n" +
@@ -894,24 +905,26 @@ var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*Wait)(nil),        // 6: tkcoord.v1.Wait
 	(*Balance)(nil),     // 7: tkcoord.v1.Balance
 	(*BatchHeader)(nil), // 8: tkcoord.v1.BatchHeader
-	(*AuditRecord)(nil), // 9: tkcoord.v1.AuditRecord
+	(*WaitQueue)(nil),   // 9: tkcoord.v1.WaitQueue
+	(*AuditRecord)(nil), // 10: tkcoord.v1.AuditRecord
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
-	2, // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
-	1, // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
-	8, // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
-	9, // 3: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
-	3, // 4: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
-	5, // 5: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
-	6, // 6: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
-	7, // 7: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
-	0, // 8: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
-	4, // 9: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
-	9, // [9:10] is the sub-list for method output_type
-	8, // [8:9] is the sub-list for method input_type
-	8, // [8:8] is the sub-list for extension type_name
-	8, // [8:8] is the sub-list for extension extendee
-	0, // [0:8] is the sub-list for field type_name
+	2,  // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
+	1,  // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
+	8,  // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	9,  // 3: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
+	10, // 4: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
+	3,  // 5: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
+	5,  // 6: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
+	6,  // 7: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
+	7,  // 8: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
+	0,  // 9: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
+	4,  // 10: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
+	10, // [10:11] is the sub-list for method output_type
+	9,  // [9:10] is the sub-list for method input_type
+	9,  // [9:9] is the sub-list for extension type_name
+	9,  // [9:9] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_relay_proto_init() }

@@ -61,7 +61,7 @@ func (q *request) isCacheable() bool {
 
 // cacheKeyOf returns the cacheKey of a request that is about to be sent.
 func (d *Decider) cacheKeyOf(q *request) (key cacheKey) {
-	if !q.MaySkipLog() || !q.isCacheable() {
+	if !q.MaySkipLog() || !q.isCacheable() || q.WaitQueue != nil {
 		return cacheKey{}
 	}
 	for i := range q.Parts {

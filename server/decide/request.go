@@ -34,6 +34,9 @@ type Request struct {
 	MaxWait time.Duration
 	// Deadline, unless it is zero, is when the caller stops waiting although the request's context goes on.
 	Deadline time.Time
+	// WaitQueue is not nil if the caller repeats the request until it is admitted. The owner's leader must
+	// see each such request, so no node answers it from its cache.
+	WaitQueue *tkcoordv1.WaitQueue
 	// MixesAlternatives is true if the alternatives may belong to both a region and the root. Such
 	// a request cannot be repeated with the same Once.Key, and is otherwise refused.
 	MixesAlternatives bool

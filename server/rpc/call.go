@@ -47,6 +47,8 @@ type call struct {
 	maxPark time.Duration
 	// deadline is decide.Request.Deadline.
 	deadline time.Time
+	// waitQueue is decide.Request.WaitQueue. It is never modified.
+	waitQueue *tkcoordv1.WaitQueue
 	// secretDigest is the digest of the secret that a Fleet caller presented. It is nil if the
 	// caller presented none, and for other services.
 	secretDigest []byte
@@ -189,7 +191,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	}
 	w := &tkcoordv1.Call{
 		Operation: c.number, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
-		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position,
+		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position, WaitQueue: c.waitQueue,
 		GateName: c.gateName, NoWait: c.noWait, ReservationOwner: c.reservationOwner, DryRun: c.dryRun, MaySkipLog: c.maySkipLog,
 	}
 	req := c.req
@@ -218,7 +220,7 @@ func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.number, c.idempotencyKey, c.trace, c.secretDigest = w.GetOperation(), w.GetIdempotencyKey(), w.GetTrace(), w.GetSecretHash()
 	c.scope, c.policies, c.owner = w.GetScope(), w.GetPolicies(), bound.Owner(w.GetOwner())
 	c.batch, c.position, c.noWait = w.GetBatch(), w.GetPosition(), w.GetNoWait()
-	c.reservationOwner, c.dryRun, c.maySkipLog = w.GetReservationOwner(), w.GetDryRun(), w.GetMaySkipLog()
+	c.reservationOwner, c.dryRun, c.maySkipLog, c.waitQueue = w.GetReservationOwner(), w.GetDryRun(), w.GetMaySkipLog(), w.GetWaitQueue()
 	if w.GetAudit() != nil {
 		c.audit = new(wire.NoteFromProto(w.Audit))
 	}

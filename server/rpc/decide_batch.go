@@ -173,7 +173,7 @@ func (b *itemBatch) initItem(ctx context.Context, x *batchItem, item *tkcoordv1.
 	}
 	x.Once = decide.Once{Batch: b.req.Header, Position: item.Position, IsRetry: b.req.Retry}
 	x.MaxWait = min(max(time.Duration(item.WaitMs)*time.Millisecond, time.Nanosecond), maxParkTime)
-	x.SkipsCache, x.Deadline = b.skipsCache, deadlineAfter(b.begin, item.TimeLeftMs)
+	x.SkipsCache, x.Deadline, x.WaitQueue = b.skipsCache, deadlineAfter(b.begin, item.TimeLeftMs), item.WaitQueue
 	if traces := b.server.traces; traces != nil {
 		x.span = traces.startItem(ctx, x.Caller.Method, item.Trace)
 	}

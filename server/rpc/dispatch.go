@@ -50,6 +50,8 @@ type dispatcher struct {
 
 	// floods has the keys that this node has recently seen denied.
 	floods floodTable
+	// waitQueues has the edges whose callers wait for keys that this node has denied as the leader.
+	waitQueues waitQueueTable
 
 	// health is the latest result of deriveServiceHealth, or nil before the first one.
 	health atomic.Pointer[health.Report]

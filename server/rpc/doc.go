@@ -20,7 +20,7 @@
 //	    |                  relay.send          batches calls on one stream
 //	    |                  Relay.serveBatch    receives them on the leader
 //	    v                  v
-//	dispatcher.executeAsLeader             proposes the command, unless flood.go denies it
+//	dispatcher.executeAsLeader             proposes the command, unless flood.go or wait_queues.go denies it
 //
 // The other methods in the operations table keep their protobuf request, and join this path through
 // dispatcher.dispatch. Edges and regions retry on their own, so their exchanges, and the Acquire

@@ -147,6 +147,9 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 			Unacknowledged: h.Unacknowledged,
 		}
 	}
+	if q := c.waitQueue; q != nil {
+		atParent.waitQueue = &tkcoordv1.WaitQueue{Cost: q.Cost, RoundTripMs: q.RoundTripMs + uint32(transit.Milliseconds())}
+	}
 	w, err := atParent.toWire(d.traces.encodeSpan(ctx))
 	if err != nil {
 		return err

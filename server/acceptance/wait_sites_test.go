@@ -1,0 +1,91 @@
+package acceptance
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+// Workers at the root and in two regions call Wait, work for 10 ms, and call it again.
+func TestWaitSharesALimitAmongSites(t *testing.T) {
+	const warmUp, duration = 4 * time.Second, 20 * time.Second
+	for _, tt := range []struct {
+		name, spec string
+		workers    int
+		// Each site must get at least each admissions, and all sites together at least total.
+		each, total int64
+	}{
+		{"fixed", "strategy: fixedWindow, limit: 20, period: 2s", 4, 50, 195},
+		{"fixed with one worker", "strategy: fixedWindow, limit: 20, period: 2s", 1, 50, 195},
+		{"gcra", "strategy: gcra, limit: 20, period: 2s", 4, 50, 195},
+		{"bucket", "strategy: tokenBucket, burst: 5, limit: 10, period: 1s", 4, 50, 195},
+		{"log", "strategy: slidingWindowLog, limit: 20, period: 2s", 4, 50, 180},
+		{"no burst", "strategy: gcra, limit: 2, period: 1s, burst: 1", 4, 12, 38},
+		{"no burst and a short interval", "strategy: gcra, limit: 10, period: 1s, burst: 1", 4, 35, 160},
+		{"leased", "strategy: fixedWindow, limit: 500, period: 5s", 16, 400, 1900},
+		// The regions cannot use a third of these limits, so the root must get the rest.
+		{"slow regions under fixed", "strategy: fixedWindow, limit: 100, period: 2s", 1, 80, 950},
+		{"slow regions under gcra", "strategy: gcra, limit: 100, period: 2s", 1, 80, 950},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			runOnCluster(t, policyFile(map[string]string{"api": tt.spec}), func(t *testing.T, root *servertest.Cluster) {
+				us := root.NewRegion("us", servertest.WithRoundTrip(80*time.Millisecond))
+				sites := []*servertest.Cluster{root, us, newFarRegion(root, "ap")}
+				ctx, cancel := context.WithCancel(t.Context())
+				counts := make([]atomic.Int64, len(sites))
+				var workers sync.WaitGroup
+				for i, site := range sites {
+					l := site.NewEdge().Limiter("api")
+					for range tt.workers {
+						workers.Go(func() {
+							for l.Wait(ctx, "k", 1) == nil {
+								counts[i].Add(1)
+								time.Sleep(10 * time.Millisecond)
+							}
+						})
+					}
+				}
+				got := make([]int64, len(sites))
+				for _, phase := range []time.Duration{warmUp, duration} {
+					time.Sleep(phase)
+					for i := range got {
+						got[i] = counts[i].Swap(0)
+					}
+				}
+				cancel()
+				workers.Wait()
+				t.Log("admissions by site:", got)
+				if slices.Min(got) < tt.each || got[0]+got[1]+got[2] < tt.total {
+					t.Errorf("want at least %d at each site, and %d in all", tt.each, tt.total)
+				}
+			})
+		})
+	}
+}
+
+// The units that are left for another edge's callers delay no Check, and delay Wait only briefly if those callers give up.
+func TestWaitOutlastsAnEdgeThatHasLeft(t *testing.T) {
+	policies := policyFile(map[string]string{"api": "strategy: fixedWindow, limit: 10, period: 10s"})
+	runOnNode(t, policies, func(t *testing.T, c *servertest.Cluster) {
+		leaving, l := c.NewEdge(), c.NewEdge().Limiter("api")
+		must(t, l.Wait(t.Context(), "k", 10))
+		left := startWaiters(t.Context(), leaving.Limiter("api"), "k", 5)
+		time.Sleep(time.Second)
+		leaving.Abandon()
+		left()
+		must(t, l.Wait(t.Context(), "k", 5))
+		results := startWaiters(t.Context(), l, "k", 1)
+		time.Sleep(5 * time.Millisecond)
+		if d, err := l.Check(t.Context(), "k", 1); !d.Allowed || d.Remaining != 4 {
+			t.Errorf("Check = %+v, %v, want an admission ahead of the waiting caller", d, err)
+		}
+		if r := results()[0]; r.err != nil || r.after > 200*time.Millisecond {
+			t.Errorf("Wait returned %v after %v", r.err, r.after)
+		}
+	})
+}

@@ -1,0 +1,186 @@
+package rpc
+
+import (
+	"maps"
+	"slices"
+	"sync"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/decide"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// If the callers of the SDK's Wait raced for free units, the nearest edge would get all of them. The leader
+// therefore counts the units that each edge's queue gets of a key that has reached its limit. It postpones
+// a request if the free units are needed by queues that have had fewer; see docs/decisions/waiting.md.
+// The counts are not replicated, and no limit depends on them.
+
+const (
+	// queueGrace is by how many ms the next request of a queue may be late before the queue is forgotten.
+	queueGrace clock.Millis = 100
+	// maxQueuePause is the longest time, in ms, for which an edge with waiting callers sends no request.
+	maxQueuePause clock.Millis = 30_000
+	// maxQueueRoundTrip bounds the round-trip time that a queue can state, in ms.
+	maxQueueRoundTrip clock.Millis = 1000
+	// maxAwaitedKeys and maxQueuesPerKey bound a waitQueueTable. No units are left for further queues.
+	maxAwaitedKeys, maxQueuesPerKey = 4096, 64
+	// queueSweepInterval is how often, in ms, a waitQueueTable that is in use drops the keys without queues.
+	queueSweepInterval clock.Millis = 1000
+)
+
+// A waitQueueTable has the queues of each key. It is safe for concurrent use, and the zero value is empty.
+type waitQueueTable struct {
+	mu      sync.Mutex // guards the fields below
+	byKey   map[awaitedKey][]waitQueue
+	sweptAt clock.Millis
+}
+
+type awaitedKey struct{ policy, key, plan string }
+
+// A waitQueue is the leader's record of the callers that wait for one key at one edge.
+type waitQueue struct {
+	// sequence is the ID of the edge's sequence of batches.
+	sequence string
+	// deficit is how many units the queue has had fewer than the queue with the most, from 0 to the key's
+	// limit. A new queue has none.
+	deficit int64
+	// cost and roundTrip are those of the latest tkcoordv1.WaitQueue.
+	cost      int64
+	roundTrip clock.Millis
+	// dueAt is when the queue's next request is expected, on the cluster clock.
+	dueAt clock.Millis
+}
+
+func (q *waitQueue) isGone(now clock.Millis) bool { return now > q.dueAt+q.roundTrip+queueGrace }
+
+// demandUntil returns a low estimate of the units that the queue can take before end, on the cluster clock.
+func (q *waitQueue) demandUntil(end clock.Millis) int64 {
+	if q.dueAt >= end {
+		return 0
+	}
+	rounds := 1 + (end-q.dueAt)/(q.roundTrip+queueGrace)
+	return int64(min(float64(q.cost)*float64(rounds), strategy.MaxCost))
+}
+
+// screenWaiting denies those of the writes that must leave the free units to other queues at now, on the
+// cluster clock, and returns the rest in the same slice. waiting has all writes that belong to a queue.
+func (d *dispatcher) screenWaiting(writes []*call, now clock.Millis) (rest, waiting []*call) {
+	rest = slices.DeleteFunc(writes, func(c *call) bool {
+		if c.waitQueue == nil || c.batch == nil || c.charge == nil || len(c.charge.Parts) != 1 || c.charge.Parts[0].Incurred {
+			return false
+		}
+		waiting = append(waiting, c)
+		return c.maySkipLog && d.postpone(c, now)
+	})
+	return rest, waiting
+}
+
+// postpone denies c, and returns true, if the limit has room for c but not also for the queues that have had fewer units.
+func (d *dispatcher) postpone(c *call, now clock.Millis) bool {
+	behind := d.waitQueues.queuesBehind(c, now)
+	if len(behind) == 0 {
+		return false
+	}
+	var tested []strategy.Decision
+	var err error
+	d.node.Replica().Query(func(m *fsm.Machine) { tested, err = m.Test(c.charge, now) })
+	if err != nil || !tested[0].Allowed || tested[0].Unenforced {
+		return false
+	}
+	x, cost := &tested[0], c.charge.Parts[0].Cost
+	// At restoredAt, the key is as if c had not been admitted. Units that nobody takes until then are wasted.
+	restoredAt := clock.Millis(x.ResetAt)
+	if p := d.catalog.find(c.policy()); p != nil && !p.HasFixedWindows() {
+		restoredAt = max(restoredAt, now) + clock.Millis(float64(p.RefillTime())*float64(cost)/float64(max(1, p.reportedLimit)))
+	}
+	needed, retryAt := int64(0), now+queueGrace
+	for _, q := range behind {
+		needed, retryAt = needed+min(q.deficit, q.demandUntil(restoredAt)), min(retryAt, q.dueAt)
+	}
+	if needed == 0 || cost+needed <= x.Remaining {
+		return false
+	}
+	x.Allowed, x.Reason, x.Delay, x.RetryAfter = false, strategy.ReasonReserved, 0, int64(max(retryAt-now, queueGrace/4))
+	c.err = nil
+	c.setChargeResult(decide.Result{Decisions: tested, Clock: now})
+	return true
+}
+
+// queuesBehind returns copies of the queues that have had fewer units than that of c, with their deficits
+// relative to it.
+func (t *waitQueueTable) queuesBehind(c *call, now clock.Millis) (behind []waitQueue) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	_, queues, own := t.find(c, now)
+	for _, q := range queues {
+		if own >= 0 {
+			q.deficit -= queues[own].deficit
+		}
+		if q.deficit > 0 {
+			behind = append(behind, q)
+		}
+	}
+	return behind
+}
+
+// find returns the key of c, its queues at now, and the index of the queue of c or -1. t.mu must be held.
+func (t *waitQueueTable) find(c *call, now clock.Millis) (key awaitedKey, queues []waitQueue, own int) {
+	part := &c.charge.Parts[0]
+	key = awaitedKey{part.Policy, part.Key, part.Requested.Plan}
+	if all, ok := t.byKey[key]; ok {
+		queues = slices.DeleteFunc(all, func(q waitQueue) bool { return q.isGone(now) })
+		t.byKey[key] = queues
+	}
+	return key, queues, slices.IndexFunc(queues, func(q waitQueue) bool { return q.sequence == string(c.batch.SequenceId) })
+}
+
+// recordResults takes note of the results of calls that belong to queues.
+func (t *waitQueueTable) recordResults(calls []*call) {
+	for _, c := range calls {
+		if c.err == nil && len(c.charged.Decisions) == 1 && c.wait == nil {
+			t.recordDecision(c, &c.charged.Decisions[0], c.clock)
+		}
+	}
+}
+
+// recordDecision takes note of x, the decision on c at now. A queue is recorded from its first denial on.
+func (t *waitQueueTable) recordDecision(c *call, x *strategy.Decision, now clock.Millis) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.sweep(now)
+	key, queues, own := t.find(c, now)
+	hasRoom := len(queues) < maxQueuesPerKey && (queues != nil || len(t.byKey) < maxAwaitedKeys)
+	if own < 0 && !x.Allowed && x.RetryAfter > 0 && hasRoom {
+		own, queues = len(queues), append(queues, waitQueue{sequence: string(c.batch.SequenceId)})
+		t.byKey[key] = queues
+	}
+	lead := int64(0) // lead is by how many units c puts its queue ahead of all others.
+	if x.Allowed {
+		lead = c.charge.Parts[0].Cost
+	}
+	if own >= 0 {
+		q := &queues[own]
+		q.deficit, lead = max(0, q.deficit-lead), max(0, lead-q.deficit)
+		q.cost, q.roundTrip = max(1, c.waitQueue.Cost), min(clock.Millis(c.waitQueue.RoundTripMs), maxQueueRoundTrip)
+		q.dueAt = now + max(min(clock.Millis(x.RetryAfter), maxQueuePause), q.roundTrip)
+	}
+	for i := range queues {
+		if i != own {
+			queues[i].deficit = min(queues[i].deficit+lead, x.Limit)
+		}
+	}
+}
+
+// sweep drops the keys whose queues are all gone at now, if that is due. t.mu must be held.
+func (t *waitQueueTable) sweep(now clock.Millis) {
+	if t.byKey == nil {
+		t.byKey = make(map[awaitedKey][]waitQueue)
+	}
+	if now-t.sweptAt >= queueSweepInterval {
+		t.sweptAt = now
+		maps.DeleteFunc(t.byKey, func(_ awaitedKey, queues []waitQueue) bool {
+			return !slices.ContainsFunc(queues, func(q waitQueue) bool { return !q.isGone(now) })
+		})
+	}
+}
