@@ -253,7 +253,8 @@ func TestForwardedChecksAreChargedOnce(t *testing.T) {
 			leader.Start()
 		}
 		turns := stop()
-		if user, team := charged(t, root, "user"), charged(t, root, "team"); user != turns || team != turns {
+		time.Sleep(5 * time.Second) // The region, which is the home of both keys, learns what the root has charged.
+		if user, team := charged(t, region, "user"), charged(t, region, "team"); user != turns || team != turns {
 			t.Errorf("%d of each were admitted; %d checks and %d stacks were charged", turns, user, team)
 		}
 		if sequences, responses := storedState(root); sequences != 1 || responses != 0 {
@@ -287,7 +288,9 @@ func TestSlowChecksHoldUpNoOthers(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const roundTrip = 150 * time.Millisecond
-		region := servertest.NewCluster(t, streamPolicies).NewRegion("eu", servertest.WithRoundTrip(roundTrip))
+		root := servertest.NewCluster(t, streamPolicies)
+		root.ApplyPolicies("version: 2\npolicies: {user: {strategy: slidingWindowLog, limit: 1000, period: 24h, leasing: never}}")
+		region := root.NewRegion("eu", servertest.WithRoundTrip(roundTrip))
 		region.ApplyPolicies("version: 2\npolicies: {local: {strategy: gcra, limit: 1000, period: 1s}}")
 		e := region.NewEdge()
 		check := func(policy string, least, most time.Duration) {

@@ -29,7 +29,7 @@ import (
 
 const overloadPolicies = `version: 2
 policies:
-  wide: {strategy: gcra, limit: 100000000, period: 1s}
+  wide: {strategy: gcra, limit: 100000000, period: 1s, leasing: never}
   lock: {concurrency: {limit: 1}}
   pool: {concurrency: {limit: 1000}}
 `

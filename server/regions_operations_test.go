@@ -170,7 +170,9 @@ func TestDrainedRegion(t *testing.T) {
 		}
 		time.Sleep(20 * time.Second)
 		admitted := admitAt(t, node, "daily", 80)
-		useEdge(150)
+		useEdge(19)
+		admitAt(t, root.Nodes[0], "plain", 1) // A key that two sites use gets an escrow instead of a home.
+		useEdge(130)
 		if unspent, minimum := holdings(); unspent == 0 || minimum != 20 {
 			t.Fatalf("before the drain, the region holds %d credits and a minimum of %d", unspent, minimum)
 		}

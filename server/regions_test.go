@@ -47,7 +47,8 @@ func newFarRegion(parent *servertest.Cluster, name string, opts ...servertest.Op
 func newWarmEdge(t *testing.T, region *servertest.Cluster) *edge.Edge {
 	t.Helper()
 	e := region.NewEdge()
-	if _, err := e.Limiter("plain").Check(t.Context(), "warm-up", 1); err != nil {
+	// The key is new, so that it has no home and the root decides it.
+	if _, err := e.Limiter("plain").Check(t.Context(), fmt.Sprintf("warm-up-%p", e), 1); err != nil {
 		t.Fatal(err)
 	}
 	return e

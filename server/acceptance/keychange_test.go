@@ -225,7 +225,10 @@ func TestKeyChangeReachesRegions(t *testing.T) {
 		runKeySteps(t, keys, clients, "small", "ann", roundTrip/2+noticeDelay, smallKeySteps)
 		runKeySteps(t, region.NewEdge().Keys(), clients, "small", "ann", noticeDelay, []keyStep{{"reset", reset, 20, edge.ReasonLimit}})
 		for _, step := range leasedKeySteps {
-			if spendUntilLeased(t, edges, "hot", step.name, 300) == 0 {
+			// A key that two sites use gets an escrow instead of a home.
+			spendUntilLeased(t, edges, "hot", step.name, 9)
+			spendUntilLeased(t, []client{checkClient(root, 0)}, "hot", step.name, 1)
+			if spendUntilLeased(t, edges, "hot", step.name, 290) == 0 {
 				t.Fatal("the edges hold no leases")
 			}
 			runKeySteps(t, keys, edges, "hot", step.name, roundTrip+noticeDelay, []keyStep{step})

@@ -35,6 +35,7 @@ func TestForgetUsageInRegions(t *testing.T) {
 			return allowed
 		}
 		used := spend(60)
+		time.Sleep(70 * time.Second) // The region reports the key of which it is the home.
 
 		change := &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api"}, ForgetUsage: []string{"ap", "api2", "b*"}}
 		for _, n := range root.Nodes {
