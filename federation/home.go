@@ -87,9 +87,12 @@ func (l *Leader) recordAsk(ask fsm.Ask, now clock.Millis) {
 		if l.budgets[limitID{k.Policy, k.Key}] != nil { // The key is served from an escrow.
 			return
 		}
-		hash += t.hashKey(k.Policy, k.Key)
+		hash += t.hashKey(k.Policy, k.Key) + k.Replaces
 	}
 	c, known := t.find(hash)
+	if ask[0].Replaces != 0 { // A renewal needs no second request.
+		c.forwardedAt, known = now, true
+	}
 	switch {
 	case !known || now-c.forwardedAt > askWithin:
 		c = candidate{}
@@ -189,7 +192,9 @@ func (t *homeTracker) noteAbandoned(q *fsm.HomeRequest, now clock.Millis) {
 	t.noteOutcome(q)
 	// The renewals are sent again with their returns.
 	for _, ask := range q.Asks {
-		isRenewal := slices.ContainsFunc(q.Returns, func(k fsm.DelegatedKey) bool { return k.Key == ask[0].Key && k.Policy == ask[0].Policy })
+		isRenewal := slices.ContainsFunc(q.Returns, func(k fsm.DelegatedKey) bool {
+			return k.Key == ask[0].Key && k.Policy == ask[0].Policy
+		})
 		if !isRenewal && len(t.asks) < maxQueuedAsks {
 			t.asks, t.askTimes = append(t.asks, ask), append(t.askTimes, now)
 		}

@@ -70,7 +70,9 @@ func TestLeasesAndReservationsNeedTheWholeKey(t *testing.T) {
 	lease := &fsm.Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: "api", Key: "k", Need: 90, Want: 90}}}
 	root.want("leased", root.do(lease).Leases[0].Granted, 0)
 	root.want("a Fleet lease", root.call(&fsm.FleetLease{Policy: "api", Key: "k", Wants: 90}).FleetGrant.Granted, 0)
-	reserve := &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1, Estimate: true}}, Reservation: &fsm.ReservationTerms{TTL: hour}}
+	reserve := &fsm.Charge{
+		Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1, Estimate: true}}, Reservation: &fsm.ReservationTerms{TTL: hour},
+	}
 	root.want("a reservation", root.reasonOf(reserve), strategy.ReasonLeasedElsewhere)
 	eu.heal()
 	root.want("a reservation after the return", root.reasonOf(reserve), strategy.ReasonNone)
@@ -199,7 +201,7 @@ func TestLostHome(t *testing.T) {
 				generation := eu.Machine().Generation()
 				root.must(root.Commit(fsm.ChangeRegion{Action: action, Name: "eu", Generation: generation, TrustsReports: trustsReports}))
 				eu.heal()
-				root.want("keys in use on both sides", []any{root.Machine().DelegatedKeys("eu"), eu.Machine().IsHomeOf("api", "k")}, "[0 false]")
+				root.want("keys on both sides", []any{root.Machine().DelegatedKeys("eu"), eu.Machine().IsHomeOf("api", "k")}, "[0 false]")
 				root.want("admitted", root.drain("api"), want)
 			}
 		}

@@ -234,7 +234,9 @@ func TestStackOfAHomeAnEscrowAndALocalPolicy(t *testing.T) {
 	root, eu := newHome(t, daily+", all: {limit: 100000, period: 1h, leasing: {}}")
 	eu.must(eu.putLocal("here: {limit: 1, period: 1h}"))
 	eu.warm("all")
-	stack := &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1}, {Policy: "all", Key: "k", Cost: 1}, {Policy: "here", Cost: 1}}}
+	stack := &fsm.Charge{Parts: []fsm.Part{
+		{Policy: "api", Key: "k", Cost: 1}, {Policy: "all", Key: "k", Cost: 1}, {Policy: "here", Cost: 1},
+	}}
 	root.want("whether the region admits the stack", eu.decides(stack), true)
 	root.want("the second stack", eu.reasonOf(stack), strategy.ReasonLimit)
 	root.want("what both have charged", []any{eu.status().Used, eu.Machine().Escrow("all", "k").Spent}, "[3 1]")
@@ -260,8 +262,8 @@ func TestRetryFollowsItsFirstAttemptToTheRoot(t *testing.T) {
 
 func TestRequestWaitsForARenewal(t *testing.T) {
 	root, eu := newHome(t, daily)
-	eu.admits(49)
-	eu.must(eu.try(check("api", 1, "k")).Err)
+	eu.admits(48)
+	eu.must(eu.try(check("api", 2, "k")).Err)
 	eu.must(eu.leader.commitKeyRecalls())
 	charge := check("api", 1, "k")
 	once := &fsm.Idempotent{Key: fsm.IdempotencyKey{1}, Command: charge}
@@ -275,8 +277,8 @@ func TestRequestWaitsForARenewal(t *testing.T) {
 
 func TestLateMessagesChangeNothing(t *testing.T) {
 	root, eu := newHome(t, daily)
-	eu.admits(49)
-	eu.must(eu.try(check("api", 1, "k")).Err)
+	eu.admits(48)
+	eu.must(eu.try(check("api", 2, "k")).Err)
 	q, _, err := eu.leader.Next()
 	eu.must(err)
 	to, reply := root.reply(q)
@@ -304,8 +306,8 @@ func TestLostDelegationReturnsUnused(t *testing.T) {
 // The root's clock stands still while the home enters the next window.
 func TestReturnWaitsForTheRootsClock(t *testing.T) {
 	root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 1m}")
-	eu.admits(49)
 	eu.cutOff()
+	eu.admits(49)
 	root.admits(49)
 	root.advance(minute)
 	root.ahead -= minute

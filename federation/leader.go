@@ -122,7 +122,8 @@ type Leader struct {
 // return random numbers other than 0.
 func NewLeader(name string, term uint64, log Log, newIncarnation func() uint64) *Leader {
 	return &Leader{
-		name: name, term: term, log: log, newIncarnation: newIncarnation, heartbeat: maxHeartbeat, slow: newSlowKeys(), homes: newHomeTracker(),
+		name: name, term: term, log: log, newIncarnation: newIncarnation, heartbeat: maxHeartbeat, slow: newSlowKeys(),
+		homes:   newHomeTracker(),
 		budgets: make(map[limitID]*budget), budgetsOf: make(map[string]int), sharedLimits: make(map[limitID]*sharedLimit),
 	}
 }

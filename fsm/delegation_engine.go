@@ -254,7 +254,8 @@ func (e *delegationEngine) checkIndex() error {
 	want.table = e.table
 	want.reindex()
 	if !maps.Equal(e.counts, want.counts) || !maps.EqualFunc(e.recalled, want.recalled, maps.Equal) {
-		return fmt.Errorf("delegations are indexed as %v and %v, and the records make %v and %v", e.counts, e.recalled, want.counts, want.recalled)
+		return fmt.Errorf("delegations are indexed as %v and %v, and the records make %v and %v",
+			e.counts, e.recalled, want.counts, want.recalled)
 	}
 	return nil
 }

@@ -87,6 +87,12 @@ func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 		if !p.mayDelegate() {
 			return
 		}
+		if a.Replaces != 0 {
+			if d := ops.m.delegations.edit(p, []byte(a.Key)); d != nil && d.index == a.Replaces {
+				ops.m.delegations.recall(d, []byte(a.Key))
+			}
+			continue
+		}
 		d := ops.noteAsk(x, p, []byte(a.Key))
 		isRepeated := slices.ContainsFunc(keys, func(k DelegatedKey) bool { return k.Policy == a.Policy && k.Key == a.Key })
 		switch {

@@ -22,24 +22,23 @@ const maxUsage = 8 * escrow.MaxCredits
 
 func (u *usage) clone() usage { return usage{u.units, u.rate.Clone()} }
 
-// inUse returns how many units count against the limit l of the policy p at now.
-func (u *usage) inUse(p *policyState, l *keyLimit, now clock.Millis) float64 {
+// inUse returns how many units count against the limit l of the policy p at now, rounded up.
+func (u *usage) inUse(p *policyState, l *keyLimit, now clock.Millis) escrow.Credits {
 	if p.rate == nil {
-		return float64(u.units)
+		return u.units
 	}
-	return strategy.Used(p.resizedRate(l.Size, nil), &u.rate, int64(now))
+	return escrow.Credits(strategy.RoundUp(strategy.Used(p.resizedRate(l.Size, nil), &u.rate, int64(now))))
 }
 
-// add counts a cost in (0, strategy.MaxCost] at now, even beyond the limit l of the policy p. The cost must be whole, unless the
-// strategy refills at a rate.
-func (u *usage) add(p *policyState, l *keyLimit, cost float64, now clock.Millis) {
+// add counts a cost in [1, strategy.MaxCost] at now, even beyond the limit l of the policy p.
+func (u *usage) add(p *policyState, l *keyLimit, cost int64, now clock.Millis) {
 	switch {
 	case p.rate == nil:
 		u.units = min(u.units+escrow.Credits(cost), maxUsage)
 	case l.Unlimited:
-		strategy.CountUnlimited(p.rate, &u.rate, int64(now), cost)
+		strategy.CountUnlimited(p.rate, &u.rate, int64(now), strategy.Cost(cost))
 	default:
-		p.resizedRate(l.Size, nil).Consume(&u.rate, int64(now), cost)
+		p.resizedRate(l.Size, nil).Consume(&u.rate, int64(now), strategy.Cost(cost))
 	}
 }
 
@@ -103,7 +102,7 @@ func (h *half) test(x *part, units escrow.Credits, now clock.Millis) (fits bool,
 	case p.rate == nil:
 		return h.doubled.units+escrow.Credits(need) <= units+h.toppedUp+2*h.ownTopUps, h.window.End - now
 	case p.Strategy == policy.LeakyBucket && mutant.Active(mutant.LeakyDelegated):
-	case need > int64(units), units < x.unitsAtOnce() && h.doubled.inUse(p, &x.limit, now)+float64(need) > float64(units):
+	case need > int64(units), units < x.unitsAtOnce() && h.doubled.inUse(p, &x.limit, now)+escrow.Credits(need) > units:
 		return false, 0
 	}
 	d := p.resizedRate(x.limit.Size, nil).Test(&h.doubled.rate, int64(now), strategy.Cost(need))
@@ -112,9 +111,9 @@ func (h *half) test(x *part, units escrow.Credits, now clock.Millis) (fits bool,
 
 // charge counts the cost of a part twice. The half must have been advanced to now.
 func (h *half) charge(x *part, now clock.Millis) {
-	h.doubled.add(x.policy, &x.limit, strategy.Cost(x.cost), now)
+	h.doubled.add(x.policy, &x.limit, x.cost, now)
 	if !mutant.Active(mutant.NotDoubled) {
-		h.doubled.add(x.policy, &x.limit, strategy.Cost(x.cost), now)
+		h.doubled.add(x.policy, &x.limit, x.cost, now)
 	}
 }
 

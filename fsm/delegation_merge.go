@@ -1,13 +1,10 @@
 package fsm
 
 import (
-	"math"
-
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // waitersGrace is for how many ms a returned key stays at the root, so that the requests that waited for it can be decided.
@@ -85,18 +82,17 @@ func (ops delegator) merge(d *delegation, k *DelegatedKey) {
 		atHome, atRoot := k.resolveLimit(p, key, k.requested, m.now), ops.resolveAtRoot(p, k.Key, k.requested)
 		home.advance(p, atHome.billingDay, m.now)
 		root.advance(p, atRoot.limit.billingDay, m.now)
-		extra := rootUnits(p, &atHome, home, root, m.now)
-		if strategy.Rate(p.rate) > 0 && root.charged > 0 && !mutant.Active(mutant.MergeForgetsRoot) {
-			extra = max(extra, ops.rootDebt(p, atRoot, &atHome, home, root))
-		}
-		if extra > 0 {
-			home.exact.add(p, &atHome, extra, m.now)
+		if mutant.Active(mutant.MergeForgetsRoot) {
+			root.charged = 0
 		}
 		if p.rate != nil {
-			m.rates.importUsage(p, atRoot, &atHome, &home.exact)
+			m.rates.mergeUsage(p, atRoot, &atHome, home, root)
 		} else {
-			m.ledgers.adoptWindow(p, atRoot, home.window, home.exact.units > 0)
-			ops.raiseUsage(p, atRoot, home.exact.units)
+			// The mean of the doubled counts is the sum of both sides, unless a change of the calendar has moved their windows apart.
+			both := min((home.doubled.units+root.doubled.units+1)/2, home.exact.units+root.charged)
+			both = max(both, home.exact.units)
+			m.ledgers.adoptWindow(p, atRoot, home.window, both > 0)
+			ops.raiseUsage(p, atRoot, both)
 		}
 		if p.BlockFor > 0 && !d.liftsPenalty {
 			m.penalties.extendBlock(p, key, k.penalty)
@@ -110,37 +106,6 @@ func (ops delegator) resolveAtRoot(p *policyState, key string, requested policy.
 		return new(ops.m.resolveForWindow(p, &resolvedKey{key: []byte(key), requested: requested}, ops.m.now))
 	}
 	return new(ops.m.resolveKey(p, []byte(key), requested, ops.m.now))
-}
-
-// rootUnits returns how many units must be added to the home's exact usage at now, so that it covers the root's charges too:
-//
-//	min((H + R) / 2 − E, C)
-//
-// H, R and E are the units in use under the home's half, the root's half and the exact usage, and C is what the root has charged.
-// The real usage is at most (H + R) / 2, because it is convex in the costs, and it is at most E + C.
-func rootUnits(p *policyState, l *keyLimit, home *homeLimit, root *rootHalf, now clock.Millis) float64 {
-	units := float64((home.doubled.inUse(p, l, now)+root.doubled.inUse(p, l, now))/2) - home.exact.inUse(p, l, now)
-	if strategy.Rate(p.rate) == 0 { // Windows count whole units.
-		const roundingError = 1e-9
-		units = math.Ceil(units - roundingError)
-	}
-	switch {
-	case mutant.Active(mutant.MergeForgetsRoot):
-		return 0
-	case mutant.Active(mutant.MergeUncapped):
-		return units
-	}
-	return min(units, float64(root.charged))
-}
-
-// rootDebt is like rootUnits, for a key with incurred costs beyond a half. A strategy that refills caps a key's debt, and a half
-// reaches that cap at half the cost, so it may understate the usage. The root's own count then bounds what the root has added.
-func (ops delegator) rootDebt(p *policyState, atRoot *resolvedKey, l *keyLimit, home *homeLimit, root *rootHalf) float64 {
-	now, units := ops.m.now, ops.m.rates.unitsInUse(p, atRoot)
-	if max(home.doubled.inUse(p, l, now), root.doubled.inUse(p, l, now)) <= float64(max(home.ceiling, p.UnitsAtOnce(atRoot.limit.Size)))+1 {
-		units -= home.exact.inUse(p, l, now) // The halves have refilled since, but the result must not be below the root's count.
-	}
-	return min(units, float64(root.charged))
 }
 
 // raiseUsage counts as many units as the key lacks to have the given number in use.
@@ -166,7 +131,7 @@ func (ops delegator) writeOff(tableKey string, d *delegation) {
 		h.advance(p, k.limit.billingDay, m.now)
 		units := (h.ceiling + h.toppedUp + h.doubled.units) / 2
 		if p.rate != nil {
-			units = escrow.Credits(math.Ceil((float64(h.ceiling) + h.doubled.inUse(p, &k.limit, m.now)) / 2))
+			units = (h.ceiling + h.doubled.inUse(p, &k.limit, m.now) + 1) / 2
 			if p.UnitsAtOnce(k.limit.Size) < h.ceiling { // A limit that was lowered would cap the usage.
 				k.limit.Burst = int64(h.ceiling)
 			}

@@ -50,6 +50,8 @@ type AskedKey struct {
 	Policy, Key string
 	Cost        int64 // in [0, strategy.MaxCost]
 	Requested   policy.Requested
+	// Replaces is not 0 if the region has spent its half of the delegation with this index. The root then only recalls that.
+	Replaces uint64
 }
 
 // A HomeReply is the root's response to a HomeRequest.
@@ -233,8 +235,9 @@ func appendHomeReply(b []byte, a *HomeReply) []byte {
 func (r *reader) homeReply() HomeReply {
 	a := HomeReply{
 		Ended: readList(r, 2*MaxHomeItems, (*reader).delegationID), Reported: readList(r, MaxHomeItems, (*reader).delegationID),
-		Delegations: readStructs(r, MaxHomeItems, (*reader).delegatedKey), Recalls: readStructs(r, MaxHomeItems, (*reader).delegationRecall),
-		Crowded: readList(r, MaxHomeItems, (*reader).policyName),
+		Delegations: readStructs(r, MaxHomeItems, (*reader).delegatedKey),
+		Recalls:     readStructs(r, MaxHomeItems, (*reader).delegationRecall),
+		Crowded:     readList(r, MaxHomeItems, (*reader).policyName),
 	}
 	r.endOfFields()
 	return a
@@ -242,13 +245,13 @@ func (r *reader) homeReply() HomeReply {
 
 func appendAsk(b []byte, ask *Ask) []byte {
 	return appendStructs(b, *ask, func(b []byte, k *AskedKey) []byte {
-		return appendRequested(appendAmount(b, k.Policy, k.Key, k.Cost), k.Requested)
+		return appendNumbers(appendRequested(appendAmount(b, k.Policy, k.Key, k.Cost), k.Requested), k.Replaces)
 	})
 }
 
 func (r *reader) ask() Ask {
 	return readStructs(r, MaxParts, func(r *reader) AskedKey {
-		k := AskedKey{Policy: r.policyName(), Key: string(r.key()), Cost: int64(r.credits()), Requested: r.requested()}
+		k := AskedKey{Policy: r.policyName(), Key: string(r.key()), Cost: int64(r.credits()), Requested: r.requested(), Replaces: r.uvarint()}
 		r.failOn(checkKey("key", k.Key))
 		return k
 	})

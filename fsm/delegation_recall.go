@@ -190,5 +190,6 @@ func (e *delegationEngine) recallForAdjustment(p *policyState, c *AdjustKey) (*W
 	if wait := e.awaitReturn(d, []byte(c.Key)); wait != nil && !c.NoWait {
 		return wait, nil
 	}
-	return nil, fmt.Errorf("region %q: %w; nothing has changed, so try again when it is back, or raise the key's limit", d.home, ErrHomeUnreachable)
+	return nil, fmt.Errorf("region %q: %w; nothing has changed, so try again when it is back, or raise the key's limit",
+		d.home, ErrHomeUnreachable)
 }

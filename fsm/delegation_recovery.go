@@ -5,9 +5,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A recovered root does not know which keys the lost root has delegated, and no delegation expires. A home stops deciding its
@@ -83,6 +81,6 @@ func (ops delegator) mergeLostKey(k *DelegatedKey) {
 		}
 		limit := k.resolveLimit(p, []byte(k.Key), k.requested, at)
 		home.advance(p, limit.billingDay, at)
-		ops.raiseUsage(p, ops.resolveAtRoot(p, k.Key, k.requested), escrow.Credits(strategy.RoundUp(home.exact.inUse(p, &limit, at))))
+		ops.raiseUsage(p, ops.resolveAtRoot(p, k.Key, k.requested), home.exact.inUse(p, &limit, at))
 	}
 }

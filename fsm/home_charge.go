@@ -48,6 +48,7 @@ func (e *homeEngine) applyHalf(x *part, now clock.Millis) {
 	case fits && !isFull, isExhausted && !x.Allowed:
 	case !parent.Unreachable, isFull && x.owesCost():
 		x.exceedsHalf = true
+		e.askForRenewal(x)
 	case x.fits:
 		x.denyForOtherHalf(retry, e.m.now-parent.LastReplyAt)
 	}
@@ -65,12 +66,29 @@ func (e *homeEngine) count(x *part, now clock.Millis) {
 		p.rateOf(&x.limit, nil).addCost(x, &l.exact.rate, now)
 	} else {
 		x.describeCounted(nil, l.supply(p, &x.limit), now)
-		l.exact.add(p, &x.limit, strategy.Cost(x.cost), now)
+		l.exact.add(p, &x.limit, x.cost, now)
 	}
 	l.charge(x, now)
+	if hasRoom, _ := l.test(x, min(x.unitsAtOnce(), l.ceiling), now); !hasRoom {
+		e.askForRenewal(x)
+	}
 	if p.WindowOf == "" {
 		h.chargedAt, h.cost, h.requested, h.hasNews = now, x.cost, x.requested, true
 		h.countCharge(e.m.now)
+	}
+}
+
+// askForRenewal tells the leader that the home's half has no room for a request like x, if new halves would. The leader then asks the
+// root to recall the key. That saves the next request a round trip, for which it may have no time. The home does not return the key
+// unasked, because it would lose the key for the whole outage if the link had just failed.
+func (e *homeEngine) askForRenewal(x *part) {
+	requests := int64(2)
+	if x.policy.rate != nil {
+		requests = minFreeRequests
+	}
+	if !x.isTest && e.m.wantResults && x.Remaining >= requests*max(1, x.cost) && !e.m.Parent().Unreachable {
+		renewal := AskedKey{Policy: x.held.policy, Key: string(x.key), Replaces: x.held.index}
+		e.m.outcome.Demands = append(e.m.outcome.Demands, Demand{Ask: Ask{renewal}})
 	}
 }
 

@@ -165,7 +165,8 @@ func (e *homeEngine) editUsable(p *policyState, key []byte) *heldKey {
 
 // isUsable reports whether the region may decide the requests of a key. p is the key's policy, or nil.
 func (e *homeEngine) isUsable(p *policyState, h *heldKey) bool {
-	return !h.isReturning && h.incarnation == e.m.Parent().Incarnation && e.m.isCurrentDelegation(p, h.version, len(h.limits)) && p.inherited
+	return !h.isReturning && h.incarnation == e.m.Parent().Incarnation &&
+		e.m.isCurrentDelegation(p, h.version, len(h.limits)) && p.inherited
 }
 
 // isRenewing reports whether the region is returning a key, and expects to get it again.
@@ -228,7 +229,8 @@ func (e *homeEngine) checkIndex() error {
 	want := newHomeEngine(e.m)
 	want.table = e.table
 	want.reindex()
-	if !maps.Equal(e.toReturn, want.toReturn) || !maps.Equal(e.toReport, want.toReport) || !maps.Equal(e.byIncarnation, want.byIncarnation) {
+	if !maps.Equal(e.toReturn, want.toReturn) || !maps.Equal(e.toReport, want.toReport) ||
+		!maps.Equal(e.byIncarnation, want.byIncarnation) {
 		return fmt.Errorf("the index of the held keys has %v to return, %v to report and the counts %v, unlike the records",
 			e.toReturn, e.toReport, e.byIncarnation)
 	}

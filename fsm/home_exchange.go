@@ -214,7 +214,9 @@ func (m *Machine) NewHomeRequest(asks []Ask, skip func(DelegationID) bool) (q Ho
 const replyBytesPerKey = 128
 
 // renewal returns the ask for another delegation of k.
-func (k *DelegatedKey) renewal() Ask { return Ask{{k.Policy, k.Key, k.cost, k.requested}} }
+func (k *DelegatedKey) renewal() Ask {
+	return Ask{{Policy: k.Policy, Key: k.Key, Cost: k.cost, Requested: k.requested}}
+}
 
 // collect returns copies of as many of the records with the given table keys as fit into room, with their renewals.
 func (e *homeEngine) collect(tableKeys map[string]struct{}, skip func(DelegationID) bool, room *byteBudget) (keys []DelegatedKey) {

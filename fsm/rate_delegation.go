@@ -15,28 +15,27 @@ func (e *rateEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit) (
 	return e.freeUnits(p, k)
 }
 
-// importUsage replaces the state of a delegated key by u, which its home has counted under the limit atHome.
-func (e *rateEngine) importUsage(p *policyState, k *resolvedKey, atHome *keyLimit, u *usage) {
+// mergeUsage replaces the state of a delegated key by that of its home plus the root's own costs. The home has counted under the
+// limit atHome. mergeUsage modifies home.
+func (e *rateEngine) mergeUsage(p *policyState, k *resolvedKey, atHome *keyLimit, home *homeLimit, root *rootHalf) {
 	now := int64(e.m.now)
-	if u.rate.Expires() <= now {
+	own, _ := e.stateOf(p, k, e.rateFor(p, k), e.m.now)
+	strategy.Halves{
+		AtHome: &home.exact.rate, AtRoot: &own, DoubledAtHome: &home.doubled.rate, DoubledAtRoot: &root.doubled.rate,
+		RootCosts: int64(root.charged), Limit: int64(max(home.ceiling, p.UnitsAtOnce(k.limit.Size))),
+	}.Merge(p.resizedRate(atHome.Size, &e.previous), now)
+	if home.exact.rate.Expires() <= now {
 		return
 	}
 	s, err := e.editExactState(p, k, e.rateFor(p, k))
 	if err != nil {
 		panic("fsm: a delegated key always has room: " + err.Error())
 	}
-	s.State = u.rate
+	s.State = home.exact.rate
 	if atHome.Size != k.limit.Size {
 		strategy.Convert(p.resizedRate(atHome.Size, &e.previous), p.resizedRate(k.limit.Size, &e.builder), &s.State, now)
 	}
 	e.states.NoteExpiry(k.at, s.removableAt())
-}
-
-// unitsInUse returns how many units of a key the root knows to be in use.
-func (e *rateEngine) unitsInUse(p *policyState, k *resolvedKey) float64 {
-	r := e.rateFor(p, k)
-	s, _ := e.stateOf(p, k, r, e.m.now)
-	return strategy.Used(r.counter, &s, int64(e.m.now))
 }
 
 // raiseRecovered raises the usage that a recovery hold has set aside for a key to the given number of units.

@@ -172,7 +172,7 @@ func (e *regionEngine) reportAsk(parts []requestedPart) {
 		case !q.policy.mayDelegate():
 			return
 		default:
-			ask = append(ask, AskedKey{q.policy.Name, string(q.key), q.cost, q.requested})
+			ask = append(ask, AskedKey{Policy: q.policy.Name, Key: string(q.key), Cost: q.cost, Requested: q.requested})
 		}
 	}
 	if len(ask) > 0 {

@@ -98,7 +98,8 @@ func (p *Policy) Delegates() bool {
 	for i := range p.Windows {
 		isLeaky = isLeaky || p.Windows[i].Strategy == LeakyBucket
 	}
-	return p.Kind == Limit && (!isLeaky || mutant.Active(mutant.LeakyDelegated)) && p.Counter == "" && p.RegionMinimum == 0 && !p.Leasing.Never
+	return p.Kind == Limit && (!isLeaky || mutant.Active(mutant.LeakyDelegated)) &&
+		p.Counter == "" && p.RegionMinimum == 0 && !p.Leasing.Never
 }
 
 // FixedWindowLength returns the length of the windows in which the policy's credits are counted. It is 0

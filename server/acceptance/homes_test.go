@@ -110,12 +110,8 @@ func TestUsersNearTheirLimitAreMostlyDecidedAtHome(t *testing.T) {
 	runInRegion(t, 3, func(t *testing.T, _, region *servertest.Cluster) {
 		for policy, e := range useEveryAPI(t, region, 90, ifLong(20*time.Minute, 4*time.Minute)) {
 			t.Logf("%s: %.2f %% of %d requests have waited for the root", policy, e.waitedPercent(), e.sent)
-			most := 8.0
-			if policy == "log" { // A sliding log has only 10 free units at any time, so its halves are renewed more often.
-				most = 16
-			}
-			if e.admitted != e.sent || e.waitedPercent() > most {
-				t.Errorf("%s: %+v, want all admitted, and at most %v %% waiting", policy, e, most)
+			if e.admitted != e.sent || e.waitedPercent() > 8 {
+				t.Errorf("%s: %+v, want all admitted, and at most 8 %% waiting", policy, e)
 			}
 		}
 	})
@@ -153,7 +149,8 @@ func TestRemainingCountsDownAtHome(t *testing.T) {
 			for i := range 103 {
 				time.Sleep(200 * time.Millisecond)
 				d, err := clients[i%3](t.Context(), "window", fmt.Sprintf("user-%x", a.name), 1)
-				if err != nil || d.Allowed != (i < 100) || d.Remaining != int64(max(0, 99-i)) || !d.Allowed && d.Reason != edge.ReasonLimit {
+				if err != nil || d.Allowed != (i < 100) || d.Remaining != int64(max(0, 99-i)) ||
+					!d.Allowed && d.Reason != edge.ReasonLimit {
 					t.Fatalf("%s: request %d got %+v, %v", a.name, i+1, d, err)
 				}
 			}
@@ -189,6 +186,30 @@ func TestKeyLeavesItsHomeForCredits(t *testing.T) {
 		busy.use(t, []client{limiterClient(e)}, "month", "busy", 5*time.Millisecond, 12*time.Second, 1)
 		if isLeased := e.Limiter("month").TryAllow("busy", 1); !isLeased || busy.admitted != busy.sent {
 			t.Errorf("a key with 200 requests a second: %+v, and whether the edge has credits is %t", &busy, isLeased)
+		}
+	})
+}
+
+// With Envoy's default timeout, no request can wait for the root. The last unit of the limit cannot be divided.
+func TestUserWithShortDeadlinesIsDecidedAtHome(t *testing.T) {
+	runInRegion(t, 1, func(t *testing.T, _, region *servertest.Cluster) {
+		for _, a := range []api{envoyRLS, sdk} {
+			check := a.newClient(region, 0)
+			sleepUntilMultiple(time.Minute)
+			var admitted, denied int
+			for range 110 {
+				time.Sleep(500 * time.Millisecond)
+				switch d, err := check(within(t, envoyTimeout), "window", a.name, 1); {
+				case err != nil || d.Reason.Undecided():
+				case d.Allowed:
+					admitted++
+				default:
+					denied++
+				}
+			}
+			if admitted != 99 || denied != 9 {
+				t.Errorf("%s: %d requests were admitted and %d denied, want 99 and 9 after the first two", a.name, admitted, denied)
+			}
 		}
 	})
 }

@@ -2,6 +2,7 @@ package decide
 
 import (
 	"context"
+	"errors"
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -108,4 +109,20 @@ func (q *request) addUsageAtHome(decisions, atHome []strategy.Decision) {
 			x.Remaining, x.Contract.Remaining, x.ResetAt = left, 0, max(x.ResetAt, atHome[i].ResetAt)
 		}
 	}
+}
+
+// denyBeyondHalf returns the denials for a request whose keys are all at home here, if err says that it could not wait for the root's
+// half. Otherwise it returns nil. atHome is the result of peekAtHome. After an error, a proxy that fails open would admit all requests
+// of a key that is close to its limit.
+func (q *request) denyBeyondHalf(atHome []strategy.Decision, err error) []strategy.Decision {
+	isHeld := func(i int) bool { return i < len(atHome) && !isLeftToRoot(&atHome[i]) }
+	if !errors.Is(err, ErrDeadlineTooShort) || q.Reservation != nil || q.Once.mayRepeat() || !q.every(isHeld) || q.some(q.isInShadow) {
+		return nil
+	}
+	for i := range atHome {
+		if x := &atHome[i]; x.Allowed {
+			x.Allowed, x.Reason, x.RetryAfter = false, strategy.ReasonLeasedElsewhere, int64(escrow.RecallTimeout)
+		}
+	}
+	return atHome
 }

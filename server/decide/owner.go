@@ -104,6 +104,9 @@ func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
 	if err == nil {
 		q.addUsageAtHome(res.Decisions, atHome)
 	}
+	if denials := q.denyBeyondHalf(atHome, err); denials != nil {
+		return Result{Decisions: denials}, nil
+	}
 	return d.spendMinimum(ctx, q, res, err)
 }
 

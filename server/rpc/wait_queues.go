@@ -84,13 +84,19 @@ func (d *dispatcher) postpone(c *call, now clock.Millis) bool {
 	}
 	var tested []strategy.Decision
 	var err error
-	d.node.Replica().Query(func(m *fsm.Machine) { tested, err = m.Test(c.charge, now) })
+	var offset clock.Millis // The instants in the decision of a home are on the root's clock.
+	d.node.Replica().Query(func(m *fsm.Machine) {
+		tested, err = m.Test(c.charge, now)
+		if m.Inherits(c.policy()) {
+			offset = m.HomeTime(now) - now
+		}
+	})
 	if err != nil || !tested[0].Allowed || tested[0].Unenforced {
 		return false
 	}
 	x, cost := &tested[0], c.charge.Parts[0].Cost
 	// At restoredAt, the key is as if c had not been admitted. Units that nobody takes until then are wasted.
-	restoredAt := clock.Millis(x.ResetAt)
+	restoredAt := clock.Millis(x.ResetAt) - offset
 	if p := d.catalog.find(c.policy()); p != nil && !p.HasFixedWindows() {
 		restoredAt = max(restoredAt, now) + clock.Millis(float64(p.RefillTime())*float64(cost)/float64(max(1, p.reportedLimit)))
 	}
