@@ -150,9 +150,6 @@ func (r *Replica) announceKeyChanges(keys []fsm.ChangedKey) {
 		changes[i] = KeyChange{Policy: k.Policy, Key: k.Key}
 	}
 	r.keyChanges.Add(changes)
-	if r.expediteCommit != nil {
-		r.expediteCommit(r.machine.Index())
-	}
 }
 
 // AwaitApplied returns once the replica has applied the entry with the given index, or with the

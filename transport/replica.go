@@ -190,6 +190,10 @@ func (r *Replica) announce(out fsm.Outcome) {
 	for _, budget := range out.Wakeups {
 		r.wakeWaiters(budget)
 	}
+	// A holder may get its notices from a follower, and a request may wait at one.
+	if len(out.ChangedKeys)+len(out.Recalls)+len(out.Wakeups) > 0 && r.expediteCommit != nil {
+		r.expediteCommit(r.machine.Index())
+	}
 	if out.TicketServed {
 		r.notifyTicketServed()
 	}
