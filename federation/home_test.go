@@ -141,6 +141,7 @@ func TestIncurredCostsCountOnBothSides(t *testing.T) {
 	eu.want("what is left to a reachable root", eu.do(incurred).Consumed.Balances[0].Net, -60)
 	eu.cutOff()
 	eu.must(eu.do(incurred).Err)
+	incurred.SkipsRenewal = true
 	eu.must(root.do(incurred).Err)
 	eu.heal()
 	root.want("used", root.status().Used, 122)
@@ -212,7 +213,8 @@ func TestReturnKeepsTheDebt(t *testing.T) {
 	for _, name := range dividedStrategies {
 		root, eu := newHome(t, "api: {strategy: "+name+", limit: 1000, period: 24h}")
 		eu.admits(8)
-		root.must(root.call(&fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 1800, Incurred: true}}}).Err)
+		parts := []fsm.Part{{Policy: "api", Key: "k", Cost: 1800, Incurred: true}}
+		root.must(root.call(&fsm.Charge{Parts: parts, SkipsRenewal: true}).Err)
 		root.want("the key under "+name, []any{root.status().Used, root.status().Home.Region}, "[1810 ]")
 	}
 }

@@ -38,7 +38,8 @@ type Charge struct {
 	// shadow mode last. See region_spend.go.
 	FromMinimum bool
 	// SkipsRenewal makes a region leave the charge to the root, instead of setting Result.Wait for a key that is about to be
-	// delegated to it again. An Idempotent ignores it when it compares requests, and so does a charge with a Reservation.
+	// delegated to it again. It also makes the root count an incurred cost without waiting for the return of its key.
+	// An Idempotent ignores it when it compares requests, and so does a charge with a Reservation.
 	SkipsRenewal bool
 }
 
@@ -90,8 +91,9 @@ type Part struct {
 	// limit, unless a recovery hold or onMaxKeys forbids it. The part is allowed if the cost fitted. The debt may be
 	// capped: for example, a window of a fair share counts at most twice its limit.
 	//
-	// A Charge with an incurred cost above 0 never waits for a recall, although it starts recalls. Its caller can wait
+	// A Charge with an incurred cost above 0 never waits for leases, although it starts recalls. Its caller can wait
 	// for those with a second Charge whose costs are 0.
+	// It does wait for the return of a delegated key, and then counts nothing; see Charge.SkipsRenewal.
 	Incurred bool
 	// Estimate is true if a Settle will give the real cost. It needs Charge.Reservation and a Cost above 0, and must
 	// fit in full. A leaky bucket refuses an estimate with ErrUnsupported.

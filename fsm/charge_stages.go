@@ -83,6 +83,7 @@ func (c *charging) execute(res *Result) {
 			err = c.payFromMinimums(res)
 		case inherited > 0:
 			err = c.decideInRegion(inherited, res)
+		case c.awaitReturns(res):
 		case c.mode == ModeEach:
 			c.decideEach(res)
 		default:

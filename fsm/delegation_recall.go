@@ -9,6 +9,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // Whatever uses a delegated key at the root recalls it. A request is admitted from the root's half if it fits, and otherwise
@@ -126,9 +127,7 @@ func (e *delegationEngine) applyHalf(x *part, needsWholeKey bool) {
 	// The home may have used more than half of a lower limit, and a reachable home can tell. It can also tell whether it has blocked
 	// the key. A home that only needs new halves has tested that before it forwarded the request.
 	isInDoubt := x.unitsAtOnce() < h.ceiling || x.policy.BlockFor > 0 && !d.renews(now)
-	needsReturn := x.fits && (!fits || isInDoubt && !x.owesCost())
-	rechecksCost := x.awaitsOwnCost() && d.isAwaited
-	if needsReturn || rechecksCost {
+	if x.fits && (!fits || isInDoubt) {
 		x.returnWait = e.awaitReturn(d, x.key)
 	}
 	e.recall(d, x.key)
@@ -142,9 +141,38 @@ func (e *delegationEngine) chargeHalf(x *part) {
 	h := x.delegation.halfUnder(e.m.countOwnerOf(x.policy))
 	h.charge(x, e.m.now)
 	h.charged = min(h.charged+escrow.Credits(x.cost), escrow.MaxCredits)
-	if x.returnWait != nil { // The caller of an incurred part then asks again, and waits for the return.
-		x.balance = Balance{Net: -escrow.Credits(x.cost), Leased: escrow.Credits(x.cost)}
+}
+
+// awaitReturns makes a charge with incurred costs wait if the root's half cannot decide one of them, and reports whether it has.
+// Nothing is counted then. Only the whole usage tells whether such a cost exceeds the limit, and whether it begins a block.
+func (c *charging) awaitReturns(res *Result) bool {
+	if !c.hasIncurredCost || c.skipsRenewal || c.m.delegations.isEmpty() {
+		return false
 	}
+	var denial strategy.Decision
+	ahead := make(map[keyOfPolicy]int64)
+	for i := range c.requested {
+		q := &c.requested[i]
+		if !q.isIncurred || !c.m.delegations.isDelegated(q.policy, q.key) {
+			continue
+		}
+		id := keyOfPolicy{q.policy, string(q.key)}
+		c.addPart(q).ahead = ahead[id]
+		ahead[id] = min(ahead[id]+q.cost, strategy.MaxCost)
+		c.addWindows()
+		for j := range c.parts {
+			x := &c.parts[j]
+			c.testPart(x)
+			if x.returnWait != nil {
+				res.Wait, denial = x.returnWait, x.Decision
+			}
+		}
+		c.dropParts()
+	}
+	for i := 0; res.Wait != nil && i < len(c.requested); i++ {
+		c.report(res, i, denial, Balance{})
+	}
+	return res.Wait != nil
 }
 
 // recallForLease notes that a holder wants credits of a key, and reports whether it must wait because the key is delegated.

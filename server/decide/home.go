@@ -29,17 +29,17 @@ func (d *Decider) testsHeldKeys(q *request) (areHeld bool) {
 }
 
 // await is like Cluster.AwaitRecall. A request waits at most once for the renewal of a delegated key, and then goes to the root.
+// An incurred cost that cannot wait for the return of its key is counted without it.
 func (d *Decider) await(ctx context.Context, q *request, waiting Result) (Result, error) {
 	if !q.isKnown {
 		d.resolve(q)
 	}
-	if !q.some(q.mayBeAtHome) {
-		return d.cluster.AwaitRecall(ctx, &q.Request, waiting)
-	}
-	q.SkipsRenewal = true
+	q.SkipsRenewal = q.some(q.mayBeAtHome)
 	defer func() { q.SkipsRenewal = false }()
 	res, err := d.cluster.AwaitRecall(ctx, &q.Request, waiting)
-	if err == nil && res.Wait == waiting.Wait { // The request could not wait, and was not executed again.
+	isUnchanged := res.Wait == waiting.Wait // The request could not wait, and was not executed again.
+	if err == nil && (q.SkipsRenewal && isUnchanged || res.Wait != nil && q.some(q.owesCost)) {
+		q.SkipsRenewal = true
 		return q.send(ctx, d.cluster.Execute)
 	}
 	return res, err

@@ -64,7 +64,7 @@ func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) 
 	}
 	probe := q.subset(group{parts: waiting})
 	probe.separateParts()
-	probe.Once, probe.isInHomeRegion = Once{}, false // A home does not know the cost that the root has counted.
+	probe.Once = Once{}
 	for n := range probe.Parts {
 		probe.Parts[n].Cost = 0
 	}
@@ -74,10 +74,6 @@ func (d *Decider) recheckIncurred(ctx context.Context, q *request, res *Result) 
 	}
 	for n, i := range waiting {
 		decision, net, cost := after.Decisions[n], int64(after.Balances[n].Net), q.Parts[i].Cost
-		if !q.policies[i].HasFixedWindows() { // The key was delegated. If a unit is left after its return, the cost has fitted.
-			res.Decisions[i], res.Balances[i] = decision, after.Balances[n]
-			continue
-		}
 		if cost > 0 && decision.ResetAt != res.Decisions[i].ResetAt {
 			continue // There is no new result for the window that was charged.
 		}
