@@ -93,17 +93,29 @@ func (d *Decider) peekAtHome(q *request) (atHome []strategy.Decision) {
 // addUsageAtHome corrects the root's decisions for q by the result of peekAtHome. If the root has decided from its half, its Remaining
 // lacks what the home has admitted, and the caller would see it rise.
 func (q *request) addUsageAtHome(decisions, atHome []strategy.Decision) {
-	if len(atHome) == 0 {
+	// A retry must get the stored response, and the home may know of its cost by then.
+	if len(atHome) == 0 || q.Once.mayRepeat() {
 		return
 	}
 	isAdmitted := q.Mode == fsm.ModeEach || q.Mode == fsm.ModeAll && q.admits(decisions)
-	for i := range atHome {
+	charged := make(map[[2]string]int64) // by policy and key, which parts may repeat
+	chargedUpTo := make([]int64, len(atHome))
+	for i, p := range q.Parts[:len(atHome)] {
+		id := [2]string{p.Policy, p.Key}
+		if q.isIncurred(i) || isAdmitted && !decisions[i].WouldDeny() {
+			charged[id] = min(charged[id]+p.Cost, strategy.MaxCost)
+		}
+		chargedUpTo[i] = charged[id]
+	}
+	for i, p := range q.Parts[:len(atHome)] {
 		x, left := &decisions[i], atHome[i].Remaining
 		if !x.RemainingIsEstimate || isLeftToRoot(&atHome[i]) || left == int64(escrow.MaxCredits) {
 			continue
 		}
-		if q.isIncurred(i) || isAdmitted && !x.WouldDeny() {
-			left = max(0, left-q.Parts[i].Cost)
+		if q.Mode == fsm.ModeEach {
+			left = max(0, left-chargedUpTo[i])
+		} else {
+			left = max(0, left-charged[[2]string{p.Policy, p.Key}])
 		}
 		if left < x.Remaining {
 			x.Remaining, x.Contract.Remaining, x.ResetAt = left, 0, max(x.ResetAt, atHome[i].ResetAt)
