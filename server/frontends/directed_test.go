@@ -154,6 +154,19 @@ var directedCases = map[string]directedCase{
 			w.viewEverywhere(keys[0])
 		},
 	},
+	"an incurred cost beyond both halves is decided by the whole usage": {
+		[]*policySpec{newPolicy("rate", gcra, 20), newPolicy("calls", fixedWindow, 19).withBlockFor(time.Minute)},
+		func(w *world, keys ...subject) {
+			via := w.in(eu, httpAPI)
+			for _, s := range keys { // The cost takes the last unit of the first key, and blocks the second.
+				w.earnHome(via, s)
+				w.sleep(noticeTime)
+				w.chargeAtHome(via, check(6, s))
+				w.charge(call{via: via}, request{mode: incurred, parts: check(12, s).parts})
+				w.viewEverywhere(s)
+			}
+		},
+	},
 	"the HTTP status of a key has unenforced": {
 		[]*policySpec{newPolicy("trial", fixedWindow, 3).withShadow()},
 		func(w *world, keys ...subject) { w.viewEverywhere(keys[0]) },

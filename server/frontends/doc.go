@@ -6,7 +6,8 @@
 // the SDK or Envoy's service, at the root or in a region. In between, it loses responses, restarts
 // nodes from snapshots, takes the quorum away and recovers the cluster. Every response and every
 // view of a key must equal that of the reference. At the end, package replay must reach the
-// reference's decisions too. The test uses only public interfaces, and runs on virtual time.
+// reference's decisions too. The test runs on virtual time. It uses only public interfaces, except to
+// find the home of a key and to align the time of that home with the root's.
 //
 // Read the files in this order:
 //
@@ -17,5 +18,6 @@
 //   - world_test.go sends an operation to both sides and compares the results. The clients are in
 //     http_test.go, contract_test.go, sdk_test.go, envoy_test.go and replay_test.go.
 //   - generated_test.go draws the operations, and faults_test.go injects the faults.
+//   - homes_test.go has the users who stay in a home region, travel, or use two regions at once.
 //   - directed_test.go has small cases that are written out.
 package frontends

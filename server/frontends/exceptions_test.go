@@ -1,6 +1,7 @@
 package frontends
 
 import (
+	"slices"
 	"strings"
 )
 
@@ -12,7 +13,8 @@ type exception struct {
 	// Each of the functions may be nil.
 	excuses        func(*mismatch) bool
 	avoids         func(*world, *frontEnd, request) bool
-	avoidsInBursts func(*frontEnd, request) bool
+	avoidsInBursts func(*world, request) bool
+	avoidsChange   func(*world, keyChange) bool
 }
 
 // documentedDifferences lists where front ends differ on purpose.
@@ -39,7 +41,7 @@ var documentedDifferences = []*exception{
 		avoids: func(_ *world, _ *frontEnd, q request) bool {
 			return q.isMixed() && (q.mode == anyOf || q.has(hasBlockFor))
 		},
-		avoidsInBursts: func(_ *frontEnd, q request) bool { return q.isMixed() },
+		avoidsInBursts: func(_ *world, q request) bool { return q.isMixed() },
 	},
 	{
 		// A region asks the root about Envoy's descriptors in shadow mode only after the others have admitted the request, so
@@ -47,7 +49,7 @@ var documentedDifferences = []*exception{
 		name: "docs/guides/envoy.md#in-a-region",
 		avoids: func(_ *world, via *frontEnd, q request) bool {
 			blocksInShadow := func(p *policySpec) bool { return p.shadow && hasBlockFor(p) }
-			return via.api == envoyAPI && via.inRegion && q.has(blocksInShadow) && q.has(func(p *policySpec) bool { return !p.shadow })
+			return via.api == envoyAPI && via.inRegion() && q.has(blocksInShadow) && q.has(func(p *policySpec) bool { return !p.shadow })
 		},
 	},
 	{
@@ -67,9 +69,93 @@ var documentedDifferences = []*exception{
 			if m.operation != "outage" || !m.failsOpen || m.isAdmittedByShadowMode() {
 				return false
 			}
-			return m.got == true && (m.via.inRegion || m.via.api == sdkAPI) || m.got == false && m.via.api == sdkAPI && m.wasEverDenied
+			return m.got == true && (m.via.inRegion() || m.via.api == sdkAPI) || m.got == false && m.via.api == sdkAPI && m.wasEverDenied
 		},
 	},
+	{
+		// The root's numbers lack what a home has admitted since its latest report.
+		name:    "docs/decisions/home-regions.md#what-the-root-does-not-know",
+		excuses: func(m *mismatch) bool { return m.lacksHomeUsage && m.followsFromLowerUsage() },
+	},
+	{
+		// A request does not wait for the return of a key that cannot change whether it is admitted.
+		name: "docs/decisions/home-regions.md#what-the-root-does-not-know",
+		avoids: func(w *world, via *frontEnd, q request) bool {
+			return q.mode != incurred && slices.ContainsFunc(w.ref.testTogether(q.parts), func(t *trial) bool {
+				return w.homeOf(t.keyID) != "" && (q.isOptional(t.policy) && w.mayNeedReturn(via, q, t) || w.mayMissBlock(via, q, t))
+			})
+		},
+		avoidsInBursts: func(w *world, q request) bool {
+			return slices.ContainsFunc(q.parts, func(p part) bool {
+				return w.homeOf(p.keyID) != "" && (q.isOptional(p.policy) || hasBlockFor(p.policy) && len(q.parts) > 1)
+			})
+		},
+	},
+	{
+		// If the requests of a key name different plans, its halves may refill at different rates.
+		name: "docs/decisions/home-regions.md#what-the-root-does-not-know",
+		avoids: func(w *world, _ *frontEnd, q request) bool {
+			return slices.ContainsFunc(q.parts, func(p part) bool { return w.mixesRates(p.subject) })
+		},
+		avoidsChange: func(w *world, x keyChange) bool {
+			return (x.action == setAction || x.action == unsetAction) && w.mixesRates(x.subject)
+		},
+	},
+}
+
+// followsFromLowerUsage reports whether the difference is one that a lower count of a key would cause. Whether a request is
+// admitted, and the amount of a change, must be exact in any case.
+func (m *mismatch) followsFromLowerUsage() bool {
+	got, _ := m.got.(int64)
+	want, _ := m.want.(int64)
+	name := lastName(m.path)
+	prefix, isCharge := strings.TrimSuffix(m.path, name), m.operation == "charge"
+	switch name {
+	case "remaining":
+		bindsElsewhere := m.gotFields[prefix+"limit"] != m.wantFields[prefix+"limit"] || prefix == "" && len(m.request.parts) > 1
+		return got > want && !m.isCorrected && m.gotFields[prefix+estimateField] != false || bindsElsewhere || m.wantFields["allowed"] == false && isCharge
+	case "used", "blocked_until_ms":
+		return got < want
+	case "listed":
+		return m.got == false
+	case "allowed":
+		return m.got == true && (!isCharge || prefix != "" && m.request.mode == allOf || prefix != "" && m.request.mode == reserve)
+	case "shadow":
+		return m.got == false && (!isCharge || m.wantFields["allowed"] == false)
+	case "limit": // Another window or part may seem to have the least left.
+		return (isCharge || m.operation == "peek") && (len(m.request.parts) > 1 || m.hasWindows())
+	case "reason", "retry_after_ms":
+		return m.wantFields[prefix+"reason"] != "" && (m.got != "LEASED_ELSEWHERE" || m.wantFields["allowed"] == true)
+	}
+	return false
+}
+
+func (m *mismatch) hasWindows() bool {
+	has := func(p *policySpec) bool { return p != nil && len(p.limits) > 1 }
+	return m.request.has(has) || has(m.subject.policy)
+}
+
+// isOptional reports whether an enforced limit may admit the request although a limit of the policy p has no room.
+func (q request) isOptional(p *policySpec) bool {
+	return q.mode == anyOf || p.hasTrialWindow() || p.shadow && q.has(func(p *policySpec) bool { return !p.shadow })
+}
+
+// mayNeedReturn reports whether the root may be unable to pay from its half for the key of t, although the key has room.
+func (w *world) mayNeedReturn(via *frontEnd, q request, t *trial) bool {
+	exceedsHalf := slices.ContainsFunc(t.byLimit, func(d decision) bool { return d.Remaining > 0 && d.Remaining < 2*t.cost })
+	return exceedsHalf || q.mode == reserve || w.changesPlan(t.subject) || hasBlockFor(t.policy) && w.homeOf(t.keyID) != via.site
+}
+
+// mixesRates reports whether the key of s is at a home, and may refill there at another rate than that of s.
+func (w *world) mixesRates(s subject) bool {
+	return s.policy.refillsAtRate() && w.changesPlan(s) && w.homeOf(s.keyID) != ""
+}
+
+// mayMissBlock reports whether the key of t exceeds its limit under blockFor, and the root may answer without learning that.
+func (w *world) mayMissBlock(via *frontEnd, q request, t *trial) bool {
+	isElsewhere := func(p part) bool { return w.homeOf(p.keyID) != via.site }
+	mayReachRoot := q.mode == reserve || t.policy.shadow || slices.ContainsFunc(q.parts, isElsewhere)
+	return hasBlockFor(t.policy) && !t.fits && len(q.parts) > 1 && mayReachRoot
 }
 
 // knownFaults lists the defects of the product that this test has found. TestDirectedCases has a case with each name,

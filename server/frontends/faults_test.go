@@ -15,7 +15,7 @@ func (w *world) awaitCalm() {
 	w.t.Helper()
 	isDisturbed := func(f *frontEnd) bool {
 		c, ok := f.client.(charger)
-		return ok && !w.probe(c) || max(time.Since(w.root.Now()), time.Since(w.region.Now())) >= time.Second
+		return ok && !w.probe(c) || time.Since(w.clusters[f.site].Now()) >= time.Second
 	}
 	deadline := time.Now().Add(2 * time.Minute)
 	for i := slices.IndexFunc(w.frontEnds, isDisturbed); i >= 0; i = slices.IndexFunc(w.frontEnds, isDisturbed) {
@@ -24,6 +24,7 @@ func (w *world) awaitCalm() {
 		}
 		time.Sleep(500 * time.Millisecond)
 	}
+	w.alignHomeTimes()
 	time.Sleep(time.Until(w.faultEndsAt))
 	w.catchUp()
 }
@@ -32,7 +33,7 @@ func (w *world) awaitCalm() {
 // carry: keys in use, open reservations under plans, and responses that callers may ask for again. It uses all of that
 // afterwards.
 func (g *generator) restartFromSnapshots() {
-	for _, p := range g.policies {
+	for _, p := range g.scope.policies {
 		s := subject{keyID{p, pick(g.rnd, keyNames...)}, pick(g.rnd, append(p.plans(), proPlan)...)}
 		g.sendChange(keyChange{action: unsetAction, subject: subject{keyID: s.keyID}}) // A record would override the plan.
 		g.sendRequest(request{mode: reserve, parts: []part{{subject: s, cost: 1, estimate: !p.isLeaky()}}, ttl: time.Hour})
@@ -74,7 +75,8 @@ func (g *generator) loseQuorum() {
 	for len(requests) < outageRequests {
 		q := g.drawRequest()
 		via := g.drawFrontEnd(func(f *frontEnd) bool {
-			return g.canSend(f, q) && (f.inRegion || f.node == nil || f.node.Name == survivor.Name)
+			// TestUsersWhoStay covers what a home admits without the root.
+			return g.canSend(f, q) && !slices.Contains(g.homesOf(q), f.site) && (f.inRegion() || f.node == nil || f.node.Name == survivor.Name)
 		})
 		// A node keeps trying to charge an incurred cost. A block that blockFor has imposed may end at any time.
 		mayBeUnblocked := slices.ContainsFunc(q.parts, func(p part) bool { return g.ref.blockEndsWithin(p.keyID, 30*time.Second) })
@@ -125,6 +127,7 @@ func (g *generator) recoverRoot() {
 			g.settleReceipt(r)
 		}
 	}
+	g.resetInexactHomeKeys()
 	g.catchUp()
 	g.probe(g.at(httpAPI).client.(charger)) // The backup gets the present time.
 	g.logf("recover the root from a backup")
@@ -136,7 +139,7 @@ func (g *generator) recoverRoot() {
 	g.root.Restore(backup)
 	g.root.AddNode()
 	g.root.AddNode()
-	g.reopen(probePolicy)
+	g.reopen(probePolicy, clockPolicy)
 	g.awaitCalm()
 
 	for range 40 {
@@ -151,6 +154,16 @@ func (g *generator) recoverRoot() {
 	g.reopen()
 	g.ref.onHold = false
 	g.sleep(noticeTime)
+}
+
+// resetInexactHomeKeys resets the keys that are at a home and have a limit without fixed windows. A recovered root counts the
+// usage of such a key as if all of it were new, which the reference does not describe.
+func (g *generator) resetInexactHomeKeys() {
+	for _, s := range g.watchedKeys() {
+		if g.homeOf(s.keyID) != "" && !s.policy.hasOnlyFixedWindows() {
+			g.sendChange(keyChange{action: resetAction, subject: s})
+		}
+	}
 }
 
 // isSurelyOnHold reports whether no limit of a subject can admit anything yet after the recovery at the given time, in Unix

@@ -15,6 +15,9 @@ type fields map[string]any
 // idField is the ID of a reservation. The reference does not predict it.
 const idField = "id"
 
+// estimateField is true if a decision says that its remaining units are an estimate. The reference does not predict it.
+const estimateField = "remaining_is_estimate"
+
 // fieldsOf returns the fields of a struct, under the names of their JSON tags. The path of a slice has its length.
 func fieldsOf(v any) fields {
 	f := fields{}

@@ -1,6 +1,7 @@
 package frontends
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -15,9 +16,10 @@ import (
 const (
 	// scenarios is the number of worlds in a run, and shortScenarios is that with the flag -short.
 	scenarios, shortScenarios = 8, 2
-	// policiesPerScenario is the number of the root's policies. Consecutive scenarios take turns through allKinds.
-	policiesPerScenario = 4
-	// stepsPerPhase is the number of operations before, between and after the faults of a scenario.
+	// policiesPerScenario is the number of the root's policies with small limits, and homePoliciesPerScenario is that of its
+	// policies for users with homes. Consecutive scenarios take turns through the kinds.
+	policiesPerScenario, homePoliciesPerScenario = 4, 3
+	// stepsPerPhase is the number of operations on small limits before, between and after the faults of a scenario.
 	stepsPerPhase = 60
 )
 
@@ -42,7 +44,11 @@ func runScenario(t *testing.T, seed uint64) {
 	for i := range uint64(policiesPerScenario) {
 		kinds = append(kinds, allKinds[(seed+3*i)%uint64(len(allKinds))])
 	}
-	g := &generator{world: newWorld(t, drawPolicies(rnd, kinds), seed%2 == 0), rnd: rnd}
+	g := &generator{rnd: rnd, scope: scope{policies: drawPolicies(rnd, kinds), keys: keyNames, sites: allSites}}
+	for i := range uint64(homePoliciesPerScenario) {
+		g.homePolicies = append(g.homePolicies, drawHomePolicy(rnd, fmt.Sprint("h", i), homeKinds[(seed+3*i)%uint64(len(homeKinds))]))
+	}
+	g.world = newWorld(t, slices.Concat(g.scope.policies, g.homePolicies), seed%2 == 0)
 	const startAfter = 5 * time.Second // The first elections take a random time.
 	g.sleep(time.Until(time.Now().Truncate(startAfter).Add(startAfter)))
 	g.focus = g.drawSubject()
@@ -52,20 +58,38 @@ func runScenario(t *testing.T, seed uint64) {
 	}{{g.restartFromSnapshots, 15 * time.Second}, {g.loseQuorum, 30 * time.Second}, {g.recoverRoot, 10 * time.Second}}
 	rnd.Shuffle(len(faults), func(i, j int) { faults[i], faults[j] = faults[j], faults[i] })
 	g.runSteps(stepsPerPhase)
+	g.runUsers()
 	for _, fault := range faults {
 		g.faultEndsAt = time.Now().Add(fault.duration)
 		fault.inject()
 		g.viewAllKeys()
 		g.runSteps(stepsPerPhase)
+		g.runUsers()
 	}
 	g.viewAllKeys()
 	g.checkReplay()
+	t.Logf("homes have decided %d of %d requests and settlements", g.atHome, len(g.traffic))
+}
+
+// A scope has the choices from which operations are drawn. A choice that is listed twice is twice as likely.
+type scope struct {
+	policies []*policySpec
+	keys     []string
+	// sites has the places from which requests come. Views and changes of keys are not bound to them.
+	sites []site
+	// user is nil unless the keys belong to one user.
+	user *user
 }
 
 // A generator draws the operations of a world.
 type generator struct {
 	*world
-	rnd *rand.Rand
+	rnd   *rand.Rand
+	scope scope
+	// homePolicies has the policies of the users. users is their number so far, and userKeys has the keys of the latest ones.
+	homePolicies []*policySpec
+	users        int
+	userKeys     []subject
 	// focus is the subject of a recent operation. Many operations use it again, so that they meet at one key.
 	focus subject
 	// receipts has recent reservations, of which some have ended.
@@ -114,8 +138,10 @@ func (g *generator) drawSubject() subject {
 	if g.focus.policy != nil && oneIn(g.rnd, 3) {
 		return g.focus
 	}
-	s := subject{keyID: keyID{pick(g.rnd, g.policies...), pick(g.rnd, keyNames...)}}
-	if oneIn(g.rnd, 3) {
+	s := subject{keyID: keyID{pick(g.rnd, g.scope.policies...), pick(g.rnd, g.scope.keys...)}}
+	if u := g.scope.user; u != nil && !u.changesPlans {
+		s.plan = u.plan
+	} else if oneIn(g.rnd, 3) {
 		s.plan = pick(g.rnd, append(s.policy.plans(), proPlan)...)
 	}
 	return s
@@ -125,6 +151,9 @@ func (g *generator) drawCost() int64 { return pick[int64](g.rnd, 1, 1, 1, 1, 2, 
 
 func (g *generator) drawRequest() request {
 	q := request{mode: pick(g.rnd, allOf, allOf, allOf, allOf, allOf, anyOf, eachOf, reserve, reserve, reserve, incurred)}
+	if q.mode == reserve && g.scope.user != nil && !oneIn(g.rnd, 6) { // A reservation keeps its keys at the root for a minute.
+		q.mode = pick(g.rnd, allOf, eachOf, incurred)
+	}
 	n := pick(g.rnd, 1, 1, 2, 2, 3)
 	if q.mode == anyOf {
 		n = max(n, 2)
@@ -133,7 +162,7 @@ func (g *generator) drawRequest() request {
 		p := part{subject: g.drawSubject(), cost: g.drawCost()}
 		if q.mode == eachOf && len(q.parts) > 0 {
 			p = q.parts[0]
-			p.key = pick(g.rnd, keyNames...)
+			p.key = pick(g.rnd, g.scope.keys...)
 		}
 		for _, earlier := range q.parts {
 			if earlier.keyID == p.keyID {
@@ -164,9 +193,9 @@ func (g *generator) drawFrontEnd(matches func(*frontEnd) bool) *frontEnd {
 	for _, f := range g.frontEnds {
 		switch {
 		case !matches(f):
-		case f.api == sdkAPI:
+		case f.api == sdkAPI && !f.inRegion():
 			all = append(all, f, f, f)
-		case f.inRegion:
+		case f.site == eu:
 			all = append(all, f, f)
 		default:
 			all = append(all, f)
@@ -190,9 +219,11 @@ func (g *generator) drawCall(via *frontEnd) call {
 	return c
 }
 
+func (g *generator) isInScope(f *frontEnd) bool { return slices.Contains(g.scope.sites, f.site) }
+
 func (g *generator) sendRequest(q request) {
 	g.catchUp()
-	via := g.drawFrontEnd(func(f *frontEnd) bool { return g.canSend(f, q) })
+	via := g.drawFrontEnd(func(f *frontEnd) bool { return g.isInScope(f) && g.canSend(f, q) })
 	if via == nil {
 		return
 	}
@@ -213,9 +244,7 @@ func (g *generator) sendRequest(q request) {
 func (g *generator) sendBurst() {
 	g.catchUp()
 	q := g.drawRequest()
-	hasShadowLimit := func(p *policySpec) bool {
-		return p.shadow || slices.ContainsFunc(p.limits, func(l *limitSpec) bool { return l.trial })
-	}
+	hasShadowLimit := func(p *policySpec) bool { return p.shadow || p.hasTrialWindow() }
 	// A burst needs one verdict for each request, and reservations that do not differ from each other.
 	if q.mode == eachOf || q.mode == reserve && q.has(hasShadowLimit) {
 		return
@@ -223,7 +252,8 @@ func (g *generator) sendBurst() {
 	var vias []*frontEnd
 	for range 4 + g.rnd.IntN(12) {
 		via := g.drawFrontEnd(func(f *frontEnd) bool {
-			return g.canSend(f, q) && !g.isAvoided(func(e *exception) bool { return e.avoidsInBursts != nil && e.avoidsInBursts(f, q) })
+			return g.isInScope(f) && g.canSend(f, q) &&
+				!g.isAvoided(func(e *exception) bool { return e.avoidsInBursts != nil && e.avoidsInBursts(g.world, q) })
 		})
 		if via == nil {
 			return
@@ -252,13 +282,15 @@ func (g *generator) settleReceipt(r *receipt) {
 	// Only the caller that has reserved can settle, and a caller in the region is not the same as one at the root.
 	via := g.drawFrontEnd(func(f *frontEnd) bool {
 		_, ok := f.client.(settler)
-		return ok && f.inRegion == r.inRegion
+		return ok && f.site == r.site
 	})
 	g.settle(call{via: via, losesResponse: g.drawCall(via).losesResponse}, r, costs)
 	if !oneIn(g.rnd, 4) {
 		g.receipts = slices.DeleteFunc(g.receipts, func(x *receipt) bool { return x == r })
 	}
-	g.focus = r.parts[0].subject
+	if s := r.parts[0].subject; slices.Contains(g.scope.keys, s.key) {
+		g.focus = s
+	}
 	g.viewParts(r.request)
 }
 
@@ -270,6 +302,9 @@ func (g *generator) drawChange() keyChange {
 	switch x.action {
 	case setAction:
 		x.record = pick(g.rnd, record{plan: pick(g.rnd, x.policy.plans()...)}, record{limit: pick[int64](g.rnd, 2, 5, 16)})
+		if g.scope.user != nil {
+			x.record.limit *= 3
+		}
 		if x.policy.neverLeased && oneIn(g.rnd, 6) {
 			x.record = record{limit: unlimited}
 		}
@@ -293,11 +328,14 @@ func (g *generator) drawChange() keyChange {
 }
 
 func (g *generator) sendChange(x keyChange) {
+	if g.isAvoided(func(e *exception) bool { return e.avoidsChange != nil && e.avoidsChange(g.world, x) }) {
+		return
+	}
 	// A region forwards only refunds and resets to the root.
 	isForwarded := x.action == refundAction || x.action == resetAction
 	via := g.drawFrontEnd(func(f *frontEnd) bool {
 		c, ok := f.client.(changer)
-		return ok && c.offers(x) && (f.inRegion == x.policy.local || f.inRegion && isForwarded)
+		return ok && c.offers(x) && (f.site == x.policy.owner() || isForwarded && !x.policy.local)
 	})
 	c, sentAt := g.drawCall(via), time.Now()
 	got := g.change(c, x)
@@ -323,7 +361,7 @@ func (g *generator) sendRetry() {
 		return
 	}
 	r := pick(g.rnd, g.retries...)
-	r.via = g.drawFrontEnd(func(f *frontEnd) bool { return f.api == r.via.api && f.inRegion == r.via.inRegion })
+	r.via = g.drawFrontEnd(func(f *frontEnd) bool { return f.api == r.via.api && f.site == r.via.site })
 	g.logf("repeat the operation of %.3fs through %v", r.sentAt.Sub(g.start).Seconds(), r.via)
 	got, err := g.run(call{via: r.via}, func(ctx context.Context) (fields, error) { return r.send(ctx, r.via) })
 	g.compare(r.observation, got, err, r.want)
@@ -342,20 +380,39 @@ func (g *generator) viewParts(q request) {
 
 // viewSome compares a key's status with the reference, so that a wrong charge is noticed at once, and one further view.
 func (g *generator) viewSome(s subject) {
-	isOwner := func(f *frontEnd) bool { return f.inRegion == s.policy.local }
-	g.view(g.drawFrontEnd(func(f *frontEnd) bool { return isOwner(f) && (f.api == httpAPI || f.api == sdkAPI) }), s)
+	isOwner := func(f *frontEnd) bool { return f.site == s.policy.owner() }
+	g.catchUp()
+	exactAt := cmp.Or(g.homeOf(s.keyID), s.policy.owner())
+	g.view(g.drawFrontEnd(func(f *frontEnd) bool { return f.site == exactAt && (f.api == httpAPI || f.api == sdkAPI) }), s)
 	if oneIn(g.rnd, 3) {
-		g.viewList(g.drawFrontEnd(isOwner), s.policy, pick(g.rnd, keysWithRecords, keysInUse, keysInUse, allKeys))
+		keys := keyNames
+		if !slices.Contains(keys, s.key) {
+			keys = []string{s.key}
+		}
+		g.viewList(g.drawFrontEnd(isOwner), s.policy, pick(g.rnd, keysWithRecords, keysInUse, keysInUse, allKeys), keys)
 	} else {
-		g.view(g.drawFrontEnd(func(f *frontEnd) bool { return f.inRegion || isOwner(f) }), s)
+		// Envoy's peek is a request, which would take the key from its home.
+		mayView := func(f *frontEnd) bool {
+			return (isOwner(f) || !s.policy.local) && (f.api != envoyAPI || g.isInScope(f))
+		}
+		g.view(g.drawFrontEnd(mayView), s)
 	}
 }
 
 // viewAllKeys compares some views of every key with the reference.
 func (g *generator) viewAllKeys() {
-	for _, p := range g.policies {
-		for _, key := range keyNames {
-			g.viewSome(subject{keyID: keyID{p, key}})
+	for _, s := range g.watchedKeys() {
+		g.viewSome(s)
+	}
+}
+
+// watchedKeys returns the keys in the scope, and those of the latest users.
+func (g *generator) watchedKeys() []subject {
+	all := slices.Clone(g.userKeys)
+	for _, p := range g.scope.policies {
+		for _, key := range g.scope.keys {
+			all = append(all, subject{keyID: keyID{p, key}})
 		}
 	}
+	return all
 }

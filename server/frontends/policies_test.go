@@ -3,6 +3,7 @@ package frontends
 import (
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"time"
 
@@ -62,6 +63,9 @@ var allKinds = []limitKind{
 	gcra, tokenBucket, slidingWindow, slidingWindowLog, leakyBucket,
 }
 
+// homeKinds has the kinds whose keys can have a home.
+var homeKinds = allKinds[:len(allKinds)-1]
+
 // Every policy has the plan proPlan and a pattern for vipPrefix. The policies that are never leased
 // also have unlimitedPlan.
 const (
@@ -82,6 +86,18 @@ const (
 
 func (p *policySpec) hasOverdraft() bool { return p.overdraft || p.limits[0].kind == tokenBudget }
 func (p *policySpec) isLeaky() bool      { return p.limits[0].kind == leakyBucket }
+
+func (p *policySpec) hasOnlyFixedWindows() bool {
+	return !slices.ContainsFunc(p.limits, func(l *limitSpec) bool { return !l.hasFixedWindows() })
+}
+
+func (p *policySpec) refillsAtRate() bool {
+	return slices.ContainsFunc(p.limits, func(l *limitSpec) bool { return l.kind == gcra || l.kind == tokenBucket })
+}
+
+func (p *policySpec) hasTrialWindow() bool {
+	return slices.ContainsFunc(p.limits, func(l *limitSpec) bool { return l.trial })
+}
 
 // plans returns the names of the policy's plans.
 func (p *policySpec) plans() []string {
@@ -156,6 +172,17 @@ func drawPolicies(rnd *rand.Rand, kinds []limitKind) []*policySpec {
 	return append(all, local)
 }
 
+// drawHomePolicy returns a policy whose limits are large enough for a key to get a home, but still too small to be leased.
+func drawHomePolicy(rnd *rand.Rand, name string, kind limitKind) *policySpec {
+	p := drawPolicy(rnd, name, kind)
+	p.neverLeased, p.blockFor = false, pick(rnd, 0, 0, 0, 0, 3*time.Second, 20*time.Second)
+	for _, l := range p.limits {
+		l.limit, l.planLimit, l.patternLimit = pick[int64](rnd, 25, 32, 40, 50), pick[int64](rnd, 0, 20, 50), pick[int64](rnd, 0, 20, 50)
+		l.burst = l.limit + pick[int64](rnd, 0, 0, -1, 3)
+	}
+	return p
+}
+
 func drawPolicy(rnd *rand.Rand, name string, kind limitKind) *policySpec {
 	p := &policySpec{
 		name: name, limits: []*limitSpec{drawLimit(rnd, kind)},
@@ -188,6 +215,8 @@ func oneIn(rnd *rand.Rand, n int) bool { return rnd.IntN(n) == 0 }
 const (
 	// probePolicy denies nothing. The test uses it to find out whether a client is connected.
 	probePolicy = "probe"
+	// clockPolicy has one key for each region; see world.alignHomeTimes.
+	clockPolicy = "clock"
 	envoyDomain = "shop"
 )
 
@@ -285,6 +314,7 @@ func policyFile(policies []*policySpec, local bool) string {
 	}
 	if !local {
 		fmt.Fprintf(&text, "  %s: {strategy: fixedWindow, limit: 1000000, period: 1s, leasing: never}\n", probePolicy)
+		fmt.Fprintf(&text, "  %s: {strategy: fixedWindow, limit: 100, period: 1s}\n", clockPolicy)
 		fmt.Fprintf(&text, "domains:\n  %s:\n%s", envoyDomain, rules.String())
 		fmt.Fprintf(&text, "      %s: {policy: %s, prepaid: true}\n", ruleName(probePolicy, "", prepaidRule), probePolicy)
 	}

@@ -148,6 +148,7 @@ type decision struct {
 	// shadow mode.
 	Shadow     bool `json:"shadow"`
 	Unenforced bool `json:"unenforced"`
+	IsEstimate bool `json:"remaining_is_estimate"`
 	// Parts has the decision of each part, if the request has several.
 	Parts []decision `json:"parts"`
 }
@@ -272,14 +273,15 @@ func (r *reference) charge(t *trial, isIncurred bool) {
 			continue
 		}
 		limit, _ := r.limitOf(t.subject, c.spec)
+		wasOverLimit := c.test(r.now(t.policy), limit, t.needed).Reason == reasonLimit
 		c.add(r.now(t.policy), limit, t.cost-t.estimate)
 		c.reserved += t.estimate
 		t.charged = append(t.charged, c)
 		if t.byLimit[i].Reason != reasonBlocked { // A blocked key has nothing left.
 			t.byLimit[i].Remaining = c.remaining(r.now(t.policy), limit)
 		}
-		if t.byLimit[i].Reason == reasonLimit { // A retry must also wait for the debt.
-			t.byLimit[i].RetryAfterMs = c.test(r.now(t.policy), limit, t.needed).RetryAfterMs
+		if d := &t.byLimit[i]; wasOverLimit && d.RetryAfterMs > 0 { // A retry must also wait for the debt.
+			d.RetryAfterMs = max(d.RetryAfterMs, c.test(r.now(t.policy), limit, t.needed).RetryAfterMs)
 		}
 	}
 }

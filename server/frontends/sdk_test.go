@@ -82,7 +82,7 @@ func (s lossyStream) RecvMsg(m any) error {
 func sdkDecision(d edge.Decision, parts ...edge.Decision) decision {
 	converted := decision{
 		Allowed: d.Allowed, Reason: reasonOf(d.Reason), Limit: d.Limit, Remaining: d.Remaining,
-		RetryAfterMs: d.RetryAfter.Milliseconds(), Shadow: d.Shadow, Unenforced: d.Unenforced,
+		RetryAfterMs: d.RetryAfter.Milliseconds(), Shadow: d.Shadow, Unenforced: d.Unenforced, IsEstimate: d.RemainingIsEstimate,
 	}
 	if len(parts) > 1 {
 		for _, p := range parts {

@@ -66,19 +66,40 @@ const (
 	envoyAPI    api = "Envoy"
 )
 
+// A site is the name of a cluster. Only eu has a policy of its own.
+type site string
+
+const (
+	rootSite site = "the root"
+	eu       site = "eu"
+	us       site = "us"
+)
+
+var allSites, regionSites = []site{rootSite, eu, us}, []site{eu, us}
+
+// owner returns the cluster to which the policy belongs.
+func (p *policySpec) owner() site {
+	if p.local {
+		return eu
+	}
+	return rootSite
+}
+
 // A frontEnd is one API at one place.
 type frontEnd struct {
-	api      api
-	inRegion bool
+	api  api
+	site site
 	// node is nil for the SDK, which uses any node.
 	node   *servertest.Node
 	client any
 }
 
+func (f *frontEnd) inRegion() bool { return f.site != rootSite }
+
 func (f *frontEnd) String() string {
 	switch {
-	case f.inRegion:
-		return string(f.api) + " in the region"
+	case f.inRegion():
+		return string(f.api) + " in " + string(f.site)
 	case f.node != nil:
 		return string(f.api) + " at " + f.node.Name
 	}
@@ -93,13 +114,13 @@ func isInherited(p *policySpec) bool { return !p.local }
 
 // isDebit reports whether the request is sent with the operation for debits.
 func (q request) isDebit() bool {
-	return q.parts[0].crossing
+	return len(q.parts) > 0 && q.parts[0].crossing
 }
 
 // isMixed reports whether the request has policies both of the root and of the region.
 func (q request) isMixed() bool { return q.has(isLocal) && q.has(isInherited) }
 
-// A world is a root cluster of three nodes with one region, the clients of both, and the reference. Its methods send
+// A world is a root cluster of three nodes with two regions, their clients, and the reference. Its methods send
 // an operation to a cluster and to the reference, and fail the test if the results differ.
 //
 // The network has no delay, so an operation is decided at the virtual instant at which it is sent.
@@ -108,12 +129,13 @@ type world struct {
 	// time, which must not decide in which windows the later operations fall.
 	faultEndsAt time.Time
 
-	t            *testing.T
-	policies     []*policySpec
-	failsOpen    bool
-	root, region *servertest.Cluster
-	frontEnds    []*frontEnd
-	ref          *reference
+	t         *testing.T
+	policies  []*policySpec
+	failsOpen bool
+	root      *servertest.Cluster
+	clusters  map[site]*servertest.Cluster
+	frontEnds []*frontEnd
+	ref       *reference
 	// exceptions has the differences that do not fail the test.
 	exceptions []*exception
 	// onMismatch is called for each other difference.
@@ -121,6 +143,12 @@ type world struct {
 
 	// lastDenial has the latest time at which a request with the key was denied or would have been.
 	lastDenial map[keyID]time.Time
+	// requestedPlans has the subjects of all requests so far.
+	requestedPlans map[subject]bool
+	// hadHome has the keys that have had a request while they were at a home.
+	hadHome map[keyID]bool
+	// atHome is the number of single requests that a home has decided without the root.
+	atHome int
 	// traffic has the requests and settlements so far, for the replay.
 	traffic []recorded
 	start   time.Time
@@ -132,7 +160,7 @@ type world struct {
 func newWorld(t *testing.T, policies []*policySpec, failsOpen bool) *world {
 	w := &world{
 		t: t, policies: policies, failsOpen: failsOpen, ref: newReference(), exceptions: slices.Concat(documentedDifferences, knownFaults),
-		lastDenial: map[keyID]time.Time{}, start: time.Now(),
+		lastDenial: map[keyID]time.Time{}, requestedPlans: map[subject]bool{}, hadHome: map[keyID]bool{}, start: time.Now(),
 	}
 	w.onMismatch = func(m *mismatch) { w.fatalf("%v", m) }
 	nodeFail, edgeFail := rpc.FailClosed, edge.FailClosed
@@ -141,13 +169,17 @@ func newWorld(t *testing.T, policies []*policySpec, failsOpen bool) *world {
 	}
 	failMode := servertest.WithServerConfig(func(c *server.Config) { c.Fail = nodeFail })
 	w.root = servertest.NewCluster(t, policyFile(policies, false), servertest.WithNodes(3), failMode)
-	w.region = w.root.NewRegion("eu", failMode)
-	if slices.ContainsFunc(policies, isLocal) {
-		w.region.ApplyPolicies(policyFile(policies, true))
+	w.clusters = map[site]*servertest.Cluster{rootSite: w.root}
+	for _, s := range regionSites {
+		w.clusters[s] = w.root.NewRegion(string(s), failMode)
 	}
-	for _, c := range []*servertest.Cluster{w.root, w.region} {
+	if slices.ContainsFunc(policies, isLocal) {
+		w.clusters[eu].ApplyPolicies(policyFile(policies, true))
+	}
+	for _, s := range allSites {
+		c := w.clusters[s]
 		add := func(name api, n *servertest.Node, client any) {
-			w.frontEnds = append(w.frontEnds, &frontEnd{api: name, inRegion: c == w.region, node: n, client: client})
+			w.frontEnds = append(w.frontEnds, &frontEnd{api: name, site: s, node: n, client: client})
 		}
 		for _, n := range c.Nodes {
 			web := webNode{c.HTTPClient(), n.APIURL()}
@@ -164,8 +196,11 @@ func newWorld(t *testing.T, policies []*policySpec, failsOpen bool) *world {
 }
 
 // at returns the first front end with the given API at the root.
-func (w *world) at(name api) *frontEnd {
-	return w.frontEnds[slices.IndexFunc(w.frontEnds, func(f *frontEnd) bool { return f.api == name })]
+func (w *world) at(name api) *frontEnd { return w.in(rootSite, name) }
+
+// in returns the first front end with the given API at a site.
+func (w *world) in(s site, name api) *frontEnd {
+	return w.frontEnds[slices.IndexFunc(w.frontEnds, func(f *frontEnd) bool { return f.site == s && f.api == name })]
 }
 
 // logf adds a line to the history that a failure prints.
@@ -204,10 +239,19 @@ func (w *world) probe(c charger) bool {
 // catchUp lets all messages arrive, and advances the reference to the present.
 func (w *world) catchUp() {
 	synctest.Wait()
-	if w.ref.advance(w.root.Now().UnixMilli(), w.region.Now().UnixMilli()) {
+	if w.ref.advance(w.root.Now().UnixMilli(), w.clusters[eu].Now().UnixMilli()) {
 		// A reservation expires with the next entry in the log, which an idle leader writes a little later.
 		w.probe(w.at(httpAPI).client.(charger))
 	}
+}
+
+// catchUpFor is like catchUp, and also prepares the homes of the keys of q.
+func (w *world) catchUpFor(q request) {
+	synctest.Wait()
+	if w.homesOf(q) != nil {
+		w.alignHomeTimes()
+	}
+	w.catchUp()
 }
 
 // sleep lets virtual time pass.
@@ -233,6 +277,9 @@ type observation struct {
 	subject subject
 	// mayBeCached is true if a node or an edge may repeat an earlier denial instead of deciding the request.
 	mayBeCached bool
+	// lacksHomeUsage is true if the root has answered although one of the keys was at a home. isCorrected is true if
+	// that home has forwarded the request, and must have added its own usage to the remaining units.
+	lacksHomeUsage, isCorrected bool
 	// In an outage, failsOpen is the fail mode, and wasEverDenied is true if a key of the request has had a denial.
 	failsOpen, wasEverDenied bool
 	// gotFields and wantFields are the whole results of the front end and of the reference.
@@ -260,8 +307,8 @@ func (w *world) compare(o observation, got fields, err error, want fields) {
 		if !ok || got[path] == wanted {
 			continue
 		}
-		if ms, _ := wanted.(int64); o.via.inRegion && lastName(path) == "retry_after_ms" && got[path] == ms+1 {
-			continue // A retry time that has passed through the region is sometimes one ms longer.
+		if lastName(path) == "retry_after_ms" && w.isRounding(o, got[path].(int64)-wanted.(int64)) {
+			continue
 		}
 		m := &mismatch{o, path, got[path], wanted}
 		if !slices.ContainsFunc(w.exceptions, func(e *exception) bool { return e.excuses != nil && e.excuses(m) }) {
@@ -270,11 +317,25 @@ func (w *world) compare(o observation, got fields, err error, want fields) {
 	}
 }
 
+// isRounding reports whether rounding explains that a retry time is too long by the given number of ms.
+func (w *world) isRounding(o observation, excess int64) bool {
+	var least, most int64
+	// The return of a key adds the same floating-point numbers as the reference, but in another order.
+	isMerged := func(p part) bool { return w.hadHome[p.keyID] && p.policy.refillsAtRate() }
+	if isMerged(part{subject: o.subject}) || slices.ContainsFunc(o.request.parts, isMerged) {
+		least, most = -1, 1
+	}
+	if o.via.inRegion() { // A retry time that has passed through a region is sometimes one ms longer.
+		most++
+	}
+	return least <= excess && excess <= most
+}
+
 // canSend reports whether a front end can take a request, and no exception rules that out.
 func (w *world) canSend(via *frontEnd, q request) bool {
 	c, ok := via.client.(charger)
 	hasDebits := via.api == contractAPI || via.api == sdkAPI
-	return ok && c.serves(q) && (hasDebits || !q.isDebit()) && (via.inRegion || !q.has(isLocal)) &&
+	return ok && c.serves(q) && (hasDebits || !q.isDebit()) && (via.site == eu || !q.has(isLocal)) &&
 		!w.isAvoided(func(e *exception) bool { return e.avoids != nil && e.avoids(w, via, q) })
 }
 
@@ -296,6 +357,10 @@ func (w *world) mayBeCached(q request) bool {
 // decide has the reference decide a request, and records the request.
 func (w *world) decide(via *frontEnd, q request) (decision, *reservation) {
 	d, v := w.ref.decide(q)
+	for _, p := range q.parts {
+		w.requestedPlans[p.subject] = true
+		w.hadHome[p.keyID] = w.hadHome[p.keyID] || w.homeOf(p.keyID) != ""
+	}
 	if !d.Allowed || d.Shadow || slices.ContainsFunc(d.Parts, decision.wouldDeny) {
 		for _, p := range q.parts {
 			w.lastDenial[p.keyID] = time.Now()
@@ -308,8 +373,8 @@ func (w *world) decide(via *frontEnd, q request) (decision, *reservation) {
 // A receipt is what a caller keeps of a reservation.
 type receipt struct {
 	*reservation
-	id       string
-	inRegion bool
+	id   string
+	site site
 	// costs is nil until the caller has tried to settle.
 	costs []int64
 }
@@ -326,7 +391,7 @@ func (w *world) newReceipt(via *frontEnd, v *reservation, got fields) *receipt {
 	case id == "":
 		return nil
 	}
-	return &receipt{reservation: v, id: id, inRegion: via.inRegion}
+	return &receipt{reservation: v, id: id, site: via.site}
 }
 
 // A call says how an operation is sent.
@@ -370,20 +435,27 @@ func (w *world) run(c call, send func(context.Context) (fields, error)) (fields,
 // charge sends a request. It returns the response, and the receipt of the reservation if there is one.
 func (w *world) charge(c call, q request) (fields, *receipt) {
 	w.t.Helper()
-	w.catchUp()
+	w.catchUpFor(q)
 	o := observation{via: c.via, operation: "charge", request: q, mayBeCached: w.mayBeCached(q)}
 	want, v := w.decide(c.via, q)
-	w.logf("%v through %v: allowed %t %s", q, c, want.Allowed, want.Reason)
+	homes := w.homesOf(q)
+	isFromHome, rootIndex := slices.Equal(homes, []site{c.via.site}), w.rootIndex()
+	w.logf("%v through %v, with the homes %v: allowed %t %s", q, c, homes, want.Allowed, want.Reason)
 	got, err := w.run(c, func(ctx context.Context) (fields, error) {
 		return c.via.client.(charger).charge(ctx, q, c.idempotencyKey)
 	})
+	o.lacksHomeUsage = homes != nil && (!isFromHome || w.rootIndex() != rootIndex)
+	o.isCorrected = isFromHome && c == call{via: c.via} && !q.isMixed()
+	if isFromHome && !o.lacksHomeUsage {
+		w.atHome++
+	}
 	w.compare(o, got, err, w.specified(q, want))
 	return got, w.newReceipt(c.via, v, got)
 }
 
 // specified returns those fields of the reference's decision on q that every front end must reproduce.
 func (w *world) specified(q request, d decision) fields {
-	f := fieldsOf(d)
+	f := fieldsOf(d).without(estimateField)
 	for i, p := range d.Parts {
 		if p.Allowed { // The retry time of a request that shadow mode admits has no meaning.
 			delete(f, fmt.Sprintf("parts[%d].retry_after_ms", i))
@@ -412,7 +484,7 @@ func (w *world) specified(q request, d decision) fields {
 // decided changes neither how many are admitted nor what is charged. burst returns the receipts of the reservations.
 func (w *world) burst(vias []*frontEnd, q request) (receipts []*receipt) {
 	w.t.Helper()
-	w.catchUp()
+	w.catchUpFor(q)
 	var wantAdmitted, admitted int64
 	var reservations []*reservation
 	for _, via := range vias {
@@ -420,7 +492,7 @@ func (w *world) burst(vias []*frontEnd, q request) (receipts []*receipt) {
 			wantAdmitted, reservations = wantAdmitted+1, append(reservations, v)
 		}
 	}
-	w.logf("a burst of %v through %v: %d allowed", q, vias, wantAdmitted)
+	w.logf("a burst of %v through %v, with the homes %v: %d allowed", q, vias, w.homesOf(q), wantAdmitted)
 	results, errs := w.chargeAtOnce(vias, slices.Repeat([]request{q}, len(vias)), callTimeout)
 	for i, got := range results {
 		if got["allowed"] != true {
@@ -468,42 +540,51 @@ func (w *world) change(c call, x keyChange) fields {
 	w.t.Helper()
 	w.catchUp()
 	amount := w.ref.change(x)
+	o := w.observeKey(c.via, string(x.action), x.subject)
 	w.logf("%v through %v: amount %d", x, c, amount)
 	want := fieldsOf(w.ref.status(x.subject)).with("amount", amount)
 	got, err := w.run(c, func(ctx context.Context) (fields, error) {
 		return c.via.client.(changer).change(ctx, x, c.idempotencyKey)
 	})
-	w.compare(observation{via: c.via, operation: string(x.action), subject: x.subject}, got, err, want)
+	w.compare(o, got, err, want)
 	return got
+}
+
+// observeKey returns the observation of an operation that shows a key.
+func (w *world) observeKey(via *frontEnd, operation string, s subject) observation {
+	home := w.homeOf(s.keyID)
+	return observation{via: via, operation: operation, subject: s, lacksHomeUsage: home != "" && home != via.site}
 }
 
 // view compares all that a front end can show about a key with the reference.
 func (w *world) view(via *frontEnd, s subject) {
 	w.t.Helper()
-	if s.policy.local && !via.inRegion {
+	if s.policy.local && via.site != eu {
 		return
 	}
 	ctx, cancel := w.context()
 	defer cancel()
 	if c, ok := via.client.(getter); ok {
-		w.catchUp()
+		w.catchUpFor(check(1, s))
 		if got, err := c.get(ctx, s); !errors.Is(err, errNotOffered) {
-			w.compare(observation{via: via, operation: "get", subject: s}, got, err, fieldsOf(w.ref.status(s)))
+			w.compare(w.observeKey(via, "get", s), got, err, fieldsOf(w.ref.status(s)))
 		}
 	}
 	if c, ok := via.client.(peeker); ok {
-		w.catchUp()
+		w.catchUpFor(check(1, s))
+		o := w.observeKey(via, "peek", s)
+		o.mayBeCached = via.api == envoyAPI && w.mayBeCached(check(1, s)) // Envoy peeks with a request without a cost.
 		if got, err := c.peek(ctx, s); !errors.Is(err, errNotOffered) {
-			w.compare(observation{via: via, operation: "peek", subject: s}, got, err, w.specified(request{}, w.ref.peek(s)))
+			w.compare(o, got, err, w.specified(request{}, w.ref.peek(s)))
 		}
 	}
 }
 
-// viewList compares a list of keys with the reference. Only the cluster that owns a policy lists its keys.
-func (w *world) viewList(via *frontEnd, p *policySpec, which selection) {
+// viewList compares the given keys in a list with the reference. Only the cluster that owns a policy lists its keys.
+func (w *world) viewList(via *frontEnd, p *policySpec, which selection, keys []string) {
 	w.t.Helper()
 	c, ok := via.client.(lister)
-	if !ok || via.inRegion != p.local {
+	if !ok || via.site != p.owner() {
 		return
 	}
 	ctx, cancel := w.context()
@@ -513,12 +594,12 @@ func (w *world) viewList(via *frontEnd, p *policySpec, which selection) {
 	if errors.Is(err, errNotOffered) {
 		return
 	}
-	for _, key := range keyNames {
+	for _, key := range keys {
 		s := subject{keyID: keyID{p, key}}
 		got := fields{"listed": listed[key] != nil}
 		maps.Copy(got, listed[key])
 		want := fieldsOf(w.ref.status(s)).with("listed", w.ref.isListed(s.keyID, which))
-		w.compare(observation{via: via, operation: "list", subject: s}, got, err, want)
+		w.compare(w.observeKey(via, "list", s), got, err, want)
 	}
 }
 
@@ -531,7 +612,7 @@ func (w *world) viewEverywhere(s subject) {
 	for _, via := range w.frontEnds {
 		w.view(via, s)
 		for _, which := range []selection{keysWithRecords, keysInUse, allKeys} {
-			w.viewList(via, s.policy, which)
+			w.viewList(via, s.policy, which, keyNames)
 		}
 	}
 }
