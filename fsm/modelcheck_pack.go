@@ -11,20 +11,26 @@ import (
 
 // A Packed is the state of a small machine as one comparable value, for the model checker of
 // regions. Unlike a snapshot, it is loaded into an existing machine, which takes only microseconds.
-// It contains policies, sessions, budgets, key records and escrows, and no other records.
+// It contains the records of packedTables, and no others.
 type Packed struct {
 	Parent region.ParentState
 	// Escrows holds the encoded escrow records. It is "" if there are none.
 	Escrows string
-	// rest holds all other encoded records.
-	rest string
+	// before and after hold the encoded records that precede and follow the escrows in a snapshot.
+	before, after string
+}
+
+// packedTables lists the tables of a Packed, in the order of their records in a snapshot.
+var packedTables = [...]anyTable{
+	&policyTable, &sessionTable, &budgetTable, &rateTable, &responseTable, &escrowTable, &keyRecordTable, &pendingTable,
+	&recoveredRateTable, &delegationTable, &heldKeyTable,
 }
 
 // Pack returns the state of m. It first resets the fields of m that have no effect on grants, so
 // that equivalent states compare equal: the log index, the sweep position, most statistics, the
 // history of demand, and the times at which holders were last seen and their leases end.
 func (m *Machine) Pack() Packed {
-	m.index, m.sweepCursor = 0, 0
+	m.index, m.sweepCursor = maxIndex, 0 // No record may have a higher index than the machine.
 	m.sessions.resetForPack()
 	for _, p := range m.policies.Sorted() {
 		c := &p.Counters
@@ -35,36 +41,44 @@ func (m *Machine) Pack() Packed {
 	var text strings.Builder
 	w := &recordWriter{w: &text}
 	w.record(recordHead, m.appendHead(nil))
-	for _, t := range [...]anyTable{&policyTable, &sessionTable, &budgetTable, &keyRecordTable} {
+	var start, end int // of the escrows
+	for _, t := range packedTables {
+		n := text.Len() + len(w.pending)
 		t.writeAll(&m.state, w)
+		if t.kind() == recordEscrow {
+			start, end = n, text.Len()+len(w.pending)
+		}
 	}
-	n := text.Len() + len(w.pending)
-	escrowTable.writeAll(&m.state, w)
 	_ = w.flush() // Writing to a strings.Builder cannot fail.
-	return Packed{m.Parent(), text.String()[n:], text.String()[:n]}
+	all := text.String()
+	return Packed{Parent: m.Parent(), Escrows: all[start:end], before: all[:start], after: all[end:]}
 }
 
-// Unpack sets the state of m to p. The machine must have no records of kinds that a Packed does not
-// contain.
+// Unpack sets the state of m to p, with the log index 0, so that the next entry may have any index.
+// The machine must have no records of kinds that a Packed does not contain.
 func (m *Machine) Unpack(p Packed) error {
-	m.policies.Clear()
 	m.sessions.endAll()
-	m.ledgers.clearForUnpack()
+	for _, t := range packedTables {
+		t.removeAll(&m.state)
+	}
 	m.regions.clearForUnpack()
-	m.keys.clearForUnpack()
 	m.history.clear()
 	clear(m.names)
+	clear(m.orphans)
 	m.bounds.resetAll()
 	m.alarms = nil
 	l := loader{m: m, format: NewestFormat, records: make(map[uint32]int64)}
-	for r := (reader{buf: []byte(p.rest + p.Escrows)}); len(r.buf) > 0; {
+	for r := (reader{buf: []byte(p.before + p.Escrows + p.after)}); len(r.buf) > 0; {
 		if err := l.load(r.u8(), r.bytes(maxRecord)); err != nil {
 			return cmp.Or(r.err, err)
 		}
 	}
-	m.sessions.rebuildEdgeIDs()
-	m.keys.recount()
-	m.ledgers.recountHolders()
+	for _, t := range packedTables {
+		if rebuild := t.tableHooks().rebuild; rebuild != nil {
+			rebuild(m)
+		}
+	}
+	m.index = 0
 	m.regions.unpackParent(p.Parent)
 	return nil
 }
@@ -95,7 +109,10 @@ func (e *regionEngine) resetForPack() {
 	e.regions = slices.Clone(e.regions)
 	for i := range e.regions {
 		r := &e.regions[i]
-		r.LastSeen, r.Exchanges, r.Refused = 0, 0, 0
+		r.Exchanges, r.Refused = 0, 0
+		if e.m.DelegatedKeys(r.Name) == 0 { // Otherwise the time decides whether a request waits for a key.
+			r.LastSeen = 0
+		}
 	}
 	e.escrows.EditAll(func(s *regionEscrow) {
 		_, s.AllHolders = s.LoadHistory(escrow.Outlook{}), escrow.Outlook{}
@@ -103,12 +120,7 @@ func (e *regionEngine) resetForPack() {
 	})
 }
 
-func (e *ledgerEngine) clearForUnpack() { e.budgets.Clear() }
-
-func (e *keyEngine) clearForUnpack() { e.records.Clear() }
-
 func (e *regionEngine) clearForUnpack() {
-	e.escrows.Clear()
 	clear(e.sums)
 	e.withMinimumsVersion = 0
 }

@@ -52,6 +52,8 @@ type anyTable interface {
 	share(to, from *state)
 	// release releases the frozen table of a view.
 	release(*state)
+	// removeAll removes all records, without updating any derived state.
+	removeAll(*state)
 	// len returns the number of records.
 	len(*state) int
 	// asSized returns the table itself, for reading its length. The result is valid until the next
@@ -212,6 +214,7 @@ func (e *tableSpec[V]) share(to, from *state) { *e.table(to) = e.of(from) }
 
 func (e *tableSpec[V]) release(s *state) { e.of(s).Release() }
 
+func (e *tableSpec[V]) removeAll(s *state)     { e.of(s).Clear() }
 func (e *tableSpec[V]) len(s *state) int       { return e.of(s).Len() }
 func (e *tableSpec[V]) asSized(s *state) sized { return e.of(s) }
 func (e *tableSpec[V]) resetExpiry(s *state)   { e.of(s).ResetExpiry() }
