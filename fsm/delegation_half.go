@@ -4,7 +4,6 @@ import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -101,7 +100,6 @@ func (h *half) test(x *part, units escrow.Credits, now clock.Millis) (fits bool,
 		return true, 0
 	case p.rate == nil:
 		return h.doubled.units+escrow.Credits(need) <= units+h.toppedUp+2*h.ownTopUps, h.window.End - now
-	case p.Strategy == policy.LeakyBucket && mutant.Active(mutant.LeakyDelegated):
 	case need > int64(units), units < x.unitsAtOnce() && h.doubled.inUse(p, &x.limit, now)+escrow.Credits(need) > units:
 		return false, 0
 	}

@@ -125,7 +125,7 @@ func (ops delegator) writeOff(tableKey string, d *delegation) {
 	_, key := splitDelegationKey(tableKey)
 	for _, p := range ops.limitsThatCount(d) {
 		h, k := d.halfUnder(p), ops.resolveAtRoot(p, key, d.requested)
-		if h.ceiling == escrow.MaxCredits || m.regions.trustsReports(d.home, d.index) {
+		if h.ceiling == escrow.MaxCredits || m.regions.trustsReports(d.home, d.index) || mutant.Active(mutant.LostHalfFree) {
 			continue
 		}
 		h.advance(p, k.limit.billingDay, m.now)
