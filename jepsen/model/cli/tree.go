@@ -14,7 +14,8 @@ func treeSystem() system {
 		short: "One budget over a root and its regions, with the real state machines",
 		long: `A root grants credits to regions, and each cluster leases them to an edge. The flags
 from --ticks on say what may happen, and how often. --rule takes one shortcut, which must
-be refuted.`,
+be refuted. With --homes, the root may delegate the key to a region, and a central limiter
+judges every decision. --limit must then be 16 or 32.`,
 		example: "--rule sample-kept --elections 1",
 		define: func(c *cobra.Command) func() (model.Runner, error) {
 			w, f := &tree.World{}, c.Flags()
@@ -39,6 +40,7 @@ be refuted.`,
 			f.Int8Var(&w.Restores, "restores", 0, "regions that are restored from an older state")
 			f.Int8Var(&w.RootRestores, "root-restores", 0, "the same for the root")
 			f.Int8Var(&w.KeyChanges, "key-changes", 0, "times that the key is raised, lowered, blocked, topped up or reset")
+			defineHomeFlags(c, w)
 			rule := f.String("rule", "", fmt.Sprint("shortcut to take, one of ", tree.Rules()))
 			return func() (model.Runner, error) {
 				w.Rule = tree.Rule(*rule)
@@ -49,6 +51,23 @@ be refuted.`,
 			"regions", "deep", "slow", "limit", "window", "max-lease-ttl", "minimum", "ticks", "requests", "returns", "elections",
 			"root-elections",
 			"steps", "root-steps", "corrections", "resizes", "outages", "restores", "root-restores", "plan", "key-changes", "rule",
+			"homes", "at-home", "long", "checks", "debits", "attempts", "leases", "limit-changes", "redefinitions", "adjustments", "destructions",
 		},
 	}
+}
+
+// defineHomeFlags defines the flags for a world in which the root delegates the key.
+func defineHomeFlags(c *cobra.Command, w *tree.World) {
+	f := c.Flags()
+	f.StringVar((*string)(&w.Homes.Strategy), "homes", "", "strategy of a key that regions may be the home of, such as fixedWindow or gcra")
+	f.BoolVar(&w.Homes.StartsAtHome, "at-home", false, "with --homes: the first region is the key's home from the start")
+	f.BoolVar(&w.Homes.IsLong, "long", false, "with --homes: a tick lasts 35 minutes instead of one, so that homes report and keys idle")
+	f.Int8Var(&w.Checks, "checks", 0, "with --homes: checks that are admitted")
+	f.Int8Var(&w.Debits, "debits", 0, "with --homes: debits that are admitted")
+	f.Int8Var(&w.Attempts, "attempts", 0, "with --homes: attempts of one request with an idempotency key")
+	f.Int8Var(&w.Leases, "leases", 0, "with --homes: requests of edges for credits")
+	f.Int8Var(&w.LimitChanges, "limit-changes", 0, "with --homes: changes of the policy's limit")
+	f.Int8Var(&w.Redefinitions, "redefinitions", 0, "with --homes: changes of the policy that forget its usage")
+	f.Int8Var(&w.Adjustments, "adjustments", 0, "with --homes: top-ups and resets")
+	f.Int8Var(&w.Destructions, "destructions", 0, "with --homes: regions that are destroyed")
 }

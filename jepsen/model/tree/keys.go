@@ -20,7 +20,7 @@ const thePlan = "small"
 // A keyChange records one change of the key that took effect.
 type keyChange struct {
 	// Window is the start of the root's window at the time. It is 0 if the element is unused.
-	Window int16
+	Window int32
 	// Limit and Blocked describe the key after the change.
 	Limit   int8
 	Blocked bool
@@ -64,10 +64,10 @@ func (s *State) key() keyChange {
 
 // allowance returns the highest limit that the key had in a window, which is 0 if it was blocked all the
 // time, and the sums of the window's adjustments.
-func (s *State) allowance(window int16) (highest, toppedUp, forgiven int16) {
-	highest = int16(s.w.initialLimit())
+func (s *State) allowance(window int32) (highest, toppedUp, forgiven int32) {
+	highest = int32(s.w.initialLimit())
 	for _, c := range s.KeyChanges {
-		limit := int16(c.Limit)
+		limit := int32(c.Limit)
 		if c.Blocked {
 			limit = 0
 		}
@@ -76,7 +76,7 @@ func (s *State) allowance(window int16) (highest, toppedUp, forgiven int16) {
 		case c.Window < window:
 			highest = limit
 		case c.Window == window:
-			highest, toppedUp, forgiven = max(highest, limit), toppedUp+int16(c.ToppedUp), forgiven+int16(c.Forgiven)
+			highest, toppedUp, forgiven = max(highest, limit), toppedUp+int32(c.ToppedUp), forgiven+int32(c.Forgiven)
 		}
 	}
 	return highest, toppedUp, forgiven
@@ -149,7 +149,7 @@ func (s *State) check(int) {
 	must(r.Err)
 	d, key, window := r.Decisions[0], s.key(), s.rootWindow()
 	_, toppedUp, forgiven := s.allowance(window)
-	switch limit := int16(key.Limit) + toppedUp + forgiven; {
+	switch limit := int32(key.Limit) + toppedUp + forgiven; {
 	case key.Blocked != (d.Reason == strategy.ReasonBlocked), d.Reason == strategy.ReasonLimit && s.spentIn(window) < limit:
 		panic(fmt.Sprintf("Denial: a check is decided %+v with %d of %d spent, and the key is blocked: %t",
 			d, s.spentIn(window), limit, key.Blocked))

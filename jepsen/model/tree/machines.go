@@ -18,7 +18,7 @@ type ref uint64
 // machines keeps what refs stand for, and what each entry does to each state. A tree has many more states
 // than one of its clusters, so most steps are found here. Safe for concurrent use.
 type machines struct {
-	things, steps sync.Map
+	things, steps, answers sync.Map
 }
 
 // A machine is one state of a cluster, with what others may read of it.
@@ -30,6 +30,10 @@ type machine struct {
 	escrow        fsm.EscrowState
 	ack           region.MinimumAck
 	parentRequest federation.Request // without asks, of term 0
+	// homeAsk is like parentRequest.Homes, with an ask for the key.
+	homeAsk fsm.HomeRequest
+	// isHome is true if the cluster decides the key as its home, and hasDelegated if it has delegated the key.
+	isHome, hasDelegated bool
 }
 
 const thePolicy, theKey = "p", "k"
@@ -66,6 +70,10 @@ func (ms *machines) save(m *fsm.Machine) ref {
 		ack:           m.MinimumAck(thePolicy),
 		parentRequest: *federation.NewRequest(m.ClusterID(), m, 0, 0, 0),
 	}
+	skipNone := func(fsm.DelegationID) bool { return false }
+	x.parentRequest.Homes, _ = m.NewHomeRequest(nil, skipNone)
+	x.homeAsk, _ = m.NewHomeRequest([]fsm.Ask{{{Policy: thePolicy, Key: theKey, Cost: 1}}}, skipNone)
+	x.isHome, x.hasDelegated = m.IsHomeOf(thePolicy, theKey), m.DelegatedKeys(names[1])+m.DelegatedKeys(names[2]) > 0
 	var all []fsm.PolicyStatus
 	x.version, all = m.Policies()
 	if len(all) > 0 {
@@ -74,17 +82,19 @@ func (ms *machines) save(m *fsm.Machine) ref {
 	return ms.keep(fmt.Append(nil, x.packed), x)
 }
 
-// apply returns the state after an entry, and the result of its one command. Without an entry it sweeps.
-func (ms *machines) apply(from ref, entry []byte) (ref, *fsm.Result) {
+// apply returns the state of c after an entry, and the result of its one command. Without an entry it sweeps.
+func (ms *machines) apply(c *cluster, entry []byte) (ref, *fsm.Result) {
+	from, index := c.Machine, c.index()
 	type step struct {
 		from  ref
+		index uint64
 		entry string
 	}
 	type outcome struct {
 		to     ref
 		result *fsm.Result
 	}
-	known, ok := ms.steps.Load(step{from, string(entry)})
+	known, ok := ms.steps.Load(step{from, index, string(entry)})
 	if !ok {
 		var o outcome
 		o.to = ms.change(get[*machine](ms, from).packed, func(m *fsm.Machine) {
@@ -92,11 +102,11 @@ func (ms *machines) apply(from ref, entry []byte) (ref, *fsm.Result) {
 				m.SweepAll()
 				return
 			}
-			out, err := m.Apply(1, entry, true)
+			out, err := m.Apply(index, entry, true)
 			must(err)
 			o.result = &out.Results[0]
 		})
-		known, _ = ms.steps.LoadOrStore(step{from, string(entry)}, o)
+		known, _ = ms.steps.LoadOrStore(step{from, index, string(entry)}, o)
 	}
 	return known.(outcome).to, known.(outcome).result
 }
@@ -110,6 +120,9 @@ func must(err error) {
 
 func (s *State) at(i int) *machine { return get[*machine](&s.w.machines, s.Clusters[i].Machine) }
 
+// index returns the log index of the next entry.
+func (c *cluster) index() uint64 { return uint64(c.Delegations) + 1 }
+
 func (c *cluster) entry(cmd fsm.Command) []byte {
 	b := fsm.Batch{Term: uint64(c.Term)}
 	b.Add(cmd)
@@ -119,7 +132,7 @@ func (c *cluster) entry(cmd fsm.Command) []byte {
 // commit puts a command through the log of a cluster.
 func (s *State) commit(i int, cmd fsm.Command) (r *fsm.Result) {
 	c := &s.Clusters[i]
-	c.Machine, r = s.w.machines.apply(c.Machine, c.entry(cmd))
+	c.Machine, r = s.w.machines.apply(c, c.entry(cmd))
 	return r
 }
 
@@ -133,7 +146,7 @@ func (s *State) tamper(i int, f func(*fsm.Packed)) {
 // rootWindow returns the start of the window in which the root counts the key now. The request of
 // rootResponse ends a revoked window of which nothing is leased any more, and opens the next one. Checks and
 // adjustments do not. Freeze is slow, so the ledger is read only if that request may have opened a window.
-func (s *State) rootWindow() int16 {
+func (s *State) rootWindow() int32 {
 	start, now := s.rootResponse().Window.Start, clock.Millis(s.Clusters[root].Clock)
 	if start == now && s.Left.Corrections < s.w.Corrections {
 		s.w.machines.change(s.at(root).packed, func(m *fsm.Machine) {
@@ -144,13 +157,13 @@ func (s *State) rootWindow() int16 {
 			}
 		})
 	}
-	return int16(start)
+	return int32(start)
 }
 
 // rootResponse returns what the root would say about the budget now.
 func (s *State) rootResponse() *fsm.LeaseResponse {
 	c := &s.Clusters[root]
-	_, r := s.w.machines.apply(c.Machine,
+	_, r := s.w.machines.apply(c,
 		c.entry(&fsm.Exchange{EdgeID: "probe", Incarnation: 1, Seq: 1, Leases: []fsm.LeaseRequest{{Policy: thePolicy, Key: theKey}}}))
 	return &r.Leases[0]
 }

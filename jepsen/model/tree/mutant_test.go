@@ -2,14 +2,27 @@
 
 package tree
 
-import "testing"
+import (
+	"maps"
+	"slices"
+	"testing"
 
-// TestMutant requires that one of the worlds of TestKeys refutes the mutant of this build. Without one it fails:
+	"github.com/tkcoord/tkcoord/internal/mutant"
+)
+
+// TestMutant requires that the mutant of this build is refuted by the world of TestHomes that names it, or else by one of the
+// worlds of TestKeys. Without a mutant it fails:
 //
 //	go test -tags mutants -ldflags "-X github.com/tkcoord/tkcoord/internal/mutant.active=minimum-of-policy" \
 //		./jepsen/model/tree -run Mutant -v
 func TestMutant(t *testing.T) {
-	for _, w := range keyWorlds() {
+	worlds := slices.Collect(maps.Values(keyWorlds()))
+	for _, h := range homeWorlds() {
+		if slices.ContainsFunc(h.refutes, mutant.Active) {
+			worlds = []*World{h.world}
+		}
+	}
+	for _, w := range worlds {
 		if res := explore(t, w); res.Violation != nil {
 			t.Logf("found in %d steps: %s", len(res.Violation.Path.Actions), res.Violation.Violation)
 			return

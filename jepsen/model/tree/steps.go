@@ -103,9 +103,11 @@ func (w *World) fraction(credits int8) policy.Fraction {
 // bootstrap makes the clusters, a tick before a window begins, and links them.
 func (s *State) bootstrap() {
 	w, settings := s.w, fsm.DefaultSettings()
-	settings.Rates, settings.MaxLeaseTTL = clock.Rates{}, clock.Millis(w.MaxLeaseTTL)*tick
+	settings.Rates, settings.MaxLeaseTTL = clock.Rates{}, clock.Millis(w.MaxLeaseTTL)*w.tickLength()
 	for i := range w.Regions + 1 {
-		s.Clusters[i] = cluster{Machine: w.machines.save(fsm.New()), Clock: int16(begin - tick), Term: 1, Edge: edge{Incarnation: 1}}
+		s.Clusters[i] = cluster{
+			Machine: w.machines.save(fsm.New()), Clock: int32((begin/tick - 1) * w.tickLength()), Term: 1, Edge: edge{Incarnation: 1},
+		}
 		must(s.commit(i, fsm.Bootstrap{ClusterID: names[i], Settings: settings}).Err)
 		if i != root {
 			must(s.commit(w.parentOf(i), fsm.ChangeRegion{Action: fsm.AddRegion, Name: names[i]}).Err)
@@ -116,6 +118,9 @@ func (s *State) bootstrap() {
 		Name: thePolicy, Strategy: policy.FixedWindow, Limit: escrow.Credits(w.Limit), MaxKeys: 1,
 		Leasing: policy.Leasing{ByNodes: true, Batch: 1}, FleetLeases: true,
 		Cadence: escrow.Cadence{Kind: escrow.Fixed, Period: clock.Millis(w.Window) * tick}, RegionMinimum: w.fraction(w.Minimum),
+	}
+	if w.hasHomes() {
+		p = w.firstDefinition().policy(w.Limit)
 	}
 	if w.Plan > 0 {
 		p.Plans = policy.Sizes{thePlan: {Limit: int64(w.Plan)}}
@@ -132,30 +137,40 @@ func (s *State) bootstrap() {
 		for i := 1; i <= w.Regions; i++ {
 			s.sendRequest(i, false, 0)
 			s.deliver(i)
+			if w.hasHomes() && s.lacksPolicies(i) {
+				s.mirror(i)
+			}
 			s.lease(i, false, 0)
 		}
 	}
 }
 
-func (s *State) tick(int) {
-	s.Now += int32(tick)
+func (s *State) tick(int) { s.pass(int32(s.w.tickLength())) }
+
+// pass lets a time in ms pass on all clocks.
+func (s *State) pass(span int32) {
+	s.Now += span
 	for i := range s.w.Regions + 1 {
-		s.Clusters[i].Clock += int16(tick)
+		s.Clusters[i].Clock += span
 	}
 }
 
 func (s *State) elect(i int) {
 	c := &s.Clusters[i]
-	c.Clock = int16(s.at(i).now)
+	c.Clock = int32(s.at(i).now)
 	if s.w.Rule != KeepsSample && i != root {
 		c.Term++
 	}
 }
 
 func (s *State) step(i int) {
-	to := s.Clusters[i].Clock + int16(s.w.Window)*int16(tick)
+	to := s.Clusters[i].Clock + s.w.period()
 	s.commit(i, fsm.Step{To: clock.Millis(to)})
 	s.Clusters[i].Clock = to
+	sinceReply := clock.Millis(to) - s.at(i).packed.Parent.LastReplyAt
+	if s.w.Homes.IsLong && sinceReply < s.w.tickLength() { // The key may be idle, and the root has just answered.
+		s.allowReturn(i)
+	}
 }
 
 func (s *State) change(f func(*policy.Policy)) {
@@ -174,7 +189,7 @@ func (s *State) sweep(i int) {
 		s.tamper(i, func(p *fsm.Packed) { p.Escrows = "" })
 	}
 	s.commit(i, fsm.Digest{}) // any entry, for its stamp
-	c.Machine, _ = s.w.machines.apply(c.Machine, nil)
+	c.Machine, _ = s.w.machines.apply(c, nil)
 }
 
 func (s *State) restore(i int) {
@@ -185,6 +200,7 @@ func (s *State) restore(i int) {
 		c.Clock = 0 // see RecoveryEntry
 		must(s.commit(i, fsm.Recover{Generation: generation + 1, To: clock.Millis(now)}).Err)
 		c.Clock = now
+		s.allowReturn(i)
 		if i != root {
 			must(s.commit(s.w.parentOf(i), fsm.ChangeRegion{Action: fsm.ReplaceRegion, Name: names[i], Generation: generation + 1}).Err)
 		}
@@ -193,6 +209,17 @@ func (s *State) restore(i int) {
 
 // sendRequest sends a request of a region: about the budget or about nothing.
 func (s *State) sendRequest(i int, about bool, need escrow.Credits) {
+	s.send(i, func(q *federation.Request, m *machine) {
+		if a := m.escrow.Report(); about {
+			a.Need = need * (m.escrow.Granted + 1)
+			a.Want = a.Need
+			q.Leases = []fsm.LeaseRequest{a}
+		}
+	})
+}
+
+// send sends a request of a region, which fill completes from the region's state.
+func (s *State) send(i int, fill func(*federation.Request, *machine)) {
 	if s.at(i).parentRequest.Incarnation == 0 {
 		s.startOver(i, 0)
 	}
@@ -202,11 +229,7 @@ func (s *State) sendRequest(i int, about bool, need escrow.Credits) {
 	if last := c.Mail[0].Request; last != 0 {
 		q.Seq = max(q.Seq, get[*federation.Request](&s.w.machines, last).Seq+1)
 	}
-	if a := m.escrow.Report(); about {
-		a.Need = need * (m.escrow.Granted + 1)
-		a.Want = a.Need
-		q.Leases = []fsm.LeaseRequest{a}
-	}
+	fill(&q, m)
 	s.w.Rule.breakRequest(&q, m)
 	c.Mail[1] = c.Mail[0]
 	c.Mail[0].Request, c.Mail[0].Response = s.w.machines.keep(c.entry(&q.RegionExchange), &q), 0
@@ -228,6 +251,8 @@ func (s *State) deliver(i int) {
 type responseMessage struct {
 	link *fsm.ParentReply
 	err  error
+	// grant describes the delegation that the reply carries, if any.
+	grant grant
 }
 
 func (s *State) serve(i, slot int) {
@@ -236,6 +261,9 @@ func (s *State) serve(i, slot int) {
 	r := s.commit(parent, &q.RegionExchange)
 	a := responseMessage{err: r.Err}
 	if a.err == nil {
+		if len(r.ParentStatus.Homes.Delegations) > 0 {
+			a.grant = s.recordGrant()
+		}
 		a.link, a.err = q.ValidateReply(escrow.Holder{
 			Owner:       names[parent],
 			Generation:  s.at(parent).parentRequest.OwnGeneration,
@@ -250,14 +278,16 @@ func (s *State) serve(i, slot int) {
 	if a.err != nil {
 		mail.Response = ms.keep([]byte(a.err.Error()), a)
 	} else {
-		mail.Response = ms.keep(fsm.Encode(a.link), a)
+		mail.Response = ms.keep(fmt.Append(fsm.Encode(a.link), a.grant), a)
 	}
 }
 
 func (s *State) receive(i, slot int) {
 	mail := &s.Clusters[i].Mail[slot]
 	a, q := get[responseMessage](&s.w.machines, mail.Response), get[*federation.Request](&s.w.machines, mail.Request)
-	mail.Response = 0
+	if !s.w.hasHomes() { // A home may get a reply twice.
+		mail.Response = 0
+	}
 	if a.err != nil {
 		if g, ok := errors.AsType[*fsm.GenerationError](a.err); q.Incarnation != s.at(i).parentRequest.Incarnation {
 			return
@@ -270,15 +300,29 @@ func (s *State) receive(i, slot int) {
 	}
 	link := *a.link
 	s.breakLink(i, &link)
-	if parent := s.at(s.w.parentOf(i)); s.commit(i, &link).Err == nil && link.PolicyVersion > s.at(i).packed.Parent.MirroredVersion {
-		must(s.commit(i, fsm.Mirror{Change: fsm.Policies{Put: []policy.Policy{parent.policy}}, Version: parent.version}).Err)
+	isInOrder := link.To.Seq > s.at(i).packed.Parent.Seq
+	err := s.commit(i, &link).Err
+	switch mirrored := s.at(i).packed.Parent.MirroredVersion; {
+	case err != nil:
+	case s.w.hasHomes(): // The region copies the policies in an action of its own.
+		s.recordReply(i, a.grant, isInOrder && link.PolicyVersion == mirrored && len(link.Homes.Recalls) == 0)
+	case link.PolicyVersion > mirrored:
+		s.mirror(i)
 	}
+}
+
+// mirror makes a region copy the policy of its parent.
+func (s *State) mirror(i int) {
+	parent := s.at(s.w.parentOf(i))
+	must(s.commit(i, fsm.Mirror{Change: fsm.Policies{Put: []policy.Policy{parent.policy}}, Version: parent.version}).Err)
+	s.allowReturn(i)
 }
 
 // startOver makes a region a holder that it never was.
 func (s *State) startOver(i int, generation uint64) {
 	q := &s.at(i).parentRequest
 	s.commit(i, fsm.ParentLost{Lost: fsm.LostSession, Incarnation: max(q.Incarnation, q.OwnGeneration<<16) + 1, Generation: generation})
+	s.allowReturn(i)
 }
 
 func (s *State) holds(i int) bool {
@@ -295,24 +339,28 @@ func (e *edge) load() *escrow.Lease {
 
 func (e *edge) store(l *escrow.Lease) {
 	h := l.Holding()
-	e.Start, e.End, e.Until = int16(h.Window.Start), int16(h.Window.End), int16(max(0, l.Deadline()/clock.NanosPerMilli))
+	e.Start, e.End, e.Until = int32(h.Window.Start), int32(h.Window.End), int32(max(0, l.Deadline()/clock.NanosPerMilli))
 	e.Granted, e.Returned, e.Used = int8(h.Granted), int8(h.Returned), int8(h.Used)
 }
 
 // spend spends all that an edge can, and returns how much that is.
-func (f *facts) spend(e *edge) escrow.Credits {
+func (s *State) spend(e *edge) escrow.Credits {
 	l := e.load()
 	n := l.Left()
-	if n == 0 || !l.Spend(clock.Nanos(f.Now)*clock.NanosPerMilli, n) {
+	if n == 0 || !l.Spend(clock.Nanos(s.Now)*clock.NanosPerMilli, n) {
 		return 0
 	}
 	e.store(l)
-	f.count(e.Start, int16(n))
+	if s.w.hasHomes() {
+		s.recordSpending(e, int32(n))
+	} else {
+		s.count(e.Start, int32(n))
+	}
 	return n
 }
 
 // count adds n credits to those that were spent in a window.
-func (f *facts) count(window, n int16) {
+func (f *facts) count(window, n int32) {
 	for k := range f.Spent {
 		if x := &f.Spent[k]; x.Credits == 0 || x.Start == window {
 			x.Start, x.Credits = window, x.Credits+n
@@ -322,7 +370,7 @@ func (f *facts) count(window, n int16) {
 }
 
 // spentIn returns the credits that were spent in a window.
-func (f *facts) spentIn(window int16) int16 {
+func (f *facts) spentIn(window int32) int32 {
 	for _, x := range f.Spent {
 		if x.Start == window {
 			return x.Credits
@@ -347,11 +395,11 @@ func (s *State) lease(i int, spends bool, need escrow.Credits) {
 	}
 	l := e.load()
 	q := l.Holding().Request(need, need)
-	r := s.commit(i, &fsm.Exchange{EdgeID: "edge", Incarnation: uint64(e.Incarnation), Session: escrow.HolderID(e.Session),
+	r := s.commit(i, &fsm.Exchange{EdgeID: "edge", Incarnation: uint64(e.Incarnation), Session: e.Session,
 		Seq: 1, Leases: []fsm.LeaseRequest{
 			{Policy: thePolicy, Key: theKey, Window: q.Window, Used: q.Used, Returned: q.Returned, Need: q.Need, Want: q.Want},
 		}})
-	e.Session = int16(r.Session)
+	e.Session = r.Session
 	if r.Err == nil {
 		a := &r.Leases[0]
 		response := escrow.LeaseResponse{

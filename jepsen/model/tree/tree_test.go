@@ -2,6 +2,7 @@ package tree
 
 import (
 	"flag"
+	"fmt"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -78,7 +79,7 @@ func TestCheckInARevokedWindow(t *testing.T) {
 			must(w.Apply(s, model.Act(uint8(slices.Index(w.Kinds(), name)), root)))
 			must(w.Check(s))
 		}
-		if revoked := s.Spent[0]; revoked.Start != int16(begin) || revoked.Credits != 2 {
+		if revoked := s.Spent[0]; revoked.Start != int32(begin) || revoked.Credits != 2 {
 			t.Errorf("the checks are counted as %v, want 2 in the window at %d", s.Spent, begin)
 		}
 	})
@@ -99,30 +100,68 @@ func TestWalks(t *testing.T) {
 			w.Minimum, w.Resizes = upTo(1), upTo(3)
 		}
 		w.KeyChanges = upTo(maxKeyChanges)
-		w.Init(func(s *State) {
-			var story []string
-			defer func() {
-				if broken := recover(); broken != nil {
-					t.Fatalf("seed %d, %+v: %v\n%s", seed, w.Budget, broken, strings.Join(story, "\n"))
-				}
-			}()
-			for len(story) < 200 {
-				all := w.Actions(nil, s)
-				a := all[rnd.IntN(len(all))]
-				if a.Kind() >= firstFault && rnd.IntN(6) > 0 { // else all would happen at the begin
-					continue
-				}
-				taken[a.Kind()]++
-				must(w.Apply(s, a))
-				story = append(story, w.Label(a)+": "+s.String())
-				must(w.Check(s))
-			}
-			spent += int(s.Clusters[2].Edge.Granted)
-		})
+		spent += int(walk(t, w, seed, rnd, taken).Clusters[2].Edge.Granted)
 	}
 	if slices.Contains(taken, 0) || spent < *walks/10 {
 		t.Errorf("the runs say little: they took %v of %v, and the edges of b ended with %d credits", taken, new(World).Kinds(), spent)
 	}
 }
 
-var firstFault = uint8(slices.Index(new(World).Kinds(), "elect"))
+// walk takes 200 random actions in a world, counts them by their kind in taken, and returns the last state.
+func walk(t *testing.T, w *World, seed uint64, rnd *rand.Rand, taken []int) (s *State) {
+	t.Helper()
+	must(w.Validate())
+	w.Init(func(first *State) { s = first })
+	first, firstFault := *s, uint8(slices.Index(w.Kinds(), "elect"))
+	for path := []model.Action(nil); len(path) < 200; {
+		all := w.Actions(nil, s)
+		a := all[rnd.IntN(len(all))]
+		// Faults would otherwise all happen at the beginning, and checks at the root would keep the key from its home.
+		name := w.kinds()[a.Kind()].name
+		usesRoot := a.Arg() == root && name != "tick" || name == "forward"
+		if (a.Kind() >= firstFault || w.hasHomes() && (usesRoot || name == "sweep")) && rnd.IntN(6) > 0 {
+			continue
+		}
+		taken[a.Kind()]++
+		path = append(path, a)
+		if violation := take(s, a); violation != nil {
+			t.Errorf("seed %d, limit %d, window %d, %+v: %v\n%s", seed, w.Limit, w.Window, w.Homes, violation, shortStory(&first, path))
+			break
+		}
+	}
+	return s
+}
+
+// take applies an action to s, and returns the violation that it causes, or nil.
+func take(s *State, a model.Action) (violation any) {
+	defer func() { violation = recover() }()
+	must(s.w.Apply(s, a))
+	must(s.w.Check(s))
+	return nil
+}
+
+// shortStory describes a path that ends in a violation, without the actions that a violation does not need.
+func shortStory(first *State, path []model.Action) string {
+	tell := func(path []model.Action) (story string) { // or "" if the path has no violation
+		s := *first
+		for _, a := range path {
+			if !slices.Contains(s.w.Actions(nil, &s), a) {
+				continue
+			}
+			violation := take(&s, a)
+			story += s.w.Label(a) + ": " + s.String() + "\n"
+			if violation != nil {
+				return fmt.Sprint(story, violation)
+			}
+		}
+		return ""
+	}
+	for range 2 {
+		for i := len(path) - 1; i >= 0; i-- {
+			if shorter := slices.Concat(path[:i], path[i+1:]); tell(shorter) != "" {
+				path = shorter
+			}
+		}
+	}
+	return tell(path)
+}

@@ -10,6 +10,9 @@
 // An operator may change the key at the root. The limit of a window is then the highest that the key had in
 // it, plus the window's top-ups and what resets have given back.
 //
+// In a world with Homes, the root may delegate the key to a region instead. homes.go has the actions of such a
+// world, and central.go its invariants, which are those of G11.
+//
 // An edge receives its response immediately, which gives its lease the latest possible deadline.
 // Package real covers delayed and lost messages between an edge and its cluster.
 //
@@ -24,6 +27,7 @@ import (
 	"unsafe"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/model"
 )
 
@@ -37,6 +41,7 @@ type World struct {
 	Minimum     int8 // credits that each region of the root owns at first
 	Plan        int8 // limit of the plan that the key has at first, or 0 for no plan
 	Slow        bool // requests and responses of regions are late, lost, repeated and overtaken
+	Homes       Homes
 	Budget           // of the whole run
 	Rule        Rule // that is broken
 
@@ -54,6 +59,16 @@ type Budget struct {
 	Outages                                    int8 // a region considers its parent unreachable
 	Restores, RootRestores                     int8 // from any earlier state
 	KeyChanges                                 int8 // by an operator at the root, at most maxKeyChanges
+
+	// The remaining events happen only in a world with Homes.
+
+	Checks, Debits int8 // that are admitted
+	Attempts       int8 // of the one request that has an idempotency key
+	Leases         int8 // requests of edges for credits
+	LimitChanges   int8 // of the policy
+	Redefinitions  int8 // changes of the policy that forget its usage
+	Adjustments    int8 // top-ups and resets
+	Destructions   int8 // of regions
 }
 
 const (
@@ -69,7 +84,7 @@ func (w *World) Validate() error {
 	switch {
 	case w.Regions < 1 || w.Regions >= clusters || w.Deep && w.Regions < 2:
 		return errors.New("want 1 or 2 regions, and 2 if one is below the other")
-	case !slices.Contains([]int8{1, 2, 4, 5}, w.Limit) || w.Minimum < 0 || w.Minimum > w.Limit:
+	case !w.hasHomes() && !slices.Contains([]int8{1, 2, 4, 5}, w.Limit) || w.Minimum < 0 || w.Minimum > w.Limit:
 		return fmt.Errorf("limit %d and minimum %d: want 1, 2, 4 or 5, and at most that", w.Limit, w.Minimum)
 	case w.Window < 1 || w.Window > 6 || w.MaxLeaseTTL < 1 || w.Ticks < 0 || w.Ticks > 20:
 		return errors.New("want a window of 1 to 6 ticks, a maximum lease TTL of 1 or more, and at most 20 ticks")
@@ -78,7 +93,7 @@ func (w *World) Validate() error {
 	case w.Rule != Intact && !slices.Contains(Rules(), w.Rule):
 		return fmt.Errorf("rule %q: want one of %v", w.Rule, Rules())
 	}
-	return nil
+	return w.validateHomes()
 }
 
 func (w *World) hasMinimums() bool { return w.Minimum > 0 || w.Resizes > 0 }
@@ -99,29 +114,34 @@ type State struct {
 // facts have no pointers and no padding: their memory is their encoding.
 type facts struct {
 	Clusters   [clusters]cluster
-	Spent      [windows]struct{ Start, Credits int16 }
+	Spent      [windows]struct{ Start, Credits int32 }
 	KeyChanges [maxKeyChanges]keyChange
 	Left       Budget
-	Now        int32 // real time in ms
+	_          [3]byte
+	Now        int32   // real time in ms
+	Central    central // must be last; see Encode
 }
 
 type cluster struct {
 	Machine, Backup ref
 	Mail            [2]struct{ Request, Response ref } // the newest request, and the one before
-	Clock, Term     int16                              // of its leader
-	Edge            edge
+	Clock           int32                              // of its leader
+	Term            int16
+	// Delegations counts the cluster's delegations. The log index rises only with it, so that more states are equal.
+	Delegations int16
+	Edge        edge
 }
 
 type edge struct {
-	Start, End, Until       int16 // of its lease, in ms
+	Start, End, Until       int32 // of its lease, in ms
 	Granted, Returned, Used int8
 	Incarnation             int8
-	Session                 int16
+	Session                 escrow.HolderID
 }
 
 // Kinds implements model.Model.
 func (w *World) Kinds() (names []string) {
-	for _, k := range kinds {
+	for _, k := range w.kinds() {
 		names = append(names, k.name)
 	}
 	return names
@@ -131,7 +151,7 @@ var names = [clusters]string{"root", "a", "b"}
 
 // Label implements model.Model.
 func (w *World) Label(a model.Action) string {
-	return strings.ReplaceAll(kinds[a.Kind()].text, "X", names[a.Arg()])
+	return strings.ReplaceAll(w.kinds()[a.Kind()].text, "X", names[a.Arg()])
 }
 
 // New implements model.Model.
@@ -142,14 +162,17 @@ func (w *World) Init(emit func(*State)) {
 	s := w.New()
 	s.bootstrap()
 	s.Left, s.Now = w.Budget, 0
+	if w.hasHomes() {
+		s.bootstrapHomes()
+	}
 	emit(s)
 }
 
 // Actions implements model.Model.
 func (w *World) Actions(dst []model.Action, s *State) []model.Action {
-	for n, k := range kinds {
+	for n, k := range w.kinds() {
 		for i := range w.Regions + 1 {
-			if (k.costs == nil || *k.costs(&s.Left, i) > 0) && k.may(s, i) {
+			if (k.costs == nil || *k.costs(&s.Left, i) > 0) && !s.Central.Homes[i].IsDestroyed && k.may(s, i) {
 				dst = append(dst, model.Act(uint8(n), uint32(i)))
 			}
 		}
@@ -159,7 +182,7 @@ func (w *World) Actions(dst []model.Action, s *State) []model.Action {
 
 // Apply implements model.Model.
 func (w *World) Apply(s *State, a model.Action) error {
-	k, i := &kinds[a.Kind()], int(a.Arg())
+	k, i := &w.kinds()[a.Kind()], int(a.Arg())
 	if k.costs != nil {
 		*k.costs(&s.Left, i)--
 	}
@@ -169,13 +192,16 @@ func (w *World) Apply(s *State, a model.Action) error {
 
 // Check implements model.Model.
 func (w *World) Check(s *State) error {
-	all := s.facts
+	if w.hasHomes() {
+		return s.checkHomes()
+	}
+	all := *s
 	for i := range w.Regions + 1 {
 		e := &all.Clusters[i].Edge
 		if all.spend(e) == 0 || w.hasMinimums() {
 			continue
 		}
-		if now := s.rootResponse(); int16(now.Window.Start) > e.Start && now.Left > 0 {
+		if now := s.rootResponse(); int32(now.Window.Start) > e.Start && now.Left > 0 {
 			return fmt.Errorf("Window: the edge of %s can spend in window %d, and the root is in %v", names[i], e.Start, now.Window)
 		}
 	}
@@ -188,7 +214,12 @@ func (w *World) Check(s *State) error {
 }
 
 // Encode implements model.Model.
-func (w *World) Encode(dst []byte, s *State) []byte { return append(dst, s.bytes()...) }
+func (w *World) Encode(dst []byte, s *State) []byte {
+	if !w.hasHomes() {
+		return append(dst, s.bytes()[:unsafe.Offsetof(s.facts.Central)]...)
+	}
+	return append(dst, s.bytes()...)
+}
 
 // Decode implements model.Model.
 func (w *World) Decode(s *State, data []byte) error {
@@ -207,9 +238,12 @@ func (s *State) String() string {
 		if e := s.at(i).escrow; e.Window.End != 0 {
 			text += fmt.Sprintf(" has %d+%d−%d of %v", e.Minimum, e.Granted, e.Returned, e.Window)
 		}
+		if s.at(i).isHome {
+			text += " is the home"
+		}
 		if e := c.Edge; e.Granted > 0 {
 			text += fmt.Sprintf(", its edge %d−%d of %d until %d", e.Granted, e.Returned, e.Start, e.Until)
 		}
 	}
-	return text
+	return text + s.Central.String()
 }
