@@ -25,6 +25,10 @@ import (
 // takes effect once, however often it is retried. If the error matches [ErrUnavailable] or
 // [ErrClosed], or is the error of ctx, the change may or may not have been made. After [ErrInvalid],
 // [ErrUnknownPolicy], [ErrUnsupported], [ErrExhausted] or [ErrRefused], nothing has changed.
+//
+// A change of a key that is delegated to a region waits for that region. If the region does not answer,
+// Reset and Refund fail with [ErrRefused]. The other changes succeed, and apply there when its link
+// returns; [KeyHome.LacksChange] is true until then.
 type Keys struct {
 	cfg   *Config
 	nodes *nodePool

@@ -54,7 +54,7 @@ type KeySelection uint8
 const (
 	// KeysWithRecords selects the keys that have a record, sorted by key.
 	KeysWithRecords KeySelection = iota
-	// AllKeys selects the keys that have a record or are in use, sorted by key.
+	// AllKeys selects the keys that have a record, are in use or are delegated to a region, sorted by key.
 	AllKeys
 	// KeysNearestLimit selects up to 1,000 keys that have used the largest fraction of their limit,
 	// highest first.
@@ -118,6 +118,19 @@ type KeyStatus struct {
 	// POLICY@WINDOW, which the methods of [Keys] accept as a policy. Allowed, Reason, RetryAfter
 	// and Explanation cover all windows, and the other fields only the policy's own limit.
 	Windows map[string]KeyStatus
+	// Home is zero unless the key is delegated to a region.
+	Home KeyHome
+}
+
+// A KeyHome is the region to which the root has delegated a key, and which decides the key's requests.
+type KeyHome struct {
+	Region string
+	// UsageAge is the time for which the status lacks what the home has admitted. It is 0 if the home
+	// itself has described the key.
+	UsageAge time.Duration
+	// LacksChange is true if the home still decides without a change of the key's record or a top-up.
+	// The change applies there when the region reaches the root again.
+	LacksChange bool
 }
 
 // A KeyHolder is an edge or a region that has leased units of a key.
@@ -194,6 +207,9 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		RetryAfter: time.Duration(min(s.RetryAfterMs, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond,
 	}
 	status.BlockedUntil = timeOfMillis(s.BlockedUntilMs)
+	if h := s.Home; h != nil {
+		status.Home = KeyHome{Region: h.Region, UsageAge: time.Duration(h.UsageAgeMs) * time.Millisecond, LacksChange: h.LacksChange}
+	}
 	if len(s.Windows) > 0 {
 		status.Windows = make(map[string]KeyStatus, len(s.Windows))
 	}

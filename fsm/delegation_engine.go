@@ -3,6 +3,7 @@ package fsm
 import (
 	"cmp"
 	"fmt"
+	"iter"
 	"maps"
 	"slices"
 	"strings"
@@ -196,6 +197,20 @@ func (e *delegationEngine) edit(p *policyState, key []byte) *delegation {
 // isDelegated reports whether a key is at a home. It may run concurrently with itself.
 func (e *delegationEngine) isDelegated(p *policyState, key []byte) bool {
 	return e.find(p, key).isActive()
+}
+
+// keysOf iterates, in any order, over the keys for which isDelegated is true.
+func (e *delegationEngine) keysOf(p *policyState) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		if !p.hasHalves() {
+			return
+		}
+		for tableKey, d := range e.table.All() { // any order: the callers count or sort
+			if name, key := splitDelegationKey(tableKey); d.isActive() && name == p.delegatedName() && !yield(key) {
+				return
+			}
+		}
+	}
 }
 
 // replace stores d as the record with the given table key, or removes the record if d is nil.

@@ -211,7 +211,7 @@ type KeySelection uint8
 const (
 	// KeysWithRecords selects the keys that have a record, sorted by key.
 	KeysWithRecords KeySelection = iota
-	// AllKeys selects the keys that have a record or are in use, sorted by key.
+	// AllKeys selects the keys that have a record, are in use or are delegated, sorted by key.
 	AllKeys
 	// KeysNearestLimit selects the keys in use, sorted by the fraction of their limit that they have used,
 	// highest first. Under a policy with several windows, that is the highest fraction of any window.
@@ -272,10 +272,18 @@ func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 	if q.Selection == KeysWithRecords {
 		return first.sorted()
 	}
+	hasRecord := func(key string) bool { return ops.m.keys.hasRecord(p, []byte(key), now) }
+	if q.Selection == AllKeys { // The root may know of no usage of a delegated key.
+		for key := range ops.m.delegations.keysOf(p) {
+			if matches(key) && !hasRecord(key) {
+				first.add(rankedKey{key: key})
+			}
+		}
+	}
 	limits := p.limitsOf(ops.m.policies.Get)
 	for i, limit := range limits {
 		for key := range ops.m.keyCounterOf(limit).keysInUse(limit) {
-			if !matches(key) || q.Selection == AllKeys && ops.m.keys.hasRecord(p, []byte(key), now) {
+			if !matches(key) || q.Selection == AllKeys && (hasRecord(key) || ops.m.delegations.isDelegated(p, []byte(key))) {
 				continue
 			}
 			switch ranked, firstUsed := ops.rankKey(limits, key); {

@@ -53,7 +53,15 @@ type KeyStatus struct {
 	Withheld       int64       `json:"withheld,omitempty" doc:"The guaranteed minimums of regions. remaining excludes them."`
 	BlockedUntilMs int64       `json:"blocked_until_ms,omitempty" doc:"When the key's block ends, if it has an end."`
 	Windows        []KeyStatus `json:"windows,omitempty" doc:"The key in each further window of the policy, named POLICY@WINDOW."`
+	Home           *KeyHome    `json:"home,omitempty" doc:"Absent unless the key is delegated to a region."`
 	NowMs          int64       `json:"now_ms" doc:"The time of the description."`
+}
+
+// A KeyHome is the region to which the root has delegated a key.
+type KeyHome struct {
+	Region      string `json:"region" doc:"The region that decides the key's requests."`
+	UsageAgeMs  int64  `json:"usage_age_ms" doc:"The status lacks what the home has admitted in this time. It is 0 in the home itself."`
+	LacksChange bool   `json:"lacks_change,omitempty" doc:"True if a change or a top-up applies at the home only when its link returns."`
 }
 
 // A KeyHolder is an edge or a region that has leased units of a key.
@@ -72,8 +80,9 @@ type KeyPage struct {
 
 // KeysChanged is the answer to a change of records.
 type KeysChanged struct {
-	Changed int64      `json:"changed" doc:"The number of records that are different than before."`
-	Status  *KeyStatus `json:"status,omitempty" doc:"The key just after the change, if the request changes only one key."`
+	Changed      int64      `json:"changed" doc:"The number of records that are different than before."`
+	Status       *KeyStatus `json:"status,omitempty" doc:"The key just after the change, if the request changes only one key."`
+	PendingHomes []string   `json:"pending_homes,omitempty" doc:"The home regions in which the change applies only when their links return."`
 }
 
 // KeyAdjusted is the answer to a change of a count.
@@ -99,6 +108,9 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 	for _, h := range s.Holders {
 		out.Holders = append(out.Holders, KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Leased: h.Leased})
 	}
+	if h := s.Home; h != nil {
+		out.Home = &KeyHome{Region: h.Region, UsageAgeMs: h.UsageAgeMs, LacksChange: h.LacksChange}
+	}
 	if r := s.Record; r != nil {
 		out.Record = &KeyRecord{
 			Plan: unlessZero(r.Plan), Unlimited: unlessZero(r.Unlimited), Limit: r.Limit, Burst: r.Burst, Weight: r.Weight,
@@ -107,6 +119,11 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		}
 	}
 	return out
+}
+
+// KeysChangedOf converts res, which must not be nil.
+func KeysChangedOf(res *tkcoordv1.SetKeysResponse) KeysChanged {
+	return KeysChanged{Changed: res.Changed, Status: OptionalKeyStatus(res.Status), PendingHomes: res.PendingHomes}
 }
 
 // OptionalKeyStatus converts s, and returns nil if s is nil.

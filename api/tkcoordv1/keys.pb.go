@@ -89,7 +89,7 @@ type KeySelection int32
 const (
 	// The keys that have a record, sorted by key.
 	KeySelection_KEY_SELECTION_UNSPECIFIED KeySelection = 0
-	// The keys that have a record or are in use, sorted by key.
+	// The keys that have a record, are in use or are delegated, sorted by key.
 	KeySelection_KEY_SELECTION_ALL KeySelection = 1
 	// The keys in use that have used the largest fraction of their limit, highest first. There is only
 	// one page.
@@ -439,7 +439,9 @@ type KeyStatus struct {
 	// and leased is the idle part of the shares of edges and regions.
 	InFlight bool `protobuf:"varint,30,opt,name=in_flight,json=inFlight,proto3" json:"in_flight,omitempty"`
 	// The number of requests and permits that wait under a concurrency limit.
-	Waiting       int64 `protobuf:"varint,31,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	Waiting int64 `protobuf:"varint,31,opt,name=waiting,proto3" json:"waiting,omitempty"`
+	// The key's home. It is absent unless the key is delegated to a region.
+	Home          *KeyHome `protobuf:"bytes,32,opt,name=home,proto3" json:"home,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -684,6 +686,79 @@ func (x *KeyStatus) GetWaiting() int64 {
 	return 0
 }
 
+func (x *KeyStatus) GetHome() *KeyHome {
+	if x != nil {
+		return x.Home
+	}
+	return nil
+}
+
+// KeyHome is the region to which the root has delegated a key, and which decides the key's requests.
+type KeyHome struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the region.
+	Region string `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	// The status lacks what the home has admitted during this many milliseconds before now_ms. It is 0
+	// if the home itself has described the key, and otherwise at least 1.
+	UsageAgeMs int64 `protobuf:"varint,2,opt,name=usage_age_ms,json=usageAgeMs,proto3" json:"usage_age_ms,omitempty"`
+	// True if the home still decides without a change of the key's record or a top-up. The change
+	// applies there when the region reaches the root again.
+	LacksChange   bool `protobuf:"varint,3,opt,name=lacks_change,json=lacksChange,proto3" json:"lacks_change,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyHome) Reset() {
+	*x = KeyHome{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyHome) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyHome) ProtoMessage() {}
+
+func (x *KeyHome) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyHome.ProtoReflect.Descriptor instead.
+func (*KeyHome) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *KeyHome) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *KeyHome) GetUsageAgeMs() int64 {
+	if x != nil {
+		return x.UsageAgeMs
+	}
+	return 0
+}
+
+func (x *KeyHome) GetLacksChange() bool {
+	if x != nil {
+		return x.LacksChange
+	}
+	return false
+}
+
 // KeyHolder is an edge or a region that has leased units of a key.
 type KeyHolder struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -700,7 +775,7 @@ type KeyHolder struct {
 
 func (x *KeyHolder) Reset() {
 	*x = KeyHolder{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -712,7 +787,7 @@ func (x *KeyHolder) String() string {
 func (*KeyHolder) ProtoMessage() {}
 
 func (x *KeyHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -725,7 +800,7 @@ func (x *KeyHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyHolder.ProtoReflect.Descriptor instead.
 func (*KeyHolder) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *KeyHolder) GetName() string {
@@ -772,7 +847,7 @@ type GetKeyRequest struct {
 
 func (x *GetKeyRequest) Reset() {
 	*x = GetKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -784,7 +859,7 @@ func (x *GetKeyRequest) String() string {
 func (*GetKeyRequest) ProtoMessage() {}
 
 func (x *GetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -797,7 +872,7 @@ func (x *GetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyRequest.ProtoReflect.Descriptor instead.
 func (*GetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *GetKeyRequest) GetPolicy() string {
@@ -837,7 +912,7 @@ type GetKeyResponse struct {
 
 func (x *GetKeyResponse) Reset() {
 	*x = GetKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -849,7 +924,7 @@ func (x *GetKeyResponse) String() string {
 func (*GetKeyResponse) ProtoMessage() {}
 
 func (x *GetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -862,7 +937,7 @@ func (x *GetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyResponse.ProtoReflect.Descriptor instead.
 func (*GetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *GetKeyResponse) GetStatus() *KeyStatus {
@@ -892,7 +967,7 @@ type ListKeysRequest struct {
 
 func (x *ListKeysRequest) Reset() {
 	*x = ListKeysRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -904,7 +979,7 @@ func (x *ListKeysRequest) String() string {
 func (*ListKeysRequest) ProtoMessage() {}
 
 func (x *ListKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -917,7 +992,7 @@ func (x *ListKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListKeysRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ListKeysRequest) GetPolicy() string {
@@ -973,7 +1048,7 @@ type ListKeysResponse struct {
 
 func (x *ListKeysResponse) Reset() {
 	*x = ListKeysResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -985,7 +1060,7 @@ func (x *ListKeysResponse) String() string {
 func (*ListKeysResponse) ProtoMessage() {}
 
 func (x *ListKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -998,7 +1073,7 @@ func (x *ListKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListKeysResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ListKeysResponse) GetKeys() []*KeyStatus {
@@ -1031,7 +1106,7 @@ type SetKeysRequest struct {
 
 func (x *SetKeysRequest) Reset() {
 	*x = SetKeysRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1043,7 +1118,7 @@ func (x *SetKeysRequest) String() string {
 func (*SetKeysRequest) ProtoMessage() {}
 
 func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1056,7 +1131,7 @@ func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysRequest.ProtoReflect.Descriptor instead.
 func (*SetKeysRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SetKeysRequest) GetPolicy() string {
@@ -1092,14 +1167,17 @@ type SetKeysResponse struct {
 	// The number of records that are different than before.
 	Changed int64 `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
 	// The key just after the change. It is present only if the request has exactly one change.
-	Status        *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	Status *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	// The regions that are the homes of some of the keys, and have not answered in time, sorted by
+	// name. The changes apply in each of them when it reaches the root again.
+	PendingHomes  []string `protobuf:"bytes,3,rep,name=pending_homes,json=pendingHomes,proto3" json:"pending_homes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SetKeysResponse) Reset() {
 	*x = SetKeysResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1111,7 +1189,7 @@ func (x *SetKeysResponse) String() string {
 func (*SetKeysResponse) ProtoMessage() {}
 
 func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1124,7 +1202,7 @@ func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysResponse.ProtoReflect.Descriptor instead.
 func (*SetKeysResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SetKeysResponse) GetChanged() int64 {
@@ -1137,6 +1215,13 @@ func (x *SetKeysResponse) GetChanged() int64 {
 func (x *SetKeysResponse) GetStatus() *KeyStatus {
 	if x != nil {
 		return x.Status
+	}
+	return nil
+}
+
+func (x *SetKeysResponse) GetPendingHomes() []string {
+	if x != nil {
+		return x.PendingHomes
 	}
 	return nil
 }
@@ -1161,7 +1246,7 @@ type TopUpKeyRequest struct {
 
 func (x *TopUpKeyRequest) Reset() {
 	*x = TopUpKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1173,7 +1258,7 @@ func (x *TopUpKeyRequest) String() string {
 func (*TopUpKeyRequest) ProtoMessage() {}
 
 func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1186,7 +1271,7 @@ func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyRequest.ProtoReflect.Descriptor instead.
 func (*TopUpKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *TopUpKeyRequest) GetPolicy() string {
@@ -1249,7 +1334,7 @@ type ResetKeyRequest struct {
 
 func (x *ResetKeyRequest) Reset() {
 	*x = ResetKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1346,7 @@ func (x *ResetKeyRequest) String() string {
 func (*ResetKeyRequest) ProtoMessage() {}
 
 func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1359,7 @@ func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyRequest.ProtoReflect.Descriptor instead.
 func (*ResetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ResetKeyRequest) GetPolicy() string {
@@ -1332,7 +1417,7 @@ type RefundKeyRequest struct {
 
 func (x *RefundKeyRequest) Reset() {
 	*x = RefundKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1344,7 +1429,7 @@ func (x *RefundKeyRequest) String() string {
 func (*RefundKeyRequest) ProtoMessage() {}
 
 func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1357,7 +1442,7 @@ func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyRequest.ProtoReflect.Descriptor instead.
 func (*RefundKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *RefundKeyRequest) GetPolicy() string {
@@ -1414,7 +1499,7 @@ type TopUpKeyResponse struct {
 
 func (x *TopUpKeyResponse) Reset() {
 	*x = TopUpKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1426,7 +1511,7 @@ func (x *TopUpKeyResponse) String() string {
 func (*TopUpKeyResponse) ProtoMessage() {}
 
 func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1439,7 +1524,7 @@ func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyResponse.ProtoReflect.Descriptor instead.
 func (*TopUpKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *TopUpKeyResponse) GetAmount() int64 {
@@ -1468,7 +1553,7 @@ type ResetKeyResponse struct {
 
 func (x *ResetKeyResponse) Reset() {
 	*x = ResetKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1480,7 +1565,7 @@ func (x *ResetKeyResponse) String() string {
 func (*ResetKeyResponse) ProtoMessage() {}
 
 func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1493,7 +1578,7 @@ func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyResponse.ProtoReflect.Descriptor instead.
 func (*ResetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ResetKeyResponse) GetAmount() int64 {
@@ -1522,7 +1607,7 @@ type RefundKeyResponse struct {
 
 func (x *RefundKeyResponse) Reset() {
 	*x = RefundKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1534,7 +1619,7 @@ func (x *RefundKeyResponse) String() string {
 func (*RefundKeyResponse) ProtoMessage() {}
 
 func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1547,7 +1632,7 @@ func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyResponse.ProtoReflect.Descriptor instead.
 func (*RefundKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RefundKeyResponse) GetAmount() int64 {
@@ -1596,7 +1681,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"blockForMs\x12\"\n" +
 	"\rexpires_in_ms\x18\x05 \x01(\x03R\vexpiresInMs\x12\x14\n" +
 	"\x05unset\x18\x06 \x01(\bR\x05unset\x12\x1c\n" +
-	"\tshortened\x18\a \x01(\bR\tshortened\"\xb5\a\n" +
+	"\tshortened\x18\a \x01(\bR\tshortened\"\xde\a\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -1630,7 +1715,13 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\awindows\x18\x19 \x03(\v2\x15.tkcoord.v1.KeyStatusR\awindows\x12(\n" +
 	"\x10blocked_until_ms\x18\x1a \x01(\x03R\x0eblockedUntilMs\x12\x1b\n" +
 	"\tin_flight\x18\x1e \x01(\bR\binFlight\x12\x18\n" +
-	"\awaiting\x18\x1f \x01(\x03R\awaiting\"c\n" +
+	"\awaiting\x18\x1f \x01(\x03R\awaiting\x12'\n" +
+	"\x04home\x18  \x01(\v2\x13.tkcoord.v1.KeyHomeR\x04home\"f\n" +
+	"\aKeyHome\x12\x16\n" +
+	"\x06region\x18\x01 \x01(\tR\x06region\x12 \n" +
+	"\fusage_age_ms\x18\x02 \x01(\x03R\n" +
+	"usageAgeMs\x12!\n" +
+	"\flacks_change\x18\x03 \x01(\bR\vlacksChange\"c\n" +
 	"\tKeyHolder\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\bR\x06region\x12\x12\n" +
@@ -1659,10 +1750,11 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12/\n" +
 	"\achanges\x18\x02 \x03(\v2\x15.tkcoord.v1.KeyChangeR\achanges\x12'\n" +
 	"\x0fidempotency_key\x18\x03 \x01(\tR\x0eidempotencyKey\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"Z\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\x7f\n" +
 	"\x0fSetKeysResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x03R\achanged\x12-\n" +
-	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"\xae\x01\n" +
+	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12#\n" +
+	"\rpending_homes\x18\x03 \x03(\tR\fpendingHomes\"\xae\x01\n" +
 	"\x0fTopUpKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
@@ -1723,62 +1815,64 @@ func file_tkcoord_v1_keys_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_keys_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(LimitSource)(0),              // 0: tkcoord.v1.LimitSource
 	(KeySelection)(0),             // 1: tkcoord.v1.KeySelection
 	(*KeyRecord)(nil),             // 2: tkcoord.v1.KeyRecord
 	(*KeyChange)(nil),             // 3: tkcoord.v1.KeyChange
 	(*KeyStatus)(nil),             // 4: tkcoord.v1.KeyStatus
-	(*KeyHolder)(nil),             // 5: tkcoord.v1.KeyHolder
-	(*GetKeyRequest)(nil),         // 6: tkcoord.v1.GetKeyRequest
-	(*GetKeyResponse)(nil),        // 7: tkcoord.v1.GetKeyResponse
-	(*ListKeysRequest)(nil),       // 8: tkcoord.v1.ListKeysRequest
-	(*ListKeysResponse)(nil),      // 9: tkcoord.v1.ListKeysResponse
-	(*SetKeysRequest)(nil),        // 10: tkcoord.v1.SetKeysRequest
-	(*SetKeysResponse)(nil),       // 11: tkcoord.v1.SetKeysResponse
-	(*TopUpKeyRequest)(nil),       // 12: tkcoord.v1.TopUpKeyRequest
-	(*ResetKeyRequest)(nil),       // 13: tkcoord.v1.ResetKeyRequest
-	(*RefundKeyRequest)(nil),      // 14: tkcoord.v1.RefundKeyRequest
-	(*TopUpKeyResponse)(nil),      // 15: tkcoord.v1.TopUpKeyResponse
-	(*ResetKeyResponse)(nil),      // 16: tkcoord.v1.ResetKeyResponse
-	(*RefundKeyResponse)(nil),     // 17: tkcoord.v1.RefundKeyResponse
-	(*fieldmaskpb.FieldMask)(nil), // 18: google.protobuf.FieldMask
-	(throttlekitv1.Reason)(0),     // 19: throttlekit.v1.Reason
+	(*KeyHome)(nil),               // 5: tkcoord.v1.KeyHome
+	(*KeyHolder)(nil),             // 6: tkcoord.v1.KeyHolder
+	(*GetKeyRequest)(nil),         // 7: tkcoord.v1.GetKeyRequest
+	(*GetKeyResponse)(nil),        // 8: tkcoord.v1.GetKeyResponse
+	(*ListKeysRequest)(nil),       // 9: tkcoord.v1.ListKeysRequest
+	(*ListKeysResponse)(nil),      // 10: tkcoord.v1.ListKeysResponse
+	(*SetKeysRequest)(nil),        // 11: tkcoord.v1.SetKeysRequest
+	(*SetKeysResponse)(nil),       // 12: tkcoord.v1.SetKeysResponse
+	(*TopUpKeyRequest)(nil),       // 13: tkcoord.v1.TopUpKeyRequest
+	(*ResetKeyRequest)(nil),       // 14: tkcoord.v1.ResetKeyRequest
+	(*RefundKeyRequest)(nil),      // 15: tkcoord.v1.RefundKeyRequest
+	(*TopUpKeyResponse)(nil),      // 16: tkcoord.v1.TopUpKeyResponse
+	(*ResetKeyResponse)(nil),      // 17: tkcoord.v1.ResetKeyResponse
+	(*RefundKeyResponse)(nil),     // 18: tkcoord.v1.RefundKeyResponse
+	(*fieldmaskpb.FieldMask)(nil), // 19: google.protobuf.FieldMask
+	(throttlekitv1.Reason)(0),     // 20: throttlekit.v1.Reason
 }
 var file_tkcoord_v1_keys_proto_depIdxs = []int32{
 	2,  // 0: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
-	18, // 1: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
+	19, // 1: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
 	2,  // 2: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
 	0,  // 3: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
-	19, // 4: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
-	5,  // 5: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
+	20, // 4: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
+	6,  // 5: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
 	4,  // 6: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
-	4,  // 7: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	1,  // 8: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
-	4,  // 9: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
-	3,  // 10: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
-	4,  // 11: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
-	4,  // 12: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	4,  // 13: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	4,  // 14: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 15: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
-	8,  // 16: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
-	10, // 17: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
-	12, // 18: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
-	13, // 19: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
-	14, // 20: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	7,  // 21: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	9,  // 22: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	11, // 23: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	15, // 24: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	16, // 25: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	17, // 26: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	21, // [21:27] is the sub-list for method output_type
-	15, // [15:21] is the sub-list for method input_type
-	15, // [15:15] is the sub-list for extension type_name
-	15, // [15:15] is the sub-list for extension extendee
-	0,  // [0:15] is the sub-list for field type_name
+	5,  // 7: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
+	4,  // 8: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	1,  // 9: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
+	4,  // 10: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
+	3,  // 11: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
+	4,  // 12: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
+	4,  // 13: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	4,  // 14: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	4,  // 15: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	7,  // 16: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
+	9,  // 17: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
+	11, // 18: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
+	13, // 19: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
+	14, // 20: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
+	15, // 21: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
+	8,  // 22: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	10, // 23: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	12, // 24: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	16, // 25: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	17, // 26: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	18, // 27: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	22, // [22:28] is the sub-list for method output_type
+	16, // [16:22] is the sub-list for method input_type
+	16, // [16:16] is the sub-list for extension type_name
+	16, // [16:16] is the sub-list for extension extendee
+	0,  // [0:16] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_keys_proto_init() }
@@ -1793,7 +1887,7 @@ func file_tkcoord_v1_keys_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_keys_proto_rawDesc), len(file_tkcoord_v1_keys_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -37,6 +37,10 @@ const (
 // policy of the root to the root, and refuses the other methods with the reason REGION. A key of more
 // than 80 bytes is shortened with a hash, exactly as in a check, and responses have the shortened key.
 //
+// If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
+// region has given the key back. If the region does not answer, SetKeys and TopUpKey succeed and say
+// so in their responses, and ResetKey and RefundKey fail with the reason HOME_UNREACHABLE.
+//
 // A request that fails with one of these codes has changed nothing: INVALID_ARGUMENT for a value that
 // is out of range or an unknown plan, NOT_FOUND for an unknown policy, UNIMPLEMENTED for an operation
 // that the policy's strategy does not support, and RESOURCE_EXHAUSTED if there is no room for more
@@ -139,6 +143,10 @@ func (c *keysClient) RefundKey(ctx context.Context, in *RefundKeyRequest, opts .
 // Every node serves every method. A node of a region forwards GetKey, ResetKey and RefundKey for a
 // policy of the root to the root, and refuses the other methods with the reason REGION. A key of more
 // than 80 bytes is shortened with a hash, exactly as in a check, and responses have the shortened key.
+//
+// If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
+// region has given the key back. If the region does not answer, SetKeys and TopUpKey succeed and say
+// so in their responses, and ResetKey and RefundKey fail with the reason HOME_UNREACHABLE.
 //
 // A request that fails with one of these codes has changed nothing: INVALID_ARGUMENT for a value that
 // is out of range or an unknown plan, NOT_FOUND for an unknown policy, UNIMPLEMENTED for an operation

@@ -18,9 +18,10 @@ func TestDecisionDropsNoField(t *testing.T) {
 }
 
 func TestKeyStatusDropsNoField(t *testing.T) {
-	newStatus := func() *fsm.KeyStatus { return new(fsm.KeyStatus) }
+	newStatus := func() *fsm.KeyStatus { return &fsm.KeyStatus{Home: fsm.KeyHome{Region: "eu"}} }
 	const ownField = "the status has a field of its own for this"
-	fields.CheckConversion(t, newStatus, func(s *fsm.KeyStatus) any { return KeyStatusToProto("api", s, 0) }, map[string]string{
+	fields.CheckConversion(t, newStatus, func(s *fsm.KeyStatus) any { return KeyStatusToProto("api", s, 10) }, map[string]string{
+		"Home.WaitUntil":               "only the node that waits for the home needs it",
 		"Window":                       "only an element of Windows has it, where it becomes a part of the policy's name",
 		"HasOverdraft":                 "it only changes the wording of some explanations",
 		"Decision.Overflow":            "it is only counted in a metric",

@@ -172,6 +172,12 @@ func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) 
 	if s.BlockedUntil != fsm.Forever {
 		w.BlockedUntilMs = int64(s.BlockedUntil)
 	}
+	switch h := s.Home; {
+	case h.IsHere: // Only the node knows the name; see NameOwnRegion.
+		w.Home = &tkcoordv1.KeyHome{}
+	case h.Region != "":
+		w.Home = &tkcoordv1.KeyHome{Region: h.Region, UsageAgeMs: int64(max(1, now-h.ReportedAt)), LacksChange: h.LacksChange}
+	}
 	if !s.Unlimited {
 		w.Limit, w.Burst, w.Remaining = int64(s.Limit), int64(s.Burst), int64(s.Remaining)
 	}
@@ -186,6 +192,16 @@ func KeyStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) *tk
 	w := listedStatusToProto(policyName, s, now)
 	addDetails(w, s)
 	return w
+}
+
+// NameOwnRegion completes a result of KeyStatusToProto if the cluster that has made it, which has the given name, is the key's home.
+func NameOwnRegion(s *tkcoordv1.KeyStatus, name string) {
+	if s.Home != nil {
+		s.Home.Region = cmp.Or(s.Home.Region, name)
+	}
+	for _, w := range s.Windows {
+		NameOwnRegion(w, name)
+	}
 }
 
 // addDetails adds the holders and the explanation of s to w, its converted form.

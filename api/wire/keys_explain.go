@@ -42,7 +42,19 @@ func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		sentences = append(sentences,
 			fmt.Sprintf("Regions keep %d units as their guaranteed minimums, which only their own requests can use.", s.Withheld))
 	}
+	if h := s.Home; h.GetUsageAgeMs() > 0 {
+		sentences = append(sentences, fmt.Sprintf("These figures lack what the key's home, the region %s, has admitted in the last %s. "+
+			"The nodes of that region show the current usage.", h.Region, formatWait(h.UsageAgeMs)))
+	}
+	if s.Home.GetLacksChange() {
+		sentences = append(sentences, ExplainPendingHome(s.Home.Region))
+	}
 	return strings.Join(sentences, " ")
+}
+
+// ExplainPendingHome says in a sentence that the named region, which is the home of a changed key, does not have the change yet.
+func ExplainPendingHome(region string) string {
+	return "The region " + region + " has not answered, so the latest change applies there only when its link to the root returns."
 }
 
 // ExplainUndecidedKey changes the status of a key to say that the cluster does not decide its requests, for
@@ -99,6 +111,8 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 		return fmt.Sprintf("Requests wait or are denied, because the key has %d in flight and %d waiting, "+
 			"and its limit of %d comes from %s. To allow more at once, raise the key's limit (tkcoord key set).",
 			s.Used, s.Waiting, s.Limit, describeSource(s))
+	case reason == strategy.ReasonLeasedElsewhere && s.Home != nil:
+		return denied + "the key's home region and the root cannot reach each other, and this side has used its half of the limit." + retry
 	case reason == strategy.ReasonLimit && s.Weight != 0:
 		return fmt.Sprintf(denied+"the tenants have used the whole of their shared budget, this one %d units of it.%s "+
 			"To allow requests sooner, raise the policy's limit, or reset the key's count (tkcoord key reset).", s.Used, retry)

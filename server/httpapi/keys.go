@@ -200,7 +200,7 @@ func setKeys(ctx context.Context, b *KeyBatch) (*response[jsonv1.KeysChanged], e
 	if err != nil {
 		return nil, err
 	}
-	return &response[jsonv1.KeysChanged]{jsonv1.KeysChanged{Changed: res.Changed, Status: jsonv1.OptionalKeyStatus(res.Status)}}, nil
+	return &response[jsonv1.KeysChanged]{jsonv1.KeysChangedOf(res)}, nil
 }
 
 // An adjustment is the response of TopUpKey, ResetKey or RefundKey.

@@ -214,6 +214,7 @@ func (d *dispatcher) readReplica(c *call) error {
 		}
 	})
 	if res, ok := c.res.(*tkcoordv1.GetKeyResponse); ok && err == nil {
+		wire.NameOwnRegion(res.Status, d.node.Cluster())
 		d.explainOutage(res.Status)
 	}
 	return d.toContractError(c, err)

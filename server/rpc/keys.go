@@ -120,6 +120,7 @@ func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.
 	if err != nil {
 		return *new(Response), d.callerStatus(ctx, begin, err)
 	}
+	d.awaitHomes(ctx, c)
 	d.awaitKeyChange(ctx, c)
 	return c.res.(Response), nil
 }

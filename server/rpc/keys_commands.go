@@ -94,10 +94,18 @@ func setKeysResponse(d *dispatcher, req *tkcoordv1.SetKeysRequest, a *transport.
 		d.countKeyChange("set", a.Audit != 0)
 	}
 	if len(req.Changes) == 1 {
-		c := req.Changes[0]
-		res.Status = d.statusAfterChange(&tkcoordv1.GetKeyRequest{Policy: req.Policy, Key: c.GetKey(), Shortened: c.GetShortened()})
+		res.Status = d.statusAfterChange(changedKeys(req)[0])
 	}
 	return res, nil
+}
+
+// changedKeys returns the key of each change in req.
+func changedKeys(req *tkcoordv1.SetKeysRequest) []keyRequest {
+	keys := make([]keyRequest, len(req.Changes))
+	for i, c := range req.Changes {
+		keys[i] = &tkcoordv1.GetKeyRequest{Policy: req.Policy, Key: c.GetKey(), Shortened: c.GetShortened()}
+	}
+	return keys
 }
 
 func (d *dispatcher) adjustCommand(req keyRequest, kind fsm.AdjustKind, amount int64) (fsm.Command, error) {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/escrow"
 )
@@ -141,6 +142,9 @@ and has left, when its limit resets, which edges and regions have leased a part
 of it, and whether a request would be allowed now. If not, the command says why,
 when the next request is allowed, and what can be done about it.
 
+If the key is delegated to a region, the command names that home. The home shows
+the current usage, and the root says how old its own figures are.
+
 The command charges nothing. Its exit code is 0 for a denied key too. With
 --detailed-exitcode, it is 3 if a request with a cost of 1 would be denied.`,
 		Example: `  tkcoord key get api ann
@@ -214,6 +218,9 @@ the window. A strategy without fixed windows, such as gcra, has no top-ups.`,
 		if err != nil {
 			return err
 		}
+		if home := res.Status.GetHome(); home.GetLacksChange() {
+			s.warnOfPendingHomes(home.Region)
+		}
 		return s.showAdjustment("added", res.Amount, res.Status)
 	})
 }
@@ -271,6 +278,13 @@ func (s *keySession) showAdjustment(verb string, amount int64, status *tkcoordv1
 		return writeJSON(s.stdout, jsonv1.KeyAdjusted{Amount: amount, Status: report})
 	}
 	return s.showChange(verb+" "+pluralize(amount, "unit"), report)
+}
+
+// warnOfPendingHomes warns that a change does not apply in the named regions yet.
+func (s *keySession) warnOfPendingHomes(regions ...string) {
+	for _, region := range regions {
+		fmt.Fprint(s.stderr, wrapText("", "warning: "+wire.ExplainPendingHome(region)))
+	}
 }
 
 // showChange prints the summary of a change, and the state of its key if report is not nil.

@@ -13,6 +13,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -244,11 +245,11 @@ func parseLineTime(field, text string) (int64, error) {
 	return at.UnixMilli(), nil
 }
 
-// sendBatch applies a batch, or only has a node validate it. It returns the number of changed records.
-func (s *keySession) sendBatch(b *importBatch, validateOnly bool) (int64, error) {
+// sendBatch applies a batch, or only has a node validate it.
+func (s *keySession) sendBatch(b *importBatch, validateOnly bool) (*tkcoordv1.SetKeysResponse, error) {
 	req := &tkcoordv1.SetKeysRequest{}
 	if err := proto.Unmarshal(b.encoded, req); err != nil {
-		return 0, err
+		return nil, err
 	}
 	req.Policy, req.ValidateOnly = s.policy, validateOnly
 	safety := retrySafe
@@ -260,9 +261,9 @@ func (s *keySession) sendBatch(b *importBatch, validateOnly bool) (int64, error)
 	}
 	res, err := callKeysPatiently(s, safety, req, tkcoordv1.KeysClient.SetKeys)
 	if err != nil {
-		return 0, b.withLineNumber(err)
+		return nil, b.withLineNumber(err)
 	}
-	return res.Changed, nil
+	return res, nil
 }
 
 // changePosition matches the start of a node's error about one change of a batch.
@@ -295,25 +296,31 @@ func (s *keySession) validateBatches(batches []importBatch) error {
 // importBatches applies the batches one at a time, unless dryRun is set, and prints the result.
 func (s *keySession) importBatches(batches []importBatch, dryRun bool) error {
 	var records, changed int64
+	var pending []string
 	lastLine := 0
 	for i := range batches {
 		b := &batches[i]
 		if len(b.lines) > 0 && !dryRun {
-			n, err := s.sendBatch(b, false)
+			res, err := s.sendBatch(b, false)
 			if err != nil {
 				return fmt.Errorf("%w; %s", err, describeProgress(lastLine, b, errors.Is(err, errUnknownOutcome)))
 			}
-			changed, lastLine = changed+n, b.lines[len(b.lines)-1]
+			changed, lastLine = changed+res.Changed, b.lines[len(b.lines)-1]
+			pending = append(pending, res.PendingHomes...)
 		}
 		records += int64(len(b.lines))
 	}
+	slices.Sort(pending)
+	pending = slices.Compact(pending)
+	s.warnOfPendingHomes(pending...)
 	switch {
 	case s.opts.output == formatJSON:
 		return writeJSON(s.stdout, struct {
-			Records int64 `json:"records"`
-			Changed int64 `json:"changed"`
-			DryRun  bool  `json:"dry_run"`
-		}{records, changed, dryRun})
+			Records      int64    `json:"records"`
+			Changed      int64    `json:"changed"`
+			DryRun       bool     `json:"dry_run"`
+			PendingHomes []string `json:"pending_homes,omitempty"`
+		}{records, changed, dryRun, pending})
 	case dryRun:
 		return s.print("checked %s, and imported none\n", pluralize(records, "record"))
 	}

@@ -28,6 +28,9 @@ func newKeyListCommand(a *cli) *cobra.Command {
 list also has the keys that are in use and have no record. With --nearest, it
 has the keys that have used the largest fraction of their limit, highest first.
 
+For a key that is delegated to a region, USED names that home and says how old
+the figure is. --all includes these keys, even if no usage is known yet.
+
 The keys are fetched in pages, which do not delay the cluster's other work.`,
 		Example: `  tkcoord key list api
   tkcoord key list api --all --prefix trial: --limit 50
@@ -87,7 +90,7 @@ func (s *keySession) listAsTable(req *tkcoordv1.ListKeysRequest, limit int) erro
 			if r.Plan != "" {
 				from = "plan " + r.Plan
 			}
-			t.row(r.Key, r.limitText(), from, r.Used, r.remainingText(), r.verdict(), status.Record.GetNote())
+			t.row(r.Key, r.limitText(), from, r.usedText(), r.remainingText(), r.verdict(), status.Record.GetNote())
 		}
 		err := t.write(out)
 		t.rows = t.rows[:0]

@@ -43,6 +43,14 @@ func (r *keyText) remainingText() string {
 	return fmt.Sprint(r.Remaining)
 }
 
+// usedText formats the key's usage, with its age if the key's home may have admitted more since.
+func (r *keyText) usedText() string {
+	if h := valueOf(r.Home); h.UsageAgeMs > 0 {
+		return fmt.Sprintf("%d (%s, %s ago)", r.Used, h.Region, formatDuration((h.UsageAgeMs+999)/1000*1000))
+	}
+	return fmt.Sprint(r.Used)
+}
+
 // limitText formats the key's limit.
 func (r *keyText) limitText() string {
 	if r.Unlimited {
@@ -95,7 +103,8 @@ func (r *keyText) write(w io.Writer) error {
 	}
 	optional("burst", r.Burst, r.Burst != 0)
 	optional("topped up", r.ToppedUp, r.ToppedUp != 0)
-	t.row("used", r.Used)
+	optional("home", valueOf(r.Home).Region, r.Home != nil)
+	t.row("used", r.usedText())
 	optional("forgiven", fmt.Sprintf("%d more, by resets and refunds", r.Forgiven), r.Forgiven != 0)
 	optional("leased", r.Leased, r.Leased != 0)
 	optional("reserved", r.Reserved, r.Reserved != 0)

@@ -281,9 +281,10 @@ func (s *keySession) setKeys(keys []string, change *tkcoordv1.KeyChange) error {
 	if err != nil {
 		return err
 	}
-	report := jsonv1.OptionalKeyStatus(res.Status)
+	s.warnOfPendingHomes(res.PendingHomes...)
+	report := jsonv1.KeysChangedOf(res)
 	if s.opts.output == formatJSON {
-		return writeJSON(s.stdout, jsonv1.KeysChanged{Changed: res.Changed, Status: report})
+		return writeJSON(s.stdout, report)
 	}
-	return s.showChange("changed "+pluralize(res.Changed, "record"), report)
+	return s.showChange("changed "+pluralize(res.Changed, "record"), report.Status)
 }

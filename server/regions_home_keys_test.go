@@ -1,0 +1,131 @@
+package server_test
+
+import (
+	"errors"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+// newHomeOfKey returns a root and its region, which is the home of the key "k" under the policy "plain". The key has used 5 units, of
+// which the root knows 2.
+func newHomeOfKey(t *testing.T) (root, eu *servertest.Cluster) {
+	root = servertest.NewCluster(t, operatedPolicies, servertest.WithNodes(3))
+	eu = newFarRegion(root, "eu", servertest.WithNodes(3))
+	admitAt(t, eu.Nodes[0], "plain", 2)
+	time.Sleep(time.Second)
+	for _, n := range eu.Nodes {
+		admitAt(t, n, "plain", 1)
+	}
+	return root, eu
+}
+
+func TestKeyStatusNamesHome(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root, eu := newHomeOfKey(t)
+		time.Sleep(20 * time.Second)
+		if s, err := eu.NewEdge().Keys().Get(t.Context(), "plain", "k"); s.Used != 5 || s.Home != (edge.KeyHome{Region: "eu"}) {
+			t.Errorf("at the home: %+v, %v", s, err)
+		}
+		keys := root.NewEdge().Keys()
+		s, err := keys.Get(t.Context(), "plain", "k")
+		if s.Used != 2 || s.Home.Region != "eu" || s.Home.UsageAge.Truncate(5*time.Second) != 20*time.Second {
+			t.Errorf("at the root: %+v, %v", s, err)
+		}
+	})
+}
+
+// The root knows of no usage of a delegated key once the window of the delegation has ended.
+func TestListOfAllKeysHasDelegatedKeys(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := servertest.NewCluster(t, "version: 2\npolicies: {api: {limit: 100, period: 20s}}")
+		admitAt(t, newFarRegion(root, "eu").Nodes[0], "api", 2)
+		keys := tkcoordv1.NewKeysClient(root.Conn())
+		for _, pause := range []time.Duration{time.Second, 25 * time.Second} {
+			time.Sleep(pause)
+			res, err := keys.ListKeys(t.Context(), &tkcoordv1.ListKeysRequest{Policy: "api", Selection: tkcoordv1.KeySelection_KEY_SELECTION_ALL})
+			if len(res.GetKeys()) != 1 || res.Keys[0].Home.GetUsageAgeMs() < pause.Milliseconds()/2 {
+				t.Errorf("after %v: %v, %v", pause, res, err)
+			}
+		}
+	})
+}
+
+// limitChanges returns a request that gives the keys a limit under the policy "plain".
+func limitChanges(limit int64, keys ...string) *tkcoordv1.SetKeysRequest {
+	req := &tkcoordv1.SetKeysRequest{Policy: "plain"}
+	for _, key := range keys {
+		req.Changes = append(req.Changes, &tkcoordv1.KeyChange{Key: key, Record: &tkcoordv1.KeyRecord{Limit: &limit}})
+	}
+	return req
+}
+
+func TestChangeOfKeyWaitsForHome(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root, eu := newHomeOfKey(t)
+		limiter := throttlekitv1.NewRateLimiterClient(eu.Conn())
+		limit, toppedUp, used := int64(1000), int64(0), int64(5)
+		wantAtHome := func(change string) {
+			used++
+			res, err := limiter.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "plain", Key: "k"})
+			if want := limit + toppedUp - used; res.GetDecision().TrueRemaining() != want {
+				t.Errorf("the check after %s: %v, %v, want %d remaining", change, res, err, want)
+			}
+		}
+		for _, n := range root.Nodes {
+			keys := tkcoordv1.NewKeysClient(n.Conn())
+			for _, names := range [][]string{{"k"}, {"other", "k"}} {
+				limit -= 10
+				res, err := keys.SetKeys(t.Context(), limitChanges(limit, names...))
+				if err != nil || len(res.PendingHomes) > 0 || len(names) == 1 && res.Status.Used != used {
+					t.Errorf("SetKeys(%q) at %s: %v, %v, want %d used", names, n.Name, res, err, used)
+				}
+				wantAtHome("SetKeys")
+			}
+			toppedUp += 7
+			res, err := keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "plain", Key: "k", Amount: 7})
+			if err != nil || res.Status.Used != used || res.Status.Home.GetRegion() != "eu" || res.Status.Home.LacksChange {
+				t.Errorf("TopUpKey at %s: %v, %v, want %d used", n.Name, res, err, used)
+			}
+			wantAtHome("TopUpKey")
+		}
+	})
+}
+
+func TestChangeOfKeyWithoutHome(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root, eu := newHomeOfKey(t)
+		sdk, keys := root.NewEdge().Keys(), tkcoordv1.NewKeysClient(root.Conn())
+		eu.Partition()
+		if res, err := keys.SetKeys(t.Context(), limitChanges(8, "other", "k")); !slices.Equal(res.GetPendingHomes(), []string{"eu"}) {
+			t.Errorf("SetKeys: %v, %v", res, err)
+		}
+		start := time.Now()
+		res, err := keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "plain", Key: "k", Amount: 1})
+		if took := time.Since(start); !res.GetStatus().GetHome().GetLacksChange() || took > 100*time.Millisecond {
+			t.Errorf("TopUpKey: %v, %v after %v, want no second wait", res, err, took)
+		}
+		_, refundErr := sdk.Refund(t.Context(), "plain", "k", 1)
+		for _, err := range []error{refundErr, sdk.Reset(t.Context(), "plain", "k")} {
+			if !errors.Is(err, edge.ErrRefused) || reason.Of(err) != reason.HomeUnreachable {
+				t.Errorf("a refund or a reset: %v", err)
+			}
+		}
+		eu.Heal()
+		time.Sleep(15 * time.Second)
+		if got := admitAt(t, eu.Nodes[0], "plain", 10); got != 8+1-5 {
+			t.Errorf("%d requests are admitted after the link has returned, want 4", got)
+		}
+	})
+}
