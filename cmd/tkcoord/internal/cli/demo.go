@@ -70,6 +70,9 @@ type demo struct {
 	edges   []*edge.Edge
 	tally   tally
 	kills   atomic.Int64
+	// restarting is held while nodes of the root are killed or started. isRootDown is true while all of them are dead.
+	restarting sync.Mutex
+	isRootDown atomic.Bool
 }
 
 // runDemo sends traffic and displays the results until ctx is done or o.duration has passed.
@@ -195,14 +198,24 @@ func (d *demo) killLeaders(ctx context.Context) {
 			return
 		case <-t.C:
 		}
-		m := d.cluster.leader()
-		if m == nil {
-			continue
-		}
-		d.kills.Add(1)
-		if err := errors.Join(d.cluster.kill(m), d.cluster.start(m)); err != nil {
+		if err := d.restartLeader(); err != nil {
 			d.cluster.fail(err)
 			return
 		}
 	}
+}
+
+// restartLeader kills and restarts the leader, if there is one.
+func (d *demo) restartLeader() error {
+	d.restarting.Lock()
+	defer d.restarting.Unlock()
+	if d.isRootDown.Load() {
+		return nil
+	}
+	m := d.cluster.leader()
+	if m == nil {
+		return nil
+	}
+	d.kills.Add(1)
+	return errors.Join(d.cluster.kill(m), d.cluster.start(m))
 }

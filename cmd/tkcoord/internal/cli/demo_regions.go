@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"log/slog"
@@ -18,24 +17,29 @@ import (
 )
 
 // A regionDemo is the demo of a cluster with regions. All regions send requests for one key, and
-// together they ask for 20% more than its limit. Most of the demand moves to the next region, which
-// is then partitioned from its parent and reconnected, and so on.
+// together they ask for 20% more than its limit. Each region also has ordinary users, who stay
+// far below their limits. The root is killed and restarted. Then most of the demand moves to the next
+// region, which is partitioned from its parent and reconnected, and so on.
 type regionDemo struct {
 	*demo
 	regions []*demoRegion
 	phase   atomic.Pointer[demoPhase]
+	// withoutRoot counts the requests of ordinary users that began and ended while the root was down.
+	withoutRoot userCounts
 }
 
 // A demoRegion is one region of a regionDemo.
 type demoRegion struct {
 	*devCluster
 	admitted, denied atomic.Int64 // since the last update of the view
+	users            userCounts   // likewise
 }
 
 // A demoPhase is one step of a regionDemo. It lasts for phaseDuration.
 type demoPhase struct {
 	busyRegion  int // index of the region with most of the demand
 	partitioned bool
+	isRootDown  bool
 	text        string
 }
 
@@ -47,9 +51,18 @@ const (
 )
 
 func (t *regionDemo) phaseAt(n int) *demoPhase {
-	hot := (n/4 + min(n%4, 1)) % len(t.regions)
-	text := [...]string{"most of the demand is in %s", "the demand has moved to %s", "%s is cut off from its parent", "%s is back"}[n%4]
-	return &demoPhase{hot, n%4 == 2, fmt.Sprintf(text, t.regions[hot].name)}
+	const phases = 6
+	before, next := n/phases%len(t.regions), (n/phases+1)%len(t.regions)
+	name := t.regions[next].name
+	all := [phases]demoPhase{
+		{busyRegion: before, text: "most of the demand is in " + t.regions[before].name},
+		{busyRegion: before, isRootDown: true, text: "the root is down"},
+		{busyRegion: before, text: "the root is back"},
+		{busyRegion: next, text: "the demand has moved to " + name},
+		{busyRegion: next, partitioned: true, text: name + " is cut off from its parent"},
+		{busyRegion: next, text: name + " is back"},
+	}
+	return &all[n%phases]
 }
 
 // runRegionDemo sends traffic to the regions and displays the results until ctx is done.
@@ -75,11 +88,16 @@ func (d *demo) runRegionDemo(ctx context.Context, out io.Writer) error {
 		d.edges = append(d.edges, e)
 		running.Go(func() { t.sendTraffic(ctx, e.Limiter(d.policy.Name), i/each, each) })
 	}
+	for i, r := range t.regions {
+		for n := range demoUsers {
+			l := d.edges[i*each+n%each].Limiter(d.policy.Name)
+			running.Go(func() { t.sendUserTraffic(ctx, l, r, fmt.Sprintf("user-%s-%d", r.name, n)) })
+		}
+	}
 	if d.opts.killLeader > 0 {
 		running.Go(func() { d.killLeaders(ctx) })
 	}
-	t.show(ctx, out)
-	return nil
+	return t.show(ctx, out)
 }
 
 // sendTraffic sends the requests of one edge until ctx is done. region is the index of the edge's
@@ -100,23 +118,22 @@ func (t *regionDemo) sendTraffic(ctx context.Context, l *edge.Limiter, region, e
 			return
 		case <-time.After(time.Until(next)):
 		}
-		switch d, err := l.Check(ctx, regionDemoKey, 1); {
+		d, err := l.Check(ctx, regionDemoKey, 1)
+		switch {
 		case d.Allowed:
 			s.admitted.Add(1)
-			t.tally.admitStrict(regionDemoKey, &d)
-		case ctx.Err() == nil:
+		case ctx.Err() != nil:
+			return
+		default:
 			s.denied.Add(1)
-			t.tally.denied.Add(1)
-			if errors.Is(err, edge.ErrUnavailable) {
-				t.tally.deniedUnavailable.Add(1)
-			}
 		}
+		t.tally.countDecision(regionDemoKey, &d, err)
 	}
 }
 
 // show advances the phases and displays the state every second until ctx is done. It redraws a
 // screen if out is a terminal, and otherwise prints a line.
-func (t *regionDemo) show(ctx context.Context, out io.Writer) {
+func (t *regionDemo) show(ctx context.Context, out io.Writer) error {
 	live, tick := isTerminal(out), time.NewTicker(time.Second)
 	defer tick.Stop()
 	if live {
@@ -126,7 +143,8 @@ func (t *regionDemo) show(ctx context.Context, out io.Writer) {
 		select {
 		case <-ctx.Done():
 			t.printSummary(out, time.Since(begin))
-			return
+			fmt.Fprintf(out, "ordinary users while the root was down: %s admitted\n", t.withoutRoot.take())
+			return nil
 		case <-tick.C:
 		}
 		if screen, line := t.render(); live {
@@ -135,6 +153,9 @@ func (t *regionDemo) show(ctx context.Context, out io.Writer) {
 			fmt.Fprintf(out, "%4.0fs  %s\n", time.Since(begin).Seconds(), line)
 		}
 		now := t.phaseAt(int(time.Since(begin).Round(time.Second) / phaseDuration))
+		if err := t.setRootDown(now.isRootDown); err != nil {
+			return err
+		}
 		t.phase.Store(now)
 		for i, s := range t.regions {
 			s.link.Cut(now.partitioned && now.busyRegion == i)
@@ -151,11 +172,13 @@ func (t *regionDemo) render() (screen, line string) {
 	fmt.Fprintf(&b, "policy %s: %d per %s, for %s together\nnow: %s\n\n",
 		t.policy.Name, limit, policytext.Window(&t.policy), pluralize(len(t.regions), "region"), text)
 	fmt.Fprintf(&b, "%-8s %-7s %10s %9s  %s\n", "REGION", "PARENT", "ADMITTED/S", "DENIED/S", "ESCROW: # granted, + available")
+	users := fmt.Sprintf("\n%-8s %12s  %s\n", "REGION", "KEYS AT HOME", "REQUESTS OF ORDINARY USERS")
 	for _, s := range t.regions {
 		var e fsm.EscrowState
+		var homeKeys int
 		parent := "up"
 		s.query(func(m *fsm.Machine) {
-			e = m.Escrow(t.policy.Name, regionDemoKey)
+			e, homeKeys = m.Escrow(t.policy.Name, regionDemoKey), m.HomeKeys()
 			if m.Parent().Unreachable {
 				parent = "cut off"
 			}
@@ -164,11 +187,14 @@ func (t *regionDemo) render() (screen, line string) {
 		leased, has := int(min(e.Spent+e.Leased, limit)*width/limit), int(min(held, limit)*width/limit)
 		bar := strings.Repeat("#", leased) + strings.Repeat("+", has-leased) + strings.Repeat(".", width-has)
 		fmt.Fprintf(&b, "%-8.8s %-7s %10d %9d  %s %d\n", s.name, parent, admitted, s.denied.Swap(0), bar, held)
-		line += fmt.Sprintf("%s %4d/s escrow %-5d ", s.name, admitted, held)
+		served := s.users.take()
+		users += fmt.Sprintf("%-8.8s %12d  %s admitted\n", s.name, homeKeys, served)
+		line += fmt.Sprintf("%s %4d/s escrow %-5d users %-9s ", s.name, admitted, held, served)
 	}
+	b.WriteString(users)
 	worst, _ := t.tally.overshoot()
 	var admitted int64
-	if keys := t.tally.topKeys(1); len(keys) > 0 {
+	if keys := t.tally.topKeys(1); len(keys) > 0 && keys[0].key == regionDemoKey {
 		admitted = keys[0].admitted
 	}
 	fmt.Fprintf(&b, "\nall      admitted %d of %d in this window; ever exceeded by Δ = %d\nroot     leader killed %s\n\n",

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"cmp"
+	"errors"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -46,6 +47,18 @@ func (t *tally) admitLeased(_, key string, n int64, w escrow.Window, _ clock.Nan
 func (t *tally) admitStrict(key string, d *edge.Decision) {
 	if d.Allowed && d.Source == edge.FromExchange {
 		t.admit(key, 1, escrow.Millis(d.ResetAt.UnixMilli()))
+	}
+}
+
+// countDecision counts the result of a check of cost 1, unless admitLeased has done so.
+func (t *tally) countDecision(key string, d *edge.Decision, err error) {
+	if d.Allowed {
+		t.admitStrict(key, d)
+		return
+	}
+	t.denied.Add(1)
+	if errors.Is(err, edge.ErrUnavailable) {
+		t.deniedUnavailable.Add(1)
 	}
 }
 

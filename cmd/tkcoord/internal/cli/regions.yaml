@@ -2,8 +2,8 @@
 # regions.
 version: 2
 policies:
-  # Regions decide locally. A region that is cut off keeps a tenth of the limit.
-  api:     { limit: 1000, period: 5s, leasing: {}, regionMinimum: 0.1, failOpen: false }
+  # Regions decide locally. A key's home region keeps half of the limit if it is cut off.
+  api:     { limit: 1000, period: 5s, failOpen: false }
   # The root decides each check.
   login:   { strategy: gcra, limit: 5, period: 1m }
   tokens:  { limit: 100000, period: 1h, overdraft: true }
