@@ -45,6 +45,8 @@ type Agent struct {
 	reach atomic.Pointer[transport.ParentReach]
 	// pingTime is the time.Duration of the fastest ping in the latest round that has reached the parent.
 	pingTime atomic.Int64
+	// recentRequests is the argument of the latest SetRecentRequests.
+	recentRequests atomic.Pointer[tkcoordv1.RecentRequests]
 	// stopFollowing ends followKeyChanges and keepPinging, and following tracks their goroutines.
 	stopFollowing context.CancelFunc
 	following     sync.WaitGroup
@@ -113,10 +115,14 @@ func sleep(ctx context.Context, d time.Duration) bool {
 // Describe implements rpc.Parent. It adds this node's view of the connection to s.
 func (a *Agent) Describe(s *tkcoordv1.ParentStatus) {
 	s.Addresses, s.RoundTripMs = a.cfg.Addresses, a.Stats().RoundTrip.Milliseconds()
+	s.RecentRequests = a.recentRequests.Load()
 	if p := a.lastError.Load(); p != nil {
 		s.Problem = *p
 	}
 }
+
+// SetRecentRequests implements rpc.Parent.
+func (a *Agent) SetRecentRequests(r *tkcoordv1.RecentRequests) { a.recentRequests.Store(r) }
 
 // Stats are counters of this node since it started, and the current round-trip time.
 type Stats struct {

@@ -386,7 +386,7 @@ func (l *Leader) raiseDestroyedAlarm() error {
 		return nil
 	}
 	return l.log.Commit(fsm.Alarm{Kind: fsm.AlarmDestroyed, Detail: "the parent has declared this region destroyed and refuses it; " +
-		"limits with a guaranteed minimum may have been exceeded; run tkcoord region status for the next steps"})
+		"limits with delegated keys or a guaranteed minimum may have been exceeded; run tkcoord region status for the next steps"})
 }
 
 // startNewSession makes the region a new holder at its parent, without any credits. generation is

@@ -223,7 +223,9 @@ func (l *leaderLoop) timeoutOf(q *Request) time.Duration {
 // addressed to. It is safe for concurrent use.
 func (l *leaderLoop) send(ctx context.Context, to *peer, q *Request) (escrow.Holder, *fsm.Result, error) {
 	var header metadata.MD
-	res, err := to.Exchange(ctx, wire.RegionExchangeRequest(&q.RegionExchange, q.Parent), grpc.Header(&header))
+	req := wire.RegionExchangeRequest(&q.RegionExchange, q.Parent)
+	req.RecentRequests = l.recentRequests.Load()
+	res, err := to.Exchange(ctx, req, grpc.Header(&header))
 	if err != nil {
 		return escrow.Holder{}, nil, wire.RegionExchangeError(err)
 	}

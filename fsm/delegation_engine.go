@@ -205,7 +205,7 @@ func (e *delegationEngine) keysOf(p *policyState) iter.Seq[string] {
 		if !p.hasHalves() {
 			return
 		}
-		for tableKey, d := range e.table.All() { // any order: the callers count or sort
+		for tableKey, d := range e.table.All() { // any order: the caller sorts
 			if name, key := splitDelegationKey(tableKey); d.isActive() && name == p.delegatedName() && !yield(key) {
 				return
 			}

@@ -67,6 +67,27 @@ func (m *Machine) isCurrentDelegation(p *policyState, version versionStamp, limi
 	return limits == 1+len(windows) && !slices.ContainsFunc(windows, isOutdated)
 }
 
+// countForgottenKeys sets plannedChange.delegatedKeys. It visits the table at most once, however many changes there are.
+func (e *delegationEngine) countForgottenKeys(changes []plannedChange) {
+	byPolicy := make(map[string][]*plannedChange)
+	for i := range changes {
+		if c := &changes[i]; c.forgetsUsage && c.before.hasHalves() {
+			name := c.before.delegatedName()
+			byPolicy[name] = append(byPolicy[name], c)
+		}
+	}
+	if len(byPolicy) == 0 {
+		return
+	}
+	for _, d := range e.table.All() { // any order: the results are counts
+		for _, c := range byPolicy[d.policy] {
+			if d.isActive() && d.version >= c.before.countsFrom {
+				c.delegatedKeys++
+			}
+		}
+	}
+}
+
 // appendPolicyDelegation appends d as an optional field.
 func appendPolicyDelegation(b []byte, tag fieldTag, d *policyDelegation) []byte {
 	if *d == (policyDelegation{}) {

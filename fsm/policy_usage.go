@@ -27,6 +27,9 @@ type UsageEffect struct {
 	// those, including what edges and regions have leased, and at most escrow.MaxCredits.
 	Keys  int
 	Units escrow.Credits
+	// DelegatedKeys is the number of keys whose usage at their homes no longer counts. Keys, Units and DeniedKeys cover only what the
+	// homes have reported.
+	DelegatedKeys int
 	// KeyRecords is the number of key records and penalties that no longer apply.
 	KeyRecords int
 	// Sketch is true if the usage in the policy's sketch is forgotten too.
@@ -73,6 +76,7 @@ func (v *View) planPolicies(c Policies, countsDenials bool) (version uint64, eff
 		m.indexForStatus(read...)
 	}
 	m.penalties.recount()
+	m.delegations.countForgottenKeys(changes)
 	m.keys.countPlanRecords(changes)
 	for i := range changes {
 		if effect := m.effectOf(&changes[i]); effect != (UsageEffect{}) {
@@ -103,6 +107,8 @@ type plannedChange struct {
 	keys []string
 	// planRecords is UsageEffect.PlanRecords.
 	planRecords int
+	// delegatedKeys is the number of the policy's keys that are at homes. It is set only if forgetsUsage is true.
+	delegatedKeys int
 }
 
 // listChanges returns the parts of c, which must include its windows, that concern an existing or recently
@@ -198,7 +204,8 @@ func (m *Machine) effectOf(c *plannedChange) (effect UsageEffect) {
 		}
 		keepsSketch := p.rate != nil && c.after != nil && c.after.Rate.Name == p.Rate.Name
 		effect.Sketch = m.sketches.bytes(p.sketchID()) > 0 && !keepsSketch
-		effect.NeedsConsent = (effect.Keys > 0 || effect.Sketch) && p.usageLifetime(m.now) >= minConsentPeriod
+		effect.DelegatedKeys = c.delegatedKeys
+		effect.NeedsConsent = (effect.Keys > 0 || effect.DelegatedKeys > 0 || effect.Sketch) && p.usageLifetime(m.now) >= minConsentPeriod
 	}
 	if len(c.limitsAfter) > 0 {
 		effect.DeniedKeys = m.countDeniedKeys(c)

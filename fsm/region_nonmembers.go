@@ -152,7 +152,7 @@ func (e *regionEngine) updateReturnedAlarm() {
 	}
 	const maxNamed = 16 // keeps the text within maxDetailLen
 	e.m.applyAlarm(Alarm{Kind: AlarmReturned, Detail: fmt.Sprintf(
-		"region %s was declared destroyed and has returned, so limits with a guaranteed minimum may have been exceeded; "+
+		"region %s was declared destroyed and has returned, so limits with delegated keys or a guaranteed minimum may have been exceeded; "+
 			"run tkcoord region status for the next steps", strings.Join(names[:min(len(names), maxNamed)], ", "))})
 }
 

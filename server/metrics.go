@@ -185,8 +185,8 @@ func (s *Server) registerObservers(own, contract metric.Meter) error {
 		watchAdmission(own, s.rpc),
 		watchBounds(own, s.node),
 		watchDenialCache(own, s.rpc),
-		watchRegions(own, s.node),
-		watchParent(own, s.node, s.parent, s.rpc.Health),
+		watchRegions(own, s.node, s.rpc),
+		watchParent(own, s.node, s.parent, s.rpc),
 		watchCertificates(own, s.cfg.Node.TLS, s.rpc.ExpiringCallers),
 		s.watchHandshakes(own),
 	)

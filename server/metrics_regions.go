@@ -6,23 +6,29 @@ import (
 	"github.com/tkcoord/tkcoord/federation"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/transport"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 )
 
 // watchRegions registers the metrics that a parent cluster has for its regions.
-func watchRegions(meter metric.Meter, n *transport.Node) error {
+func watchRegions(meter metric.Meter, n *transport.Node, services *rpc.Server) error {
 	r := registrar{meter: meter}
 	silence := r.gauge("tkcoord.region.silence", "ms", "Time since the region's last exchange, by region. Absent for removed regions.")
 	exchanges := r.counter("tkcoord.region.exchanges", "", "Exchanges that the region has made, by region.")
 	refused := r.counter("tkcoord.region.refused", "", "Lease requests of the region that were granted less than they needed, by region.")
+	delegated := r.gauge("tkcoord.region.delegated_keys", "", "Keys of which the region is the home, by region.")
+	requests := r.gauge("tkcoord.region.recent_requests", "",
+		"The region's tkcoord.parent.requests of about the last minute, by region. Only the leader reports it, "+
+			"and it is 0 for a silent region.")
 	applicants := r.gauge("tkcoord.region.applicants", "",
 		"Clusters that have asked to join this cluster as regions and have not been added.")
 	if r.err != nil {
 		return r.err
 	}
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
+		isLeading := n.IsLeading()
 		n.Replica().Query(func(m *fsm.Machine) {
 			o.ObserveInt64(applicants, int64(len(m.Applicants())))
 			for _, x := range m.Regions() {
@@ -32,6 +38,11 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 				}
 				o.ObserveInt64(exchanges, int64(x.Exchanges), by)
 				o.ObserveInt64(refused, int64(x.Refused), by)
+				o.ObserveInt64(delegated, int64(m.DelegatedKeys(x.Name)), by)
+				if isLeading {
+					recent := services.RecentRequestsOf(x.Name)
+					observeLocality(o, requests, recent.GetLocal(), recent.GetTotal(), attribute.String("region", x.Name))
+				}
 			}
 		})
 		return nil
@@ -39,9 +50,15 @@ func watchRegions(meter metric.Meter, n *transport.Node) error {
 	return err
 }
 
+// observeLocality observes the requests that a region has decided itself, and the rest of the total.
+func observeLocality(o metric.Observer, requests metric.Int64Observable, local, total int64, by ...attribute.KeyValue) {
+	o.ObserveInt64(requests, local, metric.WithAttributes(append(by, attribute.Bool("local", true))...))
+	o.ObserveInt64(requests, total-local, metric.WithAttributes(append(by, attribute.Bool("local", false))...))
+}
+
 // watchParent registers the metrics that a region has for the link to its parent. agent is nil if
 // the node was started without --parent.
-func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent, deriveHealth func() health.Report) error {
+func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent, services *rpc.Server) error {
 	r := registrar{meter: meter}
 	unreachable := r.gauge("tkcoord.parent.unreachable", "",
 		"1 while this region's parent is unreachable, has never responded, or has removed the region.")
@@ -56,6 +73,10 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 	backlogAge := r.gauge("tkcoord.parent.backlog_age", "ms", "Time for which the oldest request in the backlog has waited, by kind.")
 	recalls := r.counter("tkcoord.parent.recalls", "", "Notices with which the parent has recalled the reports or the credits of a key.")
 	forwarded := r.counter("tkcoord.parent.forwarded", "", "Calls that this node forwarded to the parent.")
+	delegated := r.gauge("tkcoord.parent.delegated_keys", "", "Keys of which this region is the home.")
+	requests := r.counter("tkcoord.parent.requests", "",
+		"Requests of this node's clients under the root's policies, by whether this region has decided them itself. "+
+			"Reads, concurrency limits and the requests that edges decide from their leases are left out.")
 	termsWithoutReply := r.counter("tkcoord.parent.terms_without_reply", "",
 		"Raft terms in which this node was the leader and got no response from the parent.")
 	minimum := r.gauge("tkcoord.policy.region_minimum", "{credit}",
@@ -64,12 +85,13 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 		return r.err
 	}
 	_, err := meter.RegisterCallback(func(_ context.Context, o metric.Observer) error {
-		usesParent, report := n.UsesParent(), deriveHealth()
+		usesParent, report := n.UsesParent(), services.Health()
 		n.Replica().Query(func(m *fsm.Machine) {
 			p := m.Parent()
 			if p.Owner == "" && !usesParent {
 				return
 			}
+			o.ObserveInt64(delegated, int64(m.HomeKeys()))
 			o.ObserveInt64(draining, boolToInt(m.Position().Draining))
 			o.ObserveInt64(unreachable, boolToInt(report.Has(health.ParentUnreachable) || report.Has(health.ParentNotJoined)))
 			if p.SentAt != 0 {
@@ -85,6 +107,8 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 		if agent == nil {
 			return nil
 		}
+		all, _ := services.Decider().Locality()
+		observeLocality(o, requests, all.Local, all.Total)
 		s := agent.Stats()
 		if s.RoundTrip > 0 {
 			o.ObserveInt64(trip, s.RoundTrip.Milliseconds())

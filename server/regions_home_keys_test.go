@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -50,9 +51,10 @@ func TestListOfAllKeysHasDelegatedKeys(t *testing.T) {
 		root := servertest.NewCluster(t, "version: 2\npolicies: {api: {limit: 100, period: 20s}}")
 		admitAt(t, newFarRegion(root, "eu").Nodes[0], "api", 2)
 		keys := tkcoordv1.NewKeysClient(root.Conn())
+		req := &tkcoordv1.ListKeysRequest{Policy: "api", Selection: tkcoordv1.KeySelection_KEY_SELECTION_ALL}
 		for _, pause := range []time.Duration{time.Second, 25 * time.Second} {
 			time.Sleep(pause)
-			res, err := keys.ListKeys(t.Context(), &tkcoordv1.ListKeysRequest{Policy: "api", Selection: tkcoordv1.KeySelection_KEY_SELECTION_ALL})
+			res, err := keys.ListKeys(t.Context(), req)
 			if len(res.GetKeys()) != 1 || res.Keys[0].Home.GetUsageAgeMs() < pause.Milliseconds()/2 {
 				t.Errorf("after %v: %v, %v", pause, res, err)
 			}
@@ -126,6 +128,72 @@ func TestChangeOfKeyWithoutHome(t *testing.T) {
 		time.Sleep(15 * time.Second)
 		if got := admitAt(t, eu.Nodes[0], "plain", 10); got != 8+1-5 {
 			t.Errorf("%d requests are admitted after the link has returned, want 4", got)
+		}
+	})
+}
+
+// The counts cover all nodes of the region, and reach the root.
+func TestRegionStatusShowsLocalShare(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root, eu := newHomeOfKey(t)
+		get := func(c *servertest.Cluster) *tkcoordv1.RegionsGetResponse {
+			res, err := tkcoordv1.NewRegionsClient(c.Conn()).Get(t.Context(), &tkcoordv1.RegionsGetRequest{})
+			if err != nil {
+				t.Fatal(err)
+			}
+			return res
+		}
+		want := func(where string, got *tkcoordv1.RecentRequests, local, total int64) {
+			if got.GetLocal() != local || got.GetTotal() != total {
+				t.Errorf("%s: %v, want %d of %d requests", where, got, local, total)
+			}
+		}
+		time.Sleep(5 * time.Second)
+		want("at the root", get(root).Regions[0].RecentRequests, 3, 5)
+		want("in the region", get(eu).Parent.RecentRequests, 3, 5)
+
+		eu.Partition()
+		time.Sleep(15 * time.Second)
+		want("at the root, during a cut", get(root).Regions[0].RecentRequests, 0, 0)
+		eu.Heal()
+		root.Partition()
+		time.Sleep(15 * time.Second)
+		admitAt(t, eu.Nodes[1], "plain", 1)
+		_, _ = throttlekitv1.NewRateLimiterClient(eu.Conn()).Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "plain", Key: "new"})
+		time.Sleep(35 * time.Second)
+		want("in the region, during a cut", get(eu).Parent.RecentRequests, 1, 2)
+	})
+}
+
+// The root knows of no usage in the current window, but the home may have some.
+func TestPlanCountsUsageAtHomes(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := servertest.NewCluster(t, "version: 2\npolicies: {api: {limit: 100, period: 1m}}")
+		admitAt(t, newFarRegion(root, "eu").Nodes[0], "api", 2)
+		time.Sleep(time.Minute)
+		res, err := tkcoordv1.NewAdminClient(root.Conn()).PlanPolicies(t.Context(), &tkcoordv1.PlanPoliciesRequest{Delete: []string{"api"}})
+		if e := res.GetEffects(); len(e) != 1 || e[0].Keys != 0 || e[0].DelegatedKeys != 1 || !e[0].NeedsConsent {
+			t.Errorf("the plan is %v, %v", res, err)
+		}
+	})
+}
+
+func TestRecoveredRootNamesAwaitedRegions(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root, eu := newHomeOfKey(t)
+		eu.Partition()
+		root.Restore(root.Backup())
+		for _, isAwaited := range []bool{true, false} {
+			time.Sleep(20 * time.Second)
+			report := root.Leader().Server().RPC().Health()
+			res, err := tkcoordv1.NewRegionsClient(root.Conn()).Get(t.Context(), &tkcoordv1.RegionsGetRequest{})
+			if err != nil || res.Regions[0].MayHoldLostKeys != isAwaited || report.Has(health.RegionAwaited) != isAwaited {
+				t.Errorf("got %v, %v and the conditions %v, want awaited = %v", res, err, report, isAwaited)
+			}
+			eu.Heal()
 		}
 	})
 }

@@ -82,7 +82,7 @@ type KeyPage struct {
 type KeysChanged struct {
 	Changed      int64      `json:"changed" doc:"The number of records that are different than before."`
 	Status       *KeyStatus `json:"status,omitempty" doc:"The key just after the change, if the request changes only one key."`
-	PendingHomes []string   `json:"pending_homes,omitempty" doc:"The home regions in which the change applies only when their links return."`
+	PendingHomes []string   `json:"pending_homes,omitempty" doc:"The home regions where the change applies only when their links return."`
 }
 
 // KeyAdjusted is the answer to a change of a count.

@@ -4824,7 +4824,10 @@ type UsageEffect struct {
 	PlanRecords int64 `protobuf:"varint,10,opt,name=plan_records,json=planRecords,proto3" json:"plan_records,omitempty"`
 	// The number of keys in use that have room for a request now, and would have none after the change. It
 	// leaves out the keys beyond maxKeys, and assumes that no request names a plan.
-	DeniedKeys    int64 `protobuf:"varint,11,opt,name=denied_keys,json=deniedKeys,proto3" json:"denied_keys,omitempty"`
+	DeniedKeys int64 `protobuf:"varint,11,opt,name=denied_keys,json=deniedKeys,proto3" json:"denied_keys,omitempty"`
+	// The number of delegated keys whose usage at their home regions no longer counts after the change.
+	// The fields keys, units and denied_keys cover only what the homes have reported.
+	DelegatedKeys int64 `protobuf:"varint,12,opt,name=delegated_keys,json=delegatedKeys,proto3" json:"delegated_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4932,6 +4935,13 @@ func (x *UsageEffect) GetPlanRecords() int64 {
 func (x *UsageEffect) GetDeniedKeys() int64 {
 	if x != nil {
 		return x.DeniedKeys
+	}
+	return 0
+}
+
+func (x *UsageEffect) GetDelegatedKeys() int64 {
+	if x != nil {
+		return x.DelegatedKeys
 	}
 	return 0
 }
@@ -5852,9 +5862,11 @@ type StatsResponse struct {
 	// none yet. The leader does not follow wall clocks that are far ahead of it.
 	ReferenceMs int64 `protobuf:"varint,80,opt,name=reference_ms,json=referenceMs,proto3" json:"reference_ms,omitempty"`
 	// True if the node has been asked to stop.
-	Stopping      bool `protobuf:"varint,10,opt,name=stopping,proto3" json:"stopping,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Stopping bool `protobuf:"varint,10,opt,name=stopping,proto3" json:"stopping,omitempty"`
+	// In a region, the requests that this node has received.
+	RecentRequests *RecentRequests `protobuf:"bytes,11,opt,name=recent_requests,json=recentRequests,proto3" json:"recent_requests,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *StatsResponse) Reset() {
@@ -5964,6 +5976,69 @@ func (x *StatsResponse) GetStopping() bool {
 	return false
 }
 
+func (x *StatsResponse) GetRecentRequests() *RecentRequests {
+	if x != nil {
+		return x.RecentRequests
+	}
+	return nil
+}
+
+// RecentRequests counts the requests under the root's policies that the nodes of a region have received
+// from their clients in about the last minute. It leaves out reads, concurrency limits, and the requests
+// that edges decide from their leases.
+type RecentRequests struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Total int64                  `protobuf:"varint,1,opt,name=total,proto3" json:"total,omitempty"`
+	// The requests that the region has decided itself. The others were decided by the parent, or not at all.
+	Local         int64 `protobuf:"varint,2,opt,name=local,proto3" json:"local,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecentRequests) Reset() {
+	*x = RecentRequests{}
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecentRequests) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecentRequests) ProtoMessage() {}
+
+func (x *RecentRequests) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecentRequests.ProtoReflect.Descriptor instead.
+func (*RecentRequests) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
+}
+
+func (x *RecentRequests) GetTotal() int64 {
+	if x != nil {
+		return x.Total
+	}
+	return 0
+}
+
+func (x *RecentRequests) GetLocal() int64 {
+	if x != nil {
+		return x.Local
+	}
+	return 0
+}
+
 // DiskStatus describes the file system of a node's data directory. All fields are zero if the node
 // cannot measure it.
 type DiskStatus struct {
@@ -5980,7 +6055,7 @@ type DiskStatus struct {
 
 func (x *DiskStatus) Reset() {
 	*x = DiskStatus{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5992,7 +6067,7 @@ func (x *DiskStatus) String() string {
 func (*DiskStatus) ProtoMessage() {}
 
 func (x *DiskStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[75]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6005,7 +6080,7 @@ func (x *DiskStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiskStatus.ProtoReflect.Descriptor instead.
 func (*DiskStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{75}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
 }
 
 func (x *DiskStatus) GetLevel() DiskLevel {
@@ -6045,7 +6120,7 @@ type AwaitAppliedRequest struct {
 
 func (x *AwaitAppliedRequest) Reset() {
 	*x = AwaitAppliedRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6057,7 +6132,7 @@ func (x *AwaitAppliedRequest) String() string {
 func (*AwaitAppliedRequest) ProtoMessage() {}
 
 func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[76]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6070,7 +6145,7 @@ func (x *AwaitAppliedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedRequest.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{76}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
 }
 
 func (x *AwaitAppliedRequest) GetIndex() uint64 {
@@ -6088,7 +6163,7 @@ type AwaitAppliedResponse struct {
 
 func (x *AwaitAppliedResponse) Reset() {
 	*x = AwaitAppliedResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6100,7 +6175,7 @@ func (x *AwaitAppliedResponse) String() string {
 func (*AwaitAppliedResponse) ProtoMessage() {}
 
 func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[77]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6113,7 +6188,7 @@ func (x *AwaitAppliedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AwaitAppliedResponse.ProtoReflect.Descriptor instead.
 func (*AwaitAppliedResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{77}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
 }
 
 type TickRequest struct {
@@ -6124,7 +6199,7 @@ type TickRequest struct {
 
 func (x *TickRequest) Reset() {
 	*x = TickRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6136,7 +6211,7 @@ func (x *TickRequest) String() string {
 func (*TickRequest) ProtoMessage() {}
 
 func (x *TickRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[78]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6149,7 +6224,7 @@ func (x *TickRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickRequest.ProtoReflect.Descriptor instead.
 func (*TickRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{78}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
 }
 
 type TickResponse struct {
@@ -6162,7 +6237,7 @@ type TickResponse struct {
 
 func (x *TickResponse) Reset() {
 	*x = TickResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6174,7 +6249,7 @@ func (x *TickResponse) String() string {
 func (*TickResponse) ProtoMessage() {}
 
 func (x *TickResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[79]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6187,7 +6262,7 @@ func (x *TickResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TickResponse.ProtoReflect.Descriptor instead.
 func (*TickResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{79}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
 }
 
 func (x *TickResponse) GetLastIndex() uint64 {
@@ -6206,7 +6281,7 @@ type StateDigestRequest struct {
 
 func (x *StateDigestRequest) Reset() {
 	*x = StateDigestRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6218,7 +6293,7 @@ func (x *StateDigestRequest) String() string {
 func (*StateDigestRequest) ProtoMessage() {}
 
 func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[80]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6231,7 +6306,7 @@ func (x *StateDigestRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestRequest.ProtoReflect.Descriptor instead.
 func (*StateDigestRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{80}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
 }
 
 func (x *StateDigestRequest) GetIndex() uint64 {
@@ -6250,7 +6325,7 @@ type StateDigestResponse struct {
 
 func (x *StateDigestResponse) Reset() {
 	*x = StateDigestResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6262,7 +6337,7 @@ func (x *StateDigestResponse) String() string {
 func (*StateDigestResponse) ProtoMessage() {}
 
 func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[81]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6275,7 +6350,7 @@ func (x *StateDigestResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateDigestResponse.ProtoReflect.Descriptor instead.
 func (*StateDigestResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{81}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
 }
 
 func (x *StateDigestResponse) GetDigest() string {
@@ -6295,7 +6370,7 @@ type CheckSafeToStopRequest struct {
 
 func (x *CheckSafeToStopRequest) Reset() {
 	*x = CheckSafeToStopRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6307,7 +6382,7 @@ func (x *CheckSafeToStopRequest) String() string {
 func (*CheckSafeToStopRequest) ProtoMessage() {}
 
 func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[82]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6320,7 +6395,7 @@ func (x *CheckSafeToStopRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopRequest.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{82}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
 }
 
 func (x *CheckSafeToStopRequest) GetNodeId() string {
@@ -6342,7 +6417,7 @@ type CheckSafeToStopResponse struct {
 
 func (x *CheckSafeToStopResponse) Reset() {
 	*x = CheckSafeToStopResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6354,7 +6429,7 @@ func (x *CheckSafeToStopResponse) String() string {
 func (*CheckSafeToStopResponse) ProtoMessage() {}
 
 func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[83]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6367,7 +6442,7 @@ func (x *CheckSafeToStopResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckSafeToStopResponse.ProtoReflect.Descriptor instead.
 func (*CheckSafeToStopResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{83}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
 }
 
 func (x *CheckSafeToStopResponse) GetSafe() bool {
@@ -6401,7 +6476,7 @@ type LeaderGoneRequest struct {
 
 func (x *LeaderGoneRequest) Reset() {
 	*x = LeaderGoneRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6413,7 +6488,7 @@ func (x *LeaderGoneRequest) String() string {
 func (*LeaderGoneRequest) ProtoMessage() {}
 
 func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[84]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6426,7 +6501,7 @@ func (x *LeaderGoneRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneRequest.ProtoReflect.Descriptor instead.
 func (*LeaderGoneRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{84}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
 }
 
 func (x *LeaderGoneRequest) GetServerId() string {
@@ -6477,7 +6552,7 @@ type LeaderGoneResponse struct {
 
 func (x *LeaderGoneResponse) Reset() {
 	*x = LeaderGoneResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6489,7 +6564,7 @@ func (x *LeaderGoneResponse) String() string {
 func (*LeaderGoneResponse) ProtoMessage() {}
 
 func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[85]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6502,7 +6577,7 @@ func (x *LeaderGoneResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LeaderGoneResponse.ProtoReflect.Descriptor instead.
 func (*LeaderGoneResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{85}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
 }
 
 func (x *LeaderGoneResponse) GetGone() bool {
@@ -6540,7 +6615,7 @@ type GetAuditRequest struct {
 
 func (x *GetAuditRequest) Reset() {
 	*x = GetAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6552,7 +6627,7 @@ func (x *GetAuditRequest) String() string {
 func (*GetAuditRequest) ProtoMessage() {}
 
 func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[86]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6565,7 +6640,7 @@ func (x *GetAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditRequest.ProtoReflect.Descriptor instead.
 func (*GetAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{86}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
 }
 
 func (x *GetAuditRequest) GetAfter() uint64 {
@@ -6626,7 +6701,7 @@ type GetAuditResponse struct {
 
 func (x *GetAuditResponse) Reset() {
 	*x = GetAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6638,7 +6713,7 @@ func (x *GetAuditResponse) String() string {
 func (*GetAuditResponse) ProtoMessage() {}
 
 func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[87]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6651,7 +6726,7 @@ func (x *GetAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAuditResponse.ProtoReflect.Descriptor instead.
 func (*GetAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{87}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
 }
 
 func (x *GetAuditResponse) GetRecords() []*AuditRecord {
@@ -6755,7 +6830,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6767,7 +6842,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[88]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6780,7 +6855,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{88}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -6950,7 +7025,7 @@ type AuditedKeyChange struct {
 
 func (x *AuditedKeyChange) Reset() {
 	*x = AuditedKeyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -6962,7 +7037,7 @@ func (x *AuditedKeyChange) String() string {
 func (*AuditedKeyChange) ProtoMessage() {}
 
 func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[89]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -6975,7 +7050,7 @@ func (x *AuditedKeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditedKeyChange.ProtoReflect.Descriptor instead.
 func (*AuditedKeyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{89}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
 }
 
 func (x *AuditedKeyChange) GetKey() string {
@@ -7004,7 +7079,7 @@ type PolicyChange struct {
 
 func (x *PolicyChange) Reset() {
 	*x = PolicyChange{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7016,7 +7091,7 @@ func (x *PolicyChange) String() string {
 func (*PolicyChange) ProtoMessage() {}
 
 func (x *PolicyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[90]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7029,7 +7104,7 @@ func (x *PolicyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyChange.ProtoReflect.Descriptor instead.
 func (*PolicyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{90}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
 }
 
 func (x *PolicyChange) GetBefore() *Policy {
@@ -7056,7 +7131,7 @@ type AppendAuditRequest struct {
 
 func (x *AppendAuditRequest) Reset() {
 	*x = AppendAuditRequest{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7068,7 +7143,7 @@ func (x *AppendAuditRequest) String() string {
 func (*AppendAuditRequest) ProtoMessage() {}
 
 func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[91]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7081,7 +7156,7 @@ func (x *AppendAuditRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditRequest.ProtoReflect.Descriptor instead.
 func (*AppendAuditRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{91}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
 }
 
 func (x *AppendAuditRequest) GetRecord() *AuditRecord {
@@ -7101,7 +7176,7 @@ type AppendAuditResponse struct {
 
 func (x *AppendAuditResponse) Reset() {
 	*x = AppendAuditResponse{}
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -7113,7 +7188,7 @@ func (x *AppendAuditResponse) String() string {
 func (*AppendAuditResponse) ProtoMessage() {}
 
 func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_admin_proto_msgTypes[92]
+	mi := &file_tkcoord_v1_admin_proto_msgTypes[93]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -7126,7 +7201,7 @@ func (x *AppendAuditResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppendAuditResponse.ProtoReflect.Descriptor instead.
 func (*AppendAuditResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{92}
+	return file_tkcoord_v1_admin_proto_rawDescGZIP(), []int{93}
 }
 
 func (x *AppendAuditResponse) GetNumber() uint64 {
@@ -7553,7 +7628,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x14PlanPoliciesResponse\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x121\n" +
 	"\aeffects\x18\x02 \x03(\v2\x17.tkcoord.v1.UsageEffectR\aeffects\x12.\n" +
-	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\xee\x02\n" +
+	"\x05holds\x18K \x03(\v2\x18.tkcoord.v1.RecoveryHoldR\x05holds\"\x95\x03\n" +
 	"\vUsageEffect\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06window\x18\x02 \x01(\tR\x06window\x12\x12\n" +
@@ -7568,7 +7643,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\fplan_records\x18\n" +
 	" \x01(\x03R\vplanRecords\x12\x1f\n" +
 	"\vdenied_keys\x18\v \x01(\x03R\n" +
-	"deniedKeys\"\x9c\x01\n" +
+	"deniedKeys\x12%\n" +
+	"\x0edelegated_keys\x18\f \x01(\x03R\rdelegatedKeys\"\x9c\x01\n" +
 	"\fRecoveryHold\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x19\n" +
 	"\buntil_ms\x18\x02 \x01(\x03R\auntilMs\x12!\n" +
@@ -7615,7 +7691,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\tR\x06digest\x12\x14\n" +
 	"\x05error\x18\x03 \x01(\tR\x05error\"\x0e\n" +
-	"\fStatsRequest\"\xe9\x02\n" +
+	"\fStatsRequest\"\xae\x03\n" +
 	"\rStatsResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x1d\n" +
@@ -7629,7 +7705,11 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x04disk\x18\t \x01(\v2\x16.tkcoord.v1.DiskStatusR\x04disk\x12!\n" +
 	"\freference_ms\x18P \x01(\x03R\vreferenceMs\x12\x1a\n" +
 	"\bstopping\x18\n" +
-	" \x01(\bR\bstopping\"\xa4\x01\n" +
+	" \x01(\bR\bstopping\x12C\n" +
+	"\x0frecent_requests\x18\v \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\"<\n" +
+	"\x0eRecentRequests\x12\x14\n" +
+	"\x05total\x18\x01 \x01(\x03R\x05total\x12\x14\n" +
+	"\x05local\x18\x02 \x01(\x03R\x05local\"\xa4\x01\n" +
 	"\n" +
 	"DiskStatus\x12+\n" +
 	"\x05level\x18\x01 \x01(\x0e2\x15.tkcoord.v1.DiskLevelR\x05level\x12\x1d\n" +
@@ -7768,7 +7848,7 @@ func file_tkcoord_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 97)
+var file_tkcoord_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 98)
 var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(DiskLevel)(0),                      // 0: tkcoord.v1.DiskLevel
 	(*BootstrapRequest)(nil),            // 1: tkcoord.v1.BootstrapRequest
@@ -7846,51 +7926,52 @@ var file_tkcoord_v1_admin_proto_goTypes = []any{
 	(*NodeDigest)(nil),                  // 73: tkcoord.v1.NodeDigest
 	(*StatsRequest)(nil),                // 74: tkcoord.v1.StatsRequest
 	(*StatsResponse)(nil),               // 75: tkcoord.v1.StatsResponse
-	(*DiskStatus)(nil),                  // 76: tkcoord.v1.DiskStatus
-	(*AwaitAppliedRequest)(nil),         // 77: tkcoord.v1.AwaitAppliedRequest
-	(*AwaitAppliedResponse)(nil),        // 78: tkcoord.v1.AwaitAppliedResponse
-	(*TickRequest)(nil),                 // 79: tkcoord.v1.TickRequest
-	(*TickResponse)(nil),                // 80: tkcoord.v1.TickResponse
-	(*StateDigestRequest)(nil),          // 81: tkcoord.v1.StateDigestRequest
-	(*StateDigestResponse)(nil),         // 82: tkcoord.v1.StateDigestResponse
-	(*CheckSafeToStopRequest)(nil),      // 83: tkcoord.v1.CheckSafeToStopRequest
-	(*CheckSafeToStopResponse)(nil),     // 84: tkcoord.v1.CheckSafeToStopResponse
-	(*LeaderGoneRequest)(nil),           // 85: tkcoord.v1.LeaderGoneRequest
-	(*LeaderGoneResponse)(nil),          // 86: tkcoord.v1.LeaderGoneResponse
-	(*GetAuditRequest)(nil),             // 87: tkcoord.v1.GetAuditRequest
-	(*GetAuditResponse)(nil),            // 88: tkcoord.v1.GetAuditResponse
-	(*AuditRecord)(nil),                 // 89: tkcoord.v1.AuditRecord
-	(*AuditedKeyChange)(nil),            // 90: tkcoord.v1.AuditedKeyChange
-	(*PolicyChange)(nil),                // 91: tkcoord.v1.PolicyChange
-	(*AppendAuditRequest)(nil),          // 92: tkcoord.v1.AppendAuditRequest
-	(*AppendAuditResponse)(nil),         // 93: tkcoord.v1.AppendAuditResponse
-	nil,                                 // 94: tkcoord.v1.ClusterSettings.BoundsEntry
-	nil,                                 // 95: tkcoord.v1.SetBoundsRequest.LimitsEntry
-	nil,                                 // 96: tkcoord.v1.Policy.PlansEntry
-	nil,                                 // 97: tkcoord.v1.Policy.PatternsEntry
-	(*Leader)(nil),                      // 98: tkcoord.v1.Leader
-	(*TrafficQuery)(nil),                // 99: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),               // 100: tkcoord.v1.RecentTraffic
-	(*ShareTerms)(nil),                  // 101: tkcoord.v1.ShareTerms
+	(*RecentRequests)(nil),              // 76: tkcoord.v1.RecentRequests
+	(*DiskStatus)(nil),                  // 77: tkcoord.v1.DiskStatus
+	(*AwaitAppliedRequest)(nil),         // 78: tkcoord.v1.AwaitAppliedRequest
+	(*AwaitAppliedResponse)(nil),        // 79: tkcoord.v1.AwaitAppliedResponse
+	(*TickRequest)(nil),                 // 80: tkcoord.v1.TickRequest
+	(*TickResponse)(nil),                // 81: tkcoord.v1.TickResponse
+	(*StateDigestRequest)(nil),          // 82: tkcoord.v1.StateDigestRequest
+	(*StateDigestResponse)(nil),         // 83: tkcoord.v1.StateDigestResponse
+	(*CheckSafeToStopRequest)(nil),      // 84: tkcoord.v1.CheckSafeToStopRequest
+	(*CheckSafeToStopResponse)(nil),     // 85: tkcoord.v1.CheckSafeToStopResponse
+	(*LeaderGoneRequest)(nil),           // 86: tkcoord.v1.LeaderGoneRequest
+	(*LeaderGoneResponse)(nil),          // 87: tkcoord.v1.LeaderGoneResponse
+	(*GetAuditRequest)(nil),             // 88: tkcoord.v1.GetAuditRequest
+	(*GetAuditResponse)(nil),            // 89: tkcoord.v1.GetAuditResponse
+	(*AuditRecord)(nil),                 // 90: tkcoord.v1.AuditRecord
+	(*AuditedKeyChange)(nil),            // 91: tkcoord.v1.AuditedKeyChange
+	(*PolicyChange)(nil),                // 92: tkcoord.v1.PolicyChange
+	(*AppendAuditRequest)(nil),          // 93: tkcoord.v1.AppendAuditRequest
+	(*AppendAuditResponse)(nil),         // 94: tkcoord.v1.AppendAuditResponse
+	nil,                                 // 95: tkcoord.v1.ClusterSettings.BoundsEntry
+	nil,                                 // 96: tkcoord.v1.SetBoundsRequest.LimitsEntry
+	nil,                                 // 97: tkcoord.v1.Policy.PlansEntry
+	nil,                                 // 98: tkcoord.v1.Policy.PatternsEntry
+	(*Leader)(nil),                      // 99: tkcoord.v1.Leader
+	(*TrafficQuery)(nil),                // 100: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),               // 101: tkcoord.v1.RecentTraffic
+	(*ShareTerms)(nil),                  // 102: tkcoord.v1.ShareTerms
 }
 var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	2,   // 0: tkcoord.v1.BootstrapRequest.settings:type_name -> tkcoord.v1.ClusterSettings
 	30,  // 1: tkcoord.v1.BootstrapRequest.policies:type_name -> tkcoord.v1.Policy
-	94,  // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
+	95,  // 2: tkcoord.v1.ClusterSettings.bounds:type_name -> tkcoord.v1.ClusterSettings.BoundsEntry
 	5,   // 3: tkcoord.v1.GetBoundsResponse.cluster_bounds:type_name -> tkcoord.v1.Bound
 	5,   // 4: tkcoord.v1.GetBoundsResponse.node_bounds:type_name -> tkcoord.v1.Bound
-	95,  // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
+	96,  // 5: tkcoord.v1.SetBoundsRequest.limits:type_name -> tkcoord.v1.SetBoundsRequest.LimitsEntry
 	11,  // 6: tkcoord.v1.PrepareBootstrapResponse.gossip_peers:type_name -> tkcoord.v1.GossipPeer
-	98,  // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
+	99,  // 7: tkcoord.v1.StatusResponse.leader:type_name -> tkcoord.v1.Leader
 	17,  // 8: tkcoord.v1.StatusResponse.members:type_name -> tkcoord.v1.Member
 	18,  // 9: tkcoord.v1.StatusResponse.alarms:type_name -> tkcoord.v1.Alarm
 	16,  // 10: tkcoord.v1.StatusResponse.conditions:type_name -> tkcoord.v1.Condition
 	57,  // 11: tkcoord.v1.StatusResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	38,  // 12: tkcoord.v1.ListPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
-	99,  // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
-	100, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	100, // 13: tkcoord.v1.GetTrafficRequest.query:type_name -> tkcoord.v1.TrafficQuery
+	101, // 14: tkcoord.v1.GetTrafficResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
 	28,  // 15: tkcoord.v1.GetPolicyHistoryResponse.versions:type_name -> tkcoord.v1.PolicyVersion
-	91,  // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
+	92,  // 16: tkcoord.v1.PolicyVersion.changes:type_name -> tkcoord.v1.PolicyChange
 	38,  // 17: tkcoord.v1.GetPoliciesResponse.policies:type_name -> tkcoord.v1.PolicyStatus
 	40,  // 18: tkcoord.v1.GetPoliciesResponse.stale:type_name -> tkcoord.v1.Staleness
 	57,  // 19: tkcoord.v1.GetPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
@@ -7898,14 +7979,14 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	34,  // 21: tkcoord.v1.Policy.rate:type_name -> tkcoord.v1.Rate
 	36,  // 22: tkcoord.v1.Policy.guard:type_name -> tkcoord.v1.Guard
 	33,  // 23: tkcoord.v1.Policy.rules:type_name -> tkcoord.v1.Rule
-	96,  // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
-	97,  // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
+	97,  // 24: tkcoord.v1.Policy.plans:type_name -> tkcoord.v1.Policy.PlansEntry
+	98,  // 25: tkcoord.v1.Policy.patterns:type_name -> tkcoord.v1.Policy.PatternsEntry
 	30,  // 26: tkcoord.v1.Policy.windows:type_name -> tkcoord.v1.Policy
 	35,  // 27: tkcoord.v1.Policy.leasing:type_name -> tkcoord.v1.Leasing
 	31,  // 28: tkcoord.v1.Policy.throttlekit:type_name -> tkcoord.v1.PolicyOrigin
 	30,  // 29: tkcoord.v1.PolicyStatus.policy:type_name -> tkcoord.v1.Policy
 	39,  // 30: tkcoord.v1.PolicyStatus.counters:type_name -> tkcoord.v1.PolicyCounters
-	101, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
+	102, // 31: tkcoord.v1.GetOccupancyResponse.terms:type_name -> tkcoord.v1.ShareTerms
 	45,  // 32: tkcoord.v1.GetOccupancyResponse.shares:type_name -> tkcoord.v1.EdgeShare
 	46,  // 33: tkcoord.v1.GetOccupancyResponse.queue:type_name -> tkcoord.v1.Ticket
 	46,  // 34: tkcoord.v1.GetOccupancyResponse.slot_holders:type_name -> tkcoord.v1.Ticket
@@ -7916,88 +7997,89 @@ var file_tkcoord_v1_admin_proto_depIdxs = []int32{
 	56,  // 39: tkcoord.v1.PlanPoliciesResponse.effects:type_name -> tkcoord.v1.UsageEffect
 	57,  // 40: tkcoord.v1.PlanPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
 	57,  // 41: tkcoord.v1.ReopenPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	98,  // 42: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
+	99,  // 42: tkcoord.v1.TransferLeadershipResponse.leader:type_name -> tkcoord.v1.Leader
 	66,  // 43: tkcoord.v1.GetClusterVersionResponse.voters:type_name -> tkcoord.v1.VoterFormat
 	73,  // 44: tkcoord.v1.DigestResponse.nodes:type_name -> tkcoord.v1.NodeDigest
-	76,  // 45: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
-	0,   // 46: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
-	89,  // 47: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
-	91,  // 48: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
-	90,  // 49: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
-	30,  // 50: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
-	30,  // 51: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
-	89,  // 52: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
-	32,  // 53: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
-	32,  // 54: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
-	14,  // 55: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
-	1,   // 56: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
-	19,  // 57: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
-	20,  // 58: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
-	22,  // 59: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
-	24,  // 60: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
-	52,  // 61: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
-	54,  // 62: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
-	26,  // 63: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
-	58,  // 64: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
-	47,  // 65: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
-	41,  // 66: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
-	43,  // 67: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
-	50,  // 68: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
-	60,  // 69: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
-	62,  // 70: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
-	83,  // 71: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
-	64,  // 72: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
-	69,  // 73: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
-	67,  // 74: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
-	3,   // 75: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
-	6,   // 76: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
-	87,  // 77: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
-	71,  // 78: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
-	74,  // 79: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
-	79,  // 80: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
-	77,  // 81: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
-	81,  // 82: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
-	85,  // 83: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
-	9,   // 84: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
-	12,  // 85: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
-	92,  // 86: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
-	15,  // 87: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
-	8,   // 88: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
-	29,  // 89: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
-	21,  // 90: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
-	23,  // 91: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
-	25,  // 92: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
-	53,  // 93: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
-	55,  // 94: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
-	27,  // 95: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
-	59,  // 96: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
-	48,  // 97: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
-	42,  // 98: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
-	44,  // 99: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
-	51,  // 100: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
-	61,  // 101: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
-	63,  // 102: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
-	84,  // 103: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
-	65,  // 104: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
-	70,  // 105: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
-	68,  // 106: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
-	4,   // 107: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
-	7,   // 108: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
-	88,  // 109: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
-	72,  // 110: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
-	75,  // 111: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
-	80,  // 112: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
-	78,  // 113: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
-	82,  // 114: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
-	86,  // 115: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
-	10,  // 116: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
-	13,  // 117: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
-	93,  // 118: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
-	87,  // [87:119] is the sub-list for method output_type
-	55,  // [55:87] is the sub-list for method input_type
-	55,  // [55:55] is the sub-list for extension type_name
-	55,  // [55:55] is the sub-list for extension extendee
-	0,   // [0:55] is the sub-list for field type_name
+	77,  // 45: tkcoord.v1.StatsResponse.disk:type_name -> tkcoord.v1.DiskStatus
+	76,  // 46: tkcoord.v1.StatsResponse.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	0,   // 47: tkcoord.v1.DiskStatus.level:type_name -> tkcoord.v1.DiskLevel
+	90,  // 48: tkcoord.v1.GetAuditResponse.records:type_name -> tkcoord.v1.AuditRecord
+	92,  // 49: tkcoord.v1.AuditRecord.changes:type_name -> tkcoord.v1.PolicyChange
+	91,  // 50: tkcoord.v1.AuditRecord.key_changes:type_name -> tkcoord.v1.AuditedKeyChange
+	30,  // 51: tkcoord.v1.PolicyChange.before:type_name -> tkcoord.v1.Policy
+	30,  // 52: tkcoord.v1.PolicyChange.after:type_name -> tkcoord.v1.Policy
+	90,  // 53: tkcoord.v1.AppendAuditRequest.record:type_name -> tkcoord.v1.AuditRecord
+	32,  // 54: tkcoord.v1.Policy.PlansEntry.value:type_name -> tkcoord.v1.LimitSize
+	32,  // 55: tkcoord.v1.Policy.PatternsEntry.value:type_name -> tkcoord.v1.LimitSize
+	14,  // 56: tkcoord.v1.Admin.Status:input_type -> tkcoord.v1.StatusRequest
+	1,   // 57: tkcoord.v1.Admin.Bootstrap:input_type -> tkcoord.v1.BootstrapRequest
+	19,  // 58: tkcoord.v1.Admin.GetPolicies:input_type -> tkcoord.v1.GetPoliciesRequest
+	20,  // 59: tkcoord.v1.Admin.ListPolicies:input_type -> tkcoord.v1.ListPoliciesRequest
+	22,  // 60: tkcoord.v1.Admin.GetTraffic:input_type -> tkcoord.v1.GetTrafficRequest
+	24,  // 61: tkcoord.v1.Admin.GetActivity:input_type -> tkcoord.v1.GetActivityRequest
+	52,  // 62: tkcoord.v1.Admin.ApplyPolicies:input_type -> tkcoord.v1.ApplyPoliciesRequest
+	54,  // 63: tkcoord.v1.Admin.PlanPolicies:input_type -> tkcoord.v1.PlanPoliciesRequest
+	26,  // 64: tkcoord.v1.Admin.GetPolicyHistory:input_type -> tkcoord.v1.GetPolicyHistoryRequest
+	58,  // 65: tkcoord.v1.Admin.ReopenPolicies:input_type -> tkcoord.v1.ReopenPoliciesRequest
+	47,  // 66: tkcoord.v1.Admin.GetShares:input_type -> tkcoord.v1.GetSharesRequest
+	41,  // 67: tkcoord.v1.Admin.GetOccupancy:input_type -> tkcoord.v1.GetOccupancyRequest
+	43,  // 68: tkcoord.v1.Admin.RevokeHolder:input_type -> tkcoord.v1.RevokeHolderRequest
+	50,  // 69: tkcoord.v1.Admin.SaveSnapshot:input_type -> tkcoord.v1.SaveSnapshotRequest
+	60,  // 70: tkcoord.v1.Admin.TransferLeadership:input_type -> tkcoord.v1.TransferLeadershipRequest
+	62,  // 71: tkcoord.v1.Admin.RemoveMember:input_type -> tkcoord.v1.RemoveMemberRequest
+	84,  // 72: tkcoord.v1.Admin.CheckSafeToStop:input_type -> tkcoord.v1.CheckSafeToStopRequest
+	64,  // 73: tkcoord.v1.Admin.GetClusterVersion:input_type -> tkcoord.v1.GetClusterVersionRequest
+	69,  // 74: tkcoord.v1.Admin.RaiseClusterVersion:input_type -> tkcoord.v1.RaiseClusterVersionRequest
+	67,  // 75: tkcoord.v1.Admin.AcceptClock:input_type -> tkcoord.v1.AcceptClockRequest
+	3,   // 76: tkcoord.v1.Admin.GetBounds:input_type -> tkcoord.v1.GetBoundsRequest
+	6,   // 77: tkcoord.v1.Admin.SetBounds:input_type -> tkcoord.v1.SetBoundsRequest
+	88,  // 78: tkcoord.v1.Admin.GetAudit:input_type -> tkcoord.v1.GetAuditRequest
+	71,  // 79: tkcoord.v1.Admin.Digest:input_type -> tkcoord.v1.DigestRequest
+	74,  // 80: tkcoord.v1.Node.Stats:input_type -> tkcoord.v1.StatsRequest
+	80,  // 81: tkcoord.v1.Node.Tick:input_type -> tkcoord.v1.TickRequest
+	78,  // 82: tkcoord.v1.Node.AwaitApplied:input_type -> tkcoord.v1.AwaitAppliedRequest
+	82,  // 83: tkcoord.v1.Node.StateDigest:input_type -> tkcoord.v1.StateDigestRequest
+	86,  // 84: tkcoord.v1.Node.LeaderGone:input_type -> tkcoord.v1.LeaderGoneRequest
+	9,   // 85: tkcoord.v1.Node.PrepareBootstrap:input_type -> tkcoord.v1.PrepareBootstrapRequest
+	12,  // 86: tkcoord.v1.Node.StageBootstrap:input_type -> tkcoord.v1.StageBootstrapRequest
+	93,  // 87: tkcoord.v1.Node.AppendAudit:input_type -> tkcoord.v1.AppendAuditRequest
+	15,  // 88: tkcoord.v1.Admin.Status:output_type -> tkcoord.v1.StatusResponse
+	8,   // 89: tkcoord.v1.Admin.Bootstrap:output_type -> tkcoord.v1.BootstrapResponse
+	29,  // 90: tkcoord.v1.Admin.GetPolicies:output_type -> tkcoord.v1.GetPoliciesResponse
+	21,  // 91: tkcoord.v1.Admin.ListPolicies:output_type -> tkcoord.v1.ListPoliciesResponse
+	23,  // 92: tkcoord.v1.Admin.GetTraffic:output_type -> tkcoord.v1.GetTrafficResponse
+	25,  // 93: tkcoord.v1.Admin.GetActivity:output_type -> tkcoord.v1.GetActivityResponse
+	53,  // 94: tkcoord.v1.Admin.ApplyPolicies:output_type -> tkcoord.v1.ApplyPoliciesResponse
+	55,  // 95: tkcoord.v1.Admin.PlanPolicies:output_type -> tkcoord.v1.PlanPoliciesResponse
+	27,  // 96: tkcoord.v1.Admin.GetPolicyHistory:output_type -> tkcoord.v1.GetPolicyHistoryResponse
+	59,  // 97: tkcoord.v1.Admin.ReopenPolicies:output_type -> tkcoord.v1.ReopenPoliciesResponse
+	48,  // 98: tkcoord.v1.Admin.GetShares:output_type -> tkcoord.v1.GetSharesResponse
+	42,  // 99: tkcoord.v1.Admin.GetOccupancy:output_type -> tkcoord.v1.GetOccupancyResponse
+	44,  // 100: tkcoord.v1.Admin.RevokeHolder:output_type -> tkcoord.v1.RevokeHolderResponse
+	51,  // 101: tkcoord.v1.Admin.SaveSnapshot:output_type -> tkcoord.v1.SaveSnapshotResponse
+	61,  // 102: tkcoord.v1.Admin.TransferLeadership:output_type -> tkcoord.v1.TransferLeadershipResponse
+	63,  // 103: tkcoord.v1.Admin.RemoveMember:output_type -> tkcoord.v1.RemoveMemberResponse
+	85,  // 104: tkcoord.v1.Admin.CheckSafeToStop:output_type -> tkcoord.v1.CheckSafeToStopResponse
+	65,  // 105: tkcoord.v1.Admin.GetClusterVersion:output_type -> tkcoord.v1.GetClusterVersionResponse
+	70,  // 106: tkcoord.v1.Admin.RaiseClusterVersion:output_type -> tkcoord.v1.RaiseClusterVersionResponse
+	68,  // 107: tkcoord.v1.Admin.AcceptClock:output_type -> tkcoord.v1.AcceptClockResponse
+	4,   // 108: tkcoord.v1.Admin.GetBounds:output_type -> tkcoord.v1.GetBoundsResponse
+	7,   // 109: tkcoord.v1.Admin.SetBounds:output_type -> tkcoord.v1.SetBoundsResponse
+	89,  // 110: tkcoord.v1.Admin.GetAudit:output_type -> tkcoord.v1.GetAuditResponse
+	72,  // 111: tkcoord.v1.Admin.Digest:output_type -> tkcoord.v1.DigestResponse
+	75,  // 112: tkcoord.v1.Node.Stats:output_type -> tkcoord.v1.StatsResponse
+	81,  // 113: tkcoord.v1.Node.Tick:output_type -> tkcoord.v1.TickResponse
+	79,  // 114: tkcoord.v1.Node.AwaitApplied:output_type -> tkcoord.v1.AwaitAppliedResponse
+	83,  // 115: tkcoord.v1.Node.StateDigest:output_type -> tkcoord.v1.StateDigestResponse
+	87,  // 116: tkcoord.v1.Node.LeaderGone:output_type -> tkcoord.v1.LeaderGoneResponse
+	10,  // 117: tkcoord.v1.Node.PrepareBootstrap:output_type -> tkcoord.v1.PrepareBootstrapResponse
+	13,  // 118: tkcoord.v1.Node.StageBootstrap:output_type -> tkcoord.v1.StageBootstrapResponse
+	94,  // 119: tkcoord.v1.Node.AppendAudit:output_type -> tkcoord.v1.AppendAuditResponse
+	88,  // [88:120] is the sub-list for method output_type
+	56,  // [56:88] is the sub-list for method input_type
+	56,  // [56:56] is the sub-list for extension type_name
+	56,  // [56:56] is the sub-list for extension extendee
+	0,   // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_admin_proto_init() }
@@ -8016,7 +8098,7 @@ func file_tkcoord_v1_admin_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_admin_proto_rawDesc), len(file_tkcoord_v1_admin_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   97,
+			NumMessages:   98,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

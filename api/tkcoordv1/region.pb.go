@@ -110,6 +110,8 @@ type RegionExchangeRequest struct {
 	// strategies, so they are encoded as in the log, in its oldest supported format. The field is
 	// empty if there are none.
 	Delegations []byte `protobuf:"bytes,6,opt,name=delegations,proto3" json:"delegations,omitempty"`
+	// It is used only for display.
+	RecentRequests *RecentRequests `protobuf:"bytes,7,opt,name=recent_requests,json=recentRequests,proto3" json:"recent_requests,omitempty"`
 	// True if the region has learned that it is being drained.
 	Draining bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
 	// The generation of the parent that last accepted this generation of the region, or 0 if none has.
@@ -186,6 +188,13 @@ func (x *RegionExchangeRequest) GetLocalPolicies() *LocalPolicies {
 func (x *RegionExchangeRequest) GetDelegations() []byte {
 	if x != nil {
 		return x.Delegations
+	}
+	return nil
+}
+
+func (x *RegionExchangeRequest) GetRecentRequests() *RecentRequests {
+	if x != nil {
+		return x.RecentRequests
 	}
 	return nil
 }
@@ -1362,6 +1371,10 @@ type ParentStatus struct {
 	Destroyed bool `protobuf:"varint,10,opt,name=destroyed,proto3" json:"destroyed,omitempty"`
 	// The local policies that this region reports to its parent.
 	LocalPolicies *LocalPolicies `protobuf:"bytes,11,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
+	// The number of keys of which this region is the home.
+	DelegatedKeys int64 `protobuf:"varint,12,opt,name=delegated_keys,json=delegatedKeys,proto3" json:"delegated_keys,omitempty"`
+	// The requests of this region.
+	RecentRequests *RecentRequests `protobuf:"bytes,13,opt,name=recent_requests,json=recentRequests,proto3" json:"recent_requests,omitempty"`
 	// True if an operator is draining this region.
 	Draining      bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1475,6 +1488,20 @@ func (x *ParentStatus) GetLocalPolicies() *LocalPolicies {
 	return nil
 }
 
+func (x *ParentStatus) GetDelegatedKeys() int64 {
+	if x != nil {
+		return x.DelegatedKeys
+	}
+	return 0
+}
+
+func (x *ParentStatus) GetRecentRequests() *RecentRequests {
+	if x != nil {
+		return x.RecentRequests
+	}
+	return nil
+}
+
 func (x *ParentStatus) GetDraining() bool {
 	if x != nil {
 		return x.Draining
@@ -1489,7 +1516,8 @@ type EscrowStatus struct {
 	// The name of the policy.
 	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// What the region does while its parent is unreachable: "minimum" if a guaranteed minimum is in
-	// force, and otherwise "fail-closed".
+	// force, "half" if each key that is at home here keeps half of its limit, and otherwise
+	// "fail-closed".
 	Outage string `protobuf:"bytes,2,opt,name=outage,proto3" json:"outage,omitempty"`
 	Keys   int64  `protobuf:"varint,3,opt,name=keys,proto3" json:"keys,omitempty"`
 	// The credits that the region was granted or owns as its minimum. For a concurrency limit, it is
@@ -1502,7 +1530,8 @@ type EscrowStatus struct {
 	Minimum int64 `protobuf:"varint,6,opt,name=minimum,proto3" json:"minimum,omitempty"`
 	// The total number of denials, and of lease requests that were granted less than they needed.
 	Refused int64 `protobuf:"varint,7,opt,name=refused,proto3" json:"refused,omitempty"`
-	// True if the region forwards the policy's ThrottleKit calls to the root.
+	// True if the region forwards the policy's ThrottleKit calls to the root, unless their keys are at
+	// home here.
 	Forwarded bool `protobuf:"varint,8,opt,name=forwarded,proto3" json:"forwarded,omitempty"`
 	// The time until a guaranteed minimum that is not in force yet begins, or 0.
 	MinimumStartsInMs int64 `protobuf:"varint,85,opt,name=minimum_starts_in_ms,json=minimumStartsInMs,proto3" json:"minimum_starts_in_ms,omitempty"`
@@ -1631,6 +1660,13 @@ type RegionStatus struct {
 	Holdings     []*RegionHolding `protobuf:"bytes,9,rep,name=holdings,proto3" json:"holdings,omitempty"`
 	// The region's local policies, as it last reported them.
 	LocalPolicies *LocalPolicies `protobuf:"bytes,10,opt,name=local_policies,json=localPolicies,proto3" json:"local_policies,omitempty"`
+	// The number of keys of which the region is the home.
+	DelegatedKeys int64 `protobuf:"varint,11,opt,name=delegated_keys,json=delegatedKeys,proto3" json:"delegated_keys,omitempty"`
+	// The region's requests. The field is absent if the region has not reported them for 10 seconds.
+	RecentRequests *RecentRequests `protobuf:"bytes,12,opt,name=recent_requests,json=recentRequests,proto3" json:"recent_requests,omitempty"`
+	// True from a recovery of this root until the region has returned the keys that the lost root had
+	// delegated to it. Meanwhile the recovery holds do not end, and no key is delegated.
+	MayHoldLostKeys bool `protobuf:"varint,13,opt,name=may_hold_lost_keys,json=mayHoldLostKeys,proto3" json:"may_hold_lost_keys,omitempty"`
 	// True if an operator is draining the region.
 	Draining bool `protobuf:"varint,90,opt,name=draining,proto3" json:"draining,omitempty"`
 	// True if the region has confirmed the drain, so that its nodes report that they are not ready.
@@ -1741,6 +1777,27 @@ func (x *RegionStatus) GetLocalPolicies() *LocalPolicies {
 		return x.LocalPolicies
 	}
 	return nil
+}
+
+func (x *RegionStatus) GetDelegatedKeys() int64 {
+	if x != nil {
+		return x.DelegatedKeys
+	}
+	return 0
+}
+
+func (x *RegionStatus) GetRecentRequests() *RecentRequests {
+	if x != nil {
+		return x.RecentRequests
+	}
+	return nil
+}
+
+func (x *RegionStatus) GetMayHoldLostKeys() bool {
+	if x != nil {
+		return x.MayHoldLostKeys
+	}
+	return false
 }
 
 func (x *RegionStatus) GetDraining() bool {
@@ -1945,13 +2002,17 @@ type RegionsChangeRequest struct {
 	// For add, the PEM certificates of the authorities to trust for this region alone.
 	Authority string `protobuf:"bytes,3,opt,name=authority,proto3" json:"authority,omitempty"`
 	// Required for destroy. It confirms that no node of the region will ever run again. A region that
-	// is merely partitioned keeps spending its guaranteed minimums, so that each limit would be
-	// exceeded by up to that minimum in every window.
+	// is merely partitioned keeps spending its guaranteed minimums and its half of each delegated key,
+	// so that limits would be exceeded by that much in every window.
 	ConfirmDestroyed bool `protobuf:"varint,4,opt,name=confirm_destroyed,json=confirmDestroyed,proto3" json:"confirm_destroyed,omitempty"`
 	// Required for replace: the generation that takes the region's name. It must be one of the region's
 	// claims, and the generation that has the name must have been silent for 10 seconds. If that one is
-	// merely partitioned, it keeps spending its guaranteed minimums, as for destroy.
-	Generation    uint64 `protobuf:"varint,90,opt,name=generation,proto3" json:"generation,omitempty"`
+	// merely partitioned, limits are exceeded as for destroy.
+	Generation uint64 `protobuf:"varint,90,opt,name=generation,proto3" json:"generation,omitempty"`
+	// For destroy and replace, true to choose service: the keys that were at home in the lost cluster
+	// continue from its latest reports, and each may exceed its limit once, by up to half. Otherwise each
+	// counts as if that cluster had spent its whole half.
+	TrustReports  bool `protobuf:"varint,5,opt,name=trust_reports,json=trustReports,proto3" json:"trust_reports,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2021,6 +2082,13 @@ func (x *RegionsChangeRequest) GetGeneration() uint64 {
 	return 0
 }
 
+func (x *RegionsChangeRequest) GetTrustReports() bool {
+	if x != nil {
+		return x.TrustReports
+	}
+	return false
+}
+
 type RegionsChangeResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -2070,14 +2138,15 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"generation\x18\x03 \x01(\x04R\n" +
 	"generation\x12\x1b\n" +
-	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\xf9\x02\n" +
+	"\tparent_id\x18\x04 \x01(\tR\bparentId\"\xbe\x03\n" +
 	"\x15RegionExchangeRequest\x126\n" +
 	"\bidentity\x18\x01 \x01(\v2\x1a.tkcoord.v1.RegionIdentityR\bidentity\x127\n" +
 	"\bexchange\x18\x02 \x01(\v2\x1b.tkcoord.v1.ExchangeRequestR\bexchange\x12*\n" +
 	"\x04acks\x18\x03 \x03(\v2\x16.tkcoord.v1.MinimumAckR\x04acks\x12\"\n" +
 	"\rround_trip_ms\x18\x04 \x01(\x03R\vroundTripMs\x12@\n" +
 	"\x0elocal_policies\x18\x05 \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12 \n" +
-	"\vdelegations\x18\x06 \x01(\fR\vdelegations\x12\x1a\n" +
+	"\vdelegations\x18\x06 \x01(\fR\vdelegations\x12C\n" +
+	"\x0frecent_requests\x18\a \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\x12\x1a\n" +
 	"\bdraining\x18Z \x01(\bR\bdraining\x12\x1f\n" +
 	"\vaccepted_by\x18[ \x01(\x04R\n" +
 	"acceptedBy\"^\n" +
@@ -2163,7 +2232,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\n" +
 	"applicants\x18\x04 \x03(\v2\x18.tkcoord.v1.RegionStatusR\n" +
 	"applicants\x126\n" +
-	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\"\xbd\x03\n" +
+	"\tdestroyed\x18\x05 \x03(\v2\x18.tkcoord.v1.RegionStatusR\tdestroyed\"\xa9\x04\n" +
 	"\fParentStatus\x12\x1c\n" +
 	"\taddresses\x18\x01 \x03(\tR\taddresses\x12\x1d\n" +
 	"\n" +
@@ -2177,7 +2246,9 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aescrows\x18\t \x03(\v2\x18.tkcoord.v1.EscrowStatusR\aescrows\x12\x1c\n" +
 	"\tdestroyed\x18\n" +
 	" \x01(\bR\tdestroyed\x12@\n" +
-	"\x0elocal_policies\x18\v \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12\x1a\n" +
+	"\x0elocal_policies\x18\v \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12%\n" +
+	"\x0edelegated_keys\x18\f \x01(\x03R\rdelegatedKeys\x12C\n" +
+	"\x0frecent_requests\x18\r \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\x12\x1a\n" +
 	"\bdraining\x18Z \x01(\bR\bdraining\"\xba\x02\n" +
 	"\fEscrowStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
@@ -2189,7 +2260,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\arefused\x18\a \x01(\x03R\arefused\x12\x1c\n" +
 	"\tforwarded\x18\b \x01(\bR\tforwarded\x12/\n" +
 	"\x14minimum_starts_in_ms\x18U \x01(\x03R\x11minimumStartsInMs\x12-\n" +
-	"\x12minimum_exceptions\x18V \x01(\x03R\x11minimumExceptions\"\x8e\x04\n" +
+	"\x12minimum_exceptions\x18V \x01(\x03R\x11minimumExceptions\"\xa7\x05\n" +
 	"\fRegionStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1d\n" +
 	"\n" +
@@ -2202,7 +2273,10 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\rown_authority\x18\b \x01(\bR\fownAuthority\x125\n" +
 	"\bholdings\x18\t \x03(\v2\x19.tkcoord.v1.RegionHoldingR\bholdings\x12@\n" +
 	"\x0elocal_policies\x18\n" +
-	" \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12\x1a\n" +
+	" \x01(\v2\x19.tkcoord.v1.LocalPoliciesR\rlocalPolicies\x12%\n" +
+	"\x0edelegated_keys\x18\v \x01(\x03R\rdelegatedKeys\x12C\n" +
+	"\x0frecent_requests\x18\f \x01(\v2\x1a.tkcoord.v1.RecentRequestsR\x0erecentRequests\x12+\n" +
+	"\x12may_hold_lost_keys\x18\r \x01(\bR\x0fmayHoldLostKeys\x12\x1a\n" +
 	"\bdraining\x18Z \x01(\bR\bdraining\x12-\n" +
 	"\x12drain_acknowledged\x18[ \x01(\bR\x11drainAcknowledged\x12\x1e\n" +
 	"\n" +
@@ -2222,7 +2296,7 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\aminimum\x18\x05 \x01(\x03R\aminimum\x12&\n" +
 	"\x0eunacknowledged\x18\x06 \x01(\bR\x0eunacknowledged\x12\x18\n" +
 	"\aunspent\x18Z \x01(\x03R\aunspent\x12(\n" +
-	"\x10minimum_until_ms\x18[ \x01(\x03R\x0eminimumUntilMs\"\xb1\x01\n" +
+	"\x10minimum_until_ms\x18[ \x01(\x03R\x0eminimumUntilMs\"\xd6\x01\n" +
 	"\x14RegionsChangeRequest\x12\x16\n" +
 	"\x06change\x18\x01 \x01(\tR\x06change\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1c\n" +
@@ -2230,7 +2304,8 @@ const file_tkcoord_v1_region_proto_rawDesc = "" +
 	"\x11confirm_destroyed\x18\x04 \x01(\bR\x10confirmDestroyed\x12\x1e\n" +
 	"\n" +
 	"generation\x18Z \x01(\x04R\n" +
-	"generation\"\x17\n" +
+	"generation\x12#\n" +
+	"\rtrust_reports\x18\x05 \x01(\bR\ftrustReports\"\x17\n" +
 	"\x15RegionsChangeResponse2\x95\x03\n" +
 	"\x06Region\x12Q\n" +
 	"\bExchange\x12!.tkcoord.v1.RegionExchangeRequest\x1a\".tkcoord.v1.RegionExchangeResponse\x12Q\n" +
@@ -2284,61 +2359,65 @@ var file_tkcoord_v1_region_proto_goTypes = []any{
 	(*RegionsChangeRequest)(nil),   // 25: tkcoord.v1.RegionsChangeRequest
 	(*RegionsChangeResponse)(nil),  // 26: tkcoord.v1.RegionsChangeResponse
 	(*ExchangeRequest)(nil),        // 27: tkcoord.v1.ExchangeRequest
-	(*ExchangeResponse)(nil),       // 28: tkcoord.v1.ExchangeResponse
-	(*Policy)(nil),                 // 29: tkcoord.v1.Policy
-	(*RecoveryHold)(nil),           // 30: tkcoord.v1.RecoveryHold
-	(*WatchResponse)(nil),          // 31: tkcoord.v1.WatchResponse
-	(*Call)(nil),                   // 32: tkcoord.v1.Call
-	(*Reply)(nil),                  // 33: tkcoord.v1.Reply
+	(*RecentRequests)(nil),         // 28: tkcoord.v1.RecentRequests
+	(*ExchangeResponse)(nil),       // 29: tkcoord.v1.ExchangeResponse
+	(*Policy)(nil),                 // 30: tkcoord.v1.Policy
+	(*RecoveryHold)(nil),           // 31: tkcoord.v1.RecoveryHold
+	(*WatchResponse)(nil),          // 32: tkcoord.v1.WatchResponse
+	(*Call)(nil),                   // 33: tkcoord.v1.Call
+	(*Reply)(nil),                  // 34: tkcoord.v1.Reply
 }
 var file_tkcoord_v1_region_proto_depIdxs = []int32{
 	0,  // 0: tkcoord.v1.RegionExchangeRequest.identity:type_name -> tkcoord.v1.RegionIdentity
 	27, // 1: tkcoord.v1.RegionExchangeRequest.exchange:type_name -> tkcoord.v1.ExchangeRequest
 	7,  // 2: tkcoord.v1.RegionExchangeRequest.acks:type_name -> tkcoord.v1.MinimumAck
 	2,  // 3: tkcoord.v1.RegionExchangeRequest.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	3,  // 4: tkcoord.v1.LocalPolicies.policies:type_name -> tkcoord.v1.LocalPolicy
-	28, // 5: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
-	5,  // 6: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
-	6,  // 7: tkcoord.v1.RegionExchangeResponse.minimum_updates:type_name -> tkcoord.v1.MinimumUpdate
-	0,  // 8: tkcoord.v1.RegionPoliciesRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	29, // 9: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
-	30, // 10: tkcoord.v1.RegionPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
-	0,  // 11: tkcoord.v1.RegionPingRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	0,  // 12: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	31, // 13: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
-	0,  // 14: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
-	15, // 15: tkcoord.v1.RegionForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
-	32, // 16: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
-	17, // 17: tkcoord.v1.RegionForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
-	33, // 18: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
-	20, // 19: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
-	22, // 20: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
-	22, // 21: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
-	22, // 22: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
-	21, // 23: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
-	2,  // 24: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	24, // 25: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
-	2,  // 26: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
-	23, // 27: tkcoord.v1.RegionStatus.claims:type_name -> tkcoord.v1.RegionClaim
-	1,  // 28: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
-	8,  // 29: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
-	10, // 30: tkcoord.v1.Region.Ping:input_type -> tkcoord.v1.RegionPingRequest
-	12, // 31: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
-	14, // 32: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
-	18, // 33: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
-	25, // 34: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
-	4,  // 35: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
-	9,  // 36: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
-	11, // 37: tkcoord.v1.Region.Ping:output_type -> tkcoord.v1.RegionPingResponse
-	13, // 38: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
-	16, // 39: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
-	19, // 40: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
-	26, // 41: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
-	35, // [35:42] is the sub-list for method output_type
-	28, // [28:35] is the sub-list for method input_type
-	28, // [28:28] is the sub-list for extension type_name
-	28, // [28:28] is the sub-list for extension extendee
-	0,  // [0:28] is the sub-list for field type_name
+	28, // 4: tkcoord.v1.RegionExchangeRequest.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	3,  // 5: tkcoord.v1.LocalPolicies.policies:type_name -> tkcoord.v1.LocalPolicy
+	29, // 6: tkcoord.v1.RegionExchangeResponse.exchange:type_name -> tkcoord.v1.ExchangeResponse
+	5,  // 7: tkcoord.v1.RegionExchangeResponse.root:type_name -> tkcoord.v1.RootClock
+	6,  // 8: tkcoord.v1.RegionExchangeResponse.minimum_updates:type_name -> tkcoord.v1.MinimumUpdate
+	0,  // 9: tkcoord.v1.RegionPoliciesRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	30, // 10: tkcoord.v1.RegionPoliciesResponse.policies:type_name -> tkcoord.v1.Policy
+	31, // 11: tkcoord.v1.RegionPoliciesResponse.holds:type_name -> tkcoord.v1.RecoveryHold
+	0,  // 12: tkcoord.v1.RegionPingRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	0,  // 13: tkcoord.v1.RegionWatchRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	32, // 14: tkcoord.v1.RegionWatchResponse.update:type_name -> tkcoord.v1.WatchResponse
+	0,  // 15: tkcoord.v1.RegionForwardRequest.identity:type_name -> tkcoord.v1.RegionIdentity
+	15, // 16: tkcoord.v1.RegionForwardRequest.calls:type_name -> tkcoord.v1.ForwardedCall
+	33, // 17: tkcoord.v1.ForwardedCall.call:type_name -> tkcoord.v1.Call
+	17, // 18: tkcoord.v1.RegionForwardResponse.replies:type_name -> tkcoord.v1.ForwardedReply
+	34, // 19: tkcoord.v1.ForwardedReply.reply:type_name -> tkcoord.v1.Reply
+	20, // 20: tkcoord.v1.RegionsGetResponse.parent:type_name -> tkcoord.v1.ParentStatus
+	22, // 21: tkcoord.v1.RegionsGetResponse.regions:type_name -> tkcoord.v1.RegionStatus
+	22, // 22: tkcoord.v1.RegionsGetResponse.applicants:type_name -> tkcoord.v1.RegionStatus
+	22, // 23: tkcoord.v1.RegionsGetResponse.destroyed:type_name -> tkcoord.v1.RegionStatus
+	21, // 24: tkcoord.v1.ParentStatus.escrows:type_name -> tkcoord.v1.EscrowStatus
+	2,  // 25: tkcoord.v1.ParentStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	28, // 26: tkcoord.v1.ParentStatus.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	24, // 27: tkcoord.v1.RegionStatus.holdings:type_name -> tkcoord.v1.RegionHolding
+	2,  // 28: tkcoord.v1.RegionStatus.local_policies:type_name -> tkcoord.v1.LocalPolicies
+	28, // 29: tkcoord.v1.RegionStatus.recent_requests:type_name -> tkcoord.v1.RecentRequests
+	23, // 30: tkcoord.v1.RegionStatus.claims:type_name -> tkcoord.v1.RegionClaim
+	1,  // 31: tkcoord.v1.Region.Exchange:input_type -> tkcoord.v1.RegionExchangeRequest
+	8,  // 32: tkcoord.v1.Region.Policies:input_type -> tkcoord.v1.RegionPoliciesRequest
+	10, // 33: tkcoord.v1.Region.Ping:input_type -> tkcoord.v1.RegionPingRequest
+	12, // 34: tkcoord.v1.Region.Watch:input_type -> tkcoord.v1.RegionWatchRequest
+	14, // 35: tkcoord.v1.Region.Forward:input_type -> tkcoord.v1.RegionForwardRequest
+	18, // 36: tkcoord.v1.Regions.Get:input_type -> tkcoord.v1.RegionsGetRequest
+	25, // 37: tkcoord.v1.Regions.Change:input_type -> tkcoord.v1.RegionsChangeRequest
+	4,  // 38: tkcoord.v1.Region.Exchange:output_type -> tkcoord.v1.RegionExchangeResponse
+	9,  // 39: tkcoord.v1.Region.Policies:output_type -> tkcoord.v1.RegionPoliciesResponse
+	11, // 40: tkcoord.v1.Region.Ping:output_type -> tkcoord.v1.RegionPingResponse
+	13, // 41: tkcoord.v1.Region.Watch:output_type -> tkcoord.v1.RegionWatchResponse
+	16, // 42: tkcoord.v1.Region.Forward:output_type -> tkcoord.v1.RegionForwardResponse
+	19, // 43: tkcoord.v1.Regions.Get:output_type -> tkcoord.v1.RegionsGetResponse
+	26, // 44: tkcoord.v1.Regions.Change:output_type -> tkcoord.v1.RegionsChangeResponse
+	38, // [38:45] is the sub-list for method output_type
+	31, // [31:38] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_region_proto_init() }

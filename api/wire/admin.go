@@ -98,6 +98,7 @@ func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.Region
 		Name: x.Name, ClusterId: x.ClusterID, Removed: x.Removed, SilentMs: -1, RoundTripMs: int64(x.RoundTrip),
 		Exchanges: x.Exchanges, Refused: x.Refused, OwnAuthority: x.Authority != "", LocalPolicies: LocalReportToProto(&x.Local),
 		Draining: x.Drain != fsm.NotDraining, DrainAcknowledged: x.Drain == fsm.DrainAcknowledged, Generation: x.Generation,
+		MayHoldLostKeys: x.MayHoldLostKeys,
 	}
 	for _, c := range x.LiveClaims(now) {
 		s.Claims = append(s.Claims, &tkcoordv1.RegionClaim{Generation: c.Generation, SilentMs: int64(max(0, now-c.LastSeen))})
@@ -109,8 +110,8 @@ func RegionStatusToProto(x *fsm.RegionState, now clock.Millis) *tkcoordv1.Region
 }
 
 // EscrowStatusToProto describes a region's escrow under a policy that it has inherited from the
-// root.
-func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
+// root. mayBeHome is true if the root can delegate keys to the region.
+func EscrowStatusToProto(x *fsm.PolicyStatus, mayBeHome bool) *tkcoordv1.EscrowStatus {
 	c := &x.Counters
 	e := &tkcoordv1.EscrowStatus{
 		Policy: x.Name, Outage: "fail-closed", Keys: c.LiveKeys, Held: int64(c.LiveCapacity), Outstanding: int64(c.LiveOutstanding),
@@ -120,6 +121,8 @@ func EscrowStatusToProto(x *fsm.PolicyStatus) *tkcoordv1.EscrowStatus {
 	}
 	if x.RegionMinimumCredits > 0 {
 		e.Outage = "minimum"
+	} else if mayBeHome && x.Delegates() {
+		e.Outage = "half"
 	}
 	if x.Guard.Shared > 0 {
 		e.Held, e.Outstanding = x.Guard.Limit, x.Guard.Shared

@@ -244,10 +244,12 @@ func ChangeRegionCommand(req *tkcoordv1.RegionsChangeRequest) (fsm.ChangeRegion,
 	}
 	if action == fsm.DestroyRegion && !req.ConfirmDestroyed {
 		return fsm.ChangeRegion{}, &fsm.FieldError{Field: "confirm_destroyed", Value: "false", Want: "true, which confirms that no node " +
-			"of the region will run again: a region that is only cut off goes on spending its guaranteed minimums, " +
-			"and limits are exceeded by that much"}
+			"of the region will run again: a region that is only cut off goes on spending its guaranteed minimums and its half " +
+			"of each delegated key, and limits are exceeded by that much"}
 	}
-	return fsm.ChangeRegion{Action: action, Name: req.Region, Authority: req.Authority, Generation: req.Generation}, nil
+	return fsm.ChangeRegion{
+		Action: action, Name: req.Region, Authority: req.Authority, Generation: req.Generation, TrustsReports: req.TrustReports,
+	}, nil
 }
 
 // RegionIdentity returns the identity with which the region of that name, whose state is m,

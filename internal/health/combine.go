@@ -59,7 +59,7 @@ func Combine(view *tkcoordv1.StatusResponse, responses []Response) Report {
 }
 
 func concernsOtherClusters(c Cause) bool {
-	return c == ParentUnreachable || c == RegionApplicant || c == RegionCopy
+	return c == ParentUnreachable || c == RegionApplicant || c == RegionCopy || c == RegionAwaited
 }
 
 // A combination is the result of Combine in the making.

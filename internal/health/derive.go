@@ -76,6 +76,8 @@ type Facts struct {
 	Applicants []string
 	// ClaimedRegions names the regions that a restored or recovered copy asks to replace.
 	ClaimedRegions []string
+	// AwaitedRegions names the regions that may still decide keys that this root had delegated before its recovery.
+	AwaitedRegions []string
 
 	Alarms []*tkcoordv1.Alarm
 	// Holds lists recovery holds, and UnlistedHolds counts the others.
@@ -175,8 +177,8 @@ func (d *derivation) addClock() {
 
 func (d *derivation) addRegions() {
 	if d.ParentUnreachable {
-		d.add(ParentUnreachable, "this region is cut off from its parent, and can use only its escrow and its guaranteed minimums",
-			"run tkcoord region status to see why")
+		d.add(ParentUnreachable, "this region is cut off from its parent, and can use only its half of each key that is at home here, "+
+			"its escrow and its guaranteed minimums", "run tkcoord region status to see why")
 	}
 	if d.ParentJoinProblem != "" && d.ParentMismatch == "" { // A node with a mistaken --parent does not make its cluster a region.
 		d.add(ParentNotJoined, "this cluster has not joined its parent: "+d.ParentJoinProblem, "")
@@ -196,6 +198,9 @@ func (d *derivation) addRegions() {
 	}
 	for _, name := range d.Applicants {
 		d.add(RegionApplicant, "cluster "+name+" asks to be a region of this one", "to accept it, run: tkcoord region add "+name)
+	}
+	for _, name := range d.AwaitedRegions {
+		d.report = append(d.report, OfAwaitedRegion(name))
 	}
 	for _, name := range d.ClaimedRegions {
 		d.add(RegionCopy, "a second copy of region "+name+" is running and is refused", "run tkcoord region status to see what to do")

@@ -42,6 +42,7 @@ const (
 	ParentNotJoined    Cause = "parent-not-joined"
 	RegionApplicant    Cause = "region-applicant"
 	RegionCopy         Cause = "region-copy"
+	RegionAwaited      Cause = "region-awaited"
 )
 
 // These are the causes that only Combine finds, because they need the responses of several nodes.
@@ -91,6 +92,7 @@ var causes = map[Cause]traits{
 	ParentNotJoined:    {title: "This cluster has not joined its parent", ofCluster: true},
 	RegionApplicant:    {title: "A cluster asks to be a region", ofCluster: true, warning: true},
 	RegionCopy:         {title: "A restored copy claims a region", ofCluster: true},
+	RegionAwaited:      {title: "The recovery waits for a region", ofCluster: true, warning: true},
 	NoQuorum:           {title: "The cluster has no leader", ofCluster: true, undecided: true},
 	Member:             {title: "A member is not healthy"},
 }

@@ -17,6 +17,13 @@ func OfHold(h *tkcoordv1.RecoveryHold) *Condition {
 		fmt.Sprintf("to end the hold, run%s: tkcoord policy reopen %s", where, h.Policy))
 }
 
+// OfAwaitedRegion returns the condition of a recovered root whose region has not returned the keys that were delegated to it.
+func OfAwaitedRegion(name string) *Condition {
+	return newCondition(RegionAwaited, "", "region "+name+" may still decide keys that were delegated before the recovery; "+
+		"until it has returned them, the holds of policies that delegate keys do not end, and no key gets a home",
+		"let the region reach this cluster or, if it is lost, run: tkcoord region remove "+name+" --destroyed")
+}
+
 // DescribeHoldEffect says what a hold does to requests, and until when.
 func DescribeHoldEffect(h *tkcoordv1.RecoveryHold) string {
 	until := fmt.Sprintf("until %s (%s)", formatTime(time.UnixMilli(h.UntilMs+999)), FormatHoldLength(h.RemainingMs))

@@ -63,6 +63,8 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 		return forecast{}
 	case s.Remaining <= 0:
 		return forecast{Headline: "Used up", Detail: "Nothing remains at the moment.", RunsOut: true}
+	case s.Home.GetUsageAgeMs() > 0:
+		return forecast{Headline: "Unknown here", Detail: "The console of the key's home region shows its pace."}
 	}
 	hasWindows := hasFixedWindows(p)
 	var units, overMs int64

@@ -88,6 +88,31 @@ func TestEdgesAndRegions(t *testing.T) {
 	})
 }
 
+func TestHomeRegion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := servertest.NewCluster(t, policies)
+		region := root.NewRegion("eu")
+		atRoot, atHome, e := newBrowser(t, root), newBrowser(t, region), region.NewEdge()
+		must(e.Limiter("api").Check(t.Context(), "warm-up", 1)) // An edge sends its first request twice.
+		for range 8 {
+			must(e.Limiter("hourly").Check(t.Context(), "ann", 1))
+			time.Sleep(time.Second)
+		}
+		time.Sleep(5 * time.Second)
+		const ann = "/console/key?policy=hourly&key=ann"
+		atRoot.get("/console/regions").want(200, "eu 1 66.7% 9")
+		atHome.get("/console/regions").want(200, "eu 1 66.7% 9", "keeps half of each delegated key")
+		atHome.get(ann).want(200, "8 of 1,000", "Home region eu", "!Usage as of")
+		atRoot.get("/console/key?policy=hourly&key=a").want(200, "2 (eu, ")
+		key := atRoot.get(ann).want(200, "2 of 1,000", "Home region eu", "Usage as of", "Unknown here")
+
+		region.Partition()
+		key.submit("topup", url.Values{"amount": {"5"}}).confirm().want(200, "applies there only when its link to the root returns")
+		key.submit("reset", nil).confirm().want(409, "nothing has changed")
+	})
+}
+
 func TestManyPolicies(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

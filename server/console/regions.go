@@ -27,9 +27,17 @@ type regionsPage struct {
 	Parent  *tkcoordv1.ParentStatus
 	// Pictures has the tree for wide screens and for narrow ones. It is empty for a cluster on its own.
 	Pictures []picture
+	Homes    []home
 	Holdings []holding
 	// Omitted is the number of holdings and escrows that are not listed.
 	Omitted int
+}
+
+// A home says how much a region decides itself. Requests is nil if the region has not reported them.
+type home struct {
+	Region        string
+	DelegatedKeys int64
+	Requests      *tkcoordv1.RecentRequests
 }
 
 type holding struct {
@@ -56,6 +64,7 @@ func showRegions(v *visit) {
 	res, f := v.readRegions()
 	page := regionsPage{Failure: f, Parent: res.GetParent()}
 	for _, r := range res.GetRegions() {
+		page.Homes = append(page.Homes, home{r.Name, r.DelegatedKeys, r.RecentRequests})
 		slices.SortStableFunc(r.Holdings, func(a, b *tkcoordv1.RegionHolding) int { return cmp.Compare(b.Held, a.Held) })
 		shown := head(r.Holdings, maxRows/2)
 		page.Omitted += len(r.Holdings) - len(shown)
@@ -64,6 +73,7 @@ func showRegions(v *visit) {
 		}
 	}
 	if p := page.Parent; p != nil {
+		page.Homes = slices.Insert(page.Homes, 0, home{res.Cluster, p.DelegatedKeys, p.RecentRequests})
 		slices.SortStableFunc(p.Escrows, func(a, b *tkcoordv1.EscrowStatus) int { return cmp.Compare(b.Held, a.Held) })
 		page.Omitted += max(0, len(p.Escrows)-maxRows)
 		p.Escrows = head(p.Escrows, maxRows)

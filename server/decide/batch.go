@@ -63,6 +63,9 @@ func (d *Decider) Attempt(ctx context.Context, begin time.Time, items []*Item) {
 	}
 	took := time.Since(begin)
 	for _, x := range items {
+		if x.q != nil && !x.IsPending {
+			d.locality.count(x.q, x.Err)
+		}
 		if x.Err != nil || x.IsPending {
 			continue
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/tkcoord/tkcoord/escrow"
@@ -20,8 +21,9 @@ type Decider struct {
 	recorder  Recorder
 	failsOpen bool
 	// credits is nil if the node leases none.
-	credits Credits
-	denials denialCache
+	credits  Credits
+	denials  denialCache
+	locality localityCounter
 }
 
 // New returns a Decider that leases no credits.
@@ -65,6 +67,9 @@ func (d *Decider) accept(r *Request) (*request, error) {
 		return nil, err
 	}
 	d.resolve(q)
+	if q.some(q.isInherited) {
+		q.isDecidedByParent = new(atomic.Bool)
+	}
 	if !slices.ContainsFunc(q.Parts, func(p fsm.Part) bool { return escrow.IsShortened(p.Key) }) {
 		return q, nil
 	}
@@ -94,6 +99,7 @@ func (d *Decider) complete(ctx context.Context, q *request, begin time.Time) (Re
 	if !q.isKnown { // The policies may have arrived in the meantime.
 		d.resolve(q)
 	}
+	d.locality.count(q, err)
 	if err != nil {
 		res, err = d.answerUndecided(ctx, q, begin, res, err)
 	}

@@ -35,6 +35,7 @@
 //
 //  1. request.go defines a request and its result, and config.go what the package needs from its node.
 //  2. decide.go has the sequence of stages, and record.go reports its results to the metrics.
+//     locality.go counts the requests that a region decides itself.
 //  3. credits.go and denialcache.go answer at the node.
 //  4. owner.go asks the clusters, and home.go has the steps for keys that are at home in a region.
 //     minimum.go spends a region's guaranteed minimums, and incurred.go

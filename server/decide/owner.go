@@ -101,6 +101,9 @@ func (d *Decider) askLogForOtherKeys(ctx context.Context, q *request, res Result
 func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
 	atHome := d.peekAtHome(q)
 	res, err := q.send(ctx, d.cluster.Forward)
+	if err == nil && q.isDecidedByParent != nil {
+		q.isDecidedByParent.Store(true)
+	}
 	if err == nil {
 		q.addUsageAtHome(res.Decisions, atHome)
 	}

@@ -3,6 +3,7 @@ package decide
 import (
 	"context"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
@@ -166,6 +167,9 @@ type request struct {
 	isKnown bool
 	// isInHomeRegion is true if a policy delegates its keys, and this cluster is a region that can be their home.
 	isInHomeRegion bool
+	// isDecidedByParent is set when the parent has answered the request or one of its subsets, which share it. It is nil unless the
+	// request was known to have a policy of the root when it arrived.
+	isDecidedByParent *atomic.Bool
 	// firstAttempt, if it is not nil, has the outcome of the request's first attempt in this
 	// cluster's log.
 	firstAttempt *Item

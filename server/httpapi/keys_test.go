@@ -88,8 +88,8 @@ func TestKeyWithUnreachableHome(t *testing.T) {
 			atHome.post("/v1/check", ann+`}`).want(200, "allowed=true")
 			time.Sleep(time.Second)
 		}
-		eu.Partition()
 		atHome.get("/v1/key?policy=tokens&key=ann").want(200, "used=3", `home.region="eu"`, "home.usage_age_ms=0")
+		eu.Partition()
 		c.post("/v1/keys/reset", ann+`}`).want(409, `reason="HOME_UNREACHABLE"`)
 		c.post("/v1/keys/refund", ann+`, "amount": 1}`).want(409, `reason="HOME_UNREACHABLE"`)
 		c.post("/v1/keys/block", ann+`}`).want(200, `pending_homes=["eu"]`, "status.home.lacks_change=true")

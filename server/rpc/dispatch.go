@@ -52,6 +52,8 @@ type dispatcher struct {
 	floods floodTable
 	// waitQueues has the edges whose callers wait for keys that this node has denied as the leader.
 	waitQueues waitQueueTable
+	// localities has the requests that the regions of this cluster have reported.
+	localities regionLocalities
 
 	// health is the latest result of deriveServiceHealth, or nil before the first one.
 	health atomic.Pointer[health.Report]

@@ -53,6 +53,9 @@ func (d *dispatcher) deriveHealth() health.Report {
 			f.Applicants = append(f.Applicants, r.Name)
 		}
 		for _, r := range m.Regions() {
+			if r.MayHoldLostKeys {
+				f.AwaitedRegions = append(f.AwaitedRegions, r.Name)
+			}
 			if len(r.LiveClaims(now)) > 0 {
 				f.ClaimedRegions = append(f.ClaimedRegions, r.Name)
 			}

@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -20,8 +21,9 @@ import (
 // each other.
 type Node struct {
 	tkcoordv1.UnimplementedNodeServer
-	node  *transport.Node
-	audit *Auditor
+	node    *transport.Node
+	audit   *Auditor
+	decider *decide.Decider
 }
 
 // Stats returns this node's log position and wall clock, and the newest log format that it can
@@ -40,6 +42,8 @@ func (n *Node) Stats(context.Context, *tkcoordv1.StatsRequest) (*tkcoordv1.Stats
 		NameConflict: s.NameConflict,
 		Disk:         s.Disk.Proto(),
 		Stopping:     n.node.IsStopping(),
+
+		RecentRequests: recentRequestsOf(n.decider),
 	}, nil
 }
 

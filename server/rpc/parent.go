@@ -37,9 +37,11 @@ type Parent interface {
 	Forward(ctx context.Context, policy string, c *tkcoordv1.Call, repeatable, highPriority bool) (*tkcoordv1.Reply, error)
 	// PingTime returns how long the latest ping of the parent's nearest node has taken, or 0 before the first.
 	PingTime() time.Duration
-	// Describe fills in the parent's addresses, the round-trip time and the current problem of the
-	// link, if any.
+	// Describe fills in the parent's addresses, the round-trip time, the recent requests and the current
+	// problem of the link, if any.
 	Describe(*tkcoordv1.ParentStatus)
+	// SetRecentRequests sets the counts of the whole region that the link reports from now on. They may be nil.
+	SetRecentRequests(*tkcoordv1.RecentRequests)
 }
 
 // inRegion reports whether this node has a link to a parent, and was not given it by mistake.

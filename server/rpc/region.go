@@ -84,6 +84,7 @@ func regionExchangeCommand(d *dispatcher, req *tkcoordv1.RegionExchangeRequest) 
 func regionExchangeResponse(
 	d *dispatcher, req *tkcoordv1.RegionExchangeRequest, a *transport.Applied,
 ) (*tkcoordv1.RegionExchangeResponse, error) {
+	d.localities.put(req.Identity.GetRegion(), req.RecentRequests)
 	return wire.RegionExchangeResponse(req, wireApplied(a), d.cluster()), nil
 }
 

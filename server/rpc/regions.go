@@ -17,7 +17,8 @@ import (
 // Regions serves tkcoord.v1.Regions.
 type Regions struct {
 	tkcoordv1.UnimplementedRegionsServer
-	admin *Admin
+	admin      *Admin
+	localities *regionLocalities
 }
 
 // Get describes the parent and the regions of this cluster.
@@ -63,6 +64,8 @@ func (r *Regions) Get(ctx context.Context, req *tkcoordv1.RegionsGetRequest) (*t
 			})
 			for _, x := range regions {
 				s := wire.RegionStatusToProto(&x, now)
+				s.RecentRequests = r.localities.get(x.Name)
+				node.Replica().Query(func(m *fsm.Machine) { s.DelegatedKeys = int64(m.DelegatedKeys(x.Name)) })
 				for _, h := range holdings {
 					if h.Region == x.Name {
 						s.Holdings = append(s.Holdings, wire.RegionHoldingToProto(h))
@@ -79,14 +82,16 @@ func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 	node := r.admin.node
 	var p region.ParentState
 	var all []fsm.PolicyStatus
-	var destroyed, draining bool
+	var destroyed, draining, mayBeHome bool
+	var homeKeys int
 	node.Replica().Query(func(m *fsm.Machine) {
 		p, destroyed, draining = m.Parent(), m.HasAlarm(fsm.AlarmDestroyed), m.Position().Draining
 		_, all = m.Policies()
+		homeKeys, mayBeHome = m.HomeKeys(), m.MayBeHome()
 	})
 	s := &tkcoordv1.ParentStatus{
 		ClusterId: p.Owner, RootId: p.Root.ID, ClockSampleAgeMs: -1, Unreachable: p.Unreachable, Removed: p.Removed, Destroyed: destroyed,
-		Draining: draining,
+		Draining: draining, DelegatedKeys: int64(homeKeys),
 	}
 	switch {
 	case node.UsesParent():
@@ -101,7 +106,7 @@ func (r *Regions) describeParent() *tkcoordv1.ParentStatus {
 	}
 	for i := range all {
 		if x := &all[i]; x.Inherited {
-			s.Escrows = append(s.Escrows, wire.EscrowStatusToProto(x))
+			s.Escrows = append(s.Escrows, wire.EscrowStatusToProto(x, mayBeHome))
 		}
 	}
 	return s

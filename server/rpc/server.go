@@ -196,8 +196,8 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin})
 	tkcoordv1.RegisterChargesServer(s.grpc, s.charges)
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
-	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin})
-	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit})
+	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin, localities: &s.route.localities})
+	tkcoordv1.RegisterNodeServer(s.grpc, &Node{node: node, audit: s.audit, decider: s.Decider()})
 	tkcoordv1.RegisterUploadServer(s.grpc, newUploadService(s))
 	tkcoordv1.RegisterAccessServer(s.grpc, accessService{server: s})
 	grpc_health_v1.RegisterHealthServer(s.grpc, &healthService{Server: s.health, drain: s.drain})
@@ -280,6 +280,7 @@ func (s *Server) Run(ctx context.Context, grace time.Duration) error {
 	background, done := context.WithCancel(ctx)
 	var tasks sync.WaitGroup
 	tasks.Go(func() { s.reportHealth(background) })
+	tasks.Go(func() { s.reportLocality(background) })
 	tasks.Go(func() { s.catalog.run(background) })
 	tasks.Go(func() { logHolds(background, s.audit.node, s.audit.logger) })
 	tasks.Go(func() { s.route.watchLeader(background, s.cfg.Fail == FailOpen) })

@@ -97,6 +97,7 @@ func usageNotes(e *jsonv1.UsageEffect) (notes []string) {
 		}
 	}
 	note(e.Keys > 0, fmt.Sprintf("forgets the usage of %s (%s) for good", pluralize(e.Keys, "key"), pluralize(e.Units, "unit")))
+	note(e.DelegatedKeys > 0, "forgets "+unreportedUsageText(e.DelegatedKeys)+" for good")
 	note(e.Sketch, "forgets the usage of the keys beyond maxKeys for good")
 	records := "forgets " + pluralize(e.KeyRecords, "key record") + " (plans, limits and blocks)"
 	keptUntil := formatSeconds(e.RecordsKeptUntil)
@@ -106,6 +107,10 @@ func usageNotes(e *jsonv1.UsageEffect) (notes []string) {
 	note(e.PlanRecords > 0, "forgets the plan of "+pluralize(e.PlanRecords, "key")+": their records name a plan that is removed")
 	note(e.DeniedKeys > 0, "denies "+pluralize(e.DeniedKeys, "key")+" at once, whose usage has reached the new limit")
 	return notes
+}
+
+func unreportedUsageText(delegatedKeys int64) string {
+	return "the unreported usage of " + pluralize(delegatedKeys, "key") + " in home regions"
 }
 
 // policiesNeedingConsent returns the sorted names of the policies that --forget-usage must cover.
@@ -121,19 +126,22 @@ func (p *plan) policiesNeedingConsent() (names []string) {
 
 // forgottenText sums up the effects that need --forget-usage, under the policies with the given sorted names.
 func (p *plan) forgottenText(names []string) string {
-	var keys, records, plans int64
+	var keys, records, plans, delegated int64
 	var units uint64 // Each effect has less than 2^53 units.
 	var sketch bool
 	for _, e := range p.UsageEffects {
 		if _, isNamed := slices.BinarySearch(names, e.Policy); isNamed && e.NeedsConsent {
 			keys, records, sketch = keys+e.Keys, records+e.KeyRecords, sketch || e.Sketch
-			plans += e.PlanRecords
+			plans, delegated = plans+e.PlanRecords, delegated+e.DelegatedKeys
 			units = min(units+uint64(e.Units), 1<<63)
 		}
 	}
 	var parts []string
 	if keys > 0 {
 		parts = append(parts, fmt.Sprintf("the usage of %s (%s)", pluralize(keys, "key"), pluralize(units, "unit")))
+	}
+	if delegated > 0 {
+		parts = append(parts, unreportedUsageText(delegated))
 	}
 	if sketch {
 		parts = append(parts, "the usage of keys beyond maxKeys")

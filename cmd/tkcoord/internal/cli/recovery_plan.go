@@ -5,6 +5,7 @@ import (
 	"os"
 	"os/user"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/pflag"
@@ -104,6 +105,22 @@ func (r *recoveryPlan) regionsText() string {
 	if !r.mayHaveMinimums {
 		return ""
 	}
-	return wrapText("", "Regions must reach this cluster by then, or be stopped. "+
+	return r.awaitedRegionsText() + wrapText("", "Regions must reach this cluster before the holds end, or be stopped. "+
 		"A region that is cut off may spend a guaranteed minimum that this state does not record.")
+}
+
+// awaitedRegionsText names the regions for which the holds wait. It returns "" if there are none.
+func (r *recoveryPlan) awaitedRegionsText() string {
+	var names []string
+	for _, x := range r.machine.Regions() {
+		if x.MayHoldLostKeys {
+			names = append(names, x.Name)
+		}
+	}
+	if len(names) == 0 {
+		return ""
+	}
+	return wrapText("", "These regions may still decide delegated keys: "+strings.Join(names, ", ")+". The holds count from when the last "+
+		"of them has reached this cluster, so they can last longer than shown. With service, a key can exceed its limit by half in every "+
+		"window until its home has done so. If a region is lost too, run afterwards: tkcoord region remove NAME --destroyed")
 }

@@ -96,6 +96,7 @@ func (a *cli) warnBeforeAdd(name string) regionPreflight {
 
 func newRegionRemoveCommand(a *cli) *cobra.Command {
 	var yes, destroyed bool
+	var choice recoveryChoice
 	cmd := &cobra.Command{
 		Use:   "remove NAME",
 		Short: "Stop granting credits to a region",
@@ -105,37 +106,59 @@ region drain' first if it still has traffic.
 
 The credits that the region holds stay counted until their windows end. Its
 guaranteed minimums stay set aside until the region has acknowledged the
-removal, so the command never causes a limit to be exceeded.
+removal, and it keeps its half of each delegated key until it has returned the
+key. So the command never causes a limit to be exceeded.
 
 --destroyed can cause limits to be exceeded. With it you declare that no node of
 the region will ever run again, and the parent frees the region's guaranteed
-minimums and its name. The parent cannot distinguish a destroyed region from one
-that is cut off. A region that is only cut off keeps spending its minimums: with
-a limit of 20 and a minimum of 5, up to 25 are admitted for each key in every
-window. The command shows these figures for your policies and asks for
-confirmation; without a terminal it needs --yes. If the region returns, it is
-refused and both clusters raise an alarm.`,
+minimums, its delegated keys and its name. The parent cannot distinguish a
+destroyed region from one that is cut off. A region that is only cut off keeps
+spending: with a limit of 20, up to 30 are admitted in every window for each
+delegated key, or 25 for each key under a minimum of 5. The command shows what
+is at risk and asks for confirmation; without a terminal it needs --yes. If the
+region returns, it is refused and both clusters raise an alarm.
+
+` + lostKeysHelp,
 		Example: `  tkcoord region remove eu
-  tkcoord region remove eu --destroyed`,
+  tkcoord region remove eu --destroyed --choose service`,
 		Args: wantArgs(1, 1, "one NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			name := args[0]
 			if destroyed {
-				req := &tkcoordv1.RegionsChangeRequest{Change: "destroy", Region: name, ConfirmDestroyed: true}
-				return a.changeRegion(cmd, req, "region "+name+" is declared destroyed", a.confirmDestroyed(name, yes))
+				req := &tkcoordv1.RegionsChangeRequest{
+					Change: "destroy", Region: name, ConfirmDestroyed: true, TrustReports: choice == chooseService,
+				}
+				return a.changeRegion(cmd, req, "region "+name+" is declared destroyed", a.confirmDestroyed(req, yes))
 			}
-			ask := a.confirmRegionChange(yes, "Region "+name+" will deny all requests under the root's policies. Continue?")
+			if choice != "" {
+				return usagef("--choose needs --destroyed, because a region that is only removed returns its keys")
+			}
+			ask := a.confirmRemoval(name, yes)
 			return a.changeRegion(cmd, &tkcoordv1.RegionsChangeRequest{Change: "remove", Region: name}, "region "+name+" is removed", ask)
 		},
 	}
 	cmd.Flags().BoolVar(&destroyed, "destroyed", false, "none of its nodes will ever run again; if one does, limits can be exceeded")
+	registerLostKeysChoice(cmd, &choice)
 	registerYes(cmd, &yes)
 	return cmd
 }
 
+// confirmRemoval warns if the region has keys to return, and asks for confirmation unless yes is set.
+func (a *cli) confirmRemoval(name string, yes bool) regionPreflight {
+	return func(ctx context.Context, c *client, now *tkcoordv1.RegionsGetResponse) error {
+		if n := findRegion(now.Regions, name).GetDelegatedKeys(); n > 0 {
+			fmt.Fprint(a.stderr, wrapText("", fmt.Sprintf("warning: region %s is the home of %s, and keeps half of their limits "+
+				"until it has returned them. Keep it running until tkcoord region status shows none; if it is lost, use --destroyed",
+				name, pluralize(n, "key"))))
+		}
+		return a.confirmRegionChange(yes, "Region "+name+" will deny all requests under the root's policies. Continue?")(ctx, c, now)
+	}
+}
+
 // confirmDestroyed states the risk of declaring a region destroyed, also if yes is set, and otherwise
 // asks on the terminal.
-func (a *cli) confirmDestroyed(name string, yes bool) regionPreflight {
+func (a *cli) confirmDestroyed(req *tkcoordv1.RegionsChangeRequest, yes bool) regionPreflight {
+	name := req.Region
 	return func(ctx context.Context, c *client, _ *tkcoordv1.RegionsGetResponse) error {
 		now, err := getRegions(ctx, c, &tkcoordv1.RegionsGetRequest{Holdings: true})
 		if err != nil {
@@ -153,7 +176,7 @@ func (a *cli) confirmDestroyed(name string, yes bool) regionPreflight {
 		if err != nil {
 			return err
 		}
-		fmt.Fprint(a.stderr, destroyRiskText(region, policies, now.Parent == nil))
+		fmt.Fprint(a.stderr, destroyRiskText(region, policies, now.Parent == nil), lostKeysText(region, req.TrustReports))
 		return a.confirmRegionChange(yes, "Are you sure that no node of region "+name+" will ever run again?")(ctx, c, now)
 	}
 }
@@ -182,9 +205,13 @@ func destroyRiskText(region *tkcoordv1.RegionStatus, policies []policy.Policy, a
 			risks.WriteString(wrapText("  ", fmt.Sprintf("%q: up to %d admitted under a limit of %d", p.Name, limit+minimum, limit)))
 		}
 	}
+	if risks.Len() == 0 && mayHaveKeys(region) {
+		return text
+	}
 	if risks.Len() == 0 {
 		return text + wrapText("",
-			"It has no guaranteed minimums, so no limit is exceeded if it still runs. It will be refused when it returns.")
+			"It has no guaranteed minimums and no delegated keys, so no limit is exceeded if it still runs. "+
+				"It will be refused when it returns.")
 	}
 	return text + wrapText("",
 		"If it still runs, it keeps spending its guaranteed minimums while the parent grants the same credits to others. "+
@@ -218,11 +245,15 @@ func newRegionLeaveCommand(a *cli) *cobra.Command {
 
 A region trusts only the first parent that accepted it. After this command, it
 joins the cluster that --parent names now, once it has been added there. If its
-nodes have no --parent, it becomes a root. Its own regions stay with it.`,
+nodes have no --parent, it becomes a root. Its own regions stay with it.
+
+Drain the region first. It forgets the keys that are delegated to it, and a root
+that still runs withholds half of their limits until the region is declared
+destroyed there.`,
 		Example: `  tkcoord region leave --addr eu-1:7700`,
 		Args:    wantArgs(0, 0, ""),
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			ask := a.confirmRegionChange(yes, "It will lose all policies of the root. Continue?")
+			ask := a.confirmRegionChange(yes, "It will lose all policies of the root, and the usage of its delegated keys. Continue?")
 			return a.changeRegion(cmd, &tkcoordv1.RegionsChangeRequest{Change: "leave"}, "the parent is forgotten", ask)
 		},
 	}

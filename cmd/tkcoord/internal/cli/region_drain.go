@@ -23,7 +23,8 @@ Run the command at the parent.
 The region's nodes report that they are not ready, so that load balancers send
 their traffic elsewhere. Requests that still arrive are served: the root decides
 them, and edges get the credits that they ask for. The region returns all other
-credits, and its guaranteed minimums end with their current windows.
+credits and its delegated keys, and its guaranteed minimums end with their
+current windows.
 
 The command prints whether the region can be stopped or removed without losing
 credits, and may be repeated. With --wait it waits for that, and fails if the
@@ -118,6 +119,10 @@ func pendingDrain(r *tkcoordv1.RegionStatus) string {
 		return "it is silent, and has not confirmed the drain"
 	case !r.DrainAcknowledged && r.ClusterId != "":
 		return "it has not confirmed the drain"
+	case r.DelegatedKeys > 0:
+		return "it is still the home of " + pluralize(r.DelegatedKeys, "key")
+	case r.MayHoldLostKeys:
+		return "it has not returned the keys that were delegated before the recovery"
 	case len(minimums) > 0:
 		return "it has not confirmed the end of its guaranteed minimum under " + strings.Join(minimums[:min(len(minimums), maxNamed)], ", ")
 	case len(unspent) > 0:

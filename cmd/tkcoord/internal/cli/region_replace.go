@@ -19,6 +19,7 @@ const regionStoppedAfterMs = 10_000
 
 func newRegionReplaceCommand(a *cli) *cobra.Command {
 	var yes bool
+	var choice recoveryChoice
 	var generation uint64
 	var wait time.Duration
 	cmd := &cobra.Command{
@@ -31,8 +32,10 @@ because it may be a drill. Afterwards the parent refuses the former region.
 
 The former region must have been silent for 10 seconds. The parent cannot tell
 whether it is lost or only cut off. If it is cut off, it keeps spending its
-guaranteed minimums, and limits are exceeded by that much until it reaches the
-parent again.
+guaranteed minimums and its half of each delegated key, and limits are exceeded
+by that much until it reaches the parent again.
+
+` + lostKeysHelp + `
 
 To reverse a mistake, stop the copy and repeat the command. The name then goes
 back to the former region.`,
@@ -40,13 +43,16 @@ back to the former region.`,
   tkcoord region replace eu --generation 1767225600000 --yes`,
 		Args: wantArgs(1, 1, "one NAME"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			req := &tkcoordv1.RegionsChangeRequest{Change: "replace", Region: args[0], Generation: generation}
+			req := &tkcoordv1.RegionsChangeRequest{
+				Change: "replace", Region: args[0], Generation: generation, TrustReports: choice == chooseService,
+			}
 			return a.changeRegion(cmd, req, "region "+args[0]+" is replaced", a.confirmReplacement(req, wait, yes))
 		},
 	}
 	cmd.Flags().Uint64Var(&generation, "generation", 0,
 		"`number` of the copy, which tkcoord region status lists; needed if several are running")
 	cmd.Flags().DurationVar(&wait, "wait", 30*time.Second, "how long to wait for the copy to appear and for the region to fall silent")
+	registerLostKeysChoice(cmd, &choice)
 	registerYes(cmd, &yes)
 	return cmd
 }
@@ -72,8 +78,9 @@ func (a *cli) confirmReplacement(req *tkcoordv1.RegionsChangeRequest, wait time.
 				"choose one with --generation; tkcoord region status lists them")
 		}
 		req.Generation = copies[0].Generation
+		fmt.Fprint(a.stderr, lostKeysText(r, req.TrustReports))
 		question := wrapText("", fmt.Sprintf("Generation %s takes the name %s, and generation %s is refused from now on. If that one is "+
-			"only cut off, limits are exceeded by its guaranteed minimums. Are its nodes stopped or lost?",
+			"only cut off, limits are exceeded by its guaranteed minimums and its halves of keys. Are its nodes stopped or lost?",
 			generationText(req.Generation), r.Name, generationText(r.Generation)))
 		return a.confirmRegionChange(yes, strings.TrimSpace(question))(ctx, c, now)
 	}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"google.golang.org/grpc"
 )
 
@@ -18,11 +19,15 @@ func newRegionStatusCommand(a *cli) *cobra.Command {
 		Short: "Show the parent and the regions, and the credits they hold",
 		Long: `Show the parent and the regions of a cluster, and what they hold.
 
+DELEGATED is the number of keys of which a region is the home. LOCAL is the
+share of its requests under the root's policies that the region has decided
+itself in the last minute, without those that edges decide from their leases.
+
 In a region, HELD is the number of credits that the region holds of the root's
 budgets, and GRANTED is how many of those it has granted in turn. OUTAGE is how
-a policy behaves while the parent is unreachable. The clock sample comes from
-the parent's latest response. The region's credits expire at most one lease TTL
-after that sample.
+a policy behaves while the parent is unreachable: with "half", each key that is
+at home here keeps half of its limit. The clock sample comes from the parent's
+latest response. The region's credits expire at most one lease TTL after it.
 
 At a parent, HELD is what each region holds in the current windows, USED is the
 usage that it last reported, and MINIMUM is its guaranteed minimum for each key.
@@ -72,7 +77,9 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 		escrows.row("POLICY", "CALLS", "OUTAGE", "KEYS", "HELD", "GRANTED", "MINIMUM", "REFUSED")
 		for _, e := range p.Escrows {
 			calls := "here"
-			if e.Forwarded {
+			if e.Forwarded && e.Outage == "half" {
+				calls = "home"
+			} else if e.Forwarded {
 				calls = "root"
 			}
 			escrows.row(shortName(e.Policy), calls, e.Outage, e.Keys, e.Held, e.Outstanding, e.Minimum, e.Refused)
@@ -80,11 +87,12 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 		write(&escrows, len(p.Escrows))
 		b.WriteString(pendingMinimumsText(p.Escrows))
 	}
-	regions.row("REGION", "STATE", "ROUND TRIP", "EXCHANGES", "REFUSED")
+	regions.row("REGION", "STATE", "ROUND TRIP", "DELEGATED", "LOCAL", "EXCHANGES", "REFUSED")
 	holdings.row("REGION", "POLICY", "KEYS", "HELD", "USED", "MINIMUM")
 	rows := 0
 	for _, r := range res.Regions {
-		regions.row(r.Name, regionState(r), formatDuration(r.RoundTripMs), r.Exchanges, r.Refused)
+		regions.row(r.Name, regionState(r), formatDuration(r.RoundTripMs), r.DelegatedKeys, localShareText(r.RecentRequests),
+			r.Exchanges, r.Refused)
 		for _, h := range r.Holdings {
 			minimum := fmt.Sprint(h.Minimum)
 			rows++
@@ -99,7 +107,20 @@ func regionsText(res *tkcoordv1.RegionsGetResponse) string {
 	b.WriteString(localPoliciesText(res))
 	b.WriteString(nonmembersText(res))
 	b.WriteString(claimsText(res.Regions))
+	for _, r := range res.Regions {
+		if r.MayHoldLostKeys {
+			b.WriteString("\n" + wrapText("", health.Describe(health.OfAwaitedRegion(r.Name))))
+		}
+	}
 	return b.String()
+}
+
+// localShareText formats the share of the requests that a region has decided itself, rounded down, or "-" if there were none.
+func localShareText(r *tkcoordv1.RecentRequests) string {
+	if r.GetTotal() <= 0 {
+		return "-"
+	}
+	return fmt.Sprintf("%d%%", 100*r.Local/r.Total)
 }
 
 // localPoliciesText lists the local policies of a region and of the regions below a cluster.
@@ -149,7 +170,7 @@ func nonmembersText(res *tkcoordv1.RegionsGetResponse) string {
 			continue
 		}
 		b.WriteString("\n" + wrapText("", fmt.Sprintf("!!! ALARM: region %s (%s) was declared destroyed and has returned; "+
-			"it last asked %s ago. It is refused. Limits with a guaranteed minimum may have been exceeded.",
+			"it last asked %s ago. It is refused. Limits with delegated keys or a guaranteed minimum may have been exceeded.",
 			r.Name, oneLine(r.ClusterId), formatDuration(r.SilentMs))))
 		if findRegion(res.Regions, r.Name).GetClusterId() == "" {
 			fmt.Fprintf(&b, "  to take it back: tkcoord region add %s\n", r.Name)
@@ -189,11 +210,17 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 	text := wrapText("", fmt.Sprintf("cluster %s is a region of %s",
 		cluster, cmp.Or(strings.Join(p.Addresses, ", "), "cluster "+p.ClusterId))) +
 		fmt.Sprintf("the parent %s; round trip %s, %s\n", state, formatDuration(p.RoundTripMs), sample)
+	home := "it is the home of " + pluralize(p.DelegatedKeys, "key")
+	if r := p.RecentRequests; r.GetTotal() > 0 {
+		home += fmt.Sprintf(", and has decided %s of %s itself in the last minute", localShareText(r), pluralize(r.Total, "request"))
+	}
+	text += wrapText("", home)
 	if p.Problem != "" {
 		text += wrapText("", "problem: "+p.Problem)
 	}
 	if p.Destroyed {
-		text += wrapText("", "!!! ALARM: limits with a guaranteed minimum may have been exceeded while this region was cut off")
+		text += wrapText("", "!!! ALARM: limits with delegated keys or a guaranteed minimum may have been exceeded "+
+			"while this region was cut off")
 	}
 	if p.ClusterId == "" {
 		text += fmt.Sprintf("to let it join, run this at the parent: tkcoord region add %s\n", cluster) +
@@ -280,6 +307,18 @@ type parentReport struct {
 	Problem          string              `json:"problem"`
 	Escrows          []escrowReport      `json:"escrows"`
 	Local            localPoliciesReport `json:"local_policies"`
+	homeReport
+}
+
+// A homeReport says how much a region decides itself. The requests are those of about the last minute.
+type homeReport struct {
+	DelegatedKeys  int64 `json:"delegated_keys"`
+	RecentRequests int64 `json:"recent_requests"`
+	LocalRequests  int64 `json:"recent_local_requests"`
+}
+
+func newHomeReport(delegatedKeys int64, recent *tkcoordv1.RecentRequests) homeReport {
+	return homeReport{delegatedKeys, recent.GetTotal(), recent.GetLocal()}
 }
 
 type escrowReport struct {
@@ -311,6 +350,8 @@ type regionReport struct {
 	Drained      bool                `json:"drained"`
 	Generation   uint64              `json:"generation"`
 	Claims       []claimReport       `json:"claims"`
+	homeReport
+	MayHoldLostKeys bool `json:"may_hold_lost_keys"`
 }
 
 // A claimReport describes a refused copy of a region.
@@ -335,7 +376,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 		all.Parent = &parentReport{
 			Addresses: append([]string{}, p.Addresses...), ClusterID: p.ClusterId, RootID: p.RootId, RoundTripMs: p.RoundTripMs,
 			ClockSampleAgeMs: p.ClockSampleAgeMs, Unreachable: p.Unreachable, Removed: p.Removed, Destroyed: p.Destroyed,
-			Draining: p.Draining, Problem: p.Problem,
+			Draining: p.Draining, Problem: p.Problem, homeReport: newHomeReport(p.DelegatedKeys, p.RecentRequests),
 			Escrows: []escrowReport{}, Local: newLocalPoliciesReport(res.Cluster, p.LocalPolicies),
 		}
 		for _, e := range p.Escrows {
@@ -349,6 +390,7 @@ func newRegionsReport(res *tkcoordv1.RegionsGetResponse) regionsReport {
 		x := regionReport{
 			r.Name, r.ClusterId, r.Removed, r.OwnAuthority, r.SilentMs, r.RoundTripMs, r.Exchanges, r.Refused, []holdingReport{},
 			newLocalPoliciesReport(r.Name, r.LocalPolicies), r.Draining, pendingDrain(r) == "", r.Generation, []claimReport{},
+			newHomeReport(r.DelegatedKeys, r.RecentRequests), r.MayHoldLostKeys,
 		}
 		for _, c := range r.Claims {
 			x.Claims = append(x.Claims, claimReport{c.Generation, c.SilentMs})

@@ -1,0 +1,92 @@
+package cli
+
+import (
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/api/jsonv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// wantSays checks the exit code of a command, and that its output contains the texts.
+func wantSays(t *testing.T, r result, code int, texts ...string) {
+	t.Helper()
+	for _, text := range texts {
+		if r.code != code || !contains(r.stdout+r.stderr, text) {
+			t.Errorf("exit code %d, want %d and %q:\n%s%s", r.code, code, text, r.stdout, r.stderr)
+		}
+	}
+}
+
+// Each of two regions is the home of the key with its name. Both are cut off, and then declared destroyed.
+func TestCommandsShowHomes(t *testing.T) {
+	t.Parallel() // it mostly waits
+	root := startReal(t, 1, "version: 2\npolicies: {api: {strategy: fixedWindow, limit: 1000000, period: 3650d}}")
+	regions := root.withRegions("eu", "us")
+	for _, r := range regions {
+		within(t, "a request is decided at home", func() bool {
+			r.on("check", "api", r.name)
+			return r.gauge(t, "tkcoord_parent_requests_total", `local="true"`) > 0
+		})
+		r.awaitOutput(t, "home "+r.name, "key", "get", "api", r.name)
+	}
+	eu := regions[0]
+	within(t, "the metrics show the home", func() bool {
+		return root.gauge(t, "tkcoord_region_recent_requests", `local="true"`) > 0 &&
+			root.gauge(t, "tkcoord_region_delegated_keys", `"eu"`) == 1 && eu.gauge(t, "tkcoord_parent_delegated_keys", "") == 1
+	})
+	eu.awaitOutput(t, "it is the home of 1 key, and has decided", "region", "status")
+	wantSays(t, root.on("key", "list", "api", "--all"), exitDone, "(eu, ", "(us, ")
+	wantSays(t, root.on("policy", "delete", "api", "--yes"), exitFailed, "the unreported usage of 2 keys in home regions")
+	backup := filepath.Join(t.TempDir(), "root.snap")
+	root.on("snapshot", "save", backup).wants(t, exitDone, "(?s).*")
+	wantSays(t, tkcoord(t, "snapshot", "restore", backup, "--data", backup+".data", "--node-id", "a", "--choose", "safety", "--yes"),
+		exitFailed, "may still decide delegated keys: eu, us.", "nodes of the old cluster are running")
+
+	for _, r := range regions {
+		r.link.Cut(true)
+	}
+	const pending = "warning: The region eu has not answered"
+	wantSays(t, root.on("key", "set", "api", "eu", "other", "--note", "a"), exitDone, pending)
+	wantSays(t, root.on("key", "topup", "api", "eu", "1"), exitDone, pending)
+	line := strings.NewReader(`{"key": "eu", "note": "b"}`)
+	wantSays(t, tkcoordStdin(t, line, "key", "import", "api", "--addr", root.addresses()), exitDone, pending)
+	wantSays(t, root.on("key", "reset", "api", "eu", "--yes"), exitFailed, "nothing has changed")
+	wantSays(t, root.on("region", "remove", "eu"), exitFailed, "region eu is the home of 1 key")
+	wantSays(t, root.on("region", "remove", "eu", "--choose", "service"), exitUsage, "needs --destroyed")
+
+	for name, flags := range map[string][]string{"eu": nil, "us": {"--choose", "service"}} {
+		var r result
+		within(t, "the region is declared destroyed", func() bool {
+			node := root.members[0].server.Node()
+			_, err := node.Propose(t.Context(), fsm.Step{To: node.ClusterTime() + 11_000})
+			if err == nil {
+				r = root.on(append([]string{"region", "remove", name, "--destroyed", "--yes"}, flags...)...)
+			}
+			return err == nil && r.code == exitDone
+		})
+		if !contains(r.stderr, "exceeded by up to half") || contains(r.stderr, "no limit is exceeded") {
+			t.Errorf("the warning is:\n%s", r.stderr)
+		}
+		var s jsonv1.KeyStatus
+		within(t, "the key has no home", func() bool {
+			s = jsonv1.KeyStatus{}
+			root.on("key", "get", "api", name, "-o", "json").json(t, &s)
+			return s.Home == nil
+		})
+		if isHalfSpent := s.Used >= 500_000; isHalfSpent != (flags == nil) {
+			t.Errorf("with the flags %q, the key has used %d", flags, s.Used)
+		}
+	}
+}
+
+func TestRegionStatusOfHomes(t *testing.T) {
+	recent := &tkcoordv1.RecentRequests{Total: 8, Local: 6}
+	text := regionsText(&tkcoordv1.RegionsGetResponse{Regions: []*tkcoordv1.RegionStatus{
+		{Name: "eu", Draining: true, DrainAcknowledged: true, DelegatedKeys: 7, RecentRequests: recent},
+		{Name: "us", Draining: true, DrainAcknowledged: true, MayHoldLostKeys: true},
+	}})
+	wantSays(t, result{stdout: text}, exitDone, "eu draining", "us draining", " 7 75% ", "tkcoord region remove us --destroyed")
+}

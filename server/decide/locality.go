@@ -1,0 +1,72 @@
+package decide
+
+import (
+	"sync"
+	"time"
+
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// Locality counts the requests under the root's policies that a node of a region has received from its clients. Tests are not counted.
+type Locality struct {
+	// Local is how many of the Total requests the region has decided itself. The others were decided by the parent, or not at all.
+	Total, Local int64
+}
+
+func (l *Locality) add(more Locality) { l.Total, l.Local = l.Total+more.Total, l.Local+more.Local }
+
+// The recent requests are those of the last localityBuckets intervals of localityInterval, including the current one.
+const (
+	localityInterval = 5 * time.Second
+	localityBuckets  = 12
+)
+
+// A localityCounter keeps the Locality of a node. It is safe for concurrent use.
+type localityCounter struct {
+	mu  sync.Mutex // guards the fields below
+	all Locality
+	// buckets is a ring. The bucket with the index current began at begunAt.
+	buckets [localityBuckets]Locality
+	current int
+	begunAt time.Time
+}
+
+// advance makes the current bucket the one that contains now. c.mu must be held.
+func (c *localityCounter) advance(now time.Time) {
+	if now.Sub(c.begunAt) >= localityBuckets*localityInterval {
+		clear(c.buckets[:])
+		c.begunAt = now
+	}
+	for now.Sub(c.begunAt) >= localityInterval {
+		c.current, c.begunAt = (c.current+1)%localityBuckets, c.begunAt.Add(localityInterval)
+		c.buckets[c.current] = Locality{}
+	}
+}
+
+// count counts q if it has a policy of the root. err is the error of its decision, before any fail mode was applied.
+func (c *localityCounter) count(q *request, err error) {
+	if q.isDecidedByParent == nil || q.Mode == fsm.ModeTest || err != nil && !IsUndecided(err) {
+		return
+	}
+	one := Locality{Total: 1}
+	if err == nil && !q.isDecidedByParent.Load() {
+		one.Local = 1
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.advance(time.Now())
+	c.all.add(one)
+	c.buckets[c.current].add(one)
+}
+
+// Locality returns the counts since the node has started, and those of about the last minute.
+func (d *Decider) Locality() (all, recent Locality) {
+	c := &d.locality
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.advance(time.Now())
+	for _, b := range c.buckets {
+		recent.add(b)
+	}
+	return c.all, recent
+}
