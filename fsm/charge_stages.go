@@ -338,9 +338,12 @@ func (c *charging) testParts() {
 // testPart tests a part against its limit and, if its key is delegated, against this cluster's half.
 func (c *charging) testPart(x *part) {
 	c.m.testPart(x, c.timeOf(x))
-	if x.held != nil {
+	switch {
+	case x.held != nil:
 		c.m.homes.applyHalf(x, c.homeNow)
-	} else {
+	case x.isTest:
+		c.m.delegations.testHalf(x, c.now)
+	default:
 		c.m.delegations.applyHalf(x, c.isReservation() || c.grantsLease)
 	}
 }

@@ -3,6 +3,7 @@ package fsm
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -105,10 +106,6 @@ func (e *delegationEngine) isReturning(p *policyState, key []byte) bool {
 // applyHalf is the stage of a charging that follows Machine.testPart at the root. If the part's key is delegated, it denies the
 // part unless that fits the root's half, and recalls the key. needsWholeKey is true if no half may pay for the part.
 func (e *delegationEngine) applyHalf(x *part, needsWholeKey bool) {
-	if x.isTest { // A return would probably make room.
-		x.hasLeases = x.hasLeases || e.isDelegated(x.policy, x.key)
-		return
-	}
 	d, now := e.edit(x.policy, x.key), e.m.now
 	if d == nil {
 		return
@@ -132,6 +129,23 @@ func (e *delegationEngine) applyHalf(x *part, needsWholeKey bool) {
 	}
 	e.recall(d, x.key)
 	if x.fits && (!fits || x.returnWait != nil) {
+		x.denyForOtherHalf(retry, now-d.recalledAt)
+	}
+}
+
+// testHalf takes the place of applyHalf in ModeTest, and may run concurrently with itself. It assumes that a return would make
+// room, unless the key's home has already failed to answer a recall by now.
+func (e *delegationEngine) testHalf(x *part, now clock.Millis) {
+	d := e.find(x.policy, x.key)
+	if !d.isActive() {
+		return
+	}
+	x.hasLeases = true
+	if !x.fits || d.recalledAt == 0 || now < d.waitUntil {
+		return
+	}
+	scratch := delegation{halves: slices.Clone(d.halves)}
+	if fits, retry := scratch.halfUnder(e.m.countOwnerOf(x.policy)).test(x, x.unitsAtOnce(), now); !fits {
 		x.denyForOtherHalf(retry, now-d.recalledAt)
 	}
 }

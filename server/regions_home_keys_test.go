@@ -3,6 +3,7 @@ package server_test
 import (
 	"errors"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -128,6 +129,23 @@ func TestChangeOfKeyWithoutHome(t *testing.T) {
 		time.Sleep(15 * time.Second)
 		if got := admitAt(t, eu.Nodes[0], "plain", 10); got != 8+1-5 {
 			t.Errorf("%d requests are admitted after the link has returned, want 4", got)
+		}
+	})
+}
+
+// A user who has left a failed region is denied after half of the limit, and the status must not claim otherwise.
+func TestKeyStatusShowsSpentHalfOfRoot(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root, eu := newHomeOfKey(t)
+		keys := root.NewEdge().Keys()
+		eu.Partition()
+		if got := remainingAt(t, root.Nodes[0], "plain"); got != 499 {
+			t.Errorf("the root has admitted %d units, want 499", got)
+		}
+		s, err := keys.Get(t.Context(), "plain", "k")
+		if s.Allowed || s.Reason != edge.ReasonLeasedElsewhere || !strings.Contains(s.Explanation, "has used its half") {
+			t.Errorf("the status is %+v, %v", s, err)
 		}
 	})
 }
