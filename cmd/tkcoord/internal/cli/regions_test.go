@@ -326,9 +326,10 @@ func TestRegions(t *testing.T) {
 	t.Run("cut off", func(t *testing.T) { cutOff(t, eu, paris) })
 	t.Run("removed", func(t *testing.T) {
 		root.on("region", "remove", "ue", "--yes").wants(t, exitFailed, `(?s).*no region "ue".*`)
-		root.on("region", "remove", "eu").wants(t, exitFailed, `(?s)This is cluster dev.*not confirmed.*`)
+		const warning = `(?s)(?:warning: region eu is the home of .*--destroyed\n)?` // The earlier requests may have earned a home.
+		root.on("region", "remove", "eu").wants(t, exitFailed, warning+`This is cluster dev.*not confirmed.*`)
 		root.on("region", "leave", "--yes").wants(t, exitFailed, `(?s).*not a region.*`)
-		root.on("region", "remove", "eu", "--yes").wants(t, exitDone, "")
+		root.on("region", "remove", "eu", "--yes").wants(t, exitDone, warning)
 		var r regionsReport
 		root.on("region", "status", "-o", "json").json(t, &r)
 		if r.Parent != nil || !r.Regions[0].Removed || len(r.Regions[0].Holdings) == 0 {
@@ -392,7 +393,7 @@ func cutOff(t *testing.T, eu, paris *realCluster) {
 		t.Errorf("an edge that fails open: %+v, %v", d, err)
 	}
 	within(t, "TryAllow fails open too", func() bool { return open.TryAllow("new", 1) })
-	if err := serves(); err == nil || strings.Count(err.Error(), "parent") != 2 {
+	if err := serves(); err == nil || strings.Count(err.Error(), "cut off from its parent") != 2 {
 		t.Errorf("an edge that fails closed: %v", err)
 	}
 	if r := eu.on("region", "status"); !strings.Contains(r.stdout, "the parent is unreachable") {
