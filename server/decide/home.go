@@ -34,7 +34,8 @@ func (d *Decider) await(ctx context.Context, q *request, waiting Result) (Result
 	if !q.isKnown {
 		d.resolve(q)
 	}
-	q.SkipsRenewal = q.some(q.mayBeAtHome)
+	// NB: A node that is catching up may not know the policy yet, or that its region is a home.
+	q.SkipsRenewal = d.cluster.InRegion() && (!q.isKnown || q.some(q.isDelegable))
 	defer func() { q.SkipsRenewal = false }()
 	res, err := d.cluster.AwaitRecall(ctx, &q.Request, waiting)
 	isUnchanged := res.Wait == waiting.Wait // The request could not wait, and was not executed again.
@@ -111,6 +112,9 @@ func (q *request) addUsageAtHome(decisions, atHome []strategy.Decision) {
 		x, left := &decisions[i], atHome[i].Remaining
 		if !x.RemainingIsEstimate || isLeftToRoot(&atHome[i]) || left == int64(escrow.MaxCredits) {
 			continue
+		}
+		if of := q.policies[i]; of.HasFixedWindows() && len(of.Windows) == 0 && x.ResetAt != atHome[i].ResetAt {
+			continue // The home's usage is that of another window.
 		}
 		if q.Mode == fsm.ModeEach {
 			left = max(0, left-chargedUpTo[i])
