@@ -8,6 +8,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/testing/fakecluster"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -32,7 +33,9 @@ const (
 
 // A call is a strict check at a cluster.
 type call struct {
-	cmd fsm.Command
+	cmd *fsm.Charge
+	// caller is the region that has forwarded the call, or "".
+	caller bound.Owner
 	// respond receives the decision, and the instant at which it was made.
 	respond func(a wire.Applied, at clock.Nanos)
 	// wait is not nil while the call is parked.
@@ -50,8 +53,8 @@ func (t *simulation) newCluster(id string, ahead clock.Millis, policies ...polic
 	}
 	c := &cluster{Cluster: fake, t: t, id: id, holders: map[string]func(*tkcoordv1.RecallNotice){}, parked: map[fsm.BudgetID][]*call{}}
 	c.Subscribe(func(_ []byte, out *fsm.Outcome) {
-		for _, r := range out.Recalls {
-			c.holders[r.EdgeID](&tkcoordv1.RecallNotice{Policy: r.Policy, Key: r.Key, ReturnCredits: r.Return})
+		for i, notice := range wire.RecallsToProto(out.Recalls) {
+			c.holders[out.Recalls[i].EdgeID](notice)
 		}
 		for _, budget := range out.Wakeups {
 			t.after(0, func() { c.wakeCalls(budget) })
@@ -63,9 +66,10 @@ func (t *simulation) newCluster(id string, ahead clock.Millis, policies ...polic
 // decide applies the command of a call, and then responds to the call or parks it.
 func (c *cluster) decide(x *call) {
 	t := c.t
-	a, err := c.Apply(x.cmd)
+	a, err := c.Apply(fsm.OnBehalfOf(x.caller, x.cmd))
 	must(err)
 	if a.Result.ForwardToRoot {
+		x.caller, x.cmd.SkipsRenewal, x.parkedUntil = fsm.RegionOwner(c.id), false, 0
 		t.forward(x)
 		return
 	}
@@ -75,7 +79,7 @@ func (c *cluster) decide(x *call) {
 		x.parkedUntil = t.now + maxParkTime
 	}
 	if wait == nil || t.now >= x.parkedUntil || len(c.parked[wait.Budget]) >= maxParkedPerBudget {
-		x.respond(a, t.now)
+		x.respond(a, c.timeOf(x))
 		return
 	}
 	x.wait, c.parked[wait.Budget] = wait, append(c.parked[wait.Budget], x)
@@ -84,6 +88,14 @@ func (c *cluster) decide(x *call) {
 			c.resume(x)
 		}
 	})
+}
+
+// timeOf returns the instant at which the cluster decides a call now. A home lags behind the root's clock.
+func (c *cluster) timeOf(x *call) clock.Nanos {
+	if m := c.Machine(); m.IsHomeOf(onePolicy, x.cmd.Parts[0].Key) {
+		return clock.Nanos(m.HomeTime(m.Now())-begin) * clock.NanosPerMilli
+	}
+	return c.t.now
 }
 
 // wakeCalls decides the parked calls that the returned credits cover, or all if no answer is missing.
@@ -99,5 +111,6 @@ func (c *cluster) wakeCalls(budget fsm.BudgetID) {
 func (c *cluster) resume(x *call) {
 	budget := x.wait.Budget
 	x.wait, c.parked[budget] = nil, slices.DeleteFunc(c.parked[budget], func(other *call) bool { return other == x })
+	x.cmd.SkipsRenewal = c != c.t.root // A call waits at most once for the renewal of its key.
 	c.decide(x)
 }

@@ -43,7 +43,12 @@ func (t *simulation) addRegion(i int) error {
 	t.root.holders[fsm.RegionEdgeID(name)] = func(notice *tkcoordv1.RecallNotice) {
 		t.count(&t.counts.RootMessages)
 		t.after(t.oneWayToRoot(), func() {
-			r.leader.HandleRecall(notice.Policy, notice.Key, notice.ReturnCredits)
+			if notice.Delegation != 0 {
+				id := fsm.DelegationID{Policy: notice.Policy, Key: notice.Key, Index: notice.Delegation}
+				r.leader.HandleKeyRecall(fsm.DelegationRecall{DelegationID: id, Renews: notice.Renews})
+			} else {
+				r.leader.HandleRecall(notice.Policy, notice.Key, notice.ReturnCredits)
+			}
 			r.wake(0)
 		})
 	}
