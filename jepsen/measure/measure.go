@@ -56,30 +56,44 @@ func (o Options) Validate() (err error) {
 	return err
 }
 
-// Run measures, and reports whether a target was missed.
-func Run(ctx context.Context, o Options) (missed bool, err error) {
+// start starts a root with the given policy file and regions. The caller must close it.
+func (o Options) start(ctx context.Context, policies []byte, regions ...string) (*host.Cluster, error) {
 	cfg, node, settings := host.DefaultConfig(), transport.DefaultNodeConfig(), fsm.DefaultSettings()
 	cfg.Dir, cfg.RunID, cfg.Binary, cfg.Policies = o.Dir, host.NewRunID(), o.Binary, filepath.Join(o.Dir, "policies.yaml")
 	cfg.NoFaultHooks = true
-	cfg.Regions, cfg.Heartbeat, cfg.Tick = []string{"us", "eu", "ap"}, node.Heartbeat, node.Tick
+	cfg.Regions, cfg.Heartbeat, cfg.Tick = regions, node.Heartbeat, node.Tick
 	cfg.MaxLease, cfg.SessionIdle = time.Duration(settings.MaxLeaseTTL)*ms, time.Duration(settings.SessionIdle)*ms
 	if !o.Loopback {
 		cfg.Mode = host.Netns
 	}
+	if err := os.MkdirAll(o.Dir, 0o755); err != nil {
+		return nil, err
+	}
 	if err := os.WriteFile(cfg.Policies, policies, 0o644); err != nil {
-		return false, err
+		return nil, err
 	}
 	root, err := host.Open(cfg)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
+	defer cancel()
+	fmt.Fprintf(o.Out, "starting %d nodes (%s)\n", cfg.Nodes*(1+len(regions)), cfg.Mode)
+	if err := root.Start(ctx); err != nil {
+		return nil, errors.Join(err, root.Close())
+	}
+	return root, nil
+}
+
+// Run measures, and reports whether a target was missed.
+func Run(ctx context.Context, o Options) (missed bool, err error) {
+	ctx, cancel := context.WithTimeout(ctx, 15*time.Minute)
+	defer cancel()
+	root, err := o.start(ctx, policies, "us", "eu", "ap")
 	if err != nil {
 		return false, err
 	}
 	defer func() { err = errors.Join(err, root.Close()) }()
-	ctx, cancel := context.WithTimeout(ctx, 15*time.Minute)
-	defer cancel()
-	fmt.Fprintf(o.Out, "starting 12 nodes (%s)\n", cfg.Mode)
-	if err := root.Start(ctx); err != nil {
-		return false, err
-	}
 	for _, e := range experiments {
 		if len(o.Only) > 0 && !slices.Contains(o.Only, e.name) {
 			continue

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	"github.com/tkcoord/tkcoord/jepsen/host"
@@ -14,6 +15,7 @@ import (
 func newRegionsCommand() *cobra.Command {
 	var o measure.Options
 	var tkcoord string
+	var rootLoad time.Duration
 	c := &cobra.Command{
 		Use:   "regions",
 		Short: "Measure a root and three regions, with round trips between them",
@@ -23,6 +25,10 @@ it uses network namespaces, and otherwise proxies on loopback. It takes about
 7 minutes, on a machine that does nothing else. The tables are:
 
   ` + strings.Join(measure.Names(), ", ") + `
+
+With --root-load, it instead measures the root's processor time for each request of
+ordinary users, with 1, 2 and 4 regions, with and without homes. That takes nine
+times the given duration, and one more minute.
 
 Exit status: 0 if all targets are met, 1 if one is missed or a limit is exceeded,
 2 if it could not measure.`,
@@ -45,7 +51,12 @@ Exit status: 0 if all targets are met, 1 if one is missed or a limit is exceeded
 			}
 			o.Binary, o.Out = p.path, cmd.OutOrStdout()
 			o.Loopback = o.Loopback || host.MissingCapability(cmd.Context(), host.CanNetns) != ""
-			missed, err := measure.Run(cmd.Context(), o)
+			var missed bool
+			if rootLoad > 0 {
+				err = measure.RootLoad(cmd.Context(), o, rootLoad)
+			} else {
+				missed, err = measure.Run(cmd.Context(), o)
+			}
 			if err != nil && cmd.Context().Err() == nil {
 				return fmt.Errorf("%w; what the nodes said is in %s", err, o.Dir)
 			}
@@ -58,6 +69,9 @@ Exit status: 0 if all targets are met, 1 if one is missed or a limit is exceeded
 	c.Flags().StringSliceVar(&o.Only, "only", nil, "`names` of the tables to measure (default: all)")
 	c.Flags().StringVar(&o.Docs, "out", "", "`directory` whose evaluation.md gets tables and plots")
 	c.Flags().BoolVar(&o.Loopback, "loopback", false, "use proxies on loopback, also as root")
+	c.Flags().DurationVar(&rootLoad, "root-load", 0, "measure the root's processor time, for this `duration` in each row")
+	c.MarkFlagsMutuallyExclusive("root-load", "only")
+	c.MarkFlagsMutuallyExclusive("root-load", "out")
 	registerProgramFlag(c.Flags(), &tkcoord)
 	return c
 }
