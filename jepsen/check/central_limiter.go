@@ -88,11 +88,12 @@ func (c *fastestClock) place(from, to history.Time, units int64) placedAdmission
 }
 
 // placedAdmissions returns what the clients of all clusters were admitted under strategies without fixed
-// windows. It leaves out the keys whose policy was changed, or that an operator has changed.
+// windows. It leaves out the keys whose policy was changed, or that an operator has changed, and those that
+// userLimits judges.
 func (x *Case) placedAdmissions() map[history.Budget][]placedAdmission {
 	all, fastest := make(map[history.Budget][]placedAdmission), x.fastestClock()
 	add := func(b history.Budget, from, to history.Time, units int64) {
-		if refills(x.Replayed.Policies[b.Policy]) && !x.Replayed.oracle.changed[b.Policy] {
+		if refills(x.Replayed.Policies[b.Policy]) && !x.Replayed.oracle.changed[b.Policy] && !slices.Contains(x.UserPolicies, b.Policy) {
 			all[b] = append(all[b], fastest.place(from, to, units))
 		}
 	}

@@ -32,6 +32,8 @@ type Meta struct {
 	// Linear names the policies whose budgets porcupine checks. They have few operations, each with
 	// one lease request.
 	Linear []string `json:"linear"`
+	// UserPolicies names the policies of ordinary users, whose keys the checkers of G11 judge.
+	UserPolicies []string `json:"user_policies,omitempty"`
 	// Excused are parts of log lines that the faults of this run explain.
 	Excused []string `json:"excused,omitempty"`
 	// Died describes the processes that exited unexpectedly, or that did not exit when they were
@@ -88,6 +90,10 @@ type Requirements struct {
 	Reservations int `json:"reservations,omitempty"`
 	// Shadowed is the number of stacks with an enforced part that only shadow mode must allow.
 	Shadowed int `json:"shadowed,omitempty"`
+	// AtHome is the number of requests of ordinary users that their homes must decide. Served is the share of
+	// the admissions that users are owed which they must get, in [0, 1]; see userService.
+	AtHome int     `json:"at_home,omitempty"`
+	Served float64 `json:"served,omitempty"`
 	// PromptAnswers requires that holders answer every recall in time until the first fault.
 	PromptAnswers bool `json:"prompt_answers,omitempty"`
 	// Of calls of the public contract:

@@ -18,6 +18,7 @@ type oracle struct {
 	guards      guardOracle
 	recalls     recallOracle
 	keys        keyOracle
+	homes       homeOracle
 	limits      map[string]escrow.Credits // of the policies in force
 	policy      map[string]policy.Policy  // all that there were
 	changed     map[string]bool           // policies that were changed or deleted after their creation
@@ -54,6 +55,7 @@ func newOracle() *oracle {
 		slots:  newSlotOracle(), tenantUsage: make(map[string]tenantUsage), onHold: make(map[WindowID]bool),
 		recalls: recallOracle{sessions: make(map[string]sessionRecord)}, changed: make(map[string]bool),
 		keys:  keyOracle{records: make(map[history.Budget]keyRecord)},
+		homes: homeOracle{active: make(map[history.Budget]uint64), hiddenUntil: make(map[history.Budget]clock.Millis)},
 		terms: make(map[WindowID]*Window), openTerms: make(map[WindowID]*Window),
 	}
 }
@@ -168,7 +170,7 @@ func (b *oracle) applyExchange(e *effect, a *fsm.LeaseRequest, ans *fsm.LeaseRes
 	case more > free:
 		b.conserve.add(at, "holder %d was given %d more while %d of %d were free", h, more, free, ans.Limit)
 	case shared, ans.TTL == 0: // Tenants leave some to others, and nothing is granted during a recall.
-	case after.Granted < min(need, before.Granted+free-b.regionMinimums(a.Policy)):
+	case after.Granted < min(need, before.Granted+free-b.withheld(budget, e.now)):
 		b.conserve.add(at, "holder %d needs a total of %d, had %d and got %d although %d were free",
 			h, need, before.Granted, after.Granted, free)
 	}
@@ -246,13 +248,14 @@ func (b *oracle) checkResponse(w *Window, ans *fsm.LeaseResponse, out, need escr
 		b.conserve.add(at, "%d credits are out in window %d, its limit was never above %d", out, w.Start, w.Peak)
 	}
 	waits := ans.Left == 0 && b.policy[w.Policy].Kind == policy.FairShare // a tenant may have to, for others
-	if left := max(0, capacity-out); (ans.Left > left || ans.Left < left-b.regionMinimums(w.Policy)) && !waits && !blocked {
+	if left := max(0, capacity-out); (ans.Left > left || ans.Left < left-b.withheld(w.Budget, w.Start)) && !waits && !blocked {
 		b.conserve.add(at, "the answer says that %d are left; %d of %d are out", ans.Left, out, capacity)
 	}
 	if out > capacity && w.Outstanding() > 0 && ans.TTL > 0 {
 		b.clock.add(at, "a lease is extended by %d ms while %d are out of %d", ans.TTL, out, capacity)
 	}
-	if refused := ans.Granted < need; refused != (ans.RetryAfter > 0) {
+	// A holder that only wants credits of a delegated key is also told to ask again.
+	if refused := ans.Granted < need; refused != (ans.RetryAfter > 0) && (refused || b.homes.active[w.Budget] == 0) {
 		b.conserve.add(at, "a grant of %d for a need of %d is answered with retry after %d ms", ans.Granted, need, ans.RetryAfter)
 	}
 }

@@ -141,7 +141,7 @@ func (b *oracle) applyStrictCheck(
 		remaining -= cost
 	case (d.Reason == strategy.ReasonTooLarge) != tooLarge:
 		b.refused.add(at, "a cost of %d under the limit %d is denied with the reason %v", cost, limit, d.Reason)
-	case !tooLarge:
+	case !tooLarge && !b.hasHiddenUsage(count, e.now):
 		b.checkReason(s, d.Reason, e.result.Wait != nil, at)
 	}
 	if got := escrow.Credits(d.Remaining); d.Limit != int64(limit) || got > max(0, remaining) || got < remaining-s.withheld ||
@@ -153,7 +153,7 @@ func (b *oracle) applyStrictCheck(
 
 // shortfallOf describes the ledger of a key before a request that needs the given number of credits.
 func (b *oracle) shortfallOf(p *policy.Policy, key string, need escrow.Credits, now clock.Millis) shortfall {
-	s := shortfall{missing: need - b.limitOf(history.Budget{Policy: p.Name, Key: key}), withheld: b.regionMinimums(p.Name)}
+	s := shortfall{missing: need - b.limitOf(history.Budget{Policy: p.Name, Key: key}), withheld: b.withheld(countOf(p, key), now)}
 	if w := b.open[countOf(p, key)]; w != nil {
 		s.missing += w.Outstanding() - w.adjustments()
 		s.unspent, s.stuck = b.unspent(w, now)
@@ -167,6 +167,7 @@ func (b *oracle) applyWait(p *policy.Policy, need escrow.Credits, e *publicEffec
 	count := countOf(p, wait.Key)
 	at.Budget = count.String()
 	switch s := b.shortfallOf(p, wait.Key, need, e.now); {
+	case b.homes.active[count] != 0: // The request waits for the return of its key.
 	case s.missing+s.withheld <= 0 || s.unspent == 0:
 		b.refused.add(at, "a request for %d waits, while %d of %d are unleased and %d may be unspent",
 			need, need-s.missing, p.Limit, s.unspent)
@@ -210,6 +211,12 @@ func (b *oracle) applyFleetLease(p *policy.Policy, c *fsm.FleetLease, r *fsm.Fle
 		out = w.Outstanding()
 	}
 	left := max(0, b.capacityOf(budget, e.now)-out)
+	if b.hasHiddenUsage(budget, e.now) {
+		left = min(left, r.Granted+r.Left)
+	}
+	if b.homes.active[budget] != 0 && r.Granted == 0 { // A delegated key is never leased.
+		return nil
+	}
 	if want := min(escrow.Credits(c.Wants), left); r.Granted != want || r.Left != left-want || r.Limit != b.limitOf(budget) {
 		b.conserve.add(at, "a reservation of %d is answered %+v, while %d of %d are left", c.Wants, *r, left, b.limitOf(budget))
 	}

@@ -137,7 +137,7 @@ func (b *oracle) followWriteOffs(m *fsm.Machine) {
 func (b *oracle) recordNotices(recalls []fsm.Recall, now clock.Millis, at Problem) {
 	for _, r := range recalls {
 		w, edge := b.open[history.Budget{Policy: r.Policy, Key: r.Key}], shortEdgeID(r.EdgeID)
-		if w == nil {
+		if w == nil || r.Delegation != 0 {
 			continue
 		}
 		if w.owed == nil {
@@ -200,8 +200,7 @@ func (b *oracle) unspent(w *Window, now clock.Millis) (all, stuck escrow.Credits
 type shortfall struct {
 	// missing is how many more credits would have had to be unleased.
 	missing escrow.Credits
-	// unspent and stuck are the results of oracle.unspent. withheld is the most that the root may hold
-	// back for the guaranteed minimums of regions.
+	// unspent and stuck are the results of oracle.unspent. withheld is that of oracle.withheld.
 	unspent, stuck, withheld escrow.Credits
 }
 

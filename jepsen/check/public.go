@@ -29,6 +29,12 @@ type publicEffect struct {
 	// viaTier is true if nodes lease credits of the policy. A node subtracts its own unreported admissions
 	// from the Remaining of a decision.
 	viaTier bool
+	// isForwarded is true if a region has forwarded the command.
+	isForwarded bool
+	// delegation is the index of the delegation of one of the command's keys, or 0 if none has a home.
+	delegation uint64
+	// The command was decided between keyEarliest and keyLatest, on the root's clock. Both are now, except in a region.
+	keyEarliest, keyLatest clock.Millis
 }
 
 // A peekResult is the response that the replay computes for a Peek.
@@ -65,9 +71,15 @@ func (n *replayer) applyPublic(e *publicEffect, at Problem) {
 	_, policies := n.machine.Policies()
 	e.viaTier = slices.ContainsFunc(policies, func(p fsm.PolicyStatus) bool { return p.Name == name && p.Leasing.ByNodes })
 	n.Public = append(n.Public, e)
-	if !n.machine.Inherits(name) {
-		n.oracle.applyPublic(e, at)
+	for key := range strings.SplitSeq(commandSignature(e.cmd).keys, "\x00") {
+		e.delegation = max(e.delegation, n.findDelegation(history.Budget{Policy: name, Key: key}))
 	}
+	if n.machine.Inherits(name) {
+		e.keyEarliest, e.keyLatest = n.timeAtHome()
+		return
+	}
+	e.keyEarliest, e.keyLatest = e.now, e.now
+	n.oracle.applyPublic(e, at)
 }
 
 // publicCalls is what became of the calls of the public contract.
@@ -195,13 +207,44 @@ func replyMatches(e *publicEffect, r *history.PublicReply) bool {
 	if len(want.Decisions)+len(got.Decisions) == 0 {
 		want.Decisions, got.Decisions = nil, nil
 	}
-	if e.viaTier && len(want.Decisions) == len(got.Decisions) {
+	if len(want.Decisions) == len(got.Decisions) {
 		want.Decisions = slices.Clone(want.Decisions)
 		for i := range want.Decisions {
-			want.Decisions[i].Remaining = min(want.Decisions[i].Remaining, got.Decisions[i].Remaining)
+			w, g := &want.Decisions[i], &got.Decisions[i]
+			// A home adds its own usage to a decision that the root has made from its half.
+			if e.isForwarded && e.delegation != 0 && w.RemainingIsEstimate && g.Remaining < w.Remaining {
+				w.Remaining, w.Contract.Remaining = g.Remaining, 0
+				if e.windows == nil { // Under fixed windows, ResetAt names the window that was charged.
+					w.ResetAt = max(w.ResetAt, g.ResetAt)
+				}
+			}
+			if e.isForwarded {
+				*w = withShortenedRetry(*w, *g)
+			}
+			if e.viaTier {
+				w.Remaining = min(w.Remaining, g.Remaining)
+			}
 		}
 	}
 	return reflect.DeepEqual(want, got)
+}
+
+// withShortenedRetry returns the root's decision with the retry time that a client got, if a region can have made
+// that of it. A region subtracts its round trip, which counts as at most a second.
+func withShortenedRetry(root, got strategy.Decision) strategy.Decision {
+	if got.RetryAfter > 0 && got.RetryAfter <= root.RetryAfter && got.RetryAfter >= root.RetryAfter-1000 {
+		root.RetryAfter, root.Contract.RetryAfter = got.RetryAfter, got.Contract.RetryAfter
+	}
+	return root
+}
+
+// peekAtOwner returns the response to a peek, as it was before a region shortened its retry time.
+func (x *Case) peekAtOwner(o *history.Op) strategy.Decision {
+	got := o.PublicReply.Decisions[0]
+	if r := x.Replayed.peeks[o]; r != nil && x.History.Client(o.Client) == nil && withShortenedRetry(r.Decision, got) == got {
+		return r.Decision
+	}
+	return got
 }
 
 // resolvePublic finds the effect of every call. A call with a response is looked up in the entry
@@ -236,10 +279,7 @@ func (x *Case) resolvePublic() publicCalls {
 			continue
 		}
 		all := left[o.PublicReply.Index]
-		i := len(all) - 1 // The last match has the lowest Remaining, which leaves the others for replies with more.
-		for i >= 0 && (commandSignature(all[i].cmd) != s || !replyMatches(all[i], o.PublicReply)) {
-			i--
-		}
+		i := findEffect(all, o, x.History.Client(o.Client) == nil)
 		if i < 0 && s.method != history.Admit { // another answer is better evidence than none
 			i = slices.IndexFunc(all, func(e *publicEffect) bool { return commandSignature(e.cmd) == s })
 		}
@@ -270,6 +310,23 @@ func (x *Case) resolvePublic() publicCalls {
 		}
 	}
 	return p
+}
+
+// findEffect returns the index of the effect, among those of one entry, that gives the response of o, or -1. A forwarded
+// effect matches more responses than another one, so findEffect prefers an effect that has come the same way as o.
+func findEffect(all []*publicEffect, o *history.Op, isForwarded bool) int {
+	found := -1
+	// The last match has the lowest Remaining, which leaves the others for replies with more.
+	for i, e := range slices.Backward(all) {
+		if commandSignature(e.cmd) != signatureOfCall(o.Public) || !replyMatches(e, o.PublicReply) {
+			continue
+		}
+		if e.isForwarded == isForwarded {
+			return i
+		}
+		found = max(found, i)
+	}
+	return found
 }
 
 // decided checks I3 for the public contract.
@@ -309,7 +366,7 @@ func decided(x *Case, p *problems) {
 		if o.Public.IdempotencyKey != "" {
 			named++
 		}
-		if other := o.PublicReply.Other; other != nil {
+		if other := o.PublicReply.Other; other != nil && !x.isSameForwardedReply(o, other) {
 			p.add(place(o), "%s was answered %+v, and then %+v under the same idempotency key",
 				describeCall(o.Public), *o.PublicReply, *other)
 		}
@@ -332,6 +389,18 @@ func decided(x *Case, p *problems) {
 	}
 }
 
+// isSameForwardedReply reports whether the response to a repeat of o differs only by what a region changes in the
+// root's decision. In a gap of the log, it can only compare the entries that the responses name.
+func (x *Case) isSameForwardedReply(o *history.Op, other *history.PublicReply) bool {
+	if other.Index != o.PublicReply.Index || other.Clock != o.PublicReply.Clock {
+		return false
+	}
+	if e := x.public.effectOf[o]; e != nil {
+		return e.isForwarded && replyMatches(e, other)
+	}
+	return len(x.Regions) > 0
+}
+
 func describeCall(c *history.Public) string {
 	return fmt.Sprintf("%s of %d of %s %q", c.Method, c.Amount, c.Policy, c.Keys)
 }
@@ -342,7 +411,7 @@ func (x *Case) comparePeek(o *history.Op, p *problems) {
 	switch {
 	case r == nil && !x.Replayed.missing(o.PublicReply.Index):
 		p.add(place(o), "%s was answered after entry %d, which the log does not have", describeCall(o.Public), o.PublicReply.Index)
-	case r != nil && (r.err != nil || r.Decision != o.PublicReply.Decisions[0]):
+	case r != nil && (r.err != nil || r.Decision != x.peekAtOwner(o)):
 		p.add(place(o), "%s was answered %+v, a replay up to entry %d gives %+v, %v",
 			describeCall(o.Public), o.PublicReply.Decisions[0], o.PublicReply.Index, r.Decision, r.err)
 	}

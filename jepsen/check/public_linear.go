@@ -146,7 +146,7 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 			if !x.onHold(k, o.PublicReply.Clock) {
 				keys[k] = append(keys[k], porcupine.Operation{
 					ClientId: len(keys[k]), Input: strictOp{k.Budget, o.PublicReply.Clock, 1, true}, Call: int64(o.At),
-					Output: o.PublicReply.Decisions[0], Return: int64(o.Ended),
+					Output: x.peekAtOwner(o), Return: int64(o.Ended),
 				})
 			}
 		case e == nil || o.Public.Method != history.Check && o.Public.Method != history.CheckMany:
@@ -164,12 +164,20 @@ func (x *Case) strictKeys() map[strictKey][]porcupine.Operation {
 				}
 				op.Output = e.result.Decisions[i]
 				if o.Outcome == history.OK {
-					op.Output, op.Return = o.PublicReply.Decisions[i], int64(o.Ended)
+					op.Return = int64(o.Ended)
+					if !e.isForwarded { // A region changes the retry time. P1 compares its response with the log.
+						op.Output = o.PublicReply.Decisions[i]
+					}
 				}
 				keys[k] = append(keys[k], op)
 			}
 		}
 	}
+	// The root's log lacks what homes have decided, and the hold of a recovered root waits for them.
+	maps.DeleteFunc(keys, func(k strictKey, _ []porcupine.Operation) bool {
+		p := x.Replayed.Policies[k.Policy]
+		return x.Replayed.wasDelegated(k.Budget) || k.life > 0 && len(x.Regions) > 0 && p.Delegates()
+	})
 	return keys
 }
 

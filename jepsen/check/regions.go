@@ -19,6 +19,7 @@ type admission struct {
 	at       history.Time // it was decided then or later; 0 if that is not known
 	client   string
 	debit    bool // by a call, which may cross the budget
+	atHome   bool // The key was delegated, so no escrow has paid.
 }
 
 // allAdmissions returns all that one cluster gave to clients of budgets with windows.
@@ -49,7 +50,7 @@ func (x *Case) allAdmissions() (all []admission) {
 			if id.Start == 0 {
 				id.Start = -end
 			}
-			all = append(all, admission{id, units, o.At, o.Client, o.Public.Method == history.Debit})
+			all = append(all, admission{id, units, o.At, o.Client, o.Public.Method == history.Debit, x.isDecidedAtHome(o, id.Budget)})
 		}
 		if o.PublicReply.Granted > 0 {
 			add(o.Public.Keys[0], o.PublicReply.End, o.PublicReply.Granted)
@@ -63,8 +64,8 @@ func (x *Case) allAdmissions() (all []admission) {
 	return all
 }
 
-// homeOf returns the cluster to which a client sends its calls.
-func (x *Case) homeOf(client string) *Case {
+// siteOf returns the cluster to which a client sends its calls.
+func (x *Case) siteOf(client string) *Case {
 	return x.clusters[max(0, slices.IndexFunc(x.clusters, func(r *Case) bool { return r.has(client) }))]
 }
 
@@ -87,7 +88,7 @@ func regionLimits(x *Case, p *problems) {
 			}
 			s := sums[u.WindowID]
 			s.units, s.last = s.units+u.units, max(s.last, u.at)
-			s.by[x.homeOf(u.client).Name] += u.units
+			s.by[x.siteOf(u.client).Name] += u.units
 			if u.debit && c == x.clusters[0] {
 				s.crossing = max(s.crossing, u.units-1)
 			}
@@ -120,6 +121,9 @@ func regionEscrows(x *Case, p *problems) {
 	for _, r := range x.clusters[1:] {
 		sums, closest, alone := make(map[WindowID]escrow.Credits), time.Hour, 0
 		for _, u := range r.allAdmissions() {
+			if u.atHome {
+				continue
+			}
 			sums[u.WindowID] += u.units
 			w := x.Replayed.Windows[x.windowOf(&history.Admission{
 				Budget:   u.Budget,
@@ -138,6 +142,9 @@ func regionEscrows(x *Case, p *problems) {
 					Index:  w.EndedAt,
 				}, "%s admitted %v after window [%d, %d) had ended at the root", r.Name, late, w.Start, w.End)
 			}
+		}
+		if len(sums) < x.Need.Regional {
+			p.add(Problem{}, "%s admitted from escrows in %d windows, want at least %d", r.Name, len(sums), x.Need.Regional)
 		}
 		kept := x.outstandingOf(regionEdge + r.Name)
 		for _, id := range sortedWindows(sums) {

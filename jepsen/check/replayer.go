@@ -1,6 +1,7 @@
 package check
 
 import (
+	"strings"
 	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -113,6 +114,7 @@ func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 		return false
 	}
 	before := n.machine.Now()
+	n.oracle.homes.timeBefore = n.machine.HomeTime(parts.Stamp)
 	out, err := n.machine.Apply(e.Index, e.Data, true)
 	if err != nil {
 		n.replay.add(at, "replay of entry %d: %v", e.Index, err)
@@ -120,7 +122,8 @@ func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 	}
 	s := Step{Index: e.Index, Term: e.Term, At: at.At, Wall: clock.Millis(e.Wall / int64(time.Millisecond)), Now: max(before, parts.Stamp)}
 	n.now = s.Now
-	if out.Stepped || len(out.ChangedPolicies) > 0 {
+	// The holds of a recovered root grow until its regions have returned their keys.
+	if out.Stepped || len(out.ChangedPolicies) > 0 || len(n.machine.Regions()) > 0 {
 		n.oracle.recordHolds(n.machine)
 	}
 	n.oracle.expireWindows(s.Now, e.Index, s.At)
@@ -148,6 +151,7 @@ func (n *replayer) applyEntry(e *raftlog.Entry) bool {
 		}
 	}
 	n.oracle.followWriteOffs(n.machine)
+	n.followReturns()
 	n.checkState(out.Stepped || len(out.ChangedPolicies) > 0, at)
 	n.oracle.guards.applied(n.machine, &out, at)
 	n.replayPeeks(e.Index)
@@ -182,11 +186,18 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 	case *fsm.RegionExchange:
 		c.EdgeID, n.oracle.regions = regionEdge+c.EdgeID, len(n.machine.Regions())
 		n.applyCommand(&c.Exchange, res, at)
+		if res.Err == nil {
+			n.applyHomeReply(&res.ParentStatus.Homes)
+		}
 	case *fsm.ParentReply:
+		if res.Err == nil {
+			n.applyHomeReply(&c.Homes)
+		}
 		for _, g := range c.Grants {
 			n.recordWindowStart(g.Policy, g.Key, g.Window)
 		}
 	case fsm.ParentLost, fsm.Mirror, fsm.ReturnCredits: // judged by what the region admits, see regionEscrows
+	case fsm.ReturnKeys: // See followReturns.
 	case fsm.Policies:
 		if res.Err == nil {
 			n.oracle.applyPolicyChange(&c, n.now)
@@ -208,7 +219,11 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 			n.Alarms = append(n.Alarms, fsm.RaisedAlarm{Kind: c.Kind, Node: c.Node, Detail: c.Detail, At: n.now})
 		}
 	case *fsm.OnBehalf:
+		before := len(n.Public)
 		n.applyCommand(c.Command, res, at)
+		for _, e := range n.Public[before:] {
+			e.isForwarded = strings.HasPrefix(string(c.Caller), string(fsm.RegionOwner("")))
+		}
 	case *fsm.Audited:
 		if c.Command != nil {
 			n.applyCommand(c.Command, res, at)
@@ -262,6 +277,7 @@ func (n *replayer) applyExchange(e *effect) {
 		a, ans := &e.cmd.Leases[i], &e.result.Leases[i]
 		n.recordWindowStart(a.Policy, a.Key, ans.Window)
 		if !n.machine.Inherits(a.Policy) {
+			n.findDelegation(history.Budget{Policy: a.Policy, Key: a.Key})
 			n.oracle.applyExchange(e, a, ans, repeated)
 		}
 	}

@@ -147,6 +147,11 @@ func Checkers() []Checker {
 		{"F2 escrow", "a region admits at most its minimum and what it was granted and did not return; without a minimum, " +
 			"nothing after the window has ended at the root", withRegions(regionEscrows), theWhole},
 		{"F3 service", "after the faults each region admits, has shares and forwards calls again", withRegions(regionService), theWhole},
+		{"G11 limit", "all sites together admit an ordinary user at most the limit, on the root's clock", withUsers(userLimits), theWhole},
+		{"G11 denials", "an ordinary user is denied only if the limit, or the half of the side that denies, is used up",
+			withUsers(userDenials), theWhole},
+		{"G11 service", "a user within half of the limit is admitted by the home without the root, and by the root without the home",
+			withUsers(userService), theWhole},
 		{"traffic", "the run saw enough traffic to mean something", traffic, theWhole},
 		{"faults", "every fault really hit operations", faults, theWhole},
 		{"identity", "no node comes back as who it was without its log, none takes the name of another, and a cluster is bootstrapped once",

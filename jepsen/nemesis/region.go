@@ -14,7 +14,7 @@ import (
 // OverRegions returns nemeses for a root with regions. Those of All hit the root. Find also knows
 // each of them with "region-" before its name, and then it hits one region.
 func OverRegions() []Nemesis {
-	all := wans()
+	all := append(wans(), outages()...)
 	for _, name := range []string{
 		"kill-leader", "kill-all", "pause-leader-long", "partition-leader", "clock-step", "clock-drift", "recover-backup",
 	} {
@@ -43,6 +43,27 @@ func oneRegion(c *host.Cluster, rng *rand.Rand) (*host.Cluster, error) {
 		return nil, fmt.Errorf("%w: the workload has no regions", ErrSkipped)
 	}
 	return c.Regions()[rng.IntN(len(c.Regions()))], nil
+}
+
+// outageTime draws how long two clusters are apart. A region considers its parent unreachable after 2 s,
+// and should then open a window or two.
+func outageTime(rng *rand.Rand) time.Duration {
+	return between(rng, 3500*time.Millisecond, 5*time.Second)
+}
+
+// outages are like kill-all, but always last until the other clusters go on without the one that is down.
+func outages() []Nemesis {
+	root := Nemesis{
+		Name: "outage-root", Description: "crash all nodes of the root for several seconds", MayLoseLeader: true, Exclusive: true,
+		Start: func(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
+			nodes := processes(c.Nodes(), ofNode)
+			restart := func(context.Context) error { return startAll(nodes) }
+			return Fault{Targets: names(c.Nodes()), Hold: outageTime(rng), Stop: restart}, killAll(nodes)
+		},
+	}
+	region := inRegion(root)
+	region.Name, region.Description = "outage-region", "crash all nodes of one region for several seconds"
+	return []Nemesis{root, region}
 }
 
 // A wan is a fault of the links between the root and its regions.
@@ -76,8 +97,7 @@ func (w wan) start(_ context.Context, c *host.Cluster, rng *rand.Rand) (Fault, e
 	if err != nil {
 		return Fault{}, err
 	}
-	// A region considers its parent unreachable after 2 s. Then it should open a window or two.
-	f, g := Fault{Hold: between(rng, 3500*time.Millisecond, 5*time.Second)}, make(grudge)
+	f, g := Fault{Hold: outageTime(rng)}, make(grudge)
 	for _, r := range c.Regions() {
 		if w.all || r == one {
 			f.Targets = append(f.Targets, names(r.Nodes())...)

@@ -115,6 +115,7 @@ func Mutants() []Mutant {
 			"F2 escrow", "regions", far, "wan-late"),
 		newMutant(mutant.MinimumGranted, "lets the root grant the credits that regions hold as their guaranteed minimums",
 			"F1 regions", "regions", far, "wan-cut"),
+		newMutant(mutant.NotDoubled, "charges a cost only once to the half of a delegated key", "G11 limit", "homes", far, "wan-root"),
 		newMutant(mutant.VoteForgotten, "lets a node that has lost its log rejoin under its old Raft identity", "identity",
 			"hot", nil, "disk-lose-log"),
 		newMutant(mutant.RecordUnchecked, "makes the log store skip the checksums of entries", "identity", "hot", nil, "disk-flip-record"),

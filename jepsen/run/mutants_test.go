@@ -29,6 +29,8 @@ func TestMutants(t *testing.T) {
 	}
 	asked := askedAbout(t)
 	declared := declares.FindAllStringSubmatch(string(src), -1)
+	// The mutant not-doubled is declared with those of the model checker, which must also find it.
+	declared = append(declared, []string{"", "NotDoubled", "not-doubled"})
 	if len(declared) != len(Mutants()) {
 		t.Errorf("internal/mutant declares %d mutants, %d have a run", len(declared), len(Mutants()))
 	}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -13,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/faulthook"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/host"
+	"github.com/tkcoord/tkcoord/jepsen/traffic"
 )
 
 // phases goes through the run. Whatever happens, the faults are taken back.
@@ -66,7 +68,7 @@ func (r *runner) traffic(ctx context.Context) error {
 	if err := r.cluster.Start(bctx); err != nil {
 		return err
 	}
-	if err := r.each(func(x *runner) error { return x.startClients(bctx) }); err != nil {
+	if err := r.each(func(x *runner) error { return x.startClients(bctx, r.regionAddresses()) }); err != nil {
 		return err
 	}
 	ph.Warm = history.Now()
@@ -117,10 +119,11 @@ func pass(ctx context.Context, d time.Duration) error {
 }
 
 // startClients starts the programs, one on each edge host.
-func (r *runner) startClients(ctx context.Context) error {
+func (r *runner) startClients(ctx context.Context, regions []traffic.Region) error {
 	for i, spec := range r.specs(r.cluster.Prefix(), r.cluster.Addresses()) {
 		e := r.cluster.Edges()[i]
 		spec.FaultFile = e.FaultFile.Path()
+		spec.Region, spec.Regions = strings.TrimSuffix(r.cluster.Prefix(), "-"), regions
 		if r.s.TLS {
 			files, err := r.cluster.ClientTLS(e.Name())
 			if err != nil {

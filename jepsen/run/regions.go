@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/jepsen/check"
+	"github.com/tkcoord/tkcoord/jepsen/traffic"
 )
 
 // roundTrip is that between a root and its regions, without a fault.
@@ -31,6 +32,14 @@ func (r *runner) addRegions() {
 		x.meta = check.Meta{Name: c.Name(), Need: r.meta.Need, Linear: []string{x.workload.Direct.Policy}}
 		r.regions = append(r.regions, x)
 	}
+}
+
+// regionAddresses returns where the clients find each region.
+func (r *runner) regionAddresses() (all []traffic.Region) {
+	for _, c := range r.cluster.Regions() {
+		all = append(all, traffic.Region{Name: c.Name(), Addresses: c.Addresses()})
+	}
+	return all
 }
 
 // recoveryTime returns how long the traffic continues after the faults. Three clusters

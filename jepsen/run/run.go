@@ -96,6 +96,9 @@ func (r *runner) open() (err error) {
 		Workload: r.s.Workload, Nemeses: r.s.Nemeses, Need: r.s.needs(r.workload), Linear: []string{traffic.CellPolicy},
 		Setup: map[string]string{},
 	}
+	if r.workload.Public != nil {
+		r.meta.UserPolicies = r.workload.Public.UserPolicies
+	}
 	for _, name := range r.s.Nemeses {
 		n, _ := nemesis.Find(name) // Validate found it
 		r.meta.Excused = append(r.meta.Excused, n.ExpectedErrors...)

@@ -165,6 +165,7 @@ func (s Scenario) needs(w traffic.Workload) check.Requirements {
 	counts := []*int{
 		&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied,
 		&n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional, &n.Recalls, &n.KeyChanges, &n.Pending, &n.Reservations,
+		&n.AtHome,
 	}
 	share := float64(s.Time) / float64(DefaultScenario().Time)
 	for _, count := range counts {
@@ -176,7 +177,7 @@ func (s Scenario) needs(w traffic.Workload) check.Requirements {
 		}
 		n.Admissions, n.Denials, n.WarmRate = tenth(n.Admissions), tenth(n.Denials), n.WarmRate/10
 		n.FirstReply, n.CatchUp, n.SlowFloor = time.Hour, time.Hour, time.Hour
-		n.PromptAnswers = false
+		n.PromptAnswers, n.Served = false, min(n.Served, 0.7)
 	}
 	return n
 }
@@ -232,6 +233,9 @@ func CI() []Scenario {
 	}
 	drift := func(s *Scenario) { s.DriftPPM = 20_000 }
 	far := func(s *Scenario) { s.Edges, s.Time = 2, 22*time.Second }
+	users := func(d time.Duration) func(*Scenario) {
+		return func(s *Scenario) { s.Edges, s.Time = 1, d }
+	}
 	return []Scenario{
 		make("crash", "hot", func(s *Scenario) { s.Compact = true }, "kill-leader", "kill-all"),
 		make("pause", "hot", nil, "pause-leader-long", "edge-pause-long"),
@@ -255,6 +259,11 @@ func CI() []Scenario {
 		make("tenants", "shares", nil, "kill-leader"),
 		make("debits", "debits", nil, "kill-leader", "disk-lose-tail"),
 		make("far-guards", "regions-guards", far, "wan-mute", "kill-leader+region-kill-leader", "region-pause-leader-long"),
+		make("homes", "homes", users(16*time.Second), "outage-region", "wan-root"),
+		make("homes-outages", "homes", users(30*time.Second), "wan-cut", "outage-root", "wan-deaf", "wan-mute"),
+		make("homes-clocks", "homes", users(30*time.Second), "kill-leader+region-kill-leader", "region-clock-step", "wan-cut+clock-step"),
+		make("homes-lost-root", "homes", users(12*time.Second), "recover-backup"),
+		make("homes-lost-region", "homes", users(12*time.Second), "region-recover-backup"),
 		make("mixed", "mixed", nil, "restart-rolling"),
 		make("packets", "boundaries", func(s *Scenario) { s.Netns = true }, "link-loss", "link-reorder+partition-mute", "link-duplicate"),
 	}
@@ -262,6 +271,9 @@ func CI() []Scenario {
 
 // ShortCI lists the scenarios of CI that the gate runs. They still have every family of faults.
 func ShortCI() []Scenario {
-	nightlyOnly := []string{"pause", "partition", "bridge", "ahead", "far-clocks", "full", "far-guards", "mixed"}
+	nightlyOnly := []string{
+		"pause", "partition", "bridge", "ahead", "far-clocks", "full", "far-guards", "mixed",
+		"homes-outages", "homes-clocks", "homes-lost-root", "homes-lost-region",
+	}
 	return slices.DeleteFunc(CI(), func(s Scenario) bool { return slices.Contains(nightlyOnly, s.Name) })
 }

@@ -41,6 +41,9 @@ type PublicLoad struct {
 	// Shadow, if it is not nil, adds a client that checks stacks with a part in shadow mode.
 	Shadow *ShadowLoad `json:"shadow,omitempty"`
 
+	// UserPolicies lists the policies under which each region has ordinary users; see users.go. It needs two regions.
+	UserPolicies []string `json:"user_policies,omitempty"`
+
 	Holders int `json:"holders"` // of slots
 	// Guards are the policies that they take slots of.
 	Guards []string `json:"guards,omitempty"`
@@ -98,7 +101,10 @@ func runPublic(ctx context.Context, r *program) error {
 			work.Go(func() { c.holdSlots(ctx) })
 		}
 	}
-	work.Wait()
+	defer work.Wait()
+	if len(r.Public.UserPolicies) > 0 {
+		return r.serveOrdinaryUsers(ctx, endpoints)
+	}
 	return nil
 }
 
@@ -221,6 +227,8 @@ func (c *caller) try(d publicEndpoint, call *history.Public) history.Return {
 		ret.Error = err.Error()
 	case !decided(header, reply):
 		ret.Outcome, ret.Error = history.Info, "the node made up an answer"
+	case reply.Local && reply.Decisions[0].Reason == strategy.ReasonLeasedElsewhere && slices.Contains(c.Public.UserPolicies, call.Policy):
+		ret.Outcome, ret.Error = history.Info, "the home had no time left to ask the root"
 	default:
 		ret.Public = reply
 	}

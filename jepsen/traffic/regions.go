@@ -91,3 +91,20 @@ policies:
 		}),
 	}
 }
+
+func homes() Workload {
+	return Workload{
+		Name: "homes",
+		Description: "ordinary users have their homes in two regions: most stay within half of their limits, some need more, " +
+			"some also call the root, and half of them move if their region is down",
+		Regions: []string{"us", "eu"},
+		Policies: append(parsed(`version: 2
+policies:
+  fixed: { strategy: fixedWindow, limit: 20, period: 2s, failOpen: false }
+  even: { strategy: gcra, limit: 10, period: 1s, burst: 24, failOpen: false }
+`), window("aside", 990, 1100)),
+		Edge:         aside(),
+		Public:       &PublicLoad{UserPolicies: []string{"fixed", "even"}},
+		Requirements: publicNeeds(func(n *check.Requirements) { n.Public, n.PublicDenied, n.AtHome, n.Served = 1000, 20, 1000, 0.95 }),
+	}
+}

@@ -38,6 +38,9 @@ type Spec struct {
 	FaultFile string      `json:"fault_file,omitempty"`
 	Rates     clock.Rates `json:"rates"` // of the cluster
 	TLS       pki.Files   `json:"tls"`   // empty: plaintext
+	// Region is the name of the region that has the Addresses, or "" for the root. Regions lists all regions.
+	Region  string   `json:"region,omitempty"`
+	Regions []Region `json:"regions,omitempty"`
 
 	Edge     *EdgeLoad   `json:"edge,omitempty"`
 	Direct   *DirectLoad `json:"direct,omitempty"`

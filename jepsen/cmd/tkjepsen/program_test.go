@@ -65,6 +65,7 @@ func TestGateWithoutHooks(t *testing.T) {
 		"clocks-rest leader-transfer", "slow-rest link-jitter,cpu-leader",
 		"disks-rest disk-rolling,disk-lose-log,disk-flip-record,duplicate-init",
 		"far-clocks-rest region-recover-backup,wan-links", "slots-rest pause-leader-long",
+		"homes-clocks-rest kill-leader+region-kill-leader,wan-cut",
 	}
 	if !slices.Equal(rests, wantRests) || len(supported)-len(rests)+len(skipped) != len(all) {
 		t.Errorf("of %d scenarios, %d run and %d are skipped; the rests are %q, want %q",
@@ -74,6 +75,7 @@ func TestGateWithoutHooks(t *testing.T) {
 		"clocks skipped: clock-drift, clock-bump, clock-step", "slow skipped: store-slow-leader", "disks skipped: --initiator-clock",
 		"ahead skipped: recover-clock", "far-clocks skipped: region-clock-step, clock-step",
 		"full skipped: store-full-leader, store-full-all", "slots skipped: clock-drift",
+		"homes-clocks skipped: region-clock-step, clock-step",
 	}
 	for i := range wantSkipped {
 		wantSkipped[i] += ": " + host.NoHooksReason
