@@ -141,7 +141,7 @@ func TestIncurredCostsCountOnBothSides(t *testing.T) {
 	eu.want("what is left to a reachable root", eu.do(incurred).Consumed.Balances[0].Net, -60)
 	eu.cutOff()
 	eu.must(eu.do(incurred).Err)
-	incurred.SkipsRenewal = true
+	incurred.NoWait = true
 	eu.must(root.do(incurred).Err)
 	eu.heal()
 	root.want("used", root.status().Used, 122)
@@ -214,7 +214,7 @@ func TestReturnKeepsTheDebt(t *testing.T) {
 		root, eu := newHome(t, "api: {strategy: "+name+", limit: 1000, period: 24h}")
 		eu.admits(8)
 		parts := []fsm.Part{{Policy: "api", Key: "k", Cost: 1800, Incurred: true}}
-		root.must(root.call(&fsm.Charge{Parts: parts, SkipsRenewal: true}).Err)
+		root.must(root.call(&fsm.Charge{Parts: parts, NoWait: true}).Err)
 		root.want("the key under "+name, []any{root.status().Used, root.status().Home.Region}, "[1810 ]")
 	}
 }
@@ -271,9 +271,9 @@ func TestRequestWaitsForARenewal(t *testing.T) {
 	once := &fsm.Idempotent{Key: fsm.IdempotencyKey{1}, Command: charge}
 	eu.want("whether the request waits", eu.do(once).Wait != nil, true)
 	root.runExchanges()
-	charge.SkipsRenewal = true
+	charge.NoWait = true
 	eu.want("remaining after the renewal", eu.do(once).Decisions[0].Remaining, 47)
-	charge.SkipsRenewal = false
+	charge.NoWait = false
 	eu.want("remaining in a retry", eu.do(once).Decisions[0].Remaining, 47)
 }
 

@@ -37,10 +37,10 @@ type Charge struct {
 	// that its key has reached the limit. The minimums ignore Part.Limit, and pay for the parts in
 	// shadow mode last. See region_spend.go.
 	FromMinimum bool
-	// SkipsRenewal makes a region leave the charge to the root, instead of setting Result.Wait for a key that is about to be
+	// NoWait makes a region leave the charge to the root, instead of setting Result.Wait for a key that is about to be
 	// delegated to it again. It also makes the root count an incurred cost without waiting for the return of its key.
 	// An Idempotent ignores it when it compares requests, and so does a charge with a Reservation.
-	SkipsRenewal bool
+	NoWait bool
 }
 
 // A Mode says how the parts of a Charge belong together.
@@ -93,7 +93,7 @@ type Part struct {
 	//
 	// A Charge with an incurred cost above 0 never waits for leases, although it starts recalls. Its caller can wait
 	// for those with a second Charge whose costs are 0.
-	// It does wait for the return of a delegated key, and then counts nothing; see Charge.SkipsRenewal.
+	// It does wait for the return of a delegated key, and then counts nothing; see Charge.NoWait.
 	Incurred bool
 	// Estimate is true if a Settle will give the real cost. It needs Charge.Reservation and a Cost above 0, and must
 	// fit in full. A leaky bucket refuses an estimate with ErrUnsupported.
@@ -127,8 +127,7 @@ type Consumed struct {
 // leased, and is negative if the key is in debt. Leased is the number of credits that holders have leased and not
 // yet reported as used or returned; it excludes Fleet leases. Both are 0 for a fair share and a strategy without a
 // ledger, during a recovery hold, and for a key that onMaxKeys denies. Under a policy that a region has inherited,
-// Leased is 0 and Net is the negated cost that the root must still count. If the cost of a delegated key has exceeded the
-// root's half, all of it counts as debt and as leased, because only the key's return can show whether it has fitted.
+// Leased is 0 and Net is the negated cost that the root must still count.
 type Balance struct{ Net, Leased escrow.Credits }
 
 // NewCheck returns the charge for a check, which decides the same cost for each of the keys by itself.
@@ -211,11 +210,11 @@ func (c *Charge) Join(decisions []strategy.Decision) strategy.StackDecision {
 
 // chargeTerms are the fields of a Charge other than its parts, with a summary of the parts.
 type chargeTerms struct {
-	mode         Mode
-	operation    policy.Operation
-	maxDelay     int64
-	fromMinimum  bool
-	skipsRenewal bool
+	mode        Mode
+	operation   policy.Operation
+	maxDelay    int64
+	fromMinimum bool
+	noWait      bool
 	// reservation is zero unless the charge makes a reservation.
 	reservation ReservationTerms
 
@@ -225,7 +224,7 @@ type chargeTerms struct {
 
 // terms returns the terms of c, without the summary of its parts.
 func (c *Charge) terms() chargeTerms {
-	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay, fromMinimum: c.FromMinimum, skipsRenewal: c.SkipsRenewal}
+	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay, fromMinimum: c.FromMinimum, noWait: c.NoWait}
 	if c.Reservation != nil {
 		t.reservation = *c.Reservation
 	}

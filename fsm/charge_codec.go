@@ -27,7 +27,7 @@ const (
 	tagChargeMaxDelay
 	tagChargeFromMinimum
 	tagChargeReservation
-	tagChargeSkipsRenewal
+	tagChargeNoWait
 )
 
 // The optional fields of a run of parts.
@@ -99,7 +99,7 @@ func (c *Charge) append(b []byte) []byte {
 		b = appendFlagField(b, tagChargeReservation, true)
 		b = append(appendString(appendNumbers(b, x.TTL), x.Owner), x.Nonce[:]...)
 	}
-	return appendFlagField(b, tagChargeSkipsRenewal, c.SkipsRenewal && c.Reservation == nil)
+	return appendFlagField(b, tagChargeNoWait, c.NoWait && c.Reservation == nil)
 }
 
 func appendRun(b []byte, run []Part) []byte {
@@ -145,7 +145,7 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 			r.fail("the TTL of a reservation is 0")
 		}
 	}
-	t.skipsRenewal = !t.isReservation() && r.hasPerAttemptField(tagChargeSkipsRenewal)
+	t.noWait = !t.isReservation() && r.hasPerAttemptField(tagChargeNoWait)
 	if err := t.validate(parts); err != nil {
 		r.fail(err.Error())
 	}
@@ -174,7 +174,7 @@ func (r *reader) runHead(q *requestedPart) {
 func (r *reader) decodeCharge() Command {
 	c := new(Charge)
 	t := r.charge(func(q *requestedPart) { c.Parts = append(c.Parts, q.toPart()) })
-	c.Mode, c.Operation, c.MaxDelay, c.FromMinimum, c.SkipsRenewal = t.mode, t.operation, t.maxDelay, t.fromMinimum, t.skipsRenewal
+	c.Mode, c.Operation, c.MaxDelay, c.FromMinimum, c.NoWait = t.mode, t.operation, t.maxDelay, t.fromMinimum, t.noWait
 	if t.isReservation() {
 		c.Reservation = &t.reservation
 	}

@@ -160,7 +160,7 @@ func (e *delegationEngine) chargeHalf(x *part) {
 // awaitReturns makes a charge with incurred costs wait if the root's half cannot decide one of them, and reports whether it has.
 // Nothing is counted then. Only the whole usage tells whether such a cost exceeds the limit, and whether it begins a block.
 func (c *charging) awaitReturns(res *Result) bool {
-	if !c.hasIncurredCost || c.skipsRenewal || c.m.delegations.isEmpty() {
+	if !c.hasIncurredCost || c.noWait || c.m.delegations.isEmpty() {
 		return false
 	}
 	var denial strategy.Decision

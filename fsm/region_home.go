@@ -128,7 +128,7 @@ func (c *charging) useHeldKeys() bool {
 // awaitRenewal makes the charge wait if one of its keys is about to be delegated to this region again, and reports whether it has.
 // A forwarded request would arrive after that delegation and recall it, so a key with frequent requests would never stay at home.
 func (c *charging) awaitRenewal(res *Result) bool {
-	if c.skipsRenewal || c.m.Parent().Unreachable {
+	if c.noWait || c.m.Parent().Unreachable {
 		return false
 	}
 	var renewing *requestedPart

@@ -69,7 +69,7 @@ func (c *cluster) decide(x *call) {
 	a, err := c.Apply(fsm.OnBehalfOf(x.caller, x.cmd))
 	must(err)
 	if a.Result.ForwardToRoot {
-		x.caller, x.cmd.SkipsRenewal, x.parkedUntil = fsm.RegionOwner(c.id), false, 0
+		x.caller, x.cmd.NoWait, x.parkedUntil = fsm.RegionOwner(c.id), false, 0
 		t.forward(x)
 		return
 	}
@@ -111,6 +111,6 @@ func (c *cluster) wakeCalls(budget fsm.BudgetID) {
 func (c *cluster) resume(x *call) {
 	budget := x.wait.Budget
 	x.wait, c.parked[budget] = nil, slices.DeleteFunc(c.parked[budget], func(other *call) bool { return other == x })
-	x.cmd.SkipsRenewal = c != c.t.root // A call waits at most once for the renewal of its key.
+	x.cmd.NoWait = c != c.t.root // A call waits at most once for the renewal of its key.
 	c.decide(x)
 }

@@ -35,12 +35,12 @@ func (d *Decider) await(ctx context.Context, q *request, waiting Result) (Result
 		d.resolve(q)
 	}
 	// NB: A node that is catching up may not know the policy yet, or that its region is a home.
-	q.SkipsRenewal = d.cluster.InRegion() && (!q.isKnown || q.some(q.isDelegable))
-	defer func() { q.SkipsRenewal = false }()
+	q.NoWait = d.cluster.InRegion() && (!q.isKnown || q.some(q.isDelegable))
+	defer func() { q.NoWait = false }()
 	res, err := d.cluster.AwaitRecall(ctx, &q.Request, waiting)
 	isUnchanged := res.Wait == waiting.Wait // The request could not wait, and was not executed again.
-	if err == nil && (q.SkipsRenewal && isUnchanged || res.Wait != nil && q.some(q.owesCost)) {
-		q.SkipsRenewal = true
+	if err == nil && (q.NoWait && isUnchanged || res.Wait != nil && q.some(q.owesCost)) {
+		q.NoWait = true
 		return q.send(ctx, d.cluster.Execute)
 	}
 	return res, err

@@ -12,7 +12,7 @@ import (
 type renewingHome struct{ *script }
 
 func (renewingHome) Execute(_ context.Context, r *Request) (Result, error) {
-	if r.SkipsRenewal {
+	if r.NoWait {
 		return Result{}, fsm.ErrForward
 	}
 	return Result{Decisions: []strategy.Decision{{Reason: strategy.ReasonLeasedElsewhere}}, Wait: new(fsm.Wait)}, nil

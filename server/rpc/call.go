@@ -197,7 +197,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	req := c.req
 	if c.charge != nil {
 		req, w.Limits, w.FromMinimum = wire.ChargeToProto(c.charge), wire.LimitsToProto(c.charge.Parts), c.charge.FromMinimum
-		w.NoWait = c.charge.SkipsRenewal
+		w.NoWait = c.charge.NoWait
 	}
 	if c.refundLimit != 0 {
 		w.Limits = []*tkcoordv1.PartLimits{{Requested: c.refundLimit}}

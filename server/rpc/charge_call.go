@@ -146,7 +146,7 @@ func (c *call) chargeCommand() *fsm.Charge {
 // decodeCharge makes req, the request of the forwarded call w, the charge of c.
 func (c *call) decodeCharge(req *tkcoordv1.ChargeRequest, w *tkcoordv1.Call) error {
 	charge, err := wire.ChargeFromProto(req)
-	charge.FromMinimum, charge.SkipsRenewal = w.GetFromMinimum(), w.GetNoWait()
+	charge.FromMinimum, charge.NoWait = w.GetFromMinimum(), w.GetNoWait()
 	wire.SetLimits(charge.Parts, w.GetLimits())
 	c.charge = &charge
 	return err
