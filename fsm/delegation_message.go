@@ -251,7 +251,9 @@ func appendAsk(b []byte, ask *Ask) []byte {
 
 func (r *reader) ask() Ask {
 	return readStructs(r, MaxParts, func(r *reader) AskedKey {
-		k := AskedKey{Policy: r.policyName(), Key: string(r.key()), Cost: int64(r.credits()), Requested: r.requested(), Replaces: r.uvarint()}
+		k := AskedKey{
+			Policy: r.policyName(), Key: string(r.key()), Cost: int64(r.credits()), Requested: r.requested(), Replaces: r.uvarint(),
+		}
 		r.failOn(checkKey("key", k.Key))
 		return k
 	})

@@ -142,7 +142,8 @@ func userDenials(x *Case, users map[history.Budget][]*userRequest, p *problems) 
 		for _, r := range users[budget] {
 			hasGap := func(c *Case) bool { return c.Replayed.hasGapIn(r.sent.Add(-usageLifetime), r.ended) }
 			since, wasLeased := leased[budget] // The denials of a leased key are the subject of G8.
-			if r.effect == nil || r.Allowed || x.isRecovering(r) || wasLeased && since <= r.ended || slices.ContainsFunc(x.clusters, hasGap) {
+			if r.effect == nil || r.Allowed || x.isRecovering(r) || wasLeased && since <= r.ended ||
+				slices.ContainsFunc(x.clusters, hasGap) {
 				continue
 			}
 			judged[r.Reason.String()+" by "+r.decider.Name]++

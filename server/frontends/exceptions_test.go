@@ -113,7 +113,8 @@ func (m *mismatch) followsFromLowerUsage() bool {
 	switch name {
 	case "remaining":
 		bindsElsewhere := m.gotFields[prefix+"limit"] != m.wantFields[prefix+"limit"] || prefix == "" && len(m.request.parts) > 1
-		return got > want && !m.isCorrected && m.gotFields[prefix+estimateField] != false || bindsElsewhere || m.wantFields["allowed"] == false && isCharge
+		return got > want && !m.isCorrected && m.gotFields[prefix+estimateField] != false ||
+			bindsElsewhere || m.wantFields["allowed"] == false && isCharge
 	case "used", "blocked_until_ms":
 		return got < want
 	case "listed":

@@ -76,7 +76,8 @@ func (g *generator) loseQuorum() {
 		q := g.drawRequest()
 		via := g.drawFrontEnd(func(f *frontEnd) bool {
 			// TestUsersWhoStay covers what a home admits without the root.
-			return g.canSend(f, q) && !slices.Contains(g.homesOf(q), f.site) && (f.inRegion() || f.node == nil || f.node.Name == survivor.Name)
+			return g.canSend(f, q) && !slices.Contains(g.homesOf(q), f.site) &&
+				(f.inRegion() || f.node == nil || f.node.Name == survivor.Name)
 		})
 		// A node keeps trying to charge an incurred cost. A block that blockFor has imposed may end at any time.
 		mayBeUnblocked := slices.ContainsFunc(q.parts, func(p part) bool { return g.ref.blockEndsWithin(p.keyID, 30*time.Second) })

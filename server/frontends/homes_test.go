@@ -221,7 +221,9 @@ func TestUsersWhoStay(t *testing.T) {
 		time.Sleep(10 * time.Second)
 		eachUser(func(name api, s subject) {
 			for n := int64(2); n <= requestsInHalf; n++ {
-				expect(name, s, homeCost, fields{"allowed": true, "reason": "", "remaining": homeLimit - 2 - n*homeCost, "delay_ms": int64(0)})
+				expect(name, s, homeCost, fields{
+					"allowed": true, "reason": "", "remaining": homeLimit - 2 - n*homeCost, "delay_ms": int64(0),
+				})
 			}
 			expect(name, s, homeCost, fields{"allowed": false, "reason": "LEASED_ELSEWHERE", "delay_ms": int64(0)})
 		})

@@ -51,7 +51,8 @@ judges every decision. --limit must then be 16 or 32.`,
 			"regions", "deep", "slow", "limit", "window", "max-lease-ttl", "minimum", "ticks", "requests", "returns", "elections",
 			"root-elections",
 			"steps", "root-steps", "corrections", "resizes", "outages", "restores", "root-restores", "plan", "key-changes", "rule",
-			"homes", "at-home", "long", "checks", "debits", "attempts", "leases", "limit-changes", "redefinitions", "adjustments", "destructions",
+			"homes", "at-home", "long", "checks", "debits", "attempts", "leases",
+			"limit-changes", "redefinitions", "adjustments", "destructions",
 		},
 	}
 }

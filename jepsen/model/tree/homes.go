@@ -95,9 +95,15 @@ func atRootWithWindows(s *State, i int) bool { return i == root && s.Central.cur
 // forwarding is an action of its own.
 var homeKinds = slices.Concat([]kind{
 	{"check", "X decides a small check", checks, anywhere, func(s *State, i int) { s.checkAt(i, i, smallCost) }},
-	{"exhaust", "X decides the largest check that it admits", checks, anywhere, func(s *State, i int) { s.checkAt(i, i, s.largestCost(i)) }},
+	{
+		"exhaust", "X decides the largest check that it admits",
+		checks, anywhere, func(s *State, i int) { s.checkAt(i, i, s.largestCost(i)) },
+	},
 	{"forward", "the root decides a small check from X", checks, inRegion, func(s *State, i int) { s.checkAt(root, i, smallCost) }},
-	{"debit", "X decides a debit of more than half of the limit", func(b *Budget, _ int) *int8 { return &b.Debits }, anywhere, (*State).debit},
+	{
+		"debit", "X decides a debit of more than half of the limit",
+		func(b *Budget, _ int) *int8 { return &b.Debits }, anywhere, (*State).debit,
+	},
 	{"attempt", "X gets the check that has an idempotency key", func(b *Budget, _ int) *int8 { return &b.Attempts },
 		(*State).mayAttempt, (*State).attempt},
 	{"ask-key", "X asks for the key", requests, inRegion, (*State).askForKey},
@@ -112,7 +118,8 @@ var homeKinds = slices.Concat([]kind{
 		return i != root && s.Left.Leases > 0 && s.at(i).escrow.Granted == 0
 	}, func(s *State, i int) { s.sendRequest(i, true, leaseSize) }},
 }, kindsNamed(
-	"tick", "return", "serve", "receive", "serve-old", "receive-old", "give-back", "sweep", "elect", "step", "unreachable", "save", "restore",
+	"tick", "return", "serve", "receive", "serve-old", "receive-old", "give-back",
+	"sweep", "elect", "step", "unreachable", "save", "restore",
 ), []kind{
 	{"notice", "X receives a notice that recalls the key", returns, (*State).isHome, (*State).notice},
 	{"renew", "X asks for new halves", requests, (*State).isHome, (*State).askForRenewal},
@@ -127,7 +134,10 @@ var homeKinds = slices.Concat([]kind{
 		d := s.Central.current()
 		s.redefine(definition{Strategy: 1 - min(d.Strategy, 1), Period: d.Period})
 	}},
-	{"recreate", "the policy is deleted and created again", redefinitions, atRoot, func(s *State, _ int) { s.redefine(s.Central.current()) }},
+	{
+		"recreate", "the policy is deleted and created again",
+		redefinitions, atRoot, func(s *State, _ int) { s.redefine(s.Central.current()) },
+	},
 	{"destroy", "X is destroyed", func(b *Budget, _ int) *int8 { return &b.Destructions }, inRegion, (*State).destroy},
 })
 

@@ -43,11 +43,17 @@ func homeWorlds() []homeWorld {
 		{"gcra", world(gcra, Budget{Ticks: 1, Requests: 1, Checks: 2, Returns: 1}, high), mutants{mutant.MergeUncapped}},
 		{"log", world(log, Budget{Ticks: 1, Requests: 1, Checks: 2, Returns: 1}, high, short), nil},
 		{"leaky", world(strategy.Leaky, Budget{Checks: 3}), mutants{mutant.LeakyDelegated}},
-		{"late-return", world(fixed, Budget{Requests: 2, Checks: 1, Returns: 1}, slow), mutants{mutant.EarlierReturn, mutant.ReturnUnlogged}},
+		{
+			"late-return", world(fixed, Budget{Requests: 2, Checks: 1, Returns: 1}, slow),
+			mutants{mutant.EarlierReturn, mutant.ReturnUnlogged},
+		},
 		{"late-delegation", world(fixed, Budget{Requests: 2, Checks: 1, Returns: 1}, slow, atRoot), mutants{mutant.LateDelegation}},
 		{"elections", world(fixed, Budget{Ticks: 2, Requests: 1, Checks: 1, Returns: 1, RootElections: 1}, short),
 			mutants{mutant.ReturnFromFuture}},
-		{"steps", world(gcra, Budget{Requests: 1, Checks: 1, Returns: 1, Elections: 1, Steps: 1, RootSteps: 1}), mutants{mutant.HomeOwnClock}},
+		{
+			"steps", world(gcra, Budget{Requests: 1, Checks: 1, Returns: 1, Elections: 1, Steps: 1, RootSteps: 1}),
+			mutants{mutant.HomeOwnClock},
+		},
 		{"retries", world(fixed, Budget{Requests: 3, Attempts: 3, Returns: 1}, atRoot), mutants{mutant.ForwardUnlogged}},
 		{"debits", world(fixed, Budget{Requests: 2, Checks: 1, Debits: 2}), mutants{mutant.HalfCrossed}},
 		{"top-ups", world(fixed, Budget{Requests: 2, Checks: 2, Adjustments: 1}), mutants{mutant.TopUpReplaced}},
@@ -61,7 +67,10 @@ func homeWorlds() []homeWorld {
 		{"destroyed", world(fixed, Budget{Ticks: 1, Checks: 1, LimitChanges: 1, Destructions: 1}),
 			mutants{mutant.CeilingIgnored, mutant.LostHalfFree}},
 		{"recovered-home", world(fixed, Budget{Requests: 3, Checks: 1, Restores: 1}), mutants{mutant.LostHomeTrusted}},
-		{"recovered-root", world(fixed, Budget{Ticks: 2, Requests: 1, Checks: 1, RootRestores: 1}, short), mutants{mutant.HoldIgnoresHomes}},
+		{
+			"recovered-root", world(fixed, Budget{Ticks: 2, Requests: 1, Checks: 1, RootRestores: 1}, short),
+			mutants{mutant.HoldIgnoresHomes},
+		},
 	}
 }
 
