@@ -252,6 +252,19 @@ func TestHoldEndsAfterTheLastHomeIsDestroyed(t *testing.T) {
 	root.want("admitted in the next", root.drain("api"), 100)
 }
 
+func TestHoldCountsFromTheDestructionOfTheLastHome(t *testing.T) {
+	root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 1m}")
+	eu.cutOff()
+	root.restore(root.Snapshot())
+	root.nextWindow(hour)
+	root.advance(minute - 1200)
+	root.want("admitted just before the end of a window", root.drain("api"), 0)
+	root.advance(400)
+	root.must(root.change(fsm.DestroyRegion, "eu"))
+	root.advance(minute / 2)
+	root.want("admitted in the window of the destruction", root.drain("api"), 0)
+}
+
 func TestLostHomeRefillsAtTheRateOfItsPlan(t *testing.T) {
 	root := newRoot(t, "api: {strategy: gcra, limit: 1000, period: 1h, plans: {small: {limit: 100}}}")
 	eu := root.region("eu")
