@@ -226,7 +226,7 @@ var (
 	consoleLeased   = regexp.MustCompile(`<dt>Leased</dt><dd>(\d+)<`)
 	consoleLeft     = regexp.MustCompile(`<dt>Remaining</dt><dd>(\d+)<`)
 	consoleNearest  = regexp.MustCompile(`(?s)<h2>Keys nearest to their limit</h2>.*?</section>`)
-	consoleRow      = regexp.MustCompile(`(?s)<tr><td><a href="[^"]*key=(\w+).*?<td class="n">(\d+)</td>`)
+	consoleRow      = regexp.MustCompile(`(?s)<tr><td><a href="[^"]*key=(\w+).*?<td class="n">(\d+)[ <]`)
 )
 
 // numberIn returns the number that the first group of pattern matches in a page, or 0 if the page lacks it.
