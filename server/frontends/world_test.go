@@ -598,7 +598,9 @@ func (w *world) viewList(via *frontEnd, p *policySpec, which selection, keys []s
 		s := subject{keyID: keyID{p, key}}
 		got := fields{"listed": listed[key] != nil}
 		maps.Copy(got, listed[key])
-		want := fieldsOf(w.ref.status(s)).with("listed", w.ref.isListed(s.keyID, which))
+		// The list of all keys includes the delegated ones, of which the root may know no usage.
+		isListed := w.ref.isListed(s.keyID, which) || which == allKeys && w.homeOf(s.keyID) != ""
+		want := fieldsOf(w.ref.status(s)).with("listed", isListed)
 		w.compare(w.observeKey(via, "list", s), got, err, want)
 	}
 }
