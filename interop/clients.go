@@ -78,6 +78,7 @@ type suite struct {
 	tools  *tools
 	log    string          // file for what it prints beside its lines
 	stop   <-chan struct{} // closed when it is to come to an end
+	lags   *lagRecord      // nil unless leaders are killed
 
 	mu        sync.Mutex // guards the rest
 	calls     []*call

@@ -259,3 +259,15 @@ func TestHourFor(t *testing.T) {
 		}
 	}
 }
+
+func TestLagRecord(t *testing.T) {
+	var lags lagRecord
+	for i, lagMs := range []int64{0, maxLag, 3500, 3500, 0, 0} {
+		lags.add(10*int64(i), lagMs)
+	}
+	for period, want := range map[[2]int64]bool{{1, 9}: false, {5, 11}: true, {39, 45}: true, {41, 49}: false, {45, 51}: true} {
+		if got := lags.mayHaveLagged(period[0], period[1]); got != want {
+			t.Errorf("mayHaveLagged(%d, %d) = %t, want %t", period[0], period[1], got, want)
+		}
+	}
+}

@@ -127,6 +127,8 @@ func (r *round) failover(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+	lags := new(lagRecord)
+	go lags.watch(ctx, r.cluster)
 	stop := make(chan struct{})
 	suites := make([]*suite, len(r.clients))
 	errs := make([]error, len(r.clients))
@@ -135,6 +137,7 @@ func (r *round) failover(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		suites[i].lags = lags
 	}
 	var all sync.WaitGroup
 	ended := make(chan struct{})

@@ -79,6 +79,15 @@ func (tc *testCase) whole(calls []*call) bool {
 	return calls[len(calls)-1].Step == tc.Steps[len(tc.Steps)-1].Index
 }
 
+// judgePass is like testCase.judgePass, but a failed pass during which the cluster clock has lagged is unsettled.
+func (s *suite) judgePass(tc *testCase, calls []*call, outages []outage) error {
+	err := tc.judgePass(calls, outages)
+	if err != nil && !errors.Is(err, errUnsettled) && s.lags.mayHaveLagged(calls[0].Begin, calls[len(calls)-1].End) {
+		return errUnsettled
+	}
+	return err
+}
+
 // covered reports whether every case and every feature was found right since the
 // first outage, or wrong.
 func (s *suite) covered(outages []outage) bool {
@@ -91,7 +100,7 @@ func (s *suite) covered(outages []outage) bool {
 			if k.name != tc.Name || calls[0].Begin < since || !tc.whole(calls) {
 				continue
 			}
-			if err := tc.judgePass(calls, outages); !errors.Is(err, errUnsettled) && !errors.Is(err, errInterrupted) {
+			if err := s.judgePass(tc, calls, outages); !errors.Is(err, errUnsettled) && !errors.Is(err, errInterrupted) {
 				return true
 			}
 		}
@@ -129,7 +138,7 @@ func (v *verdict) judgeCases(s *suite, outages []outage) {
 			if s.job.Mode == failover && !tc.whole(calls) {
 				continue // it was told to stop in the middle
 			}
-			switch err := tc.judgePass(calls, outages); {
+			switch err := s.judgePass(tc, calls, outages); {
 			case err == nil:
 				v.passes++
 				if calls[0].Begin >= since {

@@ -406,7 +406,8 @@ func (j *judge) snapshot(c *call, w *wantSnapshot) error {
 		return err
 	}
 	// Counts start over with each window, so they are comparable only within one.
-	if begin := j.calls[0]; begin != nil && floorDiv(begin.Wall[0]-tolerance, s.Window) != floorDiv(c.Wall[1]+tolerance, s.Window) {
+	begin := j.calls[slices.IndexFunc(j.calls, func(c *call) bool { return c != nil })]
+	if floorDiv(begin.Wall[0]-tolerance, s.Window) != floorDiv(c.Wall[1]+tolerance, s.Window) {
 		return errUnsettled
 	}
 	if p.Allowed < w.Allowed || p.Denied < w.Denied || p.Limit != w.Limit {
