@@ -300,8 +300,18 @@ tests:
       - {eval_time: 4m, alertname: TkcoordRecoveryHold, exp_alerts: []}
       - eval_time: 8m
         alertname: TkcoordRecoveryHold
-        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes: see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordrecoveryhold'}}]
+        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes or until a region returns: see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordrecoveryhold'}}]
       - {eval_time: 12m, alertname: TkcoordRecoveryHold, exp_alerts: []}
+  - name: TkcoordRecoveryHold while a region is awaited
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_recovery_hold_remaining_seconds{job="prod", instance="n1"}', values: '60x20'}
+      - {series: 'tkcoord_health_condition{job="prod", instance="n1", cause="region-awaited"}', values: '1x10 0x10'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TkcoordRecoveryHold
+        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes or until a region returns: see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordrecoveryhold'}}]
+      - {eval_time: 4m, alertname: TkcoordRecoveryHold, exp_alerts: []}
   - name: TkcoordBackupOld
     interval: 15s
     input_series:

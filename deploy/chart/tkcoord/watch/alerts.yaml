@@ -183,11 +183,14 @@ groups:
           summary: "The deny list of {{ $labels.instance }} is invalid, so a certificate may not be revoked: see tkcoord cert connected"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoorddenylistinvalid
       - alert: TkcoordRecoveryHold
-        expr: max by (job) (tkcoord_recovery_hold_remaining_seconds) > 600
+        # The second line covers a short hold that begins again and again, because a region is missing.
+        expr: >-
+          max by (job) (tkcoord_recovery_hold_remaining_seconds) > 600
+          or (max by (job) (tkcoord_recovery_hold_remaining_seconds) > 0 and on (job) tkcoord_health_condition{cause="region-awaited"} > 0)
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes: see tkcoord status"
+          summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes or until a region returns: see tkcoord status"
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordrecoveryhold
       - alert: TkcoordBackupOld
         # The second line covers a cluster that has run for 26 hours and has no known snapshot at all.
