@@ -61,7 +61,7 @@ func (e *Edge) leaseSize(k *Key, held escrow.Credits, now clock.Nanos) (need, wa
 	if e.closing || idle && !k.prefetchesWhileIdle() || int64(now) < k.leaseAfter.Load() || k.limiter.strict.Load() {
 		return 0, 0
 	}
-	if int64(now) < k.contendedUntil.Load() && !k.nonBlocking.Load() {
+	if k.isContended(now) {
 		return 0, 0
 	}
 	cost, missed := k.typicalCost(), escrow.Credits(k.missed.Load())

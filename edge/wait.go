@@ -119,10 +119,7 @@ func (w *waiter) await(ctx context.Context, p Part, last *lastCheck) (remaining 
 		case c.waitingNeverHelps():
 			return 0, waitError(p, fmt.Errorf("%w: %d units are denied with the reason %v", ErrNeverAllowed, p.Cost, c.Reason))
 		}
-		if c.Reason == ReasonReserved {
-			until := e.now() + clock.Nanos(c.ResetAfter) + clock.Nanos(l.period())*clock.NanosPerMilli
-			e.addKey(l, p.Key).contendedUntil.Store(int64(until))
-		}
+		l.recordWaitDenial(p.Key, &c.Decision)
 		estimate := newWaitEstimate(&c.Decision, l.paces.Load(), e.now())
 		if err := estimate.checkDeadline(w, 0, e.now()); err != nil {
 			return 0, waitError(p, err)

@@ -65,9 +65,7 @@ type waiter struct {
 	running, hasRun bool
 }
 
-// maxWaitPause is the longest time for which a queue does not ask the cluster. It bounds the delay after a
-// change that has no notice, such as the expiry of a key's record.
-const maxWaitPause = 30 * time.Second
+const maxWaitPause = time.Duration(escrow.MaxWaitPause) * time.Millisecond
 
 // join adds w, which waits for the request p at the edge e, to the end of its queue.
 func (all *waitQueues) join(w *waiter, p Part, e *Edge) {
@@ -249,4 +247,20 @@ func (q *waitQueue) reviewAll() {
 			ahead += float64(w.cost)
 		}
 	}
+}
+
+// recordWaitDenial records that an attempt of Wait for the named key has got the denial d.
+func (l *Limiter) recordWaitDenial(key string, d *Decision) {
+	k, now := l.edge.addKey(l, key), l.edge.now()
+	k.waitDeniedAt.Store(int64(now))
+	if d.Reason == ReasonReserved {
+		k.contendedUntil.Store(int64(now + clock.Nanos(d.ResetAfter) + clock.Nanos(l.period())*clock.NanosPerMilli))
+	}
+}
+
+// isContended reports whether the key must request no credits, because its callers of Wait share the limit with those
+// of other edges. The cluster can share only the units that it admits itself. Waiting callers are denied at least once
+// in escrow.MaxWaitPause, so after twice that time the limit is no longer scarce.
+func (k *Key) isContended(now clock.Nanos) bool {
+	return int64(now) < min(k.contendedUntil.Load(), k.waitDeniedAt.Load()+int64(2*maxWaitPause)) && !k.nonBlocking.Load()
 }

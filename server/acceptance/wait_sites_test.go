@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -87,5 +88,26 @@ func TestWaitOutlastsAnEdgeThatHasLeft(t *testing.T) {
 		if r := results()[0]; r.err != nil || r.after > 200*time.Millisecond {
 			t.Errorf("Wait returned %v after %v", r.err, r.after)
 		}
+	})
+}
+
+// An open reservation gives the same reason as the units that are left for another edge.
+func TestEdgeLeasesAgainAfterWaitingForAReservation(t *testing.T) {
+	runOnNode(t, policyFile(map[string]string{"api": "limit: 1000000, period: month"}), func(t *testing.T, c *servertest.Cluster) {
+		l := c.NewEdge().Limiter("api")
+		reservation, err := l.Reserve(t.Context(), "k", 1_000_000, edge.ReserveOptions{})
+		must(t, err)
+		results := startWaiters(t.Context(), l, "k", 1)
+		time.Sleep(time.Second)
+		must(t, reservation.Settle(t.Context(), 0))
+		must(t, results()[0].err)
+		time.Sleep(time.Minute)
+		for range 500 {
+			if d, _ := l.Check(t.Context(), "k", 1); d.Source == edge.FromCredits {
+				return
+			}
+			time.Sleep(5 * time.Millisecond)
+		}
+		t.Error("the edge leases no credits of the key")
 	})
 }

@@ -6,6 +6,7 @@ import (
 	"sync"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/server/decide"
 	"github.com/tkcoord/tkcoord/strategy"
@@ -19,8 +20,6 @@ import (
 const (
 	// queueGrace is by how many ms the next request of a queue may be late before the queue is forgotten.
 	queueGrace clock.Millis = 100
-	// maxQueuePause is the longest time, in ms, for which an edge with waiting callers sends no request.
-	maxQueuePause clock.Millis = 30_000
 	// maxQueueRoundTrip bounds the round-trip time that a queue can state, in ms.
 	maxQueueRoundTrip clock.Millis = 1000
 	// maxAwaitedKeys and maxQueuesPerKey bound a waitQueueTable. No units are left for further queues.
@@ -169,7 +168,7 @@ func (t *waitQueueTable) recordDecision(c *call, x *strategy.Decision, now clock
 		q := &queues[own]
 		q.deficit, lead = max(0, q.deficit-lead), max(0, lead-q.deficit)
 		q.cost, q.roundTrip = max(1, c.waitQueue.Cost), min(clock.Millis(c.waitQueue.RoundTripMs), maxQueueRoundTrip)
-		q.dueAt = now + max(min(clock.Millis(x.RetryAfter), maxQueuePause), q.roundTrip)
+		q.dueAt = now + max(min(clock.Millis(x.RetryAfter), escrow.MaxWaitPause), q.roundTrip)
 	}
 	for i := range queues {
 		if i != own {
