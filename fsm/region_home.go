@@ -5,6 +5,8 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // MayBeHome reports whether this cluster is a region whose parent is the root, as far as it knows.
@@ -152,6 +154,34 @@ func (c *charging) awaitRenewal(res *Result) bool {
 		c.report(res, i, x.Decision, Balance{})
 	}
 	return true
+}
+
+// DenialAtHome returns the denial for a part that this region has left to the root, and that cannot wait for the root. Its reason is
+// ReasonLeasedElsewhere if the part may be within its limit. ok is false unless the key is at home here, or is being renewed.
+// DenialAtHome only reads, like Machine.Test.
+func (m *Machine) DenialAtHome(x *Part, now clock.Millis) (denial strategy.Decision, ok bool) {
+	p := m.policies.Get([]byte(x.Policy))
+	if p == nil || !p.inherited {
+		return denial, false
+	}
+	test := Part{Policy: x.Policy, Key: x.Key, Cost: x.Cost, Crossing: x.Crossing, Limit: x.Limit, Requested: x.Requested}
+	parent, homeNow := m.Parent(), m.HomeTime(now)
+	retry := min(2*parent.RoundTrip()+escrow.RecallGrace, minLeasedRetry) // A renewal takes two round trips.
+	switch tested, err := m.Test(&Charge{Parts: []Part{test}}, now); {
+	case err == nil && !tested[0].Allowed:
+		return tested[0], true
+	case err == nil:
+		denial = tested[0]
+	case m.homes.isRenewing(p, []byte(x.Key)):
+		denial.Limit, denial.ResetAt = int64(p.inheritedLimit([]byte(x.Key), nil)), int64(homeNow+retry)
+	default:
+		return denial, false
+	}
+	if p.rate == nil {
+		retry = max(1, min(retry, clock.Millis(denial.ResetAt)-homeNow))
+	}
+	denial.Allowed, denial.Reason, denial.RetryAfter = false, strategy.ReasonLeasedElsewhere, int64(retry)
+	return denial, true
 }
 
 // hasEscrowFor reports whether the region has an escrow that could pay for a part.

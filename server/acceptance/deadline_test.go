@@ -116,3 +116,41 @@ func TestBusyKeyWithShortDeadlinesBecomesLocal(t *testing.T) {
 		})
 	}
 }
+
+// A proxy that fails open admits each request that gets an error, so a user must get none while the halves are renewed.
+func TestFloodWithShortDeadlinesGetsNoErrorsAtHome(t *testing.T) {
+	runInRegion(t, 1, func(t *testing.T, _, region *servertest.Cluster) {
+		for _, a := range []api{envoyRLS, sdk, grpcCharge} {
+			check := a.newClient(region, 0)
+			sleepUntilMultiple(time.Minute)
+			time.Sleep(50 * time.Second)
+			var all experience
+			all.use(t, []client{check}, "window", a.name, time.Second, 4*time.Second, 1)
+			for end := time.Now().Truncate(time.Minute).Add(time.Minute); time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
+				d, err := check(within(t, envoyTimeout), "window", a.name, 1)
+				if err != nil || d.Reason.Undecided() || a.name != envoyRLS.name && d.RetryAfter > time.Until(end)+rootRoundTrip {
+					t.Fatalf("%s: %v before the window's end, and after %d admissions: %+v, %v", a.name, time.Until(end), all.admitted, d, err)
+				}
+				if d.Allowed {
+					all.admitted++
+				}
+			}
+			if all.admitted < 99 || all.admitted > 100 {
+				t.Errorf("%s: %d requests were admitted, want 99 or 100", a.name, all.admitted)
+			}
+		}
+	})
+}
+
+// The stack needs the root for its other part, but the home knows that the user has too little left.
+func TestHomeDeniesStackThatCannotWait(t *testing.T) {
+	runInRegion(t, 1, func(t *testing.T, _, region *servertest.Cluster) {
+		for _, a := range []api{sdkStack, contractStack} {
+			check := a.newClient(region, 0)
+			new(experience).use(t, []client{sdk.newClient(region, 0)}, "month", a.name, time.Second, 4*time.Second, 1)
+			if d, err := check(within(t, envoyTimeout), "month", a.name, 999_999); err != nil || d.Reason != edge.ReasonLimit {
+				t.Errorf("%s: %+v, %v, want the reason LIMIT", a.name, d, err)
+			}
+		}
+	})
+}

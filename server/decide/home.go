@@ -2,7 +2,6 @@ package decide
 
 import (
 	"context"
-	"errors"
 
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
@@ -16,10 +15,10 @@ import (
 func (q *request) isDelegable(i int) bool { return q.isInherited(i) && q.policies[i].Delegates() }
 
 // mayBeAtHome reports whether this region may be, or become, the home of the key of the part with the index i.
-func (q *request) mayBeAtHome(i int) bool { return q.isInHomeRegion && q.isDelegable(i) }
+func (q *request) mayBeAtHome(i int) bool { return q.regionMayBeHome && q.isDelegable(i) }
 
-// testsHeldKeys reports whether q is a test whose keys are all at home here, as far as this node knows.
-func (d *Decider) testsHeldKeys(q *request) (areHeld bool) {
+// testsKeysAtHome reports whether q is a test whose keys are all at home here, as far as this node knows.
+func (d *Decider) testsKeysAtHome(q *request) (areHeld bool) {
 	if q.Mode == fsm.ModeTest && q.every(q.mayBeAtHome) {
 		d.replica.Query(func(m *fsm.Machine) {
 			areHeld = q.every(func(i int) bool { return m.IsHomeOf(q.Parts[i].Policy, q.Parts[i].Key) })
@@ -28,9 +27,9 @@ func (d *Decider) testsHeldKeys(q *request) (areHeld bool) {
 	return areHeld
 }
 
-// await is like Cluster.AwaitRecall. A request waits at most once for the renewal of a delegated key, and then goes to the root.
-// An incurred cost that cannot wait for the return of its key is counted without it.
-func (d *Decider) await(ctx context.Context, q *request, waiting Result) (Result, error) {
+// awaitRecallOrRenewal is like Cluster.AwaitRecall. A request waits at most once for the renewal of a delegated key, and then goes
+// to the root. An incurred cost that cannot wait for the return of its key is counted without it.
+func (d *Decider) awaitRecallOrRenewal(ctx context.Context, q *request, waiting Result) (Result, error) {
 	if !q.isKnown {
 		d.resolve(q)
 	}
@@ -72,7 +71,7 @@ func (d *Decider) askRootForRest(ctx context.Context, q *request, res Result) (R
 // peekAtHome returns this node's view of each key of q that is at home here, and the zero decision for the others. It returns nil if
 // there is no such key.
 func (d *Decider) peekAtHome(q *request) (atHome []strategy.Decision) {
-	if !q.isInHomeRegion {
+	if !q.regionMayBeHome {
 		return nil
 	}
 	now := d.replica.Now()
@@ -127,18 +126,30 @@ func (q *request) addUsageAtHome(decisions, atHome []strategy.Decision) {
 	}
 }
 
-// denyBeyondHalf returns the denials for a request whose keys are all at home here, if err says that it could not wait for the root's
-// half. Otherwise it returns nil. atHome is the result of peekAtHome. After an error, a proxy that fails open would admit all requests
-// of a key that is close to its limit.
-func (q *request) denyBeyondHalf(atHome []strategy.Decision, err error) []strategy.Decision {
-	isHeld := func(i int) bool { return i < len(atHome) && !isLeftToRoot(&atHome[i]) }
-	if !errors.Is(err, ErrDeadlineTooShort) || q.Reservation != nil || q.Once.mayRepeat() || !q.every(isHeld) || q.some(q.isInShadow) {
-		return nil
+// denyAtHome answers what it can of a request that has failed with ErrDeadlineTooShort. After that error, a proxy that fails open
+// would admit all requests of a key that is close to its limit. The result is as for Decider.decide.
+//
+// A part whose key is at home here is denied if it exceeds its limit. It is also denied if only its half can have made the region
+// forward it, which is so unless the request depends on a remote part or on a part in shadow mode.
+func (d *Decider) denyAtHome(q *request, err error) (Result, error) {
+	if !q.regionMayBeHome || q.Mode == fsm.ModeTest || q.Reservation != nil || q.Once.mayRepeat() {
+		return Result{}, err
 	}
-	for i := range atHome {
-		if x := &atHome[i]; x.Allowed {
-			x.Allowed, x.Reason, x.RetryAfter = false, strategy.ReasonLeasedElsewhere, int64(escrow.RecallTimeout)
+	denials, now := d.undecidedParts(q, NoAnswer), d.replica.Now()
+	d.replica.Query(func(m *fsm.Machine) {
+		for i := range q.Parts {
+			if denial, ok := m.DenialAtHome(&q.Parts[i], now); ok && !q.isInShadow(i) {
+				denials[i] = denial
+			}
+		}
+	})
+	if q.every(func(i int) bool { return !denials[i].Reason.Undecided() }) {
+		return Result{Decisions: denials}, nil
+	}
+	for i, undecided := range d.undecidedParts(q, NoAnswer) {
+		if q.Mode == fsm.ModeAll && denials[i].Reason == strategy.ReasonLeasedElsewhere {
+			denials[i] = undecided
 		}
 	}
-	return atHome
+	return Result{Decisions: denials}, err
 }

@@ -15,10 +15,10 @@ type Locality struct {
 
 func (l *Locality) add(more Locality) { l.Total, l.Local = l.Total+more.Total, l.Local+more.Local }
 
-// The recent requests are those of the last localityBuckets intervals of localityInterval, including the current one.
+// The recent requests are those of the last localityBuckets intervals of localityBucketWidth, including the current one.
 const (
-	localityInterval = 5 * time.Second
-	localityBuckets  = 12
+	localityBucketWidth = 5 * time.Second
+	localityBuckets     = 12
 )
 
 // A localityCounter keeps the Locality of a node. It is safe for concurrent use.
@@ -33,12 +33,12 @@ type localityCounter struct {
 
 // advance makes the current bucket the one that contains now. c.mu must be held.
 func (c *localityCounter) advance(now time.Time) {
-	if now.Sub(c.begunAt) >= localityBuckets*localityInterval {
+	if now.Sub(c.begunAt) >= localityBuckets*localityBucketWidth {
 		clear(c.buckets[:])
 		c.begunAt = now
 	}
-	for now.Sub(c.begunAt) >= localityInterval {
-		c.current, c.begunAt = (c.current+1)%localityBuckets, c.begunAt.Add(localityInterval)
+	for now.Sub(c.begunAt) >= localityBucketWidth {
+		c.current, c.begunAt = (c.current+1)%localityBuckets, c.begunAt.Add(localityBucketWidth)
 		c.buckets[c.current] = Locality{}
 	}
 }

@@ -17,7 +17,7 @@ func (d *Decider) askOwner(ctx context.Context, q *request) (Result, error) {
 		return d.askLog(ctx, q)
 	}
 	res, err := Result{}, fsm.ErrForward
-	if q.beginsInOwnLog() || d.testsHeldKeys(q) {
+	if q.beginsInOwnLog() || d.testsKeysAtHome(q) {
 		res, err = d.askLog(ctx, q)
 	}
 	if err == nil && q.Mode == fsm.ModeEach {
@@ -40,7 +40,7 @@ func (d *Decider) askOwner(ctx context.Context, q *request) (Result, error) {
 
 // continuesAtParent reports whether q must be forwarded, after the region's log has failed it with err.
 func (d *Decider) continuesAtParent(q *request, err error) (continues bool) {
-	if errors.Is(err, region.ErrParentUnreachable) && d.cluster.InRegion() && q.some(q.isDelegable) && !q.isInHomeRegion {
+	if errors.Is(err, region.ErrParentUnreachable) && d.cluster.InRegion() && q.some(q.isDelegable) && !q.regionMayBeHome {
 		d.replica.Query(func(m *fsm.Machine) { continues = m.ParentMayDecide(q.Parts[0].Policy) })
 	}
 	return continues || errors.Is(err, fsm.ErrForward) || d.mayNeedMinimum(q, err)
@@ -75,7 +75,7 @@ func (d *Decider) askLog(ctx context.Context, q *request) (res Result, err error
 		res, err = q.send(ctx, d.cluster.Execute)
 	}
 	if err == nil && res.Wait != nil {
-		res, err = d.await(ctx, q, res)
+		res, err = d.awaitRecallOrRenewal(ctx, q, res)
 	}
 	if err == nil && res.Wait != nil && q.Mode == fsm.ModeEach && q.Once == (Once{}) {
 		return d.askLogForOtherKeys(ctx, q, res)
@@ -107,10 +107,11 @@ func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
 	if err == nil {
 		q.addUsageAtHome(res.Decisions, atHome)
 	}
-	if denials := q.denyBeyondHalf(atHome, err); denials != nil {
-		return Result{Decisions: denials}, nil
+	res, err = d.spendMinimum(ctx, q, res, err)
+	if errors.Is(err, ErrDeadlineTooShort) {
+		return d.denyAtHome(q, err)
 	}
-	return d.spendMinimum(ctx, q, res, err)
+	return res, err
 }
 
 // send passes q to a method of Cluster. If the cluster has no room for the response to an optional

@@ -165,8 +165,8 @@ type request struct {
 	// knows. Otherwise only the leader can say what is wrong, and an element of policies may be
 	// zero.
 	isKnown bool
-	// isInHomeRegion is true if a policy delegates its keys, and this cluster is a region that can be their home.
-	isInHomeRegion bool
+	// regionMayBeHome is true if a policy delegates its keys, and this cluster is a region that can be their home.
+	regionMayBeHome bool
 	// isDecidedByParent is set when the parent has answered the request or one of its subsets, which share it. It is nil unless the
 	// request was known to have a policy of the root when it arrived.
 	isDecidedByParent *atomic.Bool
@@ -187,7 +187,7 @@ func (d *Decider) resolve(q *request) {
 		d.findPolicies(q)
 	}
 	if q.isKnown && q.some(q.isDelegable) {
-		d.replica.Query(func(m *fsm.Machine) { q.isInHomeRegion = m.MayBeHome() })
+		d.replica.Query(func(m *fsm.Machine) { q.regionMayBeHome = m.MayBeHome() })
 	}
 }
 

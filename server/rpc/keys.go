@@ -153,7 +153,7 @@ func (c *call) isOpenToApplications() bool {
 
 // dispatchKeyCallInRegion implements dispatchInRegion for the calls of the Keys service.
 func (d *dispatcher) dispatchKeyCallInRegion(ctx context.Context, c *call) error {
-	if inherited, _ := d.policiesByOwner(c); inherited == "" || d.readsHeldKey(c) {
+	if inherited, _ := d.policiesByOwner(c); inherited == "" || d.readsKeyAtHome(c) {
 		// The catalog may be behind the leader, which then finds that the policy is the root's.
 		if err := d.dispatchInCluster(ctx, c); !errors.Is(err, fsm.ErrForward) {
 			return err

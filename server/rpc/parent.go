@@ -100,7 +100,7 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	}
 	err := fsm.ErrForward
 	// The catalog may be behind the leader, which then finds that the policy is the root's.
-	if e := d.catalog.find(c.policy()); e == nil || !e.inherited || !e.Serves(c.needs) || d.readsHeldKey(c) {
+	if e := d.catalog.find(c.policy()); e == nil || !e.inherited || !e.Serves(c.needs) || d.readsKeyAtHome(c) {
 		err = d.dispatchInCluster(ctx, c)
 	}
 	if errors.Is(err, fsm.ErrForward) {
@@ -109,8 +109,8 @@ func (d *dispatcher) dispatchInRegion(ctx context.Context, c *call) error {
 	return d.explainUnknownPolicy(err)
 }
 
-// readsHeldKey reports whether c only reads one key that, as far as this node knows, is at home in this region.
-func (d *dispatcher) readsHeldKey(c *call) (isHeld bool) {
+// readsKeyAtHome reports whether c only reads one key that, as far as this node knows, is at home in this region.
+func (d *dispatcher) readsKeyAtHome(c *call) (isHeld bool) {
 	req, ok := c.req.(interface{ GetKey() string })
 	if !ok || !c.isRead() {
 		return false
@@ -166,7 +166,7 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	ctx, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
 	// NB: An unreachable parent takes precedence, because the fail mode applies only to that error.
-	if !parent.Unreachable && c.needsItsCaller() && c.timeLeft(ctx) < transit {
+	if !parent.Unreachable && c.isUselessAfterDeadline() && c.timeLeft(ctx) < transit {
 		return decide.ErrDeadlineTooShort
 	}
 	if !c.deadline.IsZero() {

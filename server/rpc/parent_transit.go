@@ -32,9 +32,9 @@ func (c *call) shortenRetryTimes(transit time.Duration) {
 	}
 }
 
-// needsItsCaller reports whether c is useless unless its caller gets the response. A call that reports
+// isUselessAfterDeadline reports whether c is useless unless its caller gets the response. A call that reports
 // a cost, or that gives something back, is not.
-func (c *call) needsItsCaller() bool {
+func (c *call) isUselessAfterDeadline() bool {
 	switch c.req.(type) {
 	case *throttlekitv1.AdmitRequest, *throttlekitv1.ReserveRequest:
 		return true
