@@ -19,7 +19,9 @@ func powerCuts() []Nemesis {
 			Description:   "cut the power of " + who.about + ", so that all is lost that was not synced, and start again what is down",
 			Needs:         []host.Capability{host.CanCutPower},
 			MayLoseLeader: who.breaks,
-			Exclusive:     true, // another fault might start a node while its disk is away
+			// A node is stopped before its disk fails, but a thread that is in a write may get the signal too late.
+			ExpectedErrors: []string{"input/output error"},
+			Exclusive:      true, // another fault might start a node while its disk is away
 			Start: func(ctx context.Context, c *host.Cluster, rng *rand.Rand) (Fault, error) {
 				nodes, err := who.pick(ctx, c, rng)
 				if err != nil {
