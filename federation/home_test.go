@@ -151,7 +151,7 @@ func TestWhatGetsNoHome(t *testing.T) {
 	for name, policies := range map[string]string{
 		"a small limit":    "api: {strategy: fixedWindow, limit: 15, period: 1h}",
 		"little room":      "api: {strategy: gcra, limit: 17, period: 1h}",
-		"a small window":   "api: {limit: 100, period: 1h, windows: {burst: {limit: 5, period: 1m}}}",
+		"a small window":   "api: {limit: 100, period: 1h, windows: {burst: {limit: 3, period: 1m}}}",
 		"a leaky bucket":   "api: {strategy: leakyBucket, limit: 100, period: 1s, maxDelay: 1s}",
 		"a fair share":     "api: {limit: 100, period: 1h, fairShare: true}",
 		"leasing: never":   "api: {limit: 100, period: 1h, leasing: never}",
@@ -201,6 +201,12 @@ func TestCutOffHomeDeniesAStackThatNeedsTheRoot(t *testing.T) {
 	eu.want("the stack within the half", eu.call(stackWith("login")).Err, region.ErrParentUnreachable)
 	eu.admits(49)
 	eu.want("the stack beyond it", eu.reasonOf(stackWith("login")), strategy.ReasonLeasedElsewhere)
+}
+
+func TestQuotaWithALimitOnBurstsGetsAHome(t *testing.T) {
+	root, eu := newHome(t, "api: {limit: 1000, period: day, windows: {second: {strategy: fixedWindow, limit: 10, period: 1s}}}")
+	eu.cutOff()
+	eu.want("admitted in one second on each side", []any{eu.drain("api"), root.drain("api")}, "[5 5]")
 }
 
 func TestWindowInShadowModeKeepsNoKeyFromItsHome(t *testing.T) {

@@ -13,11 +13,11 @@ import (
 type delegator struct{ m *Machine }
 
 const (
-	// MinDelegatedRequests is how many requests the limit of a key must cover for the key to be delegated. A half of a smaller
+	// MinDelegatedRequests is how many requests one of a key's limits must cover for the key to be delegated. A half of a smaller
 	// limit, such as that of a login, would be used up at once.
 	MinDelegatedRequests = 16
-	// minFreeRequests is for how many requests a key without fixed windows must also have room now. A key that stays at such a
-	// limit needs the root for each unit that it gets back.
+	// minFreeRequests is how many requests each of the key's limits must cover. A limit without fixed windows must have that room
+	// now, because a key that stays at such a limit needs the root for each unit that it gets back.
 	minFreeRequests = 4
 	// lostReplyAfter is after how many ms a region that asks for its own key is taken to have missed the delegation.
 	lostReplyAfter clock.Millis = 2000
@@ -156,13 +156,14 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, ok 
 		if p.isTrial(x.policy) { // A window in shadow mode needs no room, because it must not change what the others admit.
 			cost = 0
 		}
-		l, ok := ops.exportLimit(x, cost)
-		if !ok || l.exact.rate.Entries() > maxHistory/len(test.parts)/2 {
+		l, hasRoom := ops.exportLimit(x, cost)
+		if !hasRoom || l.exact.rate.Entries() > maxHistory/len(test.parts)/2 {
 			return DelegatedKey{}, false
 		}
 		s.limits = append(s.limits, l)
+		ok = ok || cost > 0 && l.ceiling+l.toppedUp >= MinDelegatedRequests*cost
 	}
-	return DelegatedKey{DelegationID{p.Name, a.Key, m.index}, s}, true
+	return DelegatedKey{DelegationID{p.Name, a.Key, m.index}, s}, ok
 }
 
 // exportLimit returns the state of a tested part's key under the part's limit. ok is false if the root does not know the key's
@@ -184,7 +185,7 @@ func (ops delegator) exportLimit(x *part, cost escrow.Credits) (l homeLimit, ok 
 		ok = max(0, m.rates.exportUsage(p, &x.resolvedKey, &l)) >= minFreeRequests*cost
 	}
 	l.doubled = l.exact.clone()
-	return l, ok && l.ceiling+l.toppedUp >= MinDelegatedRequests*cost
+	return l, ok && l.ceiling+l.toppedUp >= minFreeRequests*cost
 }
 
 // recordDelegation stores the root's record of a key that it delegates.
