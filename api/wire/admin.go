@@ -121,7 +121,7 @@ func EscrowStatusToProto(x *fsm.PolicyStatus, mayBeHome bool) *tkcoordv1.EscrowS
 	}
 	if x.RegionMinimumCredits > 0 {
 		e.Outage = "minimum"
-	} else if mayBeHome && x.Delegates() {
+	} else if mayBeHome && x.MayHaveHomes {
 		e.Outage = "half"
 	}
 	if x.Guard.Shared > 0 {

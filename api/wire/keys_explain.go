@@ -112,7 +112,7 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 			"and its limit of %d comes from %s. To allow more at once, raise the key's limit (tkcoord key set).",
 			s.Used, s.Waiting, s.Limit, describeSource(s))
 	case reason == strategy.ReasonLeasedElsewhere && s.Home != nil:
-		return denied + "the key's home region and the root cannot reach each other, and this side has used its half of the limit." + retry
+		return denied + "the key's home region and the root cannot reach each other, and this side has used its half of the limit."
 	case reason == strategy.ReasonLimit && s.Weight != 0:
 		return fmt.Sprintf(denied+"the tenants have used the whole of their shared budget, this one %d units of it.%s "+
 			"To allow requests sooner, raise the policy's limit, or reset the key's count (tkcoord key reset).", s.Used, retry)

@@ -23,6 +23,9 @@ DELEGATED is the number of keys of which a region is the home. LOCAL is the
 share of its requests under the root's policies that the region has decided
 itself in the last minute, without those that edges decide from their leases.
 
+In a region, CALLS says where the calls under a policy are decided: "here" from
+an escrow, at the "root", or at the key's "home" once it has one.
+
 In a region, HELD is the number of credits that the region holds of the root's
 budgets, and GRANTED is how many of those it has granted in turn. OUTAGE is how
 a policy behaves while the parent is unreachable: with "half", each key that is
@@ -210,7 +213,7 @@ func parentText(cluster string, p *tkcoordv1.ParentStatus) string {
 	text := wrapText("", fmt.Sprintf("cluster %s is a region of %s",
 		cluster, cmp.Or(strings.Join(p.Addresses, ", "), "cluster "+p.ClusterId))) +
 		fmt.Sprintf("the parent %s; round trip %s, %s\n", state, formatDuration(p.RoundTripMs), sample)
-	home := "it is the home of " + pluralize(p.DelegatedKeys, "key")
+	home := "this region is the home of " + pluralize(p.DelegatedKeys, "key")
 	if r := p.RecentRequests; r.GetTotal() > 0 {
 		home += fmt.Sprintf(", and has decided %s of %s itself in the last minute", localShareText(r), pluralize(r.Total, "request"))
 	}

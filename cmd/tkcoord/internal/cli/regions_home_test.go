@@ -37,7 +37,7 @@ func TestCommandsShowHomes(t *testing.T) {
 		return root.gauge(t, "tkcoord_region_recent_requests", `local="true"`) > 0 &&
 			root.gauge(t, "tkcoord_region_delegated_keys", `"eu"`) == 1 && eu.gauge(t, "tkcoord_parent_delegated_keys", "") == 1
 	})
-	eu.awaitOutput(t, "it is the home of 1 key, and has decided", "region", "status")
+	eu.awaitOutput(t, "this region is the home of 1 key, and has decided", "region", "status")
 	wantSays(t, root.on("key", "list", "api", "--all"), exitDone, "(eu, ", "(us, ")
 	wantSays(t, root.on("policy", "delete", "api", "--yes"), exitFailed, "the unreported usage of 2 keys in home regions")
 	backup := filepath.Join(t.TempDir(), "root.snap")

@@ -63,6 +63,8 @@ func delayNote(c *policy.Change, r *tkcoordv1.RegionStatus, minimum int64) strin
 	case minimum > 0:
 		return fmt.Sprintf("%s. Until then, however long that takes, it goes on admitting its guaranteed minimum of %d "+
 			"for each key in every window", silent, minimum)
+	case c.Kind != policy.Add && c.Old.Delegates() && r.DelegatedKeys > 0:
+		return silent + ". Until then, it spends its credits, and admits half of the old limit for each key of which it is the home"
 	case c.Kind != policy.Add && c.Old.GrantsLeases() && r.SilentMs < ttl:
 		return fmt.Sprintf("%s. It may spend the credits that it holds for up to %s more", silent,
 			formatDuration((ttl-r.SilentMs+999)/1000*1000))

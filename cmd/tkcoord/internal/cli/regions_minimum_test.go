@@ -65,3 +65,17 @@ func TestPlanStatesTheCostsOfAMinimum(t *testing.T) {
 		}
 	}
 }
+
+func TestPlanWarnsOfASilentHome(t *testing.T) {
+	f, err := policy.Parse("limits.yaml", []byte("version: 2\npolicies: {api: {limit: 40, period: day}}"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	lowered := f.Policies[0]
+	lowered.Limit = 20
+	change := policy.Change{Kind: policy.Update, Name: "api", Old: f.Policies[0], New: lowered}
+	home := &tkcoordv1.RegionStatus{Name: "eu", SilentMs: 3_600_000, DelegatedKeys: 1}
+	if note := delayNote(&change, home, 0); !strings.Contains(note, "half of the old limit") {
+		t.Errorf("the note is %q", note)
+	}
+}
