@@ -129,7 +129,7 @@ func TestFloodWithShortDeadlinesGetsNoErrorsAtHome(t *testing.T) {
 			for end := time.Now().Truncate(time.Minute).Add(time.Minute); time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
 				d, err := check(within(t, envoyTimeout), "window", a.name, 1)
 				if err != nil || d.Reason.Undecided() || a.name != envoyRLS.name && d.RetryAfter > time.Until(end)+rootRoundTrip {
-					t.Fatalf("%s: %v before the window's end, and after %d admissions: %+v, %v", a.name, time.Until(end), all.admitted, d, err)
+					t.Fatalf("%s: %v before the end, after %d admissions: %+v, %v", a.name, time.Until(end), all.admitted, d, err)
 				}
 				if d.Allowed {
 					all.admitted++

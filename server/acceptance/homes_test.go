@@ -117,6 +117,26 @@ func TestUsersNearTheirLimitAreMostlyDecidedAtHome(t *testing.T) {
 	})
 }
 
+// Random arrivals at 90 a minute reach the limit now and then. A sliding log is always close to it, so its halves are small.
+func TestUsersWithRandomArrivalsAreMostlyDecidedAtHome(t *testing.T) {
+	runInRegion(t, 1, func(t *testing.T, _, region *servertest.Cluster) {
+		var users sync.WaitGroup
+		all, clients := map[string]*experience{"window": {}, "gcra": {}, "log": {}}, contractCheck.newClients(region, 1)
+		for policy, e := range all {
+			for i := range 4 * 450 { // Each of four users sends 450 requests at independent times.
+				users.Go(func() { e.use(t, clients, policy, fmt.Sprint(i%4), 5*time.Minute, 5*time.Minute, uint64(i)) })
+			}
+		}
+		users.Wait()
+		for policy, most := range map[string]float64{"window": 8, "gcra": 8, "log": 16} {
+			t.Logf("%s: %.2f %% of the requests have waited for the root", policy, all[policy].waitedPercent())
+			if all[policy].waitedPercent() > most {
+				t.Errorf("%s: %+v, want at most %v %% waiting", policy, all[policy], most)
+			}
+		}
+	})
+}
+
 // Some requests of such a key are always on their way to the root when the key is delegated.
 func TestFrequentKeySettlesAtHome(t *testing.T) {
 	runInRegion(t, 3, func(t *testing.T, root, region *servertest.Cluster) {
