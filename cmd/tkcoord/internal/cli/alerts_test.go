@@ -79,6 +79,11 @@ func (a *alert) firing(t testing.TB, all []sample) (by []sample) {
 	t.Helper()
 	expr := strings.Join(strings.Fields(a.Expr), " ")
 	expr, _, _ = strings.Cut(expr, " unless ") // An exception could only hide a false alert.
+	if left, right, ok := strings.Cut(expr, " or ("); ok && !strings.Contains(a.Expr, "[") {
+		right, _, _ = strings.Cut(strings.TrimSuffix(right, ")"), " and ") // So could a further condition.
+		first, second := alert{Alert: a.Alert, Expr: left}, alert{Alert: a.Alert, Expr: right}
+		return append(first.firing(t, all), second.firing(t, all)...)
+	}
 	m := comparison.FindStringSubmatch(aggregatedComparison.ReplaceAllString(expr, "$1"))
 	if m == nil {
 		if !strings.Contains(a.Expr, "[") {
