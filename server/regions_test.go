@@ -159,7 +159,8 @@ func TestFloodOfNewKeysInARegion(t *testing.T) {
 				}
 			}
 			callers.Go(func() {
-				if d, took := timedCheck(t, victim, "hourly", "k", 1); !d.Allowed || took > oneRoundTrip {
+				// Each key is new, so that it has no home and its request shares the link with the flood.
+				if d, took := timedCheck(t, victim, "hourly", fmt.Sprint(i), 1); !d.Allowed || took > oneRoundTrip {
 					t.Errorf("the victim got %+v after %v", d, took)
 				}
 			})
@@ -218,16 +219,16 @@ func TestUserMovesBetweenRegions(t *testing.T) {
 						t.Errorf("%s: a cost of %d at edge %d: %+v after %v", policy, cost, at, d, took)
 					}
 				})
-				time.Sleep(10 * time.Millisecond)
+				time.Sleep(8 * time.Millisecond)
 			}
-			for range 300 {
+			for range 600 { // The key first gets a home, and an escrow only after about three seconds.
 				send(0, 1)
 			}
 			callers.Wait()
 			if e := escrowOf(paris, policy, "k"); e.Unspent() == 0 {
 				t.Errorf("%s: paris holds nothing that could be recalled: %+v", policy, e)
 			}
-			send(1, 650)
+			send(1, 350)
 			callers.Wait()
 			for i := range 50 {
 				send(i%2, 1)
