@@ -340,6 +340,7 @@ func TestRegionLeasesUnderALimitOfZero(t *testing.T) {
 	runOnNode(t, policies, func(t *testing.T, root *servertest.Cluster) {
 		must(t, root.NewEdge().Keys().Set(t.Context(), "p", "ann", edge.KeyRecord{Plan: "pro"}))
 		clients := []client{limiterClient(root.NewRegion("eu").NewEdge())}
+		spendUntilLeased(t, clients, "p", "ann", 2000) // The key first gets a home, and an escrow only once it is found to be busy.
 		if local := spendUntilLeased(t, clients, "p", "ann", 2000); local < 1000 {
 			t.Errorf("the edge decided %d of 2000 requests, want most of them", local)
 		}
