@@ -6,6 +6,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/deadline"
 )
 
 // The region's state machine knows which delegated keys it must return or report. The leader only chooses the keys to ask for, and
@@ -20,7 +21,8 @@ const (
 	minAskPause, maxAskPause clock.Millis = 1000, 16_000
 	// maxCandidates bounds each of the two generations of remembered requests, at about 60 bytes each.
 	maxCandidates = 1 << 19
-	// maxQueuedAsks bounds the asks that wait for an exchange. A further ask is dropped, and the next request repeats it.
+	// maxQueuedAsks bounds the asks that wait for an exchange, and also the deferred ones. A further ask is dropped, and the next
+	// request repeats it.
 	maxQueuedAsks = 1 << 14
 	// fullReports is the number of reports that is worth an exchange. Fewer wait for the next heartbeat.
 	fullReports = 64
@@ -35,6 +37,9 @@ type homeTracker struct {
 	// asks is the queue of asks, and askTimes says from when each may be sent.
 	asks     []fsm.Ask
 	askTimes []clock.Millis
+	// deferred has the asks that the root has deferred, by the hash of their keys. repeats says when each is queued again.
+	deferred map[uint64]*deferredAsk
+	repeats  deadline.Heap[clock.Millis, uint64]
 	// recalls holds the root's notices that are not in the log yet.
 	recalls []fsm.DelegationRecall
 	// awaitsRecalls is true if the root may have recalls that only its next reply can tell.
@@ -53,16 +58,42 @@ type candidate struct {
 	askedAt, pause clock.Millis
 }
 
+// A deferredAsk is an ask that waits to be repeated.
+type deferredAsk struct {
+	ask        fsm.Ask
+	heapHandle deadline.Handle // the position in homeTracker.repeats
+}
+
 func newHomeTracker() homeTracker {
 	return homeTracker{
-		seed: maphash.MakeSeed(), recent: make(map[uint64]candidate),
+		seed: maphash.MakeSeed(), recent: make(map[uint64]candidate), deferred: make(map[uint64]*deferredAsk),
 		inFlight: make(map[fsm.DelegationID]bool), postponed: make(map[fsm.DelegationID]bool),
 	}
 }
 
-// hashKey returns the hash of one key. That of several keys is the sum of theirs.
+// hashKey returns the hash of one key.
 func (t *homeTracker) hashKey(policy, key string) uint64 {
 	return maphash.Comparable(t.seed, limitID{policy, key})
+}
+
+// hashAsk returns the sum of the hashes of the keys of an ask. Each renewal has a hash of its own.
+func (t *homeTracker) hashAsk(ask fsm.Ask) (hash uint64) {
+	for _, k := range ask {
+		hash += t.hashKey(k.Policy, k.Key) + k.Replaces
+	}
+	return hash
+}
+
+// queueAsk appends an ask that may be sent from the given instant, if there is room for it.
+func (t *homeTracker) queueAsk(ask fsm.Ask, from clock.Millis) {
+	if len(t.asks) < maxQueuedAsks {
+		t.asks, t.askTimes = append(t.asks, ask), append(t.askTimes, from)
+	}
+}
+
+// usesEscrow reports whether a key of the ask is served from an escrow, and so needs no home.
+func (l *Leader) usesEscrow(ask fsm.Ask) bool {
+	return slices.ContainsFunc(ask, func(k fsm.AskedKey) bool { return l.budgets[limitID{k.Policy, k.Key}] != nil })
 }
 
 func (t *homeTracker) find(hash uint64) (c candidate, known bool) {
@@ -82,13 +113,10 @@ func (t *homeTracker) remember(hash uint64, c candidate, now clock.Millis) {
 
 // recordAsk counts a request that the region has left to the root, and queues its ask if that is due.
 func (l *Leader) recordAsk(ask fsm.Ask, now clock.Millis) {
-	t, hash := &l.homes, uint64(0)
-	for _, k := range ask {
-		if l.budgets[limitID{k.Policy, k.Key}] != nil { // The key is served from an escrow.
-			return
-		}
-		hash += t.hashKey(k.Policy, k.Key) + k.Replaces
+	if l.usesEscrow(ask) {
+		return
 	}
+	t, hash := &l.homes, l.homes.hashAsk(ask)
 	c, known := t.find(hash)
 	if ask[0].Replaces != 0 { // A renewal needs no second request.
 		c.forwardedAt, known = now, true
@@ -96,12 +124,35 @@ func (l *Leader) recordAsk(ask fsm.Ask, now clock.Millis) {
 	switch {
 	case !known || now-c.forwardedAt > askWithin:
 		c = candidate{}
-	case now >= c.askedAt+c.pause && len(t.asks) < maxQueuedAsks:
+	case now >= c.askedAt+c.pause:
 		c.askedAt, c.pause = now, min(max(minAskPause, 2*c.pause), maxAskPause)
-		t.asks, t.askTimes = append(t.asks, ask), append(t.askTimes, now+askDelay)
+		t.queueAsk(ask, now+askDelay)
 	}
 	c.forwardedAt = now
 	t.remember(hash, c, now)
+}
+
+// deferAsk schedules the repetition of an ask, in the place of an earlier one for the same keys.
+func (t *homeTracker) deferAsk(ask fsm.Ask, until clock.Millis) {
+	hash := t.hashAsk(ask)
+	if t.deferred[hash] == nil && len(t.deferred) < maxQueuedAsks {
+		t.deferred[hash] = new(deferredAsk)
+	}
+	if d := t.deferred[hash]; d != nil {
+		d.ask = ask
+		t.repeats.Set(&d.heapHandle, until, hash)
+	}
+}
+
+// repeatDeferredAsks queues the deferred asks that are due.
+func (l *Leader) repeatDeferredAsks(now clock.Millis) {
+	for t := &l.homes; t.repeats.Due(now); {
+		_, hash := t.repeats.Pop()
+		if ask := t.deferred[hash].ask; !l.usesEscrow(ask) {
+			t.queueAsk(ask, now)
+		}
+		delete(t.deferred, hash)
+	}
 }
 
 // expectsHome reports whether the region's first ask for a key has no answer yet. One burst of requests must not earn an escrow
@@ -139,6 +190,7 @@ func (l *Leader) addHomeRequest(m *fsm.Machine, q *Request) {
 	if q.SentAt >= t.retryAt {
 		clear(t.postponed)
 	}
+	l.repeatDeferredAsks(q.SentAt)
 	due := 0
 	for due < len(t.asks) && t.askTimes[due] <= q.SentAt {
 		due++
@@ -161,6 +213,10 @@ func (t *homeTracker) nextDue(now clock.Millis) clock.Millis {
 	due := clock.MaxInstant
 	if len(t.asks) > 0 {
 		due = t.askTimes[0]
+	}
+	if t.repeats.Len() > 0 {
+		at, _ := t.repeats.Peek()
+		due = min(due, at)
 	}
 	if len(t.postponed) > 0 {
 		due = min(due, t.retryAt)
@@ -195,8 +251,8 @@ func (t *homeTracker) noteAbandoned(q *fsm.HomeRequest, now clock.Millis) {
 		isRenewal := slices.ContainsFunc(q.Returns, func(k fsm.DelegatedKey) bool {
 			return k.Key == ask[0].Key && k.Policy == ask[0].Policy
 		})
-		if !isRenewal && len(t.asks) < maxQueuedAsks {
-			t.asks, t.askTimes = append(t.asks, ask), append(t.askTimes, now)
+		if !isRenewal {
+			t.queueAsk(ask, now)
 		}
 	}
 }
@@ -214,5 +270,8 @@ func (t *homeTracker) noteReply(q *fsm.HomeRequest, a *fsm.HomeReply, now clock.
 		delete(t.postponed, id)
 		// If the key does not come back at once, its next request asks for it.
 		t.remember(t.hashKey(id.Policy, id.Key), candidate{forwardedAt: now}, now)
+	}
+	for _, d := range a.Deferred {
+		t.deferAsk(d.Ask, now+d.Delay)
 	}
 }

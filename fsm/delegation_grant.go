@@ -21,6 +21,10 @@ const (
 	minFreeRequests = 4
 	// lostReplyAfter is after how many ms a region that asks for its own key is taken to have missed the delegation.
 	lostReplyAfter clock.Millis = 2000
+	// minDeferral is the shortest delay of a DeferredAsk, in ms.
+	minDeferral clock.Millis = 500
+	// indefinitely is the delay of a delegation that the passing of time alone does not make possible.
+	indefinitely = clock.MaxInstant
 )
 
 // A homeExchange is the root's working state while it answers one HomeRequest.
@@ -78,33 +82,38 @@ func (ops delegator) answer(region *RegionState, session escrow.HolderID, q *Hom
 	return x.reply
 }
 
-// answerAsk delegates the keys of an Ask, if each of them can be delegated or is at the asking region already.
+// answerAsk delegates the keys of an Ask, if each of them can be delegated or is at the asking region already. It defers the ask if
+// that is only a matter of time.
 func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 	var keys []DelegatedKey
-	room, isPossible := x.room, true
+	room, delay := x.room, clock.Millis(0)
 	for _, a := range ask {
 		p := ops.m.policies.Get([]byte(a.Policy))
 		if !p.mayDelegate() {
 			return
 		}
+		d := ops.m.delegations.edit(p, []byte(a.Key))
 		if a.Replaces != 0 {
-			if d := ops.m.delegations.edit(p, []byte(a.Key)); d != nil && d.index == a.Replaces {
+			if d != nil && d.index == a.Replaces {
 				ops.m.delegations.recall(d, []byte(a.Key))
 			}
 			continue
 		}
-		d := ops.noteAsk(x, p, []byte(a.Key))
-		isRepeated := slices.ContainsFunc(keys, func(k DelegatedKey) bool { return k.Policy == a.Policy && k.Key == a.Key })
-		switch {
-		case d != nil && ops.m.now < d.keptUntil, d.isActive() && d.home != x.region.Name:
-			isPossible = false
-		case !d.isActive() && !isRepeated:
-			k, ok := ops.exportKey(p, &a)
-			isPossible = isPossible && ok && room.take(appendDelegatedKey(nil, &k)) && (d != nil || ops.hasRoom(x, p, len(keys)+1))
-			keys = append(keys, k)
+		if d != nil {
+			delay = max(delay, ops.noteAsk(x, d, &a))
+		}
+		isListed := slices.ContainsFunc(keys, func(k DelegatedKey) bool { return k.Policy == a.Policy && k.Key == a.Key })
+		if d.isActive() || isListed {
+			continue
+		}
+		k, refill := ops.exportKey(p, &a)
+		keys, delay = append(keys, k), max(delay, refill)
+		if delay == 0 && (!room.take(appendDelegatedKey(nil, &k)) || d == nil && !ops.hasRoom(x, p, len(keys))) {
+			delay = indefinitely
 		}
 	}
-	if !isPossible || len(x.reply.Delegations)+len(keys) > MaxHomeItems {
+	if delay > 0 || len(x.reply.Delegations)+len(keys) > MaxHomeItems {
+		x.deferAsk(ask, delay)
 		return
 	}
 	for i := range keys {
@@ -113,18 +122,34 @@ func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 	x.reply.Delegations, x.room = append(x.reply.Delegations, keys...), room
 }
 
-// noteAsk counts an ask as a use of the key, because the region forwards no request that cannot be answered in time. It returns
-// the key's record, or nil.
-func (ops delegator) noteAsk(x *homeExchange, p *policyState, key []byte) *delegation {
-	d := ops.m.delegations.edit(p, key)
-	if d == nil {
-		return nil
+// deferAsk tells the region to repeat an ask after delay ms, unless its keys would be idle by then or the reply has no room.
+func (x *homeExchange) deferAsk(ask Ask, delay clock.Millis) {
+	deferred := DeferredAsk{slices.Clone(ask), max(delay, minDeferral)}
+	for i := range deferred.Ask {
+		deferred.Ask[i].IsRepeat = true
 	}
-	d.noteSite(x.region.Name, ops.m.now)
-	if d.isActive() && (d.home != x.region.Name || ops.m.now >= d.reportedAt+lostReplyAfter) {
-		ops.m.delegations.recall(d, key)
+	if delay < idleAfter && len(x.reply.Deferred) < MaxHomeItems && x.room.take(appendDeferredAsk(nil, &deferred)) {
+		x.reply.Deferred = append(x.reply.Deferred, deferred)
 	}
-	return d
+}
+
+// noteAsk counts an ask as a use of the key that has the record d, because the region forwards no request that cannot be answered in
+// time. It returns for how many ms the record keeps the key from the asking region.
+func (ops delegator) noteAsk(x *homeExchange, d *delegation, a *AskedKey) (delay clock.Millis) {
+	now, isElsewhere := ops.m.now, d.isActive() && d.home != x.region.Name
+	if !a.IsRepeat {
+		d.noteSite(x.region.Name, now)
+		if isElsewhere || d.isActive() && now >= d.reportedAt+lostReplyAfter {
+			ops.m.delegations.recall(d, []byte(a.Key))
+		}
+	}
+	switch {
+	case d.lastSite != x.region.Name, isElsewhere && now >= d.waitUntil: // The user has moved on, or the home does not answer.
+		return indefinitely
+	case isElsewhere:
+		return minDeferral
+	}
+	return max(0, d.keptUntil-now)
 }
 
 // hasRoom reports whether a policy may have n more delegations. Otherwise it asks the region to make room.
@@ -138,11 +163,12 @@ func (ops delegator) hasRoom(x *homeExchange, p *policyState, n int) bool {
 	return false
 }
 
-// exportKey returns the delegation of a key that has none. ok is false if the key cannot be delegated now.
-func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, ok bool) {
+// exportKey returns the delegation of a key that has none. It is valid only if delay is 0. Otherwise the key cannot be delegated for
+// that many ms.
+func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, delay clock.Millis) {
 	m, key := ops.m, []byte(a.Key)
 	if cmp.Or(validateRequested(a.Requested), p.checkRequested(a.Requested)) != nil {
-		return DelegatedKey{}, false
+		return DelegatedKey{}, indefinitely
 	}
 	s := keyState{
 		generation: m.recovery.Generation, chargedAt: m.now, cost: a.Cost, requested: a.Requested, penalty: m.penalties.blockOf(p, key),
@@ -151,24 +177,31 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, ok 
 	test := m.newKeyTest(p, key, a.Requested, m.now)
 	test.addWindows()
 	test.testParts()
+	isLargeEnough := false
 	for i := range test.parts {
 		x, cost := &test.parts[i], escrow.Credits(max(1, a.Cost))
 		if p.isTrial(x.policy) { // A window in shadow mode needs no room, because it must not change what the others admit.
 			cost = 0
 		}
-		l, hasRoom := ops.exportLimit(x, cost)
-		if !hasRoom || l.exact.rate.Entries() > maxHistory/len(test.parts)/2 {
-			return DelegatedKey{}, false
+		l, ok := ops.exportLimit(x)
+		if !ok || l.ceiling+l.toppedUp < minFreeRequests*cost || l.exact.rate.Entries() > maxHistory/len(test.parts)/2 {
+			return DelegatedKey{}, indefinitely
 		}
 		s.limits = append(s.limits, l)
-		ok = ok || cost > 0 && l.ceiling+l.toppedUp >= MinDelegatedRequests*cost
+		isLargeEnough = isLargeEnough || cost > 0 && l.ceiling+l.toppedUp >= MinDelegatedRequests*cost
+		if x.policy.rate != nil && cost > 0 {
+			delay = max(delay, l.exact.timeUntilFree(x, minFreeRequests*cost, m.now))
+		}
 	}
-	return DelegatedKey{DelegationID{p.Name, a.Key, m.index}, s}, ok
+	if !isLargeEnough {
+		delay = indefinitely
+	}
+	return DelegatedKey{DelegationID{p.Name, a.Key, m.index}, s}, delay
 }
 
 // exportLimit returns the state of a tested part's key under the part's limit. ok is false if the root does not know the key's
-// usage exactly, or if there is too little room for requests of the given cost.
-func (ops delegator) exportLimit(x *part, cost escrow.Credits) (l homeLimit, ok bool) {
+// usage exactly.
+func (ops delegator) exportLimit(x *part) (l homeLimit, ok bool) {
 	m, p := ops.m, x.policy
 	isSketched := x.overflows || x.needsRecord && x.sketched.Expires() > int64(m.now)
 	if isSketched || x.hasLeases || m.now < p.ownHold().Until || m.reservations.reservedUnits(p, x.key, m.now) != 0 ||
@@ -179,13 +212,13 @@ func (ops delegator) exportLimit(x *part, cost escrow.Credits) (l homeLimit, ok 
 	if r := m.keys.recordOf(p, x.key, m.now); r != (KeyRecord{}) {
 		l.record = &r
 	}
-	if p.rate == nil {
-		ok = m.ledgers.exportUsage(p, &x.resolvedKey, &l)
-	} else {
-		ok = max(0, m.rates.exportUsage(p, &x.resolvedKey, &l)) >= minFreeRequests*cost
+	if p.rate != nil {
+		m.rates.exportUsage(p, &x.resolvedKey, &l)
+	} else if !m.ledgers.exportUsage(p, &x.resolvedKey, &l) {
+		return l, false
 	}
 	l.doubled = l.exact.clone()
-	return l, ok && l.ceiling+l.toppedUp >= minFreeRequests*cost
+	return l, true
 }
 
 // recordDelegation stores the root's record of a key that it delegates.

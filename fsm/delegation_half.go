@@ -41,6 +41,15 @@ func (u *usage) add(p *policyState, l *keyLimit, cost int64, now clock.Millis) {
 	}
 }
 
+// timeUntilFree returns in how many ms the limit of a part has room for the given units. The limit must have no fixed windows, and
+// must admit that many units at once.
+func (u *usage) timeUntilFree(x *part, units escrow.Credits, now clock.Millis) clock.Millis {
+	if x.limit.Unlimited {
+		return 0
+	}
+	return clock.Millis(x.policy.resizedRate(x.limit.Size, nil).Test(&u.rate, int64(now), strategy.Cost(int64(units))).RetryAfter)
+}
+
 // A half is what one side, the home or the root, may admit of one limit of a delegated key. Both sides start from the
 // key's usage at the delegation, and charge each of their own costs to it twice. A limit is linear in the costs, so if
 // the requests of each side fit at twice their cost, then those of both sides together fit at their real cost. See G11 in

@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"slices"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -42,6 +44,8 @@ func (ops delegator) acceptReturn(x *homeExchange, k *DelegatedKey) bool {
 		ops.merge(d, k)
 		if d.lastSite != d.home {
 			d.keepUntil(k.chargedAt + quietPeriod)
+		} else if d.isAwaited && len(k.limits) > 0 {
+			x.deferAsk(k.renewal(), waitersGrace)
 		}
 		ops.endDelegation(tableKey, d)
 	}
@@ -50,12 +54,32 @@ func (ops delegator) acceptReturn(x *homeExchange, k *DelegatedKey) bool {
 
 // acceptReport brings the root's count of a key up to date. It reports false if the key is not delegated to the region.
 func (ops delegator) acceptReport(x *homeExchange, k *DelegatedKey) bool {
-	_, d := ops.delegationOf(x, k)
+	tableKey, d := ops.delegationOf(x, k)
 	if d != nil && d.recalledAt == 0 && !ops.isAhead(k) { // The return of a recalled key will follow.
+		if ops.isHalfLow(d, k) {
+			ops.m.delegations.markRecalled(tableKey, d)
+		}
 		ops.merge(d, k)
 		d.reportedAt = ops.m.now
 	}
 	return d != nil
+}
+
+// isHalfLow reports whether the home of a reported key may admit less than a third of what is free under a long window, and would
+// gain from new halves. Such a half is not refilled during an outage, so the root renews it before it is spent.
+func (ops delegator) isHalfLow(d *delegation, k *DelegatedKey) bool {
+	now := ops.m.now
+	return slices.ContainsFunc(ops.limitsThatCount(d), func(p *policyState) bool {
+		l := k.limitUnder(p)
+		if l == nil || !p.hasLongWindow() {
+			return false
+		}
+		limit := k.resolveLimit(p, []byte(k.Key), k.requested, now)
+		l.advance(p, limit.billingDay, now)
+		free := l.ceiling + l.toppedUp - l.exact.inUse(p, &limit, now)
+		freeAtHome := (l.ceiling + l.toppedUp - l.doubled.inUse(p, &limit, now)) / 2
+		return freeAtHome < free/3 && free >= minFreeRequests*escrow.Credits(max(1, k.cost))
+	})
 }
 
 // limitsThatCount returns, for writing, those limits of a delegation's policy under which its usage still counts.

@@ -52,6 +52,15 @@ type AskedKey struct {
 	Requested   policy.Requested
 	// Replaces is not 0 if the region has spent its half of the delegation with this index. The root then only recalls that.
 	Replaces uint64
+	// IsRepeat is true if the region repeats a DeferredAsk. No new request has caused such an ask, so it is no use of the key.
+	IsRepeat bool
+}
+
+// A DeferredAsk names keys that the root cannot delegate yet. The region repeats the ask Delay ms after the reply, so that the keys
+// have a home before an outage even if they get no further request.
+type DeferredAsk struct {
+	Ask   Ask
+	Delay clock.Millis // at most an hour
 }
 
 // A HomeReply is the root's response to a HomeRequest.
@@ -62,7 +71,8 @@ type HomeReply struct {
 	// Recalls lists delegations that the root wants back. Each reply repeats them until they are returned.
 	Recalls []DelegationRecall
 	// Crowded names the policies for which the root had no room for another delegation.
-	Crowded []string
+	Crowded  []string
+	Deferred []DeferredAsk
 }
 
 // A DelegationRecall asks a home to return a key.
@@ -170,7 +180,7 @@ func (q *HomeRequest) IsEmpty() bool {
 
 // IsEmpty reports whether a is the zero HomeReply.
 func (a *HomeReply) IsEmpty() bool {
-	return len(a.Ended)+len(a.Reported)+len(a.Delegations)+len(a.Recalls)+len(a.Crowded) == 0
+	return len(a.Ended)+len(a.Reported)+len(a.Delegations)+len(a.Recalls)+len(a.Crowded)+len(a.Deferred) == 0
 }
 
 // Encode returns q as both clusters store it in their logs, or nil if q is empty.
@@ -229,7 +239,7 @@ func (r *reader) homeRequest() HomeRequest {
 func appendHomeReply(b []byte, a *HomeReply) []byte {
 	b = appendList(appendList(b, a.Ended, appendDelegationID), a.Reported, appendDelegationID)
 	b = appendStructs(appendStructs(b, a.Delegations, appendDelegatedKey), a.Recalls, appendDelegationRecall)
-	return appendEndOfFields(appendStrings(b, a.Crowded))
+	return appendEndOfFields(appendList(appendStrings(b, a.Crowded), a.Deferred, appendDeferredAsk))
 }
 
 func (r *reader) homeReply() HomeReply {
@@ -238,6 +248,7 @@ func (r *reader) homeReply() HomeReply {
 		Delegations: readStructs(r, MaxHomeItems, (*reader).delegatedKey),
 		Recalls:     readStructs(r, MaxHomeItems, (*reader).delegationRecall),
 		Crowded:     readList(r, MaxHomeItems, (*reader).policyName),
+		Deferred:    readList(r, MaxHomeItems, (*reader).deferredAsk),
 	}
 	r.endOfFields()
 	return a
@@ -245,7 +256,8 @@ func (r *reader) homeReply() HomeReply {
 
 func appendAsk(b []byte, ask *Ask) []byte {
 	return appendStructs(b, *ask, func(b []byte, k *AskedKey) []byte {
-		return appendNumbers(appendRequested(appendAmount(b, k.Policy, k.Key, k.Cost), k.Requested), k.Replaces)
+		b = appendNumbers(appendRequested(appendAmount(b, k.Policy, k.Key, k.Cost), k.Requested), k.Replaces)
+		return appendBool(b, k.IsRepeat)
 	})
 }
 
@@ -253,10 +265,23 @@ func (r *reader) ask() Ask {
 	return readStructs(r, MaxParts, func(r *reader) AskedKey {
 		k := AskedKey{
 			Policy: r.policyName(), Key: string(r.key()), Cost: int64(r.credits()), Requested: r.requested(), Replaces: r.uvarint(),
+			IsRepeat: r.bool(),
 		}
 		r.failOn(checkKey("key", k.Key))
 		return k
 	})
+}
+
+func appendDeferredAsk(b []byte, x *DeferredAsk) []byte {
+	return appendNumbers(appendAsk(b, &x.Ask), x.Delay)
+}
+
+func (r *reader) deferredAsk() DeferredAsk {
+	x := DeferredAsk{r.ask(), clock.Millis(r.count(uint64(idleAfter)))}
+	if len(x.Ask) == 0 {
+		r.fail("a deferred ask has no keys")
+	}
+	return x
 }
 
 func appendDelegationID(b []byte, id *DelegationID) []byte {

@@ -173,13 +173,16 @@ func (e *homeEngine) shouldReport(h *heldKey) bool {
 	if h.mustReport || age < minReportDelay {
 		return false
 	}
-	isLong := func(p *policyState) bool {
-		if p.rate != nil {
-			return escrow.IsLong(refillTimeOf(p.rate))
-		}
-		return escrow.IsLong(p.FixedWindowLength())
+	return age >= maxReportDelay ||
+		h.hasNews && slices.ContainsFunc(e.m.policies.Get([]byte(h.policy)).limitsOf(e.m.policies.Get), (*policyState).hasLongWindow)
+}
+
+// hasLongWindow reports whether escrow.IsLong is true for the window of a limit, or for the time in which the limit refills.
+func (p *policyState) hasLongWindow() bool {
+	if p.rate != nil {
+		return escrow.IsLong(refillTimeOf(p.rate))
 	}
-	return age >= maxReportDelay || h.hasNews && slices.ContainsFunc(e.m.policies.Get([]byte(h.policy)).limitsOf(e.m.policies.Get), isLong)
+	return escrow.IsLong(p.FixedWindowLength())
 }
 
 // NewHomeRequest returns what this region has to tell the root about its keys, as far as it fits into one exchange: its returns,

@@ -7,12 +7,11 @@ import (
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// exportUsage stores the state of a key in l, for a delegation. It returns the key's free units.
-func (e *rateEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit) (free escrow.Credits) {
+// exportUsage stores the state of a key in l, for a delegation.
+func (e *rateEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit) {
 	if s, _ := e.stateOf(p, k, e.rateFor(p, k), e.m.now); s.Expires() > int64(e.m.now) {
 		l.exact.rate = s.Clone()
 	}
-	return e.freeUnits(p, k)
 }
 
 // mergeUsage replaces the state of a delegated key by that of its home plus the root's own costs. The home has counted under the
