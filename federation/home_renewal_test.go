@@ -1,13 +1,14 @@
 package federation
 
 import (
+	"fmt"
 	"testing"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// The keys of these tests have no request between the event that takes them from their home and the outage.
-
+// The key has no request between the loss of its home and the outage.
 func TestUsedUpKeyGetsItsHomeBack(t *testing.T) {
 	for _, name := range dividedStrategies {
 		root, eu := newHome(t, "api: {strategy: "+name+", limit: 100, period: 1m}")
@@ -50,4 +51,27 @@ func TestReportRenewsAHalfThatIsMostlySpent(t *testing.T) {
 		eu.cutOff()
 		eu.want("admitted in an outage", eu.drain("api"), 27)
 	})
+}
+
+// Near the end of a window, a home and the root may be in different windows.
+func TestRootCorrectsRemainingByTheHomesView(t *testing.T) {
+	for _, test := range []struct {
+		mode  fsm.Mode
+		shift clock.Millis
+		want  string
+	}{
+		{fsm.ModeEach, 0, "[85 82]"},
+		{fsm.ModeAll, 0, "[82 82]"},
+		{fsm.ModeAll, -24 * hour, "[92 92]"},
+		{fsm.ModeAll, 24 * hour, "[92 92]"},
+	} {
+		root, eu := newHome(t, daily)
+		eu.admits(10)
+		part := fsm.Part{Policy: "api", Key: "k", Cost: 3}
+		charge := &fsm.Charge{Mode: test.mode, Parts: []fsm.Part{part, part}}
+		charge.AtHome = eu.Machine().ViewsAtHome(charge.Parts, eu.Now())
+		charge.AtHome[0].ResetAt += test.shift
+		got := root.do(charge).Decisions
+		root.want(fmt.Sprintf("remaining for %+v", test), []int64{got[0].Remaining, got[1].Remaining}, test.want)
+	}
 }

@@ -37,10 +37,17 @@ type Charge struct {
 	// that its key has reached the limit. The minimums ignore Part.Limit, and pay for the parts in
 	// shadow mode last. See region_spend.go.
 	FromMinimum bool
+
+	// The remaining fields may differ between the attempts at one request. An Idempotent ignores them when it compares requests,
+	// and they have no effect on a charge with a Reservation.
+
 	// NoWait makes a region leave the charge to the root, instead of setting Result.Wait for a key that is about to be
 	// delegated to it again. It also makes the root count an incurred cost without waiting for the return of its key.
-	// An Idempotent ignores it when it compares requests, and so does a charge with a Reservation.
 	NoWait bool
+	// HasShortDeadline tells a region that the charge cannot wait for the root; see AskedKey.HasShortDeadline.
+	HasShortDeadline bool
+	// AtHome tells the root what the region that forwards the charge knows as the home of its keys; see Machine.ViewsAtHome.
+	AtHome []HomeView
 }
 
 // A Mode says how the parts of a Charge belong together.
@@ -214,7 +221,7 @@ type chargeTerms struct {
 	operation   policy.Operation
 	maxDelay    int64
 	fromMinimum bool
-	noWait      bool
+	attemptTerms
 	// reservation is zero unless the charge makes a reservation.
 	reservation ReservationTerms
 
@@ -222,9 +229,16 @@ type chargeTerms struct {
 	hasCost, hasAlternative, hasIncurred, hasIncurredCost, hasEstimate bool
 }
 
+// attemptTerms are the fields of a Charge that may differ between its attempts.
+type attemptTerms struct {
+	noWait, hasShortDeadline bool
+	atHome                   []HomeView
+}
+
 // terms returns the terms of c, without the summary of its parts.
 func (c *Charge) terms() chargeTerms {
-	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay, fromMinimum: c.FromMinimum, noWait: c.NoWait}
+	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay, fromMinimum: c.FromMinimum}
+	t.attemptTerms = attemptTerms{c.NoWait, c.HasShortDeadline, c.AtHome}
 	if c.Reservation != nil {
 		t.reservation = *c.Reservation
 	}
@@ -260,7 +274,7 @@ func (t *chargeTerms) validate(parts int) error {
 	case t.fromMinimum && (t.mode == ModeTest || t.hasAlternative):
 		return fieldError("parts", "a test or an alternative", "neither if a region pays from its guaranteed minimums")
 	}
-	return nil
+	return checkHomeViews(t.atHome, parts)
 }
 
 // partTerms are the fields of a Part other than its policy and its key.

@@ -28,6 +28,8 @@ const (
 	tagChargeFromMinimum
 	tagChargeReservation
 	tagChargeNoWait
+	tagChargeHasShortDeadline
+	tagChargeAtHome
 )
 
 // The optional fields of a run of parts.
@@ -97,9 +99,14 @@ func (c *Charge) append(b []byte) []byte {
 	b = appendFlagField(b, tagChargeFromMinimum, c.FromMinimum)
 	if x := c.Reservation; x != nil {
 		b = appendFlagField(b, tagChargeReservation, true)
-		b = append(appendString(appendNumbers(b, x.TTL), x.Owner), x.Nonce[:]...)
+		return append(appendString(appendNumbers(b, x.TTL), x.Owner), x.Nonce[:]...)
 	}
-	return appendFlagField(b, tagChargeNoWait, c.NoWait && c.Reservation == nil)
+	b = appendFlagField(b, tagChargeNoWait, c.NoWait)
+	b = appendFlagField(b, tagChargeHasShortDeadline, c.HasShortDeadline)
+	if len(c.AtHome) > 0 {
+		b = appendList(appendFlagField(b, tagChargeAtHome, true), c.AtHome, appendHomeView)
+	}
+	return b
 }
 
 func appendRun(b []byte, run []Part) []byte {
@@ -144,11 +151,27 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 		if t.reservation.TTL == 0 {
 			r.fail("the TTL of a reservation is 0")
 		}
+	} else {
+		t.attemptTerms = r.attemptTerms()
 	}
-	t.noWait = !t.isReservation() && r.hasPerAttemptField(tagChargeNoWait)
 	if err := t.validate(parts); err != nil {
 		r.fail(err.Error())
 	}
+	return t
+}
+
+func (r *reader) attemptTerms() attemptTerms {
+	before := len(r.buf)
+	t := attemptTerms{noWait: r.hasField(tagChargeNoWait), hasShortDeadline: r.hasField(tagChargeHasShortDeadline)}
+	if r.hasField(tagChargeAtHome) {
+		for range r.count(maxHomeViews) {
+			t.atHome = append(t.atHome, r.homeView())
+		}
+		if len(t.atHome) == 0 {
+			r.fail("the list of a home's views is present but empty")
+		}
+	}
+	r.markPerAttempt(before - len(r.buf))
 	return t
 }
 
@@ -174,7 +197,8 @@ func (r *reader) runHead(q *requestedPart) {
 func (r *reader) decodeCharge() Command {
 	c := new(Charge)
 	t := r.charge(func(q *requestedPart) { c.Parts = append(c.Parts, q.toPart()) })
-	c.Mode, c.Operation, c.MaxDelay, c.FromMinimum, c.NoWait = t.mode, t.operation, t.maxDelay, t.fromMinimum, t.noWait
+	c.Mode, c.Operation, c.MaxDelay, c.FromMinimum = t.mode, t.operation, t.maxDelay, t.fromMinimum
+	c.NoWait, c.HasShortDeadline, c.AtHome = t.noWait, t.hasShortDeadline, t.atHome
 	if t.isReservation() {
 		c.Reservation = &t.reservation
 	}

@@ -29,6 +29,7 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 		}
 	}
 	test := charging{m: m, now: max(now, m.now), chargeTerms: chargeTerms{mode: ModeTest, operation: c.Operation, maxDelay: c.MaxDelay}}
+	test.atHome = c.AtHome
 	for i := range c.Parts {
 		p := &c.Parts[i]
 		test.requested = append(test.requested, requestedPart{policyName: []byte(p.Policy), key: []byte(p.Key), partTerms: p.terms()})
@@ -46,6 +47,7 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	if err := test.decideAll(&res); err != nil {
 		return nil, err
 	}
+	test.applyHomeViews(res.Decisions)
 	return res.Decisions, nil
 }
 

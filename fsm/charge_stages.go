@@ -93,6 +93,7 @@ func (c *charging) execute(res *Result) {
 	if err != nil {
 		*res = Result{Err: err}
 	}
+	c.applyHomeViews(res.Decisions)
 }
 
 // allocResult gives res a zero decision for each part, and a zero balance if it needs them.

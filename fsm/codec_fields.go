@@ -63,11 +63,6 @@ func (r *reader) hasField(tag fieldTag) bool {
 	return true
 }
 
-// hasPerAttemptField is like hasField, for a boolean field that may differ between the attempts of a request; see perAttemptBytes.
-func (r *reader) hasPerAttemptField(tag fieldTag) bool {
-	return len(r.buf) > 0 && r.buf[0] == byte(tag) && r.perAttemptBytes(1) != nil
-}
-
 // numberField reads an optional field with a number in [1, limit], and returns 0 if the field is absent.
 func (r *reader) numberField(tag fieldTag, limit uint64) uint64 {
 	if !r.hasField(tag) {

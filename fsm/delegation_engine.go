@@ -28,6 +28,7 @@ import (
 //	delegation_message.go  the messages, and the state that travels with a key
 //	delegation_policy.go   which policies are delegated, and what a change of a policy does
 //	delegation_review.go   the scan that finds the records for which something is due
+//	delegation_view.go     the numbers that a home sends with a forwarded request
 //
 // The root's side:
 //
@@ -59,8 +60,9 @@ type delegation struct {
 	// requests that a home decides.
 	lastSite  string
 	lastUseAt clock.Millis
-	// keptUntil is the time before which the root does not delegate the key again.
-	keptUntil clock.Millis
+	// The root does not delegate the key again before keptUntil, because something needs the whole key. Before sharedUntil, the key
+	// counts as used by several sites, and is delegated only for requests that cannot wait for the root.
+	keptUntil, sharedUntil clock.Millis
 
 	// The remaining fields are zero once the key has returned.
 
@@ -152,7 +154,7 @@ var delegationTable = tableSpec[delegation]{
 
 func appendDelegation(b []byte, key string, d *delegation) []byte {
 	b = appendString(appendString(appendString(b, key), d.lastSite), d.home)
-	b = appendNumbers(b, d.lastUseAt, d.keptUntil, d.reportedAt, d.recalledAt, d.waitUntil)
+	b = appendNumbers(b, d.lastUseAt, d.keptUntil, d.sharedUntil, d.reportedAt, d.recalledAt, d.waitUntil)
 	b = appendNumbers(b, uint64(d.session), d.index, uint64(d.version))
 	b = appendRequested(b, d.requested)
 	b = appendBool(appendBool(appendBool(b, d.isAwaited), d.isChanged), d.liftsPenalty)
@@ -165,7 +167,8 @@ func (r *reader) delegation() ([]byte, *delegation) {
 	key, name := r.delegationKey()
 	return key, &delegation{
 		policy: name, lastSite: r.string(maxRegionName), home: r.string(maxRegionName),
-		lastUseAt: r.millis(), keptUntil: r.millis(), reportedAt: r.millis(), recalledAt: r.millis(), waitUntil: r.millis(),
+		lastUseAt: r.millis(), keptUntil: r.millis(), sharedUntil: r.millis(),
+		reportedAt: r.millis(), recalledAt: r.millis(), waitUntil: r.millis(),
 		session: escrow.HolderID(r.uvarint()), index: r.uvarint(), version: r.versionStamp(), requested: r.requested(),
 		isAwaited: r.bool(), isChanged: r.bool(), liftsPenalty: r.bool(),
 		halves: readStructs(r, policy.MaxPolicies, func(r *reader) rootHalf { return rootHalf{r.half(), r.credits(), r.versionStamp()} }),

@@ -148,8 +148,10 @@ func (ops delegator) noteAsk(x *homeExchange, d *delegation, a *AskedKey) (delay
 		return indefinitely
 	case isElsewhere:
 		return minDeferral
+	case a.HasShortDeadline:
+		return max(0, d.keptUntil-now)
 	}
-	return max(0, d.keptUntil-now)
+	return max(0, d.keptUntil-now, d.sharedUntil-now)
 }
 
 // hasRoom reports whether a policy may have n more delegations. Otherwise it asks the region to make room.
@@ -189,7 +191,7 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, del
 		}
 		s.limits = append(s.limits, l)
 		isLargeEnough = isLargeEnough || cost > 0 && l.ceiling+l.toppedUp >= MinDelegatedRequests*cost
-		if x.policy.rate != nil && cost > 0 {
+		if x.policy.rate != nil && cost > 0 && !a.HasShortDeadline {
 			delay = max(delay, l.exact.timeUntilFree(x, minFreeRequests*cost, m.now))
 		}
 	}

@@ -43,7 +43,7 @@ func (ops delegator) acceptReturn(x *homeExchange, k *DelegatedKey) bool {
 	default:
 		ops.merge(d, k)
 		if d.lastSite != d.home {
-			d.keepUntil(k.chargedAt + quietPeriod)
+			d.noteOtherSite(k.chargedAt)
 		} else if d.isAwaited && len(k.limits) > 0 {
 			x.deferAsk(k.renewal(), waitersGrace)
 		}
@@ -180,7 +180,7 @@ func (ops delegator) endDelegation(tableKey string, d *delegation) {
 	}
 	var rest *delegation
 	if !d.renews(m.now) {
-		rest = &delegation{policy: d.policy, lastSite: d.lastSite, lastUseAt: d.lastUseAt, keptUntil: d.keptUntil}
+		rest = &delegation{policy: d.policy, lastSite: d.lastSite, lastUseAt: d.lastUseAt, keptUntil: d.keptUntil, sharedUntil: d.sharedUntil}
 		rest.lastUseAt = max(rest.lastUseAt, m.now-quietPeriod) // The review must not remove the record at once.
 	}
 	m.delegations.replace(tableKey, rest)

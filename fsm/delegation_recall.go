@@ -43,9 +43,14 @@ func (e *delegationEngine) currentSite() string {
 // noteSite records that a site, which is a region or "", uses the key at now.
 func (d *delegation) noteSite(site string, now clock.Millis) {
 	if site != d.lastSite {
-		d.keepUntil(d.lastUseAt + quietPeriod)
+		d.noteOtherSite(d.lastUseAt)
 	}
 	d.lastSite, d.lastUseAt = site, now
+}
+
+// noteOtherSite records that a site other than the key's latest user has used the key at the given time.
+func (d *delegation) noteOtherSite(usedAt clock.Millis) {
+	d.sharedUntil = min(max(d.sharedUntil, usedAt+quietPeriod), clock.MaxInstant)
 }
 
 func (d *delegation) keepUntil(t clock.Millis) {
@@ -54,7 +59,7 @@ func (d *delegation) keepUntil(t clock.Millis) {
 
 // renews reports whether the root would delegate the key to its home again, if the key returned at now.
 func (d *delegation) renews(now clock.Millis) bool {
-	return d.lastSite == d.home && now >= d.keptUntil && !d.isAwaited
+	return d.lastSite == d.home && now >= max(d.keptUntil, d.sharedUntil) && !d.isAwaited
 }
 
 // markRecalled recalls a delegation that is not recalled yet, in the next replies to its home.

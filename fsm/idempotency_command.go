@@ -79,7 +79,7 @@ type wrappedView struct {
 	// command is decoded.
 	command *reader
 	// requestHash is the hash of the encoded wrapped command without the bytes that may differ between
-	// retries; see reader.perAttemptBytes.
+	// retries; see reader.markPerAttempt.
 	requestHash uint64
 }
 
@@ -112,8 +112,8 @@ func (r *reader) wrapped() (o wrappedView) {
 	return o
 }
 
-// hashRequest returns the hash of an encoded command that r has just read, without the field that r has read
-// with perAttemptBytes.
+// hashRequest returns the hash of an encoded command that r has just read, without the bytes that
+// markPerAttempt has marked.
 func (r *reader) hashRequest(command []byte) uint64 {
 	if r.perAttempt.size == 0 {
 		return xxhash.Sum64(command)

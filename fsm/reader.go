@@ -19,7 +19,7 @@ type reader struct {
 	commands *[256]commandSpec // specs by Kind; nil if the data has no command kinds, as in a snapshot
 	// inner is reused to read the command inside each Idempotent or Sequenced.
 	inner *reader
-	// perAttempt locates the bytes that perAttemptBytes has read last.
+	// perAttempt locates the bytes that markPerAttempt has marked last.
 	perAttempt struct{ size, bytesAfter int32 }
 	// part is reused for each part of a Charge.
 	part requestedPart
@@ -140,11 +140,16 @@ func (r *reader) fixed(n int) []byte {
 	return v
 }
 
-// perAttemptBytes is like fixed, for a field that may differ between the attempts of one request, such as
-// a nonce. An Idempotent ignores the field when it compares requests. A command has at most one such field.
+// markPerAttempt says that the last n bytes that were read may differ between the attempts of one request, as a nonce does. An
+// Idempotent ignores them when it compares requests. A command has at most one such range of bytes.
+func (r *reader) markPerAttempt(n int) {
+	r.perAttempt.size, r.perAttempt.bytesAfter = int32(n), int32(len(r.buf))
+}
+
+// perAttemptBytes is like fixed, followed by markPerAttempt.
 func (r *reader) perAttemptBytes(n int) []byte {
 	v := r.fixed(n)
-	r.perAttempt.size, r.perAttempt.bytesAfter = int32(len(v)), int32(len(r.buf))
+	r.markPerAttempt(len(v))
 	return v
 }
 

@@ -69,10 +69,10 @@ func (c *charging) leaveToRoot(res *Result) error {
 	case !c.usesHomes:
 	case c.mode == ModeEach:
 		for i := range c.requested {
-			c.m.regions.reportAsk(c.requested[i : i+1])
+			c.reportAsk(c.requested[i : i+1])
 		}
 	default:
-		c.m.regions.reportAsk(c.requested)
+		c.reportAsk(c.requested)
 	}
 	if mutant.Active(mutant.ForwardUnlogged) {
 		return c.forwardError()
@@ -137,7 +137,7 @@ func (c *charging) decideRemotePart(res *Result, i int) {
 		}
 	}
 	if c.usesHomes && !d.Allowed {
-		e.reportAsk(c.requested[i : i+1])
+		c.reportAsk(c.requested[i : i+1])
 	}
 	c.report(res, i, d, balance)
 }

@@ -191,7 +191,8 @@ func (e *regionEngine) hasEscrowFor(q *requestedPart) bool {
 }
 
 // reportAsk tells the leader which keys the region lacks to decide a request with the given parts, if it could get all of them.
-func (e *regionEngine) reportAsk(parts []requestedPart) {
+func (c *charging) reportAsk(parts []requestedPart) {
+	e := &c.m.regions
 	if !e.m.wantResults || e.draining || e.parent.Unreachable {
 		return
 	}
@@ -202,7 +203,9 @@ func (e *regionEngine) reportAsk(parts []requestedPart) {
 		case !q.policy.mayDelegate():
 			return
 		default:
-			ask = append(ask, AskedKey{Policy: q.policy.Name, Key: string(q.key), Cost: q.cost, Requested: q.requested})
+			ask = append(ask, AskedKey{
+				Policy: q.policy.Name, Key: string(q.key), Cost: q.cost, Requested: q.requested, HasShortDeadline: c.hasShortDeadline,
+			})
 		}
 	}
 	if len(ask) > 0 {

@@ -275,7 +275,11 @@ type Call struct {
 	DryRun bool `protobuf:"varint,22,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
 	// For a charge, true if the leader may deny it without a log entry. It must be false if an earlier
 	// attempt may have been charged, because only the log knows the result of that attempt.
-	MaySkipLog    bool `protobuf:"varint,23,opt,name=may_skip_log,json=maySkipLog,proto3" json:"may_skip_log,omitempty"`
+	MaySkipLog bool `protobuf:"varint,23,opt,name=may_skip_log,json=maySkipLog,proto3" json:"may_skip_log,omitempty"`
+	// For a charge in a region, true if its deadline is too short for a round trip to the parent.
+	HasShortDeadline bool `protobuf:"varint,24,opt,name=has_short_deadline,json=hasShortDeadline,proto3" json:"has_short_deadline,omitempty"`
+	// For a charge that a region forwards, the numbers of those keys of which the region is the home.
+	AtHome        []*HomeView `protobuf:"bytes,25,rep,name=at_home,json=atHome,proto3" json:"at_home,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -457,6 +461,84 @@ func (x *Call) GetMaySkipLog() bool {
 	return false
 }
 
+func (x *Call) GetHasShortDeadline() bool {
+	if x != nil {
+		return x.HasShortDeadline
+	}
+	return false
+}
+
+func (x *Call) GetAtHome() []*HomeView {
+	if x != nil {
+		return x.AtHome
+	}
+	return nil
+}
+
+// HomeView has the numbers of a key at its home region, before the request that the home forwards.
+type HomeView struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The index of the first part of the charge that names the key.
+	Part uint32 `protobuf:"varint,1,opt,name=part,proto3" json:"part,omitempty"`
+	// The units that are left of the key's limit.
+	Remaining int64 `protobuf:"varint,2,opt,name=remaining,proto3" json:"remaining,omitempty"`
+	// When the whole limit is available again, in Unix milliseconds on the root's clock.
+	ResetAtMs     int64 `protobuf:"varint,3,opt,name=reset_at_ms,json=resetAtMs,proto3" json:"reset_at_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HomeView) Reset() {
+	*x = HomeView{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HomeView) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HomeView) ProtoMessage() {}
+
+func (x *HomeView) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HomeView.ProtoReflect.Descriptor instead.
+func (*HomeView) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *HomeView) GetPart() uint32 {
+	if x != nil {
+		return x.Part
+	}
+	return 0
+}
+
+func (x *HomeView) GetRemaining() int64 {
+	if x != nil {
+		return x.Remaining
+	}
+	return 0
+}
+
+func (x *HomeView) GetResetAtMs() int64 {
+	if x != nil {
+		return x.ResetAtMs
+	}
+	return 0
+}
+
 // PartLimits has the limits that one part of a charge names by a number. Each is 0 if the part
 // names none.
 type PartLimits struct {
@@ -474,7 +556,7 @@ type PartLimits struct {
 
 func (x *PartLimits) Reset() {
 	*x = PartLimits{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -486,7 +568,7 @@ func (x *PartLimits) String() string {
 func (*PartLimits) ProtoMessage() {}
 
 func (x *PartLimits) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -499,7 +581,7 @@ func (x *PartLimits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartLimits.ProtoReflect.Descriptor instead.
 func (*PartLimits) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *PartLimits) GetRequested() int64 {
@@ -535,7 +617,7 @@ type RunResponse struct {
 
 func (x *RunResponse) Reset() {
 	*x = RunResponse{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -547,7 +629,7 @@ func (x *RunResponse) String() string {
 func (*RunResponse) ProtoMessage() {}
 
 func (x *RunResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -560,7 +642,7 @@ func (x *RunResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RunResponse.ProtoReflect.Descriptor instead.
 func (*RunResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RunResponse) GetId() uint64 {
@@ -600,7 +682,7 @@ type Reply struct {
 
 func (x *Reply) Reset() {
 	*x = Reply{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -612,7 +694,7 @@ func (x *Reply) String() string {
 func (*Reply) ProtoMessage() {}
 
 func (x *Reply) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -625,7 +707,7 @@ func (x *Reply) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Reply.ProtoReflect.Descriptor instead.
 func (*Reply) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Reply) GetResponse() []byte {
@@ -685,7 +767,7 @@ type Wait struct {
 
 func (x *Wait) Reset() {
 	*x = Wait{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -697,7 +779,7 @@ func (x *Wait) String() string {
 func (*Wait) ProtoMessage() {}
 
 func (x *Wait) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -710,7 +792,7 @@ func (x *Wait) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Wait.ProtoReflect.Descriptor instead.
 func (*Wait) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Wait) GetBudget() []byte {
@@ -760,7 +842,7 @@ type Balance struct {
 
 func (x *Balance) Reset() {
 	*x = Balance{}
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -772,7 +854,7 @@ func (x *Balance) String() string {
 func (*Balance) ProtoMessage() {}
 
 func (x *Balance) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_relay_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -785,7 +867,7 @@ func (x *Balance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Balance.ProtoReflect.Descriptor instead.
 func (*Balance) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Balance) GetNet() int64 {
@@ -824,7 +906,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xc9\x05\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xa6\x06\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -851,7 +933,13 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x11reservation_owner\x18\x15 \x01(\fR\x10reservationOwner\x12\x17\n" +
 	"\adry_run\x18\x16 \x01(\bR\x06dryRun\x12 \n" +
 	"\fmay_skip_log\x18\x17 \x01(\bR\n" +
-	"maySkipLog\"o\n" +
+	"maySkipLog\x12,\n" +
+	"\x12has_short_deadline\x18\x18 \x01(\bR\x10hasShortDeadline\x12-\n" +
+	"\aat_home\x18\x19 \x03(\v2\x14.tkcoord.v1.HomeViewR\x06atHome\"\\\n" +
+	"\bHomeView\x12\x12\n" +
+	"\x04part\x18\x01 \x01(\rR\x04part\x12\x1c\n" +
+	"\tremaining\x18\x02 \x01(\x03R\tremaining\x12\x1e\n" +
+	"\vreset_at_ms\x18\x03 \x01(\x03R\tresetAtMs\"o\n" +
 	"\n" +
 	"PartLimits\x12\x1c\n" +
 	"\trequested\x18\x01 \x01(\x03R\trequested\x12\x18\n" +
@@ -894,37 +982,39 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
 	(*RunRequest)(nil),  // 0: tkcoord.v1.RunRequest
 	(*Caller)(nil),      // 1: tkcoord.v1.Caller
 	(*Call)(nil),        // 2: tkcoord.v1.Call
-	(*PartLimits)(nil),  // 3: tkcoord.v1.PartLimits
-	(*RunResponse)(nil), // 4: tkcoord.v1.RunResponse
-	(*Reply)(nil),       // 5: tkcoord.v1.Reply
-	(*Wait)(nil),        // 6: tkcoord.v1.Wait
-	(*Balance)(nil),     // 7: tkcoord.v1.Balance
-	(*BatchHeader)(nil), // 8: tkcoord.v1.BatchHeader
-	(*WaitQueue)(nil),   // 9: tkcoord.v1.WaitQueue
-	(*AuditRecord)(nil), // 10: tkcoord.v1.AuditRecord
+	(*HomeView)(nil),    // 3: tkcoord.v1.HomeView
+	(*PartLimits)(nil),  // 4: tkcoord.v1.PartLimits
+	(*RunResponse)(nil), // 5: tkcoord.v1.RunResponse
+	(*Reply)(nil),       // 6: tkcoord.v1.Reply
+	(*Wait)(nil),        // 7: tkcoord.v1.Wait
+	(*Balance)(nil),     // 8: tkcoord.v1.Balance
+	(*BatchHeader)(nil), // 9: tkcoord.v1.BatchHeader
+	(*WaitQueue)(nil),   // 10: tkcoord.v1.WaitQueue
+	(*AuditRecord)(nil), // 11: tkcoord.v1.AuditRecord
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	2,  // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
 	1,  // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
-	8,  // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
-	9,  // 3: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
-	10, // 4: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
-	3,  // 5: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
-	5,  // 6: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
-	6,  // 7: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
-	7,  // 8: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
-	0,  // 9: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
-	4,  // 10: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
-	10, // [10:11] is the sub-list for method output_type
-	9,  // [9:10] is the sub-list for method input_type
-	9,  // [9:9] is the sub-list for extension type_name
-	9,  // [9:9] is the sub-list for extension extendee
-	0,  // [0:9] is the sub-list for field type_name
+	9,  // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	10, // 3: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
+	11, // 4: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
+	4,  // 5: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
+	3,  // 6: tkcoord.v1.Call.at_home:type_name -> tkcoord.v1.HomeView
+	6,  // 7: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
+	7,  // 8: tkcoord.v1.Reply.wait:type_name -> tkcoord.v1.Wait
+	8,  // 9: tkcoord.v1.Reply.balances:type_name -> tkcoord.v1.Balance
+	0,  // 10: tkcoord.v1.Relay.Run:input_type -> tkcoord.v1.RunRequest
+	5,  // 11: tkcoord.v1.Relay.Run:output_type -> tkcoord.v1.RunResponse
+	11, // [11:12] is the sub-list for method output_type
+	10, // [10:11] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_relay_proto_init() }
@@ -934,14 +1024,14 @@ func file_tkcoord_v1_relay_proto_init() {
 	}
 	file_tkcoord_v1_admin_proto_init()
 	file_tkcoord_v1_decide_proto_init()
-	file_tkcoord_v1_relay_proto_msgTypes[3].OneofWrappers = []any{}
+	file_tkcoord_v1_relay_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -106,6 +106,24 @@ func LimitsToProto(parts []fsm.Part) []*tkcoordv1.PartLimits {
 	return limits
 }
 
+// HomeViewsToProto returns the value of Call.at_home for Charge.AtHome.
+func HomeViewsToProto(views []fsm.HomeView) (messages []*tkcoordv1.HomeView) {
+	for _, v := range views {
+		messages = append(messages, &tkcoordv1.HomeView{Part: uint32(v.Part), Remaining: int64(v.Remaining), ResetAtMs: int64(v.ResetAt)})
+	}
+	return messages
+}
+
+// HomeViewsFromProto is the reverse of HomeViewsToProto. Charge.Validate checks the ranges.
+func HomeViewsFromProto(messages []*tkcoordv1.HomeView) (views []fsm.HomeView) {
+	for _, v := range messages {
+		views = append(views, fsm.HomeView{
+			Part: int(v.GetPart()), Remaining: escrow.Credits(v.GetRemaining()), ResetAt: clock.Millis(v.GetResetAtMs()),
+		})
+	}
+	return views
+}
+
 // SetLimits is the reverse of LimitsToProto: it stores limits, which may be empty, in parts.
 func SetLimits(parts []fsm.Part, limits []*tkcoordv1.PartLimits) {
 	for i := range min(len(parts), len(limits)) {

@@ -211,13 +211,6 @@ func replyMatches(e *publicEffect, r *history.PublicReply) bool {
 		want.Decisions = slices.Clone(want.Decisions)
 		for i := range want.Decisions {
 			w, g := &want.Decisions[i], &got.Decisions[i]
-			// A home adds its own usage to a decision that the root has made from its half.
-			if e.isForwarded && e.delegation != 0 && w.RemainingIsEstimate && g.Remaining < w.Remaining {
-				w.Remaining, w.Contract.Remaining = g.Remaining, 0
-				if e.windows == nil { // Under fixed windows, ResetAt names the window that was charged.
-					w.ResetAt = max(w.ResetAt, g.ResetAt)
-				}
-			}
 			if e.isForwarded {
 				*w = withShortenedRetry(*w, *g)
 			}

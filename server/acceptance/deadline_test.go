@@ -154,3 +154,34 @@ func TestHomeDeniesStackThatCannotWait(t *testing.T) {
 		}
 	})
 }
+
+// Keeping a key at the root is of no use to requests that cannot get there.
+func TestShortDeadlinesBringAKeyHomeAtOnce(t *testing.T) {
+	policies := policyFile(map[string]string{"api": "strategy: gcra, limit: 40, period: 24h"})
+	runOnNode(t, policies, func(t *testing.T, root *servertest.Cluster) {
+		eu, us := newFarRegion(root, "eu"), newFarRegion(root, "us")
+		for _, a := range []api{envoyRLS, sdk} {
+			inEU, inUS, atRoot := a.newClient(eu, 0), a.newClient(us, 0), a.newClient(root, 0)
+			expectFailures := func(situation string, check client, key string, most int) {
+				failures := 0
+				for range 8 {
+					time.Sleep(2 * time.Second)
+					if d, err := check(within(t, envoyTimeout), "api", key, 1); err != nil || d.Reason.Undecided() {
+						failures++
+					}
+				}
+				if failures > most {
+					t.Errorf("%s: %d of 8 requests have failed %s, want at most %d", a.name, failures, situation, most)
+				}
+			}
+			expectFailures("for a new user", inEU, a.name, 2)
+			_, err := atRoot(t.Context(), "api", a.name, 1)
+			must(t, err)
+			expectFailures("after a request at the root", inEU, a.name, 1)
+			expectFailures("after a journey", inUS, a.name, 2)
+			_, err = atRoot(t.Context(), "api", a.name+" used up", 40)
+			must(t, err)
+			expectFailures("beyond the limit", inEU, a.name+" used up", 2)
+		}
+	})
+}

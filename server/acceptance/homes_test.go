@@ -4,12 +4,19 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/grpc/metadata"
+
+	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
+	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -174,6 +181,51 @@ func TestRemainingCountsDownAtHome(t *testing.T) {
 					t.Fatalf("%s: request %d got %+v, %v", a.name, i+1, d, err)
 				}
 			}
+		}
+	})
+}
+
+// The root stores the response, so it must learn the home's usage before it decides.
+func TestRemainingCountsDownWithIdempotencyKeys(t *testing.T) {
+	runInRegion(t, 3, func(t *testing.T, _, region *servertest.Cluster) {
+		stub := tkcoordv1.NewChargesClient(region.Conn())
+		req := &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{{Policy: "window", Key: "k", Cost: 1}}}
+		sleepUntilMultiple(time.Minute)
+		for i := range 100 {
+			ctx := metadata.AppendToOutgoingContext(t.Context(), reason.IdempotencyHeader, fmt.Sprint("request-", i))
+			for attempt := range 2 {
+				time.Sleep(20 * time.Millisecond)
+				if res, err := stub.Charge(ctx, req); err != nil || res.Decision.Remaining != int64(99-i) {
+					t.Fatalf("attempt %d at request %d got %v, %v", attempt+1, i+1, res, err)
+				}
+			}
+		}
+	})
+}
+
+// Until a home has noticed a cut, it forwards the requests beyond its half, and they time out.
+func TestFailingOpenAdmitsNothingBeyondTheHalf(t *testing.T) {
+	runOnNode(t, policyFile(homePolicies), func(t *testing.T, root *servertest.Cluster) {
+		failOpen := servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = rpc.FailOpen })
+		region := root.NewRegion("eu", servertest.WithRoundTrip(rootRoundTrip), failOpen)
+		check := contractCheck.newClient(region, 0)
+		sleepUntilMultiple(time.Minute)
+		new(experience).use(t, []client{check}, "window", "k", time.Second, 2*time.Second, 1)
+		time.Sleep(time.Second)
+		root.Partition()
+		var requests sync.WaitGroup
+		var admitted atomic.Int64
+		for range 80 {
+			time.Sleep(20 * time.Millisecond)
+			requests.Go(func() {
+				if d, _ := check(t.Context(), "window", "k", 1); d.Allowed {
+					admitted.Add(1)
+				}
+			})
+		}
+		requests.Wait()
+		if admitted.Load() != 49 {
+			t.Errorf("%d requests were admitted, want the home's half of 49", admitted.Load())
 		}
 	})
 }

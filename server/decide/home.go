@@ -3,7 +3,6 @@ package decide
 import (
 	"context"
 
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -68,69 +67,22 @@ func (d *Decider) askRootForRest(ctx context.Context, q *request, res Result) (R
 	return res, afterPartialCharge(err)
 }
 
-// peekAtHome returns this node's view of each key of q that is at home here, and the zero decision for the others. It returns nil if
-// there is no such key.
-func (d *Decider) peekAtHome(q *request) (atHome []strategy.Decision) {
-	if !q.regionMayBeHome {
-		return nil
+// forward has the parent decide q. It sends the numbers of the keys that are at home here along, as this node knows them.
+func (d *Decider) forward(ctx context.Context, q *request) (Result, error) {
+	if q.regionMayBeHome {
+		now := d.replica.Now()
+		d.replica.Query(func(m *fsm.Machine) { q.AtHome = m.ViewsAtHome(q.Parts, now) })
+		defer func() { q.AtHome = nil }()
 	}
-	now := d.replica.Now()
-	d.replica.Query(func(m *fsm.Machine) {
-		for i, p := range q.Parts {
-			if !m.IsHomeOf(p.Policy, p.Key) {
-				continue
-			}
-			peek := fsm.Charge{Parts: []fsm.Part{{Policy: p.Policy, Key: p.Key, Limit: p.Limit, Requested: p.Requested}}}
-			if tested, err := m.Test(&peek, now); err == nil {
-				atHome = append(atHome, make([]strategy.Decision, i-len(atHome))...)
-				atHome = append(atHome, tested[0])
-			}
-		}
-	})
-	return atHome
+	return q.send(ctx, d.cluster.Forward)
 }
 
-// addUsageAtHome corrects the root's decisions for q by the result of peekAtHome. If the root has decided from its half, its Remaining
-// lacks what the home has admitted, and the caller would see it rise.
-func (q *request) addUsageAtHome(decisions, atHome []strategy.Decision) {
-	// A retry must get the stored response, and the home may know of its cost by then.
-	if len(atHome) == 0 || q.Once.mayRepeat() {
-		return
-	}
-	isAdmitted := q.Mode == fsm.ModeEach || q.Mode == fsm.ModeAll && q.admits(decisions)
-	charged := make(map[[2]string]int64) // by policy and key, which parts may repeat
-	chargedUpTo := make([]int64, len(atHome))
-	for i, p := range q.Parts[:len(atHome)] {
-		id := [2]string{p.Policy, p.Key}
-		if q.isIncurred(i) || isAdmitted && !decisions[i].WouldDeny() {
-			charged[id] = min(charged[id]+p.Cost, strategy.MaxCost)
-		}
-		chargedUpTo[i] = charged[id]
-	}
-	for i, p := range q.Parts[:len(atHome)] {
-		x, left := &decisions[i], atHome[i].Remaining
-		if !x.RemainingIsEstimate || isLeftToRoot(&atHome[i]) || left == int64(escrow.MaxCredits) {
-			continue
-		}
-		if of := q.policies[i]; of.HasFixedWindows() && len(of.Windows) == 0 && x.ResetAt != atHome[i].ResetAt {
-			continue // The home's usage is that of another window.
-		}
-		if q.Mode == fsm.ModeEach {
-			left = max(0, left-chargedUpTo[i])
-		} else {
-			left = max(0, left-charged[[2]string{p.Policy, p.Key}])
-		}
-		if left < x.Remaining {
-			x.Remaining, x.Contract.Remaining, x.ResetAt = left, 0, max(x.ResetAt, atHome[i].ResetAt)
-		}
-	}
-}
-
-// denyAtHome answers what it can of a request that has failed with ErrDeadlineTooShort. After that error, a proxy that fails open
-// would admit all requests of a key that is close to its limit. The result is as for Decider.decide.
+// denyAtHome turns ErrDeadlineTooShort into denials for the keys that are at home here. A proxy that fails open would otherwise admit
+// all requests of exactly those keys that are close to their limits. The result is as for Decider.decide.
 //
-// A part whose key is at home here is denied if it exceeds its limit. It is also denied if only its half can have made the region
-// forward it, which is so unless the request depends on a remote part or on a part in shadow mode.
+// If all keys of q are enforced and at home, the region has forwarded q only because of its halves, and all parts are denied.
+// Otherwise the error stands. A stack may then have been forwarded for its other parts, so it keeps only the denials of those keys
+// that exceed their whole limits.
 func (d *Decider) denyAtHome(q *request, err error) (Result, error) {
 	if !q.regionMayBeHome || q.Mode == fsm.ModeTest || q.Reservation != nil || q.Once.mayRepeat() {
 		return Result{}, err

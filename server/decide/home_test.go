@@ -33,19 +33,3 @@ func TestLaggingNodeDoesNotDenyDuringRenewal(t *testing.T) {
 		}
 	}
 }
-
-// Near the end of a window, a home and the root may be in different windows.
-func TestUsageAtHomeCountsOnlyInItsWindow(t *testing.T) {
-	_, d := newScript(false)
-	q, err := d.accept(parse("root"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	for endAtHome, want := range map[int64]int64{60_000: 9, 120_000: 4, 180_000: 9} {
-		got := []strategy.Decision{{Allowed: true, Remaining: 9, RemainingIsEstimate: true, ResetAt: 120_000}}
-		q.addUsageAtHome(got, []strategy.Decision{{Allowed: true, Remaining: 5, ResetAt: endAtHome}})
-		if got[0].Remaining != want || got[0].ResetAt != 120_000 {
-			t.Errorf("the home's window ends at %d: got %+v, want %d remaining until 120000", endAtHome, got[0], want)
-		}
-	}
-}

@@ -99,13 +99,9 @@ func (d *Decider) askLogForOtherKeys(ctx context.Context, q *request, res Result
 // askRoot forwards q to the parent, and pays from the region's guaranteed minimums for what the
 // root does not admit.
 func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
-	atHome := d.peekAtHome(q)
-	res, err := q.send(ctx, d.cluster.Forward)
+	res, err := d.forward(ctx, q)
 	if err == nil && q.isDecidedByParent != nil {
 		q.isDecidedByParent.Store(true)
-	}
-	if err == nil {
-		q.addUsageAtHome(res.Decisions, atHome)
 	}
 	res, err = d.spendMinimum(ctx, q, res, err)
 	if errors.Is(err, ErrDeadlineTooShort) {

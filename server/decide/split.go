@@ -95,6 +95,7 @@ func (d *Decider) partialResult(q *request, res Result) *Result {
 func (q *request) subset(g group) *request {
 	sub := *q
 	sub.Parts, sub.policies, sub.firstAttempt = make([]fsm.Part, len(g.parts)), make([]Policy, len(g.parts)), nil
+	sub.AtHome = nil // The views refer to the indexes of all parts.
 	for n, i := range g.parts {
 		sub.Parts[n], sub.policies[n] = q.Parts[i], q.policies[i]
 	}

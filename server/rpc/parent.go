@@ -166,7 +166,7 @@ func (d *dispatcher) forwardToParent(ctx context.Context, c *call) error {
 	ctx, cancel, _ := withDispatchTimeout(ctx)
 	defer cancel()
 	// NB: An unreachable parent takes precedence, because the fail mode applies only to that error.
-	if !parent.Unreachable && c.isUselessAfterDeadline() && c.timeLeft(ctx) < transit {
+	if !parent.Unreachable && c.cannotWait(ctx, transit) {
 		return decide.ErrDeadlineTooShort
 	}
 	if !c.deadline.IsZero() {

@@ -42,13 +42,11 @@ func (c *call) isUselessAfterDeadline() bool {
 	return c.charge != nil && !slices.ContainsFunc(c.charge.Parts, func(p fsm.Part) bool { return p.Incurred && p.Cost > 0 })
 }
 
-// timeLeft returns for how long the caller of c still waits. ctx must have a deadline.
-func (c *call) timeLeft(ctx context.Context) time.Duration {
+// cannotWait reports whether c is useless if it takes the given time, because its caller will have left.
+func (c *call) cannotWait(ctx context.Context, duration time.Duration) bool {
+	isTooSoon := func(deadline time.Time) bool { return !deadline.IsZero() && time.Until(deadline) < duration }
 	end, _ := ctx.Deadline()
-	if !c.deadline.IsZero() && c.deadline.Before(end) {
-		end = c.deadline
-	}
-	return time.Until(end)
+	return (isTooSoon(end) || isTooSoon(c.deadline)) && c.isUselessAfterDeadline()
 }
 
 // deadlineAfter converts a field time_left_ms that has arrived at begin. It returns the zero time for 0.
