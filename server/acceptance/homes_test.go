@@ -135,7 +135,7 @@ func TestUsersWithRandomArrivalsAreMostlyDecidedAtHome(t *testing.T) {
 			}
 		}
 		users.Wait()
-		for policy, most := range map[string]float64{"window": 8, "gcra": 8, "log": 16} {
+		for policy, most := range map[string]float64{"window": 8, "gcra": 8, "log": 15} {
 			t.Logf("%s: %.2f %% of the requests have waited for the root", policy, all[policy].waitedPercent())
 			if all[policy].waitedPercent() > most {
 				t.Errorf("%s: %+v, want at most %v %% waiting", policy, all[policy], most)
