@@ -179,24 +179,25 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, del
 	test := m.newKeyTest(p, key, a.Requested, m.now)
 	test.addWindows()
 	test.testParts()
-	isLargeEnough := false
+	var enforced []escrow.Credits
+	cost := escrow.Credits(max(1, a.Cost))
 	for i := range test.parts {
-		x, cost := &test.parts[i], escrow.Credits(max(1, a.Cost))
-		if p.isTrial(x.policy) { // A window in shadow mode needs no room, because it must not change what the others admit.
-			cost = 0
-		}
+		x := &test.parts[i]
 		l, ok := ops.exportLimit(x)
-		if !ok || l.ceiling+l.toppedUp < minFreeRequests*cost || l.exact.rate.Entries() > maxHistory/len(test.parts)/2 {
+		if !ok || l.exact.rate.Entries() > maxHistory/len(test.parts)/2 {
 			return DelegatedKey{}, indefinitely
 		}
 		s.limits = append(s.limits, l)
-		isLargeEnough = isLargeEnough || cost > 0 && l.ceiling+l.toppedUp >= MinDelegatedRequests*cost
-		if x.policy.rate != nil && cost > 0 && !a.HasShortDeadline {
+		if p.isTrial(x.policy) { // A window in shadow mode needs no room, because it must not change what the others admit.
+			continue
+		}
+		enforced = append(enforced, l.ceiling+l.toppedUp)
+		if x.policy.rate != nil && !a.HasShortDeadline && l.ceiling >= minFreeRequests*cost {
 			delay = max(delay, l.exact.timeUntilFree(x, minFreeRequests*cost, m.now))
 		}
 	}
-	if !isLargeEnough {
-		delay = indefinitely
+	if !areWorthHalving(enforced, cost) {
+		return DelegatedKey{}, indefinitely
 	}
 	return DelegatedKey{DelegationID{p.Name, a.Key, m.index}, s}, delay
 }

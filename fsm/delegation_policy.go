@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -29,6 +30,22 @@ type policyDelegation struct {
 // mayDelegate reports whether keys of the policy p, which may be nil, can be at a home.
 func (p *policyState) mayDelegate() bool {
 	return p != nil && p.isListed() && p.Delegates() && len(p.members) <= 1
+}
+
+// SuitsHomes reports whether a key of p can get a home without a limit of its own, provided that no other policy shares p's counter.
+func SuitsHomes(p *policy.Policy) bool {
+	limits := []escrow.Credits{p.MostUnitsAtOnce()}
+	for i := range p.Windows {
+		if w := &p.Windows[i]; !w.Shadow || p.Shadow {
+			limits = append(limits, w.MostUnitsAtOnce())
+		}
+	}
+	return p.Delegates() && areWorthHalving(limits, 1)
+}
+
+// areWorthHalving reports whether the limits of a key, at least one, are large enough for a home, if its requests have the given cost.
+func areWorthHalving(limits []escrow.Credits, cost escrow.Credits) bool {
+	return slices.Min(limits) >= minFreeRequests*cost && slices.Max(limits) >= MinDelegatedRequests*cost
 }
 
 // hasHalves reports whether a half can bound the requests of the policy or window. If a policy becomes one for which that is

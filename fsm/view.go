@@ -134,7 +134,7 @@ type PolicyStatus struct {
 	// Inherited is true if this cluster is a region and the policy belongs to the root. Counters
 	// then describe the region's escrows.
 	Inherited bool
-	// MayHaveHomes is true if keys of the policy can be delegated to regions.
+	// MayHaveHomes is true if keys of the policy can be delegated to regions; see SuitsHomes.
 	MayHaveHomes bool
 	// Local is true if the policy was declared to apply to this cluster only, with Policies.Local.
 	Local bool
@@ -157,7 +157,7 @@ func (m *Machine) Policies() (version uint64, all []PolicyStatus) {
 			counters.setSums(&m.countOwnerOf(p).Counters)
 			s := PolicyStatus{Policy: p.Policy, Counters: counters.export(), Local: p.local, SketchBytes: m.sketches.bytes(p.sketchID())}
 			s.KeyRecords, s.OpenReservations = p.keyRecords, m.reservations.countOpen(p)
-			s.MayHaveHomes = p.mayDelegate()
+			s.MayHaveHomes = p.mayDelegate() && SuitsHomes(&p.Policy)
 			if p.Kind == policy.FairShare {
 				m.fair.fillStatus(p, &s)
 			}

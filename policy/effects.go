@@ -114,7 +114,7 @@ func leasingNote(p *Policy) string {
 		return noteStrict + p.whyNotLeased()
 	case p.UnitsAtOnce(Size{}) >= minLeasedLimit || hasBatches:
 		return noteLease + maxLeaseTTLText(p)
-	case p.hasLeasableSize():
+	case p.MostUnitsAtOnce() >= minLeasedLimit:
 		return fmt.Sprintf("only keys whose plan or pattern has a %s of %d or more can be leased", noun, minLeasedLimit)
 	default:
 		return fmt.Sprintf("%sthe %s is too small, because a lease needs %d or more", noteStrict, noun, minLeasedLimit)
@@ -129,16 +129,15 @@ func (p *Policy) UnitsAtOnce(s Size) escrow.Credits {
 	return escrow.Credits(p.Rate.Resized(s.Limit, s.Burst).AtOnce())
 }
 
-// hasLeasableSize reports whether a plan or a pattern of p is large enough for a lease.
-func (p *Policy) hasLeasableSize() bool {
+// MostUnitsAtOnce returns the highest UnitsAtOnce of the policy's own size, its plans and its patterns.
+func (p *Policy) MostUnitsAtOnce() escrow.Credits {
+	most := p.UnitsAtOnce(Size{})
 	for _, sizes := range []Sizes{p.Plans, p.Patterns} {
 		for _, s := range sizes.All() {
-			if p.UnitsAtOnce(s) >= minLeasedLimit {
-				return true
-			}
+			most = max(most, p.UnitsAtOnce(s))
 		}
 	}
-	return false
+	return most
 }
 
 // maxLeaseTTLText formats the maximum lease TTL of a policy, for example "30s". The cluster's

@@ -206,7 +206,7 @@ func tryEachNode[R any](
 		why, leader := reason.Of(err), reason.Leader(err)
 		outcomeUnknown := why == "" || why == reason.OutcomeUnknown
 		code := status.Code(err)
-		retryable := code == codes.Unavailable && why != reason.NoSpace || code == codes.Unknown
+		retryable := code == codes.Unavailable && !isFinalRefusal(why) || code == codes.Unknown
 		if !retryable || outcomeUnknown && e == retryUnsafe {
 			return zero, explainRPCError(ctx, addr, timeout, e, err)
 		}

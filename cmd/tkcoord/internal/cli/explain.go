@@ -23,13 +23,18 @@ var errPoliciesChanged = errors.New("the policies were changed concurrently")
 
 // hintsByReason maps the reason of a node's error to advice for the user.
 var hintsByReason = map[string]string{
-	reason.UnknownPolicy:  "tkcoord policy get --counters lists the policies",
-	reason.UnknownVersion: "tkcoord policy history lists the versions",
-	reason.Overloaded:     "the node shed this call, so nothing was changed; try again in a moment, and see docs/overload.md",
-	reason.NoSpace:        "tkcoord status names the nodes that need more disk space",
-	reason.TooLarge:       "split the change into smaller ones",
-	reason.ForgetsUsage:   "the usage began after the plan was made: run the command again for a new plan",
+	reason.UnknownPolicy:     "tkcoord policy get --counters lists the policies",
+	reason.UnknownVersion:    "tkcoord policy history lists the versions",
+	reason.Overloaded:        "the node shed this call, so nothing was changed; try again in a moment, and see docs/overload.md",
+	reason.NoSpace:           "tkcoord status names the nodes that need more disk space",
+	reason.TooLarge:          "split the change into smaller ones",
+	reason.ForgetsUsage:      "the usage began after the plan was made: run the command again for a new plan",
+	reason.ParentUnreachable: "tkcoord region status shows the link to the parent",
 }
+
+// isFinalRefusal reports whether an UNAVAILABLE with the given reason means that the request was not executed, and that neither
+// another node nor an immediate retry would do better.
+func isFinalRefusal(why string) bool { return why == reason.NoSpace || why == reason.ParentUnreachable }
 
 // explainRPCError converts the error of an RPC that was sent to addr into an error for the user.
 func explainRPCError(ctx context.Context, addr string, timeout time.Duration, e retrySafety, err error) error {
@@ -40,7 +45,7 @@ func explainRPCError(ctx context.Context, addr string, timeout time.Duration, e 
 	switch {
 	case why == reason.PolicyVersion:
 		return errPoliciesChanged
-	case why == reason.NoSpace: // the request was not executed
+	case isFinalRefusal(why):
 	case e != retrySafe && (timedOut || canceled || code == codes.Unavailable || code == codes.Unknown):
 		return fmt.Errorf("%s: %w: %w", addr, errUnknownOutcome, describeRPCError(err))
 	case timedOut:

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -46,6 +47,7 @@ func (p *plan) checkRegions(ctx context.Context, c *client, wanted []policy.Poli
 	p.warnOfReplaced(res.Regions)
 	p.warnOfDelays(res.Regions)
 	p.explainMinimums(res.Regions)
+	p.warnOfLostHomes(res.Regions)
 	p.warnOfUnsuitable(slices.DeleteFunc(res.Regions, (*tkcoordv1.RegionStatus).GetRemoved))
 	return nil
 }
@@ -137,6 +139,20 @@ func (p *plan) warnOfUnsuitable(regions []*tkcoordv1.RegionStatus) {
 			c.Notes = append(c.Notes, fmt.Sprintf("warning: region %s has no credits for %s of each window of %s: "+
 				"use windows of %s or more", far.Name, formatDuration(far.RoundTripMs), formatDuration(length),
 				formatDuration(minWindowRoundTrips*far.RoundTripMs)))
+		}
+	}
+}
+
+// warnOfLostHomes adds a warning to each change in a root's plan after which the keys of a policy no longer get homes.
+func (p *plan) warnOfLostHomes(regions []*tkcoordv1.RegionStatus) {
+	if !slices.ContainsFunc(regions, func(r *tkcoordv1.RegionStatus) bool { return !r.Removed }) {
+		return
+	}
+	for i := range p.Changes {
+		// explainMinimums covers a new regionMinimum.
+		if c := &p.Changes[i]; c.Kind == policy.Update && c.New.RegionMinimum == 0 && fsm.SuitsHomes(&c.Old) && !fsm.SuitsHomes(&c.New) {
+			c.Notes = append(c.Notes, "warning: the keys of this policy no longer get home regions, "+
+				"so the requests of ordinary users wait for the root, and are not decided in a region that is cut off")
 		}
 	}
 }

@@ -23,7 +23,8 @@ func wantSays(t *testing.T, r result, code int, texts ...string) {
 // Each of two regions is the home of the key with its name. Both are cut off, and then declared destroyed.
 func TestCommandsShowHomes(t *testing.T) {
 	t.Parallel() // it mostly waits
-	root := startReal(t, 1, "version: 2\npolicies: {api: {strategy: fixedWindow, limit: 1000000, period: 3650d}}")
+	const policies = "version: 2\npolicies: {api: {strategy: fixedWindow, limit: 1000000, period: 3650d}, login: {limit: 5, period: 1h}}"
+	root := startReal(t, 1, policies)
 	regions := root.withRegions("eu", "us")
 	for _, r := range regions {
 		within(t, "a request is decided at home", func() bool {
@@ -38,6 +39,12 @@ func TestCommandsShowHomes(t *testing.T) {
 			root.gauge(t, "tkcoord_region_delegated_keys", `"eu"`) == 1 && eu.gauge(t, "tkcoord_parent_delegated_keys", "") == 1
 	})
 	eu.awaitOutput(t, "this region is the home of 1 key, and has decided", "region", "status")
+	wantSays(t, eu.on("region", "status"), exitDone, "api home half", "login root fail-closed")
+	for _, setting := range []string{"leasing: never", "windows: {second: {limit: 2, period: 1s}}"} {
+		changed := strings.NewReader(strings.Replace(policies, "3650d", "3650d, "+setting, 1))
+		planned := tkcoordStdin(t, changed, "policy", "plan", "-f", "-", "--addr", root.addresses())
+		wantSays(t, planned, exitDone, "no longer get home regions")
+	}
 	wantSays(t, root.on("key", "list", "api", "--all"), exitDone, "(eu, ", "(us, ")
 	wantSays(t, root.on("policy", "delete", "api", "--yes"), exitFailed, "the unreported usage of 2 keys in home regions")
 	backup := filepath.Join(t.TempDir(), "root.snap")
@@ -54,6 +61,9 @@ func TestCommandsShowHomes(t *testing.T) {
 	line := strings.NewReader(`{"key": "eu", "note": "b"}`)
 	wantSays(t, tkcoordStdin(t, line, "key", "import", "api", "--addr", root.addresses()), exitDone, pending)
 	wantSays(t, root.on("key", "reset", "api", "eu", "--yes"), exitFailed, "nothing has changed")
+	within(t, "a check without a home fails with a hint at the link", func() bool {
+		return contains(eu.on("check", "login", "a").stderr, "region status shows the link")
+	})
 	wantSays(t, root.on("region", "remove", "eu"), exitFailed, "region eu is the home of 1 key")
 	wantSays(t, root.on("region", "remove", "eu", "--choose", "service"), exitUsage, "needs --destroyed")
 
