@@ -15,8 +15,9 @@
 //   - reference_test.go decides a request, reference_keys_test.go has reservations and the operations
 //     on keys, and reference_count_test.go counts the units of one key under one limit.
 //   - exceptions_test.go lists where a front end may differ from the reference.
-//   - world_test.go sends an operation to both sides and compares the results. The clients are in
-//     http_test.go, contract_test.go, sdk_test.go, envoy_test.go and replay_test.go.
+//   - world_test.go starts the clusters and compares results, and operations_test.go sends each
+//     operation to both sides. The clients are in http_test.go, contract_test.go, sdk_test.go,
+//     envoy_test.go and replay_test.go.
 //   - generated_test.go draws the operations, and faults_test.go injects the faults.
 //   - homes_test.go has the users who stay in a home region, travel, or use two regions at once.
 //   - directed_test.go has small cases that are written out.

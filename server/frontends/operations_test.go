@@ -1,0 +1,260 @@
+package frontends
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+)
+
+// A receipt is what a caller keeps of a reservation.
+type receipt struct {
+	*reservation
+	id   string
+	site site
+	// costs is nil until the caller has tried to settle.
+	costs []int64
+}
+
+// newReceipt returns the receipt for a reservation of the reference, given the response of a front end. It returns nil
+// if there is nothing to settle.
+func (w *world) newReceipt(via *frontEnd, v *reservation, got fields) *receipt {
+	id, _ := got[idField].(string)
+	switch {
+	case v == nil && id != "":
+		w.fatalf("a request that reserves nothing has got the ID %q", id)
+	case v != nil && id == "" && len(slices.Concat(v.holds...)) > 0:
+		w.fatalf("the reservation has got no ID")
+	case id == "":
+		return nil
+	}
+	return &receipt{reservation: v, id: id, site: via.site}
+}
+
+// A call says how an operation is sent.
+type call struct {
+	via *frontEnd
+	// idempotencyKey may be empty.
+	idempotencyKey string
+	// losesResponse is true if the SDK loses the first response, and must retry.
+	losesResponse bool
+}
+
+func (c call) String() string {
+	switch {
+	case c.losesResponse:
+		return fmt.Sprintf("%v, losing a response", c.via)
+	case c.idempotencyKey != "":
+		return fmt.Sprintf("%v with the idempotency key %s", c.via, c.idempotencyKey)
+	}
+	return c.via.String()
+}
+
+// run calls send, and returns its result.
+func (w *world) run(c call, send func(context.Context) (fields, error)) (fields, error) {
+	ctx, cancel := w.context()
+	defer cancel()
+	if !c.losesResponse {
+		return send(ctx)
+	}
+	sdk := c.via.client.(sdkClient)
+	endsAt := time.Now().Add(time.Second) // The edge waits for a random time before it retries.
+	sdk.losesResponse.Store(true)
+	got, err := send(ctx)
+	sdk.losesResponse.Store(false) // The edge may have answered from its cache.
+	for !w.probe(sdk) {            // The edge reconnects.
+		time.Sleep(100 * time.Millisecond)
+	}
+	time.Sleep(time.Until(endsAt))
+	return got.without("delay_ms"), err // The retry has taken time.
+}
+
+// charge sends a request. It returns the response, and the receipt of the reservation if there is one.
+func (w *world) charge(c call, q request) (fields, *receipt) {
+	w.t.Helper()
+	w.catchUpFor(q)
+	o := observation{via: c.via, operation: "charge", request: q, mayBeCached: w.mayBeCached(q)}
+	want, v := w.decide(c.via, q)
+	homes := w.homesOf(q)
+	isFromHome, rootIndex := slices.Equal(homes, []site{c.via.site}), w.rootIndex()
+	w.logf("%v through %v, with the homes %v: allowed %t %s", q, c, homes, want.Allowed, want.Reason)
+	got, err := w.run(c, func(ctx context.Context) (fields, error) {
+		return c.via.client.(charger).charge(ctx, q, c.idempotencyKey)
+	})
+	o.lacksHomeUsage = homes != nil && (!isFromHome || w.rootIndex() != rootIndex)
+	o.isCorrected = isFromHome && c == call{via: c.via} && !q.isMixed()
+	if isFromHome && !o.lacksHomeUsage {
+		w.atHome++
+	}
+	w.compare(o, got, err, w.specified(q, want))
+	return got, w.newReceipt(c.via, v, got)
+}
+
+// specified returns those fields of the reference's decision on q that every front end must reproduce.
+func (w *world) specified(q request, d decision) fields {
+	f := fieldsOf(d).without(estimateField)
+	for i, p := range d.Parts {
+		if p.Allowed { // The retry time of a request that shadow mode admits has no meaning.
+			delete(f, fmt.Sprintf("parts[%d].retry_after_ms", i))
+		}
+	}
+	if d.Allowed {
+		delete(f, "retry_after_ms")
+	}
+	if d.Shadow && d.Parts != nil { // Any of the parts that would have denied the request may describe it.
+		delete(f, "reason")
+		if d.Unenforced {
+			delete(f, "limit")
+			delete(f, "remaining")
+		}
+	}
+	if w.ref.onHold { // The reference knows neither how long a hold lasts, nor whether a larger cost could ever fit.
+		f = f.without("limit").without("remaining").without("retry_after_ms")
+		if len(q.parts) > 1 || q.parts[0].cost > 1 {
+			f = f.without("reason")
+		}
+	}
+	return f
+}
+
+// burst sends the same request through all of the given front ends at once. The order in which equal requests are
+// decided changes neither how many are admitted nor what is charged. burst returns the receipts of the reservations.
+func (w *world) burst(vias []*frontEnd, q request) (receipts []*receipt) {
+	w.t.Helper()
+	w.catchUpFor(q)
+	var wantAdmitted, admitted int64
+	var reservations []*reservation
+	for _, via := range vias {
+		if d, v := w.decide(via, q); d.Allowed {
+			wantAdmitted, reservations = wantAdmitted+1, append(reservations, v)
+		}
+	}
+	w.logf("a burst of %v through %v, with the homes %v: %d allowed", q, vias, w.homesOf(q), wantAdmitted)
+	results, errs := w.chargeAtOnce(vias, slices.Repeat([]request{q}, len(vias)), callTimeout)
+	for i, got := range results {
+		if got["allowed"] != true {
+			continue
+		}
+		if admitted < wantAdmitted {
+			if r := w.newReceipt(vias[i], reservations[admitted], got); r != nil {
+				receipts = append(receipts, r)
+			}
+		}
+		admitted++
+	}
+	o := observation{via: vias[0], operation: "burst", request: q}
+	w.compare(o, fields{"admitted": admitted}, errors.Join(errs...), fields{"admitted": wantAdmitted})
+	return receipts
+}
+
+// chargeAtOnce sends requests[i] through vias[i], concurrently.
+func (w *world) chargeAtOnce(vias []*frontEnd, requests []request, timeout time.Duration) ([]fields, []error) {
+	ctx, cancel := context.WithTimeout(w.t.Context(), timeout)
+	defer cancel()
+	results, errs := make([]fields, len(vias)), make([]error, len(vias))
+	var callers sync.WaitGroup
+	for i, via := range vias {
+		callers.Go(func() { results[i], errs[i] = via.client.(charger).charge(ctx, requests[i], "") })
+	}
+	callers.Wait()
+	return results, errs
+}
+
+// settle settles a reservation with one real cost for each part.
+func (w *world) settle(c call, r *receipt, costs []int64) {
+	w.t.Helper()
+	w.catchUp()
+	w.traffic = append(w.traffic, recorded{at: w.ref.rootTime, reservation: r.reservation, costs: costs})
+	want := w.ref.settle(r.reservation, costs)
+	r.costs = costs
+	w.logf("settle %v for %v through %v: %+v", r.request, costs, c, want)
+	got, err := w.run(c, func(ctx context.Context) (fields, error) { return c.via.client.(settler).settle(ctx, r.id, costs) })
+	w.compare(observation{via: c.via, operation: "settle", request: r.request}, got, err, fieldsOf(want))
+}
+
+// change sends an operation on a key, and returns the response.
+func (w *world) change(c call, x keyChange) fields {
+	w.t.Helper()
+	w.catchUp()
+	amount := w.ref.change(x)
+	o := w.observeKey(c.via, string(x.action), x.subject)
+	w.logf("%v through %v: amount %d", x, c, amount)
+	want := fieldsOf(w.ref.status(x.subject)).with("amount", amount)
+	got, err := w.run(c, func(ctx context.Context) (fields, error) {
+		return c.via.client.(changer).change(ctx, x, c.idempotencyKey)
+	})
+	w.compare(o, got, err, want)
+	return got
+}
+
+// observeKey returns the observation of an operation that shows a key.
+func (w *world) observeKey(via *frontEnd, operation string, s subject) observation {
+	home := w.homeOf(s.keyID)
+	return observation{via: via, operation: operation, subject: s, lacksHomeUsage: home != "" && home != via.site}
+}
+
+// view compares all that a front end can show about a key with the reference.
+func (w *world) view(via *frontEnd, s subject) {
+	w.t.Helper()
+	if s.policy.local && via.site != eu {
+		return
+	}
+	ctx, cancel := w.context()
+	defer cancel()
+	if c, ok := via.client.(getter); ok {
+		w.catchUpFor(check(1, s))
+		if got, err := c.get(ctx, s); !errors.Is(err, errNotOffered) {
+			w.compare(w.observeKey(via, "get", s), got, err, fieldsOf(w.ref.status(s)))
+		}
+	}
+	if c, ok := via.client.(peeker); ok {
+		w.catchUpFor(check(1, s))
+		o := w.observeKey(via, "peek", s)
+		o.mayBeCached = via.api == envoyAPI && w.mayBeCached(check(1, s)) // Envoy peeks with a request without a cost.
+		if got, err := c.peek(ctx, s); !errors.Is(err, errNotOffered) {
+			w.compare(o, got, err, w.specified(request{}, w.ref.peek(s)))
+		}
+	}
+}
+
+// viewList compares the given keys in a list with the reference. Only the cluster that owns a policy lists its keys.
+func (w *world) viewList(via *frontEnd, p *policySpec, which selection, keys []string) {
+	w.t.Helper()
+	c, ok := via.client.(lister)
+	if !ok || via.site != p.owner() {
+		return
+	}
+	ctx, cancel := w.context()
+	defer cancel()
+	w.catchUp()
+	listed, err := c.list(ctx, p, which)
+	if errors.Is(err, errNotOffered) {
+		return
+	}
+	for _, key := range keys {
+		s := subject{keyID: keyID{p, key}}
+		got := fields{"listed": listed[key] != nil}
+		maps.Copy(got, listed[key])
+		// The list of all keys includes the delegated ones, of which the root may know no usage.
+		isListed := w.ref.isListed(s.keyID, which) || which == allKeys && w.homeOf(s.keyID) != ""
+		want := fieldsOf(w.ref.status(s)).with("listed", isListed)
+		w.compare(w.observeKey(via, "list", s), got, err, want)
+	}
+}
+
+// keyNames has the keys that the operations use under each policy.
+var keyNames = []string{"ann", "bob", vipPrefix + "1"}
+
+// viewEverywhere compares every view of a key with the reference.
+func (w *world) viewEverywhere(s subject) {
+	w.t.Helper()
+	for _, via := range w.frontEnds {
+		w.view(via, s)
+		for _, which := range []selection{keysWithRecords, keysInUse, allKeys} {
+			w.viewList(via, s.policy, which, keyNames)
+		}
+	}
+}
