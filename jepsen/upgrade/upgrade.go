@@ -78,6 +78,7 @@ func underLoad(ctx context.Context, o Options, delay time.Duration, way func(*ru
 		err = errors.Join(err, way(r, ctx), l.serves(ctx, "after "+r.cluster.Name()))
 	}
 	r.cluster = root // Only the root counts all usage: a region forwards checks to it.
+	r.StepTimeout += homeReportDelay
 	return errors.Join(err, l.end(), r.compareUsage(ctx, l))
 }
 
@@ -236,6 +237,9 @@ func (r *run) refused(ctx context.Context) error {
 	n.SetBinary(r.Next)
 	return n.EnsureRunning(ctx)
 }
+
+// homeReportDelay is after how long a home region reports what it has admitted to the root.
+const homeReportDelay = time.Minute
 
 // compareUsage compares what edges admitted with what the cluster, which is a root, counts.
 func (r *run) compareUsage(ctx context.Context, l *load) error {
