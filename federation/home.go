@@ -139,16 +139,17 @@ func (t *homeTracker) deferAsk(ask fsm.Ask, until clock.Millis) {
 		t.deferred[hash] = new(deferredAsk)
 	}
 	if d := t.deferred[hash]; d != nil {
-		d.ask = ask
+		d.ask = slices.Clone(ask)
 		t.repeats.Set(&d.heapHandle, until, hash)
 	}
 }
 
-// repeatDeferredAsks queues the deferred asks that are due.
-func (l *Leader) repeatDeferredAsks(now clock.Millis) {
+// repeatDeferredAsks queues the deferred asks that are due, without the keys that have arrived in the meantime.
+func (l *Leader) repeatDeferredAsks(m *fsm.Machine, now clock.Millis) {
+	isAtHome := func(k fsm.AskedKey) bool { return m.IsHomeOf(k.Policy, k.Key) }
 	for t := &l.homes; t.repeats.Due(now); {
 		_, hash := t.repeats.Pop()
-		if ask := t.deferred[hash].ask; !l.usesEscrow(ask) {
+		if ask := slices.DeleteFunc(t.deferred[hash].ask, isAtHome); len(ask) > 0 && !l.usesEscrow(ask) {
 			t.queueAsk(ask, now)
 		}
 		delete(t.deferred, hash)
@@ -190,7 +191,7 @@ func (l *Leader) addHomeRequest(m *fsm.Machine, q *Request) {
 	if q.SentAt >= t.retryAt {
 		clear(t.postponed)
 	}
-	l.repeatDeferredAsks(q.SentAt)
+	l.repeatDeferredAsks(m, q.SentAt)
 	due := 0
 	for due < len(t.asks) && t.askTimes[due] <= q.SentAt {
 		due++
@@ -268,10 +269,21 @@ func (t *homeTracker) noteReply(q *fsm.HomeRequest, a *fsm.HomeReply, now clock.
 	}
 	for _, id := range a.Ended {
 		delete(t.postponed, id)
-		// If the key does not come back at once, its next request asks for it.
-		t.remember(t.hashKey(id.Policy, id.Key), candidate{forwardedAt: now}, now)
+		t.noteEnded(id, now)
 	}
 	for _, d := range a.Deferred {
 		t.deferAsk(d.Ask, now+d.Delay)
 	}
+}
+
+// noteEnded lets the next request of a key whose delegation has ended ask for it. After a brief delegation, the pause between the
+// asks goes on growing, so that a key which another site uses too does not move with every request.
+func (t *homeTracker) noteEnded(id fsm.DelegationID, now clock.Millis) {
+	hash := t.hashKey(id.Policy, id.Key)
+	c, _ := t.find(hash)
+	if now-c.askedAt > maxAskPause {
+		c = candidate{}
+	}
+	c.forwardedAt = now
+	t.remember(hash, c, now)
 }

@@ -75,3 +75,50 @@ func TestRootCorrectsRemainingByTheHomesView(t *testing.T) {
 		root.want(fmt.Sprintf("remaining for %+v", test), []int64{got[0].Remaining, got[1].Remaining}, test.want)
 	}
 }
+
+func TestReportRenewsUnderALoweredLimit(t *testing.T) {
+	root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 1000, period: 24h}")
+	eu.admits(44)
+	root.must(root.put(daily))
+	root.advance(minute + 5000)
+	eu.cutOff()
+	eu.want("admitted in an outage", eu.drain("api"), 27)
+}
+
+// The latest cost is too large for a new delegation.
+func TestReportRecallsNoKeyThatWouldNotReturn(t *testing.T) {
+	root, eu := newHome(t, daily)
+	for range 3 {
+		eu.must(eu.call(check("api", 10, "k")).Err)
+	}
+	root.advance(minute + 5000)
+	eu.cutOff()
+	eu.want("admitted in an outage", eu.drain("api"), 19)
+}
+
+// Callers at the root keep the key at its limit, long after its two requests in the region.
+func TestDeferredAskEnds(t *testing.T) {
+	root := newRoot(t, "api: {strategy: gcra, limit: 20, period: 10m}")
+	eu := root.region("eu")
+	root.drain("api")
+	eu.settle(check("api", 1, "k"))
+	for range 60 {
+		root.advance(minute)
+		root.drain("api")
+	}
+	root.advance(10 * minute)
+	root.want("deferred asks and delegated keys", len(eu.leader.homes.deferred)+root.Machine().DelegatedKeys("eu"), 0)
+}
+
+func TestSharedKeyRarelyMovesForShortDeadlines(t *testing.T) {
+	root := newRoot(t, "api: {strategy: gcra, limit: 1000, period: 1m}")
+	eu, hasty, moves := root.region("eu"), check("api", 1, "k"), 0
+	hasty.CannotWaitForRoot = true
+	for range 60 {
+		eu.must(eu.do(hasty).Err)
+		root.advance(1000)
+		moves += root.Machine().DelegatedKeys("eu")
+		root.admits(1)
+	}
+	root.want("delegations in a minute", moves, 7)
+}

@@ -38,14 +38,13 @@ type Charge struct {
 	// shadow mode last. See region_spend.go.
 	FromMinimum bool
 
-	// The remaining fields may differ between the attempts at one request. An Idempotent ignores them when it compares requests,
-	// and they have no effect on a charge with a Reservation.
+	// The remaining fields may differ between the attempts at one request. An Idempotent ignores them when it compares requests.
 
 	// NoWait makes a region leave the charge to the root, instead of setting Result.Wait for a key that is about to be
 	// delegated to it again. It also makes the root count an incurred cost without waiting for the return of its key.
 	NoWait bool
-	// HasShortDeadline tells a region that the charge cannot wait for the root; see AskedKey.HasShortDeadline.
-	HasShortDeadline bool
+	// CannotWaitForRoot tells a region that the deadline of the charge is shorter than a round trip; see AskedKey.CannotWaitForRoot.
+	CannotWaitForRoot bool
 	// AtHome tells the root what the region that forwards the charge knows as the home of its keys; see Machine.ViewsAtHome.
 	AtHome []HomeView
 }
@@ -231,14 +230,14 @@ type chargeTerms struct {
 
 // attemptTerms are the fields of a Charge that may differ between its attempts.
 type attemptTerms struct {
-	noWait, hasShortDeadline bool
-	atHome                   []HomeView
+	noWait, cannotWaitForRoot bool
+	atHome                    []HomeView
 }
 
 // terms returns the terms of c, without the summary of its parts.
 func (c *Charge) terms() chargeTerms {
 	t := chargeTerms{mode: c.Mode, operation: c.Operation, maxDelay: c.MaxDelay, fromMinimum: c.FromMinimum}
-	t.attemptTerms = attemptTerms{c.NoWait, c.HasShortDeadline, c.AtHome}
+	t.attemptTerms = attemptTerms{c.NoWait, c.CannotWaitForRoot, c.AtHome}
 	if c.Reservation != nil {
 		t.reservation = *c.Reservation
 	}

@@ -28,7 +28,7 @@ const (
 	tagChargeFromMinimum
 	tagChargeReservation
 	tagChargeNoWait
-	tagChargeHasShortDeadline
+	tagChargeCannotWaitForRoot
 	tagChargeAtHome
 )
 
@@ -99,10 +99,10 @@ func (c *Charge) append(b []byte) []byte {
 	b = appendFlagField(b, tagChargeFromMinimum, c.FromMinimum)
 	if x := c.Reservation; x != nil {
 		b = appendFlagField(b, tagChargeReservation, true)
-		return append(appendString(appendNumbers(b, x.TTL), x.Owner), x.Nonce[:]...)
+		b = append(appendString(appendNumbers(b, x.TTL), x.Owner), x.Nonce[:]...)
 	}
 	b = appendFlagField(b, tagChargeNoWait, c.NoWait)
-	b = appendFlagField(b, tagChargeHasShortDeadline, c.HasShortDeadline)
+	b = appendFlagField(b, tagChargeCannotWaitForRoot, c.CannotWaitForRoot)
 	if len(c.AtHome) > 0 {
 		b = appendList(appendFlagField(b, tagChargeAtHome, true), c.AtHome, appendHomeView)
 	}
@@ -145,15 +145,18 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 	t.operation = policy.Operation(r.numberField(tagChargeOperation, math.MaxUint8))
 	t.maxDelay = int64(r.numberField(tagChargeMaxDelay, strategy.MaxQueue))
 	t.fromMinimum = r.hasField(tagChargeFromMinimum)
+	perAttemptFrom := len(r.buf)
 	if r.hasField(tagChargeReservation) {
 		t.reservation.TTL = clock.Millis(r.count(uint64(MaxReservationTTL)))
-		t.reservation.Owner, t.reservation.Nonce = r.string(bound.MaxOwnerLen), r.perAttemptNonce()
+		t.reservation.Owner = r.string(bound.MaxOwnerLen)
+		perAttemptFrom = len(r.buf)
+		copy(t.reservation.Nonce[:], r.fixed(len(t.reservation.Nonce)))
 		if t.reservation.TTL == 0 {
 			r.fail("the TTL of a reservation is 0")
 		}
-	} else {
-		t.attemptTerms = r.attemptTerms()
 	}
+	t.attemptTerms = r.attemptTerms()
+	r.markPerAttempt(perAttemptFrom - len(r.buf))
 	if err := t.validate(parts); err != nil {
 		r.fail(err.Error())
 	}
@@ -161,8 +164,7 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 }
 
 func (r *reader) attemptTerms() attemptTerms {
-	before := len(r.buf)
-	t := attemptTerms{noWait: r.hasField(tagChargeNoWait), hasShortDeadline: r.hasField(tagChargeHasShortDeadline)}
+	t := attemptTerms{noWait: r.hasField(tagChargeNoWait), cannotWaitForRoot: r.hasField(tagChargeCannotWaitForRoot)}
 	if r.hasField(tagChargeAtHome) {
 		for range r.count(maxHomeViews) {
 			t.atHome = append(t.atHome, r.homeView())
@@ -171,7 +173,6 @@ func (r *reader) attemptTerms() attemptTerms {
 			r.fail("the list of a home's views is present but empty")
 		}
 	}
-	r.markPerAttempt(before - len(r.buf))
 	return t
 }
 
@@ -198,7 +199,7 @@ func (r *reader) decodeCharge() Command {
 	c := new(Charge)
 	t := r.charge(func(q *requestedPart) { c.Parts = append(c.Parts, q.toPart()) })
 	c.Mode, c.Operation, c.MaxDelay, c.FromMinimum = t.mode, t.operation, t.maxDelay, t.fromMinimum
-	c.NoWait, c.HasShortDeadline, c.AtHome = t.noWait, t.hasShortDeadline, t.atHome
+	c.NoWait, c.CannotWaitForRoot, c.AtHome = t.noWait, t.cannotWaitForRoot, t.atHome
 	if t.isReservation() {
 		c.Reservation = &t.reservation
 	}

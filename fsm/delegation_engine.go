@@ -60,8 +60,8 @@ type delegation struct {
 	// requests that a home decides.
 	lastSite  string
 	lastUseAt clock.Millis
-	// The root does not delegate the key again before keptUntil, because something needs the whole key. Before sharedUntil, the key
-	// counts as used by several sites, and is delegated only for requests that cannot wait for the root.
+	// The root does not delegate the key again before keptUntil, because a lease, a reservation or a waiting request needs it.
+	// Before sharedUntil, the key counts as used by several sites, and is delegated only for requests that cannot wait for the root.
 	keptUntil, sharedUntil clock.Millis
 
 	// The remaining fields are zero once the key has returned.

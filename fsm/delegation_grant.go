@@ -17,7 +17,8 @@ const (
 	// limit, such as that of a login, would be used up at once.
 	MinDelegatedRequests = 16
 	// minFreeRequests is how many requests each of the key's limits must cover. A limit without fixed windows must have that room
-	// now, because a key that stays at such a limit needs the root for each unit that it gets back.
+	// now, because a key that stays at such a limit needs the root for each unit that it gets back. The exception is
+	// AskedKey.CannotWaitForRoot.
 	minFreeRequests = 4
 	// lostReplyAfter is after how many ms a region that asks for its own key is taken to have missed the delegation.
 	lostReplyAfter clock.Millis = 2000
@@ -122,33 +123,35 @@ func (ops delegator) answerAsk(x *homeExchange, ask Ask) {
 	x.reply.Delegations, x.room = append(x.reply.Delegations, keys...), room
 }
 
-// deferAsk tells the region to repeat an ask after delay ms, unless its keys would be idle by then or the reply has no room.
+// deferAsk tells the region to repeat an ask after delay ms or more, unless its keys would be idle by then or the reply has no room.
+// Each repetition at least doubles the total delay, because other sites may keep a key at its limit for a long time.
 func (x *homeExchange) deferAsk(ask Ask, delay clock.Millis) {
-	deferred := DeferredAsk{slices.Clone(ask), max(delay, minDeferral)}
+	deferred := DeferredAsk{slices.Clone(ask), max(delay, minDeferral, ask[0].DeferredFor)}
+	total := ask[0].DeferredFor + deferred.Delay
 	for i := range deferred.Ask {
-		deferred.Ask[i].IsRepeat = true
+		deferred.Ask[i].DeferredFor = total
 	}
-	if delay < idleAfter && len(x.reply.Deferred) < MaxHomeItems && x.room.take(appendDeferredAsk(nil, &deferred)) {
+	if total < idleAfter && len(x.reply.Deferred) < MaxHomeItems && x.room.take(appendDeferredAsk(nil, &deferred)) {
 		x.reply.Deferred = append(x.reply.Deferred, deferred)
 	}
 }
 
-// noteAsk counts an ask as a use of the key that has the record d, because the region forwards no request that cannot be answered in
-// time. It returns for how many ms the record keeps the key from the asking region.
+// noteAsk applies an ask to the key's record d, and returns for how many ms the record keeps the key from the asking region. A new
+// ask counts as a use of the key, because the region forwards no request that cannot be answered in time. A repeated ask does not.
 func (ops delegator) noteAsk(x *homeExchange, d *delegation, a *AskedKey) (delay clock.Millis) {
-	now, isElsewhere := ops.m.now, d.isActive() && d.home != x.region.Name
-	if !a.IsRepeat {
+	now, isNew, isElsewhere := ops.m.now, a.DeferredFor == 0, d.isActive() && d.home != x.region.Name
+	if isNew {
 		d.noteSite(x.region.Name, now)
-		if isElsewhere || d.isActive() && now >= d.reportedAt+lostReplyAfter {
-			ops.m.delegations.recall(d, []byte(a.Key))
-		}
+	}
+	if isElsewhere && isNew || d.home == x.region.Name && now >= d.reportedAt+lostReplyAfter {
+		ops.m.delegations.recall(d, []byte(a.Key))
 	}
 	switch {
 	case d.lastSite != x.region.Name, isElsewhere && now >= d.waitUntil: // The user has moved on, or the home does not answer.
 		return indefinitely
 	case isElsewhere:
 		return minDeferral
-	case a.HasShortDeadline:
+	case a.CannotWaitForRoot:
 		return max(0, d.keptUntil-now)
 	}
 	return max(0, d.keptUntil-now, d.sharedUntil-now)
@@ -179,27 +182,37 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, del
 	test := m.newKeyTest(p, key, a.Requested, m.now)
 	test.addWindows()
 	test.testParts()
-	var enforced []escrow.Credits
-	cost := escrow.Credits(max(1, a.Cost))
+	needed := minFreeRequests * escrow.Credits(max(1, a.Cost))
 	for i := range test.parts {
 		x := &test.parts[i]
 		l, ok := ops.exportLimit(x)
-		if !ok || l.exact.rate.Entries() > maxHistory/len(test.parts)/2 {
+		if !ok {
 			return DelegatedKey{}, indefinitely
 		}
 		s.limits = append(s.limits, l)
-		if p.isTrial(x.policy) { // A window in shadow mode needs no room, because it must not change what the others admit.
-			continue
-		}
-		enforced = append(enforced, l.ceiling+l.toppedUp)
-		if x.policy.rate != nil && !a.HasShortDeadline && l.ceiling >= minFreeRequests*cost {
-			delay = max(delay, l.exact.timeUntilFree(x, minFreeRequests*cost, m.now))
+		if x.policy.rate != nil && !p.isTrial(x.policy) && !a.CannotWaitForRoot && l.ceiling >= needed {
+			delay = max(delay, l.exact.timeUntilFree(x, needed, m.now))
 		}
 	}
-	if !areWorthHalving(enforced, cost) {
+	if !ops.suitsHome(p, &s) {
 		return DelegatedKey{}, indefinitely
 	}
 	return DelegatedKey{DelegationID{p.Name, a.Key, m.index}, s}, delay
+}
+
+// suitsHome reports whether the limits of a key of the policy p are large enough for a delegation, and its state is small enough.
+func (ops delegator) suitsHome(p *policyState, s *keyState) bool {
+	var enforced []escrow.Credits
+	for _, q := range p.limitsOf(ops.m.policies.Get) {
+		l := s.limitUnder(q)
+		if l == nil || l.exact.rate.Entries() > maxHistory/len(s.limits)/2 {
+			return false
+		}
+		if !p.isTrial(q) { // A window in shadow mode must not change what the others admit.
+			enforced = append(enforced, l.ceiling+l.toppedUp)
+		}
+	}
+	return areWorthHalving(enforced, escrow.Credits(max(1, s.cost)))
 }
 
 // exportLimit returns the state of a tested part's key under the part's limit. ok is false if the root does not know the key's

@@ -45,6 +45,7 @@ func (ops delegator) acceptReturn(x *homeExchange, k *DelegatedKey) bool {
 		if d.lastSite != d.home {
 			d.noteOtherSite(k.chargedAt)
 		} else if d.isAwaited && len(k.limits) > 0 {
+			// The recall has told the home not to ask for a renewal, because the waiting requests need the key first.
 			x.deferAsk(k.renewal(), waitersGrace)
 		}
 		ops.endDelegation(tableKey, d)
@@ -68,7 +69,10 @@ func (ops delegator) acceptReport(x *homeExchange, k *DelegatedKey) bool {
 // isHalfLow reports whether the home of a reported key may admit less than a third of what is free under a long window, and would
 // gain from new halves. Such a half is not refilled during an outage, so the root renews it before it is spent.
 func (ops delegator) isHalfLow(d *delegation, k *DelegatedKey) bool {
-	now := ops.m.now
+	now, owner := ops.m.now, ops.m.policies.Get([]byte(d.policy))
+	if !owner.mayDelegate() || !ops.suitsHome(owner, &k.keyState) {
+		return false
+	}
 	return slices.ContainsFunc(ops.limitsThatCount(d), func(p *policyState) bool {
 		l := k.limitUnder(p)
 		if l == nil || !p.hasLongWindow() {
@@ -76,8 +80,9 @@ func (ops delegator) isHalfLow(d *delegation, k *DelegatedKey) bool {
 		}
 		limit := k.resolveLimit(p, []byte(k.Key), k.requested, now)
 		l.advance(p, limit.billingDay, now)
-		free := l.ceiling + l.toppedUp - l.exact.inUse(p, &limit, now)
-		freeAtHome := (l.ceiling + l.toppedUp - l.doubled.inUse(p, &limit, now)) / 2
+		units := min(l.ceiling, p.UnitsAtOnce(limit.Size))
+		free := units + l.toppedUp - l.exact.inUse(p, &limit, now)
+		freeAtHome := (units + l.toppedUp - l.doubled.inUse(p, &limit, now)) / 2
 		return freeAtHome < free/3 && free >= minFreeRequests*escrow.Credits(max(1, k.cost))
 	})
 }

@@ -52,11 +52,11 @@ type AskedKey struct {
 	Requested   policy.Requested
 	// Replaces is not 0 if the region has spent its half of the delegation with this index. The root then only recalls that.
 	Replaces uint64
-	// IsRepeat is true if the region repeats a DeferredAsk. No new request has caused such an ask, so it is no use of the key.
-	IsRepeat bool
-	// HasShortDeadline is true if the request could not wait for the root. Such requests fail while their key has no home, so the
+	// DeferredFor is not 0 if the region repeats a DeferredAsk. It is the sum of the ask's delays so far, in ms.
+	DeferredFor clock.Millis
+	// CannotWaitForRoot is that field of the request's Charge. Such requests fail while their key has no home, so the
 	// root delegates the key even if it is shared or used up.
-	HasShortDeadline bool
+	CannotWaitForRoot bool
 }
 
 // A DeferredAsk names keys that the root cannot delegate yet. The region repeats the ask Delay ms after the reply, so that the keys
@@ -260,7 +260,7 @@ func (r *reader) homeReply() HomeReply {
 func appendAsk(b []byte, ask *Ask) []byte {
 	return appendStructs(b, *ask, func(b []byte, k *AskedKey) []byte {
 		b = appendNumbers(appendRequested(appendAmount(b, k.Policy, k.Key, k.Cost), k.Requested), k.Replaces)
-		return appendBool(appendBool(b, k.IsRepeat), k.HasShortDeadline)
+		return appendBool(appendNumbers(b, k.DeferredFor), k.CannotWaitForRoot)
 	})
 }
 
@@ -268,7 +268,7 @@ func (r *reader) ask() Ask {
 	return readStructs(r, MaxParts, func(r *reader) AskedKey {
 		k := AskedKey{
 			Policy: r.policyName(), Key: string(r.key()), Cost: int64(r.credits()), Requested: r.requested(), Replaces: r.uvarint(),
-			IsRepeat: r.bool(), HasShortDeadline: r.bool(),
+			DeferredFor: clock.Millis(r.count(uint64(idleAfter))), CannotWaitForRoot: r.bool(),
 		}
 		r.failOn(checkKey("key", k.Key))
 		return k

@@ -32,7 +32,8 @@ func (p *policyState) mayDelegate() bool {
 	return p != nil && p.isListed() && p.Delegates() && len(p.members) <= 1
 }
 
-// SuitsHomes reports whether a key of p can get a home without a limit of its own, provided that no other policy shares p's counter.
+// SuitsHomes reports whether keys can get homes under the limits that p, its plans and its patterns define. It ignores the records of
+// single keys, and assumes that no other policy shares the counter of p.
 func SuitsHomes(p *policy.Policy) bool {
 	limits := []escrow.Credits{p.MostUnitsAtOnce()}
 	for i := range p.Windows {
@@ -43,7 +44,8 @@ func SuitsHomes(p *policy.Policy) bool {
 	return p.Delegates() && areWorthHalving(limits, 1)
 }
 
-// areWorthHalving reports whether the limits of a key, at least one, are large enough for a home, if its requests have the given cost.
+// areWorthHalving reports whether the limits of a key are large enough for a home, if its requests have the given cost.
+// limits must not be empty.
 func areWorthHalving(limits []escrow.Credits, cost escrow.Credits) bool {
 	return slices.Min(limits) >= minFreeRequests*cost && slices.Max(limits) >= MinDelegatedRequests*cost
 }

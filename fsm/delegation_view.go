@@ -91,7 +91,8 @@ func (c *charging) applyHomeViews(decisions []strategy.Decision) {
 	}
 }
 
-// correct lowers the Remaining of the root's decision under the policy p to that of v, unless the root knows better.
+// correct lowers the Remaining of the root's decision under the policy p to that of v, if the decision is only an estimate
+// and describes the same window.
 func (v HomeView) correct(d *strategy.Decision, p *policyState) {
 	isOtherWindow := p.HasFixedWindows() && len(p.Windows) == 0 && d.ResetAt != int64(v.ResetAt)
 	if d.RemainingIsEstimate && !isOtherWindow && int64(v.Remaining) < d.Remaining {

@@ -204,7 +204,7 @@ func (c *charging) reportAsk(parts []requestedPart) {
 			return
 		default:
 			ask = append(ask, AskedKey{
-				Policy: q.policy.Name, Key: string(q.key), Cost: q.cost, Requested: q.requested, HasShortDeadline: c.hasShortDeadline,
+				Policy: q.policy.Name, Key: string(q.key), Cost: q.cost, Requested: q.requested, CannotWaitForRoot: c.cannotWaitForRoot,
 			})
 		}
 	}

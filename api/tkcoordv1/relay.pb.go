@@ -277,7 +277,7 @@ type Call struct {
 	// attempt may have been charged, because only the log knows the result of that attempt.
 	MaySkipLog bool `protobuf:"varint,23,opt,name=may_skip_log,json=maySkipLog,proto3" json:"may_skip_log,omitempty"`
 	// For a charge in a region, true if its deadline is too short for a round trip to the parent.
-	HasShortDeadline bool `protobuf:"varint,24,opt,name=has_short_deadline,json=hasShortDeadline,proto3" json:"has_short_deadline,omitempty"`
+	CannotWaitForRoot bool `protobuf:"varint,24,opt,name=cannot_wait_for_root,json=cannotWaitForRoot,proto3" json:"cannot_wait_for_root,omitempty"`
 	// For a charge that a region forwards, the numbers of those keys of which the region is the home.
 	AtHome        []*HomeView `protobuf:"bytes,25,rep,name=at_home,json=atHome,proto3" json:"at_home,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -461,9 +461,9 @@ func (x *Call) GetMaySkipLog() bool {
 	return false
 }
 
-func (x *Call) GetHasShortDeadline() bool {
+func (x *Call) GetCannotWaitForRoot() bool {
 	if x != nil {
-		return x.HasShortDeadline
+		return x.CannotWaitForRoot
 	}
 	return false
 }
@@ -906,7 +906,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xa6\x06\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xa9\x06\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -933,8 +933,8 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x11reservation_owner\x18\x15 \x01(\fR\x10reservationOwner\x12\x17\n" +
 	"\adry_run\x18\x16 \x01(\bR\x06dryRun\x12 \n" +
 	"\fmay_skip_log\x18\x17 \x01(\bR\n" +
-	"maySkipLog\x12,\n" +
-	"\x12has_short_deadline\x18\x18 \x01(\bR\x10hasShortDeadline\x12-\n" +
+	"maySkipLog\x12/\n" +
+	"\x14cannot_wait_for_root\x18\x18 \x01(\bR\x11cannotWaitForRoot\x12-\n" +
 	"\aat_home\x18\x19 \x03(\v2\x14.tkcoord.v1.HomeViewR\x06atHome\"\\\n" +
 	"\bHomeView\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\rR\x04part\x12\x1c\n" +

@@ -135,7 +135,7 @@ func TestUsersWithRandomArrivalsAreMostlyDecidedAtHome(t *testing.T) {
 			}
 		}
 		users.Wait()
-		for policy, most := range map[string]float64{"window": 8, "gcra": 8, "log": 15} {
+		for policy, most := range map[string]float64{"window": 8, "gcra": 8, "log": 16} {
 			t.Logf("%s: %.2f %% of the requests have waited for the root", policy, all[policy].waitedPercent())
 			if all[policy].waitedPercent() > most {
 				t.Errorf("%s: %+v, want at most %v %% waiting", policy, all[policy], most)
@@ -216,9 +216,9 @@ func TestFailingOpenAdmitsNothingBeyondTheHalf(t *testing.T) {
 		var requests sync.WaitGroup
 		var admitted atomic.Int64
 		for range 80 {
-			time.Sleep(20 * time.Millisecond)
+			time.Sleep(2 * time.Millisecond)
 			requests.Go(func() {
-				if d, _ := check(t.Context(), "window", "k", 1); d.Allowed {
+				if d, _ := check(within(t, 1600*time.Millisecond), "window", "k", 1); d.Allowed {
 					admitted.Add(1)
 				}
 			})

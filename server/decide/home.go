@@ -77,17 +77,22 @@ func (d *Decider) forward(ctx context.Context, q *request) (Result, error) {
 	return q.send(ctx, d.cluster.Forward)
 }
 
-// denyAtHome turns ErrDeadlineTooShort into denials for the keys that are at home here. A proxy that fails open would otherwise admit
+// mayFailOpen reports whether this node, or the proxy that has sent q, may admit q if nobody decides it.
+func (d *Decider) mayFailOpen(q *request) bool {
+	return q.Fallback == DenyIfClosed || q.Fallback == UseFailMode && d.failsOpen
+}
+
+// denyAtHome turns err, the failure to forward q, into denials for the keys that are at home here. Failing open would otherwise admit
 // all requests of exactly those keys that are close to their limits. The result is as for Decider.decide.
 //
 // If all keys of q are enforced and at home, the region has forwarded q only because of its halves, and all parts are denied.
 // Otherwise the error stands. A stack may then have been forwarded for its other parts, so it keeps only the denials of those keys
 // that exceed their whole limits.
 func (d *Decider) denyAtHome(q *request, err error) (Result, error) {
-	if !q.regionMayBeHome || q.Mode == fsm.ModeTest || q.Reservation != nil || q.Once.mayRepeat() {
+	if !q.regionMayBeHome || q.Mode == fsm.ModeTest || q.Reservation != nil || q.some(q.owesCost) {
 		return Result{}, err
 	}
-	denials, now := d.undecidedParts(q, NoAnswer), d.replica.Now()
+	denials, now := make(map[int]strategy.Decision), d.replica.Now() // by the index of the part
 	d.replica.Query(func(m *fsm.Machine) {
 		for i := range q.Parts {
 			if denial, ok := m.DenialAtHome(&q.Parts[i], now); ok && !q.isInShadow(i) {
@@ -95,13 +100,14 @@ func (d *Decider) denyAtHome(q *request, err error) (Result, error) {
 			}
 		}
 	})
-	if q.every(func(i int) bool { return !denials[i].Reason.Undecided() }) {
-		return Result{Decisions: denials}, nil
+	if len(denials) == len(q.Parts) {
+		err = nil
 	}
-	for i, undecided := range d.undecidedParts(q, NoAnswer) {
-		if q.Mode == fsm.ModeAll && denials[i].Reason == strategy.ReasonLeasedElsewhere {
-			denials[i] = undecided
+	decisions := d.undecidedParts(q, NoAnswer)
+	for i, denial := range denials {
+		if err == nil || q.Mode == fsm.ModeEach || denial.Reason != strategy.ReasonLeasedElsewhere {
+			decisions[i] = denial
 		}
 	}
-	return Result{Decisions: denials}, err
+	return Result{Decisions: decisions}, err
 }

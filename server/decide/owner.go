@@ -104,7 +104,7 @@ func (d *Decider) askRoot(ctx context.Context, q *request) (Result, error) {
 		q.isDecidedByParent.Store(true)
 	}
 	res, err = d.spendMinimum(ctx, q, res, err)
-	if errors.Is(err, ErrDeadlineTooShort) {
+	if errors.Is(err, ErrDeadlineTooShort) && !q.Once.mayRepeat() || IsUndecided(err) && d.mayFailOpen(q) {
 		return d.denyAtHome(q, err)
 	}
 	return res, err

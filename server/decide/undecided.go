@@ -78,7 +78,7 @@ func (d *Decider) answerUndecided(ctx context.Context, q *request, begin time.Ti
 			res.Decisions[i] = partial.Decisions[i]
 		}
 	}
-	return res, d.keepDenials(q, res.Decisions)
+	return res, d.keepBlocks(q, res.Decisions)
 }
 
 // undecidedParts returns the decision of each part of a request that nobody has decided. An
@@ -129,23 +129,18 @@ func (q *request) admitsIf(isAllowed func(i int) bool) bool {
 	return q.admits(decisions)
 }
 
-// keepDenials replaces the decision of each part by a denial if this node's replica says that its
-// key is blocked, or that the key is at home here and has no room for a part that would fail open.
-// It fails if a part names a plan that the replica does not know, so that a Fallback does not hide
-// a misspelled name.
-func (d *Decider) keepDenials(q *request, decisions []strategy.Decision) (err error) {
+// keepBlocks replaces the decision of each part by a denial if this node's replica says that its
+// key is blocked. It fails if a part names a plan that the replica does not know, so that a
+// Fallback does not hide a misspelled name.
+func (d *Decider) keepBlocks(q *request, decisions []strategy.Decision) (err error) {
 	now := d.replica.Now()
 	d.replica.Query(func(m *fsm.Machine) {
 		for i, p := range q.Parts {
-			part := fsm.Part{
-				Policy: p.Policy, Key: p.Key, Cost: max(1, p.Cost), Crossing: p.Crossing, Requested: p.Requested, Shadow: p.Shadow,
-			}
-			failsOpen := decisions[i].Allowed && decisions[i].Reason.Undecided()
-			switch tested, failure := m.Test(&fsm.Charge{Parts: []fsm.Part{part}}, now); {
+			test := fsm.Charge{Parts: []fsm.Part{{Policy: p.Policy, Key: p.Key, Cost: 1, Requested: p.Requested, Shadow: p.Shadow}}}
+			switch tested, failure := m.Test(&test, now); {
 			case errors.Is(failure, fsm.ErrUnknownPlan):
 				err = failure
-			case failure != nil || tested[0].Allowed:
-			case tested[0].Reason == strategy.ReasonBlocked, failsOpen && m.IsHomeOf(p.Policy, p.Key):
+			case failure == nil && tested[0].Reason == strategy.ReasonBlocked && !tested[0].Allowed:
 				decisions[i] = tested[0]
 			}
 		}

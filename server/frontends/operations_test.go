@@ -85,7 +85,7 @@ func (w *world) charge(c call, q request) (fields, *receipt) {
 		return c.via.client.(charger).charge(ctx, q, c.idempotencyKey)
 	})
 	o.lacksHomeUsage = homes != nil && (!isFromHome || w.rootIndex() != rootIndex)
-	o.isCorrected = isFromHome && c == call{via: c.via} && !q.isMixed()
+	o.isCorrected = isFromHome && !q.isMixed()
 	if isFromHome && !o.lacksHomeUsage {
 		w.atHome++
 	}

@@ -197,7 +197,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	req := c.req
 	if c.charge != nil {
 		req, w.Limits, w.FromMinimum = wire.ChargeToProto(c.charge), wire.LimitsToProto(c.charge.Parts), c.charge.FromMinimum
-		w.NoWait, w.HasShortDeadline, w.AtHome = c.charge.NoWait, c.charge.HasShortDeadline, wire.HomeViewsToProto(c.charge.AtHome)
+		w.NoWait, w.CannotWaitForRoot, w.AtHome = c.charge.NoWait, c.charge.CannotWaitForRoot, wire.HomeViewsToProto(c.charge.AtHome)
 	}
 	if c.refundLimit != 0 {
 		w.Limits = []*tkcoordv1.PartLimits{{Requested: c.refundLimit}}

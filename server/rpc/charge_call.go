@@ -50,7 +50,7 @@ func (r *chargeRoute) InRegion() bool { return r.inRegion() }
 // Execute implements decide.Cluster.
 func (r *chargeRoute) Execute(ctx context.Context, req *decide.Request) (decide.Result, error) {
 	c := newChargeCall(req)
-	r.markShortDeadline(ctx, c)
+	r.markCannotWait(ctx, c)
 	return c.chargeResult(r.explainUnknownPolicy(r.dispatchUntilDecided(ctx, c)))
 }
 
@@ -60,7 +60,7 @@ func (r *chargeRoute) ExecuteOnce(ctx context.Context, items []*decide.Item) {
 	for i, x := range items {
 		calls[i] = newChargeCall(&x.Request)
 		calls[i].trace = r.traces.encodeSpan(x.Context)
-		r.markShortDeadline(x.Context, calls[i])
+		r.markCannotWait(x.Context, calls[i])
 	}
 	r.dispatchAllOnce(ctx, calls)
 	for i, c := range calls {
@@ -68,9 +68,9 @@ func (r *chargeRoute) ExecuteOnce(ctx context.Context, items []*decide.Item) {
 	}
 }
 
-// markShortDeadline sets Charge.HasShortDeadline for an attempt in this cluster's log.
-func (r *chargeRoute) markShortDeadline(ctx context.Context, c *call) {
-	c.charge.HasShortDeadline = r.inRegion() && c.cannotWait(ctx, r.transitTime(new(r.parentState())))
+// markCannotWait sets Charge.CannotWaitForRoot for an attempt in this cluster's log.
+func (r *chargeRoute) markCannotWait(ctx context.Context, c *call) {
+	c.charge.CannotWaitForRoot = r.inRegion() && c.cannotWait(ctx, r.transitTime(new(r.parentState())))
 }
 
 // AwaitRecall implements decide.Cluster.
@@ -154,7 +154,7 @@ func (c *call) chargeCommand() *fsm.Charge {
 func (c *call) decodeCharge(req *tkcoordv1.ChargeRequest, w *tkcoordv1.Call) error {
 	charge, err := wire.ChargeFromProto(req)
 	charge.FromMinimum, charge.NoWait = w.GetFromMinimum(), w.GetNoWait()
-	charge.HasShortDeadline, charge.AtHome = w.GetHasShortDeadline(), wire.HomeViewsFromProto(w.GetAtHome())
+	charge.CannotWaitForRoot, charge.AtHome = w.GetCannotWaitForRoot(), wire.HomeViewsFromProto(w.GetAtHome())
 	wire.SetLimits(charge.Parts, w.GetLimits())
 	c.charge = &charge
 	return err

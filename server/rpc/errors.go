@@ -35,7 +35,6 @@ var errorTable = slices.Concat(wire.ErrorTable{
 	{Err: context.DeadlineExceeded, Code: codes.DeadlineExceeded},
 	{Err: context.Canceled, Code: codes.Canceled},
 	{Err: transport.ErrNotProposed, Code: codes.Unavailable, Reason: reason.NotLeader},
-	{Err: errNoLink, Code: codes.Unavailable, Reason: reason.Forward},
 	{Err: errNotServing, Code: codes.Unavailable, Reason: reason.NotServing},
 }, wire.MachineErrors, wire.ErrorTable{
 	{Err: transport.ErrClusterVersion, Code: codes.FailedPrecondition, Reason: reason.ClusterVersion},
