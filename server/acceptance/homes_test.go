@@ -273,6 +273,8 @@ func TestUserWithShortDeadlinesIsDecidedAtHome(t *testing.T) {
 				time.Sleep(500 * time.Millisecond)
 				switch d, err := check(within(t, envoyTimeout), "window", a.name, 1); {
 				case err != nil || d.Reason.Undecided():
+				case d.Allowed && denied > 0:
+					t.Fatalf("%s: a request was denied after %d admissions, because the renewal came too late", a.name, admitted)
 				case d.Allowed:
 					admitted++
 				default:
