@@ -19,7 +19,7 @@ type lagRecord struct {
 	mu sync.Mutex
 	// inTimeAt is the time of the latest measurement that was within maxLag.
 	inTimeAt int64
-	// isLagging is true if a later measurement was not.
+	// isLagging is true if a measurement after inTimeAt has exceeded maxLag.
 	isLagging bool
 	// lags has the earlier periods of lag, from the good measurement before each to the one after it.
 	lags [][2]int64

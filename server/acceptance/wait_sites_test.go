@@ -91,7 +91,8 @@ func TestWaitOutlastsAnEdgeThatHasLeft(t *testing.T) {
 	})
 }
 
-// An open reservation gives the same reason as the units that are left for another edge.
+// A denial for an open reservation has the reason RESERVED, like one for units that are kept for the waiters of another edge. The
+// edge stops leasing after either, and must resume once its callers no longer wait.
 func TestEdgeLeasesAgainAfterWaitingForAReservation(t *testing.T) {
 	runOnNode(t, policyFile(map[string]string{"api": "limit: 1000000, period: month"}), func(t *testing.T, c *servertest.Cluster) {
 		l := c.NewEdge().Limiter("api")
