@@ -60,7 +60,7 @@ type coldState struct {
 	denial atomic.Pointer[cachedDenial]
 	// leaseAfter is the time, on the edge's clock, before which the key requests no credits.
 	leaseAfter atomic.Int64
-	// contendedUntil is the end of the window after the latest one in which callers of Wait have had to leave
+	// contendedUntil is the time until which the key counts as contended, after callers of Wait have had to leave
 	// units to others. waitDeniedAt is when Wait was last denied. Both are on the edge's clock; see isContended.
 	contendedUntil, waitDeniedAt atomic.Int64
 	// missed is the cost of the largest call of TryAllow that found too few credits, and that no lease

@@ -31,8 +31,8 @@ import (
 //
 // A call that fails charges nothing, unless it ends while its request is at the cluster, or after a
 // leaky bucket has admitted the request and before its turn. To keep the second case rare, Wait
-// joins the queue of a leaky bucket only 50 ms before its turn. It joins earlier only after it has
-// lost a turn to another caller. In shadow mode, Wait does not wait for the limit.
+// joins the queue of a leaky bucket only 50 ms before its turn. It joins earlier only if a caller at this
+// edge has recently lost a turn to another one. In shadow mode, Wait does not wait for the limit.
 func (l *Limiter) Wait(ctx context.Context, key string, n int64) error {
 	return wait(ctx, Part{Limiter: l, Key: key, Cost: n})
 }
@@ -99,7 +99,7 @@ func (w *waiter) await(ctx context.Context, p Part, last *lastCheck) (remaining 
 			return 0, waitError(p, err)
 		}
 		at := e.now()
-		s := stack{{Part: p, maxDelay: w.maxDelay(denials, at), waiter: w}}
+		s := stack{{Part: p, maxDelay: w.maxDelay(denials >= 2 || l.isContended(p.Key, at), at), waiter: w}}
 		s[0].Key = w.callersKey
 		s.attempt(ctx)
 		c := &s[0]
@@ -119,7 +119,7 @@ func (w *waiter) await(ctx context.Context, p Part, last *lastCheck) (remaining 
 		case c.waitingNeverHelps():
 			return 0, waitError(p, fmt.Errorf("%w: %d units are denied with the reason %v", ErrNeverAllowed, p.Cost, c.Reason))
 		}
-		l.recordWaitDenial(p.Key, &c.Decision)
+		l.recordWaitDenial(p.Key, &c.Decision, denials)
 		estimate := newWaitEstimate(&c.Decision, l.paces.Load(), e.now())
 		if err := estimate.checkDeadline(w, 0, e.now()); err != nil {
 			return 0, waitError(p, err)
@@ -143,12 +143,11 @@ const (
 	shortTurnDelay = 50
 )
 
-// maxDelay returns the longest delay, in ms, with which a leaky bucket may admit the waiter at now,
-// given how often it has been denied. A second denial means that another caller has taken the waiter's
-// turn. The waiter then accepts any turn before its deadline, so that it cannot starve.
-func (w *waiter) maxDelay(denials int, now clock.Nanos) int64 {
+// maxDelay returns the longest delay, in ms, with which a leaky bucket may admit the waiter at now. If other
+// callers compete for the turns, the waiter accepts any turn before its deadline, so that it cannot starve.
+func (w *waiter) maxDelay(isContended bool, now clock.Nanos) int64 {
 	ms := max(1, int64((w.deadline-now)/clock.NanosPerMilli)*7/8)
-	if denials < 2 {
+	if !isContended {
 		return min(ms, shortTurnDelay)
 	}
 	return min(ms, int64(escrow.MaxPeriod))

@@ -249,17 +249,29 @@ func (q *waitQueue) reviewAll() {
 	}
 }
 
-// recordWaitDenial records that an attempt of Wait for the named key has got the denial d.
-func (l *Limiter) recordWaitDenial(key string, d *Decision) {
+// recordWaitDenial records that an attempt of Wait for the named key has got the denial d, after the given number of
+// earlier denials.
+func (l *Limiter) recordWaitDenial(key string, d *Decision, earlier int) {
 	k, now := l.edge.addKey(l, key), l.edge.now()
 	k.waitDeniedAt.Store(int64(now))
-	if d.Reason == ReasonReserved {
+	switch {
+	case d.Reason == ReasonReserved:
 		k.contendedUntil.Store(int64(now + clock.Nanos(d.ResetAfter) + clock.Nanos(l.period())*clock.NanosPerMilli))
+	case d.Reason == ReasonLimit && earlier > 0 && l.paces.Load():
+		// Another caller has taken the waiter's turn. If each later waiter had to find that out again, a distant edge would
+		// need three round trips for each admission.
+		k.contendedUntil.Store(int64(now) + int64(maxWaitPause))
 	}
 }
 
-// isContended reports whether the key must request no credits, because its callers of Wait share the limit with those
-// of other edges. The cluster can share only the units that it admits itself. Waiting callers are denied at least once
+// isContended is like Key.isContended for the named key, of which the edge may have no record.
+func (l *Limiter) isContended(key string, now clock.Nanos) bool {
+	k := l.keys.find(key)
+	return k != nil && k.isContended(now)
+}
+
+// isContended reports whether the key's callers of Wait share the limit with those of other edges. The key then requests
+// no credits, because the cluster can share only the units that it admits itself. Waiting callers are denied at least once
 // in escrow.MaxWaitPause, so after twice that time the limit is no longer scarce.
 func (k *Key) isContended(now clock.Nanos) bool {
 	return int64(now) < min(k.contendedUntil.Load(), k.waitDeniedAt.Load()+int64(2*maxWaitPause)) && !k.nonBlocking.Load()

@@ -28,6 +28,7 @@ func TestWaitSharesALimitAmongSites(t *testing.T) {
 		{"log", "strategy: slidingWindowLog, limit: 20, period: 2s", 4, 50, 180},
 		{"no burst", "strategy: gcra, limit: 2, period: 1s, burst: 1", 4, 12, 38},
 		{"no burst and a short interval", "strategy: gcra, limit: 10, period: 1s, burst: 1", 4, 35, 160},
+		{"leaky", "strategy: leakyBucket, limit: 10, period: 1s, maxDelay: 2s", 1, 55, 195},
 		{"leased", "strategy: fixedWindow, limit: 500, period: 5s", 16, 400, 1900},
 		// The regions cannot use a third of these limits, so the root must get the rest.
 		{"slow regions under fixed", "strategy: fixedWindow, limit: 100, period: 2s", 1, 80, 950},
