@@ -42,6 +42,8 @@ func TestCloseReturns(t *testing.T) {
 		l := e.Limiter("p")
 		b.earn(l, "a", 20)
 		b.earn(l, "b", 30)
+		l.TryAllow("b", 100) // The requests may have spent all credits, so this denial leases more.
+		b.settle()
 		if policyStats(e, "p").Held == 0 {
 			t.Fatal("the keys have no credits")
 		}
