@@ -92,6 +92,11 @@ var documentedDifferences = []*exception{
 		},
 	},
 	{
+		// A home counts each incurred part by itself, so the parts of concurrent requests may alternate.
+		name:           "docs/decisions/home-regions.md#what-the-root-does-not-know",
+		avoidsInBursts: func(w *world, q request) bool { return q.mode == incurred && len(q.parts) > 1 && w.homesOf(q) != nil },
+	},
+	{
 		// If the requests of a key name different plans, its halves may refill at different rates.
 		name: "docs/decisions/home-regions.md#what-the-root-does-not-know",
 		avoids: func(w *world, _ *frontEnd, q request) bool {
