@@ -185,8 +185,8 @@ func (ops delegator) endDelegation(tableKey string, d *delegation) {
 	}
 	var rest *delegation
 	if !d.renews(m.now) {
-		rest = &delegation{policy: d.policy, lastSite: d.lastSite, lastUseAt: d.lastUseAt, keptUntil: d.keptUntil, sharedUntil: d.sharedUntil}
-		rest.lastUseAt = max(rest.lastUseAt, m.now-quietPeriod) // The review must not remove the record at once.
+		rest = &delegation{policy: d.policy, lastSite: d.lastSite, keptUntil: d.keptUntil, sharedUntil: d.sharedUntil}
+		rest.lastUseAt = max(d.lastUseAt, m.now-quietPeriod) // The review must not remove the record at once.
 	}
 	m.delegations.replace(tableKey, rest)
 }
