@@ -147,6 +147,17 @@ func TestIncurredCostsCountOnBothSides(t *testing.T) {
 	root.want("used", root.status().Used, 122)
 }
 
+// The home forwards an incurred cost beyond its half even if it has blocked the key.
+func TestIncurredCostReportsTheHomesBlock(t *testing.T) {
+	root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 24h, blockFor: 1h}")
+	eu.admits(40)
+	eu.want("a cost above what is left", eu.reasonOf(check("api", 70, "k")), strategy.ReasonBlocked)
+	forwarded := &fsm.OnBehalf{
+		Caller: fsm.RegionOwner("eu"), Command: &fsm.Charge{Parts: []fsm.Part{{Policy: "api", Key: "k", Cost: 20, Incurred: true}}},
+	}
+	root.want("the reason at the root", root.call(forwarded).Decisions[0].Reason, strategy.ReasonBlocked)
+}
+
 func TestWhatGetsNoHome(t *testing.T) {
 	for name, policies := range map[string]string{
 		"a small limit":    "api: {strategy: fixedWindow, limit: 15, period: 1h}",

@@ -182,6 +182,9 @@ func (c *charging) awaitReturns(res *Result) bool {
 		for j := range c.parts {
 			x := &c.parts[j]
 			c.testPart(x)
+			if x.delegation != nil && x.policy.BlockFor > 0 { // A home forwards an incurred cost even if it has blocked the key.
+				x.returnWait = c.m.delegations.awaitReturn(x.delegation, x.key)
+			}
 			if x.returnWait != nil {
 				res.Wait, denial = x.returnWait, x.Decision
 			}
