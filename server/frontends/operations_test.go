@@ -210,7 +210,7 @@ func (w *world) view(via *frontEnd, s subject) {
 			w.compare(w.observeKey(via, "get", s), got, err, fieldsOf(w.ref.status(s)))
 		}
 	}
-	if c, ok := via.client.(peeker); ok {
+	if c, ok := via.client.(peeker); ok && (via.api != envoyAPI || w.canSend(via, check(1, s))) {
 		w.catchUpFor(check(1, s))
 		o := w.observeKey(via, "peek", s)
 		o.mayBeCached = via.api == envoyAPI && w.mayBeCached(check(1, s)) // Envoy peeks with a request without a cost.

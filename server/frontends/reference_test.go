@@ -233,6 +233,8 @@ type trial struct {
 	byLimit []decision
 	// fits is true if the key is not blocked, and all limits have room that are not trial windows.
 	fits bool
+	// beginsNoBlock is true if the reason was not LIMIT before the charge. The debt of an incurred cost may make it so.
+	beginsNoBlock bool
 	// charged lists the counts to which the cost was added.
 	charged []*count
 }
@@ -268,21 +270,39 @@ func (d decision) blocked(now, until int64) decision {
 
 // charge adds the cost of t to the limits that have room for it, or to all of them if isIncurred is true.
 func (r *reference) charge(t *trial, isIncurred bool) {
+	t.beginsNoBlock = t.join().Reason != reasonLimit
 	for i, c := range r.key(t.keyID).counts {
 		if !t.byLimit[i].Allowed && !isIncurred {
 			continue
 		}
 		limit, _ := r.limitOf(t.subject, c.spec)
-		wasOverLimit := c.test(r.now(t.policy), limit, t.needed).Reason == reasonLimit
+		before := c.test(r.now(t.policy), limit, t.needed).Reason
 		c.add(r.now(t.policy), limit, t.cost-t.estimate)
 		c.reserved += t.estimate
 		t.charged = append(t.charged, c)
 		if t.byLimit[i].Reason != reasonBlocked { // A blocked key has nothing left.
 			t.byLimit[i].Remaining = c.remaining(r.now(t.policy), limit)
 		}
-		if d := &t.byLimit[i]; wasOverLimit && d.RetryAfterMs > 0 { // A retry must also wait for the debt.
-			d.RetryAfterMs = max(d.RetryAfterMs, c.test(r.now(t.policy), limit, t.needed).RetryAfterMs)
+		if !t.byLimit[i].Allowed {
+			t.byLimit[i].addDebt(c, before, r.now(t.policy), limit, t.needed)
 		}
+	}
+}
+
+// addDebt updates the denial of an incurred cost that c has just counted. before is the reason that c had until then.
+func (d *decision) addDebt(c *count, before reason, now, limit, units int64) {
+	after := c.test(now, limit, units)
+	switch {
+	case before == reasonTooLarge && c.spec.hasFixedWindows(): // The debt ends with the window.
+		after.Reason, after.RetryAfterMs = reasonLimit, c.windowEnd-now
+	case before != reasonLimit && (before != reasonReserved || c.spec.hasFixedWindows()):
+		return
+	}
+	switch {
+	case d.Reason == before:
+		d.Reason, d.RetryAfterMs = after.Reason, after.RetryAfterMs
+	case d.RetryAfterMs > 0: // The key is blocked for a limited time.
+		d.RetryAfterMs = max(d.RetryAfterMs, after.RetryAfterMs)
 	}
 }
 
@@ -312,7 +332,7 @@ func (t *trial) join() decision {
 // blockFor begins a block.
 func (r *reference) conclude(t *trial, mayBlock bool) decision {
 	d, k, now := t.join(), r.key(t.keyID), r.now(t.policy)
-	if mayBlock && t.policy.blockFor > 0 && !d.Allowed && d.Reason == reasonLimit && now >= k.penaltyRetry {
+	if mayBlock && !t.beginsNoBlock && t.policy.blockFor > 0 && !d.Allowed && d.Reason == reasonLimit && now >= k.penaltyRetry {
 		k.penaltyEnd = now + t.policy.blockFor.Milliseconds()
 		d = d.blocked(now, k.penaltyEnd)
 		k.penaltyRetry = now + d.RetryAfterMs
