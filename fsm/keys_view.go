@@ -47,6 +47,11 @@ type KeyUsage struct {
 	ResetAt clock.Millis
 }
 
+// isInUse reports whether the key has a count, a lease or an adjustment.
+func (u *KeyUsage) isInUse() bool {
+	return u.Used != 0 || u.Leased != 0 || u.Adjustments != escrow.Adjustments{}
+}
+
 // A KeyStatus describes one key at one instant.
 type KeyStatus struct {
 	Key string
@@ -78,6 +83,12 @@ type KeyStatus struct {
 	OmittedHolders int
 	// Home is zero unless the key is delegated.
 	Home KeyHome
+}
+
+// IsKnown reports whether the policy has any state of the key, in any of its windows. Otherwise s is the status of any new key.
+func (s *KeyStatus) IsKnown() bool {
+	return s.Record != KeyRecord{} || s.BlockedUntil != 0 || s.Home != KeyHome{} || s.isInUse() || s.Reserved != 0 || s.Waiting != 0 ||
+		slices.ContainsFunc(s.Windows, func(w KeyStatus) bool { return w.IsKnown() })
 }
 
 // A KeyHolder is an edge or a region that holds a part of a key's limit.
@@ -309,7 +320,7 @@ func (ops Keys) rankKey(limits []*policyState, key string) (highest rankedKey, f
 		if p.rate != nil { // Under fixed windows, Used already includes them.
 			u.Used += ops.m.reservations.reservedUnits(p, k.key, ops.m.now)
 		}
-		if u.Used == 0 && u.Leased == 0 && u.Adjustments == (escrow.Adjustments{}) {
+		if !u.isInUse() {
 			continue
 		}
 		firstUsed = i

@@ -7018,7 +7018,9 @@ type AuditedKeyChange struct {
 	// The key, in the form in which it is stored.
 	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The values that the change has set, such as "limit=15".
-	After         string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	After string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	// The name of the policy.
+	Policy        string `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -7063,6 +7065,13 @@ func (x *AuditedKeyChange) GetKey() string {
 func (x *AuditedKeyChange) GetAfter() string {
 	if x != nil {
 		return x.After
+	}
+	return ""
+}
+
+func (x *AuditedKeyChange) GetPolicy() string {
+	if x != nil {
+		return x.Policy
 	}
 	return ""
 }
@@ -7783,10 +7792,11 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x0fomitted_changes\x18\x14 \x01(\x03R\x0eomittedChanges\x12\x18\n" +
 	"\amessage\x18A \x01(\tR\amessage\x12=\n" +
 	"\vkey_changes\x18B \x03(\v2\x1c.tkcoord.v1.AuditedKeyChangeR\n" +
-	"keyChanges\":\n" +
+	"keyChanges\"R\n" +
 	"\x10AuditedKeyChange\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05after\x18\x02 \x01(\tR\x05after\"d\n" +
+	"\x05after\x18\x02 \x01(\tR\x05after\x12\x16\n" +
+	"\x06policy\x18\x03 \x01(\tR\x06policy\"d\n" +
 	"\fPolicyChange\x12*\n" +
 	"\x06before\x18\x01 \x01(\v2\x12.tkcoord.v1.PolicyR\x06before\x12(\n" +
 	"\x05after\x18\x02 \x01(\v2\x12.tkcoord.v1.PolicyR\x05after\"E\n" +

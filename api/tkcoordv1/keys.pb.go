@@ -137,12 +137,15 @@ func (KeySelection) EnumDescriptor() ([]byte, []int) {
 	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{1}
 }
 
-// KeyRecord has the settings of one key. A field that is absent keeps the value of the policy.
+// KeyRecord has the settings of one key. Its parts are independent: the plan, the exception (unlimited,
+// limit, burst and weight), the exception of each further window, the block, the billing day and the
+// note. An exception overrides only the values that it sets, and the plan supplies the others.
 type KeyRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of one of the policy's plans. It excludes unlimited, limit, burst and weight.
+	// The name of one of the policy's plans.
 	Plan string `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
-	// True if the key is never denied for its usage. Its usage is still counted.
+	// True if the key is never denied for its usage, in any window that has no limit of its own in this
+	// record. Its usage is still counted.
 	Unlimited bool `protobuf:"varint,2,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
 	// The key's limit, at least 1. To deny all requests, block the key.
 	Limit *int64 `protobuf:"varint,3,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
@@ -154,14 +157,22 @@ type KeyRecord struct {
 	Blocked bool `protobuf:"varint,6,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	// When the block ends, or 0 if it lasts until it is lifted.
 	BlockedUntilMs int64 `protobuf:"varint,7,opt,name=blocked_until_ms,json=blockedUntilMs,proto3" json:"blocked_until_ms,omitempty"`
-	// When the plan or the limit ends, or 0 for never. A block and a billing day outlast it.
+	// When the exception ends, or 0 for never. In a change that sets no exception, it is the end of the
+	// plan instead.
 	ExpiresAtMs int64 `protobuf:"varint,8,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
-	// Up to 256 bytes without control characters, such as the number of a support ticket. When a limit
-	// or a block ends and leaves nothing but the note, the record is removed.
+	// Up to 256 bytes without control characters, such as the number of a support ticket. When an expiry
+	// or unset leaves nothing but the note, the record is removed.
 	Note string `protobuf:"bytes,9,opt,name=note,proto3" json:"note,omitempty"`
 	// The day of the month, from 1 to 31, on which the key's monthly quota resets. The policy must
 	// allow billing days.
-	BillingDay    *int32 `protobuf:"varint,10,opt,name=billing_day,json=billingDay,proto3,oneof" json:"billing_day,omitempty"`
+	BillingDay *int32 `protobuf:"varint,10,opt,name=billing_day,json=billingDay,proto3,oneof" json:"billing_day,omitempty"`
+	// When the plan ends, or 0 for never.
+	PlanExpiresAtMs int64 `protobuf:"varint,11,opt,name=plan_expires_at_ms,json=planExpiresAtMs,proto3" json:"plan_expires_at_ms,omitempty"`
+	// Why the key is blocked, in the same form as note. It ends with the block.
+	BlockNote string `protobuf:"bytes,12,opt,name=block_note,json=blockNote,proto3" json:"block_note,omitempty"`
+	// The exceptions for the policy's further windows, by the name of the window. In a change, an empty
+	// element removes the exception of its window.
+	Windows       map[string]*WindowException `protobuf:"bytes,13,rep,name=windows,proto3" json:"windows,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -266,6 +277,100 @@ func (x *KeyRecord) GetBillingDay() int32 {
 	return 0
 }
 
+func (x *KeyRecord) GetPlanExpiresAtMs() int64 {
+	if x != nil {
+		return x.PlanExpiresAtMs
+	}
+	return 0
+}
+
+func (x *KeyRecord) GetBlockNote() string {
+	if x != nil {
+		return x.BlockNote
+	}
+	return ""
+}
+
+func (x *KeyRecord) GetWindows() map[string]*WindowException {
+	if x != nil {
+		return x.Windows
+	}
+	return nil
+}
+
+// WindowException overrides the values of a key's plan in one further window of the policy.
+type WindowException struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// True if the window never denies the key.
+	Unlimited bool `protobuf:"varint,1,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
+	// The key's limit in the window, at least 1.
+	Limit *int64 `protobuf:"varint,2,opt,name=limit,proto3,oneof" json:"limit,omitempty"`
+	// The key's burst in the window, at least 1, under a strategy that has one.
+	Burst *int64 `protobuf:"varint,3,opt,name=burst,proto3,oneof" json:"burst,omitempty"`
+	// When the exception ends, or 0 for never.
+	ExpiresAtMs   int64 `protobuf:"varint,4,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *WindowException) Reset() {
+	*x = WindowException{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *WindowException) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*WindowException) ProtoMessage() {}
+
+func (x *WindowException) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use WindowException.ProtoReflect.Descriptor instead.
+func (*WindowException) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *WindowException) GetUnlimited() bool {
+	if x != nil {
+		return x.Unlimited
+	}
+	return false
+}
+
+func (x *WindowException) GetLimit() int64 {
+	if x != nil && x.Limit != nil {
+		return *x.Limit
+	}
+	return 0
+}
+
+func (x *WindowException) GetBurst() int64 {
+	if x != nil && x.Burst != nil {
+		return *x.Burst
+	}
+	return 0
+}
+
+func (x *WindowException) GetExpiresAtMs() int64 {
+	if x != nil {
+		return x.ExpiresAtMs
+	}
+	return 0
+}
+
 // KeyChange is a change to the record of one key. A record in which no field is set is removed.
 type KeyChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -274,29 +379,46 @@ type KeyChange struct {
 	// The new values.
 	Record *KeyRecord `protobuf:"bytes,2,opt,name=record,proto3" json:"record,omitempty"`
 	// The fields of the record to replace. A listed field that is absent in record is cleared. Without
-	// a mask, the fields that are present in record are replaced, and "*" replaces the whole record.
+	// a mask, the fields that are present in record are replaced. "windows.NAME" selects one window, and
+	// "*" selects all fields.
 	//
-	// The fields plan, unlimited, limit, burst and weight are replaced together, so that a new plan
-	// replaces an earlier limit, and they clear an earlier expiry. The fields blocked and
-	// blocked_until_ms are replaced together too.
+	// A plan is replaced together with its expiry, and so is an exception with all of its values.
+	// Clearing only unlimited removes the exception only if that is unlimited. A block can be imposed or
+	// extended, but no mask and no value lifts or shortens it.
 	UpdateMask *fieldmaskpb.FieldMask `protobuf:"bytes,3,opt,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
-	// If positive, the key is blocked for this many milliseconds from now. It excludes
-	// record.blocked_until_ms.
+	// If positive, the key is blocked for this many milliseconds from event_time_ms, or else from now. It
+	// excludes record.blocked_until_ms.
 	BlockForMs int64 `protobuf:"varint,4,opt,name=block_for_ms,json=blockForMs,proto3" json:"block_for_ms,omitempty"`
-	// If positive, the plan or the limit ends this many milliseconds from now. It excludes
-	// record.expires_at_ms.
+	// If positive, the exceptions that the change sets, or else the plan, end this many milliseconds from
+	// event_time_ms, or else from now. It excludes record.expires_at_ms.
 	ExpiresInMs int64 `protobuf:"varint,5,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
-	// True to remove the record. It excludes all other fields but key and shortened.
+	// True to remove the plan and all exceptions. The block and the billing day stay. It excludes record
+	// and update_mask.
 	Unset bool `protobuf:"varint,6,opt,name=unset,proto3" json:"unset,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
-	Shortened     bool `protobuf:"varint,7,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	Shortened bool `protobuf:"varint,7,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	// The name of the policy, if it is not that of the request.
+	Policy string `protobuf:"bytes,8,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The name of one of the policy's further windows. The exception in record then applies to that
+	// window instead of the policy's own limit, and unset removes only that window's exception.
+	Window string `protobuf:"bytes,9,opt,name=window,proto3" json:"window,omitempty"`
+	// True to lift the key's block, and a block that the policy has imposed with blockFor. A block in
+	// the same change is imposed afterwards.
+	Unblock bool `protobuf:"varint,10,opt,name=unblock,proto3" json:"unblock,omitempty"`
+	// When the event happened that causes the change, at most one day from now. The change is ignored for
+	// each part of the record that a later event has set or removed. A change without an event time
+	// always applies, and a repeat of the latest event does not undo it.
+	EventTimeMs int64 `protobuf:"varint,11,opt,name=event_time_ms,json=eventTimeMs,proto3" json:"event_time_ms,omitempty"`
+	// True to accept an expiry or an end of a block that has passed, as in an old export. An event time
+	// and the mask "*" imply it.
+	AllowEnded    bool `protobuf:"varint,12,opt,name=allow_ended,json=allowEnded,proto3" json:"allow_ended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KeyChange) Reset() {
 	*x = KeyChange{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -308,7 +430,7 @@ func (x *KeyChange) String() string {
 func (*KeyChange) ProtoMessage() {}
 
 func (x *KeyChange) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -321,7 +443,7 @@ func (x *KeyChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyChange.ProtoReflect.Descriptor instead.
 func (*KeyChange) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{1}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *KeyChange) GetKey() string {
@@ -371,6 +493,123 @@ func (x *KeyChange) GetShortened() bool {
 		return x.Shortened
 	}
 	return false
+}
+
+func (x *KeyChange) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *KeyChange) GetWindow() string {
+	if x != nil {
+		return x.Window
+	}
+	return ""
+}
+
+func (x *KeyChange) GetUnblock() bool {
+	if x != nil {
+		return x.Unblock
+	}
+	return false
+}
+
+func (x *KeyChange) GetEventTimeMs() int64 {
+	if x != nil {
+		return x.EventTimeMs
+	}
+	return 0
+}
+
+func (x *KeyChange) GetAllowEnded() bool {
+	if x != nil {
+		return x.AllowEnded
+	}
+	return false
+}
+
+// IgnoredChange names the parts of a change that were ignored because of its event time.
+type IgnoredChange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The position of the change in the request, from 0.
+	Index int32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	// The policy and the key of the change.
+	Policy string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
+	// See policy.
+	Key string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
+	// Some of plan, exception, block, note, billing_day and windows.NAME.
+	Fields []string `protobuf:"bytes,4,rep,name=fields,proto3" json:"fields,omitempty"`
+	// The time of the latest event that has set one of those fields.
+	LatestEventTimeMs int64 `protobuf:"varint,5,opt,name=latest_event_time_ms,json=latestEventTimeMs,proto3" json:"latest_event_time_ms,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *IgnoredChange) Reset() {
+	*x = IgnoredChange{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *IgnoredChange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*IgnoredChange) ProtoMessage() {}
+
+func (x *IgnoredChange) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use IgnoredChange.ProtoReflect.Descriptor instead.
+func (*IgnoredChange) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *IgnoredChange) GetIndex() int32 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *IgnoredChange) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *IgnoredChange) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *IgnoredChange) GetFields() []string {
+	if x != nil {
+		return x.Fields
+	}
+	return nil
+}
+
+func (x *IgnoredChange) GetLatestEventTimeMs() int64 {
+	if x != nil {
+		return x.LatestEventTimeMs
+	}
+	return 0
 }
 
 // KeyStatus describes one key at one moment.
@@ -427,10 +666,9 @@ type KeyStatus struct {
 	OmittedHolders int64        `protobuf:"varint,22,opt,name=omitted_holders,json=omittedHolders,proto3" json:"omitted_holders,omitempty"`
 	// The time of the description.
 	NowMs int64 `protobuf:"varint,23,opt,name=now_ms,json=nowMs,proto3" json:"now_ms,omitempty"`
-	// The status of the key in each further window of the policy. The policy of each element has the form
-	// POLICY@WINDOW, with which the other methods can address that window. The fields allowed, reason,
+	// The status of the key in each further window of the policy. The fields allowed, reason,
 	// retry_after_ms and explanation above cover all windows, and the other fields only the policy's own
-	// limit.
+	// limit. The elements have no record.
 	Windows []*KeyStatus `protobuf:"bytes,25,rep,name=windows,proto3" json:"windows,omitempty"`
 	// When the key's block ends, or 0 if the key is not blocked or its block has no end. Unlike the
 	// field of the record, it includes a block that the policy has imposed with blockFor.
@@ -441,14 +679,19 @@ type KeyStatus struct {
 	// The number of requests and permits that wait under a concurrency limit.
 	Waiting int64 `protobuf:"varint,31,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	// The key's home. It is absent unless the key is delegated to a region.
-	Home          *KeyHome `protobuf:"bytes,32,opt,name=home,proto3" json:"home,omitempty"`
+	Home *KeyHome `protobuf:"bytes,32,opt,name=home,proto3" json:"home,omitempty"`
+	// The name of the window, in an element of windows.
+	Window string `protobuf:"bytes,40,opt,name=window,proto3" json:"window,omitempty"`
+	// True if the policy knows the key: it has a record, a block, usage, a top-up, a lease, a reservation
+	// or a home. Otherwise the status is that of any new key.
+	Known         bool `protobuf:"varint,41,opt,name=known,proto3" json:"known,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KeyStatus) Reset() {
 	*x = KeyStatus{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -460,7 +703,7 @@ func (x *KeyStatus) String() string {
 func (*KeyStatus) ProtoMessage() {}
 
 func (x *KeyStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -473,7 +716,7 @@ func (x *KeyStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyStatus.ProtoReflect.Descriptor instead.
 func (*KeyStatus) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *KeyStatus) GetPolicy() string {
@@ -693,6 +936,20 @@ func (x *KeyStatus) GetHome() *KeyHome {
 	return nil
 }
 
+func (x *KeyStatus) GetWindow() string {
+	if x != nil {
+		return x.Window
+	}
+	return ""
+}
+
+func (x *KeyStatus) GetKnown() bool {
+	if x != nil {
+		return x.Known
+	}
+	return false
+}
+
 // KeyHome is the region to which the root has delegated a key, and which decides the key's requests.
 type KeyHome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -710,7 +967,7 @@ type KeyHome struct {
 
 func (x *KeyHome) Reset() {
 	*x = KeyHome{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -722,7 +979,7 @@ func (x *KeyHome) String() string {
 func (*KeyHome) ProtoMessage() {}
 
 func (x *KeyHome) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -735,7 +992,7 @@ func (x *KeyHome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyHome.ProtoReflect.Descriptor instead.
 func (*KeyHome) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *KeyHome) GetRegion() string {
@@ -775,7 +1032,7 @@ type KeyHolder struct {
 
 func (x *KeyHolder) Reset() {
 	*x = KeyHolder{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -787,7 +1044,7 @@ func (x *KeyHolder) String() string {
 func (*KeyHolder) ProtoMessage() {}
 
 func (x *KeyHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -800,7 +1057,7 @@ func (x *KeyHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyHolder.ProtoReflect.Descriptor instead.
 func (*KeyHolder) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *KeyHolder) GetName() string {
@@ -847,7 +1104,7 @@ type GetKeyRequest struct {
 
 func (x *GetKeyRequest) Reset() {
 	*x = GetKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -859,7 +1116,7 @@ func (x *GetKeyRequest) String() string {
 func (*GetKeyRequest) ProtoMessage() {}
 
 func (x *GetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -872,7 +1129,7 @@ func (x *GetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyRequest.ProtoReflect.Descriptor instead.
 func (*GetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetKeyRequest) GetPolicy() string {
@@ -912,7 +1169,7 @@ type GetKeyResponse struct {
 
 func (x *GetKeyResponse) Reset() {
 	*x = GetKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -924,7 +1181,7 @@ func (x *GetKeyResponse) String() string {
 func (*GetKeyResponse) ProtoMessage() {}
 
 func (x *GetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -937,7 +1194,7 @@ func (x *GetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyResponse.ProtoReflect.Descriptor instead.
 func (*GetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetKeyResponse) GetStatus() *KeyStatus {
@@ -945,6 +1202,188 @@ func (x *GetKeyResponse) GetStatus() *KeyStatus {
 		return x.Status
 	}
 	return nil
+}
+
+type LookUpKeyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened bool `protobuf:"varint,2,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	// The next_page_token of the previous page, or empty for the first page.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LookUpKeyRequest) Reset() {
+	*x = LookUpKeyRequest{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LookUpKeyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LookUpKeyRequest) ProtoMessage() {}
+
+func (x *LookUpKeyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LookUpKeyRequest.ProtoReflect.Descriptor instead.
+func (*LookUpKeyRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *LookUpKeyRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *LookUpKeyRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
+}
+
+func (x *LookUpKeyRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type LookUpKeyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key under up to 200 policies, sorted by policy. The statuses have no holders.
+	Statuses []*KeyStatus `protobuf:"bytes,1,rep,name=statuses,proto3" json:"statuses,omitempty"`
+	// The policies of this page that could not be read, such as those of an unreachable root. If none
+	// could be read, the call fails instead.
+	Unread []*UnreadPolicy `protobuf:"bytes,2,rep,name=unread,proto3" json:"unread,omitempty"`
+	// It is empty on the last page.
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LookUpKeyResponse) Reset() {
+	*x = LookUpKeyResponse{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LookUpKeyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LookUpKeyResponse) ProtoMessage() {}
+
+func (x *LookUpKeyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LookUpKeyResponse.ProtoReflect.Descriptor instead.
+func (*LookUpKeyResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *LookUpKeyResponse) GetStatuses() []*KeyStatus {
+	if x != nil {
+		return x.Statuses
+	}
+	return nil
+}
+
+func (x *LookUpKeyResponse) GetUnread() []*UnreadPolicy {
+	if x != nil {
+		return x.Unread
+	}
+	return nil
+}
+
+func (x *LookUpKeyResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// UnreadPolicy is a policy under which LookUpKey could not describe the key.
+type UnreadPolicy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The message of the error.
+	Error         string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UnreadPolicy) Reset() {
+	*x = UnreadPolicy{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UnreadPolicy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UnreadPolicy) ProtoMessage() {}
+
+func (x *UnreadPolicy) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UnreadPolicy.ProtoReflect.Descriptor instead.
+func (*UnreadPolicy) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *UnreadPolicy) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *UnreadPolicy) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
 }
 
 type ListKeysRequest struct {
@@ -967,7 +1406,7 @@ type ListKeysRequest struct {
 
 func (x *ListKeysRequest) Reset() {
 	*x = ListKeysRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -979,7 +1418,7 @@ func (x *ListKeysRequest) String() string {
 func (*ListKeysRequest) ProtoMessage() {}
 
 func (x *ListKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -992,7 +1431,7 @@ func (x *ListKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListKeysRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListKeysRequest) GetPolicy() string {
@@ -1048,7 +1487,7 @@ type ListKeysResponse struct {
 
 func (x *ListKeysResponse) Reset() {
 	*x = ListKeysResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1060,7 +1499,7 @@ func (x *ListKeysResponse) String() string {
 func (*ListKeysResponse) ProtoMessage() {}
 
 func (x *ListKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1073,7 +1512,7 @@ func (x *ListKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListKeysResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListKeysResponse) GetKeys() []*KeyStatus {
@@ -1092,7 +1531,7 @@ func (x *ListKeysResponse) GetNextPageToken() string {
 
 type SetKeysRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the policy.
+	// The policy of the changes that name none. All policies must belong to the same cluster.
 	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
 	// From 1 to 1,000 changes, which apply in this order.
 	Changes []*KeyChange `protobuf:"bytes,2,rep,name=changes,proto3" json:"changes,omitempty"`
@@ -1106,7 +1545,7 @@ type SetKeysRequest struct {
 
 func (x *SetKeysRequest) Reset() {
 	*x = SetKeysRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1118,7 +1557,7 @@ func (x *SetKeysRequest) String() string {
 func (*SetKeysRequest) ProtoMessage() {}
 
 func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1131,7 +1570,7 @@ func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysRequest.ProtoReflect.Descriptor instead.
 func (*SetKeysRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SetKeysRequest) GetPolicy() string {
@@ -1170,14 +1609,16 @@ type SetKeysResponse struct {
 	Status *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
 	// The regions that are the homes of some of the keys, and have not answered in time, sorted by
 	// name. The changes apply in each of them when it reaches the root again.
-	PendingHomes  []string `protobuf:"bytes,3,rep,name=pending_homes,json=pendingHomes,proto3" json:"pending_homes,omitempty"`
+	PendingHomes []string `protobuf:"bytes,3,rep,name=pending_homes,json=pendingHomes,proto3" json:"pending_homes,omitempty"`
+	// The changes that were ignored, wholly or in part, because of their event times.
+	Ignored       []*IgnoredChange `protobuf:"bytes,4,rep,name=ignored,proto3" json:"ignored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SetKeysResponse) Reset() {
 	*x = SetKeysResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1189,7 +1630,7 @@ func (x *SetKeysResponse) String() string {
 func (*SetKeysResponse) ProtoMessage() {}
 
 func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1202,7 +1643,7 @@ func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysResponse.ProtoReflect.Descriptor instead.
 func (*SetKeysResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SetKeysResponse) GetChanged() int64 {
@@ -1226,6 +1667,13 @@ func (x *SetKeysResponse) GetPendingHomes() []string {
 	return nil
 }
 
+func (x *SetKeysResponse) GetIgnored() []*IgnoredChange {
+	if x != nil {
+		return x.Ignored
+	}
+	return nil
+}
+
 type TopUpKeyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
@@ -1239,14 +1687,16 @@ type TopUpKeyRequest struct {
 	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
-	Shortened     bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	Shortened bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	// The name of the further window to top up, or empty for the policy's own limit.
+	Window        string `protobuf:"bytes,8,opt,name=window,proto3" json:"window,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TopUpKeyRequest) Reset() {
 	*x = TopUpKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1708,7 @@ func (x *TopUpKeyRequest) String() string {
 func (*TopUpKeyRequest) ProtoMessage() {}
 
 func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1721,7 @@ func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyRequest.ProtoReflect.Descriptor instead.
 func (*TopUpKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *TopUpKeyRequest) GetPolicy() string {
@@ -1316,6 +1766,13 @@ func (x *TopUpKeyRequest) GetShortened() bool {
 	return false
 }
 
+func (x *TopUpKeyRequest) GetWindow() string {
+	if x != nil {
+		return x.Window
+	}
+	return ""
+}
+
 type ResetKeyRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
@@ -1334,7 +1791,7 @@ type ResetKeyRequest struct {
 
 func (x *ResetKeyRequest) Reset() {
 	*x = ResetKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1346,7 +1803,7 @@ func (x *ResetKeyRequest) String() string {
 func (*ResetKeyRequest) ProtoMessage() {}
 
 func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1359,7 +1816,7 @@ func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyRequest.ProtoReflect.Descriptor instead.
 func (*ResetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ResetKeyRequest) GetPolicy() string {
@@ -1417,7 +1874,7 @@ type RefundKeyRequest struct {
 
 func (x *RefundKeyRequest) Reset() {
 	*x = RefundKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1429,7 +1886,7 @@ func (x *RefundKeyRequest) String() string {
 func (*RefundKeyRequest) ProtoMessage() {}
 
 func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1442,7 +1899,7 @@ func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyRequest.ProtoReflect.Descriptor instead.
 func (*RefundKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RefundKeyRequest) GetPolicy() string {
@@ -1499,7 +1956,7 @@ type TopUpKeyResponse struct {
 
 func (x *TopUpKeyResponse) Reset() {
 	*x = TopUpKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1511,7 +1968,7 @@ func (x *TopUpKeyResponse) String() string {
 func (*TopUpKeyResponse) ProtoMessage() {}
 
 func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1524,7 +1981,7 @@ func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyResponse.ProtoReflect.Descriptor instead.
 func (*TopUpKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *TopUpKeyResponse) GetAmount() int64 {
@@ -1553,7 +2010,7 @@ type ResetKeyResponse struct {
 
 func (x *ResetKeyResponse) Reset() {
 	*x = ResetKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1565,7 +2022,7 @@ func (x *ResetKeyResponse) String() string {
 func (*ResetKeyResponse) ProtoMessage() {}
 
 func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1578,7 +2035,7 @@ func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyResponse.ProtoReflect.Descriptor instead.
 func (*ResetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ResetKeyResponse) GetAmount() int64 {
@@ -1607,7 +2064,7 @@ type RefundKeyResponse struct {
 
 func (x *RefundKeyResponse) Reset() {
 	*x = RefundKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1619,7 +2076,7 @@ func (x *RefundKeyResponse) String() string {
 func (*RefundKeyResponse) ProtoMessage() {}
 
 func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1632,7 +2089,7 @@ func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyResponse.ProtoReflect.Descriptor instead.
 func (*RefundKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RefundKeyResponse) GetAmount() int64 {
@@ -1654,7 +2111,7 @@ var File_tkcoord_v1_keys_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\n" +
 	"\x15tkcoord/v1/keys.proto\x12\n" +
-	"tkcoord.v1\x1a google/protobuf/field_mask.proto\x1a!throttlekit/v1/rate_limiter.proto\"\xe1\x02\n" +
+	"tkcoord.v1\x1a google/protobuf/field_mask.proto\x1a!throttlekit/v1/rate_limiter.proto\"\xc4\x04\n" +
 	"\tKeyRecord\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\tR\x04plan\x12\x1c\n" +
 	"\tunlimited\x18\x02 \x01(\bR\tunlimited\x12\x19\n" +
@@ -1667,11 +2124,25 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x04note\x18\t \x01(\tR\x04note\x12$\n" +
 	"\vbilling_day\x18\n" +
 	" \x01(\x05H\x03R\n" +
-	"billingDay\x88\x01\x01B\b\n" +
+	"billingDay\x88\x01\x01\x12+\n" +
+	"\x12plan_expires_at_ms\x18\v \x01(\x03R\x0fplanExpiresAtMs\x12\x1d\n" +
+	"\n" +
+	"block_note\x18\f \x01(\tR\tblockNote\x12<\n" +
+	"\awindows\x18\r \x03(\v2\".tkcoord.v1.KeyRecord.WindowsEntryR\awindows\x1aW\n" +
+	"\fWindowsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x121\n" +
+	"\x05value\x18\x02 \x01(\v2\x1b.tkcoord.v1.WindowExceptionR\x05value:\x028\x01B\b\n" +
 	"\x06_limitB\b\n" +
 	"\x06_burstB\t\n" +
 	"\a_weightB\x0e\n" +
-	"\f_billing_day\"\x83\x02\n" +
+	"\f_billing_day\"\x9d\x01\n" +
+	"\x0fWindowException\x12\x1c\n" +
+	"\tunlimited\x18\x01 \x01(\bR\tunlimited\x12\x19\n" +
+	"\x05limit\x18\x02 \x01(\x03H\x00R\x05limit\x88\x01\x01\x12\x19\n" +
+	"\x05burst\x18\x03 \x01(\x03H\x01R\x05burst\x88\x01\x01\x12\"\n" +
+	"\rexpires_at_ms\x18\x04 \x01(\x03R\vexpiresAtMsB\b\n" +
+	"\x06_limitB\b\n" +
+	"\x06_burst\"\x92\x03\n" +
 	"\tKeyChange\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12-\n" +
 	"\x06record\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyRecordR\x06record\x12;\n" +
@@ -1681,7 +2152,20 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"blockForMs\x12\"\n" +
 	"\rexpires_in_ms\x18\x05 \x01(\x03R\vexpiresInMs\x12\x14\n" +
 	"\x05unset\x18\x06 \x01(\bR\x05unset\x12\x1c\n" +
-	"\tshortened\x18\a \x01(\bR\tshortened\"\xde\a\n" +
+	"\tshortened\x18\a \x01(\bR\tshortened\x12\x16\n" +
+	"\x06policy\x18\b \x01(\tR\x06policy\x12\x16\n" +
+	"\x06window\x18\t \x01(\tR\x06window\x12\x18\n" +
+	"\aunblock\x18\n" +
+	" \x01(\bR\aunblock\x12\"\n" +
+	"\revent_time_ms\x18\v \x01(\x03R\veventTimeMs\x12\x1f\n" +
+	"\vallow_ended\x18\f \x01(\bR\n" +
+	"allowEnded\"\x98\x01\n" +
+	"\rIgnoredChange\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\x05R\x05index\x12\x16\n" +
+	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
+	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
+	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\x8c\b\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -1716,7 +2200,9 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x10blocked_until_ms\x18\x1a \x01(\x03R\x0eblockedUntilMs\x12\x1b\n" +
 	"\tin_flight\x18\x1e \x01(\bR\binFlight\x12\x18\n" +
 	"\awaiting\x18\x1f \x01(\x03R\awaiting\x12'\n" +
-	"\x04home\x18  \x01(\v2\x13.tkcoord.v1.KeyHomeR\x04home\"f\n" +
+	"\x04home\x18  \x01(\v2\x13.tkcoord.v1.KeyHomeR\x04home\x12\x16\n" +
+	"\x06window\x18( \x01(\tR\x06window\x12\x14\n" +
+	"\x05known\x18) \x01(\bR\x05known\"f\n" +
 	"\aKeyHome\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12 \n" +
 	"\fusage_age_ms\x18\x02 \x01(\x03R\n" +
@@ -1733,7 +2219,19 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x04plan\x18\x03 \x01(\tR\x04plan\x12\x1c\n" +
 	"\tshortened\x18\x04 \x01(\bR\tshortened\"?\n" +
 	"\x0eGetKeyResponse\x12-\n" +
-	"\x06status\x18\x01 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"\xd4\x01\n" +
+	"\x06status\x18\x01 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"a\n" +
+	"\x10LookUpKeyRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1c\n" +
+	"\tshortened\x18\x02 \x01(\bR\tshortened\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\xa0\x01\n" +
+	"\x11LookUpKeyResponse\x121\n" +
+	"\bstatuses\x18\x01 \x03(\v2\x15.tkcoord.v1.KeyStatusR\bstatuses\x120\n" +
+	"\x06unread\x18\x02 \x03(\v2\x18.tkcoord.v1.UnreadPolicyR\x06unread\x12&\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"<\n" +
+	"\fUnreadPolicy\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x14\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\"\xd4\x01\n" +
 	"\x0fListKeysRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x126\n" +
@@ -1750,18 +2248,20 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12/\n" +
 	"\achanges\x18\x02 \x03(\v2\x15.tkcoord.v1.KeyChangeR\achanges\x12'\n" +
 	"\x0fidempotency_key\x18\x03 \x01(\tR\x0eidempotencyKey\x12#\n" +
-	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\x7f\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\"\xb4\x01\n" +
 	"\x0fSetKeysResponse\x12\x18\n" +
 	"\achanged\x18\x01 \x01(\x03R\achanged\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12#\n" +
-	"\rpending_homes\x18\x03 \x03(\tR\fpendingHomes\"\xae\x01\n" +
+	"\rpending_homes\x18\x03 \x03(\tR\fpendingHomes\x123\n" +
+	"\aignored\x18\x04 \x03(\v2\x19.tkcoord.v1.IgnoredChangeR\aignored\"\xc6\x01\n" +
 	"\x0fTopUpKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
 	"\x06amount\x18\x03 \x01(\x03R\x06amount\x12\x12\n" +
 	"\x04plan\x18\x04 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
-	"\tshortened\x18\x06 \x01(\bR\tshortened\"\x96\x01\n" +
+	"\tshortened\x18\x06 \x01(\bR\tshortened\x12\x16\n" +
+	"\x06window\x18\b \x01(\tR\x06window\"\x96\x01\n" +
 	"\x0fResetKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
@@ -1793,9 +2293,10 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\fKeySelection\x12\x1d\n" +
 	"\x19KEY_SELECTION_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11KEY_SELECTION_ALL\x10\x01\x12\x1f\n" +
-	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x022\xaa\x03\n" +
+	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x022\xf4\x03\n" +
 	"\x04Keys\x12?\n" +
-	"\x06GetKey\x12\x19.tkcoord.v1.GetKeyRequest\x1a\x1a.tkcoord.v1.GetKeyResponse\x12E\n" +
+	"\x06GetKey\x12\x19.tkcoord.v1.GetKeyRequest\x1a\x1a.tkcoord.v1.GetKeyResponse\x12H\n" +
+	"\tLookUpKey\x12\x1c.tkcoord.v1.LookUpKeyRequest\x1a\x1d.tkcoord.v1.LookUpKeyResponse\x12E\n" +
 	"\bListKeys\x12\x1b.tkcoord.v1.ListKeysRequest\x1a\x1c.tkcoord.v1.ListKeysResponse\x12B\n" +
 	"\aSetKeys\x12\x1a.tkcoord.v1.SetKeysRequest\x1a\x1b.tkcoord.v1.SetKeysResponse\x12E\n" +
 	"\bTopUpKey\x12\x1b.tkcoord.v1.TopUpKeyRequest\x1a\x1c.tkcoord.v1.TopUpKeyResponse\x12E\n" +
@@ -1815,64 +2316,77 @@ func file_tkcoord_v1_keys_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_keys_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(LimitSource)(0),              // 0: tkcoord.v1.LimitSource
 	(KeySelection)(0),             // 1: tkcoord.v1.KeySelection
 	(*KeyRecord)(nil),             // 2: tkcoord.v1.KeyRecord
-	(*KeyChange)(nil),             // 3: tkcoord.v1.KeyChange
-	(*KeyStatus)(nil),             // 4: tkcoord.v1.KeyStatus
-	(*KeyHome)(nil),               // 5: tkcoord.v1.KeyHome
-	(*KeyHolder)(nil),             // 6: tkcoord.v1.KeyHolder
-	(*GetKeyRequest)(nil),         // 7: tkcoord.v1.GetKeyRequest
-	(*GetKeyResponse)(nil),        // 8: tkcoord.v1.GetKeyResponse
-	(*ListKeysRequest)(nil),       // 9: tkcoord.v1.ListKeysRequest
-	(*ListKeysResponse)(nil),      // 10: tkcoord.v1.ListKeysResponse
-	(*SetKeysRequest)(nil),        // 11: tkcoord.v1.SetKeysRequest
-	(*SetKeysResponse)(nil),       // 12: tkcoord.v1.SetKeysResponse
-	(*TopUpKeyRequest)(nil),       // 13: tkcoord.v1.TopUpKeyRequest
-	(*ResetKeyRequest)(nil),       // 14: tkcoord.v1.ResetKeyRequest
-	(*RefundKeyRequest)(nil),      // 15: tkcoord.v1.RefundKeyRequest
-	(*TopUpKeyResponse)(nil),      // 16: tkcoord.v1.TopUpKeyResponse
-	(*ResetKeyResponse)(nil),      // 17: tkcoord.v1.ResetKeyResponse
-	(*RefundKeyResponse)(nil),     // 18: tkcoord.v1.RefundKeyResponse
-	(*fieldmaskpb.FieldMask)(nil), // 19: google.protobuf.FieldMask
-	(throttlekitv1.Reason)(0),     // 20: throttlekit.v1.Reason
+	(*WindowException)(nil),       // 3: tkcoord.v1.WindowException
+	(*KeyChange)(nil),             // 4: tkcoord.v1.KeyChange
+	(*IgnoredChange)(nil),         // 5: tkcoord.v1.IgnoredChange
+	(*KeyStatus)(nil),             // 6: tkcoord.v1.KeyStatus
+	(*KeyHome)(nil),               // 7: tkcoord.v1.KeyHome
+	(*KeyHolder)(nil),             // 8: tkcoord.v1.KeyHolder
+	(*GetKeyRequest)(nil),         // 9: tkcoord.v1.GetKeyRequest
+	(*GetKeyResponse)(nil),        // 10: tkcoord.v1.GetKeyResponse
+	(*LookUpKeyRequest)(nil),      // 11: tkcoord.v1.LookUpKeyRequest
+	(*LookUpKeyResponse)(nil),     // 12: tkcoord.v1.LookUpKeyResponse
+	(*UnreadPolicy)(nil),          // 13: tkcoord.v1.UnreadPolicy
+	(*ListKeysRequest)(nil),       // 14: tkcoord.v1.ListKeysRequest
+	(*ListKeysResponse)(nil),      // 15: tkcoord.v1.ListKeysResponse
+	(*SetKeysRequest)(nil),        // 16: tkcoord.v1.SetKeysRequest
+	(*SetKeysResponse)(nil),       // 17: tkcoord.v1.SetKeysResponse
+	(*TopUpKeyRequest)(nil),       // 18: tkcoord.v1.TopUpKeyRequest
+	(*ResetKeyRequest)(nil),       // 19: tkcoord.v1.ResetKeyRequest
+	(*RefundKeyRequest)(nil),      // 20: tkcoord.v1.RefundKeyRequest
+	(*TopUpKeyResponse)(nil),      // 21: tkcoord.v1.TopUpKeyResponse
+	(*ResetKeyResponse)(nil),      // 22: tkcoord.v1.ResetKeyResponse
+	(*RefundKeyResponse)(nil),     // 23: tkcoord.v1.RefundKeyResponse
+	nil,                           // 24: tkcoord.v1.KeyRecord.WindowsEntry
+	(*fieldmaskpb.FieldMask)(nil), // 25: google.protobuf.FieldMask
+	(throttlekitv1.Reason)(0),     // 26: throttlekit.v1.Reason
 }
 var file_tkcoord_v1_keys_proto_depIdxs = []int32{
-	2,  // 0: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
-	19, // 1: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
-	2,  // 2: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
-	0,  // 3: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
-	20, // 4: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
-	6,  // 5: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
-	4,  // 6: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
-	5,  // 7: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
-	4,  // 8: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	1,  // 9: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
-	4,  // 10: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
-	3,  // 11: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
-	4,  // 12: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
-	4,  // 13: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	4,  // 14: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	4,  // 15: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	7,  // 16: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
-	9,  // 17: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
-	11, // 18: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
-	13, // 19: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
-	14, // 20: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
-	15, // 21: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	8,  // 22: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	10, // 23: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	12, // 24: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	16, // 25: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	17, // 26: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	18, // 27: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	22, // [22:28] is the sub-list for method output_type
-	16, // [16:22] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	24, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
+	2,  // 1: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
+	25, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
+	2,  // 3: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
+	0,  // 4: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
+	26, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
+	8,  // 6: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
+	6,  // 7: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
+	7,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
+	6,  // 9: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 10: tkcoord.v1.LookUpKeyResponse.statuses:type_name -> tkcoord.v1.KeyStatus
+	13, // 11: tkcoord.v1.LookUpKeyResponse.unread:type_name -> tkcoord.v1.UnreadPolicy
+	1,  // 12: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
+	6,  // 13: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
+	4,  // 14: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
+	6,  // 15: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
+	5,  // 16: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
+	6,  // 17: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 18: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 19: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	3,  // 20: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
+	9,  // 21: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
+	11, // 22: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
+	14, // 23: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
+	16, // 24: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
+	18, // 25: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
+	19, // 26: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
+	20, // 27: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
+	10, // 28: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	12, // 29: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
+	15, // 30: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	17, // 31: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	21, // 32: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	22, // 33: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	23, // 34: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	28, // [28:35] is the sub-list for method output_type
+	21, // [21:28] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_keys_proto_init() }
@@ -1881,13 +2395,14 @@ func file_tkcoord_v1_keys_proto_init() {
 		return
 	}
 	file_tkcoord_v1_keys_proto_msgTypes[0].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[1].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_keys_proto_rawDesc), len(file_tkcoord_v1_keys_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   17,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

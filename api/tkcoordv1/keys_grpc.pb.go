@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	Keys_GetKey_FullMethodName    = "/tkcoord.v1.Keys/GetKey"
+	Keys_LookUpKey_FullMethodName = "/tkcoord.v1.Keys/LookUpKey"
 	Keys_ListKeys_FullMethodName  = "/tkcoord.v1.Keys/ListKeys"
 	Keys_SetKeys_FullMethodName   = "/tkcoord.v1.Keys/SetKeys"
 	Keys_TopUpKey_FullMethodName  = "/tkcoord.v1.Keys/TopUpKey"
@@ -51,11 +52,14 @@ type KeysClient interface {
 	// GetKey describes a key: its limit, its usage, and whether a request would be allowed now. It
 	// charges nothing, and also works for a key that has never been used.
 	GetKey(ctx context.Context, in *GetKeyRequest, opts ...grpc.CallOption) (*GetKeyResponse, error)
+	// LookUpKey describes a key under each policy that counts keys and that the caller may use. It reads
+	// each policy as GetKey does, also in a region, so the statuses are not from exactly the same moment.
+	LookUpKey(ctx context.Context, in *LookUpKeyRequest, opts ...grpc.CallOption) (*LookUpKeyResponse, error)
 	// ListKeys returns one page of the keys of a policy. Each page is consistent in itself. A key that
 	// exists during the whole listing is returned exactly once.
 	ListKeys(ctx context.Context, in *ListKeysRequest, opts ...grpc.CallOption) (*ListKeysResponse, error)
-	// SetKeys creates, changes or removes the records of keys, all of them or none. It never changes what
-	// a key has used.
+	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
+	// or none. It never changes what a key has used.
 	SetKeys(ctx context.Context, in *SetKeysRequest, opts ...grpc.CallOption) (*SetKeysResponse, error)
 	// TopUpKey gives a key more units in its current window. A strategy without fixed windows does not
 	// support it.
@@ -78,6 +82,16 @@ func (c *keysClient) GetKey(ctx context.Context, in *GetKeyRequest, opts ...grpc
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(GetKeyResponse)
 	err := c.cc.Invoke(ctx, Keys_GetKey_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keysClient) LookUpKey(ctx context.Context, in *LookUpKeyRequest, opts ...grpc.CallOption) (*LookUpKeyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(LookUpKeyResponse)
+	err := c.cc.Invoke(ctx, Keys_LookUpKey_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -158,11 +172,14 @@ type KeysServer interface {
 	// GetKey describes a key: its limit, its usage, and whether a request would be allowed now. It
 	// charges nothing, and also works for a key that has never been used.
 	GetKey(context.Context, *GetKeyRequest) (*GetKeyResponse, error)
+	// LookUpKey describes a key under each policy that counts keys and that the caller may use. It reads
+	// each policy as GetKey does, also in a region, so the statuses are not from exactly the same moment.
+	LookUpKey(context.Context, *LookUpKeyRequest) (*LookUpKeyResponse, error)
 	// ListKeys returns one page of the keys of a policy. Each page is consistent in itself. A key that
 	// exists during the whole listing is returned exactly once.
 	ListKeys(context.Context, *ListKeysRequest) (*ListKeysResponse, error)
-	// SetKeys creates, changes or removes the records of keys, all of them or none. It never changes what
-	// a key has used.
+	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
+	// or none. It never changes what a key has used.
 	SetKeys(context.Context, *SetKeysRequest) (*SetKeysResponse, error)
 	// TopUpKey gives a key more units in its current window. A strategy without fixed windows does not
 	// support it.
@@ -183,6 +200,9 @@ type UnimplementedKeysServer struct{}
 
 func (UnimplementedKeysServer) GetKey(context.Context, *GetKeyRequest) (*GetKeyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetKey not implemented")
+}
+func (UnimplementedKeysServer) LookUpKey(context.Context, *LookUpKeyRequest) (*LookUpKeyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method LookUpKey not implemented")
 }
 func (UnimplementedKeysServer) ListKeys(context.Context, *ListKeysRequest) (*ListKeysResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListKeys not implemented")
@@ -234,6 +254,24 @@ func _Keys_GetKey_Handler(srv interface{}, ctx context.Context, dec func(interfa
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(KeysServer).GetKey(ctx, req.(*GetKeyRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Keys_LookUpKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LookUpKeyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).LookUpKey(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_LookUpKey_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).LookUpKey(ctx, req.(*LookUpKeyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -338,6 +376,10 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetKey",
 			Handler:    _Keys_GetKey_Handler,
+		},
+		{
+			MethodName: "LookUpKey",
+			Handler:    _Keys_LookUpKey_Handler,
 		},
 		{
 			MethodName: "ListKeys",

@@ -167,7 +167,7 @@ func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) 
 		Weight: weightToFloat(s.Weight), Source: limitSources[s.Source], Plan: s.Plan, Pattern: s.Pattern,
 		Used: int64(s.Used), Leased: int64(s.Leased), Withheld: int64(s.Withheld), ToppedUp: int64(s.ToppedUp),
 		Forgiven: int64(s.Forgiven), Reserved: int64(s.Reserved),
-		ResetAtMs: int64(s.ResetAt), NowMs: int64(now), InFlight: s.InFlight, Waiting: s.Waiting,
+		ResetAtMs: int64(s.ResetAt), NowMs: int64(now), InFlight: s.InFlight, Waiting: s.Waiting, Window: s.Window, Known: s.IsKnown(),
 	}
 	if s.BlockedUntil != fsm.Forever {
 		w.BlockedUntilMs = int64(s.BlockedUntil)

@@ -53,6 +53,7 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Edge_EndSequence_FullMethodName:   clientRoles,
 
 	tkcoordv1.Keys_GetKey_FullMethodName:    append(slices.Clone(peekRoles), access.Support),
+	tkcoordv1.Keys_LookUpKey_FullMethodName: append(slices.Clone(peekRoles), access.Support),
 	tkcoordv1.Keys_ResetKey_FullMethodName:  append(slices.Clone(clientRoles), access.Support),
 	tkcoordv1.Keys_RefundKey_FullMethodName: append(slices.Clone(clientRoles), access.Support),
 	tkcoordv1.Keys_ListKeys_FullMethodName:  supportRoles,
