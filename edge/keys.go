@@ -104,7 +104,7 @@ func (k *Keys) Get(ctx context.Context, policy, key string) (KeyStatus, error) {
 // iteration. The statuses have no Holders and no Explanation.
 func (k *Keys) List(ctx context.Context, policy string, q KeyQuery) iter.Seq2[KeyStatus, error] {
 	return func(yield func(KeyStatus, error) bool) {
-		req := &tkcoordv1.ListKeysRequest{Policy: policy, Prefix: q.Prefix, Selection: tkcoordv1.KeySelection(q.Select)}
+		req := &tkcoordv1.ListKeysRequest{Policy: policy, Prefix: q.Prefix, Plan: q.Plan, Selection: tkcoordv1.KeySelection(q.Select)}
 		for {
 			res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ListKeys)
 			if err != nil {

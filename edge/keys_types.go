@@ -45,6 +45,9 @@ type KeyChange struct {
 type KeyQuery struct {
 	// Prefix, if not empty, selects only the keys that begin with it.
 	Prefix string
+	// Plan, if not nil, selects only the keys whose records name that plan, as in new("pro"). With new(""), it
+	// selects the keys that have none of the policy's plans.
+	Plan   *string
 	Select KeySelection
 }
 
@@ -56,8 +59,8 @@ const (
 	KeysWithRecords KeySelection = iota
 	// AllKeys selects the keys that have a record, are in use or are delegated to a region, sorted by key.
 	AllKeys
-	// KeysNearestLimit selects up to 1,000 keys that have used the largest fraction of their limit,
-	// highest first.
+	// KeysNearestLimit selects the keys in use, sorted by the fraction of their limit that they have used,
+	// highest first. A key whose usage changes between two pages can be missed or repeated.
 	KeysNearestLimit
 )
 

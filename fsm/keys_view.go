@@ -83,6 +83,8 @@ type KeyStatus struct {
 	OmittedHolders int
 	// Home is zero unless the key is delegated.
 	Home KeyHome
+	// Rank is what View.ListKeys has sorted the key by. It is zero except in a list of KeysNearestLimit.
+	Rank KeyRank
 }
 
 // IsKnown reports whether the policy has any state of the key, in any of its windows. Otherwise s is the status of any new key.
@@ -236,9 +238,13 @@ type KeyQuery struct {
 	// Prefix selects the keys that begin with it. Only the first escrow.KeyPrefixLen bytes of a long key
 	// are stored.
 	Prefix string
-	// From selects the keys that are not less than it. To get the next page, append a zero byte to the last
-	// key of a page.
-	From string
+	// Plan, if not nil, selects the keys whose records name that plan. The empty name selects the keys that
+	// have none of the policy's plans.
+	Plan *string
+	// FromRank and From are the position at which the page begins. To get the next page, use the Rank of the
+	// last key of a page, and append a zero byte to its Key.
+	FromRank KeyRank
+	From     string
 	// MaxKeys is in [1, MaxListedKeys].
 	MaxKeys int
 }
@@ -255,6 +261,11 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 	if q.MaxKeys < 1 || q.MaxKeys > MaxListedKeys {
 		return nil, false, fieldError("page_size", q.MaxKeys, "1 to %d", MaxListedKeys)
 	}
+	if q.Plan != nil {
+		if err := p.checkPlan(*q.Plan); err != nil {
+			return nil, false, err
+		}
+	}
 	m.indexForStatus(p)
 	keys := m.Keys().selectKeys(p, &q)
 	if len(keys) > q.MaxKeys {
@@ -263,15 +274,17 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 	page = make([]KeyStatus, len(keys))
 	for i, k := range keys {
 		page[i] = m.Keys().statusOf(p, []byte(k.key), policy.Requested{}, m.now)
+		page[i].Rank = k.KeyRank
 	}
 	return page, more, nil
 }
 
 // selectKeys returns the first q.MaxKeys + 1 keys that q selects, in order.
 func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
-	first, now := firstKeys{size: q.MaxKeys + 1}, ops.m.now
+	first, now := firstKeys{from: rankedKey{q.From, q.FromRank}, size: q.MaxKeys + 1}, ops.m.now
 	matches := func(key string) bool {
-		return key >= q.From && strings.HasPrefix(key, q.Prefix) && (q.Selection == KeysNearestLimit || first.accepts(rankedKey{key: key}))
+		return strings.HasPrefix(key, q.Prefix) && (q.Selection == KeysNearestLimit || first.accepts(rankedKey{key: key})) &&
+			(q.Plan == nil || *q.Plan == ops.planOf(p, key))
 	}
 	if q.Selection != KeysNearestLimit {
 		for key := range keysWithID(ops.m.keys.records, p.recordsID) {
@@ -309,10 +322,18 @@ func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 	return first.sorted()
 }
 
+// planOf returns the plan that a key's record names, or "" if the record names none of the policy's plans.
+func (ops Keys) planOf(p *policyState, key string) string {
+	if plan := p.plans.Named(ops.m.keys.recordOf(p, []byte(key), ops.m.now).Plan); plan != nil {
+		return plan.Name
+	}
+	return ""
+}
+
 // rankKey ranks a key by the one of the limits, a policy and its windows, of which it has used the largest
 // fraction. firstUsed is the index of the first limit under which the key is in use, or -1.
 func (ops Keys) rankKey(limits []*policyState, key string) (highest rankedKey, firstUsed int) {
-	highest, firstUsed = rankedKey{key: key, of: 1}, -1
+	highest, firstUsed = rankedKey{key, KeyRank{Of: 1}}, -1
 	for i, p := range slices.Backward(limits) {
 		k := ops.m.plainKey(p, []byte(key))
 		u := ops.m.keyCounterOf(p).usageOf(p, k, ops.m.now)
@@ -324,7 +345,7 @@ func (ops Keys) rankKey(limits []*policyState, key string) (highest rankedKey, f
 			continue
 		}
 		firstUsed = i
-		ranked := rankedKey{key: key, used: uint64(u.Used), of: uint64(max(1, cmp.Or(u.Burst, u.Limit)+u.ToppedUp))}
+		ranked := rankedKey{key, KeyRank{Used: uint64(u.Used), Of: uint64(max(1, cmp.Or(u.Burst, u.Limit)+u.ToppedUp))}}
 		if compareRanks(ranked, highest) < 0 {
 			highest = ranked
 		}
@@ -332,22 +353,27 @@ func (ops Keys) rankKey(limits []*policyState, key string) (highest rankedKey, f
 	return highest, firstUsed
 }
 
-// A rankedKey is a key that has used the fraction used/of of its limit. Both numbers are 0 if keys are
+// A KeyRank says that a key has used the fraction Used/Of of its limit. Both numbers are 0 if keys are
 // sorted by name alone.
+type KeyRank struct{ Used, Of uint64 }
+
+// A rankedKey is a position in a list of keys.
 type rankedKey struct {
-	key      string
-	used, of uint64
+	key string
+	KeyRank
 }
 
 // compareRanks sorts keys by their fraction, highest first, and then by name.
 func compareRanks(a, b rankedKey) int {
-	highA, lowA := bits.Mul64(a.used, b.of)
-	highB, lowB := bits.Mul64(b.used, a.of)
+	highA, lowA := bits.Mul64(a.Used, b.Of)
+	highB, lowB := bits.Mul64(b.Used, a.Of)
 	return cmp.Or(cmp.Compare(highB, highA), cmp.Compare(lowB, lowA), strings.Compare(a.key, b.key))
 }
 
 // firstKeys collects the first keys, by compareRanks, of a stream of any length.
 type firstKeys struct {
+	// from is the position before which keys are ignored. The zero value precedes all keys.
+	from rankedKey
 	size int
 	// keys holds fewer than 2·size keys, among which are the first size keys so far.
 	keys []rankedKey
@@ -357,7 +383,7 @@ type firstKeys struct {
 
 // accepts reports whether k may be among the first keys.
 func (f *firstKeys) accepts(k rankedKey) bool {
-	return !f.full || compareRanks(k, f.keys[f.size-1]) < 0
+	return (!f.full || compareRanks(k, f.keys[f.size-1]) < 0) && compareRanks(k, f.from) >= 0
 }
 
 func (f *firstKeys) add(k rankedKey) {

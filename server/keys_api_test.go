@@ -307,7 +307,7 @@ func testKeyLists(t *keysAPITest) {
 	for selection, want := range map[tkcoordv1.KeySelection][]string{
 		tkcoordv1.KeySelection_KEY_SELECTION_UNSPECIFIED:   {"c:1", "c:2", hashed},
 		tkcoordv1.KeySelection_KEY_SELECTION_ALL:           {"c:0", "c:1", "c:2", hashed},
-		tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT: {hashed, "c:2"},
+		tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT: {hashed, "c:2", "c:0"},
 	} {
 		var got []string
 		for req := (&tkcoordv1.ListKeysRequest{Policy: "api", Prefix: "c:", Selection: selection, PageSize: 2}); ; {

@@ -91,8 +91,9 @@ const (
 	KeySelection_KEY_SELECTION_UNSPECIFIED KeySelection = 0
 	// The keys that have a record, are in use or are delegated, sorted by key.
 	KeySelection_KEY_SELECTION_ALL KeySelection = 1
-	// The keys in use that have used the largest fraction of their limit, highest first. There is only
-	// one page.
+	// The keys in use that have used the largest fraction of their limit, highest first. A page begins
+	// at the fraction at which the previous one ended, so a key whose usage changes between two pages can
+	// be missed or repeated.
 	KeySelection_KEY_SELECTION_NEAREST_LIMIT KeySelection = 2
 )
 
@@ -1399,7 +1400,10 @@ type ListKeysRequest struct {
 	// The next_page_token of the previous page, or empty for the first page.
 	PageToken string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// True if each KeyStatus needs only its key and its record.
-	OmitUsage     bool `protobuf:"varint,6,opt,name=omit_usage,json=omitUsage,proto3" json:"omit_usage,omitempty"`
+	OmitUsage bool `protobuf:"varint,6,opt,name=omit_usage,json=omitUsage,proto3" json:"omit_usage,omitempty"`
+	// If present, only keys whose records name this plan are returned. The empty string selects the keys
+	// that have none of the policy's plans. A plan that only a key's requests name does not count.
+	Plan          *string `protobuf:"bytes,7,opt,name=plan,proto3,oneof" json:"plan,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1474,6 +1478,13 @@ func (x *ListKeysRequest) GetOmitUsage() bool {
 		return x.OmitUsage
 	}
 	return false
+}
+
+func (x *ListKeysRequest) GetPlan() string {
+	if x != nil && x.Plan != nil {
+		return *x.Plan
+	}
+	return ""
 }
 
 type ListKeysResponse struct {
@@ -2231,7 +2242,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"<\n" +
 	"\fUnreadPolicy\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x14\n" +
-	"\x05error\x18\x02 \x01(\tR\x05error\"\xd4\x01\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error\"\xf6\x01\n" +
 	"\x0fListKeysRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x126\n" +
@@ -2240,7 +2251,9 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\n" +
 	"page_token\x18\x05 \x01(\tR\tpageToken\x12\x1d\n" +
 	"\n" +
-	"omit_usage\x18\x06 \x01(\bR\tomitUsage\"e\n" +
+	"omit_usage\x18\x06 \x01(\bR\tomitUsage\x12\x17\n" +
+	"\x04plan\x18\a \x01(\tH\x00R\x04plan\x88\x01\x01B\a\n" +
+	"\x05_plan\"e\n" +
 	"\x10ListKeysResponse\x12)\n" +
 	"\x04keys\x18\x01 \x03(\v2\x15.tkcoord.v1.KeyStatusR\x04keys\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa7\x01\n" +
@@ -2396,6 +2409,7 @@ func file_tkcoord_v1_keys_proto_init() {
 	}
 	file_tkcoord_v1_keys_proto_msgTypes[0].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[1].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -55,8 +55,8 @@ type KeysClient interface {
 	// LookUpKey describes a key under each policy that counts keys and that the caller may use. It reads
 	// each policy as GetKey does, also in a region, so the statuses are not from exactly the same moment.
 	LookUpKey(ctx context.Context, in *LookUpKeyRequest, opts ...grpc.CallOption) (*LookUpKeyResponse, error)
-	// ListKeys returns one page of the keys of a policy. Each page is consistent in itself. A key that
-	// exists during the whole listing is returned exactly once.
+	// ListKeys returns one page of the keys of a policy. Each page is consistent in itself. In a list
+	// that is sorted by key, a key that exists during the whole listing is returned exactly once.
 	ListKeys(ctx context.Context, in *ListKeysRequest, opts ...grpc.CallOption) (*ListKeysResponse, error)
 	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
 	// or none. It never changes what a key has used.
@@ -175,8 +175,8 @@ type KeysServer interface {
 	// LookUpKey describes a key under each policy that counts keys and that the caller may use. It reads
 	// each policy as GetKey does, also in a region, so the statuses are not from exactly the same moment.
 	LookUpKey(context.Context, *LookUpKeyRequest) (*LookUpKeyResponse, error)
-	// ListKeys returns one page of the keys of a policy. Each page is consistent in itself. A key that
-	// exists during the whole listing is returned exactly once.
+	// ListKeys returns one page of the keys of a policy. Each page is consistent in itself. In a list
+	// that is sorted by key, a key that exists during the whole listing is returned exactly once.
 	ListKeys(context.Context, *ListKeysRequest) (*ListKeysResponse, error)
 	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
 	// or none. It never changes what a key has used.

@@ -23,6 +23,8 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 	fields.CheckConversion(t, newStatus, func(s *fsm.KeyStatus) any { return KeyStatusToProto("api", s, 10) }, map[string]string{
 		"Home.WaitUntil":               "only the node that waits for the home needs it",
 		"Window":                       "only an element of Windows has it, where it becomes a part of the policy's name",
+		"Rank.Used":                    "it is a part of the page token",
+		"Rank.Of":                      "it is a part of the page token",
 		"HasOverdraft":                 "it only changes the wording of some explanations",
 		"Decision.Overflow":            "it is only counted in a metric",
 		"Decision.Delay":               "a status does not take a turn in a leaky bucket",

@@ -3,6 +3,7 @@ package wire
 import (
 	"cmp"
 	"encoding/base64"
+	"encoding/binary"
 	"fmt"
 	"math"
 	"strings"
@@ -224,7 +225,7 @@ const (
 
 // KeyQueryFromProto converts a request for a page of keys.
 func KeyQueryFromProto(req *tkcoordv1.ListKeysRequest) (fsm.KeyQuery, error) {
-	q := fsm.KeyQuery{Policy: req.Policy, Prefix: req.Prefix, MaxKeys: int(cmp.Or(req.PageSize, defaultKeyPage))}
+	q := fsm.KeyQuery{Policy: req.Policy, Prefix: req.Prefix, Plan: req.Plan, MaxKeys: int(cmp.Or(req.PageSize, defaultKeyPage))}
 	switch req.Selection {
 	case tkcoordv1.KeySelection_KEY_SELECTION_UNSPECIFIED:
 		q.Selection = fsm.KeysWithRecords
@@ -235,12 +236,27 @@ func KeyQueryFromProto(req *tkcoordv1.ListKeysRequest) (fsm.KeyQuery, error) {
 	default:
 		return q, fieldError("selection", req.Selection, "a value of KeySelection")
 	}
-	from, err := base64.RawURLEncoding.DecodeString(req.PageToken)
-	if req.PageToken != "" && (err != nil || !strings.HasSuffix(string(from), "\x00") || q.Selection == fsm.KeysNearestLimit) {
+	if req.PageToken != "" && !readPageToken(req.PageToken, &q) {
 		return q, fieldError("page_token", fmt.Sprintf("%.64q", req.PageToken), "the next_page_token of the previous page")
 	}
-	q.From = string(from)
 	return q, nil
+}
+
+// pageTokenAfter returns the token of the page that follows the key last.
+func pageTokenAfter(last *fsm.KeyStatus) string {
+	rank, _ := binary.Append(nil, binary.BigEndian, last.Rank) // A KeyRank has a fixed size.
+	return base64.RawURLEncoding.EncodeToString(append(rank, last.Key+"\x00"...))
+}
+
+// readPageToken stores the position of a token in q, and reports whether the token is valid for q.Selection.
+func readPageToken(token string, q *fsm.KeyQuery) bool {
+	b, err := base64.RawURLEncoding.DecodeString(token)
+	if err != nil {
+		return false
+	}
+	n, err := binary.Decode(b, binary.BigEndian, &q.FromRank)
+	q.From = string(b[n:])
+	return err == nil && strings.HasSuffix(q.From, "\x00") && (q.FromRank.Of != 0) == (q.Selection == fsm.KeysNearestLimit)
 }
 
 // ListKeysResponse converts the result of View.ListKeys for the time now. It shortens a page that is too
@@ -251,8 +267,8 @@ func ListKeysResponse(req *tkcoordv1.ListKeysRequest, page []fsm.KeyStatus, more
 		w := listedKeyToProto(req, &page[i], now)
 		res.Keys, size = append(res.Keys, w), size+proto.Size(w)
 	}
-	if (more || len(res.Keys) < len(page)) && req.Selection != tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT {
-		res.NextPageToken = base64.RawURLEncoding.EncodeToString([]byte(page[len(res.Keys)-1].Key + "\x00"))
+	if more || len(res.Keys) < len(page) {
+		res.NextPageToken = pageTokenAfter(&page[len(res.Keys)-1])
 	}
 	return res
 }

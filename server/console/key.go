@@ -28,8 +28,6 @@ type keyPage struct {
 	CanTopUp     bool
 }
 
-type plan struct{ Name, Size string }
-
 func (v *visit) readKey(name, key string) (*tkcoordv1.KeyStatus, *failure) {
 	req := &tkcoordv1.GetKeyRequest{Policy: name, Key: key, Shortened: true}
 	res, f := callLeader[tkcoordv1.GetKeyResponse](v, tkcoordv1.Keys_GetKey_FullMethodName, req)
@@ -97,9 +95,7 @@ func (p *keyPage) addDetails(v *visit, s *tkcoordv1.KeyStatus) {
 	limit := limitOf(p.Policy, p.Name)
 	p.CanTopUp = limit.CountsInWindows() && !s.Unlimited
 	if limit == p.Policy.Policy { // A key's plan applies to all windows.
-		for name, size := range limit.Plans.All() {
-			p.Plans = append(p.Plans, plan{name, size.String()})
-		}
+		p.Plans = plansOf(limit)
 	}
 	if s.Record != nil || s.Used > 0 || p.Policy.Inherited {
 		return

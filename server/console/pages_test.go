@@ -59,6 +59,25 @@ func TestPolicyPages(t *testing.T) {
 	})
 }
 
+// Exhausted keys without a plan do not hide the paying customers who are about to run out.
+func TestNearestKeysByPlanAndPage(t *testing.T) {
+	run(t, 1, func(b browser) {
+		for i := range 22 {
+			b.api(1, "/v1/check", fmt.Sprintf(`{"policy": "api", "key": "free-%02d", "cost": 10}`, i))
+		}
+		b.api(1, "/v1/keys/set", `{"policy": "api", "key": "acme", "plan": "pro"}`)
+		b.api(1, "/v1/check", `{"policy": "api", "key": "acme", "cost": 19}`)
+		const path, next = "/console/policy?name=api", `href="([^"#]*)#nearest" rel="next"`
+		support := b.as("support")
+		first := support.get(path).want(200, "free-00", "free-19", "!free-20", "!acme")
+		support.get(first.find(next)).want(200, "!free-19", "free-20", "free-21", "acme", "First", "!Next")
+		support.get(path+"&plan=pro").want(200, "acme pro 19 20", "!free-")
+		support.get(support.get(path+"&plan=*").find(next)).want(200, "free-21", "!acme")
+		support.get(path+"&plan=gold").want(200, `the plans of policy "api" are`, "!acme")
+		support.get(path+"&page=AA").want(200, "of the previous page", "First")
+	})
+}
+
 func TestEdgesAndRegions(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -122,7 +122,29 @@ type policyPage struct {
 	Leases    *part[[]lease]
 	Shares    *part[*tkcoordv1.GetSharesResponse]
 	Occupancy *part[*tkcoordv1.GetOccupancyResponse]
-	Nearest   *part[*tkcoordv1.ListKeysResponse]
+	Nearest   *nearestKeys
+}
+
+// nearestKeys is one page of the keys that are nearest to their limit.
+type nearestKeys struct {
+	*part[*tkcoordv1.ListKeysResponse]
+	// Plan is the name of one of Plans, noPlan, or "" for all keys.
+	Plan  string
+	Plans []plan
+	// First and Next are the addresses of other pages, or "".
+	First, Next string
+}
+
+// noPlan is the value of the parameter "plan" that selects the keys without a plan. No plan can have this name.
+const noPlan = "*"
+
+type plan struct{ Name, Size string }
+
+func plansOf(p *policy.Policy) (all []plan) {
+	for name, size := range p.Plans.All() {
+		all = append(all, plan{name, size.String()})
+	}
+	return all
 }
 
 // A keyList is a ranking of keys.
@@ -158,10 +180,28 @@ func showPolicy(v *visit) {
 		page.Occupancy = v.readOccupancy(d.Name, "")
 	}
 	if d.CountsKeys() && !d.Inherited && !v.isUpdate() { // The leader scans all keys for this list, so it is not live.
-		req := &tkcoordv1.ListKeysRequest{Policy: d.Name, Selection: tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT, PageSize: 10}
-		page.Nearest = partOf(callLeader[tkcoordv1.ListKeysResponse](v, tkcoordv1.Keys_ListKeys_FullMethodName, req))
+		page.Nearest = v.readNearest(d)
 	}
 	v.show("policy", d.Name, "policies", page)
+}
+
+// readNearest returns the page that the parameters "plan" and "page" select.
+func (v *visit) readNearest(d definition) *nearestKeys {
+	n := &nearestKeys{Plan: v.param("plan"), Plans: plansOf(d.Policy)}
+	req := &tkcoordv1.ListKeysRequest{
+		Policy: d.Name, Selection: tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT, PageSize: maxRows, PageToken: v.param("page"),
+	}
+	if n.Plan != "" {
+		req.Plan = new(strings.TrimPrefix(n.Plan, noPlan))
+	}
+	n.part = partOf(callLeader[tkcoordv1.ListKeysResponse](v, tkcoordv1.Keys_ListKeys_FullMethodName, req))
+	if req.PageToken != "" {
+		n.First = link("policy", "name", d.Name, "plan", n.Plan)
+	}
+	if token := n.Value.GetNextPageToken(); token != "" {
+		n.Next = link("policy", "name", d.Name, "plan", n.Plan, "page", token)
+	}
+	return n
 }
 
 // addCounters adds the counters and the recovery hold of the policy, if the caller may read them.

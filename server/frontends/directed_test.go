@@ -236,7 +236,7 @@ func (w *world) compareListWithSilentHolder(s subject) {
 	}
 	want, err := client.get(ctx, s)
 	w.compare(observation{via: via, operation: "get", subject: s}, want, err, fields{"allowed": false, "reason": denial["reason"]})
-	listed, err := client.list(ctx, s.policy, allKeys)
+	listed, err := client.list(ctx, s.policy, allKeys, nil)
 	w.compare(observation{via: via, operation: "list", subject: s}, listed[s.key], err, want)
 }
 

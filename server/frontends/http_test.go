@@ -2,6 +2,7 @@ package frontends
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -140,16 +141,27 @@ func (c httpClient) get(ctx context.Context, s subject) (fields, error) {
 	return fieldsOf(res), err
 }
 
-func (c httpClient) list(ctx context.Context, p *policySpec, which selection) (map[string]fields, error) {
-	var res struct {
-		Keys []keyStatus `json:"keys"`
+func (c httpClient) list(ctx context.Context, p *policySpec, which selection, plan *string) (map[string]fields, error) {
+	query := url.Values{"policy": {p.name}, "select": {string(which)}, "page_size": {"2"}}
+	if plan != nil {
+		query.Set("plan", *plan)
+		query.Set("no_plan", fmt.Sprint(*plan == ""))
 	}
-	err := c.call(ctx, "/v1/keys?policy="+p.name+"&select="+string(which), nil, "", &res)
 	byKey := map[string]fields{}
-	for _, s := range res.Keys {
-		byKey[s.Key] = fieldsOf(s)
+	for {
+		var res struct {
+			Keys []keyStatus `json:"keys"`
+			Next string      `json:"next_page_token"`
+		}
+		err := c.call(ctx, "/v1/keys?"+query.Encode(), nil, "", &res)
+		for _, s := range res.Keys {
+			byKey[s.Key] = fieldsOf(s)
+		}
+		if err != nil || res.Next == "" {
+			return byKey, err
+		}
+		query.Set("page_token", res.Next)
 	}
-	return byKey, err
 }
 
 func (httpClient) offers(keyChange) bool { return true }
@@ -255,11 +267,15 @@ func (c consoleClient) get(ctx context.Context, s subject) (fields, error) {
 	}, nil
 }
 
-func (c consoleClient) list(ctx context.Context, p *policySpec, which selection) (map[string]fields, error) {
+func (c consoleClient) list(ctx context.Context, p *policySpec, which selection, plan *string) (map[string]fields, error) {
 	if which != keysInUse {
 		return nil, errNotOffered
 	}
-	page, err := c.page(ctx, "/console/policy?name="+p.name)
+	path := "/console/policy?name=" + p.name
+	if plan != nil {
+		path += "&plan=" + cmp.Or(*plan, "*")
+	}
+	page, err := c.page(ctx, path)
 	byKey := map[string]fields{}
 	for _, row := range consoleRow.FindAllStringSubmatch(consoleNearest.FindString(page), -1) {
 		used, _ := strconv.ParseInt(row[2], 10, 64) // The group has only digits.

@@ -223,6 +223,13 @@ func (w *world) view(via *frontEnd, s subject) {
 // viewList compares the given keys in a list with the reference. Only the cluster that owns a policy lists its keys.
 func (w *world) viewList(via *frontEnd, p *policySpec, which selection, keys []string) {
 	w.t.Helper()
+	w.viewListOfPlan(via, p, which, nil, keys)
+	w.viewListOfPlan(via, p, which, new(w.ref.key(keyID{p, keys[0]}).record.plan), keys)
+}
+
+// viewListOfPlan is like viewList for the keys with the given plan, or for all keys if plan is nil.
+func (w *world) viewListOfPlan(via *frontEnd, p *policySpec, which selection, plan *string, keys []string) {
+	w.t.Helper()
 	c, ok := via.client.(lister)
 	if !ok || via.site != p.owner() {
 		return
@@ -230,7 +237,7 @@ func (w *world) viewList(via *frontEnd, p *policySpec, which selection, keys []s
 	ctx, cancel := w.context()
 	defer cancel()
 	w.catchUp()
-	listed, err := c.list(ctx, p, which)
+	listed, err := c.list(ctx, p, which, plan)
 	if errors.Is(err, errNotOffered) {
 		return
 	}
@@ -240,6 +247,7 @@ func (w *world) viewList(via *frontEnd, p *policySpec, which selection, keys []s
 		maps.Copy(got, listed[key])
 		// The list of all keys includes the delegated ones, of which the root may know no usage.
 		isListed := w.ref.isListed(s.keyID, which) || which == allKeys && w.homeOf(s.keyID) != ""
+		isListed = isListed && (plan == nil || *plan == w.ref.key(s.keyID).record.plan)
 		want := fieldsOf(w.ref.status(s)).with("listed", isListed)
 		w.compare(w.observeKey(via, "list", s), got, err, want)
 	}

@@ -169,12 +169,12 @@ func (c sdkClient) get(ctx context.Context, s subject) (fields, error) {
 	return fieldsOf(sdkStatus(res)), err
 }
 
-func (c sdkClient) list(ctx context.Context, p *policySpec, which selection) (map[string]fields, error) {
+func (c sdkClient) list(ctx context.Context, p *policySpec, which selection, plan *string) (map[string]fields, error) {
 	selections := map[selection]edge.KeySelection{
 		keysWithRecords: edge.KeysWithRecords, keysInUse: edge.KeysNearestLimit, allKeys: edge.AllKeys,
 	}
 	byKey := map[string]fields{}
-	for s, err := range c.edge.Keys().List(ctx, p.name, edge.KeyQuery{Select: selections[which]}) {
+	for s, err := range c.edge.Keys().List(ctx, p.name, edge.KeyQuery{Select: selections[which], Plan: plan}) {
 		if err != nil {
 			return nil, err
 		}

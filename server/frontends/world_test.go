@@ -36,8 +36,8 @@ type (
 		get(context.Context, subject) (fields, error)
 	}
 	lister interface {
-		// list returns the fields of a keyStatus for each listed key.
-		list(context.Context, *policySpec, selection) (map[string]fields, error)
+		// list returns the fields of a keyStatus for each listed key. plan is nil for the keys of any plan or none.
+		list(ctx context.Context, p *policySpec, which selection, plan *string) (map[string]fields, error)
 	}
 	changer interface {
 		offers(keyChange) bool

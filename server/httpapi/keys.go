@@ -96,9 +96,19 @@ func (*getKeyInput) Resolve(ctx huma.Context) []error {
 type listKeysInput struct {
 	Policy    string `query:"policy" required:"true" minLength:"1" example:"api" doc:"The name of the policy."`
 	Prefix    string `query:"prefix" doc:"List only the keys that begin with it."`
+	Plan      string `query:"plan" doc:"List only the keys whose records name this plan."`
+	NoPlan    bool   `query:"no_plan" doc:"List only the keys whose records name none of the policy's plans."`
 	Select    string `query:"select" enum:"records,all,nearest" default:"records" doc:"all adds keys in use; nearest sorts those by usage."`
 	PageSize  int32  `query:"page_size" minimum:"1" maximum:"10000" default:"1000" doc:"The most keys to return."`
 	PageToken string `query:"page_token" doc:"The next_page_token of the previous page."`
+}
+
+// Resolve implements huma.Resolver.
+func (in *listKeysInput) Resolve(huma.Context) []error {
+	if in.NoPlan && in.Plan != "" {
+		return []error{&huma.ErrorDetail{Location: "query.no_plan", Message: "expected either plan or no_plan"}}
+	}
+	return nil
 }
 
 var keySelections = map[string]tkcoordv1.KeySelection{
@@ -181,9 +191,13 @@ func getKey(ctx context.Context, in *getKeyInput) (*response[jsonv1.KeyStatus], 
 }
 
 func listKeys(ctx context.Context, in *listKeysInput) (*response[jsonv1.KeyPage], error) {
-	res, err := call[tkcoordv1.ListKeysResponse](ctx, tkcoordv1.Keys_ListKeys_FullMethodName, &tkcoordv1.ListKeysRequest{
+	req := &tkcoordv1.ListKeysRequest{
 		Policy: in.Policy, Prefix: in.Prefix, Selection: keySelections[in.Select], PageSize: in.PageSize, PageToken: in.PageToken,
-	})
+	}
+	if in.NoPlan || in.Plan != "" {
+		req.Plan = &in.Plan
+	}
+	res, err := call[tkcoordv1.ListKeysResponse](ctx, tkcoordv1.Keys_ListKeys_FullMethodName, req)
 	if err != nil {
 		return nil, err
 	}

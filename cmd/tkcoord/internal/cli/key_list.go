@@ -18,8 +18,8 @@ import (
 const defaultNearest = 20
 
 func newKeyListCommand(a *cli) *cobra.Command {
-	var prefix string
-	var all, nearest bool
+	var prefix, plan string
+	var all, nearest, noPlan bool
 	var limit int
 	cmd := &cobra.Command{
 		Use:   "list POLICY",
@@ -27,6 +27,7 @@ func newKeyListCommand(a *cli) *cobra.Command {
 		Long: `List the keys of a policy that have a record, sorted by key. With --all, the
 list also has the keys that are in use and have no record. With --nearest, it
 has the keys that have used the largest fraction of their limit, highest first.
+--plan and --no-plan narrow each of these lists by the plan in a key's record.
 
 For a key that is delegated to a region, USED names that home and says how old
 the figure is. --all includes these keys, even if no usage is known yet.
@@ -34,21 +35,26 @@ the figure is. --all includes these keys, even if no usage is known yet.
 The keys are fetched in pages, which do not delay the cluster's other work.`,
 		Example: `  tkcoord key list api
   tkcoord key list api --all --prefix trial: --limit 50
-  tkcoord key list api --nearest`,
+  tkcoord key list api --nearest --plan pro`,
 		Args: wantArgs(1, 1, "one POLICY"),
 	}
 	cmd.Flags().StringVar(&prefix, "prefix", "", "list only the keys that begin with this `text`")
+	cmd.Flags().StringVar(&plan, "plan", "", "list only the keys that have the plan with this `name`")
+	cmd.Flags().BoolVar(&noPlan, "no-plan", false, "list only the keys that have no plan")
 	cmd.Flags().BoolVar(&all, "all", false, "also list the keys in use that have no record")
 	cmd.Flags().BoolVar(&nearest, "nearest", false, "list the keys that are nearest to their limit")
 	cmd.Flags().IntVar(&limit, "limit", 0,
 		fmt.Sprintf("list at most this `number` of keys (default all, or %d with --nearest)", defaultNearest))
 	return a.withKeySession(cmd, false, func(s *keySession, _ []string) error {
 		req := &tkcoordv1.ListKeysRequest{Policy: s.policy, Prefix: prefix}
+		if noPlan || plan != "" {
+			req.Plan = &plan
+		}
 		switch {
 		case cmd.Flags().Changed("limit") && limit < 1:
 			return usagef("--limit: got %d, want at least 1", limit)
-		case nearest && limit > fsm.MaxListedKeys:
-			return usagef("--limit: got %d, want at most %d with --nearest", limit, fsm.MaxListedKeys)
+		case cmd.Flags().Changed("plan") && (noPlan || plan == ""):
+			return usagef("want either --plan with the name of a plan, or --no-plan")
 		case nearest:
 			req.Selection, limit = tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT, cmp.Or(limit, defaultNearest)
 		case all:
