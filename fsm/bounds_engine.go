@@ -10,7 +10,7 @@ import (
 // boundEngine divides the bounds of the replicated state by the rule of package bound. Sessions,
 // stored responses, sequences, tickets, tombstones, slots and reservations are charged to the
 // caller whose command created them (see OnBehalf), and each such record names its caller. The
-// counts of keys, key records, leases and delegations are charged to their policy, because all callers of the
+// counts of keys, key records, references, leases and delegations are charged to their policy, because all callers of the
 // policy share them.
 //
 // A bound is checked only when a record is created, so a caller that has reached its part can still
@@ -43,6 +43,7 @@ const (
 	boundKeyRecords
 	boundReservations
 	boundDelegations
+	boundReferences
 	// Tombstones and ended reservations come last because operators do not see them: they have no
 	// setting of their own, and no request is refused for lack of one.
 	boundTombstones
@@ -65,6 +66,7 @@ var boundSpecs = [numBounds]struct {
 	boundKeyRecords:        {"key_records", func(s *Settings) *int { return &s.MaxKeyRecords }},
 	boundReservations:      {"reservations", func(s *Settings) *int { return &s.MaxReservations }},
 	boundDelegations:       {"delegations", func(s *Settings) *int { return &s.MaxDelegations }},
+	boundReferences:        {"references", func(s *Settings) *int { return &s.MaxReferences }},
 	boundEndedReservations: {"ended_reservations", func(s *Settings) *int { return &s.MaxReservations }},
 	boundTombstones:        {"tombstones", func(s *Settings) *int { return &s.MaxTickets }},
 }
@@ -213,6 +215,16 @@ func (e *boundEngine) checkKeyRecords(p *policyState, n int) error {
 	return e.refuse(boundKeyRecords, policyOwner(p.Name), u.Held(owner), u.Used())
 }
 
+// checkReferences returns an error that wraps ErrExhausted unless an owner may have n more references under
+// Settings.MaxReferences, after other owners have added addedElsewhere.
+func (e *boundEngine) checkReferences(owner bound.Owner, n, addedElsewhere int) error {
+	u := &e.usage[boundReferences]
+	if n <= u.Room(e.limit(boundReferences)-addedElsewhere, owner) {
+		return nil
+	}
+	return e.refuse(boundReferences, policyOwner(string(owner)), u.Held(owner), u.Used())
+}
+
 // addLeases charges n leases to the named policy. n is negative if leases were removed.
 func (e *boundEngine) addLeases(policy string, n int) {
 	if n != 0 {
@@ -237,7 +249,7 @@ func (e *boundEngine) describe() []bound.Status {
 	for id := range boundTombstones {
 		all[id] = e.usage[id].Status(boundSpecs[id].name, e.limit(id))
 	}
-	for _, id := range [...]boundID{boundLeases, boundKeyRecords, boundDelegations} {
+	for _, id := range [...]boundID{boundLeases, boundKeyRecords, boundDelegations, boundReferences} {
 		all[id].Largest = policyOwner(string(all[id].Largest))
 	}
 	budgets := &all[boundBudgets]

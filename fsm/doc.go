@@ -30,7 +30,7 @@
 //
 //	Files           What the engine keeps                                 Its rules
 //	session_*       the session of each edge and region
-//	keys_*          the records that give single keys another limit       policy
+//	keys_*          the records of single keys, and their references      policy
 //	ledger_*        the credits that are leased or spent in each window   escrow
 //	rate_*          the state of keys under GCRA, token buckets, etc.     strategy
 //	fair_*          each tenant's share of a common budget                escrow/fair

@@ -64,7 +64,7 @@ var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &slotTable, &responseTable, &auditTable,
 	&accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
-	&historyTable, &recoveredRateTable, &delegationTable, &heldKeyTable,
+	&historyTable, &recoveredRateTable, &delegationTable, &heldKeyTable, &referenceTable,
 }
 
 // commandList lists all commands.

@@ -253,6 +253,9 @@ func (j workJournal) fillRoot() {
 			Note:    AuditNote{Who: "ann", Role: "operator", What: "key"},
 		}
 	})
+	for i := range fullTable {
+		j.m.keys.rememberReference(j.m.policies.Edit([]byte("window")), referenceID{name: fmt.Sprint(i)}, referenceOutcome{}, 0)
+	}
 }
 
 func (j workJournal) runRootCommands() {

@@ -49,7 +49,7 @@ func tightSettings() Settings {
 	return Settings{
 		Rates: clock.DefaultRates(), MaxLeaseTTL: 40, SessionIdle: 400,
 		MaxBudgets: 7, MaxSessions: 3, MaxHolders: 3, MaxResponses: 5, MaxTickets: 40, MaxSlots: 40, MaxLeases: 1000,
-		MaxBatchResponses: 30, MaxReservations: 8, MaxDelegations: 8,
+		MaxBatchResponses: 30, MaxReservations: 8, MaxDelegations: 8, MaxReferences: 8,
 		MaxAudits: 4, MaxAuditBytes: 4000,
 	}
 }

@@ -18,11 +18,14 @@ import (
 // It counts nothing itself: a key has one count under a policy, in the engine that the policy selects,
 // whatever its limit is. That engine asks for the limit at each decision; see keyEngine.limitOf.
 //
+// The engine also keeps the references of operations on keys; see keys_reference.go.
+//
 // Only the root has the records of a policy that regions inherit.
 type keyEngine struct {
 	m *Machine // nil in a View
 
-	records *cow.Table[storedKeyRecord] // by policy ID and key
+	records    *cow.Table[storedKeyRecord] // by policy ID and key
+	references *cow.Table[storedReference] // by referenceID.tableKey
 
 	// limits counts the valid records that set a limit or a block, for each policy ID. It is derived from records.
 	limits map[uint32]*limitCounts
@@ -237,11 +240,12 @@ func (e *keyEngine) store(p *policyState, key []byte, r KeyRecord) {
 	e.count(&next, 1)
 }
 
-// dropAll drops all records of a policy in constant time. The sweep removes them later.
+// dropAll drops all records and references of a policy in constant time. The sweep removes them later.
 func (e *keyEngine) dropAll(p *policyState) {
-	if p.keyRecords == 0 {
+	if p.keyRecords == 0 && !p.hasReferences() {
 		return
 	}
+	e.uncountReferences(p)
 	e.m.bounds.release(boundKeyRecords, bound.Owner(p.Name), p.keyRecords)
 	p.keyRecords, p.recordsFrom = 0, e.m.nextVersion()
 	delete(e.limits, p.recordsID)

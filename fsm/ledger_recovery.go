@@ -49,3 +49,13 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 		}
 	}
 }
+
+// successorOf returns the ledger in which a recovery has kept the key's ledger id, or zero. old is the engine in the state that
+// was recovered.
+func (e *ledgerEngine) successorOf(old *ledgerEngine, key string, id ledgerID) ledgerID {
+	tableKey := newTableKey(id.count, key)
+	if before, kept := old.budgets.Get(tableKey), e.budgets.Get(tableKey); before != nil && kept != nil && before.id() == id {
+		return kept.id()
+	}
+	return ledgerID{}
+}

@@ -115,6 +115,8 @@ type policyState struct {
 	members []string
 	// keyRecords is the number of valid key records. The key engine derives it from its table.
 	keyRecords int
+	// references counts the valid references in the same way.
+	references referenceCounts
 	// pendingKeys is the number of keys that have pending units, and pendingLeases is the number of their
 	// leases. The rate engine derives both from its table.
 	pendingKeys, pendingLeases int

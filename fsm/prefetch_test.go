@@ -60,7 +60,7 @@ func crowded(t *testing.T, rnd *rand.Rand, results bool) *Machine {
 // The expected digest comes from a version without prefetching. The other tests have too few
 // records to enable prefetching.
 func TestLargeStateKeepsItsDigest(t *testing.T) {
-	const want = "139c1851e203e258457b168ecc29d6b9c5e62934ede1203efee094918e9fd1bd"
+	const want = "4c506b4bb511bc7e21bafc3c273521f7e38e05cc2cc15a69a7c6dac2c3e087d8"
 	for _, results := range []bool{true, false} {
 		m := crowded(t, rand.New(rand.NewPCG(1, 2)), results)
 		n := min(m.ledgers.budgets.Len(), m.sessions.count(), m.idempotency.count())

@@ -157,10 +157,10 @@ func (r *reader) recovery() Recovery {
 	}
 }
 
-// applyRecover starts a new generation. It keeps the secret, the policies, the key records and the
-// audit log, and drops the alarms, sessions, slots, stored responses and counts of keys, whose
-// times refer to the old cluster clock. The engines then carry over the usage of the keys, from
-// which a policy continues if it is reopened.
+// applyRecover starts a new generation. It keeps the secret, the policies, the key records, the
+// references and the audit log, and drops the alarms, sessions, slots, stored responses and counts of
+// keys, whose times refer to the old cluster clock. The engines then carry over the usage of the keys,
+// from which a policy continues if it is reopened.
 func (m *Machine) applyRecover(c Recover) Result {
 	if c.Generation <= m.recovery.Generation {
 		return Result{Err: fmt.Errorf("generation: %d, this one is %d: %w", c.Generation, m.recovery.Generation, ErrGeneration)}
@@ -195,6 +195,7 @@ func (m *Machine) applyRecover(c Recover) Result {
 	m.regions.applyRecovery()
 	m.policies.EditAll(func(p *policyState) { m.resetAfterRecovery(p) })
 	m.ledgers.recoverFrom(&old.ledgers, before)
+	m.keys.recoverReferences(func(key string, id ledgerID) ledgerID { return m.ledgers.successorOf(&old.ledgers, key, id) })
 	m.rates.recoverFrom(&old.rates, before)
 	m.fair.recoverFrom(&old.fair, before)
 	m.sketches.recoverFrom(&old.sketches, before)

@@ -24,7 +24,7 @@ type Settings struct {
 	// session. The sessions of regions never expire. A removed session's unreported credits count as
 	// used once their leases have ended.
 	SessionIdle clock.Millis
-	// The next nine fields bound the size of the state. Each bound is divided among callers or
+	// The fields up to MaxReferences bound the size of the state. Each bound is divided among callers or
 	// policies (see boundEngine), of which one alone can take 80 %. A command, key or lease request
 	// that needs another record beyond its part is refused with ErrExhausted.
 	MaxSessions int // of edges and regions
@@ -45,6 +45,8 @@ type Settings struct {
 	// MaxDelegations bounds the keys that a root has delegated to its regions, or that a region holds as their home. Other keys
 	// are decided at the root.
 	MaxDelegations int
+	// MaxReferences bounds the remembered references of operations on keys, such as top-ups, over all policies.
+	MaxReferences int
 	// MaxHolders bounds the holders of one budget in one window, and so the time that an operation on
 	// one ledger can take. It is not divided, because it affects only the callers of that key, and each
 	// of them can spend the whole budget anyway.
@@ -69,6 +71,7 @@ func DefaultSettings() Settings {
 		MaxKeyRecords:     5_000_000,
 		MaxReservations:   1_000_000,
 		MaxDelegations:    5_000_000,
+		MaxReferences:     5_000_000,
 		MaxTickets:        125_000,
 		MaxSlots:          1_250_000,
 		MaxBatchResponses: 8_000_000,
@@ -106,6 +109,7 @@ func (s Settings) Validate() error {
 		{"max_key_records", s.MaxKeyRecords},
 		{"max_reservations", s.MaxReservations},
 		{"max_delegations", s.MaxDelegations},
+		{"max_references", s.MaxReferences},
 		{"max_holders", s.MaxHolders},
 		{"max_responses", s.MaxResponses},
 		{"audit_records", s.MaxAudits},
@@ -133,6 +137,7 @@ func appendSettings(b []byte, s Settings) []byte {
 		int64(s.MaxBudgets), int64(s.MaxSessions), int64(s.MaxHolders), int64(s.MaxResponses),
 		int64(s.MaxTickets), int64(s.MaxSlots), int64(s.MaxLeases), int64(s.MaxBatchResponses),
 		int64(s.MaxAudits), int64(s.MaxAuditBytes), int64(s.MaxKeyRecords), int64(s.MaxReservations), int64(s.MaxDelegations),
+		int64(s.MaxReferences),
 	} {
 		b = binary.AppendUvarint(b, uint64(n))
 	}
@@ -157,6 +162,7 @@ func (r *reader) settings() Settings {
 		MaxKeyRecords:     r.int(),
 		MaxReservations:   r.int(),
 		MaxDelegations:    r.int(),
+		MaxReferences:     r.int(),
 		WorkPerEntry:      int(r.numberField(tagSettingsWorkPerEntry, maxWorkPerEntry)),
 	}
 	r.endOfFields()

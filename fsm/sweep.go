@@ -84,7 +84,7 @@ func (m *Machine) sweep(effort int) {
 // the same name would have to respect.
 func (m *Machine) canRemovePolicy(p *policyState) bool {
 	return p.deleted && p.Counters.keys == 0 && p.guard == nil && m.regions.minimumsEnded(p) &&
-		m.sketches.bytes(sketchID(p.id)) == 0 && p.keyRecords+m.penalties.count(p) == 0
+		m.sketches.bytes(sketchID(p.id)) == 0 && p.keyRecords+m.penalties.count(p) == 0 && !p.hasReferences()
 }
 
 func (m *Machine) onPolicyRemoved(p *policyState) {

@@ -39,6 +39,8 @@ const (
 
 	recordDelegation = 50
 	recordHeldKey    = 51
+
+	recordReference = 55
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the
@@ -110,7 +112,7 @@ type hooks struct {
 	// ignoredByIdle is true if Machine.Idle ignores the table, because its records stand for no
 	// credits or slots.
 	ignoredByIdle bool
-	// rarelyExpires is true if the records do not count towards the sweep's bound on visited records. The
+	// rarelyExpires is true if only removed records count towards the sweep's bound on visited records. The
 	// sweep skips their shards until one is due, so they must not slow down the sweep of other tables.
 	rarelyExpires bool
 	// expiresWithPolicy is true if a change of policies can make records expire earlier.
@@ -285,7 +287,7 @@ func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int
 	if e.expiresAt == nil && e.isExpired == nil || shard >= e.shards || t.Len() == 0 {
 		return 0, end
 	}
-	due := clock.MaxInstant
+	due, before := clock.MaxInstant, t.Len()
 	if e.dueAt != nil {
 		due = t.EditDue(shard, m.now, func(v *V) clock.Millis { return e.dueAt(m, v) }, func(v *V) { e.onDue(m, v) })
 	}
@@ -296,7 +298,7 @@ func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int
 		t.NoteShardExpiry(shard, due)
 	}
 	if e.rarelyExpires {
-		visited = 0
+		visited = before - t.Len()
 	}
 	return visited, t.NextShard(shard+1, end)
 }

@@ -26,6 +26,7 @@ var boundUsage = map[bound.Name]string{
 	"slots":           "maximum number of slots taken with Admit",
 	"budgets":         "maximum number of keys of all policies",
 	"delegations":     "maximum number of keys that have a home region",
+	"references":      "maximum number of remembered references of top-ups, refunds and restarts",
 	"key_records":     "maximum number of key records of all policies",
 	"reservations":    "maximum number of open reservations",
 	"leases":          "maximum number of leases, counting one for each key and edge",

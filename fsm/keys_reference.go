@@ -1,0 +1,237 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm/internal/cow"
+	"github.com/tkcoord/tkcoord/internal/bound"
+)
+
+// A reference is the caller's name for one operation on a key, such as the ID of a payment. An idempotency key covers the
+// retries of one call for a minute. A reference covers a business event, which its sender may repeat for days.
+//
+// A command calls findReference, then checkReferenceRoom before it changes anything, and rememberReference once it has
+// succeeded. References belong to the policy, never to one of its further windows, and are dropped with its key records.
+
+// MaxReferenceLen bounds a reference, in bytes.
+const MaxReferenceLen = 255
+
+const (
+	// referenceTTL is for how many ms a reference is remembered at least.
+	referenceTTL clock.Millis = 35 * 24 * 60 * 60 * 1000
+	// balanceReferenceTTL replaces referenceTTL under a window that never ends, because chargebacks arrive months late.
+	balanceReferenceTTL clock.Millis = 180 * 24 * 60 * 60 * 1000
+)
+
+// A referenceKind is a kind of operation. Each kind has its own references. Snapshots store the numbers.
+type referenceKind uint8
+
+const (
+	topUpReference referenceKind = iota
+	refundReference
+	restartReference
+	numReferenceKinds
+)
+
+// A referenceID identifies a reference within its policy.
+type referenceID struct {
+	kind      referenceKind
+	key, name string
+}
+
+// A storedReference is what the cluster remembers of an operation. Its times are on the cluster clock.
+type storedReference struct {
+	referenceID
+	referenceOutcome
+	policy               uint32 // policyState.recordsID
+	version              versionStamp
+	createdAt, expiresAt clock.Millis
+}
+
+// A referenceOutcome has the request and the result of a top-up or a refund. It is zero for other operations.
+type referenceOutcome struct {
+	// amount is the requested number of units, and window is the name of the requested further window, or "".
+	amount escrow.Credits
+	window string
+	// moved and windowEnded are Adjusted.Amount and Adjusted.WindowEnded of a refund, or of the revocation of a top-up.
+	moved       escrow.Credits
+	windowEnded bool
+	// ledger is the ledger that a top-up was added to, and revokedAt is when the top-up was revoked, or 0.
+	ledger    ledgerID
+	revokedAt clock.Millis
+}
+
+// checkReference returns an error unless name is a valid reference or "".
+func checkReference(name string) error {
+	if len(name) > MaxReferenceLen || !isPrintable(name) {
+		return fieldError("reference", abbreviate(name), "at most %d bytes of UTF-8 without control characters", MaxReferenceLen)
+	}
+	return nil
+}
+
+// tableKey returns the table key of the reference under the policy with the given recordsID. It is unambiguous, because
+// a name contains no zero byte.
+func (id referenceID) tableKey(recordsID uint32) []byte {
+	b := binary.BigEndian.AppendUint32(make([]byte, 0, 6+len(id.key)+len(id.name)), recordsID)
+	return append(append(append(append(b, byte(id.kind)), id.key...), 0), id.name...)
+}
+
+// referenceTable describes the table of references.
+var referenceTable = tableSpec[storedReference]{
+	name: "reference", record: recordReference, shards: budgetShards,
+	table: func(s *state) **cow.Table[storedReference] { return &s.keys.references },
+	append: func(b []byte, _ string, x *storedReference) []byte {
+		b = appendString(appendString(appendNumbers(b, int64(x.policy), int64(x.kind)), x.key), x.name)
+		b = appendNumbers(appendNumbers(b, x.version), x.createdAt, x.expiresAt)
+		b = appendBool(appendString(appendNumbers(b, x.amount, x.moved), x.window), x.windowEnded)
+		return appendNumbers(appendNumbers(b, int64(x.ledger.count)), x.ledger.start, x.revokedAt)
+	},
+	read: func(_ *loader, r *reader) ([]byte, *storedReference) {
+		x := &storedReference{
+			policy:      uint32(r.count(math.MaxUint32)),
+			referenceID: referenceID{referenceKind(r.count(uint64(numReferenceKinds - 1))), string(r.key()), r.string(MaxReferenceLen)},
+			version:     r.versionStamp(), createdAt: r.millis(), expiresAt: r.millis(),
+			referenceOutcome: referenceOutcome{
+				amount: r.credits(), moved: r.credits(), window: r.policyName(), windowEnded: r.bool(),
+				ledger: ledgerID{uint32(r.count(math.MaxUint32)), r.millis()}, revokedAt: r.millis(),
+			},
+		}
+		return x.tableKey(x.policy), x
+	},
+	verifiesAlone: true,
+	validate: func(m *Machine, _ string, x *storedReference) error {
+		if p := m.owner(x.policy); p != nil && p.recordsID != x.policy || x.policy >= m.nextPolicy || x.name == "" {
+			return fmt.Errorf("a reference of key %q is empty, or %d is not the ID of a policy", x.key, x.policy)
+		}
+		return checkReference(x.name)
+	},
+	charge: func(m *Machine, x *storedReference) charge {
+		if p := m.keys.policyOfReference(x); p != nil {
+			return charge{boundReferences, x.kind.ownerUnder(p), 1}
+		}
+		return charge{bound: boundReferences}
+	},
+	expiresAt: func(m *Machine, x *storedReference) clock.Millis {
+		if p := m.keys.policyOfReference(x); p != nil {
+			return p.recordExpiry(x.expiresAt)
+		}
+		return 0
+	},
+	onRemove: func(m *Machine, x *storedReference) { m.keys.countReference(x, -1) },
+	hooks: hooks{
+		ignoredByIdle: true, rarelyExpires: true, expiresWithPolicy: true, survivesRecovery: true,
+		rebuild: func(m *Machine) { m.keys.recountReferences() },
+		check:   func(m *Machine) error { return m.keys.checkReferenceCounts() },
+	},
+}
+
+// ownerUnder returns the owner whose part of Settings.MaxReferences a reference of this kind takes. Refunds have a part
+// of their own, so that an application that makes many of them cannot keep a billing system from recording payments.
+func (k referenceKind) ownerUnder(p *policyState) bound.Owner {
+	if k == refundReference {
+		return bound.Owner(p.Name + " (refunds)")
+	}
+	return bound.Owner(p.Name)
+}
+
+// policyOfReference returns the policy of a reference for reading, or nil if the policy has dropped the reference.
+func (e *keyEngine) policyOfReference(x *storedReference) *policyState {
+	if p := e.m.owner(x.policy); p != nil && x.isKeptBy(p) {
+		return p
+	}
+	return nil
+}
+
+func (x *storedReference) isKeptBy(p *policyState) bool {
+	return x.policy == p.recordsID && x.version >= p.recordsFrom
+}
+
+// findReference returns a reference of the policy for reading, or nil if it is not remembered. It may run concurrently with itself.
+func (e *keyEngine) findReference(p *policyState, id referenceID) *storedReference {
+	if x := e.references.Get(id.tableKey(p.recordsID)); x != nil && x.isKeptBy(p) && e.m.now < x.expiresAt {
+		return x
+	}
+	return nil
+}
+
+// checkReferenceRoom returns an error that wraps ErrExhausted unless the policy may have n more references of a kind. It assumes
+// that the same command first adds addedElsewhere references to other policies.
+func (e *keyEngine) checkReferenceRoom(p *policyState, kind referenceKind, n, addedElsewhere int) error {
+	return e.m.bounds.checkReferences(kind.ownerUnder(p), n, addedElsewhere)
+}
+
+// rememberReference stores a reference, or replaces its outcome. p must be writable. windowEnd is the end of the window that the
+// operation has changed, on the cluster clock, or 0. The reference is remembered until then, and for at least referenceTTL from now.
+func (e *keyEngine) rememberReference(p *policyState, id referenceID, outcome referenceOutcome, windowEnd clock.Millis) {
+	if windowEnd >= Forever {
+		windowEnd = e.m.after(balanceReferenceTTL)
+	}
+	x := &storedReference{id, outcome, e.m.ensureRecordsID(p), e.m.currentVersion(), e.m.now, max(windowEnd, e.m.after(referenceTTL))}
+	if old := e.findReference(p, id); old != nil {
+		x.createdAt, x.expiresAt = old.createdAt, max(x.expiresAt, old.expiresAt)
+	}
+	tableKey := id.tableKey(x.policy)
+	if old := e.references.Get(tableKey); old != nil {
+		e.countReference(old, -1)
+	}
+	e.references.PutAt(e.references.Locate(tableKey), tableKey, x, x.expiresAt)
+	e.countReference(x, 1)
+}
+
+// recoverReferences makes each top-up refer to the ledger in which a recovery has kept it.
+func (e *keyEngine) recoverReferences(successorOf func(key string, id ledgerID) ledgerID) {
+	e.references.EditAll(func(x *storedReference) { x.ledger = successorOf(x.key, x.ledger) })
+}
+
+// referenceCounts has the number of a policy's references of each kind.
+type referenceCounts [numReferenceKinds]int
+
+func (p *policyState) hasReferences() bool { return p.references != referenceCounts{} }
+
+// countReference is like keyEngine.count for a reference.
+func (e *keyEngine) countReference(x *storedReference, n int) {
+	if p := e.m.policies.Edit([]byte(e.m.names[x.policy])); p != nil && x.isKeptBy(p) {
+		p.references[x.kind] += n
+		e.m.bounds.add(charge{boundReferences, x.kind.ownerUnder(p), n})
+	}
+}
+
+// uncountReferences updates the derived state for a policy that drops all its references.
+func (e *keyEngine) uncountReferences(p *policyState) {
+	for kind := range numReferenceKinds {
+		e.m.bounds.release(boundReferences, kind.ownerUnder(p), p.references[kind])
+	}
+	p.references = referenceCounts{}
+}
+
+// recountReferences rebuilds the derived state from the references.
+func (e *keyEngine) recountReferences() {
+	e.m.bounds.reset(boundReferences)
+	e.m.policies.EditIf((*policyState).hasReferences, func(p *policyState) { p.references = referenceCounts{} })
+	for _, x := range e.references.All() {
+		e.countReference(x, 1)
+	}
+}
+
+// checkReferenceCounts returns an error if the references of a policy are counted wrongly.
+func (e *keyEngine) checkReferenceCounts() error {
+	found := make(map[uint32]referenceCounts)
+	for _, x := range e.references.All() {
+		if counts := found[x.policy]; e.policyOfReference(x) != nil {
+			counts[x.kind]++
+			found[x.policy] = counts
+		}
+	}
+	var errs []error
+	for name, p := range e.m.policies.Sorted() {
+		if p.references != found[p.recordsID] {
+			errs = append(errs, fmt.Errorf("policy %q counts %d references and has %d", name, p.references, found[p.recordsID]))
+		}
+	}
+	return errors.Join(errs...)
+}
