@@ -27,14 +27,15 @@ type Decision struct {
 	Held int64
 	// ResetAt is the end of the window on the cluster clock (the root's, for a budget that is
 	// leased through a region), and ResetAfter estimates the time until then. Each is zero if it is
-	// unknown. Under a strategy without fixed windows, such as gcra, ResetAt is when the key has its whole
+	// unknown, and for a prepaid balance, which never resets.
+	// Under a strategy without fixed windows, such as gcra, ResetAt is when the key has its whole
 	// limit again, which a local decision estimates. A guard sets ResetAt to the current local time.
 	ResetAt    time.Time
 	ResetAfter time.Duration
 	// RetryAfter is how long the client should wait before it retries a denied request. With
 	// ReasonLimit it is the shortest wait after which the request is admitted, unless other requests use
-	// the key. It is 0 if waiting does not help: with ReasonTooLarge, for a block without an end, and with
-	// ReasonNone.
+	// the key. It is 0 if waiting does not help: with ReasonTooLarge and ReasonInsufficientBalance,
+	// for a block or a recovery hold without an end, and with ReasonNone.
 	RetryAfter time.Duration
 	// Window is the length of the policy's fixed window. It is 0 for calendar windows, whose length
 	// varies, for strategies without such windows, such as gcra, and for guards.
@@ -58,7 +59,7 @@ const Unlimited = int64(escrow.MaxCredits)
 
 // waitingNeverHelps reports whether d is a denial that only a change of the key or the policy can lift.
 func (d *Decision) waitingNeverHelps() bool {
-	return d.Reason == ReasonTooLarge || d.Reason == ReasonBlocked && d.RetryAfter == 0
+	return d.Reason.WaitingNeverHelps(d.RetryAfter != 0)
 }
 
 // A Reason says why a request was refused. Its String method returns a name such as "LIMIT".
@@ -84,6 +85,8 @@ const (
 	ReasonBlocked = strategy.ReasonBlocked
 	// ReasonReserved means that open reservations hold the rest of the limit. They may be settled for less.
 	ReasonReserved = strategy.ReasonReserved
+	// ReasonInsufficientBalance means that the key's prepaid balance does not cover the cost. A top-up helps, and waiting does not.
+	ReasonInsufficientBalance = strategy.ReasonInsufficientBalance
 	// ReasonUnavailable means that the cluster did not decide in time, so the fail policy did.
 	ReasonUnavailable = strategy.ReasonUnavailable
 	// ReasonOverloaded means that the cluster shed the request, so the fail policy decided it.

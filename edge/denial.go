@@ -61,7 +61,7 @@ func (k *Key) findDenial(at clock.Nanos, n int64, plan string) *cachedDenial {
 		return k.findBlock(at)
 	case c.Reason == ReasonBlocked, c.plan != plan:
 		return nil
-	case c.Reason == ReasonTooLarge && isFresh:
+	case c.waitingNeverHelps() && isFresh, c.Reason == ReasonInsufficientBalance && k.edge.unreachable.Load():
 		return c
 	case age >= clock.Nanos(c.RetryAfter), n > c.cost && (!c.coversMore || n > c.Limit):
 		return nil

@@ -116,7 +116,7 @@ func (l *Limiter) recordAdmission(c *charge, earns bool) {
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	now, end := e.now(), clock.Millis(c.ResetAt.UnixMilli())
+	now, end := e.now(), clock.Millis(unixMillis(c.ResetAt))
 	refillTime := clock.Nanos(l.refillMillis.Load()) * clock.NanosPerMilli
 	if c.Window > 0 {
 		k.windowLen = clock.Nanos(c.Window)

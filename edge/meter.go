@@ -181,6 +181,9 @@ func (m *Meter) recordResult(key string, res *tkcoordv1.BatchResult) Decision {
 	defer m.mu.Unlock()
 	k, now := m.key(key), m.edge.now()
 	k.limit, k.remaining, k.receivedAt, k.resetAt = d.Limit, d.Remaining, now, now+clock.Nanos(d.ResetAfter)
+	if d.ResetAt.IsZero() && !d.Reason.Undecided() { // A prepaid balance never resets.
+		k.resetAt = never
+	}
 	return d
 }
 

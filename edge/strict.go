@@ -155,7 +155,7 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *thrott
 	}
 	return Decision{
 		Allowed: d.GetAllowed(), Reason: Reason(d.GetReason()), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
-		ResetAt: time.UnixMilli(d.GetResetAt()), ResetAfter: duration(d.GetResetAt() - now), RetryAfter: duration(d.TrueRetryAfterMs()),
+		ResetAt: timeOfMillis(d.GetResetAt()), ResetAfter: duration(d.GetResetAt() - now), RetryAfter: duration(d.TrueRetryAfterMs()),
 		Window: duration(l.windowMillis.Load()), Source: FromExchange, Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
 		RemainingIsEstimate: d.GetRemainingIsEstimate(),
 	}

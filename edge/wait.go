@@ -22,7 +22,7 @@ import (
 //
 // Wait fails without waiting any longer:
 //
-//   - with [ErrNeverAllowed] if n exceeds the key's limit, or the key is blocked without an end;
+//   - with [ErrNeverAllowed] if n exceeds the key's limit or prepaid balance, or the key is blocked without an end;
 //   - with [ErrDeadlineTooSoon] once the retry time and the callers ahead show that the request cannot
 //     be admitted before the deadline of ctx;
 //   - with the error of ctx when ctx ends, and with [ErrClosed] when the edge is closed;

@@ -3,6 +3,8 @@ package escrow
 import (
 	"errors"
 	"fmt"
+
+	"github.com/tkcoord/tkcoord/clock"
 )
 
 // Kind selects how a cadence divides time into windows.
@@ -15,10 +17,15 @@ const (
 	CalendarMonth                   // from the first of a month to the next
 	CalendarQuarter                 // three months from the first of January, April, July or October
 	CalendarYear                    // from the first of January to the next
+	Never                           // one window, which ends at NoEnd
 )
+
+// NoEnd is the end of a window that never ends. No API shows it as a time.
+const NoEnd = clock.MaxInstant
 
 var kindNames = map[Kind]string{
 	Fixed: "fixed", CalendarDay: "day", CalendarWeek: "week", CalendarMonth: "month", CalendarQuarter: "quarter", CalendarYear: "year",
+	Never: "never",
 }
 
 func (k Kind) String() string {
@@ -28,9 +35,12 @@ func (k Kind) String() string {
 	return fmt.Sprintf("Kind(%d)", uint8(k))
 }
 
+// IsCalendar reports whether the windows of k follow the calendar.
+func (k Kind) IsCalendar() bool { return k >= CalendarDay && k <= CalendarYear }
+
 // ParseKind is the inverse of Kind.String. ok is false if no kind has the name.
 func ParseKind(name string) (k Kind, ok bool) {
-	for k = Fixed; k <= CalendarYear; k++ {
+	for k = Fixed; k <= Never; k++ {
 		if kindNames[k] == name {
 			return k, true
 		}
@@ -107,6 +117,10 @@ func (c Cadence) Validate() error {
 		if c.Zone != "" && c.OffsetMinutes != 0 {
 			errs = append(errs, fmt.Errorf("a cadence with a time zone has no offset (%d minutes)", c.OffsetMinutes))
 		}
+	case Never:
+		if c.Zone != "" || c.OffsetMinutes != 0 {
+			errs = append(errs, errors.New("a window that never ends has no time zone"))
+		}
 	default:
 		errs = append(errs, fmt.Errorf("unknown cadence kind %d", c.Kind))
 	}
@@ -125,6 +139,9 @@ func (c Cadence) windowOf(billingDay int, t Millis) Window {
 	if c.Kind == Fixed {
 		start := c.Anchor + floorDiv(t-c.Anchor, c.Period)*c.Period
 		return Window{start, start + c.Period}
+	}
+	if c.Kind == Never {
+		return Window{0, max(NoEnd, t+1)} // The window must contain even the last instant of the clock.
 	}
 	d := c.dayAt(t)
 	first, next := d, d+1
@@ -247,7 +264,7 @@ const MaxLease Millis = 600_000
 func (c Cadence) MaxLeaseTTL(maxTTL Millis) Millis {
 	length := c.Period
 	if c.Kind != Fixed {
-		length = day // Every calendar window is long enough to reach MaxLease.
+		length = day // Every other window is long enough to reach MaxLease.
 	}
 	return min(maxTTL, max(leaseTTLLowerBound, min(MaxLease, length/leaseTTLDivisor)))
 }

@@ -204,7 +204,7 @@ func (x *part) denyOnHold(now clock.Millis) {
 	limit = min(limit, cmp.Or(x.ownLimit, limit))
 	x.Decision = strategy.Decision{Reason: strategy.ReasonRecovering, Limit: limit, ResetAt: int64(end), RetryAfter: int64(end - now)}
 	x.balance = Balance{}
-	if x.need-x.ahead > limit && !x.isIncurred {
+	if x.need-x.ahead > limit && !x.isIncurred && !x.policy.IsBalance() {
 		x.MarkTooLarge()
 	}
 }

@@ -63,7 +63,7 @@ func joinDecisions(a, b strategy.Decision) strategy.Decision {
 	for _, x := range [...]*strategy.Decision{&a, &b} {
 		switch {
 		case x.Allowed || x.Reason != strategy.ReasonBlocked || d.Reason == strategy.ReasonBlocked:
-		case d.Reason == strategy.ReasonTooLarge:
+		case d.Reason.WaitingNeverHelps(d.RetryAfter != 0):
 			d = *x
 		default: // The retry must also wait for the other limit.
 			d.Reason, d.Contract = strategy.ReasonBlocked, strategy.Deviation{}
@@ -80,8 +80,11 @@ func joinDecisions(a, b strategy.Decision) strategy.Decision {
 	return d
 }
 
-// joinForecasts returns the forecast for a key under two limits.
+// joinForecasts returns the forecast for a key under two limits. The times of a are 0 if it is a prepaid balance.
 func joinForecasts(a, b strategy.Forecast) strategy.Forecast {
+	if a.FullAt == 0 && a.SpendableNow <= b.SpendableNow {
+		return a
+	}
 	if b.SpendableNow < a.SpendableNow || b.SpendableNow == a.SpendableNow && b.NextReplenishAt > a.NextReplenishAt {
 		a, b = b, a
 	}

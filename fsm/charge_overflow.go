@@ -70,13 +70,17 @@ func countNewRecords(earlier []part, x *part) (ofPolicy, inTotal int) {
 
 // sketchesOverflow reports whether the costs of keys that overflow are counted in the sketch. Under policy.Deny, only
 // incurred costs are counted at all. Under policy.Allow nothing is, because the sketch's estimates could deny other keys.
-func (p *policyState) sketchesOverflow() bool { return p.Overflow() != policy.Allow }
+// Under a prepaid balance nothing is either, because an estimate would become the debt of a new customer.
+func (p *policyState) sketchesOverflow() bool { return p.Overflow() != policy.Allow && !p.IsBalance() }
 
 // markOverflow marks d as the decision for a key that overflows at now, on the cluster clock. If the
 // policy denies such keys, d becomes a denial until the time at which a record would have been reset,
 // because other records probably expire within the same time.
 func (p *policyState) markOverflow(d *strategy.Decision, now clock.Millis) {
 	d.Overflow = true
+	if p.IsBalance() && !d.Allowed { // The key needs a top-up in any case, and that makes room for it.
+		return
+	}
 	if d.Reason == strategy.ReasonLimit {
 		d.Reason = strategy.ReasonTooManyKeys // The usage is only the sketch's estimate.
 	}
@@ -101,7 +105,7 @@ func (m *Machine) estimateOf(p *policyState, k *resolvedKey, now clock.Millis) s
 	}
 	// The other policies of a pool may count the key in the sketch although it has a record under this one.
 	if m.sketches.isEmpty() || p.members == nil && now >= p.pooledUntil && m.keys.bypassesSketch(p, k.key, now) ||
-		m.delegations.isDelegated(p, k.key) {
+		m.delegations.isDelegated(p, k.key) || p.IsBalance() {
 		return strategy.Summary{}
 	}
 	return m.sketches.estimate(p.sketchID(), k.key, p.rate, now)

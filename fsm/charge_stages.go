@@ -418,7 +418,7 @@ func (c *charging) countCosts() {
 }
 
 // completeDecisions adds to the decision of each counter what the counter does not know: a recovery hold, onMaxKeys, the end of a
-// temporary limit, and the key's block.
+// temporary limit, that a prepaid balance has no end, and the key's block.
 func (c *charging) completeDecisions() {
 	for i := range c.parts {
 		x := &c.parts[i]
@@ -433,6 +433,9 @@ func (c *charging) completeDecisions() {
 		}
 		if x.Reason == strategy.ReasonLimit && x.limit.expiresAt != 0 {
 			c.shortenRetry(x)
+		}
+		if x.policy.IsBalance() {
+			completeBalanceDecision(&x.Decision, c.now)
 		}
 		if x.isBlocked() {
 			markBlocked(&x.Decision, x.limit.blockedUntil, c.timeOf(x))

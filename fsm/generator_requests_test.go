@@ -14,8 +14,8 @@ var generatorPools = []string{"x", "p1"}
 
 // widen changes a policy to a random kind.
 func (s *generator) widen(p *policy.Policy) {
-	shape := pick(s, "shape", "plain", "leased by nodes", "fleet", "overdraft", "concurrency", "fair")
-	if shape != "fleet" && shape != "fair" && s.one("cells", 2) == 1 {
+	shape := pick(s, "shape", "plain", "leased by nodes", "fleet", "overdraft", "concurrency", "fair", "balance")
+	if shape != "fleet" && shape != "fair" && shape != "balance" && s.one("cells", 2) == 1 {
 		p.Rate = s.rate()
 		p.Strategy, p.Limit, p.Cadence = p.Rate.Name, 0, escrow.Cadence{}
 	}
@@ -36,6 +36,11 @@ func (s *generator) widen(p *policy.Policy) {
 			p.Cadence = escrow.Cadence{Kind: escrow.Fixed, Period: 100}
 		}
 		if counter := pick(s, "pool", generatorPools...); p.HasFixedWindows() && counter != p.Name && s.one("shared", 4) > 0 {
+			p.Counter = counter
+		}
+	case "balance":
+		p.Cadence, p.Limit, p.Overdraft = escrow.Cadence{Kind: escrow.Never}, pick(s, "initial", p.Limit, 0), s.one("overdraft", 2) == 1
+		if counter := pick(s, "pool", generatorPools...); counter != p.Name && s.one("shared", 2) > 0 {
 			p.Counter = counter
 		}
 	case "concurrency":

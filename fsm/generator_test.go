@@ -175,7 +175,7 @@ func (s *generator) policy(name string) policy.Policy {
 		s.widen(&p)
 	}
 	p.OnMaxKeys = pick(s, "onMaxKeys", policy.Sketch, policy.Sketch, policy.Deny, policy.Allow)
-	if s.noSketches && p.OnMaxKeys == policy.Sketch {
+	if s.noSketches && p.OnMaxKeys == policy.Sketch || p.IsBalance() {
 		p.OnMaxKeys = policy.Deny
 	}
 	return p

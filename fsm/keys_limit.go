@@ -99,7 +99,7 @@ func (e *keyEngine) endOfBlock(p *policyState, key []byte, r *KeyRecord, now clo
 	return max(r.BlockedUntil, e.m.penalties.blockedUntil(p, key, now))
 }
 
-// blockedRetry is the retry time that the ThrottleKit contract reports for a block without an end, in ms.
+// blockedRetry is the retry time that the ThrottleKit contract reports for a denial without an end, in ms.
 // The contract has no way to say that waiting does not help.
 const blockedRetry = 60_000
 

@@ -175,6 +175,9 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 		s.Record, s.KeyUsage, s.Home = ops.m.keys.recordOf(p, k.key, now), counter.usageOf(p, k, now), ops.m.delegations.homeOf(p, k.key)
 		ops.showRecovered(p, k, now, &s.KeyUsage)
 	}
+	if p.IsBalance() {
+		s.ResetAt = hideNoEnd(s.ResetAt)
+	}
 	if s.Source == FromPattern {
 		s.Pattern = k.limit.name
 	} else {

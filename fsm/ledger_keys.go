@@ -140,6 +140,9 @@ func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, rese
 	at := e.locate(p, k.key)
 	b := e.editBudgetAt(p, at, e.m.tableKey(p.id, k.key))
 	from := e.supplyOf(p, k, b, e.m.now)
+	if err := p.checkBalanceAdjustment(c.Kind, from.End, e.m.now); err != nil {
+		return 0, nil, err
+	}
 	if from.onHold {
 		return 0, nil, p.holdError()
 	}
@@ -162,7 +165,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, rese
 		return 0, nil, err
 	}
 	if b == nil {
-		if err := e.m.checkKeyCapacity(p, k.key); err != nil {
+		if err := e.checkRoomForAdjustment(p, k.key); err != nil {
 			return 0, nil, fmt.Errorf("%w; a key that has a record always has room", err)
 		}
 	}
@@ -179,6 +182,15 @@ func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, rese
 		e.recallLeases(p, k.key) // Holders learn what remains only from a lease response.
 	}
 	return amount, nil, nil
+}
+
+// checkRoomForAdjustment returns an error that wraps ErrExhausted if an adjustment cannot create the budget of a key. A prepaid
+// balance is exempt from maxKeys here, so that keys which have never paid cannot lock out one that does.
+func (e *ledgerEngine) checkRoomForAdjustment(p *policyState, key []byte) error {
+	if p.IsBalance() && !e.m.keys.guaranteesRoom(p, key, e.m.now) {
+		return e.m.bounds.checkBudgets(p, 0, 0)
+	}
+	return e.m.checkKeyCapacity(p, key)
 }
 
 // limitChanged implements keyCounter.

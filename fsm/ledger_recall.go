@@ -259,7 +259,7 @@ func (e *ledgerEngine) decide(p *policyState, b *budget, from *supply, cost, own
 		missing += b.Outstanding()
 	}
 	switch {
-	case cost > limit && missing > leased.total+from.unspent(b):
+	case cost > limit && missing > leased.total+from.unspent(b) && !p.IsBalance():
 		// A top-up can make room for a cost above the limit, but a later window cannot.
 		d.MarkTooLarge()
 	case !from.live:

@@ -32,7 +32,7 @@ func (p *policyState) acceptsBillingDays() bool {
 // recoveredWindow returns the window in which a key keeps its usage after a recovery. w is the
 // policy's recoveryWindow, and end is the end of the key's window before the recovery.
 func (p *policyState) recoveredWindow(w escrow.Window, end clock.Millis) escrow.Window {
-	if p.handover.HasBillingDays(p.Cadence, w.Start) {
+	if p.handover.HasBillingDays(p.Cadence, w.Start) || p.IsBalance() { // A revoked window must not become a balance.
 		w.End = min(w.End, end)
 	}
 	return w

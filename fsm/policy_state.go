@@ -268,7 +268,7 @@ func appendPolicyState(b []byte, p *policyState) []byte {
 	b = appendNumbers(appendNumbers(appendBool(b, p.deleted), p.recordsKeptUntil), p.recordsFrom, p.penaltiesFrom)
 	b = appendCounters(appendStructs(b, p.revocations, appendRevocation), &p.Counters)
 	b = appendNumbers(appendBool(b, p.isRestoring), p.restoredShards)
-	if p.Cadence.Kind > escrow.Fixed {
+	if p.Cadence.Kind.IsCalendar() {
 		b = appendHandover(b, &p.handover)
 	}
 	b = appendPolicyTopology(appendGuardState(b, p.guard), tagPolicyTopology, &p.policyTopology)
@@ -299,7 +299,7 @@ func (l *loader) policy(r *reader) ([]byte, *policyState) {
 		isRestoring:      r.bool(),
 		restoredShards:   int(r.count(budgetShards - 1)),
 	}
-	if p.Cadence.Kind > escrow.Fixed {
+	if p.Cadence.Kind.IsCalendar() {
 		p.handover = r.handover()
 	}
 	if err := l.m.preparePolicy(p); r.err == nil && err != nil {

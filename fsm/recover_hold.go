@@ -17,7 +17,8 @@ import (
 //   - A budget that counts in windows is held until the window that contains the recovery has
 //     ended, and until all leases have expired, which takes at most the policy's maximum lease TTL.
 //     If keys have billing days, that is the window of the day that ends last. In a region, the
-//     budgets of the root get no recovery hold.
+//     budgets of the root get no recovery hold. The window of a prepaid balance never ends, so only an
+//     operator ends its hold.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
 //     maximum TTL.
 //   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and

@@ -152,7 +152,7 @@ func isReopened(s *state, q *policy.Policy) bool {
 
 // A Hold is the recovery hold of a policy. The zero Hold means that there is none.
 type Hold struct {
-	// Until is when the hold ends by itself, on the cluster clock.
+	// Until is when the hold ends by itself, on the cluster clock, or escrow.NoEnd if only a Reopen ends it.
 	Until clock.Millis
 	// Refills is true if the keys are not denied until then, but start as exhausted and regain
 	// their limit at the policy's rate.

@@ -34,7 +34,7 @@ import (
 //	come any number of weighs TENANT THOUSANDTHS.
 //	A policy can be followed by block-for MS, and by window NAME RATE [meter] [window-plan NAME SIZE].
 //	LEASE is INDEX.POSITION/NONCE, or any other word as it is.
-//	CADENCE is 1000, 1000@250, day, week, month, month+60 or month-60.
+//	CADENCE is 1000, 1000@250, day, week, month, month+60, month-60 or never.
 //	LEASE_REQUEST is POLICY/KEY NEED..WANT [in WINDOW] [used N] [returned N] [expect N] [cost N]
 //	[leave] [irrevocable] [unrecoverable N].
 //
@@ -223,8 +223,7 @@ func (p *words) cadence() (policy.Strategy, escrow.Cadence) {
 		name, tail = w[:i], strings.TrimPrefix(w[i:], "@")
 	}
 	extra, _ := strconv.ParseInt(tail, 10, 64)
-	kinds := map[string]escrow.Kind{"day": escrow.CalendarDay, "week": escrow.CalendarWeek, "month": escrow.CalendarMonth}
-	if k, ok := kinds[name]; ok {
+	if k, ok := escrow.ParseKind(name); ok {
 		return policy.FixedWindow, escrow.Cadence{Kind: k, OffsetMinutes: int32(extra)}
 	}
 	period, err := strconv.ParseInt(name, 10, 64)

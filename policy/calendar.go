@@ -29,17 +29,20 @@ const maxOffsetMinutes = 840
 // calendarKindOf returns the kind of a period that is written as a word, such as month.
 func calendarKindOf(period *node) (k escrow.Kind, ok bool) {
 	k, ok = escrow.ParseKind(period.value)
-	return k, ok && k != escrow.Fixed
+	return k, ok && k.IsCalendar()
 }
 
 // readCadence reads the period of a limit with fixed windows, and the keys that place those windows. Its second
 // result is like that of readLimit.
 func (m section) readCadence() (c escrow.Cadence, what string) {
-	const want = "a duration such as 30s, 1m or 1h30m, or day, week, month, quarter or year"
+	const want = "a duration such as 30s, 1m or 1h30m, or day, week, month, quarter, year or never"
 	e := m.find("period")
 	if e == nil {
 		m.reportMissing("period", want)
 		return c, ""
+	}
+	if e.node.value == escrow.Never.String() {
+		return escrow.Cadence{Kind: escrow.Never}, "a prepaid balance"
 	}
 	kind, isCalendar := calendarKindOf(&e.node)
 	if !isCalendar && !strings.ContainsAny(e.node.value, "0123456789") && durationsByName[e.node.value] == "" {
@@ -133,9 +136,7 @@ func (w *writer) cadence(c escrow.Cadence) {
 }
 
 // followsCalendar reports whether the policy has a calendar period.
-func (p *Policy) followsCalendar() bool {
-	return p.Cadence != escrow.Cadence{} && p.Cadence.Kind != escrow.Fixed
-}
+func (p *Policy) followsCalendar() bool { return p.Cadence.Kind.IsCalendar() }
 
 // zoneText returns the value of the key timezone for c, or "" if c has the default.
 func zoneText(c escrow.Cadence) string {

@@ -57,7 +57,7 @@ func TestCalendarProblems(t *testing.T) {
 		{"period: day, billingDays: true", "does not use it"},
 		{"period: quarter, billingDays: true", "does not use it"},
 		{"period: 24h, timezone: UTC", "does not use it"},
-		{"period: rolling", "or day, week, month, quarter or year"},
+		{"period: rolling", "or day, week, month, quarter, year or never"},
 		{"period: day, strategy: gcra", "only the strategy fixedWindow follows the calendar"},
 		{"period: day, fairShare: true", "with a duration as its period"},
 		{"period: month, billingDays: true, counter: team", "excludes billingDays"},

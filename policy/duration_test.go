@@ -40,7 +40,7 @@ func TestDurationProblems(t *testing.T) {
 		{window + "1m, leasing: {batch: 2, returnIdleAfter: 30}", "returnIdleAfter: got 30: needs a unit"},
 		{window + "minute", "write `period: 1m`"},
 		{gcra + "hourly", "write `period: 1h`"},
-		{window + "soon", "must be a duration such as 30s, 1m or 1h30m, or day, week, month, quarter or year"},
+		{window + "soon", "must be a duration such as 30s, 1m or 1h30m, or day, week, month, quarter, year or never"},
 		{gcra + "soon", malformed},
 		{window + "1 minute", malformed},
 		{window + "1h30", malformed},

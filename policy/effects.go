@@ -91,7 +91,7 @@ func countingMethod(p *Policy) string {
 // the windows of a ledger, in the tenant shares of a fair.Allocator, or has pending units. Unlike
 // Serves(Lease), it is true for a concurrency limit with fixed windows.
 func isLeasable(p *Policy) bool {
-	return p.Counter == "" && (countingMethod(p) == inWindows || p.Serves(Lease))
+	return p.Counter == "" && !p.IsBalance() && (countingMethod(p) == inWindows || p.Serves(Lease))
 }
 
 // minLeasedLimit is the smallest limit or burst of which the cluster grants a lease; see
@@ -166,7 +166,7 @@ func effectsOfDeleting(p Policy) []string {
 	if isLeasable(&p) {
 		notes[0] += ", for " + maxLeaseTTLText(&p) + " at most"
 	}
-	return notes
+	return append(notes, effectsOnBalances(&p, &Policy{})...)
 }
 
 // effects returns the notes for updating a policy from o to n.
@@ -192,7 +192,7 @@ func effects(o, n Policy) []string {
 		note(n.Limit < o.Limit && leased, noteRecall+maxLeaseTTLText(&o))
 		note(n.Limit < o.Limit && !leased, noteLower)
 		restarts := n.Cadence.Unit() != o.Cadence.Unit()
-		note(restarts && after == inWindows, noteRevoke+maxLeaseTTLText(&o))
+		note(restarts && after == inWindows && !o.IsBalance(), noteRevoke+maxLeaseTTLText(&o))
 		note(restarts && after != inWindows, noteReset)
 		if !restarts {
 			notes = append(notes, calendarEffects(o.Cadence, n.Cadence)...)
@@ -219,7 +219,7 @@ func effects(o, n Policy) []string {
 	note(n.MaxKeys > o.MaxKeys, noteMoreKeys)
 	note(n.MaxKeys < o.MaxKeys, noteFewerKeys)
 	note(n.OnMaxKeys != o.OnMaxKeys, overflowNotes[n.Overflow()])
-	notes = slices.Concat(effectsOnShadow(&o, &n), notes, effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
+	notes = slices.Concat(effectsOnShadow(&o, &n), notes, effectsOnBalances(&o, &n), effectsOnSizes(&o, &n), effectsOnWindows(&o, &n))
 	note(len(notes) == 0 && n.ThrottleKit != o.ThrottleKit, noteOrigin)
 	note(len(notes) == 0 && n.Leasing != o.Leasing, noteLeasing)
 	note(len(notes) == 0 && n.Description != o.Description, noteDescription)

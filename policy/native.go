@@ -132,6 +132,9 @@ func (m section) readOptions(p *Policy) {
 	if name, ok := m.choice("onMaxKeys", Sketch.String(), "got", overflowNames); ok {
 		p.OnMaxKeys = Overflow(slices.Index(overflowNames, name))
 	}
+	if e := m.find("onMaxKeys"); e != nil && p.IsBalance() && e.node.value == Sketch.String() {
+		m.reject(e.line, m.at.to(e.key), problemOverflow)
+	}
 	p.NoDenialCache, p.NeverFailsOpen = m.isFalse("cacheDenials"), m.isFalse("failOpen")
 	p.Leasing, p.FleetLeases = m.readLeasing(), m.boolean("fleetLeases")
 	p.RegionMinimum, p.ThrottleKit = m.readRegionMinimum(), m.readOrigin()
@@ -188,6 +191,10 @@ func (m section) readRatePeriod() float64 {
 	e := m.find("period")
 	if e == nil {
 		m.reportMissing("period", "a duration such as 30s, 1m or 1h")
+		return 0
+	}
+	if e.node.value == escrow.Never.String() {
+		m.reject(e.node.line, m.at.to(e.key), "got %v: a prepaid balance does not refill: remove the key strategy", &e.node)
 		return 0
 	}
 	if kind, ok := calendarKindOf(&e.node); ok {

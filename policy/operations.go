@@ -54,7 +54,7 @@ func (p *Policy) Serves(op Operation) bool {
 	case Forecast: // What a tenant will get depends on the other tenants.
 		return p.Kind == Limit && !p.originRefuses(op)
 	case Lease:
-		return p.Serves(Charge) && p.Strategy != LeakyBucket && p.Counter == ""
+		return p.Serves(Charge) && p.Strategy != LeakyBucket && p.Counter == "" && !p.IsBalance()
 	case FleetLease:
 		return p.FleetLeases
 	case Admit:
@@ -79,6 +79,8 @@ func (p *Policy) whyNotLeased() string {
 	switch {
 	case p.Strategy == LeakyBucket:
 		return "a leakyBucket gives each request its own turn"
+	case p.IsBalance():
+		return "the policy is a prepaid balance"
 	case p.Counter != "":
 		return "the policy's counter is not its own name"
 	case p.HasWindows():
@@ -99,11 +101,11 @@ func (p *Policy) Delegates() bool {
 		isLeaky = isLeaky || p.Windows[i].Strategy == LeakyBucket
 	}
 	return p.Kind == Limit && (!isLeaky || mutant.Active(mutant.LeakyDelegated)) &&
-		p.Counter == "" && p.RegionMinimum == 0 && !p.Leasing.Never
+		p.Counter == "" && p.RegionMinimum == 0 && !p.Leasing.Never && !p.IsBalance()
 }
 
 // FixedWindowLength returns the length of the windows in which the policy's credits are counted. It is 0
-// for calendar windows, whose length varies, and for a strategy without fixed windows.
+// for calendar windows, whose length varies, for a prepaid balance, and for a strategy without fixed windows.
 func (p *Policy) FixedWindowLength() clock.Millis {
 	if p.Cadence.Kind != escrow.Fixed {
 		return 0

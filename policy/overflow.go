@@ -12,7 +12,7 @@ type Overflow uint8
 
 const (
 	// Sketch counts such keys together in a count-min sketch, which may deny a request early but
-	// never admits too much. A FairShare cannot use a sketch, and treats Sketch like Deny.
+	// never admits too much. A FairShare and a prepaid balance cannot use a sketch, and treat Sketch like Deny.
 	Sketch Overflow = iota
 	// Deny denies all requests of such keys.
 	Deny
@@ -41,9 +41,10 @@ func ParseOverflow(name string) (Overflow, error) {
 
 // Overflow returns how the policy really decides the requests of keys for which it has no room. That
 // is OnMaxKeys, except that a FairShare denies instead of using a sketch: a tenant's share depends
-// on which other tenants are active, and a sketch does not record that.
+// on which other tenants are active, and a sketch does not record that. So does a prepaid
+// balance, from which no window's end would remove the error of an estimate.
 func (p *Policy) Overflow() Overflow {
-	if p.Kind == FairShare && p.OnMaxKeys == Sketch {
+	if (p.Kind == FairShare || p.IsBalance()) && p.OnMaxKeys == Sketch {
 		return Deny
 	}
 	return p.OnMaxKeys

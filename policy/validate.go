@@ -75,6 +75,7 @@ func (p *Policy) check() (c checker) {
 	}
 	p.checkLimit(&c)
 	p.checkKind(&c)
+	p.checkBalance(&c)
 	p.checkCounter(&c)
 	p.checkLeasing(&c)
 	c.refuseFor(plansKey.name, plansKey.check(p))

@@ -231,7 +231,8 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 	alarms := r.gauge("tkcoord.alarms", "", "Active alarms, by kind.")
 	held := r.gauge("tkcoord.recovery.held_policies", "",
 		"Policies that are on hold after a recovery. A region includes those of the root.")
-	holdLeft := r.gauge("tkcoord.recovery.hold_remaining", "s", "Time until the last recovery hold ends by itself, or 0 if there is none.")
+	holdLeft := r.gauge("tkcoord.recovery.hold_remaining", "s",
+		"Time until the last recovery hold ends by itself, or 0 if none does. The hold of a prepaid balance does not.")
 	if r.err != nil {
 		return r.err
 	}
@@ -289,10 +290,13 @@ func watchNode(meter metric.Meter, n *transport.Node) error {
 }
 
 // measureHolds returns the number of policies that are on a recovery hold at now, on the cluster
-// clock, and the time until the last of these holds ends.
+// clock, and the time until the last of the holds that have an end is over.
 func measureHolds(m *fsm.Machine, now clock.Millis) (policies, seconds int64) {
 	for _, h := range m.Holds(now) {
-		policies, seconds = policies+1, max(seconds, int64(h.Until-max(now, m.Now())+999)/1000)
+		policies++
+		if h.Until < escrow.NoEnd {
+			seconds = max(seconds, int64(h.Until-max(now, m.Now())+999)/1000)
+		}
 	}
 	return policies, seconds
 }

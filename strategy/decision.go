@@ -37,11 +37,12 @@ type Decision struct {
 	// Remaining is how many further requests of cost 1 would be admitted now. Under GCRA and Leaky,
 	// a rounding error can hold back the last of them until the next ms.
 	Remaining int64
-	// ResetAt is when the key's full limit is available again or its window ends, in Unix ms.
+	// ResetAt is when the key's full limit is available again or its window ends, in Unix ms. It is 0
+	// for a prepaid balance, which never resets.
 	ResetAt int64
 	// RetryAfter is how many ms to wait before retrying. With ReasonLimit, it is the shortest wait
 	// after which the same request is admitted, if nothing else uses the key. It is 0 if the request
-	// was allowed, and if waiting does not help: with ReasonTooLarge, and for a block without an end.
+	// was allowed, and if waiting does not help; see Reason.WaitingNeverHelps.
 	RetryAfter int64
 	// Contract says how the numbers of the ThrottleKit contract differ from the true numbers above.
 	Contract Deviation

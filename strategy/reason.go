@@ -34,6 +34,8 @@ const (
 	ReasonBlocked
 	// ReasonReserved means that open reservations hold the rest of the limit. They may be settled for less.
 	ReasonReserved
+	// ReasonInsufficientBalance means that the key's prepaid balance does not cover the cost. Waiting does not help.
+	ReasonInsufficientBalance
 
 	// NumReasons is the number of reasons, including ReasonNone.
 	NumReasons = iota
@@ -41,7 +43,7 @@ const (
 
 var reasonNames = [NumReasons]string{
 	"NONE", "LIMIT", "TOO_LARGE", "TOO_MANY_KEYS", "LEASED_ELSEWHERE", "FAIR_SHARE", "RECOVERING", "UNAVAILABLE", "OVERLOADED",
-	"BLOCKED", "RESERVED",
+	"BLOCKED", "RESERVED", "INSUFFICIENT_BALANCE",
 }
 
 // String returns the name under which the APIs, the CLI and the metrics show the reason, such as
@@ -55,3 +57,15 @@ func (r Reason) String() string {
 
 // Undecided reports whether no policy decided the request, so that a fail policy did.
 func (r Reason) Undecided() bool { return r == ReasonUnavailable || r == ReasonOverloaded }
+
+// WaitingNeverHelps reports whether a denial for this reason lasts until somebody changes the key or its policy. hasRetryTime
+// is true if the denial's retry time is above 0.
+func (r Reason) WaitingNeverHelps(hasRetryTime bool) bool {
+	switch r {
+	case ReasonTooLarge, ReasonInsufficientBalance:
+		return true
+	case ReasonBlocked, ReasonRecovering, ReasonTooManyKeys:
+		return !hasRetryTime
+	}
+	return false
+}

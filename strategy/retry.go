@@ -20,7 +20,7 @@ func (d *Decision) explainDenial(tooLarge bool, s *State, now int64) {
 // Wait returns how many ms a denied request must wait, or math.MaxInt64 if waiting does not help.
 // It orders denials from the least to the most restrictive.
 func (d *Decision) Wait() int64 {
-	if d.Reason == ReasonTooLarge || d.Reason == ReasonBlocked && d.RetryAfter == 0 {
+	if d.Reason.WaitingNeverHelps(d.RetryAfter != 0) {
 		return math.MaxInt64
 	}
 	return d.RetryAfter

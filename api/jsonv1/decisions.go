@@ -18,7 +18,7 @@ type Decision struct {
 	Limit        int64  `json:"limit" doc:"The key's limit, or the burst of a bucket."`
 	Remaining    int64  `json:"remaining" doc:"How many more requests with a cost of 1 would be allowed now."`
 	RetryAfterMs int64  `json:"retry_after_ms" doc:"How long a denied request must wait. It is 0 if waiting does not help."`
-	ResetAtMs    int64  `json:"reset_at_ms" doc:"When the key has its whole limit again, or 0 if that is unknown."`
+	ResetAtMs    int64  `json:"reset_at_ms" doc:"When the key has its whole limit again, or 0 if that is unknown or never."`
 	ResetAfterMs int64  `json:"reset_after_ms" doc:"The time from now until reset_at_ms."`
 	DelayMs      int64  `json:"delay_ms,omitempty" doc:"With self_paced, how long an allowed request must wait before it proceeds."`
 	Shadow       bool   `json:"shadow,omitempty" doc:"True if only shadow mode allows the request. reason says why it would be denied."`

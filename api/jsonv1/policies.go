@@ -49,8 +49,8 @@ type PolicyCounters struct {
 // A RecoveryHold is the time for which a policy admits less, because a recovery has lost a part of its usage.
 type RecoveryHold struct {
 	Policy      string `json:"policy" doc:"The name of the policy."`
-	UntilMs     int64  `json:"until_ms" doc:"When the hold ends by itself."`
-	RemainingMs int64  `json:"remaining_ms" doc:"The time from now until until_ms."`
+	UntilMs     int64  `json:"until_ms" doc:"When the hold ends by itself, or 0 if it lasts until the policy is reopened."`
+	RemainingMs int64  `json:"remaining_ms" doc:"The time from now until until_ms, or 0 if until_ms is 0."`
 	Refills     bool   `json:"refills" doc:"True if the keys are not denied until then, but refill from empty."`
 	Inherited   bool   `json:"inherited,omitempty" doc:"True if this cluster is a region, and the hold is that of the root."`
 }

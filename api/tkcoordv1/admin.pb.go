@@ -3271,7 +3271,7 @@ func (x *Guard) GetLocalOnly() bool {
 // Cadence divides the cluster clock into consecutive windows.
 type Cadence struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One of fixed, day, week, month, quarter and year.
+	// One of fixed, day, week, month, quarter, year and never. The kind never is a prepaid balance.
 	Kind string `protobuf:"bytes,1,opt,name=kind,proto3" json:"kind,omitempty"`
 	// For the kind fixed, the length of a window.
 	PeriodMs int64 `protobuf:"varint,2,opt,name=period_ms,json=periodMs,proto3" json:"period_ms,omitempty"`
@@ -4952,9 +4952,10 @@ type RecoveryHold struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name of the policy.
 	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
-	// When the hold ends by itself, on the cluster clock, in Unix milliseconds.
+	// When the hold ends by itself, on the cluster clock, in Unix milliseconds. It is 0 for a prepaid
+	// balance, which is held until an operator reopens it.
 	UntilMs int64 `protobuf:"varint,2,opt,name=until_ms,json=untilMs,proto3" json:"until_ms,omitempty"`
-	// The time from the response to until_ms.
+	// The time from the response to until_ms, or 0 if until_ms is 0.
 	RemainingMs int64 `protobuf:"varint,3,opt,name=remaining_ms,json=remainingMs,proto3" json:"remaining_ms,omitempty"`
 	// True if the keys are not denied until then, but start as exhausted and regain their limit at
 	// the policy's rate.

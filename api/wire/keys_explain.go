@@ -125,6 +125,11 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 	case strategy.ReasonTooLarge:
 		return denied + fmt.Sprintf("the key's limit of %d, which comes from %s, has no room for one unit. ", s.Limit, describeSource(s)) +
 			"Give the key a plan or a limit of its own (tkcoord key set)."
+	case strategy.ReasonInsufficientBalance:
+		if debt := s.Used - capacity; debt > 0 {
+			return fmt.Sprintf(denied+"the key's prepaid balance is overdrawn by %d. A top-up (tkcoord key topup) pays that first.", debt)
+		}
+		return denied + "the key's prepaid balance is empty. To allow requests, top the key up (tkcoord key topup)."
 	case strategy.ReasonBlocked:
 		return denied + explainBlock(s.Record, retry)
 	case strategy.ReasonLeasedElsewhere:

@@ -312,6 +312,16 @@ tests:
         alertname: TkcoordRecoveryHold
         exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes or until a region returns: see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordrecoveryhold'}}]
       - {eval_time: 4m, alertname: TkcoordRecoveryHold, exp_alerts: []}
+  - name: TkcoordRecoveryHold for a prepaid balance
+    interval: 15s
+    input_series:
+      - {series: 'tkcoord_recovery_hold_remaining_seconds{job="prod", instance="n1"}', values: '0x20'}
+      - {series: 'tkcoord_recovery_held_policies{job="prod", instance="n1"}', values: '1x10 0x10'}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: TkcoordRecoveryHold
+        exp_alerts: [{exp_labels: {severity: critical, job: prod}, exp_annotations: {summary: "Policies are on hold after a recovery, and deny requests for more than ten minutes or until a region returns: see tkcoord status", runbook_url: 'https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoordrecoveryhold'}}]
+      - {eval_time: 4m, alertname: TkcoordRecoveryHold, exp_alerts: []}
   - name: TkcoordBackupOld
     interval: 15s
     input_series:

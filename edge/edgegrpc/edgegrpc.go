@@ -201,6 +201,10 @@ func denialStatus(d edge.Decision) error {
 		message = "the caller is blocked; a retry does not help"
 	case d.Reason == edge.ReasonBlocked:
 		message = fmt.Sprintf("the caller is blocked; retry after %dms", headers.RetryAfterMillis(d))
+	case d.Reason == edge.ReasonInsufficientBalance:
+		message = "the caller's balance does not cover the call; a retry does not help"
+	case d.Reason.WaitingNeverHelps(d.RetryAfter != 0):
+		message = "the call is denied until an operator acts; a retry does not help"
 	}
 	return refusalStatus(status.New(codes.ResourceExhausted, message), d)
 }

@@ -39,15 +39,18 @@ type Field struct{ Name, Value string }
 
 // Of returns the headers for a decision under the named policy. A refusal has Retry-After unless
 // waiting does not help. The other headers are left out if the decision has no limit, which happens when
-// the cluster has not responded, for an unlimited key, and for a policy in shadow mode.
+// the cluster has not responded, for an unlimited key, and for a policy in shadow mode. A prepaid balance never
+// resets, so its headers have no reset time.
 func (s Style) Of(d edge.Decision, policy string) (fields []Field) {
 	retry := !d.Allowed && d.RetryAfter > 0
 	if d.Limit > 0 && d.Limit != edge.Unlimited && !d.Unenforced {
-		reset := d.ResetAfter
+		reset := ""
 		if retry { // The draft requires both headers to name the same time.
-			reset = d.RetryAfter
+			reset = integer(ceil(d.RetryAfter, time.Second))
+		} else if d.ResetAfter > 0 || !d.ResetAt.IsZero() {
+			reset = integer(ceil(d.ResetAfter, time.Second))
 		}
-		fields = s.limitFields(d, policy, integer(ceil(reset, time.Second)))
+		fields = s.limitFields(d, policy, reset)
 	}
 	if retry {
 		fields = append(fields, Field{"Retry-After", integer(ceil(d.RetryAfter, time.Second))})
@@ -55,25 +58,32 @@ func (s Style) Of(d edge.Decision, policy string) (fields []Field) {
 	return fields
 }
 
-// limitFields returns the headers that describe the limit. reset is a number of seconds.
+// limitFields returns the headers that describe the limit. reset is a number of seconds, or "" if there is none.
 func (s Style) limitFields(d edge.Decision, policy, reset string) []Field {
 	limit, remaining := integer(d.Limit), integer(d.Remaining)
 	if s == Legacy {
-		at := integer(ceil(time.Duration(d.ResetAt.UnixMilli())*time.Millisecond, time.Second))
-		return []Field{{"X-RateLimit-Limit", limit}, {"X-RateLimit-Remaining", remaining}, {"X-RateLimit-Reset", at}}
+		fields := []Field{{"X-RateLimit-Limit", limit}, {"X-RateLimit-Remaining", remaining}}
+		if d.ResetAt.IsZero() {
+			return fields
+		}
+		return append(fields, Field{"X-RateLimit-Reset", integer(ceil(time.Duration(d.ResetAt.UnixMilli())*time.Millisecond, time.Second))})
 	}
 	name, window := quoted(policy), ""
 	if seconds := int64(d.Window.Round(time.Second) / time.Second); seconds > 0 {
 		window = ";w=" + integer(seconds)
 	}
-	fields := []Field{
-		{"RateLimit", name + ";a=" + remaining + ";w=" + reset + ";r=" + remaining + ";t=" + reset},
-		{"RateLimit-Policy", name + ";q=" + limit + window},
+	state := ";a=" + remaining + ";r=" + remaining
+	if reset != "" {
+		state = ";a=" + remaining + ";w=" + reset + ";r=" + remaining + ";t=" + reset
 	}
+	fields := []Field{{"RateLimit", name + state}, {"RateLimit-Policy", name + ";q=" + limit + window}}
 	if s == Structured {
 		return fields
 	}
-	fields = append(fields, Field{"RateLimit-Limit", limit}, Field{"RateLimit-Remaining", remaining}, Field{"RateLimit-Reset", reset})
+	fields = append(fields, Field{"RateLimit-Limit", limit}, Field{"RateLimit-Remaining", remaining})
+	if reset != "" {
+		fields = append(fields, Field{"RateLimit-Reset", reset})
+	}
 	if d.RemainingIsEstimate {
 		fields = append(fields, Field{"RateLimit-Remaining-Is-Estimate", "true"})
 	}

@@ -26,17 +26,30 @@ func OfAwaitedRegion(name string) *Condition {
 
 // DescribeHoldEffect says what a hold does to requests, and until when.
 func DescribeHoldEffect(h *tkcoordv1.RecoveryHold) string {
-	until := fmt.Sprintf("until %s (%s)", formatTime(time.UnixMilli(h.UntilMs+999)), FormatHoldLength(h.RemainingMs))
+	if h.UntilMs == 0 {
+		return "it is a prepaid balance, and denies requests and top-ups until " + FormatHoldEnd(0)
+	}
+	until := fmt.Sprintf("until %s (%s)", FormatHoldEnd(h.UntilMs), FormatHoldLength(h.RemainingMs))
 	if h.Refills {
 		return "its keys refill from empty " + until
 	}
 	return "it denies requests " + until
 }
 
-// FormatHoldLength formats a duration in ms in its two largest units, such as 5d8h or 2m30s.
+// FormatHoldEnd formats the field until_ms of a hold, so that it can follow the word "until".
+func FormatHoldEnd(untilMs int64) string {
+	if untilMs == 0 {
+		return "it is reopened"
+	}
+	return formatTime(time.UnixMilli(untilMs + 999))
+}
+
+// FormatHoldLength formats the field remaining_ms of a hold in its two largest units, such as 5d8h or 2m30s.
 func FormatHoldLength(ms int64) string {
 	const hour = int64(time.Hour / time.Second)
 	switch s := max(1, (ms+500)/1000); {
+	case ms == 0:
+		return "an unlimited time"
 	case s >= 24*hour:
 		return fmt.Sprintf("%dd%dh", s/hour/24, s/hour%24)
 	case s >= hour:

@@ -63,6 +63,8 @@ func Describe(p *policy.Policy) string {
 		b.WriteString(Limit(p) + " for descriptors of Envoy")
 	case p.IsOverride():
 		b.WriteString("the limit per " + Window(p) + " that its request brings")
+	case p.IsBalance():
+		b.WriteString("prepaid balance that starts at " + Limit(p))
 	case p.Rate.Name == policy.LeakyBucket:
 		fmt.Fprintf(&b, "leakyBucket %s per %s, with a wait of up to %s",
 			formatNumber(p.Rate.Limit), Window(p), policy.FormatPeriod(p.Rate.MaxDelay))

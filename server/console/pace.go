@@ -66,7 +66,7 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 	case s.Home.GetUsageAgeMs() > 0:
 		return forecast{Headline: "Unknown here", Detail: "The console of the key's home region shows its pace."}
 	}
-	hasWindows := hasFixedWindows(p)
+	hasWindows := hasFixedWindows(p) && !p.IsBalance()
 	var units, overMs int64
 	var basis string
 	switch {
@@ -77,6 +77,8 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 		w := p.Cadence.At(clock.Millis(s.NowMs))
 		units, overMs = s.Used+s.Forgiven, max(1000, int64(w.End-w.Start)-(s.ResetAtMs-s.NowMs))
 		basis = "the average pace of this window"
+	case p.IsBalance():
+		return forecast{Headline: "Measuring…", Detail: "A prepaid balance has no window, so its pace needs two readings."}
 	default:
 		return forecast{Headline: "Measuring…", Detail: "This limit refills continuously, so its pace needs two readings."}
 	}

@@ -207,7 +207,7 @@ func highestEquivalentCost(d *strategy.Decision, cost int64) int64 {
 	switch d.Reason {
 	case strategy.ReasonLimit:
 		return max(cost, d.Limit)
-	case strategy.ReasonTooLarge, strategy.ReasonBlocked:
+	case strategy.ReasonTooLarge, strategy.ReasonBlocked, strategy.ReasonInsufficientBalance:
 		return strategy.MaxCost
 	}
 	return cost

@@ -95,6 +95,8 @@ func (d *Decider) undecidedParts(q *request, cause Cause) []strategy.Decision {
 		switch {
 		case q.isInShadow(i):
 			x = UndecidedInShadow(p.ReportedLimit, why)
+		case q.failsClosed(i) && p.IsBalance():
+			x.RetryAfter = retry.Milliseconds()
 		case q.failsClosed(i) && cause != Overload: // The ThrottleKit contract specifies a denial until the end of the window.
 			now := d.replica.Now()
 			end := p.Cadence.At(now).End

@@ -76,7 +76,8 @@ func (d *domain) newRule(r policy.Rule) rule {
 
 // reportedLimit returns the limit that a response reports with d, which is a decision for key.
 func (r *rule) reportedLimit(key string, d *strategy.Decision) *envoyv1.Limit {
-	hasNoLimit := d.Limit == 0 && d.Reason != strategy.ReasonTooLarge         // Otherwise a limit of 0 is the key's own.
+	// With these reasons, a limit of 0 is the key's own.
+	hasNoLimit := d.Limit == 0 && d.Reason != strategy.ReasonTooLarge && d.Reason != strategy.ReasonInsufficientBalance
 	if r.Counter == nil || r.Counter.Kind == policy.FairShare || hasNoLimit { // A fair share's decisions have the tenant's share.
 		return r.limit
 	}

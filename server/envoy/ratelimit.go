@@ -245,8 +245,8 @@ func newRequest(charge fsm.Charge) *decide.Request {
 // setDecision stores the decision on the item's part or rule.
 func (it *item) setDecision(d strategy.Decision) {
 	// A part may not have been evaluated because another one was denied, or because nobody could
-	// decide it.
-	it.decided = d.ResetAt != 0 || d.WouldDeny() && !d.Reason.Undecided()
+	// decide it. A prepaid balance has no reset time, but an exact count.
+	it.decided = d.ResetAt != 0 || d.Allowed && !d.RemainingIsEstimate || d.WouldDeny() && !d.Reason.Undecided()
 	switch {
 	case it.Rule.Shadow:
 		d.AdmitInShadow()
@@ -307,7 +307,7 @@ func (it *item) buildStatus(now clock.Millis, binding *item) *envoyv1.Status {
 		// Envoy takes its headers from any one of the statuses, so each needs the wait of the whole request.
 		st.Code, denial = envoyv1.Code_CODE_OVER_LIMIT, cmp.Or(binding, it)
 	}
-	if denial.isDeniedForever() {
+	if denial.isDeniedForever() || it.ResetAt == 0 && it.RetryAfter == 0 {
 		return st
 	}
 	ms := it.ResetAt - int64(now)

@@ -299,6 +299,9 @@ func (g *generator) drawChange() keyChange {
 	g.focus = x.subject
 	x.action = pick(g.rnd, setAction, setAction, unsetAction, unsetAction, blockAction, unblockAction,
 		topUpAction, topUpAction, refundAction, refundAction, resetAction, resetAction)
+	if x.action == resetAction && x.policy.isBalance() { // A balance cannot be reset.
+		x.action = topUpAction
+	}
 	switch x.action {
 	case setAction:
 		x.record = pick(g.rnd, record{plan: pick(g.rnd, x.policy.plans()...)}, record{limit: pick[int64](g.rnd, 2, 5, 16)})

@@ -49,6 +49,7 @@ const (
 	anchoredQuota    limitKind = "anchored quota"
 	dailyQuota       limitKind = "daily quota"
 	monthlyQuota     limitKind = "monthly quota"
+	prepaidBalance   limitKind = "prepaid balance"
 	tokenBudget      limitKind = "tokenBudget"
 	gcra             limitKind = "gcra"
 	tokenBucket      limitKind = "tokenBucket"
@@ -57,14 +58,14 @@ const (
 	leakyBucket      limitKind = "leakyBucket"
 )
 
-// allKinds ends with the one kind that cannot be a further window.
+// allKinds ends with the two kinds that cannot be a further window.
 var allKinds = []limitKind{
 	fixedWindow, anchoredQuota, dailyQuota, monthlyQuota, tokenBudget,
-	gcra, tokenBucket, slidingWindow, slidingWindowLog, leakyBucket,
+	gcra, tokenBucket, slidingWindow, slidingWindowLog, leakyBucket, prepaidBalance,
 }
 
 // homeKinds has the kinds whose keys can have a home.
-var homeKinds = allKinds[:len(allKinds)-1]
+var homeKinds = allKinds[:len(allKinds)-2]
 
 // Every policy has the plan proPlan and a pattern for vipPrefix. The policies that are never leased
 // also have unlimitedPlan.
@@ -86,6 +87,8 @@ const (
 
 func (p *policySpec) hasOverdraft() bool { return p.overdraft || p.limits[0].kind == tokenBudget }
 func (p *policySpec) isLeaky() bool      { return p.limits[0].kind == leakyBucket }
+
+func (p *policySpec) isBalance() bool { return p.limits[0].kind == prepaidBalance }
 
 func (p *policySpec) hasOnlyFixedWindows() bool {
 	return !slices.ContainsFunc(p.limits, func(l *limitSpec) bool { return !l.hasFixedWindows() })
@@ -123,6 +126,8 @@ func (l *limitSpec) windowAt(now int64) (end int64, ok bool) {
 	switch l.kind {
 	case fixedWindow, tokenBudget:
 		return now - now%period + period, true
+	case prepaidBalance:
+		return forever, true
 	case anchoredQuota:
 		return now - (now-quotaAnchor)%period + period, true
 	case dailyQuota:
@@ -162,7 +167,7 @@ func drawPolicies(rnd *rand.Rand, kinds []limitKind) []*policySpec {
 	var all []*policySpec
 	for i, kind := range kinds {
 		p := drawPolicy(rnd, fmt.Sprint("p", i), kind)
-		if kind != leakyBucket && oneIn(rnd, 3) {
+		if kind != leakyBucket && kind != prepaidBalance && oneIn(rnd, 3) {
 			p.blockFor = pick(rnd, 3*time.Second, 20*time.Second)
 		}
 		all = append(all, p)
@@ -189,7 +194,7 @@ func drawPolicy(rnd *rand.Rand, name string, kind limitKind) *policySpec {
 		shadow: oneIn(rnd, 4), neverLeased: oneIn(rnd, 2), cacheDenials: oneIn(rnd, 2), overdraft: oneIn(rnd, 5),
 	}
 	for i := range pick(rnd, 0, 0, 0, 1, 1, 2) {
-		w := drawLimit(rnd, pick(rnd, allKinds[:len(allKinds)-1]...))
+		w := drawLimit(rnd, pick(rnd, allKinds[:len(allKinds)-2]...))
 		w.window, w.trial = fmt.Sprint("w", i+1), !p.shadow && oneIn(rnd, 3)
 		p.limits = append(p.limits, w)
 	}
@@ -202,6 +207,9 @@ func drawLimit(rnd *rand.Rand, kind limitKind) *limitSpec {
 		planLimit: pick[int64](rnd, 0, 2, 16, 20, 20), patternLimit: pick[int64](rnd, 0, 2, 16),
 	}
 	l.burst = l.limit + pick[int64](rnd, 0, 0, -2, 3)
+	if kind == prepaidBalance && oneIn(rnd, 2) {
+		l.limit = 0
+	}
 	if kind == leakyBucket {
 		l.period = 2 * time.Second // Requests wait for their turn, so the queue is short.
 	}
@@ -244,6 +252,8 @@ func policyFile(policies []*policySpec, local bool) string {
 			return fmt.Sprintf("limit: %d, period: %dms", l.limit, ms)
 		case anchoredQuota:
 			return fmt.Sprintf("limit: %d, period: %dms, anchor: %d", l.limit, ms, quotaAnchor)
+		case prepaidBalance:
+			return fmt.Sprintf("limit: %d, period: never", l.limit)
 		case dailyQuota:
 			return fmt.Sprintf("limit: %d, period: day, timezone: %s", l.limit, zone)
 		case monthlyQuota:

@@ -128,6 +128,7 @@ type reason string
 const (
 	reasonLimit       reason = "LIMIT"
 	reasonTooLarge    reason = "TOO_LARGE"
+	reasonBalance     reason = "INSUFFICIENT_BALANCE"
 	reasonReserved    reason = "RESERVED"
 	reasonBlocked     reason = "BLOCKED"
 	reasonRecovering  reason = "RECOVERING"

@@ -169,9 +169,13 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 		return nil, err
 	}
 	d := jsonv1.DecisionOf(v.Decision(), int64(s.cfg.Clock()))
+	var resetAt time.Time
+	if d.ResetAtMs != 0 {
+		resetAt = time.UnixMilli(d.ResetAtMs)
+	}
 	fields := headers.Draft.Of(edge.Decision{
 		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, Window: s.cfg.RPC.WindowOf(in.Policy),
-		ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs), RemainingIsEstimate: d.RemainingIsEstimate,
+		ResetAt: resetAt, ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs), RemainingIsEstimate: d.RemainingIsEstimate,
 	}, in.Policy)
 	return &huma.StreamResponse{Body: func(ctx huma.Context) {
 		_, w := humago.Unwrap(ctx)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -12,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/transport"
@@ -42,8 +44,13 @@ func currentHolds(node *transport.Node, names []string) []*tkcoordv1.RecoveryHol
 // longestHolds returns the maxListedHolds recovery holds that last longest, and the number of all holds.
 func longestHolds(node *transport.Node) (_ []*tkcoordv1.RecoveryHold, count int64) {
 	holds := currentHolds(node, nil)
-	slices.SortStableFunc(holds, func(a, b *tkcoordv1.RecoveryHold) int { return cmp.Compare(b.UntilMs, a.UntilMs) })
+	slices.SortStableFunc(holds, func(a, b *tkcoordv1.RecoveryHold) int { return compareHoldEnds(b, a) })
 	return holds[:min(len(holds), maxListedHolds)], int64(len(holds))
+}
+
+// compareHoldEnds sorts recovery holds by their ends, and puts those without an end last.
+func compareHoldEnds(a, b *tkcoordv1.RecoveryHold) int {
+	return cmp.Compare(wire.HoldEnd(a.UntilMs), wire.HoldEnd(b.UntilMs))
 }
 
 // addHoldsToPolicies sets the fields of res that describe recovery holds. res may be nil. An
@@ -132,13 +139,13 @@ func logHolds(ctx context.Context, node *transport.Node, log *slog.Logger) {
 		holds := currentHolds(node, nil)
 		var due <-chan time.Time
 		if len(holds) > 0 {
-			last := slices.MaxFunc(holds, func(a, b *tkcoordv1.RecoveryHold) int { return cmp.Compare(a.UntilMs, b.UntilMs) })
+			last := slices.MaxFunc(holds, compareHoldEnds)
 			if len(holds) != logged || !time.Now().Before(repeatAt) {
 				log.Warn("policies are on hold after a recovery, and deny requests: see tkcoord status and tkcoord policy reopen",
-					"policies", len(holds), "longest", last.Policy, "until", time.UnixMilli(last.UntilMs).UTC())
+					"policies", len(holds), "longest", last.Policy, "until", health.FormatHoldEnd(last.UntilMs))
 				repeatAt = time.Now().Add(holdLogInterval)
 			}
-			remaining := min(last.RemainingMs, holdLogInterval.Milliseconds())
+			remaining := min(cmp.Or(last.RemainingMs, math.MaxInt64), holdLogInterval.Milliseconds())
 			due = time.After(min(time.Until(repeatAt), time.Duration(remaining)*time.Millisecond+time.Second))
 		} else if logged > 0 {
 			log.Info("no policy is on hold any more")

@@ -56,8 +56,10 @@ func reasonText(name string) string {
 
 // retryText formats the retry time of a denial with the named reason.
 func retryText(reason string, ms int64) string {
-	if reason == strategy.ReasonTooLarge.String() || reason == strategy.ReasonBlocked.String() && ms == 0 {
-		return "never"
+	for r := range strategy.Reason(strategy.NumReasons) {
+		if r.String() == reason && r.WaitingNeverHelps(ms != 0) {
+			return "never"
+		}
 	}
 	return formatDuration(ms)
 }
@@ -66,7 +68,10 @@ func retryText(reason string, ms int64) string {
 var decisionHeader = []any{"ALLOWED", "LIMIT", "REMAINING", "RESET", "RESETS IN", "RETRY IN", "REASON", "SOURCE"}
 
 func (d *decisionReport) row() []any {
-	retry := ""
+	retry, resetsIn := "", ""
+	if d.ResetAtMs != 0 {
+		resetsIn = formatDuration(d.ResetAfterMs)
+	}
 	if !d.Allowed {
 		retry = retryText(d.Reason, d.RetryAfterMs)
 	}
@@ -77,7 +82,7 @@ func (d *decisionReport) row() []any {
 		remaining = fmt.Sprintf("~%d", d.Remaining)
 	}
 	return []any{
-		d.verdict(), limit, remaining, formatSeconds(d.ResetAtMs), formatDuration(d.ResetAfterMs), retry,
+		d.verdict(), limit, remaining, formatSeconds(d.ResetAtMs), resetsIn, retry,
 		reasonText(d.Reason), cmp.Or(d.Source, fromCluster),
 	}
 }

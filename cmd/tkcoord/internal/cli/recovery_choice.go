@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
 	"github.com/tkcoord/tkcoord/policy"
@@ -58,7 +59,8 @@ serving for more than ten minutes, you must choose, at a prompt or with
 type plannedHold struct {
 	jsonv1.RecoveryHold
 	// MaxExcess is the most units by which a key with the policy's own limit may exceed it if the
-	// policy is reopened. Under a fair share it applies to all tenants together.
+	// policy is reopened. Under a fair share it applies to all tenants together. Under a prepaid
+	// balance, a key may also spend its unspent top-ups again.
 	MaxExcess  int64 `json:"may_be_exceeded_by"`
 	excessText string
 }
@@ -70,6 +72,8 @@ func newPlannedHold(h jsonv1.RecoveryHold, p *policy.Policy) plannedHold {
 		x.MaxExcess = int64(s.Limit())
 	}
 	switch {
+	case p.IsBalance():
+		x.excessText = "each balance again"
 	case len(p.Windows) > 0:
 		x.excessText = "each limit again"
 	case x.MaxExcess == 0:
@@ -85,12 +89,10 @@ func newPlannedHold(h jsonv1.RecoveryHold, p *policy.Policy) plannedHold {
 // planHolds returns the holds in m, longest first. policies are those of m, sorted by name.
 func planHolds(m *fsm.Machine, policies []fsm.PolicyStatus) []plannedHold {
 	all := []plannedHold{}
-	for _, h := range m.Holds(m.Now()) {
+	for _, h := range wire.HoldsToProto(m.Holds(m.Now()), m.Now()) {
 		i, _ := slices.BinarySearchFunc(policies, h.Policy, func(p fsm.PolicyStatus, name string) int { return cmp.Compare(p.Name, name) })
 		if !h.Inherited {
-			report := jsonv1.RecoveryHold{
-				Policy: h.Policy, UntilMs: int64(h.Until), RemainingMs: int64(h.Until - m.Now()), Refills: h.Refills,
-			}
+			report := jsonv1.RecoveryHold{Policy: h.Policy, UntilMs: h.UntilMs, RemainingMs: h.RemainingMs, Refills: h.Refills}
 			all = append(all, newPlannedHold(report, &policies[i].Policy))
 		}
 	}
@@ -99,7 +101,7 @@ func planHolds(m *fsm.Machine, policies []fsm.PolicyStatus) []plannedHold {
 }
 
 func sortPlannedHolds(all []plannedHold) {
-	slices.SortStableFunc(all, func(a, b plannedHold) int { return cmp.Compare(b.UntilMs, a.UntilMs) })
+	slices.SortStableFunc(all, func(a, b plannedHold) int { return cmp.Compare(wire.HoldEnd(b.UntilMs), wire.HoldEnd(a.UntilMs)) })
 }
 
 // maxHoldRows is the number of policies that a table of holds lists.
@@ -115,7 +117,7 @@ func writeHoldCosts(w io.Writer, holds []plannedHold, ifHeld, ifReopened string)
 		if h.Refills {
 			effect = "refills in "
 		}
-		t.row(h.Policy, effect+health.FormatHoldLength(h.RemainingMs), formatSeconds(h.UntilMs+999), h.excessText)
+		t.row(h.Policy, effect+health.FormatHoldLength(h.RemainingMs), health.FormatHoldEnd(h.UntilMs), h.excessText)
 	}
 	text := ""
 	if rest := holds[min(len(holds), maxHoldRows):]; len(rest) > 0 {
@@ -142,7 +144,7 @@ func (r *recoveryPlan) writeCosts(w io.Writer) error {
 
 // needsChoice reports whether a hold would last so long that the operator must choose.
 func (r *recoveryPlan) needsChoice() bool {
-	return len(r.holds) > 0 && r.holds[0].RemainingMs/1000 > int64(longHold/time.Second)
+	return len(r.holds) > 0 && (r.holds[0].UntilMs == 0 || r.holds[0].RemainingMs/1000 > int64(longHold/time.Second))
 }
 
 // confirmRecovery makes the operator choose between safety and service if that is necessary, and
@@ -198,6 +200,9 @@ func (a *cli) askChoice(ctx context.Context, r *recoveryPlan) error {
 func (r *recoveryPlan) outcomeText() string {
 	if r.choice == chooseService || !r.needsChoice() {
 		return ""
+	}
+	if r.holds[0].UntilMs == 0 {
+		return wrapText("", "Prepaid balances stay on hold until you run tkcoord policy reopen, which also ends other holds earlier.")
 	}
 	return wrapText("", fmt.Sprintf("The longest hold lasts until %s. tkcoord policy reopen ends holds earlier.",
 		formatSeconds(r.holds[0].UntilMs+999)))

@@ -184,9 +184,11 @@ groups:
           runbook_url: https://github.com/tkcoord/tkcoord/blob/main/docs/reference/alerts.md#tkcoorddenylistinvalid
       - alert: TkcoordRecoveryHold
         # The second line covers a short hold that begins again and again, because a region is missing.
+        # The third covers prepaid balances, whose holds do not end by themselves.
         expr: >-
           max by (job) (tkcoord_recovery_hold_remaining_seconds) > 600
           or (max by (job) (tkcoord_recovery_hold_remaining_seconds) > 0 and on (job) tkcoord_health_condition{cause="region-awaited"} > 0)
+          or max by (job) (tkcoord_recovery_held_policies > 0 and tkcoord_recovery_hold_remaining_seconds == 0)
         for: 1m
         labels: {severity: critical}
         annotations:
