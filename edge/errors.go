@@ -68,6 +68,14 @@ var (
 	ErrRefused = errors.New("refused by the cluster")
 )
 
+// These errors end a call of [Keys] that has changed nothing.
+var (
+	// ErrUnknownReference means that the key has no top-up with the reference, or that the cluster no longer remembers it.
+	ErrUnknownReference = errors.New("unknown reference")
+	// ErrReferenceReused means that the reference was used with another amount or window. The error also matches [ErrInvalid].
+	ErrReferenceReused = fmt.Errorf("the reference was used for another request: %w", ErrInvalid)
+)
+
 // These errors end a call of [Reservation.Settle] or [Edge.Settle] that has changed nothing.
 var (
 	// ErrUnknownReservation means that the ID is unknown, belongs to another caller, or names a reservation

@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"fmt"
@@ -27,7 +28,7 @@ import (
 // [ErrUnknownPolicy], [ErrUnsupported], [ErrExhausted] or [ErrRefused], nothing has changed.
 //
 // A change of a key that is delegated to a region waits for that region. If the region does not answer,
-// Reset and Refund fail with [ErrRefused]. The other changes succeed, and apply there when its link
+// Reset, Refund and RevokeTopUp fail with [ErrRefused]. The other changes succeed, and apply there when its link
 // returns; [KeyHome.LacksChange] is true until then.
 type Keys struct {
 	cfg   *Config
@@ -176,16 +177,6 @@ func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1
 	return err
 }
 
-// TopUp gives a key n more units in its current window. n must be at least 1. A strategy without fixed
-// windows fails with [ErrUnsupported].
-func (k *Keys) TopUp(ctx context.Context, policy, key string, n int64) error {
-	req := &tkcoordv1.TopUpKeyRequest{Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text()}
-	req.Key, req.Shortened = k.sentKey(key)
-	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.TopUpKey)
-	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))
-	return err
-}
-
 // Reset gives a key its whole limit again, for example after a successful login.
 func (k *Keys) Reset(ctx context.Context, policy, key string) error {
 	req := &tkcoordv1.ResetKeyRequest{Policy: policy, Plan: k.plan, IdempotencyKey: rand.Text()}
@@ -193,16 +184,6 @@ func (k *Keys) Reset(ctx context.Context, policy, key string) error {
 	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ResetKey)
 	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))
 	return err
-}
-
-// Refund gives n units back to a key, but no more than the key has used. It returns the number of units
-// that it has given back. n must be at least 1.
-func (k *Keys) Refund(ctx context.Context, policy, key string, n int64) (int64, error) {
-	req := &tkcoordv1.RefundKeyRequest{Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text()}
-	req.Key, req.Shortened = k.sentKey(key)
-	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.RefundKey)
-	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))
-	return res.GetAmount(), err
 }
 
 // noteChange makes the edge, if there is one, forget its cached denial of a key that may have changed.
@@ -232,11 +213,11 @@ const (
 func callKeys[Q, R any](
 	ctx context.Context, k *Keys, policy string, req Q, call func(tkcoordv1.KeysClient, context.Context, Q, ...grpc.CallOption) (R, error),
 ) (none R, _ error) {
-	if err := checkPolicyName(policy); err != nil {
+	if err := cmp.Or(checkPolicyName(policy), checkReferenceOf(req)); err != nil {
 		return none, err
 	}
 	timeout := max(k.cfg.AttemptTimeout, keyTimeout)
-	if _, ok := any(req).(*tkcoordv1.ListKeysRequest); ok {
+	if _, isList := any(req).(interface{ GetPageToken() string }); isList {
 		timeout = max(timeout, listTimeout)
 	}
 	return retryCall(ctx, k.cfg, timeout, func(ctx context.Context) (R, error) {

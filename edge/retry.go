@@ -103,6 +103,10 @@ func classifyError(err error) (final error, again bool) {
 		return fmt.Errorf("%w: %w", ErrUnknownPlan, err), false
 	case reason.Of(err) == reason.UnknownReservation:
 		return fmt.Errorf("%w: %w", ErrUnknownReservation, err), false
+	case reason.Of(err) == reason.UnknownReference:
+		return fmt.Errorf("%w: %w", ErrUnknownReference, err), false
+	case reason.Of(err) == reason.ReferenceReused:
+		return fmt.Errorf("%w: %w", ErrReferenceReused, err), false
 	case reason.Of(err) == reason.AlreadySettled:
 		return fmt.Errorf("%w: %w", ErrSettled, err), false
 	}

@@ -4,11 +4,12 @@ import "github.com/tkcoord/tkcoord/internal/mutant"
 
 // Adjustments are the corrections that operators and applications have made to one key's count in one
 // window. They add to the key's limit, and do not reduce its count, because holders keep absolute totals
-// of that count. Both totals only grow, until Forgiven is so large that it must be rebased; see NeedsRebase.
+// of that count. ToppedUp falls only by Revoke, and Forgiven only when it is so large that it must be
+// rebased; see NeedsRebase.
 //
 // Invariant: 0 <= ToppedUp <= MaxCredits, and 0 <= Forgiven <= the credits that the key has spent.
 type Adjustments struct {
-	// ToppedUp is the sum of all top-ups.
+	// ToppedUp is the sum of the top-ups that were not revoked.
 	ToppedUp Credits
 	// Forgiven is the part of the spent credits that resets and refunds have given back.
 	Forgiven Credits
@@ -31,6 +32,14 @@ func (a *Adjustments) TopUp(n, limit Credits) bool {
 	}
 	a.ToppedUp += n
 	return true
+}
+
+// Revoke takes back up to n credits of the top-ups, and returns how many it took. As after a lowered limit, the
+// capacity may then be less than what the key has spent, and later top-ups pay the difference first.
+func (a *Adjustments) Revoke(n Credits) Credits {
+	n = min(n, a.ToppedUp)
+	a.ToppedUp -= n
+	return n
 }
 
 // AllSpent is the argument of Forgive for a reset. It exceeds what a key can have spent, which is at most

@@ -13,7 +13,7 @@ import (
 // Both happen in one command, so that the change is never applied without its record. A refused
 // command gets a record too, but a policy change that succeeds without changing anything gets none.
 // A change to keys gets a record only when it takes effect: not when it is refused, waits for a
-// recall, leaves all key records as they were, or repeats an earlier Idempotent.
+// recall, leaves all key records as they were, or repeats an earlier Idempotent or reference.
 type Audited struct {
 	// Command is the change to execute: a Policies, ChangeRegion, SetBounds, Revoke, Step or RaiseClusterVersion
 	// command, or a SetKeys or an AdjustKey, which may be wrapped in an Idempotent. It is nil for a
@@ -246,7 +246,7 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	case err != nil:
 		return err
 	case a.changesKeys:
-		if res.First != nil || res.Adjusted == nil && (res.KeysChanged == nil || res.KeysChanged.Count == 0) {
+		if res.First != nil || (res.Adjusted == nil || res.Adjusted.Repeated) && (res.KeysChanged == nil || res.KeysChanged.Count == 0) {
 			return nil
 		}
 	case res.Err != nil:

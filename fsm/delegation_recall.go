@@ -14,9 +14,9 @@ import (
 )
 
 // Whatever uses a delegated key at the root recalls it. A request is admitted from the root's half if it fits, and otherwise
-// waits for the return. Leases, reservations, resets and refunds need the whole key.
+// waits for the return. Leases, reservations, resets, refunds and revocations of top-ups need the whole key.
 
-// ErrHomeUnreachable refuses a reset or a refund of a key whose home has not returned it in time.
+// ErrHomeUnreachable refuses a reset, a refund or a revocation for a key whose home has not returned it in time.
 var ErrHomeUnreachable = errors.New("only the key's home region knows its usage, and that region does not answer")
 
 // quietPeriod is for how many ms no other site must have used a key before the root delegates it again.
@@ -230,7 +230,7 @@ func (e *delegationEngine) topUpHalf(p *policyState, k *resolvedKey, n escrow.Cr
 	}
 }
 
-// recallForAdjustment returns the wait for the key of a reset or a refund, if the key is delegated. It fails with
+// recallForAdjustment returns the wait for the key of any AdjustKey but a top-up, if the key is delegated. It fails with
 // ErrHomeUnreachable if the command cannot wait any longer.
 func (e *delegationEngine) recallForAdjustment(p *policyState, c *AdjustKey) (*Wait, error) {
 	d := e.edit(p, []byte(c.Key))
@@ -240,6 +240,9 @@ func (e *delegationEngine) recallForAdjustment(p *policyState, c *AdjustKey) (*W
 	if wait := e.awaitReturn(d, []byte(c.Key)); wait != nil && !c.NoWait {
 		return wait, nil
 	}
-	return nil, fmt.Errorf("region %q: %w; nothing has changed, so try again when it is back, or raise the key's limit",
-		d.home, ErrHomeUnreachable)
+	advice := "raise the key's limit"
+	if c.Kind == RevokeTopUp {
+		advice = "block the key"
+	}
+	return nil, fmt.Errorf("region %q: %w; nothing has changed, so try again when it is back, or %s", d.home, ErrHomeUnreachable, advice)
 }

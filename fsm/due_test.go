@@ -34,7 +34,13 @@ func TestEntriesWhenDueSuffice(t *testing.T) {
 			}
 			apply(t, m, due, Sweep{})
 		}
-		if budgets, edges := m.Sizes(); held() != 0 || budgets != 0 || edges != 0 || m.idempotency.responses.Len() != 0 {
+		budgets, edges := m.Sizes()
+		for _, b := range m.ledgers.all(&m.state) {
+			if b.Window().End == clock.MaxInstant { // A prepaid balance is never swept.
+				budgets--
+			}
+		}
+		if held() != 0 || budgets != 0 || edges != 0 || m.idempotency.responses.Len() != 0 {
 			t.Fatalf("nothing is due, but %d slots, tickets and shares, %d keys, %d sessions and %d responses are left",
 				held(), budgets, edges, m.idempotency.responses.Len())
 		}

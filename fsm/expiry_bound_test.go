@@ -253,9 +253,9 @@ func (j workJournal) fillRoot() {
 			Note:    AuditNote{Who: "ann", Role: "operator", What: "key"},
 		}
 	})
-	for i := range fullTable {
-		j.m.keys.rememberReference(j.m.policies.Edit([]byte("window")), referenceID{name: fmt.Sprint(i)}, referenceOutcome{}, 0)
-	}
+	j.fill(func(key string, _ [16]byte) Command {
+		return &AdjustKey{Policy: "window", Key: "paid", Kind: TopUp, Amount: 1, Reference: key}
+	})
 }
 
 func (j workJournal) runRootCommands() {

@@ -82,6 +82,9 @@ func (s *generator) request() Command {
 	if s.queues && s.one("reservation", 5) == 4 {
 		return s.reservationCommand()
 	}
+	if s.queues && s.one("adjust", 5) == 4 {
+		return s.adjustment()
+	}
 	name := pick(s, "policy", "p0", "p0", "p1", "p2", "nobody")
 	kinds := 6
 	if s.queues {

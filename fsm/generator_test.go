@@ -21,7 +21,7 @@ type generator struct {
 	edges [4]generatorEdge
 
 	wide           bool // also generate all kinds of policies, and commands other than exchanges
-	queues         bool // also generate tickets, sequences and reservations, which an Image cannot represent
+	queues         bool // also generate tickets, sequences, references and reservations, which an Image cannot represent
 	noSketches     bool // generate no policy with a sketch, which an Image cannot represent
 	leases         []string
 	reservationIDs []string

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
 	"github.com/tkcoord/tkcoord/policy"
@@ -25,8 +26,15 @@ import (
 type AdjustKey struct {
 	Policy, Key string
 	Kind        AdjustKind
-	// Amount is in [1, strategy.MaxCost] for TopUp and Refund, and 0 for Reset.
+	// Amount is in [1, strategy.MaxCost] for TopUp and Refund, and otherwise 0.
 	Amount int64
+	// Window names the further window that a TopUp applies to. It is "" for the policy's own limit.
+	Window string
+	// Reference is the caller's name for a TopUp or a Refund, or "". While it is remembered, a repeat changes nothing, or is
+	// refused with ErrReferenceReused if its Amount or Window differs. See keys_reference.go.
+	Reference string
+	// ResetAt is the ResetAt of the decision whose charge a Refund gives back, or 0 for the current windows. See keys_refund.go.
+	ResetAt clock.Millis
 	// Requested is what the key's requests ask for, so that the command knows their limit.
 	Requested policy.Requested
 	// NoWait makes the command use what holders have reported so far. An Idempotent ignores it when it
@@ -44,14 +52,25 @@ const (
 	Reset
 	// Refund gives back Amount of the units that the key has used, or all of them if they are fewer.
 	Refund
+	// RevokeTopUp takes back the top-up that has the Reference, or is refused with ErrUnknownReference. Like a lower limit, it
+	// recalls the key's leases without waiting for them. It does wait for a delegated key.
+	RevokeTopUp
 )
 
 // Adjusted is the response to an AdjustKey.
 type Adjusted struct {
-	// Amount is the number of units that the key got. Under a policy with several windows, it is the largest number in
-	// any of them.
+	// Amount is the number of units that the key got, or lost by a RevokeTopUp. Under a policy with several windows, it is the
+	// largest number in any of them.
 	Amount escrow.Credits
+	// Repeated is true if the command has changed nothing, and repeats the result of an earlier one with its reference.
+	Repeated bool
+	// Revoked is true if the command repeats a top-up that has been revoked.
+	Revoked bool
+	// WindowEnded is true if the windows of a refunded charge, or the window of a revoked top-up, had ended.
+	WindowEnded bool
 }
+
+func (a Adjusted) asResult() Result { return Result{ResultDetails: ResultDetails{Adjusted: &a}} }
 
 func (*AdjustKey) kind() Kind { return KindAdjustKey }
 
@@ -59,24 +78,34 @@ func (*AdjustKey) kind() Kind { return KindAdjustKey }
 func (c *AdjustKey) Validate() error {
 	var err error
 	switch {
-	case c.Kind < TopUp || c.Kind > Refund:
-		err = fieldError("kind", c.Kind, "a top-up, a reset or a refund")
-	case c.Kind != Reset:
+	case c.Kind < TopUp || c.Kind > RevokeTopUp:
+		err = fieldError("kind", c.Kind, "a top-up, a reset, a refund or a revocation")
+	case c.Window != "" && c.Kind != TopUp || len(c.Window) > policy.MaxNameLen:
+		err = fieldError("window", abbreviate(c.Window), "the name of a window, and only for a top-up")
+	case c.ResetAt != 0 && c.Kind != Refund || c.ResetAt < 0 || c.ResetAt > clock.MaxInstant:
+		err = fieldError("reset_at_ms", c.ResetAt, "the reset time of the refunded charge, in Unix ms")
+	case c.Kind == TopUp || c.Kind == Refund:
 		err = checkAmount("amount", c.Amount)
 	case c.Amount != 0:
-		err = fieldError("amount", c.Amount, "none for a reset")
+		err = fieldError("amount", c.Amount, "none for a reset or a revocation")
+	case c.Kind == RevokeTopUp && c.Reference == "":
+		err = fieldError("reference", c.Reference, "the reference of a top-up")
+	case c.Kind == Reset && c.Reference != "":
+		err = fieldError("reference", abbreviate(c.Reference), "none for a reset")
 	}
-	return cmp.Or(checkPolicyName(c.Policy), checkKey("key", c.Key), validateRequested(c.Requested), err)
+	return cmp.Or(checkPolicyName(c.Policy), checkKey("key", c.Key), validateRequested(c.Requested), checkReference(c.Reference), err)
 }
 
 func (c *AdjustKey) append(b []byte) []byte {
 	b = append(appendAmount(b, c.Policy, c.Key, c.Amount), byte(c.Kind))
+	b = appendNumbers(appendString(appendString(b, c.Window), c.Reference), c.ResetAt)
 	return appendBool(appendRequested(b, c.Requested), c.NoWait)
 }
 
 func (r *reader) adjustKey() *AdjustKey {
 	return &AdjustKey{
 		Policy: r.policyName(), Key: string(r.key()), Amount: int64(r.credits()), Kind: AdjustKind(r.u8()),
+		Window: r.policyName(), Reference: r.string(MaxReferenceLen), ResetAt: r.millis(),
 		Requested: r.requested(), NoWait: string(r.perAttemptBytes(1)) == "\x01",
 	}
 }
@@ -86,8 +115,13 @@ var adjustKeyCommand = allowAudited(allowIdempotent(newCommandSpec(KindAdjustKey
 
 var adjustedReply = replyCodec{
 	matches: func(r *Result) bool { return r.Adjusted != nil },
-	append:  func(b []byte, r *Result) []byte { return appendNumbers(b, r.Adjusted.Amount) },
-	read:    func(r *reader, res *Result) { res.Adjusted = &Adjusted{Amount: r.credits()} },
+	append: func(b []byte, r *Result) []byte {
+		a := r.Adjusted
+		return appendBool(appendBool(appendBool(appendNumbers(b, a.Amount), a.Repeated), a.Revoked), a.WindowEnded)
+	},
+	read: func(r *reader, res *Result) {
+		res.Adjusted = &Adjusted{Amount: r.credits(), Repeated: r.bool(), Revoked: r.bool(), WindowEnded: r.bool()}
+	},
 }
 
 // adjustKey executes an AdjustKey.
@@ -96,26 +130,51 @@ func (ops Keys) adjustKey(c *AdjustKey) Result {
 	if err := cmp.Or(checkCountsKeys(p, c.Policy), c.Validate()); err != nil {
 		return Result{Err: err}
 	}
+	switch {
+	case c.Kind == RevokeTopUp:
+		return ops.revokeTopUp(p, c)
+	case c.Reference != "":
+		return ops.adjustOnce(p, c)
+	}
+	return ops.adjustCount(p, c)
+}
+
+// adjustCount changes the key's count under the policy p, whatever the reference of c is. A RevokeTopUp must have the Amount
+// and the Window of its top-up.
+func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 	if err := p.checkRequested(c.Requested); err != nil {
 		return Result{Err: err}
 	}
-	if wait, err := ops.m.delegations.recallForAdjustment(p, c); wait != nil || err != nil {
-		return Result{Wait: wait, Err: err}
-	}
 	k := new(ops.m.resolveKey(p, []byte(c.Key), c.Requested, ops.m.now))
-	amount, wait, err := ops.adjustAllWindows(p, k, c)
+	limits, err := ops.limitsToAdjust(p, k, c)
+	if err != nil {
+		return Result{Err: err}
+	}
+	// If no window is open, the key's home matters only if it may have charged a window that the root has not opened yet.
+	if len(limits) > 0 || c.ResetAt > ops.m.now {
+		if wait, err := ops.m.delegations.recallForAdjustment(p, c); wait != nil || err != nil {
+			return Result{Wait: wait, Err: err}
+		}
+	}
+	if len(limits) == 0 {
+		return Adjusted{WindowEnded: true}.asResult()
+	}
+	amount, wait, err := ops.adjustLimits(limits, k, c)
 	if wait != nil || err != nil {
 		return Result{Wait: wait, Err: err}
 	}
 	if c.Kind == TopUp {
-		ops.m.delegations.topUpHalf(p, k, amount)
+		ops.m.delegations.topUpHalf(limits[0], ops.keyUnder(limits[0], k), amount)
 	}
 	unblocked := c.Kind == Reset && ops.m.penalties.liftBlock(p, []byte(c.Key))
 	if amount > 0 || unblocked {
 		ops.reportChange(p, c.Key)
 	}
-	return Result{ResultDetails: ResultDetails{Adjusted: &Adjusted{Amount: amount}}}
+	return Adjusted{Amount: amount}.asResult()
 }
+
+// changesTopUps reports whether c adds or revokes a top-up.
+func (c *AdjustKey) changesTopUps() bool { return c.Kind == TopUp || c.Kind == RevokeTopUp }
 
 // needsReports reports whether the result of c depends on usage that holders have not reported, if they
 // have any. counted is the known usage that counts against the limit.
@@ -124,7 +183,7 @@ func (c *AdjustKey) needsReports(counted escrow.Credits) bool {
 }
 
 // applyTo changes the adjustments of a window in which a key with the given limit has spent credits, and
-// returns the number of credits that the key got, at most escrow.MaxCredits. It fails if a top-up is too large.
+// returns the number of credits that the key got or lost, at most escrow.MaxCredits. It fails if a top-up is too large.
 func (c *AdjustKey) applyTo(a *escrow.Adjustments, limit, spent escrow.Credits) (escrow.Credits, error) {
 	n := escrow.Credits(c.Amount)
 	switch {
@@ -132,6 +191,8 @@ func (c *AdjustKey) applyTo(a *escrow.Adjustments, limit, spent escrow.Credits) 
 		return min(a.Forgive(escrow.AllSpent, spent), escrow.MaxCredits), nil
 	case c.Kind == Refund:
 		return a.Forgive(n, spent), nil
+	case c.Kind == RevokeTopUp:
+		return a.Revoke(n), nil
 	case a.TopUp(n, limit):
 		return n, nil
 	case limit == escrow.MaxCredits:

@@ -54,19 +54,36 @@ func (ops Keys) storeForAllWindows(p *policyState, key []byte, r KeyRecord) {
 	}
 }
 
-// adjustAllWindows executes c under p, and a reset or a refund also under p's windows. amount is the
-// largest number of units that the key got under any of them. Nothing has changed if there is a wait or an error.
-func (ops Keys) adjustAllWindows(p *policyState, k *resolvedKey, c *AdjustKey) (amount escrow.Credits, _ *Wait, _ error) {
-	var windows []*policyState
-	if c.Kind != TopUp {
-		windows = p.windowsOf(ops.m.policies.Edit)
+// limitsToAdjust returns, for writing, those of the policy p and its windows that c applies to. The result is empty if c refunds a
+// charge whose windows have ended.
+func (ops Keys) limitsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) ([]*policyState, error) {
+	limits := p.limitsOf(ops.m.policies.Edit)
+	switch {
+	case c.ResetAt != 0:
+		return ops.limitsOfCharge(limits, k, c.ResetAt)
+	case !c.changesTopUps():
+		return limits, nil
+	case c.Window == "":
+		return limits[:1], nil
 	}
+	for i, w := range limits {
+		if w.Name == p.Name+policy.WindowSeparator+c.Window {
+			return limits[i : i+1], nil
+		}
+	}
+	return nil, fieldError("window", c.Window, "the name of a further window of policy %q", p.Name)
+}
+
+// adjustLimits executes c under each of the limits, which limitsToAdjust has returned for the key k. amount is the
+// largest number of units that the key got under any of them. Nothing has changed if there is a wait or an error.
+func (ops Keys) adjustLimits(limits []*policyState, k *resolvedKey, c *AdjustKey) (amount escrow.Credits, _ *Wait, _ error) {
+	p, windows := limits[0], limits[1:]
 	for _, w := range windows {
 		if ops.m.isKeyOnHold(w, k.key, ops.m.now) {
 			return 0, nil, w.holdError()
 		}
 	}
-	amount, wait, err := ops.m.keyCounterOf(p).adjust(p, k, c, ops.m.reservations.reservedUnits(p, k.key, ops.m.now))
+	amount, wait, err := ops.m.keyCounterOf(p).adjust(p, ops.keyUnder(p, k), c, ops.m.reservations.reservedUnits(p, k.key, ops.m.now))
 	if errors.Is(err, ErrUnsupported) && len(p.windows) > 0 {
 		err = fmt.Errorf("%w; to top up one of the policy's windows, name it as the policy: %s", err, bytes.Join(p.windows, []byte(", ")))
 	}
@@ -77,7 +94,7 @@ func (ops Keys) adjustAllWindows(p *policyState, k *resolvedKey, c *AdjustKey) (
 		// The only possible error is that the window has no room for the key. The key's usage then stays in the
 		// window's sketch, from which nothing can be removed.
 		reserved := ops.m.reservations.reservedUnits(w, k.key, ops.m.now)
-		n, _, _ := ops.m.keyCounterOf(w).adjust(w, new(ops.m.resolveForWindow(w, k, ops.m.now)), c, reserved)
+		n, _, _ := ops.m.keyCounterOf(w).adjust(w, ops.keyUnder(w, k), c, reserved)
 		amount = max(amount, n)
 	}
 	return amount, nil, nil

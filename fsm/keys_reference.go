@@ -168,7 +168,7 @@ func (e *keyEngine) checkReferenceRoom(p *policyState, kind referenceKind, n, ad
 // rememberReference stores a reference, or replaces its outcome. p must be writable. windowEnd is the end of the window that the
 // operation has changed, on the cluster clock, or 0. The reference is remembered until then, and for at least referenceTTL from now.
 func (e *keyEngine) rememberReference(p *policyState, id referenceID, outcome referenceOutcome, windowEnd clock.Millis) {
-	if windowEnd >= Forever {
+	if windowEnd >= escrow.NoEnd {
 		windowEnd = e.m.after(balanceReferenceTTL)
 	}
 	x := &storedReference{id, outcome, e.m.ensureRecordsID(p), e.m.currentVersion(), e.m.now, max(windowEnd, e.m.after(referenceTTL))}

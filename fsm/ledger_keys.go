@@ -178,7 +178,7 @@ func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, rese
 		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
 	}
 	e.updateCapacity(p, k, b)
-	if c.Kind == TopUp {
+	if c.changesTopUps() {
 		e.recallLeases(p, k.key) // Holders learn what remains only from a lease response.
 	}
 	return amount, nil, nil

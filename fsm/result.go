@@ -21,6 +21,10 @@ var (
 	ErrUnknownPlan = errors.New("unknown plan")
 	// ErrOnHold means that a key's count cannot be adjusted, because its policy is on a recovery hold.
 	ErrOnHold = errors.New("the policy is on hold after a recovery, so the counts of its keys cannot be adjusted yet")
+	// ErrReferenceReused means that the reference of an AdjustKey was used with another amount or window.
+	ErrReferenceReused = errors.New("it was already used for another request")
+	// ErrUnknownReference means that an AdjustKey revokes a top-up that the cluster does not remember.
+	ErrUnknownReference = errors.New("unknown reference")
 	// ErrUnknownReservation means that a Settle names no reservation that its caller has made.
 	ErrUnknownReservation = errors.New("unknown reservation")
 	// ErrSettled means that a reservation was already settled with other costs.

@@ -126,8 +126,8 @@ func (m *metrics) createInstruments(meter metric.Meter) (err error) {
 		return err
 	}
 	m.keys, err = meter.Int64Counter("tkcoord.key.changes",
-		metric.WithDescription("Calls that have changed keys while this node was the leader. The label action is set, topup, reset or "+
-			"refund. The label audited is false for the resets and refunds of applications."))
+		metric.WithDescription("Calls that have changed keys while this node was the leader. The label action is set, topup, revoke, "+
+			"reset or refund. The label audited is false for the resets and refunds of applications."))
 	if err != nil {
 		return err
 	}

@@ -85,12 +85,6 @@ type KeysChanged struct {
 	PendingHomes []string   `json:"pending_homes,omitempty" doc:"The home regions where the change applies only when their links return."`
 }
 
-// KeyAdjusted is the answer to a change of a count.
-type KeyAdjusted struct {
-	Amount int64      `json:"amount" doc:"The units that were added or given back."`
-	Status *KeyStatus `json:"status,omitempty" doc:"The key just after the change."`
-}
-
 // KeyStatusOf converts s, which must not be nil.
 func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 	out := KeyStatus{

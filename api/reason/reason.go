@@ -39,6 +39,10 @@ const (
 	Exhausted = "EXHAUSTED"
 	// IdempotencyKeyReused means that the idempotency key was already used for a different request.
 	IdempotencyKeyReused = "IDEMPOTENCY_KEY_REUSED"
+	// ReferenceReused means that the reference of a top-up or a refund was already used with another amount or window.
+	ReferenceReused = "REFERENCE_REUSED"
+	// UnknownReference means that the key has no top-up with the reference, or that the cluster no longer remembers it.
+	UnknownReference = "UNKNOWN_REFERENCE"
 	// UnknownReservation means that a settlement names no reservation that its caller has made, or one that
 	// ended too long ago.
 	UnknownReservation = "UNKNOWN_RESERVATION"

@@ -1699,6 +1699,10 @@ type TopUpKeyRequest struct {
 	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
 	Shortened bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	// The caller's name for the top-up, such as the ID of a payment, in up to 255 bytes without control
+	// characters. For at least 35 days, another top-up of the key with this reference has no effect, or
+	// fails with the reason REFERENCE_REUSED if its amount or window differs.
+	Reference string `protobuf:"bytes,7,opt,name=reference,proto3" json:"reference,omitempty"`
 	// The name of the further window to top up, or empty for the policy's own limit.
 	Window        string `protobuf:"bytes,8,opt,name=window,proto3" json:"window,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1777,11 +1781,434 @@ func (x *TopUpKeyRequest) GetShortened() bool {
 	return false
 }
 
+func (x *TopUpKeyRequest) GetReference() string {
+	if x != nil {
+		return x.Reference
+	}
+	return ""
+}
+
 func (x *TopUpKeyRequest) GetWindow() string {
 	if x != nil {
 		return x.Window
 	}
 	return ""
+}
+
+type RevokeTopUpRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The reference of the top-up.
+	Reference string `protobuf:"bytes,3,opt,name=reference,proto3" json:"reference,omitempty"`
+	// As in GetKeyRequest.
+	Plan string `protobuf:"bytes,4,opt,name=plan,proto3" json:"plan,omitempty"`
+	// Retries with this key get the same response. It has 1 to 64 printable ASCII characters.
+	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RevokeTopUpRequest) Reset() {
+	*x = RevokeTopUpRequest{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RevokeTopUpRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RevokeTopUpRequest) ProtoMessage() {}
+
+func (x *RevokeTopUpRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RevokeTopUpRequest.ProtoReflect.Descriptor instead.
+func (*RevokeTopUpRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *RevokeTopUpRequest) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *RevokeTopUpRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *RevokeTopUpRequest) GetReference() string {
+	if x != nil {
+		return x.Reference
+	}
+	return ""
+}
+
+func (x *RevokeTopUpRequest) GetPlan() string {
+	if x != nil {
+		return x.Plan
+	}
+	return ""
+}
+
+func (x *RevokeTopUpRequest) GetIdempotencyKey() string {
+	if x != nil {
+		return x.IdempotencyKey
+	}
+	return ""
+}
+
+func (x *RevokeTopUpRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
+}
+
+type RevokeTopUpResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of units that were taken back.
+	Amount int64 `protobuf:"varint,1,opt,name=amount,proto3" json:"amount,omitempty"`
+	// The key just after the change.
+	Status *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	// True if an earlier call had the same reference. This call has then changed nothing, and repeats
+	// the result of that call with the present status.
+	Repeated bool `protobuf:"varint,3,opt,name=repeated,proto3" json:"repeated,omitempty"`
+	// True if nothing was taken back because the top-up's window had ended.
+	WindowEnded   bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RevokeTopUpResponse) Reset() {
+	*x = RevokeTopUpResponse{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RevokeTopUpResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RevokeTopUpResponse) ProtoMessage() {}
+
+func (x *RevokeTopUpResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RevokeTopUpResponse.ProtoReflect.Descriptor instead.
+func (*RevokeTopUpResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *RevokeTopUpResponse) GetAmount() int64 {
+	if x != nil {
+		return x.Amount
+	}
+	return 0
+}
+
+func (x *RevokeTopUpResponse) GetStatus() *KeyStatus {
+	if x != nil {
+		return x.Status
+	}
+	return nil
+}
+
+func (x *RevokeTopUpResponse) GetRepeated() bool {
+	if x != nil {
+		return x.Repeated
+	}
+	return false
+}
+
+func (x *RevokeTopUpResponse) GetWindowEnded() bool {
+	if x != nil {
+		return x.WindowEnded
+	}
+	return false
+}
+
+type ListTopUpsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// If it is present, only the top-ups of this key are returned.
+	Key *string `protobuf:"bytes,2,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened bool `protobuf:"varint,3,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	// If it is not empty, only the top-ups with this reference are returned.
+	Reference string `protobuf:"bytes,4,opt,name=reference,proto3" json:"reference,omitempty"`
+	// The maximum number of top-ups, up to 10,000. With 0 it is 1,000. A page also ends at 1 MiB.
+	PageSize int32 `protobuf:"varint,5,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// The next_page_token of the previous page, or empty for the first page.
+	PageToken     string `protobuf:"bytes,6,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListTopUpsRequest) Reset() {
+	*x = ListTopUpsRequest{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListTopUpsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListTopUpsRequest) ProtoMessage() {}
+
+func (x *ListTopUpsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListTopUpsRequest.ProtoReflect.Descriptor instead.
+func (*ListTopUpsRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ListTopUpsRequest) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *ListTopUpsRequest) GetKey() string {
+	if x != nil && x.Key != nil {
+		return *x.Key
+	}
+	return ""
+}
+
+func (x *ListTopUpsRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
+}
+
+func (x *ListTopUpsRequest) GetReference() string {
+	if x != nil {
+		return x.Reference
+	}
+	return ""
+}
+
+func (x *ListTopUpsRequest) GetPageSize() int32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListTopUpsRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListTopUpsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The top-ups of this page.
+	TopUps []*TopUp `protobuf:"bytes,1,rep,name=top_ups,json=topUps,proto3" json:"top_ups,omitempty"`
+	// It is empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListTopUpsResponse) Reset() {
+	*x = ListTopUpsResponse{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListTopUpsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListTopUpsResponse) ProtoMessage() {}
+
+func (x *ListTopUpsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListTopUpsResponse.ProtoReflect.Descriptor instead.
+func (*ListTopUpsResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ListTopUpsResponse) GetTopUps() []*TopUp {
+	if x != nil {
+		return x.TopUps
+	}
+	return nil
+}
+
+func (x *ListTopUpsResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// TopUp describes a top-up that has a reference.
+type TopUp struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The caller's name for the top-up.
+	Reference string `protobuf:"bytes,2,opt,name=reference,proto3" json:"reference,omitempty"`
+	// The name of the further window that was topped up, or empty.
+	Window string `protobuf:"bytes,3,opt,name=window,proto3" json:"window,omitempty"`
+	// The number of units that were added.
+	Amount int64 `protobuf:"varint,4,opt,name=amount,proto3" json:"amount,omitempty"`
+	// When the top-up was made.
+	CreatedAtMs int64 `protobuf:"varint,5,opt,name=created_at_ms,json=createdAtMs,proto3" json:"created_at_ms,omitempty"`
+	// When the top-up was revoked, or 0.
+	RevokedAtMs int64 `protobuf:"varint,6,opt,name=revoked_at_ms,json=revokedAtMs,proto3" json:"revoked_at_ms,omitempty"`
+	// True if the top-up's window has ended, or a change of the policy has forgotten its count.
+	WindowEnded bool `protobuf:"varint,7,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
+	// When the cluster forgets the reference.
+	RememberedUntilMs int64 `protobuf:"varint,8,opt,name=remembered_until_ms,json=rememberedUntilMs,proto3" json:"remembered_until_ms,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *TopUp) Reset() {
+	*x = TopUp{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TopUp) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TopUp) ProtoMessage() {}
+
+func (x *TopUp) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TopUp.ProtoReflect.Descriptor instead.
+func (*TopUp) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *TopUp) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *TopUp) GetReference() string {
+	if x != nil {
+		return x.Reference
+	}
+	return ""
+}
+
+func (x *TopUp) GetWindow() string {
+	if x != nil {
+		return x.Window
+	}
+	return ""
+}
+
+func (x *TopUp) GetAmount() int64 {
+	if x != nil {
+		return x.Amount
+	}
+	return 0
+}
+
+func (x *TopUp) GetCreatedAtMs() int64 {
+	if x != nil {
+		return x.CreatedAtMs
+	}
+	return 0
+}
+
+func (x *TopUp) GetRevokedAtMs() int64 {
+	if x != nil {
+		return x.RevokedAtMs
+	}
+	return 0
+}
+
+func (x *TopUp) GetWindowEnded() bool {
+	if x != nil {
+		return x.WindowEnded
+	}
+	return false
+}
+
+func (x *TopUp) GetRememberedUntilMs() int64 {
+	if x != nil {
+		return x.RememberedUntilMs
+	}
+	return 0
 }
 
 type ResetKeyRequest struct {
@@ -1802,7 +2229,7 @@ type ResetKeyRequest struct {
 
 func (x *ResetKeyRequest) Reset() {
 	*x = ResetKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1814,7 +2241,7 @@ func (x *ResetKeyRequest) String() string {
 func (*ResetKeyRequest) ProtoMessage() {}
 
 func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1827,7 +2254,7 @@ func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyRequest.ProtoReflect.Descriptor instead.
 func (*ResetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ResetKeyRequest) GetPolicy() string {
@@ -1878,14 +2305,19 @@ type RefundKeyRequest struct {
 	// Retries with this key take effect once. It has 1 to 64 printable ASCII characters.
 	IdempotencyKey string `protobuf:"bytes,5,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// True if key is the shortened form of a long key, as lists and reports show it.
-	Shortened     bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	Shortened bool `protobuf:"varint,6,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	// As in TopUpKeyRequest. Refunds and top-ups do not share their references.
+	Reference string `protobuf:"bytes,7,opt,name=reference,proto3" json:"reference,omitempty"`
+	// The reset time in the decision of the charge under this policy. The refund then goes into no
+	// window that began after the charge. With 0, it goes into the current windows.
+	ResetAtMs     int64 `protobuf:"varint,8,opt,name=reset_at_ms,json=resetAtMs,proto3" json:"reset_at_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RefundKeyRequest) Reset() {
 	*x = RefundKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1897,7 +2329,7 @@ func (x *RefundKeyRequest) String() string {
 func (*RefundKeyRequest) ProtoMessage() {}
 
 func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1910,7 +2342,7 @@ func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyRequest.ProtoReflect.Descriptor instead.
 func (*RefundKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RefundKeyRequest) GetPolicy() string {
@@ -1955,19 +2387,38 @@ func (x *RefundKeyRequest) GetShortened() bool {
 	return false
 }
 
+func (x *RefundKeyRequest) GetReference() string {
+	if x != nil {
+		return x.Reference
+	}
+	return ""
+}
+
+func (x *RefundKeyRequest) GetResetAtMs() int64 {
+	if x != nil {
+		return x.ResetAtMs
+	}
+	return 0
+}
+
 type TopUpKeyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of units that were added.
 	Amount int64 `protobuf:"varint,1,opt,name=amount,proto3" json:"amount,omitempty"`
 	// The key just after the change.
-	Status        *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	Status *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	// True if an earlier call had the same reference. This call has then changed nothing, and repeats
+	// the result of that call with the present status.
+	Repeated bool `protobuf:"varint,3,opt,name=repeated,proto3" json:"repeated,omitempty"`
+	// True if the call repeats a top-up that has been revoked.
+	Revoked       bool `protobuf:"varint,4,opt,name=revoked,proto3" json:"revoked,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TopUpKeyResponse) Reset() {
 	*x = TopUpKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1979,7 +2430,7 @@ func (x *TopUpKeyResponse) String() string {
 func (*TopUpKeyResponse) ProtoMessage() {}
 
 func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1992,7 +2443,7 @@ func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyResponse.ProtoReflect.Descriptor instead.
 func (*TopUpKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TopUpKeyResponse) GetAmount() int64 {
@@ -2009,6 +2460,20 @@ func (x *TopUpKeyResponse) GetStatus() *KeyStatus {
 	return nil
 }
 
+func (x *TopUpKeyResponse) GetRepeated() bool {
+	if x != nil {
+		return x.Repeated
+	}
+	return false
+}
+
+func (x *TopUpKeyResponse) GetRevoked() bool {
+	if x != nil {
+		return x.Revoked
+	}
+	return false
+}
+
 type ResetKeyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of units that were given back.
@@ -2021,7 +2486,7 @@ type ResetKeyResponse struct {
 
 func (x *ResetKeyResponse) Reset() {
 	*x = ResetKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2033,7 +2498,7 @@ func (x *ResetKeyResponse) String() string {
 func (*ResetKeyResponse) ProtoMessage() {}
 
 func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2046,7 +2511,7 @@ func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyResponse.ProtoReflect.Descriptor instead.
 func (*ResetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ResetKeyResponse) GetAmount() int64 {
@@ -2068,14 +2533,19 @@ type RefundKeyResponse struct {
 	// The number of units that were given back.
 	Amount int64 `protobuf:"varint,1,opt,name=amount,proto3" json:"amount,omitempty"`
 	// The key just after the change.
-	Status        *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	Status *KeyStatus `protobuf:"bytes,2,opt,name=status,proto3" json:"status,omitempty"`
+	// True if an earlier call had the same reference. This call has then changed nothing, and repeats
+	// the result of that call with the present status.
+	Repeated bool `protobuf:"varint,3,opt,name=repeated,proto3" json:"repeated,omitempty"`
+	// True if nothing was given back because the window that reset_at_ms names had ended.
+	WindowEnded   bool `protobuf:"varint,4,opt,name=window_ended,json=windowEnded,proto3" json:"window_ended,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RefundKeyResponse) Reset() {
 	*x = RefundKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2087,7 +2557,7 @@ func (x *RefundKeyResponse) String() string {
 func (*RefundKeyResponse) ProtoMessage() {}
 
 func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2100,7 +2570,7 @@ func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyResponse.ProtoReflect.Descriptor instead.
 func (*RefundKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RefundKeyResponse) GetAmount() int64 {
@@ -2115,6 +2585,20 @@ func (x *RefundKeyResponse) GetStatus() *KeyStatus {
 		return x.Status
 	}
 	return nil
+}
+
+func (x *RefundKeyResponse) GetRepeated() bool {
+	if x != nil {
+		return x.Repeated
+	}
+	return false
+}
+
+func (x *RefundKeyResponse) GetWindowEnded() bool {
+	if x != nil {
+		return x.WindowEnded
+	}
+	return false
 }
 
 var File_tkcoord_v1_keys_proto protoreflect.FileDescriptor
@@ -2266,37 +2750,77 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\achanged\x18\x01 \x01(\x03R\achanged\x12-\n" +
 	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12#\n" +
 	"\rpending_homes\x18\x03 \x03(\tR\fpendingHomes\x123\n" +
-	"\aignored\x18\x04 \x03(\v2\x19.tkcoord.v1.IgnoredChangeR\aignored\"\xc6\x01\n" +
+	"\aignored\x18\x04 \x03(\v2\x19.tkcoord.v1.IgnoredChangeR\aignored\"\xe4\x01\n" +
 	"\x0fTopUpKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
 	"\x06amount\x18\x03 \x01(\x03R\x06amount\x12\x12\n" +
 	"\x04plan\x18\x04 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
-	"\tshortened\x18\x06 \x01(\bR\tshortened\x12\x16\n" +
-	"\x06window\x18\b \x01(\tR\x06window\"\x96\x01\n" +
+	"\tshortened\x18\x06 \x01(\bR\tshortened\x12\x1c\n" +
+	"\treference\x18\a \x01(\tR\treference\x12\x16\n" +
+	"\x06window\x18\b \x01(\tR\x06window\"\xb7\x01\n" +
+	"\x12RevokeTopUpRequest\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1c\n" +
+	"\treference\x18\x03 \x01(\tR\treference\x12\x12\n" +
+	"\x04plan\x18\x04 \x01(\tR\x04plan\x12'\n" +
+	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
+	"\tshortened\x18\x06 \x01(\bR\tshortened\"\x9b\x01\n" +
+	"\x13RevokeTopUpResponse\x12\x16\n" +
+	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
+	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
+	"\brepeated\x18\x03 \x01(\bR\brepeated\x12!\n" +
+	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded\"\xc2\x01\n" +
+	"\x11ListTopUpsRequest\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x15\n" +
+	"\x03key\x18\x02 \x01(\tH\x00R\x03key\x88\x01\x01\x12\x1c\n" +
+	"\tshortened\x18\x03 \x01(\bR\tshortened\x12\x1c\n" +
+	"\treference\x18\x04 \x01(\tR\treference\x12\x1b\n" +
+	"\tpage_size\x18\x05 \x01(\x05R\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x06 \x01(\tR\tpageTokenB\x06\n" +
+	"\x04_key\"h\n" +
+	"\x12ListTopUpsResponse\x12*\n" +
+	"\atop_ups\x18\x01 \x03(\v2\x11.tkcoord.v1.TopUpR\x06topUps\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x82\x02\n" +
+	"\x05TopUp\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1c\n" +
+	"\treference\x18\x02 \x01(\tR\treference\x12\x16\n" +
+	"\x06window\x18\x03 \x01(\tR\x06window\x12\x16\n" +
+	"\x06amount\x18\x04 \x01(\x03R\x06amount\x12\"\n" +
+	"\rcreated_at_ms\x18\x05 \x01(\x03R\vcreatedAtMs\x12\"\n" +
+	"\rrevoked_at_ms\x18\x06 \x01(\x03R\vrevokedAtMs\x12!\n" +
+	"\fwindow_ended\x18\a \x01(\bR\vwindowEnded\x12.\n" +
+	"\x13remembered_until_ms\x18\b \x01(\x03R\x11rememberedUntilMs\"\x96\x01\n" +
 	"\x0fResetKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
 	"\x04plan\x18\x03 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x04 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
-	"\tshortened\x18\x05 \x01(\bR\tshortened\"\xaf\x01\n" +
+	"\tshortened\x18\x05 \x01(\bR\tshortened\"\xed\x01\n" +
 	"\x10RefundKeyRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x16\n" +
 	"\x06amount\x18\x03 \x01(\x03R\x06amount\x12\x12\n" +
 	"\x04plan\x18\x04 \x01(\tR\x04plan\x12'\n" +
 	"\x0fidempotency_key\x18\x05 \x01(\tR\x0eidempotencyKey\x12\x1c\n" +
-	"\tshortened\x18\x06 \x01(\bR\tshortened\"Y\n" +
+	"\tshortened\x18\x06 \x01(\bR\tshortened\x12\x1c\n" +
+	"\treference\x18\a \x01(\tR\treference\x12\x1e\n" +
+	"\vreset_at_ms\x18\b \x01(\x03R\tresetAtMs\"\x8f\x01\n" +
 	"\x10TopUpKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
-	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"Y\n" +
+	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
+	"\brepeated\x18\x03 \x01(\bR\brepeated\x12\x18\n" +
+	"\arevoked\x18\x04 \x01(\bR\arevoked\"Y\n" +
 	"\x10ResetKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
-	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"Z\n" +
+	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\"\x99\x01\n" +
 	"\x11RefundKeyResponse\x12\x16\n" +
 	"\x06amount\x18\x01 \x01(\x03R\x06amount\x12-\n" +
-	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status*\x91\x01\n" +
+	"\x06status\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyStatusR\x06status\x12\x1a\n" +
+	"\brepeated\x18\x03 \x01(\bR\brepeated\x12!\n" +
+	"\fwindow_ended\x18\x04 \x01(\bR\vwindowEnded*\x91\x01\n" +
 	"\vLimitSource\x12\x1c\n" +
 	"\x18LIMIT_SOURCE_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13LIMIT_SOURCE_POLICY\x10\x01\x12\x18\n" +
@@ -2306,13 +2830,16 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\fKeySelection\x12\x1d\n" +
 	"\x19KEY_SELECTION_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11KEY_SELECTION_ALL\x10\x01\x12\x1f\n" +
-	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x022\xf4\x03\n" +
+	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x022\x91\x05\n" +
 	"\x04Keys\x12?\n" +
 	"\x06GetKey\x12\x19.tkcoord.v1.GetKeyRequest\x1a\x1a.tkcoord.v1.GetKeyResponse\x12H\n" +
 	"\tLookUpKey\x12\x1c.tkcoord.v1.LookUpKeyRequest\x1a\x1d.tkcoord.v1.LookUpKeyResponse\x12E\n" +
 	"\bListKeys\x12\x1b.tkcoord.v1.ListKeysRequest\x1a\x1c.tkcoord.v1.ListKeysResponse\x12B\n" +
 	"\aSetKeys\x12\x1a.tkcoord.v1.SetKeysRequest\x1a\x1b.tkcoord.v1.SetKeysResponse\x12E\n" +
-	"\bTopUpKey\x12\x1b.tkcoord.v1.TopUpKeyRequest\x1a\x1c.tkcoord.v1.TopUpKeyResponse\x12E\n" +
+	"\bTopUpKey\x12\x1b.tkcoord.v1.TopUpKeyRequest\x1a\x1c.tkcoord.v1.TopUpKeyResponse\x12K\n" +
+	"\n" +
+	"ListTopUps\x12\x1d.tkcoord.v1.ListTopUpsRequest\x1a\x1e.tkcoord.v1.ListTopUpsResponse\x12N\n" +
+	"\vRevokeTopUp\x12\x1e.tkcoord.v1.RevokeTopUpRequest\x1a\x1f.tkcoord.v1.RevokeTopUpResponse\x12E\n" +
 	"\bResetKey\x12\x1b.tkcoord.v1.ResetKeyRequest\x1a\x1c.tkcoord.v1.ResetKeyResponse\x12H\n" +
 	"\tRefundKey\x12\x1c.tkcoord.v1.RefundKeyRequest\x1a\x1d.tkcoord.v1.RefundKeyResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
@@ -2329,7 +2856,7 @@ func file_tkcoord_v1_keys_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_keys_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(LimitSource)(0),              // 0: tkcoord.v1.LimitSource
 	(KeySelection)(0),             // 1: tkcoord.v1.KeySelection
@@ -2350,22 +2877,27 @@ var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(*SetKeysRequest)(nil),        // 16: tkcoord.v1.SetKeysRequest
 	(*SetKeysResponse)(nil),       // 17: tkcoord.v1.SetKeysResponse
 	(*TopUpKeyRequest)(nil),       // 18: tkcoord.v1.TopUpKeyRequest
-	(*ResetKeyRequest)(nil),       // 19: tkcoord.v1.ResetKeyRequest
-	(*RefundKeyRequest)(nil),      // 20: tkcoord.v1.RefundKeyRequest
-	(*TopUpKeyResponse)(nil),      // 21: tkcoord.v1.TopUpKeyResponse
-	(*ResetKeyResponse)(nil),      // 22: tkcoord.v1.ResetKeyResponse
-	(*RefundKeyResponse)(nil),     // 23: tkcoord.v1.RefundKeyResponse
-	nil,                           // 24: tkcoord.v1.KeyRecord.WindowsEntry
-	(*fieldmaskpb.FieldMask)(nil), // 25: google.protobuf.FieldMask
-	(throttlekitv1.Reason)(0),     // 26: throttlekit.v1.Reason
+	(*RevokeTopUpRequest)(nil),    // 19: tkcoord.v1.RevokeTopUpRequest
+	(*RevokeTopUpResponse)(nil),   // 20: tkcoord.v1.RevokeTopUpResponse
+	(*ListTopUpsRequest)(nil),     // 21: tkcoord.v1.ListTopUpsRequest
+	(*ListTopUpsResponse)(nil),    // 22: tkcoord.v1.ListTopUpsResponse
+	(*TopUp)(nil),                 // 23: tkcoord.v1.TopUp
+	(*ResetKeyRequest)(nil),       // 24: tkcoord.v1.ResetKeyRequest
+	(*RefundKeyRequest)(nil),      // 25: tkcoord.v1.RefundKeyRequest
+	(*TopUpKeyResponse)(nil),      // 26: tkcoord.v1.TopUpKeyResponse
+	(*ResetKeyResponse)(nil),      // 27: tkcoord.v1.ResetKeyResponse
+	(*RefundKeyResponse)(nil),     // 28: tkcoord.v1.RefundKeyResponse
+	nil,                           // 29: tkcoord.v1.KeyRecord.WindowsEntry
+	(*fieldmaskpb.FieldMask)(nil), // 30: google.protobuf.FieldMask
+	(throttlekitv1.Reason)(0),     // 31: throttlekit.v1.Reason
 }
 var file_tkcoord_v1_keys_proto_depIdxs = []int32{
-	24, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
+	29, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
 	2,  // 1: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
-	25, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
+	30, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
 	2,  // 3: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
 	0,  // 4: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
-	26, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
+	31, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
 	8,  // 6: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
 	6,  // 7: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
 	7,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
@@ -2377,29 +2909,35 @@ var file_tkcoord_v1_keys_proto_depIdxs = []int32{
 	4,  // 14: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
 	6,  // 15: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
 	5,  // 16: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
-	6,  // 17: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 18: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 19: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	3,  // 20: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
-	9,  // 21: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
-	11, // 22: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
-	14, // 23: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
-	16, // 24: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
-	18, // 25: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
-	19, // 26: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
-	20, // 27: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	10, // 28: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	12, // 29: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
-	15, // 30: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	17, // 31: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	21, // 32: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	22, // 33: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	23, // 34: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	28, // [28:35] is the sub-list for method output_type
-	21, // [21:28] is the sub-list for method input_type
-	21, // [21:21] is the sub-list for extension type_name
-	21, // [21:21] is the sub-list for extension extendee
-	0,  // [0:21] is the sub-list for field type_name
+	6,  // 17: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
+	23, // 18: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
+	6,  // 19: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 20: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 21: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	3,  // 22: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
+	9,  // 23: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
+	11, // 24: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
+	14, // 25: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
+	16, // 26: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
+	18, // 27: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
+	21, // 28: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
+	19, // 29: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
+	24, // 30: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
+	25, // 31: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
+	10, // 32: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	12, // 33: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
+	15, // 34: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	17, // 35: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	26, // 36: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	22, // 37: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
+	20, // 38: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
+	27, // 39: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	28, // 40: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	32, // [32:41] is the sub-list for method output_type
+	23, // [23:32] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_keys_proto_init() }
@@ -2410,13 +2948,14 @@ func file_tkcoord_v1_keys_proto_init() {
 	file_tkcoord_v1_keys_proto_msgTypes[0].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[1].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[12].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_keys_proto_rawDesc), len(file_tkcoord_v1_keys_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   23,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

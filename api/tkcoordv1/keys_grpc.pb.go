@@ -19,13 +19,15 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Keys_GetKey_FullMethodName    = "/tkcoord.v1.Keys/GetKey"
-	Keys_LookUpKey_FullMethodName = "/tkcoord.v1.Keys/LookUpKey"
-	Keys_ListKeys_FullMethodName  = "/tkcoord.v1.Keys/ListKeys"
-	Keys_SetKeys_FullMethodName   = "/tkcoord.v1.Keys/SetKeys"
-	Keys_TopUpKey_FullMethodName  = "/tkcoord.v1.Keys/TopUpKey"
-	Keys_ResetKey_FullMethodName  = "/tkcoord.v1.Keys/ResetKey"
-	Keys_RefundKey_FullMethodName = "/tkcoord.v1.Keys/RefundKey"
+	Keys_GetKey_FullMethodName      = "/tkcoord.v1.Keys/GetKey"
+	Keys_LookUpKey_FullMethodName   = "/tkcoord.v1.Keys/LookUpKey"
+	Keys_ListKeys_FullMethodName    = "/tkcoord.v1.Keys/ListKeys"
+	Keys_SetKeys_FullMethodName     = "/tkcoord.v1.Keys/SetKeys"
+	Keys_TopUpKey_FullMethodName    = "/tkcoord.v1.Keys/TopUpKey"
+	Keys_ListTopUps_FullMethodName  = "/tkcoord.v1.Keys/ListTopUps"
+	Keys_RevokeTopUp_FullMethodName = "/tkcoord.v1.Keys/RevokeTopUp"
+	Keys_ResetKey_FullMethodName    = "/tkcoord.v1.Keys/ResetKey"
+	Keys_RefundKey_FullMethodName   = "/tkcoord.v1.Keys/RefundKey"
 )
 
 // KeysClient is the client API for Keys service.
@@ -64,6 +66,14 @@ type KeysClient interface {
 	// TopUpKey gives a key more units in its current window. A strategy without fixed windows does not
 	// support it.
 	TopUpKey(ctx context.Context, in *TopUpKeyRequest, opts ...grpc.CallOption) (*TopUpKeyResponse, error)
+	// ListTopUps returns one page of the top-ups whose references the cluster remembers, sorted by key
+	// and reference.
+	ListTopUps(ctx context.Context, in *ListTopUpsRequest, opts ...grpc.CallOption) (*ListTopUpsResponse, error)
+	// RevokeTopUp takes back a top-up by its reference. Units that the key has already spent become a
+	// debt of the top-up's window. The call is safe to repeat, and a repeat of the top-up stays without
+	// effect. It fails with NOT_FOUND and the reason UNKNOWN_REFERENCE if the cluster remembers no such
+	// top-up, and with the reason HOME_UNREACHABLE if the key's home region does not answer.
+	RevokeTopUp(ctx context.Context, in *RevokeTopUpRequest, opts ...grpc.CallOption) (*RevokeTopUpResponse, error)
 	// ResetKey gives a key its whole limit again. It does not lift a block that SetKeys has imposed.
 	ResetKey(ctx context.Context, in *ResetKeyRequest, opts ...grpc.CallOption) (*ResetKeyResponse, error)
 	// RefundKey gives units back to a key, at most as many as the key has used.
@@ -128,6 +138,26 @@ func (c *keysClient) TopUpKey(ctx context.Context, in *TopUpKeyRequest, opts ...
 	return out, nil
 }
 
+func (c *keysClient) ListTopUps(ctx context.Context, in *ListTopUpsRequest, opts ...grpc.CallOption) (*ListTopUpsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListTopUpsResponse)
+	err := c.cc.Invoke(ctx, Keys_ListTopUps_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keysClient) RevokeTopUp(ctx context.Context, in *RevokeTopUpRequest, opts ...grpc.CallOption) (*RevokeTopUpResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RevokeTopUpResponse)
+	err := c.cc.Invoke(ctx, Keys_RevokeTopUp_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *keysClient) ResetKey(ctx context.Context, in *ResetKeyRequest, opts ...grpc.CallOption) (*ResetKeyResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ResetKeyResponse)
@@ -184,6 +214,14 @@ type KeysServer interface {
 	// TopUpKey gives a key more units in its current window. A strategy without fixed windows does not
 	// support it.
 	TopUpKey(context.Context, *TopUpKeyRequest) (*TopUpKeyResponse, error)
+	// ListTopUps returns one page of the top-ups whose references the cluster remembers, sorted by key
+	// and reference.
+	ListTopUps(context.Context, *ListTopUpsRequest) (*ListTopUpsResponse, error)
+	// RevokeTopUp takes back a top-up by its reference. Units that the key has already spent become a
+	// debt of the top-up's window. The call is safe to repeat, and a repeat of the top-up stays without
+	// effect. It fails with NOT_FOUND and the reason UNKNOWN_REFERENCE if the cluster remembers no such
+	// top-up, and with the reason HOME_UNREACHABLE if the key's home region does not answer.
+	RevokeTopUp(context.Context, *RevokeTopUpRequest) (*RevokeTopUpResponse, error)
 	// ResetKey gives a key its whole limit again. It does not lift a block that SetKeys has imposed.
 	ResetKey(context.Context, *ResetKeyRequest) (*ResetKeyResponse, error)
 	// RefundKey gives units back to a key, at most as many as the key has used.
@@ -212,6 +250,12 @@ func (UnimplementedKeysServer) SetKeys(context.Context, *SetKeysRequest) (*SetKe
 }
 func (UnimplementedKeysServer) TopUpKey(context.Context, *TopUpKeyRequest) (*TopUpKeyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method TopUpKey not implemented")
+}
+func (UnimplementedKeysServer) ListTopUps(context.Context, *ListTopUpsRequest) (*ListTopUpsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListTopUps not implemented")
+}
+func (UnimplementedKeysServer) RevokeTopUp(context.Context, *RevokeTopUpRequest) (*RevokeTopUpResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RevokeTopUp not implemented")
 }
 func (UnimplementedKeysServer) ResetKey(context.Context, *ResetKeyRequest) (*ResetKeyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ResetKey not implemented")
@@ -330,6 +374,42 @@ func _Keys_TopUpKey_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Keys_ListTopUps_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListTopUpsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).ListTopUps(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_ListTopUps_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).ListTopUps(ctx, req.(*ListTopUpsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Keys_RevokeTopUp_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RevokeTopUpRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).RevokeTopUp(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_RevokeTopUp_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).RevokeTopUp(ctx, req.(*RevokeTopUpRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Keys_ResetKey_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ResetKeyRequest)
 	if err := dec(in); err != nil {
@@ -392,6 +472,14 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "TopUpKey",
 			Handler:    _Keys_TopUpKey_Handler,
+		},
+		{
+			MethodName: "ListTopUps",
+			Handler:    _Keys_ListTopUps_Handler,
+		},
+		{
+			MethodName: "RevokeTopUp",
+			Handler:    _Keys_RevokeTopUp_Handler,
 		},
 		{
 			MethodName: "ResetKey",

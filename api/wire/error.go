@@ -40,6 +40,8 @@ var MachineErrors = ErrorTable{
 	{Err: fsm.ErrUnknownPolicy, Code: codes.NotFound, Reason: reason.UnknownPolicy},
 	{Err: fsm.ErrUnknownVersion, Code: codes.NotFound, Reason: reason.UnknownVersion},
 	{Err: fsm.ErrUnknownPlan, Code: codes.InvalidArgument, Reason: reason.UnknownPlan},
+	{Err: fsm.ErrReferenceReused, Code: codes.InvalidArgument, Reason: reason.ReferenceReused},
+	{Err: fsm.ErrUnknownReference, Code: codes.NotFound, Reason: reason.UnknownReference},
 	{Err: fsm.ErrUnknownReservation, Code: codes.NotFound, Reason: reason.UnknownReservation},
 	{Err: fsm.ErrNotHeld, Code: codes.NotFound, Reason: reason.NotHeld},
 	{Err: fsm.ErrSettled, Code: codes.FailedPrecondition, Reason: reason.AlreadySettled},

@@ -75,7 +75,20 @@ type KeyBatch struct {
 type AmountRequest struct {
 	PlannedSubject
 	KeyForm
-	Amount int64 `json:"amount" minimum:"1" maximum:"9007199254740991" example:"3" doc:"The number of units."`
+	Amount    int64  `json:"amount" minimum:"1" maximum:"9007199254740991" example:"3" doc:"The number of units."`
+	Reference string `json:"reference,omitempty" minLength:"1" doc:"Up to 255 bytes, such as a payment's ID. A repeat has no effect."`
+}
+
+// A TopUpRequest gives one key more units.
+type TopUpRequest struct {
+	AmountRequest
+	Window string `json:"window,omitempty" doc:"The name of a further window, to top that up instead of the policy's own limit."`
+}
+
+// A RefundRequest gives units back to one key.
+type RefundRequest struct {
+	AmountRequest
+	ResetAtMs int64 `json:"reset_at_ms,omitempty" minimum:"0" doc:"That of the charge's decision. An ended window gets no refund."`
 }
 
 type getKeyInput struct {
@@ -166,16 +179,19 @@ func addKeys(api huma.API) {
 			return adjusted(call[tkcoordv1.ResetKeyResponse](ctx, reset, req))
 		})
 	register(api, post("topup", topUp, "Give a key more units in its current window"),
-		func(ctx context.Context, in *change[AmountRequest]) (*response[jsonv1.KeyAdjusted], error) {
+		func(ctx context.Context, in *change[TopUpRequest]) (*response[jsonv1.KeyAdjusted], error) {
 			req := &tkcoordv1.TopUpKeyRequest{
 				Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Amount: in.body.Amount,
+				Reference: in.body.Reference, Window: in.body.Window,
 			}
 			return adjusted(call[tkcoordv1.TopUpKeyResponse](ctx, topUp, req))
 		})
+	addTopUps(api, tag)
 	register(api, post("refund", refund, "Give units back to a key, at most as many as it has used"),
-		func(ctx context.Context, in *change[AmountRequest]) (*response[jsonv1.KeyAdjusted], error) {
+		func(ctx context.Context, in *change[RefundRequest]) (*response[jsonv1.KeyAdjusted], error) {
 			req := &tkcoordv1.RefundKeyRequest{
 				Policy: in.body.Policy, Key: in.body.Key, Shortened: in.body.Shortened, Plan: in.body.Plan, Amount: in.body.Amount,
+				Reference: in.body.Reference, ResetAtMs: in.body.ResetAtMs,
 			}
 			return adjusted(call[tkcoordv1.RefundKeyResponse](ctx, refund, req))
 		})
@@ -217,18 +233,11 @@ func setKeys(ctx context.Context, b *KeyBatch) (*response[jsonv1.KeysChanged], e
 	return &response[jsonv1.KeysChanged]{jsonv1.KeysChangedOf(res)}, nil
 }
 
-// An adjustment is the response of TopUpKey, ResetKey or RefundKey.
-type adjustment interface {
-	GetAmount() int64
-	GetStatus() *tkcoordv1.KeyStatus
-}
-
-func adjusted(res adjustment, err error) (*response[jsonv1.KeyAdjusted], error) {
+func adjusted(res jsonv1.AdjustmentResponse, err error) (*response[jsonv1.KeyAdjusted], error) {
 	if err != nil {
 		return nil, err
 	}
-	status := jsonv1.OptionalKeyStatus(res.GetStatus())
-	return &response[jsonv1.KeyAdjusted]{jsonv1.KeyAdjusted{Amount: res.GetAmount(), Status: status}}, nil
+	return &response[jsonv1.KeyAdjusted]{jsonv1.KeyAdjustedOf(res)}, nil
 }
 
 // toProto converts c. The mask lists the fields that are present in the JSON object, so that false,

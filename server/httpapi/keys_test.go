@@ -24,6 +24,15 @@ func TestKeys(t *testing.T) {
 		for range 2 {
 			c.with("Idempotency-Key: gift").post("/v1/keys/topup", `{"policy": "api", "key": "ann", "amount": 3}`).want(200, "amount=3")
 		}
+		ann("topup", `, "amount": 2, "reference": "pay"`).want(200, "amount=2", "repeated=")
+		ann("topup", `, "amount": 3, "reference": "pay"`).want(422, `reason="REFERENCE_REUSED"`)
+		ann("topup", `, "amount": 2, "reference": ""`).want(422)
+		ann("revoke", `, "reference": "other"`).want(404, `reason="UNKNOWN_REFERENCE"`)
+		ann("revoke", `, "reference": "pay"`).want(200, "amount=2")
+		ann("refund", `, "amount": 4, "reset_at_ms": 60000`).want(200, "amount=0", "window_ended=true")
+		c.get("/v1/keys/topups?policy=api").want(200, `top_ups.0.reference="pay"`)
+		c.get("/v1/keys/topups?policy=api&key=").want(200, "top_ups=[]")
+		c.get("/v1/keys/topups?policy=api&page_token=x").want(422)
 		c.wantRemaining("ann", 8)
 		ann("refund", `, "amount": 4`).want(200, "amount=4", "status.remaining=12")
 		ann("reset", ``).want(200, "amount=6", "status.used=0")

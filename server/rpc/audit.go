@@ -164,6 +164,7 @@ var auditedMethods = map[string]string{
 	tkcoordv1.Admin_SetBounds_FullMethodName:           changeBounds,
 	tkcoordv1.Keys_SetKeys_FullMethodName:              changeKeySet,
 	tkcoordv1.Keys_TopUpKey_FullMethodName:             changeKeyTopUp,
+	tkcoordv1.Keys_RevokeTopUp_FullMethodName:          changeKeyRevoke,
 }
 
 // recordDenied writes an audit record, in the background, for a request that the caller was not

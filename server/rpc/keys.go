@@ -20,7 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/health"
 )
 
-// Keys serves tkcoord.v1.Keys. All of its calls but ListKeys pass through the dispatcher, like checks.
+// Keys serves tkcoord.v1.Keys. All of its calls but the lists pass through the dispatcher, like checks.
 type Keys struct {
 	tkcoordv1.UnimplementedKeysServer
 	dispatcher *dispatcher
@@ -34,6 +34,7 @@ const (
 	changeKeyBlock   = "key block"
 	changeKeyUnblock = "key unblock"
 	changeKeyTopUp   = "key topup"
+	changeKeyRevoke  = "key revoke"
 	changeKeyReset   = "key reset"
 	changeKeyRefund  = "key refund"
 )
@@ -64,8 +65,15 @@ func (k *Keys) SetKeys(ctx context.Context, req *tkcoordv1.SetKeysRequest) (*tkc
 
 // TopUpKey adds units to the current window of a key.
 func (k *Keys) TopUpKey(ctx context.Context, req *tkcoordv1.TopUpKeyRequest) (*tkcoordv1.TopUpKeyResponse, error) {
-	change := Change{Action: changeKeyTopUp, Target: targetOf(req), After: fmt.Sprint("amount=", req.Amount)}
+	after := describeAmount(req.Amount, req.Reference) + formatUnlessZero(" window=%s", req.Window)
+	change := Change{Action: changeKeyTopUp, Target: targetOf(req), After: after}
 	return changeKeys[*tkcoordv1.TopUpKeyResponse](ctx, k, req, change)
+}
+
+// RevokeTopUp takes back a top-up by its reference.
+func (k *Keys) RevokeTopUp(ctx context.Context, req *tkcoordv1.RevokeTopUpRequest) (*tkcoordv1.RevokeTopUpResponse, error) {
+	change := Change{Action: changeKeyRevoke, Target: targetOf(req), After: fmt.Sprintf("reference=%q", req.Reference)}
+	return changeKeys[*tkcoordv1.RevokeTopUpResponse](ctx, k, req, change)
 }
 
 // ResetKey gives a key its whole limit again.
@@ -199,7 +207,7 @@ func (c *call) acceptKeyCallFromRegion(region string) error {
 	clean, note := wire.SanitizeNoteText, c.audit
 	c.audit = &fsm.AuditNote{
 		Who: clean(region + "/" + note.Who), Role: string(access.Region), Auth: note.Auth, From: note.From,
-		Node: clean(region + "/" + note.Node), Wall: note.Wall, What: change.Action, On: clean(change.Target), After: change.After,
+		Node: clean(region + "/" + note.Node), Wall: note.Wall, What: change.Action, On: clean(change.Target), After: clean(change.After),
 	}
 	return nil
 }
@@ -209,5 +217,10 @@ func describeReset(req *tkcoordv1.ResetKeyRequest) Change {
 }
 
 func describeRefund(req *tkcoordv1.RefundKeyRequest) Change {
-	return Change{Action: changeKeyRefund, Target: targetOf(req), After: fmt.Sprint("amount=", req.Amount)}
+	after := describeAmount(req.Amount, req.Reference) + formatUnlessZero(" reset_at_ms=%d", req.ResetAtMs)
+	return Change{Action: changeKeyRefund, Target: targetOf(req), After: after}
+}
+
+func describeAmount(amount int64, reference string) string {
+	return fmt.Sprint("amount=", amount) + formatUnlessZero(" reference=%q", reference)
 }

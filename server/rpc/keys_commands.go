@@ -108,49 +108,60 @@ func changedKeys(req *tkcoordv1.SetKeysRequest) []keyRequest {
 	return keys
 }
 
-func (d *dispatcher) adjustCommand(req keyRequest, kind fsm.AdjustKind, amount int64) (fsm.Command, error) {
-	cmd := &fsm.AdjustKey{Policy: req.GetPolicy(), Kind: kind, Amount: amount}
+// adjustCommand completes cmd with the policy and the key of req.
+func (d *dispatcher) adjustCommand(req keyRequest, cmd fsm.AdjustKey) (fsm.Command, error) {
+	cmd.Policy = req.GetPolicy()
 	d.node.Replica().Query(func(m *fsm.Machine) { cmd.Key, cmd.Requested = resolveKey(m, req) })
-	return cmd, nil
+	return &cmd, nil
 }
 
 // finishAdjustment counts an applied AdjustKey, and returns the fields of its response. They are zero if
 // the command must wait for a recall.
-func (d *dispatcher) finishAdjustment(action string, req keyRequest, a *transport.Applied) (amount int64, _ *tkcoordv1.KeyStatus) {
+func (d *dispatcher) finishAdjustment(action string, req keyRequest, a *transport.Applied) (fsm.Adjusted, *tkcoordv1.KeyStatus) {
 	if a.Wait != nil {
-		return 0, nil
+		return fsm.Adjusted{}, nil
 	}
-	if a.First == nil {
+	if a.First == nil && !a.Adjusted.Repeated {
 		d.countKeyChange(action, a.Audit != 0)
 	}
-	return int64(a.Adjusted.Amount), d.statusAfterChange(req)
+	return *a.Adjusted, d.statusAfterChange(req)
 }
 
 func topUpCommand(d *dispatcher, req *tkcoordv1.TopUpKeyRequest) (fsm.Command, error) {
-	return d.adjustCommand(req, fsm.TopUp, req.Amount)
+	return d.adjustCommand(req, fsm.AdjustKey{Kind: fsm.TopUp, Amount: req.Amount, Window: req.Window, Reference: req.Reference})
 }
 
 func topUpResponse(d *dispatcher, req *tkcoordv1.TopUpKeyRequest, a *transport.Applied) (*tkcoordv1.TopUpKeyResponse, error) {
-	amount, status := d.finishAdjustment("topup", req, a)
-	return &tkcoordv1.TopUpKeyResponse{Amount: amount, Status: status}, nil
+	x, status := d.finishAdjustment("topup", req, a)
+	return &tkcoordv1.TopUpKeyResponse{Amount: int64(x.Amount), Status: status, Repeated: x.Repeated, Revoked: x.Revoked}, nil
+}
+
+func revokeTopUpCommand(d *dispatcher, req *tkcoordv1.RevokeTopUpRequest) (fsm.Command, error) {
+	return d.adjustCommand(req, fsm.AdjustKey{Kind: fsm.RevokeTopUp, Reference: req.Reference})
+}
+
+func revokeTopUpResponse(d *dispatcher, req *tkcoordv1.RevokeTopUpRequest, a *transport.Applied) (*tkcoordv1.RevokeTopUpResponse, error) {
+	x, status := d.finishAdjustment("revoke", req, a)
+	return &tkcoordv1.RevokeTopUpResponse{Amount: int64(x.Amount), Status: status, Repeated: x.Repeated, WindowEnded: x.WindowEnded}, nil
 }
 
 func resetCommand(d *dispatcher, req *tkcoordv1.ResetKeyRequest) (fsm.Command, error) {
-	return d.adjustCommand(req, fsm.Reset, 0)
+	return d.adjustCommand(req, fsm.AdjustKey{Kind: fsm.Reset})
 }
 
 func resetResponse(d *dispatcher, req *tkcoordv1.ResetKeyRequest, a *transport.Applied) (*tkcoordv1.ResetKeyResponse, error) {
-	amount, status := d.finishAdjustment("reset", req, a)
-	return &tkcoordv1.ResetKeyResponse{Amount: amount, Status: status}, nil
+	x, status := d.finishAdjustment("reset", req, a)
+	return &tkcoordv1.ResetKeyResponse{Amount: int64(x.Amount), Status: status}, nil
 }
 
 func refundCommand(d *dispatcher, req *tkcoordv1.RefundKeyRequest) (fsm.Command, error) {
-	return d.adjustCommand(req, fsm.Refund, req.Amount)
+	cmd := fsm.AdjustKey{Kind: fsm.Refund, Amount: req.Amount, Reference: req.Reference, ResetAt: clock.Millis(req.ResetAtMs)}
+	return d.adjustCommand(req, cmd)
 }
 
 func refundResponse(d *dispatcher, req *tkcoordv1.RefundKeyRequest, a *transport.Applied) (*tkcoordv1.RefundKeyResponse, error) {
-	amount, status := d.finishAdjustment("refund", req, a)
-	return &tkcoordv1.RefundKeyResponse{Amount: amount, Status: status}, nil
+	x, status := d.finishAdjustment("refund", req, a)
+	return &tkcoordv1.RefundKeyResponse{Amount: int64(x.Amount), Status: status, Repeated: x.Repeated, WindowEnded: x.WindowEnded}, nil
 }
 
 // describeSetKeys returns the Change for a command. For a batch it only counts the changes, which the

@@ -37,7 +37,12 @@ policies:
 		_, resetErr := helpdesk.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: policy, Key: "ann"})
 		_, loginErr := shop.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: policy, Key: "bob"})
 		_, refundErr := shop.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: policy, Key: "bob", Amount: 1})
-		for i, err := range []error{getErr, listErr, setErr, resetErr, loginErr, refundErr} {
+		_, topUpsErr := helpdesk.ListTopUps(ctx, &tkcoordv1.ListTopUpsRequest{Policy: policy})
+		_, revokeErr := helpdesk.RevokeTopUp(ctx, &tkcoordv1.RevokeTopUpRequest{Policy: policy, Key: "ann", Reference: "r"})
+		if want := map[string]string{"api": reason.UnknownReference, "other": reason.Forbidden}[policy]; reason.Of(revokeErr) != want {
+			t.Errorf("RevokeTopUp under the policy %s: %v, want %s", policy, revokeErr, want)
+		}
+		for i, err := range []error{getErr, listErr, setErr, resetErr, loginErr, refundErr, topUpsErr} {
 			if policy == "api" && err != nil || policy == "other" && reason.Of(err) != reason.Forbidden {
 				t.Errorf("call %d under the policy %s: %v", i, policy, err)
 			}

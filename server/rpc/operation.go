@@ -42,6 +42,8 @@ var operations = [...]*operation{
 	21: chargeOperation(tkcoordv1.Charges_Charge_FullMethodName),
 
 	settleOperation: writeOperation(tkcoordv1.Charges_Settle_FullMethodName, noPolicy, settleCommand, settleResponse),
+
+	23: writeOperation(tkcoordv1.Keys_RevokeTopUp_FullMethodName, noPolicy, revokeTopUpCommand, revokeTopUpResponse),
 }
 
 // settleOperation is the index in operations of Charges.Settle.

@@ -18,6 +18,7 @@ func TestOperations(t *testing.T) {
 		"Check": 1, "Peek": 2, "Forecast": 3, "Debit": 4, "Admit": 5, "Release": 6, "Heartbeat": 7, "Reserve": 8,
 		"CheckMany": 9, "Exchange": 10, "Acquire": 11, "ReleaseTicket": 12, "EndSequence": 15,
 		"GetKey": 16, "SetKeys": 17, "TopUpKey": 18, "ResetKey": 19, "RefundKey": 20, "Charge": 21, "Settle": 22,
+		"RevokeTopUp": 23,
 	}
 	found := 0
 	for _, file := range []protoreflect.FileDescriptor{
@@ -27,7 +28,7 @@ func TestOperations(t *testing.T) {
 		methods := file.Services().Get(0).Methods()
 		for i := range methods.Len() {
 			m := methods.Get(i)
-			if m.IsStreamingServer() || m.Name() == "ListKeys" {
+			if m.IsStreamingServer() || m.Name() == "ListKeys" || m.Name() == "ListTopUps" {
 				continue
 			}
 			found++

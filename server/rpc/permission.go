@@ -60,6 +60,9 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Keys_SetKeys_FullMethodName:   supportRoles,
 	tkcoordv1.Keys_TopUpKey_FullMethodName:  supportRoles,
 
+	tkcoordv1.Keys_ListTopUps_FullMethodName:  supportRoles,
+	tkcoordv1.Keys_RevokeTopUp_FullMethodName: supportRoles,
+
 	tkcoordv1.Charges_Charge_FullMethodName: peekRoles, // Server.authorizeCharge lets a reader only test.
 	tkcoordv1.Charges_Settle_FullMethodName: clientRoles,
 

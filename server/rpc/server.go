@@ -65,7 +65,7 @@ type Config struct {
 	// It may be nil.
 	Undecided func(keys int)
 	// KeyChanged is called at the leader, for metrics, with each call that has changed keys. action is set,
-	// topup, reset or refund, and audited is true if the call has left an audit record. It may be nil.
+	// topup, revoke, reset or refund, and audited is true if the call has left an audit record. It may be nil.
 	KeyChanged func(action string, audited bool)
 	// Fail determines the response to checks that the cluster cannot decide. The zero value means
 	// FailClosed.

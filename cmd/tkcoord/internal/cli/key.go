@@ -24,8 +24,8 @@ import (
 func newKeyCommand(a *cli) *cobra.Command {
 	cmd := newGroupCommand("key", "Show and change the limit and the count of single keys",
 		newKeyGetCommand(a), newKeyListCommand(a), newKeySetCommand(a), newKeyUnsetCommand(a), newKeyBlockCommand(a),
-		newKeyUnblockCommand(a), newKeyResetCommand(a), newKeyTopUpCommand(a), newKeyRefundCommand(a), newKeyImportCommand(a),
-		newKeyExportCommand(a))
+		newKeyUnblockCommand(a), newKeyResetCommand(a), newKeyTopUpCommand(a), newKeyTopUpsCommand(a), newKeyRevokeCommand(a),
+		newKeyRefundCommand(a), newKeyImportCommand(a), newKeyExportCommand(a))
 	cmd.GroupID = groupPolicies
 	cmd.Long = `Show and change single keys, such as the key of one customer. A key has one
 count under a policy. Its record can give it a plan or a limit of its own, or
@@ -118,7 +118,7 @@ func callKeys[Q, R any](
 	s *keySession, e retrySafety, req Q, method func(tkcoordv1.KeysClient, context.Context, Q, ...grpc.CallOption) (R, error),
 ) (R, error) {
 	call := callCluster[R]
-	if _, isList := any(req).(*tkcoordv1.ListKeysRequest); isList {
+	if _, isList := any(req).(interface{ GetPageToken() string }); isList {
 		call = scanCluster[R]
 	}
 	return call(s.cmd.Context(), s.client, e, func(ctx context.Context, conn grpc.ClientConnInterface) (R, error) {
@@ -198,7 +198,7 @@ The command asks for confirmation unless --yes is given.`,
 		if err != nil {
 			return err
 		}
-		return s.showAdjustment("gave back", res.Amount, res.Status)
+		return s.showAdjustment("gave back", res)
 	})
 }
 
@@ -207,12 +207,20 @@ func newKeyTopUpCommand(a *cli) *cobra.Command {
 		Use:   "topup POLICY KEY AMOUNT",
 		Short: "Give a key more units in its current window",
 		Long: `Give a key more units in its current window. What is left of them expires with
-the window. A strategy without fixed windows, such as gcra, has no top-ups.`,
-		Example: `  tkcoord key topup api ann 3`,
+the window. A strategy without fixed windows, such as gcra, has no top-ups.
+
+With --reference, a repeat has no effect for at least 35 days, and the top-up can
+be listed and revoked. The same reference with another amount is an error.`,
+		Example: `  tkcoord key topup api ann 3
+  tkcoord key topup api ann 500 --reference payment-1`,
 	}
+	var reference, window string
+	addReferenceFlag(cmd, &reference, "your `ID` for this top-up, such as that of a payment")
+	cmd.Flags().StringVar(&window, "window", "", "`name` of the further window to top up, instead of the policy's own limit")
 	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
 		req := &tkcoordv1.TopUpKeyRequest{
 			Policy: s.policy, Key: key, Shortened: s.shortened, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(),
+			Reference: reference, Window: window,
 		}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.TopUpKey)
 		if err != nil {
@@ -221,7 +229,7 @@ the window. A strategy without fixed windows, such as gcra, has no top-ups.`,
 		if home := res.Status.GetHome(); home.GetLacksChange() {
 			s.warnOfPendingHomes(home.Region)
 		}
-		return s.showAdjustment("added", res.Amount, res.Status)
+		return s.showAdjustment("added", res)
 	})
 }
 
@@ -230,18 +238,27 @@ func newKeyRefundCommand(a *cli) *cobra.Command {
 		Use:   "refund POLICY KEY AMOUNT",
 		Short: "Give used units back to a key",
 		Long: `Give units back to a key, for example those of requests that have failed. The
-key gets at most as many units as it has used in its current window.`,
-		Example: `  tkcoord key refund api ann 2`,
+key gets at most as many units as it has used in its current window.
+
+With --reset-at, the refund goes into no window that began after the charge. With
+--reference, a repeat has no effect for at least 35 days.`,
+		Example: `  tkcoord key refund api ann 2
+  tkcoord key refund api ann 2 --reference job-17 --reset-at 2040-02-01T00:00:00Z`,
 	}
+	var reference string
+	var resetAt int64
+	addReferenceFlag(cmd, &reference, "your `ID` for this refund, such as that of a failed job")
+	addResetAtFlag(cmd, &resetAt)
 	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
 		req := &tkcoordv1.RefundKeyRequest{
 			Policy: s.policy, Key: key, Shortened: s.shortened, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(),
+			Reference: reference, ResetAtMs: resetAt,
 		}
 		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.RefundKey)
 		if err != nil {
 			return err
 		}
-		return s.showAdjustment("gave back", res.Amount, res.Status)
+		return s.showAdjustment("gave back", res)
 	})
 }
 
@@ -271,13 +288,23 @@ func (a *cli) withAmount(cmd *cobra.Command, run func(s *keySession, key, plan s
 	})
 }
 
-// showAdjustment prints the result of a top-up, a reset or a refund. status may be nil.
-func (s *keySession) showAdjustment(verb string, amount int64, status *tkcoordv1.KeyStatus) error {
-	report := jsonv1.OptionalKeyStatus(status)
+// showAdjustment prints the result of a top-up, a revocation, a reset or a refund.
+func (s *keySession) showAdjustment(verb string, res jsonv1.AdjustmentResponse) error {
+	report := jsonv1.KeyAdjustedOf(res)
 	if s.opts.output == formatJSON {
-		return writeJSON(s.stdout, jsonv1.KeyAdjusted{Amount: amount, Status: report})
+		return writeJSON(s.stdout, report)
 	}
-	return s.showChange(verb+" "+pluralize(amount, "unit"), report)
+	summary := verb + " " + pluralize(report.Amount, "unit")
+	if report.Repeated {
+		summary = "no change: an earlier call with this reference " + summary
+	}
+	if report.WindowEnded {
+		summary += ", because the window had ended"
+	}
+	if report.Revoked {
+		summary += ", and was revoked"
+	}
+	return s.showChange(summary, report.Status)
 }
 
 // warnOfPendingHomes warns that a change does not apply in the named regions yet.

@@ -1,0 +1,120 @@
+package cli
+
+import (
+	"crypto/rand"
+	"errors"
+	"strconv"
+
+	"github.com/spf13/cobra"
+
+	"github.com/tkcoord/tkcoord/api/jsonv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
+)
+
+// addReferenceFlag defines --reference. The flag refuses an empty value, which is what an unset variable of a script gives.
+func addReferenceFlag(cmd *cobra.Command, reference *string, usage string) {
+	cmd.Flags().Func("reference", usage, func(text string) error {
+		if text == "" {
+			return errors.New("want a reference that is not empty")
+		}
+		*reference = text
+		return nil
+	})
+}
+
+// addResetAtFlag defines --reset-at, whose value it stores in Unix ms.
+func addResetAtFlag(cmd *cobra.Command, resetAt *int64) {
+	const usage = "the reset_at_ms of the charge's decision, or that `time` in RFC 3339; nothing is refunded if its window has ended"
+	cmd.Flags().Func("reset-at", usage, func(text string) (err error) {
+		*resetAt, err = strconv.ParseInt(text, 10, 64)
+		if err != nil {
+			*resetAt, err = parseLineTime("--reset-at", text)
+		}
+		if err != nil || text == "" || *resetAt < 0 {
+			return errors.New("want Unix milliseconds, or a time such as 2040-01-31T00:00:00Z")
+		}
+		return nil
+	})
+}
+
+func newKeyRevokeCommand(a *cli) *cobra.Command {
+	var plan, reference string
+	cmd := &cobra.Command{
+		Use:   "revoke POLICY KEY --reference ID",
+		Short: "Take back a top-up, for example after a chargeback",
+		Long: `Take back the top-up that has the given reference. Units that the key has already
+spent become a debt of the top-up's window or balance. If that window has ended,
+the key loses nothing.
+
+The command is safe to repeat, and a repeat of the top-up stays without effect.`,
+		Example: `  tkcoord key revoke api ann --reference payment-1`,
+		Args:    wantArgs(2, 2, "POLICY and KEY"),
+	}
+	addPlanFlag(cmd, &plan)
+	addReferenceFlag(cmd, &reference, "the `ID` that the top-up was made with")
+	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
+		if reference == "" {
+			return usagef("--reference is required; 'tkcoord key topups' lists the references")
+		}
+		req := &tkcoordv1.RevokeTopUpRequest{
+			Policy: s.policy, Key: s.sentKey(args[0]), Shortened: s.shortened, Plan: plan,
+			Reference: reference, IdempotencyKey: rand.Text(),
+		}
+		res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.RevokeTopUp)
+		if err != nil {
+			return err
+		}
+		return s.showAdjustment("took back", res)
+	})
+}
+
+func newKeyTopUpsCommand(a *cli) *cobra.Command {
+	var reference string
+	cmd := &cobra.Command{
+		Use:   "topups POLICY [KEY]",
+		Short: "List the top-ups that have a reference",
+		Long: `List the top-ups whose references the cluster remembers, sorted by key and
+reference. A top-up is active until its window has ended or it is revoked.`,
+		Example: `  tkcoord key topups api ann
+  tkcoord key topups api --reference payment-1`,
+		Args: wantArgs(1, 2, "POLICY, and optionally KEY"),
+	}
+	addReferenceFlag(cmd, &reference, "list only the top-ups with this `ID`")
+	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
+		req := &tkcoordv1.ListTopUpsRequest{Policy: s.policy, Shortened: s.shortened, Reference: reference, PageSize: fsm.MaxListedKeys}
+		if len(args) > 0 {
+			req.Key = new(s.sentKey(args[0]))
+		}
+		all := []jsonv1.TopUp{}
+		for more := true; more; more = req.PageToken != "" {
+			res, err := callKeysPatiently(s, retrySafe, req, tkcoordv1.KeysClient.ListTopUps)
+			if err != nil {
+				return err
+			}
+			for _, t := range res.TopUps {
+				all = append(all, jsonv1.TopUpOf(t))
+			}
+			req.PageToken = res.NextPageToken
+		}
+		return s.showTopUps(all)
+	})
+}
+
+func (s *keySession) showTopUps(all []jsonv1.TopUp) error {
+	if s.opts.output == formatJSON {
+		return writeJSON(s.stdout, jsonv1.TopUpPage{TopUps: all})
+	}
+	var t table
+	t.row("KEY", "REFERENCE", "AMOUNT", "STATE", "MADE", "WINDOW")
+	for _, x := range all {
+		state := "active"
+		if x.RevokedAtMs != 0 {
+			state = "revoked"
+		} else if x.WindowEnded {
+			state = "ended"
+		}
+		t.row(x.Key, x.Reference, strconv.FormatInt(x.Amount, 10), state, formatSeconds(x.CreatedAtMs), x.Window)
+	}
+	return t.write(s.stdout)
+}

@@ -1,0 +1,104 @@
+package fsm
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// A refund names the window of its charge by the ResetAt of the charge's decision. Under a policy with further windows, that is
+// the time of only one limit, and the decision does not say of which. The refund therefore finds the earliest time at which a
+// charge with that ResetAt can have been made, and goes only into the windows that had begun by then.
+
+// limitsOfCharge returns those of the limits, a policy and its windows, under which a charge whose decision had resetAt certainly
+// still counts. k is the key under the first limit. It fails with ErrUnsupported if the policy's decisions name no window.
+func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt clock.Millis) (open []*policyState, _ error) {
+	now := ops.m.now
+	reporting := slices.DeleteFunc(slices.Clone(limits), func(p *policyState) bool { return p != limits[0] && limits[0].isTrial(p) })
+	if err := checkNamesWindows(reporting, now); err != nil {
+		return nil, err
+	}
+	earliest := Forever
+	for _, p := range reporting {
+		earliest = min(earliest, ops.startOfWindowEndingAt(p, ops.keyUnder(p, k), resetAt))
+	}
+	rate := slices.IndexFunc(reporting, func(p *policyState) bool { return p.rate != nil })
+	isOfRate := earliest == Forever && rate >= 0
+	if isOfRate {
+		// A key in debt may need twice as long as an exhausted one to regain its limit.
+		exhausted := strategy.Exhausted(reporting[rate].resizedRate(ops.keyUnder(reporting[rate], k).limit.Size, nil), int64(now))
+		earliest = resetAt - 2*(min(clock.Millis(exhausted.Expires()), clock.MaxInstant)-now)
+	}
+	for _, p := range limits {
+		// If earliest is in the future, resetAt is the end of a window that was cut short.
+		isOpen := isOfRate && now < resetAt && (earliest <= now || len(reporting) == 1)
+		if p.rate == nil {
+			isOpen = ops.currentWindow(p, ops.keyUnder(p, k)).Start <= earliest && earliest <= now
+		}
+		if isOpen {
+			open = append(open, p)
+		}
+	}
+	return open, nil
+}
+
+// checkNamesWindows returns an error that wraps ErrUnsupported unless the ResetAt of a decision under the given limits of one
+// policy says enough about the time of the charge. A limit without fixed windows can report any time, so it must be the shortest.
+func checkNamesWindows(limits []*policyState, now clock.Millis) error {
+	if p := limits[0]; !p.hasCounter() || len(limits) == 1 && p.IsBalance() {
+		return fmt.Errorf("policy: %q has no window that ends, so a refund with reset_at_ms is %w", p.Name, ErrUnsupported)
+	}
+	for _, p := range limits {
+		isNoLonger := func(q *policyState) bool { return q != p && q.usageLifetime(now) <= p.usageLifetime(now) }
+		if p.rate != nil && slices.ContainsFunc(limits, isNoLonger) {
+			return fmt.Errorf("policy: a limit of %q other than its shortest has no fixed windows, so a decision does not identify the "+
+				"windows of its charge, and a refund with reset_at_ms is %w: omit it, or use a reservation", limits[0].Name, ErrUnsupported)
+		}
+	}
+	return nil
+}
+
+// startOfWindowEndingAt returns the start of the key's current or earlier window under the limit p that has the given end, or Forever
+// if there is none.
+func (ops Keys) startOfWindowEndingAt(p *policyState, k *resolvedKey, end clock.Millis) clock.Millis {
+	if p.rate != nil {
+		return Forever
+	}
+	current := ops.currentWindow(p, k)
+	if current.End == end {
+		return current.Start
+	}
+	if earlier := p.handover.At(p.Cadence, k.limit.billingDay, end-1); earlier.End == end && end <= current.Start {
+		return earlier.Start
+	}
+	return Forever
+}
+
+// currentWindow returns the window in which a key counts under the limit p, regardless of a recovery hold. It returns zero if the limit
+// has no fixed windows.
+func (ops Keys) currentWindow(p *policyState, k *resolvedKey) escrow.Window {
+	now := ops.m.now
+	switch {
+	case p.Kind == policy.FairShare:
+		return p.Cadence.At(now)
+	case !p.hasLedgers:
+		return escrow.Window{}
+	}
+	from := ops.m.ledgers.supplyOf(p.withoutHold(now), k, ops.m.ledgers.budgetOf(p, k.key), now)
+	if from.live && from.Start == p.recoveredAt { // The ledger has the usage from before the recovery.
+		from.Start = p.handover.At(p.Cadence, k.limit.billingDay, from.Start).Start
+	}
+	return from.Window
+}
+
+// keyUnder returns k, a key under a policy, as p sees it, which is that policy or one of its further windows.
+func (ops Keys) keyUnder(p *policyState, k *resolvedKey) *resolvedKey {
+	if p.WindowOf == "" {
+		return k
+	}
+	return new(ops.m.resolveForWindow(p, k, ops.m.now))
+}

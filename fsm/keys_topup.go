@@ -1,0 +1,158 @@
+package fsm
+
+import (
+	"cmp"
+	"fmt"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// This file has the operations that use the references of top-ups and refunds; see keys_reference.go.
+
+// adjustOnce executes a top-up or a refund under the policy p, unless its reference is remembered.
+func (ops Keys) adjustOnce(p *policyState, c *AdjustKey) Result {
+	id := referenceID{topUpReference, c.Key, c.Reference}
+	if c.Kind == Refund {
+		id.kind = refundReference
+	}
+	if x := ops.m.keys.findReference(p, id); x != nil {
+		return x.repeat(c)
+	}
+	if err := ops.m.keys.checkReferenceRoom(p, id.kind, 1, 0); err != nil {
+		return Result{Err: fmt.Errorf("there is no room for another reference: %w", err)}
+	}
+	res := ops.adjustCount(p, c)
+	if res.Adjusted == nil {
+		return res
+	}
+	outcome, windowEnd := referenceOutcome{amount: escrow.Credits(c.Amount), window: c.Window}, clock.Millis(0)
+	if c.Kind == TopUp {
+		b := ops.ledgerUnder(p, c.Window, c.Key)
+		outcome.ledger, windowEnd = b.id(), b.Window().End
+	} else {
+		outcome.moved, outcome.windowEnded = res.Adjusted.Amount, res.Adjusted.WindowEnded
+		for _, limit := range p.limitsOf(ops.m.policies.Get) {
+			windowEnd = max(windowEnd, ops.currentWindow(limit, ops.m.plainKey(limit, []byte(c.Key))).End)
+		}
+	}
+	ops.m.keys.rememberReference(p, id, outcome, windowEnd)
+	return res
+}
+
+// repeat returns the result of c, a top-up or a refund that has the reference x.
+func (x *storedReference) repeat(c *AdjustKey) Result {
+	switch {
+	case x.amount != escrow.Credits(c.Amount):
+		return Result{Err: fmt.Errorf("reference %q: %w: its amount was %d, not %d", x.name, ErrReferenceReused, x.amount, c.Amount)}
+	case x.window != c.Window:
+		return Result{Err: fmt.Errorf("reference %q: %w: its window was %q, not %q", x.name, ErrReferenceReused, x.window, c.Window)}
+	case c.Kind == TopUp:
+		return Adjusted{Amount: x.amount, Repeated: true, Revoked: x.revokedAt != 0}.asResult()
+	}
+	return Adjusted{Amount: x.moved, Repeated: true, WindowEnded: x.windowEnded}.asResult()
+}
+
+// revokeTopUp executes an AdjustKey of the kind RevokeTopUp under the policy p.
+func (ops Keys) revokeTopUp(p *policyState, c *AdjustKey) Result {
+	id := referenceID{topUpReference, c.Key, c.Reference}
+	x := ops.m.keys.findReference(p, id)
+	switch {
+	case x == nil:
+		return Result{Err: fmt.Errorf("%w: key %q of policy %q has no top-up with the reference %q, or the cluster no longer remembers it",
+			ErrUnknownReference, c.Key, p.Name, c.Reference)}
+	case x.revokedAt != 0:
+		return Adjusted{Amount: x.moved, Repeated: true, WindowEnded: x.windowEnded}.asResult()
+	}
+	outcome, res := x.referenceOutcome, Adjusted{WindowEnded: true}.asResult()
+	if ops.isInCurrentWindow(p, x) {
+		resolved := *c
+		resolved.Amount, resolved.Window = int64(x.amount), x.window
+		res = ops.adjustCount(p, &resolved)
+	}
+	if res.Adjusted != nil {
+		outcome.moved, outcome.windowEnded, outcome.revokedAt = res.Adjusted.Amount, res.Adjusted.WindowEnded, max(1, ops.m.now)
+		ops.m.keys.rememberReference(p, id, outcome, 0)
+	}
+	return res
+}
+
+// ledgerUnder returns, for reading, the budget of a key under the policy p, or under its further window if window is not "". It
+// returns nil if there is no such budget, or if its window has ended.
+func (ops Keys) ledgerUnder(p *policyState, window, key string) *budget {
+	if window != "" {
+		p = ops.m.policies.Get([]byte(p.Name + policy.WindowSeparator + window))
+	}
+	if p == nil || p.deleted || !p.hasLedgers {
+		return nil
+	}
+	if b := ops.m.ledgers.budgetOf(p, []byte(key)); b != nil && ops.m.now < b.Window().End {
+		return b
+	}
+	return nil
+}
+
+// isInCurrentWindow reports whether the key of the top-up x still counts in the ledger that the top-up was added to.
+func (ops Keys) isInCurrentWindow(p *policyState, x *storedReference) bool {
+	b := ops.ledgerUnder(p, x.window, x.key)
+	return b != nil && b.id() == x.ledger
+}
+
+// A TopUpStatus describes a top-up that has a reference. Its times are on the cluster clock.
+type TopUpStatus struct {
+	Key, Reference string
+	// Window is the name of the further window that was topped up, or "".
+	Window string
+	Amount escrow.Credits
+	// RevokedAt is 0 unless the top-up was revoked. RememberedUntil is when the cluster forgets the reference.
+	CreatedAt, RevokedAt, RememberedUntil clock.Millis
+	// WindowEnded is true if the top-up's window has ended, or a change of policies has forgotten its count.
+	WindowEnded bool
+}
+
+// Position returns the value of TopUpQuery.After that selects the top-ups after s. It contains a zero byte.
+func (s *TopUpStatus) Position() string { return s.Key + "\x00" + s.Reference }
+
+// A TopUpQuery selects one page of the top-ups of a policy.
+type TopUpQuery struct {
+	Policy string
+	// Key selects the top-ups of one key unless it is nil, and Reference those with one reference unless it is "".
+	Key       *string
+	Reference string
+	// After is the Position of the last top-up of the previous page, or "".
+	After string
+	// PageSize is in [1, MaxListedKeys].
+	PageSize int
+}
+
+// ListTopUps returns the first top-ups that q selects as of View.Now, sorted by key and reference, and whether there are more.
+// It visits all references of the view, and fails as ListKeys does.
+func (v *View) ListTopUps(q TopUpQuery) (page []TopUpStatus, more bool, err error) {
+	m := v.readOnlyMachine()
+	p := m.policies.Get([]byte(q.Policy))
+	if err := cmp.Or(checkCountsKeys(p, q.Policy), checkReference(q.Reference)); err != nil {
+		return nil, false, err
+	}
+	if q.PageSize < 1 || q.PageSize > MaxListedKeys {
+		return nil, false, fieldError("page_size", q.PageSize, "1 to %d", MaxListedKeys)
+	}
+	prefix, first := string(newTableKey(p.recordsID, []byte{byte(topUpReference)})), firstKeys{size: q.PageSize + 1}
+	for tableKey, x := range m.keys.references.All() { // any order: first sorts them
+		position, isTopUp := strings.CutPrefix(tableKey, prefix)
+		isSelected := isTopUp && position > q.After && (q.Key == nil || x.key == *q.Key) && (q.Reference == "" || x.name == q.Reference)
+		if isSelected && x.isKeptBy(p) && m.now < x.expiresAt {
+			first.add(rankedKey{key: position})
+		}
+	}
+	positions := first.sorted()
+	for _, position := range positions[:min(len(positions), q.PageSize)] {
+		x := m.keys.references.Get([]byte(prefix + position.key))
+		page = append(page, TopUpStatus{
+			Key: x.key, Reference: x.name, Window: x.window, Amount: x.amount, CreatedAt: x.createdAt, RevokedAt: x.revokedAt,
+			RememberedUntil: x.expiresAt, WindowEnded: !m.Keys().isInCurrentWindow(p, x),
+		})
+	}
+	return page, len(positions) > q.PageSize, nil
+}
