@@ -50,6 +50,20 @@ func TestBlockForTravelsWithTheKey(t *testing.T) {
 	eu.admits(1)
 }
 
+func TestDelegatedKeyIsBlockedAgainAfterTopUp(t *testing.T) {
+	for _, sites := range [][2]string{{"eu", "eu"}, {"eu", "root"}, {"root", "root"}} {
+		root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 24h, blockFor: 1m}")
+		at := map[string]*cluster{"root": root, "eu": eu}
+		eu.want("the first excess", eu.reasonOf(check("api", 99, "k")), strategy.ReasonBlocked)
+		root.advance(2 * minute)
+		root.must(root.call(&fsm.AdjustKey{Policy: "api", Key: "k", Kind: fsm.TopUp, Amount: 5}).Err)
+		root.advance(1000)
+		root.want("delegated keys", root.Machine().DelegatedKeys("eu"), 1)
+		at[sites[0]].admits(10)
+		root.want("the next excess", at[sites[1]].reasonOf(check("api", 99, "k")), strategy.ReasonBlocked)
+	}
+}
+
 func TestEveryWindowIsDivided(t *testing.T) {
 	root, eu := newHome(t, "api: {strategy: gcra, limit: 40, period: 1m, windows: {day: {limit: 100, period: day}}}")
 	eu.cutOff()

@@ -461,6 +461,9 @@ func (c *charging) beginBlocks() {
 	for i := range c.parts {
 		x := &c.parts[i]
 		p := x.policy
+		if p.BlockFor > 0 && x.isCounted && x.Allowed {
+			c.forgetBlock(x)
+		}
 		if !x.exceeded || x.isTooLarge || p.BlockFor == 0 || x.Reason != strategy.ReasonLimit {
 			continue
 		}
@@ -480,6 +483,15 @@ func (c *charging) beginBlocks() {
 		if p.hasUnspentLeases() { // Holders may have credits from before the policy said blockFor.
 			c.m.keyCounterOf(p).limitChanged(p, x.key, &c.m.plainKey(p, x.key).limit)
 		}
+	}
+}
+
+// forgetBlock removes what is left of the ended block of a key that has been admitted; see block.retryAt.
+func (c *charging) forgetBlock(x *part) {
+	if x.held != nil {
+		x.held.penalty.retryAt = x.held.penalty.until
+	} else {
+		c.m.penalties.liftBlock(x.policy, x.key)
 	}
 }
 

@@ -124,7 +124,7 @@ func (ops delegator) merge(d *delegation, k *DelegatedKey) {
 			ops.raiseUsage(p, atRoot, both)
 		}
 		if p.BlockFor > 0 && !d.liftsPenalty {
-			m.penalties.extendBlock(p, key, k.penalty)
+			m.penalties.mergeBlock(p, key, k.penalty, root.charged > 0)
 		}
 	}
 }

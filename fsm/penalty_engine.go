@@ -36,6 +36,8 @@ type block struct {
 	until clock.Millis
 	// retryAt is the retry time of the request that began the block. It is later than until if the limit
 	// has no room before then. No new block begins before retryAt, because that time would then be false.
+	// A retry time holds only while nothing else uses the key, so this ends with the key's next admission, which a
+	// top-up, a refund or a higher limit may allow.
 	retryAt clock.Millis
 }
 
@@ -151,9 +153,14 @@ func (e *penaltyEngine) blockOf(p *policyState, key []byte) block {
 	return block{}
 }
 
-// extendBlock gives a key the block that its home has begun, unless the key has a later one or there is no room.
-func (e *penaltyEngine) extendBlock(p *policyState, key []byte, b block) {
-	if e.m.now < b.retryAt && e.blockOf(p, key).until < b.until {
+// mergeBlock gives a key the block that its home has, unless the key has a later one or there is no room. wasCharged is true
+// if this cluster has charged the key during the delegation.
+func (e *penaltyEngine) mergeBlock(p *policyState, key []byte, b block, wasCharged bool) {
+	switch own := e.blockOf(p, key); {
+	case own.until > b.until:
+	case e.m.now >= b.retryAt, wasCharged && e.m.now >= b.until:
+		e.liftBlock(p, key)
+	case own.until < b.until:
 		e.store(p, key, b)
 	}
 }

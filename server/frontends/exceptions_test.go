@@ -21,14 +21,16 @@ type exception struct {
 var documentedDifferences = []*exception{
 	{
 		// A repeated denial has the reason and the numbers of the original one. It does not reach the log, so it cannot begin
-		// a block under another part of its stack.
+		// a block under another part of its stack, or one that an admission has made possible since.
 		name: "docs/reference/policies.md#repeated-denials",
 		excuses: func(m *mismatch) bool {
 			isAdmission := m.wantFields["allowed"] == true && !strings.Contains(m.wantFields.String(), "shadow=true")
 			return m.mayBeCached && m.path != "allowed" && m.path != "shadow" && m.path != "error" && !isAdmission
 		},
 		avoids: func(w *world, _ *frontEnd, q request) bool {
-			return len(q.parts) > 1 && q.has(hasBlockFor) && w.mayBeCached(q)
+			p := q.parts[0]
+			mayBeginBlock := len(q.parts) > 1 || w.ref.now(p.policy) < w.ref.key(p.keyID).retryWithdrawnAt+2000
+			return mayBeginBlock && q.has(hasBlockFor) && w.mayBeCached(q)
 		},
 	},
 	{
