@@ -70,7 +70,9 @@ func (c envoyClient) peek(ctx context.Context, s subject) (fields, error) {
 	return c.send(ctx, descriptorOf(s, reportedRule, 0))
 }
 
-func (envoyClient) offers(x keyChange) bool { return x.action == refundAction && !x.policy.local }
+func (envoyClient) offers(x keyChange) bool {
+	return x.action == refundAction && !x.policy.local && x.reference == "" && x.resetAt == 0
+}
 
 // change implements changer with negative hits.
 func (c envoyClient) change(ctx context.Context, x keyChange, _ string) (fields, error) {

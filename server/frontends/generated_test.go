@@ -79,6 +79,8 @@ type scope struct {
 	sites []site
 	// user is nil unless the keys belong to one user.
 	user *user
+	// referenced has the top-ups and refunds that have a reference.
+	referenced []keyChange
 }
 
 // A generator draws the operations of a world.
@@ -319,14 +321,35 @@ func (g *generator) drawChange() keyChange {
 		if limit, _ := g.ref.limitOf(x.subject, l); limit == unlimited || !l.hasFixedWindows() { // There is nothing to top up.
 			x.action, x.window = refundAction, 0
 		}
-		return x
+		return g.drawReference(x)
 	case refundAction:
 		x.amount = g.drawCost()
-		return x
+		return g.drawReference(x)
 	case resetAction:
 		return x
 	}
 	x.plan = ""
+	return x
+}
+
+// drawReference may give a top-up or a refund a reference or a window, or replace it by the repeat or the revocation of an earlier one.
+func (g *generator) drawReference(x keyChange) keyChange {
+	if len(g.scope.referenced) > 0 && oneIn(g.rnd, 2) {
+		x = pick(g.rnd, g.scope.referenced...)
+		isKnown := g.ref.key(x.keyID).references[referenceID{x.action, x.reference}] != nil
+		if isKnown && x.action == topUpAction && oneIn(g.rnd, 2) {
+			x = keyChange{action: revokeAction, subject: x.subject, reference: x.reference}
+		}
+		g.focus = x.subject
+		return x
+	}
+	if x.action == refundAction && len(x.policy.limits) == 1 && oneIn(g.rnd, 2) {
+		x.resetAt, _ = x.policy.limits[0].windowAt(g.ref.now(x.policy) - pick[int64](g.rnd, 0, 5000, 100_000_000))
+	}
+	if !oneIn(g.rnd, 3) {
+		x.reference = fmt.Sprint("event-", g.rnd.Uint64())
+		g.scope.referenced = append(g.scope.referenced, x)
+	}
 	return x
 }
 

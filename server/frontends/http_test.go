@@ -168,7 +168,9 @@ func (httpClient) offers(keyChange) bool { return true }
 
 func (c httpClient) change(ctx context.Context, x keyChange, idempotencyKey string) (fields, error) {
 	body := subjectJSON(x.subject)
-	body["policy"] = x.policyName()
+	if x.window > 0 {
+		body["window"] = x.windowName()
+	}
 	switch {
 	case x.record.plan != "":
 		body["plan"] = x.record.plan
@@ -181,15 +183,18 @@ func (c httpClient) change(ctx context.Context, x keyChange, idempotencyKey stri
 	case x.amount > 0:
 		body["amount"] = x.amount
 	}
+	if x.reference != "" {
+		body["reference"] = x.reference
+	}
+	if x.resetAt != 0 {
+		body["reset_at_ms"] = x.resetAt
+	}
 	var res struct {
-		Amount int64     `json:"amount"`
+		adjustment
 		Status keyStatus `json:"status"`
 	}
 	err := c.call(ctx, "/v1/keys/"+string(x.action), body, idempotencyKey, &res)
-	if x.window > 0 { // The status is that of the window alone.
-		return fields{"amount": res.Amount}, err
-	}
-	return fieldsOf(res.Status).with("amount", res.Amount), err
+	return res.addTo(fieldsOf(res.Status)), err
 }
 
 // A proxyClient uses forward authentication, as nginx does.

@@ -179,10 +179,10 @@ func (w *world) settle(c call, r *receipt, costs []int64) {
 func (w *world) change(c call, x keyChange) fields {
 	w.t.Helper()
 	w.catchUp()
-	amount := w.ref.change(x)
+	adjusted := w.ref.changeOnce(x)
 	o := w.observeKey(c.via, string(x.action), x.subject)
-	w.logf("%v through %v: amount %d", x, c, amount)
-	want := fieldsOf(w.ref.status(x.subject)).with("amount", amount)
+	w.logf("%v through %v: %+v", x, c, adjusted)
+	want := adjusted.addTo(fieldsOf(w.ref.status(x.subject)))
 	got, err := w.run(c, func(ctx context.Context) (fields, error) {
 		return c.via.client.(changer).change(ctx, x, c.idempotencyKey)
 	})

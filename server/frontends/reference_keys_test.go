@@ -113,6 +113,7 @@ const (
 	blockAction   action = "block"
 	unblockAction action = "unblock"
 	topUpAction   action = "topup"
+	revokeAction  action = "revoke"
 	refundAction  action = "refund"
 	resetAction   action = "reset"
 )
@@ -129,6 +130,9 @@ type keyChange struct {
 	amount int64
 	// window is the index of the limit that a top-up applies to, and otherwise 0.
 	window int
+	// reference names a top-up or a refund, or is "". resetAt is the end of the window that a refund names, or 0.
+	reference string
+	resetAt   int64
 }
 
 // policyName returns the name of the policy or the window that the operation names.
@@ -140,8 +144,8 @@ func (c keyChange) String() string {
 		return fmt.Sprintf("set %v to plan %q, limit %d", c.subject, c.record.plan, c.record.limit)
 	case blockAction:
 		return fmt.Sprintf("block %v for %v", c.subject, c.duration)
-	case topUpAction, refundAction:
-		return fmt.Sprintf("%s %v in %s by %d", c.action, c.subject, c.policyName(), c.amount)
+	case topUpAction, refundAction, revokeAction:
+		return fmt.Sprintf("%s %v in %s by %d as %q until %d", c.action, c.subject, c.policyName(), c.amount, c.reference, c.resetAt)
 	}
 	return fmt.Sprintf("%s %v", c.action, c.subject)
 }

@@ -43,6 +43,8 @@ type keyState struct {
 	// counts has one element for each of the policy's limits.
 	counts []*count
 	record record
+	// references has the remembered top-ups and refunds.
+	references map[referenceID]*referenced
 	// The policy's blockFor blocks the key until penaltyEnd. The denial that began the block has promised that a
 	// retry at penaltyRetry succeeds, so no further block begins before then. An admission withdraws that promise,
 	// and retryWithdrawnAt is when that last happened.

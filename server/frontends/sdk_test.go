@@ -186,7 +186,7 @@ func (c sdkClient) list(ctx context.Context, p *policySpec, which selection, pla
 func (sdkClient) offers(keyChange) bool { return true }
 
 func (c sdkClient) change(ctx context.Context, x keyChange, _ string) (fields, error) {
-	keys, name := c.edge.Keys().WithPlan(x.plan), x.policyName()
+	keys, name := c.edge.Keys().WithPlan(x.plan), x.policy.name
 	switch x.action {
 	case setAction:
 		if x.record.limit == unlimited {
@@ -200,12 +200,19 @@ func (c sdkClient) change(ctx context.Context, x keyChange, _ string) (fields, e
 	case unblockAction:
 		return fields{}, keys.Unblock(ctx, name, x.key)
 	case topUpAction:
-		return fields{}, keys.TopUp(ctx, name, x.key, x.amount)
+		options := edge.TopUpOptions{Reference: x.reference, Window: x.windowName()}
+		return adjustmentFields(keys.TopUpWith(ctx, name, x.key, x.amount, options))
+	case revokeAction:
+		return adjustmentFields(keys.RevokeTopUp(ctx, name, x.key, x.reference))
 	case resetAction:
 		return fields{}, keys.Reset(ctx, name, x.key)
 	case refundAction:
-		amount, err := keys.Refund(ctx, name, x.key, x.amount)
-		return fields{"amount": amount}, err
+		options := edge.RefundOptions{Reference: x.reference, ResetAt: time.UnixMilli(x.resetAt)}
+		return adjustmentFields(keys.RefundWith(ctx, name, x.key, x.amount, options))
 	}
 	return nil, fmt.Errorf("unknown action %q", x.action)
+}
+
+func adjustmentFields(a edge.Adjustment, err error) (fields, error) {
+	return fieldsOf(adjustment(a)), err
 }

@@ -1,0 +1,66 @@
+package frontends
+
+import (
+	"maps"
+	"strings"
+)
+
+// An adjustment is the result of an operation on a key's count. Its JSON form is that of the HTTP API.
+type adjustment struct {
+	Amount      int64 `json:"amount"`
+	Repeated    bool  `json:"repeated"`
+	Revoked     bool  `json:"revoked"`
+	WindowEnded bool  `json:"window_ended"`
+}
+
+// addTo adds the fields of a to f, and returns f.
+func (a adjustment) addTo(f fields) fields {
+	maps.Copy(f, fieldsOf(a))
+	return f
+}
+
+// A referenceID names a top-up, a refund or a revocation among those of one key.
+type referenceID struct {
+	action action
+	name   string
+}
+
+// A referenced is the result of an operation with a reference, and the window in which it was made.
+type referenced struct {
+	adjustment
+	hold
+}
+
+// windowName returns the name of the further window that the operation names, or "".
+func (c keyChange) windowName() string {
+	_, name, _ := strings.Cut(c.policyName(), "@")
+	return name
+}
+
+// changeOnce is like change, but knows references and the windows of refunds. A refund may name a window only under a policy with
+// one limit. No test lasts long enough for a reference to be forgotten.
+func (r *reference) changeOnce(c keyChange) (a adjustment) {
+	k, id := r.key(c.keyID), referenceID{c.action, c.reference}
+	switch first, topUp := k.references[id], k.references[referenceID{topUpAction, c.reference}]; {
+	case first != nil:
+		first.Repeated = true
+		return first.adjustment
+	case c.action == revokeAction:
+		topUp.Revoked, a.WindowEnded = true, topUp.windowEnd != topUp.count.windowEnd
+		if !a.WindowEnded {
+			a.Amount = topUp.Amount
+			topUp.count.toppedUp -= a.Amount
+		}
+	case c.resetAt != 0 && c.resetAt != k.counts[0].windowEnd:
+		a.WindowEnded = true
+	default:
+		a.Amount = r.change(c)
+	}
+	if k.references == nil {
+		k.references = make(map[referenceID]*referenced)
+	}
+	if count := k.counts[c.window]; c.reference != "" {
+		k.references[id] = &referenced{a, hold{count: count, windowEnd: count.windowEnd}}
+	}
+	return a
+}
