@@ -162,12 +162,11 @@ type ObservedPolicy struct {
 	// For an admitter, the denials by the axis that caused them, in the order rate, concurrency,
 	// cost, policy.
 	DeniedByLane []int64 `protobuf:"varint,7,rep,packed,name=denied_by_lane,json=deniedByLane,proto3" json:"denied_by_lane,omitempty"`
-	// Each list of top keys has at most 10 entries, largest count first. If a list is full, keys that
-	// it omits may have occurred as often as its last key.
-	TopRequested    []*throttlekitv1.KeyCount `protobuf:"bytes,8,rep,name=top_requested,json=topRequested,proto3" json:"top_requested,omitempty"`
-	TopDenied       []*throttlekitv1.KeyCount `protobuf:"bytes,9,rep,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
-	TopDeniedByLane []*KeyCounts              `protobuf:"bytes,10,rep,name=top_denied_by_lane,json=topDeniedByLane,proto3" json:"top_denied_by_lane,omitempty"`
-	Limit           int64                     `protobuf:"varint,11,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Each ranking has at most 64 keys.
+	TopRequested    *KeyRanking   `protobuf:"bytes,8,opt,name=top_requested,json=topRequested,proto3" json:"top_requested,omitempty"`
+	TopDenied       *KeyRanking   `protobuf:"bytes,9,opt,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
+	TopDeniedByLane []*KeyRanking `protobuf:"bytes,10,rep,name=top_denied_by_lane,json=topDeniedByLane,proto3" json:"top_denied_by_lane,omitempty"`
+	Limit           int64         `protobuf:"varint,11,opt,name=limit,proto3" json:"limit,omitempty"`
 	// When the node saw the value in limit, in Unix milliseconds, or 0 if it has seen no limit.
 	LimitAtMs int64 `protobuf:"varint,12,opt,name=limit_at_ms,json=limitAtMs,proto3" json:"limit_at_ms,omitempty"`
 	// The latencies of at most 256 recent decisions.
@@ -178,7 +177,7 @@ type ObservedPolicy struct {
 	// denied. The index is a throttlekit.v1.Reason. The list is empty if there were none.
 	ShadowedByReason []int64 `protobuf:"varint,70,rep,packed,name=shadowed_by_reason,json=shadowedByReason,proto3" json:"shadowed_by_reason,omitempty"`
 	// The keys that shadow mode would have denied most often.
-	TopShadowed   []*throttlekitv1.KeyCount `protobuf:"bytes,71,rep,name=top_shadowed,json=topShadowed,proto3" json:"top_shadowed,omitempty"`
+	TopShadowed   *KeyRanking `protobuf:"bytes,71,opt,name=top_shadowed,json=topShadowed,proto3" json:"top_shadowed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -262,21 +261,21 @@ func (x *ObservedPolicy) GetDeniedByLane() []int64 {
 	return nil
 }
 
-func (x *ObservedPolicy) GetTopRequested() []*throttlekitv1.KeyCount {
+func (x *ObservedPolicy) GetTopRequested() *KeyRanking {
 	if x != nil {
 		return x.TopRequested
 	}
 	return nil
 }
 
-func (x *ObservedPolicy) GetTopDenied() []*throttlekitv1.KeyCount {
+func (x *ObservedPolicy) GetTopDenied() *KeyRanking {
 	if x != nil {
 		return x.TopDenied
 	}
 	return nil
 }
 
-func (x *ObservedPolicy) GetTopDeniedByLane() []*KeyCounts {
+func (x *ObservedPolicy) GetTopDeniedByLane() []*KeyRanking {
 	if x != nil {
 		return x.TopDeniedByLane
 	}
@@ -318,53 +317,9 @@ func (x *ObservedPolicy) GetShadowedByReason() []int64 {
 	return nil
 }
 
-func (x *ObservedPolicy) GetTopShadowed() []*throttlekitv1.KeyCount {
+func (x *ObservedPolicy) GetTopShadowed() *KeyRanking {
 	if x != nil {
 		return x.TopShadowed
-	}
-	return nil
-}
-
-type KeyCounts struct {
-	state         protoimpl.MessageState    `protogen:"open.v1"`
-	Counts        []*throttlekitv1.KeyCount `protobuf:"bytes,1,rep,name=counts,proto3" json:"counts,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *KeyCounts) Reset() {
-	*x = KeyCounts{}
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[3]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *KeyCounts) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*KeyCounts) ProtoMessage() {}
-
-func (x *KeyCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[3]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use KeyCounts.ProtoReflect.Descriptor instead.
-func (*KeyCounts) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{3}
-}
-
-func (x *KeyCounts) GetCounts() []*throttlekitv1.KeyCount {
-	if x != nil {
-		return x.Counts
 	}
 	return nil
 }
@@ -383,7 +338,7 @@ type ObservedDenial struct {
 
 func (x *ObservedDenial) Reset() {
 	*x = ObservedDenial{}
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -395,7 +350,7 @@ func (x *ObservedDenial) String() string {
 func (*ObservedDenial) ProtoMessage() {}
 
 func (x *ObservedDenial) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -408,7 +363,7 @@ func (x *ObservedDenial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObservedDenial.ProtoReflect.Descriptor instead.
 func (*ObservedDenial) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ObservedDenial) GetAtMs() int64 {
@@ -456,7 +411,7 @@ type DenialsRequest struct {
 
 func (x *DenialsRequest) Reset() {
 	*x = DenialsRequest{}
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -468,7 +423,7 @@ func (x *DenialsRequest) String() string {
 func (*DenialsRequest) ProtoMessage() {}
 
 func (x *DenialsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -481,7 +436,7 @@ func (x *DenialsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DenialsRequest.ProtoReflect.Descriptor instead.
 func (*DenialsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *DenialsRequest) GetPolicy() string {
@@ -500,7 +455,7 @@ type DenialsResponse struct {
 
 func (x *DenialsResponse) Reset() {
 	*x = DenialsResponse{}
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -512,7 +467,7 @@ func (x *DenialsResponse) String() string {
 func (*DenialsResponse) ProtoMessage() {}
 
 func (x *DenialsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -525,7 +480,7 @@ func (x *DenialsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DenialsResponse.ProtoReflect.Descriptor instead.
 func (*DenialsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DenialsResponse) GetDenial() *ObservedDenial {
@@ -540,7 +495,7 @@ var File_tkcoord_v1_observe_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\n" +
 	"\x18tkcoord/v1/observe.proto\x12\n" +
-	"tkcoord.v1\x1a\x1cthrottlekit/v1/monitor.proto\x1a!throttlekit/v1/rate_limiter.proto\x1a\x18tkcoord/v1/traffic.proto\"C\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x18tkcoord/v1/traffic.proto\"C\n" +
 	"\rReportRequest\x122\n" +
 	"\atraffic\x18\x01 \x01(\v2\x18.tkcoord.v1.TrafficQueryR\atraffic\"\xe7\x01\n" +
 	"\x0eReportResponse\x12\x17\n" +
@@ -548,7 +503,7 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\bclock_ms\x18\x02 \x01(\x03R\aclockMs\x126\n" +
 	"\bpolicies\x18\x03 \x03(\v2\x1a.tkcoord.v1.ObservedPolicyR\bpolicies\x124\n" +
 	"\adenials\x18\x04 \x03(\v2\x1a.tkcoord.v1.ObservedDenialR\adenials\x123\n" +
-	"\atraffic\x18\x05 \x01(\v2\x19.tkcoord.v1.RecentTrafficR\atraffic\"\x88\x05\n" +
+	"\atraffic\x18\x05 \x01(\v2\x19.tkcoord.v1.RecentTrafficR\atraffic\"\x83\x05\n" +
 	"\x0eObservedPolicy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\badmitter\x18\x02 \x01(\bR\badmitter\x12\x1a\n" +
@@ -556,20 +511,18 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\x0fwindow_start_ms\x18\x04 \x01(\x03R\rwindowStartMs\x12\x18\n" +
 	"\aallowed\x18\x05 \x01(\x03R\aallowed\x12\x16\n" +
 	"\x06denied\x18\x06 \x01(\x03R\x06denied\x12$\n" +
-	"\x0edenied_by_lane\x18\a \x03(\x03R\fdeniedByLane\x12=\n" +
-	"\rtop_requested\x18\b \x03(\v2\x18.throttlekit.v1.KeyCountR\ftopRequested\x127\n" +
+	"\x0edenied_by_lane\x18\a \x03(\x03R\fdeniedByLane\x12;\n" +
+	"\rtop_requested\x18\b \x01(\v2\x16.tkcoord.v1.KeyRankingR\ftopRequested\x125\n" +
 	"\n" +
-	"top_denied\x18\t \x03(\v2\x18.throttlekit.v1.KeyCountR\ttopDenied\x12B\n" +
+	"top_denied\x18\t \x01(\v2\x16.tkcoord.v1.KeyRankingR\ttopDenied\x12C\n" +
 	"\x12top_denied_by_lane\x18\n" +
-	" \x03(\v2\x15.tkcoord.v1.KeyCountsR\x0ftopDeniedByLane\x12\x14\n" +
+	" \x03(\v2\x16.tkcoord.v1.KeyRankingR\x0ftopDeniedByLane\x12\x14\n" +
 	"\x05limit\x18\v \x01(\x03R\x05limit\x12\x1e\n" +
 	"\vlimit_at_ms\x18\f \x01(\x03R\tlimitAtMs\x12!\n" +
 	"\flatencies_ms\x18\r \x03(\x01R\vlatenciesMs\x12*\n" +
 	"\x11refused_by_reason\x18\x0e \x03(\x03R\x0frefusedByReason\x12,\n" +
-	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\x12;\n" +
-	"\ftop_shadowed\x18G \x03(\v2\x18.throttlekit.v1.KeyCountR\vtopShadowed\"=\n" +
-	"\tKeyCounts\x120\n" +
-	"\x06counts\x18\x01 \x03(\v2\x18.throttlekit.v1.KeyCountR\x06counts\"\x99\x01\n" +
+	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\x129\n" +
+	"\ftop_shadowed\x18G \x01(\v2\x16.tkcoord.v1.KeyRankingR\vtopShadowed\"\x99\x01\n" +
 	"\x0eObservedDenial\x12\x13\n" +
 	"\x05at_ms\x18\x01 \x01(\x03R\x04atMs\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
@@ -596,41 +549,39 @@ func file_tkcoord_v1_observe_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_observe_proto_rawDescData
 }
 
-var file_tkcoord_v1_observe_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_tkcoord_v1_observe_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
 var file_tkcoord_v1_observe_proto_goTypes = []any{
 	(*ReportRequest)(nil),          // 0: tkcoord.v1.ReportRequest
 	(*ReportResponse)(nil),         // 1: tkcoord.v1.ReportResponse
 	(*ObservedPolicy)(nil),         // 2: tkcoord.v1.ObservedPolicy
-	(*KeyCounts)(nil),              // 3: tkcoord.v1.KeyCounts
-	(*ObservedDenial)(nil),         // 4: tkcoord.v1.ObservedDenial
-	(*DenialsRequest)(nil),         // 5: tkcoord.v1.DenialsRequest
-	(*DenialsResponse)(nil),        // 6: tkcoord.v1.DenialsResponse
-	(*TrafficQuery)(nil),           // 7: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),          // 8: tkcoord.v1.RecentTraffic
-	(*throttlekitv1.KeyCount)(nil), // 9: throttlekit.v1.KeyCount
-	(*throttlekitv1.Decision)(nil), // 10: throttlekit.v1.Decision
+	(*ObservedDenial)(nil),         // 3: tkcoord.v1.ObservedDenial
+	(*DenialsRequest)(nil),         // 4: tkcoord.v1.DenialsRequest
+	(*DenialsResponse)(nil),        // 5: tkcoord.v1.DenialsResponse
+	(*TrafficQuery)(nil),           // 6: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),          // 7: tkcoord.v1.RecentTraffic
+	(*KeyRanking)(nil),             // 8: tkcoord.v1.KeyRanking
+	(*throttlekitv1.Decision)(nil), // 9: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_observe_proto_depIdxs = []int32{
-	7,  // 0: tkcoord.v1.ReportRequest.traffic:type_name -> tkcoord.v1.TrafficQuery
+	6,  // 0: tkcoord.v1.ReportRequest.traffic:type_name -> tkcoord.v1.TrafficQuery
 	2,  // 1: tkcoord.v1.ReportResponse.policies:type_name -> tkcoord.v1.ObservedPolicy
-	4,  // 2: tkcoord.v1.ReportResponse.denials:type_name -> tkcoord.v1.ObservedDenial
-	8,  // 3: tkcoord.v1.ReportResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
-	9,  // 4: tkcoord.v1.ObservedPolicy.top_requested:type_name -> throttlekit.v1.KeyCount
-	9,  // 5: tkcoord.v1.ObservedPolicy.top_denied:type_name -> throttlekit.v1.KeyCount
-	3,  // 6: tkcoord.v1.ObservedPolicy.top_denied_by_lane:type_name -> tkcoord.v1.KeyCounts
-	9,  // 7: tkcoord.v1.ObservedPolicy.top_shadowed:type_name -> throttlekit.v1.KeyCount
-	9,  // 8: tkcoord.v1.KeyCounts.counts:type_name -> throttlekit.v1.KeyCount
-	10, // 9: tkcoord.v1.ObservedDenial.decision:type_name -> throttlekit.v1.Decision
-	4,  // 10: tkcoord.v1.DenialsResponse.denial:type_name -> tkcoord.v1.ObservedDenial
-	0,  // 11: tkcoord.v1.Observe.Report:input_type -> tkcoord.v1.ReportRequest
-	5,  // 12: tkcoord.v1.Observe.Denials:input_type -> tkcoord.v1.DenialsRequest
-	1,  // 13: tkcoord.v1.Observe.Report:output_type -> tkcoord.v1.ReportResponse
-	6,  // 14: tkcoord.v1.Observe.Denials:output_type -> tkcoord.v1.DenialsResponse
-	13, // [13:15] is the sub-list for method output_type
-	11, // [11:13] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	3,  // 2: tkcoord.v1.ReportResponse.denials:type_name -> tkcoord.v1.ObservedDenial
+	7,  // 3: tkcoord.v1.ReportResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	8,  // 4: tkcoord.v1.ObservedPolicy.top_requested:type_name -> tkcoord.v1.KeyRanking
+	8,  // 5: tkcoord.v1.ObservedPolicy.top_denied:type_name -> tkcoord.v1.KeyRanking
+	8,  // 6: tkcoord.v1.ObservedPolicy.top_denied_by_lane:type_name -> tkcoord.v1.KeyRanking
+	8,  // 7: tkcoord.v1.ObservedPolicy.top_shadowed:type_name -> tkcoord.v1.KeyRanking
+	9,  // 8: tkcoord.v1.ObservedDenial.decision:type_name -> throttlekit.v1.Decision
+	3,  // 9: tkcoord.v1.DenialsResponse.denial:type_name -> tkcoord.v1.ObservedDenial
+	0,  // 10: tkcoord.v1.Observe.Report:input_type -> tkcoord.v1.ReportRequest
+	4,  // 11: tkcoord.v1.Observe.Denials:input_type -> tkcoord.v1.DenialsRequest
+	1,  // 12: tkcoord.v1.Observe.Report:output_type -> tkcoord.v1.ReportResponse
+	5,  // 13: tkcoord.v1.Observe.Denials:output_type -> tkcoord.v1.DenialsResponse
+	12, // [12:14] is the sub-list for method output_type
+	10, // [10:12] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_observe_proto_init() }
@@ -645,7 +596,7 @@ func file_tkcoord_v1_observe_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_observe_proto_rawDesc), len(file_tkcoord_v1_observe_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   7,
+			NumMessages:   6,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -7,7 +7,6 @@
 package tkcoordv1
 
 import (
-	throttlekitv1 "github.com/tkcoord/tkcoord/api/throttlekitv1"
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	reflect "reflect"
@@ -85,11 +84,11 @@ type RecentTraffic struct {
 	Intervals []*TrafficInterval `protobuf:"bytes,1,rep,name=intervals,proto3" json:"intervals,omitempty"`
 	// The sums of the policies that had requests. It is empty if the query names a policy.
 	Policies []*PolicyTraffic `protobuf:"bytes,2,rep,name=policies,proto3" json:"policies,omitempty"`
-	// Each list has at most 10 keys of the last one to two minutes, largest count first. A count is an
-	// upper bound.
-	TopRequested []*throttlekitv1.KeyCount `protobuf:"bytes,3,rep,name=top_requested,json=topRequested,proto3" json:"top_requested,omitempty"`
-	TopDenied    []*throttlekitv1.KeyCount `protobuf:"bytes,4,rep,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
-	TopShadowed  []*throttlekitv1.KeyCount `protobuf:"bytes,5,rep,name=top_shadowed,json=topShadowed,proto3" json:"top_shadowed,omitempty"`
+	// The most frequent keys of the last one to two minutes. Admin.GetTraffic returns at most 10 keys in
+	// each ranking, and omits those whose error is half of their count or more.
+	TopRequested *KeyRanking `protobuf:"bytes,3,opt,name=top_requested,json=topRequested,proto3" json:"top_requested,omitempty"`
+	TopDenied    *KeyRanking `protobuf:"bytes,4,opt,name=top_denied,json=topDenied,proto3" json:"top_denied,omitempty"`
+	TopShadowed  *KeyRanking `protobuf:"bytes,5,opt,name=top_shadowed,json=topShadowed,proto3" json:"top_shadowed,omitempty"`
 	// True if requests may be missing from the figures of single policies, because a node follows at
 	// most 1,000 policies at a time. The sum of all policies is always complete.
 	Partial       bool `protobuf:"varint,6,opt,name=partial,proto3" json:"partial,omitempty"`
@@ -141,21 +140,21 @@ func (x *RecentTraffic) GetPolicies() []*PolicyTraffic {
 	return nil
 }
 
-func (x *RecentTraffic) GetTopRequested() []*throttlekitv1.KeyCount {
+func (x *RecentTraffic) GetTopRequested() *KeyRanking {
 	if x != nil {
 		return x.TopRequested
 	}
 	return nil
 }
 
-func (x *RecentTraffic) GetTopDenied() []*throttlekitv1.KeyCount {
+func (x *RecentTraffic) GetTopDenied() *KeyRanking {
 	if x != nil {
 		return x.TopDenied
 	}
 	return nil
 }
 
-func (x *RecentTraffic) GetTopShadowed() []*throttlekitv1.KeyCount {
+func (x *RecentTraffic) GetTopShadowed() *KeyRanking {
 	if x != nil {
 		return x.TopShadowed
 	}
@@ -167,6 +166,125 @@ func (x *RecentTraffic) GetPartial() bool {
 		return x.Partial
 	}
 	return false
+}
+
+// KeyRanking has the most frequent keys of some requests.
+type KeyRanking struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The keys, highest count first.
+	Keys []*RankedKey `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
+	// The highest count that any other key can have.
+	Unlisted      int64 `protobuf:"varint,2,opt,name=unlisted,proto3" json:"unlisted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyRanking) Reset() {
+	*x = KeyRanking{}
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyRanking) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyRanking) ProtoMessage() {}
+
+func (x *KeyRanking) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyRanking.ProtoReflect.Descriptor instead.
+func (*KeyRanking) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_traffic_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *KeyRanking) GetKeys() []*RankedKey {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *KeyRanking) GetUnlisted() int64 {
+	if x != nil {
+		return x.Unlisted
+	}
+	return 0
+}
+
+// RankedKey is a key with an estimate of how often it has occurred.
+type RankedKey struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The estimate, which is never too low.
+	Count int64 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	// The most by which count can be too high.
+	Error         int64 `protobuf:"varint,3,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RankedKey) Reset() {
+	*x = RankedKey{}
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RankedKey) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RankedKey) ProtoMessage() {}
+
+func (x *RankedKey) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RankedKey.ProtoReflect.Descriptor instead.
+func (*RankedKey) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_traffic_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *RankedKey) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *RankedKey) GetCount() int64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *RankedKey) GetError() int64 {
+	if x != nil {
+		return x.Error
+	}
+	return 0
 }
 
 // TrafficInterval counts the requests of five seconds.
@@ -181,7 +299,7 @@ type TrafficInterval struct {
 
 func (x *TrafficInterval) Reset() {
 	*x = TrafficInterval{}
-	mi := &file_tkcoord_v1_traffic_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -193,7 +311,7 @@ func (x *TrafficInterval) String() string {
 func (*TrafficInterval) ProtoMessage() {}
 
 func (x *TrafficInterval) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_traffic_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -206,7 +324,7 @@ func (x *TrafficInterval) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrafficInterval.ProtoReflect.Descriptor instead.
 func (*TrafficInterval) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_traffic_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_traffic_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *TrafficInterval) GetStartMs() int64 {
@@ -234,7 +352,7 @@ type PolicyTraffic struct {
 
 func (x *PolicyTraffic) Reset() {
 	*x = PolicyTraffic{}
-	mi := &file_tkcoord_v1_traffic_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -246,7 +364,7 @@ func (x *PolicyTraffic) String() string {
 func (*PolicyTraffic) ProtoMessage() {}
 
 func (x *PolicyTraffic) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_traffic_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -259,7 +377,7 @@ func (x *PolicyTraffic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyTraffic.ProtoReflect.Descriptor instead.
 func (*PolicyTraffic) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_traffic_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_traffic_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *PolicyTraffic) GetPolicy() string {
@@ -291,7 +409,7 @@ type TrafficCounts struct {
 
 func (x *TrafficCounts) Reset() {
 	*x = TrafficCounts{}
-	mi := &file_tkcoord_v1_traffic_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -303,7 +421,7 @@ func (x *TrafficCounts) String() string {
 func (*TrafficCounts) ProtoMessage() {}
 
 func (x *TrafficCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_traffic_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_traffic_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -316,7 +434,7 @@ func (x *TrafficCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrafficCounts.ProtoReflect.Descriptor instead.
 func (*TrafficCounts) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_traffic_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_traffic_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *TrafficCounts) GetAdmitted() int64 {
@@ -345,18 +463,26 @@ var File_tkcoord_v1_traffic_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_traffic_proto_rawDesc = "" +
 	"\n" +
 	"\x18tkcoord/v1/traffic.proto\x12\n" +
-	"tkcoord.v1\x1a\x1cthrottlekit/v1/monitor.proto\":\n" +
+	"tkcoord.v1\":\n" +
 	"\fTrafficQuery\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x12\n" +
-	"\x04keys\x18\x02 \x01(\bR\x04keys\"\xd0\x02\n" +
+	"\x04keys\x18\x02 \x01(\bR\x04keys\"\xca\x02\n" +
 	"\rRecentTraffic\x129\n" +
 	"\tintervals\x18\x01 \x03(\v2\x1b.tkcoord.v1.TrafficIntervalR\tintervals\x125\n" +
-	"\bpolicies\x18\x02 \x03(\v2\x19.tkcoord.v1.PolicyTrafficR\bpolicies\x12=\n" +
-	"\rtop_requested\x18\x03 \x03(\v2\x18.throttlekit.v1.KeyCountR\ftopRequested\x127\n" +
+	"\bpolicies\x18\x02 \x03(\v2\x19.tkcoord.v1.PolicyTrafficR\bpolicies\x12;\n" +
+	"\rtop_requested\x18\x03 \x01(\v2\x16.tkcoord.v1.KeyRankingR\ftopRequested\x125\n" +
 	"\n" +
-	"top_denied\x18\x04 \x03(\v2\x18.throttlekit.v1.KeyCountR\ttopDenied\x12;\n" +
-	"\ftop_shadowed\x18\x05 \x03(\v2\x18.throttlekit.v1.KeyCountR\vtopShadowed\x12\x18\n" +
-	"\apartial\x18\x06 \x01(\bR\apartial\"_\n" +
+	"top_denied\x18\x04 \x01(\v2\x16.tkcoord.v1.KeyRankingR\ttopDenied\x129\n" +
+	"\ftop_shadowed\x18\x05 \x01(\v2\x16.tkcoord.v1.KeyRankingR\vtopShadowed\x12\x18\n" +
+	"\apartial\x18\x06 \x01(\bR\apartial\"S\n" +
+	"\n" +
+	"KeyRanking\x12)\n" +
+	"\x04keys\x18\x01 \x03(\v2\x15.tkcoord.v1.RankedKeyR\x04keys\x12\x1a\n" +
+	"\bunlisted\x18\x02 \x01(\x03R\bunlisted\"I\n" +
+	"\tRankedKey\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\x03R\x05count\x12\x14\n" +
+	"\x05error\x18\x03 \x01(\x03R\x05error\"_\n" +
 	"\x0fTrafficInterval\x12\x19\n" +
 	"\bstart_ms\x18\x01 \x01(\x03R\astartMs\x121\n" +
 	"\x06counts\x18\x02 \x01(\v2\x19.tkcoord.v1.TrafficCountsR\x06counts\"Z\n" +
@@ -380,28 +506,30 @@ func file_tkcoord_v1_traffic_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_traffic_proto_rawDescData
 }
 
-var file_tkcoord_v1_traffic_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_tkcoord_v1_traffic_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_tkcoord_v1_traffic_proto_goTypes = []any{
-	(*TrafficQuery)(nil),           // 0: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),          // 1: tkcoord.v1.RecentTraffic
-	(*TrafficInterval)(nil),        // 2: tkcoord.v1.TrafficInterval
-	(*PolicyTraffic)(nil),          // 3: tkcoord.v1.PolicyTraffic
-	(*TrafficCounts)(nil),          // 4: tkcoord.v1.TrafficCounts
-	(*throttlekitv1.KeyCount)(nil), // 5: throttlekit.v1.KeyCount
+	(*TrafficQuery)(nil),    // 0: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),   // 1: tkcoord.v1.RecentTraffic
+	(*KeyRanking)(nil),      // 2: tkcoord.v1.KeyRanking
+	(*RankedKey)(nil),       // 3: tkcoord.v1.RankedKey
+	(*TrafficInterval)(nil), // 4: tkcoord.v1.TrafficInterval
+	(*PolicyTraffic)(nil),   // 5: tkcoord.v1.PolicyTraffic
+	(*TrafficCounts)(nil),   // 6: tkcoord.v1.TrafficCounts
 }
 var file_tkcoord_v1_traffic_proto_depIdxs = []int32{
-	2, // 0: tkcoord.v1.RecentTraffic.intervals:type_name -> tkcoord.v1.TrafficInterval
-	3, // 1: tkcoord.v1.RecentTraffic.policies:type_name -> tkcoord.v1.PolicyTraffic
-	5, // 2: tkcoord.v1.RecentTraffic.top_requested:type_name -> throttlekit.v1.KeyCount
-	5, // 3: tkcoord.v1.RecentTraffic.top_denied:type_name -> throttlekit.v1.KeyCount
-	5, // 4: tkcoord.v1.RecentTraffic.top_shadowed:type_name -> throttlekit.v1.KeyCount
-	4, // 5: tkcoord.v1.TrafficInterval.counts:type_name -> tkcoord.v1.TrafficCounts
-	4, // 6: tkcoord.v1.PolicyTraffic.counts:type_name -> tkcoord.v1.TrafficCounts
-	7, // [7:7] is the sub-list for method output_type
-	7, // [7:7] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	4, // 0: tkcoord.v1.RecentTraffic.intervals:type_name -> tkcoord.v1.TrafficInterval
+	5, // 1: tkcoord.v1.RecentTraffic.policies:type_name -> tkcoord.v1.PolicyTraffic
+	2, // 2: tkcoord.v1.RecentTraffic.top_requested:type_name -> tkcoord.v1.KeyRanking
+	2, // 3: tkcoord.v1.RecentTraffic.top_denied:type_name -> tkcoord.v1.KeyRanking
+	2, // 4: tkcoord.v1.RecentTraffic.top_shadowed:type_name -> tkcoord.v1.KeyRanking
+	3, // 5: tkcoord.v1.KeyRanking.keys:type_name -> tkcoord.v1.RankedKey
+	6, // 6: tkcoord.v1.TrafficInterval.counts:type_name -> tkcoord.v1.TrafficCounts
+	6, // 7: tkcoord.v1.PolicyTraffic.counts:type_name -> tkcoord.v1.TrafficCounts
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_traffic_proto_init() }
@@ -415,7 +543,7 @@ func file_tkcoord_v1_traffic_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_traffic_proto_rawDesc), len(file_tkcoord_v1_traffic_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -35,6 +36,34 @@ func TestClusterOfThree(t *testing.T) {
 		reader.get("/console/policies").want(200, "The cluster has no leader", "hourly")
 		reader.get("/console/audit").want(200, "The audit log has no records")
 		reader.get(annsPage).want(503, "This needs the cluster's leader")
+	})
+}
+
+// The busiest keys are one that an edge decides from its lease, and one that is not among the first ten of any node.
+func TestBusiestKeys(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cluster := servertest.NewCluster(t, "version: 2\npolicies: {api: {limit: 1000000, period: month}}", servertest.WithNodes(3))
+		b, limiter := newBrowser(t, cluster), cluster.NewEdge().Limiter("api")
+		for _, n := range cluster.Nodes {
+			b.url = n.APIURL()
+			b.api(2, "/v1/check", checkAnn)
+			for i := range 12 {
+				b.api(3, "/v1/check", fmt.Sprintf(`{"policy": "api", "key": "%s-%d"}`, n.Name, i))
+			}
+		}
+		must(limiter.Check(t.Context(), "warm-up", 1)) // An edge sends its first request twice.
+		var last edge.Decision
+		for range 2000 {
+			last = must(limiter.Check(t.Context(), "leased", 1))
+			time.Sleep(5 * time.Millisecond)
+		}
+		if last.Source != edge.FromCredits {
+			t.Fatalf("the busy key has no lease: %+v", last)
+		}
+		b.get("/console/policy?name=api").want(200, "Requests leased ")
+		time.Sleep(30 * time.Second)
+		b.get("/console/policy?name=api").want(200, "Requests leased 2,000 ann 6", "No other key had more than 3")
 	})
 }
 

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/health"
@@ -150,7 +149,7 @@ func plansOf(p *policy.Policy) (all []plan) {
 // A keyList is a ranking of keys.
 type keyList struct {
 	Title, Class, Empty string
-	Keys                []*throttlekitv1.KeyCount
+	*tkcoordv1.KeyRanking
 }
 
 // A lease is what one edge holds of one key, or one region of all keys.
@@ -222,10 +221,10 @@ func (p *policyPage) addKeyLists() {
 	}
 	t := p.Traffic.Traffic
 	p.KeyLists = []keyList{{"Busiest keys", "admitted", "No key has sent a request.", t.TopRequested}}
-	if !p.Shadow || len(t.TopDenied) > 0 {
+	if !p.Shadow || len(t.TopDenied.Keys) > 0 {
 		p.KeyLists = append(p.KeyLists, keyList{"Most denied keys", "denied", "No key was denied.", t.TopDenied})
 	}
-	if p.Shadow || len(t.TopShadowed) > 0 {
+	if p.Shadow || p.Traffic.Shadowed > 0 {
 		shadowed := keyList{"Shadow mode would have denied", "shadowed", "No key would have been denied.", t.TopShadowed}
 		p.KeyLists = append(p.KeyLists, shadowed)
 	}
@@ -249,7 +248,7 @@ func (v *visit) readLeases(d definition, t *traffic) (all []lease, _ *failure) {
 			}
 		}
 	}
-	keys := head(t.GetTraffic().GetTopRequested(), maxLeasedKeys)
+	keys := head(t.GetTraffic().GetTopRequested().GetKeys(), maxLeasedKeys)
 	if d.Inherited { // The root would describe the key, and it does not know the edges of a region.
 		keys = nil
 	}

@@ -90,7 +90,7 @@ func parseAuthRule(text string) (authRule, error) {
 // address in the header.
 func (rule *authRule) keyOf(r *http.Request) (string, error) {
 	if rule.key != "" {
-		return rule.key, nil
+		return strings.Clone(rule.key), nil // The node's statistics keep the key, and must not keep the whole URL.
 	}
 	if rule.header == "" {
 		trust, err := clientip.Hops(int(rule.hops))

@@ -1,89 +1,73 @@
 package monitor
 
 import (
-	"cmp"
+	"hash/maphash"
 	"slices"
 )
 
-// A Count is a key and an estimate of how many times the key was seen. The estimate is never too
-// low. It is too high by at most the smallest count in its list, and only if the list is full.
-type Count struct {
-	Key   string
-	Count int64
-}
+// maxCounters is how many keys a heavyHitters counts at a time. They take 18 KiB without the keys' bytes.
+const maxCounters = 512
 
 // heavyHitters tracks the most frequent keys with the Space-Saving algorithm (Metwally, Agrawal and
-// El Abbadi, 2005). When the list is full, a new key replaces the key with the smallest count m,
-// and starts at m plus its own count. No count is therefore too low, and a key that is not in the
-// list was seen at most m times.
+// El Abbadi, 2005). It evicts half of its counters at a time, as the frequent items sketch of Apache
+// DataSketches does, so it needs no heap and an update takes constant amortized time. Counts are exact for up
+// to maxCounters keys. Otherwise they are too high by at most 2/maxCounters of all occurrences.
 //
-// The zero value is an empty list.
+// The zero value is empty.
 type heavyHitters struct {
-	n int
-	// counts[:n] is the list, in no particular order.
-	counts [MaxTopKeys]Count
+	// counts is in no particular order.
+	counts []Count
+	// index is a hash table with linear probing. An element is 0, or a position in counts plus 1. Unlike a
+	// map, it hashes a new key only once.
+	index *[2 * maxCounters]uint16
+	// evicted is the largest count that was evicted. No key outside of counts was seen more often.
+	evicted int64
 }
+
+// indexSeed keeps clients from choosing keys that collide. No count depends on it.
+var indexSeed = maphash.MakeSeed()
 
 // add records n occurrences of key.
 func (h *heavyHitters) add(key string, n int64) {
-	least := 0
-	for i := range h.counts[:h.n] {
-		c := &h.counts[i]
-		if c.Key == key {
-			c.Count = saturatingAdd(c.Count, n)
-			return
-		}
-		if c.Count < h.counts[least].Count {
-			least = i
-		}
+	if h.index == nil {
+		h.index = new([2 * maxCounters]uint16)
 	}
-	if h.n < MaxTopKeys {
-		h.counts[h.n] = Count{key, n}
-		h.n++
-		return
+	slot := h.findSlot(key)
+	if *slot == 0 && len(h.counts) == maxCounters {
+		h.evictLowerHalf()
+		slot = h.findSlot(key)
 	}
-	h.counts[least] = Count{key, saturatingAdd(h.counts[least].Count, n)}
+	if *slot == 0 {
+		h.counts = append(h.counts, Count{Key: key, Count: h.evicted, Error: h.evicted})
+		*slot = uint16(len(h.counts))
+	}
+	c := &h.counts[*slot-1]
+	c.Count = saturatingAdd(c.Count, n)
 }
 
-// top returns the counts in descending order, or nil if there are none.
-func (h *heavyHitters) top() []Count {
-	if h.n == 0 {
-		return nil
-	}
-	all := slices.Clone(h.counts[:h.n])
-	sortCounts(all)
-	return all
-}
-
-func sortCounts(all []Count) {
-	slices.SortFunc(all, func(a, b Count) int {
-		return cmp.Or(cmp.Compare(b.Count, a.Count), cmp.Compare(a.Key, b.Key))
-	})
-}
-
-// mergeCounts sums several lists that top returned. If a full list lacks a key, the list's smallest
-// count is added for that key. The result therefore has the same properties as a single list: no
-// count is too low, and a missing key was seen at most as often as the smallest count.
-func mergeCounts(lists ...[]Count) []Count {
-	sum := make(map[string]int64)
-	var unseen int64 // unseen is the largest possible count of a key that is in no list.
-	for _, l := range lists {
-		var least int64
-		if len(l) >= MaxTopKeys {
-			least = l[len(l)-1].Count
-		}
-		unseen += least
-		for _, c := range l {
-			sum[c.Key] += c.Count - least
+// findSlot returns the element of h.index that refers to key, or the empty element where key belongs.
+func (h *heavyHitters) findSlot(key string) *uint16 {
+	for i := maphash.String(indexSeed, key); ; i++ {
+		if slot := &h.index[i%uint64(len(h.index))]; *slot == 0 || h.counts[*slot-1].Key == key {
+			return slot
 		}
 	}
-	if len(sum) == 0 {
-		return nil
-	}
-	all := make([]Count, 0, len(sum))
-	for k, n := range sum {
-		all = append(all, Count{k, n + unseen})
-	}
-	sortCounts(all)
-	return all[:min(MaxTopKeys, len(all))]
 }
+
+// evictLowerHalf removes the keys whose counts do not exceed the median. All counters must be in use.
+func (h *heavyHitters) evictLowerHalf() {
+	var sorted [maxCounters]int64
+	for i := range sorted {
+		sorted[i] = h.counts[i].Count
+	}
+	slices.Sort(sorted[:])
+	h.evicted = sorted[maxCounters/2]
+	h.counts = slices.DeleteFunc(h.counts, func(c Count) bool { return c.Count <= h.evicted })
+	clear(h.index[:])
+	for i := range h.counts {
+		*h.findSlot(h.counts[i].Key) = uint16(i + 1)
+	}
+}
+
+// ranking returns the most frequent keys. The result shares no memory with h.
+func (h *heavyHitters) ranking() Ranking { return NewRanking(h.counts, h.evicted) }

@@ -25,8 +25,8 @@ type Config struct {
 	Limit func(policy string) int64
 }
 
-// A Hub records the decisions of one node. Recording takes constant time, and does not allocate
-// once the Hub knows the policy and its most frequent keys. A nil *Hub records nothing. A Hub is
+// A Hub records the decisions of one node. Recording takes constant amortized time, and does not
+// allocate once the Hub knows the policy and its most frequent keys. A nil *Hub records nothing. A Hub is
 // safe for concurrent use.
 type Hub struct {
 	cfg Config

@@ -36,14 +36,14 @@ func TestWindow(t *testing.T) {
 	h := newHub(&now)
 	h.RecordDecision("p", "gcra", "k", 3, allow, time.Millisecond)
 	h.RecordDecision("p", "gcra", "k", 1, deny, 3*time.Millisecond)
-	if o := seen(t, h, "p"); o.Window != 10*WindowMs || o.Allowed != 1 || o.Denied != 1 || o.TopDenied[0] != (Count{"k", 1}) ||
-		o.TopRequested[0] != (Count{"k", 2}) {
+	if o := seen(t, h, "p"); o.Window != 10*WindowMs || o.Allowed != 1 || o.Denied != 1 || o.TopDenied.Keys[0] != (Count{"k", 1, 0}) ||
+		o.TopRequested.Keys[0] != (Count{"k", 2, 0}) {
 		t.Errorf("before the boundary: %+v", o)
 	}
 	now++
 	h.RecordDecision("p", "gcra", "l", 5, allow, 0)
 	o := seen(t, h, "p")
-	if o.Window != 11*WindowMs || o.Allowed != 1 || o.Denied != 0 || len(o.TopDenied) != 0 || len(o.TopRequested) != 1 {
+	if o.Window != 11*WindowMs || o.Allowed != 1 || o.Denied != 0 || len(o.TopDenied.Keys) != 0 || len(o.TopRequested.Keys) != 1 {
 		t.Errorf("after it: %+v", o)
 	}
 	if len(o.Latency) != 3 || o.Limit != 10 {
@@ -70,7 +70,7 @@ func TestAdmissions(t *testing.T) {
 	if o.Kind != Admitter || o.ByLane != [lanes]int64{1, 2, 0, 2} || o.Denied != 5 || o.Allowed != 1 {
 		t.Errorf("%+v", o)
 	}
-	if o.TopByLane[1][0] != (Count{"k", 2}) || o.TopByLane[2] != nil {
+	if o.TopByLane[1].Keys[0] != (Count{"k", 2, 0}) || o.TopByLane[2].Keys != nil {
 		t.Errorf("keys by lane: %v", o.TopByLane)
 	}
 	if d := h.Report("").Denials; d[0].Lane != Rate || d[4].Lane != Policy {

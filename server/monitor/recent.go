@@ -3,7 +3,6 @@ package monitor
 import (
 	"cmp"
 	"maps"
-	"slices"
 	"sync"
 	"sync/atomic"
 
@@ -15,7 +14,7 @@ const (
 	IntervalMs = 5_000
 	// Intervals is how many complete intervals are kept, besides the current one.
 	Intervals = 60
-	// MaxTimelines is how many policies have their own recent traffic at a time. Each takes about 8 KiB and
+	// MaxTimelines is how many policies have their own recent traffic at a time. Each takes 8 to 70 KiB and
 	// its keys. A policy gives up its place when it has had no request in any of the intervals.
 	MaxTimelines = 1000
 )
@@ -51,7 +50,7 @@ type Recent struct {
 	// ByPolicy has the sums of the policies with requests. It is empty in the traffic of one policy.
 	ByPolicy map[string]Counts
 	// The lists of keys cover the current window of WindowMs and the one before.
-	TopRequested, TopDenied, TopShadowed []Count
+	TopRequested, TopDenied, TopShadowed Ranking
 	// Partial is true if ByPolicy, or the traffic of one policy, may lack requests because of MaxTimelines.
 	Partial bool
 }
@@ -68,9 +67,9 @@ func (r *Recent) Add(other *Recent) {
 	for policy, c := range other.ByPolicy {
 		addTo(r.ByPolicy, policy, &c)
 	}
-	r.TopRequested = mergeCounts(r.TopRequested, other.TopRequested)
-	r.TopDenied = mergeCounts(r.TopDenied, other.TopDenied)
-	r.TopShadowed = mergeCounts(r.TopShadowed, other.TopShadowed)
+	r.TopRequested.add(other.TopRequested)
+	r.TopDenied.add(other.TopDenied)
+	r.TopShadowed.add(other.TopShadowed)
 	r.Partial = r.Partial || other.Partial
 }
 
@@ -168,8 +167,9 @@ type timeline struct {
 	latest int64
 	// ring has each interval at its number modulo the length.
 	ring [Intervals + 1]numberedCounts
-	// keys has the two latest windows with requests, oldest first.
-	keys [2]windowKeys
+	// keys has the latest window with requests. previousKeys has only the keys of the window just before that one.
+	keys         windowKeys
+	previousKeys Recent
 }
 
 type numberedCounts struct {
@@ -181,6 +181,10 @@ type numberedCounts struct {
 type windowKeys struct {
 	start                       int64
 	requested, denied, shadowed heavyHitters
+}
+
+func (w *windowKeys) rankings() Recent {
+	return Recent{TopRequested: w.requested.ranking(), TopDenied: w.denied.ranking(), TopShadowed: w.shadowed.ranking()}
 }
 
 func (t *timeline) add(now int64, key string, c *Counts) {
@@ -196,10 +200,14 @@ func (t *timeline) add(now int64, key string, c *Counts) {
 	if key == "" {
 		return
 	}
-	if start := windowOf(now); start > t.keys[1].start {
-		t.keys[0], t.keys[1] = t.keys[1], windowKeys{start: start}
+	if start := windowOf(now); start > t.keys.start {
+		t.previousKeys = Recent{}
+		if start == t.keys.start+WindowMs {
+			t.previousKeys = t.keys.rankings()
+		}
+		t.keys = windowKeys{start: start}
 	}
-	keys, denied := &t.keys[1], c.Refused.Denied()
+	keys, denied := &t.keys, c.Refused.Denied()
 	if n := saturatingAdd(c.Admitted, denied); n > 0 {
 		keys.requested.add(key, n)
 	}
@@ -235,11 +243,12 @@ func (t *timeline) addIntervalsTo(r *Recent, now int64) (sum Counts) {
 
 func (t *timeline) addKeysTo(r *Recent, now int64) {
 	t.mu.Lock()
-	windows := slices.Clone(t.keys[:])
+	start, latest, previous := t.keys.start, t.keys.rankings(), t.previousKeys
 	t.mu.Unlock()
-	for i := range windows {
-		if w := &windows[i]; w.start >= windowOf(now)-WindowMs {
-			r.Add(&Recent{TopRequested: w.requested.top(), TopDenied: w.denied.top(), TopShadowed: w.shadowed.top()})
-		}
+	if start >= windowOf(now)-WindowMs {
+		r.Add(&latest)
+	}
+	if start >= windowOf(now) {
+		r.Add(&previous)
 	}
 }

@@ -28,17 +28,18 @@ func TestRecentTraffic(t *testing.T) {
 	if got := api.ByInterval[now]; got != (Counts{Admitted: 7, Refused: ReasonCounts{strategy.ReasonLimit: 3}, Shadowed: 2}) {
 		t.Errorf("the second interval has %+v", got)
 	}
-	if !slices.Equal(api.TopRequested, []Count{{"bob", 10}, {"ann", 2}}) || !slices.Equal(api.TopShadowed, []Count{{"bob", 2}}) {
+	if !slices.Equal(api.TopRequested.Keys, []Count{{"bob", 10, 0}, {"ann", 2, 0}}) ||
+		!slices.Equal(api.TopShadowed.Keys, []Count{{"bob", 2, 0}}) {
 		t.Errorf("the keys of two windows are %+v", api)
 	}
-	if r := h.Recent("api", false); r.TopRequested != nil {
-		t.Errorf("got the keys %v without asking for them", r.TopRequested)
+	if r := h.Recent("api", false); r.TopRequested.Keys != nil {
+		t.Errorf("got the keys %v without asking for them", r.TopRequested.Keys)
 	}
 	if all := h.Recent("", false); all.ByInterval[first].Admitted != 2 || all.ByPolicy["api"].Admitted != 8 || all.Partial {
 		t.Errorf("all policies have %+v", all)
 	}
 	now += (Intervals + 1) * IntervalMs
-	if r := h.Recent("api", true); len(r.ByInterval) > 0 || r.TopRequested != nil {
+	if r := h.Recent("api", true); len(r.ByInterval) > 0 || r.TopRequested.Keys != nil {
 		t.Errorf("old traffic remains: %+v", r)
 	}
 }

@@ -167,12 +167,12 @@ func (t *policyRecorder) report() PolicyReport {
 	o := PolicyReport{
 		Name: t.name, Kind: t.kind, Strategy: t.strategy, Window: t.window,
 		Allowed: t.allowed, Denied: t.denied, ByLane: t.byLane, ByReason: t.byReason,
-		TopRequested: t.requestedKeys.top(), TopDenied: t.deniedKeys.top(),
-		Shadowed: t.shadowed, TopShadowed: t.shadowedKeys.top(),
+		TopRequested: t.requestedKeys.ranking(), TopDenied: t.deniedKeys.ranking(),
+		Shadowed: t.shadowed, TopShadowed: t.shadowedKeys.ranking(),
 		Limit: t.limit, LimitAt: t.limitAt, Latency: t.latency.all(),
 	}
 	for i := range t.deniedKeysByLane {
-		o.TopByLane[i] = t.deniedKeysByLane[i].top()
+		o.TopByLane[i] = t.deniedKeysByLane[i].ranking()
 	}
 	return o
 }

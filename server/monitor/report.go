@@ -28,15 +28,12 @@ type PolicyReport struct {
 	// ByLane counts the denials of each lane, in the order of Lanes.
 	ByLane   [lanes]int64
 	ByReason ReasonCounts
-	// TopRequested, TopDenied and each list in TopByLane have at most MaxTopKeys counts, in
-	// descending order. If a list is full, a key that it omits may have been seen as often as its
-	// last key.
-	TopRequested, TopDenied []Count
-	TopByLane               [lanes][]Count
-	// Shadowed counts the requests that only shadow mode has allowed, and TopShadowed has their most frequent
-	// keys, in the form of TopDenied.
+
+	TopRequested, TopDenied Ranking
+	TopByLane               [lanes]Ranking
+	// Shadowed counts the requests that only shadow mode has allowed, and TopShadowed has their most frequent keys.
 	Shadowed    ReasonCounts
-	TopShadowed []Count
+	TopShadowed Ranking
 	// Limit is the policy's limit at the latest decision.
 	Limit int64
 	// LimitAt is the time of the latest decision in Unix ms, or 0 if there was none.
@@ -103,29 +100,23 @@ func (o *PolicyReport) advanceWindow(window int64) {
 
 func mergePolicyReports(parts []PolicyReport) PolicyReport {
 	out := PolicyReport{Name: parts[0].Name}
-	var requested, denied, shadowed [][]Count
-	var byLane [lanes][][]Count
 	for _, p := range parts {
 		out.Window = max(out.Window, p.Window)
 		out.Allowed += p.Allowed
 		out.Denied += p.Denied
 		out.ByReason.add(&p.ByReason)
 		out.Shadowed.add(&p.Shadowed)
-		shadowed = append(shadowed, p.TopShadowed)
+		out.TopShadowed.add(p.TopShadowed)
 		for i := range p.ByLane {
 			out.ByLane[i] += p.ByLane[i]
-			byLane[i] = append(byLane[i], p.TopByLane[i])
+			out.TopByLane[i].add(p.TopByLane[i])
 		}
-		requested, denied = append(requested, p.TopRequested), append(denied, p.TopDenied)
+		out.TopRequested.add(p.TopRequested)
+		out.TopDenied.add(p.TopDenied)
 		out.Latency = append(out.Latency, p.Latency...)
 		if p.LimitAt >= out.LimitAt {
 			out.Limit, out.LimitAt, out.Kind, out.Strategy = p.Limit, p.LimitAt, p.Kind, p.Strategy
 		}
-	}
-	out.TopRequested, out.TopDenied = mergeCounts(requested...), mergeCounts(denied...)
-	out.TopShadowed = mergeCounts(shadowed...)
-	for i := range byLane {
-		out.TopByLane[i] = mergeCounts(byLane[i]...)
 	}
 	return out
 }

@@ -322,7 +322,7 @@ func (v *View) policy(c ConfiguredPolicy, o *PolicyReport) PolicyView {
 // forecast returns the forecast for the policy's most denied or most requested key, or nil and the
 // reason why there is no forecast.
 func (v *View) forecast(c ConfiguredPolicy, o *PolicyReport) (*Forecast, string) {
-	hottest := slices.Concat(o.TopDenied, o.TopRequested)
+	hottest := slices.Concat(o.TopDenied.Keys, o.TopRequested.Keys)
 	switch {
 	case c.Kind == Admitter || v.Forecast == nil:
 		return nil, "unsupported"
@@ -336,10 +336,11 @@ func (v *View) forecast(c ConfiguredPolicy, o *PolicyReport) (*Forecast, string)
 	return &Forecast{Key: hottest[0].Key, SpendableNow: f.SpendableNow, NextReplenishAt: f.NextReplenishAt, FullAt: f.FullAt}, ""
 }
 
-func keyCounts(counts []Count) []KeyCount {
+func keyCounts(r Ranking) []KeyCount {
+	counts := r.Top().Keys
 	out := make([]KeyCount, len(counts))
 	for i, c := range counts {
-		out[i] = KeyCount(c)
+		out[i] = KeyCount{c.Key, c.Count}
 	}
 	return out
 }

@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"cmp"
 	"encoding/json"
 	"fmt"
 	"math"
@@ -111,10 +110,9 @@ func wireReasonCounts(byName map[string]int64) (out []*throttlekitv1.ReasonCount
 	return out
 }
 
-func wireKeyCounts[C monitor.KeyCount | monitor.Count](counts []C) []*throttlekitv1.KeyCount {
+func wireKeyCounts(counts []monitor.KeyCount) []*throttlekitv1.KeyCount {
 	var out []*throttlekitv1.KeyCount
-	for _, c := range counts {
-		k := monitor.KeyCount(c)
+	for _, k := range counts {
 		out = append(out, &throttlekitv1.KeyCount{Key: k.Key, Count: k.Count})
 	}
 	return out
@@ -128,16 +126,16 @@ func wireReport(r *monitor.Report) *tkcoordv1.ReportResponse {
 		o := &tkcoordv1.ObservedPolicy{
 			Name: p.Name, Admitter: p.Kind == monitor.Admitter, Strategy: p.Strategy, WindowStartMs: p.Window, Allowed: p.Allowed,
 			Denied: p.Denied, RefusedByReason: p.ByReason[:],
-			TopRequested: wireKeyCounts(p.TopRequested), TopDenied: wireKeyCounts(p.TopDenied),
+			TopRequested: wireRanking(p.TopRequested), TopDenied: wireRanking(p.TopDenied),
 			Limit: p.Limit, LimitAtMs: p.LimitAt, LatenciesMs: p.Latency,
 		}
 		if p.Shadowed != (monitor.ReasonCounts{}) {
-			o.ShadowedByReason, o.TopShadowed = p.Shadowed[:], wireKeyCounts(p.TopShadowed)
+			o.ShadowedByReason, o.TopShadowed = p.Shadowed[:], wireRanking(p.TopShadowed)
 		}
 		if o.Admitter {
 			o.DeniedByLane = p.ByLane[:]
 			for _, counts := range p.TopByLane {
-				o.TopDeniedByLane = append(o.TopDeniedByLane, &tkcoordv1.KeyCounts{Counts: wireKeyCounts(counts)})
+				o.TopDeniedByLane = append(o.TopDeniedByLane, wireRanking(counts))
 			}
 		}
 		out.Policies = append(out.Policies, o)
@@ -162,8 +160,8 @@ func reportFromWire(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 	for _, p := range head(in.Policies, monitor.MaxPolicies+1) {
 		o := monitor.PolicyReport{
 			Name: p.GetName(), Strategy: p.GetStrategy(), Window: p.GetWindowStartMs(), Allowed: p.GetAllowed(), Denied: p.GetDenied(),
-			TopRequested: countsFromWire(p.GetTopRequested()), TopDenied: countsFromWire(p.GetTopDenied()),
-			TopShadowed: countsFromWire(p.GetTopShadowed()),
+			TopRequested: rankingFromWire(p.GetTopRequested()), TopDenied: rankingFromWire(p.GetTopDenied()),
+			TopShadowed: rankingFromWire(p.GetTopShadowed()),
 			Limit:       p.GetLimit(), LimitAt: p.GetLimitAtMs(), Latency: head(p.GetLatenciesMs(), monitor.MaxLatencySamples),
 		}
 		if p.GetAdmitter() {
@@ -173,7 +171,7 @@ func reportFromWire(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 		copy(o.ByReason[:], p.GetRefusedByReason())
 		copy(o.Shadowed[:], p.GetShadowedByReason())
 		for i, l := range head(p.GetTopDeniedByLane(), len(o.TopByLane)) {
-			o.TopByLane[i] = countsFromWire(l.GetCounts())
+			o.TopByLane[i] = rankingFromWire(l)
 		}
 		out.Policies = append(out.Policies, o)
 	}
@@ -186,13 +184,20 @@ func reportFromWire(node string, in *tkcoordv1.ReportResponse) monitor.Report {
 // head returns at most the first n elements of all.
 func head[T any](all []T, n int) []T { return all[:min(n, len(all))] }
 
-func countsFromWire(in []*throttlekitv1.KeyCount) []monitor.Count {
-	var out []monitor.Count
-	for _, c := range in {
-		out = append(out, monitor.Count{Key: c.GetKey(), Count: c.GetCount()})
+func wireRanking(r monitor.Ranking) *tkcoordv1.KeyRanking {
+	out := &tkcoordv1.KeyRanking{Unlisted: r.Unlisted}
+	for _, c := range r.Keys {
+		out.Keys = append(out.Keys, &tkcoordv1.RankedKey{Key: c.Key, Count: c.Count, Error: c.Error})
 	}
-	slices.SortFunc(out, func(a, b monitor.Count) int { return cmp.Compare(b.Count, a.Count) })
-	return head(out, monitor.MaxTopKeys)
+	return out
+}
+
+func rankingFromWire(in *tkcoordv1.KeyRanking) monitor.Ranking {
+	var counts []monitor.Count
+	for _, c := range in.GetKeys() {
+		counts = append(counts, monitor.Count{Key: c.GetKey(), Count: c.GetCount(), Error: c.GetError()})
+	}
+	return monitor.NewRanking(counts, in.GetUnlisted())
 }
 
 func denialFromWire(node string, d *tkcoordv1.ObservedDenial) monitor.Denial {

@@ -83,7 +83,7 @@ const reportTimeout = time.Second
 
 // maxReportBytes bounds a received report. It is enough for monitor.MaxPolicies policies and
 // monitor.OtherPolicies, with keys of the maximum length.
-const maxReportBytes = 16 << 20
+const maxReportBytes = 64 << 20
 
 // watchRetryDelay is the pause before a stream of denials that has ended is opened again.
 const watchRetryDelay = 500 * time.Millisecond

@@ -123,7 +123,7 @@ func TestTrafficWithoutKeys(t *testing.T) {
 			a.hub.RecordDecision("p", "gcra", "k", 1, denied, time.Millisecond)
 			req := &tkcoordv1.ReportRequest{Traffic: &tkcoordv1.TrafficQuery{Policy: "p", Keys: true}}
 			res, err := newClusterObserver(t, host).fetchReport(t.Context(), a.observedNode, req)
-			if got := res.GetTraffic(); err != nil || len(got.GetIntervals()) == 0 || len(got.GetTopDenied()) != wantKeys {
+			if got := res.GetTraffic(); err != nil || len(got.GetIntervals()) == 0 || len(got.GetTopDenied().GetKeys()) != wantKeys {
 				t.Errorf("%s: got %v and %v, want counts and %d keys", secret, got, err, wantKeys)
 			}
 		}
@@ -223,7 +223,7 @@ func TestReportBounds(t *testing.T) {
 	in := &tkcoordv1.ReportResponse{Denials: make([]*tkcoordv1.ObservedDenial, 1000)}
 	for i := range 2000 {
 		in.Policies = append(in.Policies, &tkcoordv1.ObservedPolicy{
-			Name: fmt.Sprint(i), DeniedByLane: make([]int64, 9), TopDeniedByLane: make([]*tkcoordv1.KeyCounts, 9),
+			Name: fmt.Sprint(i), DeniedByLane: make([]int64, 9), TopDeniedByLane: make([]*tkcoordv1.KeyRanking, 9),
 			LatenciesMs: make([]float64, 1000),
 		})
 	}

@@ -47,6 +47,7 @@ func (a *Admin) GetTraffic(ctx context.Context, req *tkcoordv1.GetTrafficRequest
 	for _, r := range reports {
 		sum.Add(trafficFromWire(r.Traffic))
 	}
+	sum.TopRequested, sum.TopDenied, sum.TopShadowed = sum.TopRequested.Top(), sum.TopDenied.Top(), sum.TopShadowed.Top()
 	res.Traffic = wireTraffic(sum)
 	for _, m := range missing {
 		res.MissingNodes = append(res.MissingNodes, m.Node)
@@ -69,7 +70,7 @@ func (a *Admin) addWorstOvershoot(res *tkcoordv1.GetTrafficResponse) {
 
 func wireTraffic(r *monitor.Recent) *tkcoordv1.RecentTraffic {
 	out := &tkcoordv1.RecentTraffic{
-		TopRequested: wireKeyCounts(r.TopRequested), TopDenied: wireKeyCounts(r.TopDenied), TopShadowed: wireKeyCounts(r.TopShadowed),
+		TopRequested: wireRanking(r.TopRequested), TopDenied: wireRanking(r.TopDenied), TopShadowed: wireRanking(r.TopShadowed),
 		Partial: r.Partial,
 	}
 	for _, start := range slices.Sorted(maps.Keys(r.ByInterval)) {
@@ -89,8 +90,8 @@ func wireTrafficCounts(c monitor.Counts) *tkcoordv1.TrafficCounts {
 func trafficFromWire(in *tkcoordv1.RecentTraffic) *monitor.Recent {
 	r := &monitor.Recent{
 		ByInterval: map[int64]monitor.Counts{}, ByPolicy: map[string]monitor.Counts{}, Partial: in.GetPartial(),
-		TopRequested: countsFromWire(in.GetTopRequested()), TopDenied: countsFromWire(in.GetTopDenied()),
-		TopShadowed: countsFromWire(in.GetTopShadowed()),
+		TopRequested: rankingFromWire(in.GetTopRequested()), TopDenied: rankingFromWire(in.GetTopDenied()),
+		TopShadowed: rankingFromWire(in.GetTopShadowed()),
 	}
 	for _, x := range head(in.GetIntervals(), 2*monitor.Intervals) {
 		r.ByInterval[x.StartMs] = trafficCountsFromWire(x.Counts)

@@ -33,11 +33,11 @@ func newTopCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "top",
 		GroupID: groupPolicies,
-		Short:   "Show what is admitted and denied, and the most denied keys",
-		Long: `Show what a cluster has admitted and denied in the current minute, the most
-frequently denied keys, the concurrency guards, and the latest denials. The
-counts include the decisions of edges. Requests that were refused because nobody
-could decide them appear as "unavailable" or "overloaded", and not as denied.
+		Short:   "Show what is admitted and denied, and the busiest keys",
+		Long: `Show what a cluster has admitted and denied in the current minute, the busiest
+and most denied keys, the concurrency guards, and the latest denials. The counts
+include the decisions of edges. Requests that were refused because nobody could
+decide them appear as "unavailable" or "overloaded", and not as denied.
 Requests that only shadow mode has allowed count as allowed, and are listed
 under WOULD BE DENIED.
 
@@ -159,8 +159,8 @@ func clip(text string, size screenSize) string {
 }
 
 // topMaxRows are the maximum numbers of rows, without headers, in the tables of policies, guards,
-// keys, denials, policies with would-be denials, and their keys.
-var topMaxRows = [...]int{20, 10, 10, 8, 10, 10}
+// busiest keys, denied keys, denials, policies with would-be denials, and their keys.
+var topMaxRows = [...]int{20, 10, 10, 10, 8, 10, 10}
 
 // newTopView renders a Monitor snapshot as text that fits into size. If there are too many rows, it
 // removes them from the longest table first.
@@ -182,6 +182,7 @@ func newTopView(raw string, size screenSize) (string, error) {
 	}
 	tables := [len(topMaxRows)]*table{
 		policiesTable(&s), guardsTable(&s),
+		keysTable(&s, "BUSIEST KEYS", func(a *monitor.Analytics) []monitor.KeyCount { return a.TopRequested }),
 		keysTable(&s, "DENIED MOST", func(a *monitor.Analytics) []monitor.KeyCount { return a.TopDenied }),
 		denialsTable(&s), shadowTable(&s),
 		keysTable(&s, "WOULD BE DENIED MOST", func(a *monitor.Analytics) []monitor.KeyCount { return a.TopShadowed }),

@@ -25,6 +25,7 @@ func TestTopView(t *testing.T) {
 				}},
 			{Name: "jobs", Kind: "admitter",
 				Analytics: monitor.Analytics{Denied: 2, Total: 2, DenyRate: 1, TopDenied: []monitor.KeyCount{{Key: "", Count: 2}},
+					TopRequested: []monitor.KeyCount{{Key: "bob", Count: 2}},
 					DeniedByLane: map[string]int64{"rate": 0, "concurrency": 2}, RefusedByReason: map[string]int64{"LIMIT": 2}}},
 		},
 		Guards: []monitor.Guard{{Name: "jobs", Limit: 3, Inflight: 2}},
@@ -51,6 +52,9 @@ quiet   gcra      0        0       0.0 %    -      -        -         -
 
 GUARD  HELD  LIMIT  LOWEST ROUND TRIP  LAST
 jobs   2     3      -                  -
+
+BUSIEST KEYS  TIMES  POLICY
+bob           2      jobs
 
 DENIED MOST  TIMES  POLICY
 ""           2      jobs
