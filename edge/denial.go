@@ -24,6 +24,8 @@ type cachedDenial struct {
 	coversMore bool
 	// plan is the plan that the denied request named.
 	plan string
+	// windowName is charge.windowName.
+	windowName string
 	// onlyInOutage is true for a block under a policy that does not cache denials.
 	onlyInOutage bool
 	// stack is the fingerprint of the denied request if this key was its binding part, and 0
@@ -94,6 +96,9 @@ func (k *Key) repeatDenial(c *cachedDenial, at clock.Nanos) Decision {
 		if local := k.localDecision(at); c.plan == "" && local.ResetAt.Equal(d.ResetAt) {
 			d.Remaining = min(d.Remaining, local.Remaining)
 		}
+	}
+	if c.Reason != ReasonBlocked && k.repeated.Load() != c {
+		k.repeated.Store(c)
 	}
 	return k.refuse(d)
 }

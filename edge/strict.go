@@ -125,7 +125,7 @@ func (s stack) applyResult(res *tkcoordv1.BatchResult, err error, sentAt clock.N
 		return
 	}
 	for i := range s {
-		s[i].Decision = s[i].Limiter.decodeDecision(res.Response, i, parts[i])
+		s[i].Decision, s[i].windowName = s[i].Limiter.decodeDecision(res.Response, i, parts[i]), parts[i].GetWindow()
 	}
 	s.recordDecisions(earliestDecisionAt(res, sentAt), !res.NoCache)
 }
@@ -212,7 +212,7 @@ func (s stack) cacheDenial(c *charge, isBinding, onlyInOutage bool) {
 	e := c.Limiter.edge
 	denial := &cachedDenial{
 		Decision: c.Decision, cost: s.costOf(c), coversMore: c.Reason == ReasonLimit && c.Window > 0, plan: c.Plan,
-		onlyInOutage: onlyInOutage, sentAt: c.decidedAt, receivedAt: e.now(),
+		onlyInOutage: onlyInOutage, sentAt: c.decidedAt, receivedAt: e.now(), windowName: c.windowName,
 	}
 	if isBinding {
 		denial.stack = s.fingerprint()

@@ -17,6 +17,8 @@ type traffic struct {
 	// key's policy has admitted, and is nil before the first of them.
 	denied   reasonCounts
 	shadowed atomic.Pointer[reasonCounts]
+	// repeated is the cached denial, other than a block, that the edge has repeated last, or nil.
+	repeated atomic.Pointer[cachedDenial]
 	// admitted is the number of credits that requests have spent and that have not been reported as
 	// traffic yet.
 	admitted escrow.Credits
@@ -28,6 +30,14 @@ type traffic struct {
 	tallied escrow.Credits
 	// listed is true while the key is in Edge.trafficKeys.
 	listed atomic.Bool
+}
+
+// denyingWindow returns the name of the further window that has caused the latest repeated denial, or "".
+func (t *traffic) denyingWindow() string {
+	if c := t.repeated.Load(); c != nil {
+		return c.windowName
+	}
+	return ""
 }
 
 // reasonCounts has a number of requests for each Reason. A nil *reasonCounts has none.
@@ -130,7 +140,7 @@ func (e *Edge) addTraffic(b *exchangeBatch, now clock.Nanos) {
 		b.trafficKeys = append(b.trafficKeys, k)
 		b.req.Traffic = append(b.req.Traffic, &tkcoordv1.Traffic{
 			Policy: k.limiter.policy, Key: k.name, Admitted: int64(k.admitted),
-			DeniedByReason: k.denied.list(), ShadowedByReason: k.shadowed.Load().list(),
+			DeniedByReason: k.denied.list(), ShadowedByReason: k.shadowed.Load().list(), Window: k.denyingWindow(),
 		})
 	}
 	if len(b.trafficKeys) == len(e.trafficKeys) {

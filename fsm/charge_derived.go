@@ -1,7 +1,10 @@
 package fsm
 
 import (
+	"strings"
+
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -50,6 +53,9 @@ func (c *charging) joinWindows(countsRefusals bool) {
 			if x.isIncurred && strategy.Combine(strategy.All, []strategy.Decision{owner.Decision, x.Decision}).Binding == 1 {
 				owner.balance = x.balance
 			}
+			if !x.Allowed && !x.isBlocked() {
+				x.Window = x.policy.Name[strings.LastIndex(x.policy.Name, policy.WindowSeparator)+1:]
+			}
 			owner.Decision = joinDecisions(owner.Decision, x.Decision)
 			owner.exceeded, owner.isTooLarge = owner.exceeded || x.exceeded, owner.isTooLarge || x.isTooLarge
 		}
@@ -66,7 +72,7 @@ func joinDecisions(a, b strategy.Decision) strategy.Decision {
 		case d.Reason.WaitingNeverHelps(d.RetryAfter != 0):
 			d = *x
 		default: // The retry must also wait for the other limit.
-			d.Reason, d.Contract = strategy.ReasonBlocked, strategy.Deviation{}
+			d.Reason, d.Contract, d.Window = strategy.ReasonBlocked, strategy.Deviation{}, ""
 		}
 	}
 	if least := min(a.Remaining, b.Remaining); least < d.Remaining {

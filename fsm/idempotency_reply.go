@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -66,6 +67,7 @@ const (
 	tagDecisionDelay
 	tagDecisionContract
 	tagDecisionRemainingIsEstimate
+	tagDecisionWindow
 )
 
 func appendReply(b []byte, f FirstExecution, r *Result) []byte {
@@ -91,6 +93,7 @@ func appendDecision(b []byte, d *strategy.Decision) []byte {
 		b = binary.AppendVarint(binary.AppendVarint(b, d.Contract.Remaining), d.Contract.RetryAfter)
 	}
 	b = appendFlagField(b, tagDecisionRemainingIsEstimate, d.RemainingIsEstimate)
+	b = appendStringField(b, tagDecisionWindow, d.Window)
 	return appendEndOfFields(b)
 }
 
@@ -137,6 +140,7 @@ func (r *reader) decision() (d strategy.Decision) {
 		d.Contract = strategy.Deviation{Remaining: r.varint(), RetryAfter: r.varint()}
 	}
 	d.RemainingIsEstimate = r.hasField(tagDecisionRemainingIsEstimate)
+	d.Window = string(r.bytesField(tagDecisionWindow, policy.MaxNameLen))
 	r.endOfFields()
 	return d
 }

@@ -46,6 +46,9 @@ type Decision struct {
 	RetryAfter int64
 	// Contract says how the numbers of the ThrottleKit contract differ from the true numbers above.
 	Contract Deviation
+	// Window names the further window of a policy that a denial describes. It is empty for the policy's own
+	// limit, for a block and for an admission. Only the state machine sets it.
+	Window string
 }
 
 // A Deviation is the error of the ThrottleKit contract's formulas in one Decision: the contract's

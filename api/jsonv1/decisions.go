@@ -15,6 +15,7 @@ type Subject struct {
 type Decision struct {
 	Allowed      bool   `json:"allowed" doc:"Whether the request may proceed."`
 	Reason       string `json:"reason" example:"LIMIT" doc:"NONE, or why the request was refused, such as LIMIT, BLOCKED or UNAVAILABLE."`
+	Window       string `json:"window,omitempty" doc:"The further window of the policy that has denied the request, if one has."`
 	Limit        int64  `json:"limit" doc:"The key's limit, or the burst of a bucket."`
 	Remaining    int64  `json:"remaining" doc:"How many more requests with a cost of 1 would be allowed now."`
 	RetryAfterMs int64  `json:"retry_after_ms" doc:"How long a denied request must wait. It is 0 if waiting does not help."`
@@ -59,7 +60,7 @@ func DecisionOf(d strategy.Decision, nowMs int64) Decision {
 	out := Decision{
 		Allowed: d.Allowed, Reason: d.Reason.String(), Limit: d.Limit, Remaining: d.Remaining, RetryAfterMs: d.RetryAfter,
 		ResetAtMs: d.ResetAt, ResetAfterMs: max(0, d.ResetAt-nowMs), DelayMs: int64(d.Delay),
-		Shadow: d.Shadowed(), Unenforced: d.Unenforced, RemainingIsEstimate: d.RemainingIsEstimate,
+		Shadow: d.Shadowed(), Unenforced: d.Unenforced, RemainingIsEstimate: d.RemainingIsEstimate, Window: d.Window,
 	}
 	if out.Allowed {
 		out.RetryAfterMs = 0

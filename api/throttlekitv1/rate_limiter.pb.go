@@ -150,8 +150,11 @@ type Decision struct {
 	// True if remaining and exact_remaining are estimates, usually because nodes or edges hold leased
 	// credits of the key, which they may have spent. The limit holds either way.
 	RemainingIsEstimate bool `protobuf:"varint,112,opt,name=remaining_is_estimate,json=remainingIsEstimate,proto3" json:"remaining_is_estimate,omitempty"`
-	unknownFields       protoimpl.UnknownFields
-	sizeCache           protoimpl.SizeCache
+	// The name of the further window of the policy that has denied the request. It is empty for the
+	// policy's own limit and for a block.
+	Window        string `protobuf:"bytes,113,opt,name=window,proto3" json:"window,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Decision) Reset() {
@@ -266,6 +269,13 @@ func (x *Decision) GetRemainingIsEstimate() bool {
 		return x.RemainingIsEstimate
 	}
 	return false
+}
+
+func (x *Decision) GetWindow() string {
+	if x != nil {
+		return x.Window
+	}
+	return ""
 }
 
 type CheckRequest struct {
@@ -1493,7 +1503,7 @@ var File_throttlekit_v1_rate_limiter_proto protoreflect.FileDescriptor
 
 const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\n" +
-	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xe7\x03\n" +
+	"!throttlekit/v1/rate_limiter.proto\x12\x0ethrottlekit.v1\"\xff\x03\n" +
 	"\bDecision\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x03R\x05limit\x12\x1c\n" +
@@ -1508,7 +1518,8 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\n" +
 	"unenforced\x18o \x01(\bR\n" +
 	"unenforced\x122\n" +
-	"\x15remaining_is_estimate\x18p \x01(\bR\x13remainingIsEstimateB\x17\n" +
+	"\x15remaining_is_estimate\x18p \x01(\bR\x13remainingIsEstimate\x12\x16\n" +
+	"\x06window\x18q \x01(\tR\x06windowB\x17\n" +
 	"\x15_exact_retry_after_msB\x12\n" +
 	"\x10_exact_remainingJ\x04\b\x06\x10\x10\"\xa1\x02\n" +
 	"\fCheckRequest\x12\x16\n" +

@@ -1229,8 +1229,10 @@ type Traffic struct {
 	DeniedByReason []int64 `protobuf:"varint,5,rep,packed,name=denied_by_reason,json=deniedByReason,proto3" json:"denied_by_reason,omitempty"`
 	// Like denied_by_reason, for the requests that the edge admitted because the policy is in shadow mode.
 	ShadowedByReason []int64 `protobuf:"varint,70,rep,packed,name=shadowed_by_reason,json=shadowedByReason,proto3" json:"shadowed_by_reason,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// The Decision.window of the latest denial, other than a block, that the edge repeated from its cache.
+	Window        string `protobuf:"bytes,6,opt,name=window,proto3" json:"window,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Traffic) Reset() {
@@ -1296,6 +1298,13 @@ func (x *Traffic) GetShadowedByReason() []int64 {
 		return x.ShadowedByReason
 	}
 	return nil
+}
+
+func (x *Traffic) GetWindow() string {
+	if x != nil {
+		return x.Window
+	}
+	return ""
 }
 
 // LeaseRequest reports a holder's totals for one budget, and requests more of its credits. All
@@ -2551,13 +2560,14 @@ const file_tkcoord_v1_edge_proto_rawDesc = "" +
 	"\tsmoothing\x18\x04 \x01(\x01R\tsmoothing\x12\x1c\n" +
 	"\ttolerance\x18\x05 \x01(\x01R\ttolerance\x12#\n" +
 	"\rbackoff_ratio\x18\x06 \x01(\x01R\fbackoffRatio\x12\x1c\n" +
-	"\taggregate\x18\a \x01(\tR\taggregate\"\xa7\x01\n" +
+	"\taggregate\x18\a \x01(\tR\taggregate\"\xbf\x01\n" +
 	"\aTraffic\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1a\n" +
 	"\badmitted\x18\x03 \x01(\x03R\badmitted\x12(\n" +
 	"\x10denied_by_reason\x18\x05 \x03(\x03R\x0edeniedByReason\x12,\n" +
-	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\"\xe2\x02\n" +
+	"\x12shadowed_by_reason\x18F \x03(\x03R\x10shadowedByReason\x12\x16\n" +
+	"\x06window\x18\x06 \x01(\tR\x06window\"\xe2\x02\n" +
 	"\fLeaseRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +

@@ -1540,6 +1540,216 @@ func (x *ListKeysResponse) GetNextPageToken() string {
 	return ""
 }
 
+type ListDenialsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key, such as a customer's ID.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened     bool `protobuf:"varint,2,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListDenialsRequest) Reset() {
+	*x = ListDenialsRequest{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListDenialsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListDenialsRequest) ProtoMessage() {}
+
+func (x *ListDenialsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListDenialsRequest.ProtoReflect.Descriptor instead.
+func (*ListDenialsRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *ListDenialsRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *ListDenialsRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
+}
+
+type ListDenialsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Up to 200 groups of the last seven days, newest first.
+	Denials []*DenialGroup `protobuf:"bytes,1,rep,name=denials,proto3" json:"denials,omitempty"`
+	// Denials up to this time may be missing, because a node has restarted or has needed the room.
+	CompleteSinceMs int64 `protobuf:"varint,2,opt,name=complete_since_ms,json=completeSinceMs,proto3" json:"complete_since_ms,omitempty"`
+	// The nodes that did not respond, and whose denials are missing.
+	MissingNodes  []string `protobuf:"bytes,3,rep,name=missing_nodes,json=missingNodes,proto3" json:"missing_nodes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListDenialsResponse) Reset() {
+	*x = ListDenialsResponse{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListDenialsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListDenialsResponse) ProtoMessage() {}
+
+func (x *ListDenialsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListDenialsResponse.ProtoReflect.Descriptor instead.
+func (*ListDenialsResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ListDenialsResponse) GetDenials() []*DenialGroup {
+	if x != nil {
+		return x.Denials
+	}
+	return nil
+}
+
+func (x *ListDenialsResponse) GetCompleteSinceMs() int64 {
+	if x != nil {
+		return x.CompleteSinceMs
+	}
+	return 0
+}
+
+func (x *ListDenialsResponse) GetMissingNodes() []string {
+	if x != nil {
+		return x.MissingNodes
+	}
+	return nil
+}
+
+// DenialGroup counts denials of one key that have the same policy, window and reason, and follow each
+// other within a minute.
+type DenialGroup struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The name of the further window that has denied the requests. It is empty for the policy's own limit
+	// and for a block.
+	Window string `protobuf:"bytes,2,opt,name=window,proto3" json:"window,omitempty"`
+	// Why the requests were refused. It is unspecified for a Fleet lease.
+	Reason throttlekitv1.Reason `protobuf:"varint,3,opt,name=reason,proto3,enum=throttlekit.v1.Reason" json:"reason,omitempty"`
+	// The number of requests.
+	Count int64 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
+	// The time of the first denial. A denial that an edge has made has the time of the edge's report.
+	FirstAtMs int64 `protobuf:"varint,5,opt,name=first_at_ms,json=firstAtMs,proto3" json:"first_at_ms,omitempty"`
+	// The time of the last denial.
+	LastAtMs      int64 `protobuf:"varint,6,opt,name=last_at_ms,json=lastAtMs,proto3" json:"last_at_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DenialGroup) Reset() {
+	*x = DenialGroup{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DenialGroup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DenialGroup) ProtoMessage() {}
+
+func (x *DenialGroup) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DenialGroup.ProtoReflect.Descriptor instead.
+func (*DenialGroup) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *DenialGroup) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *DenialGroup) GetWindow() string {
+	if x != nil {
+		return x.Window
+	}
+	return ""
+}
+
+func (x *DenialGroup) GetReason() throttlekitv1.Reason {
+	if x != nil {
+		return x.Reason
+	}
+	return throttlekitv1.Reason(0)
+}
+
+func (x *DenialGroup) GetCount() int64 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *DenialGroup) GetFirstAtMs() int64 {
+	if x != nil {
+		return x.FirstAtMs
+	}
+	return 0
+}
+
+func (x *DenialGroup) GetLastAtMs() int64 {
+	if x != nil {
+		return x.LastAtMs
+	}
+	return 0
+}
+
 type SetKeysRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The policy of the changes that name none. All policies must belong to the same cluster.
@@ -1556,7 +1766,7 @@ type SetKeysRequest struct {
 
 func (x *SetKeysRequest) Reset() {
 	*x = SetKeysRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1778,7 @@ func (x *SetKeysRequest) String() string {
 func (*SetKeysRequest) ProtoMessage() {}
 
 func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1791,7 @@ func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysRequest.ProtoReflect.Descriptor instead.
 func (*SetKeysRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SetKeysRequest) GetPolicy() string {
@@ -1629,7 +1839,7 @@ type SetKeysResponse struct {
 
 func (x *SetKeysResponse) Reset() {
 	*x = SetKeysResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1641,7 +1851,7 @@ func (x *SetKeysResponse) String() string {
 func (*SetKeysResponse) ProtoMessage() {}
 
 func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1654,7 +1864,7 @@ func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysResponse.ProtoReflect.Descriptor instead.
 func (*SetKeysResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SetKeysResponse) GetChanged() int64 {
@@ -1711,7 +1921,7 @@ type TopUpKeyRequest struct {
 
 func (x *TopUpKeyRequest) Reset() {
 	*x = TopUpKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1723,7 +1933,7 @@ func (x *TopUpKeyRequest) String() string {
 func (*TopUpKeyRequest) ProtoMessage() {}
 
 func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1736,7 +1946,7 @@ func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyRequest.ProtoReflect.Descriptor instead.
 func (*TopUpKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *TopUpKeyRequest) GetPolicy() string {
@@ -1815,7 +2025,7 @@ type RevokeTopUpRequest struct {
 
 func (x *RevokeTopUpRequest) Reset() {
 	*x = RevokeTopUpRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1827,7 +2037,7 @@ func (x *RevokeTopUpRequest) String() string {
 func (*RevokeTopUpRequest) ProtoMessage() {}
 
 func (x *RevokeTopUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1840,7 +2050,7 @@ func (x *RevokeTopUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTopUpRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTopUpRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RevokeTopUpRequest) GetPolicy() string {
@@ -1902,7 +2112,7 @@ type RevokeTopUpResponse struct {
 
 func (x *RevokeTopUpResponse) Reset() {
 	*x = RevokeTopUpResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1914,7 +2124,7 @@ func (x *RevokeTopUpResponse) String() string {
 func (*RevokeTopUpResponse) ProtoMessage() {}
 
 func (x *RevokeTopUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1927,7 +2137,7 @@ func (x *RevokeTopUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTopUpResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTopUpResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RevokeTopUpResponse) GetAmount() int64 {
@@ -1978,7 +2188,7 @@ type ListTopUpsRequest struct {
 
 func (x *ListTopUpsRequest) Reset() {
 	*x = ListTopUpsRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1990,7 +2200,7 @@ func (x *ListTopUpsRequest) String() string {
 func (*ListTopUpsRequest) ProtoMessage() {}
 
 func (x *ListTopUpsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2003,7 +2213,7 @@ func (x *ListTopUpsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopUpsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopUpsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListTopUpsRequest) GetPolicy() string {
@@ -2060,7 +2270,7 @@ type ListTopUpsResponse struct {
 
 func (x *ListTopUpsResponse) Reset() {
 	*x = ListTopUpsResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2072,7 +2282,7 @@ func (x *ListTopUpsResponse) String() string {
 func (*ListTopUpsResponse) ProtoMessage() {}
 
 func (x *ListTopUpsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2085,7 +2295,7 @@ func (x *ListTopUpsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopUpsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopUpsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListTopUpsResponse) GetTopUps() []*TopUp {
@@ -2127,7 +2337,7 @@ type TopUp struct {
 
 func (x *TopUp) Reset() {
 	*x = TopUp{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2139,7 +2349,7 @@ func (x *TopUp) String() string {
 func (*TopUp) ProtoMessage() {}
 
 func (x *TopUp) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2152,7 +2362,7 @@ func (x *TopUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUp.ProtoReflect.Descriptor instead.
 func (*TopUp) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TopUp) GetKey() string {
@@ -2229,7 +2439,7 @@ type ResetKeyRequest struct {
 
 func (x *ResetKeyRequest) Reset() {
 	*x = ResetKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2241,7 +2451,7 @@ func (x *ResetKeyRequest) String() string {
 func (*ResetKeyRequest) ProtoMessage() {}
 
 func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2254,7 +2464,7 @@ func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyRequest.ProtoReflect.Descriptor instead.
 func (*ResetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ResetKeyRequest) GetPolicy() string {
@@ -2317,7 +2527,7 @@ type RefundKeyRequest struct {
 
 func (x *RefundKeyRequest) Reset() {
 	*x = RefundKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2329,7 +2539,7 @@ func (x *RefundKeyRequest) String() string {
 func (*RefundKeyRequest) ProtoMessage() {}
 
 func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2342,7 +2552,7 @@ func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyRequest.ProtoReflect.Descriptor instead.
 func (*RefundKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RefundKeyRequest) GetPolicy() string {
@@ -2418,7 +2628,7 @@ type TopUpKeyResponse struct {
 
 func (x *TopUpKeyResponse) Reset() {
 	*x = TopUpKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2640,7 @@ func (x *TopUpKeyResponse) String() string {
 func (*TopUpKeyResponse) ProtoMessage() {}
 
 func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2653,7 @@ func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyResponse.ProtoReflect.Descriptor instead.
 func (*TopUpKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *TopUpKeyResponse) GetAmount() int64 {
@@ -2486,7 +2696,7 @@ type ResetKeyResponse struct {
 
 func (x *ResetKeyResponse) Reset() {
 	*x = ResetKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2498,7 +2708,7 @@ func (x *ResetKeyResponse) String() string {
 func (*ResetKeyResponse) ProtoMessage() {}
 
 func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2511,7 +2721,7 @@ func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyResponse.ProtoReflect.Descriptor instead.
 func (*ResetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{25}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ResetKeyResponse) GetAmount() int64 {
@@ -2545,7 +2755,7 @@ type RefundKeyResponse struct {
 
 func (x *RefundKeyResponse) Reset() {
 	*x = RefundKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2557,7 +2767,7 @@ func (x *RefundKeyResponse) String() string {
 func (*RefundKeyResponse) ProtoMessage() {}
 
 func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2570,7 +2780,7 @@ func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyResponse.ProtoReflect.Descriptor instead.
 func (*RefundKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RefundKeyResponse) GetAmount() int64 {
@@ -2740,7 +2950,22 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x05_plan\"e\n" +
 	"\x10ListKeysResponse\x12)\n" +
 	"\x04keys\x18\x01 \x03(\v2\x15.tkcoord.v1.KeyStatusR\x04keys\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa7\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"D\n" +
+	"\x12ListDenialsRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1c\n" +
+	"\tshortened\x18\x02 \x01(\bR\tshortened\"\x99\x01\n" +
+	"\x13ListDenialsResponse\x121\n" +
+	"\adenials\x18\x01 \x03(\v2\x17.tkcoord.v1.DenialGroupR\adenials\x12*\n" +
+	"\x11complete_since_ms\x18\x02 \x01(\x03R\x0fcompleteSinceMs\x12#\n" +
+	"\rmissing_nodes\x18\x03 \x03(\tR\fmissingNodes\"\xc1\x01\n" +
+	"\vDenialGroup\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x16\n" +
+	"\x06window\x18\x02 \x01(\tR\x06window\x12.\n" +
+	"\x06reason\x18\x03 \x01(\x0e2\x16.throttlekit.v1.ReasonR\x06reason\x12\x14\n" +
+	"\x05count\x18\x04 \x01(\x03R\x05count\x12\x1e\n" +
+	"\vfirst_at_ms\x18\x05 \x01(\x03R\tfirstAtMs\x12\x1c\n" +
+	"\n" +
+	"last_at_ms\x18\x06 \x01(\x03R\blastAtMs\"\xa7\x01\n" +
 	"\x0eSetKeysRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12/\n" +
 	"\achanges\x18\x02 \x03(\v2\x15.tkcoord.v1.KeyChangeR\achanges\x12'\n" +
@@ -2830,11 +3055,12 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\fKeySelection\x12\x1d\n" +
 	"\x19KEY_SELECTION_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11KEY_SELECTION_ALL\x10\x01\x12\x1f\n" +
-	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x022\x91\x05\n" +
+	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x022\xe1\x05\n" +
 	"\x04Keys\x12?\n" +
 	"\x06GetKey\x12\x19.tkcoord.v1.GetKeyRequest\x1a\x1a.tkcoord.v1.GetKeyResponse\x12H\n" +
 	"\tLookUpKey\x12\x1c.tkcoord.v1.LookUpKeyRequest\x1a\x1d.tkcoord.v1.LookUpKeyResponse\x12E\n" +
-	"\bListKeys\x12\x1b.tkcoord.v1.ListKeysRequest\x1a\x1c.tkcoord.v1.ListKeysResponse\x12B\n" +
+	"\bListKeys\x12\x1b.tkcoord.v1.ListKeysRequest\x1a\x1c.tkcoord.v1.ListKeysResponse\x12N\n" +
+	"\vListDenials\x12\x1e.tkcoord.v1.ListDenialsRequest\x1a\x1f.tkcoord.v1.ListDenialsResponse\x12B\n" +
 	"\aSetKeys\x12\x1a.tkcoord.v1.SetKeysRequest\x1a\x1b.tkcoord.v1.SetKeysResponse\x12E\n" +
 	"\bTopUpKey\x12\x1b.tkcoord.v1.TopUpKeyRequest\x1a\x1c.tkcoord.v1.TopUpKeyResponse\x12K\n" +
 	"\n" +
@@ -2856,7 +3082,7 @@ func file_tkcoord_v1_keys_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_keys_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(LimitSource)(0),              // 0: tkcoord.v1.LimitSource
 	(KeySelection)(0),             // 1: tkcoord.v1.KeySelection
@@ -2874,30 +3100,33 @@ var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(*UnreadPolicy)(nil),          // 13: tkcoord.v1.UnreadPolicy
 	(*ListKeysRequest)(nil),       // 14: tkcoord.v1.ListKeysRequest
 	(*ListKeysResponse)(nil),      // 15: tkcoord.v1.ListKeysResponse
-	(*SetKeysRequest)(nil),        // 16: tkcoord.v1.SetKeysRequest
-	(*SetKeysResponse)(nil),       // 17: tkcoord.v1.SetKeysResponse
-	(*TopUpKeyRequest)(nil),       // 18: tkcoord.v1.TopUpKeyRequest
-	(*RevokeTopUpRequest)(nil),    // 19: tkcoord.v1.RevokeTopUpRequest
-	(*RevokeTopUpResponse)(nil),   // 20: tkcoord.v1.RevokeTopUpResponse
-	(*ListTopUpsRequest)(nil),     // 21: tkcoord.v1.ListTopUpsRequest
-	(*ListTopUpsResponse)(nil),    // 22: tkcoord.v1.ListTopUpsResponse
-	(*TopUp)(nil),                 // 23: tkcoord.v1.TopUp
-	(*ResetKeyRequest)(nil),       // 24: tkcoord.v1.ResetKeyRequest
-	(*RefundKeyRequest)(nil),      // 25: tkcoord.v1.RefundKeyRequest
-	(*TopUpKeyResponse)(nil),      // 26: tkcoord.v1.TopUpKeyResponse
-	(*ResetKeyResponse)(nil),      // 27: tkcoord.v1.ResetKeyResponse
-	(*RefundKeyResponse)(nil),     // 28: tkcoord.v1.RefundKeyResponse
-	nil,                           // 29: tkcoord.v1.KeyRecord.WindowsEntry
-	(*fieldmaskpb.FieldMask)(nil), // 30: google.protobuf.FieldMask
-	(throttlekitv1.Reason)(0),     // 31: throttlekit.v1.Reason
+	(*ListDenialsRequest)(nil),    // 16: tkcoord.v1.ListDenialsRequest
+	(*ListDenialsResponse)(nil),   // 17: tkcoord.v1.ListDenialsResponse
+	(*DenialGroup)(nil),           // 18: tkcoord.v1.DenialGroup
+	(*SetKeysRequest)(nil),        // 19: tkcoord.v1.SetKeysRequest
+	(*SetKeysResponse)(nil),       // 20: tkcoord.v1.SetKeysResponse
+	(*TopUpKeyRequest)(nil),       // 21: tkcoord.v1.TopUpKeyRequest
+	(*RevokeTopUpRequest)(nil),    // 22: tkcoord.v1.RevokeTopUpRequest
+	(*RevokeTopUpResponse)(nil),   // 23: tkcoord.v1.RevokeTopUpResponse
+	(*ListTopUpsRequest)(nil),     // 24: tkcoord.v1.ListTopUpsRequest
+	(*ListTopUpsResponse)(nil),    // 25: tkcoord.v1.ListTopUpsResponse
+	(*TopUp)(nil),                 // 26: tkcoord.v1.TopUp
+	(*ResetKeyRequest)(nil),       // 27: tkcoord.v1.ResetKeyRequest
+	(*RefundKeyRequest)(nil),      // 28: tkcoord.v1.RefundKeyRequest
+	(*TopUpKeyResponse)(nil),      // 29: tkcoord.v1.TopUpKeyResponse
+	(*ResetKeyResponse)(nil),      // 30: tkcoord.v1.ResetKeyResponse
+	(*RefundKeyResponse)(nil),     // 31: tkcoord.v1.RefundKeyResponse
+	nil,                           // 32: tkcoord.v1.KeyRecord.WindowsEntry
+	(*fieldmaskpb.FieldMask)(nil), // 33: google.protobuf.FieldMask
+	(throttlekitv1.Reason)(0),     // 34: throttlekit.v1.Reason
 }
 var file_tkcoord_v1_keys_proto_depIdxs = []int32{
-	29, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
+	32, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
 	2,  // 1: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
-	30, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
+	33, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
 	2,  // 3: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
 	0,  // 4: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
-	31, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
+	34, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
 	8,  // 6: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
 	6,  // 7: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
 	7,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
@@ -2906,38 +3135,42 @@ var file_tkcoord_v1_keys_proto_depIdxs = []int32{
 	13, // 11: tkcoord.v1.LookUpKeyResponse.unread:type_name -> tkcoord.v1.UnreadPolicy
 	1,  // 12: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
 	6,  // 13: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
-	4,  // 14: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
-	6,  // 15: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
-	5,  // 16: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
-	6,  // 17: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
-	23, // 18: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
-	6,  // 19: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 20: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 21: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	3,  // 22: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
-	9,  // 23: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
-	11, // 24: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
-	14, // 25: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
-	16, // 26: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
-	18, // 27: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
-	21, // 28: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
-	19, // 29: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
-	24, // 30: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
-	25, // 31: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	10, // 32: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	12, // 33: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
-	15, // 34: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	17, // 35: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	26, // 36: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	22, // 37: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
-	20, // 38: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
-	27, // 39: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	28, // 40: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	32, // [32:41] is the sub-list for method output_type
-	23, // [23:32] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	18, // 14: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
+	34, // 15: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
+	4,  // 16: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
+	6,  // 17: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
+	5,  // 18: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
+	6,  // 19: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
+	26, // 20: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
+	6,  // 21: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 22: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 23: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	3,  // 24: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
+	9,  // 25: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
+	11, // 26: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
+	14, // 27: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
+	16, // 28: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
+	19, // 29: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
+	21, // 30: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
+	24, // 31: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
+	22, // 32: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
+	27, // 33: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
+	28, // 34: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
+	10, // 35: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	12, // 36: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
+	15, // 37: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	17, // 38: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
+	20, // 39: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	29, // 40: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	25, // 41: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
+	23, // 42: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
+	30, // 43: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	31, // 44: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	35, // [35:45] is the sub-list for method output_type
+	25, // [25:35] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_keys_proto_init() }
@@ -2948,14 +3181,14 @@ func file_tkcoord_v1_keys_proto_init() {
 	file_tkcoord_v1_keys_proto_msgTypes[0].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[1].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[12].OneofWrappers = []any{}
-	file_tkcoord_v1_keys_proto_msgTypes[19].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_keys_proto_rawDesc), len(file_tkcoord_v1_keys_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   28,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

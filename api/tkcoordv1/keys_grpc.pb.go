@@ -22,6 +22,7 @@ const (
 	Keys_GetKey_FullMethodName      = "/tkcoord.v1.Keys/GetKey"
 	Keys_LookUpKey_FullMethodName   = "/tkcoord.v1.Keys/LookUpKey"
 	Keys_ListKeys_FullMethodName    = "/tkcoord.v1.Keys/ListKeys"
+	Keys_ListDenials_FullMethodName = "/tkcoord.v1.Keys/ListDenials"
 	Keys_SetKeys_FullMethodName     = "/tkcoord.v1.Keys/SetKeys"
 	Keys_TopUpKey_FullMethodName    = "/tkcoord.v1.Keys/TopUpKey"
 	Keys_ListTopUps_FullMethodName  = "/tkcoord.v1.Keys/ListTopUps"
@@ -60,6 +61,10 @@ type KeysClient interface {
 	// ListKeys returns one page of the keys of a policy. Each page is consistent in itself. In a list
 	// that is sorted by key, a key that exists during the whole listing is returned exactly once.
 	ListKeys(ctx context.Context, in *ListKeysRequest, opts ...grpc.CallOption) (*ListKeysResponse, error)
+	// ListDenials returns the recent denials of a key under the policies that the caller may use. It
+	// collects them from the memory of all nodes of this cluster, and needs no leader. A request that was
+	// sent to another region is known only there.
+	ListDenials(ctx context.Context, in *ListDenialsRequest, opts ...grpc.CallOption) (*ListDenialsResponse, error)
 	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
 	// or none. It never changes what a key has used.
 	SetKeys(ctx context.Context, in *SetKeysRequest, opts ...grpc.CallOption) (*SetKeysResponse, error)
@@ -112,6 +117,16 @@ func (c *keysClient) ListKeys(ctx context.Context, in *ListKeysRequest, opts ...
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListKeysResponse)
 	err := c.cc.Invoke(ctx, Keys_ListKeys_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keysClient) ListDenials(ctx context.Context, in *ListDenialsRequest, opts ...grpc.CallOption) (*ListDenialsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListDenialsResponse)
+	err := c.cc.Invoke(ctx, Keys_ListDenials_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -208,6 +223,10 @@ type KeysServer interface {
 	// ListKeys returns one page of the keys of a policy. Each page is consistent in itself. In a list
 	// that is sorted by key, a key that exists during the whole listing is returned exactly once.
 	ListKeys(context.Context, *ListKeysRequest) (*ListKeysResponse, error)
+	// ListDenials returns the recent denials of a key under the policies that the caller may use. It
+	// collects them from the memory of all nodes of this cluster, and needs no leader. A request that was
+	// sent to another region is known only there.
+	ListDenials(context.Context, *ListDenialsRequest) (*ListDenialsResponse, error)
 	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
 	// or none. It never changes what a key has used.
 	SetKeys(context.Context, *SetKeysRequest) (*SetKeysResponse, error)
@@ -244,6 +263,9 @@ func (UnimplementedKeysServer) LookUpKey(context.Context, *LookUpKeyRequest) (*L
 }
 func (UnimplementedKeysServer) ListKeys(context.Context, *ListKeysRequest) (*ListKeysResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListKeys not implemented")
+}
+func (UnimplementedKeysServer) ListDenials(context.Context, *ListDenialsRequest) (*ListDenialsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListDenials not implemented")
 }
 func (UnimplementedKeysServer) SetKeys(context.Context, *SetKeysRequest) (*SetKeysResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetKeys not implemented")
@@ -334,6 +356,24 @@ func _Keys_ListKeys_Handler(srv interface{}, ctx context.Context, dec func(inter
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(KeysServer).ListKeys(ctx, req.(*ListKeysRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Keys_ListDenials_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListDenialsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).ListDenials(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_ListDenials_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).ListDenials(ctx, req.(*ListDenialsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -464,6 +504,10 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListKeys",
 			Handler:    _Keys_ListKeys_Handler,
+		},
+		{
+			MethodName: "ListDenials",
+			Handler:    _Keys_ListDenials_Handler,
 		},
 		{
 			MethodName: "SetKeys",

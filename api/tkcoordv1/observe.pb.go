@@ -26,7 +26,9 @@ type ReportRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If present, the response has this traffic instead of policies and denials. A query without keys
 	// needs no Monitor secret.
-	Traffic       *TrafficQuery `protobuf:"bytes,1,opt,name=traffic,proto3" json:"traffic,omitempty"`
+	Traffic *TrafficQuery `protobuf:"bytes,1,opt,name=traffic,proto3" json:"traffic,omitempty"`
+	// If present, the response has only key_denials. It needs no Monitor secret, because it reveals no keys.
+	KeyDenials    *KeyDenialsQuery `protobuf:"bytes,2,opt,name=key_denials,json=keyDenials,proto3" json:"key_denials,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -68,6 +70,67 @@ func (x *ReportRequest) GetTraffic() *TrafficQuery {
 	return nil
 }
 
+func (x *ReportRequest) GetKeyDenials() *KeyDenialsQuery {
+	if x != nil {
+		return x.KeyDenials
+	}
+	return nil
+}
+
+type KeyDenialsQuery struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key as the cluster stores it.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The policies that the caller of Keys.ListDenials may use, as in its identity, or none for all.
+	Policies      []string `protobuf:"bytes,2,rep,name=policies,proto3" json:"policies,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyDenialsQuery) Reset() {
+	*x = KeyDenialsQuery{}
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyDenialsQuery) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyDenialsQuery) ProtoMessage() {}
+
+func (x *KeyDenialsQuery) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyDenialsQuery.ProtoReflect.Descriptor instead.
+func (*KeyDenialsQuery) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *KeyDenialsQuery) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *KeyDenialsQuery) GetPolicies() []string {
+	if x != nil {
+		return x.Policies
+	}
+	return nil
+}
+
 type ReportResponse struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	NodeId string                 `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -76,15 +139,16 @@ type ReportResponse struct {
 	// At most 501 policies.
 	Policies []*ObservedPolicy `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
 	// At most 200 recent denials, oldest first.
-	Denials       []*ObservedDenial `protobuf:"bytes,4,rep,name=denials,proto3" json:"denials,omitempty"`
-	Traffic       *RecentTraffic    `protobuf:"bytes,5,opt,name=traffic,proto3" json:"traffic,omitempty"`
+	Denials       []*ObservedDenial    `protobuf:"bytes,4,rep,name=denials,proto3" json:"denials,omitempty"`
+	Traffic       *RecentTraffic       `protobuf:"bytes,5,opt,name=traffic,proto3" json:"traffic,omitempty"`
+	KeyDenials    *ListDenialsResponse `protobuf:"bytes,6,opt,name=key_denials,json=keyDenials,proto3" json:"key_denials,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReportResponse) Reset() {
 	*x = ReportResponse{}
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -96,7 +160,7 @@ func (x *ReportResponse) String() string {
 func (*ReportResponse) ProtoMessage() {}
 
 func (x *ReportResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[1]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -109,7 +173,7 @@ func (x *ReportResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
 func (*ReportResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{1}
+	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *ReportResponse) GetNodeId() string {
@@ -143,6 +207,13 @@ func (x *ReportResponse) GetDenials() []*ObservedDenial {
 func (x *ReportResponse) GetTraffic() *RecentTraffic {
 	if x != nil {
 		return x.Traffic
+	}
+	return nil
+}
+
+func (x *ReportResponse) GetKeyDenials() *ListDenialsResponse {
+	if x != nil {
+		return x.KeyDenials
 	}
 	return nil
 }
@@ -184,7 +255,7 @@ type ObservedPolicy struct {
 
 func (x *ObservedPolicy) Reset() {
 	*x = ObservedPolicy{}
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -196,7 +267,7 @@ func (x *ObservedPolicy) String() string {
 func (*ObservedPolicy) ProtoMessage() {}
 
 func (x *ObservedPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[2]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -209,7 +280,7 @@ func (x *ObservedPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObservedPolicy.ProtoReflect.Descriptor instead.
 func (*ObservedPolicy) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{2}
+	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ObservedPolicy) GetName() string {
@@ -338,7 +409,7 @@ type ObservedDenial struct {
 
 func (x *ObservedDenial) Reset() {
 	*x = ObservedDenial{}
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -350,7 +421,7 @@ func (x *ObservedDenial) String() string {
 func (*ObservedDenial) ProtoMessage() {}
 
 func (x *ObservedDenial) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[3]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -363,7 +434,7 @@ func (x *ObservedDenial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObservedDenial.ProtoReflect.Descriptor instead.
 func (*ObservedDenial) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{3}
+	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ObservedDenial) GetAtMs() int64 {
@@ -411,7 +482,7 @@ type DenialsRequest struct {
 
 func (x *DenialsRequest) Reset() {
 	*x = DenialsRequest{}
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -423,7 +494,7 @@ func (x *DenialsRequest) String() string {
 func (*DenialsRequest) ProtoMessage() {}
 
 func (x *DenialsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[4]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -436,7 +507,7 @@ func (x *DenialsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DenialsRequest.ProtoReflect.Descriptor instead.
 func (*DenialsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{4}
+	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DenialsRequest) GetPolicy() string {
@@ -455,7 +526,7 @@ type DenialsResponse struct {
 
 func (x *DenialsResponse) Reset() {
 	*x = DenialsResponse{}
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -467,7 +538,7 @@ func (x *DenialsResponse) String() string {
 func (*DenialsResponse) ProtoMessage() {}
 
 func (x *DenialsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_observe_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_observe_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -480,7 +551,7 @@ func (x *DenialsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DenialsResponse.ProtoReflect.Descriptor instead.
 func (*DenialsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_observe_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DenialsResponse) GetDenial() *ObservedDenial {
@@ -495,15 +566,22 @@ var File_tkcoord_v1_observe_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\n" +
 	"\x18tkcoord/v1/observe.proto\x12\n" +
-	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x18tkcoord/v1/traffic.proto\"C\n" +
+	"tkcoord.v1\x1a!throttlekit/v1/rate_limiter.proto\x1a\x15tkcoord/v1/keys.proto\x1a\x18tkcoord/v1/traffic.proto\"\x81\x01\n" +
 	"\rReportRequest\x122\n" +
-	"\atraffic\x18\x01 \x01(\v2\x18.tkcoord.v1.TrafficQueryR\atraffic\"\xe7\x01\n" +
+	"\atraffic\x18\x01 \x01(\v2\x18.tkcoord.v1.TrafficQueryR\atraffic\x12<\n" +
+	"\vkey_denials\x18\x02 \x01(\v2\x1b.tkcoord.v1.KeyDenialsQueryR\n" +
+	"keyDenials\"?\n" +
+	"\x0fKeyDenialsQuery\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1a\n" +
+	"\bpolicies\x18\x02 \x03(\tR\bpolicies\"\xa9\x02\n" +
 	"\x0eReportResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x19\n" +
 	"\bclock_ms\x18\x02 \x01(\x03R\aclockMs\x126\n" +
 	"\bpolicies\x18\x03 \x03(\v2\x1a.tkcoord.v1.ObservedPolicyR\bpolicies\x124\n" +
 	"\adenials\x18\x04 \x03(\v2\x1a.tkcoord.v1.ObservedDenialR\adenials\x123\n" +
-	"\atraffic\x18\x05 \x01(\v2\x19.tkcoord.v1.RecentTrafficR\atraffic\"\x83\x05\n" +
+	"\atraffic\x18\x05 \x01(\v2\x19.tkcoord.v1.RecentTrafficR\atraffic\x12@\n" +
+	"\vkey_denials\x18\x06 \x01(\v2\x1f.tkcoord.v1.ListDenialsResponseR\n" +
+	"keyDenials\"\x83\x05\n" +
 	"\x0eObservedPolicy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\badmitter\x18\x02 \x01(\bR\badmitter\x12\x1a\n" +
@@ -549,39 +627,43 @@ func file_tkcoord_v1_observe_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_observe_proto_rawDescData
 }
 
-var file_tkcoord_v1_observe_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_tkcoord_v1_observe_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_tkcoord_v1_observe_proto_goTypes = []any{
 	(*ReportRequest)(nil),          // 0: tkcoord.v1.ReportRequest
-	(*ReportResponse)(nil),         // 1: tkcoord.v1.ReportResponse
-	(*ObservedPolicy)(nil),         // 2: tkcoord.v1.ObservedPolicy
-	(*ObservedDenial)(nil),         // 3: tkcoord.v1.ObservedDenial
-	(*DenialsRequest)(nil),         // 4: tkcoord.v1.DenialsRequest
-	(*DenialsResponse)(nil),        // 5: tkcoord.v1.DenialsResponse
-	(*TrafficQuery)(nil),           // 6: tkcoord.v1.TrafficQuery
-	(*RecentTraffic)(nil),          // 7: tkcoord.v1.RecentTraffic
-	(*KeyRanking)(nil),             // 8: tkcoord.v1.KeyRanking
-	(*throttlekitv1.Decision)(nil), // 9: throttlekit.v1.Decision
+	(*KeyDenialsQuery)(nil),        // 1: tkcoord.v1.KeyDenialsQuery
+	(*ReportResponse)(nil),         // 2: tkcoord.v1.ReportResponse
+	(*ObservedPolicy)(nil),         // 3: tkcoord.v1.ObservedPolicy
+	(*ObservedDenial)(nil),         // 4: tkcoord.v1.ObservedDenial
+	(*DenialsRequest)(nil),         // 5: tkcoord.v1.DenialsRequest
+	(*DenialsResponse)(nil),        // 6: tkcoord.v1.DenialsResponse
+	(*TrafficQuery)(nil),           // 7: tkcoord.v1.TrafficQuery
+	(*RecentTraffic)(nil),          // 8: tkcoord.v1.RecentTraffic
+	(*ListDenialsResponse)(nil),    // 9: tkcoord.v1.ListDenialsResponse
+	(*KeyRanking)(nil),             // 10: tkcoord.v1.KeyRanking
+	(*throttlekitv1.Decision)(nil), // 11: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_observe_proto_depIdxs = []int32{
-	6,  // 0: tkcoord.v1.ReportRequest.traffic:type_name -> tkcoord.v1.TrafficQuery
-	2,  // 1: tkcoord.v1.ReportResponse.policies:type_name -> tkcoord.v1.ObservedPolicy
-	3,  // 2: tkcoord.v1.ReportResponse.denials:type_name -> tkcoord.v1.ObservedDenial
-	7,  // 3: tkcoord.v1.ReportResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
-	8,  // 4: tkcoord.v1.ObservedPolicy.top_requested:type_name -> tkcoord.v1.KeyRanking
-	8,  // 5: tkcoord.v1.ObservedPolicy.top_denied:type_name -> tkcoord.v1.KeyRanking
-	8,  // 6: tkcoord.v1.ObservedPolicy.top_denied_by_lane:type_name -> tkcoord.v1.KeyRanking
-	8,  // 7: tkcoord.v1.ObservedPolicy.top_shadowed:type_name -> tkcoord.v1.KeyRanking
-	9,  // 8: tkcoord.v1.ObservedDenial.decision:type_name -> throttlekit.v1.Decision
-	3,  // 9: tkcoord.v1.DenialsResponse.denial:type_name -> tkcoord.v1.ObservedDenial
-	0,  // 10: tkcoord.v1.Observe.Report:input_type -> tkcoord.v1.ReportRequest
-	4,  // 11: tkcoord.v1.Observe.Denials:input_type -> tkcoord.v1.DenialsRequest
-	1,  // 12: tkcoord.v1.Observe.Report:output_type -> tkcoord.v1.ReportResponse
-	5,  // 13: tkcoord.v1.Observe.Denials:output_type -> tkcoord.v1.DenialsResponse
-	12, // [12:14] is the sub-list for method output_type
-	10, // [10:12] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	7,  // 0: tkcoord.v1.ReportRequest.traffic:type_name -> tkcoord.v1.TrafficQuery
+	1,  // 1: tkcoord.v1.ReportRequest.key_denials:type_name -> tkcoord.v1.KeyDenialsQuery
+	3,  // 2: tkcoord.v1.ReportResponse.policies:type_name -> tkcoord.v1.ObservedPolicy
+	4,  // 3: tkcoord.v1.ReportResponse.denials:type_name -> tkcoord.v1.ObservedDenial
+	8,  // 4: tkcoord.v1.ReportResponse.traffic:type_name -> tkcoord.v1.RecentTraffic
+	9,  // 5: tkcoord.v1.ReportResponse.key_denials:type_name -> tkcoord.v1.ListDenialsResponse
+	10, // 6: tkcoord.v1.ObservedPolicy.top_requested:type_name -> tkcoord.v1.KeyRanking
+	10, // 7: tkcoord.v1.ObservedPolicy.top_denied:type_name -> tkcoord.v1.KeyRanking
+	10, // 8: tkcoord.v1.ObservedPolicy.top_denied_by_lane:type_name -> tkcoord.v1.KeyRanking
+	10, // 9: tkcoord.v1.ObservedPolicy.top_shadowed:type_name -> tkcoord.v1.KeyRanking
+	11, // 10: tkcoord.v1.ObservedDenial.decision:type_name -> throttlekit.v1.Decision
+	4,  // 11: tkcoord.v1.DenialsResponse.denial:type_name -> tkcoord.v1.ObservedDenial
+	0,  // 12: tkcoord.v1.Observe.Report:input_type -> tkcoord.v1.ReportRequest
+	5,  // 13: tkcoord.v1.Observe.Denials:input_type -> tkcoord.v1.DenialsRequest
+	2,  // 14: tkcoord.v1.Observe.Report:output_type -> tkcoord.v1.ReportResponse
+	6,  // 15: tkcoord.v1.Observe.Denials:output_type -> tkcoord.v1.DenialsResponse
+	14, // [14:16] is the sub-list for method output_type
+	12, // [12:14] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_observe_proto_init() }
@@ -589,6 +671,7 @@ func file_tkcoord_v1_observe_proto_init() {
 	if File_tkcoord_v1_observe_proto != nil {
 		return
 	}
+	file_tkcoord_v1_keys_proto_init()
 	file_tkcoord_v1_traffic_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -596,7 +679,7 @@ func file_tkcoord_v1_observe_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_observe_proto_rawDesc), len(file_tkcoord_v1_observe_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

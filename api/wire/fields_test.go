@@ -30,6 +30,7 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 		"Decision.Delay":               "a status does not take a turn in a leaky bucket",
 		"Decision.Unenforced":          ownField,
 		"Decision.RemainingIsEstimate": "a status has the leased credits instead",
+		"Decision.Window":              "each window has a status of its own",
 		"Decision.Limit":               ownField,
 		"Decision.Remaining":           ownField,
 		"Decision.ResetAt":             ownField,

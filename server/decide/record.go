@@ -17,7 +17,8 @@ func (d *Decider) record(ctx context.Context, q *request, res *Result, took time
 			d.recordPart(ctx, q, res, i, took/time.Duration(len(q.Parts)))
 		}
 	case res.IsFallback:
-		d.recorder.Outcome(ctx, q.policies[0].Policy, "", q.Join(res.Decisions).Decision())
+		whole := q.Join(res.Decisions)
+		d.recorder.Outcome(ctx, q.policies[whole.Binding].Policy, q.Parts[whole.Binding].Key, whole.Decision())
 	default:
 		// An admitted request is counted under the parts that were charged, and a denied one under
 		// the parts that have denied it. The binding part comes last, so that the request's span
@@ -45,7 +46,7 @@ func (d *Decider) recordPart(ctx context.Context, q *request, res *Result, i int
 	part, p, decision := &q.Parts[i], q.policies[i].Policy, res.Decisions[i]
 	switch {
 	case res.IsFallback && (decision.Reason.Undecided() || decision.Reason == strategy.ReasonBlocked):
-		d.recorder.Outcome(ctx, p, "", decision)
+		d.recorder.Outcome(ctx, p, part.Key, decision)
 	case decision.Reason.Undecided() && !decision.Unenforced: // Another part has denied the request.
 	case q.IsDebit():
 		d.recorder.Outcome(ctx, p, part.Key, decision)

@@ -90,12 +90,13 @@ func (w *world) charge(c call, q request) (fields, *receipt) {
 		w.atHome++
 	}
 	w.compare(o, got, err, w.specified(q, want))
+	w.findDenial(o, want)
 	return got, w.newReceipt(c.via, v, got)
 }
 
 // specified returns those fields of the reference's decision on q that every front end must reproduce.
 func (w *world) specified(q request, d decision) fields {
-	f := fieldsOf(d).without(estimateField)
+	f := fieldsOf(d).without(estimateField).without("window")
 	for i, p := range d.Parts {
 		if p.Allowed { // The retry time of a request that shadow mode admits has no meaning.
 			delete(f, fmt.Sprintf("parts[%d].retry_after_ms", i))

@@ -153,6 +153,8 @@ type decision struct {
 	Shadow     bool `json:"shadow"`
 	Unenforced bool `json:"unenforced"`
 	IsEstimate bool `json:"remaining_is_estimate"`
+	// Window names the further window that a denial describes. It is compared with the list of the key's denials.
+	Window string `json:"window"`
 	// Parts has the decision of each part, if the request has several.
 	Parts []decision `json:"parts"`
 }
@@ -325,12 +327,13 @@ func (t *trial) join() decision {
 		if isBlocked && window.Reason == reasonTooLarge {
 			continue // A block keeps its retry time, although this request will never fit.
 		}
+		window.Window = t.policy.limits[1+i].window
 		remaining := min(d.Remaining, window.Remaining)
 		d = combine(allOf, []decision{d, window})
 		d.Remaining = remaining
 	}
 	if isBlocked {
-		d.Reason = reasonBlocked // A block is reported before any other reason.
+		d.Reason, d.Window = reasonBlocked, "" // A block is reported before any other reason.
 	}
 	return d
 }

@@ -143,6 +143,7 @@ func addKeys(api huma.API) {
 		method: http.MethodGet, path: "/v1/keys", id: "list-keys", tag: tag, rpc: tkcoordv1.Keys_ListKeys_FullMethodName,
 		summary: "List the keys of a policy, in pages",
 	}, listKeys)
+	addKeyDenials(api)
 
 	post := func(verb, rpc, summary string) operation {
 		return operation{method: http.MethodPost, path: "/v1/keys/" + verb, id: verb + "-key", tag: tag, rpc: rpc, summary: summary}

@@ -31,10 +31,11 @@ type Config struct {
 type Hub struct {
 	cfg Config
 	// recorders maps policy names to their recorders. The map is copied on write.
-	recorders atomic.Pointer[map[string]*policyRecorder]
-	timelines timelines
-	denials   denialRing
-	watchers  watchers
+	recorders  atomic.Pointer[map[string]*policyRecorder]
+	timelines  timelines
+	denials    denialRing
+	deniedKeys deniedKeys
+	watchers   watchers
 
 	// mu serializes changes to recorders.
 	mu sync.Mutex
@@ -88,13 +89,15 @@ type Traffic struct {
 	Admitted int64
 	// Refused has numbers of requests.
 	Refused ReasonCounts
+	// Window is the strategy.Decision.Window of the requests that a limit has denied.
+	Window string
 	// Shadowed has the requests that only shadow mode has allowed. They are not part of Admitted.
 	Shadowed ReasonCounts
 	Limit    int64
 }
 
 // RecordTraffic adds an edge's local decisions to the counts of this node. They do not appear in
-// the latencies or the recent denials, because edges report only counts.
+// the latencies or in Report.Denials, because edges report only counts.
 func (h *Hub) RecordTraffic(t Traffic) {
 	if h == nil {
 		return
@@ -102,17 +105,28 @@ func (h *Hub) RecordTraffic(t Traffic) {
 	now, key, shadowed := h.cfg.Now(), truncateKey(t.Key), t.Shadowed.Denied()
 	h.recorderFor(t.Policy).addTraffic(now, key, &t)
 	h.timelines.add(now, t.Policy, key, &Counts{Admitted: saturatingAdd(t.Admitted, shadowed), Refused: t.Refused, Shadowed: shadowed})
+	for reason, n := range t.Refused {
+		if n == 0 {
+			continue
+		}
+		cause := DenialCause{Policy: t.Policy, Reason: strategy.Reason(reason)}
+		if cause.Reason != strategy.ReasonBlocked && !cause.Reason.Undecided() {
+			cause.Window = t.Window
+		}
+		h.deniedKeys.add(now, key, cause, n)
+	}
 }
 
 // RecordOutcome counts a request that is not a check, or that nobody decided. It appears in the recent
-// traffic and in the counts by reason, and nowhere else. key may be empty.
-func (h *Hub) RecordOutcome(policy, key string, allowed bool, reason strategy.Reason) {
-	if h == nil || reason >= strategy.NumReasons {
+// traffic, in the counts by reason and in the denials of its key, and nowhere else.
+func (h *Hub) RecordOutcome(policy, key string, d strategy.Decision) {
+	if h == nil || d.Reason >= strategy.NumReasons {
 		return
 	}
-	now, counts := h.cfg.Now(), countsOf(allowed, reason)
+	now, counts := h.cfg.Now(), countsOf(d.Allowed, d.Reason)
 	h.timelines.add(now, policy, truncateKey(key), &counts)
-	if !allowed {
+	if !d.Allowed {
+		h.RecordDenial(key, DenialCause{policy, d.Window, d.Reason})
 		h.recorderFor(policy).addRefusals(now, &counts.Refused)
 	}
 }
@@ -137,7 +151,7 @@ func (h *Hub) record(policy string, e event) {
 		h.RecordShadowed(policy, e.key, e.d.Reason, 1)
 	}
 	if e.d.Reason.Undecided() {
-		h.RecordOutcome(policy, e.key, e.d.Allowed, e.d.Reason)
+		h.RecordOutcome(policy, e.key, e.d)
 		return
 	}
 	if e.d.Reason >= strategy.NumReasons { // A later version has decided the request.
@@ -162,6 +176,7 @@ func (h *Hub) record(policy string, e event) {
 	}
 	d := Denial{At: e.now, Policy: policy, Key: e.key, Lane: e.lane, Decision: e.d}
 	h.denials.add(d)
+	h.deniedKeys.add(e.now, e.key, DenialCause{policy, e.d.Window, e.d.Reason}, 1)
 	h.watchers.publish(d)
 }
 

@@ -1,7 +1,8 @@
 // Package monitor records decisions for the Monitor service of the ThrottleKit contract: the counts
 // of the current window, the most requested and most denied keys, latencies, and recent denials.
 // Each node has a Hub. The Reports of all nodes are merged into one Snapshot of the cluster.
-// A Hub also keeps the traffic of the last minutes, for the console; see Recent.
+// A Hub also keeps the traffic of the last minutes, for the console; see Recent. For support staff,
+// it keeps the denials of each key; see KeyDenials.
 //
 // Recording never changes a decision or makes it fail, and it takes bounded time and memory.
 //

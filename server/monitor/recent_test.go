@@ -14,7 +14,7 @@ func TestRecentTraffic(t *testing.T) {
 	first := now
 	h.RecordDecision("api", "gcra", "ann", 1, strategy.Decision{Allowed: true}, 0)
 	h.RecordDecision("api", "gcra", "ann", 1, strategy.Decision{Reason: strategy.ReasonBlocked}, 0)
-	h.RecordOutcome("tokens", "ann", true, strategy.ReasonNone)
+	h.RecordOutcome("tokens", "ann", allow)
 	now += WindowMs
 	h.RecordTraffic(Traffic{
 		Policy: "api", Key: "bob", Admitted: 5,
@@ -48,7 +48,7 @@ func TestRecentTrafficIsBounded(t *testing.T) {
 	now := int64(10 * WindowMs)
 	h := New(Config{Now: func() int64 { return now }})
 	for i := range 10_000 {
-		h.RecordOutcome(fmt.Sprint("p", i), "ann", true, strategy.ReasonNone)
+		h.RecordOutcome(fmt.Sprint("p", i), "ann", allow)
 	}
 	if all := h.Recent("", false); all.ByInterval[now].Admitted != 10_000 || len(all.ByPolicy) != MaxTimelines || !all.Partial {
 		t.Errorf("got %d requests of %d policies, partial: %v", all.ByInterval[now].Admitted, len(all.ByPolicy), all.Partial)
@@ -57,7 +57,7 @@ func TestRecentTrafficIsBounded(t *testing.T) {
 		t.Error("a policy without a timeline claims to be complete")
 	}
 	now += (Intervals + 1) * IntervalMs
-	h.RecordOutcome("p9999", "ann", true, strategy.ReasonNone)
+	h.RecordOutcome("p9999", "ann", allow)
 	if r := h.Recent("p9999", false); r.ByInterval[now].Admitted != 1 || r.Partial {
 		t.Errorf("idle policies have kept their places: %+v", r)
 	}

@@ -32,6 +32,7 @@ func (e *Edge) Acquire(ctx context.Context, req *tkcoordv1.AcquireRequest) (*tkc
 		return nil, err
 	}
 	res := msg.(*tkcoordv1.AcquireResponse)
+	e.dispatcher.recordRefusedPermit(req, res)
 	if res.Token == 0 && res.TtlMs > 0 && req.WaitMs > 0 {
 		release, err := occupy(ctx, e.waiters)
 		if err != nil {

@@ -46,6 +46,11 @@ func (d *dispatcher) recordTraffic(traffic []*tkcoordv1.Traffic) {
 		counts := monitor.Traffic{
 			Policy: p.Name, Strategy: string(p.ContractStrategy()), Key: t.Key, Admitted: t.Admitted, Limit: p.reportedLimit,
 		}
+		for i := range p.Windows {
+			if p.Windows[i].Name == t.Window {
+				counts.Window = p.Windows[i].Name
+			}
+		}
 		copy(counts.Refused[:], t.DeniedByReason)
 		copy(counts.Shadowed[:], t.ShadowedByReason)
 		d.hub.RecordTraffic(counts)

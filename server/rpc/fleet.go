@@ -1,12 +1,14 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/monitor"
 	"github.com/tkcoord/tkcoord/strategy"
 	"github.com/tkcoord/tkcoord/transport"
 	"google.golang.org/grpc/codes"
@@ -27,8 +29,12 @@ func (f *Fleet) Reserve(ctx context.Context, req *throttlekitv1.ReserveRequest) 
 		c.Domain = escrow.KeyOf(c.Domain)
 	}
 	res, err := dispatchPublic[*throttlekitv1.ReserveResponse](ctx, f.dispatcher, req)
-	if e := f.dispatcher.catalog.find(req.GetPolicy()); err == nil && e != nil && e.Shadow {
+	switch e := f.dispatcher.catalog.find(req.GetPolicy()); {
+	case err != nil || e == nil:
+	case e.Shadow:
 		f.grantInShadow(req, res.Lease)
+	case res.Lease.GetCapacity() == 0: // A lease does not say why it is empty.
+		f.dispatcher.hub.RecordDenial(cmp.Or(req.GetCaller().GetDomain(), e.Name), monitor.DenialCause{Policy: e.Name})
 	}
 	return res, err
 }

@@ -25,6 +25,7 @@ type Keys struct {
 	tkcoordv1.UnimplementedKeysServer
 	dispatcher *dispatcher
 	admin      *Admin
+	denials    denialReader
 }
 
 // These are the values of Change.Action for the changes to keys.

@@ -24,8 +24,9 @@ import (
 // node's monitoring data.
 type Observe struct {
 	tkcoordv1.UnimplementedObserveServer
-	node string
-	hub  *monitor.Hub
+	node    string
+	hub     *monitor.Hub
+	denials denialReader
 	// authorize returns nil if the caller may see request keys.
 	authorize func(context.Context) error
 	// drain is closed when the node begins to shut down.
@@ -35,6 +36,9 @@ type Observe struct {
 // Report returns the monitoring data that this node has recorded. A caller that asks for the
 // recent traffic, but may not see keys, gets only the counts.
 func (o *Observe) Report(ctx context.Context, req *tkcoordv1.ReportRequest) (*tkcoordv1.ReportResponse, error) {
+	if q := req.KeyDenials; q != nil {
+		return &tkcoordv1.ReportResponse{NodeId: o.node, KeyDenials: wireKeyDenials(o.denials.read(q))}, nil
+	}
 	if q := req.Traffic; q != nil {
 		withKeys := q.Keys && o.authorize(ctx) == nil
 		return &tkcoordv1.ReportResponse{NodeId: o.node, Traffic: wireTraffic(o.hub.Recent(q.Policy, withKeys))}, nil

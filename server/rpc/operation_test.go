@@ -28,7 +28,7 @@ func TestOperations(t *testing.T) {
 		methods := file.Services().Get(0).Methods()
 		for i := range methods.Len() {
 			m := methods.Get(i)
-			if m.IsStreamingServer() || m.Name() == "ListKeys" || m.Name() == "ListTopUps" {
+			if m.IsStreamingServer() || m.Name() == "ListKeys" || m.Name() == "ListTopUps" || m.Name() == "ListDenials" {
 				continue
 			}
 			found++

@@ -249,6 +249,7 @@ func (e *Edge) acquireAtRoot(ctx context.Context, req *tkcoordv1.AcquireRequest)
 	if err != nil {
 		return nil, toStatus(err, "", e.log)
 	}
+	e.dispatcher.recordRefusedPermit(req, res)
 	res.ClusterId = e.dispatcher.node.Replica().Notice().ClusterID
 	return res, nil
 }

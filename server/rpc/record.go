@@ -113,7 +113,7 @@ func (r *Recorder) Outcome(ctx context.Context, p *policy.Policy, key string, d 
 	if r == nil {
 		return
 	}
-	r.hub.RecordOutcome(p.Name, key, d.Allowed, d.Reason)
+	r.hub.RecordOutcome(p.Name, key, d)
 	if d.Shadowed() {
 		r.hub.RecordShadowed(p.Name, key, d.Reason, 1)
 	}

@@ -193,7 +193,7 @@ func NewServer(cfg Config, node *transport.Node) *Server {
 		traffic: trafficReader{hub: cfg.Hub, peers: peers, authorizeKeys: s.authorizeTrafficKeys},
 	}
 	tkcoordv1.RegisterAdminServer(s.grpc, admin)
-	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin})
+	tkcoordv1.RegisterKeysServer(s.grpc, &Keys{dispatcher: s.limiter.dispatcher, admin: admin, denials: s.newDenialReader()})
 	tkcoordv1.RegisterChargesServer(s.grpc, s.charges)
 	tkcoordv1.RegisterRegionServer(s.grpc, &Region{edges: s.edges, fleetGate: &s.fleetGate})
 	tkcoordv1.RegisterRegionsServer(s.grpc, &Regions{admin: admin, localities: &s.route.localities})
@@ -238,7 +238,9 @@ func (s *Server) registerPublic(peers *clusterObserver) {
 	tkcoordv1.RegisterRelayServer(s.grpc, &Relay{dispatcher: d, authorize: s.authorizeRelayed, log: s.cfg.Log, drain: s.drain})
 	// Observe is registered even if Monitor is disabled here, because other nodes may serve
 	// Monitor.
-	tkcoordv1.RegisterObserveServer(s.grpc, &Observe{node: s.node.ID(), hub: s.cfg.Hub, authorize: s.authorizeObserver, drain: s.drain})
+	tkcoordv1.RegisterObserveServer(s.grpc, &Observe{
+		node: s.node.ID(), hub: s.cfg.Hub, denials: s.newDenialReader(), authorize: s.authorizeObserver, drain: s.drain,
+	})
 	if !s.cfg.Monitor {
 		return
 	}

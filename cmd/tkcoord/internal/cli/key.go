@@ -23,7 +23,7 @@ import (
 
 func newKeyCommand(a *cli) *cobra.Command {
 	cmd := newGroupCommand("key", "Show and change the limit and the count of single keys",
-		newKeyGetCommand(a), newKeyListCommand(a), newKeySetCommand(a), newKeyUnsetCommand(a), newKeyBlockCommand(a),
+		newKeyGetCommand(a), newKeyDenialsCommand(a), newKeyListCommand(a), newKeySetCommand(a), newKeyUnsetCommand(a), newKeyBlockCommand(a),
 		newKeyUnblockCommand(a), newKeyResetCommand(a), newKeyTopUpCommand(a), newKeyTopUpsCommand(a), newKeyRevokeCommand(a),
 		newKeyRefundCommand(a), newKeyImportCommand(a), newKeyExportCommand(a))
 	cmd.GroupID = groupPolicies

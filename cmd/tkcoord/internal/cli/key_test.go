@@ -44,6 +44,7 @@ func TestKeyCommandLines(t *testing.T) {
 		"set p k --expires -1h":           "--expires: got \"-1h\"",
 		"block p k --for 0s":              `--for: got "0s"`,
 		"unset p k --only limti":          "--only: got \"limti\", want some of billing-day,",
+		"list p --plan pro --no-plan":     "want either --plan",
 		"list p --limit 0":                "--limit: got 0",
 		"import p a.jsonl --file b.jsonl": "want one",
 	} {

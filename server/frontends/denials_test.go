@@ -1,0 +1,65 @@
+package frontends
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/jsonv1"
+	"github.com/tkcoord/tkcoord/edge"
+)
+
+// findDenial fails unless the site that has just denied a request lists the reference's decision among the key's denials.
+// It skips the requests for which documentedDifferences allow another reason or window.
+func (w *world) findDenial(o observation, want decision) {
+	w.t.Helper()
+	q, p := o.request, o.request.parts[0]
+	if want.Allowed || len(q.parts) > 1 || q.mode == eachOf || q.mode == incurred || o.mayBeCached || w.hadHome[p.keyID] || w.ref.onHold {
+		return
+	}
+	ctx, cancel := w.context()
+	defer cancel()
+	var got jsonv1.KeyDenials
+	err := w.in(o.via.site, httpAPI).client.(httpClient).call(ctx, "/v1/key/denials?key="+p.key, nil, "", &got)
+	if !slices.ContainsFunc(got.Denials, func(g jsonv1.DenialGroup) bool {
+		isNew := g.LastAtMs >= w.clusters[o.via.site].Now().Add(-denialLifetime).UnixMilli()
+		return isNew && g.Policy == p.policy.name && g.Window == want.Window && g.Reason == string(want.Reason)
+	}) {
+		w.fatalf("the denials of %v are %+v, %v, and lack %+v", p, got, err, want)
+	}
+}
+
+// Each site counts exactly the denials that its clients have got, including those from the caches of nodes and edges.
+func TestDenialsOfAllFrontEnds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		p := newPolicy("calls", fixedWindow, 100).withWindow(fixedWindow, 1).withCachedDenials()
+		w, q := newWorld(t, []*policySpec{p}, false), check(1, subject{keyID: keyID{p, "ann"}})
+		w.charge(w.through(httpAPI), q)
+		denied := map[site]int64{}
+		for _, via := range w.frontEnds {
+			for i := 0; i < 3 && w.canSend(via, q); i++ {
+				if via.api == sdkAPI && via.site == us {
+					w.charge(call{via: via}, debit(1, q.parts[0].subject))
+				} else {
+					w.charge(call{via: via}, q)
+				}
+				denied[via.site]++
+			}
+		}
+		w.sleep(3 * time.Minute)
+		for _, s := range allSites {
+			got, err := w.in(s, sdkAPI).client.(sdkClient).edge.Keys().Denials(t.Context(), "ann")
+			if err != nil || len(got.Groups) != 1 {
+				t.Fatalf("%s has %+v, %v", s, got, err)
+			}
+			if g := got.Groups[0]; g.Window != "w1" || g.Reason != edge.ReasonLimit || g.Count != denied[s] {
+				t.Errorf("%s has %+v, want %d denials by the window", s, g, denied[s])
+			}
+			if got.CompleteSince.Before(w.start.Add(-time.Second)) {
+				t.Errorf("%s claims to know the denials since %v, before it started", s, got.CompleteSince)
+			}
+		}
+	})
+}
