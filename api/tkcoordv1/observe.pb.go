@@ -139,9 +139,11 @@ type ReportResponse struct {
 	// At most 501 policies.
 	Policies []*ObservedPolicy `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
 	// At most 200 recent denials, oldest first.
-	Denials       []*ObservedDenial    `protobuf:"bytes,4,rep,name=denials,proto3" json:"denials,omitempty"`
-	Traffic       *RecentTraffic       `protobuf:"bytes,5,opt,name=traffic,proto3" json:"traffic,omitempty"`
-	KeyDenials    *ListDenialsResponse `protobuf:"bytes,6,opt,name=key_denials,json=keyDenials,proto3" json:"key_denials,omitempty"`
+	Denials    []*ObservedDenial    `protobuf:"bytes,4,rep,name=denials,proto3" json:"denials,omitempty"`
+	Traffic    *RecentTraffic       `protobuf:"bytes,5,opt,name=traffic,proto3" json:"traffic,omitempty"`
+	KeyDenials *ListDenialsResponse `protobuf:"bytes,6,opt,name=key_denials,json=keyDenials,proto3" json:"key_denials,omitempty"`
+	// True if traffic lacks the keys that the query has asked for, because the caller may not see them.
+	KeysWithheld  bool `protobuf:"varint,7,opt,name=keys_withheld,json=keysWithheld,proto3" json:"keys_withheld,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -216,6 +218,13 @@ func (x *ReportResponse) GetKeyDenials() *ListDenialsResponse {
 		return x.KeyDenials
 	}
 	return nil
+}
+
+func (x *ReportResponse) GetKeysWithheld() bool {
+	if x != nil {
+		return x.KeysWithheld
+	}
+	return false
 }
 
 // ObservedPolicy holds one node's statistics for one policy. It has samples and lists instead of
@@ -573,7 +582,7 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"keyDenials\"?\n" +
 	"\x0fKeyDenialsQuery\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1a\n" +
-	"\bpolicies\x18\x02 \x03(\tR\bpolicies\"\xa9\x02\n" +
+	"\bpolicies\x18\x02 \x03(\tR\bpolicies\"\xce\x02\n" +
 	"\x0eReportResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x19\n" +
 	"\bclock_ms\x18\x02 \x01(\x03R\aclockMs\x126\n" +
@@ -581,7 +590,8 @@ const file_tkcoord_v1_observe_proto_rawDesc = "" +
 	"\adenials\x18\x04 \x03(\v2\x1a.tkcoord.v1.ObservedDenialR\adenials\x123\n" +
 	"\atraffic\x18\x05 \x01(\v2\x19.tkcoord.v1.RecentTrafficR\atraffic\x12@\n" +
 	"\vkey_denials\x18\x06 \x01(\v2\x1f.tkcoord.v1.ListDenialsResponseR\n" +
-	"keyDenials\"\x83\x05\n" +
+	"keyDenials\x12#\n" +
+	"\rkeys_withheld\x18\a \x01(\bR\fkeysWithheld\"\x83\x05\n" +
 	"\x0eObservedPolicy\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\badmitter\x18\x02 \x01(\bR\badmitter\x12\x1a\n" +

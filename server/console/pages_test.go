@@ -3,6 +3,8 @@ package console_test
 import (
 	"fmt"
 	"net/url"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -41,11 +43,15 @@ func TestClusterOfThree(t *testing.T) {
 
 // The busiest keys are one that an edge decides from its lease, and one that is not among the first ten of any node.
 func TestBusiestKeys(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		cluster := servertest.NewCluster(t, "version: 2\npolicies: {api: {limit: 1000000, period: month}}", servertest.WithNodes(3))
-		b, limiter := newBrowser(t, cluster), cluster.NewEdge().Limiter("api")
-		for _, n := range cluster.Nodes {
+	run(t, 3, func(b browser) {
+		t, cfg := b.t, b.cluster.EdgeConfig()
+		b.cluster.ApplyPolicies(strings.Replace(policies, "limit: 10, period: 1h", "limit: 1000000, period: 1h", 1))
+		cfg.TokenFile = filepath.Join(t.TempDir(), "token")
+		must(0, os.WriteFile(cfg.TokenFile, []byte("token-of-the-operator"), 0o600))
+		e := must(edge.Open(t.Context(), cfg))
+		defer e.Close()
+		limiter := e.Limiter("api")
+		for _, n := range b.cluster.Nodes {
 			b.url = n.APIURL()
 			b.api(2, "/v1/check", checkAnn)
 			for i := range 12 {
@@ -61,9 +67,19 @@ func TestBusiestKeys(t *testing.T) {
 		if last.Source != edge.FromCredits {
 			t.Fatalf("the busy key has no lease: %+v", last)
 		}
-		b.get("/console/policy?name=api").want(200, "Requests leased ")
+		b.as("reader").get("/console/policy?name=api").want(200, "Requests leased ")
 		time.Sleep(30 * time.Second)
-		b.get("/console/policy?name=api").want(200, "Requests leased 2,000 ann 6", "No other key had more than 3")
+		b.as("reader").get("/console/policy?name=api").want(200, "Requests leased 2,000 ann 6", "No other key had more than 3")
+	})
+}
+
+// Nodes without authentication do not reveal their keys to each other, and the keys of one node are not the busiest.
+func TestBusiestKeysNeedAllNodes(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		b := newBrowser(t, servertest.NewCluster(t, policies, servertest.WithNodes(3)))
+		b.api(1, "/v1/check", checkAnn)
+		b.get("/console/policy?name=api").want(200, "Admitted 1", "do not reveal keys to each other", "!Busiest keys")
 	})
 }
 

@@ -41,7 +41,8 @@ func (o *Observe) Report(ctx context.Context, req *tkcoordv1.ReportRequest) (*tk
 	}
 	if q := req.Traffic; q != nil {
 		withKeys := q.Keys && o.authorize(ctx) == nil
-		return &tkcoordv1.ReportResponse{NodeId: o.node, Traffic: wireTraffic(o.hub.Recent(q.Policy, withKeys))}, nil
+		traffic := wireTraffic(o.hub.Recent(q.Policy, withKeys))
+		return &tkcoordv1.ReportResponse{NodeId: o.node, Traffic: traffic, KeysWithheld: q.Keys && !withKeys}, nil
 	}
 	if err := o.authorize(ctx); err != nil {
 		return nil, err

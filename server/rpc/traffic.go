@@ -46,9 +46,15 @@ func (a *Admin) GetTraffic(ctx context.Context, req *tkcoordv1.GetTrafficRequest
 	sum := a.traffic.hub.Recent(query.Policy, query.Keys)
 	for _, r := range reports {
 		sum.Add(trafficFromWire(r.Traffic))
+		if r.KeysWithheld {
+			res.KeysWithheldReason = "the nodes do not reveal keys to each other without certificates, tokens or a common Monitor secret"
+		}
 	}
 	sum.TopRequested, sum.TopDenied, sum.TopShadowed = sum.TopRequested.Top(), sum.TopDenied.Top(), sum.TopShadowed.Top()
 	res.Traffic = wireTraffic(sum)
+	if res.KeysWithheldReason != "" { // The keys of some nodes alone would mislead: only the leader counts the leased keys.
+		res.Traffic.TopRequested, res.Traffic.TopDenied, res.Traffic.TopShadowed = nil, nil, nil
+	}
 	for _, m := range missing {
 		res.MissingNodes = append(res.MissingNodes, m.Node)
 	}
