@@ -36,6 +36,9 @@ const (
 // Roles lists all roles but None, in the order in which they are shown to users.
 var Roles = []Role{Reader, Client, Edge, Support, Operator, Region, Node}
 
+// IsApplication reports whether the role is that of a program whose requests are limited.
+func (r Role) IsApplication() bool { return r == Client || r == Edge }
+
 // CanBeConfined reports whether a caller with the role can be limited to some policies.
 func (r Role) CanBeConfined() bool { return r == Client || r == Edge || r == Support }
 

@@ -177,7 +177,9 @@ func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1
 	return err
 }
 
-// Reset gives a key its whole limit again, for example after a successful login.
+// Reset gives a key its whole limit again, for example after a successful login. It fails with
+// ErrUnsupported under a prepaid balance. For a caller with the role client or edge, Reset and Refund fail with
+// ErrRefused unless the policy has applicationRefunds.
 func (k *Keys) Reset(ctx context.Context, policy, key string) error {
 	req := &tkcoordv1.ResetKeyRequest{Policy: policy, Plan: k.plan, IdempotencyKey: rand.Text()}
 	req.Key, req.Shortened = k.sentKey(key)

@@ -37,6 +37,9 @@ type AdjustKey struct {
 	ResetAt clock.Millis
 	// Requested is what the key's requests ask for, so that the command knows their limit.
 	Requested policy.Requested
+	// ByApplication is true if an application asks for the change. The command is then refused with ErrRefundNotAllowed,
+	// unless the policy has ApplicationRefunds.
+	ByApplication bool
 	// NoWait makes the command use what holders have reported so far. An Idempotent ignores it when it
 	// compares requests.
 	NoWait bool
@@ -99,14 +102,14 @@ func (c *AdjustKey) Validate() error {
 func (c *AdjustKey) append(b []byte) []byte {
 	b = append(appendAmount(b, c.Policy, c.Key, c.Amount), byte(c.Kind))
 	b = appendNumbers(appendString(appendString(b, c.Window), c.Reference), c.ResetAt)
-	return appendBool(appendRequested(b, c.Requested), c.NoWait)
+	return appendBool(appendBool(appendRequested(b, c.Requested), c.ByApplication), c.NoWait)
 }
 
 func (r *reader) adjustKey() *AdjustKey {
 	return &AdjustKey{
 		Policy: r.policyName(), Key: string(r.key()), Amount: int64(r.credits()), Kind: AdjustKind(r.u8()),
 		Window: r.policyName(), Reference: r.string(MaxReferenceLen), ResetAt: r.millis(),
-		Requested: r.requested(), NoWait: string(r.perAttemptBytes(1)) == "\x01",
+		Requested: r.requested(), ByApplication: r.bool(), NoWait: string(r.perAttemptBytes(1)) == "\x01",
 	}
 }
 
@@ -129,6 +132,9 @@ func (ops Keys) adjustKey(c *AdjustKey) Result {
 	p := ops.m.policies.Edit([]byte(c.Policy))
 	if err := cmp.Or(checkCountsKeys(p, c.Policy), c.Validate()); err != nil {
 		return Result{Err: err}
+	}
+	if c.ByApplication && !p.ApplicationRefunds {
+		return Result{Err: fmt.Errorf("policy: %q: %w", p.Name, ErrRefundNotAllowed)}
 	}
 	switch {
 	case c.Kind == RevokeTopUp:

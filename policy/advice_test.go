@@ -307,7 +307,7 @@ func TestAdviceAgreesWithAdapter(t *testing.T) {
 	property.Check(t, func(t *rapid.T) {
 		entry := drawLimiter(t, "a", true)
 		want := mustParse(t, "limiters:\n"+entry)
-		want[0].ThrottleKit = Origin{}
+		want[0].ThrottleKit, want[0].ApplicationRefunds = Origin{}, false // No key of the entry stands for these.
 		if got := followAllAdvice(t, "policies:\n"+entry); !equalPolicies(got, want) {
 			t.Fatalf("the advice for\n%s\nleads to\n%s\nbut the adapter returns\n%s", entry, Format(got), Format(want))
 		}

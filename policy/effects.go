@@ -29,6 +29,8 @@ const (
 	noteNoFailOpen    = "during an outage, nodes deny checks even with --fail open"
 	noteFleetLeases   = "clients of the Fleet service can lease credits, which cannot be recalled"
 	noteNoFleetLeases = "the Fleet service refuses the policy; credits that its clients hold may be spent until their window ends"
+	noteRefunds       = "applications may reset and refund keys, without an audit record"
+	noteNoRefunds     = "only support staff and operators may reset and refund keys"
 	noteOrigin        = "only throttlekit.v1 is affected, whose services refuse some RPCs and report a strategy by the key throttlekit"
 	noteDescription   = "only the description changes, which has no effect on requests"
 	noteRegionMinimum = "each region uses the new guaranteed minimum when it receives the update; " +
@@ -206,6 +208,8 @@ func effects(o, n Policy) []string {
 	note(o.FleetLeases && !n.FleetLeases, noteNoFleetLeases)
 	note(n.NeverFailsOpen && !o.NeverFailsOpen, noteNoFailOpen)
 	note(o.NeverFailsOpen && !n.NeverFailsOpen && n.Serves(Charge), noteFailOpen)
+	note(n.ApplicationRefunds && !o.ApplicationRefunds, noteRefunds)
+	note(o.ApplicationRefunds && !n.ApplicationRefunds, noteNoRefunds)
 	note(n.RegionMinimum != o.RegionMinimum, noteRegionMinimum)
 	note(sameKind && n.Guard != o.Guard, noteGuard)
 	note(o.Guard != (concurrency.Config{}) && !sameKind, noteUnguarded)

@@ -53,6 +53,7 @@ func drawPolicy(name *rapid.Generator[string]) *rapid.Generator[Policy] {
 			drawChargeOptions(t, &p)
 		}
 		drawSizes(t, &p)
+		p.ApplicationRefunds = p.Strategy != "" && rapid.Bool().Draw(t, "applicationRefunds")
 		return p
 	})
 }

@@ -22,7 +22,7 @@ var (
 	}
 	policyKeys = slices.Concat(limitKeys, []string{
 		"description", "overdraft", "fairShare", "concurrency", "counter", "plans", "patterns", "windows", "blockFor", "shadow",
-		"maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", "regionMinimum", "throttlekit",
+		"maxKeys", "onMaxKeys", "cacheDenials", "failOpen", "leasing", "fleetLeases", "regionMinimum", "applicationRefunds", "throttlekit",
 	})
 )
 
@@ -137,6 +137,7 @@ func (m section) readOptions(p *Policy) {
 	}
 	p.NoDenialCache, p.NeverFailsOpen = m.isFalse("cacheDenials"), m.isFalse("failOpen")
 	p.Leasing, p.FleetLeases = m.readLeasing(), m.boolean("fleetLeases")
+	p.ApplicationRefunds = m.boolean("applicationRefunds")
 	p.RegionMinimum, p.ThrottleKit = m.readRegionMinimum(), m.readOrigin()
 }
 

@@ -247,6 +247,7 @@ func TestThrottleKitValues(t *testing.T) {
 			}, MaxKeys: DefaultMaxKeys}},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
+			tc.want.ApplicationRefunds = tc.want.Strategy != ""
 			if got := mustParse(t, throttleKitFile(tc.spec)); !equalPolicies(got, []Policy{tc.want}) {
 				t.Errorf("Parse = %+v, want %+v", got, tc.want)
 			}

@@ -160,6 +160,7 @@ func (m section) readLimiter(name string) Policy {
 	}
 	p.ThrottleKit.Block = block
 	what := m.readBlock(&p, block)
+	p.ApplicationRefunds = p.Strategy != "" // An application that embeds ThrottleKit can reset its keys.
 	if block != "" && p.Strategy == LeakyBucket {
 		m.reject(m.line, m.at.to(block),
 			"not with strategy leakyBucket: only a plain check can return the delay for which a request must wait")

@@ -82,6 +82,7 @@ func (p *Policy) check() (c checker) {
 	c.refuseFor(patternsKey.name, cmp.Or(patternsKey.check(p), checkNetworks(p.Patterns)))
 	p.checkWindows(&c)
 	p.checkRegionMinimum(&c)
+	c.refuseIf(p.ApplicationRefunds && p.Strategy == "", "applicationRefunds", "needs a limit and a period: remove it")
 	c.refuseFor("throttlekit", p.ThrottleKit.validate())
 	if p.BlockFor < 0 || p.BlockFor > escrow.MaxPeriod {
 		c.refuse("blockFor", "%d ms is outside [0, %d]", p.BlockFor, escrow.MaxPeriod)

@@ -26,7 +26,7 @@ func (p *Policy) WindowPolicies() []Policy {
 		w := &all[i]
 		w.Name, w.WindowOf = p.Name+WindowSeparator+w.Name, p.Name
 		w.MaxKeys, w.OnMaxKeys, w.Leasing.Never = p.MaxKeys, p.OnMaxKeys, true
-		w.Overdraft, w.Shadow = p.Overdraft, w.Shadow || p.Shadow
+		w.Overdraft, w.Shadow, w.ApplicationRefunds = p.Overdraft, w.Shadow || p.Shadow, p.ApplicationRefunds
 		w.Plans, w.Patterns = completeSizes(w.Plans, p.Plans), completeSizes(w.Patterns, p.Patterns)
 	}
 	return all

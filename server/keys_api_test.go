@@ -61,13 +61,16 @@ func (t *keysAPITest) must(_ any, err error) {
 	}
 }
 
-// withSupportTokens gives the callers helpdesk and script the role support. Callers without a token may still do everything.
+// withSupportTokens gives the callers helpdesk and script the role support, shop the role client and web the role edge.
+// Callers without a token may still do everything.
 func withSupportTokens(t *testing.T) servertest.Option {
 	file := filepath.Join(t.TempDir(), "callers.yaml")
 	err := os.WriteFile(file, []byte(`
 - {name: nodes, role: node, token: the-token-of-the-nodes}
 - {name: helpdesk, role: support, token: the-token-of-helpdesk}
 - {name: script, role: support, token: the-token-of-script}
+- {name: shop, role: client, token: the-token-of-shop}
+- {name: web, role: edge, token: the-token-of-web}
 `), 0o600)
 	callers, openErr := access.OpenCallers(file, slog.New(slog.DiscardHandler))
 	if err != nil || openErr != nil {
@@ -414,6 +417,41 @@ func TestResetWaitsForARecall(t *testing.T) {
 			}, withSupportTokens(t))
 		})
 	}
+}
+
+// An application may reset and refund only where the policy allows it, also through a follower or a region.
+func TestApplicationRefunds(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		const policies = `version: 2
+policies:
+  paid: {limit: 3, period: 1h}
+  login: {limit: 3, period: 1h, applicationRefunds: true}
+`
+		for i, cluster := range []*servertest.Cluster{
+			servertest.NewCluster(outer, policies, servertest.WithNodes(3), withSupportTokens(outer)),
+			servertest.NewCluster(outer, policies).NewRegion("eu", withSupportTokens(outer)),
+		} {
+			t := newKeysAPITest(outer, cluster)
+			for _, tt := range []struct {
+				caller, policy, wantReason string
+				afterRefund, afterReset    int
+			}{
+				{"shop", "paid", reason.RefundNotAllowed, 0, 0}, {"web", "paid", reason.RefundNotAllowed, 0, 0},
+				{"shop", "login", "", 1, 3}, {"helpdesk", "paid", "", 1, 3},
+			} {
+				ctx, key := t.asSupport(tt.caller), fmt.Sprint(tt.caller, i)
+				t.wantAdmitted(tt.policy, key, 3)
+				_, refundErr := t.keys.RefundKey(ctx, &tkcoordv1.RefundKeyRequest{Policy: tt.policy, Key: key, Amount: 1})
+				t.wantAdmitted(tt.policy, key, tt.afterRefund)
+				_, resetErr := t.keys.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: tt.policy, Key: key})
+				t.wantAdmitted(tt.policy, key, tt.afterReset)
+				if reason.Of(refundErr) != tt.wantReason || reason.Of(resetErr) != tt.wantReason {
+					t.Errorf("cluster %d, %+v: got %v and %v", i, tt, refundErr, resetErr)
+				}
+			}
+		}
+	})
 }
 
 // A region forwards what a client may do, and sends the caller to the root for the rest.

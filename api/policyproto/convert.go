@@ -32,6 +32,7 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 		Overdraft: p.Overdraft, Counter: p.Counter, Plans: sizesToProto(p.Plans), Patterns: sizesToProto(p.Patterns),
 		BlockForMs: int64(p.BlockFor), Shadow: p.Shadow, MaxKeys: int64(p.MaxKeys), NoDenialCache: p.NoDenialCache,
 		NeverFailsOpen: p.NeverFailsOpen, FleetLeases: p.FleetLeases, RegionMinimumPpm: uint32(p.RegionMinimum),
+		ApplicationRefunds: p.ApplicationRefunds,
 	}
 	if o := p.ThrottleKit; o != (policy.Origin{}) {
 		w.Throttlekit = &tkcoordv1.PolicyOrigin{Strategy: o.Strategy, Block: o.Block}
@@ -82,7 +83,8 @@ func FromProto(p *tkcoordv1.Policy, compile ZoneCompiler) (policy.Policy, error)
 		Name: p.GetName(), Description: p.GetDescription(), Strategy: policy.Strategy(p.GetStrategy()), Limit: escrow.Credits(p.GetLimit()),
 		Overdraft: p.GetOverdraft(), Counter: p.GetCounter(), BlockFor: escrow.Millis(p.GetBlockForMs()), Shadow: p.GetShadow(),
 		MaxKeys: int(p.GetMaxKeys()), NoDenialCache: p.GetNoDenialCache(), NeverFailsOpen: p.GetNeverFailsOpen(),
-		FleetLeases: p.GetFleetLeases(), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
+		ApplicationRefunds: p.GetApplicationRefunds(),
+		FleetLeases:        p.GetFleetLeases(), RegionMinimum: policy.Fraction(p.GetRegionMinimumPpm()),
 		ThrottleKit: policy.Origin{Strategy: p.GetThrottlekit().GetStrategy(), Block: p.GetThrottlekit().GetBlock()},
 	}
 	if q.Counter == q.Name { // A client may spell the default out, as in a policy file.

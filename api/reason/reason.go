@@ -33,6 +33,8 @@ const (
 	Unsupported = "UNSUPPORTED"
 	// OnHold means that a key's count cannot be changed while its policy is on hold after a recovery.
 	OnHold = "ON_HOLD"
+	// RefundNotAllowed means that the policy does not let applications reset or refund its keys.
+	RefundNotAllowed = "REFUND_NOT_ALLOWED"
 	// HomeUnreachable means that a key cannot be reset or refunded, because its home region does not answer.
 	HomeUnreachable = "HOME_UNREACHABLE"
 	// Exhausted means that a table of the cluster is full, such as the keys of a policy.

@@ -45,6 +45,9 @@ const (
 // region has given the key back. If the region does not answer, SetKeys and TopUpKey succeed and say
 // so in their responses, and ResetKey and RefundKey fail with the reason HOME_UNREACHABLE.
 //
+// A caller with the role client or edge may call ResetKey and RefundKey only under a policy with
+// applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED.
+//
 // A request that fails with one of these codes has changed nothing: INVALID_ARGUMENT for a value that
 // is out of range or an unknown plan, NOT_FOUND for an unknown policy, UNIMPLEMENTED for an operation
 // that the policy's strategy does not support, and RESOURCE_EXHAUSTED if there is no room for more
@@ -206,6 +209,9 @@ func (c *keysClient) RefundKey(ctx context.Context, in *RefundKeyRequest, opts .
 // If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
 // region has given the key back. If the region does not answer, SetKeys and TopUpKey succeed and say
 // so in their responses, and ResetKey and RefundKey fail with the reason HOME_UNREACHABLE.
+//
+// A caller with the role client or edge may call ResetKey and RefundKey only under a policy with
+// applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED.
 //
 // A request that fails with one of these codes has changed nothing: INVALID_ARGUMENT for a value that
 // is out of range or an unknown plan, NOT_FOUND for an unknown policy, UNIMPLEMENTED for an operation

@@ -258,6 +258,9 @@ type Call struct {
 	Owner string `protobuf:"bytes,15,opt,name=owner,proto3" json:"owner,omitempty"`
 	// For a change to keys that is audited, the note of the node that received the call.
 	Audit *AuditRecord `protobuf:"bytes,16,opt,name=audit,proto3" json:"audit,omitempty"`
+	// For ResetKey and RefundKey, true if the caller has the role client or edge, so that the policy
+	// must allow the call.
+	ByApplication bool `protobuf:"varint,27,opt,name=by_application,json=byApplication,proto3" json:"by_application,omitempty"`
 	// For ResetKey and RefundKey, true if the call must take effect without waiting for a recall.
 	// For a charge in a region, true if it must not wait for the renewal of a delegated key.
 	NoWait bool `protobuf:"varint,17,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
@@ -417,6 +420,13 @@ func (x *Call) GetAudit() *AuditRecord {
 		return x.Audit
 	}
 	return nil
+}
+
+func (x *Call) GetByApplication() bool {
+	if x != nil {
+		return x.ByApplication
+	}
+	return false
 }
 
 func (x *Call) GetNoWait() bool {
@@ -906,7 +916,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xa9\x06\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xd0\x06\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -926,7 +936,8 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\n" +
 	"wait_queue\x18\r \x01(\v2\x15.tkcoord.v1.WaitQueueR\twaitQueue\x12\x14\n" +
 	"\x05owner\x18\x0f \x01(\tR\x05owner\x12-\n" +
-	"\x05audit\x18\x10 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x05audit\x12\x17\n" +
+	"\x05audit\x18\x10 \x01(\v2\x17.tkcoord.v1.AuditRecordR\x05audit\x12%\n" +
+	"\x0eby_application\x18\x1b \x01(\bR\rbyApplication\x12\x17\n" +
 	"\ano_wait\x18\x11 \x01(\bR\x06noWait\x12.\n" +
 	"\x06limits\x18\x12 \x03(\v2\x16.tkcoord.v1.PartLimitsR\x06limits\x12!\n" +
 	"\ffrom_minimum\x18\x13 \x01(\bR\vfromMinimum\x12+\n" +

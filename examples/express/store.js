@@ -2,7 +2,8 @@ import { randomUUID } from "node:crypto";
 
 // A store for express-rate-limit that keeps its counts in tkcoord. The policy decides each request,
 // so plans, blocks and top-ups apply. The middleware's own limit and windowMs only label its
-// headers, and should be those of the policy.
+// headers, and should be those of the policy. The methods decrement and resetKey, and so the options
+// skipFailedRequests and skipSuccessfulRequests, need `applicationRefunds: true` in the policy.
 export class TkcoordStore {
   constructor({ policy, nodes, token }) {
     this.policy = policy;

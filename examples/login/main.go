@@ -1,4 +1,5 @@
 // Login throttles attempts to sign in, and forgives the failed ones after a good login.
+// Its policy needs applicationRefunds: true.
 package main
 
 import (

@@ -59,6 +59,8 @@ type call struct {
 	gateName string
 	// audit is the note for the audit record of a change to keys, or nil if the call leaves no record.
 	audit *fsm.AuditNote
+	// byApplication is fsm.AdjustKey.ByApplication. A parent relies on its region for it, as it does for audit.
+	byApplication bool
 	// noWait is true for a reset or a refund that must take effect without waiting for a recall.
 	noWait bool
 	// maySkipLog is true if the leader may deny the charge by a read, because no earlier attempt can have been admitted.
@@ -193,6 +195,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 		Operation: c.number, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
 		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position, WaitQueue: c.waitQueue,
 		GateName: c.gateName, NoWait: c.noWait, ReservationOwner: c.reservationOwner, DryRun: c.dryRun, MaySkipLog: c.maySkipLog,
+		ByApplication: c.byApplication,
 	}
 	req := c.req
 	if c.charge != nil {
@@ -221,6 +224,7 @@ func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.scope, c.policies, c.owner = w.GetScope(), w.GetPolicies(), bound.Owner(w.GetOwner())
 	c.batch, c.position, c.noWait = w.GetBatch(), w.GetPosition(), w.GetNoWait()
 	c.reservationOwner, c.dryRun, c.maySkipLog, c.waitQueue = w.GetReservationOwner(), w.GetDryRun(), w.GetMaySkipLog(), w.GetWaitQueue()
+	c.byApplication = w.GetByApplication()
 	if w.GetAudit() != nil {
 		c.audit = new(wire.NoteFromProto(w.Audit))
 	}

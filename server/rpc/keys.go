@@ -111,7 +111,7 @@ func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
 // an application. All front ends share this rule, and no field of a request affects it. A region applies it
 // to its own callers, and its parent relies on that.
 func (c *call) isAudited(by Caller) bool {
-	isApplication := by.Via == "" || by.Role == access.Client || by.Role == access.Edge
+	isApplication := by.Via == "" || by.Role.IsApplication()
 	return !isApplication || !c.isOpenToApplications()
 }
 
@@ -121,6 +121,7 @@ func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.
 	d, begin := k.dispatcher, time.Now()
 	c, err := newCall(ctx, req)
 	if err == nil {
+		c.byApplication = CallerOf(ctx).Role.IsApplication() && c.isOpenToApplications()
 		if c.isAudited(CallerOf(ctx)) {
 			c.audit = new(k.admin.audit.newNote(ctx, change))
 		}

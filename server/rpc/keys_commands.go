@@ -63,7 +63,7 @@ func (d *dispatcher) statusAfterChange(req keyRequest) (status *tkcoordv1.KeySta
 // wrapKeyCommand returns the command for the log that executes cmd for the key call c.
 func (c *call) wrapKeyCommand(cmd fsm.Command) fsm.Command {
 	if adjust, ok := cmd.(*fsm.AdjustKey); ok {
-		adjust.NoWait, adjust.Requested.Limit = c.noWait, c.refundLimit
+		adjust.NoWait, adjust.Requested.Limit, adjust.ByApplication = c.noWait, c.refundLimit, c.byApplication
 	}
 	cmd = c.makeIdempotent(cmd)
 	if c.audit != nil {

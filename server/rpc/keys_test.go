@@ -21,7 +21,7 @@ func TestKeysAndRoles(t *testing.T) {
 	certs := newCertificates(t)
 	n := startSecure(t, certs, 1, `version: 2
 policies:
-  api: {strategy: fixedWindow, limit: 10, period: 1h, windows: {second: {strategy: gcra, limit: 5, period: 1s}}}
+  api: {limit: 10, period: 1h, applicationRefunds: true, windows: {second: {strategy: gcra, limit: 5, period: 1s}}}
   api@other: {strategy: fixedWindow, limit: 10, period: 1h}
   other: {strategy: fixedWindow, limit: 10, period: 1h}
 `, nil).leader()
