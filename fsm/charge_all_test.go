@@ -86,7 +86,7 @@ func TestStackBesideOthers(t *testing.T) {
 		EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 3, Want: 3}},
 	}, NewCheck("leaky", 1, "k"))
 	c := &Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: 2}, {Policy: "leaky", Key: "k", Cost: 1}, {Policy: "p", Key: "k", Cost: 2}}}
-	res := j.apply(&Idempotent{IdempotencyKey{1}, c}, &Idempotent{IdempotencyKey{1}, c}, c).Results
+	res := j.apply(&Idempotent{Key: IdempotencyKey{1}, Command: c}, &Idempotent{Key: IdempotencyKey{1}, Command: c}, c).Results
 	if d := res[0].Decisions; d[0].Remaining != 6 || d[2] != d[0] || d[1].Delay != 100 || !slices.Equal(res[1].Decisions, d) {
 		t.Errorf("%+v, and repeated %+v", d, res[1].Decisions)
 	}

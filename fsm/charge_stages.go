@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/policy"
@@ -512,6 +513,19 @@ func (c *charging) report(res *Result, i int, d strategy.Decision, balance Balan
 	if q.isIncurred && res.Consumed != nil {
 		res.Consumed.Balances[i] = balance
 	}
+}
+
+// isUnchargedDenial implements Machine.isUnchargedDenial for the charge that has reported the given decisions.
+func (c *charging) isUnchargedDenial(decisions []strategy.Decision) bool {
+	switch {
+	case c.hasIncurredCost:
+		return false
+	case !c.fromMinimum && slices.Contains(decisions, strategy.Decision{}): // The root may yet charge that part.
+		return false
+	case c.mode == ModeEach || c.fromMinimum:
+		return !slices.ContainsFunc(decisions, func(d strategy.Decision) bool { return d.Allowed })
+	}
+	return !strategy.CombineMixed(decisions, func(i int) bool { return c.requested[i].isAlternative }).Decision().Allowed
 }
 
 // decideKey decides a cost of 1 for one key of a policy of this cluster, and returns the decision as if the policy were

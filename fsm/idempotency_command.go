@@ -15,8 +15,8 @@ import (
 // IdempotencyTTL. During that time, every other Idempotent with the same Key changes nothing and
 // gets the stored response, or ErrOtherRequest if it wraps a different command.
 //
-// A denial is stored like any other response. But if the command fails with an error, as a whole or
-// for every key, nothing is stored, and the next Idempotent with the same Key executes the command
+// If the command fails with an error, or is denied and has charged nothing,
+// nothing is stored, and the next Idempotent with the same Key executes the command
 // again. A recovery drops all stored responses. Each stored response weighs as much as its number
 // of decisions, and at least 1. An Idempotent with a new Key is refused with ErrExhausted if its
 // response would exceed its caller's part of Settings.MaxResponses. The few parts of a Charge in
@@ -24,6 +24,9 @@ import (
 type Idempotent struct {
 	Key     IdempotencyKey
 	Command Command // a *Charge, *FleetLease, *Admit, *SetKeys or *AdjustKey
+	// StoresDenial makes even a denial that has charged nothing a stored response. It is for a Command that is only
+	// one step of a request, and may differ between retries.
+	StoresDenial bool
 }
 
 // An IdempotencyKey identifies a request that must take effect at most once. Callers must not use
@@ -51,12 +54,15 @@ var idempotentCommand = commandSpec{
 	run:  func(m *Machine, r *reader, res *Result) error { return m.idempotency.runIdempotent(r, res) },
 	expect: func(m *Machine, r *reader) bool {
 		m.idempotency.responses.ExpectKey(r.fixed(len(IdempotencyKey{})))
+		r.bool()
 		r.bytes(MaxEntryBytes)
 		return true
 	},
 }
 
-func (c *Idempotent) append(b []byte) []byte { return appendWrapped(append(b, c.Key[:]...), c.Command) }
+func (c *Idempotent) append(b []byte) []byte {
+	return appendWrapped(appendBool(append(b, c.Key[:]...), c.StoresDenial), c.Command)
+}
 
 // appendWrapped prefixes a wrapped command with its length, so that a reader can find the end of the
 // command without decoding it.
@@ -69,7 +75,8 @@ func appendWrapped(b []byte, c Command) []byte {
 
 // An idempotentView is a decoded Idempotent that points into the entry.
 type idempotentView struct {
-	key []byte
+	key          []byte
+	storesDenial bool
 	wrappedView
 }
 
@@ -84,7 +91,7 @@ type wrappedView struct {
 }
 
 func (r *reader) idempotent() idempotentView {
-	return idempotentView{key: r.fixed(len(IdempotencyKey{})), wrappedView: r.wrapped()}
+	return idempotentView{key: r.fixed(len(IdempotencyKey{})), storesDenial: r.bool(), wrappedView: r.wrapped()}
 }
 
 // wrapped decodes a wrapped command, and checks that it is well formed and may be wrapped.
@@ -131,12 +138,12 @@ func (r *reader) decodeIdempotent() *Idempotent {
 	if r.err != nil {
 		return nil
 	}
-	c := &Idempotent{Key: IdempotencyKey(o.key)}
+	c := &Idempotent{Key: IdempotencyKey(o.key), StoresDenial: o.storesDenial}
 	c.Command, r.err = o.command.decodeCommand()
 	return c
 }
 
-// runIdempotent executes the wrapped command and, unless the command fails with an error, stores
+// runIdempotent executes the wrapped command and, unless it fails or is denied without a charge, stores
 // its response. If a response is already stored for the idempotency key, it replays that response
 // instead, or sets ErrOtherRequest if the response belongs to a different command. It sets
 // ErrExhausted, without executing the command, if the caller has no room for the response.
@@ -158,7 +165,7 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		return nil
 	}
 	reply, err := e.executeWrapped(o.command, res)
-	if reply == nil {
+	if reply == nil || !o.storesDenial && e.m.isUnchargedDenial(res) {
 		return err
 	}
 	e.storeResponse(o.key, &storedResponse{
@@ -168,6 +175,18 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		weight:      res.weight(),
 	})
 	return nil
+}
+
+// isUnchargedDenial reports whether res, the result of the command that has just been executed, denies the whole request and has
+// charged nothing. Beginning a block is no charge, and a request that shadow mode admits is not denied.
+func (m *Machine) isUnchargedDenial(res *Result) bool {
+	switch {
+	case res.Admission != nil:
+		return !res.Admission.Allowed
+	case res.FleetGrant != nil:
+		return res.FleetGrant.Granted == 0
+	}
+	return len(res.Decisions) > 0 && m.scratch.charging.isUnchargedDenial(res.Decisions)
 }
 
 // maxWeight returns the most that the response to the wrapped command can weigh; see Result.weight.

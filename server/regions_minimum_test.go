@@ -202,6 +202,31 @@ func TestMinimumInEveryAPI(t *testing.T) {
 	})
 }
 
+// The root does not charge the retry of a request for which a minimum has paid. A request that nobody has paid for is decided anew.
+func TestRetriesBesideAMinimum(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root, us, _ := newTree(t, withMinimum(minimumKinds, 0.2))
+		atRoot, client := newCounter(t, root), throttlekitv1.NewRateLimiterClient(us.Conn())
+		check := func(idempotencyKey string, want bool) {
+			t.Helper()
+			res, err := client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "daily", Key: "k", Cost: 4, IdempotencyKey: idempotencyKey})
+			if err != nil || res.Decision.Allowed != want {
+				t.Errorf("the request %q: got %v, %v; want allowed: %v", idempotencyKey, res, err, want)
+			}
+		}
+		atRoot.want("daily", "k", 20, 12)
+		check("paid", true)
+		check("denied", false)
+		if err := root.NewEdge().Keys().TopUp(t.Context(), "daily", "k", 10); err != nil {
+			t.Fatal(err)
+		}
+		check("paid", true)
+		check("denied", true)
+		atRoot.want("daily", "k", 20, 6)
+	})
+}
+
 // A minimum that is applied in the middle of a window begins at once, except for a key that has too little left.
 func TestNewMinimumBeginsAtOnce(t *testing.T) {
 	t.Parallel()

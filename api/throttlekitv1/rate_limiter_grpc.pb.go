@@ -43,8 +43,9 @@ const (
 // the metadata idempotency-key, or identically in both. The key has 1 to 64 printable ASCII
 // characters, and is chosen at random for each operation that must happen once. A caller that gets
 // no response retries the same request with the same key. For 60 s after the first response,
-// retries have no further effect and get the same response. A check with a key always goes
-// through the log, also under policies that nodes lease.
+// retries have no further effect and get the same response, except that the retry of a denial that
+// has charged nothing is decided anew. A check with a key always goes through the log, also under
+// policies that nodes lease.
 //
 // Calls fail with these status codes:
 //
@@ -181,8 +182,9 @@ func (c *rateLimiterClient) Heartbeat(ctx context.Context, in *HeartbeatRequest,
 // the metadata idempotency-key, or identically in both. The key has 1 to 64 printable ASCII
 // characters, and is chosen at random for each operation that must happen once. A caller that gets
 // no response retries the same request with the same key. For 60 s after the first response,
-// retries have no further effect and get the same response. A check with a key always goes
-// through the log, also under policies that nodes lease.
+// retries have no further effect and get the same response, except that the retry of a denial that
+// has charged nothing is decided anew. A check with a key always goes through the log, also under
+// policies that nodes lease.
 //
 // Calls fail with these status codes:
 //

@@ -148,7 +148,8 @@ type ChargeRequest struct {
 	// CHARGE_MODE_UNSPECIFIED and parts that are neither alternatives nor incurred.
 	Reservation *ReservationTerms `protobuf:"bytes,5,opt,name=reservation,proto3" json:"reservation,omitempty"`
 	// Up to 64 printable ASCII characters, here or in the metadata idempotency-key. For one minute, a
-	// repeated request with the same key gets the same response and is not charged again.
+	// repeated request with the same key gets the same response and is not charged again. After a
+	// denial that has charged nothing, the repeated request is decided anew.
 	IdempotencyKey string `protobuf:"bytes,6,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
 	// If it is not empty, a node of any other cluster refuses the request.
 	ClusterId string `protobuf:"bytes,7,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`

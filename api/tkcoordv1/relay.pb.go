@@ -226,6 +226,8 @@ type Call struct {
 	// The call's idempotency key, from the request or its metadata. It is empty if the call has none.
 	// A call with a key takes effect once, even if it is forwarded several times.
 	IdempotencyKey string `protobuf:"bytes,3,opt,name=idempotency_key,json=idempotencyKey,proto3" json:"idempotency_key,omitempty"`
+	// For a charge with an idempotency key, true if even a denial that has charged nothing is stored.
+	StoresDenial bool `protobuf:"varint,28,opt,name=stores_denial,json=storesDenial,proto3" json:"stores_denial,omitempty"`
 	// If the call is traced, the trace ID, span ID and flags of its W3C trace context, 25 bytes in
 	// all.
 	Trace []byte `protobuf:"bytes,4,opt,name=trace,proto3" json:"trace,omitempty"`
@@ -336,6 +338,13 @@ func (x *Call) GetIdempotencyKey() string {
 		return x.IdempotencyKey
 	}
 	return ""
+}
+
+func (x *Call) GetStoresDenial() bool {
+	if x != nil {
+		return x.StoresDenial
+	}
+	return false
 }
 
 func (x *Call) GetTrace() []byte {
@@ -916,11 +925,12 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xd0\x06\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xf5\x06\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
-	"\x0fidempotency_key\x18\x03 \x01(\tR\x0eidempotencyKey\x12\x14\n" +
+	"\x0fidempotency_key\x18\x03 \x01(\tR\x0eidempotencyKey\x12#\n" +
+	"\rstores_denial\x18\x1c \x01(\bR\fstoresDenial\x12\x14\n" +
 	"\x05trace\x18\x04 \x01(\fR\x05trace\x12\x1f\n" +
 	"\vsecret_hash\x18\x05 \x01(\fR\n" +
 	"secretHash\x12\x14\n" +

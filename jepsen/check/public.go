@@ -28,6 +28,8 @@ type publicEffect struct {
 	viaTier bool
 	// isForwarded is true if a region has forwarded the command.
 	isForwarded bool
+	// idempotencyKey is nil if the command has none.
+	idempotencyKey *fsm.IdempotencyKey
 	// delegation is the index of the delegation of one of the command's keys, or 0 if none has a home.
 	delegation uint64
 	// The command was decided between keyEarliest and keyLatest, on the root's clock. Both are now, except in a region.
@@ -283,8 +285,10 @@ func (x *Case) resolvePublic() publicCalls {
 			p.lost = append(p.lost, o)
 		}
 	}
+	denied := make(deniedKeys)
 	for _, e := range x.Replayed.Public {
-		if !slices.Contains(left[e.index], e) {
+		isAnswer := !slices.Contains(left[e.index], e)
+		if denied.explain(e, isAnswer) || isAnswer {
 			continue
 		}
 		if e.result.Wait != nil {
@@ -300,6 +304,20 @@ func (x *Case) resolvePublic() publicCalls {
 		}
 	}
 	return p
+}
+
+// deniedKeys has the idempotency keys whose callers got a denial, and under which nothing was admitted since.
+type deniedKeys map[fsm.IdempotencyKey]bool
+
+// explain must get all effects in the order of the log. isAnswer is true if a caller has got the result of e. explain reports
+// whether G3 allows e without a call of its own: any number of attempts may be denied, and a delayed one may then be admitted.
+func (d deniedKeys) explain(e *publicEffect, isAnswer bool) bool {
+	if e.idempotencyKey == nil {
+		return false
+	}
+	wasDenied, isDenial := d[*e.idempotencyKey], new(replyOf(e)).IsDenial()
+	d[*e.idempotencyKey] = isDenial && (wasDenied || isAnswer)
+	return isDenial || wasDenied
 }
 
 // findEffect returns the index of the effect, among those of one entry, that gives the response of o, or -1. A forwarded

@@ -233,8 +233,12 @@ func (n *replayer) applyCommand(c fsm.Command, res fsm.Result, at Problem) {
 	case fsm.SetBounds: // changes no budget
 	case fsm.Acquire, fsm.ReleaseTicket: // judged by what holders say, see publicSlots
 	case *fsm.Idempotent:
+		before := len(n.Public)
 		if res.First == nil { // else it was done before
 			n.applyCommand(c.Command, res, at)
+		}
+		for _, e := range n.Public[before:] {
+			e.idempotencyKey = &c.Key
 		}
 	case *fsm.Sequenced:
 		if res.First == nil {

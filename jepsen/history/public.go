@@ -1,6 +1,8 @@
 package history
 
 import (
+	"slices"
+
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -106,4 +108,12 @@ type Settlement struct {
 	Repeated bool  `json:"repeated,omitempty"`
 	Late     bool  `json:"late,omitempty"`
 	Charged  int64 `json:"n"`
+}
+
+// IsDenial reports whether r denies all keys of its call, or is a Fleet lease without credits.
+func (r *PublicReply) IsDenial() bool {
+	if len(r.Decisions) == 0 {
+		return r.End != 0 && r.Granted == 0
+	}
+	return !slices.ContainsFunc(r.Decisions, func(d strategy.Decision) bool { return d.Allowed })
 }

@@ -184,7 +184,8 @@ func (c *caller) call(call history.Public) *history.PublicReply {
 const retryTimeout = 5 * time.Second
 
 // callWithRetry retries a call with an idempotency key at other nodes until one responds. Some
-// calls are sent again after their response, as if it had been lost.
+// calls are sent again after their response, as if it had been lost. A denial is not stored, so it does not settle the
+// outcome of an earlier attempt, which may still be admitted.
 func (c *caller) callWithRetry(call *history.Public, ret *history.Return) {
 	doubt := ret.Outcome == history.Info
 	for end := time.Now().Add(retryTimeout); ret.Public == nil && time.Now().Before(end); {
@@ -192,7 +193,7 @@ func (c *caller) callWithRetry(call *history.Public, ret *history.Return) {
 		*ret = c.try(c.endpoints[c.random.IntN(len(c.endpoints))], call)
 		doubt = doubt || ret.Outcome == history.Info
 	}
-	final := ret.Public != nil && !slices.ContainsFunc(ret.Public.Decisions, isProvisional)
+	final := ret.Public != nil && !ret.Public.IsDenial() && !slices.ContainsFunc(ret.Public.Decisions, isProvisional)
 	switch {
 	case !final && doubt:
 		ret.Outcome, ret.Public = history.Info, nil // whatever was said last

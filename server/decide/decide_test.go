@@ -116,6 +116,9 @@ func (s *script) answer(cluster string, r *Request, err error) (res Result, _ er
 	if r.Once.Key != "" {
 		step += " once " + strings.ReplaceAll(r.Once.Key, "\x00", "+")
 	}
+	if r.Once.StoresDenial {
+		step += " stored"
+	}
 	s.steps = append(s.steps, step)
 	if r.Reservation != nil && Admits(&r.Charge, res.Decisions) {
 		res.Reservation = &fsm.Reservation{ID: cluster}
@@ -215,7 +218,7 @@ func TestSteps(t *testing.T) {
 		},
 		{
 			name: "two owners in a batch", request: "own root", once: Once{Batch: batch, Position: 4},
-			want: "log own root, root root once ab/2/3/4/inherited, log own once ab/2/3/4/own: admitted",
+			want: "log own root, root root once ab/2/3/4/inherited stored, log own once ab/2/3/4/own stored: admitted",
 		},
 		{name: "alternatives of two owners", request: "own? root?", want: ": error"},
 		{name: "alternatives of the root", request: "own root/full? root2?", want: "log tests own, root root root2, log own: admitted"},

@@ -58,6 +58,7 @@ func (d *Decider) askRootForRest(ctx context.Context, q *request, res Result) (R
 	}
 	rest := group{name: "rest", parts: open}
 	atRoot := q.subset(rest)
+	atRoot.Once.StoresDenial = atRoot.Once.StoresDenial || q.Once.Key != "" && q.some(func(i int) bool { return res.Decisions[i].Allowed })
 	answer, err := d.askRoot(ctx, atRoot)
 	if len(decided) == 0 {
 		return answer, err
@@ -73,6 +74,11 @@ func (d *Decider) forward(ctx context.Context, q *request) (Result, error) {
 		now := d.replica.Now()
 		d.replica.Query(func(m *fsm.Machine) { q.AtHome = m.ViewsAtHome(q.Parts, now) })
 		defer func() { q.AtHome = nil }()
+	}
+	if q.Once.Key != "" && !q.Once.StoresDenial && d.minimumMayPay(q) {
+		// NB: If a minimum pays for what the root denies, the root must not admit the retry.
+		q.Once.StoresDenial = true
+		defer func() { q.Once.StoresDenial = false }()
 	}
 	return q.send(ctx, d.cluster.Forward)
 }

@@ -31,6 +31,17 @@ func (d *Decider) mayNeedMinimum(q *request, err error) (may bool) {
 	return may
 }
 
+// minimumMayPay reports whether spendMinimum may find credits for a part of q, as far as this node knows.
+func (d *Decider) minimumMayPay(q *request) (may bool) {
+	if q.canSpendMinimum() && !q.hasTriedMinimum() {
+		now := d.replica.Now()
+		d.replica.Query(func(m *fsm.Machine) {
+			may = q.some(func(i int) bool { return m.Minimums().MayCover(q.Parts[i].Policy, q.Parts[i].Key, now) })
+		})
+	}
+	return may
+}
+
 // spendMinimum takes the outcome of forwarding q to the root, and returns the outcome after the
 // region's minimums have paid for what they can.
 func (d *Decider) spendMinimum(ctx context.Context, q *request, atRoot Result, rootErr error) (Result, error) {

@@ -72,6 +72,9 @@ type Once struct {
 	// IsOptional is true if the node has chosen Key itself, and no client repeats the request. The
 	// request is then executed without the key if the cluster has no room for its response.
 	IsOptional bool
+	// StoresDenial is true if the cluster must store even a denial that has charged nothing under Key. That is so if
+	// another cluster may charge the request, and for the groups of an item of a batch, whose denial is final.
+	StoresDenial bool
 
 	// Batch and Position identify an item of Edge.Decide. The batch's sequence ID is already scoped
 	// to the caller.

@@ -98,6 +98,7 @@ type generator struct {
 	receipts []*receipt
 	// retries has the operations with an idempotency key whose callers may still repeat them.
 	retries []retry
+	denied  []deniedRequest
 	// outageEndedAt is when the root last regained its quorum.
 	outageEndedAt time.Time
 	// idempotencyKeys is the number of idempotency keys so far.
@@ -129,6 +130,7 @@ func (g *generator) runSteps(n int) {
 			g.sendChange(g.drawChange())
 		case x < 89:
 			g.sendRetry()
+			g.retryDenied()
 		default:
 			g.sleep(time.Duration(1+g.rnd.IntN(pick(g.rnd, 300, 1500, 6000))) * time.Millisecond)
 			g.viewSome(g.focus)
@@ -229,18 +231,57 @@ func (g *generator) sendRequest(q request) {
 	if via == nil {
 		return
 	}
-	c, sentAt := g.drawCall(via), time.Now()
+	g.sendRequestBy(g.drawCall(via), q)
+}
+
+func (g *generator) sendRequestBy(c call, q request) {
+	via, sentAt := c.via, time.Now()
 	got, r := g.charge(c, q)
 	if r != nil {
 		g.receipts = append(g.receipts, r)
 	}
-	if c.idempotencyKey != "" {
+	switch {
+	case c.idempotencyKey == "":
+	case isUnchargedDenial(q, got):
+		// A region remembers that it has forwarded a request, so it would not decide the retry like a new one.
+		if !via.inRegion() || !q.isMixed() && g.scope.user == nil {
+			g.denied = append(g.denied, deniedRequest{c, q})
+		}
+	default:
 		send := func(ctx context.Context, via *frontEnd) (fields, error) {
 			return via.client.(charger).charge(ctx, q, c.idempotencyKey)
 		}
 		g.retries = append(g.retries, retry{observation{via: via, operation: "retry", request: q}, sentAt, send, got})
 	}
 	g.viewParts(q)
+}
+
+// A deniedRequest has an idempotency key, and was denied without a charge.
+type deniedRequest struct {
+	call
+	request
+}
+
+// isUnchargedDenial reports whether got, the response to q, says that no part was charged.
+func isUnchargedDenial(q request, got fields) bool {
+	for path, value := range got {
+		if value == true && (path == "allowed" || q.mode == eachOf && lastName(path) == "allowed") {
+			return false
+		}
+	}
+	return q.mode != incurred
+}
+
+// retryDenied repeats the latest denied requests with their idempotency keys. They must be decided like new requests.
+func (g *generator) retryDenied() {
+	denied := g.denied
+	g.denied = nil
+	for _, d := range denied[max(0, len(denied)-2):] {
+		g.catchUp()
+		if slices.Contains(g.scope.keys, d.parts[0].key) && g.isInScope(d.via) && g.canSend(d.via, d.request) {
+			g.sendRequestBy(d.call, d.request)
+		}
+	}
 }
 
 func (g *generator) sendBurst() {

@@ -36,6 +36,8 @@ type call struct {
 	charge *fsm.Charge
 	// idempotencyKey is empty if the request has no idempotency key.
 	idempotencyKey string
+	// storesDenial is decide.Once.StoresDenial.
+	storesDenial bool
 	// batch and position identify an item of Edge.Decide, which needs no idempotency key. batch is nil
 	// for all other calls. Its sequence ID is scoped to the caller, and the items of a batch share it.
 	batch    *tkcoordv1.BatchHeader
@@ -195,7 +197,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 		Operation: c.number, IdempotencyKey: c.idempotencyKey, Trace: trace, SecretHash: c.secretDigest,
 		Scope: c.scope, Policies: c.policies, Owner: string(c.owner), Batch: c.batch, Position: c.position, WaitQueue: c.waitQueue,
 		GateName: c.gateName, NoWait: c.noWait, ReservationOwner: c.reservationOwner, DryRun: c.dryRun, MaySkipLog: c.maySkipLog,
-		ByApplication: c.byApplication,
+		ByApplication: c.byApplication, StoresDenial: c.storesDenial,
 	}
 	req := c.req
 	if c.charge != nil {
@@ -224,7 +226,7 @@ func (c *call) decodeCall(w *tkcoordv1.Call) {
 	c.scope, c.policies, c.owner = w.GetScope(), w.GetPolicies(), bound.Owner(w.GetOwner())
 	c.batch, c.position, c.noWait = w.GetBatch(), w.GetPosition(), w.GetNoWait()
 	c.reservationOwner, c.dryRun, c.maySkipLog, c.waitQueue = w.GetReservationOwner(), w.GetDryRun(), w.GetMaySkipLog(), w.GetWaitQueue()
-	c.byApplication = w.GetByApplication()
+	c.byApplication, c.storesDenial = w.GetByApplication(), w.GetStoresDenial()
 	if w.GetAudit() != nil {
 		c.audit = new(wire.NoteFromProto(w.Audit))
 	}

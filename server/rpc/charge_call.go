@@ -100,7 +100,7 @@ func newChargeCall(r *decide.Request) *call {
 	c := &call{
 		operation: operations[n], number: n, charge: &r.Charge, scope: r.Caller.Scope, owner: r.Caller.Owner,
 		idempotencyKey: r.Once.Key, batch: r.Once.Batch, position: r.Once.Position, maxPark: r.MaxWait,
-		maySkipLog: r.MaySkipLog(), deadline: r.Deadline, waitQueue: r.WaitQueue,
+		maySkipLog: r.MaySkipLog(), deadline: r.Deadline, waitQueue: r.WaitQueue, storesDenial: r.Once.StoresDenial,
 	}
 	if r.Reservation != nil {
 		c.reservationOwner = []byte(r.Reservation.Owner)
@@ -113,7 +113,10 @@ func (c *call) chargeRequest() *decide.Request {
 	r := &decide.Request{
 		Charge: *c.charge, Caller: decide.Caller{Method: c.fullMethod, Scope: c.scope, Owner: c.owner}, MaxWait: c.maxPark,
 		SkipsCache: !c.maySkipLog, Deadline: c.deadline, WaitQueue: c.waitQueue,
-		Once: decide.Once{Key: c.idempotencyKey, Batch: c.batch, Position: c.position, IsRetry: c.batch != nil && !c.maySkipLog},
+		Once: decide.Once{
+			Key: c.idempotencyKey, StoresDenial: c.storesDenial,
+			Batch: c.batch, Position: c.position, IsRetry: c.batch != nil && !c.maySkipLog,
+		},
 	}
 	if r.Reservation != nil {
 		r.Reservation.Owner = string(c.reservationOwner)

@@ -52,7 +52,8 @@ func (c *call) makeIdempotent(cmd fsm.Command) fsm.Command {
 	if c.idempotencyKey == "" || mutant.Active(mutant.KeyIgnored) {
 		return cmd
 	}
-	return &fsm.Idempotent{Key: hashParts(c.fullMethod, string(c.scope), c.policy(), c.idempotencyKey), Command: cmd}
+	key := hashParts(c.fullMethod, string(c.scope), c.policy(), c.idempotencyKey)
+	return &fsm.Idempotent{Key: key, Command: cmd, StoresDenial: c.storesDenial}
 }
 
 // keepOutcomeUnknown adjusts the error of a retry that follows an attempt with an unknown outcome.

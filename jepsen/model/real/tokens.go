@@ -155,15 +155,16 @@ func (r *tokens) retryDebit(cmd fsm.Command, tokens int) error {
 		return fmt.Errorf("Once: the same debit is counted again, %d served", r.count.served())
 	case res.First != nil && r.count != before:
 		return fmt.Errorf("Once: a repeat changed the count from %+v to %+v", before, r.count)
+	case res.First == nil && !res.Decisions[0].Allowed && r.remembered:
+		return errors.New("Once: a denial is remembered")
+	case res.First == nil && !res.Decisions[0].Allowed:
+		return nil
 	case !r.remembered:
 		return errForgotten
 	case res.First != nil:
 		return nil
 	}
 	r.counted = true
-	if !res.Decisions[0].Allowed {
-		return nil
-	}
 	return r.account(tokens)
 }
 
