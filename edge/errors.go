@@ -89,8 +89,8 @@ var (
 
 // These errors end a call of [Limiter.Wait] whose request was denied. The request was not charged.
 var (
-	// ErrNeverAllowed means that waiting does not help: the cost exceeds the key's limit or burst, or the
-	// key is blocked without an end.
+	// ErrNeverAllowed means that waiting does not help: the cost exceeds the key's limit, burst or prepaid
+	// balance, or the key's block or recovery hold has no end.
 	ErrNeverAllowed = errors.New("the request can never be admitted")
 	// ErrDeadlineTooSoon means that the request cannot be admitted before the deadline of its context. It
 	// wraps context.DeadlineExceeded, although that deadline has not passed yet. In a region, a

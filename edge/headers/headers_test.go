@@ -36,6 +36,7 @@ func TestFields(t *testing.T) {
 	over.ResetAfter = 0
 	tooLarge := allowed
 	tooLarge.Allowed, tooLarge.Reason = false, edge.ReasonTooLarge
+	balance := edge.Decision{Allowed: true, Limit: 100, Remaining: 42}
 	extreme := allowed
 	extreme.Limit, extreme.Window = edge.Unlimited-1, 100*time.Millisecond
 	for _, tt := range []struct {
@@ -59,6 +60,10 @@ func TestFields(t *testing.T) {
 		{"waiting does not help", Structured, tooLarge, "api", []Field{
 			{"RateLimit", `"api";a=42;w=13;r=42;t=13`}, {"RateLimit-Policy", `"api";q=100;w=60`},
 		}},
+		{"a prepaid balance", Draft, balance, "api", []Field{
+			{"RateLimit", `"api";a=42;r=42`}, {"RateLimit-Policy", `"api";q=100`}, {"RateLimit-Limit", "100"}, {"RateLimit-Remaining", "42"},
+		}},
+		{"a prepaid balance, legacy", Legacy, balance, "api", []Field{{"X-RateLimit-Limit", "100"}, {"X-RateLimit-Remaining", "42"}}},
 		{"the window is over", Structured, over, "api", []Field{
 			{"RateLimit", `"api";a=42;w=0;r=42;t=0`}, {"RateLimit-Policy", `"api";q=100;w=60`},
 		}},

@@ -1,0 +1,144 @@
+package server_test
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/envoyv1"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+const balancePolicies = `version: 2
+policies:
+  credits: {limit: 0, period: never, failOpen: false}
+domains:
+  shop:
+    user: {policy: credits, prepaid: true}
+`
+
+func (t *keysAPITest) topUpCredits(key string, amount int64) {
+	t.Helper()
+	t.must(t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "credits", Key: key, Amount: amount}))
+}
+
+func TestBalanceInTheSDK(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		t := newKeysAPITest(outer, servertest.NewCluster(outer, balancePolicies))
+		e, ctx := t.cluster.NewEdge(), t.Context()
+		credits := e.Limiter("credits")
+		credits.TryAllow("ann", 1) // The cluster refuses the lease, which must not affect checks.
+		time.Sleep(2 * time.Second)
+		for _, source := range []edge.Source{edge.FromExchange, edge.FromRefusal} {
+			want := edge.Decision{Reason: edge.ReasonInsufficientBalance, Source: source}
+			if d, err := credits.Check(ctx, "ann", 1); err != nil || d != want {
+				t.Errorf("got %+v, %v; want %+v", d, err, want)
+			}
+		}
+		if err := credits.Wait(ctx, "ann", 1); !errors.Is(err, edge.ErrNeverAllowed) {
+			t.Errorf("Wait for an empty balance: %v", err)
+		}
+
+		t.must(nil, e.Keys().TopUp(ctx, "credits", "ann", 100_000))
+		for i := range 300 {
+			if !credits.Allow(ctx, "ann", 1) {
+				t.Fatalf("request %d after the top-up was denied", i)
+			}
+		}
+		if s := t.get("credits", "ann"); s.Used != 300 || s.Leased != 0 || s.ResetAtMs != 0 {
+			t.Errorf("got %v, want 300 used units, no lease and no reset time", s)
+		}
+		time.Sleep(2 * time.Second)
+		t.must(e.Meter("credits").Debit(ctx, "ann", 700))
+		time.Sleep(time.Second)
+		if left, known := e.Meter("credits").Remaining("ann"); left != 99_000 || !known {
+			t.Errorf("the meter has %d left (known: %v), want 99000", left, known)
+		}
+		t.must(e.Meter("credits").Debit(ctx, "ann", 99_007))
+		if s := t.get("credits", "ann"); !strings.Contains(s.Explanation, "overdrawn by 7") {
+			t.Errorf("got %v, want a debt of 7", s)
+		}
+		if err := e.Keys().Reset(ctx, "credits", "ann"); !errors.Is(err, edge.ErrUnsupported) {
+			t.Errorf("a reset: %v", err)
+		}
+	})
+}
+
+func TestBalanceInEnvoy(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		t := newKeysAPITest(outer, servertest.NewCluster(outer, balancePolicies))
+		t.topUpCredits("ann", 2)
+		conn, entries := t.cluster.EnvoyConn(), []*envoyv1.Entry{{Key: "user", Value: []byte("ann")}}
+		for i, left := range []uint32{1, 0, 0} {
+			req := &envoyv1.RateLimitRequest{Domain: "shop", Descriptors: []*envoyv1.Descriptor{{Entries: entries}}}
+			res := new(envoyv1.RateLimitResponse)
+			t.must(nil, conn.Invoke(t.Context(), envoyv1.ShouldRateLimit, req, res))
+			if s := res.Statuses[0]; (s.Code == envoyv1.Code_CODE_OK) != (i < 2) || s.LimitRemaining != left || s.DurationUntilReset != nil {
+				t.Errorf("request %d: got %v, want %d left and no reset time", i, s, left)
+			}
+		}
+	})
+}
+
+// A key that was delegated under a quota gets exactly its top-ups once the policy is a balance, and gets no home again.
+func TestBalanceInARegion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		t := newKeysAPITest(outer, servertest.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
+		eu := newCounter(outer, t.cluster.NewRegion("eu"))
+		spendSlowly := func(wantHome bool) {
+			t.Helper()
+			for range 5 {
+				eu.want("credits", "ann", 1, 1)
+				time.Sleep(time.Minute)
+			}
+			if s := t.get("credits", "ann"); (s.Home != nil) != wantHome {
+				t.Fatalf("got %v; want a home: %v", s, wantHome)
+			}
+		}
+		spendSlowly(true)
+		t.cluster.ApplyPolicies("policies: {credits: {limit: 50, period: never, failOpen: false}}")
+		t.topUpCredits("ann", 10)
+		spendSlowly(false)
+		eu.want("credits", "ann", 70, 55)
+
+		eu.Partition()
+		time.Sleep(30 * time.Second)
+		res, err := eu.client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "credits", Key: "bob"})
+		if d := res.GetDecision(); err != nil || d.Allowed || d.ResetAt != 0 || d.RetryAfterMs != 1000 {
+			t.Errorf("without the root: got %v, %v; want a retry after a second", res, err)
+		}
+	})
+}
+
+func TestBalanceIsHeldUntilItIsReopened(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		root := servertest.NewCluster(outer, balancePolicies)
+		eu := root.NewRegion("eu")
+		newKeysAPITest(outer, root).topUpCredits("ann", 5)
+		root.Restore(root.Backup())
+		time.Sleep(time.Minute)
+		for _, cluster := range []*servertest.Cluster{root, eu} {
+			t := newKeysAPITest(outer, cluster)
+			res, err := tkcoordv1.NewAdminClient(cluster.Conn()).GetPolicies(t.Context(), &tkcoordv1.GetPoliciesRequest{})
+			if err != nil || len(res.Holds) != 1 || !strings.Contains(health.Describe(health.OfHold(res.Holds[0])), "until it is reopened") {
+				t.Errorf("got the holds %v, %v; want one without an end", res.GetHolds(), err)
+			}
+			if s := t.get("credits", "ann"); s.Reason != throttlekitv1.Reason_REASON_RECOVERING || s.RetryAfterMs != 0 || s.ResetAtMs != 0 {
+				t.Errorf("got %v, want a hold without times", s)
+			}
+		}
+		t := newKeysAPITest(outer, root)
+		t.must(tkcoordv1.NewAdminClient(root.Conn()).ReopenPolicies(t.Context(), &tkcoordv1.ReopenPoliciesRequest{Names: []string{"credits"}}))
+		t.wantAdmitted("credits", "ann", 5)
+	})
+}
