@@ -97,6 +97,42 @@ func TestPolicyReopen(t *testing.T) {
 	wantInOutput(t, run(exitDone, "", "audit"), "policy reopen", "bucket, new")
 }
 
+// No command shows the end of a balance or of its hold as a date.
+func TestBalanceThroughARecovery(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, "policies: {credits: {limit: 0, period: never}}")
+	run := func(code int, stderr string, args ...string) string {
+		t.Helper()
+		r := tkcoord(t, append(args, "--addr", c.addresses())...)
+		r.wants(t, code, stderr)
+		if strings.Contains(r.stdout, "-01-01T00:00:00") {
+			t.Errorf("%v shows the first or the last instant of the clock:\n%s", args, r.stdout)
+		}
+		return r.stdout
+	}
+	wantInOutput(t, run(exitNo, "", "check", "credits", "ann"), "never insufficient balance")
+	run(exitDone, "", "key", "topup", "credits", "ann", "5")
+	run(exitFailed, `(?s).*prepaid.*`, "key", "reset", "credits", "ann", "--yes")
+	file := filepath.Join(t.TempDir(), "backup.snap")
+	tkcoord(t, "snapshot", "save", file, "--addr", c.addresses()).wants(t, exitDone, "")
+	r := tkcoord(t, "snapshot", "restore", file, "--data", filepath.Join(t.TempDir(), "data"), "--force", "--yes")
+	r.wants(t, exitUsage, `(?s).*--choose safety.*`)
+	wantInOutput(t, r.stdout, "it is reopened each balance again")
+
+	node := c.members[0].server.Node()
+	if applied, err := node.Propose(t.Context(), fsm.Recover{Generation: 2, To: node.ClusterTime()}); err != nil || applied.Err != nil {
+		t.Fatal(err, applied.Err)
+	}
+	wantInOutput(t, run(exitDone, "", "status"), "until it is reopened", "tkcoord policy reopen credits")
+	wantInOutput(t, tkcoord(t, "doctor", "--addr", c.addresses()).stdout, "until it is reopened")
+	wantInOutput(t, run(exitDone, "", "key", "get", "credits", "ann"), "tkcoord policy reopen")
+	if got := c.gauge(t, "tkcoord_recovery_hold_remaining_seconds", ""); got != 0 {
+		t.Errorf("the metric says that the hold ends in %v s", got)
+	}
+	run(exitDone, "", "policy", "reopen", "credits", "--yes")
+	run(exitDone, "", "check", "credits", "ann", "--cost", "5")
+}
+
 func TestHoldCostsAreBounded(t *testing.T) {
 	var holds []plannedHold
 	for i := range 10_000 {
