@@ -53,6 +53,8 @@ var chargeCommand = chargeCaller(allowIdempotent(commandSpec{
 	countDecisions: countChargeDecisions,
 	run:            (*Machine).runCharge,
 	expect:         (*Machine).expectCharge,
+
+	isUnchargedDenial: func(m *Machine, res *Result) bool { return m.scratch.charging.isUnchargedDenial(res.Decisions) },
 }))
 
 // runLength returns how many of the first parts differ only in their keys. parts must not be empty.

@@ -515,10 +515,11 @@ func (c *charging) report(res *Result, i int, d strategy.Decision, balance Balan
 	}
 }
 
-// isUnchargedDenial implements Machine.isUnchargedDenial for the charge that has reported the given decisions.
+// isUnchargedDenial implements commandSpec.isUnchargedDenial for the charge that has reported the given decisions. Beginning
+// a block is no charge, and a request that shadow mode admits is not denied.
 func (c *charging) isUnchargedDenial(decisions []strategy.Decision) bool {
 	switch {
-	case c.hasIncurredCost:
+	case c.hasIncurredCost || len(decisions) == 0:
 		return false
 	case !c.fromMinimum && slices.Contains(decisions, strategy.Decision{}): // The root may yet charge that part.
 		return false

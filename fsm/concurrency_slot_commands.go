@@ -66,7 +66,8 @@ func (c *Heartbeat) append(b []byte) []byte { return appendStrings(b, c.LeaseIDs
 
 var admitCommand = chargeCaller(allowIdempotent(newCommandSpec(KindAdmit, (*reader).admit, func(v admitView) Command {
 	return &Admit{Policy: string(v.policy), Key: string(v.key), Nonce: v.nonce}
-}, func(m *Machine, c admitView) Result { return m.concurrency.admit(c) })))
+}, func(m *Machine, c admitView) Result { return m.concurrency.admit(c) }))).
+	withDenials(func(_ *Machine, res *Result) bool { return !res.Admission.Allowed })
 
 // A releaseView is a decoded Release whose id points into the log entry, which avoids a copy.
 type releaseView struct {

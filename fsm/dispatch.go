@@ -18,6 +18,9 @@ type commandSpec struct {
 	// countDecisions returns how many decisions the encoded command asks for, without advancing the
 	// reader. It is nil for commands that never have more than a few.
 	countDecisions func(reader) int
+	// isUnchargedDenial reports whether the command that has just run has denied its whole request and has charged
+	// nothing. The Result has neither Err nor Wait. It is nil for commands that are never denied.
+	isUnchargedDenial func(*Machine, *Result) bool
 	// read decodes the command.
 	read func(*reader) Command
 	// skip advances the reader past the command without executing it.
@@ -162,4 +165,10 @@ func MinFormat(c Command) Format {
 		return max(commands[KindAudited].since, MinFormat(a.Command))
 	}
 	return commands[c.kind()].since
+}
+
+// withDenials returns c with the given commandSpec.isUnchargedDenial.
+func (c commandSpec) withDenials(isUnchargedDenial func(*Machine, *Result) bool) commandSpec {
+	c.isUnchargedDenial = isUnchargedDenial
+	return c
 }

@@ -164,8 +164,9 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 		res.Err = err
 		return nil
 	}
+	isDenial := o.spec().isUnchargedDenial
 	reply, err := e.executeWrapped(o.command, res)
-	if reply == nil || !o.storesDenial && e.m.isUnchargedDenial(res) {
+	if reply == nil || !o.storesDenial && isDenial != nil && isDenial(e.m, res) {
 		return err
 	}
 	e.storeResponse(o.key, &storedResponse{
@@ -177,16 +178,11 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 	return nil
 }
 
-// isUnchargedDenial reports whether res, the result of the command that has just been executed, denies the whole request and has
-// charged nothing. Beginning a block is no charge, and a request that shadow mode admits is not denied.
-func (m *Machine) isUnchargedDenial(res *Result) bool {
-	switch {
-	case res.Admission != nil:
-		return !res.Admission.Allowed
-	case res.FleetGrant != nil:
-		return res.FleetGrant.Granted == 0
-	}
-	return len(res.Decisions) > 0 && m.scratch.charging.isUnchargedDenial(res.Decisions)
+// spec returns the description of the wrapped command, which must not have been read yet.
+func (o *wrappedView) spec() *commandSpec {
+	body := o.command.buf
+	defer func() { o.command.buf = body }()
+	return o.command.command()
 }
 
 // maxWeight returns the most that the response to the wrapped command can weigh; see Result.weight.

@@ -3,10 +3,12 @@ package fsm
 import (
 	"fmt"
 	"reflect"
+	"slices"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/testing/property"
+	"github.com/tkcoord/tkcoord/strategy"
 	"pgregory.net/rapid"
 )
 
@@ -25,19 +27,48 @@ func TestIdempotentExecutesOnce(t *testing.T) {
 			c = s.request()
 		}
 		o := &Idempotent{Key: IdempotencyKey{15: 1}, Command: c} // the generator never uses this key
-		alone := thaw(t, m.Freeze())
+		o.StoresDenial = s.one("storesDenial", 4) == 3
+		before, alone := countCharged(m), thaw(t, m.Freeze())
 		want, first := one(rt, alone, m.now, c), one(rt, m, m.now, o)
 		if a, b := formatResult(first), formatResult(want); a != b || first.First != nil {
 			rt.Fatalf("%+v is answered %s once, and %s alone", c, a, b)
 		}
-		if first.Err == nil && first.Wait == nil {
+		if first.Err == nil && first.Wait == nil && (o.StoresDenial || !isDenied(c, first)) {
 			repeat(t, rt, m, o, first)
 			return
 		}
+		if countCharged(m) != before {
+			rt.Fatalf("%+v has charged something, and its response is not stored", c)
+		}
 		if m.Freeze().Digest() != alone.Freeze().Digest() {
-			rt.Fatalf("%+v was refused or must wait, and something of it is kept", c)
+			rt.Fatalf("%+v was refused, was denied or must wait, and something of it is kept", c)
 		}
 	})
+}
+
+// isDenied reports whether r, the result of c, admits nothing, and c has no incurred cost.
+func isDenied(c Command, r Result) bool {
+	switch c := c.(type) {
+	case *Admit:
+		return !r.Admission.Allowed
+	case *FleetLease:
+		return r.FleetGrant.Granted == 0
+	case *Charge:
+		isOptional := func(i int) bool { return c.Mode == ModeEach || c.Parts[i].Alternative }
+		owesCost := slices.ContainsFunc(c.Parts, func(p Part) bool { return p.Incurred && p.Cost > 0 })
+		return len(c.Parts) > 0 && !owesCost && !strategy.CombineMixed(r.Decisions, isOptional).Decision().Allowed
+	}
+	return false
+}
+
+// countCharged returns the statistics of the units that were ever charged under each policy.
+func countCharged(m *Machine) (text string) {
+	for _, p := range m.policies.Sorted() {
+		if !p.deleted {
+			text += fmt.Sprintln(p.Counters.granted)
+		}
+	}
+	return text
 }
 
 // repeat retries a command until its stored response expires.

@@ -20,9 +20,8 @@ import (
 // without reporting it yet, the command recalls them, changes no count, and sets Result.Wait. So it does for a delegated key.
 //
 // It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy has no such count or for the reset
-// of a prepaid balance,
-// ErrOnHold, ErrHomeUnreachable, ErrExhausted if there is no room for the key's count, ErrForward in a region that has
-// inherited the policy, or a FieldError.
+// of a prepaid balance, ErrOnHold, ErrHomeUnreachable, ErrExhausted if there is no room for the key's count,
+// ErrForward in a region that has inherited the policy, or a FieldError.
 type AdjustKey struct {
 	Policy, Key string
 	Kind        AdjustKind

@@ -28,7 +28,7 @@ func (c *FleetLease) append(b []byte) []byte { return appendAmount(b, c.Policy, 
 
 var fleetLeaseCommand = allowIdempotent(newCommandSpec(KindFleetLease, (*reader).amountView, func(v amountView) Command {
 	return &FleetLease{Policy: string(v.policy), Key: string(v.key), Wants: v.n}
-}, (*Machine).grantFleetLease))
+}, (*Machine).grantFleetLease)).withDenials(func(_ *Machine, res *Result) bool { return res.FleetGrant.Granted == 0 })
 
 // FleetGrant is the response to a FleetLease.
 type FleetGrant struct {

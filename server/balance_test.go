@@ -110,7 +110,7 @@ func TestBalanceInARegion(t *testing.T) {
 		spendSlowly(false)
 		eu.want("credits", "ann", 70, 55)
 
-		eu.Partition()
+		t.cluster.Partition()
 		time.Sleep(30 * time.Second)
 		res, err := eu.client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "credits", Key: "bob"})
 		if d := res.GetDecision(); err != nil || d.Allowed || d.ResetAt != 0 || d.RetryAfterMs != 1000 {

@@ -454,6 +454,33 @@ policies:
 	})
 }
 
+// A CheckMany of which a home has admitted a key keeps the root's denial of another key. A home's own denial is decided anew.
+func TestRetriesAtAHome(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		t := newKeysAPITest(outer, servertest.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
+		eu := newCounter(outer, t.cluster.NewRegion("eu"))
+		t.wantAdmitted("credits", "bob", 100)
+		eu.want("credits", "ann", 3, 3)
+		time.Sleep(5 * time.Second)
+		if s := t.get("credits", "ann"); s.Home == nil {
+			t.Fatalf("got %v, want a home", s)
+		}
+		for _, isRetry := range []bool{false, true} {
+			both := &throttlekitv1.CheckManyRequest{Policy: "credits", Keys: []string{"ann", "bob"}, IdempotencyKey: "both"}
+			if res, err := eu.client.CheckMany(t.Context(), both); err != nil || !res.Decisions[0].Allowed || res.Decisions[1].Allowed {
+				t.Errorf("retry %v: got %v, %v; want an admission and a denial", isRetry, res, err)
+			}
+			large := &throttlekitv1.CheckRequest{Policy: "credits", Key: "ann", Cost: 100, IdempotencyKey: "large"}
+			if res, err := eu.client.Check(t.Context(), large); err != nil || res.Decision.Allowed != isRetry {
+				t.Errorf("retry %v: got %v, %v", isRetry, res, err)
+			}
+			t.topUpCredits("ann", 4)
+			t.topUpCredits("bob", 4)
+		}
+	})
+}
+
 // A region forwards what a client may do, and sends the caller to the root for the rest.
 func TestKeysAPIInARegion(t *testing.T) {
 	t.Parallel()

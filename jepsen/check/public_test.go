@@ -95,6 +95,24 @@ func (s *fixture) debitWithRetry(name, policy string, tokens int64) {
 	c.Ops = append(c.Ops, o)
 }
 
+// Under one idempotency key, only denials and one admission after a denial that was the answer need no call of their own.
+func TestAttemptsAfterADenial(t *testing.T) {
+	denied := make(deniedKeys)
+	for i, tt := range []struct {
+		key                       byte
+		isAllowed, isAnswer, want bool
+	}{
+		{1, false, false, true}, {1, false, true, true}, {1, false, false, true}, {1, true, false, true}, {1, true, false, false},
+		{2, false, false, true}, {2, true, false, false},
+	} {
+		e := &publicEffect{idempotencyKey: &fsm.IdempotencyKey{tt.key}}
+		e.result.Decisions = []strategy.Decision{{Allowed: tt.isAllowed}}
+		if got := denied.explain(e, tt.isAnswer); got != tt.want {
+			t.Errorf("attempt %d, %+v: got %v", i, tt, got)
+		}
+	}
+}
+
 // local records a check that a node decided now.
 func (s *fixture) local(policy string, amount int64, d strategy.Decision) {
 	c := s.client("local", history.RolePublic)
