@@ -52,6 +52,10 @@ func checkNamesWindows(limits []*policyState, now clock.Millis) error {
 	if p := limits[0]; !p.hasCounter() || len(limits) == 1 && p.IsBalance() {
 		return fmt.Errorf("policy: %q has no window that ends, so a refund with reset_at_ms is %w", p.Name, ErrUnsupported)
 	}
+	if p := limits[0]; len(limits) == 1 && p.Strategy == policy.SlidingWindowLog {
+		return fmt.Errorf("policy: the reset time under %q is that of the key's oldest request, so a refund with reset_at_ms is %w: "+
+			"omit it, or use a reservation", p.Name, ErrUnsupported)
+	}
 	for _, p := range limits {
 		isNoLonger := func(q *policyState) bool { return q != p && q.usageLifetime(now) <= p.usageLifetime(now) }
 		if p.rate != nil && slices.ContainsFunc(limits, isNoLonger) {

@@ -202,6 +202,7 @@ func TestRefundNamesItsWindow(t *testing.T) {
 		weekBinds  = "limit: 100, period: week, windows: {monthly: {limit: 1000, period: month}}"
 		rateBinds  = "strategy: gcra, limit: 100, period: 1m, windows: {monthly: {limit: 1000, period: month}}"
 		rateIsWide = "strategy: gcra, limit: 1000, period: 1m, windows: {monthly: {limit: 100, period: month}}"
+		sliding    = "strategy: slidingWindow, limit: 100, period: 1d"
 		month      = 30 * dayMillis
 	)
 	for _, c := range []struct {
@@ -217,8 +218,8 @@ func TestRefundNamesItsWindow(t *testing.T) {
 		{fairPerDay, 0, dayMillis, [2]escrow.Credits{}},
 		{gcraPerDay, 0, 1000, [2]escrow.Credits{10}},
 		{gcraPerDay, 0, oneHour, [2]escrow.Credits{}},
-		{logPerDay, 0, oneHour, [2]escrow.Credits{10}},
-		{logPerDay, 0, dayMillis + 1, [2]escrow.Credits{}},
+		{sliding, 0, oneHour, [2]escrow.Credits{10}},
+		{sliding, 0, 2 * dayMillis, [2]escrow.Credits{}},
 		{dayBinds, dayMillis, oneHour, [2]escrow.Credits{10, 10}},
 		{dayBinds, dayMillis, dayMillis, [2]escrow.Credits{0, 10}},
 		{dayBinds, month - 1, 1, [2]escrow.Credits{}},
@@ -261,6 +262,7 @@ func TestRefundOfWindowThatWasCutShort(t *testing.T) {
 func TestRefundWithWindowThatCannotBeNamed(t *testing.T) {
 	for _, definition := range []string{
 		"limit: 10, period: never", "concurrency: {limit: 1, perKey: true}", gcraPerDay + ", windows: {short: {limit: 10, period: 1m}}",
+		logPerDay,
 	} {
 		j := newChangeJournal(t, definition)
 		j.wantAdjustError(refundOf("", 1, int64(j.now+1)), ErrUnsupported)

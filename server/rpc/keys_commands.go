@@ -155,6 +155,10 @@ func resetResponse(d *dispatcher, req *tkcoordv1.ResetKeyRequest, a *transport.A
 }
 
 func refundCommand(d *dispatcher, req *tkcoordv1.RefundKeyRequest) (fsm.Command, error) {
+	// A time in seconds, as in a rate limit header, would name a window of 1970, and the refund would be lost without an error.
+	if req.ResetAtMs > 0 && req.ResetAtMs < 1e11 {
+		return nil, &fsm.FieldError{Field: "reset_at_ms", Value: fmt.Sprint(req.ResetAtMs), Want: "a Unix time in milliseconds"}
+	}
 	cmd := fsm.AdjustKey{Kind: fsm.Refund, Amount: req.Amount, Reference: req.Reference, ResetAt: clock.Millis(req.ResetAtMs)}
 	return d.adjustCommand(req, cmd)
 }
