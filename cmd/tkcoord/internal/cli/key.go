@@ -209,8 +209,8 @@ func newKeyTopUpCommand(a *cli) *cobra.Command {
 		Long: `Give a key more units in its current window. What is left of them expires with
 the window. A strategy without fixed windows, such as gcra, has no top-ups.
 
-With --reference, a repeat has no effect for at least 35 days, and the top-up can
-be listed and revoked. The same reference with another amount is an error.`,
+With --reference, a repeat has no effect for at least 35 days, and the top-up
+can be listed and revoked. The same reference with another amount is an error.`,
 		Example: `  tkcoord key topup api ann 3
   tkcoord key topup api ann 500 --reference payment-1`,
 	}
@@ -240,10 +240,10 @@ func newKeyRefundCommand(a *cli) *cobra.Command {
 		Long: `Give units back to a key, for example those of requests that have failed. The
 key gets at most as many units as it has used in its current window.
 
-With --reset-at, the refund goes into no window that began after the charge. With
---reference, a repeat has no effect for at least 35 days.`,
+With --reset-at, the refund goes into no window that began after the charge.
+With --reference, a repeat has no effect for at least 35 days.`,
 		Example: `  tkcoord key refund api ann 2
-  tkcoord key refund api ann 2 --reference job-17 --reset-at 2040-02-01T00:00:00Z`,
+  tkcoord key refund api ann 2 --reference job-7 --reset-at 2040-02-01T00:00:00Z`,
 	}
 	var reference string
 	var resetAt int64

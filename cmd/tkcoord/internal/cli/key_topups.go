@@ -43,7 +43,7 @@ func newKeyRevokeCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "revoke POLICY KEY --reference ID",
 		Short: "Take back a top-up, for example after a chargeback",
-		Long: `Take back the top-up that has the given reference. Units that the key has already
+		Long: `Take back the top-up that has this reference. Units that the key has already
 spent become a debt of the top-up's window or balance. If that window has ended,
 the key loses nothing.
 
