@@ -78,6 +78,9 @@ func (w *world) charge(c call, q request) (fields, *receipt) {
 	w.catchUpFor(q)
 	o := observation{via: c.via, operation: "charge", request: q, mayBeCached: w.mayBeCached(q)}
 	want, v := w.decide(c.via, q)
+	if q.mode == reserve && !want.Allowed { // The SDK's retry would be decided anew, at a random time.
+		c.losesResponse = false
+	}
 	homes := w.homesOf(q)
 	isFromHome, rootIndex := slices.Equal(homes, []site{c.via.site}), w.rootIndex()
 	w.logf("%v through %v, with the homes %v: allowed %t %s", q, c, homes, want.Allowed, want.Reason)
