@@ -4,9 +4,9 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"iter"
-	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -101,6 +101,33 @@ func (k *Keys) Get(ctx context.Context, policy, key string) (KeyStatus, error) {
 	return keyStatusFromProto(res.GetStatus()), err
 }
 
+// LookUp describes a key under each policy that counts keys and that the caller may use, sorted by policy. The
+// statuses have no Holders, and [Keys.WithPlan] does not affect them. If some policies cannot be read, as in a
+// region without its root, LookUp returns the other statuses and an error that matches [ErrUnavailable].
+func (k *Keys) LookUp(ctx context.Context, key string) (statuses []KeyStatus, unread error) {
+	req := &tkcoordv1.LookUpKeyRequest{}
+	req.Key, req.Shortened = k.sentKey(key)
+	send := func(ctx context.Context) (*tkcoordv1.LookUpKeyResponse, error) {
+		return callService(ctx, k.nodes, req, tkcoordv1.NewKeysClient, tkcoordv1.KeysClient.LookUpKey)
+	}
+	for {
+		res, err := retryCall(ctx, k.cfg, max(k.cfg.AttemptTimeout, keyTimeout), send)
+		if err != nil {
+			return statuses, err
+		}
+		for _, s := range res.Statuses {
+			statuses = append(statuses, keyStatusFromProto(s))
+		}
+		for _, u := range res.Unread {
+			unread = errors.Join(unread, fmt.Errorf("policy %q: %s: %w", u.Policy, u.Error, ErrUnavailable))
+		}
+		if res.NextPageToken == "" {
+			return statuses, unread
+		}
+		req.PageToken = res.NextPageToken
+	}
+}
+
 // List iterates over the keys of a policy that q selects, and fetches them in pages. An error ends the
 // iteration. The statuses have no Holders and no Explanation.
 func (k *Keys) List(ctx context.Context, policy string, q KeyQuery) iter.Seq2[KeyStatus, error] {
@@ -128,25 +155,31 @@ func (k *Keys) List(ctx context.Context, policy string, q KeyQuery) iter.Seq2[Ke
 // Set changes the fields of a key's record that are not zero in r; see [KeyChange]. The key keeps its
 // count.
 func (k *Keys) Set(ctx context.Context, policy, key string, r KeyRecord) error {
-	return k.Apply(ctx, policy, KeyChange{Key: key, Record: r})
+	return k.setKey(ctx, policy, (&KeyChange{Key: key, Record: r}).toProto())
 }
 
-// Unset removes the record of a key, if it has one. The key keeps its count.
+// Unset removes the plan and the exceptions of a key. The key keeps its block, its billing day and its count.
 func (k *Keys) Unset(ctx context.Context, policy, key string) error {
-	return k.Apply(ctx, policy, KeyChange{Key: key, Replace: true})
+	return k.setKey(ctx, policy, &tkcoordv1.KeyChange{Key: key, Unset: true})
 }
 
-// Apply makes 1 to 1,000 changes in order, either all of them or none.
-func (k *Keys) Apply(ctx context.Context, policy string, changes ...KeyChange) error {
+// Apply makes 1 to 1,000 changes in order, either all of them or none. policy is that of the changes which name
+// none, and may otherwise be empty.
+func (k *Keys) Apply(ctx context.Context, policy string, changes ...KeyChange) (KeysChanged, error) {
 	all := make([]*tkcoordv1.KeyChange, len(changes))
 	for i := range changes {
 		all[i] = changes[i].toProto()
 	}
-	return k.setKeys(ctx, policy, all...)
+	res, err := k.setKeys(ctx, policy, all...)
+	result := KeysChanged{Changed: int(res.GetChanged())}
+	for _, x := range res.GetIgnored() {
+		result.Ignored = append(result.Ignored, IgnoredChange{int(x.Index), x.Fields, timeOfMillis(x.LatestEventTimeMs)})
+	}
+	return result, err
 }
 
 // Block denies all requests of a key with the reason BLOCKED, for the duration d on the cluster's clock
-// or, if d is 0, until [Keys.Unblock]. The rest of the key's record stays.
+// or, if d is 0, until [Keys.Unblock]. A longer block stays, and so does the rest of the key's record.
 func (k *Keys) Block(ctx context.Context, policy, key string, d time.Duration) error {
 	if d < 0 {
 		return fmt.Errorf("a block of %v, want 0 or a positive duration: %w", d, ErrInvalid)
@@ -155,26 +188,31 @@ func (k *Keys) Block(ctx context.Context, policy, key string, d time.Duration) e
 	if d%time.Millisecond != 0 {
 		ms++
 	}
-	return k.setKeys(ctx, policy, &tkcoordv1.KeyChange{Key: key, Record: &tkcoordv1.KeyRecord{Blocked: true}, BlockForMs: ms})
+	return k.setKey(ctx, policy, &tkcoordv1.KeyChange{Key: key, Record: &tkcoordv1.KeyRecord{Blocked: true}, BlockForMs: ms})
 }
 
 // Unblock lifts the block in a key's record, and a block that the policy has imposed with blockFor.
 func (k *Keys) Unblock(ctx context.Context, policy, key string) error {
-	return k.setKeys(ctx, policy, &tkcoordv1.KeyChange{Key: key, UpdateMask: fieldMask("blocked")})
+	return k.setKey(ctx, policy, &tkcoordv1.KeyChange{Key: key, Unblock: true})
+}
+
+func (k *Keys) setKey(ctx context.Context, policy string, c *tkcoordv1.KeyChange) error {
+	_, err := k.setKeys(ctx, policy, c)
+	return err
 }
 
 // setKeys makes changes, whose keys are those that the caller has named.
-func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1.KeyChange) error {
+func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1.KeyChange) (*tkcoordv1.SetKeysResponse, error) {
 	for _, c := range changes { // A record does not depend on patterns, and 1,000 whole keys could exceed the size of a request.
 		c.Key = escrow.StoredKey(k.sentKey(c.Key))
 		c.Shortened = escrow.IsShortened(c.Key)
 	}
 	req := &tkcoordv1.SetKeysRequest{Policy: policy, Changes: changes, IdempotencyKey: rand.Text()}
-	_, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.SetKeys)
+	res, err := callKeys(ctx, k, req.Policies()[0], req, tkcoordv1.KeysClient.SetKeys)
 	for _, c := range changes {
-		k.noteChange(policy, c.Key)
+		k.noteChange(req.PolicyOf(c), c.Key)
 	}
-	return err
+	return res, err
 }
 
 // Reset gives a key its whole limit again, for example after a successful login. It fails with
@@ -196,9 +234,6 @@ func (k *Keys) noteChange(policy, name string) {
 	k.edge.mu.Lock()
 	defer k.edge.mu.Unlock()
 	k.edge.applyKeyChange(policy, name)
-	if i := strings.LastIndex(policy, "@"); i >= 0 {
-		k.edge.applyKeyChange(policy[:i], name) // The name may be that of a window of this policy.
-	}
 }
 
 const (

@@ -10,35 +10,87 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 )
 
-// A KeyRecord has the settings of one key. A zero field keeps the value of the policy.
+// A KeyRecord has the settings of one key. Its parts are independent: the plan, the exception (Unlimited,
+// Limit, Burst and Weight), the exception of each further window, the block, the billing day and the note.
+// An exception overrides only the values that it sets, and the plan or the policy supplies the others.
 type KeyRecord struct {
-	// Plan names one of the policy's plans. It excludes Unlimited, Limit, Burst and Weight.
-	Plan string
+	// Plan names one of the policy's plans. It ends at PlanExpiresAt, if that is not zero.
+	Plan          string
+	PlanExpiresAt time.Time
 	// Unlimited means that the key is never denied for its usage.
 	Unlimited bool
-	// Limit and Burst replace those of the policy.
+	// Limit and Burst override those of the plan or the policy.
 	Limit, Burst int64
 	// Weight is the key's weight under a fair share, from 0.001 to 100,000.
 	Weight float64
-	// Blocked denies all requests, until BlockedUntil if that is not zero.
+	// Blocked denies all requests, until BlockedUntil if that is not zero. BlockNote says why. A change can
+	// impose or extend a block, but only an unblock ends one early.
 	Blocked      bool
 	BlockedUntil time.Time
-	// ExpiresAt is when the plan or the limit ends. A block and a billing day outlast it.
+	BlockNote    string
+	// ExpiresAt is when the exception ends. In a change that sets no exception, it is the end of the plan.
 	ExpiresAt time.Time
 	// Note has up to 256 bytes without control characters, such as the number of a support ticket.
 	Note string
 	// BillingDay is the day of the month, from 1 to 31, on which a monthly quota resets.
 	BillingDay int
+	// Windows has the exceptions for the policy's further windows, by the name of the window. In a change, a
+	// zero element removes the exception of its window.
+	Windows map[string]WindowException
 }
 
-// A KeyChange changes the record of one key.
+// A WindowException overrides the values of a key's plan in one further window. Its fields are like those of [KeyRecord].
+type WindowException struct {
+	Unlimited    bool
+	Limit, Burst int64
+	ExpiresAt    time.Time
+}
+
+// A KeyPart names a part of a [KeyRecord] that a change can remove.
+type KeyPart string
+
+// These are the values of KeyPart. PartWindows stands for the exceptions of all further windows.
+const (
+	PartPlan       KeyPart = "plan"
+	PartException  KeyPart = "limit"
+	PartWindows    KeyPart = "windows"
+	PartBillingDay KeyPart = "billing_day"
+	PartNote       KeyPart = "note"
+)
+
+// A KeyChange changes some parts of the record of one key, and leaves the others alone.
 type KeyChange struct {
+	// Policy is the name of the policy, if it is not the one that is passed to [Keys.Apply].
+	Policy string
 	Key    string
+	// Record has the parts to set, which are those that are not zero. A plan or an exception replaces the
+	// earlier one together with its expiry.
 	Record KeyRecord
-	// Replace replaces the whole record, so that a zero Record removes it. Otherwise only the fields that
-	// are not zero change, and there must be at least one. Plan, Unlimited, Limit, Burst and Weight
-	// always change together, so that a new plan replaces an earlier limit and its expiry.
-	Replace bool
+	// Remove lists parts to remove, unless Record sets them.
+	Remove []KeyPart
+	// Unset is like [Keys.Unset], and excludes Record and Remove. Unblock is like [Keys.Unblock].
+	Unset, Unblock bool
+	// EventTime, if it is not zero, is when the cause of the change happened, such as a billing system's event.
+	// The change is ignored for each part that a later event has set or removed.
+	EventTime time.Time
+}
+
+// KeysChanged is the result of [Keys.Apply].
+type KeysChanged struct {
+	// Changed is the number of records that are different than before.
+	Changed int
+	// Ignored lists the changes that later events have superseded, wholly or in part.
+	Ignored []IgnoredChange
+}
+
+// An IgnoredChange names the parts of a [KeyChange] that were ignored because of its EventTime.
+type IgnoredChange struct {
+	// Index is the position of the change among those of the call.
+	Index int
+	// Fields has some of "plan", "exception", "block", "note", "billing_day" and "windows.NAME".
+	Fields []string
+	// LatestEventTime is the time of the latest event that has set one of those fields.
+	LatestEventTime time.Time
 }
 
 // A KeyQuery selects keys for [Keys.List].
@@ -66,6 +118,9 @@ const (
 
 // A KeyStatus describes one key at one moment.
 type KeyStatus struct {
+	Policy string
+	// Known is false if the policy has no record, usage or other state of the key.
+	Known bool
 	// Key is the name under which the cluster stores the key; see [Limiter.Key] and [Keys.WithStoredNames].
 	Key string
 	// Record is zero if the key has no record.
@@ -117,8 +172,8 @@ type KeyStatus struct {
 	// BlockedUntil is when the key's block ends, or zero if the key is not blocked or the block has no end.
 	// Unlike Record.BlockedUntil, it includes a block that the policy has imposed with blockFor.
 	BlockedUntil time.Time
-	// Windows has the key's status in each further window of the policy, under the name
-	// POLICY@WINDOW, which the methods of [Keys] accept as a policy. Allowed, Reason, RetryAfter
+	// Windows has the key's status in each further window of the policy, by the name of the
+	// window. Allowed, Reason, RetryAfter
 	// and Explanation cover all windows, and the other fields only the policy's own limit.
 	Windows map[string]KeyStatus
 	// Home is zero unless the key is delegated to a region.
@@ -146,22 +201,45 @@ type KeyHolder struct {
 	Used, Leased int64
 }
 
-func fieldMask(path string) *fieldmaskpb.FieldMask {
-	return &fieldmaskpb.FieldMask{Paths: []string{path}}
-}
-
 func (c *KeyChange) toProto() *tkcoordv1.KeyChange {
 	r := &c.Record
-	w := &tkcoordv1.KeyChange{Key: c.Key, Record: &tkcoordv1.KeyRecord{
+	record := &tkcoordv1.KeyRecord{
 		Plan: r.Plan, Unlimited: r.Unlimited, Limit: unlessZero(r.Limit), Burst: unlessZero(r.Burst), Weight: unlessZero(r.Weight),
 		Blocked: r.Blocked, BlockedUntilMs: unixMillis(r.BlockedUntil), ExpiresAtMs: unixMillis(r.ExpiresAt),
-		Note:       strings.ToValidUTF8(r.Note, "\uFFFD"),
-		BillingDay: unlessZero(int32(max(-1, min(r.BillingDay, 1<<30)))), // The cluster rejects a day that is out of range.
-	}}
-	if c.Replace {
-		w.UpdateMask = fieldMask("*")
+		Note:            strings.ToValidUTF8(r.Note, "\uFFFD"),
+		BillingDay:      unlessZero(int32(max(-1, min(r.BillingDay, 1<<30)))), // The cluster rejects a day that is out of range.
+		PlanExpiresAtMs: unixMillis(r.PlanExpiresAt), BlockNote: strings.ToValidUTF8(r.BlockNote, "\uFFFD"),
 	}
-	return w
+	for name, w := range r.Windows {
+		record.SetWindow(validName(name), &tkcoordv1.WindowException{
+			Unlimited: w.Unlimited, Limit: unlessZero(w.Limit), Burst: unlessZero(w.Burst), ExpiresAtMs: unixMillis(w.ExpiresAt),
+		})
+	}
+	mask := &fieldmaskpb.FieldMask{Paths: record.PresentPaths()}
+	for _, part := range c.Remove {
+		mask.Paths = append(mask.Paths, string(part))
+	}
+	return &tkcoordv1.KeyChange{
+		Policy: c.Policy, Key: c.Key, Record: record, UpdateMask: mask, Unset: c.Unset, Unblock: c.Unblock,
+		EventTimeMs: unixMillis(c.EventTime),
+	}
+}
+
+// keyRecordFromProto converts r, which may be nil.
+func keyRecordFromProto(r *tkcoordv1.KeyRecord) KeyRecord {
+	record := KeyRecord{
+		Plan: r.GetPlan(), Unlimited: r.GetUnlimited(), Limit: r.GetLimit(), Burst: r.GetBurst(), Weight: r.GetWeight(),
+		Blocked: r.GetBlocked(), BlockedUntil: timeOfMillis(r.GetBlockedUntilMs()), BlockNote: r.GetBlockNote(),
+		PlanExpiresAt: timeOfMillis(r.GetPlanExpiresAtMs()), ExpiresAt: timeOfMillis(r.GetExpiresAtMs()),
+		Note: r.GetNote(), BillingDay: int(r.GetBillingDay()),
+	}
+	if len(r.GetWindows()) > 0 {
+		record.Windows = make(map[string]WindowException, len(r.Windows))
+	}
+	for name, w := range r.GetWindows() {
+		record.Windows[name] = WindowException{w.GetUnlimited(), w.GetLimit(), w.GetBurst(), timeOfMillis(w.GetExpiresAtMs())}
+	}
+	return record
 }
 
 // unlessZero returns the value of an optional protobuf field that is absent if v is zero.
@@ -194,14 +272,8 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 	if s == nil {
 		return KeyStatus{}
 	}
-	r := s.Record
 	status := KeyStatus{
-		Key: s.Key,
-		Record: KeyRecord{
-			Plan: r.GetPlan(), Unlimited: r.GetUnlimited(), Limit: r.GetLimit(), Burst: r.GetBurst(), Weight: r.GetWeight(),
-			Blocked: r.GetBlocked(), BlockedUntil: timeOfMillis(r.GetBlockedUntilMs()), ExpiresAt: timeOfMillis(r.GetExpiresAtMs()),
-			Note: r.GetNote(), BillingDay: int(r.GetBillingDay()),
-		},
+		Policy: s.Policy, Key: s.Key, Known: s.Known, Record: keyRecordFromProto(s.Record),
 		Limit: s.Limit, Unlimited: s.Unlimited, Plan: s.Plan, Pattern: s.Pattern, Burst: s.Burst, Weight: s.Weight,
 		Unenforced: s.Unenforced, Withheld: s.Withheld, InFlight: s.InFlight, OmittedHolders: s.OmittedHolders,
 		Source: strings.ToLower(strings.TrimPrefix(s.Source.String(), "LIMIT_SOURCE_")),
@@ -217,7 +289,7 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		status.Windows = make(map[string]KeyStatus, len(s.Windows))
 	}
 	for _, w := range s.Windows {
-		status.Windows[w.Policy] = keyStatusFromProto(w)
+		status.Windows[w.Window] = keyStatusFromProto(w)
 	}
 	for _, h := range s.Holders {
 		status.Holders = append(status.Holders, KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Leased: h.Leased})

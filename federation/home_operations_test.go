@@ -13,7 +13,7 @@ func TestChangesOfAKeyReachItsHome(t *testing.T) {
 	eu.admits(30)
 	root.setKey(fsm.FieldBlock, fsm.KeyRecord{BlockedUntil: fsm.Forever})
 	eu.want("a blocked key", eu.do(check("api", 1, "k")).Decisions[0].Reason, strategy.ReasonBlocked)
-	root.setKey(fsm.AllKeyFields, fsm.KeyRecord{Size: policy.Size{Limit: 40}})
+	root.setKey(fsm.AllKeyFields|fsm.FieldUnblock, fsm.KeyRecord{Size: policy.Size{Limit: 40}})
 	root.must(root.adjust(fsm.TopUp, 5))
 	eu.want("remaining at home", eu.status().Remaining, 13)
 	root.must(root.adjust(fsm.Refund, 10))
@@ -46,7 +46,7 @@ func TestBlockForTravelsWithTheKey(t *testing.T) {
 	root.want("the first request at the root", root.reasonOf(check("api", 1, "k")), strategy.ReasonBlocked)
 	root, eu := block()
 	eu.want("a stack that needs the root", eu.reasonOf(stackWith("login")), strategy.ReasonBlocked)
-	root.setKey(fsm.FieldBlock, fsm.KeyRecord{})
+	root.setKey(fsm.FieldUnblock, fsm.KeyRecord{})
 	eu.admits(1)
 }
 

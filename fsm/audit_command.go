@@ -236,9 +236,6 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	if isPolicies {
 		a.Changes, a.OmittedChanges = e.describeChanges(change)
 	}
-	if set, isSet := withoutIdempotent(c.Command).(*SetKeys); isSet && len(set.Changes) > 1 {
-		a.batch = string(appendKeyChanges(nil, set.Changes))
-	}
 	version := e.m.policyVersion
 	inner.bool() // The command is present.
 	err := inner.command().run(e.m, &inner, res)
@@ -248,6 +245,9 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	case a.changesKeys:
 		if res.First != nil || (res.Adjusted == nil || res.Adjusted.Repeated) && (res.KeysChanged == nil || res.KeysChanged.Count == 0) {
 			return nil
+		}
+		if set, isSet := withoutIdempotent(c.Command).(*SetKeys); isSet {
+			a.listChanges(set, res.KeysChanged.Ignored)
 		}
 	case res.Err != nil:
 		a.Outcome, a.refusal = AuditRefused, refusalOf(res.Err)

@@ -338,14 +338,30 @@ func (e *auditEngine) listRecords(after uint64, f func(*AuditRecord) bool) Audit
 	return stats
 }
 
-// Batch returns all changes of a SetKeys that had more than one, and otherwise nil. AuditNote.On is then the name of the
-// policy. The note itself has room for only a few changes, so a caller could hide a change behind others.
+// listChanges stores what c has changed for Batch, unless the note already says so.
+func (a *AuditRecord) listChanges(c *SetKeys, ignored []IgnoredChange) {
+	if len(c.Changes) == 1 && len(ignored) == 0 {
+		return
+	}
+	a.batch = string(c.withoutIgnored(ignored).append(nil))
+	if len(c.Changes) == 1 {
+		a.After = "" // It includes the ignored parts.
+	}
+}
+
+// Batch returns all changes of a SetKeys that had more than one or was partly ignored, and otherwise nil. Each change names
+// its policy, and lacks the ignored parts. The note itself has room for only a few changes, so a caller could hide a change
+// behind others.
 func (a *AuditRecord) Batch() []KeyChange {
 	if a.batch == "" {
 		return nil
 	}
 	r := reader{buf: []byte(a.batch)}
-	return r.keyChanges()
+	c := r.setKeys()
+	for i := range c.Changes {
+		c.Changes[i].Policy = c.PolicyOf(i)
+	}
+	return c.Changes
 }
 
 // Size returns the size of the record in a snapshot, in bytes.

@@ -207,9 +207,10 @@ func (e *boundEngine) checkLeases(p *policyState) error {
 
 // checkKeyRecords returns an error that wraps ErrExhausted unless a policy may have n more key records
 // under Settings.MaxKeyRecords. n may be 0 or negative.
-func (e *boundEngine) checkKeyRecords(p *policyState, n int) error {
+// The same command adds elsewhere records under other policies.
+func (e *boundEngine) checkKeyRecords(p *policyState, n, elsewhere int) error {
 	u, owner := &e.usage[boundKeyRecords], bound.Owner(p.Name)
-	if n <= 0 || n <= u.Room(e.limit(boundKeyRecords), owner) {
+	if n <= 0 || n <= u.Room(e.limit(boundKeyRecords)-elsewhere, owner) {
 		return nil
 	}
 	return e.refuse(boundKeyRecords, policyOwner(p.Name), u.Held(owner), u.Used())

@@ -21,7 +21,7 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	if c.IsKeyPeek() {
 		part := &c.Parts[0]
 		if p := m.policies.Get([]byte(part.Policy)); p != nil && (p.WindowOf != "" || !p.Serves(policy.Charge)) {
-			s, err := m.Keys().Describe(part.Policy, part.Key, part.Requested, now)
+			s, err := m.Keys().describe(p, part.Key, part.Requested, now)
 			if err != nil {
 				return nil, err
 			}

@@ -444,15 +444,20 @@ func (c *charging) completeDecisions() {
 	}
 }
 
-// shortenRetry corrects the retry time of a denied part, if the key's own limit expires earlier and the limit after it
-// admits the part.
+// shortenRetry corrects the retry time of a denied part, if the key's plan or exception expires earlier and the limit after
+// it admits the part.
 func (c *charging) shortenRetry(x *part) {
-	end, now := x.limit.expiresAt, c.timeOf(x)
-	if x.ownLimit > 0 || x.policy.Kind == policy.FairShare || int64(end-now) >= x.RetryAfter {
+	if x.ownLimit > 0 || x.policy.Kind == policy.FairShare {
 		return
 	}
-	if then := c.m.peekLimit(x.policy, x.key, x.requested, end); then.Allowed && then.Remaining >= x.need-x.ahead {
-		x.RetryAfter, x.Contract.RetryAfter = int64(end-now), 0
+	for end, now := x.limit.expiresAt, c.timeOf(x); end != 0 && int64(end-now) < x.RetryAfter; {
+		if then := c.m.peekLimit(x.policy, x.key, x.requested, end); then.Allowed && then.Remaining >= x.need-x.ahead {
+			x.RetryAfter, x.Contract.RetryAfter = int64(end-now), 0
+		} else if x.held != nil {
+			end = x.held.resolveLimit(x.policy, x.key, x.requested, end).expiresAt
+		} else {
+			end = c.m.resolveKey(x.policy, x.key, x.requested, end).limit.expiresAt
+		}
 	}
 }
 

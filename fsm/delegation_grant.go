@@ -197,6 +197,9 @@ func (ops delegator) exportKey(p *policyState, a *AskedKey) (_ DelegatedKey, del
 	if !ops.suitsHome(p, &s) {
 		return DelegatedKey{}, indefinitely
 	}
+	if r := m.keys.recordOf(p, []byte(a.Key), m.now); !r.IsZero() {
+		s.record = &r
+	}
 	return DelegatedKey{DelegationID{p.Name, a.Key, m.index}, s}, delay
 }
 
@@ -225,9 +228,6 @@ func (ops delegator) exportLimit(x *part) (l homeLimit, ok bool) {
 		return l, false
 	}
 	l.policy, l.ceiling = p.Name, x.unitsAtOnce()
-	if r := m.keys.recordOf(p, x.key, m.now); r != (KeyRecord{}) {
-		l.record = &r
-	}
 	if p.rate != nil {
 		m.rates.exportUsage(p, &x.resolvedKey, &l)
 	} else if !m.ledgers.exportUsage(p, &x.resolvedKey, &l) {

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -104,6 +105,8 @@ type keyState struct {
 	cost      int64
 	requested policy.Requested
 	penalty   block
+	// record is the key's record, or nil. It is never modified.
+	record *KeyRecord
 }
 
 // A homeLimit is the home's state of a key under one limit.
@@ -113,8 +116,6 @@ type homeLimit struct {
 	exact usage
 	// forgiven is what resets and refunds had given back in the window before the delegation. It is only for display.
 	forgiven escrow.Credits
-	// record is the key's record, or nil. It is never modified.
-	record *KeyRecord
 }
 
 // advance moves the limit to the window that contains now.
@@ -124,12 +125,12 @@ func (l *homeLimit) advance(p *policyState, billingDay int, now clock.Millis) {
 	}
 }
 
-// recordAt returns the key's record as it is at now.
-func (l *homeLimit) recordAt(now clock.Millis) KeyRecord {
-	if l.record == nil {
+// recordUnder returns the key's record if p is its policy, and the zero KeyRecord if p is a window.
+func (s *keyState) recordUnder(p *policyState) KeyRecord {
+	if s.record == nil || p.WindowOf != "" {
 		return KeyRecord{}
 	}
-	return l.record.At(now)
+	return *s.record
 }
 
 // limitUnder returns the state under the policy or window p, or nil.
@@ -142,17 +143,16 @@ func (s *keyState) limitUnder(p *policyState) *homeLimit {
 	return nil
 }
 
-// resolveLimit is like keyEngine.limitOf, with the records and the penalty of s. s must have a limit under p.
+// resolveLimit is like keyEngine.limitOf, with the record and the penalty of s.
 func (s *keyState) resolveLimit(p *policyState, key []byte, requested policy.Requested, now clock.Millis) keyLimit {
-	r := s.limitUnder(p).recordAt(now)
 	if p.WindowOf != "" {
 		requested.Limit = 0
-		r = p.inheritRecord(r, s.limits[0].recordAt(now))
 	}
+	l := p.limitWithRecord(key, cmp.Or(s.record, &KeyRecord{}), requested, now)
 	if p.BlockFor > 0 && now < s.penalty.until {
-		r.BlockedUntil = max(r.BlockedUntil, s.penalty.until)
+		l.blockedUntil = max(l.blockedUntil, s.penalty.until)
 	}
-	return p.limitWithRecord(key, &r, requested)
+	return l
 }
 
 // clone turns a shallow copy of a keyState into a deep one.
@@ -314,33 +314,32 @@ func appendDelegatedKey(b []byte, k *DelegatedKey) []byte {
 
 func (r *reader) delegatedKey() DelegatedKey { return DelegatedKey{r.delegationID(), r.keyState()} }
 
-// tagLimitRecord is the optional field of a homeLimit that has the key's record.
-const tagLimitRecord fieldTag = 1
+// tagKeyStateRecord is the optional field of a keyState that has the key's record.
+const tagKeyStateRecord fieldTag = 1
 
 func appendKeyState(b []byte, s *keyState) []byte {
 	b = appendStructs(b, s.limits, func(b []byte, l *homeLimit) []byte {
-		b = appendFlagField(appendNumbers(appendUsage(appendHalf(b, &l.half), &l.exact), l.forgiven), tagLimitRecord, l.record != nil)
-		if l.record != nil {
-			b = appendKeyRecord(b, l.record)
-		}
-		return b
+		return appendNumbers(appendUsage(appendHalf(b, &l.half), &l.exact), l.forgiven)
 	})
 	b = appendRequested(appendNumbers(b, s.generation, uint64(s.chargedAt), uint64(s.cost)), s.requested)
-	return appendEndOfFields(appendNumbers(b, s.penalty.until, s.penalty.retryAt))
+	b = appendFlagField(appendNumbers(b, s.penalty.until, s.penalty.retryAt), tagKeyStateRecord, s.record != nil)
+	if s.record != nil {
+		b = appendKeyRecord(b, s.record)
+	}
+	return appendEndOfFields(b)
 }
 
 func (r *reader) keyState() keyState {
 	s := keyState{
 		limits: readStructs(r, 1+policy.MaxWindows, func(r *reader) homeLimit {
-			l := homeLimit{half: r.half(), exact: r.usage(), forgiven: r.credits()}
-			if r.hasField(tagLimitRecord) {
-				l.record = new(r.keyRecord())
-				r.failOn(l.record.validate())
-			}
-			return l
+			return homeLimit{half: r.half(), exact: r.usage(), forgiven: r.credits()}
 		}),
 		generation: r.count(MaxGeneration), chargedAt: r.millis(), cost: int64(r.credits()), requested: r.requested(),
 		penalty: block{r.millis(), r.millis()},
+	}
+	if r.hasField(tagKeyStateRecord) {
+		s.record = new(r.keyRecord())
+		r.failOn(s.record.validate())
 	}
 	r.endOfFields()
 	if s.penalty.retryAt < s.penalty.until {

@@ -249,7 +249,7 @@ func (j workJournal) fillRoot() {
 	j.fill(func(key string, _ [16]byte) Command {
 		record := KeyRecord{Size: policy.Size{Limit: 10}, ExpiresAt: j.now + oneHour}
 		return &Audited{
-			Command: &SetKeys{Policy: "window", Changes: []KeyChange{{Key: key, Fields: FieldLimit | FieldExpiry, Record: record}}},
+			Command: &SetKeys{Policy: "window", Changes: []KeyChange{{Key: key, Fields: FieldLimit, Record: record}}},
 			Note:    AuditNote{Who: "ann", Role: "operator", What: "key"},
 		}
 	})

@@ -29,8 +29,8 @@ func TestEncodings(t *testing.T) {
 	exchange := &Exchange{EdgeID: "e", Incarnation: 1 << 60, Seq: 9, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 1, Want: 4}}}
 	delegated := DelegatedKey{DelegationID{"p", "k", 9}, keyState{generation: 1, chargedAt: 1500, cost: 2, limits: []homeLimit{{
 		half:  half{policy: "p", ceiling: 7, doubled: usage{units: 5}, window: escrow.Window{Start: 1000, End: 2000}, secondEnd: 3000},
-		exact: usage{units: 3}, record: &KeyRecord{Plan: "pro"},
-	}}}}
+		exact: usage{units: 3},
+	}}, record: &KeyRecord{Plan: "pro"}}}
 	batch := Batch{Format: OldestFormat, Term: 3}
 	for _, c := range []Command{
 		bootstrap, Step{To: 2000}, exchange, Policies{Put: []policy.Policy{pol}, Delete: []string{"q"}, ExpectVersion: 1}, Digest{},

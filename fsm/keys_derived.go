@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
@@ -13,21 +12,19 @@ import (
 
 // This file extends the operations on a key to the windows of its policy; see policy_derived.go.
 
-// inheritRecord returns r, the record of a key under the window p, with what from, the key's record under the window's
-// policy, says for all windows: the plan, unlimited and the billing day.
-func (p *policyState) inheritRecord(r, from KeyRecord) KeyRecord {
-	if r.Size == (policy.Size{}) && p.plans.Named(r.Plan) == nil {
-		r.Size.Unlimited, r.Plan, r.ExpiresAt = from.Size.Unlimited, from.Plan, from.ExpiresAt
+// recordOwnerOf returns the policy that has the key records for p: p itself, or the policy of which p is a window. It
+// returns nil if that policy is gone.
+func (e *keyEngine) recordOwnerOf(p *policyState) *policyState {
+	if p.WindowOf == "" {
+		return p
 	}
-	r.BillingDay = cmp.Or(r.BillingDay, from.BillingDay)
-	return r
+	return e.m.policies.Get([]byte(p.WindowOf))
 }
 
 // guaranteesRoom reports whether a key always has room for its count under p, because it has a record under p
 // or under the policy of which p is a window, or because it is delegated.
 func (e *keyEngine) guaranteesRoom(p *policyState, key []byte, now clock.Millis) bool {
-	return e.hasRecord(p, key, now) || p.WindowOf != "" && e.hasRecord(e.m.policies.Get([]byte(p.WindowOf)), key, now) ||
-		e.m.delegations.isDelegated(p, key)
+	return e.hasRecord(e.recordOwnerOf(p), key, now) || e.m.delegations.isDelegated(p, key)
 }
 
 // reportChange adds a key to Outcome.ChangedKeys, under the policy that its requests name, and under the
@@ -40,7 +37,7 @@ func (ops Keys) reportChange(p *policyState, key string) {
 }
 
 // storeForAllWindows is like store, and tells the engines of p's windows if the key's limit changes in them.
-func (ops Keys) storeForAllWindows(p *policyState, key []byte, r KeyRecord) {
+func (ops Keys) storeForAllWindows(p *policyState, key []byte, r storedKeyRecord) {
 	windows := p.windowsOf(ops.m.policies.Edit)
 	before := make([]keyLimit, len(windows))
 	for i, w := range windows {
@@ -71,7 +68,7 @@ func (ops Keys) limitsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) ([]
 			return limits[i : i+1], nil
 		}
 	}
-	return nil, fieldError("window", c.Window, "the name of a further window of policy %q", p.Name)
+	return nil, p.unknownWindow(c.Window)
 }
 
 // adjustLimits executes c under each of the limits, which limitsToAdjust has returned for the key k. amount is the
@@ -85,7 +82,7 @@ func (ops Keys) adjustLimits(limits []*policyState, k *resolvedKey, c *AdjustKey
 	}
 	amount, wait, err := ops.m.keyCounterOf(p).adjust(p, ops.keyUnder(p, k), c, ops.m.reservations.reservedUnits(p, k.key, ops.m.now))
 	if errors.Is(err, ErrUnsupported) && len(p.windows) > 0 {
-		err = fmt.Errorf("%w; to top up one of the policy's windows, name it as the policy: %s", err, bytes.Join(p.windows, []byte(", ")))
+		err = fmt.Errorf("%w; to top up one of the policy's windows, name the window: %s", err, p.listWindows())
 	}
 	if wait != nil || err != nil {
 		return 0, wait, err

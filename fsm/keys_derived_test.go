@@ -66,14 +66,14 @@ func TestChangeWithPastEndIsRefused(t *testing.T) {
 	j := newKeyJournal(t, dailyWindow)
 	before, seconds := KeyRecord{Size: policy.Size{Limit: 7}, BlockedUntil: Forever}, j.now/1000+60
 	j.set("ann", before)
-	for _, fields := range []KeyFields{FieldLimit | FieldExpiry, FieldBlock} {
-		change := KeyChange{Key: "ann", Fields: fields, Record: KeyRecord{ExpiresAt: seconds, BlockedUntil: seconds}}
+	for _, fields := range []KeyFields{FieldLimit, FieldBlock} {
+		change := KeyChange{Key: "ann", Fields: fields, Record: KeyRecord{Size: before.Size, ExpiresAt: seconds, BlockedUntil: seconds}}
 		res := j.apply(&SetKeys{Policy: "p", Changes: []KeyChange{change}}).Results[0]
-		if after := j.describe("ann").Record; res.Err == nil || after != before {
+		if after := j.describe("ann").Record; res.Err == nil || !after.Equal(before) {
 			t.Errorf("fields %b: got the error %v and the record %+v", fields, res.Err, after)
 		}
 	}
-	j.set("ann", KeyRecord{Size: before.Size, ExpiresAt: seconds}) // An import may have records that have ended.
+	j.set("ann", KeyRecord{Size: before.Size, ExpiresAt: j.now - 1}) // An import may have records that have ended.
 }
 
 func TestRefundedUnitIsDescribedAsAvailable(t *testing.T) {

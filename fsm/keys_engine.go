@@ -3,11 +3,8 @@ package fsm
 import (
 	"errors"
 	"fmt"
-	"unicode/utf8"
 
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm/internal/cow"
 	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -35,100 +32,16 @@ func newKeyEngine(m *Machine) keyEngine {
 	return keyEngine{m: m, limits: make(map[uint32]*limitCounts)}
 }
 
-const (
-	// MaxKeyNoteLen bounds KeyRecord.Note, in bytes.
-	MaxKeyNoteLen = 256
-	// Forever is the value of KeyRecord.BlockedUntil for a block that lasts until it is lifted.
-	Forever = clock.MaxInstant
-)
-
-// A KeyRecord holds the settings of one key under one policy. The zero KeyRecord stands for no record.
-// Instants are in Unix ms on the cluster clock.
-type KeyRecord struct {
-	// Size is the key's own limit. It excludes Plan.
-	Size policy.Size
-	// Plan is the name of the key's plan. It has no effect while the policy has no such plan.
-	Plan string
-	// ExpiresAt is when Size and Plan end, or 0 if they do not. A block and a billing day outlast it, so
-	// that the end of a temporary limit neither lifts a block nor moves the key's windows.
-	ExpiresAt clock.Millis
-	// BlockedUntil is the end of the key's block, Forever, or 0 if the key is not blocked.
-	BlockedUntil clock.Millis
-	// Note is free text of at most MaxKeyNoteLen bytes.
-	Note string
-	// BillingDay is the day of the month on which the key's monthly windows begin, from 1 to 31, or 0 for
-	// the policy's own windows.
-	BillingDay int
-}
-
-// At returns the record as it is at now, without a limit or a block that has ended. If that leaves only
-// the note, the whole record has ended, and At returns the zero KeyRecord.
-func (r KeyRecord) At(now clock.Millis) KeyRecord {
-	ended := false
-	if r.ExpiresAt != 0 && now >= r.ExpiresAt {
-		r.Size, r.Plan, r.ExpiresAt, ended = policy.Size{}, "", 0, true
-	}
-	if r.BlockedUntil != 0 && now >= r.BlockedUntil {
-		r.BlockedUntil, ended = 0, true
-	}
-	if ended && r == (KeyRecord{Note: r.Note}) {
-		return KeyRecord{}
-	}
-	return r
-}
-
-// end returns the instant from which At returns the zero KeyRecord, or Forever.
-func (r *KeyRecord) end() clock.Millis {
-	if last := max(r.ExpiresAt, r.BlockedUntil); last > 0 && r.At(last) == (KeyRecord{}) {
-		return last
-	}
-	return Forever
-}
-
-// validate returns an error for the first field that is out of range, whatever the policy is.
-func (r *KeyRecord) validate() error {
-	switch err := r.Size.Validate(); {
-	case err != nil:
-		return fieldError("record", r.Size, "a valid size: %v", err)
-	case r.Size.ZeroLimit:
-		return fieldError("limit", 0, "at least 1; to deny all requests, block the key")
-	case len(r.Plan) > policy.MaxPlanNameLen || !utf8.ValidString(r.Plan):
-		return fieldError("plan", abbreviate(r.Plan), "the name of a plan, at most %d bytes", policy.MaxPlanNameLen)
-	case r.Plan != "" && r.Size != policy.Size{}:
-		return fieldError("plan", r.Plan, "either a plan or a limit of the key's own, not both")
-	case r.ExpiresAt < 0 || r.ExpiresAt > clock.MaxInstant:
-		return fieldError("expires_at_ms", r.ExpiresAt, "0 to %d", clock.MaxInstant)
-	case r.BlockedUntil < 0 || r.BlockedUntil > clock.MaxInstant:
-		return fieldError("blocked_until_ms", r.BlockedUntil, "0 to %d", clock.MaxInstant)
-	case len(r.Note) > MaxKeyNoteLen || !isPrintable(r.Note):
-		return fieldError("note", abbreviate(r.Note), "at most %d bytes of UTF-8 without control characters", MaxKeyNoteLen)
-	case r.BillingDay < 0 || r.BillingDay > escrow.MaxBillingDay:
-		return fieldError("billing_day", r.BillingDay, "1 to %d", escrow.MaxBillingDay)
-	}
-	return nil
-}
-
-func appendKeyRecord(b []byte, r *KeyRecord) []byte {
-	b = appendBool(appendNumbers(b, r.Size.Limit, r.Size.Burst, int64(r.Size.Weight)), r.Size.Unlimited)
-	b = appendNumbers(appendString(b, r.Plan), r.ExpiresAt, r.BlockedUntil)
-	return appendEndOfFields(appendNumbers(appendString(b, r.Note), r.BillingDay))
-}
-
-func (r *reader) keyRecord() KeyRecord {
-	record := KeyRecord{
-		Size: policy.Size{
-			Limit: int64(r.credits()), Burst: int64(r.credits()), Weight: fair.Weight(r.count(uint64(fair.MaxWeight))), Unlimited: r.bool(),
-		},
-		Plan: r.string(policy.MaxPlanNameLen), ExpiresAt: r.millis(), BlockedUntil: r.millis(),
-		Note: r.string(MaxKeyNoteLen), BillingDay: int(r.count(escrow.MaxBillingDay)),
-	}
-	r.endOfFields()
-	return record
-}
-
-// A storedKeyRecord is a KeyRecord in its table. The record may have ended; see KeyRecord.At.
+// A storedKeyRecord is a KeyRecord in its table, with its event times. The record may have ended, or be empty.
 type storedKeyRecord struct {
-	KeyRecord
+	// Most records have no more than a plan, a limit and a billing day, and take less memory in these fields. Any other
+	// record is in full, which is never modified.
+	plan       string
+	limit      int64
+	billingDay int
+	full       *KeyRecord
+
+	events *keyEvents
 	// sketchedUntil is when the usage ends that the policy's sketch estimated for the key when it got its
 	// record, or 0. A key with a record is never counted in the sketch, so from then on the sketch holds
 	// only the usage of other keys.
@@ -136,6 +49,39 @@ type storedKeyRecord struct {
 	policy        uint32 // policyState.recordsID
 	version       versionStamp
 }
+
+// packKeyRecord returns the stored form of r.
+func packKeyRecord(r KeyRecord) storedKeyRecord {
+	if plain := (storedKeyRecord{plan: r.Plan, limit: r.Size.Limit, billingDay: r.BillingDay}); plain.unpack().Equal(r) {
+		return plain
+	}
+	return storedKeyRecord{full: new(r)}
+}
+
+// unpack returns the record, including the parts that have ended. r may be nil.
+func (r *storedKeyRecord) unpack() KeyRecord {
+	switch {
+	case r == nil:
+		return KeyRecord{}
+	case r.full != nil:
+		return *r.full
+	}
+	return KeyRecord{Plan: r.plan, Size: policy.Size{Limit: r.limit}, BillingDay: r.billingDay}
+}
+
+// end returns KeyRecord.end.
+func (r *storedKeyRecord) end() clock.Millis { return new(r.unpack()).end() }
+
+// keptUntil returns when both the record and its event times have ended.
+func (r *storedKeyRecord) keptUntil() clock.Millis {
+	if r.events == nil {
+		return r.end()
+	}
+	return max(r.end(), r.events.keptUntil)
+}
+
+// tagStoredEvents is the optional field of a storedKeyRecord that has its event times.
+const tagStoredEvents fieldTag = 1
 
 // policyOf returns the policy of a record for reading, or nil if the policy has dropped the record.
 func (e *keyEngine) policyOf(r *storedKeyRecord) *policyState {
@@ -150,18 +96,27 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	name: "key record", record: recordKeyRecord, shards: budgetShards,
 	table: func(s *state) **cow.Table[storedKeyRecord] { return &s.keys.records },
 	append: func(b []byte, key string, r *storedKeyRecord) []byte {
-		return appendNumbers(appendNumbers(appendKeyRecord(appendString(b, key), &r.KeyRecord), r.sketchedUntil), r.version)
+		b = appendNumbers(appendNumbers(appendKeyRecord(appendString(b, key), new(r.unpack())), r.sketchedUntil), r.version)
+		if r.events != nil {
+			b = appendKeyEvents(appendFlagField(b, tagStoredEvents, true), r.events)
+		}
+		return b
 	},
 	read: func(l *loader, r *reader) ([]byte, *storedKeyRecord) {
 		key, id := l.idKey(r)
-		return key, &storedKeyRecord{KeyRecord: r.keyRecord(), sketchedUntil: r.millis(), policy: id, version: r.versionStamp()}
+		x := packKeyRecord(r.keyRecord())
+		x.sketchedUntil, x.policy, x.version = r.millis(), id, r.versionStamp()
+		if r.hasField(tagStoredEvents) {
+			x.events = r.keyEvents()
+		}
+		return key, &x
 	},
 	verifiesAlone: true,
 	validate: func(m *Machine, key string, r *storedKeyRecord) error {
-		if p := m.owner(r.policy); p != nil && p.recordsID != r.policy || r.policy >= m.nextPolicy || r.KeyRecord == (KeyRecord{}) {
+		if p := m.owner(r.policy); p != nil && p.recordsID != r.policy || r.policy >= m.nextPolicy || r.keptUntil() == 0 {
 			return fmt.Errorf("key record %q is empty, or %d is not the ID of a policy", key[4:], r.policy)
 		}
-		return r.validate()
+		return new(r.unpack()).validate()
 	},
 	charge: func(m *Machine, r *storedKeyRecord) charge {
 		if p := m.keys.policyOf(r); p != nil {
@@ -171,7 +126,7 @@ var keyRecordTable = tableSpec[storedKeyRecord]{
 	},
 	expiresAt: func(m *Machine, r *storedKeyRecord) clock.Millis {
 		if p := m.keys.policyOf(r); p != nil {
-			return p.recordExpiry(r.end())
+			return p.recordExpiry(r.keptUntil())
 		}
 		return 0
 	},
@@ -200,10 +155,15 @@ func (e *keyEngine) stored(p *policyState, key []byte) *storedKeyRecord {
 // recordOf returns the record of a key at now, which is zero if the key has none. It may run
 // concurrently with itself.
 func (e *keyEngine) recordOf(p *policyState, key []byte, now clock.Millis) KeyRecord {
-	if r := e.stored(p, key); r != nil {
-		return r.At(now)
+	return e.stored(p, key).unpack().At(now)
+}
+
+// eventsOf returns the event times of a key at now, or nil. It may run concurrently with itself.
+func (e *keyEngine) eventsOf(p *policyState, key []byte, now clock.Millis) *keyEvents {
+	if r := e.stored(p, key); r != nil && now < r.keptUntil() {
+		return r.events
 	}
-	return KeyRecord{}
+	return nil
 }
 
 // hasRecord reports whether a key has a record at now. Such a key always has room for its count.
@@ -218,9 +178,9 @@ func (e *keyEngine) bypassesSketch(p *policyState, key []byte, now clock.Millis)
 	return r != nil && r.sketchedUntil <= now && now < r.end()
 }
 
-// store replaces the record of a key. It removes the record if r is zero.
-func (e *keyEngine) store(p *policyState, key []byte, r KeyRecord) {
-	next := storedKeyRecord{KeyRecord: r, policy: e.m.ensureRecordsID(p), version: e.m.currentVersion()}
+// store replaces the record and the event times of a key with those of next. It removes them if they have ended.
+func (e *keyEngine) store(p *policyState, key []byte, next storedKeyRecord) {
+	next.policy, next.version = e.m.ensureRecordsID(p), e.m.currentVersion()
 	old := e.stored(p, key)
 	switch {
 	case old != nil && e.m.now < old.end():
@@ -232,11 +192,11 @@ func (e *keyEngine) store(p *policyState, key []byte, r KeyRecord) {
 		e.count(old, -1)
 	}
 	tableKey := e.m.tableKey(p.recordsID, key)
-	if r == (KeyRecord{}) {
+	if next.keptUntil() <= e.m.now {
 		e.records.Delete(tableKey)
 		return
 	}
-	e.records.PutAt(e.records.Locate(tableKey), tableKey, &next, r.end())
+	e.records.PutAt(e.records.Locate(tableKey), tableKey, &next, next.keptUntil())
 	e.count(&next, 1)
 }
 
@@ -260,7 +220,7 @@ func (e *keyEngine) count(r *storedKeyRecord, n int) {
 	}
 	p.keyRecords += n
 	e.m.bounds.add(charge{boundKeyRecords, bound.Owner(p.Name), n})
-	e.countLimit(r, n)
+	e.countLimit(r.policy, new(r.unpack()), n)
 }
 
 // recount rebuilds the derived state from the records.

@@ -49,8 +49,13 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 			n := rapid.SampledFrom([]int64{1, 1, 2, 5, 200, strategy.MaxCost}).Draw(rt, "amount")
 			parts := []Part{{Policy: "p", Key: key, Cost: n, Requested: policy.Requested{Plan: plan}}}
 			set := func(r KeyRecord) Command {
-				return &SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: AllKeyFields, Record: r}}}
+				return &SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: AllKeyFields | FieldUnblock, Record: r}}}
 			}
+			event := &SetKeys{Changes: []KeyChange{{
+				Policy: "p", Key: key, Fields: KeyFields(rapid.IntRange(1, int(knownKeyFields)).Draw(rt, "fields")),
+				Record: KeyRecord{Plan: plan, Size: policy.Size{Limit: n}, Note: plan}, BlockFor: 700, ExpiresIn: 500,
+				EventTime: now - rapid.SampledFrom([]clock.Millis{0, 90, 600}).Draw(rt, "age"),
+			}}}
 			exchange := &Exchange{EdgeID: "e", Incarnation: 1, Session: session, Seq: uint64(step + 1)}
 			if kinds[kind][0].Guard.PerKey {
 				exchange.ConcurrencyReports = []ConcurrencyReport{{Policy: "p", Key: key}}
@@ -60,8 +65,8 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 			commands := []Command{
 				&Charge{Parts: parts}, &Charge{Parts: parts}, incurred(parts), exchange, &Admit{Policy: "p", Key: key},
 				Acquire{Policy: "p", Key: key, Ticket: TicketID{byte(step)}, N: min(n, 2), TTL: MinTicketTTL, Wait: true},
-				set(limitRecord(n)), set(KeyRecord{Plan: plan, ExpiresAt: now + 500}), set(KeyRecord{}),
-				set(KeyRecord{BlockedUntil: now + 700}),
+				set(limitRecord(n)), set(KeyRecord{Plan: plan, PlanExpiresAt: now + 500}), set(KeyRecord{}),
+				set(KeyRecord{BlockedUntil: now + 700}), event, event,
 				&AdjustKey{Policy: "p", Key: key, Kind: Reset, NoWait: true}, &AdjustKey{Policy: "p", Key: key, Kind: Refund, Amount: n},
 				Policies{Put: kinds[kind^(step&1)]},
 			}

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"strings"
@@ -33,39 +34,69 @@ type keyLimit struct {
 	name string
 	// blockedUntil is the end of the key's block, or 0 if the key is not blocked.
 	blockedUntil clock.Millis
-	// expiresAt is when the Size of the key's record ends, or 0.
+	// expiresAt is when the first of the record's plan and exceptions ends, or 0.
 	expiresAt clock.Millis
 	// billingDay is KeyRecord.BillingDay.
 	billingDay int
 	source     LimitSource
+	// ignoresPlans is true if the key's record determines the Size, whichever plan a request names.
+	ignoresPlans bool
 }
 
 // limitOf returns the limit of a key at now, on the cluster clock. It ignores a plan that the policy
 // does not have. It may run concurrently with itself.
 func (e *keyEngine) limitOf(p *policyState, key []byte, requested policy.Requested, now clock.Millis) keyLimit {
 	if p.keyRecords == 0 && p.WindowOf == "" && p.BlockFor == 0 {
-		return p.limitWithRecord(key, nil, requested)
+		return p.limitWithoutRecord(key, requested)
 	}
-	r := e.recordOf(p, key, now)
-	if p.WindowOf != "" {
-		r = p.inheritRecord(r, e.recordOf(e.m.policies.Get([]byte(p.WindowOf)), key, now))
-	}
-	r.BlockedUntil = e.endOfBlock(p, key, &r, now)
-	return p.limitWithRecord(key, &r, requested)
+	l := p.limitWithRecord(key, new(e.stored(e.recordOwnerOf(p), key).unpack()), requested, now)
+	l.blockedUntil = max(l.blockedUntil, e.m.penalties.blockedUntil(p, key, now))
+	return l
 }
 
-// limitWithRecord returns the limit of a key with the record r, which may be nil. r.BlockedUntil must include the key's penalty.
-func (p *policyState) limitWithRecord(key []byte, r *KeyRecord, requested policy.Requested) (l keyLimit) {
-	if r != nil {
-		l.Size, l.blockedUntil, l.billingDay = r.Size, r.BlockedUntil, r.BillingDay
-		if plan := p.plans.Named(r.Plan); plan != nil {
-			l.Size, l.name = plan.Size, plan.Name
-		}
-		if l.name != "" || l.Size != (policy.Size{}) {
-			l.source, l.expiresAt = FromRecord, r.ExpiresAt
-			return l
-		}
+// limitWithRecord returns the limit at now, under the policy or window p, of a key with the record r. It ignores penalties.
+func (p *policyState) limitWithRecord(key []byte, r *KeyRecord, requested policy.Requested, now clock.Millis) (l keyLimit) {
+	if plan := p.plans.Named(r.Plan); plan != nil && !hasEnded(r.PlanExpiresAt, now) {
+		l = keyLimit{Size: plan.Size, name: plan.Name, expiresAt: r.PlanExpiresAt, source: FromRecord, ignoresPlans: true}
+	} else {
+		l = p.limitWithoutRecord(key, requested)
 	}
+	l.billingDay = r.BillingDay
+	if p.WindowOf != "" {
+		w := r.exceptionIn(p.windowName())
+		l.applyException(p, policy.Size{Unlimited: r.Size.Unlimited}, r.ExpiresAt, now)
+		l.applyException(p, w.Size, w.ExpiresAt, now)
+		return l
+	}
+	l.applyException(p, r.Size, r.ExpiresAt, now)
+	if now < r.BlockedUntil {
+		l.blockedUntil = r.BlockedUntil
+	}
+	return l
+}
+
+// applyException overrides the values of l that an exception with the size s sets, unless it has ended at now.
+func (l *keyLimit) applyException(p *policyState, s policy.Size, expiresAt, now clock.Millis) {
+	isOnlyBurst := s == policy.Size{Burst: s.Burst}
+	switch {
+	case s == policy.Size{} || hasEnded(expiresAt, now), isOnlyBurst && (l.Unlimited || l.ZeroLimit):
+		return
+	case s.Unlimited:
+		l.Size = s
+	default:
+		l.Size = policy.Size{Limit: cmp.Or(s.Limit, l.Limit), Burst: cmp.Or(s.Burst, l.Burst), Weight: cmp.Or(s.Weight, l.Weight)}
+	}
+	if !isOnlyBurst || l.source == FromPolicy {
+		l.source, l.name = FromRecord, ""
+	}
+	l.ignoresPlans = l.ignoresPlans || s.Unlimited || !isOnlyBurst && (s.Burst != 0 || !p.planRates.haveBursts)
+	if l.expiresAt == 0 || hasEnded(expiresAt, l.expiresAt) {
+		l.expiresAt = expiresAt
+	}
+}
+
+// limitWithoutRecord returns the limit of a key that has no record.
+func (p *policyState) limitWithoutRecord(key []byte, requested policy.Requested) (l keyLimit) {
 	if requested.Limit > 0 {
 		l.Limit, l.source = requested.Limit, FromRequest
 	} else if plan := p.plans.Named(requested.Plan); plan != nil {
@@ -91,12 +122,11 @@ func (e *keyEngine) blockedUntil(p *policyState, key []byte, now clock.Millis) c
 	if p.keyRecords == 0 && p.BlockFor == 0 {
 		return 0
 	}
-	return e.endOfBlock(p, key, new(e.recordOf(p, key, now)), now)
-}
-
-// endOfBlock implements blockedUntil for a key with the record r. A block comes from the record or from a penalty.
-func (e *keyEngine) endOfBlock(p *policyState, key []byte, r *KeyRecord, now clock.Millis) clock.Millis {
-	return max(r.BlockedUntil, e.m.penalties.blockedUntil(p, key, now))
+	until := e.m.penalties.blockedUntil(p, key, now)
+	if end := e.stored(p, key).unpack().BlockedUntil; now < end {
+		return max(until, end)
+	}
+	return until
 }
 
 // blockedRetry is the retry time that the ThrottleKit contract reports for a denial without an end, in ms.

@@ -22,15 +22,15 @@ type limitCounts struct {
 	cachedSmallest escrow.Credits
 }
 
-// countLimit adds a record to the limitCounts of its policy if n is 1, and removes it if n is -1.
-func (e *keyEngine) countLimit(r *storedKeyRecord, n int) {
+// countLimit adds a record to the limitCounts of the policy ID if n is 1, and removes it if n is -1.
+func (e *keyEngine) countLimit(id uint32, r *KeyRecord, n int) {
 	if r.Size.Limit == 0 && r.BlockedUntil == 0 {
 		return
 	}
-	if e.limits[r.policy] == nil {
-		e.limits[r.policy] = &limitCounts{records: make(map[escrow.Credits]int)}
+	if e.limits[id] == nil {
+		e.limits[id] = &limitCounts{records: make(map[escrow.Credits]int)}
 	}
-	counts := e.limits[r.policy]
+	counts := e.limits[id]
 	if r.BlockedUntil != 0 {
 		counts.blocks += n
 	}
@@ -38,7 +38,7 @@ func (e *keyEngine) countLimit(r *storedKeyRecord, n int) {
 		counts.add(escrow.Credits(r.Size.Limit), n)
 	}
 	if len(counts.records) == 0 && counts.blocks == 0 {
-		delete(e.limits, r.policy)
+		delete(e.limits, id)
 	}
 }
 
@@ -92,6 +92,11 @@ func (ops Keys) checkAgainstMinimums(p *policyState, key string, r *KeyRecord) e
 	return checkRecordAbove(&p.Policy, max(p.minimums.Sum(ops.m.regions.rootInputs(p)), p.RegionMinimum.Of(p.smallestLimit)), key, r)
 }
 
+// checkAgainstPolicyMinimum is like checkAgainstMinimums for the minimum of a single region. It only reads.
+func checkAgainstPolicyMinimum(p *policyState, key string, r *KeyRecord) error {
+	return checkRecordAbove(&p.Policy, p.RegionMinimum.Of(p.smallestLimit), key, r)
+}
+
 // checkRecordAbove implements checkAgainstMinimums for minimums that add up to guaranteed credits.
 func checkRecordAbove(p *policy.Policy, guaranteed escrow.Credits, key string, r *KeyRecord) error {
 	var problem string
@@ -135,7 +140,7 @@ func (e *keyEngine) checkPolicyChange(c Policies) error {
 	}
 	for key, r := range e.records.Sorted() {
 		if q, p := raised[r.policy], e.policyOf(r); q != nil && p != nil && e.m.now < p.recordExpiry(r.end()) {
-			if err := checkRecordAbove(q, guaranteed[r.policy], key[4:], new(r.At(e.m.now))); err != nil {
+			if err := checkRecordAbove(q, guaranteed[r.policy], key[4:], new(r.unpack().At(e.m.now))); err != nil {
 				return fmt.Errorf("put: a key record contradicts the policy: %w", err)
 			}
 		}

@@ -36,7 +36,7 @@ func (e *keyEngine) countPlanRecords(changes []plannedChange) {
 		if c == nil || e.policyOf(r) == nil {
 			continue
 		}
-		if plan := r.At(e.m.now).Plan; c.before.Plans.Has(plan) && !c.after.Plans.Has(plan) {
+		if plan := r.unpack().At(e.m.now).Plan; c.before.Plans.Has(plan) && !c.after.Plans.Has(plan) {
 			c.planRecords++
 		}
 	}

@@ -2,58 +2,39 @@ package fsm
 
 import (
 	"cmp"
-	"encoding/binary"
 	"fmt"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
-// MaxKeyChanges bounds the changes in one SetKeys, so that the command fits into a log entry.
-const MaxKeyChanges = 1000
+// These constants bound the changes in one SetKeys and their encoded size, so that the command fits into a log entry
+// together with its audit note.
+const (
+	MaxKeyChanges   = 1000
+	maxSetKeysBytes = MaxEntryBytes - 8<<10
+)
 
-// SetKeys is the command that changes the records of keys under one policy, all of them or none. The keys
+// SetKeys is the command that changes the records of keys under any policies, all of them or none. The keys
 // keep their counts. The leases of a key whose limit or block changes are recalled.
 //
 // It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy does not count keys,
 // ErrExhausted at Settings.MaxKeyRecords, ErrRegion if a record contradicts the regions' guaranteed
 // minimums, ErrForward in a region that has inherited the policy, or a FieldError.
 type SetKeys struct {
+	// Policy is the policy of the changes that name none.
 	Policy string
 	// Changes has 1 to MaxKeyChanges elements, which apply from the first to the last.
 	Changes []KeyChange
 }
 
-// A KeyChange replaces some fields of one key's record. A record in which no field is set is removed.
-type KeyChange struct {
-	Key string
-	// Fields selects the fields to copy from Record. It must not be 0.
-	Fields KeyFields
-	Record KeyRecord
-	// BlockFor and ExpiresIn, if they are not 0, set Record.BlockedUntil and Record.ExpiresAt to this many
-	// ms after the command is applied. Unlike an instant that a node computes, they are the same in a retry.
-	BlockFor, ExpiresIn clock.Millis
-}
-
-// KeyFields is a set of fields of a KeyRecord.
-type KeyFields uint8
-
-const (
-	// FieldLimit stands for Size and Plan together, so that a new plan replaces an earlier limit.
-	FieldLimit KeyFields = 1 << iota
-	FieldExpiry
-	FieldBlock
-	FieldNote
-	FieldBillingDay
-
-	// AllKeyFields replaces the whole record.
-	AllKeyFields KeyFields = 1<<iota - 1
-)
-
 // KeysChanged is the response to a SetKeys.
 type KeysChanged struct {
 	// Count is the number of keys whose record is different than before.
 	Count int
+	// Ignored has an element for each change that was ignored wholly or in part, in their order.
+	Ignored []IgnoredChange
 }
 
 // A ChangedKey names a key whose record or count was changed by a SetKeys or an AdjustKey. Cached
@@ -68,12 +49,18 @@ func (c *SetKeys) Validate() error {
 		return fieldError("changes", fmt.Sprintf("%d of them", n), "1 to %d", MaxKeyChanges)
 	}
 	for i := range c.Changes {
-		if err := c.Changes[i].validate(); err != nil {
+		if err := cmp.Or(c.Changes[i].validate(), checkPolicyName(c.PolicyOf(i))); err != nil {
 			return c.ErrorAt(i, err)
 		}
 	}
-	return checkPolicyName(c.Policy)
+	if size := len(c.append(nil)); size > maxSetKeysBytes {
+		return fieldError("changes", size, "at most %d bytes in all; send fewer at once", maxSetKeysBytes)
+	}
+	return checkPolicyName(cmp.Or(c.Policy, c.PolicyOf(0)))
 }
+
+// PolicyOf returns the name of the policy of the change with the index i.
+func (c *SetKeys) PolicyOf(i int) string { return cmp.Or(c.Changes[i].Policy, c.Policy) }
 
 // ErrorAt adds the position and the key of a change to its error, unless it is the only change.
 func (c *SetKeys) ErrorAt(i int, err error) error {
@@ -83,37 +70,21 @@ func (c *SetKeys) ErrorAt(i int, err error) error {
 	return fmt.Errorf("changes[%d], key %q: %w", i, abbreviate(c.Changes[i].Key), err)
 }
 
-func (c *KeyChange) validate() error {
-	switch {
-	case c.Fields == 0 || c.Fields > AllKeyFields:
-		return fieldError("update_mask", c.Fields, "at least one field of the record to change")
-	case c.BlockFor < 0 || c.BlockFor > clock.MaxInstant:
-		return fieldError("block_for_ms", c.BlockFor, "1 to %d", clock.MaxInstant)
-	case c.ExpiresIn < 0 || c.ExpiresIn > clock.MaxInstant:
-		return fieldError("expires_in_ms", c.ExpiresIn, "1 to %d", clock.MaxInstant)
-	}
-	return cmp.Or(checkKey("key", c.Key), c.Record.validate())
-}
-
 func (c *SetKeys) append(b []byte) []byte {
-	return appendKeyChanges(appendString(b, c.Policy), c.Changes)
+	return appendStructs(appendString(b, c.Policy), c.Changes, appendKeyChange)
 }
 
-func appendKeyChanges(b []byte, changes []KeyChange) []byte {
-	return appendStructs(b, changes, func(b []byte, x *KeyChange) []byte {
-		b = append(appendString(b, x.Key), byte(x.Fields))
-		return appendNumbers(appendKeyRecord(b, &x.Record), x.BlockFor, x.ExpiresIn)
-	})
+func (r *reader) setKeys() *SetKeys {
+	return &SetKeys{Policy: r.policyName(), Changes: readStructs(r, MaxKeyChanges, (*reader).keyChange)}
 }
 
-func (r *reader) setKeys() *SetKeys { return &SetKeys{Policy: r.policyName(), Changes: r.keyChanges()} }
-
-func (r *reader) keyChanges() []KeyChange {
-	return readStructs(r, MaxKeyChanges, func(r *reader) KeyChange {
-		return KeyChange{
-			Key: string(r.key()), Fields: KeyFields(r.u8()), Record: r.keyRecord(), BlockFor: r.millis(), ExpiresIn: r.millis(),
-		}
-	})
+// withoutIgnored returns c without the parts of its changes that were ignored.
+func (c *SetKeys) withoutIgnored(ignored []IgnoredChange) *SetKeys {
+	rest := &SetKeys{Policy: c.Policy, Changes: slices.Clone(c.Changes)}
+	for _, x := range ignored {
+		x.removeFrom(&rest.Changes[x.Index])
+	}
+	return rest
 }
 
 var setKeysCommand = allowAudited(allowIdempotent(newCommandSpec(KindSetKeys, (*reader).setKeys, asCommand,
@@ -121,163 +92,156 @@ var setKeysCommand = allowAudited(allowIdempotent(newCommandSpec(KindSetKeys, (*
 
 var keysChangedReply = replyCodec{
 	matches: func(r *Result) bool { return r.KeysChanged != nil },
-	append:  func(b []byte, r *Result) []byte { return binary.AppendUvarint(b, uint64(r.KeysChanged.Count)) },
-	read:    func(r *reader, res *Result) { res.KeysChanged = &KeysChanged{Count: int(r.count(MaxKeyChanges))} },
+	append: func(b []byte, r *Result) []byte {
+		return appendStructs(appendNumbers(b, r.KeysChanged.Count), r.KeysChanged.Ignored, appendIgnoredChange)
+	},
+	read: func(r *reader, res *Result) {
+		res.KeysChanged = &KeysChanged{Count: int(r.count(MaxKeyChanges)), Ignored: readStructs(r, MaxKeyChanges, (*reader).ignoredChange)}
+	},
 }
 
-// applyTo returns the record r after the change, which is applied at now.
-func (c *KeyChange) applyTo(r KeyRecord, now clock.Millis) KeyRecord {
-	if c.Fields&FieldLimit != 0 {
-		// A new limit is permanent unless the change says otherwise, even if the earlier one was not.
-		r.Size, r.Plan, r.ExpiresAt = c.Record.Size, c.Record.Plan, 0
-	}
-	if c.Fields&FieldExpiry != 0 {
-		r.ExpiresAt = c.Record.ExpiresAt
-		if c.ExpiresIn > 0 {
-			r.ExpiresAt = min(now+c.ExpiresIn, Forever)
-		}
-	}
-	if c.Fields&FieldBlock != 0 {
-		r.BlockedUntil = c.Record.BlockedUntil
-		if c.BlockFor > 0 {
-			r.BlockedUntil = min(now+c.BlockFor, Forever)
-		}
-	}
-	if c.Fields&FieldNote != 0 {
-		r.Note = c.Record.Note
-	}
-	if c.Fields&FieldBillingDay != 0 {
-		r.BillingDay = c.Record.BillingDay
-	}
-	return r.At(now)
-}
-
-// A recordUpdate is the effect of all changes of a SetKeys on one key.
+// A recordUpdate is the effect of all changes of a SetKeys on one key under one policy.
 type recordUpdate struct {
-	key           string
-	before, after KeyRecord
-	// setsBlock is true if a change has FieldBlock. Clearing that field also lifts a block of policy.Policy.BlockFor.
-	setsBlock bool
+	policy               *policyState
+	key                  string
+	before, after        KeyRecord
+	eventsBefore, events *keyEvents
+	// unblocks is true if a change has FieldUnblock.
+	unblocks bool
+}
+
+// needsStore reports whether the record or its event times may have changed.
+func (u *recordUpdate) needsStore() bool {
+	return !u.after.Equal(u.before) || u.events != u.eventsBefore
+}
+
+// pack returns the stored form of the update's result.
+func (u *recordUpdate) pack() storedKeyRecord {
+	r := packKeyRecord(u.after)
+	r.events = u.events
+	return r
+}
+
+// addChange applies a valid change to u at now, and returns the parts that it has ignored. After an error, u is invalid.
+func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (IgnoredChange, error) {
+	p, c := u.policy, requested.resolve(u.policy, now)
+	ignored := u.events.findIgnored(&c)
+	ignored.removeFrom(&c)
+	if err := cmp.Or(requested.checkInstants(now), c.checkSuits(p)); err != nil {
+		return ignored, err
+	}
+	r := c.applyTo(p, u.after)
+	if r.Plan == "" && (r.PlanExpiresAt != 0 || c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry) {
+		return ignored, fieldError("plan", "", "a plan for the expiry; to change the expiry of an exception, set the exception again")
+	}
+	if requested.IsUnset() && ignored.LatestEvent == 0 && r.hasOnlyNote() && !u.events.find(FieldNote, "").supersedes(c.EventTime) {
+		r.Note = "" // A note outlasts neither an expiry nor this change by itself; see KeyRecord.At.
+	}
+	u.after, u.events, u.unblocks = r.At(now), u.events.withChange(p, &c, now), u.unblocks || c.Fields&FieldUnblock != 0
+	return ignored, nil
 }
 
 // setKeys executes a SetKeys.
 func (ops Keys) setKeys(c *SetKeys) Result {
-	p := ops.m.policies.Edit([]byte(c.Policy))
-	if err := cmp.Or(checkCountsKeys(p, c.Policy), c.Validate()); err != nil {
-		return Result{Err: err}
+	updates, ignored, err := ops.planUpdates(c, false)
+	if err == nil {
+		err = ops.checkRoomFor(updates)
 	}
-	updates, err := ops.planUpdates(p, c)
 	if err != nil {
 		return Result{Err: err}
 	}
-	changed := new(KeysChanged)
+	changed := &KeysChanged{Ignored: ignored}
 	for _, u := range updates {
-		key := []byte(u.key)
-		liftsPenalty := u.setsBlock && u.after.BlockedUntil == 0 && p.BlockFor > 0
-		if u.after != u.before || liftsPenalty { // Only its home knows whether a delegated key has a penalty.
-			ops.m.delegations.recallForChange(p, key, liftsPenalty)
+		if ops.applyUpdate(u) {
+			ops.reportChange(u.policy, u.key)
+			changed.Count++
 		}
-		unblocked := liftsPenalty && ops.m.penalties.liftBlock(p, key)
-		if u.after == u.before && !unblocked {
-			continue
-		}
-		before := ops.m.keys.limitOf(p, key, policy.Requested{}, ops.m.now)
-		ops.storeForAllWindows(p, key, u.after)
-		if u.after.Size != u.before.Size || u.after.Plan != u.before.Plan || u.after.ExpiresAt != u.before.ExpiresAt ||
-			u.after.BlockedUntil != u.before.BlockedUntil {
-			ops.m.keyCounterOf(p).limitChanged(p, key, &before)
-		}
-		ops.reportChange(p, u.key)
-		changed.Count++
 	}
 	return Result{ResultDetails: ResultDetails{KeysChanged: changed}}
 }
 
-// CheckChanges returns the error with which the machine would refuse c, if each change is taken by itself
-// and there is room for the records. It considers the policy's regionMinimum, but not the minimums that
-// regions still have from an earlier version of the policy. c may have no changes.
+// applyUpdate stores an update, and reports whether it has changed more than the key's event times.
+func (ops Keys) applyUpdate(u *recordUpdate) bool {
+	p, key := u.policy, []byte(u.key)
+	isChanged, liftsPenalty := !u.after.Equal(u.before), u.unblocks && p.BlockFor > 0
+	if isChanged || liftsPenalty { // Only its home knows whether a delegated key has a penalty.
+		ops.m.delegations.recallForChange(p, key, liftsPenalty)
+	}
+	unblocked := liftsPenalty && ops.m.penalties.liftBlock(p, key)
+	if u.needsStore() {
+		before := ops.m.keys.limitOf(p, key, policy.Requested{}, ops.m.now)
+		ops.storeForAllWindows(p, key, u.pack())
+		if !u.after.hasOwnLimitOf(&u.before) {
+			ops.m.keyCounterOf(p).limitChanged(p, key, &before)
+		}
+	}
+	return isChanged || unblocked
+}
+
+// CheckChanges returns the error with which the machine would refuse c, if there is room for the records. It considers
+// a policy's regionMinimum, but not the minimums that regions still have from an earlier version of the policy. c may
+// have no changes.
 func (ops Keys) CheckChanges(c *SetKeys) error {
-	p := ops.m.policies.Get([]byte(c.Policy))
-	if err := checkCountsKeys(p, c.Policy); err != nil || len(c.Changes) == 0 {
-		return err
+	if len(c.Changes) == 0 {
+		return checkCountsKeys(ops.m.policies.Get([]byte(c.Policy)), c.Policy)
 	}
+	_, _, err := ops.planUpdates(c, true)
+	return err
+}
+
+// planUpdates returns one update for each policy and key that c names, or the reason why c must be refused. It changes
+// nothing. If onlyReads is true, it may run concurrently with itself, and the updates cannot be applied.
+func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ignored []IgnoredChange, _ error) {
 	if err := c.Validate(); err != nil {
-		return err
+		return nil, nil, err
 	}
+	lookUp, checkMinimums := ops.m.policies.Edit, ops.checkAgainstMinimums
+	if onlyReads {
+		lookUp, checkMinimums = ops.m.policies.Get, checkAgainstPolicyMinimum
+	}
+	byKey, now := make(map[ChangedKey]*recordUpdate, len(c.Changes)), ops.m.now
 	for i := range c.Changes {
-		change := &c.Changes[i]
-		after := change.applyTo(ops.m.keys.recordOf(p, []byte(change.Key), ops.m.now), ops.m.now)
-		if err := ops.checkChange(p, change, &after); err != nil {
-			return c.ErrorAt(i, err)
-		}
-	}
-	return nil
-}
-
-// planUpdates returns one update for each key that c names, or the reason why c must be refused. It
-// changes nothing.
-func (ops Keys) planUpdates(p *policyState, c *SetKeys) ([]recordUpdate, error) {
-	updates, places := make([]recordUpdate, 0, len(c.Changes)), make(map[string]int, len(c.Changes))
-	for i := range c.Changes {
-		change := &c.Changes[i]
-		if _, known := places[change.Key]; !known {
-			r := ops.m.keys.recordOf(p, []byte(change.Key), ops.m.now)
-			places[change.Key], updates = len(updates), append(updates, recordUpdate{key: change.Key, before: r, after: r})
-		}
-		u := &updates[places[change.Key]]
-		u.after, u.setsBlock = change.applyTo(u.after, ops.m.now), u.setsBlock || change.Fields&FieldBlock != 0
-		if err := cmp.Or(ops.checkAgainstMinimums(p, u.key, &u.after), ops.checkChange(p, change, &u.after)); err != nil {
-			return nil, c.ErrorAt(i, err)
-		}
-	}
-	added := 0 // NB: The table may still hold a record that has ended, which an update replaces.
-	for _, u := range updates {
-		switch isStored := ops.m.keys.stored(p, []byte(u.key)) != nil; {
-		case u.after == u.before:
-		case !isStored:
-			added++
-		case u.after == KeyRecord{}:
-			added--
-		}
-	}
-	if err := ops.m.bounds.checkKeyRecords(p, added); err != nil {
-		return nil, fmt.Errorf("there is no room for %d more key records: %w", added, err)
-	}
-	return updates, nil
-}
-
-// checkChange returns an error if a change does not suit the policy. after is the record that results
-// from it. Fields that the change leaves alone are not checked, because the policy may have changed since
-// they were set, and that must not prevent a block. checkChange may run concurrently with itself.
-func (ops Keys) checkChange(p *policyState, c *KeyChange, after *KeyRecord) error {
-	if c.Fields&FieldLimit != 0 {
-		if err := p.checkPlan(c.Record.Plan); err != nil {
-			return err
-		}
-		if size := c.Record.Size; size != (policy.Size{}) {
-			if err := p.CheckSize(size); err != nil {
-				return fieldError("record", size, "a size that suits policy %q: %v", p.Name, err)
+		id := ChangedKey{c.PolicyOf(i), c.Changes[i].Key}
+		if byKey[id] == nil {
+			p := lookUp([]byte(id.Policy))
+			if err := checkCountsKeys(p, id.Policy); err != nil {
+				return nil, nil, err
 			}
+			r, events := ops.m.keys.recordOf(p, []byte(id.Key), now), ops.m.keys.eventsOf(p, []byte(id.Key), now)
+			byKey[id] = &recordUpdate{policy: p, key: id.Key, before: r, after: r, eventsBefore: events, events: events}
+			all = append(all, byKey[id])
+		}
+		u := byKey[id]
+		x, err := u.addChange(&c.Changes[i], now)
+		if err := cmp.Or(err, checkMinimums(u.policy, u.key, &u.after)); err != nil {
+			return nil, nil, c.ErrorAt(i, err)
+		}
+		if x.LatestEvent != 0 {
+			x.Index = i
+			ignored = append(ignored, x)
 		}
 	}
-	if c.Fields&FieldBillingDay != 0 && c.Record.BillingDay != 0 && !p.acceptsBillingDays() {
-		const want = "none, unless policy %q has period: month and billingDays: true"
-		return fieldError("billing_day", c.Record.BillingDay, want, p.Name)
-	}
-	return cmp.Or(c.checkInstants(ops.m.now), checkRecordAbove(&p.Policy, p.RegionMinimum.Of(p.smallestLimit), c.Key, after))
+	return all, ignored, nil
 }
 
-// checkInstants returns an error if the change sets an end that has passed at now, such as a time in seconds.
-// It would silently remove the key's limit or block. A whole record may have such an end, so that an old
-// export can be imported.
-func (c *KeyChange) checkInstants(now clock.Millis) error {
-	const want = "a Unix time in milliseconds that is later than now, %d"
-	switch r := &c.Record; {
-	case c.Fields == AllKeyFields:
-	case c.Fields&FieldExpiry != 0 && r.ExpiresAt != 0 && r.ExpiresAt <= now:
-		return fieldError("expires_at_ms", r.ExpiresAt, want, now)
-	case c.Fields&FieldBlock != 0 && r.BlockedUntil != 0 && r.BlockedUntil <= now:
-		return fieldError("blocked_until_ms", r.BlockedUntil, want, now)
+// checkRoomFor returns an error if there is no room for the records that the updates add.
+func (ops Keys) checkRoomFor(updates []*recordUpdate) error {
+	added, total := map[string]int{}, 0
+	for _, u := range updates {
+		n := 0 // NB: The table may still hold a record that has ended, which an update replaces.
+		if u.needsStore() && ops.m.keys.stored(u.policy, []byte(u.key)) != nil {
+			n--
+		}
+		if u.needsStore() && ops.m.now < new(u.pack()).keptUntil() {
+			n++
+		}
+		added[u.policy.Name], total = added[u.policy.Name]+n, total+n
+	}
+	for _, u := range updates {
+		n := added[u.policy.Name]
+		if err := ops.m.bounds.checkKeyRecords(u.policy, n, total-n); err != nil {
+			return fmt.Errorf("there is no room for %d more key records: %w", n, err)
+		}
 	}
 	return nil
 }

@@ -58,7 +58,7 @@ func TestKeysAgreeWithOneCounter(t *testing.T) {
 			},
 			"plan": func(rt *rapid.T) {
 				key, c, _ := pick(rt)
-				set(key, FieldLimit, KeyRecord{Plan: "pro"})
+				set(key, FieldPlan|FieldLimit, KeyRecord{Plan: "pro"})
 				c.limit = 25
 			},
 			"block": func(rt *rapid.T) {
@@ -68,7 +68,7 @@ func TestKeysAgreeWithOneCounter(t *testing.T) {
 			},
 			"unset": func(rt *rapid.T) {
 				key, c, _ := pick(rt)
-				set(key, AllKeyFields, KeyRecord{})
+				set(key, AllKeyFields|FieldUnblock, KeyRecord{})
 				c.limit, c.blocked = policyLimit, false
 			},
 			"top up": func(rt *rapid.T) {

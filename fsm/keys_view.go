@@ -55,7 +55,7 @@ func (u *KeyUsage) isInUse() bool {
 // A KeyStatus describes one key at one instant.
 type KeyStatus struct {
 	Key string
-	// Record is zero if the key has none.
+	// Record is zero if the key has none, and in the elements of Windows. It lacks the windows that the policy no longer has.
 	Record KeyRecord
 	// Source says where the limit comes from. Plan or Pattern names its origin, if that is one.
 	Source        LimitSource
@@ -89,7 +89,7 @@ type KeyStatus struct {
 
 // IsKnown reports whether the policy has any state of the key, in any of its windows. Otherwise s is the status of any new key.
 func (s *KeyStatus) IsKnown() bool {
-	return s.Record != KeyRecord{} || s.BlockedUntil != 0 || s.Home != KeyHome{} || s.isInUse() || s.Reserved != 0 || s.Waiting != 0 ||
+	return !s.Record.IsZero() || s.BlockedUntil != 0 || s.Home != KeyHome{} || s.isInUse() || s.Reserved != 0 || s.Waiting != 0 ||
 		slices.ContainsFunc(s.Windows, func(w KeyStatus) bool { return w.IsKnown() })
 }
 
@@ -123,7 +123,15 @@ func (m *Machine) Keys() Keys { return Keys{m} }
 // inherited the policy and is not the key's home.
 func (ops Keys) Describe(policyName, key string, requested policy.Requested, now clock.Millis) (KeyStatus, error) {
 	p := ops.m.policies.Get([]byte(policyName))
-	err := cmp.Or(checkCountsKeys(p, policyName), checkKey("key", key))
+	if err := checkCountsKeys(p, policyName); err != nil && !errors.Is(err, ErrForward) {
+		return KeyStatus{}, err
+	}
+	return ops.describe(p, key, requested, now)
+}
+
+// describe implements Describe for a policy, or for the derived policy of a window.
+func (ops Keys) describe(p *policyState, key string, requested policy.Requested, now clock.Millis) (KeyStatus, error) {
+	err := cmp.Or(checkLimitCountsKeys(p, p.Name), checkKey("key", key))
 	now = max(now, ops.m.now)
 	if errors.Is(err, ErrForward) && p.checkRequested(requested) == nil {
 		if at, isHeld := ops.m.timeOfKey(p, []byte(key), now); isHeld {
@@ -154,7 +162,7 @@ func (ops Keys) statusOf(p *policyState, key []byte, requested policy.Requested,
 	s := ops.statusUnderLimit(&test.parts[0], now)
 	for i := 1; i < len(test.parts); i++ {
 		window := ops.statusUnderLimit(&test.parts[i], now)
-		window.Window = strings.TrimPrefix(test.parts[i].policy.Name, p.Name+policy.WindowSeparator)
+		window.Window = test.parts[i].policy.windowName()
 		s.Windows = append(s.Windows, window)
 	}
 	return s
@@ -169,7 +177,7 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 		Reserved: ops.m.reservations.reservedUnits(p, k.key, now), Decision: x.Decision,
 	}
 	if k.held != nil {
-		s.Record, s.KeyUsage = k.held.limitUnder(p).recordAt(now), ops.m.homes.usageOf(p, k, now)
+		s.Record, s.KeyUsage = k.held.recordUnder(p).At(now), ops.m.homes.usageOf(p, k, now)
 		s.Home = KeyHome{IsHere: true, ReportedAt: now}
 	} else {
 		s.Record, s.KeyUsage, s.Home = ops.m.keys.recordOf(p, k.key, now), counter.usageOf(p, k, now), ops.m.delegations.homeOf(p, k.key)
@@ -178,6 +186,7 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 	if p.IsBalance() {
 		s.ResetAt = hideNoEnd(s.ResetAt)
 	}
+	s.Record.removeWindows(func(w WindowException) bool { return p.windowNamed(w.Window) == nil })
 	if s.Source == FromPattern {
 		s.Pattern = k.limit.name
 	} else {

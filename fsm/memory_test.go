@@ -61,7 +61,7 @@ func TestMemoryPerKeyRecord(t *testing.T) {
 			c := &SetKeys{Policy: "api"}
 			for i := range MaxKeyChanges {
 				key := fmt.Sprintf("user-%010d", first+i)
-				c.Changes = append(c.Changes, KeyChange{Key: key, Fields: FieldLimit, Record: KeyRecord{Plan: "pro"}})
+				c.Changes = append(c.Changes, KeyChange{Key: key, Fields: FieldPlan, Record: KeyRecord{Plan: "pro"}})
 			}
 			if err := j.apply(c).Results[0].Err; err != nil {
 				t.Fatal(err)

@@ -221,7 +221,8 @@ func (img *KeyImage) key(m *Machine) []byte { return m.tableKey(img.PolicyID, []
 func (img *KeyImage) exists() bool { return img.Exists }
 
 func (img *KeyImage) load(m *Machine, r *storedKeyRecord) error {
-	*r = storedKeyRecord{KeyRecord: img.KeyRecord, policy: img.PolicyID}
+	*r = packKeyRecord(img.KeyRecord)
+	r.policy = img.PolicyID
 	if m.names[img.PolicyID] == "" {
 		return fmt.Errorf("policy %d: %w", img.PolicyID, ErrUnknownPolicy)
 	}
@@ -231,7 +232,7 @@ func (img *KeyImage) load(m *Machine, r *storedKeyRecord) error {
 func (img *KeyImage) save(m *Machine, r *storedKeyRecord) error {
 	img.Exists, img.KeyRecord = r != nil && m.keys.policyOf(r) != nil, KeyRecord{}
 	if img.Exists {
-		img.KeyRecord = r.KeyRecord
+		img.KeyRecord = r.unpack()
 	}
 	return nil
 }

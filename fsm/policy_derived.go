@@ -3,14 +3,15 @@ package fsm
 import (
 	"cmp"
 	"slices"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/policy"
 )
 
 // Each window of a policy (policy.Windows) is counted under a derived policy, which has its own
 // policyState, so that the engines need not know about windows. Derived policies are added, changed and
-// deleted only together with their policy, and Machine.Policies does not list them. Operations on keys
-// may name a derived policy, but requests may not. charge_derived.go decides the requests.
+// deleted only together with their policy, and Machine.Policies does not list them. Only a peek may
+// name a derived policy. charge_derived.go decides the requests.
 
 // isListed reports whether p is a policy that an operator has applied and not deleted.
 func (p *policyState) isListed() bool { return !p.deleted && p.WindowOf == "" }
@@ -33,6 +34,35 @@ func (p *policyState) windowsOf(lookUp func(name []byte) *policyState) (all []*p
 		}
 	}
 	return all
+}
+
+// windowName returns the name that the derived policy p has among the windows of its policy.
+func (p *policyState) windowName() string {
+	return strings.TrimPrefix(strings.TrimPrefix(p.Name, p.WindowOf), policy.WindowSeparator)
+}
+
+// windowNamed returns the definition of one of p's further windows, or nil.
+func (p *policyState) windowNamed(name string) *policy.Policy {
+	for i := range p.Windows {
+		if p.Windows[i].Name == name {
+			return &p.Windows[i]
+		}
+	}
+	return nil
+}
+
+// listWindows returns the names of p's further windows, for an error message.
+func (p *policyState) listWindows() string {
+	var names []string
+	for i := range p.Windows {
+		names = append(names, p.Windows[i].Name)
+	}
+	return cmp.Or(strings.Join(names, ", "), "none")
+}
+
+// unknownWindow returns the FieldError for a name that is not that of a further window of p.
+func (p *policyState) unknownWindow(name string) error {
+	return fieldError("window", abbreviate(name), "a further window of policy %q, which has: %s", p.Name, p.listWindows())
 }
 
 // withWindows returns c with the changes of derived policies that it implies.

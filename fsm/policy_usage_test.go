@@ -398,9 +398,9 @@ func TestPlanCountsKeysThatAJoinedCounterDenies(t *testing.T) {
 func TestRemovingAPlanNeedsConsent(t *testing.T) {
 	j := newChangeJournal(t, "limit: 10, period: 1d, plans: {pro: {limit: 1000}, team: {limit: 100}, unused: {}}")
 	for key, r := range map[string]KeyRecord{
-		"ann": {Plan: "pro"}, "bob": {Plan: "pro"}, "cy": {Plan: "team"}, "expired": {Plan: "pro", ExpiresAt: j.now + 1},
+		"ann": {Plan: "pro"}, "bob": {Plan: "pro"}, "cy": {Plan: "team"}, "expired": {Plan: "pro", PlanExpiresAt: j.now + 1},
 	} {
-		j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldLimit | FieldExpiry, Record: r}}})
+		j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldLimit | FieldPlan, Record: r}}})
 	}
 	j.spend("ann", 50)
 	j.now++

@@ -38,7 +38,7 @@ func (j keyJournal) run(c Command) Result {
 
 func (j keyJournal) set(key string, r KeyRecord) {
 	j.t.Helper()
-	j.run(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: AllKeyFields, Record: r}}})
+	j.run(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: AllKeyFields | FieldUnblock, Record: r, AllowsEnded: true}}})
 }
 
 func (j keyJournal) adjust(key string, kind AdjustKind, amount int64) escrow.Credits {
@@ -121,7 +121,7 @@ func TestRatesKeepOneCount(t *testing.T) {
 		j.set("trial:ann", limitRecord(22))
 		j.expect("trial:ann", "", 99, 2)
 
-		j.set("brief", KeyRecord{Plan: "pro", ExpiresAt: j.now + 1000})
+		j.set("brief", KeyRecord{Plan: "pro", PlanExpiresAt: j.now + 1000})
 		j.expect("brief", "", 7, 7)
 		j.wait(1000)
 		j.expect("brief", "", 99, 3)

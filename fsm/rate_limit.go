@@ -26,7 +26,7 @@ type keyRate struct {
 // allocates when the limit is not the policy's, and may run concurrently with itself.
 func (p *policyState) rateOf(l *keyLimit, b *strategy.Builder) keyRate {
 	return keyRate{
-		counter: p.resizedRate(l.Size, b), unlimited: l.Unlimited, admitsNothing: l.ZeroLimit, ignoresPlans: l.source == FromRecord,
+		counter: p.resizedRate(l.Size, b), unlimited: l.Unlimited, admitsNothing: l.ZeroLimit, ignoresPlans: l.ignoresPlans,
 	}
 }
 
@@ -107,12 +107,15 @@ func (r keyRate) peek(s *strategy.State, now int64) strategy.Decision {
 type planRates struct {
 	// largest admits the most units at once, and slowest gives units back at the lowest rate.
 	largest, slowest strategy.Strategy
+	// haveBursts is true if a plan sets a burst.
+	haveBursts bool
 }
 
 // findPlanRates returns the planRates of a policy whose rate is set.
 func (p *policyState) findPlanRates() (r planRates) {
 	for _, size := range p.Plans.All() {
 		plan := p.resizedRate(size, nil)
+		r.haveBursts = r.haveBursts || size.Burst != 0
 		if r.largest == nil || plan.Limit() > r.largest.Limit() {
 			r.largest = plan
 		}

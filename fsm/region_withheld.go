@@ -107,7 +107,7 @@ func (s *shortKeySearch) scan(p *policyState, n escrow.Credits) (keys region.Key
 		k := s.m.plainKey(p, []byte(key))
 		u := counter.usageOf(p, k, s.m.now)
 		left := u.Remaining - u.Leased
-		if u.Limit > smallestPlan && k.limit.source != FromRecord {
+		if u.Limit > smallestPlan && !k.limit.ignoresPlans {
 			left -= u.Limit - smallestPlan // The key's requests may name that plan.
 		}
 		if left < n {

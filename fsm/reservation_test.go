@@ -226,7 +226,7 @@ func (x *reservationModel) reset() {
 
 func (x *reservationModel) compareCounts() {
 	for _, name := range append(slices.Clone(modelPolicyNames), "several@year") {
-		s, err := x.m.Keys().Describe(name, "k", policy.Requested{}, x.now)
+		s, err := x.m.Keys().describe(x.m.policies.Get([]byte(name)), "k", policy.Requested{}, x.now)
 		want := *x.countOf(name)
 		// A strategy may cap its debt.
 		if err != nil || int64(s.Reserved) != want.reserved || min(int64(s.Used), modelLimit) != min(want.used, modelLimit) {

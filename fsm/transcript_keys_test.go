@@ -14,13 +14,14 @@ import (
 // The commands of a transcript for single keys, which idempotent can wrap, and its queries:
 //
 //	set POLICY: KEY CHANGE... [; KEY CHANGE... ...]
-//	topup POLICY/KEY N [plan NAME]
+//	topup POLICY/KEY N [window NAME] [plan NAME]
 //	refund POLICY/KEY N [plan NAME] [no-wait]
 //	reset POLICY/KEY [plan NAME] [no-wait]
 //	key POLICY/KEY [plan NAME] [at NOW]
 //	keys POLICY records|all|nearest MAX [prefix P] [from KEY]
 //
-//	CHANGE is SIZE, plan NAME, expires AT, block, block-for MS, unblock, note WORD, billing-day N or unset.
+//	CHANGE is SIZE, plan NAME, expires AT, block, block-for MS, unblock, note WORD, billing-day N, unset,
+//	window NAME [SIZE], under POLICY or event AT.
 //	SIZE is unlimited, or [limit N] [burst N] [weight THOUSANDTHS].
 //
 // A policy can be followed by plan NAME SIZE and pattern PATTERN SIZE, and a part of a stack by plan NAME.
@@ -59,6 +60,9 @@ func (p *words) keyCommand(word string) Command {
 	if c.Kind != Reset {
 		c.Amount = p.number()
 	}
+	if p.accept("window") {
+		c.Window = p.next()
+	}
 	c.Requested, c.NoWait = p.requested(), p.accept("no-wait")
 	p.end()
 	return c
@@ -73,21 +77,30 @@ func (p *words) keyChange() KeyChange {
 		}
 		switch w := p.next(); w {
 		case "plan":
-			c.Fields, c.Record.Plan = c.Fields|FieldLimit, p.next()
+			c.Fields, c.Record.Plan = c.Fields|FieldPlan, p.next()
 		case "expires":
-			c.Fields, c.Record.ExpiresAt = c.Fields|FieldExpiry, clock.Millis(p.number())
+			if c.Fields == 0 {
+				c.Fields = FieldPlanExpiry
+			}
+			c.Record.SetExpiry(clock.Millis(p.number()))
+		case "window":
+			c.Fields, c.Record.Windows = c.Fields|FieldWindows, append(c.Record.Windows, WindowException{Window: p.next(), Size: p.size()})
+		case "under":
+			c.Policy = p.next()
+		case "event":
+			c.EventTime = clock.Millis(p.number())
 		case "block":
 			c.Fields, c.Record.BlockedUntil = c.Fields|FieldBlock, Forever
 		case "block-for":
 			c.Fields, c.BlockFor = c.Fields|FieldBlock, clock.Millis(p.number())
 		case "unblock":
-			c.Fields |= FieldBlock
+			c.Fields |= FieldUnblock
 		case "note":
 			c.Fields, c.Record.Note = c.Fields|FieldNote, p.next()
 		case "billing-day":
 			c.Fields, c.Record.BillingDay = c.Fields|FieldBillingDay, int(p.number())
 		case "unset":
-			c.Fields = AllKeyFields
+			c.Fields |= PlanAndExceptions
 		default:
 			p.t.Fatalf("%q: unknown change %q", p.line, w)
 		}
@@ -99,7 +112,11 @@ func (p *words) keyChange() KeyChange {
 func describeKeyResult(r *Result) []string {
 	switch {
 	case r.KeysChanged != nil:
-		return []string{fmt.Sprintf("%d records changed", r.KeysChanged.Count)}
+		lines := []string{fmt.Sprintf("%d records changed", r.KeysChanged.Count)}
+		for _, x := range r.KeysChanged.Ignored {
+			lines = append(lines, fmt.Sprintf("ignored %+v", x))
+		}
+		return lines
 	case r.Adjusted != nil:
 		return []string{fmt.Sprintf("the key gets %d", r.Adjusted.Amount)}
 	}
@@ -162,6 +179,7 @@ func describeKey(s *KeyStatus) string {
 		{"withheld", s.Withheld},
 		{"topped up", s.ToppedUp},
 		{"forgiven", s.Forgiven},
+		{"plan expires at", escrow.Credits(s.Record.PlanExpiresAt)},
 		{"expires at", escrow.Credits(s.Record.ExpiresAt)},
 		{"blocked until", escrow.Credits(s.BlockedUntil)},
 	} {

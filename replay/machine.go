@@ -137,18 +137,28 @@ func (m *machine) bootstrap(policies []policy.Policy, records map[string][]fsm.K
 			if m.setKeys(policies[i].Name, changes...) {
 				continue
 			}
-			// A record can outlive the plan or the strategy for which it was made. Its other fields still apply.
 			for _, c := range changes {
-				rest := c
-				rest.Record.Plan, rest.Record.Size, rest.Record.ExpiresAt = "", policy.Size{}, 0
 				if !m.setKeys(policies[i].Name, c) {
 					m.skippedRecords++
-					m.setKeys(policies[i].Name, rest)
+					m.setSuitableParts(policies[i].Name, c)
 				}
 			}
 		}
 	}
 	return nil
+}
+
+// setSuitableParts sets each part of a record that the policy accepts. A record can outlive the plan, the strategy or the
+// window for which it was made, and its other parts still apply.
+func (m *machine) setSuitableParts(policyName string, c fsm.KeyChange) {
+	c.Record.BlockNote = ""
+	for _, c.Fields = range []fsm.KeyFields{fsm.FieldPlan, fsm.FieldLimit, fsm.FieldBlock, fsm.FieldBillingDay} {
+		m.setKeys(policyName, c)
+	}
+	for _, w := range c.Record.Windows {
+		c.Fields, c.Record.Windows = fsm.FieldWindows, []fsm.WindowException{w}
+		m.setKeys(policyName, c)
+	}
 }
 
 func (m *machine) setKeys(policyName string, changes ...fsm.KeyChange) (ok bool) {

@@ -220,6 +220,9 @@ func testBadKeyRequests(t *keysAPITest) {
 		"block_for_ms: got -1":           {Key: "b", BlockForMs: -1},
 		"expires_in_ms":                  {Key: "b", ExpiresInMs: math.MaxInt64},
 		"update_mask":                    {Key: "b", UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"limti"}}},
+		"only unblock":                   {Key: "b", UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"blocked"}}},
+		"window: got":                    {Key: "b", Window: "day", Record: &record{Plan: "pro"}},
+		"event_time_ms: got -1":          {Key: "b", Unset: true, EventTimeMs: -1},
 		"record: got nothing":            {Key: "b"},
 		"unset":                          {Key: "b", Unset: true, Record: &record{Plan: "pro"}},
 		"team":                           {Key: "b", Record: &record{Plan: "gold"}},
@@ -259,16 +262,19 @@ func testBadKeyRequests(t *keysAPITest) {
 // A change replaces only the parts of a record that it names.
 func testPartialKeyUpdates(t *keysAPITest) {
 	type record = tkcoordv1.KeyRecord
-	mask := func(path string) *fieldmaskpb.FieldMask { return &fieldmaskpb.FieldMask{Paths: []string{path}} }
+	mask := func(paths ...string) *fieldmaskpb.FieldMask { return &fieldmaskpb.FieldMask{Paths: paths} }
 	for i, step := range []struct {
 		change *tkcoordv1.KeyChange
 		want   *record
 	}{
 		{&tkcoordv1.KeyChange{Record: &record{Limit: new(int64(15)), Note: "n"}}, &record{Limit: new(int64(15)), Note: "n"}},
-		{&tkcoordv1.KeyChange{Record: &record{Plan: "pro"}}, &record{Plan: "pro", Note: "n"}},
-		{&tkcoordv1.KeyChange{Record: &record{Blocked: true}}, &record{Plan: "pro", Note: "n", Blocked: true}},
-		{&tkcoordv1.KeyChange{UpdateMask: mask("blocked")}, &record{Plan: "pro", Note: "n"}},
-		{&tkcoordv1.KeyChange{Record: &record{Unlimited: true}, UpdateMask: mask("*")}, &record{Unlimited: true}},
+		{&tkcoordv1.KeyChange{Record: &record{Plan: "pro"}}, &record{Plan: "pro", Limit: new(int64(15)), Note: "n"}},
+		{&tkcoordv1.KeyChange{UpdateMask: mask("unlimited", "note")}, &record{Plan: "pro", Limit: new(int64(15))}},
+		{&tkcoordv1.KeyChange{UpdateMask: mask("limit")}, &record{Plan: "pro"}},
+		{&tkcoordv1.KeyChange{Record: &record{Blocked: true}}, &record{Plan: "pro", Blocked: true}},
+		{&tkcoordv1.KeyChange{UpdateMask: mask("blocked", "plan")}, &record{Blocked: true}},
+		{&tkcoordv1.KeyChange{Record: &record{Unlimited: true}, UpdateMask: mask("*")}, &record{Unlimited: true, Blocked: true}},
+		{&tkcoordv1.KeyChange{Unblock: true}, &record{Unlimited: true}},
 		{&tkcoordv1.KeyChange{Unset: true}, nil},
 	} {
 		step.change.Key = "ann"
@@ -278,8 +284,10 @@ func testPartialKeyUpdates(t *keysAPITest) {
 	}
 	t.must(t.set(&tkcoordv1.KeyChange{Key: "ann", Unset: true})) // A change without an effect leaves no audit record.
 	t.must(t.set(limitChange("a", 1), limitChange("b", 2)))
-	t.wantAudited(`key set api ann limit=15 note="n"`, "key set api ann plan=pro", "key block api ann blocked=forever",
-		"key unblock api ann", "key set api ann unlimited=true", "key unset api ann", "key set api 2 keys")
+	t.wantAudited(`key set api ann limit=15 note="n"`, "key set api ann plan=pro", "key set api ann unlimited=false note=none",
+		"key set api ann limit=none", "key block api ann blocked=forever", "key set api ann plan=none",
+		"key set api ann plan=none unlimited=true windows=none billing_day=none note=none",
+		"key unblock api ann", "key unset api ann", "key set api 2 keys")
 
 	// No change can be hidden behind others.
 	var batch []*tkcoordv1.KeyChange
@@ -368,8 +376,8 @@ func testKeysOfTheSDK(t *keysAPITest) {
 	if err != nil || refunded != 18 || s.Remaining != 1 || s.Record.Limit != 15 || s.Source != "record" {
 		t.Errorf("got %+v, %v after a refund of %d", s, err, refunded)
 	}
-	t.must(nil, billing.Apply(ctx, "api",
-		edge.KeyChange{Key: name, Replace: true}, edge.KeyChange{Key: "b", Record: edge.KeyRecord{Plan: "pro"}}))
+	t.must(billing.Apply(ctx, "api",
+		edge.KeyChange{Key: name, Unset: true}, edge.KeyChange{Key: "b", Record: edge.KeyRecord{Plan: "pro"}}))
 	var listed []string
 	for s, err := range billing.List(ctx, "api", edge.KeyQuery{}) {
 		t.must(s, err)
@@ -577,6 +585,28 @@ func TestBatchIsLoggedInShortLines(t *testing.T) {
 			if len(line) > 16<<10 {
 				t.Errorf("a line has %d bytes", len(line))
 			}
+		}
+	})
+}
+
+func TestEventUnderManyPolicies(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		const count = 250 // This is more than one page of a lookup.
+		file, changes := "version: 2\npolicies:\n", make([]edge.KeyChange, count)
+		for i := range changes {
+			changes[i] = edge.KeyChange{Policy: fmt.Sprint("p", i), Key: "k", Record: edge.KeyRecord{Limit: 5}, EventTime: time.Now()}
+			file += fmt.Sprintf("  p%d: {limit: 1, period: 1h}\n", i)
+		}
+		keys := servertest.NewCluster(t, file, servertest.WithNodes(3)).NewEdge().Keys()
+		late := edge.KeyChange{Key: "k", Remove: []edge.KeyPart{edge.PartException}, EventTime: changes[0].EventTime.Add(-time.Second)}
+		res, err := keys.Apply(t.Context(), "p0", append(changes, late)...)
+		if err != nil || res.Changed != count || len(res.Ignored) != 1 || res.Ignored[0].Index != count {
+			t.Fatalf("got %+v, %v", res, err)
+		}
+		all, err := keys.LookUp(t.Context(), "k")
+		if err != nil || len(all) != count || slices.ContainsFunc(all, func(s edge.KeyStatus) bool { return s.Limit != 5 }) {
+			t.Errorf("got %d statuses and %v, want %d with the limit 5", len(all), err, count)
 		}
 	})
 }

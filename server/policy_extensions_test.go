@@ -94,15 +94,15 @@ func TestWindowsAndBlocksHoldAtEveryEntrance(t *testing.T) {
 		}
 
 		expect("api", 430, 400)
-		if s := describe("api"); s.Used != 400 || s.Windows["api@minute"].Used != 400 || !strings.Contains(s.Explanation, "api@minute") {
+		if s := describe("api"); s.Used != 400 || s.Windows["minute"].Used != 400 || !strings.Contains(s.Explanation, "--window minute") {
 			t.Errorf("the status of a key that a window denies is %+v", s)
 		}
-		change(keys.Set(t.Context(), "api@minute", "ann", edge.KeyRecord{Limit: 410}))
+		change(keys.Set(t.Context(), "api", "ann", edge.KeyRecord{Windows: map[string]edge.WindowException{"minute": {Limit: 410}}}))
 		expect("api", 20, 10)
 		change(keys.Set(t.Context(), "api", "ann", edge.KeyRecord{Limit: 415}))
 		time.Sleep(time.Minute)
 		expect("api", 20, 5)
-		if s := describe("api@minute"); s.Used != 5 {
+		if s := describe("api").Windows["minute"]; s.Used != 5 {
 			t.Errorf("the window has counted %d requests, want only the 5 that were allowed", s.Used)
 		}
 

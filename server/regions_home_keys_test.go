@@ -215,3 +215,36 @@ func TestRecoveredRootNamesAwaitedRegions(t *testing.T) {
 		}
 	})
 }
+
+func TestKeyUnderPoliciesOfRootAndRegion(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := servertest.NewCluster(t, `version: 2
+policies:
+  api: {limit: 100, period: 1h, plans: {pro: {limit: 200}}, windows: {day: {limit: 500, period: 1d}}}
+  unused: {limit: 100, period: 1h}`)
+		eu, ctx := newFarRegion(root, "eu"), t.Context()
+		eu.ApplyPolicies("version: 2\npolicies: {local: {limit: 7, period: 1h}}")
+		record := edge.KeyRecord{Plan: "pro", Windows: map[string]edge.WindowException{"day": {Limit: 300}}}
+		if err := root.NewEdge().Keys().Set(ctx, "api", "k", record); err != nil {
+			t.Fatal(err)
+		}
+		admitAt(t, eu.Nodes[0], "api", 2)
+		time.Sleep(time.Second)
+		keys := eu.NewEdge().Keys()
+		block := edge.KeyRecord{Blocked: true}
+		_, err := keys.Apply(ctx, "local", edge.KeyChange{Key: "k", Record: block}, edge.KeyChange{Policy: "api", Key: "k", Record: block})
+		if err == nil || !strings.Contains(err.Error(), "cannot change both") {
+			t.Errorf("a change in both clusters: %v", err)
+		}
+		all, err := keys.LookUp(ctx, "k")
+		if err != nil || len(all) != 3 || !all[0].Known || all[1].Known || all[2].Known {
+			t.Fatalf("got %+v, %v, want a key that only api knows", all, err)
+		}
+		root.Partition()
+		all, err = keys.LookUp(ctx, "k")
+		if !errors.Is(err, edge.ErrUnavailable) || len(all) != 2 || all[0].Remaining != 198 || all[0].Windows["day"].Remaining != 298 {
+			t.Errorf("without the root: got %+v, %v, want the key at home and under the local policy", all, err)
+		}
+	})
+}

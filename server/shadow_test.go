@@ -70,7 +70,7 @@ func (t *shadowTest) wantReported(policy, key string, want int64) {
 	t.must(err)
 	var got int64
 	for _, p := range res.Policies {
-		for _, k := range p.TopShadowed {
+		for _, k := range p.TopShadowed.GetKeys() {
 			if p.Name == policy && k.Key == key {
 				got = k.Count
 			}

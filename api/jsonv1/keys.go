@@ -1,7 +1,10 @@
 package jsonv1
 
 import (
+	"slices"
 	"strings"
+
+	"google.golang.org/protobuf/types/known/fieldmaskpb"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
@@ -10,16 +13,28 @@ import (
 
 // A KeyRecord has the settings of one key. In a change, a field that is absent keeps its value.
 type KeyRecord struct {
-	Plan           *string  `json:"plan,omitempty" doc:"One of the policy's plans. It replaces unlimited, limit, burst and weight."`
-	Unlimited      *bool    `json:"unlimited,omitempty" doc:"True if the key is counted, but never denied for its usage."`
-	Limit          *int64   `json:"limit,omitempty" minimum:"1" maximum:"9007199254740991" example:"15" doc:"Replaces the policy's limit."`
-	Burst          *int64   `json:"burst,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Only for a strategy with a burst."`
-	Weight         *float64 `json:"weight,omitempty" minimum:"0.001" maximum:"100000" doc:"Only for a fair share."`
-	Blocked        *bool    `json:"blocked,omitempty" doc:"True if all requests are denied with the reason BLOCKED."`
-	BlockedUntilMs *int64   `json:"blocked_until_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the block ends."`
-	ExpiresAtMs    *int64   `json:"expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the plan or limit ends."`
-	Note           *string  `json:"note,omitempty" doc:"Free text, such as the number of a support ticket."`
-	BillingDay     *int32   `json:"billing_day,omitempty" minimum:"1" maximum:"31" doc:"The day on which a monthly quota resets."`
+	Plan            *string  `json:"plan,omitempty" doc:"One of the policy's plans. An empty name removes the plan."`
+	PlanExpiresAtMs *int64   `json:"plan_expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the plan ends."`
+	Unlimited       *bool    `json:"unlimited,omitempty" doc:"True if the key is counted, but never denied for its usage."`
+	Limit           *int64   `json:"limit,omitempty" minimum:"1" maximum:"9007199254740991" example:"15" doc:"Overrides the plan's limit."`
+	Burst           *int64   `json:"burst,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Only for a strategy with a burst."`
+	Weight          *float64 `json:"weight,omitempty" minimum:"0.001" maximum:"100000" doc:"Only for a fair share."`
+	Blocked         *bool    `json:"blocked,omitempty" doc:"True if all requests are denied with the reason BLOCKED. False lifts no block."`
+	BlockedUntilMs  *int64   `json:"blocked_until_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the block ends."`
+	ExpiresAtMs     *int64   `json:"expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the exception ends."`
+	Note            *string  `json:"note,omitempty" doc:"Free text, such as the number of a support ticket."`
+	BillingDay      *int32   `json:"billing_day,omitempty" minimum:"1" maximum:"31" doc:"The day on which a monthly quota resets."`
+	BlockNote       *string  `json:"block_note,omitempty" doc:"Why the key is blocked. It ends with the block."`
+
+	Windows map[string]WindowException `json:"windows,omitempty" doc:"The exceptions for further windows, by name. {} removes one."`
+}
+
+// A WindowException overrides the values of a key's plan in one further window.
+type WindowException struct {
+	Unlimited   bool   `json:"unlimited,omitempty" doc:"True if the window never denies the key."`
+	Limit       *int64 `json:"limit,omitempty" minimum:"1" maximum:"9007199254740991" doc:"The key's limit in the window."`
+	Burst       *int64 `json:"burst,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Only for a strategy with a burst."`
+	ExpiresAtMs int64  `json:"expires_at_ms,omitempty" minimum:"0" maximum:"9007199254740991" doc:"When the exception ends."`
 }
 
 // A KeyStatus describes one key at one moment.
@@ -52,7 +67,9 @@ type KeyStatus struct {
 	OmittedHolders int64       `json:"omitted_holders,omitempty" doc:"The number of holders that are not listed."`
 	Withheld       int64       `json:"withheld,omitempty" doc:"The guaranteed minimums of regions. remaining excludes them."`
 	BlockedUntilMs int64       `json:"blocked_until_ms,omitempty" doc:"When the key's block ends, if it has an end."`
-	Windows        []KeyStatus `json:"windows,omitempty" doc:"The key in each further window of the policy, named POLICY@WINDOW."`
+	Windows        []KeyStatus `json:"windows,omitempty" doc:"The key in each further window of the policy."`
+	Window         string      `json:"window,omitempty" doc:"The name of the window, in an element of windows."`
+	Known          bool        `json:"known" doc:"False if the policy has no record, usage or other state of the key."`
 	Home           *KeyHome    `json:"home,omitempty" doc:"Absent unless the key is delegated to a region."`
 	NowMs          int64       `json:"now_ms" doc:"The time of the description."`
 }
@@ -83,6 +100,29 @@ type KeysChanged struct {
 	Changed      int64      `json:"changed" doc:"The number of records that are different than before."`
 	Status       *KeyStatus `json:"status,omitempty" doc:"The key just after the change, if the request changes only one key."`
 	PendingHomes []string   `json:"pending_homes,omitempty" doc:"The home regions where the change applies only when their links return."`
+
+	Ignored []IgnoredChange `json:"ignored,omitempty" doc:"The changes that later events have superseded, wholly or in part."`
+}
+
+// An IgnoredChange names the parts of a change that were ignored because of its event time.
+type IgnoredChange struct {
+	Subject
+	Fields            []string `json:"fields" doc:"Some of plan, exception, block, note, billing_day and windows.NAME."`
+	LatestEventTimeMs int64    `json:"latest_event_time_ms" doc:"The time of the latest event that has set one of those fields."`
+}
+
+// A KeyLookup describes a key under several policies.
+type KeyLookup struct {
+	Statuses []KeyStatus    `json:"statuses" doc:"The key under each policy, sorted by policy, without holders."`
+	Unread   []UnreadPolicy `json:"unread,omitempty" doc:"The policies that could not be read, such as those of an unreachable root."`
+
+	NextPageToken string `json:"next_page_token,omitempty" doc:"Absent on the last page. A page has up to 200 policies."`
+}
+
+// An UnreadPolicy is a policy under which a key could not be described.
+type UnreadPolicy struct {
+	Policy string `json:"policy" doc:"The name of the policy."`
+	Error  string `json:"error" doc:"The message of the error."`
 }
 
 // KeyStatusOf converts s, which must not be nil.
@@ -94,7 +134,7 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 		Used: s.Used, Leased: s.Leased, ToppedUp: s.ToppedUp, Forgiven: s.Forgiven, Remaining: s.Remaining, ResetAtMs: s.ResetAtMs,
 		Allowed: s.Allowed, Reason: strategy.Reason(s.Reason).String(), RetryAfterMs: s.RetryAfterMs, Explanation: s.Explanation,
 		OmittedHolders: s.OmittedHolders, Withheld: s.Withheld, Reserved: s.Reserved, BlockedUntilMs: s.BlockedUntilMs, NowMs: s.NowMs,
-		Waiting: s.Waiting, InFlight: s.InFlight, Unenforced: s.Unenforced,
+		Waiting: s.Waiting, InFlight: s.InFlight, Unenforced: s.Unenforced, Window: s.Window, Known: s.Known,
 	}
 	for _, w := range s.Windows {
 		out.Windows = append(out.Windows, KeyStatusOf(w))
@@ -105,19 +145,78 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 	if h := s.Home; h != nil {
 		out.Home = &KeyHome{Region: h.Region, UsageAgeMs: h.UsageAgeMs, LacksChange: h.LacksChange}
 	}
-	if r := s.Record; r != nil {
-		out.Record = &KeyRecord{
-			Plan: unlessZero(r.Plan), Unlimited: unlessZero(r.Unlimited), Limit: r.Limit, Burst: r.Burst, Weight: r.Weight,
-			Blocked: unlessZero(r.Blocked), BlockedUntilMs: unlessZero(r.BlockedUntilMs), ExpiresAtMs: unlessZero(r.ExpiresAtMs),
-			Note: unlessZero(r.Note), BillingDay: r.BillingDay,
-		}
+	if s.Record != nil {
+		out.Record = new(KeyRecordOf(s.Record))
 	}
 	return out
 }
 
+// KeyRecordOf converts r, which must not be nil.
+func KeyRecordOf(r *tkcoordv1.KeyRecord) KeyRecord {
+	out := KeyRecord{
+		Plan: unlessZero(r.Plan), Unlimited: unlessZero(r.Unlimited), Limit: r.Limit, Burst: r.Burst, Weight: r.Weight,
+		Blocked: unlessZero(r.Blocked), BlockedUntilMs: unlessZero(r.BlockedUntilMs), ExpiresAtMs: unlessZero(r.ExpiresAtMs),
+		Note: unlessZero(r.Note), BillingDay: r.BillingDay, PlanExpiresAtMs: unlessZero(r.PlanExpiresAtMs),
+		BlockNote: unlessZero(r.BlockNote),
+	}
+	if len(r.Windows) > 0 {
+		out.Windows = make(map[string]WindowException, len(r.Windows))
+	}
+	for name, w := range r.Windows {
+		out.Windows[name] = WindowException{Unlimited: w.Unlimited, Limit: w.Limit, Burst: w.Burst, ExpiresAtMs: w.ExpiresAtMs}
+	}
+	return out
+}
+
+// ToChange returns the change, without a key, that sets the fields which are present in r. Its mask lists those fields, so
+// that false, 0 and "" clear a field.
+func (r *KeyRecord) ToChange() *tkcoordv1.KeyChange {
+	var mask []string
+	record := &tkcoordv1.KeyRecord{
+		Plan: masked(&mask, "plan", r.Plan), PlanExpiresAtMs: masked(&mask, "plan_expires_at_ms", r.PlanExpiresAtMs),
+		Unlimited: masked(&mask, "unlimited", r.Unlimited), Limit: r.Limit, Burst: r.Burst, Weight: r.Weight,
+		ExpiresAtMs: masked(&mask, "expires_at_ms", r.ExpiresAtMs), Note: masked(&mask, "note", r.Note), BillingDay: r.BillingDay,
+		Blocked: masked(&mask, "blocked", r.Blocked), BlockedUntilMs: masked(&mask, "blocked_until_ms", r.BlockedUntilMs),
+		BlockNote: masked(&mask, "block_note", r.BlockNote),
+	}
+	for name, w := range r.Windows {
+		record.SetWindow(name, &tkcoordv1.WindowException{
+			Unlimited: w.Unlimited, Limit: w.Limit, Burst: w.Burst, ExpiresAtMs: w.ExpiresAtMs,
+		})
+	}
+	mask = append(mask, record.PresentPaths()...)
+	slices.Sort(mask)
+	return &tkcoordv1.KeyChange{Record: record, UpdateMask: &fieldmaskpb.FieldMask{Paths: slices.Compact(mask)}}
+}
+
+// masked returns the value of a field, and adds the field's name to mask if the field is present.
+func masked[T any](mask *[]string, name string, field *T) (value T) {
+	if field == nil {
+		return value
+	}
+	*mask = append(*mask, name)
+	return *field
+}
+
 // KeysChangedOf converts res, which must not be nil.
 func KeysChangedOf(res *tkcoordv1.SetKeysResponse) KeysChanged {
-	return KeysChanged{Changed: res.Changed, Status: OptionalKeyStatus(res.Status), PendingHomes: res.PendingHomes}
+	out := KeysChanged{Changed: res.Changed, Status: OptionalKeyStatus(res.Status), PendingHomes: res.PendingHomes}
+	for _, x := range res.Ignored {
+		out.Ignored = append(out.Ignored, IgnoredChange{Subject{Policy: x.Policy, Key: x.Key}, x.Fields, x.LatestEventTimeMs})
+	}
+	return out
+}
+
+// KeyLookupOf converts res, which must not be nil.
+func KeyLookupOf(res *tkcoordv1.LookUpKeyResponse) KeyLookup {
+	out := KeyLookup{Statuses: []KeyStatus{}, NextPageToken: res.NextPageToken}
+	for _, s := range res.Statuses {
+		out.Statuses = append(out.Statuses, KeyStatusOf(s))
+	}
+	for _, u := range res.Unread {
+		out.Unread = append(out.Unread, UnreadPolicy{Policy: u.Policy, Error: u.Error})
+	}
+	return out
 }
 
 // OptionalKeyStatus converts s, and returns nil if s is nil.

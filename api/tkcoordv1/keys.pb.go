@@ -390,7 +390,7 @@ type KeyChange struct {
 	// If positive, the key is blocked for this many milliseconds from event_time_ms, or else from now. It
 	// excludes record.blocked_until_ms.
 	BlockForMs int64 `protobuf:"varint,4,opt,name=block_for_ms,json=blockForMs,proto3" json:"block_for_ms,omitempty"`
-	// If positive, the exceptions that the change sets, or else the plan, end this many milliseconds from
+	// If positive, the exception that the change sets, or else the plan, ends this many milliseconds from
 	// event_time_ms, or else from now. It excludes record.expires_at_ms.
 	ExpiresInMs int64 `protobuf:"varint,5,opt,name=expires_in_ms,json=expiresInMs,proto3" json:"expires_in_ms,omitempty"`
 	// True to remove the plan and all exceptions. The block and the billing day stay. It excludes record

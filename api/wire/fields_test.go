@@ -21,21 +21,22 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 	newStatus := func() *fsm.KeyStatus { return &fsm.KeyStatus{Home: fsm.KeyHome{Region: "eu"}} }
 	const ownField = "the status has a field of its own for this"
 	fields.CheckConversion(t, newStatus, func(s *fsm.KeyStatus) any { return KeyStatusToProto("api", s, 10) }, map[string]string{
-		"Home.WaitUntil":               "only the node that waits for the home needs it",
-		"Window":                       "only an element of Windows has it, where it becomes a part of the policy's name",
-		"Rank.Used":                    "it is a part of the page token",
-		"Rank.Of":                      "it is a part of the page token",
-		"HasOverdraft":                 "it only changes the wording of some explanations",
-		"Decision.Overflow":            "it is only counted in a metric",
-		"Decision.Delay":               "a status does not take a turn in a leaky bucket",
-		"Decision.Unenforced":          ownField,
-		"Decision.RemainingIsEstimate": "a status has the leased credits instead",
-		"Decision.Window":              "each window has a status of its own",
-		"Decision.Limit":               ownField,
-		"Decision.Remaining":           ownField,
-		"Decision.ResetAt":             ownField,
-		"Decision.Contract.Remaining":  "a status has only the true values",
-		"Decision.Contract.RetryAfter": "a status has only the true values",
+		"Home.WaitUntil":                "only the node that waits for the home needs it",
+		"Record.Windows.Size.ZeroLimit": "a record never has it",
+		"Record.Windows.Size.Weight":    "a window is never a fair share",
+		"Rank.Used":                     "it is a part of the page token",
+		"Rank.Of":                       "it is a part of the page token",
+		"HasOverdraft":                  "it only changes the wording of some explanations",
+		"Decision.Overflow":             "it is only counted in a metric",
+		"Decision.Delay":                "a status does not take a turn in a leaky bucket",
+		"Decision.Unenforced":           ownField,
+		"Decision.RemainingIsEstimate":  "a status has the leased credits instead",
+		"Decision.Window":               "each window has a status of its own",
+		"Decision.Limit":                ownField,
+		"Decision.Remaining":            ownField,
+		"Decision.ResetAt":              ownField,
+		"Decision.Contract.Remaining":   "a status has only the true values",
+		"Decision.Contract.RetryAfter":  "a status has only the true values",
 	})
 }
 

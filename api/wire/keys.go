@@ -5,142 +5,18 @@ import (
 	"encoding/base64"
 	"encoding/binary"
 	"fmt"
-	"math"
 	"strings"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/fsm"
-	"github.com/tkcoord/tkcoord/policy"
 )
-
-// SetKeysCommand converts a request, and shortens its long keys. It rejects the
-// values that the command cannot represent, such as a limit of 0. The command validates the others.
-func SetKeysCommand(req *tkcoordv1.SetKeysRequest) (*fsm.SetKeys, error) {
-	if len(req.Changes) > fsm.MaxKeyChanges {
-		return nil, tooMany("changes", len(req.Changes), fsm.MaxKeyChanges)
-	}
-	cmd := &fsm.SetKeys{Policy: req.Policy, Changes: make([]fsm.KeyChange, len(req.Changes))}
-	for i, w := range req.Changes {
-		cmd.Changes[i].Key = escrow.StoredKey(w.GetKey(), w.GetShortened())
-		if err := readKeyChange(w, &cmd.Changes[i]); err != nil {
-			return nil, cmd.ErrorAt(i, err)
-		}
-	}
-	return cmd, nil
-}
-
-// keyFields maps the paths of an update mask to the fields that they replace.
-var keyFields = map[string]fsm.KeyFields{
-	"plan": fsm.FieldLimit, "unlimited": fsm.FieldLimit, "limit": fsm.FieldLimit, "burst": fsm.FieldLimit, "weight": fsm.FieldLimit,
-	"blocked": fsm.FieldBlock, "blocked_until_ms": fsm.FieldBlock, "expires_at_ms": fsm.FieldExpiry, "note": fsm.FieldNote,
-	"billing_day": fsm.FieldBillingDay, "*": fsm.AllKeyFields,
-}
-
-// readKeyChange stores all fields of w but its key in c.
-func readKeyChange(w *tkcoordv1.KeyChange, c *fsm.KeyChange) (err error) {
-	c.BlockFor, c.ExpiresIn = clock.Millis(w.GetBlockForMs()), clock.Millis(w.GetExpiresInMs())
-	c.Record, err = KeyRecordFromProto(w.GetRecord())
-	if err != nil {
-		return err
-	}
-	r := &c.Record
-	for _, f := range []struct {
-		field   fsm.KeyFields
-		present bool
-	}{
-		{fsm.FieldLimit, r.Plan != "" || r.Size != policy.Size{}}, {fsm.FieldExpiry, r.ExpiresAt != 0 || c.ExpiresIn != 0},
-		{fsm.FieldBlock, r.BlockedUntil != 0 || c.BlockFor != 0}, {fsm.FieldNote, r.Note != ""}, {fsm.FieldBillingDay, r.BillingDay != 0},
-	} {
-		if f.present {
-			c.Fields |= f.field
-		}
-	}
-	paths := w.GetUpdateMask().GetPaths()
-	switch {
-	case c.BlockFor != 0 && w.GetRecord().GetBlockedUntilMs() != 0:
-		return fieldError("block_for_ms", c.BlockFor, "either that or blocked_until_ms")
-	case c.ExpiresIn != 0 && r.ExpiresAt != 0:
-		return fieldError("expires_in_ms", c.ExpiresIn, "either that or expires_at_ms")
-	case w.GetUnset() && (c.Fields != 0 || len(paths) > 0):
-		return fieldError("unset", "other fields too", "only the key with it")
-	case w.GetUnset():
-		c.Fields = fsm.AllKeyFields
-	case len(paths) > 0:
-		c.Fields, err = fieldsOfMask(paths, c)
-	case c.Fields == 0:
-		return fieldError("record", "nothing to change", "a field such as limit or plan, an update_mask, or unset")
-	}
-	return err
-}
-
-// fieldsOfMask returns the fields that the paths of a mask select. A duration in c selects its field too.
-func fieldsOfMask(paths []string, c *fsm.KeyChange) (fields fsm.KeyFields, _ error) {
-	for _, path := range paths {
-		if keyFields[path] == 0 {
-			return 0, fieldError("update_mask", fmt.Sprintf("%.64q", path), `the name of a field of the record, or "*"`)
-		}
-		fields |= keyFields[path]
-	}
-	if c.BlockFor != 0 {
-		fields |= fsm.FieldBlock
-	}
-	if c.ExpiresIn != 0 {
-		fields |= fsm.FieldExpiry
-	}
-	return fields, nil
-}
 
 func fieldError(field string, value any, want string) error {
 	return &fsm.FieldError{Field: field, Value: fmt.Sprint(value), Want: want}
-}
-
-// KeyRecordFromProto converts w, which may be nil.
-func KeyRecordFromProto(w *tkcoordv1.KeyRecord) (r fsm.KeyRecord, _ error) {
-	if w == nil {
-		return r, nil
-	}
-	isOutOfRange := func(n *int64) bool { return n != nil && (*n < 1 || *n > int64(escrow.MaxCredits)) }
-	weight := math.Round(w.GetWeight() * float64(fair.One))
-	switch {
-	case isOutOfRange(w.Limit):
-		return r, fieldError("limit", *w.Limit, fmt.Sprintf("1 to %d; to deny all requests, block the key", escrow.MaxCredits))
-	case isOutOfRange(w.Burst):
-		return r, fieldError("burst", *w.Burst, fmt.Sprintf("1 to %d", escrow.MaxCredits))
-	case w.Weight != nil && (math.IsNaN(weight) || weight < 1 || weight > float64(fair.MaxWeight)):
-		return r, fieldError("weight", *w.Weight, fmt.Sprintf("0.001 to %d", fair.MaxWeight/fair.One))
-	case w.BillingDay != nil && *w.BillingDay == 0:
-		return r, fieldError("billing_day", 0, "1 to 31")
-	}
-	r = fsm.KeyRecord{
-		Size: policy.Size{Limit: w.GetLimit(), Burst: w.GetBurst(), Weight: fair.Weight(weight), Unlimited: w.Unlimited},
-		Plan: w.Plan, ExpiresAt: clock.Millis(w.ExpiresAtMs), BlockedUntil: clock.Millis(w.BlockedUntilMs), Note: w.Note,
-		BillingDay: int(w.GetBillingDay()),
-	}
-	if w.Blocked && r.BlockedUntil == 0 {
-		r.BlockedUntil = fsm.Forever
-	}
-	return r, nil
-}
-
-// keyRecordToProto converts r, and returns nil if r is zero.
-func keyRecordToProto(r *fsm.KeyRecord) *tkcoordv1.KeyRecord {
-	if *r == (fsm.KeyRecord{}) {
-		return nil
-	}
-	w := &tkcoordv1.KeyRecord{
-		Plan: r.Plan, Unlimited: r.Size.Unlimited, Limit: unlessZero(r.Size.Limit), Burst: unlessZero(r.Size.Burst),
-		Weight: unlessZero(weightToFloat(r.Size.Weight)), Blocked: r.BlockedUntil != 0, ExpiresAtMs: int64(r.ExpiresAt), Note: r.Note,
-		BillingDay: unlessZero(int32(r.BillingDay)),
-	}
-	if r.BlockedUntil != fsm.Forever {
-		w.BlockedUntilMs = int64(r.BlockedUntil)
-	}
-	return w
 }
 
 func weightToFloat(w fair.Weight) float64 { return float64(w) / float64(fair.One) }
@@ -183,7 +59,7 @@ func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) 
 		w.Limit, w.Burst, w.Remaining = int64(s.Limit), int64(s.Burst), int64(s.Remaining)
 	}
 	for i := range s.Windows {
-		w.Windows = append(w.Windows, listedStatusToProto(policyName+policy.WindowSeparator+s.Windows[i].Window, &s.Windows[i], now))
+		w.Windows = append(w.Windows, listedStatusToProto(policyName, &s.Windows[i], now))
 	}
 	return w
 }

@@ -25,14 +25,14 @@ func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 	}
 	sentences := []string{explainDecision(s, hasOverdraft)}
 	if w := bindingWindow(s); w != nil {
-		sentences = []string{"The window " + w.Policy + " decides.", explainDecision(w, hasOverdraft)}
+		sentences = []string{"The window " + w.Window + " decides.", explainDecision(w, hasOverdraft)}
 		if !w.Allowed {
-			sentences = append(sentences, "To change that window, use "+w.Policy+" as the name of the policy.")
+			sentences = append(sentences, "To raise the limit of that window, add --window "+w.Window+".")
 		}
 	}
 	for _, w := range s.Windows {
 		if w.Unenforced && w.Reason != 0 && s.Allowed {
-			sentences = append(sentences, "The window "+w.Policy+" would deny them if it were not in shadow mode.")
+			sentences = append(sentences, "The window "+w.Window+" would deny them if it were not in shadow mode.")
 		}
 	}
 	if plan := s.Record.GetPlan(); plan != "" && s.Source != tkcoordv1.LimitSource_LIMIT_SOURCE_RECORD {
@@ -81,7 +81,7 @@ func bindingWindow(s *tkcoordv1.KeyStatus) (binding *tkcoordv1.KeyStatus) {
 	for _, w := range s.Windows {
 		least := cmp.Or(binding, s)
 		hasFewer := s.Allowed && !w.Unlimited && (least.Unlimited || w.Remaining < least.Remaining)
-		denies := !s.Allowed && w.Reason == s.Reason && (w.RetryAfterMs == s.RetryAfterMs || w.Record.GetBlocked())
+		denies := !s.Allowed && w.Reason == s.Reason && w.RetryAfterMs == s.RetryAfterMs
 		if (hasFewer || denies) && !w.Unenforced {
 			binding = w
 		}

@@ -97,18 +97,18 @@ func (b *oracle) capacityOf(budget history.Budget, now clock.Millis) escrow.Cred
 // applySetKeys enters a SetKeys that took effect.
 func (b *oracle) applySetKeys(c *fsm.SetKeys, now clock.Millis, at Problem) {
 	for i := range c.Changes {
-		change, budget := &c.Changes[i], history.Budget{Policy: c.Policy, Key: c.Changes[i].Key}
-		e := &keyEffect{KeyChange: history.KeyChange{Policy: c.Policy, Key: change.Key}, index: at.Index, at: at.At}
+		change, budget := &c.Changes[i], history.Budget{Policy: c.PolicyOf(i), Key: c.Changes[i].Key}
+		e := &keyEffect{KeyChange: history.KeyChange{Policy: budget.Policy, Key: change.Key}, index: at.Index, at: at.At}
 		r, before := b.keys.records[budget], b.capacityOf(budget, now)
 		switch {
-		case change.Fields == fsm.AllKeyFields:
-			e.Action, r = history.Unset, keyRecord{}
+		case change.IsUnset():
+			e.Action, r.limit = history.Unset, 0
 		case change.Fields == fsm.FieldLimit:
 			e.Action, e.Amount, r.limit = history.SetLimit, change.Record.Size.Limit, escrow.Credits(change.Record.Size.Limit)
 		case change.BlockFor > 0:
-			e.Action, e.Amount, r.blockedUntil = history.Block, int64(change.BlockFor), now+change.BlockFor
+			e.Action, e.Amount, r.blockedUntil = history.Block, int64(change.BlockFor), max(r.blockedUntil, now+change.BlockFor)
 		case change.Record.BlockedUntil > 0:
-			e.Action, r.blockedUntil = history.Block, change.Record.BlockedUntil
+			e.Action, r.blockedUntil = history.Block, max(r.blockedUntil, change.Record.BlockedUntil)
 		default:
 			e.Action, r.blockedUntil = history.Unblock, 0
 		}

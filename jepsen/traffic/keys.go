@@ -6,8 +6,6 @@ import (
 	"math/rand/v2"
 	"time"
 
-	"google.golang.org/protobuf/types/known/fieldmaskpb"
-
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/jepsen/history"
@@ -130,7 +128,7 @@ func (o *KeyOperator) send(c *history.KeyChange, idempotencyKey string) (int64, 
 	case history.Block:
 		change.Record, change.BlockForMs = &tkcoordv1.KeyRecord{Blocked: true}, c.Amount
 	case history.Unblock:
-		change.UpdateMask = &fieldmaskpb.FieldMask{Paths: []string{"blocked"}}
+		change.Unblock = true
 	}
 	_, err := node.SetKeys(ctx, &tkcoordv1.SetKeysRequest{
 		Policy: c.Policy, Changes: []*tkcoordv1.KeyChange{change}, IdempotencyKey: idempotencyKey,

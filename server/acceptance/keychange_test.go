@@ -86,7 +86,8 @@ func importLimit(limit int64) func(context.Context, *edge.Keys, string, string) 
 		for i := range 300 {
 			changes = append(changes, edge.KeyChange{Key: fmt.Sprint(key, i), Record: edge.KeyRecord{Limit: limit}})
 		}
-		return keys.Apply(ctx, policy, changes...)
+		_, err := keys.Apply(ctx, policy, changes...)
+		return err
 	}
 }
 

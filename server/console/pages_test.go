@@ -96,7 +96,7 @@ func TestPolicyPages(t *testing.T) {
 		ops.get("/console/policy?name=tokens").want(200, "Admitted 2", "60 100")
 		ops.get("/console/policy?name=db").want(200, "3 of 4 in flight")
 		ops.get("/console/key?policy=jobs&key=ann").want(200, "1 of 2 in flight")
-		ops.get("/console/key?policy=hourly@second&key=ann").want(200, "of 900")
+		ops.get("/console/key?policy=hourly&key=ann").want(200, "second Allowed")
 		ops.get("/console/key?policy=trial&key=tom").want(200, "Allowed only by shadow mode")
 		ops.get("/console/key?policy=trial&key=t").want(200, "Keys that begin with", "tom")
 		ops.get("/console/policy?name=nothing").want(404, "There is no policy")

@@ -36,6 +36,7 @@ func (g *generator) restartFromSnapshots() {
 	for _, p := range g.scope.policies {
 		s := subject{keyID{p, pick(g.rnd, keyNames...)}, pick(g.rnd, append(p.plans(), proPlan)...)}
 		g.sendChange(keyChange{action: unsetAction, subject: subject{keyID: s.keyID}}) // A record would override the plan.
+		g.sendChange(keyChange{action: unblockAction, subject: subject{keyID: s.keyID}})
 		g.sendRequest(request{mode: reserve, parts: []part{{subject: s, cost: 1, estimate: !p.isLeaky()}}, ttl: time.Hour})
 		g.sendRequest(request{mode: allOf, parts: []part{{subject: s, cost: pick[int64](g.rnd, 1, 3, 9)}}})
 	}

@@ -340,7 +340,7 @@ func (g *generator) settleReceipt(r *receipt) {
 func (g *generator) drawChange() keyChange {
 	x := keyChange{subject: g.drawSubject()}
 	g.focus = x.subject
-	x.action = pick(g.rnd, setAction, setAction, unsetAction, unsetAction, blockAction, unblockAction,
+	x.action = pick(g.rnd, setAction, setAction, unsetAction, unsetAction, blockAction, unblockAction, unblockAction,
 		topUpAction, topUpAction, refundAction, refundAction, resetAction, resetAction)
 	if x.action == resetAction && x.policy.isBalance() { // A balance cannot be reset.
 		x.action = topUpAction
@@ -353,6 +353,8 @@ func (g *generator) drawChange() keyChange {
 		}
 		if x.policy.neverLeased && oneIn(g.rnd, 6) {
 			x.record = record{limit: unlimited}
+		} else if x.record.limit != 0 {
+			x.window = g.rnd.IntN(len(x.policy.limits))
 		}
 	case blockAction:
 		x.duration = pick(g.rnd, 0, 2*time.Second, 15*time.Second)
@@ -370,6 +372,13 @@ func (g *generator) drawChange() keyChange {
 		return x
 	}
 	x.plan = ""
+	if x.duration == 0 && oneIn(g.rnd, 2) {
+		x.eventTime = 900_000_000_000 + 2*g.rnd.Int64N(4)
+	}
+	isAboutBlock := x.action == unblockAction || x.action == blockAction && x.duration == 0
+	if other := pick(g.rnd, g.scope.policies...); isAboutBlock && other.local == x.policy.local {
+		x.also = other
+	}
 	return x
 }
 
@@ -457,6 +466,9 @@ func (g *generator) viewSome(s subject) {
 			keys = []string{s.key}
 		}
 		g.viewList(g.drawFrontEnd(isOwner), s.policy, pick(g.rnd, keysWithRecords, keysInUse, keysInUse, allKeys), keys)
+		if !s.policy.local && oneIn(g.rnd, 4) {
+			g.viewLookup(g.drawFrontEnd(isOwner), g.scope.policies, s.key)
+		}
 	} else {
 		// Envoy's peek is a request, which would take the key from its home.
 		mayView := func(f *frontEnd) bool {

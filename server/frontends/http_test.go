@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"net/url"
 	"regexp"
@@ -141,6 +142,21 @@ func (c httpClient) get(ctx context.Context, s subject) (fields, error) {
 	return fieldsOf(res), err
 }
 
+func (c httpClient) lookUp(ctx context.Context, key string) (map[string]fields, error) {
+	var res struct {
+		Statuses []struct {
+			keyStatus
+			Policy string `json:"policy"`
+		} `json:"statuses"`
+	}
+	err := c.call(ctx, "/v1/key/policies?key="+url.QueryEscape(key), nil, "", &res)
+	byPolicy := map[string]fields{}
+	for _, s := range res.Statuses {
+		byPolicy[s.Policy] = fieldsOf(s.keyStatus)
+	}
+	return byPolicy, err
+}
+
 func (c httpClient) list(ctx context.Context, p *policySpec, which selection, plan *string) (map[string]fields, error) {
 	query := url.Values{"policy": {p.name}, "select": {string(which)}, "page_size": {"2"}}
 	if plan != nil {
@@ -170,6 +186,15 @@ func (c httpClient) change(ctx context.Context, x keyChange, idempotencyKey stri
 	body := subjectJSON(x.subject)
 	if x.window > 0 {
 		body["window"] = x.windowName()
+	}
+	if x.eventTime != 0 {
+		body["event_time_ms"] = x.eventTime
+	}
+	if x.also != nil {
+		body["blocked"], body["unblock"] = x.action == blockAction, x.action == unblockAction
+		second := maps.Clone(body)
+		second["policy"] = x.also.name
+		return fields{}, c.call(ctx, "/v1/keys/batch", object{"changes": []object{body, second}}, idempotencyKey, &struct{}{})
 	}
 	switch {
 	case x.record.plan != "":

@@ -224,6 +224,31 @@ func (w *world) view(via *frontEnd, s subject) {
 	}
 }
 
+// A finder describes a key under all policies, by the name of the policy.
+type finder interface {
+	lookUp(ctx context.Context, key string) (map[string]fields, error)
+}
+
+// viewLookup compares a key under the root's policies among the given ones with the reference. via must be at the root.
+func (w *world) viewLookup(via *frontEnd, policies []*policySpec, key string) {
+	w.t.Helper()
+	c, ok := via.client.(finder)
+	if !ok {
+		return
+	}
+	ctx, cancel := w.context()
+	defer cancel()
+	w.catchUp()
+	found, err := c.lookUp(ctx, key)
+	for _, p := range policies {
+		if s := (subject{keyID: keyID{p, key}}); !p.local {
+			got := fields{"found": found[p.name] != nil}
+			maps.Copy(got, found[p.name])
+			w.compare(w.observeKey(via, "get", s), got, err, fieldsOf(w.ref.status(s)).with("found", true))
+		}
+	}
+}
+
 // viewList compares the given keys in a list with the reference. Only the cluster that owns a policy lists its keys.
 func (w *world) viewList(via *frontEnd, p *policySpec, which selection, keys []string) {
 	w.t.Helper()

@@ -110,14 +110,6 @@ func (p *policySpec) plans() []string {
 	return []string{proPlan}
 }
 
-// nameOf returns the name under which the operations on keys know one of the policy's limits.
-func (p *policySpec) nameOf(l *limitSpec) string {
-	if l.window == "" {
-		return p.name
-	}
-	return p.name + "@" + l.window
-}
-
 // windowAt returns the end of the fixed window that contains now. Both are in Unix ms. ok is false if the
 // limit has no fixed windows.
 func (l *limitSpec) windowAt(now int64) (end int64, ok bool) {

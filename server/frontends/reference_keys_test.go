@@ -128,24 +128,30 @@ type keyChange struct {
 	duration time.Duration
 	// amount is the size of a top-up or a refund.
 	amount int64
-	// window is the index of the limit that a top-up applies to, and otherwise 0.
+	// window is the index of the limit that a top-up or record.limit applies to, and otherwise 0.
 	window int
 	// reference names a top-up or a refund, or is "". resetAt is the end of the window that a refund names, or 0.
 	reference string
 	resetAt   int64
+	// eventTime is the time of the event behind a change of the record, in Unix ms, or 0. It is always even.
+	eventTime int64
+	// also is a second policy under which the same call changes the record, or nil.
+	also *policySpec
 }
 
-// policyName returns the name of the policy or the window that the operation names.
-func (c keyChange) policyName() string { return c.policy.nameOf(c.policy.limits[c.window]) }
-
 func (c keyChange) String() string {
+	if c.eventTime != 0 || c.also != nil {
+		plain := c
+		plain.eventTime, plain.also = 0, nil
+		return fmt.Sprintf("%v, with the event time %d, and under %s", plain, c.eventTime, cmp.Or(c.also, c.policy).name)
+	}
 	switch c.action {
 	case setAction:
-		return fmt.Sprintf("set %v to plan %q, limit %d", c.subject, c.record.plan, c.record.limit)
+		return fmt.Sprintf("set %v to plan %q, limit %d in %q", c.subject, c.record.plan, c.record.limit, c.windowName())
 	case blockAction:
 		return fmt.Sprintf("block %v for %v", c.subject, c.duration)
 	case topUpAction, refundAction, revokeAction:
-		return fmt.Sprintf("%s %v in %s by %d as %q until %d", c.action, c.subject, c.policyName(), c.amount, c.reference, c.resetAt)
+		return fmt.Sprintf("%s %v in %q by %d as %q until %d", c.action, c.subject, c.windowName(), c.amount, c.reference, c.resetAt)
 	}
 	return fmt.Sprintf("%s %v", c.action, c.subject)
 }
@@ -155,18 +161,11 @@ func (c keyChange) String() string {
 func (r *reference) change(c keyChange) (amount int64) {
 	k := r.key(c.keyID)
 	switch c.action {
-	case setAction:
-		r.setRecord(c.keyID, record{plan: c.record.plan, limit: c.record.limit, blockedUntil: k.record.blockedUntil})
-	case unsetAction:
-		r.setRecord(c.keyID, record{})
-		k.penaltyEnd, k.penaltyRetry = 0, 0
-	case blockAction:
-		k.record.blockedUntil = forever
-		if c.duration > 0 {
-			k.record.blockedUntil = r.now(c.policy) + c.duration.Milliseconds()
+	case setAction, unsetAction, blockAction, unblockAction:
+		r.changeRecord(c.keyID, c)
+		if c.also != nil {
+			r.changeRecord(keyID{c.also, c.key}, c)
 		}
-	case unblockAction:
-		k.record.blockedUntil, k.penaltyEnd, k.penaltyRetry = 0, 0, 0
 	case topUpAction:
 		k.counts[c.window].toppedUp += c.amount
 		return c.amount
@@ -180,6 +179,47 @@ func (r *reference) change(c keyChange) (amount int64) {
 		}
 	}
 	return amount
+}
+
+// acceptsEvent reports whether a change with the given event time, which may be 0, applies to a part of the record.
+func (k *keyState) acceptsEvent(part string, at int64) bool {
+	if at == 0 {
+		k.earliestEvent[part] |= 1 // A repeat of the latest event is now too early.
+		return true
+	}
+	k.earliestEvent[part] = max(k.earliestEvent[part], at)
+	return k.earliestEvent[part] == at
+}
+
+// changeRecord changes those parts of a key's record that c names, unless a later event has set them.
+func (r *reference) changeRecord(id keyID, c keyChange) {
+	k := r.key(id)
+	to, isUnset := k.record, c.action == unsetAction
+	if (isUnset || c.record.plan != "") && k.acceptsEvent("plan", c.eventTime) {
+		to.plan = c.record.plan
+	}
+	for i := range id.policy.limits {
+		limit := &to.limit
+		if i > 0 {
+			limit = &to.windowLimits[i]
+		}
+		if (isUnset || c.record.limit != 0 && c.window == i) && k.acceptsEvent(fmt.Sprint("limit ", i), c.eventTime) {
+			*limit = c.record.limit
+		}
+	}
+	switch {
+	case c.action == setAction || isUnset || !k.acceptsEvent("block", c.eventTime):
+	case c.action == unblockAction:
+		to.blockedUntil, k.penaltyEnd, k.penaltyRetry = 0, 0, 0
+	case c.duration > 0:
+		to.blockedUntil = max(to.blockedUntil, r.now(id.policy)+c.duration.Milliseconds())
+	default:
+		to.blockedUntil = forever
+	}
+	if c.action == setAction || isUnset {
+		r.setRecord(id, to)
+	}
+	k.record = to
 }
 
 // setRecord replaces the record of a key, which keeps its counts.
@@ -234,6 +274,9 @@ func (r *reference) status(s subject) keyStatus {
 			Key: s.key, Unenforced: s.policy.shadow || c.spec.trial, Unlimited: limit == unlimited, Source: source,
 			Plan: map[string]string{"record": k.record.plan, "request": s.plan}[source],
 			Used: c.usage(r.now(s.policy), limit), Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven,
+		}
+		if r.exceptionOf(s.keyID, c.spec) != 0 {
+			x.Plan = ""
 		}
 		if !x.Unlimited {
 			x.Limit, x.Remaining = cmp.Or(limit, c.spec.limit), d.Remaining

@@ -45,17 +45,21 @@ type keyState struct {
 	record record
 	// references has the remembered top-ups and refunds.
 	references map[referenceID]*referenced
+	// earliestEvent has, for each part of the record, the earliest time that an event must have to change that part.
+	earliestEvent map[string]int64
 	// The policy's blockFor blocks the key until penaltyEnd. The denial that began the block has promised that a
 	// retry at penaltyRetry succeeds, so no further block begins before then. An admission withdraws that promise,
 	// and retryWithdrawnAt is when that last happened.
 	penaltyEnd, penaltyRetry, retryWithdrawnAt int64
 }
 
-// A record has the settings that an operator has given to a key. At most one of plan and limit is set.
+// A record has the settings that an operator has given to a key.
 type record struct {
 	plan         string
 	limit        int64 // may be unlimited
 	blockedUntil int64 // may be forever
+	// windowLimits has the limits for further windows, by the index in policySpec.limits.
+	windowLimits [8]int64
 }
 
 const forever = math.MaxInt64
@@ -187,7 +191,7 @@ func (r *reference) advance(rootTime, regionTime int64) (expired bool) {
 func (r *reference) key(id keyID) *keyState {
 	k := r.keys[id]
 	if k == nil {
-		k = new(keyState)
+		k = &keyState{earliestEvent: map[string]int64{}}
 		for _, l := range id.policy.limits {
 			k.counts = append(k.counts, &count{spec: l})
 		}
@@ -203,21 +207,29 @@ func (r *reference) key(id keyID) *keyState {
 }
 
 // limitOf returns the limit of a subject under l, as the methods of count take it, and where that limit comes from.
-// A key's record wins over the plan in the request, which wins over a pattern. A number in a record replaces only
-// the policy's own limit.
+// A key's record wins over the plan in the request, which wins over a pattern.
 func (r *reference) limitOf(s subject, l *limitSpec) (limit int64, source string) {
 	plans, record := map[string]int64{proPlan: l.planLimit, unlimitedPlan: unlimited}, r.key(s.keyID).record
-	switch {
+	switch exception := r.exceptionOf(s.keyID, l); {
+	case exception != 0:
+		return exception, "record"
 	case record.plan != "":
 		return plans[record.plan], "record"
-	case record.limit == unlimited, record.limit > 0 && l.window == "":
-		return record.limit, "record"
 	case s.plan != "":
 		return plans[s.plan], "request"
 	case strings.HasPrefix(s.key, vipPrefix):
 		return l.patternLimit, "pattern"
 	}
 	return 0, "policy"
+}
+
+// exceptionOf returns the limit under l with which a key's record overrides any plan, or 0. A number replaces only one limit.
+func (r *reference) exceptionOf(id keyID, l *limitSpec) int64 {
+	record := r.key(id).record
+	if n := record.windowLimits[slices.Index(id.policy.limits, l)]; n != 0 || l.window != "" && record.limit != unlimited {
+		return n
+	}
+	return record.limit
 }
 
 // blockedUntil returns the end of a key's block, or 0 if the key is not blocked.

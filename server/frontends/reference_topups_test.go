@@ -2,7 +2,6 @@ package frontends
 
 import (
 	"maps"
-	"strings"
 )
 
 // An adjustment is the result of an operation on a key's count. Its JSON form is that of the HTTP API.
@@ -32,10 +31,7 @@ type referenced struct {
 }
 
 // windowName returns the name of the further window that the operation names, or "".
-func (c keyChange) windowName() string {
-	_, name, _ := strings.Cut(c.policyName(), "@")
-	return name
-}
+func (c keyChange) windowName() string { return c.policy.limits[c.window].window }
 
 // changeOnce is like change, but knows references and the windows of refunds. A refund may name a window only under a policy with
 // one limit. No test lasts long enough for a reference to be forgotten.

@@ -183,16 +183,46 @@ func (c sdkClient) list(ctx context.Context, p *policySpec, which selection, pla
 	return byKey, nil
 }
 
+func (c sdkClient) lookUp(ctx context.Context, key string) (map[string]fields, error) {
+	statuses, err := c.edge.Keys().LookUp(ctx, key)
+	byPolicy := map[string]fields{}
+	for _, s := range statuses {
+		byPolicy[s.Policy] = fieldsOf(sdkStatus(s))
+	}
+	return byPolicy, err
+}
+
+// sdkChanges converts a change of a record that has no duration.
+func sdkChanges(x keyChange) []edge.KeyChange {
+	c := edge.KeyChange{Key: x.key, Unset: x.action == unsetAction, Unblock: x.action == unblockAction}
+	c.Record = edge.KeyRecord{Plan: x.record.plan, Unlimited: x.record.limit == unlimited, Blocked: x.action == blockAction}
+	if x.window > 0 {
+		c.Record.Windows = map[string]edge.WindowException{x.windowName(): {Limit: x.record.limit}}
+	} else if !c.Record.Unlimited {
+		c.Record.Limit = x.record.limit
+	}
+	if x.eventTime != 0 {
+		c.EventTime = time.UnixMilli(x.eventTime)
+	}
+	if x.also == nil {
+		return []edge.KeyChange{c}
+	}
+	second := c
+	second.Policy = x.also.name
+	return []edge.KeyChange{c, second}
+}
+
 func (sdkClient) offers(keyChange) bool { return true }
 
 func (c sdkClient) change(ctx context.Context, x keyChange, _ string) (fields, error) {
 	keys, name := c.edge.Keys().WithPlan(x.plan), x.policy.name
+	if x.eventTime != 0 || x.also != nil {
+		_, err := keys.Apply(ctx, name, sdkChanges(x)...)
+		return fields{}, err
+	}
 	switch x.action {
 	case setAction:
-		if x.record.limit == unlimited {
-			return fields{}, keys.Set(ctx, name, x.key, edge.KeyRecord{Unlimited: true})
-		}
-		return fields{}, keys.Set(ctx, name, x.key, edge.KeyRecord{Plan: x.record.plan, Limit: x.record.limit})
+		return fields{}, keys.Set(ctx, name, x.key, sdkChanges(x)[0].Record)
 	case unsetAction:
 		return fields{}, keys.Unset(ctx, name, x.key)
 	case blockAction:

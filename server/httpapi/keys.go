@@ -7,7 +7,6 @@ import (
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"google.golang.org/protobuf/types/known/fieldmaskpb"
 )
 
 // Policies and keys are in the query or the body, never in the path, because clients and proxies
@@ -18,10 +17,33 @@ type KeyForm struct {
 	Shortened bool `json:"shortened,omitempty" doc:"True if key is the shortened form of a long key, as lists show it."`
 }
 
-// A KeyRequest names one key.
+// A KeyEvent orders a change among the other changes of its key.
+type KeyEvent struct {
+	EventTimeMs int64 `json:"event_time_ms,omitempty" minimum:"1" doc:"When the cause happened. The fields of later events stay."`
+}
+
+// A KeyRequest names the key of a change to one record.
 type KeyRequest struct {
 	jsonv1.Subject
 	KeyForm
+	KeyEvent
+}
+
+// A KeyWindow selects one of a policy's further windows.
+type KeyWindow struct {
+	Window string `json:"window,omitempty" doc:"The name of a further window, to change that instead of the policy's own limit."`
+}
+
+// KeyParts selects the parts of a record to remove.
+type KeyParts struct {
+	Only []string `json:"only,omitempty" minItems:"1" enum:"plan,limit,windows,billing_day,note" doc:"Unset only these parts."`
+}
+
+// An UnsetKeyRequest removes parts of the record of one key.
+type UnsetKeyRequest struct {
+	KeyRequest
+	KeyWindow
+	KeyParts
 }
 
 // A ResetKeyRequest names one key, and the plan of its requests.
@@ -32,15 +54,16 @@ type ResetKeyRequest struct {
 
 // change returns the change of the key to the given settings.
 func (r *KeyRequest) change(to KeySettings) KeyChange {
-	return KeyChange{Key: r.Key, KeyForm: r.KeyForm, KeySettings: to}
+	return KeyChange{Key: r.Key, KeyForm: r.KeyForm, KeyEvent: r.KeyEvent, KeySettings: to}
 }
 
 // KeySettings are the changes to the record of one key.
 type KeySettings struct {
 	jsonv1.KeyRecord
-	BlockForMs  int64 `json:"block_for_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Block the key for this long from now."`
-	ExpiresInMs int64 `json:"expires_in_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"End the plan or limit after this long."`
-	Replace     bool  `json:"replace,omitempty" doc:"Clear the fields of the record that are absent, instead of keeping them."`
+	KeyWindow
+	BlockForMs  int64 `json:"block_for_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Block the key for this long."`
+	ExpiresInMs int64 `json:"expires_in_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Like expires_at_ms, as a duration."`
+	Replace     bool  `json:"replace,omitempty" doc:"Clear the fields of the record that are absent. A block stays."`
 }
 
 // A SetKeyRequest changes the record of one key.
@@ -53,20 +76,24 @@ type SetKeyRequest struct {
 type BlockKeyRequest struct {
 	KeyRequest
 	ForMs int64   `json:"for_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Without it, the block lasts until it is lifted."`
-	Note  *string `json:"note,omitempty" doc:"Replaces the note of the key's record."`
+	Note  *string `json:"note,omitempty" doc:"Why the key is blocked. It becomes the record's block_note."`
 }
 
 // A KeyChange is one change of a batch.
 type KeyChange struct {
-	Key string `json:"key" example:"ann" doc:"The key, such as a customer's ID."`
+	Policy string `json:"policy,omitempty" doc:"The name of the policy, if it is not that of the batch."`
+	Key    string `json:"key" example:"ann" doc:"The key, such as a customer's ID."`
 	KeyForm
 	KeySettings
-	Unset bool `json:"unset,omitempty" doc:"Remove the record. It excludes all other fields but key and shortened."`
+	KeyEvent
+	KeyParts
+	Unset   bool `json:"unset,omitempty" doc:"Remove the plan and the exceptions. It excludes the fields of the record."`
+	Unblock bool `json:"unblock,omitempty" doc:"Lift the key's block, also one that its policy has imposed."`
 }
 
 // A KeyBatch changes the records of many keys.
 type KeyBatch struct {
-	Policy  string      `json:"policy" minLength:"1" example:"api" doc:"The name of the policy."`
+	Policy  string      `json:"policy,omitempty" example:"api" doc:"The policy of the changes that name none."`
 	Changes []KeyChange `json:"changes" minItems:"1" maxItems:"1000" doc:"They apply in this order."`
 	DryRun  bool        `json:"dry_run,omitempty" doc:"Only check the changes."`
 }
@@ -106,6 +133,15 @@ func (*getKeyInput) Resolve(ctx huma.Context) []error {
 	return nil
 }
 
+type lookUpKeyInput struct {
+	Key       string `query:"key" example:"ann" doc:"The key, such as a customer's ID."`
+	Shortened bool   `query:"shortened" doc:"True if key is the shortened form of a long key, as lists show it."`
+	PageToken string `query:"page_token" doc:"The next_page_token of the previous page."`
+}
+
+// Resolve implements huma.Resolver.
+func (*lookUpKeyInput) Resolve(ctx huma.Context) []error { return new(getKeyInput).Resolve(ctx) }
+
 type listKeysInput struct {
 	Policy    string `query:"policy" required:"true" minLength:"1" example:"api" doc:"The name of the policy."`
 	Prefix    string `query:"prefix" doc:"List only the keys that begin with it."`
@@ -136,8 +172,14 @@ func addKeys(api huma.API) {
 		method: http.MethodGet, path: "/v1/key", id: "get-key", tag: tag, rpc: tkcoordv1.Keys_GetKey_FullMethodName,
 		summary: "Describe a key: its limit, its usage, and why it is denied",
 	}, getKey)
-	for _, p := range api.OpenAPI().Paths["/v1/key"].Get.Parameters {
-		p.Required = p.Required || p.Name == "key"
+	register(api, operation{
+		method: http.MethodGet, path: "/v1/key/policies", id: "look-up-key", tag: tag, rpc: tkcoordv1.Keys_LookUpKey_FullMethodName,
+		summary: "Describe a key under all policies that the caller may use",
+	}, lookUpKey)
+	for _, path := range []string{"/v1/key", "/v1/key/policies"} {
+		for _, p := range api.OpenAPI().Paths[path].Get.Parameters {
+			p.Required = p.Required || p.Name == "key"
+		}
 	}
 	register(api, operation{
 		method: http.MethodGet, path: "/v1/keys", id: "list-keys", tag: tag, rpc: tkcoordv1.Keys_ListKeys_FullMethodName,
@@ -152,21 +194,24 @@ func addKeys(api huma.API) {
 		func(ctx context.Context, in *change[SetKeyRequest]) (*response[jsonv1.KeysChanged], error) {
 			return setKey(ctx, in.body.Policy, in.body.change(in.body.KeySettings))
 		})
-	register(api, post("unset", set, "Remove a key's record, and keep its count"),
-		func(ctx context.Context, in *change[KeyRequest]) (*response[jsonv1.KeysChanged], error) {
-			return setKey(ctx, in.body.Policy, KeyChange{Key: in.body.Key, KeyForm: in.body.KeyForm, Unset: true})
+	register(api, post("unset", set, "Remove a key's plan and exceptions, and keep its block, billing day and count"),
+		func(ctx context.Context, in *change[UnsetKeyRequest]) (*response[jsonv1.KeysChanged], error) {
+			c := in.body.change(KeySettings{KeyWindow: in.body.KeyWindow})
+			c.Unset, c.KeyParts = true, in.body.KeyParts
+			return setKey(ctx, in.body.Policy, c)
 		})
 	register(api, post("block", set, "Deny all requests of a key"),
 		func(ctx context.Context, in *change[BlockKeyRequest]) (*response[jsonv1.KeysChanged], error) {
-			block := KeySettings{KeyRecord: jsonv1.KeyRecord{Blocked: new(true), Note: in.body.Note}, BlockForMs: in.body.ForMs}
+			block := KeySettings{KeyRecord: jsonv1.KeyRecord{Blocked: new(true), BlockNote: in.body.Note}, BlockForMs: in.body.ForMs}
 			return setKey(ctx, in.body.Policy, in.body.change(block))
 		})
 	register(api, post("unblock", set, "Lift a key's block, also one that its policy has imposed"),
 		func(ctx context.Context, in *change[KeyRequest]) (*response[jsonv1.KeysChanged], error) {
-			unblock := KeySettings{KeyRecord: jsonv1.KeyRecord{Blocked: new(false)}}
-			return setKey(ctx, in.body.Policy, in.body.change(unblock))
+			c := in.body.change(KeySettings{})
+			c.Unblock = true
+			return setKey(ctx, in.body.Policy, c)
 		})
-	batch := post("batch", set, "Change the records of up to 1,000 keys, all of them or none")
+	batch := post("batch", set, "Change the records of up to 1,000 keys under any policies, all of them or none")
 	batch.id, batch.largeBody = "set-keys", true
 	register(api, batch, func(ctx context.Context, in *change[KeyBatch]) (*response[jsonv1.KeysChanged], error) {
 		return setKeys(ctx, &in.body)
@@ -207,6 +252,15 @@ func getKey(ctx context.Context, in *getKeyInput) (*response[jsonv1.KeyStatus], 
 	return &response[jsonv1.KeyStatus]{jsonv1.KeyStatusOf(res.Status)}, nil
 }
 
+func lookUpKey(ctx context.Context, in *lookUpKeyInput) (*response[jsonv1.KeyLookup], error) {
+	req := &tkcoordv1.LookUpKeyRequest{Key: in.Key, Shortened: in.Shortened, PageToken: in.PageToken}
+	res, err := call[tkcoordv1.LookUpKeyResponse](ctx, tkcoordv1.Keys_LookUpKey_FullMethodName, req)
+	if err != nil {
+		return nil, err
+	}
+	return &response[jsonv1.KeyLookup]{jsonv1.KeyLookupOf(res)}, nil
+}
+
 func listKeys(ctx context.Context, in *listKeysInput) (*response[jsonv1.KeyPage], error) {
 	req := &tkcoordv1.ListKeysRequest{
 		Policy: in.Policy, Prefix: in.Prefix, Selection: keySelections[in.Select], PageSize: in.PageSize, PageToken: in.PageToken,
@@ -241,35 +295,14 @@ func adjusted(res jsonv1.AdjustmentResponse, err error) (*response[jsonv1.KeyAdj
 	return &response[jsonv1.KeyAdjusted]{jsonv1.KeyAdjustedOf(res)}, nil
 }
 
-// toProto converts c. The mask lists the fields that are present in the JSON object, so that false,
-// 0 and "" clear a field.
 func (c KeyChange) toProto() *tkcoordv1.KeyChange {
-	var mask []string
-	record := &tkcoordv1.KeyRecord{
-		Plan: masked(&mask, "plan", c.Plan), Unlimited: masked(&mask, "unlimited", c.Unlimited),
-		Limit: c.Limit, Burst: c.Burst, Weight: c.Weight, BillingDay: c.BillingDay,
-		Blocked: masked(&mask, "blocked", c.Blocked), BlockedUntilMs: masked(&mask, "blocked_until_ms", c.BlockedUntilMs),
-		ExpiresAtMs: masked(&mask, "expires_at_ms", c.ExpiresAtMs), Note: masked(&mask, "note", c.Note),
-	}
-	masked(&mask, "limit", c.Limit)
-	masked(&mask, "burst", c.Burst)
-	masked(&mask, "weight", c.Weight)
-	masked(&mask, "billing_day", c.BillingDay)
+	out := c.ToChange()
+	out.Policy, out.Key, out.Shortened, out.Window = c.Policy, c.Key, c.Shortened, c.Window
+	out.BlockForMs, out.ExpiresInMs, out.EventTimeMs = c.BlockForMs, c.ExpiresInMs, c.EventTimeMs
+	out.Unset, out.Unblock = c.Unset && len(c.Only) == 0, c.Unblock
+	out.UpdateMask.Paths = append(out.UpdateMask.Paths, c.Only...)
 	if c.Replace {
-		mask = []string{"*"}
-	}
-	out := &tkcoordv1.KeyChange{Key: c.Key, Shortened: c.Shortened, BlockForMs: c.BlockForMs, ExpiresInMs: c.ExpiresInMs, Unset: c.Unset}
-	if len(mask) > 0 {
-		out.Record, out.UpdateMask = record, &fieldmaskpb.FieldMask{Paths: mask}
+		out.UpdateMask.Paths = []string{"*"}
 	}
 	return out
-}
-
-// masked returns the value of a field, and adds the field's name to mask if the field is present.
-func masked[T any](mask *[]string, name string, field *T) (value T) {
-	if field == nil {
-		return value
-	}
-	*mask = append(*mask, name)
-	return *field
 }

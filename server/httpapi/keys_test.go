@@ -37,7 +37,14 @@ func TestKeys(t *testing.T) {
 		c.wantRemaining("ann", 8)
 		ann("refund", `, "amount": 4`).want(200, "amount=4", "status.remaining=12")
 		ann("reset", ``).want(200, "amount=6", "status.used=0")
-		ann("set", `, "plan": "pro"`).want(200, "status.limit=20", `status.record={"plan":"pro","note":"T-1"}`)
+		ann("set", `, "plan": "pro", "event_time_ms": 900000000001`).want(200, "status.limit=15")
+		for range 2 { // The second response is the stored one.
+			c.with("Idempotency-Key: late").
+				post("/v1/keys/set", `{"policy": "api", "key": "ann", "plan": "", "event_time_ms": 900000000000}`).
+				want(200, "changed=0", `ignored.0.fields=["plan"]`, "ignored.0.latest_event_time_ms=900000000001")
+		}
+		ann("unset", `, "only": ["blocked"]`).want(422)
+		ann("unset", `, "only": ["limit"]`).want(200, "status.limit=20", `status.record={"plan":"pro","note":"T-1"}`)
 
 		ann("block", ``).want(200, "status.record.blocked=true")
 		c.post("/v1/check", checkAnn).want(200, "allowed=false", `reason="BLOCKED"`, "retry_after_ms=0")
@@ -46,7 +53,7 @@ func TestKeys(t *testing.T) {
 		time.Sleep(6 * time.Second)
 		c.post("/v1/check", checkAnn).want(200, "allowed=true", "limit=20")
 		ann("set", `, "unlimited": true, "replace": true`).want(200, `status.record={"unlimited":true}`)
-		ann("set", `, "note": "T-2", "expires_in_ms": 5000`).want(200, "status.unlimited=true")
+		ann("set", `, "unlimited": true, "note": "T-2", "expires_in_ms": 5000`).want(200, "status.unlimited=true")
 		time.Sleep(6 * time.Second)
 		c.get("/v1/key?policy=api&key=ann").want(200, "limit=10")
 		ann("set", `, "limit": 11`).want(200, "changed=1")
@@ -58,7 +65,7 @@ func TestKeys(t *testing.T) {
 			ann("set", `, "limit": `+amount).want(422)
 		}
 		ann("set", `, "plan": "gold"`).want(422)
-		ann("set", `, "plan": "pro", "limit": 3`).want(422)
+		ann("set", `, "unlimited": true, "limit": 3`).want(422)
 		ann("set", ``).want(422)
 		c.post("/v1/keys/reset", `{"policy": "none", "key": "ann"}`).want(404)
 		for query, status := range map[string]int{"policy=api": 422, "policy=api&key=a&key=b": 400, "policy=api&key=5%": 400} {
@@ -77,7 +84,7 @@ func TestKeys(t *testing.T) {
 		c.get("/v1/keys?policy=api&select=all").want(200, `keys.0.key="ann"`)
 
 		c.post("/v1/check", `{"policy": "double", "key": "ann"}`).want(200)
-		c.get("/v1/key?policy=double&key=ann").want(200, `windows.0.policy="double@minute"`, "windows.0.remaining=1")
+		c.get("/v1/key?policy=double&key=ann").want(200, `windows.0.window="minute"`, "windows.0.remaining=1")
 
 		const policy = "a/b% .c"
 		for _, key := range []string{"", ".", "..", "/", "a/../b", "100%", "a%2Fb", "a b+c&d=e;f", "é", strings.Repeat("long", 100)} {

@@ -106,7 +106,7 @@ func (a *Auditor) forEachRecord(after uint64, f func(*fsm.AuditRecord) bool) (st
 }
 
 // selectAuditRecord converts r, or returns nil unless r passes the filters of req. req.Action matches a prefix of
-// the record's action, its whole target, or the target of one change in its batch.
+// the record's action, its whole target, or the policy or the target of one change in its batch.
 func selectAuditRecord(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) *tkcoordv1.AuditRecord {
 	if req.Caller != "" && r.Who != req.Caller || r.At < clock.Millis(req.SinceMs) {
 		return nil
@@ -114,8 +114,10 @@ func selectAuditRecord(req *tkcoordv1.GetAuditRequest, r *fsm.AuditRecord) *tkco
 	matchesAll := strings.HasPrefix(r.What, req.Action) || r.On == req.Action
 	var changes []*tkcoordv1.AuditedKeyChange
 	for _, c := range r.Batch() {
-		if matchesAll || keyTarget(r.On, c.Key) == req.Action {
-			changes = append(changes, &tkcoordv1.AuditedKeyChange{Key: validUTF8(c.Key), After: validUTF8(describeKeyChange(&c))})
+		if matchesAll || c.Policy == req.Action || keyTarget(c.Policy, c.Key) == req.Action {
+			changes = append(changes, &tkcoordv1.AuditedKeyChange{
+				Policy: validUTF8(c.Policy), Key: validUTF8(c.Key), After: validUTF8(describeKeyChange(&c)),
+			})
 		}
 	}
 	if !matchesAll && changes == nil {

@@ -50,8 +50,16 @@ func (s *Server) isConfined(c *Caller, method string) bool {
 // permission. why, if not nil, explains why the caller has no role. A lenient node records all
 // violations, but refuses only unknown methods and those that are reserved for nodes and regions.
 func (s *Server) checkPermission(c *Caller, why error, method string, req policyRequest) error {
+	if batch, ok := req.(*tkcoordv1.SetKeysRequest); ok {
+		for _, name := range batch.Policies() {
+			if err := s.checkPermission(c, why, method, namedPolicy(name)); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
 	if req != nil && isKeysMethod(method) && !c.MayUse(req.GetPolicy()) {
-		req = namedPolicy(s.catalog.policyOfWindow(req.GetPolicy())) // The permission for a policy covers its windows.
+		req = namedPolicy(s.catalog.policyOfWindow(req.GetPolicy())) // The handler explains how to name a window.
 	}
 	denial := denialReason(c, method, req)
 	if denial == "" {

@@ -167,15 +167,22 @@ func (c *call) policy() string {
 	if c.charge != nil {
 		return c.charge.Parts[0].Policy
 	}
+	if r, ok := c.req.(*tkcoordv1.SetKeysRequest); ok && len(r.Changes) > 0 {
+		return r.PolicyOf(r.Changes[0])
+	}
 	if r, ok := c.req.(interface{ GetPolicy() string }); ok {
 		return r.GetPolicy()
 	}
 	return ""
 }
 
-// policyNames iterates over the policy of each part of a charge, or yields the result of policy for
+// policyNames iterates over the policies of a charge or of a SetKeys, or yields the result of policy for
 // any other call.
 func (c *call) policyNames(yield func(string) bool) {
+	if r, ok := c.req.(*tkcoordv1.SetKeysRequest); ok {
+		slices.Values(r.Policies())(yield)
+		return
+	}
 	if c.charge == nil {
 		yield(c.policy())
 		return

@@ -61,7 +61,7 @@ func (k *Keys) SetKeys(ctx context.Context, req *tkcoordv1.SetKeysRequest) (*tkc
 	if err != nil {
 		return nil, toStatus(err, "", k.dispatcher.log)
 	}
-	return changeKeys[*tkcoordv1.SetKeysResponse](ctx, k, req, describeSetKeys(cmd))
+	return changeKeys[*tkcoordv1.SetKeysResponse](ctx, k, req, describeSetKeys(cmd, req.Policies()))
 }
 
 // TopUpKey adds units to the current window of a key.
@@ -163,14 +163,19 @@ func (c *call) isOpenToApplications() bool {
 
 // dispatchKeyCallInRegion implements dispatchInRegion for the calls of the Keys service.
 func (d *dispatcher) dispatchKeyCallInRegion(ctx context.Context, c *call) error {
-	if inherited, _ := d.policiesByOwner(c); inherited == "" || d.readsKeyAtHome(c) {
+	inherited, own := d.policiesByOwner(c)
+	if inherited != "" && own != "" {
+		return wire.WithMessage(fsm.ErrRegion, fmt.Sprintf("the policy %s belongs to this region and %s to the root, "+
+			"so one call cannot change both: send a call to each cluster", quoted(own), quoted(inherited)))
+	}
+	if inherited == "" || d.readsKeyAtHome(c) {
 		// The catalog may be behind the leader, which then finds that the policy is the root's.
 		if err := d.dispatchInCluster(ctx, c); !errors.Is(err, fsm.ErrForward) {
 			return err
 		}
 	}
 	if !c.isOpenToApplications() {
-		return d.sendToRootError(c.policy())
+		return d.sendToRootError(cmp.Or(inherited, c.policy()))
 	}
 	return d.forwardToParent(ctx, c)
 }

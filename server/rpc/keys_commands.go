@@ -89,7 +89,7 @@ func setKeysResponse(d *dispatcher, req *tkcoordv1.SetKeysRequest, a *transport.
 	if req.ValidateOnly {
 		return &tkcoordv1.SetKeysResponse{}, nil
 	}
-	res := &tkcoordv1.SetKeysResponse{Changed: int64(a.KeysChanged.Count)}
+	res := wire.SetKeysResponse(req, a.KeysChanged)
 	if a.First == nil && res.Changed > 0 {
 		d.countKeyChange("set", a.Audit != 0)
 	}
@@ -103,7 +103,7 @@ func setKeysResponse(d *dispatcher, req *tkcoordv1.SetKeysRequest, a *transport.
 func changedKeys(req *tkcoordv1.SetKeysRequest) []keyRequest {
 	keys := make([]keyRequest, len(req.Changes))
 	for i, c := range req.Changes {
-		keys[i] = &tkcoordv1.GetKeyRequest{Policy: req.Policy, Key: c.GetKey(), Shortened: c.GetShortened()}
+		keys[i] = &tkcoordv1.GetKeyRequest{Policy: req.PolicyOf(c), Key: c.GetKey(), Shortened: c.GetShortened()}
 	}
 	return keys
 }
@@ -170,8 +170,8 @@ func refundResponse(d *dispatcher, req *tkcoordv1.RefundKeyRequest, a *transport
 
 // describeSetKeys returns the Change for a command. For a batch it only counts the changes, which the
 // state machine copies into the audit record.
-func describeSetKeys(cmd *fsm.SetKeys) Change {
-	change := Change{Action: changeKeySet, Target: cmd.Policy}
+func describeSetKeys(cmd *fsm.SetKeys, policies []string) Change {
+	change := Change{Action: changeKeySet, Target: strings.Join(policies, ",")}
 	for i := range cmd.Changes {
 		action := actionOf(&cmd.Changes[i])
 		if i > 0 && action != change.Action {
@@ -181,8 +181,8 @@ func describeSetKeys(cmd *fsm.SetKeys) Change {
 		change.Action = action
 	}
 	if len(cmd.Changes) == 1 {
-		change.Target = keyTarget(cmd.Policy, cmd.Changes[0].Key)
-		if change.Action == changeKeySet || change.Action == changeKeyBlock {
+		change.Target = keyTarget(policies[0], cmd.Changes[0].Key)
+		if change.Action == changeKeySet || change.Action == changeKeyBlock || cmd.Changes[0].EventTime != 0 {
 			change.After = describeKeyChange(&cmd.Changes[0])
 		}
 		return change
@@ -193,40 +193,65 @@ func describeSetKeys(cmd *fsm.SetKeys) Change {
 
 // actionOf returns the Change.Action of the CLI command that makes such a change.
 func actionOf(c *fsm.KeyChange) string {
-	blocks := c.Record.BlockedUntil != 0 || c.BlockFor != 0
 	switch {
-	case c.Fields&^fsm.FieldNote == fsm.FieldBlock && blocks:
-		return changeKeyBlock
 	case c.Fields == fsm.FieldBlock:
+		return changeKeyBlock
+	case c.Fields == fsm.FieldUnblock:
 		return changeKeyUnblock
-	case *c == fsm.KeyChange{Key: c.Key, Fields: fsm.AllKeyFields}:
+	case c.IsUnset():
 		return changeKeyUnset
 	}
 	return changeKeySet
 }
 
-// describeKeyChange lists the values that a change sets, and the fields that a partial change clears.
+// describeKeyChange lists the values that a change sets, and the fields that it clears.
 func describeKeyChange(c *fsm.KeyChange) string {
+	event := formatUnlessZero(" event_time=%s", describeEnd(c.EventTime, 0))
+	if c.IsUnset() {
+		return "unset" + event
+	}
 	r := &c.Record
 	var parts []string
-	add := func(field fsm.KeyFields, name string, values ...string) {
+	add := func(field fsm.KeyFields, cleared string, values ...string) {
 		values = slices.DeleteFunc(values, func(v string) bool { return v == "" })
-		switch {
-		case c.Fields&field == 0:
-		case len(values) > 0:
-			parts = append(parts, values...)
-		case c.Fields != fsm.AllKeyFields:
-			parts = append(parts, name+"=none")
+		if text := cmp.Or(strings.Join(values, " "), cleared); c.Fields&field != 0 && text != "" {
+			parts = append(parts, text)
 		}
 	}
-	add(fsm.FieldLimit, "limit", formatUnlessZero("plan=%s", r.Plan), formatUnlessZero("unlimited=%t", r.Size.Unlimited),
-		formatUnlessZero("limit=%d", r.Size.Limit), formatUnlessZero("burst=%d", r.Size.Burst),
-		formatUnlessZero("weight=%g", float64(r.Size.Weight)/float64(fair.One)))
-	add(fsm.FieldExpiry, "expires", formatUnlessZero("expires=%s", describeEnd(r.ExpiresAt, c.ExpiresIn)))
-	add(fsm.FieldBlock, "blocked", formatUnlessZero("blocked=%s", describeEnd(r.BlockedUntil, c.BlockFor)))
-	add(fsm.FieldBillingDay, "billing_day", formatUnlessZero("billing_day=%d", r.BillingDay))
-	add(fsm.FieldNote, "note", formatUnlessZero("note=%q", r.Note))
-	return cmp.Or(strings.Join(parts, " "), "unset")
+	add(fsm.FieldPlan, "plan=none", formatUnlessZero("plan=%s", r.Plan))
+	add(fsm.FieldPlan|fsm.FieldPlanExpiry, "", formatUnlessZero("plan_expires=%s", describeEnd(r.PlanExpiresAt, 0)))
+	if r.PlanExpiresAt == 0 && c.ExpiresIn == 0 {
+		add(fsm.FieldPlanExpiry, "plan_expires=never")
+	}
+	if c.OnlyIfUnlimited {
+		add(fsm.FieldLimit, "unlimited=false")
+	} else {
+		add(fsm.FieldLimit, "limit=none", describeException("", r.Size, r.ExpiresAt)...)
+	}
+	add(fsm.FieldOtherWindows, "windows=none")
+	for _, w := range r.Windows {
+		add(fsm.FieldWindows, w.Window+".limit=none", describeException(w.Window+".", w.Size, w.ExpiresAt)...)
+	}
+	add(fsm.PlanAndExceptions|fsm.FieldPlanExpiry, "", formatUnlessZero("expires=%s", describeEnd(0, c.ExpiresIn)))
+	add(fsm.FieldUnblock, "unblock")
+	add(fsm.FieldBlock, "", formatUnlessZero("blocked=%s", describeEnd(r.BlockedUntil, c.BlockFor)),
+		formatUnlessZero("block_note=%q", r.BlockNote))
+	add(fsm.FieldBillingDay, "billing_day=none", formatUnlessZero("billing_day=%d", r.BillingDay))
+	add(fsm.FieldNote, "note=none", formatUnlessZero("note=%q", r.Note))
+	return cmp.Or(strings.Join(parts, " "), "ignored") + event
+}
+
+// describeException lists the values of an exception, each with the given prefix.
+func describeException(prefix string, s policy.Size, expiresAt clock.Millis) (values []string) {
+	for _, v := range [...]string{
+		formatUnlessZero("unlimited=%t", s.Unlimited), formatUnlessZero("limit=%d", s.Limit), formatUnlessZero("burst=%d", s.Burst),
+		formatUnlessZero("weight=%g", float64(s.Weight)/float64(fair.One)), formatUnlessZero("expires=%s", describeEnd(expiresAt, 0)),
+	} {
+		if v != "" {
+			values = append(values, prefix+v)
+		}
+	}
+	return values
 }
 
 // formatUnlessZero formats v, but returns "" if v is zero.

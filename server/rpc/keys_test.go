@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -50,9 +51,21 @@ policies:
 	}
 	for policy, permitted := range map[string]bool{"api@second": true, "api@other": false} { // Only the first is a window.
 		_, err := helpdesk.GetKey(ctx, &tkcoordv1.GetKeyRequest{Policy: policy, Key: "ann"})
-		if permitted && err != nil || !permitted && reason.Of(err) != reason.Forbidden {
+		if permitted && !strings.Contains(fmt.Sprint(err), `"second" as the window`) || !permitted && reason.Of(err) != reason.Forbidden {
 			t.Errorf("GetKey under %s: %v", policy, err)
 		}
+	}
+	for _, first := range []string{"", "api"} {
+		_, err := helpdesk.SetKeys(ctx, &tkcoordv1.SetKeysRequest{Policy: first, Changes: []*tkcoordv1.KeyChange{
+			{Policy: "api", Key: "ann", BlockForMs: 1000}, {Policy: "other", Key: "ann", BlockForMs: 1000},
+		}})
+		if reason.Of(err) != reason.Forbidden || !strings.Contains(err.Error(), "other") {
+			t.Errorf("a change under a permitted and a forbidden policy: %v", err)
+		}
+	}
+	found, err := helpdesk.LookUpKey(ctx, &tkcoordv1.LookUpKeyRequest{Key: "ann"})
+	if err != nil || len(found.Statuses) != 1 || len(found.Unread) != 0 || !found.Statuses[0].Known {
+		t.Errorf("LookUpKey returned %v, %v, want the key under api alone", found, err)
 	}
 	var audited []string
 	n.node.Replica().Query(func(m *fsm.Machine) {

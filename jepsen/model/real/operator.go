@@ -70,9 +70,9 @@ func (a keyAction) command() fsm.Command {
 	case block:
 		change.Fields, change.Record.BlockedUntil = fsm.FieldBlock, fsm.Forever
 	case unblock:
-		change.Fields = fsm.FieldBlock
+		change.Fields = fsm.FieldUnblock
 	case unset:
-		change.Fields = fsm.AllKeyFields
+		change.Fields = fsm.AllKeyFields | fsm.FieldUnblock
 	}
 	return &fsm.SetKeys{Policy: policyName, Changes: []fsm.KeyChange{change}}
 }

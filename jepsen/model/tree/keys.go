@@ -101,10 +101,10 @@ func (s *State) setLimit(limit int8) {
 }
 
 func (s *State) toggleBlock(int) {
-	change, after := fsm.KeyChange{Key: theKey, Fields: fsm.FieldBlock}, s.key()
+	change, after := fsm.KeyChange{Key: theKey, Fields: fsm.FieldUnblock}, s.key()
 	after.Blocked = !after.Blocked
 	if after.Blocked {
-		change.Record.BlockedUntil = fsm.Forever
+		change.Fields, change.Record.BlockedUntil = fsm.FieldBlock, fsm.Forever
 	}
 	s.setKey(change, after)
 }

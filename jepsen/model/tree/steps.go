@@ -127,7 +127,7 @@ func (s *State) bootstrap() {
 	}
 	must(s.commit(root, fsm.Policies{Put: []policy.Policy{p}}).Err)
 	if w.Plan > 0 {
-		change := fsm.KeyChange{Key: theKey, Fields: fsm.FieldLimit, Record: fsm.KeyRecord{Plan: thePlan}}
+		change := fsm.KeyChange{Key: theKey, Fields: fsm.FieldPlan, Record: fsm.KeyRecord{Plan: thePlan}}
 		must(s.commit(root, &fsm.SetKeys{Policy: thePolicy, Changes: []fsm.KeyChange{change}}).Err)
 	}
 	for round := range 4 {

@@ -87,7 +87,7 @@ func TestKeyChanges(t *testing.T) {
 	inWorld(t, 100_000, time.Minute, func(t *testing.T, w *world) {
 		key := budgetOf(w.envoy(100).id).key
 		setRecord := func(r fsm.KeyRecord) {
-			change := fsm.KeyChange{Key: key, Fields: fsm.AllKeyFields, Record: r}
+			change := fsm.KeyChange{Key: key, Fields: fsm.AllKeyFields | fsm.FieldUnblock, Record: r}
 			if err := w.cluster.Commit(&fsm.SetKeys{Policy: "p", Changes: []fsm.KeyChange{change}}); err != nil {
 				t.Fatal(err)
 			}

@@ -226,7 +226,7 @@ func auditRecordFromProto(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 		atMs: w.AtMs,
 	}
 	for _, c := range w.KeyChanges {
-		r.KeyChanges = append(r.KeyChanges, auditedKeyChange{c.Key, c.After})
+		r.KeyChanges = append(r.KeyChanges, auditedKeyChange{c.Policy, c.Key, c.After})
 	}
 	var err error
 	r.Changes, err = changesFromProto(w.Changes)
@@ -237,8 +237,9 @@ func auditRecordFromProto(w *tkcoordv1.AuditRecord) (auditRecord, error) {
 }
 
 type auditedKeyChange struct {
-	Key   string `json:"key"`
-	After string `json:"after"`
+	Policy string `json:"policy"`
+	Key    string `json:"key"`
+	After  string `json:"after"`
 }
 
 // maxKeyChangeRows bounds the changes of a batch that are printed as text.
@@ -289,7 +290,7 @@ func (a *cli) showAudit(r *auditRecord) error {
 		fmt.Fprintf(&b, "    and %d more policies\n", r.OmittedChanges)
 	}
 	for _, c := range r.KeyChanges[:min(len(r.KeyChanges), maxKeyChangeRows)] {
-		b.WriteString(wrapText("    ", oneLine(c.Key+" "+c.After)))
+		b.WriteString(wrapText("    ", oneLine(c.Policy+" "+c.Key+" "+c.After)))
 	}
 	if more := len(r.KeyChanges) - maxKeyChangeRows; more > 0 {
 		fmt.Fprintf(&b, "    and %s, which -o json lists\n", pluralize(more, "other key"))

@@ -73,14 +73,14 @@ func TestAudit(t *testing.T) {
 func TestAuditOfBatch(t *testing.T) {
 	w := &tkcoordv1.AuditRecord{Action: "key set", Target: "api", After: "12 keys"}
 	for i := range 12 {
-		w.KeyChanges = append(w.KeyChanges, &tkcoordv1.AuditedKeyChange{Key: fmt.Sprint("key", i), After: "limit=5"})
+		w.KeyChanges = append(w.KeyChanges, &tkcoordv1.AuditedKeyChange{Policy: "api", Key: fmt.Sprint("key", i), After: "limit=5"})
 	}
 	r, err := auditRecordFromProto(w)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for format, want := range map[string]string{
-		formatTable: "    key9 limit=5\n    and 2 other keys", formatJSON: `{"key":"key11","after":"limit=5"}`,
+		formatTable: "    api key9 limit=5\n    and 2 other keys", formatJSON: `{"policy":"api","key":"key11","after":"limit=5"}`,
 	} {
 		var out strings.Builder
 		a := &cli{stdout: &out, opts: options{output: format}}

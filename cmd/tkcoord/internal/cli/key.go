@@ -135,12 +135,15 @@ func newKeyGetCommand(a *cli) *cobra.Command {
 	var plan string
 	var detailed bool
 	cmd := &cobra.Command{
-		Use:   "get POLICY KEY",
+		Use:   "get [POLICY] KEY",
 		Short: "Show the limit and the usage of a key, and why it is denied",
 		Long: `Show the limit of a key and where the limit comes from, what the key has used
 and has left, when its limit resets, which edges and regions have leased a part
 of it, and whether a request would be allowed now. If not, the command says why,
 when the next request is allowed, and what can be done about it.
+
+Without a policy, the command shows one row for each policy that you may use,
+and says whether that policy knows the key.
 
 If the key is delegated to a region, the command names that home. The home shows
 the current usage, and the root says how old its own figures are.
@@ -148,13 +151,19 @@ the current usage, and the root says how old its own figures are.
 The command charges nothing. Its exit code is 0 for a denied key too. With
 --detailed-exitcode, it is 3 if a request with a cost of 1 would be denied.`,
 		Example: `  tkcoord key get api ann
+  tkcoord key get ann
   tkcoord key get api ann -o json
   tkcoord key get api ann --detailed-exitcode >/dev/null && echo allowed`,
-		Args: wantArgs(2, 2, "POLICY and KEY"),
+		Args: wantArgs(1, 2, "POLICY and KEY, or only KEY"),
 	}
 	cmd.Flags().BoolVar(&detailed, "detailed-exitcode", false, "exit with 3 if a request would be denied")
 	addPlanFlag(cmd, &plan)
 	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
+		if len(args) == 0 && (plan != "" || detailed) {
+			return usagef("--plan and --detailed-exitcode need POLICY and KEY")
+		} else if len(args) == 0 {
+			return s.lookUpKey(cmd.Flags().Arg(0))
+		}
 		req := &tkcoordv1.GetKeyRequest{Policy: s.policy, Key: s.sentKey(args[0]), Shortened: s.shortened, Plan: plan}
 		res, err := callKeys(s, retrySafe, req, tkcoordv1.KeysClient.GetKey)
 		if err != nil {

@@ -17,28 +17,17 @@ import (
 	"strconv"
 	"strings"
 	"time"
-	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/types/known/fieldmaskpb"
 
+	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 )
-
-// A keyLine is one line of an export or an import.
-type keyLine struct {
-	Key *string `json:"key"`
-	// Shortened is true if Key is the shortened form of a long key.
-	Shortened bool `json:"shortened,omitempty"`
-	recordReport
-	// Unset removes the key's record. An export never has it.
-	Unset bool `json:"unset,omitempty"`
-}
 
 const (
 	// maxImportBatchBytes is the size at which a batch of an import ends. It keeps the batch well within
@@ -111,10 +100,11 @@ func newKeyImportCommand(a *cli) *cobra.Command {
 		Use:   "import POLICY [FILE]",
 		Short: "Set the records of many keys from JSON lines",
 		Long: `Read one JSON object from each line of FILE or of the standard input, and
-replace the record of its key. The records of other keys stay. A line has the
-field key, and some of plan, unlimited, limit, burst, weight, blocked,
-blocked_until, expires_at, billing_day and note. Times are in RFC 3339. A line
-with "unset": true removes the record.
+change the parts of its key's record that the line names. A line has the field
+key, and some of plan, plan_expires_at, unlimited, limit, burst, weight,
+expires_at, windows, blocked, blocked_until, block_note, billing_day, note and
+event_time. Times are in RFC 3339. A line with "unset": true removes the plan
+and the exceptions. No line lifts or shortens a block.
 
 The whole input is checked before anything changes. It is then applied in
 batches of up to 1,000 lines, each of them whole or not at all. If the import is
@@ -195,56 +185,6 @@ func (s *keySession) readBatches(in io.Reader) ([]importBatch, error) {
 	return batches, nil
 }
 
-// wholeRecord is the mask of a change that replaces the whole record. It must not be modified.
-var wholeRecord = &fieldmaskpb.FieldMask{Paths: []string{"*"}}
-
-// parseKeyLine parses one line of an import. The nodes check the ranges of its values.
-func parseKeyLine(text []byte) (*tkcoordv1.KeyChange, error) {
-	if !utf8.Valid(text) {
-		return nil, errors.New("want valid UTF-8")
-	}
-	var l keyLine
-	decoder := json.NewDecoder(bytes.NewReader(text))
-	decoder.DisallowUnknownFields()
-	err := decoder.Decode(&l)
-	mistyped, isMistyped := errors.AsType[*json.UnmarshalTypeError](err)
-	switch {
-	case isMistyped && mistyped.Field != "":
-		return nil, fmt.Errorf("%s: got the %s, want a value of the type %v", strings.TrimPrefix(mistyped.Field, "recordReport."),
-			mistyped.Value, mistyped.Type)
-	case isMistyped, err == nil && decoder.InputOffset() != int64(len(text)):
-		return nil, errors.New("want one JSON object")
-	case err != nil:
-		return nil, errors.New(strings.TrimPrefix(err.Error(), "json: "))
-	case l.Key == nil:
-		return nil, errors.New("the field key is missing")
-	case l.Unset && l.recordReport == recordReport{}:
-		return &tkcoordv1.KeyChange{Key: *l.Key, Shortened: l.Shortened, Unset: true}, nil
-	case l.Unset || l.recordReport == recordReport{}:
-		return nil, errors.New(`want either fields of a record, such as limit or plan, or "unset": true`)
-	}
-	r := &tkcoordv1.KeyRecord{
-		Plan: l.Plan, Unlimited: l.Unlimited, Limit: l.Limit, Burst: l.Burst, Weight: l.Weight, Blocked: l.Blocked,
-		BillingDay: l.BillingDay, Note: l.Note,
-	}
-	var untilErr, expiresErr error
-	r.BlockedUntilMs, untilErr = parseLineTime("blocked_until", l.BlockedUntil)
-	r.ExpiresAtMs, expiresErr = parseLineTime("expires_at", l.ExpiresAt)
-	return &tkcoordv1.KeyChange{Key: *l.Key, Shortened: l.Shortened, Record: r, UpdateMask: wholeRecord}, errors.Join(untilErr, expiresErr)
-}
-
-// parseLineTime converts a time of an import to Unix ms, and "" to 0.
-func parseLineTime(field, text string) (int64, error) {
-	if text == "" {
-		return 0, nil
-	}
-	at, err := time.Parse(time.RFC3339, text)
-	if err != nil || at.UnixMilli() < 1 {
-		return 0, fmt.Errorf("%s: got %q, want a time after 1970 in RFC 3339, such as 2040-01-31T00:00:00Z", field, text)
-	}
-	return at.UnixMilli(), nil
-}
-
 // sendBatch applies a batch, or only has a node validate it.
 func (s *keySession) sendBatch(b *importBatch, validateOnly bool) (*tkcoordv1.SetKeysResponse, error) {
 	req := &tkcoordv1.SetKeysRequest{}
@@ -295,7 +235,7 @@ func (s *keySession) validateBatches(batches []importBatch) error {
 
 // importBatches applies the batches one at a time, unless dryRun is set, and prints the result.
 func (s *keySession) importBatches(batches []importBatch, dryRun bool) error {
-	var records, changed int64
+	var records, changed, ignored int64
 	var pending []string
 	lastLine := 0
 	for i := range batches {
@@ -306,7 +246,7 @@ func (s *keySession) importBatches(batches []importBatch, dryRun bool) error {
 				return fmt.Errorf("%w; %s", err, describeProgress(lastLine, b, errors.Is(err, errUnknownOutcome)))
 			}
 			changed, lastLine = changed+res.Changed, b.lines[len(b.lines)-1]
-			pending = append(pending, res.PendingHomes...)
+			pending, ignored = append(pending, res.PendingHomes...), ignored+int64(len(res.Ignored))
 		}
 		records += int64(len(b.lines))
 	}
@@ -318,11 +258,15 @@ func (s *keySession) importBatches(batches []importBatch, dryRun bool) error {
 		return writeJSON(s.stdout, struct {
 			Records      int64    `json:"records"`
 			Changed      int64    `json:"changed"`
+			Ignored      int64    `json:"ignored,omitempty"`
 			DryRun       bool     `json:"dry_run"`
 			PendingHomes []string `json:"pending_homes,omitempty"`
-		}{records, changed, dryRun, pending})
+		}{records, changed, ignored, dryRun, pending})
 	case dryRun:
 		return s.print("checked %s, and imported none\n", pluralize(records, "record"))
+	case ignored > 0:
+		return s.print("imported %s, %d changed, %d with fields that later events have superseded\n",
+			pluralize(records, "record"), changed, ignored)
 	}
 	return s.print("imported %s, %d changed\n", pluralize(records, "record"), changed)
 }
@@ -350,7 +294,7 @@ func newKeyExportCommand(a *cli) *cobra.Command {
 		Use:   "export POLICY [FILE]",
 		Short: "Write the records of a policy's keys as JSON lines",
 		Long: `Write the records of a policy, sorted by key, to FILE or to the standard output,
-in the format that 'tkcoord key import' reads. The usage of the keys is not
+in the format that 'tkcoord key import' reads. Usage and event times are not
 exported. FILE is replaced only if the export is complete.
 
 The records are fetched in pages. A record that changes during the export is
@@ -406,12 +350,14 @@ func (s *keySession) export(w io.Writer, prefix string) (records int64, err erro
 	req := &tkcoordv1.ListKeysRequest{Policy: s.policy, Prefix: prefix, OmitUsage: true}
 	err = s.eachPage(req, 0, func(page []*tkcoordv1.KeyStatus) error {
 		for _, k := range page {
-			line := keyLine{Key: &k.Key, Shortened: escrow.IsShortened(k.Key), recordReport: newRecordReport(k.Record)}
-			if err := encoder.Encode(line); err != nil {
+			if k.Record == nil { // It has only exceptions for windows that the policy no longer has.
+				continue
+			}
+			if err := encoder.Encode(newKeyLine(k.Key, jsonv1.KeyRecordOf(k.Record))); err != nil {
 				return fmt.Errorf("write the output: %w", err)
 			}
+			records++
 		}
-		records += int64(len(page))
 		return flushOutput(out)
 	})
 	return records, err

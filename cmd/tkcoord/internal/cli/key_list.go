@@ -96,7 +96,8 @@ func (s *keySession) listAsTable(req *tkcoordv1.ListKeysRequest, limit int) erro
 			if r.Plan != "" {
 				from = "plan " + r.Plan
 			}
-			t.row(r.Key, r.limitText(), from, r.usedText(), r.remainingText(), r.verdict(), status.Record.GetNote())
+			note := cmp.Or(status.Record.GetBlockNote(), status.Record.GetNote())
+			t.row(r.Key, r.limitText(), from, r.usedText(), r.remainingText(), r.verdict(), note)
 		}
 		err := t.write(out)
 		t.rows = t.rows[:0]

@@ -4,36 +4,19 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"maps"
+	"math"
+	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/escrow/fair"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A keyText formats the status of a key for the text output.
 type keyText jsonv1.KeyStatus
-
-// A recordReport is the record of a key, in the lines of an export or an import. Its times are in RFC 3339.
-type recordReport struct {
-	Plan         string   `json:"plan,omitempty"`
-	Unlimited    bool     `json:"unlimited,omitempty"`
-	Limit        *int64   `json:"limit,omitempty"`
-	Burst        *int64   `json:"burst,omitempty"`
-	Weight       *float64 `json:"weight,omitempty"`
-	Blocked      bool     `json:"blocked,omitempty"`
-	BlockedUntil string   `json:"blocked_until,omitempty"`
-	ExpiresAt    string   `json:"expires_at,omitempty"`
-	BillingDay   *int32   `json:"billing_day,omitempty"`
-	Note         string   `json:"note,omitempty"`
-}
-
-func newRecordReport(r *tkcoordv1.KeyRecord) recordReport {
-	return recordReport{
-		Plan: r.Plan, Unlimited: r.Unlimited, Limit: r.Limit, Burst: r.Burst, Weight: r.Weight, Blocked: r.Blocked,
-		BlockedUntil: formatMillis(r.BlockedUntilMs), ExpiresAt: formatMillis(r.ExpiresAtMs), BillingDay: r.BillingDay, Note: r.Note,
-	}
-}
 
 // remainingText formats the units that the key has left.
 func (r *keyText) remainingText() string {
@@ -116,7 +99,8 @@ func (r *keyText) write(w io.Writer) error {
 	optional("blocked", "until "+formatSeconds(r.BlockedUntilMs)+", for exceeding the limit",
 		r.BlockedUntilMs != 0 && record.Blocked == nil)
 	optional("blocked", "until "+cmp.Or(formatMillis(valueOf(record.BlockedUntilMs)), "it is unblocked"), record.Blocked != nil)
-	optional("expires", formatMillis(valueOf(record.ExpiresAtMs)), record.ExpiresAtMs != nil)
+	optional("because", valueOf(record.BlockNote), record.BlockNote != nil)
+	r.addPlanAndExceptions(&t, record)
 	optional("billed on", fmt.Sprintf("day %d of the month", valueOf(record.BillingDay)), record.BillingDay != nil)
 	optional("note", valueOf(record.Note), record.Note != nil)
 	t.row("now", r.verdict())
@@ -135,6 +119,31 @@ func (r *keyText) write(w io.Writer) error {
 	return nil
 }
 
+// addPlanAndExceptions adds what the row of the limit does not say about the key's record.
+func (r *keyText) addPlanAndExceptions(t *table, record *jsonv1.KeyRecord) {
+	until := func(ms int64) string {
+		if ms == 0 {
+			return ""
+		}
+		return ", until " + formatMillis(ms)
+	}
+	if plan := valueOf(record.Plan); plan != "" && (plan != r.Plan || record.PlanExpiresAtMs != nil) {
+		t.row("plan", plan+until(valueOf(record.PlanExpiresAtMs)))
+	}
+	size := policy.Size{
+		Limit: valueOf(record.Limit), Burst: valueOf(record.Burst), Unlimited: valueOf(record.Unlimited),
+		Weight: fair.Weight(math.Round(valueOf(record.Weight) * float64(fair.One))),
+	}
+	if size != (policy.Size{}) && (record.Plan != nil || record.ExpiresAtMs != nil) {
+		t.row("exception", size.String()+until(valueOf(record.ExpiresAtMs)))
+	}
+	for _, name := range slices.Sorted(maps.Keys(record.Windows)) {
+		w := record.Windows[name]
+		size := policy.Size{Limit: valueOf(w.Limit), Burst: valueOf(w.Burst), Unlimited: w.Unlimited}
+		t.row("exception", size.String()+" in the window "+name+until(w.ExpiresAtMs))
+	}
+}
+
 // valueOf returns the value of an optional field, or the zero value if the field is absent.
 func valueOf[T any](field *T) (value T) {
 	if field != nil {
@@ -151,7 +160,7 @@ func (r *keyText) writeWindows(w io.Writer) error {
 	t.row("WINDOW", "LIMIT", "USED", "REMAINING", "RESETS", "NOW")
 	for i := range r.Windows {
 		x := (*keyText)(&r.Windows[i])
-		t.row(x.Policy, x.limitText(), x.Used, x.remainingText(), formatSeconds(x.ResetAtMs), x.verdict())
+		t.row(x.Window, x.limitText(), x.Used, x.remainingText(), formatSeconds(x.ResetAtMs), x.verdict())
 	}
 	return t.write(w)
 }

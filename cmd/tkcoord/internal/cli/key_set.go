@@ -18,82 +18,50 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
 // keySetOptions are the flags of tkcoord key set.
 type keySetOptions struct {
-	plan, note, expires string
-	unlimited           bool
-	limit, burst        int64
-	weight              float64
-	billingDay          int32
+	plan, note, expires, window string
+	unlimited                   bool
+	limit, burst                int64
+	weight                      float64
+	billingDay                  int32
 }
 
 func newKeySetCommand(a *cli) *cobra.Command {
 	var o keySetOptions
 	cmd := &cobra.Command{
-		Use:   "set POLICY KEY...",
+		Use:   "set POLICY[,POLICY...] KEY...",
 		Short: "Give keys a plan or a limit of their own",
 		Long: `Create or change the records of keys, either all of them or none. A key keeps
 its count: if it has used 10 of 10 and is raised to 15, it gets 5 more.
 
---plan, --unlimited, --limit, --burst and --weight together replace the size
-that the record had, and its expiry, so a new plan replaces an earlier limit.
-The other parts of the record change only if their flag is given.`,
+The plan, an exception, a block, the billing day and the note are independent,
+and each changes only if its flags are given. --unlimited, --limit, --burst and
+--weight together replace the exception, which overrides only those values of
+the plan. When the exception expires, the plan applies again.
+
+Separate several policies with commas. Write a comma within a name as '\,'.`,
 		Example: `  tkcoord key set api ann --limit 15
-  tkcoord key set api ann bob --plan pro
+  tkcoord key set api,exports ann bob --plan pro --event-time 1767225600
+  tkcoord key set api ann --window second --limit 50
   tkcoord key set api ann --unlimited --expires 72h --note "migration"`,
 		Args: wantArgs(2, -1, "POLICY and KEY"),
 	}
 	f := cmd.Flags()
 	f.StringVar(&o.plan, "plan", "", "`name` of one of the policy's plans")
 	f.BoolVar(&o.unlimited, "unlimited", false, "never deny the key for its usage")
-	f.Int64Var(&o.limit, "limit", 0, "`units` that the key may use, instead of the policy's limit")
+	f.Int64Var(&o.limit, "limit", 0, "`units` that the key may use, instead of the limit of its plan or policy")
 	f.Int64Var(&o.burst, "burst", 0, "`units` that the key may use at once, under a strategy with a burst")
 	f.Float64Var(&o.weight, "weight", 0, "`weight` of the key under a fair share")
 	f.Int32Var(&o.billingDay, "billing-day", 0, "`day` of the month, 1 to 31, on which the key's monthly limit resets")
-	f.StringVar(&o.expires, "expires", "", "`when` the plan or the limit ends: a duration such as 72h or 30d, a time in RFC 3339, or never")
+	f.StringVar(&o.expires, "expires", "",
+		"`when` the exception in this command ends, or else the plan: a duration such as 72h or 30d, a time in RFC 3339, or never")
+	f.StringVar(&o.window, "window", "", "`name` of the further window that gets the exception")
 	f.StringVar(&o.note, "note", "", "`text` to keep in the record")
 	_ = cmd.RegisterFlagCompletionFunc("plan", a.completePlans)
-	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
-		change, err := o.change(f)
-		if err != nil {
-			return usageError{err}
-		}
-		warnings := s.lostPlanWarnings(keys, change)
-		if err := s.setKeys(keys, change); err != nil {
-			return err
-		}
-		fmt.Fprint(a.stderr, warnings)
-		return nil
-	})
-}
-
-// lostPlanWarnings returns a warning for each key whose plan the change would remove. It stops at a
-// key that it cannot read, and leaves it to the change to report the error.
-func (s *keySession) lostPlanWarnings(keys []string, change *tkcoordv1.KeyChange) string {
-	isSize := func(field string) bool {
-		return slices.Contains([]string{"unlimited", "limit", "burst", "weight"}, field)
-	}
-	isWindow := strings.Contains(s.policy, policy.WindowSeparator)
-	if change.Record.Plan != "" || isWindow || !slices.ContainsFunc(change.UpdateMask.Paths, isSize) {
-		return ""
-	}
-	var b strings.Builder
-	for _, key := range keys {
-		req := &tkcoordv1.GetKeyRequest{Policy: s.policy, Key: s.sentKey(key), Shortened: s.shortened}
-		res, err := callKeys(s, retrySafe, req, tkcoordv1.KeysClient.GetKey)
-		if err != nil {
-			break
-		}
-		if plan := res.GetStatus().GetRecord().GetPlan(); plan != "" {
-			b.WriteString(wrapText("", fmt.Sprintf("warning: the key %q has lost its plan %q, which does not come back when the "+
-				"new limit expires or is unset. To restore the plan, run:", key, plan)))
-			fmt.Fprintf(&b, "  tkcoord key set %s %s --plan %s\n", shellWord(s.policy), shellWord(req.Key), shellWord(plan))
-		}
-	}
-	return b.String()
+	return a.withKeyChange(cmd, func() (*tkcoordv1.KeyChange, error) { return o.change(f) })
 }
 
 // shellWord returns text as one argument for a POSIX shell, in quotes if it needs them.
@@ -108,7 +76,7 @@ func shellWord(text string) string {
 // change returns the change, without a key, that the flags in f ask for.
 func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 	r := &tkcoordv1.KeyRecord{Plan: o.plan, Unlimited: o.unlimited, Note: o.note}
-	c := &tkcoordv1.KeyChange{Record: r, UpdateMask: &fieldmaskpb.FieldMask{}}
+	c := &tkcoordv1.KeyChange{Window: o.window, Record: r, UpdateMask: &fieldmaskpb.FieldMask{}}
 	given := func(flag string) bool {
 		if f.Changed(flag) {
 			c.UpdateMask.Paths = append(c.UpdateMask.Paths, recordFields[flag])
@@ -145,7 +113,7 @@ func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 		errs = append(errs, validateNote(o.note))
 	}
 	if given("expires") {
-		errs = append(errs, parseExpiry(o.expires, c))
+		errs = append(errs, parseExpiry(o.expires, f.Changed("event-time"), c))
 	}
 	if len(c.UpdateMask.Paths) == 0 {
 		errs = append(errs, errors.New("nothing to set: use a flag such as --limit or --plan"))
@@ -178,8 +146,8 @@ func parseLongDuration(text string) (d time.Duration, ok bool) {
 	return d, err == nil && d >= time.Millisecond
 }
 
-// parseExpiry stores the value of --expires in c.
-func parseExpiry(text string, c *tkcoordv1.KeyChange) error {
+// parseExpiry stores the value of --expires in c. The expiry of an event may have passed.
+func parseExpiry(text string, isEvent bool, c *tkcoordv1.KeyChange) error {
 	if text == "never" {
 		return nil
 	}
@@ -187,76 +155,82 @@ func parseExpiry(text string, c *tkcoordv1.KeyChange) error {
 		c.ExpiresInMs = d.Milliseconds()
 		return nil
 	}
-	if at, err := time.Parse(time.RFC3339, text); err == nil && at.After(time.Now()) {
+	if at, err := time.Parse(time.RFC3339, text); err == nil && (at.After(time.Now()) || isEvent && at.UnixMilli() > 0) {
 		c.Record.ExpiresAtMs = at.UnixMilli()
 		return nil
 	}
 	return fmt.Errorf("--expires: got %q, want a duration such as 72h or 30d, a future time such as 2040-01-31T00:00:00Z, or never", text)
 }
 
+// removableParts maps the values of --only to the paths of an update mask.
+var removableParts = map[string]string{
+	"plan": "plan", "exception": "limit", "limit": "limit", "windows": "windows", "billing-day": "billing_day", "note": "note",
+}
+
 func newKeyUnsetCommand(a *cli) *cobra.Command {
 	var only []string
-	parts := slices.Sorted(maps.Keys(recordFields))
+	var window string
+	parts := slices.Sorted(maps.Keys(removableParts))
 	cmd := &cobra.Command{
-		Use:   "unset POLICY KEY...",
-		Short: "Remove the records of keys",
-		Long: `Remove the records of keys, including their blocks, so that the keys have the
-limit of their policy or pattern again. The keys keep their counts.
+		Use:   "unset POLICY[,POLICY...] KEY...",
+		Short: "Remove the plans and the exceptions of keys",
+		Long: `Remove the plans and the exceptions of keys, so that the keys have the limit of
+their policy or pattern again. The keys keep their blocks, their billing days
+and their counts. A record that has nothing left but its note is removed.
 
-With --only, the command removes just some parts of the records. Each of plan,
-unlimited, limit, burst and weight stands for all five.`,
-		Example: `  tkcoord key unset api ann
-  tkcoord key unset api ann --only limit,note`,
+With --only, the command removes just the named parts: plan, exception (or
+limit), windows (the exceptions of all further windows), billing-day and note.
+Only 'tkcoord key unblock' lifts a block.`,
+		Example: `  tkcoord key unset api,exports ann
+  tkcoord key unset api ann --only exception,note
+  tkcoord key unset api ann --window second`,
 		Args: wantArgs(2, -1, "POLICY and KEY"),
 	}
-	cmd.Flags().StringSliceVar(&only, "only", nil, "`parts` of the record to remove, named like the flags of tkcoord key set")
+	cmd.Flags().StringSliceVar(&only, "only", nil, "`parts` of the record to remove")
+	cmd.Flags().StringVar(&window, "window", "", "remove only the exception of the further window with this `name`")
 	_ = cmd.RegisterFlagCompletionFunc("only", cobra.FixedCompletions(parts, cobra.ShellCompDirectiveNoFileComp))
-	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
+	return a.withKeyChange(cmd, func() (*tkcoordv1.KeyChange, error) {
 		if !cmd.Flags().Changed("only") {
-			return s.setKeys(keys, &tkcoordv1.KeyChange{Unset: true})
+			return &tkcoordv1.KeyChange{Window: window, Unset: true}, nil
 		}
 		mask := &fieldmaskpb.FieldMask{}
 		for _, part := range only {
-			mask.Paths = append(mask.Paths, recordFields[part])
+			mask.Paths = append(mask.Paths, removableParts[part])
 		}
 		if len(only) == 0 || slices.Contains(mask.Paths, "") {
-			return usagef("--only: got %q, want some of %s", strings.Join(only, ","), strings.Join(parts, ", "))
+			return nil, fmt.Errorf("--only: got %q, want some of %s", strings.Join(only, ","), strings.Join(parts, ", "))
 		}
-		return s.setKeys(keys, &tkcoordv1.KeyChange{UpdateMask: mask})
+		return &tkcoordv1.KeyChange{Window: window, UpdateMask: mask}, nil
 	})
 }
 
 func newKeyBlockCommand(a *cli) *cobra.Command {
 	var length, note string
 	cmd := &cobra.Command{
-		Use:   "block POLICY KEY...",
+		Use:   "block POLICY[,POLICY...] KEY...",
 		Short: "Deny all requests of keys",
 		Long: `Deny all requests of keys with the reason BLOCKED, and recall what edges have
 leased of them. The keys keep their plans and limits, which apply again when the
-block ends.`,
+block ends. A longer block stays as it is: to shorten it, unblock the key first.`,
 		Example: `  tkcoord key block api mallory
   tkcoord key block api mallory --for 1h --note "scrapes the catalog"`,
 		Args: wantArgs(2, -1, "POLICY and KEY"),
 	}
 	cmd.Flags().StringVar(&length, "for", "", "`duration` of the block, such as 1h or 7d; without this flag, until tkcoord key unblock")
-	cmd.Flags().StringVar(&note, "note", "", "`text` to keep in the record, in place of its earlier note")
-	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
+	cmd.Flags().StringVar(&note, "note", "", "`text` that says why, which is kept until the block ends")
+	return a.withKeyChange(cmd, func() (*tkcoordv1.KeyChange, error) {
 		duration, ok := parseLongDuration(length)
 		if cmd.Flags().Changed("for") && !ok {
-			return usagef("--for: got %q, want a duration of at least 1ms, such as 1h or 7d", length)
+			return nil, fmt.Errorf("--for: got %q, want a duration of at least 1ms, such as 1h or 7d", length)
 		}
-		if err := validateNote(note); err != nil {
-			return usageError{err}
-		}
-		return s.setKeys(keys, &tkcoordv1.KeyChange{
-			Record: &tkcoordv1.KeyRecord{Blocked: true, Note: note}, BlockForMs: duration.Milliseconds(),
-		})
+		record := &tkcoordv1.KeyRecord{Blocked: true, BlockNote: note}
+		return &tkcoordv1.KeyChange{Record: record, BlockForMs: duration.Milliseconds()}, validateNote(note)
 	})
 }
 
 func newKeyUnblockCommand(a *cli) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "unblock POLICY KEY...",
+		Use:   "unblock POLICY[,POLICY...] KEY...",
 		Short: "Lift the blocks of keys",
 		Long: `Lift the blocks that 'tkcoord key block' has imposed, and those that a policy
 with blockFor has imposed because a key exceeded its limit. The keys keep their
@@ -264,18 +238,63 @@ counts; 'tkcoord key reset' clears a count.`,
 		Example: `  tkcoord key unblock api mallory`,
 		Args:    wantArgs(2, -1, "POLICY and KEY"),
 	}
+	return a.withKeyChange(cmd, func() (*tkcoordv1.KeyChange, error) { return &tkcoordv1.KeyChange{Unblock: true}, nil })
+}
+
+// withKeyChange completes a command that makes one change to each of its keys under each of its policies. build returns
+// that change, or an error in the command's flags.
+func (a *cli) withKeyChange(cmd *cobra.Command, build func() (*tkcoordv1.KeyChange, error)) *cobra.Command {
+	var eventTime string
+	cmd.Flags().StringVar(&eventTime, "event-time", "",
+		"`time` of the event behind the change, in RFC 3339 or in Unix seconds or ms; what later events have set stays")
 	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
-		return s.setKeys(keys, &tkcoordv1.KeyChange{UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"blocked"}}})
+		change, err := build()
+		if err == nil && cmd.Flags().Changed("event-time") {
+			change.EventTimeMs, err = parseEventTime("--event-time", eventTime)
+		}
+		switch {
+		case err != nil:
+			return usageError{err}
+		case cmd.Flags().Changed("window") && (change.Window == "" || !utf8.ValidString(change.Window)):
+			return usagef("--window: got %q, want the name of a window", change.Window)
+		}
+		return s.setKeys(keys, change)
 	})
 }
 
-// setKeys makes the same change to each of the keys, as one batch, and prints the result.
+// parseEventTime converts a time in RFC 3339, Unix seconds or Unix ms to Unix ms.
+func parseEventTime(field, text string) (int64, error) {
+	const firstMillis = 100_000_000_000 // This is in 1973 if it counts ms, and in the year 5138 if it counts seconds.
+	if n, err := strconv.ParseInt(text, 10, 64); err == nil && n >= firstMillis {
+		return n, nil
+	} else if err == nil && n > 0 {
+		return time.Unix(n, 0).UnixMilli(), nil
+	}
+	if at, err := time.Parse(time.RFC3339, text); err == nil && at.UnixMilli() > 0 {
+		return at.UnixMilli(), nil
+	}
+	return 0, fmt.Errorf("%s: got %q, want a time such as 2026-01-31T12:00:00Z, or a Unix time in seconds or ms", field, text)
+}
+
+// splitPolicies splits a list of policies at each comma that does not follow a backslash.
+func splitPolicies(list string) []string {
+	const placeholder = "\x00" // No name has a control character.
+	names := strings.Split(strings.ReplaceAll(list, `\,`, placeholder), ",")
+	for i := range names {
+		names[i] = strings.ReplaceAll(names[i], placeholder, ",")
+	}
+	return names
+}
+
+// setKeys makes the same change to each of the keys under each of the policies, as one batch, and prints the result.
 func (s *keySession) setKeys(keys []string, change *tkcoordv1.KeyChange) error {
-	req := &tkcoordv1.SetKeysRequest{Policy: s.policy, IdempotencyKey: rand.Text()}
-	for _, key := range keys {
-		c := proto.CloneOf(change)
-		c.Key, c.Shortened = s.sentKey(key), s.shortened
-		req.Changes = append(req.Changes, c)
+	req := &tkcoordv1.SetKeysRequest{IdempotencyKey: rand.Text()}
+	for _, name := range splitPolicies(s.policy) {
+		for _, key := range keys {
+			c := proto.CloneOf(change)
+			c.Policy, c.Key, c.Shortened = name, s.sentKey(key), s.shortened
+			req.Changes = append(req.Changes, c)
+		}
 	}
 	res, err := callKeys(s, retryDeduplicated, req, tkcoordv1.KeysClient.SetKeys)
 	if err != nil {
@@ -286,5 +305,13 @@ func (s *keySession) setKeys(keys []string, change *tkcoordv1.KeyChange) error {
 	if s.opts.output == formatJSON {
 		return writeJSON(s.stdout, report)
 	}
-	return s.showChange("changed "+pluralize(res.Changed, "record"), report.Status)
+	summary := "changed " + pluralize(res.Changed, "record")
+	if change.Unset && change.Window == "" {
+		summary += "; blocks and billing days stay"
+	}
+	for _, x := range report.Ignored {
+		summary += "\n" + oneLine(fmt.Sprintf("ignored for %s %s: %s, last set at or after the event of %s",
+			x.Policy, x.Key, strings.Join(x.Fields, ", "), formatSeconds(x.LatestEventTimeMs)))
+	}
+	return s.showChange(summary, report.Status)
 }

@@ -45,6 +45,8 @@ func TestKeyCommandLines(t *testing.T) {
 		"block p k --for 0s":              `--for: got "0s"`,
 		"unset p k --only limti":          "--only: got \"limti\", want some of billing-day,",
 		"list p --plan pro --no-plan":     "want either --plan",
+		"unset p k --event-time noon":     `--event-time: got "noon"`,
+		"unset p k --window=":             `--window: got ""`,
 		"list p --limit 0":                "--limit: got 0",
 		"import p a.jsonl --file b.jsonl": "want one",
 	} {
@@ -240,10 +242,10 @@ policies:
 	on := func(args ...string) result {
 		return tkcoord(t, append(args, "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")...)
 	}
-	on("key", "set", "login@hour", "ann", "--limit", "2").wants(t, exitDone, "")
+	on("key", "set", "login", "ann", "--window", "hour", "--limit", "2").wants(t, exitDone, "")
 	on("check", "login", "ann", "--repeat", "3")
 	got := on("key", "get", "login", "ann").stdout
-	for _, want := range []string{`blocked +until .*, for exceeding the limit`, `now +denied \(BLOCKED\)`, `login@hour +2 +2 +0 `} {
+	for _, want := range []string{`blocked +until .*, for exceeding the limit`, `now +denied \(BLOCKED\)`, `hour +2 +2 +0 `} {
 		if !regexp.MustCompile(want).MatchString(got) {
 			t.Errorf("key get: got\n%s\nwant a match of %s", got, want)
 		}
@@ -258,16 +260,49 @@ func TestParseLongDuration(t *testing.T) {
 	}
 }
 
-func TestKeySetWarnsOfALostPlan(t *testing.T) {
+// Billing and support staff change one customer, and neither undoes the other's changes.
+func TestPartsOfKeyRecord(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 1, keyPolicies)
-	set := func(args ...string) result {
-		args = append(args, "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")
-		return tkcoord(t, append([]string{"key", "set", "reports"}, args...)...)
+	const spec = "{limit: 10, period: month, billingDays: true, plans: {pro: {limit: 100}}, windows: {day: {limit: 5, period: 1d}}}\n"
+	c := startReal(t, 1, "version: 2\npolicies:\n  api: "+spec+"  a,b: "+spec+"  copy: "+spec)
+	// run returns the output of a command, which must match the pattern want.
+	run := func(stdin, command, want string) string {
+		t.Helper()
+		args := append(strings.Fields(command), "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")
+		r := tkcoordStdin(t, strings.NewReader(stdin), args...)
+		if !regexp.MustCompile("(?s)" + want).MatchString(r.stdout + r.stderr) {
+			t.Fatalf("%s: got %q and %q, want %q", command, r.stdout, r.stderr, want)
+		}
+		return r.stdout
 	}
-	set("ann b", "--plan", "pro").wants(t, exitDone, "")
-	set("ann b", "--note", "keeps the plan").wants(t, exitDone, "")
-	set("bob", "ann b", "--limit", "5").wants(t, exitDone,
-		`(?s)warning: the key "ann b" has lost its plan "pro".*\n  tkcoord key set reports 'ann b' --plan pro\n`)
-	set("ann b", "--limit", "6").wants(t, exitDone, "")
+	exactly := func(text string) string { return "^" + regexp.QuoteMeta(text) + "\n$" }
+	run("", "key set api,nope ann --plan pro", `nope.*unknown policy`)
+	run("", "key get ann", `api +no .*None of these policies knows the key "ann"`)
+	run("", `key set api,a\,b ann --plan pro --expires 2091-01-01T00:00:00Z --billing-day 3 --event-time 1700000000`, "changed 2 records")
+	run("", "audit --action a,b", "a,b ann plan=pro")
+	run("", "key set api ann --limit 150 --expires 2090-01-01T00:00:00Z", `plan +pro, until 2091.*exception +limit 150, until 2090`)
+	run("", "key set api ann --window day --limit 7", `limit +150,.*limit 7 in the window day\n`)
+	run("", "key topup api ann 2 --window day", `remaining +150\n.*day +7 +0 +9 `)
+	run("", "key topup api@day ann 2", `"day" as the window`)
+	run("", "key block api ann --note fraud", "because +fraud")
+	run("", "key set api ann --plan pro --note paid --event-time 2023-01-01T00:00:00Z", "ignored for api ann: plan, .*2023-11-14")
+	run("", "audit --action api", `api ann note="paid" event_time`)
+	run("", "key get ann", `a,b +yes +pro +100 .*api +yes +pro +150 .*BLOCKED.*copy +no `)
+
+	const line = `{"key":"ann","plan":"pro","plan_expires_at":"2091-01-01T00:00:00.000Z","limit":150,"blocked":true,"block_note":"fraud",` +
+		`"expires_at":"2090-01-01T00:00:00.000Z","windows":{"day":{"limit":7}},"billing_day":3,"note":"paid"}`
+	run(run("", "key export api", exactly(line)), "key import copy", "1 changed")
+	run("", "key export copy", exactly(line))
+	for _, fields := range []string{
+		`"blocked":false,"unlimited":false`, `"blocked":true,"blocked_until":"2020-01-01T00:00:00Z"`,
+		`"blocked_until":"2090-01-01T00:00:00Z"`, `"billing_day":3`, `"plan":"","event_time":1699999999999`,
+	} {
+		run(`{"key":"ann",`+fields+"}", "key import api", "0 changed")
+	}
+	run("", "key unset copy ann --window day", `limit +150,.*day +5 `)
+	run("", "key set copy ann --expires never", `plan +pro\n.*limit 150, until 2090`)
+	run("", "key unset copy ann --only exception", `limit +100, from the plan pro`)
+	run("", "key set copy ann --plan pro --expires 2020-02-01T00:00:00Z --event-time 2020-01-01T00:00:00Z", `limit +10, from the policy`)
+	run("", "key unset api ann", "blocks and billing days stay")
+	run("", "key export api", exactly(`{"key":"ann","blocked":true,"block_note":"fraud","billing_day":3,"note":"paid"}`))
 }

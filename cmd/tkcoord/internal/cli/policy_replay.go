@@ -130,7 +130,7 @@ func (s *keySession) readRecords() (records []fsm.KeyChange, _ error) {
 			if err != nil {
 				return err
 			}
-			record.Note = "" // It affects no decision.
+			record.Note, record.BlockNote = "", "" // They affect no decision.
 			records = append(records, fsm.KeyChange{Key: s.sentKey(status.Key), Fields: fsm.AllKeyFields, Record: record})
 		}
 		return nil

@@ -1,0 +1,147 @@
+package fsm
+
+import (
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// This file orders the changes of a key's record by the times of their events; see KeyChange.EventTime.
+
+const (
+	// EventRetention is for how many ms after the arrival of a key's last event its event times are kept, if its record is
+	// empty. Such a tombstone counts against Settings.MaxKeyRecords, but is not a record in any other respect.
+	EventRetention clock.Millis = 30 * 24 * 3600 * 1000
+	// maxEventLead is how many ms an event time may be ahead of the cluster clock.
+	maxEventLead clock.Millis = 24 * 3600 * 1000
+)
+
+// recordParts lists the independent parts of a record, apart from its windows, each with the fields that change it.
+var recordParts = [...]KeyFields{FieldPlan | FieldPlanExpiry, FieldLimit, FieldBlock | FieldUnblock, FieldNote, FieldBillingDay}
+
+// A partEvent is the latest event that has set or removed one part of a record.
+type partEvent struct {
+	// part is an element of recordParts, or FieldWindows for the exception of the named window.
+	part KeyFields
+	// isOverridden is true if a change without an event time has followed. A repeat of the event is then ignored.
+	isOverridden bool
+	window       string
+	at           clock.Millis
+}
+
+// keyEvents has the event times of one key. A stored value is never modified. A nil value has no events.
+type keyEvents struct {
+	latest []partEvent
+	// keptUntil is when the events end if the key's record is empty, on the cluster clock.
+	keptUntil clock.Millis
+}
+
+// find returns the latest event of a part, or nil.
+func (e *keyEvents) find(part KeyFields, window string) *partEvent {
+	for i := 0; e != nil && i < len(e.latest); i++ {
+		if x := &e.latest[i]; x.part == part && x.window == window {
+			return x
+		}
+	}
+	return nil
+}
+
+// supersedes reports whether x, which may be nil, prevents a change with the event time t. Different events often have
+// the same time, because many systems count whole seconds. They apply in the order of their arrival.
+func (x *partEvent) supersedes(t clock.Millis) bool {
+	return x != nil && t != 0 && (t < x.at || t == x.at && x.isOverridden)
+}
+
+// findIgnored returns the parts of c that later events have superseded.
+func (e *keyEvents) findIgnored(c *KeyChange) (ignored IgnoredChange) {
+	c.forEachPart(func(part KeyFields, window string) {
+		x := e.find(part, window)
+		if !x.supersedes(c.EventTime) {
+			return
+		}
+		ignored.LatestEvent = max(ignored.LatestEvent, x.at)
+		if part == FieldWindows {
+			ignored.Windows = append(ignored.Windows, window)
+		} else {
+			ignored.Fields |= c.Fields & part
+		}
+	})
+	return ignored
+}
+
+// withChange returns the events after c, which has no superseded parts, was applied under the policy p at now.
+func (e *keyEvents) withChange(p *policyState, c *KeyChange, now clock.Millis) *keyEvents {
+	if e == nil && c.EventTime == 0 {
+		return nil
+	}
+	next := new(keyEvents)
+	if e != nil {
+		isObsolete := func(x partEvent) bool { return x.part == FieldWindows && p.windowNamed(x.window) == nil }
+		*next = keyEvents{slices.DeleteFunc(slices.Clone(e.latest), isObsolete), e.keptUntil}
+	}
+	if c.EventTime != 0 {
+		next.keptUntil = min(now+EventRetention, Forever)
+	}
+	c.forEachPart(func(part KeyFields, window string) {
+		if x := next.find(part, window); x != nil {
+			x.at, x.isOverridden = max(x.at, c.EventTime), c.EventTime == 0
+		} else if c.EventTime != 0 {
+			next.latest = append(next.latest, partEvent{part: part, window: window, at: c.EventTime})
+		}
+	})
+	return next
+}
+
+// forEachPart calls f for each part of the record that c changes.
+func (c *KeyChange) forEachPart(f func(part KeyFields, window string)) {
+	for _, part := range recordParts {
+		if c.Fields&part != 0 {
+			f(part, "")
+		}
+	}
+	for _, w := range c.Record.Windows {
+		f(FieldWindows, w.Window)
+	}
+}
+
+// An IgnoredChange names the parts of a KeyChange that were ignored because of its event time.
+type IgnoredChange struct {
+	// Index is the position of the change in SetKeys.Changes.
+	Index int
+	// Fields never has FieldWindows. Windows names the windows instead.
+	Fields  KeyFields
+	Windows []string
+	// LatestEvent is the latest event time among those parts.
+	LatestEvent clock.Millis
+}
+
+// removeFrom removes the ignored parts from c.
+func (x *IgnoredChange) removeFrom(c *KeyChange) {
+	c.Fields &^= x.Fields
+	if len(x.Windows) > 0 {
+		c.Fields &^= FieldOtherWindows
+		c.Record.removeWindows(func(w WindowException) bool { return slices.Contains(x.Windows, w.Window) })
+	}
+}
+
+func appendIgnoredChange(b []byte, x *IgnoredChange) []byte {
+	return appendNumbers(appendStrings(appendNumbers(b, x.Index, int(x.Fields)), x.Windows), x.LatestEvent)
+}
+
+func (r *reader) ignoredChange() IgnoredChange {
+	return IgnoredChange{int(r.count(MaxKeyChanges)), r.keyFields(), readList(r, policy.MaxWindows, (*reader).policyName), r.millis()}
+}
+
+func appendKeyEvents(b []byte, e *keyEvents) []byte {
+	return appendNumbers(appendStructs(b, e.latest, func(b []byte, x *partEvent) []byte {
+		return appendNumbers(appendString(appendBool(appendNumbers(b, int(x.part)), x.isOverridden), x.window), x.at)
+	}), e.keptUntil)
+}
+
+func (r *reader) keyEvents() *keyEvents {
+	latest := readStructs(r, uint64(len(recordParts)+policy.MaxWindows), func(r *reader) partEvent {
+		return partEvent{r.keyFields(), r.bool(), r.policyName(), r.millis()}
+	})
+	return &keyEvents{latest, r.millis()}
+}

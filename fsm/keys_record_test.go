@@ -1,0 +1,209 @@
+package fsm
+
+import (
+	"errors"
+	"fmt"
+	"reflect"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/testing/property"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+const plannedWindows = "limit: 10, period: 1h, windows: {day: {limit: 15, period: 1d}}, " +
+	"plans: {pro: {limit: 20, windows: {day: {limit: 50}}}}"
+
+// tryChange applies changes under the policy p, which are written as in a transcript.
+func (j keyJournal) tryChange(format string, args ...any) Result {
+	line := "p: " + fmt.Sprintf(format, args...)
+	return j.apply((&words{t: j.t, line: line, list: strings.Fields(line)}).keyCommand("set")).Results[0]
+}
+
+func (j keyJournal) change(format string, args ...any) *KeysChanged {
+	j.t.Helper()
+	res := j.tryChange(format, args...)
+	if res.Err != nil {
+		j.t.Fatalf("%s: %v", fmt.Sprintf(format, args...), res.Err)
+	}
+	return res.KeysChanged
+}
+
+func TestExceptionLiesOnTopOfPlan(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	j.wait(oneHour) // A day begins.
+	j.change("ann plan pro ; ann limit 25 expires %d ; bob plan pro expires %[1]d ; bob window day limit 100", j.now+oneHour)
+	j.restart()
+	j.expect("ann", "", 99, 25) // The day still has the limit of the plan.
+	j.expect("bob", "", 99, 20)
+	j.wait(oneHour)
+	j.expect("ann", "", 99, 20)
+	j.expect("bob", "", 99, 10) // The exception of the day outlasts the plan.
+	j.change("ann window day limit 47 ; ann unlimited")
+	j.expect("ann", "", 99, 2)
+	j.change("ann window day")
+	j.expect("ann", "", 99, 99)
+}
+
+func TestExceptionOverridesOnlyItsValues(t *testing.T) {
+	j := newKeyJournal(t, "strategy: gcra, limit: 1, period: 1s, plans: {pro: {limit: 10, burst: 30}}")
+	j.change("ann plan pro limit 20 ; bob plan pro burst 40 ; cy burst 40")
+	for _, want := range [][2]int{{30, 40}, {20, 10}} { // The first round gets the bursts, and the second the limits.
+		j.expect("ann", "", 99, want[0])
+		j.expect("bob", "", 99, want[1])
+		j.expect("cy", "pro", 99, want[1])
+		j.wait(1000)
+	}
+}
+
+func TestRetryConsidersEachExpiry(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	j.change("ann plan pro expires %d ; ann limit 1 expires %d", j.now+300, j.now+700)
+	j.expect("ann", "", 9, 1)
+	if d := j.decide("ann", ""); d.RetryAfter != 700 {
+		t.Errorf("got %+v, want a retry when the exception ends", d)
+	}
+}
+
+func TestOnlyUnblockLiftsBlock(t *testing.T) {
+	j := newKeyJournal(t, "limit: 1, period: 1s, blockFor: 1h")
+	j.set("blocked", KeyRecord{BlockedUntil: Forever, BlockNote: "fraud"})
+	j.expect("penalized", "", 2, 1)
+	for _, key := range []string{"blocked", "penalized"} {
+		for _, c := range []KeyChange{
+			{Fields: AllKeyFields}, {Fields: PlanAndExceptions}, {Fields: FieldBlock, BlockFor: 1, Record: KeyRecord{BlockNote: "brief"}},
+			{Fields: AllKeyFields, Record: KeyRecord{BlockedUntil: j.now - 1, Note: "billing"}, AllowsEnded: true},
+		} {
+			c.Key = key
+			j.run(&SetKeys{Policy: "p", Changes: []KeyChange{c}})
+			j.wait(1000)
+			j.expect(key, "", 1, 0)
+		}
+	}
+	if r := j.describe("blocked").Record; r.BlockNote != "fraud" || r.Note != "billing" {
+		t.Errorf("the record is %+v", r)
+	}
+	j.change("blocked unblock ; penalized unblock")
+	j.expect("blocked", "", 1, 1)
+	j.expect("penalized", "", 1, 1)
+}
+
+// Events lead to the same record in any order, with repeats, and across a snapshot.
+func TestEventsCommute(t *testing.T) {
+	j, round := newKeyJournal(t, plannedWindows), 0
+	kinds := rapid.SampledFrom([]string{
+		"plan pro", fmt.Sprint("plan pro expires ", j.now-1), "plan pro limit 7", "limit 3", "window day limit 4", "window day",
+		"unset", "block", "unblock",
+	})
+	property.Check(t, func(rt *rapid.T) {
+		round++
+		events := rapid.SliceOfN(kinds, 1, 6).Draw(rt, "events")
+		for i := range events {
+			events[i] += fmt.Sprint(" event ", j.now-clock.Millis(100-i))
+			j.change("ordered%d %s", round, events[i])
+		}
+		for i, event := range rapid.Permutation(append(events, events...)).Draw(rt, "arrivals") {
+			j.change("shuffled%d %s", round, event)
+			if i == 1 && round%10 == 0 {
+				j.restart()
+			}
+		}
+		if got, want := j.describe(fmt.Sprint("shuffled", round)).Record, j.describe(fmt.Sprint("ordered", round)).Record; !got.Equal(want) {
+			rt.Fatalf("got %+v, want %+v", got, want)
+		}
+	})
+}
+
+func TestRepeatedEventKeepsManualChange(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	at := j.now - oneHour
+	j.change("ann limit 1 event %d ; ann limit 2 event %[1]d", at) // Two events may have the same time.
+	j.expect("ann", "", 9, 2)
+	j.change("ann limit 5")
+	j.restart()
+	got := j.change("ann limit 2 plan pro event %d", at)
+	if want := (&KeysChanged{1, []IgnoredChange{{Fields: FieldLimit, LatestEvent: at}}}); !reflect.DeepEqual(got, want) {
+		t.Errorf("got %+v, want %+v", got, want)
+	}
+	j.expect("ann", "", 9, 3)
+	j.change("ann limit 6 event %d", at+1) // The manual change has not stamped the time of the clock.
+	j.expect("ann", "", 9, 1)
+}
+
+func TestTombstoneOutlastsRecord(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	at := j.now - EventRetention
+	j.change("ann unset event %d ; bob unset event %[1]d", at)
+	j.wait(EventRetention - 1)
+	j.restart()
+	j.change("ann plan pro event %d", at-1)
+	if listed := queryKeys(t, j.m, "keys p all 9"); len(listed) > 0 || new(j.describe("ann")).IsKnown() {
+		t.Errorf("a key is known; the list has %q", listed)
+	}
+	j.expect("ann", "", 99, 10)
+	j.wait(EventRetention)
+	for range 20 {
+		j.wait(oneHour)
+	}
+	if n := j.m.keys.records.Len(); n != 0 {
+		t.Errorf("%d tombstones are left", n)
+	}
+}
+
+func TestBadChangeLeavesAllPoliciesAlone(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	j.run(Policies{Put: policiesOfFile(t, "  q: {limit: 1, period: 1h}")})
+	for change, want := range map[string]string{
+		"under q plan pro": "has no plans", "under r block": "unknown policy", "under p@day limit 1": `"day" as the window`,
+		"window week limit 1": "which has: day", "window day burst 1": `suits window "day"`,
+		fmt.Sprint("block event ", j.now/1000):                 "not seconds",
+		fmt.Sprint("block event ", j.now+maxEventLead+1):       "at most a day",
+		fmt.Sprint("expires ", j.now+1):                        "a plan for the expiry",
+		fmt.Sprint("expires ", j.now+1, " event ", j.now):      "must name it",
+		fmt.Sprint("plan pro expires ", j.now):                 "later than now",
+		fmt.Sprint("limit 1 expires 1700000000 event ", j.now): "milliseconds",
+	} {
+		if err := j.tryChange("ann block ; ann %s", change).Err; !strings.Contains(fmt.Sprint(err), want) || j.m.keys.records.Len() > 0 {
+			t.Fatalf("%s: got %v and %d records, want %q", change, err, j.m.keys.records.Len(), want)
+		}
+	}
+	note := strings.Repeat("x", MaxKeyNoteLen)
+	large := &SetKeys{Policy: "p"}
+	for range MaxKeyChanges {
+		large.Changes = append(large.Changes, KeyChange{Fields: AllKeyFields, BlockFor: 1, Record: KeyRecord{Note: note, BlockNote: note}})
+	}
+	if large.Validate() == nil {
+		t.Error("a command that exceeds a log entry is valid")
+	}
+}
+
+func TestBoundCoversTombstonesOfAllPolicies(t *testing.T) {
+	settings := DefaultSettings()
+	settings.MaxKeyRecords = 100
+	j, c := newJournal(t, settings, fixed("p", 1, 1000), fixed("q", 1, 1000)), new(SetKeys)
+	for i := range 102 {
+		c.Changes = append(c.Changes, KeyChange{Policy: []string{"p", "q"}[i%2], Key: fmt.Sprint(i), Fields: FieldPlan, EventTime: j.now + 1})
+	}
+	if err := j.apply(c).Results[0].Err; !errors.Is(err, ErrExhausted) || j.m.keys.records.Len() > 0 {
+		t.Errorf("got %v and %d records", err, j.m.keys.records.Len())
+	}
+}
+
+func TestLimitOfRecordAllocatesNothing(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	j.change("ann plan pro limit 5 ; ann window day limit 7 expires %d", j.now+1)
+	key, limits := []byte("ann"), j.m.policies.Get([]byte("p")).limitsOf(j.m.policies.Get)
+	held := keyState{record: new(j.describe("ann").Record)}
+	if n := testing.AllocsPerRun(10, func() {
+		for _, p := range limits {
+			j.m.keys.limitOf(p, key, policy.Requested{}, j.now+1)
+			j.m.keys.guaranteesRoom(p, key, j.now+1)
+			held.resolveLimit(p, key, policy.Requested{}, j.now+1)
+		}
+	}); n != 0 {
+		t.Errorf("%v allocations", n)
+	}
+}
