@@ -393,7 +393,7 @@ func (g *generator) drawReference(x keyChange) keyChange {
 		g.focus = x.subject
 		return x
 	}
-	if x.action == refundAction && len(x.policy.limits) == 1 && oneIn(g.rnd, 2) {
+	if x.action == refundAction && len(x.policy.limits) == 1 && x.policy.limits[0].kind != prepaidBalance && oneIn(g.rnd, 2) {
 		x.resetAt, _ = x.policy.limits[0].windowAt(g.ref.now(x.policy) - pick[int64](g.rnd, 0, 5000, 100_000_000))
 	}
 	if !oneIn(g.rnd, 3) {
