@@ -126,7 +126,7 @@ func (e *Edge) stopLeases() int {
 			e.tally(k)
 		}
 		k.state.Store(stateHeld)
-		if k.outcomeUnknown || l != nil && now < k.windowEndAt && !k.left {
+		if k.outcomeUnknown || l != nil && (now < k.windowEndAt || k.owesFinalReport(now)) && !k.left {
 			e.requeue(k)
 		} else if l == nil {
 			k.state.Store(stateClean)

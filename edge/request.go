@@ -193,7 +193,7 @@ func (e *Edge) fillLeaseRequest(k *Key, now clock.Nanos, req *tkcoordv1.LeaseReq
 			req.ExpectedDemand = int64(k.earnings.current)
 		}
 	}
-	if q.Want == 0 && !k.mustReport && !k.needsRenewal(now) {
+	if q.Want == 0 && !k.mustReport && !k.needsRenewal(now) && !k.owesFinalReport(now) {
 		k.missed.CompareAndSwap(int64(k.missedInFlight), 0)
 		// Lower the marks, so that the key looks at its demand again when it has fewer credits.
 		e.setRefillMarks(k, k.currentCredits(now), k.lowWater.Load() >= 0)

@@ -128,7 +128,7 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 	switch idle := k.isIdle(now); {
 	case now >= k.windowEndAt:
 		// The key keeps its totals until the cluster confirms that the window is over.
-		if !idle && k.limiter.batch.Load() == nil || k.prefetchesWhileIdle() {
+		if !idle && k.limiter.batch.Load() == nil || k.prefetchesWhileIdle() || k.owesFinalReport(now) {
 			k.enqueue()
 		}
 	case idle && k.idleSurplus(l) > 0:
@@ -144,6 +144,17 @@ func (e *Edge) review(k *Key, now clock.Nanos) {
 		}
 		e.scheduleReview(k, l, now)
 	}
+}
+
+// owesFinalReport reports whether the key's calendar window has ended before the cluster has learned what became of all its
+// credits. The cluster keeps the usage of such a window for billing.
+func (k *Key) owesFinalReport(now clock.Nanos) bool {
+	l := k.lease.Load()
+	if l == nil || now < k.windowEndAt || k.refills || k.status.Load().windowLen != 0 {
+		return false
+	}
+	acked := k.acked.In(l.Window())
+	return acked.Used+acked.Returned < l.Totals().Granted
 }
 
 // recentReplyAge is how long after a response the edge assumes that the cluster is still reachable.

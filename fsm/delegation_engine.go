@@ -27,6 +27,7 @@ import (
 //	delegation_half.go     the rule that divides a limit
 //	delegation_message.go  the messages, and the state that travels with a key
 //	delegation_policy.go   which policies are delegated, and what a change of a policy does
+//	delegation_period.go   the usage in the previous calendar window
 //	delegation_review.go   the scan that finds the records for which something is due
 //	delegation_view.go     the numbers that a home sends with a forwarded request
 //
@@ -73,8 +74,8 @@ type delegation struct {
 	halves  []rootHalf
 	// requested is the plan or the limit for which the region has asked.
 	requested policy.Requested
-	// reportedAt is when the root last knew the home's usage: at the delegation, or at the latest report.
-	reportedAt clock.Millis
+	// reportedAt is when the root last knew the home's usage: at delegatedAt, or at the latest report.
+	delegatedAt, reportedAt clock.Millis
 	// recalledAt is when the root has recalled the key, or 0. Requests wait for the return until waitUntil.
 	recalledAt, waitUntil clock.Millis
 	version               versionStamp
@@ -90,6 +91,8 @@ type rootHalf struct {
 	half
 	// charged is the sum of the root's real costs since the delegation, at most escrow.MaxCredits.
 	charged escrow.Credits
+	// costs is zero unless the limit keeps previous periods.
+	costs   windowCosts
 	version versionStamp
 }
 
@@ -154,12 +157,12 @@ var delegationTable = tableSpec[delegation]{
 
 func appendDelegation(b []byte, key string, d *delegation) []byte {
 	b = appendString(appendString(appendString(b, key), d.lastSite), d.home)
-	b = appendNumbers(b, d.lastUseAt, d.keptUntil, d.sharedUntil, d.reportedAt, d.recalledAt, d.waitUntil)
+	b = appendNumbers(b, d.lastUseAt, d.keptUntil, d.sharedUntil, d.delegatedAt, d.reportedAt, d.recalledAt, d.waitUntil)
 	b = appendNumbers(b, uint64(d.session), d.index, uint64(d.version))
 	b = appendRequested(b, d.requested)
 	b = appendBool(appendBool(appendBool(b, d.isAwaited), d.isChanged), d.liftsPenalty)
 	return appendStructs(b, d.halves, func(b []byte, h *rootHalf) []byte {
-		return appendNumbers(appendNumbers(appendHalf(b, &h.half), h.charged), h.version)
+		return appendNumbers(appendWindowCosts(appendNumbers(appendHalf(b, &h.half), h.charged), &h.costs), h.version)
 	})
 }
 
@@ -168,10 +171,12 @@ func (r *reader) delegation() ([]byte, *delegation) {
 	return key, &delegation{
 		policy: name, lastSite: r.string(maxRegionName), home: r.string(maxRegionName),
 		lastUseAt: r.millis(), keptUntil: r.millis(), sharedUntil: r.millis(),
-		reportedAt: r.millis(), recalledAt: r.millis(), waitUntil: r.millis(),
+		delegatedAt: r.millis(), reportedAt: r.millis(), recalledAt: r.millis(), waitUntil: r.millis(),
 		session: escrow.HolderID(r.uvarint()), index: r.uvarint(), version: r.versionStamp(), requested: r.requested(),
 		isAwaited: r.bool(), isChanged: r.bool(), liftsPenalty: r.bool(),
-		halves: readStructs(r, policy.MaxPolicies, func(r *reader) rootHalf { return rootHalf{r.half(), r.credits(), r.versionStamp()} }),
+		halves: readStructs(r, policy.MaxPolicies, func(r *reader) rootHalf {
+			return rootHalf{r.half(), r.credits(), r.windowCosts(), r.versionStamp()}
+		}),
 	}
 }
 

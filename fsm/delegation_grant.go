@@ -242,7 +242,7 @@ func (ops delegator) recordDelegation(x *homeExchange, k *DelegatedKey) {
 	m := ops.m
 	d := &delegation{
 		policy: k.Policy, lastSite: x.region.Name, lastUseAt: m.now, home: x.region.Name, session: x.session, index: k.Index,
-		reportedAt: m.now, version: m.currentVersion(), halves: make([]rootHalf, len(k.limits)), requested: k.requested,
+		delegatedAt: m.now, reportedAt: m.now, version: m.currentVersion(), halves: make([]rootHalf, len(k.limits)), requested: k.requested,
 	}
 	for i := range k.limits {
 		d.halves[i] = rootHalf{half: k.limits[i].half, version: d.version}

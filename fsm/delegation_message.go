@@ -116,12 +116,20 @@ type homeLimit struct {
 	exact usage
 	// forgiven is what resets and refunds had given back in the window before the delegation. It is only for display.
 	forgiven escrow.Credits
+	// previous is the key's usage in an earlier calendar window, or nil. It is never modified.
+	previous *pastPeriod
 }
 
 // advance moves the limit to the window that contains now.
 func (l *homeLimit) advance(p *policyState, billingDay int, now clock.Millis) {
-	if l.half.advance(p, billingDay, now) {
-		l.exact, l.forgiven = usage{}, 0
+	ended := PeriodUsage{Window: l.window, Used: l.exact.units, Adjustments: escrow.Adjustments{ToppedUp: l.toppedUp, Forgiven: l.forgiven}}
+	if !l.half.advance(p, billingDay, now) {
+		return
+	}
+	l.exact, l.forgiven = usage{}, 0
+	if p.keepsPeriods() && !ended.isEmpty() {
+		l.previous = new(p.newPastPeriod(ended, billingDay, l.previous))
+		l.previous.keptUntil = min(max(l.previous.keptUntil, l.secondEnd), clock.MaxInstant)
 	}
 }
 
@@ -317,9 +325,16 @@ func (r *reader) delegatedKey() DelegatedKey { return DelegatedKey{r.delegationI
 // tagKeyStateRecord is the optional field of a keyState that has the key's record.
 const tagKeyStateRecord fieldTag = 1
 
+// tagLimitPrevious is the optional field of a homeLimit that has the previous period.
+const tagLimitPrevious fieldTag = 1
+
 func appendKeyState(b []byte, s *keyState) []byte {
 	b = appendStructs(b, s.limits, func(b []byte, l *homeLimit) []byte {
-		return appendNumbers(appendUsage(appendHalf(b, &l.half), &l.exact), l.forgiven)
+		b = appendFlagField(appendNumbers(appendUsage(appendHalf(b, &l.half), &l.exact), l.forgiven), tagLimitPrevious, l.previous != nil)
+		if l.previous != nil {
+			b = appendPastPeriod(b, l.previous)
+		}
+		return b
 	})
 	b = appendRequested(appendNumbers(b, s.generation, uint64(s.chargedAt), uint64(s.cost)), s.requested)
 	b = appendFlagField(appendNumbers(b, s.penalty.until, s.penalty.retryAt), tagKeyStateRecord, s.record != nil)
@@ -332,7 +347,11 @@ func appendKeyState(b []byte, s *keyState) []byte {
 func (r *reader) keyState() keyState {
 	s := keyState{
 		limits: readStructs(r, 1+policy.MaxWindows, func(r *reader) homeLimit {
-			return homeLimit{half: r.half(), exact: r.usage(), forgiven: r.credits()}
+			l := homeLimit{half: r.half(), exact: r.usage(), forgiven: r.credits()}
+			if r.hasField(tagLimitPrevious) {
+				l.previous = new(r.pastPeriod())
+			}
+			return l
 		}),
 		generation: r.count(MaxGeneration), chargedAt: r.millis(), cost: int64(r.credits()), requested: r.requested(),
 		penalty: block{r.millis(), r.millis()},

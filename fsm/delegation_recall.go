@@ -160,6 +160,9 @@ func (e *delegationEngine) chargeHalf(x *part) {
 	h := x.delegation.halfUnder(e.m.countOwnerOf(x.policy))
 	h.charge(x, e.m.now)
 	h.charged = min(h.charged+escrow.Credits(x.cost), escrow.MaxCredits)
+	if x.policy.keepsPeriods() {
+		h.costs.add(min(h.window.End, clock.MaxInstant), escrow.Credits(x.cost))
+	}
 }
 
 // awaitReturns makes a charge with incurred costs wait if the root's half cannot decide one of them, and reports whether it has.

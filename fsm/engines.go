@@ -20,6 +20,7 @@ type engines struct {
 	sessions     sessionEngine
 	keys         keyEngine
 	ledgers      ledgerEngine
+	periods      periodEngine
 	rates        rateEngine
 	fair         fairEngine
 	sketches     sketchEngine
@@ -42,6 +43,7 @@ func newEngines(m *Machine) engines {
 		sessions:     newSessionEngine(m),
 		keys:         newKeyEngine(m),
 		ledgers:      newLedgerEngine(m),
+		periods:      newPeriodEngine(m),
 		rates:        newRateEngine(m),
 		fair:         newFairEngine(m),
 		sketches:     newSketchEngine(m),
@@ -64,7 +66,7 @@ var tables = [...]anyTable{
 	&policyTable, &sessionTable, &budgetTable, &rateTable, &slotTable, &responseTable, &auditTable,
 	&accountTable, &ticketTable, &sharedLimitTable, &escrowTable, &tombstoneTable, &sequenceTable,
 	&sketchTable, &keyRecordTable, &penaltyTable, &pendingTable, &reservationTable,
-	&historyTable, &recoveredRateTable, &delegationTable, &heldKeyTable, &referenceTable,
+	&historyTable, &recoveredRateTable, &delegationTable, &heldKeyTable, &referenceTable, &periodTable,
 }
 
 // commandList lists all commands.

@@ -15,7 +15,7 @@ var allowedCalls = map[string][]string{
 	// The operations on keys combine the records with the counts.
 	"Keys": {
 		"charging", "regionEngine", "reservationEngine", "concurrencyEngine", "fairEngine", "rateEngine", "ledgerEngine", "keyEngine",
-		"penaltyEngine", "homeEngine", "delegationEngine", "boundEngine",
+		"penaltyEngine", "periodEngine", "homeEngine", "delegationEngine", "boundEngine",
 	},
 	// A delegator tests a key as a charge does, and moves its usage out of the counters and back.
 	"delegator": {
@@ -42,7 +42,8 @@ var allowedCalls = map[string][]string{
 	// The counters read key records for leases, and to know which keys always have room. The ledger engine keeps all leases.
 	"fairEngine":   {"ledgerEngine", "keyEngine", "sessionEngine", "boundEngine"},
 	"rateEngine":   {"ledgerEngine", "keyEngine", "sketchEngine", "delegationEngine", "sessionEngine", "boundEngine"},
-	"ledgerEngine": {"keyEngine", "sketchEngine", "delegationEngine", "sessionEngine", "boundEngine"},
+	"ledgerEngine": {"periodEngine", "keyEngine", "sketchEngine", "delegationEngine", "sessionEngine", "boundEngine"},
+	"periodEngine": {"keyEngine"},
 	"keyEngine":    {"penaltyEngine", "sketchEngine", "delegationEngine", "boundEngine"},
 
 	"auditEngine":       {"historyEngine", "boundEngine"},

@@ -18,6 +18,7 @@ var enginePrefixes = map[string]string{
 	"keyEngine":         "keys_",
 	"reservationEngine": "reservation_",
 	"ledgerEngine":      "ledger_",
+	"periodEngine":      "period_",
 	"rateEngine":        "rate_",
 	"sketchEngine":      "sketch_",
 	"fairEngine":        "fair_",

@@ -173,7 +173,7 @@ func (e *homeEngine) shouldReport(h *heldKey) bool {
 	if h.mustReport || age < minReportDelay {
 		return false
 	}
-	return age >= maxReportDelay ||
+	return age >= maxReportDelay || e.m.owesPeriodReport(h) ||
 		h.hasNews && slices.ContainsFunc(e.m.policies.Get([]byte(h.policy)).limitsOf(e.m.policies.Get), (*policyState).hasLongWindow)
 }
 

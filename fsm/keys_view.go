@@ -85,6 +85,8 @@ type KeyStatus struct {
 	Home KeyHome
 	// Rank is what View.ListKeys has sorted the key by. It is zero except in a list of KeysNearestLimit.
 	Rank KeyRank
+	// Previous is zero unless the key was used in its previous calendar window.
+	Previous PreviousPeriod
 }
 
 // IsKnown reports whether the policy has any state of the key, in any of its windows. Otherwise s is the status of any new key.
@@ -174,7 +176,7 @@ func (ops Keys) statusUnderLimit(x *part, now clock.Millis) KeyStatus {
 	s := KeyStatus{
 		Key: string(k.key), Source: k.limit.source, Unlimited: k.limit.Unlimited,
 		InShadow: p.Shadow, BlockedUntil: k.limit.blockedUntil,
-		Reserved: ops.m.reservations.reservedUnits(p, k.key, now), Decision: x.Decision,
+		Reserved: ops.m.reservations.reservedUnits(p, k.key, now), Decision: x.Decision, Previous: ops.previousOf(p, k, now),
 	}
 	if k.held != nil {
 		s.Record, s.KeyUsage = k.held.recordUnder(p).At(now), ops.m.homes.usageOf(p, k, now)

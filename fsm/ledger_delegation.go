@@ -16,6 +16,9 @@ func (e *ledgerEngine) exportUsage(p *policyState, k *resolvedKey, l *homeLimit)
 	u := e.usageOf(p, k, e.m.now)
 	l.window, l.secondEnd = from.Window, p.nextWindow(k.limit.billingDay, from.End, from.End).End
 	l.exact.units, l.toppedUp, l.forgiven = u.Used, u.ToppedUp, u.Forgiven
+	if x := e.previousPeriod(p, k.key, e.m.now); x != (pastPeriod{}) {
+		l.previous = &x
+	}
 	return true
 }
 

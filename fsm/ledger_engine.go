@@ -139,9 +139,10 @@ var budgetTable = tableSpec[budget]{
 		}
 		return 0 // The budget is an orphan; see ledgerEngine.releaseCount.
 	},
-	onRemove: func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
-	dueAt:    func(m *Machine, b *budget) clock.Millis { return m.ledgers.nextWriteOff(b) },
-	onDue:    func(m *Machine, b *budget) { m.ledgers.writeOff(b) },
+	onRemove:     func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
+	beforeRemove: func(m *Machine, key string, b *budget) { m.ledgers.keepEnded(key, b) },
+	dueAt:        func(m *Machine, b *budget) clock.Millis { return m.ledgers.nextWriteOff(b) },
+	onDue:        func(m *Machine, b *budget) { m.ledgers.writeOff(b) },
 	onClockStep: func(b *budget, before, now clock.Millis) {
 		b.ShiftLeases(before, now)
 		if (b.HasLeased() || b.debtHasFleetLeases) && !mutant.Active(mutant.NoStretch) {
@@ -345,6 +346,9 @@ func (s *supply) lowerLimit(ownLimit escrow.Credits) escrow.Credits {
 // openWindow opens a ledger for the window of s, and returns the key's budget for writing. b is the
 // key's budget from an earlier window, or nil if the key has none.
 func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b *budget, s *supply) *budget {
+	if p.keepsPeriods() {
+		e.keepPreviousUntil(p, key[4:], b, s.End)
+	}
 	if b == nil {
 		b = e.budgets.PutAt(at, key, &budget{Ledger: escrow.Open(s.Window, s.capacity), policy: p.id}, s.End)
 	} else {

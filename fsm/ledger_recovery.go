@@ -34,11 +34,15 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 
 // keepBudgets carries over the usage that the state before the recovery had recorded for windows
 // that have not ended, with their Fleet leases, debt and adjustments. Leased credits count as used,
-// because their holders can no longer report or return them.
+// because their holders can no longer report or return them. An ended window becomes its key's previous period.
 func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range before.Sorted() {
+		if b.Window().End <= e.m.now {
+			e.keepEnded(key, b)
+			continue
+		}
 		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
-		if w, ok := p.recoveryWindow(e.m.now); ok && b.Window().End > e.m.now {
+		if w, ok := p.recoveryWindow(e.m.now); ok {
 			limit := e.m.keys.limitOf(p, []byte(key[4:]), policy.Requested{}, e.m.now)
 			kept := e.budgets.Put([]byte(key), &budget{
 				Ledger: b.CopySpent(p.recoveredWindow(w, b.Window().End), b.adjustments().Capacity(limit.credits(p))), policy: p.id,

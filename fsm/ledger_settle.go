@@ -179,6 +179,9 @@ func (e *ledgerEngine) settleRequest(a *locatedRequest, resp *LeaseResponse) {
 		resp.Err = fmt.Errorf("window_start_ms: %d, the current window is %v: %w", a.window, w, ErrFutureWindow)
 		return
 	}
+	if a.window != w.Start && p.keepsPeriods() {
+		e.recordLateReport(a, b)
+	}
 	a.dropStale(a.window == w.Start)
 	if mutant.Active(mutant.GrantTwice) && a.repeated {
 		a.need, a.want = 2*a.need, 2*a.want

@@ -41,6 +41,7 @@ const (
 	recordHeldKey    = 51
 
 	recordReference = 55
+	recordPeriod    = 60
 )
 
 // anyTable is a tableSpec of any value type. Operations on the whole state, such as a snapshot, the
@@ -178,6 +179,8 @@ type tableSpec[V any] struct {
 	// through this spec, for example because their engine removes them itself.
 	expiresAt func(*Machine, *V) clock.Millis
 	onRemove  func(*Machine, *V)
+	// beforeRemove may be nil. The sweep calls it before onRemove, with the record's table key.
+	beforeRemove func(m *Machine, key string, v *V)
 	// isExpired replaces expiresAt for records whose expiry is not a time on the cluster clock. It
 	// needs onRemove too.
 	isExpired func(*Machine, *V) bool
@@ -291,10 +294,16 @@ func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int
 	if e.dueAt != nil {
 		due = t.EditDue(shard, m.now, func(v *V) clock.Millis { return e.dueAt(m, v) }, func(v *V) { e.onDue(m, v) })
 	}
+	onRemove := func(key string, v *V) {
+		if e.beforeRemove != nil {
+			e.beforeRemove(m, key, v)
+		}
+		e.onRemove(m, v)
+	}
 	if e.isExpired != nil {
-		visited = t.DeleteIf(shard, func(v *V) bool { return e.isExpired(m, v) }, func(v *V) { e.onRemove(m, v) })
+		visited = t.DeleteIf(shard, func(v *V) bool { return e.isExpired(m, v) }, onRemove)
 	} else {
-		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, func(v *V) { e.onRemove(m, v) })
+		visited = t.DeleteExpired(shard, m.now, func(v *V) clock.Millis { return e.expiresAt(m, v) }, onRemove)
 		t.NoteShardExpiry(shard, due)
 	}
 	if e.rarelyExpires {

@@ -199,7 +199,7 @@ func (t *Table[V]) Delete(key []byte) {
 // DeleteIf removes the values of shard i for which match returns true, and returns how many values
 // the shard had before. It calls onRemove with each removed value, for reading only and in any
 // order. If it removes nothing, it copies no page.
-func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(*V)) int {
+func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(key string, v *V)) int {
 	if t.len == 0 {
 		return 0
 	}
@@ -210,7 +210,7 @@ func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(*V)) int {
 	}
 	for n := before - 1; n >= 0; n-- { // Iterate backwards, because remove moves the last slot into the gap.
 		if v := s.value(n, &t.copies); match(v) {
-			onRemove(v)
+			onRemove(s.key(n), v)
 			s.remove(n, &t.copies)
 			t.len--
 		}
@@ -225,7 +225,7 @@ func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(*V)) int {
 // DeleteExpired is like DeleteIf, for values that expire at the time that end returns. It skips a
 // shard until the earliest expiry that it knows of. A caller that moves the expiry of a value to an
 // earlier time must therefore call NoteExpiry or ResetExpiry. The table must not be empty.
-func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Millis, onRemove func(*V)) int {
+func (t *Table[V]) DeleteExpired(i int, now clock.Millis, end func(*V) clock.Millis, onRemove func(key string, v *V)) int {
 	before := int(t.shards[i].len)
 	if before == 0 || now < t.shards[i].minExpiry {
 		return before

@@ -108,7 +108,7 @@ func TestTable(t *testing.T) {
 		now := clock.Millis(0)
 		key := rapid.Custom(func(t *rapid.T) []byte { return fmt.Append(nil, "key", rapid.IntRange(0, 150).Draw(t, "key")) })
 		end := rapid.Custom(func(t *rapid.T) clock.Millis { return now + clock.Millis(rapid.IntRange(1, 50).Draw(t, "end")) })
-		drop := func(d *deadline) { // called once for each removed value
+		drop := func(_ string, d *deadline) { // called once for each removed value
 			for k, e := range want {
 				if e == d.end && e <= now {
 					delete(want, k)

@@ -1,0 +1,76 @@
+package fsm
+
+import (
+	"slices"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+)
+
+// A home keeps the previous period of each of its keys, and reports the key soon after a calendar window has ended. The root adds
+// what it has admitted itself in that window.
+
+// periodReportGrace is for how many ms after the end of a window a report may still have been sent before that end. A home waits
+// for twice as long before it reports the window.
+const periodReportGrace clock.Millis = 10_000
+
+// windowCosts has the root's real costs for a delegated key in the two latest windows that had any, the later one first.
+type windowCosts [2]struct {
+	end   clock.Millis
+	units escrow.Credits
+}
+
+// add counts a cost in the window with the given end.
+func (c *windowCosts) add(end clock.Millis, cost escrow.Credits) {
+	if c[0].end != end {
+		*c = windowCosts{{end: end}, c[0]}
+	}
+	c[0].units = min(c[0].units+cost, escrow.MaxCredits)
+}
+
+// in returns the costs in the window with the given end.
+func (c *windowCosts) in(end clock.Millis) escrow.Credits {
+	for _, w := range c {
+		if w.end == end {
+			return w.units
+		}
+	}
+	return 0
+}
+
+func appendWindowCosts(b []byte, c *windowCosts) []byte {
+	return appendNumbers(appendNumbers(b, c[0].end, c[1].end), c[0].units, c[1].units)
+}
+
+func (r *reader) windowCosts() (c windowCosts) {
+	c[0].end, c[1].end, c[0].units, c[1].units = r.millis(), r.millis(), r.credits(), r.credits()
+	return c
+}
+
+// mergePrevious sets the root's usage of a key in its previous period to the home's plus the root's own. home must have been advanced.
+func (ops delegator) mergePrevious(p *policyState, key []byte, home *homeLimit, own *windowCosts) {
+	if x := home.previous.at(ops.m.now); !x.isEmpty() {
+		x.Used = min(x.Used+own.in(x.End), escrow.MaxCredits)
+		ops.m.ledgers.raisePrevious(p, key, x)
+	}
+}
+
+// owesPeriodReport reports whether a calendar window of a usable key has ended since the home's latest report.
+func (m *Machine) owesPeriodReport(h *heldKey) bool {
+	return slices.ContainsFunc(h.limits, func(l homeLimit) bool {
+		p := m.policies.Get([]byte(l.policy))
+		if p == nil || !p.keepsPeriods() {
+			return false
+		}
+		now := m.HomeTime(m.now) - 2*periodReportGrace
+		l.half.advance(p, h.resolveLimit(p, nil, h.requested, now).billingDay, now)
+		return l.window.Start <= now && now-l.window.Start < m.now-h.reportedAt
+	})
+}
+
+// awaitsReport reports whether the home of a key may have admitted requests before end that it has not reported. It may run
+// concurrently with itself.
+func (e *delegationEngine) awaitsReport(p *policyState, key []byte, end clock.Millis) bool {
+	d := e.find(p, key)
+	return d.isActive() && d.delegatedAt < end && d.reportedAt < end+periodReportGrace
+}

@@ -1,0 +1,78 @@
+package fsm
+
+import (
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// A ledger whose calendar window has ended becomes its key's previous period when the key opens another window, when a report
+// about the ended window arrives, or when the sweep removes the ledger. Until then, readers derive the period from the ledger.
+
+// latestPeriod returns the latest period that a key has used before now, which may have expired, or zero. b is the key's budget,
+// or nil. latestPeriod may run concurrently with itself.
+func (e *ledgerEngine) latestPeriod(p *policyState, key []byte, b *budget, now clock.Millis) storedPeriod {
+	stored := e.m.periods.find(p, key)
+	if b == nil || now < b.Window().End || !p.keepsPeriods() {
+		return stored
+	}
+	u := PeriodUsage{Window: b.Window(), Used: b.adjustments().Counted(b.spent()), Unreported: b.Unspent(), Adjustments: b.adjustments()}
+	if isStored := u.End <= stored.End && stored.End <= now; isStored || u.isEmpty() {
+		return stored
+	}
+	u.Unreported += e.m.countOwnerOf(p).withheldIn(u.Window)
+	billingDay := e.m.keys.limitOf(p, key, policy.Requested{}, now).billingDay
+	x := storedPeriod{pastPeriod: p.newPastPeriod(u, billingDay, &stored.pastPeriod), ledgerStart: max(0, u.Start)}
+	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
+		if a.Unspent() > 0 {
+			x.awaited = append(x.awaited, awaitedHolder{h, a})
+		}
+	})
+	return x
+}
+
+// previousPeriod returns the period before a key's window at now, or zero. It may run concurrently with itself.
+func (e *ledgerEngine) previousPeriod(p *policyState, key []byte, now clock.Millis) pastPeriod {
+	x := e.latestPeriod(p, key, e.budgetOf(p, key), now)
+	return x.at(now)
+}
+
+// keepEnded stores the usage of a budget whose window has ended, before the budget is removed.
+func (e *ledgerEngine) keepEnded(tableKey string, b *budget) {
+	if p := e.m.owner(b.policy); p != nil && p.keepsPeriods() {
+		key := []byte(tableKey[4:])
+		e.m.periods.store(p, key, e.latestPeriod(p, key, p.withRevocation(b), e.m.now))
+	}
+}
+
+// keepPreviousUntil keeps a key's previous period until end, the end of the window that the key is about to open. b is the key's
+// ended budget, or nil.
+func (e *ledgerEngine) keepPreviousUntil(p *policyState, key []byte, b *budget, end clock.Millis) {
+	if x := e.latestPeriod(p, key, b, e.m.now); e.m.now < x.keptUntil {
+		x.keptUntil = min(end, clock.MaxInstant)
+		e.m.periods.store(p, key, x)
+	}
+}
+
+// recordLateReport adds the totals of a lease request for an ended window to the key's previous period. b is the key's budget, or nil.
+func (e *ledgerEngine) recordLateReport(a *locatedRequest, b *budget) {
+	x := e.latestPeriod(a.state, a.key, b, e.m.now)
+	isChanged := x.addReport(a)
+	if isChanged {
+		e.m.periods.store(a.state, a.key, x)
+	}
+}
+
+// raisePrevious brings a key's previous period up to date with reported, the period that the key's home has counted.
+func (e *ledgerEngine) raisePrevious(p *policyState, key []byte, reported pastPeriod) {
+	x := e.latestPeriod(p, key, e.budgetOf(p, key), e.m.now)
+	switch {
+	case reported.isEmpty() || reported.End < x.End:
+		return
+	case reported.End == x.End:
+		x.Used = max(x.Used, reported.Used)
+	default:
+		x = storedPeriod{pastPeriod: reported}
+	}
+	e.m.periods.store(p, key, x)
+}
