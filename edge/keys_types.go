@@ -114,6 +114,8 @@ const (
 	// KeysNearestLimit selects the keys in use, sorted by the fraction of their limit that they have used,
 	// highest first. A key whose usage changes between two pages can be missed or repeated.
 	KeysNearestLimit
+	// KeysWithPrevious selects the keys that have a [PreviousPeriod] in any window of the policy, sorted by key.
+	KeysWithPrevious
 )
 
 // A KeyStatus describes one key at one moment.
@@ -178,6 +180,22 @@ type KeyStatus struct {
 	Windows map[string]KeyStatus
 	// Home is zero unless the key is delegated to a region.
 	Home KeyHome
+	// Previous is zero unless the key was used in its previous calendar window.
+	Previous PreviousPeriod
+}
+
+// A PreviousPeriod is what a key has used in a day, week, month, quarter or year that has ended. The cluster
+// keeps it until the key's next window ends.
+type PreviousPeriod struct {
+	// Start and End bound the period. End identifies it among the periods of the key.
+	Start, End time.Time
+	// Used is the number of units that counted against the limit in the end, including those beyond it.
+	// Unreported is how many more units edges and regions may have admitted without reporting them.
+	Used, Unreported int64
+	// ToppedUp is what top-ups have added, and Forgiven is what resets and refunds have given back.
+	ToppedUp, Forgiven int64
+	// AwaitsHome is true if the key's home has not reported since End, so that Used may still rise.
+	AwaitsHome bool
 }
 
 // A KeyHome is the region to which the root has delegated a key, and which decides the key's requests.
@@ -282,6 +300,12 @@ func keyStatusFromProto(s *tkcoordv1.KeyStatus) KeyStatus {
 		RetryAfter: time.Duration(min(s.RetryAfterMs, math.MaxInt64/int64(time.Millisecond))) * time.Millisecond,
 	}
 	status.BlockedUntil = timeOfMillis(s.BlockedUntilMs)
+	if p := s.Previous; p != nil {
+		status.Previous = PreviousPeriod{
+			Start: timeOfMillis(p.StartMs), End: timeOfMillis(p.EndMs), Used: p.Used, Unreported: p.Unreported,
+			ToppedUp: p.ToppedUp, Forgiven: p.Forgiven, AwaitsHome: p.AwaitsHome,
+		}
+	}
 	if h := s.Home; h != nil {
 		status.Home = KeyHome{Region: h.Region, UsageAge: time.Duration(h.UsageAgeMs) * time.Millisecond, LacksChange: h.LacksChange}
 	}

@@ -100,6 +100,18 @@ func TestEveryEntryDoesBoundedWork(t *testing.T) {
 				t.Errorf("the destroyed region still has %d keys", n)
 			}
 		})
+		t.Run("root with previous periods that are "+name, func(t *testing.T) {
+			j := start(t)
+			j.run(j.workPolicy("daily", "limit: 1000, period: day"))
+			j.fill(func(key string, _ [16]byte) Command { return NewCheck("daily", 1, key) })
+			j.now += dayMillis
+			for range EntriesPerSweep {
+				j.attempt()
+			}
+			j.now += pause
+			j.run(Policies{Delete: []string{"daily"}})
+			j.run(Sweep{})
+		})
 		t.Run("region with records that are "+name, func(t *testing.T) {
 			j := start(t)
 			j.fillRegion()

@@ -92,7 +92,7 @@ type KeyStatus struct {
 // IsKnown reports whether the policy has any state of the key, in any of its windows. Otherwise s is the status of any new key.
 func (s *KeyStatus) IsKnown() bool {
 	return !s.Record.IsZero() || s.BlockedUntil != 0 || s.Home != KeyHome{} || s.isInUse() || s.Reserved != 0 || s.Waiting != 0 ||
-		slices.ContainsFunc(s.Windows, func(w KeyStatus) bool { return w.IsKnown() })
+		s.Previous != PreviousPeriod{} || slices.ContainsFunc(s.Windows, func(w KeyStatus) bool { return w.IsKnown() })
 }
 
 // A KeyHolder is an edge or a region that holds a part of a key's limit.
@@ -243,6 +243,8 @@ const (
 	// KeysNearestLimit selects the keys in use, sorted by the fraction of their limit that they have used,
 	// highest first. Under a policy with several windows, that is the highest fraction of any window.
 	KeysNearestLimit
+	// KeysWithPrevious selects the keys that have a PreviousPeriod in any window of the policy, sorted by key.
+	KeysWithPrevious
 )
 
 // A KeyQuery selects one page of the keys of a policy.
@@ -280,6 +282,11 @@ func (v *View) ListKeys(q KeyQuery) (page []KeyStatus, more bool, err error) {
 			return nil, false, err
 		}
 	}
+	if q.Selection == KeysWithPrevious {
+		if err := m.Keys().checkKeepsPeriods(p); err != nil {
+			return nil, false, err
+		}
+	}
 	m.indexForStatus(p)
 	keys := m.Keys().selectKeys(p, &q)
 	if len(keys) > q.MaxKeys {
@@ -299,6 +306,12 @@ func (ops Keys) selectKeys(p *policyState, q *KeyQuery) []rankedKey {
 	matches := func(key string) bool {
 		return strings.HasPrefix(key, q.Prefix) && (q.Selection == KeysNearestLimit || first.accepts(rankedKey{key: key})) &&
 			(q.Plan == nil || *q.Plan == ops.planOf(p, key))
+	}
+	if q.Selection == KeysWithPrevious {
+		for key := range ops.keysWithPrevious(p, matches) {
+			first.add(rankedKey{key: key})
+		}
+		return first.sorted()
 	}
 	if q.Selection != KeysNearestLimit {
 		for key := range keysWithID(ops.m.keys.records, p.recordsID) {

@@ -139,10 +139,9 @@ var budgetTable = tableSpec[budget]{
 		}
 		return 0 // The budget is an orphan; see ledgerEngine.releaseCount.
 	},
-	onRemove:     func(m *Machine, b *budget) { m.ledgers.forgetBudget(b) },
-	beforeRemove: func(m *Machine, key string, b *budget) { m.ledgers.keepEnded(key, b) },
-	dueAt:        func(m *Machine, b *budget) clock.Millis { return m.ledgers.nextWriteOff(b) },
-	onDue:        func(m *Machine, b *budget) { m.ledgers.writeOff(b) },
+	onRemoveKey: func(m *Machine, key string, b *budget) { m.ledgers.forgetBudget(key, b) },
+	dueAt:       func(m *Machine, b *budget) clock.Millis { return m.ledgers.nextWriteOff(b) },
+	onDue:       func(m *Machine, b *budget) { m.ledgers.writeOff(b) },
 	onClockStep: func(b *budget, before, now clock.Millis) {
 		b.ShiftLeases(before, now)
 		if (b.HasLeased() || b.debtHasFleetLeases) && !mutant.Active(mutant.NoStretch) {
@@ -398,13 +397,14 @@ func (e *ledgerEngine) checkHolderLimit(p *policyState, l *escrow.Ledger) error 
 // counters, and records the end of the budget's window in the policy, so that later windows do not
 // start before that time. That matters if the window did not end on a boundary of the cadence,
 // because a clock step extended it or the cadence has changed.
-func (e *ledgerEngine) forgetBudget(b *budget) {
+func (e *ledgerEngine) forgetBudget(tableKey string, b *budget) {
 	e.countHolders(b, -b.Holders())
 	if e.m.isOrphaned(b.policy) {
 		return
 	}
 	p := e.m.policies.Edit([]byte(e.m.names[b.policy]))
 	e.sumsOf(p).remove(&b.Ledger)
+	e.keepEnded(p, tableKey, b)
 	if end := p.withRevocation(b).Window().End; end > p.notBefore {
 		p.notBefore = end
 		for _, name := range p.members {

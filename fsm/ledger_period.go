@@ -23,6 +23,9 @@ func (e *ledgerEngine) latestPeriod(p *policyState, key []byte, b *budget, now c
 	u.Unreported += e.m.countOwnerOf(p).withheldIn(u.Window)
 	billingDay := e.m.keys.limitOf(p, key, policy.Requested{}, now).billingDay
 	x := storedPeriod{pastPeriod: p.newPastPeriod(u, billingDay, &stored.pastPeriod), ledgerStart: max(0, u.Start)}
+	if b.maxLeaseTTL == 0 { // A revoked window may belong to an earlier cadence.
+		x.Start = x.ledgerStart
+	}
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		if a.Unspent() > 0 {
 			x.awaited = append(x.awaited, awaitedHolder{h, a})
@@ -37,9 +40,9 @@ func (e *ledgerEngine) previousPeriod(p *policyState, key []byte, now clock.Mill
 	return x.at(now)
 }
 
-// keepEnded stores the usage of a budget whose window has ended, before the budget is removed.
-func (e *ledgerEngine) keepEnded(tableKey string, b *budget) {
-	if p := e.m.owner(b.policy); p != nil && p.keepsPeriods() {
+// keepEnded stores the usage of a budget whose window has ended, before the budget is removed. p is nil for an orphan.
+func (e *ledgerEngine) keepEnded(p *policyState, tableKey string, b *budget) {
+	if p != nil && p.keepsPeriods() {
 		key := []byte(tableKey[4:])
 		e.m.periods.store(p, key, e.latestPeriod(p, key, p.withRevocation(b), e.m.now))
 	}

@@ -38,7 +38,7 @@ func (e *ledgerEngine) holdRevoked(budgets *cow.Table[budget], before clock.Mill
 func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 	for key, b := range before.Sorted() {
 		if b.Window().End <= e.m.now {
-			e.keepEnded(key, b)
+			e.keepEnded(e.m.owner(b.policy), key, b)
 			continue
 		}
 		p := e.m.policies.Edit([]byte(e.m.names[b.policy]))

@@ -194,7 +194,7 @@ func (e *periodEngine) find(p *policyState, key []byte) storedPeriod {
 
 // store replaces the record of a key. It does nothing if x has expired, or if there is no room for a new record.
 func (e *periodEngine) store(p *policyState, key []byte, x storedPeriod) {
-	if e.m.now >= x.keptUntil {
+	if e.m.now >= p.recordExpiry(x.keptUntil) {
 		return
 	}
 	var buf [4 + MaxKeyLen]byte

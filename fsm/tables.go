@@ -179,8 +179,8 @@ type tableSpec[V any] struct {
 	// through this spec, for example because their engine removes them itself.
 	expiresAt func(*Machine, *V) clock.Millis
 	onRemove  func(*Machine, *V)
-	// beforeRemove may be nil. The sweep calls it before onRemove, with the record's table key.
-	beforeRemove func(m *Machine, key string, v *V)
+	// onRemoveKey replaces onRemove if the engine needs the record's table key.
+	onRemoveKey func(m *Machine, key string, v *V)
 	// isExpired replaces expiresAt for records whose expiry is not a time on the cluster clock. It
 	// needs onRemove too.
 	isExpired func(*Machine, *V) bool
@@ -295,10 +295,11 @@ func (e *tableSpec[V]) sweepShard(m *Machine, shard, end int) (visited, next int
 		due = t.EditDue(shard, m.now, func(v *V) clock.Millis { return e.dueAt(m, v) }, func(v *V) { e.onDue(m, v) })
 	}
 	onRemove := func(key string, v *V) {
-		if e.beforeRemove != nil {
-			e.beforeRemove(m, key, v)
+		if e.onRemoveKey != nil {
+			e.onRemoveKey(m, key, v)
+		} else {
+			e.onRemove(m, v)
 		}
-		e.onRemove(m, v)
 	}
 	if e.isExpired != nil {
 		visited = t.DeleteIf(shard, func(v *V) bool { return e.isExpired(m, v) }, onRemove)

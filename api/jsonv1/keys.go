@@ -72,6 +72,19 @@ type KeyStatus struct {
 	Known          bool        `json:"known" doc:"False if the policy has no record, usage or other state of the key."`
 	Home           *KeyHome    `json:"home,omitempty" doc:"Absent unless the key is delegated to a region."`
 	NowMs          int64       `json:"now_ms" doc:"The time of the description."`
+
+	Previous *PreviousPeriod `json:"previous,omitempty" doc:"Absent unless the key was used in its previous calendar window."`
+}
+
+// A PreviousPeriod is what a key has used in a calendar window that has ended. It is kept until the next one ends.
+type PreviousPeriod struct {
+	StartMs    int64 `json:"start_ms" doc:"The start of the period."`
+	EndMs      int64 `json:"end_ms" doc:"The end of the period, which identifies it among the periods of the key."`
+	Used       int64 `json:"used" doc:"The units that counted against the limit in the end, including those beyond it."`
+	Unreported int64 `json:"unreported" doc:"How many more units edges and regions may have admitted without reporting them."`
+	ToppedUp   int64 `json:"topped_up" doc:"The units that top-ups have added."`
+	Forgiven   int64 `json:"forgiven" doc:"The units that resets and refunds have given back. used excludes them."`
+	AwaitsHome bool  `json:"awaits_home" doc:"True if the key's home has not reported since the period ended, so used may still rise."`
 }
 
 // A KeyHome is the region to which the root has delegated a key.
@@ -141,6 +154,12 @@ func KeyStatusOf(s *tkcoordv1.KeyStatus) KeyStatus {
 	}
 	for _, h := range s.Holders {
 		out.Holders = append(out.Holders, KeyHolder{Name: h.Name, Region: h.Region, Used: h.Used, Leased: h.Leased})
+	}
+	if p := s.Previous; p != nil {
+		out.Previous = &PreviousPeriod{
+			StartMs: p.StartMs, EndMs: p.EndMs, Used: p.Used, Unreported: p.Unreported, ToppedUp: p.ToppedUp, Forgiven: p.Forgiven,
+			AwaitsHome: p.AwaitsHome,
+		}
 	}
 	if h := s.Home; h != nil {
 		out.Home = &KeyHome{Region: h.Region, UsageAgeMs: h.UsageAgeMs, LacksChange: h.LacksChange}

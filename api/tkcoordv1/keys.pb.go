@@ -95,6 +95,9 @@ const (
 	// at the fraction at which the previous one ended, so a key whose usage changes between two pages can
 	// be missed or repeated.
 	KeySelection_KEY_SELECTION_NEAREST_LIMIT KeySelection = 2
+	// The keys that have a previous period in any window of the policy, sorted by key. The policy must
+	// have a calendar period.
+	KeySelection_KEY_SELECTION_PREVIOUS KeySelection = 3
 )
 
 // Enum value maps for KeySelection.
@@ -103,11 +106,13 @@ var (
 		0: "KEY_SELECTION_UNSPECIFIED",
 		1: "KEY_SELECTION_ALL",
 		2: "KEY_SELECTION_NEAREST_LIMIT",
+		3: "KEY_SELECTION_PREVIOUS",
 	}
 	KeySelection_value = map[string]int32{
 		"KEY_SELECTION_UNSPECIFIED":   0,
 		"KEY_SELECTION_ALL":           1,
 		"KEY_SELECTION_NEAREST_LIMIT": 2,
+		"KEY_SELECTION_PREVIOUS":      3,
 	}
 )
 
@@ -683,9 +688,11 @@ type KeyStatus struct {
 	Home *KeyHome `protobuf:"bytes,32,opt,name=home,proto3" json:"home,omitempty"`
 	// The name of the window, in an element of windows.
 	Window string `protobuf:"bytes,40,opt,name=window,proto3" json:"window,omitempty"`
-	// True if the policy knows the key: it has a record, a block, usage, a top-up, a lease, a reservation
-	// or a home. Otherwise the status is that of any new key.
-	Known         bool `protobuf:"varint,41,opt,name=known,proto3" json:"known,omitempty"`
+	// True if the policy knows the key: it has a record, a block, usage, a top-up, a lease, a reservation,
+	// a home or a previous period. Otherwise the status is that of any new key.
+	Known bool `protobuf:"varint,41,opt,name=known,proto3" json:"known,omitempty"`
+	// The key's usage in its previous calendar window. It is absent if the key was not used then.
+	Previous      *PreviousPeriod `protobuf:"bytes,42,opt,name=previous,proto3" json:"previous,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -951,6 +958,115 @@ func (x *KeyStatus) GetKnown() bool {
 	return false
 }
 
+func (x *KeyStatus) GetPrevious() *PreviousPeriod {
+	if x != nil {
+		return x.Previous
+	}
+	return nil
+}
+
+// PreviousPeriod is what a key has used in a day, week, month, quarter or year that has ended. It is
+// kept until the key's next window ends.
+type PreviousPeriod struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The start of the period.
+	StartMs int64 `protobuf:"varint,1,opt,name=start_ms,json=startMs,proto3" json:"start_ms,omitempty"`
+	// The end of the period, which identifies it among the periods of the key.
+	EndMs int64 `protobuf:"varint,2,opt,name=end_ms,json=endMs,proto3" json:"end_ms,omitempty"`
+	// The units that counted against the limit in the end, including those beyond it. Units that were
+	// reset or refunded are not included.
+	Used int64 `protobuf:"varint,3,opt,name=used,proto3" json:"used,omitempty"`
+	// How many more units edges and regions may have admitted without reporting them.
+	Unreported int64 `protobuf:"varint,4,opt,name=unreported,proto3" json:"unreported,omitempty"`
+	// The units that top-ups have added.
+	ToppedUp int64 `protobuf:"varint,5,opt,name=topped_up,json=toppedUp,proto3" json:"topped_up,omitempty"`
+	// The units that resets and refunds have given back.
+	Forgiven int64 `protobuf:"varint,6,opt,name=forgiven,proto3" json:"forgiven,omitempty"`
+	// True if the key's home has not reported since the period ended, so that used may still rise.
+	AwaitsHome    bool `protobuf:"varint,7,opt,name=awaits_home,json=awaitsHome,proto3" json:"awaits_home,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PreviousPeriod) Reset() {
+	*x = PreviousPeriod{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PreviousPeriod) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PreviousPeriod) ProtoMessage() {}
+
+func (x *PreviousPeriod) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PreviousPeriod.ProtoReflect.Descriptor instead.
+func (*PreviousPeriod) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *PreviousPeriod) GetStartMs() int64 {
+	if x != nil {
+		return x.StartMs
+	}
+	return 0
+}
+
+func (x *PreviousPeriod) GetEndMs() int64 {
+	if x != nil {
+		return x.EndMs
+	}
+	return 0
+}
+
+func (x *PreviousPeriod) GetUsed() int64 {
+	if x != nil {
+		return x.Used
+	}
+	return 0
+}
+
+func (x *PreviousPeriod) GetUnreported() int64 {
+	if x != nil {
+		return x.Unreported
+	}
+	return 0
+}
+
+func (x *PreviousPeriod) GetToppedUp() int64 {
+	if x != nil {
+		return x.ToppedUp
+	}
+	return 0
+}
+
+func (x *PreviousPeriod) GetForgiven() int64 {
+	if x != nil {
+		return x.Forgiven
+	}
+	return 0
+}
+
+func (x *PreviousPeriod) GetAwaitsHome() bool {
+	if x != nil {
+		return x.AwaitsHome
+	}
+	return false
+}
+
 // KeyHome is the region to which the root has delegated a key, and which decides the key's requests.
 type KeyHome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -968,7 +1084,7 @@ type KeyHome struct {
 
 func (x *KeyHome) Reset() {
 	*x = KeyHome{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -980,7 +1096,7 @@ func (x *KeyHome) String() string {
 func (*KeyHome) ProtoMessage() {}
 
 func (x *KeyHome) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[5]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -993,7 +1109,7 @@ func (x *KeyHome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyHome.ProtoReflect.Descriptor instead.
 func (*KeyHome) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{5}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *KeyHome) GetRegion() string {
@@ -1033,7 +1149,7 @@ type KeyHolder struct {
 
 func (x *KeyHolder) Reset() {
 	*x = KeyHolder{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1045,7 +1161,7 @@ func (x *KeyHolder) String() string {
 func (*KeyHolder) ProtoMessage() {}
 
 func (x *KeyHolder) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[6]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1058,7 +1174,7 @@ func (x *KeyHolder) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyHolder.ProtoReflect.Descriptor instead.
 func (*KeyHolder) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{6}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *KeyHolder) GetName() string {
@@ -1105,7 +1221,7 @@ type GetKeyRequest struct {
 
 func (x *GetKeyRequest) Reset() {
 	*x = GetKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1117,7 +1233,7 @@ func (x *GetKeyRequest) String() string {
 func (*GetKeyRequest) ProtoMessage() {}
 
 func (x *GetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[7]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1130,7 +1246,7 @@ func (x *GetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyRequest.ProtoReflect.Descriptor instead.
 func (*GetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{7}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetKeyRequest) GetPolicy() string {
@@ -1170,7 +1286,7 @@ type GetKeyResponse struct {
 
 func (x *GetKeyResponse) Reset() {
 	*x = GetKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1298,7 @@ func (x *GetKeyResponse) String() string {
 func (*GetKeyResponse) ProtoMessage() {}
 
 func (x *GetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[8]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1311,7 @@ func (x *GetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetKeyResponse.ProtoReflect.Descriptor instead.
 func (*GetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{8}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetKeyResponse) GetStatus() *KeyStatus {
@@ -1219,7 +1335,7 @@ type LookUpKeyRequest struct {
 
 func (x *LookUpKeyRequest) Reset() {
 	*x = LookUpKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1231,7 +1347,7 @@ func (x *LookUpKeyRequest) String() string {
 func (*LookUpKeyRequest) ProtoMessage() {}
 
 func (x *LookUpKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[9]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1244,7 +1360,7 @@ func (x *LookUpKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookUpKeyRequest.ProtoReflect.Descriptor instead.
 func (*LookUpKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{9}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *LookUpKeyRequest) GetKey() string {
@@ -1283,7 +1399,7 @@ type LookUpKeyResponse struct {
 
 func (x *LookUpKeyResponse) Reset() {
 	*x = LookUpKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1295,7 +1411,7 @@ func (x *LookUpKeyResponse) String() string {
 func (*LookUpKeyResponse) ProtoMessage() {}
 
 func (x *LookUpKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[10]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1308,7 +1424,7 @@ func (x *LookUpKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LookUpKeyResponse.ProtoReflect.Descriptor instead.
 func (*LookUpKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{10}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *LookUpKeyResponse) GetStatuses() []*KeyStatus {
@@ -1345,7 +1461,7 @@ type UnreadPolicy struct {
 
 func (x *UnreadPolicy) Reset() {
 	*x = UnreadPolicy{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1357,7 +1473,7 @@ func (x *UnreadPolicy) String() string {
 func (*UnreadPolicy) ProtoMessage() {}
 
 func (x *UnreadPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[11]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1370,7 +1486,7 @@ func (x *UnreadPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnreadPolicy.ProtoReflect.Descriptor instead.
 func (*UnreadPolicy) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{11}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *UnreadPolicy) GetPolicy() string {
@@ -1410,7 +1526,7 @@ type ListKeysRequest struct {
 
 func (x *ListKeysRequest) Reset() {
 	*x = ListKeysRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1422,7 +1538,7 @@ func (x *ListKeysRequest) String() string {
 func (*ListKeysRequest) ProtoMessage() {}
 
 func (x *ListKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[12]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1435,7 +1551,7 @@ func (x *ListKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListKeysRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{12}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListKeysRequest) GetPolicy() string {
@@ -1498,7 +1614,7 @@ type ListKeysResponse struct {
 
 func (x *ListKeysResponse) Reset() {
 	*x = ListKeysResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1510,7 +1626,7 @@ func (x *ListKeysResponse) String() string {
 func (*ListKeysResponse) ProtoMessage() {}
 
 func (x *ListKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[13]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1523,7 +1639,7 @@ func (x *ListKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListKeysResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{13}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListKeysResponse) GetKeys() []*KeyStatus {
@@ -1552,7 +1668,7 @@ type ListDenialsRequest struct {
 
 func (x *ListDenialsRequest) Reset() {
 	*x = ListDenialsRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1564,7 +1680,7 @@ func (x *ListDenialsRequest) String() string {
 func (*ListDenialsRequest) ProtoMessage() {}
 
 func (x *ListDenialsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[14]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1577,7 +1693,7 @@ func (x *ListDenialsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDenialsRequest.ProtoReflect.Descriptor instead.
 func (*ListDenialsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{14}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListDenialsRequest) GetKey() string {
@@ -1608,7 +1724,7 @@ type ListDenialsResponse struct {
 
 func (x *ListDenialsResponse) Reset() {
 	*x = ListDenialsResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1620,7 +1736,7 @@ func (x *ListDenialsResponse) String() string {
 func (*ListDenialsResponse) ProtoMessage() {}
 
 func (x *ListDenialsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[15]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1633,7 +1749,7 @@ func (x *ListDenialsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDenialsResponse.ProtoReflect.Descriptor instead.
 func (*ListDenialsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{15}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListDenialsResponse) GetDenials() []*DenialGroup {
@@ -1680,7 +1796,7 @@ type DenialGroup struct {
 
 func (x *DenialGroup) Reset() {
 	*x = DenialGroup{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1692,7 +1808,7 @@ func (x *DenialGroup) String() string {
 func (*DenialGroup) ProtoMessage() {}
 
 func (x *DenialGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[16]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1705,7 +1821,7 @@ func (x *DenialGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DenialGroup.ProtoReflect.Descriptor instead.
 func (*DenialGroup) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{16}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DenialGroup) GetPolicy() string {
@@ -1766,7 +1882,7 @@ type SetKeysRequest struct {
 
 func (x *SetKeysRequest) Reset() {
 	*x = SetKeysRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1778,7 +1894,7 @@ func (x *SetKeysRequest) String() string {
 func (*SetKeysRequest) ProtoMessage() {}
 
 func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[17]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1791,7 +1907,7 @@ func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysRequest.ProtoReflect.Descriptor instead.
 func (*SetKeysRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{17}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SetKeysRequest) GetPolicy() string {
@@ -1839,7 +1955,7 @@ type SetKeysResponse struct {
 
 func (x *SetKeysResponse) Reset() {
 	*x = SetKeysResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1851,7 +1967,7 @@ func (x *SetKeysResponse) String() string {
 func (*SetKeysResponse) ProtoMessage() {}
 
 func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1864,7 +1980,7 @@ func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysResponse.ProtoReflect.Descriptor instead.
 func (*SetKeysResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *SetKeysResponse) GetChanged() int64 {
@@ -1921,7 +2037,7 @@ type TopUpKeyRequest struct {
 
 func (x *TopUpKeyRequest) Reset() {
 	*x = TopUpKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1933,7 +2049,7 @@ func (x *TopUpKeyRequest) String() string {
 func (*TopUpKeyRequest) ProtoMessage() {}
 
 func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1946,7 +2062,7 @@ func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyRequest.ProtoReflect.Descriptor instead.
 func (*TopUpKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *TopUpKeyRequest) GetPolicy() string {
@@ -2025,7 +2141,7 @@ type RevokeTopUpRequest struct {
 
 func (x *RevokeTopUpRequest) Reset() {
 	*x = RevokeTopUpRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2037,7 +2153,7 @@ func (x *RevokeTopUpRequest) String() string {
 func (*RevokeTopUpRequest) ProtoMessage() {}
 
 func (x *RevokeTopUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2050,7 +2166,7 @@ func (x *RevokeTopUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTopUpRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTopUpRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RevokeTopUpRequest) GetPolicy() string {
@@ -2112,7 +2228,7 @@ type RevokeTopUpResponse struct {
 
 func (x *RevokeTopUpResponse) Reset() {
 	*x = RevokeTopUpResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2124,7 +2240,7 @@ func (x *RevokeTopUpResponse) String() string {
 func (*RevokeTopUpResponse) ProtoMessage() {}
 
 func (x *RevokeTopUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2137,7 +2253,7 @@ func (x *RevokeTopUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTopUpResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTopUpResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RevokeTopUpResponse) GetAmount() int64 {
@@ -2188,7 +2304,7 @@ type ListTopUpsRequest struct {
 
 func (x *ListTopUpsRequest) Reset() {
 	*x = ListTopUpsRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2200,7 +2316,7 @@ func (x *ListTopUpsRequest) String() string {
 func (*ListTopUpsRequest) ProtoMessage() {}
 
 func (x *ListTopUpsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2213,7 +2329,7 @@ func (x *ListTopUpsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopUpsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopUpsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListTopUpsRequest) GetPolicy() string {
@@ -2270,7 +2386,7 @@ type ListTopUpsResponse struct {
 
 func (x *ListTopUpsResponse) Reset() {
 	*x = ListTopUpsResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2282,7 +2398,7 @@ func (x *ListTopUpsResponse) String() string {
 func (*ListTopUpsResponse) ProtoMessage() {}
 
 func (x *ListTopUpsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2295,7 +2411,7 @@ func (x *ListTopUpsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopUpsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopUpsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListTopUpsResponse) GetTopUps() []*TopUp {
@@ -2337,7 +2453,7 @@ type TopUp struct {
 
 func (x *TopUp) Reset() {
 	*x = TopUp{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2349,7 +2465,7 @@ func (x *TopUp) String() string {
 func (*TopUp) ProtoMessage() {}
 
 func (x *TopUp) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2362,7 +2478,7 @@ func (x *TopUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUp.ProtoReflect.Descriptor instead.
 func (*TopUp) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TopUp) GetKey() string {
@@ -2439,7 +2555,7 @@ type ResetKeyRequest struct {
 
 func (x *ResetKeyRequest) Reset() {
 	*x = ResetKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2451,7 +2567,7 @@ func (x *ResetKeyRequest) String() string {
 func (*ResetKeyRequest) ProtoMessage() {}
 
 func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2464,7 +2580,7 @@ func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyRequest.ProtoReflect.Descriptor instead.
 func (*ResetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{25}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ResetKeyRequest) GetPolicy() string {
@@ -2527,7 +2643,7 @@ type RefundKeyRequest struct {
 
 func (x *RefundKeyRequest) Reset() {
 	*x = RefundKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2539,7 +2655,7 @@ func (x *RefundKeyRequest) String() string {
 func (*RefundKeyRequest) ProtoMessage() {}
 
 func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2552,7 +2668,7 @@ func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyRequest.ProtoReflect.Descriptor instead.
 func (*RefundKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RefundKeyRequest) GetPolicy() string {
@@ -2628,7 +2744,7 @@ type TopUpKeyResponse struct {
 
 func (x *TopUpKeyResponse) Reset() {
 	*x = TopUpKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2640,7 +2756,7 @@ func (x *TopUpKeyResponse) String() string {
 func (*TopUpKeyResponse) ProtoMessage() {}
 
 func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2653,7 +2769,7 @@ func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyResponse.ProtoReflect.Descriptor instead.
 func (*TopUpKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{27}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *TopUpKeyResponse) GetAmount() int64 {
@@ -2696,7 +2812,7 @@ type ResetKeyResponse struct {
 
 func (x *ResetKeyResponse) Reset() {
 	*x = ResetKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2708,7 +2824,7 @@ func (x *ResetKeyResponse) String() string {
 func (*ResetKeyResponse) ProtoMessage() {}
 
 func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2721,7 +2837,7 @@ func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyResponse.ProtoReflect.Descriptor instead.
 func (*ResetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{28}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ResetKeyResponse) GetAmount() int64 {
@@ -2755,7 +2871,7 @@ type RefundKeyResponse struct {
 
 func (x *RefundKeyResponse) Reset() {
 	*x = RefundKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2767,7 +2883,7 @@ func (x *RefundKeyResponse) String() string {
 func (*RefundKeyResponse) ProtoMessage() {}
 
 func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2780,7 +2896,7 @@ func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyResponse.ProtoReflect.Descriptor instead.
 func (*RefundKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{29}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RefundKeyResponse) GetAmount() int64 {
@@ -2870,7 +2986,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
 	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
-	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\x8c\b\n" +
+	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\xc4\b\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +
@@ -2907,7 +3023,19 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\awaiting\x18\x1f \x01(\x03R\awaiting\x12'\n" +
 	"\x04home\x18  \x01(\v2\x13.tkcoord.v1.KeyHomeR\x04home\x12\x16\n" +
 	"\x06window\x18( \x01(\tR\x06window\x12\x14\n" +
-	"\x05known\x18) \x01(\bR\x05known\"f\n" +
+	"\x05known\x18) \x01(\bR\x05known\x126\n" +
+	"\bprevious\x18* \x01(\v2\x1a.tkcoord.v1.PreviousPeriodR\bprevious\"\xd0\x01\n" +
+	"\x0ePreviousPeriod\x12\x19\n" +
+	"\bstart_ms\x18\x01 \x01(\x03R\astartMs\x12\x15\n" +
+	"\x06end_ms\x18\x02 \x01(\x03R\x05endMs\x12\x12\n" +
+	"\x04used\x18\x03 \x01(\x03R\x04used\x12\x1e\n" +
+	"\n" +
+	"unreported\x18\x04 \x01(\x03R\n" +
+	"unreported\x12\x1b\n" +
+	"\ttopped_up\x18\x05 \x01(\x03R\btoppedUp\x12\x1a\n" +
+	"\bforgiven\x18\x06 \x01(\x03R\bforgiven\x12\x1f\n" +
+	"\vawaits_home\x18\a \x01(\bR\n" +
+	"awaitsHome\"f\n" +
 	"\aKeyHome\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\tR\x06region\x12 \n" +
 	"\fusage_age_ms\x18\x02 \x01(\x03R\n" +
@@ -3051,11 +3179,12 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x13LIMIT_SOURCE_POLICY\x10\x01\x12\x18\n" +
 	"\x14LIMIT_SOURCE_PATTERN\x10\x02\x12\x18\n" +
 	"\x14LIMIT_SOURCE_REQUEST\x10\x03\x12\x17\n" +
-	"\x13LIMIT_SOURCE_RECORD\x10\x04*e\n" +
+	"\x13LIMIT_SOURCE_RECORD\x10\x04*\x81\x01\n" +
 	"\fKeySelection\x12\x1d\n" +
 	"\x19KEY_SELECTION_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11KEY_SELECTION_ALL\x10\x01\x12\x1f\n" +
-	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x022\xe1\x05\n" +
+	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x02\x12\x1a\n" +
+	"\x16KEY_SELECTION_PREVIOUS\x10\x032\xe1\x05\n" +
 	"\x04Keys\x12?\n" +
 	"\x06GetKey\x12\x19.tkcoord.v1.GetKeyRequest\x1a\x1a.tkcoord.v1.GetKeyResponse\x12H\n" +
 	"\tLookUpKey\x12\x1c.tkcoord.v1.LookUpKeyRequest\x1a\x1d.tkcoord.v1.LookUpKeyResponse\x12E\n" +
@@ -3082,7 +3211,7 @@ func file_tkcoord_v1_keys_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_keys_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
 var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(LimitSource)(0),              // 0: tkcoord.v1.LimitSource
 	(KeySelection)(0),             // 1: tkcoord.v1.KeySelection
@@ -3091,86 +3220,88 @@ var file_tkcoord_v1_keys_proto_goTypes = []any{
 	(*KeyChange)(nil),             // 4: tkcoord.v1.KeyChange
 	(*IgnoredChange)(nil),         // 5: tkcoord.v1.IgnoredChange
 	(*KeyStatus)(nil),             // 6: tkcoord.v1.KeyStatus
-	(*KeyHome)(nil),               // 7: tkcoord.v1.KeyHome
-	(*KeyHolder)(nil),             // 8: tkcoord.v1.KeyHolder
-	(*GetKeyRequest)(nil),         // 9: tkcoord.v1.GetKeyRequest
-	(*GetKeyResponse)(nil),        // 10: tkcoord.v1.GetKeyResponse
-	(*LookUpKeyRequest)(nil),      // 11: tkcoord.v1.LookUpKeyRequest
-	(*LookUpKeyResponse)(nil),     // 12: tkcoord.v1.LookUpKeyResponse
-	(*UnreadPolicy)(nil),          // 13: tkcoord.v1.UnreadPolicy
-	(*ListKeysRequest)(nil),       // 14: tkcoord.v1.ListKeysRequest
-	(*ListKeysResponse)(nil),      // 15: tkcoord.v1.ListKeysResponse
-	(*ListDenialsRequest)(nil),    // 16: tkcoord.v1.ListDenialsRequest
-	(*ListDenialsResponse)(nil),   // 17: tkcoord.v1.ListDenialsResponse
-	(*DenialGroup)(nil),           // 18: tkcoord.v1.DenialGroup
-	(*SetKeysRequest)(nil),        // 19: tkcoord.v1.SetKeysRequest
-	(*SetKeysResponse)(nil),       // 20: tkcoord.v1.SetKeysResponse
-	(*TopUpKeyRequest)(nil),       // 21: tkcoord.v1.TopUpKeyRequest
-	(*RevokeTopUpRequest)(nil),    // 22: tkcoord.v1.RevokeTopUpRequest
-	(*RevokeTopUpResponse)(nil),   // 23: tkcoord.v1.RevokeTopUpResponse
-	(*ListTopUpsRequest)(nil),     // 24: tkcoord.v1.ListTopUpsRequest
-	(*ListTopUpsResponse)(nil),    // 25: tkcoord.v1.ListTopUpsResponse
-	(*TopUp)(nil),                 // 26: tkcoord.v1.TopUp
-	(*ResetKeyRequest)(nil),       // 27: tkcoord.v1.ResetKeyRequest
-	(*RefundKeyRequest)(nil),      // 28: tkcoord.v1.RefundKeyRequest
-	(*TopUpKeyResponse)(nil),      // 29: tkcoord.v1.TopUpKeyResponse
-	(*ResetKeyResponse)(nil),      // 30: tkcoord.v1.ResetKeyResponse
-	(*RefundKeyResponse)(nil),     // 31: tkcoord.v1.RefundKeyResponse
-	nil,                           // 32: tkcoord.v1.KeyRecord.WindowsEntry
-	(*fieldmaskpb.FieldMask)(nil), // 33: google.protobuf.FieldMask
-	(throttlekitv1.Reason)(0),     // 34: throttlekit.v1.Reason
+	(*PreviousPeriod)(nil),        // 7: tkcoord.v1.PreviousPeriod
+	(*KeyHome)(nil),               // 8: tkcoord.v1.KeyHome
+	(*KeyHolder)(nil),             // 9: tkcoord.v1.KeyHolder
+	(*GetKeyRequest)(nil),         // 10: tkcoord.v1.GetKeyRequest
+	(*GetKeyResponse)(nil),        // 11: tkcoord.v1.GetKeyResponse
+	(*LookUpKeyRequest)(nil),      // 12: tkcoord.v1.LookUpKeyRequest
+	(*LookUpKeyResponse)(nil),     // 13: tkcoord.v1.LookUpKeyResponse
+	(*UnreadPolicy)(nil),          // 14: tkcoord.v1.UnreadPolicy
+	(*ListKeysRequest)(nil),       // 15: tkcoord.v1.ListKeysRequest
+	(*ListKeysResponse)(nil),      // 16: tkcoord.v1.ListKeysResponse
+	(*ListDenialsRequest)(nil),    // 17: tkcoord.v1.ListDenialsRequest
+	(*ListDenialsResponse)(nil),   // 18: tkcoord.v1.ListDenialsResponse
+	(*DenialGroup)(nil),           // 19: tkcoord.v1.DenialGroup
+	(*SetKeysRequest)(nil),        // 20: tkcoord.v1.SetKeysRequest
+	(*SetKeysResponse)(nil),       // 21: tkcoord.v1.SetKeysResponse
+	(*TopUpKeyRequest)(nil),       // 22: tkcoord.v1.TopUpKeyRequest
+	(*RevokeTopUpRequest)(nil),    // 23: tkcoord.v1.RevokeTopUpRequest
+	(*RevokeTopUpResponse)(nil),   // 24: tkcoord.v1.RevokeTopUpResponse
+	(*ListTopUpsRequest)(nil),     // 25: tkcoord.v1.ListTopUpsRequest
+	(*ListTopUpsResponse)(nil),    // 26: tkcoord.v1.ListTopUpsResponse
+	(*TopUp)(nil),                 // 27: tkcoord.v1.TopUp
+	(*ResetKeyRequest)(nil),       // 28: tkcoord.v1.ResetKeyRequest
+	(*RefundKeyRequest)(nil),      // 29: tkcoord.v1.RefundKeyRequest
+	(*TopUpKeyResponse)(nil),      // 30: tkcoord.v1.TopUpKeyResponse
+	(*ResetKeyResponse)(nil),      // 31: tkcoord.v1.ResetKeyResponse
+	(*RefundKeyResponse)(nil),     // 32: tkcoord.v1.RefundKeyResponse
+	nil,                           // 33: tkcoord.v1.KeyRecord.WindowsEntry
+	(*fieldmaskpb.FieldMask)(nil), // 34: google.protobuf.FieldMask
+	(throttlekitv1.Reason)(0),     // 35: throttlekit.v1.Reason
 }
 var file_tkcoord_v1_keys_proto_depIdxs = []int32{
-	32, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
+	33, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
 	2,  // 1: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
-	33, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
+	34, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
 	2,  // 3: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
 	0,  // 4: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
-	34, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
-	8,  // 6: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
+	35, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
+	9,  // 6: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
 	6,  // 7: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
-	7,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
-	6,  // 9: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 10: tkcoord.v1.LookUpKeyResponse.statuses:type_name -> tkcoord.v1.KeyStatus
-	13, // 11: tkcoord.v1.LookUpKeyResponse.unread:type_name -> tkcoord.v1.UnreadPolicy
-	1,  // 12: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
-	6,  // 13: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
-	18, // 14: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
-	34, // 15: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
-	4,  // 16: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
-	6,  // 17: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
-	5,  // 18: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
-	6,  // 19: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
-	26, // 20: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
-	6,  // 21: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 22: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 23: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	3,  // 24: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
-	9,  // 25: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
-	11, // 26: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
-	14, // 27: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
-	16, // 28: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
-	19, // 29: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
-	21, // 30: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
-	24, // 31: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
-	22, // 32: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
-	27, // 33: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
-	28, // 34: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	10, // 35: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	12, // 36: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
-	15, // 37: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	17, // 38: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
-	20, // 39: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	29, // 40: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	25, // 41: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
-	23, // 42: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
-	30, // 43: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	31, // 44: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	35, // [35:45] is the sub-list for method output_type
-	25, // [25:35] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	8,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
+	7,  // 9: tkcoord.v1.KeyStatus.previous:type_name -> tkcoord.v1.PreviousPeriod
+	6,  // 10: tkcoord.v1.GetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 11: tkcoord.v1.LookUpKeyResponse.statuses:type_name -> tkcoord.v1.KeyStatus
+	14, // 12: tkcoord.v1.LookUpKeyResponse.unread:type_name -> tkcoord.v1.UnreadPolicy
+	1,  // 13: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
+	6,  // 14: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
+	19, // 15: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
+	35, // 16: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
+	4,  // 17: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
+	6,  // 18: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
+	5,  // 19: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
+	6,  // 20: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
+	27, // 21: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
+	6,  // 22: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 23: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 24: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	3,  // 25: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
+	10, // 26: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
+	12, // 27: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
+	15, // 28: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
+	17, // 29: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
+	20, // 30: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
+	22, // 31: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
+	25, // 32: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
+	23, // 33: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
+	28, // 34: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
+	29, // 35: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
+	11, // 36: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	13, // 37: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
+	16, // 38: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	18, // 39: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
+	21, // 40: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	30, // 41: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	26, // 42: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
+	24, // 43: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
+	31, // 44: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	32, // 45: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	36, // [36:46] is the sub-list for method output_type
+	26, // [26:36] is the sub-list for method input_type
+	26, // [26:26] is the sub-list for extension type_name
+	26, // [26:26] is the sub-list for extension extendee
+	0,  // [0:26] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_keys_proto_init() }
@@ -3180,15 +3311,15 @@ func file_tkcoord_v1_keys_proto_init() {
 	}
 	file_tkcoord_v1_keys_proto_msgTypes[0].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[1].OneofWrappers = []any{}
-	file_tkcoord_v1_keys_proto_msgTypes[12].OneofWrappers = []any{}
-	file_tkcoord_v1_keys_proto_msgTypes[22].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[13].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[23].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_keys_proto_rawDesc), len(file_tkcoord_v1_keys_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   31,
+			NumMessages:   32,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

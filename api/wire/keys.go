@@ -55,6 +55,12 @@ func listedStatusToProto(policyName string, s *fsm.KeyStatus, now clock.Millis) 
 	case h.Region != "":
 		w.Home = &tkcoordv1.KeyHome{Region: h.Region, UsageAgeMs: int64(max(1, now-h.ReportedAt)), LacksChange: h.LacksChange}
 	}
+	if p := s.Previous; p != (fsm.PreviousPeriod{}) {
+		w.Previous = &tkcoordv1.PreviousPeriod{
+			StartMs: int64(p.Start), EndMs: int64(p.End), Used: int64(p.Used), Unreported: int64(p.Unreported),
+			ToppedUp: int64(p.ToppedUp), Forgiven: int64(p.Forgiven), AwaitsHome: p.AwaitsHome,
+		}
+	}
 	if !s.Unlimited {
 		w.Limit, w.Burst, w.Remaining = int64(s.Limit), int64(s.Burst), int64(s.Remaining)
 	}
@@ -109,6 +115,8 @@ func KeyQueryFromProto(req *tkcoordv1.ListKeysRequest) (fsm.KeyQuery, error) {
 		q.Selection = fsm.AllKeys
 	case tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT:
 		q.Selection = fsm.KeysNearestLimit
+	case tkcoordv1.KeySelection_KEY_SELECTION_PREVIOUS:
+		q.Selection = fsm.KeysWithPrevious
 	default:
 		return q, fieldError("selection", req.Selection, "a value of KeySelection")
 	}

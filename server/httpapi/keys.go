@@ -147,7 +147,7 @@ type listKeysInput struct {
 	Prefix    string `query:"prefix" doc:"List only the keys that begin with it."`
 	Plan      string `query:"plan" doc:"List only the keys whose records name this plan."`
 	NoPlan    bool   `query:"no_plan" doc:"List only the keys whose records name none of the policy's plans."`
-	Select    string `query:"select" enum:"records,all,nearest" default:"records" doc:"all adds keys in use; nearest sorts those by usage."`
+	Select    string `query:"select" enum:"records,all,nearest,previous" default:"records" doc:"Which keys to list, and in which order."`
 	PageSize  int32  `query:"page_size" minimum:"1" maximum:"10000" default:"1000" doc:"The most keys to return."`
 	PageToken string `query:"page_token" doc:"The next_page_token of the previous page."`
 }
@@ -161,9 +161,10 @@ func (in *listKeysInput) Resolve(huma.Context) []error {
 }
 
 var keySelections = map[string]tkcoordv1.KeySelection{
-	"records": tkcoordv1.KeySelection_KEY_SELECTION_UNSPECIFIED,
-	"all":     tkcoordv1.KeySelection_KEY_SELECTION_ALL,
-	"nearest": tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT,
+	"records":  tkcoordv1.KeySelection_KEY_SELECTION_UNSPECIFIED,
+	"all":      tkcoordv1.KeySelection_KEY_SELECTION_ALL,
+	"nearest":  tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT,
+	"previous": tkcoordv1.KeySelection_KEY_SELECTION_PREVIOUS,
 }
 
 func addKeys(api huma.API) {
@@ -183,7 +184,7 @@ func addKeys(api huma.API) {
 	}
 	register(api, operation{
 		method: http.MethodGet, path: "/v1/keys", id: "list-keys", tag: tag, rpc: tkcoordv1.Keys_ListKeys_FullMethodName,
-		summary: "List the keys of a policy, in pages",
+		summary: "List the keys with records, all keys, those nearest to their limit, or those used in their previous period",
 	}, listKeys)
 	addKeyDenials(api)
 

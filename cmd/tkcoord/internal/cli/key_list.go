@@ -19,7 +19,7 @@ const defaultNearest = 20
 
 func newKeyListCommand(a *cli) *cobra.Command {
 	var prefix, plan string
-	var all, nearest, noPlan bool
+	var all, nearest, previous, noPlan bool
 	var limit int
 	cmd := &cobra.Command{
 		Use:   "list POLICY",
@@ -29,13 +29,17 @@ list also has the keys that are in use and have no record. With --nearest, it
 has the keys that have used the largest fraction of their limit, highest first.
 --plan and --no-plan narrow each of these lists by the plan in a key's record.
 
+With --previous, the list has what each key has used in its previous day, week,
+month, quarter or year. A billing job reads that list with --output json.
+
 For a key that is delegated to a region, USED names that home and says how old
 the figure is. --all includes these keys, even if no usage is known yet.
 
 The keys are fetched in pages, which do not delay the cluster's other work.`,
 		Example: `  tkcoord key list api
   tkcoord key list api --all --prefix trial: --limit 50
-  tkcoord key list api --nearest --plan pro`,
+  tkcoord key list api --nearest --plan pro
+  tkcoord key list api --previous --output json`,
 		Args: wantArgs(1, 1, "one POLICY"),
 	}
 	cmd.Flags().StringVar(&prefix, "prefix", "", "list only the keys that begin with this `text`")
@@ -43,6 +47,7 @@ The keys are fetched in pages, which do not delay the cluster's other work.`,
 	cmd.Flags().BoolVar(&noPlan, "no-plan", false, "list only the keys that have no plan")
 	cmd.Flags().BoolVar(&all, "all", false, "also list the keys in use that have no record")
 	cmd.Flags().BoolVar(&nearest, "nearest", false, "list the keys that are nearest to their limit")
+	cmd.Flags().BoolVar(&previous, "previous", false, "list the usage of the keys in their previous calendar period")
 	cmd.Flags().IntVar(&limit, "limit", 0,
 		fmt.Sprintf("list at most this `number` of keys (default all, or %d with --nearest)", defaultNearest))
 	return a.withKeySession(cmd, false, func(s *keySession, _ []string) error {
@@ -55,6 +60,10 @@ The keys are fetched in pages, which do not delay the cluster's other work.`,
 			return usagef("--limit: got %d, want at least 1", limit)
 		case cmd.Flags().Changed("plan") && (noPlan || plan == ""):
 			return usagef("want either --plan with the name of a plan, or --no-plan")
+		case previous && nearest:
+			return usagef("want either --previous or --nearest")
+		case previous:
+			req.Selection = tkcoordv1.KeySelection_KEY_SELECTION_PREVIOUS
 		case nearest:
 			req.Selection, limit = tkcoordv1.KeySelection_KEY_SELECTION_NEAREST_LIMIT, cmp.Or(limit, defaultNearest)
 		case all:
@@ -87,22 +96,39 @@ func (s *keySession) eachPage(req *tkcoordv1.ListKeysRequest, limit int, f func(
 // listAsTable prints each page as it arrives, so that a long list needs little memory.
 func (s *keySession) listAsTable(req *tkcoordv1.ListKeysRequest, limit int) error {
 	var t table
-	t.row("KEY", "LIMIT", "FROM", "USED", "REMAINING", "NOW", "NOTE")
+	addRows := (*keyText).addCurrentRow
+	if req.Selection == tkcoordv1.KeySelection_KEY_SELECTION_PREVIOUS {
+		addRows = (*keyText).addPreviousRows
+		t.row("KEY", "WINDOW", "START", "END", "TOPPED UP", "USED")
+	} else {
+		t.row("KEY", "LIMIT", "FROM", "USED", "REMAINING", "NOW", "NOTE")
+	}
 	out := bufio.NewWriter(s.stdout)
 	return s.eachPage(req, limit, func(page []*tkcoordv1.KeyStatus) error {
 		for _, status := range page {
-			r := keyText(jsonv1.KeyStatusOf(status))
-			from := r.Source
-			if r.Plan != "" {
-				from = "plan " + r.Plan
-			}
-			note := cmp.Or(status.Record.GetBlockNote(), status.Record.GetNote())
-			t.row(r.Key, r.limitText(), from, r.usedText(), r.remainingText(), r.verdict(), note)
+			addRows(new(keyText(jsonv1.KeyStatusOf(status))), &t)
 		}
 		err := t.write(out)
 		t.rows = t.rows[:0]
 		return cmp.Or(err, flushOutput(out))
 	})
+}
+
+// addCurrentRow adds the key's limit and its present usage to a list.
+func (r *keyText) addCurrentRow(t *table) {
+	from, record := r.Source, valueOf(r.Record)
+	if r.Plan != "" {
+		from = "plan " + r.Plan
+	}
+	t.row(r.Key, r.limitText(), from, r.usedText(), r.remainingText(), r.verdict(), valueOf(cmp.Or(record.BlockNote, record.Note)))
+}
+
+// addPreviousRows adds a row to a list for each window in which the key has a previous period.
+func (r *keyText) addPreviousRows(t *table) {
+	for _, s := range r.withPrevious() {
+		p := s.Previous
+		t.row(r.Key, cmp.Or(s.Window, "-"), formatSeconds(p.StartMs), formatSeconds(p.EndMs), p.ToppedUp, previousUsedText(p))
+	}
 }
 
 // listAsJSON prints one JSON document, page by page, with each key on a line.

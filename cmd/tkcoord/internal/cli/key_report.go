@@ -34,6 +34,23 @@ func (r *keyText) usedText() string {
 	return fmt.Sprint(r.Used)
 }
 
+// withPrevious returns the statuses that have a previous period, among the key's own and those of its further windows.
+func (r *keyText) withPrevious() []jsonv1.KeyStatus {
+	all := append([]jsonv1.KeyStatus{jsonv1.KeyStatus(*r)}, r.Windows...)
+	return slices.DeleteFunc(all, func(s jsonv1.KeyStatus) bool { return s.Previous == nil })
+}
+
+// previousUsedText formats the usage in a previous period, and says if it may be incomplete.
+func previousUsedText(p *jsonv1.PreviousPeriod) string {
+	switch {
+	case p.AwaitsHome:
+		return fmt.Sprintf("%d (its home has not reported yet)", p.Used)
+	case p.Unreported > 0:
+		return fmt.Sprintf("%d (and up to %d unreported)", p.Used, p.Unreported)
+	}
+	return fmt.Sprint(p.Used)
+}
+
 // limitText formats the key's limit.
 func (r *keyText) limitText() string {
 	if r.Unlimited {
@@ -95,6 +112,13 @@ func (r *keyText) write(w io.Writer) error {
 	optional("withheld", fmt.Sprintf("%d, as the guaranteed minimums of regions", r.Withheld), r.Withheld != 0)
 	t.row("remaining", r.remainingText())
 	optional("resets", formatSeconds(r.ResetAtMs), r.ResetAtMs != 0)
+	for _, s := range r.withPrevious() {
+		p, where := s.Previous, ""
+		if s.Window != "" {
+			where = " in the window " + s.Window
+		}
+		t.row("previous", fmt.Sprintf("used %s%s, from %s to %s", previousUsedText(p), where, formatSeconds(p.StartMs), formatSeconds(p.EndMs)))
+	}
 	record := cmp.Or(r.Record, &jsonv1.KeyRecord{})
 	optional("blocked", "until "+formatSeconds(r.BlockedUntilMs)+", for exceeding the limit",
 		r.BlockedUntilMs != 0 && record.Blocked == nil)

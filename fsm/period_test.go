@@ -1,0 +1,189 @@
+package fsm
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
+)
+
+// newCalendarJournal returns a calendarJournal for a quota with the given further keys.
+func newCalendarJournal(t *testing.T, settings Settings, keys string) calendarJournal {
+	j := calendarJournal{newJournal(t, settings), monthlyKinds["quota"]}
+	j.now = in2027(1, 10, 0)
+	j.put(keys)
+	return j
+}
+
+// use charges a cost to a key, even beyond its limit.
+func (j calendarJournal) use(key string, cost int64) {
+	j.t.Helper()
+	j.must(incurred([]Part{{Policy: "p", Key: key, Cost: cost}}))
+}
+
+// listPrevious returns the keys that have a previous period, in pages of two.
+func (j calendarJournal) listPrevious() (all []KeyStatus) {
+	j.t.Helper()
+	view := j.m.Freeze()
+	defer view.Release()
+	view.AdvanceClock(j.now)
+	for q := (KeyQuery{Policy: "p", Selection: KeysWithPrevious, MaxKeys: 2}); ; {
+		page, more, err := view.ListKeys(q)
+		if err != nil {
+			j.t.Fatal(err)
+		}
+		all = append(all, page...)
+		if !more {
+			return all
+		}
+		q.From = page[len(page)-1].Key + "\x00"
+	}
+}
+
+// expectPrevious checks the previous period of a key in its status and in the list, before and after a sweep and a snapshot.
+func (j calendarJournal) expectPrevious(key string, want PeriodUsage) {
+	j.t.Helper()
+	for step, before := range []func(){func() {}, j.sweepAll, j.reload} {
+		before()
+		s, err := j.m.Keys().Describe("p", key, policy.Requested{}, j.now)
+		if err != nil || s.Previous.PeriodUsage != want {
+			j.t.Fatalf("%s in step %d: %#v, %v, want %#v", key, step, s.Previous.PeriodUsage, err, want)
+		}
+		listed := slices.DeleteFunc(j.listPrevious(), func(s KeyStatus) bool { return s.Key != key })
+		if len(listed) > 1 || (len(listed) == 0) != want.isEmpty() || len(listed) == 1 && listed[0].Previous != s.Previous {
+			j.t.Fatalf("%s in step %d is listed as %+v", key, step, listed)
+		}
+	}
+}
+
+func usedIn(start, end clock.Millis, used escrow.Credits) PeriodUsage {
+	return PeriodUsage{Window: escrow.Window{Start: start, End: end}, Used: used}
+}
+
+func TestPreviousPeriodLastsUntilTheNextOneEnds(t *testing.T) {
+	forMonthlyKinds(t, "", func(t *testing.T, j calendarJournal) {
+		january, february, march := in2027(1, 1, 0), in2027(2, 1, 0), in2027(3, 1, 0)
+		j.use("idle", 3)
+		j.use("active", 4)
+		j.must(&AdjustKey{Policy: "p", Key: "adjusted", Kind: TopUp, Amount: 5})
+		j.use("adjusted", 20)
+		j.must(&AdjustKey{Policy: "p", Key: "adjusted", Kind: Refund, Amount: 2})
+		j.expectPrevious("idle", PeriodUsage{})
+
+		adjusted := usedIn(january, february, 18)
+		adjusted.ToppedUp, adjusted.Forgiven = 5, 2
+		for _, now := range []clock.Millis{february, march - 60_000} {
+			j.now = now
+			j.use("active", 1)
+			j.expectPrevious("idle", usedIn(january, february, 3))
+			j.expectPrevious("active", usedIn(january, february, 4))
+			j.expectPrevious("adjusted", adjusted)
+		}
+
+		j.now = march
+		j.expectPrevious("active", usedIn(february, march, 2))
+		j.expectPrevious("idle", PeriodUsage{})
+		if n := j.m.periods.table.Len(); n != 1 {
+			t.Errorf("%d periods are stored, want 1", n)
+		}
+	})
+}
+
+func TestPreviousPeriodFollowsTheBillingDay(t *testing.T) {
+	j := newCalendarJournal(t, DefaultSettings(), "billingDays: true")
+	j.setBillingDay("k", 5)
+	j.use("k", 3)
+	j.now = in2027(2, 20, 0)
+	want := usedIn(in2027(1, 5, 0), in2027(2, 5, 0), 3)
+	j.expectPrevious("k", want)
+	j.setBillingDay("k", 15)
+	j.use("k", 1)
+	j.now = in2027(3, 14, 0)
+	j.expectPrevious("k", want)
+}
+
+func TestLateReportsCompleteThePreviousPeriod(t *testing.T) {
+	j := newCalendarJournal(t, DefaultSettings(), "")
+	j.setSize("p", "k", policy.Size{Limit: 1_000_000})
+	j.now = in2027(2, 1, 0) - 1000
+	window := j.leaseFor("a", "p", 0, 0, 0, 100).Window.Start
+	j.leaseFor("a", "p", window, 10, 0, 100)
+	j.leaseFor("b", "p", 0, 0, 0, 50)
+
+	j.now = in2027(2, 1, 0)
+	want := usedIn(in2027(1, 1, 0), j.now, 30)
+	want.Unreported = 50
+	for range 2 {
+		j.leaseFor("a", "p", window, 30, 0, 0)
+		j.expectPrevious("k", want)
+	}
+	j.leaseFor("b", "p", window, 51, 0, 0) // The holder cannot have used that many.
+	j.expectPrevious("k", want)
+	j.leaseFor("b", "p", window, 7, 0, 0)
+	want.Used, want.Unreported = 37, 0
+	j.expectPrevious("k", want)
+}
+
+func TestPreviousPeriodsTakeNoRoomFromNewKeys(t *testing.T) {
+	j := newCalendarJournal(t, DefaultSettings(), "maxKeys: 1, onMaxKeys: deny")
+	j.use("old", 3)
+	j.now = in2027(2, 1, 0)
+	j.sweepAll()
+	j.expect(j.now, "new", 9, in2027(3, 1, 0))
+	j.expectPrevious("old", usedIn(in2027(1, 1, 0), in2027(2, 1, 0), 3))
+}
+
+func TestPreviousPeriodSurvives(t *testing.T) {
+	for name, event := range map[string]func(calendarJournal){
+		"a recovery from before its end": func(j calendarJournal) {
+			j.now = in2027(1, 20, 0)
+			j.must(Recover{Generation: 1 << 40, To: in2027(2, 2, 0)})
+			j.now = in2027(2, 2, 0)
+		},
+		"a recovery from after its end": func(j calendarJournal) {
+			j.sweepAll()
+			j.must(Recover{Generation: 1 << 40, To: j.now})
+		},
+		"a mistaken deletion": func(j calendarJournal) {
+			j.must(Policies{Delete: []string{"p"}})
+			j.sweepAll()
+			j.sweepAll()
+			j.put("")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			j := newCalendarJournal(t, DefaultSettings(), "")
+			j.use("k", 3)
+			j.now = in2027(2, 2, 0)
+			event(j)
+			j.expectPrevious("k", usedIn(in2027(1, 1, 0), in2027(2, 1, 0), 3))
+		})
+	}
+}
+
+func TestPreviousPeriodsAreBounded(t *testing.T) {
+	settings := DefaultSettings()
+	settings.MaxBudgets = 4
+	j := newCalendarJournal(t, settings, "")
+	for i := range 20 { // Each deletion ends the window of another key.
+		j.use(fmt.Sprint(i), 1)
+		j.must(Policies{Delete: []string{"p"}})
+		j.now += 1000
+		j.sweepAll()
+		j.put("")
+	}
+	if n := len(j.listPrevious()); n != periodsPerBudget*settings.MaxBudgets {
+		t.Errorf("%d periods are kept with a bound of %d budgets", n, settings.MaxBudgets)
+	}
+}
+
+func TestOnlyCalendarPoliciesListPreviousPeriods(t *testing.T) {
+	j := newJournal(t, DefaultSettings())
+	j.must(Policies{Put: policiesOfFile(t, "  p: {strategy: fixedWindow, limit: 10, period: 30d}")})
+	if _, _, err := j.m.Freeze().ListKeys(KeyQuery{Policy: "p", Selection: KeysWithPrevious, MaxKeys: 1}); err == nil {
+		t.Error("the list is empty, as if no key had been used")
+	}
+}

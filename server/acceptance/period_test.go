@@ -1,0 +1,122 @@
+package acceptance
+
+import (
+	"fmt"
+	"maps"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/server/servertest"
+)
+
+// endOfJanuary is the end of the first month on virtual time.
+var endOfJanuary = time.Date(2000, 2, 1, 0, 0, 0, 0, time.UTC)
+
+// runBeforeEndOfMonth is like runOnCluster, and starts the cluster a minute before endOfJanuary.
+func runBeforeEndOfMonth(t *testing.T, spec string, test func(*testing.T, *servertest.Cluster)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		time.Sleep(time.Until(endOfJanuary) - time.Minute)
+		test(t, servertest.NewCluster(t, policyFile(map[string]string{"month": spec}), servertest.WithNodes(3)))
+	})
+}
+
+// admit makes n requests at the clients in turn, with a pause after each, and fails the test unless all are admitted.
+func admit(t *testing.T, clients []client, key string, n int, pause time.Duration) {
+	t.Helper()
+	for i := range n {
+		if d, err := clients[i%len(clients)](t.Context(), "month", key, 1); err != nil || !d.Allowed {
+			t.Errorf("%s, request %d: %v, %v", key, i, d.Reason, err)
+			return
+		}
+		time.Sleep(pause)
+	}
+}
+
+// expectBill checks what a billing job reads about January.
+func expectBill(t *testing.T, keys *edge.Keys, want map[string]int64) {
+	t.Helper()
+	got := make(map[string]int64)
+	for s, err := range keys.List(t.Context(), "month", edge.KeyQuery{Select: edge.KeysWithPrevious}) {
+		must(t, err)
+		p := s.Previous
+		if !p.Start.Equal(endOfJanuary.AddDate(0, -1, 0)) || !p.End.Equal(endOfJanuary) || p.Unreported != 0 || p.AwaitsHome {
+			t.Errorf("%s: %+v, want the final usage in January", s.Key, p)
+		}
+		got[s.Key] = p.Used
+	}
+	if !maps.Equal(got, want) {
+		t.Errorf("the bill is %v, and the clients have counted %v", got, want)
+	}
+}
+
+func TestPreviousPeriodOfLeasedKeysIsExact(t *testing.T) {
+	runBeforeEndOfMonth(t, "limit: 10000000, period: month", func(t *testing.T, c *servertest.Cluster) {
+		edges, nodes, keys := sdk.newClients(c, 4), envoyRLS.newClients(c, 3), c.NewEdge().Keys()
+		time.Sleep(time.Until(endOfJanuary) - 3*time.Second)
+		var users sync.WaitGroup
+		for key, clients := range map[string][]client{"stops": edges, "continues": edges, "at nodes": nodes} {
+			users.Go(func() { admit(t, clients, key, 1000, 2*time.Millisecond) })
+		}
+		users.Wait()
+		if s, err := keys.Get(t.Context(), "month", "stops"); err != nil || s.Used == 1000 || time.Now().After(endOfJanuary) {
+			t.Fatalf("the test needs unreported usage before midnight: %+v, %v", s, err)
+		}
+		c.Partition()
+		time.Sleep(10 * time.Second)
+		c.Leader().Kill()
+		c.Heal()
+		time.Sleep(20 * time.Second)
+		admit(t, edges, "continues", 100, time.Millisecond)
+		expectBill(t, keys, map[string]int64{"stops": 1000, "continues": 1000, "at nodes": 1000})
+	})
+}
+
+func TestPreviousPeriodOfDelegatedKeysIsExact(t *testing.T) {
+	for _, isCut := range []bool{false, true} {
+		t.Run(fmt.Sprint("cut=", isCut), func(t *testing.T) {
+			runBeforeEndOfMonth(t, "limit: 1000, period: month", func(t *testing.T, root *servertest.Cluster) {
+				testPreviousPeriodAtHome(t, root, isCut)
+			})
+		})
+	}
+}
+
+func testPreviousPeriodAtHome(t *testing.T, root *servertest.Cluster, isCut bool) {
+	region := root.NewRegion("eu", servertest.WithRoundTrip(rootRoundTrip))
+	home, abroad := contractCheck.newClients(region, 1), contractCheck.newClients(root, 3)
+	rootKeys, homeKeys := root.NewEdge().Keys(), region.NewEdge().Keys()
+	want := map[string]int64{"idle": 2, "stops": 20, "continues": 20, "travels": 20}
+	for key, n := range want {
+		admit(t, home, key, int(n), 200*time.Millisecond)
+	}
+	if isCut {
+		region.Partition()
+	}
+	admit(t, abroad, "travels", 3, 0)
+	want["travels"] += 3
+
+	time.Sleep(time.Until(endOfJanuary) + 2*time.Second)
+	admit(t, abroad, "travels", 1, 0)
+	if s, err := rootKeys.Get(t.Context(), "month", "stops"); err != nil || !s.Previous.AwaitsHome {
+		t.Errorf("the root shows %+v, %v before the home's report", s.Previous, err)
+	}
+	if isCut {
+		time.Sleep(2 * time.Minute)
+		region.Heal()
+		time.Sleep(30 * time.Second)
+	}
+	admit(t, home, "continues", 5, 0)
+	time.Sleep(3 * time.Minute)
+	expectBill(t, rootKeys, want)
+
+	for key, n := range want {
+		admit(t, home, key, 3, time.Second)
+		if s, err := homeKeys.Get(t.Context(), "month", key); err != nil || s.Previous.Used != n || s.Home != (edge.KeyHome{Region: "eu"}) {
+			t.Errorf("%s at its home %+v: %+v, %v, want %d", key, s.Home, s.Previous, err, n)
+		}
+	}
+}
