@@ -173,7 +173,7 @@ func (k *Keys) Apply(ctx context.Context, policy string, changes ...KeyChange) (
 	res, err := k.setKeys(ctx, policy, all...)
 	result := KeysChanged{Changed: int(res.GetChanged())}
 	for _, x := range res.GetIgnored() {
-		result.Ignored = append(result.Ignored, IgnoredChange{int(x.Index), x.Fields, timeOfMillis(x.LatestEventTimeMs)})
+		result.Ignored = append(result.Ignored, IgnoredChange{int(x.Index), x.Fields, timeOfMillis(x.LatestEventTimeMs), x.Repeated})
 	}
 	return result, err
 }

@@ -73,6 +73,13 @@ type KeyChange struct {
 	// EventTime, if it is not zero, is when the cause of the change happened, such as a billing system's event.
 	// The change is ignored for each part that a later event has set or removed.
 	EventTime time.Time
+	// Restart begins a new monthly period now, with the whole limit and the unspent top-ups. The billing day becomes
+	// today, unless Record sets it. The policy must allow billing days. A restart fails as [Keys.Reset] does if the
+	// key's home region does not answer.
+	Restart bool
+	// Reference names a restart with up to 255 bytes, such as the ID of a payment. A change with the Reference or
+	// the EventTime of an earlier restart of the key is ignored as a whole.
+	Reference string
 }
 
 // KeysChanged is the result of [Keys.Apply].
@@ -87,10 +94,12 @@ type KeysChanged struct {
 type IgnoredChange struct {
 	// Index is the position of the change among those of the call.
 	Index int
-	// Fields has some of "plan", "exception", "block", "note", "billing_day" and "windows.NAME".
+	// Fields has some of "plan", "exception", "block", "note", "billing_day", "restart" and "windows.NAME".
 	Fields []string
 	// LatestEventTime is the time of the latest event that has set one of those fields.
 	LatestEventTime time.Time
+	// Repeated is true if the whole change was ignored because it repeats a restart. Fields is then empty.
+	Repeated bool
 }
 
 // A KeyQuery selects keys for [Keys.List].
@@ -239,7 +248,7 @@ func (c *KeyChange) toProto() *tkcoordv1.KeyChange {
 	}
 	return &tkcoordv1.KeyChange{
 		Policy: c.Policy, Key: c.Key, Record: record, UpdateMask: mask, Unset: c.Unset, Unblock: c.Unblock,
-		EventTimeMs: unixMillis(c.EventTime),
+		EventTimeMs: unixMillis(c.EventTime), Restart: c.Restart, Reference: c.Reference,
 	}
 }
 

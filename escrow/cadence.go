@@ -171,6 +171,12 @@ func (c Cadence) windowOf(billingDay int, t Millis) Window {
 	return Window{c.midnight(first), c.midnight(next)}
 }
 
+// DayOfMonth returns the day of the month, from 1 to 31, that contains t in the time zone of a calendar cadence.
+func (c Cadence) DayOfMonth(t Millis) int {
+	d := c.dayAt(t)
+	return int(d-firstOfMonth(yearAndMonth(d))) + 1
+}
+
 // dayAt returns the number of the calendar day that contains t, counted from 1970-01-01.
 func (c Cadence) dayAt(t Millis) Millis {
 	if c.Zone == "" {

@@ -23,6 +23,9 @@ type KeyChange struct {
 	// EventTime is when the cause of the change happened, in Unix ms on the caller's clock, or 0. The change is ignored
 	// for each part that an event with a later time has set or removed. A change without an event time always applies.
 	EventTime clock.Millis
+	// Reference is the caller's name for a change with FieldRestart, or "". Such a change is ignored as a whole if an earlier
+	// restart of the key had its Reference or its EventTime.
+	Reference string
 	// AllowsEnded permits an expiry or an end of a block that has passed, as in an old export. An EventTime implies it.
 	AllowsEnded bool
 	// OnlyIfUnlimited makes the change leave an exception alone unless that is unlimited.
@@ -49,6 +52,8 @@ const (
 	FieldPlanExpiry
 	// FieldUnblock lifts the key's block and the block of policy.Policy.BlockFor, before FieldBlock applies.
 	FieldUnblock
+	// FieldRestart begins a new period now, and lifts the block of policy.Policy.BlockFor as a reset does; see keys_restart.go.
+	FieldRestart
 
 	knownKeyFields KeyFields = 1<<iota - 1
 
@@ -72,6 +77,8 @@ func (c *KeyChange) validate() error {
 		return fieldError("update_mask", c.Fields, "at least one field of the record to change")
 	case c.Record.BlockNote != "" && !c.Blocks():
 		return fieldError("block_note", abbreviate(c.Record.BlockNote), "none, unless the change blocks the key")
+	case c.Reference != "" && !c.restarts():
+		return fieldError("reference", abbreviate(c.Reference), "none, unless the change restarts the key's period")
 	case c.Fields == FieldBlock && !c.Blocks():
 		return fieldError("blocked", false, "true; only unblock lifts a block")
 	case c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry && c.EventTime != 0:
@@ -79,7 +86,7 @@ func (c *KeyChange) validate() error {
 		return fieldError("plan", "", "the name of the plan, because an event that changes its expiry must name it")
 	}
 	return cmp.Or(checkKey("key", c.Key), validateMillis("block_for_ms", c.BlockFor), validateMillis("expires_in_ms", c.ExpiresIn),
-		validateMillis("event_time_ms", c.EventTime), c.Record.validate())
+		validateMillis("event_time_ms", c.EventTime), checkReference(c.Reference), c.Record.validate())
 }
 
 // These are the optional fields of a KeyChange.
@@ -88,12 +95,14 @@ const (
 	tagKeyChangeEventTime
 	tagKeyChangeAllowsEnded
 	tagKeyChangeOnlyIfUnlimited
+	tagKeyChangeReference
 )
 
 func appendKeyChange(b []byte, c *KeyChange) []byte {
 	b = appendNumbers(appendKeyRecord(appendNumbers(appendString(b, c.Key), int(c.Fields)), &c.Record), c.BlockFor, c.ExpiresIn)
 	b = appendNumberField(appendStringField(b, tagKeyChangePolicy, c.Policy), tagKeyChangeEventTime, c.EventTime)
-	return appendFlagField(appendFlagField(b, tagKeyChangeAllowsEnded, c.AllowsEnded), tagKeyChangeOnlyIfUnlimited, c.OnlyIfUnlimited)
+	b = appendFlagField(appendFlagField(b, tagKeyChangeAllowsEnded, c.AllowsEnded), tagKeyChangeOnlyIfUnlimited, c.OnlyIfUnlimited)
+	return appendStringField(b, tagKeyChangeReference, c.Reference)
 }
 
 func (r *reader) keyFields() KeyFields { return KeyFields(r.count(uint64(knownKeyFields))) }
@@ -104,6 +113,7 @@ func (r *reader) keyChange() KeyChange {
 		Policy:      string(r.bytesField(tagKeyChangePolicy, policy.MaxNameLen)),
 		EventTime:   clock.Millis(r.numberField(tagKeyChangeEventTime, uint64(clock.MaxInstant))),
 		AllowsEnded: r.hasField(tagKeyChangeAllowsEnded), OnlyIfUnlimited: r.hasField(tagKeyChangeOnlyIfUnlimited),
+		Reference: string(r.bytesField(tagKeyChangeReference, MaxReferenceLen)),
 	}
 }
 
@@ -216,6 +226,9 @@ func (c *KeyChange) checkSuits(p *policyState) error {
 	}
 	if c.Fields&FieldBillingDay != 0 && r.BillingDay != 0 && !p.acceptsBillingDays() {
 		return fieldError("billing_day", r.BillingDay, "none, unless policy %q has period: month and billingDays: true", p.Name)
+	}
+	if c.restarts() {
+		return p.checkRestartable()
 	}
 	return nil
 }

@@ -18,7 +18,7 @@ const (
 )
 
 // recordParts lists the independent parts of a record, apart from its windows, each with the fields that change it.
-var recordParts = [...]KeyFields{FieldPlan | FieldPlanExpiry, FieldLimit, FieldBlock | FieldUnblock, FieldNote, FieldBillingDay}
+var recordParts = [...]KeyFields{FieldPlan | FieldPlanExpiry, FieldLimit, FieldBlock | FieldUnblock, FieldNote, FieldBillingDay, FieldRestart}
 
 // A partEvent is the latest event that has set or removed one part of a record.
 type partEvent struct {
@@ -114,11 +114,16 @@ type IgnoredChange struct {
 	Windows []string
 	// LatestEvent is the latest event time among those parts.
 	LatestEvent clock.Millis
+	// IsRepeat is true if the whole change was ignored, because it repeats a restart. The other fields but Index are then zero.
+	IsRepeat bool
 }
 
 // removeFrom removes the ignored parts from c.
 func (x *IgnoredChange) removeFrom(c *KeyChange) {
 	c.Fields &^= x.Fields
+	if x.IsRepeat {
+		c.Fields = 0
+	}
 	if len(x.Windows) > 0 {
 		c.Fields &^= FieldOtherWindows
 		c.Record.removeWindows(func(w WindowException) bool { return slices.Contains(x.Windows, w.Window) })
@@ -126,11 +131,13 @@ func (x *IgnoredChange) removeFrom(c *KeyChange) {
 }
 
 func appendIgnoredChange(b []byte, x *IgnoredChange) []byte {
-	return appendNumbers(appendStrings(appendNumbers(b, x.Index, int(x.Fields)), x.Windows), x.LatestEvent)
+	return appendBool(appendNumbers(appendStrings(appendNumbers(b, x.Index, int(x.Fields)), x.Windows), x.LatestEvent), x.IsRepeat)
 }
 
 func (r *reader) ignoredChange() IgnoredChange {
-	return IgnoredChange{int(r.count(MaxKeyChanges)), r.keyFields(), readList(r, policy.MaxWindows, (*reader).policyName), r.millis()}
+	return IgnoredChange{
+		int(r.count(MaxKeyChanges)), r.keyFields(), readList(r, policy.MaxWindows, (*reader).policyName), r.millis(), r.bool(),
+	}
 }
 
 func appendKeyEvents(b []byte, e *keyEvents) []byte {

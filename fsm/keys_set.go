@@ -17,7 +17,8 @@ const (
 )
 
 // SetKeys is the command that changes the records of keys under any policies, all of them or none. The keys
-// keep their counts. The leases of a key whose limit or block changes are recalled.
+// keep their counts, unless they are restarted. The leases of a key whose limit or block changes are recalled.
+// A restart waits for recalls as a reset does (see AdjustKey), and can also fail with ErrOnHold or ErrHomeUnreachable.
 //
 // It is refused with ErrUnknownPolicy, ErrUnknownPlan, ErrUnsupported if the policy does not count keys,
 // ErrExhausted at Settings.MaxKeyRecords, ErrRegion if a record contradicts the regions' guaranteed
@@ -27,11 +28,13 @@ type SetKeys struct {
 	Policy string
 	// Changes has 1 to MaxKeyChanges elements, which apply from the first to the last.
 	Changes []KeyChange
+	// NoWait is like AdjustKey.NoWait, for restarts.
+	NoWait bool
 }
 
 // KeysChanged is the response to a SetKeys.
 type KeysChanged struct {
-	// Count is the number of keys whose record is different than before.
+	// Count is the number of keys whose record is different than before, or whose period was restarted.
 	Count int
 	// Ignored has an element for each change that was ignored wholly or in part, in their order.
 	Ignored []IgnoredChange
@@ -71,11 +74,13 @@ func (c *SetKeys) ErrorAt(i int, err error) error {
 }
 
 func (c *SetKeys) append(b []byte) []byte {
-	return appendStructs(appendString(b, c.Policy), c.Changes, appendKeyChange)
+	return appendBool(appendStructs(appendString(b, c.Policy), c.Changes, appendKeyChange), c.NoWait)
 }
 
 func (r *reader) setKeys() *SetKeys {
-	return &SetKeys{Policy: r.policyName(), Changes: readStructs(r, MaxKeyChanges, (*reader).keyChange)}
+	return &SetKeys{
+		Policy: r.policyName(), Changes: readStructs(r, MaxKeyChanges, (*reader).keyChange), NoWait: string(r.perAttemptBytes(1)) == "\x01",
+	}
 }
 
 // withoutIgnored returns c without the parts of its changes that were ignored.
@@ -108,6 +113,9 @@ type recordUpdate struct {
 	eventsBefore, events *keyEvents
 	// unblocks is true if a change has FieldUnblock.
 	unblocks bool
+	// restarts is true if the key begins a new period. references lists the references of its restarts.
+	restarts   bool
+	references []string
 }
 
 // needsStore reports whether the record or its event times may have changed.
@@ -126,9 +134,15 @@ func (u *recordUpdate) pack() storedKeyRecord {
 func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (IgnoredChange, error) {
 	p, c := u.policy, requested.resolve(u.policy, now)
 	ignored := u.events.findIgnored(&c)
+	if ignored.Fields&FieldPlan != 0 && c.Record.Plan != u.after.Plan { // A late payment buys no quota of another plan.
+		ignored.Fields |= c.Fields & FieldRestart
+	}
 	ignored.removeFrom(&c)
 	if err := cmp.Or(requested.checkInstants(now), c.checkSuits(p)); err != nil {
 		return ignored, err
+	}
+	if c.restarts() {
+		u.addRestart(&c, now)
 	}
 	r := c.applyTo(p, u.after)
 	if r.Plan == "" && (r.PlanExpiresAt != 0 || c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry) {
@@ -145,10 +159,14 @@ func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (Ignore
 func (ops Keys) setKeys(c *SetKeys) Result {
 	updates, ignored, err := ops.planUpdates(c, false)
 	if err == nil {
-		err = ops.checkRoomFor(updates)
+		err = cmp.Or(ops.checkRoomFor(updates), ops.checkRoomForRestarts(updates))
 	}
 	if err != nil {
 		return Result{Err: err}
+	}
+	wait, err := ops.recallForRestarts(updates, c.NoWait)
+	if wait != nil || err != nil {
+		return Result{Wait: wait, Err: err}
 	}
 	changed := &KeysChanged{Ignored: ignored}
 	for _, u := range updates {
@@ -163,7 +181,8 @@ func (ops Keys) setKeys(c *SetKeys) Result {
 // applyUpdate stores an update, and reports whether it has changed more than the key's event times.
 func (ops Keys) applyUpdate(u *recordUpdate) bool {
 	p, key := u.policy, []byte(u.key)
-	isChanged, liftsPenalty := !u.after.Equal(u.before), u.unblocks && p.BlockFor > 0
+	ops.applyRestart(u)
+	isChanged, liftsPenalty := !u.after.Equal(u.before) || u.restarts, (u.unblocks || u.restarts) && p.BlockFor > 0
 	if isChanged || liftsPenalty { // Only its home knows whether a delegated key has a penalty.
 		ops.m.delegations.recallForChange(p, key, liftsPenalty)
 	}
@@ -212,6 +231,10 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 			all = append(all, byKey[id])
 		}
 		u := byKey[id]
+		if ops.repeatsRestart(u, &c.Changes[i]) {
+			ignored = append(ignored, IgnoredChange{Index: i, IsRepeat: true})
+			continue
+		}
 		x, err := u.addChange(&c.Changes[i], now)
 		if err := cmp.Or(err, checkMinimums(u.policy, u.key, &u.after)); err != nil {
 			return nil, nil, c.ErrorAt(i, err)
@@ -221,7 +244,7 @@ func (ops Keys) planUpdates(c *SetKeys, onlyReads bool) (all []*recordUpdate, ig
 			ignored = append(ignored, x)
 		}
 	}
-	return all, ignored, nil
+	return all, ignored, ops.checkRestarts(c)
 }
 
 // checkRoomFor returns an error if there is no room for the records that the updates add.

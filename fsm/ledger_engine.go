@@ -69,7 +69,7 @@ func (e *ledgerEngine) recountHolders() {
 type budget struct {
 	// corrected is nil if the corrections are zero, as they are for most keys. Its target is never
 	// modified, so copies of the budget share it. Use the methods corrections and setCorrections.
-	corrected *corrections
+	corrected *storedCorrections
 	escrow.Ledger
 	policy uint32 // policyState.id
 	// maxLeaseTTL is the maximum TTL of a lease in this window, in ms. It is 0 once the window is
@@ -92,20 +92,40 @@ type corrections struct {
 	escrow.Adjustments
 }
 
+// storedCorrections are the fields that few budgets need.
+type storedCorrections struct {
+	corrections
+	// origin is the start of the earlier ledger whose top-ups a restart has moved to this one, or 0.
+	origin clock.Millis
+}
+
+func (b *budget) origin() clock.Millis {
+	if b.corrected == nil {
+		return 0
+	}
+	return b.corrected.origin
+}
+
+func (b *budget) setOrigin(start clock.Millis) {
+	if start != b.origin() {
+		b.corrected = &storedCorrections{b.corrections(), start}
+	}
+}
+
 func (b *budget) corrections() corrections {
 	if b.corrected == nil {
 		return corrections{}
 	}
-	return *b.corrected
+	return b.corrected.corrections
 }
 
 func (b *budget) setCorrections(c corrections) {
-	switch c {
-	case b.corrections():
-	case corrections{}:
+	switch {
+	case c == b.corrections():
+	case c == corrections{} && b.origin() == 0:
 		b.corrected = nil
 	default:
-		b.corrected = new(c)
+		b.corrected = &storedCorrections{c, b.origin()}
 	}
 }
 
@@ -353,7 +373,7 @@ func (e *ledgerEngine) openWindow(p *policyState, at cow.Location, key []byte, b
 	} else {
 		e.sumsOf(p).remove(&b.Ledger)
 		e.countHolders(b, -b.Holders())
-		b.Ledger = b.Next(s.Window, s.capacity)
+		b.Ledger, b.corrected = b.Next(s.Window, s.capacity), nil
 	}
 	b.setCorrections(corrections{debt: s.prior})
 	b.maxLeaseTTL, b.version = uint32(p.maxLeaseTTL(e.m.settings)), e.m.currentVersion()
@@ -453,6 +473,7 @@ const (
 	tagBudgetToppedUp
 	tagBudgetForgiven
 	tagBudgetDebtHasFleetLeases
+	tagBudgetOrigin
 )
 
 func appendBudgetRecord(b []byte, key string, x *budget) []byte {
@@ -460,7 +481,8 @@ func appendBudgetRecord(b []byte, key string, x *budget) []byte {
 	b = appendNumberField(b, tagBudgetDebt, x.debt())
 	b = appendNumberField(b, tagBudgetToppedUp, x.adjustments().ToppedUp)
 	b = appendNumberField(b, tagBudgetForgiven, x.adjustments().Forgiven)
-	return appendFlagField(b, tagBudgetDebtHasFleetLeases, x.debtHasFleetLeases)
+	b = appendFlagField(b, tagBudgetDebtHasFleetLeases, x.debtHasFleetLeases)
+	return appendNumberField(b, tagBudgetOrigin, x.origin())
 }
 
 // budget decodes a budget's record in a snapshot, and returns its table key and its value.
@@ -478,6 +500,7 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 	debt := credits(tagBudgetDebt)
 	b.setCorrections(corrections{debt, escrow.Adjustments{ToppedUp: credits(tagBudgetToppedUp), Forgiven: credits(tagBudgetForgiven)}})
 	b.debtHasFleetLeases = r.hasField(tagBudgetDebtHasFleetLeases)
+	b.setOrigin(clock.Millis(r.numberField(tagBudgetOrigin, uint64(clock.MaxInstant))))
 	return key, b
 }
 

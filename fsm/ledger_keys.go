@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"fmt"
 	"iter"
 
@@ -12,13 +13,15 @@ import (
 // This file implements keyCounter for policies whose keys have ledgers of their own. It also has the
 // operations on leases that the engine of fair shares needs for the same purpose.
 
-// A ledgerID tells the ledgers of one key apart. It stays the same if the end of the window moves. The zero value is no ledger.
+// A ledgerID tells the ledgers of one key apart. It stays the same if a restart carries top-ups over. The zero value is no ledger.
 type ledgerID struct {
 	count uint32       // policyState.id
 	start clock.Millis // of the window
 }
 
-func (b *budget) id() ledgerID { return ledgerID{b.policy, max(0, b.Window().Start)} }
+func (b *budget) id() ledgerID {
+	return ledgerID{b.policy, cmp.Or(b.origin(), max(0, b.Window().Start))}
+}
 
 // spent returns the credits that the key has spent in the budget's window. Fleet leases count as spent,
 // because they never come back. Usage that a holder reported beyond its grant does not, because it took

@@ -25,8 +25,17 @@ func (p *policyState) latestWindowEnd(t clock.Millis) clock.Millis {
 
 // acceptsBillingDays reports whether the policy, or one of its further windows, follows the billing
 // days of keys.
-func (p *policyState) acceptsBillingDays() bool {
-	return p.Cadence.BillingDays || slices.ContainsFunc(p.Windows, func(w policy.Policy) bool { return w.Cadence.BillingDays })
+func (p *policyState) acceptsBillingDays() bool { return p.billingCadence() != nil }
+
+// billingCadence returns the first cadence with billing days among those of the policy and its further windows, or nil.
+func (p *policyState) billingCadence() *escrow.Cadence {
+	if p.Cadence.BillingDays {
+		return &p.Cadence
+	}
+	if i := slices.IndexFunc(p.Windows, func(w policy.Policy) bool { return w.Cadence.BillingDays }); i >= 0 {
+		return &p.Windows[i].Cadence
+	}
+	return nil
 }
 
 // recoveredWindow returns the window in which a key keeps its usage after a recovery. w is the

@@ -120,8 +120,9 @@ type KeysChanged struct {
 // An IgnoredChange names the parts of a change that were ignored because of its event time.
 type IgnoredChange struct {
 	Subject
-	Fields            []string `json:"fields" doc:"Some of plan, exception, block, note, billing_day and windows.NAME."`
+	Fields            []string `json:"fields,omitempty" doc:"Some of plan, exception, block, note, billing_day, restart and windows.NAME."`
 	LatestEventTimeMs int64    `json:"latest_event_time_ms" doc:"The time of the latest event that has set one of those fields."`
+	Repeated          bool     `json:"repeated,omitempty" doc:"True if the whole change was ignored, because it repeats a restart."`
 }
 
 // A KeyLookup describes a key under several policies.
@@ -221,7 +222,7 @@ func masked[T any](mask *[]string, name string, field *T) (value T) {
 func KeysChangedOf(res *tkcoordv1.SetKeysResponse) KeysChanged {
 	out := KeysChanged{Changed: res.Changed, Status: OptionalKeyStatus(res.Status), PendingHomes: res.PendingHomes}
 	for _, x := range res.Ignored {
-		out.Ignored = append(out.Ignored, IgnoredChange{Subject{Policy: x.Policy, Key: x.Key}, x.Fields, x.LatestEventTimeMs})
+		out.Ignored = append(out.Ignored, IgnoredChange{Subject{Policy: x.Policy, Key: x.Key}, x.Fields, x.LatestEventTimeMs, x.Repeated})
 	}
 	return out
 }

@@ -417,7 +417,16 @@ type KeyChange struct {
 	EventTimeMs int64 `protobuf:"varint,11,opt,name=event_time_ms,json=eventTimeMs,proto3" json:"event_time_ms,omitempty"`
 	// True to accept an expiry or an end of a block that has passed, as in an old export. An event time
 	// and the mask "*" imply it.
-	AllowEnded    bool `protobuf:"varint,12,opt,name=allow_ended,json=allowEnded,proto3" json:"allow_ended,omitempty"`
+	AllowEnded bool `protobuf:"varint,12,opt,name=allow_ended,json=allowEnded,proto3" json:"allow_ended,omitempty"`
+	// True to end the key's monthly period and to begin a new one now, with the whole limit and the
+	// unspent top-ups. The billing day becomes today, unless the change sets it. The policy must allow
+	// billing days. Beside such a policy, the request may restart the key under policies with windows of
+	// up to a day, whose counts stay. Like ResetKey, a restart lifts a block of blockFor, and fails with
+	// the reason HOME_UNREACHABLE if the key's home does not answer.
+	Restart bool `protobuf:"varint,13,opt,name=restart,proto3" json:"restart,omitempty"`
+	// The caller's name for a restart, such as the ID of a payment, of at most 255 bytes. A change with
+	// the reference or the event time of an earlier restart of the key is ignored as a whole.
+	Reference     string `protobuf:"bytes,14,opt,name=reference,proto3" json:"reference,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -536,6 +545,20 @@ func (x *KeyChange) GetAllowEnded() bool {
 	return false
 }
 
+func (x *KeyChange) GetRestart() bool {
+	if x != nil {
+		return x.Restart
+	}
+	return false
+}
+
+func (x *KeyChange) GetReference() string {
+	if x != nil {
+		return x.Reference
+	}
+	return ""
+}
+
 // IgnoredChange names the parts of a change that were ignored because of its event time.
 type IgnoredChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -545,12 +568,14 @@ type IgnoredChange struct {
 	Policy string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
 	// See policy.
 	Key string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
-	// Some of plan, exception, block, note, billing_day and windows.NAME.
+	// Some of plan, exception, block, note, billing_day, restart and windows.NAME.
 	Fields []string `protobuf:"bytes,4,rep,name=fields,proto3" json:"fields,omitempty"`
 	// The time of the latest event that has set one of those fields.
 	LatestEventTimeMs int64 `protobuf:"varint,5,opt,name=latest_event_time_ms,json=latestEventTimeMs,proto3" json:"latest_event_time_ms,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// True if the whole change was ignored because it repeats a restart. No fields are listed then.
+	Repeated      bool `protobuf:"varint,6,opt,name=repeated,proto3" json:"repeated,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *IgnoredChange) Reset() {
@@ -616,6 +641,13 @@ func (x *IgnoredChange) GetLatestEventTimeMs() int64 {
 		return x.LatestEventTimeMs
 	}
 	return 0
+}
+
+func (x *IgnoredChange) GetRepeated() bool {
+	if x != nil {
+		return x.Repeated
+	}
+	return false
 }
 
 // KeyStatus describes one key at one moment.
@@ -2963,7 +2995,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x05burst\x18\x03 \x01(\x03H\x01R\x05burst\x88\x01\x01\x12\"\n" +
 	"\rexpires_at_ms\x18\x04 \x01(\x03R\vexpiresAtMsB\b\n" +
 	"\x06_limitB\b\n" +
-	"\x06_burst\"\x92\x03\n" +
+	"\x06_burst\"\xca\x03\n" +
 	"\tKeyChange\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12-\n" +
 	"\x06record\x18\x02 \x01(\v2\x15.tkcoord.v1.KeyRecordR\x06record\x12;\n" +
@@ -2980,13 +3012,16 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	" \x01(\bR\aunblock\x12\"\n" +
 	"\revent_time_ms\x18\v \x01(\x03R\veventTimeMs\x12\x1f\n" +
 	"\vallow_ended\x18\f \x01(\bR\n" +
-	"allowEnded\"\x98\x01\n" +
+	"allowEnded\x12\x18\n" +
+	"\arestart\x18\r \x01(\bR\arestart\x12\x1c\n" +
+	"\treference\x18\x0e \x01(\tR\treference\"\xb4\x01\n" +
 	"\rIgnoredChange\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x05R\x05index\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\tR\x03key\x12\x16\n" +
 	"\x06fields\x18\x04 \x03(\tR\x06fields\x12/\n" +
-	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\"\xc4\b\n" +
+	"\x14latest_event_time_ms\x18\x05 \x01(\x03R\x11latestEventTimeMs\x12\x1a\n" +
+	"\brepeated\x18\x06 \x01(\bR\brepeated\"\xc4\b\n" +
 	"\tKeyStatus\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12-\n" +

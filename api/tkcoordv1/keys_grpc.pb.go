@@ -69,7 +69,7 @@ type KeysClient interface {
 	// sent to another region is known only there.
 	ListDenials(ctx context.Context, in *ListDenialsRequest, opts ...grpc.CallOption) (*ListDenialsResponse, error)
 	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
-	// or none. It never changes what a key has used.
+	// or none. Only a restart changes what a key has used.
 	SetKeys(ctx context.Context, in *SetKeysRequest, opts ...grpc.CallOption) (*SetKeysResponse, error)
 	// TopUpKey gives a key more units in its current window. A strategy without fixed windows does not
 	// support it.
@@ -234,7 +234,7 @@ type KeysServer interface {
 	// sent to another region is known only there.
 	ListDenials(context.Context, *ListDenialsRequest) (*ListDenialsResponse, error)
 	// SetKeys creates, changes or removes the records of keys under one or several policies, all of them
-	// or none. It never changes what a key has used.
+	// or none. Only a restart changes what a key has used.
 	SetKeys(context.Context, *SetKeysRequest) (*SetKeysResponse, error)
 	// TopUpKey gives a key more units in its current window. A strategy without fixed windows does not
 	// support it.

@@ -27,6 +27,7 @@ func SetKeysCommand(req *tkcoordv1.SetKeysRequest) (*fsm.SetKeys, error) {
 		cmd.Changes[i] = fsm.KeyChange{
 			Policy: w.GetPolicy(), Key: escrow.StoredKey(w.GetKey(), w.GetShortened()), BlockFor: clock.Millis(w.GetBlockForMs()),
 			ExpiresIn: clock.Millis(w.GetExpiresInMs()), EventTime: clock.Millis(w.GetEventTimeMs()), AllowsEnded: w.GetAllowEnded(),
+			Reference: w.GetReference(),
 		}
 		if err := readKeyChange(w, &cmd.Changes[i]); err != nil {
 			return nil, cmd.ErrorAt(i, err)
@@ -72,6 +73,9 @@ func readKeyChange(w *tkcoordv1.KeyChange, c *fsm.KeyChange) (err error) {
 	}
 	if w.GetUnblock() {
 		c.Fields |= fsm.FieldUnblock
+	}
+	if w.GetRestart() {
+		c.Fields |= fsm.FieldRestart
 	}
 	if c.Fields == 0 {
 		return fieldError("record", "nothing to change", "a field such as limit or plan, an update_mask, unset or unblock")
@@ -216,7 +220,7 @@ var recordParts = [...]struct {
 	name   string
 }{
 	{fsm.FieldPlan, "plan"}, {fsm.FieldLimit, "exception"}, {fsm.FieldBlock | fsm.FieldUnblock, "block"},
-	{fsm.FieldNote, "note"}, {fsm.FieldBillingDay, "billing_day"},
+	{fsm.FieldNote, "note"}, {fsm.FieldBillingDay, "billing_day"}, {fsm.FieldRestart, "restart"},
 }
 
 // SetKeysResponse converts the result of the command for req. The response has no status.
@@ -226,7 +230,7 @@ func SetKeysResponse(req *tkcoordv1.SetKeysRequest, changed *fsm.KeysChanged) *t
 		c := req.Changes[x.Index]
 		w := &tkcoordv1.IgnoredChange{
 			Index: int32(x.Index), Policy: req.PolicyOf(c), Key: escrow.StoredKey(c.Key, c.Shortened),
-			LatestEventTimeMs: int64(x.LatestEvent),
+			LatestEventTimeMs: int64(x.LatestEvent), Repeated: x.IsRepeat,
 		}
 		for _, part := range recordParts {
 			if x.Fields&part.fields != 0 {

@@ -65,6 +65,9 @@ func (c *call) wrapKeyCommand(cmd fsm.Command) fsm.Command {
 	if adjust, ok := cmd.(*fsm.AdjustKey); ok {
 		adjust.NoWait, adjust.Requested.Limit, adjust.ByApplication = c.noWait, c.refundLimit, c.byApplication
 	}
+	if set, ok := cmd.(*fsm.SetKeys); ok {
+		set.NoWait = c.noWait
+	}
 	cmd = c.makeIdempotent(cmd)
 	if c.audit != nil {
 		// NB: The note differs between retries, so it must stay outside the Idempotent.
@@ -86,7 +89,7 @@ func setKeysCommand(d *dispatcher, req *tkcoordv1.SetKeysRequest) (fsm.Command, 
 }
 
 func setKeysResponse(d *dispatcher, req *tkcoordv1.SetKeysRequest, a *transport.Applied) (*tkcoordv1.SetKeysResponse, error) {
-	if req.ValidateOnly {
+	if req.ValidateOnly || a.Wait != nil {
 		return &tkcoordv1.SetKeysResponse{}, nil
 	}
 	res := wire.SetKeysResponse(req, a.KeysChanged)
@@ -233,6 +236,7 @@ func describeKeyChange(c *fsm.KeyChange) string {
 		add(fsm.FieldWindows, w.Window+".limit=none", describeException(w.Window+".", w.Size, w.ExpiresAt)...)
 	}
 	add(fsm.PlanAndExceptions|fsm.FieldPlanExpiry, "", formatUnlessZero("expires=%s", describeEnd(0, c.ExpiresIn)))
+	add(fsm.FieldRestart, "", "restart", formatUnlessZero("reference=%q", c.Reference))
 	add(fsm.FieldUnblock, "unblock")
 	add(fsm.FieldBlock, "", formatUnlessZero("blocked=%s", describeEnd(r.BlockedUntil, c.BlockFor)),
 		formatUnlessZero("block_note=%q", r.BlockNote))

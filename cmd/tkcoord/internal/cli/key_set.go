@@ -23,7 +23,8 @@ import (
 // keySetOptions are the flags of tkcoord key set.
 type keySetOptions struct {
 	plan, note, expires, window string
-	unlimited                   bool
+	reference                   string
+	unlimited, restart          bool
 	limit, burst                int64
 	weight                      float64
 	billingDay                  int32
@@ -42,9 +43,14 @@ and each changes only if its flags are given. --unlimited, --limit, --burst and
 --weight together replace the exception, which overrides only those values of
 the plan. When the exception expires, the plan applies again.
 
+--restart ends the key's monthly period and begins a new one now, so that one
+payment buys one quota. The policy needs billingDays: true. A command with the
+--reference or the --event-time of an earlier restart changes nothing.
+
 Separate several policies with commas. Write a comma within a name as '\,'.`,
 		Example: `  tkcoord key set api ann --limit 15
   tkcoord key set api,exports ann bob --plan pro --event-time 1767225600
+  tkcoord key set api ann --plan pro --restart --reference pay_4711
   tkcoord key set api ann --window second --limit 50
   tkcoord key set api ann --unlimited --expires 72h --note "migration"`,
 		Args: wantArgs(2, -1, "POLICY and KEY"),
@@ -59,6 +65,8 @@ Separate several policies with commas. Write a comma within a name as '\,'.`,
 	f.StringVar(&o.expires, "expires", "",
 		"`when` the exception in this command ends, or else the plan: a duration such as 72h or 30d, a time in RFC 3339, or never")
 	f.StringVar(&o.window, "window", "", "`name` of the further window that gets the exception")
+	f.BoolVar(&o.restart, "restart", false, "begin a new monthly period now, and make today the billing day")
+	f.StringVar(&o.reference, "reference", "", "`name` of the restart, such as the ID of a payment")
 	f.StringVar(&o.note, "note", "", "`text` to keep in the record")
 	_ = cmd.RegisterFlagCompletionFunc("plan", a.completePlans)
 	return a.withKeyChange(cmd, func() (*tkcoordv1.KeyChange, error) { return o.change(f) })
@@ -76,7 +84,7 @@ func shellWord(text string) string {
 // change returns the change, without a key, that the flags in f ask for.
 func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 	r := &tkcoordv1.KeyRecord{Plan: o.plan, Unlimited: o.unlimited, Note: o.note}
-	c := &tkcoordv1.KeyChange{Window: o.window, Record: r, UpdateMask: &fieldmaskpb.FieldMask{}}
+	c := &tkcoordv1.KeyChange{Window: o.window, Restart: o.restart, Reference: o.reference, Record: r, UpdateMask: &fieldmaskpb.FieldMask{}}
 	given := func(flag string) bool {
 		if f.Changed(flag) {
 			c.UpdateMask.Paths = append(c.UpdateMask.Paths, recordFields[flag])
@@ -115,7 +123,10 @@ func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 	if given("expires") {
 		errs = append(errs, parseExpiry(o.expires, f.Changed("event-time"), c))
 	}
-	if len(c.UpdateMask.Paths) == 0 {
+	if f.Changed("reference") && (!o.restart || o.reference == "" || !utf8.ValidString(o.reference)) {
+		errs = append(errs, fmt.Errorf("--reference: got %q, want a name in UTF-8, and only together with --restart", o.reference))
+	}
+	if len(c.UpdateMask.Paths) == 0 && !o.restart {
 		errs = append(errs, errors.New("nothing to set: use a flag such as --limit or --plan"))
 	}
 	return c, errors.Join(errs...)
@@ -310,6 +321,10 @@ func (s *keySession) setKeys(keys []string, change *tkcoordv1.KeyChange) error {
 		summary += "; blocks and billing days stay"
 	}
 	for _, x := range report.Ignored {
+		if x.Repeated {
+			summary += "\n" + oneLine(fmt.Sprintf("ignored for %s %s: it repeats an earlier restart", x.Policy, x.Key))
+			continue
+		}
 		summary += "\n" + oneLine(fmt.Sprintf("ignored for %s %s: %s, last set at or after the event of %s",
 			x.Policy, x.Key, strings.Join(x.Fields, ", "), formatSeconds(x.LatestEventTimeMs)))
 	}
