@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/fsm"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/fieldmaskpb"
 )
@@ -28,26 +29,42 @@ type changeKind struct {
 }
 
 var changeKinds = map[string]changeKind{
-	"plan":  {tkcoordv1.Keys_SetKeys_FullMethodName, "Change plan", "The plan was changed."},
-	"topup": {tkcoordv1.Keys_TopUpKey_FullMethodName, "Top up", "The key was topped up."},
-	"reset": {tkcoordv1.Keys_ResetKey_FullMethodName, "Reset usage", "The usage was reset."},
+	"plan":    {tkcoordv1.Keys_SetKeys_FullMethodName, "Change plan", "The plan was changed."},
+	"topup":   {tkcoordv1.Keys_TopUpKey_FullMethodName, "Top up", "The key was topped up."},
+	"reset":   {tkcoordv1.Keys_ResetKey_FullMethodName, "Reset usage", "The usage was reset."},
+	"block":   {tkcoordv1.Keys_SetKeys_FullMethodName, "Block", "The key was blocked."},
+	"unblock": {tkcoordv1.Keys_SetKeys_FullMethodName, "Unblock", "The block was lifted."},
 }
+
+var belongsToRoot = &failure{http.StatusConflict, "Not possible", "Change the keys of the root's policies in the console of the root."}
+
+var noPolicyToChange = &failure{http.StatusConflict, "Not possible",
+	"Each of your policies belongs to the root, or has a regionMinimum that rules out blocks. " + belongsToRoot.Text}
 
 // A change is a change of a key that the user has asked for.
 type change struct {
 	changeKind
+	// Policy is empty to block or unblock the key under all policies.
 	Kind, Policy, Key string
 	// Plan is empty for the policy's own limit.
-	Plan   string
+	Plan string
+	// Amount and Window describe a top-up. Window is empty for the policy's own limit.
 	Amount int64
+	Window string
+	// ForMs is the duration of a block, or 0 if it has no end. Note is its reason.
+	ForMs int64
+	Note  string
 }
 
 func (v *visit) parseChange() (change, *failure) {
 	c := change{Kind: v.param("kind"), Policy: v.param("policy"), Key: v.storedKey(), Plan: v.param("plan")}
 	c.changeKind, c.Amount = changeKinds[c.Kind], int64(v.numberParam("amount", 63))
+	c.Window, c.ForMs, c.Note = v.param("window"), int64(v.numberParam("for", 53)), v.param("note")
 	switch {
-	case c.method == "":
+	case c.method == "", c.Policy == "" && !c.ChangesBlock():
 		return c, &failure{http.StatusBadRequest, "Invalid request", "The request names no change that the console can make."}
+	case c.ForMs == 0 && cmp.Or(v.param("for"), "0") != "0":
+		return c, &failure{http.StatusUnprocessableEntity, "Invalid duration", "The duration must be a whole number of milliseconds."}
 	case c.Kind == "topup" && c.Amount == 0:
 		return c, &failure{http.StatusUnprocessableEntity, "Invalid amount", "The amount must be a whole number of at least 1."}
 	}
@@ -57,13 +74,63 @@ func (v *visit) parseChange() (change, *failure) {
 // URL returns the address of the confirmation page. The key stays in the URL, because a browser would alter
 // its line breaks in a form.
 func (c change) URL() string {
-	return link("change", "kind", c.Kind, "policy", c.Policy, "key", c.Key, "plan", c.Plan, "amount", c.Amount)
+	return link("change", "kind", c.Kind, "policy", c.Policy, "key", c.Key, "plan", c.Plan, "amount", c.Amount,
+		"window", c.Window, "for", c.ForMs, "note", c.Note)
 }
 
-func (c change) request(idempotencyKey string) proto.Message {
+// ChangesBlock reports whether c blocks or unblocks its key.
+func (c change) ChangesBlock() bool { return c.Kind == "block" || c.Kind == "unblock" }
+
+// listPoliciesOf returns the policies under which c changes its key. Without c.Policy, they are all that count keys
+// and are open to the caller, except the skipped ones, for which this cluster would refuse the whole change.
+func (v *visit) listPoliciesOf(c change) (names, skipped []string, _ *failure) {
+	if c.Policy != "" {
+		return []string{c.Policy}, nil, nil
+	}
+	for req := (&tkcoordv1.ListPoliciesRequest{PageSize: fsm.MaxKeyChanges}); len(names) <= fsm.MaxKeyChanges; {
+		res, f := call[tkcoordv1.ListPoliciesResponse](v, tkcoordv1.Admin_ListPolicies_FullMethodName, req)
+		if len(res.GetPolicies()) == 0 {
+			if len(names) == 0 {
+				f = cmp.Or(f, noPolicyToChange)
+			}
+			return names, skipped, f
+		}
+		for _, s := range res.Policies {
+			d, f := definitionOf(s)
+			if f != nil {
+				return nil, nil, f
+			}
+			switch {
+			case !d.CountsKeys():
+			case d.Inherited, c.Kind == "block" && d.MinimumCredits() > 0 && d.SpendsMinimumFirst():
+				skipped = append(skipped, d.Name)
+			default:
+				names = append(names, d.Name)
+			}
+		}
+		req.Offset += uint32(len(res.Policies))
+	}
+	text := "One change covers at most " + formatNumber(fsm.MaxKeyChanges) + " policies, so choose a single policy."
+	return nil, nil, &failure{http.StatusUnprocessableEntity, "Too many policies", text}
+}
+
+// request returns the request that makes the change. policies is the result of listPoliciesOf.
+func (c change) request(policies []string, idempotencyKey string) proto.Message {
 	switch c.Kind {
+	case "block", "unblock":
+		req := &tkcoordv1.SetKeysRequest{Policy: policies[0], IdempotencyKey: idempotencyKey}
+		for _, name := range policies {
+			x := &tkcoordv1.KeyChange{Policy: name, Key: c.Key, Shortened: true, Unblock: c.Kind == "unblock"}
+			if !x.Unblock {
+				x.Record, x.BlockForMs = &tkcoordv1.KeyRecord{Blocked: true, BlockNote: c.Note}, c.ForMs
+			}
+			req.Changes = append(req.Changes, x)
+		}
+		return req
 	case "topup":
-		return &tkcoordv1.TopUpKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, Amount: c.Amount, IdempotencyKey: idempotencyKey}
+		return &tkcoordv1.TopUpKeyRequest{
+			Policy: c.Policy, Window: c.Window, Key: c.Key, Shortened: true, Amount: c.Amount, IdempotencyKey: idempotencyKey,
+		}
 	case "reset":
 		return &tkcoordv1.ResetKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, IdempotencyKey: idempotencyKey}
 	}
@@ -75,7 +142,9 @@ func (c change) request(idempotencyKey string) proto.Message {
 
 type changePage struct {
 	change
-	Button string
+	Button            string
+	Policies, Skipped []string
+	// Status is that of the policy or window that the change names. It is nil for a change under all policies.
 	Status *tkcoordv1.KeyStatus
 	// Confirmation is the idempotency key. It begins with the time of the page and a dot.
 	Confirmation string
@@ -89,13 +158,23 @@ func showChange(v *visit) {
 		v.showFailure(f)
 		return
 	}
-	status, f := v.readKey(c.Policy, c.Key)
+	page := changePage{
+		change: c, Button: c.button, Confirmation: fmt.Sprintf("%d.%s", v.node.ClockMs, rand.Text()), Expired: v.param("expired") != "",
+	}
+	page.Policies, page.Skipped, f = v.listPoliciesOf(c)
+	if f == nil && c.Policy != "" {
+		page.Status, f = v.readKey(c.Policy, c.Key)
+	}
 	if f != nil {
 		v.showFailure(f)
 		return
 	}
-	page := changePage{c, c.button, status, fmt.Sprintf("%d.%s", v.node.ClockMs, rand.Text()), v.param("expired") != ""}
-	v.render(http.StatusOK, "change", frame{Title: c.button, Section: "policies"}, page)
+	for _, w := range page.Status.GetWindows() {
+		if w.Window == c.Window {
+			page.Status = w
+		}
+	}
+	v.render(http.StatusOK, "change", frame{Title: c.button}, page)
 }
 
 func submitChange(v *visit) {
@@ -114,8 +193,13 @@ func submitChange(v *visit) {
 		v.redirect(c.URL() + "&expired=1")
 		return
 	}
+	policies, _, f := v.listPoliciesOf(c)
+	if f != nil {
+		v.showFailure(f)
+		return
+	}
 	// Unlike a read, a change that the role forbids is attempted, so that the audit log records it.
-	if _, err := v.req.Call(v.req.Context(), c.method, c.request(confirmation)); err != nil {
+	if _, err := v.req.Call(v.req.Context(), c.method, c.request(policies, confirmation)); err != nil {
 		f := failureOf(err)
 		if f.Status == http.StatusServiceUnavailable {
 			f.Title, f.Text = "The outcome is unknown", f.Text+" Reload this page to try again. The change is not made twice."

@@ -27,7 +27,7 @@ func TestChromium(t *testing.T) {
 	const hostile = `<img src=x onerror="window.attacked=true">`
 	check := func(n int, key string) { b.api(n, "/v1/check", fmt.Sprintf(`{"policy": "monthly", "key": %q}`, key)) }
 	check(3, hostile)
-	check(1, strings.Repeat("w", 80))
+	check(11, strings.Repeat("w", 80))
 	keyPage := console.URL + "/console/key?policy=monthly&key=" + url.QueryEscape(hostile)
 
 	c := startChromium(t)
@@ -54,6 +54,16 @@ func TestChromium(t *testing.T) {
 	c.open(c.eval("location.href").(string))
 	c.awaitText("4 of 15")
 	c.await("!window.attacked && document.querySelector('main img') === null")
+
+	t.Log("The forms block and unblock a customer.")
+	for _, step := range [][3]string{{"#reason", "Block this key?", "was blocked"}, {"#unblock button", "Lift the block?", "was lifted"}} {
+		c.tabTo(step[0])
+		c.pressEnter()
+		c.awaitText(step[1])
+		c.tabTo(".primary")
+		c.pressEnter()
+		c.awaitText(step[2])
+	}
 
 	t.Log("Every page fits a phone, and follows the color scheme.")
 	c.call("Emulation.setDeviceMetricsOverride", object{"width": 360, "height": 700, "deviceScaleFactor": 1, "mobile": false})

@@ -72,7 +72,7 @@ func (c *Console) Routes() map[string]Handler {
 		"GET /console":             toOverview,
 		"GET /console/policies":    signedIn(showPolicies),
 		"GET /console/policy":      signedIn(showPolicy),
-		"GET /console/key":         signedIn(showKey),
+		"GET /console/key":         signedIn(showCustomer),
 		"GET /console/change":      signedIn(showChange),
 		"POST /console/change":     signedIn(submitChange),
 		"GET /console/regions":     signedIn(showRegions),

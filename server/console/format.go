@@ -11,7 +11,7 @@ import (
 	"unicode"
 	"unicode/utf8"
 
-	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -22,7 +22,7 @@ const maxTextRunes = 1000
 var functions = template.FuncMap{
 	"text": visible, "number": formatNumber, "duration": formatDuration, "time": formatTime, "percent": formatPercent,
 	"link": link, "policyLink": policyLink, "keyLink": keyLink,
-	"reason":  func(s *tkcoordv1.KeyStatus) string { return describeReason(strategy.Reason(s.Reason)) },
+	"reason":  func(r throttlekitv1.Reason) string { return describeReason(strategy.Reason(r)) },
 	"summary": summarizeChange,
 	"meter":   newMeter,
 	"add":     func(a, b int64) int64 { return a + b },

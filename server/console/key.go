@@ -1,31 +1,53 @@
 package console
 
 import (
+	"cmp"
 	"net/http"
 	"net/url"
+	"regexp"
+	"slices"
+	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/escrow"
-	"github.com/tkcoord/tkcoord/policy"
 )
 
-type keyPage struct {
-	// Policy is the policy, also if the page is about one of its windows. Name is then POLICY@WINDOW.
-	Policy    definition
-	Name, Key string
+// A customerPage shows one key under all policies, and in detail under one of them.
+type customerPage struct {
+	Key string
 	// Done confirms the change that has led to the page.
 	Done string
 
+	Policies *part[*tkcoordv1.LookUpKeyResponse]
+	// Page is the token of this page of Policies.
+	Page    string
+	Denials *part[*tkcoordv1.ListDenialsResponse]
+	// IsUnknown is true if the key has no denials, and none of Policies knows it. Suggestion is then a known key
+	// that the user may have meant, or "".
+	IsUnknown  bool
+	Suggestion string
+	// Details is nil if the user has selected no policy, and none knows the key.
+	Details *keyDetails
+	// CannotChange is nil if the caller's role may change keys.
+	CannotChange *failure
+}
+
+// keyDetails describes a key under one policy.
+type keyDetails struct {
+	Policy    definition
 	Status    *part[*tkcoordv1.KeyStatus]
 	Forecast  forecast
 	Occupancy *part[*tkcoordv1.GetOccupancyResponse]
-	// Similar has other keys that begin with Key. It is nil if there are none.
+	// Similar has other keys that begin with the key. It is nil if there are none.
 	Similar []*tkcoordv1.KeyStatus
 
 	Plans []plan
+	// TopUps has the names of the further windows that can be topped up, and "" if the policy's own limit can.
+	TopUps []string
 	// CannotChange is nil if the caller may change the key here.
 	CannotChange *failure
-	CanTopUp     bool
+	// sample is for the next update of the page.
+	sample sample
 }
 
 func (v *visit) readKey(name, key string) (*tkcoordv1.KeyStatus, *failure) {
@@ -39,26 +61,76 @@ func (v *visit) storedKey() string {
 	return escrow.StoredKey(v.param("key"), v.param("shortened") != "")
 }
 
-func showKey(v *visit) {
-	name, key := v.param("policy"), v.storedKey()
-	d, f := v.findPolicy(name)
-	if f != nil {
-		v.showFailure(f)
-		return
+// lookUpKey describes a key under one page of policies. Those that know the key come first.
+func (v *visit) lookUpKey(key, pageToken string) (*tkcoordv1.LookUpKeyResponse, *failure) {
+	req := &tkcoordv1.LookUpKeyRequest{Key: key, Shortened: true, PageToken: pageToken}
+	res, f := callLeader[tkcoordv1.LookUpKeyResponse](v, tkcoordv1.Keys_LookUpKey_FullMethodName, req)
+	if f == nil {
+		known := slices.DeleteFunc(slices.Clone(res.Statuses), func(s *tkcoordv1.KeyStatus) bool { return !s.Known })
+		res.Statuses = append(known, slices.DeleteFunc(res.Statuses, (*tkcoordv1.KeyStatus).GetKnown)...)
 	}
-	page := keyPage{Policy: d, Name: name, Key: key, Status: partOf(v.readKey(name, key)), Done: v.successNotice()}
-	fr, code := frame{Title: key + " · " + name, Section: "policies", Update: keyLink(name, key)}, http.StatusOK
-	if f := page.Status.Failure; f != nil {
+	return res, f
+}
+
+func showCustomer(v *visit) {
+	key := v.storedKey()
+	page := customerPage{
+		Key: key, Page: v.param("page"), Done: v.successNotice(), CannotChange: v.checkRole(tkcoordv1.Keys_SetKeys_FullMethodName),
+	}
+	req := &tkcoordv1.ListDenialsRequest{Key: key, Shortened: true}
+	page.Denials = partOf(call[tkcoordv1.ListDenialsResponse](v, tkcoordv1.Keys_ListDenials_FullMethodName, req))
+	page.Policies = partOf(v.lookUpKey(key, page.Page))
+	fr, code := frame{Title: cmp.Or(key, "The empty key"), Update: link("key", "key", key, "page", page.Page)}, http.StatusOK
+	if name := cmp.Or(v.param("policy"), mostRelevantPolicy(page.Policies.Value)); name != "" {
+		d, f := v.findPolicy(name)
+		if f != nil {
+			v.showFailure(f)
+			return
+		}
+		page.Details = v.readDetails(d, key, page.Policies.Failure)
+		fr.Update = link("key", "policy", d.Name, "key", key, "page", page.Page, "sample", page.Details.sample)
+		page.Details.Forecast.Measure = fr.Update
+	}
+	if f := page.Policies.Failure; f != nil {
 		code = f.Status
 	} else {
-		s := page.Status.Value
-		limit, earlier := limitOf(d, name), parseSample(v.param("sample"))
-		page.Forecast = forecastKey(limit, s, earlier)
-		fr.Update = link("key", "policy", name, "key", key, "sample", nextSample(limit, s, earlier))
-		page.Forecast.Measure = fr.Update
-		page.addDetails(v, s)
+		page.checkUnknown(v)
 	}
 	v.render(code, "key", fr, page)
+}
+
+// mostRelevantPolicy returns the first policy that knows and denies a key, or else the first that knows it, or "".
+func mostRelevantPolicy(found *tkcoordv1.LookUpKeyResponse) (name string) {
+	for _, s := range found.GetStatuses() {
+		switch {
+		case s.Known && !s.Allowed:
+			return s.Policy
+		case s.Known:
+			name = cmp.Or(name, s.Policy)
+		}
+	}
+	return name
+}
+
+// checkUnknown sets IsUnknown and Suggestion.
+func (p *customerPage) checkUnknown(v *visit) {
+	p.IsUnknown = mostRelevantPolicy(p.Policies.Value) == "" && len(p.Denials.Value.GetDenials()) == 0 &&
+		(p.Details == nil || !p.Details.Status.Value.GetKnown())
+	if plain := strings.ToLower(strings.TrimSpace(p.Key)); p.IsUnknown && plain != p.Key {
+		if found, _ := v.lookUpKey(plain, p.Page); mostRelevantPolicy(found) != "" {
+			p.Suggestion = plain
+		}
+	}
+}
+
+// Blocking returns the policies of the page under which the key is blocked.
+func (p customerPage) Blocking() (names []string) {
+	for _, s := range p.Policies.Value.GetStatuses() {
+		if s.Record.GetBlocked() || s.BlockedUntilMs != 0 {
+			names = append(names, s.Policy)
+		}
+	}
+	return names
 }
 
 // successNotice returns the text that confirms the change in the parameter "done". It returns ""
@@ -71,41 +143,53 @@ func (v *visit) successNotice() string {
 	return changeKinds[v.param("done")].done
 }
 
-// limitOf returns the window of d with the given full name, or else d's own policy.
-func limitOf(d definition, name string) *policy.Policy {
-	for _, w := range d.Windows {
-		if d.Name+policy.WindowSeparator+w.Name == name {
-			return &w
-		}
+// readDetails describes a key under the policy d. If the page has already failed to read the key, it does not try again.
+func (v *visit) readDetails(d definition, key string, failed *failure) *keyDetails {
+	p := &keyDetails{Policy: d, Status: partOf[*tkcoordv1.KeyStatus](nil, failed), Plans: plansOf(d.Policy)}
+	if failed == nil {
+		p.Status = partOf(v.readKey(d.Name, key))
 	}
-	return d.Policy
-}
-
-func (p *keyPage) addDetails(v *visit, s *tkcoordv1.KeyStatus) {
+	if p.Status.Failure != nil {
+		return p
+	}
+	s, earlier := p.Status.Value, parseSample(v.param("sample"))
+	p.Forecast, p.sample = forecastKey(d.Policy, s, earlier), nextSample(d.Policy, s, earlier)
 	if s.InFlight && v.checkRole(tkcoordv1.Admin_GetOccupancy_FullMethodName) == nil {
-		p.Occupancy = v.readOccupancy(p.Name, p.Key)
-	}
-	if v.isUpdate() {
-		return
+		p.Occupancy = v.readOccupancy(d.Name, key)
 	}
 	p.CannotChange = v.checkRole(tkcoordv1.Keys_SetKeys_FullMethodName)
-	if p.CannotChange == nil && p.Policy.Inherited {
-		p.CannotChange = &failure{Text: "This policy belongs to the root. Change its keys in the console of the root."}
+	if p.CannotChange == nil && d.Inherited {
+		p.CannotChange = belongsToRoot
 	}
-	limit := limitOf(p.Policy, p.Name)
-	p.CanTopUp = limit.CountsInWindows() && !s.Unlimited
-	if limit == p.Policy.Policy { // A key's plan applies to all windows.
-		p.Plans = plansOf(limit)
+	if d.CountsInWindows() && !s.Unlimited {
+		p.TopUps = []string{""}
 	}
-	if s.Record != nil || s.Used > 0 || p.Policy.Inherited {
-		return
-	}
-	// The key is unknown, so the user may have entered only its beginning.
-	req := &tkcoordv1.ListKeysRequest{Policy: p.Name, Prefix: p.Key, Selection: tkcoordv1.KeySelection_KEY_SELECTION_ALL, PageSize: maxRows}
-	res, _ := callLeader[tkcoordv1.ListKeysResponse](v, tkcoordv1.Keys_ListKeys_FullMethodName, req)
-	for _, k := range res.GetKeys() {
-		if k.Key != s.Key {
-			p.Similar = append(p.Similar, k)
+	for i := range d.Windows {
+		if w := &d.Windows[i]; w.CountsInWindows() {
+			p.TopUps = append(p.TopUps, w.Name)
 		}
 	}
+	if !s.Known && !d.Inherited && !v.isUpdate() { // The user may have entered only the beginning of a key.
+		req := &tkcoordv1.ListKeysRequest{
+			Policy: d.Name, Prefix: key, Selection: tkcoordv1.KeySelection_KEY_SELECTION_ALL, PageSize: maxRows,
+		}
+		res, _ := callLeader[tkcoordv1.ListKeysResponse](v, tkcoordv1.Keys_ListKeys_FullMethodName, req)
+		p.Similar = res.GetKeys()
+	}
+	return p
+}
+
+// An explanation names commands in parentheses. These patterns match those for which the page has a form.
+var (
+	commandsWithForms = regexp.MustCompile(` \(tkcoord key (reset|topup|unblock)\)`)
+	commandsForLimits = regexp.MustCompile(` \(tkcoord key set\)| To raise the limit of that window, add --window \S+`)
+)
+
+// Explanation returns the explanation of the key's status, without the commands that the page makes unnecessary.
+func (p *keyDetails) Explanation() string {
+	text := commandsWithForms.ReplaceAllString(p.Status.Value.Explanation, "")
+	if len(p.Plans) > 0 {
+		return commandsForLimits.ReplaceAllString(text, "")
+	}
+	return text
 }

@@ -142,7 +142,7 @@ func TestEdgesAndRegions(t *testing.T) {
 		b.get("/console/regions").want(200, "eu connected", "round trip", "eu leased")
 		inRegion := newBrowser(t, region)
 		inRegion.get("/console/regions").want(200, "Parent root", "eu this cluster")
-		inRegion.get(annsPage).want(200, "in the console of the root")
+		inRegion.get(annsPage).want(200, "in the console of the root").submit("block", nil).want(409, "in the console of the root")
 
 		region.Partition()
 		time.Sleep(15 * time.Second)
@@ -189,6 +189,9 @@ func TestManyPolicies(t *testing.T) {
 		b.get(first.find(`href="([^"]*)" rel="next"`)).want(200, "51 to 100 of 10,000", "p0050", "!p0049")
 		b.get("/console/policies?search=P999").want(200, "1 to 10 of 10", "p9999")
 		b.get("/console/policies?search=q&offset=50").want(200, "No policy matches")
+		ann := b.get(customerAnn).want(200, "unknown to the policies that were read", "p0199", "!p0200")
+		b.get(ann.find(`href="([^"]*)" rel="next"`)).want(200, "p0200", "!p0199")
+		ann.submit("block", nil).want(422, "at most 1,000 policies")
 		for _, path := range []string{"/", "/console/policies", "/console/policy?name=p9999", "/console/history", "/console/audit"} {
 			if size := len(b.get(path).want(200).source); size > 64<<10 {
 				t.Errorf("%s has %d bytes", path, size)

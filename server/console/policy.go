@@ -181,7 +181,11 @@ func showPolicy(v *visit) {
 	if d.CountsKeys() && !d.Inherited && !v.isUpdate() { // The leader scans all keys for this list, so it is not live.
 		page.Nearest = v.readNearest(d)
 	}
-	v.show("policy", d.Name, "policies", page)
+	fr := frame{Title: d.Name, Section: "policies", Update: v.r.URL.RequestURI()}
+	if d.CountsKeys() {
+		fr.Policy = d.Name
+	}
+	v.render(http.StatusOK, "policy", fr, page)
 }
 
 // readNearest returns the page that the parameters "plan" and "page" select.

@@ -120,6 +120,8 @@ type frame struct {
 	Section string
 	// Update is the URL from which the script updates the page, or "" if the page is not live.
 	Update string
+	// Policy, if not empty, is the policy that a search for a customer selects.
+	Policy string
 
 	// The remaining fields are set by render. Caller is nil before the caller has been accepted.
 	Node       Node

@@ -263,7 +263,7 @@ func (c consoleClient) page(ctx context.Context, path string) (string, error) {
 
 var (
 	consoleVerdict  = regexp.MustCompile(`<strong>(Denied|Allowed)`)
-	consoleUsed     = regexp.MustCompile(`<p class="figure">(\d+) <small>`)
+	consoleUsed     = regexp.MustCompile(`(?:<p class="figure">|after spending )(\d+)(?: <small>(?:of|used,)|</small>)`)
 	consoleReserved = regexp.MustCompile(`<dt>Reserved</dt><dd>(\d+)<`)
 	consoleLeased   = regexp.MustCompile(`<dt>Leased</dt><dd>(\d+)<`)
 	consoleLeft     = regexp.MustCompile(`<dt>Remaining</dt><dd>(\d+)<`)
