@@ -81,7 +81,8 @@ func TestBalanceInEnvoy(t *testing.T) {
 			req := &envoyv1.RateLimitRequest{Domain: "shop", Descriptors: []*envoyv1.Descriptor{{Entries: entries}}}
 			res := new(envoyv1.RateLimitResponse)
 			t.must(nil, conn.Invoke(t.Context(), envoyv1.ShouldRateLimit, req, res))
-			if s := res.Statuses[0]; (s.Code == envoyv1.Code_CODE_OK) != (i < 2) || s.LimitRemaining != left || s.DurationUntilReset != nil {
+			s := res.Statuses[0]
+			if (s.Code == envoyv1.Code_CODE_OK) != (i < 2) || s.LimitRemaining != left || s.DurationUntilReset != nil {
 				t.Errorf("request %d: got %v, want %d left and no reset time", i, s, left)
 			}
 		}
@@ -130,7 +131,8 @@ func TestBalanceIsHeldUntilItIsReopened(t *testing.T) {
 		for _, cluster := range []*servertest.Cluster{root, eu} {
 			t := newKeysAPITest(outer, cluster)
 			res, err := tkcoordv1.NewAdminClient(cluster.Conn()).GetPolicies(t.Context(), &tkcoordv1.GetPoliciesRequest{})
-			if err != nil || len(res.Holds) != 1 || !strings.Contains(health.Describe(health.OfHold(res.Holds[0])), "until it is reopened") {
+			if err != nil || len(res.Holds) != 1 ||
+				!strings.Contains(health.Describe(health.OfHold(res.Holds[0])), "until it is reopened") {
 				t.Errorf("got the holds %v, %v; want one without an end", res.GetHolds(), err)
 			}
 			if s := t.get("credits", "ann"); s.Reason != throttlekitv1.Reason_REASON_RECOVERING || s.RetryAfterMs != 0 || s.ResetAtMs != 0 {
@@ -138,7 +140,8 @@ func TestBalanceIsHeldUntilItIsReopened(t *testing.T) {
 			}
 		}
 		t := newKeysAPITest(outer, root)
-		t.must(tkcoordv1.NewAdminClient(root.Conn()).ReopenPolicies(t.Context(), &tkcoordv1.ReopenPoliciesRequest{Names: []string{"credits"}}))
+		admin := tkcoordv1.NewAdminClient(root.Conn())
+		t.must(admin.ReopenPolicies(t.Context(), &tkcoordv1.ReopenPoliciesRequest{Names: []string{"credits"}}))
 		t.wantAdmitted("credits", "ann", 5)
 	})
 }

@@ -210,7 +210,8 @@ func TestRetriesBesideAMinimum(t *testing.T) {
 		atRoot, client := newCounter(t, root), throttlekitv1.NewRateLimiterClient(us.Conn())
 		check := func(idempotencyKey string, want bool) {
 			t.Helper()
-			res, err := client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "daily", Key: "k", Cost: 4, IdempotencyKey: idempotencyKey})
+			req := &throttlekitv1.CheckRequest{Policy: "daily", Key: "k", Cost: 4, IdempotencyKey: idempotencyKey}
+			res, err := client.Check(t.Context(), req)
 			if err != nil || res.Decision.Allowed != want {
 				t.Errorf("the request %q: got %v, %v; want allowed: %v", idempotencyKey, res, err, want)
 			}

@@ -199,7 +199,8 @@ func cadenceFromProto(c *tkcoordv1.Cadence, compile ZoneCompiler) (escrow.Cadenc
 	}
 	kind, ok := escrow.ParseKind(c.GetKind())
 	if !ok {
-		return escrow.Cadence{}, fmt.Errorf("cadence.kind: got %.40q, want one of fixed, day, week, month, quarter, year, never", c.GetKind())
+		return escrow.Cadence{}, fmt.Errorf("cadence.kind: got %.40q, want one of fixed, day, week, month, quarter, year, never",
+			c.GetKind())
 	}
 	zone, err := zoneFromProto(c, compile)
 	return escrow.Cadence{

@@ -61,7 +61,8 @@ func TestFields(t *testing.T) {
 			{"RateLimit", `"api";a=42;w=13;r=42;t=13`}, {"RateLimit-Policy", `"api";q=100;w=60`},
 		}},
 		{"a prepaid balance", Draft, balance, "api", []Field{
-			{"RateLimit", `"api";a=42;r=42`}, {"RateLimit-Policy", `"api";q=100`}, {"RateLimit-Limit", "100"}, {"RateLimit-Remaining", "42"},
+			{"RateLimit", `"api";a=42;r=42`}, {"RateLimit-Policy", `"api";q=100`},
+			{"RateLimit-Limit", "100"}, {"RateLimit-Remaining", "42"},
 		}},
 		{"a prepaid balance, legacy", Legacy, balance, "api", []Field{{"X-RateLimit-Limit", "100"}, {"X-RateLimit-Remaining", "42"}}},
 		{"the window is over", Structured, over, "api", []Field{

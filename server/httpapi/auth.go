@@ -175,7 +175,8 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 	}
 	fields := headers.Draft.Of(edge.Decision{
 		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, Window: s.cfg.RPC.WindowOf(in.Policy),
-		ResetAt: resetAt, ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs), RemainingIsEstimate: d.RemainingIsEstimate,
+		ResetAt: resetAt, ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs),
+		RemainingIsEstimate: d.RemainingIsEstimate,
 	}, in.Policy)
 	return &huma.StreamResponse{Body: func(ctx huma.Context) {
 		_, w := humago.Unwrap(ctx)
