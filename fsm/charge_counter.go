@@ -102,6 +102,8 @@ type part struct {
 	owner int
 
 	isAlternative, isIncurred, isCrossing bool
+	// isReserved is true if the part belongs to a reservation.
+	isReserved bool
 	// isShadow is true if the part or its policy is in shadow mode.
 	isShadow bool
 	// isTest is true in ModeTest. isContractPeek is true if the test must have the numbers of ThrottleKit's Peek.
@@ -112,8 +114,8 @@ type part struct {
 	// Decision is the counter's own until charging.completeDecisions, so a blocked part may still be Allowed.
 	strategy.Decision
 	balance Balance
-	// needsRecord is true if the key has no record. If neverOverflows is true, the part is admitted without being counted
-	// if there is no room for one.
+	// needsRecord is true if the key does not count against maxKeys yet. If neverOverflows is true, the part is admitted without
+	// being counted if there is no room for its record.
 	needsRecord, neverOverflows bool
 	// hasLeases is true if holders or regions may have spent credits that the part's Remaining does not reflect.
 	hasLeases bool

@@ -42,7 +42,7 @@ func (m *Machine) applyMaxKeys(parts []part) {
 			hasRoom = m.checkKeyCapacityAfter(x.policy, x.key, addedToPolicy, addedInTotal) == nil
 		}
 		x.overflows = !hasRoom && !x.neverOverflows
-		x.fits = x.fits && (!x.overflows || x.policy.Overflow() != policy.Deny)
+		x.fits = x.fits && (!x.overflows || !x.needsExactCount())
 		x.getsRecord = hasRoom && x.cost > 0 && (x.fits || x.isIncurred)
 	}
 }
@@ -73,18 +73,23 @@ func countNewRecords(earlier []part, x *part) (ofPolicy, inTotal int) {
 // Under a prepaid balance nothing is either, because an estimate would become the debt of a new customer.
 func (p *policyState) sketchesOverflow() bool { return p.Overflow() != policy.Allow && !p.IsBalance() }
 
-// markOverflow marks d as the decision for a key that overflows at now, on the cluster clock. If the
-// policy denies such keys, d becomes a denial until the time at which a record would have been reset,
+// needsExactCount reports whether the part is denied if its key overflows. A reservation is, whatever onMaxKeys says, because
+// nothing can be removed from a sketch.
+func (x *part) needsExactCount() bool { return x.isReserved || x.policy.Overflow() == policy.Deny }
+
+// markOverflow marks the decision of a part whose key overflows at now, on the cluster clock. If the
+// part needs an exact count, it gets a denial until the time at which a record would have been reset,
 // because other records probably expire within the same time.
-func (p *policyState) markOverflow(d *strategy.Decision, now clock.Millis) {
+func (x *part) markOverflow(now clock.Millis) {
+	d := &x.Decision
 	d.Overflow = true
-	if p.IsBalance() && !d.Allowed { // The key needs a top-up in any case, and that makes room for it.
+	if x.policy.IsBalance() && !d.Allowed { // The key needs a top-up in any case, and that makes room for it.
 		return
 	}
 	if d.Reason == strategy.ReasonLimit {
 		d.Reason = strategy.ReasonTooManyKeys // The usage is only the sketch's estimate.
 	}
-	if p.Overflow() != policy.Deny {
+	if !x.needsExactCount() {
 		return
 	}
 	tooLarge, resetAt := d.Reason == strategy.ReasonTooLarge, max(d.ResetAt, int64(now)+1)

@@ -182,6 +182,7 @@ func (c *charging) addPart(q *requestedPart) *part {
 	x.cost, x.estimated, x.ownLimit, x.maxDelay = q.cost, q.estimatedCost(), q.ownLimit, c.maxDelay
 	x.isAlternative, x.isIncurred, x.isCrossing, x.isShadow = q.isAlternative, q.isIncurred, q.isCrossing, q.isShadow
 	x.isTest, x.isContractPeek = c.mode == ModeTest, c.mode == ModeTest && c.operation == policy.Peek
+	x.isReserved = c.isReservation()
 	return x
 }
 
@@ -427,7 +428,7 @@ func (c *charging) completeDecisions() {
 		if x.isOnHold {
 			x.denyOnHold(c.now)
 		} else if x.overflows {
-			x.policy.markOverflow(&x.Decision, c.now)
+			x.markOverflow(c.now)
 		}
 		if x.overflows && x.policy.Overflow() == policy.Deny {
 			x.balance = Balance{}

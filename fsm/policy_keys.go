@@ -288,5 +288,5 @@ func (m *Machine) countKeys(p *policyState) int64 {
 	if p.Kind == policy.FairShare { // A tenant that also has a ledger must not count twice.
 		return p.Counters.states
 	}
-	return m.countOwnerOf(p).Counters.keys + p.Counters.states
+	return m.countOwnerOf(p).Counters.keys + p.Counters.states + int64(p.statelessKeys)
 }

@@ -120,6 +120,9 @@ type policyState struct {
 	// pendingKeys is the number of keys that have pending units, and pendingLeases is the number of their
 	// leases. The rate engine derives both from its table.
 	pendingKeys, pendingLeases int
+	// statelessKeys, which is derived too, is how many of the pendingKeys have no rate state. They count against maxKeys,
+	// because they get a state when their units are charged.
+	statelessKeys int
 }
 
 // policyTable describes the table of policies, which is keyed by name.

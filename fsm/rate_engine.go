@@ -96,6 +96,10 @@ var rateTable = keyStateTable(tableSpec[rateState]{
 		}
 		return nil
 	},
+	onRemoveKey: func(m *Machine, key string, c *rateState) {
+		m.forgetState(c.policy)
+		m.rates.countIfPending([]byte(key), -1)
+	},
 	owner: func(c *rateState) uint32 { return c.policy },
 	image: images[rateState](func(img *Image) []RateStateImage { return img.RateStates }),
 }, stateRule{
@@ -133,7 +137,7 @@ func (e *rateEngine) test(x *part, now clock.Millis) {
 		r.pending.Leased = 0
 	}
 	s, c := e.stateForTest(x, r, now)
-	x.needsRecord, x.neverOverflows = c == nil, r.unlimited
+	x.needsRecord, x.neverOverflows = c == nil && e.pendingOf(p, x.key) == nil, r.unlimited && !x.isReserved
 	r.testPart(x, s, now)
 	p.explainDenial(&x.Decision, c, c == nil && int64(now) < s.Expires(), now)
 }
@@ -201,14 +205,22 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 	r.addCost(x, &e.initial, e.m.now)
 	p.explainDenial(&x.Decision, nil, isEstimated, e.m.now)
 	switch {
-	case x.getsRecord:
+	case x.getsRecord || e.pendingOf(p, x.key) != nil:
 		c := &rateState{State: e.initial, policy: p.statesID}
-		e.states.PutAt(x.at, e.m.tableKey(p.statesID, x.key), c, c.removableAt())
-		p.Counters.states++
+		e.addState(p, &x.resolvedKey, c, c.removableAt())
 	case x.overflows && p.sketchesOverflow():
 		usage = p.sketchScale(x.key, r).Add(usage, r.counter, &e.initial, now, strategy.Cost(x.cost))
 		e.m.sketches.record(p, p.sketchID(), x.key, usage)
 	}
+}
+
+// addState stores c as the state of a key that has none, and returns the record for writing. k.at must be set. The sweep
+// examines the record from expiresAt on.
+func (e *rateEngine) addState(p *policyState, k *resolvedKey, c *rateState, expiresAt clock.Millis) *rateState {
+	tableKey := e.m.tableKey(p.statesID, k.key)
+	p.Counters.states++
+	e.countIfPending(tableKey, 1)
+	return e.states.PutAt(k.at, tableKey, c, expiresAt)
 }
 
 // explainDenial corrects the reason of a decision at now whose denial rests on usage that the key

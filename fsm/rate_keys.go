@@ -130,12 +130,13 @@ func (e *rateEngine) editExactState(p *policyState, k *resolvedKey, r keyRate) (
 	k.at = e.locate(p, k.key)
 	s := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
 	if s == nil {
-		if err := e.m.checkKeyCapacity(p, k.key); err != nil {
-			return nil, err
+		if e.pendingOf(p, k.key) == nil {
+			if err := e.m.checkKeyCapacity(p, k.key); err != nil {
+				return nil, err
+			}
 		}
 		initial, _ := e.stateOfNewKey(p, k, r, now)
-		s = e.states.PutAt(k.at, e.m.tableKey(p.statesID, k.key), &rateState{State: initial, policy: p.statesID}, now)
-		p.Counters.states++
+		s = e.addState(p, k, &rateState{State: initial, policy: p.statesID}, now)
 	}
 	s.keepUntil(max(now+1, clock.Millis(e.m.estimateOf(p, k, now).Expires()), clock.Millis(e.lostUsage(p, k.key, r, now).Expires())))
 	return s, nil

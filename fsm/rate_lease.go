@@ -122,7 +122,7 @@ func (e *rateEngine) checkRoomForHolder(p *policyState, k *resolvedKey) error {
 	}
 	// Every key with pending units gets a rate state when they are charged, so it needs room too.
 	e.m.newKeys++
-	return cmp.Or(e.m.checkKeyCapacityAfter(p, k.key, p.pendingKeys, e.pending.Len()), e.m.bounds.checkLeases(p))
+	return cmp.Or(e.m.checkKeyCapacityAfter(p, k.key, 0, e.pending.Len()), e.m.bounds.checkLeases(p))
 }
 
 // recordReport records the totals of a request that has passed checkTotals in x, the record of its key, and

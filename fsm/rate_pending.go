@@ -175,7 +175,7 @@ var pendingTable = tableSpec[pendingKey]{
 		rarelyExpires: true, expiresWithPolicy: true,
 		rebuild: func(m *Machine) { m.rates.rebuildPending() },
 		shift:   func(m *Machine, step clock.Millis) { m.rates.expiries.shift(step) },
-		check:   func(m *Machine) error { return m.rates.expiries.check(m.rates.leaseDeadlines) },
+		check:   func(m *Machine) error { return m.rates.checkPending() },
 	},
 }
 
@@ -209,14 +209,48 @@ func (e *rateEngine) scheduleExpiry(tableKey string, x *pendingKey) {
 func (e *rateEngine) rebuildPending() {
 	e.expiries.rebuild(e.leaseDeadlines)
 	hasPending := func(p *policyState) bool { return p.pendingKeys != 0 }
-	e.m.policies.EditIf(hasPending, func(p *policyState) { p.pendingKeys, p.pendingLeases = 0, 0 })
-	for _, x := range e.pending.All() {
+	e.m.policies.EditIf(hasPending, func(p *policyState) { p.pendingKeys, p.pendingLeases, p.statelessKeys = 0, 0, 0 })
+	for key, x := range e.pending.All() {
 		if e.m.isOrphaned(x.policy) {
 			continue
 		}
 		p := e.m.policies.Edit([]byte(e.m.names[x.policy]))
 		p.pendingKeys, p.pendingLeases = p.pendingKeys+1, p.pendingLeases+x.Holders()
+		e.countIfStateless(p, []byte(key), 1)
 	}
+}
+
+// countIfStateless updates policyState.statelessKeys when a key's pendingKey is added (n is 1) or removed (n is -1).
+func (e *rateEngine) countIfStateless(p *policyState, tableKey []byte, n int) {
+	if e.states.Get(tableKey) == nil {
+		p.statelessKeys += n
+	}
+}
+
+// countIfPending updates policyState.statelessKeys when a key's rate state is added (n is 1) or removed (n is -1).
+func (e *rateEngine) countIfPending(tableKey []byte, n int) {
+	if e.pending.Len() == 0 {
+		return
+	}
+	if x := e.pending.Get(tableKey); x != nil && !e.m.isOrphaned(x.policy) {
+		e.m.policies.Edit([]byte(e.m.names[x.policy])).statelessKeys -= n
+	}
+}
+
+// checkPending returns an error if the state that is derived from the table of pending units does not match it.
+func (e *rateEngine) checkPending() error {
+	stateless := make(map[uint32]int)
+	for key, x := range e.pending.All() {
+		if e.states.Get([]byte(key)) == nil {
+			stateless[x.policy]++
+		}
+	}
+	for name, p := range e.m.policies.All() { // any order: each mismatch is an error
+		if want := stateless[p.statesID]; p.statelessKeys != want {
+			return fmt.Errorf("policy %q counts %d pending keys without a state, and has %d", name, p.statelessKeys, want)
+		}
+	}
+	return e.expiries.check(e.leaseDeadlines)
 }
 
 // pendingOf returns the pending units of a key for reading, or nil. It may run concurrently with
@@ -240,6 +274,7 @@ func (e *rateEngine) editPending(p *policyState, key []byte) *pendingKey {
 		return x
 	}
 	p.pendingKeys++
+	e.countIfStateless(p, tableKey, 1)
 	x := &pendingKey{Ledger: escrow.Open(ledgerWindow, 0), policy: p.statesID}
 	return e.pending.PutAt(e.pending.Locate(tableKey), tableKey, x, clock.MaxInstant)
 }
@@ -255,6 +290,7 @@ func (e *rateEngine) releasePending(p *policyState, key []byte, x *pendingKey) {
 	if x.reserved == 0 {
 		e.pending.Delete(tableKey)
 		p.pendingKeys--
+		e.countIfStateless(p, tableKey, -1)
 	}
 }
 
@@ -268,12 +304,12 @@ func (e *rateEngine) countLeases(p *policyState, n int) {
 // removes their records later, and their holders get new terms with their next requests.
 func (e *rateEngine) orphanPending(p *policyState) {
 	e.countLeases(p, -p.pendingLeases)
-	p.pendingKeys = 0
+	p.pendingKeys, p.statelessKeys = 0, 0
 }
 
 // chargeSettled charges units that are no longer pending to a key at the instant at, which must not
 // be later than the cluster clock. It cannot refuse: the key may go into debt, and gets a rate
-// state even beyond maxKeys. The bounds on leases and reservations bound the number of such states.
+// state in the place that it has held within maxKeys; see policyState.statelessKeys.
 // It returns how many of the units count, which is less than all of them if the strategy has capped the debt.
 func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.Credits, at clock.Millis) (counted escrow.Credits) {
 	if units == 0 {
@@ -284,8 +320,7 @@ func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.
 	c := e.states.EditAt(k.at, e.m.tableKey(p.statesID, k.key))
 	if c == nil {
 		initial, _ := e.stateOfNewKey(p, k, r, at)
-		c = e.states.PutAt(k.at, e.m.tableKey(p.statesID, k.key), &rateState{State: initial, policy: p.statesID}, at)
-		p.Counters.states++
+		c = e.addState(p, k, &rateState{State: initial, policy: p.statesID}, at)
 		e.m.newKeys++
 	}
 	if r.unlimited {
@@ -300,8 +335,7 @@ func (e *rateEngine) chargeSettled(p *policyState, k *resolvedKey, units escrow.
 // canReserve reports whether the estimate of an allowed part can be kept as pending units. Otherwise it is
 // charged at once.
 func (e *rateEngine) canReserve(x *part) bool {
-	return !x.overflows && x.policy.Strategy != strategy.Leaky &&
-		e.pendingOf(x.policy, x.key).units().Total()+x.cost <= strategy.MaxCost
+	return x.policy.Strategy != strategy.Leaky && e.pendingOf(x.policy, x.key).units().Total()+x.cost <= strategy.MaxCost
 }
 
 // reservePart adds the estimate of an allowed part to the pending units of its key, and charges the

@@ -60,6 +60,7 @@ func (e *rateEngine) storeState(p *policyState, tableKey string, c rateState) {
 	if c.removableAt() > e.m.now {
 		e.states.Put([]byte(tableKey), &c)
 		e.m.policies.Edit([]byte(p.Name)).Counters.states++
+		e.countIfPending([]byte(tableKey), 1)
 	}
 }
 
@@ -188,6 +189,7 @@ func (e *rateEngine) takeStates(states iter.Seq2[string, *rateState], now clock.
 	for _, u := range all {
 		e.m.forgetState(e.states.Get([]byte(u.tableKey)).policy)
 		e.states.Delete([]byte(u.tableKey))
+		e.countIfPending([]byte(u.tableKey), -1)
 	}
 	return all
 }

@@ -417,3 +417,41 @@ func TestReservedWithUnreturnableCredits(t *testing.T) {
 		t.Errorf("after the settlement, the reasons are %v and %v", first, second)
 	}
 }
+
+func TestReservationsStayWithinMaxKeys(t *testing.T) {
+	for _, limit := range []string{
+		"strategy: fixedWindow, period: 1h", "period: 1h, overdraft: true", "period: 1h, fairShare: true", "strategy: gcra, period: 1s",
+		"strategy: tokenBucket, period: 1s", "strategy: slidingWindow, period: 1s", "strategy: slidingWindowLog, period: 1s",
+	} {
+		for _, overflow := range []string{"", ", onMaxKeys: allow", ", onMaxKeys: deny"} {
+			t.Run(limit+overflow, func(t *testing.T) {
+				file := "version: 2\npolicies:\n  p: {limit: 1000, maxKeys: 3, " + limit + overflow + "}"
+				j := newJournal(t, DefaultSettings(), parsePolicyFile(t, file)...)
+				reserve := func(key string) Result { return j.must(estimated(60_000, Part{Policy: "p", Key: key, Cost: 40})) }
+				j.must(NewCheck("p", 1, "a")) // Under a rate, this state is swept while the key has a reservation.
+				var open []Result
+				for range 3 {
+					for i, key := range []string{"a", "b", "c", "d"} {
+						r := reserve(key)
+						if (r.Reservation != nil) != (i < 3) || i == 3 && r.Decisions[0].Reason != strategy.ReasonTooManyKeys {
+							t.Fatalf("key %s: %+v", key, r.Decisions[0])
+						}
+						open = append(open, r)
+					}
+					j.now += 10_000
+					j.sweepAll()
+				}
+				if d := j.must(NewCheck("p", 1, "b")).Decisions[0]; !d.Allowed || d.Overflow {
+					t.Errorf("a check of a key with reservations: %+v", d)
+				}
+				settleOne(j, open[1], 5)
+				if s, _ := j.m.Keys().Describe("p", "b", policy.Requested{}, j.now); s.Used != 6 || s.Reserved != 80 {
+					t.Errorf("used %d and reserved %d, want 6 and 80", s.Used, s.Reserved)
+				}
+				if err := j.m.CheckConsistency(); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+	}
+}

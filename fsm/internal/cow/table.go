@@ -197,8 +197,8 @@ func (t *Table[V]) Delete(key []byte) {
 }
 
 // DeleteIf removes the values of shard i for which match returns true, and returns how many values
-// the shard had before. It calls onRemove with each removed value, for reading only and in any
-// order. If it removes nothing, it copies no page.
+// the shard had before. It calls onRemove with each removed key and value, for reading only and in
+// any order. If it removes nothing, it copies no page.
 func (t *Table[V]) DeleteIf(i int, match func(*V) bool, onRemove func(key string, v *V)) int {
 	if t.len == 0 {
 		return 0
