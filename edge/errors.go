@@ -83,8 +83,6 @@ var (
 	ErrUnknownReservation = errors.New("unknown reservation")
 	// ErrSettled means that the reservation has already been settled with other costs.
 	ErrSettled = errors.New("the reservation is already settled")
-	// ErrExpired means that the reservation's TTL had ended, so its estimates have been charged.
-	ErrExpired = errors.New("the reservation has expired, and its estimates were charged")
 )
 
 // These errors end a call of [Limiter.Wait] whose request was denied. The request was not charged.

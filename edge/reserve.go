@@ -19,7 +19,7 @@ const MaxReservationTTL = time.Hour
 // ReserveOptions configures a reservation. The zero value is valid.
 type ReserveOptions struct {
 	// TTL is how long the reservation stays open, at most MaxReservationTTL. If it is not settled by then,
-	// its estimates are charged. 0 selects 10 minutes.
+	// its estimates are charged, and a late settlement corrects them only under fixed windows. 0 selects 10 minutes.
 	TTL time.Duration
 	// Estimator, if it is not nil, chooses the estimate of all parts that are not final, and learns
 	// from the real cost of the first of them. The cost that the caller passes is then a
@@ -211,5 +211,5 @@ func (r *Reservation) release(ctx context.Context, id string) {
 			costs[i] = p.Cost
 		}
 	}
-	_ = r.edge.Settle(ctx, id, costs...) // After a failure, the reservation expires.
+	_, _ = r.edge.Settle(ctx, id, costs...) // After a failure, the reservation expires.
 }

@@ -67,6 +67,7 @@ func TestSettlements(t *testing.T) {
 		ctx, none := t.Context(), edge.ReserveOptions{}
 		canceled, cancel := context.WithCancel(ctx)
 		cancel()
+		errorOf := func(_ edge.Settlement, err error) error { return err }
 
 		r := t.reserve("ann", 600, none)
 		denied, err := t.edge.Meter("tokens").Reserve(ctx, "ann", 600, none)
@@ -86,15 +87,22 @@ func TestSettlements(t *testing.T) {
 		r = t.reserve("ann", 50, none)
 		r.Report(-1)
 		t.wantError(r.Settle(ctx), edge.ErrInvalid)
-		t.wantError(t.edge.Settle(ctx, r.ID, 1), edge.ErrSettled)
-		t.wantError(t.cluster.NewEdge().Settle(ctx, t.reserve("ann", 50, none).ID, 200), nil)
+		t.wantError(errorOf(t.edge.Settle(ctx, r.ID, 1)), edge.ErrSettled)
+		t.wantError(errorOf(t.cluster.NewEdge().Settle(ctx, t.reserve("ann", 50, none).ID, 200)), nil)
 		t.wantRemaining("tokens", "ann", 600)
 
-		r = t.reserve("ann", 100, edge.ReserveOptions{TTL: time.Second})
+		r = t.reserve("ann", 600, edge.ReserveOptions{TTL: time.Second})
 		time.Sleep(2 * time.Second)
-		t.wantError(r.Settle(ctx, 1), edge.ErrExpired)
+		if d, _ := t.edge.Meter("tokens").Debit(ctx, "ann", 1); d.Reason != edge.ReasonLimit {
+			t.Errorf("after the expiry, a debit got %+v", d)
+		}
+		r.Report(99) // The middleware settles like this.
+		t.wantError(r.Settle(ctx), nil)
+		if d, _ := t.edge.Meter("tokens").Debit(ctx, "ann", 1); !d.Allowed || !r.Settlement().Late || r.Settlement().Costs[0] != 99 {
+			t.Errorf("after the settlement %+v, a debit got %+v", r.Settlement(), d)
+		}
 		t.wantRemaining("tokens", "ann", 500)
-		t.wantError(t.edge.Settle(ctx, "none", 1), edge.ErrUnknownReservation)
+		t.wantError(errorOf(t.edge.Settle(ctx, "none", 1)), edge.ErrUnknownReservation)
 		_, err = t.edge.Meter("tokens").Reserve(ctx, "ann", 1, edge.ReserveOptions{TTL: -1})
 		t.wantError(err, edge.ErrInvalid)
 

@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/edge/reservation"
+	"github.com/tkcoord/tkcoord/escrow"
 )
 
 // A Reservation is the result of [ReserveAll] or [Limiter.Reserve]. Its methods are safe for concurrent
@@ -37,8 +38,34 @@ type Reservation struct {
 	// reported has the latest real costs that the caller has named and the cluster has not refused,
 	// or is nil.
 	reported []int64
-	// ended is true if the reservation is known to be settled or expired.
+	// ended is true if the reservation is known to be settled, canceled or forgotten.
 	ended bool
+	// settlement is the cluster's latest response to a Settle.
+	settlement Settlement
+}
+
+// A Settlement says how a reservation has ended.
+type Settlement struct {
+	// Costs has what each part was charged in the end. That is the real cost, except that it is the estimate if that could not be
+	// corrected, 0 for a part in shadow mode that did not fit, and less than the real cost if the strategy has capped the debt.
+	Costs []int64
+	// Repeated is true if an earlier call or attempt had already settled or canceled the reservation.
+	Repeated bool
+	// Late is true if the reservation had expired. Only its estimates under fixed windows were corrected then.
+	Late bool
+	// Canceled is true if [Keys.CancelReservation] has ended the reservation.
+	Canceled bool
+}
+
+func settlementFromProto(res *tkcoordv1.SettleResponse) Settlement {
+	return Settlement{Costs: res.GetCosts(), Repeated: res.GetRepeated(), Late: res.GetLate(), Canceled: res.GetCanceled()}
+}
+
+// Settlement returns the cluster's response to [Reservation.Settle], whose Costs must not be modified. It is zero until there is one.
+func (r *Reservation) Settlement() Settlement {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.settlement
 }
 
 // Report records the real costs for a later call of [Reservation.Settle] without arguments. It replaces the
@@ -80,8 +107,14 @@ func (r *Reservation) settle(ctx context.Context, costs []int64, isReal bool) (e
 	if !r.Allowed {
 		return nil
 	}
+	var s Settlement
 	if r.ID != "" {
-		err = r.edge.Settle(ctx, r.ID, costs...)
+		s, err = r.edge.Settle(ctx, r.ID, costs...)
+	}
+	if s.Late { // The edge may have cached a denial since the expiry.
+		for _, p := range r.parts {
+			r.edge.Keys().noteChange(p.Limiter.policy, escrow.StoredKey(sentKey(p.Key)))
+		}
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -92,11 +125,11 @@ func (r *Reservation) settle(ctx context.Context, costs []int64, isReal bool) (e
 		}
 	case errors.Is(err, ErrSettled), errors.Is(err, ErrUnknownReservation):
 		r.ended = true
-	case err == nil, errors.Is(err, ErrExpired):
+	case err == nil:
 		if !r.ended && isReal {
 			r.observe(costs)
 		}
-		r.ended = true
+		r.ended, r.settlement = true, s
 	case isReal:
 		r.reported = slices.Clone(costs)
 	}
@@ -115,29 +148,26 @@ func (r *Reservation) observe(costs []int64) {
 // may have made. costs has the real cost of each part, which may be 0; that of a final part must be
 // its original cost. A single cost stands for all parts that are not final, if their estimates are
 // equal. A cost below its estimate gives the difference back. A cost above it is charged in full,
-// even beyond the limit.
+// even beyond the limit. For 10 minutes after the expiry, both still apply under fixed windows.
 //
 // Settle uses only the values of ctx, so it works after a client has disconnected. It retries for
 // up to Config.UnavailableAfter, and may be repeated with the same costs. After [ErrUnavailable] or
 // [ErrClosed] the reservation may or may not be settled. After [ErrInvalid],
-// [ErrUnknownReservation], [ErrSettled] or [ErrExpired], nothing has changed. Neither Config.Fail
+// [ErrUnknownReservation] or [ErrSettled], nothing has changed. Neither Config.Fail
 // nor Config.Shadow applies.
-func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) error {
+func (e *Edge) Settle(ctx context.Context, id string, costs ...int64) (Settlement, error) {
 	if !printable(id) {
-		return fmt.Errorf("settle %q: %w", abbreviate(id), ErrUnknownReservation)
+		return Settlement{}, fmt.Errorf("settle %q: %w", abbreviate(id), ErrUnknownReservation)
 	}
 	start := e.now()
 	res, err := callCharges(ctx, e, &tkcoordv1.SettleRequest{Id: id, Costs: costs}, tkcoordv1.ChargesClient.Settle)
-	if err == nil && res.Late {
-		err = ErrExpired
-	}
 	if err != nil {
-		return fmt.Errorf("settle %q: %w", abbreviate(id), err)
+		return Settlement{}, fmt.Errorf("settle %q: %w", abbreviate(id), err)
 	}
 	if e.onDecision != nil {
 		e.emitSettle(start, id, costs)
 	}
-	return nil
+	return settlementFromProto(res), nil
 }
 
 // callCharges sends req with the RPC method call, and retries it at other nodes. It ignores the end

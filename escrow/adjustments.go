@@ -13,6 +13,8 @@ type Adjustments struct {
 	ToppedUp Credits
 	// Forgiven is the part of the spent credits that resets and refunds have given back.
 	Forgiven Credits
+	// Rebases counts how often Forgiven was rebased. Two values of Forgiven are comparable only if it is the same for both.
+	Rebases uint32
 }
 
 // Capacity returns how many credits a key with the given limit may spend in the window, at most

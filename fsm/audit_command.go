@@ -15,7 +15,7 @@ import (
 // A change to keys gets a record only when it takes effect: not when it is refused, waits for a
 // recall, leaves all key records as they were, or repeats an earlier Idempotent or reference.
 type Audited struct {
-	// Command is the change to execute: a Policies, ChangeRegion, SetBounds, Revoke, Step or RaiseClusterVersion
+	// Command is the change to execute: a Policies, ChangeRegion, SetBounds, Revoke, Step, CancelReservation or RaiseClusterVersion
 	// command, or a SetKeys or an AdjustKey, which may be wrapped in an Idempotent. It is nil for a
 	// record of an action that is not a command of the state machine.
 	Command Command
@@ -120,10 +120,10 @@ func withoutIdempotent(c Command) Command {
 	return c
 }
 
-// ChangesKeys reports whether the audited command is a SetKeys or an AdjustKey.
+// ChangesKeys reports whether the audited command is a SetKeys, an AdjustKey or a CancelReservation.
 func (c *Audited) ChangesKeys() bool {
 	switch withoutIdempotent(c.Command).(type) {
-	case *SetKeys, *AdjustKey:
+	case *SetKeys, *AdjustKey, *CancelReservation:
 		return true
 	}
 	return false
@@ -242,6 +242,7 @@ func (e *auditEngine) runAudited(r *reader, res *Result) error {
 	switch {
 	case err != nil:
 		return err
+	case res.Settlement != nil && !res.Settlement.Repeated:
 	case a.changesKeys:
 		if res.First != nil || (res.Adjusted == nil || res.Adjusted.Repeated) && (res.KeysChanged == nil || res.KeysChanged.Count == 0) {
 			return nil

@@ -91,11 +91,6 @@ func (e *boundEngine) hasRoom(id boundID, n int) bool {
 	return n <= e.usage[id].Room(e.limit(id), e.caller)
 }
 
-// ownerHasRoom reports whether an owner may take one more unit of a bound.
-func (e *boundEngine) ownerHasRoom(id boundID, owner bound.Owner) bool {
-	return e.roomOf(id, owner) > 0
-}
-
 // roomOf returns how many more units of a bound an owner may take.
 func (e *boundEngine) roomOf(id boundID, owner bound.Owner) int {
 	return e.usage[id].Room(e.limit(id), owner)

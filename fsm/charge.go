@@ -119,6 +119,9 @@ type ReservationTerms struct {
 	// Owner names the only caller that may settle the reservation. It has at most bound.MaxOwnerLen
 	// bytes, and may be "".
 	Owner string
+	// Tentative is true if the reservation charges nothing, not even its final parts, unless a ResolveReservation confirms it within
+	// a minute. A leaky bucket refuses it with ErrUnsupported.
+	Tentative bool
 	// Nonce must be random. It becomes a part of the reservation's ID.
 	Nonce [16]byte
 }

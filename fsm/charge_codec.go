@@ -101,7 +101,7 @@ func (c *Charge) append(b []byte) []byte {
 	b = appendFlagField(b, tagChargeFromMinimum, c.FromMinimum)
 	if x := c.Reservation; x != nil {
 		b = appendFlagField(b, tagChargeReservation, true)
-		b = append(appendString(appendNumbers(b, x.TTL), x.Owner), x.Nonce[:]...)
+		b = append(appendBool(appendString(appendNumbers(b, x.TTL), x.Owner), x.Tentative), x.Nonce[:]...)
 	}
 	b = appendFlagField(b, tagChargeNoWait, c.NoWait)
 	b = appendFlagField(b, tagChargeCannotWaitForRoot, c.CannotWaitForRoot)
@@ -150,7 +150,7 @@ func (r *reader) charge(each func(*requestedPart)) (t chargeTerms) {
 	perAttemptFrom := len(r.buf)
 	if r.hasField(tagChargeReservation) {
 		t.reservation.TTL = clock.Millis(r.count(uint64(MaxReservationTTL)))
-		t.reservation.Owner = r.string(bound.MaxOwnerLen)
+		t.reservation.Owner, t.reservation.Tentative = r.string(bound.MaxOwnerLen), r.bool()
 		perAttemptFrom = len(r.buf)
 		copy(t.reservation.Nonce[:], r.fixed(len(t.reservation.Nonce)))
 		if t.reservation.TTL == 0 {

@@ -102,8 +102,8 @@ type part struct {
 	owner int
 
 	isAlternative, isIncurred, isCrossing bool
-	// isReserved is true if the part belongs to a reservation.
-	isReserved bool
+	// isReserved is true if the part belongs to a reservation, and isTentative is ReservationTerms.Tentative.
+	isReserved, isTentative bool
 	// isShadow is true if the part or its policy is in shadow mode.
 	isShadow bool
 	// isTest is true in ModeTest. isContractPeek is true if the test must have the numbers of ThrottleKit's Peek.
@@ -158,6 +158,14 @@ func (x *part) setNeed() {
 }
 
 func (x *part) isBlocked() bool { return x.limit.blockedUntil != 0 }
+
+// heldCost returns how much of the part's cost its reservation may give back.
+func (x *part) heldCost() int64 {
+	if x.isTentative {
+		return x.cost
+	}
+	return x.estimated
+}
 
 // owesCost reports whether the part has an incurred cost, which is counted whatever the decision is.
 func (x *part) owesCost() bool { return x.isIncurred && x.cost > 0 && !x.isTest }

@@ -182,7 +182,7 @@ func (c *charging) addPart(q *requestedPart) *part {
 	x.cost, x.estimated, x.ownLimit, x.maxDelay = q.cost, q.estimatedCost(), q.ownLimit, c.maxDelay
 	x.isAlternative, x.isIncurred, x.isCrossing, x.isShadow = q.isAlternative, q.isIncurred, q.isCrossing, q.isShadow
 	x.isTest, x.isContractPeek = c.mode == ModeTest, c.mode == ModeTest && c.operation == policy.Peek
-	x.isReserved = c.isReservation()
+	x.isReserved, x.isTentative = c.isReservation(), c.reservation.Tentative
 	return x
 }
 

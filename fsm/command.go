@@ -50,7 +50,9 @@ const (
 	KindSetKeys   Kind = 70
 	KindAdjustKey Kind = 71
 
-	KindSettle Kind = 81
+	KindSettle             Kind = 81
+	KindCancelReservation  Kind = 82
+	KindResolveReservation Kind = 83
 
 	KindReopen Kind = 105
 

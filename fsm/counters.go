@@ -106,10 +106,12 @@ func (c *counters) countReservation(estimate escrow.Credits) {
 }
 
 // countSettlement counts the end of one hold of a reservation. The engine that charges an excess adds it to
-// the granted and used credits.
-func (c *counters) countSettlement(estimate, cost escrow.Credits) {
-	c.usedTotal = saturatingAdd(c.usedTotal, min(estimate, cost))
-	c.returned = saturatingAdd(c.returned, max(0, estimate-cost))
+// the granted and used credits. If the settlement is late, the expiry has counted the estimate as used, and totals never fall.
+func (c *counters) countSettlement(estimate, cost escrow.Credits, isLate bool) {
+	if !isLate {
+		c.usedTotal = saturatingAdd(c.usedTotal, min(estimate, cost))
+		c.returned = saturatingAdd(c.returned, max(0, estimate-cost))
+	}
 	c.excess = saturatingAdd(c.excess, max(0, cost-estimate))
 }
 

@@ -79,7 +79,7 @@ var commandList = slices.Concat(
 	[]commandSpec{sequencedCommand, endSequenceCommand},
 	[]commandSpec{auditedCommand},
 	[]commandSpec{setKeysCommand, adjustKeyCommand},
-	[]commandSpec{settleCommand},
+	[]commandSpec{settleCommand, cancelReservationCommand, resolveReservationCommand},
 	regionCommands,
 	[]commandSpec{returnKeysCommand},
 	[]commandSpec{onBehalfCommand, setBoundsCommand},

@@ -21,7 +21,7 @@ const (
 	fullTable = 6000
 	// mostVisits is the number of visits of records that the test allows an entry. It is well below fullTable, so
 	// an entry that walks through one table exceeds it. Most of the visits belong to the sweep.
-	mostVisits = 5 * sweepRecords
+	mostVisits = 6 * sweepRecords
 )
 
 // workPolicies has a policy for each engine. Only the test's own clock ends their windows.
@@ -145,6 +145,7 @@ func (j workJournal) attempt(cmds ...Command) []Result {
 	}
 	if slices.Contains(cmds, Command(Sweep{})) {
 		most += 3 * EntriesPerSweep * sweepRecords // The sweep also reads the policy of each record.
+		most += j.m.rates.states.Len()             // It looks for the pending units of each rate state that it removes.
 	}
 	results := j.apply(cmds...).Results
 	j.now = j.m.now
@@ -289,6 +290,11 @@ func (j workJournal) runRootCommands() {
 	j.run(Acquire{Policy: "queue", Ticket: TicketID{0: 1}, N: 1, TTL: MinTicketTTL, Wait: true})
 	j.run(ReleaseTicket{TicketID{0: 1}})
 	j.run(&Settle{ID: j.run(estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})).Reservation.ID, Costs: []int64{2}})
+	tentative := estimated(1000, Part{Policy: "gcra", Key: "0", Cost: 1})
+	tentative.Reservation.Tentative = true
+	reservation := j.run(tentative).Reservation.ID
+	j.run(&ResolveReservation{ID: reservation, Confirm: true})
+	j.run(&CancelReservation{ID: reservation})
 	j.run(&Idempotent{Key: IdempotencyKey{0: 1}, Command: NewCheck("window", 1, "0")})
 	j.run(j.firstBatch(SequenceID{0: 1}))
 	j.run(EndSequence{SequenceID{0: 1}})

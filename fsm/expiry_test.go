@@ -150,7 +150,7 @@ func TestOverdueTicketIsNeitherRenewedNorServed(t *testing.T) {
 	}
 }
 
-func TestOverdueReservationIsNotSettled(t *testing.T) {
+func TestOverdueReservationIsSettledLate(t *testing.T) {
 	j := newJournal(t, slowSettings(DefaultSettings()), fixed("p", 10, oneHour))
 	var last string
 	for i := range 10 {

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -20,6 +21,8 @@ type idempotencyEngine struct {
 
 	// State that is derived from responses.
 	queue responseQueue // the responses' keys, earliest expiry first
+
+	current IdempotencyKey // see currentKey
 
 	// Scratch memory.
 	reply  []byte           // an encoded response
@@ -87,6 +90,19 @@ func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
 	e.queue.push(IdempotencyKey(id))
 }
 
+// currentKey returns the key of the Idempotent whose command is being executed, or zero.
+func (e *idempotencyEngine) currentKey() IdempotencyKey { return e.current }
+
+// withdrawResponse deletes the response of a command whose effects were undone, if it is still stored. order identifies that
+// command; see storedResponse.order.
+func (e *idempotencyEngine) withdrawResponse(id IdempotencyKey, order uint64) {
+	if a := e.responses.Get(id[:]); a != nil && a.order == order {
+		e.m.bounds.release(boundResponses, a.caller, int(a.weight))
+		e.responses.Delete(id[:])
+		e.queue.withdraw(id)
+	}
+}
+
 // expireResponses deletes up to maxRecords stored responses that have expired. An overdue response is still
 // replayed, which is only better for a client that retries late.
 func (e *idempotencyEngine) expireResponses(maxRecords int) {
@@ -107,6 +123,7 @@ func (e *idempotencyEngine) expireResponses(maxRecords int) {
 		e.m.bounds.release(boundResponses, a.caller, int(a.weight))
 		e.responses.Delete(id)
 		e.queue.next++
+		e.queue.skipWithdrawn()
 	}
 }
 
@@ -121,10 +138,30 @@ func (e *idempotencyEngine) nextExpiry() clock.Millis {
 // A responseQueue lists the keys of the stored responses, earliest expiry first. That is also the
 // order in which they were stored, because all responses have the same TTL.
 //
-// Invariant: list[next:] contains the key of each stored response exactly once.
+// Invariant: apart from the withdrawn elements, list[next:] contains the key of each stored response exactly once.
+// list[next] is not withdrawn.
 type responseQueue struct {
 	list []IdempotencyKey
 	next int // the responses in list[:next] have expired
+	// withdrawn says how many of the first elements of list[next:] with each key stand for responses that were withdrawn.
+	withdrawn map[IdempotencyKey]int
+}
+
+// withdraw notes that the response with the given key was deleted before its expiry.
+func (q *responseQueue) withdraw(id IdempotencyKey) {
+	if q.withdrawn == nil {
+		q.withdrawn = make(map[IdempotencyKey]int)
+	}
+	q.withdrawn[id]++
+	q.skipWithdrawn()
+}
+
+// skipWithdrawn removes the withdrawn elements from the front of the queue.
+func (q *responseQueue) skipWithdrawn() {
+	for len(q.withdrawn) > 0 && q.withdrawn[q.list[q.next]] > 0 {
+		addToSum(q.withdrawn, q.list[q.next], -1)
+		q.next++
+	}
 }
 
 // push appends a key. If the slice is full and at least half of its keys have expired, push
@@ -154,8 +191,12 @@ func (e *idempotencyEngine) rebuildQueue() {
 // checkQueue returns an error if e.queue does not match the stored responses.
 func (e *idempotencyEngine) checkQueue() error {
 	queued := make(map[IdempotencyKey]bool)
-	last := clock.Millis(0)
+	last, withdrawn := clock.Millis(0), maps.Clone(e.queue.withdrawn)
 	for _, id := range e.queue.list[e.queue.next:] {
+		if withdrawn[id] > 0 {
+			withdrawn[id]--
+			continue
+		}
 		a := e.responses.Get(id[:])
 		if a == nil || queued[id] || a.expiresAt < last {
 			return fmt.Errorf("response %x is queued twice, is out of order, or does not exist", id)

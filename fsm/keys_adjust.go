@@ -173,7 +173,7 @@ func (ops Keys) adjustCount(p *policyState, c *AdjustKey) Result {
 	}
 	unblocked := c.Kind == Reset && ops.m.penalties.liftBlock(p, []byte(c.Key))
 	if amount > 0 || unblocked {
-		ops.reportChange(p, c.Key)
+		ops.m.reportKeyChange(p, c.Key)
 	}
 	return Adjusted{Amount: amount}.asResult()
 }

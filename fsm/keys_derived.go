@@ -27,12 +27,12 @@ func (e *keyEngine) guaranteesRoom(p *policyState, key []byte, now clock.Millis)
 	return e.hasRecord(e.recordOwnerOf(p), key, now) || e.m.delegations.isDelegated(p, key)
 }
 
-// reportChange adds a key to Outcome.ChangedKeys, under the policy that its requests name, and under the
+// reportKeyChange adds a key to Outcome.ChangedKeys, under the policy that its requests name, and under the
 // other policies that share its count.
-func (ops Keys) reportChange(p *policyState, key string) {
-	ops.m.outcome.ChangedKeys = append(ops.m.outcome.ChangedKeys, ChangedKey{cmp.Or(p.WindowOf, p.Name), key})
-	for other := range ops.m.otherMembers(p) {
-		ops.m.outcome.ChangedKeys = append(ops.m.outcome.ChangedKeys, ChangedKey{other.Name, key})
+func (m *Machine) reportKeyChange(p *policyState, key string) {
+	m.outcome.ChangedKeys = append(m.outcome.ChangedKeys, ChangedKey{cmp.Or(p.WindowOf, p.Name), key})
+	for other := range m.otherMembers(p) {
+		m.outcome.ChangedKeys = append(m.outcome.ChangedKeys, ChangedKey{other.Name, key})
 	}
 }
 

@@ -171,7 +171,7 @@ func (ops Keys) setKeys(c *SetKeys) Result {
 	changed := &KeysChanged{Ignored: ignored}
 	for _, u := range updates {
 		if ops.applyUpdate(u) {
-			ops.reportChange(u.policy, u.key)
+			ops.m.reportKeyChange(u.policy, u.key)
 			changed.Count++
 		}
 	}

@@ -472,6 +472,7 @@ const (
 	tagBudgetDebt fieldTag = iota + 1
 	tagBudgetToppedUp
 	tagBudgetForgiven
+	tagBudgetRebases
 	tagBudgetDebtHasFleetLeases
 	tagBudgetOrigin
 )
@@ -481,6 +482,7 @@ func appendBudgetRecord(b []byte, key string, x *budget) []byte {
 	b = appendNumberField(b, tagBudgetDebt, x.debt())
 	b = appendNumberField(b, tagBudgetToppedUp, x.adjustments().ToppedUp)
 	b = appendNumberField(b, tagBudgetForgiven, x.adjustments().Forgiven)
+	b = appendNumberField(b, tagBudgetRebases, x.adjustments().Rebases)
 	b = appendFlagField(b, tagBudgetDebtHasFleetLeases, x.debtHasFleetLeases)
 	return appendNumberField(b, tagBudgetOrigin, x.origin())
 }
@@ -498,7 +500,10 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 		return escrow.Credits(r.numberField(tag, uint64(escrow.MaxCredits)))
 	}
 	debt := credits(tagBudgetDebt)
-	b.setCorrections(corrections{debt, escrow.Adjustments{ToppedUp: credits(tagBudgetToppedUp), Forgiven: credits(tagBudgetForgiven)}})
+	b.setCorrections(corrections{debt, escrow.Adjustments{
+		ToppedUp: credits(tagBudgetToppedUp), Forgiven: credits(tagBudgetForgiven),
+		Rebases: uint32(r.numberField(tagBudgetRebases, math.MaxUint32)),
+	}})
 	b.debtHasFleetLeases = r.hasField(tagBudgetDebtHasFleetLeases)
 	b.setOrigin(clock.Millis(r.numberField(tagBudgetOrigin, uint64(clock.MaxInstant))))
 	return key, b

@@ -89,6 +89,7 @@ func (b *budget) rebase(sums *counters, from *supply, reserved escrow.Credits) {
 	}
 	taken, _ := b.WithoutHolder()
 	a.Forgiven -= b.uncount(sums, min(a.Forgiven, max(0, taken+b.debt()-reserved)))
+	a.Rebases++
 	b.setCorrections(corrections{b.debt(), a})
 }
 

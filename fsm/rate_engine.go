@@ -168,7 +168,7 @@ func (e *rateEngine) stateForTest(x *part, r keyRate, now clock.Millis) (*strate
 // count implements counter. An estimate becomes pending if it can.
 func (e *rateEngine) count(x *part) {
 	p := x.policy
-	if x.estimated > 0 && e.canReserve(x) {
+	if x.heldCost() > 0 && e.canReserve(x) {
 		e.reservePart(x)
 		return
 	}
@@ -205,7 +205,10 @@ func (e *rateEngine) countNewKey(x *part, r keyRate) {
 	r.addCost(x, &e.initial, e.m.now)
 	p.explainDenial(&x.Decision, nil, isEstimated, e.m.now)
 	switch {
-	case x.getsRecord || e.pendingOf(p, x.key) != nil:
+	case e.pendingOf(p, x.key) != nil: // The key already has its place, so applyMaxKeys has not counted it for the sweep.
+		e.m.newKeys++
+		fallthrough
+	case x.getsRecord:
 		c := &rateState{State: e.initial, policy: p.statesID}
 		e.addState(p, &x.resolvedKey, c, c.removableAt())
 	case x.overflows && p.sketchesOverflow():

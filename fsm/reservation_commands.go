@@ -44,10 +44,14 @@ func (e *reservationEngine) checkParts(requested []requestedPart, parts []part) 
 		if p.Strategy == policy.LeakyBucket && x.estimated > 0 {
 			return fmt.Errorf("policy: %q is a leaky bucket, under which an estimate is %w: mark the part as final", p.Name, ErrUnsupported)
 		}
+		if p.Strategy == policy.LeakyBucket && x.heldCost() > 0 {
+			return fmt.Errorf("policy: %q is a leaky bucket of this region, which cannot take a turn back, so a reservation together "+
+				"with policies of the root is %w: check it separately", p.Name, ErrUnsupported)
+		}
 	}
 	holds := 0
 	for i := range requested {
-		if q := &requested[i]; !q.policy.inherited && parts[q.merged].estimated > 0 {
+		if q := &requested[i]; !q.policy.inherited && parts[q.merged].heldCost() > 0 {
 			holds += 1 + len(q.policy.windows)
 		}
 	}
@@ -61,41 +65,50 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 	for i := range requested {
 		q := &requested[i]
 		r.estimates[i] = q.cost
-		if q.isEstimate {
-			continue
+		if !q.isEstimate {
+			r.final |= 1 << i
 		}
-		r.final |= 1 << i
 		if parts[q.merged].isCounted {
 			r.charged[i] = q.cost
 		}
 	}
 	for i := range parts {
 		x := &parts[i]
-		if x.estimated == 0 || !x.isCounted {
+		if x.heldCost() == 0 || !x.isCounted {
 			continue
 		}
 		count := e.countOf(x.policy, x.key, e.m.now)
-		x.policy.Counters.countReservation(escrow.Credits(x.estimated))
+		x.policy.Counters.countReservation(escrow.Credits(x.heldCost()))
 		for j := range requested {
-			if requested[j].isEstimate && requested[j].merged == x.owner {
-				r.holds = append(r.holds, hold{j, x.policy.Name, x.requested, count, x.isPending || count.window != 0})
+			if q := &requested[j]; q.merged == x.owner && (q.isEstimate || c.Tentative && q.cost > 0) {
+				r.holds = append(r.holds, hold{
+					part: j, policy: x.policy.Name, requested: x.requested, count: count, refundable: x.isPending || count.window != 0,
+				})
 			}
 		}
+	}
+	expiresAt := r.deadline
+	if c.Tentative {
+		r.tentative = &tentativeTerms{ttl: c.TTL, response: e.m.idempotency.currentKey()}
+		r.deadline = min(e.m.now+tentativeTTL, clock.MaxInstant)
 	}
 	r.caller = e.m.bounds.take(boundReservations, r.weight())
 	number := e.m.index<<positionBits | uint64(e.m.position)
 	e.reservations.Put(reservationKey(number), r)
 	e.schedule(number, r)
 	e.countHolds(r, 1)
-	return &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: r.deadline}
+	return &Reservation{ID: e.idOf(number, c.Nonce), ExpiresAt: expiresAt}
 }
 
 // Settle is the command that ends a reservation with the real costs of its request. A cost below
 // its estimate gives the difference back. A cost above it is charged in full, even beyond the
 // limit. Under a policy with windows, both apply only while the window of the reservation lasts.
 //
-// A repeat with the same costs changes nothing, and neither does a Settle after the reservation has
-// expired; see Result.Settlement. The command is refused with ErrUnknownReservation, with
+// After the expiry, the first Settle corrects only the counts with windows, and does not give back what
+// resets and refunds may have given back since.
+//
+// A repeat with the same costs changes nothing, and neither does a Settle after the reservation was
+// canceled; see Result.Settlement. The command is refused with ErrUnknownReservation, with
 // ErrSettled if the reservation was settled with other costs, with ErrForward in a region that has
 // not made the reservation, or with a FieldError if the costs do not match the parts.
 type Settle struct {
@@ -110,15 +123,15 @@ type Settle struct {
 	DryRun bool
 }
 
-// A Settlement is the response to a Settle.
+// A Settlement is the response to a Settle or a CancelReservation.
 type Settlement struct {
-	// Repeated is true if the reservation had already been settled with the same costs. Late is
-	// true if it had expired, and was therefore charged its estimates.
-	Repeated, Late bool
+	// Repeated is true if the reservation had already been settled with the same costs, or had been canceled. Late is
+	// true if it had expired before that. Canceled is true if it was canceled instead of settled.
+	Repeated, Late, Canceled bool
 	// Costs has what each part was charged in the end, and must not be modified. That is the real cost, except that it is
-	// the estimate if the window of the reservation has ended, 0 for a part in shadow mode that did not fit, and less than
-	// the real cost if the strategy has capped the debt. Under several windows, it is the largest amount in any of them.
-	// After a dry run, Costs has the real costs.
+	// the estimate if none of the part's counts could be corrected, 0 for a part in shadow mode that did not fit, and less than
+	// the real cost if the strategy has capped the debt. It includes the units that resets and refunds have forgiven. Under
+	// several windows, it is the largest amount in those that could be corrected. After a dry run, Costs has the real costs.
 	Costs []int64
 }
 
@@ -137,8 +150,13 @@ func (c *Settle) Validate() error {
 			return fieldError("cost", cost, "0 to %d", int64(strategy.MaxCost))
 		}
 	}
-	if c.ID == "" || len(c.ID) > MaxLeaseIDLen {
-		return unknownReservation(c.ID, malformedID)
+	return checkReservationID(c.ID)
+}
+
+// checkReservationID returns an error if id is empty or too long for the log.
+func checkReservationID(id string) error {
+	if id == "" || len(id) > MaxLeaseIDLen {
+		return unknownReservation(id, malformedID)
 	}
 	return nil
 }
@@ -162,36 +180,42 @@ var settleCommand = newCommandSpec(KindSettle, (*reader).settle, asCommand, func
 
 // settle executes a Settle.
 func (e *reservationEngine) settle(c *Settle) (*Settlement, error) {
-	number, r, err := e.find(c.ID, c.Owner)
+	number, r, err := e.findConfirmed(c.ID)
 	if err := cmp.Or(c.Validate(), err); err != nil {
 		return nil, err
 	}
-	if r.state == reservationExpired {
-		return &Settlement{Late: true, Costs: r.charged}, nil
-	}
 	costs, err := r.costsOfParts(c.Costs)
 	switch {
+	case r.owner != c.Owner:
+		return nil, unknownReservation(c.ID, "it belongs to another caller")
 	case r.state == reservationSettled && (err != nil || !slices.Equal(costs, r.estimates)):
-		return nil, fmt.Errorf("id: %q: %w: they were %v", c.ID, ErrSettled, r.estimates)
-	case r.state == reservationSettled:
-		return &Settlement{Repeated: true, Costs: r.charged}, nil
+		return nil, r.settledError(c.ID)
+	case r.isClosed():
+		return r.repeatSettlement(), nil
 	case err != nil:
 		return nil, err
-	}
-	if c.DryRun {
+	case c.DryRun:
 		return &Settlement{Costs: costs}, nil
 	}
-	e.end(number, r, reservationSettled, costs, e.m.now)
-	return &Settlement{Costs: r.charged}, nil
+	return e.closeWith(number, r, reservationSettled, costs), nil
+}
+
+// settledError returns the error for a command that contradicts the settlement of r, which has the given ID.
+func (r *reservation) settledError(id string) error {
+	return fmt.Errorf("id: %q: %w: they were %v", id, ErrSettled, r.estimates)
+}
+
+// repeatSettlement returns the response to a command that finds r closed.
+func (r *reservation) repeatSettlement() *Settlement {
+	return &Settlement{Repeated: true, Late: r.hasExpired, Canceled: r.state == reservationCanceled, Costs: r.charged}
 }
 
 // costsOfParts returns one real cost for each part, given Settle.Costs.
 func (r *reservation) costsOfParts(given []int64) ([]int64, error) {
-	isFinal := func(i int) bool { return r.final&(1<<i) != 0 }
 	costs := slices.Clone(r.estimates)
 	if len(given) == len(costs) && len(given) > 1 {
 		for i := range costs {
-			if isFinal(i) && given[i] != costs[i] {
+			if r.isFinal(i) && given[i] != costs[i] {
 				return nil, fieldError(fmt.Sprintf("costs[%d]", i), given[i], "%d, because the part is final", costs[i])
 			}
 		}
@@ -203,7 +227,7 @@ func (r *reservation) costsOfParts(given []int64) ([]int64, error) {
 	first := -1 // the first part that is not final
 	for i := range costs {
 		switch {
-		case isFinal(i):
+		case r.isFinal(i):
 			continue
 		case first < 0:
 			first = i
@@ -213,4 +237,39 @@ func (r *reservation) costsOfParts(given []int64) ([]int64, error) {
 		costs[i] = given[0]
 	}
 	return costs, nil
+}
+
+// CancelReservation is the command with which an operator settles all estimates of any caller's reservation for 0. Final parts stay
+// charged. It has the Result and the errors of a Settle, and a repeat changes nothing.
+type CancelReservation struct{ ID string }
+
+func (*CancelReservation) kind() Kind { return KindCancelReservation }
+
+// Validate returns an error if the ID is out of range.
+func (c *CancelReservation) Validate() error { return checkReservationID(c.ID) }
+
+func (c *CancelReservation) append(b []byte) []byte { return appendString(b, c.ID) }
+
+func (r *reader) cancelReservation() *CancelReservation {
+	return &CancelReservation{ID: string(r.leaseID())}
+}
+
+var cancelReservationCommand = allowAudited(newCommandSpec(KindCancelReservation, (*reader).cancelReservation, asCommand,
+	func(m *Machine, c *CancelReservation) Result {
+		settlement, err := m.reservations.cancel(c.ID)
+		return Result{Err: err, ResultDetails: ResultDetails{Settlement: settlement}}
+	}))
+
+// cancel executes a CancelReservation.
+func (e *reservationEngine) cancel(id string) (*Settlement, error) {
+	number, r, err := e.findConfirmed(id)
+	switch {
+	case err != nil:
+		return nil, err
+	case r.state == reservationSettled:
+		return nil, r.settledError(id)
+	case r.state == reservationCanceled:
+		return r.repeatSettlement(), nil
+	}
+	return e.closeWith(number, r, reservationCanceled, make([]int64, len(r.estimates))), nil
 }

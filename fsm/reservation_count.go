@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"slices"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/internal/mutant"
@@ -89,28 +91,111 @@ func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 	d.Contract.RetryAfter = 0
 }
 
-// settleHold replaces the estimate of a hold by the real cost, at the instant at, and returns how many units the hold has
-// been charged in the end. It changes no count if that is gone, because its window has ended or its policy has changed.
-func (e *reservationEngine) settleHold(h *hold, estimate, cost escrow.Credits, at clock.Millis) (charged escrow.Credits) {
-	p := e.m.policies.Edit([]byte(h.policy))
+// mayCorrect reports whether a settlement may still change the count of a key. Only the root could apply it, so such a key
+// is not delegated.
+func (e *reservationEngine) mayCorrect(p *policyState, key []byte) bool {
+	id := e.countOf(p, key, e.m.now)
+	return e.reserved[id] != 0 || e.correctable[id] != 0
+}
+
+// hasCount reports whether the count of a hold still exists. It is gone once its window has ended or its policy has begun to count
+// anew. p is the policy of the hold, or nil. hasCount may run on a View.
+func (e *reservationEngine) hasCount(p *policyState, h *hold) bool {
 	if p == nil || p.deleted {
-		return estimate
+		return false
 	}
-	k := new(e.m.resolveKey(p, []byte(h.count.key), h.requested, e.m.now))
-	p.Counters.countSettlement(estimate, cost)
-	switch current := e.countOf(p, k.key, e.m.now); {
-	case !h.refundable:
-	case current != h.count && (current.window == 0 || !mutant.Active(mutant.RefundInNextWindow)):
-		return estimate
-	case h.count.window == 0:
+	current := e.countOf(p, []byte(h.count.key), e.m.now)
+	return current == h.count || current.window != 0 && mutant.Active(mutant.RefundInNextWindow)
+}
+
+// outlastsExpiry reports whether a late settlement could correct a hold now. Without windows it cannot, because the strategy may
+// already have replenished the estimate, and would give it back twice.
+func (e *reservationEngine) outlastsExpiry(p *policyState, h *hold) bool {
+	return h.refundable && h.count.window != 0 && e.hasCount(p, h)
+}
+
+// keyOf returns the key of a hold under its policy p.
+func (e *reservationEngine) keyOf(p *policyState, h *hold) *resolvedKey {
+	return new(e.m.resolveKey(p, []byte(h.count.key), h.requested, e.m.now))
+}
+
+// usageOf returns the usage that the counter has for a key, also during a recovery hold.
+func (e *reservationEngine) usageOf(p *policyState, k *resolvedKey) KeyUsage {
+	if p.isOnHold(nil, e.m.now) {
+		p = p.withoutHold(e.m.now)
+	}
+	return e.m.counterOf(p).usageOf(p, k, e.m.now)
+}
+
+// markExpired prepares the hold of a reservation that has just expired for a late settlement.
+func (e *reservationEngine) markExpired(p *policyState, h *hold) {
+	h.refundable = e.outlastsExpiry(p, h)
+	if h.refundable {
+		u := e.usageOf(p, e.keyOf(p, h))
+		h.forgiven, h.rebases = min(u.Forgiven, escrow.MaxCredits), u.Rebases
+	}
+}
+
+// forgivenSinceExpiry returns the most that resets and refunds have given back of an expired hold, whose count has the adjustments a.
+func (h *hold) forgivenSinceExpiry(a escrow.Adjustments) escrow.Credits {
+	if a.Rebases != h.rebases || a.Forgiven < h.forgiven || a.Forgiven >= escrow.MaxCredits {
+		return escrow.MaxCredits
+	}
+	return a.Forgiven - h.forgiven
+}
+
+// settleHolds replaces the estimates in some holds of r by the real costs of their parts, at the instant at, and updates r.charged.
+func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []int64, at clock.Millis) {
+	r.charged = slices.Clone(r.charged)
+	var isCorrected [MaxParts]bool
+	for i := range holds {
+		h := &holds[i]
+		estimate, cost := escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part])
+		p := e.m.policies.Edit([]byte(h.policy))
+		if p != nil && !p.deleted {
+			p.Counters.countSettlement(estimate, cost, r.hasExpired)
+		}
+		var charged escrow.Credits
+		switch {
+		case !r.hasExpired && e.hasCount(p, h):
+			charged = e.settleHold(p, h, estimate, cost, at)
+		case r.hasExpired && e.outlastsExpiry(p, h):
+			charged = e.settleExpiredHold(p, h, estimate, cost)
+		default:
+			continue
+		}
+		if !isCorrected[h.part] || int64(charged) > r.charged[h.part] {
+			r.charged[h.part], isCorrected[h.part] = int64(charged), true
+		}
+	}
+}
+
+// settleHold replaces the estimate of a hold, whose count must exist, by the real cost at the instant at. It returns how many
+// units the hold has been charged in the end.
+func (e *reservationEngine) settleHold(p *policyState, h *hold, estimate, cost escrow.Credits, at clock.Millis) (charged escrow.Credits) {
+	k := e.keyOf(p, h)
+	switch {
+	case h.refundable && h.count.window == 0:
 		return e.m.rates.settleReserved(p, k, estimate, cost, at)
-	case cost < estimate:
+	case h.refundable && cost < estimate:
 		e.m.keyCounterOf(p).(windowCounter).giveBack(p, k, estimate-cost)
 		return cost
-	}
-	if cost > estimate && !p.inherited && p.Serves(policy.Charge) {
+	case cost > estimate && !p.inherited && p.Serves(policy.Charge):
+		before := e.usageOf(p, k).Used // The counter may cap the debt.
 		e.m.countIncurred(p, k, cost-estimate)
-		return cost
+		return min(cost, estimate+max(0, e.usageOf(p, k).Used-before))
 	}
 	return estimate
+}
+
+// settleExpiredHold is like settleHold after the expiry, which has made the estimate ordinary usage. A reset or a refund does not
+// say whose units it gives back, so all that was forgiven since is taken to have been a part of this estimate.
+func (e *reservationEngine) settleExpiredHold(p *policyState, h *hold, estimate, cost escrow.Credits) (charged escrow.Credits) {
+	if cost < estimate {
+		cost = min(estimate, cost+h.forgivenSinceExpiry(e.usageOf(p, e.keyOf(p, h)).Adjustments))
+	}
+	if cost < estimate { // Denials since the expiry have had the reason LIMIT, which nodes and edges repeat.
+		e.m.reportKeyChange(p, h.count.key)
+	}
+	return e.settleHold(p, h, estimate, cost, e.m.now)
 }

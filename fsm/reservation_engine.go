@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"strings"
 
@@ -22,8 +23,8 @@ import (
 
 // reservationEngine keeps reservations: estimated costs that were set aside, and that a Settle corrects
 // later. The units are counted by the engines of the parts' policies; see reservation_count.go. This engine
-// knows which units belong to which reservation, and ends each reservation exactly once, by its settlement
-// or by its expiry.
+// knows which units belong to which reservation, and ends each reservation exactly once, by its settlement,
+// its cancellation or its expiry. After an expiry, one settlement or cancellation can still correct the counts with windows.
 type reservationEngine struct {
 	m *Machine // nil in a View
 
@@ -35,6 +36,8 @@ type reservationEngine struct {
 	deadlines expiryQueue[uint64]
 	// reserved is the sum of the estimates that open reservations hold in each count.
 	reserved map[countID]escrow.Credits
+	// correctable is the number of refundable holds that expired reservations have in each count.
+	correctable map[countID]int
 	// open counts the open reservations that have an estimate under each policy.
 	open map[string]int
 	// ended holds the numbers of each caller's ended reservations, in the same order. No heap is empty.
@@ -44,7 +47,7 @@ type reservationEngine struct {
 func newReservationEngine(m *Machine) reservationEngine {
 	return reservationEngine{
 		m: m, deadlines: newExpiryQueue(cmp.Compare[uint64]), reserved: make(map[countID]escrow.Credits), open: make(map[string]int),
-		ended: make(map[bound.Owner]*deadline.Heap[clock.Millis, uint64]),
+		ended: make(map[bound.Owner]*deadline.Heap[clock.Millis, uint64]), correctable: make(map[countID]int),
 	}
 }
 
@@ -52,7 +55,7 @@ func newReservationEngine(m *Machine) reservationEngine {
 const (
 	MaxReservationTTL clock.Millis = 3_600_000
 	// ReservationRetention is how long a reservation is remembered after it has ended, so that a
-	// repeated or late Settle is recognized.
+	// repeated Settle is recognized, and a late one can correct the estimates.
 	ReservationRetention clock.Millis = 600_000
 )
 
@@ -63,6 +66,7 @@ const (
 	reservationOpen reservationState = iota
 	reservationSettled
 	reservationExpired
+	reservationCanceled
 )
 
 // A reservation is the record of one admitted Charge with ReservationTerms.
@@ -71,12 +75,11 @@ type reservation struct {
 	// charged at once. Both stay after a settlement, and estimates then holds the settled costs.
 	estimates []int64
 	final     uint64
-	// charged has what each part was charged: the largest amount in any of its counts. While the reservation is
-	// open, that is 0 for a part with an estimate.
+	// charged has what each part was charged; see Settlement.Costs. An estimate counts as charged until it is corrected.
 	charged []int64
 	// holds lists the counts in which the reservation has set units aside. It is nil once the
-	// reservation has ended. No slice is ever modified in place, so copies of the record share
-	// them.
+	// reservation is settled or canceled. No slice is ever modified in place, so copies of the
+	// record share them.
 	holds []hold
 	// owner is ReservationTerms.Owner, and caller is the caller against whose part of a bound the record counts.
 	owner  string
@@ -86,6 +89,10 @@ type reservation struct {
 	// cluster clock.
 	deadline clock.Millis
 	state    reservationState
+	// hasExpired is true from the expiry on, also after a late settlement or cancellation.
+	hasExpired bool
+	// tentative is nil unless the reservation is open and awaits its confirmation. It is never modified.
+	tentative *tentativeTerms
 }
 
 // A hold is the estimate of one part of a reservation in one count. A part under a policy with several
@@ -95,13 +102,24 @@ type hold struct {
 	policy    string
 	requested policy.Requested
 	count     countID
-	// refundable is false if the units could not be told apart from others, as in a sketch. They
-	// are charged.
+	// refundable is false if the units are charged for good. That is so if they have saturated the pending units of an unlimited
+	// key, and after the expiry unless they count in a window.
 	refundable bool
+	// forgiven and rebases are those of the count's escrow.Adjustments at the expiry, and 0 before it.
+	forgiven escrow.Credits
+	rebases  uint32
 }
 
 // weight returns how much the record counts against its bound. Its memory grows with its holds.
 func (r *reservation) weight() int { return max(1, len(r.holds)) }
+
+// isClosed reports whether the reservation was settled or canceled, so that its charges never change again.
+func (r *reservation) isClosed() bool {
+	return r.state == reservationSettled || r.state == reservationCanceled
+}
+
+// isFinal reports whether the part with index i has no estimate.
+func (r *reservation) isFinal(i int) bool { return r.final&(1<<i) != 0 }
 
 // boundOf returns the bound against which the record counts.
 func (r *reservation) boundOf() boundID {
@@ -124,17 +142,17 @@ var reservationTable = tableSpec[reservation]{
 		b = append(append(append(b, key...), r.nonce[:]...), byte(r.state))
 		b = appendCaller(appendString(appendNumbers(b, r.final, uint64(r.deadline)), r.owner), r.caller)
 		b = appendList(b, r.estimates, func(b []byte, n *int64) []byte { return appendNumbers(b, *n) })
-		b = appendNumbers(b, r.charged...)
+		b = appendTentative(appendBool(appendNumbers(b, r.charged...), r.hasExpired), r.tentative)
 		return appendStructs(b, r.holds, func(b []byte, h *hold) []byte {
 			b = appendRequested(appendString(appendNumbers(b, h.part), h.policy), h.requested)
 			b = appendNumbers(appendString(appendString(b, h.count.table), h.count.key), h.count.window)
-			return appendBool(b, h.refundable)
+			return appendNumbers(appendBool(b, h.refundable), uint64(h.forgiven), uint64(h.rebases))
 		})
 	},
 	read: func(_ *loader, r *reader) ([]byte, *reservation) {
 		key := r.fixed(8)
 		x := &reservation{
-			nonce: r.nonce(), state: reservationState(r.count(uint64(reservationExpired))),
+			nonce: r.nonce(), state: reservationState(r.count(uint64(reservationCanceled))),
 			final: r.uvarint(), deadline: clock.Millis(r.count(uint64(clock.MaxInstant + MaxReservationTTL))),
 			owner: r.string(bound.MaxOwnerLen), caller: r.caller(),
 			estimates: readList(r, MaxParts, func(r *reader) int64 { return int64(r.credits()) }),
@@ -142,18 +160,20 @@ var reservationTable = tableSpec[reservation]{
 		for range x.estimates {
 			x.charged = append(x.charged, int64(r.credits()))
 		}
+		x.hasExpired, x.tentative = r.bool(), r.tentativeTerms()
 		x.holds = readStructs(r, maxRecord, func(r *reader) hold {
 			return hold{
 				part: int(r.count(MaxParts)), policy: r.policyName(), requested: r.requested(),
 				count:      countID{table: r.string(maxRecord), key: string(r.key()), window: r.millis()},
-				refundable: r.bool(),
+				refundable: r.bool(), forgiven: r.credits(), rebases: uint32(r.count(math.MaxUint32)),
 			}
 		})
 		return key, x
 	},
 	validate: func(_ *Machine, key string, r *reservation) error {
 		isOutOfRange := func(h hold) bool { return h.part >= len(r.estimates) }
-		if len(r.estimates) == 0 || r.state != reservationOpen && r.holds != nil || slices.ContainsFunc(r.holds, isOutOfRange) {
+		if len(r.estimates) == 0 || r.isClosed() && r.holds != nil || r.state != reservationOpen && r.tentative != nil ||
+			slices.ContainsFunc(r.holds, isOutOfRange) {
 			return fmt.Errorf("reservation %x in state %d has %d parts and the holds %+v", key, r.state, len(r.estimates), r.holds)
 		}
 		return nil
@@ -174,6 +194,7 @@ func (e *reservationEngine) rebuild() {
 	e.deadlines = newExpiryQueue(cmp.Compare[uint64])
 	clear(e.reserved)
 	clear(e.open)
+	clear(e.correctable)
 	clear(e.ended)
 	for key, r := range e.reservations.All() {
 		e.schedule(binary.BigEndian.Uint64([]byte(key)), r)
@@ -202,25 +223,40 @@ func (e *reservationEngine) shiftDeadlines(step clock.Millis) {
 }
 
 // countHolds adds the holds of r to the sums if sign is 1, and subtracts them if it is -1.
-func (e *reservationEngine) countHolds(r *reservation, sign escrow.Credits) {
-	add := func(id countID, n escrow.Credits) {
-		e.reserved[id] += n
-		if e.reserved[id] == 0 {
-			delete(e.reserved, id)
-		}
-	}
+func (e *reservationEngine) countHolds(r *reservation, sign int) {
 	for i, h := range r.holds {
-		if r.isFirstOfPolicy(i) {
-			e.open[h.policy] += int(sign)
-			if e.open[h.policy] == 0 {
-				delete(e.open, h.policy)
-			}
+		if r.state == reservationOpen && r.isFirstOfPolicy(i) {
+			addToSum(e.open, h.policy, sign)
 		}
-		if h.refundable {
-			add(h.count, sign*escrow.Credits(r.estimates[h.part]))
-			add(h.count.ofAllKeys(), sign*escrow.Credits(r.estimates[h.part]))
+		switch units := escrow.Credits(int64(sign) * r.estimates[h.part]); {
+		case !h.refundable:
+		case r.state == reservationOpen:
+			addToSum(e.reserved, h.count, units)
+			addToSum(e.reserved, h.count.ofAllKeys(), units)
+		default:
+			addToSum(e.correctable, h.count, sign)
 		}
 	}
+}
+
+// addToSum adds n to the sum of a key, and removes a sum that becomes 0.
+func addToSum[K comparable, N int | escrow.Credits](sums map[K]N, key K, n N) {
+	sums[key] += n
+	if sums[key] == 0 {
+		delete(sums, key)
+	}
+}
+
+// countRecord adds r to the sums and to its bound.
+func (e *reservationEngine) countRecord(r *reservation) {
+	e.countHolds(r, 1)
+	e.m.bounds.add(charge{r.boundOf(), r.caller, r.weight()})
+}
+
+// uncountRecord is the reverse of countRecord. It must precede each change of the state or the holds of r.
+func (e *reservationEngine) uncountRecord(r *reservation) {
+	e.countHolds(r, -1)
+	e.m.bounds.release(r.boundOf(), r.caller, r.weight())
 }
 
 // clusterTag returns the first part of the IDs of a cluster's reservations. It tells a region that an ID
@@ -232,13 +268,15 @@ func clusterTag(clusterID string) string {
 // IsForeignReservation reports whether id names a reservation of another cluster than the one with
 // the given ID. It reports false if id is malformed or clusterID is empty.
 func IsForeignReservation(id, clusterID string) bool {
-	tag, rest, _ := strings.Cut(id, "-")
-	_, _, ok := parseLeaseID([]byte(rest))
-	own := clusterTag(clusterID)
-	return ok && clusterID != "" && len(tag) == len(own) && tag != own
+	_, _, ok := parseReservationID(id)
+	return ok && clusterID != "" && !strings.HasPrefix(id, clusterTag(clusterID))
 }
 
-const malformedID = "this is not the form of a reservation's id"
+// These are reasons for ErrUnknownReservation.
+const (
+	malformedID   = "this is not the form of a reservation's id"
+	notRemembered = "it was never made, has ended long ago, or was lost in a recovery"
+)
 
 func unknownReservation(id, why string) error {
 	return fmt.Errorf("id: %q: %w: %s", abbreviate(id), ErrUnknownReservation, why)
@@ -249,31 +287,38 @@ func (e *reservationEngine) idOf(number uint64, nonce [16]byte) string {
 	return clusterTag(e.m.clusterID) + "-" + leaseID(number, nonce)
 }
 
-// find returns the number and the record, for writing, of the reservation with the given ID. It fails with
+// lookUp returns the number and the record, for reading, of the reservation with the given ID. It fails with
 // ErrForward if this cluster is a region and the ID belongs to another cluster, and otherwise with
-// ErrUnknownReservation. It expires a reservation that is overdue.
-func (e *reservationEngine) find(id, owner string) (uint64, *reservation, error) {
-	unknown := func(why string) (uint64, *reservation, error) { return 0, nil, unknownReservation(id, why) }
-	tag, rest, _ := strings.Cut(id, "-")
-	number, nonce, ok := parseLeaseID([]byte(rest))
-	switch own := clusterTag(e.m.clusterID); {
-	case !ok || len(tag) != len(own):
-		return unknown(malformedID)
-	case tag != own && e.m.regions.hasParent():
+// ErrUnknownReservation.
+func (e *reservationEngine) lookUp(id string) (uint64, *reservation, error) {
+	number, nonce, ok := parseReservationID(id)
+	isForeign := !strings.HasPrefix(id, clusterTag(e.m.clusterID))
+	switch r := e.reservations.Get(reservationKey(number)); {
+	case !ok:
+		return 0, nil, unknownReservation(id, malformedID)
+	case isForeign && e.m.regions.hasParent():
 		return 0, nil, fmt.Errorf("id: %w", ErrForward)
-	case tag != own:
-		return unknown("it belongs to another cluster")
+	case isForeign:
+		return 0, nil, unknownReservation(id, "it belongs to another cluster")
+	case r == nil || r.nonce != nonce:
+		return 0, nil, unknownReservation(id, notRemembered)
+	default:
+		return number, r, nil
 	}
-	r := e.reservations.Edit(reservationKey(number))
-	if r != nil && r.state == reservationOpen && r.deadline <= e.m.now {
-		e.expire(number, r)
-		r = e.reservations.Edit(reservationKey(number))
+}
+
+// find is like lookUp, but returns the record for writing. It expires a reservation that is overdue.
+func (e *reservationEngine) find(id string) (uint64, *reservation, error) {
+	number, r, err := e.lookUp(id)
+	if err != nil {
+		return 0, nil, err
 	}
-	switch {
-	case r == nil || r.nonce != nonce || r.deadline <= e.m.now:
-		return unknown("it was never made, has ended long ago, or was lost in a recovery")
-	case r.owner != owner:
-		return unknown("it belongs to another caller")
+	if r.state == reservationOpen && r.deadline <= e.m.now {
+		e.expire(number, e.reservations.Edit(reservationKey(number)))
+	}
+	r = e.reservations.Edit(reservationKey(number))
+	if r == nil || r.deadline <= e.m.now {
+		return 0, nil, unknownReservation(id, notRemembered)
 	}
 	return number, r, nil
 }
@@ -300,51 +345,69 @@ func (e *reservationEngine) expireReservations(maxRecords int) {
 	e.m.rates.expireLeases(e.m.now, leases)
 }
 
-// expire charges the estimates of an open reservation at the instant of its expiry.
+// expire charges the estimates of an open reservation at the instant of its expiry. A tentative one is abandoned instead.
 func (e *reservationEngine) expire(number uint64, r *reservation) {
-	e.end(number, r, reservationExpired, r.estimates, r.deadline)
-}
-
-// end ends the open reservation r at the instant at, with one real cost for each part. It keeps the
-// record for ReservationRetention. If the caller has no room for it, it replaces the caller's
-// oldest ended reservation.
-func (e *reservationEngine) end(number uint64, r *reservation, state reservationState, costs []int64, at clock.Millis) {
-	if state == reservationExpired && mutant.Active(mutant.ExpiredReservationFree) {
+	if r.tentative != nil {
+		e.abandon(number, r)
+		return
+	}
+	costs := r.estimates
+	if mutant.Active(mutant.ExpiredReservationFree) {
 		costs = make([]int64, len(costs))
 	}
-	e.countHolds(r, -1)
-	r.charged = slices.Clone(r.charged)
+	e.uncountRecord(r)
+	e.settleHolds(r, r.holds, costs, r.deadline)
+	r.state, r.hasExpired, r.holds = reservationExpired, true, slices.Clone(r.holds)
 	for i := range r.holds {
-		h := &r.holds[i]
-		charged := e.settleHold(h, escrow.Credits(r.estimates[h.part]), escrow.Credits(costs[h.part]), at)
-		r.charged[h.part] = max(r.charged[h.part], int64(charged))
-		if p := e.m.policies.Edit([]byte(h.policy)); p != nil && state == reservationExpired && r.isFirstOfPolicy(i) {
+		p := e.m.policies.Edit([]byte(r.holds[i].policy))
+		e.markExpired(p, &r.holds[i])
+		if p != nil && r.isFirstOfPolicy(i) {
 			p.Counters.expiredReservations++
 		}
 	}
-	if state == reservationSettled && mutant.Active(mutant.RefundedTwice) {
-		e.countHolds(r, 1)
-		return
+	e.retain(number, r, r.deadline)
+}
+
+// closeWith settles or cancels an open or expired reservation, with one real cost for each part.
+func (e *reservationEngine) closeWith(number uint64, r *reservation, state reservationState, costs []int64) *Settlement {
+	e.uncountRecord(r)
+	e.settleHolds(r, r.holds, costs, e.m.now)
+	s := &Settlement{Late: r.hasExpired, Canceled: state == reservationCanceled, Costs: r.charged}
+	if !mutant.Active(mutant.RefundedTwice) {
+		r.state, r.estimates, r.holds = state, costs, nil
 	}
-	e.m.bounds.release(r.boundOf(), r.caller, r.weight())
-	r.state, r.estimates, r.holds, r.deadline = state, costs, nil, min(at+ReservationRetention, clock.MaxInstant)
-	hasRoom := e.m.bounds.ownerHasRoom(boundEndedReservations, r.caller)
-	e.m.bounds.add(charge{boundEndedReservations, r.caller, 1})
+	if r.hasExpired || mutant.Active(mutant.RefundedTwice) {
+		e.countRecord(r)
+	} else {
+		e.retain(number, r, e.m.now)
+	}
+	return s
+}
+
+// retain keeps the uncounted record of a reservation that has ended at the given instant for ReservationRetention. If the caller has no
+// room for it, it replaces the caller's oldest ended reservations. r is invalid afterwards.
+func (e *reservationEngine) retain(number uint64, r *reservation, endedAt clock.Millis) {
+	r.deadline = min(endedAt+ReservationRetention, clock.MaxInstant)
+	caller, missing := r.caller, r.weight()-max(0, e.m.bounds.roomOf(boundEndedReservations, r.caller))
+	e.countRecord(r)
 	e.schedule(number, r)
-	if !hasRoom {
-		e.forgetOldest(r.caller)
+	for missing > 0 {
+		missing -= e.forgetOldest(caller)
 	}
 }
 
-// forgetOldest removes the record of the caller's ended reservation with the earliest deadline.
-func (e *reservationEngine) forgetOldest(caller bound.Owner) {
+// forgetOldest removes the record of the caller's ended reservation with the earliest deadline, and returns its weight.
+func (e *reservationEngine) forgetOldest(caller bound.Owner) (weight int) {
 	_, number := e.ended[caller].Pop()
 	if e.ended[caller].Len() == 0 {
 		delete(e.ended, caller)
 	}
-	e.m.bounds.release(boundEndedReservations, caller, 1)
+	r := e.reservations.Get(reservationKey(number))
+	weight = r.weight()
+	e.uncountRecord(r)
 	e.deadlines.remove(number)
 	e.reservations.Delete(reservationKey(number))
+	return weight
 }
 
 // checkDerived returns an error if the derived state, or the reserved units of a pendingKey, do not
@@ -360,6 +423,7 @@ func (e *reservationEngine) checkDerived() error {
 		return a.Len() == b.Len() && atA == atB && numberA == numberB
 	}
 	if !maps.Equal(e.reserved, want.reserved) || !maps.Equal(e.open, want.open) || !maps.EqualFunc(e.ended, want.ended, haveSameFirst) ||
+		!maps.Equal(e.correctable, want.correctable) ||
 		e.deadlines.heap.Len() != want.deadlines.heap.Len() || e.nextExpiry() != want.nextExpiry() {
 		errs = append(errs, errors.New("the sums or deadlines of reservations do not match their records"))
 	}

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"bytes"
+	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -47,7 +48,7 @@ func parsePolicyFile(t testing.TB, text string) []policy.Policy {
 }
 
 // A modelCount is the count of the key "k" under one policy in one window.
-type modelCount struct{ used, reserved int64 }
+type modelCount struct{ used, reserved, forgiven int64 }
 
 type modelReservation struct {
 	id        string
@@ -57,6 +58,8 @@ type modelReservation struct {
 	state     reservationState
 	// costs are the real costs, and charged is what the parts were charged in the end.
 	costs, charged []int64
+	// forgiven is nil before the expiry, and has what each count had forgiven by then.
+	forgiven map[*modelCount]int64
 }
 
 // A reservationModel predicts the responses of a machine.
@@ -86,18 +89,29 @@ func (x *reservationModel) countOf(name string) *modelCount {
 	return x.counts[name]
 }
 
+func hasModelWindows(name string) bool {
+	return slices.Contains([]string{"window", "tokens", "fair", "several"}, name)
+}
+
 func (x *reservationModel) end(r *modelReservation, state reservationState, costs []int64) {
-	r.state, r.costs, r.charged = state, costs, make([]int64, len(costs))
+	isLate := r.state == reservationExpired
+	r.state, r.costs, r.charged = state, costs, r.estimates()
 	for i, p := range r.parts {
 		for n, c := range r.counts[i] {
-			if x.countOf(namesOfCounts(p.Policy)[n]) == c {
-				r.charged[i] = max(r.charged[i], costs[i])
-			} else { // The window has ended.
-				r.charged[i] = max(r.charged[i], p.Cost)
+			switch name, cost := namesOfCounts(p.Policy)[n], costs[i]; {
+			case !p.Estimate || x.countOf(name) != c:
+			case !isLate:
+				c.reserved, c.used, r.charged[i] = c.reserved-p.Cost, c.used+cost, cost
+			case hasModelWindows(name):
+				cost = max(cost, min(p.Cost, cost+c.forgiven-r.forgiven[c]))
+				c.used, r.charged[i] = c.used+cost-p.Cost, cost
 			}
-			if p.Estimate {
-				c.reserved, c.used = c.reserved-p.Cost, c.used+costs[i]
-			}
+		}
+	}
+	if state == reservationExpired {
+		r.forgiven = map[*modelCount]int64{}
+		for _, c := range slices.Concat(r.counts...) {
+			r.forgiven[c] = c.forgiven
 		}
 	}
 }
@@ -119,6 +133,7 @@ func (x *reservationModel) reserve() {
 		c.Parts = append(c.Parts, p)
 		sums[p.Policy], hasEstimate[p.Policy] = sums[p.Policy]+p.Cost, hasEstimate[p.Policy] || !final
 	}
+	c.Reservation.Tentative = x.one("tentative", 4) == 3
 	res := one(x.t, x.m, x.now, c)
 	if res.Err != nil {
 		x.t.Fatalf("%+v: %v", c, res.Err)
@@ -154,6 +169,13 @@ func (x *reservationModel) reserve() {
 	if !allowed {
 		return
 	}
+	if c.Reservation.Tentative {
+		resolve := &ResolveReservation{ID: res.Reservation.ID, Confirm: x.one("confirms", 2) == 1}
+		one(x.t, x.m, x.now, resolve)
+		if !resolve.Confirm {
+			return
+		}
+	}
 	r.id, x.reservations = res.Reservation.ID, append(x.reservations, r)
 	for i, p := range c.Parts {
 		for _, count := range r.counts[i] {
@@ -178,18 +200,22 @@ func (x *reservationModel) settle() {
 			x.hasExcess = x.hasExcess || costs[i] > p.Cost
 		}
 	}
-	res := one(x.t, x.m, x.now, &Settle{ID: r.id, Costs: costs})
-	want := Settlement{Repeated: r.state == reservationSettled, Late: r.state == reservationExpired}
+	c, state := Command(&Settle{ID: r.id, Costs: costs}), reservationSettled
+	if x.one("cancels", 4) == 3 {
+		c, state, costs = &CancelReservation{ID: r.id}, reservationCanceled, make([]int64, len(costs))
+	}
+	res := one(x.t, x.m, x.now, c)
+	want := Settlement{Repeated: r.state != reservationOpen && r.state != reservationExpired, Late: r.forgiven != nil}
 	switch {
-	case r.state == reservationOpen:
-		x.end(r, reservationSettled, costs)
-	case r.state == reservationSettled && !slices.Equal(costs, r.costs):
+	case !want.Repeated:
+		x.end(r, state, costs)
+	case r.state == reservationSettled && (state == reservationCanceled || !slices.Equal(costs, r.costs)):
 		if !errors.Is(res.Err, ErrSettled) {
 			x.t.Fatalf("a second settlement with other costs: %+v, %v", res.Settlement, res.Err)
 		}
 		return
 	}
-	want.Costs = r.charged
+	want.Costs, want.Canceled = r.charged, r.state == reservationCanceled
 	if res.Err != nil || fmt.Sprint(*res.Settlement) != fmt.Sprint(want) {
 		x.t.Fatalf("settle %+v: %+v, %v, want %+v", r, res.Settlement, res.Err, want)
 	}
@@ -216,11 +242,17 @@ func (x *reservationModel) advance() {
 
 func (x *reservationModel) reset() {
 	name := pick(x.generator, "policy", modelPolicyNames...)
-	if res := one(x.t, x.m, x.now, &AdjustKey{Policy: name, Key: "k", Kind: Reset}); res.Err != nil {
+	c := &AdjustKey{Policy: name, Key: "k", Kind: Reset}
+	if (name == "window" || name == "tokens") && x.one("refunds", 2) == 1 {
+		c.Kind, c.Amount = Refund, 7
+	}
+	if res := one(x.t, x.m, x.now, c); res.Err != nil {
 		x.t.Fatal(res.Err)
 	}
 	for _, name := range namesOfCounts(name) {
-		x.countOf(name).used = 0
+		count := x.countOf(name)
+		n := min(count.used, cmp.Or(c.Amount, count.used))
+		count.used, count.forgiven = count.used-n, count.forgiven+n
 	}
 }
 
@@ -235,6 +267,35 @@ func (x *reservationModel) compareCounts() {
 	}
 	if err := x.m.CheckConsistency(); err != nil {
 		x.t.Fatal(err)
+	}
+}
+
+// compareLists fetches the reservations of each policy in pages of two.
+func (x *reservationModel) compareLists() {
+	view := x.m.Freeze()
+	defer view.Release()
+	for _, name := range modelPolicyNames {
+		var got, want []string
+		for _, r := range x.reservations {
+			for i, p := range r.parts {
+				isCorrectable := r.state == reservationExpired && hasModelWindows(name) && x.countOf(name) == r.counts[i][0]
+				if p.Policy == name && p.Estimate && (r.state == reservationOpen || isCorrectable) {
+					want = append(want, fmt.Sprint(r.id, isCorrectable, r.expiresAt, Estimate{name, "k", p.Cost}))
+				}
+			}
+		}
+		for q, more := (ReservationQuery{Policy: name, PageSize: 2}), true; more; {
+			var page []ReservationStatus
+			page, more, _ = view.ListReservations(q)
+			for _, s := range page {
+				for _, e := range s.Estimates {
+					got, q.After = append(got, fmt.Sprint(s.ID, s.Expired, s.ExpiresAt, e)), s.ID
+				}
+			}
+		}
+		if !slices.Equal(got, want) {
+			x.t.Fatalf("%s: the list has %q, want %q", name, got, want)
+		}
 	}
 }
 
@@ -274,16 +335,23 @@ func TestReservationsAgreeWithModel(t *testing.T) {
 			}
 			x.compareCounts()
 		}
+		x.compareLists()
 	})
 }
 
-// reservationCommand generates a Reserve, or a Settle of a recent reservation.
+// reservationCommand generates a reservation, or a command for a recent one.
 func (s *generator) reservationCommand() Command {
 	if len(s.reservationIDs) > 0 && s.one("settles", 2) == 1 {
 		id := s.reservationIDs[len(s.reservationIDs)-1-s.one("ago", min(3, len(s.reservationIDs)))]
+		switch s.one("instead", 6) {
+		case 4:
+			return &CancelReservation{ID: id}
+		case 5:
+			return &ResolveReservation{ID: id, Confirm: s.one("confirms", 2) == 1}
+		}
 		return &Settle{ID: id, Costs: []int64{pick[int64](s, "real", 0, 1, 3, 60, strategy.MaxCost)}}
 	}
-	c := &Charge{Reservation: &ReservationTerms{TTL: pick[clock.Millis](s, "ttl", 5000, 1, 30)}}
+	c := &Charge{Reservation: &ReservationTerms{TTL: pick[clock.Millis](s, "ttl", 5000, 1, 30), Tentative: s.one("tentative", 4) == 3}}
 	cost := pick[int64](s, "estimate", 1, 2, 40)
 	for range 1 + s.one("parts", 2) {
 		p := Part{Policy: pick(s, "policy", "p0", "p1", "p2"), Key: pick(s, "key", "k0", "k0", "k1", "k2"), Cost: cost}
@@ -325,7 +393,7 @@ func TestReservationsSurviveChanges(t *testing.T) {
 		for m.HasBacklog() {
 			one(t, m, m.now, nil)
 		}
-		if e := &m.reservations; e.reservations.Len()+len(e.reserved)+len(e.open)+len(e.ended)+m.rates.pending.Len() > 0 {
+		if e := &m.reservations; e.reservations.Len()+len(e.reserved)+len(e.correctable)+len(e.open)+len(e.ended)+m.rates.pending.Len() > 0 {
 			t.Fatalf("%d reservations and %d pending keys are left", e.reservations.Len(), m.rates.pending.Len())
 		}
 	})
@@ -452,6 +520,133 @@ func TestReservationsStayWithinMaxKeys(t *testing.T) {
 					t.Error(err)
 				}
 			})
+		}
+	}
+}
+
+// In each case a reservation of 900 expires, something happens, the key uses 50, and the reservation is settled twice.
+func TestLateSettlements(t *testing.T) {
+	reset := &AdjustKey{Policy: "p", Key: "k", Kind: Reset}
+	refund := &AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: 800}
+	huge := &Charge{Parts: []Part{{Policy: "p", Key: "k", Cost: strategy.MaxCost, Incurred: true}}}
+	for _, tt := range []struct {
+		name, definition    string
+		between             []Command
+		cost, charged, used int64
+	}{
+		{"less", perMonth, nil, 5, 5, 55},
+		{"more", perMonth, nil, 2000, 2000, 2050},
+		{"less after a refund", perMonth, []Command{refund}, 5, 805, 55},
+		{"less after a reset", perMonth, []Command{reset}, 5, 900, 50},
+		{"more after a reset", perMonth, []Command{reset}, 910, 910, 60},
+		{"less after a rebase", perMonth, []Command{huge, reset}, 5, 900, 50},
+		{"a fair share after a refund", fairPerDay, []Command{refund}, 5, 805, 55},
+		{"a fair share caps the debt", fairPerDay, nil, 9000, 1950, 2000},
+		{"the window has ended", perSecond, nil, 5, 900, 50},
+		{"a further window has ended", perMonth + ", windows: {second: {" + perSecond + "}}", nil, 5, 5, 55},
+		{"no windows", logPerDay, nil, 5, 900, 950},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			j := newChangeJournal(t, tt.definition)
+			r := reserveOne(j.journal, "p", "k", 900)
+			j.pass(6000)
+			for _, c := range append(tt.between, NewCheck("p", 50, "k")) {
+				j.must(c)
+			}
+			j.pass(1)
+			for _, repeated := range []bool{false, true} {
+				got, want := settleOne(j.journal, r, tt.cost), &Settlement{Repeated: repeated, Late: true, Costs: []int64{tt.charged}}
+				s, _ := j.m.Keys().Describe("p", "k", policy.Requested{}, j.now)
+				if fmt.Sprint(got.Settlement) != fmt.Sprint(want) || int64(s.Used) != tt.used {
+					t.Errorf("got %+v (%v) and %d used, want %+v and %d", got.Settlement, got.Err, s.Used, want, tt.used)
+				}
+			}
+			if err := settleOne(j.journal, r, 0).Err; !errors.Is(err, ErrSettled) {
+				t.Errorf("a second correction: %v", err)
+			}
+		})
+	}
+}
+
+// A home's usage would overwrite the correction of a late settlement.
+func TestKeyWithExpiredReservationIsNotDelegated(t *testing.T) {
+	j := newChangeJournal(t, perMonth)
+	r := reserveOne(j.journal, "p", "k", 10)
+	j.pass(6000)
+	for _, want := range []clock.Millis{indefinitely, 0} {
+		if _, delay := (delegator{j.m}).exportKey(j.m.policies.Get([]byte("p")), &AskedKey{Policy: "p", Key: "k", Cost: 1}); delay != want {
+			t.Errorf("the key can be delegated in %d ms, want %d", delay, want)
+		}
+		settleOne(j.journal, r, 1)
+	}
+}
+
+func TestTentativeReservations(t *testing.T) {
+	for _, definition := range []string{perMonth, logPerDay, fairPerDay} {
+		j := newChangeJournal(t, definition)
+		c := estimated(1000, Part{Policy: "p", Key: "k", Cost: 10})
+		c.Parts, c.Reservation.Tentative = append(c.Parts, Part{Policy: "p", Key: "k", Cost: 1}), true
+		reserve := func(key byte) string { return j.must(&Idempotent{Key: IdempotencyKey{key}, Command: c}).Reservation.ID }
+		reserve(1) // Nobody resolves this one.
+		j.pass(1)
+		j.must(&ResolveReservation{ID: reserve(2)})
+		j.now += IdempotencyTTL / 2
+		id := reserve(2)
+		j.must(&ResolveReservation{ID: id, Confirm: true})
+		j.must(&ResolveReservation{ID: id})
+		j.must(&Settle{ID: id, Costs: []int64{3}})
+		j.now += IdempotencyTTL - 1
+		if again := reserve(2); again != id {
+			t.Errorf("%s: a retry gets %s, want %s", definition, again, id)
+		}
+		s, _ := j.m.Keys().Describe("p", "k", policy.Requested{}, j.now)
+		if err := j.m.CheckConsistency(); err != nil || s.Used != 4 || s.Reserved != 0 {
+			t.Errorf("%s: used %d and reserved %d (%v), want 4 and 0", definition, s.Used, s.Reserved, err)
+		}
+	}
+}
+
+func TestReservationsUnderABalance(t *testing.T) {
+	j := newChangeJournal(t, "limit: 0, period: never")
+	wantDenial := func(cost int64, want strategy.Reason, remaining int64) {
+		t.Helper()
+		if d := reserveOne(j.journal, "p", "k", cost).Decisions[0]; d.Reason != want || d.Remaining != remaining {
+			t.Errorf("a reservation of %d: %+v, want %v with %d left", cost, d, want, remaining)
+		}
+	}
+	topUp := &AdjustKey{Policy: "p", Key: "k", Kind: TopUp, Amount: 1000}
+	j.must(topUp)
+	first, second, third := reserveOne(j.journal, "p", "k", 400), reserveOne(j.journal, "p", "k", 400), reserveOne(j.journal, "p", "k", 200)
+	wantDenial(1000, strategy.ReasonReserved, 0)
+	wantDenial(1001, strategy.ReasonInsufficientBalance, 0)
+	settleOne(j.journal, first, 100)
+	j.pass(6000)
+	wantDenial(301, strategy.ReasonInsufficientBalance, 300)
+	j.must(&CancelReservation{ID: second.Reservation.ID})
+	wantDenial(701, strategy.ReasonInsufficientBalance, 700)
+	settleOne(j.journal, third, 1000) // The next top-up pays the debt of 100.
+	j.must(topUp)
+	wantDenial(901, strategy.ReasonInsufficientBalance, 900)
+}
+
+// A policy that is deleted or changed, and then restored, may count anew in a window with the same start.
+func TestSettlementsLeaveANewCountAlone(t *testing.T) {
+	for _, definition := range []string{"limit: 1000, period: never", perMonth, fairPerDay} {
+		for _, between := range []string{deletion, perWeek, gcraPerDay} {
+			for _, pause := range []clock.Millis{1, 6000} {
+				j := newChangeJournal(t, definition)
+				j.pass(oneHour)
+				r := reserveOne(j.journal, "p", "k", 900)
+				j.pass(pause)
+				j.change(between)
+				j.pass(1)
+				j.change(definition)
+				j.must(NewCheck("p", 50, "k"))
+				got := settleOne(j.journal, r, 0).Settlement
+				if s, _ := j.m.Keys().Describe("p", "k", policy.Requested{}, j.now); s.Used != 50 || got.Costs[0] != 900 {
+					t.Errorf("%q, %q, after %d ms: %d used after %+v, want 50 and the estimate", definition, between, pause, s.Used, got)
+				}
+			}
 		}
 	}
 }

@@ -196,7 +196,7 @@ type ResultDetails struct {
 	Permit       *Permit          // for Acquire
 	Consumed     *Consumed        // for a Charge with an incurred part
 	Reservation  *Reservation     // for an admitted Charge with Charge.Reservation
-	Settlement   *Settlement      // for Settle
+	Settlement   *Settlement      // for Settle and CancelReservation
 	KeysChanged  *KeysChanged     // for SetKeys
 	Adjusted     *Adjusted        // for AdjustKey
 	Audit        uint64           // for Audited: the sequence number of its audit record, or 0 if it wrote none

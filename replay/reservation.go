@@ -15,7 +15,7 @@ const defaultTTL clock.Millis = 600_000
 // openReservations holds the reservations of one machine that the log may still settle.
 type openReservations struct {
 	byName map[string]openReservation // by trafficlog.Request.Reservation
-	// pruneAt is the size of byName at which its expired elements are removed.
+	// pruneAt is the size of byName at which the reservations that the machine has forgotten are removed.
 	pruneAt int
 }
 
@@ -53,7 +53,7 @@ func (o *openReservations) add(name string, r openReservation, now clock.Millis)
 		o.byName = make(map[string]openReservation)
 	}
 	if len(o.byName) >= o.pruneAt {
-		maps.DeleteFunc(o.byName, func(_ string, r openReservation) bool { return r.ExpiresAt <= now })
+		maps.DeleteFunc(o.byName, func(_ string, r openReservation) bool { return r.ExpiresAt+fsm.ReservationRetention <= now })
 		o.pruneAt = 2*len(o.byName) + 1024
 	}
 	o.byName[name] = r

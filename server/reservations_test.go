@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -196,7 +197,7 @@ func TestReservationsInRegions(t *testing.T) {
 		atParis.settle(id, 10)
 		atParis.wantCount("own", "k", 10, 0)
 
-		// All calls pass the region's test, and the root gets back the estimates of those that the region then denies.
+		// Only the calls for which the region has room reach the root.
 		ids = reserveConcurrently([]reserver{atParis}, estimate("own", "race", 20), estimate("tokens", "race", 20))
 		if len(ids) != 5 {
 			t.Fatalf("%d of 40 calls of 20 were allowed under a limit of 100", len(ids))
@@ -229,5 +230,108 @@ func TestReservationsInRegions(t *testing.T) {
 		atParis.wantCount("tokens", "mixed", 5, 0)
 		atParis.wantCount("own", "mixed", 6, 0)
 		atParis.wantCount("own", "requests", 1, 0)
+	})
+}
+
+func TestDeniedReservationAcrossClusters(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		root := servertest.NewCluster(t, reservationPolicies)
+		eu := newFarRegion(root, "eu")
+		eu.ApplyPolicies(strings.ReplaceAll(reservationPolicies, "\n  ", "\n  own-"))
+		atRoot, at := reserverAt(t, root.Nodes[0]), reserverAt(t, eu.Nodes[0])
+		finals := []string{"window", "rate", "fair", "own-window", "own-rate", "own-fair"}
+		for _, scarce := range []string{"tokens", "own-tokens"} {
+			parts := []*tkcoordv1.ChargePart{estimate(scarce, scarce, 600)}
+			for _, name := range finals {
+				parts = append(parts, &tkcoordv1.ChargePart{Policy: name, Key: scarce, Cost: 1})
+			}
+			ids := reserveConcurrently([]reserver{at}, parts...)
+			if len(ids) != 1 || at.reserve(scarce, parts...).GetReservationId() != "" {
+				t.Fatalf("%s: %d of 40 calls of 600 were allowed under a limit of 1000, or a further one was", scarce, len(ids))
+			}
+			at.settle(ids[0], 100)
+			// The denied request is decided anew, and its admission is then repeated.
+			id := at.reserve(scarce, parts...).GetReservationId()
+			if again := at.reserve(scarce, parts...).GetReservationId(); id == "" || again != id {
+				t.Errorf("%s: the retries got the reservations %q and %q", scarce, id, again)
+			}
+			at.wantCount(scarce, scarce, 100, 600)
+			for _, name := range finals {
+				at.wantCount(name, scarce, 2, 0)
+			}
+		}
+		paced := reservationOf("", estimate("tokens", "k", 1), &tkcoordv1.ChargePart{Policy: "own-paced", Cost: 1})
+		if _, err := at.Charge(t.Context(), paced); status.Code(err) != codes.Unimplemented {
+			t.Errorf("a leaky bucket of the region: %v", err)
+		}
+
+		// Each cluster cancels its own side, and the application can still settle the other one.
+		id := at.reserve("", estimate("tokens", "k", 50), estimate("own-tokens", "k", 50)).GetReservationId()
+		rootSide, _, _ := strings.Cut(id, ".")
+		at.wantCancellation(id, reason.Invalid)
+		at.wantCancellation(rootSide, reason.Region)
+		atRoot.wantCancellation(rootSide, "")
+		if res := at.settle(id, 7); !res.GetCanceled() || !slices.Equal(res.GetCosts(), []int64{0, 7}) {
+			t.Errorf("got %v, want only the region's side charged", res)
+		}
+	})
+}
+
+// wantCancellation cancels a reservation, and expects an error with the given reason, or none if that is "".
+func (r reserver) wantCancellation(id, why string) {
+	r.t.Helper()
+	_, err := r.keys.CancelReservation(r.t.Context(), &tkcoordv1.CancelReservationRequest{Id: id})
+	if (err == nil) != (why == "") || reason.Of(err) != why {
+		r.t.Errorf("CancelReservation(%.80s): %v, want the reason %q", id, err, why)
+	}
+}
+
+func TestReservationsAreReconciledAfterAFailover(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := servertest.NewCluster(t, reservationPolicies, servertest.WithNodes(3))
+		leader, key := c.Leader(), strings.Repeat("long", 50)
+		at := reserverAt(t, c.Nodes[(slices.Index(c.Nodes, leader)+1)%3])
+		for _, key := range []string{key, "other", key} {
+			req := reservationOf("", estimate("window", key, 500))
+			req.Reservation.TtlMs = 1000
+			if _, err := at.Charge(t.Context(), req); err != nil {
+				t.Fatal(err)
+			}
+		}
+		leader.Kill()
+		c.Leader()
+		time.Sleep(5 * time.Second)
+		list, ids := &tkcoordv1.ListReservationsRequest{Policy: "window", Key: &key, PageSize: 1}, []string{}
+		for i := range 2 {
+			res, err := at.keys.ListReservations(t.Context(), list)
+			if err != nil || len(res.Reservations) != 1 || !res.Reservations[0].Expired || (res.NextPageToken == "") != (i == 1) {
+				t.Fatalf("page %d: %v, %v", i, res, err)
+			}
+			ids, list.PageToken = append(ids, res.Reservations[0].Id), res.NextPageToken
+		}
+		check := &tkcoordv1.ChargeRequest{Parts: []*tkcoordv1.ChargePart{{Policy: "window", Key: key, Cost: 1}}, Strict: true}
+		for _, want := range []bool{false, true} { // The node must not repeat its denial after the settlement.
+			if res, err := at.Charge(t.Context(), check); err != nil || res.Decision.Allowed != want {
+				t.Errorf("got %v, %v, want allowed to be %t", res, err, want)
+			}
+			at.settle(ids[0], 5)
+		}
+		at.wantCancellation(ids[0], reason.AlreadySettled)
+		at.wantCancellation(ids[1], "")
+		at.wantCount("window", key, 6, 0)
+		for _, unknown := range []string{"", "nonsense", strings.Repeat("x", 500)} {
+			at.wantCancellation(unknown, reason.UnknownReservation)
+		}
+		for req, want := range map[*tkcoordv1.ListReservationsRequest]codes.Code{
+			{Policy: "nope"}:                   codes.NotFound,
+			{Policy: "window", PageToken: "?"}: codes.InvalidArgument,
+			{Policy: "window", PageSize: -1}:   codes.InvalidArgument,
+		} {
+			if _, err := at.keys.ListReservations(t.Context(), req); status.Code(err) != want {
+				t.Errorf("ListReservations(%v): %v, want %v", req, err, want)
+			}
+		}
 	})
 }

@@ -32,7 +32,8 @@ func necessityOf(cmd fsm.Command) necessity {
 	case fsm.Bootstrap, fsm.Step, fsm.Sweep, fsm.Policies, fsm.Reopen, fsm.Digest, fsm.Alarm, fsm.RaiseClusterVersion,
 		fsm.ChangeRegion, fsm.ParentLost, fsm.Mirror, fsm.UpgradeProbe:
 		return essential
-	case *fsm.Exchange, *fsm.RegionExchange, *fsm.ParentReply, fsm.ReturnCredits, *fsm.Heartbeat, *fsm.Release, fsm.ReleaseTicket:
+	case *fsm.Exchange, *fsm.RegionExchange, *fsm.ParentReply, fsm.ReturnCredits, *fsm.Heartbeat, *fsm.Release, fsm.ReleaseTicket,
+		*fsm.ResolveReservation:
 		return renewal
 	case fsm.Acquire:
 		if cmd.Token != 0 {

@@ -51,8 +51,9 @@ type ReserveResponse struct {
 // A Settlement is the answer to a settlement.
 type Settlement struct {
 	Costs    []int64 `json:"costs" doc:"The cost that was charged for each part."`
-	Repeated bool    `json:"repeated" doc:"True if the reservation had been settled with the same costs. Nothing has changed."`
-	Late     bool    `json:"late" doc:"True if the reservation had expired, and was charged its estimates. Nothing has changed."`
+	Repeated bool    `json:"repeated" doc:"True if the reservation had been settled with the same costs, or canceled. Nothing has changed."`
+	Late     bool    `json:"late" doc:"True if the reservation had expired. Only estimates under fixed windows were corrected."`
+	Canceled bool    `json:"canceled,omitempty" doc:"True if an operator has canceled the reservation."`
 }
 
 // DecisionOf converts d at the time nowMs, in Unix ms.
@@ -83,5 +84,5 @@ func CheckResponseOf(v strategy.StackDecision, subjects []Subject, nowMs int64) 
 
 // SettlementOf converts res.
 func SettlementOf(res *tkcoordv1.SettleResponse) Settlement {
-	return Settlement{Costs: res.Costs, Repeated: res.Repeated, Late: res.Late}
+	return Settlement{Costs: res.Costs, Repeated: res.Repeated, Late: res.Late, Canceled: res.Canceled}
 }

@@ -666,15 +666,19 @@ func (x *SettleRequest) GetCosts() []int64 {
 
 type SettleResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// True if the reservation had already been settled with the same costs. Nothing has changed.
+	// True if the reservation had already been settled with the same costs, or had been canceled.
+	// Nothing has changed.
 	Repeated bool `protobuf:"varint,1,opt,name=repeated,proto3" json:"repeated,omitempty"`
-	// True if the reservation had expired, and was charged its estimates. Nothing has changed.
+	// True if the reservation had expired before it was first settled. Only its estimates under fixed
+	// windows were corrected then, less what resets and refunds have given back since the expiry.
 	Late bool `protobuf:"varint,2,opt,name=late,proto3" json:"late,omitempty"`
 	// What each part was charged in the end. That is the real cost, except that it is the estimate if
-	// the window of the reservation has ended, 0 for a part in shadow mode that did not fit, and less
-	// than the real cost if the strategy has capped the debt. Under several windows, it is the
-	// largest amount.
-	Costs         []int64 `protobuf:"varint,3,rep,packed,name=costs,proto3" json:"costs,omitempty"`
+	// that could not be corrected, 0 for a part in shadow mode that did not fit, and less than the
+	// real cost if the strategy has capped the debt. It includes what resets and refunds have given
+	// back. Under several windows, it is the largest amount in those that could be corrected.
+	Costs []int64 `protobuf:"varint,3,rep,packed,name=costs,proto3" json:"costs,omitempty"`
+	// True if Keys.CancelReservation has ended the reservation, or its side in one of two clusters.
+	Canceled      bool `protobuf:"varint,4,opt,name=canceled,proto3" json:"canceled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -730,6 +734,13 @@ func (x *SettleResponse) GetCosts() []int64 {
 	return nil
 }
 
+func (x *SettleResponse) GetCanceled() bool {
+	if x != nil {
+		return x.Canceled
+	}
+	return false
+}
+
 var File_tkcoord_v1_charge_proto protoreflect.FileDescriptor
 
 const file_tkcoord_v1_charge_proto_rawDesc = "" +
@@ -779,11 +790,12 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\trefill_ms\x18\x04 \x01(\x03R\brefillMs\"5\n" +
 	"\rSettleRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
-	"\x05costs\x18\x02 \x03(\x03R\x05costs\"V\n" +
+	"\x05costs\x18\x02 \x03(\x03R\x05costs\"r\n" +
 	"\x0eSettleResponse\x12\x1a\n" +
 	"\brepeated\x18\x01 \x01(\bR\brepeated\x12\x12\n" +
 	"\x04late\x18\x02 \x01(\bR\x04late\x12\x14\n" +
-	"\x05costs\x18\x03 \x03(\x03R\x05costs*U\n" +
+	"\x05costs\x18\x03 \x03(\x03R\x05costs\x12\x1a\n" +
+	"\bcanceled\x18\x04 \x01(\bR\bcanceled*U\n" +
 	"\n" +
 	"ChargeMode\x12\x1b\n" +
 	"\x17CHARGE_MODE_UNSPECIFIED\x10\x00\x12\x14\n" +

@@ -50,17 +50,19 @@ type ChargesClient interface {
 	//     share a pool.
 	//   - NOT_FOUND: there is no such policy.
 	//   - UNIMPLEMENTED: a policy limits concurrency, does not serve the operation, or is a leaky bucket
-	//     in a part that is an estimate.
+	//     in a part that is an estimate. A reservation with policies of the root also cannot have a
+	//     leaky bucket of the region.
 	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations or stored responses.
 	//
 	// The exception is a request that is decided in several steps, because it mixes incurred parts with
 	// others, or policies of a region with those of the root. If a later step is refused, the earlier
-	// ones stay charged.
+	// ones stay charged. A reservation that is denied or refused never charges any part.
 	Charge(ctx context.Context, in *ChargeRequest, opts ...grpc.CallOption) (*ChargeResponse, error)
 	// Settle ends a reservation with the real costs. A cost below its estimate gives the difference
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
-	// windows, both apply only while the window of the reservation lasts. Settle may be repeated with
-	// the same costs. It fails with these codes, and has then changed nothing:
+	// windows, both apply only while the window of the reservation lasts. They also apply after the
+	// reservation has expired, but only under fixed windows. Settle may be repeated with the same
+	// costs. It fails with these codes, and has then changed nothing:
 	//
 	//   - INVALID_ARGUMENT: a cost is negative, or the costs do not match the parts.
 	//   - NOT_FOUND, with the reason UNKNOWN_RESERVATION: the id is unknown, belongs to another caller, or
@@ -124,17 +126,19 @@ type ChargesServer interface {
 	//     share a pool.
 	//   - NOT_FOUND: there is no such policy.
 	//   - UNIMPLEMENTED: a policy limits concurrency, does not serve the operation, or is a leaky bucket
-	//     in a part that is an estimate.
+	//     in a part that is an estimate. A reservation with policies of the root also cannot have a
+	//     leaky bucket of the region.
 	//   - RESOURCE_EXHAUSTED: the caller has too many open reservations or stored responses.
 	//
 	// The exception is a request that is decided in several steps, because it mixes incurred parts with
 	// others, or policies of a region with those of the root. If a later step is refused, the earlier
-	// ones stay charged.
+	// ones stay charged. A reservation that is denied or refused never charges any part.
 	Charge(context.Context, *ChargeRequest) (*ChargeResponse, error)
 	// Settle ends a reservation with the real costs. A cost below its estimate gives the difference
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
-	// windows, both apply only while the window of the reservation lasts. Settle may be repeated with
-	// the same costs. It fails with these codes, and has then changed nothing:
+	// windows, both apply only while the window of the reservation lasts. They also apply after the
+	// reservation has expired, but only under fixed windows. Settle may be repeated with the same
+	// costs. It fails with these codes, and has then changed nothing:
 	//
 	//   - INVALID_ARGUMENT: a cost is negative, or the costs do not match the parts.
 	//   - NOT_FOUND, with the reason UNKNOWN_RESERVATION: the id is unknown, belongs to another caller, or

@@ -1898,6 +1898,377 @@ func (x *DenialGroup) GetLastAtMs() int64 {
 	return 0
 }
 
+type ListReservationsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the policy.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// If it is present, only the estimates of this key are returned.
+	Key *string `protobuf:"bytes,2,opt,name=key,proto3,oneof" json:"key,omitempty"`
+	// True if key is the shortened form of a long key, as lists and reports show it.
+	Shortened bool `protobuf:"varint,3,opt,name=shortened,proto3" json:"shortened,omitempty"`
+	// The maximum number of reservations, up to 10,000. With 0 it is 1,000. A page also ends at 1 MiB.
+	PageSize int32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// The next_page_token of the previous page, or empty for the first page.
+	PageToken     string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListReservationsRequest) Reset() {
+	*x = ListReservationsRequest{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListReservationsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListReservationsRequest) ProtoMessage() {}
+
+func (x *ListReservationsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListReservationsRequest.ProtoReflect.Descriptor instead.
+func (*ListReservationsRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ListReservationsRequest) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *ListReservationsRequest) GetKey() string {
+	if x != nil && x.Key != nil {
+		return *x.Key
+	}
+	return ""
+}
+
+func (x *ListReservationsRequest) GetShortened() bool {
+	if x != nil {
+		return x.Shortened
+	}
+	return false
+}
+
+func (x *ListReservationsRequest) GetPageSize() int32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListReservationsRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListReservationsResponse struct {
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Reservations []*ReservationStatus   `protobuf:"bytes,1,rep,name=reservations,proto3" json:"reservations,omitempty"`
+	// It is empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListReservationsResponse) Reset() {
+	*x = ListReservationsResponse{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListReservationsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListReservationsResponse) ProtoMessage() {}
+
+func (x *ListReservationsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListReservationsResponse.ProtoReflect.Descriptor instead.
+func (*ListReservationsResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ListReservationsResponse) GetReservations() []*ReservationStatus {
+	if x != nil {
+		return x.Reservations
+	}
+	return nil
+}
+
+func (x *ListReservationsResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+// ReservationStatus describes a reservation that is neither settled nor canceled.
+type ReservationStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Names the reservation in CancelReservation.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The caller that has made the reservation. It is empty for a caller without an identity.
+	Caller string `protobuf:"bytes,2,opt,name=caller,proto3" json:"caller,omitempty"`
+	// When the reservation expires or has expired. It is forgotten at most 10 minutes later.
+	ExpiresAtMs int64 `protobuf:"varint,3,opt,name=expires_at_ms,json=expiresAtMs,proto3" json:"expires_at_ms,omitempty"`
+	// True if the reservation has expired, and was charged its estimates.
+	Expired bool `protobuf:"varint,4,opt,name=expired,proto3" json:"expired,omitempty"`
+	// The parts that the request selects. The reservation may have others.
+	Estimates     []*ReservationEstimate `protobuf:"bytes,5,rep,name=estimates,proto3" json:"estimates,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReservationStatus) Reset() {
+	*x = ReservationStatus{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReservationStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReservationStatus) ProtoMessage() {}
+
+func (x *ReservationStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReservationStatus.ProtoReflect.Descriptor instead.
+func (*ReservationStatus) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *ReservationStatus) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ReservationStatus) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
+func (x *ReservationStatus) GetExpiresAtMs() int64 {
+	if x != nil {
+		return x.ExpiresAtMs
+	}
+	return 0
+}
+
+func (x *ReservationStatus) GetExpired() bool {
+	if x != nil {
+		return x.Expired
+	}
+	return false
+}
+
+func (x *ReservationStatus) GetEstimates() []*ReservationEstimate {
+	if x != nil {
+		return x.Estimates
+	}
+	return nil
+}
+
+// ReservationEstimate is a part of a reservation that is not final.
+type ReservationEstimate struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of the part's policy. It may be another one that shares the listed policy's counter.
+	Policy string `protobuf:"bytes,1,opt,name=policy,proto3" json:"policy,omitempty"`
+	// The key, which is shortened if it is long.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// The estimated units.
+	Cost          int64 `protobuf:"varint,3,opt,name=cost,proto3" json:"cost,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReservationEstimate) Reset() {
+	*x = ReservationEstimate{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReservationEstimate) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReservationEstimate) ProtoMessage() {}
+
+func (x *ReservationEstimate) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReservationEstimate.ProtoReflect.Descriptor instead.
+func (*ReservationEstimate) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *ReservationEstimate) GetPolicy() string {
+	if x != nil {
+		return x.Policy
+	}
+	return ""
+}
+
+func (x *ReservationEstimate) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *ReservationEstimate) GetCost() int64 {
+	if x != nil {
+		return x.Cost
+	}
+	return 0
+}
+
+type CancelReservationRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// ReservationStatus.id. A reservation with policies of a region and of the root has a side in each
+	// cluster, which that cluster lists and cancels under an ID of its own.
+	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CancelReservationRequest) Reset() {
+	*x = CancelReservationRequest{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CancelReservationRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CancelReservationRequest) ProtoMessage() {}
+
+func (x *CancelReservationRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CancelReservationRequest.ProtoReflect.Descriptor instead.
+func (*CancelReservationRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *CancelReservationRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+type CancelReservationResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What the parts of the reservation were charged in the end.
+	Settlement    *SettleResponse `protobuf:"bytes,1,opt,name=settlement,proto3" json:"settlement,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CancelReservationResponse) Reset() {
+	*x = CancelReservationResponse{}
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CancelReservationResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CancelReservationResponse) ProtoMessage() {}
+
+func (x *CancelReservationResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CancelReservationResponse.ProtoReflect.Descriptor instead.
+func (*CancelReservationResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *CancelReservationResponse) GetSettlement() *SettleResponse {
+	if x != nil {
+		return x.Settlement
+	}
+	return nil
+}
+
 type SetKeysRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The policy of the changes that name none. All policies must belong to the same cluster.
@@ -1914,7 +2285,7 @@ type SetKeysRequest struct {
 
 func (x *SetKeysRequest) Reset() {
 	*x = SetKeysRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1926,7 +2297,7 @@ func (x *SetKeysRequest) String() string {
 func (*SetKeysRequest) ProtoMessage() {}
 
 func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[18]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1939,7 +2310,7 @@ func (x *SetKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysRequest.ProtoReflect.Descriptor instead.
 func (*SetKeysRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{18}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SetKeysRequest) GetPolicy() string {
@@ -1987,7 +2358,7 @@ type SetKeysResponse struct {
 
 func (x *SetKeysResponse) Reset() {
 	*x = SetKeysResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1999,7 +2370,7 @@ func (x *SetKeysResponse) String() string {
 func (*SetKeysResponse) ProtoMessage() {}
 
 func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[19]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2012,7 +2383,7 @@ func (x *SetKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetKeysResponse.ProtoReflect.Descriptor instead.
 func (*SetKeysResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{19}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SetKeysResponse) GetChanged() int64 {
@@ -2069,7 +2440,7 @@ type TopUpKeyRequest struct {
 
 func (x *TopUpKeyRequest) Reset() {
 	*x = TopUpKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2081,7 +2452,7 @@ func (x *TopUpKeyRequest) String() string {
 func (*TopUpKeyRequest) ProtoMessage() {}
 
 func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[20]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2094,7 +2465,7 @@ func (x *TopUpKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyRequest.ProtoReflect.Descriptor instead.
 func (*TopUpKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{20}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TopUpKeyRequest) GetPolicy() string {
@@ -2173,7 +2544,7 @@ type RevokeTopUpRequest struct {
 
 func (x *RevokeTopUpRequest) Reset() {
 	*x = RevokeTopUpRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2185,7 +2556,7 @@ func (x *RevokeTopUpRequest) String() string {
 func (*RevokeTopUpRequest) ProtoMessage() {}
 
 func (x *RevokeTopUpRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[21]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2198,7 +2569,7 @@ func (x *RevokeTopUpRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTopUpRequest.ProtoReflect.Descriptor instead.
 func (*RevokeTopUpRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{21}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RevokeTopUpRequest) GetPolicy() string {
@@ -2260,7 +2631,7 @@ type RevokeTopUpResponse struct {
 
 func (x *RevokeTopUpResponse) Reset() {
 	*x = RevokeTopUpResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2272,7 +2643,7 @@ func (x *RevokeTopUpResponse) String() string {
 func (*RevokeTopUpResponse) ProtoMessage() {}
 
 func (x *RevokeTopUpResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[22]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2285,7 +2656,7 @@ func (x *RevokeTopUpResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeTopUpResponse.ProtoReflect.Descriptor instead.
 func (*RevokeTopUpResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{22}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RevokeTopUpResponse) GetAmount() int64 {
@@ -2336,7 +2707,7 @@ type ListTopUpsRequest struct {
 
 func (x *ListTopUpsRequest) Reset() {
 	*x = ListTopUpsRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2348,7 +2719,7 @@ func (x *ListTopUpsRequest) String() string {
 func (*ListTopUpsRequest) ProtoMessage() {}
 
 func (x *ListTopUpsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[23]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2361,7 +2732,7 @@ func (x *ListTopUpsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopUpsRequest.ProtoReflect.Descriptor instead.
 func (*ListTopUpsRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{23}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListTopUpsRequest) GetPolicy() string {
@@ -2418,7 +2789,7 @@ type ListTopUpsResponse struct {
 
 func (x *ListTopUpsResponse) Reset() {
 	*x = ListTopUpsResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2801,7 @@ func (x *ListTopUpsResponse) String() string {
 func (*ListTopUpsResponse) ProtoMessage() {}
 
 func (x *ListTopUpsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[24]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2814,7 @@ func (x *ListTopUpsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTopUpsResponse.ProtoReflect.Descriptor instead.
 func (*ListTopUpsResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{24}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListTopUpsResponse) GetTopUps() []*TopUp {
@@ -2485,7 +2856,7 @@ type TopUp struct {
 
 func (x *TopUp) Reset() {
 	*x = TopUp{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2497,7 +2868,7 @@ func (x *TopUp) String() string {
 func (*TopUp) ProtoMessage() {}
 
 func (x *TopUp) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[25]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2510,7 +2881,7 @@ func (x *TopUp) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUp.ProtoReflect.Descriptor instead.
 func (*TopUp) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{25}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *TopUp) GetKey() string {
@@ -2587,7 +2958,7 @@ type ResetKeyRequest struct {
 
 func (x *ResetKeyRequest) Reset() {
 	*x = ResetKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2599,7 +2970,7 @@ func (x *ResetKeyRequest) String() string {
 func (*ResetKeyRequest) ProtoMessage() {}
 
 func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[26]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2612,7 +2983,7 @@ func (x *ResetKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyRequest.ProtoReflect.Descriptor instead.
 func (*ResetKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{26}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ResetKeyRequest) GetPolicy() string {
@@ -2675,7 +3046,7 @@ type RefundKeyRequest struct {
 
 func (x *RefundKeyRequest) Reset() {
 	*x = RefundKeyRequest{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2687,7 +3058,7 @@ func (x *RefundKeyRequest) String() string {
 func (*RefundKeyRequest) ProtoMessage() {}
 
 func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[27]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2700,7 +3071,7 @@ func (x *RefundKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyRequest.ProtoReflect.Descriptor instead.
 func (*RefundKeyRequest) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{27}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RefundKeyRequest) GetPolicy() string {
@@ -2776,7 +3147,7 @@ type TopUpKeyResponse struct {
 
 func (x *TopUpKeyResponse) Reset() {
 	*x = TopUpKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2788,7 +3159,7 @@ func (x *TopUpKeyResponse) String() string {
 func (*TopUpKeyResponse) ProtoMessage() {}
 
 func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[28]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2801,7 +3172,7 @@ func (x *TopUpKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopUpKeyResponse.ProtoReflect.Descriptor instead.
 func (*TopUpKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{28}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *TopUpKeyResponse) GetAmount() int64 {
@@ -2844,7 +3215,7 @@ type ResetKeyResponse struct {
 
 func (x *ResetKeyResponse) Reset() {
 	*x = ResetKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2856,7 +3227,7 @@ func (x *ResetKeyResponse) String() string {
 func (*ResetKeyResponse) ProtoMessage() {}
 
 func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[29]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2869,7 +3240,7 @@ func (x *ResetKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResetKeyResponse.ProtoReflect.Descriptor instead.
 func (*ResetKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{29}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ResetKeyResponse) GetAmount() int64 {
@@ -2903,7 +3274,7 @@ type RefundKeyResponse struct {
 
 func (x *RefundKeyResponse) Reset() {
 	*x = RefundKeyResponse{}
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2915,7 +3286,7 @@ func (x *RefundKeyResponse) String() string {
 func (*RefundKeyResponse) ProtoMessage() {}
 
 func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_tkcoord_v1_keys_proto_msgTypes[30]
+	mi := &file_tkcoord_v1_keys_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2928,7 +3299,7 @@ func (x *RefundKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefundKeyResponse.ProtoReflect.Descriptor instead.
 func (*RefundKeyResponse) Descriptor() ([]byte, []int) {
-	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{30}
+	return file_tkcoord_v1_keys_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RefundKeyResponse) GetAmount() int64 {
@@ -2964,7 +3335,7 @@ var File_tkcoord_v1_keys_proto protoreflect.FileDescriptor
 const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\n" +
 	"\x15tkcoord/v1/keys.proto\x12\n" +
-	"tkcoord.v1\x1a google/protobuf/field_mask.proto\x1a!throttlekit/v1/rate_limiter.proto\"\xc4\x04\n" +
+	"tkcoord.v1\x1a google/protobuf/field_mask.proto\x1a!throttlekit/v1/rate_limiter.proto\x1a\x17tkcoord/v1/charge.proto\"\xc4\x04\n" +
 	"\tKeyRecord\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\tR\x04plan\x12\x1c\n" +
 	"\tunlimited\x18\x02 \x01(\bR\tunlimited\x12\x19\n" +
@@ -3128,7 +3499,34 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x05count\x18\x04 \x01(\x03R\x05count\x12\x1e\n" +
 	"\vfirst_at_ms\x18\x05 \x01(\x03R\tfirstAtMs\x12\x1c\n" +
 	"\n" +
-	"last_at_ms\x18\x06 \x01(\x03R\blastAtMs\"\xa7\x01\n" +
+	"last_at_ms\x18\x06 \x01(\x03R\blastAtMs\"\xaa\x01\n" +
+	"\x17ListReservationsRequest\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x15\n" +
+	"\x03key\x18\x02 \x01(\tH\x00R\x03key\x88\x01\x01\x12\x1c\n" +
+	"\tshortened\x18\x03 \x01(\bR\tshortened\x12\x1b\n" +
+	"\tpage_size\x18\x04 \x01(\x05R\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x05 \x01(\tR\tpageTokenB\x06\n" +
+	"\x04_key\"\x85\x01\n" +
+	"\x18ListReservationsResponse\x12A\n" +
+	"\freservations\x18\x01 \x03(\v2\x1d.tkcoord.v1.ReservationStatusR\freservations\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb8\x01\n" +
+	"\x11ReservationStatus\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
+	"\x06caller\x18\x02 \x01(\tR\x06caller\x12\"\n" +
+	"\rexpires_at_ms\x18\x03 \x01(\x03R\vexpiresAtMs\x12\x18\n" +
+	"\aexpired\x18\x04 \x01(\bR\aexpired\x12=\n" +
+	"\testimates\x18\x05 \x03(\v2\x1f.tkcoord.v1.ReservationEstimateR\testimates\"S\n" +
+	"\x13ReservationEstimate\x12\x16\n" +
+	"\x06policy\x18\x01 \x01(\tR\x06policy\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x12\n" +
+	"\x04cost\x18\x03 \x01(\x03R\x04cost\"*\n" +
+	"\x18CancelReservationRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"W\n" +
+	"\x19CancelReservationResponse\x12:\n" +
+	"\n" +
+	"settlement\x18\x01 \x01(\v2\x1a.tkcoord.v1.SettleResponseR\n" +
+	"settlement\"\xa7\x01\n" +
 	"\x0eSetKeysRequest\x12\x16\n" +
 	"\x06policy\x18\x01 \x01(\tR\x06policy\x12/\n" +
 	"\achanges\x18\x02 \x03(\v2\x15.tkcoord.v1.KeyChangeR\achanges\x12'\n" +
@@ -3219,7 +3617,7 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\x19KEY_SELECTION_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11KEY_SELECTION_ALL\x10\x01\x12\x1f\n" +
 	"\x1bKEY_SELECTION_NEAREST_LIMIT\x10\x02\x12\x1a\n" +
-	"\x16KEY_SELECTION_PREVIOUS\x10\x032\xe1\x05\n" +
+	"\x16KEY_SELECTION_PREVIOUS\x10\x032\xa2\a\n" +
 	"\x04Keys\x12?\n" +
 	"\x06GetKey\x12\x19.tkcoord.v1.GetKeyRequest\x1a\x1a.tkcoord.v1.GetKeyResponse\x12H\n" +
 	"\tLookUpKey\x12\x1c.tkcoord.v1.LookUpKeyRequest\x1a\x1d.tkcoord.v1.LookUpKeyResponse\x12E\n" +
@@ -3231,7 +3629,9 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"ListTopUps\x12\x1d.tkcoord.v1.ListTopUpsRequest\x1a\x1e.tkcoord.v1.ListTopUpsResponse\x12N\n" +
 	"\vRevokeTopUp\x12\x1e.tkcoord.v1.RevokeTopUpRequest\x1a\x1f.tkcoord.v1.RevokeTopUpResponse\x12E\n" +
 	"\bResetKey\x12\x1b.tkcoord.v1.ResetKeyRequest\x1a\x1c.tkcoord.v1.ResetKeyResponse\x12H\n" +
-	"\tRefundKey\x12\x1c.tkcoord.v1.RefundKeyRequest\x1a\x1d.tkcoord.v1.RefundKeyResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
+	"\tRefundKey\x12\x1c.tkcoord.v1.RefundKeyRequest\x1a\x1d.tkcoord.v1.RefundKeyResponse\x12]\n" +
+	"\x10ListReservations\x12#.tkcoord.v1.ListReservationsRequest\x1a$.tkcoord.v1.ListReservationsResponse\x12`\n" +
+	"\x11CancelReservation\x12$.tkcoord.v1.CancelReservationRequest\x1a%.tkcoord.v1.CancelReservationResponseB4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
 var (
 	file_tkcoord_v1_keys_proto_rawDescOnce sync.Once
@@ -3246,52 +3646,59 @@ func file_tkcoord_v1_keys_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_keys_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 32)
+var file_tkcoord_v1_keys_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_tkcoord_v1_keys_proto_goTypes = []any{
-	(LimitSource)(0),              // 0: tkcoord.v1.LimitSource
-	(KeySelection)(0),             // 1: tkcoord.v1.KeySelection
-	(*KeyRecord)(nil),             // 2: tkcoord.v1.KeyRecord
-	(*WindowException)(nil),       // 3: tkcoord.v1.WindowException
-	(*KeyChange)(nil),             // 4: tkcoord.v1.KeyChange
-	(*IgnoredChange)(nil),         // 5: tkcoord.v1.IgnoredChange
-	(*KeyStatus)(nil),             // 6: tkcoord.v1.KeyStatus
-	(*PreviousPeriod)(nil),        // 7: tkcoord.v1.PreviousPeriod
-	(*KeyHome)(nil),               // 8: tkcoord.v1.KeyHome
-	(*KeyHolder)(nil),             // 9: tkcoord.v1.KeyHolder
-	(*GetKeyRequest)(nil),         // 10: tkcoord.v1.GetKeyRequest
-	(*GetKeyResponse)(nil),        // 11: tkcoord.v1.GetKeyResponse
-	(*LookUpKeyRequest)(nil),      // 12: tkcoord.v1.LookUpKeyRequest
-	(*LookUpKeyResponse)(nil),     // 13: tkcoord.v1.LookUpKeyResponse
-	(*UnreadPolicy)(nil),          // 14: tkcoord.v1.UnreadPolicy
-	(*ListKeysRequest)(nil),       // 15: tkcoord.v1.ListKeysRequest
-	(*ListKeysResponse)(nil),      // 16: tkcoord.v1.ListKeysResponse
-	(*ListDenialsRequest)(nil),    // 17: tkcoord.v1.ListDenialsRequest
-	(*ListDenialsResponse)(nil),   // 18: tkcoord.v1.ListDenialsResponse
-	(*DenialGroup)(nil),           // 19: tkcoord.v1.DenialGroup
-	(*SetKeysRequest)(nil),        // 20: tkcoord.v1.SetKeysRequest
-	(*SetKeysResponse)(nil),       // 21: tkcoord.v1.SetKeysResponse
-	(*TopUpKeyRequest)(nil),       // 22: tkcoord.v1.TopUpKeyRequest
-	(*RevokeTopUpRequest)(nil),    // 23: tkcoord.v1.RevokeTopUpRequest
-	(*RevokeTopUpResponse)(nil),   // 24: tkcoord.v1.RevokeTopUpResponse
-	(*ListTopUpsRequest)(nil),     // 25: tkcoord.v1.ListTopUpsRequest
-	(*ListTopUpsResponse)(nil),    // 26: tkcoord.v1.ListTopUpsResponse
-	(*TopUp)(nil),                 // 27: tkcoord.v1.TopUp
-	(*ResetKeyRequest)(nil),       // 28: tkcoord.v1.ResetKeyRequest
-	(*RefundKeyRequest)(nil),      // 29: tkcoord.v1.RefundKeyRequest
-	(*TopUpKeyResponse)(nil),      // 30: tkcoord.v1.TopUpKeyResponse
-	(*ResetKeyResponse)(nil),      // 31: tkcoord.v1.ResetKeyResponse
-	(*RefundKeyResponse)(nil),     // 32: tkcoord.v1.RefundKeyResponse
-	nil,                           // 33: tkcoord.v1.KeyRecord.WindowsEntry
-	(*fieldmaskpb.FieldMask)(nil), // 34: google.protobuf.FieldMask
-	(throttlekitv1.Reason)(0),     // 35: throttlekit.v1.Reason
+	(LimitSource)(0),                  // 0: tkcoord.v1.LimitSource
+	(KeySelection)(0),                 // 1: tkcoord.v1.KeySelection
+	(*KeyRecord)(nil),                 // 2: tkcoord.v1.KeyRecord
+	(*WindowException)(nil),           // 3: tkcoord.v1.WindowException
+	(*KeyChange)(nil),                 // 4: tkcoord.v1.KeyChange
+	(*IgnoredChange)(nil),             // 5: tkcoord.v1.IgnoredChange
+	(*KeyStatus)(nil),                 // 6: tkcoord.v1.KeyStatus
+	(*PreviousPeriod)(nil),            // 7: tkcoord.v1.PreviousPeriod
+	(*KeyHome)(nil),                   // 8: tkcoord.v1.KeyHome
+	(*KeyHolder)(nil),                 // 9: tkcoord.v1.KeyHolder
+	(*GetKeyRequest)(nil),             // 10: tkcoord.v1.GetKeyRequest
+	(*GetKeyResponse)(nil),            // 11: tkcoord.v1.GetKeyResponse
+	(*LookUpKeyRequest)(nil),          // 12: tkcoord.v1.LookUpKeyRequest
+	(*LookUpKeyResponse)(nil),         // 13: tkcoord.v1.LookUpKeyResponse
+	(*UnreadPolicy)(nil),              // 14: tkcoord.v1.UnreadPolicy
+	(*ListKeysRequest)(nil),           // 15: tkcoord.v1.ListKeysRequest
+	(*ListKeysResponse)(nil),          // 16: tkcoord.v1.ListKeysResponse
+	(*ListDenialsRequest)(nil),        // 17: tkcoord.v1.ListDenialsRequest
+	(*ListDenialsResponse)(nil),       // 18: tkcoord.v1.ListDenialsResponse
+	(*DenialGroup)(nil),               // 19: tkcoord.v1.DenialGroup
+	(*ListReservationsRequest)(nil),   // 20: tkcoord.v1.ListReservationsRequest
+	(*ListReservationsResponse)(nil),  // 21: tkcoord.v1.ListReservationsResponse
+	(*ReservationStatus)(nil),         // 22: tkcoord.v1.ReservationStatus
+	(*ReservationEstimate)(nil),       // 23: tkcoord.v1.ReservationEstimate
+	(*CancelReservationRequest)(nil),  // 24: tkcoord.v1.CancelReservationRequest
+	(*CancelReservationResponse)(nil), // 25: tkcoord.v1.CancelReservationResponse
+	(*SetKeysRequest)(nil),            // 26: tkcoord.v1.SetKeysRequest
+	(*SetKeysResponse)(nil),           // 27: tkcoord.v1.SetKeysResponse
+	(*TopUpKeyRequest)(nil),           // 28: tkcoord.v1.TopUpKeyRequest
+	(*RevokeTopUpRequest)(nil),        // 29: tkcoord.v1.RevokeTopUpRequest
+	(*RevokeTopUpResponse)(nil),       // 30: tkcoord.v1.RevokeTopUpResponse
+	(*ListTopUpsRequest)(nil),         // 31: tkcoord.v1.ListTopUpsRequest
+	(*ListTopUpsResponse)(nil),        // 32: tkcoord.v1.ListTopUpsResponse
+	(*TopUp)(nil),                     // 33: tkcoord.v1.TopUp
+	(*ResetKeyRequest)(nil),           // 34: tkcoord.v1.ResetKeyRequest
+	(*RefundKeyRequest)(nil),          // 35: tkcoord.v1.RefundKeyRequest
+	(*TopUpKeyResponse)(nil),          // 36: tkcoord.v1.TopUpKeyResponse
+	(*ResetKeyResponse)(nil),          // 37: tkcoord.v1.ResetKeyResponse
+	(*RefundKeyResponse)(nil),         // 38: tkcoord.v1.RefundKeyResponse
+	nil,                               // 39: tkcoord.v1.KeyRecord.WindowsEntry
+	(*fieldmaskpb.FieldMask)(nil),     // 40: google.protobuf.FieldMask
+	(throttlekitv1.Reason)(0),         // 41: throttlekit.v1.Reason
+	(*SettleResponse)(nil),            // 42: tkcoord.v1.SettleResponse
 }
 var file_tkcoord_v1_keys_proto_depIdxs = []int32{
-	33, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
+	39, // 0: tkcoord.v1.KeyRecord.windows:type_name -> tkcoord.v1.KeyRecord.WindowsEntry
 	2,  // 1: tkcoord.v1.KeyChange.record:type_name -> tkcoord.v1.KeyRecord
-	34, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
+	40, // 2: tkcoord.v1.KeyChange.update_mask:type_name -> google.protobuf.FieldMask
 	2,  // 3: tkcoord.v1.KeyStatus.record:type_name -> tkcoord.v1.KeyRecord
 	0,  // 4: tkcoord.v1.KeyStatus.source:type_name -> tkcoord.v1.LimitSource
-	35, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
+	41, // 5: tkcoord.v1.KeyStatus.reason:type_name -> throttlekit.v1.Reason
 	9,  // 6: tkcoord.v1.KeyStatus.holders:type_name -> tkcoord.v1.KeyHolder
 	6,  // 7: tkcoord.v1.KeyStatus.windows:type_name -> tkcoord.v1.KeyStatus
 	8,  // 8: tkcoord.v1.KeyStatus.home:type_name -> tkcoord.v1.KeyHome
@@ -3302,41 +3709,48 @@ var file_tkcoord_v1_keys_proto_depIdxs = []int32{
 	1,  // 13: tkcoord.v1.ListKeysRequest.selection:type_name -> tkcoord.v1.KeySelection
 	6,  // 14: tkcoord.v1.ListKeysResponse.keys:type_name -> tkcoord.v1.KeyStatus
 	19, // 15: tkcoord.v1.ListDenialsResponse.denials:type_name -> tkcoord.v1.DenialGroup
-	35, // 16: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
-	4,  // 17: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
-	6,  // 18: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
-	5,  // 19: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
-	6,  // 20: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
-	27, // 21: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
-	6,  // 22: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 23: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	6,  // 24: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
-	3,  // 25: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
-	10, // 26: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
-	12, // 27: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
-	15, // 28: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
-	17, // 29: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
-	20, // 30: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
-	22, // 31: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
-	25, // 32: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
-	23, // 33: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
-	28, // 34: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
-	29, // 35: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
-	11, // 36: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
-	13, // 37: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
-	16, // 38: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
-	18, // 39: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
-	21, // 40: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
-	30, // 41: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
-	26, // 42: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
-	24, // 43: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
-	31, // 44: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
-	32, // 45: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
-	36, // [36:46] is the sub-list for method output_type
-	26, // [26:36] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	41, // 16: tkcoord.v1.DenialGroup.reason:type_name -> throttlekit.v1.Reason
+	22, // 17: tkcoord.v1.ListReservationsResponse.reservations:type_name -> tkcoord.v1.ReservationStatus
+	23, // 18: tkcoord.v1.ReservationStatus.estimates:type_name -> tkcoord.v1.ReservationEstimate
+	42, // 19: tkcoord.v1.CancelReservationResponse.settlement:type_name -> tkcoord.v1.SettleResponse
+	4,  // 20: tkcoord.v1.SetKeysRequest.changes:type_name -> tkcoord.v1.KeyChange
+	6,  // 21: tkcoord.v1.SetKeysResponse.status:type_name -> tkcoord.v1.KeyStatus
+	5,  // 22: tkcoord.v1.SetKeysResponse.ignored:type_name -> tkcoord.v1.IgnoredChange
+	6,  // 23: tkcoord.v1.RevokeTopUpResponse.status:type_name -> tkcoord.v1.KeyStatus
+	33, // 24: tkcoord.v1.ListTopUpsResponse.top_ups:type_name -> tkcoord.v1.TopUp
+	6,  // 25: tkcoord.v1.TopUpKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 26: tkcoord.v1.ResetKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	6,  // 27: tkcoord.v1.RefundKeyResponse.status:type_name -> tkcoord.v1.KeyStatus
+	3,  // 28: tkcoord.v1.KeyRecord.WindowsEntry.value:type_name -> tkcoord.v1.WindowException
+	10, // 29: tkcoord.v1.Keys.GetKey:input_type -> tkcoord.v1.GetKeyRequest
+	12, // 30: tkcoord.v1.Keys.LookUpKey:input_type -> tkcoord.v1.LookUpKeyRequest
+	15, // 31: tkcoord.v1.Keys.ListKeys:input_type -> tkcoord.v1.ListKeysRequest
+	17, // 32: tkcoord.v1.Keys.ListDenials:input_type -> tkcoord.v1.ListDenialsRequest
+	26, // 33: tkcoord.v1.Keys.SetKeys:input_type -> tkcoord.v1.SetKeysRequest
+	28, // 34: tkcoord.v1.Keys.TopUpKey:input_type -> tkcoord.v1.TopUpKeyRequest
+	31, // 35: tkcoord.v1.Keys.ListTopUps:input_type -> tkcoord.v1.ListTopUpsRequest
+	29, // 36: tkcoord.v1.Keys.RevokeTopUp:input_type -> tkcoord.v1.RevokeTopUpRequest
+	34, // 37: tkcoord.v1.Keys.ResetKey:input_type -> tkcoord.v1.ResetKeyRequest
+	35, // 38: tkcoord.v1.Keys.RefundKey:input_type -> tkcoord.v1.RefundKeyRequest
+	20, // 39: tkcoord.v1.Keys.ListReservations:input_type -> tkcoord.v1.ListReservationsRequest
+	24, // 40: tkcoord.v1.Keys.CancelReservation:input_type -> tkcoord.v1.CancelReservationRequest
+	11, // 41: tkcoord.v1.Keys.GetKey:output_type -> tkcoord.v1.GetKeyResponse
+	13, // 42: tkcoord.v1.Keys.LookUpKey:output_type -> tkcoord.v1.LookUpKeyResponse
+	16, // 43: tkcoord.v1.Keys.ListKeys:output_type -> tkcoord.v1.ListKeysResponse
+	18, // 44: tkcoord.v1.Keys.ListDenials:output_type -> tkcoord.v1.ListDenialsResponse
+	27, // 45: tkcoord.v1.Keys.SetKeys:output_type -> tkcoord.v1.SetKeysResponse
+	36, // 46: tkcoord.v1.Keys.TopUpKey:output_type -> tkcoord.v1.TopUpKeyResponse
+	32, // 47: tkcoord.v1.Keys.ListTopUps:output_type -> tkcoord.v1.ListTopUpsResponse
+	30, // 48: tkcoord.v1.Keys.RevokeTopUp:output_type -> tkcoord.v1.RevokeTopUpResponse
+	37, // 49: tkcoord.v1.Keys.ResetKey:output_type -> tkcoord.v1.ResetKeyResponse
+	38, // 50: tkcoord.v1.Keys.RefundKey:output_type -> tkcoord.v1.RefundKeyResponse
+	21, // 51: tkcoord.v1.Keys.ListReservations:output_type -> tkcoord.v1.ListReservationsResponse
+	25, // 52: tkcoord.v1.Keys.CancelReservation:output_type -> tkcoord.v1.CancelReservationResponse
+	41, // [41:53] is the sub-list for method output_type
+	29, // [29:41] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_keys_proto_init() }
@@ -3344,17 +3758,19 @@ func file_tkcoord_v1_keys_proto_init() {
 	if File_tkcoord_v1_keys_proto != nil {
 		return
 	}
+	file_tkcoord_v1_charge_proto_init()
 	file_tkcoord_v1_keys_proto_msgTypes[0].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[1].OneofWrappers = []any{}
 	file_tkcoord_v1_keys_proto_msgTypes[13].OneofWrappers = []any{}
-	file_tkcoord_v1_keys_proto_msgTypes[23].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[18].OneofWrappers = []any{}
+	file_tkcoord_v1_keys_proto_msgTypes[29].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_keys_proto_rawDesc), len(file_tkcoord_v1_keys_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   32,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,16 +19,18 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Keys_GetKey_FullMethodName      = "/tkcoord.v1.Keys/GetKey"
-	Keys_LookUpKey_FullMethodName   = "/tkcoord.v1.Keys/LookUpKey"
-	Keys_ListKeys_FullMethodName    = "/tkcoord.v1.Keys/ListKeys"
-	Keys_ListDenials_FullMethodName = "/tkcoord.v1.Keys/ListDenials"
-	Keys_SetKeys_FullMethodName     = "/tkcoord.v1.Keys/SetKeys"
-	Keys_TopUpKey_FullMethodName    = "/tkcoord.v1.Keys/TopUpKey"
-	Keys_ListTopUps_FullMethodName  = "/tkcoord.v1.Keys/ListTopUps"
-	Keys_RevokeTopUp_FullMethodName = "/tkcoord.v1.Keys/RevokeTopUp"
-	Keys_ResetKey_FullMethodName    = "/tkcoord.v1.Keys/ResetKey"
-	Keys_RefundKey_FullMethodName   = "/tkcoord.v1.Keys/RefundKey"
+	Keys_GetKey_FullMethodName            = "/tkcoord.v1.Keys/GetKey"
+	Keys_LookUpKey_FullMethodName         = "/tkcoord.v1.Keys/LookUpKey"
+	Keys_ListKeys_FullMethodName          = "/tkcoord.v1.Keys/ListKeys"
+	Keys_ListDenials_FullMethodName       = "/tkcoord.v1.Keys/ListDenials"
+	Keys_SetKeys_FullMethodName           = "/tkcoord.v1.Keys/SetKeys"
+	Keys_TopUpKey_FullMethodName          = "/tkcoord.v1.Keys/TopUpKey"
+	Keys_ListTopUps_FullMethodName        = "/tkcoord.v1.Keys/ListTopUps"
+	Keys_RevokeTopUp_FullMethodName       = "/tkcoord.v1.Keys/RevokeTopUp"
+	Keys_ResetKey_FullMethodName          = "/tkcoord.v1.Keys/ResetKey"
+	Keys_RefundKey_FullMethodName         = "/tkcoord.v1.Keys/RefundKey"
+	Keys_ListReservations_FullMethodName  = "/tkcoord.v1.Keys/ListReservations"
+	Keys_CancelReservation_FullMethodName = "/tkcoord.v1.Keys/CancelReservation"
 )
 
 // KeysClient is the client API for Keys service.
@@ -86,6 +88,14 @@ type KeysClient interface {
 	ResetKey(ctx context.Context, in *ResetKeyRequest, opts ...grpc.CallOption) (*ResetKeyResponse, error)
 	// RefundKey gives units back to a key, at most as many as the key has used.
 	RefundKey(ctx context.Context, in *RefundKeyRequest, opts ...grpc.CallOption) (*RefundKeyResponse, error)
+	// ListReservations returns one page of the reservations that have an estimate under a policy,
+	// oldest first. It lists the open ones, and the expired ones that a settlement can still correct.
+	ListReservations(ctx context.Context, in *ListReservationsRequest, opts ...grpc.CallOption) (*ListReservationsResponse, error)
+	// CancelReservation settles all estimates of any caller's reservation for 0. Its final parts stay
+	// charged, and a later Charges.Settle changes nothing. The caller must be allowed to use the
+	// policies of all estimates. The call needs no idempotency key, because a repeat changes nothing.
+	// It fails with the reason UNKNOWN_RESERVATION or ALREADY_SETTLED as Charges.Settle does.
+	CancelReservation(ctx context.Context, in *CancelReservationRequest, opts ...grpc.CallOption) (*CancelReservationResponse, error)
 }
 
 type keysClient struct {
@@ -196,6 +206,26 @@ func (c *keysClient) RefundKey(ctx context.Context, in *RefundKeyRequest, opts .
 	return out, nil
 }
 
+func (c *keysClient) ListReservations(ctx context.Context, in *ListReservationsRequest, opts ...grpc.CallOption) (*ListReservationsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListReservationsResponse)
+	err := c.cc.Invoke(ctx, Keys_ListReservations_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keysClient) CancelReservation(ctx context.Context, in *CancelReservationRequest, opts ...grpc.CallOption) (*CancelReservationResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CancelReservationResponse)
+	err := c.cc.Invoke(ctx, Keys_CancelReservation_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // KeysServer is the server API for Keys service.
 // All implementations must embed UnimplementedKeysServer
 // for forward compatibility.
@@ -251,6 +281,14 @@ type KeysServer interface {
 	ResetKey(context.Context, *ResetKeyRequest) (*ResetKeyResponse, error)
 	// RefundKey gives units back to a key, at most as many as the key has used.
 	RefundKey(context.Context, *RefundKeyRequest) (*RefundKeyResponse, error)
+	// ListReservations returns one page of the reservations that have an estimate under a policy,
+	// oldest first. It lists the open ones, and the expired ones that a settlement can still correct.
+	ListReservations(context.Context, *ListReservationsRequest) (*ListReservationsResponse, error)
+	// CancelReservation settles all estimates of any caller's reservation for 0. Its final parts stay
+	// charged, and a later Charges.Settle changes nothing. The caller must be allowed to use the
+	// policies of all estimates. The call needs no idempotency key, because a repeat changes nothing.
+	// It fails with the reason UNKNOWN_RESERVATION or ALREADY_SETTLED as Charges.Settle does.
+	CancelReservation(context.Context, *CancelReservationRequest) (*CancelReservationResponse, error)
 	mustEmbedUnimplementedKeysServer()
 }
 
@@ -290,6 +328,12 @@ func (UnimplementedKeysServer) ResetKey(context.Context, *ResetKeyRequest) (*Res
 }
 func (UnimplementedKeysServer) RefundKey(context.Context, *RefundKeyRequest) (*RefundKeyResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method RefundKey not implemented")
+}
+func (UnimplementedKeysServer) ListReservations(context.Context, *ListReservationsRequest) (*ListReservationsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListReservations not implemented")
+}
+func (UnimplementedKeysServer) CancelReservation(context.Context, *CancelReservationRequest) (*CancelReservationResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CancelReservation not implemented")
 }
 func (UnimplementedKeysServer) mustEmbedUnimplementedKeysServer() {}
 func (UnimplementedKeysServer) testEmbeddedByValue()              {}
@@ -492,6 +536,42 @@ func _Keys_RefundKey_Handler(srv interface{}, ctx context.Context, dec func(inte
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Keys_ListReservations_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListReservationsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).ListReservations(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_ListReservations_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).ListReservations(ctx, req.(*ListReservationsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Keys_CancelReservation_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CancelReservationRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeysServer).CancelReservation(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Keys_CancelReservation_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeysServer).CancelReservation(ctx, req.(*CancelReservationRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Keys_ServiceDesc is the grpc.ServiceDesc for Keys service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -538,6 +618,14 @@ var Keys_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "RefundKey",
 			Handler:    _Keys_RefundKey_Handler,
+		},
+		{
+			MethodName: "ListReservations",
+			Handler:    _Keys_ListReservations_Handler,
+		},
+		{
+			MethodName: "CancelReservation",
+			Handler:    _Keys_CancelReservation_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

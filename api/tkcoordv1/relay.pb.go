@@ -237,8 +237,8 @@ type Call struct {
 	// For calls with an idempotency key, a 16-byte hash that identifies the caller. Keys with
 	// different scopes never match. It is empty if the caller is not authenticated.
 	Scope []byte `protobuf:"bytes,6,opt,name=scope,proto3" json:"scope,omitempty"`
-	// For Release and Heartbeat, the policies whose slots the caller may name, as in Caller.policies.
-	// An empty list allows all slots.
+	// For Release, Heartbeat and CancelReservation, the policies whose slots and reservations the
+	// caller may name, as in Caller.policies. An empty list allows all of them.
 	Policies []string `protobuf:"bytes,7,rep,name=policies,proto3" json:"policies,omitempty"`
 	// For an item of Edge.Decide, the header of its batch and its position in the batch. The sequence
 	// ID is already scoped to the caller, and the first epoch is that of the receiving cluster. Such
@@ -284,7 +284,9 @@ type Call struct {
 	// For a charge in a region, true if its deadline is too short for a round trip to the parent.
 	CannotWaitForRoot bool `protobuf:"varint,24,opt,name=cannot_wait_for_root,json=cannotWaitForRoot,proto3" json:"cannot_wait_for_root,omitempty"`
 	// For a charge that a region forwards, the numbers of those keys of which the region is the home.
-	AtHome        []*HomeView `protobuf:"bytes,25,rep,name=at_home,json=atHome,proto3" json:"at_home,omitempty"`
+	AtHome []*HomeView `protobuf:"bytes,25,rep,name=at_home,json=atHome,proto3" json:"at_home,omitempty"`
+	// For a reservation, true if it charges nothing unless a ResolveReservationRequest confirms it.
+	Tentative     bool `protobuf:"varint,29,opt,name=tentative,proto3" json:"tentative,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -492,6 +494,13 @@ func (x *Call) GetAtHome() []*HomeView {
 		return x.AtHome
 	}
 	return nil
+}
+
+func (x *Call) GetTentative() bool {
+	if x != nil {
+		return x.Tentative
+	}
+	return false
 }
 
 // HomeView has the numbers of a key at its home region, before the request that the home forwards.
@@ -903,6 +912,99 @@ func (x *Balance) GetLeased() int64 {
 	return 0
 }
 
+// ResolveReservationRequest is the request of a Call that ends the tentative state of a region's side
+// of a reservation. No client can send it.
+type ResolveReservationRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID of the region's side.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// True if the root has admitted its side. Otherwise the reservation is abandoned.
+	Confirm       bool `protobuf:"varint,2,opt,name=confirm,proto3" json:"confirm,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResolveReservationRequest) Reset() {
+	*x = ResolveReservationRequest{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResolveReservationRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResolveReservationRequest) ProtoMessage() {}
+
+func (x *ResolveReservationRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResolveReservationRequest.ProtoReflect.Descriptor instead.
+func (*ResolveReservationRequest) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ResolveReservationRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ResolveReservationRequest) GetConfirm() bool {
+	if x != nil {
+		return x.Confirm
+	}
+	return false
+}
+
+// ResolveReservationResponse is the response to a ResolveReservationRequest.
+type ResolveReservationResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResolveReservationResponse) Reset() {
+	*x = ResolveReservationResponse{}
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResolveReservationResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResolveReservationResponse) ProtoMessage() {}
+
+func (x *ResolveReservationResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_tkcoord_v1_relay_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResolveReservationResponse.ProtoReflect.Descriptor instead.
+func (*ResolveReservationResponse) Descriptor() ([]byte, []int) {
+	return file_tkcoord_v1_relay_proto_rawDescGZIP(), []int{10}
+}
+
 var File_tkcoord_v1_relay_proto protoreflect.FileDescriptor
 
 const file_tkcoord_v1_relay_proto_rawDesc = "" +
@@ -925,7 +1027,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\x03via\x18\x04 \x01(\tR\x03via\x12\x18\n" +
 	"\aaddress\x18\x05 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04node\x18\x06 \x01(\tR\x04node\x12\x17\n" +
-	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\xf5\x06\n" +
+	"\awall_ms\x18\a \x01(\x03R\x06wallMs\"\x93\a\n" +
 	"\x04Call\x12\x1c\n" +
 	"\toperation\x18\x01 \x01(\rR\toperation\x12\x18\n" +
 	"\arequest\x18\x02 \x01(\fR\arequest\x12'\n" +
@@ -956,7 +1058,8 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"\fmay_skip_log\x18\x17 \x01(\bR\n" +
 	"maySkipLog\x12/\n" +
 	"\x14cannot_wait_for_root\x18\x18 \x01(\bR\x11cannotWaitForRoot\x12-\n" +
-	"\aat_home\x18\x19 \x03(\v2\x14.tkcoord.v1.HomeViewR\x06atHome\"\\\n" +
+	"\aat_home\x18\x19 \x03(\v2\x14.tkcoord.v1.HomeViewR\x06atHome\x12\x1c\n" +
+	"\ttentative\x18\x1d \x01(\bR\ttentative\"\\\n" +
 	"\bHomeView\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\rR\x04part\x12\x1c\n" +
 	"\tremaining\x18\x02 \x01(\x03R\tremaining\x12\x1e\n" +
@@ -987,7 +1090,11 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"deadlineMs\"3\n" +
 	"\aBalance\x12\x10\n" +
 	"\x03net\x18\x01 \x01(\x03R\x03net\x12\x16\n" +
-	"\x06leased\x18\x02 \x01(\x03R\x06leased2C\n" +
+	"\x06leased\x18\x02 \x01(\x03R\x06leased\"E\n" +
+	"\x19ResolveReservationRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
+	"\aconfirm\x18\x02 \x01(\bR\aconfirm\"\x1c\n" +
+	"\x1aResolveReservationResponse2C\n" +
 	"\x05Relay\x12:\n" +
 	"\x03Run\x12\x16.tkcoord.v1.RunRequest\x1a\x17.tkcoord.v1.RunResponse(\x010\x01B4Z2github.com/tkcoord/tkcoord/api/tkcoordv1;tkcoordv1b\x06proto3"
 
@@ -1003,27 +1110,29 @@ func file_tkcoord_v1_relay_proto_rawDescGZIP() []byte {
 	return file_tkcoord_v1_relay_proto_rawDescData
 }
 
-var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_tkcoord_v1_relay_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_tkcoord_v1_relay_proto_goTypes = []any{
-	(*RunRequest)(nil),  // 0: tkcoord.v1.RunRequest
-	(*Caller)(nil),      // 1: tkcoord.v1.Caller
-	(*Call)(nil),        // 2: tkcoord.v1.Call
-	(*HomeView)(nil),    // 3: tkcoord.v1.HomeView
-	(*PartLimits)(nil),  // 4: tkcoord.v1.PartLimits
-	(*RunResponse)(nil), // 5: tkcoord.v1.RunResponse
-	(*Reply)(nil),       // 6: tkcoord.v1.Reply
-	(*Wait)(nil),        // 7: tkcoord.v1.Wait
-	(*Balance)(nil),     // 8: tkcoord.v1.Balance
-	(*BatchHeader)(nil), // 9: tkcoord.v1.BatchHeader
-	(*WaitQueue)(nil),   // 10: tkcoord.v1.WaitQueue
-	(*AuditRecord)(nil), // 11: tkcoord.v1.AuditRecord
+	(*RunRequest)(nil),                 // 0: tkcoord.v1.RunRequest
+	(*Caller)(nil),                     // 1: tkcoord.v1.Caller
+	(*Call)(nil),                       // 2: tkcoord.v1.Call
+	(*HomeView)(nil),                   // 3: tkcoord.v1.HomeView
+	(*PartLimits)(nil),                 // 4: tkcoord.v1.PartLimits
+	(*RunResponse)(nil),                // 5: tkcoord.v1.RunResponse
+	(*Reply)(nil),                      // 6: tkcoord.v1.Reply
+	(*Wait)(nil),                       // 7: tkcoord.v1.Wait
+	(*Balance)(nil),                    // 8: tkcoord.v1.Balance
+	(*ResolveReservationRequest)(nil),  // 9: tkcoord.v1.ResolveReservationRequest
+	(*ResolveReservationResponse)(nil), // 10: tkcoord.v1.ResolveReservationResponse
+	(*BatchHeader)(nil),                // 11: tkcoord.v1.BatchHeader
+	(*WaitQueue)(nil),                  // 12: tkcoord.v1.WaitQueue
+	(*AuditRecord)(nil),                // 13: tkcoord.v1.AuditRecord
 }
 var file_tkcoord_v1_relay_proto_depIdxs = []int32{
 	2,  // 0: tkcoord.v1.RunRequest.calls:type_name -> tkcoord.v1.Call
 	1,  // 1: tkcoord.v1.RunRequest.callers:type_name -> tkcoord.v1.Caller
-	9,  // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
-	10, // 3: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
-	11, // 4: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
+	11, // 2: tkcoord.v1.Call.batch:type_name -> tkcoord.v1.BatchHeader
+	12, // 3: tkcoord.v1.Call.wait_queue:type_name -> tkcoord.v1.WaitQueue
+	13, // 4: tkcoord.v1.Call.audit:type_name -> tkcoord.v1.AuditRecord
 	4,  // 5: tkcoord.v1.Call.limits:type_name -> tkcoord.v1.PartLimits
 	3,  // 6: tkcoord.v1.Call.at_home:type_name -> tkcoord.v1.HomeView
 	6,  // 7: tkcoord.v1.RunResponse.replies:type_name -> tkcoord.v1.Reply
@@ -1052,7 +1161,7 @@ func file_tkcoord_v1_relay_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_relay_proto_rawDesc), len(file_tkcoord_v1_relay_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -193,5 +193,6 @@ func SettleCommand(req *tkcoordv1.SettleRequest) (*fsm.Settle, error) {
 
 // SettleResponse converts the result of an [fsm.Settle].
 func SettleResponse(r *fsm.Result) *tkcoordv1.SettleResponse {
-	return &tkcoordv1.SettleResponse{Repeated: r.Settlement.Repeated, Late: r.Settlement.Late, Costs: r.Settlement.Costs}
+	s := r.Settlement
+	return &tkcoordv1.SettleResponse{Repeated: s.Repeated, Late: s.Late, Canceled: s.Canceled, Costs: s.Costs}
 }

@@ -23,7 +23,8 @@ NODES = os.environ.get(
     "TKCOORD_URLS", "http://127.0.0.1:7705,http://127.0.0.1:7715,http://127.0.0.1:7725"
 ).split(",")
 TOKEN = os.environ.get("TKCOORD_TOKEN")
-# The TTL must be longer than the longest call, including LiteLLM's retries.
+# The TTL should be longer than the longest call, including LiteLLM's retries. A longer call is still
+# settled, which corrects budgets with fixed windows for another ten minutes.
 TTL_MS = int(os.environ.get("TKCOORD_TTL_MS", "600000"))
 # A request that does not limit its output gets this limit. Otherwise no estimate would be safe.
 DEFAULT_MAX_TOKENS = 4096

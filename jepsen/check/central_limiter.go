@@ -229,15 +229,15 @@ func reservations(x *Case, p *problems) {
 		for _, r := range c.Reserved {
 			at, first := Problem{At: r.Sent, Client: c.Client, Budget: history.Budget{Policy: r.Policy, Key: r.Key}.String()}, 0
 			for _, s := range r.Settlements {
-				want := r.Cost
-				if s.Late {
+				want, hasWindows := r.Cost, x.Replayed.Policies[r.Policy].Rate.Name == ""
+				if s.Late && !hasWindows { // A late settlement corrects only a window.
 					want = r.Estimate
-				} else if !s.Repeated {
+				}
+				if !s.Repeated {
 					first++
 				}
 				// The estimate stays charged if the window of the reservation has ended.
-				of := x.Replayed.Policies[r.Policy]
-				if s.Charged != want && (s.Charged != r.Estimate || of.Rate.Name != "") {
+				if s.Charged != want && (s.Charged != r.Estimate || !hasWindows) {
 					p.add(at, "a reservation of %d that cost %d is settled as %+v", r.Estimate, r.Cost, s)
 				}
 			}

@@ -108,6 +108,12 @@ func TestPendingUnits(t *testing.T) {
 				Settlements: []history.Settlement{{Charged: 5}, {Charged: 5}},
 			}}
 		}, []string{"P9 reservations"}},
+		{"settled again after the expiry", func(p *play, _ escrow.Millis) {
+			p.client("r", history.RolePublic).Reserved = []history.Reservation{{
+				Policy: "paced", Key: "b", Estimate: 9, Cost: 5, Sent: p.at, Received: p.at + ms,
+				Settlements: []history.Settlement{{Late: true, Charged: 9}, {Late: true, Charged: 9}},
+			}}
+		}, []string{"P9 reservations"}},
 		{"a stack that only shadow mode has allowed", addStack(5, shadowed, shadowed, allowed), nil},
 		{"a stack beyond its enforced limit", addStack(101, shadowed, shadowed, allowed), []string{"P8 central limiter"}},
 		{"a stack that its part in shadow mode has denied", addStack(5, denied, denied, allowed), []string{"P10 shadow mode"}},

@@ -74,14 +74,16 @@ type Cluster interface {
 	// made progress. If r runs out of time, its result keeps its Wait.
 	AwaitRecall(ctx context.Context, r *Request, waiting Result) (Result, error)
 
-	// InRegion reports whether the cluster has a parent. The next two methods are called only if it
-	// has.
+	// InRegion reports whether the cluster has a parent. The next three methods are called only if
+	// it has.
 	InRegion() bool
 	// Forward has the parent decide r. It fails with ErrDeadlineTooShort if r cannot wait for that.
 	Forward(ctx context.Context, r *Request) (Result, error)
 	// SettleAtParent settles a reservation that the parent has made for r. If that fails, the
 	// reservation expires.
 	SettleAtParent(ctx context.Context, r *Request, id string, costs []int64)
+	// ResolveReservation executes an fsm.ResolveReservation in this cluster's log.
+	ResolveReservation(ctx context.Context, id string, confirm bool) error
 
 	// Diagnose returns the cause of err, with which a request has failed that arrived at begin and
 	// asked for the given number of decisions. It also counts those decisions as undecided if the

@@ -29,6 +29,8 @@ import (
 // federated or leased by nodes if the name contains "shadow", "federated" or "leased". The key
 // "full" is denied, and the node has credits for the key "held".
 type script struct {
+	// resolveErr is the result of ResolveReservation.
+	resolveErr error
 	Cluster
 	steps []string
 	// ownErr and rootErr fail all requests to the region's log and to the root.
@@ -94,6 +96,11 @@ func (s *script) Forward(_ context.Context, r *Request) (Result, error) {
 
 func (s *script) SettleAtParent(_ context.Context, _ *Request, id string, costs []int64) {
 	s.steps = append(s.steps, fmt.Sprint("settle ", id, " ", costs))
+}
+
+func (s *script) ResolveReservation(_ context.Context, _ string, confirm bool) error {
+	s.steps = append(s.steps, map[bool]string{true: "confirm", false: "abandon"}[confirm])
+	return s.resolveErr
 }
 
 // answer notes that r has reached a cluster, and decides it there.
@@ -290,21 +297,24 @@ func TestShadowPartThatCannotBeCombined(t *testing.T) {
 	}
 }
 
-// If the region's part of a mixed reservation fails after its test, the root's reservation is given
-// back, unless a retry would get that reservation again.
-func TestRootSideOfAFailedReservation(t *testing.T) {
-	for key, wantSettled := range map[string]bool{"": true, "k": false} {
+// If a mixed reservation fails, its other side is given back, unless a retry needs that side to complete the request.
+func TestSidesOfAFailedReservation(t *testing.T) {
+	for _, tt := range []struct {
+		key                 string
+		rootErr, resolveErr error
+		want                string // the steps after those of the two sides
+	}{
+		{"", transport.ErrOutcomeUnknown, nil, "abandon"},
+		{"k", transport.ErrOutcomeUnknown, nil, ""},
+		{"k", transport.ErrNotLeader, nil, "abandon"},
+		{"", nil, transport.ErrNotLeader, "confirm, settle root [0 1]"},
+		{"k", nil, transport.ErrNotLeader, "confirm"},
+	} {
 		s, d := newScript(false)
-		s.during = func(r *Request) error {
-			if len(r.Parts) == 1 && r.Parts[0].Policy == "own" {
-				return transport.ErrNotLeader
-			}
-			return nil
-		}
 		r := parse("own* root* root2")
-		r.Once.Key = key
-		if got := verdict(t, d, r); got != "error" || slices.Contains(s.steps, "settle root [0 1]") != wantSettled {
-			t.Errorf("with the key %q: %s after %q, want an error, and a settlement: %t", key, got, s.steps, wantSettled)
+		r.Once.Key, s.rootErr, s.resolveErr = tt.key, tt.rootErr, tt.resolveErr
+		if got := verdict(t, d, r); got != "error" || strings.Join(s.steps[2:], ", ") != tt.want {
+			t.Errorf("%+v: %s after %q", tt, got, s.steps)
 		}
 	}
 }

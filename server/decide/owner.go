@@ -61,7 +61,7 @@ func (q *request) beginsInOwnLog() bool {
 	case q.Mode == fsm.ModeTest || q.some(q.isIncurred):
 		return false
 	case q.isMixed():
-		return q.Mode == fsm.ModeAll && !q.some(q.isAlternative)
+		return q.Mode == fsm.ModeAll && !q.some(q.isAlternative) && q.Reservation == nil
 	}
 	return q.Reservation == nil &&
 		(q.some(q.mayBeAtHome) || q.every(func(i int) bool { return !q.namesLimit(i) && q.policies[i].ServedFromEscrow(q.Operation) }))
@@ -124,7 +124,7 @@ func (q *request) send(ctx context.Context, to func(context.Context, *Request) (
 // askBothOwners decides a mixed request, which no single log can decide. The region's own parts are
 // tested first, and deny the request if they do not fit. Then the root's parts are charged, and
 // then the region's own. If a concurrent request uses up one of the latter in between, the request
-// is denied although the root's parts stay charged. No limit is exceeded.
+// is denied although the root's parts stay charged. No limit is exceeded. A reservation takes another way.
 func (d *Decider) askBothOwners(ctx context.Context, q *request) (Result, error) {
 	groups, err := q.groupByOwner()
 	if err != nil {

@@ -3,11 +3,13 @@ package decide
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/transport"
 )
 
 // A reservation with policies of a region and of the root consists of one reservation in each
@@ -104,28 +106,54 @@ func (q *request) layout() string {
 	return string(layout)
 }
 
-// reserveAtBothOwners implements askBothOwners for a reservation. If the region denies its parts
-// after the root has reserved, the root's estimates are given back.
+// reserveAtBothOwners implements askBothOwners for a reservation. groups is indexed by side. The region reserves tentatively, the root
+// decides, and the region then confirms or abandons its side. Whichever cluster denies the request, no part is charged.
 func (d *Decider) reserveAtBothOwners(ctx context.Context, q *request, groups []group) (Result, error) {
 	id, expiresAt := MixedID{layout: q.layout()}, clock.MaxInstant
-	res, err := d.split(ctx, q, q.notAsked(), groups, func(ctx context.Context, side *request) (Result, error) {
-		reserved, err := d.askOwner(ctx, side)
-		if r := reserved.Reservation; err == nil && r != nil {
-			id.IDs[side.sideOf(0)], expiresAt = r.ID, min(expiresAt, r.ExpiresAt)
-		}
-		return reserved, err
-	})
-	// NB: A retry with the same idempotency key gets the root's reservation again. That reservation
-	// must therefore stay open, unless the region has stored a denial for the retry.
-	isStoredDenial := err == nil && res.Wait == nil
-	switch {
-	case id.IDs == [2]string{}:
-	case err == nil && q.admits(res.Decisions):
-		res.Reservation = &fsm.Reservation{ID: id.String(), ExpiresAt: expiresAt}
-	case id.IDs[RootSide] != "" && (q.Once.Key == "" || isStoredDenial):
-		d.cancelRootSide(ctx, q, id)
+	reserve := func(side int, ask func(context.Context, *request) (Result, error)) (Result, error) {
+		return d.split(ctx, q, q.notAsked(), groups[side:side+1], func(ctx context.Context, sub *request) (Result, error) {
+			sub.Reservation = new(*q.Reservation)
+			sub.Reservation.Tentative = side == RegionSide
+			reserved, err := ask(ctx, sub)
+			if r := reserved.Reservation; err == nil && r != nil {
+				id.IDs[side], expiresAt = r.ID, min(expiresAt, r.ExpiresAt)
+			}
+			return reserved, err
+		})
 	}
-	return res, err
+	own, err := reserve(RegionSide, d.askLog)
+	if err != nil || !q.admits(own.Decisions) {
+		return own, err
+	}
+	res, err := reserve(RootSide, d.askOwner)
+	if err != nil || !q.admits(res.Decisions) {
+		// NB: If the root may have reserved, a retry with the same idempotency key must not be denied by the region.
+		if q.Once.Key == "" || !errors.Is(err, transport.ErrOutcomeUnknown) {
+			_ = d.resolveRegionSide(ctx, id, false) // After a failure, the region's log abandons the side within a minute.
+		}
+		return res, err
+	}
+	if err := d.resolveRegionSide(ctx, id, true); err != nil {
+		if q.Once.Key == "" && id.IDs[RootSide] != "" { // No retry can complete the request.
+			d.cancelRootSide(ctx, q, id)
+		}
+		return Result{}, fmt.Errorf("%w: the root has reserved, and the region has failed to confirm: %v", transport.ErrOutcomeUnknown, err)
+	}
+	for _, i := range groups[RegionSide].parts {
+		res.Decisions[i] = own.Decisions[i]
+	}
+	if id.IDs != [2]string{} {
+		res.Reservation = &fsm.Reservation{ID: id.String(), ExpiresAt: expiresAt}
+	}
+	return res, nil
+}
+
+// resolveRegionSide confirms or abandons the tentative reservation in the region, if there is one.
+func (d *Decider) resolveRegionSide(ctx context.Context, id MixedID, confirm bool) error {
+	if id.IDs[RegionSide] == "" {
+		return nil
+	}
+	return d.cluster.ResolveReservation(context.WithoutCancel(ctx), id.IDs[RegionSide], confirm)
 }
 
 // cancelRootSide gives back the estimates that q has reserved at the root.

@@ -43,7 +43,7 @@ var documentedDifferences = []*exception{
 		avoids: func(_ *world, _ *frontEnd, q request) bool {
 			return q.isMixed() && (q.mode == anyOf || q.has(hasBlockFor))
 		},
-		avoidsInBursts: func(_ *world, q request) bool { return q.isMixed() },
+		avoidsInBursts: func(_ *world, q request) bool { return q.isMixed() && q.mode != reserve },
 	},
 	{
 		// A region asks the root about Envoy's descriptors in shadow mode only after the others have admitted the request, so

@@ -314,7 +314,22 @@ func (g *generator) sendSettlement() {
 	}
 }
 
+// drawSettler returns a front end of a site that serves reservations.
+func (g *generator) drawSettler(at site) *frontEnd {
+	return g.drawFrontEnd(func(f *frontEnd) bool {
+		_, ok := f.client.(settler)
+		return ok && f.site == at
+	})
+}
+
+// settleReceipt settles a reservation, after an operator has looked for it and has sometimes canceled it.
 func (g *generator) settleReceipt(r *receipt) {
+	id := pick(g.rnd, r.parts...).keyID
+	operator := g.drawSettler(id.policy.owner())
+	g.viewReservation(operator, r, id)
+	if !r.isMixed() && (r.settlement == nil || r.settlement.Canceled) && oneIn(g.rnd, 5) {
+		g.cancel(call{via: operator, losesResponse: g.drawCall(operator).losesResponse}, r)
+	}
 	costs := r.costs
 	for _, p := range r.parts[len(costs):] {
 		if p.estimate {
@@ -323,10 +338,7 @@ func (g *generator) settleReceipt(r *receipt) {
 		costs = append(costs, p.cost)
 	}
 	// Only the caller that has reserved can settle, and a caller in the region is not the same as one at the root.
-	via := g.drawFrontEnd(func(f *frontEnd) bool {
-		_, ok := f.client.(settler)
-		return ok && f.site == r.site
-	})
+	via := g.drawSettler(r.site)
 	g.settle(call{via: via, losesResponse: g.drawCall(via).losesResponse}, r, costs)
 	if !oneIn(g.rnd, 4) {
 		g.receipts = slices.DeleteFunc(g.receipts, func(x *receipt) bool { return x == r })

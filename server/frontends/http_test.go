@@ -129,6 +129,29 @@ func (c httpClient) settle(ctx context.Context, id string, costs []int64) (field
 	return fieldsOf(res), err
 }
 
+func (c httpClient) cancel(ctx context.Context, id string) (fields, error) {
+	var res settlement
+	err := c.call(ctx, "/v1/reservations/cancel", object{"id": id}, "", &res)
+	return fieldsOf(res), err
+}
+
+func (c httpClient) listReservations(ctx context.Context, id keyID) (map[string]int64, error) {
+	var res struct {
+		Reservations []struct {
+			ID        string
+			Estimates []struct{ Cost int64 }
+		}
+	}
+	err := c.call(ctx, "/v1/reservations?"+url.Values{"policy": {id.policy.name}, "key": {id.key}}.Encode(), nil, "", &res)
+	units := map[string]int64{}
+	for _, r := range res.Reservations {
+		for _, x := range r.Estimates {
+			units[r.ID] += x.Cost
+		}
+	}
+	return units, err
+}
+
 func (c httpClient) peek(ctx context.Context, s subject) (fields, error) {
 	var res decision
 	err := c.call(ctx, "/v1/peek", subjectJSON(s), "", &res)

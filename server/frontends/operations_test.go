@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 )
@@ -177,6 +178,36 @@ func (w *world) settle(c call, r *receipt, costs []int64) {
 	w.logf("settle %v for %v through %v: %+v", r.request, costs, c, want)
 	got, err := w.run(c, func(ctx context.Context) (fields, error) { return c.via.client.(settler).settle(ctx, r.id, costs) })
 	w.compare(observation{via: c.via, operation: "settle", request: r.request}, got, err, fieldsOf(want))
+	if want.Late {
+		w.sleep(noticeTime)
+	}
+}
+
+// cancel cancels a reservation that has not been settled, at the cluster that owns all of its policies.
+func (w *world) cancel(c call, r *receipt) {
+	w.t.Helper()
+	w.catchUp()
+	want := w.ref.settle(r.reservation, nil)
+	w.logf("cancel %v through %v: %+v", r.request, c, want)
+	got, err := w.run(c, func(ctx context.Context) (fields, error) { return c.via.client.(settler).cancel(ctx, r.id) })
+	w.compare(observation{via: c.via, operation: "cancel", request: r.request}, got, err, fieldsOf(want))
+	w.sleep(noticeTime)
+}
+
+// viewReservation compares a reservation in the list of one of its keys with the reference.
+func (w *world) viewReservation(via *frontEnd, r *receipt, id keyID) {
+	w.t.Helper()
+	w.catchUp()
+	want := fields{"units": w.ref.listedUnits(r.reservation, id)}
+	got, err := w.run(call{via: via}, func(ctx context.Context) (fields, error) {
+		listed, err := via.client.(settler).listReservations(ctx, id)
+		var units int64
+		for side := range strings.SplitSeq(r.id, ".") {
+			units += listed[side]
+		}
+		return fields{"units": units}, err
+	})
+	w.compare(observation{via: via, operation: "list reservations", request: r.request}, got, err, want)
 }
 
 // change sends an operation on a key, and returns the response.

@@ -14,23 +14,28 @@ type reservation struct {
 	// holds has, for each part, the counts to which that part was charged. A limit in shadow mode that had no room
 	// is not among them.
 	holds [][]hold
-	// settlement is nil while the reservation is open.
+	// settlement is nil until the reservation is settled or canceled.
 	settlement *settlement
+	// atExpiry is nil unless the reservation has expired, and has what each part was charged then.
+	atExpiry []int64
 }
 
 // A hold names a count, and the window in which a reservation was charged to it.
 type hold struct {
 	count     *count
 	windowEnd int64
+	// forgiven is that of the count when the reservation expired.
+	forgiven int64
 }
 
 // A settlement is the response to the settling of a reservation. Its JSON form is that of the HTTP API.
 type settlement struct {
 	// Costs has what each part was charged in the end. If that differs among the limits of a policy, it is the
-	// largest amount.
+	// largest amount in those that could be corrected.
 	Costs    []int64 `json:"costs"`
 	Repeated bool    `json:"repeated"`
 	Late     bool    `json:"late"`
+	Canceled bool    `json:"canceled"`
 }
 
 // openReservation records the reservation for a request whose trials have been charged.
@@ -39,46 +44,84 @@ func (r *reference) openReservation(q request, trials []*trial) *reservation {
 	for i, p := range q.parts {
 		t := trials[slices.IndexFunc(trials, func(t *trial) bool { return t.keyID == p.keyID })]
 		for _, c := range t.charged {
-			v.holds[i] = append(v.holds[i], hold{c, c.windowEnd})
+			v.holds[i] = append(v.holds[i], hold{count: c, windowEnd: c.windowEnd})
 		}
 	}
 	r.open = append(r.open, v)
 	return v
 }
 
-// settle replaces the estimates of a reservation by the real costs, which are charged even beyond the limit. A
-// reservation ends only once.
+// settle replaces the estimates of a reservation by the real costs, or cancels it if costs is nil. That happens only once.
 func (r *reference) settle(v *reservation, costs []int64) settlement {
 	if v.settlement != nil {
 		again := *v.settlement
-		again.Repeated = !again.Late
+		again.Repeated = true
 		return again
 	}
-	v.settlement = &settlement{Costs: make([]int64, len(costs))}
+	v.settlement = &settlement{Late: v.atExpiry != nil, Canceled: costs == nil}
+	if costs == nil {
+		costs = make([]int64, len(v.parts))
+	}
+	v.settlement.Costs = r.correct(v, costs)
+	return *v.settlement
+}
+
+// correctableHolds returns the holds of a part whose estimate can still be replaced. After the expiry, that needs fixed windows.
+func (r *reference) correctableHolds(v *reservation, i int) []hold {
+	r.key(v.parts[i].keyID) // This starts a new window if the reservation's has ended.
+	return slices.DeleteFunc(slices.Clone(v.holds[i]), func(h hold) bool {
+		return !v.parts[i].estimate || h.count.windowEnd != h.windowEnd || v.atExpiry != nil && !h.count.spec.hasFixedWindows()
+	})
+}
+
+// correct charges the given costs in place of the estimates, even beyond the limit, and returns what each part is charged.
+func (r *reference) correct(v *reservation, costs []int64) []int64 {
+	charged := make([]int64, len(costs))
 	for i, p := range v.parts {
-		r.key(p.keyID) // This starts a new window if the reservation's has ended.
-		for _, h := range v.holds[i] {
-			charged := p.cost // This stays charged if the part is final, or if its window has ended.
-			if p.estimate && h.count.windowEnd == h.windowEnd {
-				limit, _ := r.limitOf(p.subject, h.count.spec)
+		holds := r.correctableHolds(v, i)
+		switch {
+		case len(holds) > 0 || len(v.holds[i]) == 0:
+		case v.atExpiry != nil:
+			charged[i] = v.atExpiry[i]
+		default:
+			charged[i] = p.cost
+		}
+		for _, h := range holds {
+			cost := costs[i]
+			if v.atExpiry == nil {
 				h.count.reserved -= p.cost
-				charged = h.count.add(r.now(p.policy), limit, costs[i])
+			} else { // What was forgiven since the expiry is not given back again.
+				h.count.used, cost = h.count.used-p.cost, max(cost, min(p.cost, cost+h.count.forgiven-h.forgiven))
 			}
-			v.settlement.Costs[i] = max(v.settlement.Costs[i], charged)
+			limit, _ := r.limitOf(p.subject, h.count.spec)
+			charged[i] = max(charged[i], h.count.add(r.now(p.policy), limit, cost))
 		}
 	}
 	r.open = slices.DeleteFunc(r.open, func(x *reservation) bool { return x == v })
-	return *v.settlement
+	return charged
 }
 
 // expire charges the estimates of a reservation that nobody has settled.
 func (r *reference) expire(v *reservation) {
 	var estimates []int64
-	for _, p := range v.parts {
+	for i, p := range v.parts {
 		estimates = append(estimates, p.cost)
+		for j, h := range v.holds[i] {
+			v.holds[i][j].forgiven = h.count.forgiven
+		}
 	}
-	r.settle(v, estimates)
-	v.settlement.Late = true
+	v.atExpiry = r.correct(v, estimates)
+}
+
+// listedUnits returns the sum of the estimates that the list of a key's reservations shows for v.
+func (r *reference) listedUnits(v *reservation, id keyID) (units int64) {
+	for i, p := range v.parts {
+		isHeld := v.atExpiry == nil && p.estimate && len(v.holds[i]) > 0 || len(r.correctableHolds(v, i)) > 0
+		if v.settlement == nil && p.keyID == id && isHeld {
+			units += p.cost
+		}
+	}
+	return units
 }
 
 // recover describes a recovery of the root from its present state. Counts and records survive, open reservations

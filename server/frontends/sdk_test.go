@@ -130,11 +130,26 @@ func (c sdkClient) charge(ctx context.Context, q request, _ string) (fields, err
 }
 
 func (c sdkClient) settle(ctx context.Context, id string, costs []int64) (fields, error) {
-	err := c.edge.Settle(ctx, id, costs...)
-	if errors.Is(err, edge.ErrExpired) {
-		return fields{"late": true}, nil
+	s, err := c.edge.Settle(ctx, id, costs...)
+	return fieldsOf(settlement(s)).without("repeated"), err // The edge may have retried.
+}
+
+func (c sdkClient) cancel(ctx context.Context, id string) (fields, error) {
+	s, err := c.edge.Keys().CancelReservation(ctx, id)
+	return fieldsOf(settlement(s)).without("repeated"), err
+}
+
+func (c sdkClient) listReservations(ctx context.Context, id keyID) (map[string]int64, error) {
+	units := map[string]int64{}
+	for r, err := range c.edge.Keys().ReservationsOf(ctx, id.policy.name, id.key) {
+		if err != nil {
+			return nil, err
+		}
+		for _, x := range r.Estimates {
+			units[r.ID] += x.Cost
+		}
 	}
-	return fields{"late": false}, err
+	return units, nil
 }
 
 func (c sdkClient) peek(ctx context.Context, s subject) (fields, error) {

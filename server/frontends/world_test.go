@@ -28,6 +28,9 @@ type (
 	}
 	settler interface {
 		settle(ctx context.Context, id string, costs []int64) (fields, error)
+		cancel(ctx context.Context, id string) (fields, error)
+		// listReservations returns the sum of a key's estimates in each listed reservation, by its ID.
+		listReservations(context.Context, keyID) (map[string]int64, error)
 	}
 	peeker interface {
 		peek(context.Context, subject) (fields, error)

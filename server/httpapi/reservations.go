@@ -41,6 +41,28 @@ type settleInput struct {
 	request[SettleRequest]
 }
 
+type listReservationsInput struct {
+	Policy    string `query:"policy" required:"true" minLength:"1" example:"api" doc:"The name of the policy."`
+	Key       string `query:"key" doc:"List only the estimates of this key."`
+	Shortened bool   `query:"shortened" doc:"True if key is the shortened form of a long key, as lists show it."`
+	PageSize  int32  `query:"page_size" minimum:"1" maximum:"10000" default:"1000" doc:"The most reservations to return."`
+	PageToken string `query:"page_token" doc:"The next_page_token of the previous page."`
+
+	hasKey bool
+}
+
+// Resolve implements huma.Resolver. It tells the empty key from an absent one.
+func (in *listReservationsInput) Resolve(ctx huma.Context) []error {
+	u := ctx.URL()
+	in.hasKey = u.Query().Has("key")
+	return nil
+}
+
+// A CancelRequest names the reservation to cancel.
+type CancelRequest struct {
+	ID string `json:"id" minLength:"1" doc:"The id from the list of reservations."`
+}
+
 func (s *Server) addReservations(api huma.API) {
 	const tag = "Reservations"
 	register(api, operation{
@@ -53,6 +75,16 @@ func (s *Server) addReservations(api huma.API) {
 		rpc: tkcoordv1.Charges_Settle_FullMethodName, summary: "End a reservation with the real cost",
 		description: "A smaller cost gives the difference back, and a larger one is charged in full. It is safe to retry.",
 	}, settle)
+	register(api, operation{
+		method: http.MethodGet, path: "/v1/reservations", id: "list-reservations", tag: tag,
+		rpc: tkcoordv1.Keys_ListReservations_FullMethodName, summary: "List the reservations under a policy, in pages",
+		description: "The list has the open reservations, and the expired ones that a settlement can still correct.",
+	}, listReservations)
+	register(api, operation{
+		method: http.MethodPost, path: "/v1/reservations/cancel", id: "cancel-reservation", tag: tag,
+		rpc: tkcoordv1.Keys_CancelReservation_FullMethodName, summary: "Give back the estimates of any caller's reservation",
+		description: "Final parts stay charged, and a later settlement changes nothing. It is safe to retry.",
+	}, cancelReservation)
 }
 
 func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*response[jsonv1.ReserveResponse], error) {
@@ -117,4 +149,25 @@ func settle(ctx context.Context, in *settleInput) (*response[jsonv1.Settlement],
 		return nil, err
 	}
 	return &response[jsonv1.Settlement]{jsonv1.SettlementOf(res)}, nil
+}
+
+func listReservations(ctx context.Context, in *listReservationsInput) (*response[jsonv1.ReservationPage], error) {
+	req := &tkcoordv1.ListReservationsRequest{Policy: in.Policy, Shortened: in.Shortened, PageSize: in.PageSize, PageToken: in.PageToken}
+	if in.hasKey {
+		req.Key = &in.Key
+	}
+	res, err := call[tkcoordv1.ListReservationsResponse](ctx, tkcoordv1.Keys_ListReservations_FullMethodName, req)
+	if err != nil {
+		return nil, err
+	}
+	return &response[jsonv1.ReservationPage]{jsonv1.ReservationPageOf(res)}, nil
+}
+
+func cancelReservation(ctx context.Context, in *request[CancelRequest]) (*response[jsonv1.Settlement], error) {
+	req := &tkcoordv1.CancelReservationRequest{Id: in.body.ID}
+	res, err := call[tkcoordv1.CancelReservationResponse](ctx, tkcoordv1.Keys_CancelReservation_FullMethodName, req)
+	if err != nil {
+		return nil, err
+	}
+	return &response[jsonv1.Settlement]{jsonv1.SettlementOf(res.Settlement)}, nil
 }

@@ -43,9 +43,15 @@ func TestReservations(t *testing.T) {
 		c.post(c.post(reserve, stack).settlePath(), `{"costs": [1, 40]}`).want(200, "costs=[1,40]")
 		settle = c.post(reserve, stack).settlePath()
 		time.Sleep(2 * time.Second)
-		c.post(settle, `{"cost": 1}`).want(200, "late=true", "costs=[1,30]")
+		c.post(settle, `{"cost": 25}`).want(200, "late=true", "costs=[1,25]")
 		c.post(reserve, stack).want(200, "allowed=false", `binding_policy="tokens"`, `reason="LIMIT"`)
 		c.wantRemaining("bob", 7)
+
+		settle = c.post(reserve, ann).settlePath()
+		c.get("/v1/reservations?policy=tokens").want(200, `reservations.0.estimates.0.key="ann"`, "reservations.0.expired=false")
+		c.get("/v1/reservations?policy=tokens&key=").want(200, "reservations=[]")
+		c.post("/v1/reservations/cancel", `{"id": "`+strings.Split(settle, "/")[3]+`"}`).want(200, "costs=[0]", "canceled=true")
+		c.post(settle, `{"cost": 5}`).want(200, "costs=[0]", "canceled=true", "repeated=true")
 
 		c.post(reserve, `{"policy": "api", "key": "bob", "any_of": true}`).want(422)
 		c.post(reserve, `{"policy": "api", "key": "bob", "cost": -1}`).want(422)

@@ -162,6 +162,7 @@ var auditedMethods = map[string]string{
 	tkcoordv1.Admin_Bootstrap_FullMethodName:           changeBootstrap,
 	tkcoordv1.Admin_SaveSnapshot_FullMethodName:        changeSnapshot,
 	tkcoordv1.Admin_SetBounds_FullMethodName:           changeBounds,
+	tkcoordv1.Keys_CancelReservation_FullMethodName:    changeReservationCancel,
 	tkcoordv1.Keys_SetKeys_FullMethodName:              changeKeySet,
 	tkcoordv1.Keys_TopUpKey_FullMethodName:             changeKeyTopUp,
 	tkcoordv1.Keys_RevokeTopUp_FullMethodName:          changeKeyRevoke,

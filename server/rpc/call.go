@@ -78,7 +78,7 @@ type call struct {
 	dryRun           bool
 	// owner is the caller against whose part of the bounds the call counts.
 	owner bound.Owner
-	// policies lists the policies whose slots the call may name; see dispatcher.confine. An empty
+	// policies lists the policies whose slots or reservations the call may name; see dispatcher.confine. An empty
 	// list allows all policies.
 	policies []string
 
@@ -210,6 +210,7 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 	if c.charge != nil {
 		req, w.Limits, w.FromMinimum = wire.ChargeToProto(c.charge), wire.LimitsToProto(c.charge.Parts), c.charge.FromMinimum
 		w.NoWait, w.CannotWaitForRoot, w.AtHome = c.charge.NoWait, c.charge.CannotWaitForRoot, wire.HomeViewsToProto(c.charge.AtHome)
+		w.Tentative = c.charge.Reservation != nil && c.charge.Reservation.Tentative
 	}
 	if c.refundLimit != 0 {
 		w.Limits = []*tkcoordv1.PartLimits{{Requested: c.refundLimit}}

@@ -93,6 +93,15 @@ func (r *chargeRoute) SettleAtParent(ctx context.Context, req *decide.Request, i
 	}
 }
 
+// ResolveReservation implements decide.Cluster.
+func (r *chargeRoute) ResolveReservation(ctx context.Context, id string, confirm bool) error {
+	c, err := newCall(ctx, &tkcoordv1.ResolveReservationRequest{Id: id, Confirm: confirm})
+	if err != nil {
+		return err
+	}
+	return r.dispatchUntilDecided(ctx, c)
+}
+
 // newChargeCall returns the call for r, whose method must be in chargeOperations. The call shares
 // the charge with r.
 func newChargeCall(r *decide.Request) *call {
@@ -148,7 +157,8 @@ func (c *call) chargeCommand() *fsm.Charge {
 		return c.charge
 	}
 	cmd := *c.charge
-	cmd.Reservation = &fsm.ReservationTerms{TTL: cmd.Reservation.TTL, Owner: string(c.reservationOwner)}
+	cmd.Reservation = new(*cmd.Reservation)
+	cmd.Reservation.Owner = string(c.reservationOwner)
 	_, _ = rand.Read(cmd.Reservation.Nonce[:]) // Read never fails.
 	return &cmd
 }
@@ -159,6 +169,9 @@ func (c *call) decodeCharge(req *tkcoordv1.ChargeRequest, w *tkcoordv1.Call) err
 	charge.FromMinimum, charge.NoWait = w.GetFromMinimum(), w.GetNoWait()
 	charge.CannotWaitForRoot, charge.AtHome = w.GetCannotWaitForRoot(), wire.HomeViewsFromProto(w.GetAtHome())
 	wire.SetLimits(charge.Parts, w.GetLimits())
+	if charge.Reservation != nil {
+		charge.Reservation.Tentative = w.GetTentative()
+	}
 	c.charge = &charge
 	return err
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/capacity"
@@ -108,6 +109,9 @@ func (d *dispatcher) dispatchInCluster(ctx context.Context, c *call) error {
 		if err := d.adjustDespiteRecall(ctx, c); err != nil {
 			return err
 		}
+	}
+	if res, ok := c.res.(*tkcoordv1.SettleResponse); ok && res.Late { // Like a refund, it may end denials that nodes repeat.
+		d.awaitKeyChange(ctx, c)
 	}
 	sendIndexHeaders(ctx, c.index, c.clock)
 	return nil

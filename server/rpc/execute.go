@@ -134,6 +134,11 @@ func (d *dispatcher) buildCommand(c *call) (fsm.Command, error) {
 	if err := d.confineSlots(c, cmd); err != nil {
 		return nil, err
 	}
+	if cancel, ok := cmd.(*fsm.CancelReservation); ok {
+		if err := d.prepareCancellation(c, cancel.ID); err != nil {
+			return nil, err
+		}
+	}
 	if settle, ok := cmd.(*fsm.Settle); ok {
 		settle.Owner, settle.DryRun = string(c.reservationOwner), c.dryRun
 	}

@@ -125,6 +125,7 @@ func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.
 		if c.isAudited(CallerOf(ctx)) {
 			c.audit = new(k.admin.audit.newNote(ctx, change))
 		}
+		d.confine(c, callerIn(ctx))
 		err = d.dispatch(ctx, c)
 	}
 	if err != nil {

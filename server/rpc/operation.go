@@ -44,6 +44,9 @@ var operations = [...]*operation{
 	settleOperation: writeOperation(tkcoordv1.Charges_Settle_FullMethodName, noPolicy, settleCommand, settleResponse),
 
 	23: writeOperation(tkcoordv1.Keys_RevokeTopUp_FullMethodName, noPolicy, revokeTopUpCommand, revokeTopUpResponse),
+	24: writeOperation(tkcoordv1.Keys_CancelReservation_FullMethodName, noPolicy, cancelCommand, cancelResponse),
+	// This is a step of a reservation, which needs the permission and the priority of a settlement.
+	25: writeOperation(tkcoordv1.Charges_Settle_FullMethodName, noPolicy, resolveCommand, resolveResponse),
 }
 
 // settleOperation is the index in operations of Charges.Settle.

@@ -3,6 +3,7 @@ package rpc
 import (
 	"cmp"
 	"fmt"
+	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
@@ -18,7 +19,7 @@ func TestOperations(t *testing.T) {
 		"Check": 1, "Peek": 2, "Forecast": 3, "Debit": 4, "Admit": 5, "Release": 6, "Heartbeat": 7, "Reserve": 8,
 		"CheckMany": 9, "Exchange": 10, "Acquire": 11, "ReleaseTicket": 12, "EndSequence": 15,
 		"GetKey": 16, "SetKeys": 17, "TopUpKey": 18, "ResetKey": 19, "RefundKey": 20, "Charge": 21, "Settle": 22,
-		"RevokeTopUp": 23,
+		"RevokeTopUp": 23, "CancelReservation": 24,
 	}
 	found := 0
 	for _, file := range []protoreflect.FileDescriptor{
@@ -28,7 +29,7 @@ func TestOperations(t *testing.T) {
 		methods := file.Services().Get(0).Methods()
 		for i := range methods.Len() {
 			m := methods.Get(i)
-			if m.IsStreamingServer() || m.Name() == "ListKeys" || m.Name() == "ListTopUps" || m.Name() == "ListDenials" {
+			if m.IsStreamingServer() || strings.HasPrefix(string(m.Name()), "List") {
 				continue
 			}
 			found++
@@ -53,7 +54,10 @@ func TestOperations(t *testing.T) {
 			}
 		}
 	}
-	found += 2
+	found += 3
+	if n := operationNumbers["tkcoord.v1.ResolveReservationRequest"]; n != 25 {
+		t.Errorf("the resolution of a reservation has number %d, want 25", n)
+	}
 	if region, envoy := operationNumbers["tkcoord.v1.RegionExchangeRequest"], chargeOperations[envoyv1.ShouldRateLimit]; region != 13 ||
 		envoy != 14 {
 		t.Errorf("a region's exchange has number %d and an Envoy's charge %d, want 13 and 14", region, envoy)

@@ -58,6 +58,7 @@ func (d *dispatcher) settleMixed(ctx context.Context, c *call, id decide.MixedID
 		}
 		if settled := sub.res.(*tkcoordv1.SettleResponse); !sub.dryRun && len(settled.Costs) == len(indexes) {
 			res.Repeated, res.Late = res.Repeated && settled.Repeated, res.Late || settled.Late
+			res.Canceled = res.Canceled || settled.Canceled
 			for n, i := range indexes {
 				res.Costs[i] = settled.Costs[n]
 			}

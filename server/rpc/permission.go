@@ -64,6 +64,9 @@ var permissions = map[string][]access.Role{
 	tkcoordv1.Keys_RevokeTopUp_FullMethodName: supportRoles,
 	tkcoordv1.Keys_ListDenials_FullMethodName: {access.Reader, access.Support, access.Operator},
 
+	tkcoordv1.Keys_ListReservations_FullMethodName:  supportRoles,
+	tkcoordv1.Keys_CancelReservation_FullMethodName: supportRoles, // dispatcher.prepareCancellation checks the policies.
+
 	tkcoordv1.Charges_Charge_FullMethodName: peekRoles, // Server.authorizeCharge lets a reader only test.
 	tkcoordv1.Charges_Settle_FullMethodName: clientRoles,
 

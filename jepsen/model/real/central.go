@@ -56,6 +56,13 @@ func (l *centralLimiter) charge(w *World, at clock.Millis, n escrow.Credits) {
 	slices.Sort(l.ends)
 }
 
+// giveBack removes n units that were charged at an instant, unless they are forgotten. The limiter must have windows.
+func (l *centralLimiter) giveBack(w *World, at clock.Millis, n escrow.Credits) {
+	if first, found := slices.BinarySearch(l.ends, w.countsUntil(at)); found {
+		l.ends = slices.Delete(l.ends, first, first+int(n))
+	}
+}
+
 // forgetBefore drops what does not count at or after an instant.
 func (l *centralLimiter) forgetBefore(w *World, at clock.Millis) {
 	if l.fullAt <= int64(at)*int64(w.Limit) {

@@ -90,15 +90,18 @@ func (r *pending) settle(x *reservation, above bool) error {
 		return fmt.Errorf("Settle: %w", err)
 	}
 	s, charged := res.Settlement, x.cost
-	if x.expired {
+	if x.expired && !r.hasWindows() {
 		charged = x.estimate
 	}
 	// The estimate stays charged if the window had ended at the first settlement.
 	isCharged := (r.countsNow(x) || x.settled) && s.Costs[0] == int64(charged) || !r.countsNow(x) && s.Costs[0] == int64(x.estimate)
-	if !r.w.replayOnly && (s.Late != x.expired || s.Repeated != (x.settled && !x.expired) || !isCharged) {
+	if !r.w.replayOnly && (s.Late != x.expired || s.Repeated != x.settled || !isCharged) {
 		return fmt.Errorf("Settle: the reservation %+v is settled as %+v", *x, *s)
 	}
 	if x.expiresAt != 0 {
+		r.endReservation(x, r.now, x.cost)
+	} else if !x.settled && r.hasWindows() && r.countsNow(x) { // A late settlement corrects the estimate, once.
+		r.charged.giveBack(r.w, r.rel(x.madeAt), x.estimate)
 		r.endReservation(x, r.now, x.cost)
 	}
 	x.settled, x.until = true, 0

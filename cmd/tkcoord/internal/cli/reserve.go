@@ -141,7 +141,8 @@ Give one cost for each policy of the reservation. A single cost stands for all
 policies that were not --final, if their estimates were equal. The command may
 be repeated with the same costs.
 
-The exit code is 3 if the reservation had expired, and was charged its estimate.`,
+For ten minutes after the reservation has expired, the command still corrects
+the estimates under fixed windows. It prints what each policy was charged.`,
 		Example: `  tkcoord settle "$id" 1250
   tkcoord settle "$id" 1 1250 1250`,
 		Args:              wantArgs(2, -1, "ID and COST"),
@@ -172,22 +173,21 @@ The exit code is 3 if the reservation had expired, and was charged its estimate.
 	}
 }
 
-// showSettlement prints r, and returns errNo if the settlement came too late.
-func (a *cli) showSettlement(r jsonv1.Settlement) (err error) {
-	outcome := "settled"
-	switch {
-	case r.Late:
-		outcome = "too late, the reservation has expired"
-	case r.Repeated:
-		outcome = "already settled"
-	}
+// showSettlement prints the response to a settlement or a cancellation.
+func (a *cli) showSettlement(r jsonv1.Settlement) error {
 	if a.opts.output == formatJSON {
-		err = writeJSON(a.stdout, r)
-	} else {
-		_, err = fmt.Fprintf(a.stdout, "%s: charged %s\n", outcome, strings.Trim(fmt.Sprint(r.Costs), "[]"))
+		return writeJSON(a.stdout, r)
 	}
-	if err == nil && r.Late {
-		return errNo
+	outcome := "settled"
+	if r.Canceled {
+		outcome = "canceled"
 	}
+	if r.Repeated {
+		outcome = "already " + outcome
+	}
+	if r.Late {
+		outcome += " after its expiry"
+	}
+	_, err := fmt.Fprintf(a.stdout, "%s: charged %s\n", outcome, strings.Trim(fmt.Sprint(r.Costs), "[]"))
 	return err
 }

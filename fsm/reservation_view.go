@@ -1,0 +1,131 @@
+package fsm
+
+import (
+	"encoding/binary"
+	"slices"
+	"strings"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/bound"
+)
+
+// MaxListedReservations bounds ReservationQuery.PageSize.
+const MaxListedReservations = 10_000
+
+// A ReservationQuery selects the reservations that have an estimate in the counts of a policy. The estimate may have been made under
+// another policy with the same counter.
+type ReservationQuery struct {
+	Policy string
+	// Key, unless it is nil, selects the estimates of one key, which is in its stored form.
+	Key *string
+	// After is the ID of the last reservation of the previous page, or "".
+	After string
+	// PageSize is in [1, MaxListedReservations].
+	PageSize int
+}
+
+// A ReservationStatus describes a reservation that is neither settled nor canceled.
+type ReservationStatus struct {
+	ID string
+	// Caller has made the reservation. It is "" for a caller without an identity.
+	Caller bound.Owner
+	// ExpiresAt is on the cluster clock. Expired is true if that time has passed.
+	ExpiresAt clock.Millis
+	Expired   bool
+	// Estimates has the parts that the query selects.
+	Estimates []Estimate
+}
+
+// An Estimate is a part of a reservation that is not final.
+type Estimate struct {
+	Policy, Key string
+	Cost        int64
+}
+
+// ListReservations returns a page of the open reservations that q selects, and of the expired ones that a settlement can still
+// correct, oldest first and as of View.Now. It visits all reservations of the view, and fails as ListKeys does.
+func (v *View) ListReservations(q ReservationQuery) (page []ReservationStatus, more bool, err error) {
+	m := v.readOnlyMachine()
+	p := m.policies.Get([]byte(q.Policy))
+	if err := checkCountsKeys(p, q.Policy); err != nil {
+		return nil, false, err
+	}
+	after, _, isID := parseReservationID(q.After)
+	switch {
+	case q.PageSize < 1 || q.PageSize > MaxListedReservations:
+		return nil, false, fieldError("page_size", q.PageSize, "1 to %d", MaxListedReservations)
+	case q.After != "" && !isID:
+		return nil, false, fieldError("page_token", abbreviate(q.After), "the next_page_token of the previous page")
+	}
+	var tables []string
+	for _, limit := range p.limitsOf(m.policies.Get) {
+		tables = append(tables, string(limit.sketchID()))
+	}
+	page = m.reservations.listAfter(after, q.PageSize+1, func(h *hold) bool {
+		return (q.Key == nil || *q.Key == h.count.key) && (h.policy == p.Name || slices.Contains(tables, h.count.table))
+	})
+	return page[:min(len(page), q.PageSize)], len(page) > q.PageSize, nil
+}
+
+// listAfter describes the first n reservations with a number above after that have a selected hold.
+func (e *reservationEngine) listAfter(after uint64, n int, selects func(*hold) bool) (page []ReservationStatus) {
+	first, last := firstKeys{size: n}, string(reservationKey(after))
+	for key, r := range e.reservations.All() {
+		if key > last && first.accepts(rankedKey{key: key}) && e.describe(r, selects).Estimates != nil {
+			first.add(rankedKey{key: key})
+		}
+	}
+	for _, k := range first.sorted() {
+		r := e.reservations.Get([]byte(k.key))
+		s := e.describe(r, selects)
+		s.ID = e.idOf(binary.BigEndian.Uint64([]byte(k.key)), r.nonce)
+		page = append(page, s)
+	}
+	return page
+}
+
+// describe returns the status of r without its ID. The status has no estimates if r does not belong in a list.
+func (e *reservationEngine) describe(r *reservation, selects func(*hold) bool) ReservationStatus {
+	s := ReservationStatus{Caller: r.caller, ExpiresAt: r.deadline, Expired: r.hasExpired || r.deadline <= e.m.now}
+	if r.hasExpired {
+		s.ExpiresAt -= ReservationRetention
+	}
+	if r.tentative == nil && e.m.now < s.ExpiresAt+ReservationRetention {
+		s.Estimates = r.selectEstimates(func(h *hold) bool {
+			return selects(h) && (!s.Expired || e.outlastsExpiry(e.m.policies.Get([]byte(h.policy)), h))
+		})
+	}
+	return s
+}
+
+// selectEstimates returns the parts of r that have a selected hold.
+func (r *reservation) selectEstimates(selects func(*hold) bool) (all []Estimate) {
+	var isListed [MaxParts]bool
+	for i := range r.holds {
+		h := &r.holds[i]
+		if isListed[h.part] || !selects(h) {
+			continue
+		}
+		// The first hold of a part is that of its policy, and the others are those of further windows.
+		own := slices.IndexFunc(r.holds, func(x hold) bool { return x.part == h.part })
+		all, isListed[h.part] = append(all, Estimate{r.holds[own].policy, h.count.key, r.estimates[h.part]}), true
+	}
+	return all
+}
+
+// EstimatesOf returns the parts that a CancelReservation with the given ID can change. There are none once the reservation is settled or
+// canceled. It fails with ErrUnknownReservation, or with ErrForward in a region that has not made the reservation.
+func (m *Machine) EstimatesOf(id string) ([]Estimate, error) {
+	_, r, err := m.reservations.lookUp(id)
+	if err != nil {
+		return nil, err
+	}
+	return r.selectEstimates(func(*hold) bool { return true }), nil
+}
+
+// parseReservationID returns the number and the nonce in the ID of any cluster's reservation.
+func parseReservationID(id string) (number uint64, nonce [16]byte, ok bool) {
+	tag, rest, _ := strings.Cut(id, "-")
+	number, nonce, ok = parseLeaseID([]byte(rest))
+	return number, nonce, ok && len(tag) == len(clusterTag(""))
+}
