@@ -118,7 +118,8 @@ func TestTopUpAndRefundWithHome(t *testing.T) {
 		eu.Heal()
 		time.Sleep(15 * time.Second)
 		wantAdjustment(t, edge.Adjustment{Amount: 9000})(keys.RevokeTopUp(ctx, "plain", "k", "pay-1"))
-		wantAdjustment(t, edge.Adjustment{Amount: 1})(atHome.Keys().RefundWith(ctx, "plain", "k", 1, edge.RefundOptions{ResetAt: d.ResetAt}))
+		today := edge.RefundOptions{ResetAt: d.ResetAt}
+		wantAdjustment(t, edge.Adjustment{Amount: 1})(atHome.Keys().RefundWith(ctx, "plain", "k", 1, today))
 		if got := admitAt(t, eu.Nodes[0], "plain", 10); got != 3 {
 			t.Errorf("%d more requests are admitted, want 3", got)
 		}

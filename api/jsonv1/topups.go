@@ -8,7 +8,7 @@ import (
 // KeyAdjusted is the answer to a change of a count.
 type KeyAdjusted struct {
 	Amount      int64      `json:"amount" doc:"The units that were added, given back or revoked. A repeat has those of the first call."`
-	Repeated    bool       `json:"repeated,omitempty" doc:"True if an earlier call had the same reference, so this one has changed nothing."`
+	Repeated    bool       `json:"repeated,omitempty" doc:"True if an earlier call had the same reference, so nothing has changed."`
 	Revoked     bool       `json:"revoked,omitempty" doc:"True if the call repeats a top-up that has been revoked."`
 	WindowEnded bool       `json:"window_ended,omitempty" doc:"True if the window of the charge or the top-up had ended, so amount is 0."`
 	Status      *KeyStatus `json:"status,omitempty" doc:"The key just after the change."`

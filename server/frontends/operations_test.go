@@ -216,6 +216,9 @@ func (w *world) change(c call, x keyChange) fields {
 	w.catchUp()
 	adjusted := w.ref.changeOnce(x)
 	o := w.observeKey(c.via, string(x.action), x.subject)
+	if adjusted.Repeated || adjusted.WindowEnded { // The root answers without recalling the key, even for a caller at its home.
+		o.lacksHomeUsage = w.homeOf(x.keyID) != ""
+	}
 	w.logf("%v through %v: %+v", x, c, adjusted)
 	want := adjusted.addTo(fieldsOf(w.ref.status(x.subject)))
 	got, err := w.run(c, func(ctx context.Context) (fields, error) {
