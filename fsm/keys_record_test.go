@@ -111,7 +111,8 @@ func TestEventsCommute(t *testing.T) {
 				j.restart()
 			}
 		}
-		if got, want := j.describe(fmt.Sprint("shuffled", round)).Record, j.describe(fmt.Sprint("ordered", round)).Record; !got.Equal(want) {
+		got, want := j.describe(fmt.Sprint("shuffled", round)).Record, j.describe(fmt.Sprint("ordered", round)).Record
+		if !got.Equal(want) {
 			rt.Fatalf("got %+v, want %+v", got, want)
 		}
 	})
@@ -185,7 +186,8 @@ func TestBoundCoversTombstonesOfAllPolicies(t *testing.T) {
 	settings.MaxKeyRecords = 100
 	j, c := newJournal(t, settings, fixed("p", 1, 1000), fixed("q", 1, 1000)), new(SetKeys)
 	for i := range 102 {
-		c.Changes = append(c.Changes, KeyChange{Policy: []string{"p", "q"}[i%2], Key: fmt.Sprint(i), Fields: FieldPlan, EventTime: j.now + 1})
+		name := []string{"p", "q"}[i%2]
+		c.Changes = append(c.Changes, KeyChange{Policy: name, Key: fmt.Sprint(i), Fields: FieldPlan, EventTime: j.now + 1})
 	}
 	if err := j.apply(c).Results[0].Err; !errors.Is(err, ErrExhausted) || j.m.keys.records.Len() > 0 {
 		t.Errorf("got %v and %d records", err, j.m.keys.records.Len())
