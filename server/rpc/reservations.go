@@ -18,7 +18,7 @@ import (
 )
 
 // changeReservationCancel is the Change.Action of Keys.CancelReservation.
-const changeReservationCancel = "reservation cancel"
+const changeReservationCancel = "key reservation cancel"
 
 // ListReservations returns a page of reservations from a scan of the leader's state.
 func (k *Keys) ListReservations(ctx context.Context, req *tkcoordv1.ListReservationsRequest) (*tkcoordv1.ListReservationsResponse, error) {

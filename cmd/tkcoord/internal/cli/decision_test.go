@@ -141,16 +141,16 @@ func TestTry(t *testing.T) {
 		}
 		c.on("settle", r.ID, "11").wants(t, exitFailed, `tkcoord: settle: .*other costs.*\n`)
 		id := strings.TrimSpace(c.on("reserve", "tokens", "r", "-n", "90", "--quiet").stdout)
-		got := c.on("reservation", "list", "tokens", "r").stdout
+		got := c.on("key", "reservation", "list", "tokens", "r").stdout
 		if !strings.Contains(strings.Join(strings.Fields(got), " "), id+" r 90 open") {
 			t.Errorf("reservation list prints\n%s", got)
 		}
 		for _, want := range []string{"canceled: charged 0\n", "already canceled: charged 0\n"} {
-			if got := c.on("reservation", "cancel", id).stdout; got != want {
+			if got := c.on("key", "reservation", "cancel", id).stdout; got != want {
 				t.Errorf("got %q, want %q", got, want)
 			}
 		}
-		c.on("reservation", "cancel", r.ID).wants(t, exitFailed, `tkcoord: reservation cancel: .*already settled.*\n`)
+		c.on("key", "reservation", "cancel", r.ID).wants(t, exitFailed, `tkcoord: key reservation cancel: .*already settled.*\n`)
 		c.on("settle", id, "0").wants(t, exitDone, "")
 		c.on("settle", "none", "0").wants(t, exitFailed, `tkcoord: settle: .*\n`)
 		c.on("settle", id, "x").wants(t, exitUsage, `tkcoord: settle: COST: got "x", .*\n`)

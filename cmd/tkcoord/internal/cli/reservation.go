@@ -14,12 +14,11 @@ import (
 
 func newReservationCommand(a *cli) *cobra.Command {
 	cmd := newGroupCommand("reservation", "List and cancel reservations", newReservationListCommand(a), newReservationCancelCommand(a))
-	cmd.GroupID = groupPolicies
 	cmd.Long = `List and cancel the reservations that applications have not settled, for example
 after a gateway has crashed. Both commands need the role support or operator,
 and must be sent to the cluster that owns the policy.`
-	cmd.Example = `  tkcoord reservation list tokens ann
-  tkcoord reservation cancel "$id"`
+	cmd.Example = `  tkcoord key reservation list tokens ann
+  tkcoord key reservation cancel "$id"`
 	return cmd
 }
 
@@ -31,8 +30,8 @@ func newReservationListCommand(a *cli) *cobra.Command {
 		Long: `List the open reservations that have an estimate under a policy, oldest first.
 Under fixed windows, the list also has those that have expired in the last ten
 minutes, as long as their window lasts. They can still be settled or canceled.`,
-		Example: `  tkcoord reservation list tokens
-  tkcoord reservation list tokens ann -o json`,
+		Example: `  tkcoord key reservation list tokens
+  tkcoord key reservation list tokens ann -o json`,
 		Args: wantArgs(1, 2, "POLICY and at most one KEY"),
 	}
 	cmd.Flags().IntVar(&limit, "limit", 0, "list at most this `number` of reservations (default all)")
@@ -97,7 +96,7 @@ is written to the audit log, and may be repeated.
 
 A later settlement by the application changes nothing, so the real cost of a
 request that is still running is never charged.`,
-		Example:           `  tkcoord reservation cancel "$id"`,
+		Example:           `  tkcoord key reservation cancel "$id"`,
 		Args:              wantArgs(1, 1, "one ID"),
 		ValidArgsFunction: cobra.NoFileCompletions,
 	}

@@ -56,7 +56,7 @@ const rootHelpTemplate = `Usage: tkcoord COMMAND [flags]. For the details, run t
 {{- range $.Commands}}{{if and (eq .GroupID $group.ID) .IsAvailableCommand}} {{.Name}}{{end}}{{end}}
 {{else}}
 {{.Title}}
-{{range $.Commands}}{{if and (eq .GroupID $group.ID) .IsAvailableCommand}}  {{rpad .Name 11}} {{.Short}}
+{{range $.Commands}}{{if and (eq .GroupID $group.ID) .IsAvailableCommand}}  {{rpad .Name 9}} {{.Short}}
 {{end}}{{end}}{{end}}{{end}}`
 
 // commands returns all top-level commands.
@@ -78,7 +78,6 @@ func commands(a *cli) []*cobra.Command {
 		newDebitCommand(a),
 		newReserveCommand(a),
 		newSettleCommand(a),
-		newReservationCommand(a),
 		newLockCommand(a),
 		newCertCommand(a),
 		newVersionCommand(a),
