@@ -83,6 +83,7 @@ func TestBlockAndUnblock(t *testing.T) {
 func TestCustomerWithSubscription(t *testing.T) {
 	run(t, 1, func(b browser) {
 		b.cluster.ApplyPolicies(policies + `
+  exports: { limit: 10, period: month, billingDays: true }
   credits: { limit: 0, period: never }
   reports: { limit: 10, period: month, plans: { pro: { limit: 20 } }, windows: { daily: { limit: 7, period: day } } }
 `)
@@ -94,5 +95,10 @@ func TestCustomerWithSubscription(t *testing.T) {
 		ops.get(customerAnn+"&policy=credits").want(200, "Prepaid balance 42 after spending 8", "!Reset usage")
 		reports := ops.get(customerAnn).want(200, "Exception limit 30 Plan pro", "daily Limit reached", "!tkcoord key", "!--window")
 		reports.submit("topup", url.Values{"amount": {"2"}, "window": {"daily"}}).confirm().want(200, "daily Allowed 7 2")
+
+		b.api(4, "/v1/check", `{"policy": "exports", "key": "ann"}`)
+		time.Sleep(time.Second)
+		b.api(1, "/v1/keys/set", `{"policy": "exports", "key": "ann", "restart": true, "reference": "payment-1"}`)
+		ops.get(customerAnn+"&policy=exports").want(200, "Usage 0 of 10", "Last period 4 used")
 	})
 }
