@@ -206,6 +206,9 @@ func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1
 	for _, c := range changes { // A record does not depend on patterns, and 1,000 whole keys could exceed the size of a request.
 		c.Key = escrow.StoredKey(k.sentKey(c.Key))
 		c.Shortened = escrow.IsShortened(c.Key)
+		if err := checkReferenceOf(c); err != nil {
+			return nil, err
+		}
 	}
 	req := &tkcoordv1.SetKeysRequest{Policy: policy, Changes: changes, IdempotencyKey: rand.Text()}
 	res, err := callKeys(ctx, k, req.Policies()[0], req, tkcoordv1.KeysClient.SetKeys)

@@ -25,6 +25,7 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 		"strategy: slidingWindow, limit: 6, period: 1s" + sizes, "strategy: slidingWindow, limit: 6, period: 700ms, buckets: 3" + sizes,
 		"strategy: slidingWindowLog, limit: 6, period: 1s" + sizes, "concurrency: {limit: 2, perKey: true}" + sizes,
 		"limit: 500, period: 1s, fairShare: true" + weights, "limit: 20, period: 1s, fairShare: true" + weights,
+		"limit: 500, period: month, billingDays: true" + sizes, "limit: 20, period: month" + sizes,
 	} {
 		kinds = append(kinds, policiesOfFile(t, "  p: {"+spec+"}"))
 	}
@@ -43,7 +44,7 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 		apply(Bootstrap{ClusterID: "test", Settings: DefaultSettings(), Policies: kinds[kind]})
 		var session escrow.HolderID
 		for step := range 30 {
-			now += rapid.SampledFrom([]clock.Millis{0, 0, 1, 90, 600}).Draw(rt, "later")
+			now += rapid.SampledFrom([]clock.Millis{0, 0, 0, 1, 1, 90, 90, 600, 600, 20 * dayMillis}).Draw(rt, "later")
 			key := rapid.SampledFrom([]string{"k", "l", "t"}).Draw(rt, "key")
 			plan := rapid.SampledFrom([]string{"", "", "a", "b", "c"}).Draw(rt, "plan")
 			n := rapid.SampledFrom([]int64{1, 1, 2, 5, 200, strategy.MaxCost}).Draw(rt, "amount")
@@ -67,6 +68,8 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 				Acquire{Policy: "p", Key: key, Ticket: TicketID{byte(step)}, N: min(n, 2), TTL: MinTicketTTL, Wait: true},
 				set(limitRecord(n)), set(KeyRecord{Plan: plan, PlanExpiresAt: now + 500}), set(KeyRecord{}),
 				set(KeyRecord{BlockedUntil: now + 700}), event, event,
+				&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldRestart, Reference: plan}}, NoWait: true},
+				&AdjustKey{Policy: "p", Key: key, Kind: TopUp, Amount: n, Reference: plan},
 				&AdjustKey{Policy: "p", Key: key, Kind: Reset, NoWait: true}, &AdjustKey{Policy: "p", Key: key, Kind: Refund, Amount: n},
 				Policies{Put: kinds[kind^(step&1)]},
 			}

@@ -1,6 +1,7 @@
 package frontends
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 	"testing"
@@ -46,6 +47,12 @@ func (p *policySpec) withWindow(kind limitKind, limit int64) *policySpec {
 	return p
 }
 
+// withBillingDays allows restarts of the policy's last limit.
+func (p *policySpec) withBillingDays() *policySpec {
+	p.limits[len(p.limits)-1].billingDays = true
+	return p
+}
+
 func (p *policySpec) withTrialWindow(kind limitKind, limit int64) *policySpec {
 	p.withWindow(kind, limit).limits[1].trial = true
 	return p
@@ -76,6 +83,28 @@ func (w *world) reserveOne(s subject, estimate int64) *receipt {
 }
 
 var directedCases = map[string]directedCase{
+	"a restart begins one period for each payment": {
+		[]*policySpec{
+			newPolicy("quota", monthlyQuota, 8).withBillingDays().withCachedDenials(),
+			newPolicy("rate", gcra, 100).withWindow(monthlyQuota, 8).withBillingDays(),
+		},
+		func(w *world, keys ...subject) {
+			for _, s := range keys {
+				w.change(w.through(httpAPI), keyChange{action: topUpAction, subject: s, amount: 5, window: len(s.policy.limits) - 1})
+				for i, via := range []api{httpAPI, sdkAPI, sdkAPI, httpAPI} { // Each payment is repeated through the other API.
+					w.charge(w.through(envoyAPI), check(5, s))
+					w.charge(w.through(contractAPI), check(5, s))
+					w.sleep(10 * time.Second)
+					payment := keyChange{action: setAction, subject: s, record: record{plan: proPlan}, restarts: true}
+					payment.reference = fmt.Sprint("payment ", i/2)
+					w.change(w.through(via), payment)
+					w.viewEverywhere(s)
+					w.viewList(w.at(via), s.policy, keysWithPrevious, keyNames)
+				}
+			}
+			w.viewEverywhere(keys[0]) // The calendar month has ended since its last restart.
+		},
+	},
 	"Envoy charges a token budget together with the other descriptors": {
 		[]*policySpec{newPolicy("requests", fixedWindow, 100), newPolicy("tokens", tokenBudget, 5)},
 		func(w *world, keys ...subject) {

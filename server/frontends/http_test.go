@@ -210,6 +210,9 @@ func (c httpClient) change(ctx context.Context, x keyChange, idempotencyKey stri
 	if x.window > 0 {
 		body["window"] = x.windowName()
 	}
+	if x.restarts {
+		body["restart"] = true
+	}
 	if x.eventTime != 0 {
 		body["event_time_ms"] = x.eventTime
 	}

@@ -2,6 +2,7 @@ package frontends
 
 import (
 	"cmp"
+	"time"
 
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -19,6 +20,8 @@ type count struct {
 
 	// These fields describe the current window of a limit with fixed windows.
 	windowEnd, used, toppedUp, forgiven int64
+	// previous is what counted in the last calendar window. No test lasts long enough for it to be forgotten.
+	previous periodUsage
 
 	// state is the usage under a limit without fixed windows.
 	state strategy.State
@@ -27,9 +30,34 @@ type count struct {
 // advance starts a new window if the current one has ended. Everything ends with its window, including
 // top-ups, debts and reserved units.
 func (c *count) advance(now int64) {
-	if end, ok := c.spec.windowAt(now); ok && end != c.windowEnd {
-		*c = count{spec: c.spec, windowEnd: end}
+	if end, ok := c.spec.windowAt(now); ok && end != c.windowEnd && (!c.spec.billingDays || now >= c.windowEnd) {
+		c.openWindow(end)
 	}
+}
+
+// A periodUsage describes a calendar window that has ended. Its JSON form is that of the HTTP API.
+type periodUsage struct {
+	Used     int64 `json:"used"`
+	ToppedUp int64 `json:"topped_up"`
+	Forgiven int64 `json:"forgiven"`
+}
+
+// openWindow replaces the current window by an empty one with the given end.
+func (c *count) openWindow(end int64) {
+	next := count{spec: c.spec, windowEnd: end}
+	if c.spec.kind == dailyQuota || c.spec.kind == monthlyQuota {
+		next.previous = cmp.Or(periodUsage{c.used + c.reserved, c.toppedUp, c.forgiven}, c.previous)
+	}
+	*c = next
+}
+
+// restart opens a window that lasts until the same day of the next month, and has the unspent top-ups.
+func (c *count) restart(now, limit int64) {
+	unspent, zone := min(c.toppedUp, c.remaining(now, limit)), time.FixedZone("", int(calendarOffset.Seconds()))
+	year, month, day := time.UnixMilli(now).In(zone).Date()
+	c.toppedUp -= unspent
+	c.openWindow(time.Date(year, month+1, day, 0, 0, 0, 0, zone).UnixMilli())
+	c.toppedUp = unspent
 }
 
 // strategy returns the arithmetic of a limit without fixed windows. An unlimited key is counted at the rate of

@@ -180,6 +180,8 @@ type keyChange struct {
 	eventTime int64
 	// also is a second policy under which the same call changes the record, or nil.
 	also *policySpec
+	// restarts is true if a set begins a new period. It then has a reference, and no event time.
+	restarts bool
 }
 
 func (c keyChange) String() string {
@@ -203,6 +205,11 @@ func (c keyChange) String() string {
 // key got, which is the largest amount in any of the policy's limits.
 func (r *reference) change(c keyChange) (amount int64) {
 	k := r.key(c.keyID)
+	for _, count := range k.counts {
+		if limit, _ := r.limitOf(c.subject, count.spec); c.restarts && count.spec.billingDays {
+			count.restart(r.now(c.policy), limit)
+		}
+	}
 	switch c.action {
 	case setAction, unsetAction, blockAction, unblockAction:
 		r.changeRecord(c.keyID, c)
@@ -303,7 +310,8 @@ type keyStatus struct {
 	Forgiven       int64 `json:"forgiven"`
 	BlockedUntilMs int64 `json:"blocked_until_ms"`
 
-	Windows []keyStatus `json:"windows"`
+	Previous periodUsage `json:"previous"`
+	Windows  []keyStatus `json:"windows"`
 }
 
 // status describes a key for the requests that name the subject's plan.
@@ -317,6 +325,7 @@ func (r *reference) status(s subject) keyStatus {
 			Key: s.key, Unenforced: s.policy.shadow || c.spec.trial, Unlimited: limit == unlimited, Source: source,
 			Plan: map[string]string{"record": k.record.plan, "request": s.plan}[source],
 			Used: c.usage(r.now(s.policy), limit), Reserved: c.reserved, ToppedUp: c.toppedUp, Forgiven: c.forgiven,
+			Previous: c.previous,
 		}
 		if r.exceptionOf(s.keyID, c.spec) != 0 {
 			x.Plan = ""
@@ -345,14 +354,18 @@ func (r *reference) status(s subject) keyStatus {
 type selection string
 
 const (
-	keysWithRecords selection = "records"
-	keysInUse       selection = "nearest"
-	allKeys         selection = "all"
+	keysWithRecords  selection = "records"
+	keysInUse        selection = "nearest"
+	allKeys          selection = "all"
+	keysWithPrevious selection = "previous"
 )
 
 // isListed reports whether a key belongs in a list.
 func (r *reference) isListed(id keyID, which selection) bool {
 	s := r.status(subject{keyID: id})
+	if which == keysWithPrevious {
+		return slices.ContainsFunc(append(s.Windows, s), func(s keyStatus) bool { return s.Previous != periodUsage{} })
+	}
 	hasRecord := r.key(id).record != record{}
 	isInUse := slices.ContainsFunc(append(s.Windows, s), func(s keyStatus) bool { return s.Used+s.Reserved+s.ToppedUp+s.Forgiven > 0 })
 	return hasRecord && which != keysInUse || isInUse && which != keysWithRecords

@@ -39,7 +39,7 @@ func (r *reference) changeOnce(c keyChange) (a adjustment) {
 	k, id := r.key(c.keyID), referenceID{c.action, c.reference}
 	switch first, topUp := k.references[id], k.references[referenceID{topUpAction, c.reference}]; {
 	case first != nil:
-		first.Repeated = true
+		first.Repeated = !c.restarts // The response to a restart has no such field.
 		return first.adjustment
 	case c.action == revokeAction:
 		topUp.Revoked, a.WindowEnded = true, topUp.windowEnd != topUp.count.windowEnd

@@ -170,6 +170,7 @@ func sdkStatus(s edge.KeyStatus) (converted keyStatus) {
 		}
 	}
 	converted.Reason, converted.RetryAfterMs = reasonOf(s.Reason), s.RetryAfter.Milliseconds()
+	converted.Previous = periodUsage{s.Previous.Used, s.Previous.ToppedUp, s.Previous.Forgiven}
 	if !s.BlockedUntil.IsZero() {
 		converted.BlockedUntilMs = s.BlockedUntil.UnixMilli()
 	}
@@ -187,6 +188,7 @@ func (c sdkClient) get(ctx context.Context, s subject) (fields, error) {
 func (c sdkClient) list(ctx context.Context, p *policySpec, which selection, plan *string) (map[string]fields, error) {
 	selections := map[selection]edge.KeySelection{
 		keysWithRecords: edge.KeysWithRecords, keysInUse: edge.KeysNearestLimit, allKeys: edge.AllKeys,
+		keysWithPrevious: edge.KeysWithPrevious,
 	}
 	byKey := map[string]fields{}
 	for s, err := range c.edge.Keys().List(ctx, p.name, edge.KeyQuery{Select: selections[which], Plan: plan}) {
@@ -210,6 +212,7 @@ func (c sdkClient) lookUp(ctx context.Context, key string) (map[string]fields, e
 // sdkChanges converts a change of a record that has no duration.
 func sdkChanges(x keyChange) []edge.KeyChange {
 	c := edge.KeyChange{Key: x.key, Unset: x.action == unsetAction, Unblock: x.action == unblockAction}
+	c.Restart, c.Reference = x.restarts, x.reference
 	c.Record = edge.KeyRecord{Plan: x.record.plan, Unlimited: x.record.limit == unlimited, Blocked: x.action == blockAction}
 	if x.window > 0 {
 		c.Record.Windows = map[string]edge.WindowException{x.windowName(): {Limit: x.record.limit}}
@@ -231,7 +234,7 @@ func (sdkClient) offers(keyChange) bool { return true }
 
 func (c sdkClient) change(ctx context.Context, x keyChange, _ string) (fields, error) {
 	keys, name := c.edge.Keys().WithPlan(x.plan), x.policy.name
-	if x.eventTime != 0 || x.also != nil {
+	if x.eventTime != 0 || x.also != nil || x.restarts {
 		_, err := keys.Apply(ctx, name, sdkChanges(x)...)
 		return fields{}, err
 	}
