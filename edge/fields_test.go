@@ -10,7 +10,7 @@ import (
 
 func TestKeyStatusDropsNoField(t *testing.T) {
 	fields.CheckConversion(t, func() *tkcoordv1.KeyStatus { return new(tkcoordv1.KeyStatus) }, keyStatusFromProto, map[string]string{
-		"Policy": "the caller has named the policy, and the names of windows are the keys of Windows",
+		"Window": "the names of windows are the keys of Windows",
 		"NowMs":  "the caller has a clock of its own",
 	})
 }

@@ -82,9 +82,6 @@ func (c Cadence) Unit() Cadence {
 	return c
 }
 
-// IsCalendar reports whether the windows are days, weeks, months, quarters or years.
-func (c Cadence) IsCalendar() bool { return c.Kind >= CalendarDay && c.Kind <= CalendarYear }
-
 // MaxPeriod is the longest window of a Fixed cadence: ten years of 366 days.
 const MaxPeriod Millis = 3660 * day
 

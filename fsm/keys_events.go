@@ -18,7 +18,9 @@ const (
 )
 
 // recordParts lists the independent parts of a record, apart from its windows, each with the fields that change it.
-var recordParts = [...]KeyFields{FieldPlan | FieldPlanExpiry, FieldLimit, FieldBlock | FieldUnblock, FieldNote, FieldBillingDay, FieldRestart}
+var recordParts = [...]KeyFields{
+	FieldPlan | FieldPlanExpiry, FieldLimit, FieldBlock | FieldUnblock, FieldNote, FieldBillingDay, FieldRestart,
+}
 
 // A partEvent is the latest event that has set or removed one part of a record.
 type partEvent struct {

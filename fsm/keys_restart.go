@@ -18,7 +18,7 @@ import (
 func (p *policyState) checkRestartable() error {
 	const longestIgnored clock.Millis = 24 * 3600 * 1000
 	isLong := func(q policy.Policy) bool {
-		return q.Cadence.IsCalendar() && q.Cadence.Kind != escrow.CalendarDay || q.Cadence.Period > longestIgnored
+		return q.Cadence.Kind.IsCalendar() && q.Cadence.Kind != escrow.CalendarDay || q.Cadence.Period > longestIgnored
 	}
 	if !p.acceptsBillingDays() && (isLong(p.Policy) || slices.ContainsFunc(p.Windows, isLong)) {
 		return restartError(p.Name)

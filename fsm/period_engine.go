@@ -67,7 +67,7 @@ func (x *pastPeriod) at(now clock.Millis) pastPeriod {
 }
 
 // keepsPeriods reports whether the keys of a policy or window keep their usage in the previous window.
-func (p *policyState) keepsPeriods() bool { return p.hasLedgers && p.Cadence.IsCalendar() }
+func (p *policyState) keepsPeriods() bool { return p.hasLedgers && p.Cadence.Kind.IsCalendar() }
 
 // newPastPeriod returns the period for u, the usage in a ledger that has ended. before is the key's period before that, or nil.
 // A ledger may begin with the key's first request, so the period gets the start that the calendar gives it.
@@ -78,7 +78,7 @@ func (p *policyState) newPastPeriod(u PeriodUsage, billingDay int, before *pastP
 		u.Start = max(u.Start, before.nextStart)
 	}
 	u.Used, u.Forgiven = min(u.Used, escrow.MaxCredits), min(u.Forgiven, escrow.MaxCredits)
-	u.Unreported = min(u.Unreported, escrow.MaxCredits)
+	u.Unreported, u.Rebases = min(u.Unreported, escrow.MaxCredits), 0
 	return pastPeriod{u, u.End, min(p.handover.At(p.Cadence, billingDay, u.End).End, clock.MaxInstant)}
 }
 

@@ -393,7 +393,8 @@ func TestReservationsSurviveChanges(t *testing.T) {
 		for m.HasBacklog() {
 			one(t, m, m.now, nil)
 		}
-		if e := &m.reservations; e.reservations.Len()+len(e.reserved)+len(e.correctable)+len(e.open)+len(e.ended)+m.rates.pending.Len() > 0 {
+		e := &m.reservations
+		if e.reservations.Len()+len(e.reserved)+len(e.correctable)+len(e.open)+len(e.ended)+m.rates.pending.Len() > 0 {
 			t.Fatalf("%d reservations and %d pending keys are left", e.reservations.Len(), m.rates.pending.Len())
 		}
 	})

@@ -170,7 +170,9 @@ func TestShadowCountsAsIfEnforced(t *testing.T) {
 				}
 				if name == "window" { // The denials have blocked the keys.
 					t.wantUsed("p", "grpc", 220)
-					t.wantUsed("p@w", "grpc", 200)
+					if s, err := t.edge.Keys().Get(t.Context(), "p", "grpc"); err != nil || s.Windows["w"].Used != 200 {
+						t.Errorf("the window has used %d, %v, want 200", s.Windows["w"].Used, err)
+					}
 					return
 				}
 				t.wantUsed("p", "grpc", 200)

@@ -24,6 +24,7 @@ func TestKeyStatusDropsNoField(t *testing.T) {
 		"Home.WaitUntil":                "only the node that waits for the home needs it",
 		"Record.Windows.Size.ZeroLimit": "a record never has it",
 		"Record.Windows.Size.Weight":    "a window is never a fair share",
+		"KeyUsage.Adjustments.Rebases":  "only a late settlement needs it",
 		"Rank.Used":                     "it is a part of the page token",
 		"Rank.Of":                       "it is a part of the page token",
 		"HasOverdraft":                  "it only changes the wording of some explanations",

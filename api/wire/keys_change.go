@@ -16,6 +16,9 @@ import (
 	"github.com/tkcoord/tkcoord/policy"
 )
 
+// MaxKeyChanges bounds the changes in one SetKeysRequest.
+const MaxKeyChanges = fsm.MaxKeyChanges
+
 // SetKeysCommand converts a request, and shortens its long keys. It rejects the
 // values that the command cannot represent, such as a limit of 0. The command validates the others.
 func SetKeysCommand(req *tkcoordv1.SetKeysRequest) (*fsm.SetKeys, error) {

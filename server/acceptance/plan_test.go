@@ -177,6 +177,7 @@ func TestMiddlewareNamesPlansAndReportsBlocks(t *testing.T) {
 			t.Errorf("an unlimited key gets %d with %v", w.Code, w.Header())
 		}
 		for duration, retryAfter := range map[time.Duration]string{0: "", time.Minute: "60"} {
+			must(t, e.Keys().Unblock(t.Context(), "plain", "ann")) // A block never shortens an earlier one.
 			must(t, e.Keys().Block(t.Context(), "plain", "ann", duration))
 			w := get(limit)
 			if w.Code != http.StatusTooManyRequests || w.Header().Get("Retry-After") != retryAfter ||

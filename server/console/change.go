@@ -9,7 +9,7 @@ import (
 	"strings"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
-	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/api/wire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/fieldmaskpb"
 )
@@ -87,7 +87,7 @@ func (v *visit) listPoliciesOf(c change) (names, skipped []string, _ *failure) {
 	if c.Policy != "" {
 		return []string{c.Policy}, nil, nil
 	}
-	for req := (&tkcoordv1.ListPoliciesRequest{PageSize: fsm.MaxKeyChanges}); len(names) <= fsm.MaxKeyChanges; {
+	for req := (&tkcoordv1.ListPoliciesRequest{PageSize: wire.MaxKeyChanges}); len(names) <= wire.MaxKeyChanges; {
 		res, f := call[tkcoordv1.ListPoliciesResponse](v, tkcoordv1.Admin_ListPolicies_FullMethodName, req)
 		if len(res.GetPolicies()) == 0 {
 			if len(names) == 0 {
@@ -110,7 +110,7 @@ func (v *visit) listPoliciesOf(c change) (names, skipped []string, _ *failure) {
 		}
 		req.Offset += uint32(len(res.Policies))
 	}
-	text := "One change covers at most " + formatNumber(fsm.MaxKeyChanges) + " policies, so choose a single policy."
+	text := "One change covers at most " + formatNumber(wire.MaxKeyChanges) + " policies, so choose a single policy."
 	return nil, nil, &failure{http.StatusUnprocessableEntity, "Too many policies", text}
 }
 

@@ -29,7 +29,7 @@ func TestOperations(t *testing.T) {
 		methods := file.Services().Get(0).Methods()
 		for i := range methods.Len() {
 			m := methods.Get(i)
-			if m.IsStreamingServer() || strings.HasPrefix(string(m.Name()), "List") {
+			if m.IsStreamingServer() || strings.HasPrefix(string(m.Name()), "List") || m.Name() == "LookUpKey" { // It calls GetKey.
 				continue
 			}
 			found++

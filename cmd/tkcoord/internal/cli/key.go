@@ -23,9 +23,9 @@ import (
 
 func newKeyCommand(a *cli) *cobra.Command {
 	cmd := newGroupCommand("key", "Show and change the limit and the count of single keys",
-		newKeyGetCommand(a), newKeyDenialsCommand(a), newKeyListCommand(a), newKeySetCommand(a), newKeyUnsetCommand(a), newKeyBlockCommand(a),
-		newKeyUnblockCommand(a), newKeyResetCommand(a), newKeyTopUpCommand(a), newKeyTopUpsCommand(a), newKeyRevokeCommand(a),
-		newKeyRefundCommand(a), newKeyImportCommand(a), newKeyExportCommand(a), newReservationCommand(a))
+		newKeyGetCommand(a), newKeyDenialsCommand(a), newKeyListCommand(a), newKeySetCommand(a), newKeyUnsetCommand(a),
+		newKeyBlockCommand(a), newKeyUnblockCommand(a), newKeyResetCommand(a), newKeyTopUpCommand(a), newKeyTopUpsCommand(a),
+		newKeyRevokeCommand(a), newKeyRefundCommand(a), newKeyImportCommand(a), newKeyExportCommand(a), newReservationCommand(a))
 	cmd.GroupID = groupPolicies
 	cmd.Long = `Show and change single keys, such as the key of one customer. A key has one
 count under a policy. Its record can give it a plan or a limit of its own, or

@@ -117,7 +117,8 @@ func (r *keyText) write(w io.Writer) error {
 		if s.Window != "" {
 			where = " in the window " + s.Window
 		}
-		t.row("previous", fmt.Sprintf("used %s%s, from %s to %s", previousUsedText(p), where, formatSeconds(p.StartMs), formatSeconds(p.EndMs)))
+		start, end := formatSeconds(p.StartMs), formatSeconds(p.EndMs)
+		t.row("previous", fmt.Sprintf("used %s%s, from %s to %s", previousUsedText(p), where, start, end))
 	}
 	record := cmp.Or(r.Record, &jsonv1.KeyRecord{})
 	optional("blocked", "until "+formatSeconds(r.BlockedUntilMs)+", for exceeding the limit",
