@@ -305,7 +305,8 @@ func (r *pending) reset(a keyAction) error {
 	if r.hasWindows() {
 		r.inexact = r.inexact || r.pendingUnits() > 0
 		for i := range r.reservations { // In a window, a reservation counts as admitted when it is made.
-			r.reservations[i].until = 0
+			x := &r.reservations[i]
+			x.until, x.forgiven = 0, x.forgiven || x.expired && !x.settled
 		}
 	}
 	return nil

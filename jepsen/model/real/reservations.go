@@ -22,6 +22,8 @@ type reservation struct {
 	madeAt, expiresAt clock.Millis
 	// settled is true once the client has sent its cost, and expired is true if that was too late or never.
 	settled, expired bool
+	// forgiven is true if a reset has given the estimate back between the expiry and the settlement.
+	forgiven bool
 }
 
 func (x *reservation) serialize(f *codec) {
@@ -29,7 +31,7 @@ func (x *reservation) serialize(f *codec) {
 	nums(f, &x.estimate, &x.cost)
 	num(f, &x.until)
 	nums(f, &x.madeAt, &x.expiresAt)
-	f.bits(&x.settled, &x.expired)
+	f.bits(&x.settled, &x.expired, &x.forgiven)
 }
 
 // countsNow reports whether the units of a reservation count at present. They count only in their
@@ -92,6 +94,8 @@ func (r *pending) settle(x *reservation, above bool) error {
 	s, charged := res.Settlement, x.cost
 	if x.expired && !r.hasWindows() {
 		charged = x.estimate
+	} else if x.forgiven { // No unit is given back twice.
+		charged = max(x.cost, x.estimate)
 	}
 	// The estimate stays charged if the window had ended at the first settlement.
 	isCharged := (r.countsNow(x) || x.settled) && s.Costs[0] == int64(charged) || !r.countsNow(x) && s.Costs[0] == int64(x.estimate)
@@ -101,8 +105,8 @@ func (r *pending) settle(x *reservation, above bool) error {
 	if x.expiresAt != 0 {
 		r.endReservation(x, r.now, x.cost)
 	} else if !x.settled && r.hasWindows() && r.countsNow(x) { // A late settlement corrects the estimate, once.
-		r.charged.giveBack(r.w, r.rel(x.madeAt), x.estimate)
-		r.endReservation(x, r.now, x.cost)
+		r.charged.giveBack(r.w, r.rel(x.madeAt), max(0, x.estimate-charged))
+		r.endReservation(x, r.now, max(0, charged-x.estimate))
 	}
 	x.settled, x.until = true, 0
 	return nil
