@@ -20,8 +20,8 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 	}
 	if c.IsKeyPeek() {
 		part := &c.Parts[0]
-		if p := m.policies.Get([]byte(part.Policy)); p != nil && (p.WindowOf != "" || !p.Serves(policy.Charge)) {
-			s, err := m.Keys().describe(p, part.Key, part.Requested, now)
+		if p := m.policies.Get([]byte(part.Policy)); p != nil && p.isListed() && !p.Serves(policy.Charge) {
+			s, err := m.Keys().Describe(p.Name, part.Key, part.Requested, now)
 			if err != nil {
 				return nil, err
 			}
@@ -52,7 +52,7 @@ func (m *Machine) Test(c *Charge, now clock.Millis) ([]strategy.Decision, error)
 }
 
 // IsKeyPeek reports whether c only tests one unit of one key. Machine.Test then has the decision of the key's status, so the
-// policy may also be one that no charge can name: a further window, or a concurrency limit that counts keys.
+// policy may also be a concurrency limit that counts keys, which no charge can name.
 func (c *Charge) IsKeyPeek() bool {
 	if c.Mode != ModeTest || c.Operation != policy.Charge || len(c.Parts) != 1 {
 		return false

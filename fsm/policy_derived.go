@@ -10,7 +10,7 @@ import (
 
 // Each window of a policy (policy.Windows) is counted under a derived policy, which has its own
 // policyState, so that the engines need not know about windows. Derived policies are added, changed and
-// deleted only together with their policy, and Machine.Policies does not list them. Only a peek may
+// deleted only together with their policy, and Machine.Policies does not list them. No request may
 // name a derived policy. charge_derived.go decides the requests.
 
 // isListed reports whether p is a policy that an operator has applied and not deleted.

@@ -12,7 +12,7 @@ import (
 const MaxWindows = 7
 
 // WindowSeparator stands between the name of a policy and the name of one of its windows, as in
-// api@second. A peek accepts such a name in place of a policy's name.
+// api@second. The commands policy shadow and policy enforce accept such a name, and requests do not.
 const WindowSeparator = "@"
 
 // HasWindows reports whether the policy has windows in addition to its own limit.

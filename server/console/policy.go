@@ -44,10 +44,10 @@ func (d definition) File() []string {
 	return strings.Split(strings.TrimSpace(string(policy.Format([]policy.Policy{*d.Policy}))), "\n")
 }
 
-// findPolicy returns the policy that has the given name, or a window with that name.
+// findPolicy returns the policy that has the given name.
 func (v *visit) findPolicy(name string) (definition, *failure) {
 	notFound := &failure{http.StatusNotFound, "Policy not found", "There is no policy “" + name + "” that you may see."}
-	if name == "" || len(name) > 2*policy.MaxNameLen {
+	if name == "" || len(name) > policy.MaxNameLen {
 		return definition{}, notFound
 	}
 	req := &tkcoordv1.ListPoliciesRequest{Name: name}

@@ -165,11 +165,12 @@ func TestOpenAPIDocument(t *testing.T) {
 	})
 }
 
-// A peek has the decision of a key's status, also under a further window or a concurrency limit.
+// A peek has the decision of a key's status, also under a concurrency limit. A further window is not a policy.
 func TestPeekOfAnyKey(t *testing.T) {
 	run(t, func(c client) {
 		c.post("/v1/check", `{"policy": "double", "key": "ann", "cost": 2}`).want(200, "allowed=true")
-		c.post("/v1/peek", `{"policy": "double@minute", "key": "ann"}`).want(200, "allowed=false", "limit=2", "remaining=0")
+		c.post("/v1/peek", `{"policy": "double", "key": "ann"}`).want(200, "allowed=false", "limit=2", "remaining=0")
+		c.post("/v1/peek", `{"policy": "double@minute", "key": "ann"}`).want(404)
 		c.post("/v1/peek", `{"policy": "jobs", "key": "ann"}`).want(200, "allowed=true", "remaining=1")
 		c.post("/v1/check", `{"policy": "double@minute", "key": "bob"}`).want(404)
 		refused := c.post("/v1/reservations", `{"policy": "jobs", "key": "ann", "cost": 1}`).want(422)

@@ -58,9 +58,6 @@ func (s *Server) checkPermission(c *Caller, why error, method string, req policy
 		}
 		return nil
 	}
-	if req != nil && isKeysMethod(method) && !c.MayUse(req.GetPolicy()) {
-		req = namedPolicy(s.catalog.policyOfWindow(req.GetPolicy())) // The handler explains how to name a window.
-	}
 	denial := denialReason(c, method, req)
 	if denial == "" {
 		return nil

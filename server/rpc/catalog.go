@@ -37,8 +37,6 @@ type catalogSnapshot struct {
 	// all is sorted by policy name.
 	all    []*catalogEntry
 	byName map[string]*catalogEntry
-	// byWindow maps the name of each window, such as api@second, to the policy that has the window.
-	byWindow map[string]*catalogEntry
 	// servesFleet is true if at least one policy supports Fleet.Reserve.
 	servesFleet bool
 	// inShadow has the names of the policies that are in shadow mode.
@@ -100,14 +98,11 @@ func (c *catalog) refresh() {
 }
 
 func newCatalogSnapshot(version uint64, all []fsm.PolicyStatus) *catalogSnapshot {
-	p := &catalogSnapshot{version: version, byName: make(map[string]*catalogEntry, len(all)), byWindow: map[string]*catalogEntry{}}
+	p := &catalogSnapshot{version: version, byName: make(map[string]*catalogEntry, len(all))}
 	for i := range all {
 		e := &catalogEntry{Policy: all[i].Policy, reportedLimit: reportedLimit(&all[i].Policy), inherited: all[i].Inherited}
 		e.traits = wire.PolicyTraits(&e.Policy)
 		p.all, p.byName[e.Name] = append(p.all, e), e
-		for _, w := range e.Windows {
-			p.byWindow[e.Name+policy.WindowSeparator+w.Name] = e
-		}
 		if e.Shadow {
 			p.inShadow = append(p.inShadow, e.Name)
 		}
@@ -149,15 +144,6 @@ func (c *catalog) Refresh() { c.refresh() }
 // find returns the entry of the named policy, or nil if there is none.
 func (c *catalog) find(name string) *catalogEntry { return c.current.Load().byName[name] }
 
-// policyOfWindow returns the name of the policy that has a window with the given name, such as api for
-// api@second. It returns any other name unchanged.
-func (c *catalog) policyOfWindow(name string) string {
-	if e := c.current.Load().byWindow[name]; e != nil {
-		return e.Name
-	}
-	return name
-}
-
 // require returns nil if all policies that c names exist and support its operation. Otherwise it
 // returns the status error that the ThrottleKit contract specifies.
 func (p *catalogSnapshot) require(c *call) error {
@@ -170,7 +156,7 @@ func (p *catalogSnapshot) require(c *call) error {
 	}
 	for name := range c.policyNames {
 		e := p.byName[name]
-		if c.charge != nil && c.charge.IsKeyPeek() && (e != nil || p.byWindow[name] != nil) {
+		if c.charge != nil && c.charge.IsKeyPeek() && e != nil {
 			continue
 		}
 		if e == nil || !e.Serves(needs) {

@@ -109,11 +109,7 @@ func (s *Server) authorizeCharge(c *Caller, method string, charge *fsm.Charge) e
 		return s.refuse(c, method, fmt.Sprintf("%s has the role %s, which may test a request but not charge it", c.Name, c.Role))
 	}
 	for i := range charge.Parts {
-		name := charge.Parts[i].Policy
-		if charge.IsKeyPeek() {
-			name = s.catalog.policyOfWindow(name) // The permission for a policy covers its windows.
-		}
-		if !c.MayUse(name) {
+		if name := charge.Parts[i].Policy; !c.MayUse(name) {
 			return s.refuse(c, method, policyDenialReason(c, name))
 		}
 	}

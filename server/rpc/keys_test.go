@@ -2,7 +2,6 @@ package rpc
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"testing"
@@ -49,9 +48,9 @@ policies:
 			}
 		}
 	}
-	for policy, permitted := range map[string]bool{"api@second": true, "api@other": false} { // Only the first is a window.
+	for _, policy := range []string{"api@second", "api@other"} { // The permission for api covers no other name.
 		_, err := helpdesk.GetKey(ctx, &tkcoordv1.GetKeyRequest{Policy: policy, Key: "ann"})
-		if permitted && !strings.Contains(fmt.Sprint(err), `"second" as the window`) || !permitted && reason.Of(err) != reason.Forbidden {
+		if reason.Of(err) != reason.Forbidden {
 			t.Errorf("GetKey under %s: %v", policy, err)
 		}
 	}

@@ -72,7 +72,7 @@ func (d *dispatcher) errorOf(a *transport.Applied) error {
 // that belongs to this cluster. Each name is empty if c has no such policy.
 func (d *dispatcher) policiesByOwner(c *call) (inherited, own string) {
 	for name := range c.policyNames {
-		if e := d.catalog.find(d.catalog.policyOfWindow(name)); e != nil && e.inherited {
+		if e := d.catalog.find(name); e != nil && e.inherited {
 			inherited = name
 		} else if e != nil {
 			own = name

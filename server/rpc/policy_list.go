@@ -22,7 +22,7 @@ func (a *Admin) ListPolicies(ctx context.Context, req *tkcoordv1.ListPoliciesReq
 	candidates := snapshot.all
 	if req.Name != "" {
 		candidates = nil
-		if e := cmp.Or(snapshot.byName[req.Name], snapshot.byWindow[req.Name]); e != nil {
+		if e := snapshot.byName[req.Name]; e != nil {
 			candidates = []*catalogEntry{e}
 		}
 	}
