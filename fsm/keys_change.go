@@ -233,16 +233,18 @@ func (c *KeyChange) checkSuits(p *policyState) error {
 	return nil
 }
 
+// IsInSeconds reports whether a caller's Unix time t is so far before now that it must count seconds instead of milliseconds.
+// A time in seconds is about a thousandth of now, and no time in ms after 1971 is less than a hundredth.
+func IsInSeconds(t, now clock.Millis) bool { return t > 0 && t < now/100 }
+
 // checkInstants returns an error if a time in the change is implausible at now. An end that has passed would silently
 // remove the key's plan or exception, and an event time in the future would make all real events be ignored.
 func (c *KeyChange) checkInstants(now clock.Millis) (err error) {
-	// A time in seconds is about a thousandth of now, and no time in ms after 1970 is less than a hundredth.
-	isInSeconds := func(t clock.Millis) bool { return t != 0 && t < now/100 }
-	if isInSeconds(c.EventTime) || c.EventTime > now+maxEventLead {
+	if IsInSeconds(c.EventTime, now) || c.EventTime > now+maxEventLead {
 		return fieldError("event_time_ms", c.EventTime, "a Unix time in milliseconds, not seconds, and at most a day after now, %d", now)
 	}
 	check := func(fields KeyFields, name string, end clock.Millis) {
-		if c.Fields&fields != 0 && (isInSeconds(end) || hasEnded(end, now) && !c.AllowsEnded && c.EventTime == 0) {
+		if c.Fields&fields != 0 && (IsInSeconds(end, now) || hasEnded(end, now) && !c.AllowsEnded && c.EventTime == 0) {
 			err = fieldError(name, end, "a Unix time in milliseconds that is later than now, %d", now)
 		}
 	}

@@ -159,7 +159,7 @@ func resetResponse(d *dispatcher, req *tkcoordv1.ResetKeyRequest, a *transport.A
 
 func refundCommand(d *dispatcher, req *tkcoordv1.RefundKeyRequest) (fsm.Command, error) {
 	// A time in seconds, as in a rate limit header, would name a window of 1970, and the refund would be lost without an error.
-	if req.ResetAtMs > 0 && req.ResetAtMs < 1e11 {
+	if fsm.IsInSeconds(clock.Millis(req.ResetAtMs), d.node.ClusterTime()) {
 		return nil, &fsm.FieldError{Field: "reset_at_ms", Value: fmt.Sprint(req.ResetAtMs), Want: "a Unix time in milliseconds"}
 	}
 	cmd := fsm.AdjustKey{Kind: fsm.Refund, Amount: req.Amount, Reference: req.Reference, ResetAt: clock.Millis(req.ResetAtMs)}

@@ -18,6 +18,8 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/fsm"
 )
 
 // keySetOptions are the flags of tkcoord key set.
@@ -275,11 +277,11 @@ func (a *cli) withKeyChange(cmd *cobra.Command, build func() (*tkcoordv1.KeyChan
 
 // parseEventTime converts a time in RFC 3339, Unix seconds or Unix ms to Unix ms.
 func parseEventTime(field, text string) (int64, error) {
-	const firstMillis = 100_000_000_000 // This is in 1973 if it counts ms, and in the year 5138 if it counts seconds.
-	if n, err := strconv.ParseInt(text, 10, 64); err == nil && n >= firstMillis {
+	if n, err := strconv.ParseInt(text, 10, 64); err == nil && n > 0 {
+		if fsm.IsInSeconds(clock.Millis(n), clock.Millis(time.Now().UnixMilli())) {
+			return time.Unix(n, 0).UnixMilli(), nil
+		}
 		return n, nil
-	} else if err == nil && n > 0 {
-		return time.Unix(n, 0).UnixMilli(), nil
 	}
 	if at, err := time.Parse(time.RFC3339, text); err == nil && at.UnixMilli() > 0 {
 		return at.UnixMilli(), nil
