@@ -94,7 +94,7 @@ func TestWindowsAndBlocksHoldAtEveryEntrance(t *testing.T) {
 		}
 
 		expect("api", 430, 400)
-		if s := describe("api"); s.Used != 400 || s.Windows["minute"].Used != 400 || !strings.Contains(s.Explanation, "--window minute") {
+		if s := describe("api"); s.Used != 400 || s.Windows["minute"].Used != 400 || !strings.Contains(s.Explanation, "minute decides") {
 			t.Errorf("the status of a key that a window denies is %+v", s)
 		}
 		change(keys.Set(t.Context(), "api", "ann", edge.KeyRecord{Windows: map[string]edge.WindowException{"minute": {Limit: 410}}}))

@@ -14,7 +14,8 @@ import (
 )
 
 // explainKey says in sentences whether the key's next request would be allowed, and otherwise why not
-// and what can be done about it. It needs all fields of s but the explanation.
+// and what can be done about it. It needs all fields of s but the explanation. It names no command that changes
+// a key, because the console and the APIs show the same text.
 func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 	if s.Unenforced {
 		enforced := proto.CloneOf(s)
@@ -26,9 +27,6 @@ func explainKey(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 	sentences := []string{explainDecision(s, hasOverdraft)}
 	if w := bindingWindow(s); w != nil {
 		sentences = []string{"The window " + w.Window + " decides.", explainDecision(w, hasOverdraft)}
-		if !w.Allowed {
-			sentences = append(sentences, "To raise the limit of that window, add --window "+w.Window+".")
-		}
 	}
 	for _, w := range s.Windows {
 		if w.Unenforced && w.Reason != 0 && s.Allowed {
@@ -109,41 +107,41 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 	switch {
 	case reason == strategy.ReasonLimit && s.InFlight:
 		return fmt.Sprintf("Requests wait or are denied, because the key has %d in flight and %d waiting, "+
-			"and its limit of %d comes from %s. To allow more at once, raise the key's limit (tkcoord key set).",
+			"and its limit of %d comes from %s. To allow more at once, raise the key's limit.",
 			s.Used, s.Waiting, s.Limit, describeSource(s))
 	case reason == strategy.ReasonLeasedElsewhere && s.Home != nil:
 		return denied + "the key's home region and the root cannot reach each other, and this side has used its half of the limit."
 	case reason == strategy.ReasonLimit && s.Weight != 0:
 		return fmt.Sprintf(denied+"the tenants have used the whole of their shared budget, this one %d units of it.%s "+
-			"To allow requests sooner, raise the policy's limit, or reset the key's count (tkcoord key reset).", s.Used, retry)
+			"To allow requests sooner, raise the policy's limit, or reset the key's count.", s.Used, retry)
 	}
 	switch reason {
 	case strategy.ReasonLimit:
 		return fmt.Sprintf(denied+"the key has used %d of its %d units, and its limit comes from %s.%s "+
-			"To allow requests sooner, raise the key's limit (tkcoord key set), or reset its count (tkcoord key reset).",
+			"To allow requests sooner, raise the key's limit, or reset its count.",
 			s.Used, capacity, describeSource(s), retry)
 	case strategy.ReasonTooLarge:
 		return denied + fmt.Sprintf("the key's limit of %d, which comes from %s, has no room for one unit. ", s.Limit, describeSource(s)) +
-			"Give the key a plan or a limit of its own (tkcoord key set)."
+			"Give the key a plan or a limit of its own."
 	case strategy.ReasonInsufficientBalance:
 		if debt := s.Used - capacity; debt > 0 {
-			return fmt.Sprintf(denied+"the key's prepaid balance is overdrawn by %d. A top-up (tkcoord key topup) pays that first.", debt)
+			return fmt.Sprintf(denied+"the key's prepaid balance is overdrawn by %d. A top-up pays that first.", debt)
 		}
-		return denied + "the key's prepaid balance is empty. To allow requests, top the key up (tkcoord key topup)."
+		return denied + "the key's prepaid balance is empty. To allow requests, top the key up."
 	case strategy.ReasonBlocked:
 		return denied + explainBlock(s.Record, retry)
 	case strategy.ReasonLeasedElsewhere:
 		return denied + "the rest of the limit is leased to holders that have not returned it. Look for an edge or a region that has " +
-			"crashed or is cut off, or top the key up (tkcoord key topup)."
+			"crashed or is cut off, or top the key up."
 	case strategy.ReasonReserved:
 		return denied + "open reservations hold the rest of the limit. Units become free as soon as one is settled for less than " +
 			"its estimate. If this persists, lower the estimates or raise the limit."
 	case strategy.ReasonFairShare:
 		return denied + "the rest of the shared budget is kept for other tenants." + retry +
-			" To give the key a larger share, raise its weight (tkcoord key set --weight)."
+			" To give the key a larger share, raise its weight."
 	case strategy.ReasonTooManyKeys:
-		return denied + "the policy has reached maxKeys, and has no room to count this key. Raise maxKeys, or give the key a record " +
-			"(tkcoord key set), since a key with a record always has room."
+		return denied + "the policy has reached maxKeys, and has no room to count this key. Raise maxKeys, or give the key a record, " +
+			"since a key with a record always has room."
 	case strategy.ReasonRecovering:
 		return denied + "the cluster was recovered, and may have lost the key's latest usage." + retry +
 			" An operator can end this recovery hold now (tkcoord policy reopen)."
@@ -155,13 +153,13 @@ func explainDecision(s *tkcoordv1.KeyStatus, hasOverdraft bool) string {
 // explainBlock completes the sentence that explains a denial with the reason BLOCKED. r may be nil.
 func explainBlock(r *tkcoordv1.KeyRecord, retry string) string {
 	if !r.GetBlocked() {
-		return "the policy has blocked the key after it exceeded its limit." + retry + " A reset (tkcoord key reset) ends the block."
+		return "the policy has blocked the key after it exceeded its limit." + retry + " A reset ends the block."
 	}
 	text := "the key is blocked without an end"
 	if r.BlockedUntilMs != 0 {
 		text = "the key is blocked until " + time.UnixMilli(r.BlockedUntilMs).UTC().Format(time.RFC3339)
 	}
-	return text + ". To allow requests, lift the block (tkcoord key unblock)."
+	return text + ". To allow requests, lift the block."
 }
 
 // describeSource names the origin of the key's limit.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"net/http"
 	"net/url"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -177,19 +176,4 @@ func (v *visit) readDetails(d definition, key string, failed *failure) *keyDetai
 		p.Similar = res.GetKeys()
 	}
 	return p
-}
-
-// An explanation names commands in parentheses. These patterns match those for which the page has a form.
-var (
-	commandsWithForms = regexp.MustCompile(` \(tkcoord key (reset|topup|unblock)\)`)
-	commandsForLimits = regexp.MustCompile(` \(tkcoord key set\)| To raise the limit of that window, add --window \S+`)
-)
-
-// Explanation returns the explanation of the key's status, without the commands that the page makes unnecessary.
-func (p *keyDetails) Explanation() string {
-	text := commandsWithForms.ReplaceAllString(p.Status.Value.Explanation, "")
-	if len(p.Plans) > 0 {
-		return commandsForLimits.ReplaceAllString(text, "")
-	}
-	return text
 }

@@ -138,10 +138,36 @@ func (r *keyText) write(w io.Writer) error {
 	if err := r.writeHolders(w); err != nil {
 		return err
 	}
-	if _, err := io.WriteString(w, "\n"+strings.ReplaceAll(wrapText("", oneLine(r.Explanation)), "\n    ", "\n")); err != nil {
+	text := wrapText("", oneLine(r.Explanation+r.commandsText()))
+	if _, err := io.WriteString(w, "\n"+strings.ReplaceAll(text, "\n    ", "\n")); err != nil {
 		return fmt.Errorf("write the output: %w", err)
 	}
 	return nil
+}
+
+// commandsText returns the sentences that follow the explanation of a denial and name the commands for its advice, or "".
+func (r *keyText) commandsText() (text string) {
+	switch r.Reason {
+	case strategy.ReasonBlocked.String():
+		return " See tkcoord key unblock."
+	case strategy.ReasonInsufficientBalance.String(), strategy.ReasonLeasedElsewhere.String():
+		return " See tkcoord key topup."
+	case strategy.ReasonReserved.String():
+		return " See tkcoord key reservation."
+	case strategy.ReasonTooLarge.String(), strategy.ReasonFairShare.String(), strategy.ReasonTooManyKeys.String():
+		text = " See tkcoord key set."
+	case strategy.ReasonLimit.String():
+		if r.InFlight {
+			return " See tkcoord key set."
+		}
+		text = " See tkcoord key set and tkcoord key reset."
+	default:
+		return ""
+	}
+	if i := slices.IndexFunc(r.Windows, func(w jsonv1.KeyStatus) bool { return !w.Allowed }); i >= 0 {
+		text += " To raise the window's limit, add --window " + r.Windows[i].Window + "."
+	}
+	return text
 }
 
 // addPlanAndExceptions adds what the row of the limit does not say about the key's record.

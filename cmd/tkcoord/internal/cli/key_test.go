@@ -284,7 +284,7 @@ func TestPartsOfKeyRecord(t *testing.T) {
 	run("", "key set api ann --window day --limit 7", `limit +150,.*limit 7 in the window day\n`)
 	run("", "key topup api ann 2 --window day", `remaining +150\n.*day +7 +0 +9 `)
 	run("", "key topup api@day ann 2", `"day" as the window`)
-	run("", "key block api ann --note fraud", "because +fraud")
+	run("", "key block api ann --note fraud", `because +fraud.*tkcoord\skey\sunblock`)
 	run("", "key set api ann --plan pro --note paid --event-time 2023-01-01T00:00:00Z", "ignored for api ann: plan, .*2023-11-14")
 	run("", "audit --action api", `api ann note="paid" event_time`)
 	run("", "key get ann", `a,b +yes +pro +100 .*api +yes +pro +150 .*BLOCKED.*copy +no `)
@@ -305,4 +305,11 @@ func TestPartsOfKeyRecord(t *testing.T) {
 	run("", "key set copy ann --plan pro --expires 2020-02-01T00:00:00Z --event-time 2020-01-01T00:00:00Z", `limit +10, from the policy`)
 	run("", "key unset api ann", "blocks and billing days stay")
 	run("", "key export api", exactly(`{"key":"ann","blocked":true,"block_note":"fraud","billing_day":3,"note":"paid"}`))
+}
+
+func TestCommandsForDenialByWindow(t *testing.T) {
+	r := keyText{Reason: "LIMIT", Windows: []jsonv1.KeyStatus{{Window: "day", Allowed: true}, {Window: "minute"}}}
+	if got := r.commandsText(); !strings.Contains(got, "tkcoord key set") || !strings.Contains(got, "--window minute") {
+		t.Errorf("got %q", got)
+	}
 }
