@@ -18,7 +18,7 @@ func TestCustomerSearch(t *testing.T) {
 		}
 		reader.get(customerAnn).want(200, "api Allowed – 1 9 smooth Limit reached", "hourly Not in use",
 			"Under the policy smooth", "!unknown")
-		support.get(customerAnn).want(200, "Under the policy api", "hourly", "!smooth")
+		support.get(customerAnn).want(200, "Under the policy api", "hourly", "!smooth").find(`data-skipped-updates="(0)"`)
 		support.get("/console/key?key=Ann+").want(200, "This key is unknown", "Did you mean ann", "!Allowed", "!Top up")
 		support.get("/console/key?key=Bob&policy=api").want(200, "This key is unknown", "!Did you mean", "like any new key")
 	})

@@ -71,6 +71,10 @@ func (v *visit) lookUpKey(key, pageToken string) (*tkcoordv1.LookUpKeyResponse, 
 	return res, f
 }
 
+// policiesPerUpdate is how many policies an open customer's page reads in the time of one regular update, at most. Each is
+// a read at the leader, so a page with more policies is updated less often.
+const policiesPerUpdate = 20
+
 func showCustomer(v *visit) {
 	key := v.storedKey()
 	page := customerPage{
@@ -80,6 +84,7 @@ func showCustomer(v *visit) {
 	page.Denials = partOf(call[tkcoordv1.ListDenialsResponse](v, tkcoordv1.Keys_ListDenials_FullMethodName, req))
 	page.Policies = partOf(v.lookUpKey(key, page.Page))
 	fr, code := frame{Title: cmp.Or(key, "The empty key"), Update: link("key", "key", key, "page", page.Page)}, http.StatusOK
+	fr.SkippedUpdates = (len(page.Policies.Value.GetStatuses()) + len(page.Policies.Value.GetUnread()) - 1) / policiesPerUpdate
 	if name := cmp.Or(v.param("policy"), mostRelevantPolicy(page.Policies.Value)); name != "" {
 		d, f := v.findPolicy(name)
 		if f != nil {

@@ -30,12 +30,8 @@ func parseSample(text string) (s sample) {
 // precedes reports whether the difference between the sample and the key's status now is only usage.
 func (s sample) precedes(p *policy.Policy, now *tkcoordv1.KeyStatus) bool {
 	age := now.NowMs - s.atMs
-	wasReset := hasFixedWindows(p) && (s.resetAtMs != now.ResetAtMs || s.remaining < now.Remaining)
+	wasReset := p.HasFixedWindows() && (s.resetAtMs != now.ResetAtMs || s.remaining < now.Remaining)
 	return age >= 0 && age <= maxSampleAge && !wasReset
-}
-
-func hasFixedWindows(p *policy.Policy) bool {
-	return p.HasFixedWindows()
 }
 
 // nextSample returns the sample for the next update of the page.
@@ -66,7 +62,7 @@ func forecastKey(p *policy.Policy, s *tkcoordv1.KeyStatus, earlier sample) forec
 	case s.Home.GetUsageAgeMs() > 0:
 		return forecast{Headline: "Unknown here", Detail: "The console of the key's home region shows its pace."}
 	}
-	hasWindows := hasFixedWindows(p) && !p.IsBalance()
+	hasWindows := p.HasFixedWindows() && !p.IsBalance()
 	var units, overMs int64
 	var basis string
 	switch {

@@ -191,6 +191,7 @@ func TestManyPolicies(t *testing.T) {
 		b.get("/console/policies?search=q&offset=50").want(200, "No policy matches")
 		ann := b.get(customerAnn).want(200, "unknown to the policies that were read", "p0199", "!p0200")
 		b.get(ann.find(`href="([^"]*)" rel="next"`)).want(200, "p0200", "!p0199")
+		ann.find(`data-skipped-updates="(9)"`)
 		ann.submit("block", nil).want(422, "at most 1,000 policies")
 		for _, path := range []string{"/", "/console/policies", "/console/policy?name=p9999", "/console/history", "/console/audit"} {
 			if size := len(b.get(path).want(200).source); size > 64<<10 {

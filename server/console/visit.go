@@ -120,6 +120,8 @@ type frame struct {
 	Section string
 	// Update is the URL from which the script updates the page, or "" if the page is not live.
 	Update string
+	// SkippedUpdates is how many of its regular updates the script leaves out before it makes one.
+	SkippedUpdates int
 	// Policy, if not empty, is the policy that a search for a customer selects.
 	Policy string
 

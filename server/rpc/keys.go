@@ -18,6 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/internal/health"
+	"github.com/tkcoord/tkcoord/server/admission"
 )
 
 // Keys serves tkcoord.v1.Keys. All of its calls but the lists pass through the dispatcher, like checks.
@@ -26,6 +27,7 @@ type Keys struct {
 	dispatcher *dispatcher
 	admin      *Admin
 	denials    denialReader
+	gate       *admission.Gate
 }
 
 // These are the values of Change.Action for the changes to keys.

@@ -13,6 +13,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/server/admission"
 )
 
 const (
@@ -32,11 +33,18 @@ func (k *Keys) LookUpKey(ctx context.Context, req *tkcoordv1.LookUpKeyRequest) (
 		return nil, toStatus(err, "", k.dispatcher.log)
 	}
 	names, next := k.listPoliciesWithKeys(CallerOf(ctx), string(from))
+	// The gate has weighed only the small request, so the call enters it again with the weight of its reads.
+	admission.Yield(ctx)
+	gated := k.gate.NewCall(ctx, admission.CallerName(ctx), admission.Normal)
+	defer gated.Finish()
+	if err := gated.AdmitWeight(admission.CallWeight+len(names)*itemWeight, 0); err != nil {
+		return nil, err
+	}
 	timeout := lookupTimeout
 	if deadline, ok := ctx.Deadline(); ok { // A partial result must still reach the caller in time.
 		timeout = min(timeout, time.Until(deadline)*3/4)
 	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(gated, timeout)
 	defer cancel()
 	found, errs := make([]*tkcoordv1.GetKeyResponse, len(names)), make([]error, len(names))
 	var reads sync.WaitGroup

@@ -43,7 +43,7 @@ async function update() {
   });
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
   if (!page.body.dataset.update) return false;
-  document.body.dataset.update = page.body.dataset.update;
+  Object.assign(document.body.dataset, page.body.dataset);
   for (const part of document.querySelectorAll("[data-live]")) {
     const wanted = page.getElementById(part.id);
     if (wanted && !isInUse(part)) patch(part, wanted);
@@ -53,7 +53,7 @@ async function update() {
 
 async function keepUpdating() {
   for (;;) {
-    await new Promise((resolve) => setTimeout(resolve, pauseMs));
+    await new Promise((resolve) => setTimeout(resolve, pauseMs * (1 + Number(document.body.dataset.skippedUpdates))));
     if (!paused && !document.hidden) stale.hidden = await update().catch(() => false);
   }
 }
