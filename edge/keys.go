@@ -203,14 +203,14 @@ func (k *Keys) setKey(ctx context.Context, policy string, c *tkcoordv1.KeyChange
 
 // setKeys makes changes, whose keys are those that the caller has named.
 func (k *Keys) setKeys(ctx context.Context, policy string, changes ...*tkcoordv1.KeyChange) (*tkcoordv1.SetKeysResponse, error) {
+	req := &tkcoordv1.SetKeysRequest{Policy: policy, Changes: changes, IdempotencyKey: rand.Text()}
 	for _, c := range changes { // A record does not depend on patterns, and 1,000 whole keys could exceed the size of a request.
 		c.Key = escrow.StoredKey(k.sentKey(c.Key))
 		c.Shortened = escrow.IsShortened(c.Key)
-		if err := checkReferenceOf(c); err != nil {
+		if err := cmp.Or(checkPolicyName(req.PolicyOf(c)), checkReferenceOf(c)); err != nil {
 			return nil, err
 		}
 	}
-	req := &tkcoordv1.SetKeysRequest{Policy: policy, Changes: changes, IdempotencyKey: rand.Text()}
 	res, err := callKeys(ctx, k, req.Policies()[0], req, tkcoordv1.KeysClient.SetKeys)
 	for _, c := range changes {
 		k.noteChange(req.PolicyOf(c), c.Key)

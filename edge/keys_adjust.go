@@ -53,7 +53,7 @@ func (k *Keys) TopUp(ctx context.Context, policy, key string, n int64) error {
 // TopUpWith is like [Keys.TopUp], with options.
 func (k *Keys) TopUpWith(ctx context.Context, policy, key string, n int64, o TopUpOptions) (Adjustment, error) {
 	req := &tkcoordv1.TopUpKeyRequest{
-		Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text(), Reference: o.Reference, Window: o.Window,
+		Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text(), Reference: o.Reference, Window: validName(o.Window),
 	}
 	req.Key, req.Shortened = k.sentKey(key)
 	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.TopUpKey)
@@ -81,9 +81,7 @@ func (k *Keys) Refund(ctx context.Context, policy, key string, n int64) (int64, 
 // RefundWith is like [Keys.Refund], with options.
 func (k *Keys) RefundWith(ctx context.Context, policy, key string, n int64, o RefundOptions) (Adjustment, error) {
 	req := &tkcoordv1.RefundKeyRequest{Policy: policy, Amount: n, Plan: k.plan, IdempotencyKey: rand.Text(), Reference: o.Reference}
-	if !o.ResetAt.IsZero() {
-		req.ResetAtMs = o.ResetAt.UnixMilli()
-	}
+	req.ResetAtMs = unixMillis(o.ResetAt)
 	req.Key, req.Shortened = k.sentKey(key)
 	res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.RefundKey)
 	k.noteChange(policy, escrow.StoredKey(req.Key, req.Shortened))

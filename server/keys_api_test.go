@@ -386,6 +386,11 @@ func testKeysOfTheSDK(t *keysAPITest) {
 	if !slices.Equal(listed, []string{"b 100"}) {
 		t.Errorf("the list is %q", listed)
 	}
+	_, badWindow := billing.TopUpWith(ctx, "api", name, 1, edge.TopUpOptions{Window: "\xff"})
+	_, badPolicy := billing.Apply(ctx, "api", edge.KeyChange{Unset: true}, edge.KeyChange{Policy: "\xff", Unset: true})
+	if !errors.Is(badWindow, edge.ErrInvalid) || !errors.Is(badPolicy, edge.ErrInvalid) {
+		t.Errorf("names that are not UTF-8 gave %v and %v", badWindow, badPolicy)
+	}
 	if err := billing.TopUp(ctx, "api", name, -1); !errors.Is(err, edge.ErrInvalid) {
 		t.Errorf("a negative top-up: %v", err)
 	}

@@ -19,7 +19,7 @@ type KeyForm struct {
 
 // A KeyEvent orders a change among the other changes of its key.
 type KeyEvent struct {
-	EventTimeMs int64 `json:"event_time_ms,omitempty" minimum:"1" doc:"When the cause happened. The fields of later events stay."`
+	EventTimeMs int64 `json:"event_time_ms,omitempty" minimum:"1" doc:"The event's time. What later events have set stays."`
 }
 
 // A KeyRequest names the key of a change to one record.
@@ -31,7 +31,7 @@ type KeyRequest struct {
 
 // A KeyWindow selects one of a policy's further windows.
 type KeyWindow struct {
-	Window string `json:"window,omitempty" doc:"The name of a further window, to change that instead of the policy's own limit."`
+	Window string `json:"window,omitempty" minLength:"1" doc:"The further window to change instead of the policy's own limit."`
 }
 
 // KeyParts selects the parts of a record to remove.
@@ -66,7 +66,7 @@ type KeySettings struct {
 	Replace     bool  `json:"replace,omitempty" doc:"Clear the fields of the record that are absent. A block stays."`
 
 	Restart   bool   `json:"restart,omitempty" doc:"Begin a new monthly period now. The policy must allow billing days."`
-	Reference string `json:"reference,omitempty" doc:"The name of a restart, such as the ID of a payment. A repeat changes nothing."`
+	Reference string `json:"reference,omitempty" minLength:"1" doc:"Names a restart, as a payment's ID does. A repeat has no effect."`
 }
 
 // A SetKeyRequest changes the record of one key.
@@ -112,13 +112,13 @@ type AmountRequest struct {
 // A TopUpRequest gives one key more units.
 type TopUpRequest struct {
 	AmountRequest
-	Window string `json:"window,omitempty" doc:"The name of a further window, to top that up instead of the policy's own limit."`
+	Window string `json:"window,omitempty" minLength:"1" doc:"The further window to top up instead of the policy's own limit."`
 }
 
 // A RefundRequest gives units back to one key.
 type RefundRequest struct {
 	AmountRequest
-	ResetAtMs int64 `json:"reset_at_ms,omitempty" minimum:"0" doc:"That of the charge's decision. An ended window gets no refund."`
+	ResetAtMs int64 `json:"reset_at_ms,omitempty" minimum:"0" doc:"From the charge's decision. An ended window gets no refund."`
 }
 
 type getKeyInput struct {
@@ -284,6 +284,11 @@ func setKey(ctx context.Context, policy string, c KeyChange) (*response[jsonv1.K
 }
 
 func setKeys(ctx context.Context, b *KeyBatch) (*response[jsonv1.KeysChanged], error) {
+	for i := range b.Changes {
+		if c := &b.Changes[i]; len(c.Only) > 0 && (!c.Unset || c.Replace || len(c.ToChange().UpdateMask.Paths) > 0) {
+			return nil, invalidf("changes[%d]: the field only needs unset, and excludes replace and the fields of the record", i)
+		}
+	}
 	req := &tkcoordv1.SetKeysRequest{Policy: b.Policy, Changes: convertAll(b.Changes, KeyChange.toProto), ValidateOnly: b.DryRun}
 	res, err := call[tkcoordv1.SetKeysResponse](ctx, tkcoordv1.Keys_SetKeys_FullMethodName, req)
 	if err != nil {

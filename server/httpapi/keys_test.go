@@ -44,6 +44,12 @@ func TestKeys(t *testing.T) {
 				want(200, "changed=0", `ignored.0.fields=["plan"]`, "ignored.0.latest_event_time_ms=900000000001")
 		}
 		ann("unset", `, "only": ["blocked"]`).want(422)
+		ann("unset", `, "window": ""`).want(422)
+		ann("topup", `, "amount": 1, "window": ""`).want(422)
+		ann("set", `, "plan": "pro", "reference": ""`).want(422)
+		for _, rest := range []string{`"unset": false`, `"unset": true, "replace": true`, `"unset": true, "note": "T-3"`} {
+			c.post("/v1/keys/batch", `{"policy": "api", "changes": [{"key": "ann", "only": ["note"], `+rest+`}]}`).want(422)
+		}
 		ann("unset", `, "only": ["limit"]`).want(200, "status.limit=20", `status.record={"plan":"pro","note":"T-1"}`)
 
 		ann("block", ``).want(200, "status.record.blocked=true")

@@ -216,7 +216,8 @@ func newKeyTopUpCommand(a *cli) *cobra.Command {
 		Use:   "topup POLICY KEY AMOUNT",
 		Short: "Give a key more units in its current window",
 		Long: `Give a key more units in its current window. What is left of them expires with
-the window. A strategy without fixed windows, such as gcra, has no top-ups.
+the window, except under a prepaid balance. A strategy without fixed windows,
+such as gcra, has no top-ups.
 
 With --reference, a repeat has no effect for at least 35 days, and the top-up
 can be listed and revoked. The same reference with another amount is an error.`,
@@ -224,8 +225,8 @@ can be listed and revoked. The same reference with another amount is an error.`,
   tkcoord key topup api ann 500 --reference payment-1`,
 	}
 	var reference, window string
-	addReferenceFlag(cmd, &reference, "your `ID` for this top-up, such as that of a payment")
-	cmd.Flags().StringVar(&window, "window", "", "`name` of the further window to top up, instead of the policy's own limit")
+	addNameFlag(cmd, "reference", &reference, "your `ID` for this top-up, such as that of a payment")
+	addNameFlag(cmd, "window", &window, "`name` of the further window to top up, instead of the policy's own limit")
 	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
 		req := &tkcoordv1.TopUpKeyRequest{
 			Policy: s.policy, Key: key, Shortened: s.shortened, Amount: amount, Plan: plan, IdempotencyKey: rand.Text(),
@@ -256,7 +257,7 @@ With --reference, a repeat has no effect for at least 35 days.`,
 	}
 	var reference string
 	var resetAt int64
-	addReferenceFlag(cmd, &reference, "your `ID` for this refund, such as that of a failed job")
+	addNameFlag(cmd, "reference", &reference, "your `ID` for this refund, such as that of a failed job")
 	addResetAtFlag(cmd, &resetAt)
 	return a.withAmount(cmd, func(s *keySession, key, plan string, amount int64) error {
 		req := &tkcoordv1.RefundKeyRequest{

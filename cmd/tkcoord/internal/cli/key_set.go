@@ -66,9 +66,9 @@ Separate several policies with commas. Write a comma within a name as '\,'.`,
 	f.Int32Var(&o.billingDay, "billing-day", 0, "`day` of the month, 1 to 31, on which the key's monthly limit resets")
 	f.StringVar(&o.expires, "expires", "",
 		"`when` the exception in this command ends, or else the plan: a duration such as 72h or 30d, a time in RFC 3339, or never")
-	f.StringVar(&o.window, "window", "", "`name` of the further window that gets the exception")
+	addNameFlag(cmd, "window", &o.window, "`name` of the further window that gets the exception")
 	f.BoolVar(&o.restart, "restart", false, "begin a new monthly period now, and make today the billing day")
-	f.StringVar(&o.reference, "reference", "", "`name` of the restart, such as the ID of a payment")
+	addNameFlag(cmd, "reference", &o.reference, "`name` of the restart, such as the ID of a payment")
 	f.StringVar(&o.note, "note", "", "`text` to keep in the record")
 	_ = cmd.RegisterFlagCompletionFunc("plan", a.completePlans)
 	return a.withKeyChange(cmd, func() (*tkcoordv1.KeyChange, error) { return o.change(f) })
@@ -125,8 +125,8 @@ func (o *keySetOptions) change(f *pflag.FlagSet) (*tkcoordv1.KeyChange, error) {
 	if given("expires") {
 		errs = append(errs, parseExpiry(o.expires, f.Changed("event-time"), c))
 	}
-	if f.Changed("reference") && (!o.restart || o.reference == "" || !utf8.ValidString(o.reference)) {
-		errs = append(errs, fmt.Errorf("--reference: got %q, want a name in UTF-8, and only together with --restart", o.reference))
+	if o.reference != "" && !o.restart {
+		errs = append(errs, errors.New("--reference names a restart, so it needs --restart"))
 	}
 	if len(c.UpdateMask.Paths) == 0 && !o.restart {
 		errs = append(errs, errors.New("nothing to set: use a flag such as --limit or --plan"))
@@ -200,7 +200,7 @@ Only 'tkcoord key unblock' lifts a block.`,
 		Args: wantArgs(2, -1, "POLICY and KEY"),
 	}
 	cmd.Flags().StringSliceVar(&only, "only", nil, "`parts` of the record to remove")
-	cmd.Flags().StringVar(&window, "window", "", "remove only the exception of the further window with this `name`")
+	addNameFlag(cmd, "window", &window, "remove only the exception of the further window with this `name`")
 	_ = cmd.RegisterFlagCompletionFunc("only", cobra.FixedCompletions(parts, cobra.ShellCompDirectiveNoFileComp))
 	return a.withKeyChange(cmd, func() (*tkcoordv1.KeyChange, error) {
 		if !cmd.Flags().Changed("only") {
@@ -265,11 +265,8 @@ func (a *cli) withKeyChange(cmd *cobra.Command, build func() (*tkcoordv1.KeyChan
 		if err == nil && cmd.Flags().Changed("event-time") {
 			change.EventTimeMs, err = parseEventTime("--event-time", eventTime)
 		}
-		switch {
-		case err != nil:
+		if err != nil {
 			return usageError{err}
-		case cmd.Flags().Changed("window") && (change.Window == "" || !utf8.ValidString(change.Window)):
-			return usagef("--window: got %q, want the name of a window", change.Window)
 		}
 		return s.setKeys(keys, change)
 	})

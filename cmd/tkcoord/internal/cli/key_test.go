@@ -46,7 +46,9 @@ func TestKeyCommandLines(t *testing.T) {
 		"unset p k --only limti":          "--only: got \"limti\", want some of billing-day,",
 		"list p --plan pro --no-plan":     "want either --plan",
 		"unset p k --event-time noon":     `--event-time: got "noon"`,
-		"unset p k --window=":             `--window: got ""`,
+		"unset p k --window=":             "want a window that is not empty",
+		"topup p k 1 --window=":           "want a window that is not empty",
+		"revoke p k --reference=\xff":     "in valid UTF-8",
 		"list p --limit 0":                "--limit: got 0",
 		"import p a.jsonl --file b.jsonl": "want one",
 	} {

@@ -4,6 +4,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"strconv"
+	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 
@@ -12,13 +13,14 @@ import (
 	"github.com/tkcoord/tkcoord/fsm"
 )
 
-// addReferenceFlag defines --reference. The flag refuses an empty value, which is what an unset variable of a script gives.
-func addReferenceFlag(cmd *cobra.Command, reference *string, usage string) {
-	cmd.Flags().Func("reference", usage, func(text string) error {
-		if text == "" {
-			return errors.New("want a reference that is not empty")
+// addNameFlag defines a flag for a reference or the name of a window. The flag refuses an empty value, which is what an unset
+// variable of a script gives.
+func addNameFlag(cmd *cobra.Command, flag string, value *string, usage string) {
+	cmd.Flags().Func(flag, usage, func(text string) error {
+		if text == "" || !utf8.ValidString(text) {
+			return errors.New("want a " + flag + " that is not empty, in valid UTF-8")
 		}
-		*reference = text
+		*value = text
 		return nil
 	})
 }
@@ -52,7 +54,7 @@ The command is safe to repeat, and a repeat of the top-up stays without effect.`
 		Args:    wantArgs(2, 2, "POLICY and KEY"),
 	}
 	addPlanFlag(cmd, &plan)
-	addReferenceFlag(cmd, &reference, "the `ID` that the top-up was made with")
+	addNameFlag(cmd, "reference", &reference, "the `ID` that the top-up was made with")
 	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
 		if reference == "" {
 			return usagef("--reference is required; 'tkcoord key topups' lists the references")
@@ -80,7 +82,7 @@ reference. A top-up is active until its window has ended or it is revoked.`,
   tkcoord key topups api --reference payment-1`,
 		Args: wantArgs(1, 2, "POLICY, and optionally KEY"),
 	}
-	addReferenceFlag(cmd, &reference, "list only the top-ups with this `ID`")
+	addNameFlag(cmd, "reference", &reference, "list only the top-ups with this `ID`")
 	return a.withKeySession(cmd, true, func(s *keySession, args []string) error {
 		req := &tkcoordv1.ListTopUpsRequest{Policy: s.policy, Shortened: s.shortened, Reference: reference, PageSize: fsm.MaxListedKeys}
 		if len(args) > 0 {
