@@ -61,6 +61,8 @@ func TestFloodsOfDenials(t *testing.T) {
 	want("api", "bob", 1, 0)
 	want("login", "steady", 1, 0)
 	want("login", "0", 0, now)
+	h.RecordDenial("0", DenialCause{Policy: "login"})
+	want("login", "0", 1, now)
 
 	for i := range maxDeniedKeys + 10 {
 		h.RecordDenial("ann", DenialCause{Policy: fmt.Sprint(i)})
@@ -70,5 +72,24 @@ func TestFloodsOfDenials(t *testing.T) {
 	}
 	if got := h.KeyDenials("ann", anyPolicy); len(got.Groups) != maxListedGroups {
 		t.Errorf("got %d groups", len(got.Groups))
+	}
+}
+
+// The result says that denials are missing if it omits groups, or if a policy has lost its last key.
+func TestDenialsUnderManyPolicies(t *testing.T) {
+	var now int64
+	h := newHub(&now)
+	for i := range maxDeniedKeys + 1 {
+		now++
+		h.RecordDenial("ann", DenialCause{Policy: fmt.Sprint(i)})
+		if i != maxListedGroups {
+			continue
+		}
+		if got := h.KeyDenials("ann", anyPolicy).CompleteSince; got != 1 {
+			t.Errorf("without its oldest group, the list is complete since %d", got)
+		}
+	}
+	if h.KeyDenials("bob", anyPolicy).CompleteSince == 0 {
+		t.Error("the list is complete, although a key was evicted")
 	}
 }

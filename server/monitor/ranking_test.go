@@ -113,3 +113,15 @@ func TestBusyKeyAmongSingleRequests(t *testing.T) {
 		}
 	}
 }
+
+func TestBusiestKeysAfterIdleWindow(t *testing.T) {
+	var now int64
+	h := newHub(&now)
+	for _, key := range []string{"old", "new"} {
+		now += 2 * WindowMs
+		h.RecordOutcome("api", key, allow)
+	}
+	if got := h.Recent("api", true).TopRequested.Keys; !slices.Equal(got, []Count{{Key: "new", Count: 1}}) {
+		t.Errorf("got %v, want only the key of the last two windows", got)
+	}
+}
