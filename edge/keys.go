@@ -28,8 +28,8 @@ import (
 // [ErrUnknownPolicy], [ErrUnsupported], [ErrExhausted] or [ErrRefused], nothing has changed.
 //
 // A change of a key that is delegated to a region waits for that region. If the region does not answer,
-// Reset, Refund and RevokeTopUp fail with [ErrRefused]. The other changes succeed, and apply there when its link
-// returns; [KeyHome.LacksChange] is true until then.
+// Reset, Refund, RevokeTopUp and an Apply with a restart fail with [ErrRefused]. The other changes succeed, and
+// apply there when its link returns; [KeyHome.LacksChange] is true until then.
 type Keys struct {
 	cfg   *Config
 	nodes *nodePool

@@ -11,7 +11,7 @@ import (
 type KeyDenials struct {
 	// Groups has up to 200 groups of the last seven days, newest first.
 	Groups []DenialGroup
-	// CompleteSince is the time up to which denials may be missing, because a node has restarted or has needed the room.
+	// CompleteSince is the time up to which denials may be missing, because a node has restarted or has evicted them.
 	CompleteSince time.Time
 	// MissingNodes names the nodes that did not respond, and whose denials are missing.
 	MissingNodes []string

@@ -184,8 +184,8 @@ type KeyStatus struct {
 	// Unlike Record.BlockedUntil, it includes a block that the policy has imposed with blockFor.
 	BlockedUntil time.Time
 	// Windows has the key's status in each further window of the policy, by the name of the
-	// window. Allowed, Reason, RetryAfter
-	// and Explanation cover all windows, and the other fields only the policy's own limit.
+	// window. Allowed, Reason, RetryAfter and Explanation cover all windows, and the other fields
+	// only the policy's own limit.
 	Windows map[string]KeyStatus
 	// Home is zero unless the key is delegated to a region.
 	Home KeyHome

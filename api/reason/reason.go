@@ -35,7 +35,7 @@ const (
 	OnHold = "ON_HOLD"
 	// RefundNotAllowed means that the policy does not let applications reset or refund its keys.
 	RefundNotAllowed = "REFUND_NOT_ALLOWED"
-	// HomeUnreachable means that a key cannot be reset or refunded, because its home region does not answer.
+	// HomeUnreachable means that a reset, a refund, a revocation or a restart has failed, because the key's home region does not answer.
 	HomeUnreachable = "HOME_UNREACHABLE"
 	// Exhausted means that a table of the cluster is full, such as the keys of a policy.
 	Exhausted = "EXHAUSTED"

@@ -1655,7 +1655,7 @@ type ListPoliciesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// If not empty, only the policies whose names contain this text are listed. Case is ignored.
 	Search string `protobuf:"bytes,1,opt,name=search,proto3" json:"search,omitempty"`
-	// If not empty, only the policy with this name, or with a window of this name, is listed.
+	// If not empty, only the policy with this name is listed.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// The number of matching policies to skip.
 	Offset uint32 `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`

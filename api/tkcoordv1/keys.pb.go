@@ -564,9 +564,9 @@ type IgnoredChange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The position of the change in the request, from 0.
 	Index int32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
-	// The policy and the key of the change.
+	// The name of the change's policy.
 	Policy string `protobuf:"bytes,2,opt,name=policy,proto3" json:"policy,omitempty"`
-	// See policy.
+	// The key, which is shortened if it is long.
 	Key string `protobuf:"bytes,3,opt,name=key,proto3" json:"key,omitempty"`
 	// Some of plan, exception, block, note, billing_day, restart and windows.NAME.
 	Fields []string `protobuf:"bytes,4,rep,name=fields,proto3" json:"fields,omitempty"`
@@ -719,12 +719,12 @@ type KeyStatus struct {
 	// The key's home. It is absent unless the key is delegated to a region.
 	Home *KeyHome `protobuf:"bytes,32,opt,name=home,proto3" json:"home,omitempty"`
 	// The name of the window, in an element of windows.
-	Window string `protobuf:"bytes,40,opt,name=window,proto3" json:"window,omitempty"`
+	Window string `protobuf:"bytes,27,opt,name=window,proto3" json:"window,omitempty"`
 	// True if the policy knows the key: it has a record, a block, usage, a top-up, a lease, a reservation,
 	// a home or a previous period. Otherwise the status is that of any new key.
-	Known bool `protobuf:"varint,41,opt,name=known,proto3" json:"known,omitempty"`
+	Known bool `protobuf:"varint,28,opt,name=known,proto3" json:"known,omitempty"`
 	// The key's usage in its previous calendar window. It is absent if the key was not used then.
-	Previous      *PreviousPeriod `protobuf:"bytes,42,opt,name=previous,proto3" json:"previous,omitempty"`
+	Previous      *PreviousPeriod `protobuf:"bytes,29,opt,name=previous,proto3" json:"previous,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1746,7 +1746,7 @@ type ListDenialsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Up to 200 groups of the last seven days, newest first.
 	Denials []*DenialGroup `protobuf:"bytes,1,rep,name=denials,proto3" json:"denials,omitempty"`
-	// Denials up to this time may be missing, because a node has restarted or has needed the room.
+	// Denials up to this time may be missing, because a node has restarted or has evicted them.
 	CompleteSinceMs int64 `protobuf:"varint,2,opt,name=complete_since_ms,json=completeSinceMs,proto3" json:"complete_since_ms,omitempty"`
 	// The nodes that did not respond, and whose denials are missing.
 	MissingNodes  []string `protobuf:"bytes,3,rep,name=missing_nodes,json=missingNodes,proto3" json:"missing_nodes,omitempty"`
@@ -2350,7 +2350,7 @@ type SetKeysResponse struct {
 	// The regions that are the homes of some of the keys, and have not answered in time, sorted by
 	// name. The changes apply in each of them when it reaches the root again.
 	PendingHomes []string `protobuf:"bytes,3,rep,name=pending_homes,json=pendingHomes,proto3" json:"pending_homes,omitempty"`
-	// The changes that were ignored, wholly or in part, because of their event times.
+	// The changes that were ignored, wholly or in part, because of their event times or references.
 	Ignored       []*IgnoredChange `protobuf:"bytes,4,rep,name=ignored,proto3" json:"ignored,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3428,9 +3428,9 @@ const file_tkcoord_v1_keys_proto_rawDesc = "" +
 	"\tin_flight\x18\x1e \x01(\bR\binFlight\x12\x18\n" +
 	"\awaiting\x18\x1f \x01(\x03R\awaiting\x12'\n" +
 	"\x04home\x18  \x01(\v2\x13.tkcoord.v1.KeyHomeR\x04home\x12\x16\n" +
-	"\x06window\x18( \x01(\tR\x06window\x12\x14\n" +
-	"\x05known\x18) \x01(\bR\x05known\x126\n" +
-	"\bprevious\x18* \x01(\v2\x1a.tkcoord.v1.PreviousPeriodR\bprevious\"\xd0\x01\n" +
+	"\x06window\x18\x1b \x01(\tR\x06window\x12\x14\n" +
+	"\x05known\x18\x1c \x01(\bR\x05known\x126\n" +
+	"\bprevious\x18\x1d \x01(\v2\x1a.tkcoord.v1.PreviousPeriodR\bprevious\"\xd0\x01\n" +
 	"\x0ePreviousPeriod\x12\x19\n" +
 	"\bstart_ms\x18\x01 \x01(\x03R\astartMs\x12\x15\n" +
 	"\x06end_ms\x18\x02 \x01(\x03R\x05endMs\x12\x12\n" +

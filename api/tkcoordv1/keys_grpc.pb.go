@@ -39,13 +39,15 @@ const (
 //
 // Keys reads and changes the limit and the count of single keys. docs/guides/keys.md describes its use.
 //
-// Every node serves every method. A node of a region forwards GetKey, ResetKey and RefundKey for a
-// policy of the root to the root, and refuses the other methods with the reason REGION. A key of more
-// than 80 bytes is shortened with a hash, exactly as in a check, and responses have the shortened key.
+// Every node serves every method. For a policy of the root, a node of a region forwards GetKey,
+// LookUpKey, ResetKey and RefundKey to the root, answers ListDenials itself, and refuses the other
+// methods with the reason REGION. A key of more than 80 bytes is shortened with a hash, exactly as in
+// a check, and responses have the shortened key.
 //
 // If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
-// region has given the key back. If the region does not answer, SetKeys and TopUpKey succeed and say
-// so in their responses, and ResetKey and RefundKey fail with the reason HOME_UNREACHABLE.
+// region has given the key back. If the region does not answer, ResetKey, RefundKey, RevokeTopUp and
+// a SetKeys with a restart fail with the reason HOME_UNREACHABLE. TopUpKey and any other SetKeys
+// succeed, and their responses say that the region lacks the change.
 //
 // A caller with the role client or edge may call ResetKey and RefundKey only under a policy with
 // applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED.
@@ -53,9 +55,10 @@ const (
 // A request that fails with one of these codes has changed nothing: INVALID_ARGUMENT for a value that
 // is out of range or an unknown plan, NOT_FOUND for an unknown policy, UNIMPLEMENTED for an operation
 // that the policy's strategy does not support, and RESOURCE_EXHAUSTED if there is no room for more
-// records. Every change accepts an idempotency key of up to 64 printable ASCII characters, in its
-// request or in the metadata idempotency-key. For one minute, a repeated request with the same key
-// has no further effect. All times are in Unix milliseconds on the cluster clock.
+// records or references. Every change but CancelReservation accepts an idempotency key of up to 64
+// printable ASCII characters, in its request or in the metadata idempotency-key. For one minute, a
+// repeated request with the same key has no further effect. All times are in Unix milliseconds on
+// the cluster clock.
 type KeysClient interface {
 	// GetKey describes a key: its limit, its usage, and whether a request would be allowed now. It
 	// charges nothing, and also works for a key that has never been used.
@@ -232,13 +235,15 @@ func (c *keysClient) CancelReservation(ctx context.Context, in *CancelReservatio
 //
 // Keys reads and changes the limit and the count of single keys. docs/guides/keys.md describes its use.
 //
-// Every node serves every method. A node of a region forwards GetKey, ResetKey and RefundKey for a
-// policy of the root to the root, and refuses the other methods with the reason REGION. A key of more
-// than 80 bytes is shortened with a hash, exactly as in a check, and responses have the shortened key.
+// Every node serves every method. For a policy of the root, a node of a region forwards GetKey,
+// LookUpKey, ResetKey and RefundKey to the root, answers ListDenials itself, and refuses the other
+// methods with the reason REGION. A key of more than 80 bytes is shortened with a hash, exactly as in
+// a check, and responses have the shortened key.
 //
 // If a key is delegated to a region, that region answers GetKey itself, and a change returns once the
-// region has given the key back. If the region does not answer, SetKeys and TopUpKey succeed and say
-// so in their responses, and ResetKey and RefundKey fail with the reason HOME_UNREACHABLE.
+// region has given the key back. If the region does not answer, ResetKey, RefundKey, RevokeTopUp and
+// a SetKeys with a restart fail with the reason HOME_UNREACHABLE. TopUpKey and any other SetKeys
+// succeed, and their responses say that the region lacks the change.
 //
 // A caller with the role client or edge may call ResetKey and RefundKey only under a policy with
 // applicationRefunds, and otherwise gets PERMISSION_DENIED with the reason REFUND_NOT_ALLOWED.
@@ -246,9 +251,10 @@ func (c *keysClient) CancelReservation(ctx context.Context, in *CancelReservatio
 // A request that fails with one of these codes has changed nothing: INVALID_ARGUMENT for a value that
 // is out of range or an unknown plan, NOT_FOUND for an unknown policy, UNIMPLEMENTED for an operation
 // that the policy's strategy does not support, and RESOURCE_EXHAUSTED if there is no room for more
-// records. Every change accepts an idempotency key of up to 64 printable ASCII characters, in its
-// request or in the metadata idempotency-key. For one minute, a repeated request with the same key
-// has no further effect. All times are in Unix milliseconds on the cluster clock.
+// records or references. Every change but CancelReservation accepts an idempotency key of up to 64
+// printable ASCII characters, in its request or in the metadata idempotency-key. For one minute, a
+// repeated request with the same key has no further effect. All times are in Unix milliseconds on
+// the cluster clock.
 type KeysServer interface {
 	// GetKey describes a key: its limit, its usage, and whether a request would be allowed now. It
 	// charges nothing, and also works for a key that has never been used.

@@ -263,7 +263,7 @@ type Call struct {
 	// For ResetKey and RefundKey, true if the caller has the role client or edge, so that the policy
 	// must allow the call.
 	ByApplication bool `protobuf:"varint,27,opt,name=by_application,json=byApplication,proto3" json:"by_application,omitempty"`
-	// For ResetKey and RefundKey, true if the call must take effect without waiting for a recall.
+	// For a reset, a refund, a revocation or a restart, true if it must not wait for a recall.
 	// For a charge in a region, true if it must not wait for the renewal of a delegated key.
 	NoWait bool `protobuf:"varint,17,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
 	// For a charge, the limits that its parts name by a number. The list is empty, or has an element
@@ -286,7 +286,7 @@ type Call struct {
 	// For a charge that a region forwards, the numbers of those keys of which the region is the home.
 	AtHome []*HomeView `protobuf:"bytes,25,rep,name=at_home,json=atHome,proto3" json:"at_home,omitempty"`
 	// For a reservation, true if it charges nothing unless a ResolveReservationRequest confirms it.
-	Tentative     bool `protobuf:"varint,29,opt,name=tentative,proto3" json:"tentative,omitempty"`
+	Tentative     bool `protobuf:"varint,26,opt,name=tentative,proto3" json:"tentative,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1059,7 +1059,7 @@ const file_tkcoord_v1_relay_proto_rawDesc = "" +
 	"maySkipLog\x12/\n" +
 	"\x14cannot_wait_for_root\x18\x18 \x01(\bR\x11cannotWaitForRoot\x12-\n" +
 	"\aat_home\x18\x19 \x03(\v2\x14.tkcoord.v1.HomeViewR\x06atHome\x12\x1c\n" +
-	"\ttentative\x18\x1d \x01(\bR\ttentative\"\\\n" +
+	"\ttentative\x18\x1a \x01(\bR\ttentative\"\\\n" +
 	"\bHomeView\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\rR\x04part\x12\x1c\n" +
 	"\tremaining\x18\x02 \x01(\x03R\tremaining\x12\x1e\n" +

@@ -63,7 +63,7 @@ type call struct {
 	audit *fsm.AuditNote
 	// byApplication is fsm.AdjustKey.ByApplication. A parent relies on its region for it, as it does for audit.
 	byApplication bool
-	// noWait is true for a reset or a refund that must take effect without waiting for a recall.
+	// noWait is true for a reset, a refund, a revocation or a restart that must not wait for a recall.
 	noWait bool
 	// maySkipLog is true if the leader may deny the charge by a read, because no earlier attempt can have been admitted.
 	maySkipLog bool

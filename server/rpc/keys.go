@@ -146,8 +146,8 @@ func targetOf(req keyRequest) string {
 	return keyTarget(req.GetPolicy(), escrow.StoredKey(req.GetKey(), req.GetShortened()))
 }
 
-// adjustDespiteRecall completes a reset or a refund that has waited in vain for a recall. The key then
-// gets back only the usage that the holders have reported.
+// adjustDespiteRecall completes a reset, a refund, a revocation or a restart that has waited in vain for a recall.
+// The key then gets back only the usage that the holders have reported.
 func (d *dispatcher) adjustDespiteRecall(ctx context.Context, c *call) error {
 	c.noWait, c.wire = true, nil
 	return d.dispatchUntilDecided(ctx, c)

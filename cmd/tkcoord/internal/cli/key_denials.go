@@ -20,8 +20,8 @@ first. Denials that have the same policy, window and reason, and follow each
 other within a minute, share a row. WINDOW names one of a policy's further
 windows, and is empty for the policy's own limit.
 
-The nodes keep denials in memory, so the command says from when on none were
-forgotten. A request that was sent to another region is known only there.`,
+The nodes keep denials in memory, so the command says before which time some may
+be missing. A request that was sent to another region is known only there.`,
 		Example:           `  tkcoord key denials ann`,
 		Args:              wantArgs(1, 1, "one KEY"),
 		ValidArgsFunction: cobra.NoFileCompletions,
