@@ -193,32 +193,18 @@ func (e *boundEngine) keyRecordsOf(p *policyState) int {
 // checkLeases returns an error that wraps ErrExhausted unless a policy may take another lease under
 // Settings.MaxLeases.
 func (e *boundEngine) checkLeases(p *policyState) error {
-	u, owner := &e.usage[boundLeases], bound.Owner(p.Name)
-	if u.Room(e.limit(boundLeases), owner) > 0 {
-		return nil
-	}
-	return e.refuse(boundLeases, policyOwner(p.Name), u.Held(owner), u.Used())
+	return e.checkPolicyRoom(boundLeases, bound.Owner(p.Name), 1, 0)
 }
 
-// checkKeyRecords returns an error that wraps ErrExhausted unless a policy may have n more key records
-// under Settings.MaxKeyRecords. n may be 0 or negative.
-// The same command adds elsewhere records under other policies.
-func (e *boundEngine) checkKeyRecords(p *policyState, n, elsewhere int) error {
-	u, owner := &e.usage[boundKeyRecords], bound.Owner(p.Name)
-	if n <= 0 || n <= u.Room(e.limit(boundKeyRecords)-elsewhere, owner) {
+// checkPolicyRoom returns an error that wraps ErrExhausted unless owner may have n more records under a bound that is
+// divided among policies. n may be 0 or negative. addedByOthers is the number of records that the same command adds for
+// other owners, which the bound does not count yet.
+func (e *boundEngine) checkPolicyRoom(id boundID, owner bound.Owner, n, addedByOthers int) error {
+	u := &e.usage[id]
+	if n <= 0 || n <= u.Room(e.limit(id)-addedByOthers, owner) {
 		return nil
 	}
-	return e.refuse(boundKeyRecords, policyOwner(p.Name), u.Held(owner), u.Used())
-}
-
-// checkReferences returns an error that wraps ErrExhausted unless an owner may have n more references under
-// Settings.MaxReferences, after other owners have added addedElsewhere.
-func (e *boundEngine) checkReferences(owner bound.Owner, n, addedElsewhere int) error {
-	u := &e.usage[boundReferences]
-	if n <= u.Room(e.limit(boundReferences)-addedElsewhere, owner) {
-		return nil
-	}
-	return e.refuse(boundReferences, policyOwner(string(owner)), u.Held(owner), u.Used())
+	return e.refuse(id, policyOwner(string(owner)), u.Held(owner), u.Used())
 }
 
 // addLeases charges n leases to the named policy. n is negative if leases were removed.

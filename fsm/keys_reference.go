@@ -162,7 +162,7 @@ func (e *keyEngine) findReference(p *policyState, id referenceID) *storedReferen
 // checkReferenceRoom returns an error that wraps ErrExhausted unless the policy may have n more references of a kind. It assumes
 // that the same command first adds addedElsewhere references to other policies.
 func (e *keyEngine) checkReferenceRoom(p *policyState, kind referenceKind, n, addedElsewhere int) error {
-	return e.m.bounds.checkReferences(kind.ownerUnder(p), n, addedElsewhere)
+	return e.m.bounds.checkPolicyRoom(boundReferences, kind.ownerUnder(p), n, addedElsewhere)
 }
 
 // rememberReference stores a reference, or replaces its outcome. p must be writable. windowEnd is the end of the window that the

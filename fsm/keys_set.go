@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/internal/bound"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -262,7 +263,7 @@ func (ops Keys) checkRoomFor(updates []*recordUpdate) error {
 	}
 	for _, u := range updates {
 		n := added[u.policy.Name]
-		if err := ops.m.bounds.checkKeyRecords(u.policy, n, total-n); err != nil {
+		if err := ops.m.bounds.checkPolicyRoom(boundKeyRecords, bound.Owner(u.policy.Name), n, total-n); err != nil {
 			return fmt.Errorf("there is no room for %d more key records: %w", n, err)
 		}
 	}

@@ -40,9 +40,9 @@ func ParseOverflow(name string) (Overflow, error) {
 }
 
 // Overflow returns how the policy really decides the requests of keys for which it has no room. That
-// is OnMaxKeys, except that a FairShare denies instead of using a sketch: a tenant's share depends
-// on which other tenants are active, and a sketch does not record that. So does a prepaid
-// balance, from which no window's end would remove the error of an estimate.
+// is OnMaxKeys, except that two kinds of policy deny instead of using a sketch. Under a FairShare, a
+// tenant's share depends on which other tenants are active, and a sketch does not record that. A
+// prepaid balance never resets, so a key would lose for good what the sketch has overestimated.
 func (p *Policy) Overflow() Overflow {
 	if (p.Kind == FairShare || p.IsBalance()) && p.OnMaxKeys == Sketch {
 		return Deny

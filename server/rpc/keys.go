@@ -108,13 +108,20 @@ func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
 	return nil
 }
 
-// isAudited reports whether c, a change to keys by the given caller, gets an audit record. Every change does, except
-// the resets and refunds of applications, which may make one for each login. A caller without an identity counts as
-// an application. All front ends share this rule, and no field of a request affects it. A region applies it
-// to its own callers, and its parent relies on that.
-func (c *call) isAudited(by Caller) bool {
-	isApplication := by.Via == "" || by.Role.IsApplication()
-	return !isApplication || !c.isOpenToApplications()
+// classifyChange says how c, a change to keys, is treated for the given caller. byApplication is true for a reset or a refund
+// that needs the policy's applicationRefunds. Such a change is not audited, because an application may make one for each login.
+// All front ends share this rule, and no field of a request affects it. A region applies it to its own callers, and its parent
+// relies on that.
+func (c *call) classifyChange(by Caller) (byApplication, isAudited bool) {
+	switch {
+	case !c.isOpenToApplications():
+		return false, true
+	case by.Via == "":
+		// A caller without an identity may be an operator, who must not be refused, or an application, which would flood the log.
+		return false, false
+	}
+	byApplication = by.Role.IsApplication()
+	return byApplication, !byApplication
 }
 
 // changeKeys dispatches a request that changes keys. If the call is audited, the log entry that makes the
@@ -123,8 +130,9 @@ func changeKeys[Response proto.Message](ctx context.Context, k *Keys, req proto.
 	d, begin := k.dispatcher, time.Now()
 	c, err := newCall(ctx, req)
 	if err == nil {
-		c.byApplication = CallerOf(ctx).Role.IsApplication() && c.isOpenToApplications()
-		if c.isAudited(CallerOf(ctx)) {
+		var isAudited bool
+		c.byApplication, isAudited = c.classifyChange(CallerOf(ctx))
+		if isAudited {
 			c.audit = new(k.admin.audit.newNote(ctx, change))
 		}
 		d.confine(c, callerIn(ctx))
