@@ -158,6 +158,10 @@ func (e *idempotencyEngine) runIdempotent(r *reader, res *Result) error {
 			return nil
 		}
 		e.replayResponse(a, res)
+		if res.ForwardToRoot {
+			// NB: The root may have denied the earlier attempts and charge this one, whose retries must then go there too.
+			e.renewResponse(IdempotencyKey(o.key), *a)
+		}
 		return nil
 	}
 	if err := e.m.bounds.check(boundResponses, o.maxWeight()); err != nil {

@@ -93,7 +93,16 @@ func (e *idempotencyEngine) storeResponse(id []byte, a *storedResponse) {
 // currentKey returns the key of the Idempotent whose command is being executed, or zero.
 func (e *idempotencyEngine) currentKey() IdempotencyKey { return e.current }
 
-// withdrawResponse deletes the response of a command whose effects were undone, if it is still stored. order identifies that
+// renewResponse keeps a, the stored response with the given key, for IdempotencyTTL from now on.
+func (e *idempotencyEngine) renewResponse(id IdempotencyKey, a storedResponse) {
+	if expiresAt := e.m.now + IdempotencyTTL; a.expiresAt < expiresAt {
+		e.withdrawResponse(id, a.order)
+		a.expiresAt = expiresAt
+		e.storeResponse(id[:], &a)
+	}
+}
+
+// withdrawResponse deletes the response of a command before its expiry, if it is still stored. order identifies that
 // command; see storedResponse.order.
 func (e *idempotencyEngine) withdrawResponse(id IdempotencyKey, order uint64) {
 	if a := e.responses.Get(id[:]); a != nil && a.order == order {

@@ -494,6 +494,37 @@ func TestRetriesAtAHome(t *testing.T) {
 	})
 }
 
+// The root denies a request, and admits its retry 50 s later. The region, which has become the key's home, must not charge a
+// further retry, although the first attempt is more than a minute old.
+func TestRetriesAtALaterHome(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(outer *testing.T) {
+		t := newKeysAPITest(outer, servertest.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
+		eu := newCounter(outer, t.cluster.NewRegion("eu"))
+		attempt := func(want bool) {
+			t.Helper()
+			req := &throttlekitv1.CheckRequest{Policy: "credits", Key: "ann", Cost: 5, IdempotencyKey: "once"}
+			if res, err := eu.client.Check(t.Context(), req); err != nil || res.Decision.Allowed != want {
+				t.Fatalf("got %v, %v; want allowed: %v", res, err, want)
+			}
+		}
+		t.wantAdmitted("credits", "ann", 100)
+		attempt(false)
+		time.Sleep(50 * time.Second)
+		t.must(t.keys.ResetKey(t.Context(), &tkcoordv1.ResetKeyRequest{Policy: "credits", Key: "ann"}))
+		attempt(true)
+		for range 10 {
+			eu.want("credits", "ann", 1, 1)
+			time.Sleep(3 * time.Second)
+		}
+		if s := t.get("credits", "ann"); s.Home == nil {
+			t.Fatalf("got %v, want a home", s)
+		}
+		attempt(true)
+		eu.want("credits", "ann", 100, 85)
+	})
+}
+
 // A region forwards what a client may do, and sends the caller to the root for the rest.
 func TestKeysAPIInARegion(t *testing.T) {
 	t.Parallel()
