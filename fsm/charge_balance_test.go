@@ -1,6 +1,11 @@
 package fsm
 
-import "testing"
+import (
+	"testing"
+
+	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/strategy"
+)
 
 // TestBalancesAreLostOnlyWithConsent changes a balance of which nothing was spent yet.
 func TestBalancesAreLostOnlyWithConsent(t *testing.T) {
@@ -28,5 +33,29 @@ func TestBalancesAreLostOnlyWithConsent(t *testing.T) {
 				j.wantLeft("ann", 500)
 			}
 		})
+	}
+}
+
+// A balance that is added long after a recovery serves at once, unless it shares the count of one that is still held.
+func TestBalanceAddedAfterARecovery(t *testing.T) {
+	for _, tt := range []struct {
+		policy string
+		after  clock.Millis
+		left   int
+		reason strategy.Reason
+	}{
+		{"added: {limit: 5, period: never}", 30 * dayMillis, 0, strategy.ReasonRecovering},
+		{"added: {limit: 5, period: never}", 32 * dayMillis, 5, strategy.ReasonInsufficientBalance},
+		{"added: {limit: 5, period: never, counter: p}", 32 * dayMillis, 0, strategy.ReasonRecovering},
+		{"p: {limit: 6, period: never}", 32 * dayMillis, 0, strategy.ReasonRecovering},
+	} {
+		j := newHoldJournal(t, "{limit: 5, period: never}")
+		j.recoverAt(j.now, false)
+		j.now += tt.after
+		put := policiesOfFile(t, "  "+tt.policy)
+		j.must(Policies{Put: put})
+		j.expectLeft("k", 0, strategy.ReasonRecovering)
+		j.p = put[0]
+		j.expectLeft("k", tt.left, tt.reason)
 	}
 }

@@ -18,7 +18,7 @@ import (
 //     ended, and until all leases have expired, which takes at most the policy's maximum lease TTL.
 //     If keys have billing days, that is the window of the day that ends last. In a region, the
 //     budgets of the root get no recovery hold. The window of a prepaid balance never ends, so only an
-//     operator ends its hold.
+//     operator ends its hold; but see lostBalanceHorizon.
 //   - A concurrency limit is held for SlotTTL or, if it also serves permits and shares, for their
 //     maximum TTL.
 //   - Under a strategy without windows, every key counts as exhausted until all leases have expired, and
@@ -28,6 +28,10 @@ import (
 //
 // A policy on hold denies requests with strategy.ReasonRecovering, and counts only incurred costs.
 // An operator can end the hold early; see recover_reopen.go.
+
+// lostBalanceHorizon is for how many ms after a recovery a prepaid balance that is added may be one that the lost cluster had,
+// and is therefore put on hold. That is as long as for a monthly quota. A balance that is added later counts as new.
+const lostBalanceHorizon clock.Millis = 31 * 24 * 3_600_000
 
 // isOnHold reports whether a recovery hold blocks a key at now. b is the key's budget, or nil if it
 // has none. A key is exempt while it has a current window that began before the hold and after
@@ -81,9 +85,12 @@ func (m *Machine) startHold(p *policyState, maxTTL clock.Millis) {
 
 // holdEnd returns the time on the cluster clock from which nothing that the lost cluster granted
 // under p can be in use, assuming leases with a TTL of at most maxTTL. It returns 0 if the policy
-// needs no hold.
+// needs no new hold.
 func (m *Machine) holdEnd(p *policyState, maxTTL clock.Millis) clock.Millis {
 	r, until := &m.recovery, clock.Millis(0)
+	if p.IsBalance() && m.now >= r.Began+lostBalanceHorizon {
+		return 0
+	}
 	// An inherited policy needs no hold for its credits, because the root still counts those that
 	// it granted to the lost region.
 	if (p.hasLedgers || p.Kind == policy.FairShare) && !p.inherited && !p.reopened && !r.Reopened {
