@@ -2,9 +2,12 @@ package fsm
 
 import (
 	"fmt"
+	"maps"
+	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -46,4 +49,34 @@ func (p *policyState) checkBalanceAdjustment(kind AdjustKind, end, now clock.Mil
 			"last window, which still has leases", p.Name, ErrUnsupported, (end-now+999)/1000)
 	}
 	return nil
+}
+
+// mayLowerBalances reports whether c keeps the counts of a prepaid balance, and may lower the limit of a key.
+func (c *plannedChange) mayLowerBalances() bool {
+	p, q := c.before, c.after
+	return p.IsBalance() && c.keepsKeys() && !c.forgetsUsage &&
+		(q.Limit < p.Limit || !maps.Equal(p.Plans, q.Plans) || !maps.Equal(p.Patterns, q.Patterns))
+}
+
+// countLoweredBalances returns UsageEffect.LoweredBalances for a change that may lower balances.
+func (m *Machine) countLoweredBalances(c *plannedChange) (lowered int) {
+	planned, _ := m.planLimit(c, *c.after)
+	before, after := c.before, planned.policy
+	requests := []policy.Requested{{}}
+	for name, size := range before.Plans { // any order: a key counts once
+		if after.Plans[name] != size {
+			requests = append(requests, policy.Requested{Plan: name})
+		}
+	}
+	for _, name := range c.keys {
+		key := []byte(name)
+		getsLess := func(r policy.Requested) bool {
+			from, to := m.keys.limitOf(before, key, r, m.now), m.keys.limitOf(after, key, r, m.now)
+			return to.credits(after) < from.credits(before)
+		}
+		if slices.ContainsFunc(requests, getsLess) && m.forgettableUnits(before, key) > 0 {
+			lowered++
+		}
+	}
+	return lowered
 }

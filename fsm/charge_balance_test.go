@@ -1,6 +1,8 @@
 package fsm
 
 import (
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -57,5 +59,32 @@ func TestBalanceAddedAfterARecovery(t *testing.T) {
 		j.expectLeft("k", 0, strategy.ReasonRecovering)
 		j.p = put[0]
 		j.expectLeft("k", tt.left, tt.reason)
+	}
+}
+
+func TestBalancesAreLoweredOnlyWithConsent(t *testing.T) {
+	const before = `limit: 100, period: never, plans: {pro: {limit: 200}, max: {limit: 300}}, patterns: {"vip:*": {limit: 400}}`
+	j := newChangeJournal(t, before)
+	j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "bob", Fields: FieldPlan, Record: KeyRecord{Plan: "pro"}}}})
+	for _, key := range []string{"ann", "bob", "vip:cem"} {
+		j.must(&AdjustKey{Policy: "p", Key: key, Kind: TopUp, Amount: 500})
+	}
+	v := j.m.Freeze()
+	defer v.Release()
+	for _, tt := range []struct {
+		from, to string
+		keys     int
+	}{
+		{"100", "99", 1}, {"400", "399", 1}, {"vip", "other", 1},
+		{"200", "199", 3}, {"300", "299", 2}, // Requests may name a plan for the keys without a record.
+		{"100", "101", 0}, {"200", "201", 0}, {"400", "401", 0},
+	} {
+		var want []UsageEffect
+		if tt.keys > 0 {
+			want = []UsageEffect{{Policy: "p", LoweredBalances: tt.keys, NeedsConsent: true}}
+		}
+		if _, got := v.PlanConsent(j.command(strings.Replace(before, tt.from, tt.to, 1))); !slices.Equal(got, want) {
+			t.Errorf("from %s to %s: got %+v, want %+v", tt.from, tt.to, got, want)
+		}
 	}
 }

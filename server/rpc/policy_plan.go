@@ -85,6 +85,10 @@ func forgetsUsageError(effects []fsm.UsageEffect) error {
 	if len(effects) > 1 {
 		others = fmt.Sprintf(", and %d more policies or windows", len(effects)-1)
 	}
-	return fmt.Errorf("%w: policy %q (keys: %d, units: %d, key records: %d)%s; to accept that, add %q to forget_usage",
-		fsm.ErrForgetsUsage, e.Policy, e.Keys, e.Units, e.KeyRecords+e.PlanRecords, others, policy.ConsentFor(names))
+	lost := fmt.Sprintf("keys: %d, units: %d, key records: %d", e.Keys, e.Units, e.KeyRecords+e.PlanRecords)
+	if e.LoweredBalances > 0 {
+		lost += fmt.Sprintf(", lowered prepaid balances: %d", e.LoweredBalances)
+	}
+	return fmt.Errorf("%w: policy %q (%s)%s; to accept that, add %q to forget_usage",
+		fsm.ErrForgetsUsage, e.Policy, lost, others, policy.ConsentFor(names))
 }
