@@ -88,3 +88,23 @@ func TestBalancesAreLoweredOnlyWithConsent(t *testing.T) {
 		}
 	}
 }
+
+// Envoy's call does not say whether its cost is spent, and a wrong guess would turn denied requests into debts.
+func TestRuleForABalanceSaysWhenItCharges(t *testing.T) {
+	const balance = "limit: 0, period: never"
+	for _, choice := range []string{"", ", prepaid: true", ", postpaid: true"} {
+		for _, isRuleFirst := range []bool{false, true} {
+			j := newChangeJournal(t, perMonth)
+			first, second := j.command(balance), Policies{Put: parsePolicyFile(t, "version: 2\ndomains: {shop: {user: {policy: p"+choice+"}}}")}
+			if isRuleFirst {
+				first, second = second, first
+			}
+			j.must(first)
+			j.pass(1)
+			err := j.apply(second).Results[0].Err
+			if (err != nil) != (choice == "") || err != nil && !strings.Contains(err.Error(), "postpaid: true") {
+				t.Errorf("the rule has %q, and comes first: %v: got %v", choice, isRuleFirst, err)
+			}
+		}
+	}
+}

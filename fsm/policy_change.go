@@ -213,9 +213,8 @@ func (m *Machine) putPolicy(q policy.Policy, message policyMessage, inherited bo
 	return true
 }
 
-// checkRules returns an error if, after the change, an Envoy rule would refer to a policy that
-// cannot count requests, such as a concurrency limit, or to a plan that its policy lacks. A rule may
-// refer to a policy that does not exist yet.
+// checkRules returns an error if, after the change, an Envoy rule would not suit its policy; see
+// checkRule. A rule may refer to a policy that does not exist yet.
 func (m *Machine) checkRules(c Policies) error {
 	changed := make(map[string]*policy.Policy, len(c.Put)+len(c.Delete)) // nil for a deleted policy
 	for _, name := range c.Delete {
@@ -229,7 +228,8 @@ func (m *Machine) checkRules(c Policies) error {
 		// A policy of kind policy.Domain, which holds the rules, serves no operation. A change to
 		// the rules therefore sets mayBreakRules too.
 		old := m.policies.Get([]byte(p.Name))
-		mayBreakRules = mayBreakRules || !p.Serves(policy.Charge) || old == nil || old.deleted || !maps.Equal(old.Plans, p.Plans)
+		mayBreakRules = mayBreakRules || !p.Serves(policy.Charge) || p.IsBalance() ||
+			old == nil || old.deleted || !maps.Equal(old.Plans, p.Plans)
 		if p.Kind == policy.Domain {
 			domains = append(domains, p)
 		}
@@ -248,14 +248,26 @@ func (m *Machine) checkRules(c Policies) error {
 			if p := m.policies.Get([]byte(r.Policy)); p != nil && !p.deleted && !isChanged && changed[d.Name] != nil {
 				named = &p.Policy
 			}
-			if named != nil && !named.Serves(policy.Charge) {
-				const want = "a limit or a fair share, because the rule %q of %q names this policy"
-				return fieldError("policy", r.Policy, want, r.Descriptor, d.Name)
-			}
-			if named != nil && r.Plan != "" && !named.Plans.Has(r.Plan) {
-				return fieldError("plan", r.Plan, "a plan of %q, because the rule %q of %q names it", r.Policy, r.Descriptor, d.Name)
+			if err := checkRule(&r, d.Name, named); err != nil {
+				return err
 			}
 		}
+	}
+	return nil
+}
+
+// checkRule returns an error if a rule of the given domain does not suit the policy that it names, which may be nil.
+func checkRule(r *policy.Rule, domain string, named *policy.Policy) error {
+	switch {
+	case named == nil:
+	case !named.Serves(policy.Charge):
+		return fieldError("policy", r.Policy, "a limit or a fair share, because the rule %q of %q names this policy", r.Descriptor, domain)
+	case r.Plan != "" && !named.Plans.Has(r.Plan):
+		return fieldError("plan", r.Plan, "a plan of %q, because the rule %q of %q names it", r.Policy, r.Descriptor, domain)
+	case named.IsBalance() && !r.Prepaid && !r.Postpaid:
+		const want = "`prepaid: true` in this rule of %q, or `postpaid: true` if Envoy reports its costs after the response, " +
+			"because %q is a prepaid balance"
+		return fieldError("rule", r.Descriptor.String(), want, domain, r.Policy)
 	}
 	return nil
 }

@@ -11,7 +11,8 @@ import (
 )
 
 var ruleKeys = []string{
-	"policy", "plan", "limit", "deny", "unlimited", "shadow", "shared", "prepaid", "refunds", "quotaMode", "metadata", "name", "replaces",
+	"policy", "plan", "limit", "deny", "unlimited", "shadow", "shared", "prepaid", "postpaid", "refunds", "quotaMode",
+	"metadata", "name", "replaces",
 }
 
 // checkDomain returns an error if the name of a Domain is not one that DomainName returns, if it has anything
@@ -60,7 +61,8 @@ func (b section) readDomain(domain string) Policy {
 func (m section) readRule(descriptor string) Rule {
 	r := Rule{
 		Descriptor: ParseDescriptor(descriptor), Policy: m.text("policy"), Name: m.text("name"),
-		Unlimited: m.boolean("unlimited"), Shadow: m.boolean("shadow"), Shared: m.boolean("shared"), Prepaid: m.boolean("prepaid"),
+		Unlimited: m.boolean("unlimited"), Shadow: m.boolean("shadow"), Shared: m.boolean("shared"),
+		Prepaid: m.boolean("prepaid"), Postpaid: m.boolean("postpaid"),
 		Refunds: m.boolean("refunds"), Plan: m.text("plan"), QuotaMode: m.boolean("quotaMode"), Metadata: m.text("metadata"),
 	}
 	r.Limit, r.Deny = m.whole("limit", 1, int64(escrow.MaxCredits), 0), m.millis("deny", 1, escrow.MaxPeriod, 0)
@@ -92,6 +94,7 @@ func (r *Rule) format() string {
 	add(r.Shadow, "shadow: true")
 	add(r.Shared, "shared: true")
 	add(r.Prepaid, "prepaid: true")
+	add(r.Postpaid, "postpaid: true")
 	add(r.Refunds, "refunds: true")
 	add(r.QuotaMode, "quotaMode: true")
 	add(r.Metadata != "", "metadata: "+strconv.Quote(r.Metadata))

@@ -253,6 +253,7 @@ func drawRule(t *rapid.T) Rule {
 		QuotaMode: rapid.Bool().Draw(t, "quotaMode"), Metadata: rapid.SampledFrom([]string{"", `{"tier": "gold"}`}).Draw(t, "metadata"),
 		Name: optional.Draw(t, "name"), Replaces: rapid.SliceOfN(word, 0, 2).Draw(t, "replaces"),
 	}
+	r.Postpaid = !r.Prepaid && rapid.Bool().Draw(t, "postpaid")
 	for range rapid.IntRange(1, 2).Draw(t, "entries") {
 		r.Descriptor = append(r.Descriptor, Entry{word.Draw(t, "key"), optional.Draw(t, "value")})
 	}

@@ -42,6 +42,9 @@ type Rule struct {
 	Shared bool
 	// Prepaid means that costs are requested in advance, so a denied request is not charged.
 	Prepaid bool
+	// Postpaid states the default: an explicit cost has been spent, and is charged even if the request is denied. A rule that names
+	// a prepaid balance must have Prepaid or Postpaid, because the wrong one of them loses money for good.
+	Postpaid bool
 	// Refunds makes a descriptor with negative hits give units back to its key.
 	Refunds bool
 	// QuotaMode makes the rule one of several alternatives: the rules in this mode deny a request
@@ -111,6 +114,8 @@ func (r *Rule) check(seen map[string]bool) error {
 		return errors.New("a rule has at most one of plan and limit, and only if it has a policy")
 	case r.Limit < 0 || r.Limit > int64(escrow.MaxCredits):
 		return fmt.Errorf("the limit %d is outside [1, %d]", r.Limit, escrow.MaxCredits)
+	case r.Prepaid && r.Postpaid:
+		return errors.New("a rule has at most one of prepaid and postpaid")
 	case r.Metadata != "" && !isJSONObject(r.Metadata):
 		return errors.New("the metadata is not a JSON object")
 	case r.Shared && !r.Descriptor[len(r.Descriptor)-1].IsPattern():

@@ -68,7 +68,7 @@ func ToProto(p policy.Policy) *tkcoordv1.Policy {
 	for _, r := range p.Rules {
 		w.Rules = append(w.Rules, &tkcoordv1.Rule{
 			Entries: r.Descriptor.String(), Policy: r.Policy, DenyMs: int64(r.Deny), Unlimited: r.Unlimited, Shadow: r.Shadow,
-			Shared: r.Shared, Prepaid: r.Prepaid, Name: r.Name, Replaces: r.Replaces,
+			Shared: r.Shared, Prepaid: r.Prepaid, Postpaid: r.Postpaid, Name: r.Name, Replaces: r.Replaces,
 			Plan: r.Plan, Limit: r.Limit, QuotaMode: r.QuotaMode, Metadata: r.Metadata, Refunds: r.Refunds,
 		})
 	}
@@ -184,7 +184,7 @@ func rulesFromProto(messages []*tkcoordv1.Rule) (all []policy.Rule) {
 	for _, r := range messages {
 		all = append(all, policy.Rule{
 			Descriptor: policy.ParseDescriptor(r.GetEntries()), Policy: r.GetPolicy(), Deny: escrow.Millis(r.GetDenyMs()),
-			Unlimited: r.GetUnlimited(), Shadow: r.GetShadow(), Shared: r.GetShared(), Prepaid: r.GetPrepaid(),
+			Unlimited: r.GetUnlimited(), Shadow: r.GetShadow(), Shared: r.GetShared(), Prepaid: r.GetPrepaid(), Postpaid: r.GetPostpaid(),
 			Name: r.GetName(), Replaces: r.GetReplaces(),
 			Plan: r.GetPlan(), Limit: r.GetLimit(), QuotaMode: r.GetQuotaMode(), Metadata: r.GetMetadata(), Refunds: r.GetRefunds(),
 		})

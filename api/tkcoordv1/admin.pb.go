@@ -2811,7 +2811,10 @@ type Rule struct {
 	// Empty, or a JSON object that Envoy receives while the rule is within its limit.
 	Metadata string `protobuf:"bytes,13,opt,name=metadata,proto3" json:"metadata,omitempty"`
 	// If true, a descriptor with negative hits gives units back to its key.
-	Refunds       bool `protobuf:"varint,14,opt,name=refunds,proto3" json:"refunds,omitempty"`
+	Refunds bool `protobuf:"varint,14,opt,name=refunds,proto3" json:"refunds,omitempty"`
+	// If true, costs are reported after the response, and are charged even beyond the limit. That is the
+	// default, but a rule that names a prepaid balance must have either prepaid or postpaid.
+	Postpaid      bool `protobuf:"varint,15,opt,name=postpaid,proto3" json:"postpaid,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2940,6 +2943,13 @@ func (x *Rule) GetMetadata() string {
 func (x *Rule) GetRefunds() bool {
 	if x != nil {
 		return x.Refunds
+	}
+	return false
+}
+
+func (x *Rule) GetPostpaid() bool {
+	if x != nil {
+		return x.Postpaid
 	}
 	return false
 }
@@ -7487,7 +7497,7 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\x05limit\x18\x02 \x01(\x03H\x00R\x05limit\x88\x01\x01\x12\x14\n" +
 	"\x05burst\x18\x03 \x01(\x03R\x05burst\x12\x16\n" +
 	"\x06weight\x18\x04 \x01(\rR\x06weightB\b\n" +
-	"\x06_limit\"\xe8\x02\n" +
+	"\x06_limit\"\x84\x03\n" +
 	"\x04Rule\x12\x18\n" +
 	"\aentries\x18\x01 \x01(\tR\aentries\x12\x16\n" +
 	"\x06policy\x18\x02 \x01(\tR\x06policy\x12\x17\n" +
@@ -7504,7 +7514,8 @@ const file_tkcoord_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"quota_mode\x18\f \x01(\bR\tquotaMode\x12\x1a\n" +
 	"\bmetadata\x18\r \x01(\tR\bmetadata\x12\x18\n" +
-	"\arefunds\x18\x0e \x01(\bR\arefunds\"\x8b\x01\n" +
+	"\arefunds\x18\x0e \x01(\bR\arefunds\x12\x1a\n" +
+	"\bpostpaid\x18\x0f \x01(\bR\bpostpaid\"\x8b\x01\n" +
 	"\x04Rate\x12\x14\n" +
 	"\x05limit\x18\x01 \x01(\x01R\x05limit\x12\x1b\n" +
 	"\tperiod_ms\x18\x02 \x01(\x01R\bperiodMs\x12\x14\n" +

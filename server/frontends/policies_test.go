@@ -313,7 +313,7 @@ func policyFile(policies []*policySpec, local bool) string {
 			}
 			fmt.Fprintf(&rules, "      %s: {%s, prepaid: true}\n", ruleName(p.name, plan, prepaidRule), target)
 			fmt.Fprintf(&rules, "      %s: {%s, prepaid: true, quotaMode: true}\n", ruleName(p.name, plan, alternativeRule), target)
-			fmt.Fprintf(&rules, "      %s: {%s, refunds: true}\n", ruleName(p.name, plan, reportedRule), target)
+			fmt.Fprintf(&rules, "      %s: {%s, postpaid: true, refunds: true}\n", ruleName(p.name, plan, reportedRule), target)
 		}
 	}
 	if !local {
