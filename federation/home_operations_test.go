@@ -64,6 +64,22 @@ func TestDelegatedKeyIsBlockedAgainAfterTopUp(t *testing.T) {
 	}
 }
 
+// A home does not know that the root has admitted its key after a block. Only such an admission lets the next excess begin a block.
+func TestReturnedKeyIsBlockedAgainOnlyAfterAnAdmission(t *testing.T) {
+	for admitted, want := range []strategy.Reason{strategy.ReasonLimit, strategy.ReasonBlocked} {
+		root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 24h, blockFor: 1m}")
+		eu.admits(10)
+		eu.want("the first excess", eu.reasonOf(check("api", 99, "k")), strategy.ReasonBlocked)
+		root.advance(2 * minute)
+		root.want("delegated keys", root.Machine().DelegatedKeys("eu"), 1)
+		eu.cutOff()
+		root.admits(admitted)
+		eu.heal()
+		root.must(root.call(&fsm.AdjustKey{Policy: "api", Key: "k", Kind: fsm.Refund, Amount: 1}).Err) // The refund recalls the key.
+		root.want("the next excess", root.reasonOf(check("api", 99, "k")), want)
+	}
+}
+
 func TestEveryWindowIsDivided(t *testing.T) {
 	root, eu := newHome(t, "api: {strategy: gcra, limit: 40, period: 1m, windows: {day: {limit: 100, period: day}}}")
 	eu.cutOff()

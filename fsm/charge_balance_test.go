@@ -108,3 +108,33 @@ func TestRuleForABalanceSaysWhenItCharges(t *testing.T) {
 		}
 	}
 }
+
+// A sketch's estimate never becomes a customer's debt, whether it is from the balance or from the quota that the policy was before.
+func TestBalanceUsesNoSketch(t *testing.T) {
+	const balance = "limit: 0, period: never, maxKeys: 1"
+	for _, before := range []string{balance, perMonth + ", maxKeys: 1, fleetLeases: true"} {
+		j := newChangeJournal(t, before)
+		j.must(incurred([]Part{{Policy: "p", Key: "ann", Cost: 10}, {Policy: "p", Key: "bob", Cost: 100}}))
+		j.apply(&FleetLease{Policy: "p", Key: "bob", Wants: 10}) // The quota's sketch now outlasts the change.
+		if isEmpty := j.m.sketches.isEmpty(); isEmpty != (before == balance) {
+			t.Errorf("%s: the sketch is empty: %v", before, isEmpty)
+		}
+		j.change(balance)
+		j.now++
+		j.must(&AdjustKey{Policy: "p", Key: "bob", Kind: TopUp, Amount: 500})
+		j.wantLeft("bob", 500)
+	}
+}
+
+// A recovery does not turn a window that still had a lease when its policy became a balance into a debt.
+func TestBalanceInheritsNoWindowInARecovery(t *testing.T) {
+	j := newChangeJournal(t, perMonth)
+	j.spend("k", 100)
+	j.must(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "k", Need: 10, Want: 10}}})
+	j.change("limit: 0, period: never")
+	j.pass(1000)
+	j.must(Recover{Generation: j.m.NextGeneration(j.now), To: j.now, Reopen: true})
+	j.pass(oneHour)
+	j.must(&AdjustKey{Policy: "p", Key: "k", Kind: TopUp, Amount: 500})
+	j.wantLeft("k", 500)
+}

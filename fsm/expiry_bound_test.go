@@ -20,7 +20,8 @@ const (
 	// fullTable is the number of records that TestEveryEntryDoesBoundedWork gives each table and policy.
 	fullTable = 6000
 	// mostVisits is the number of visits of records that the test allows an entry. It is well below fullTable, so
-	// an entry that walks through one table exceeds it. Most of the visits belong to the sweep.
+	// an entry that walks through one table exceeds it. Most of the visits belong to the sweep. One multiple of sweepRecords is
+	// for its look-up of the pending units of each rate state that it removes: a key with such units keeps its place in maxKeys.
 	mostVisits = 6 * sweepRecords
 )
 

@@ -124,3 +124,18 @@ func TestResponseQueueStaysSmall(t *testing.T) {
 		t.Error("the queue lost its order")
 	}
 }
+
+// Independent parts are stored although one is denied, if another one is admitted or left to the root.
+func TestIdempotentPartialDenialIsStored(t *testing.T) {
+	root, home := newJournal(t, DefaultSettings()), newJournal(t, DefaultSettings())
+	id := delegate(root, home, Policies{Put: policiesOfFile(t, "  api: {limit: 1000, period: 24h}")}, 1)
+	for j, deniedKey := range map[*journal]string{root: "k", home: id.Key} {
+		parts := []Part{{Policy: "api", Key: deniedKey, Cost: 2000}, {Policy: "api", Key: "other", Cost: 1}}
+		c := &Idempotent{Key: IdempotencyKey{1}, Command: &Charge{Mode: ModeEach, Parts: parts}}
+		for _, isRetry := range []bool{false, true} {
+			if res := j.apply(c).Results[0]; len(res.Decisions) != 2 || res.Decisions[0].Allowed || (res.First != nil) != isRetry {
+				t.Errorf("at the home: %v: got %+v; want a denial, and a stored response: %v", j == home, res, isRetry)
+			}
+		}
+	}
+}

@@ -651,3 +651,29 @@ func TestSettlementsLeaveANewCountAlone(t *testing.T) {
 		}
 	}
 }
+
+// The strategy gcra caps a debt, and a monthly window does not.
+func TestSettlementReportsTheLargestCharge(t *testing.T) {
+	for _, limits := range [][2]string{{gcraPerDay, perMonth}, {perMonth, gcraPerDay}} {
+		j := newChangeJournal(t, limits[0]+", windows: {w: {"+limits[1]+"}}")
+		if got := settleOne(j.journal, reserveOne(j.journal, "p", "k", 10), 50_000).Settlement; got.Costs[0] != 50_000 {
+			t.Errorf("%q: got %+v, want a charge of 50000", limits, got)
+		}
+	}
+}
+
+// The list of a key has its estimates under all policies of a counter, but no tentative ones.
+func TestListOfAKeysReservations(t *testing.T) {
+	j := newChangeJournal(t, perMonth)
+	j.must(Policies{Put: policiesOfFile(t, "  sharing: {"+perMonth+", counter: p}")})
+	tentative := estimated(5000, Part{Policy: "p", Key: "k", Cost: 1})
+	tentative.Reservation.Tentative = true
+	j.must(tentative)
+	reserveOne(j.journal, "p", "other", 2)
+	want := reserveOne(j.journal, "sharing", "k", 3).Reservation.ID
+	v := j.m.Freeze()
+	defer v.Release()
+	if page, _, err := v.ListReservations(ReservationQuery{Policy: "p", Key: new("k"), PageSize: 10}); len(page) != 1 || page[0].ID != want {
+		t.Errorf("got %+v, %v; want only %s", page, err, want)
+	}
+}

@@ -71,6 +71,34 @@ func TestBalanceInTheSDK(t *testing.T) {
 	})
 }
 
+// An edge that fails open does not admit a key whose balance it knows to be empty.
+func TestBalanceStaysEmptyInAnOutage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cluster := servertest.NewCluster(t, "policies: {credits: {limit: 0, period: never}}")
+		cfg := cluster.EdgeConfig()
+		cfg.Fail = edge.FailOpen
+		e, err := edge.Open(t.Context(), cfg)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer e.Abandon()
+		credits := e.Limiter("credits")
+		time.Sleep(2 * time.Second)
+		credits.Allow(t.Context(), "ann", 1)
+		cluster.Partition()
+		for range 10 {
+			if !credits.Allow(t.Context(), "bob", 1) {
+				t.Fatal("the edge does not fail open")
+			}
+			time.Sleep(time.Second)
+		}
+		if d, _ := credits.Check(t.Context(), "ann", 1); d.Allowed || d.Reason != edge.ReasonInsufficientBalance {
+			t.Errorf("got %+v, want the earlier denial", d)
+		}
+	})
+}
+
 func TestBalanceInEnvoy(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(outer *testing.T) {

@@ -525,6 +525,28 @@ func TestRetriesAtALaterHome(t *testing.T) {
 	})
 }
 
+// After a block, an admission lets the next excess begin another one. Other nodes still repeat their denials for a second.
+func TestRepeatedDenialBeginsNoBlock(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		cluster := servertest.NewCluster(t, "policies: {api: {limit: 10, period: month, blockFor: 5s}}", servertest.WithNodes(3))
+		const limit, blocked = throttlekitv1.Reason_REASON_LIMIT, throttlekitv1.Reason_REASON_BLOCKED
+		for i, step := range []struct {
+			node  int
+			pause time.Duration
+			cost  int64
+			want  throttlekitv1.Reason
+		}{{cost: 5}, {0, 0, 8, blocked}, {0, 6 * time.Second, 8, limit}, {node: 1, cost: 1}, {0, 0, 8, limit}, {0, time.Second, 8, blocked}} {
+			time.Sleep(step.pause)
+			client := throttlekitv1.NewRateLimiterClient(cluster.Nodes[step.node].Conn())
+			res, err := client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "k", Cost: step.cost})
+			if err != nil || res.Decision.Reason != step.want {
+				t.Errorf("step %d: got %v, %v; want %v", i, res, err, step.want)
+			}
+		}
+	})
+}
+
 // A region forwards what a client may do, and sends the caller to the root for the rest.
 func TestKeysAPIInARegion(t *testing.T) {
 	t.Parallel()

@@ -21,7 +21,8 @@ type exception struct {
 var documentedDifferences = []*exception{
 	{
 		// A repeated denial has the reason and the numbers of the original one. It does not reach the log, so it cannot begin
-		// a block under another part of its stack, or one that an admission has made possible since.
+		// a block under another part of its stack, or one that an admission has made possible since. The reference cannot
+		// know whether a node repeats a denial, and so whether that block begins; see TestRepeatedDenialBeginsNoBlock.
 		name: "docs/reference/policies.md#repeated-denials",
 		excuses: func(m *mismatch) bool {
 			isAdmission := m.wantFields["allowed"] == true && !strings.Contains(m.wantFields.String(), "shadow=true")

@@ -3,11 +3,13 @@ package quota
 import (
 	"context"
 	"fmt"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/envoyv1"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/policy"
 )
 
 func between[N int | int64](t *testing.T, what string, got, least, most N) {
@@ -116,6 +118,26 @@ func TestUnassignablePolicies(t *testing.T) {
 		between(t, "messages, of which one abandons the forbidden bucket", w.messages, 1, 1)
 		between(t, "unassigned", w.nodes[0].Counts.Unassigned.Load(), 10, 10)
 	})
+}
+
+func TestBalanceIsNotAssigned(t *testing.T) {
+	const file = "policies: {p: {limit: 10000, period: never}}"
+	inWorld(t, 100, time.Second, func(t *testing.T, w *world) {
+		w.change(file)
+		entries := w.cluster.Index()
+		w.envoy(10, func(e *fakeEnvoy) { e.node = 0 })
+		w.run(6 * time.Second)
+		between(t, "entries", int(w.cluster.Index()-entries), 0, 0)
+		between(t, "messages", w.messages, 0, 0)
+		between(t, "unassigned", w.nodes[0].Counts.Unassigned.Load(), 2, 2)
+	})
+	parsed, err := policy.Parse("test", []byte("version: 2\n"+file))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := checkAssignable(&parsed.Policies[0]); err == nil || !strings.Contains(err.Error(), "prepaid balance") {
+		t.Errorf("the log would say %v", err)
+	}
 }
 
 // An idle bucket has enough tokens for a burst and wastes little of a daily quota. It is eventually
