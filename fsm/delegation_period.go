@@ -64,7 +64,8 @@ func (m *Machine) owesPeriodReport(h *heldKey) bool {
 		}
 		now := m.HomeTime(m.now) - 2*periodReportGrace
 		l.half.advance(p, h.resolveLimit(p, nil, h.requested, now).billingDay, now)
-		return l.window.Start <= now && now-l.window.Start < m.now-h.reportedAt
+		dueFor, sinceReport := now-l.window.Start, m.now-h.reportedAt // The instants are on different clocks, so compare durations.
+		return dueFor >= 0 && dueFor < sinceReport
 	})
 }
 

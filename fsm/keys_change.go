@@ -152,7 +152,7 @@ func (r *KeyRecord) SetExpiry(at clock.Millis) {
 		r.ExpiresAt = cmp.Or(r.ExpiresAt, at)
 	}
 	for i := range r.Windows {
-		// The expiry of the policy's own exception does not end the others, so that an exported record stays the same.
+		// If r has both kinds of exception, as an exported record may, a window without an expiry must not get one.
 		if w := &r.Windows[i]; w.Size != (policy.Size{}) && r.Size == (policy.Size{}) {
 			w.ExpiresAt = cmp.Or(w.ExpiresAt, at)
 		}

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"reflect"
 	"testing"
 
@@ -71,7 +72,7 @@ func TestSizedKeysSurviveSnapshots(t *testing.T) {
 				&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldRestart, Reference: plan}}, NoWait: true},
 				&AdjustKey{Policy: "p", Key: key, Kind: TopUp, Amount: n, Reference: plan},
 				&AdjustKey{Policy: "p", Key: key, Kind: Reset, NoWait: true}, &AdjustKey{Policy: "p", Key: key, Kind: Refund, Amount: n},
-				Policies{Put: kinds[kind^(step&1)]},
+				&AdjustKey{Policy: "p", Key: key, Kind: RevokeTopUp, Reference: cmp.Or(plan, "a")}, Policies{Put: kinds[kind^(step&1)]},
 			}
 			if res := apply(commands[rapid.IntRange(0, len(commands)-1).Draw(rt, "command")]); res.Session != 0 {
 				session = res.Session

@@ -1,8 +1,10 @@
 package fsm
 
 import (
+	"cmp"
 	"slices"
 
+	"github.com/cespare/xxhash/v2"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/policy"
 )
@@ -15,11 +17,15 @@ const (
 	EventRetention clock.Millis = 30 * 24 * 3600 * 1000
 	// maxEventLead is how many ms an event time may be ahead of the cluster clock.
 	maxEventLead clock.Millis = 24 * 3600 * 1000
+	// maxSimultaneousEvents is how many events with the same time a part of a record remembers.
+	maxSimultaneousEvents = 16
 )
+
+const blockPart = FieldBlock | FieldUnblock
 
 // recordParts lists the independent parts of a record, apart from its windows, each with the fields that change it.
 var recordParts = [...]KeyFields{
-	FieldPlan | FieldPlanExpiry, FieldLimit, FieldBlock | FieldUnblock, FieldNote, FieldBillingDay, FieldRestart,
+	FieldPlan | FieldPlanExpiry, FieldLimit, blockPart, FieldNote, FieldBillingDay, FieldRestart,
 }
 
 // A partEvent is the latest event that has set or removed one part of a record.
@@ -30,6 +36,8 @@ type partEvent struct {
 	isOverridden bool
 	window       string
 	at           clock.Millis
+	// digests identifies the changes with the event time at, in the order of their arrival.
+	digests []uint64
 }
 
 // keyEvents has the event times of one key. A stored value is never modified. A nil value has no events.
@@ -37,6 +45,8 @@ type keyEvents struct {
 	latest []partEvent
 	// keptUntil is when the events end if the key's record is empty, on the cluster clock.
 	keptUntil clock.Millis
+	// unblockedAt is the latest event time of the blocks that an unblock has lifted, or would have lifted if they had arrived.
+	unblockedAt clock.Millis
 }
 
 // find returns the latest event of a part, or nil.
@@ -49,18 +59,47 @@ func (e *keyEvents) find(part KeyFields, window string) *partEvent {
 	return nil
 }
 
-// supersedes reports whether x, which may be nil, prevents a change with the event time t. Different events often have
-// the same time, because many systems count whole seconds. They apply in the order of their arrival.
-func (x *partEvent) supersedes(t clock.Millis) bool {
+// digest identifies a change among those with the same event time. Different events often have the same time, because many
+// systems count whole seconds. They apply in the order of their arrival, and each of them only once.
+func (c KeyChange) digest() uint64 {
+	if c.EventTime == 0 {
+		return 0
+	}
+	c.Policy, c.AllowsEnded = "", false
+	return xxhash.Sum64(appendKeyChange(nil, &c))
+}
+
+// isLaterThan reports whether the part of x, which may be nil, was changed after an event with the time t.
+func (x *partEvent) isLaterThan(t clock.Millis) bool {
 	return x != nil && t != 0 && (t < x.at || t == x.at && x.isOverridden)
 }
 
-// findIgnored returns the parts of c that later events have superseded.
-func (e *keyEvents) findIgnored(c *KeyChange) (ignored IgnoredChange) {
+// supersedes reports whether x, which may be nil, prevents a change with the event time t and the given digest.
+func (x *partEvent) supersedes(t clock.Millis, digest uint64) bool {
+	return x.isLaterThan(t) || x != nil && t == x.at && slices.Contains(x.digests, digest)
+}
+
+// add updates x for a change with the event time t, which may be 0. It does not modify the shared slice.
+func (x *partEvent) add(t clock.Millis, digest uint64) {
+	switch {
+	case t == 0:
+		x.isOverridden = true
+	case t > x.at:
+		x.at, x.isOverridden, x.digests = t, false, []uint64{digest}
+	case !x.supersedes(t, digest):
+		x.digests = append(slices.Clone(x.digests[max(0, len(x.digests)+1-maxSimultaneousEvents):]), digest)
+	}
+}
+
+// findIgnored returns the parts of the resolved change c that other events have superseded. r is the key's record.
+func (e *keyEvents) findIgnored(c *KeyChange, digest uint64, r *KeyRecord) (ignored IgnoredChange) {
 	c.forEachPart(func(part KeyFields, window string) {
 		x := e.find(part, window)
-		if !x.supersedes(c.EventTime) {
+		if !x.supersedes(c.EventTime, digest) {
 			return
+		}
+		if c.Fields&part == FieldBlock && c.EventTime > e.unblockedAt && c.Record.BlockedUntil > r.BlockedUntil {
+			return // A later block would not have shortened this one.
 		}
 		ignored.LatestEvent = max(ignored.LatestEvent, x.at)
 		if part == FieldWindows {
@@ -72,26 +111,29 @@ func (e *keyEvents) findIgnored(c *KeyChange) (ignored IgnoredChange) {
 	return ignored
 }
 
-// withChange returns the events after c, which has no superseded parts, was applied under the policy p at now.
-func (e *keyEvents) withChange(p *policyState, c *KeyChange, now clock.Millis) *keyEvents {
+// withChange returns the events after the resolved change c has arrived under the policy p at now.
+func (e *keyEvents) withChange(p *policyState, c *KeyChange, digest uint64, now clock.Millis) *keyEvents {
 	if e == nil && c.EventTime == 0 {
 		return nil
 	}
 	next := new(keyEvents)
 	if e != nil {
-		isObsolete := func(x partEvent) bool { return x.part == FieldWindows && p.windowNamed(x.window) == nil }
-		*next = keyEvents{slices.DeleteFunc(slices.Clone(e.latest), isObsolete), e.keptUntil}
+		*next = keyEvents{slices.Clone(e.latest), e.keptUntil, e.unblockedAt}
 	}
 	if c.EventTime != 0 {
 		next.keptUntil = min(now+EventRetention, Forever)
 	}
 	c.forEachPart(func(part KeyFields, window string) {
 		if x := next.find(part, window); x != nil {
-			x.at, x.isOverridden = max(x.at, c.EventTime), c.EventTime == 0
+			x.add(c.EventTime, digest)
 		} else if c.EventTime != 0 {
-			next.latest = append(next.latest, partEvent{part: part, window: window, at: c.EventTime})
+			next.latest = append(next.latest, partEvent{part: part, window: window, at: c.EventTime, digests: []uint64{digest}})
 		}
 	})
+	if x := next.find(blockPart, ""); x != nil && c.Fields&FieldUnblock != 0 {
+		next.unblockedAt = max(next.unblockedAt, cmp.Or(c.EventTime, x.at))
+	}
+	next.latest = slices.DeleteFunc(next.latest, func(x partEvent) bool { return x.part == FieldWindows && p.windowNamed(x.window) == nil })
 	return next
 }
 
@@ -144,13 +186,14 @@ func (r *reader) ignoredChange() IgnoredChange {
 
 func appendKeyEvents(b []byte, e *keyEvents) []byte {
 	return appendNumbers(appendStructs(b, e.latest, func(b []byte, x *partEvent) []byte {
-		return appendNumbers(appendString(appendBool(appendNumbers(b, int(x.part)), x.isOverridden), x.window), x.at)
-	}), e.keptUntil)
+		b = appendNumbers(appendString(appendBool(appendNumbers(b, int(x.part)), x.isOverridden), x.window), x.at)
+		return appendList(b, x.digests, func(b []byte, digest *uint64) []byte { return appendNumbers(b, *digest) })
+	}), e.keptUntil, e.unblockedAt)
 }
 
 func (r *reader) keyEvents() *keyEvents {
 	latest := readStructs(r, uint64(len(recordParts)+policy.MaxWindows), func(r *reader) partEvent {
-		return partEvent{r.keyFields(), r.bool(), r.policyName(), r.millis()}
+		return partEvent{r.keyFields(), r.bool(), r.policyName(), r.millis(), readList(r, maxSimultaneousEvents, (*reader).uvarint)}
 	})
-	return &keyEvents{latest, r.millis()}
+	return &keyEvents{latest, r.millis(), r.millis()}
 }

@@ -134,6 +134,38 @@ func TestRepeatedEventKeepsManualChange(t *testing.T) {
 	j.expect("ann", "", 9, 1)
 }
 
+func TestEventsWithTheSameTimeApplyOnce(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows+", blockFor: 2h")
+	at := j.now
+	j.change("ann plan pro event %d ; ann unset event %[1]d ; ann unblock event %[1]d", at)
+	j.restart()
+	j.change("ann plan pro event %d", at)
+	j.expect("ann", "", 99, 10)
+	j.wait(oneHour)
+	j.change("ann unblock event %d", at) // The policy has blocked the key since.
+	j.expect("ann", "", 99, 0)
+
+	for limit := range 2 * maxSimultaneousEvents {
+		j.change("bob limit %d event %d", 2*maxSimultaneousEvents-limit, at)
+	}
+	j.restart()
+	j.expect("bob", "", 99, 1)
+}
+
+func TestOnlyUnblockSupersedesALateBlock(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	for _, key := range []string{"ann", "bob", "cy"} {
+		j.run(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: key, Fields: FieldBlock, BlockFor: 1000, EventTime: j.now}}})
+	}
+	j.change("bob unblock event %d ; cy unblock", j.now-1)
+	j.restart()
+	j.change("ann block event %d ; bob block event %[1]d ; cy block event %[1]d", j.now-2)
+	j.wait(1000)
+	j.expect("ann", "", 1, 0)
+	j.expect("bob", "", 1, 1)
+	j.expect("cy", "", 1, 1)
+}
+
 func TestTombstoneOutlastsRecord(t *testing.T) {
 	j := newKeyJournal(t, plannedWindows)
 	at := j.now - EventRetention

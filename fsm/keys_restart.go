@@ -13,8 +13,8 @@ import (
 // A restart, which is a KeyChange with FieldRestart, ends the key's window under each limit that has billing days, and opens one
 // that lasts until the next billing day. Other limits have the same windows for all keys, and stay as they are.
 
-// checkRestartable returns an error if a policy has a long window that a restart cannot move. The key would get a second quota when
-// that window ends.
+// checkRestartable returns an error if a policy has a long window, and no limit with billing days. The key would get a second quota
+// when that window ends.
 func (p *policyState) checkRestartable() error {
 	const longestIgnored clock.Millis = 24 * 3600 * 1000
 	isLong := func(q policy.Policy) bool {
@@ -62,16 +62,13 @@ func (ops Keys) repeatsRestart(u *recordUpdate, c *KeyChange) bool {
 // addRestart adds the restart of a resolved change to u. Unless the change or a later event has set the billing day, it makes
 // the change set the day of now.
 func (u *recordUpdate) addRestart(c *KeyChange, now clock.Millis) {
-	if c.Reference != "" {
-		u.references = append(u.references, c.Reference)
-	}
 	cadence := u.policy.billingCadence()
 	if cadence == nil {
 		return
 	}
 	u.restarts = true
 	setsDay := c.Fields&FieldBillingDay != 0 && c.Record.BillingDay != 0
-	if !setsDay && (u.after.BillingDay == 0 || !u.events.find(FieldBillingDay, "").supersedes(c.EventTime)) {
+	if !setsDay && (u.after.BillingDay == 0 || !u.events.find(FieldBillingDay, "").isLaterThan(c.EventTime)) {
 		c.Fields, c.Record.BillingDay = c.Fields|FieldBillingDay, cadence.DayOfMonth(now)
 	}
 }
@@ -122,11 +119,13 @@ func (ops Keys) recallForRestarts(updates []*recordUpdate, noWait bool) (first *
 	return first, nil
 }
 
-// applyRestart executes the restarts of u. The key must still have its earlier record, whose limit says how much of its
-// top-ups is left.
+// applyRestart executes the restarts of u. The key must still have its earlier record, whose billing day says when the
+// ended period began.
 func (ops Keys) applyRestart(u *recordUpdate) {
 	for _, p := range ops.restartedLimits(u) {
-		ops.m.ledgers.restart(p, ops.m.plainKey(p, []byte(u.key)), u.after.BillingDay)
+		k := ops.m.plainKey(p, []byte(u.key))
+		k.limit = p.limitWithRecord(k.key, &u.after, policy.Requested{}, ops.m.now)
+		ops.m.ledgers.restart(p, k)
 	}
 	for _, name := range u.references {
 		ops.m.keys.rememberReference(u.policy, referenceID{restartReference, u.key, name}, referenceOutcome{}, 0)

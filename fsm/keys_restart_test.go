@@ -87,18 +87,111 @@ func TestRepeatedRestartChangesNothing(t *testing.T) {
 	}
 }
 
-func TestLateRestartAppliesOnlyToItsPlan(t *testing.T) {
+func TestLateRestartAppliesUnlessCanceledOrRestarted(t *testing.T) {
 	j := newFreeUser(t, "")
 	j.setPlan("", j.now)
 	j.must(payment("before the cancellation", j.now-3000, "p"))
 	j.expect(j.now, "k", 5, in2027(2, 1, 0))
 
-	j.setPlan("pro", j.now)
+	j.setPlan("team", j.now)
+	j.must(payment("before the cancellation", 0, "p"))
+	j.must(payment("", j.now-3000, "p"))
+	j.expect(j.now, "k", 999_994, in2027(2, 1, 0))
+
 	j.must(payment("before the change of the plan", j.now-1000, "p"))
-	j.expect(j.now+1, "k", 99, in2027(2, 10, 0))
+	j.expect(j.now+1, "k", 999_999, in2027(2, 10, 0))
 
 	j.must(payment("before the other payment", j.now-2000, "p"))
-	j.expect(j.now, "k", 98, in2027(2, 10, 0))
+	j.expect(j.now, "k", 999_998, in2027(2, 10, 0))
+}
+
+func TestChangeOfLimitNeitherCreatesNorCostsTopUps(t *testing.T) {
+	type step = func(calendarJournal)
+	use := func(n int64) step { return func(j calendarJournal) { j.use("k", n) } }
+	plan := func(name string) step { return func(j calendarJournal) { j.setPlan(name, 0) } }
+	apply := func(c Command) step { return func(j calendarJournal) { j.must(c) } }
+	topUp, reset := apply(paymentOf("extra", 50)), apply(&AdjustKey{Policy: "p", Key: "k", Kind: Reset})
+	useAsPro := apply(incurred([]Part{{Policy: "p", Key: "k", Cost: 90, Requested: policy.Requested{Plan: "pro"}}}))
+	leaseAfterExpiry := func(j calendarJournal) {
+		j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "k", Fields: FieldLimit, Record: limitRecord(10), ExpiresIn: 1}}})
+		j.setPlan("team", 0)
+		j.now++
+		j.leaseFor("e", "p", j.leaseFor("e", "p", 0, 0, 0, 30).Window.Start, 30, 0, 0)
+	}
+	for name, c := range map[string]struct {
+		steps []step
+		left  int64
+	}{
+		"spent before an upgrade":      {[]step{topUp, use(46), plan("pro"), use(20)}, 10},
+		"spent after an upgrade":       {[]step{topUp, plan("pro"), use(106)}, 40},
+		"unspent before a downgrade":   {[]step{plan("pro"), topUp, use(90), plan("")}, 50},
+		"bought after a downgrade":     {[]step{plan("pro"), use(20), plan(""), topUp, use(5)}, 45},
+		"requests name the plan":       {[]step{topUp, useAsPro}, 50},
+		"requests have named the plan": {[]step{useAsPro, topUp}, 50},
+		"leased after an exception":    {[]step{topUp, leaseAfterExpiry}, 50},
+		"given back by a reset":        {[]step{topUp, use(46), plan("pro"), reset, use(60)}, 50},
+		"carried to a smaller plan":    {[]step{plan("team"), topUp, apply(payment("", 0, "p")), use(120)}, 30},
+	} {
+		t.Run(name, func(t *testing.T) {
+			j := newFreeUser(t, "")
+			for _, step := range c.steps {
+				step(j)
+				j.reload()
+			}
+			j.now += dayMillis
+			j.must(payment("", 0, "p"))
+			j.expect(j.now, "k", 99+c.left, in2027(2, 11, 0))
+		})
+	}
+}
+
+func TestRevocationAfterRestartsTakesOnlyWhatWasCarried(t *testing.T) {
+	j := newFreeUser(t, "")
+	j.must(paymentOf("first", 30))
+	j.must(paymentOf("second", 20))
+	j.use("k", 49)
+	for _, day := range []int{27, 28} {
+		j.now = in2027(1, day, 0)
+		j.must(payment("", 0, "p"))
+	}
+	j.must(paymentOf("new", 500))
+	j.now = in2027(2, 27, 0)
+	j.must(Recover{Generation: 1 << 40, To: j.now})
+	j.must(Reopen{All: true})
+	for i, reference := range []string{"first", "second", "new"} {
+		j.reload()
+		want := []Adjusted{{Amount: 7}, {WindowEnded: true}, {Amount: 500}}[i]
+		if got := j.must(chargebackOf(reference)).Adjusted; *got != want {
+			t.Errorf("%s: got %+v, want %+v", reference, got, want)
+		}
+	}
+	j.expect(j.now, "k", 99, in2027(2, 28, 0))
+}
+
+func TestRevocationRecallsLeases(t *testing.T) {
+	j := newFreeUser(t, "")
+	j.setPlan("team", 0)
+	j.must(paymentOf("stolen", 500))
+	j.leaseFor("e", "p", 0, 0, 0, 30)
+	if len(j.apply(chargebackOf("stolen")).Recalls) == 0 {
+		t.Error("the holder keeps its lease")
+	}
+}
+
+func TestRefundTellsRestartsOfOneDayApart(t *testing.T) {
+	j := newFreeUser(t, "")
+	var ends []clock.Millis
+	for range 3 {
+		j.now += 1000
+		j.must(payment("", 0, "p"))
+		ends = append(ends, clock.Millis(j.must(NewCheck("p", 5, "k")).Decisions[0].ResetAt))
+	}
+	for i, want := range []Adjusted{{WindowEnded: true}, {WindowEnded: true}, {Amount: 5}} {
+		if got := j.must(&AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: 5, ResetAt: ends[i]}).Adjusted; *got != want {
+			t.Errorf("period %d: got %+v, want %+v", i, got, want)
+		}
+	}
+	j.expect(ends[2], "k", 99, in2027(3, 10, 0))
 }
 
 func TestRestartKeepsUnspentTopUps(t *testing.T) {
@@ -124,8 +217,10 @@ func TestRestartCountsTheCreditsOfASilentHolder(t *testing.T) {
 		t.Fatal("the restart has not waited for the holder")
 	}
 	j.now += escrow.RecallTimeout
-	j.must(payment("pay", 0, "p"))
-	j.expect(j.now, "k", 69, in2027(2, 10, 0))
+	c := payment("pay", 0, "p")
+	c.Changes[0].Fields, c.Changes[0].Record.BillingDay = c.Changes[0].Fields|FieldBillingDay, 15
+	j.must(c)
+	j.expect(j.now, "k", 69, in2027(1, 15, 0))
 	j.leaseFor("e", "p", lease.Window.Start, 30, 0, 0)
 	j.expectPrevious("k", usedIn(in2027(1, 1, 0), j.now, 4))
 }

@@ -133,10 +133,13 @@ func (u *recordUpdate) pack() storedKeyRecord {
 
 // addChange applies a valid change to u at now, and returns the parts that it has ignored. After an error, u is invalid.
 func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (IgnoredChange, error) {
-	p, c := u.policy, requested.resolve(u.policy, now)
-	ignored := u.events.findIgnored(&c)
-	if ignored.Fields&FieldPlan != 0 && c.Record.Plan != u.after.Plan { // A late payment buys no quota of another plan.
+	p, c, digest := u.policy, requested.resolve(u.policy, now), requested.digest()
+	ignored := u.events.findIgnored(&c, digest, &u.after)
+	if ignored.Fields&FieldPlan != 0 && u.after.Plan == "" { // The payment has arrived after the cancellation.
 		ignored.Fields |= c.Fields & FieldRestart
+	}
+	if c.Reference != "" {
+		u.references = append(u.references, c.Reference)
 	}
 	ignored.removeFrom(&c)
 	if err := cmp.Or(requested.checkInstants(now), c.checkSuits(p)); err != nil {
@@ -149,10 +152,12 @@ func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (Ignore
 	if r.Plan == "" && (r.PlanExpiresAt != 0 || c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry) {
 		return ignored, fieldError("plan", "", "a plan for the expiry; to change the expiry of an exception, set the exception again")
 	}
-	if requested.IsUnset() && ignored.LatestEvent == 0 && r.hasOnlyNote() && !u.events.find(FieldNote, "").supersedes(c.EventTime) {
-		r.Note = "" // A note outlasts neither an expiry nor this change by itself; see KeyRecord.At.
+	if requested.IsUnset() && ignored.LatestEvent == 0 && r.hasOnlyNote() && !u.events.find(FieldNote, "").isLaterThan(c.EventTime) {
+		r.Note = "" // If only the note is left, the record ends, as it does after an expiry; see KeyRecord.At.
 	}
-	u.after, u.events, u.unblocks = r.At(now), u.events.withChange(p, &c, now), u.unblocks || c.Fields&FieldUnblock != 0
+	u.after, u.unblocks = r.At(now), u.unblocks || c.Fields&FieldUnblock != 0
+	c.Fields |= ignored.Fields // An ignored restart or unblock still matters for the events that arrive after it.
+	u.events = u.events.withChange(p, &c, digest, now)
 	return ignored, nil
 }
 

@@ -30,8 +30,12 @@ func (ops Keys) adjustOnce(p *policyState, c *AdjustKey) Result {
 	}
 	outcome, windowEnd := referenceOutcome{amount: escrow.Credits(c.Amount), window: c.Window}, clock.Millis(0)
 	if c.Kind == TopUp {
-		b := ops.ledgerUnder(p, c.Window, c.Key)
+		limit := ops.limitNamed(p, c.Window)
+		b := ops.m.ledgers.budgetOf(limit, []byte(c.Key))
 		outcome.ledger, windowEnd = b.id(), b.Window().End
+		if limit.Cadence.BillingDays { // A restart may carry the credits over to another month.
+			windowEnd += referenceTTL
+		}
 	} else {
 		outcome.moved, outcome.windowEnded = res.Adjusted.Amount, res.Adjusted.WindowEnded
 		for _, limit := range p.limitsOf(ops.m.policies.Get) {
@@ -67,10 +71,13 @@ func (ops Keys) revokeTopUp(p *policyState, c *AdjustKey) Result {
 		return Adjusted{Amount: x.moved, Repeated: true, WindowEnded: x.windowEnded}.asResult()
 	}
 	outcome, res := x.referenceOutcome, Adjusted{WindowEnded: true}.asResult()
-	if ops.isInCurrentWindow(p, x) {
+	if n := ops.revocableOf(p, x); n > 0 {
 		resolved := *c
-		resolved.Amount, resolved.Window = int64(x.amount), x.window
+		resolved.Amount, resolved.Window = int64(n), x.window
 		res = ops.adjustCount(p, &resolved)
+		if res.Adjusted != nil {
+			ops.m.ledgers.editBudget(ops.limitNamed(p, x.window), []byte(x.key)).noteRevocation(x.ledger, res.Adjusted.Amount)
+		}
 	}
 	if res.Adjusted != nil {
 		outcome.moved, outcome.windowEnded, outcome.revokedAt = res.Adjusted.Amount, res.Adjusted.WindowEnded, max(1, ops.m.now)
@@ -79,25 +86,25 @@ func (ops Keys) revokeTopUp(p *policyState, c *AdjustKey) Result {
 	return res
 }
 
-// ledgerUnder returns, for reading, the budget of a key under the policy p, or under its further window if window is not "". It
-// returns nil if there is no such budget, or if its window has ended.
-func (ops Keys) ledgerUnder(p *policyState, window, key string) *budget {
-	if window != "" {
-		p = ops.m.policies.Get([]byte(p.Name + policy.WindowSeparator + window))
+// limitNamed returns the policy p if window is "". Otherwise it returns that further window of p for reading, or nil.
+func (ops Keys) limitNamed(p *policyState, window string) *policyState {
+	if window == "" {
+		return p
 	}
-	if p == nil || p.deleted || !p.hasLedgers {
-		return nil
-	}
-	if b := ops.m.ledgers.budgetOf(p, []byte(key)); b != nil && ops.m.now < b.Window().End {
-		return b
-	}
-	return nil
+	return ops.m.policies.Get([]byte(p.Name + policy.WindowSeparator + window))
 }
 
-// isInCurrentWindow reports whether the key of the top-up x still counts in the ledger that the top-up was added to.
-func (ops Keys) isInCurrentWindow(p *policyState, x *storedReference) bool {
-	b := ops.ledgerUnder(p, x.window, x.key)
-	return b != nil && b.id() == x.ledger
+// revocableOf returns how many credits a revocation of the top-up x takes back. It returns 0 if the window of x has ended, and no
+// restart has carried credits over.
+func (ops Keys) revocableOf(p *policyState, x *storedReference) escrow.Credits {
+	p = ops.limitNamed(p, x.window)
+	if p == nil || p.deleted || !p.hasLedgers {
+		return 0
+	}
+	if b := ops.m.ledgers.budgetOf(p, []byte(x.key)); b != nil && ops.m.now < b.Window().End {
+		return min(x.amount, b.revocable(x.ledger))
+	}
+	return 0
 }
 
 // A TopUpStatus describes a top-up that has a reference. Its times are on the cluster clock.
@@ -151,7 +158,7 @@ func (v *View) ListTopUps(q TopUpQuery) (page []TopUpStatus, more bool, err erro
 		x := m.keys.references.Get([]byte(prefix + position.key))
 		page = append(page, TopUpStatus{
 			Key: x.key, Reference: x.name, Window: x.window, Amount: x.amount, CreatedAt: x.createdAt, RevokedAt: x.revokedAt,
-			RememberedUntil: x.expiresAt, WindowEnded: !m.Keys().isInCurrentWindow(p, x),
+			RememberedUntil: x.expiresAt, WindowEnded: m.Keys().revocableOf(p, x) == 0,
 		})
 	}
 	return page, len(positions) > q.PageSize, nil

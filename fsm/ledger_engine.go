@@ -95,21 +95,7 @@ type corrections struct {
 // storedCorrections are the fields that few budgets need.
 type storedCorrections struct {
 	corrections
-	// origin is the start of the earlier ledger whose top-ups a restart has moved to this one, or 0.
-	origin clock.Millis
-}
-
-func (b *budget) origin() clock.Millis {
-	if b.corrected == nil {
-		return 0
-	}
-	return b.corrected.origin
-}
-
-func (b *budget) setOrigin(start clock.Millis) {
-	if start != b.origin() {
-		b.corrected = &storedCorrections{b.corrections(), start}
-	}
+	topUps *topUpUse
 }
 
 func (b *budget) corrections() corrections {
@@ -122,10 +108,10 @@ func (b *budget) corrections() corrections {
 func (b *budget) setCorrections(c corrections) {
 	switch {
 	case c == b.corrections():
-	case c == corrections{} && b.origin() == 0:
+	case c == corrections{} && b.topUpUse() == nil:
 		b.corrected = nil
 	default:
-		b.corrected = &storedCorrections{c, b.origin()}
+		b.corrected = &storedCorrections{c, b.topUpUse()}
 	}
 }
 
@@ -474,7 +460,7 @@ const (
 	tagBudgetForgiven
 	tagBudgetRebases
 	tagBudgetDebtHasFleetLeases
-	tagBudgetOrigin
+	tagBudgetTopUpUse
 )
 
 func appendBudgetRecord(b []byte, key string, x *budget) []byte {
@@ -484,7 +470,10 @@ func appendBudgetRecord(b []byte, key string, x *budget) []byte {
 	b = appendNumberField(b, tagBudgetForgiven, x.adjustments().Forgiven)
 	b = appendNumberField(b, tagBudgetRebases, x.adjustments().Rebases)
 	b = appendFlagField(b, tagBudgetDebtHasFleetLeases, x.debtHasFleetLeases)
-	return appendNumberField(b, tagBudgetOrigin, x.origin())
+	if u := x.topUpUse(); u != nil {
+		b = appendTopUpUse(appendFlagField(b, tagBudgetTopUpUse, true), u)
+	}
+	return b
 }
 
 // budget decodes a budget's record in a snapshot, and returns its table key and its value.
@@ -505,7 +494,9 @@ func (l *loader) budget(r *reader) ([]byte, *budget) {
 		Rebases: uint32(r.numberField(tagBudgetRebases, math.MaxUint32)),
 	}})
 	b.debtHasFleetLeases = r.hasField(tagBudgetDebtHasFleetLeases)
-	b.setOrigin(clock.Millis(r.numberField(tagBudgetOrigin, uint64(clock.MaxInstant))))
+	if r.hasField(tagBudgetTopUpUse) {
+		b.setTopUpUse(r.topUpUse())
+	}
 	return key, b
 }
 

@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"cmp"
 	"fmt"
 	"iter"
 
@@ -13,14 +12,14 @@ import (
 // This file implements keyCounter for policies whose keys have ledgers of their own. It also has the
 // operations on leases that the engine of fair shares needs for the same purpose.
 
-// A ledgerID tells the ledgers of one key apart. It stays the same if a restart carries top-ups over. The zero value is no ledger.
+// A ledgerID tells the ledgers of one key apart. The zero value is no ledger.
 type ledgerID struct {
 	count uint32       // policyState.id
 	start clock.Millis // of the window
 }
 
 func (b *budget) id() ledgerID {
-	return ledgerID{b.policy, cmp.Or(b.origin(), max(0, b.Window().Start))}
+	return ledgerID{b.policy, max(0, b.Window().Start)}
 }
 
 // spent returns the credits that the key has spent in the budget's window. Fleet leases count as spent,
@@ -177,6 +176,9 @@ func (e *ledgerEngine) adjust(p *policyState, k *resolvedKey, c *AdjustKey, rese
 		b = e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
 	}
 	b.setCorrections(corrections{b.debt(), adjustments})
+	if p.keepsPeriods() {
+		b.noteAdjustment(from.limit, adjustments.Counted(spent))
+	}
 	b.rebase(e.sumsOf(p), &from, reserved)
 	if mutant.Active(mutant.ResetClears) && c.Kind == Reset {
 		e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &from)
@@ -210,6 +212,7 @@ func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 // updateCapacity sets the capacity of b, the budget of a key in the current window, to that of its supply.
 func (e *ledgerEngine) updateCapacity(p *policyState, k *resolvedKey, b *budget) {
 	if from := e.supplyOf(p, k, b, e.m.now); from.live {
+		e.noteLimit(p, k.key, b, from.limit)
 		e.sumsOf(p).remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
 		e.sumsOf(p).add(&b.Ledger)

@@ -58,8 +58,11 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 // was recovered.
 func (e *ledgerEngine) successorOf(old *ledgerEngine, key string, id ledgerID) ledgerID {
 	tableKey := newTableKey(id.count, key)
-	if before, kept := old.budgets.Get(tableKey), e.budgets.Get(tableKey); before != nil && kept != nil && before.id() == id {
+	switch before, kept := old.budgets.Get(tableKey), e.budgets.Get(tableKey); {
+	case kept == nil || before.revocable(id) == 0:
+		return ledgerID{}
+	case before.id() == id:
 		return kept.id()
 	}
-	return ledgerID{}
+	return id // A restart has carried the top-ups of that ledger over.
 }

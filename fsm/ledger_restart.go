@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -32,7 +33,7 @@ func (e *ledgerEngine) recallForRestart(p *policyState, key []byte, noWait bool)
 
 // A carryOver is what a restarted window passes on to the new one.
 type carryOver struct {
-	// toppedUp is the unspent part of the top-ups, which were added to a ledger with the start origin.
+	// toppedUp is the unspent part of the top-ups, which were added to ledgers that started at origin or later.
 	toppedUp escrow.Credits
 	origin   clock.Millis
 	// unreturned is the number of credits that holders may still spend, until end at the latest. They count as used in the new window.
@@ -40,22 +41,25 @@ type carryOver struct {
 	end        clock.Millis
 }
 
-// restart ends the window of a key, and opens one that lasts until the given billing day. recallForRestart must have
-// returned nil. The key needs no room, because it gets a record.
-func (e *ledgerEngine) restart(p *policyState, k *resolvedKey, billingDay int) {
+// restart ends the window of a key, and opens one that lasts until its next billing day. recallForRestart must have
+// returned nil. k has the limit of the key's new record, which the caller stores afterwards. That record guarantees room for
+// the count.
+func (e *ledgerEngine) restart(p *policyState, k *resolvedKey) {
 	now, b := e.m.now, e.editBudget(p, k.key)
 	previous, carried := e.latestPeriod(p, k.key, b, now), carryOver{}
+	w := escrow.Window{Start: now, End: p.handover.At(p.Cadence, k.limit.billingDay, now).End}
 	if b != nil && now < b.Window().End {
+		oldEnd := b.Window().End
 		previous, carried = e.endEarly(p, k, b)
+		w.End = distinctEnd(max(w.End, carried.end), oldEnd)
 	}
-	w := escrow.Window{Start: now, End: max(p.handover.At(p.Cadence, billingDay, now).End, carried.end)}
 
 	at := e.locate(p, k.key)
 	b = e.openWindow(p, at, e.m.tableKey(p.id, k.key), b, &supply{Window: w})
 	e.budgets.NoteExpiry(at, w.End)
 	b.setCorrections(corrections{carried.unreturned, escrow.Adjustments{ToppedUp: carried.toppedUp}})
 	if carried.toppedUp > 0 {
-		b.setOrigin(carried.origin)
+		b.setTopUpUse(topUpUse{highestLimit: k.limit.credits(p), carried: carried.toppedUp, origin: carried.origin})
 	}
 	e.updateCapacity(p, k, b)
 
@@ -66,18 +70,31 @@ func (e *ledgerEngine) restart(p *policyState, k *resolvedKey, billingDay int) {
 	e.m.periods.store(p, k.key, previous)
 }
 
+// distinctEnd returns the end of a restarted window, which is end unless the key's old window had that end too. A refund names the
+// window of its charge by the end, so each restart on the key's billing day postpones the end by one more ms.
+func distinctEnd(end, oldEnd clock.Millis) clock.Millis {
+	const maxPostponement = 1000
+	if oldEnd >= end && oldEnd < end+maxPostponement {
+		return oldEnd + 1
+	}
+	return end
+}
+
 // endEarly ends the current window of a key's budget b now. It returns the key's previous period, without what is carried over.
 func (e *ledgerEngine) endEarly(p *policyState, k *resolvedKey, b *budget) (storedPeriod, carryOver) {
 	now, end, a := e.m.now, b.Window().End, b.adjustments()
-	beyondLimit := max(0, a.Counted(b.spent())-k.limit.credits(p))
-	carried := carryOver{toppedUp: a.Revoke(max(0, a.ToppedUp-beyondLimit)), origin: b.id().start}
+	carried := carryOver{toppedUp: a.Revoke(b.unspentTopUps()), origin: b.id().start}
+	if u := b.topUpUse(); u != nil && u.carried > 0 {
+		carried.origin = min(carried.origin, u.origin)
+	}
 	b.setCorrections(corrections{b.debt(), a})
 	b.Shorten(now)
 
 	maySpend := func(h escrow.HolderID) bool { return b.LeaseEnd(h) == 0 || b.LeaseEnd(h) > now }
 	b.Each(func(h escrow.HolderID, totals escrow.Allotment) {
 		if totals.Unspent() > 0 && maySpend(h) {
-			carried.unreturned, carried.end = carried.unreturned+totals.Unspent(), end
+			carried.unreturned += totals.Unspent()
+			carried.end = max(carried.end, min(end, cmp.Or(b.LeaseEnd(h), end)))
 		}
 	})
 	previous := e.latestPeriod(p, k.key, b, now)

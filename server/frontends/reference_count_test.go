@@ -56,7 +56,8 @@ func (c *count) restart(now, limit int64) {
 	unspent, zone := min(c.toppedUp, c.remaining(now, limit)), time.FixedZone("", int(calendarOffset.Seconds()))
 	year, month, day := time.UnixMilli(now).In(zone).Date()
 	c.toppedUp -= unspent
-	c.openWindow(time.Date(year, month+1, day, 0, 0, 0, 0, zone).UnixMilli())
+	end := time.Date(year, month+1, day, 0, 0, 0, 0, zone).UnixMilli()
+	c.openWindow(max(end, c.windowEnd+1)) // No two windows have the same end.
 	c.toppedUp = unspent
 }
 

@@ -231,12 +231,18 @@ func (r *reference) change(c keyChange) (amount int64) {
 	return amount
 }
 
-// acceptsEvent reports whether a change with the given event time, which may be 0, applies to a part of the record.
-func (k *keyState) acceptsEvent(part string, at int64) bool {
+// acceptsEvent reports whether a change applies to a part of the record.
+func (k *keyState) acceptsEvent(part string, c keyChange) bool {
+	at := c.eventTime
 	if at == 0 {
 		k.earliestEvent[part] |= 1 // A repeat of the latest event is now too early.
 		return true
 	}
+	event := fmt.Sprint(part, at, c.action, c.record, c.window)
+	if slices.Contains(k.events, event) {
+		return false
+	}
+	k.events = append(k.events, event)
 	k.earliestEvent[part] = max(k.earliestEvent[part], at)
 	return k.earliestEvent[part] == at
 }
@@ -245,7 +251,7 @@ func (k *keyState) acceptsEvent(part string, at int64) bool {
 func (r *reference) changeRecord(id keyID, c keyChange) {
 	k := r.key(id)
 	to, isUnset := k.record, c.action == unsetAction
-	if (isUnset || c.record.plan != "") && k.acceptsEvent("plan", c.eventTime) {
+	if (isUnset || c.record.plan != "") && k.acceptsEvent("plan", c) {
 		to.plan = c.record.plan
 	}
 	for i := range id.policy.limits {
@@ -253,12 +259,12 @@ func (r *reference) changeRecord(id keyID, c keyChange) {
 		if i > 0 {
 			limit = &to.windowLimits[i]
 		}
-		if (isUnset || c.record.limit != 0 && c.window == i) && k.acceptsEvent(fmt.Sprint("limit ", i), c.eventTime) {
+		if (isUnset || c.record.limit != 0 && c.window == i) && k.acceptsEvent(fmt.Sprint("limit ", i), c) {
 			*limit = c.record.limit
 		}
 	}
 	switch {
-	case c.action == setAction || isUnset || !k.acceptsEvent("block", c.eventTime):
+	case c.action == setAction || isUnset || !k.acceptsEvent("block", c):
 	case c.action == unblockAction:
 		to.blockedUntil, k.penaltyEnd, k.penaltyRetry = 0, 0, 0
 	case c.duration > 0:

@@ -47,6 +47,8 @@ type keyState struct {
 	references map[referenceID]*referenced
 	// earliestEvent has, for each part of the record, the earliest time that an event must have to change that part.
 	earliestEvent map[string]int64
+	// events lists the events that have arrived for each part.
+	events []string
 	// The policy's blockFor blocks the key until penaltyEnd. The denial that began the block has promised that a
 	// retry at penaltyRetry succeeds, so no further block begins before then. An admission withdraws that promise,
 	// and retryWithdrawnAt is when that last happened.
