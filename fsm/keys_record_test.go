@@ -166,6 +166,23 @@ func TestOnlyUnblockSupersedesALateBlock(t *testing.T) {
 	j.expect("cy", "", 1, 1)
 }
 
+func TestOlderEventKeepsANewerNote(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	j.run(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "ann", Fields: FieldNote, Record: KeyRecord{Note: "new"}, EventTime: j.now}}})
+	j.change("ann limit 5 expires %d event %d ; ann unset event %[1]d", j.now-1, j.now-2)
+	if r := j.describe("ann").Record; r.Note != "new" {
+		t.Errorf("the record is %+v", r)
+	}
+}
+
+func TestAmbiguousExpiryIsRefused(t *testing.T) {
+	j := newKeyJournal(t, plannedWindows)
+	j.change("ann plan pro limit 25")
+	if j.tryChange("ann expires %d", j.now+1).Err == nil {
+		t.Error("an expiry that may be meant for the exception has ended the plan")
+	}
+}
+
 func TestTombstoneOutlastsRecord(t *testing.T) {
 	j := newKeyJournal(t, plannedWindows)
 	at := j.now - EventRetention

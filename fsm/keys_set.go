@@ -149,13 +149,17 @@ func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (Ignore
 		u.addRestart(&c, now)
 	}
 	r := c.applyTo(p, u.after)
-	if r.Plan == "" && (r.PlanExpiresAt != 0 || c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry) {
+	changesOnlyExpiry := c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry
+	if r.Plan == "" && r.PlanExpiresAt != 0 || changesOnlyExpiry && (r.Plan == "" || r.SetsException()) {
 		return ignored, fieldError("plan", "", "a plan for the expiry; to change the expiry of an exception, set the exception again")
 	}
-	if requested.IsUnset() && ignored.LatestEvent == 0 && r.hasOnlyNote() && !u.events.find(FieldNote, "").isLaterThan(c.EventTime) {
-		r.Note = "" // If only the note is left, the record ends, as it does after an expiry; see KeyRecord.At.
-	}
 	u.after, u.unblocks = r.At(now), u.unblocks || c.Fields&FieldUnblock != 0
+	switch { // A record ends if only its note is left, as in KeyRecord.At, unless the note is newer than the change.
+	case u.events.find(FieldNote, "").isLaterThan(c.EventTime):
+		u.after.Note = r.Note
+	case requested.IsUnset() && ignored.LatestEvent == 0 && r.hasOnlyNote():
+		u.after.Note = ""
+	}
 	c.Fields |= ignored.Fields // An ignored restart or unblock still matters for the events that arrive after it.
 	u.events = u.events.withChange(p, &c, digest, now)
 	return ignored, nil
