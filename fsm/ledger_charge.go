@@ -188,7 +188,7 @@ func (e *ledgerEngine) openBudget(x *part) (*budget, supply) {
 	case !from.live:
 		b = e.openWindow(p, x.at, key, b, &from)
 	case b.Capacity() != from.capacity:
-		e.noteLimit(p, x.key, b, from.limit)
+		b.noteLimit(from.limit)
 		e.sumsOf(p).remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
 		e.sumsOf(p).add(&b.Ledger)

@@ -8,12 +8,13 @@ import (
 
 // A ledger whose calendar window has ended becomes its key's previous period when the key opens another window, when a report
 // about the ended window arrives, or when the sweep removes the ledger. Until then, readers derive the period from the ledger.
+// A revoked ledger becomes no period: a change of the policy has forgotten its usage, which may not even be that of a calendar window.
 
 // latestPeriod returns the latest period that a key has used before now, which may have expired, or zero. b is the key's budget,
 // or nil. latestPeriod may run concurrently with itself.
 func (e *ledgerEngine) latestPeriod(p *policyState, key []byte, b *budget, now clock.Millis) storedPeriod {
 	stored := e.m.periods.find(p, key)
-	if b == nil || now < b.Window().End || !p.keepsPeriods() {
+	if b == nil || now < b.Window().End || !p.keepsPeriods() || b.maxLeaseTTL == 0 {
 		return stored
 	}
 	u := PeriodUsage{Window: b.Window(), Used: b.adjustments().Counted(b.spent()), Unreported: b.Unspent(), Adjustments: b.adjustments()}
@@ -23,9 +24,6 @@ func (e *ledgerEngine) latestPeriod(p *policyState, key []byte, b *budget, now c
 	u.Unreported += e.m.countOwnerOf(p).withheldIn(u.Window)
 	billingDay := e.m.keys.limitOf(p, key, policy.Requested{}, now).billingDay
 	x := storedPeriod{pastPeriod: p.newPastPeriod(u, billingDay, &stored.pastPeriod), ledgerStart: max(0, u.Start)}
-	if b.maxLeaseTTL == 0 { // A revoked window may belong to an earlier cadence.
-		x.Start = x.ledgerStart
-	}
 	b.Each(func(h escrow.HolderID, a escrow.Allotment) {
 		if a.Unspent() > 0 {
 			x.awaited = append(x.awaited, awaitedHolder{h, a})
@@ -38,6 +36,21 @@ func (e *ledgerEngine) latestPeriod(p *policyState, key []byte, b *budget, now c
 func (e *ledgerEngine) previousPeriod(p *policyState, key []byte, now clock.Millis) pastPeriod {
 	x := e.latestPeriod(p, key, e.budgetOf(p, key), now)
 	return x.at(now)
+}
+
+// previousWindowOf is like windowOf for the key's previous period.
+func (e *ledgerEngine) previousWindowOf(p *policyState, key []byte) clock.Millis {
+	if x := e.latestPeriod(p, key, e.budgetOf(p, key), e.m.now); e.m.now < x.keptUntil {
+		return x.ledgerStart + 1
+	}
+	return 0
+}
+
+// correctPrevious adds n, which may be negative, to the usage in a key's previous period.
+func (e *ledgerEngine) correctPrevious(p *policyState, key []byte, n escrow.Credits) {
+	x := e.latestPeriod(p, key, e.budgetOf(p, key), e.m.now)
+	x.Used = min(max(0, x.Used+n), escrow.MaxCredits)
+	e.m.periods.store(p, key, x)
 }
 
 // keepEnded stores the usage of a budget whose window has ended, before the budget is removed. p is nil for an orphan.

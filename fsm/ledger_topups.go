@@ -43,11 +43,10 @@ func (b *budget) unspentTopUps() escrow.Credits {
 	return max(0, a.ToppedUp-u.spentAt(a.Counted(b.spent())))
 }
 
-// noteLimit must be called before a key spends credits of its current budget b under the given limit.
-func (e *ledgerEngine) noteLimit(p *policyState, key []byte, b *budget, limit escrow.Credits) {
+// noteLimit must be called before the key spends credits of b under the given limit.
+func (b *budget) noteLimit(limit escrow.Credits) {
 	if u := b.topUpUse(); u != nil && limit > u.highestLimit {
-		settled := b.adjustments().Counted(b.spent() - b.stillCounted(e.m.reservations.reservedUnits(p, key, e.m.now)))
-		b.setTopUpUse(topUpUse{limit, u.spentAt(settled), u.carried, u.origin})
+		b.setTopUpUse(topUpUse{limit, u.spentAt(b.adjustments().Counted(b.spent())), u.carried, u.origin})
 	}
 }
 

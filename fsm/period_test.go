@@ -136,6 +136,42 @@ func TestPreviousPeriodsTakeNoRoomFromNewKeys(t *testing.T) {
 	j.expectPrevious("old", usedIn(in2027(1, 1, 0), in2027(2, 1, 0), 3))
 }
 
+func TestSettlementCorrectsThePreviousPeriod(t *testing.T) {
+	forMonthlyKinds(t, "", func(t *testing.T, j calendarJournal) {
+		january, february := in2027(1, 1, 0), in2027(2, 1, 0)
+		j.now = february - 1
+		high, low, expiring := reserveOne(j.journal, "p", "k", 6), reserveOne(j.journal, "p", "k", 1), reserveOne(j.journal, "p", "k", 2)
+		j.now = february
+		if got := settleOne(j.journal, high, 3).Settlement.Costs[0]; got != 3 {
+			t.Errorf("a cost of 3 was charged as %d", got)
+		}
+		j.expect(j.now, "k", 9, in2027(3, 1, 0))
+		if !j.m.reservations.mayCorrect(j.m.policies.Get([]byte("p")), []byte("k")) {
+			t.Error("the key may be delegated, and its home would report the estimates again")
+		}
+		j.reload()
+		settleOne(j.journal, low, 80)
+		settleOne(j.journal, low, 80)
+		j.now += ReservationRetention
+		settleOne(j.journal, expiring, 0)
+		j.expectPrevious("k", usedIn(january, february, 85))
+		j.expect(j.now, "k", 8, in2027(3, 1, 0))
+	})
+}
+
+func TestForgottenUsageBecomesNoPreviousPeriod(t *testing.T) {
+	for period, want := range map[string]PeriodUsage{"never": {}, "day": usedIn(in2027(1, 10, 0), in2027(1, 11, 0), 7)} {
+		j := newCalendarJournal(t, DefaultSettings(), "")
+		j.must(Policies{Put: policiesOfFile(t, "  p: {limit: 700, period: "+period+"}")})
+		j.use("k", 7)
+		j.now += dayMillis
+		j.use("k", 1)
+		j.put("")
+		j.now += oneHour
+		j.expectPrevious("k", want)
+	}
+}
+
 func TestPreviousPeriodSurvives(t *testing.T) {
 	for name, event := range map[string]func(calendarJournal){
 		"a recovery from before its end": func(j calendarJournal) {
@@ -168,14 +204,14 @@ func TestPreviousPeriodsAreBounded(t *testing.T) {
 	settings := DefaultSettings()
 	settings.MaxBudgets = 4
 	j := newCalendarJournal(t, settings, "")
-	for i := range 20 { // Each deletion ends the window of another key.
-		j.use(fmt.Sprint(i), 1)
-		j.must(Policies{Delete: []string{"p"}})
-		j.now += 1000
+	for i := range 12 { // The month of each policy ends an hour after that of the one before.
+		name := fmt.Sprint("p", i)
+		j.must(Policies{Put: policiesOfFile(t, fmt.Sprintf("  %s: {limit: 1, period: month, timezone: Etc/GMT+%d}", name, i))})
+		j.must(NewCheck(name, 1, "k"))
+		j.now = in2027(2, 1, i)
 		j.sweepAll()
-		j.put("")
 	}
-	if n := len(j.listPrevious()); n != periodsPerBudget*settings.MaxBudgets {
+	if n := j.m.periods.table.Len(); n != periodsPerBudget*settings.MaxBudgets {
 		t.Errorf("%d periods are kept with a bound of %d budgets", n, settings.MaxBudgets)
 	}
 }

@@ -11,8 +11,8 @@ import (
 )
 
 // Under a policy with windows, an estimate is charged like any other cost. A settlement gives back the
-// difference or charges the excess, but only while the same window lasts. Under a strategy without fixed
-// windows, the estimate is pending, and the real cost is charged at the settlement; see rate_pending.go.
+// difference or charges the excess, but only in the same window, which may have become the key's previous period. Under a strategy
+// without fixed windows, the estimate is pending, and the real cost is charged at the settlement; see rate_pending.go.
 
 // A countID identifies the count of one key in one window.
 type countID struct {
@@ -95,7 +95,23 @@ func (e *reservationEngine) markReserved(x *part, now clock.Millis) {
 // is not delegated.
 func (e *reservationEngine) mayCorrect(p *policyState, key []byte) bool {
 	id := e.countOf(p, key, e.m.now)
-	return e.reserved[id] != 0 || e.correctable[id] != 0
+	previous, hasPrevious := e.previousCountOf(p, key)
+	return e.reserved[id] != 0 || e.correctable[id] != 0 || hasPrevious && e.reserved[previous] != 0
+}
+
+// previousCountOf returns the count that has become a key's previous period, if the key has one.
+func (e *reservationEngine) previousCountOf(p *policyState, key []byte) (countID, bool) {
+	window := e.m.ledgers.previousWindowOf(p, key)
+	return countID{table: string(p.sketchID()), key: string(key), window: window}, window != 0
+}
+
+// isInPreviousPeriod reports whether the estimate of a hold counts in its key's previous period. p is the policy of the hold, or nil.
+func (e *reservationEngine) isInPreviousPeriod(p *policyState, h *hold) bool {
+	if p == nil || p.deleted || !h.refundable {
+		return false
+	}
+	previous, hasPrevious := e.previousCountOf(p, []byte(h.count.key))
+	return hasPrevious && previous == h.count
 }
 
 // hasCount reports whether the count of a hold still exists. It is gone once its window has ended or its policy has begun to count
@@ -159,6 +175,9 @@ func (e *reservationEngine) settleHolds(r *reservation, holds []hold, costs []in
 		switch {
 		case !r.hasExpired && e.hasCount(p, h):
 			charged = e.settleHold(p, h, estimate, cost, at)
+		case !r.hasExpired && e.isInPreviousPeriod(p, h):
+			charged = cost
+			e.m.ledgers.correctPrevious(p, []byte(h.count.key), cost-estimate)
 		case r.hasExpired && e.outlastsExpiry(p, h):
 			charged = e.settleExpiredHold(p, h, estimate, cost)
 		default:

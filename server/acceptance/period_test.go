@@ -76,6 +76,17 @@ func TestPreviousPeriodOfLeasedKeysIsExact(t *testing.T) {
 	})
 }
 
+// An edge with an explicit batch keeps its credits while it is idle, and asks for none of the next window.
+func TestIdleEdgeCompletesThePreviousPeriod(t *testing.T) {
+	runBeforeEndOfMonth(t, "limit: 10000000, period: month", func(t *testing.T, c *servertest.Cluster) {
+		e := c.NewEdge()
+		must(t, e.Limiter("month").SetBatch(edge.Batch{Size: 100}))
+		admit(t, []client{limiterClient(e)}, "ann", 7, time.Second)
+		time.Sleep(time.Until(endOfJanuary) + 5*time.Second)
+		expectBill(t, e.Keys(), map[string]int64{"ann": 7})
+	})
+}
+
 func TestPreviousPeriodOfDelegatedKeysIsExact(t *testing.T) {
 	for _, isCut := range []bool{false, true} {
 		t.Run(fmt.Sprint("cut=", isCut), func(t *testing.T) {

@@ -21,7 +21,8 @@ type count struct {
 	// These fields describe the current window of a limit with fixed windows.
 	windowEnd, used, toppedUp, forgiven int64
 	// previous is what counted in the last calendar window. No test lasts long enough for it to be forgotten.
-	previous periodUsage
+	previous    periodUsage
+	previousEnd int64
 
 	// state is the usage under a limit without fixed windows.
 	state strategy.State
@@ -47,6 +48,7 @@ func (c *count) openWindow(end int64) {
 	next := count{spec: c.spec, windowEnd: end}
 	if c.spec.kind == dailyQuota || c.spec.kind == monthlyQuota {
 		next.previous = cmp.Or(periodUsage{c.used + c.reserved, c.toppedUp, c.forgiven}, c.previous)
+		next.previousEnd = c.windowEnd
 	}
 	*c = next
 }

@@ -78,8 +78,16 @@ func (r *reference) correctableHolds(v *reservation, i int) []hold {
 func (r *reference) correct(v *reservation, costs []int64) []int64 {
 	charged := make([]int64, len(costs))
 	for i, p := range v.parts {
-		holds := r.correctableHolds(v, i)
+		holds, isInPrevious := r.correctableHolds(v, i), false
+		for _, h := range v.holds[i] {
+			if v.atExpiry == nil && p.estimate && h.windowEnd != 0 && h.windowEnd == h.count.previousEnd {
+				h.count.previous.Used += costs[i] - p.cost
+				isInPrevious = true
+			}
+		}
 		switch {
+		case isInPrevious:
+			charged[i] = costs[i]
 		case len(holds) > 0 || len(v.holds[i]) == 0:
 		case v.atExpiry != nil:
 			charged[i] = v.atExpiry[i]
@@ -223,7 +231,11 @@ func (r *reference) change(c keyChange) (amount int64) {
 		k.penaltyEnd, k.penaltyRetry, c.amount = 0, 0, unlimited
 		fallthrough
 	case refundAction:
-		for _, count := range k.counts {
+		counts := k.counts
+		if c.policy.isBalance() {
+			counts = counts[:1]
+		}
+		for _, count := range counts {
 			limit, _ := r.limitOf(c.subject, count.spec)
 			amount = max(amount, count.refund(r.now(c.policy), limit, c.amount))
 		}
