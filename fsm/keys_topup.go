@@ -18,7 +18,7 @@ func (ops Keys) adjustOnce(p *policyState, c *AdjustKey) Result {
 	if c.Kind == Refund {
 		id.kind = refundReference
 	}
-	if x := ops.m.keys.findReference(p, id); x != nil {
+	if _, x := ops.findReferenceOfCount(p, id); x != nil {
 		return x.repeat(c)
 	}
 	if err := ops.m.keys.checkReferenceRoom(p, id.kind, 1, 0); err != nil {
@@ -46,6 +46,20 @@ func (ops Keys) adjustOnce(p *policyState, c *AdjustKey) Result {
 	return res
 }
 
+// findReferenceOfCount returns a reference of p or of another policy that shares its count, and the name of that policy. x is nil
+// if none of them remembers the reference.
+func (ops Keys) findReferenceOfCount(p *policyState, id referenceID) (owner string, x *storedReference) {
+	if x := ops.m.keys.findReference(p, id); x != nil {
+		return p.Name, x
+	}
+	for other := range ops.m.otherMembers(p) {
+		if x := ops.m.keys.findReference(other, id); x != nil && x.window == "" {
+			return other.Name, x
+		}
+	}
+	return "", nil
+}
+
 // repeat returns the result of c, a top-up or a refund that has the reference x.
 func (x *storedReference) repeat(c *AdjustKey) Result {
 	switch {
@@ -62,7 +76,7 @@ func (x *storedReference) repeat(c *AdjustKey) Result {
 // revokeTopUp executes an AdjustKey of the kind RevokeTopUp under the policy p.
 func (ops Keys) revokeTopUp(p *policyState, c *AdjustKey) Result {
 	id := referenceID{topUpReference, c.Key, c.Reference}
-	x := ops.m.keys.findReference(p, id)
+	owner, x := ops.findReferenceOfCount(p, id)
 	switch {
 	case x == nil:
 		return Result{Err: fmt.Errorf("%w: key %q of policy %q has no top-up with the reference %q, or the cluster no longer remembers it",
@@ -81,7 +95,7 @@ func (ops Keys) revokeTopUp(p *policyState, c *AdjustKey) Result {
 	}
 	if res.Adjusted != nil {
 		outcome.moved, outcome.windowEnded, outcome.revokedAt = res.Adjusted.Amount, res.Adjusted.WindowEnded, max(1, ops.m.now)
-		ops.m.keys.rememberReference(p, id, outcome, 0)
+		ops.m.keys.rememberReference(ops.m.policies.Edit([]byte(owner)), id, outcome, 0)
 	}
 	return res
 }

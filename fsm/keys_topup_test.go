@@ -118,6 +118,30 @@ func TestRevokedTopUpLeavesDebt(t *testing.T) {
 	}
 }
 
+func TestPoliciesWithOneCountShareReferences(t *testing.T) {
+	j := newChangeJournal(t, perMonth)
+	j.must(paymentOf("once", 500))
+	j.must(Policies{Put: policiesOfFile(t, "  p: {"+perMonth+", counter: p}\n  q: {"+perMonth+", counter: p}")})
+	payment, chargeback := paymentOf("once", 500), chargebackOf("once")
+	payment.Policy, chargeback.Policy = "q", "q"
+	j.wantAdjusted(payment, Adjusted{Amount: 500, Repeated: true})
+	j.wantAdjusted(chargeback, Adjusted{Amount: 500})
+	j.wantAdjusted(chargebackOf("once"), Adjusted{Amount: 500, Repeated: true})
+	j.wantLeft("k", 1000)
+}
+
+func TestRefundOfABalanceLeavesALaterDayAlone(t *testing.T) {
+	j := newChangeJournal(t, "limit: 40, period: never, windows: {day: {limit: 50, period: day}}")
+	charged := j.must(NewCheck("p", 40, "k")).Decisions[0]
+	j.pass(dayMillis)
+	j.must(paymentOf("more", 50))
+	j.spend("k", 50)
+	j.wantAdjusted(refundOf("", 40, charged.ResetAt), Adjusted{Amount: 40})
+	j.wantLeft("k", 0)
+	j.pass(dayMillis)
+	j.wantLeft("k", 40)
+}
+
 func TestRevocationTakesNothingFromAnotherCount(t *testing.T) {
 	for name, end := range map[string]func(changeJournal){
 		"next window":    func(j changeJournal) { j.pass(dayMillis) },
