@@ -130,6 +130,7 @@ func (c change) request(policies []string, idempotencyKey string) proto.Message 
 	case "topup":
 		return &tkcoordv1.TopUpKeyRequest{
 			Policy: c.Policy, Window: c.Window, Key: c.Key, Shortened: true, Amount: c.Amount, IdempotencyKey: idempotencyKey,
+			Reference: topUpReference(idempotencyKey),
 		}
 	case "reset":
 		return &tkcoordv1.ResetKeyRequest{Policy: c.Policy, Key: c.Key, Shortened: true, IdempotencyKey: idempotencyKey}
@@ -139,6 +140,9 @@ func (c change) request(policies []string, idempotencyKey string) proto.Message 
 		Record: &tkcoordv1.KeyRecord{Plan: c.Plan}, UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"plan"}},
 	}}}
 }
+
+// topUpReference returns the reference by which the top-up of a confirmation can be listed and revoked.
+func topUpReference(confirmation string) string { return "console-" + confirmation }
 
 type changePage struct {
 	change
@@ -151,6 +155,9 @@ type changePage struct {
 	// Expired is true if the user has submitted an earlier page too late.
 	Expired bool
 }
+
+// Reference returns the reference that a top-up gets.
+func (p changePage) Reference() string { return topUpReference(p.Confirmation) }
 
 func showChange(v *visit) {
 	c, f := v.parseChange()

@@ -94,7 +94,11 @@ func TestCustomerWithSubscription(t *testing.T) {
 		ops := b.as("operator")
 		ops.get(customerAnn+"&policy=credits").want(200, "Prepaid balance 42 after spending 8", "!Reset usage")
 		reports := ops.get(customerAnn).want(200, "Exception limit 30 Plan pro", "daily Limit reached", "!tkcoord key", "!--window")
-		reports.submit("topup", url.Values{"amount": {"2"}, "window": {"daily"}}).confirm().want(200, "daily Allowed 7 2")
+		topUp := reports.submit("topup", url.Values{"amount": {"2"}, "window": {"daily"}})
+		topUp.confirm().want(200, "daily Allowed 7 2")
+		b.api(1, "/v1/keys/revoke", `{"policy": "reports", "key": "ann", "reference": "`+topUp.find(`<code>(console-[^<]+)`)+`"}`)
+		ops.get(customerAnn).want(200, "reports Limit reached window daily")
+		ops.get("/console/key?key=bob").want(200, "credits Not in use")
 
 		b.api(4, "/v1/check", `{"policy": "exports", "key": "ann"}`)
 		time.Sleep(time.Second)
