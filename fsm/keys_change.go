@@ -48,7 +48,7 @@ const (
 	FieldWindows
 	// FieldOtherWindows removes the exceptions of all other windows.
 	FieldOtherWindows
-	// FieldPlanExpiry changes PlanExpiresAt of the plan that the key has. It is refused if the key also has an exception,
+	// FieldPlanExpiry changes PlanExpiresAt of the plan that the key has. An expiry is refused if the key also has an exception,
 	// which the caller may have meant.
 	FieldPlanExpiry
 	// FieldUnblock lifts the key's block and the block of policy.Policy.BlockFor, before FieldBlock applies.

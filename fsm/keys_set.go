@@ -150,7 +150,7 @@ func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (Ignore
 	}
 	r := c.applyTo(p, u.after)
 	changesOnlyExpiry := c.Fields&(FieldPlan|FieldPlanExpiry) == FieldPlanExpiry
-	if r.Plan == "" && r.PlanExpiresAt != 0 || changesOnlyExpiry && (r.Plan == "" || r.SetsException()) {
+	if r.Plan == "" && r.PlanExpiresAt != 0 || changesOnlyExpiry && (r.Plan == "" || r.PlanExpiresAt != 0 && r.SetsException()) {
 		return ignored, fieldError("plan", "", "a plan for the expiry; to change the expiry of an exception, set the exception again")
 	}
 	u.after, u.unblocks = r.At(now), u.unblocks || c.Fields&FieldUnblock != 0
