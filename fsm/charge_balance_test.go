@@ -95,7 +95,8 @@ func TestRuleForABalanceSaysWhenItCharges(t *testing.T) {
 	for _, choice := range []string{"", ", prepaid: true", ", postpaid: true"} {
 		for _, isRuleFirst := range []bool{false, true} {
 			j := newChangeJournal(t, perMonth)
-			first, second := j.command(balance), Policies{Put: parsePolicyFile(t, "version: 2\ndomains: {shop: {user: {policy: p"+choice+"}}}")}
+			rules := parsePolicyFile(t, "version: 2\ndomains: {shop: {user: {policy: p"+choice+"}}}")
+			first, second := j.command(balance), Policies{Put: rules}
 			if isRuleFirst {
 				first, second = second, first
 			}

@@ -49,18 +49,12 @@ func (p *policyState) hasCounter() bool {
 // checkCountsKeys returns an error unless the named policy, p, exists, counts keys, and belongs to this
 // cluster. p is nil if no policy has the name.
 func checkCountsKeys(p *policyState, name string) error {
-	if p != nil && !p.deleted && p.WindowOf != "" {
-		const want = "the policy %q, which covers all of its windows; give %q as the window of a limit or a top-up"
-		return fieldError("policy", name, want, p.WindowOf, p.windowName())
-	}
-	return checkLimitCountsKeys(p, name)
-}
-
-// checkLimitCountsKeys is like checkCountsKeys, but also accepts the derived policy of a window.
-func checkLimitCountsKeys(p *policyState, name string) error {
 	switch {
 	case p == nil || p.deleted:
 		return unknownPolicy([]byte(name))
+	case p.WindowOf != "":
+		const want = "the policy %q, which covers all of its windows; give %q as the window of a limit or a top-up"
+		return fieldError("policy", name, want, p.WindowOf, p.windowName())
 	case !p.CountsKeys():
 		return fmt.Errorf("policy: %q does not count keys separately, so operations on one key are %w", name, ErrUnsupported)
 	case p.inherited:

@@ -125,15 +125,7 @@ func (m *Machine) Keys() Keys { return Keys{m} }
 // inherited the policy and is not the key's home.
 func (ops Keys) Describe(policyName, key string, requested policy.Requested, now clock.Millis) (KeyStatus, error) {
 	p := ops.m.policies.Get([]byte(policyName))
-	if err := checkCountsKeys(p, policyName); err != nil && !errors.Is(err, ErrForward) {
-		return KeyStatus{}, err
-	}
-	return ops.describe(p, key, requested, now)
-}
-
-// describe implements Describe for a policy, or for the derived policy of a window.
-func (ops Keys) describe(p *policyState, key string, requested policy.Requested, now clock.Millis) (KeyStatus, error) {
-	err := cmp.Or(checkLimitCountsKeys(p, p.Name), checkKey("key", key))
+	err := cmp.Or(checkCountsKeys(p, policyName), checkKey("key", key))
 	now = max(now, ops.m.now)
 	if errors.Is(err, ErrForward) && p.checkRequested(requested) == nil {
 		if at, isHeld := ops.m.timeOfKey(p, []byte(key), now); isHeld {

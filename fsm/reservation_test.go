@@ -258,11 +258,11 @@ func (x *reservationModel) reset() {
 
 func (x *reservationModel) compareCounts() {
 	for _, name := range append(slices.Clone(modelPolicyNames), "several@year") {
-		s, err := x.m.Keys().describe(x.m.policies.Get([]byte(name)), "k", policy.Requested{}, x.now)
+		s := x.m.Keys().statusOf(x.m.policies.Get([]byte(name)), []byte("k"), policy.Requested{}, x.now)
 		want := *x.countOf(name)
 		// A strategy may cap its debt.
-		if err != nil || int64(s.Reserved) != want.reserved || min(int64(s.Used), modelLimit) != min(want.used, modelLimit) {
-			x.t.Fatalf("%s: used %d and reserved %d (%v), want %+v", name, s.Used, s.Reserved, err, want)
+		if int64(s.Reserved) != want.reserved || min(int64(s.Used), modelLimit) != min(want.used, modelLimit) {
+			x.t.Fatalf("%s: used %d and reserved %d, want %+v", name, s.Used, s.Reserved, want)
 		}
 	}
 	if err := x.m.CheckConsistency(); err != nil {
@@ -673,7 +673,8 @@ func TestListOfAKeysReservations(t *testing.T) {
 	want := reserveOne(j.journal, "sharing", "k", 3).Reservation.ID
 	v := j.m.Freeze()
 	defer v.Release()
-	if page, _, err := v.ListReservations(ReservationQuery{Policy: "p", Key: new("k"), PageSize: 10}); len(page) != 1 || page[0].ID != want {
+	page, _, err := v.ListReservations(ReservationQuery{Policy: "p", Key: new("k"), PageSize: 10})
+	if len(page) != 1 || page[0].ID != want {
 		t.Errorf("got %+v, %v; want only %s", page, err, want)
 	}
 }

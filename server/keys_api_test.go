@@ -536,7 +536,10 @@ func TestRepeatedDenialBeginsNoBlock(t *testing.T) {
 			pause time.Duration
 			cost  int64
 			want  throttlekitv1.Reason
-		}{{cost: 5}, {0, 0, 8, blocked}, {0, 6 * time.Second, 8, limit}, {node: 1, cost: 1}, {0, 0, 8, limit}, {0, time.Second, 8, blocked}} {
+		}{
+			{cost: 5}, {0, 0, 8, blocked}, {0, 6 * time.Second, 8, limit},
+			{node: 1, cost: 1}, {0, 0, 8, limit}, {0, time.Second, 8, blocked},
+		} {
 			time.Sleep(step.pause)
 			client := throttlekitv1.NewRateLimiterClient(cluster.Nodes[step.node].Conn())
 			res, err := client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "k", Cost: step.cost})
