@@ -131,23 +131,33 @@ func (k *Keys) LookUp(ctx context.Context, key string) (statuses []KeyStatus, un
 // List iterates over the keys of a policy that q selects, and fetches them in pages. An error ends the
 // iteration. The statuses have no Holders and no Explanation.
 func (k *Keys) List(ctx context.Context, policy string, q KeyQuery) iter.Seq2[KeyStatus, error] {
-	return func(yield func(KeyStatus, error) bool) {
-		req := &tkcoordv1.ListKeysRequest{Policy: policy, Prefix: q.Prefix, Plan: q.Plan, Selection: tkcoordv1.KeySelection(q.Select)}
-		for {
-			res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ListKeys)
+	return iteratePages(keyStatusFromProto, func(token string) ([]*tkcoordv1.KeyStatus, string, error) {
+		req := &tkcoordv1.ListKeysRequest{
+			Policy: policy, Prefix: q.Prefix, Plan: q.Plan, Selection: tkcoordv1.KeySelection(q.Select), PageToken: token,
+		}
+		res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ListKeys)
+		return res.GetKeys(), res.GetNextPageToken(), err
+	})
+}
+
+// iteratePages yields the converted elements of all pages of a list, until fetch fails or returns no token for a next page.
+func iteratePages[W, T any](convert func(W) T, fetch func(token string) (page []W, next string, err error)) iter.Seq2[T, error] {
+	return func(yield func(T, error) bool) {
+		for token := ""; ; {
+			page, next, err := fetch(token)
 			if err != nil {
-				yield(KeyStatus{}, err)
+				yield(*new(T), err)
 				return
 			}
-			for _, s := range res.Keys {
-				if !yield(keyStatusFromProto(s), nil) {
+			for _, w := range page {
+				if !yield(convert(w), nil) {
 					return
 				}
 			}
-			if res.NextPageToken == "" {
+			if next == "" {
 				return
 			}
-			req.PageToken = res.NextPageToken
+			token = next
 		}
 	}
 }

@@ -39,7 +39,8 @@ type RefundOptions struct {
 	// Reference is like [TopUpOptions.Reference]. Refunds and top-ups do not share their references.
 	Reference string
 	// ResetAt is the [Decision.ResetAt] of the charge under this policy. The refund then goes into no window that began
-	// after the charge. The zero time, and the ResetAt of a decision that knows no window, select the current windows.
+	// after the charge. The zero time, and the ResetAt of a decision that knows no window, select the current windows,
+	// or only the balance under a prepaid balance.
 	ResetAt time.Time
 }
 
@@ -114,26 +115,15 @@ type TopUpQuery struct{ Key, Reference string }
 // TopUps iterates over the remembered top-ups of a policy that q selects, sorted by key and reference, and fetches them in pages.
 // An error ends the iteration.
 func (k *Keys) TopUps(ctx context.Context, policy string, q TopUpQuery) iter.Seq2[TopUp, error] {
-	return func(yield func(TopUp, error) bool) {
-		req := &tkcoordv1.ListTopUpsRequest{Policy: policy, Reference: q.Reference}
+	return iteratePages(topUpFromProto, func(token string) ([]*tkcoordv1.TopUp, string, error) {
+		req := &tkcoordv1.ListTopUpsRequest{Policy: policy, Reference: q.Reference, PageToken: token}
 		if q.Key != "" {
 			key, shortened := k.sentKey(q.Key)
 			req.Key, req.Shortened = &key, shortened
 		}
-		for more := true; more; more = req.PageToken != "" {
-			res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ListTopUps)
-			if err != nil {
-				yield(TopUp{}, err)
-				return
-			}
-			for _, t := range res.TopUps {
-				if !yield(topUpFromProto(t), nil) {
-					return
-				}
-			}
-			req.PageToken = res.NextPageToken
-		}
-	}
+		res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ListTopUps)
+		return res.GetTopUps(), res.GetNextPageToken(), err
+	})
 }
 
 func topUpFromProto(t *tkcoordv1.TopUp) TopUp {

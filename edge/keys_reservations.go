@@ -41,25 +41,11 @@ func (k *Keys) ReservationsOf(ctx context.Context, policy, key string) iter.Seq2
 }
 
 func (k *Keys) listReservations(ctx context.Context, policy string, key *string, shortened bool) iter.Seq2[ReservationStatus, error] {
-	return func(yield func(ReservationStatus, error) bool) {
-		req := &tkcoordv1.ListReservationsRequest{Policy: policy, Key: key, Shortened: shortened}
-		for {
-			res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ListReservations)
-			if err != nil {
-				yield(ReservationStatus{}, err)
-				return
-			}
-			for _, r := range res.Reservations {
-				if !yield(reservationStatusFromProto(r), nil) {
-					return
-				}
-			}
-			if res.NextPageToken == "" {
-				return
-			}
-			req.PageToken = res.NextPageToken
-		}
-	}
+	return iteratePages(reservationStatusFromProto, func(token string) ([]*tkcoordv1.ReservationStatus, string, error) {
+		req := &tkcoordv1.ListReservationsRequest{Policy: policy, Key: key, Shortened: shortened, PageToken: token}
+		res, err := callKeys(ctx, k, policy, req, tkcoordv1.KeysClient.ListReservations)
+		return res.GetReservations(), res.GetNextPageToken(), err
+	})
 }
 
 func reservationStatusFromProto(r *tkcoordv1.ReservationStatus) ReservationStatus {

@@ -86,7 +86,7 @@ type KeyChange struct {
 type KeysChanged struct {
 	// Changed is the number of records that are different than before.
 	Changed int
-	// Ignored lists the changes that later events have superseded, wholly or in part.
+	// Ignored lists the changes that repeat an event, or that later events have superseded, wholly or in part.
 	Ignored []IgnoredChange
 }
 

@@ -1,10 +1,7 @@
 package fsm
 
 import (
-	"strings"
-
 	"github.com/tkcoord/tkcoord/clock"
-	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
 
@@ -54,7 +51,7 @@ func (c *charging) joinWindows(countsRefusals bool) {
 				owner.balance = x.balance
 			}
 			if !x.Allowed && !x.isBlocked() {
-				x.Window = x.policy.Name[strings.LastIndex(x.policy.Name, policy.WindowSeparator)+1:]
+				x.Window = x.policy.windowName()
 			}
 			owner.Decision = joinDecisions(owner.Decision, x.Decision)
 			owner.exceeded, owner.isTooLarge = owner.exceeded || x.exceeded, owner.isTooLarge || x.isTooLarge

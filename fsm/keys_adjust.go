@@ -14,7 +14,7 @@ import (
 // applies to the current window only; see escrow.Adjustments.
 //
 // A reset or a refund also applies to each of the policy's further windows (policy.Windows), and a
-// reset lifts the block of policy.Policy.BlockFor.
+// reset lifts the block of policy.Policy.BlockFor. Under a prepaid balance, a refund needs ResetAt for the further windows.
 //
 // A reset or a refund must know what the key has used. If holders have credits that they may have spent
 // without reporting it yet, the command recalls them, changes no count, and sets Result.Wait. So it does for a delegated key.

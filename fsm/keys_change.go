@@ -21,7 +21,8 @@ type KeyChange struct {
 	// Unlike an instant that a node computes, they are the same in a retry.
 	BlockFor, ExpiresIn clock.Millis
 	// EventTime is when the cause of the change happened, in Unix ms on the caller's clock, or 0. The change is ignored
-	// for each part that an event with a later time has set or removed. A change without an event time always applies.
+	// for each part that an event with a later time has set or removed, and if it is a repeat. A change without
+	// an event time always applies.
 	EventTime clock.Millis
 	// Reference is the caller's name for a change with FieldRestart, or "". Such a change is ignored as a whole if an earlier
 	// restart of the key had its Reference or its EventTime.

@@ -102,7 +102,8 @@ func (e *reservationEngine) store(c *ReservationTerms, requested []requestedPart
 
 // Settle is the command that ends a reservation with the real costs of its request. A cost below
 // its estimate gives the difference back. A cost above it is charged in full, even beyond the
-// limit. Under a policy with windows, both apply only while the window of the reservation lasts.
+// limit. Under a policy with windows, both apply only while the window of the reservation lasts, or is
+// its key's previous period.
 //
 // After the expiry, the first Settle corrects only the counts with windows, and does not give back what
 // resets and refunds may have given back since.

@@ -114,7 +114,7 @@ type KeysChanged struct {
 	Status       *KeyStatus `json:"status,omitempty" doc:"The key just after the change, if the request changes only one key."`
 	PendingHomes []string   `json:"pending_homes,omitempty" doc:"The home regions where the change applies only when their links return."`
 
-	Ignored []IgnoredChange `json:"ignored,omitempty" doc:"The changes that later events have superseded, wholly or in part."`
+	Ignored []IgnoredChange `json:"ignored,omitempty" doc:"The repeated events, and those that later ones supersede in any part."`
 }
 
 // An IgnoredChange names the parts of a change that were ignored because of its event time.

@@ -265,7 +265,7 @@ func (s *keySession) importBatches(batches []importBatch, dryRun bool) error {
 	case dryRun:
 		return s.print("checked %s, and imported none\n", pluralize(records, "record"))
 	case ignored > 0:
-		return s.print("imported %s, %d changed, %d with fields that later events have superseded\n",
+		return s.print("imported %s, %d changed, %d with repeated or superseded events\n",
 			pluralize(records, "record"), changed, ignored)
 	}
 	return s.print("imported %s, %d changed\n", pluralize(records, "record"), changed)
