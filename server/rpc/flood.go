@@ -210,7 +210,7 @@ func (s *screening) finish() {
 func (d *dispatcher) executeWrites(ctx context.Context, linger time.Duration, policies *catalogSnapshot, writes []*call) {
 	arrivedAt := d.node.ClusterTime()
 	writes, waiting := d.screenWaiting(writes, arrivedAt)
-	defer d.waitQueues.recordResults(waiting)
+	defer d.recordWaiting(waiting)
 	for holds, now := 0, arrivedAt; ; holds, now = holds+1, d.node.ClusterTime() {
 		s := d.screen(writes, policies, now, holds)
 		var barrier chan error

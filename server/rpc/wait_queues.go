@@ -49,6 +49,8 @@ type waitQueue struct {
 	roundTrip clock.Millis
 	// dueAt is when the queue's next request is expected, on the cluster clock.
 	dueAt clock.Millis
+	// postponedIn is the end of the latest window in which the queue was postponed.
+	postponedIn int64
 }
 
 func (q *waitQueue) isGone(now clock.Millis) bool { return now > q.dueAt+q.roundTrip+queueGrace }
@@ -60,6 +62,17 @@ func (q *waitQueue) demandUntil(end clock.Millis) int64 {
 	}
 	rounds := 1 + (end-q.dueAt)/(q.roundTrip+queueGrace)
 	return int64(min(float64(q.cost)*float64(rounds), strategy.MaxCost))
+}
+
+// postponeOnce turns x into a postponement if it is a denial by the limit, and the queue was not postponed in that window yet. Only
+// a postponement makes an edge stop leasing. An edge that takes all its units from leases would otherwise never get one.
+func (q *waitQueue) postponeOnce(x *strategy.Decision) {
+	if !x.Allowed && x.Reason == strategy.ReasonLimit && q.postponedIn != x.ResetAt {
+		x.Reason, x.RetryAfter = strategy.ReasonReserved, min(x.RetryAfter, int64(queueGrace/4))
+	}
+	if x.Reason == strategy.ReasonReserved {
+		q.postponedIn = x.ResetAt
+	}
 }
 
 // screenWaiting denies those of the writes that must leave the free units to other queues at now, on the
@@ -140,17 +153,20 @@ func (t *waitQueueTable) find(c *call, now clock.Millis) (key awaitedKey, queues
 	return key, queues, slices.IndexFunc(queues, func(q waitQueue) bool { return q.sequence == string(c.batch.SequenceId) })
 }
 
-// recordResults takes note of the results of calls that belong to queues.
-func (t *waitQueueTable) recordResults(calls []*call) {
+// recordWaiting takes note of the results of calls that belong to queues.
+func (d *dispatcher) recordWaiting(calls []*call) {
 	for _, c := range calls {
 		if c.err == nil && len(c.charged.Decisions) == 1 && c.wait == nil {
-			t.recordDecision(c, &c.charged.Decisions[0], c.clock)
+			p, x := d.catalog.find(c.policy()), &c.charged.Decisions[0]
+			d.waitQueues.recordDecision(c, x, p != nil && p.HasFixedWindows() && x.Limit > escrow.FloorRequests)
 		}
 	}
 }
 
-// recordDecision takes note of x, the decision on c at now. A queue is recorded from its first denial on.
-func (t *waitQueueTable) recordDecision(c *call, x *strategy.Decision, now clock.Millis) {
+// recordDecision takes note of x, the decision on c. A queue is recorded from its first denial on. hasLeasedWindows is true if the key
+// has fixed windows and a limit that edges may lease.
+func (t *waitQueueTable) recordDecision(c *call, x *strategy.Decision, hasLeasedWindows bool) {
+	now := c.clock
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.sweep(now)
@@ -166,6 +182,9 @@ func (t *waitQueueTable) recordDecision(c *call, x *strategy.Decision, now clock
 	}
 	if own >= 0 {
 		q := &queues[own]
+		if hasLeasedWindows && len(queues) > 1 {
+			q.postponeOnce(x)
+		}
 		q.deficit, lead = max(0, q.deficit-lead), max(0, lead-q.deficit)
 		q.cost, q.roundTrip = max(1, c.waitQueue.Cost), min(clock.Millis(c.waitQueue.RoundTripMs), maxQueueRoundTrip)
 		q.dueAt = now + max(min(clock.Millis(x.RetryAfter), escrow.MaxWaitPause), q.roundTrip)
