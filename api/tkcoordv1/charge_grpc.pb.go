@@ -60,7 +60,8 @@ type ChargesClient interface {
 	Charge(ctx context.Context, in *ChargeRequest, opts ...grpc.CallOption) (*ChargeResponse, error)
 	// Settle ends a reservation with the real costs. A cost below its estimate gives the difference
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
-	// windows, both apply only while the window of the reservation lasts. They also apply after the
+	// windows, both apply only while the window of the reservation lasts, or is the previous
+	// calendar period of its key. While that window lasts, they also apply after the
 	// reservation has expired, but only under fixed windows. Settle may be repeated with the same
 	// costs. It fails with these codes, and has then changed nothing:
 	//
@@ -136,7 +137,8 @@ type ChargesServer interface {
 	Charge(context.Context, *ChargeRequest) (*ChargeResponse, error)
 	// Settle ends a reservation with the real costs. A cost below its estimate gives the difference
 	// back, and a cost above it is charged in full, even beyond the limit. Under a policy with fixed
-	// windows, both apply only while the window of the reservation lasts. They also apply after the
+	// windows, both apply only while the window of the reservation lasts, or is the previous
+	// calendar period of its key. While that window lasts, they also apply after the
 	// reservation has expired, but only under fixed windows. Settle may be repeated with the same
 	// costs. It fails with these codes, and has then changed nothing:
 	//
