@@ -108,6 +108,12 @@ var documentedDifferences = []*exception{
 		avoidsChange: func(w *world, x keyChange) bool {
 			return (x.action == setAction || x.action == unsetAction) && w.mixesRates(x.subject)
 		},
+		// The root shows the latest report as refilled at the rate of the view's plan, which may also be a higher usage.
+		excuses: func(m *mismatch) bool {
+			reversed := *m
+			reversed.got, reversed.want, reversed.gotFields, reversed.wantFields = m.want, m.got, m.wantFields, m.gotFields
+			return m.mixesRates && m.lacksHomeUsage && reversed.followsFromLowerUsage()
+		},
 	},
 }
 

@@ -231,7 +231,9 @@ func (w *world) change(c call, x keyChange) fields {
 // observeKey returns the observation of an operation that shows a key.
 func (w *world) observeKey(via *frontEnd, operation string, s subject) observation {
 	home := w.homeOf(s.keyID)
-	return observation{via: via, operation: operation, subject: s, lacksHomeUsage: home != "" && home != via.site}
+	return observation{
+		via: via, operation: operation, subject: s, lacksHomeUsage: home != "" && home != via.site, mixesRates: w.mixesRates(s),
+	}
 }
 
 // view compares all that a front end can show about a key with the reference.

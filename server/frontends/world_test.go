@@ -282,6 +282,8 @@ type observation struct {
 	// lacksHomeUsage is true if the root has answered although one of the keys was at a home. isCorrected is true if
 	// that home has forwarded the request, and must have added its own usage to the remaining units.
 	lacksHomeUsage, isCorrected bool
+	// mixesRates is the result of world.mixesRates for subject.
+	mixesRates bool
 	// In an outage, failsOpen is the fail mode, and wasEverDenied is true if a key of the request has had a denial.
 	failsOpen, wasEverDenied bool
 	// gotFields and wantFields are the whole results of the front end and of the reference.
