@@ -271,6 +271,22 @@ func TestRecoveredRootWaitsForItsHomes(t *testing.T) {
 	}
 }
 
+// A policy goes on hold again if it begins to delegate while a home is missing. The hold is then older than the windows of escrows.
+func TestLinkOutlastsAResumedHold(t *testing.T) {
+	root := newRoot(t, federated(10_000, "1m", 0.01))
+	eu, us := root.region("eu"), root.region("us")
+	eu.cutOff()
+	root.restore(root.Snapshot())
+	root.nextWindow(hour)
+	root.want("credits after the first hold", us.lease("api", 200).Granted, 200)
+	root.must(root.put(federated(10_000, "1m", 0)))
+	us.leader.HandleRecall("api", "k", true)
+	q, _, _ := us.leader.Next()
+	to, r := root.reply(q)
+	root.want("whether the hold is older than the escrow", r.Leases[0].Window.Start < q.Leases[0].Window, true)
+	root.must(us.leader.HandleReply(q, to, r))
+}
+
 func TestHoldEndsAfterTheLastHomeIsDestroyed(t *testing.T) {
 	root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 1m}")
 	eu.cutOff()

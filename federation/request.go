@@ -107,6 +107,8 @@ func (q *Request) addGrants(reply *fsm.ParentReply, responses []fsm.LeaseRespons
 			return fmt.Errorf("%w: policy %q: %w", ErrTotalsMismatch, req.Policy, a.Err)
 		case a.Err != nil:
 			continue
+		case a.Granted == 0 && a.Window.Start < req.Window:
+			continue // The window is a recovery hold that the root has resumed, because it still waits for a home.
 		case !response.ValidFor(escrow.Report{Window: req.Window, Used: req.Used, Returned: req.Returned}):
 			return fmt.Errorf("%w: %+v is not a valid lease response", escrow.ErrUnexpectedResponse, response)
 		}

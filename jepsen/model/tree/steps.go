@@ -272,7 +272,7 @@ func (s *State) serve(i, slot int) {
 			Seq:         q.Seq,
 		}, r)
 		if errors.Is(a.err, escrow.ErrUnexpectedResponse) && s.w.Rule == Intact && slot == 0 {
-			panic(fmt.Sprintf("a valid response is rejected: %v", a.err))
+			panic(fmt.Sprintf("a valid response is rejected: %v; the requests were %+v", a.err, q.Leases))
 		}
 	}
 	if a.err != nil {
