@@ -67,13 +67,13 @@ class Features:
 
     async def heartbeats(self, number):
         service = self.driver.own(self.driver.Service(self.driver.target, heartbeat_interval=0.5))
-        adm = await self.admit(service, heartbeat=True)
-        assert adm.allowed, adm.decision
-        await asyncio.sleep(3)  # a slot lasts 2 s without
-        assert not adm.reclaimed
-        other = await self.admit()
-        assert not other.allowed, other.decision
-        await self.driver.run(adm.release)
+        # An interrupted check must release its slot, which the heartbeats would otherwise keep for good.
+        async with self.block_of(await self.admit(service, heartbeat=True)) as adm:
+            assert adm.allowed, adm.decision
+            await asyncio.sleep(3)  # a slot lasts 2 s without
+            assert not adm.reclaimed
+            other = await self.admit()
+            assert not other.allowed, other.decision
 
     async def reclaimed(self, number):
         service = self.driver.own(self.driver.Service(self.driver.target, heartbeat_interval=2.6))
