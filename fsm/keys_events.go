@@ -66,6 +66,9 @@ func (c KeyChange) digest() uint64 {
 		return 0
 	}
 	c.Policy, c.AllowsEnded = "", false
+	if !c.Blocks() { // A caller may or may not state that the change imposes no block.
+		c.Fields &^= FieldBlock
+	}
 	return xxhash.Sum64(appendKeyChange(nil, &c))
 }
 

@@ -143,6 +143,7 @@ func TestEventsWithTheSameTimeApplyOnce(t *testing.T) {
 	j.expect("ann", "", 99, 10)
 	j.wait(oneHour)
 	j.change("ann unblock event %d", at) // The policy has blocked the key since.
+	j.run(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "ann", Fields: FieldBlock | FieldUnblock, EventTime: at}}})
 	j.expect("ann", "", 99, 0)
 
 	for limit := range 2 * maxSimultaneousEvents {
