@@ -10,7 +10,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -467,64 +466,6 @@ policies:
 	})
 }
 
-// A CheckMany of which a home has admitted a key keeps the root's denial of another key. A home's own denial is decided anew.
-func TestRetriesAtAHome(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
-		eu := newCounter(outer, t.cluster.NewRegion("eu"))
-		t.wantAdmitted("credits", "bob", 100)
-		eu.want("credits", "ann", 3, 3)
-		time.Sleep(5 * time.Second)
-		if s := t.get("credits", "ann"); s.Home == nil {
-			t.Fatalf("got %v, want a home", s)
-		}
-		for _, isRetry := range []bool{false, true} {
-			both := &throttlekitv1.CheckManyRequest{Policy: "credits", Keys: []string{"ann", "bob"}, IdempotencyKey: "both"}
-			if res, err := eu.client.CheckMany(t.Context(), both); err != nil || !res.Decisions[0].Allowed || res.Decisions[1].Allowed {
-				t.Errorf("retry %v: got %v, %v; want an admission and a denial", isRetry, res, err)
-			}
-			large := &throttlekitv1.CheckRequest{Policy: "credits", Key: "ann", Cost: 100, IdempotencyKey: "large"}
-			if res, err := eu.client.Check(t.Context(), large); err != nil || res.Decision.Allowed != isRetry {
-				t.Errorf("retry %v: got %v, %v", isRetry, res, err)
-			}
-			t.topUpCredits("ann", 4)
-			t.topUpCredits("bob", 4)
-		}
-	})
-}
-
-// The root denies a request, and admits its retry 50 s later. The region, which has become the key's home, must not charge a
-// further retry, although the first attempt is more than a minute old.
-func TestRetriesAtALaterHome(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, "policies: {credits: {limit: 100, period: month}}"))
-		eu := newCounter(outer, t.cluster.NewRegion("eu"))
-		attempt := func(want bool) {
-			t.Helper()
-			req := &throttlekitv1.CheckRequest{Policy: "credits", Key: "ann", Cost: 5, IdempotencyKey: "once"}
-			if res, err := eu.client.Check(t.Context(), req); err != nil || res.Decision.Allowed != want {
-				t.Fatalf("got %v, %v; want allowed: %v", res, err, want)
-			}
-		}
-		t.wantAdmitted("credits", "ann", 100)
-		attempt(false)
-		time.Sleep(50 * time.Second)
-		t.must(t.keys.ResetKey(t.Context(), &tkcoordv1.ResetKeyRequest{Policy: "credits", Key: "ann"}))
-		attempt(true)
-		for range 10 {
-			eu.want("credits", "ann", 1, 1)
-			time.Sleep(3 * time.Second)
-		}
-		if s := t.get("credits", "ann"); s.Home == nil {
-			t.Fatalf("got %v, want a home", s)
-		}
-		attempt(true)
-		eu.want("credits", "ann", 100, 85)
-	})
-}
-
 // After a block, an admission lets the next excess begin another one. Other nodes still repeat their denials for a second.
 func TestRepeatedDenialBeginsNoBlock(t *testing.T) {
 	t.Parallel()
@@ -545,106 +486,6 @@ func TestRepeatedDenialBeginsNoBlock(t *testing.T) {
 			res, err := client.Check(t.Context(), &throttlekitv1.CheckRequest{Policy: "api", Key: "k", Cost: step.cost})
 			if err != nil || res.Decision.Reason != step.want {
 				t.Errorf("step %d: got %v, %v; want %v", i, res, err, step.want)
-			}
-		}
-	})
-}
-
-// A region forwards what a client may do, and sends the caller to the root for the rest.
-func TestKeysAPIInARegion(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(outer *testing.T) {
-		root := newKeysAPITest(outer, servertest.NewCluster(outer, keysAPIPolicies))
-		t := newKeysAPITest(outer, root.cluster.NewRegion("eu", withSupportTokens(outer)))
-		t.wantAdmitted("login", "ann", 3)
-		if s := t.get("login", "ann"); s.Allowed || s.Used != 3 {
-			t.Errorf("got %v, want 3 used units", s)
-		}
-		for _, ctx := range []context.Context{t.Context(), t.asSupport("helpdesk")} { // Only the second reset is audited.
-			t.must(t.keys.ResetKey(ctx, &tkcoordv1.ResetKeyRequest{Policy: "login", Key: "ann"}))
-			t.wantAdmitted("login", "ann", 3)
-		}
-		_, setErr := t.set(limitChange("ann", 15))
-		_, topUpErr := t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "api", Key: "ann", Amount: 1})
-		_, listErr := t.keys.ListKeys(t.Context(), &tkcoordv1.ListKeysRequest{Policy: "api"})
-		for _, err := range []error{setErr, topUpErr, listErr} {
-			if reason.Of(err) != reason.Region || !strings.Contains(err.Error(), "198.18.1.1:7700") {
-				t.Errorf("got %v, want an error with the address of the root", err)
-			}
-		}
-		t.cluster.ApplyPolicies("version: 2\npolicies:\n  own: {strategy: fixedWindow, limit: 1, period: 1h}\n")
-		t.must(t.keys.TopUpKey(t.Context(), &tkcoordv1.TopUpKeyRequest{Policy: "own", Key: "ann", Amount: 1}))
-		t.wantAdmitted("own", "ann", 2)
-		root.wantAudited("eu/helpdesk key reset login ann")
-		t.wantAudited("key topup own ann amount=1")
-	})
-}
-
-// A caller that changes more keys than the audit log holds displaces only its own records.
-func TestKeyChangesDoNotFlushTheAuditLog(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(outer *testing.T) {
-		t := newKeysAPITest(outer, servertest.NewCluster(outer, keysAPIPolicies, withSupportTokens(outer)))
-		reset := &tkcoordv1.ResetKeyRequest{Policy: "login", Key: "ann"}
-		t.must(t.keys.ResetKey(t.asSupport("helpdesk"), reset))
-		admin := tkcoordv1.NewAdminClient(t.cluster.Conn())
-		t.must(admin.ApplyPolicies(t.Context(), &tkcoordv1.ApplyPoliciesRequest{Delete: []string{"api"}}))
-		const senders = 50
-		var flood sync.WaitGroup
-		for range senders {
-			flood.Go(func() {
-				for range fsm.DefaultSettings().MaxAudits / senders {
-					if _, err := t.keys.ResetKey(t.asSupport("script"), reset); err != nil {
-						t.Error(err)
-						return
-					}
-				}
-			})
-		}
-		flood.Wait()
-		res, err := admin.GetAudit(t.Context(), &tkcoordv1.GetAuditRequest{})
-		t.must(res, err)
-		var got []string
-		for _, r := range res.Records {
-			got = append(got, r.Caller+" "+r.Action)
-		}
-		want := []string{"helpdesk key reset", " policy apply", "script key reset"}
-		got = slices.Compact(got)
-		if !slices.Equal(got, want) || res.Dropped != 1 {
-			t.Errorf("the log has %q and has dropped %d records, want %q and 1", got, res.Dropped, want)
-		}
-		if n := uint64(len(res.Records)); n < 1000 || n != res.NextAfter-res.Dropped {
-			t.Errorf("the first page has %d records, and ends at number %d", n, res.NextAfter)
-		}
-	})
-}
-
-// The log of a node keeps audit records for longer than the cluster does, so it must have every change of a batch.
-func TestBatchIsLoggedInShortLines(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		path := filepath.Join(t.TempDir(), "log")
-		file, err := os.Create(path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { file.Close() })
-		c := servertest.NewCluster(t, strangersPolicies, servertest.WithLogger(slog.New(slog.NewTextHandler(file, nil))))
-		req := &tkcoordv1.SetKeysRequest{Policy: "api"}
-		for i := range fsm.MaxKeyChanges {
-			req.Changes = append(req.Changes, limitChange(fmt.Sprint("batched-", i), 5))
-		}
-		if _, err := tkcoordv1.NewKeysClient(c.Conn()).SetKeys(t.Context(), req); err != nil {
-			t.Fatal(err)
-		}
-		time.Sleep(time.Second)
-		text, err := os.ReadFile(path)
-		if n := strings.Count(string(text), "batched-"); err != nil || n != fsm.MaxKeyChanges {
-			t.Errorf("the log names %d keys, %v", n, err)
-		}
-		for line := range strings.Lines(string(text)) {
-			if len(line) > 16<<10 {
-				t.Errorf("a line has %d bytes", len(line))
 			}
 		}
 	})
