@@ -48,14 +48,12 @@ func shortestWait(guess, longest int64, admits func(wait int64) bool) int64 {
 
 // roundingSlack returns how many ms an arrival time may be off after the given number of units, each
 // of which has added interval ms to it. Every addition rounds to the resolution of a float64 at the
-// instant. Without the slack, the first request under a limit of 6 per second would leave 4.
+// instant, and so does the subtraction of the burst tolerance, which is interval·units. Without the
+// slack, the first request under a limit of 6 per second would leave 4.
 //
 // The slack is at most 1 ms, so a unit that is counted because of it is admitted in the next ms at
 // the latest.
 func roundingSlack(instant, interval, units float64) float64 {
-	perUnit := math.Abs(instant + interval - instant - interval)
-	if perUnit == 0 {
-		return 0
-	}
-	return min(float64(perUnit*(units+1)), interval/4, 1)
+	roundingOf := func(ms float64) float64 { return math.Abs(instant + ms - instant - ms) }
+	return min(float64(roundingOf(interval)*(units+1))+roundingOf(float64(interval*units)), interval/4, 1)
 }

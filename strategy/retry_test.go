@@ -67,7 +67,7 @@ func checkRetry(t *rapid.T, st Strategy, s *State, now int64, cost float64, d De
 	}
 }
 
-func checkRemaining(t *rapid.T, st Strategy, s State, now int64, d Decision) {
+func checkRemaining(t rapid.TB, st Strategy, s State, now int64, d Decision) {
 	t.Helper()
 	var admitted int64
 	for st.Check(&s, now, 1).Allowed {
@@ -90,6 +90,17 @@ func TestFirstRequestLeavesTheRest(t *testing.T) {
 			}
 		}
 	}
+}
+
+// Here the rounding of the burst tolerance, and not that of the arrival time, decides on the last unit.
+func TestRemainingWithRoundedTolerance(t *testing.T) {
+	const start = 900_000_000_000
+	var s State
+	gcra := must(t, gcraOf(5, 2.000152587890625, 10))
+	for range 5 {
+		gcra.Check(&s, start, 1)
+	}
+	checkRemaining(t, gcra, s.Clone(), start+2, gcra.Peek(&s, start+2))
 }
 
 func TestShortestWait(t *testing.T) {
