@@ -145,6 +145,34 @@ func testOverload(t *testing.T, node *servertest.Node, sharesFairly bool) {
 	}
 }
 
+// The request of a lookup is small, but the node reads the key under each policy.
+func TestLookupIsWeighedByItsPolicies(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const policies, roundTrip = 100, 10 * time.Millisecond
+		file := "version: 2\npolicies:\n"
+		for i := range policies {
+			file += "  p" + strconv.Itoa(i) + ": {limit: 1, period: 1h}\n"
+		}
+		node := followerOf(servertest.NewCluster(t, file, servertest.WithNodes(3), servertest.WithNodeRoundTrip(roundTrip)))
+		time.Sleep(time.Second)
+		client, gate := tkcoordv1.NewKeysClient(node.Conn()), node.Server().RPC().Gate()
+		var caller sync.WaitGroup
+		caller.Go(func() {
+			if _, err := client.LookUpKey(t.Context(), &tkcoordv1.LookUpKeyRequest{Key: "ann"}); err != nil {
+				t.Error(err)
+			}
+		})
+		time.Sleep(roundTrip / 2)
+		if got := gate.Stats(admission.Normal).InProgress; got < policies {
+			t.Errorf("a lookup under %d policies has the weight %d", policies, got)
+		}
+		caller.Wait()
+		if got := gate.Stats(admission.Normal).InProgress; got != 0 {
+			t.Errorf("the weight %d is left after the lookup", got)
+		}
+	})
+}
+
 // Callers who wait for a lock, or for an election, do not count as work in progress.
 func TestWaitingCallersAreNotWork(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
