@@ -6852,7 +6852,7 @@ type AuditRecord struct {
 	OmittedChanges int64 `protobuf:"varint,20,opt,name=omitted_changes,json=omittedChanges,proto3" json:"omitted_changes,omitempty"`
 	// The caller's explanation of the action. It may be empty.
 	Message string `protobuf:"bytes,65,opt,name=message,proto3" json:"message,omitempty"`
-	// The changes of a batch of keys, whose policy is the target. It is empty for other actions.
+	// The changes of a batch of keys, whose policies are the target. It is empty for other actions.
 	KeyChanges    []*AuditedKeyChange `protobuf:"bytes,66,rep,name=key_changes,json=keyChanges,proto3" json:"key_changes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -190,7 +190,7 @@ func describeSetKeys(cmd *fsm.SetKeys, policies []string) Change {
 		}
 		return change
 	}
-	change.After = fmt.Sprintf("%d keys", len(cmd.Changes))
+	change.After = fmt.Sprintf("%d changes", len(cmd.Changes))
 	return change
 }
 

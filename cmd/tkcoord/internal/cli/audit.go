@@ -293,7 +293,7 @@ func (a *cli) showAudit(r *auditRecord) error {
 		b.WriteString(wrapText("    ", oneLine(c.Policy+" "+c.Key+" "+c.After)))
 	}
 	if more := len(r.KeyChanges) - maxKeyChangeRows; more > 0 {
-		fmt.Fprintf(&b, "    and %s, which -o json lists\n", pluralize(more, "other key"))
+		fmt.Fprintf(&b, "    and %s, which -o json lists\n", pluralize(more, "other change"))
 	}
 	return a.print("%s", b.String())
 }

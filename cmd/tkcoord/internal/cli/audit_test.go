@@ -71,7 +71,7 @@ func TestAudit(t *testing.T) {
 }
 
 func TestAuditOfBatch(t *testing.T) {
-	w := &tkcoordv1.AuditRecord{Action: "key set", Target: "api", After: "12 keys"}
+	w := &tkcoordv1.AuditRecord{Action: "key set", Target: "api", After: "12 changes"}
 	for i := range 12 {
 		w.KeyChanges = append(w.KeyChanges, &tkcoordv1.AuditedKeyChange{Policy: "api", Key: fmt.Sprint("key", i), After: "limit=5"})
 	}
@@ -80,7 +80,7 @@ func TestAuditOfBatch(t *testing.T) {
 		t.Fatal(err)
 	}
 	for format, want := range map[string]string{
-		formatTable: "    api key9 limit=5\n    and 2 other keys", formatJSON: `{"policy":"api","key":"key11","after":"limit=5"}`,
+		formatTable: "    api key9 limit=5\n    and 2 other changes", formatJSON: `{"policy":"api","key":"key11","after":"limit=5"}`,
 	} {
 		var out strings.Builder
 		a := &cli{stdout: &out, opts: options{output: format}}
