@@ -102,7 +102,9 @@ func settings(p Policy) []setting {
 	w.wordIf(p.Counter != "", "counter", formatText(p.Counter))
 	w.wordIf(p.BlockFor > 0, "blockFor", formatDuration(p.BlockFor))
 	w.intOr("maxKeys", int64(p.MaxKeys), DefaultMaxKeys)
-	w.word("onMaxKeys", p.OnMaxKeys.String(), Sketch.String())
+	if p.OnMaxKeys == p.Overflow() { // Otherwise it is the default, which does not apply to this kind of policy.
+		w.word("onMaxKeys", p.OnMaxKeys.String(), Sketch.String())
+	}
 	w.wordIf(p.NoDenialCache, "cacheDenials", "false")
 	w.wordIf(p.NeverFailsOpen, "failOpen", "false")
 	w.wordIf(p.Leasing != Leasing{}, "leasing", p.Leasing.format())
