@@ -180,8 +180,8 @@ func (ops delegator) endDelegation(tableKey string, d *delegation) {
 		d.keepUntil(m.now + waitersGrace)
 	}
 	m.outcome.Wakeups = append(m.outcome.Wakeups, BudgetID(tableKey))
+	name, key := splitDelegationKey(tableKey)
 	if d.isChanged { // The home's nodes and edges may have cached denials since the first notice.
-		name, key := splitDelegationKey(tableKey)
 		m.outcome.ChangedKeys = append(m.outcome.ChangedKeys, ChangedKey{name, key})
 	}
 	var rest *delegation
@@ -189,5 +189,11 @@ func (ops delegator) endDelegation(tableKey string, d *delegation) {
 		rest = &delegation{policy: d.policy, lastSite: d.lastSite, keptUntil: d.keptUntil, sharedUntil: d.sharedUntil}
 		rest.lastUseAt = max(d.lastUseAt, m.now-quietPeriod) // The review must not remove the record at once.
 	}
+	limits, requested := ops.limitsThatCount(d), d.requested
 	m.delegations.replace(tableKey, rest)
+	for _, p := range limits { // A lower limit must be noted now, because the key may go to its home again without a charge here.
+		if b := m.ledgers.liveBudget(p, []byte(key)); b != nil && b.topUpUse() != nil {
+			m.ledgers.updateCapacity(p, ops.resolveAtRoot(p, key, requested), m.ledgers.editBudget(p, []byte(key)))
+		}
+	}
 }

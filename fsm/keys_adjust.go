@@ -14,7 +14,8 @@ import (
 // applies to the current window only; see escrow.Adjustments.
 //
 // A reset or a refund also applies to each of the policy's further windows (policy.Windows), and a
-// reset lifts the block of policy.Policy.BlockFor. Under a prepaid balance, a refund needs ResetAt for the further windows.
+// reset lifts the block of policy.Policy.BlockFor. Under a prepaid balance, a refund needs ResetAt or AllWindows for the further
+// windows.
 //
 // A reset or a refund must know what the key has used. If holders have credits that they may have spent
 // without reporting it yet, the command recalls them, changes no count, and sets Result.Wait. So it does for a delegated key.
@@ -34,6 +35,8 @@ type AdjustKey struct {
 	Reference string
 	// ResetAt is the ResetAt of the decision whose charge a Refund gives back, or 0 for the current windows. See keys_refund.go.
 	ResetAt clock.Millis
+	// AllWindows makes a Refund without a ResetAt apply to the further windows of a prepaid balance too.
+	AllWindows bool
 	// Requested is what the key's requests ask for, so that the command knows their limit.
 	Requested policy.Requested
 	// ByApplication is true if an application asks for the change. The command is then refused with ErrRefundNotAllowed,
@@ -100,14 +103,14 @@ func (c *AdjustKey) Validate() error {
 
 func (c *AdjustKey) append(b []byte) []byte {
 	b = append(appendAmount(b, c.Policy, c.Key, c.Amount), byte(c.Kind))
-	b = appendNumbers(appendString(appendString(b, c.Window), c.Reference), c.ResetAt)
+	b = appendBool(appendNumbers(appendString(appendString(b, c.Window), c.Reference), c.ResetAt), c.AllWindows)
 	return appendBool(appendBool(appendRequested(b, c.Requested), c.ByApplication), c.NoWait)
 }
 
 func (r *reader) adjustKey() *AdjustKey {
 	return &AdjustKey{
 		Policy: r.policyName(), Key: string(r.key()), Amount: int64(r.credits()), Kind: AdjustKind(r.u8()),
-		Window: r.policyName(), Reference: r.string(MaxReferenceLen), ResetAt: r.millis(),
+		Window: r.policyName(), Reference: r.string(MaxReferenceLen), ResetAt: r.millis(), AllWindows: r.bool(),
 		Requested: r.requested(), ByApplication: r.bool(), NoWait: string(r.perAttemptBytes(1)) == "\x01",
 	}
 }

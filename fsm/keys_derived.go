@@ -58,7 +58,8 @@ func (ops Keys) limitsToAdjust(p *policyState, k *resolvedKey, c *AdjustKey) ([]
 	switch {
 	case c.ResetAt != 0:
 		return ops.limitsOfCharge(limits, k, c.ResetAt)
-	case c.Kind == Refund && p.IsBalance(): // The balance reports a ResetAt of 0, so the other windows may have ended since the charge.
+	case c.Kind == Refund && p.IsBalance() && !c.AllWindows:
+		// The balance reports a ResetAt of 0, so the other windows may have ended since the charge.
 		return limits[:1], nil
 	case !c.changesTopUps():
 		return limits, nil

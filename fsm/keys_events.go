@@ -47,6 +47,8 @@ type keyEvents struct {
 	keptUntil clock.Millis
 	// unblockedAt is the latest event time of the blocks that an unblock has lifted, or would have lifted if they had arrived.
 	unblockedAt clock.Millis
+	// canceledAt is the time of the latest event that has removed the plan, or would have if it had arrived in time.
+	canceledAt clock.Millis
 }
 
 // find returns the latest event of a part, or nil.
@@ -111,6 +113,10 @@ func (e *keyEvents) findIgnored(c *KeyChange, digest uint64, r *KeyRecord) (igno
 			ignored.Fields |= c.Fields & part
 		}
 	})
+	// A payment that arrives after its cancellation buys no quota. The plan may also have ended without an event time.
+	if c.restarts() && e != nil && c.EventTime != 0 && (c.EventTime < e.canceledAt || ignored.Fields&FieldPlan != 0 && r.Plan == "") {
+		ignored.Fields, ignored.LatestEvent = ignored.Fields|FieldRestart, max(ignored.LatestEvent, e.canceledAt)
+	}
 	return ignored
 }
 
@@ -121,7 +127,7 @@ func (e *keyEvents) withChange(p *policyState, c *KeyChange, digest uint64, now 
 	}
 	next := new(keyEvents)
 	if e != nil {
-		*next = keyEvents{slices.Clone(e.latest), e.keptUntil, e.unblockedAt}
+		*next = keyEvents{slices.Clone(e.latest), e.keptUntil, e.unblockedAt, e.canceledAt}
 	}
 	if c.EventTime != 0 {
 		next.keptUntil = min(now+EventRetention, Forever)
@@ -135,6 +141,9 @@ func (e *keyEvents) withChange(p *policyState, c *KeyChange, digest uint64, now 
 	})
 	if x := next.find(blockPart, ""); x != nil && c.Fields&FieldUnblock != 0 {
 		next.unblockedAt = max(next.unblockedAt, cmp.Or(c.EventTime, x.at))
+	}
+	if c.Fields&FieldPlan != 0 && c.Record.Plan == "" && !c.Record.SetsException() {
+		next.canceledAt = max(next.canceledAt, c.EventTime)
 	}
 	next.latest = slices.DeleteFunc(next.latest, func(x partEvent) bool { return x.part == FieldWindows && p.windowNamed(x.window) == nil })
 	return next
@@ -191,12 +200,12 @@ func appendKeyEvents(b []byte, e *keyEvents) []byte {
 	return appendNumbers(appendStructs(b, e.latest, func(b []byte, x *partEvent) []byte {
 		b = appendNumbers(appendString(appendBool(appendNumbers(b, int(x.part)), x.isOverridden), x.window), x.at)
 		return appendList(b, x.digests, func(b []byte, digest *uint64) []byte { return appendNumbers(b, *digest) })
-	}), e.keptUntil, e.unblockedAt)
+	}), e.keptUntil, e.unblockedAt, e.canceledAt)
 }
 
 func (r *reader) keyEvents() *keyEvents {
 	latest := readStructs(r, uint64(len(recordParts)+policy.MaxWindows), func(r *reader) partEvent {
 		return partEvent{r.keyFields(), r.bool(), r.policyName(), r.millis(), readList(r, maxSimultaneousEvents, (*reader).uvarint)}
 	})
-	return &keyEvents{latest, r.millis(), r.millis()}
+	return &keyEvents{latest, r.millis(), r.millis(), r.millis()}
 }

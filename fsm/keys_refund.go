@@ -14,7 +14,7 @@ import (
 // the time of only one limit, and the decision does not say of which. The refund therefore finds the earliest time at which a
 // charge with that ResetAt can have been made, and goes only into the windows that had begun by then.
 
-// limitsOfCharge returns those of the limits, a policy and its windows, under which a charge whose decision had resetAt certainly
+// limitsOfCharge returns those of the limits, a policy and its windows, under which a charge whose decision had resetAt
 // still counts. k is the key under the first limit. It fails with ErrUnsupported if the policy's decisions name no window.
 func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt clock.Millis) (open []*policyState, _ error) {
 	now := ops.m.now
@@ -37,13 +37,23 @@ func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt cl
 		// If earliest is in the future, resetAt is the end of a window that was cut short.
 		isOpen := isOfRate && now < resetAt && (earliest <= now || len(reporting) == 1)
 		if p.rate == nil {
-			isOpen = ops.currentWindow(p, ops.keyUnder(p, k)).Start <= earliest && earliest <= now
+			isOpen = p.IsBalance() || earliest <= now && ops.covers(p, ops.keyUnder(p, k), escrow.Window{Start: earliest, End: resetAt})
 		}
 		if isOpen {
 			open = append(open, p)
 		}
 	}
 	return open, nil
+}
+
+// covers reports whether a charge during named counts in the key's current window under the limit p. If the key was restarted during
+// named, the charge is taken to have followed the restart. Otherwise a daily limit would cost a subscriber all refunds of the first day.
+func (ops Keys) covers(p *policyState, k *resolvedKey, named escrow.Window) bool {
+	start := ops.currentWindow(p, k).Start
+	if p.Cadence.BillingDays && start < named.End {
+		start = min(start, p.handover.At(p.Cadence, k.limit.billingDay, start).Start)
+	}
+	return start <= named.Start
 }
 
 // checkNamesWindows returns an error that wraps ErrUnsupported unless the ResetAt of a decision under the given limits of one
@@ -94,7 +104,8 @@ func (ops Keys) currentWindow(p *policyState, k *resolvedKey) escrow.Window {
 	}
 	from := ops.m.ledgers.supplyOf(p.withoutHold(now), k, ops.m.ledgers.budgetOf(p, k.key), now)
 	if from.live && from.Start == p.recoveredAt { // The ledger has the usage from before the recovery.
-		from.Start = p.handover.At(p.Cadence, k.limit.billingDay, from.Start).Start
+		byCalendar := p.handover.At(p.Cadence, k.limit.billingDay, from.Start).Start
+		from.Start = max(byCalendar, ops.m.ledgers.previousPeriod(p, k.key, now).nextStart)
 	}
 	return from.Window
 }

@@ -98,6 +98,14 @@ func TestLateRestartAppliesUnlessCanceledOrRestarted(t *testing.T) {
 	j.must(payment("", j.now-3000, "p"))
 	j.expect(j.now, "k", 999_994, in2027(2, 1, 0))
 
+	j.reload()
+	withoutPlan := payment("", j.now-1000, "p")
+	withoutPlan.Changes[0].Fields, withoutPlan.Changes[0].Record = FieldRestart, KeyRecord{}
+	j.must(payment("also before the cancellation", j.now-2000, "p"))
+	j.must(withoutPlan)
+	j.expect(j.now+5000, "k", 999_993, in2027(2, 1, 0))
+
+	j.setPlan("team", j.now)
 	j.must(payment("before the change of the plan", j.now-1000, "p"))
 	j.expect(j.now+1, "k", 999_999, in2027(2, 10, 0))
 
@@ -112,6 +120,13 @@ func TestChangeOfLimitNeitherCreatesNorCostsTopUps(t *testing.T) {
 	apply := func(c Command) step { return func(j calendarJournal) { j.must(c) } }
 	topUp, reset := apply(paymentOf("extra", 50)), apply(&AdjustKey{Policy: "p", Key: "k", Kind: Reset})
 	useAsPro := apply(incurred([]Part{{Policy: "p", Key: "k", Cost: 90, Requested: policy.Requested{Plan: "pro"}}}))
+	debit := func(n int64) step { return apply(incurred([]Part{{Policy: "p", Key: "k", Cost: n}})) }
+	reserve := apply(estimated(5000, Part{Policy: "p", Key: "k", Cost: 80}))
+	reportAfterDowngrade := func(j calendarJournal) {
+		lease := j.leaseFor("e", "p", 0, 0, 0, 30)
+		j.setPlan("", 0)
+		j.leaseFor("e", "p", lease.Window.Start, 30, 0, 0)
+	}
 	leaseAfterExpiry := func(j calendarJournal) {
 		j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "k", Fields: FieldLimit, Record: limitRecord(10), ExpiresIn: 1}}})
 		j.setPlan("team", 0)
@@ -126,6 +141,12 @@ func TestChangeOfLimitNeitherCreatesNorCostsTopUps(t *testing.T) {
 		"spent after an upgrade":       {[]step{topUp, plan("pro"), use(106)}, 40},
 		"unspent before a downgrade":   {[]step{plan("pro"), topUp, use(90), plan("")}, 50},
 		"bought after a downgrade":     {[]step{plan("pro"), use(20), plan(""), topUp, use(5)}, 45},
+		"spent after a downgrade":      {[]step{plan("pro"), topUp, plan(""), use(46)}, 10},
+		"spent between two plans":      {[]step{plan("pro"), topUp, use(16), plan(""), use(30), plan("pro"), use(40)}, 20},
+		"leased before a downgrade":    {[]step{plan("team"), topUp, reportAfterDowngrade}, 50},
+		"reserved before a downgrade":  {[]step{plan("pro"), reserve, plan(""), topUp}, 50},
+		"has paid a debt":              {[]step{debit(26), topUp, use(25)}, 5},
+		"spent after a refund":         {[]step{useAsPro, topUp, apply(refundOf("", 90, 0)), use(46)}, 10},
 		"requests name the plan":       {[]step{topUp, useAsPro}, 50},
 		"requests have named the plan": {[]step{useAsPro, topUp}, 50},
 		"leased after an exception":    {[]step{topUp, leaseAfterExpiry}, 50},
@@ -186,12 +207,62 @@ func TestRefundTellsRestartsOfOneDayApart(t *testing.T) {
 		j.must(payment("", 0, "p"))
 		ends = append(ends, clock.Millis(j.must(NewCheck("p", 5, "k")).Decisions[0].ResetAt))
 	}
+	j.must(Recover{Generation: 1 << 40, To: j.now})
+	j.must(Reopen{All: true})
 	for i, want := range []Adjusted{{WindowEnded: true}, {WindowEnded: true}, {Amount: 5}} {
 		if got := j.must(&AdjustKey{Policy: "p", Key: "k", Kind: Refund, Amount: 5, ResetAt: ends[i]}).Adjusted; *got != want {
 			t.Errorf("period %d: got %+v, want %+v", i, got, want)
 		}
 	}
 	j.expect(ends[2], "k", 99, in2027(3, 10, 0))
+}
+
+func TestRecoveryHoldOutlastsARestartedPeriod(t *testing.T) {
+	j := newFreeUser(t, "")
+	for range 2 {
+		j.now++
+		j.must(payment("", 0, "p"))
+	}
+	j.must(Recover{Generation: 1 << 40, To: j.now})
+	j.now = in2027(2, 10, 0)
+	if j.must(NewCheck("p", 1, "k")).Decisions[0].Allowed {
+		t.Error("the key was admitted in the last millisecond of a period whose usage may be lost")
+	}
+}
+
+// The decisions report the further window, which began before the restart.
+func TestRefundJustAfterARestartReachesTheNewPeriod(t *testing.T) {
+	for _, window := range []string{"period: day", "period: 1h", "strategy: gcra, period: 1m"} {
+		for _, recovers := range []bool{false, true} {
+			j := newFreeUser(t, ", windows: {short: {limit: 6, "+window+"}}")
+			j.setPlan("pro", 0)
+			earlier := j.must(NewCheck("p", 1, "k")).Decisions[0].ResetAt
+			j.now += dayMillis + 1000
+			c := payment("", 0, "p")
+			c.Changes[0].Fields, c.Changes[0].Record.BillingDay = FieldRestart|FieldBillingDay, 5
+			j.must(c)
+			later := j.must(NewCheck("p", 5, "k")).Decisions[0].ResetAt
+			if recovers {
+				j.must(Recover{Generation: 1 << 40, To: j.now + 1})
+				j.must(Reopen{All: true})
+			}
+			j.must(refundOf("", 1, earlier))
+			j.must(refundOf("", 3, later))
+			if s, _ := j.m.Keys().Describe("p", "k", policy.Requested{}, j.now); s.Used != 2 {
+				t.Errorf("%s, recovered: %t: the new period has used %d units, want 2", window, recovers, s.Used)
+			}
+		}
+	}
+}
+
+func TestRefundReachesABalanceWhoseMonthWasRestarted(t *testing.T) {
+	j := newChangeJournal(t, "limit: 1000, period: never, windows: {month: {limit: 100, period: month, billingDays: true}}")
+	charged := j.must(NewCheck("p", 5, "k")).Decisions[0]
+	j.pass(dayMillis)
+	j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "k", Fields: FieldRestart}}})
+	j.spend("k", 10)
+	j.wantAdjusted(refundOf("", 5, charged.ResetAt), Adjusted{Amount: 5})
+	j.wantLeft("k", 90)
 }
 
 func TestRestartKeepsUnspentTopUps(t *testing.T) {

@@ -135,9 +135,6 @@ func (u *recordUpdate) pack() storedKeyRecord {
 func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (IgnoredChange, error) {
 	p, c, digest := u.policy, requested.resolve(u.policy, now), requested.digest()
 	ignored := u.events.findIgnored(&c, digest, &u.after)
-	if ignored.Fields&FieldPlan != 0 && u.after.Plan == "" { // The payment has arrived after the cancellation.
-		ignored.Fields |= c.Fields & FieldRestart
-	}
 	if c.Reference != "" {
 		u.references = append(u.references, c.Reference)
 	}
@@ -160,7 +157,7 @@ func (u *recordUpdate) addChange(requested *KeyChange, now clock.Millis) (Ignore
 	case requested.IsUnset() && ignored.LatestEvent == 0 && r.hasOnlyNote():
 		u.after.Note = ""
 	}
-	c.Fields |= ignored.Fields // An ignored restart or unblock still matters for the events that arrive after it.
+	c.Fields |= ignored.Fields // An ignored restart, cancellation or unblock still matters for the events that arrive after it.
 	u.events = u.events.withChange(p, &c, digest, now)
 	return ignored, nil
 }

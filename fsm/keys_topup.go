@@ -136,7 +136,7 @@ type TopUpStatus struct {
 // Position returns the value of TopUpQuery.After that selects the top-ups after s. It contains a zero byte.
 func (s *TopUpStatus) Position() string { return s.Key + "\x00" + s.Reference }
 
-// A TopUpQuery selects one page of the top-ups of a policy.
+// A TopUpQuery selects one page of the top-ups of a policy, and of the policies that share its count.
 type TopUpQuery struct {
 	Policy string
 	// Key selects the top-ups of one key unless it is nil, and Reference those with one reference unless it is "".
@@ -159,17 +159,27 @@ func (v *View) ListTopUps(q TopUpQuery) (page []TopUpStatus, more bool, err erro
 	if q.PageSize < 1 || q.PageSize > MaxListedKeys {
 		return nil, false, fieldError("page_size", q.PageSize, "1 to %d", MaxListedKeys)
 	}
-	prefix, first := string(newTableKey(p.recordsID, []byte{byte(topUpReference)})), firstKeys{size: q.PageSize + 1}
+	prefixOf := func(owner *policyState) string {
+		return string(newTableKey(owner.recordsID, []byte{byte(topUpReference)}))
+	}
+	owners, prefixLen := map[string]string{prefixOf(p): p.Name}, len(prefixOf(p))
+	for other := range m.otherMembers(p) {
+		owners[prefixOf(other)] = other.Name
+	}
+	first := firstKeys{size: q.PageSize + 1}
 	for tableKey, x := range m.keys.references.All() { // any order: first sorts them
-		position, isTopUp := strings.CutPrefix(tableKey, prefix)
-		isSelected := isTopUp && position > q.After && (q.Key == nil || x.key == *q.Key) && (q.Reference == "" || x.name == q.Reference)
-		if isSelected && x.isKeptBy(p) && m.now < x.expiresAt {
+		owner, position := owners[tableKey[:prefixLen]], tableKey[prefixLen:]
+		if owner == "" || position <= q.After || q.Key != nil && x.key != *q.Key || q.Reference != "" && x.name != q.Reference {
+			continue
+		}
+		if found, _ := m.Keys().findReferenceOfCount(p, x.referenceID); found == owner {
 			first.add(rankedKey{key: position})
 		}
 	}
 	positions := first.sorted()
 	for _, position := range positions[:min(len(positions), q.PageSize)] {
-		x := m.keys.references.Get([]byte(prefix + position.key))
+		i := strings.LastIndexByte(position.key, 0)
+		_, x := m.Keys().findReferenceOfCount(p, referenceID{topUpReference, position.key[:i], position.key[i+1:]})
 		page = append(page, TopUpStatus{
 			Key: x.key, Reference: x.name, Window: x.window, Amount: x.amount, CreatedAt: x.createdAt, RevokedAt: x.revokedAt,
 			RememberedUntil: x.expiresAt, WindowEnded: m.Keys().revocableOf(p, x) == 0,

@@ -128,6 +128,11 @@ func TestPoliciesWithOneCountShareReferences(t *testing.T) {
 	j.wantAdjusted(chargeback, Adjusted{Amount: 500})
 	j.wantAdjusted(chargebackOf("once"), Adjusted{Amount: 500, Repeated: true})
 	j.wantLeft("k", 1000)
+	view := j.m.Freeze()
+	defer view.Release()
+	if page, _, err := view.ListTopUps(TopUpQuery{Policy: "q", PageSize: 10}); len(page) != 1 || page[0].Amount != 500 {
+		t.Errorf("the other policy lists %+v, %v", page, err)
+	}
 }
 
 func TestRefundOfABalanceLeavesALaterDayAlone(t *testing.T) {

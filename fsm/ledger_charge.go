@@ -183,12 +183,14 @@ func (e *ledgerEngine) openBudget(x *part) (*budget, supply) {
 	if from.onHold { // An incurred cost counts in the key's own window, where it remains if an operator ends the hold.
 		from = e.supplyOf(p.withoutHold(e.m.now), &x.resolvedKey, b, e.m.now)
 	}
+	if from.live {
+		e.noteLimit(p, x.key, b, from.limit)
+	}
 	switch {
 	case b == nil && x.overflows:
 	case !from.live:
 		b = e.openWindow(p, x.at, key, b, &from)
 	case b.Capacity() != from.capacity:
-		b.noteLimit(from.limit)
 		e.sumsOf(p).remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
 		e.sumsOf(p).add(&b.Ledger)

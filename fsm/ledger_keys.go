@@ -212,7 +212,7 @@ func (e *ledgerEngine) limitChanged(p *policyState, key []byte, _ *keyLimit) {
 // updateCapacity sets the capacity of b, the budget of a key in the current window, to that of its supply.
 func (e *ledgerEngine) updateCapacity(p *policyState, k *resolvedKey, b *budget) {
 	if from := e.supplyOf(p, k, b, e.m.now); from.live {
-		b.noteLimit(from.limit)
+		e.noteLimit(p, k.key, b, from.limit)
 		e.sumsOf(p).remove(&b.Ledger)
 		b.SetCapacity(from.capacity)
 		e.sumsOf(p).add(&b.Ledger)

@@ -50,6 +50,9 @@ func (e *ledgerEngine) keepBudgets(before *cow.Table[budget]) {
 				version: e.m.currentVersion(), debtHasFleetLeases: b.debtHasFleetLeases,
 			})
 			p.Counters.add(&kept.Ledger)
+			if p.notBefore >= w.End { // The hold must outlast a window that a restart has extended; see distinctEnd.
+				p.notBefore = max(p.notBefore, kept.Window().End)
+			}
 		}
 	}
 }

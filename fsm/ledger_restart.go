@@ -59,7 +59,7 @@ func (e *ledgerEngine) restart(p *policyState, k *resolvedKey) {
 	e.budgets.NoteExpiry(at, w.End)
 	b.setCorrections(corrections{carried.unreturned, escrow.Adjustments{ToppedUp: carried.toppedUp}})
 	if carried.toppedUp > 0 {
-		b.setTopUpUse(topUpUse{highestLimit: k.limit.credits(p), carried: carried.toppedUp, origin: carried.origin})
+		b.setTopUpUse(topUpUse{quota: k.limit.credits(p), carried: carried.toppedUp, origin: carried.origin})
 	}
 	e.updateCapacity(p, k, b)
 
@@ -70,10 +70,12 @@ func (e *ledgerEngine) restart(p *policyState, k *resolvedKey) {
 	e.m.periods.store(p, k.key, previous)
 }
 
+// maxPostponement is by how many ms distinctEnd may extend a window.
+const maxPostponement clock.Millis = 1000
+
 // distinctEnd returns the end of a restarted window, which is end unless the key's old window had that end too. A refund names the
 // window of its charge by the end, so each restart on the key's billing day postpones the end by one more ms.
 func distinctEnd(end, oldEnd clock.Millis) clock.Millis {
-	const maxPostponement = 1000
 	if oldEnd >= end && oldEnd < end+maxPostponement {
 		return oldEnd + 1
 	}

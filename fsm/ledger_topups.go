@@ -5,14 +5,17 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 )
 
-// A ledger does not tell the credits of the limit from those of top-ups, but a restart must, because it keeps only the latter. A key
-// spends its top-ups after the highest limit that it has had in the window so far. A lower limit therefore costs no top-ups, and
-// a higher one restores none.
+// A ledger does not tell the credits of the limit from those of top-ups, but a restart must, because it keeps only the latter. Each
+// credit comes from the limit that the key has at the time, and from the top-ups once that limit is used up. A lower limit therefore
+// costs no top-ups, and a higher one restores none.
 
 // A topUpUse says how much of its top-ups a key has spent in a calendar window. A stored value is never modified.
 type topUpUse struct {
-	// highestLimit is the count beyond which the key spends its top-ups. spentBefore is what it has spent of them under lower limits.
-	highestLimit, spentBefore escrow.Credits
+	// quota is how many of the key's credits may come from its limits. It exceeds the present limit if the key has
+	// taken more under an earlier one.
+	quota escrow.Credits
+	// spentBefore is what the key had spent of its top-ups when quota last changed.
+	spentBefore escrow.Credits
 	// carried is the part of the top-ups that a restart has moved here, and that was not revoked since. It comes from the key's
 	// ledgers that started at origin or later.
 	carried escrow.Credits
@@ -21,7 +24,7 @@ type topUpUse struct {
 
 // spentAt returns how many of the counted credits were paid from top-ups. The result exceeds the top-ups if the key is in debt.
 func (u *topUpUse) spentAt(counted escrow.Credits) escrow.Credits {
-	return min(counted, max(u.spentBefore, counted-u.highestLimit), escrow.MaxCredits)
+	return min(counted, max(u.spentBefore, counted-u.quota), escrow.MaxCredits)
 }
 
 // topUpUse returns nil unless the budget has a calendar window that was topped up.
@@ -43,19 +46,30 @@ func (b *budget) unspentTopUps() escrow.Credits {
 	return max(0, a.ToppedUp-u.spentAt(a.Counted(b.spent())))
 }
 
-// noteLimit must be called before the key spends credits of b under the given limit.
-func (b *budget) noteLimit(limit escrow.Credits) {
-	if u := b.topUpUse(); u != nil && limit > u.highestLimit {
-		b.setTopUpUse(topUpUse{limit, u.spentAt(b.adjustments().Counted(b.spent())), u.carried, u.origin})
+// noteLimit must be called before a key spends credits of its budget b under the given limit.
+func (e *ledgerEngine) noteLimit(p *policyState, key []byte, b *budget, limit escrow.Credits) {
+	u := b.topUpUse()
+	if u == nil || limit == u.quota {
+		return
+	}
+	counted := b.adjustments().Counted(b.spent())
+	spent := u.spentAt(counted)
+	taken := min(u.quota, counted+b.Unspent()-spent) // Holders may have spent their leases under the earlier limit.
+	if e.m.delegations.isDelegated(p, key) {
+		taken = u.quota // Only the home knows; see endDelegation.
+	}
+	if quota := max(limit, taken); quota != u.quota {
+		b.setTopUpUse(topUpUse{quota, spent, u.carried, u.origin})
 	}
 }
 
 // noteAdjustment updates the topUpUse after the adjustments of b have changed. settled is the key's count without its open reservations.
 func (b *budget) noteAdjustment(limit, settled escrow.Credits) {
 	if u := b.topUpUse(); u != nil {
-		b.setTopUpUse(topUpUse{u.highestLimit, min(u.spentBefore, settled), u.carried, u.origin})
+		b.setTopUpUse(topUpUse{u.quota, min(u.spentBefore, settled), u.carried, u.origin})
 	} else if b.adjustments().ToppedUp > 0 {
-		b.setTopUpUse(topUpUse{highestLimit: min(max(limit, settled), escrow.MaxCredits)})
+		// Before the first top-up, all credits of the ledger have come from limits. A debt has not, so the top-up pays it.
+		b.setTopUpUse(topUpUse{quota: max(limit, b.adjustments().Counted(b.Outstanding()))})
 	}
 }
 
@@ -75,12 +89,12 @@ func (b *budget) revocable(id ledgerID) escrow.Credits {
 // noteRevocation records that n credits were revoked of a top-up to the ledger id.
 func (b *budget) noteRevocation(id ledgerID, n escrow.Credits) {
 	if u := b.topUpUse(); b.id() != id {
-		b.setTopUpUse(topUpUse{u.highestLimit, u.spentBefore, u.carried - n, u.origin})
+		b.setTopUpUse(topUpUse{u.quota, u.spentBefore, u.carried - n, u.origin})
 	}
 }
 
 func appendTopUpUse(b []byte, u *topUpUse) []byte {
-	return appendNumbers(appendNumbers(b, u.highestLimit, u.spentBefore, u.carried), u.origin)
+	return appendNumbers(appendNumbers(b, u.quota, u.spentBefore, u.carried), u.origin)
 }
 
 func (r *reader) topUpUse() topUpUse {

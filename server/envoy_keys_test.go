@@ -160,8 +160,10 @@ func TestEnvoyRefunds(t *testing.T) {
 version: 2
 policies:
   daily: { strategy: fixedWindow, limit: 3, period: 24h }
+  credits: { limit: 100, period: never, windows: { daily: { limit: 3, period: 24h } } }
 domains:
   d:
+    "credits": { policy: credits, prepaid: true, refunds: true }
     "opted": { policy: daily, refunds: true }
     "plain": { policy: daily }
 `)
@@ -172,6 +174,12 @@ domains:
 		g.exhaust("plain=k", 0, "0 more of 3 per DAY, LIMIT")
 		g.refund("opted=k", 2)
 		g.exhaust("opted=k", 0, "2 more of 3 per DAY, LIMIT")
+
+		g.use("credits=k", 3)
+		for range cluster.Nodes { // Each node gets one refund.
+			g.refund("credits=k", 1)
+		}
+		g.use("credits=k", 3)
 	})
 }
 

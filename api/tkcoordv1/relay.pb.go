@@ -267,7 +267,7 @@ type Call struct {
 	// For a charge in a region, true if it must not wait for the renewal of a delegated key.
 	NoWait bool `protobuf:"varint,17,opt,name=no_wait,json=noWait,proto3" json:"no_wait,omitempty"`
 	// For a charge, the limits that its parts name by a number. The list is empty, or has an element
-	// for each part. For a refund that a node makes for an Envoy, it has at most one. A requested
+	// for each part. For a refund that a node makes for an Envoy, it has exactly one. A requested
 	// limit can raise a key's limit, so these numbers are not part of the request, which any client
 	// can send.
 	Limits []*PartLimits `protobuf:"bytes,18,rep,name=limits,proto3" json:"limits,omitempty"`

@@ -190,6 +190,8 @@ type keyChange struct {
 	also *policySpec
 	// restarts is true if a set begins a new period. It then has a reference, and no event time.
 	restarts bool
+	// byEnvoy is true for a refund by negative hits.
+	byEnvoy bool
 }
 
 func (c keyChange) String() string {
@@ -232,7 +234,7 @@ func (r *reference) change(c keyChange) (amount int64) {
 		fallthrough
 	case refundAction:
 		counts := k.counts
-		if c.policy.isBalance() {
+		if c.policy.isBalance() && !c.byEnvoy {
 			counts = counts[:1]
 		}
 		for _, count := range counts {

@@ -42,9 +42,9 @@ type call struct {
 	// for all other calls. Its sequence ID is scoped to the caller, and the items of a batch share it.
 	batch    *tkcoordv1.BatchHeader
 	position uint32
-	// refundLimit is the limit in the Envoy descriptor of a refund, or 0. Only nodes can set it;
-	// see Call.limits.
-	refundLimit int64
+	// envoyRefund is nil unless the call is a refund for an Envoy, and has the limit in its descriptor, or 0. Only nodes
+	// can set it; see Call.limits.
+	envoyRefund *tkcoordv1.PartLimits
 	// maxPark bounds how long the call may wait for recalls. If it is 0, only its deadline does.
 	maxPark time.Duration
 	// deadline is decide.Request.Deadline.
@@ -212,8 +212,8 @@ func (c *call) toWire(trace []byte) (*tkcoordv1.Call, error) {
 		w.NoWait, w.CannotWaitForRoot, w.AtHome = c.charge.NoWait, c.charge.CannotWaitForRoot, wire.HomeViewsToProto(c.charge.AtHome)
 		w.Tentative = c.charge.Reservation != nil && c.charge.Reservation.Tentative
 	}
-	if c.refundLimit != 0 {
-		w.Limits = []*tkcoordv1.PartLimits{{Requested: c.refundLimit}}
+	if c.envoyRefund != nil {
+		w.Limits = []*tkcoordv1.PartLimits{c.envoyRefund}
 	}
 	if c.audit != nil {
 		w.Audit = wire.NoteToProto(c.audit)
@@ -252,7 +252,7 @@ func (c *call) decodeCall(w *tkcoordv1.Call) {
 	default:
 		c.req = req
 		if limits := w.GetLimits(); len(limits) > 0 {
-			c.refundLimit = limits[0].GetRequested()
+			c.envoyRefund = limits[0]
 		}
 	}
 }

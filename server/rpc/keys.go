@@ -100,7 +100,7 @@ func (s *Server) Refund(ctx context.Context, part fsm.Part) error {
 	if err != nil {
 		return err
 	}
-	c.refundLimit = part.Requested.Limit
+	c.envoyRefund = &tkcoordv1.PartLimits{Requested: part.Requested.Limit}
 	if err := d.dispatch(ctx, c); err != nil {
 		return err
 	}

@@ -63,7 +63,8 @@ func (d *dispatcher) statusAfterChange(req keyRequest) (status *tkcoordv1.KeySta
 // wrapKeyCommand returns the command for the log that executes cmd for the key call c.
 func (c *call) wrapKeyCommand(cmd fsm.Command) fsm.Command {
 	if adjust, ok := cmd.(*fsm.AdjustKey); ok {
-		adjust.NoWait, adjust.Requested.Limit, adjust.ByApplication = c.noWait, c.refundLimit, c.byApplication
+		adjust.NoWait, adjust.Requested.Limit, adjust.ByApplication = c.noWait, c.envoyRefund.GetRequested(), c.byApplication
+		adjust.AllWindows = c.envoyRefund != nil // An Envoy cannot name the window of its charge.
 	}
 	if set, ok := cmd.(*fsm.SetKeys); ok {
 		set.NoWait = c.noWait
