@@ -42,8 +42,9 @@ func fieldsOf(t reflect.Type) []boundField {
 }
 
 // bind stores a result of parseStrictly in target, and gives absent fields their defaults. The value must be valid under the
-// schema of target's type. bind then fails only for a number that JSON Schema counts as an integer although it is not
-// written as one, because such a number may have been rounded.
+// schema of target's type. bind then fails only for:
+//   - a name that is not in snake_case, which the validation has matched with a field of another spelling;
+//   - a number that JSON Schema counts as an integer although it is not written as one, because it may have been rounded.
 func bind(target reflect.Value, value any) *Violation {
 	if target.Kind() == reflect.Pointer {
 		target.Set(reflect.New(target.Type().Elem()))
@@ -51,6 +52,9 @@ func bind(target reflect.Value, value any) *Violation {
 	}
 	switch value := value.(type) {
 	case map[string]any:
+		if target.Kind() == reflect.Map {
+			return bindMap(target, value)
+		}
 		return bindObject(target, value)
 	case []any:
 		target.Set(reflect.MakeSlice(target.Type(), len(value), len(value)))
@@ -69,7 +73,24 @@ func bind(target reflect.Value, value any) *Violation {
 	return nil
 }
 
+func bindMap(target reflect.Value, object map[string]any) *Violation {
+	target.Set(reflect.MakeMapWithSize(target.Type(), len(object)))
+	for name, value := range object {
+		element := reflect.New(target.Type().Elem()).Elem()
+		if v := bind(element, value); v != nil {
+			return v.within(fmt.Sprintf(".%.64s", name))
+		}
+		target.SetMapIndex(reflect.ValueOf(name), element)
+	}
+	return nil
+}
+
 func bindObject(target reflect.Value, object map[string]any) *Violation {
+	for name := range object {
+		if strings.ContainsFunc(name, func(r rune) bool { return r != '_' && (r < 'a' || r > 'z') }) {
+			return &Violation{Message: fmt.Sprintf("there is no field %.64q: names are in snake_case", name)}
+		}
+	}
 	for _, f := range fieldsOf(target.Type()) {
 		value, isPresent := object[f.name]
 		if !isPresent {

@@ -73,7 +73,7 @@ func TestBadRequestsChangeNothing(t *testing.T) {
 		for rest, status := range map[string]int{
 			`"cost": 0`: 422, `"cost": -1`: 422, `"cost": 1.5`: 422, `"cost": 2.0`: 422, `"cost": "1"`: 422, `"cost": 1e400`: 400,
 			`"cost": 9007199254740992`: 422, `"cost": 18446744073709551617`: 422, `"cost": null`: 400, `"coast": 1`: 422,
-			`"cost": 1, "Cost": -1`: 400, `"cost": -1, "cost": 1`: 400, `"limit": 100`: 422, `"plan": "gold"`: 422, `"cost": 1}{`: 400,
+			`"cost": 1, "Cost": -1`: 422, `"cost": -1, "cost": 1`: 400, `"limit": 100`: 422, `"plan": "gold"`: 422, `"cost": 1}{`: 400,
 			`"also": [{"policy": "api", "key": "b", "cost": 0}]`: 422, `"also": [null]`: 422, "\"plan\": \"\xff\"": 400,
 			`"also": [{"policy": "none", "key": "b"}]`:      404,
 			`"also": [` + strings.Repeat("0,", 40e3) + `0]`: 400, `"plan": "` + strings.Repeat("x", 200e3) + `"`: 413,
@@ -129,6 +129,8 @@ func TestPolicies(t *testing.T) {
 
 		const file = "version: 2\npolicies:\n  '1': { strategy: fixedWindow, limit: 3, period: 1m }\n"
 		c.post("/v1/policies?dry_run=true", file).want(200, "applied=false", `changes.0.kind="add"`, "version="+version)
+		c.post("/v1/policies?dry_run", file).want(400)
+		c.post("/v1/policies?expect_version=", file).want(400)
 		c.post("/v1/policies?expect_version=99", file).want(409, `reason="POLICY_VERSION"`)
 		c.post("/v1/policies", strings.Replace(file, "3", "-3", 1)).want(422, `errors.0.location="body:3 policies.1.limit"`)
 		c.post("/v1/check", `{"policy": "1", "key": "ann"}`).want(404)

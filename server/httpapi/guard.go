@@ -27,7 +27,7 @@ const (
 func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
 	r, w := humago.Unwrap(ctx)
 	op := ctx.Operation().Metadata[operationKey].(*operation)
-	headers, p := s.screen(r, op)
+	headers, p := s.screen(r, op, ctx.Operation().Parameters)
 	if p != nil {
 		p.write(w)
 		return
@@ -50,7 +50,7 @@ func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
 
 // screen checks what can be checked without knowing the caller, and returns the headers that may reach the
 // gRPC handler.
-func (s *Server) screen(r *http.Request, op *operation) (rpc.HTTPHeaders, *Problem) {
+func (s *Server) screen(r *http.Request, op *operation, params []*huma.Param) (rpc.HTTPHeaders, *Problem) {
 	if p := s.checkHost(r); p != nil {
 		return rpc.HTTPHeaders{}, p
 	}
@@ -63,14 +63,14 @@ func (s *Server) screen(r *http.Request, op *operation) (rpc.HTTPHeaders, *Probl
 	return rpc.HTTPHeaders{
 		Authorization: r.Header.Get("Authorization"), IdempotencyKeys: r.Header.Values("Idempotency-Key"),
 		Traceparent: r.Header.Get("Traceparent"),
-	}, checkQuery(r.URL.RawQuery)
+	}, checkQuery(r.URL.RawQuery, params)
 }
 
 // repeatableParameter is the only query parameter that takes a list of values.
 const repeatableParameter = "forget_usage"
 
 // checkQuery refuses a query of which huma would ignore a part.
-func checkQuery(query string) *Problem {
+func checkQuery(query string, params []*huma.Param) *Problem {
 	if query == "" {
 		return nil
 	}
@@ -81,6 +81,12 @@ func checkQuery(query string) *Problem {
 	for name, all := range values {
 		if len(all) > 1 && name != repeatableParameter {
 			return newProblem(http.StatusBadRequest, fmt.Sprintf("the query has the parameter %.64q more than once", name))
+		}
+	}
+	for _, p := range params { // huma takes an empty parameter for an absent one, so ?dry_run would apply a change.
+		isFreeText := p.Schema.Type == huma.TypeString && p.Schema.Enum == nil || p.Name == repeatableParameter
+		if !isFreeText && values.Has(p.Name) && values.Get(p.Name) == "" {
+			return newProblem(http.StatusBadRequest, fmt.Sprintf("the query parameter %q needs a value", p.Name))
 		}
 	}
 	return nil

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/http"
 	"reflect"
-	"strings"
 	"unicode/utf8"
 
 	"github.com/danielgtaylor/huma/v2"
@@ -99,7 +98,6 @@ func countFields(data []byte) (fields, values int) {
 }
 
 // checkFields subtracts the number of fields in v from fields, which lets the caller detect duplicates. It returns an error for:
-//   - a name that is not in snake_case, because the validation would match it with a field of another spelling;
 //   - a number beyond the range of a float64;
 //   - a field that is null, because JavaScript encodes a cost of NaN as null.
 func checkFields(v any, fields *int) error {
@@ -117,9 +115,6 @@ func checkFields(v any, fields *int) error {
 	case map[string]any:
 		*fields -= len(v)
 		for name, value := range v {
-			if strings.ContainsFunc(name, func(r rune) bool { return r != '_' && (r < 'a' || r > 'z') }) {
-				return fmt.Errorf("there is no field %.64q: names are in snake_case", name)
-			}
 			if value == nil {
 				return fmt.Errorf("the field %.64q is null: give it a value, or leave it out", name)
 			}

@@ -5,6 +5,8 @@ import (
 	"net/http"
 	"reflect"
 	"testing"
+
+	"github.com/danielgtaylor/huma/v2"
 )
 
 // FuzzDecodeBody checks, for the type of every body, that decoding never panics, and that a body that is accepted gets the
@@ -20,14 +22,24 @@ func FuzzDecodeBody(f *testing.F) {
 	} {
 		f.Add([]byte(text))
 	}
-	registry := newAPI(http.NewServeMux()).OpenAPI().Components.Schemas
-	bodies := []any{
-		CheckRequest{}, PlannedSubject{}, DebitRequest{}, ReserveRequest{}, SettleRequest{}, AcquireRequest{}, RenewRequest{},
-		ReleaseRequest{}, KeyRequest{}, ResetKeyRequest{}, SetKeyRequest{}, BlockKeyRequest{}, KeyBatch{}, AmountRequest{},
+	doc := new(Server).addOperations(http.NewServeMux()).OpenAPI()
+	registry := doc.Components.Schemas
+	var bodies []reflect.Type
+	for path, item := range doc.Paths {
+		if item.Post == nil || item.Post.Metadata[operationKey].(*operation).fileBody {
+			continue
+		}
+		schema := item.Post.RequestBody.Content["application/json"].Schema
+		typ := registry.TypeFromRef(schema.Ref)
+		full, err := json.Marshal(valueWithAllFields(registry, schema))
+		if p := newBodyDecoder(registry, typ).decode(full, reflect.New(typ).Elem()); err != nil || p != nil {
+			f.Errorf("%s refuses %s: %v, %v", path, full, err, p)
+		}
+		f.Add(full)
+		bodies = append(bodies, typ)
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
-		for _, body := range bodies {
-			typ := reflect.TypeOf(body)
+		for _, typ := range bodies {
 			got, want := reflect.New(typ), reflect.New(typ)
 			if newBodyDecoder(registry, typ).decode(data, got.Elem()) != nil {
 				continue
@@ -41,6 +53,30 @@ func FuzzDecodeBody(f *testing.F) {
 			}
 		}
 	})
+}
+
+// valueWithAllFields returns a valid value of a schema in which no field is absent, and no list or map is empty.
+func valueWithAllFields(registry huma.Registry, s *huma.Schema) any {
+	switch {
+	case s.Ref != "":
+		return valueWithAllFields(registry, registry.SchemaFromRef(s.Ref))
+	case len(s.Enum) > 0:
+		return s.Enum[0]
+	case s.Minimum != nil:
+		return max(1, *s.Minimum)
+	case s.Type == huma.TypeArray:
+		return []any{valueWithAllFields(registry, s.Items)}
+	case s.Type != huma.TypeObject:
+		return map[string]any{huma.TypeString: "x", huma.TypeBoolean: true, huma.TypeInteger: 1, huma.TypeNumber: 1}[s.Type]
+	}
+	object := make(map[string]any)
+	for name, field := range s.Properties {
+		object[name] = valueWithAllFields(registry, field)
+	}
+	if element, isMap := s.AdditionalProperties.(*huma.Schema); isMap {
+		object["Per-10s"] = valueWithAllFields(registry, element)
+	}
+	return object
 }
 
 // setDefaults gives each field within v that is zero the value of its tag "default".

@@ -87,10 +87,17 @@ func TestKeys(t *testing.T) {
 		page := c.get("/v1/keys?policy=api&prefix=b:&page_size=1").want(200, `keys.0.key="b:1"`, "keys.1=")
 		c.get("/v1/keys?policy=api&prefix=b:&page_token="+url.QueryEscape(strings.Trim(page.field("next_page_token"), `"`))).
 			want(200, `keys.0.key="b:2"`, "next_page_token=")
+		c.get("/v1/keys?policy=api&select=").want(400)
 		c.get("/v1/keys?policy=api&select=all").want(200, `keys.0.key="ann"`)
 
 		c.post("/v1/check", `{"policy": "double", "key": "ann"}`).want(200)
 		c.get("/v1/key?policy=double&key=ann").want(200, `windows.0.window="minute"`, "windows.0.remaining=1")
+		const windows = `{"policy": "double", "key": "ann", "windows": {%s}}`
+		c.post("/v1/keys/set", fmt.Sprintf(windows, `"minute": {"limit": 5}`)).want(200, "status.windows.0.remaining=4")
+		for _, bad := range []string{``, `"hour": {"limit": 6}`, `"minute": {"Limit": 6}`, `"minute": {"limit": 0}`, `"minute": 6`} {
+			c.post("/v1/keys/set", fmt.Sprintf(windows, bad)).want(422)
+		}
+		c.post("/v1/keys/set", fmt.Sprintf(windows, `"minute": {}`)).want(200, "changed=1", "status.windows.0.remaining=1")
 
 		const policy = "a/b% .c"
 		for _, key := range []string{"", ".", "..", "/", "a/../b", "100%", "a%2Fb", "a b+c&d=e;f", "é", strings.Repeat("long", 100)} {

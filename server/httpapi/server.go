@@ -15,6 +15,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/danielgtaylor/huma/v2"
+
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
@@ -148,9 +150,8 @@ func notFound() *Problem {
 	return newProblem(http.StatusNotFound, "there is no such path: /openapi.json lists the operations")
 }
 
-// newRouter declares all operations.
-func (s *Server) newRouter() *http.ServeMux {
-	mux := http.NewServeMux()
+// addOperations declares all operations, and adds their routes to mux.
+func (s *Server) addOperations(mux *http.ServeMux) huma.API {
 	api := newAPI(mux)
 	api.UseMiddleware(s.guard)
 	s.addChecks(api)
@@ -161,6 +162,13 @@ func (s *Server) newRouter() *http.ServeMux {
 	addStatus(api)
 	s.addForwardAuth(api)
 	finishDocument(api.OpenAPI())
+	return api
+}
+
+// newRouter returns the routes of the operations, the console and the OpenAPI document.
+func (s *Server) newRouter() *http.ServeMux {
+	mux := http.NewServeMux()
+	api := s.addOperations(mux)
 	s.addConsole(mux)
 
 	document := sync.OnceValues(func() ([]byte, error) { return json.Marshal(api.OpenAPI()) })
