@@ -3,6 +3,8 @@
 //   tkcoord dev
 //   npm install && node app.js
 //   curl -i -d user=ann -d password=wrong http://127.0.0.1:8080/login
+//
+// If the application has a token, the policy "login" needs `applicationRefunds: true`.
 import express from "express";
 import { rateLimit } from "express-rate-limit";
 import { TkcoordStore } from "./store.js";

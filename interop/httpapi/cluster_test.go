@@ -35,7 +35,7 @@ const policies = `version: 2
 policies:
   api:    { strategy: gcra, limit: 5, period: 240h, plans: { pro: { limit: 20 } } }
   reports: { strategy: gcra, limit: 5, period: 240h, plans: { pro: { limit: 20 } } }
-  login:  { strategy: gcra, limit: 5, period: 240h }
+  login:  { strategy: gcra, limit: 5, period: 240h, applicationRefunds: true }
   hourly: { strategy: fixedWindow, limit: 100, period: 1h }
   tokens: { limit: 100000, period: 1h, overdraft: true }
   deploy: { concurrency: { limit: 1000 } }

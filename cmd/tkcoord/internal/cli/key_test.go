@@ -194,8 +194,8 @@ func TestManyKeyRecords(t *testing.T) {
 			defer close(imported)
 			timed("key", "import", "reports", file)
 		}()
-		for !t.Failed() && !strings.Contains(leader.out.String(), fmt.Sprintf("customer-%07d ", *manyRecords/2000*1000)) {
-			time.Sleep(100 * time.Millisecond) // The leader logs the audit record of each batch.
+		for !t.Failed() && !strings.Contains(leader.out.String(), fmt.Sprintf("customer-%07d", *manyRecords/2)) {
+			time.Sleep(time.Second) // The leader logs the keys of each batch, so its output is large.
 		}
 		leader.kill()
 		<-imported
