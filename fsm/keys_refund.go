@@ -12,7 +12,8 @@ import (
 
 // A refund names the window of its charge by the ResetAt of the charge's decision. Under a policy with further windows, that is
 // the time of only one limit, and the decision does not say of which. The refund therefore finds the earliest time at which a
-// charge with that ResetAt can have been made, and goes only into the windows that had begun by then.
+// charge with that ResetAt can have been made, and goes only into the windows that had begun by then. Keys.covers makes an
+// exception for a restart.
 
 // limitsOfCharge returns those of the limits, a policy and its windows, under which a charge whose decision had resetAt
 // still counts. k is the key under the first limit. It fails with ErrUnsupported if the policy's decisions name no window.
@@ -46,14 +47,15 @@ func (ops Keys) limitsOfCharge(limits []*policyState, k *resolvedKey, resetAt cl
 	return open, nil
 }
 
-// covers reports whether a charge during named counts in the key's current window under the limit p. If the key was restarted during
-// named, the charge is taken to have followed the restart. Otherwise a daily limit would cost a subscriber all refunds of the first day.
-func (ops Keys) covers(p *policyState, k *resolvedKey, named escrow.Window) bool {
+// covers reports whether a charge that was made within the given interval counts in the key's current window under the limit p. If the
+// key was restarted within the interval, the charge is taken to have followed the restart. Without that assumption, a daily limit would
+// cost a subscriber all refunds of the first day.
+func (ops Keys) covers(p *policyState, k *resolvedKey, interval escrow.Window) bool {
 	start := ops.currentWindow(p, k).Start
-	if p.Cadence.BillingDays && start < named.End {
+	if p.Cadence.BillingDays && start < interval.End {
 		start = min(start, p.handover.At(p.Cadence, k.limit.billingDay, start).Start)
 	}
-	return start <= named.Start
+	return start <= interval.Start
 }
 
 // checkNamesWindows returns an error that wraps ErrUnsupported unless the ResetAt of a decision under the given limits of one

@@ -121,7 +121,7 @@ func TestChangeOfLimitNeitherCreatesNorCostsTopUps(t *testing.T) {
 	topUp, reset := apply(paymentOf("extra", 50)), apply(&AdjustKey{Policy: "p", Key: "k", Kind: Reset})
 	useAsPro := apply(incurred([]Part{{Policy: "p", Key: "k", Cost: 90, Requested: policy.Requested{Plan: "pro"}}}))
 	debit := func(n int64) step { return apply(incurred([]Part{{Policy: "p", Key: "k", Cost: n}})) }
-	reserve := apply(estimated(5000, Part{Policy: "p", Key: "k", Cost: 80}))
+	reserve, topUpAgain := apply(estimated(5000, Part{Policy: "p", Key: "k", Cost: 80})), apply(paymentOf("again", 50))
 	reportAfterDowngrade := func(j calendarJournal) {
 		lease := j.leaseFor("e", "p", 0, 0, 0, 30)
 		j.setPlan("", 0)
@@ -146,6 +146,8 @@ func TestChangeOfLimitNeitherCreatesNorCostsTopUps(t *testing.T) {
 		"leased before a downgrade":    {[]step{plan("team"), topUp, reportAfterDowngrade}, 50},
 		"reserved before a downgrade":  {[]step{plan("pro"), reserve, plan(""), topUp}, 50},
 		"has paid a debt":              {[]step{debit(26), topUp, use(25)}, 5},
+		"debt paid by an upgrade":      {[]step{topUp, debit(86), plan("pro"), topUpAgain}, 50},
+		"revoked after an upgrade":     {[]step{topUp, use(56), plan("pro"), apply(chargebackOf("extra")), topUpAgain}, 50},
 		"spent after a refund":         {[]step{useAsPro, topUp, apply(refundOf("", 90, 0)), use(46)}, 10},
 		"requests name the plan":       {[]step{topUp, useAsPro}, 50},
 		"requests have named the plan": {[]step{useAsPro, topUp}, 50},

@@ -14,7 +14,7 @@ type topUpUse struct {
 	// quota is how many of the key's credits may come from its limits. It exceeds the present limit if the key has
 	// taken more under an earlier one.
 	quota escrow.Credits
-	// spentBefore is what the key had spent of its top-ups when quota last changed.
+	// spentBefore is what the key had spent of its top-ups when quota last changed. It excludes a debt, which a higher limit pays.
 	spentBefore escrow.Credits
 	// carried is the part of the top-ups that a restart has moved here, and that was not revoked since. It comes from the key's
 	// ledgers that started at origin or later.
@@ -56,17 +56,17 @@ func (e *ledgerEngine) noteLimit(p *policyState, key []byte, b *budget, limit es
 	spent := u.spentAt(counted)
 	taken := min(u.quota, counted+b.Unspent()-spent) // Holders may have spent their leases under the earlier limit.
 	if e.m.delegations.isDelegated(p, key) {
-		taken = u.quota // Only the home knows; see endDelegation.
+		taken = u.quota // Only the key's home knows how much the key has taken; see endDelegation.
 	}
 	if quota := max(limit, taken); quota != u.quota {
-		b.setTopUpUse(topUpUse{quota, spent, u.carried, u.origin})
+		b.setTopUpUse(topUpUse{quota, min(spent, b.adjustments().ToppedUp), u.carried, u.origin})
 	}
 }
 
 // noteAdjustment updates the topUpUse after the adjustments of b have changed. settled is the key's count without its open reservations.
 func (b *budget) noteAdjustment(limit, settled escrow.Credits) {
 	if u := b.topUpUse(); u != nil {
-		b.setTopUpUse(topUpUse{u.quota, min(u.spentBefore, settled), u.carried, u.origin})
+		b.setTopUpUse(topUpUse{u.quota, min(u.spentBefore, settled, b.adjustments().ToppedUp), u.carried, u.origin})
 	} else if b.adjustments().ToppedUp > 0 {
 		// Before the first top-up, all credits of the ledger have come from limits. A debt has not, so the top-up pays it.
 		b.setTopUpUse(topUpUse{quota: max(limit, b.adjustments().Counted(b.Outstanding()))})

@@ -42,7 +42,7 @@ func (p *policyState) billingCadence() *escrow.Cadence {
 // policy's recoveryWindow, and end is the end of the key's window before the recovery.
 func (p *policyState) recoveredWindow(w escrow.Window, end clock.Millis) escrow.Window {
 	if p.handover.HasBillingDays(p.Cadence, w.Start) || p.IsBalance() { // A revoked window must not become a balance.
-		w.End = min(w.End+maxPostponement, end)
+		w.End = min(w.End+maxPostponement, end) // A restart may have postponed the end, by which refunds name the window.
 	}
 	return w
 }
