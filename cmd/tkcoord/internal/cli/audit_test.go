@@ -107,7 +107,7 @@ func TestAuditFollow(t *testing.T) {
 	for n := 1; n <= 9; n++ {
 		within(t, "the record is shown", func() bool { return strings.Contains(out.String(), fmt.Sprintf("caller-%d-", n)) })
 		if n == 4 {
-			c.nodes[0].server.Stop()
+			c.nodes[0].stop()
 		}
 		put(n + 1)
 	}

@@ -59,12 +59,13 @@ type testCluster struct {
 type testNode struct {
 	tkcoordv1.UnimplementedAdminServer
 	tkcoordv1.UnimplementedEdgeServer
-	cluster *testCluster
-	server  *grpc.Server
-	health  *grpchealth.Server
-	id      string
-	at      int
-	addr    string
+	cluster  *testCluster
+	server   *grpc.Server
+	listener net.Listener
+	health   *grpchealth.Server
+	id       string
+	at       int
+	addr     string
 	// calls counts the Admin and Edge calls other than Status. It is guarded by cluster.mu.
 	calls          int
 	omitsNewLeader bool // omits the new leader from its response to a transfer
@@ -83,15 +84,21 @@ func startCluster(t testing.TB, n int, opts ...grpc.ServerOption) *testCluster {
 			t.Fatal(err)
 		}
 		node := &testNode{cluster: c, id: fmt.Sprintf("n%d", i+1), at: i, addr: l.Addr().String(), server: grpc.NewServer(opts...)}
-		node.health = grpchealth.NewServer()
+		node.listener, node.health = l, grpchealth.NewServer()
 		grpc_health_v1.RegisterHealthServer(node.server, node.health)
 		tkcoordv1.RegisterAdminServer(node.server, node)
 		tkcoordv1.RegisterEdgeServer(node.server, node)
 		c.nodes = append(c.nodes, node)
 		go node.server.Serve(l)
-		t.Cleanup(node.server.Stop)
+		t.Cleanup(node.stop)
 	}
 	return c
+}
+
+// stop makes the node refuse connections. The gRPC server closes only the listeners on which Serve has already begun.
+func (n *testNode) stop() {
+	n.server.Stop()
+	_ = n.listener.Close()
 }
 
 // reset replaces the state with that of a new cluster. If id is empty, the cluster is not bootstrapped.

@@ -148,7 +148,7 @@ func TestPolicyApplyBroken(t *testing.T) {
 	node := c.nodes[0]
 	node.before = func(method string) {
 		if method == "ApplyPolicies" {
-			node.server.Stop()
+			node.stop()
 		}
 	}
 	r := c.on("policy", "apply", "-f", fileOf(t, "limits.yaml", onePolicy))

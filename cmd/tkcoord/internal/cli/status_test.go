@@ -35,7 +35,7 @@ func TestStatus(t *testing.T) {
 func TestStatusInTrouble(t *testing.T) {
 	c := startCluster(t, 3)
 	c.must(fsm.Alarm{Kind: "digest", Node: "n2", Detail: "its state differs at index 2"})
-	c.nodes[2].server.Stop()
+	c.nodes[2].stop()
 	t.Run("a node is down", func(t *testing.T) {
 		r := tkcoord(t, "status", "--addr", c.nodes[1].addr)
 		r.wants(t, exitDone, "")
