@@ -91,13 +91,7 @@ func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mut
 		}
 		began := time.Now()
 		fmt.Fprintf(out, "%-14s %s\n", p.Name, p.About)
-		res, err := f.runMutant(ctx, out, p)
-		for runs := 1; err == nil && !p.Caught(res) && runs < maxMutantRuns; runs++ {
-			fmt.Fprintf(out, "%-14s not found with seed %d: %s\n", p.Name, p.Scenario.Seed, verdictOf(res))
-			p.Scenario.Seed++
-			p.Scenario.Name = fmt.Sprintf("%s-%d", p.Name, p.Scenario.Seed)
-			res, err = f.runMutant(ctx, out, p)
-		}
+		res, err := runUntilCaught(out, p, func(p run.Mutant) (report.Result, error) { return f.runMutant(ctx, out, p) })
 		if err != nil {
 			return fmt.Errorf("%s: %w", p.Name, err)
 		}
@@ -117,6 +111,29 @@ func (f *mutantsFlags) run(ctx context.Context, out io.Writer, mutants []run.Mut
 	return nil
 }
 
+// errNoVerdict means that a scenario ended before it was judged. A mutant can cause that, for example by
+// damaging a log so that its node refuses to start.
+var errNoVerdict = errors.New("the run ended without a verdict")
+
+// runUntilCaught runs the scenario of a mutant with up to maxMutantRuns seeds, and returns the outcome of the last run.
+func runUntilCaught(out io.Writer, p run.Mutant, runOnce func(run.Mutant) (report.Result, error)) (report.Result, error) {
+	for runs := 1; ; runs++ {
+		res, err := runOnce(p)
+		switch {
+		case runs == maxMutantRuns:
+			return res, err
+		case errors.Is(err, errNoVerdict):
+			fmt.Fprintf(out, "%-14s not found with seed %d: %v\n", p.Name, p.Scenario.Seed, err)
+		case err == nil && !p.Caught(res):
+			fmt.Fprintf(out, "%-14s not found with seed %d: %s\n", p.Name, p.Scenario.Seed, verdictOf(res))
+		default:
+			return res, err
+		}
+		p.Scenario.Seed++
+		p.Scenario.Name = fmt.Sprintf("%s-%d", p.Name, p.Scenario.Seed)
+	}
+}
+
 // runMutant builds the programs with the mutant and runs its scenario.
 func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, p run.Mutant) (report.Result, error) {
 	dir := filepath.Join(f.out, string(p.Name))
@@ -128,7 +145,7 @@ func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, p run.Mutan
 	args := append(s.Flags(), "--name", s.Name, "--tkcoord", programs.Node, "--mutant", string(p.Name), "--out", dir)
 	cmd := exec.CommandContext(ctx, programs.Client, append([]string{"run"}, args...)...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
-	log, err := os.Create(filepath.Join(dir, "run.log"))
+	log, err := os.Create(filepath.Join(dir, s.Name+".log"))
 	if err != nil {
 		return report.Result{}, err
 	}
@@ -138,11 +155,14 @@ func (f *mutantsFlags) runMutant(ctx context.Context, out io.Writer, p run.Mutan
 		cmd.Stdout = io.MultiWriter(log, out)
 	}
 	err = cmd.Run()
+	if ctx.Err() != nil {
+		return report.Result{}, ctx.Err()
+	}
 	if exit, ok := errors.AsType[*exec.ExitError](err); ok && exit.ExitCode() == 1 {
 		err = nil // a verdict failed: that is what is wanted
 	}
 	if err != nil {
-		return report.Result{}, fmt.Errorf("%w; see %s", err, log.Name())
+		return report.Result{}, fmt.Errorf("%w: %w; see %s", errNoVerdict, err, log.Name())
 	}
 	data, err := os.ReadFile(filepath.Join(dir, s.Name, report.ResultFile))
 	if err != nil {
