@@ -24,7 +24,7 @@ policies:
   reports: {limit: 10, period: month, plans: {pro: {limit: 100}}}
   copy: {limit: 10, period: month, plans: {pro: {limit: 100}}}
   traffic: {strategy: fixedWindow, limit: 100000000, period: 1m}
-  strict: {strategy: gcra, limit: 100000000, period: 1m}
+  strict: {strategy: gcra, limit: 100000000, period: 1m, leasing: never}
 `
 
 // A bad command line gets a usage error that names the fault, before any node is asked.
@@ -161,6 +161,16 @@ func TestManyKeyRecords(t *testing.T) {
 		t.Logf("%s took %v", strings.Join(args[:2], " "), time.Since(begin).Round(time.Millisecond))
 		return r.stdout
 	}
+	// awaitLogged waits until every node has written the text since its last start.
+	awaitLogged := func(text string) {
+		for _, n := range c.nodes {
+			for deadline := time.Now().Add(5 * time.Minute); !strings.Contains(n.out.String(), text); time.Sleep(time.Second) {
+				if time.Now().After(deadline) {
+					t.Fatalf("node %s has not logged %q", n.name, text)
+				}
+			}
+		}
+	}
 	// withTraffic runs f while an edge sends strict and leased requests, all of which must be admitted.
 	withTraffic := func(f func()) {
 		cfg := edge.DefaultConfig()
@@ -205,23 +215,15 @@ func TestManyKeyRecords(t *testing.T) {
 		n.args = append(n.args, "--snapshot-threshold", "8", "--snapshot-interval", "5s")
 		n.start()
 	}
-	withTraffic(func() {
-		for _, n := range c.nodes {
-			for deadline := time.Now().Add(5 * time.Minute); !strings.Contains(n.out.String(), "snapshot written"); {
-				time.Sleep(time.Second)
-				if time.Now().After(deadline) {
-					t.Fatalf("node %s has taken no snapshot", n.name)
-				}
-			}
-		}
-	})
+	awaitLogged("ready node=") // The nodes serve nothing until they have replayed the import.
+	withTraffic(func() { awaitLogged("snapshot written") })
 	for _, n := range c.nodes {
 		n.kill()
 		n.args = n.args[:len(n.args)-4]
 		n.start()
 		within(t, n.name+" restores its snapshot", func() bool { return strings.Contains(n.out.String(), "restored from snapshot") })
 	}
-	c.waitReady(t)
+	awaitLogged("ready node=")
 	withTraffic(func() {
 		timed("key", "export", "reports", file)
 		if got := strings.Count(timed("key", "list", "reports"), "\n"); got != 1+*manyRecords {
