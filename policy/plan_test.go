@@ -129,6 +129,15 @@ func TestPlanReads(t *testing.T) {
 }
 
 // A change of plans, patterns, windows or blockFor lists what differs, and says what happens to the keys.
+func TestPlanMentionsTheSketchOnlyWhereItApplies(t *testing.T) {
+	for period, want := range map[string]bool{"month": true, "never": false} {
+		text := Plan(nil, mustParse(t, "policies: {api: {limit: 10, period: "+period+"}}"), false)[0].String()
+		if got := strings.Contains(text, "sketch"); got != want {
+			t.Errorf("period %s: the plan mentions a sketch: got %t, want %t\n%s", period, got, want, text)
+		}
+	}
+}
+
 func TestPlanOfSizesAndWindows(t *testing.T) {
 	parse := func(text string) []Policy {
 		return mustParse(t, "policies:\n  api:\n    limit: 10\n    period: 1h\n"+text)
