@@ -68,7 +68,8 @@ func (b *budget) noteAdjustment(limit, settled escrow.Credits) {
 	if u := b.topUpUse(); u != nil {
 		b.setTopUpUse(topUpUse{u.quota, min(u.spentBefore, settled, b.adjustments().ToppedUp), u.carried, u.origin})
 	} else if b.adjustments().ToppedUp > 0 {
-		// Before the first top-up, all credits of the ledger have come from limits. A debt has not, so the top-up pays it.
+		// Before the first top-up, the key's limits have covered all credits that the ledger has granted. No limit has
+		// covered a debt, so the quota excludes the debt, and the top-up pays it.
 		b.setTopUpUse(topUpUse{quota: max(limit, b.adjustments().Counted(b.Outstanding()))})
 	}
 }

@@ -221,6 +221,7 @@ func testBadKeyRequests(t *keysAPITest) {
 		"update_mask":                    {Key: "b", UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"limti"}}},
 		"only unblock":                   {Key: "b", UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"blocked"}}},
 		"window: got":                    {Key: "b", Window: "day", Record: &record{Plan: "pro"}},
+		"replaces the whole record":      {Key: "b", Window: "day", UpdateMask: &fieldmaskpb.FieldMask{Paths: []string{"*"}}},
 		"event_time_ms: got -1":          {Key: "b", Unset: true, EventTimeMs: -1},
 		"record: got nothing":            {Key: "b"},
 		"unset":                          {Key: "b", Unset: true, Record: &record{Plan: "pro"}},

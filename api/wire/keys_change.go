@@ -61,6 +61,8 @@ func readKeyChange(w *tkcoordv1.KeyChange, c *fsm.KeyChange) (err error) {
 	switch {
 	case c.BlockFor != 0 && w.GetRecord().GetBlockedUntilMs() != 0:
 		return fieldError("block_for_ms", c.BlockFor, "either that or blocked_until_ms")
+	case w.GetWindow() != "" && slices.Contains(paths, "*"):
+		return fieldError("window", fmt.Sprintf("%.64q", w.GetWindow()), "no window in a change that replaces the whole record")
 	case w.GetUnset() && (len(paths) > 0 || c.BlockFor != 0 || c.ExpiresIn != 0):
 		return fieldError("unset", "other fields too", "no fields of the record with it")
 	case w.GetUnset() && w.GetWindow() != "":
@@ -81,7 +83,7 @@ func readKeyChange(w *tkcoordv1.KeyChange, c *fsm.KeyChange) (err error) {
 		c.Fields |= fsm.FieldRestart
 	}
 	if c.Fields == 0 {
-		return fieldError("record", "nothing to change", "a field such as limit or plan, an update_mask, unset or unblock")
+		return fieldError("record", "nothing to change", "a field such as limit or plan, or else unset or unblock")
 	}
 	return nil
 }

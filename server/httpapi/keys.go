@@ -19,7 +19,7 @@ type KeyForm struct {
 
 // A KeyEvent orders a change among the other changes of its key.
 type KeyEvent struct {
-	EventTimeMs int64 `json:"event_time_ms,omitempty" minimum:"1" doc:"The event's time. What later events have set stays."`
+	EventTimeMs int64 `json:"event_time_ms,omitempty" minimum:"1" doc:"The event's time. Durations count from it. Later events prevail."`
 }
 
 // A KeyRequest names the key of a change to one record.
@@ -62,7 +62,7 @@ type KeySettings struct {
 	jsonv1.KeyRecord
 	KeyWindow
 	BlockForMs  int64 `json:"block_for_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Block the key for this long."`
-	ExpiresInMs int64 `json:"expires_in_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Like expires_at_ms, as a duration."`
+	ExpiresInMs int64 `json:"expires_in_ms,omitempty" minimum:"1" maximum:"9007199254740991" doc:"Lifetime of the exception or the plan."`
 	Replace     bool  `json:"replace,omitempty" doc:"Clear the fields of the record that are absent. A block stays."`
 
 	Restart   bool   `json:"restart,omitempty" doc:"Begin a new monthly period now. The policy must allow billing days."`

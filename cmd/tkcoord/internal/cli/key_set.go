@@ -259,7 +259,8 @@ counts; 'tkcoord key reset' clears a count.`,
 func (a *cli) withKeyChange(cmd *cobra.Command, build func() (*tkcoordv1.KeyChange, error)) *cobra.Command {
 	var eventTime string
 	cmd.Flags().StringVar(&eventTime, "event-time", "",
-		"`time` of the event behind the change, in RFC 3339 or in Unix seconds or ms; what later events have set stays")
+		"`time` of the event behind the change, in RFC 3339 or in Unix seconds or ms; "+
+			"durations count from it, and what later events have set stays")
 	return a.withKeySession(cmd, true, func(s *keySession, keys []string) error {
 		change, err := build()
 		if err == nil && cmd.Flags().Changed("event-time") {

@@ -77,7 +77,8 @@ func newKeyTopUpsCommand(a *cli) *cobra.Command {
 		Use:   "topups POLICY [KEY]",
 		Short: "List the top-ups that have a reference",
 		Long: `List the top-ups whose references the cluster remembers, sorted by key and
-reference. A top-up is active until its window has ended or it is revoked.`,
+reference. A top-up is active until its window has ended or it is revoked.
+The list includes the top-ups of other policies that share the counter.`,
 		Example: `  tkcoord key topups api ann
   tkcoord key topups api --reference payment-1`,
 		Args: wantArgs(1, 2, "POLICY, and optionally KEY"),
