@@ -128,7 +128,9 @@ func Mutants() []Mutant {
 			func(s *Scenario) { s.InitiatorClock = 10 * year }),
 		newMutant(mutant.HoldAged, "starts the recovery hold at the time of the backup, so that it does not cover leases granted later",
 			"I1 limit", "long", nil, "recover-backup"),
+		// The run has time for only one power cut. After it, a node may truncate its log, which seals a segment.
+		// A second cut would lose the index of that segment, and the node would refuse to start.
 		newMutant(mutant.NoSync, "makes the log store acknowledge writes before they are synced to disk", "I3 acknowledged",
-			"hot", nil, "power-cut-all"),
+			"hot", func(s *Scenario) { s.Time = 7 * time.Second }, "power-cut-all"),
 	}
 }
