@@ -17,7 +17,7 @@ import (
 // Callers assigns roles to callers that present a bearer token, or a certificate that names no
 // role. It reads them from a YAML file, which it reloads when the file changes:
 //
-//	# A caller with this token, for example behind a proxy that terminates TLS.
+//	# A caller with this token.
 //	- {name: checkout, role: edge, token: 5f0c..., policies: [orders, login-*]}
 //	# A caller whose certificate has this common name, DNS name or URI.
 //	- {certificate: "spiffe://example.org/shop", role: client}
@@ -44,10 +44,11 @@ type callerEntry struct {
 // A callerTable is the parsed content of the callers file. tokens is keyed by the SHA-256 digest of
 // the token, and certificates by the certificate's name.
 type callerTable struct {
-	tokens       map[[sha256.Size]byte]Identity
-	certificates map[string]Identity
-	nodeToken    string   // the token that this node sends to other nodes
-	nodeSecrets  [][]byte // see NodeSecrets
+	tokens        map[[sha256.Size]byte]Identity
+	certificates  map[string]Identity
+	nodeToken     string   // the token that this node sends to other nodes
+	nodeSecrets   [][]byte // see NodeSecrets
+	hasUserTokens bool     // see HasUserTokens
 }
 
 // OpenCallers reads a callers file. The error lists everything that is wrong with the file. Later
@@ -75,6 +76,9 @@ func (c *Callers) LookupCertificate(name string) (id Identity, ok bool) {
 	id, ok = c.file.Current().certificates[name]
 	return id, ok
 }
+
+// HasUserTokens reports whether the file has a token for a caller other than a node or a region.
+func (c *Callers) HasUserTokens() bool { return c.file.Current().hasUserTokens }
 
 // NodeToken returns the token that this node sends to other nodes, or "" if there is none.
 func (c *Callers) NodeToken() string { return c.file.Current().nodeToken }
@@ -104,7 +108,7 @@ func parseCallers(text []byte) (*callerTable, error) {
 // add validates an entry and adds it to the table.
 func (l *callerTable) add(e callerEntry) error {
 	id := Identity{Name: cmp.Or(e.Name, e.Certificate), Role: Role(e.Role), Policies: e.Policies}
-	if id.Role != Node && id.Role != Region || e.Certificate != "" {
+	if !id.Role.IsOfNodes() || e.Certificate != "" {
 		// Only tokens can be listed with the roles node and region. A certificate gets those roles
 		// from its DNS name.
 		var err error
@@ -137,6 +141,7 @@ func (l *callerTable) add(e callerEntry) error {
 		return errors.New("the token is listed twice")
 	}
 	l.tokens[sum] = id
+	l.hasUserTokens = l.hasUserTokens || !id.Role.IsOfNodes()
 	if id.Role == Node {
 		l.nodeToken = cmp.Or(l.nodeToken, e.Token)
 		l.nodeSecrets = append(l.nodeSecrets, sum[:])

@@ -18,7 +18,7 @@ const (
 	None Role = ""
 	// Reader may view policies, status and decisions, but may change nothing.
 	Reader Role = "reader"
-	// Client may use the public ThrottleKit API.
+	// Client may check, debit, reserve and take permits.
 	Client Role = "client"
 	// Edge is the role of a process that runs an edge. It may lease credits.
 	Edge Role = "edge"
@@ -39,13 +39,16 @@ var Roles = []Role{Reader, Client, Edge, Support, Operator, Region, Node}
 // IsApplication reports whether the role is that of a program whose requests are limited.
 func (r Role) IsApplication() bool { return r == Client || r == Edge }
 
+// IsOfNodes reports whether the role is that of a node, of this cluster or of a region.
+func (r Role) IsOfNodes() bool { return r == Node || r == Region }
+
 // CanBeConfined reports whether a caller with the role can be limited to some policies.
 func (r Role) CanBeConfined() bool { return r == Client || r == Edge || r == Support }
 
 // ParseRole parses the name of a role that can be assigned to a user. That excludes Node and
 // Region, which only the certificates and tokens of nodes can have.
 func ParseRole(s string) (Role, error) {
-	if r := Role(s); r != Node && r != Region && slices.Contains(Roles, r) {
+	if r := Role(s); !r.IsOfNodes() && slices.Contains(Roles, r) {
 		return r, nil
 	}
 	return None, fmt.Errorf("role %q: want reader, client, edge, support or operator", s)

@@ -40,7 +40,7 @@ func (f Fail) String() string {
 
 // TLSFiles names the PEM files of an edge. Cert has the edge's certificate followed by any
 // intermediate certificates, Key has its private key, and CA has the certificate authorities that
-// the edge trusts.
+// the edge trusts. An edge with [Config.TokenFile] needs only CA.
 type TLSFiles struct{ Cert, Key, CA string }
 
 // A Config configures an [Edge]. Only Addresses is required. Any other field that has its zero value
@@ -69,10 +69,9 @@ type Config struct {
 	TLSFiles TLSFiles
 	// TLS is an alternative to TLSFiles, for certificates that do not come from files.
 	TLS *tls.Config
-	// TokenFile names a file with a bearer token that the edge sends with each RPC, for deployments
-	// in which a proxy terminates TLS in front of the nodes. The file is read again when it
-	// changes. If the proxy accepts TLS, also set TLS, because the token is the edge's only proof
-	// of identity.
+	// TokenFile names a file with a bearer token, which the edge sends with each RPC in place of a
+	// client certificate. The file is read again when it changes. Also set TLSFiles.CA or TLS, unless
+	// a service mesh encrypts the connections.
 	TokenFile string
 	// DialOptions are applied after the edge's own options and override them. The edge ignores
 	// HTTPS_PROXY and connects directly. To connect through a proxy, pass grpc.WithContextDialer

@@ -83,6 +83,12 @@ func newNodePool(cfg Config) (*nodePool, error) {
 	switch {
 	case cfg.TLS != nil:
 		creds = credentials.NewTLS(cfg.TLS)
+	case cfg.TokenFile != "" && cfg.TLSFiles.CA != "" && cfg.TLSFiles == TLSFiles{CA: cfg.TLSFiles.CA}:
+		var err error
+		creds, err = pki.ServerOnlyCredentials(cfg.TLSFiles.CA)
+		if err != nil {
+			return nil, fmt.Errorf("TLSFiles: %w", err)
+		}
 	case cfg.TLSFiles != TLSFiles{}:
 		var err error
 		files, err = pki.Files(cfg.TLSFiles).Open(cfg.Logger)

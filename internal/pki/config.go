@@ -13,22 +13,7 @@ import (
 // ServerConfig returns a configuration for a listener. It requires a client certificate from a
 // trusted CA. Session resumption is disabled, so that every handshake verifies the certificate
 // against the current CAs.
-func (t *TLS) ServerConfig() *tls.Config {
-	return &tls.Config{
-		MinVersion: tls.VersionTLS13,
-		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
-			id := t.identity()
-			return &tls.Config{
-				MinVersion:             tls.VersionTLS13,
-				Certificates:           []tls.Certificate{id.cert},
-				ClientAuth:             tls.RequireAndVerifyClientCert,
-				ClientCAs:              id.ca,
-				SessionTicketsDisabled: true,
-				VerifyConnection:       t.refuseRevoked,
-			}, nil
-		},
-	}
-}
+func (t *TLS) ServerConfig() *tls.Config { return t.ServerConfigWith(ListenerOptions{}) }
 
 // ClientConfig returns a configuration for dialing by DNS name. ServerName must be a DNS name. With
 // an IP address every server is rejected, because crypto/tls does not pass the dialed address to

@@ -38,6 +38,9 @@ func (t *TLS) DenyList() *DenyList { return t.denyList }
 
 // refuseRevoked is a tls.Config.VerifyConnection for handshakes in which crypto/tls has verified the peer.
 func (t *TLS) refuseRevoked(c tls.ConnectionState) error {
+	if len(c.PeerCertificates) == 0 { // See ListenerOptions.IsCertificateOptional.
+		return nil
+	}
 	_, err := t.denyList.current().filter(c.VerifiedChains)
 	return err
 }
@@ -141,12 +144,7 @@ func repeatCheck(closed <-chan struct{}, delay func() time.Duration, check func(
 }
 
 func (p *Peer) verifyChains(roots *x509.CertPool, denied *denySet) (expires time.Time, err error) {
-	if p.extraCAs != nil {
-		roots = roots.Clone()
-		for _, c := range p.extraCAs() {
-			roots.AddCert(c)
-		}
-	}
+	roots = withExtraCAs(roots, p.extraCAs)
 	// The handshake has checked the key usage and the host name.
 	opts := x509.VerifyOptions{Roots: roots, Intermediates: x509.NewCertPool(), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}}
 	for _, c := range p.certs[1:] {

@@ -89,7 +89,7 @@ func TestTokens(t *testing.T) {
 	}))
 }
 
-func TestCertificates(t *testing.T) {
+func TestCredentialsOverTLS(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		dir, log := t.TempDir(), slog.New(slog.DiscardHandler)
@@ -97,7 +97,17 @@ func TestCertificates(t *testing.T) {
 			t.Fatal(err)
 		}
 		node := must(ca.IssueNode(ca.Request{Dir: dir, Cluster: "test", Name: "n1", Hosts: []string{"198.18.1.1"}, Validity: time.Hour}))
-		plain := newClient(t, servertest.WithServerConfig(func(cfg *server.Config) { cfg.GRPCTLS = must(node.Open(log)) }))
+		callers := filepath.Join(dir, "callers.yaml")
+		setCallers := func(text string) {
+			if err := os.WriteFile(callers, []byte(text), 0o600); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(2 * time.Second)
+		}
+		setCallers("- {name: nodes, role: node, token: token-of-the-nodes}")
+		plain := newClient(t, servertest.WithServerConfig(func(cfg *server.Config) {
+			cfg.GRPCTLS, cfg.Callers = must(node.Open(log)), must(access.OpenCallers(callers, log))
+		}))
 		clientWith := func(certificates ...tls.Certificate) client {
 			c := plain
 			c.url, c.http = strings.Replace(c.url, "http:", "https:", 1), c.cluster.HTTPClient()
@@ -117,7 +127,19 @@ func TestCertificates(t *testing.T) {
 			t.Errorf("a client without a certificate got %d %s", r.status, r.text)
 		}
 		shop.wantRemaining("ann", 9)
-		time.Sleep(time.Minute + time.Second/2)
+
+		setCallers("- {name: blog, role: client, token: token-of-the-blog}")
+		anonymous := clientWith()
+		blog := anonymous.with("Authorization: Bearer token-of-the-blog")
+		blog.post("/v1/check", checkAnn).want(200, "remaining=8")
+		blog.post("/v1/permits/acquire", `{"policy": "deploy"}`).want(200, "acquired=true")
+		blog.post("/v1/keys/set", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(403)
+		blog.post("/v1/keys/topup", `{"policy": "api", "key": "ann", "amount": 1}`).want(403)
+		blog.post("/v1/keys/block", checkAnn).want(403)
+		anonymous.post("/v1/check", checkAnn).want(401)
+		shop.with("Authorization: Bearer not-a-token-at-all").wantRemaining("ann", 8) // A certificate prevails.
+
+		time.Sleep(time.Minute - 3*time.Second/2)
 		if r := shop.post("/v1/check", checkAnn); r.status == 200 {
 			t.Error("a connection has outlived its certificate")
 		}

@@ -69,7 +69,7 @@ func newAPI(mux *http.ServeMux) huma.API {
 					"response with the status 200. Times are Unix milliseconds on the cluster clock.",
 			},
 			Components: &huma.Components{SecuritySchemes: map[string]*huma.SecurityScheme{
-				"token":       {Type: "http", Scheme: "bearer", Description: "A token from the file of --callers, on a node without TLS."},
+				"token":       {Type: "http", Scheme: "bearer", Description: "A token from the file of --callers."},
 				"certificate": {Type: "mutualTLS", Description: "A client certificate, on a node with TLS."},
 			}},
 			Security: []map[string][]string{{}, {"token": {}}, {"certificate": {}}},

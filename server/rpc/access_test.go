@@ -27,6 +27,7 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 )
 
@@ -322,5 +323,47 @@ func TestRefusalsAreBounded(t *testing.T) {
 	}
 	if n := len(r.list()); n != maxRefusals {
 		t.Errorf("%d are remembered", n)
+	}
+}
+
+// A node with TLS serves a caller that has a token and no certificate. That must not open it to anybody else, even
+// if it only warns about roles.
+func TestTokensOverTLS(t *testing.T) {
+	t.Parallel() // The test mostly waits.
+	certs, path := newCertificates(t), filepath.Join(t.TempDir(), "callers.yaml")
+	if err := os.WriteFile(path, []byte(`
+- {name: nodes, role: node, token: nodes-0123456789}
+- {name: shop, role: client, token: shop-0123456789a}
+`), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	callers, err := access.OpenCallers(path, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	creds, err := pki.ServerOnlyCredentials(filepath.Join(certs.dir, "ca.pem"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	nodeCert := certs.of("n1", access.Node)
+	for _, lenient := range []bool{false, true} {
+		follower := startNodes(t, 2, contractPolicies, func(c *Config) { c.TLS, c.Callers, c.Lenient = nodeCert, callers, lenient }).follower()
+		conn, err := grpc.NewClient("passthrough:///"+follower.cfg.GRPCAddress, grpc.WithTransportCredentials(creds))
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { conn.Close() })
+		// The calls share a connection, to which the first token must give no role.
+		for i, token := range []string{"shop-0123456789a", "", "shop-0123456789b", "nodes-0123456789"} {
+			want := codes.Unauthenticated
+			if i == 0 {
+				want = codes.OK
+			}
+			req := &throttlekitv1.CheckRequest{Policy: "window", Key: "k"}
+			_, err := throttlekitv1.NewRateLimiterClient(conn).Check(t.Context(), req, grpc.PerRPCCredentials(secretfile.FixedToken(token)))
+			if status.Code(err) != want {
+				t.Errorf("lenient %t, token %q: got %v, want %v", lenient, token, err, want)
+			}
+		}
 	}
 }

@@ -71,8 +71,7 @@ func (s *Server) checkPermission(c *Caller, why error, method string, req policy
 // refuse records that c may not make its call of method, for the reason denial, and returns the
 // result of checkPermission.
 func (s *Server) refuse(c *Caller, method, denial string) error {
-	lenient := s.cfg.Lenient && len(permissions[method]) > 0 && permissions[method][0] != access.Node &&
-		permissions[method][0] != access.Region
+	lenient := s.isLenientWith(c) && len(permissions[method]) > 0 && !permissions[method][0].IsOfNodes()
 	s.refusals.record(c, method, denial, !lenient)
 	if lenient {
 		return nil
@@ -82,6 +81,12 @@ func (s *Server) refuse(c *Caller, method, denial string) error {
 		code = codes.Unauthenticated
 	}
 	return wire.Error(code, denial, reason.Forbidden, nil)
+}
+
+// isLenientWith reports whether the node lets c make calls that its role forbids. A node with TLS never does so for an
+// anonymous caller, who has passed the handshake only in order to present a token.
+func (s *Server) isLenientWith(c *Caller) bool {
+	return s.cfg.Lenient && (c.Via != "" || s.cfg.TLS == nil)
 }
 
 // checkServiceSecret applies the ThrottleKit contract's access rules for the Fleet and Monitor

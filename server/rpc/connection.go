@@ -13,7 +13,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
@@ -121,8 +120,8 @@ func (c *connection) watch(raw net.Conn, log *slog.Logger) {
 	}
 }
 
-// connectionOf returns the connection of the request in ctx, or nil if the connection does not use
-// TLS.
+// connectionOf returns the connection of the request in ctx, or nil if the connection has no client
+// certificate.
 func connectionOf(ctx context.Context) *connection { return authInfoOf(ctx).conn }
 
 // authInfoOf returns what the handshake learned about the connection of the request in ctx, or the
@@ -182,7 +181,7 @@ func (s *connectionSet) certificates() []*tkcoordv1.ConnectedCertificate {
 // revocableName returns the name by which a deny list can revoke the certificate of a connection. For
 // nodes and regions that is the full DNS name, of which Caller.Name has only a part.
 func revocableName(c *connection) string {
-	if c.caller.Role == access.Node || c.caller.Role == access.Region {
+	if c.caller.Role.IsOfNodes() {
 		for _, name := range c.peer.Certificate().DNSNames {
 			if strings.HasSuffix(name, ".tkcoord") {
 				return name

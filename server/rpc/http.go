@@ -17,6 +17,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/reason"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/handshake"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/rpclimit"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"github.com/tkcoord/tkcoord/server/decide"
@@ -37,7 +38,7 @@ const httpWriteTimeout = 30 * time.Second
 // plaintextResponse answers a client that uses http:// where the node has TLS.
 const plaintextResponse = "HTTP/1.0 400 Bad Request\r\nContent-Type: application/problem+json\r\n\r\n" +
 	`{"type":"about:blank","title":"Bad Request","status":400,` +
-	`"detail":"this node needs https and a client certificate","reason":"INVALID"}` + "\n"
+	`"detail":"this node needs https","reason":"INVALID"}` + "\n"
 
 // An HTTPConn is a client's HTTP/1.1 connection. It is secured, identified, counted and paced like a
 // connection of gRPC. The first Read performs the handshake, so that accepting a connection never blocks.
@@ -75,7 +76,7 @@ func (s *Server) secureHTTP(raw net.Conn) (net.Conn, credentials.AuthInfo, error
 	if err := raw.SetWriteDeadline(time.Now().Add(httpWriteTimeout)); err != nil {
 		return nil, nil, err
 	}
-	conn := tls.Server(raw, s.cfg.TLS.ServerConfig())
+	conn := tls.Server(raw, s.cfg.TLS.ServerConfigWith(pki.ListenerOptions{IsCertificateOptional: s.hasUserTokens}))
 	err := conn.Handshake()
 	if plain, ok := errors.AsType[tls.RecordHeaderError](err); ok && plain.Conn != nil {
 		_, _ = io.WriteString(raw, plaintextResponse) // The connection ends anyway.
@@ -218,7 +219,7 @@ func (r *HTTPRequest) Caller() Caller { return CallerOf(r.ctx) }
 // MissingRoles returns nil if the caller's role allows a method, and otherwise the roles that do. Unlike a
 // refused Call, it leaves no audit record.
 func (r *HTTPRequest) MissingRoles(method string) []access.Role {
-	if r.server.authDisabled() || r.server.cfg.Lenient || slices.Contains(permissions[method], r.Caller().Role) {
+	if r.server.authDisabled() || r.server.isLenientWith(callerIn(r.ctx)) || slices.Contains(permissions[method], r.Caller().Role) {
 		return nil
 	}
 	return slices.Clone(permissions[method])

@@ -12,6 +12,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/internal/handshake"
+	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/preauth"
 	"github.com/tkcoord/tkcoord/server/admission"
 	"google.golang.org/grpc/credentials"
@@ -38,8 +39,13 @@ func (s *Server) credentials(l handshake.Listener) identifyingCredentials {
 	regionCAs := func() []*x509.Certificate {
 		return slices.Concat(slices.Collect(maps.Values(s.regionAuthorities()))...)
 	}
-	return identifyingCredentials{s.cfg.TLS.CredentialsWith(regionCAs), s, l, false}
+	cfg := s.cfg.TLS.ServerConfigWith(pki.ListenerOptions{ExtraCAs: regionCAs, IsCertificateOptional: s.hasUserTokens})
+	return identifyingCredentials{credentials.NewTLS(cfg), s, l, false}
 }
+
+// hasUserTokens reports whether a client without a certificate could authenticate to a node with TLS. If none
+// could, such a client is refused in the handshake.
+func (s *Server) hasUserTokens() bool { return s.cfg.Callers != nil && s.cfg.Callers.HasUserTokens() }
 
 // A peerAuthInfo is what identifyingCredentials learned about the client of a connection.
 type peerAuthInfo struct {
@@ -49,7 +55,7 @@ type peerAuthInfo struct {
 	caller *Caller
 	// noRoleErr explains why the certificate gives the caller no role. It is nil otherwise.
 	noRoleErr error
-	// conn is nil without TLS.
+	// conn is nil without a client certificate.
 	conn *connection
 	// reconnector is nil only in the zero value.
 	reconnector *reconnector
@@ -97,8 +103,8 @@ func (s *Server) handshake(
 	}
 	conn = s.node.Handshakes().ExpectHTTP(listener, conn)
 	id := peerAuthInfo{AuthInfo: info, caller: caller, guarded: guarded, reconnector: &reconnector{conn: paced, opened: time.Now()}}
-	t, ok := info.(credentials.TLSInfo)
-	if !ok {
+	t, _ := info.(credentials.TLSInfo)
+	if len(t.State.PeerCertificates) == 0 { // Each request is then identified by its token.
 		conn, id.refusal = s.pools.admitConnection(conn, paced, caller)
 		return watch(conn, paced, caller), id, nil
 	}
@@ -137,6 +143,7 @@ func (s *Server) authDisabled() bool { return s.cfg.TLS == nil && s.cfg.Callers 
 var (
 	errNoToken    = errors.New("show a token as a bearer token in authorization")
 	errWrongToken = errors.New("the token is not known to this cluster")
+	errNodeToken  = errors.New("a node with TLS identifies other nodes and regions only by their certificates")
 )
 
 // identify returns the caller of the request in ctx. If the caller has no role, why gives the
@@ -198,6 +205,10 @@ func (s *Server) identifyToken(ctx context.Context) (via string, id access.Ident
 	id, ok := s.cfg.Callers.LookupToken(m[1])
 	if !ok {
 		return "", id, errWrongToken
+	}
+	if s.cfg.TLS != nil && id.Role.IsOfNodes() {
+		// All nodes share this token, so a node whose certificate was revoked would keep its access.
+		return "", access.Identity{}, errNodeToken
 	}
 	return ByToken, id, nil
 }

@@ -47,8 +47,8 @@ var permissions = map[string][]access.Role{
 
 	tkcoordv1.Edge_Exchange_FullMethodName:      edgeRoles,
 	tkcoordv1.Edge_Watch_FullMethodName:         edgeRoles,
-	tkcoordv1.Edge_Acquire_FullMethodName:       edgeRoles,
-	tkcoordv1.Edge_ReleaseTicket_FullMethodName: edgeRoles,
+	tkcoordv1.Edge_Acquire_FullMethodName:       clientRoles,
+	tkcoordv1.Edge_ReleaseTicket_FullMethodName: clientRoles,
 	tkcoordv1.Edge_Decide_FullMethodName:        clientRoles, // Its items need the same roles as Check and Debit.
 	tkcoordv1.Edge_EndSequence_FullMethodName:   clientRoles,
 

@@ -25,7 +25,7 @@ func newGuard(recorder *handshake.Recorder) *preauth.Guard {
 // isTrusted reports whether the connection of c may leave the guard. c is identified as far as the client has made
 // that possible.
 func (s *Server) isTrusted(c *Caller) bool {
-	return c.Role != access.None || s.ServesAnonymous() || s.cfg.Lenient && c.Via == ByCertificate
+	return c.Role != access.None || s.ServesAnonymous() || s.isLenientWith(c)
 }
 
 // authenticate releases the connection of a request if the headers in ctx identify a caller. It returns the

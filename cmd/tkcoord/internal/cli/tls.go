@@ -23,8 +23,7 @@ type tlsFlags struct {
 // enabled reports whether the client uses TLS.
 func (t tlsFlags) enabled() bool { return t != tlsFlags{} }
 
-// validate reports missing flags. Nodes that use TLS require a client certificate, so the three
-// files are needed together.
+// validate reports missing flags. A client certificate needs all three files.
 func (t tlsFlags) validate() error {
 	if !t.enabled() || t.dir != "" {
 		return nil
@@ -97,7 +96,7 @@ func (t tlsFlags) credentials() (credentials.TransportCredentials, error) {
 		return insecure.NewCredentials(), nil
 	}
 	if t.isServerOnly() {
-		return t.serverOnlyCredentials()
+		return pki.ServerOnlyCredentials(t.ca)
 	}
 	files, err := t.files()
 	if err != nil {

@@ -1,13 +1,11 @@
 package cli
 
 import (
-	"crypto/tls"
 	"fmt"
 	"log/slog"
 	"os"
 
 	"github.com/tkcoord/tkcoord/access"
-	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"google.golang.org/grpc/credentials"
 )
@@ -36,15 +34,5 @@ func (o *options) token() (credentials.PerRPCCredentials, error) {
 }
 
 // isServerOnly reports whether no TLS flag other than --tls-ca is set, so that the client has no
-// certificate. That is the case when a proxy terminates TLS.
+// certificate. Such a client needs a token.
 func (t tlsFlags) isServerOnly() bool { return t == tlsFlags{ca: t.ca} }
-
-// serverOnlyCredentials returns credentials that verify the server and present no client
-// certificate.
-func (t tlsFlags) serverOnlyCredentials() (credentials.TransportCredentials, error) {
-	pool, err := pki.ReadPool(t.ca)
-	if err != nil {
-		return nil, fmt.Errorf("--tls-ca: %w", err)
-	}
-	return credentials.NewTLS(&tls.Config{MinVersion: tls.VersionTLS12, RootCAs: pool}), nil
-}

@@ -1,0 +1,47 @@
+package pki
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"fmt"
+	"net"
+	"sync/atomic"
+
+	"google.golang.org/grpc/credentials"
+)
+
+// ServerOnlyCredentials returns credentials for a gRPC client that has a token instead of a certificate.
+// Each handshake verifies the server against the CAs that are then in the PEM file caFile or, while that file
+// is unreadable, against those that were last read from it.
+func ServerOnlyCredentials(caFile string) (credentials.TransportCredentials, error) {
+	pool, err := ReadPool(caFile)
+	if err != nil {
+		return nil, fmt.Errorf("authority %q: %w", caFile, err)
+	}
+	c := serverOnlyCredentials{trusting(pool), caFile, new(atomic.Pointer[x509.CertPool])}
+	c.pool.Store(pool)
+	return c, nil
+}
+
+type serverOnlyCredentials struct {
+	credentials.TransportCredentials
+	caFile string
+	pool   *atomic.Pointer[x509.CertPool]
+}
+
+// trusting allows TLS 1.2, because the server may be a proxy in front of the nodes.
+func trusting(pool *x509.CertPool) credentials.TransportCredentials {
+	return credentials.NewTLS(&tls.Config{MinVersion: tls.VersionTLS12, RootCAs: pool})
+}
+
+// ClientHandshake implements credentials.TransportCredentials.
+func (c serverOnlyCredentials) ClientHandshake(ctx context.Context, name string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	if pool, err := ReadPool(c.caFile); err == nil {
+		c.pool.Store(pool)
+	}
+	return trusting(c.pool.Load()).ClientHandshake(ctx, name, conn)
+}
+
+// Clone implements credentials.TransportCredentials.
+func (c serverOnlyCredentials) Clone() credentials.TransportCredentials { return c }
