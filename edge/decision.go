@@ -38,8 +38,12 @@ type Decision struct {
 	// for a block or a recovery hold without an end, and with ReasonNone.
 	RetryAfter time.Duration
 	// Window is the length of the policy's fixed window. It is 0 for calendar windows, whose length
-	// varies, for strategies without such windows, such as gcra, and for guards.
+	// varies, for strategies without such windows, such as gcra, and for guards. If the policy has
+	// further windows, it is set only in a denial, for the window that is used up.
 	Window time.Duration
+	// WindowName names the further window of the policy that has denied the request, or would have
+	// without shadow mode. It is empty for the policy's own limit and for a block.
+	WindowName string
 	// Source says how the edge reached the decision.
 	Source Source
 	// RemainingIsEstimate is false if Remaining is exact, which it is if the cluster has made the decision while

@@ -24,8 +24,6 @@ type cachedDenial struct {
 	coversMore bool
 	// plan is the plan that the denied request named.
 	plan string
-	// windowName is charge.windowName.
-	windowName string
 	// onlyInOutage is true for a block under a policy that does not cache denials.
 	onlyInOutage bool
 	// stack is the fingerprint of the denied request if this key was its binding part, and 0

@@ -139,7 +139,7 @@ func (m *Meter) decideDebit(ctx context.Context, callersKey, plan string, n int6
 	}
 	s := stack{{Part: Part{Limiter: l, Key: key, Cost: n, Plan: plan}, Decision: m.recordResult(key, res)}}
 	if s[0].wouldDeny() {
-		s[0].Cost, s[0].windowName = 1, res.GetResponse().GetDecision().GetWindow()
+		s[0].Cost = 1
 	}
 	// Under a leaky bucket, a caller with a later deadline might be admitted.
 	s.recordDecisions(earliestDecisionAt(res, at), !res.NoCache && s[0].Reason != ReasonTooLarge && !l.paces.Load())

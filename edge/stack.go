@@ -97,8 +97,6 @@ type charge struct {
 	key *Key
 	// lease is the lease in which the part's cost is on hold, or nil.
 	lease *escrow.Lease
-	// windowName names the further window of the policy that has denied the part, if one has.
-	windowName string
 	// decidedAt is the earliest time, on the edge's clock, at which the cluster can have made the decision.
 	decidedAt clock.Nanos
 	// maxDelay, if it is not 0, is the longest delay in ms with which a leaky bucket may admit the request,

@@ -125,7 +125,7 @@ func (s stack) applyResult(res *tkcoordv1.BatchResult, err error, sentAt clock.N
 		return
 	}
 	for i := range s {
-		s[i].Decision, s[i].windowName = s[i].Limiter.decodeDecision(res.Response, i, parts[i]), parts[i].GetWindow()
+		s[i].Decision = s[i].Limiter.decodeDecision(res.Response, i, parts[i])
 	}
 	s.recordDecisions(earliestDecisionAt(res, sentAt), !res.NoCache)
 }
@@ -140,7 +140,9 @@ func earliestDecisionAt(res *tkcoordv1.BatchResult, sentAt clock.Nanos) clock.Na
 // decodeDecision converts d, the decision on part i of res. It also records what res says about the
 // part's policy.
 func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *throttlekitv1.Decision) Decision {
+	window := l.windowMillis.Load()
 	if i < len(res.Policies) {
+		window = res.Policies[i].DescribedWindowMs(!d.GetAllowed() && Reason(d.GetReason()) == ReasonLimit, d.GetWindow())
 		storeIfChanged(&l.windowMillis, res.Policies[i].GetWindowMs())
 		storeIfChanged(&l.refillMillis, min(res.Policies[i].GetRefillMs(), int64(escrow.MaxPeriod)))
 		setFlag(&l.strict, !res.Policies[i].GetLeasable())
@@ -156,7 +158,7 @@ func (l *Limiter) decodeDecision(res *tkcoordv1.ChargeResponse, i int, d *thrott
 	return Decision{
 		Allowed: d.GetAllowed(), Reason: Reason(d.GetReason()), Limit: d.GetLimit(), Remaining: d.TrueRemaining(),
 		ResetAt: timeOfMillis(d.GetResetAt()), ResetAfter: duration(d.GetResetAt() - now), RetryAfter: duration(d.TrueRetryAfterMs()),
-		Window: duration(l.windowMillis.Load()), Source: FromExchange, Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
+		Window: duration(window), WindowName: d.GetWindow(), Source: FromExchange, Shadow: d.GetShadow(), Unenforced: d.GetUnenforced(),
 		RemainingIsEstimate: d.GetRemainingIsEstimate(),
 	}
 }
@@ -211,8 +213,8 @@ func (s stack) correctRemaining(sentAt clock.Nanos) {
 func (s stack) cacheDenial(c *charge, isBinding, onlyInOutage bool) {
 	e := c.Limiter.edge
 	denial := &cachedDenial{
-		Decision: c.Decision, cost: s.costOf(c), coversMore: c.Reason == ReasonLimit && c.Window > 0, plan: c.Plan,
-		onlyInOutage: onlyInOutage, sentAt: c.decidedAt, receivedAt: e.now(), windowName: c.windowName,
+		Decision: c.Decision, cost: s.costOf(c), coversMore: c.Reason == ReasonLimit && c.Limiter.windowMillis.Load() > 0, plan: c.Plan,
+		onlyInOutage: onlyInOutage, sentAt: c.decidedAt, receivedAt: e.now(),
 	}
 	if isBinding {
 		denial.stack = s.fingerprint()

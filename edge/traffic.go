@@ -35,7 +35,7 @@ type traffic struct {
 // denyingWindow returns the name of the further window that has caused the latest repeated denial, or "".
 func (t *traffic) denyingWindow() string {
 	if c := t.repeated.Load(); c != nil {
-		return c.windowName
+		return c.WindowName
 	}
 	return ""
 }

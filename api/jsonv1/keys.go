@@ -46,7 +46,7 @@ type KeyStatus struct {
 	Unlimited      bool        `json:"unlimited" doc:"True if the key is never denied for its usage."`
 	Burst          int64       `json:"burst,omitempty" doc:"The burst in force, if the strategy has one."`
 	Weight         float64     `json:"weight,omitempty" doc:"The weight in force, under a fair share."`
-	Source         string      `json:"source" doc:"Where the limit comes from: policy, pattern, request or record."`
+	Source         string      `json:"source" enum:"policy,pattern,request,record" doc:"Where the limit comes from."`
 	Plan           string      `json:"plan,omitempty" doc:"The plan that sets the limit."`
 	Pattern        string      `json:"pattern,omitempty" doc:"The pattern that sets the limit."`
 	Used           int64       `json:"used" doc:"The units that count against the limit, as far as their holders have reported them."`

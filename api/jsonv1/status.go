@@ -64,13 +64,13 @@ type Member struct {
 	NodeID       string `json:"node_id" doc:"The name of the node."`
 	ServerID     string `json:"server_id" doc:"The Raft server ID. A node that loses its disk gets a new one."`
 	Site         string `json:"site" doc:"The label of the node's location. It may be empty."`
-	Role         string `json:"role" doc:"leader, voter, non-voter, or replaced if the node runs under a new server ID."`
+	Role         string `json:"role" enum:"leader,voter,non-voter,replaced" doc:"It is replaced if the node runs under a new server ID."`
 	RaftAddress  string `json:"raft_address" doc:"The address at which the node serves Raft."`
 	GRPCAddress  string `json:"grpc_address" doc:"The address at which the node serves gRPC."`
 	HTTPAddress  string `json:"http_address" doc:"The address at which the node serves metrics and health checks."`
 	Version      string `json:"version" doc:"The version of the node's program."`
 	LogVersion   uint32 `json:"log_version" doc:"The newest log format that the node can read."`
-	Gossip       string `json:"gossip" doc:"The node's state in gossip: alive, suspect, dead, left or unknown."`
+	Gossip       string `json:"gossip" enum:"alive,suspect,dead,left,unknown" doc:"The node's state in gossip."`
 	Healthy      bool   `json:"healthy" doc:"True if the node is reachable and up to date."`
 	Lag          *int64 `json:"lag,omitempty" doc:"By how many log entries the node is behind the leader. Absent if unknown."`
 	WallOffsetMs int64  `json:"wall_offset_ms" doc:"The node's wall clock minus the cluster clock."`

@@ -545,9 +545,12 @@ type PolicyTraits struct {
 	Paces bool `protobuf:"varint,3,opt,name=paces,proto3" json:"paces,omitempty"`
 	// The time in which the policy's strategy gives back a whole limit, if it has no fixed windows,
 	// and otherwise 0. A key with a limit of its own may differ; see LeaseResponse.window_ms.
-	RefillMs      int64 `protobuf:"varint,4,opt,name=refill_ms,json=refillMs,proto3" json:"refill_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RefillMs int64 `protobuf:"varint,4,opt,name=refill_ms,json=refillMs,proto3" json:"refill_ms,omitempty"`
+	// If the policy has further windows, window_ms is 0, and this field has that value for each window,
+	// by name. The policy's own limit has the empty name.
+	WindowMsByName map[string]int64 `protobuf:"bytes,5,rep,name=window_ms_by_name,json=windowMsByName,proto3" json:"window_ms_by_name,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *PolicyTraits) Reset() {
@@ -606,6 +609,13 @@ func (x *PolicyTraits) GetRefillMs() int64 {
 		return x.RefillMs
 	}
 	return 0
+}
+
+func (x *PolicyTraits) GetWindowMsByName() map[string]int64 {
+	if x != nil {
+		return x.WindowMsByName
+	}
+	return nil
 }
 
 type SettleRequest struct {
@@ -782,12 +792,16 @@ const file_tkcoord_v1_charge_proto_rawDesc = "" +
 	"\x0ereservation_id\x18\x04 \x01(\tR\rreservationId\x12\"\n" +
 	"\rexpires_at_ms\x18\x05 \x01(\x03R\vexpiresAtMs\x12\x19\n" +
 	"\bclock_ms\x18\x06 \x01(\x03R\aclockMs\x124\n" +
-	"\bpolicies\x18\a \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"z\n" +
+	"\bpolicies\x18\a \x03(\v2\x18.tkcoord.v1.PolicyTraitsR\bpolicies\"\x96\x02\n" +
 	"\fPolicyTraits\x12\x1a\n" +
 	"\bleasable\x18\x01 \x01(\bR\bleasable\x12\x1b\n" +
 	"\twindow_ms\x18\x02 \x01(\x03R\bwindowMs\x12\x14\n" +
 	"\x05paces\x18\x03 \x01(\bR\x05paces\x12\x1b\n" +
-	"\trefill_ms\x18\x04 \x01(\x03R\brefillMs\"5\n" +
+	"\trefill_ms\x18\x04 \x01(\x03R\brefillMs\x12W\n" +
+	"\x11window_ms_by_name\x18\x05 \x03(\v2,.tkcoord.v1.PolicyTraits.WindowMsByNameEntryR\x0ewindowMsByName\x1aA\n" +
+	"\x13WindowMsByNameEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x03R\x05value:\x028\x01\"5\n" +
 	"\rSettleRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
 	"\x05costs\x18\x02 \x03(\x03R\x05costs\"r\n" +
@@ -823,7 +837,7 @@ func file_tkcoord_v1_charge_proto_rawDescGZIP() []byte {
 }
 
 var file_tkcoord_v1_charge_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_tkcoord_v1_charge_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_tkcoord_v1_charge_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_tkcoord_v1_charge_proto_goTypes = []any{
 	(ChargeMode)(0),                // 0: tkcoord.v1.ChargeMode
 	(ChargeOperation)(0),           // 1: tkcoord.v1.ChargeOperation
@@ -834,25 +848,27 @@ var file_tkcoord_v1_charge_proto_goTypes = []any{
 	(*PolicyTraits)(nil),           // 6: tkcoord.v1.PolicyTraits
 	(*SettleRequest)(nil),          // 7: tkcoord.v1.SettleRequest
 	(*SettleResponse)(nil),         // 8: tkcoord.v1.SettleResponse
-	(*throttlekitv1.Decision)(nil), // 9: throttlekit.v1.Decision
+	nil,                            // 9: tkcoord.v1.PolicyTraits.WindowMsByNameEntry
+	(*throttlekitv1.Decision)(nil), // 10: throttlekit.v1.Decision
 }
 var file_tkcoord_v1_charge_proto_depIdxs = []int32{
-	3, // 0: tkcoord.v1.ChargeRequest.parts:type_name -> tkcoord.v1.ChargePart
-	0, // 1: tkcoord.v1.ChargeRequest.mode:type_name -> tkcoord.v1.ChargeMode
-	1, // 2: tkcoord.v1.ChargeRequest.operation:type_name -> tkcoord.v1.ChargeOperation
-	4, // 3: tkcoord.v1.ChargeRequest.reservation:type_name -> tkcoord.v1.ReservationTerms
-	9, // 4: tkcoord.v1.ChargeResponse.decision:type_name -> throttlekit.v1.Decision
-	9, // 5: tkcoord.v1.ChargeResponse.parts:type_name -> throttlekit.v1.Decision
-	6, // 6: tkcoord.v1.ChargeResponse.policies:type_name -> tkcoord.v1.PolicyTraits
-	2, // 7: tkcoord.v1.Charges.Charge:input_type -> tkcoord.v1.ChargeRequest
-	7, // 8: tkcoord.v1.Charges.Settle:input_type -> tkcoord.v1.SettleRequest
-	5, // 9: tkcoord.v1.Charges.Charge:output_type -> tkcoord.v1.ChargeResponse
-	8, // 10: tkcoord.v1.Charges.Settle:output_type -> tkcoord.v1.SettleResponse
-	9, // [9:11] is the sub-list for method output_type
-	7, // [7:9] is the sub-list for method input_type
-	7, // [7:7] is the sub-list for extension type_name
-	7, // [7:7] is the sub-list for extension extendee
-	0, // [0:7] is the sub-list for field type_name
+	3,  // 0: tkcoord.v1.ChargeRequest.parts:type_name -> tkcoord.v1.ChargePart
+	0,  // 1: tkcoord.v1.ChargeRequest.mode:type_name -> tkcoord.v1.ChargeMode
+	1,  // 2: tkcoord.v1.ChargeRequest.operation:type_name -> tkcoord.v1.ChargeOperation
+	4,  // 3: tkcoord.v1.ChargeRequest.reservation:type_name -> tkcoord.v1.ReservationTerms
+	10, // 4: tkcoord.v1.ChargeResponse.decision:type_name -> throttlekit.v1.Decision
+	10, // 5: tkcoord.v1.ChargeResponse.parts:type_name -> throttlekit.v1.Decision
+	6,  // 6: tkcoord.v1.ChargeResponse.policies:type_name -> tkcoord.v1.PolicyTraits
+	9,  // 7: tkcoord.v1.PolicyTraits.window_ms_by_name:type_name -> tkcoord.v1.PolicyTraits.WindowMsByNameEntry
+	2,  // 8: tkcoord.v1.Charges.Charge:input_type -> tkcoord.v1.ChargeRequest
+	7,  // 9: tkcoord.v1.Charges.Settle:input_type -> tkcoord.v1.SettleRequest
+	5,  // 10: tkcoord.v1.Charges.Charge:output_type -> tkcoord.v1.ChargeResponse
+	8,  // 11: tkcoord.v1.Charges.Settle:output_type -> tkcoord.v1.SettleResponse
+	10, // [10:12] is the sub-list for method output_type
+	8,  // [8:10] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_tkcoord_v1_charge_proto_init() }
@@ -866,7 +882,7 @@ func file_tkcoord_v1_charge_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_tkcoord_v1_charge_proto_rawDesc), len(file_tkcoord_v1_charge_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   7,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

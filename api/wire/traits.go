@@ -13,6 +13,11 @@ func PolicyTraits(p *policy.Policy) *tkcoordv1.PolicyTraits {
 	t := &tkcoordv1.PolicyTraits{Leasable: p.GrantsLeases(), Paces: p.Rate.Name == policy.LeakyBucket}
 	if !p.HasWindows() { // Otherwise a decision may describe any of the windows.
 		t.WindowMs, t.RefillMs = int64(p.FixedWindowLength()), int64(p.RefillTime())
+		return t
+	}
+	t.WindowMsByName = map[string]int64{"": int64(p.FixedWindowLength())}
+	for i := range p.Windows {
+		t.WindowMsByName[p.Windows[i].Name] = int64(p.Windows[i].FixedWindowLength())
 	}
 	return t
 }

@@ -40,7 +40,8 @@ type Field struct{ Name, Value string }
 // Of returns the headers for a decision under the named policy. A refusal has Retry-After unless
 // waiting does not help. The other headers are left out if the decision has no limit, which happens when
 // the cluster has not responded, for an unlimited key, and for a policy in shadow mode. A prepaid balance never
-// resets, so its headers have no reset time.
+// resets, so its headers have no reset time. If a further window has denied the request, the headers have
+// the name POLICY@WINDOW.
 func (s Style) Of(d edge.Decision, policy string) (fields []Field) {
 	retry := !d.Allowed && d.RetryAfter > 0
 	if d.Limit > 0 && d.Limit != edge.Unlimited && !d.Unenforced {
@@ -67,6 +68,9 @@ func (s Style) limitFields(d edge.Decision, policy, reset string) []Field {
 			return fields
 		}
 		return append(fields, Field{"X-RateLimit-Reset", integer(ceil(time.Duration(d.ResetAt.UnixMilli())*time.Millisecond, time.Second))})
+	}
+	if !d.Allowed && d.WindowName != "" {
+		policy += "@" + d.WindowName
 	}
 	name, window := quoted(policy), ""
 	if seconds := int64(d.Window.Round(time.Second) / time.Second); seconds > 0 {

@@ -7,16 +7,13 @@ import (
 	"net/url"
 	"strconv"
 	"strings"
-	"time"
 	"unicode/utf8"
 
 	"github.com/danielgtaylor/huma/v2"
 	"github.com/danielgtaylor/huma/v2/adapters/humago"
 	"github.com/tkcoord/tkcoord/api/jsonv1"
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
-	"github.com/tkcoord/tkcoord/edge"
 	"github.com/tkcoord/tkcoord/edge/clientip"
-	"github.com/tkcoord/tkcoord/edge/headers"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/server/rpc"
@@ -169,20 +166,9 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 		return nil, err
 	}
 	d := jsonv1.DecisionOf(v.Decision(), int64(s.cfg.Clock()))
-	var resetAt time.Time
-	if d.ResetAtMs != 0 {
-		resetAt = time.UnixMilli(d.ResetAtMs)
-	}
-	fields := headers.Draft.Of(edge.Decision{
-		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, Window: s.cfg.RPC.WindowOf(in.Policy),
-		ResetAt: resetAt, ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs),
-		RemainingIsEstimate: d.RemainingIsEstimate,
-	}, in.Policy)
+	s.setLimitHeaders(ctx, in.Policy, v.Decision())
 	return &huma.StreamResponse{Body: func(ctx huma.Context) {
 		_, w := humago.Unwrap(ctx)
-		for _, f := range fields {
-			w.Header()[f.Name] = []string{f.Value} // Set would change the customary capitalization.
-		}
 		if d.Shadow {
 			w.Header()[shadowHeader] = []string{d.Reason}
 		}
@@ -193,10 +179,4 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 			p.write(w)
 		}
 	}}, nil
-}
-
-// duration converts ms. It saturates at a hundred years, because a block may have no end.
-func duration(ms int64) time.Duration {
-	const longest = 100 * 365 * 24 * time.Hour
-	return time.Duration(min(ms, longest.Milliseconds())) * time.Millisecond
 }

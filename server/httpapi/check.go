@@ -81,6 +81,7 @@ func (s *Server) check(ctx context.Context, in *change[CheckRequest]) (*response
 	if err != nil {
 		return nil, err
 	}
+	s.setLimitHeaders(ctx, parts[v.Binding].Policy, v.Decision())
 	subjects := convertAll(parts, func(p Part) jsonv1.Subject { return p.Subject })
 	return &response[jsonv1.CheckResponse]{jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))}, nil
 }
@@ -124,5 +125,6 @@ func (s *Server) decideOne(ctx context.Context, method string, charge fsm.Charge
 	if err != nil {
 		return nil, err
 	}
+	s.setLimitHeaders(ctx, charge.Parts[0].Policy, res.Decisions[0])
 	return &response[jsonv1.Decision]{jsonv1.DecisionOf(res.Decisions[0], int64(s.cfg.Clock()))}, nil
 }

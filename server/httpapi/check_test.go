@@ -1,6 +1,7 @@
 package httpapi_test
 
 import (
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -8,6 +9,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
+	"github.com/tkcoord/tkcoord/edge/headers"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -179,5 +181,44 @@ func TestPeekOfAnyKey(t *testing.T) {
 		if detail := refused.field("detail"); !strings.Contains(detail, "does not support reserve") {
 			t.Errorf("the error is %s, want one that names the reservation", detail)
 		}
+	}, servertest.WithNodes(3))
+}
+
+func TestDenialNamesItsWindow(t *testing.T) {
+	const alone = `{"policy": "double", "key": "ann"}`
+	run(t, func(c client) {
+		c.post("/v1/check", checkAnn).wantHeader("RateLimit-Policy", `"api";q=10;w=3600`).wantHeader("RateLimit-Remaining", "9")
+		c.post("/v1/check", `{"policy": "double", "key": "ann", "cost": 2}`).want(200, "allowed=true", "window=")
+		const want = `"double@minute";q=2;w=60`
+		for _, path := range []string{"/v1/check", "/v1/check", "/v1/peek", "/v1/reservations"} { // The second denial is cached.
+			c.post(path, alone).want(200, `window="minute"`).wantHeader("RateLimit-Policy", want)
+		}
+		c.post("/v1/check", `{"policy": "api", "key": "ann", "also": [`+alone+`]}`).wantHeader("RateLimit-Policy", want)
+		c.with("X-Forwarded-For: 192.0.2.1").get("/v1/auth/double/key=ann").wantHeader("RateLimit-Policy", want)
+
+		limiter := c.cluster.NewEdge().Limiter("double")
+		for range 2 {
+			fields := headers.Structured.Of(must(limiter.Check(c.ctx, "ann", 1)), "double")
+			if !slices.Contains(fields, headers.Field{Name: "RateLimit-Policy", Value: want}) {
+				t.Errorf("the SDK has the headers %v, want the policy %s", fields, want)
+			}
+		}
+	}, servertest.WithNodes(3))
+}
+
+func TestNodeState(t *testing.T) {
+	run(t, func(c client) {
+		time.Sleep(time.Second)
+		leader := c
+		leader.url = c.cluster.Leader().APIURL()
+		leader.get("/v1/health").want(200, `state="leader"`)
+		c.post("/v1/check", checkAnn).wantHeader("Tkcoord-Node-State", "follower")
+		for _, n := range c.cluster.Nodes {
+			if n.APIURL() != c.url {
+				n.Kill()
+			}
+		}
+		c.post("/v1/check", checkAnn).want(503).wantHeader("Tkcoord-Node-State", "unready")
+		c.get("/v1/health").want(200, `state="unready"`)
 	}, servertest.WithNodes(3))
 }

@@ -17,9 +17,9 @@
 //
 //  1. server.go has the listener and the routing, and operation.go declares operations.
 //  2. guard.go and browser.go decide which requests reach an operation, and json.go decodes them.
-//  3. problem.go converts errors.
-//  4. check.go, reservations.go, permits.go, keys.go, policies.go, status.go and auth.go have the
-//     operations.
+//  3. problem.go converts errors, headers.go has the RateLimit headers, and document.go the OpenAPI document.
+//  4. check.go, reservations.go, permits.go, keys.go, policies.go, status.go, health.go and auth.go
+//     have the operations.
 //
 // This package is not a stable API.
 package httpapi

@@ -101,6 +101,9 @@ func register[I, O any](api huma.API, op operation, handler func(context.Context
 			}
 		}
 		out, err := handler(ctx, in)
+		if g := ctx.Value(guardedKey{}).(*guarded); !op.forwardAuth {
+			g.responseHeader.Set(stateHeader, g.nodeState()) // The state may have changed while the handler waited.
+		}
 		if err != nil {
 			return nil, op.problemOf(err)
 		}
@@ -113,23 +116,13 @@ func register[I, O any](api huma.API, op operation, handler func(context.Context
 	}
 }
 
-// finishDocument removes the error schemas and nullable types that huma adds to the OpenAPI
-// document, because the API does not use them.
-func finishDocument(doc *huma.OpenAPI) {
-	schemas := doc.Components.Schemas.Map()
-	delete(schemas, "ErrorModel")
-	delete(schemas, "ErrorDetail")
-	for _, schema := range schemas {
-		for _, property := range schema.Properties {
-			property.Nullable = false // Neither requests nor responses have null.
-		}
-	}
-}
-
 // A guarded is a request that has passed Server.guard.
 type guarded struct {
 	*rpc.HTTPRequest
-	body []byte
+	body           []byte
+	responseHeader http.Header
+	// nodeState is Server.nodeState.
+	nodeState func() string
 }
 
 // guardedKey is the context key of the *guarded.
@@ -140,6 +133,10 @@ func requestIn(ctx context.Context) *rpc.HTTPRequest {
 }
 
 func bodyIn(ctx context.Context) []byte { return ctx.Value(guardedKey{}).(*guarded).body }
+
+func responseHeaderIn(ctx context.Context) http.Header {
+	return ctx.Value(guardedKey{}).(*guarded).responseHeader
+}
 
 // call passes req to the handler of a gRPC method, on behalf of the caller of the operation that
 // ctx belongs to. R is the type of the method's response.

@@ -46,6 +46,12 @@ type ReleaseRequest struct {
 	ID string `json:"id" minLength:"1" doc:"The id from the response that granted the permits."`
 }
 
+// A WithdrawRequest names an acquisition that the caller has given up, and whose response it may not have received.
+type WithdrawRequest struct {
+	Policy         string `json:"policy" minLength:"1" example:"deploy" doc:"The policy of the acquisition."`
+	IdempotencyKey string `json:"idempotency_key" minLength:"1" maxLength:"64" doc:"The Idempotency-Key of the acquisition."`
+}
+
 // A RenewRequest extends permits.
 type RenewRequest struct {
 	ReleaseRequest
@@ -55,12 +61,12 @@ type RenewRequest struct {
 // A Permit is the answer to a request for permits, or to a renewal.
 type Permit struct {
 	Acquired     bool   `json:"acquired" doc:"True if the caller holds the permits. After false from a renewal, others may hold them."`
+	Reason       string `json:"reason" enum:"NONE,LIMIT,BLOCKED,EXPIRED,REVOKED" doc:"NONE, or why the permits were refused or are lost."`
 	ID           string `json:"id,omitempty" doc:"Names the permits in a renewal or a release, at any node."`
 	FencingToken uint64 `json:"fencing_token,omitempty" doc:"Larger than the tokens of all earlier permits."`
 	TTLMs        int64  `json:"ttl_ms" doc:"The permits are safe to use until waited_ms + ttl_ms after the caller sent its request."`
 	WaitedMs     int64  `json:"waited_ms" doc:"How long the request waited before its ttl_ms began."`
 	Holder       string `json:"holder,omitempty" doc:"If the permits were not acquired, one caller that holds permits."`
-	Blocked      bool   `json:"blocked,omitempty" doc:"True if the permits were not acquired because the key is blocked."`
 	Ahead        int64  `json:"ahead,omitempty" doc:"If the permits were not acquired, the number of callers that waited ahead."`
 }
 
@@ -84,6 +90,11 @@ func (s *Server) addPermits(api huma.API) {
 		method: http.MethodPost, path: "/v1/permits/release", id: "release-permits", tag: tag,
 		rpc: tkcoordv1.Edge_ReleaseTicket_FullMethodName, summary: "Release permits", description: "It is safe to retry.",
 	}, release)
+	register(api, operation{
+		method: http.MethodPost, path: "/v1/permits/withdraw", id: "withdraw-acquisition", tag: tag,
+		rpc: tkcoordv1.Edge_ReleaseTicket_FullMethodName, summary: "Withdraw the acquisition with an idempotency key",
+		description: "The acquisition leaves the queue, or releases its permits. It is safe to retry.",
+	}, withdraw)
 }
 
 func (s *Server) acquire(ctx context.Context, in *change[AcquireRequest]) (*response[Permit], error) {
@@ -154,7 +165,7 @@ func (s *Server) awaitPermits(ctx context.Context, req *tkcoordv1.AcquireRequest
 // node has to remember it.
 func permitOf(req *tkcoordv1.AcquireRequest, res *tkcoordv1.AcquireResponse) (Permit, error) {
 	if res.Token == 0 {
-		return Permit{Holder: res.Holder, Ahead: res.Ahead, Blocked: res.Blocked}, nil
+		return Permit{Reason: refusalOf(req, res), Holder: res.Holder, Ahead: res.Ahead}, nil
 	}
 	key := escrow.StoredKey(req.Key, req.Shortened)
 	id, err := proto.Marshal(&tkcoordv1.AcquireRequest{
@@ -162,9 +173,22 @@ func permitOf(req *tkcoordv1.AcquireRequest, res *tkcoordv1.AcquireResponse) (Pe
 	})
 	rates := clock.Rates{Drift: clock.PPM(res.DriftPpm), Slew: clock.PPM(res.SlewPpm)}
 	return Permit{
-		Acquired: true, ID: base64.RawURLEncoding.EncodeToString(id), FencingToken: res.Token,
+		Acquired: true, Reason: "NONE", ID: base64.RawURLEncoding.EncodeToString(id), FencingToken: res.Token,
 		TTLMs: int64(rates.Usable(clock.Millis(res.TtlMs)) / clock.NanosPerMilli),
 	}, err
+}
+
+// refusalOf returns the Permit.Reason of a response without permits.
+func refusalOf(req *tkcoordv1.AcquireRequest, res *tkcoordv1.AcquireResponse) string {
+	switch {
+	case res.Blocked:
+		return "BLOCKED"
+	case res.Revoked:
+		return "REVOKED"
+	case req.Token != 0:
+		return "EXPIRED"
+	}
+	return "LIMIT"
 }
 
 // parsePermitID returns the request that renews the permits with an ID.
@@ -204,6 +228,10 @@ func release(ctx context.Context, in *request[ReleaseRequest]) (*response[Releas
 		return nil, err
 	}
 	return &response[Released]{Released{true}}, releaseTicket(ctx, req.Ticket)
+}
+
+func withdraw(ctx context.Context, in *request[WithdrawRequest]) (*response[Released], error) {
+	return &response[Released]{Released{true}}, releaseTicket(ctx, newTicket(in.body.Policy, in.body.IdempotencyKey))
 }
 
 func releaseTicket(ctx context.Context, ticket []byte) error {

@@ -95,7 +95,7 @@ func TestLocks(t *testing.T) {
 		c.acquire(tryLock).want(200, "acquired=true")
 
 		c.post("/v1/keys/block", `{"policy": "jobs", "key": "ann"}`).want(200)
-		c.acquire(`{"policy": "jobs", "key": "ann", "wait_ms": 60000}`).want(200, "acquired=false", "blocked=true")
+		c.acquire(`{"policy": "jobs", "key": "ann", "wait_ms": 60000}`).want(200, "acquired=false", `reason="BLOCKED"`)
 		c.renew(c.acquire(`{"policy": "jobs", "key": "`+strings.Repeat("long", 100)+`"}`)).want(200, "acquired=true")
 
 		c.acquire(`{"policy": "deploy", "permits": 2}`).want(422)
@@ -118,5 +118,19 @@ func TestShutdown(t *testing.T) {
 		c.cluster.Nodes[0].Stop()
 		(<-held).want(200, "allowed=true")
 		(<-waiting).want(503, `reason="NOT_SERVING"`)
+	})
+}
+
+func TestWithdrawnAcquisition(t *testing.T) {
+	const waiting = `{"policy": "deploy", "wait_ms": 100}`
+	run(t, func(c client) {
+		held := c.with("Idempotency-Key: holder").acquire(waiting).want(200, `reason="NONE"`)
+		c.with("Idempotency-Key: waiter").acquire(waiting).want(200, `reason="LIMIT"`)
+		for _, key := range []string{"waiter", "holder", "delayed"} {
+			c.post("/v1/permits/withdraw", `{"policy": "deploy", "idempotency_key": "`+key+`"}`).want(200)
+		}
+		c.post("/v1/permits/renew", `{"id": `+held.field("id")+`}`).want(200, `reason="EXPIRED"`)
+		c.with("Idempotency-Key: delayed").acquire(waiting).want(200, "acquired=false")
+		c.acquire(`{"policy": "deploy"}`).want(200, "acquired=true")
 	})
 }

@@ -79,6 +79,11 @@ func TestReferenceOperations(t *testing.T) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(doc.Components.Schemas)) {
 		object := doc.Components.Schemas[name]
+		if object.Enum != nil {
+			text := object.Description + " The values are " + strings.Join(object.Enum, ", ") + "."
+			fmt.Fprintf(&objects, "### %s\n\n%s", name, docpage.Prose(text))
+			continue
+		}
 		fmt.Fprintf(&objects, "### %s\n\n%s", name, docpage.Header("Field", "Type", "Description"))
 		for _, field := range slices.Sorted(maps.Keys(object.Properties)) {
 			s, required := object.Properties[field], slices.Contains(object.Required, field)
@@ -88,6 +93,23 @@ func TestReferenceOperations(t *testing.T) {
 	}
 	parts := map[string]string{"operations": operations.String(), "objects": objects.String()}
 	docpage.CheckParts(t, referenceDir+"http.md", parts, *update)
+}
+
+func TestDocumentSuitsGenerators(t *testing.T) {
+	t.Parallel()
+	schemas := NewServer(Config{Log: slog.New(slog.DiscardHandler)}).newDocument().Components.Schemas
+	for _, name := range []string{"CheckResponse", "PartDecision", "KeyStatus", "WindowException", "Problem"} {
+		if schemas.Map()[name].AdditionalProperties != nil {
+			t.Errorf("the response %s does not allow new fields", name)
+		}
+	}
+	request := schemas.Map()["CheckRequest"]
+	if request.AdditionalProperties == nil || request.Properties["cost"].Default != nil || len(request.Required) != 2 {
+		t.Errorf("CheckRequest is %+v, want a closed object that needs only the policy and the key", request)
+	}
+	if reason := schemas.SchemaFromRef(schemas.Map()["Decision"].Properties["reason"].Ref); !slices.Contains(reason.Enum, "LIMIT") {
+		t.Errorf("the reasons are %v", reason.Enum)
+	}
 }
 
 func (op apiOperation) section() string {
@@ -101,7 +123,11 @@ func (op apiOperation) section() string {
 		}
 	}
 	method := strings.Replace(op.Method[strings.LastIndexByte(op.Method, '.')+1:], "/", ".", 1)
-	text += fmt.Sprintf("- Roles: those of [%s](grpc.md#%s)\n\n", method, strings.ToLower(strings.ReplaceAll(method, ".", "")))
+	if method == "Health.Check" {
+		text += "- Roles: none is needed\n\n"
+	} else {
+		text += fmt.Sprintf("- Roles: those of [%s](grpc.md#%s)\n\n", method, strings.ToLower(strings.ReplaceAll(method, ".", "")))
+	}
 	if len(op.Parameters) == 0 {
 		return text
 	}

@@ -105,8 +105,10 @@ func (s *Server) reserve(ctx context.Context, in *change[ReserveRequest]) (*resp
 	if err != nil {
 		return nil, err
 	}
+	v := r.Join(res.Decisions)
+	s.setLimitHeaders(ctx, parts[v.Binding].Policy, v.Decision())
 	subjects := convertAll(parts, func(p ReservedPart) jsonv1.Subject { return p.Subject })
-	out := jsonv1.ReserveResponse{CheckResponse: jsonv1.CheckResponseOf(r.Join(res.Decisions), subjects, int64(s.cfg.Clock()))}
+	out := jsonv1.ReserveResponse{CheckResponse: jsonv1.CheckResponseOf(v, subjects, int64(s.cfg.Clock()))}
 	if made := res.Reservation; made != nil {
 		out.ID, out.ExpiresAtMs = made.ID, int64(made.ExpiresAt)
 	}

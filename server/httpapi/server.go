@@ -160,8 +160,8 @@ func (s *Server) addOperations(mux *http.ServeMux) huma.API {
 	addKeys(api)
 	addPolicies(api)
 	addStatus(api)
+	s.addHealth(api)
 	s.addForwardAuth(api)
-	finishDocument(api.OpenAPI())
 	return api
 }
 
@@ -171,7 +171,7 @@ func (s *Server) newRouter() *http.ServeMux {
 	api := s.addOperations(mux)
 	s.addConsole(mux)
 
-	document := sync.OnceValues(func() ([]byte, error) { return json.Marshal(api.OpenAPI()) })
+	document := sync.OnceValues(func() ([]byte, error) { return json.Marshal(s.newDocument()) })
 	mux.HandleFunc("GET /openapi.json", func(w http.ResponseWriter, _ *http.Request) {
 		text, err := document()
 		if err != nil {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/access"
 	"github.com/tkcoord/tkcoord/api/reason"
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/api/wire"
 	"github.com/tkcoord/tkcoord/internal/handshake"
 	"github.com/tkcoord/tkcoord/internal/pki"
@@ -130,10 +131,13 @@ func (s *Server) ServesAnonymous() bool {
 	return s.cfg.TLS == nil && (s.cfg.Callers == nil || s.cfg.Lenient)
 }
 
-// WindowOf returns the length of the named policy's fixed window, or 0 if there is no such window
-// or policy.
-func (s *Server) WindowOf(policy string) time.Duration {
-	return time.Duration(s.catalog.findTraits(policy).GetWindowMs()) * time.Millisecond
+// TraitsOf describes the named policy. It returns nil if there is none. The caller must not modify the result.
+func (s *Server) TraitsOf(policy string) *tkcoordv1.PolicyTraits { return s.catalog.findTraits(policy) }
+
+// Readiness reports whether the node expects to have a request decided now, and whether it is the leader. It is cheap
+// enough to be called for each request.
+func (s *Server) Readiness() (isReady, isLeader bool) {
+	return !s.node.IsStopping() && s.route.knowsLeader() && s.route.recentHealth().IsReady(), s.node.IsLeading()
 }
 
 // HTTPHeaders are the only headers of an HTTP request that reach the handlers. Each may be empty.

@@ -1,0 +1,75 @@
+package httpapi
+
+import (
+	"fmt"
+	"net/http"
+
+	"github.com/danielgtaylor/huma/v2"
+
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// newDocument returns the OpenAPI document, in the form that suits the generators of clients. It declares the operations
+// anew, because it changes their schemas, and those of the router also validate requests.
+func (s *Server) newDocument() *huma.OpenAPI {
+	doc := s.addOperations(http.NewServeMux()).OpenAPI()
+	schemas := doc.Components.Schemas.Map()
+	delete(schemas, "ErrorModel") // The API has Problem instead of huma's errors.
+	delete(schemas, "ErrorDetail")
+	for name, schema := range schemas {
+		for _, property := range schema.Properties {
+			property.Nullable = false // Neither requests nor responses have null.
+			if property.Default != nil {
+				// Some generators take a field with a default for a required one.
+				property.Description += fmt.Sprintf(" The default is %v.", property.Default)
+				property.Default = nil
+			}
+		}
+		// A reason without an enumeration of its own is that of a decision, except in an error.
+		if reason := schema.Properties["reason"]; reason != nil && reason.Enum == nil && name != "Problem" {
+			schema.Properties["reason"] = &huma.Schema{Ref: "#/components/schemas/Reason", Description: reason.Description}
+		}
+	}
+	schemas["Reason"] = newReasonSchema()
+	for _, path := range doc.Paths {
+		for _, op := range []*huma.Operation{path.Get, path.Post, path.Delete} {
+			if op == nil {
+				continue
+			}
+			for _, res := range op.Responses {
+				for _, content := range res.Content {
+					allowNewFields(doc.Components.Schemas, content.Schema)
+				}
+			}
+		}
+	}
+	return doc
+}
+
+func newReasonSchema() *huma.Schema {
+	schema := &huma.Schema{Type: huma.TypeString, Description: "Why a request was refused. Later versions may add reasons."}
+	for r := range strategy.Reason(strategy.NumReasons) {
+		schema.Enum = append(schema.Enum, r.String())
+	}
+	return schema
+}
+
+// allowNewFields lets all objects in the schema of a response have further fields, which later versions may add.
+func allowNewFields(registry huma.Registry, schema *huma.Schema) {
+	if schema == nil {
+		return
+	}
+	if schema.Ref != "" {
+		schema = registry.SchemaFromRef(schema.Ref)
+	}
+	allowNewFields(registry, schema.Items)
+	switch additional := schema.AdditionalProperties.(type) {
+	case *huma.Schema: // The object is a map.
+		allowNewFields(registry, additional)
+	case bool: // The object has not been visited yet.
+		schema.AdditionalProperties = nil
+		for _, property := range schema.Properties {
+			allowNewFields(registry, property)
+		}
+	}
+}

@@ -1,0 +1,40 @@
+package httpapi
+
+import (
+	"context"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/jsonv1"
+	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/headers"
+	"github.com/tkcoord/tkcoord/strategy"
+)
+
+// setLimitHeaders adds the headers RateLimit* and Retry-After for a decision to the response of the operation that ctx
+// belongs to. Proxies and the client packages pass them on to the end user, and need no rules of their own for them.
+func (s *Server) setLimitHeaders(ctx context.Context, policy string, decision strategy.Decision) {
+	if decision.Reason.Undecided() {
+		return
+	}
+	d := jsonv1.DecisionOf(decision, int64(s.cfg.Clock()))
+	var resetAt time.Time
+	if d.ResetAtMs != 0 {
+		resetAt = time.UnixMilli(d.ResetAtMs)
+	}
+	window := s.cfg.RPC.TraitsOf(policy).DescribedWindowMs(!d.Allowed && decision.Reason == strategy.ReasonLimit, d.Window)
+	fields := headers.Draft.Of(edge.Decision{
+		Allowed: d.Allowed, Unenforced: d.Unenforced, Limit: d.Limit, Remaining: d.Remaining, RemainingIsEstimate: d.RemainingIsEstimate,
+		Window: duration(window), WindowName: d.Window,
+		ResetAt: resetAt, ResetAfter: duration(d.ResetAfterMs), RetryAfter: duration(d.RetryAfterMs),
+	}, policy)
+	header := responseHeaderIn(ctx)
+	for _, f := range fields {
+		header[f.Name] = []string{f.Value} // Set would change the customary capitalization.
+	}
+}
+
+// duration converts ms. It saturates at a hundred years, because a block may have no end.
+func duration(ms int64) time.Duration {
+	const longest = 100 * 365 * 24 * time.Hour
+	return time.Duration(min(ms, longest.Milliseconds())) * time.Millisecond
+}
