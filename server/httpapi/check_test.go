@@ -218,7 +218,7 @@ func TestNodeState(t *testing.T) {
 				n.Kill()
 			}
 		}
-		c.post("/v1/check", checkAnn).want(503).wantHeader("Tkcoord-Node-State", "unready")
-		c.get("/v1/health").want(200, `state="unready"`)
+		c.post("/v1/check", checkAnn).want(503).wantHeader("Tkcoord-Node-State", "unavailable")
+		c.get("/v1/health").want(200, `state="unavailable"`)
 	}, servertest.WithNodes(3))
 }

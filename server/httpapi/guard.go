@@ -38,7 +38,7 @@ func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
 		return
 	}
 	defer req.End()
-	g := &guarded{HTTPRequest: req, responseHeader: w.Header(), nodeState: s.nodeState}
+	g := &guarded{HTTPRequest: req, responseHeader: w.Header(), nodeState: s.cfg.RPC.NodeState}
 	if r.Method == http.MethodPost {
 		if p := g.readBody(w, r, op); p != nil {
 			p.write(w)

@@ -14,7 +14,7 @@ const stateHeader = "Tkcoord-Node-State"
 
 // Health tells a client whether to send its requests to this node.
 type Health struct {
-	State string `json:"state" enum:"leader,follower,unready" doc:"A follower forwards requests. An unready node cannot decide them."`
+	State string `json:"state" enum:"leader,follower,draining,unavailable" doc:"Prefer nodes in this order. Only the last cannot decide."`
 }
 
 func (s *Server) addHealth(api huma.API) {
@@ -22,17 +22,6 @@ func (s *Server) addHealth(api huma.API) {
 		method: http.MethodGet, path: "/v1/health", id: "get-health", tag: "Cluster", rpc: grpc_health_v1.Health_Check_FullMethodName,
 		summary: "Find out whether this node is ready, and whether it is the leader", description: "The node answers by itself, at once.",
 	}, func(context.Context, *struct{}) (*response[Health], error) {
-		return &response[Health]{Health{State: s.nodeState()}}, nil
+		return &response[Health]{Health{State: s.cfg.RPC.NodeState()}}, nil
 	})
-}
-
-// nodeState returns the value of Health.State.
-func (s *Server) nodeState() string {
-	switch isReady, isLeader := s.cfg.RPC.Readiness(); {
-	case !isReady:
-		return "unready"
-	case isLeader:
-		return "leader"
-	}
-	return "follower"
 }

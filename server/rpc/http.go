@@ -134,10 +134,19 @@ func (s *Server) ServesAnonymous() bool {
 // TraitsOf describes the named policy. It returns nil if there is none. The caller must not modify the result.
 func (s *Server) TraitsOf(policy string) *tkcoordv1.PolicyTraits { return s.catalog.findTraits(policy) }
 
-// Readiness reports whether the node expects to have a request decided now, and whether it is the leader. It is cheap
+// NodeState tells a client whether to send its requests to this node. From best to worst, it is "leader", "follower",
+// "draining" or "unavailable". A draining node asks for no traffic, but still has requests decided. NodeState is cheap
 // enough to be called for each request.
-func (s *Server) Readiness() (isReady, isLeader bool) {
-	return !s.node.IsStopping() && s.route.knowsLeader() && s.route.recentHealth().IsReady(), s.node.IsLeading()
+func (s *Server) NodeState() string {
+	switch report := s.route.recentHealth(); {
+	case !s.route.knowsLeader(), !report.IsReady() && !report.IsDeciding():
+		return "unavailable"
+	case s.node.IsStopping(), !report.IsReady():
+		return "draining"
+	case s.node.IsLeading():
+		return "leader"
+	}
+	return "follower"
 }
 
 // HTTPHeaders are the only headers of an HTTP request that reach the handlers. Each may be empty.
