@@ -1,0 +1,126 @@
+"""The thread on which all clients of a process talk to their clusters.
+
+Blocking and asynchronous clients share one implementation this way. A client also works from any
+thread or event loop, and permits are renewed while the application's event loop is blocked.
+"""
+
+import asyncio
+import atexit
+import concurrent.futures
+import contextlib
+import functools
+import logging
+import os
+import sys
+import threading
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+import aiohttp
+
+T = TypeVar("T")
+
+log = logging.getLogger("tkcoord")
+
+# How many seconds a process that exits waits for its settlements and releases.
+_EXIT_TIMEOUT = 2.0
+# How many seconds an idle connection is kept. A node keeps it for longer.
+_IDLE_TIMEOUT = 60.0
+
+
+class Background:
+    """An event loop with a pool of connections."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.SelectorEventLoop()
+        self.cleanups: set[concurrent.futures.Future[None]] = set()
+
+    @functools.cached_property
+    def session(self) -> aiohttp.ClientSession:
+        """The pool. Only the loop may use it, and its callers set the bounds and the timeouts."""
+        return aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=_IDLE_TIMEOUT),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(),
+        )
+
+    def start(self) -> None:
+        """Runs the loop until the process exits."""
+        if monkey := sys.modules.get("gevent.monkey"):
+            # In a greenlet, the loop would make Django take all other greenlets for async code.
+            monkey.get_original("_thread", "start_new_thread")(self.loop.run_forever, ())
+        else:
+            threading.Thread(target=self.loop.run_forever, name="tkcoord", daemon=True).start()
+
+
+# The keys are process IDs. A forked process starts its own thread. It keeps its parent's entry,
+# because closing those connections would disturb the parent.
+_backgrounds: dict[int, Background] = {}
+
+
+def current() -> Background:
+    """Returns the background of this process, which starts at the first call."""
+    pid = os.getpid()
+    if pid not in _backgrounds:
+        new = Background()
+        if _backgrounds.setdefault(pid, new) is new:
+            new.start()
+        else:
+            new.loop.close()
+    return _backgrounds[pid]
+
+
+def submit(work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    """Starts work in the background."""
+    return asyncio.run_coroutine_threadsafe(work, current().loop)
+
+
+async def run(work: Coroutine[Any, Any, T]) -> T:
+    """Runs work in the background. Cancelling the caller cancels it."""
+    if asyncio.get_running_loop() is current().loop:
+        return await work
+    return await asyncio.wrap_future(submit(work))
+
+
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Runs work in the background. Interrupting the caller cancels it."""
+    future = submit(work)
+    try:
+        return future.result()
+    finally:
+        future.cancel()
+
+
+def start_cleanup(
+    action: str, work: Coroutine[Any, Any, object]
+) -> concurrent.futures.Future[None]:
+    """Starts work that must outlive its caller. A failure is logged as "cannot ACTION"."""
+
+    async def clean_up() -> None:
+        try:
+            await work
+        except Exception as error:
+            log.warning("tkcoord: cannot %s: %s", action, error)
+
+    future, cleanups = submit(clean_up()), current().cleanups
+    cleanups.add(future)
+    future.add_done_callback(cleanups.discard)
+    return future
+
+
+async def await_cleanup(cleanup: concurrent.futures.Future[None], seconds: float) -> None:
+    """Waits a while for the result of start_cleanup, and never cancels it."""
+    await asyncio.wait([asyncio.wrap_future(cleanup)], timeout=seconds)
+
+
+@atexit.register
+def _close() -> None:
+    async def close() -> None:
+        await asyncio.sleep(0)  # A call that was just interrupted starts its cleanup now.
+        cleanups = current().cleanups.copy()
+        await asyncio.gather(*(await_cleanup(cleanup, _EXIT_TIMEOUT) for cleanup in cleanups))
+        await current().session.close()
+
+    if os.getpid() in _backgrounds:
+        with contextlib.suppress(TimeoutError):
+            submit(close()).result(2 * _EXIT_TIMEOUT)

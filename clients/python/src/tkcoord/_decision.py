@@ -1,0 +1,43 @@
+"""The results of checks and reservations."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from tkcoord._errors import DeniedError
+from tkcoord.models import CheckResponse
+
+
+@dataclass(kw_only=True)
+class Decision(CheckResponse):
+    """The cluster's decision about a request. It is true if the request is allowed.
+
+    If on_outage has allowed the request, the reason is UNAVAILABLE or OVERLOADED, all numbers are
+    0, and there are no headers.
+    """
+
+    binding_policy: str
+    """The policy that the other fields describe. In a stack, it is the tightest one."""
+    headers: Mapping[str, str]
+    """The headers RateLimit* and Retry-After for the response to the end user."""
+
+    def __bool__(self) -> bool:
+        return self.allowed
+
+    def raise_for_denial(self) -> None:
+        """Raises DeniedError unless the request is allowed."""
+        if not self.allowed:
+            raise DeniedError(
+                self.binding_policy, self.reason, self.headers, self.window, self.retry_after_ms
+            )
+
+
+@dataclass(kw_only=True)
+class Reservation(Decision):
+    """The decision about an estimate."""
+
+    id: str | None = None
+    """Names the reservation in settle(). It is None unless the estimate was set aside."""
+    expires_at_ms: int | None = None
+    """The Unix time at which the estimate is charged, unless it was settled."""
+    cost: int | Sequence[int] | None = None
+    """The real cost, which the block of reserve() sets. It has the forms that settle() takes."""

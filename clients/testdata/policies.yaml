@@ -1,0 +1,15 @@
+# The policies of both packages' tests. No limit recovers during a test, except fast and paced.
+version: 2
+policies:
+  api: { strategy: gcra, limit: 3, period: 2400h, plans: { pro: { limit: 6 } } }
+  login: { strategy: gcra, limit: 5, period: 2400h, applicationRefunds: true }
+  trial: { strategy: gcra, limit: 1, period: 2400h, mode: shadow }
+  tokens: { limit: 1000, period: never }
+  quota: { limit: 5, period: 87600h, applicationRefunds: true }
+  windows:
+    limit: 100
+    period: 87600h
+    windows: { short_term: { strategy: gcra, limit: 1, period: 2400h } }
+  fast: { strategy: gcra, limit: 10, period: 1s, burst: 1 }
+  paced: { strategy: leakyBucket, limit: 10, period: 1s }
+  exports: { concurrency: { limit: 1, perKey: true } }
