@@ -3,7 +3,7 @@ version: 2
 policies:
   api: { strategy: gcra, limit: 3, period: 2400h, plans: { pro: { limit: 6 } } }
   login: { strategy: gcra, limit: 5, period: 2400h, applicationRefunds: true }
-  trial: { strategy: gcra, limit: 1, period: 2400h, mode: shadow }
+  trial: { strategy: gcra, limit: 1, period: 2400h, shadow: true }
   tokens: { limit: 1000, period: never }
   quota: { limit: 5, period: 87600h, applicationRefunds: true }
   windows:
@@ -11,5 +11,5 @@ policies:
     period: 87600h
     windows: { short_term: { strategy: gcra, limit: 1, period: 2400h } }
   fast: { strategy: gcra, limit: 10, period: 1s, burst: 1 }
-  paced: { strategy: leakyBucket, limit: 10, period: 1s }
+  paced: { strategy: leakyBucket, limit: 10, period: 1s, maxDelay: 5s }
   exports: { concurrency: { limit: 1, perKey: true } }

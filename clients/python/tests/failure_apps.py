@@ -1,0 +1,72 @@
+"""The applications that TestClientFailures in interop/httpapi runs.
+
+Usage: failure_apps.py blocking|async PORT
+"""
+
+import asyncio
+import sys
+import time
+
+import uvicorn
+from fastapi import FastAPI
+
+import tkcoord
+from tkcoord.asgi import RefusalMiddleware
+from tkcoord.fastapi import rate_limit
+
+blocking_app, async_app = FastAPI(), FastAPI()
+client, async_client = tkcoord.Client(), tkcoord.AsyncClient()
+
+
+@blocking_app.get("/{operation}")
+def run_blocking(operation: str, key: str, hold_ms: int = 0) -> None:
+    match operation:
+        case "check":
+            client.check("units", key).raise_for_denial()
+        case "lenient":
+            client.check("units", key, on_outage="allow").raise_for_denial()
+        case "exact":
+            client.check("units", key, idempotency_key=True).raise_for_denial()
+        case "debit":
+            client.debit("units", key, 1)
+        case "topup":
+            client.keys.top_up("units", key, 1)
+        case "reserve":
+            with client.reserve("units", key, 10) as reservation:
+                time.sleep(hold_ms / 1000)
+                reservation.cost = 1
+        case "permit":
+            with client.permit("exports", key):
+                time.sleep(hold_ms / 1000)
+
+
+@async_app.get("/check", dependencies=[rate_limit("units", key=lambda key: key)])
+@async_app.get(
+    "/lenient", dependencies=[rate_limit("units", key=lambda key: key, on_outage="allow")]
+)
+async def limited() -> None:
+    pass
+
+
+@async_app.get("/{operation}")
+async def run_async(operation: str, key: str, hold_ms: int = 0) -> None:
+    match operation:
+        case "exact":
+            (await async_client.check("units", key, idempotency_key=True)).raise_for_denial()
+        case "debit":
+            await async_client.debit("units", key, 1)
+        case "topup":
+            await async_client.keys.top_up("units", key, 1)
+        case "reserve":
+            async with async_client.reserve("units", key, 10) as reservation:
+                await asyncio.sleep(hold_ms / 1000)
+                reservation.cost = 1
+        case "permit":
+            async with async_client.permit("exports", key):
+                await asyncio.sleep(hold_ms / 1000)
+
+
+if __name__ == "__main__":
+    app = {"blocking": blocking_app, "async": async_app}[sys.argv[1]]
+    app.add_middleware(RefusalMiddleware)
+    uvicorn.run(app, port=int(sys.argv[2]), log_level="warning")

@@ -1,0 +1,106 @@
+"""Reservations are settled, and permits are released, on every way out of their blocks."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+
+import pytest
+
+import tkcoord
+from tkcoord import AsyncClient, Client
+from tkcoord.models import KeyStatus
+from tkcoord.testing import Node
+
+pytestmark = pytest.mark.anyio
+
+
+async def await_key(policy: str, condition: Callable[[KeyStatus], object]) -> None:
+    async with asyncio.timeout(20):
+        while not condition(await AsyncClient().keys.get(policy, "ann")):
+            pass
+
+
+@pytest.mark.parametrize("error", [None, ValueError, KeyboardInterrupt])
+def test_ways_out(client: Client, error: type[BaseException] | None) -> None:
+    for cost, charged in [(30, 30), (0, 0), (None, 100)]:
+        with (
+            pytest.raises(error) if error else contextlib.nullcontext(),
+            client.permit("exports", "ann") as permit,
+            client.reserve(
+                "tokens", charged, 100, also=[{"policy": "api", "key": "ann", "final": True}]
+            ) as reservation,
+        ):
+            reservation.cost = cost
+            if error:
+                raise error
+        status = client.keys.get("tokens", charged)
+        assert (status.used, status.reserved, permit.held) == (charged, None, False)
+    with pytest.raises(tkcoord.DeniedError), client.reserve("api", "ann", 1):
+        pytest.fail("the block of a denied reservation has run")
+
+
+async def test_cancelled_block(async_client: AsyncClient) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with (
+            asyncio.timeout(None) as timeout,
+            async_client.permit("exports", "ann"),
+            async_client.reserve("tokens", "ann", 100) as reservation,
+        ):
+            reservation.cost = 30
+            timeout.reschedule(0)
+            await asyncio.sleep(60)
+    async with async_client.permit("exports", "ann"):
+        assert (await async_client.keys.get("tokens", "ann")).remaining == 970
+
+
+async def test_cancelled_opening(async_client: AsyncClient) -> None:
+    opening = asyncio.create_task(
+        async_client.open_reservation(
+            "tokens", "ann", 100, also=[{"policy": "api", "key": "ann", "final": True}]
+        )
+    )
+    await asyncio.sleep(0)
+    opening.cancel()
+    await await_key("api", lambda key: key.used == 1)
+    await await_key("tokens", lambda key: key.remaining == 1000)
+
+
+def test_permit_is_renewed_and_leaves_no_waiter(client: Client) -> None:
+    with client.permit("exports", "ann", ttl=3) as first:
+        with (
+            pytest.raises(tkcoord.DeniedError, match="LIMIT"),
+            client.permit("exports", "ann", wait=4),
+        ):
+            pass
+        assert first.held
+    with client.permit("exports", "ann") as second:
+        assert (second.fencing_token or 0) > (first.fencing_token or 0) > 0
+
+
+async def test_lost_permit_cancels_its_block(async_client: AsyncClient, tkcoord_node: Node) -> None:
+    async def work() -> None:
+        async with async_client.permit("exports", "ann", ttl=2):
+            tkcoord_node.stop()
+            await asyncio.sleep(30)
+            pytest.fail("the block went on without its permit")
+
+    async with async_client.permit("exports", "bob", ttl=1, on_outage="allow") as lenient:
+        with pytest.raises(tkcoord.PermitLostError, match="EXPIRED"):
+            await work()
+        assert not lenient.held
+
+
+def test_lost_permit_fails_a_blocking_block(client: Client, tkcoord_node: Node) -> None:
+    def work() -> None:
+        with client.permit("exports", "ann", ttl=1):
+            tkcoord_node.stop()
+            time.sleep(1)
+
+    with pytest.raises(tkcoord.PermitLostError):
+        work()
+    with (
+        client.permit("exports", "ann", on_outage="allow"),
+        client.reserve("tokens", "ann", 5, on_outage="allow") as reservation,
+    ):
+        assert (reservation.reason, reservation.id) == ("UNAVAILABLE", None)

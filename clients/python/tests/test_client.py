@@ -1,0 +1,161 @@
+import asyncio
+import math
+import pickle
+import subprocess
+import sys
+import time
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tkcoord
+from tkcoord import AsyncClient, Client
+from tkcoord._encoding import decode
+from tkcoord.models import Permit
+from tkcoord.testing import Node
+
+
+def test_checks_and_stacks(client: Client) -> None:
+    assert client.check("api", 7, 2).headers["RateLimit-Remaining"] == "1"
+    denial = client.check("tokens", 7, 10, also=[{"policy": "api", "key": "7", "cost": 2}])
+    assert not denial
+    assert (denial.reason, denial.binding_policy, denial.parts[1].remaining) == ("LIMIT", "api", 1)
+    assert client.peek("tokens", 7).remaining == 1000
+    assert client.check("api", uuid.uuid4(), plan="pro").limit == 6
+    assert client.check("api", "\ud800\0&?")
+    assert not client.debit("tokens", 7, 1500)
+    assert client.keys.get("tokens", 7).used == 1500
+
+
+def test_denial_names_its_window(client: Client) -> None:
+    client.check("windows", "ann").raise_for_denial()
+    with pytest.raises(tkcoord.DeniedError) as denial:
+        client.check("windows", "ann").raise_for_denial()
+    copy = pickle.loads(pickle.dumps(denial.value))
+    assert (copy.window, str(copy)) == ("short_term", str(denial.value))
+    assert "windows@short_term" in copy.headers["RateLimit"]
+
+
+def test_waiting(client: Client) -> None:
+    began = time.monotonic()
+    assert all(client.wait("fast", "ann", max_wait=math.inf) for _ in range(4))
+    assert all(client.check("paced", "ann") for _ in range(4))
+    assert time.monotonic() - began > 0.55
+    client.check("api", "ann", 3)
+    with pytest.raises(tkcoord.DeniedError, match="LIMIT"):
+        client.wait("api", "ann", max_wait=3600)
+    with pytest.raises(tkcoord.DeniedError, match="TOO_LARGE"):
+        client.wait("api", "bob", 4, max_wait=math.inf)
+
+
+def test_keys(client: Client) -> None:
+    keys, key = client.keys, "a&b=c /+é"
+    keys.set("api", key, plan="pro")
+    assert keys.get("api", key, shortened=False).limit == 6
+    assert [status.key for status in keys.list("api", page_size=5).keys] == [key]
+    keys.unset("api", key)
+    keys.block("api", key)
+    assert client.check("api", key).reason == "BLOCKED"
+    assert keys.denials(key).denials[0].reason == "BLOCKED"
+    keys.unblock("api", key)
+    assert client.check("api", key, 3).remaining == 0
+    assert (keys.refund("api", key, 1).amount, keys.reset("api", key).amount) == (1, 2)
+    keys.top_up("tokens", key, 50, reference="pay-1")
+    assert keys.top_up("tokens", key, 50, reference="pay-1").repeated
+    assert keys.top_ups("tokens").top_ups[0].amount == 50
+    assert keys.revoke_top_up("tokens", key, "pay-1").amount == 50
+    keys.batch([{"policy": "windows", "key": key, "windows": {"short_term": {"limit": 9}}}])
+    record = next(s.record for s in keys.look_up(key).statuses if s.policy == "windows")
+    assert record
+    assert (record.windows or {})["short_term"].limit == 9
+
+
+def test_mistakes_are_never_admitted(client: Client) -> None:
+    untyped: Any = client
+    with pytest.raises(tkcoord.APIError, match="UNKNOWN_POLICY"):
+        client.check("apj", "ann", on_outage="allow")
+    with pytest.raises(tkcoord.APIError, match="TOO_LARGE"):
+        client.check("api", "a" * 20_000_000, on_outage="allow")
+    with pytest.raises(tkcoord.APIError, match="paln"):
+        untyped.check("api", "ann", paln="pro")
+    with pytest.raises(TypeError, match="NoneType"):
+        untyped.check("api", None)
+    with pytest.raises(ValueError, match="alow"):
+        untyped.check("api", "ann", on_outage="alow")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"urls": "127.0.0.1:7705"},
+        {"urls": []},
+        {"timeout": 250},
+        {"tls_ca": "ca.pem"},
+        {"urls": "https://127.0.0.1:1", "tls_cert": "shop.pem"},
+        {"token": "a", "token_file": "b"},
+        {"token_file": "missing"},
+        {"token": "two\nlines"},
+    ],
+)
+def test_invalid_settings(options: Any) -> None:
+    with pytest.raises(tkcoord.ConfigError):
+        Client(**options).check("api", "ann", on_outage="allow")
+
+
+def test_responses_may_grow() -> None:
+    body = {"acquired": False, "reason": "NEW", "ttl_ms": 0, "waited_ms": 0, "new": {"a": []}}
+    assert str(decode(Permit, body).reason) == "NEW"
+
+
+def test_both_clients_have_all_methods() -> None:
+    for pair in [(Client, AsyncClient), (tkcoord.Keys, tkcoord.AsyncKeys)]:
+        blocking, asynchronous = ({n for n in vars(c) if not n.startswith("_")} for c in pair)
+        assert blocking == asynchronous
+
+
+def test_burst_from_several_event_loops(async_client: AsyncClient) -> None:
+    async def burst() -> None:
+        await asyncio.gather(*(async_client.debit("tokens", "ann", 1) for _ in range(200)))
+
+    asyncio.run(burst())
+    asyncio.run(burst())
+    assert Client().keys.get("tokens", "ann").used == 400
+
+
+FORK = """
+import os, sys, tkcoord
+client = tkcoord.Client()
+client.check("api", "ann")
+if os.fork() == 0:
+    sys.exit(not client.check("api", "ann"))
+assert os.wait()[1] == 0
+assert client.check("api", "ann").remaining == 0
+"""
+
+GEVENT = """
+import gevent.monkey
+gevent.monkey.patch_all()
+import asyncio, tkcoord
+def work():
+    with tkcoord.Client().permit("exports", "ann", wait=30):
+        assert asyncio._get_running_loop() is None
+        gevent.sleep(0.01)
+gevent.joinall([gevent.spawn(work) for _ in range(20)], raise_error=True)
+"""
+
+
+@pytest.mark.parametrize("program", [FORK, GEVENT], ids=["fork", "gevent"])
+def test_worker_processes(
+    tkcoord_node: Node, monkeypatch: pytest.MonkeyPatch, program: str
+) -> None:
+    monkeypatch.setenv("TKCOORD_URLS", tkcoord_node.url.replace("127.0.0.1", "localhost"))
+    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", program]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (result.returncode, result.stderr) == (0, "")
+
+
+def test_node_reports_a_bad_file(tmp_path: Path) -> None:
+    with pytest.raises(tkcoord.ConfigError, match="missing"), Node(tmp_path / "missing"):
+        pass

@@ -1,0 +1,147 @@
+// express-rate-limit with its counts in tkcoord.
+//
+// That middleware tells a store only the key, and compares the count with a limit of its own. A
+// plain store could therefore neither enforce the cluster's decision, nor know whether a request
+// that it is asked to refund was charged. This module binds the store to each request instead.
+
+import { AsyncLocalStorage } from "node:async_hooks";
+import type { Request, RequestHandler, Response } from "express";
+import * as upstream from "express-rate-limit";
+import { Client } from "./client.js";
+import { warn } from "./cluster.js";
+import type { Decision } from "./decision.js";
+import { UnavailableError } from "./errors.js";
+import { handleRefusals } from "./express.js";
+import { evaluate, type PerRequest } from "./rule.js";
+
+/**
+ * The options of express-rate-limit, without store. The policy sets the limit and the window:
+ * limit can only lower that limit, and windowMs only appears in headers. passOnStoreError applies
+ * to outages. Refunds and resetKey need applicationRefunds in the policy.
+ */
+export interface Options extends Partial<Omit<upstream.Options, "store">> {
+  /** The name of the policy. */
+  policy: string;
+  /** One of the policy's plans. A plan that is stored with the key takes precedence. */
+  plan?: PerRequest<string | undefined>;
+  /** The default is a client with the settings of the environment. */
+  client?: Client;
+}
+
+/** One request at one middleware. */
+interface Hit {
+  req: Request;
+  res: Response;
+  /** The limit that the middleware compares with the count from increment. */
+  limit: number;
+  /** What a refund needs, if the cluster has charged the request. */
+  charge?: { plan?: string; resetAtMs?: number };
+}
+
+const hits = new AsyncLocalStorage<Hit>();
+
+function currentHit(): Hit {
+  const hit = hits.getStore();
+  if (!hit) throw new Error("this store counts only the requests of its own middleware");
+  return hit;
+}
+
+class TkcoordStore implements upstream.Store {
+  /** Tells the middleware's check for double counting that policies count separately. */
+  readonly prefix: string;
+  #hasWarned = false;
+
+  constructor(
+    private readonly client: Client,
+    private readonly policy: string,
+    private readonly plan: Options["plan"],
+    private readonly ownLimit: Options["limit"],
+  ) {
+    this.prefix = `${policy}:`;
+  }
+
+  async increment(key: string): Promise<upstream.ClientRateLimitInfo> {
+    const hit = currentHit();
+    const ownLimit = await this.#evaluateLimit(hit);
+    if (ownLimit < 1) return { totalHits: 1, resetTime: undefined };
+    const plan = await evaluate(this.plan, hit.req, hit.res);
+    // A lower limit needs the exact count, which a check that is paid from a lease does not get.
+    const idempotencyKey = Number.isFinite(ownLimit);
+    const decision = await this.client.check(this.policy, key, { plan, idempotencyKey });
+    if (!decision.allowed) {
+      this.#warnIfRaised(ownLimit, decision);
+      hit.limit = Math.min(ownLimit, decision.limit);
+      return { totalHits: hit.limit + 1, resetTime: dateIn(decision.retryAfterMs) };
+    }
+    if (decision.reason === "NONE")
+      hit.charge = { plan, resetAtMs: decision.resetAtMs || undefined };
+    // After a top-up, more than the limit may remain.
+    const limit = Math.max(decision.limit, decision.remaining + 1);
+    hit.limit = decision.unenforced ? limit : Math.min(ownLimit, limit);
+    return { totalHits: limit - decision.remaining, resetTime: dateIn(decision.resetAfterMs) };
+  }
+
+  async decrement(key: string): Promise<void> {
+    const hit = currentHit();
+    const { charge } = hit;
+    hit.charge = undefined;
+    if (charge) await this.client.keys.refund(this.policy, key, 1, charge);
+  }
+
+  async resetKey(key: string): Promise<void> {
+    await this.client.keys.reset(this.policy, key);
+  }
+
+  async get(key: string): Promise<upstream.ClientRateLimitInfo | undefined> {
+    const { used, resetAtMs, nowMs } = await this.client.keys.get(this.policy, key);
+    return used > 0 ? { totalHits: used, resetTime: dateIn(resetAtMs - nowMs) } : undefined;
+  }
+
+  async #evaluateLimit({ req, res }: Hit): Promise<number> {
+    const limit = Number(await evaluate(this.ownLimit ?? Number.POSITIVE_INFINITY, req, res));
+    if (Number.isNaN(limit)) throw new TypeError("limit must be a number, or return one");
+    return limit;
+  }
+
+  #warnIfRaised(ownLimit: number, { limit, reason }: Decision): void {
+    if (this.#hasWarned || reason !== "LIMIT" || ownLimit <= limit || !Number.isFinite(ownLimit))
+      return;
+    this.#hasWarned = true;
+    warn(`limit is ${ownLimit}, but the policy ${this.policy} allows ${limit}: use a plan`);
+  }
+}
+
+function dateIn(ms: number): Date | undefined {
+  return ms > 0 ? new Date(Date.now() + ms) : undefined;
+}
+
+/** The middleware. Unlike the original's, its resetKey can be awaited. */
+export type Limiter = RequestHandler & {
+  getKey(key: string): Promise<upstream.ClientRateLimitInfo | undefined>;
+  resetKey(key: string): Promise<void>;
+};
+
+/** Replaces the function of express-rate-limit with the same name. */
+export function rateLimit(options: Options): Limiter {
+  if (!options?.policy || "store" in options) {
+    throw new TypeError("the options must have the name of a policy, and no store");
+  }
+  const { policy, plan, client = new Client(), limit, max, passOnStoreError, ...rest } = options;
+  const store = new TkcoordStore(client, policy, plan, limit ?? max);
+  const middleware = upstream.rateLimit({ ...rest, store, limit: () => currentHit().limit });
+
+  const limiter: RequestHandler = (req, res, next) =>
+    hits.run({ req, res, limit: 0 }, middleware, req, res, (error?: unknown) => {
+      if (passOnStoreError && error instanceof UnavailableError) return next();
+      handleRefusals(error, req, res, next);
+    });
+
+  function resetKey(key: string): Promise<void> {
+    const reset = store.resetKey(key);
+    // Code that was written for the original ignores the result, and must not crash in an outage.
+    reset.catch((error) => warn(`cannot reset a key: ${error}`));
+    return reset;
+  }
+
+  return Object.assign(limiter, { resetKey, getKey: (key: string) => store.get(key) });
+}

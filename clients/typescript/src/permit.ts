@@ -1,0 +1,153 @@
+import { randomUUID } from "node:crypto";
+import { type CallOptions, call, type Response, warn } from "./cluster.js";
+import { allowsOutage, type OnOutage } from "./decision.js";
+import type { Key } from "./encoding.js";
+import { APIError, DeniedError, PermitLostError, UnavailableError } from "./errors.js";
+import type * as api from "./schema.js";
+import type { Settings } from "./settings.js";
+import { now, sleep, waitFor } from "./waiting.js";
+
+const DEFAULT_TTL_MS = 10_000;
+/** The time before a renewal that has failed is tried again. */
+const RENEWAL_PAUSE_MS = 250;
+
+/** The options of Client.withPermit. The signal ends the wait for the permit. */
+export interface PermitOptions extends Omit<api.AcquireRequest, "policy" | "key">, CallOptions {
+  /** With "allow", an outage neither prevents nor stops the work. The default is "refuse". */
+  onOutage?: OnOutage;
+}
+
+/** A part of a concurrency limit, which the client renews. */
+export interface Permit {
+  /** Larger than those of all earlier permits. Undefined if onOutage has let the work begin. */
+  readonly fencingToken: number | undefined;
+  /** Whether the cluster is certain to count this permit now. */
+  readonly held: boolean;
+  /** Aborted with a PermitLostError when the work must stop. */
+  readonly signal: AbortSignal;
+}
+
+class RenewedPermit implements Permit {
+  fencingToken: number | undefined;
+  readonly #lost = new AbortController();
+  readonly #ended = new AbortController();
+  readonly signal = this.#lost.signal;
+  #expiresAt = Number.NEGATIVE_INFINITY;
+  #lossReason = "EXPIRED";
+
+  constructor(
+    private readonly policy: string,
+    private readonly allowsOutage: boolean,
+  ) {}
+
+  get held(): boolean {
+    return now() < this.#expiresAt && !this.#ended.signal.aborted;
+  }
+
+  throwIfLost(): void {
+    this.#signalLoss();
+    this.signal.throwIfAborted();
+  }
+
+  /** Renews the permit after each third of its TTL, until it is lost or ends. */
+  async keep(settings: Settings, grant: Response<api.Permit>): Promise<void> {
+    const signal = this.#ended.signal;
+    const { id, ttlMs } = grant.body;
+    let leastPause = 0;
+    this.#update(grant);
+    while (this.held) {
+      try {
+        const remaining = this.#expiresAt - now();
+        await sleep(Math.max(remaining - (ttlMs * 2) / 3, Math.min(remaining, leastPause)), signal);
+        if (!this.held) break;
+        const timeoutMs = this.#expiresAt - now();
+        this.#update(
+          await call(settings, { path: "/v1/permits/renew", fields: { id }, timeoutMs, signal }),
+        );
+        leastPause = 0;
+      } catch {
+        leastPause = RENEWAL_PAUSE_MS;
+      }
+    }
+    if (!signal.aborted) this.#signalLoss();
+  }
+
+  end(): void {
+    this.#ended.abort();
+  }
+
+  #update({ body, sentAt }: Response<api.Permit>): void {
+    if (body.acquired) {
+      this.fencingToken = body.fencingToken;
+      this.#expiresAt = sentAt + body.waitedMs + body.ttlMs;
+    } else {
+      this.#lossReason = body.reason;
+      this.#expiresAt = Number.NEGATIVE_INFINITY;
+    }
+  }
+
+  #signalLoss(): void {
+    if (this.held || (this.allowsOutage && this.#lossReason === "EXPIRED")) return;
+    const message = `lost a permit under the policy ${this.policy} (${this.#lossReason})`;
+    this.#lost.abort(new PermitLostError(message, this.#lossReason));
+  }
+}
+
+/** Implements Client.withPermit. */
+export async function withPermit<T>(
+  settings: Settings,
+  policy: string,
+  key: Key,
+  work: (permit: Permit) => T | Promise<T>,
+  { onOutage, signal, waitMs = 0, ttlMs = DEFAULT_TTL_MS, ...rest }: PermitOptions,
+): Promise<T> {
+  const idempotencyKey = randomUUID();
+  const allows = allowsOutage(onOutage);
+  const permit = new RenewedPermit(policy, allows);
+  let grant: Response<api.Permit> | undefined;
+  let mayHaveTicket = true;
+  try {
+    grant = await call<api.Permit>(settings, {
+      path: "/v1/permits/acquire",
+      fields: { ...rest, policy, key, ttlMs },
+      idempotencyKey,
+      waitUntil: now() + waitMs,
+      isAdmission: true,
+      signal,
+    }).catch((error) => {
+      mayHaveTicket = !(error instanceof APIError);
+      if (allows && error instanceof UnavailableError) return undefined;
+      throw error;
+    });
+    if (grant && !grant.body.acquired) {
+      mayHaveTicket = waitMs > 0;
+      const { reason } = grant.body;
+      throw new DeniedError(policy, reason, reason === "LIMIT" ? { "Retry-After": "1" } : {});
+    }
+    if (grant) void permit.keep(settings, grant);
+    permit.throwIfLost();
+    const result = await work(permit);
+    permit.throwIfLost();
+    return result;
+  } catch (error) {
+    // The functions of Node.js wrap a signal's reason in an AbortError.
+    if ((error as Error | undefined)?.name === "AbortError") permit.signal.throwIfAborted();
+    throw error;
+  } finally {
+    permit.end();
+    if (mayHaveTicket) {
+      const withdrawal = withdraw(settings, { policy, idempotencyKey }, ttlMs);
+      if (grant) await waitFor(withdrawal, settings.timeoutMs);
+    }
+  }
+}
+
+/** Releases a permit or leaves the queue, even if the acquisition got no response. */
+async function withdraw(settings: Settings, fields: api.WithdrawRequest, timeoutMs: number) {
+  try {
+    await call(settings, { path: "/v1/permits/withdraw", fields, timeoutMs });
+  } catch (error) {
+    // In an outage, the permit expires.
+    if (error instanceof APIError) warn(`cannot release a permit: ${error.message}`);
+  }
+}

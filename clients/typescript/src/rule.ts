@@ -1,0 +1,10 @@
+// What the two kinds of middleware for Express have in common.
+
+import type { Request, Response } from "express";
+
+/** A value, or a function that computes it for each request. */
+export type PerRequest<T> = T | ((req: Request, res: Response) => T | Promise<T>);
+
+export async function evaluate<T>(source: PerRequest<T>, req: Request, res: Response): Promise<T> {
+  return typeof source === "function" ? Reflect.apply(source, undefined, [req, res]) : source;
+}

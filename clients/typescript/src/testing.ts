@@ -1,0 +1,73 @@
+// A real node for the tests of an application.
+
+import { spawn } from "node:child_process";
+import { testNodes } from "./cluster.js";
+import { ConfigError } from "./errors.js";
+import { DEFAULT_TIMEOUT_MS } from "./settings.js";
+import { waitFor } from "./waiting.js";
+
+const START_TIMEOUT_MS = 60_000;
+
+export interface TestNode {
+  /** The URL of the node's HTTP API, for other processes. */
+  readonly url: string;
+  /** Stops the node early, so that a test sees an outage. Calls then fail within 100 ms. */
+  stop(): Promise<void>;
+  /** Stops the node, and returns all clients to their own clusters. */
+  close(): Promise<void>;
+}
+
+/**
+ * Starts a node with the policies of a file, and without any counts. Until it is closed, all
+ * clients of this process use it, whatever their settings are. The program is $TKCOORD_BINARY, or
+ * else tkcoord on the PATH. The node checks no roles.
+ */
+export async function startNode(policies = "policies.yaml"): Promise<TestNode> {
+  const program = process.env.TKCOORD_BINARY || "tkcoord";
+  const variables = Object.entries(process.env).filter(([name]) => !name.startsWith("TKCOORD_"));
+  const child = spawn(program, ["dev", "--nodes=1", "--base-port=0", `--policies=${policies}`], {
+    env: Object.fromEntries(variables),
+  });
+  const kill = () => child.kill();
+  process.on("exit", kill);
+  const exited = new Promise((resolve) => child.on("close", resolve));
+  const terminate = async () => {
+    process.off("exit", kill);
+    kill();
+    await exited;
+  };
+
+  let output = "";
+  const findURL = () => /^ready 127\./m.test(output) && /^api (http\S+)$/m.exec(output)?.[1];
+  child.on("error", (error) => {
+    output += `${error.message}: put tkcoord on the PATH, or set TKCOORD_BINARY`;
+  });
+  const ready = new Promise<void>((resolve) => {
+    for (const stream of [child.stdout, child.stderr]) {
+      stream.setEncoding("utf8").on("data", (text) => {
+        output += text;
+        if (findURL()) resolve();
+      });
+    }
+  });
+  await waitFor(Promise.race([ready, exited]), START_TIMEOUT_MS);
+  const url = findURL();
+  if (!url) {
+    await terminate();
+    throw new ConfigError(`the node did not start:\n${output}`);
+  }
+
+  const settings = { urls: [url], timeoutMs: DEFAULT_TIMEOUT_MS };
+  testNodes.push(settings);
+  return {
+    url,
+    async stop() {
+      await terminate();
+      settings.timeoutMs = 100;
+    },
+    async close() {
+      await terminate();
+      if (testNodes.includes(settings)) testNodes.splice(testNodes.indexOf(settings), 1);
+    },
+  };
+}

@@ -1,0 +1,74 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { type Options, rateLimit } from "tkcoord/express-rate-limit";
+import { awaitKey, client, node, serve } from "./setup.js";
+
+const logger = { warn: assert.ifError, error: assert.ifError };
+const limiter = (options: Partial<Options> = {}) =>
+  rateLimit({ policy: "quota", keyGenerator: () => "ann", logger, ...options });
+
+test("no option admits more than the policy", async (t) => {
+  const cases: [Partial<Options>, number][] = [
+    [{}, 5],
+    [{ limit: 100, windowMs: 1 }, 5],
+    [{ limit: () => 100 }, 5],
+    [{ limit: async () => 2 }, 2],
+    [{ max: 3 }, 3],
+    [{ limit: 0 }, 0],
+    [{ skipFailedRequests: true }, 5],
+    [{ skipSuccessfulRequests: true, requestWasSuccessful: (_, res) => res.statusCode === 429 }, 5],
+    [{ standardHeaders: "draft-6", legacyHeaders: false }, 5],
+    [{ standardHeaders: "draft-7", requestPropertyName: "other" }, 5],
+    [{ standardHeaders: "draft-8", passOnStoreError: true }, 5],
+    [{ handler: (_, res) => res.sendStatus(429), skip: () => false }, 5],
+    [{ policy: "api", plan: async () => "pro" }, 6],
+    [{ policy: "trial", standardHeaders: "draft-8" }, 10],
+    [{ policy: "tokens", standardHeaders: "draft-7" }, 10],
+  ];
+  for (const [i, [options, want]] of cases.entries()) {
+    const { admitted } = await serve(t, limiter({ ...options, keyGenerator: () => `key-${i}` }));
+    assert.equal(await admitted(), want, `case ${i}`);
+  }
+});
+
+for (const policy of ["quota", "login"]) {
+  test(`skipped requests are refunded under ${policy}`, async (t) => {
+    const { get, admitted } = await serve(
+      t,
+      limiter({ policy, skipSuccessfulRequests: true }),
+      limiter({ policy: "tokens" }),
+    );
+    await get(401);
+    await Promise.all([get(), get(), get()]);
+    await awaitKey(policy, (key) => key.remaining === 4);
+    assert.equal(await admitted(401), 4);
+  });
+}
+
+test("the key's record applies", async (t) => {
+  const middleware = limiter({ standardHeaders: "draft-8" });
+  const { get, admitted } = await serve(t, middleware);
+  assert.equal(await middleware.getKey("ann"), undefined);
+  await client.keys.set("quota", "ann", { limit: 7 });
+  assert.equal((await get()).headers.get("X-RateLimit-Remaining"), "6");
+  assert.equal(await admitted(), 6);
+  assert.equal((await middleware.getKey("ann"))?.totalHits, 7);
+  assert(Number((await get()).headers.get("Retry-After")) > 60);
+  await middleware.resetKey("ann");
+  await client.keys.topUp("quota", "ann", 2);
+  assert.equal(await admitted(), 9);
+  await client.keys.set("quota", "ann", { unlimited: true });
+  assert.equal(await admitted(), 10);
+  await client.keys.block("quota", "ann");
+  assert.equal(await admitted(), 0);
+});
+
+test("passOnStoreError admits only in an outage", async (t) => {
+  const status = async (options: Partial<Options>) =>
+    (await (await serve(t, limiter(options))).get()).status;
+  assert.equal(await status({ policy: "typo", passOnStoreError: true }), 500);
+  assert.equal(await status({ limit: () => Number.NaN, passOnStoreError: true }), 500);
+  await node.stop();
+  assert.equal(await status({ passOnStoreError: true }), 200);
+  assert.equal(await status({}), 503);
+});

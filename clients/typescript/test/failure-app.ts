@@ -1,0 +1,32 @@
+// The application that TestClientFailures in interop/httpapi runs. Its argument is its port.
+
+import { setTimeout } from "node:timers/promises";
+import express, { type Request } from "express";
+import { Client, throwIfDenied } from "tkcoord";
+import { handleRefusals, rateLimit } from "tkcoord/express";
+
+const client = new Client();
+const key = (req: Request) => String(req.query.key);
+const hold = (req: Request) => setTimeout(Number(req.query.hold_ms ?? 0));
+
+const operations: Record<string, (req: Request) => Promise<unknown>> = {
+  exact: (req) => client.check("units", key(req), { idempotencyKey: true }).then(throwIfDenied),
+  debit: (req) => client.debit("units", key(req), 1),
+  topup: (req) => client.keys.topUp("units", key(req), 1),
+  reserve: (req) =>
+    client.withReservation("units", key(req), 10, async (reservation) => {
+      await hold(req);
+      reservation.cost = 1;
+    }),
+  permit: (req) => client.withPermit("exports", key(req), () => hold(req)),
+};
+
+express()
+  .get("/check", rateLimit("units", { key }))
+  .get("/lenient", rateLimit("units", { key, onOutage: "allow" }))
+  .get("/:operation", async (req, res) => {
+    await operations[req.params.operation]?.(req);
+    res.end();
+  })
+  .use(handleRefusals)
+  .listen(Number(process.argv[2]), "127.0.0.1");

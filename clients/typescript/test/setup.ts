@@ -1,0 +1,46 @@
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import type { AddressInfo } from "node:net";
+import { afterEach, beforeEach, type TestContext } from "node:test";
+import express, { type RequestHandler } from "express";
+import { type api, Client } from "tkcoord";
+import { handleRefusals } from "tkcoord/express";
+import { startNode, type TestNode } from "tkcoord/testing";
+
+export const client = new Client();
+export let node: TestNode;
+
+beforeEach(async () => {
+  node = await startNode("../testdata/policies.yaml");
+});
+afterEach(() => node.close());
+
+export async function awaitKey(policy: string, condition: (key: api.KeyStatus) => boolean) {
+  const signal = AbortSignal.timeout(20_000);
+  while (!condition(await client.keys.get(policy, "ann"))) {
+    assert(!signal.aborted, `the key never met the condition ${condition}`);
+  }
+}
+
+/** Serves a route behind middleware. The caller chooses the status of the route's response. */
+export async function serve(t: TestContext, ...middleware: RequestHandler[]) {
+  const app = express().set("env", "test").use(middleware);
+  app.get("/:status", (req, res) => res.sendStatus(Number(req.params.status))).use(handleRefusals);
+  const server = app.listen(0, "127.0.0.1");
+  t.after(() => server.close().closeAllConnections());
+  await once(server, "listening");
+  const get = (status = 200) =>
+    fetch(`http://127.0.0.1:${(server.address() as AddressInfo).port}/${status}`);
+
+  /** Sends ten requests, and returns how many reached the route. All others must get 429. */
+  async function admitted(status = 200) {
+    let count = 0;
+    for (let i = 0; i < 10; i++) {
+      const response = await get(status);
+      if (response.status === status) count++;
+      else assert.equal(response.status, 429);
+    }
+    return count;
+  }
+  return { get, admitted };
+}
