@@ -38,6 +38,8 @@ policies:
   login:  { strategy: gcra, limit: 5, period: 240h, applicationRefunds: true }
   hourly: { strategy: fixedWindow, limit: 100, period: 1h }
   tokens: { limit: 100000, period: 1h, overdraft: true }
+  units:  { limit: 1000000, period: never }
+  exports: { concurrency: { limit: 1, perKey: true } }
   deploy: { concurrency: { limit: 1000 } }
   llm-requests: { strategy: gcra, limit: 100, period: 2400h }
   llm-user: { limit: 100000, period: month, overdraft: true }
@@ -63,6 +65,8 @@ type cluster struct {
 	tlsDir string
 	// binary is the path of the program.
 	binary string
+	// dir is the working directory of the nodes. It has callers.yaml and, with TLS, their deny lists denied-by-NODE.
+	dir string
 }
 
 func needLong(t *testing.T) {
@@ -77,7 +81,7 @@ func startCluster(t *testing.T, withTLS bool) *cluster {
 		binary = filepath.Join(dir, "tkcoord")
 		check(t, host.Build(t.Context(), host.BuildOptions{Package: host.Program, NoFaults: true, Out: binary}))
 	}
-	c := &cluster{binary: binary}
+	c := &cluster{binary: binary, dir: dir}
 	cfg := local.Config{Binary: binary, Dir: dir, Name: "http", Nodes: 3, Policies: write(t, dir, "policies.yaml", policies)}
 	cfg.ClientFlags = []string{"--token-file=" + write(t, dir, "token", operatorToken)}
 	security := func(string) []string { return []string{"--callers=" + write(t, dir, "callers.yaml", callers)} }
@@ -95,7 +99,8 @@ func startCluster(t *testing.T, withTLS bool) *cluster {
 		cfg.ClientFlags = files("client-ops")
 		security = func(node string) []string {
 			run(t, dir, binary, "cert", "node", node, "--dir=tls", "--cluster=http", "--host=127.0.0.1")
-			return files("node-" + node)
+			return append(files("node-"+node), "--callers="+write(t, dir, "callers.yaml", callers),
+				"--tls-deny-list="+write(t, dir, "denied-by-"+node, ""))
 		}
 	}
 	cfg.NodeSettings = func(node string) (flags, env []string) {

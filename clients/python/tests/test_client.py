@@ -76,7 +76,7 @@ def test_mistakes_are_never_admitted(client: Client) -> None:
     untyped: Any = client
     with pytest.raises(tkcoord.APIError, match="UNKNOWN_POLICY"):
         client.check("apj", "ann", on_outage="allow")
-    with pytest.raises(tkcoord.APIError, match="TOO_LARGE"):
+    with pytest.raises(tkcoord.APIError, match="request has more than"):
         client.check("api", "a" * 20_000_000, on_outage="allow")
     with pytest.raises(tkcoord.APIError, match="paln"):
         untyped.check("api", "ann", paln="pro")

@@ -5,6 +5,7 @@ import { text } from "node:stream/consumers";
 import { clearTimeout, setTimeout } from "node:timers";
 import { decode, encode, type Fields } from "./encoding.js";
 import { APIError, UnavailableError } from "./errors.js";
+import type { Problem } from "./schema.js";
 import { Connections, type Settings } from "./settings.js";
 import { now, sleep, Waiters, waitFor } from "./waiting.js";
 
@@ -13,6 +14,7 @@ const USABLE_STATES = ["leader", "follower", "draining"];
 /** Errors that are the same at all nodes, and that last longer than a call. */
 const LASTING_REASONS: unknown[] = ["PARENT_UNREACHABLE", "NO_SPACE"];
 const MAX_REQUESTS = 128;
+const MAX_BODY_BYTES = 128 << 10;
 const MAX_PATIENCE_MS = 500;
 const PROBE_TIMEOUT_MS = 3000;
 /** The least time between probes while no node is usable. */
@@ -115,15 +117,18 @@ class Retries {
     const hasOther = usable.length === 0 || usable.some((other) => this.attemptsAt(other) === 0);
     if ((status === 200 || status === 401) && hasOther) return 0;
     if (status === 200 && body.reason) throw new UnavailableError(message);
-    const detail = `${node.url} responded with the status ${status}, and not like tkcoord's HTTP API`;
-    const problem = { type: "", title: "", status, reason: "INVALID", detail };
-    throw new APIError(body.reason ? { ...problem, ...body } : problem);
+    if (body.reason && body.detail) throw new APIError(body as Problem);
+    throw ownError(status, "INVALID", `${message}, but no response of tkcoord's HTTP API`);
   }
 
   #backoff(): number {
     const longest = Math.min(MAX_BACKOFF_MS, FIRST_BACKOFF_MS * 2 ** (this.#failedAt.length - 1));
     return (longest * (1 + Math.random())) / 2;
   }
+}
+
+function ownError(status: number, reason: string, detail: string): APIError {
+  return new APIError({ type: "about:blank", title: "", status, reason, detail });
 }
 
 /** Reports whether a response ends its call. The application's fail mode replaces the node's. */
@@ -161,8 +166,13 @@ class Cluster {
 
   /** Sends a request until a node decides it. It throws UnavailableError or APIError. */
   async call(request: Request): Promise<Response> {
+    const fields = encode(request.fields);
+    // A node may reset the connection of a huge request, which would look like an outage.
+    if (request.isAdmission && Buffer.byteLength(JSON.stringify(fields)) > MAX_BODY_BYTES) {
+      throw ownError(413, "TOO_LARGE", `the request has more than ${MAX_BODY_BYTES} bytes`);
+    }
     try {
-      return await this.#retry({ ...request, fields: encode(request.fields) });
+      return await this.#retry({ ...request, fields });
     } catch (error) {
       if (error instanceof UnavailableError && now() - this.#warnedAt > WARNING_INTERVAL_MS) {
         this.#warnedAt = now();

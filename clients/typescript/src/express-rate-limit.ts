@@ -128,7 +128,18 @@ export function rateLimit(options: Options): Limiter {
   }
   const { policy, plan, client = new Client(), limit, max, passOnStoreError, ...rest } = options;
   const store = new TkcoordStore(client, policy, plan, limit ?? max);
-  const middleware = upstream.rateLimit({ ...rest, store, limit: () => currentHit().limit });
+  // These checks take a key without a reset time, or with a limit of 0, for a mistake.
+  const validate = rest.validate !== false && {
+    ...(typeof rest.validate === "object" && rest.validate),
+    headersResetTime: false,
+    limit: false,
+  };
+  const middleware = upstream.rateLimit({
+    ...rest,
+    store,
+    validate,
+    limit: () => currentHit().limit,
+  });
 
   const limiter: RequestHandler = (req, res, next) =>
     hits.run({ req, res, limit: 0 }, middleware, req, res, (error?: unknown) => {

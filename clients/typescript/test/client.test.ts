@@ -59,7 +59,10 @@ test("keys", async () => {
 test("mistakes are never admitted, and do not compile", async () => {
   const lenient = { onOutage: "allow" } as const;
   await assert.rejects(client.check("apj", "ann", lenient), /UNKNOWN_POLICY/);
-  await assert.rejects(client.check("api", "a".repeat(20_000_000), lenient), /TOO_LARGE/);
+  await assert.rejects(
+    client.check("api", "a".repeat(20_000_000), lenient),
+    /request has more than/,
+  );
   // @ts-expect-error
   await assert.rejects(client.check("api", "ann", { paln: "pro" }), /paln/);
   // @ts-expect-error

@@ -28,11 +28,29 @@ _EXIT_TIMEOUT = 2.0
 _IDLE_TIMEOUT = 60.0
 
 
+class _Loop(asyncio.SelectorEventLoop):
+    """An event loop that appears closed in a forked process.
+
+    The finalizers that run there would otherwise shut down the connections of the parent.
+    """
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        super().__init__()
+
+    def is_closed(self) -> bool:
+        return self._pid != os.getpid() or super().is_closed()
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if not self.is_closed():
+            super().call_exception_handler(context)
+
+
 class Background:
     """An event loop with a pool of connections."""
 
     def __init__(self) -> None:
-        self.loop = asyncio.SelectorEventLoop()
+        self.loop = _Loop()
         self.cleanups: set[concurrent.futures.Future[None]] = set()
 
     @functools.cached_property
@@ -53,8 +71,7 @@ class Background:
             threading.Thread(target=self.loop.run_forever, name="tkcoord", daemon=True).start()
 
 
-# The keys are process IDs. A forked process starts its own thread. It keeps its parent's entry,
-# because closing those connections would disturb the parent.
+# The keys are process IDs, because a forked process needs a thread of its own.
 _backgrounds: dict[int, Background] = {}
 
 
@@ -86,6 +103,10 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     """Runs work in the background. Interrupting the caller cancels it."""
     future = submit(work)
     try:
+        while not future.done():
+            # Without a timeout, gevent would take the wait for another thread for a deadlock.
+            with contextlib.suppress(TimeoutError):
+                future.exception(timeout=1)
         return future.result()
     finally:
         future.cancel()

@@ -29,6 +29,7 @@ _USABLE_STATES = ("leader", "follower", "draining")
 # Errors that are the same at all nodes, and that last longer than a call.
 _LASTING_REASONS = ("PARENT_UNREACHABLE", "NO_SPACE")
 _MAX_REQUESTS = 128
+_MAX_BODY = 128 << 10
 _MAX_PATIENCE = 0.5
 _PROBE_TIMEOUT = 3.0
 # The least time between probes while no node is usable, and while none is known to be the leader.
@@ -54,6 +55,9 @@ class Request:
 
     def __post_init__(self) -> None:
         self.fields = encode(self.fields)
+        # A node may reset the connection of a huge request, which would look like an outage.
+        if self.is_admission and len(json.dumps(self.fields)) > _MAX_BODY:
+            raise _own_error(413, "TOO_LARGE", f"the request has more than {_MAX_BODY} bytes")
 
     def remaining_wait(self) -> float:
         """Returns the time until wait_until, or 0."""
@@ -121,13 +125,19 @@ class _Retries:
             return 0
         if status == 200 and reason:
             raise UnavailableError(message)
-        detail = f"{node.url} responded with the status {status}, and not like tkcoord's HTTP API"
-        problem = {"type": "", "title": "", "status": status, "reason": "INVALID", "detail": detail}
-        raise APIError(decode(Problem, problem | (response.body if reason else {})))
+        if reason and "detail" in response.body:
+            raise APIError(decode(Problem, response.body))
+        raise _own_error(status, "INVALID", f"{message}, but no response of tkcoord's HTTP API")
 
     def _backoff(self) -> float:
         longest = min(_MAX_BACKOFF, _FIRST_BACKOFF * 2.0 ** (self.attempts.total() - 1))
         return random.uniform(longest / 2, longest)
+
+
+def _own_error(status: int, reason: str, detail: str) -> APIError:
+    return APIError(
+        Problem(type="about:blank", title="", status=status, reason=reason, detail=detail)
+    )
 
 
 def _is_result(response: Response) -> bool:

@@ -1,0 +1,275 @@
+package httpapi
+
+import (
+	"crypto/tls"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+)
+
+// TestClientFailures runs one suite of failures against three nodes with TLS, and against an application for each of the
+// blocking Python client, the asynchronous one and the TypeScript one. It judges by the statuses that the applications'
+// users get, by the requests that reach the nodes, and by the counts. `.ci/run packages` installs the packages and runs it.
+func TestClientFailures(t *testing.T) {
+	needLong(t)
+	for _, scenario := range []struct {
+		name string
+		run  func(*testing.T, *cluster)
+	}{
+		{"frozen follower", testFrozenFollower},
+		{"killed leader", testKilledLeader},
+		{"leader cut off from its peers", testCutOffFromPeers},
+		{"leader cut off from the clients", testCutOffFromClients},
+		{"no quorum", testNoQuorum},
+		{"lost response", testLostResponse},
+		{"overload", testOverload},
+		{"renewed token", testRenewedToken},
+		{"renewed certificate", testRenewedCertificate},
+	} {
+		t.Run(scenario.name, func(t *testing.T) { scenario.run(t, startCluster(t, true)) })
+	}
+}
+
+// idempotentOperations are the routes of an application that must take effect once, with their effects on a key's balance.
+var idempotentOperations = map[string]int{"exact": -1, "debit": -1, "reserve": -1, "topup": 1, "permit": 0}
+
+// wantInvisible sends all operations before, during and after a fault. Each must succeed, and take effect once. One
+// reservation and one permit of each application are open when the fault begins, and the permit needs a renewal.
+func wantInvisible(t *testing.T, c *cluster, apps applications, fault func()) {
+	var isOver atomic.Bool
+	var warm, traffic sync.WaitGroup
+	warm.Add(len(apps))
+	traffic.Go(func() {
+		apps.each(func(a application) {
+			var held sync.WaitGroup
+			defer held.Wait()
+			held.Go(func() { a.want(t, "permit?hold_ms=4000&key=held", http.StatusOK) })
+			held.Go(func() { a.want(t, "reserve?hold_ms=1000&key=held", http.StatusOK) })
+			rounds := 0
+			for afterwards := 0; afterwards < 5 && (rounds == 0 || !t.Failed()); rounds++ {
+				a.want(t, "check?key=plain", http.StatusOK)
+				for operation := range idempotentOperations {
+					a.want(t, operation+"?key="+operation, http.StatusOK)
+				}
+				if rounds == 0 {
+					warm.Done()
+				}
+				if isOver.Load() {
+					afterwards++
+				}
+			}
+			held.Wait()
+			a.wantChange(t, c, "held", -1)
+			for operation, effect := range idempotentOperations {
+				a.wantChange(t, c, operation, effect*rounds)
+			}
+		})
+	})
+	defer traffic.Wait()
+	defer isOver.Store(true)
+	warm.Wait()
+	fault()
+}
+
+func testFrozenFollower(t *testing.T, c *cluster) {
+	leader := c.leader(t)
+	frozen, other := (leader+1)%3, (leader+2)%3
+	var requests [3]atomic.Int64
+	fronts := c.intercept(t, func(node int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		if !isProbe(r) {
+			requests[node].Add(1)
+		}
+		if r.URL.Path == "/v1/check" && r.Header.Get("Idempotency-Key") != "" {
+			t.Error("a plain check has an idempotency key")
+		}
+		forward.ServeHTTP(w, r)
+	})
+	resume, err := c.Nodes[frozen].Pause()
+	check(t, err)
+	c.startApplications(t, []string{fronts[frozen], fronts[other], fronts[leader]}).each(func(a application) {
+		for range 50 {
+			a.want(t, "check?key=ann", http.StatusOK)
+		}
+		a.wantChange(t, c, "ann", -50)
+	})
+	if got := requests[frozen].Load(); got > 0 {
+		t.Errorf("the frozen node got %d requests", got)
+	}
+	if direct, forwarded := requests[leader].Load(), requests[other].Load(); direct < 3*forwarded && c.leader(t) == leader {
+		t.Errorf("the leader got %d requests, and a follower %d", direct, forwarded)
+	}
+	check(t, resume())
+}
+
+func testKilledLeader(t *testing.T, c *cluster) {
+	wantInvisible(t, c, c.startApplications(t, c.api), func() { check(t, c.Nodes[c.leader(t)].Kill()) })
+}
+
+// The other nodes refuse the leader's certificate, so it goes on responding to clients but can decide nothing.
+func testCutOffFromPeers(t *testing.T, c *cluster) {
+	wantInvisible(t, c, c.startApplications(t, c.api), func() {
+		leader := c.leader(t)
+		for i, node := range c.Nodes {
+			if i != leader {
+				c.revoke(t, node.Name(), "node-"+c.Nodes[leader].Name())
+			}
+		}
+		await(t, "another node leads", func() bool { return c.leader(t) != leader })
+	})
+}
+
+func testCutOffFromClients(t *testing.T, c *cluster) {
+	leader := c.leader(t)
+	var isCutOff atomic.Bool
+	var dropped atomic.Int64
+	apps := c.startApplications(t, c.intercept(t, func(node int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		if node != leader || !isCutOff.Load() {
+			forward.ServeHTTP(w, r)
+			return
+		}
+		if !isProbe(r) {
+			dropped.Add(1)
+		}
+		// The clients' timeout would let an attempt last for 15 s, and they need about one second to notice the silence.
+		if !awaitDisconnect(r, 12*time.Second) {
+			t.Errorf("a client has kept waiting for %s at a silent node", r.URL.Path)
+		}
+	}))
+	wantInvisible(t, c, apps, func() { isCutOff.Store(true) })
+	// Each application has three concurrent users.
+	if got := dropped.Load(); got > int64(3*len(apps)) {
+		t.Errorf("the silent node got %d requests, so a client has not remembered it", got)
+	}
+}
+
+func testNoQuorum(t *testing.T, c *cluster) {
+	const timeout, requests = 2 * time.Second, 20
+	apps := c.startApplications(t, c.api, "TKCOORD_TIMEOUT=2")
+	var held sync.WaitGroup
+	defer held.Wait()
+	held.Go(func() { apps.each(func(a application) { a.want(t, "reserve?hold_ms=2000&key=held", http.StatusOK) }) })
+	for _, a := range apps {
+		await(t, "the reservation is open", func() bool { return t.Failed() || a.change(t, c, "held") < 0 })
+	}
+	leader := c.leader(t)
+	followers := slices.Delete(slices.Clone(c.Nodes), leader, leader+1)
+	for _, node := range followers {
+		check(t, node.Kill())
+	}
+	apps.each(func(a application) {
+		began := time.Now()
+		for range requests {
+			a.want(t, "check?key=ann", http.StatusServiceUnavailable)
+		}
+		if took := time.Since(began); took >= requests*timeout {
+			t.Errorf("%s: every check has waited for its timeout, %v in all", a.name, took)
+		}
+		a.want(t, "lenient?key=ann", http.StatusOK)
+		for operation := range idempotentOperations {
+			a.want(t, operation+"?key=ann", http.StatusServiceUnavailable)
+		}
+	})
+	check(t, followers[0].Start())
+	for _, a := range apps {
+		await(t, a.name+" has recovered", func() bool { return a.get(t, "check?key=ann") == http.StatusOK })
+		await(t, a.name+" has settled", func() bool { return t.Failed() || a.change(t, c, "held") == -1 })
+	}
+}
+
+// Every request is executed, and its first response is lost. A debit's connection stays open, and the others break.
+func testLostResponse(t *testing.T, c *cluster) {
+	var seen sync.Map
+	fronts := c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		if _, isRetry := seen.LoadOrStore(r.URL.Path+peekBody(r), true); isRetry || isProbe(r) {
+			forward.ServeHTTP(w, r)
+			return
+		}
+		forward.ServeHTTP(httptest.NewRecorder(), r)
+		if r.URL.Path == "/v1/debit" {
+			awaitDisconnect(r, startTimeout)
+		}
+		panic(http.ErrAbortHandler)
+	})
+	c.startApplications(t, fronts, "TKCOORD_TIMEOUT=8").each(func(a application) {
+		for operation, effect := range idempotentOperations {
+			a.want(t, operation+"?key="+operation, http.StatusOK)
+			a.wantChange(t, c, operation, effect)
+		}
+		a.want(t, "permit?key=permit", http.StatusOK)
+		a.want(t, "check?key=plain", http.StatusOK)
+		a.wantChange(t, c, "plain", -2)
+	})
+}
+
+// A real overload would starve the clients too, so the nodes' response to a shed request is injected.
+func testOverload(t *testing.T, c *cluster) {
+	var lastAttempts sync.Map
+	fronts := c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		body := peekBody(r)
+		previous, isRetry := lastAttempts.Swap(body, time.Now())
+		if isRetry && !isProbe(r) && time.Since(previous.(time.Time)) < 2*time.Second {
+			t.Errorf("%s was repeated before its Retry-After", body)
+		}
+		if isProbe(r) || isRetry && strings.Contains(body, "brief") {
+			forward.ServeHTTP(w, r)
+			return
+		}
+		w.Header().Set("Retry-After", "2")
+		http.Error(w, `{"type":"about:blank","title":"Too Many Requests","status":429,"detail":"shed","reason":"OVERLOADED"}`,
+			http.StatusTooManyRequests)
+	})
+	c.startApplications(t, fronts, "TKCOORD_TIMEOUT=6").each(func(a application) {
+		var users sync.WaitGroup
+		users.Go(func() { a.want(t, "check?key=ann", http.StatusServiceUnavailable) })
+		users.Go(func() { a.want(t, "lenient?key=bob", http.StatusOK) })
+		users.Go(func() { a.want(t, "check?key=brief", http.StatusOK) })
+		users.Wait()
+		a.wantChange(t, c, "brief", -1)
+	})
+}
+
+func testRenewedToken(t *testing.T, c *cluster) {
+	const old, renewed = "the-old-token-of-the-app", "the-new-token-of-the-app"
+	entry := func(token string) string { return "- {name: app, role: operator, token: " + token + "}\n" }
+	accept := func(entries, token string, status int) {
+		check(t, os.Rename(write(t, c.dir, "callers.new", callers+entries), filepath.Join(c.dir, "callers.yaml")))
+		for _, address := range c.api {
+			await(t, "the node has read its callers", func() bool { return c.get(t, address, "/v1/status", token, nil) == status })
+		}
+	}
+	accept(entry(old)+entry(renewed), renewed, http.StatusOK)
+	apps := c.startApplications(t, c.api, "TKCOORD_TOKEN=", "TKCOORD_TOKEN_FILE="+write(t, c.dir, "app.token", old))
+	wantInvisible(t, c, apps, func() {
+		write(t, c.dir, "app.token", "")
+		apps.each(func(a application) { a.want(t, "check?key=ann", http.StatusOK) })
+		write(t, c.dir, "app.token", renewed+"\n")
+		accept(entry(renewed), old, http.StatusUnauthorized)
+	})
+	// A revoked token is a mistake, and no outage in which to admit requests.
+	accept("", renewed, http.StatusUnauthorized)
+	apps.each(func(a application) { a.want(t, "lenient?key=ann", http.StatusInternalServerError) })
+}
+
+func testRenewedCertificate(t *testing.T, c *cluster) {
+	file := func(name string) string { return filepath.Join(c.tlsDir, name+".pem") }
+	issue := func() { run(t, c.dir, c.binary, "cert", "operator", "app", "--dir=tls", "--cluster=http") }
+	issue()
+	run(t, c.tlsDir, "cp", file("client-app"), file("old"))
+	old, err := tls.LoadX509KeyPair(file("client-app"), file("client-app-key"))
+	check(t, err)
+	apps := c.startApplications(t, c.api, "TKCOORD_TOKEN=", "TKCOORD_TLS_CERT="+file("client-app"), "TKCOORD_TLS_KEY="+file("client-app-key"))
+	wantInvisible(t, c, apps, func() {
+		issue()
+		for i, node := range c.Nodes {
+			c.revoke(t, node.Name(), "old")
+			await(t, "the node refuses the old certificate", func() bool { return c.get(t, c.api[i], "/v1/status", "", nil, old) != http.StatusOK })
+		}
+	})
+}
