@@ -30,7 +30,7 @@ updates:
       prefix: deps
 
   - package-ecosystem: pip
-    directories: [/interop/python]
+    directories: [/interop/python, /clients/python]
     schedule:
       interval: monthly
     groups:
@@ -40,7 +40,7 @@ updates:
       prefix: deps
 
   - package-ecosystem: npm
-    directory: /interop/node
+    directories: [/interop/node, /clients/typescript]
     schedule:
       interval: monthly
     groups:

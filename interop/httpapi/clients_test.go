@@ -46,62 +46,6 @@ func (c *cluster) changeKey(t *testing.T, verb, body string) {
 	send(t, loopback, "http://"+c.api[0]+"/v1/keys/"+verb, body, "Authorization: Bearer "+operatorToken).want(t, http.StatusOK)
 }
 
-func TestFastAPIExample(t *testing.T) {
-	needLong(t)
-	interpreter := python(t, "fastapi", "examples/fastapi/requirements.txt")
-	c, dir, address := startCluster(t, false), t.TempDir(), freeAddress(t)
-	write(t, dir, "app.py", readExample(t, "fastapi/app.py"))
-	_, port, _ := net.SplitHostPort(address)
-	serve(t, dir, address, c.exampleEnv(t), interpreter, "-m", "uvicorn", "app:app", "--port", port)
-	get := func(key string) response {
-		return send(t, loopback, "http://"+address+"/report", "", "X-Customer: "+key)
-	}
-
-	for _, remaining := range []string{"4", "3", "2", "1", "0"} {
-		if got := get("ann").want(t, http.StatusOK).header.Get("RateLimit-Remaining"); got != remaining {
-			t.Errorf("RateLimit-Remaining is %q, want %s", got, remaining)
-		}
-	}
-	if get("ann").want(t, http.StatusTooManyRequests).header.Get("Retry-After") == "" {
-		t.Error("a denial has no Retry-After")
-	}
-	get("bob").want(t, http.StatusOK)
-	c.changeKey(t, "set", `{"policy": "reports", "key": "ann", "plan": "pro"}`)
-	get("ann").want(t, http.StatusOK)
-}
-
-func TestExpressExample(t *testing.T) {
-	needLong(t)
-	manifest := read(t, "examples/express/package.json")
-	modules := cached(t, "express", manifest, func(dir string) {
-		write(t, dir, "package.json", manifest)
-		run(t, dir, "npm", "install", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error")
-	})
-	write(t, modules, "store.js", readExample(t, "express/store.js"))
-	app := write(t, modules, "app.js", readExample(t, "express/app.js"))
-	c, address := startCluster(t, false), freeAddress(t)
-	_, port, _ := net.SplitHostPort(address)
-	serve(t, t.TempDir(), address, append(c.exampleEnv(t), "PORT="+port), "node", app)
-	login := func(times int, form string, status int) {
-		t.Helper()
-		for range times {
-			send(t, loopback, "http://"+address+"/login", form).want(t, status)
-		}
-	}
-
-	login(4, "user=ann&password=wrong", http.StatusUnauthorized)
-	login(1, "user=ann&password=open+sesame", http.StatusOK) // resetKey
-	login(1, "user=ann&password=wrong", http.StatusUnauthorized)
-	login(8, "user=ann", http.StatusBadRequest) // decrement
-	login(4, "user=ann&password=wrong", http.StatusUnauthorized)
-	login(3, "user=ann&password=open+sesame", http.StatusTooManyRequests)
-
-	// The cluster's limit for a key holds, and not the middleware's.
-	c.changeKey(t, "set", `{"policy": "login", "key": "bob", "limit": 7}`)
-	login(7, "user=bob&password=wrong", http.StatusUnauthorized)
-	login(1, "user=bob&password=wrong", http.StatusTooManyRequests)
-}
-
 // schemathesis draws valid and invalid requests from the OpenAPI document, and checks the responses against it.
 func TestSchemathesis(t *testing.T) {
 	needLong(t)

@@ -44,6 +44,7 @@ def run_blocking(operation: str, key: str, hold_ms: int = 0) -> None:
 @async_app.get(
     "/lenient", dependencies=[rate_limit("units", key=lambda key: key, on_outage="allow")]
 )
+@async_app.get("/exact", dependencies=[rate_limit("units", key=lambda key: key, idempotency_key=True)])
 async def limited() -> None:
     pass
 
@@ -51,8 +52,6 @@ async def limited() -> None:
 @async_app.get("/{operation}")
 async def run_async(operation: str, key: str, hold_ms: int = 0) -> None:
     match operation:
-        case "exact":
-            (await async_client.check("units", key, idempotency_key=True)).raise_for_denial()
         case "debit":
             await async_client.debit("units", key, 1)
         case "topup":

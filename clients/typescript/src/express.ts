@@ -23,6 +23,8 @@ export interface RateLimitOptions {
   skip?: PerRequest<boolean>;
   /** Whether a request that the cluster cannot decide gets 503 (the default) or is admitted. */
   onOutage?: OnOutage;
+  /** Whether a check that the client has to repeat counts once, at the price of a Raft entry. */
+  idempotencyKey?: boolean;
   /** The default is a client with the settings of the environment. */
   client?: Client;
 }
@@ -36,7 +38,7 @@ export function rateLimit(policy: string, options: RateLimitOptions = {}): Reque
   if (typeof policy !== "string") {
     throw new TypeError("the first argument of a rate limit must be the name of a policy");
   }
-  rejectUnknown(options, ["key", "cost", "plan", "also", "skip", "onOutage", "client"]);
+  rejectUnknown(options, ["key", "cost", "plan", "also", "skip", "onOutage", "idempotencyKey", "client"]);
   const { client = new Client(), key = (req: Request) => addressKey(req.ip), onOutage } = options;
   allowsOutage(onOutage);
 
@@ -47,6 +49,7 @@ export function rateLimit(policy: string, options: RateLimitOptions = {}): Reque
       plan: await evaluate(options.plan, req, res),
       also: await evaluate(options.also, req, res),
       onOutage,
+      idempotencyKey: Boolean(options.idempotencyKey),
     });
     throwIfDenied(decision);
     if (!res.headersSent) res.set(decision.headers);

@@ -2,7 +2,7 @@
 
 import { setTimeout } from "node:timers/promises";
 import express, { type Request } from "express";
-import { Client, throwIfDenied } from "tkcoord";
+import { Client } from "tkcoord";
 import { handleRefusals, rateLimit } from "tkcoord/express";
 
 const client = new Client();
@@ -10,7 +10,6 @@ const key = (req: Request) => String(req.query.key);
 const hold = (req: Request) => setTimeout(Number(req.query.hold_ms ?? 0));
 
 const operations: Record<string, (req: Request) => Promise<unknown>> = {
-  exact: (req) => client.check("units", key(req), { idempotencyKey: true }).then(throwIfDenied),
   debit: (req) => client.debit("units", key(req), 1),
   topup: (req) => client.keys.topUp("units", key(req), 1),
   reserve: (req) =>
@@ -23,6 +22,7 @@ const operations: Record<string, (req: Request) => Promise<unknown>> = {
 
 express()
   .get("/check", rateLimit("units", { key }))
+  .get("/exact", rateLimit("units", { key, idempotencyKey: true }))
   .get("/lenient", rateLimit("units", { key, onOutage: "allow" }))
   .get("/:operation", async (req, res) => {
     await operations[req.params.operation]?.(req);

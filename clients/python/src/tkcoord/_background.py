@@ -14,6 +14,7 @@ import os
 import sys
 import threading
 from collections.abc import Coroutine
+from types import ModuleType
 from typing import Any, TypeVar
 
 import aiohttp
@@ -62,13 +63,29 @@ class Background:
             timeout=aiohttp.ClientTimeout(),
         )
 
-    def start(self) -> None:
+    def run_loop(self) -> None:
         """Runs the loop until the process exits."""
-        if monkey := sys.modules.get("gevent.monkey"):
-            # In a greenlet, the loop would make Django take all other greenlets for async code.
-            monkey.get_original("_thread", "start_new_thread")(self.loop.run_forever, ())
-        else:
-            threading.Thread(target=self.loop.run_forever, name="tkcoord", daemon=True).start()
+        if "gevent.monkey" in sys.modules:
+            self._hide_loop_from_greenlets(sys.modules["greenlet"])
+        self.loop.run_forever()
+
+    def _hide_loop_from_greenlets(self, greenlet: ModuleType) -> None:
+        """Under gevent this thread is a greenlet, and Django would take all for async code."""
+        own, previous_tracer = greenlet.getcurrent(), greenlet.gettrace()
+        other_loop = None
+
+        def trace(event: str, greenlets: tuple[object, object]) -> None:
+            nonlocal other_loop
+            origin, target = greenlets
+            if target is own:
+                other_loop = asyncio._get_running_loop()
+                asyncio._set_running_loop(self.loop)
+            elif origin is own:
+                asyncio._set_running_loop(other_loop)
+            if previous_tracer:
+                previous_tracer(event, greenlets)
+
+        greenlet.settrace(trace)
 
 
 # The keys are process IDs, because a forked process needs a thread of its own.
@@ -81,7 +98,7 @@ def current() -> Background:
     if pid not in _backgrounds:
         new = Background()
         if _backgrounds.setdefault(pid, new) is new:
-            new.start()
+            threading.Thread(target=new.run_loop, name="tkcoord", daemon=True).start()
         else:
             new.loop.close()
     return _backgrounds[pid]
@@ -103,10 +120,6 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     """Runs work in the background. Interrupting the caller cancels it."""
     future = submit(work)
     try:
-        while not future.done():
-            # Without a timeout, gevent would take the wait for another thread for a deadlock.
-            with contextlib.suppress(TimeoutError):
-                future.exception(timeout=1)
         return future.result()
     finally:
         future.cancel()

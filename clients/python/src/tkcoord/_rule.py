@@ -36,6 +36,8 @@ class RuleOptions(TypedDict, total=False):
     """Returns True for a request that is not limited."""
     on_outage: OnOutage
     """Whether a request that the cluster cannot decide gets 503 (the default) or is admitted."""
+    idempotency_key: bool
+    """Whether a check that the client has to repeat counts once, at the price of a Raft entry."""
     client: Client | AsyncClient
     """The default is a client with the settings of the environment."""
 
@@ -57,6 +59,7 @@ class Rule:
         self._policy = policy
         self._client = as_async(options.get("client"))
         self._on_outage = options.get("on_outage", "refuse")
+        self._is_idempotent = bool(options.get("idempotency_key"))
         allows_outage(self._on_outage)
 
     def evaluate(self, request: object) -> dict[str, Any] | None:
@@ -75,7 +78,7 @@ class Rule:
         """Returns the headers for a request that may proceed, or raises RefusalError."""
         if fields is None:
             return {}
-        decision = await self._client.check(self._policy, on_outage=self._on_outage, **fields)
+        decision = await self._client.check(self._policy, on_outage=self._on_outage, idempotency_key=self._is_idempotent, **fields)
         decision.raise_for_denial()
         return decision.headers
 

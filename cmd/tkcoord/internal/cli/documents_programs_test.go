@@ -51,6 +51,13 @@ func (r *reader) provide(name string) {
 	if _, err := exec.LookPath(name); err != nil {
 		testenv.SkipMissing(r.t, name, err)
 	}
+	// The pages install the client packages from a clone in ~/tkcoord, and building them writes to it.
+	clone := exec.CommandContext(r.t.Context(), "sh", "-c", `mkdir -p "$0" && git ls-files clients | xargs cp --parents -t "$0"`,
+		filepath.Join(r.dir, "tkcoord"))
+	clone.Dir = "../../../.."
+	if output, err := clone.CombinedOutput(); err != nil {
+		r.t.Fatalf("cannot copy the client packages: %v\n%s", err, output)
+	}
 	// The reader has a home directory of its own, but must use this machine's package mirrors.
 	for _, settings := range []string{".npmrc", ".config/pip/pip.conf", ".pip/pip.conf"} {
 		text, err := os.ReadFile(filepath.Join(os.Getenv("HOME"), settings))

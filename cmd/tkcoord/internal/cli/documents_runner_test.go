@@ -327,6 +327,7 @@ func (r *reader) shell(b *block, text, dir string) error {
 	cmd, out := exec.Command("bash", "-euc", ". '"+r.dir+"/environment'\n"+text+keep), &output{}
 	cmd.Dir, cmd.Stdout, cmd.Stderr = dir, out, out
 	cmd.Env = append(os.Environ(), "PATH="+r.dir+"/bin:"+os.Getenv("PATH"), "HOME="+r.dir,
+		fmt.Sprintf("TKCOORD_URLS=http://127.0.0.1:%d", r.base+5),
 		fmt.Sprintf("TKCOORD_ADDR=127.0.0.1:%d", r.base), goEnv("GOCACHE"), goEnv("GOPATH"), goEnv("GOMODCACHE"))
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	if err := cmd.Start(); err != nil {

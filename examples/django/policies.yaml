@@ -1,0 +1,16 @@
+version: 2
+policies:
+  reports:
+    limit: 3
+    period: month
+    plans:
+      pro: { limit: 1000 }
+  logins:
+    strategy: gcra
+    limit: 5
+    period: 1h
+    applicationRefunds: true # The service may reset a key.
+  exports:
+    concurrency: { limit: 1, perKey: true }
+    plans:
+      pro: { limit: 5 }
