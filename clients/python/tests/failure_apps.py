@@ -44,7 +44,9 @@ def run_blocking(operation: str, key: str, hold_ms: int = 0) -> None:
 @async_app.get(
     "/lenient", dependencies=[rate_limit("units", key=lambda key: key, on_outage="allow")]
 )
-@async_app.get("/exact", dependencies=[rate_limit("units", key=lambda key: key, idempotency_key=True)])
+@async_app.get(
+    "/exact", dependencies=[rate_limit("units", key=lambda key: key, idempotency_key=True)]
+)
 async def limited() -> None:
     pass
 

@@ -38,7 +38,16 @@ export function rateLimit(policy: string, options: RateLimitOptions = {}): Reque
   if (typeof policy !== "string") {
     throw new TypeError("the first argument of a rate limit must be the name of a policy");
   }
-  rejectUnknown(options, ["key", "cost", "plan", "also", "skip", "onOutage", "idempotencyKey", "client"]);
+  rejectUnknown(options, [
+    "key",
+    "cost",
+    "plan",
+    "also",
+    "skip",
+    "onOutage",
+    "idempotencyKey",
+    "client",
+  ]);
   const { client = new Client(), key = (req: Request) => addressKey(req.ip), onOutage } = options;
   allowsOutage(onOutage);
 

@@ -78,7 +78,9 @@ class Rule:
         """Returns the headers for a request that may proceed, or raises RefusalError."""
         if fields is None:
             return {}
-        decision = await self._client.check(self._policy, on_outage=self._on_outage, idempotency_key=self._is_idempotent, **fields)
+        decision = await self._client.check(
+            self._policy, on_outage=self._on_outage, idempotency_key=self._is_idempotent, **fields
+        )
         decision.raise_for_denial()
         return decision.headers
 

@@ -65,7 +65,7 @@ func newReader(t *testing.T) *reader {
 		t.Fatal(err)
 	}
 	for name, text := range map[string]string{
-		"tkcoord": fmt.Sprintf("[ \"$1\" != dev ] || { shift; set -- dev --base-port %d \"$@\"; }\n", r.base) +
+		"tkcoord": fmt.Sprintf("case \"$* \" in *--base-port*) ;; 'dev '*) shift; set -- dev --base-port %d \"$@\" ;; esac\n", r.base) +
 			"[ \"$1\" != serve ] || { printf \"'%s' \" \"$@\" >served; echo $$ >pid; }\n" +
 			fmt.Sprintf("%s=1 exec %q \"$@\"\n", asProgram, self),
 		"ssh": "cd \"" + r.dir + "/$1\"\nshift\nunset TKCOORD_ADDR TKCOORD_TLS_DIR\nexec sh -c \"$*\"\n",
@@ -136,15 +136,15 @@ func loopbackNetworks() []string {
 	return []string{"192.0.2.", fmt.Sprintf("127.%d.%d.", 1+rand.IntN(250), rand.IntN(250)), "203.0.113.", "127.0.113."}
 }
 
-// certificateNames matches the names that the pages only use as identities in certificates, and never resolve.
-var certificateNames = regexp.MustCompile(`--host (\$pod|tkcoord-all)\.[\w.,-]+|spiffe://[\w./-]+`)
+// unresolvedNames matches what only looks like a host name: identities in certificates, and a module of Django.
+var unresolvedNames = regexp.MustCompile(`--host (\$pod|tkcoord-all)\.[\w.,-]+|spiffe://[\w./-]+|from django\.test`)
 
 // localize returns a text of the documents after the replacements. It ends the test if the result
 // still names an address beyond this machine.
 func localize(t *testing.T, replacer *strings.Replacer, source, text string) string {
 	t.Helper()
 	text = replacer.Replace(text)
-	testenv.RequireLocal(t, source, certificateNames.ReplaceAllString(text, ""))
+	testenv.RequireLocal(t, source, unresolvedNames.ReplaceAllString(text, ""))
 	return text
 }
 
