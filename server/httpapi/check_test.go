@@ -212,6 +212,7 @@ func TestNodeState(t *testing.T) {
 		leader := c
 		leader.url = c.cluster.Leader().APIURL()
 		leader.get("/v1/health").want(200, `state="leader"`)
+		leader.get("/v1/key?key=a&key=b").want(400).wantHeader("Tkcoord-Node-State", "leader")
 		c.post("/v1/check", checkAnn).wantHeader("Tkcoord-Node-State", "follower")
 		for _, n := range c.cluster.Nodes {
 			if n.APIURL() != c.url {

@@ -27,6 +27,12 @@ const (
 func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
 	r, w := humago.Unwrap(ctx)
 	op := ctx.Operation().Metadata[operationKey].(*operation)
+	reportState := func() {
+		if !op.forwardAuth {
+			w.Header().Set(stateHeader, s.cfg.RPC.NodeState())
+		}
+	}
+	reportState()
 	headers, p := s.screen(r, op, ctx.Operation().Parameters)
 	if p != nil {
 		p.write(w)
@@ -38,7 +44,7 @@ func (s *Server) guard(ctx huma.Context, next func(huma.Context)) {
 		return
 	}
 	defer req.End()
-	g := &guarded{HTTPRequest: req, responseHeader: w.Header(), nodeState: s.cfg.RPC.NodeState}
+	g := &guarded{HTTPRequest: req, responseHeader: w.Header(), reportState: reportState}
 	if r.Method == http.MethodPost {
 		if p := g.readBody(w, r, op); p != nil {
 			p.write(w)

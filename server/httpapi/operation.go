@@ -101,9 +101,7 @@ func register[I, O any](api huma.API, op operation, handler func(context.Context
 			}
 		}
 		out, err := handler(ctx, in)
-		if g := ctx.Value(guardedKey{}).(*guarded); !op.forwardAuth {
-			g.responseHeader.Set(stateHeader, g.nodeState()) // The state may have changed while the handler waited.
-		}
+		ctx.Value(guardedKey{}).(*guarded).reportState() // The state may have changed while the handler waited.
 		if err != nil {
 			return nil, op.problemOf(err)
 		}
@@ -121,8 +119,8 @@ type guarded struct {
 	*rpc.HTTPRequest
 	body           []byte
 	responseHeader http.Header
-	// nodeState is Server.nodeState.
-	nodeState func() string
+	// reportState sets stateHeader in the response.
+	reportState func()
 }
 
 // guardedKey is the context key of the *guarded.

@@ -152,6 +152,8 @@ func (s *Server) awaitPermits(ctx context.Context, req *tkcoordv1.AcquireRequest
 			return Permit{}, queued || req.Wait && status.Code(err) == codes.ResourceExhausted, err
 		case res.Token != 0 && req.TtlMs < b.TTLMs:
 			req.Token, req.TtlMs = res.Token, b.TTLMs
+		case res.Token == 0 && refusalOf(req, res) == "EXPIRED":
+			return Permit{}, false, status.Error(codes.Unavailable, "the permits expired before they were handed over: repeat the request")
 		case res.Token != 0 || res.TtlMs == 0 || req.WaitMs == 0:
 			permit, err := permitOf(req, res)
 			permit.WaitedMs = waited

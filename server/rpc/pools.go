@@ -22,7 +22,7 @@ import (
 // which one alone can take 80 %; see package bound. A field that is 0 selects its default.
 type Limits struct {
 	// Connections bounds the connections of clients, but not those with the certificate of a node.
-	// Without TLS, the caller is not known yet, and the bound is divided by IP address.
+	// Without a certificate, the caller is not known yet, and the bound is divided by IP address.
 	Connections int
 	// Streams bounds the open streams, except those that only nodes or operators may open. An idle
 	// stream takes about 13 KB of memory.
