@@ -79,10 +79,13 @@ func (a application) want(t *testing.T, route string, status int) {
 // change returns by how much the balance of the application's key under the policy units has changed.
 func (a application) change(t *testing.T, c *cluster, key string) int {
 	var status struct{ Limit, Remaining int }
-	if got := c.get(t, c.api[c.leader(t)], "/v1/key?policy=units&key="+key+"-"+a.name, operatorToken, &status); got != http.StatusOK {
-		t.Errorf("cannot read the key %s: the status is %d", key, got)
+	for range 10 { // A fault may hit the leader during an attempt.
+		if c.get(t, c.api[c.leader(t)], "/v1/key?policy=units&key="+key+"-"+a.name, operatorToken, &status) == http.StatusOK {
+			return status.Remaining - status.Limit
+		}
 	}
-	return status.Remaining - status.Limit
+	t.Errorf("cannot read the key %s", key)
+	return 0
 }
 
 func (a application) wantChange(t *testing.T, c *cluster, key string, want int) {

@@ -75,7 +75,7 @@ func needLong(t *testing.T) {
 	}
 }
 
-func startCluster(t *testing.T, withTLS bool) *cluster {
+func startCluster(t *testing.T, withTLS bool, nodeFlags ...string) *cluster {
 	dir, binary := t.TempDir(), *program
 	if binary == "" {
 		binary = filepath.Join(dir, "tkcoord")
@@ -105,7 +105,7 @@ func startCluster(t *testing.T, withTLS bool) *cluster {
 	}
 	cfg.NodeSettings = func(node string) (flags, env []string) {
 		c.api = append(c.api, freeAddress(t))
-		return append(security(node), "--api="+c.api[len(c.api)-1]), nil
+		return append(slices.Concat(security(node), nodeFlags), "--api="+c.api[len(c.api)-1]), nil
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), startTimeout)
 	defer cancel()

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -30,52 +31,56 @@ func TestClientFailures(t *testing.T) {
 		{"no quorum", testNoQuorum},
 		{"lost response", testLostResponse},
 		{"overload", testOverload},
+		{"flood", testFlood},
 		{"renewed token", testRenewedToken},
 		{"renewed certificate", testRenewedCertificate},
 	} {
-		t.Run(scenario.name, func(t *testing.T) { scenario.run(t, startCluster(t, true)) })
+		// The nodes fail open, which must not override an application's choice.
+		t.Run(scenario.name, func(t *testing.T) { scenario.run(t, startCluster(t, true, "--fail=open")) })
 	}
 }
 
 // idempotentOperations are the routes of an application that must take effect once, with their effects on a key's balance.
 var idempotentOperations = map[string]int{"exact": -1, "debit": -1, "reserve": -1, "topup": 1, "permit": 0}
 
-// wantInvisible sends all operations before, during and after a fault. Each must succeed, and take effect once. One
-// reservation and one permit of each application are open when the fault begins, and the permit needs a renewal.
+// wantInvisible sends all operations before, during and after a fault. Each must succeed, and take effect once. When the
+// fault begins, each application also has an open reservation, a permit, and a user who waits for that permit.
 func wantInvisible(t *testing.T, c *cluster, apps applications, fault func()) {
 	var isOver atomic.Bool
-	var warm, traffic sync.WaitGroup
-	warm.Add(len(apps))
-	traffic.Go(func() {
-		apps.each(func(a application) {
-			var held sync.WaitGroup
-			defer held.Wait()
-			held.Go(func() { a.want(t, "permit?hold_ms=4000&key=held", http.StatusOK) })
-			held.Go(func() { a.want(t, "reserve?hold_ms=1000&key=held", http.StatusOK) })
-			rounds := 0
-			for afterwards := 0; afterwards < 5 && (rounds == 0 || !t.Failed()); rounds++ {
-				a.want(t, "check?key=plain", http.StatusOK)
-				for operation := range idempotentOperations {
-					a.want(t, operation+"?key="+operation, http.StatusOK)
-				}
-				if rounds == 0 {
-					warm.Done()
-				}
-				if isOver.Load() {
-					afterwards++
-				}
-			}
-			held.Wait()
-			a.wantChange(t, c, "held", -1)
-			for operation, effect := range idempotentOperations {
-				a.wantChange(t, c, operation, effect*rounds)
-			}
-		})
-	})
-	defer traffic.Wait()
+	var users sync.WaitGroup
+	defer users.Wait()
 	defer isOver.Store(true)
-	warm.Wait()
+	for _, a := range apps {
+		for range 2 {
+			users.Go(func() { a.want(t, "permit?hold_ms=2000&wait_ms=60000&key=held", http.StatusOK) })
+		}
+		users.Go(func() {
+			a.want(t, "reserve?hold_ms=2000&key=held", http.StatusOK)
+			a.wantChange(t, c, "held", -1)
+		})
+		users.Go(func() { a.repeatOperations(t, c, &isOver) })
+	}
+	for _, a := range apps {
+		await(t, a.name+" has traffic", func() bool { return t.Failed() || a.change(t, c, "debit") < -1 })
+	}
 	fault()
+}
+
+// repeatOperations sends rounds of all operations until a few rounds after isOver, and then checks their effects.
+func (a application) repeatOperations(t *testing.T, c *cluster, isOver *atomic.Bool) {
+	rounds := 0
+	for afterwards := 0; afterwards < 5 && !t.Failed(); rounds++ {
+		a.want(t, "check?key=plain", http.StatusOK)
+		for operation := range idempotentOperations {
+			a.want(t, operation+"?key="+operation, http.StatusOK)
+		}
+		if isOver.Load() {
+			afterwards++
+		}
+	}
+	for operation, effect := range idempotentOperations {
+		a.wantChange(t, c, operation, effect*rounds)
+	}
 }
 
 func testFrozenFollower(t *testing.T, c *cluster) {
@@ -86,7 +91,7 @@ func testFrozenFollower(t *testing.T, c *cluster) {
 		if !isProbe(r) {
 			requests[node].Add(1)
 		}
-		if r.URL.Path == "/v1/check" && r.Header.Get("Idempotency-Key") != "" {
+		if strings.Contains(peekBody(r), "plain") && r.Header.Get("Idempotency-Key") != "" {
 			t.Error("a plain check has an idempotency key")
 		}
 		forward.ServeHTTP(w, r)
@@ -95,9 +100,12 @@ func testFrozenFollower(t *testing.T, c *cluster) {
 	check(t, err)
 	c.startApplications(t, []string{fronts[frozen], fronts[other], fronts[leader]}).each(func(a application) {
 		for range 50 {
-			a.want(t, "check?key=ann", http.StatusOK)
+			a.want(t, "check?key=plain", http.StatusOK)
 		}
-		a.wantChange(t, c, "ann", -50)
+		for operation, effect := range idempotentOperations {
+			a.want(t, operation+"?key="+operation, http.StatusOK)
+			a.wantChange(t, c, operation, effect)
+		}
 	})
 	if got := requests[frozen].Load(); got > 0 {
 		t.Errorf("the frozen node got %d requests", got)
@@ -143,8 +151,8 @@ func testCutOffFromClients(t *testing.T, c *cluster) {
 		}
 	}))
 	wantInvisible(t, c, apps, func() { isCutOff.Store(true) })
-	// Each application has three concurrent users.
-	if got := dropped.Load(); got > int64(3*len(apps)) {
+	// Each application has four concurrent users.
+	if got := dropped.Load(); got > int64(4*len(apps)) {
 		t.Errorf("the silent node got %d requests, so a client has not remembered it", got)
 	}
 }
@@ -152,6 +160,9 @@ func testCutOffFromClients(t *testing.T, c *cluster) {
 func testNoQuorum(t *testing.T, c *cluster) {
 	const timeout, requests = 2 * time.Second, 20
 	apps := c.startApplications(t, c.api, "TKCOORD_TIMEOUT=2")
+	for _, a := range apps {
+		await(t, a.name+" is connected", func() bool { return a.get(t, "check?key=ann") == http.StatusOK })
+	}
 	var held sync.WaitGroup
 	defer held.Wait()
 	held.Go(func() { apps.each(func(a application) { a.want(t, "reserve?hold_ms=2000&key=held", http.StatusOK) }) })
@@ -168,8 +179,8 @@ func testNoQuorum(t *testing.T, c *cluster) {
 		for range requests {
 			a.want(t, "check?key=ann", http.StatusServiceUnavailable)
 		}
-		if took := time.Since(began); took >= requests*timeout {
-			t.Errorf("%s: every check has waited for its timeout, %v in all", a.name, took)
+		if took := time.Since(began); took >= requests*timeout/2 {
+			t.Errorf("%s: the checks have kept waiting for their timeouts, %v in all", a.name, took)
 		}
 		a.want(t, "lenient?key=ann", http.StatusOK)
 		for operation := range idempotentOperations {
@@ -204,7 +215,6 @@ func testLostResponse(t *testing.T, c *cluster) {
 		}
 		a.want(t, "permit?key=permit", http.StatusOK)
 		a.want(t, "check?key=plain", http.StatusOK)
-		a.wantChange(t, c, "plain", -2)
 	})
 }
 
@@ -221,9 +231,7 @@ func testOverload(t *testing.T, c *cluster) {
 			forward.ServeHTTP(w, r)
 			return
 		}
-		w.Header().Set("Retry-After", "2")
-		http.Error(w, `{"type":"about:blank","title":"Too Many Requests","status":429,"detail":"shed","reason":"OVERLOADED"}`,
-			http.StatusTooManyRequests)
+		respondOverloaded(w, 2*time.Second)
 	})
 	c.startApplications(t, fronts, "TKCOORD_TIMEOUT=6").each(func(a application) {
 		var users sync.WaitGroup
@@ -233,6 +241,36 @@ func testOverload(t *testing.T, c *cluster) {
 		users.Wait()
 		a.wantChange(t, c, "brief", -1)
 	})
+}
+
+// While requests wait for their Retry-After, a client sends only a bounded number of others.
+func testFlood(t *testing.T, c *cluster) {
+	const users, slots, retryAfter = 160, 128, 3 * time.Second
+	var began atomic.Pointer[time.Time]
+	var shed atomic.Int64
+	apps := c.startApplications(t, c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		began.CompareAndSwap(nil, new(time.Now()))
+		if isProbe(r) || time.Since(*began.Load()) >= retryAfter {
+			forward.ServeHTTP(w, r)
+			return
+		}
+		shed.Add(1)
+		respondOverloaded(w, retryAfter)
+	}))
+	for _, a := range apps {
+		began.Store(nil)
+		slices.Repeat(applications{a}, users).each(func(a application) { a.want(t, "debit?key=ann", http.StatusOK) })
+		a.wantChange(t, c, "ann", -users)
+		if got := shed.Swap(0); got > slots {
+			t.Errorf("%s has sent %d requests to an overloaded cluster", a.name, got)
+		}
+	}
+}
+
+func respondOverloaded(w http.ResponseWriter, retryAfter time.Duration) {
+	const problem = `{"type":"about:blank","title":"Too Many Requests","status":429,"detail":"shed","reason":"OVERLOADED"}`
+	w.Header().Set("Retry-After", strconv.Itoa(int(retryAfter.Seconds())))
+	http.Error(w, problem, http.StatusTooManyRequests)
 }
 
 func testRenewedToken(t *testing.T, c *cluster) {

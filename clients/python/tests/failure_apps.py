@@ -19,7 +19,7 @@ client, async_client = tkcoord.Client(), tkcoord.AsyncClient()
 
 
 @blocking_app.get("/{operation}")
-def run_blocking(operation: str, key: str, hold_ms: int = 0) -> None:
+def run_blocking(operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0) -> None:
     match operation:
         case "check":
             client.check("units", key).raise_for_denial()
@@ -36,23 +36,23 @@ def run_blocking(operation: str, key: str, hold_ms: int = 0) -> None:
                 time.sleep(hold_ms / 1000)
                 reservation.cost = 1
         case "permit":
-            with client.permit("exports", key):
+            with client.permit("exports", key, wait=wait_ms / 1000, ttl=20):
                 time.sleep(hold_ms / 1000)
 
 
-@async_app.get("/check", dependencies=[rate_limit("units", key=lambda key: key)])
-@async_app.get(
-    "/lenient", dependencies=[rate_limit("units", key=lambda key: key, on_outage="allow")]
-)
-@async_app.get(
-    "/exact", dependencies=[rate_limit("units", key=lambda key: key, idempotency_key=True)]
-)
+def get_key(key: str) -> str:
+    return key
+
+
+@async_app.get("/check", dependencies=[rate_limit("units", key=get_key)])
+@async_app.get("/lenient", dependencies=[rate_limit("units", key=get_key, on_outage="allow")])
+@async_app.get("/exact", dependencies=[rate_limit("units", key=get_key, idempotency_key=True)])
 async def limited() -> None:
     pass
 
 
 @async_app.get("/{operation}")
-async def run_async(operation: str, key: str, hold_ms: int = 0) -> None:
+async def run_async(operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0) -> None:
     match operation:
         case "debit":
             await async_client.debit("units", key, 1)
@@ -63,7 +63,7 @@ async def run_async(operation: str, key: str, hold_ms: int = 0) -> None:
                 await asyncio.sleep(hold_ms / 1000)
                 reservation.cost = 1
         case "permit":
-            async with async_client.permit("exports", key):
+            async with async_client.permit("exports", key, wait=wait_ms / 1000, ttl=20):
                 await asyncio.sleep(hold_ms / 1000)
 
 

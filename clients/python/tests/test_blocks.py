@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -23,7 +24,8 @@ async def await_key(policy: str, condition: Callable[[KeyStatus], object]) -> No
 
 @pytest.mark.parametrize("error", [None, ValueError, KeyboardInterrupt])
 def test_ways_out(client: Client, error: type[BaseException] | None) -> None:
-    for cost, charged in [(30, 30), (0, 0), (None, 100)]:
+    cases: list[tuple[Any, int]] = [(29.5, 30), (0, 0), (None, 100)]
+    for cost, charged in cases:
         with (
             pytest.raises(error) if error else contextlib.nullcontext(),
             client.permit("exports", "ann") as permit,
@@ -66,11 +68,23 @@ async def test_cancelled_opening(async_client: AsyncClient) -> None:
     await await_key("tokens", lambda key: key.remaining == 1000)
 
 
+async def test_cancelled_waiter_leaves_the_queue(async_client: AsyncClient) -> None:
+    async def wait() -> None:
+        async with async_client.permit("exports", "ann", wait=60):
+            pytest.fail("a cancelled caller got the permit")
+
+    async with async_client.permit("exports", "ann"):
+        waiter = asyncio.create_task(wait())
+        await await_key("exports", lambda key: key.waiting)
+        waiter.cancel()
+        await await_key("exports", lambda key: not key.waiting)
+
+
 def test_permit_is_renewed_and_leaves_no_waiter(client: Client) -> None:
-    with client.permit("exports", "ann", ttl=3) as first:
+    with client.permit("exports", "ann", ttl=5) as first:
         with (
             pytest.raises(tkcoord.DeniedError, match="LIMIT"),
-            client.permit("exports", "ann", wait=4),
+            client.permit("exports", "ann", wait=6),
         ):
             pass
         assert first.held

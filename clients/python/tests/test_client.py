@@ -41,8 +41,10 @@ def test_denial_names_its_window(client: Client) -> None:
 def test_waiting(client: Client) -> None:
     began = time.monotonic()
     assert all(client.wait("fast", "ann", max_wait=math.inf) for _ in range(4))
-    assert all(client.check("paced", "ann") for _ in range(4))
-    assert time.monotonic() - began > 0.55
+    assert time.monotonic() - began > 0.28
+    began = time.monotonic()
+    assert all(client.check("paced", "ann") for _ in range(8))
+    assert time.monotonic() - began > 0.65
     client.check("api", "ann", 3)
     with pytest.raises(tkcoord.DeniedError, match="LIMIT"):
         client.wait("api", "ann", max_wait=3600)
@@ -82,6 +84,8 @@ def test_mistakes_are_never_admitted(client: Client) -> None:
         untyped.check("api", "ann", paln="pro")
     with pytest.raises(TypeError, match="NoneType"):
         untyped.check("api", None)
+    with pytest.raises(TypeError, match="cost"):
+        untyped.check("api", "ann", None)
     with pytest.raises(ValueError, match="alow"):
         untyped.check("api", "ann", on_outage="alow")
 

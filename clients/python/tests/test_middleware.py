@@ -108,6 +108,8 @@ def test_key_is_a_dependency(tkcoord_node: Node) -> None:
 
     app = fastapi.FastAPI(dependencies=[tkcoord.fastapi.rate_limit("api", key=customer)])
     app.get("/")(lambda: "ok")
+    with pytest.raises(TypeError, match="annotate"):
+        tkcoord.fastapi.rate_limit("api", skip=lambda request: request)
     get = TestClient(app).get
     assert get("/").status_code == 422
     # The caller cannot set the options through the query.

@@ -41,7 +41,10 @@ export interface ReserveOptions
   onOutage?: OnOutage;
 }
 
-/** Either the real cost of every part of a reservation that is not final, or one for each part. */
+/**
+ * Either the real cost of every part of a reservation that is not final, or one for each part. A
+ * fraction is rounded up.
+ */
 export type Cost = number | number[];
 
 /** The decision about an estimate. It has an id if the cluster has set the estimate aside. */
@@ -253,7 +256,10 @@ export class Client {
 
 function settlementOf(id: string, cost: Cost): Request {
   const path = `/v1/reservations/${encodeURIComponent(id)}/settle`;
-  return { path, fields: Array.isArray(cost) ? { costs: cost } : { cost } };
+  return {
+    path,
+    fields: Array.isArray(cost) ? { costs: cost.map(Math.ceil) } : { cost: Math.ceil(cost) },
+  };
 }
 
 async function awaitTurn({ allowed, delayMs }: Decision, signal?: AbortSignal): Promise<void> {

@@ -13,6 +13,7 @@ import { now, sleep, Waiters, waitFor } from "./waiting.js";
 const USABLE_STATES = ["leader", "follower", "draining"];
 /** Errors that are the same at all nodes, and that last longer than a call. */
 const LASTING_REASONS: unknown[] = ["PARENT_UNREACHABLE", "NO_SPACE"];
+/** A request keeps its slot while it pauses before a retry, so overload slows down all calls. */
 const MAX_REQUESTS = 128;
 const MAX_BODY_BYTES = 128 << 10;
 const MAX_PATIENCE_MS = 500;
@@ -44,6 +45,8 @@ export interface Request extends CallOptions {
   waitUntil?: number;
   /** Whether an end user waits for the result. Such a call fails at once in a long outage. */
   isAdmission?: boolean;
+  /** Called before each attempt. Until then, the request cannot have taken effect. */
+  onAttempt?: () => void;
 }
 
 /** A node's response to one attempt, which was sent at sentAt. */
@@ -113,9 +116,11 @@ class Retries {
     this.#failedAt.push(node);
     if (LASTING_REASONS.includes(body.reason)) throw new UnavailableError(message);
     if (status >= 500 || status === 408) return this.#backoff();
-    // The node has failed open, or may not have loaded a new token yet. The others get one try.
+    // These failures may be those of one node: it has failed open (200), has not loaded a new token
+    // yet (401), or has reached a bound (429). Each other node gets one attempt. If none is usable
+    // now, the call waits for one.
     const hasOther = usable.length === 0 || usable.some((other) => this.attemptsAt(other) === 0);
-    if ((status === 200 || status === 401) && hasOther) return 0;
+    if ([200, 401, 429].includes(status) && hasOther) return 0;
     if (status === 200 && body.reason) throw new UnavailableError(message);
     if (body.reason && body.detail) throw new APIError(body as Problem);
     throw ownError(status, "INVALID", `${message}, but no response of tkcoord's HTTP API`);
@@ -134,7 +139,8 @@ function ownError(status: number, reason: string, detail: string): APIError {
 /** Reports whether a response ends its call. The application's fail mode replaces the node's. */
 function isResult({ status, body }: Response): boolean {
   const isUndecided = body.reason === "UNAVAILABLE" || body.reason === "OVERLOADED";
-  if (isUndecided && "resetAfterMs" in body) return body.shadow === true;
+  const isDecision = "resetAfterMs" in body; // The status of a key has a reason too.
+  if (isDecision && isUndecided) return body.shadow === true;
   return status === 200 && Object.keys(body).length > 0;
 }
 
@@ -186,8 +192,8 @@ class Cluster {
     const { signal, timeoutMs = this.#timeoutMs } = request;
     const deadline = now() + remainingWait(request) + timeoutMs;
     const retries = new Retries(Math.min(timeoutMs, this.#timeoutMs) / 2, deadline);
-    // Callers that wait for a permit must not keep its holder from renewing or releasing it.
-    const slots = request.path.startsWith("/v1/permits/") ? 0 : 1;
+    // A renewal must not wait for a slot, and a caller in a queue would keep one for too long.
+    const slots = request.path === "/v1/permits/renew" || remainingWait(request) ? 0 : 1;
     while (now() < deadline) {
       signal?.throwIfAborted();
       this.#connections.refreshCredentials();
@@ -203,13 +209,16 @@ class Cluster {
         continue;
       }
       this.#freeSlots -= slots;
-      const response = await this.#attempt(node, request, retries).finally(() => {
+      try {
+        request.onAttempt?.();
+        const response = await this.#attempt(node, request, retries);
+        if (response && isResult(response)) return response;
+        const pause = retries.plan(node, response, this.#usableNodes());
+        await sleep(Math.min(pause, deadline - now()), signal);
+      } finally {
         this.#freeSlots += slots;
         this.#slotFreed.wake(this.#freeSlots);
-      });
-      if (response && isResult(response)) return response;
-      const pause = retries.plan(node, response, this.#usableNodes());
-      await sleep(Math.min(pause, deadline - now()), signal);
+      }
     }
     const failures = this.#nodes.map(({ url, failure }) => `${url}: ${failure}`).join("; ");
     throw new UnavailableError(`no node decided the request in time: ${failures}`);

@@ -68,8 +68,8 @@ class TkcoordStore implements upstream.Store {
     // A lower limit needs the exact count, which a check that is paid from a lease does not get.
     const idempotencyKey = Number.isFinite(ownLimit);
     const decision = await this.client.check(this.policy, key, { plan, idempotencyKey });
+    this.#warnIfLimitsDiffer(ownLimit, decision);
     if (!decision.allowed) {
-      this.#warnIfRaised(ownLimit, decision);
       hit.limit = Math.min(ownLimit, decision.limit);
       return { totalHits: hit.limit + 1, resetTime: dateIn(decision.retryAfterMs) };
     }
@@ -103,11 +103,13 @@ class TkcoordStore implements upstream.Store {
     return limit;
   }
 
-  #warnIfRaised(ownLimit: number, { limit, reason }: Decision): void {
-    if (this.#hasWarned || reason !== "LIMIT" || ownLimit <= limit || !Number.isFinite(ownLimit))
-      return;
+  #warnIfLimitsDiffer(ownLimit: number, { limit, unenforced }: Decision): void {
+    if (this.#hasWarned || unenforced || ownLimit === limit || !Number.isFinite(ownLimit)) return;
     this.#hasWarned = true;
-    warn(`limit is ${ownLimit}, but the policy ${this.policy} allows ${limit}: use a plan`);
+    warn(
+      `limit is ${ownLimit}, but the policy ${this.policy} allows ${limit}. It cannot raise that, ` +
+        "and under a rate it lowers only the burst. Use the option plan instead.",
+    );
   }
 }
 
@@ -134,10 +136,16 @@ export function rateLimit(options: Options): Limiter {
     headersResetTime: false,
     limit: false,
   };
+  // The application's handler may print the limit from the options that it gets.
+  const handler: Options["handler"] =
+    options.handler &&
+    ((req, res, next, used) =>
+      options.handler?.(req, res, next, { ...used, limit: currentHit().limit }));
   const middleware = upstream.rateLimit({
     ...rest,
     store,
     validate,
+    handler,
     limit: () => currentHit().limit,
   });
 

@@ -53,15 +53,17 @@ export function rateLimit(policy: string, options: RateLimitOptions = {}): Reque
 
   async function enforce(req: Request, res: Response): Promise<void> {
     if (await evaluate(options.skip, req, res)) return;
+    const cost = await evaluate(options.cost ?? 1, req, res);
+    if (typeof cost !== "number") throw new TypeError(`a cost must be a number, not ${cost}`);
     const decision = await client.check(policy, await evaluate(key, req, res), {
-      cost: await evaluate(options.cost, req, res),
+      cost,
       plan: await evaluate(options.plan, req, res),
       also: await evaluate(options.also, req, res),
       onOutage,
       idempotencyKey: Boolean(options.idempotencyKey),
     });
     throwIfDenied(decision);
-    if (!res.headersSent) res.set(decision.headers);
+    if (!res.headersSent && !decision.unenforced) replaceLimitHeaders(res, decision.headers);
   }
 
   return (req, res, next) => {
@@ -79,9 +81,14 @@ export function rateLimit(policy: string, options: RateLimitOptions = {}): Reque
  */
 export const handleRefusals: ErrorRequestHandler = (error, _req, res, next) => {
   if (!(error instanceof RefusalError) || res.headersSent) return next(error);
-  // These headers describe an earlier limit, which has allowed the request.
+  replaceLimitHeaders(res, error.headers);
+  res.status(error.statusCode).type("json").json(error.body);
+};
+
+/** Removes the headers of an earlier limit, so that the headers of two limits are not mixed up. */
+function replaceLimitHeaders(res: Response, headers: Record<string, string>): void {
   for (const name of res.getHeaderNames()) {
     if (name.startsWith("ratelimit")) res.removeHeader(name);
   }
-  res.status(error.statusCode).set(error.headers).type("json").json(error.body);
-};
+  res.set(headers);
+}

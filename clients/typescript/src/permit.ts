@@ -105,7 +105,7 @@ export async function withPermit<T>(
   const allows = allowsOutage(onOutage);
   const permit = new RenewedPermit(policy, allows);
   let grant: Response<api.Permit> | undefined;
-  let mayHaveTicket = true;
+  let mayHaveTicket = false;
   try {
     grant = await call<api.Permit>(settings, {
       path: "/v1/permits/acquire",
@@ -114,8 +114,11 @@ export async function withPermit<T>(
       waitUntil: now() + waitMs,
       isAdmission: true,
       signal,
+      onAttempt: () => {
+        mayHaveTicket = true;
+      },
     }).catch((error) => {
-      mayHaveTicket = !(error instanceof APIError);
+      if (error instanceof APIError) mayHaveTicket = false;
       if (allows && error instanceof UnavailableError) return undefined;
       throw error;
     });

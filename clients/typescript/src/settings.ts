@@ -6,9 +6,9 @@ import { rejectUnknown } from "./encoding.js";
 import { ConfigError } from "./errors.js";
 
 const DEV_URLS = "http://127.0.0.1:7705,http://127.0.0.1:7715,http://127.0.0.1:7725";
-export const DEFAULT_TIMEOUT_MS = 5000;
+const DEFAULT_TIMEOUT_MS = 5000;
 /** All attempts of a call must arrive while the cluster remembers its idempotency key. */
-const MAX_TIMEOUT_MS = 30_000;
+export const MAX_TIMEOUT_MS = 30_000;
 /** A node keeps an idle connection for longer than this timeout. */
 const POOL = { keepAlive: true, timeout: 60_000 };
 

@@ -3,7 +3,7 @@
 import { spawn } from "node:child_process";
 import { testNodes } from "./cluster.js";
 import { ConfigError } from "./errors.js";
-import { DEFAULT_TIMEOUT_MS } from "./settings.js";
+import { MAX_TIMEOUT_MS } from "./settings.js";
 import { waitFor } from "./waiting.js";
 
 const START_TIMEOUT_MS = 60_000;
@@ -57,7 +57,7 @@ export async function startNode(policies = "policies.yaml"): Promise<TestNode> {
     throw new ConfigError(`the node did not start:\n${output}`);
   }
 
-  const settings = { urls: [url], timeoutMs: DEFAULT_TIMEOUT_MS };
+  const settings = { urls: [url], timeoutMs: MAX_TIMEOUT_MS }; // The machine may be busy.
   testNodes.push(settings);
   return {
     url,

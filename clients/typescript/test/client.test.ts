@@ -21,10 +21,10 @@ test("checks and stacks", async () => {
 });
 
 test("waiting", async () => {
-  const began = performance.now();
   for (let i = 0; i < 4; i++) await client.wait("fast", "ann", { maxWaitMs: Infinity });
-  for (let i = 0; i < 4; i++) await client.check("paced", "ann");
-  assert(performance.now() - began > 550);
+  const began = performance.now();
+  for (let i = 0; i < 8; i++) await client.check("paced", "ann");
+  assert(performance.now() - began > 650);
   await client.check("api", "ann", { cost: 3 });
   await assert.rejects(client.wait("api", "ann", { maxWaitMs: 3_600_000 }), /LIMIT/);
   await assert.rejects(client.wait("api", "bob", { cost: 4, maxWaitMs: Infinity }), /TOO_LARGE/);
@@ -97,7 +97,7 @@ test("invalid settings", async () => {
 
 for (const failure of [undefined, new Error("failed")]) {
   test(`work that ${failure ? "throws" : "returns"} settles and releases`, async () => {
-    for (const cost of [30, 0, undefined]) {
+    for (const cost of [29.5, 0, undefined]) {
       const work = (reservation: { cost?: unknown }) => {
         reservation.cost = cost;
         if (failure) throw failure;
@@ -109,7 +109,7 @@ for (const failure of [undefined, new Error("failed")]) {
         failure ?? "done",
       );
       const { used, reserved } = await client.keys.get("tokens", `${cost}`);
-      assert.deepEqual([used, reserved], [cost ?? 100, undefined]);
+      assert.deepEqual([used, reserved], [Math.ceil(cost ?? 100), undefined]);
     }
     await assert.rejects(
       client.withReservation("api", "ann", 1, () => assert.fail()),
@@ -131,9 +131,9 @@ test("an aborted reservation is given back", async () => {
 });
 
 test("a permit is renewed, and a refused caller leaves the queue", async () => {
-  const compete = () => client.withPermit("exports", "ann", () => assert.fail(), { waitMs: 4000 });
+  const compete = () => client.withPermit("exports", "ann", () => assert.fail(), { waitMs: 6000 });
   await client.withPermit("exports", "ann", () => assert.rejects(compete, /LIMIT/), {
-    ttlMs: 3000,
+    ttlMs: 5000,
   });
   const permit = await client.withPermit("exports", "ann", (permit) => permit);
   assert(permit.fencingToken && !permit.held);

@@ -20,7 +20,13 @@ test("no option admits more than the policy", async (t) => {
     [{ standardHeaders: "draft-6", legacyHeaders: false }, 5],
     [{ standardHeaders: "draft-7", requestPropertyName: "other" }, 5],
     [{ standardHeaders: "draft-8", passOnStoreError: true }, 5],
-    [{ handler: (_, res) => res.sendStatus(429), skip: () => false }, 5],
+    [
+      {
+        handler: (_req, res, _next, { limit }) => res.sendStatus(limit === 5 ? 429 : 500),
+        skip: () => false,
+      },
+      5,
+    ],
     [{ policy: "api", plan: async () => "pro" }, 6],
     [{ policy: "trial", standardHeaders: "draft-8" }, 10],
     [{ policy: "tokens", standardHeaders: "draft-7" }, 10],
@@ -45,6 +51,21 @@ for (const policy of ["quota", "login"]) {
   });
 }
 
+test("failed and broken requests are refunded", async (t) => {
+  const { get, admitted } = await serve(t, limiter({ skipFailedRequests: true }), (req, _, next) =>
+    req.path === "/499" ? req.socket.destroy() : next(),
+  );
+  await assert.rejects(get(499));
+  await Promise.all([get(), get(500)]);
+  await awaitKey("quota", (key) => key.used === 1);
+  assert.equal(await admitted(), 4);
+});
+
+test("the default key is the address", async (t) => {
+  await (await serve(t, rateLimit({ policy: "quota" }))).get();
+  assert.equal((await client.keys.get("quota", "127.0.0.1")).used, 1);
+});
+
 test("the key's record applies", async (t) => {
   const middleware = limiter({ standardHeaders: "draft-8" });
   const { get, admitted } = await serve(t, middleware);
@@ -56,7 +77,8 @@ test("the key's record applies", async (t) => {
   assert(Number((await get()).headers.get("Retry-After")) > 60);
   await middleware.resetKey("ann");
   await client.keys.topUp("quota", "ann", 2);
-  assert.equal(await admitted(), 9);
+  assert.equal((await get()).headers.get("X-RateLimit-Limit"), "9");
+  assert.equal(await admitted(), 8);
   await client.keys.set("quota", "ann", { unlimited: true });
   assert.equal(await admitted(), 10);
   await client.keys.block("quota", "ann");

@@ -13,6 +13,8 @@ test("statuses and headers", async (t) => {
   assert.equal(await (await serve(t, rateLimit("api", { skip: async () => true }))).admitted(), 10);
   const options = { key: async () => 7, cost: 2, plan: "pro", skip: async () => false };
   assert.equal(await (await serve(t, rateLimit("api", options))).admitted(), 3);
+  const withoutCost = await serve(t, rateLimit("login", { cost: (req) => req.body?.cost }));
+  assert.equal((await withoutCost.get()).status, 500);
 
   await node.stop();
   const outage = await get();

@@ -17,7 +17,11 @@ const operations: Record<string, (req: Request) => Promise<unknown>> = {
       await hold(req);
       reservation.cost = 1;
     }),
-  permit: (req) => client.withPermit("exports", key(req), () => hold(req)),
+  permit: (req) =>
+    client.withPermit("exports", key(req), () => hold(req), {
+      waitMs: Number(req.query.wait_ms ?? 0),
+      ttlMs: 20_000,
+    }),
 };
 
 express()

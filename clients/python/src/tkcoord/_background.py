@@ -70,7 +70,11 @@ class Background:
         self.loop.run_forever()
 
     def _hide_loop_from_greenlets(self, greenlet: ModuleType) -> None:
-        """Under gevent this thread is a greenlet, and Django would take all for async code."""
+        """Makes the loop appear to run only in its own greenlet.
+
+        Under gevent, the loop shares a thread with the application. Django refuses to use its
+        database on a thread with a running loop.
+        """
         own, previous_tracer = greenlet.getcurrent(), greenlet.gettrace()
         other_loop = None
 
@@ -153,6 +157,8 @@ def _close() -> None:
         await asyncio.sleep(0)  # A call that was just interrupted starts its cleanup now.
         cleanups = current().cleanups.copy()
         await asyncio.gather(*(await_cleanup(cleanup, _EXIT_TIMEOUT) for cleanup in cleanups))
+        if unfinished := sum(not cleanup.done() for cleanup in cleanups):
+            log.warning("tkcoord: exiting before %d settlements or releases are done", unfinished)
         await current().session.close()
 
     if os.getpid() in _backgrounds:

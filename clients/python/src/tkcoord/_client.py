@@ -3,6 +3,7 @@
 import asyncio
 import concurrent.futures
 import contextlib
+import math
 import random
 import uuid
 from collections.abc import AsyncIterator, Sequence
@@ -200,6 +201,7 @@ class AsyncClient:
         """Ends a reservation. It is safe to repeat.
 
         cost is either the real cost of every part that is not final, or has one for each part.
+        A fraction is rounded up.
         """
         return await self._settle(reservation_id, cost, None)
 
@@ -306,7 +308,9 @@ class AsyncClient:
     ) -> Settlement:
         path = f"/v1/reservations/{quote(reservation_id, safe='')}/settle"
         fields: dict[str, Any] = (
-            {"costs": list(cost)} if isinstance(cost, Sequence) else {"cost": cost}
+            {"costs": [math.ceil(part) for part in cost]}
+            if isinstance(cost, Sequence)
+            else {"cost": math.ceil(cost)}
         )
         response = await call(self._settings, Request(path, fields, timeout=seconds))
         return decode(Settlement, response.body)

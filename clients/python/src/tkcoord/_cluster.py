@@ -28,6 +28,7 @@ from tkcoord.models import Problem
 _USABLE_STATES = ("leader", "follower", "draining")
 # Errors that are the same at all nodes, and that last longer than a call.
 _LASTING_REASONS = ("PARENT_UNREACHABLE", "NO_SPACE")
+# A request keeps its slot while it pauses before a retry, so overload slows down all calls.
 _MAX_REQUESTS = 128
 _MAX_BODY = 128 << 10
 _MAX_PATIENCE = 0.5
@@ -52,6 +53,8 @@ class Request:
     """Until when the node may keep the request in a queue. The timeout begins then."""
     is_admission: bool = False
     """Whether an end user waits for the result. Such a call fails at once in a long outage."""
+    was_sent: bool = field(default=False, init=False)
+    """Whether an attempt has begun, so that the request may have taken effect."""
 
     def __post_init__(self) -> None:
         self.fields = encode(self.fields)
@@ -120,8 +123,12 @@ class _Retries:
             raise UnavailableError(message)
         if status >= 500 or status == 408:
             return self._backoff()
-        # The node has failed open, or may not have loaded a new token yet. The others get one try.
-        if status in (200, 401) and (not usable or any(n not in self.attempts for n in usable)):
+        # These failures may be those of one node: it has failed open (200), has not loaded a new
+        # token yet (401), or has reached a bound (429). Each other node gets one attempt. If none
+        # is usable now, the call waits for one.
+        if status in (200, 401, 429) and (
+            not usable or any(n not in self.attempts for n in usable)
+        ):
             return 0
         if status == 200 and reason:
             raise UnavailableError(message)
@@ -143,7 +150,8 @@ def _own_error(status: int, reason: str, detail: str) -> APIError:
 def _is_result(response: Response) -> bool:
     """Reports whether a response ends its call. The application's fail mode replaces the node's."""
     is_undecided = response.body.get("reason") in ("UNAVAILABLE", "OVERLOADED")
-    if is_undecided and "reset_after_ms" in response.body:
+    is_decision = "reset_after_ms" in response.body  # The status of a key has a reason too.
+    if is_decision and is_undecided:
         return bool(response.body.get("shadow"))
     return response.status == 200 and bool(response.body)
 
@@ -177,8 +185,9 @@ class Cluster:
         timeout = self._timeout if request.timeout is None else request.timeout
         deadline = monotonic() + request.remaining_wait() + timeout
         retries = _Retries(min(timeout, self._timeout) / 2, deadline)
-        # Callers that wait for a permit must not keep its holder from renewing or releasing it.
-        slot = contextlib.nullcontext() if request.path.startswith("/v1/permits/") else self._slots
+        # A renewal must not wait for a slot, and a caller in a queue would keep one for too long.
+        is_exempt = request.path == "/v1/permits/renew" or request.remaining_wait()
+        slot = contextlib.nullcontext() if is_exempt else self._slots
         self._credentials.refresh()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
@@ -188,9 +197,9 @@ class Cluster:
                         if node is None:
                             continue
                         response = await self._attempt(node, request, retries)
-                    if response and _is_result(response):
-                        return response
-                    await asyncio.sleep(retries.plan(node, response, self._usable_nodes()))
+                        if response and _is_result(response):
+                            return response
+                        await asyncio.sleep(retries.plan(node, response, self._usable_nodes()))
                     self._credentials.refresh()
         failures = "; ".join(f"{node.url}: {node.failure}" for node in self._nodes)
         raise UnavailableError(f"no node decided the request in time: {failures}")
@@ -229,6 +238,7 @@ class Cluster:
     async def _attempt(self, node: _Node, request: Request, retries: _Retries) -> Response | None:
         """Sends a request once. It tells a slow decision from a failed node by probing the node."""
         lost_at = monotonic() + request.remaining_wait() + retries.attempt_timeout
+        request.was_sent = True
         exchange = asyncio.create_task(self._exchange(node, request))
         try:
             await asyncio.wait([exchange], timeout=min(self._patience, lost_at - monotonic()))

@@ -26,6 +26,8 @@ def encode(fields: Mapping[str, Any]) -> dict[str, Any]:
                     f"a key must be a str, an int or a UUID, not {type(value).__name__}"
                 )
             encoded[name] = str(value).encode(errors="replace").decode()
+        elif name == "cost" and value is None:
+            raise TypeError("a cost must be a number, not None")
         elif name in ("also", "changes"):
             encoded[name] = [encode(part) for part in value]
         elif value is not None:

@@ -32,11 +32,12 @@ class Permit:
         self._allows_outage = allows_outage
         self._expires_at = -math.inf
         self._loss_reason = "EXPIRED"
+        self._has_ended = False
 
     @property
     def held(self) -> bool:
         """Whether the cluster is certain to count this permit now."""
-        return monotonic() < self._expires_at
+        return monotonic() < self._expires_at and not self._has_ended
 
     def raise_if_lost(self) -> None:
         """Raises PermitLostError if the work must stop."""
@@ -104,6 +105,7 @@ async def hold_permit(
             may_have_ticket = False
             raise
         except UnavailableError:
+            may_have_ticket = request.was_sent
             if not allows_outage:
                 raise
         if grant and not grant.acquired:
@@ -119,7 +121,7 @@ async def hold_permit(
     finally:
         if renewal:
             renewal.cancel()
-        permit._expires_at = -math.inf
+        permit._has_ended = True
         if may_have_ticket:
             withdrawal = _withdraw(settings, policy, idempotency_key, fields["ttl_ms"] / 1000)
             cleanup = _background.start_cleanup("release a permit", withdrawal)

@@ -14,7 +14,7 @@ from tkcoord._errors import ConfigError
 _DEV_URLS = "http://127.0.0.1:7705,http://127.0.0.1:7715,http://127.0.0.1:7725"
 _DEFAULT_TIMEOUT = 5.0
 # All attempts of a call must arrive while the cluster remembers its idempotency key.
-_MAX_TIMEOUT = 30.0
+MAX_TIMEOUT = 30.0
 _CREDENTIALS = ("token", "token_file", "tls_cert", "tls_key")
 
 
@@ -102,10 +102,8 @@ def _parse_url(text: str) -> str:
 def _parse_timeout(text: str | None) -> float:
     if text is None:
         return _DEFAULT_TIMEOUT
-    if not re.fullmatch(r"\d*\.?\d+", text) or not 0 < float(text) <= _MAX_TIMEOUT:
-        raise ConfigError(
-            f"got the timeout {text}, want seconds above 0 and up to {_MAX_TIMEOUT:g}"
-        )
+    if not re.fullmatch(r"\d*\.?\d+", text) or not 0 < float(text) <= MAX_TIMEOUT:
+        raise ConfigError(f"got the timeout {text}, want seconds above 0 and up to {MAX_TIMEOUT:g}")
     return float(text)
 
 

@@ -1,5 +1,6 @@
 """Rate limits for single routes and routers of FastAPI."""
 
+import inspect
 from typing import Annotated, Any, Unpack
 
 from fastapi import Depends, HTTPException, Response, params
@@ -30,7 +31,15 @@ def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> params.Depends:
         async def constant() -> Any:
             return value
 
-        return Depends(value if callable(value) else constant)
+        if not callable(value):
+            return Depends(constant)
+        for parameter in inspect.signature(value).parameters.values():
+            if parameter.annotation is parameter.empty and parameter.default is parameter.empty:
+                raise TypeError(
+                    f"the function for {name} is a dependency, so a user could set its parameter"
+                    f" {parameter.name} in the query: annotate that, for example with Request"
+                )
+        return Depends(value)
 
     async def enforce(
         connection: HTTPConnection,

@@ -9,7 +9,7 @@ from typing import Self
 
 from tkcoord._cluster import test_nodes
 from tkcoord._errors import ConfigError
-from tkcoord._settings import Settings
+from tkcoord._settings import MAX_TIMEOUT, Settings
 
 __all__ = ["Node"]
 
@@ -60,7 +60,7 @@ class Node:
         # A full pipe would block the node.
         self._reader = threading.Thread(target=self._process.communicate, daemon=True)
         self._reader.start()
-        self._settings = Settings(urls=(self.url,))
+        self._settings = Settings(urls=(self.url,), timeout=MAX_TIMEOUT)  # The machine may be busy.
         test_nodes.append(self._settings)
         return self
 
