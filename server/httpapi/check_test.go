@@ -219,6 +219,7 @@ func TestNodeState(t *testing.T) {
 				n.Kill()
 			}
 		}
+		time.Sleep(3 * time.Second) // The node misses the leader's heartbeats.
 		c.post("/v1/check", checkAnn).want(503).wantHeader("Tkcoord-Node-State", "unavailable")
 		c.get("/v1/health").want(200, `state="unavailable"`)
 	}, servertest.WithNodes(3))

@@ -347,7 +347,8 @@ func TestTokensOverTLS(t *testing.T) {
 	}
 	nodeCert := certs.of("n1", access.Node)
 	for _, lenient := range []bool{false, true} {
-		follower := startNodes(t, 2, contractPolicies, func(c *Config) { c.TLS, c.Callers, c.Lenient = nodeCert, callers, lenient }).follower()
+		configure := func(c *Config) { c.TLS, c.Callers, c.Lenient = nodeCert, callers, lenient }
+		follower := startNodes(t, 2, contractPolicies, configure).follower()
 		conn, err := grpc.NewClient("passthrough:///"+follower.cfg.GRPCAddress, grpc.WithTransportCredentials(creds))
 		if err != nil {
 			t.Fatal(err)
