@@ -1,6 +1,7 @@
 """A service with plans, a login throttle and a limit on concurrent exports."""
 
 import time
+import unicodedata
 
 import tkcoord
 from django.http import HttpResponse, JsonResponse
@@ -16,8 +17,8 @@ def customer(request):
 
 
 def account(request):
-    """Normalizes the name, because each spelling would get attempts of its own."""
-    return request.POST.get("user", "").strip().lower()
+    """Normalizes the name as your login does, or each spelling would get attempts of its own."""
+    return unicodedata.normalize("NFKC", request.POST.get("user", "")).strip().casefold()
 
 
 @rate_limit("reports", key=customer)

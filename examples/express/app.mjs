@@ -9,8 +9,8 @@ export const app = express();
 
 // This stands in for req.user.id. A real service must not trust a header.
 const customer = (req) => req.get("X-Customer") ?? "anonymous";
-// The name is normalized, because each spelling would get attempts of its own.
-const account = (req) => `${req.body?.user}`.trim().toLowerCase();
+// Normalize the name as your login does, or each spelling would get attempts of its own.
+const account = (req) => `${req.body?.user}`.normalize("NFKC").trim().toLowerCase();
 
 app.get("/report", rateLimit("reports", { key: customer }), (req, res) => {
   res.json({ report: customer(req) });

@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"crypto/tls"
+	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"os"
@@ -166,6 +167,7 @@ func testNoQuorum(t *testing.T, c *cluster) {
 	var held sync.WaitGroup
 	defer held.Wait()
 	held.Go(func() { apps.each(func(a application) { a.want(t, "reserve?hold_ms=2000&key=held", http.StatusOK) }) })
+	held.Go(func() { apps.each(func(a application) { a.get(t, "permit?hold_ms=2000&key=held") }) })
 	for _, a := range apps {
 		await(t, "the reservation is open", func() bool { return t.Failed() || a.change(t, c, "held") < 0 })
 	}
@@ -191,10 +193,12 @@ func testNoQuorum(t *testing.T, c *cluster) {
 	for _, a := range apps {
 		await(t, a.name+" has recovered", func() bool { return a.get(t, "check?key=ann") == http.StatusOK })
 		await(t, a.name+" has settled", func() bool { return t.Failed() || a.change(t, c, "held") == -1 })
+		a.want(t, "permit?wait_ms=8000&key=held", http.StatusOK) // The permit would expire after 20 s.
 	}
 }
 
-// Every request is executed, and its first response is lost. A debit's connection stays open, and the others break.
+// Every request is executed, and its first response is lost. A top-up gets an error, a debit's connection stays open, and
+// the other connections break.
 func testLostResponse(t *testing.T, c *cluster) {
 	var seen sync.Map
 	fronts := c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
@@ -203,7 +207,11 @@ func testLostResponse(t *testing.T, c *cluster) {
 			return
 		}
 		forward.ServeHTTP(httptest.NewRecorder(), r)
-		if r.URL.Path == "/v1/debit" {
+		switch r.URL.Path {
+		case "/v1/keys/topup":
+			respondWithProblem(w, http.StatusServiceUnavailable, "OUTCOME_UNKNOWN")
+			return
+		case "/v1/debit":
 			awaitDisconnect(r, startTimeout)
 		}
 		panic(http.ErrAbortHandler)
@@ -223,6 +231,10 @@ func testOverload(t *testing.T, c *cluster) {
 	var lastAttempts sync.Map
 	fronts := c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
 		body := peekBody(r)
+		if strings.Contains(body, "exhausted") {
+			respondWithProblem(w, http.StatusTooManyRequests, "EXHAUSTED")
+			return
+		}
 		previous, isRetry := lastAttempts.Swap(body, time.Now())
 		if isRetry && !isProbe(r) && time.Since(previous.(time.Time)) < 2*time.Second {
 			t.Errorf("%s was repeated before its Retry-After", body)
@@ -239,6 +251,7 @@ func testOverload(t *testing.T, c *cluster) {
 		users.Go(func() { a.want(t, "lenient?key=bob", http.StatusOK) })
 		users.Go(func() { a.want(t, "check?key=brief", http.StatusOK) })
 		users.Wait()
+		a.want(t, "lenient?key=exhausted", http.StatusServiceUnavailable)
 		a.wantChange(t, c, "brief", -1)
 	})
 }
@@ -268,9 +281,12 @@ func testFlood(t *testing.T, c *cluster) {
 }
 
 func respondOverloaded(w http.ResponseWriter, retryAfter time.Duration) {
-	const problem = `{"type":"about:blank","title":"Too Many Requests","status":429,"detail":"shed","reason":"OVERLOADED"}`
 	w.Header().Set("Retry-After", strconv.Itoa(int(retryAfter.Seconds())))
-	http.Error(w, problem, http.StatusTooManyRequests)
+	respondWithProblem(w, http.StatusTooManyRequests, "OVERLOADED")
+}
+
+func respondWithProblem(w http.ResponseWriter, status int, reason string) {
+	http.Error(w, fmt.Sprintf(`{"type":"about:blank","title":"","status":%d,"detail":"injected","reason":%q}`, status, reason), status)
 }
 
 func testRenewedToken(t *testing.T, c *cluster) {

@@ -50,6 +50,8 @@ def build_models() -> dict[str, Any]:
 def build_options() -> dict[str, Any]:
     """Returns the parts of requests, and the optional fields of each operation on keys."""
     schemas = collect(REQUEST_PARTS)
+    for name in REQUEST_PARTS:  # The client converts a key to a string.
+        schemas[name]["properties"]["key"]["type"] = ["string", "integer"]
     for path, methods in DOCUMENT["paths"].items():
         if not path.startswith("/v1/key"):
             continue

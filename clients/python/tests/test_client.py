@@ -138,6 +138,18 @@ assert os.wait()[1] == 0
 assert client.check("api", "ann").remaining == 0
 """
 
+# One generator is finalized on the client's own thread, and one when the interpreter exits.
+GENERATORS = """
+import tkcoord
+def rows():
+    with tkcoord.Client().permit("exports", "ann", wait=30):
+        yield
+first, second = rows(), rows()
+next(first)
+tkcoord._background.current().loop.call_soon_threadsafe(first.close)
+next(second)
+"""
+
 GEVENT = """
 import gevent.monkey
 gevent.monkey.patch_all()
@@ -150,7 +162,9 @@ gevent.joinall([gevent.spawn(work) for _ in range(20)], raise_error=True)
 """
 
 
-@pytest.mark.parametrize("program", [FORK, GEVENT], ids=["fork", "gevent"])
+@pytest.mark.parametrize(
+    "program", [FORK, GENERATORS, GEVENT], ids=["fork", "generators", "gevent"]
+)
 def test_worker_processes(
     tkcoord_node: Node, monkeypatch: pytest.MonkeyPatch, program: str
 ) -> None:

@@ -1,6 +1,6 @@
 """The same requests get the same responses from the middleware of each framework."""
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from typing import Annotated, Any
 
 import django
@@ -9,8 +9,11 @@ import fastapi
 import pytest
 from asgiref.sync import async_to_sync
 from django.conf import settings
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest, HttpResponse, StreamingHttpResponse
 from django.urls import path
+from django.utils.decorators import method_decorator
+from django.views import View
+from fastapi.responses import StreamingResponse
 from fastapi.testclient import TestClient
 
 import tkcoord
@@ -71,6 +74,15 @@ def serve_django_view(policy: str, **options: Any) -> Any:
     return configure_django(limited)(lambda: django.test.Client().get("/"))
 
 
+def serve_django_async_class(policy: str, **options: Any) -> Any:
+    @method_decorator(tkcoord.django.rate_limit(policy, **options), name="dispatch")
+    class Limited(View):
+        async def get(self, request: HttpRequest) -> HttpResponse:
+            return view(request)
+
+    return configure_django(Limited.as_view())(lambda: django.test.Client().get("/"))
+
+
 def serve_django_async_site(policy: str, **options: Any) -> Any:
     globals()["site_limit"] = tkcoord.django.rate_limit(policy, **options)
     configure = configure_django(async_view, f"{__name__}.site_limit")
@@ -78,7 +90,14 @@ def serve_django_async_site(policy: str, **options: Any) -> Any:
 
 
 @pytest.mark.parametrize(
-    "serve", [serve_asgi, serve_fastapi, serve_django_view, serve_django_async_site]
+    "serve",
+    [
+        serve_asgi,
+        serve_fastapi,
+        serve_django_view,
+        serve_django_async_class,
+        serve_django_async_site,
+    ],
 )
 def test_responses(serve: Serve, client: tkcoord.Client, tkcoord_node: Node) -> None:
     get = serve("api")
@@ -117,6 +136,32 @@ def test_key_is_a_dependency(tkcoord_node: Node) -> None:
         get("/?skip=1&cost=2&value=1", headers={"X-Customer": "ann"}).headers["RateLimit-Remaining"]
         == "2"
     )
+
+
+def test_streams_hold_their_permits(client: tkcoord.Client) -> None:
+    def download(request: HttpRequest) -> StreamingHttpResponse:
+        return StreamingHttpResponse(
+            tkcoord.django.stream_with(client.permit("exports", "ann"), "abc")
+        )
+
+    with configure_django(download):
+        get = django.test.Client().get
+        aborted = get("/")
+        assert get("/").status_code == 429
+        aborted.close()
+        assert [get("/").getvalue() for _ in range(2)] == [b"abc", b"abc"]
+
+    async def hold() -> AsyncIterator[tkcoord.Permit]:
+        async with tkcoord.AsyncClient().permit("exports", "ann") as permit:
+            yield permit
+
+    app = fastapi.FastAPI()
+
+    @app.get("/")
+    def stream(permit: Annotated[tkcoord.Permit, fastapi.Depends(hold)]) -> StreamingResponse:
+        return StreamingResponse(str(permit.held) for _ in range(2))
+
+    assert TestClient(app).get("/").text == "TrueTrue"
 
 
 def test_websockets_are_limited(tkcoord_node: Node) -> None:

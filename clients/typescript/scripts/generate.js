@@ -38,6 +38,11 @@ for (const [path, { get, post }] of Object.entries(paths)) {
   add(`${name}Query`, { type: "object", properties });
 }
 
+// The client converts a key to a string.
+for (const name of ["KeyChange", "Part", "ReservedPart"]) {
+  schemas[name].properties.key.type = ["string", "integer"];
+}
+
 const types = await openapiTS(
   { openapi, info, components: { schemas } },
   { alphabetize: true, defaultNonNullable: false, rootTypes: true, rootTypesNoSchemaPrefix: true },

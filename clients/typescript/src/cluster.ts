@@ -4,7 +4,7 @@ import type { ClientRequest, IncomingMessage } from "node:http";
 import { text } from "node:stream/consumers";
 import { clearTimeout, setTimeout } from "node:timers";
 import { decode, encode, type Fields } from "./encoding.js";
-import { APIError, UnavailableError } from "./errors.js";
+import { APIError, RefusalError, UnavailableError } from "./errors.js";
 import type { Problem } from "./schema.js";
 import { Connections, type Settings } from "./settings.js";
 import { now, sleep, Waiters, waitFor } from "./waiting.js";
@@ -122,6 +122,8 @@ class Retries {
     const hasOther = usable.length === 0 || usable.some((other) => this.attemptsAt(other) === 0);
     if ([200, 401, 429].includes(status) && hasOther) return 0;
     if (status === 200 && body.reason) throw new UnavailableError(message);
+    // A user can cause this, so onOutage must not admit the request.
+    if (status === 429) throw new RefusalError(message, String(body.reason));
     if (body.reason && body.detail) throw new APIError(body as Problem);
     throw ownError(status, "INVALID", `${message}, but no response of tkcoord's HTTP API`);
   }
@@ -170,7 +172,7 @@ class Cluster {
     this.#patienceMs = Math.min(MAX_PATIENCE_MS, settings.timeoutMs / 4);
   }
 
-  /** Sends a request until a node decides it. It throws UnavailableError or APIError. */
+  /** Sends a request until a node decides it. It throws RefusalError or APIError. */
   async call(request: Request): Promise<Response> {
     const fields = encode(request.fields);
     // A node may reset the connection of a huge request, which would look like an outage.

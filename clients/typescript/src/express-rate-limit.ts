@@ -12,7 +12,7 @@ import { warn } from "./cluster.js";
 import type { Decision } from "./decision.js";
 import { UnavailableError } from "./errors.js";
 import { handleRefusals } from "./express.js";
-import { evaluate, type PerRequest } from "./rule.js";
+import { evaluate, type Middleware, type PerRequest } from "./rule.js";
 
 /**
  * The options of express-rate-limit, without store. The policy sets the limit and the window:
@@ -108,7 +108,7 @@ class TkcoordStore implements upstream.Store {
     this.#hasWarned = true;
     warn(
       `limit is ${ownLimit}, but the policy ${this.policy} allows ${limit}. It cannot raise that, ` +
-        "and under a rate it lowers only the burst. Use the option plan instead.",
+        "and lowers it exactly only under a single window. Use the option plan instead.",
     );
   }
 }
@@ -118,7 +118,7 @@ function dateIn(ms: number): Date | undefined {
 }
 
 /** The middleware. Unlike the original's, its resetKey can be awaited. */
-export type Limiter = RequestHandler & {
+export type Limiter = Middleware & {
   getKey(key: string): Promise<upstream.ClientRateLimitInfo | undefined>;
   resetKey(key: string): Promise<void>;
 };
@@ -142,6 +142,7 @@ export function rateLimit(options: Options): Limiter {
     ((req, res, next, used) =>
       options.handler?.(req, res, next, { ...used, limit: currentHit().limit }));
   const middleware = upstream.rateLimit({
+    identifier: policy,
     ...rest,
     store,
     validate,
@@ -162,5 +163,8 @@ export function rateLimit(options: Options): Limiter {
     return reset;
   }
 
-  return Object.assign(limiter, { resetKey, getKey: (key: string) => store.get(key) });
+  return Object.assign(limiter as Middleware, {
+    resetKey,
+    getKey: (key: string) => store.get(key),
+  });
 }

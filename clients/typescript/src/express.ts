@@ -6,7 +6,7 @@ import { Client } from "./client.js";
 import { allowsOutage, type OnOutage, throwIfDenied } from "./decision.js";
 import { type Key, rejectUnknown } from "./encoding.js";
 import { RefusalError } from "./errors.js";
-import { evaluate, type PerRequest } from "./rule.js";
+import { evaluate, type Middleware, type PerRequest } from "./rule.js";
 import type { Part } from "./schema.js";
 
 /** How requests are charged. */
@@ -34,7 +34,7 @@ export interface RateLimitOptions {
  *
  * @example app.get("/report", rateLimit("reports", { key: (req) => req.user.id }), handler);
  */
-export function rateLimit(policy: string, options: RateLimitOptions = {}): RequestHandler {
+export function rateLimit(policy: string, options: RateLimitOptions = {}): Middleware {
   if (typeof policy !== "string") {
     throw new TypeError("the first argument of a rate limit must be the name of a policy");
   }
@@ -66,13 +66,14 @@ export function rateLimit(policy: string, options: RateLimitOptions = {}): Reque
     if (!res.headersSent && !decision.unenforced) replaceLimitHeaders(res, decision.headers);
   }
 
-  return (req, res, next) => {
+  const middleware: RequestHandler = (req, res, next) => {
     enforce(req, res).then(
       () => next(),
       // Express would take a rejection without a reason for success.
       (error) => handleRefusals(error || new Error("the rate limit has failed"), req, res, next),
     );
   };
+  return middleware as Middleware;
 }
 
 /**
@@ -82,6 +83,7 @@ export function rateLimit(policy: string, options: RateLimitOptions = {}): Reque
 export const handleRefusals: ErrorRequestHandler = (error, _req, res, next) => {
   if (!(error instanceof RefusalError) || res.headersSent) return next(error);
   replaceLimitHeaders(res, error.headers);
+  res.removeHeader("Content-Disposition"); // The refusal is not the file that was asked for.
   res.status(error.statusCode).type("json").json(error.body);
 };
 

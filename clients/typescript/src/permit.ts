@@ -1,4 +1,5 @@
 import { randomUUID } from "node:crypto";
+import { setTimeout } from "node:timers/promises";
 import { type CallOptions, call, type Response, warn } from "./cluster.js";
 import { allowsOutage, type OnOutage } from "./decision.js";
 import type { Key } from "./encoding.js";
@@ -7,9 +8,10 @@ import type * as api from "./schema.js";
 import type { Settings } from "./settings.js";
 import { now, sleep, waitFor } from "./waiting.js";
 
-const DEFAULT_TTL_MS = 10_000;
-/** The time before a renewal that has failed is tried again. */
-const RENEWAL_PAUSE_MS = 250;
+/** How long a release is retried. A permit does not expire while there is no leader. */
+const WITHDRAWAL_TIMEOUT_MS = 300_000;
+/** The time before a renewal or a release that has failed is tried again. */
+const RETRY_PAUSE_MS = 250;
 
 /** The options of Client.withPermit. The signal ends the wait for the permit. */
 export interface PermitOptions extends Omit<api.AcquireRequest, "policy" | "key">, CallOptions {
@@ -66,7 +68,7 @@ class RenewedPermit implements Permit {
         );
         leastPause = 0;
       } catch {
-        leastPause = RENEWAL_PAUSE_MS;
+        leastPause = RETRY_PAUSE_MS;
       }
     }
     if (!signal.aborted) this.#signalLoss();
@@ -99,7 +101,7 @@ export async function withPermit<T>(
   policy: string,
   key: Key,
   work: (permit: Permit) => T | Promise<T>,
-  { onOutage, signal, waitMs = 0, ttlMs = DEFAULT_TTL_MS, ...rest }: PermitOptions,
+  { onOutage, signal, waitMs = 0, ...rest }: PermitOptions,
 ): Promise<T> {
   const idempotencyKey = randomUUID();
   const allows = allowsOutage(onOutage);
@@ -109,7 +111,7 @@ export async function withPermit<T>(
   try {
     grant = await call<api.Permit>(settings, {
       path: "/v1/permits/acquire",
-      fields: { ...rest, policy, key, ttlMs },
+      fields: { ...rest, policy, key },
       idempotencyKey,
       waitUntil: now() + waitMs,
       isAdmission: true,
@@ -139,18 +141,22 @@ export async function withPermit<T>(
   } finally {
     permit.end();
     if (mayHaveTicket) {
-      const withdrawal = withdraw(settings, { policy, idempotencyKey }, ttlMs);
+      const withdrawal = withdraw(settings, { policy, idempotencyKey });
       if (grant) await waitFor(withdrawal, settings.timeoutMs);
     }
   }
 }
 
 /** Releases a permit or leaves the queue, even if the acquisition got no response. */
-async function withdraw(settings: Settings, fields: api.WithdrawRequest, timeoutMs: number) {
-  try {
-    await call(settings, { path: "/v1/permits/withdraw", fields, timeoutMs });
-  } catch (error) {
-    // In an outage, the permit expires.
-    if (error instanceof APIError) warn(`cannot release a permit: ${error.message}`);
+async function withdraw(settings: Settings, fields: api.WithdrawRequest): Promise<void> {
+  const deadline = now() + WITHDRAWAL_TIMEOUT_MS;
+  while (now() < deadline) {
+    try {
+      await call(settings, { path: "/v1/permits/withdraw", fields });
+      return;
+    } catch (error) {
+      if (!(error instanceof UnavailableError)) return warn(`cannot release a permit: ${error}`);
+      await setTimeout(RETRY_PAUSE_MS, undefined, { ref: false }); // The process may exit here.
+    }
   }
 }

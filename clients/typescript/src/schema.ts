@@ -322,7 +322,7 @@ export interface components {
              * @description The key, such as a customer's ID.
              * @example ann
              */
-            key: string;
+            key: string | number;
             /**
              * Format: int64
              * @description Overrides the plan's limit.
@@ -691,7 +691,7 @@ export interface components {
              * @description Whose usage is counted, such as a customer's ID. It may be any string.
              * @example ann
              */
-            key: string;
+            key: string | number;
             /** @description One of the policy's plans. It sets the key's limit, unless the key's record does. */
             plan?: string;
             /**
@@ -918,7 +918,7 @@ export interface components {
              * @description Whose usage is counted, such as a customer's ID. It may be any string.
              * @example ann
              */
-            key: string;
+            key: string | number;
             /** @description One of the policy's plans. It sets the key's limit, unless the key's record does. */
             plan?: string;
             /**

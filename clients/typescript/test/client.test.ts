@@ -9,7 +9,7 @@ const oneRequest = { also: [{ policy: "api", key: "ann", final: true }] };
 
 test("checks and stacks", async () => {
   assert.equal((await client.check("api", 7, { cost: 2 })).headers["RateLimit-Remaining"], "1");
-  const denial = await client.check("tokens", 7, { also: [{ policy: "api", key: "7", cost: 2 }] });
+  const denial = await client.check("tokens", 7, { also: [{ policy: "api", key: 7, cost: 2 }] });
   assert.throws(() => throwIfDenied(denial), { reason: "LIMIT", policy: "api", statusCode: 429 });
   assert(denial.parts?.[1]?.retryAfterMs);
   assert.equal((await client.peek("tokens", 7)).remaining, 1000);

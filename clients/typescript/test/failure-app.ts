@@ -28,7 +28,8 @@ express()
   .get("/check", rateLimit("units", { key }))
   .get("/exact", rateLimit("units", { key, idempotencyKey: true }))
   .get("/lenient", rateLimit("units", { key, onOutage: "allow" }))
-  .get("/:operation", async (req, res) => {
+  // This route compiles only if middleware leaves the type of its parameter alone.
+  .get("/:operation", rateLimit("units", { skip: true }), async (req, res) => {
     await operations[req.params.operation]?.(req);
     res.end();
   })

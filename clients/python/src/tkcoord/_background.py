@@ -129,6 +129,19 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
         future.cancel()
 
 
+def finish_blocking(work: Coroutine[Any, Any, object]) -> None:
+    """Like run_blocking, for code that the finalizer of an abandoned generator may run.
+
+    The garbage collector may call that on the background thread, or after that thread has ended.
+    """
+    if sys.is_finalizing():
+        work.close()
+    elif asyncio._get_running_loop() is current().loop:
+        submit(work)
+    else:
+        run_blocking(work)
+
+
 def start_cleanup(
     action: str, work: Coroutine[Any, Any, object]
 ) -> concurrent.futures.Future[None]:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
-from tkcoord._background import run_blocking
+from tkcoord._background import finish_blocking, run_blocking
 from tkcoord._client import AsyncClient
 from tkcoord._errors import PermitLostError
 from tkcoord._keys import AsyncKeys
@@ -38,7 +38,7 @@ def _blocking_scope(
         except BaseException:
             # The exception is not passed on, because KeyboardInterrupt would stop the event loop.
             with contextlib.suppress(PermitLostError):
-                run_blocking(manager.__aexit__(None, None, None))
+                finish_blocking(manager.__aexit__(None, None, None))
             raise
         run_blocking(manager.__aexit__(None, None, None))
 

@@ -20,7 +20,7 @@ import aiohttp
 
 from tkcoord import _background
 from tkcoord._encoding import decode, encode, to_ms
-from tkcoord._errors import APIError, UnavailableError
+from tkcoord._errors import APIError, RefusalError, UnavailableError
 from tkcoord._settings import Credentials, Settings
 from tkcoord.models import Problem
 
@@ -132,6 +132,8 @@ class _Retries:
             return 0
         if status == 200 and reason:
             raise UnavailableError(message)
+        if status == 429:  # A user can cause this, so on_outage must not admit the request.
+            raise RefusalError(message, str(reason))
         if reason and "detail" in response.body:
             raise APIError(decode(Problem, response.body))
         raise _own_error(status, "INVALID", f"{message}, but no response of tkcoord's HTTP API")
@@ -172,7 +174,7 @@ class Cluster:
         self._fail_fast_at: float | None = None
 
     async def call(self, request: Request) -> Response:
-        """Sends a request until a node decides it. It raises UnavailableError or APIError."""
+        """Sends a request until a node decides it. It raises RefusalError or APIError."""
         try:
             return await self._retry(request)
         except UnavailableError as error:

@@ -11,11 +11,13 @@ from typing import Any
 from tkcoord import _background, models
 from tkcoord._cluster import Request, Response, call
 from tkcoord._encoding import decode
-from tkcoord._errors import APIError, DeniedError, PermitLostError, UnavailableError
+from tkcoord._errors import APIError, DeniedError, Error, PermitLostError, UnavailableError
 from tkcoord._settings import Settings
 
 # The seconds before a renewal that has failed is tried again.
 _RENEWAL_PAUSE = 0.25
+# How many seconds a release is retried. A permit does not expire while there is no leader.
+_WITHDRAWAL_TIMEOUT = 300.0
 
 
 class Permit:
@@ -71,7 +73,7 @@ class Permit:
                     request = Request("/v1/permits/renew", {"id": grant.id}, timeout=remaining)
                     try:
                         self._update(await call(settings, request))
-                    except (UnavailableError, APIError):
+                    except Error:
                         await asyncio.sleep(_RENEWAL_PAUSE)
         self._expires_at = -math.inf
         if self._must_stop():
@@ -123,14 +125,14 @@ async def hold_permit(
             renewal.cancel()
         permit._has_ended = True
         if may_have_ticket:
-            withdrawal = _withdraw(settings, policy, idempotency_key, fields["ttl_ms"] / 1000)
+            withdrawal = _withdraw(settings, policy, idempotency_key)
             cleanup = _background.start_cleanup("release a permit", withdrawal)
             if grant:
                 await _background.await_cleanup(cleanup, settings.timeout)
 
 
-async def _withdraw(settings: Settings, policy: str, idempotency_key: str, ttl: float) -> None:
+async def _withdraw(settings: Settings, policy: str, idempotency_key: str) -> None:
     """Releases a permit or leaves the queue, even if the acquisition got no response."""
     fields = {"policy": policy, "idempotency_key": idempotency_key}
     with contextlib.suppress(UnavailableError):  # The permit expires.
-        await call(settings, Request("/v1/permits/withdraw", fields, timeout=ttl))
+        await call(settings, Request("/v1/permits/withdraw", fields, timeout=_WITHDRAWAL_TIMEOUT))

@@ -1,7 +1,8 @@
 """Rate limits for Django, with blocking and asynchronous views."""
 
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, TypeVar, Unpack, cast
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
@@ -11,10 +12,12 @@ from django.utils.deprecation import MiddlewareMixin
 
 from tkcoord._background import run_blocking
 from tkcoord._errors import RefusalError
+from tkcoord._permit import Permit
 from tkcoord._rule import Rule, RuleOptions, address_key, describes_limit
 
-__all__ = ["RefusalMiddleware", "rate_limit"]
+__all__ = ["RefusalMiddleware", "rate_limit", "stream_with"]
 
+T = TypeVar("T")
 View = TypeVar("View", bound=Callable[..., Any])
 
 
@@ -47,10 +50,36 @@ def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> Callable[[View], 
                 return _refuse(refusal)
             return _add_headers(await view(request, *args, **kwargs), headers)
 
-        wrapper = limited_async if iscoroutinefunction(view) else limited
+        wrapper = limited_async if _is_async(view) else limited
         return cast(View, functools.wraps(view)(wrapper))
 
     return sync_and_async_middleware(decorate)
+
+
+def _is_async(view: Callable[..., Any]) -> bool:
+    """Also recognizes the method dispatch of an asynchronous class, as method_decorator passes it."""
+    instance = getattr(getattr(view, "func", None), "__self__", None)
+    return iscoroutinefunction(view) or getattr(instance, "view_is_async", False)
+
+
+def stream_with(permit: AbstractContextManager[Permit], chunks: Iterable[T]) -> Iterator[T]:
+    """Takes a permit now, and holds it until a streamed response ends or its user disconnects.
+
+    The stream breaks off if the permit is lost.
+
+        return StreamingHttpResponse(stream_with(client.permit("exports", key), rows()))
+    """
+
+    def stream() -> Iterator[Any]:
+        with permit as held:
+            yield
+            for chunk in chunks:
+                held.raise_if_lost()
+                yield chunk
+
+    started = stream()
+    next(started)  # A refusal is raised in the view, where it can still set the status.
+    return started
 
 
 class RefusalMiddleware(MiddlewareMixin):

@@ -8,7 +8,7 @@ from typing import Literal, NotRequired, TypedDict
 class Part(TypedDict):
     cost: NotRequired[int]
     """The units to charge. The default is 1."""
-    key: str
+    key: str | int
     """Whose usage is counted, such as a customer's ID. It may be any string."""
     plan: NotRequired[str]
     """One of the policy's plans. It sets the key's limit, unless the key's record does."""
@@ -21,7 +21,7 @@ class ReservedPart(TypedDict):
     """The units to charge. The default is 1."""
     final: NotRequired[bool]
     """True if cost is the real cost, such as 1 under a limit on requests. It is charged at once."""
-    key: str
+    key: str | int
     """Whose usage is counted, such as a customer's ID. It may be any string."""
     plan: NotRequired[str]
     """One of the policy's plans. It sets the key's limit, unless the key's record does."""
@@ -223,7 +223,7 @@ class KeyChange(TypedDict):
     """When the exception ends."""
     expires_in_ms: NotRequired[int]
     """Lifetime of the exception or the plan."""
-    key: str
+    key: str | int
     """The key, such as a customer's ID."""
     limit: NotRequired[int]
     """Overrides the plan's limit."""
