@@ -2,9 +2,10 @@ package httpapi
 
 import (
 	"context"
-	"fmt"
+	"maps"
 	"net/http"
 	"net/url"
+	"slices"
 	"strconv"
 	"strings"
 	"unicode/utf8"
@@ -22,7 +23,11 @@ import (
 
 // In forward authentication, a proxy asks whether to pass on a request. The proxy's configuration
 // provides the path. The query and all headers may come from the end user, except the last entry of
-// X-Forwarded-For. So only the path says what is charged.
+// X-Forwarded-For and, under a rule for preflights, X-Forwarded-Method. So only the path says what
+// is charged.
+
+// authPath is the route of forward authentication.
+const authPath = "/v1/auth/{policy}/{rule}"
 
 // reasonHeader carries the reason of a denial. It lets nginx tell a denial from another response with 403.
 const reasonHeader = "RateLimit-Reason"
@@ -35,17 +40,22 @@ type authRule struct {
 	// The key is the value of header if that is set, or else key if that is set, or else the
 	// client's address.
 	header, key string
+	// preflight is the policy that limits CORS preflights by address. If it is empty, they are
+	// refused like all requests that lack the header.
+	preflight string
 	// hops is the number of proxies that append to X-Forwarded-For, including the one that asks.
 	hops int64
-	cost int64
-	plan string
+	// ipv6Prefix is the number of leading bits of an IPv6 address that form its key.
+	ipv6Prefix int64
+	cost       int64
+	plan       string
 	// deny is the status of a denial.
 	deny int64
 }
 
 // parseAuthRule parses a rule such as "header=X-Api-Key,cost=5".
 func parseAuthRule(text string) (authRule, error) {
-	rule := authRule{hops: 1, cost: 1, deny: http.StatusTooManyRequests}
+	rule := authRule{hops: 1, ipv6Prefix: int64(clientip.Default().IPv6Prefix), cost: 1, deny: http.StatusTooManyRequests}
 	seen := make(map[string]bool, 4)
 	for i, field := range strings.Split(text, ",") {
 		name, value, _ := strings.Cut(field, "=")
@@ -54,7 +64,7 @@ func parseAuthRule(text string) (authRule, error) {
 			*to = n
 			return err == nil && least <= n && n <= most
 		}
-		valid := false
+		valid, usesAddress := false, seen["ip"] || seen["preflight"]
 		switch name {
 		case "ip":
 			valid = field == name
@@ -64,8 +74,14 @@ func parseAuthRule(text string) (authRule, error) {
 			valid = value != "" && rule.header != "Authorization" && rule.header != "X-Forwarded-For"
 		case "key":
 			rule.key, valid = value, value != ""
+		case "preflight":
+			// The other sources give a preflight a key. A second limit for the same request would
+			// let a client exceed the first one, if the application ignores the method.
+			rule.preflight, valid = value, value != "" && seen["header"]
 		case "hops":
-			valid = seen["ip"] && number(&rule.hops, 1, 16)
+			valid = usesAddress && number(&rule.hops, 1, 16)
+		case "ipv6":
+			valid = usesAddress && number(&rule.ipv6Prefix, 1, 128)
 		case "cost":
 			valid = number(&rule.cost, 1, strategy.MaxCost)
 		case "deny":
@@ -74,36 +90,41 @@ func parseAuthRule(text string) (authRule, error) {
 			rule.plan, valid = value, value != ""
 		}
 		if isSource := name == "ip" || name == "header" || name == "key"; !valid || seen[name] || isSource != (i == 0) {
-			return rule, invalidf("rule: got %.64q, want ip, header=NAME or key=KEY, followed by any of cost=N, deny=STATUS, plan=NAME "+
-				"and, after ip, hops=N. The header must not be Authorization or X-Forwarded-For", field)
+			return rule, invalidf("rule: got %.64q, want ip, header=NAME or key=KEY, then any of cost=N, deny=STATUS and plan=NAME. "+
+				"preflight=POLICY may follow header, and hops=N and ipv6=BITS may follow ip or preflight. "+
+				"The header must not be Authorization or X-Forwarded-For", field)
 		}
 		seen[name] = true
 	}
 	return rule, nil
 }
 
-// keyOf returns the key of a request. A request without its header is refused. Charging the
-// client's address instead would let a client use up the limit of another address, by sending that
-// address in the header.
-func (rule *authRule) keyOf(r *http.Request) (string, error) {
-	if rule.key != "" {
-		return strings.Clone(rule.key), nil // The node's statistics keep the key, and must not keep the whole URL.
+// partOf returns the charge for a request under the named policy. ok is false if the request lacks
+// the header with its key. Charging the client's address to the same policy instead would let a
+// client use up the limit of another address, by sending that address in the header.
+func (rule *authRule) partOf(r *http.Request, policyName string) (part fsm.Part, ok bool) {
+	part = fsm.Part{Policy: policyName, Cost: rule.cost, Requested: policy.Requested{Plan: rule.plan}}
+	switch values := r.Header.Values(rule.header); {
+	case rule.key != "":
+		part.Key = strings.Clone(rule.key) // The node's statistics keep the key, and must not keep the whole URL.
+	case rule.header == "":
+		part.Key = rule.addressOf(r)
+	case len(values) == 0 && rule.preflight != "" && slices.Equal(r.Header.Values("X-Forwarded-Method"), []string{http.MethodOptions}):
+		// Any client can send the other headers of a preflight, so they would prove nothing.
+		part = fsm.Part{Policy: rule.preflight, Key: rule.addressOf(r), Cost: 1}
+	case len(values) == 1 && utf8.ValidString(values[0]):
+		// With two values, the application might serve one customer while another one is charged.
+		part.Key = values[0]
 	}
-	if rule.header == "" {
-		trust, err := clientip.Hops(int(rule.hops))
-		addresses := clientip.Default()
-		addresses.Trust = trust
-		return addresses.Key(r.RemoteAddr, r.Header.Values("X-Forwarded-For")), err
-	}
-	// With two values, the application might serve one customer while another one is charged.
-	values := r.Header.Values(rule.header)
-	if len(values) == 1 && values[0] != "" && utf8.ValidString(values[0]) {
-		return values[0], nil
-	}
-	p := newProblem(http.StatusUnauthorized, fmt.Sprintf("the request needs exactly one header %s", rule.header))
-	p.headers.Set("WWW-Authenticate", "ApiKey header="+strconv.Quote(url.PathEscape(rule.header)))
-	p.Reason = missingKey
-	return "", p
+	return part, part.Key != ""
+}
+
+// addressOf returns the key of the client's address.
+func (rule *authRule) addressOf(r *http.Request) string {
+	addresses := clientip.Default()
+	addresses.Trust, _ = clientip.Hops(int(rule.hops)) // Only a negative number is an error.
+	addresses.IPv6Prefix = int(rule.ipv6Prefix)
+	return addresses.Key(r.RemoteAddr, r.Header.Values("X-Forwarded-For"))
 }
 
 // missingKey is the reason for refusing an end user's request that lacks the header with its key.
@@ -128,7 +149,7 @@ func screenForwardAuth(r *http.Request) (rpc.HTTPHeaders, *Problem) {
 
 type authInput struct {
 	Policy string `path:"policy" minLength:"1" example:"api" doc:"The name of the policy."`
-	Rule   string `path:"rule" example:"ip,cost=2" doc:"ip, header=NAME or key=KEY, then any of cost=N, deny=STATUS, plan=NAME and hops=N."`
+	Rule   string `path:"rule" example:"ip,cost=2" doc:"ip, header=NAME or key=KEY, then any of cost, deny, plan, preflight, hops, ipv6."`
 	// ForwardedFor only documents the header, which may have several lines.
 	ForwardedFor string `header:"X-Forwarded-For" required:"true" minLength:"1" example:"192.0.2.1" doc:"Ends with the client's address."`
 
@@ -142,14 +163,27 @@ func (in *authInput) Resolve(ctx huma.Context) []error {
 }
 
 func (s *Server) addForwardAuth(api huma.API) {
-	const path = "/v1/auth/{policy}/{rule}"
 	register(api, operation{
-		method: http.MethodGet, path: path, id: "forward-auth", tag: "Proxies", rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
-		forwardAuth: true, summary: "Charge a request on behalf of nginx, Caddy or Traefik",
-		description: "An allowed request gets 200 and a denied one 429, both with RateLimit headers. If the cluster cannot decide " +
-			"the request, and the node does not fail open, the status is 503. The query is ignored.",
+		method: http.MethodGet, path: authPath, id: "forward-auth", tag: "Proxies", rpc: throttlekitv1.RateLimiter_Check_FullMethodName,
+		forwardAuth: true, summary: "Charge a request on behalf of nginx, Caddy, Traefik or Envoy",
+		description: "An allowed request gets 200 and a denied one 429, both with RateLimit headers and without a body. If the " +
+			"cluster cannot decide the request, and the node does not fail open, the status is 503. All methods have the same effect, " +
+			"and the query is ignored.",
 	}, s.forwardAuth)
-	api.OpenAPI().Paths[path].Get.Responses["200"].Description = "The request is allowed. The response has no body."
+	responses := api.OpenAPI().Paths[authPath].Get.Responses
+	responses["200"].Description = "The request is allowed. The response has no body."
+	responses["401"] = &huma.Response{Description: "The request lacks its key, and RateLimit-Reason is set, or the proxy lacks a token."}
+	responses["429"] = &huma.Response{Description: "The request is denied, or the node has shed it. Only a denial has RateLimit-Reason."}
+}
+
+// addForwardAuthMethods routes all other methods to the operation for GET, because Envoy asks with
+// the method of the end user's request.
+func addForwardAuthMethods(mux *http.ServeMux) {
+	mux.HandleFunc(authPath, func(w http.ResponseWriter, r *http.Request) {
+		get := *r
+		get.Method = http.MethodGet
+		mux.ServeHTTP(w, &get)
+	})
 }
 
 func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamResponse, error) {
@@ -157,26 +191,37 @@ func (s *Server) forwardAuth(ctx context.Context, in *authInput) (*huma.StreamRe
 	if err != nil {
 		return nil, err
 	}
-	key, err := rule.keyOf(in.request)
-	if err != nil {
-		return nil, err
+	if rule.preflight == in.Policy {
+		return nil, invalidf("rule: preflight must name another policy, or a client could send the address of another as its key")
 	}
-	v, err := check(ctx, Pacing{}, fsm.Part{Policy: in.Policy, Key: key, Cost: rule.cost, Requested: policy.Requested{Plan: rule.plan}})
+	part, ok := rule.partOf(in.request, in.Policy)
+	if !ok {
+		return authResponse(http.StatusUnauthorized, http.Header{
+			reasonHeader:       {missingKey},
+			"WWW-Authenticate": {"ApiKey header=" + strconv.Quote(url.PathEscape(rule.header))},
+		}), nil
+	}
+	v, err := check(ctx, Pacing{}, part)
 	if err != nil {
 		return nil, err
 	}
 	d := jsonv1.DecisionOf(v.Decision(), int64(s.cfg.Clock()))
-	s.setLimitHeaders(ctx, in.Policy, v.Decision())
+	s.setLimitHeaders(ctx, part.Policy, v.Decision())
+	switch {
+	case !d.Allowed:
+		return authResponse(int(rule.deny), http.Header{reasonHeader: {d.Reason}}), nil
+	case d.Shadow:
+		return authResponse(http.StatusOK, http.Header{shadowHeader: {d.Reason}}), nil
+	}
+	return authResponse(http.StatusOK, nil), nil
+}
+
+// authResponse returns a response without a body. nginx does not read a body, but closes the
+// connection, so that each denial would cost a TLS handshake.
+func authResponse(status int, header http.Header) *huma.StreamResponse {
 	return &huma.StreamResponse{Body: func(ctx huma.Context) {
 		_, w := humago.Unwrap(ctx)
-		if d.Shadow {
-			w.Header()[shadowHeader] = []string{d.Reason}
-		}
-		if !d.Allowed {
-			w.Header()[reasonHeader] = []string{d.Reason}
-			p := newProblem(int(rule.deny), "the rate limit does not allow this request")
-			p.Reason = d.Reason
-			p.write(w)
-		}
-	}}, nil
+		maps.Copy(w.Header(), header) // Set would change the customary capitalization.
+		w.WriteHeader(status)
+	}}
 }

@@ -5,6 +5,15 @@ import (
 	"testing"
 )
 
+// wantRefusal checks that forward authentication has refused an end user's request, without a body.
+func (r reply) wantRefusal(status int, reason string) reply {
+	r.t.Helper()
+	if r.status != status || r.text != "" {
+		r.t.Errorf("%s: got the status %d and the body %q, want %d and no body", r.request, r.status, r.text, status)
+	}
+	return r.wantHeader("RateLimit-Reason", reason)
+}
+
 func TestForwardAuth(t *testing.T) {
 	run(t, func(c client) {
 		// The end user controls the query, and all headers but the last address.
@@ -14,33 +23,67 @@ func TestForwardAuth(t *testing.T) {
 		const path = "/v1/auth/api/ip,cost=5?cost=0&policy=smooth&rule=key=x&%zz"
 		proxy.get(path).want(200).wantHeader("RateLimit-Remaining", "5").wantHeader("RateLimit-Policy", `"api";q=10;w=3600`)
 		proxy.get(path).want(200).wantHeader("RateLimit-Remaining", "0").wantHeader("Retry-After", "")
-		denied := proxy.get(path).want(429, `reason="LIMIT"`).wantHeader("RateLimit-Reason", "LIMIT")
+		denied := proxy.get(path).wantRefusal(429, "LIMIT")
 		if !strings.HasPrefix(denied.header.Get("Retry-After"), "3") {
 			t.Errorf("Retry-After is %q, want the rest of the hour", denied.header.Get("Retry-After"))
 		}
-		proxy.get("/v1/auth/api/ip,deny=403").want(403, `reason="LIMIT"`)
+		proxy.get("/v1/auth/api/ip,deny=403").wantRefusal(403, "LIMIT")
 		c.wantRemaining("192.0.2.1", 0)
 		proxy.get("/v1/auth/api/ip,hops=2").want(200)
 		c.wantRemaining("203.0.113.8", 9)
 		c.with("X-Forwarded-For: 2001:db8::1").get("/v1/auth/api/ip").want(200)
 		c.wantRemaining("2001:db8::", 9)
+		for _, address := range []string{"2001:db8:0:100::1", "2001:db8:0:1ff::2", "2001:db8:0:200::1", "::ffff:192.0.2.7"} {
+			c.with("X-Forwarded-For: " + address).get("/v1/auth/api/ip,ipv6=56").want(200)
+		}
+		c.wantRemaining("2001:db8:0:100::", 8)
+		c.wantRemaining("192.0.2.7", 9)
 
 		const byHeader = "/v1/auth/api/header=x-api-key"
 		proxy.with("X-Api-Key: ann").get(byHeader+",plan=pro").want(200).wantHeader("RateLimit-Limit", "20")
 		for _, headers := range [][]string{{}, {"X-Api-Key: "}, {"X-Api-Key: ann", "X-Api-Key: bob"}, {"X-Api-Key: \xff"}} {
-			proxy.with(headers...).get(byHeader).want(401, `reason="MISSING_KEY"`)
+			proxy.with(headers...).get(byHeader).wantRefusal(401, "MISSING_KEY")
 		}
 		c.wantRemaining("ann", 9)
 		proxy.get("/v1/auth/a%2Fb%25%20.c/key=all").want(200).wantHeader("RateLimit-Remaining", "1")
 
 		for _, rule := range []string{
 			"cost=1", "ip,cost=0", "ip,cost=-1", "ip,cost=1,cost=2", "ip,deny=200", "ip,hops=0", "ip,key=a", "ip,", "ip=1", "header=",
-			"header=authorization", "key=a,hops=2", "IP",
+			"header=authorization", "key=a,hops=2", "IP", "ip,ipv6=0", "ip,ipv6=129", "header=a,ipv6=56", "ip,preflight=smooth",
+			"key=a,preflight=smooth", "header=a,preflight=", "header=a,preflight=api",
 		} {
 			proxy.get("/v1/auth/api/" + rule).want(422)
 		}
 		if r := proxy.get("/v1/auth/none/ip").want(404); strings.Contains(r.text, "smooth") {
 			t.Errorf("an end user is told the names of policies: %s", r.text)
 		}
+	})
+}
+
+func TestForwardAuthChargesEveryMethod(t *testing.T) {
+	run(t, func(c client) {
+		for i, method := range []string{"HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PROPFIND"} {
+			c.with("X-Forwarded-For: 192.0.2.1").do(method, "/v1/auth/api/ip?/../../check", checkAnn).want(200)
+			c.wantRemaining("192.0.2.1", 9-i)
+		}
+	})
+}
+
+func TestForwardAuthLimitsPreflightsByAddress(t *testing.T) {
+	run(t, func(c client) {
+		const path = "/v1/auth/api/header=X-Api-Key,cost=3,plan=pro,preflight=smooth,ipv6=48"
+		from := func(address string) client { return c.with("X-Forwarded-For: "+address, "X-Forwarded-Method: OPTIONS") }
+		from("2001:db8:0:1::").get(path).want(200).wantHeader("RateLimit-Limit", "2")
+		from("2001:db8:0:2::").get(path).want(200)
+		from("2001:db8:0:3::").get(path).wantRefusal(429, "LIMIT")
+
+		proxy := from("192.0.2.1")
+		proxy.with("X-Api-Key: ann").get(path).want(200)
+		c.wantRemaining("ann", 7)
+		for _, headers := range [][]string{{"X-Api-Key: "}, {"X-Api-Key: ", "X-Api-Key: ann"}, {"X-Forwarded-Method: GET"}} {
+			proxy.with(headers...).get(path).wantRefusal(401, "MISSING_KEY")
+		}
+		proxy.get("/v1/auth/api/header=X-Api-Key").wantRefusal(401, "MISSING_KEY")
+		proxy.get(path).want(200).wantHeader("RateLimit-Remaining", "1")
 	})
 }

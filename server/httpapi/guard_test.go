@@ -42,8 +42,8 @@ func TestWebPagesChangeNothing(t *testing.T) {
 		c.with("Host: evil.example").get("/v1/policies").want(403)
 		c.with("Host: evil.example", "X-Forwarded-For: 192.0.2.1").get("/v1/auth/api/key=ann").want(403)
 		c.get("/v1/auth/api/key=ann").want(400)
-		for _, path := range []string{"/v1/check", "/v1/auth/api/key=ann"} {
-			c.with("Origin: https://evil.example", "Access-Control-Request-Method: GET").do("OPTIONS", path, "").want(405).
+		for path, status := range map[string]int{"/v1/check": 405, "/v1/auth/api/key=ann": 400} {
+			c.with("Origin: https://evil.example", "Access-Control-Request-Method: GET").do("OPTIONS", path, "").want(status).
 				wantHeader("Access-Control-Allow-Origin", "")
 		}
 		for _, host := range []string{"localhost:7705", "[::1]:7705", "tkcoord", "tkcoord.limits.svc.cluster.local.", "API.example:80"} {

@@ -169,6 +169,7 @@ func (s *Server) addOperations(mux *http.ServeMux) huma.API {
 func (s *Server) newRouter() *http.ServeMux {
 	mux := http.NewServeMux()
 	api := s.addOperations(mux)
+	addForwardAuthMethods(mux)
 	s.addConsole(mux)
 
 	document := sync.OnceValues(func() ([]byte, error) { return json.Marshal(s.newDocument()) })
