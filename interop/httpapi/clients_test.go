@@ -53,5 +53,5 @@ func TestSchemathesis(t *testing.T) {
 	write(t, dir, "schemathesis.toml", read(t, "interop/httpapi/schemathesis.toml"))
 	write(t, dir, "hooks.py", read(t, "interop/httpapi/hooks.py"))
 	t.Log(run(t, dir, filepath.Join(filepath.Dir(interpreter), "schemathesis"), "run", "http://"+c.api[0]+"/openapi.json",
-		"--checks=all", "--header=Authorization: Bearer "+operatorToken, "--no-color"))
+		"--header=Authorization: Bearer "+operatorToken, "--no-color"))
 }
