@@ -37,6 +37,10 @@ jobs:
           persist-credentials: false
       # A release is built without restored caches.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # Debian's Node.js is too old for the TypeScript package. The step release installs Python.
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 20
       - run: .ci/nightly portability release chart
       - run: go run ./deploy/release
       - uses: actions/upload-artifact@v4

@@ -123,7 +123,7 @@ func unpackRelease(t *testing.T, files, bin string) {
 		clone := t.TempDir()
 		dist = filepath.Join(clone, "dist")
 		run(t, "git", "clone", "--quiet", "../..", clone)
-		run(t, "go", "run", "-C", clone, "./deploy/release", "-platforms=linux/"+runtime.GOARCH)
+		run(t, "go", "run", "-C", clone, "./deploy/release", "-clients=false", "-platforms=linux/"+runtime.GOARCH)
 	}
 	find := func(pattern string) string {
 		paths, err := filepath.Glob(filepath.Join(dist, pattern))

@@ -4,6 +4,7 @@
 //	go run ./deploy/release
 //
 // The output is reproducible: the same commit and Go version produce the same bytes on any machine.
+// The client packages also need the same versions of Python, Node.js and npm, and the same umask.
 package main
 
 import (
@@ -13,6 +14,7 @@ import (
 	"io/fs"
 	"os"
 	"runtime"
+	"slices"
 	"strings"
 )
 
@@ -21,8 +23,9 @@ const platforms = "linux/amd64,linux/arm64,darwin/amd64,darwin/arm64,windows/amd
 func main() {
 	out := flag.String("out", "dist", "`directory` for the release files; its contents are replaced")
 	on := flag.String("platforms", platforms, "platforms to build for, as `OS/ARCH,...`")
+	withClients := flag.Bool("clients", true, "also build the packages for Python and TypeScript, which needs python3 and npm")
 	flag.Parse()
-	if err := release(".", *out, strings.Split(*on, ",")); err != nil {
+	if err := release(".", *out, strings.Split(*on, ","), *withClients); err != nil {
 		fmt.Fprintln(os.Stderr, "release:", err)
 		os.Exit(1)
 	}
@@ -30,7 +33,7 @@ func main() {
 
 // release builds the repository at root for each platform, and replaces the directory out with the
 // results.
-func release(root, out string, platforms []string) error {
+func release(root, out string, platforms []string, withClients bool) error {
 	if err := checkReplaceable(out); err != nil {
 		return err
 	}
@@ -46,6 +49,13 @@ func release(root, out string, platforms []string) error {
 	if err != nil {
 		return err
 	}
+	var clients []file
+	if withClients {
+		clients, err = buildClients(root, native)
+		if err != nil {
+			return err
+		}
+	}
 	var targets []target
 	for _, platform := range platforms {
 		t, err := buildTarget(root, platform, native)
@@ -54,7 +64,7 @@ func release(root, out string, platforms []string) error {
 		}
 		targets = append(targets, t)
 	}
-	files, err := pack(targets, extras, nfpm)
+	files, err := pack(targets, extras, clients, nfpm)
 	if err != nil {
 		return err
 	}
@@ -80,10 +90,10 @@ func checkReplaceable(out string) error {
 }
 
 // pack returns the release files: an archive for each target, an SBOM for each program, deb and rpm
-// packages for each Linux target, one container image for all Linux targets, and a SHA256SUMS file
-// that covers all of them.
-func pack(targets []target, extras []file, nfpm string) ([]file, error) {
-	var all []file
+// packages for each Linux target, one container image for all Linux targets, the client packages, and
+// a SHA256SUMS file that covers all of them.
+func pack(targets []target, extras, clients []file, nfpm string) ([]file, error) {
+	all := slices.Clone(clients)
 	var linux []*binary
 	for _, t := range targets {
 		files, err := t.archiveAndSBOMs(extras)

@@ -31,7 +31,7 @@ func sampleRelease(t *testing.T, version string) string {
 			b.version, b.data = version, []byte(b.name+" "+version+" "+b.arch)
 		}
 	}
-	files, err := pack(targets, extras, nfpm)
+	files, err := pack(targets, extras, nil, nfpm)
 	if err != nil {
 		t.Fatal(err)
 	}

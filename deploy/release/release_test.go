@@ -21,7 +21,7 @@ var long = flag.Bool("long", false, "also make a release for this machine, and c
 // Two clones of the last commit, in different directories and with different user settings, produce
 // identical releases, a node runs in the image, and the fault suite runs from the archive.
 func TestRelease(t *testing.T) {
-	requireLong(t)
+	requireLong(t, "python3", "npm")
 	platform := []string{"linux/" + runtime.GOARCH}
 	sums, out := "", ""
 	for _, zone := range []string{"UTC", "Asia/Tokyo"} {
@@ -32,7 +32,7 @@ func TestRelease(t *testing.T) {
 			t.Fatalf("git clone: %v\n%s", err, text)
 		}
 		out = dir + "/dist"
-		if err := release(dir, out, platform); err != nil {
+		if err := release(dir, out, platform, true); err != nil {
 			t.Fatal(err)
 		}
 		text, err := os.ReadFile(out + "/SHA256SUMS")
@@ -49,6 +49,8 @@ func TestRelease(t *testing.T) {
 	if text, err := check.CombinedOutput(); err != nil {
 		t.Errorf("sha256sum: %v\n%s", err, text)
 	}
+	onlyFile(t, out+"/*.whl")
+	onlyFile(t, out+"/*.tgz")
 	t.Run("image", func(t *testing.T) { serveIn(t, []byte(readText(t, onlyFile(t, out+"/*.image.tar")))) })
 	t.Run("packages", func(t *testing.T) { runInstalled(t, out) })
 	t.Run("tutorial", func(t *testing.T) { followTutorial(t, onlyFile(t, out+"/*.tar.gz")) })
