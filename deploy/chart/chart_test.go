@@ -98,7 +98,7 @@ func testOptions(t *testing.T) {
 		"kubernetes.io/os: linux": pods, "key: example.com/dedicated": pods, "key: example.com/disk": pods,
 		`image: "registry.example.com/tkcoord:1.0"`: pods + 1, "example.com/pod: job": pods - 1, "example.com/note: job": pods - 1,
 		"example.com/pod: node": 1, "example.com/note: node": 1, "example.com/rack": 1, "podAntiAffinity": 1, "GOMEMLIMIT": 1,
-		"--log-format=json": 1, "TKCOORD_FAIL": 1, "mountPath: /callers": 1, "secretName: callers": 1, "--max-lease-ttl=2m": 1,
+		"--log-format=json": 1, "TKCOORD_FAIL": 1, "mountPath: /extra": 1, "secretName: extra": 1, "--max-lease-ttl=2m": 1,
 		"root.example.com:7700": 1, "/tls/parent-ca.pem": 1, "- eu.example.com": 5, "loadBalancerSourceRanges": 1,
 		`"--forget-usage=api"`: 1, `"--forget-usage=\"a,b\""`: 1, `"--prune"`: 1, `"--local"`: 1, "--file=": 2,
 		"port: 7704": 5, "port: 7705": 5, "team: shop": 1, "cidr: 198.51.100.0/24": 1, "team: monitoring": 1, "namespaceSelector: {}": 0,
@@ -109,7 +109,7 @@ func testOptions(t *testing.T) {
 			t.Errorf("with all options, the resources contain %q %d times, want %d", text, got, want)
 		}
 	}
-	if found := regexp.MustCompile(`kind: Job|NetworkPolicy|7704|7705|/operator`).FindString(plain); found != "" {
+	if found := regexp.MustCompile(`kind: Job|NetworkPolicy|7704|7705|/operator|callers`).FindString(plain); found != "" {
 		t.Errorf("without options, the resources contain %q", found)
 	}
 	if found := regexp.MustCompile(`--forget-usage|--prune`).FindString(render(t, typical)); found != "" {

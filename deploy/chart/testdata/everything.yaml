@@ -41,8 +41,8 @@ storage: {size: 20Gi, class: fast}
 settings: {TKCOORD_FAIL: open}
 extraArgs: [--log-format=json]
 extraEnv: [{name: GOMEMLIMIT, value: 400MiB}]
-extraVolumes: [{name: callers, secret: {secretName: callers}}]
-extraVolumeMounts: [{name: callers, mountPath: /callers}]
+extraVolumes: [{name: extra, secret: {secretName: extra}}]
+extraVolumeMounts: [{name: extra, mountPath: /extra}]
 podLabels: {example.com/pod: node}
 podAnnotations: {example.com/note: node}
 affinity:

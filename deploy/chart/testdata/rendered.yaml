@@ -402,6 +402,7 @@ spec:
             - {name: TKCOORD_ADDR, value: "tkcoord-0.tkcoord-nodes.default.svc,tkcoord-1.tkcoord-nodes.default.svc,tkcoord-2.tkcoord-nodes.default.svc"}
             - {name: TKCOORD_ADVERTISE, value: "$(TKCOORD_NODE_ID).tkcoord-nodes.default.svc"}
             - {name: TKCOORD_API, value: ":7705"}
+            - {name: TKCOORD_CALLERS, value: "/tls/callers.yaml"}
             - {name: TKCOORD_CLUSTER, value: "prod"}
             - {name: TKCOORD_ENVOY, value: ":7704"}
             - {name: TKCOORD_GOSSIP, value: "[$(POD_IP)]:7702"}
@@ -472,6 +473,7 @@ spec:
                   name: tkcoord-4-tls
                   optional: true
                   items: [{key: tls.crt, path: node-tkcoord-4.pem}, {key: tls.key, path: node-tkcoord-4-key.pem}]
+              - secret: {name: "tkcoord-callers", items: [{key: callers.yaml, path: callers.yaml}]}
         - name: operator
           projected:
             defaultMode: 0440

@@ -2,6 +2,7 @@
 image: {repository: registry.example.com/tkcoord}
 bootstrap: {until: 2020-01-01}
 tls: {certManager: {enabled: true, issuerRef: {name: tkcoord-ca}}}
+callersSecret: tkcoord-callers
 policies:
   files:
     limits.yaml: |

@@ -55,6 +55,10 @@ tls:
     # key and no pod can read another's.
     csiDriver: false
 
+# A secret whose key callers.yaml lists bearer tokens (--callers), which clients can then present
+# instead of certificates. "" accepts only certificates.
+callersSecret: ""
+
 # Whether the nodes serve the HTTP API and the console at the port 7705.
 api: true
 # Whether the nodes serve Envoy's rate limit services at the port 7704.
@@ -72,7 +76,7 @@ networkPolicy:
   # [{namespaceSelector: {matchLabels: {team: shop}}}, {ipBlock: {cidr: 192.0.2.0/24}}].
   # An empty list admits everybody.
   from:
-    # Clients and regions. These ports require a certificate.
+    # Clients and regions. These ports require a certificate or a token.
     grpc: []
     api: []
     envoy: []

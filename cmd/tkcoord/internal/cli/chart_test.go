@@ -25,6 +25,12 @@ import (
 	"go.yaml.in/yaml/v3"
 )
 
+// shopCallers is a callers file that lists shopToken.
+const (
+	shopToken   = "0123456789abcdef0123456789abcdef"
+	shopCallers = "- {name: shop, role: client, token: " + shopToken + "}\n"
+)
+
 // A resource has the fields that the test needs from any resource of the chart.
 type resource struct {
 	Kind     string
@@ -94,6 +100,7 @@ func readChart(t *testing.T) *renderedChart {
 	tkcoord(t, "cert", "ca", "--dir", c.dir).wants(t, exitDone, "")
 	writeGossipKey(t, c.dir)
 	c.files["tkcoord-tls"] = map[string]string{"gossip.key": c.read(filepath.Join(c.dir, "gossip.key"))}
+	c.files["tkcoord-callers"] = map[string]string{"callers.yaml": shopCallers}
 	for part := range strings.SplitSeq(c.read("../../../../deploy/chart/testdata/rendered.yaml"), "---\n") {
 		var r resource
 		c.must(yaml.Unmarshal([]byte(part), &r))
@@ -284,8 +291,8 @@ func (c *renderedChart) loseVolumes(nodes []*child, lost ...int) {
 	}
 }
 
-// The pods of the chart bootstrap a cluster, apply policies and save a backup. The runbooks recover
-// from the loss of two volumes and of all volumes, and the bootstrap job does not interfere.
+// The pods of the chart bootstrap a cluster, apply policies, accept a token and save a backup. The runbooks
+// recover from the loss of two volumes and of all volumes, and the bootstrap job does not interfere.
 func TestChart(t *testing.T) {
 	t.Parallel()
 	if runtime.GOOS != "linux" {
@@ -308,6 +315,8 @@ func TestChart(t *testing.T) {
 	c.runJob("policy apply", exitDone, "applied: ")
 	c.runJob("policy apply", exitDone, "nothing to change")
 	kubectlExec(exitDone, "", "check", "monthly", "ann", "--cost=3")
+	c.expect(exitNo, " limit ", []string{"check", "monthly", "ann", "--timeout=1m"},
+		[]string{"TKCOORD_ADDR=" + c.hosts[1], "TKCOORD_TLS_CA=" + filepath.Join(c.dir, "ca.pem"), "TKCOORD_TOKEN=" + shopToken})
 	c.runJob("snapshot save", exitDone, "saved ")
 
 	c.loseVolumes(nodes, 0, 1, 2)

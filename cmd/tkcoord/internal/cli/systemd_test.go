@@ -64,7 +64,7 @@ func TestSystemdUnit(t *testing.T) {
 }
 
 // A node starts with the settings of the environment file, once the certificates are at the
-// configured paths.
+// configured paths. With the line for tokens uncommented, it identifies a caller by its token.
 func TestSystemdEnvironment(t *testing.T) {
 	t.Parallel()
 	text, err := os.ReadFile("../../../../deploy/systemd/tkcoord.env")
@@ -72,12 +72,15 @@ func TestSystemdEnvironment(t *testing.T) {
 		t.Fatal(err)
 	}
 	dir := t.TempDir()
-	for _, args := range []string{"cert ca", "cert node a --cluster prod --host 192.0.2.1"} {
+	for _, args := range []string{"cert ca", "cert node a --cluster prod --host 127.0.0.1"} {
 		tkcoord(t, append(strings.Fields(args), "--dir", dir)...).wants(t, exitDone, "")
 	}
 	writeGossipKey(t, dir)
+	if err := os.WriteFile(dir+"/callers.yaml", []byte(shopCallers), 0o600); err != nil {
+		t.Fatal(err)
+	}
 	settings := strings.NewReplacer("/etc/tkcoord/node", dir+"/node-a", "/etc/tkcoord", dir, "/var/lib/tkcoord", dir+"/data",
-		"192.0.2.1", "127.0.0.1", "192.0.2.", "127.0.0.").Replace(string(text))
+		"192.0.2.1", "127.0.0.1", "192.0.2.", "127.0.0.", "#TKCOORD_", "TKCOORD_").Replace(string(text))
 	testenv.RequireLocal(t, "deploy/systemd/tkcoord.env", settings)
 	// The addresses are given as flags, since tests share this machine.
 	c := &child{t: t, name: "a", args: []string{"--api=127.0.0.1:0"}}
@@ -98,6 +101,9 @@ func TestSystemdEnvironment(t *testing.T) {
 	if _, err := os.Stat(dir + "/data"); err != nil {
 		t.Error("the data directory is another:", err)
 	}
+	// The node knows the caller's name, although the role may not read the status.
+	tkcoord(t, "status", "--addr", c.at["grpc"], "--tls-ca", dir+"/ca.pem", "--token-file", fileOf(t, "token", shopToken)).
+		wants(t, exitFailed, "(?s).*shop.*")
 }
 
 // notifications collects what a node sends to the socket of systemd.

@@ -75,6 +75,9 @@ CSI driver can give each pod nothing but its own key.
       {{- with .Values.parent.caSecret }}
       - secret: {name: {{ . }}, items: [{key: ca.crt, path: parent-ca.pem}]}
       {{- end }}
+      {{- with .Values.callersSecret }}
+      - secret: {name: {{ . | quote }}, items: [{key: callers.yaml, path: callers.yaml}]}
+      {{- end }}
 {{- if and $manager.enabled $manager.csiDriver }}
 {{- $names := list (printf "${POD_NAME}.%s.tkcoord" .Values.cluster) (printf "${POD_NAME}.%s" (include "tkcoord.domain" .)) }}
 - name: node-tls

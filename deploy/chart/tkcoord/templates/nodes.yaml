@@ -11,6 +11,9 @@ TKCOORD_{{ upper $name }}: ":{{ $port }}"
 {{- end }}
 TKCOORD_SHUTDOWN_DELAY: {{ int .Values.shutdownDelaySeconds }}s
 TKCOORD_GOSSIP_KEY_FILE: /tls/gossip.key
+{{- if .Values.callersSecret }}
+TKCOORD_CALLERS: /tls/callers.yaml
+{{- end }}
 {{- with .Values.parent.addresses }}
 TKCOORD_PARENT: {{ join "," . | quote }}
 {{- end }}
