@@ -75,6 +75,7 @@ func newReader(t *testing.T) *reader {
 	eval "setsid tkcoord $(cat served) >>log 2>&1 &" ;;
 "stop tkcoord") pid=$(cat pid); kill $pid
 	while grep -qs "^State:.[^Z]" /proc/$pid/status; do sleep 0.05; done ;;
+"restart tkcoord") systemctl stop tkcoord && systemctl start tkcoord ;;
 *) exit 1 ;;
 esac
 `,
@@ -174,7 +175,7 @@ func (r *reader) replacePorts() {
 		}
 	}
 	for port, offset := range offsets {
-		for _, context := range []string{"127.0.0.1:", "port_value: ", "--port ", "http.server ", "listen("} {
+		for _, context := range []string{"127.0.0.1:", "127.0.0.1, port_value: ", "--port ", "http.server ", "listen("} {
 			r.replace(fmt.Sprint(context, port), fmt.Sprint(context, r.base+offset))
 		}
 	}
