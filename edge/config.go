@@ -165,7 +165,7 @@ type Config struct {
 }
 
 // DefaultConfig returns a configuration with default values and a unique EdgeID. The caller must
-// set Addresses.
+// set Addresses, or use [ConfigFromEnv] instead.
 func DefaultConfig() Config {
 	base := time.Now()
 	return Config{

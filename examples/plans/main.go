@@ -10,7 +10,6 @@ import (
 	"net/http"
 	"os"
 	"os/signal"
-	"strings"
 	"syscall"
 
 	"github.com/tkcoord/tkcoord/edge"
@@ -20,10 +19,9 @@ import (
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	cfg := edge.DefaultConfig()
-	cfg.Addresses = strings.Split(cmp.Or(os.Getenv("TKCOORD_NODES"), "127.0.0.1:7700"), ",")
-	cfg.TLSFiles = edge.TLSFiles{
-		Cert: os.Getenv("TKCOORD_CERT"), Key: os.Getenv("TKCOORD_KEY"), CA: os.Getenv("TKCOORD_CA"),
+	cfg, err := edge.ConfigFromEnv() // the nodes in TKCOORD_ADDR, or else tkcoord dev
+	if err != nil {
+		log.Fatal(err)
 	}
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {

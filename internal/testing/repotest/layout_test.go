@@ -44,7 +44,7 @@ var mayImport = map[string]string{
 
 	// The SDK.
 	"edge": "clock escrow strategy forecast concurrency api/reason api/tkcoordv1 api/throttlekitv1 " +
-		"internal/deadline internal/edgehook internal/pki internal/secretfile",
+		"internal/deadline internal/edgehook internal/nodeaddr internal/pki internal/secretfile",
 	"edge/internal": "clock concurrency api/tkcoordv1 edge internal/private server server/servertest",
 
 	// The Raft node.
@@ -76,7 +76,8 @@ var mayImport = map[string]string{
 	"replay":            domain + " edge/clientip fsm server/envoy/descriptor",
 	"server/servertest": domain + " api edge fsm server transport internal/memnet",
 	"cmd": domain + " access api edge federation fsm replay server transport internal/ca internal/faulthook " +
-		"internal/health internal/pki internal/policytext internal/ports internal/secretfile internal/spelling internal/wan",
+		"internal/health internal/nodeaddr internal/pki internal/policytext internal/ports " +
+		"internal/secretfile internal/spelling internal/wan",
 
 	// Internal packages. Those that are not listed import nothing of the project.
 	"internal/capacity":                     "internal/loglimit",

@@ -41,10 +41,15 @@ func withCluster(t *testing.T, blocks []block) []block {
 	if i < 0 {
 		return blocks
 	}
-	setup := blocksOf(t, "docs/tutorials/production-cluster.md")
-	setup = setup[:1+slices.IndexFunc(setup, func(b block) bool { return b.completesCluster })]
+	setup := clusterBlocks(t)
 	setup[0].long = blocks[i].long
 	return slices.Insert(blocks, i, setup...)
+}
+
+// clusterBlocks returns the blocks of the production tutorial that start its cluster.
+func clusterBlocks(t *testing.T) []block {
+	setup := blocksOf(t, "docs/tutorials/production-cluster.md")
+	return setup[:1+slices.IndexFunc(setup, func(b block) bool { return b.completesCluster })]
 }
 
 // requireLocalBlocks ends the test before its first command if a block that is run or saved would name

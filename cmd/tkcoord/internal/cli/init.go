@@ -14,6 +14,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
+	"github.com/tkcoord/tkcoord/internal/nodeaddr"
 	"google.golang.org/grpc"
 )
 
@@ -147,7 +148,7 @@ later, with 'tkcoord operator bounds set'. This command ignores --addr.`,
 // parseNodeAddresses completes the addresses with the default port, and rejects repeated ones.
 func parseNodeAddresses(args []string) (nodes []string, err error) {
 	for _, arg := range args {
-		at, err := fullAddress(arg)
+		at, err := nodeaddr.Parse(arg)
 		if err != nil {
 			return nil, usageError{err}
 		}

@@ -3,17 +3,14 @@ package cli
 import (
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/tkcoord/tkcoord/internal/nodeaddr"
 )
-
-// defaultPort is the default port of a node's gRPC listener.
-const defaultPort = "7700"
 
 // Output formats, the values of --output.
 const (
@@ -38,7 +35,7 @@ type options struct {
 }
 
 func defaultOptions() options {
-	return options{addrs: []string{"127.0.0.1:" + defaultPort}, output: formatTable, timeout: 5 * time.Second}
+	return options{addrs: []string{nodeaddr.Default}, output: formatTable, timeout: 5 * time.Second}
 }
 
 // globalFlags are the names of the global flags. Each can also be set in the environment; see
@@ -57,7 +54,7 @@ func (o *options) register(root *cobra.Command) {
 	f.StringVar(&o.tls.cert, "tls-cert", "", "use TLS; `file` with the client certificate")
 	f.StringVar(&o.tls.key, "tls-key", "", "use TLS; `file` with the key of the client certificate")
 	f.StringVar(&o.tokenFile, "token-file", "",
-		"`file` with an access token, for nodes behind a proxy that terminates TLS; "+tokenVariable+" can hold the token instead")
+		"`file` with an access token, which replaces a client certificate; "+tokenVariable+" can hold the token instead")
 	_ = root.MarkPersistentFlagFilename("token-file")
 	for _, name := range []string{"tls-ca", "tls-cert", "tls-key"} {
 		_ = root.MarkPersistentFlagFilename(name, "pem")
@@ -108,7 +105,7 @@ func (o *options) validate(formats ...string) error {
 	}
 	var complete []string
 	for _, addr := range o.addrs {
-		full, err := fullAddress(addr)
+		full, err := nodeaddr.Parse(addr)
 		if err != nil {
 			errs = append(errs, fmt.Errorf("--addr: %w", err))
 			continue
@@ -124,21 +121,4 @@ func (o *options) validate(formats ...string) error {
 		errs = append(errs, o.tls.validate())
 	}
 	return errors.Join(errs...)
-}
-
-// fullAddress adds the default port to an address without one.
-func fullAddress(addr string) (string, error) {
-	addr = strings.TrimSpace(addr)
-	bare := strings.TrimSuffix(strings.TrimPrefix(addr, "["), "]")
-	if ip := net.ParseIP(bare); ip != nil || !strings.Contains(addr, ":") {
-		addr = net.JoinHostPort(bare, defaultPort)
-	}
-	host, port, err := net.SplitHostPort(addr)
-	if err != nil || host == "" || port == "" || strings.ContainsAny(addr, "/ ") {
-		return "", fmt.Errorf("got %q, want HOST:PORT or HOST", addr)
-	}
-	if n, err := net.LookupPort("tcp", port); err != nil || n == 0 {
-		return "", fmt.Errorf("got %q, want a port from 1 to 65535", addr)
-	}
-	return addr, nil
 }

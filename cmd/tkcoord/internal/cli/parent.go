@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/pflag"
 	"github.com/tkcoord/tkcoord/federation"
+	"github.com/tkcoord/tkcoord/internal/nodeaddr"
 	"github.com/tkcoord/tkcoord/internal/pki"
 	"github.com/tkcoord/tkcoord/internal/secretfile"
 	"github.com/tkcoord/tkcoord/transport"
@@ -37,7 +38,7 @@ func (o *serveOptions) validateParent() error {
 	p, secure := &o.parent, o.tls != pki.Files{}
 	var errs []error
 	for i, given := range p.addresses {
-		a, err := fullAddress(given)
+		a, err := nodeaddr.Parse(given)
 		host, _, _ := net.SplitHostPort(a)
 		p.addresses[i] = a
 		switch {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"github.com/tkcoord/tkcoord/internal/nodeaddr"
 )
 
 func TestCommandLines(t *testing.T) {
@@ -121,9 +122,9 @@ func TestFullAddress(t *testing.T) {
 		"::1": "[::1]:7700", "[::1]": "[::1]:7700", "[::1]:80": "[::1]:80", "": "", ":80": "", "h:": "", "h:0": "",
 		"http://h": "", "h:x": "",
 	} {
-		got, err := fullAddress(addr)
+		got, err := nodeaddr.Parse(addr)
 		if (err != nil) != (want == "") || err == nil && got != want {
-			t.Errorf("fullAddress(%q) = %q, %v, want %q", addr, got, err, want)
+			t.Errorf("nodeaddr.Parse(%q) = %q, %v, want %q", addr, got, err, want)
 		}
 	}
 }
