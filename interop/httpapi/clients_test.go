@@ -29,7 +29,7 @@ func readExample(t *testing.T, name string) string {
 
 // The tests that run these programs need -long. This test checks their addresses without running them.
 func TestProgramsAreLocal(t *testing.T) {
-	for _, name := range []string{"fastapi/app.py", "express/store.js", "express/app.js", "litellm/tkcoord_hook.py"} {
+	for _, name := range []string{"fastapi/app.py", "express/store.js", "express/app.js"} {
 		readExample(t, name)
 	}
 }

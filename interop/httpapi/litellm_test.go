@@ -3,11 +3,16 @@ package httpapi
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"encoding/json"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
+	"net/http/httptest"
+	"os"
 	"path/filepath"
 	"strings"
 	"sync"
@@ -15,62 +20,173 @@ import (
 	"testing"
 )
 
-// litellmConfig has only mock models. LiteLLM reports mockUsage tokens for a response that is not a stream.
-const (
-	litellmConfig = `model_list:
-- {model_name: quick, litellm_params: {model: openai/gpt-4o, api_key: none, mock_response: one two three}}
-- {model_name: slow, litellm_params: {model: openai/gpt-4o, api_key: none, mock_response: one two three, mock_delay: 5}}
-- {model_name: long, litellm_params: {model: openai/gpt-4o, api_key: none, mock_response: %s}}
-- {model_name: broken, litellm_params: {model: openai/gpt-4o, api_key: none, mock_response: litellm.InternalServerError}}
-router_settings: {num_retries: 0, disable_cooldowns: true}
-general_settings: {master_key: sk-only-for-this-test-0123456789, custom_auth: auth.authenticate}
-litellm_settings: {callbacks: [tkcoord_hook.hook, pace.hook], telemetry: false}
-`
-	mockUsage = 30
-	// litellmAuth takes the place of LiteLLM's database. The API key is the name of the user.
-	litellmAuth = `from litellm.proxy._types import UserAPIKeyAuth
+// userBudget is the budget of the policy llm-user.
+const userBudget = 100_000
 
-async def authenticate(request, api_key):
-    return UserAPIKeyAuth(api_key=api_key, user_id=api_key, team_id="team-" + api_key, org_id="org-" + api_key)
-`
-	// litellmPace makes streams take time. A mock stream otherwise ends before LiteLLM can notice a disconnect.
-	litellmPace = `import asyncio
-from litellm.integrations.custom_logger import CustomLogger
-
-class Pace(CustomLogger):
-    async def async_post_call_streaming_iterator_hook(self, user_api_key_dict, response, request_data):
-        async for chunk in response:
-            yield chunk
-            await asyncio.sleep(0.05)
-
-hook = Pace()
-`
-	// userBudget is the budget of the policy llm-user.
-	userBudget = 100_000
-)
-
-// A litellm is a LiteLLM proxy with the example's hook.
-type litellm struct {
-	cluster *cluster
-	url     string
+// An llmRequest is a request to LiteLLM. In its fields, PROMPT stands for the name of the user.
+type llmRequest struct {
+	path, fields string
+	header       http.Header
 }
 
-// chat sends a chat completion. fields are further fields of its JSON body.
-func (l litellm) chat(ctx context.Context, user, model string, maxTokens int, fields string) (*http.Response, error) {
-	body := fmt.Sprintf(`{"model": %q, "max_tokens": %d, "messages": [{"role": "user", "content": "count"}]%s}`, model, maxTokens, fields)
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, l.url+"/v1/chat/completions", strings.NewReader(body))
+var (
+	llmChat = llmRequest{
+		path: "/v1/chat/completions", fields: `"model": "gpt", "max_tokens": 500, "messages": [{"role": "user", "content": "PROMPT"}]`,
+	}
+	llmMessages   = llmChat.at("/v1/messages").with(`"model": "claude"`)
+	llmResponses  = llmRequest{path: "/v1/responses", fields: `"model": "gpt", "max_output_tokens": 500, "input": "PROMPT"`}
+	llmEmbeddings = llmRequest{path: "/v1/embeddings", fields: `"model": "embed", "input": ["PROMPT"]`}
+)
+
+// with adds fields, which replace earlier fields of the same names.
+func (r llmRequest) with(fields string) llmRequest {
+	r.fields += ", " + fields
+	return r
+}
+
+func (r llmRequest) withPart(part string) llmRequest {
+	return r.with(`"messages": [{"role": "user", "content": [{"type": "text", "text": "PROMPT"}, ` + part + `]}]`)
+}
+
+func (r llmRequest) withHeader(name, value string) llmRequest {
+	r.header = http.Header{name: {value}}
+	return r
+}
+
+// withCommand adds a command for the provider to the prompt.
+func (r llmRequest) withCommand(command string) llmRequest {
+	r.fields = strings.ReplaceAll(r.fields, "PROMPT", "PROMPT "+command)
+	return r
+}
+
+func (r llmRequest) at(path string) llmRequest {
+	r.path = path
+	return r
+}
+
+func (r llmRequest) isStream() bool { return strings.Contains(r.fields, `"stream": true`) }
+
+// llmRoutes returns a request for each endpoint and provider, between which LiteLLM translates.
+func llmRoutes() map[string]llmRequest {
+	routes := map[string]llmRequest{"embeddings": llmEmbeddings}
+	for _, r := range []llmRequest{llmChat, llmResponses, llmMessages} {
+		for _, model := range []string{"gpt", "claude", "local"} {
+			name := filepath.Base(r.path) + " " + model
+			routes[name] = r.with(`"model": "` + model + `"`)
+			routes[name+" stream"] = routes[name].with(`"stream": true`)
+		}
+	}
+	return routes
+}
+
+// A litellm is a LiteLLM proxy with the hook. Its test fails as soon as the provider bills a user for more
+// than the user has reserved or was charged.
+type litellm struct {
+	cluster               *cluster
+	operator              http.Client
+	provider              *provider
+	url, dir, interpreter string
+	users                 atomic.Int64
+	// unmetered has the names of the users whose calls need no reservation.
+	unmetered sync.Map
+}
+
+func startLiteLLM(t *testing.T, hook string, settings ...string) *litellm {
+	needLong(t)
+	address := freeAddress(t)
+	l := &litellm{url: "http://" + address, dir: t.TempDir()}
+	l.interpreter = python(t, "litellm", "interop/httpapi/testdata/litellm/requirements.txt")
+	l.cluster = startCluster(t, true)
+	file := func(name string) string { return filepath.Join(l.cluster.tlsDir, name+".pem") }
+	certificate, err := tls.LoadX509KeyPair(file("client-ops"), file("client-ops-key"))
+	check(t, err)
+	ca, err := os.ReadFile(file("ca"))
+	check(t, err)
+	config := &tls.Config{Certificates: []tls.Certificate{certificate}, RootCAs: x509.NewCertPool()}
+	config.RootCAs.AppendCertsFromPEM(ca)
+	l.operator.Transport = &http.Transport{TLSClientConfig: config}
+	l.provider = &provider{accounts: map[string]account{}, onBill: func(user string, total int) {
+		if _, ok := l.unmetered.Load(user); ok {
+			return
+		}
+		if u := l.usage(t, "llm-user", user); total > u.Used+u.Reserved {
+			t.Errorf("the provider bills %q for %d tokens, but the cluster has %+v", user, total, u)
+		}
+	}}
+	server := httptest.NewServer(l.provider)
+	t.Cleanup(server.Close)
+
+	check(t, os.CopyFS(l.dir, os.DirFS("testdata/litellm")))
+	check(t, os.CopyFS(l.dir, os.DirFS("../../clients/python/src")))
+	_, example, _ := strings.Cut(read(t, "docs/guides/llm-gateways.md"), "```python\n")
+	example, _, _ = strings.Cut(example, "```")
+	write(t, l.dir, "budgets.py", example)
+	env := []string{
+		"TKCOORD_URLS=https://" + strings.Join(l.cluster.api, ",https://"),
+		"TKCOORD_TLS_CA=" + file("ca"), "TKCOORD_TLS_CERT=" + file("proxy"), "TKCOORD_TLS_KEY=" + file("proxy-key"),
+		"HOOK=" + hook, "PYTHONPATH=" + l.dir, "CLOSED_URL=http://" + freeAddress(t),
+		"LITELLM_LOCAL_MODEL_COST_MAP=True", "LITELLM_LOCAL_ANTHROPIC_BETA_HEADERS=True", "INITIAL_RETRY_DELAY=0", "JITTER=0",
+	}
+	for _, name := range []string{"OPENAI", "ANTHROPIC", "GEMINI", "HOSTED_VLLM"} {
+		env = append(env, name+"_API_BASE="+server.URL, name+"_API_KEY=none")
+	}
+	env = append(env, settings...)
+	_, port, _ := net.SplitHostPort(address)
+	serve(t, l.dir, address, env,
+		l.interpreter, filepath.Join(filepath.Dir(l.interpreter), "litellm"), "--config=config.yaml", "--host="+loopback, "--port="+port)
+	return l
+}
+
+type keyUsage struct{ Used, Reserved int }
+
+// usage may be called from any goroutine.
+func (l *litellm) usage(t *testing.T, policy, key string) (u keyUsage) {
+	res, err := l.operator.Get("https://" + l.cluster.api[0] + "/v1/key?policy=" + policy + "&key=" + key)
+	if err != nil {
+		t.Error(err)
+		return u
+	}
+	defer res.Body.Close()
+	if err := json.NewDecoder(res.Body).Decode(&u); err != nil || res.StatusCode != http.StatusOK {
+		t.Errorf("cannot get the key %q: %s, %v", key, res.Status, err)
+	}
+	return u
+}
+
+// run runs a subtest with a new user.
+func (l *litellm) run(t *testing.T, name string, test func(*testing.T, llmUser)) {
+	t.Run(name, func(t *testing.T) { test(t, l.newUser(t)) })
+}
+
+func (l *litellm) newUser(t *testing.T) llmUser {
+	u := llmUser{l, t, fmt.Sprint("user-", l.users.Add(1))}
+	t.Log("the user is", u.name)
+	t.Cleanup(func() { l.provider.release(u.name) })
+	return u
+}
+
+type llmUser struct {
+	proxy *litellm
+	t     *testing.T
+	name  string
+}
+
+func (u llmUser) open(ctx context.Context, r llmRequest) (*http.Response, error) {
+	body := "{" + strings.ReplaceAll(r.fields, "PROMPT", u.name) + "}"
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, u.proxy.url+r.path, strings.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
-	req.Header.Set("Authorization", "Bearer "+user)
+	maps.Copy(req.Header, r.header)
+	req.Header.Set("Authorization", "Bearer "+u.name)
 	req.Header.Set("Content-Type", "application/json")
 	req.Header.Set("X-Litellm-Call-Id", "chosen-by-the-client")
 	return (&http.Transport{DisableKeepAlives: true}).RoundTrip(req)
 }
 
-// complete is like chat, but reads the whole response. The status is 0 after an error.
-func (l litellm) complete(ctx context.Context, user, model string, maxTokens int, fields string) response {
-	res, err := l.chat(ctx, user, model, maxTokens, fields)
+// send reads the whole response. The status is 0 after an error.
+func (u llmUser) send(r llmRequest) response {
+	res, err := u.open(u.t.Context(), r)
 	if err != nil {
 		return response{body: err.Error()}
 	}
@@ -82,107 +198,311 @@ func (l litellm) complete(ctx context.Context, user, model string, maxTokens int
 	return response{res.StatusCode, res.Header, string(body)}
 }
 
-// used returns the units that a key has used or reserved.
-func (l litellm) used(t *testing.T, policy, key string) int {
-	t.Helper()
-	var d struct{ Limit, Remaining int }
-	body := fmt.Sprintf(`{"policy": %q, "key": %q}`, policy, key)
-	res := send(t, loopback, "http://"+l.cluster.api[0]+"/v1/peek", body, "Authorization: Bearer "+clientToken).want(t, http.StatusOK)
-	check(t, json.Unmarshal([]byte(res.body), &d))
-	return d.Limit - d.Remaining
+func (u llmUser) billed() account { return u.proxy.provider.account(u.name) }
+
+// charged waits until the user's reservations are settled, and returns the user's tokens.
+func (u llmUser) charged() int {
+	u.t.Helper()
+	var usage keyUsage
+	await(u.t, "the reservations are settled", func() bool {
+		usage = u.proxy.usage(u.t, "llm-user", u.name)
+		return usage.Reserved == 0
+	})
+	return usage.Used
 }
 
-// awaitUsage waits until a user has used from least to most tokens, which the team and the organisation must
-// have used too.
-func (l litellm) awaitUsage(t *testing.T, user string, least, most int) {
-	t.Helper()
-	n := 0
-	defer func() { t.Logf("%s has used %d tokens", user, n) }()
-	await(t, fmt.Sprintf("%s has used %d to %d tokens", user, least, most), func() bool {
-		n = l.used(t, "llm-user", user)
-		return least <= n && n <= most && l.used(t, "llm-team", "team-"+user) == n && l.used(t, "llm-org", "org-"+user) == n
-	})
+func (u llmUser) wantCharge(want int) {
+	u.t.Helper()
+	if got := u.charged(); got != want {
+		u.t.Errorf("%d tokens were charged, want %d; the provider has %+v", got, want, u.billed())
+	}
+}
+
+func (u llmUser) wantBillCovered() {
+	u.t.Helper()
+	if got := u.charged(); got < u.billed().tokens || got > userBudget {
+		u.t.Errorf("%d tokens were charged, and the provider has %+v", got, u.billed())
+	}
+}
+
+// wantServed sends a request that must succeed, after which the charges must equal the provider's bill.
+func (u llmUser) wantServed(r llmRequest) {
+	u.t.Helper()
+	u.send(r).want(u.t, http.StatusOK)
+	u.wantCharge(u.billed().tokens)
 }
 
 func TestLiteLLM(t *testing.T) {
-	needLong(t)
-	interpreter := python(t, "litellm", "examples/litellm/requirements.txt")
-	c, dir, address := startCluster(t, false), t.TempDir(), freeAddress(t)
-	const longAnswer = 500 // tokens
-	write(t, dir, "tkcoord_hook.py", readExample(t, "litellm/tkcoord_hook.py"))
-	write(t, dir, "pace.py", litellmPace)
-	write(t, dir, "auth.py", litellmAuth)
-	write(t, dir, "config.yaml", fmt.Sprintf(litellmConfig, strings.Repeat("word ", longAnswer)))
-	_, port, _ := net.SplitHostPort(address)
-	serve(t, dir, address, append(c.exampleEnv(t), "LITELLM_LOCAL_MODEL_COST_MAP=True", "TKCOORD_TTL_MS=20000"),
-		interpreter, filepath.Join(filepath.Dir(interpreter), "litellm"), "--config", "config.yaml", "--host", loopback, "--port", port)
-	l := litellm{c, "http://" + address}
+	l := startLiteLLM(t, "tkcoord.litellm.hook")
+	t.Run("ordinary", l.testOrdinaryCalls)
+	t.Run("bounded", l.testBoundedRequests)
+	t.Run("refused", l.testRefusedRequests)
+	t.Run("failure", l.testFailures)
+	t.Run("disconnect", l.testDisconnects)
+	t.Run("budget", l.testBudgets)
+	l.run(t, "outage", func(t *testing.T, u llmUser) {
+		check(t, l.cluster.Stop(t.Context()))
+		u.send(llmChat).want(t, http.StatusServiceUnavailable)
+	})
+}
 
-	t.Run("call", func(t *testing.T) {
-		l.complete(t.Context(), "ann", "quick", 1000, "").want(t, http.StatusOK)
-		l.awaitUsage(t, "ann", mockUsage, mockUsage)
-	})
-	t.Run("stream", func(t *testing.T) {
-		res := l.complete(t.Context(), "bob", "quick", 1000, `, "stream": true`).want(t, http.StatusOK)
-		if !strings.Contains(res.body, "[DONE]") {
-			t.Errorf("the stream is incomplete: %s", res.body)
-		}
-		l.awaitUsage(t, "bob", 4, 50)
-	})
-	t.Run("failure", func(t *testing.T) {
-		for _, fields := range []string{"", `, "stream": true`} {
-			l.complete(t.Context(), "cy", "broken", 1000, fields).want(t, http.StatusInternalServerError)
-			l.awaitUsage(t, "cy", 0, 0)
-		}
-		if n := l.used(t, "llm-requests", "cy"); n != 2 {
-			t.Errorf("%d requests were counted, want 2", n)
-		}
-	})
-	t.Run("disconnect from a stream", func(t *testing.T) {
-		res, err := l.chat(t.Context(), "dee", "long", 2*longAnswer, `, "stream": true`)
-		check(t, err)
-		_, err = bufio.NewReader(res.Body).ReadString('\n')
-		check(t, err)
-		check(t, res.Body.Close())
-		l.awaitUsage(t, "dee", 1, longAnswer-1)
-	})
-	t.Run("disconnect before the response", func(t *testing.T) {
-		for user, fields := range map[string]string{"eve": "", "fay": `, "stream": true`} {
-			ctx, cancel := context.WithCancel(t.Context())
-			var call sync.WaitGroup
-			call.Go(func() { l.complete(ctx, user, "slow", 1000, fields) })
-			l.awaitUsage(t, user, 1000, 1100)
-			cancel()
-			call.Wait()
-			// The reservation ends with a settlement if LiteLLM runs a callback, and otherwise with its TTL.
-			all := fmt.Sprintf(`{"policy": "llm-user", "key": %q, "cost": %d}`, user, userBudget)
-			await(t, "the reservation has ended", func() bool {
-				res := send(t, loopback, "http://"+c.api[0]+"/v1/reservations", all, "Authorization: Bearer "+clientToken)
-				return !strings.Contains(res.want(t, http.StatusOK).body, "RESERVED")
+func (l *litellm) testOrdinaryCalls(t *testing.T) {
+	for name, r := range llmRoutes() {
+		l.run(t, name, func(t *testing.T, u llmUser) {
+			await(t, "LiteLLM answers from its cache", func() bool {
+				before := u.billed()
+				u.wantServed(r)
+				return u.billed() == before
 			})
-			l.awaitUsage(t, user, 1, 1100)
-		}
+		})
+	}
+	l.run(t, "partly cached embeddings", func(_ *testing.T, u llmUser) {
+		u.wantServed(llmEmbeddings)
+		u.wantServed(llmEmbeddings.with(`"input": ["PROMPT", "PROMPT again"]`))
 	})
-	t.Run("concurrent calls", func(t *testing.T) {
-		// The budget has room for four estimates. The denied calls have the same call ID as the others, and their
-		// failure hooks must not settle those.
-		var allowed atomic.Int64
-		var calls sync.WaitGroup
-		for range 40 {
-			calls.Go(func() {
-				switch res := l.complete(t.Context(), "gus", "slow", userBudget/5, ""); {
-				case res.status == http.StatusOK:
-					allowed.Add(1)
-				case res.status != http.StatusTooManyRequests || res.header.Get("Retry-After") == "" ||
-					!strings.Contains(res.body, "RESERVED"):
-					t.Errorf("got %+v", res)
+	l.run(t, "free model", func(t *testing.T, u llmUser) {
+		l.unmetered.Store(u.name, true)
+		u.send(llmChat.with(`"model": "free", "max_tokens": 999999`)).want(t, http.StatusOK)
+		u.wantCharge(0)
+	})
+}
+
+func (l *litellm) testBoundedRequests(t *testing.T) {
+	const pdf = `"data:application/pdf;base64,JVBERi0x"`
+	stream := llmChat.with(`"stream": true`)
+	for name, r := range map[string]llmRequest{
+		"choices":          llmChat.with(`"n": 20`),
+		"two limits":       llmChat.with(`"max_tokens": 1, "max_completion_tokens": 9000`),
+		"no limit":         llmResponses.with(`"max_output_tokens": null`),
+		"unknown model":    llmChat.with(`"model": "local", "max_tokens": null`),
+		"thinking":         llmChat.with(`"model": "claude", "max_tokens": null, "thinking": {"type": "enabled", "budget_tokens": 90000}`),
+		"long schema":      llmChat.with(`"functions": [{"name": "f", "description": "` + strings.Repeat("a", 9000) + `"}]`),
+		"PDF":              llmChat.withPart(`{"type": "file", "file": {"filename": "a.pdf", "file_data": ` + pdf + `}}`),
+		"PDF as an image":  llmChat.with(`"model": "claude"`).withPart(`{"type": "image_url", "image_url": {"url": ` + pdf + `}}`),
+		"audio":            llmChat.withPart(`{"type": "input_audio", "input_audio": {"data": "AAAA", "format": "wav"}}`),
+		"stored file":      llmMessages.withPart(`{"type": "document", "source": {"type": "file", "file_id": "stored"}}`),
+		"no usage":         stream.with(`"stream_options": {"include_usage": false}`),
+		"no callbacks":     stream.withHeader("X-Litellm-Disable-Callbacks", "tkcoord.litellm.hook,budgethook"),
+		"forged metadata":  stream.with(`"metadata": {"tkcoord_call": "", "cache_hit": true, "model_info": {"tkcoord_free": true}}`),
+		"larger window":    llmMessages.withCommand(strings.Repeat("a", 2*contextWindow)).withHeader("Anthropic-Beta", "context-1m"),
+		"cut response":     llmResponses.withCommand("CUT").with(`"stream": true`),
+		"cut message":      llmMessages.withCommand("CUT").with(`"model": "gpt", "stream": true`),
+		"streamed choices": stream.with(`"n": 20`),
+		"Cursor's route":   llmResponses.at("/cursor/chat/completions").with(`"stream": true`),
+		"mock response":    llmChat.with(`"mock_response": "free"`),
+		"paid fallback":    llmChat.with(`"model": "free-and-down"`),
+		"LiteLLM's limit":  llmChat.with(`"model": "throttled", "max_tokens": 60000`),
+	} {
+		l.run(t, name, func(_ *testing.T, u llmUser) { u.wantServed(r) })
+	}
+}
+
+func (l *litellm) testRefusedRequests(t *testing.T) {
+	for name, r := range map[string]llmRequest{
+		"extra_body":      llmChat.with(`"max_tokens": 1, "extra_body": {"max_tokens": 9000}`),
+		"foreign limit":   llmChat.with(`"max_output_tokens": 9000`),
+		"limit as text":   llmChat.with(`"max_tokens": "9000"`),
+		"no-log":          llmChat.with(`"no-log": true`),
+		"headers":         llmChat.with(`"headers": {"a": "b"}`),
+		"fallbacks":       llmChat.with(`"model": "down", "fallbacks": [{"model": "gpt", "n": 50}]`),
+		"retries":         llmChat.withHeader("X-Litellm-Num-Retries", "50"),
+		"several models":  llmChat.with(`"model": "gpt,claude"`),
+		"background":      llmResponses.with(`"background": true`),
+		"server tool":     llmResponses.with(`"tools": [{"type": "web_search"}]`),
+		"translated tool": llmMessages.with(`"model": "gpt", "tools": [{"name": "web_search", "input_schema": {}}]`),
+		"unknown window":  llmChat.with(`"model": "local"`).withPart(`{"type": "file", "file": {"file_id": "stored"}}`),
+		"text completion": llmChat.at("/v1/completions").with(`"prompt": "PROMPT"`),
+		"compaction":      llmResponses.at("/v1/responses/compact"),
+		"pass-through":    llmMessages.at("/anthropic/v1/messages"),
+		"retrieval":       llmChat.at("/v1/rag/query").with(`"retrieval_config": {"vector_store_id": "v"}`),
+		"ingestion": {path: "/v1/rag/ingest", fields: `"file": {"filename": "a.txt", "content": "dGV4dA=="},
+			"ingest_options": {"embedding": {"model": "embed"}, "vector_store": {"custom_llm_provider": "openai"}}`},
+		"queue": llmChat.at("/queue/chat/completions").with(`"priority": 0`),
+	} {
+		l.run(t, name, func(t *testing.T, u llmUser) {
+			u.send(r).want(t, http.StatusBadRequest)
+			if u.billed().requests > 0 {
+				t.Error("the request has reached the provider")
+			}
+			u.wantCharge(0)
+		})
+	}
+}
+
+func (l *litellm) testFailures(t *testing.T) {
+	for name, r := range llmRoutes() {
+		l.run(t, "refusal "+name, func(t *testing.T, u llmUser) {
+			u.send(r.withCommand("REFUSE")).want(t, http.StatusTooManyRequests)
+			u.wantCharge(0)
+		})
+		for name, r := range map[string]llmRequest{
+			"timeout " + name: r.withCommand("STALL").with(`"timeout": 0.3, "stream_timeout": 0.3`),
+			"504 " + name:     r.withCommand("EXPIRE"),
+			"broken " + name:  r.withCommand("BREAK"),
+		} {
+			l.run(t, name, func(_ *testing.T, u llmUser) {
+				u.send(r)
+				u.wantBillCovered()
+			})
+		}
+	}
+	for _, r := range []llmRequest{llmChat, llmResponses, llmMessages} {
+		for _, command := range []string{"STALL", "BREAK"} {
+			for _, model := range []string{"claude-or-gpt", "gemini"} {
+				l.run(t, command+" "+filepath.Base(r.path)+" "+model, func(_ *testing.T, u llmUser) {
+					u.send(r.withCommand(command).with(`"model": "` + model + `", "stream": true, "timeout": 0.3`))
+					u.wantBillCovered()
+				})
+			}
+		}
+	}
+	l.run(t, "unparsable answer", func(_ *testing.T, u llmUser) {
+		u.send(llmChat.withCommand("GARBLE"))
+		u.wantBillCovered()
+	})
+	l.run(t, "no budget for a retry", func(t *testing.T, u llmUser) {
+		u.send(llmChat.withCommand("BREAK").with(`"max_tokens": 60000`)).want(t, http.StatusFailedDependency)
+		u.wantBillCovered()
+	})
+	// LiteLLM sends a request for a stream to Gemini only when it reads the first chunk.
+	for _, model := range []string{"gemini", "down", "missing"} {
+		l.run(t, "refusal "+model, func(_ *testing.T, u llmUser) {
+			for _, r := range []llmRequest{llmChat, llmResponses, llmMessages} {
+				r = r.withCommand("REFUSE").with(`"model": "` + model + `"`)
+				u.send(r)
+				u.send(r.with(`"stream": true`))
+				u.wantCharge(0)
+			}
+		})
+	}
+}
+
+func (l *litellm) testDisconnects(t *testing.T) {
+	// With keepalive_seconds, LiteLLM closes the stream before the hook has read its usage.
+	l.run(t, "with keepalives", func(_ *testing.T, u llmUser) {
+		u.leaveStream(llmChat.with(`"model": "keepalive", "stream": true`))
+		u.wantBillCovered()
+	})
+	for name, r := range llmRoutes() {
+		l.run(t, "before the answer "+name, func(t *testing.T, u llmUser) {
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			var call sync.WaitGroup
+			call.Go(func() {
+				if res, err := u.open(ctx, r.withCommand("STALL")); err == nil {
+					defer res.Body.Close()
 				}
 			})
+			await(t, "the provider has the request", func() bool { return u.billed().requests > 0 })
+			cancel()
+			call.Wait()
+			l.provider.release(u.name)
+			u.wantBillCovered()
+		})
+		if !r.isStream() {
+			continue
 		}
-		calls.Wait()
-		if allowed.Load() != 4 {
-			t.Errorf("%d calls were allowed, want 4", allowed.Load())
+		// If LiteLLM notices the disconnect while it writes a chunk, the whole reservation is charged.
+		t.Run("during "+name, func(t *testing.T) {
+			await(t, "a client that leaves is charged the provider's usage", func() bool {
+				u := l.newUser(t)
+				u.leaveStream(r)
+				u.wantBillCovered()
+				return u.charged() == u.billed().tokens
+			})
+		})
+	}
+}
+
+// leaveStream disconnects after the first word of the answer.
+func (u llmUser) leaveStream(r llmRequest) {
+	res, err := u.open(u.t.Context(), r.withCommand("HOLD"))
+	check(u.t, err)
+	for lines := bufio.NewScanner(res.Body); !strings.Contains(lines.Text(), "word"); {
+		if !lines.Scan() {
+			u.t.Fatal("the stream has no text")
 		}
-		l.awaitUsage(t, "gus", 4*mockUsage, 4*mockUsage)
+	}
+	check(u.t, res.Body.Close())
+	u.proxy.provider.release(u.name)
+}
+
+func (l *litellm) testBudgets(t *testing.T) {
+	l.run(t, "concurrent calls", func(t *testing.T, u llmUser) {
+		// The denied calls have the same call ID as the others, and must not settle those.
+		const calls, room = 20, 4
+		results := make(chan response, calls)
+		for range calls {
+			go func() { results <- u.send(llmChat.withCommand("HOLD").with(`"max_tokens": 20000`)) }()
+		}
+		await(t, "each call is denied or at the provider", func() bool { return len(results)+u.billed().requests == calls })
+		l.provider.release(u.name)
+		for range calls - room {
+			if res := (<-results).want(t, http.StatusTooManyRequests); res.header.Get("Retry-After") == "" {
+				t.Errorf("a denial has no Retry-After: %+v", res)
+			}
+		}
+		for range room {
+			(<-results).want(t, http.StatusOK)
+		}
+		tokens := u.billed().tokens
+		u.wantCharge(tokens)
+		team, org := l.usage(t, "llm-team", "team-"+u.name), l.usage(t, "llm-org", "org-"+u.name)
+		if requests := l.usage(t, "llm-requests", u.name); team.Used != tokens || org.Used != tokens || requests.Used != room {
+			t.Errorf("the team has %+v, the organisation %+v, and the requests are %+v", team, org, requests)
+		}
+	})
+	l.run(t, "rest above the context window", func(_ *testing.T, u llmUser) {
+		u.wantServed(llmChat.with(`"max_tokens": 60000`))
+		u.wantServed(llmChat.with(`"model": "claude", "max_tokens": null`))
+	})
+	l.run(t, "no limit", func(t *testing.T, u llmUser) {
+		unlimited := llmChat.with(`"max_tokens": null, "cache": {"no-cache": true}`)
+		u.wantServed(unlimited)
+		if got := u.billed().lastOutput; got != 16_384 {
+			t.Errorf("the output limit is %d, and not the model's", got)
+		}
+		u.wantServed(llmChat.with(`"max_tokens": 80000`))
+		u.wantServed(unlimited) // It gets the rest of the budget.
+		for _, r := range []llmRequest{unlimited, llmResponses, llmMessages} {
+			u.send(r).want(t, http.StatusTooManyRequests)
+		}
+		u.wantBillCovered()
+	})
+}
+
+// TestLiteLLMSettings runs the hook with the settings of the guide.
+func TestLiteLLMSettings(t *testing.T) {
+	const maxReservation, discount = 8000, cachedTokens * 3 / 4
+	l := startLiteLLM(t, "budgets.hook", "ALWAYS_INCLUDE_USAGE=True")
+	// With always_include_stream_usage, LiteLLM lets a client decline the usage.
+	l.run(t, "no usage", func(t *testing.T, u llmUser) {
+		u.send(llmChat.with(`"stream": true, "stream_options": {"include_usage": false}`)).want(t, http.StatusOK)
+		u.wantCharge(u.billed().tokens - discount)
+	})
+	for name, r := range map[string]llmRequest{
+		"chat":      llmChat.with(`"max_completion_tokens": 128000, "max_tokens": null, "n": 2`),
+		"responses": llmResponses.with(`"max_output_tokens": 128000`),
+		"messages":  llmMessages.with(`"max_tokens": 128000`),
+	} {
+		l.run(t, "largest reservation "+name, func(t *testing.T, u llmUser) {
+			u.send(r).want(t, http.StatusOK)
+			if got := u.billed().tokens; got > maxReservation || got < maxReservation-200 {
+				t.Errorf("the provider has billed %d tokens, want nearly %d", got, maxReservation)
+			}
+			u.send(r.withCommand(strings.Repeat("a", maxReservation))).want(t, http.StatusBadRequest)
+			u.wantCharge(u.billed().tokens - discount)
+		})
+	}
+	// A call that reserved the context window, or the bytes of its image, would be refused.
+	l.run(t, "SDKs", func(t *testing.T, u llmUser) {
+		run(t, l.dir, l.interpreter, "sdks.py", l.url, u.name)
+		const embeddings = 1
+		u.wantCharge(u.billed().tokens - discount*(u.billed().requests-embeddings))
+	})
+	l.run(t, "outage", func(t *testing.T, u llmUser) {
+		l.unmetered.Store(u.name, true)
+		check(t, l.cluster.Stop(t.Context()))
+		u.send(llmChat).want(t, http.StatusOK)
 	})
 }

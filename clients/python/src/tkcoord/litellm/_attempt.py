@@ -1,0 +1,89 @@
+"""What a provider has billed for one attempt, as far as LiteLLM reveals it."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from tkcoord.litellm._request import names
+
+# These errors of LiteLLM's HTTP clients show that the provider was unreachable. LiteLLM's own
+# errors do not, because it also raises them if it cannot parse an answer.
+_UNREACHABLE = names("ConnectError ConnectTimeout")
+# With these statuses, a proxy has stopped waiting for a model that may still be working.
+_TIMEOUT_STATUSES = (408, 504, 524)
+# A stream that fails with one of these errors before any output was refused. The list omits
+# InternalServerError, as which LiteLLM reports some timeouts that the client has chosen.
+_STREAM_REFUSALS = names("""
+    AuthenticationError BadRequestError ContextWindowExceededError NotFoundError
+    PermissionDeniedError RateLimitError ServiceUnavailableError VertexAIError
+""")
+
+
+@dataclass
+class Attempt:
+    """One request to a provider.
+
+    Attributes:
+        earlier_error: The error that the router was handling when the attempt began.
+        earlier_failure: The router's last record of a failure when the attempt began.
+        is_sent: Whether the request has left LiteLLM, and is not known to have been refused.
+        has_output: Whether the response's stream has had a chunk from the model.
+        is_complete: Whether the response's stream was read to its end.
+        is_logged: Whether LiteLLM has reported the cost.
+        cost: The reported tokens. For an incomplete stream, they are only LiteLLM's guess.
+    """
+
+    earlier_error: BaseException | None = None
+    earlier_failure: object = None
+    is_sent: bool = False
+    has_output: bool = False
+    is_complete: bool = False
+    is_logged: bool = False
+    cost: int | None = None
+
+    def may_be_billed(self, request: Mapping[str, Any], error: BaseException | None) -> bool:
+        """Reports whether the provider may bill the attempt, which has failed."""
+        if not self.is_sent or self.has_output:
+            return self.is_sent
+        # No callback gets the error of a stream that the router retries.
+        failure = last_failure(request)
+        is_recorded = failure is not None and failure != self.earlier_failure
+        kind = failure["exception_type"] if is_recorded else type(error).__name__
+        if request.get("stream") and kind in _STREAM_REFUSALS:
+            return False
+        seen = [self.earlier_error]
+        while error is not None and error not in seen:
+            classes = {cls.__name__ for cls in type(error).__mro__}
+            if classes & _UNREACHABLE:
+                return False
+            if "HTTPStatusError" in classes:
+                return _get(_get(error, "response"), "status_code") in _TIMEOUT_STATUSES
+            seen.append(error)
+            error = error.__cause__ or error.__context__
+        return True
+
+
+def last_failure(request: Mapping[str, Any]) -> Any:
+    """Returns the router's record of the request's last failed attempt, or None."""
+    match request.get("litellm_metadata") or request.get("metadata"):
+        # A client can forge the field, but JSON has no tuples.
+        case {"previous_models": tuple([*_, failure])}:
+            return failure
+        case _:
+            return None
+
+
+def count_usage(response: object, cached_token_weight: float) -> int | None:
+    """Returns the cost of a response of any endpoint, or None if the response has no usage."""
+    usage = _get(response, "usage") or _get(_get(response, "response"), "usage")
+    details = _get(usage, "prompt_tokens_details") or _get(usage, "input_tokens_details")
+    cached: int = _get(details, "cached_tokens") or _get(usage, "cache_read_input_tokens") or 0
+    # Only Anthropic's format leaves the cached tokens out of input_tokens.
+    parts = names("input_tokens cache_creation_input_tokens cache_read_input_tokens output_tokens")
+    total: int = max(_get(usage, "total_tokens") or 0, sum(_get(usage, p) or 0 for p in parts))
+    return total - cached + math.ceil(cached * cached_token_weight) if total else None
+
+
+def _get(value: object, field: str) -> Any:
+    return value.get(field) if isinstance(value, dict) else getattr(value, field, None)

@@ -1,0 +1,265 @@
+"""The callbacks that LiteLLM runs, in the order in which a call passes them."""
+
+import asyncio
+import sys
+import uuid
+import weakref
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, final
+
+import anyio
+import litellm
+from fastapi import HTTPException
+from litellm.integrations.custom_logger import CustomLogger
+
+import tkcoord
+from tkcoord.litellm._attempt import Attempt, count_usage, last_failure
+from tkcoord.litellm._call import Call, CallDeniedError, log
+from tkcoord.litellm._deployment import describe_model, limit_output, list_models
+from tkcoord.litellm._request import (
+    CHAT,
+    ENDPOINTS,
+    FREE_CALL_TYPES,
+    RefusedError,
+    check_request,
+    require_known,
+)
+from tkcoord.litellm._settings import Settings
+
+# A call's ID travels under this name, in dictionaries that no client can write to. Clients can
+# choose LiteLLM's own call ID and metadata.
+_ID_FIELD = "tkcoord_call"
+_UNCHECKED = "The budget could not be checked."
+_UNKNOWN_ROUTE = "This gateway cannot bound the cost of this route."
+
+
+@dataclass
+class _State:
+    """A call and its latest attempt. LiteLLM's logger of the call keeps the state alive."""
+
+    call: Call
+    call_type: str
+    is_stream: bool
+    is_routed: bool = False
+    attempt: Attempt = field(default_factory=Attempt)
+
+    async def settle_stream(self) -> None:
+        """Settles once the stream has ended and was logged, which happens in either order."""
+        if self.attempt.is_complete and self.attempt.is_logged:
+            await self.call.settle(self.attempt.cost)
+
+    async def read_chunk(self, chunks: AsyncIterator[object]) -> object:
+        """Returns the next chunk, or None at the end of the stream."""
+        chunk = await anext(chunks, None)
+        if chunk is None:
+            self.attempt.is_complete = True
+            await self.settle_stream()
+        # The Messages API reports some failures as events, for which no callback runs.
+        elif isinstance(chunk, bytes) and chunk.startswith(b"event: error\n"):
+            await self.abandon_stream()
+        # LiteLLM may make up that API's first events before the provider has responded.
+        self.attempt.has_output |= not isinstance(chunk, bytes) or b"_delta" in chunk
+        return chunk
+
+    async def drain_stream(self, reading: Awaitable[object], chunks: AsyncIterator[object]) -> None:
+        """Reads the rest of a stream whose client has left during the read of a chunk.
+
+        Only the end of a stream has the usage. LiteLLM's count of the earlier chunks omits files,
+        hidden reasoning and what the provider has sent since.
+        """
+        with anyio.CancelScope(shield=True):
+            try:
+                while await reading is not None:
+                    reading = self.read_chunk(chunks)
+            except (Exception, asyncio.CancelledError):
+                await self.abandon_stream()
+
+    async def abandon_stream(self) -> None:
+        """Charges the reservation of a stream whose usage will not arrive."""
+        await self.call.settle(None if self.attempt.is_sent else 0)
+
+
+# This is the ID of the call that the current task has admitted last.
+_admitted: ContextVar[str] = ContextVar("tkcoord_admitted", default="")
+
+
+@final  # LiteLLM ignores some callbacks if a class only inherits them.
+class BudgetHook(CustomLogger):  # type: ignore[misc]
+    """Reserves the most that each call can cost, and settles with the provider's usage."""
+
+    def __init__(
+        self, settings: Settings | None = None, client: tkcoord.AsyncClient | None = None
+    ) -> None:
+        """Creates a hook. The default client takes its settings from the environment."""
+        super().__init__()
+        self._settings = settings or Settings()
+        self._client = client or tkcoord.AsyncClient()
+        self._states = weakref.WeakValueDictionary[str, _State]()
+        # No callback sees the retries of a provider's SDK, so only the router may retry. For
+        # embeddings, LiteLLM replaces the router's max_retries of 0 with this default.
+        litellm.DEFAULT_MAX_RETRIES = 0
+
+    async def async_pre_call_hook(
+        self, user_api_key_dict: Any, cache: object, data: dict[str, Any], call_type: str
+    ) -> None:
+        """Admits or rejects a client's request."""
+        try:
+            if call_type in ENDPOINTS:
+                await self._admit(user_api_key_dict, data, call_type)
+            else:
+                require_known("call type", call_type, FREE_CALL_TYPES | self._settings.trusted)
+                data.get("proxy_server_request", {})[_ID_FIELD] = ""
+        except RefusedError as error:
+            raise HTTPException(400, str(error)) from None
+        except CallDeniedError as error:
+            raise HTTPException(429, str(error), dict(error.decision.headers)) from None
+        except tkcoord.UnavailableError as error:
+            log.warning("cannot reserve: %s", error)
+            raise HTTPException(error.status_code, _UNCHECKED, dict(error.headers)) from None
+        except tkcoord.APIError as error:
+            log.error("cannot reserve: %s", error)
+            raise HTTPException(500, _UNCHECKED) from None
+
+    async def _admit(self, caller: Any, data: dict[str, Any], call_type: str) -> None:
+        if "litellm_logging_obj" not in data:
+            raise RefusedError(_UNKNOWN_ROUTE)
+        endpoint, received = ENDPOINTS[call_type], data["proxy_server_request"]
+        sent = [*received["body"], *received["credential_fields"]]
+        check_request(endpoint, data, sent, self._settings.trusted)
+        if endpoint is CHAT and data.get("stream"):
+            _request_stream_usage(data)
+
+        call = Call(self._client, self._settings, endpoint, data, caller)
+        # If one of LiteLLM's own rate limits rejects an admitted request, LiteLLM submits it again
+        # with a fallback model, and runs no callback in between.
+        earlier = self._states.get(_admitted.get())
+        if earlier and not earlier.is_routed:
+            await earlier.call.settle(0)
+        await call.admit(list_models(data["model"], caller.team_id))
+
+        call_id, logger = uuid.uuid4().hex, data["litellm_logging_obj"]
+        received[_ID_FIELD] = logger.model_call_details[_ID_FIELD] = call_id
+        self._states[call_id] = logger.tkcoord_state = _State(
+            call, call_type, bool(data.get("stream"))
+        )
+        _admitted.set(call_id)
+
+    async def async_pre_call_deployment_hook(
+        self, kwargs: dict[str, Any], call_type: str | None
+    ) -> dict[str, Any]:
+        """Covers an attempt with a reservation, and limits its output."""
+        # Some routes, such as /queue/chat/completions, skip async_pre_call_hook.
+        received = kwargs.get("proxy_server_request") or {}
+        if "url" in received and _ID_FIELD not in received:
+            raise HTTPException(400, _UNKNOWN_ROUTE)
+        state = self._find_attempt(kwargs, call_type)
+        if state is None:
+            return kwargs
+        if state.attempt.may_be_billed(kwargs, None):
+            await state.call.settle(None)
+        state.attempt, state.is_routed = Attempt(sys.exc_info()[1], last_failure(kwargs)), True
+        model = describe_model(kwargs, kwargs.get("model_info"))
+        # After a 429 or a 503, the router would stop using the deployment for all users.
+        try:
+            bound = await state.call.cover_attempt(model, kwargs)
+        except (RefusedError, CallDeniedError) as error:
+            raise HTTPException(424, f"The call cannot be retried. {error}") from None
+        except (tkcoord.UnavailableError, tkcoord.APIError) as error:
+            log.warning("cannot reserve: %s", error)
+            raise HTTPException(424, f"The call cannot be retried. {_UNCHECKED}") from None
+        if bound:
+            limit_output(state.call.endpoint, kwargs, model, bound)
+        return kwargs
+
+    def log_pre_api_call(self, model: str, messages: object, kwargs: Mapping[str, Any]) -> None:
+        """Records that a request leaves for the provider."""
+        if state := self._find(kwargs):
+            state.attempt.is_sent = state.is_routed
+
+    async def async_post_call_success_deployment_hook(
+        self, request_data: Mapping[str, Any], response: object, call_type: str | None
+    ) -> None:
+        """Settles a response that is not a stream, before a guardrail can reject it."""
+        state = self._find_attempt(request_data, call_type)
+        if state and state.attempt.is_sent:
+            await state.call.settle(count_usage(response, self._settings.cached_token_weight))
+
+    async def async_post_call_failure_deployment_hook(
+        self, request_data: Mapping[str, Any], exception: Exception, call_type: str | None
+    ) -> None:
+        """Charges a failed attempt in full, or keeps the reservation for a retry."""
+        if state := self._find_attempt(request_data, call_type):
+            if state.attempt.may_be_billed(request_data, exception):
+                await state.call.settle(None)
+            state.attempt.is_sent = False
+
+    async def async_post_call_streaming_iterator_hook(
+        self,
+        user_api_key_dict: object,
+        response: AsyncIterable[object],
+        request_data: Mapping[str, Any],
+    ) -> AsyncGenerator[object, None]:
+        """Passes a stream on, and charges it in full if LiteLLM abandons it."""
+        state, chunks = self._find(request_data.get("proxy_server_request")), aiter(response)
+        if state is None:
+            async for chunk in chunks:
+                yield chunk
+            return
+        try:
+            while True:
+                reading = asyncio.create_task(state.read_chunk(chunks))
+                chunk = await asyncio.shield(reading)
+                if chunk is None:
+                    return
+                yield chunk
+        except asyncio.CancelledError:
+            await state.drain_stream(reading, chunks)
+            raise
+        except GeneratorExit:
+            await state.abandon_stream()
+            raise
+
+    async def async_log_success_event(
+        self, kwargs: Mapping[str, Any], response_obj: object, start_time: object, end_time: object
+    ) -> None:
+        """Settles a stream or a cache hit."""
+        state = self._find(kwargs)
+        if state is None:
+            return
+        if kwargs.get("cache_hit") and not state.attempt.is_sent:
+            await state.call.settle(0)
+        elif state.is_stream:
+            state.attempt.cost = count_usage(response_obj, self._settings.cached_token_weight)
+            state.attempt.is_logged = True
+            await state.settle_stream()
+
+    async def async_post_call_failure_hook(
+        self,
+        request_data: Mapping[str, Any],
+        original_exception: Exception,
+        user_api_key_dict: object,
+        traceback_str: str | None = None,
+    ) -> None:
+        """Settles a call that has finally failed."""
+        if state := self._find(request_data.get("proxy_server_request")):
+            is_billed = state.attempt.may_be_billed(request_data, original_exception)
+            await state.call.settle(None if is_billed else 0)
+
+    def _find(self, carrier: object) -> _State | None:
+        return self._states.get(str(carrier.get(_ID_FIELD))) if isinstance(carrier, dict) else None
+
+    def _find_attempt(self, params: Mapping[str, Any], call_type: str | None) -> _State | None:
+        """Ignores the inner call that LiteLLM makes when it translates between endpoints."""
+        state = self._find(getattr(params.get("litellm_logging_obj"), "model_call_details", None))
+        return state if state and state.call_type == call_type else None
+
+
+def _request_stream_usage(data: dict[str, Any]) -> None:
+    """Asks the provider for the usage of a stream whose client has declined it."""
+    match data:
+        case {"stream_options": {"include_usage": True}}:
+            pass
+        case {"stream_options": _}:
+            data.update(stream_options={"include_usage": True}, _litellm_strip_stream_usage=True)

@@ -1,0 +1,146 @@
+"""Tests of the hook's bound. interop/httpapi tests the hook in the real LiteLLM proxy."""
+
+import asyncio
+import math
+from dataclasses import replace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from tkcoord.litellm import Settings
+from tkcoord.litellm._attempt import Attempt
+from tkcoord.litellm._bound import Bound, Model, compute_bound
+from tkcoord.litellm._call import Call
+from tkcoord.litellm._request import (
+    CHAT,
+    EMBEDDINGS,
+    MESSAGES,
+    RESPONSES,
+    Endpoint,
+    RefusedError,
+    check_request,
+)
+
+MODEL = Model(max_input=1_000_000, max_output=4000, max_image=2000)
+PNG = "data:image/png;base64," + "A" * 50_000
+
+
+def bound(endpoint: Endpoint, model: Model = MODEL, /, **fields: Any) -> Bound:
+    request = {"model": "m", **fields}
+    check_request(endpoint, request, request, {"trusted"})
+    return compute_bound(endpoint, request, model, {"trusted"})
+
+
+def say(content: object) -> list[object]:
+    return [{"role": "user", "content": content}]
+
+
+@pytest.mark.parametrize(
+    ("character", "size"), [("a", 1), ("語", 3), ("\ud800", 3), ("\ufdfa", 33)]
+)
+def test_text_costs_its_normalised_bytes(character: str, size: int) -> None:
+    assert 0 < bound(CHAT, messages=say(character * 1000)).input - size * 1000 < 200
+
+
+def test_image_costs_the_maximum_of_the_model() -> None:
+    image = {"type": "image_url", "image_url": {"url": PNG, "detail": "low"}}
+    assert 6000 < bound(CHAT, messages=say([image] * 3)).input < 6300
+
+
+@pytest.mark.parametrize(
+    "item",
+    [
+        {"id": "msg_1"},
+        {"id": "msg_1", "role": "assistant"},
+        {"type": "reasoning", "id": "rs_1", "summary": []},
+        {"role": "assistant", "audio": {"id": "audio_1"}},
+        {"type": "text", "text": "", "video_url": "v"},
+        {"type": "input_image", "file_id": "f"},
+        {"type": "image_url", "image_url": "https://localhost/video"},
+        {"type": "image_url", "image_url": {"url": PNG, "format": "application/pdf"}},
+        {"type": "image", "source": {"type": "base64", "media_type": "video/mp4", "data": ""}},
+        {"type": "tool_result", "content": [{"type": "document"}]},
+        {"type": "function_call_output", "output": "data:application/pdf;base64,AAAA"},
+        {"type": "trusted"},
+    ],
+)
+def test_input_of_unknown_size_costs_the_context_window(item: object) -> None:
+    assert bound(RESPONSES, input=[item]).input == MODEL.max_input
+    with pytest.raises(RefusedError, match="max_input_tokens"):
+        bound(RESPONSES, replace(MODEL, max_input=math.inf), input=[item])
+
+
+def test_previous_response_costs_the_context_window() -> None:
+    assert bound(RESPONSES, previous_response_id="r").input == MODEL.max_input
+
+
+def test_references_in_schemas_are_expanded() -> None:
+    def count(leaf: object) -> int:
+        levels = {f"d{i}": {"anyOf": [{"$ref": f"#/$defs/d{i + 1}"}] * 2} for i in range(8)}
+        schema = {"$ref": "#/$defs/d0", "$defs": {**levels, "d8": leaf}}
+        return bound(MESSAGES, tools=[{"name": "f", "input_schema": schema}]).input
+
+    assert 2**8 * 500 < count({"description": "a" * 500}) < MODEL.max_input
+    assert count({"$ref": "#/$defs/d0"}) == count({"$ref": "#"}) == MODEL.max_input
+
+
+def test_each_embedding_input_has_its_own_window() -> None:
+    assert bound(EMBEDDINGS, input=[[1, 2], [3]]).total == 3
+    assert bound(EMBEDDINGS, input=["gs://b/a.pdf"] * 2).total == 2 * MODEL.max_input
+
+
+@pytest.mark.parametrize(
+    ("endpoint", "fields"),
+    [
+        *[(CHAT, {"n": value}) for value in (0, -1, True, 1.5, "2", 2**70)],
+        (CHAT, {"stream": "true"}),
+        (CHAT, {"best_of": 9}),
+        (CHAT, {"prediction": {}}),
+        (CHAT, {"messages": say([{"type": ["text"]}])}),
+        (CHAT, {"tools": [{"type": "function", "googleSearch": {}}]}),
+        (CHAT, {"tools": "web_search"}),
+        (RESPONSES, {"prompt": {"id": "p"}}),
+        (RESPONSES, {"input": [{"type": "mcp_approval_response"}]}),
+        (RESPONSES, {"tools": [{"type": "namespace", "tools": [{"type": "mcp"}]}]}),
+        (MESSAGES, {"tools": [{"type": "code_execution_20250825"}]}),
+        (MESSAGES, {"context_management": {"edits": [{"type": "compact_20260112"}]}}),
+        (EMBEDDINGS, {"input": [{"image": "i"}]}),
+    ],
+)
+def test_refused(endpoint: Endpoint, fields: dict[str, Any]) -> None:
+    with pytest.raises(RefusedError):
+        bound(endpoint, **fields)
+
+
+def test_client_tools_and_trusted_names_are_accepted() -> None:
+    tools = [{"type": "bash_20250124", "name": "bash"}, {"type": "trusted"}]
+    edits = {"edits": [{"type": "clear_thinking_20251015"}]}
+    assert bound(MESSAGES, tools=tools, context_management=edits, trusted=1).input < 20_000
+
+
+def test_ceiling_is_shared_by_the_choices() -> None:
+    assert Bound(100, 5000, 3).lower_to(1001) == Bound(100, 300, 3)
+    with pytest.raises(RefusedError):
+        Bound(100, 5000, 3).lower_to(147)
+
+
+def test_earlier_or_forged_refusal_does_not_make_a_timeout_free() -> None:
+    class HTTPStatusError(Exception):
+        pass
+
+    timeout, record = TimeoutError(), {"exception_type": "RateLimitError"}
+    timeout.__context__ = HTTPStatusError()
+    attempt = Attempt(timeout.__context__, record, is_sent=True)
+    for records in ((record,), [{"exception_type": "BadRequestError"}]):
+        request = {"stream": True, "metadata": {"previous_models": records}}
+        assert attempt.may_be_billed(request, timeout)
+
+
+def test_fallback_with_a_longer_input_gets_a_larger_reservation() -> None:
+    client = AsyncMock()
+    call = Call(client, Settings(), RESPONSES, {"input": "a"}, Mock())
+    asyncio.run(call.admit([MODEL]))
+    asyncio.run(call.cover_attempt(MODEL, {"input": "a" * 501}))
+    first, second = (c.kwargs["cost"] for c in client.open_reservation.call_args_list)
+    assert second == first + 500
