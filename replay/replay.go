@@ -60,6 +60,7 @@ func Run(ctx context.Context, cfg Config, logs *trafficlog.Sorter) (*Report, err
 		case errors.Is(err, trafficlog.ErrLate):
 			r.tally.skip(OutOfOrder, 1, "")
 		case errors.Is(err, io.EOF):
+			r.tally.report.Logs = logs.Summaries()
 			return r.tally.finish(cfg.TopKeys), nil
 		default:
 			return nil, err

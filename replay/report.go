@@ -24,6 +24,8 @@ type Report struct {
 	// are then lower bounds. All other counts are always exact.
 	KeysInexact bool `json:"keys_inexact"`
 
+	// Logs says how much of each log was understood.
+	Logs []trafficlog.Summary `json:"logs"`
 	// Skipped has the requests and lines that were not replayed, sorted by reason.
 	Skipped []Skipped `json:"skipped"`
 	// Malformed has the first MaxListedLines malformed lines.
@@ -106,7 +108,7 @@ const (
 	// NoRule means that no rule of the request's domain limits it in either run.
 	NoRule SkipReason = "no_rule"
 
-	// Malformed means that the line cannot be parsed.
+	// Malformed means that the line cannot be parsed, or lacks the client's address that its key needs.
 	Malformed SkipReason = "malformed"
 	// OutOfOrder means trafficlog.ErrLate.
 	OutOfOrder SkipReason = "out_of_order"

@@ -3,6 +3,7 @@ package trafficlog
 import (
 	"errors"
 	"fmt"
+	"regexp"
 	"strconv"
 	"strings"
 	"time"
@@ -14,7 +15,7 @@ import (
 // lacks is empty or "-".
 type accessLine struct {
 	address, forwardedFor, user, request, status, bytes, referer, agent, host string
-	// isEscaped is true if the fields have backslash escapes. Envoy's text format has none.
+	// isEscaped is true if the fields have backslash escapes. Envoy and Traefik write none.
 	isEscaped bool
 
 	// lastTime is the latest time of the combined format that was parsed, and lastAt is its value. Most
@@ -74,31 +75,48 @@ func splitRequestLine(line string) (method, target string) {
 
 const combinedTime = "02/Jan/2006:15:04:05 -0700"
 
-var errUnknownFormat = errors.New("the line is neither JSON nor in nginx's combined or Envoy's default format")
+var errUnknownFormat = errors.New("the line is neither JSON nor in a default format of nginx, Caddy, Traefik, Envoy or Istio")
 
-// parseCombined reads a line in the combined format, and sets the time of req. The referer and the
-// agent may be missing, and X-Forwarded-For may follow them, as in nginx's sample configuration:
+// parse replaces the fields with those of a line that is not empty, and sets the time of req.
+func (a *accessLine) parse(line string, req *Request) error {
+	*a = accessLine{lastTime: a.lastTime, lastAt: a.lastAt}
+	if line[0] == '[' {
+		return a.parseEnvoy(line, req)
+	}
+	if strings.HasSuffix(line, "ms") { // This spares most other lines the cost of the expression.
+		if m := traefikFormat.FindStringSubmatch(line); m != nil {
+			a.address, a.user, a.request, a.status, a.bytes, a.referer, a.agent = m[1], m[2], m[4], m[5], m[6], m[7], m[8]
+			return a.parseCombinedTime(m[3], req)
+		}
+	}
+	return a.parseCombined(line, req)
+}
+
+// traefikFormat extends the combined format, but does not escape quotes and backslashes.
+var traefikFormat = regexp.MustCompile(`^((?:\S+, )*\S+) - (.*?) \[(\S+ \S+)\] ` + // ADDRESS - USER [TIME]
+	`"(.*?)" (\d+|-) (\d+|-) "(.*?)" "(.*)" ` + // "REQUEST" STATUS BYTES "REFERER" "AGENT"
+	`\d+ \S+ \S+ \d+ms$`) // COUNT "ROUTER" "SERVER" DURATION
+
+// parseCombined reads a line in the combined format, and sets the time of req. HOST and the fields
+// after BYTES are optional. nginx's image logs FORWARDED, and ingress-nginx logs other fields in its
+// place, which are ignored.
 //
-//	ADDRESS - USER [TIME] "REQUEST" STATUS BYTES "REFERER" "AGENT" "FORWARDED"
+//	HOST ADDRESS - USER [TIME] "REQUEST" STATUS BYTES "REFERER" "AGENT" "FORWARDED"
 func (a *accessLine) parseCombined(line string, req *Request) error {
 	// A client chooses its user name, which may have spaces and brackets, but no unescaped quote.
-	head, rest, _ := strings.Cut(line, `] "`)
+	head, rest, hasRequest := strings.Cut(line, `] "`)
 	bracket := strings.LastIndex(head, " [")
-	address, names, _ := strings.Cut(head[:max(bracket, 0)], " ")
-	_, user, hasUser := strings.Cut(names, " ")
-	if !hasUser {
+	peer, user, hasUser := strings.Cut(head[:max(bracket, 0)], " - ")
+	a.address, a.user, a.isEscaped = peer, user, true
+	if host, address, ok := strings.Cut(peer, " "); ok && !isIPAddress(host) { // Of two addresses, either may be the client.
+		a.host, a.address = host, address
+	}
+	if hasPeer := isIPAddress(withoutPort(a.address)) || a.address == "unix:"; !hasPeer || !hasUser || !hasRequest {
 		return errUnknownFormat
 	}
-	if text := head[bracket+2:]; text != a.lastTime || text == "" {
-		t, err := time.Parse(combinedTime, text)
-		if err != nil || !isInRange(t.UnixMilli()) {
-			return fmt.Errorf("time: got %.40q, want the form %s", text, combinedTime)
-		}
-		a.lastTime, a.lastAt = text, clock.Millis(t.UnixMilli())
+	if err := a.parseCombinedTime(head[bracket+2:], req); err != nil {
+		return err
 	}
-	*a = accessLine{address: address, user: user, isEscaped: true, lastTime: a.lastTime, lastAt: a.lastAt}
-	req.At, req.WholeSecond = a.lastAt, len(a.lastTime) == len(combinedTime)
-
 	a.request, rest, _ = cutQuoted(rest)
 	a.status, rest, _ = strings.Cut(strings.TrimPrefix(rest, " "), " ")
 	a.bytes, rest, _ = strings.Cut(rest, " ")
@@ -118,37 +136,56 @@ func (a *accessLine) parseCombined(line string, req *Request) error {
 	return nil
 }
 
-// parseEnvoy reads a line in Envoy's default format, and sets the time of req:
+// parseCombinedTime sets the time of req from text, which has the layout combinedTime.
+func (a *accessLine) parseCombinedTime(text string, req *Request) error {
+	if text != a.lastTime || text == "" {
+		t, err := time.Parse(combinedTime, text)
+		if err != nil || !isInRange(t.UnixMilli()) {
+			return fmt.Errorf("time: got %.40q, want the form %s", text, combinedTime)
+		}
+		a.lastTime, a.lastAt = text, clock.Millis(t.UnixMilli())
+	}
+	req.At, req.WholeSecond = a.lastAt, len(text) == len(combinedTime)
+	return nil
+}
+
+// envoyHead matches the default formats of Envoy and Istio up to the quote before FORWARDED.
+var envoyHead = regexp.MustCompile(`^\[(\S+)\] "(.*?)" (\d+) \S+ ` + // [TIME] "REQUEST" STATUS FLAGS
+	`([^"]*".*?" )??` + // only Istio: DETAILS TERMINATION "FAILURE"
+	`\d+ (\d+) \S+ \S+ "`) // RECEIVED SENT DURATION UPSTREAM_TIME
+
+// forwardedEnd matches the end of the field FORWARDED if Envoy has appended an address to the client's text.
+var forwardedEnd = regexp.MustCompile(`,[\da-f.:]+" "`)
+
+// parseEnvoy reads a line in the default format of Envoy or Istio, and sets the time of req. These
+// fields follow envoyHead, of which only Istio logs those without quotes:
 //
-//	[TIME] "REQUEST" STATUS FLAGS RECEIVED SENT DURATION UPSTREAM_TIME "FORWARDED" "AGENT" "ID" "HOST" "UPSTREAM"
+//	"FORWARDED" "AGENT" "ID" "HOST" "UPSTREAM" CLUSTER UPSTREAM_LOCAL LOCAL ADDRESS SERVER_NAME ROUTE
 //
-// The format lacks the address of the peer, which Envoy appends to FORWARDED if use_remote_address is set.
+// Envoy appends the address of the peer to FORWARDED if use_remote_address is set.
 func (a *accessLine) parseEnvoy(line string, req *Request) error {
 	const separator = `" "`
-	timeText, rest, _ := strings.Cut(line[1:], `] "`)
-	protocol := max(0, strings.Index(rest, " HTTP/")) // The target may end with a quote.
-	if strings.HasPrefix(rest, `- - -" `) {
-		protocol = 0 // The line records a TCP connection, so the match is in a later field.
-	}
-	end := protocol + max(0, strings.Index(rest[protocol:], `" `))
-	request, rest := rest[:end], strings.TrimPrefix(rest[end:], `" `)
-	numbers, quoted, _ := strings.Cut(rest, ` "`)
-	words := strings.Fields(numbers)
-	if len(words) != 6 || !isNumber(words[0]) || !strings.HasSuffix(quoted, `"`) || strings.Count(quoted, separator) < 4 {
+	m, lastQuote := envoyHead.FindStringSubmatch(line), strings.LastIndexByte(line, '"')
+	if m == nil || lastQuote < len(m[0]) {
 		return errUnknownFormat
 	}
-	// Envoy does not escape quotes, so the agent is what lies between the first field and the last three.
-	forwardedFor, quoted, _ := strings.Cut(quoted, separator)
-	var last [3]string
-	for i := range last {
-		at := strings.LastIndex(quoted, separator)
-		if at < 0 {
-			return errUnknownFormat
-		}
-		quoted, last[i] = quoted[:at], quoted[at+len(separator):]
+	quoted, unquoted := strings.Split(line[len(m[0]):lastQuote], separator), strings.Fields(line[lastQuote+1:])
+	if len(quoted) < 5 {
+		return errUnknownFormat
 	}
-	*a = accessLine{forwardedFor: forwardedFor, request: request, status: words[0], bytes: words[3], agent: quoted, host: last[1]}
-	return setTime(req, timeText)
+	a.request, a.status, a.bytes = m[2], m[3], m[5]
+	// Envoy does not escape quotes, so the agent is what lies between the first field and the last three.
+	a.forwardedFor, a.agent, a.host = quoted[0], strings.Join(quoted[1:len(quoted)-3], separator), quoted[len(quoted)-2]
+	if isIstio := m[4] != ""; isIstio && len(unquoted) > 4 {
+		a.address = unquoted[3]
+	}
+	if strings.HasPrefix(a.request, "- - ") {
+		return errIgnored // The connection had no HTTP request.
+	}
+	if forwardedEnd.MatchString(a.agent) {
+		a.forwardedFor = "" // The client has sent quotes, which make it impossible to tell where the field ends.
+	}
+	return setTime(req, m[1])
 }
 
 // cutQuoted cuts s at its first quote that is not escaped with a backslash.

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 
 	"github.com/tidwall/gjson"
@@ -46,21 +47,48 @@ func (o *object) get(names ...string) gjson.Result {
 }
 
 // timeMembers lists the usual names of a line's time, the most precise first.
-var timeMembers = []string{"time", "start_time", "timestamp", "@timestamp", "ts", "msec", "time_iso8601", "time_local"}
+var timeMembers = []string{"StartUTC", "time", "start_time", "timestamp", "@timestamp", "ts", "msec", "time_iso8601", "time_local"}
 
-// aliases maps the name of a field to the members that hold it in the usual JSON formats of nginx and
-// Envoy.
+// aliases maps the name of a field to the members that hold it in the usual JSON formats of nginx,
+// Envoy, Istio and Traefik.
 var aliases = map[string][]string{
-	"address":   {"address", "remote_addr", "downstream_remote_address", "downstream_remote_address_without_port", "client_ip", "ip"},
-	"forwarded": {"forwarded", "x_forwarded_for", "x-forwarded-for", "http_x_forwarded_for"},
-	"user":      {"user", "remote_user"},
-	"method":    {"method", "request_method"},
-	"uri":       {"request_uri", "uri", "path", "x-envoy-origin-path"},
-	"host":      {"host", "authority", ":authority", "http_host"},
-	"status":    {"status", "response_code"},
-	"bytes":     {"bytes", "body_bytes_sent", "bytes_sent"},
-	"referer":   {"referer", "http_referer"},
-	"agent":     {"agent", "user_agent", "user-agent", "http_user_agent"},
+	"address": {
+		"address", "remote_addr", "downstream_remote_address", "downstream_remote_address_without_port", "client_ip", "ip",
+		"ClientHost", "ClientAddr",
+	},
+	"forwarded": {"forwarded", "x_forwarded_for", "x-forwarded-for", "http_x_forwarded_for", "request_X-Forwarded-For"},
+	"user":      {"user", "remote_user", "ClientUsername"},
+	"method":    {"method", "request_method", "RequestMethod"},
+	"uri":       {"request_uri", "uri", "path", "x-envoy-origin-path", "RequestPath"},
+	"host":      {"host", "authority", ":authority", "http_host", "RequestHost"},
+	"status":    {"status", "response_code", "DownstreamStatus"},
+	"bytes":     {"bytes", "body_bytes_sent", "bytes_sent", "DownstreamContentSize"},
+	"referer":   {"referer", "http_referer", "request_Referer"},
+	"agent":     {"agent", "user_agent", "user-agent", "http_user_agent", "request_User-Agent"},
+}
+
+// caddyPaths is like aliases for Caddy's format, whose member "request" is an object.
+var caddyPaths = map[string][]string{
+	"address":   {"request.client_ip", "request.remote_ip", "request.remote_addr"},
+	"forwarded": {"request.headers.X-Forwarded-For"},
+	"user":      {"user_id"},
+	"method":    {"request.method"},
+	"uri":       {"request.uri"},
+	"host":      {"request.host"},
+	"bytes":     {"size"},
+	"referer":   {"request.headers.Referer"},
+	"agent":     {"request.headers.User-Agent"},
+}
+
+// getNested returns the value at the first of the paths that is present. Of a list, such as the values
+// of a header, it returns the last element.
+func (o *object) getNested(paths ...string) gjson.Result {
+	for _, path := range paths {
+		if values := gjson.Get(o.text, path).Array(); len(values) > 0 {
+			return values[len(values)-1]
+		}
+	}
+	return gjson.Result{}
 }
 
 // field implements fields. A name with dots may be the path of a nested member.
@@ -71,6 +99,8 @@ func (o *object) field(name string) (string, error) {
 	}
 	switch {
 	case v.Exists():
+	case caddyPaths[name] != nil && o.get("request").IsObject():
+		v = o.getNested(caddyPaths[name]...)
 	case name == "method":
 		method, _ := splitRequestLine(o.get("request").Str)
 		return method, nil
@@ -78,7 +108,7 @@ func (o *object) field(name string) (string, error) {
 		_, target := splitRequestLine(o.get("request").Str)
 		return target, nil
 	case strings.Contains(name, "."):
-		v = gjson.Get(o.text, name)
+		v = o.getNested(name)
 	}
 	return scalar(name, v)
 }
@@ -92,6 +122,23 @@ func scalar(name string, v gjson.Result) (string, error) {
 		return v.Str, nil
 	}
 	return v.Raw, nil
+}
+
+// caddyConsoleFormat matches a request that Caddy has logged to a terminal, up to its JSON members.
+var caddyConsoleFormat = regexp.MustCompile(`^([\d/]{10} [\d:.]+)\t\w+\thttp\.log\.access[^{]*\{`)
+
+// convertCaddyConsole converts a line in caddyConsoleFormat to JSON, and returns any other unchanged.
+func convertCaddyConsole(line string) string {
+	if m := caddyConsoleFormat.FindStringSubmatch(line); m != nil {
+		return `{"ts":"` + m[1] + `",` + line[len(m[0]):]
+	}
+	return line
+}
+
+// isEnvoyConnection reports whether Envoy has logged a connection that had no HTTP request. The format
+// then has a method, but the line has no value for it.
+func (o *object) isEnvoyConnection() bool {
+	return o.get("response_flags").Exists() && !hasAnyField(o, "method") && gjson.Get(o.text, "method").Exists()
 }
 
 var ops = map[string]Op{"": Unspecified, "check": Check, "debit": Debit, "reserve": Reserve, "acquire": Acquire}
@@ -108,6 +155,10 @@ func (r *Reader) parseJSON(line string, req *Request) error {
 		req.Op, req.Count = Dropped, min(max(0, o.get("count").Int()), strategy.MaxCost)
 		return nil
 	}
+	needsMapping := opName != "settle" && !o.get("policy", "parts", "descriptors").Exists()
+	if needsMapping && (r.isJSONMessage(o) || o.isEnvoyConnection()) {
+		return errIgnored
+	}
 	at := o.get(timeMembers...)
 	if !at.Exists() {
 		return errors.New(`the line has no "time"`)
@@ -118,12 +169,12 @@ func (r *Reader) parseJSON(line string, req *Request) error {
 	}
 	req.Recorded, req.Pseudonyms = o.verdict(), o.get("pseudonyms").Bool()
 	switch {
+	case needsMapping:
+		return r.applyMapping(o, req)
 	case opName == "settle":
 		return o.readSettlement(req)
 	case o.get("descriptors").Exists():
 		return o.readDescriptors(req)
-	case !o.get("policy", "parts").Exists():
-		return r.mapping.apply(o, req)
 	}
 	op, ok := ops[opName]
 	if !ok {

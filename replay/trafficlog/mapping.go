@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math"
 	"net/netip"
+	"slices"
 	"strconv"
 	"strings"
 	"unicode/utf8"
@@ -29,6 +30,24 @@ type Mapping struct {
 	// Cost and Plan give the cost and the plan of each part. If they are nil, the members "cost" and
 	// "plan" of a JSON line do. The default cost is 1.
 	Cost, Plan Template
+}
+
+// fieldNames returns the names of the fields in the mapping's templates, sorted and without duplicates.
+func (m *Mapping) fieldNames() (names []string) {
+	templates := []Template{m.Cost, m.Plan}
+	for _, c := range m.Charges {
+		templates = append(templates, c.Key)
+	}
+	for _, e := range slices.Concat(m.Descriptors...) {
+		templates = append(templates, e.Value)
+	}
+	for _, t := range templates {
+		for i := 1; i < len(t); i += 2 {
+			names = append(names, t[i])
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
 }
 
 // A Charge says under which policy and key a line is counted. If Key is nil, the key is the member
@@ -86,19 +105,20 @@ func (t Template) expand(line fields) (text string, ok bool, _ error) {
 	return text, true, nil
 }
 
+// errNoAddress is the problem of a line whose key needs the client's address, if the line has none.
+// Every request comes from some address, so a replay without such lines would miss denials.
+var errNoAddress = errors.New("the line has no client address; log it, or choose another field as the key")
+
 // lookUp returns a field of a line, including those that are derived from others. The result is empty
-// if the line lacks the field.
+// if the line lacks the field, except that a missing or invalid client address is an error.
 func lookUp(line fields, name string) (string, error) {
 	switch name {
 	case "client": // This is the key that the middleware and forward authentication derive from an address.
 		address, err := lookUp(line, "address")
-		if rule := (clientip.Rule{IPv6Prefix: 64, Fallback: address}); address != "" {
-			return rule.Key(address, nil), nil
-		}
-		if o, isJSON := line.(*object); isJSON && err == nil {
+		if o, isJSON := line.(*object); isJSON && errors.Is(err, errNoAddress) && o.get(name).Exists() {
 			return o.field(name)
 		}
-		return "", err
+		return clientip.Rule{IPv6Prefix: 64}.Key(address, nil), err
 	case "path":
 		uri, err := lookUp(line, "uri")
 		path, _, _ := strings.Cut(uri, "?")
@@ -109,14 +129,47 @@ func lookUp(line fields, name string) (string, error) {
 		value = ""
 	}
 	switch {
-	case name == "forwarded": // Only the last entry is not under the client's control.
-		return withoutPort(strings.TrimSpace(value[strings.LastIndexByte(value, ',')+1:])), err
-	case name == "address" && value == "" && err == nil:
-		return lookUp(line, "forwarded")
+	case err != nil:
+		return "", err
+	case name == "forwarded":
+		return lastAddress(value), nil
 	case name == "address":
-		return withoutPort(value), err
+		return clientAddress(line, value)
 	}
-	return value, err
+	return value, nil
+}
+
+func hasAnyField(line fields, names ...string) bool {
+	return slices.ContainsFunc(names, func(name string) bool {
+		value, err := lookUp(line, name)
+		return value != "" && err == nil
+	})
+}
+
+// clientAddress returns the IP address in logged, which is the address field of a line, or else that in
+// the line's X-Forwarded-For.
+func clientAddress(line fields, logged string) (address string, err error) {
+	address = lastAddress(logged) // Behind a proxy that it trusts, Traefik logs all of X-Forwarded-For here.
+	if address == "" {
+		address, err = lookUp(line, "forwarded")
+	}
+	switch {
+	case address == "":
+		return "", cmp.Or(err, errNoAddress)
+	case !isIPAddress(address):
+		return "", fmt.Errorf("address: got %.40q, want an IP address", address)
+	}
+	return address, nil
+}
+
+// lastAddress returns the last entry of X-Forwarded-For without a port. The client controls the others.
+func lastAddress(list string) string {
+	return withoutPort(strings.TrimSpace(list[strings.LastIndexByte(list, ',')+1:]))
+}
+
+func isIPAddress(s string) bool {
+	_, err := netip.ParseAddr(s)
+	return err == nil
 }
 
 // withoutPort removes the port from an address that has one.

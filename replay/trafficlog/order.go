@@ -35,8 +35,8 @@ type SortOptions struct {
 // a request began when the request ends.
 type Sorter struct {
 	options SortOptions
+	readers []*Reader
 	logs    []openLog // those that have not ended
-	hasRead bool
 
 	// waiting holds the requests that are held back, by their Unix second. seconds has its keys, and
 	// size is the sum of the requests' sizes.
@@ -56,7 +56,7 @@ type openLog struct {
 
 // NewSorter returns a sorter of the given logs.
 func NewSorter(logs []*Reader, o SortOptions) *Sorter {
-	s := &Sorter{options: o, waiting: make(map[int64][]*Request)}
+	s := &Sorter{options: o, readers: logs, waiting: make(map[int64][]*Request)}
 	for _, r := range logs {
 		s.logs = append(s.logs, openLog{Reader: r})
 	}
@@ -85,7 +85,17 @@ func (s *Sorter) Next() (*Request, error) {
 }
 
 // HasReadRequests reports whether any log has had a request so far, even one that is still held back.
-func (s *Sorter) HasReadRequests() bool { return s.hasRead }
+func (s *Sorter) HasReadRequests() bool {
+	return slices.ContainsFunc(s.readers, func(r *Reader) bool { return r.summary.Requests > 0 })
+}
+
+// Summaries returns the summary of each log. Call it after Next has returned io.EOF.
+func (s *Sorter) Summaries() (all []Summary) {
+	for _, r := range s.readers {
+		all = append(all, r.summary)
+	}
+	return all
+}
 
 // read reads one line from the log that is furthest behind. It returns a request only if that request
 // is not held back.
@@ -104,7 +114,7 @@ func (s *Sorter) read() (*Request, error) {
 	if err != nil || req.Op == Dropped {
 		return req, err
 	}
-	s.logs[behind].position, s.hasRead = req.At, true
+	s.logs[behind].position = req.At
 	second := int64(req.At / 1000)
 	if second < s.current {
 		return nil, ErrLate

@@ -14,6 +14,7 @@ import (
 // without a zone is in UTC.
 var timeLayouts = []string{
 	time.RFC3339, combinedTime, "2006-01-02T15:04:05Z0700", "2006-01-02 15:04:05Z07:00", "2006-01-02T15:04:05", time.DateTime,
+	"2006/01/02 15:04:05",
 }
 
 // setTime sets the time of req from text, which has one of the timeLayouts or is a Unix time.

@@ -1,8 +1,10 @@
-// Package trafficlog reads recorded requests from JSON lines and from the access logs of nginx and
-// Envoy, and puts them into the order of their times. docs/guides/changing-policies.md describes the formats.
+// Package trafficlog reads recorded requests from JSON lines and from the access logs of proxies, and
+// puts them into the order of their times. docs/guides/changing-policies.md describes the formats.
 //
-// reader.go splits a log into lines. access.go and json.go find the fields of a line, mapping.go
-// turns the fields of an access log into a request, and order.go merges and sorts the requests.
+// reader.go splits a log into lines, and container.go unwraps those of container logs. access.go and
+// json.go find the fields of a line, and message.go recognizes the lines that are not requests.
+// mapping.go turns the fields of an access log into a request, and order.go merges and sorts the
+// requests.
 //
 // This package is not a stable API.
 package trafficlog
@@ -90,6 +92,21 @@ func (r *Request) size() int {
 		}
 	}
 	return n
+}
+
+// A Summary says how much of one log was understood. Its JSON form is stable.
+type Summary struct {
+	Log string `json:"log"`
+	// Requests counts the lines that were read as a Request. Keyless counts those of them that are
+	// charged nothing, because they lack a field of each key.
+	Requests int64 `json:"requests"`
+	Keyless  int64 `json:"keyless"`
+	// Ignored counts the lines that are known to have no request, such as a proxy's error messages.
+	Ignored int64 `json:"ignored"`
+	// Malformed counts the lines that were not understood.
+	Malformed int64 `json:"malformed"`
+	// MissingFields has the fields that the Mapping names and that no request of the log has.
+	MissingFields []string `json:"missing_fields,omitempty"`
 }
 
 // A LineError describes a malformed line. Reading can continue after it.

@@ -26,6 +26,11 @@ const (
 	envoyJSON = `{"start_time":"2026-01-01T00:00:00.250Z","downstream_remote_address":"[2001:db8:1:2::7]:443","path":"/a?q=1",` +
 		`"user":null,"bytes_sent":512,"auth":{"sub":"ann"}}`
 	nginxJSON = `{"time_local":"01/Jan/2026:00:00:00 +0000","remote_addr":"192.0.2.9","request":"PUT /a?q=1 HTTP/2.0"}`
+	istioLine = `[2026-01-01T00:00:00.250Z] "GET /a HTTP/2" 503 UF,URX reset - "TLS error: 1 2" 0 512 3 - "192.0.2.8" "curl" "id" ` +
+		`"example.com" "192.0.2.1:80" inbound|80|| - 192.0.2.1:80 [2001:db8:1:2::7]:0 - default`
+	caddyJSON = `{"ts":1767225600.25,"user_id":"ann","size":512,"request":{"remote_ip":"192.0.2.1","client_ip":"192.0.2.9",` +
+		`"headers":{"X-Api-Key":["k"],"X-Forwarded-For":["192.0.2.7","192.0.2.8"]}}}`
+	traefikLine = `192.0.2.8, 192.0.2.9 - u ] "x [01/Jan/2026:00:00:00 +0000] "GET /a"\ HTTP/1.1" - - "-" "y\" 1 "-" "-" 0ms`
 )
 
 func mappingOf(t testing.TB, key string) *Mapping {
@@ -49,7 +54,14 @@ func TestAccessLogs(t *testing.T) {
 		{`192.0.2.9 - - [01/Jan/2026:00:00:00 +0000] "\x16\x03" 400 -`, "{client}", "192.0.2.9", 0},
 		{`192.0.2.9 - - [01/Jan/2026:00:00:00 +0000] "GET /\xFF HTTP/1.1" 400 0`, "{path}", `"/\xff"`, 0},
 		{envoyLine, "{client}|{path}|{agent}|{host}|{bytes}", `192.0.2.9|/a"|x" "y|example.com|512`, 250},
-		{`[2026-01-01T00:00:00.250Z] "- - -" 0 - 1 2 3 - "-" "-" "-" "-" "192.0.2.1:80"`, "{client}", "", 250},
+		{"example.com:443 " + nginxLine, "{client}|{host}", "2001:db8:1:2::|example.com:443", 0},
+		{"192.0.2.1:443 " + nginxLine, "{client}", "2001:db8:1:2::", 0},
+		{`unix: - - [01/Jan/2026:00:00:00 +0000] "GET / HTTP/1.1" 200 5 "-" "-" "192.0.2.9"`, "{forwarded}", "192.0.2.9", 0},
+		{traefikLine, "{client}|{user}|{uri}|{agent}", `192.0.2.9|u ] "x|/a"\|y\`, 0},
+		{istioLine, "{client}|{forwarded}|{bytes}|{agent}|{host}", "2001:db8:1:2::|192.0.2.8|512|curl|example.com", 250},
+		{caddyJSON, "{client}|{forwarded}|{user}|{bytes}|{request.headers.X-Api-Key}", "192.0.2.9|192.0.2.8|ann|512|k", 250},
+		{`{"ClientHost":"192.0.2.9","StartUTC":"2026-01-01T00:00:00.25Z","time":"2026-01-01T00:00:07Z"}`, "{client}", "192.0.2.9", 250},
+		{`{"ts":1767225600,"level":"info","msg":"served","tenant":"acme"}`, "{tenant}", "acme", 0},
 		{envoyJSON, "{client}|{path}|{bytes}|{auth.sub}", "2001:db8:1:2::|/a|512|ann", 250},
 		{envoyJSON, "{user}", "", 250},
 		{nginxJSON, "{client}|{method}|{path}", "192.0.2.9|PUT|/a", 0},
@@ -78,8 +90,13 @@ func TestMalformedLines(t *testing.T) {
 	for line, want := range map[string]string{
 		"hello":                      "neither JSON nor",
 		nginxLine[:len(nginxLine)-3]: "ends within a quoted field",
-		strings.Replace(nginxLine, "Jan", "\x1b", 1):  `time: got "01/\x1b/2026`,
-		"[2026-01-01 00:00:00.250][1][info] starting": "neither JSON nor",
+		strings.Replace(nginxLine, "Jan", "\x1b", 1):         `time: got "01/\x1b/2026`,
+		"Jan 1 00:00:00 web nginx: " + nginxLine:             "neither JSON nor",
+		"192.0.2.1 " + nginxLine:                             "neither JSON nor",
+		"x" + nginxLine:                                      "neither JSON nor",
+		strings.Replace(envoyLine, ",", `" ",`, 1):           "no client address",
+		`{"time":1,"level":"info","msg":"GET /a"}`:           "no client address",
+		`{"time":1,"remote_addr":"example.com"}`:             "want an IP address",
 		envoyJSON[:40]:                                       "not valid JSON",
 		`{"policy":"api","key":"a"}`:                         `no "time"`,
 		`{"time":-5,"policy":"api","key":"a"}`:               "time: got",
@@ -165,17 +182,14 @@ func TestSorter(t *testing.T) {
 
 // No line makes the reader panic, or return a request that the state machine cannot take.
 func FuzzReader(f *testing.F) {
-	for _, line := range []string{nginxLine, envoyLine, envoyJSON, nginxJSON} {
+	for _, line := range []string{nginxLine, envoyLine, envoyJSON, nginxJSON, istioLine, caddyJSON, traefikLine} {
 		for cut := 1; cut <= len(line); cut += 13 {
 			f.Add(line[:cut])
 		}
 	}
 	mapping := mappingOf(f, "{client}{path}")
 	f.Fuzz(func(t *testing.T, line string) {
-		if line == "" {
-			return
-		}
-		req, err := NewReader("log", nil, mapping).parse(line)
+		req, err := NewReader("log", strings.NewReader(line), mapping).Next()
 		if err != nil {
 			return
 		}

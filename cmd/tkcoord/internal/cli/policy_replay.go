@@ -177,6 +177,9 @@ func (a *cli) showReplay(p *plan, f *replayFlags) error {
 			return err
 		}
 	}
+	if err := checkLogsUnderstood(r.Logs, &f.maxSkipped); err != nil {
+		return err
+	}
 	if len(r.Exceeded) > 0 {
 		var texts []string
 		for _, b := range f.exceededBounds(r.Report) {
@@ -192,6 +195,30 @@ func (a *cli) showReplay(p *plan, f *replayFlags) error {
 	case (hasBound || f.maxSkippedGiven) && f.maxSkipped.isExceeded(r.Gaps(), total):
 		return fmt.Errorf("the replay is inconclusive: %s of %d requests were skipped, and --max-skipped is %s",
 			formatShare(r.Gaps(), total), total, &f.maxSkipped)
+	}
+	return nil
+}
+
+// checkLogsUnderstood returns an error if a log was not understood, or if no log has a field that a flag
+// names. Each log is judged by itself, so that a long log does not hide a short one in an unknown format.
+func checkLogsUnderstood(logs []trafficlog.Summary, maxSkipped *requestBound) error {
+	logsWithout := make(map[string]int) // by the name of a field
+	for _, l := range logs {
+		switch lines := l.Requests + l.Malformed; {
+		case maxSkipped.isExceeded(l.Malformed, lines):
+			return fmt.Errorf("%s was not understood: %s of %d lines are malformed, and --max-skipped is %s",
+				l.Log, formatShare(l.Malformed, lines), lines, maxSkipped)
+		case l.Requests == 0 && l.Malformed+l.Ignored > 0:
+			return fmt.Errorf("%s has no requests; check that the proxy's access log is enabled", l.Log)
+		case l.Requests > 0 && l.Keyless == l.Requests:
+			return fmt.Errorf("no request in %s has the fields of a key", l.Log)
+		}
+		for _, name := range l.MissingFields {
+			logsWithout[name]++
+			if logsWithout[name] == len(logs) {
+				return fmt.Errorf("no request in any access log has the field %q", name)
+			}
+		}
 	}
 	return nil
 }

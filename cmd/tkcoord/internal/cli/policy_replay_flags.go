@@ -21,15 +21,16 @@ import (
 const replayHelp = `--replay runs recorded requests under the old and the new policies, both from
 empty counts, and shows which decisions change. The old policies and the key
 records come from the cluster. With --against, no cluster is needed. A log has
-JSON lines, or is an access log of nginx (combined) or Envoy (default or JSON),
-and may be compressed with gzip. For an access log, name the policy with
---replay-policy. Its key is a field, or a text such as {user}:{path}. The fields
-are client (an IPv4 address or an IPv6 /64), address, forwarded, user, method,
-path, uri, host, status, bytes, referer, agent, and any member of a JSON line.
+JSON lines, or is an access log of nginx, Caddy, Traefik, Envoy or Istio. It may
+be a container log, and compressed with gzip. For an access log, name the policy
+with --replay-policy. Its key is a field, or a text such as {user}:{path}. The
+fields are client (an IPv4 address or an IPv6 /64), address, forwarded, user,
+method, path, uri, host, status, bytes, referer, agent, and any member of a JSON
+line.
 
 The exit code is 4 if --max-newly-denied or --max-newly-allowed is exceeded. It
-is 1 if no request could be replayed, or if too many were skipped for a bound to
-mean anything (--max-skipped).`
+is 1 if a log was not understood, if no request could be replayed, or if too
+many were skipped for a bound to mean anything (--max-skipped).`
 
 // replayFlags are the flags of tkcoord policy plan for a replay.
 type replayFlags struct {
@@ -66,7 +67,8 @@ func (f *replayFlags) register(cmd *cobra.Command) {
 	s.Var(&f.maxDenied, "max-newly-denied", "exit with 4 if more requests are newly denied than this `bound`, such as 0, 100 or 0.5%")
 	s.Var(&f.maxAllowed, "max-newly-allowed", "exit with 4 if more requests are newly allowed than this `bound`")
 	f.maxSkipped = "1%"
-	s.Var(&f.maxSkipped, "max-skipped", "with a bound: exit with 1 if more requests cannot be replayed than this `bound`")
+	s.Var(&f.maxSkipped, "max-skipped",
+		"exit with 1 if more lines of a log are malformed, or more requests are skipped in a check, than this `bound`")
 	f.set = s
 	cmd.Flags().AddFlagSet(s)
 	_ = cmd.MarkFlagFilename("against", "yaml", "yml", "json")

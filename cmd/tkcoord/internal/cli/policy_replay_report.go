@@ -60,6 +60,9 @@ func newReplayResult(report *replay.Report, cfg replay.Config, f *replayFlags) *
 	note(r.Failing > 0, "the newly denied requests include %d with an error, such as: %s", r.Failing, safeText(r.Failure, 200))
 	note(r.Mismatched > 0, "the run with the old policies differs from the log in %s of %d recorded decisions",
 		formatShare(r.Mismatched, r.Recorded), r.Recorded)
+	for _, l := range r.Logs {
+		note(l.Ignored > 0, "%s has %s without a request to replay, such as a proxy's own messages", l.Log, pluralize(l.Ignored, "line"))
+	}
 	note(len(r.Untested) > 0, "no request tests the change of %s", listSafely(r.Untested))
 	return r
 }

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/replay/trafficlog"
 )
 
 func hourlyLimit(n int) string {
@@ -27,7 +28,7 @@ func TestReplayWithoutCluster(t *testing.T) {
 	}
 	log := accessLines(6, `\x1B[2J\xE2\x80\xAE`+strings.Repeat("x", 60)) + accessLines(2, "bob")
 
-	r := replay(log+"junk\n"+accessLines(1, "-"), "--replay-key", "user")
+	r := replay(log+"junk\n"+accessLines(1, "-"), "--replay-key", "user", "--max-skipped", "1")
 	r.wants(t, exitDone, `warning: stdin:9: the line is neither JSON nor .*\n`)
 	_, report, _ := strings.Cut(r.stdout, "\nreplayed ")
 	for _, want := range []string{
@@ -56,11 +57,11 @@ func TestReplayWithoutCluster(t *testing.T) {
 		{log, "--max-newly-denied 1", exitOverBound, prefix + `.* and --max-newly-denied is 1\n`},
 		{log, "--max-newly-denied 101%", exitUsage, prefix + `invalid argument .*\n`},
 		{"", "--max-newly-denied 0", exitFailed, prefix + `no request could be replayed.*\n`},
-		{log + "junk", "--max-newly-denied 9", exitFailed, `warning: .*\n` + prefix + `the replay is inconclusive: .*\n`},
+		{log + `{"op":"dropped","count":1}`, "--max-newly-denied 9", exitFailed, prefix + `the replay is inconclusive: .*\n`},
 		{log + "junk", "--max-newly-denied 9 --max-skipped 1", exitDone, `warning: .*\n`},
 		{log, "--replay-policy apu", exitFailed, prefix + `--replay-policy: neither the old nor the new policies have "apu"\n`},
 		{log, "--replay-key {user", exitUsage, prefix + `--replay-key: .*\n`},
-		{accessLines(1, "a"), "--replay-key usr", exitFailed, `warning: stdin:1: an access log has no field "usr", .*\n.*no request.*\n`},
+		{accessLines(1, "a"), "--replay-key usr", exitFailed, `warning: stdin:1: an access log has no field "usr", .*\n.*understood.*\n`},
 	} {
 		t.Run(c.args, func(t *testing.T) { replay(c.log, strings.Fields(c.args)...).wants(t, c.code, c.stderr) })
 	}
@@ -75,6 +76,43 @@ func TestReplayWithoutCluster(t *testing.T) {
 		code := run(ctx, append(base, "--replay", "-"), stdin, &stdout, &stderr)
 		result{code, stdout.String(), stderr.String()}.wants(t, exitFailed, prefix+`interrupted\n`)
 	})
+}
+
+// A log that is not understood fails the command, with or without a bound, and also beside a long log
+// that is understood.
+func TestReplayFailsUnlessLogsAreUnderstood(t *testing.T) {
+	const (
+		message   = "2026/01/01 12:00:00 [notice] 1#1: start worker processes\n"
+		noAddress = `[2026-01-01T12:00:00.000Z] "GET / HTTP/1.1" 200 - 0 5 3 2 "-" "curl" "id" "shop" "192.0.2.1:80"` + "\n"
+	)
+	policies, some := fileOf(t, "api.yaml", hourlyLimit(5)), accessLines(10, "ann")
+	base := []string{
+		"policy", "plan", "-f", policies, "--against", policies, "--replay-policy", "api",
+		"--replay", fileOf(t, "long.log", accessLines(2000, "ann")), "--replay", "-",
+	}
+	for name, c := range map[string]struct{ log, args, problem string }{
+		"an empty log":            {"", "", ""},
+		"messages and requests":   {message + some, "", ""},
+		"a last line that is cut": {accessLines(99, "ann") + some[:20], "", ""},
+		"anonymous requests":      {some + accessLines(90, "-"), "--replay-key user", ""},
+		"an unknown format":       {"junk\n", "", "stdin was not understood"},
+		"an unknown part":         {some + "junk\n" + strings.Repeat(message, 200), "", "stdin was not understood"},
+		"missing addresses":       {some + noAddress, "", "stdin was not understood"},
+		"unknown members":         {some + `{"time":1767268800,"login":"ann"}`, "--replay-key user", "stdin was not understood"},
+		"only messages":           {message, "", "stdin has no requests"},
+		"no key":                  {noAddress, "--replay-key user", "no request in stdin has the fields of a key"},
+		"no cost":                 {some, "--replay-cost referer", `no request in any access log has the field "referer"`},
+	} {
+		t.Run(name, func(t *testing.T) {
+			code, stderr := exitDone, `(warning: .*\n)?`
+			if c.problem != "" {
+				code, stderr = exitFailed, stderr+`tkcoord: policy plan: `+c.problem+`.*\n`
+			}
+			for _, bound := range []string{"", " --max-newly-denied 0"} {
+				tkcoordStdin(t, strings.NewReader(c.log), append(base, strings.Fields(c.args+bound)...)...).wants(t, code, stderr)
+			}
+		})
+	}
 }
 
 // A key keeps its override from the cluster, also if the log has only its pseudonym.
@@ -102,7 +140,7 @@ func TestReplayProgress(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer logs.close()
-	logs.readers(nil)[0].Next()
+	logs.readers(&trafficlog.Mapping{})[0].Next()
 	if got, want := logs.progress(), "replaying [====================                    ] 50% of 0.0 MiB"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}

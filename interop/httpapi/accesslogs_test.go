@@ -1,0 +1,90 @@
+package httpapi
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/tkcoord/tkcoord/replay/trafficlog"
+)
+
+// A replay understands all that a proxy writes to its standard output and error, which a container log
+// has, and finds each request once. No backend listens, so nginx and Caddy also log
+// each request as an error.
+func TestLogsOfProxies(t *testing.T) {
+	needLong(t)
+	backend := "http://" + freeAddress(t)
+	type command func(t *testing.T, dir, address string) []string
+	nginx := func(t *testing.T, dir, address string) []string {
+		config := "daemon off; master_process off; pid pid; error_log stderr notice; events {} http { access_log /dev/stdout;"
+		for _, module := range []string{"client_body", "proxy", "fastcgi", "uwsgi", "scgi"} {
+			config += module + "_temp_path " + module + ";"
+		}
+		config += "server { listen " + address + "; location / { proxy_pass " + backend + "; } } }"
+		return []string{fromDebian(t, "nginx", "usr/sbin"), "-e", "stderr", "-p", dir, "-c", write(t, dir, "nginx.conf", config)}
+	}
+	caddy := func(format string) command {
+		return func(t *testing.T, dir, address string) []string {
+			config := "{\nadmin off\n}\nhttp://" + address + "\nbind 127.0.0.1\nlog {\nformat " + format + "\n}\nreverse_proxy " + backend
+			return []string{fromDebian(t, "caddy", "usr/bin"), "run", "--config", write(t, dir, "Caddyfile", config)}
+		}
+	}
+	traefik := func(format string) command {
+		return func(t *testing.T, _, address string) []string {
+			return []string{
+				findTraefik(t), "--entrypoints.web.address=" + address, "--global.checknewversion=false",
+				"--accesslog.format=" + format, "--log.format=" + format, "--log.level=INFO",
+			}
+		}
+	}
+	for name, argv := range map[string]command{
+		"nginx": nginx, "caddy": caddy("json"), "caddy on a terminal": caddy("console"),
+		"traefik": traefik("common"), "traefik with JSON": traefik("json"),
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir, address := t.TempDir(), freeAddress(t)
+			serve(t, dir, address, []string{"HOME=" + dir}, argv(t, dir, address)...)
+			const probe = "127.0.9.9"
+			await(t, "the proxy logs requests", func() bool {
+				send(t, probe, "http://"+address, "")
+				return len(loggedRequests(t, dir)) > 0
+			})
+			send(t, "127.0.1.1", "http://"+address+"/a", "a=b")
+			send(t, "127.0.1.2", "http://"+address+`/b?"\`, "", `User-Agent: x" "y\`, "X-Forwarded-For: 127.0.1.1")
+			var got []string
+			await(t, "the log has both requests", func() bool {
+				got = slices.DeleteFunc(loggedRequests(t, dir), func(r string) bool { return r == probe+" GET /" })
+				return len(got) >= 2
+			})
+			slices.Sort(got)
+			if want := []string{"127.0.1.1 POST /a", `127.0.1.2 GET /b?"\`}; !slices.Equal(got, want) {
+				t.Errorf("got the requests %q, want %q", got, want)
+			}
+		})
+	}
+}
+
+// loggedRequests returns the requests in the complete lines of the log that serve writes in dir. A
+// malformed line fails the test.
+func loggedRequests(t *testing.T, dir string) (requests []string) {
+	text, err := os.ReadFile(filepath.Join(dir, "log"))
+	check(t, err)
+	key, err := trafficlog.ParseTemplate("{client} {method} {uri}")
+	check(t, err)
+	mapping := &trafficlog.Mapping{Charges: []trafficlog.Charge{{Policy: "api", Key: key}}}
+	reader := trafficlog.NewReader("log", bytes.NewReader(text[:bytes.LastIndexByte(text, '\n')+1]), mapping)
+	for {
+		req, err := reader.Next()
+		if errors.Is(err, io.EOF) {
+			return requests
+		}
+		check(t, err)
+		for _, p := range req.Parts {
+			requests = append(requests, p.Key)
+		}
+	}
+}
