@@ -170,13 +170,15 @@ func (a *accessLine) parseEnvoy(line string, req *Request) error {
 		return errUnknownFormat
 	}
 	quoted, unquoted := strings.Split(line[len(m[0]):lastQuote], separator), strings.Fields(line[lastQuote+1:])
-	if len(quoted) < 5 {
+	// A client can imitate either format's head in its path, but does not control the end of the line.
+	isIstio := len(unquoted) > 4
+	if len(quoted) < 5 || isIstio != (m[4] != "") {
 		return errUnknownFormat
 	}
 	a.request, a.status, a.bytes = m[2], m[3], m[5]
 	// Envoy does not escape quotes, so the agent is what lies between the first field and the last three.
 	a.forwardedFor, a.agent, a.host = quoted[0], strings.Join(quoted[1:len(quoted)-3], separator), quoted[len(quoted)-2]
-	if isIstio := m[4] != ""; isIstio && len(unquoted) > 4 {
+	if isIstio {
 		a.address = unquoted[3]
 	}
 	if strings.HasPrefix(a.request, "- - ") {

@@ -90,7 +90,7 @@ func TestProxyLogs(t *testing.T) {
 	}
 }
 
-// Neither fragments nor messages hide a line that may be a request.
+// Neither fragments nor messages hide a line that may be a request, and an ambiguous line has no client.
 func TestMalformedContainerLogs(t *testing.T) {
 	const message = "2026/01/01 12:00:00 [notice] 1#1: start worker processes\n"
 	half := criLine("stdout", strings.Repeat("x", MaxLineLen/2))
@@ -102,6 +102,8 @@ func TestMalformedContainerLogs(t *testing.T) {
 		{criLine("stdout", nginxLine), 1, errUnfinished},
 		{dockerLine("stderr", nginxLine), 1, errUnfinished},
 		{strings.Repeat(half, 4) + criLine("stdout", "\n"), 5, errTooLong},
+		{strings.Replace(istioLine, "/a", `/a" 200 - 0 0 0 - "192.0.2.7" "`, 1), 1, errUnknownFormat},
+		{istioLine[:strings.Index(istioLine, "inbound")], 1, errUnknownFormat},
 		{message + "GET /a", 2, errUnknownFormat},
 		{message + "192.0.2.9 /a", 2, errUnknownFormat},
 		{message + "1767225600,ann", 2, errUnknownFormat},
