@@ -1,5 +1,6 @@
 // Package bidprice computes bid prices for the resources that requests compete for. A request is
-// worth admitting if its value is at least the price of the resources that it consumes.
+// worth admitting if its value is at least the price of the resources that it consumes. To
+// apply the prices, set edge.Axes.Prices.
 //
 // The inputs are the expected request types, each with a cost c, a value v and a weight w, and two
 // budgets: R for the number of requests and C for their total cost. The optimal fraction x of each
@@ -35,7 +36,8 @@ type Type struct {
 	// Weight is the expected number of requests of this type, or the probability that a request has
 	// this type.
 	Weight float64
-	// Hold is how long one request occupies a concurrency slot. Only SolveSlots uses it.
+	// Hold is how long one request occupies a concurrency slot, in seconds if the prices are for
+	// edge.Axes. Only SolveSlots uses it.
 	Hold float64
 }
 
@@ -57,6 +59,19 @@ type Prices struct {
 	Rate, Cost, Slot float64
 }
 
+// Validate returns an error unless all prices are finite and not negative.
+func (p Prices) Validate() error {
+	if !(min(p.Rate, p.Cost, p.Slot) >= 0) || math.IsInf(max(p.Rate, p.Cost, p.Slot), 1) {
+		return fmt.Errorf("got %+v, want finite prices of at least 0", p)
+	}
+	return nil
+}
+
+// roundingTolerance is the fraction of its price that a value may lack. At optimal prices, the type
+// that fills a budget has exactly the value of its price, so a rounding error could otherwise refuse
+// all requests of that type and leave the budget unused.
+const roundingTolerance = 1e-9
+
 // Admit reports whether a request's value is at least the price of the resources that it consumes.
 // The slot price applies only if hold is positive and finite.
 func (p Prices) Admit(value, cost, hold float64) bool {
@@ -64,7 +79,7 @@ func (p Prices) Admit(value, cost, hold float64) bool {
 	if p.Slot > 0 && hold > 0 && !math.IsInf(hold, 1) {
 		price += float64(p.Slot * hold)
 	}
-	return value >= price
+	return value >= price*(1-roundingTolerance)
 }
 
 // These constants bound the number of types n. Solve evaluates about n²/2 vertices and SolveSlots

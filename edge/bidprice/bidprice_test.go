@@ -161,6 +161,16 @@ func TestAdmit(t *testing.T) {
 	}
 }
 
+// The only type of a workload is admitted, however its price is rounded.
+func TestAdmitsTypeThatFillsBudget(t *testing.T) {
+	for cost := 1.0; cost <= 100; cost++ {
+		p, _, err := Solve([]Type{{Cost: cost, Value: 7, Weight: 100}}, Budgets{Rate: 1000, Cost: 10 * cost})
+		if err != nil || !p.Admit(7, cost, 0) || p.Admit(6.999999, cost, 0) {
+			t.Errorf("cost %v: got %+v and %v, want the lowest admitted value to be 7", cost, p, err)
+		}
+	}
+}
+
 func TestValidate(t *testing.T) {
 	bad := []Type{{Cost: -1, Value: math.NaN(), Weight: math.Inf(1), Hold: -1}}
 	_, _, err := SolveSlots(bad, Budgets{Rate: 0, Cost: -1, Slot: math.NaN()})
