@@ -4,7 +4,10 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"time"
+
+	"github.com/tkcoord/tkcoord/edge/bidprice"
 )
 
 // Axes combines up to three limits on a request: concurrency, rate and cost. A nil field imposes no
@@ -16,9 +19,14 @@ type Axes struct {
 	Rate *Limiter
 	// Cost limits the sum of Request.Cost over all requests.
 	Cost *Limiter
+	// Prices, unless they are all 0, refuse each request whose Value is below the price of the resources
+	// that it would use. They need the Cost limiter, which counts those denials and whose shadow mode
+	// applies to them. [bidprice.Solve] computes prices for an expected workload.
+	Prices bidprice.Prices
 }
 
-// Validate returns an error if all fields are nil, or if Rate and Cost belong to different edges.
+// Validate returns an error if all fields are nil, if Rate and Cost belong to different edges, or if
+// Prices are invalid or lack a valid Cost limiter.
 func (x Axes) Validate() error {
 	if x == (Axes{}) {
 		return errors.New("Axes: all are nil")
@@ -26,7 +34,22 @@ func (x Axes) Validate() error {
 	if x.Rate != nil && x.Cost != nil && x.Rate.edge != x.Cost.edge {
 		return errors.New("Axes: Rate and Cost belong to different edges")
 	}
-	return nil
+	return x.validatePrices()
+}
+
+func (x Axes) hasPrices() bool { return x.Prices != bidprice.Prices{} }
+
+func (x Axes) validatePrices() error {
+	if !x.hasPrices() {
+		return nil
+	}
+	if x.Cost == nil {
+		return fmt.Errorf("Axes.Prices: %w: want no prices without Axes.Cost", ErrInvalid)
+	}
+	if err := x.Prices.Validate(); err != nil {
+		return fmt.Errorf("Axes.Prices: %w: %w", ErrInvalid, err)
+	}
+	return x.Cost.err // A denial under an invalid policy name could not be reported to the cluster.
 }
 
 // Policy returns a policy name for response headers: the name of the policy if only one axis is
@@ -48,6 +71,7 @@ const (
 	ConcurrencyAxis Axis = "concurrency"
 	RateAxis        Axis = "rate"
 	CostAxis        Axis = "cost"
+	PriceAxis       Axis = "price"
 )
 
 // A Request is the input of [Axes.Admit].
@@ -61,6 +85,11 @@ type Request struct {
 	Plan string
 	// GuardKey is the key for the Guard. It must be empty unless the guard's policy sets perKey.
 	GuardKey string
+	// Value is the benefit of admitting the request, in the unit of Axes.Prices. It has no default: a
+	// request with the Value 0 is below every positive price.
+	Value float64
+	// Hold is how long the request is expected to hold its slot. Each second costs Prices.Slot.
+	Hold time.Duration
 }
 
 // An Admission is the result of [Axes.Admit]. If the request is allowed, the caller must call
@@ -85,7 +114,42 @@ type Admission struct {
 // Config.Shadow may have admitted the request.
 //
 // Rate and Cost are decided together, as by [CheckAll], and must belong to the same Edge.
+//
+// A request whose value is below its price is denied first, with [ReasonBelowPrice]. It does not wait
+// for a slot or for the cluster. If Prices are invalid, Admit returns [ErrInvalid].
 func (x Axes) Admit(ctx context.Context, r Request) (Admission, error) {
+	if err := x.validatePrices(); err != nil {
+		return Admission{Binding: PriceAxis}, err
+	}
+	if !x.hasPrices() || x.Prices.Admit(r.Value, float64(max(r.Cost, 1)), r.Hold.Seconds()) {
+		return x.applyLimits(ctx, r)
+	}
+	d := x.Cost.refuseBelowPrice(r)
+	if !d.Allowed {
+		return Admission{Decision: d, Binding: PriceAxis}, nil
+	}
+	// In shadow mode, Cost is not charged for a request that it would have denied. The other limits may
+	// be enforced, so they still decide the request.
+	a, err := Axes{Guard: x.Guard, Rate: x.Rate}.applyLimits(ctx, r)
+	if a.Allowed {
+		a.Shadow, a.Reason = true, cmp.Or(a.Reason, d.Reason)
+	}
+	return a, err
+}
+
+// refuseBelowPrice counts and reports the denial of a request whose value is below its price. In shadow
+// mode, the result admits the request.
+func (l *Limiter) refuseBelowPrice(r Request) Decision {
+	k, now := l.key(r.Key), l.edge.now()
+	d := k.refuse(Decision{Reason: ReasonBelowPrice, Source: FromRefusal, Unenforced: l.isInShadow(), RemainingIsEstimate: true})
+	if l.edge.onDecision != nil {
+		l.edge.emit(singleEvent(OpCheck, EventPart{Policy: l.policy, Key: k.name, Plan: r.Plan, Cost: r.Cost}, d, nil), now, now)
+	}
+	return d
+}
+
+// applyLimits is like Admit, but ignores the prices.
+func (x Axes) applyLimits(ctx context.Context, r Request) (Admission, error) {
 	a := Admission{Decision: Decision{Allowed: true}}
 	var err error
 	if g := x.Guard; g != nil {

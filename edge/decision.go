@@ -34,8 +34,8 @@ type Decision struct {
 	ResetAfter time.Duration
 	// RetryAfter is how long the client should wait before it retries a denied request. With
 	// ReasonLimit it is the shortest wait after which the request is admitted, unless other requests use
-	// the key. It is 0 if waiting does not help: with ReasonTooLarge and ReasonInsufficientBalance,
-	// for a block or a recovery hold without an end, and with ReasonNone.
+	// the key. It is 0 if waiting does not help: with ReasonTooLarge, ReasonInsufficientBalance and
+	// ReasonBelowPrice, for a block or a recovery hold without an end, and with ReasonNone.
 	RetryAfter time.Duration
 	// Window is the length of the policy's fixed window. It is 0 for calendar windows, whose length
 	// varies, for strategies without such windows, such as gcra, and for guards. If the policy has
@@ -91,6 +91,8 @@ const (
 	ReasonReserved = strategy.ReasonReserved
 	// ReasonInsufficientBalance means that the key's prepaid balance does not cover the cost. A top-up helps, and waiting does not.
 	ReasonInsufficientBalance = strategy.ReasonInsufficientBalance
+	// ReasonBelowPrice means that the request's value is below its price under Axes.Prices, so that waiting does not help.
+	ReasonBelowPrice = strategy.ReasonBelowPrice
 	// ReasonUnavailable means that the cluster did not decide in time, so the fail policy did.
 	ReasonUnavailable = strategy.ReasonUnavailable
 	// ReasonOverloaded means that the cluster shed the request, so the fail policy decided it.
@@ -113,7 +115,8 @@ const (
 	// FromExchange means that the cluster decided the request.
 	FromExchange
 	// FromRefusal means that the edge repeated an earlier denial by the cluster, that the request
-	// exceeds every possible limit, or that a guard rejected the request, even with an error.
+	// exceeds every possible limit or is below its price, or that a guard rejected the request,
+	// even with an error.
 	FromRefusal
 	// FromFail means that the fail policy decided, because the cluster was unreachable or was a
 	// region that could not reach its parent.

@@ -44,7 +44,8 @@
 //   - A [Guard] limits the number of requests in flight, using this process's share of the limit.
 //   - A [Semaphore] grants permits in order of arrival, with fencing tokens. With a limit of 1 it
 //     is a lock.
-//   - [Axes] combine a guard, a rate limit and a cost limit in one decision.
+//   - [Axes] combine a guard, a rate limit and a cost limit in one decision, and can refuse a
+//     request whose value is below its price.
 //   - [Keys] gives one key a plan or a limit of its own, and resets, tops up or blocks it.
 //   - [Config.OnDecision] observes every decision. Package decisionlog uses it to record traffic, against
 //     which "tkcoord policy plan --replay" tests a change of the policies.

@@ -47,7 +47,7 @@ type EventPart struct {
 type Operation string
 
 const (
-	// OpCheck is a call of Allow, TryAllow, Check, Wait or CheckAll, or the rate and cost axes of Admit.
+	// OpCheck is a call of Allow, TryAllow, Check, Wait or CheckAll, or the price, rate and cost axes of Admit.
 	OpCheck Operation = "check"
 	// OpDebit is a call of [Meter.Debit].
 	OpDebit Operation = "debit"

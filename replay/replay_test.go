@@ -107,6 +107,8 @@ func TestChanges(t *testing.T) {
 		{"another period", hourly("p", 2, ""), "p: {strategy: fixedWindow, limit: 2, period: 1s}",
 			`{"time":0,` + ann + "}\n" + burst(3, ann) + at("12:00:01.000", 2, ann), Counts{6, 3, 1, 0, 2, 0}},
 		{"costs", hourly("p", 10, ""), hourly("p", 7, ""), burst(2, ann+`,"cost":5`) + burst(1, ann), Counts{3, 1, 1, 1, 1, 0}},
+		{"requests below their price", hourly("p", 5, ""), hourly("p", 1, ""),
+			burst(3, ann+`,"reason":"BELOW_PRICE"`) + burst(1, ann), Counts{1, 0, 0, 0, 0, 0}},
 		{"a debit crosses the budget", fmt.Sprintf(tokens, 100), fmt.Sprintf(tokens, 50),
 			burst(3, ann+`,"op":"debit","cost":60`), Counts{3, 1, 2, 1, 0, 0}},
 		{"a plan", hourly("p", 1, "plans: {pro: {limit: 4}}"), hourly("p", 1, "plans: {pro: {limit: 3}}"),

@@ -36,6 +36,8 @@ const (
 	ReasonReserved
 	// ReasonInsufficientBalance means that the key's prepaid balance does not cover the cost. Waiting does not help.
 	ReasonInsufficientBalance
+	// ReasonBelowPrice means that the request's value is below its bid price. Only the SDK has prices.
+	ReasonBelowPrice
 
 	// NumReasons is the number of reasons, including ReasonNone.
 	NumReasons = iota
@@ -43,7 +45,7 @@ const (
 
 var reasonNames = [NumReasons]string{
 	"NONE", "LIMIT", "TOO_LARGE", "TOO_MANY_KEYS", "LEASED_ELSEWHERE", "FAIR_SHARE", "RECOVERING", "UNAVAILABLE", "OVERLOADED",
-	"BLOCKED", "RESERVED", "INSUFFICIENT_BALANCE",
+	"BLOCKED", "RESERVED", "INSUFFICIENT_BALANCE", "BELOW_PRICE",
 }
 
 // String returns the name under which the APIs, the CLI and the metrics show the reason, such as
@@ -62,7 +64,7 @@ func (r Reason) Undecided() bool { return r == ReasonUnavailable || r == ReasonO
 // is true if the denial's retry time is above 0.
 func (r Reason) WaitingNeverHelps(hasRetryTime bool) bool {
 	switch r {
-	case ReasonTooLarge, ReasonInsufficientBalance:
+	case ReasonTooLarge, ReasonInsufficientBalance, ReasonBelowPrice:
 		return true
 	case ReasonBlocked, ReasonRecovering, ReasonTooManyKeys:
 		return !hasRetryTime

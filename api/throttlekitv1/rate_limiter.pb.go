@@ -50,6 +50,8 @@ const (
 	Reason_REASON_RESERVED Reason = 10
 	// The key's prepaid balance does not cover the cost. A top-up helps, and waiting does not.
 	Reason_REASON_INSUFFICIENT_BALANCE Reason = 11
+	// The request's value is below its bid price. Only the Go SDK denies for this reason.
+	Reason_REASON_BELOW_PRICE Reason = 12
 )
 
 // Enum value maps for Reason.
@@ -67,6 +69,7 @@ var (
 		9:  "REASON_BLOCKED",
 		10: "REASON_RESERVED",
 		11: "REASON_INSUFFICIENT_BALANCE",
+		12: "REASON_BELOW_PRICE",
 	}
 	Reason_value = map[string]int32{
 		"REASON_UNSPECIFIED":          0,
@@ -81,6 +84,7 @@ var (
 		"REASON_BLOCKED":              9,
 		"REASON_RESERVED":             10,
 		"REASON_INSUFFICIENT_BALANCE": 11,
+		"REASON_BELOW_PRICE":          12,
 	}
 )
 
@@ -1605,7 +1609,7 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x11HeartbeatResponse\x12\x19\n" +
 	"\blive_ids\x18\x01 \x03(\tR\aliveIds\x12#\n" +
 	"\rreclaimed_ids\x18\x02 \x03(\tR\freclaimedIds\x12#\n" +
-	"\rnext_deadline\x18\x03 \x01(\x03R\fnextDeadline*\xa6\x02\n" +
+	"\rnext_deadline\x18\x03 \x01(\x03R\fnextDeadline*\xbe\x02\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fREASON_LIMIT\x10\x01\x12\x14\n" +
@@ -1619,7 +1623,8 @@ const file_throttlekit_v1_rate_limiter_proto_rawDesc = "" +
 	"\x0eREASON_BLOCKED\x10\t\x12\x13\n" +
 	"\x0fREASON_RESERVED\x10\n" +
 	"\x12\x1f\n" +
-	"\x1bREASON_INSUFFICIENT_BALANCE\x10\v2\xe1\x04\n" +
+	"\x1bREASON_INSUFFICIENT_BALANCE\x10\v\x12\x16\n" +
+	"\x12REASON_BELOW_PRICE\x10\f2\xe1\x04\n" +
 	"\vRateLimiter\x12D\n" +
 	"\x05Check\x12\x1c.throttlekit.v1.CheckRequest\x1a\x1d.throttlekit.v1.CheckResponse\x12P\n" +
 	"\tCheckMany\x12 .throttlekit.v1.CheckManyRequest\x1a!.throttlekit.v1.CheckManyResponse\x12A\n" +

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
 	"google.golang.org/grpc"
@@ -19,6 +20,11 @@ type AdmitOptions struct {
 	// GuardKey returns a call's key for the guard. Leave it nil unless the guard's policy sets
 	// perKey.
 	GuardKey func(ctx context.Context, method string) string
+	// Value returns a call's value for Axes.Prices. If it is nil, each call has the value 1.
+	Value func(ctx context.Context, method string) float64
+	// Hold returns how long a call is expected to hold its slot. If it is nil, Prices.Slot has no
+	// effect.
+	Hold func(ctx context.Context, method string) time.Duration
 	// DropOn5xx counts a call as dropped, which lowers an adaptive limit, if it fails with UNKNOWN,
 	// DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE or DATA_LOSS.
 	DropOn5xx bool
@@ -93,7 +99,13 @@ func (s guardedStream) RecvMsg(m any) error {
 func (s guardedStream) ended() error { return status.FromContextError(s.ctx.Err()).Err() }
 
 func (a *Admitter) run(ctx context.Context, method string, setHeader func(metadata.MD) error, handler func(context.Context) error) error {
-	req := edge.Request{Key: a.o.Key(ctx, method), Cost: a.o.Cost(ctx, method)}
+	req := edge.Request{Key: a.o.Key(ctx, method), Cost: a.o.Cost(ctx, method), Value: 1}
+	if a.o.Value != nil {
+		req.Value = a.o.Value(ctx, method)
+	}
+	if a.o.Hold != nil {
+		req.Hold = a.o.Hold(ctx, method)
+	}
 	if a.o.Plan != nil {
 		req.Plan = a.o.Plan(ctx, method)
 	}

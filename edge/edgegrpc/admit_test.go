@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/bidprice"
+	"github.com/tkcoord/tkcoord/edge/internal/exampletest"
 	"github.com/tkcoord/tkcoord/edge/internal/guardtest"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -71,4 +73,27 @@ func TestAdmitStreams(t *testing.T) {
 			t.Errorf("the stream that was fenced got %v, and the next one %v", fenced, later)
 		}
 	})
+}
+
+func TestAdmitAppliesPrices(t *testing.T) {
+	cluster := exampletest.NewCluster("version: 2\npolicies: {tokens: {limit: 100, period: 24h}}")
+	defer cluster.Close()
+	x := edge.Axes{Cost: cluster.NewEdge().Limiter("tokens"), Prices: bidprice.Prices{Cost: 1, Slot: 1}}
+	o := DefaultAdmitOptions()
+	expect := func(code codes.Code, message string) {
+		t.Helper()
+		a, err := Admit(x, o)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, err = a.Unary(t.Context(), 7, &grpc.UnaryServerInfo{}, func(_ context.Context, req any) (any, error) { return req, nil })
+		if s := status.Convert(err); s.Code() != code || s.Message() != message {
+			t.Errorf("got %v, want %v %s", err, code, message)
+		}
+	}
+	expect(codes.OK, "")
+	o.Hold = func(context.Context, string) time.Duration { return time.Second }
+	expect(codes.ResourceExhausted, "the value of the call is below its price; a retry does not help")
+	o.Value = func(context.Context, string) float64 { return 2 }
+	expect(codes.OK, "")
 }

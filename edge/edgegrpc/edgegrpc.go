@@ -203,6 +203,8 @@ func denialStatus(d edge.Decision) error {
 		message = fmt.Sprintf("the caller is blocked; retry after %dms", headers.RetryAfterMillis(d))
 	case d.Reason == edge.ReasonInsufficientBalance:
 		message = "the caller's balance does not cover the call; a retry does not help"
+	case d.Reason == edge.ReasonBelowPrice:
+		message = "the value of the call is below its price; a retry does not help"
 	case d.Reason.WaitingNeverHelps(d.RetryAfter != 0):
 		message = "the call is denied until an operator acts; a retry does not help"
 	}

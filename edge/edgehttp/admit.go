@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"time"
 
 	"github.com/felixge/httpsnoop"
 	"github.com/tkcoord/tkcoord/edge"
@@ -18,6 +19,11 @@ type AdmitOptions struct {
 	// GuardKey returns a request's key for the guard. Leave it nil unless the guard's policy sets
 	// perKey.
 	GuardKey func(*http.Request) string
+	// Value returns a request's value for Axes.Prices. If it is nil, each request has the value 1.
+	Value func(*http.Request) float64
+	// Hold returns how long a request is expected to hold its slot. If it is nil, Prices.Slot has no
+	// effect.
+	Hold func(*http.Request) time.Duration
 	// DropOn5xx counts a response with status 500 or above as dropped, which lowers an adaptive
 	// limit.
 	DropOn5xx bool
@@ -40,7 +46,13 @@ func Admit(x edge.Axes, o AdmitOptions) (func(http.Handler) http.Handler, error)
 	o.PolicyName = cmp.Or(o.PolicyName, x.Policy())
 	return func(next http.Handler) http.Handler {
 		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			req := edge.Request{Key: o.Key(r), Cost: o.Cost(r)}
+			req := edge.Request{Key: o.Key(r), Cost: o.Cost(r), Value: 1}
+			if o.Value != nil {
+				req.Value = o.Value(r)
+			}
+			if o.Hold != nil {
+				req.Hold = o.Hold(r)
+			}
 			if o.Plan != nil {
 				req.Plan = o.Plan(r)
 			}

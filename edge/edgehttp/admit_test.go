@@ -6,8 +6,11 @@ import (
 	"net/http/httptest"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/tkcoord/tkcoord/edge"
+	"github.com/tkcoord/tkcoord/edge/bidprice"
+	"github.com/tkcoord/tkcoord/edge/internal/exampletest"
 	"github.com/tkcoord/tkcoord/edge/internal/guardtest"
 )
 
@@ -71,4 +74,28 @@ func TestAdmitShedsLoad(t *testing.T) {
 			t.Errorf("the request that was fenced got %d, and the next one %d", fenced, later)
 		}
 	})
+}
+
+func TestAdmitAppliesPrices(t *testing.T) {
+	cluster := exampletest.NewCluster("version: 2\npolicies: {tokens: {limit: 100, period: 24h}}")
+	defer cluster.Close()
+	x := edge.Axes{Cost: cluster.NewEdge().Limiter("tokens"), Prices: bidprice.Prices{Cost: 1, Slot: 1}}
+	o := DefaultAdmitOptions()
+	expect := func(code int, body string) {
+		t.Helper()
+		limit, err := Admit(x, o)
+		if err != nil {
+			t.Fatal(err)
+		}
+		w := httptest.NewRecorder()
+		limit(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(w, httptest.NewRequest("GET", "/", nil))
+		if w.Code != code || w.Body.String() != body || w.Header().Get("Retry-After") != "" {
+			t.Errorf("got %d %v %s, want %d %s", w.Code, w.Header(), w.Body, code, body)
+		}
+	}
+	expect(200, "")
+	o.Hold = func(*http.Request) time.Duration { return time.Second }
+	expect(429, `{"error":"Too Many Requests","reason":"BELOW_PRICE"}`)
+	o.Value = func(*http.Request) float64 { return 2 }
+	expect(200, "")
 }

@@ -159,6 +159,9 @@ func (r *Reader) parseJSON(line string, req *Request) error {
 	if needsMapping && (r.isJSONMessage(o) || o.isEnvoyConnection()) {
 		return errIgnored
 	}
+	if o.get("reason").Str == strategy.ReasonBelowPrice.String() {
+		return errIgnored // The SDK refused the request before any policy decided it.
+	}
 	at := o.get(timeMembers...)
 	if !at.Exists() {
 		return errors.New(`the line has no "time"`)

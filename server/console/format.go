@@ -147,7 +147,7 @@ var reasonTexts = map[strategy.Reason]string{
 	strategy.ReasonFairShare: "Fair share used", strategy.ReasonRecovering: "Recovery hold",
 	strategy.ReasonUnavailable: "Cluster unavailable", strategy.ReasonOverloaded: "Cluster overloaded",
 	strategy.ReasonBlocked: "Key blocked", strategy.ReasonReserved: "Held by reservations",
-	strategy.ReasonInsufficientBalance: "Insufficient balance",
+	strategy.ReasonInsufficientBalance: "Insufficient balance", strategy.ReasonBelowPrice: "Value below the price",
 }
 
 func describeReason(r strategy.Reason) string {

@@ -72,6 +72,7 @@ var additions = []string{
 	"enum Reason: 9 REASON_BLOCKED",
 	"enum Reason: 10 REASON_RESERVED",
 	"enum Reason: 11 REASON_INSUFFICIENT_BALANCE",
+	"enum Reason: 12 REASON_BELOW_PRICE",
 	"message CheckRequest: 106 plan string",
 	"message Part: 5 plan string",
 	"message CheckManyRequest: 106 plan string",

@@ -93,6 +93,7 @@ Reason: TypeAlias = Literal[
     "BLOCKED",
     "RESERVED",
     "INSUFFICIENT_BALANCE",
+    "BELOW_PRICE",
 ]
 """Why a request was refused. Later versions may add reasons."""
 
