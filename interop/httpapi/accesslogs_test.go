@@ -3,18 +3,51 @@ package httpapi
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"io"
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/replay/trafficlog"
 )
 
-// A replay understands all that a proxy writes to its standard output and error, which a container log
-// has, and finds each request once. No backend listens, so nginx and Caddy also log
-// each request as an error.
+// envoyWithLog configures an Envoy without routes. Its parameters are the port and the settings of the log.
+const envoyWithLog = `static_resources:
+  listeners:
+  - address: { socket_address: { address: 127.0.0.1, port_value: %s } }
+    filter_chains:
+    - filters:
+      - name: http
+        typed_config:
+          "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
+          stat_prefix: web
+          use_remote_address: true
+          route_config: {}
+          http_filters:
+          - { name: router, typed_config: { "@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router } }
+          access_log:
+          - name: stdout
+            typed_config:
+              "@type": type.googleapis.com/envoy.extensions.access_loggers.stream.v3.StdoutAccessLog
+              %s
+`
+
+// These settings give Envoy's log the layouts that Istio uses. The fields that a replay does not need
+// are constant or absent. So is X-Forwarded-For, to which a sidecar does not add the client.
+const (
+	istioText = `log_format: { text_format_source: { inline_string: "[%START_TIME%] \"%REQ(:METHOD)% %REQ(:PATH)% %PROTOCOL%\" ` +
+		`%RESPONSE_CODE% %RESPONSE_FLAGS% %RESPONSE_CODE_DETAILS% - \"-\" 0 %BYTES_SENT% 0 - \"-\" \"%REQ(USER-AGENT)%\" \"-\" ` +
+		`\"%REQ(:AUTHORITY)%\" \"-\" - - %DOWNSTREAM_LOCAL_ADDRESS% %DOWNSTREAM_REMOTE_ADDRESS% - -\n" } }`
+	istioJSON = `log_format: { json_format: { start_time: "%START_TIME%", method: "%REQ(:METHOD)%", path: "%REQ(:PATH)%", ` +
+		`response_flags: "%RESPONSE_FLAGS%", downstream_remote_address: "%DOWNSTREAM_REMOTE_ADDRESS%" } }`
+)
+
+// A container log has all that a proxy writes to its standard output and error. A replay understands
+// each of those lines, and finds each request once. No backend listens, so nginx and Caddy also log each
+// request as an error.
 func TestLogsOfProxies(t *testing.T) {
 	needLong(t)
 	backend := "http://" + freeAddress(t)
@@ -41,9 +74,17 @@ func TestLogsOfProxies(t *testing.T) {
 			}
 		}
 	}
+	envoy := func(format string) command {
+		return func(t *testing.T, dir, address string) []string {
+			_, port, _ := strings.Cut(address, ":")
+			config := write(t, dir, "envoy.yaml", fmt.Sprintf(envoyWithLog, port, format))
+			return []string{findEnvoy(t), "-c", config, "--concurrency", "1", "--disable-hot-restart", "--file-flush-interval-msec", "50"}
+		}
+	}
 	for name, argv := range map[string]command{
 		"nginx": nginx, "caddy": caddy("json"), "caddy on a terminal": caddy("console"),
 		"traefik": traefik("common"), "traefik with JSON": traefik("json"),
+		"envoy": envoy(""), "istio": envoy(istioText), "istio with JSON": envoy(istioJSON),
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir, address := t.TempDir(), freeAddress(t)
