@@ -25,8 +25,10 @@ func main() {
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
-	cfg := edge.DefaultConfig()
-	cfg.Addresses = []string{"127.0.0.1:7700"} // one or more cluster nodes
+	cfg, err := edge.ConfigFromEnv() // the nodes in TKCOORD_ADDR, or else tkcoord dev
+	if err != nil {
+		log.Fatal(err)
+	}
 	e, err := edge.Open(ctx, cfg)
 	if err != nil {
 		log.Fatal(err)

@@ -32,6 +32,7 @@ func TestClientFailures(t *testing.T) {
 		{"no quorum", testNoQuorum},
 		{"lost response", testLostResponse},
 		{"overload", testOverload},
+		{"responses without a decision", testUndecided},
 		{"flood", testFlood},
 		{"renewed token", testRenewedToken},
 		{"renewed certificate", testRenewedCertificate},
@@ -231,10 +232,6 @@ func testOverload(t *testing.T, c *cluster) {
 	var lastAttempts sync.Map
 	fronts := c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
 		body := peekBody(r)
-		if strings.Contains(body, "exhausted") {
-			respondWithProblem(w, http.StatusTooManyRequests, "EXHAUSTED")
-			return
-		}
 		previous, isRetry := lastAttempts.Swap(body, time.Now())
 		if isRetry && !isProbe(r) && time.Since(previous.(time.Time)) < 2*time.Second {
 			t.Errorf("%s was repeated before its Retry-After", body)
@@ -251,7 +248,6 @@ func testOverload(t *testing.T, c *cluster) {
 		users.Go(func() { a.want(t, "lenient?key=bob", http.StatusOK) })
 		users.Go(func() { a.want(t, "check?key=brief", http.StatusOK) })
 		users.Wait()
-		a.want(t, "lenient?key=exhausted", http.StatusServiceUnavailable)
 		a.wantChange(t, c, "brief", -1)
 	})
 }
@@ -278,6 +274,27 @@ func testFlood(t *testing.T, c *cluster) {
 			t.Errorf("%s has sent %d requests to an overloaded cluster", a.name, got)
 		}
 	}
+}
+
+// The application's choice replaces a node's fail mode, except in shadow mode, and does not apply to a bound.
+func testUndecided(t *testing.T, c *cluster) {
+	const failedOpen = `{"allowed":true,"reason":"UNAVAILABLE","limit":0,"remaining":0,"remaining_is_estimate":true,` +
+		`"retry_after_ms":0,"reset_at_ms":0,"reset_after_ms":0,"shadow":%t}`
+	c.startApplications(t, c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		switch body := peekBody(r); {
+		case isProbe(r):
+			forward.ServeHTTP(w, r)
+		case strings.Contains(body, "exhausted"):
+			respondWithProblem(w, http.StatusTooManyRequests, "EXHAUSTED")
+		default:
+			fmt.Fprintf(w, failedOpen, strings.Contains(body, "shadow"))
+		}
+	})).each(func(a application) {
+		a.want(t, "check?key=ann", http.StatusServiceUnavailable)
+		a.want(t, "lenient?key=ann", http.StatusOK)
+		a.want(t, "check?key=shadow", http.StatusOK)
+		a.want(t, "lenient?key=exhausted", http.StatusServiceUnavailable)
+	})
 }
 
 func respondOverloaded(w http.ResponseWriter, retryAfter time.Duration) {
@@ -318,12 +335,15 @@ func testRenewedCertificate(t *testing.T, c *cluster) {
 	run(t, c.tlsDir, "cp", file("client-app"), file("old"))
 	old, err := tls.LoadX509KeyPair(file("client-app"), file("client-app-key"))
 	check(t, err)
-	apps := c.startApplications(t, c.api, "TKCOORD_TOKEN=", "TKCOORD_TLS_CERT="+file("client-app"), "TKCOORD_TLS_KEY="+file("client-app-key"))
+	apps := c.startApplications(t, c.api,
+		"TKCOORD_TOKEN=", "TKCOORD_TLS_CERT="+file("client-app"), "TKCOORD_TLS_KEY="+file("client-app-key"))
 	wantInvisible(t, c, apps, func() {
 		issue()
 		for i, node := range c.Nodes {
 			c.revoke(t, node.Name(), "old")
-			await(t, "the node refuses the old certificate", func() bool { return c.get(t, c.api[i], "/v1/status", "", nil, old) != http.StatusOK })
+			await(t, "the node refuses the old certificate", func() bool {
+				return c.get(t, c.api[i], "/v1/status", "", nil, old) != http.StatusOK
+			})
 		}
 	})
 }

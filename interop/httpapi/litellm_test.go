@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -100,11 +99,7 @@ func startLiteLLM(t *testing.T, hook string, settings ...string) *litellm {
 	file := func(name string) string { return filepath.Join(l.cluster.tlsDir, name+".pem") }
 	certificate, err := tls.LoadX509KeyPair(file("client-ops"), file("client-ops-key"))
 	check(t, err)
-	ca, err := os.ReadFile(file("ca"))
-	check(t, err)
-	config := &tls.Config{Certificates: []tls.Certificate{certificate}, RootCAs: x509.NewCertPool()}
-	config.RootCAs.AppendCertsFromPEM(ca)
-	l.operator.Transport = &http.Transport{TLSClientConfig: config}
+	l.operator.Transport = l.cluster.transport(t, certificate)
 	l.provider = &provider{accounts: map[string]account{}, onBill: func(user string, total int) {
 		if _, ok := l.unmetered.Load(user); ok {
 			return

@@ -859,7 +859,7 @@ export interface components {
          * @description Why a request was refused. Later versions may add reasons.
          * @enum {string}
          */
-        Reason: "NONE" | "LIMIT" | "TOO_LARGE" | "TOO_MANY_KEYS" | "LEASED_ELSEWHERE" | "FAIR_SHARE" | "RECOVERING" | "UNAVAILABLE" | "OVERLOADED" | "BLOCKED" | "RESERVED" | "INSUFFICIENT_BALANCE";
+        Reason: "NONE" | "LIMIT" | "TOO_LARGE" | "TOO_MANY_KEYS" | "LEASED_ELSEWHERE" | "FAIR_SHARE" | "RECOVERING" | "UNAVAILABLE" | "OVERLOADED" | "BLOCKED" | "RESERVED" | "INSUFFICIENT_BALANCE" | "BELOW_PRICE";
         RefundRequest: {
             /**
              * Format: int64

@@ -57,7 +57,7 @@ def rate_limit(policy: str, **options: Unpack[RuleOptions]) -> Callable[[View], 
 
 
 def _is_async(view: Callable[..., Any]) -> bool:
-    """Also recognizes the method dispatch of an asynchronous class, as method_decorator passes it."""
+    """Also recognizes the method dispatch of an asynchronous class, from method_decorator."""
     instance = getattr(getattr(view, "func", None), "__self__", None)
     return iscoroutinefunction(view) or getattr(instance, "view_is_async", False)
 

@@ -102,7 +102,7 @@ class Call:
             return
         try:
             await asyncio.shield(self._client.settle(reservation_id, cost))
-        except (tkcoord.UnavailableError, tkcoord.APIError) as error:
+        except tkcoord.Error as error:
             log.warning("cannot settle with %d tokens, so the bound is charged: %s", cost, error)
 
     async def _compute_bound(self, model: Model) -> Bound:

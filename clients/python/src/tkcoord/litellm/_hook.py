@@ -115,10 +115,10 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
             raise HTTPException(400, str(error)) from None
         except CallDeniedError as error:
             raise HTTPException(429, str(error), dict(error.decision.headers)) from None
-        except tkcoord.UnavailableError as error:
+        except tkcoord.RefusalError as error:
             log.warning("cannot reserve: %s", error)
             raise HTTPException(error.status_code, _UNCHECKED, dict(error.headers)) from None
-        except tkcoord.APIError as error:
+        except tkcoord.Error as error:
             log.error("cannot reserve: %s", error)
             raise HTTPException(500, _UNCHECKED) from None
 
@@ -166,7 +166,7 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
             bound = await state.call.cover_attempt(model, kwargs)
         except (RefusedError, CallDeniedError) as error:
             raise HTTPException(424, f"The call cannot be retried. {error}") from None
-        except (tkcoord.UnavailableError, tkcoord.APIError) as error:
+        except tkcoord.Error as error:
             log.warning("cannot reserve: %s", error)
             raise HTTPException(424, f"The call cannot be retried. {_UNCHECKED}") from None
         if bound:
