@@ -29,8 +29,8 @@ type options struct {
 	// than a second or two, calls fail during an election.
 	timeout time.Duration
 	tls     tlsFlags
-	// tokenFile names a file with the token to present when a proxy terminates TLS in front of the
-	// node. Alternatively, the token can be in the variable tokenVariable.
+	// tokenFile names a file with the token to present in place of a certificate. Alternatively, the
+	// token can be in the variable tokenVariable.
 	tokenFile string
 }
 
