@@ -392,6 +392,10 @@ func (p proxy) testByAddress(t *testing.T, c *cluster) {
 			send(t, attacker, url+path, "", append(hostile(10+i), extra)...)
 		}
 	}
+	// Go parses these targets as opaque URLs, and sends their text in place of any path that a proxy sets.
+	for _, target := range []string{"a:http://localhost/v1/health", "a:http://localhost/v1/auth/login/key=" + newUser()} {
+		s.ask(t, attacker, "POST "+target)
+	}
 	denied := send(t, attacker, url, "").want(t, http.StatusTooManyRequests)
 	if denied.header.Get("Retry-After") == "" || !strings.HasPrefix(denied.header.Get("RateLimit"), `"login";a=0;`) {
 		t.Errorf("a denial has the headers %v", denied.header)
@@ -500,7 +504,7 @@ func (p proxy) testRefusalsKeepConnections(t *testing.T, c *cluster) {
 		{"POST /", key, "Content-Length: 9", "Expect: 100-continue", "Connection: close"},
 		{"GET /", key, "Connection: Upgrade", "Upgrade: websocket"}, {"GET /", key, "Cookie: " + strings.Repeat("a", 100_000)},
 		{"GET /" + strings.Repeat("<", 30_000), key}, {"GET /?" + strings.Repeat("a", 100_000), key},
-		{"GET /", key, "Host: a@b"}, {"GET /", key, "Host: " + strings.Repeat("a", 35_000)}, {"GET /\xff", key},
+		{"GET /", key, "Host: a@b"}, {"GET /", key, "Host: " + strings.Repeat("a", 35_000)}, {"GET /\xff", key}, {"GET a:b", key},
 		{"GET /", key, "Connection: Upgrade", "Upgrade: \xff"}, {"GET /", key, "Authorization: Bearer of-the-user"},
 	} {
 		const repeats = 30
