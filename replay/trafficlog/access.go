@@ -77,9 +77,17 @@ const combinedTime = "02/Jan/2006:15:04:05 -0700"
 
 var errUnknownFormat = errors.New("the line is neither JSON nor in a default format of nginx, Caddy, Traefik, Envoy or Istio")
 
+var errSeveralRequests = errors.New("the line has several requests; end the log format with a line break")
+
+// requestStart matches the end of the time and the start of the method, in every text format.
+var requestStart = regexp.MustCompile(`:\d\d:\d\d[\d.Z +-]*\] "[A-Z]`)
+
 // parse replaces the fields with those of a line that is not empty, and sets the time of req.
 func (a *accessLine) parse(line string, req *Request) error {
 	*a = accessLine{lastTime: a.lastTime, lastAt: a.lastAt}
+	if strings.Count(line, `] "`) > 1 && len(requestStart.FindAllString(line, 2)) > 1 {
+		return errSeveralRequests
+	}
 	if line[0] == '[' {
 		return a.parseEnvoy(line, req)
 	}

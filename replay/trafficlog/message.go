@@ -40,6 +40,8 @@ const maxMessageLines = 100
 // The further lines of a message have no format, so they are accepted unless they resemble a request.
 func (r *Reader) isTextMessage(line string) bool {
 	switch {
+	case requestStart.MatchString(line):
+		return false
 	case textMessage.MatchString(line):
 		r.messageLinesLeft = maxMessageLines
 	case r.messageLinesLeft == 0 || httpMethod.MatchString(line) || timeOrAddress.MatchString(line):
