@@ -47,6 +47,12 @@ func (r llmRequest) withPart(part string) llmRequest {
 	return r.with(`"messages": [{"role": "user", "content": [{"type": "text", "text": "PROMPT"}, ` + part + `]}]`)
 }
 
+// withAnswer makes the request continue a conversation, in which the model's answer has the given fields.
+func (r llmRequest) withAnswer(fields string) llmRequest {
+	const question = `{"role": "user", "content": "PROMPT"}`
+	return r.with(`"messages": [` + question + `, {"role": "assistant", "content": "word", ` + fields + `}, ` + question + `]`)
+}
+
 func (r llmRequest) withHeader(name, value string) llmRequest {
 	r.header = http.Header{name: {value}}
 	return r
@@ -255,6 +261,14 @@ func (l *litellm) testOrdinaryCalls(t *testing.T) {
 		u.wantServed(llmEmbeddings)
 		u.wantServed(llmEmbeddings.with(`"input": ["PROMPT", "PROMPT again"]`))
 	})
+	// A call that reserved the context window would be refused, because that of this model is unknown.
+	l.run(t, "earlier reasoning", func(_ *testing.T, u llmUser) {
+		u.wantServed(llmChat.with(`"model": "local"`).withAnswer(`"reasoning": "a",
+			"reasoning_details": [{"type": "reasoning.text", "text": "a"}],
+			"reasoning_items": [{"type": "reasoning", "id": "r", "encrypted_content": "a", "summary": []}],
+			"thinking_blocks": [{"type": "thinking", "thinking": "a", "signature": "a"}],
+			"provider_specific_fields": {"thought_signatures": ["a"], "tool_results": null}`))
+	})
 	l.run(t, "free model", func(t *testing.T, u llmUser) {
 		l.unmetered.Store(u.name, true)
 		u.send(llmChat.with(`"model": "free", "max_tokens": 999999`)).want(t, http.StatusOK)
@@ -264,7 +278,10 @@ func (l *litellm) testOrdinaryCalls(t *testing.T) {
 
 func (l *litellm) testBoundedRequests(t *testing.T) {
 	const pdf = `"data:application/pdf;base64,JVBERi0x"`
-	stream := llmChat.with(`"stream": true`)
+	const blocks = `[{"type": "web_fetch_tool_result", "tool_use_id": "srvtoolu_1",
+		"content": {"type": "web_fetch_result", "content": {"type": "document", "source": {"type": "file", "file_id": "stored"}}}}]`
+	const fetch = `"tool_calls": [{"id": "srvtoolu_1", "type": "function", "function": {"name": "web_fetch", "arguments": "{}"}}]`
+	stream, claude := llmChat.with(`"stream": true`), llmChat.with(`"model": "claude"`)
 	for name, r := range map[string]llmRequest{
 		"choices":          llmChat.with(`"n": 20`),
 		"two limits":       llmChat.with(`"max_tokens": 1, "max_completion_tokens": 9000`),
@@ -276,6 +293,10 @@ func (l *litellm) testBoundedRequests(t *testing.T) {
 		"PDF as an image":  llmChat.with(`"model": "claude"`).withPart(`{"type": "image_url", "image_url": {"url": ` + pdf + `}}`),
 		"audio":            llmChat.withPart(`{"type": "input_audio", "input_audio": {"data": "AAAA", "format": "wav"}}`),
 		"stored file":      llmMessages.withPart(`{"type": "document", "source": {"type": "file", "file_id": "stored"}}`),
+		"file in thinking": claude.withAnswer(`"thinking_blocks": [{"type": "document", "source": {"type": "file", "file_id": "stored"}}]`),
+		"file in summary":  claude.withAnswer(`"provider_specific_fields": {"compaction_blocks": ` + blocks + `}`),
+		"file in search":   claude.withAnswer(fetch + `, "provider_specific_fields": {"web_search_results": ` + blocks + `}`),
+		"file in result":   claude.withAnswer(fetch + `, "provider_specific_fields": {"tool_results": ` + blocks + `}`),
 		"no usage":         stream.with(`"stream_options": {"include_usage": false}`),
 		"no callbacks":     stream.withHeader("X-Litellm-Disable-Callbacks", "tkcoord.litellm.hook,budgethook"),
 		"forged metadata":  stream.with(`"metadata": {"tkcoord_call": "", "cache_hit": true, "model_info": {"tkcoord_free": true}}`),
@@ -293,6 +314,14 @@ func (l *litellm) testBoundedRequests(t *testing.T) {
 }
 
 func (l *litellm) testRefusedRequests(t *testing.T) {
+	l.run(t, "health check", func(t *testing.T, u llmUser) {
+		url := l.url + "/health?model=gpt"
+		send(t, loopback, url, "", "Authorization: Bearer "+u.name).want(t, http.StatusBadRequest)
+		l.unmetered.Store("", true) // The prompt of a health check names no user.
+		defer l.unmetered.Delete("")
+		send(t, loopback, url, "", "Authorization: Bearer admin").want(t, http.StatusOK)
+	})
+	assistant := llmRequest{fields: `"custom_llm_provider": "openai", "model": "gpt-4o", "assistant_id": "a", "instructions": "PROMPT"`}
 	for name, r := range map[string]llmRequest{
 		"extra_body":      llmChat.with(`"max_tokens": 1, "extra_body": {"max_tokens": 9000}`),
 		"foreign limit":   llmChat.with(`"max_output_tokens": 9000`),
@@ -309,6 +338,9 @@ func (l *litellm) testRefusedRequests(t *testing.T) {
 		"text completion": llmChat.at("/v1/completions").with(`"prompt": "PROMPT"`),
 		"compaction":      llmResponses.at("/v1/responses/compact"),
 		"pass-through":    llmMessages.at("/anthropic/v1/messages"),
+		"assistant":       assistant.at("/v1/assistants"),
+		"assistant's run": assistant.at("/v1/threads/t/runs"),
+		"run without /v1": assistant.at("/threads/t/runs"),
 		"retrieval":       llmChat.at("/v1/rag/query").with(`"retrieval_config": {"vector_store_id": "v"}`),
 		"ingestion": {path: "/v1/rag/ingest", fields: `"file": {"filename": "a.txt", "content": "dGV4dA=="},
 			"ingest_options": {"embedding": {"model": "embed"}, "vector_store": {"custom_llm_provider": "openai"}}`},
@@ -331,9 +363,11 @@ func (l *litellm) testFailures(t *testing.T) {
 			u.wantCharge(0)
 		})
 		for name, r := range map[string]llmRequest{
-			"timeout " + name: r.withCommand("STALL").with(`"timeout": 0.3, "stream_timeout": 0.3`),
-			"504 " + name:     r.withCommand("EXPIRE"),
-			"broken " + name:  r.withCommand("BREAK"),
+			"timeout " + name:  r.withCommand("STALL").with(`"timeout": 0.3, "stream_timeout": 0.3`),
+			"504 " + name:      r.withCommand("EXPIRE"),
+			"broken " + name:   r.withCommand("BREAK"),
+			"rejected " + name: r.withCommand("REJECT"),
+			"overload " + name: r.withCommand("OVERLOAD"),
 		} {
 			l.run(t, name, func(_ *testing.T, u llmUser) {
 				u.send(r)

@@ -33,6 +33,8 @@ var llmUserPattern = regexp.MustCompile(`user-\d+`)
 //   - EXPIRE responds with 504, as a load balancer does while the model is still working.
 //   - CUT marks an answer of the Responses API as incomplete.
 //   - GARBLE responds with a body that LiteLLM cannot parse.
+//   - REJECT responds with 400 and the answer, as Groq does if the answer does not match its schema.
+//   - OVERLOAD ends a stream with an error event, which arrives together with the first word.
 //   - HOLD pauses the response until release is called. A stream pauses after its first word.
 //   - STALL sends only the headers.
 //   - BREAK closes the connection before the end of the answer. A stream has all its text by then.
@@ -101,6 +103,11 @@ func (p *provider) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	case has("EXPIRE"):
 		http.Error(w, "timeout", http.StatusGatewayTimeout)
 		return
+	case has("REJECT"):
+		http.Error(w, `{"error": {"type": "invalid_request_error", "message": "bad", "failed_generation": "word"}}`, http.StatusBadRequest)
+		return
+	case has("OVERLOAD"):
+		head, tail = head+renderEvents([]string{`{"type":"error","error":{"type":"overloaded_error","message":"busy"}}`}), ""
 	case has("CUT"):
 		tail = strings.NewReplacer("response.completed", "response.incomplete",
 			`"completed","output"`, `"incomplete","incomplete_details":{"reason":"max_output_tokens"},"output"`).Replace(tail)

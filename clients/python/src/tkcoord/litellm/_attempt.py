@@ -46,22 +46,31 @@ class Attempt:
         """Reports whether the provider may bill the attempt, which has failed."""
         if not self.is_sent or self.has_output:
             return self.is_sent
+        causes = self._list_causes(error)
+        # Groq refuses an answer that does not match its schema, and puts it into the error.
+        if any("failed_generation" in f"{cause} {_get(cause, 'body')}" for cause in causes):
+            return True
         # No callback gets the error of a stream that the router retries.
         failure = last_failure(request)
         is_recorded = failure is not None and failure != self.earlier_failure
         kind = failure["exception_type"] if is_recorded else type(error).__name__
         if request.get("stream") and kind in _STREAM_REFUSALS:
             return False
-        seen = [self.earlier_error]
-        while error is not None and error not in seen:
-            classes = {cls.__name__ for cls in type(error).__mro__}
+        for cause in causes:
+            classes = {cls.__name__ for cls in type(cause).__mro__}
             if classes & _UNREACHABLE:
                 return False
             if "HTTPStatusError" in classes:
-                return _get(_get(error, "response"), "status_code") in _TIMEOUT_STATUSES
-            seen.append(error)
-            error = error.__cause__ or error.__context__
+                return _get(_get(cause, "response"), "status_code") in _TIMEOUT_STATUSES
         return True
+
+    def _list_causes(self, error: BaseException | None) -> list[BaseException]:
+        """Returns an error and its causes, without those of earlier attempts."""
+        causes: list[BaseException] = []
+        while error is not None and error not in (self.earlier_error, *causes):
+            causes.append(error)
+            error = error.__cause__ or error.__context__
+        return causes
 
 
 def last_failure(request: Mapping[str, Any]) -> Any:

@@ -62,9 +62,14 @@ _TEXT_PARTS = names("""
 _TEXT_FIELDS = names("""
     action annotations arguments cache_control call_id caller citations data detail
     encrypted_content function_call id input is_error logprobs name namespace operation parsed
-    parsed_arguments phase prefix provider_specific_fields reasoning_content refusal role signature
-    status summary text thinking thinking_blocks tool_call_id tool_calls tool_use_id type
+    parsed_arguments phase prefix reasoning reasoning_content reasoning_details refusal role
+    signature status summary text thinking tool_call_id tool_calls tool_use_id type
 """)
+_CONTENT_FIELDS = names("content output reasoning_items thinking_blocks")
+# LiteLLM copies these members of provider_specific_fields into the prompt, whatever they contain.
+_COPIED_FIELDS = names(
+    "compaction_blocks server_side_tool_invocations tool_results web_search_results"
+)
 _DEFINITION_REF = re.compile(r"#/(\$defs|definitions)/[\w.-]+")
 _INLINE_IMAGE = re.compile(r"data:image/(png|jpe?g|gif|webp);base64,")
 # For some providers, LiteLLM turns such a text in a tool result or an embedding input into media.
@@ -210,10 +215,12 @@ def _count_content(value: object, model: Model, trusted: Set[str]) -> float:
     if kind not in _TEXT_PARTS | _IMAGE_PARTS or _is_stored(value):
         tokens = math.inf
     for field, content in value.items():
-        if field in ("content", "output"):
+        if field in _CONTENT_FIELDS:
             tokens += _count_content(content, model, trusted)
         elif field in _TEXT_FIELDS:
             tokens += _count_text(content)
+        elif field == "provider_specific_fields" and isinstance(content, dict):
+            tokens += math.inf if any(map(content.get, _COPIED_FIELDS)) else _count_text(content)
         elif (
             kind in _IMAGE_PARTS and field in ("image_url", "source") and _is_image(content, model)
         ):

@@ -26,13 +26,13 @@ from tkcoord.litellm._request import (
     check_request,
     require_known,
 )
+from tkcoord.litellm._routes import UNKNOWN_ROUTE, close_unmetered_routes
 from tkcoord.litellm._settings import Settings
 
 # A call's ID travels under this name, in dictionaries that no client can write to. Clients can
 # choose LiteLLM's own call ID and metadata.
 _ID_FIELD = "tkcoord_call"
 _UNCHECKED = "The budget could not be checked."
-_UNKNOWN_ROUTE = "This gateway cannot bound the cost of this route."
 
 
 @dataclass
@@ -57,7 +57,7 @@ class _State:
             self.attempt.is_complete = True
             await self.settle_stream()
         # The Messages API reports some failures as events, for which no callback runs.
-        elif isinstance(chunk, bytes) and chunk.startswith(b"event: error\n"):
+        elif isinstance(chunk, bytes) and b"event: error" in chunk.splitlines():
             await self.abandon_stream()
         # LiteLLM may make up that API's first events before the provider has responded.
         self.attempt.has_output |= not isinstance(chunk, bytes) or b"_delta" in chunk
@@ -100,6 +100,7 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         # No callback sees the retries of a provider's SDK, so only the router may retry. For
         # embeddings, LiteLLM replaces the router's max_retries of 0 with this default.
         litellm.DEFAULT_MAX_RETRIES = 0
+        close_unmetered_routes()
 
     async def async_pre_call_hook(
         self, user_api_key_dict: Any, cache: object, data: dict[str, Any], call_type: str
@@ -124,7 +125,7 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
 
     async def _admit(self, caller: Any, data: dict[str, Any], call_type: str) -> None:
         if "litellm_logging_obj" not in data:
-            raise RefusedError(_UNKNOWN_ROUTE)
+            raise RefusedError(UNKNOWN_ROUTE)
         endpoint, received = ENDPOINTS[call_type], data["proxy_server_request"]
         sent = [*received["body"], *received["credential_fields"]]
         check_request(endpoint, data, sent, self._settings.trusted)
@@ -153,7 +154,7 @@ class BudgetHook(CustomLogger):  # type: ignore[misc]
         # Some routes, such as /queue/chat/completions, skip async_pre_call_hook.
         received = kwargs.get("proxy_server_request") or {}
         if "url" in received and _ID_FIELD not in received:
-            raise HTTPException(400, _UNKNOWN_ROUTE)
+            raise HTTPException(400, UNKNOWN_ROUTE)
         state = self._find_attempt(kwargs, call_type)
         if state is None:
             return kwargs
