@@ -182,5 +182,5 @@ def test_websockets_are_limited(tkcoord_node: Node) -> None:
 
 
 def test_address_key() -> None:
-    assert tkcoord.address_key("2001:DB8:0:1:2::3%eth0") == "2001:db8:0:1::/64"
+    assert tkcoord.address_key("2001:DB8:0:1:2::3%eth0") == "2001:db8:0:1::"
     assert tkcoord.address_key("::ffff:127.0.0.9") == "127.0.0.9"

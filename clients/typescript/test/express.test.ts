@@ -32,8 +32,8 @@ test("a refused permit becomes a response", async (t) => {
 });
 
 test("the key of an address", () => {
-  assert.equal(addressKey("2001:DB8:0:1:2::3%eth0"), "2001:db8:0:1::/64");
-  assert.equal(addressKey("2001::5:1:2:3:4"), "2001:0:0:5::/64");
-  assert.equal(addressKey("::1"), "::/64");
+  assert.equal(addressKey("2001:DB8:0:1:2::3%eth0"), "2001:db8:0:1::");
+  assert.equal(addressKey("2001::5:1:2:3:4"), "2001:0:0:5::");
+  assert.equal(addressKey("::1"), "::");
   assert.equal(addressKey("::ffff:7f00:9"), "127.0.0.9");
 });

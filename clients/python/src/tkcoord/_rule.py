@@ -11,14 +11,17 @@ from tkcoord.options import Part
 
 
 def address_key(address: str | None) -> str:
-    """Returns the key for a client's IP address. For IPv6 it is the /64, which one user may own."""
+    """Returns the key for a client's IP address, as forward authentication and Go derive it.
+
+    For IPv6 it is the first address of the /64, all of which one user may own.
+    """
     if not address:
         raise ConfigError("the request has no client address, so the rate limit needs a key")
     try:
         ip = ipaddress.IPv6Address(address)
     except ValueError:
         return address
-    return str(ip.ipv4_mapped or ipaddress.IPv6Network((int(ip), 64), strict=False))
+    return str(ip.ipv4_mapped or ipaddress.IPv6Network((int(ip), 64), strict=False).network_address)
 
 
 class RuleOptions(TypedDict, total=False):
