@@ -116,7 +116,10 @@ func lookUp(line fields, name string) (string, error) {
 	case "client": // This is the key that the middleware and forward authentication derive from an address.
 		address, err := lookUp(line, "address")
 		if o, isJSON := line.(*object); isJSON && errors.Is(err, errNoAddress) && o.get(name).Exists() {
-			return o.field(name)
+			address, err = o.field(name)
+			if !isIPAddress(withoutPort(address)) {
+				return address, err // The member has a client's name.
+			}
 		}
 		return clientip.Rule{IPv6Prefix: 64}.Key(address, nil), err
 	case "path":

@@ -62,6 +62,7 @@ func TestAccessLogs(t *testing.T) {
 		{caddyJSON, "{client}|{forwarded}|{user}|{bytes}|{request.headers.X-Api-Key}", "192.0.2.9|192.0.2.8|ann|512|k", 250},
 		{`{"ClientHost":"192.0.2.9","StartUTC":"2026-01-01T00:00:00.25Z","time":"2026-01-01T00:00:07Z"}`, "{client}", "192.0.2.9", 250},
 		{`{"ts":1767225600,"level":"info","msg":"served","tenant":"acme"}`, "{tenant}", "acme", 0},
+		{`{"client":"192.0.2.9:4711","time":"2026-01-01T00:00:00Z"}`, "{client}", "192.0.2.9", 0},
 		{envoyJSON, "{client}|{path}|{bytes}|{auth.sub}", "2001:db8:1:2::|/a|512|ann", 250},
 		{envoyJSON, "{user}", "", 250},
 		{nginxJSON, "{client}|{method}|{path}", "192.0.2.9|PUT|/a", 0},
