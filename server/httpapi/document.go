@@ -31,6 +31,9 @@ func (s *Server) newDocument() *huma.OpenAPI {
 		}
 	}
 	schemas["Reason"] = newReasonSchema()
+	// Requests have this type too, and must not have unknown fields, so responses get a copy of it.
+	schemas["StoredWindowException"] = new(*schemas["WindowException"])
+	schemas["KeyRecord"].Properties["windows"].AdditionalProperties = &huma.Schema{Ref: "#/components/schemas/StoredWindowException"}
 	for _, path := range doc.Paths {
 		for _, op := range []*huma.Operation{path.Get, path.Post, path.Delete} {
 			if op == nil {

@@ -98,10 +98,13 @@ func TestReferenceOperations(t *testing.T) {
 func TestDocumentSuitsGenerators(t *testing.T) {
 	t.Parallel()
 	schemas := NewServer(Config{Log: slog.New(slog.DiscardHandler)}).newDocument().Components.Schemas
-	for _, name := range []string{"CheckResponse", "PartDecision", "KeyStatus", "WindowException", "Problem"} {
+	for _, name := range []string{"CheckResponse", "PartDecision", "KeyStatus", "StoredWindowException", "Problem"} {
 		if schemas.Map()[name].AdditionalProperties != nil {
 			t.Errorf("the response %s does not allow new fields", name)
 		}
+	}
+	if schemas.Map()["WindowException"].AdditionalProperties == nil {
+		t.Error("a part of a request allows unknown fields")
 	}
 	request := schemas.Map()["CheckRequest"]
 	if request.AdditionalProperties == nil || request.Properties["cost"].Default != nil || len(request.Required) != 2 {

@@ -469,7 +469,7 @@ export interface components {
             weight?: number;
             /** @description The exceptions for further windows, by name. {} removes one. */
             windows?: {
-                [key: string]: components["schemas"]["WindowException"];
+                [key: string]: components["schemas"]["StoredWindowException"];
             };
         };
         KeyRequest: {
@@ -1162,6 +1162,25 @@ export interface components {
             /** @description Instead of cost, the real cost of each part, final or not. */
             costs?: number[];
         };
+        StoredWindowException: {
+            /**
+             * Format: int64
+             * @description Only for a strategy with a burst.
+             */
+            burst?: number;
+            /**
+             * Format: int64
+             * @description When the exception ends.
+             */
+            expiresAtMs?: number;
+            /**
+             * Format: int64
+             * @description The key's limit in the window.
+             */
+            limit?: number;
+            /** @description True if the window never denies the key. */
+            unlimited?: boolean;
+        };
         TopUp: {
             /**
              * Format: int64
@@ -1344,6 +1363,7 @@ export type RevokeTopUpRequest = components['schemas']['RevokeTopUpRequest'];
 export type SetKeyRequest = components['schemas']['SetKeyRequest'];
 export type Settlement = components['schemas']['Settlement'];
 export type SettleRequest = components['schemas']['SettleRequest'];
+export type StoredWindowException = components['schemas']['StoredWindowException'];
 export type TopUp = components['schemas']['TopUp'];
 export type TopUpPage = components['schemas']['TopUpPage'];
 export type TopUpRequest = components['schemas']['TopUpRequest'];

@@ -111,6 +111,18 @@ class Settlement:
 
 
 @dataclass(kw_only=True)
+class StoredWindowException:
+    burst: int | None = None
+    """Only for a strategy with a burst."""
+    expires_at_ms: int | None = None
+    """When the exception ends."""
+    limit: int | None = None
+    """The key's limit in the window."""
+    unlimited: bool = False
+    """True if the window never denies the key."""
+
+
+@dataclass(kw_only=True)
 class TopUp:
     amount: int
     """The units that were added."""
@@ -154,18 +166,6 @@ class Violation:
     """Where in the request the invalid value is."""
     message: str
     """What is wrong with the value."""
-
-
-@dataclass(kw_only=True)
-class WindowException:
-    burst: int | None = None
-    """Only for a strategy with a burst."""
-    expires_at_ms: int | None = None
-    """When the exception ends."""
-    limit: int | None = None
-    """The key's limit in the window."""
-    unlimited: bool = False
-    """True if the window never denies the key."""
 
 
 @dataclass(kw_only=True)
@@ -220,7 +220,7 @@ class KeyRecord:
     """True if the key is counted, but never denied for its usage."""
     weight: float | None = None
     """Only for a fair share."""
-    windows: dict[str, WindowException] | None = None
+    windows: dict[str, StoredWindowException] | None = None
     """The exceptions for further windows, by name. {} removes one."""
 
 
