@@ -10,7 +10,7 @@ import (
 func TestAdmissionDropsNoField(t *testing.T) {
 	const notAdmission, onlyInSDK = "the node's credits only admit", "only the SDK reports it"
 	fields.CheckConversion(t, func() *edge.Decision { return new(edge.Decision) }, fromEdge, map[string]string{
-		"Allowed": notAdmission, "Reason": notAdmission, "RetryAfter": notAdmission,
+		"Allowed": notAdmission, "Reason": notAdmission, "RetryAfter": notAdmission, "WindowName": notAdmission,
 		"Held": onlyInSDK, "ResetAfter": onlyInSDK, "Window": onlyInSDK, "Source": onlyInSDK,
 		"Shadow": "package decide applies shadow mode", "Unenforced": "package decide applies shadow mode",
 	})
