@@ -70,6 +70,9 @@ func falseDenials(x *Case, p *problems) {
 			slices.ContainsFunc(clusters, func(of *Case) bool { return of.Replayed.hasGapIn(c.Began.Add(-2*denialLifetime), c.First) }) {
 			return
 		}
+		if slices.ContainsFunc(clusters[1:], func(region *Case) bool { return region.mayDenyAsHome(client, c) }) {
+			return
+		}
 		judged += c.Count
 		isRepeat := func(cutOff bool) bool {
 			return slices.ContainsFunc(logged[c.Budget], func(d loggedDenial) bool { return d.covers(&c.Denied, skew, cutOff) })
@@ -85,6 +88,25 @@ func falseDenials(x *Case, p *problems) {
 	}
 	p.stat("denials at edges and nodes", "%d", judged)
 	x.checkAnswers(p)
+}
+
+// mayDenyAsHome reports whether the region x may have denied a request of its own client because the request could not wait
+// for the root. Such a denial has no entry. The node takes it from its replica, which may not know yet that the key has left.
+func (x *Case) mayDenyAsHome(client string, c *history.Denial) bool {
+	isOwnClient := false
+	for _, own := range x.History {
+		isOwnClient = isOwnClient || own.Client == client
+	}
+	if !isOwnClient || c.Reason != strategy.ReasonLeasedElsewhere.String() {
+		return false
+	}
+	return slices.ContainsFunc(x.Replayed.Public, func(e *publicEffect) bool {
+		if e.delegation == 0 || e.at > c.First || e.at < c.Began.Add(-denialLifetime) {
+			return false
+		}
+		signature := commandSignature(e.cmd)
+		return signature.policy == c.Policy && signature.keys == c.Budget.Key
+	})
 }
 
 // mayBeCutOff reports whether a fault or a failed operation of the client shortly before at may have
