@@ -103,8 +103,8 @@ const (
 // the case is about.
 var errInterrupted = errors.New("interrupted")
 
-// errSlow: the pass took so long that slots may have ended in its middle.
-var errSlow = fmt.Errorf("%w: a slot", errUnsettled)
+// errSlow: the pass took so long that slots or the monitor's window may have ended in its middle.
+var errSlow = fmt.Errorf("%w: a slot or a window", errUnsettled)
 
 // judgePass judges the calls of one pass, in their order. Beside an error that says
 // what is wrong it returns one that wraps errUnsettled, or errInterrupted.

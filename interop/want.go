@@ -408,7 +408,7 @@ func (j *judge) snapshot(c *call, w *wantSnapshot) error {
 	// Counts start over with each window, so they are comparable only within one.
 	begin := j.calls[slices.IndexFunc(j.calls, func(c *call) bool { return c != nil })]
 	if floorDiv(begin.Wall[0]-tolerance, s.Window) != floorDiv(c.Wall[1]+tolerance, s.Window) {
-		return errUnsettled
+		return errSlow
 	}
 	if p.Allowed < w.Allowed || p.Denied < w.Denied || p.Limit != w.Limit {
 		return fmt.Errorf("allowed, denied, limit = %d, %d, %d, want at least %d, %d, and %d",
