@@ -10,6 +10,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge/headers"
+	"github.com/tkcoord/tkcoord/server"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -223,4 +224,17 @@ func TestNodeState(t *testing.T) {
 		c.post("/v1/check", checkAnn).want(503).wantHeader("Tkcoord-Node-State", "unavailable")
 		c.get("/v1/health").want(200, `state="unavailable"`)
 	}, servertest.WithNodes(3))
+}
+
+// A node that is about to stop asks its clients to leave, and has their requests decided until then.
+func TestStoppingNodeIsDraining(t *testing.T) {
+	run(t, func(c client) {
+		node := c.cluster.Leader()
+		c.url = node.APIURL()
+		var stopping sync.WaitGroup
+		defer stopping.Wait()
+		stopping.Go(node.Stop)
+		time.Sleep(time.Second)
+		c.post("/v1/check", checkAnn).want(200, "allowed=true").wantHeader("Tkcoord-Node-State", "draining")
+	}, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) { cfg.ShutdownDelay = 3 * time.Second }))
 }

@@ -134,3 +134,12 @@ func TestWithdrawnAcquisition(t *testing.T) {
 		c.acquire(`{"policy": "deploy"}`).want(200, "acquired=true")
 	})
 }
+
+func TestRevokedPermit(t *testing.T) {
+	run(t, func(c client) {
+		held := c.acquire(`{"policy": "deploy"}`)
+		revocation := &tkcoordv1.RevokeHolderRequest{Policy: "deploy", Token: must(strconv.ParseUint(held.field("fencing_token"), 10, 64))}
+		must(tkcoordv1.NewAdminClient(c.cluster.Conn()).RevokeHolder(c.ctx, revocation))
+		c.post("/v1/permits/renew", `{"id": `+held.field("id")+`}`).want(200, "acquired=false", `reason="REVOKED"`)
+	})
+}
