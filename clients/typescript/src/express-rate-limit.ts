@@ -16,8 +16,9 @@ import { evaluate, type Middleware, type PerRequest } from "./rule.js";
 
 /**
  * The options of express-rate-limit, without store. The policy sets the limit and the window:
- * limit can only lower that limit, and windowMs only appears in headers. passOnStoreError applies
- * to outages. Refunds and resetKey need applicationRefunds in the policy.
+ * limit can only lower that limit, and windowMs only appears in the headers of a policy without a
+ * fixed window. passOnStoreError applies to outages. Refunds and resetKey need applicationRefunds
+ * in the policy.
  */
 export interface Options extends Partial<Omit<upstream.Options, "store">> {
   /** The name of the policy. */
@@ -34,9 +35,14 @@ interface Hit {
   res: Response;
   /** The limit that the middleware compares with the count from increment. */
   limit: number;
+  /** The length of the window in the middleware's headers. */
+  windowMs: number;
   /** What a refund needs, if the cluster has charged the request. */
   charge?: { plan?: string; resetAtMs?: number };
 }
+
+/** The middleware's default for windowMs. */
+const DEFAULT_WINDOW_MS = 60_000;
 
 const hits = new AsyncLocalStorage<Hit>();
 
@@ -69,6 +75,7 @@ class TkcoordStore implements upstream.Store {
     const idempotencyKey = Number.isFinite(ownLimit);
     const decision = await this.client.check(this.policy, key, { plan, idempotencyKey });
     this.#warnIfLimitsDiffer(ownLimit, decision);
+    hit.windowMs = fixedWindowMs(decision) ?? hit.windowMs;
     if (!decision.allowed) {
       hit.limit = Math.min(ownLimit, decision.limit);
       return { totalHits: hit.limit + 1, resetTime: dateIn(decision.retryAfterMs) };
@@ -113,6 +120,12 @@ class TkcoordStore implements upstream.Store {
   }
 }
 
+/** Returns the length of the window that a decision describes, if that length is constant. */
+function fixedWindowMs({ headers }: Decision): number | undefined {
+  const seconds = /;w=(\d+)$/.exec(new Headers(headers).get("RateLimit-Policy") ?? "")?.[1];
+  return seconds ? Number(seconds) * 1000 : undefined;
+}
+
 function dateIn(ms: number): Date | undefined {
   return ms > 0 ? new Date(Date.now() + ms) : undefined;
 }
@@ -139,8 +152,11 @@ export function rateLimit(options: Options): Limiter {
   // The application's handler may print the limit from the options that it gets.
   const handler: Options["handler"] =
     options.handler &&
-    ((req, res, next, used) =>
-      options.handler?.(req, res, next, { ...used, limit: currentHit().limit }));
+    ((req, res, next, used) => {
+      const { limit, windowMs } = currentHit();
+      return options.handler?.(req, res, next, { ...used, limit, windowMs });
+    });
+  const { windowMs = DEFAULT_WINDOW_MS } = options;
   const middleware = upstream.rateLimit({
     identifier: policy,
     ...rest,
@@ -148,10 +164,12 @@ export function rateLimit(options: Options): Limiter {
     validate,
     handler,
     limit: () => currentHit().limit,
+    // This option takes no function, but the middleware converts it to a number for each response.
+    windowMs: { valueOf: () => hits.getStore()?.windowMs ?? windowMs } as number,
   });
 
   const limiter: RequestHandler = (req, res, next) =>
-    hits.run({ req, res, limit: 0 }, middleware, req, res, (error?: unknown) => {
+    hits.run({ req, res, limit: 0, windowMs }, middleware, req, res, (error?: unknown) => {
       if (passOnStoreError && error instanceof UnavailableError) return next();
       handleRefusals(error, req, res, next);
     });

@@ -37,6 +37,15 @@ test("no option admits more than the policy", async (t) => {
   }
 });
 
+test("the headers have the policy's window", async (t) => {
+  const header = async (policy: string) => {
+    const { get } = await serve(t, limiter({ policy, standardHeaders: "draft-7", windowMs: 7000 }));
+    return (await get()).headers.get("RateLimit-Policy");
+  };
+  assert.equal(await header("quota"), `5;w=${87_600 * 3600}`);
+  assert.equal(await header("login"), "5;w=7"); // A rate has no window.
+});
+
 for (const policy of ["quota", "login"]) {
   test(`skipped requests are refunded under ${policy}`, async (t) => {
     const { get, admitted } = await serve(
