@@ -62,6 +62,11 @@ def test_image_costs_the_maximum_of_the_model() -> None:
         {"type": "image", "source": {"type": "base64", "media_type": "video/mp4", "data": ""}},
         {"type": "tool_result", "content": [{"type": "document"}]},
         {"type": "function_call_output", "output": "data:application/pdf;base64,AAAA"},
+        {"type": "function_call_output", "output": "data:image/png ;base64,AAAA"},
+        {
+            "type": "function_call_output",
+            "output": [{"type": "input_text", "text": text} for text in (PNG[:3], PNG[3:])],
+        },
         {"type": "trusted"},
     ],
 )
@@ -83,6 +88,32 @@ def test_references_in_schemas_are_expanded() -> None:
 
     assert 2**8 * 500 < count({"description": "a" * 500}) < MODEL.max_input
     assert count({"$ref": "#/$defs/d0"}) == count({"$ref": "#"}) == MODEL.max_input
+
+
+def test_deeply_nested_definitions_are_not_expanded() -> None:
+    schema: object = {"enum": [0] * 500}
+    for i in range(10):
+        schema = {"$defs": {f"d{i}": schema}}
+    refs = [{"$ref": f"#/$defs/d{i}"} for i in range(10)]
+    tool = {"name": "f", "input_schema": {"anyOf": [schema, *refs]}}
+    assert bound(MESSAGES, tools=[tool]).input == MODEL.max_input
+
+
+def test_arguments_cost_their_parsed_size() -> None:
+    call = {"function": {"arguments": "[" + "1e15," * 1000 + "0]"}}
+    message = {"role": "assistant", "tool_calls": [call]}
+    assert bound(CHAT, messages=[message]).input > 1000 * len("1000000000000000.0,")
+
+
+@pytest.mark.parametrize(
+    "text", ["gs://b/a b.mp4", "data:a/b; x;base64,AAAA", "https://localhost/v1beta/files/a"]
+)
+def test_embedded_media_costs_the_context_window(text: str) -> None:
+    assert bound(EMBEDDINGS, input=text).total == MODEL.max_input
+
+
+def test_list_of_files_is_text() -> None:
+    assert bound(CHAT, messages=say("files/a.txt\nfiles/b.txt")).input < 200
 
 
 def test_each_embedding_input_has_its_own_window() -> None:

@@ -71,9 +71,14 @@ _COPIED_FIELDS = names(
     "compaction_blocks server_side_tool_invocations tool_results web_search_results"
 )
 _DEFINITION_REF = re.compile(r"#/(\$defs|definitions)/[\w.-]+")
+_EXPONENT = re.compile(r"\d[eE][+-]?\d+\s*(?:[,\]}]|$)")
 _INLINE_IMAGE = re.compile(r"data:image/(png|jpe?g|gif|webp);base64,")
-# For some providers, LiteLLM turns such a text in a tool result or an embedding input into media.
-_MEDIA_TEXT = re.compile(r"\s*(data:\S+;base64,|(gs://|s3://|files/)\S+$)", re.IGNORECASE)
+# For some providers, LiteLLM turns a text that begins like this into media: a data URL in a tool
+# result or an embedding input, and the name of a file in an embedding input.
+_DATA_URL = re.compile(r"\s*data:.*;base64,", re.IGNORECASE | re.DOTALL)
+_FILE_NAME = re.compile(r"\s*(gs://|s3://|(https://[^/]+/v1\w*/)?files/)", re.IGNORECASE)
+# Expanding the references of a schema may take this many times the work of reading it once.
+_MAX_SCHEMA_PASSES = 6
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -170,7 +175,7 @@ def _count_embedding_inputs(value: object, model: Model) -> int:
             return 1
         case list():
             return sum(_count_embedding_inputs(element, model) for element in value)
-        case str() if not _MEDIA_TEXT.match(value):
+        case str() if not _DATA_URL.match(value) and not _FILE_NAME.match(value):
             return _count_text(value)
         case str():
             return _limit_to_window(math.inf, model)
@@ -203,8 +208,9 @@ def _count_bytes(text: str) -> int:
 def _count_content(value: object, model: Model, trusted: Set[str]) -> float:
     """Bounds a text, a message, a part of a message, or a list of those."""
     if isinstance(value, list):
-        return sum(_count_content(element, model, trusted) for element in value)
-    if isinstance(value, str) and _MEDIA_TEXT.match(value):
+        total = sum(_count_content(element, model, trusted) for element in value)
+        return math.inf if _may_join_to_data_url(value) else total
+    if isinstance(value, str) and _DATA_URL.match(value):
         return math.inf
     if not isinstance(value, dict):
         return _count_text(value)
@@ -218,7 +224,7 @@ def _count_content(value: object, model: Model, trusted: Set[str]) -> float:
         if field in _CONTENT_FIELDS:
             tokens += _count_content(content, model, trusted)
         elif field in _TEXT_FIELDS:
-            tokens += _count_text(content)
+            tokens += _count_text(content) + _count_growth_of_arguments({field: content})
         elif field == "provider_specific_fields" and isinstance(content, dict):
             tokens += math.inf if any(map(content.get, _COPIED_FIELDS)) else _count_text(content)
         elif (
@@ -228,6 +234,24 @@ def _count_content(value: object, model: Model, trusted: Set[str]) -> float:
         elif content:
             tokens = math.inf
     return tokens
+
+
+def _may_join_to_data_url(parts: list[Any]) -> bool:
+    """Reports whether LiteLLM may get a data URL by joining texts. It leaves out some parts."""
+    texts = [str(part.get("text") or "") if isinstance(part, dict) else str(part) for part in parts]
+    starts = (text.lstrip()[:5].lower() for text in texts)
+    return any(start and "data:".startswith(start) for start in starts) and (
+        len(texts) > 1 or bool(_DATA_URL.match(texts[0]))
+    )
+
+
+def _count_growth_of_arguments(value: object) -> int:
+    """Bounds what the arguments of tool calls gain when LiteLLM parses them, as 1e15 does."""
+    return sum(
+        len(_EXPONENT.findall(arguments)) * len(str(-1e15))
+        for arguments in _find_values(value, "arguments")
+        if isinstance(arguments, str)
+    )
 
 
 def _is_stored(item: Mapping[str, Any]) -> bool:
@@ -289,9 +313,14 @@ def _count_definition(definition: object) -> float:
             for name, schema in schemas.items() if isinstance(schemas, dict) else ():
                 targets[name].append(schema)
     sizes: dict[str, float] = {}
+    work_left: float = _MAX_SCHEMA_PASSES * _count_text(definition)
 
     def count_expanded(schema: object) -> float:
+        nonlocal work_left
+        if work_left < 0:
+            return math.inf
         tokens: float = _count_text(schema)
+        work_left -= tokens
         for ref in map(str, _find_values(schema, "$ref")):
             if ref not in sizes:
                 sizes[ref] = math.inf  # A recursive reference finds this value.
@@ -305,10 +334,12 @@ def _count_definition(definition: object) -> float:
 
 def _find_values(value: object, field: str) -> Iterator[object]:
     """Yields the values of a field at any depth."""
-    if isinstance(value, dict):
-        if field in value:
-            yield value[field]
-        value = list(value.values())
-    if isinstance(value, list):
-        for element in value:
-            yield from _find_values(element, field)
+    pending = [value]
+    while pending:
+        match pending.pop():
+            case dict(members):
+                if field in members:
+                    yield members[field]
+                pending += members.values()
+            case list(elements):
+                pending += elements
