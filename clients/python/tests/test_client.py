@@ -132,22 +132,49 @@ FORK = """
 import os, sys, tkcoord
 client = tkcoord.Client()
 client.check("api", "ann")
-if os.fork() == 0:
-    sys.exit(not client.check("api", "ann"))
-assert os.wait()[1] == 0
+with client.reserve("tokens", "ann", 500) as reservation:
+    if os.fork() == 0:
+        sys.exit(not client.check("api", "ann"))
+    assert os.wait()[1] == 0
+    reservation.cost = 10
 assert client.check("api", "ann").remaining == 0
+assert client.keys.get("tokens", "ann").used == 10
 """
 
 # One generator is finalized on the client's own thread, and one when the interpreter exits.
 GENERATORS = """
-import tkcoord
+import contextlib, tkcoord
+client = tkcoord.Client()
 def rows():
-    with tkcoord.Client().permit("exports", "ann", wait=30):
-        yield
+    with client.permit("exports", "ann", wait=30):
+        try:
+            yield
+        finally:
+            with contextlib.suppress(RuntimeError):
+                client.debit("tokens", "ann", 1)
 first, second = rows(), rows()
 next(first)
 tkcoord._background.current().loop.call_soon_threadsafe(first.close)
 next(second)
+while not client.keys.get("tokens", "ann").used:
+    pass
+"""
+
+# The tracer stands for a signal handler that calls the client, at each line of a call in turn.
+SIGNALS = """
+import sys, tkcoord
+client = tkcoord.Client()
+client.peek("api", "ann")
+def trace(*event):
+    global countdown
+    countdown -= 1
+    if countdown == 0:
+        client.debit("tokens", "ann", 1)
+    return trace
+for countdown in range(1, 200):
+    sys.settrace(trace)
+    client.peek("api", "ann")
+    sys.settrace(None)
 """
 
 GEVENT = """
@@ -163,7 +190,7 @@ gevent.joinall([gevent.spawn(work) for _ in range(20)], raise_error=True)
 
 
 @pytest.mark.parametrize(
-    "program", [FORK, GENERATORS, GEVENT], ids=["fork", "generators", "gevent"]
+    "program", [FORK, GENERATORS, SIGNALS, GEVENT], ids=["fork", "generators", "signals", "gevent"]
 )
 def test_worker_processes(
     tkcoord_node: Node, monkeypatch: pytest.MonkeyPatch, program: str

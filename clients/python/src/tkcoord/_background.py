@@ -11,6 +11,7 @@ import contextlib
 import functools
 import logging
 import os
+import queue
 import sys
 import threading
 from collections.abc import Coroutine
@@ -120,26 +121,41 @@ async def run(work: Coroutine[Any, Any, T]) -> T:
     return await asyncio.wrap_future(submit(work))
 
 
+class CannotWaitError(RuntimeError):
+    """A finalizer has made a blocking call where waiting for it would never end."""
+
+
 def run_blocking(work: Coroutine[Any, Any, T]) -> T:
-    """Runs work in the background. Interrupting the caller cancels it."""
-    future = submit(work)
-    try:
-        return future.result()
-    finally:
-        future.cancel()
+    """Runs work in the background. Interrupting the caller cancels it.
 
-
-def finish_blocking(work: Coroutine[Any, Any, object]) -> None:
-    """Like run_blocking, for code that the finalizer of an abandoned generator may run.
-
-    The garbage collector may call that on the background thread, or after that thread has ended.
+    The garbage collector may run a finalizer on the background thread, or after that thread has
+    ended. A call from there raises CannotWaitError.
     """
     if sys.is_finalizing():
         work.close()
-    elif asyncio._get_running_loop() is current().loop:
-        submit(work)
-    else:
-        run_blocking(work)
+        raise CannotWaitError("the call was not made, because the interpreter is exiting")
+    loop = current().loop
+    if asyncio._get_running_loop() is loop:
+        start_cleanup("complete the call of a finalizer", work)
+        raise CannotWaitError("a finalizer cannot wait for its call, which runs in the background")
+
+    # A signal handler may interrupt this thread anywhere. If the thread held the lock of a
+    # concurrent.futures.Future then, the loop would block on it. SimpleQueue is reentrant.
+    finished: queue.SimpleQueue[asyncio.Task[T]] = queue.SimpleQueue()
+    task: asyncio.Task[T] | None = None
+
+    def start() -> None:
+        nonlocal task
+        task = loop.create_task(work)
+        task.add_done_callback(finished.put)
+
+    try:
+        loop.call_soon_threadsafe(start)
+        outcome = finished.get()
+    except BaseException:
+        loop.call_soon_threadsafe(lambda: task and task.cancel())
+        raise
+    return outcome.result()
 
 
 def start_cleanup(

@@ -2,11 +2,12 @@
 
 import contextlib
 import functools
+import os
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
-from tkcoord._background import finish_blocking, run_blocking
+from tkcoord._background import CannotWaitError, run_blocking
 from tkcoord._client import AsyncClient
 from tkcoord._errors import PermitLostError
 from tkcoord._keys import AsyncKeys
@@ -14,6 +15,10 @@ from tkcoord._settings import ClientOptions
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+# These references keep the garbage collector from closing the asynchronous half of an abandoned
+# block while its blocking half does the same.
+_open_blocks: set[object] = set()
 
 
 def _blocking(
@@ -33,14 +38,22 @@ def _blocking_scope(
     def scope(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         manager = method(self._async, *args, **kwargs)
         value = run_blocking(manager.__aenter__())
+        _open_blocks.add(manager)
+        pid = os.getpid()
+
+        def end_block() -> None:
+            if os.getpid() == pid:  # A forked child must not end the block of its parent.
+                _open_blocks.discard(manager)
+                run_blocking(manager.__aexit__(None, None, None))
+
         try:
             yield value
         except BaseException:
             # The exception is not passed on, because KeyboardInterrupt would stop the event loop.
-            with contextlib.suppress(PermitLostError):
-                finish_blocking(manager.__aexit__(None, None, None))
+            with contextlib.suppress(PermitLostError, CannotWaitError):
+                end_block()
             raise
-        run_blocking(manager.__aexit__(None, None, None))
+        end_block()
 
     return contextlib.contextmanager(scope)  # type: ignore[return-value]  # It swallows nothing.
 
