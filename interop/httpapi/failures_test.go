@@ -31,6 +31,7 @@ func TestClientFailures(t *testing.T) {
 		{"leader cut off from the clients", testCutOffFromClients},
 		{"no quorum", testNoQuorum},
 		{"lost response", testLostResponse},
+		{"late grant", testLateGrant},
 		{"overload", testOverload},
 		{"responses without a decision", testUndecided},
 		{"flood", testFlood},
@@ -225,6 +226,17 @@ func testLostResponse(t *testing.T, c *cluster) {
 		a.want(t, "permit?key=permit", http.StatusOK)
 		a.want(t, "check?key=plain", http.StatusOK)
 	})
+}
+
+// A permit has expired when its grant arrives, as it does for a process that was paused.
+func testLateGrant(t *testing.T, c *cluster) {
+	var seen sync.Map
+	c.startApplications(t, c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		forward.ServeHTTP(w, r) // The response stays in a buffer until this function returns.
+		if _, isRetry := seen.LoadOrStore(r.Header.Get("Idempotency-Key"), true); !isRetry && r.URL.Path == "/v1/permits/acquire" {
+			time.Sleep(5 * time.Second)
+		}
+	})).each(func(a application) { a.want(t, "permit?ttl=3&key=ann", http.StatusOK) })
 }
 
 // A real overload would starve the clients too, so the nodes' response to a shed request is injected.

@@ -19,7 +19,9 @@ client, async_client = tkcoord.Client(), tkcoord.AsyncClient()
 
 
 @blocking_app.get("/{operation}")
-def run_blocking(operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0) -> None:
+def run_blocking(
+    operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0, ttl: int = 20
+) -> None:
     match operation:
         case "check":
             client.check("units", key).raise_for_denial()
@@ -36,7 +38,7 @@ def run_blocking(operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0) -
                 time.sleep(hold_ms / 1000)
                 reservation.cost = 1
         case "permit":
-            with client.permit("exports", key, wait=wait_ms / 1000, ttl=20):
+            with client.permit("exports", key, wait=wait_ms / 1000, ttl=ttl):
                 time.sleep(hold_ms / 1000)
 
 
@@ -52,7 +54,9 @@ async def limited() -> None:
 
 
 @async_app.get("/{operation}")
-async def run_async(operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0) -> None:
+async def run_async(
+    operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0, ttl: int = 20
+) -> None:
     match operation:
         case "debit":
             await async_client.debit("units", key, 1)
@@ -63,7 +67,7 @@ async def run_async(operation: str, key: str, hold_ms: int = 0, wait_ms: int = 0
                 await asyncio.sleep(hold_ms / 1000)
                 reservation.cost = 1
         case "permit":
-            async with async_client.permit("exports", key, wait=wait_ms / 1000, ttl=20):
+            async with async_client.permit("exports", key, wait=wait_ms / 1000, ttl=ttl):
                 await asyncio.sleep(hold_ms / 1000)
 
 

@@ -1,6 +1,6 @@
 import { randomUUID } from "node:crypto";
 import { setTimeout } from "node:timers/promises";
-import { type CallOptions, call, type Response, warn } from "./cluster.js";
+import { type CallOptions, call, type Request, type Response, warn } from "./cluster.js";
 import { allowsOutage, type OnOutage } from "./decision.js";
 import type { Key } from "./encoding.js";
 import { APIError, DeniedError, PermitLostError, UnavailableError } from "./errors.js";
@@ -12,6 +12,8 @@ import { now, sleep, waitFor } from "./waiting.js";
 const WITHDRAWAL_TIMEOUT_MS = 300_000;
 /** The time before a renewal or a release that has failed is tried again. */
 const RETRY_PAUSE_MS = 250;
+/** After this many grants that had expired when they arrived, the cluster counts as unavailable. */
+const MAX_LATE_GRANTS = 3;
 
 /** The options of Client.withPermit. The signal ends the wait for the permit. */
 export interface PermitOptions extends Omit<api.AcquireRequest, "policy" | "key">, CallOptions {
@@ -78,10 +80,11 @@ class RenewedPermit implements Permit {
     this.#ended.abort();
   }
 
-  #update({ body, sentAt }: Response<api.Permit>): void {
+  #update(response: Response<api.Permit>): void {
+    const { body } = response;
     if (body.acquired) {
       this.fencingToken = body.fencingToken;
-      this.#expiresAt = sentAt + body.waitedMs + body.ttlMs;
+      this.#expiresAt = expiryOf(response);
     } else {
       this.#lossReason = body.reason;
       this.#expiresAt = Number.NEGATIVE_INFINITY;
@@ -93,6 +96,19 @@ class RenewedPermit implements Permit {
     const message = `lost a permit under the policy ${this.policy} (${this.#lossReason})`;
     this.#lost.abort(new PermitLostError(message, this.#lossReason));
   }
+}
+
+function expiryOf({ body, sentAt }: Response<api.Permit>): number {
+  return sentAt + body.waitedMs + body.ttlMs;
+}
+
+/** Returns a refusal, or a grant that has not expired on its way. */
+async function acquire(settings: Settings, request: Request): Promise<Response<api.Permit>> {
+  for (let i = 0; i < MAX_LATE_GRANTS; i++) {
+    const response = await call<api.Permit>(settings, request);
+    if (!response.body.acquired || now() < expiryOf(response)) return response;
+  }
+  throw new UnavailableError("each permit had expired when it arrived");
 }
 
 /** Implements Client.withPermit. */
@@ -109,7 +125,7 @@ export async function withPermit<T>(
   let grant: Response<api.Permit> | undefined;
   let mayHaveTicket = false;
   try {
-    grant = await call<api.Permit>(settings, {
+    grant = await acquire(settings, {
       path: "/v1/permits/acquire",
       fields: { ...rest, policy, key },
       idempotencyKey,
@@ -130,7 +146,6 @@ export async function withPermit<T>(
       throw new DeniedError(policy, reason, reason === "LIMIT" ? { "Retry-After": "1" } : {});
     }
     if (grant) void permit.keep(settings, grant);
-    permit.throwIfLost();
     const result = await work(permit);
     permit.throwIfLost();
     return result;

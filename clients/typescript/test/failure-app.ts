@@ -20,7 +20,7 @@ const operations: Record<string, (req: Request) => Promise<unknown>> = {
   permit: (req) =>
     client.withPermit("exports", key(req), () => hold(req), {
       waitMs: Number(req.query.wait_ms ?? 0),
-      ttlMs: 20_000,
+      ttlMs: Number(req.query.ttl ?? 20) * 1000,
     }),
 };
 

@@ -18,6 +18,8 @@ from tkcoord._settings import Settings
 _RENEWAL_PAUSE = 0.25
 # How many seconds a release is retried. A permit does not expire while there is no leader.
 _WITHDRAWAL_TIMEOUT = 300.0
+# After this many grants that had expired when they arrived, the cluster counts as unavailable.
+_MAX_LATE_GRANTS = 3
 
 
 class Permit:
@@ -49,6 +51,15 @@ class Permit:
 
     def _must_stop(self) -> bool:
         return not self.held and not (self._allows_outage and self._loss_reason == "EXPIRED")
+
+    async def _acquire(self, settings: Settings, request: Request) -> models.Permit:
+        """Returns a refusal, or a grant that has not expired on its way."""
+        for _ in range(_MAX_LATE_GRANTS):
+            grant = self._update(await call(settings, request))
+            if self.held or not grant.acquired:
+                return grant
+            self.fencing_token = None
+        raise UnavailableError("each permit had expired when it arrived")
 
     def _update(self, response: Response) -> models.Permit:
         grant = decode(models.Permit, response.body)
@@ -102,7 +113,7 @@ async def hold_permit(
     may_have_ticket = True
     try:
         try:
-            grant = permit._update(await call(settings, request))
+            grant = await permit._acquire(settings, request)
         except APIError:
             may_have_ticket = False
             raise
@@ -116,7 +127,6 @@ async def hold_permit(
                 policy, grant.reason, {"Retry-After": "1"} if grant.reason == "LIMIT" else {}
             )
         if grant:
-            permit.raise_if_lost()
             renewal = _background.submit(permit._keep(settings, grant, stop))
         yield permit
         permit.raise_if_lost()
