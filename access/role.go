@@ -1,5 +1,5 @@
 // Package access identifies callers by their certificate or bearer token, and defines their roles.
-// docs/guides/security.md describes the security model.
+// docs/operators/security.md describes the security model.
 //
 // This package is not a stable API.
 package access

@@ -16,7 +16,7 @@ import (
 )
 
 // Keys reads and changes the limits and the counts of single keys. Get one from [Edge.Keys] or
-// [OpenKeys]. It is safe for concurrent use. docs/guides/keys.md describes the operations, and the roles that
+// [OpenKeys]. It is safe for concurrent use. docs/developers/keys.md describes the operations, and the roles that
 // they need.
 //
 // A key has the same name here as in a [Limiter], so a program that passes a [Pseudonym] to its

@@ -65,7 +65,7 @@
 //	leader_loop.go     the goroutines and gRPC calls of one term
 //	peers.go           the connections to the parent's nodes
 //
-// docs/guides/regions.md is the guide for operators, and docs/decisions/regions.md gives the reasons for
+// docs/operators/regions.md is the guide for operators, and docs/decisions/regions.md gives the reasons for
 // the design.
 //
 // This package is not a stable API.

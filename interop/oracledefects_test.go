@@ -12,7 +12,7 @@ import (
 // defects are where we decide differently from the scripts on purpose.
 var defects = []struct {
 	name string
-	page string // what docs/reference/compatibility.md calls it
+	page string // what docs/reference/throttlekit.md calls it
 	params
 	asks         []ask // After may be negative: then the clock runs back
 	theirs, ours int64 // units admitted in all
@@ -74,14 +74,14 @@ type params struct {
 // testDefects checks that the scripts have the defects that we do not copy, that we do
 // not have them, and that the page says so.
 func testDefects(t *testing.T, r *reference) {
-	page, err := os.ReadFile("docs/reference/compatibility.md")
+	page, err := os.ReadFile("docs/reference/throttlekit.md")
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, d := range defects {
 		t.Run(d.name, func(t *testing.T) {
 			if !strings.Contains(string(page), d.page) {
-				t.Errorf("docs/reference/compatibility.md does not say %q", d.page)
+				t.Errorf("docs/reference/throttlekit.md does not say %q", d.page)
 			}
 			st, err := strategy.New(d.Params)
 			if err != nil {

@@ -25,7 +25,7 @@ type File struct {
 //   - A file with limiters is ThrottleKit's, and has the meaning that its contract defines; see
 //     docs/reference/throttlekit-files.md. A key that is unknown or has no effect produces a warning.
 //   - A file with domain or descriptors is a configuration of envoyproxy/ratelimit; see
-//     docs/guides/envoy.md.
+//     docs/operators/envoy.md.
 func Parse(name string, data []byte) (File, error) { return ParseAll([]Source{{name, data}}, false) }
 
 // ParseStrict is like Parse, but makes errors of the warnings about likely mistakes in a file of

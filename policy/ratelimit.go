@@ -16,7 +16,7 @@ import (
 
 // An envoyproxy/ratelimit configuration is translated into several policies: a Domain policy with
 // the rules, the policies that count their requests (see ratelimit_counters.go), and one policy for
-// each unit in which a request can bring a limit that no rule counts. See docs/guides/envoy.md.
+// each unit in which a request can bring a limit that no rule counts. See docs/operators/envoy.md.
 
 var (
 	domainKey   = regexp.MustCompile(`(?:^|[\x{feff}\s{,])["']?(?:domain|descriptors)["']?\s*:`)

@@ -37,7 +37,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Keys reads and changes the limit and the count of single keys. docs/guides/keys.md describes its use.
+// Keys reads and changes the limit and the count of single keys. docs/developers/keys.md describes its use.
 //
 // Every node serves every method. For a policy of the root, a node of a region forwards GetKey,
 // LookUpKey, ResetKey and RefundKey to the root, answers ListDenials itself, and refuses the other
@@ -233,7 +233,7 @@ func (c *keysClient) CancelReservation(ctx context.Context, in *CancelReservatio
 // All implementations must embed UnimplementedKeysServer
 // for forward compatibility.
 //
-// Keys reads and changes the limit and the count of single keys. docs/guides/keys.md describes its use.
+// Keys reads and changes the limit and the count of single keys. docs/developers/keys.md describes its use.
 //
 // Every node serves every method. For a policy of the root, a node of a region forwards GetKey,
 // LookUpKey, ResetKey and RefundKey to the root, answers ListDenials itself, and refuses the other

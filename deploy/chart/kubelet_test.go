@@ -18,7 +18,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/docpage"
 )
 
-// TestKubelet follows docs/guides/kubernetes.md with a real kubelet. Each subtest begins and ends with
+// TestKubelet follows docs/operators/kubernetes.md with a real kubelet. Each subtest begins and ends with
 // a healthy cluster, so -run can select any of them. The nodes run the last commit, and the chart and the
 // guide are those of the working tree.
 func TestKubelet(t *testing.T) {
@@ -82,7 +82,7 @@ var headingOrBlock = regexp.MustCompile("(?ms)^#+ ([^\n]*)$|^(<!--[^\n]*\n)?```\
 func newReader(t *testing.T) *reader {
 	r, section := &reader{dir: t.TempDir()}, ""
 	must(t, os.CopyFS(filepath.Join(r.dir, "deploy/chart/tkcoord"), os.DirFS("tkcoord")))
-	for _, m := range headingOrBlock.FindAllStringSubmatch(docpage.Read(t, "../../docs/guides/kubernetes.md"), -1) {
+	for _, m := range headingOrBlock.FindAllStringSubmatch(docpage.Read(t, "../../docs/operators/kubernetes.md"), -1) {
 		if m[1] != "" {
 			section = m[1]
 			continue

@@ -1,4 +1,4 @@
-# Three nodes with TLS on one machine. docs/guides/deploy.md says how to start them.
+# Three nodes with TLS on one machine. docs/operators/deploy.md says how to start them.
 x-node: &node
   image: tkcoord:${TKCOORD_VERSION:?the version of the image}
   restart: unless-stopped

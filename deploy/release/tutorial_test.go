@@ -18,13 +18,13 @@ var tutorialBlock = regexp.MustCompile("(?s)<!-- test: not run: TestRelease runs
 // readTutorial returns the matches of tutorialBlock in the fault suite's tutorial. Their commands must
 // name no address beyond this machine.
 func readTutorial(t *testing.T) [][]string {
-	page := readText(t, "../../docs/tutorials/fault-suite.md")
+	page := readText(t, "../../docs/fault-suite.md")
 	blocks := tutorialBlock.FindAllStringSubmatch(page, -1)
 	if want := strings.Count(page, "TestRelease runs it"); len(blocks) != want || want == 0 {
 		t.Fatalf("found %d of %d blocks with their output", len(blocks), want)
 	}
 	for _, block := range blocks {
-		testenv.RequireLocal(t, "docs/tutorials/fault-suite.md", block[1])
+		testenv.RequireLocal(t, "docs/fault-suite.md", block[1])
 	}
 	return blocks
 }

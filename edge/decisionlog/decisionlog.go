@@ -1,5 +1,5 @@
 // Package decisionlog records the decisions of an edge as JSON lines, which "tkcoord policy plan
-// --replay" reads. docs/guides/changing-policies.md describes the format.
+// --replay" reads. docs/operators/changing-policies.md describes the format.
 //
 //	recorder := decisionlog.New(file, decisionlog.Options{})
 //	defer recorder.Close()

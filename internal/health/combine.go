@@ -107,7 +107,7 @@ func (c *combination) addOwnConditions(s *tkcoordv1.StatusResponse) (found bool)
 }
 
 const silentAdvice = "see the node's log; if the node does not start, run tkcoord doctor node on its machine; " +
-	"if its disk is lost, see docs/guides/recovery.md"
+	"if its disk is lost, see docs/operators/recovery.md"
 
 func (c *combination) addMember(m *tkcoordv1.Member) {
 	s, failure := FindMember(m, c.responses)
@@ -168,7 +168,7 @@ func OfFailedConnection(node, failure string) *Condition {
 // OfMissingCluster returns the condition of nodes of which none is in a cluster.
 func OfMissingCluster() *Condition {
 	return newCondition(NoQuorum, "", "no node that answers is in a cluster",
-		"if they have lost one, see docs/guides/recovery.md; only if they never had one, see tkcoord init --help")
+		"if they have lost one, see docs/operators/recovery.md; only if they never had one, see tkcoord init --help")
 }
 
 // explainMissingLeader returns the condition of a cluster in which no node knows a leader.
@@ -198,12 +198,12 @@ func (c *combination) explainMissingLeader() *Condition {
 			"start the recovered node, or add its address to --addr")
 	case len(emptied) > spare:
 		return newCondition(NoQuorum, "", "no leader: the majority is lost, because the data of "+strings.Join(emptied, " and ")+" is gone",
-			"no leader will be elected: run tkcoord operator recover on node "+c.view.NodeId+", see docs/guides/recovery.md")
+			"no leader will be elected: run tkcoord operator recover on node "+c.view.NodeId+", see docs/operators/recovery.md")
 	case cause != nil && Cause(cause.Cause) == CertificateExpired:
 		return newCondition(NoQuorum, "", "no leader, and certificates have expired", cause.Advice)
 	case len(emptied)+len(silent) > spare:
 		return newCondition(NoQuorum, "", "no leader: too few voters answer, and "+strings.Join(silent, " or ")+" must run",
-			"start or reconnect the nodes; if their disks are permanently lost, run tkcoord operator recover, see docs/guides/recovery.md")
+			"start or reconnect the nodes; if their disks are permanently lost, run tkcoord operator recover, see docs/operators/recovery.md")
 	case cause != nil:
 		return newCondition(NoQuorum, "", "no leader, and disks are short of space", cause.Advice)
 	}

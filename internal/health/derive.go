@@ -15,7 +15,7 @@ const MaxClockLag = time.Second
 // NoClusterAdvice is the advice for a node that has no data and knows of no node that has. Such a
 // node cannot tell a first start from the loss of all disks, after which a bootstrap would grant
 // every budget again. So the advice begins with that case, and has no command that could be pasted.
-const NoClusterAdvice = "if these nodes have had a cluster, restore its backup as docs/guides/recovery.md describes; " +
+const NoClusterAdvice = "if these nodes have had a cluster, restore its backup as docs/operators/recovery.md describes; " +
 	"to join a running cluster, start this node with --join; only if they never had one, see tkcoord init --help"
 
 // DiskAdvice is the advice for a node that is short of disk space.
@@ -123,7 +123,7 @@ func (d *derivation) addResources() {
 	case d.ExpiredAt.IsZero():
 	case d.AuthorityExpired:
 		d.add(CertificateExpired, "the authority of its certificate expired at "+formatTime(d.ExpiredAt),
-			"replace the authority as docs/guides/security.md describes")
+			"replace the authority as docs/operators/security.md describes")
 	default:
 		d.add(CertificateExpired, "its certificate expired at "+formatTime(d.ExpiredAt),
 			"run tkcoord cert node "+d.Node+", and replace the node's files, which needs no restart")

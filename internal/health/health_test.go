@@ -116,7 +116,7 @@ func TestEqualConditionsAreJoined(t *testing.T) {
 
 // The table in the guide has each cause with its effects.
 func TestCausesAreDocumented(t *testing.T) {
-	guide, err := os.ReadFile("../../docs/guides/operations.md")
+	guide, err := os.ReadFile("../../docs/operators/operations.md")
 	if err != nil {
 		t.Fatal(err)
 	}

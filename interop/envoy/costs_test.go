@@ -32,7 +32,7 @@ func (b *tokenBackend) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("x-tokens", strconv.Itoa(cost))
 }
 
-// tokensServed puts two Envoys in front of a backend, with the costs of docs/guides/envoy.md and
+// tokensServed puts two Envoys in front of a backend, with the costs of docs/operators/envoy.md and
 // the rate limit service of the nodes of c. It plays slow clients, and returns the tokens
 // that the backend has used for each user and organisation.
 func tokensServed(t *testing.T, c *cluster) map[string]int {

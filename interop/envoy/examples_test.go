@@ -12,14 +12,14 @@ import (
 	"github.com/tkcoord/tkcoord/jepsen/host"
 )
 
-// example returns a file of docs/guides/envoy.md.
+// example returns a file of docs/operators/envoy.md.
 func example(t *testing.T, name string) string {
-	_, rest, found := strings.Cut(read(t, "../../docs/guides/envoy.md"), " as "+name+" -->\n```yaml\n")
+	_, rest, found := strings.Cut(read(t, "../../docs/operators/envoy.md"), " as "+name+" -->\n```yaml\n")
 	if !found {
 		t.Fatal("the page has no " + name)
 	}
 	text, _, _ := strings.Cut(rest, "```")
-	testenv.RequireLocal(t, name+" in docs/guides/envoy.md", text)
+	testenv.RequireLocal(t, name+" in docs/operators/envoy.md", text)
 	return text
 }
 

@@ -21,7 +21,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
-// A proxy is one of the programs of docs/guides/proxies.md.
+// A proxy is one of the programs of docs/operators/proxies.md.
 type proxy struct {
 	// file is the name under which the page saves the proxy's configuration.
 	file string
@@ -88,14 +88,14 @@ func findEnvoy(t *testing.T) string {
 	}), "envoy/_bin/envoy")
 }
 
-// blockOf returns the block of docs/guides/proxies.md that is saved under a name.
+// blockOf returns the block of docs/operators/proxies.md that is saved under a name.
 func blockOf(t *testing.T, name string) string {
-	_, after, found := strings.Cut(read(t, "docs/guides/proxies.md"), "<!-- test: saved as "+name+" -->\n```text\n")
+	_, after, found := strings.Cut(read(t, "docs/operators/proxies.md"), "<!-- test: saved as "+name+" -->\n```text\n")
 	if !found {
-		t.Fatalf("docs/guides/proxies.md has no block %s", name)
+		t.Fatalf("docs/operators/proxies.md has no block %s", name)
 	}
 	block, _, _ := strings.Cut(after, "```\n")
-	testenv.RequireLocal(t, name+" in docs/guides/proxies.md", block)
+	testenv.RequireLocal(t, name+" in docs/operators/proxies.md", block)
 	return block
 }
 

@@ -10,7 +10,7 @@ func atRate(rate int) string {
 	return fmt.Sprintf("%s, %s a second", unaryChecks, rounded(float64(rate)))
 }
 
-// predictCores is the formula of docs/guides/sizing.md. It returns the cores that all nodes together use for a rate of strict
+// predictCores is the formula of docs/operators/sizing.md. It returns the cores that all nodes together use for a rate of strict
 // checks per second, given samples with one caller and with many.
 func predictCores(rate float64, alone, busy *sample) float64 {
 	entries := rate / (1 + rate*alone.medianLatency()/1e3)

@@ -95,7 +95,7 @@ func (l *lab) trips() (n int) {
 // admitted, and otherwise 0.
 type decider func(region int, policy, key string) int64
 
-// mayWait is the deadline of each request, as docs/guides/operations.md recommends.
+// mayWait is the deadline of each request, as docs/operators/operations.md recommends.
 const mayWait = 2 * time.Second
 
 // checks is Check of the public contract at any of so many nodes. If that one is down it asks the next.

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// callTimeout is the deadline of every call, as docs/guides/operations.md recommends it.
+// callTimeout is the deadline of every call, as docs/operators/operations.md recommends it.
 const callTimeout = 2 * time.Second
 
 // An outcome says how a call ended. Besides these constants, there is one for each unexpected error.

@@ -1,5 +1,5 @@
 // Package trafficlog reads recorded requests from JSON lines and from the access logs of proxies, and
-// puts them into the order of their times. docs/guides/changing-policies.md describes the formats.
+// puts them into the order of their times. docs/operators/changing-policies.md describes the formats.
 //
 // reader.go splits a log into lines, and container.go unwraps those of container logs. access.go and
 // json.go find the fields of a line, and message.go recognizes the lines that are not requests.

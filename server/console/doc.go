@@ -1,4 +1,4 @@
-// Package console serves the web console of a node, which docs/guides/console.md describes.
+// Package console serves the web console of a node, which docs/operators/console.md describes.
 //
 // The console has no privileges of its own. Each page gets its data from the gRPC handlers of package
 // rpc, with the identity of the browser's user, so roles, audit records and admission control are

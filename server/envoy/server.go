@@ -1,6 +1,6 @@
 // Package envoy implements a node's listener for Envoy proxies. It serves the rate limit service
 // (RLS), which Envoy calls for each request, the rate limit quota service (RLQS; see package
-// quota), and gRPC health checks. docs/guides/envoy.md is the user guide.
+// quota), and gRPC health checks. docs/operators/envoy.md is the user guide.
 //
 // This package is not a stable API.
 package envoy

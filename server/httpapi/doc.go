@@ -1,5 +1,5 @@
 // Package httpapi serves the HTTP API of a node, which docs/reference/http.md describes, and the forward
-// authentication of docs/guides/proxies.md. Its listener also serves the pages of package console.
+// authentication of docs/operators/proxies.md. Its listener also serves the pages of package console.
 //
 // The package only translates. It converts JSON to the messages of the gRPC services, and passes
 // them to the handlers of package rpc through an [rpc.HTTPRequest]. TLS, roles, bounds, admission

@@ -31,7 +31,7 @@ var (
 )
 
 // permissions maps each gRPC method to the roles that may call it. A method that is not listed is
-// refused. docs/guides/security.md shows the same table.
+// refused. docs/operators/security.md shows the same table.
 var permissions = map[string][]access.Role{
 	throttlekitv1.RateLimiter_Peek_FullMethodName:      peekRoles,
 	throttlekitv1.RateLimiter_Forecast_FullMethodName:  peekRoles,

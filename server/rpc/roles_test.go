@@ -18,11 +18,11 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// rolesInDocs parses the table in docs/guides/security.md, and returns the permitted roles by full gRPC
+// rolesInDocs parses the table in docs/operators/security.md, and returns the permitted roles by full gRPC
 // method name.
 func rolesInDocs(t *testing.T) map[string][]access.Role {
 	t.Helper()
-	text, err := os.ReadFile("../../docs/guides/security.md")
+	text, err := os.ReadFile("../../docs/operators/security.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -117,7 +117,7 @@ func (n *testNode) as(cert *pki.TLS) *grpc.ClientConn {
 	return conn
 }
 
-// Every method of every service accepts exactly the roles that docs/guides/security.md lists, over real
+// Every method of every service accepts exactly the roles that docs/operators/security.md lists, over real
 // TLS connections. The test fails for a method that the table lacks.
 func TestRolesOfEachCall(t *testing.T) {
 	t.Parallel() // The test mostly waits.
@@ -126,7 +126,7 @@ func TestRolesOfEachCall(t *testing.T) {
 	want := rolesInDocs(t)
 	for method := range permissions {
 		if want[method] == nil {
-			t.Errorf("docs/guides/security.md does not have %s", method)
+			t.Errorf("docs/operators/security.md does not have %s", method)
 		}
 	}
 	callers := make(map[access.Role]*grpc.ClientConn)

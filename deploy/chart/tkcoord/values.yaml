@@ -1,4 +1,4 @@
-# docs/guides/kubernetes.md explains the installation. NAME is the name of the release.
+# docs/operators/kubernetes.md explains the installation. NAME is the name of the release.
 
 image:
   # The image in your registry. deploy/release builds it.
@@ -131,7 +131,7 @@ backup:
   volume: {}
 
 storage:
-  # "Disk space" in docs/guides/operations.md says how much a node needs.
+  # "Disk space" in docs/operators/operations.md says how much a node needs.
   size: 10Gi
   # "" is the default class of the Kubernetes cluster.
   class: ""

@@ -1,5 +1,5 @@
 // Command tkjepsen runs clusters of real tkcoord processes, injects faults into them, and checks
-// that they kept the guarantees of docs/guarantees.md. See docs/tutorials/fault-suite.md and
+// that they kept the guarantees of docs/guarantees.md. See docs/fault-suite.md and
 // jepsen/README.md.
 package main
 

@@ -34,7 +34,7 @@ func (o *accessOptions) register(f *pflag.FlagSet) {
 	f.StringVar(&o.roles, "roles", o.roles, "`mode` for calls that the caller's role does not permit: "+
 		"enforce rejects them, and warn only records them; see tkcoord doctor refused")
 	f.StringVar(&o.callersFile, "callers", "",
-		"`file` that assigns roles to tokens, and to certificates without a role; see docs/guides/security.md")
+		"`file` that assigns roles to tokens, and to certificates without a role; see docs/operators/security.md")
 	f.BoolVar(&o.plainGRPC, "tls-terminated-by-proxy", false,
 		"a proxy or mesh terminates TLS, so --grpc is plaintext; callers and nodes authenticate with tokens, see --callers")
 	f.StringVar(&o.gossipKeyFile, "gossip-key-file", "", "`file` with the gossip keys, each 16, 24 or 32 bytes in base64, "+

@@ -20,7 +20,7 @@ import (
 	"github.com/tkcoord/tkcoord/internal/pki"
 )
 
-// A cluster rotates its certificate authority as docs/guides/operations.md describes: trust both
+// A cluster rotates its certificate authority as docs/operators/operations.md describes: trust both
 // authorities, replace the certificates, and drop the old authority. The nodes, an edge and a
 // long-running command keep working throughout, and afterwards the old authority is no longer
 // trusted.

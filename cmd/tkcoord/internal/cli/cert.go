@@ -156,7 +156,7 @@ func (f *certFlags) resolve(a *cli, cmd *cobra.Command) error {
 func (f *certFlags) validity() time.Duration { return time.Duration(f.days) * 24 * time.Hour }
 
 // replaceAuthorityHint is the advice for an authority that has expired or expires soon.
-const replaceAuthorityHint = "replace the authority, see Certificates in docs/guides/operations.md"
+const replaceAuthorityHint = "replace the authority, see Certificates in docs/operators/operations.md"
 
 // showFiles prints the paths of the certificate and the key that were written, and when the
 // certificate expires. It warns on stderr if the certificate lasts less than the requested validity.

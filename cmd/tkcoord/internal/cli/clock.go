@@ -82,7 +82,7 @@ func checkClockJumped(s *tkcoordv1.StatusResponse) error {
 		return nil
 	case raised(transport.AlarmClock):
 		return hint(errors.New("the wall clocks are behind the cluster clock, which never steps back"),
-			"correct them or, if they are right, see The cluster clock ran ahead in docs/guides/recovery.md")
+			"correct them or, if they are right, see The cluster clock ran ahead in docs/operators/recovery.md")
 	}
 	return errors.New("there is nothing to accept: the cluster clock follows the wall clocks")
 }

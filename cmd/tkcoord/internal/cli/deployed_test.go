@@ -112,7 +112,7 @@ func TestCompose(t *testing.T) {
 	becomesCluster(t, nodes, file.Services["init"].Command, healthChecks...)
 }
 
-// writeGossipKey writes the key file that docs/guides/deploy.md creates.
+// writeGossipKey writes the key file that docs/operators/deploy.md creates.
 func writeGossipKey(t *testing.T, dir string) {
 	t.Helper()
 	if err := os.WriteFile(dir+"/gossip.key", []byte(base64.StdEncoding.EncodeToString(make([]byte, 32))+"\n"), 0o600); err != nil {

@@ -131,10 +131,10 @@ var checksByCause = map[health.Cause]string{
 
 // defaultAdvice has the advice of each check for a condition that has none of its own.
 var defaultAdvice = map[string]string{
-	checkNodes:   "see the node's log, and docs/guides/troubleshooting.md",
-	checkAlarms:  "see Alarms in docs/guides/operations.md",
+	checkNodes:   "see the node's log, and docs/operators/troubleshooting.md",
+	checkAlarms:  "see Alarms in docs/operators/operations.md",
 	checkClocks:  "wait a few seconds; if this lasts, check that the leader reaches the gRPC ports of the other nodes",
-	checkParents: "see tkcoord region status here and tkcoord doctor refused at the parent, and docs/guides/regions.md",
+	checkParents: "see tkcoord region status here and tkcoord doctor refused at the parent, and docs/operators/regions.md",
 }
 
 func (d *diagnosis) addCondition(c *health.Condition) {
@@ -200,7 +200,7 @@ func (d *diagnosis) examineVersions(r *statusReport) {
 	case len(releases) == 0:
 	case len(releases) > 1:
 		d.warn(checkVersions, "", "the nodes run different releases: "+strings.Join(releases, "; "),
-			"Finish the upgrade one node at a time; see Upgrading in docs/guides/operations.md.")
+			"Finish the upgrade one node at a time; see Upgrading in docs/operators/operations.md.")
 	case r.ClusterVersion > 0 && slices.Min(formats) > r.ClusterVersion:
 		d.warn(checkVersions, "", fmt.Sprintf("the cluster version is %d, and all nodes support %d", r.ClusterVersion, slices.Min(formats)),
 			"Once you will not roll back, run tkcoord operator raise-version.")
@@ -313,9 +313,9 @@ func (r *statusReport) isLocalOnly() bool {
 // These are the findings about a node that does not secure its connections.
 const (
 	noTLS           = "TLS is off, so others on the network can read requests and pose as a node"
-	noTLSAdvice     = "Give every node --tls-cert, --tls-key and --tls-ca; see docs/guides/security.md."
+	noTLSAdvice     = "Give every node --tls-cert, --tls-key and --tls-ca; see docs/operators/security.md."
 	noGossipKey     = "gossip has no key, so others on the network can forge the health of nodes"
-	gossipKeyAdvice = "Give every node the same --gossip-key-file; see Gossip and addresses in docs/guides/security.md."
+	gossipKeyAdvice = "Give every node the same --gossip-key-file; see Gossip and addresses in docs/operators/security.md."
 )
 
 func (d *diagnosis) examineAccess(nodes []*nodeFacts, r *statusReport) {
@@ -382,7 +382,7 @@ func diskText(available, needed int64) string {
 }
 
 func (d *diagnosis) examineBackups(nodes []*nodeFacts, r *statusReport) {
-	const advice = "Run tkcoord snapshot save FILE now, and schedule it with --every; see Backups in docs/guides/recovery.md."
+	const advice = "Run tkcoord snapshot save FILE now, and schedule it with --every; see Backups in docs/operators/recovery.md."
 	newest := slices.MaxFunc(nodes, func(a, b *nodeFacts) int { return cmp.Compare(a.LastBackupMs, b.LastBackupMs) })
 	age := max(0, newest.wall().Sub(time.UnixMilli(newest.LastBackupMs)))
 	switch {

@@ -272,7 +272,7 @@ func (d *diagnosis) examineData(o *serveOptions, running bool) {
 	case errors.Is(err, transport.ErrNotInspected):
 		d.warn(checkData, "", err.Error(), "Set TMPDIR to a directory with room for a copy of the data directory.")
 	case err != nil:
-		d.addError(checkData, "", explainStartError(err), "Check --data and --node-id. If data is lost, see docs/guides/recovery.md.")
+		d.addError(checkData, "", explainStartError(err), "Check --data and --node-id. If data is lost, see docs/operators/recovery.md.")
 	case running:
 		d.pass(checkData, o.data+" is in use, so its log was not read")
 	case report.LastIndex == 0:
@@ -282,7 +282,7 @@ func (d *diagnosis) examineData(o *serveOptions, running bool) {
 	}
 	if lag := time.Until(time.UnixMilli(int64(report.Clock))); lag > 5*health.MaxClockLag {
 		d.warn(checkClocks, "", "this machine's clock is "+approximately(lag)+" behind the newest entry of the log",
-			"Check NTP. If this clock is right, see The cluster clock ran ahead in docs/guides/recovery.md.")
+			"Check NTP. If this clock is right, see The cluster clock ran ahead in docs/operators/recovery.md.")
 	} else if report.Clock > 0 {
 		d.pass(checkClocks, "the newest entry of the log is "+approximately(max(0, -lag))+" old by this machine's clock")
 	}

@@ -153,7 +153,7 @@ func TestDoctorCluster(t *testing.T) {
 	d.wants(t, severityOK, checkData, "in use")
 
 	b.kill()
-	d, code := awaitFinding(t, operator, severityFail, checkQuorum, "b must run", "docs/guides/recovery.md")
+	d, code := awaitFinding(t, operator, severityFail, checkQuorum, "b must run", "docs/operators/recovery.md")
 	d.wants(t, severityFail, checkNodes, "b: it did not answer", "tkcoord doctor node")
 	d.wants(t, severityOK, checkCertificates)
 	if code != exitNo || a.gone() {

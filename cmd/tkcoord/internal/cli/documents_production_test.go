@@ -90,10 +90,10 @@ var productionRuns = map[string]struct {
 }{
 	"web":    {"", true, "curl -s http://127.0.0.1:8080/", "welcome"},
 	"guard":  {"", true, "curl -s http://127.0.0.1:8080/", "42"},
-	"plans":  {"docs/guides/keys.md", true, "curl -s http://127.0.0.1:8080/{report,usage}", "report for anonymous\n" + `..."used":1}`},
-	"login":  {"docs/guides/keys.md", false, "go run ./examples/login", "wrong password\nwrong password\nwelcome\nwrong password"},
-	"stack":  {"docs/guides/stacks.md", false, "go run ./examples/stack", "allowed\nallowed\ndenied by user"},
-	"prices": {"docs/guides/prices.md", false, "go run ./examples/prices", "10000 tokens: BELOW_PRICE\n100 tokens: allowed"},
+	"plans":  {"docs/developers/keys.md", true, "curl -s http://127.0.0.1:8080/{report,usage}", "report for anonymous\n" + `..."used":1}`},
+	"login":  {"docs/developers/keys.md", false, "go run ./examples/login", "wrong password\nwrong password\nwelcome\nwrong password"},
+	"stack":  {"docs/developers/stacks.md", false, "go run ./examples/stack", "allowed\nallowed\ndenied by user"},
+	"prices": {"docs/developers/prices.md", false, "go run ./examples/prices", "10000 tokens: BELOW_PRICE\n100 tokens: allowed"},
 	"lock":   {"", false, "go run ./examples/lock", "it is my turn: true"},
 	"fenced": {"", false, "TKCOORD_TLS_DIR= tkcoord lock deploy -- go run ./examples/fenced state.db v2", "deployed v2"},
 }

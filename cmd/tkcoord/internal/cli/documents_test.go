@@ -23,7 +23,7 @@ func TestDocuments(t *testing.T) {
 	}
 	for _, page := range pages(t) {
 		all := blocksOf(t, page)
-		t.Run(testName(page), func(t *testing.T) {
+		t.Run(strings.TrimPrefix(page, "docs/"), func(t *testing.T) {
 			t.Parallel()
 			for i := range all {
 				all[i].checkText(t)
@@ -48,7 +48,7 @@ func withCluster(t *testing.T, blocks []block) []block {
 
 // clusterBlocks returns the blocks of the production tutorial that start its cluster.
 func clusterBlocks(t *testing.T) []block {
-	setup := blocksOf(t, "docs/tutorials/production-cluster.md")
+	setup := blocksOf(t, "docs/operators/production-cluster.md")
 	return setup[:1+slices.IndexFunc(setup, func(b block) bool { return b.completesCluster })]
 }
 
@@ -83,15 +83,6 @@ func follow(t *testing.T, blocks []block) {
 			t.Fatal(err)
 		}
 	}
-}
-
-// testName returns the name of a page's test: its file name, after "tutorial-" for a tutorial,
-// because a guide may have the same file name.
-func testName(page string) string {
-	if strings.HasPrefix(page, "docs/tutorials/") {
-		return "tutorial-" + filepath.Base(page)
-	}
-	return filepath.Base(page)
 }
 
 // checkText makes the checks that run no command, so it also covers the blocks that need -long.

@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc/reflection/grpc_reflection_v1"
 )
 
-// Every series that docs/guides/operations.md recommends watching exists, and no series exposes a key.
+// Every series that docs/operators/operations.md recommends watching exists, and no series exposes a key.
 func TestDocumentedMetrics(t *testing.T) {
 	t.Parallel()
 	c := startAtMidday(t, 1, onePerHour)
@@ -27,7 +27,7 @@ func TestDocumentedMetrics(t *testing.T) {
 	if code != http.StatusOK {
 		t.Fatalf("%d: %s", code, body)
 	}
-	docs, err := os.ReadFile("../../../../docs/guides/operations.md")
+	docs, err := os.ReadFile("../../../../docs/operators/operations.md")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -43,7 +43,7 @@ type directives struct {
 	// the previous block has named last as the value of --replaces-generation.
 	generation string
 	// "needs a cluster": before the block runs, the reader follows
-	// docs/tutorials/production-cluster.md, which starts nodes with TLS on 192.0.2.1 to 192.0.2.3.
+	// docs/operators/production-cluster.md, which starts nodes with TLS on 192.0.2.1 to 192.0.2.3.
 	needsCluster bool
 	// "completes the cluster": the last block of that tutorial that "needs a cluster" runs.
 	completesCluster bool
@@ -153,7 +153,7 @@ func (d *directives) readDirective(word string) bool {
 // pages returns the pages whose blocks are tested.
 func pages(t *testing.T) []string {
 	t.Helper()
-	return findPages(t, "README.md", "docs/*.md", "docs/tutorials/*.md", "docs/guides/*.md", "docs/reference/*.md")
+	return findPages(t, "README.md", "docs/*.md", "docs/developers/*.md", "docs/operators/*.md", "docs/reference/*.md")
 }
 
 // findPages returns the paths, relative to the repository, of the pages that match the patterns.

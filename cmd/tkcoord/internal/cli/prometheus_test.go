@@ -27,7 +27,7 @@ type watcher struct {
 	before  []string // the alerts that had fired when expect last returned
 }
 
-// startPrometheus starts a Prometheus that scrapes the edges, and the nodes as docs/guides/deploy.md
+// startPrometheus starts a Prometheus that scrapes the edges, and the nodes as docs/operators/deploy.md
 // describes.
 func startPrometheus(t testing.TB, root string, nodes []string, edges string) *watcher {
 	t.Helper()

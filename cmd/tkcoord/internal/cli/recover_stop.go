@@ -26,7 +26,7 @@ func haltingEntry(err error) (index uint64, ok bool) {
 // haltHint returns the advice for a node that halts at the log entry with the given index.
 func haltHint(index uint64) string {
 	return fmt.Sprintf("if the other nodes serve, clear the data directory: the node then joins as a new server. "+
-		"If no node gets past this entry, see \"An entry halts every node\" in docs/guides/recovery.md: "+
+		"If no node gets past this entry, see \"An entry halts every node\" in docs/operators/recovery.md: "+
 		"tkcoord operator recover --stop-before %d --dry-run", index)
 }
 

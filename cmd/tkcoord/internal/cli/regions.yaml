@@ -1,4 +1,4 @@
-# Sample policies of `tkcoord dev --regions`, see docs/guides/regions.md. Each limit is shared by all
+# Sample policies of `tkcoord dev --regions`, see docs/operators/regions.md. Each limit is shared by all
 # regions.
 version: 2
 policies:

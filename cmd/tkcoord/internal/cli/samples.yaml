@@ -19,7 +19,7 @@ policies:
   tokens:   { limit: 100000, period: 1h, overdraft: true }
   # One at a time: tkcoord lock deploy -- COMMAND
   deploy:   { concurrency: { limit: 1 } }
-  # 20 requests in flight across all edges: docs/guides/concurrency.md
+  # 20 requests in flight across all edges: docs/developers/concurrency.md
   db:       { concurrency: { limit: 20 } }
   # A concurrency limit that adapts to latency, and 50 requests per second for each key.
   checkout:

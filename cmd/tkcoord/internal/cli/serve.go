@@ -96,7 +96,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 		"public DNS `names` by which clients may reach --api if the node does not authenticate them")
 	f.StringVar(&o.advertise, "advertise", "", "`host` at which others reach this node; needed when it listens on all interfaces")
 	f.StringSliceVar(&o.join, "join", nil, "gossip `addresses` of other nodes; one reachable node is enough")
-	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/guides/security.md")
+	f.StringVar(&o.tls.Cert, "tls-cert", "", "`file` with this node's certificate; it must name the node, see docs/operators/security.md")
 	f.StringVar(&o.tls.Key, "tls-key", "", "`file` with the key of this node's certificate")
 	f.StringVar(&o.tls.CA, "tls-ca", "", "`file` with the CA certificates for verifying nodes and clients")
 	f.BoolVar(&o.insecure, "insecure", false,
@@ -107,11 +107,11 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	o.access.register(f)
 	o.bounds.register(f)
 	f.DurationVar(&o.maxQueueDelay, "max-queue-delay", o.maxQueueDelay,
-		"how long the calls of one caller may wait before the node sheds that caller's excess; see docs/overload.md")
+		"how long the calls of one caller may wait before the node sheds that caller's excess; see docs/operators/overload.md")
 	f.DurationVar(&o.shutdownDelay, "shutdown-delay", 0,
 		"how long the node keeps serving after SIGTERM while it is not ready, so that load balancers can move its clients")
 	o.parent.register(f)
-	o.envoy.register(f, "see docs/guides/envoy.md")
+	o.envoy.register(f, "see docs/operators/envoy.md")
 	f.StringVar(&o.gossipKey, "gossip-key", "", "") // see checkSecretFlags
 	_ = f.MarkHidden("gossip-key")                  // fails only for an undefined flag
 	f.BoolVar(&o.profiles, "pprof", false, "serve profiles at /debug/pprof/ of the HTTP address")

@@ -31,7 +31,7 @@ var startErrorHints = []struct {
 
 // damagedDiskHint is the advice for a data directory whose contents are corrupt.
 const damagedDiskHint = "if the other nodes serve, clear the data directory: the node then joins as a new server. If not, " +
-	"see When nodes are lost in docs/guides/recovery.md first"
+	"see When nodes are lost in docs/operators/recovery.md first"
 
 // explainStartError adds advice to an error that keeps a node from running. NB: it also matches the
 // error's text, because the Raft stores and memberlist do not wrap their underlying errors.

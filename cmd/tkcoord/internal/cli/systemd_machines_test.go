@@ -28,9 +28,9 @@ var (
 )
 
 const (
-	deployGuide   = "docs/guides/deploy.md"
-	recoveryGuide = "docs/guides/recovery.md"
-	tutorial      = "docs/tutorials/production-cluster.md"
+	deployGuide   = "docs/operators/deploy.md"
+	recoveryGuide = "docs/operators/recovery.md"
+	tutorial      = "docs/operators/production-cluster.md"
 )
 
 // A workstation is a reader whose ssh reaches machines with a real systemd. It replaces no address and

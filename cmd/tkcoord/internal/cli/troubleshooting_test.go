@@ -13,11 +13,11 @@ import (
 // row, or after "logs". A command is not a message, and neither is a single word.
 var quotedMessage = regexp.MustCompile("(?m)(?:^\\| | logs )`([^`]+ [^`]+)`")
 
-// Users search docs/guides/troubleshooting.md for the text that they see, so each message that it
+// Users search docs/operators/troubleshooting.md for the text that they see, so each message that it
 // quotes must still be in the source. In a quotation, ... stands for a variable part.
 func TestTroubleshootingQuotesRealMessages(t *testing.T) {
 	t.Parallel()
-	page, err := os.ReadFile("../../../../docs/guides/troubleshooting.md")
+	page, err := os.ReadFile("../../../../docs/operators/troubleshooting.md")
 	if err != nil {
 		t.Fatal(err)
 	}
