@@ -188,6 +188,11 @@ func (r *reader) execute(b *block) error {
 	for _, name := range b.needs {
 		r.provide(name)
 	}
+	if b.tab == "TypeScript" {
+		if err := r.linkNodeModules(b); err != nil {
+			return err
+		}
+	}
 	if b.stops != "" {
 		if err := r.stopProgram(b); err != nil {
 			return err
@@ -206,6 +211,8 @@ func (r *reader) execute(b *block) error {
 	switch {
 	case b.lang == "sh":
 		return r.run(b)
+	case b.isSnippet():
+		return r.runSnippet(b)
 	case b.output:
 		return r.compare(b)
 	}

@@ -30,7 +30,7 @@ func TestDocuments(t *testing.T) {
 			}
 			blocks := withCluster(t, all)
 			requireLocalBlocks(t, blocks)
-			follow(t, blocks)
+			follow(t, chooseTab(blocks, "curl"))
 		})
 	}
 }
@@ -73,7 +73,7 @@ func follow(t *testing.T, blocks []block) {
 		if (b.long || len(b.needs) > 0) && !*long {
 			return
 		}
-		if b.notRun != "" || b.lang != "sh" && !b.output && b.saved == "" {
+		if b.notRun != "" || b.lang != "sh" && !b.output && b.saved == "" && !b.isSnippet() {
 			continue
 		}
 		if r == nil {
@@ -91,7 +91,8 @@ func (b *block) checkText(t *testing.T) {
 	switch {
 	case b.notRun != "":
 		b.checkNamesExist(t)
-	case b.source != "" || slices.Contains([]string{"go", "python", "js"}, b.lang):
+	case b.isSnippet(): // TestSnippets runs it.
+	case b.source != "" || slices.Contains([]string{"go", "python", "js", "ts"}, b.lang):
 		err = b.sameAsProgram()
 	case b.lang == "yaml":
 		err = b.checkPolicies()

@@ -18,6 +18,7 @@ type block struct {
 	line int    // of its first line
 	lang string // sh, go or yaml; text if the block is not code
 	text string
+	tab  string // the label of its tab, or ""; see tabLabels
 	directives
 }
 
@@ -61,7 +62,7 @@ type directives struct {
 func (b *block) String() string { return fmt.Sprintf("%s:%d", b.page, b.line) }
 
 // languages are the languages that a block may have. Text blocks are neither run nor parsed.
-var languages = []string{"sh", "go", "yaml", "text", "ini", "python", "js", "json", "nginx"}
+var languages = []string{"sh", "go", "yaml", "text", "ini", "python", "js", "ts", "json", "nginx"}
 
 var testComment = regexp.MustCompile(`^<!-- test: (.*) -->$`)
 
@@ -75,8 +76,12 @@ func blocksOf(t *testing.T, page string) (all []block) {
 	}
 	var open *block
 	var comment string
+	var tabs tabParser
 	before := ""
 	for i, line := range strings.Split(string(text), "\n") {
+		if err := tabs.readLine(line); err != nil {
+			t.Errorf("%s:%d: %v", page, i+1, err)
+		}
 		switch {
 		case open != nil && line == "```":
 			all = append(all, *open)
@@ -84,7 +89,7 @@ func blocksOf(t *testing.T, page string) (all []block) {
 		case open != nil:
 			open.text += line + "\n"
 		case strings.HasPrefix(line, "```"):
-			open = &block{page: page, line: i + 2, lang: strings.TrimPrefix(line, "```")}
+			open = &block{page: page, line: i + 2, lang: strings.TrimPrefix(line, "```"), tab: tabs.label}
 			if !slices.Contains(languages, open.lang) {
 				t.Errorf("%s:%d: %q, want ``` with one of %v", page, i+1, line, languages)
 			}
@@ -101,6 +106,9 @@ func blocksOf(t *testing.T, page string) (all []block) {
 	}
 	if open != nil {
 		t.Errorf("%s: the block has no end", open)
+	}
+	if tabs.isInGroup {
+		t.Errorf("%s: the last group of tabs has no end", page)
 	}
 	return all
 }
