@@ -21,7 +21,7 @@ import (
 func (w *watcher) checkPanels() {
 	w.t.Helper()
 	variables := strings.NewReplacer("$__rate_interval", "10s", `job="$job"`, `job=~"tkcoord|region"`, "$policy", ".*")
-	for _, p := range readDashboard(w.t) {
+	for _, p := range allPanels(w.t) {
 		for _, target := range p.Targets {
 			if q := variables.Replace(target.Expr); len(w.query("count_over_time(("+q+")[15m:1s])")) == 0 {
 				w.t.Errorf("panel %q has never had data: %s", p.Title, q)

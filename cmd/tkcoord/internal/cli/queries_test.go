@@ -103,8 +103,12 @@ func unknownIn(known map[string][]string, query, text string) (unknown []string)
 type panel struct {
 	Title   string
 	Targets []struct{ Expr, LegendFormat string }
+	// Grafana hides the panels of a collapsed row only if they are nested in it.
+	Collapsed bool
+	Panels    []panel
 }
 
+// readDashboard returns the rows and panels that are shown at first.
 func readDashboard(t testing.TB) []panel {
 	t.Helper()
 	data, err := os.ReadFile(dashboardFile)
@@ -118,12 +122,36 @@ func readDashboard(t testing.TB) []panel {
 	return d.Panels
 }
 
+// allPanels is like readDashboard, but includes the panels of collapsed rows.
+func allPanels(t testing.TB) (all []panel) {
+	t.Helper()
+	for _, p := range readDashboard(t) {
+		all = append(append(all, p), p.Panels...)
+	}
+	return all
+}
+
+// The dashboard opens without the panels that would be empty for an installation without some feature.
+func TestDashboardCollapsesOptionalPanels(t *testing.T) {
+	optional := regexp.MustCompile(`tkcoord_(envoy|region|parent|edge|guard|fair|shadowed)`)
+	for _, p := range readDashboard(t) {
+		if p.Collapsed != (len(p.Panels) > 0) {
+			t.Errorf("row %q has %d nested panels, and collapsed is %t", p.Title, len(p.Panels), p.Collapsed)
+		}
+		for _, target := range p.Targets {
+			if optional.MatchString(target.Expr) {
+				t.Errorf("panel %q belongs in a collapsed row", p.Title)
+			}
+		}
+	}
+}
+
 // Alerts and panels use only series and labels that exist, and each alert has a runbook section
 // with its meaning, diagnosis and remedy.
 func TestQueries(t *testing.T) {
 	t.Parallel()
 	known := pageMetrics(t)
-	for _, p := range readDashboard(t) {
+	for _, p := range allPanels(t) {
 		for _, target := range p.Targets {
 			if u := unknownIn(known, target.Expr, target.LegendFormat); u != nil {
 				t.Errorf("panel %q: %s does not have %v: %s", p.Title, metricsPage, u, target.Expr)
