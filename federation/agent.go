@@ -53,7 +53,7 @@ type Agent struct {
 
 	// These counters count events on this node since it started. The fields of Stats with the same
 	// names say which events.
-	succeeded, failed, recalled, termsWithoutReply, forwarded atomic.Uint64
+	succeeded, failed, recalled, forwarded atomic.Uint64
 }
 
 // Open starts connecting to the parent and registers the Agent with the node. Call it before the
@@ -130,8 +130,6 @@ type Stats struct {
 	Succeeded, Failed uint64
 	// Recalled counts the parent's notices that have recalled the reports or the credits of a key.
 	Recalled uint64
-	// TermsWithoutReply counts the terms in which this node was the leader and never received a reply.
-	TermsWithoutReply uint64
 	// Forwarded counts the calls that this node tried to forward to the parent.
 	Forwarded uint64
 	// RoundTrip is the average time from sending a request to the parent until its reply is
@@ -154,7 +152,7 @@ type Backlog struct {
 // Stats returns the current values of the counters.
 func (a *Agent) Stats() Stats {
 	s := Stats{
-		Succeeded: a.succeeded.Load(), Failed: a.failed.Load(), Recalled: a.recalled.Load(), TermsWithoutReply: a.termsWithoutReply.Load(),
+		Succeeded: a.succeeded.Load(), Failed: a.failed.Load(), Recalled: a.recalled.Load(),
 		Forwarded: a.forwarded.Load(), Calls: a.backlog.describe(),
 	}
 	if l := a.loop.Load(); l != nil {

@@ -15,7 +15,7 @@ import (
 )
 
 // BenchmarkKeys makes a region request credits for 100,000 new keys of 16 bytes each. It reports
-// the cost per key, excluding the Raft log and the network. docs/operators/scale.md uses these figures.
+// the cost per key, excluding the Raft log and the network.
 func BenchmarkKeys(b *testing.B) {
 	const keys = 100_000
 	must := (&tree{t: b}).must

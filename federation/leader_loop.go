@@ -92,9 +92,6 @@ func (a *Agent) Lead(ctx context.Context, term uint64) {
 	a.loop.Store(nil)
 	helpers.Wait()
 	l.sending.Wait()
-	if l.leader.lastReplyAt == 0 {
-		a.termsWithoutReply.Add(1)
-	}
 }
 
 // post has the loop call f, unless the inbox is full.

@@ -163,32 +163,6 @@ type GuardStatus struct {
 	Sampled   bool
 }
 
-// A SlotState describes one held slot.
-type SlotState struct {
-	// Policy is the name of the slot's policy, which may have been deleted since the slot was
-	// taken.
-	Policy  string
-	Fence   uint64
-	LeaseID string
-	// AtAcquire is the load when the slot was taken: the held slots, including this one, plus an
-	// estimate of the requests in flight under the shares of edges. It excludes permits.
-	AtAcquire int64
-	// Start is when the slot was taken, and End is when it expires unless it is renewed. Both are
-	// on the cluster clock.
-	Start, End clock.Millis
-}
-
-// Slots calls f for each slot, in the order of the snapshot, until f returns false.
-func (v *View) Slots(f func(SlotState) bool) {
-	names := v.policyNames()
-	for k, s := range v.concurrency.slots.Sorted() {
-		fence := binary.BigEndian.Uint64([]byte(k))
-		if !f(SlotState{names[s.guard], fence, leaseID(fence, s.nonce), s.inflightAtStart, s.start, s.expiresAt}) {
-			return
-		}
-	}
-}
-
 // SlotPolicy returns the name of the policy under which a slot was taken. held is false if the
 // lease id names no slot. SlotPolicy only reads, so it may run concurrently with other queries.
 func (m *Machine) SlotPolicy(leaseID string) (name string, held bool) {

@@ -156,23 +156,3 @@ func (e *fairEngine) fillStatus(p *policyState, s *PolicyStatus) {
 	}
 	c.LiveUsed = max(0, c.LiveOutstanding-unspent)
 }
-
-// A TenantState is the stored account of one tenant of a fair share.
-type TenantState struct {
-	// Policy and Tenant identify the account. Policy is "" if the account is an orphan that the
-	// sweep has not removed yet, because its policy was deleted or changed in a way that discards
-	// the accounts, such as a new period.
-	Policy, Tenant string
-	fair.Account
-}
-
-// Tenants calls f for each stored tenant account, in the order of the snapshot, until f returns
-// false.
-func (v *View) Tenants(f func(TenantState) bool) {
-	names := v.policyNames()
-	for k, a := range v.fair.accounts.Sorted() {
-		if !f(TenantState{names[a.policy], k[4:], a.Normalized()}) {
-			return
-		}
-	}
-}

@@ -209,9 +209,9 @@ func exerciseMachine(t *testing.T, m *Machine) {
 			_, _ = m.Forecast(p.Name, key, 2, policy.Requested{}, m.now)
 		}
 	}
-	for s := range m.Freeze().Slots {
-		if len(requests) < 1000 {
-			requests = append(requests, &Heartbeat{LeaseIDs: []string{s.LeaseID, s.LeaseID}}, &Release{LeaseID: s.LeaseID})
+	for k, s := range m.concurrency.slots.Sorted() {
+		if id := leaseID(binary.BigEndian.Uint64([]byte(k)), s.nonce); len(requests) < 1000 {
+			requests = append(requests, &Heartbeat{LeaseIDs: []string{id, id}}, &Release{LeaseID: id})
 		}
 	}
 	for id := range m.idempotency.responses.Sorted() {

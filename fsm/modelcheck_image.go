@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"encoding/binary"
 	"fmt"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -204,15 +203,4 @@ func (m *Machine) countState(id uint32) {
 	} else {
 		m.orphans[id]++
 	}
-}
-
-// Fences returns the fencing tokens of all slots, in the order of the snapshot.
-func (m *Machine) Fences() []uint64 { return m.concurrency.fences() }
-
-func (e *concurrencyEngine) fences() []uint64 {
-	var all []uint64
-	for key := range e.slots.Sorted() {
-		all = append(all, binary.BigEndian.Uint64([]byte(key)))
-	}
-	return all
 }

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"encoding/binary"
 	"fmt"
 	"reflect"
 	"testing"
@@ -29,7 +30,7 @@ func imageListing(m *Machine) *Image {
 			img.Accounts = append(img.Accounts, AccountImage{StatesID: id, Key: key})
 		}
 	}
-	for _, fence := range m.Fences() {
+	for _, fence := range fencesOf(m) {
 		img.Slots = append(img.Slots, SlotImage{Fence: fence})
 	}
 	for id := range m.idempotency.responses.Sorted() {
@@ -109,4 +110,12 @@ func TestImageMustListAllRecords(t *testing.T) {
 	if err := j.m.Save(img); err != nil || img.Budgets[0].Outstanding != 1 {
 		t.Errorf("Save: %v, %+v", err, img.Budgets)
 	}
+}
+
+// fencesOf returns the fencing tokens of all slots, in the order of the snapshot.
+func fencesOf(m *Machine) (all []uint64) {
+	for key := range m.concurrency.slots.Sorted() {
+		all = append(all, binary.BigEndian.Uint64([]byte(key)))
+	}
+	return all
 }

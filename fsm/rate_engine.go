@@ -289,22 +289,3 @@ func (r keyRate) forecast(s *strategy.State, cost int64, now clock.Millis) strat
 	}
 	return f
 }
-
-// A RateKeyState describes one key in the rate engine, for tests and tools. From Expires on, which
-// is a time on the cluster clock, the key behaves like a key that was never used.
-type RateKeyState struct {
-	// Policy is "" if the record is an orphan: its policy was deleted or changed its strategy, and
-	// the sweep has not removed the record yet.
-	Policy, Key string
-	Expires     clock.Millis
-}
-
-// RateKeys calls f for each key in the rate engine, in snapshot order, until f returns false.
-func (v *View) RateKeys(f func(RateKeyState) bool) {
-	names := v.policyNames()
-	for k, c := range v.rates.states.Sorted() {
-		if !f(RateKeyState{names[c.policy], k[4:], c.removableAt()}) {
-			return
-		}
-	}
-}

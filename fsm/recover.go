@@ -15,7 +15,7 @@ import (
 // from a backup or a surviving node. That state lacks the grants that the lost cluster made later,
 // and edges may still be spending those credits. The new cluster therefore puts each policy on a
 // recovery hold, and grants nothing that could still be in use. See recover_hold.go and
-// docs/decisions/recovery.md.
+// docs/decisions/lifecycle.md.
 //
 // An offline tool applies the command to a restored machine, and writes the result as the new
 // cluster's first snapshot. All nodes of the lost cluster must have been stopped. No replica

@@ -59,7 +59,7 @@ func TestRestoreChecksContent(t *testing.T) {
 		return m.fair.accounts.Edit(m.tableKey(policyOf(m, "shared").statesID, []byte("k")))
 	}
 	answer := append([]byte{1}, make([]byte, 15)...) // the key of the first Idempotent
-	slotOf := func(m *Machine) *heldSlot { return m.concurrency.slots.Edit(m.concurrency.slotKey(m.Fences()[0])) }
+	slotOf := func(m *Machine) *heldSlot { return m.concurrency.slots.Edit(m.concurrency.slotKey(fencesOf(m)[0])) }
 	for _, tc := range []struct {
 		name   string
 		breaks func(*Machine)

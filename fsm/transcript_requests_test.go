@@ -299,12 +299,14 @@ func describeRequest(c Command, r Result) (lines []string) {
 func describeStates(m *Machine) (lines []string) {
 	add := func(format string, args ...any) { lines = append(lines, fmt.Sprintf(format, args...)) }
 	v := m.Freeze()
-	for c := range v.RateKeys {
-		add("%s/%s used, until %d", c.Policy, c.Key, c.Expires)
+	names := v.policyNames()
+	for k, c := range v.rates.states.Sorted() {
+		add("%s/%s used, until %d", names[c.policy], k[4:], c.removableAt())
 	}
-	for x := range v.Tenants {
+	for k, a := range v.fair.accounts.Sorted() {
+		x := a.Normalized()
 		s := fmt.Sprintf("%s/%s has %d in window %d, its part is %d by weight %d",
-			x.Policy, x.Tenant, x.Credits, x.Window, x.Share, x.Weight)
+			names[a.policy], k[4:], x.Credits, x.Window, x.Share, x.Weight)
 		if x.Debt > 0 || x.NextDebt > 0 {
 			s += fmt.Sprintf(", debt %d, then %d", x.Debt, x.NextDebt)
 		}
@@ -316,8 +318,9 @@ func describeStates(m *Machine) (lines []string) {
 	for id, a := range v.idempotency.responses.Sorted() {
 		add("response %d of %d until %d", id[0], a.weight, a.expiresAt)
 	}
-	for s := range v.Slots {
-		add("%s slot %s from %d to %d, one of %d", s.Policy, shownLease(s.LeaseID), s.Start, s.End, s.AtAcquire)
+	for k, s := range v.concurrency.slots.Sorted() {
+		id := leaseID(binary.BigEndian.Uint64([]byte(k)), s.nonce)
+		add("%s slot %s from %d to %d, one of %d", names[s.guard], shownLease(id), s.start, s.expiresAt, s.inflightAtStart)
 	}
 	return lines
 }

@@ -77,8 +77,6 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 	requests := r.counter("tkcoord.parent.requests", "",
 		"Requests of this node's clients under the root's policies, by whether this region has decided them itself. "+
 			"Reads, concurrency limits and the requests that edges decide from their leases are left out.")
-	termsWithoutReply := r.counter("tkcoord.parent.terms_without_reply", "",
-		"Raft terms in which this node was the leader and got no response from the parent.")
 	minimum := r.gauge("tkcoord.policy.region_minimum", "{credit}",
 		"This region's guaranteed minimum per key in the current window, for policies that have one.")
 	if r.err != nil {
@@ -122,7 +120,6 @@ func watchParent(meter metric.Meter, n *transport.Node, agent *federation.Agent,
 		}
 		o.ObserveInt64(recalls, int64(s.Recalled))
 		o.ObserveInt64(forwarded, int64(s.Forwarded))
-		o.ObserveInt64(termsWithoutReply, int64(s.TermsWithoutReply))
 		return nil
 	}, r.all...)
 	return err

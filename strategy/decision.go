@@ -1,7 +1,6 @@
 package strategy
 
 import (
-	"fmt"
 	"math"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -94,9 +93,9 @@ type Forecast struct {
 // is not. To check several keys, call Check for each with the same now. A key that appears twice is
 // charged twice.
 //
-// Instants are Unix ms, and are clamped to [0, clock.MaxInstant]. A cost must be in (0, MaxCost];
-// see CheckCost. Given an invalid cost, Check and Test deny with a ResetAt of 0, which no other
-// decision has, and Forecast reports that nothing can be spent.
+// Instants are Unix ms, and are clamped to [0, clock.MaxInstant]. A cost must be in (0, MaxCost].
+// Given an invalid cost, Check and Test deny with a ResetAt of 0, which no other decision has,
+// and Forecast reports that nothing can be spent.
 //
 // A key that was never used has a cold state. A state that has expired, or that a different kind of
 // strategy wrote, is treated as cold. GCRA, TokenBucket and Leaky are one kind in this sense. A
@@ -175,17 +174,6 @@ func (b *Builder) Build(p Params) Strategy {
 	}
 	b.ring = newRing(p)
 	return &b.ring
-}
-
-// CheckCost returns an error if cost is outside (0, MaxCost].
-func CheckCost(cost float64) error {
-	switch {
-	case !(cost > 0) || math.IsInf(cost, 1):
-		return fmt.Errorf("cost must be a positive finite number, got %v", cost)
-	case cost > MaxCost:
-		return fmt.Errorf("cost must be <= %d, got %v", int64(MaxCost), cost)
-	}
-	return nil
 }
 
 // validCost reports whether cost is in (0, MaxCost]. It is false for NaN.

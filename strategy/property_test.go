@@ -2,7 +2,6 @@ package strategy
 
 import (
 	"bytes"
-	"errors"
 	"math"
 	"testing"
 
@@ -427,16 +426,10 @@ func TestInvalidCost(t *testing.T) {
 			if f := st.Forecast(&s, 1000, cost); f.SpendableNow != 0 || f.NextReplenishAt < 1000 {
 				t.Errorf("%s: Forecast of %v = %+v", p.Name, cost, f)
 			}
-			if err := CheckCost(cost); err == nil {
-				t.Errorf("CheckCost(%v) = nil", cost)
-			}
 		}
 		if d := st.Check(&State{}, 1000, MaxCost); d.Allowed || d.ResetAt == 0 {
 			t.Errorf("%s: Check of the largest cost = %+v", p.Name, d)
 		}
-	}
-	if err := errors.Join(CheckCost(1), CheckCost(MaxCost), CheckCost(5e-324)); err != nil {
-		t.Error(err)
 	}
 }
 

@@ -198,13 +198,6 @@ func (c *Pool) Reset(opens clock.Millis) {
 	*c = Pool{State: State{Limit: c.Limit, OpensAt: max(c.OpensAt, opens)}}
 }
 
-// Idle reports whether the pool has no slots or members and is not waiting for OpensAt, so that it
-// can be deleted. The pool of a deleted policy must be kept until then, with a limit of 0: if the
-// policy is recreated, the pool must still know which holders have requests in flight.
-func (c *Pool) Idle(now clock.Millis) bool {
-	return c.Slots == 0 && len(c.members) == 0 && c.OpensAt <= now
-}
-
 // Outstanding returns an upper bound on the requests in flight, including slots. A region that has
 // a share of its parent's limit reports this value as its InUse.
 func (c *Pool) Outstanding() int64 { return c.Slots + c.held }

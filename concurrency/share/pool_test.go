@@ -77,7 +77,7 @@ func TestHolderExpires(t *testing.T) {
 		t.Error("what a silent holder had is not granted")
 	}
 	c.Release(&turn)
-	if !c.Idle(turn.Now) {
+	if c.Outstanding() != 0 {
 		t.Errorf("not idle: %+v", c)
 	}
 
@@ -86,7 +86,7 @@ func TestHolderExpires(t *testing.T) {
 		t.Errorf("a share of %d is granted before OpensAt", s.Share)
 	}
 	c.ApplyReport(&turn, 2, share.Report{Seq: 2, Leave: true}, ttl)
-	if c.Idle(8999) || c.Admit(&turn) {
+	if c.Admit(&turn) {
 		t.Error("a slot is granted before OpensAt")
 	}
 	turn.Now = 9000

@@ -194,25 +194,17 @@ func (d pilotDelegate) fetch(ctx context.Context, id raft.ServerID) autopilot.Se
 	return autopilot.ServerStats{LastContact: d.l.contact.unreachableFor(id), LastTerm: term, LastIndex: index}
 }
 
-// ServerHealth is what the leader knows about the health of a server.
-type ServerHealth struct {
-	Healthy bool // the server is present in gossip, responds to Raft, and has caught up
-	// Since is when Healthy last changed.
-	Since     time.Time
-	LastIndex uint64 // last log index that the server reported
-}
-
-// Health returns the health of all servers, which is refreshed every Config.Interval. It returns
-// nil unless Lead is running.
-func (m *Controller) Health() map[raft.ServerID]ServerHealth {
+// Health reports for each server whether it is present in gossip, responds to Raft, and has caught up.
+// The result is refreshed every Config.Interval. It is nil unless Lead is running.
+func (m *Controller) Health() map[raft.ServerID]bool {
 	l := m.lead.Load()
 	if l == nil {
 		return nil
 	}
 	state := l.pilot.GetState()
-	health := make(map[raft.ServerID]ServerHealth, len(state.Servers))
+	health := make(map[raft.ServerID]bool, len(state.Servers))
 	for id, s := range state.Servers {
-		health[id] = ServerHealth{s.Health.Healthy, s.Health.StableSince, s.Stats.LastIndex}
+		health[id] = s.Health.Healthy
 	}
 	return health
 }

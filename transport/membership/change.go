@@ -74,7 +74,7 @@ func (m *Controller) promoteSpare(ctx context.Context, l *leadership, conf raft.
 	}
 	health := m.Health()
 	spare := slices.DeleteFunc(slices.Clone(conf.Servers), func(s raft.Server) bool {
-		return s.Suffrage == raft.Voter || slices.Contains(replacements, s.ID) || !health[s.ID].Healthy
+		return s.Suffrage == raft.Voter || slices.Contains(replacements, s.ID) || !health[s.ID]
 	})
 	if promotions(seats-1, len(spare), m.cfg.MaxVoters) == 0 {
 		return nil
@@ -103,26 +103,6 @@ func (m *Controller) Add(ctx context.Context, id raft.ServerID) error {
 	s := raft.Server{Suffrage: raft.Nonvoter, ID: id, Address: raft.ServerAddress(p.RaftAddress)}
 	return m.submitChange(ctx, l, "non-voter set", s, "asked for", func(prev uint64) raft.IndexFuture {
 		return m.raft.AddNonvoter(id, s.Address, prev, enqueueTimeout)
-	})
-}
-
-// Promote makes a non-voter a voter, even if that exceeds Config.MaxVoters. Up to MaxVoters, the
-// leader promotes servers automatically once they have caught up.
-func (m *Controller) Promote(ctx context.Context, id raft.ServerID) error {
-	l, err := m.lockAsLeader(ctx)
-	if err != nil {
-		return err
-	}
-	defer m.unlockConfig()
-	s, ok := hraft.FindServer(m.Configuration(), id)
-	if !ok {
-		return fmt.Errorf("promote %s: %w", id, ErrUnknownMember)
-	}
-	if s.Suffrage == raft.Voter {
-		return nil
-	}
-	return m.submitChange(ctx, l, "voter set", s, "asked for", func(prev uint64) raft.IndexFuture {
-		return m.raft.AddVoter(id, s.Address, prev, enqueueTimeout)
 	})
 }
 

@@ -36,7 +36,7 @@ func TestMembershipOfOne(t *testing.T) {
 	// A second one would make two voters, which is worse than one.
 	c.start("n1", "n1")
 	c.become("n0 (n1)")
-	c.poll("n1 is well", func() bool { return n.Health()["n1"].Healthy })
+	c.poll("n1 is well", func() bool { return n.Health()["n1"] })
 	c.stays("n0 (n1)", 300*time.Millisecond)
 	if n.Removed() {
 		t.Error("removed")
@@ -54,7 +54,7 @@ func TestMembershipGrows(t *testing.T) {
 	c.become("n0 n1 n2 n3 n4")
 	c.start("n5", "n5")
 	c.become("n0 n1 n2 n3 n4 (n5)")
-	c.poll("n5 is well", func() bool { return c.leader().Health()["n5"].Healthy })
+	c.poll("n5 is well", func() bool { return c.leader().Health()["n5"] })
 	c.stays("n0 n1 n2 n3 n4 (n5)", 300*time.Millisecond)
 	// A voter dies permanently, and the spare takes its place.
 	victim := "n0"
@@ -357,25 +357,6 @@ func TestMembershipTransferToNobody(t *testing.T) {
 	}
 }
 
-func TestMembershipPromote(t *testing.T) {
-	t.Parallel() // it mostly waits
-	c := newSteadyCluster(t)
-	c.bootstrap(1)
-	l := c.leader()
-	c.start("n1", "n1")
-	c.become("n0 (n1)")
-	if err := l.Promote(t.Context(), "n1"); err != nil {
-		t.Fatal(err)
-	}
-	c.become("n0 n1")
-	if err := l.Promote(t.Context(), "n1"); err != nil {
-		t.Error(err)
-	}
-	if err := l.Promote(t.Context(), "stranger"); !errors.Is(err, ErrUnknownMember) {
-		t.Errorf("Promote of a stranger = %v", err)
-	}
-}
-
 func TestMembershipConfigValidate(t *testing.T) {
 	c := quickMembership()
 	c.ID, c.Stats, c.Elect, c.Pause = "a", newTestCluster(t).stats, (&testNode{}).elect, (&testNode{}).pause
@@ -401,7 +382,7 @@ func TestMembershipPromotesSpareFirst(t *testing.T) {
 	c.bootstrap(3)
 	c.start("n3", "n3")
 	c.become("n0 n1 n2 (n3)")
-	c.poll("n3 is well", func() bool { return c.leader().Health()["n3"].Healthy })
+	c.poll("n3 is well", func() bool { return c.leader().Health()["n3"] })
 	gone := c.follower()
 	if err := c.asLeader(func(l *testNode) error { return l.Remove(t.Context(), gone.id()) }); err != nil {
 		t.Fatal(err)

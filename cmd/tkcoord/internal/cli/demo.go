@@ -23,7 +23,6 @@ type demoOptions struct {
 	on         bool
 	edges      int
 	keys       int
-	skew       float64
 	rate       int
 	policy     string
 	killLeader time.Duration
@@ -31,14 +30,13 @@ type demoOptions struct {
 }
 
 func defaultDemoOptions() demoOptions {
-	return demoOptions{edges: 10, keys: 100, skew: 1.1, rate: 2000}
+	return demoOptions{edges: 10, keys: 100, rate: 2000}
 }
 
 func (o *demoOptions) register(f *pflag.FlagSet) {
 	f.BoolVar(&o.on, "demo", false, "send traffic from many edges, and show what is admitted and denied")
 	f.IntVar(&o.edges, "edges", o.edges, "with --demo: `number` of edges")
 	f.IntVar(&o.keys, "keys", o.keys, "with --demo: `number` of keys")
-	f.Float64Var(&o.skew, "skew", o.skew, "with --demo: Zipf exponent of the keys' popularity, above 1")
 	f.IntVar(&o.rate, "rate", o.rate, "with --demo: requests per second of each edge")
 	f.StringVar(&o.policy, "demo-policy", "", "with --demo: `name` of the policy; the default is the first one that edges can lease")
 	f.DurationVar(&o.killLeader, "kill-leader", 0, "with --demo: how often to kill the leader and start it again; 0 means never")
@@ -54,7 +52,6 @@ func (o *demoOptions) validate(nodes int) error {
 	}
 	want(o.edges >= 1 && o.edges <= 1000, "edges", o.edges, "1 to 1000")
 	want(o.keys >= 1 && o.keys <= 50_000, "keys", o.keys, "1 to 50000")
-	want(o.skew > 1 && o.skew <= 10, "skew", o.skew, "above 1, to 10")
 	want(o.rate >= 1 && o.rate <= 1_000_000, "rate", o.rate, "1 to 1000000")
 	want(o.killLeader == 0 || o.killLeader >= time.Second, "kill-leader", o.killLeader, "0 or at least 1s")
 	want(o.killLeader == 0 || nodes > 1, "kill-leader", o.killLeader, "0 with a single node: no other node could take over")
@@ -158,7 +155,8 @@ func (d *demo) openEdge(ctx context.Context, i int) (*edge.Edge, error) {
 func (d *demo) sendTraffic(ctx context.Context, e *edge.Edge) {
 	l := e.Limiter(d.policy.Name)
 	rng := rand.New(rand.NewPCG(rand.Uint64(), rand.Uint64()))
-	zipf := rand.NewZipf(rng, d.opts.skew, 1, uint64(d.opts.keys-1))
+	const exponent = 1.1
+	zipf := rand.NewZipf(rng, exponent, 1, uint64(d.opts.keys-1))
 	const slice = 5 * time.Millisecond
 	t := time.NewTicker(slice)
 	defer t.Stop()

@@ -21,10 +21,9 @@ type recoveryPlan struct {
 	data       string
 	force, yes bool
 	choice     recoveryChoice
-	// clockBefore and clockAfter are the cluster clock before and after the recovery. wall is this
-	// machine's wall clock.
-	clockBefore, clockAfter, wall clock.Millis
-	generation                    uint64
+	// clockBefore is the cluster clock before the recovery. wall is this machine's wall clock.
+	clockBefore, wall clock.Millis
+	generation        uint64
 	// drill is true if the restored cluster gets a new cluster ID.
 	drill bool
 	// mayHaveMinimums is true if regions may hold guaranteed minimums from this cluster.
@@ -73,7 +72,7 @@ func (r *recoveryPlan) apply(m *fsm.Machine, last uint64, what, node string) err
 		return err
 	}
 	_, all := m.Policies()
-	r.machine, r.clockAfter, r.holds = m, m.Now(), planHolds(m, all)
+	r.machine, r.holds = m, planHolds(m, all)
 	r.mayHaveMinimums = len(m.Regions()) > 0 || slices.ContainsFunc(all, func(p fsm.PolicyStatus) bool {
 		return p.RegionMinimum > 0 && !p.Inherited
 	})

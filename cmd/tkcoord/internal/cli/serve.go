@@ -107,7 +107,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	o.access.register(f)
 	o.bounds.register(f)
 	f.DurationVar(&o.maxQueueDelay, "max-queue-delay", o.maxQueueDelay,
-		"how long the calls of one caller may wait before the node sheds that caller's excess; see docs/operators/overload.md")
+		"how long the calls of one caller may wait before the node sheds that caller's excess; see docs/operators/operations.md")
 	f.DurationVar(&o.shutdownDelay, "shutdown-delay", 0,
 		"how long the node keeps serving after SIGTERM while it is not ready, so that load balancers can move its clients")
 	o.parent.register(f)
@@ -137,9 +137,6 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	f.DurationVar(&o.tuning.RaiseClusterVersionAfter, "raise-cluster-version-after", o.tuning.RaiseClusterVersionAfter,
 		"raise the cluster version automatically once all voters have supported a newer one for this long; "+
 			"older releases can then no longer join. 0 leaves it to an operator")
-	f.IntVar(&o.tuning.Proposer.InFlight, "proposals-in-flight", o.tuning.Proposer.InFlight,
-		"maximum number of uncommitted log entries in flight")
-	f.IntVar(&o.tuning.Proposer.MaxCommands, "batch-commands", o.tuning.Proposer.MaxCommands, "maximum number of commands in one log entry")
 	f.DurationVar(&o.tuning.Proposer.MaxGather, "batch-wait", o.tuning.Proposer.MaxGather,
 		"longest time for which a log entry waits for more checks while many callers are active; 0 never waits")
 }
@@ -173,8 +170,6 @@ func (o *serveOptions) validate() error {
 	want(t.DiskReserve >= 16<<20, "disk-reserve", byteSize(t.DiskReserve), "at least 16MiB")
 	want(t.DigestEvery == 0 || t.DigestEvery >= time.Second, "digest-every", t.DigestEvery, "0 or at least 1s")
 	want(t.DeadAfter >= time.Second, "dead-after", t.DeadAfter, "at least 1s")
-	want(t.Proposer.InFlight >= 1 && t.Proposer.InFlight <= 64, "proposals-in-flight", t.Proposer.InFlight, "1 to 64")
-	want(t.Proposer.MaxCommands >= 1 && t.Proposer.MaxCommands <= 4096, "batch-commands", t.Proposer.MaxCommands, "1 to 4096")
 	want(t.Proposer.MaxGather >= 0 && t.Proposer.MaxGather <= 100*time.Millisecond, "batch-wait", t.Proposer.MaxGather, "0 to 100ms")
 	want(slices.Contains([]string{"text", "json"}, o.logFormat), "log-format", o.logFormat, "text or json")
 	var level slog.Level

@@ -15,7 +15,7 @@ import (
 // A flag takes precedence over the variable, the variable over the file, and the file over the
 // default.
 func TestSettingsPrecedence(t *testing.T) {
-	file := fileOf(t, "node.yaml", "heartbeat: 400ms\nnode_id: from-file\njoin: [f1:1, f2:2]\ninsecure: true\nbatch-commands: 3\n")
+	file := fileOf(t, "node.yaml", "heartbeat: 400ms\nnode_id: from-file\njoin: [f1:1, f2:2]\ninsecure: true\nbatch-wait: 3ns\n")
 	env := map[string]string{"TKCOORD_HEARTBEAT": "500ms", "TKCOORD_JOIN": "e1:1,e2:2", "TKCOORD_NODE_ID": "from-env"}
 	defaults := defaultServeOptions()
 	type set struct {
@@ -23,7 +23,7 @@ func TestSettingsPrecedence(t *testing.T) {
 		id        string
 		join      []string
 		insecure  bool
-		batch     int
+		batch     time.Duration
 	}
 	tests := []struct {
 		name string
@@ -32,10 +32,10 @@ func TestSettingsPrecedence(t *testing.T) {
 		env  map[string]string
 		want set
 	}{
-		{"default", "", "", nil, set{defaults.tuning.Heartbeat, defaults.nodeID, nil, false, defaults.tuning.Proposer.MaxCommands}},
+		{"default", "", "", nil, set{defaults.tuning.Heartbeat, defaults.nodeID, nil, false, defaults.tuning.Proposer.MaxGather}},
 		{"file", "", file, nil, set{400 * time.Millisecond, "from-file", []string{"f1:1", "f2:2"}, true, 3}},
 		{"variable", "", file, env, set{500 * time.Millisecond, "from-env", []string{"e1:1", "e2:2"}, true, 3}},
-		{"flag", "--heartbeat 600ms --node-id flag --join a:1 --join b:2 --insecure=false --batch-commands 1", file, env,
+		{"flag", "--heartbeat 600ms --node-id flag --join a:1 --join b:2 --insecure=false --batch-wait 1ns", file, env,
 			set{600 * time.Millisecond, "flag", []string{"a:1", "b:2"}, false, 1}},
 		{"flag with the default's value", "--heartbeat " + defaultServeOptions().tuning.Heartbeat.String(), file, env, set{
 			defaultServeOptions().tuning.Heartbeat, "from-env", []string{"e1:1", "e2:2"}, true, 3,
@@ -57,7 +57,7 @@ func TestSettingsPrecedence(t *testing.T) {
 				t.Fatal(err)
 			}
 			if got := (set{
-				o.tuning.Heartbeat, o.nodeID, o.join, o.insecure, o.tuning.Proposer.MaxCommands,
+				o.tuning.Heartbeat, o.nodeID, o.join, o.insecure, o.tuning.Proposer.MaxGather,
 			}); !reflect.DeepEqual(got, tt.want) {
 				t.Errorf("got %+v, want %+v", got, tt.want)
 			}
@@ -67,7 +67,7 @@ func TestSettingsPrecedence(t *testing.T) {
 
 // All invalid settings are reported together, before anything is opened.
 func TestSettingsRefused(t *testing.T) {
-	bad := fileOf(t, "bad.yaml", "node-id: a\nheart-beat: 1s\nconfig: x\nraft: {a: b}\nnode_id: b\ntick: soon\nbatch-commands: many\n")
+	bad := fileOf(t, "bad.yaml", "node-id: a\nheart-beat: 1s\nconfig: x\nraft: {a: b}\nnode_id: b\ntick: soon\nbatch-wait: many\n")
 	tests := []struct {
 		name string
 		args string
@@ -75,15 +75,15 @@ func TestSettingsRefused(t *testing.T) {
 	}{
 		{"file", "--config " + bad, []string{
 			bad + `:2: unknown setting "heart-beat"`, bad + `:3: unknown setting "config"`, bad + `:4: raft: want a single value or a list`,
-			bad + `:5: node-id is set in line 1 already`, `tick: "soon": `, `batch-commands: "many": `}},
+			bad + `:5: node-id is set in line 1 already`, `tick: "soon": `, `batch-wait: "many": `}},
 		{"no such file", "--config /none", []string{"open /none: no such file"}},
 		{"a list for a file", "--config " + fileOf(t, "list.yaml", "- a\n- b\n"), []string{"list.yaml:1: want a mapping"}},
 		{"no YAML", "--config " + fileOf(t, "no.yaml", "a: [\n"), []string{"no.yaml: yaml:"}},
 		{"region", "--region eu", []string{"--region: there is no such setting", "--parent", "--site"}},
 		{"values", "--node-id A --cluster x.y --site _ --data= --heartbeat 1ms " +
-			"--batch-commands 0 --log-level loud --log-format xml --gossip-key nokey --digest-every 1ms --grpc nowhere", []string{
+			"--batch-wait 1s --log-level loud --log-format xml --gossip-key nokey --digest-every 1ms --grpc nowhere", []string{
 			`--node-id: got "A", want 1 to 63`, `--cluster: got "x.y"`, `--site: got "_"`, `--data: got ""`,
-			`--heartbeat: got 1ms`, `--batch-commands: got 0`, `--log-level: got loud`,
+			`--heartbeat: got 1ms`, `--batch-wait: got 1s`, `--log-level: got loud`,
 			`--log-format: got xml`,
 			`--gossip-key: other users of this machine can read command lines: put the secret into a file and give ` +
 				`--gossip-key-file, or set TKCOORD_GOSSIP_KEY`,
@@ -116,8 +116,8 @@ func TestSettingsRefused(t *testing.T) {
 	}
 	t.Run("variables", func(t *testing.T) {
 		t.Setenv("TKCOORD_TICK", "soon")
-		t.Setenv("TKCOORD_BATCH_COMMANDS", "many")
-		tkcoord(t, "serve").wants(t, exitUsage, `tkcoord: serve: .*TKCOORD_BATCH_COMMANDS="many": .*TKCOORD_TICK="soon": .*\n`)
+		t.Setenv("TKCOORD_BATCH_WAIT", "many")
+		tkcoord(t, "serve").wants(t, exitUsage, `tkcoord: serve: .*TKCOORD_BATCH_WAIT="many": .*TKCOORD_TICK="soon": .*\n`)
 	})
 }
 
