@@ -2,7 +2,7 @@ package concurrency
 
 import "math"
 
-// This file implements the algorithm Probing. docs/decisions/adaptive-limits.md has the reasons for
+// This file implements the algorithm Probing. docs/decisions/concurrency.md has the reasons for
 // its rules. Products are converted to float64 before they are added, which forbids fusing the two
 // operations, so that replicas on different processors agree.
 

@@ -62,7 +62,7 @@
 // windows, blockFor, or a counter that is not its own name. The concurrent strict checks and debits
 // of a process travel in batches on one stream, and each is charged once even if the edge has to
 // repeat it after a failover. The edge repeats a denial for up to a second, or until the key is
-// changed. docs/decisions/lease-sizes.md has the details.
+// changed. docs/decisions/leases.md has the details.
 //
 // # When the cluster is unreachable
 //

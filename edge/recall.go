@@ -8,7 +8,7 @@ import (
 
 // Before the cluster denies a request that leased credits could cover, it recalls those credits.
 // That request, usually from another process, waits meanwhile, so the edge answers a recall at
-// once. See docs/decisions/recalls.md.
+// once. See docs/decisions/leases.md.
 
 // applyRecalls answers the recall notices in a message of the Watch stream. e.mu must be held.
 func (e *Edge) applyRecalls(m *tkcoordv1.WatchResponse) {

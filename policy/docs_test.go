@@ -12,7 +12,7 @@ import (
 
 const (
 	policiesPage    = "../docs/reference/policies.md"
-	throttleKitPage = "../docs/reference/throttlekit-files.md"
+	throttleKitPage = "../docs/reference/throttlekit.md"
 )
 
 // parseExample parses an example from a page, which must have policies and no warnings.
@@ -101,7 +101,7 @@ func TestDocsOfCommonLimits(t *testing.T) {
 	}
 }
 
-// The second example in docs/reference/throttlekit-files.md is the conversion of the first. That page explains
+// The second example in docs/reference/throttlekit.md is the conversion of the first. That page explains
 // ThrottleKit's blocks, and the reference of the native format does not mention them.
 func TestDocsOfThrottleKit(t *testing.T) {
 	page, nativePage := string(read(t, throttleKitPage)), string(read(t, policiesPage))

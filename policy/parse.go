@@ -23,7 +23,7 @@ type File struct {
 //     document without aliases, anchors or tags. A key that is unknown or has no effect is an error,
 //     because it is usually a limit that somebody relies on.
 //   - A file with limiters is ThrottleKit's, and has the meaning that its contract defines; see
-//     docs/reference/throttlekit-files.md. A key that is unknown or has no effect produces a warning.
+//     docs/reference/throttlekit.md. A key that is unknown or has no effect produces a warning.
 //   - A file with domain or descriptors is a configuration of envoyproxy/ratelimit; see
 //     docs/operators/envoy.md.
 func Parse(name string, data []byte) (File, error) { return ParseAll([]Source{{name, data}}, false) }

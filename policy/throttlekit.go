@@ -7,7 +7,7 @@ import (
 )
 
 // This file and the others whose names begin with throttlekit convert the files of ThrottleKit to policies.
-// docs/reference/throttlekit-files.md says what each block becomes, and where tkcoord differs from that contract.
+// docs/reference/throttlekit.md says what each block becomes, and where tkcoord differs from that contract.
 
 // These are the blocks of a policy in a file of ThrottleKit.
 const (

@@ -55,8 +55,8 @@ func (n *Node) notInitializedError() error {
 		}
 	}
 	if absent != "" { // NB: a bootstrap would grant every budget again.
-		return fmt.Errorf("%w: waiting for the cluster of node %s, which is not running: start or recover it, see docs/operators/recovery.md",
-			errNotInitialized, absent)
+		return fmt.Errorf("%w: waiting for the cluster of node %s, which is not running: "+
+			"start or recover it, see docs/operators/recovery.md", errNotInitialized, absent)
 	}
 	return errBlank
 }

@@ -20,7 +20,7 @@ import (
 
 // A compactor takes a node's snapshots and trims its log. Raft's own compaction is switched off,
 // because it counts only entries, and looks at them only every few seconds.
-// docs/decisions/disk-space.md gives the reasons for the design.
+// docs/decisions/storage.md gives the reasons for the design.
 //
 // The backlog is the size of the committed entries after the newest snapshot. A restart replays
 // them, and they cannot be deleted.

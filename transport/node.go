@@ -371,7 +371,7 @@ func (n *Node) openGossip() error {
 }
 
 // raftConfig translates the node's configuration. The reasons for the values
-// are in docs/decisions/log-store.md.
+// are in docs/decisions/storage.md.
 func (n *Node) raftConfig() *raft.Config {
 	c := n.cfg
 	rc := raft.DefaultConfig()

@@ -35,10 +35,11 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	http.Handle("GET /report", limit(http.HandlerFunc(serveReport)))
-	http.Handle("GET /usage", usageHandler(e.Keys()))
+	mux := http.NewServeMux() // gRPC registers debug pages with the default one.
+	mux.Handle("GET /report", limit(http.HandlerFunc(serveReport)))
+	mux.Handle("GET /usage", usageHandler(e.Keys()))
 
-	server := &http.Server{Addr: "127.0.0.1:8080"}
+	server := &http.Server{Addr: "127.0.0.1:8080", Handler: mux}
 	context.AfterFunc(ctx, func() { server.Close() })
 	log.Println("serving at http://" + server.Addr)
 	log.Println(server.ListenAndServe())

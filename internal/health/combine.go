@@ -203,7 +203,8 @@ func (c *combination) explainMissingLeader() *Condition {
 		return newCondition(NoQuorum, "", "no leader, and certificates have expired", cause.Advice)
 	case len(emptied)+len(silent) > spare:
 		return newCondition(NoQuorum, "", "no leader: too few voters answer, and "+strings.Join(silent, " or ")+" must run",
-			"start or reconnect the nodes; if their disks are permanently lost, run tkcoord operator recover, see docs/operators/recovery.md")
+			"start or reconnect the nodes; if their disks are permanently lost, run tkcoord operator recover, "+
+				"see docs/operators/recovery.md")
 	case cause != nil:
 		return newCondition(NoQuorum, "", "no leader, and disks are short of space", cause.Advice)
 	}

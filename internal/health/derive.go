@@ -123,7 +123,7 @@ func (d *derivation) addResources() {
 	case d.ExpiredAt.IsZero():
 	case d.AuthorityExpired:
 		d.add(CertificateExpired, "the authority of its certificate expired at "+formatTime(d.ExpiredAt),
-			"replace the authority as docs/operators/security.md describes")
+			"replace the authority as docs/operators/operations.md#certificates describes")
 	default:
 		d.add(CertificateExpired, "its certificate expired at "+formatTime(d.ExpiredAt),
 			"run tkcoord cert node "+d.Node+", and replace the node's files, which needs no restart")

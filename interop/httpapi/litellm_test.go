@@ -119,7 +119,8 @@ func startLiteLLM(t *testing.T, hook string, settings ...string) *litellm {
 
 	check(t, os.CopyFS(l.dir, os.DirFS("testdata/litellm")))
 	check(t, os.CopyFS(l.dir, os.DirFS("../../clients/python/src")))
-	_, example, _ := strings.Cut(read(t, "docs/developers/llm-gateways.md"), "```python\n")
+	_, section, _ := strings.Cut(read(t, "docs/developers/llm-gateways.md"), "\n## LiteLLM\n")
+	_, example, _ := strings.Cut(section, "```python\n")
 	example, _, _ = strings.Cut(example, "```")
 	write(t, l.dir, "budgets.py", example)
 	env := []string{

@@ -1,6 +1,6 @@
 // Package bubble tests complete clusters on virtual time. Each test runs three real nodes of package
 // server, and edges that use the SDK, inside a [testing/synctest] bubble. Only the network and the
-// disks are simulated. The package contains only tests. docs/simulation.md describes what they
+// disks are simulated. The package contains only tests. docs/verification.md describes what they
 // check and how to run them.
 //
 // A seed determines the configuration, the faults and the behavior of the network. It does not

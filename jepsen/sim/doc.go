@@ -5,7 +5,7 @@
 // The state machine with its log encoding and snapshots, the clock source, and the SDK's edges are
 // the production code. Raft, the network, the disks and the clocks are models that inject faults.
 //
-// docs/simulation.md lists what is real, what is modeled and which properties are checked.
+// docs/verification.md lists what is real, what is modeled and which properties are checked.
 //
 // This package is not a stable API.
 package sim

@@ -15,7 +15,7 @@ import (
 // With apply_on_stream_done, Envoy reports the cost of a request after the response, in a second
 // call whose result it ignores. Nothing distinguishes that call from one that requests a cost in
 // advance. This file handles the calls that may be of either kind: it always charges their costs,
-// and responds with whether the costs were within the limits. docs/decisions/envoy.md gives the
+// and responds with whether the costs were within the limits. docs/decisions/interfaces.md gives the
 // reasons.
 
 const (

@@ -16,7 +16,7 @@ import (
 )
 
 // Under a strategy that refills, a denial often ends sooner than a cache could repeat it. The leader therefore keeps the
-// requests of a flooded key out of the log if they would be denied there; see docs/decisions/denial-cache.md.
+// requests of a flooded key out of the log if they would be denied there; see docs/decisions/strict-checks.md.
 //
 // It proposes a request if the key has room for it on top of the requests that are on their way through the log. It holds
 // any other request until those are applied and a read barrier has passed, and then tests it. If the test denies the request,

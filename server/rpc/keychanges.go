@@ -15,7 +15,7 @@ import (
 )
 
 // A node stops repeating the denials of a key when its replica applies a change of that key, and then
-// notifies its edges and regions. See docs/decisions/denial-cache.md.
+// notifies its edges and regions. See docs/decisions/strict-checks.md.
 
 // deadNodeTimeout is how long awaitKeyChange tries to reach a node that gossip has declared dead.
 const deadNodeTimeout = 50 * time.Millisecond

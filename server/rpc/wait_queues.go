@@ -14,7 +14,7 @@ import (
 
 // If the callers of the SDK's Wait raced for free units, the nearest edge would get all of them. The leader
 // therefore counts the units that each edge's queue gets of a key that has reached its limit. It postpones
-// a request if the free units are needed by queues that have had fewer; see docs/decisions/waiting.md.
+// a request if the free units are needed by queues that have had fewer; see docs/decisions/strict-checks.md.
 // The counts are not replicated, and no limit depends on them.
 
 const (

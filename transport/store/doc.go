@@ -17,7 +17,7 @@
 //
 // Start reading at store.go, which assembles the layers. snapshotfiles.go adds checksums and
 // incremental syncs to snapshots. formats.go and verify.go have the checks that run when a node
-// starts. docs/decisions/log-store.md gives the reasons for the design.
+// starts. docs/decisions/storage.md gives the reasons for the design.
 //
 // space.go watches the file system and keeps a reserve of space. trim.go deletes what a snapshot has
 // made unnecessary.

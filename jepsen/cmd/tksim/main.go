@@ -1,5 +1,5 @@
 // Command tksim simulates whole clusters and their edges on virtual time, and checks the guarantees
-// of docs/guarantees.md. A seed determines each run. See docs/simulation.md.
+// of docs/guarantees.md. A seed determines each run. See docs/verification.md.
 package main
 
 import (

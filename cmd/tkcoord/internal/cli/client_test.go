@@ -158,7 +158,8 @@ func TestOutcomes(t *testing.T) {
 			"A: the outcome is not known: the change may have been made: no answer in time", true},
 		{"does not serve, changes", serving, retryUnsafe, "", false},
 		{"overloaded", overloaded, retrySafe,
-			"queue is full (the node shed this call, so nothing was changed; try again in a moment, and see docs/operators/overload.md)", false},
+			"queue is full (the node shed this call, so nothing was changed; " +
+				"try again, and see docs/operators/operations.md#overload)", false},
 		{"internal", status.Error(codes.Internal, "internal error, see the node's log"), retryUnsafe,
 			"internal error, see the node's log", false},
 		{"empty", status.Error(codes.Aborted, ""), retrySafe, "Aborted", false},

@@ -90,12 +90,11 @@ var productionRuns = map[string]struct {
 }{
 	"web":    {"", true, "curl -s http://127.0.0.1:8080/", "welcome"},
 	"guard":  {"", true, "curl -s http://127.0.0.1:8080/", "42"},
-	"plans":  {"docs/developers/keys.md", true, "curl -s http://127.0.0.1:8080/{report,usage}", "report for anonymous\n" + `..."used":1}`},
-	"login":  {"docs/developers/keys.md", false, "go run ./examples/login", "wrong password\nwrong password\nwelcome\nwrong password"},
-	"stack":  {"docs/developers/stacks.md", false, "go run ./examples/stack", "allowed\nallowed\ndenied by user"},
-	"prices": {"docs/developers/prices.md", false, "go run ./examples/prices", "10000 tokens: BELOW_PRICE\n100 tokens: allowed"},
-	"lock":   {"", false, "go run ./examples/lock", "it is my turn: true"},
+	"plans":  {"docs/developers/go.md", true, "curl -s http://127.0.0.1:8080/{report,usage}", "report for anonymous\n" + `..."used":1}`},
+	"prices": {"docs/reference/go-sdk.md", false, "go run ./examples/prices", "10000 tokens: BELOW_PRICE\n100 tokens: allowed"},
 	"fenced": {"", false, "TKCOORD_TLS_DIR= tkcoord lock deploy -- go run ./examples/fenced state.db v2", "deployed v2"},
+
+	"quickstart": {"docs/developers/quickstart.md", false, "go run ./examples/quickstart", "allowed, remaining: 0\ndenied: LIMIT"},
 }
 
 // Each Go program of examples/ runs unchanged against the cluster of the production tutorial, with a token.
@@ -112,7 +111,7 @@ func TestExamplesInProduction(t *testing.T) {
 	r.write("samples.yaml", string(samplePolicies), 0o644)
 	r.mustExecute(
 		shellBlock("tkcoord policy apply -f samples.yaml --yes"),
-		shellBlock("go run ./examples/lock  # The operator's certificate is not used: exit code 1"),
+		shellBlock("go run ./examples/prices  # The operator's certificate is not used: exit code 1"),
 		outputBlock("... TKCOORD_TLS_DIR is only for ..."),
 	)
 	const credentials = "TKCOORD_TLS_CA=tls/ca.pem TKCOORD_TOKEN_FILE=shop.token "

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/tkcoord/tkcoord/internal/testing/docpage"
 )
 
 // The pages for developers show a task once for each client:
@@ -42,6 +44,18 @@ func TestSnippets(t *testing.T) {
 				t.Parallel()
 				follow(t, withCluster(t, chooseTab(blocks, label)))
 			})
+		}
+	}
+}
+
+// The prose of the pages for developers needs no knowledge of how tkcoord works.
+func TestDeveloperPagesAvoidInternals(t *testing.T) {
+	notProse := regexp.MustCompile("(?s)```.*?```|`.*?`|\\]\\(.*?\\)")
+	internals := regexp.MustCompile(`(?i)\b(edges?|leas(e[sd]?|ing)|escrows?|raft|throttlekit)\b`)
+	for _, page := range findPages(t, "docs/developers/*.md") {
+		prose := notProse.ReplaceAllString(docpage.Read(t, filepath.Join("../../../..", page)), "")
+		if words := internals.FindAllString(prose, -1); words != nil {
+			t.Errorf("%s uses the words %q", page, words)
 		}
 	}
 }

@@ -25,7 +25,7 @@ var errPoliciesChanged = errors.New("the policies were changed concurrently")
 var hintsByReason = map[string]string{
 	reason.UnknownPolicy:     "tkcoord policy get --counters lists the policies",
 	reason.UnknownVersion:    "tkcoord policy history lists the versions",
-	reason.Overloaded:        "the node shed this call, so nothing was changed; try again in a moment, and see docs/operators/overload.md",
+	reason.Overloaded:        "the node shed this call, so nothing was changed; try again, and see docs/operators/operations.md#overload",
 	reason.NoSpace:           "tkcoord status names the nodes that need more disk space",
 	reason.TooLarge:          "split the change into smaller ones",
 	reason.ForgetsUsage:      "the usage began after the plan was made: run the command again for a new plan",

@@ -1,9 +1,11 @@
 package cli
 
 import (
+	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -21,7 +23,7 @@ var (
 func TestLinks(t *testing.T) {
 	t.Parallel()
 	links, anchors := 0, map[string]map[string]bool{}
-	for _, page := range findPages(t, "*.md", "docs/*.md", "docs/*/*.md") {
+	for _, page := range findPages(t, "*.md", "*/*.md", "docs/*/*.md") {
 		page = filepath.Join("../../../..", page)
 		text, err := os.ReadFile(page)
 		if err != nil {
@@ -54,6 +56,37 @@ func TestLinks(t *testing.T) {
 	}
 	if links < 50 {
 		t.Errorf("only %d links were found", links)
+	}
+}
+
+// pageReference matches the path of a page, and its anchor, as messages, comments and URLs have them.
+var pageReference = regexp.MustCompile(`(docs/[\w/-]+\.md)(?:#([\w-]+))?`)
+
+// The pages and headings that the code and the deployment files name exist.
+func TestReferencesToPages(t *testing.T) {
+	t.Parallel()
+	const root = "../../../../"
+	sources := []string{".go", ".proto", ".py", ".ts", ".yaml", ".yml", ".json", ".tpl", ".txt", ".env", ".service", ".html", ".md"}
+	ignored := []string{".git", ".mypy_cache", ".venv", "venv", "node_modules", "dist", "site"}
+	err := filepath.WalkDir(root, func(path string, entry fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		if entry.IsDir() && slices.Contains(ignored, entry.Name()) {
+			return fs.SkipDir
+		}
+		if entry.IsDir() || !slices.Contains(sources, filepath.Ext(path)) {
+			return nil
+		}
+		for _, m := range pageReference.FindAllStringSubmatch(docpage.Read(t, path), -1) {
+			if _, err := os.Stat(root + m[1]); err != nil || m[2] != "" && !anchorsOf(t, root+m[1])[m[2]] {
+				t.Errorf("%s names %s, which does not exist", path, m[0])
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
 	}
 }
 

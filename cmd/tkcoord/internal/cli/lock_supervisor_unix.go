@@ -26,7 +26,7 @@ import (
 //   - The supervisor is its child. It waits for the permit, renews it, runs the command, and releases the
 //     permit after the last process of the command has exited.
 //
-// If either is killed, the other ends the command's processes. docs/decisions/lock-supervisor.md has the reasons.
+// If either is killed, the other ends the command's processes. docs/decisions/concurrency.md has the reasons.
 
 const (
 	// supervisorName is the supervisor's name in process lists. Its command line contains neither "tkcoord"

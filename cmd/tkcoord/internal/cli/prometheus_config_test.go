@@ -10,11 +10,11 @@ import (
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 )
 
-// prometheusConfig returns the configuration of Prometheus in docs/operators/deploy.md, with the
+// prometheusConfig returns the configuration of Prometheus in the production tutorial, with the
 // addresses in nodes as its targets, and with further jobs for the edges and for a region.
 func prometheusConfig(t testing.TB, nodes []string, edges string) string {
 	t.Helper()
-	const source = "docs/operators/deploy.md"
+	const source = "docs/operators/production-cluster.md"
 	page, err := os.ReadFile("../../../../" + source)
 	if err != nil {
 		t.Fatal(err)

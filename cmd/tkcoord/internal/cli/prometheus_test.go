@@ -27,7 +27,7 @@ type watcher struct {
 	before  []string // the alerts that had fired when expect last returned
 }
 
-// startPrometheus starts a Prometheus that scrapes the edges, and the nodes as docs/operators/deploy.md
+// startPrometheus starts a Prometheus that scrapes the edges, and the nodes as the production tutorial
 // describes.
 func startPrometheus(t testing.TB, root string, nodes []string, edges string) *watcher {
 	t.Helper()

@@ -1,4 +1,4 @@
-// Stack decides requests under the limits of a user, a team and an organisation.
+// Quickstart charges three reports to one customer.
 package main
 
 import (
@@ -25,20 +25,15 @@ func main() {
 	}
 	defer e.Close()
 
-	parts := []edge.Part{
-		{Limiter: e.Limiter("user"), Key: "eve"},
-		{Limiter: e.Limiter("team"), Key: "blue"},
-		{Limiter: e.Limiter("org"), Key: "acme", Cost: 500},
-	}
 	for range 3 {
-		v, err := edge.CheckAll(ctx, parts...)
+		d, err := e.Limiter("reports").Check(ctx, "ann", 1)
 		switch {
 		case err != nil:
 			fmt.Println("no decision:", err)
-		case v.Allowed:
-			fmt.Println("allowed")
+		case d.Allowed:
+			fmt.Println("allowed, remaining:", d.Remaining)
 		default:
-			fmt.Println("denied by", parts[v.Binding].Limiter.Policy())
+			fmt.Println("denied:", d.Reason)
 		}
 	}
 }
