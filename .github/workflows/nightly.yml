@@ -85,3 +85,14 @@ jobs:
       - run: go tool -modfile=tools/go.mod govulncheck ./...
         env:
           GOWORK: "off"
+
+  # Links to other sites need the internet too. The step site checks all others.
+  external-links:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: lycheeverse/lychee-action@v2
+        with:
+          args: --no-progress --scheme https --exclude-all-private --exclude '192\.0\.2\.' './**/*.md'
