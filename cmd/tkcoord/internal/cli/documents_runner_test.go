@@ -296,6 +296,11 @@ func (r *reader) run(b *block) error {
 	if err := r.emptyNodes(b); err != nil {
 		return err
 	}
+	if b.after != "" {
+		if err := r.shell(b, b.after+"\n", r.dir); err != nil {
+			return err
+		}
+	}
 	if b.halted != "" {
 		if err := r.haltNodes(b); err != nil {
 			return err

@@ -53,6 +53,9 @@ type directives struct {
 	needs []string
 	// "stops TEXT": before the block runs, the running block that contains TEXT is stopped, as with Ctrl-C.
 	stops string
+	// "after COMMAND": before the block runs, COMMAND causes the failure that the block repairs. Readers do not see it, so they
+	// cannot paste it.
+	after string
 	// "long": the rest of the page runs only with -long.
 	long bool
 	// "output": the block shows the output of the previous block, where ... matches anything.
@@ -142,7 +145,7 @@ func (d *directives) readDirective(word string) bool {
 	}
 	for prefix, field := range map[string]*string{
 		"saved as ": &d.saved, "says ": &d.says, "answers ": &d.answers, "is ": &d.source, "halted at ": &d.halted, "stops ": &d.stops,
-		"generation ": &d.generation,
+		"generation ": &d.generation, "after ": &d.after,
 	} {
 		if rest, ok := strings.CutPrefix(word, prefix); ok {
 			*field = rest
