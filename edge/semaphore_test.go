@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/concurrency"
 	"github.com/tkcoord/tkcoord/internal/testing/testenv"
 	"github.com/tkcoord/tkcoord/policy"
@@ -332,5 +333,34 @@ func TestRefusedTryAcquireLeavesLockFree(t *testing.T) {
 		held.Release()
 		time.Sleep(2 * time.Second)
 		wantFree(t, other, "after the delayed request has arrived")
+	})
+}
+
+// After a pause of the process, Held is false before the goroutine that renews the permit has run.
+func TestPermitAfterAPause(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var paused atomic.Int64
+		cfg := newFleet(t, semaphore("lock", 1)).config("n1")
+		read := cfg.Monotonic
+		cfg.Monotonic = func() clock.Nanos { return read() + clock.Nanos(paused.Load()) }
+		e, err := Open(t.Context(), cfg)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer e.Close()
+		s, err := e.Semaphore("lock", SemaphoreOptions{TTL: 8 * time.Second})
+		if err != nil {
+			t.Fatal(err)
+		}
+		p, err := s.Acquire(t.Context(), "", 1)
+		if err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		wasHeld := p.Held()
+		paused.Store(int64(8 * time.Second))
+		if !wasHeld || p.Held() {
+			t.Error("want the permit held before the pause, and not after it")
+		}
 	})
 }

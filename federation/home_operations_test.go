@@ -1,6 +1,7 @@
 package federation
 
 import (
+	"fmt"
 	"testing"
 
 	"github.com/tkcoord/tkcoord/fsm"
@@ -322,4 +323,35 @@ func TestLostHomeRefillsAtTheRateOfItsPlan(t *testing.T) {
 	root.must(root.change(fsm.DestroyRegion, "eu"))
 	root.advance(10 * minute)
 	root.want("a cost above the half and its refill", root.reasonOf(small(80)), strategy.ReasonLimit)
+}
+
+// The write-off of a lost home covers its half of an earlier top-up.
+func TestLostHomeWithATopUp(t *testing.T) {
+	root := newRoot(t, daily)
+	eu := root.region("eu")
+	root.must(root.adjust(fsm.TopUp, 40))
+	eu.want("whether the key is at home", eu.settle(check("api", 1, "k")), true)
+	eu.cutOff()
+	eu.want("admitted at home", eu.drain("api"), 69)
+	root.must(root.change(fsm.DestroyRegion, "eu"))
+	root.want("admitted after the loss", root.drain("api"), 69)
+}
+
+func TestTopUpWithoutTheHomeEndsWithItsWindow(t *testing.T) {
+	root, eu := newHome(t, daily)
+	eu.cutOff()
+	root.must(root.adjust(fsm.TopUp, 10))
+	root.advance(25 * hour)
+	root.want("admitted on both sides", []int{eu.drain("api"), root.drain("api")}, "[50 50]")
+}
+
+func TestNewPeriodOfAFurtherWindowRecallsTheKey(t *testing.T) {
+	const policies = "api: {limit: 1000, period: 24h, windows: {short: {limit: 100, period: %s}}}"
+	root, eu := newHome(t, fmt.Sprintf(policies, "1h"))
+	root.must(root.put(fmt.Sprintf(policies, "2h")))
+	root.advance(15_000)
+	eu.cutOff()
+	admitted := eu.drain("api") + root.drain("api")
+	root.advance(hour)
+	root.want("admitted in each hour of the new window", []int{admitted, eu.drain("api") + root.drain("api")}, "[100 0]")
 }

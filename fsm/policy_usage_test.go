@@ -411,4 +411,10 @@ func TestRemovingAPlanNeedsConsent(t *testing.T) {
 	if got := j.plan("limit: 10, period: 1d, plans: {pro: {limit: 1000}, team: {limit: 100}}"); got != nil {
 		t.Errorf("removing a plan that no record names: %+v", got)
 	}
+	v := j.m.Freeze()
+	defer v.Release()
+	want = []UsageEffect{{Policy: "p", PlanRecords: 1, NeedsConsent: true}}
+	if _, got := v.PlanConsent(j.command("limit: 10, period: 1d, plans: {pro: {limit: 1000}}")); !slices.Equal(got, want) {
+		t.Errorf("applying the removal of a plan: got %+v, want %+v", got, want)
+	}
 }

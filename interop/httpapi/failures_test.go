@@ -31,6 +31,7 @@ func TestClientFailures(t *testing.T) {
 		{"leader cut off from the clients", testCutOffFromClients},
 		{"no quorum", testNoQuorum},
 		{"lost response", testLostResponse},
+		{"deadline", testDeadline},
 		{"late grant", testLateGrant},
 		{"overload", testOverload},
 		{"responses without a decision", testUndecided},
@@ -226,6 +227,15 @@ func testLostResponse(t *testing.T, c *cluster) {
 		a.want(t, "permit?key=permit", http.StatusOK)
 		a.want(t, "check?key=plain", http.StatusOK)
 	})
+}
+
+// The first attempt takes half of the timeout. The second may take twice as long, but must end with the call.
+func testDeadline(t *testing.T, c *cluster) {
+	c.startApplications(t, c.intercept(t, func(_ int, w http.ResponseWriter, r *http.Request, forward http.Handler) {
+		if isProbe(r) || !awaitDisconnect(r, 11*time.Second) {
+			forward.ServeHTTP(w, r)
+		}
+	}), "TKCOORD_TIMEOUT=12").each(func(a application) { a.want(t, "debit?key=ann", http.StatusServiceUnavailable) })
 }
 
 // A permit has expired when its grant arrives, as it does for a process that was paused.

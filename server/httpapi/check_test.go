@@ -11,6 +11,7 @@ import (
 	"github.com/tkcoord/tkcoord/api/throttlekitv1"
 	"github.com/tkcoord/tkcoord/edge/headers"
 	"github.com/tkcoord/tkcoord/server"
+	"github.com/tkcoord/tkcoord/server/rpc"
 	"github.com/tkcoord/tkcoord/server/servertest"
 )
 
@@ -237,4 +238,17 @@ func TestStoppingNodeIsDraining(t *testing.T) {
 		time.Sleep(time.Second)
 		c.post("/v1/check", checkAnn).want(200, "allowed=true").wantHeader("Tkcoord-Node-State", "draining")
 	}, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) { cfg.ShutdownDelay = 3 * time.Second }))
+}
+
+func TestFailingOpenHidesNoMisspelledPlan(t *testing.T) {
+	run(t, func(c client) {
+		for _, n := range c.cluster.Nodes {
+			if n.APIURL() != c.url {
+				n.Kill()
+			}
+		}
+		time.Sleep(10 * time.Second)
+		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "pro"}`).want(200, "allowed=true", `reason="UNAVAILABLE"`)
+		c.post("/v1/check", `{"policy": "api", "key": "ann", "plan": "por"}`).want(422, `reason="UNKNOWN_PLAN"`)
+	}, servertest.WithNodes(3), servertest.WithServerConfig(func(cfg *server.Config) { cfg.Fail = rpc.FailOpen }))
 }

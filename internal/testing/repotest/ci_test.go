@@ -171,3 +171,14 @@ func TestSearch(t *testing.T) {
 		t.Errorf("got status %d, want 1, 100 runs of one package and the failed seed of the other:\n%s", status, out)
 	}
 }
+
+func TestSearchFindsExternalTests(t *testing.T) {
+	out, status := bash(t, copyScripts(t), "-c", `
+		echo 'module m' >go.mod
+		echo 'package m' >m.go
+		echo 'package m_test' >m_test.go
+		GOWORK=off SEARCH_PACKAGES=./... SEARCH_SECONDS=0 bash .ci/nightly search`)
+	if status != 0 || !strings.Contains(out, "m: 1 runs") {
+		t.Errorf("got status %d, want one run of the package:\n%s", status, out)
+	}
+}
