@@ -105,7 +105,12 @@ func (b *block) checkText(t *testing.T) {
 // sameAsProgram compares a block with the file that its comment names. A Go program is compiled with
 // the rest of the module.
 func (b *block) sameAsProgram() error {
-	text, err := os.ReadFile(filepath.Join("../../../..", b.source))
+	// "is part of FILE" names consecutive lines of a function's body, without their first tab.
+	path, isExcerpt := strings.CutPrefix(b.source, "part of ")
+	text, err := os.ReadFile(filepath.Join("../../../..", path))
+	if isExcerpt && strings.Contains(strings.ReplaceAll(string(text), "\n\t", "\n"), "\n"+b.text) {
+		return nil
+	}
 	if err == nil && string(text) != b.text {
 		err = fmt.Errorf("%s: it is not the text of %s, which the comment names", b, b.source)
 	}
@@ -173,6 +178,7 @@ func TestMistakesInDocuments(t *testing.T) {
 		"a machine":      r.run(&block{text: "name=a\n", directives: directives{on: []string{"node=a"}}}),
 		"an output":      r.compare(&block{text: "tkcoord: policy plan: --flie ...\n"}),
 		"a program":      (&block{text: "package main\n", directives: directives{source: "examples/web/main.go"}}).sameAsProgram(),
+		"an excerpt":     (&block{text: "e.Close()\n", directives: directives{source: "part of examples/web/main.go"}}).sameAsProgram(),
 		"a policy":       (&block{text: "version: 2\npolicies:\n  x: { strategy: fixedWidnow, limit: 1, period: 1s }\n"}).checkPolicies(),
 		"another sample": (&block{text: "version: 2\npolicies:\n  api: { strategy: fixedWindow, limit: 1, period: 1s }\n"}).checkPolicies(),
 	} {

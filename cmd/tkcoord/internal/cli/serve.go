@@ -107,7 +107,7 @@ func (o *serveOptions) register(f *pflag.FlagSet) {
 	o.access.register(f)
 	o.bounds.register(f)
 	f.DurationVar(&o.maxQueueDelay, "max-queue-delay", o.maxQueueDelay,
-		"how long the calls of one caller may wait before the node sheds that caller's excess; see docs/operators/operations.md")
+		"how long the calls of one caller may wait before the node sheds that caller's excess")
 	f.DurationVar(&o.shutdownDelay, "shutdown-delay", 0,
 		"how long the node keeps serving after SIGTERM while it is not ready, so that load balancers can move its clients")
 	o.parent.register(f)
