@@ -5,7 +5,7 @@ import (
 	"fmt"
 )
 
-// pause stops proposing commands and waits until all batches in flight have completed. Commands
+// pause stops proposing commands and waits until the batch in flight has completed. Commands
 // that arrive during the pause stay queued, and are refused if leadership ends. A leadership
 // transfer uses pause so that no command is in flight, because the outcome of such a command would
 // be unknown. The caller must call resume, even if pause fails because ctx ended.
@@ -13,7 +13,7 @@ func (p *Proposer) pause(ctx context.Context) error {
 	p.mu.Lock()
 	p.paused = true
 	var drained chan struct{}
-	if p.inFlight > 0 {
+	if p.inFlight {
 		if p.drained == nil {
 			p.drained = make(chan struct{})
 		}
@@ -45,13 +45,12 @@ func (p *Proposer) isPaused() bool {
 	return p.paused
 }
 
-// finishBatch records that a batch from takeBatch is no longer in flight, and wakes pause after the
-// last one.
+// finishBatch records that the batch from takeBatch is no longer in flight, and wakes pause.
 func (p *Proposer) finishBatch() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.inFlight--
-	if p.inFlight == 0 && p.drained != nil {
+	p.inFlight = false
+	if p.drained != nil {
 		close(p.drained)
 		p.drained = nil
 	}

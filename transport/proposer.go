@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
 
@@ -42,11 +41,6 @@ type ProposerConfig struct {
 	// MaxGather is the longest time after an entry for which the next entry waits for the callers of single commands;
 	// see Request.Single. With 0, it never waits.
 	MaxGather time.Duration
-	// InFlight is the maximum number of entries that have been submitted to Raft and not yet
-	// applied. While the maximum is reached, new commands accumulate for the next entry, so a value
-	// of 1 gives few, large entries. A higher value helps only if batches are full and processors
-	// are idle.
-	InFlight int
 	// EnqueueTimeout is how long raft may take to accept an entry.
 	EnqueueTimeout time.Duration
 }
@@ -59,7 +53,6 @@ func DefaultProposerConfig() ProposerConfig {
 		MaxPolicyBytes: fsm.MaxPolicyCommandBytes,
 		MaxKeys:        4096,
 		MaxGather:      5 * time.Millisecond,
-		InFlight:       1,
 		EnqueueTimeout: 2 * time.Second,
 	}
 }
@@ -93,14 +86,14 @@ type Proposer struct {
 	singleDue, otherDue time.Time
 	// singles counts the callers of single commands that are expected back.
 	singles gather.Forecast
-	// submitted has the times at which the entries in flight were submitted, oldest first.
-	submitted []time.Time
+	// submittedAt is when the entry in flight was submitted, or zero if there is none.
+	submittedAt time.Time
 
 	wakeup   chan struct{} // signaled when the queue may be non-empty
 	ticks    chan struct{} // signaled when an entry is wanted even without commands
 	paused   bool          // no batch is taken from the queue
-	inFlight int           // number of batches that were taken and have not completed
-	drained  chan struct{} // closed when inFlight reaches 0; nil unless pause is waiting
+	inFlight bool          // a batch was taken and has not completed
+	drained  chan struct{} // closed when that batch completes; nil unless pause is waiting
 }
 
 // MinGatheredCallers is how many single commands an entry must have had for the next entry to wait for their callers.
@@ -133,24 +126,14 @@ func (p *Proposer) signal() {
 	}
 }
 
-// lead proposes queued commands until ctx is cancelled by the loss of leadership.
+// lead proposes queued commands, one entry at a time, until ctx is cancelled by the loss of leadership.
 //
-// lead returns after all its entries in flight have completed. Commands that are still queued fail
+// lead returns after its last entry has completed. Commands that are still queued fail
 // with ErrNotLeader.
 func (p *Proposer) lead(ctx context.Context) {
-	slots := make(chan struct{}, p.cfg.InFlight)
-	var inFlight sync.WaitGroup
-	defer func() {
-		p.setAccepting(false)
-		inFlight.Wait()
-	}()
+	defer p.setAccepting(false)
 	var batch fsm.Batch
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case slots <- struct{}{}:
-		}
+	for ctx.Err() == nil {
 		stamp := p.stamp
 		if mutant.Active(mutant.StampEarly) {
 			early := p.stamp()
@@ -179,13 +162,10 @@ func (p *Proposer) lead(ctx context.Context) {
 		submitted := submission{commands: len(calls), bytes: len(entry), at: time.Now()}
 		p.beginEntry(submitted.at)
 		future := p.apply(entry, p.cfg.EnqueueTimeout)
-		inFlight.Go(func() {
-			p.completeCalls(ctx, future, calls, submitted)
-			if taken {
-				p.finishBatch()
-			}
-			<-slots
-		})
+		p.completeCalls(ctx, future, calls, submitted)
+		if taken {
+			p.finishBatch()
+		}
 	}
 }
 
@@ -258,7 +238,7 @@ func (p *Proposer) takeBatch(force bool) (calls []*call, rest time.Duration) {
 		p.signal()
 	}
 	if len(calls) > 0 {
-		p.inFlight++
+		p.inFlight = true
 	}
 	return calls, 0
 }
@@ -284,22 +264,21 @@ func earlier(a, b time.Time) time.Time {
 func (p *Proposer) beginEntry(at time.Time) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.submitted = append(p.submitted, at)
+	p.submittedAt = at
 }
 
-// commitDelay returns for how long the oldest entry in flight has waited for its outcome, or 0 if there is none.
+// commitDelay returns for how long the entry in flight has waited for its outcome, or 0 if there is none.
 func (p *Proposer) commitDelay() time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if len(p.submitted) == 0 {
+	if p.submittedAt.IsZero() {
 		return 0
 	}
-	return time.Since(p.submitted[0])
+	return time.Since(p.submittedAt)
 }
 
-// endEntry records that the oldest entry in flight has its outcome, and that its calls are about to complete. Raft
-// resolves entries in order.
-func (p *Proposer) endEntry(calls []*call, submittedAt time.Time) {
+// endEntry records that the entry in flight has its outcome, and that its calls are about to complete.
+func (p *Proposer) endEntry(calls []*call) {
 	singles, now := 0, time.Now()
 	for _, c := range calls {
 		if c.isSingle {
@@ -308,9 +287,9 @@ func (p *Proposer) endEntry(calls []*call, submittedAt time.Time) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.submitted = slices.Delete(p.submitted, 0, 1)
 	// Most callers come back through a follower, which takes about as long again in each direction.
-	p.singles.Answer(singles, now, min(3*now.Sub(submittedAt), p.cfg.MaxGather))
+	p.singles.Answer(singles, now, min(3*now.Sub(p.submittedAt), p.cfg.MaxGather))
+	p.submittedAt = time.Time{}
 }
 
 // completeCalls waits for the outcome of one entry and completes its calls. Raft may never resolve
@@ -321,7 +300,7 @@ func (p *Proposer) completeCalls(ctx context.Context, future raft.ApplyFuture, c
 	if err == nil && len(out.Results) != len(calls) {
 		panic(fmt.Sprintf("transport: entry %d has %d results for %d commands", out.Index, len(out.Results), len(calls)))
 	}
-	p.endEntry(calls, submitted.at)
+	p.endEntry(calls)
 	var times applyTimes
 	if p.times != nil && err == nil {
 		times = p.times(out.Index)
@@ -348,6 +327,7 @@ func (p *Proposer) awaitOutcome(ctx context.Context, future raft.ApplyFuture) (f
 	select {
 	case err = <-answered:
 	case <-ctx.Done():
+		p.setAccepting(false) // The queued commands can go to the next leader without waiting for this entry.
 		select {
 		case err = <-answered:
 		case <-time.After(futureGrace):

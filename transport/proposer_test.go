@@ -228,7 +228,6 @@ func (h *heldRaft) release(i int) {
 func queueing(t *testing.T, cfg ProposerConfig, stamp func() clock.Millis, f func(*testing.T, *Proposer, *heldRaft)) {
 	synctest.Test(t, func(t *testing.T) {
 		h := newHeldRaft(t)
-		cfg.InFlight = 1
 		p := NewProposer(cfg, 1, h.apply, stamp)
 		ctx, cancel := context.WithCancel(t.Context())
 		ended := make(chan struct{})
@@ -261,6 +260,34 @@ func queueing(t *testing.T, cfg ProposerConfig, stamp func() clock.Millis, f fun
 		}
 		cancel()
 		<-ended
+	})
+}
+
+// When leadership ends, queued commands are refused at once, although the entry in flight has no outcome yet.
+func TestQueuedCommandsDoNotAwaitLastEntry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		h := newHeldRaft(t)
+		p := NewProposer(DefaultProposerConfig(), 1, h.apply, fixedStamp)
+		leading, stepDown := context.WithCancel(t.Context())
+		p.setAccepting(true)
+		go p.lead(leading)
+		results := make(chan error, 2)
+		for _, name := range []string{"in flight", "queued"} {
+			go func() {
+				_, err := p.Propose(t.Context(), session(name))
+				results <- err
+			}()
+			synctest.Wait()
+		}
+		stepDown()
+		steppedDown := time.Now()
+		if err := <-results; !errors.Is(err, ErrNotLeader) || time.Since(steppedDown) > 0 {
+			t.Errorf("the first result is %v after %v, want ErrNotLeader at once", err, time.Since(steppedDown))
+		}
+		h.release(0)
+		if err := <-results; err != nil {
+			t.Errorf("the command in flight: %v", err)
+		}
 	})
 }
 

@@ -156,7 +156,7 @@ func (p *process) nodeConfig() transport.NodeConfig {
 	cfg.Gossip.Bind, cfg.Gossip.Join = m.address(gossipPort), m.c.addresses(gossipPort)
 	cfg.Heartbeat, cfg.Tick, cfg.DigestEvery, cfg.DeadAfter = s.heartbeat, s.tick, s.digestEvery, 24*time.Hour
 	cfg.SnapshotThreshold, cfg.TrailingLogs, cfg.SnapshotInterval = s.threshold, s.trailing, s.interval
-	cfg.Proposer.InFlight, cfg.Proposer.MaxCommands = s.inFlight, s.maxBatch
+	cfg.Proposer.MaxCommands = s.maxBatch
 	cfg.Clocks = transport.Clocks{
 		Monotonic: m.mono.now,
 		Wall:      func() clock.Millis { return clock.Millis(time.Now().UnixMilli() + m.wall.Load()) },

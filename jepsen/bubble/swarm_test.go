@@ -31,7 +31,7 @@ type swarm struct {
 	threshold, trailing uint64
 	interval            time.Duration // between two looks whether a snapshot is due
 	digestEvery         time.Duration
-	inFlight, maxBatch  int
+	maxBatch            int
 
 	edges     int
 	keys      int           // of each policy
@@ -85,7 +85,6 @@ func drawSwarm(r *rand.Rand) swarm {
 	s.trailing = pick(r, uint64(0), 1, 5, 40)
 	s.interval = pick(r, 100*time.Millisecond, 500*time.Millisecond, 3*time.Second)
 	s.digestEvery = pick(r, 0, 2*time.Second, 10*time.Second)
-	s.inFlight = pick(r, 1, 1, 1, 3)
 	s.maxBatch = pick(r, 2, 1024)
 
 	s.edges = 2 + r.IntN(5)
