@@ -57,10 +57,11 @@ func TestReasonAfterRecovery(t *testing.T) {
 		if p.Rate.Name != strategy.GCRA {
 			return
 		}
-		if from := j.m.Reopens()[0].RefillsFrom; from <= j.now+escrow.MaxPendingLease {
+		from := j.m.policies.Get([]byte("p")).exhaustedAt
+		if from <= j.now+escrow.MaxPendingLease {
 			t.Errorf("keys refill from %d, before the lost cluster's leases have expired", from)
 		}
-		j.now = j.m.Reopens()[0].RefillsFrom + floodedPeriod/floodedLimit // The key regains one unit, and gets a record.
+		j.now = from + floodedPeriod/floodedLimit // The key regains one unit, and gets a record.
 		if first, second := j.spend(&p, "new", 1), j.spend(&p, "new", 1); !first.Allowed || second.Reason != strategy.ReasonRecovering {
 			t.Errorf("the next checks got %+v and %+v", first, second)
 		}

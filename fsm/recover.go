@@ -117,10 +117,6 @@ type Reopening struct {
 	// At is on the cluster clock. If it is not later than Machine.Now, the policy already admits
 	// requests.
 	At clock.Millis
-	// RefillsFrom is when the keys of a leasable strategy without fixed windows begin to refill, on
-	// the cluster clock. Before that, only a key that was reset is admitted. It is 0 for other
-	// policies.
-	RefillsFrom clock.Millis
 }
 
 // A Recovery describes a cluster's last recovery.

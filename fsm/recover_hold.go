@@ -157,18 +157,14 @@ func (p *policyState) recoveryWindow(now clock.Millis) (w escrow.Window, ok bool
 
 // Reopens returns when each policy starts to admit requests again after a recovery, sorted by
 // policy name. A policy that has neither windows nor slots reopens immediately, and its keys
-// replenish from empty; see Reopening.RefillsFrom.
+// replenish from empty.
 func (m *Machine) Reopens() []Reopening {
 	var all []Reopening
 	for _, p := range m.policies.Sorted() {
 		if p.deleted {
 			continue
 		}
-		r := Reopening{Policy: p.Name, At: p.notBefore}
-		if p.rate != nil && p.servesLeases {
-			r.RefillsFrom = p.exhaustedAt
-		}
-		all = append(all, r)
+		all = append(all, Reopening{Policy: p.Name, At: p.notBefore})
 	}
 	slices.SortFunc(all, func(a, b Reopening) int { return cmp.Compare(a.Policy, b.Policy) })
 	return all

@@ -18,7 +18,7 @@ const (
 // parseExample parses an example from a page, which must have policies and no warnings.
 func parseExample(t *testing.T, example string) []Policy {
 	t.Helper()
-	f, err := ParseStrict("example", []byte(example))
+	f, err := ParseAll([]Source{{"example", []byte(example)}}, true)
 	if err != nil || len(f.Policies) == 0 {
 		t.Errorf("%s\n%v", example, err)
 	}

@@ -9,8 +9,8 @@ type Source struct {
 }
 
 // ParseAll reads several policy files as one set of policies. Each file is read as by [Parse], so the files may have different
-// formats, and the defaults of one file do not apply to another. If strict is true, each file is read as by
-// [ParseStrict].
+// formats, and the defaults of one file do not apply to another. If strict is true, the warnings about likely
+// mistakes in a file of ThrottleKit are errors. The policies of an accepted file do not depend on strict.
 //
 // It is a problem if two files define the same policy or the same domain of envoyproxy/ratelimit, even with equal contents, and if
 // the files together have more than MaxPolicies policies. The error is a *Problems with the problems of all files, in the order of

@@ -28,12 +28,6 @@ type File struct {
 //     docs/operators/envoy.md.
 func Parse(name string, data []byte) (File, error) { return ParseAll([]Source{{name, data}}, false) }
 
-// ParseStrict is like Parse, but makes errors of the warnings about likely mistakes in a file of
-// ThrottleKit. It returns the same policies as Parse for the files that it accepts.
-func ParseStrict(name string, data []byte) (File, error) {
-	return ParseAll([]Source{{name, data}}, true)
-}
-
 // parse returns the policies of one file, and records its problems and warnings in t.
 func (t *fileParser) parse(data []byte, strict bool) []Policy {
 	var f File

@@ -72,7 +72,7 @@ func TestParseBad(t *testing.T) {
 	for _, name := range inputs(t, "bad") {
 		t.Run(filepath.Base(name), func(t *testing.T) {
 			data := read(t, name)
-			f, err := ParseStrict(filepath.Base(name), data)
+			f, err := ParseAll([]Source{{filepath.Base(name), data}}, true)
 			problems, ok := errors.AsType[*Problems](err)
 			if !ok {
 				t.Fatalf("Parse = %+v, %v, want *Problems", f, err)
@@ -106,7 +106,7 @@ func TestParseBad(t *testing.T) {
 func checkStrictness(t testing.TB, data []byte) {
 	t.Helper()
 	f, err := Parse("f", data)
-	strict, serr := ParseStrict("f", data)
+	strict, serr := ParseAll([]Source{{"f", data}}, true)
 	switch {
 	case err != nil && serr == nil:
 		t.Errorf("%v is no problem if the file is read strictly", err)

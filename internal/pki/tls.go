@@ -34,9 +34,6 @@ type TLS struct {
 // RecheckInterval is the minimum time between two checks of the files for changes.
 const RecheckInterval = time.Second
 
-// Serial returns the serial number of the certificate in use, in decimal.
-func (t *TLS) Serial() string { return t.identity().cert.Leaf.SerialNumber.String() }
-
 // Reload reloads the files immediately if they have changed, and reports whether they had. After an
 // error the old certificates stay in use.
 func (t *TLS) Reload() (changed bool, err error) {
