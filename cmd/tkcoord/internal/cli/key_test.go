@@ -264,21 +264,44 @@ func TestParseLongDuration(t *testing.T) {
 	}
 }
 
-// Billing and support staff change one customer, and neither undoes the other's changes.
-func TestPartsOfKeyRecord(t *testing.T) {
-	t.Parallel()
-	const spec = "{limit: 10, period: month, billingDays: true, plans: {pro: {limit: 100}}, windows: {day: {limit: 5, period: 1d}}}\n"
-	c := startReal(t, 1, "version: 2\npolicies:\n  api: "+spec+"  a,b: "+spec+"  copy: "+spec)
-	// run returns the output of a command, which must match the pattern want.
-	run := func(stdin, command, want string) string {
+// commandRunner returns a function that runs a command against the node at addr, and returns its standard output. What the
+// command prints must match the pattern want.
+func commandRunner(t *testing.T, addr string) func(stdin, command, want string) string {
+	return func(stdin, command, want string) string {
 		t.Helper()
-		args := append(strings.Fields(command), "--addr", c.members[0].addresses().GRPC, "--timeout", "30s")
+		args := append(strings.Fields(command), "--addr", addr, "--timeout", "30s")
 		r := tkcoordStdin(t, strings.NewReader(stdin), args...)
 		if !regexp.MustCompile("(?s)" + want).MatchString(r.stdout + r.stderr) {
 			t.Fatalf("%s: got %q and %q, want %q", command, r.stdout, r.stderr, want)
 		}
 		return r.stdout
 	}
+}
+
+// A customer pays twice, and draws on prepaid credits in between.
+func TestCommandsOfSubscription(t *testing.T) {
+	t.Parallel()
+	c := startReal(t, 1, "version: 2\npolicies:\n  api: {limit: 10, period: month, billingDays: true}\n  credits: {limit: 0, period: never}\n")
+	run := commandRunner(t, c.members[0].addresses().GRPC)
+	run("", "key set api ann --restart --reference first", `remaining +10\n`)
+	run("", "check api ann --cost 7", `yes +10 +3 `)
+	run("", "key set api ann --restart --reference first", "it repeats an earlier restart")
+	run("", "key refund api ann 2 --reset-at 2020-02-01T00:00:00Z", "gave back 0 units")
+
+	run("", "key topup credits ann 5", `remaining +5\n`)
+	run("", "check api ann credits ann --cost 4", `\nNO `)
+	run("", "check api ann credits ann --cost 4 --any", `\nyes `)
+
+	run("", "key set api ann --restart --reference second", `remaining +10\n`)
+	run("", "key list api --previous", `\nann .* 7\n`)
+}
+
+// Billing and support staff change one customer, and neither undoes the other's changes.
+func TestPartsOfKeyRecord(t *testing.T) {
+	t.Parallel()
+	const spec = "{limit: 10, period: month, billingDays: true, plans: {pro: {limit: 100}}, windows: {day: {limit: 5, period: 1d}}}\n"
+	c := startReal(t, 1, "version: 2\npolicies:\n  api: "+spec+"  a,b: "+spec+"  copy: "+spec)
+	run := commandRunner(t, c.members[0].addresses().GRPC)
 	exactly := func(text string) string { return "^" + regexp.QuoteMeta(text) + "\n$" }
 	run("", "key set api,nope ann --plan pro", `nope.*unknown policy`)
 	run("", "key get ann", `api +no .*None of these policies knows the key "ann"`)
