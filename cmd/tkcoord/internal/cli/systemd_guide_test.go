@@ -8,10 +8,33 @@ import (
 	"time"
 )
 
+// TestTutorialFromRelease follows the production tutorial with only the files of a release, and then the routine operations.
+// It needs machines on which no other test has run.
+func TestTutorialFromRelease(t *testing.T) {
+	w := newWorkstation(t)
+	w.replace("sudo install tkcoord-*/tkcoord /usr/local/bin/", "install tkcoord-*/tkcoord bin/") // The workstation's /usr is the real one.
+	for _, b := range blocksOf(t, tutorial) {
+		if strings.Contains(b.text, "./cmd/tkcoord") {
+			continue // The block belongs to the installation from source.
+		}
+		if err := w.execute(&b); err != nil {
+			t.Fatal(err)
+		}
+	}
+	w.await("ssh %s 'tkcoord snapshot inspect /var/lib/tkcoord-backups/*.snap'", backupMachine.ip)
+	w.do("tkcoord doctor --strict")
+
+	// After the authority was replaced, each node can start with its new files.
+	w.followPage("docs/operators/operations.md")
+	w.followBlock(deployGuide, "systemctl restart")
+	w.awaitHealthy()
+}
+
 // TestUnderSystemd installs the release's package on three machines that run systemd, and follows the
 // guides there. Each step begins with the healthy cluster that the previous one has left.
 func TestUnderSystemd(t *testing.T) {
 	w := newWorkstation(t)
+	w.do("dpkg-deb --raw-extract tkcoord-*.deb package; cp package/usr/bin/tkcoord bin/")
 	for _, step := range []struct {
 		name string
 		run  func(*workstation)
@@ -25,7 +48,7 @@ func TestUnderSystemd(t *testing.T) {
 		{"rolling upgrade", upgradePackages},
 		{"cold start", startOneByOne},
 		{"partition", partitionNode},
-		{"runbooks", followRunbooks},
+		{"runbooks", func(w *workstation) { w.followPage(recoveryGuide) }},
 		{"superseded nodes", recoverBesideOldDisks},
 		{"removal and archive", replacePackageByArchive},
 	} {
@@ -165,18 +188,6 @@ func partitionNode(w *workstation) {
 
 	reconnect()
 	w.awaitStatus(machineC, "serving")
-}
-
-// followRunbooks runs every block of the guide for backups and recovery.
-func followRunbooks(w *workstation) {
-	for _, b := range blocksOf(w.t, recoveryGuide) {
-		if b.notRun != "" {
-			continue
-		}
-		if err := w.execute(&b); err != nil {
-			w.t.Fatal(err)
-		}
-	}
 }
 
 // Node a is recovered once, however often the command runs. The other nodes return with their old disks,

@@ -15,16 +15,17 @@ import (
 	"time"
 )
 
-// This file has the tools of TestUnderSystemd, which runs inside testdata/machines/run.
+// This file has the tools of the tests that run inside testdata/machines/run.
 
 var releaseDir = flag.String("release", "", "absolute `directory` with the output of deploy/release for this machine")
 
-// A machine is one of the three machines of the guides, with the name of its node.
+// A machine is one of the machines of the guides, with the name of its node.
 type machine struct{ node, ip string }
 
 var (
 	machineA, machineB, machineC = machine{"a", "192.0.2.1"}, machine{"b", "192.0.2.2"}, machine{"c", "192.0.2.3"}
 	allMachines                  = []machine{machineA, machineB, machineC}
+	backupMachine                = machine{ip: "192.0.2.9"} // It runs no node.
 )
 
 const (
@@ -56,8 +57,8 @@ func newWorkstation(t *testing.T) *workstation {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.do("cp %q/tkcoord-*-linux-amd64.{deb,tar.gz} .; dpkg-deb --raw-extract tkcoord-*.deb package", *releaseDir)
-	w.do("mkdir bin; cp %q/{ssh,scp} package/usr/bin/tkcoord bin/", scripts)
+	w.do("cp %q/{SHA256SUMS,tkcoord-*-linux-amd64.{deb,tar.gz}} .", *releaseDir)
+	w.do("mkdir bin; cp %q/{ssh,scp} bin/", scripts)
 	t.Cleanup(func() {
 		r.stop()
 		for _, m := range allMachines {
@@ -67,7 +68,7 @@ func newWorkstation(t *testing.T) *workstation {
 			}
 		}
 	})
-	for _, m := range allMachines {
+	for _, m := range append(allMachines, backupMachine) {
 		w.await("ssh %s systemctl is-active multi-user.target", m.ip)
 	}
 	return w
@@ -136,6 +137,19 @@ func (w *workstation) followBlock(page, text string) {
 	w.t.Helper()
 	if err := w.execute(w.findBlock(page, text)); err != nil {
 		w.t.Fatal(err)
+	}
+}
+
+// followPage executes the blocks of a page that TestDocuments runs with -long.
+func (w *workstation) followPage(page string) {
+	w.t.Helper()
+	for _, b := range blocksOf(w.t, page) {
+		if b.notRun != "" {
+			continue
+		}
+		if err := w.execute(&b); err != nil {
+			w.t.Fatal(err)
+		}
 	}
 }
 
