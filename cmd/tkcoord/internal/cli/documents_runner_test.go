@@ -307,23 +307,11 @@ func (r *reader) run(b *block) error {
 		}
 		return r.shell(b, b.text, r.dir)
 	}
-	if len(b.on) == 0 {
-		return r.shell(b, b.text, r.dir)
+	dir := r.dir
+	if b.on != "" {
+		dir = filepath.Join(r.dir, r.replacer.Replace(b.on))
 	}
-	for _, on := range b.on {
-		if !strings.Contains(b.text, b.on[0]) {
-			return fmt.Errorf("%s: %q is not in it", b, b.on[0])
-		}
-		machine := r.replacer.Replace(on[strings.LastIndex(on, "=")+1:])
-		home := filepath.Join(r.dir, machine)
-		if err := os.MkdirAll(home, 0o755); err != nil {
-			return err
-		}
-		if err := r.shell(b, strings.Replace(b.text, b.on[0], on, 1), home); err != nil {
-			return err
-		}
-	}
-	return nil
+	return r.shell(b, b.text, dir)
 }
 
 // blockTimeout ends a block that hangs, such as a loop that waits in vain. A block may compile a program.

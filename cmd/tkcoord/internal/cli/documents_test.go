@@ -59,7 +59,7 @@ func requireLocalBlocks(t *testing.T, blocks []block) {
 	for i := range blocks {
 		b := &blocks[i]
 		if b.notRun == "" && (b.lang == "sh" || b.saved != "") {
-			localize(t, replacer, b.String(), strings.Join(slices.Concat([]string{b.text, b.answers}, b.on, b.lost), "\n"))
+			localize(t, replacer, b.String(), strings.Join(append([]string{b.text, b.answers, b.on}, b.lost...), "\n"))
 		}
 	}
 }
@@ -175,7 +175,7 @@ func TestMistakesInDocuments(t *testing.T) {
 	for what, err := range map[string]error{
 		"a flag":         r.run(&block{text: "tkcoord cert node a --dir tls --hosts 192.0.2.1\ntrue\n"}),
 		"an exit code":   r.run(&block{text: "tkcoord policy plan   # exit code 3\n"}),
-		"a machine":      r.run(&block{text: "name=a\n", directives: directives{on: []string{"node=a"}}}),
+		"a machine":      r.run(&block{text: "true\n", directives: directives{on: "192.0.2.8"}}),
 		"an output":      r.compare(&block{text: "tkcoord: policy plan: --flie ...\n"}),
 		"a program":      (&block{text: "package main\n", directives: directives{source: "examples/web/main.go"}}).sameAsProgram(),
 		"an excerpt":     (&block{text: "e.Close()\n", directives: directives{source: "part of examples/web/main.go"}}).sameAsProgram(),

@@ -29,8 +29,8 @@ type directives struct {
 	says string
 	// "answers ADDRESS": like says, but the block is ready when it listens at ADDRESS.
 	answers string
-	// "on X", "on Y": the block runs once for each, with the first text replaced by the others.
-	on []string
+	// "on ADDRESS": the block runs in the home directory of that machine, which an earlier block has used.
+	on string
 	// "saved as FILE": the block is written to FILE in the reader's directory.
 	saved  string
 	source string // "is FILE": the block is a copy of FILE in this repository, and no policy file.
@@ -145,14 +145,14 @@ func (d *directives) readDirective(word string) bool {
 	}
 	for prefix, field := range map[string]*string{
 		"saved as ": &d.saved, "says ": &d.says, "answers ": &d.answers, "is ": &d.source, "halted at ": &d.halted, "stops ": &d.stops,
-		"generation ": &d.generation, "after ": &d.after,
+		"generation ": &d.generation, "after ": &d.after, "on ": &d.on,
 	} {
 		if rest, ok := strings.CutPrefix(word, prefix); ok {
 			*field = rest
 			return true
 		}
 	}
-	for prefix, field := range map[string]*[]string{"on ": &d.on, "lost ": &d.lost, "needs ": &d.needs} {
+	for prefix, field := range map[string]*[]string{"lost ": &d.lost, "needs ": &d.needs} {
 		if rest, ok := strings.CutPrefix(word, prefix); ok {
 			*field = append(*field, rest)
 			return true
