@@ -32,7 +32,7 @@ type decider struct {
 	epochs   []uint64
 	// lastNumber is the number of the most recent batch.
 	lastNumber uint64
-	// unsent has the batches without a number, oldest first. Only the first can have an attempt.
+	// unsent has the batches without a number, oldest first.
 	unsent []*itemBatch
 	// open has the batches that have a number and are not acknowledged, in ascending order.
 	open []*itemBatch
@@ -49,6 +49,10 @@ type decider struct {
 	pausedUntil clock.Nanos
 	pauseErr    error
 	overloads   int
+	// slowStartLimit bounds the items of an attempt after a pause; see attemptLimit. It is 0 before the first pause.
+	slowStartLimit int
+	// overloadedSince is when the latest pause began that did not interrupt a slow start, on the edge's clock.
+	overloadedSince clock.Nanos
 
 	// timer calls schedule at timerAt, on the edge's clock. timerAt is never if it is stopped.
 	timer   *time.Timer
@@ -123,7 +127,7 @@ func (d *decider) wait(ctx context.Context, it *item) (*tkcoordv1.BatchResult, e
 		return it.result, nil
 	}
 	mayBeOutage := errors.Is(it.err, ErrUnavailable) && !errors.Is(it.err, errParentUnreachable)
-	if (ctx.Err() != nil || mayBeOutage) && !d.isPaused() {
+	if (ctx.Err() != nil || mayBeOutage) && !d.isOverloaded() {
 		d.edge.probeCluster()
 	}
 	if ctx.Err() != nil {
@@ -132,10 +136,10 @@ func (d *decider) wait(ctx context.Context, it *item) (*tkcoordv1.BatchResult, e
 	return nil, it.err
 }
 
-func (d *decider) isPaused() bool {
+func (d *decider) isOverloaded() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.edge.now() < d.pausedUntil
+	return d.inSlowStart(d.edge.now())
 }
 
 // retain follows a failed wait for an item with item.outlivesCaller. If wanted is true and the cluster
@@ -183,27 +187,29 @@ func (d *decider) schedule(now clock.Nanos) {
 	}
 	// A batch that leaves d.open is acknowledged by the next new batch.
 	d.open, d.unsent = slices.DeleteFunc(d.open, (*itemBatch).isDone), slices.DeleteFunc(d.unsent, (*itemBatch).isDone)
+	if d.inSlowStart(now) {
+		d.setTimer(min(next, d.attemptNewest(now)), now)
+		return
+	}
 	for _, b := range d.open {
-		next = min(next, d.attemptAt(b, b.retryAt, now))
+		next = min(next, d.attemptWhenDue(b, now))
 	}
 	if len(d.unsent) > 0 {
-		b := d.unsent[0]
-		next = min(next, d.attemptAt(b, max(b.retryAt, d.nextBatchAt(b)), now))
+		next = min(next, d.attemptWhenDue(d.unsent[0], now))
 	}
 	d.setTimer(next, now)
 }
 
 // enforceTimeouts ends the attempt of b if it has timed out, and fails the callers that cannot get a
-// result within Config.UnavailableAfter plus Config.AttemptTimeout. It returns when to look at b again.
+// result in time; see patience and backlogPatience. It returns when to look at b again.
 func (d *decider) enforceTimeouts(b *itemBatch, now clock.Nanos) clock.Nanos {
 	if b.stream != nil && now >= d.attemptDeadline(b) {
 		d.endStream(b.stream, errStreamTimeout, now)
 	}
-	earliestResult, err := now, errWaitTimeout
-	if b.stream == nil && now < d.pausedUntil {
-		earliestResult, err = d.pausedUntil, d.pauseErr
+	earliestResult, patience, err := now, d.patience(), errWaitTimeout
+	if b.stream == nil && d.inSlowStart(now) {
+		earliestResult, patience, err = max(now, d.pausedUntil), d.backlogPatience(), d.pauseErr
 	}
-	patience := d.patience()
 	if b.waitingSince <= earliestResult-patience {
 		b.giveUpWaitingSince(earliestResult-patience, err)
 	}
@@ -213,7 +219,7 @@ func (d *decider) enforceTimeouts(b *itemBatch, now clock.Nanos) clock.Nanos {
 	return b.waitingSince + patience
 }
 
-// nextBatchAt returns the earliest time at which b, the first unsent batch, may be sent.
+// nextBatchAt returns the earliest time at which the unsent batch b may be sent.
 func (d *decider) nextBatchAt(b *itemBatch) clock.Nanos {
 	var delay clock.Nanos
 	if len(d.open) > fewOpenBatches {
@@ -222,7 +228,7 @@ func (d *decider) nextBatchAt(b *itemBatch) clock.Nanos {
 	decisions := 0
 	for _, earlier := range d.open {
 		decisions += earlier.decisions
-		if earlier.stream != nil && !earlier.answered && !b.isFull() {
+		if earlier.awaitsFirstResponse() && !b.isFull() {
 			delay = max(delay, maxBatchDelay)
 		}
 	}
@@ -232,11 +238,14 @@ func (d *decider) nextBatchAt(b *itemBatch) clock.Nanos {
 	return d.lastSentAt + delay
 }
 
-// attemptAt starts an attempt of b if it has none and the time at has come. It returns when to look at
+// attemptWhenDue starts an attempt of b if it has none and its time has come. It returns when to look at
 // b again.
-func (d *decider) attemptAt(b *itemBatch, at, now clock.Nanos) clock.Nanos {
+func (d *decider) attemptWhenDue(b *itemBatch, now clock.Nanos) clock.Nanos {
 	if b.stream == nil {
-		at = max(at, d.pausedUntil)
+		at := max(b.retryAt, d.pausedUntil)
+		if b.header == nil {
+			at = max(at, d.nextBatchAt(b))
+		}
 		if at > now {
 			return at
 		}

@@ -127,7 +127,7 @@ func (it *item) giveUp(err error) {
 }
 
 // An itemBatch is a list of items that are sent together. Each attempt sends the items that are not
-// finished, and ends when all of them have a result or the stream ends.
+// finished, up to decider.attemptLimit, and ends when all of them have a result or the stream ends.
 type itemBatch struct {
 	// items is indexed by position. An element is nil if its item has moved to another batch.
 	items []*item
@@ -172,6 +172,9 @@ func (b *itemBatch) pending(yield func(*item) bool) {
 	}
 }
 
+// awaitsFirstResponse reports whether the batch has an attempt to which the node has not responded yet.
+func (b *itemBatch) awaitsFirstResponse() bool { return b.stream != nil && !b.answered }
+
 // isDone reports whether the batch has no attempt and needs none.
 func (b *itemBatch) isDone() bool {
 	if b.stream != nil {
@@ -205,16 +208,16 @@ func (b *itemBatch) giveUpWaitingSince(at clock.Nanos, err error) {
 	}
 }
 
-// takeItems returns the items for the current attempt, and marks them as in flight. It leaves out the
+// takeItems returns up to limit items for the current attempt, and marks them as in flight. It leaves out the
 // items whose callers have just left, so that they are not charged.
-func (b *itemBatch) takeItems(patience, now clock.Nanos) []*tkcoordv1.BatchItem {
+func (b *itemBatch) takeItems(limit int, patience, now clock.Nanos) []*tkcoordv1.BatchItem {
 	all := make([]*tkcoordv1.BatchItem, 0, len(b.items))
 	slab := make([]tkcoordv1.BatchItem, len(b.items)) // One allocation serves all messages.
 	for position, it := range b.items {
 		if it != nil && it.isCanceled() {
 			it.giveUp(context.Canceled) // decider.wait returns the context's own error instead.
 		}
-		if it == nil || it.finished {
+		if it == nil || it.finished || len(all) == limit {
 			continue
 		}
 		w := &slab[position]

@@ -82,6 +82,7 @@ func (d *decider) applyResponse(s *decideStream, res *tkcoordv1.DecideResponse) 
 		d.pause(f, now)
 	} else if first {
 		d.overloads = 0
+		d.raiseAttemptLimit(b)
 	}
 	d.schedule(now)
 	return nil
@@ -264,8 +265,12 @@ func (d *decider) pause(f *failure, now clock.Nanos) {
 		d.pausedUntil = max(d.pausedUntil, now+clock.Nanos(retryHint(f.cause)))
 		return
 	}
+	if !d.inSlowStart(now) {
+		d.overloadedSince = now
+	}
 	d.pausedUntil, d.pauseErr = now+clock.Nanos(retryDelay(f.cause, backoffLimit(d.overloads))), f.err
 	d.overloads++
+	d.slowStartLimit = slowStartItems
 }
 
 // endStream stops s, which has failed with err, and ends its attempts.

@@ -157,7 +157,7 @@ func (d *decider) takeRequests(s *decideStream, clusterID string) (requests []*t
 	}
 	for _, b := range s.outbox {
 		req := &tkcoordv1.DecideRequest{
-			Items: b.takeItems(patience, now), TimeoutMs: d.edge.cfg.AttemptTimeout.Milliseconds(),
+			Items: b.takeItems(d.attemptLimit(now), patience, now), TimeoutMs: d.edge.cfg.AttemptTimeout.Milliseconds(),
 			ClusterId: clusterID, Retry: b.header != nil,
 		}
 		if len(req.Items) == 0 {
@@ -187,7 +187,7 @@ func (d *decider) pinnedDecisions() (n int) {
 	return n
 }
 
-// assignNumber gives b, the first unsent batch, its header, and moves it to the open batches. The
+// assignNumber gives the unsent batch b its header, and moves it to the open batches. The
 // header acknowledges all earlier batches that are no longer open.
 func (d *decider) assignNumber(b *itemBatch, now clock.Nanos) {
 	d.lastNumber++
@@ -196,7 +196,8 @@ func (d *decider) assignNumber(b *itemBatch, now clock.Nanos) {
 	for _, earlier := range d.open {
 		b.header.Unacknowledged = append(b.header.Unacknowledged, earlier.header.Number)
 	}
-	d.open, d.unsent, d.lastSentAt = append(d.open, b), slices.Delete(d.unsent, 0, 1), now
+	d.unsent = slices.DeleteFunc(d.unsent, func(other *itemBatch) bool { return other == b })
+	d.open, d.lastSentAt = append(d.open, b), now
 }
 
 // startSequence makes new batches belong to a sequence that no cluster knows yet.

@@ -72,8 +72,9 @@
 // default is to deny the request. A key that is known to be blocked, or to have used up its limit,
 // stays denied until its retry time, even under [FailOpen].
 // If the cluster is overloaded, the edge waits for as long as the cluster asks, plus a random time,
-// before it tries again. Requests that get no decision in time fail with [ErrOverloaded], and
-// Config.Fail decides them too.
+// and then sends its backlog gradually. Requests that get no decision in time fail with
+// [ErrOverloaded], and Config.Fail decides them too. Once an overload has lasted for some seconds,
+// a request stays in the backlog for at most Config.AttemptTimeout.
 package edge
 
 // # Reading order for maintainers

@@ -19,9 +19,9 @@ var (
 	// ErrOtherCluster means that the response came from a different cluster than the one this edge
 	// belongs to. An error that wraps it also wraps ErrUnavailable. See Config.ClusterID.
 	ErrOtherCluster = errors.New("a different cluster responded")
-	// ErrOverloaded means that the cluster has refused the request and all of the edge's retries,
-	// because it receives more calls than it can serve. An error that wraps it also wraps
-	// ErrUnavailable.
+	// ErrOverloaded means that the cluster receives more calls than it can serve. It has refused
+	// the request, or the edge has held the request back after other refusals. An error that wraps
+	// ErrOverloaded also wraps ErrUnavailable.
 	ErrOverloaded = errors.New("the cluster is overloaded")
 	// ErrClosed means that the edge has been closed.
 	ErrClosed = errors.New("the edge is closed")

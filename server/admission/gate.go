@@ -54,7 +54,7 @@ type Config struct {
 	// Backlogged reports whether admitted calls of a priority already fill more than the next log
 	// entry, so that admitting more of them would only move the queue.
 	Backlogged func(Priority) bool
-	// CommitDelay returns for how long the oldest log entry that this node has proposed has been in flight, or 0.
+	// CommitDelay returns for how long the log entry that this node has proposed has been in flight, or 0.
 	CommitDelay func() time.Duration
 	// Observe is called with the time that a call has waited, for each call that had to wait.
 	Observe func(p Priority, waited time.Duration)

@@ -1,0 +1,86 @@
+package edge
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/tkcoord/tkcoord/api/tkcoordv1"
+)
+
+// The backlog of a brief overload reaches the cluster gradually, and each of its checks is admitted and charged once.
+func TestSlowStartWorksOffBacklog(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		const callers, roundTrip = 5000, 40 * time.Millisecond
+		e, l := b.warm()
+		start := time.Now()
+		var sent, decided atomic.Int64
+		serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+			if time.Since(start) < shedHint {
+				return shed(req, errShed), nil
+			}
+			if n := sent.Add(int64(len(req.Items))); decided.Load() == 0 && n > slowStartItems {
+				t.Errorf("the edge has sent %d items before the first one was decided", n)
+			}
+			time.Sleep(roundTrip)
+			decided.Add(int64(len(req.Items)))
+			return b.decide(ctx, req)
+		})
+		var work sync.WaitGroup
+		var admitted atomic.Int64
+		for range callers {
+			work.Go(func() {
+				if l.Allow(t.Context(), "k", 1) {
+					admitted.Add(1)
+				}
+			})
+		}
+		work.Wait()
+		if charged := b.charged("p", "k"); admitted.Load() != callers || charged != callers {
+			t.Errorf("%d checks were admitted and %d charged, want %d", admitted.Load(), charged, callers)
+		}
+	}, smooth("p", 100_000, year))
+}
+
+// In a lasting overload, the cluster's capacity goes to callers that still wait, and the others learn of the overload
+// before their deadlines.
+func TestLastingOverloadWastesNoDecisions(t *testing.T) {
+	inBubble(t, func(t *testing.T, b *bubble) {
+		const capacity = 50 // items in progress
+		e, l := b.warm(func(c *Config) { c.NoLeases = true })
+		var inProgress atomic.Int64
+		serveBatches(e, func(ctx context.Context, req *tkcoordv1.DecideRequest) (*tkcoordv1.DecideResponse, error) {
+			items := int64(len(req.Items))
+			defer inProgress.Add(-items)
+			if inProgress.Add(items) > capacity {
+				return shed(req, errShed), nil
+			}
+			time.Sleep(200 * time.Millisecond)
+			return b.decide(ctx, req)
+		})
+		var work sync.WaitGroup
+		var admitted, uninformed atomic.Int64
+		for start := time.Now(); time.Since(start) < 10*time.Second; time.Sleep(time.Millisecond) {
+			isLate := time.Since(start) > 6*time.Second
+			work.Go(func() {
+				ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
+				defer cancel()
+				if d, err := l.Check(ctx, "k", 1); d.Allowed {
+					admitted.Add(1)
+				} else if isLate && !errors.Is(err, ErrOverloaded) {
+					uninformed.Add(1)
+				}
+			})
+		}
+		work.Wait()
+		if charged := b.charged("p", "k"); admitted.Load() < 10*capacity || charged != admitted.Load() {
+			t.Errorf("%d checks were admitted and %d charged, want equal numbers of at least %d", admitted.Load(), charged, 10*capacity)
+		}
+		if n := uninformed.Load(); n > 0 {
+			t.Errorf("%d late callers got another error than ErrOverloaded", n)
+		}
+	}, smooth("p", 100_000, year))
+}
