@@ -16,14 +16,21 @@ import (
 const (
 	policyName = "stock"
 	limit      = 300 // of each key, for the whole run
+	// The limit of leasedPolicy is never reached, so edges get the leases that they ask for. Only such grants show the
+	// rule that the next log format changes.
+	leasedPolicy = "plenty"
 	// A few keys are in use at a time and others take their place, so that there are
 	// credits to grant and limits to hold throughout.
 	inUse   = 6
 	newKeys = 500 * time.Millisecond
 )
 
-// policies is a window that no run outlives.
-var policies = fmt.Appendf(nil, "version: 2\npolicies:\n  %s: { strategy: fixedWindow, limit: %d, period: 365d }\n", policyName, limit)
+// policies has windows that no run outlives.
+var policies = fmt.Appendf(nil, `version: 2
+policies:
+  %s: { strategy: fixedWindow, limit: %d, period: 365d }
+  %s: { strategy: fixedWindow, limit: 1000000000, period: 365d }
+`, policyName, limit, leasedPolicy)
 
 // A load is edges that admit requests, and how many they admitted of each key.
 type load struct {
@@ -55,19 +62,20 @@ func startLoad(ctx context.Context, c *host.Cluster, edges int) (*load, error) {
 		l.edges = append(l.edges, e)
 		random := testenv.Rand(uint64(len(l.edges)))
 		for range 2 {
-			l.work.Go(func() { l.admit(ctx, e.Limiter(policyName), begin, random) })
+			l.work.Go(func() { l.admit(ctx, e, begin, random) })
 		}
 	}
 	return l, nil
 }
 
 // admit asks for one request after the other.
-func (l *load) admit(ctx context.Context, limiter *edge.Limiter, begin time.Time, random *rand.Rand) {
+func (l *load) admit(ctx context.Context, e *edge.Edge, begin time.Time, random *rand.Rand) {
 	pause := time.NewTicker(time.Millisecond) // leaves the processors to the nodes
 	defer pause.Stop()
 	for ctx.Err() == nil {
 		key := fmt.Sprint("k", int(time.Since(begin)/newKeys)+random.IntN(inUse))
-		l.check(ctx, limiter, key)
+		l.check(ctx, e.Limiter(policyName), key)
+		e.Limiter(leasedPolicy).Allow(ctx, key, 1)
 		select {
 		case <-ctx.Done():
 		case <-pause.C:
