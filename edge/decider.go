@@ -32,7 +32,7 @@ type decider struct {
 	epochs   []uint64
 	// lastNumber is the number of the most recent batch.
 	lastNumber uint64
-	// unsent has the batches without a number, oldest first.
+	// unsent has the batches without a number, oldest first. Only one can have an attempt; see nextUnsent.
 	unsent []*itemBatch
 	// open has the batches that have a number and are not acknowledged, in ascending order.
 	open []*itemBatch
@@ -49,10 +49,8 @@ type decider struct {
 	pausedUntil clock.Nanos
 	pauseErr    error
 	overloads   int
-	// slowStartLimit bounds the items of an attempt after a pause; see attemptLimit. It is 0 before the first pause.
-	slowStartLimit int
-	// overloadedSince is when the latest pause began that did not interrupt a slow start, on the edge's clock.
-	overloadedSince clock.Nanos
+	// slowStart is nil unless the decider is working off the backlog of a pause.
+	slowStart *slowStart
 
 	// timer calls schedule at timerAt, on the edge's clock. timerAt is never if it is stopped.
 	timer   *time.Timer
@@ -61,7 +59,7 @@ type decider struct {
 }
 
 const (
-	// A batch is full when it has maxBatchDecisions decisions or maxBatchBytes bytes of names.
+	// A batch is full at the latest when it has maxBatchDecisions decisions or maxBatchBytes bytes of names.
 	maxBatchDecisions = 512
 	maxBatchBytes     = 128 << 10
 	// No further batch is sent while the open batches number maxOpenBatches or have maxOpenDecisions
@@ -101,7 +99,7 @@ func (d *decider) submit(ctx context.Context, it *item) {
 // enqueue adds an item to the newest unsent batch. It reports whether that may change what is due.
 func (d *decider) enqueue(it *item) (reschedule bool) {
 	if len(d.unsent) == 0 || d.unsent[len(d.unsent)-1].isFull() {
-		d.unsent = append(d.unsent, &itemBatch{waitingSince: never})
+		d.unsent = append(d.unsent, &itemBatch{capacity: d.batchCapacity(), waitingSince: never})
 	}
 	b := d.unsent[len(d.unsent)-1]
 	reschedule = it.since < b.waitingSince
@@ -110,7 +108,7 @@ func (d *decider) enqueue(it *item) (reschedule bool) {
 }
 
 // wait returns the result of an item, after submit or resume. The error wraps ErrUnavailable only if
-// a region is cut off, or the edge's own timeouts have expired: the item has been failing for
+// a region is cut off, an overload lasts, or the edge's own timeouts have expired: the item has been failing for
 // Config.UnavailableAfter, including the failures of earlier items in its streak, or the exchange loop has
 // found the cluster to be unreachable. If ctx ends first, the error is that of ctx, and the edge goes
 // on to find out whether the cluster is unreachable, for the sake of later callers.
@@ -127,7 +125,7 @@ func (d *decider) wait(ctx context.Context, it *item) (*tkcoordv1.BatchResult, e
 		return it.result, nil
 	}
 	mayBeOutage := errors.Is(it.err, ErrUnavailable) && !errors.Is(it.err, errParentUnreachable)
-	if (ctx.Err() != nil || mayBeOutage) && !d.isOverloaded() {
+	if (ctx.Err() != nil || mayBeOutage) && !d.isBackingOff() {
 		d.edge.probeCluster()
 	}
 	if ctx.Err() != nil {
@@ -136,10 +134,11 @@ func (d *decider) wait(ctx context.Context, it *item) (*tkcoordv1.BatchResult, e
 	return nil, it.err
 }
 
-func (d *decider) isOverloaded() bool {
+// isBackingOff reports whether the decider is in a pause or a slow start.
+func (d *decider) isBackingOff() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.inSlowStart(d.edge.now())
+	return d.edge.now() < d.pausedUntil || d.slowStart != nil
 }
 
 // retain follows a failed wait for an item with item.outlivesCaller. If wanted is true and the cluster
@@ -179,6 +178,9 @@ func (d *decider) schedule(now clock.Nanos) {
 	if d.closed {
 		return
 	}
+	if d.edge.unreachable.Load() {
+		d.slowStart = nil
+	}
 	next := never
 	for _, list := range [...][]*itemBatch{d.open, d.unsent} {
 		for _, b := range list {
@@ -187,15 +189,12 @@ func (d *decider) schedule(now clock.Nanos) {
 	}
 	// A batch that leaves d.open is acknowledged by the next new batch.
 	d.open, d.unsent = slices.DeleteFunc(d.open, (*itemBatch).isDone), slices.DeleteFunc(d.unsent, (*itemBatch).isDone)
-	if d.inSlowStart(now) {
-		d.setTimer(min(next, d.attemptNewest(now)), now)
-		return
-	}
 	for _, b := range d.open {
-		next = min(next, d.attemptWhenDue(b, now))
+		next = min(next, d.attemptAt(b, b.retryAt, now))
 	}
 	if len(d.unsent) > 0 {
-		next = min(next, d.attemptWhenDue(d.unsent[0], now))
+		b := d.nextUnsent()
+		next = min(next, d.attemptAt(b, max(b.retryAt, d.nextBatchAt(b)), now))
 	}
 	d.setTimer(next, now)
 }
@@ -207,8 +206,8 @@ func (d *decider) enforceTimeouts(b *itemBatch, now clock.Nanos) clock.Nanos {
 		d.endStream(b.stream, errStreamTimeout, now)
 	}
 	earliestResult, patience, err := now, d.patience(), errWaitTimeout
-	if b.stream == nil && d.inSlowStart(now) {
-		earliestResult, patience, err = max(now, d.pausedUntil), d.backlogPatience(), d.pauseErr
+	if b.stream == nil && (now < d.pausedUntil || d.slowStart != nil) {
+		earliestResult, patience, err = max(now, d.pausedUntil), d.backlogPatience(b), d.pauseErr
 	}
 	if b.waitingSince <= earliestResult-patience {
 		b.giveUpWaitingSince(earliestResult-patience, err)
@@ -238,16 +237,16 @@ func (d *decider) nextBatchAt(b *itemBatch) clock.Nanos {
 	return d.lastSentAt + delay
 }
 
-// attemptWhenDue starts an attempt of b if it has none and its time has come. It returns when to look at
+// attemptAt starts an attempt of b if it has none and the time at has come. It returns when to look at
 // b again.
-func (d *decider) attemptWhenDue(b *itemBatch, now clock.Nanos) clock.Nanos {
+func (d *decider) attemptAt(b *itemBatch, at, now clock.Nanos) clock.Nanos {
 	if b.stream == nil {
-		at := max(b.retryAt, d.pausedUntil)
-		if b.header == nil {
-			at = max(at, d.nextBatchAt(b))
-		}
+		at = max(at, d.pausedUntil)
 		if at > now {
 			return at
+		}
+		if !d.fitsWindow(b) {
+			return never // The next response or timeout makes room.
 		}
 		b.attemptedAt, b.answered = now, false
 		d.currentStream().enqueue(b)

@@ -127,12 +127,14 @@ func (it *item) giveUp(err error) {
 }
 
 // An itemBatch is a list of items that are sent together. Each attempt sends the items that are not
-// finished, up to decider.attemptLimit, and ends when all of them have a result or the stream ends.
+// finished, and ends when all of them have a result or the stream ends.
 type itemBatch struct {
 	// items is indexed by position. An element is nil if its item has moved to another batch.
 	items []*item
 	// decisions and bytes are the sums of item.size.
 	decisions, bytes int
+	// capacity is the number of decisions with which the batch is full.
+	capacity int
 	// waitingSince is a lower bound of item.since over the waiting items, or never.
 	waitingSince clock.Nanos
 	// header is nil until the batch is first sent, and is never modified.
@@ -160,7 +162,7 @@ func (b *itemBatch) add(it *item) {
 }
 
 func (b *itemBatch) isFull() bool {
-	return b.decisions >= maxBatchDecisions || b.bytes >= maxBatchBytes
+	return b.decisions >= b.capacity || b.bytes >= maxBatchBytes
 }
 
 // pending iterates over the items that are not finished.
@@ -174,6 +176,9 @@ func (b *itemBatch) pending(yield func(*item) bool) {
 
 // awaitsFirstResponse reports whether the batch has an attempt to which the node has not responded yet.
 func (b *itemBatch) awaitsFirstResponse() bool { return b.stream != nil && !b.answered }
+
+// needsAttempt reports whether the batch has unfinished items, but no attempt.
+func (b *itemBatch) needsAttempt() bool { return b.stream == nil && !b.isDone() }
 
 // isDone reports whether the batch has no attempt and needs none.
 func (b *itemBatch) isDone() bool {
@@ -208,16 +213,16 @@ func (b *itemBatch) giveUpWaitingSince(at clock.Nanos, err error) {
 	}
 }
 
-// takeItems returns up to limit items for the current attempt, and marks them as in flight. It leaves out the
+// takeItems returns the items for the current attempt, and marks them as in flight. It leaves out the
 // items whose callers have just left, so that they are not charged.
-func (b *itemBatch) takeItems(limit int, patience, now clock.Nanos) []*tkcoordv1.BatchItem {
+func (b *itemBatch) takeItems(patience, now clock.Nanos) []*tkcoordv1.BatchItem {
 	all := make([]*tkcoordv1.BatchItem, 0, len(b.items))
 	slab := make([]tkcoordv1.BatchItem, len(b.items)) // One allocation serves all messages.
 	for position, it := range b.items {
 		if it != nil && it.isCanceled() {
 			it.giveUp(context.Canceled) // decider.wait returns the context's own error instead.
 		}
-		if it == nil || it.finished || len(all) == limit {
+		if it == nil || it.finished {
 			continue
 		}
 		w := &slab[position]

@@ -82,7 +82,9 @@ func (d *decider) applyResponse(s *decideStream, res *tkcoordv1.DecideResponse) 
 		d.pause(f, now)
 	} else if first {
 		d.overloads = 0
-		d.raiseAttemptLimit(b)
+	}
+	if first && f == nil {
+		d.growWindow(b)
 	}
 	d.schedule(now)
 	return nil
@@ -265,12 +267,10 @@ func (d *decider) pause(f *failure, now clock.Nanos) {
 		d.pausedUntil = max(d.pausedUntil, now+clock.Nanos(retryHint(f.cause)))
 		return
 	}
-	if !d.inSlowStart(now) {
-		d.overloadedSince = now
-	}
 	d.pausedUntil, d.pauseErr = now+clock.Nanos(retryDelay(f.cause, backoffLimit(d.overloads))), f.err
 	d.overloads++
-	d.slowStartLimit = slowStartItems
+	d.slowStart = cmp.Or(d.slowStart, &slowStart{since: now})
+	d.shrinkWindow()
 }
 
 // endStream stops s, which has failed with err, and ends its attempts.
@@ -287,6 +287,7 @@ func (d *decider) endStream(s *decideStream, err error, now clock.Nanos) {
 		d.pause(f, now)
 	} else if f.blamesNode() {
 		d.nodes.recordFailure(s.address, err)
+		d.shrinkWindow()
 	}
 	// A stream that has worked also ends if its node shuts down or its credentials have been replaced.
 	// Callers must not notice that, so each batch gets one retry that does not count as a failure.

@@ -2,63 +2,95 @@ package edge
 
 import (
 	"slices"
-	"time"
 
 	"github.com/tkcoord/tkcoord/clock"
 )
 
-// Items pile up while a decider pauses for an overloaded cluster. If it sent them all when the pause ends, the
-// nodes would stall, and the attempts of all edges would time out and be repeated. A slow start therefore follows each
-// pause, as in TCP: only one attempt at a time waits for its first response, and the attempts grow while the cluster accepts them.
+// Items pile up while a decider pauses for an overloaded cluster. If it sent them all when the pause ends, the nodes would
+// stall, and the attempts of all edges would time out and be repeated. Each pause therefore begins a slow start. As in TCP,
+// a congestion window then bounds the work that is on its way, and grows while the cluster accepts that work. The slow start
+// ends when no backlog is left, or when the cluster turns out to be unreachable.
+//
+// d.mu must be held for all methods in this file.
 
 const (
-	// slowStartItems is the number of items in the first attempt after a pause.
-	slowStartItems = 32
-	// maxSlowStart is the time after a pause at which its slow start ends at the latest.
-	maxSlowStart = clock.Nanos(5 * time.Second)
+	// initialWindow is the congestion window after a pause, in decisions.
+	initialWindow = 32
+	// The window grows by one for every windowGrowthDivisor accepted decisions, and so by a quarter in each round trip. If
+	// it doubled, a slow node's latency could jump past Config.AttemptTimeout before the node sheds anything.
+	windowGrowthDivisor = 4
+	// A large window is divided into batchesPerWindow batches, because a node can shed only whole batches.
+	batchesPerWindow = 4
 )
 
-// inSlowStart reports whether the decider is in a pause, or in the slow start after one. d.mu must be held, as for
-// all methods below.
-func (d *decider) inSlowStart(now clock.Nanos) bool {
-	return d.attemptLimit(now) < maxBatchDecisions
+// A slowStart is the state of a decider from a pause until its backlog is gone.
+type slowStart struct {
+	// since is when the first of its pauses began, on the edge's clock.
+	since clock.Nanos
+	// accepted counts the decisions that the cluster has accepted since the latest pause or failure of a stream.
+	accepted int
 }
 
-// attemptLimit returns how many items an attempt may send.
-func (d *decider) attemptLimit(now clock.Nanos) int {
-	if d.slowStartLimit == 0 || now >= d.pausedUntil+maxSlowStart {
+// shrinkWindow returns to the initial window, if there is a slow start.
+func (d *decider) shrinkWindow() {
+	if d.slowStart != nil {
+		d.slowStart.accepted = 0
+	}
+}
+
+// growWindow records that the cluster has accepted the current attempt of b.
+func (d *decider) growWindow(b *itemBatch) {
+	if d.slowStart == nil || b.attemptedAt < d.pausedUntil {
+		return
+	}
+	d.slowStart.accepted += b.decisions
+	if len(d.unsent) <= 1 && !slices.ContainsFunc(d.open, (*itemBatch).needsAttempt) { // One batch is always collecting items.
+		d.slowStart = nil
+	}
+}
+
+func (s *slowStart) window() int { return initialWindow + s.accepted/windowGrowthDivisor }
+
+// batchCapacity returns the number of decisions with which a new batch is full.
+func (d *decider) batchCapacity() int {
+	if d.slowStart == nil {
 		return maxBatchDecisions
 	}
-	return d.slowStartLimit
+	return min(max(initialWindow, d.slowStart.window()/batchesPerWindow), maxBatchDecisions)
 }
 
-// raiseAttemptLimit records that the cluster has accepted the current attempt of b.
-func (d *decider) raiseAttemptLimit(b *itemBatch) {
-	if b.attemptedAt >= d.pausedUntil {
-		d.slowStartLimit = min(d.slowStartLimit+d.slowStartLimit/8, maxBatchDecisions)
+// fitsWindow reports whether the congestion window lets b be sent. A batch that is larger than the window is sent alone.
+func (d *decider) fitsWindow(b *itemBatch) bool {
+	if d.slowStart == nil {
+		return true
 	}
+	unanswered := 0
+	for _, other := range d.open {
+		if other.awaitsFirstResponse() {
+			unanswered += other.decisions
+		}
+	}
+	return unanswered == 0 || unanswered+b.decisions <= d.slowStart.window()
 }
 
-// backlogPatience returns the longest time for which a caller waits while a pause or a slow start holds its item back.
-// Callers outwait a brief overload. In a lasting one they fail early, so that they do not pile up.
-func (d *decider) backlogPatience() clock.Nanos {
-	if d.pausedUntil-d.overloadedSince > d.patience() {
+// nextUnsent returns the one unsent batch that has an attempt or may get one. d.unsent must not be empty. A slow start prefers
+// the newest full batch, because in a lasting overload the callers of the oldest would give up before their results arrive.
+func (d *decider) nextUnsent() *itemBatch {
+	if i := slices.IndexFunc(d.unsent, func(b *itemBatch) bool { return b.stream != nil }); i >= 0 {
+		return d.unsent[i]
+	}
+	if d.slowStart == nil {
+		return d.unsent[0]
+	}
+	return d.unsent[max(0, len(d.unsent)-2)]
+}
+
+// backlogPatience returns the longest time for which the callers of b wait while a pause or the window holds b back. They
+// outwait an overload that is shorter than their usual patience. In a longer one, the callers whose items were never sent
+// wait only as long as one attempt may take, so that they do not pile up.
+func (d *decider) backlogPatience(b *itemBatch) clock.Nanos {
+	if b.header == nil && d.slowStart != nil && d.pausedUntil-d.slowStart.since > d.patience() {
 		return clock.Nanos(d.edge.cfg.AttemptTimeout)
 	}
 	return d.patience()
-}
-
-// attemptNewest starts at most one attempt, and returns when to look at the batches again. It prefers the newest batch,
-// because in a lasting overload the callers of the oldest one would give up before their results arrive.
-func (d *decider) attemptNewest(now clock.Nanos) clock.Nanos {
-	batches := slices.Concat(d.open, d.unsent)
-	isBusy := slices.ContainsFunc(batches, (*itemBatch).awaitsFirstResponse)
-	next := never
-	for _, b := range slices.Backward(batches) {
-		if b.stream != nil || !isBusy {
-			next = min(next, d.attemptWhenDue(b, now))
-			isBusy = isBusy || b.awaitsFirstResponse()
-		}
-	}
-	return next
 }

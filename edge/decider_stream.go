@@ -157,7 +157,7 @@ func (d *decider) takeRequests(s *decideStream, clusterID string) (requests []*t
 	}
 	for _, b := range s.outbox {
 		req := &tkcoordv1.DecideRequest{
-			Items: b.takeItems(d.attemptLimit(now), patience, now), TimeoutMs: d.edge.cfg.AttemptTimeout.Milliseconds(),
+			Items: b.takeItems(patience, now), TimeoutMs: d.edge.cfg.AttemptTimeout.Milliseconds(),
 			ClusterId: clusterID, Retry: b.header != nil,
 		}
 		if len(req.Items) == 0 {

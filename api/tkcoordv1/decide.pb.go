@@ -32,7 +32,7 @@ type DecideRequest struct {
 	TimeoutMs int64 `protobuf:"varint,3,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	// The cluster to which the sender belongs; see ExchangeRequest.cluster_id.
 	ClusterId string `protobuf:"bytes,4,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
-	// True if the batch has been sent before. A node then does not answer its items from its cache of
+	// True if the items have been sent before. A node then does not answer them from its cache of
 	// denials, because the cluster may have allowed and charged them.
 	Retry         bool `protobuf:"varint,5,opt,name=retry,proto3" json:"retry,omitempty"`
 	unknownFields protoimpl.UnknownFields
