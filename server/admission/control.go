@@ -147,6 +147,7 @@ func (g *Gate) applySample(s sample) (reports []shedReport) {
 	for _, p := range Priorities {
 		l := &g.lanes[p]
 		l.adaptLimit(s.now, stalled > 0 || s.backlogged[p])
+		l.measureFlood()
 		for _, f := range l.flows {
 			f.age(elapsed)
 			l.shedOverdue(f, g.queueClock, g.cfg.MaxDelay)

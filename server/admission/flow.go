@@ -37,6 +37,8 @@ type flow struct {
 	arriving int
 	// served is the weight that was admitted within about the last target delay.
 	served float64
+	// offered is the weight that has arrived within about the last second, including the calls that were refused.
+	offered float64
 
 	// shedFor is how much longer the flow stays in the shedding state if no further call is shed.
 	shedFor time.Duration
@@ -59,7 +61,10 @@ func (f *flow) isShed() bool { return f.shedFor > 0 }
 func (f *flow) isFull(room int) bool { return f.isShed() && float64(f.waiting-room) > f.served }
 
 // arrive records a call that has reached Enqueue.
-func (f *flow) arrive(weight int) { f.arriving, f.lastWeight = max(0, f.arriving-1), weight }
+func (f *flow) arrive(weight int) {
+	f.arriving, f.lastWeight = max(0, f.arriving-1), weight
+	f.offered += float64(weight)
+}
 
 func (f *flow) queueOf(t *Ticket) *list.List {
 	if t.req.Relayed {
@@ -103,6 +108,7 @@ func (f *flow) overdue(now, maxDelay time.Duration) *Ticket {
 func (f *flow) age(elapsed time.Duration) {
 	target := max(f.patience/targetDivisor, tickInterval)
 	f.served *= math.Exp(-float64(elapsed) / float64(target))
+	f.offered *= math.Exp(-elapsed.Seconds())
 	// A call that fails between screen and Enqueue never arrives, so the estimate must decay.
 	f.arriving = f.arriving * 7 / 8
 	f.shedFor = max(0, f.shedFor-elapsed)

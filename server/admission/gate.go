@@ -279,6 +279,7 @@ func (g *Gate) screen(caller string, p Priority, conn *Conn) (refuse bool) {
 	conn.follow(f)
 	g.pacer.chargeRead(refusalWeight)
 	if f.isFull(l.room() - f.arriving*f.lastWeight) {
+		f.offered += float64(f.lastWeight)
 		l.refuse(f)
 		return true
 	}

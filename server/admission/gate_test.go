@@ -175,6 +175,20 @@ func TestFloodIsShedAndOthersAreServed(t *testing.T) {
 	}
 }
 
+// After a stall, a light caller has a longer queue than a flooder, whose calls are refused on arrival. The light
+// caller must not be taken for the cause of the overload.
+func TestStallDuringFloodShedsNoLightCaller(t *testing.T) {
+	runNode(t, func(t *testing.T, n *testNode) {
+		n.offer(check("shop"), 3*capacityPerSecond, 5*time.Second, 2*time.Second)
+		time.Sleep(2 * time.Second)
+		n.stall.Store(int64(2 * maxSchedulingDelay))
+		n.occupy(Normal, 1500*time.Millisecond)
+		light := n.offer(check("search"), 500, 100*time.Millisecond, 3*time.Second)
+		n.running.Wait()
+		light.wantAllServed(t, "the light caller", 2*time.Second)
+	})
+}
+
 // A caller who sends in bursts and gives up quickly never has a standing queue.
 func TestImpatientBurstsAreShed(t *testing.T) {
 	runNode(t, func(t *testing.T, n *testNode) {

@@ -30,6 +30,8 @@ type lane struct {
 	// callers are then admitted only in pulses.
 	paced bool
 	pacer *pacer
+	// flood is the largest flow.offered among the callers that were being shed at the last tick, or 0.
+	flood float64
 	// shed counts the calls that were shed.
 	shed int64
 }
@@ -66,6 +68,23 @@ func (l *lane) room() int {
 		return min(room, int((1-maxReadShare)*l.pacer.budget))
 	}
 	return room
+}
+
+// measureFlood updates l.flood.
+func (l *lane) measureFlood() {
+	l.flood = 0
+	for _, f := range l.flows {
+		if f.isShed() {
+			l.flood = max(l.flood, f.offered)
+		}
+	}
+}
+
+// isBystander reports whether f has few calls in the lane, and sends far less than a caller that is being shed. The lengths of
+// the queues do not show that, because the calls of a shed caller are refused on arrival. When a stall has let a bystander's
+// calls pile up, its queue is often the longest.
+func (l *lane) isBystander(f *flow) bool {
+	return !f.isShed() && f.inProgress+f.waiting <= minLimit && f.offered < l.flood/4
 }
 
 // admitsAtOnce reports whether a new call of f need not wait. A caller with only a few small calls may
@@ -182,8 +201,12 @@ func (l *lane) admitNext(withExcess bool) bool {
 	return true
 }
 
-// shedOverdue sheds the calls of f that have waited too long. now is the queue clock.
+// shedOverdue sheds the calls of f that have waited too long, unless f is a bystander. now is the queue clock.
 func (l *lane) shedOverdue(f *flow, now, maxDelay time.Duration) {
+	defer l.reposition(f)
+	if l.isBystander(f) {
+		return
+	}
 	if f.isSwamped(now, maxDelay) {
 		f.shedFor = shedMemory
 	}
@@ -197,7 +220,6 @@ func (l *lane) shedOverdue(f *flow, now, maxDelay time.Duration) {
 		t.state = shed
 		close(t.decided)
 	}
-	l.reposition(f)
 }
 
 // abandon removes a waiting call whose caller has left. now is the queue clock. The calls of a
