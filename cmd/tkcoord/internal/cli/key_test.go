@@ -281,7 +281,8 @@ func commandRunner(t *testing.T, addr string) func(stdin, command, want string) 
 // A customer pays twice, and draws on prepaid credits in between.
 func TestCommandsOfSubscription(t *testing.T) {
 	t.Parallel()
-	c := startReal(t, 1, "version: 2\npolicies:\n  api: {limit: 10, period: month, billingDays: true}\n  credits: {limit: 0, period: never}\n")
+	c := startReal(t, 1, "version: 2\npolicies:\n  api: {limit: 10, period: month, billingDays: true}\n"+
+		"  credits: {limit: 0, period: never}\n")
 	run := commandRunner(t, c.members[0].addresses().GRPC)
 	run("", "key set api ann --restart --reference first", `remaining +10\n`)
 	run("", "check api ann --cost 7", `yes +10 +3 `)
