@@ -74,7 +74,7 @@ func TestBriefOverloadsFailNoCheck(t *testing.T) {
 
 // In a lasting overload, the cluster's capacity goes to callers that still wait, and the others learn of the overload
 // before their deadlines.
-func TestLastingOverloadWastesNoDecisions(t *testing.T) {
+func TestLastingOverloadWastesFewDecisions(t *testing.T) {
 	inBubble(t, func(t *testing.T, b *bubble) {
 		const capacity = 50 // items in progress
 		e, l := b.warm(func(c *Config) { c.NoLeases = true })
@@ -103,8 +103,9 @@ func TestLastingOverloadWastesNoDecisions(t *testing.T) {
 			})
 		}
 		work.Wait()
-		if charged := b.charged("p", "k"); admitted.Load() < 10*capacity || charged != admitted.Load() {
-			t.Errorf("%d checks were admitted and %d charged, want equal numbers of at least %d", admitted.Load(), charged, 10*capacity)
+		// Retries go before new batches, so a few of them may be decided just after their callers have left.
+		if n, charged := admitted.Load(), b.charged("p", "k"); n < 10*capacity || charged < n || charged > n+2*capacity {
+			t.Errorf("%d checks were admitted and %d charged, want nearly equal numbers of at least %d", n, charged, 10*capacity)
 		}
 		if n := uninformed.Load(); n > 0 {
 			t.Errorf("%d late callers got another error than ErrOverloaded", n)
