@@ -168,6 +168,10 @@ func (s Scenario) needs(w traffic.Workload) check.Requirements {
 		&n.AtHome,
 	}
 	share := float64(s.Time) / float64(DefaultScenario().Time)
+	if n.Covered < w.Requirements.Covered {
+		// Only the entries after the last fault are certain to remain, and they are a smaller part of a longer run.
+		n.Covered /= max(1, share)
+	}
 	for _, count := range counts {
 		*count = int(float64(*count) * min(1, share))
 	}
