@@ -59,7 +59,7 @@ type decider struct {
 }
 
 const (
-	// A batch is full at the latest when it has maxBatchDecisions decisions or maxBatchBytes bytes of names.
+	// A batch is full when it has maxBatchDecisions decisions or maxBatchBytes bytes of names. A slow start lowers the first bound.
 	maxBatchDecisions = 512
 	maxBatchBytes     = 128 << 10
 	// No further batch is sent while the open batches number maxOpenBatches or have maxOpenDecisions
@@ -89,6 +89,7 @@ func (d *decider) submit(ctx context.Context, it *item) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	it.startWaiting(ctx, now)
+	d.endSlowStartIfIdle(now)
 	if d.closed {
 		it.finish(nil, ErrClosed)
 	} else if d.enqueue(it) {
@@ -108,7 +109,7 @@ func (d *decider) enqueue(it *item) (reschedule bool) {
 }
 
 // wait returns the result of an item, after submit or resume. The error wraps ErrUnavailable only if
-// a region is cut off, an overload lasts, or the edge's own timeouts have expired: the item has been failing for
+// a region is cut off, backlogPatience has passed, or the edge's own timeouts have expired: the item has been failing for
 // Config.UnavailableAfter, including the failures of earlier items in its streak, or the exchange loop has
 // found the cluster to be unreachable. If ctx ends first, the error is that of ctx, and the edge goes
 // on to find out whether the cluster is unreachable, for the sake of later callers.
@@ -178,9 +179,7 @@ func (d *decider) schedule(now clock.Nanos) {
 	if d.closed {
 		return
 	}
-	if d.edge.unreachable.Load() {
-		d.slowStart = nil
-	}
+	d.endSlowStartInOutage()
 	next := never
 	for _, list := range [...][]*itemBatch{d.open, d.unsent} {
 		for _, b := range list {
@@ -189,14 +188,7 @@ func (d *decider) schedule(now clock.Nanos) {
 	}
 	// A batch that leaves d.open is acknowledged by the next new batch.
 	d.open, d.unsent = slices.DeleteFunc(d.open, (*itemBatch).isDone), slices.DeleteFunc(d.unsent, (*itemBatch).isDone)
-	for _, b := range d.open {
-		next = min(next, d.attemptAt(b, b.retryAt, now))
-	}
-	if len(d.unsent) > 0 {
-		b := d.nextUnsent()
-		next = min(next, d.attemptAt(b, max(b.retryAt, d.nextBatchAt(b)), now))
-	}
-	d.setTimer(next, now)
+	d.setTimer(min(next, d.startAttempts(now)), now)
 }
 
 // enforceTimeouts ends the attempt of b if it has timed out, and fails the callers that cannot get a
@@ -237,21 +229,33 @@ func (d *decider) nextBatchAt(b *itemBatch) clock.Nanos {
 	return d.lastSentAt + delay
 }
 
-// attemptAt starts an attempt of b if it has none and the time at has come. It returns when to look at
-// b again.
-func (d *decider) attemptAt(b *itemBatch, at, now clock.Nanos) clock.Nanos {
-	if b.stream == nil {
-		at = max(at, d.pausedUntil)
-		if at > now {
-			return at
+// startAttempts starts the attempts that are due at now, retries first. It returns when the next attempt is due or times out.
+func (d *decider) startAttempts(now clock.Nanos) clock.Nanos {
+	next, isWindowFull := never, false
+	attemptAt := func(b *itemBatch, at clock.Nanos) {
+		if b.stream == nil {
+			if due := max(at, d.pausedUntil); due > now {
+				next = min(next, due)
+				return
+			}
+			// Smaller batches must not overtake a batch that does not fit, or it would starve.
+			isWindowFull = isWindowFull || !d.fitsWindow(b)
+			if isWindowFull {
+				return // The next response or timeout makes room.
+			}
+			b.attemptedAt, b.answered = now, false
+			d.currentStream().enqueue(b)
 		}
-		if !d.fitsWindow(b) {
-			return never // The next response or timeout makes room.
-		}
-		b.attemptedAt, b.answered = now, false
-		d.currentStream().enqueue(b)
+		next = min(next, d.attemptDeadline(b))
 	}
-	return d.attemptDeadline(b)
+	for _, b := range d.open {
+		attemptAt(b, b.retryAt)
+	}
+	if len(d.unsent) > 0 {
+		b := d.nextUnsent()
+		attemptAt(b, max(b.retryAt, d.nextBatchAt(b)))
+	}
+	return next
 }
 
 // attemptDeadline returns when the current attempt of b times out. Once the node has sent its first

@@ -133,7 +133,7 @@ type itemBatch struct {
 	items []*item
 	// decisions and bytes are the sums of item.size.
 	decisions, bytes int
-	// capacity is the number of decisions with which the batch is full.
+	// capacity is the maximum size of the batch, in decisions.
 	capacity int
 	// waitingSince is a lower bound of item.since over the waiting items, or never.
 	waitingSince clock.Nanos

@@ -64,7 +64,7 @@ func (d *decider) applyResponse(s *decideStream, res *tkcoordv1.DecideResponse) 
 	if err != nil {
 		return err
 	}
-	first := !b.answered
+	first, sentItems := !b.answered, b.inFlight
 	s.answered, b.answered, d.woken = true, true, d.woken+len(res.Results)
 	var f *failure
 	if len(res.Status) > 0 {
@@ -84,7 +84,9 @@ func (d *decider) applyResponse(s *decideStream, res *tkcoordv1.DecideResponse) 
 		d.overloads = 0
 	}
 	if first && f == nil {
-		d.growWindow(b)
+		d.growWindow(b, sentItems)
+	} else if first && f.blamesNode() {
+		d.shrinkWindow()
 	}
 	d.schedule(now)
 	return nil

@@ -1,6 +1,7 @@
 package edge
 
 import (
+	"errors"
 	"slices"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -8,7 +9,7 @@ import (
 
 // Items pile up while a decider pauses for an overloaded cluster. If it sent them all when the pause ends, the nodes would
 // stall, and the attempts of all edges would time out and be repeated. Each pause therefore begins a slow start. As in TCP,
-// a congestion window then bounds the work that is on its way, and grows while the cluster accepts that work. The slow start
+// a congestion window then bounds the decisions in flight, and grows while the cluster accepts them. The slow start
 // ends when no backlog is left, or when the cluster turns out to be unreachable.
 //
 // d.mu must be held for all methods in this file.
@@ -27,7 +28,7 @@ const (
 type slowStart struct {
 	// since is when the first of its pauses began, on the edge's clock.
 	since clock.Nanos
-	// accepted counts the decisions that the cluster has accepted since the latest pause or failure of a stream.
+	// accepted counts the decisions that the cluster has accepted since the latest pause or failure of a node.
 	accepted int
 }
 
@@ -38,20 +39,35 @@ func (d *decider) shrinkWindow() {
 	}
 }
 
-// growWindow records that the cluster has accepted the current attempt of b.
-func (d *decider) growWindow(b *itemBatch) {
-	if d.slowStart == nil || b.attemptedAt < d.pausedUntil {
+// growWindow records that the cluster has accepted the current attempt of b, which has sent sentItems of its items.
+func (d *decider) growWindow(b *itemBatch, sentItems int) {
+	if d.slowStart == nil || b.attemptedAt < d.pausedUntil { // An attempt from before the pause says nothing about the time after it.
 		return
 	}
-	d.slowStart.accepted += b.decisions
-	if len(d.unsent) <= 1 && !slices.ContainsFunc(d.open, (*itemBatch).needsAttempt) { // One batch is always collecting items.
+	d.slowStart.accepted += b.decisions * sentItems / len(b.items)
+	if len(d.unsent) <= 1 && !slices.ContainsFunc(d.open, (*itemBatch).needsAttempt) { // A batch that collects new items is no backlog.
+		d.slowStart = nil
+	}
+}
+
+// endSlowStartIfIdle ends a slow start whose callers have all given up, once its last pause is long past.
+func (d *decider) endSlowStartIfIdle(now clock.Nanos) {
+	if d.slowStart != nil && len(d.open) == 0 && len(d.unsent) == 0 && now > d.pausedUntil+d.patience() {
+		d.slowStart = nil
+	}
+}
+
+// endSlowStartInOutage ends the slow start if the cluster is unreachable for another reason than overload, so that all callers
+// learn of the outage at once.
+func (d *decider) endSlowStartInOutage() {
+	if d.slowStart != nil && d.edge.unreachable.Load() && !errors.Is(d.edge.knownError(), ErrOverloaded) {
 		d.slowStart = nil
 	}
 }
 
 func (s *slowStart) window() int { return initialWindow + s.accepted/windowGrowthDivisor }
 
-// batchCapacity returns the number of decisions with which a new batch is full.
+// batchCapacity returns the maximum size of a new batch, in decisions.
 func (d *decider) batchCapacity() int {
 	if d.slowStart == nil {
 		return maxBatchDecisions
@@ -73,8 +89,9 @@ func (d *decider) fitsWindow(b *itemBatch) bool {
 	return unanswered == 0 || unanswered+b.decisions <= d.slowStart.window()
 }
 
-// nextUnsent returns the one unsent batch that has an attempt or may get one. d.unsent must not be empty. A slow start prefers
-// the newest full batch, because in a lasting overload the callers of the oldest would give up before their results arrive.
+// nextUnsent returns the unsent batch that is queued on a stream, or else the batch to queue next. d.unsent must not be empty.
+// A slow start prefers the second newest batch, which is certainly full. In a lasting overload, the callers of the oldest would
+// give up before their results arrive.
 func (d *decider) nextUnsent() *itemBatch {
 	if i := slices.IndexFunc(d.unsent, func(b *itemBatch) bool { return b.stream != nil }); i >= 0 {
 		return d.unsent[i]
@@ -85,11 +102,13 @@ func (d *decider) nextUnsent() *itemBatch {
 	return d.unsent[max(0, len(d.unsent)-2)]
 }
 
-// backlogPatience returns the longest time for which the callers of b wait while a pause or the window holds b back. They
-// outwait an overload that is shorter than their usual patience. In a longer one, the callers whose items were never sent
-// wait only as long as one attempt may take, so that they do not pile up.
+// backlogPatience returns the longest time for which the callers of b wait while a pause or the window holds b back. That is
+// normally Config.UnavailableAfter plus Config.AttemptTimeout. Once the overload has lasted that long, the callers of a batch
+// that was never sent wait only for Config.AttemptTimeout, so that they do not pile up. Close still waits for the full time,
+// because the tokens that it reports would otherwise be lost.
 func (d *decider) backlogPatience(b *itemBatch) clock.Nanos {
-	if b.header == nil && d.slowStart != nil && d.pausedUntil-d.slowStart.since > d.patience() {
+	isLasting := d.slowStart != nil && d.pausedUntil-d.slowStart.since > d.patience()
+	if isLasting && b.header == nil && d.edge.stopErr.Load() == nil {
 		return clock.Nanos(d.edge.cfg.AttemptTimeout)
 	}
 	return d.patience()

@@ -73,8 +73,9 @@
 // stays denied until its retry time, even under [FailOpen].
 // If the cluster is overloaded, the edge waits for as long as the cluster asks, plus a random time,
 // and then sends its backlog gradually. Requests that get no decision in time fail with
-// [ErrOverloaded], and Config.Fail decides them too. Once an overload has lasted for some seconds,
-// a request stays in the backlog for at most Config.AttemptTimeout.
+// [ErrOverloaded], and Config.Fail decides them too. Once an overload has lasted for
+// Config.UnavailableAfter plus Config.AttemptTimeout, a request stays in the backlog for at most
+// Config.AttemptTimeout.
 package edge
 
 // # Reading order for maintainers
