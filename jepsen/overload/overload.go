@@ -49,7 +49,7 @@ func (o Options) Validate() error {
 }
 
 // DefaultOptions returns the default options. The caller must set Binary, Dir and Out.
-func DefaultOptions() Options { return Options{Share: 0.06, Duration: 9 * time.Second} }
+func DefaultOptions() Options { return Options{Share: 0.12, Duration: 9 * time.Second} }
 
 // A Summary is the outcome of a run.
 type Summary struct {
