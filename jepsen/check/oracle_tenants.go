@@ -3,6 +3,7 @@ package check
 import (
 	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/escrow"
+	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -28,6 +29,16 @@ func (b *oracle) applyTenantCheck(p *policy.Policy, c *loggedCheck, e *publicEff
 		t := b.tenantUsage[p.Name]
 		t.units += escrow.Credits(c.Cost)
 		b.tenantUsage[p.Name] = t
+	}
+}
+
+// loadTenantUsage takes over what checks have taken from the fair shares of a state that was not replayed. The state's windows
+// must have been loaded.
+func (b *oracle) loadTenantUsage(m *fsm.Machine) {
+	clear(b.tenantUsage)
+	for _, usage := range m.Freeze().AllTenantUsage(0) {
+		p := b.policy[usage.Policy]
+		b.tenantUsage[p.Name] = tenantUsage{end: p.Cadence.At(m.Now()).End, units: usage.Used - b.sharedOutstanding(&p, m.Now())}
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/history"
+	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 	"github.com/tkcoord/tkcoord/policy"
 )
 
@@ -69,5 +70,21 @@ func TestShares(t *testing.T) {
 				t.Errorf("fails %q, want %q with %q:\n%s", names, tt.want, tt.text, text)
 			}
 		})
+	}
+}
+
+// The checks that tenants made in a gap of the log still count in the rest of their window.
+func TestTenantChecksInGap(t *testing.T) {
+	p := newSharedPlay(t)
+	p.pass(time.Duration(1000-p.clock()%1000) * time.Millisecond)
+	b := history.Budget{Policy: "mixed", Key: "b"}
+	p.call("mixed", history.Check, "mixed", 3, "a")
+	p.exchange("e1", history.RoleEdge, leaseRequest(b, 0, 0, 0, 2, 2))
+	s := saveSnapshot(t, p.machine, p.index)
+	p.exchange("e2", history.RoleEdge, leaseRequest(b, 0, 0, 0, 1, 1))
+	p.log.Snapshots = []raftlog.Snapshot{s}
+	p.log.Entries = slices.Delete(p.log.Entries, 0, int(s.Index))
+	if names, text := failing(t, p.finish()); slices.Contains(names, "I2 conservation") {
+		t.Errorf("fails %q:\n%s", names, text)
 	}
 }

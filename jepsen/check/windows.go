@@ -246,6 +246,7 @@ func (b *oracle) load(m *fsm.Machine) {
 		b.addWindow(w)
 		return true
 	})
+	b.loadTenantUsage(m)
 	for _, w := range before {
 		w.Partial = true
 		b.closed = append(b.closed, w)
