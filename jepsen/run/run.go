@@ -126,7 +126,11 @@ func (r *runner) openRecords() (err error) {
 	for i, n := range r.cluster.Nodes() {
 		r.meta.Nodes = append(r.meta.Nodes, n.Name())
 		if r.s.Compact && i > 0 { // n1 keeps all that it was sent entry by entry
-			n.SetFlags("--snapshot-threshold=200", "--trailing-logs=50", "--snapshot-interval=500ms")
+			flags := []string{"--snapshot-threshold=200", "--snapshot-interval=500ms"}
+			if r.s.truncatesLogs() {
+				flags = append(flags, "--trailing-logs=50")
+			}
+			n.SetFlags(flags...)
 		}
 	}
 	r.archive, err = raftlog.NewArchive(r.path(r.cluster.Prefix() + check.SnapshotsDir))
@@ -170,7 +174,7 @@ func (r *runner) openCluster(policies string) (err error) {
 	if r.s.LogStore != "" {
 		cfg.Flags = append(cfg.Flags, "--log-store="+r.s.LogStore)
 	}
-	if !r.s.Compact {
+	if !r.s.truncatesLogs() {
 		cfg.Flags = append(cfg.Flags, "--trailing-logs=1000000000", "--trailing-bytes=1TiB")
 	}
 	cfg.Ended = r.timeline.Exit

@@ -36,7 +36,7 @@ type Scenario struct {
 	// InitiatorClock is by how much the wall clock of n1, which bootstraps the cluster, is
 	// wrong until the faults begin.
 	InitiatorClock time.Duration
-	// Compact makes most nodes keep little log and take many snapshots.
+	// Compact makes most nodes take many snapshots, and keep little log; see truncatesLogs.
 	Compact bool
 	// Race builds the programs with the race detector.
 	Race bool
@@ -60,8 +60,10 @@ const (
 // Validate reports all problems at once.
 func (s Scenario) Validate() error {
 	var errs []error
-	if _, err := traffic.Find(s.Workload); err != nil {
+	if w, err := traffic.Find(s.Workload); err != nil {
 		errs = append(errs, err)
+	} else if len(w.Regions) > 0 && s.mayLoseEntries() {
+		errs = append(errs, fmt.Errorf("snapshot-storm deletes log entries, but the checks of workload %q need the whole logs", w.Name))
 	}
 	for _, name := range s.Nemeses {
 		if _, ok := nemesis.Find(name); !ok {
@@ -150,27 +152,30 @@ func (s Scenario) Flags() []string {
 	return flags
 }
 
+// truncatesLogs reports whether the nodes delete the entries that their snapshots cover. With regions they never do, because
+// only the logs tell the checkers which cluster has decided a request.
+func (s Scenario) truncatesLogs() bool {
+	w, _ := traffic.Find(s.Workload) // Validate reports an unknown workload.
+	return s.Compact && len(w.Regions) == 0
+}
+
+// mayLoseEntries reports whether some entries may be on no node at the end of the run, so that snapshots must bridge them.
+func (s Scenario) mayLoseEntries() bool {
+	return s.truncatesLogs() || slices.ContainsFunc(s.Nemeses, func(name string) bool { return strings.Contains(name, "snapshot-storm") })
+}
+
 // needs are what the run must have seen, for what it does.
 func (s Scenario) needs(w traffic.Workload) check.Requirements {
 	n := w.Requirements
-	some := func(part string) bool {
-		return slices.ContainsFunc(s.Nemeses, func(n string) bool { return strings.Contains(n, part) })
-	}
-	switch { // what is dropped by all nodes is bridged by snapshots
-	case some("snapshot-storm"), s.Compact && (some("disk-") || some("recover-") || some("member-")):
-		n.Covered = 0.1
-	case s.Compact:
-		n.Covered = 0.2
-	}
 	counts := []*int{
 		&n.Exchanges, &n.Windows, &n.Full, &n.Repeats, &n.Changes, &n.Linear, &n.Public, &n.PublicDenied,
 		&n.PublicLinear, &n.Local, &n.Slots, &n.Writes, &n.Shared, &n.Regional, &n.Recalls, &n.KeyChanges, &n.Pending, &n.Reservations,
 		&n.AtHome,
 	}
 	share := float64(s.Time) / float64(DefaultScenario().Time)
-	if n.Covered < w.Requirements.Covered {
+	if s.mayLoseEntries() {
 		// Only the entries after the last fault are certain to remain, and they are a smaller part of a longer run.
-		n.Covered /= max(1, share)
+		n.Covered = 0.1 / max(1, share)
 	}
 	for _, count := range counts {
 		*count = int(float64(*count) * min(1, share))

@@ -75,7 +75,7 @@ done or the only scenario was skipped.`,
 	c.Flags().BoolVar(&s.Netns, "netns", false, "hosts are network namespaces: needs root, and packets can be mistreated")
 	c.Flags().BoolVar(&s.TLS, "tls", false, "secure all connections")
 	c.Flags().StringVar(&s.LogStore, "log-store", "", "`store` of the nodes' logs: wal (the default) or boltdb")
-	c.Flags().BoolVar(&s.Compact, "compact", false, "most nodes keep little log and take many snapshots")
+	c.Flags().BoolVar(&s.Compact, "compact", false, "most nodes take many snapshots and, unless there are regions, keep little log")
 	c.Flags().BoolVar(&s.Untimed, "untimed", false, "do not judge latency and throughput, which depend on the speed of this machine")
 	c.Flags().BoolVar(&s.Race, "race", false, "build the programs with the race detector")
 	c.Flags().StringVar(&f.out, "out", "", "`directory` for runs (default: a new temporary one)")
