@@ -130,7 +130,8 @@ func (b *binary) extras(root string) ([]file, error) {
 	}
 	run := func(args ...string) ([]byte, error) {
 		cmd := exec.Command(program, args...)
-		cmd.Env = append(os.Environ(), fmt.Sprintf("SOURCE_DATE_EPOCH=%d", b.time.Unix()))
+		// cobra dates the man pages in the local time zone.
+		cmd.Env = append(os.Environ(), "TZ=UTC", fmt.Sprintf("SOURCE_DATE_EPOCH=%d", b.time.Unix()))
 		cmd.Stderr = os.Stderr
 		return cmd.Output()
 	}

@@ -31,6 +31,7 @@ func TestRelease(t *testing.T) {
 		if text, err := exec.Command("git", "clone", "-q", "../..", dir).CombinedOutput(); err != nil {
 			t.Fatalf("git clone: %v\n%s", err, text)
 		}
+		commitAtEndOfYear(t, dir)
 		out = dir + "/dist"
 		if err := release(dir, out, platform, true); err != nil {
 			t.Fatal(err)
@@ -54,6 +55,18 @@ func TestRelease(t *testing.T) {
 	t.Run("image", func(t *testing.T) { serveIn(t, []byte(readText(t, onlyFile(t, out+"/*.image.tar")))) })
 	t.Run("packages", func(t *testing.T) { runInstalled(t, out) })
 	t.Run("tutorial", func(t *testing.T) { followTutorial(t, onlyFile(t, out+"/*.tar.gz")) })
+}
+
+// commitAtEndOfYear adds an empty commit to a clone, at a time when the day, the month and the year depend on the time zone.
+func commitAtEndOfYear(t *testing.T, dir string) {
+	t.Helper()
+	const date = "2026-12-31T15:00:00Z"
+	cmd := exec.Command("git", "-c", "user.name=test", "-c", "user.email=test@example.com",
+		"commit", "--allow-empty", "--no-gpg-sign", "--message=test", "--date="+date)
+	cmd.Dir, cmd.Env = dir, append(os.Environ(), "GIT_COMMITTER_DATE="+date)
+	if text, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("git commit: %v\n%s", err, text)
+	}
 }
 
 // onlyFile returns the path of the only file that matches pattern.
