@@ -53,9 +53,15 @@ func findGroups() (base, limit string, err error) {
 	if err != nil {
 		return "", "", fmt.Errorf("control groups: %w", err)
 	}
-	for s := bufio.NewScanner(strings.NewReader(string(mounts))); s.Scan(); {
-		f := strings.Fields(s.Text()) // device, directory, type, options
-		if len(f) < 4 {
+	return findGroupsIn(string(mounts))
+}
+
+// findGroupsIn implements findGroups for the text of /proc/self/mounts.
+func findGroupsIn(mounts string) (base, limit string, err error) {
+	for line := range strings.Lines(mounts) {
+		f := strings.Fields(line) // device, directory, type, options
+		// The list includes mounts that a later mount hides, as is common in containers.
+		if len(f) < 4 || !strings.HasPrefix(f[2], "cgroup") || !isDir(f[1]) {
 			continue
 		}
 		switch controllers := strings.Split(f[3], ","); {

@@ -88,3 +88,11 @@ func TestReapRemovesOnlyLeftovers(t *testing.T) {
 		}
 	}
 }
+
+func TestHiddenControlGroupsAreIgnored(t *testing.T) {
+	visible := t.TempDir()
+	mounts := "cgroup " + visible + "/hidden cgroup rw,cpu 0 0\ncgroup " + visible + " cgroup rw,cpu 0 0\n"
+	if base, _, err := findGroupsIn(mounts); base != visible || err != nil {
+		t.Errorf("findGroupsIn = %q, %v, want %q", base, err, visible)
+	}
+}
