@@ -194,7 +194,8 @@ func TestFailoverResetsCongestionWindow(t *testing.T) {
 					}
 					return shed(req, status.Error(codes.Unavailable, "the leader is gone")), nil
 				})
-				if admitted, charged := checkAtOnce(t.Context(), l, callers), b.charged("p", "k"); admitted != callers || charged != callers {
+				admitted := checkAtOnce(t.Context(), l, callers)
+				if charged := b.charged("p", "k"); admitted != callers || charged != callers {
 					t.Errorf("%d checks were admitted and %d charged, want %d", admitted, charged, callers)
 				}
 				if n := firstFlight.Load(); n == 0 || n > initialWindow {
