@@ -51,6 +51,27 @@ func TestBlockForTravelsWithTheKey(t *testing.T) {
 	eu.admits(1)
 }
 
+// The root may see by itself that a request exceeds the limit. The block that it then begins must not prolong the home's.
+func TestRootDoesNotProlongBlockOfHome(t *testing.T) {
+	for _, limits := range []string{"limit: 100, period: 24h", "limit: 1000, period: 48h, windows: {day: {limit: 100, period: 24h}}"} {
+		root, eu := newHome(t, "api: {"+limits+", blockFor: 1m}")
+		eu.want("the first excess", eu.reasonOf(check("api", 100, "k")), strategy.ReasonBlocked)
+		root.advance(minute / 2)
+		root.want("delegated keys", root.Machine().DelegatedKeys("eu"), 1)
+		root.want("an excess at the root", root.reasonOf(check("api", 100, "k")), strategy.ReasonBlocked)
+		root.advance(minute/2 + 1000)
+		root.want("admitted after the block under "+limits, root.drain("api"), 98)
+	}
+}
+
+func TestBlockOfRootSurvivesReturn(t *testing.T) {
+	root, eu := newHome(t, "api: {limit: 100, period: 24h, blockFor: 1m}")
+	root.want("an excess at the root", root.reasonOf(check("api", 100, "k")), strategy.ReasonBlocked)
+	root.advance(minute / 2)
+	root.want("a request at the root", root.reasonOf(check("api", 1, "k")), strategy.ReasonBlocked)
+	eu.want("a request in the region", eu.reasonOf(check("api", 1, "k")), strategy.ReasonBlocked)
+}
+
 func TestDelegatedKeyIsBlockedAgainAfterTopUp(t *testing.T) {
 	for _, sites := range [][2]string{{"eu", "eu"}, {"eu", "root"}, {"root", "root"}} {
 		root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 24h, blockFor: 1m}")

@@ -155,12 +155,19 @@ func (e *penaltyEngine) blockOf(p *policyState, key []byte) block {
 
 // mergeBlock gives a key the block that its home has, unless the key has a later one or there is no room. wasCharged is true
 // if this cluster has charged the key during the delegation.
+//
+// This cluster may have begun a block only because it did not know of the home's. That block is dropped, or it would prolong the
+// home's block beyond the announced retry time.
 func (e *penaltyEngine) mergeBlock(p *policyState, key []byte, b block, wasCharged bool) {
+	nextBlockFrom := b.retryAt
+	if wasCharged {
+		nextBlockFrom = b.until
+	}
 	switch own := e.blockOf(p, key); {
-	case own.until > b.until:
-	case e.m.now >= b.retryAt, wasCharged && e.m.now >= b.until:
+	case own.until > b.until && own.until-p.BlockFor >= nextBlockFrom:
+	case e.m.now >= nextBlockFrom:
 		e.liftBlock(p, key)
-	case own.until < b.until:
+	case own.until != b.until:
 		e.store(p, key, b)
 	}
 }
