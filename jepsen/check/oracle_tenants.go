@@ -32,7 +32,7 @@ func (b *oracle) applyTenantCheck(p *policy.Policy, c *loggedCheck, e *publicEff
 	}
 }
 
-// loadTenantUsage takes over what checks have taken from the fair shares of a state that was not replayed. The state's windows
+// loadTenantUsage loads the units that strict checks have charged to each fair share of a restored state. The state's windows
 // must have been loaded.
 func (b *oracle) loadTenantUsage(m *fsm.Machine) {
 	clear(b.tenantUsage)
