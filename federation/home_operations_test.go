@@ -72,6 +72,18 @@ func TestBlockOfRootSurvivesReturn(t *testing.T) {
 	eu.want("a request in the region", eu.reasonOf(check("api", 1, "k")), strategy.ReasonBlocked)
 }
 
+func TestBlockOfRootSurvivesLongerBlockFor(t *testing.T) {
+	root, eu := newHome(t, "api: {limit: 100, period: 24h, blockFor: 1m}")
+	eu.want("the first excess", eu.reasonOf(check("api", 100, "k")), strategy.ReasonBlocked)
+	eu.cutOff()
+	root.advance(2 * minute)
+	root.admits(1)
+	root.want("an excess at the root", root.reasonOf(check("api", 100, "k")), strategy.ReasonBlocked)
+	root.must(root.put("api: {limit: 100, period: 24h, blockFor: 1h}"))
+	eu.heal()
+	root.want("a request during the second block", root.reasonOf(check("api", 1, "k")), strategy.ReasonBlocked)
+}
+
 func TestDelegatedKeyIsBlockedAgainAfterTopUp(t *testing.T) {
 	for _, sites := range [][2]string{{"eu", "eu"}, {"eu", "root"}, {"root", "root"}} {
 		root, eu := newHome(t, "api: {strategy: fixedWindow, limit: 100, period: 24h, blockFor: 1m}")

@@ -337,7 +337,7 @@ func appendKeyState(b []byte, s *keyState) []byte {
 		return b
 	})
 	b = appendRequested(appendNumbers(b, s.generation, uint64(s.chargedAt), uint64(s.cost)), s.requested)
-	b = appendFlagField(appendNumbers(b, s.penalty.until, s.penalty.retryAt), tagKeyStateRecord, s.record != nil)
+	b = appendFlagField(appendNumbers(b, s.penalty.from, s.penalty.until, s.penalty.retryAt), tagKeyStateRecord, s.record != nil)
 	if s.record != nil {
 		b = appendKeyRecord(b, s.record)
 	}
@@ -354,7 +354,7 @@ func (r *reader) keyState() keyState {
 			return l
 		}),
 		generation: r.count(MaxGeneration), chargedAt: r.millis(), cost: int64(r.credits()), requested: r.requested(),
-		penalty: block{r.millis(), r.millis()},
+		penalty: block{r.millis(), r.millis(), r.millis()},
 	}
 	if r.hasField(tagKeyStateRecord) {
 		s.record = new(r.keyRecord())

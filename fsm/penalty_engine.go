@@ -32,8 +32,8 @@ type penalty struct {
 
 // A block has the times of a penalty.
 type block struct {
-	// until is the end of the block.
-	until clock.Millis
+	// from and until are the start and the end of the block.
+	from, until clock.Millis
 	// retryAt is the retry time of the request that began the block. It is later than until if the limit
 	// has no room before then. No new block begins before retryAt, because that time would then be false.
 	// A retry time holds only while nothing else uses the key, so this ends with the key's next admission, which a
@@ -46,11 +46,11 @@ var penaltyTable = tableSpec[penalty]{
 	name: "penalty", record: recordPenalty, shards: budgetShards,
 	table: func(s *state) **cow.Table[penalty] { return &s.penalties.table },
 	append: func(b []byte, key string, x *penalty) []byte {
-		return appendNumbers(appendNumbers(appendString(b, key), x.version), x.until, x.retryAt)
+		return appendNumbers(appendNumbers(appendString(b, key), x.version), x.from, x.until, x.retryAt)
 	},
 	read: func(l *loader, r *reader) ([]byte, *penalty) {
 		key, id := l.idKey(r)
-		return key, &penalty{id, r.versionStamp(), block{r.millis(), r.millis()}}
+		return key, &penalty{id, r.versionStamp(), block{r.millis(), r.millis(), r.millis()}}
 	},
 	verifiesAlone: true,
 	validate: func(m *Machine, key string, x *penalty) error {
@@ -142,7 +142,7 @@ func (e *penaltyEngine) blockKey(p *policyState, key []byte, retryAfter clock.Mi
 // newBlock returns the block that a request begins at now, if the limit admits that request after retryAfter ms.
 func (p *policyState) newBlock(retryAfter, now clock.Millis) block {
 	until := min(now+p.BlockFor, clock.MaxInstant)
-	return block{until, max(until, now+min(retryAfter, clock.MaxInstant-now))}
+	return block{now, until, max(until, now+min(retryAfter, clock.MaxInstant-now))}
 }
 
 // blockOf returns the times of the key's penalty, which may have ended, or zero.
@@ -164,7 +164,7 @@ func (e *penaltyEngine) mergeBlock(p *policyState, key []byte, b block, wasCharg
 		nextBlockFrom = b.until
 	}
 	switch own := e.blockOf(p, key); {
-	case own.until > b.until && own.until-p.BlockFor >= nextBlockFrom:
+	case own.until > b.until && own.from >= nextBlockFrom:
 	case e.m.now >= nextBlockFrom:
 		e.liftBlock(p, key)
 	case own.until != b.until:
