@@ -33,7 +33,7 @@ func (c *cluster) startApplications(t *testing.T, addresses []string, env ...str
 	check(t, err)
 	env = append([]string{
 		"TKCOORD_URLS=https://" + strings.Join(addresses, ",https://"), "TKCOORD_TLS_CA=" + filepath.Join(c.tlsDir, "ca.pem"),
-		"TKCOORD_TOKEN=" + operatorToken, "TKCOORD_TIMEOUT=30",
+		"TKCOORD_TOKEN=" + operatorToken, "TKCOORD_TIMEOUT=30s",
 	}, env...)
 	for name, argv := range map[string][]string{
 		"python-blocking": {"python3", clients + "/python/tests/failure_apps.py", "blocking"},

@@ -163,7 +163,7 @@ func testCutOffFromClients(t *testing.T, c *cluster) {
 
 func testNoQuorum(t *testing.T, c *cluster) {
 	const timeout, requests = 2 * time.Second, 20
-	apps := c.startApplications(t, c.api, "TKCOORD_TIMEOUT=2")
+	apps := c.startApplications(t, c.api, "TKCOORD_TIMEOUT=2s")
 	for _, a := range apps {
 		await(t, a.name+" is connected", func() bool { return a.get(t, "check?key=ann") == http.StatusOK })
 	}
@@ -219,7 +219,7 @@ func testLostResponse(t *testing.T, c *cluster) {
 		}
 		panic(http.ErrAbortHandler)
 	})
-	c.startApplications(t, fronts, "TKCOORD_TIMEOUT=8").each(func(a application) {
+	c.startApplications(t, fronts, "TKCOORD_TIMEOUT=8s").each(func(a application) {
 		for operation, effect := range idempotentOperations {
 			a.want(t, operation+"?key="+operation, http.StatusOK)
 			a.wantChange(t, c, operation, effect)
@@ -235,7 +235,7 @@ func testDeadline(t *testing.T, c *cluster) {
 		if isProbe(r) || !awaitDisconnect(r, 11*time.Second) {
 			forward.ServeHTTP(w, r)
 		}
-	}), "TKCOORD_TIMEOUT=12").each(func(a application) { a.want(t, "debit?key=ann", http.StatusServiceUnavailable) })
+	}), "TKCOORD_TIMEOUT=12s").each(func(a application) { a.want(t, "debit?key=ann", http.StatusServiceUnavailable) })
 }
 
 // A permit has expired when its grant arrives, as it does for a process that was paused.
@@ -264,7 +264,7 @@ func testOverload(t *testing.T, c *cluster) {
 		}
 		respondOverloaded(w, 2*time.Second)
 	})
-	c.startApplications(t, fronts, "TKCOORD_TIMEOUT=6").each(func(a application) {
+	c.startApplications(t, fronts, "TKCOORD_TIMEOUT=6s").each(func(a application) {
 		var users sync.WaitGroup
 		users.Go(func() { a.want(t, "check?key=ann", http.StatusServiceUnavailable) })
 		users.Go(func() { a.want(t, "lenient?key=bob", http.StatusOK) })

@@ -42,6 +42,33 @@ def test_ways_out(client: Client, error: type[BaseException] | None) -> None:
         pytest.fail("the block of a denied reservation has run")
 
 
+@pytest.mark.parametrize(("cost", "error"), [(5, tkcoord.APIError), ("5", TypeError)])
+def test_invalid_cost_is_raised(client: Client, cost: Any, error: type[Exception]) -> None:
+    def work(failure: Exception | None) -> None:
+        # One cost cannot stand for two different estimates.
+        with client.reserve("tokens", "ann", 100, also=[{"policy": "api", "key": "ann"}]) as r:
+            r.cost = cost
+            if failure:
+                raise failure
+
+    with pytest.raises(error):
+        work(None)
+    with pytest.raises(EOFError):
+        work(EOFError())
+
+
+def test_block_may_settle_by_itself(client: Client) -> None:
+    with client.reserve("tokens", "ann", 100) as reservation:
+        client.settle(reservation.id or "", 30)
+    assert client.keys.get("tokens", "ann").used == 30
+
+
+def test_reservation_rejects_an_idempotency_key(client: Client) -> None:
+    options: Any = {"idempotency_key": "order-1"}
+    with pytest.raises(TypeError, match="idempotency_key"):
+        client.open_reservation("tokens", "ann", 100, **options)
+
+
 async def test_cancelled_block(async_client: AsyncClient) -> None:
     with contextlib.suppress(TimeoutError):
         async with (

@@ -108,6 +108,17 @@ def test_invalid_settings(options: Any) -> None:
         Client(**options).check("api", "ann", on_outage="allow")
 
 
+def test_timeout_variable_has_a_unit(monkeypatch: pytest.MonkeyPatch) -> None:
+    for text in ("2.5s", "30s", "30000ms"):
+        monkeypatch.setenv("TKCOORD_TIMEOUT", text)
+        Client()
+    for text in ("2", "0s", "31s", "30001ms", "soon"):
+        monkeypatch.setenv("TKCOORD_TIMEOUT", text)
+        with pytest.raises(tkcoord.ConfigError, match="TKCOORD_TIMEOUT"):
+            Client()
+        Client(timeout=2)
+
+
 def test_responses_may_grow() -> None:
     body = {"acquired": False, "reason": "NEW", "ttl_ms": 0, "waited_ms": 0, "new": {"a": []}}
     assert str(decode(Permit, body).reason) == "NEW"

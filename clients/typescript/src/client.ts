@@ -2,7 +2,7 @@ import { randomUUID } from "node:crypto";
 import { type CallOptions, call, type Request, warn } from "./cluster.js";
 import { allowsOutage, type Decision, type OnOutage, throwIfDenied } from "./decision.js";
 import { type Key, requireObject } from "./encoding.js";
-import { UnavailableError } from "./errors.js";
+import { APIError, UnavailableError } from "./errors.js";
 import { Keys } from "./keys.js";
 import { type Permit, type PermitOptions, withPermit } from "./permit.js";
 import type * as api from "./schema.js";
@@ -134,9 +134,10 @@ export class Client {
    *
    * Work sets the reservation's cost to the real cost, which may be 0. If it does not, the
    * estimates are charged. In an outage, the settlement is retried in the background for a minute.
-   * Its failure is a warning and not an error, because the work has been done.
+   * The work has been done, so a failure is only a warning, unless the cost is invalid.
    *
    * @throws DeniedError if the estimate does not fit. Work does not run then.
+   * @throws APIError if work has set an invalid cost, such as one for different estimates.
    */
   async withReservation<T>(
     policy: string,
@@ -149,12 +150,16 @@ export class Client {
     const reservation = await this.openReservation(policy, key, cost, options);
     throwIfDenied(reservation);
     const estimates = [cost, ...(options.also ?? []).map((part) => part.cost ?? 1)];
+    let result: T;
+    let failure: unknown;
     try {
-      return await work(reservation);
+      result = await work(reservation);
     } finally {
       const settlement = this.#settleInBackground(reservation, reservation.cost ?? estimates);
-      await waitFor(settlement, this.#settings.timeoutMs);
+      if (await waitFor(settlement, this.#settings.timeoutMs)) failure = await settlement;
     }
+    if (isInvalidArgument(failure)) throw failure;
+    return result;
   }
 
   /**
@@ -170,6 +175,9 @@ export class Client {
     const { signal, ...rest } = options;
     signal?.throwIfAborted();
     if (typeof cost !== "number") throw new TypeError(`got the cost ${cost}, want a number`);
+    if ("idempotencyKey" in rest) {
+      throw new TypeError("a reservation takes no idempotencyKey: each call has its own cost");
+    }
     const opening = this.#admit("/v1/reservations", policy, key, {
       ...rest,
       cost,
@@ -244,14 +252,21 @@ export class Client {
     return { bindingPolicy: policy, ...body, headers };
   }
 
-  async #settleInBackground({ id }: Reservation, cost: Cost): Promise<void> {
-    if (!id) return;
+  /** Never throws. It warns of an error and returns it. */
+  async #settleInBackground({ id }: Reservation, cost: Cost): Promise<unknown> {
+    if (!id) return undefined;
     try {
       await call(this.#settings, { ...settlementOf(id, cost), timeoutMs: SETTLEMENT_TIMEOUT_MS });
+      return undefined;
     } catch (error) {
       warn(`cannot settle, so the estimate stays: ${error}`);
+      return error;
     }
   }
+}
+
+function isInvalidArgument(error: unknown): boolean {
+  return error instanceof APIError ? error.reason === "INVALID" : error instanceof TypeError;
 }
 
 function settlementOf(id: string, cost: Cost): Request {

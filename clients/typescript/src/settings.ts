@@ -19,7 +19,7 @@ const POOL = { keepAlive: true, timeout: 60_000 };
 export interface ClientOptions {
   /** TKCOORD_URLS: the HTTP API of each node of one cluster, or else the nodes of `tkcoord dev`. */
   urls?: string | readonly string[];
-  /** TKCOORD_TIMEOUT, in seconds: for a call with all of its attempts, up to 30 s, or else 5 s. */
+  /** TKCOORD_TIMEOUT, such as 2s: for a call with all of its attempts, up to 30 s, or else 5 s. */
   timeoutMs?: number;
   /** TKCOORD_TOKEN: a bearer token. */
   token?: string;
@@ -49,7 +49,7 @@ export function resolveSettings(options: ClientOptions): Settings {
     urls: (typeof urls === "string" ? urls.split(",") : urls).map(parseURL),
     timeoutMs:
       options.timeoutMs ??
-      (env.TKCOORD_TIMEOUT ? Number(env.TKCOORD_TIMEOUT) * 1000 : DEFAULT_TIMEOUT_MS),
+      (env.TKCOORD_TIMEOUT ? parseDuration(env.TKCOORD_TIMEOUT) : DEFAULT_TIMEOUT_MS),
     token: options.token ?? (credentials.TKCOORD_TOKEN || undefined),
     tokenFile: options.tokenFile ?? credentials.TKCOORD_TOKEN_FILE,
     tlsCa: options.tlsCa ?? env.TKCOORD_TLS_CA,
@@ -63,19 +63,25 @@ export function resolveSettings(options: ClientOptions): Settings {
     const got = options.timeoutMs ?? env.TKCOORD_TIMEOUT;
     throw new ConfigError(
       `got the timeout ${got}, want a number above 0, up to ${MAX_TIMEOUT_MS} in timeoutMs ` +
-        `or ${MAX_TIMEOUT_MS / 1000} in TKCOORD_TIMEOUT`,
+        `or ${MAX_TIMEOUT_MS / 1000}s in TKCOORD_TIMEOUT, which needs the unit s or ms`,
     );
   }
   if (settings.token && settings.tokenFile) {
     throw new ConfigError("set either a token or a token file, not both");
   }
   if (!settings.tlsCert !== !settings.tlsKey) {
-    throw new ConfigError("a client certificate and its key must be set together");
+    throw new ConfigError("set both tlsCert (TKCOORD_TLS_CERT) and tlsKey, or neither");
   }
   if ((settings.tlsCa || settings.tlsCert) && !settings.urls.every(isSecure)) {
     throw new ConfigError(`with TLS files, all URLs must use https: ${settings.urls.join(", ")}`);
   }
   return settings;
+}
+
+/** Returns milliseconds, or NaN. The text needs a unit, as it does for the tkcoord command. */
+function parseDuration(text: string): number {
+  const [, count, unit] = /^(\d*\.?\d+)(m?s)$/.exec(text) ?? [];
+  return Number(count) * (unit === "ms" ? 1 : 1000);
 }
 
 function parseURL(text: string): string {

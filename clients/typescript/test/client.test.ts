@@ -95,6 +95,19 @@ test("invalid settings", async () => {
   await assert.rejects(startNode("missing.yaml"), /missing.yaml/);
 });
 
+test("TKCOORD_TIMEOUT has a unit", (t) => {
+  t.after(() => delete process.env.TKCOORD_TIMEOUT);
+  for (const text of ["2.5s", "30s", "30000ms"]) {
+    process.env.TKCOORD_TIMEOUT = text;
+    assert.doesNotThrow(() => new Client());
+  }
+  for (const text of ["2", "0s", "31s", "30001ms", "soon"]) {
+    process.env.TKCOORD_TIMEOUT = text;
+    assert.throws(() => new Client(), /TKCOORD_TIMEOUT/);
+    assert.doesNotThrow(() => new Client({ timeoutMs: 2000 }));
+  }
+});
+
 for (const failure of [undefined, new Error("failed")]) {
   test(`work that ${failure ? "throws" : "returns"} settles and releases`, async () => {
     for (const cost of [29.5, 0, undefined]) {
@@ -117,6 +130,31 @@ for (const failure of [undefined, new Error("failed")]) {
     );
   });
 }
+
+test("an invalid cost is thrown, unless work has thrown", async () => {
+  // One cost cannot stand for two different estimates.
+  const options = { also: [{ policy: "api", key: "ann" }] };
+  const reserve = (cost: number | number[], failure?: Error) => {
+    const work = (reservation: { cost?: unknown }) => {
+      reservation.cost = cost;
+      if (failure) throw failure;
+    };
+    return client.withReservation("tokens", "ann", 100, work, options);
+  };
+  await assert.rejects(reserve(5), /INVALID/);
+  await assert.rejects(reserve([Number.NaN, 1]), /INVALID/);
+  await assert.rejects(reserve(5, new Error("work has failed")), /work has failed/);
+});
+
+test("work may settle by itself", async () => {
+  await client.withReservation("tokens", "ann", 100, ({ id = "" }) => client.settle(id, 30));
+  assert.equal((await client.keys.get("tokens", "ann")).used, 30);
+});
+
+test("a reservation rejects an idempotency key", async () => {
+  const options = { ttlMs: 5000, idempotencyKey: "order-1" };
+  await assert.rejects(client.openReservation("tokens", "ann", 100, options), /idempotencyKey/);
+});
 
 test("an aborted reservation is given back", async () => {
   const controller = new AbortController();

@@ -22,6 +22,9 @@ import aiohttp
 
 T = TypeVar("T")
 
+Cleanup = concurrent.futures.Future[Exception | None]
+"""Work that outlives its caller. Its result is its error, if any."""
+
 log = logging.getLogger("tkcoord")
 
 # How many seconds a process that exits waits for its settlements and releases.
@@ -53,7 +56,7 @@ class Background:
 
     def __init__(self) -> None:
         self.loop = _Loop()
-        self.cleanups: set[concurrent.futures.Future[None]] = set()
+        self.cleanups: set[Cleanup] = set()
 
     @functools.cached_property
     def session(self) -> aiohttp.ClientSession:
@@ -121,23 +124,19 @@ async def run(work: Coroutine[Any, Any, T]) -> T:
     return await asyncio.wrap_future(submit(work))
 
 
-class CannotWaitError(RuntimeError):
-    """A finalizer has made a blocking call where waiting for it would never end."""
-
-
 def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     """Runs work in the background. Interrupting the caller cancels it.
 
     The garbage collector may run a finalizer on the background thread, or after that thread has
-    ended. A call from there raises CannotWaitError.
+    ended. A call from there raises RuntimeError.
     """
     if sys.is_finalizing():
         work.close()
-        raise CannotWaitError("the call was not made, because the interpreter is exiting")
+        raise RuntimeError("the call was not made, because the interpreter is exiting")
     loop = current().loop
     if asyncio._get_running_loop() is loop:
         start_cleanup("complete the call of a finalizer", work)
-        raise CannotWaitError("a finalizer cannot wait for its call, which runs in the background")
+        raise RuntimeError("a finalizer cannot wait for its call, which runs in the background")
 
     # A signal handler may interrupt this thread anywhere. If the thread held the lock of a
     # concurrent.futures.Future then, the loop would block on it. SimpleQueue is reentrant.
@@ -158,16 +157,16 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     return outcome.result()
 
 
-def start_cleanup(
-    action: str, work: Coroutine[Any, Any, object]
-) -> concurrent.futures.Future[None]:
+def start_cleanup(action: str, work: Coroutine[Any, Any, object]) -> Cleanup:
     """Starts work that must outlive its caller. A failure is logged as "cannot ACTION"."""
 
-    async def clean_up() -> None:
+    async def clean_up() -> Exception | None:
         try:
             await work
         except Exception as error:
             log.warning("tkcoord: cannot %s: %s", action, error)
+            return error
+        return None
 
     future, cleanups = submit(clean_up()), current().cleanups
     cleanups.add(future)
@@ -175,9 +174,10 @@ def start_cleanup(
     return future
 
 
-async def await_cleanup(cleanup: concurrent.futures.Future[None], seconds: float) -> None:
-    """Waits a while for the result of start_cleanup, and never cancels it."""
+async def await_cleanup(cleanup: Cleanup, seconds: float) -> Exception | None:
+    """Waits a while for a cleanup, and never cancels it. Returns its error, if it has failed."""
     await asyncio.wait([asyncio.wrap_future(cleanup)], timeout=seconds)
+    return cleanup.result() if cleanup.done() else None
 
 
 @atexit.register

@@ -7,9 +7,8 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack
 
-from tkcoord._background import CannotWaitError, run_blocking
+from tkcoord._background import run_blocking
 from tkcoord._client import AsyncClient
-from tkcoord._errors import PermitLostError
 from tkcoord._keys import AsyncKeys
 from tkcoord._settings import ClientOptions
 
@@ -50,7 +49,8 @@ def _blocking_scope(
             yield value
         except BaseException:
             # The exception is not passed on, because KeyboardInterrupt would stop the event loop.
-            with contextlib.suppress(PermitLostError, CannotWaitError):
+            # It takes precedence over a lost permit or an invalid cost.
+            with contextlib.suppress(Exception):
                 end_block()
             raise
         end_block()

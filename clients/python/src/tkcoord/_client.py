@@ -15,7 +15,7 @@ from tkcoord import _background
 from tkcoord._cluster import Request, call
 from tkcoord._decision import Decision, Reservation
 from tkcoord._encoding import Key, decode, to_ms
-from tkcoord._errors import Error, UnavailableError
+from tkcoord._errors import APIError, Error, UnavailableError
 from tkcoord._keys import AsyncKeys
 from tkcoord._permit import Permit, hold_permit
 from tkcoord._settings import ClientOptions, resolve_settings
@@ -161,14 +161,16 @@ class AsyncClient:
 
         The block sets the reservation's cost to the real cost, which may be 0. If it does not, the
         estimates are charged. In an outage, the settlement is retried in the background for a
-        minute. Its failure is logged and not raised, because the work has been done.
+        minute. The work has been done, so a failure is only logged, unless the cost is invalid.
 
         Raises:
             DeniedError: The estimate does not fit. The block does not run.
+            APIError: The block has set an invalid cost, such as one for different estimates.
         """
         reservation = await self.open_reservation(policy, key, cost, **options)
         reservation.raise_for_denial()
         estimates = [cost, *(part.get("cost", 1) for part in options.get("also", ()))]
+        failure = None
         try:
             yield reservation
         finally:
@@ -176,7 +178,9 @@ class AsyncClient:
                 real = estimates if reservation.cost is None else reservation.cost
                 settlement = self._settle(reservation.id, real, _SETTLEMENT_TIMEOUT)
                 cleanup = _background.start_cleanup("settle, so the estimate stays", settlement)
-                await _background.await_cleanup(cleanup, self._settings.timeout)
+                failure = await _background.await_cleanup(cleanup, self._settings.timeout)
+        if failure and _is_invalid_argument(failure):
+            raise failure
 
     async def open_reservation(
         self, policy: str, key: Key, cost: int, **options: Unpack[ReserveOptions]
@@ -185,6 +189,8 @@ class AsyncClient:
 
         A denial is a result. If the result has an id, the caller must pass it to settle().
         """
+        if "idempotency_key" in options:
+            raise TypeError("a reservation takes no idempotency_key: each call has its own cost")
         fields: dict[str, Any] = {"policy": policy, "key": key, "cost": cost, **options}
         fields["ttl_ms"] = to_ms(fields.pop("ttl", None))
         fields["idempotency_key"] = True
@@ -322,6 +328,12 @@ class AsyncClient:
             return
         if reservation.id:
             await self._settle(reservation.id, 0, _SETTLEMENT_TIMEOUT)
+
+
+def _is_invalid_argument(error: Exception) -> bool:
+    if isinstance(error, APIError):
+        return error.reason == "INVALID"
+    return isinstance(error, TypeError | ValueError | OverflowError)
 
 
 async def _await_turn(decision: Decision) -> None:

@@ -29,7 +29,10 @@ class ClientOptions(TypedDict, total=False):
     urls: str | Sequence[str] | None
     """The HTTP API of each node of one cluster. The default is the nodes of `tkcoord dev`."""
     timeout: float | None
-    """The seconds for a call with all of its attempts, up to 30. The default is 5."""
+    """The seconds for a call with all of its attempts, up to 30. The default is 5.
+
+    The environment variable needs a unit, as in 2s or 500ms.
+    """
     token: str | None
     """A bearer token."""
     token_file: str | Path | None
@@ -72,7 +75,7 @@ def resolve_settings(options: ClientOptions) -> Settings:
         urls = (get("urls") or _DEV_URLS).split(",")
     settings = Settings(
         urls=tuple(_parse_url(url) for url in urls),
-        timeout=_parse_timeout(get("timeout")),
+        timeout=_resolve_timeout(options.get("timeout")),
         **{name: get(name) for name in ("tls_ca", *_CREDENTIALS)},
     )
     if not settings.urls:
@@ -80,7 +83,7 @@ def resolve_settings(options: ClientOptions) -> Settings:
     if settings.token and settings.token_file:
         raise ConfigError("set either a token or a token file, not both")
     if bool(settings.tls_cert) != bool(settings.tls_key):
-        raise ConfigError("a client certificate and its key must be set together")
+        raise ConfigError("set both tls_cert (TKCOORD_TLS_CERT) and tls_key, or neither")
     if (settings.tls_ca or settings.tls_cert) and not all(
         url.startswith("https:") for url in settings.urls
     ):
@@ -99,12 +102,25 @@ def _parse_url(text: str) -> str:
     raise ConfigError(f"got the URL {text!r}, want one such as https://HOST:7705")
 
 
-def _parse_timeout(text: str | None) -> float:
-    if text is None:
-        return _DEFAULT_TIMEOUT
-    if not re.fullmatch(r"\d*\.?\d+", text) or not 0 < float(text) <= MAX_TIMEOUT:
-        raise ConfigError(f"got the timeout {text}, want seconds above 0 and up to {MAX_TIMEOUT:g}")
-    return float(text)
+def _resolve_timeout(seconds: float | None) -> float:
+    if seconds is None:
+        return _parse_timeout_variable(os.environ.get("TKCOORD_TIMEOUT") or f"{_DEFAULT_TIMEOUT}s")
+    if not isinstance(seconds, int | float) or not 0 < seconds <= MAX_TIMEOUT:
+        raise ConfigError(
+            f"got the timeout {seconds!r}, want seconds above 0 and up to {MAX_TIMEOUT:g}"
+        )
+    return seconds
+
+
+def _parse_timeout_variable(text: str) -> float:
+    """Returns seconds. The text needs a unit, because the tkcoord command reads it too."""
+    if match := re.fullmatch(r"(\d*\.?\d+)(m?s)", text):
+        seconds = float(match[1]) / (1000 if match[2] == "ms" else 1)
+        if 0 < seconds <= MAX_TIMEOUT:
+            return seconds
+    raise ConfigError(
+        f"TKCOORD_TIMEOUT: got {text}, want a duration such as 2s or 500ms, up to {MAX_TIMEOUT:g}s"
+    )
 
 
 class Credentials:
