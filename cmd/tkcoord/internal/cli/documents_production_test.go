@@ -48,7 +48,11 @@ func (r *reader) mustExecute(blocks ...block) {
 func TestTokenWithoutCertificate(t *testing.T) {
 	t.Parallel()
 	r := newProductionReader(t)
-	r.mustExecute(shellBlock(`unset TKCOORD_TLS_DIR
+	r.mustExecute(shellBlock(`tkcoord check monthly ann --token-file shop.token --timeout 30s
+tkcoord status --token-file shop.token          # the token replaces the operator's certificate: exit code 1
+TKCOORD_TOKEN=$(cat shop.token) tkcoord status  # exit code 1
+TKCOORD_TOKEN=$(cat shop.token) tkcoord key set monthly bob --limit 1 --tls-dir tls --timeout 30s
+unset TKCOORD_TLS_DIR
 tkcoord cert ca --dir other
 export TKCOORD_TLS_CA=tls/ca.pem TKCOORD_TIMEOUT=30s
 head -c 24 /dev/urandom | base64 > wrong.token

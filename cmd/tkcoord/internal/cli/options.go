@@ -72,10 +72,13 @@ func envName(flag string) string {
 // resolve fills the global flags that were not given from the environment, and then validates all
 // of them. formats are the output formats that cmd supports besides table and json.
 func (o *options) resolve(cmd *cobra.Command, formats ...string) error {
+	// A token replaces the certificate, unless only the certificate is on the command line.
+	given := cmd.Flags().Changed
+	prefersToken := given("token-file") || !given("tls-dir") && !given("tls-cert")
 	var errs []error
 	for _, name := range globalFlags {
 		value, set := os.LookupEnv(envName(name))
-		if !set || cmd.Flags().Changed(name) {
+		if !set || given(name) {
 			continue
 		}
 		if err := cmd.Flags().Set(name, value); err != nil {
@@ -85,6 +88,9 @@ func (o *options) resolve(cmd *cobra.Command, formats ...string) error {
 	errs = append(errs, o.validate(formats...))
 	if err := errors.Join(errs...); err != nil {
 		return usageError{err}
+	}
+	if prefersToken && (o.tokenFile != "" || os.Getenv(tokenVariable) != "") {
+		o.tls = tlsFlags{ca: o.tls.caFile()}
 	}
 	return nil
 }

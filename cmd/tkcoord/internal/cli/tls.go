@@ -40,14 +40,19 @@ func (t tlsFlags) validate() error {
 	return fmt.Errorf("TLS needs --tls-ca, --tls-cert and --tls-key, or --tls-dir: %s missing", strings.Join(missing, " and "))
 }
 
+// caFile returns the path of the CA's certificates, or "" if the client uses plaintext.
+func (t tlsFlags) caFile() string {
+	if t.ca == "" && t.dir != "" {
+		return filepath.Join(t.dir, "ca.pem")
+	}
+	return t.ca
+}
+
 // files returns the paths of the three files. Those that no flag names are taken from t.dir.
 func (t tlsFlags) files() (pki.Files, error) {
-	f := pki.Files{CA: t.ca, Cert: t.cert, Key: t.key}
+	f := pki.Files{CA: t.caFile(), Cert: t.cert, Key: t.key}
 	if t.dir == "" {
 		return f, nil
-	}
-	if f.CA == "" {
-		f.CA = filepath.Join(t.dir, "ca.pem")
 	}
 	if f.Cert == "" {
 		var err error
