@@ -488,6 +488,7 @@ func (n *Node) stopRaft() error {
 	var errs []error
 	var stopped raft.Future
 	if n.raft != nil {
+		n.trans.Detach()
 		stopped = n.raft.Shutdown()
 	}
 	// NB: Raft stops only when its requests to other nodes have ended. Closing the transport ends them, so

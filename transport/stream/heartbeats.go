@@ -15,9 +15,7 @@ func (t *Transport) SetHeartbeatHandler(handle func(raft.RPC)) {
 }
 
 func (t *Transport) dispatchHeartbeat(rpc raft.RPC, handle func(raft.RPC)) {
-	req, r := rpc.Command.(*raft.AppendEntriesRequest), t.commits.attachedRaft()
-	if r != nil && r.State() == raft.Follower && r.CurrentTerm() == req.Term {
-		handle(rpc)
+	if t.handleIfFollowing(rpc, handle) {
 		return
 	}
 	select {
@@ -25,4 +23,16 @@ func (t *Transport) dispatchHeartbeat(rpc raft.RPC, handle func(raft.RPC)) {
 	case <-t.closed:
 		rpc.Respond(nil, raft.ErrTransportShutdown)
 	}
+}
+
+// handleIfFollowing calls handle if this node is a follower in the heartbeat's term, and reports whether it did.
+func (t *Transport) handleIfFollowing(rpc raft.RPC, handle func(raft.RPC)) bool {
+	t.heartbeats.RLock()
+	defer t.heartbeats.RUnlock()
+	req, r := rpc.Command.(*raft.AppendEntriesRequest), t.commits.attachedRaft()
+	if r == nil || r.State() != raft.Follower || r.CurrentTerm() != req.Term {
+		return false
+	}
+	handle(rpc)
+	return true
 }

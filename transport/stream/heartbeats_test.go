@@ -2,6 +2,7 @@ package stream
 
 import (
 	"testing"
+	"time"
 
 	"github.com/hashicorp/raft"
 )
@@ -33,4 +34,24 @@ func TestHeartbeatsThatChangeTheStateGoToTheMainLoop(t *testing.T) {
 			t.Errorf("%v in term 2, heartbeat of term %d: handled at once %t, queued %t", c.state, c.term, fast, queued)
 		}
 	}
+}
+
+func TestNoHeartbeatOutlivesDetach(t *testing.T) {
+	trans := &Transport{inbound: make(chan raft.RPC, 1)}
+	trans.Attach(fixedState(raft.Follower))
+	heartbeat := raft.RPC{Command: &raft.AppendEntriesRequest{Term: 2}}
+	detached := make(chan struct{})
+	trans.dispatchHeartbeat(heartbeat, func(raft.RPC) {
+		go func() {
+			trans.Detach()
+			close(detached)
+		}()
+		select {
+		case <-detached:
+			t.Error("Detach returned while Raft was handling a heartbeat")
+		case <-time.After(50 * time.Millisecond):
+		}
+	})
+	<-detached
+	trans.dispatchHeartbeat(heartbeat, func(raft.RPC) { t.Error("a heartbeat bypassed the main loop after Detach") })
 }

@@ -42,6 +42,8 @@ type Transport struct {
 	filter    atomic.Pointer[AppendFilter]
 	closed    chan struct{}
 	closeOnce sync.Once
+
+	heartbeats sync.RWMutex // held for reading while a heartbeat bypasses Raft's main loop
 }
 
 // RPCTimeout bounds one request and its response, including the time that the peer takes to write
@@ -94,13 +96,21 @@ func NewTransport(s *Layer, addresses raft.ServerAddressProvider, log *slog.Logg
 // main loop.
 func (t *Transport) Attach(r RaftState) { t.commits.setRaft(r) }
 
+// Detach undoes Attach, and waits for the heartbeats that bypass Raft's main loop. Call it before Raft's Shutdown, which does
+// not wait for them. Such a heartbeat would make Raft a follower again, and panic when it saves the term to the closed store.
+func (t *Transport) Detach() {
+	t.heartbeats.Lock()
+	defer t.heartbeats.Unlock()
+	t.commits.setRaft(nil)
+}
+
 // ExpediteCommit tells the followers that the entry with the given index is committed, as soon as they have
 // that entry. It does not block, and has no effect unless this node is the leader.
 func (t *Transport) ExpediteCommit(index uint64) { t.commits.expedite(index) }
 
 // Close implements raft.WithClose.
 func (t *Transport) Close() error {
-	t.commits.setRaft(nil)
+	t.Detach()
 	t.closeOnce.Do(func() { close(t.closed) })
 	return t.NetworkTransport.Close()
 }
