@@ -60,6 +60,25 @@ func openConfigured(t testing.TB, c Config) *Store {
 	return s
 }
 
+func TestTermNeverDecreases(t *testing.T) {
+	forEachBackend(t, func(t *testing.T, backend Backend) {
+		c, key := testConfig(t.TempDir(), backend), []byte("CurrentTerm")
+		fatal := make(chan error, 1)
+		c.Fatal = func(err error) { fatal <- err }
+		s, err := Open(c)
+		must(t, err)
+		must(t, s.Stable.SetUint64(key, 3), s.Stable.SetUint64(key, 3))
+		if s.Stable.SetUint64(key, 2) == nil {
+			t.Fatal("the store accepted an earlier term")
+		}
+		<-fatal
+		must(t, s.Close())
+		if term, err := openConfigured(t, c).Stable.GetUint64(key); term != 3 {
+			t.Errorf("got the term %d and the error %v after a restart, want 3", term, err)
+		}
+	})
+}
+
 // What one process wrote, the next one reads.
 func TestStoresReopen(t *testing.T) { forEachBackend(t, testStoresReopen) }
 

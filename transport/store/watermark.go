@@ -231,8 +231,20 @@ func (v *watermarkedValues) Set(key, value []byte) error {
 
 func (v *watermarkedValues) Get(key []byte) ([]byte, error) { return v.values.get(string(key)) }
 
+// currentTermKey is the key under which hashicorp/raft saves its term.
+const currentTermKey = "CurrentTerm"
+
+// SetUint64 refuses to lower the term. Raft handles a heartbeat on another goroutine, which saves the heartbeat's term if an election
+// has begun meanwhile. The node must stop rather than follow a leader whose successor it has voted for.
 func (v *watermarkedValues) SetUint64(key []byte, value uint64) error {
-	return v.Set(key, binary.BigEndian.AppendUint64(nil, value))
+	v.saving.Lock()
+	defer v.saving.Unlock()
+	if string(key) == currentTermKey {
+		if saved, err := v.GetUint64(key); err == nil && value < saved {
+			return fmt.Errorf("a late heartbeat would lower the term from %d to %d; the data is intact, so restart the node", saved, value)
+		}
+	}
+	return v.save(map[string][]byte{string(key): binary.BigEndian.AppendUint64(nil, value)})
 }
 
 func (v *watermarkedValues) GetUint64(key []byte) (uint64, error) {
