@@ -18,7 +18,7 @@ import (
 var (
 	firstSeed = flag.Uint64("seed", testenv.Seed(), "first seed")
 	seeds     = flag.Int("seeds", 0, "how many seeds; 0 is a few")
-	trace     = flag.String("trace", "", "write what everybody logs in the last run to this file")
+	logFile   = flag.String("log", "", "write what everybody logs in the last run to this file")
 )
 
 // few is what a plain run of all tests can afford.
@@ -77,7 +77,7 @@ func soak(t *testing.T, n int) {
 			t.Errorf("seed %d: %s", seed, v)
 		}
 		if len(c.violations) > 0 {
-			t.Errorf("seed %d: again with: go test ./jepsen/bubble -run Clusters -seed %d -seeds 1 -trace FILE", seed, seed)
+			t.Errorf("seed %d: again with: go test ./jepsen/bubble -run Clusters -seed %d -seeds 1 -log FILE", seed, seed)
 		}
 		if len(c.violations) > 0 || testing.Verbose() {
 			t.Logf("seed %d: %v", seed, c.stats)
@@ -103,8 +103,8 @@ func inBubble(t *testing.T, seed uint64, run func(*cluster)) (c *cluster) {
 	synctest.Test(t, func(*testing.T) {
 		name = bubbleName()
 		c = newCluster(dir, seed)
-		if *trace != "" {
-			f, err := os.Create(*trace)
+		if *logFile != "" {
+			f, err := os.Create(*logFile)
 			if err != nil {
 				t.Fatal(err)
 			}
