@@ -153,6 +153,30 @@ func TestUnansweredRecall(t *testing.T) {
 	}
 }
 
+// An edge restarts during a recall, and its expired lease is written off. The recall then ends with the other holder's answer.
+func TestRecallOfHolderThatIsWrittenOff(t *testing.T) {
+	s := newStage(t, limitPolicy("slow", 8, 3_600_000))
+	budget := history.Budget{Policy: "slow", Key: "a"}
+	s.exchange("e1", history.RoleEdge, leaseRequest(budget, 0, 0, 0, 4, 4))
+	s.pass(time.Duration(fsm.DefaultSettings().MaxLeaseTTL+1000) * time.Millisecond)
+	s.exchange("e1", history.RoleEdge)
+	s.exchange("e2", history.RoleEdge, leaseRequest(budget, 0, 0, 0, 4, 4))
+	s.call("caller", history.Check, "slow", 1, "a")
+	s.entry(&fsm.Exchange{EdgeID: "certificate/e1", Incarnation: 8, Seq: 1})
+	for range 500 { // Each entry advances the sweep.
+		s.pass(time.Millisecond)
+		s.entry()
+	}
+	s.exchange("e2", history.RoleEdge, leaseRequest(budget, s.epoch, 0, 4, 0, 0))
+	s.pass(100 * time.Millisecond)
+	if r := s.exchange("e3", history.RoleEdge, leaseRequest(budget, 0, 0, 0, 2, 2)).Reply.Responses[0]; r.Granted != 2 {
+		t.Fatalf("the recall has not ended: %+v", r)
+	}
+	if problems := s.finish().Replayed.oracle.refused.list; len(problems) > 0 {
+		t.Errorf("got the problems %+v, want none", problems)
+	}
+}
+
 func TestDenialAsHome(t *testing.T) {
 	const second = history.Time(time.Second)
 	for name, c := range map[string]struct {

@@ -167,8 +167,9 @@ func (b *oracle) recordNotices(recalls []fsm.Recall, now clock.Millis, at Proble
 // account with the totals of the request, and granted is its total grant after the request.
 func (b *oracle) applyAnswer(w *Window, e *effect, reported escrow.Allotment, granted escrow.Credits, at Problem) {
 	h := e.result.Session
-	for _, n := range w.owed {
-		if n.returns && e.now < n.due && granted > reported.Granted {
+	for holder, n := range w.owed {
+		// A recall does not wait for a holder that was written off.
+		if n.returns && !w.left[holder] && e.now < n.due && granted > reported.Granted {
 			b.refused.add(at, "holder %d is granted %d more while the credits of %s are recalled", h, granted-reported.Granted, n.edge)
 			break
 		}
