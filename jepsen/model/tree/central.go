@@ -32,6 +32,8 @@ type central struct {
 	// Limits lists the changes of the key's limit at the root.
 	Limits [maxKeyChanges]struct{ At, Limit int32 }
 	Homes  [clusters]home
+	// Overdraft is the most by which a debit may have exceeded the limit. Credits that were leased before it can still be spent.
+	Overdraft int32
 	// AttemptedAt is the real time of the latest attempt of the request that has an idempotency key.
 	AttemptedAt      int32
 	IsAttemptCounted bool
@@ -40,6 +42,7 @@ type central struct {
 	Epoch         int8
 	// KeyLimit is the key's own limit, or 0.
 	KeyLimit int8
+	_        [4]byte
 }
 
 // A definition says how the policy counts. Strategy is an index into strategies, and Period is in ms.
@@ -303,11 +306,15 @@ func (s *State) judge(i int, need int32, a answer) (charge, error) {
 	if d.name() == strategy.Leaky { // It admits any cost while the queue is not too long.
 		need = 0
 	}
-	if d.hasWindows() && i != root && !x.IsAtHome {
-		x.At = a.resetAt
+	var overdraft int32
+	if i != root && !x.IsAtHome { // The region spends leased credits.
+		overdraft = s.Central.Overdraft
+		if d.hasWindows() {
+			x.At = a.resetAt
+		}
 	}
 	switch {
-	case a.isAllowed && need > s.allowed(x):
+	case a.isAllowed && need > s.allowed(x)+overdraft:
 		return x, fmt.Errorf("Limit: %s admits %d at %d, and there is room for %d", names[i], need, x.At, s.allowed(x))
 	case a.isAllowed && d.hasWindows() && a.resetAt != x.At:
 		return x, fmt.Errorf("Time: at %d, %s admits in a window that ends at %d", s.keyTime(i), names[i], a.resetAt)
@@ -335,7 +342,7 @@ func (s *State) recordSpending(e *edge, n int32) {
 	if s.Central.current().hasWindows() {
 		x.At = e.End
 	}
-	if room := s.allowed(x); n > room {
+	if room := s.allowed(x) + s.Central.Overdraft; n > room {
 		panic(fmt.Sprintf("Limit: an edge spends %d at %d, and there is room for %d", n, x.At, room))
 	}
 	s.Central.add(x, n)

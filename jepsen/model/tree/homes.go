@@ -266,10 +266,15 @@ func (s *State) checkAt(i, from int, cost int32) {
 
 func (s *State) debit(i int) {
 	cost := int32(s.w.Limit) * 3 / 4
+	if x := s.chargeAt(i); !s.Central.Definitions[x.Epoch].hasWindows() {
+		cost = min(cost, int32(x.Limit)) // A rate forgets a debt of more than one period, and the central limiter does not.
+	}
 	cmd := newCheck(cost)
 	cmd.Parts[0].Crossing = true
 	if !s.recordAnswer(i, cost, 1, answerOf(s.commit(i, cmd))) {
 		s.Left.Debits++
+	} else if s.w.Leases > 0 {
+		s.Central.Overdraft = max(s.Central.Overdraft, cost-1)
 	}
 }
 
