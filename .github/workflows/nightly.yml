@@ -28,6 +28,7 @@ jobs:
       - run: .ci/nightly
         env:
           NIGHTLY_SEED: ${{ inputs.seed }}
+          SEARCH_SECONDS: 300 # With the default, all steps together need about the six hours that a job may take.
       - if: failure()
         id: seeds
         name: Collect the seeds that failed
