@@ -14,7 +14,7 @@ func OfHold(h *tkcoordv1.RecoveryHold) *Condition {
 		of, where = " of the root", " at the root"
 	}
 	return newCondition(RecoveryHold, "", fmt.Sprintf("policy %s is on hold after a recovery%s: %s", h.Policy, of, DescribeHoldEffect(h)),
-		fmt.Sprintf("wait for the end or, unless the policy is a concurrency limit, run%s: tkcoord policy reopen %s", where, h.Policy))
+		fmt.Sprintf("to end the hold, except that of a concurrency limit, run%s: tkcoord policy reopen %s", where, h.Policy))
 }
 
 // OfAwaitedRegion returns the condition of a recovered root whose region has not returned the keys that were delegated to it.

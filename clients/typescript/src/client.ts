@@ -137,7 +137,7 @@ export class Client {
    * The work has been done, so a failure is only a warning, unless the cost is invalid.
    *
    * @throws DeniedError if the estimate does not fit. Work does not run then.
-   * @throws APIError if work has set an invalid cost, such as one for different estimates.
+   * @throws APIError if work has set an invalid cost, such as one cost for unequal estimates.
    */
   async withReservation<T>(
     policy: string,
@@ -252,7 +252,7 @@ export class Client {
     return { bindingPolicy: policy, ...body, headers };
   }
 
-  /** Never throws. It warns of an error and returns it. */
+  /** Settles a reservation. An error is logged as a warning and returned, not thrown. */
   async #settleInBackground({ id }: Reservation, cost: Cost): Promise<unknown> {
     if (!id) return undefined;
     try {

@@ -165,7 +165,7 @@ class AsyncClient:
 
         Raises:
             DeniedError: The estimate does not fit. The block does not run.
-            APIError: The block has set an invalid cost, such as one for different estimates.
+            APIError: The block has set an invalid cost, such as one cost for unequal estimates.
         """
         reservation = await self.open_reservation(policy, key, cost, **options)
         reservation.raise_for_denial()
