@@ -98,6 +98,9 @@ func (n *Node) LeaderGone(ctx context.Context, id string, term uint64, c Candida
 	first := precedes && time.Since(n.candidateAt) > yieldTime
 	if first {
 		n.yieldedAt = time.Now()
+	} else if !n.leaderSilent() {
+		// The candidate now waits for this node, whose own check may have ended before the exit was complete.
+		n.suspectLeaderExit()
 	}
 	return LeaderGoneReply{Gone: true, Yielded: first}
 }
@@ -137,7 +140,8 @@ func (n *Node) leaderExited(ctx context.Context, id raft.ServerID, term uint64) 
 		}
 		if !n.stream.HasInbound(id) {
 			c, err := n.cfg.RaftDial(p.RaftAddress, exitDialTimeout)
-			if errors.Is(err, syscall.ECONNREFUSED) {
+			// The kernel resets a connection that arrived just before the exiting process closed its listener.
+			if errors.Is(err, syscall.ECONNREFUSED) || errors.Is(err, syscall.ECONNRESET) {
 				return true
 			}
 			if err != nil {
@@ -170,14 +174,21 @@ func closedByPeer(c net.Conn) bool {
 	return n == 0 && !errors.Is(err, os.ErrDeadlineExceeded)
 }
 
-// watchLeaderProcess checks whether the leader's process has exited each time an inbound Raft
-// connection closes, until ctx ends.
+// suspectLeaderExit wakes watchLeaderProcess, for example because an inbound Raft connection has closed. It does not block.
+func (n *Node) suspectLeaderExit() {
+	select {
+	case n.exitSuspected <- struct{}{}:
+	default:
+	}
+}
+
+// watchLeaderProcess checks whether the leader's process has exited after each call of suspectLeaderExit, until ctx ends.
 func (n *Node) watchLeaderProcess(ctx context.Context) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-n.inboundClosed:
+		case <-n.exitSuspected:
 		}
 		if n.replaceLeader(ctx) {
 			n.log.Info("the leader's process is gone: calling an election", "term", n.raft.CurrentTerm())

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net"
+	"slices"
 	"sync/atomic"
 	"syscall"
 	"testing"
@@ -74,6 +75,46 @@ func TestFastFailover(t *testing.T) {
 	}
 }
 
+// crashWithDialError crashes the leader of three nodes while all new Raft connections fail with err. It returns the followers,
+// the leader's term, and the variable that holds err.
+func crashWithDialError(t *testing.T, err error) (followers []*testNode, term uint64, dialError *atomic.Pointer[error]) {
+	dialError = new(atomic.Pointer[error])
+	c := slowTimeoutNodes(t, 3, map[string]*atomic.Pointer[error]{"n0": dialError, "n1": dialError, "n2": dialError})
+	leader := c.leader()
+	followers, term = c.followers(leader), leader.raft.CurrentTerm()
+	dialError.Store(&err)
+	c.crash(leader)
+	return followers, term, dialError
+}
+
+func awaitElection(t *testing.T, nodes []*testNode, afterTerm uint64) {
+	t.Helper()
+	eventually(t, "a follower starts an election", func() bool {
+		return slices.ContainsFunc(nodes, func(n *testNode) bool { return n.raft.CurrentTerm() > afterTerm })
+	})
+}
+
+func TestFastFailoverAfterResetConnection(t *testing.T) {
+	t.Parallel() // it mostly waits
+	followers, term, _ := crashWithDialError(t, &net.OpError{Op: "dial", Err: syscall.ECONNRESET})
+	awaitElection(t, followers, term)
+}
+
+// The voter that takes precedence starts the election even if only another voter has noticed the leader's exit.
+func TestFastFailoverAfterMissedExit(t *testing.T) {
+	t.Parallel() // it mostly waits
+	followers, term, dialError := crashWithDialError(t, errors.New("timeout"))
+	time.Sleep(10 * exitCheckAttempts * exitCheckInterval) // Both followers give up their checks.
+	dialError.Store(nil)
+
+	second := followers[0]
+	if second.candidate().precedes(followers[1].candidate()) {
+		second = followers[1]
+	}
+	second.suspectLeaderExit()
+	awaitElection(t, followers, term)
+}
+
 // Failures that only resemble the exit of the leader start no election. The test calls
 // replaceLeader directly, so it does not have to wait.
 func TestNoFalseFastFailover(t *testing.T) {
@@ -84,7 +125,6 @@ func TestNoFalseFastFailover(t *testing.T) {
 	l := c.leader()
 	f := c.followers(l)
 	term := l.raft.CurrentTerm()
-	hasCampaigned := func() bool { return f[0].raft.CurrentTerm() > term || f[1].raft.CurrentTerm() > term }
 	all := func(err *error) {
 		for _, n := range f {
 			dial[n.cfg.ID].Store(err)
@@ -119,7 +159,7 @@ func TestNoFalseFastFailover(t *testing.T) {
 	cut(f[1])
 	nobody("the leader hangs, or is cut off")
 
-	if l.raft.State() != raft.Leader || hasCampaigned() {
+	if l.raft.State() != raft.Leader || f[0].raft.CurrentTerm() > term || f[1].raft.CurrentTerm() > term {
 		t.Error("the leader was deposed")
 	}
 
@@ -131,7 +171,7 @@ func TestNoFalseFastFailover(t *testing.T) {
 		first = f[1]
 	}
 	first.replaceLeader(soon(t))
-	eventually(t, "a follower starts an election", hasCampaigned)
+	awaitElection(t, f, term)
 }
 
 func TestMayReplaceLeader(t *testing.T) {

@@ -170,7 +170,7 @@ type Node struct {
 	isStopping         atomic.Bool   // see AnnounceStop
 	hasJoined          atomic.Bool   // CheckJoined has succeeded, and the node was not removed since
 	configIndex        atomic.Uint64 // log index that must be committed before the node is ready; see isConfigCommitted
-	inboundClosed      chan struct{} // signaled when an inbound Raft connection has closed
+	exitSuspected      chan struct{} // signaled by suspectLeaderExit
 	superseded         chan struct{} // signaled when supersededBy has been set
 	elections          atomic.Uint64 // leader changes seen
 	lastBackup         atomic.Int64  // wall clock in Unix ms when the last backup was sent; 0 if none was
@@ -203,7 +203,7 @@ func OpenNode(cfg NodeConfig) (_ *Node, err error) {
 		bounds:        capacity.NewMonitor(cfg.Log),
 		handshakes:    handshake.NewRecorder(cfg.Log),
 		leaderChanged: make(chan struct{}),
-		inboundClosed: make(chan struct{}, 1),
+		exitSuspected: make(chan struct{}, 1),
 		superseded:    make(chan struct{}, 1),
 		initiating:    make(chan struct{}, 1),
 	}
@@ -332,12 +332,7 @@ func (n *Node) streamConfig() stream.Config {
 	c.Listener, c.Advertise, c.Dial, c.Secrets = n.cfg.RaftListener, n.cfg.RaftAddress, n.cfg.RaftDial, n.cfg.Secrets
 	c.OwnInfo, c.OnHandshake, c.Handshakes = n.directory.encodedOwnInfo, n.directory.acceptHello, n.handshakes
 	c.ClusterVersion, c.OnTooOld, c.OnSuperseded = n.replica.ClusterVersion, n.markTooOld, n.markSuperseded
-	c.OnInboundClosed = func() {
-		select {
-		case n.inboundClosed <- struct{}{}:
-		default:
-		}
-	}
+	c.OnInboundClosed = n.suspectLeaderExit
 	if t := n.cfg.TLS; t != nil {
 		c.ServerTLS, c.ClientTLS, c.Trust = t.ServerConfig(), t.ClientConfig(), t
 	}
