@@ -76,7 +76,8 @@ type LeaderGoneReply struct {
 //
 // Two voters that start elections at the same time may both lose. So the reply also says whether
 // this node yields to candidate c, which it does if c precedes this node (see Candidate.precedes)
-// and this node has not itself claimed the candidacy within the last yieldTime.
+// and this node has not itself claimed the candidacy within the last yieldTime. If the leader has
+// exited and this node does not yield, this node tries to replace the leader.
 func (n *Node) LeaderGone(ctx context.Context, id string, term uint64, c Candidate) LeaderGoneReply {
 	if id == string(n.id) {
 		return LeaderGoneReply{Gone: n.raft.State() != raft.Leader || n.raft.CurrentTerm() != term}
@@ -130,8 +131,8 @@ func (n *Node) claimCandidacy() bool {
 }
 
 // leaderExited reports whether the process of server id, the leader of term, has exited. That is
-// the case if the server has no connection to this node, and its port either refuses new
-// connections or belongs to a process that is not the leader of term.
+// the case if the server has no connection to this node, and its port either refuses or resets
+// new connections, or belongs to a process that is not the leader of term.
 func (n *Node) leaderExited(ctx context.Context, id raft.ServerID, term uint64) bool {
 	p, ok := n.directory.lookup(id)
 	for range exitCheckAttempts {
