@@ -347,7 +347,7 @@ func (c *charging) testPart(x *part) {
 	case x.isTest:
 		c.m.delegations.testHalf(x, c.now)
 	default:
-		c.m.delegations.applyHalf(x, c.isReservation() || c.grantsLease)
+		c.m.delegations.applyHalf(x, c.isReservation() || c.grantsLease, c.hasNothingLeftAtHome(x))
 	}
 }
 

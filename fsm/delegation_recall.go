@@ -110,7 +110,8 @@ func (e *delegationEngine) isReturning(p *policyState, key []byte) bool {
 
 // applyHalf is the stage of a charging that follows Machine.testPart at the root. If the part's key is delegated, it denies the
 // part unless that fits the root's half, and recalls the key. needsWholeKey is true if no half may pay for the part.
-func (e *delegationEngine) applyHalf(x *part, needsWholeKey bool) {
+// hasNothingLeftAtHome is the result of charging.hasNothingLeftAtHome.
+func (e *delegationEngine) applyHalf(x *part, needsWholeKey, hasNothingLeftAtHome bool) {
 	d, now := e.edit(x.policy, x.key), e.m.now
 	if d == nil {
 		return
@@ -127,8 +128,9 @@ func (e *delegationEngine) applyHalf(x *part, needsWholeKey bool) {
 	fits, retry := h.test(x, x.unitsAtOnce(), now)
 	fits = fits && !needsWholeKey
 	// The home may have used more than half of a lower limit, and a reachable home can tell. It can also tell whether it has blocked
-	// the key. A home that only needs new halves has tested that before it forwarded the request.
-	isInDoubt := x.unitsAtOnce() < h.ceiling || x.policy.BlockFor > 0 && !d.renews(now)
+	// the key. A home that only needs new halves has tested that before it forwarded the request. It still forwards a blocked key
+	// that cannot deny the request by itself, such as an alternative.
+	isInDoubt := x.unitsAtOnce() < h.ceiling || x.policy.BlockFor > 0 && (!d.renews(now) || hasNothingLeftAtHome)
 	if x.fits && (!fits || isInDoubt) {
 		x.returnWait = e.awaitReturn(d, x.key)
 	}

@@ -10,7 +10,8 @@ import (
 )
 
 // A home forwards the requests that exceed its half, and the root decides them without knowing what the home has admitted. Their
-// callers would see Remaining rise, so the home sends its own numbers along. They never change whether a request is admitted.
+// callers would see Remaining rise, so the home sends its own numbers along. They also make the root wait for the return of a key that
+// the home may have blocked. No limit depends on them.
 
 // A HomeView has the numbers of a key at its home, before the request that the home forwards.
 type HomeView struct {
@@ -59,6 +60,14 @@ func (m *Machine) ViewsAtHome(parts []Part, now clock.Millis) (views []HomeView)
 		}
 	}
 	return views
+}
+
+// hasNothingLeftAtHome reports whether the home has sent a view of the part's key with no remaining units, as it does for a blocked key.
+func (c *charging) hasNothingLeftAtHome(x *part) bool {
+	return slices.ContainsFunc(c.atHome, func(v HomeView) bool {
+		viewed := &c.requested[v.Part]
+		return v.Remaining == 0 && viewed.policy == x.policy && bytes.Equal(viewed.key, x.key)
+	})
 }
 
 // applyHomeViews corrects the decisions of the requested parts by the views of their keys' home. decisions may be nil.

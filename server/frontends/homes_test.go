@@ -257,3 +257,24 @@ func TestUsersWhoMove(t *testing.T) {
 		})
 	})
 }
+
+// A home forwards a request with a blocked alternative if the root must decide another alternative. The root does not know of
+// the block, and must not admit the request from its half of the blocked key.
+func TestAlternativeBlockedAtHome(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		blocking := newPolicy("blocking", fixedWindow, homeLimit).withPeriod(24 * time.Hour).withBlockFor(time.Minute)
+		small := newPolicy("small", fixedWindow, 1).withPeriod(24 * time.Hour)
+		w := newWorld(t, []*policySpec{blocking, small}, true)
+		w.sleep(-calendarOffset) // No window ends after this.
+		for i, name := range []api{httpAPI, contractAPI} {
+			via, key := w.in(eu, name), fmt.Sprint("user", i)
+			blocked, exhausted := subject{keyID: keyID{blocking, key}}, subject{keyID: keyID{small, key}}
+			w.charge(call{via: via}, check(1, exhausted))
+			w.earnHome(via, blocked)
+			w.sleep(noticeTime)
+			w.chargeAtHome(via, check(homeLimit, blocked))
+			w.charge(call{via: via}, request{mode: anyOf, parts: check(1, blocked, exhausted).parts})
+		}
+	})
+}
