@@ -110,7 +110,7 @@ func (e *delegationEngine) isReturning(p *policyState, key []byte) bool {
 
 // applyHalf is the stage of a charging that follows Machine.testPart at the root. If the part's key is delegated, it denies the
 // part unless that fits the root's half, and recalls the key. needsWholeKey is true if no half may pay for the part.
-// hasNothingLeftAtHome is the result of charging.hasNothingLeftAtHome.
+// hasNothingLeftAtHome is true if the key's home has forwarded the request and reports no remaining units.
 func (e *delegationEngine) applyHalf(x *part, needsWholeKey, hasNothingLeftAtHome bool) {
 	d, now := e.edit(x.policy, x.key), e.m.now
 	if d == nil {
@@ -128,8 +128,8 @@ func (e *delegationEngine) applyHalf(x *part, needsWholeKey, hasNothingLeftAtHom
 	fits, retry := h.test(x, x.unitsAtOnce(), now)
 	fits = fits && !needsWholeKey
 	// The home may have used more than half of a lower limit, and a reachable home can tell. It can also tell whether it has blocked
-	// the key. A home that only needs new halves has tested that before it forwarded the request. It still forwards a blocked key
-	// that cannot deny the request by itself, such as an alternative.
+	// the key. A home that only needs new halves has tested for a block before it forwarded the request. But the home forwards
+	// the request despite a block if the blocked part, such as an alternative, cannot deny the request by itself.
 	isInDoubt := x.unitsAtOnce() < h.ceiling || x.policy.BlockFor > 0 && (!d.renews(now) || hasNothingLeftAtHome)
 	if x.fits && (!fits || isInDoubt) {
 		x.returnWait = e.awaitReturn(d, x.key)

@@ -10,8 +10,8 @@ import (
 )
 
 // A home forwards the requests that exceed its half, and the root decides them without knowing what the home has admitted. Their
-// callers would see Remaining rise, so the home sends its own numbers along. They also make the root wait for the return of a key that
-// the home may have blocked. No limit depends on them.
+// callers would see Remaining rise, so the home sends its own numbers along. Those numbers also make the root wait for the return of a
+// key that the home may have blocked. The halves enforce the limit even if the numbers are stale or missing.
 
 // A HomeView has the numbers of a key at its home, before the request that the home forwards.
 type HomeView struct {
