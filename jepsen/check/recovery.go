@@ -140,6 +140,9 @@ func (b *oracle) recover(m *fsm.Machine, before clock.Millis, r *Recovery) {
 		b.limits[policies[i].Name], b.policy[policies[i].Name] = policies[i].Limit, policies[i].Policy
 	}
 	b.recordHolds(m)
+	if r.ClockSetBack {
+		clear(b.tenantUsage)
+	}
 	clear(b.recalls.sessions)
 	clear(b.openTerms) // They never end in this log. The central limiter judges what is spent from them.
 	b.gapUntil, b.refillsAt = 0, r.Clock+b.pendingLeaseTTL()+clock.Resolution

@@ -2,6 +2,7 @@ package check
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/tkcoord/tkcoord/clock"
@@ -82,6 +83,13 @@ func (s *ReplayedLog) Coverage() float64 {
 		return 0
 	}
 	return 1 - float64(missing)/float64(written)
+}
+
+// isInterrupted reports whether a gap or a recovery lies between the replayed entries with the
+// indexes from and to. A from of 0 stands for the start of the log.
+func (s *ReplayedLog) isInterrupted(from, to uint64) bool {
+	return s.recoveriesBefore(from) != s.recoveriesBefore(to) ||
+		slices.ContainsFunc(s.Bridged, func(g raftlog.Gap) bool { return from < g.From && g.To < to })
 }
 
 func (id RequestID) String() string {

@@ -4,26 +4,94 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
-// A sharedWindow is a window of a fair share, reconstructed from the responses to checks.
+// A sharedWindow is the current window of a fair share, reconstructed from the responses to checks.
 type sharedWindow struct {
-	end      int64
+	id       sharedID
 	admitted int64
-	has      map[string]int64 // by tenant; of all that have asked
-	before   map[string]int64 // of the window before
-	largest  int64            // cost so far, in any window
-	known    map[string]int64 // the largest cost of each tenant that there ever was
-	leased   bool             // edges lease for them, too, and what they hold is not known here
+	// has holds the units admitted to each tenant that has made a check in this window. before is
+	// the same for the previous window. It is nil if G5 cannot be checked in this window.
+	has, before map[string]int64
+	// known holds the largest cost of each tenant in any window so far, and largest is their maximum.
+	known   map[string]int64
+	largest int64
+	// leased is true if edges also lease credits for the tenants. The checks do not show those credits.
+	leased bool
+	// index is the log index of the latest check.
+	index uint64
 }
 
-// next begins the window until end.
-func (w *sharedWindow) next(end, length int64) {
+// A sharedID names a window of a fair share by its end.
+type sharedID struct {
+	policy string
+	end    int64
+	// clockResets counts the earlier recoveries that set the clock back, after which an end can recur.
+	clockResets int
+}
+
+// sharedID returns the ID of a window of a cluster that has been recovered the given number of times.
+func (s *ReplayedLog) sharedID(policyName string, end int64, recoveries int) sharedID {
+	id := sharedID{policy: policyName, end: end}
+	for _, r := range s.Recoveries[:recoveries] {
+		if r.ClockSetBack {
+			id.clockResets++
+		}
+	}
+	return id
+}
+
+// begin starts the window id, which is length ms long.
+func (w *sharedWindow) begin(id sharedID, length int64) {
 	w.before = w.has
-	if end != w.end+length {
+	if id.end != w.id.end+length {
 		w.before = nil
 	}
-	w.end, w.admitted, w.has = end, 0, make(map[string]int64)
+	w.id, w.admitted, w.has = id, 0, make(map[string]int64)
+}
+
+// noteCost records that tenants have made a check of some cost.
+func (w *sharedWindow) noteCost(tenants []string, cost int64) {
+	w.largest = max(w.largest, cost)
+	for _, tenant := range tenants {
+		w.known[tenant] = max(w.known[tenant], cost)
+	}
+}
+
+// resumeShares prepares w for e, its policy's first check after a gap in the log or a recovery.
+// The tenants' usage is then unknown, so G5 is checked again only from the next window on. Checks
+// in a gap can still make tenants expected or indebted, so they are taken from the clients' records.
+func (x *Case) resumeShares(w *sharedWindow, policyName string, e *publicEffect) {
+	w.has, w.before = make(map[string]int64), nil
+	for _, o := range x.ops {
+		if o.Kind == history.KindPublic && o.Public.Policy == policyName && o.At <= e.at.Add(x.Wall.MaxSkew()) {
+			w.noteCost(o.Public.Keys, o.Public.Amount)
+		}
+	}
+}
+
+// leasedPolicies returns the names of the policies under which a lease was requested. Only the log
+// shows the requests of nodes, and only the clients' records show requests in a gap of the log.
+func (x *Case) leasedPolicies() map[string]bool {
+	leased := make(map[string]bool)
+	for _, all := range x.Replayed.Effects {
+		for _, e := range all {
+			for i := range e.cmd.Leases {
+				leased[e.cmd.Leases[i].Policy] = true
+			}
+		}
+	}
+	for _, o := range x.ops {
+		if o.Kind != history.KindExchange {
+			continue
+		}
+		budgets := x.History.Client(o.Client).Names
+		for _, r := range o.Exchange.Requests {
+			leased[budgets[r.Key].Policy] = true
+		}
+	}
+	return leased
 }
 
 // publicShares checks the budgets that tenants share, using the responses that the tenants
@@ -35,14 +103,7 @@ func publicShares(x *Case, p *problems) {
 			opOf[e] = o
 		}
 	}
-	leased := make(map[string]bool)
-	for _, all := range x.Replayed.Effects {
-		for _, e := range all {
-			for i := range e.cmd.Leases {
-				leased[e.cmd.Leases[i].Policy] = true
-			}
-		}
-	}
+	leased := x.leasedPolicies()
 	windows, admitted := make(map[string]*sharedWindow), make(map[sharedID]int64)
 	count, full, denied := 0, 0, 0
 	for _, e := range x.Replayed.Public { // in the order of the log
@@ -56,29 +117,37 @@ func publicShares(x *Case, p *problems) {
 			w = &sharedWindow{known: make(map[string]int64), leased: leased[c.Policy]}
 			windows[c.Policy] = w
 		}
+		if x.Replayed.isInterrupted(w.index, e.index) {
+			x.resumeShares(w, c.Policy, e)
+		}
+		w.index = e.index
 		at, decisions := Problem{At: e.at, Index: e.index, Budget: c.Policy}, e.result.Decisions
 		if o := opOf[e]; o != nil && len(o.PublicReply.Decisions) == len(c.Keys) {
 			decisions = o.PublicReply.Decisions
 		}
-		w.largest = max(w.largest, c.Cost)
+		w.noteCost(c.Keys, c.Cost)
 		for i, tenant := range c.Keys {
 			d := decisions[i]
-			if d.ResetAt > w.end {
-				w.next(d.ResetAt, int64(of.Cadence.Period))
+			if d.Reason == strategy.ReasonRecovering {
+				continue // The recovery hold denies a check without making its tenant active.
+			}
+			id := x.Replayed.sharedID(c.Policy, d.ResetAt, x.Replayed.recoveriesBefore(e.index))
+			if id.end > w.id.end || id.clockResets > w.id.clockResets {
+				w.begin(id, int64(of.Cadence.Period))
 				count++
 			}
-			w.has[tenant] += 0 // from now on it has asked
-			w.known[tenant] = max(w.known[tenant], c.Cost)
+			w.has[tenant] += 0 // The tenant is now active in this window.
 			if !d.Allowed {
 				denied++
 				w.deny(tenant, c.Cost, int64(e.now), &of, at, p)
 				continue
 			}
 			w.has[tenant] += c.Cost
-			admitted[sharedID{c.Policy, d.ResetAt}] += c.Cost
+			admitted[id] += c.Cost
 			w.admitted += c.Cost
 			if w.admitted > int64(of.Limit) {
-				p.add(at, "%d units were admitted for all tenants of %s until %d, the limit is %d", w.admitted, c.Policy, w.end, of.Limit)
+				p.add(at, "%d units were admitted for all tenants of %s until %d, the limit is %d",
+					w.admitted, c.Policy, w.id.end, of.Limit)
 			} else if w.admitted == int64(of.Limit) {
 				full++
 			}
@@ -91,12 +160,6 @@ func publicShares(x *Case, p *problems) {
 	}
 }
 
-// A sharedID names a window of a fair share by its end.
-type sharedID struct {
-	policy string
-	end    int64
-}
-
 // checkLeasedShares checks that checks and edges together admitted no more than the limit to all tenants, by
 // the edges' own records.
 func (x *Case) checkLeasedShares(admitted map[sharedID]int64, p *problems) {
@@ -107,7 +170,7 @@ func (x *Case) checkLeasedShares(admitted map[sharedID]int64, p *problems) {
 		if of.Kind != policy.FairShare {
 			continue
 		}
-		window, n := sharedID{id.Policy, int64(of.Cadence.At(id.Start).End)}, int64(all[id].units)
+		window, n := x.Replayed.sharedID(id.Policy, int64(of.Cadence.At(id.Start).End), id.Recoveries), int64(all[id].units)
 		units += n
 		admitted[window] += n
 		if admitted[window] > int64(of.Limit) && admitted[window]-n <= int64(of.Limit) {
@@ -150,7 +213,7 @@ func (w *sharedWindow) deny(tenant string, cost, now int64, of *policy.Policy, a
 			return
 		}
 	}
-	part := int64(of.Limit) * (w.end - now) * weight / (all * int64(of.Cadence.Period))
+	part := int64(of.Limit) * (w.id.end - now) * weight / (all * int64(of.Cadence.Period))
 	if has := w.has[tenant] + cost; has < part-w.largest*weight/least-2*w.known[tenant]-2 {
 		// it may owe what large requests of its own took
 		p.add(at, "tenant %q is denied %d and has %d, its part for the rest of the window is %d", tenant, cost, has-cost, part)
