@@ -184,6 +184,9 @@ func (m *Machine) testPart(x *part, now clock.Millis) {
 	}
 	x.isOnHold = m.isKeyOnHold(p, x.key, now)
 	if x.isOnHold && !x.owesCost() {
+		if p.Kind == policy.FairShare && !x.isTest {
+			m.fair.activateOnHold(p, &x.resolvedKey)
+		}
 		return
 	}
 	if p.Kind != policy.FairShare && !m.sketches.isEmpty() {

@@ -46,10 +46,14 @@ func (e *fairEngine) newTenantLease(p *policyState, tenant []byte, need escrow.C
 // findSupply implements source. It sets the capacity as if the tenant had the policy's whole
 // budget, and marks a stale window as draining. Only fairEngine.grant replaces that capacity with
 // what the allocator allows the tenant, because asking the allocator makes the tenant active, which
-// an invalid request must not do.
+// an invalid request must not do. During a recovery hold, no request reaches fairEngine.grant, so
+// findSupply makes the tenant active.
 func (e *fairEngine) findSupply(a *locatedRequest) (*budget, error) {
 	b, err := e.m.ledgers.findSupply(a)
 	a.supply.draining = a.supply.draining || a.supply.live && a.state.windowIsStale(b, e.m.now)
+	if err == nil && a.supply.onHold && a.want > a.used+a.returned {
+		e.activateOnHold(a.state, e.m.plainKey(a.state, a.key))
+	}
 	return b, err
 }
 

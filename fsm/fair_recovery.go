@@ -11,12 +11,12 @@ import (
 // before is the cluster clock, in the state that is being recovered.
 //
 // The accounts of the current window keep their usage. If the clock goes back, the last window of
-// that state continues as the current one. Leased credits stay counted, because their holders can
+// the old state continues as the current one. Leased credits stay counted, because their holders can
 // no longer return them.
 //
-// The other tenants of that state's last two windows become active in the current window, without
-// usage or debt. The outage and the hold then do not count as their absence, which would leave the
-// whole budget to the first tenant that arrives after the hold (G5).
+// The other tenants of the old state's last two windows become active in the current window, without
+// usage or debt. The allocator holds credits back only for tenants that were active recently, so the
+// first tenant to arrive after the hold could otherwise take the whole budget (G5).
 func (e *fairEngine) recoverFrom(old *fairEngine, before clock.Millis) {
 	for key, a := range old.accounts.Sorted() {
 		p := e.m.owner(a.policy)
@@ -29,7 +29,7 @@ func (e *fairEngine) recoverFrom(old *fairEngine, before clock.Millis) {
 		case a.Window == max(last, current):
 			kept.Window, kept.Demand = current, fair.Demand{}
 		case a.Window >= last-1:
-			// A named tenant has no Share before its first request, and is shown with the policy's limit.
+			// usageOf reports Share as the tenant's limit, and a named tenant has none before its first request.
 			kept.Account = fair.Account{Window: current, Weight: a.Weight, Share: cmp.Or(a.Share, p.Limit)}
 		default:
 			continue
@@ -38,4 +38,22 @@ func (e *fairEngine) recoverFrom(old *fairEngine, before clock.Millis) {
 		e.m.policies.Edit([]byte(p.Name)).Counters.states++
 	}
 	e.rebuildAllocators()
+}
+
+// activateOnHold makes a tenant active in the current window when a recovery hold denies its request,
+// as any other denial does. The tenant's share is then held back when the hold ends. activateOnHold
+// does nothing if the tenant is blocked, or if there is no room for its account.
+func (e *fairEngine) activateOnHold(p *policyState, k *resolvedKey) {
+	if k.limit.blockedUntil != 0 {
+		return
+	}
+	a, err := e.editAccount(p, k)
+	if err != nil {
+		return
+	}
+	allocator := e.allocatorOf(p)
+	e.request = p.fairRequest(k.limit.weight(), 1, e.m.now)
+	e.request.DryRun = true
+	allocator.Take(&a.Account, &e.request)
+	e.updateExpiry(p, k.at, a, allocator)
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/tkcoord/tkcoord/clock"
+	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/policy"
 	"github.com/tkcoord/tkcoord/strategy"
 )
@@ -42,7 +43,7 @@ func TestReopenInLaterWindowKeepsTenants(t *testing.T) {
 	j.expectLeft("late", 10, strategy.ReasonLimit)
 }
 
-// A tenant that the policy names keeps its share across a recovery, even before its first request.
+// A tenant that a new policy names is expected before its first request, also after a recovery.
 func TestRecoveryKeepsNamedTenants(t *testing.T) {
 	j := newHoldJournal(t, "{limit: 20, period: 24h, fairShare: true, patterns: {named: {weight: 3}}}")
 	j.recoverAt(j.now+dayMillis, false)
@@ -53,4 +54,59 @@ func TestRecoveryKeepsNamedTenants(t *testing.T) {
 	j.now += dayMillis
 	j.expectLeft("early", 5, strategy.ReasonFairShare)
 	j.expectLeft("named", 15, strategy.ReasonLimit)
+}
+
+// A request that the hold denies makes its tenant active, like any other denied request. That matters
+// if the recovered state lacks the tenant, or if the nodes start many windows after the recovery.
+func TestHoldMakesTenantsActive(t *testing.T) {
+	lease := func(want escrow.Credits) func(holdJournal) {
+		return func(j holdJournal) {
+			j.must(&Exchange{EdgeID: "e", Incarnation: 1, Seq: 1, Leases: []LeaseRequest{{Policy: "p", Key: "late", Want: want}}})
+		}
+	}
+	for _, tt := range []struct {
+		name      string
+		request   func(holdJournal)
+		activates bool
+	}{
+		{"check", func(j holdJournal) { j.expectLeft("late", 0, strategy.ReasonRecovering) }, true},
+		{"check of a blocked tenant", func(j holdJournal) {
+			j.must(&SetKeys{Policy: "p", Changes: []KeyChange{{Key: "late", Fields: FieldBlock, Record: KeyRecord{BlockedUntil: Forever}}}})
+			j.expectLeft("late", 0, strategy.ReasonBlocked)
+		}, false},
+		{"lease", lease(5), true},
+		{"lease of no credits", lease(0), false},
+		{"peek", func(j holdJournal) {
+			if _, err := j.m.Peek("p", "late", policy.Requested{}, j.now); err != nil {
+				j.t.Fatal(err)
+			}
+		}, false},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			j := newHoldJournal(t, "{limit: 20, period: 1m, fairShare: true}")
+			j.recoverAt(j.now, false)
+			j.must(Step{To: j.now + 590_000})
+			j.now = j.m.Now()
+			tt.request(j)
+			j.must(Reopen{All: true})
+			j.reload()
+
+			j.now += 10_000 // The next window begins.
+			if tt.activates {
+				j.expectLeft("early", 10, strategy.ReasonFairShare)
+			} else {
+				j.expectLeft("early", 20, strategy.ReasonLimit)
+			}
+		})
+	}
+}
+
+func TestHoldOpensNoAccountBeyondMaxKeys(t *testing.T) {
+	j := newHoldJournal(t, "{limit: 20, period: 24h, fairShare: true, maxKeys: 2}")
+	j.recoverAt(j.now, false)
+	for _, tenant := range []string{"a", "b", "c", "d"} {
+		j.expectLeft(tenant, 0, strategy.ReasonRecovering)
+	}
+	j.now += dayMillis
+	j.expectLeft("a", 10, strategy.ReasonFairShare)
 }
