@@ -5,6 +5,7 @@ import (
 	"github.com/tkcoord/tkcoord/escrow"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A tenantUsage is the amount that checks took from the budget of a fair share in the window that
@@ -16,8 +17,14 @@ type tenantUsage struct {
 
 // applyTenantCheck enters a check that tenants of a fair share made.
 func (b *oracle) applyTenantCheck(p *policy.Policy, c *loggedCheck, e *publicEffect, at Problem) {
+	e.isOnHold = e.now < b.reopens[p.Name]
 	for i := range c.Keys {
-		if e.result.Decisions[i].Overflow || !e.result.Decisions[i].Allowed {
+		d := &e.result.Decisions[i]
+		if e.isOnHold && d.Allowed || !e.isOnHold && d.Reason == strategy.ReasonRecovering {
+			b.conserve.add(at, "a check of %q is answered %+v at %d, and the recovery hold ends at %d",
+				c.Keys[i], *d, e.now, b.reopens[p.Name])
+		}
+		if d.Overflow || !d.Allowed {
 			continue
 		}
 		if end := p.Cadence.At(e.now).End; b.tenantUsage[p.Name].end != end {

@@ -34,6 +34,8 @@ type publicEffect struct {
 	delegation uint64
 	// The command was decided between keyEarliest and keyLatest, on the root's clock. Both are now, except in a region.
 	keyEarliest, keyLatest clock.Millis
+	// isOnHold is true for a check under a fair share during its recovery hold.
+	isOnHold bool
 }
 
 // A peekResult is the response that the replay computes for a Peek.

@@ -4,7 +4,6 @@ import (
 	"github.com/tkcoord/tkcoord/escrow/fair"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/policy"
-	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // A sharedWindow is the current window of a fair share, reconstructed from the responses to checks.
@@ -12,7 +11,7 @@ type sharedWindow struct {
 	id       sharedID
 	admitted int64
 	// has holds the units admitted to each tenant that has made a check in this window. before is
-	// the same for the previous window. It is nil if G5 cannot be checked in this window.
+	// the same for the previous window. G5 is checked only while before has all tenants of has.
 	has, before map[string]int64
 	// known holds the largest cost of each tenant in any window so far, and largest is their maximum.
 	known   map[string]int64
@@ -60,8 +59,9 @@ func (w *sharedWindow) noteCost(tenants []string, cost int64) {
 }
 
 // resumeShares prepares w for e, its policy's first check after a gap in the log or a recovery.
-// The tenants' usage is then unknown, so G5 is checked again only from the next window on. Checks
-// in a gap can still make tenants expected or indebted, so they are taken from the clients' records.
+// The tenants' usage is then unknown, so G5 is checked again only from the next window on. A check
+// in a gap can still make a tenant expected or indebted, so resumeShares takes the tenants and the
+// costs of all earlier calls from the clients' records.
 func (x *Case) resumeShares(w *sharedWindow, policyName string, e *publicEffect) {
 	w.has, w.before = make(map[string]int64), nil
 	for _, o := range x.ops {
@@ -128,10 +128,11 @@ func publicShares(x *Case, p *problems) {
 		w.noteCost(c.Keys, c.Cost)
 		for i, tenant := range c.Keys {
 			d := decisions[i]
-			if d.Reason == strategy.ReasonRecovering {
-				continue // The recovery hold denies a check without making its tenant active.
+			end := d.ResetAt
+			if e.isOnHold { // The decision has the end of the hold instead.
+				end = int64(of.Cadence.At(e.now).End)
 			}
-			id := x.Replayed.sharedID(c.Policy, d.ResetAt, x.Replayed.recoveriesBefore(e.index))
+			id := x.Replayed.sharedID(c.Policy, end, x.Replayed.recoveriesBefore(e.index))
 			if id.end > w.id.end || id.clockResets > w.id.clockResets {
 				w.begin(id, int64(of.Cadence.Period))
 				count++
@@ -139,7 +140,9 @@ func publicShares(x *Case, p *problems) {
 			w.has[tenant] += 0 // The tenant is now active in this window.
 			if !d.Allowed {
 				denied++
-				w.deny(tenant, c.Cost, int64(e.now), &of, at, p)
+				if !e.isOnHold {
+					w.deny(tenant, c.Cost, int64(e.now), &of, at, p)
+				}
 				continue
 			}
 			w.has[tenant] += c.Cost

@@ -6,14 +6,16 @@ import (
 	"testing"
 	"time"
 
+	"github.com/tkcoord/tkcoord/clock"
 	"github.com/tkcoord/tkcoord/fsm"
 	"github.com/tkcoord/tkcoord/jepsen/history"
 	"github.com/tkcoord/tkcoord/jepsen/raftlog"
 	"github.com/tkcoord/tkcoord/policy"
+	"github.com/tkcoord/tkcoord/strategy"
 )
 
 // newSharedPlay is a public play in which tenants share two budgets: one by checks, the other
-// also by an edge. The policy "large" is left unused for the test.
+// also by an edge. The policy "large" is reserved for the calling test.
 func newSharedPlay(t *testing.T) *publicPlay {
 	p := newPublicPlay(t)
 	f, err := policy.Parse("test", []byte(`version: 2
@@ -201,5 +203,23 @@ func TestTenantLeaseInGap(t *testing.T) {
 	p.demand("a", 100)
 	if names, text := failing(t, p.finish()); slices.Contains(names, "P6 shares") {
 		t.Errorf("fails %q:\n%s", names, text)
+	}
+}
+
+// The oracle reports an admission during the hold of a fair share, and a denial by the hold after its end.
+func TestTenantChecksAroundHold(t *testing.T) {
+	admitted, held := strategy.Decision{Allowed: true}, strategy.Decision{Reason: strategy.ReasonRecovering}
+	for _, tt := range []struct {
+		now      clock.Millis
+		decision strategy.Decision
+		problems int
+	}{{1999, held, 0}, {1999, admitted, 1}, {2000, held, 1}, {2000, admitted, 0}} {
+		b, p := newOracle(), limitPolicy("team", 20, 1000)
+		b.reopens = map[string]clock.Millis{"team": 2000}
+		e := &publicEffect{now: tt.now, result: fsm.Result{Decisions: []strategy.Decision{tt.decision}}}
+		b.applyTenantCheck(&p, &loggedCheck{Policy: "team", Keys: []string{"a"}, Cost: 1}, e, Problem{})
+		if b.conserve.found != tt.problems {
+			t.Errorf("%+v at %d: got the problems %v, want %d", tt.decision, tt.now, b.conserve.list, tt.problems)
+		}
 	}
 }
