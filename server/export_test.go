@@ -5,7 +5,6 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"go.opentelemetry.io/otel/metric"
-	sdkmetric "go.opentelemetry.io/otel/sdk/metric"
 )
 
 // The tests of this package are external, because package servertest imports it.
@@ -13,7 +12,7 @@ import (
 func (s *Server) Gatherer() prometheus.Gatherer { return s.metrics.registry }
 
 // NewMeterProvider returns a provider that exports to reg under the same naming rules as a node.
-func NewMeterProvider(reg *prometheus.Registry) (*sdkmetric.MeterProvider, error) {
+func NewMeterProvider(reg *prometheus.Registry) (meterProvider, error) {
 	return newMeterProvider(reg, &telemetry{})
 }
 

@@ -31,9 +31,9 @@ import (
 type metrics struct {
 	registry *prometheus.Registry
 	// own provides the tkcoord.* metrics.
-	own *sdkmetric.MeterProvider
+	own meterProvider
 	// contract provides the throttlekit.* metrics, whose Prometheus names have no unit suffix.
-	contract *sdkmetric.MeterProvider
+	contract meterProvider
 	// These are the synchronous instruments; createInstruments describes them.
 	store     metric.Float64Histogram
 	calls     metric.Float64Histogram
@@ -43,6 +43,13 @@ type metrics struct {
 	keys      metric.Int64Counter
 	// labelCache caches the results of the method labels, keyed by its four arguments.
 	labelCache sync.Map
+}
+
+// A meterProvider is a *sdkmetric.MeterProvider. The interface hides that type from the importers of this
+// package, which would otherwise each compile the methods of the SDK's generic aggregators again.
+type meterProvider interface {
+	metric.MeterProvider
+	Shutdown(context.Context) error
 }
 
 // maxPolicySeries bounds the number of policies that get their own series. The remaining policies
@@ -70,7 +77,7 @@ func newMetrics(t *telemetry) (*metrics, error) {
 
 // newMeterProvider returns a provider whose instruments are registered with reg and exported
 // through t.
-func newMeterProvider(reg *prometheus.Registry, t *telemetry, names ...otelprom.Option) (*sdkmetric.MeterProvider, error) {
+func newMeterProvider(reg *prometheus.Registry, t *telemetry, names ...otelprom.Option) (meterProvider, error) {
 	exporter, err := otelprom.New(append(names, otelprom.WithRegisterer(reg), otelprom.WithoutScopeInfo(), otelprom.WithoutTargetInfo())...)
 	if err != nil {
 		return nil, fmt.Errorf("metrics: %w", err)
